@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.uber.org/zap"
 )
 
@@ -28,10 +27,9 @@ func TestBudget(t *testing.T) {
 	beside, err := b.Reserve(25 << 10)
 	require.NoError(t, err, "a quarter is left to others")
 	_, err = b.Reserve(5 << 10)
-	require.ErrorIs(t, err, rpctypes.ErrGRPCRequestTooManyRequests)
+	require.ErrorAs(t, err, &NoRoomError{})
 	_, err = b.Reserve(1 << 30)
-	require.ErrorIs(t, err, rpctypes.ErrGRPCRequestTooManyRequests, "a second one of any size")
-	require.EqualValues(t, 2, b.Refused())
+	require.ErrorAs(t, err, &NoRoomError{}, "a second one of any size")
 	require.EqualValues(t, 1<<30+25<<10, b.Used())
 	alone, err = b.Grow(alone, 2<<30)
 	require.NoError(t, err, "one alone grows")
@@ -48,7 +46,7 @@ func TestBudget(t *testing.T) {
 	second, err := b.Reserve(40 << 10)
 	require.NoError(t, err, "up to the limit")
 	second, err = b.Grow(second, 40<<10+1)
-	require.ErrorIs(t, err, rpctypes.ErrGRPCRequestTooManyRequests)
+	require.ErrorAs(t, err, &NoRoomError{})
 	require.EqualValues(t, 40<<10, second.Bytes(), "what was refused is as before")
 	second, err = b.Grow(second, 10<<10)
 	require.NoError(t, err)
@@ -88,9 +86,7 @@ func TestPieces(t *testing.T) {
 
 	var stalled []*Reservation
 	for range 200 {
-		first, err := b.Reserve(10 << 10)
-		require.NoError(t, err)
-		s, _ := b.GrowChunk(first, 2<<20)
+		s, _ := b.GrowChunk(nil, 2<<20)
 		stalled = append(stalled, b.ResizeChunk(s, s.Bytes()+100<<10)) // a revision is never split
 	}
 	require.Greater(t, b.Used(), b.Limit())
@@ -116,43 +112,6 @@ func TestPieces(t *testing.T) {
 		s.Release()
 	}
 	require.EqualValues(t, 4<<20, b.Used())
-}
-
-// TestRefusingDoesNotWait: a refusal does not wait for the garbage collector. Only one collection
-// runs at a time, and they are rare.
-func TestRefusingDoesNotWait(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		b := NewBudget(1 << 20)
-		runs, end := make(chan struct{}), make(chan struct{})
-		b.runGC = func() {
-			runs <- struct{}{}
-			<-end
-		}
-		b.Resize(nil, 1<<20)
-		refuse := func() {
-			for range 3 {
-				_, err := b.Reserve(300 << 10)
-				require.Error(t, err)
-			}
-		}
-		refuse()
-		<-runs
-		time.Sleep(2 * gcInterval)
-		refuse() // while it still runs
-		end <- struct{}{}
-		synctest.Wait()
-		refuse()
-		<-runs
-		end <- struct{}{}
-		synctest.Wait()
-		refuse() // too soon
-		synctest.Wait()
-		time.Sleep(gcInterval)
-		refuse()
-		<-runs
-		end <- struct{}{}
-		require.EqualValues(t, 15, b.Refused())
-	})
 }
 
 // TestBudgetOfMany: with many concurrent users the limit holds, and all bytes are returned at the
@@ -196,7 +155,7 @@ func (c *slowClient) Progress() Progress {
 
 func (c *slowClient) Abort(closeConnection bool) { c.aborted, c.closed = true, closeConnection }
 
-// TestSlowReaders: while others are refused, a response must make progress. Its connection is
+// TestSlowReaders: while others wait, a response must make progress. Its connection is
 // closed only if that is stuck.
 func TestSlowReaders(t *testing.T) {
 	for name, test := range map[string]struct {
@@ -240,8 +199,7 @@ func TestSlowReaders(t *testing.T) {
 				synctest.Wait()
 				require.False(t, c.aborted, "it disturbs no other client")
 				c.begun = time.Now()
-				_, err = b.Reserve(50 << 10)
-				require.Error(t, err)
+				beginWait(ctx, b, "other", 50<<10)
 				time.Sleep((slowChecks + 2) * deliveryCheckInterval)
 				synctest.Wait()
 				require.Equal(t, test.aborted, c.aborted)

@@ -148,6 +148,9 @@ type Stages struct {
 	Apply time.Duration // until the entry was applied, together with the others of its batch
 	Read  time.Duration // reading the requested keys
 
+	// Memory is how long the request waited for the memory of its response.
+	Memory time.Duration
+
 	// Compact is how long a physical compaction took to remove old revisions.
 	Compact time.Duration
 }

@@ -193,7 +193,7 @@ func (r *report) log(lg *zap.Logger, remote string, summary *requestSummary, sta
 	if r.errorText != "" {
 		errorField = zap.String("error", r.errorText)
 	}
-	stageFields := make([]zap.Field, 0, 7) // six stages, and "send"
+	stageFields := make([]zap.Field, 0, 8) // seven stages, and "send"
 	for _, stage := range listStages(stages, r.took) {
 		stageFields = append(stageFields, zap.Duration(stage.Name, stage.Took))
 	}
@@ -460,6 +460,7 @@ func listStages(s *request.Stages, took time.Duration) []telemetry.Stage {
 	all := make([]telemetry.Stage, 0, 7) // six stages, and "send"
 	sendTime := took
 	for _, stage := range []telemetry.Stage{
+		{Name: "memory", Took: s.Memory},
 		{Name: "queue", Took: s.Queue},
 		{Name: "fsync", Took: s.Fsync},
 		{Name: "raft", Took: s.Raft},

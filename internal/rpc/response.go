@@ -39,7 +39,7 @@ const (
 // ResponseCopies returns how many copies of the response to a request are in memory at most.
 // inParts says that it is a PartMarshaler.
 func ResponseCopies(ctx context.Context, inParts bool) int64 {
-	if p, ok := peer.FromContext(ctx); ok && p.Addr != nil && isLoopback(p) {
+	if IsInProcess(ctx) {
 		return jsonCopies
 	}
 	s, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ EncodesInParts() bool })
@@ -47,6 +47,12 @@ func ResponseCopies(ctx context.Context, inParts bool) int64 {
 		return 1
 	}
 	return wholeCopies
+}
+
+// IsInProcess reports whether a call comes from a part of this process, such as the JSON gateway.
+func IsInProcess(ctx context.Context) bool {
+	p, ok := peer.FromContext(ctx)
+	return ok && p.Addr != nil && isLoopback(p)
 }
 
 // deliveryOf returns the request.Delivery of a response, through which request.Budget sees how much

@@ -276,8 +276,7 @@ func (f *frontend) serveWhenReady(m *Member, l *listener, traffic string, ep rpc
 	})
 }
 
-// endSlowResponses ends responses that clients read too slowly, if other responses are refused
-// because too little memory is left for them.
+// endSlowResponses ends responses that clients read too slowly, if other requests wait for memory.
 func (m *Member) endSlowResponses(ctx context.Context) error {
 	m.serving.responseBudget.Run(ctx, m.lg)
 	return nil

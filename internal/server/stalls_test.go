@@ -133,15 +133,8 @@ func (w *stallingWay) try(ctx context.Context, m *Member) error {
 		{Key: []byte("size/5120")}, {Key: []byte("k00")},
 		{Key: []byte("k"), RangeEnd: []byte("l"), Limit: 4}, everything(),
 	} {
-		refusals := 0
-		for {
-			_, err := pb.NewKVClient(conn).Range(ctx, r, grpc.MaxCallRecvMsgSize(1<<30))
-			if err == nil {
-				break
-			}
-			if refusals++; status.Code(err) != codes.ResourceExhausted {
-				return fmt.Errorf("another client's %v after %d refusals: %w", r, refusals, err)
-			}
+		if _, err := pb.NewKVClient(conn).Range(ctx, r, grpc.MaxCallRecvMsgSize(1<<30)); err != nil {
+			return fmt.Errorf("another client's %v: %w", r, err)
 		}
 	}
 	if stalled.companions != nil {

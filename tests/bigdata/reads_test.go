@@ -7,7 +7,6 @@ import (
 	"io"
 	"math"
 	"strings"
-	"sync/atomic"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -94,7 +93,6 @@ func (mt *memberTest) floodReads(ctx context.Context) error {
 	// do not fit.
 	most := max(1, min(int64(mt.keys), mt.limit/2/8*2/5/valueBytes))
 	_, end := keyRange()
-	var answered, refused atomic.Int64
 	group, ctx := errgroup.WithContext(ctx)
 	for i := range clients {
 		kv := mt.rawKV()
@@ -103,26 +101,16 @@ func (mt *memberTest) floodReads(ctx context.Context) error {
 				res, err := kv.Range(ctx, &pb.RangeRequest{
 					Key: []byte(key(i)), RangeEnd: []byte(end), Limit: most, Serializable: i%2 == 0,
 				})
-				switch {
-				case err == nil && len(res.GetKvs()) > 0:
-					answered.Add(1)
-				case status.Code(err) == codes.ResourceExhausted &&
-					strings.Contains(err.Error(), "etcdserver: too many requests"):
-					refused.Add(1)
-				default:
+				if err != nil {
 					return fmt.Errorf("client %d: %w", i, err)
+				}
+				if len(res.GetKvs()) == 0 {
+					return fmt.Errorf("client %d got no keys", i)
 				}
 			}
 			return nil
 		})
 	}
 	group.Go(func() error { return mt.readKeys(ctx) })
-	if err := group.Wait(); err != nil {
-		return err
-	}
-	fmt.Printf("  %d ranges of %d keys were answered, %d refused\n", answered.Load(), most, refused.Load())
-	if answered.Load() == 0 || refused.Load() == 0 {
-		return errors.New("a budget answers some and refuses some")
-	}
-	return nil
+	return group.Wait()
 }

@@ -214,7 +214,18 @@ func failHealthCheck(res any, err error) error {
 
 // forward has another member execute a request, and returns the response. If no member accepts the
 // request, the error is request.ErrNotForwarded. Any other error is meant for the client.
-func (s *Services) forward(ctx context.Context, method string, req proto.Message) (_ *encodedResponse, err error) {
+func (s *Services) forward(ctx context.Context, method string, req proto.Message) (*encodedResponse, error) {
+	// A read that must wait for memory drops the response, and is forwarded again. Otherwise it
+	// would hold the other member's memory meanwhile.
+	return withMemory(ctx, s, req, func(granted *request.Reservation) (*encodedResponse, error) {
+		return s.forwardOnce(ctx, method, req, granted)
+	})
+}
+
+// forwardOnce is one attempt of forward.
+func (s *Services) forwardOnce(
+	ctx context.Context, method string, req proto.Message, granted *request.Reservation,
+) (_ *encodedResponse, err error) {
 	call, err := s.describeCall(ctx, method, req)
 	if err != nil {
 		return nil, err
@@ -222,7 +233,7 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 
 	// This member's --max-response-bytes does not apply. The executing member has already checked a
 	// read against its own limit, and responses to writes are exempt.
-	reserved := s.newReserver(ctx)
+	reserved := s.newReserver(ctx, granted)
 	reserved.maxBytes = maxResponseSize
 	defer func() {
 		if err != nil { // no response takes over the reservation
@@ -240,7 +251,7 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 	})
 
 	switch {
-	case reserveErr != nil: // err is that same error, and the client gets it
+	case reserveErr != nil: // err is that same error
 		return nil, err
 	case err != nil:
 		return nil, s.handleNoAnswer(ctx, method, req, err)
@@ -248,6 +259,10 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 		return nil, refusal.FromMessage(refusal.Reason(res.Reason), res.Error)
 	case res.Code != uint32(codes.OK): // the other member has answered with another error
 		return nil, status.Error(codes.Code(res.Code), res.Error)
+	}
+
+	if err := reserved.resizeToMessage(len(res.Message)); err != nil {
+		return nil, err
 	}
 	return s.adoptResponse(res.Message, reserved.reservationHolder)
 }
@@ -269,14 +284,15 @@ func (s *Services) handleNoAnswer(ctx context.Context, method string, req proto.
 	return s.reportUnknownOutcome(ctx, method, req) // the other member may have executed the request
 }
 
-// reserveForwarded reserves the memory for a response of another member. Only a read may be refused
+// reserveForwarded reserves the memory for a response of another member. Only a read may fail
 // for lack of memory, because other requests have already taken effect.
 func reserveForwarded(r *reserver, req any, bytes int64) error {
 	_, isRead := req.(*pb.RangeRequest)
 	if txn, ok := req.(*pb.TxnRequest); isRead || ok && IsReadOnly(txn) {
 		return r.Reserve(bytes, bytes)
 	}
-	return r.resizeToMessage(int(bytes))
+	r.reservation = r.budget.Resize(r.reservation, bytes)
+	return checkSize(bytes, r.maxBytes)
 }
 
 // describeCall returns the call that is sent to the executing member. The call has the encoded

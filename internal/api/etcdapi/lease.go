@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config/limit"
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -59,6 +60,15 @@ func leaseServiceDesc() *grpc.ServiceDesc {
 // timeToLive is the handler of LeaseTimeToLive. If the lease does not exist, the response has the
 // TTL -1.
 func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveRequest) (any, error) {
+	return withMemory(ctx, s.Services, r, func(granted *request.Reservation) (any, error) {
+		return s.readTimeToLive(ctx, r, s.newReserver(ctx, granted))
+	})
+}
+
+// readTimeToLive is one attempt of timeToLive.
+func (s leaseServer) readTimeToLive(
+	ctx context.Context, r *pb.LeaseTimeToLiveRequest, reserved *reserver,
+) (any, error) {
 	if err := s.authorizeSignedIn(ctx); err != nil {
 		return nil, err
 	}
@@ -89,7 +99,7 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 		return nil, err
 	}
 	res.Header = s.responseHeader(rev)
-	return s.encodeTimeToLive(ctx, res, keys)
+	return encodeTimeToLive(res, keys, reserved)
 }
 
 // remainingSeconds returns the remaining time of a lease, rounded toward zero as in etcd.
@@ -106,17 +116,15 @@ func remainingSeconds(t lease.TimeToLive) int64 {
 
 // encodeTimeToLive adds keys to res, and returns res as an *encodedResponse whose memory is
 // reserved.
-func (s leaseServer) encodeTimeToLive(
-	ctx context.Context, res *pb.LeaseTimeToLiveResponse, keys []string,
-) (any, error) {
+func encodeTimeToLive(res *pb.LeaseTimeToLiveResponse, keys []string, reserved *reserver) (any, error) {
 	// Memory is reserved before the keys are copied. The copies count both as allocated memory and
 	// as length of the response, so Reserve gets their size twice.
-	reserved := s.newReserver(ctx)
 	keyBytes := int64(0)
 	for _, k := range keys {
 		keyBytes += int64(messageSize(len(k)))
 	}
 	if err := reserved.Reserve(keyBytes, keyBytes); err != nil {
+		reserved.reservation.Release()
 		return nil, err
 	}
 	for _, k := range keys {

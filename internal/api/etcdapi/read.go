@@ -8,7 +8,6 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -32,11 +31,20 @@ const (
 
 // rangeView checks the request of a Range, and returns the view from which readRange can answer it.
 // The caller must release the view.
-func (s *Services) rangeView(ctx context.Context, r *pb.RangeRequest) (*state.View, error) {
+func (s *Services) rangeView(
+	ctx context.Context, r *pb.RangeRequest, granted *request.Reservation,
+) (*state.View, error) {
 	if err := checkRange(r); err != nil {
 		return nil, err
 	}
-	return s.readView(ctx, !r.GetSerializable())
+	return s.readView(ctx, needsReadIndex(r.GetSerializable(), granted))
+}
+
+// needsReadIndex reports whether an attempt of withMemory must ask the leader before it reads. Only
+// the first one must, because later views are at least as new. So no memory is held while the
+// leader is asked.
+func needsReadIndex(serializable bool, granted *request.Reservation) bool {
+	return !serializable && granted == nil
 }
 
 // readRange checks the client's permission, and answers a Range from the view v.
@@ -44,8 +52,10 @@ func (s *Services) rangeView(ctx context.Context, r *pb.RangeRequest) (*state.Vi
 // It runs either on a worker or on the goroutine that reads the connection (request.MayBlock tells
 // which). The latter must not block, so it reads only short responses whose values are in memory.
 // For other responses, readRange returns request.ErrWouldBlock there, and the caller must leave the
-// request to a worker.
-func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.View) (*rangeResponse, error) {
+// request to a worker. Only a worker can have memory that withMemory has granted.
+func (s *Services) readRange(
+	ctx context.Context, r *pb.RangeRequest, v *state.View, granted *request.Reservation,
+) (*rangeResponse, error) {
 	who, err := s.authorizeRead(ctx, v.Auth, r.GetKey(), r.GetRangeEnd())
 	if err != nil {
 		return nil, err
@@ -60,6 +70,8 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 	o.Buffer = answer.backing[:0] // saves an allocation if the result has a single key-value
 
 	if request.MayBlock(ctx) {
+		answer.reservation, answer.relay = granted, s.relayOf(ctx)
+
 		// A read on a worker may take long, so it must stop when the request ends.
 		o.Canceled = func() bool { return ctx.Err() != nil }
 		if len(o.End) > 0 { // the response can be large
@@ -79,31 +91,31 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 		return nil, ctx.Err()
 	case request.MayBlock(ctx): // this is already the worker, so the error is final
 		return nil, err
-	case errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests): // other responses use up the budget
-		return nil, err
 	}
 
 	// The read has failed on the goroutine of the connection, typically because the response is too
-	// long or a value is not in memory. A worker repeats the read without these restrictions.
+	// long, must wait for the budget, or has a value that is not in memory. A worker repeats it.
 	return nil, request.ErrWouldBlock
 }
 
 // rangeKeys is the gRPC handler of Range. It runs on a worker, and answers the requests that
 // tryRange has not taken.
 func (s kvServer) rangeKeys(ctx context.Context, r *pb.RangeRequest) (any, error) {
-	v, err := s.rangeView(ctx, r)
-	if err != nil {
-		return nil, err
-	}
-	defer v.Release()
+	return withMemory(ctx, s.Services, r, func(granted *request.Reservation) (any, error) {
+		v, err := s.rangeView(ctx, r, granted)
+		if err != nil {
+			return nil, err
+		}
+		defer v.Release()
 
-	begun := time.Now()
-	answer, err := s.readRange(ctx, r, v)
-	request.StagesOf(ctx).Read = time.Since(begun)
-	if err != nil {
-		return nil, err
-	}
-	return answer, nil
+		begun := time.Now()
+		answer, err := s.readRange(ctx, r, v, granted)
+		request.StagesOf(ctx).Read += time.Since(begun)
+		if err != nil {
+			return nil, err
+		}
+		return answer, nil
+	})
 }
 
 // tryRange is the fast path of a small Range. It runs on the goroutine that reads the connection,
@@ -123,7 +135,7 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 		return false
 	}
 
-	v, err := s.rangeView(c.Call, &r)
+	v, err := s.rangeView(c.Call, &r, nil)
 	if errors.Is(err, request.ErrWouldBlock) {
 		// The read has to wait, so TryRead queues it. A single goroutine answers all queued reads,
 		// and verifying tokens would slow it down. So with auth on, the handler serves the read.
@@ -137,7 +149,7 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 	var answer *rangeResponse
 	if err == nil {
 		defer v.Release()
-		answer, err = s.readRange(c.Call, &r, v)
+		answer, err = s.readRange(c.Call, &r, v, nil)
 	}
 
 	// answer is passed twice: it also describes the call for the slow-request log, even if nil.
@@ -219,7 +231,7 @@ func (w *waitingRange) readNow(c rpc.NonBlockingCall) (*rangeResponse, error) {
 		return nil, err
 	}
 	defer v.Release()
-	return w.readRange(c.Call, &r, v)
+	return w.readRange(c.Call, &r, v, nil)
 }
 
 // Stages implements rpc.CallDescriber.
@@ -240,8 +252,15 @@ func (s kvServer) txn(ctx context.Context, r *pb.TxnRequest) (any, error) {
 	if err := s.checkTxn(ctx, r); err != nil {
 		return nil, err
 	}
+	return withMemory(ctx, s.Services, r, func(granted *request.Reservation) (any, error) {
+		return s.readTxn(ctx, r, granted)
+	})
+}
 
-	v, err := s.readView(ctx, !isSerializable(r))
+// readTxn checks the client's permissions, and returns the response to a transaction that only
+// reads. granted comes from withMemory.
+func (s kvServer) readTxn(ctx context.Context, r *pb.TxnRequest, granted *request.Reservation) (answer any, err error) {
+	v, err := s.readView(ctx, needsReadIndex(isSerializable(r), granted))
 	if err != nil {
 		return nil, err
 	}
@@ -258,12 +277,7 @@ func (s kvServer) txn(ctx context.Context, r *pb.TxnRequest) (any, error) {
 		return nil, err
 	}
 
-	return s.readTxn(ctx, r, v)
-}
-
-// readTxn returns the response to a transaction that only reads, with the data of a view.
-func (s kvServer) readTxn(ctx context.Context, r *pb.TxnRequest, v *state.View) (answer any, err error) {
-	reserved := s.newReserver(ctx)
+	reserved := s.newReserver(ctx, granted)
 	defer func() {
 		// After an error or a panic, no response takes over the reservation. A failed buildResponse
 		// has already released it, but a second Release does nothing.
@@ -274,7 +288,7 @@ func (s kvServer) readTxn(ctx context.Context, r *pb.TxnRequest, v *state.View) 
 
 	begun := time.Now()
 	res := v.ReadTxn(r, reserved, func() bool { return ctx.Err() != nil })
-	request.StagesOf(ctx).Read = time.Since(begun)
+	request.StagesOf(ctx).Read += time.Since(begun)
 	if errors.Is(res.Err, mvcc.ErrCanceled) {
 		return nil, ctx.Err()
 	}
@@ -283,7 +297,7 @@ func (s kvServer) readTxn(ctx context.Context, r *pb.TxnRequest, v *state.View) 
 	}
 
 	response := &kvResponse{}
-	if err := s.buildResponse(response, res, reserved.reservation); err != nil {
+	if err := s.buildResponse(response, res, *reserved); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -320,7 +334,7 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 
 	// If the client has set a sort order, it is ascending by key, which needs no sorting.
 	o.Order = mvcc.SortNone
-	c := chunkedRange{kvServer: s, stream: stream, reserved: s.newReserver(stream.Context()), next: o}
+	c := chunkedRange{kvServer: s, stream: stream, reserved: &reserver{}, next: o}
 
 	// The client's limit applies to the whole stream. Each chunk has smaller limits of its own.
 	c.wanted = o.Limit
@@ -330,12 +344,10 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 	c.next.Limit = min(firstChunkKeys, c.wanted)
 	c.next.MaxBytes = s.maxChunkBytes()
 
-	c.permit = s.permitStream(stream.Context(), o.Key, o.End)
-
 	// Release the reservation if the stream ends early. Otherwise sendLast has given it to the last
 	// message and set the field to nil, so that Release does nothing.
 	defer func() { c.reserved.reservation.Release() }()
-	return toStatus(c.sendChunks(!r.GetSerializable()))
+	return toStatus(c.sendChunks(r))
 }
 
 // chunkedRange is a range that is sent in several messages, the chunks. All chunks have the data of
@@ -345,9 +357,10 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 // ascending order. etcd sorts each chunk separately, and so skips some keys and repeats others.
 //
 // No view is held between two chunks, so a compaction can end the stream with ErrCompacted. The
-// stream has a reservation for the chunks in flight. Chunks grow up to the size of the largest
-// request while the budget has room, and otherwise keep their size. So a stream that has begun is
-// never refused, and it exceeds the budget by at most request.MinStreamChunk or one key-value.
+// stream has a reservation for the chunks in flight, and waits for it before the first one. Chunks
+// grow up to the size of the largest request while the budget has room, and otherwise shrink. So a
+// stream that has begun never waits, and it exceeds the budget by at most request.MinStreamChunk or
+// one key-value.
 type chunkedRange struct {
 	kvServer
 	stream   grpc.ServerStream
@@ -359,25 +372,24 @@ type chunkedRange struct {
 	revision     int64             // the current revision when the first chunk was read, 0 before
 }
 
-// sendChunks reads and sends one chunk after the other. linearizable applies only to the first
-// chunk. The later chunks are read at the revision of the first one, which this member already has.
-func (c *chunkedRange) sendChunks(linearizable bool) error {
+// sendChunks reads and sends one chunk of the request r after the other.
+func (c *chunkedRange) sendChunks(r *pb.RangeRequest) error {
+	res, err := c.readFirstChunk(r)
+	if err != nil {
+		return err
+	}
+
 	for {
-		isFirst := c.revision == 0 // readChunk sets the revision
-		res, err := c.readChunk(linearizable && isFirst)
-		if err != nil {
-			return err
-		}
 		c.sent += int64(len(res.KVs))
 
 		if isLast := !res.More || c.sent >= c.wanted; isLast {
 			return c.sendLast(&res)
 		}
 
-		// More chunks follow, so the stream keeps its reservation. growChunks may enlarge it, and
+		// More chunks follow, so the stream keeps its reservation. resizeChunks adjusts it, and
 		// sets the byte limit of the next chunk.
 		chunkBytes := int64(kvsSize(res.KVs))
-		c.growChunks(chunkBytes)
+		c.resizeChunks(chunkBytes)
 		if err := rpc.SendReserved(c.stream, c.reserved.reservation, chunkMessage(&res)); err != nil {
 			return err
 		}
@@ -390,7 +402,26 @@ func (c *chunkedRange) sendChunks(linearizable bool) error {
 		}
 		c.next.Key = append(bytes.Clone(lastKV.Key), 0) // the first possible key after the last one that was sent
 		c.next.Limit = min(nextChunkKeys(c.next.Limit, chunkBytes, c.next.MaxBytes), c.wanted-c.sent)
+
+		// The chunk is read at the revision of the first one, which this member already has.
+		if res, err = c.readChunk(localRead); err != nil {
+			return err
+		}
 	}
+}
+
+// readFirstChunk reads the first chunk of the request r, as soon as there is memory for it.
+func (c *chunkedRange) readFirstChunk(r *pb.RangeRequest) (mvcc.RangeResult, error) {
+	ctx := c.stream.Context()
+	return withMemory(ctx, c.Services, r, func(granted *request.Reservation) (mvcc.RangeResult, error) {
+		c.reserved = c.newReserver(ctx, granted)
+		c.permit = c.permitStream(ctx, c.next.Key, c.next.End)
+		res, err := c.readChunk(needsReadIndex(r.GetSerializable(), granted))
+		if err != nil {
+			c.reserved.reservation.Release()
+		}
+		return res, err
+	})
 }
 
 // sendLast sends the last chunk. Its message takes over the stream's reservation, which the
@@ -411,14 +442,17 @@ func (s *Services) maxChunkBytes() int64 {
 	return min(int64(s.options.Live.Load().MaxRequestBytes), s.maxResponseBytes()/2)
 }
 
-// growChunks enlarges the stream's reservation as far as the budget has room, and sets
+// resizeChunks adjusts the stream's reservation to the room in the budget, and sets
 // c.next.MaxBytes to the next chunk's share of it. size is the bytes of the chunk that was just
 // read. It aims at chunks of four times that size, between a minimum and maxChunkBytes.
-func (c *chunkedRange) growChunks(size int64) {
+func (c *chunkedRange) resizeChunks(size int64) {
 	want := chunksInFlight * min(c.maxChunkBytes(), max(4*size, request.MinStreamChunk/chunksInFlight))
-	var granted int64
-	c.reserved.reservation, granted = c.reserved.budget.GrowChunk(c.reserved.reservation, want)
-	c.next.MaxBytes = granted / chunksInFlight
+
+	// A stream may last long, so it must not take the place of the budget's largest response.
+	budget := c.reserved.budget
+	room := budget.ChunkRoom(c.reserved.reservation, min(want, budget.LargeResponse()))
+	c.reserved.reservation = budget.Resize(c.reserved.reservation, max(room, size))
+	c.next.MaxBytes = room / chunksInFlight
 }
 
 // readChunk checks the permission and reads the next chunk. If the first chunk is the whole
@@ -434,7 +468,7 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 		return res, err
 	}
 
-	// Only the first chunk reserves memory here, and so may be refused. growChunks reserves for the
+	// Only the first chunk reserves memory here, and so may wait. resizeChunks reserves for the
 	// others.
 	isFirst := c.revision == 0
 	o := c.next

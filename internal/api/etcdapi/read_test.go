@@ -163,20 +163,19 @@ func TestNonBlockingRangeAuth(t *testing.T) {
 	require.Zero(t, member.later.Load(), "who waits is not known")
 }
 
-// TestNonBlockingRefusal: a read that is refused on the connection's reader is not repeated by the
-// handler, and counts once.
-func TestNonBlockingRefusal(t *testing.T) {
+// TestNonBlockingReadWaits: a read for which the connection's reader finds no memory waits in the
+// handler.
+func TestNonBlockingReadWaits(t *testing.T) {
 	f := newFixture(t)
 	b := f.putLargeValues(1, 8<<10, 1<<20)
 	defer b.Resize(nil, 1<<20).Release()
 	defer b.Resize(nil, 1<<20).Release() // the first one leaves room for others
-	kv, member, _ := f.nonBlockingClient()
-	_, err := kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k0000")})
-	require.Equal(t, rpctypes.ErrGRPCRequestTooManyRequests.Error(), fmt.Sprint(err))
-	require.EqualValues(t, 1, member.answers.Load())
-	require.EqualValues(t, 1, b.Refused())
+	kv, _, _ := f.nonBlockingClient()
+	requireWaits(f.ctx, t, b, "get", func(ctx context.Context) error {
+		return errorOf(kv.Range(ctx, &pb.RangeRequest{Key: []byte("k0000")}))
+	})
 	before := len(f.member.reads)
-	_, err = kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k0000"), Revision: 100})
+	_, err := kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k0000"), Revision: 100})
 	require.Equal(t, rpctypes.ErrGRPCFutureRev.Error(), fmt.Sprint(err))
 	require.Len(t, f.member.reads, before+1)
 }

@@ -3,7 +3,6 @@ package etcdapi
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
@@ -12,6 +11,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -152,8 +152,76 @@ func awaitUsed(t *testing.T, b *request.Budget, used func(int64) bool) {
 
 func isZero(n int64) bool { return n == 0 }
 
+// requireWaits makes a request, requires that it waits for memory, and cancels it.
+func requireWaits(ctx context.Context, t *testing.T, b *request.Budget, name string, ask func(context.Context) error) {
+	t.Helper()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	done := make(chan error, 1)
+	go func() { done <- ask(ctx) }()
+	require.Eventually(t, func() bool { return b.Waiting() == 1 || len(done) > 0 }, time.Minute, time.Millisecond)
+
+	cancel()
+	require.Equal(t, codes.Canceled, status.Code(<-done), name)
+	awaitWaiting(t, b, 0)
+}
+
+func awaitWaiting(t *testing.T, b *request.Budget, n int) {
+	t.Helper()
+	require.Eventually(t, func() bool { return b.Waiting() == int64(n) }, time.Minute, time.Millisecond)
+}
+
+// TestWaitingRequests: each kind of request is answered after its wait, with the permissions that
+// its user has by then.
+func TestWaitingRequests(t *testing.T) {
+	all := &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("b")}
+	txn := func(text string) func(*secured) error {
+		return func(s *secured) error { return errorOf(s.kv.Txn(s.u, parse(t, &pb.TxnRequest{}, expand(text)))) }
+	}
+	for name, ask := range map[string]func(*secured) error{
+		"range": func(s *secured) error { return errorOf(s.kv.Range(s.u, all)) },
+		"read":  txn(`success:R("a" range_end:"b")`),
+		"write": txn(`success:P("a") success:R("a" range_end:"b")`),
+		"delete": func(s *secured) error {
+			return errorOf(s.kv.DeleteRange(s.u, &pb.DeleteRangeRequest{Key: all.Key, RangeEnd: all.RangeEnd, PrevKv: true}))
+		},
+		"lease": func(s *secured) error {
+			return errorOf(s.lease.LeaseTimeToLive(s.u, &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true}))
+		},
+		"stream": func(s *secured) error {
+			stream, err := s.kv.RangeStream(s.u, all)
+			if err != nil {
+				return err
+			}
+			return errorOf(stream.Recv())
+		},
+	} {
+		for _, want := range []codes.Code{codes.OK, codes.PermissionDenied} {
+			t.Run(fmt.Sprint(name, " ", want), func(t *testing.T) {
+				s := newSecured(t)
+				b := s.putLargeValues(0, 0, 1<<20)
+				require.NoError(t, errorOf(s.lease.LeaseGrant(s.root, &pb.LeaseGrantRequest{ID: 7, TTL: 60})))
+				long := &pb.PutRequest{Key: bytes.Repeat([]byte("a"), 300<<10), Lease: 7}
+				require.NoError(t, errorOf(s.kv.Put(s.root, long)))
+
+				held, done := b.Resize(nil, 1<<20), make(chan error, 1)
+				go func() { done <- ask(s) }()
+				awaitWaiting(t, b, 1)
+				require.Equal(t, held.Bytes(), b.Used(), "a waiting request holds memory")
+				if want == codes.PermissionDenied {
+					require.NoError(t, errorOf(s.auth.RoleDelete(s.root, &pb.AuthRoleDeleteRequest{Role: "r"})))
+				}
+
+				held.Release()
+				require.Equal(t, want, status.Code(<-done))
+				awaitUsed(t, b, isZero)
+			})
+		}
+	}
+}
+
 // TestResponsesInProgress: responses to clients that do not read keep their memory reserved, and
-// further requests are refused when the budget is exhausted.
+// further requests wait when the budget is exhausted.
 func TestResponsesInProgress(t *testing.T) {
 	forEachTransport(t, func(t *testing.T, grpcGo bool) {
 		f := newFixture(t)
@@ -174,30 +242,27 @@ func TestResponsesInProgress(t *testing.T) {
 		require.Less(t, b.Used(), int64(3*answer+answer/4))
 
 		busy := dial()
-		requests := map[string]func() error{
-			"range": func() error { return errorOf(busy.kv.Range(f.ctx, everything)) },
-			"transaction": func() error {
-				return errorOf(busy.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:R("k" range_end:"l")`))))
+		requests := map[string]func(ctx context.Context) error{
+			"range": func(ctx context.Context) error { return errorOf(busy.kv.Range(ctx, everything)) },
+			"transaction": func(ctx context.Context) error {
+				return errorOf(busy.kv.Txn(ctx, parse(t, &pb.TxnRequest{}, expand(`success:R("k" range_end:"l")`))))
 			},
-			"transaction that writes": func() error {
-				return errorOf(busy.kv.Txn(f.ctx,
+			"transaction that writes": func(ctx context.Context) error {
+				return errorOf(busy.kv.Txn(ctx,
 					parse(t, &pb.TxnRequest{}, expand(`success:P("x" "1") success:R("k" range_end:"l")`))))
 			},
-			"delete": func() error {
-				return errorOf(busy.kv.DeleteRange(f.ctx,
+			"delete": func(ctx context.Context) error {
+				return errorOf(busy.kv.DeleteRange(ctx,
 					&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}))
 			},
 		}
 		for name, ask := range requests {
-			err := ask()
-			require.Equal(t, codes.ResourceExhausted, status.Code(err), name)
-			require.Equal(t, rpctypes.ErrGRPCRequestTooManyRequests.Error(), err.Error(), name)
+			requireWaits(f.ctx, t, b, name, ask)
 		}
-		require.EqualValues(t, len(requests), b.Refused())
-		require.Less(t, b.Used(), int64(3*answer+answer/4), "what was refused is not counted")
+		require.Less(t, b.Used(), int64(3*answer+answer/4), "a canceled request is counted")
 		count, err := busy.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true})
 		require.NoError(t, err)
-		require.EqualValues(t, 64, count.GetCount(), "what was refused changed something")
+		require.EqualValues(t, 64, count.GetCount(), "a canceled request changed something")
 		_, err = busy.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k0001")})
 		require.NoError(t, err, "what fits is answered")
 
@@ -335,9 +400,9 @@ func TestStreamIsBounded(t *testing.T) {
 		_, err = stream.Recv()
 		require.NoError(t, err)
 		slow.pause()
-		awaitUsed(t, b, func(n int64) bool { return n == 2*piece })
+		awaitUsed(t, b, func(n int64) bool { return n == piece })
 
-		// Another client takes the rest of the budget and more, so that a third one may be refused.
+		// Another client takes so much of the budget that a third one gets small pieces.
 		hog := dial()
 		_, err = hog.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k")})
 		require.NoError(t, err)
@@ -347,7 +412,7 @@ func TestStreamIsBounded(t *testing.T) {
 			_, err := hog.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), Limit: 30})
 			gone <- err
 		}()
-		awaitUsed(t, b, func(n int64) bool { return n > 3*piece })
+		awaitUsed(t, b, func(n int64) bool { return n > 2*piece })
 		third, err := dial().kv.RangeStream(f.ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l")})
 		require.NoError(t, err)
 		keys := 0
@@ -355,23 +420,18 @@ func TestStreamIsBounded(t *testing.T) {
 			var res *pb.RangeStreamResponse
 			if res, err = third.Recv(); err == nil {
 				keys += len(res.GetRangeResponse().GetKvs())
-				// a quarter is for others than the largest
-				require.LessOrEqual(t, b.Used(), int64(5*piece+request.MinStreamChunk))
+				require.LessOrEqual(t, b.Used(), b.Limit())
 			}
 		}
-		if !errors.Is(err, io.EOF) {
-			require.Equal(t, rpctypes.ErrGRPCRequestTooManyRequests.Error(), err.Error())
-		} else {
-			require.Equal(t, 300, keys)
-		}
+		require.ErrorIs(t, err, io.EOF)
+		require.Equal(t, 300, keys)
 		slow.resume()
 		sum := 10
 		for err = nil; err == nil; {
 			var res *pb.RangeStreamResponse
 			if res, err = stream.Recv(); err == nil {
 				sum += len(res.GetRangeResponse().GetKvs())
-				// a quarter is for others than the largest
-				require.LessOrEqual(t, b.Used(), int64(5*piece+request.MinStreamChunk))
+				require.LessOrEqual(t, b.Used(), b.Limit())
 			}
 		}
 		require.ErrorIs(t, err, io.EOF)
@@ -459,7 +519,7 @@ func repeatNumbered(n int, text string) string {
 	return b.String()
 }
 
-// TestWritesAreMeasured: a transaction is refused before it enters the log if there is no memory
+// TestWritesAreMeasured: a transaction waits before it enters the log if there is no memory
 // for the values that it loads or returns.
 func TestWritesAreMeasured(t *testing.T) {
 	f := newFixture(t)
@@ -481,8 +541,8 @@ func TestWritesAreMeasured(t *testing.T) {
 		"ranges of what it writes": `success:P("x" value:"` + strings.Repeat("v", 32<<10) + `")` +
 			repeatNumbered(40, `success:R("x" range_end:"y")`),
 	} {
-		_, err := f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(text)))
-		require.Equal(t, rpctypes.ErrGRPCRequestTooManyRequests.Error(), fmt.Sprint(err), name)
+		txn := parse(t, &pb.TxnRequest{}, expand(text))
+		requireWaits(f.ctx, t, b, name, func(ctx context.Context) error { return errorOf(f.kv.Txn(ctx, txn)) })
 		require.EqualValues(t, 1<<20, b.Used(), name)
 	}
 	require.Equal(t, before, f.member.proposed)
@@ -543,7 +603,7 @@ func TestMeasuringComesAfterPermission(t *testing.T) {
 		require.Equal(t, rpctypes.ErrGRPCInvalidAuthToken.Error(),
 			fmt.Sprint(call(metadata.AppendToOutgoingContext(s.ctx, rpctypes.TokenFieldNameGRPC, "nonsense"))), name)
 		require.Equal(t, rpctypes.ErrGRPCPermissionDenied.Error(), fmt.Sprint(call(s.u)), name)
-		require.Equal(t, rpctypes.ErrGRPCRequestTooManyRequests.Error(), fmt.Sprint(call(s.root)), name)
+		requireWaits(s.root, t, b, name, call)
 	}
 	// Permissions for the keys of a lease are only checked when the transaction is applied.
 	require.NoError(t, errorOf(s.lease.LeaseGrant(s.root, &pb.LeaseGrantRequest{ID: 7, TTL: 60})))

@@ -467,7 +467,7 @@ func TestAllocations(t *testing.T) {
 		if !state.DecodeRange(get, &r) || !isSmallRange(&r) {
 			t.Error("it is left to the handler")
 		}
-		answer, err := f.services.readRange(onReader, &r, v)
+		answer, err := f.services.readRange(onReader, &r, v, nil)
 		if err != nil || len(answer.AppendTo(buf)) < 100 {
 			t.Errorf("%v is the answer, %v", answer, err)
 		}

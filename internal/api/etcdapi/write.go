@@ -32,7 +32,7 @@ type write struct {
 	answer   kvResponse // the memory of response, except for a grant
 
 	// reserver holds the memory that reserveResponse has reserved. It is nil if the write returns
-	// at most one key-value, or if its user lacks a permission.
+	// at most one key-value.
 	reserver *reserver
 
 	// undoAdmitLease undoes admitLease if the lease is not granted; nil if there is nothing to
@@ -42,8 +42,9 @@ type write struct {
 
 // prepare runs every check that precedes the proposal of a write, in etcd's order. It also puts the
 // user and the auth revision into the request's header. New checks of writes belong here. Errors:
-// request.ErrWouldBlock, or the error for the client.
-func (w *write) prepare(ctx context.Context) error {
+// request.ErrWouldBlock, a request.NoRoomError, or the error for the client. granted comes from
+// withMemory.
+func (w *write) prepare(ctx context.Context, granted *request.Reservation) error {
 	// Space is checked first, as in etcd: if the request is invalid as well, the client gets
 	// ErrNoSpace.
 	if err := w.member.Admit(ctx, &w.req); err != nil {
@@ -63,7 +64,7 @@ func (w *write) prepare(ctx context.Context) error {
 	if w.req.LeaseGrant != nil {
 		return w.prepareGrant(ctx, who, users)
 	}
-	if err := w.reserveResponse(ctx, who); err != nil {
+	if err := w.reserveResponse(ctx, who, granted); err != nil {
 		return err
 	}
 	return w.checkPrefixLimits(who, users)
@@ -116,7 +117,7 @@ func grantBody(r *pb.LeaseGrantRequest) request.Body {
 // current data. This must happen before the proposal, because a write in the log cannot be refused
 // any more. If the user lacks a permission, nothing is reserved: the write is rejected when it is
 // applied. It returns request.ErrWouldBlock if it needs an estimate and ctx forbids blocking.
-func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
+func (w *write) reserveResponse(ctx context.Context, who auth.Identity, granted *request.Reservation) error {
 	// A write that returns at most one key-value needs no reservation, because the size limit of
 	// requests bounds that key-value. A nil txn means such a write too.
 	txn := w.txnForEstimate()
@@ -133,14 +134,16 @@ func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 		return err
 	}
 	defer v.Release()
+
+	w.reserver = w.newReserver(ctx, granted)
 	if v.CheckTxn(who, txn) != nil {
 		return nil // the applier rejects the write
 	}
-
-	// reserveTxn may fail after it has reserved a part. w.reserver stays set then, so that handle
-	// releases that part.
-	w.reserver = w.newReserver(ctx)
-	return w.reserver.reserveTxn(v.KV, txn)
+	if err := w.reserver.reserveTxn(v.KV, txn); err != nil {
+		w.reserver.reservation.Release()
+		return err
+	}
+	return nil
 }
 
 // txnForEstimate returns the write as a transaction, from which the size of its response can be
@@ -175,9 +178,9 @@ func (w *write) setResponse(res request.Result, err error) error {
 		return nil
 	}
 
-	var reserved *request.Reservation
+	reserved := reserver{budget: w.options.ResponseBudget}
 	if w.reserver != nil {
-		reserved = w.reserver.reservation
+		reserved = *w.reserver
 	}
 	if err := w.buildResponse(&w.answer, res, reserved); err != nil {
 		return err
@@ -204,7 +207,9 @@ func (w *write) handle(ctx context.Context) (any, error) {
 		}
 	}()
 
-	if err := w.prepare(ctx); err != nil {
+	// After a wait for memory all checks run again, because users or free space may have changed.
+	prepare := func(granted *request.Reservation) (any, error) { return nil, w.prepare(ctx, granted) }
+	if _, err := withMemory(ctx, w.Services, &w.req, prepare); err != nil {
 		return nil, err
 	}
 	res, proposeErr := w.member.Propose(ctx, &w.req)
@@ -259,7 +264,7 @@ func (w *earlyWrite) tryHandle() bool {
 		}
 	}
 
-	err := w.prepare(w.call.Call)
+	err := w.prepare(w.call.Call, nil)
 	if w.line != nil {
 		// Fill in the audit line even if prepare has failed. If req.Header is still nil,
 		// prepare has failed before it knew the caller.

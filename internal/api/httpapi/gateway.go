@@ -185,71 +185,37 @@ func (r *limitedReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// jsonMemoryFactor says how much memory a response needs while it is converted to JSON, as a
-// multiple of the size of its gRPC message. This covers the decoded message, the JSON, which is a
-// third longer, and the smaller buffers from which the JSON was copied while it grew.
-const jsonMemoryFactor = 4
-
-// reservingConn is a gRPC connection that reserves memory for each large response, because the
-// gateway needs memory to convert the response to JSON. serveRequest releases the reservation when
-// the HTTP request ends. No memory is reserved for streams, because their messages are small.
+// reservingConn is a gRPC connection that counts the memory for converting each large response to
+// JSON. serveRequest releases it when the HTTP request ends. No memory is reserved for streams,
+// because their messages are small.
 type reservingConn struct {
 	grpc.ClientConnInterface
 	budget *request.Budget
 }
 
-// Invoke implements grpc.ClientConnInterface. It makes the call, and then reserves memory for
-// converting a large response to JSON. If the call only reads keys or leases and the budget has too
-// little memory left, Invoke drops the response and returns an error. Other calls may exceed the
-// budget.
+// Invoke implements grpc.ClientConnInterface.
 func (c reservingConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
+	holder := ctx.Value(reservationKey{}).(*requestReservation)
+	holder.relay = c.budget.OpenRelay()
+
+	// These requests can return many keys, and so wait for their memory in the services.
+	switch args.(type) {
+	case *pb.RangeRequest, *pb.TxnRequest, *pb.DeleteRangeRequest, *pb.LeaseTimeToLiveRequest:
+		ctx = metadata.AppendToOutgoingContext(ctx, request.RelayMetadata, holder.relay.ID())
+	}
+
 	if err := c.ClientConnInterface.Invoke(ctx, method, args, reply, opts...); err != nil {
 		return err
 	}
-
-	// serveRequest puts holder into the context, and releases the reservation in it when the HTTP
-	// request ends. Reserve nothing without a holder, because the memory would never be released,
-	// or if the reply is no protobuf message, because its size is unknown.
-	holder, hasHolder := ctx.Value(reservationKey{}).(*requestReservation)
-	m, isMessage := reply.(proto.Message)
-	if !hasHolder || !isMessage {
-		return nil
-	}
-	size := int64(proto.Size(m))
-	if size <= request.SmallResponse {
-		return nil
-	}
-
-	reservation, err := c.reserve(args, jsonMemoryFactor*size)
-	if err != nil {
-		proto.Reset(m) // frees the memory of the response
-		return err
-	}
-	holder.reservation = reservation
-	reservation.Deliver(holder.writer) // so that the response can be ended if the client reads it too slowly
+	holder.relay.Deliver(int64(proto.Size(reply.(proto.Message))), holder.writer)
 	return nil
 }
 
-// reserve reserves n bytes for the response to req, which has been executed. Only reads of keys and
-// leases can be refused. Another request may have changed something, and a refusal would tell its
-// client that it has not.
-func (c reservingConn) reserve(req any, n int64) (*request.Reservation, error) {
-	switch req := req.(type) {
-	case *pb.RangeRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
-		return c.budget.Reserve(n)
-	case *pb.TxnRequest:
-		if etcdapi.IsReadOnly(req) {
-			return c.budget.Reserve(n)
-		}
-	}
-	return c.budget.Resize(nil, n), nil
-}
-
-// requestReservation has the reservation for the response to an HTTP request, nil if there is none.
-// An HTTP request makes only one gRPC call.
+// requestReservation has the memory for the response to an HTTP request, which makes only one gRPC
+// call.
 type requestReservation struct {
-	reservation *request.Reservation
-	writer      *rpc.DeliveryWriter
+	relay  *request.Relay // nil before the call, and for a stream
+	writer *rpc.DeliveryWriter
 }
 
 // reservationKey is the key of the requestReservation in the context of a request.
@@ -260,7 +226,7 @@ type reservationKey struct{}
 func (g *Gateway) serveRequest(w http.ResponseWriter, r *http.Request) {
 	h := &requestReservation{writer: rpc.NewDeliveryWriter(w, r)}
 	defer func() {
-		h.reservation.Release()
+		h.relay.Close()
 		h.writer.End()
 	}()
 	r = r.WithContext(context.WithValue(r.Context(), reservationKey{}, h))

@@ -63,13 +63,6 @@ func (services) Put(_ context.Context, r *pb.PutRequest) (*pb.PutResponse, error
 	return &pb.PutResponse{Header: &pb.ResponseHeader{Revision: int64(len(r.GetValue()))}}, nil
 }
 
-// Txn responds with a value of 300,000 bytes.
-func (services) Txn(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error) {
-	large := &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{{Value: make([]byte, 300_000)}}}
-	response := &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: large}}
-	return &pb.TxnResponse{Responses: []*pb.ResponseOp{response}}, nil
-}
-
 // Watch responds to each request with the caller's token as the cancel reason. A cancellation of
 // watch 5 ends the stream.
 func (services) Watch(s pb.Watch_WatchServer) error {
@@ -414,31 +407,10 @@ func TestForwardedAddress(t *testing.T) {
 func TestGatewayCounts(t *testing.T) {
 	budget := request.NewBudget(1 << 20)
 	g := newGatewayOn(t, budget)
-	large := func() *httptest.ResponseRecorder {
-		return post(g, "/v3/kv/range", `{"key":"YQ==","limit":"300000"}`)
-	}
-	require.Equal(t, http.StatusOK, large().Code, "alone it fits")
-	require.Zero(t, budget.Used())
-	share, err := budget.Reserve(300 << 10)
-	require.NoError(t, err)
-	w := large()
-	require.Equal(t, http.StatusTooManyRequests, w.Code)
-	require.JSONEq(t, `{"code":8,"message":"etcdserver: too many requests"}`, w.Body.String())
-	require.Equal(t, http.StatusOK, post(g, "/v3/kv/range", `{"key":"YQ==","limit":"150000"}`).Code)
-	require.Equal(t, http.StatusOK, post(g, "/v3/kv/range", `{"key":"YQ=="}`).Code)
-
-	// A write has taken effect when its response is counted, so it is not refused.
-	require.Equal(t, http.StatusTooManyRequests,
-		post(g, "/v3/kv/txn", `{"success":[{"requestRange":{"key":"YQ=="}}]}`).Code)
-	require.Equal(t, http.StatusOK, post(g, "/v3/kv/txn", `{"success":[{"requestPut":{"key":"YQ=="}}]}`).Code)
-	require.EqualValues(t, 300<<10, budget.Used())
-	share.Release()
-
-	// The response is counted while it is being written.
 	r := httptest.NewRequest(http.MethodPost, "/v3/kv/range", strings.NewReader(`{"key":"YQ==","limit":"300000"}`))
 	seen := &measured{ResponseRecorder: httptest.NewRecorder(), budget: budget}
 	g.ServeHTTP(seen, r)
-	require.GreaterOrEqual(t, seen.used, int64(jsonMemoryFactor*300_000))
+	require.GreaterOrEqual(t, seen.used, int64(request.RelayFactor*300_000))
 	require.Zero(t, budget.Used())
 }
 

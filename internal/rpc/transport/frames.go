@@ -107,7 +107,7 @@ func (c *conn) handleHeaders() error {
 func (c *conn) isFull() bool {
 	most := int64(c.srv.cfg.MaxConcurrentStreams)
 	return most > 0 && (int64(len(c.mu.streams)) >= most || int64(c.mu.runningHandlers) >= 2*most) ||
-		c.mu.out.queue.held > maxHeld ||
+		c.mu.out.queue.held-c.mu.out.queue.admitted > maxHeld ||
 		len(c.mu.out.buf) > maxUnsent ||
 		c.mu.large.partial > maxPartial ||
 		c.mu.headerBytes > maxHeaders

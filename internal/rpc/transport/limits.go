@@ -82,7 +82,8 @@ const (
 	maxControl = 4096
 
 	// maxHeld bounds the memory, per connection, of responses that flow control holds back, in
-	// bytes. Beyond it further requests are refused until the client has read some.
+	// bytes. Beyond it further requests are refused until the client has read some. Responses that
+	// request.Budget has admitted do not count, because the budget bounds them.
 	maxHeld = 256 << 20
 
 	// streamQuota is how many bytes of a stream may be unsent before its handler blocks, as in

@@ -50,6 +50,9 @@ type sendQueue struct {
 
 	// held is the sum of outbox.pendingBytes over all streams, including those outside the queue.
 	held int64
+
+	// admitted is the sum of outbox.admittedBytes over all streams.
+	admitted int64
 }
 
 // pop removes the stream whose turn it is.

@@ -42,6 +42,8 @@ type outbox struct {
 	reservation *request.Reservation
 	pooled      []byte
 
+	admittedBytes int64 // the size of the response if reservation.IsAdmitted, otherwise 0
+
 	queued bool // the stream is in sendQueue.streams
 
 	// lastInPlace is the number of the output buffer in which sendInPlace last encoded a message of
@@ -177,6 +179,10 @@ func (st *stream) respondLater(r queuedResponse) {
 	}
 
 	r.reservation.Deliver(st) // lets request.Budget abort the response if the client reads too slowly
+	if r.reservation.IsAdmitted() {
+		box.admittedBytes = int64(len(r.data) + r.partsBytes)
+		st.c.mu.out.queue.admitted += box.admittedBytes
+	}
 	box.parts = r.parts
 	st.queueData(r.data)
 
@@ -195,6 +201,8 @@ func (st *stream) releaseResponse() {
 	}
 	st.outbox.reservation.Release()
 	st.outbox.reservation = nil
+	st.c.mu.out.queue.admitted -= st.outbox.admittedBytes
+	st.outbox.admittedBytes = 0
 }
 
 // respondInPlace encodes a response of n bytes directly in the output buffer, followed by the

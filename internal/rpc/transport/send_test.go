@@ -232,6 +232,40 @@ type heldAnswer struct {
 
 func (a heldAnswer) Reservation() *request.Reservation { return a.held }
 
+// blankAnswer is a response of so many bytes, which takes no memory.
+type blankAnswer struct {
+	heldAnswer
+	size int
+}
+
+func (a blankAnswer) Size() int                { return a.size }
+func (a blankAnswer) NextPart(b []byte) []byte { return b[:cap(b)] }
+
+// TestAdmittedResponses: responses that the budget has admitted, however large, do not make their
+// connection refuse other requests.
+func TestAdmittedResponses(t *testing.T) {
+	const size = 2 * maxHeld
+	share, err := request.NewBudget(0).Reserve(size)
+	require.NoError(t, err)
+	p := start(t, func(cfg *Config) {
+		cfg.Unary = func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			if info.FullMethod == "/grpc.testing.TestService/EmptyCall" {
+				return next(ctx, req)
+			}
+			return blankAnswer{heldAnswer{held: share}, size}, nil
+		}
+	})
+	r := dialRaw(t, p, http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1000})
+	r.ask(1, "UnaryCall", &testpb.SimpleRequest{})
+	r.until(func(f http2.Frame) bool { return f.Header().Type == http2.FrameData })
+
+	r.ask(3, "EmptyCall", &testpb.Empty{})
+	r.until(func(f http2.Frame) bool {
+		require.NotEqual(t, http2.FrameRSTStream, f.Header().Type)
+		return f.Header().StreamID == 3
+	})
+}
+
 // TestDeliveries: a response tells what it waits for. Ending it resets its stream, or closes a
 // connection that is stuck.
 func TestDeliveries(t *testing.T) {

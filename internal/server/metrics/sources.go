@@ -310,11 +310,13 @@ func (m *metricSet) addResponseBudget(b *request.Budget) {
 	m.addGaugeFunc("dolmen_answers_limit_bytes",
 		"Maximum total bytes of responses in flight. A single response may exceed it.",
 		func() float64 { return float64(b.Limit()) })
+	m.addGaugeFunc("dolmen_answers_waiting", "Requests that wait for the memory of their responses.",
+		func() float64 { return float64(b.Waiting()) })
 	m.addCounterFunc("dolmen_answers_refused_total",
-		"Responses refused because the responses in flight had reached their memory limit.",
+		"Requests refused because too many were waiting for the memory of their responses, or for too long.",
 		func() float64 { return float64(b.Refused()) })
 	m.addCounterFunc("dolmen_answers_cut_total",
-		"Responses aborted because their clients read them too slowly while other responses were being refused.",
+		"Responses aborted because their clients read them too slowly while other requests waited for memory.",
 		func() float64 { return float64(b.EndedDeliveries()) })
 }
 
