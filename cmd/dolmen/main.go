@@ -115,7 +115,7 @@ func newRootCommand(p *command.Process) *cobra.Command {
 		online.HistoryCommand(p), online.DiffCommand(p), online.UndoCommand(p), online.AuditCommand(p))
 	command.AddGroup(root, "Watch and repair a cluster",
 		online.StatusCommand(p), online.TopCommand(p), online.ClusterCommand(p), offline.CheckCommand(p),
-		offline.WALCommand(p))
+		offline.WALCommand(p), offline.ResetPasswordCommand(p))
 	command.AddGroup(root, "Back up and restore",
 		backup.NewCommand(p, online.BackupCommands(p)...), offline.SnapshotCommand(p))
 	command.AddGroup(root, "Move from etcd", online.MigrateCommand(p), online.MirrorCommand(p))

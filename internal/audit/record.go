@@ -45,6 +45,7 @@ const (
 	Stopped          Event = "stop"
 	Restored         Event = "restore"
 	Forced           Event = "force-new-cluster"
+	PasswordReset    Event = "reset-password"
 	SettingsChanged  Event = "settings"
 	MemberAdded      Event = "member-added"
 	MemberPromoted   Event = "member-promoted"

@@ -27,6 +27,10 @@ import (
 // EtcdName is the program name under which the program behaves as etcd.
 const EtcdName = "etcd"
 
+// PackagedDataDir is the data directory of the systemd unit and of the container image. Both run
+// the member in the directory above it.
+const PackagedDataDir = "/var/lib/dolmen/data"
+
 // Process is the process that runs a command: its arguments, environment, output and signals.
 type Process struct {
 	Name           string   // of the program as it was called, without the directory
@@ -171,7 +175,8 @@ func (p *Process) Run(root *cobra.Command, args []string) Outcome {
 		return Outcome{Signal: syscall.Signal(stopped)}
 	case errors.As(err, &exit):
 		if exit.Err != nil {
-			fmt.Fprintln(p.Stderr, "Error:", PrintableLines(files.ExplainAccess(exit.Err).Error()))
+			explained := ExplainLogin(cmd.Flags(), files.ExplainAccess(exit.Err))
+			fmt.Fprintln(p.Stderr, "Error:", PrintableLines(explained.Error()))
 		}
 		return Outcome{Status: exit.Status}
 	}

@@ -22,6 +22,7 @@ import (
 //	<data-dir>/member/FOUNDING   what the member knew of its cluster before it had a raft log: see start.Candidate
 //	<data-dir>/member/RESTORED   a restore has made the directory: see RestoreRecord
 //	<data-dir>/member/AUDIT      the last line of the audit log: see audit.Saved
+//	<data-dir>/member/PASSWORD   a command waits for a new password of root: see PasswordRequest
 //	<data-dir>/member/TIMES      which revision was current at which time: see package history
 //	<data-dir>/member/WRITERS    which user wrote which revision: see package history
 //	<data-dir>/member/engine/    the engine's files, or engine.<index>/ since a snapshot of another member replaced them

@@ -361,6 +361,7 @@ func (m *Member) startParts() {
 	m.life.startBackground("revoked certificates", m.frontend.closeDistrusted)
 	m.life.startBackground("revoked watches", m.frontend.endRevokedWatches)
 	m.life.startBackground("tokens", m.users.maintainTokens)
+	m.life.startBackground("lost passwords", m.answerPasswordRequests)
 	m.life.startBackground("compaction hash", m.applier.RunHasher)
 	m.life.startBackground("auto compaction", func(ctx context.Context) error {
 		c := member.AutoCompactor{Config: m.requests.config, Role: m.requests.role, Proposer: m.requests.proposer}

@@ -47,7 +47,8 @@ func newCtl(t *testing.T, server *harness.Server, format string, own bool) *ctl 
 	binary := harness.EtcdctlPath
 	if own {
 		binary, c.prefix = harness.DolmenPath, []string{"ctl"}
-		c.masks = append(c.masks, mask{regexp.MustCompile(`dolmen ctl`), "etcdctl"})
+		c.masks = append(c.masks, mask{regexp.MustCompile(`dolmen ctl`), "etcdctl"},
+			mask{regexp.MustCompile(`(?m)^Advice: .*\n`), ""})
 	}
 	path, err := binary()
 	if err != nil {

@@ -6,14 +6,11 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/files"
 )
-
-// packagedDataDir is the data directory of the systemd unit and of the container image. Both run
-// the member in the directory above it.
-const packagedDataDir = "/var/lib/dolmen/data"
 
 // checkDefaultDataDir returns an error if the member would begin a new store in its default data
 // directory, although its data is probably elsewhere. given has the settings as they were read, and
@@ -55,9 +52,9 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 		dirs = append(dirs, given.IgnoredDataDir)
 	}
 
-	// The systemd unit and the container image run the member in the parent of packagedDataDir.
-	if wd, err := os.Getwd(); err == nil && wd == filepath.Dir(packagedDataDir) {
-		dirs = append(dirs, packagedDataDir)
+	// The systemd unit and the container image run the member in the parent of PackagedDataDir.
+	if wd, err := os.Getwd(); err == nil && wd == filepath.Dir(command.PackagedDataDir) {
+		dirs = append(dirs, command.PackagedDataDir)
 	}
 
 	// A name from an environment variable may end in a comment by mistake. The member may have used

@@ -19,6 +19,8 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/command"
 )
 
 const (
@@ -85,6 +87,7 @@ func (c *Client) findMembers(ctx context.Context) (*clientv3.MemberListResponse,
 	}
 
 	var causes []string
+	var refusal error // of the user; a later URL may still accept it
 	tried := map[string]bool{}
 	for _, u := range urls {
 		if tried[u] {
@@ -95,11 +98,17 @@ func (c *Client) findMembers(ctx context.Context) (*clientv3.MemberListResponse,
 		if err == nil {
 			return list, nil
 		}
+		if command.NeedsOtherLogin(err) {
+			refusal = fmt.Errorf("asking %s: %w", u, err)
+		}
 		var cause syscall.Errno
 		if errors.As(err, &cause) {
 			err = cause // the short text, such as "connection refused"
 		}
 		causes = append(causes, fmt.Sprintf("%s (%v)", u, err))
+	}
+	if refusal != nil {
+		return nil, refusal
 	}
 	return nil, fmt.Errorf("no member answers at %s; correct the endpoints, or start the member",
 		strings.Join(causes, ", "))

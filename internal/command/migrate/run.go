@@ -110,7 +110,7 @@ func (r *Runner) recordFailure() (timedOut bool) {
 func isFinal(err error) bool {
 	var failed *CommandError
 	var blocked *BlockedError
-	return errors.As(err, &failed) || errors.As(err, &blocked) && blocked.final
+	return errors.As(err, &failed) || errors.As(err, &blocked) && blocked.final || command.NeedsOtherLogin(err)
 }
 
 // runStep reads the state of the cluster, chooses the task's next step, and executes it. For an

@@ -12,7 +12,6 @@ import (
 	"io"
 	"math"
 	"net/http"
-	"os"
 	"slices"
 	"strings"
 	"time"
@@ -25,7 +24,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	envflags "go.etcd.io/etcd/pkg/v3/flags"
 	"go.uber.org/zap"
-	"golang.org/x/term"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -164,14 +162,10 @@ func (a *access) credentials(in io.Reader, out io.Writer) (name, password string
 
 // askPassword asks for a password on the terminal in. If in is no terminal, it returns an error.
 func askPassword(in io.Reader, out io.Writer) (string, error) {
-	file, ok := in.(*os.File)
-	if !ok || !term.IsTerminal(int(file.Fd())) {
+	if !command.IsTerminal(in) {
 		return "", errors.New("--user has no password; give name:password, --password or ETCDCTL_PASSWORD")
 	}
-	fmt.Fprint(out, "Password: ")
-	password, err := term.ReadPassword(int(file.Fd()))
-	fmt.Fprintln(out)
-	return string(password), err
+	return command.AskPassword(in, out, "Password")
 }
 
 // usesTLS reports whether to use TLS for an endpoint without a scheme. As in etcdctl, each of the

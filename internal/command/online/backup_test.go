@@ -96,7 +96,7 @@ func TestBackup(t *testing.T) {
 	require.Equal(t, "Error: changes are archived, but could not be restored: segment 7 is damaged\n", errs)
 
 	_, errs = run(command.StatusFailed, "status", "--user=root:wrong")
-	require.Regexp(t, `: 400 Bad Request: etcdserver: authentication failed, invalid user ID or password\n$`, errs)
+	require.Regexp(t, `: 400 Bad Request: etcdserver: authentication failed, invalid user ID or password; if the`, errs)
 
 	status.FullError = "too large"
 	out, errs = run(command.StatusFailed, "status")

@@ -142,6 +142,7 @@ func ctlRoot(p *command.Process, program *cobra.Command) *cobra.Command {
 	root.PersistentPreRun = func(cmd *cobra.Command, _ []string) {
 		completeUserFlag(cmd.Flags(), p.Environ)
 		dropShadowedVariables(cmd.Flags())
+		adviseOnCtlLogin(cmd.Flags(), p.Stderr)
 	}
 	return root
 }
@@ -302,7 +303,7 @@ The command fails if any member runs etcd or does not respond.`,
 				}
 			}
 			if err := sealCluster(p, cmd); err != nil {
-				return err
+				return command.ExplainLogin(cmd.Flags(), err)
 			}
 			return form.Print(p.Stdout, map[string]bool{"sealed": true},
 				"The cluster is sealed: members of etcd can no longer join\n")

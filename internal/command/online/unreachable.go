@@ -4,10 +4,8 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"net/url"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -16,12 +14,8 @@ import (
 )
 
 // explainFailure replaces the error of a request that got no response, if no member answers at any
-// endpoint. All commands then report the same causes as "status". If the cluster needs a user, it
-// names the flag. It returns other errors unchanged.
+// endpoint. All commands then report the same causes as "status". It returns other errors unchanged.
 func (a *access) explainFailure(ctx context.Context, err error) error {
-	if errors.Is(err, rpctypes.ErrUserEmpty) {
-		return fmt.Errorf("%w; name a user with --user", err)
-	}
 	var unsent *url.Error
 	if code := status.Code(err); code != codes.Unavailable && code != codes.DeadlineExceeded &&
 		!errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &unsent) {

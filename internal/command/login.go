@@ -1,0 +1,76 @@
+package command
+
+import (
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/spf13/pflag"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"golang.org/x/term"
+)
+
+// IsTerminal reports whether a command's input is a terminal.
+func IsTerminal(in io.Reader) bool {
+	file, ok := in.(*os.File)
+	return ok && term.IsTerminal(int(file.Fd()))
+}
+
+// AskPassword prints a prompt, and reads a line without showing it. in must be a terminal.
+func AskPassword(in io.Reader, out io.Writer, prompt string) (string, error) {
+	fmt.Fprint(out, prompt, ": ")
+	password, err := term.ReadPassword(int(in.(*os.File).Fd()))
+	fmt.Fprintln(out)
+	return string(password), err
+}
+
+// NeedsOtherLogin reports whether a cluster has refused a request because of its user or password.
+// A retry cannot help then.
+func NeedsOtherLogin(err error) bool {
+	return err != nil && mentions(err.Error(),
+		rpctypes.ErrUserEmpty, rpctypes.ErrAuthFailed, rpctypes.ErrPermissionDenied, rpctypes.ErrUserNotFound)
+}
+
+// mentions reports whether a message has the text of one of the errors. Only the text is the same
+// over gRPC, etcd's client and HTTP.
+func mentions(message string, errs ...error) bool {
+	return slices.ContainsFunc(errs, func(err error) bool { return strings.Contains(message, err.Error()) })
+}
+
+// AdviseOnLogin returns the advice for an error message that is about the user or the password of a
+// command with these flags. It returns "" for other messages, and if the message has advice already.
+func AdviseOnLogin(flags *pflag.FlagSet, message string) string {
+	var names, users []string
+	flags.VisitAll(func(f *pflag.Flag) {
+		if !userFlag.MatchString("--" + f.Name) {
+			return
+		}
+		names = append(names, "--"+f.Name)
+		if user, _, _ := strings.Cut(f.Value.String(), ":"); user != "" {
+			users = append(users, user)
+		}
+	})
+	mayBeRoot := len(users) == 0 || slices.Contains(users, "root") // a plan can name the user too
+
+	switch {
+	case len(names) == 0:
+	case mentions(message, rpctypes.ErrAuthFailed) && mayBeRoot:
+		return "if the password of root is lost, run `dolmen reset-password` on the machine of a member"
+	case slices.ContainsFunc(names, func(name string) bool { return strings.Contains(message, name) }):
+	case mentions(message, rpctypes.ErrUserEmpty):
+		return "name a user with " + strings.Join(names, " or ")
+	case mentions(message, rpctypes.ErrPermissionDenied, rpctypes.ErrUserNotFound):
+		return "name a user that has the permission with " + strings.Join(names, " or ")
+	}
+	return ""
+}
+
+// ExplainLogin adds the advice of AdviseOnLogin to an error, which must not be nil.
+func ExplainLogin(flags *pflag.FlagSet, err error) error {
+	if advice := AdviseOnLogin(flags, err.Error()); advice != "" {
+		return fmt.Errorf("%w; %s", err, advice)
+	}
+	return err
+}

@@ -1,0 +1,46 @@
+package datadir
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/files"
+)
+
+func TestPasswordRequest(t *testing.T) {
+	t.Parallel()
+	dir, copied := t.TempDir(), t.TempDir()
+	open := func(dir string) *PasswordRequest {
+		r, err := OpenPasswordRequest(files.OS(), dir)
+		require.NoError(t, err)
+		return r
+	}
+	require.Nil(t, open(dir))
+
+	sent, err := SubmitPasswordRequest(files.OS(), dir, []byte("hash"))
+	require.NoError(t, err)
+	_, err = SubmitPasswordRequest(files.OS(), dir, []byte("other"))
+	require.ErrorContains(t, err, "another command")
+
+	require.NoError(t, os.CopyFS(copied, os.DirFS(dir)))
+	require.Nil(t, open(copied))
+	require.NoFileExists(t, filepath.Join(copied, passwordFile))
+
+	received := open(dir)
+	require.Equal(t, "hash", string(received.Hash))
+	answer, err := sent.ReadAnswer()
+	require.NoError(t, err)
+	require.Nil(t, answer)
+
+	require.NoError(t, received.Answer(PasswordAnswer{Member: "a"}))
+	require.Nil(t, open(dir), "it is answered")
+	answer, err = sent.ReadAnswer()
+	require.NoError(t, err)
+	require.Equal(t, &PasswordAnswer{Member: "a"}, answer)
+
+	sent.Withdraw()
+	require.NoFileExists(t, filepath.Join(dir, passwordFile))
+}
