@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/command"
@@ -117,17 +117,18 @@ func removeMembers(
 		return nil, fmt.Errorf("nothing is removed, because %w", err)
 	}
 
-	var staying []string // a client URL of each voter that stays
+	var staying []membership.Member // the voters that stay
+	var urls []string               // a client URL of each
 	for _, m := range members {
 		if m.IsLearner || slices.ContainsFunc(leaving, func(r removal) bool { return r.id == m.ID }) {
 			continue
 		}
-		url, err := findAnsweringURL(ctx, client, timeout, m)
+		url, err := findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
 		if err != nil {
 			return nil, fmt.Errorf(
 				"nothing is removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
 		}
-		staying = append(staying, url)
+		staying, urls = append(staying, m), append(urls, url)
 	}
 	if len(staying) == 0 {
 		return nil, errors.New("a cluster needs at least one voter, so leave out one of the members")
@@ -135,14 +136,13 @@ func removeMembers(
 
 	// The requests go to the voters that stay. The present endpoints may all belong to members that
 	// leave, and a removed member stops.
-	client.SetEndpoints(preferTLS(staying)...)
+	client.SetEndpoints(preferTLS(urls)...)
 
 	for _, r := range leaving {
 		remove := func() error {
 			ctx, cancel := context.WithTimeout(ctx, timeout)
 			defer cancel()
-			_, err := client.MemberRemove(ctx, r.id)
-			return err
+			return removeMember(ctx, client, r.id, staying)
 		}
 		if err := retryRemoval(ctx, remove); err != nil {
 			return removed, fmt.Errorf("remove member %s: %w", r.name, err)
@@ -156,7 +156,7 @@ func removeMembers(
 // timeout. If all fail, the error is that of the last URL. It also fails if m has no client URLs,
 // which a member publishes when it first runs.
 func findAnsweringURL(
-	ctx context.Context, client *clientv3.Client, timeout time.Duration, m membership.Member,
+	ctx context.Context, client *clientv3.Client, timeout time.Duration, clusterID uint64, m membership.Member,
 ) (string, error) {
 	if len(m.ClientURLs) == 0 {
 		return "", errors.New("it has never run")
@@ -164,8 +164,13 @@ func findAnsweringURL(
 	var err error
 	for _, url := range m.ClientURLs {
 		attempt, cancel := context.WithTimeout(ctx, timeout)
-		_, err = client.Status(attempt, url)
+		var answer *clientv3.StatusResponse
+		answer, err = client.Status(attempt, url)
 		cancel()
+		if err == nil && answer.Header.GetClusterId() != clusterID {
+			// That cluster would report every member of this one as absent.
+			err = fmt.Errorf("a member of another cluster answers at %s", url)
+		}
 		if err == nil {
 			return url, nil
 		}
@@ -173,19 +178,41 @@ func findAnsweringURL(
 	return "", err
 }
 
+// removeMember makes one attempt to remove a member, and returns nil if the cluster's own list then
+// lacks it. It returns a finalError if one of the voters that should stay is no member any more.
+func removeMember(ctx context.Context, cluster clientv3.Cluster, id uint64, staying []membership.Member) error {
+	list, err := cluster.MemberList(ctx)
+	if err != nil {
+		return err
+	}
+	isListed := func(id uint64) bool {
+		return slices.ContainsFunc(list.Members, func(m *pb.Member) bool { return m.ID == id })
+	}
+	if !isListed(id) {
+		return nil // by an earlier attempt whose response was lost, or by another operator
+	}
+	for _, m := range staying {
+		if !isListed(m.ID) {
+			return finalError{fmt.Errorf("member %s was removed meanwhile, perhaps by another operator; "+
+				"repeat the command if the cluster should become still smaller", m.Label())}
+		}
+	}
+
+	_, err = cluster.MemberRemove(ctx, id) // a member responds after it has applied the change
+	return err
+}
+
 // retryRemoval calls remove, which asks the cluster to remove a member. The cluster may refuse at
-// first, so a failed call is repeated each second, until removePatience is over or ctx ends.
+// first, so a failed call is repeated each second if that can help, until removePatience is over or
+// ctx ends.
 func retryRemoval(ctx context.Context, remove func() error) error {
 	err := remove()
 	began := time.Now()
 	for err != nil && time.Since(began) < removePatience {
-		if !command.Sleep(ctx, time.Second) {
+		if errors.As(err, new(finalError)) || command.NeedsOtherLogin(err) || !command.Sleep(ctx, time.Second) {
 			break
 		}
 		err = remove()
-		if errors.Is(err, rpctypes.ErrMemberNotFound) {
-			return nil // an earlier attempt has succeeded, and its response was lost
-		}
 	}
 	return err
 }

@@ -62,3 +62,28 @@ func TestRemoveRefusesAmbiguousName(t *testing.T) {
 		require.Equal(t, "Removed "+id+"\n", out)
 	}
 }
+
+// TestRemoveAsksOwnCluster: a member is not removed just because another cluster does not know it.
+func TestRemoveAsksOwnCluster(t *testing.T) {
+	other, _ := startMember(t, "--initial-cluster-token=other")
+	m, client := startMember(t, "--advertise-client-urls="+other.Endpoints()[0], "--strict-reconfig-check=false")
+	_, err := client.MemberAddAsLearner(t.Context(), []string{"http://127.0.0.2:0"})
+	require.NoError(t, err)
+
+	_, errs := run(t, m.Endpoints()[0], command.StatusFailed, "cluster", "remove", "127.0.0.2")
+	require.Contains(t, errs, "a member of another cluster answers")
+}
+
+// TestRemoveAfterOtherRemoval: a removal ends at once if a voter that should stay is gone.
+func TestRemoveAfterOtherRemoval(t *testing.T) {
+	_, client := startMember(t, "--strict-reconfig-check=false")
+	added, err := client.MemberAddAsLearner(t.Context(), []string{"http://127.0.0.2:0"})
+	require.NoError(t, err)
+
+	attempts := 0
+	require.ErrorContains(t, retryRemoval(t.Context(), func() error {
+		attempts++
+		return removeMember(t.Context(), client, added.Member.ID, []membership.Member{{ID: 1, Name: "gone"}})
+	}), "member gone was removed meanwhile")
+	require.Equal(t, 1, attempts)
+}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	neturl "net/url"
 	"slices"
@@ -15,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/types"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/command"
@@ -50,6 +52,8 @@ func ClusterCommand(p *command.Process) *cobra.Command {
 type replaceCall struct {
 	statusCall
 	address string // --address
+	yes     bool   // --yes
+	in      io.Reader
 	bar     *command.ProgressBar
 
 	// lost is the lost member, and successor the new one. They are zero as long as they are
@@ -59,6 +63,11 @@ type replaceCall struct {
 	chosen          bool   // choose has succeeded
 	begun           bool   // this call or an earlier one has changed the cluster
 	told            string // the last message
+
+	// voters is the number of voters that the cluster has before and after the replacement.
+	voters int
+	// dispensable is the ID of the learner whose removal was last advised or confirmed.
+	dispensable uint64
 }
 
 // replaceCommand returns the command "cluster replace".
@@ -73,13 +82,15 @@ until that has all data. Then the new member gets the vote of the lost one.
 MEMBER is the name, the ID or an address of the lost member. A majority of the members must be healthy. Until the new
 one has all data, the lost one keeps its place if it comes back.
 
-You can interrupt the command. The same command continues from there.`,
+You can interrupt the command. The same command continues from there. It fails if others remove the new member
+meanwhile. If a learner at another --address has not started yet, the command asks before it removes that learner.`,
 		Example: "  dolmen cluster replace c\n  dolmen cluster replace c --address 10.0.0.9      the new member is on another machine",
 		Args:    command.OneArgument("member"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := c.connect(cmd); err != nil {
 				return command.Failure(err)
 			}
+			c.in = cmd.InOrStdin()
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return c.run(ctx, args[0]) })
 		},
 	}
@@ -87,6 +98,7 @@ You can interrupt the command. The same command continues from there.`,
 	addAccessFlags(cmd.Flags(), accessFlagsWithoutTimeouts()...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().StringVar(&c.address, "address", "", "peer address of the new member, if it differs")
+	cmd.Flags().BoolVarP(&c.yes, "yes", "y", false, "do not ask before a learner at another address is removed")
 	return cmd
 }
 
@@ -164,10 +176,9 @@ func (c *replaceCall) logIn(url string) (err error) {
 	return err
 }
 
-// request sends a request to the contact. The response has all members of the cluster, which
-// request stores in v.
-func (c *replaceCall) request(
-	ctx context.Context, v *clusterView, send func(context.Context, pb.ClusterClient) ([]*pb.Member, error),
+// call lets send make a request over a connection to the contact.
+func (c *replaceCall) call(
+	ctx context.Context, v *clusterView, send func(context.Context, *grpc.ClientConn) error,
 ) error {
 	// Connect to the contact only, with the token that c already has. The user is cleared, or the
 	// new client would log in again.
@@ -181,10 +192,33 @@ func (c *replaceCall) request(
 
 	ctx, cancel := context.WithTimeout(ctx, replaceTimeout)
 	defer cancel()
-	list, err := send(ctx, pb.NewClusterClient(client.ActiveConnection()))
-	if err != nil {
+	if err := send(ctx, client.ActiveConnection()); err != nil {
 		// The operator reads this error, so gRPC's prefix with the status code is left out.
 		return errors.New(status.Convert(err).Message())
+	}
+	return nil
+}
+
+// checkAdministrator returns an error if the user may not change members. A call that continues a
+// replacement would otherwise learn that only when the new member has all data.
+func (c *replaceCall) checkAdministrator(ctx context.Context, v *clusterView) error {
+	return c.call(ctx, v, func(ctx context.Context, conn *grpc.ClientConn) error {
+		_, err := pb.NewAuthClient(conn).RoleList(ctx, &pb.AuthRoleListRequest{}) // it needs the same role
+		return err
+	})
+}
+
+// request sends a request to the contact. The response has all members of the cluster, which
+// request stores in v.
+func (c *replaceCall) request(
+	ctx context.Context, v *clusterView, send func(context.Context, pb.ClusterClient) ([]*pb.Member, error),
+) error {
+	var list []*pb.Member
+	if err := c.call(ctx, v, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
+		list, err = send(ctx, pb.NewClusterClient(conn))
+		return err
+	}); err != nil {
+		return err
 	}
 
 	v.members = nil
@@ -223,10 +257,10 @@ func (c *replaceCall) change(ctx context.Context, v *clusterView, next membershi
 // finalError is an error that ends the command at once.
 type finalError struct{ error }
 
-// run replaces the named member, and retries until the replacement is complete. A finalError or the
-// end of ctx ends it at once. Other errors are retried silently for replacePatience. After that,
-// run gives up if the cluster is still unchanged. If the replacement has begun, it prints the error
-// and keeps trying.
+// run replaces the named member, and retries until the replacement is complete. A finalError, a
+// refused user or the end of ctx ends it at once. Other errors are retried silently for
+// replacePatience. After that, run gives up if the cluster is still unchanged. If the replacement
+// has begun, it prints the error and keeps trying.
 func (c *replaceCall) run(ctx context.Context, name string) error {
 	defer c.bar.Clear()
 	// replacePatience counts from patientSince. Waiting for the new member is not a failure, so it
@@ -240,9 +274,11 @@ func (c *replaceCall) run(ctx context.Context, name string) error {
 			return nil
 		case errors.As(err, &final):
 			return final
+		case command.NeedsOtherLogin(err):
+			return err
 		case ctx.Err() != nil:
 			return errors.New("interrupted; the same command continues")
-		case errors.Is(err, membership.ErrLearnerNotReady):
+		case errors.Is(err, membership.ErrLearnerNotReady), errors.Is(err, errLookAgain):
 			patientSince = time.Now()
 		case time.Since(patientSince) < replacePatience: // the error may pass
 		case c.begun:
@@ -267,22 +303,21 @@ func (c *replaceCall) advance(ctx context.Context, name string) error {
 			return finalError{err}
 		}
 		c.chosen = true
+		if err := c.checkAdministrator(ctx, v); command.NeedsOtherLogin(err) {
+			return err
+		}
 	}
 
 	for {
-		// Remember the new member. FindSuccessor may no longer find it once it is promoted, so a
-		// zero result does not overwrite it. An error is ignored here, because Next returns it too.
-		if successor, _ := c.target.FindSuccessor(v.members); successor.ID != 0 {
-			c.successor = successor
+		if err := c.trackSuccessor(v); err != nil {
+			return err
 		}
 		next, err := c.target.Next(v.members, v.health)
 		if err != nil {
 			return c.explain(ctx, v, err)
 		}
-		if next.Kind == membership.RemoveNode && next.ID == c.target.Lost {
-			// Once the lost member is gone, the new member can be told from other learners only by
-			// its peer URLs. So they are recorded first.
-			c.target.PeerURLs = c.successor.PeerURLs
+		if err := c.confirmDisplacement(ctx, v); err != nil {
+			return err
 		}
 
 		if err := c.change(ctx, v, next); err != nil {
@@ -351,6 +386,7 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 		// A new member that is down and has never run is no fault: it has yet to be started.
 		hasStoppedAgain := c.successor.HasRun() && v.health(c.successor.ID) == membership.Down
 		if hasStoppedAgain {
+			c.dispensable = c.successor.ID
 			return fmt.Errorf(
 				"the new member %s does not answer; start it, or if its data is lost too, run `%s`",
 				describeMember(c.successor), c.removeCommand(c.successor))
@@ -361,10 +397,6 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 	case errors.Is(err, membership.ErrVoterDown):
 		return fmt.Errorf("%s; `%s` says why", strings.TrimPrefix(err.Error(), "membership: "),
 			c.access.commandLine("status", c.flags))
-	case errors.Is(err, membership.ErrTooManyLearners):
-		return finalError{
-			errors.New("there are several learners; name the address of the one that takes the place with --address"),
-		}
 	case errors.Is(err, membership.ErrNotLost):
 		return c.explainNotLost(v)
 	}
@@ -423,7 +455,7 @@ func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 
 // choose decides which member is replaced, and at which address. name normally identifies the lost
 // member. If an interrupted call has already removed that member, name identifies the new one.
-// choose sets c.lost, c.target and c.begun. It returns an error if the replacement must not begin.
+// choose sets c.lost, c.target, c.voters and c.begun. It fails if the replacement must not begin.
 func (c *replaceCall) choose(v *clusterView, name string) error {
 	// An automatic replacement waits while other voters are down, because the cluster may yet need
 	// the lost member. Here the operator has given that member up, so a healthy majority is enough.
@@ -437,7 +469,7 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 	case m.IsLearner && membership.MayLackVote(v.members):
 		// The cluster looks as if an earlier call had removed the lost member, and had ended before
 		// the promotion. So m is taken for the new member, and c.lost stays zero.
-		c.begun, c.target.PeerURLs = true, m.PeerURLs
+		c.begun, c.target.PeerURLs, c.voters = true, m.PeerURLs, len(v.members)
 		return nil
 	case m.IsLearner:
 		return fmt.Errorf(
@@ -445,7 +477,7 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 			m.Label(), c.removeCommand(m))
 	}
 
-	c.lost, c.target.Lost = m, m.ID
+	c.lost, c.target.Lost, c.voters = m, m.ID, len(v.voterLabels())
 
 	// If an earlier call has begun to replace m, this call continues that. A new replacement must
 	// not begin while another one is under way, or while m still answers.

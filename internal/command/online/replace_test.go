@@ -128,10 +128,9 @@ func TestExplainReplacement(t *testing.T) {
 	require.ErrorIs(t, c.explain(t.Context(), v, membership.ErrReplaced), membership.ErrReplaced)
 	require.Contains(t, stdout.String(), "Member without a name (b2) at https://10.0.0.1:2380 has the vote")
 	for reason, text := range map[error]string{
-		membership.ErrVoterDown:       "`dolmen status --endpoints=a:1` says why",
-		membership.ErrTooManyLearners: "--address",
-		membership.ErrNotLost:         "stop one of them",
-		io.ErrUnexpectedEOF:           "unexpected EOF",
+		membership.ErrVoterDown: "`dolmen status --endpoints=a:1` says why",
+		membership.ErrNotLost:   "stop one of them",
+		io.ErrUnexpectedEOF:     "unexpected EOF",
 	} {
 		require.ErrorContains(t, c.explain(t.Context(), v, reason), text)
 	}

@@ -30,6 +30,10 @@ type Replacement struct {
 	// which existing member counts as the new one.
 	PeerURLs []string
 
+	// Successor is the ID of the new member, or 0 if the caller does not know it. If it is set, no
+	// other member counts as the new one.
+	Successor uint64
+
 	// OthersMayBeDown lets the replacement continue while other voters are down, if a majority is
 	// healthy. Only an operator can know that the lost member will not be needed.
 	OthersMayBeDown bool
@@ -69,7 +73,8 @@ func MayLackVote(members []Member) bool {
 }
 
 var (
-	// ErrReplaced says that a replacement is complete.
+	// ErrReplaced says that a replacement has no change left. It is complete, unless others have
+	// removed the new member.
 	ErrReplaced = errors.New("membership: the member is replaced")
 
 	// ErrNotLost says that the member to replace is running.
@@ -141,19 +146,14 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 		return Change{}, err
 	}
 
-	// An earlier attempt with other peer URLs may have left a learner that has never run. It must
-	// be removed before step 2 adds the successor, because by default a cluster accepts only one
-	// learner. staleLearner is its index in members, or -1.
-	staleLearner := slices.IndexFunc(members, func(m Member) bool {
-		return m.IsLearner && !m.HasRun() && health(m.ID) == Down
-	})
+	displaced, mustDisplace := r.FindDisplaced(members, health)
 
 	// The numbers are those of the steps that Replacement lists.
 	switch {
 	case lostIsMember && !lost.IsBeingReplaced(): // step 1
 		return updateURLs(lost, lost.unreachablePeerURLs()), nil
-	case lostIsMember && !hasSuccessor && staleLearner >= 0:
-		return Change{Kind: RemoveNode, ID: members[staleLearner].ID}, nil
+	case mustDisplace:
+		return Change{Kind: RemoveNode, ID: displaced.ID}, nil
 	case lostIsMember && !hasSuccessor: // step 2
 		urls := r.PeerURLs
 		if urls == nil {
@@ -171,6 +171,21 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 	}
 }
 
+// FindDisplaced returns the learner that Next removes before it adds the new member, if there is
+// one. An attempt with other peer URLs may have left a learner that has never run, and by default a
+// cluster accepts only one learner.
+func (r Replacement) FindDisplaced(members []Member, health func(id uint64) Health) (learner Member, found bool) {
+	_, lostIsMember := r.findLost(members)
+	successor, err := r.FindSuccessor(members)
+	addsLearner := lostIsMember && health(r.Lost) == Down && err == nil && successor.ID == 0
+
+	i := slices.IndexFunc(members, func(m Member) bool { return m.IsLearner && !m.HasRun() && health(m.ID) == Down })
+	if !addsLearner || i < 0 {
+		return Member{}, false
+	}
+	return members[i], true
+}
+
 // findLost returns the lost member, and whether it is still in the cluster.
 func (r Replacement) findLost(members []Member) (lost Member, found bool) {
 	i := slices.IndexFunc(members, func(m Member) bool { return m.ID == r.Lost })
@@ -182,6 +197,7 @@ func (r Replacement) findLost(members []Member) (lost Member, found bool) {
 
 // FindSuccessor returns the member that takes the place of the lost one, or the zero Member if
 // there is none. The successor is:
+//   - If r.Successor is set: that member, until it has the vote and the lost one is removed.
 //   - If r.PeerURLs is nil: the member at the original URLs of the lost one, or else the only
 //     learner.
 //   - Otherwise: the learner at r.PeerURLs, or a member that has already run at the original URLs
@@ -189,7 +205,7 @@ func (r Replacement) findLost(members []Member) (lost Member, found bool) {
 //
 // Error: ErrTooManyLearners if several learners could be the successor.
 func (r Replacement) FindSuccessor(members []Member) (Member, error) {
-	lost, _ := r.findLost(members) // the zero Member if the lost one is already removed
+	lost, lostIsMember := r.findLost(members) // the zero Member if the lost one is already removed
 	urlsGiven := r.PeerURLs != nil
 
 	var learners []Member
@@ -198,6 +214,10 @@ func (r Replacement) FindSuccessor(members []Member) (Member, error) {
 		// freed them.
 		hasLostURLs := m.ID != lost.ID && lost.IsBeingReplaced() && slices.Equal(m.PeerURLs, lost.OriginalPeerURLs())
 		switch {
+		case r.Successor != 0:
+			if m.ID == r.Successor && (m.IsLearner || lostIsMember) {
+				return m, nil
+			}
 		case hasLostURLs && (!urlsGiven || m.HasRun()):
 			// An earlier step has added m at the address of the lost member. If the caller now
 			// gives URLs, m keeps the place only if it has already run. m need not be a learner,
