@@ -15,7 +15,7 @@ import (
 // bound must not be tighter than etcd's.
 const (
 	maxQueuedProposals = 16384    // by default
-	maxQueuedBytes     = 64 << 20 // one maxUncommittedBytes; a single larger proposal is taken if it is alone
+	maxQueuedBytes     = 64 << 20 // unless Config.QueuedBytes is more; a larger proposal is taken if it is alone
 	maxQueuedReads     = 65536    // no data, a function each
 	maxQueuedMessages  = 4096     // from other members, which repeat lost messages
 	maxQueuedCommands  = 1024
@@ -85,8 +85,8 @@ func (c command) aboutSnapshot() bool {
 type inbox struct {
 	wake chan struct{} // of capacity 1: a token means that there is input for the loop
 
-	// maxProposals is the maximum number of queued proposals.
-	maxProposals int
+	// maxProposals and maxBytes bound the queued proposals.
+	maxProposals, maxBytes int
 
 	mu struct {
 		sync.Mutex
@@ -104,8 +104,8 @@ type inbox struct {
 	}
 }
 
-func newInbox(proposals int) *inbox {
-	return &inbox{wake: make(chan struct{}, 1), maxProposals: proposals}
+func newInbox(proposals, bytes int) *inbox {
+	return &inbox{wake: make(chan struct{}, 1), maxProposals: proposals, maxBytes: max(bytes, maxQueuedBytes)}
 }
 
 func (in *inbox) wakeLoop() {
@@ -144,7 +144,7 @@ func (in *inbox) admitProposals(proposals, bytes int) bool {
 // admitLocked reserves room in the queue, or returns false if there is none. Unless full is set, an
 // empty queue takes a proposal of any size.
 func (in *inbox) admitLocked(proposals, bytes int) bool {
-	if in.mu.full || in.mu.queued >= in.maxProposals || in.mu.queued > 0 && in.mu.queuedBytes+bytes > maxQueuedBytes {
+	if in.mu.full || in.mu.queued >= in.maxProposals || in.mu.queued > 0 && in.mu.queuedBytes+bytes > in.maxBytes {
 		return false
 	}
 	in.mu.queued += proposals

@@ -152,7 +152,7 @@ func TestNoLeader(t *testing.T) {
 }
 
 func TestMessagesAndCommandsAreBounded(t *testing.T) {
-	n := &Node{inbox: newInbox(maxQueuedProposals)} // nothing takes from it
+	n := &Node{inbox: newInbox(maxQueuedProposals, 0)} // nothing takes from it
 	heartbeat := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: proto.Uint64(2), To: proto.Uint64(1)}
 	for range maxQueuedMessages {
 		require.NoError(t, n.Step(context.Background(), heartbeat))

@@ -38,7 +38,7 @@ func TestConfirmedPeers(t *testing.T) {
 // snapshots are refused.
 func TestUnconfirmedSenders(t *testing.T) {
 	peers := &ConfirmedPeers{}
-	n := &Node{cfg: Config{ConfirmedPeers: peers}, inbox: newInbox(1)}
+	n := &Node{cfg: Config{ConfirmedPeers: peers}, inbox: newInbox(1, 0)}
 	beat := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(2)), To: new(uint64(1))}
 	snapshot := &raftpb.Message{
 		Type: raftpb.MsgSnap.Enum(),

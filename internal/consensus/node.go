@@ -91,6 +91,8 @@ type Config struct {
 
 	// QueuedProposals is how many proposals may wait for the loop; 0 is 16,384.
 	QueuedProposals int
+	// QueuedBytes is how many bytes they may have together. It is raised to 64 MiB.
+	QueuedBytes int
 
 	// MaxUnflushedBytes bounds the entry data above the newest checkpoint, which is held in memory.
 	// Beyond the bound Propose refuses, because the engine's flush hangs or is too slow. The bound
@@ -250,7 +252,7 @@ func Open(cfg Config) (*Node, error) {
 	// are committed meanwhile enlarge the next batch.
 	n := &Node{
 		cfg:       cfg,
-		inbox:     newInbox(cmp.Or(cfg.QueuedProposals, maxQueuedProposals)),
+		inbox:     newInbox(cmp.Or(cfg.QueuedProposals, maxQueuedProposals), cfg.QueuedBytes),
 		committed: make(chan Batch, 1),
 	}
 	n.writer = newLogWriter(cfg.Log, cfg.Transport, cfg.ID, n.inbox, &n.counters, hs)

@@ -387,7 +387,7 @@ func TestMatchesOfAFollower(t *testing.T) {
 }
 
 func TestMatchesIsBoundedAndEndsWithTheLoop(t *testing.T) {
-	n := &Node{inbox: newInbox(maxQueuedProposals)} // nothing takes from it
+	n := &Node{inbox: newInbox(maxQueuedProposals, 0)} // nothing takes from it
 	for range maxQueuedCommands {
 		n.Matches(func(map[uint64]uint64, error) {})
 	}

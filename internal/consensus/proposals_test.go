@@ -259,6 +259,17 @@ func TestQueueAsLongAsWanted(t *testing.T) {
 	})
 }
 
+func TestQueueAsLargeAsWanted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := start(t, func(cfg *Config) { cfg.Bootstrap, cfg.QueuedBytes = []raft.Peer{{ID: 1}, {ID: 2}}, 200<<20 })
+		large := Proposal{Data: make([]byte, 1<<20)}
+		for range 200 {
+			require.NoError(t, m.Propose(large))
+		}
+		require.ErrorIs(t, m.Propose(large), ErrBusy)
+	})
+}
+
 // TestLargeProposals proposes more than raft takes at once while the disk is slow.
 func TestLargeProposals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

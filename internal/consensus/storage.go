@@ -24,7 +24,7 @@ const entryOverhead = 160
 // the caller asks for and by maxCatchUpBytes. Those above it are bounded by how often the caller
 // makes a checkpoint. If checkpoints stop, Propose refuses when the entries' data exceeds
 // Config.MaxUnflushedBytes. Proposals that were queued before are still appended, at most
-// maxQueuedBytes and maxUncommittedBytes. So are the entries of another leader, which the bound of
+// QueuedBytes and maxUncommittedBytes. So are the entries of another leader, which the bound of
 // that leader limits.
 type raftStorage struct {
 	// hardState and conf are the state at the start, for InitialState. They are not updated.

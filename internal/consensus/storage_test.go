@@ -272,7 +272,7 @@ func TestRetainEntries(t *testing.T) {
 // TestCheckpointFromBeforeASnapshot flushes an engine while a snapshot is on its way to the log.
 func TestCheckpointFromBeforeASnapshot(t *testing.T) {
 	log := &fakeLog{}
-	w := newLogWriter(log, nil, 1, newInbox(maxQueuedProposals), &Counters{}, nil)
+	w := newLogWriter(log, nil, 1, newInbox(maxQueuedProposals, 0), &Counters{}, nil)
 	w.addMessages([]*raftpb.Message{{Type: raftpb.MsgStorageAppend.Enum(), Snapshot: &raftpb.Snapshot{
 		Metadata: &raftpb.SnapshotMetadata{Index: proto.Uint64(50), Term: proto.Uint64(2)}}}})
 	w.queueCheckpoint(checkpoint{position: position{40, 1}})

@@ -165,7 +165,7 @@ func TestWhatWaitsForAGroup(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				w := newLogWriter(&fakeLog{}, nil, 1, newInbox(1), &Counters{}, nil)
+				w := newLogWriter(&fakeLog{}, nil, 1, newInbox(1, 0), &Counters{}, nil)
 				w.group.began = time.Now()
 				time.Sleep(writeTime)
 				w.recordWrite(c.written)
@@ -194,7 +194,7 @@ func TestMaxGroupWait(t *testing.T) {
 // TestAwaitedEntries: while the log writer waits for entries, it sleeps until all are there, or
 // something that must not wait.
 func TestAwaitedEntries(t *testing.T) {
-	w := newLogWriter(&fakeLog{}, nil, 1, newInbox(1), &Counters{}, nil)
+	w := newLogWriter(&fakeLog{}, nil, 1, newInbox(1, 0), &Counters{}, nil)
 	w.mu.awaited = 3
 	entries := []*raftpb.Message{{Entries: newEntries(1, 1, 2)}, {Entries: newEntries(1, 3, 3)}}
 	w.addMessages(entries[:1])
@@ -246,7 +246,7 @@ func TestLogWriterMergesWhatFollows(t *testing.T) {
 	}
 	log := &recordingLog{}
 	sent := &sentMessages{}
-	w := newLogWriter(log, sent, 1, newInbox(maxQueuedProposals), &Counters{}, nil)
+	w := newLogWriter(log, sent, 1, newInbox(maxQueuedProposals, 0), &Counters{}, nil)
 	w.addMessages([]*raftpb.Message{
 		message(1, newEntries(1, 1, 3), 1), message(0, newEntries(1, 4, 4), 0), message(2, newEntries(2, 3, 5), 2),
 		message(0, nil, 1),

@@ -141,6 +141,11 @@ func DivideMemory(budget int64, has Memory) Budget {
 // gigabytes takes minutes, and is useless if the entries of this time are dropped.
 func (b Budget) Backlog() int64 { return b.Total / backlogShare }
 
+// QueuedWrites returns the bytes of writes that may wait for the raft log. etcd sets no such limit,
+// and clients do not repeat a refused write, so a burst may use the rest of the budget too. More
+// than a gigabyte would time out before it is written.
+func (b Budget) QueuedWrites() int64 { return min(b.Total/backlogShare, 1<<30) }
+
 // BudgetPart is a part of a Budget with its name in logs and metrics.
 type BudgetPart struct {
 	Name  string

@@ -235,7 +235,7 @@ func (pr *Proposer) proposeEntry(
 	select {
 	case a := <-ended:
 		// A call that has failed without a result gets stages too. Its Index is 0.
-		*request.StagesOf(ctx) = pr.WriteStages(a.result.Index, c.begun)
+		pr.recordStages(ctx, a.result.Index, c.begun)
 		return a.result, a.err
 	case <-ctx.Done():
 	}
@@ -247,12 +247,19 @@ func (pr *Proposer) proposeEntry(
 		return a.result, a.err
 	}
 
-	*request.StagesOf(ctx) = pr.WriteStages(0, c.begun) // index 0: the request has no result
+	pr.recordStages(ctx, 0, c.begun) // index 0: the request has no result
 	pr.recordUnanswered(c)
 
 	// Withdraw fails if raft has already taken the proposal, which may then still take effect.
 	taken := !c.proposalState.Withdraw()
 	return request.Result{}, pr.contextError(ctx, c.begun, taken)
+}
+
+// recordStages stores the result of WriteStages in ctx. It keeps the wait before the proposal.
+func (pr *Proposer) recordStages(ctx context.Context, index uint64, begun time.Time) {
+	recorded, stages := request.StagesOf(ctx), pr.WriteStages(index, begun)
+	stages.Memory = recorded.Memory
+	*recorded = stages
 }
 
 // submitEntry proposes an entry with the request ID. If it returns nil, the call's proposer gets

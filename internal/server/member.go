@@ -237,6 +237,7 @@ func (m *Member) openConsensus(c consensus.Config) (err error) {
 	c.HeartbeatTicks = 1
 	c.PreVote = m.cfg.PreVote
 	c.MaxRetainedBytes = uint64(m.settings.memory.Backlog())
+	c.QueuedBytes = int(m.settings.memory.QueuedWrites())
 	c.QueuedProposals = int(min(m.cfg.MaxQueuedRequests, math.MaxInt32))
 	c.Logger, c.Now, c.NewTimer = m.lg, time.Now, machine.NewExactTimer
 	c.OnLeaderAppend = m.unappliedLeases.Record
