@@ -157,7 +157,7 @@ func play(t *testing.T, seed uint64, p plan) {
 		stepOtherSettings: o.changeSettings, stepFullQuota: o.fillQuota, stepFullPrefix: o.fillPrefix,
 		stepGrow: o.grow, stepShrink: o.shrink, stepReplace: o.moveMember, stepRenew: o.renewCertificates,
 		stepUpgrade: o.upgrade, stepUndo: o.undo, stepRestore: o.restoreEarlierState,
-		stepUnmounted: o.unmountShare,
+		stepUnmounted: o.unmountShare, stepLostPassword: o.losePassword, stepTwoOperators: o.workAtOnce,
 	}
 	o.runStep("install", o.install)
 	for _, name := range p.steps {

@@ -73,6 +73,8 @@ const (
 	stepFullQuota     step = "full-quota"
 	stepFullPrefix    step = "full-prefix"
 	stepUnmounted     step = "unmounted-share"
+	stepLostPassword  step = "lost-password"
+	stepTwoOperators  step = "two-operators"
 
 	stepGrow    step = "grow"
 	stepShrink  step = "shrink"
@@ -89,7 +91,10 @@ func (s setup) possibleSteps() []step {
 	steps := []step{
 		stepKill, stepWipe, stepFullDisk, stepFirewall, stepLostMajority, stepAllLost, stepStaleCopy,
 		stepOtherSettings, stepFullQuota, stepFullPrefix, stepGrow, stepShrink, stepReplace, stepUpgrade,
-		stepUndo, stepRestore,
+		stepUndo, stepRestore, stepTwoOperators,
+	}
+	if s.users {
+		steps = append(steps, stepLostPassword)
 	}
 	if s.tls {
 		steps = append(steps, stepRenew)

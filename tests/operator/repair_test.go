@@ -96,7 +96,25 @@ func (o *operator) replace(lost *machine) {
 		successor = o.newMachine()
 	}
 
-	var command string
+	command := o.awaitReplaceAdvice(lost)
+	if successor != lost {
+		command += " --address=" + successor.Address // as cluster.md says
+	}
+
+	// A wiped member with --join takes its place by itself, so the command may end before it prints
+	// how to start one.
+	job := o.startReplace(command)
+	defer o.site.NoteResult(job)
+	if !job.HasEnded() {
+		o.startSuccessor(lost, successor, lastMatch(startPattern, job.Stdout()))
+	}
+
+	o.awaitSuccess(command, job)
+	o.swapMember(lost, successor)
+}
+
+// awaitReplaceAdvice returns the command that status or the log prints for a lost member.
+func (o *operator) awaitReplaceAdvice(lost *machine) (command string) {
 	o.await(goodAdvice, func() error {
 		r := o.status()
 		for _, p := range r.about(lost) {
@@ -111,26 +129,20 @@ func (o *operator) replace(lost *machine) {
 		}
 		return fmt.Errorf("neither status nor the log says how to replace %s; status says: %v", lost.Name, r)
 	})
-	if successor != lost {
-		command += " --address=" + successor.Address // as cluster.md says
-	}
+	return command
+}
 
-	// A wiped member with --join takes its place by itself, so the command may end before it prints
-	// how to start one.
+// startReplace starts `dolmen cluster replace`, and waits until it has ended or says how to start
+// the new member.
+func (o *operator) startReplace(command string) *site.Job {
 	job := o.contact().Start(withPassword(command))
-	defer o.site.NoteResult(job)
 	o.await(goodAdvice, func() error {
 		if !job.HasEnded() && lastMatch(startPattern, job.Stdout()) == "" {
 			return fmt.Errorf("%s does not say how to start the new member:\n%s", command, job.Output())
 		}
 		return nil
 	})
-	if !job.HasEnded() {
-		o.startSuccessor(lost, successor, lastMatch(startPattern, job.Stdout()))
-	}
-
-	o.awaitSuccess(command, job)
-	o.swapMember(lost, successor)
+	return job
 }
 
 // awaitSuccess waits until a printed command has ended, and checks its exit status.
