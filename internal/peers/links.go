@@ -25,9 +25,9 @@ import (
 )
 
 // Of two members, the one with the lower ID asks for a link, by an HTTP upgrade on the peer port.
-// rafthttp stays connected beside it. It decides whether a peer is active, checks versions, tells a
-// member of its removal, and carries the messages whenever there is no link. A change between the
-// two can lose or reorder messages, which raft tolerates.
+// rafthttp stays connected beside it. Its streams show that a peer is connected (see Presence). It
+// checks versions, tells a member of its removal, and carries the messages whenever there is no
+// link. A change between the two can lose or reorder messages, which raft tolerates.
 
 const (
 	// linkPath lies among rafthttp's streams. So the cluster ID is checked as for these, and

@@ -138,8 +138,9 @@ func LimitWrites(ln net.Listener) net.Listener {
 
 // raftPools is the http.RoundTripper for all requests of rafthttp.
 type raftPools struct {
-	streams, messages, snapshots *pool
-	snapshotTimeout              time.Duration
+	streams             *streamTracker
+	messages, snapshots *pool
+	snapshotTimeout     time.Duration
 }
 
 // newRaftPools returns a pool for each kind of rafthttp's requests, because each kind detects a
@@ -152,7 +153,7 @@ type raftPools struct {
 // after the request, and end the connection while it is idle or carries the next request.
 func newRaftPools(d *Dialer, dialTimeout time.Duration, t timeouts) *raftPools {
 	return &raftPools{
-		streams: newPool(d, poolConfig{dialTimeout: dialTimeout, limits: t.Limits, singleUse: true}),
+		streams: newStreamTracker(newPool(d, poolConfig{dialTimeout: dialTimeout, limits: t.Limits, singleUse: true})),
 		messages: newPool(d, poolConfig{
 			dialTimeout:     dialTimeout,
 			limits:          deadline.Limits{Write: t.Write},

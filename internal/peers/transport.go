@@ -303,8 +303,10 @@ func (t *Transport) UpdatePeer(member uint64, urls []string) {
 }
 
 // ActiveSince returns the time since which a peer has been connected, the zero time if it is not.
+// Presence has the rule.
 func (t *Transport) ActiveSince(id uint64) time.Time {
-	return t.inner.ActiveSince(types.ID(id))
+	presence := t.pools.streams.presenceOf(types.ID(id))
+	return presence.ConnectedSince(t.inner.ActiveSince(types.ID(id)))
 }
 
 // Stop closes all connections. Nothing is sent or received afterwards.

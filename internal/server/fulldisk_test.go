@@ -281,13 +281,16 @@ func TestRestartsBesideAFullDisk(t *testing.T) {
 }
 
 // TestRestartWithTwoFullDisks: the member with room has the longest log and wins the election, but
-// the full disks cannot take its entries.
+// the full disks cannot take its entries. One of them has refused a snapshot, and still counts.
 func TestRestartWithTwoFullDisks(t *testing.T) {
 	f := newSizedFleet(t, 3, func(cfg *config.Config) { cfg.StorageEngine = config.EnginePebble })
 	a := f.leader()
 	b, c := (a+1)%3, (a+2)%3
 	f.fill(c)
 	f.write(a, "c lacks this")
+	for n := range 200 { // more than the leader keeps for members that lag
+		f.write(a, fmt.Sprint("and-", n))
+	}
 	f.fill(b)
 	require.NoError(t, f.members[a].requests.proposer.TryPropose(request.Proposal{
 		Request: &pb.InternalRaftRequest{
@@ -308,6 +311,7 @@ func TestRestartWithTwoFullDisks(t *testing.T) {
 	f.open(a)
 	f.open(b)
 	require.Eventually(t, f.members[a].requests.role.IsLeader, fleetPatience, time.Millisecond)
+	f.sendRefusedSnapshot(a, b)
 	f.open(c)
 	for _, i := range []int{a, b} {
 		require.Eventually(t, func() bool { return f.members[i].requests.reader.ReadIndex(t.Context()) == nil },
