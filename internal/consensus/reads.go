@@ -2,6 +2,7 @@ package consensus
 
 import (
 	"encoding/binary"
+	"slices"
 
 	"go.etcd.io/raft/v3"
 )
@@ -27,9 +28,10 @@ type pendingRead struct {
 }
 
 type readRound struct {
-	id     uint64
-	sentAt uint64
-	reads  []pendingRead
+	id         uint64   // of the newest request
+	earlierIDs []uint64 // of the requests that were repeated; the deadline of reads bounds them
+	sentAt     uint64
+	reads      []pendingRead
 }
 
 func (r *readRounds) addReads(now uint64, done []func(uint64, error)) {
@@ -44,18 +46,28 @@ func (r *readRounds) startRound(now uint64) (uint64, bool) {
 	if len(r.waiting) == 0 || len(r.rounds) >= maxReadRounds {
 		return 0, false
 	}
-	id := r.nextID
-	r.nextID++
+	id := r.takeID()
 	r.rounds = append(r.rounds, readRound{id: id, sentAt: now, reads: r.waiting})
 	r.waiting = nil
 	return id, true
 }
 
+// takeID returns the ID for a request to the leader. No ID is sent twice, because a leader of etcd
+// 3.6 uses it as the context of its heartbeats (raft v3.6.0, read_only.go). It would count a late
+// response to the first heartbeat for the second request, and thereby confirm all reads in between,
+// although another member may lead by then.
+func (r *readRounds) takeID() uint64 {
+	id := r.nextID
+	r.nextID++
+	return id
+}
+
 // completeRound removes a round that got its answer, and returns its reads. Earlier rounds stay: if
-// their answers were lost, they are repeated.
+// their answers were lost, they are repeated. The answer to any request of the round counts,
+// because all were sent after its reads began. So reads also succeed if each answer is overdue.
 func (r *readRounds) completeRound(id uint64) []pendingRead {
 	for i := range r.rounds {
-		if r.rounds[i].id == id {
+		if r.rounds[i].id == id || slices.Contains(r.rounds[i].earlierIDs, id) {
 			readers := r.rounds[i].reads
 			r.rounds = append(r.rounds[:i], r.rounds[i+1:]...)
 			return readers
@@ -64,14 +76,15 @@ func (r *readRounds) completeRound(id uint64) []pendingRead {
 	return nil
 }
 
-// overdueRounds returns the IDs of the rounds that have waited too long for an answer. The caller
+// overdueRounds returns new IDs for the rounds that have waited too long for an answer. The caller
 // asks the leader again, so they count as sent now.
 func (r *readRounds) overdueRounds(now uint64) []uint64 {
 	var ids []uint64
 	for i := range r.rounds {
-		if now-r.rounds[i].sentAt >= r.retry {
-			r.rounds[i].sentAt = now
-			ids = append(ids, r.rounds[i].id)
+		if round := &r.rounds[i]; now-round.sentAt >= r.retry {
+			round.earlierIDs = append(round.earlierIDs, round.id)
+			round.id, round.sentAt = r.takeID(), now
+			ids = append(ids, round.id)
 		}
 	}
 	return ids

@@ -82,9 +82,9 @@ func TestReadRounds(t *testing.T) {
 	_, ok = r.startRound(4)
 	require.False(t, ok, "rounds are bounded")
 	require.Empty(t, r.overdueRounds(4))
-	require.Equal(t, []uint64{7, 8}, r.overdueRounds(6))
+	require.Equal(t, []uint64{11, 12}, r.overdueRounds(6))
 	require.Len(t, r.completeRound(8), 3)
-	require.Nil(t, r.completeRound(8), "an answer counts once")
+	require.Nil(t, r.completeRound(12), "an answer counts once")
 	require.Len(t, r.removeExpired(20), 3)
 	require.Nil(t, r.completeRound(7), "its readers have gone")
 	require.Len(t, r.removeExpired(24), 9)
@@ -93,6 +93,54 @@ func TestReadRounds(t *testing.T) {
 	_, ok = roundOf(raft.ReadState{RequestCtx: []byte("not ours")[:3]})
 	require.False(t, ok)
 	require.Empty(t, ended, "the caller ends them")
+}
+
+// TestRepeatedReadIndexHasANewID: no two requests have the same ID, and the answer to any request
+// of a round completes it.
+func TestRepeatedReadIndexHasANewID(t *testing.T) {
+	const self, lead, requests = 1, 2, 3
+	for answered := range requests {
+		sent := &outbox{}
+		entries := newEntries(1, 1, 2)
+		log := &fakeLog{}
+		log.mu.ents = entries
+		n, h := openStepped(t, Config{Log: log, Transport: sent, Restored: Restored{
+			HardState: &raftpb.HardState{Term: new(uint64(1)), Commit: new(uint64(2))},
+			Entries:   entries,
+			Applied:   2,
+			ConfState: &raftpb.ConfState{Voters: []uint64{self, lead}},
+		}})
+		receive := func(m *raftpb.Message) {
+			m.From, m.To, m.Term = new(uint64(lead)), new(uint64(self)), new(uint64(1))
+			require.NoError(t, n.Step(t.Context(), m))
+			_, err := h.RunTurn()
+			require.NoError(t, err)
+		}
+
+		var got uint64
+		n.ReadIndex(func(index uint64, err error) {
+			require.NoError(t, err)
+			got = index
+		})
+		var ids [][]byte
+		for len(ids) < requests {
+			receive(&raftpb.Message{Type: raftpb.MsgHeartbeat.Enum()})
+			require.NoError(t, h.Tick())
+			for _, m := range *sent {
+				if m.GetType() == raftpb.MsgReadIndex {
+					require.NotContains(t, ids, m.GetEntries()[0].GetData())
+					ids = append(ids, m.GetEntries()[0].GetData())
+				}
+			}
+			*sent = nil
+		}
+
+		receive(&raftpb.Message{
+			Type: raftpb.MsgReadIndexResp.Enum(), Index: new(uint64(2)),
+			Entries: []*raftpb.Entry{{Data: ids[answered]}},
+		})
+		require.EqualValues(t, 2, got)
+	}
 }
 
 // TestReadsRepeatLostRounds loses the answers to a round for a while.
