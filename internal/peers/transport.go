@@ -157,7 +157,7 @@ const peerURLsHeader = "X-PeerURLs"
 // Handler returns the handler for the paths below /raft, at which other members deliver raft
 // messages and snapshots.
 func (t *Transport) Handler() http.Handler {
-	inner := t.inner.Handler()
+	inner := withImportHeartbeats(t.inner.Handler())
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == linkPath {
 			t.links.ServeHTTP(w, r)
