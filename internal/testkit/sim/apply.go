@@ -332,16 +332,20 @@ func (t memberTransport) sendSnapshot(promise *raftpb.Message) {
 		t.afterFunc(time.Second, func() { report(true) }) // it has no room for the snapshot
 		return
 	}
+	endRequest := func(failed bool) {
+		t.recordRequest(m.GetTo(), failed)
+		report(failed)
+	}
 	if lost {
-		t.afterFunc(took, func() { report(true) })
+		t.afterFunc(took, func() { endRequest(true) })
 		return
 	}
 	w.afterFunc(took, func() {
-		if !to.up || w.net.isLost(t.id, to.id) {
-			report(true)
+		if !to.up || w.net.isLost(t.id, to.id) || to.space.full {
+			endRequest(true)
 			return
 		}
-		to.receiveSnapshot(m, content, report)
+		to.receiveSnapshot(m, content, endRequest)
 	})
 }
 

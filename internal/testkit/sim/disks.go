@@ -124,10 +124,12 @@ func (m *simMember) monitorDisk() {
 	if !w.scenario.fills {
 		return
 	}
+	m.updateStreams()
 	d.mayRefuse = m.mayRefuseWrites()
 	d.levels.Measure(files.Space{Free: diskReserve - m.space.missing, Reserve: diskReserve})
 	own, st, halted := d.levels.Own(), m.node.Status(), d.decision.Halt
 	d.decision = d.levels.Decide(st.Voters, m.isConnected, m.now())
+	m.checkFullVoters(st.Voters)
 	if w.options.bugs.refuseWhenLow {
 		d.decision = member.DiskDecision{RefuseData: own != member.DiskAmple, MayLead: true}
 	}
@@ -146,13 +148,6 @@ func (m *simMember) monitorDisk() {
 		d.reported = own
 		m.reportDisk(member.DiskReport{Member: m.id, Level: own})
 	}
-}
-
-// isConnected reports whether messages pass between the member and another one.
-func (m *simMember) isConnected(id uint64) bool {
-	w := m.world
-	other := w.memberByID(id)
-	return other != nil && other.up && w.net.cut[link{m.id, id}] == 0 && w.net.cut[link{id, m.id}] == 0
 }
 
 // reportDisk tells the other members about the member's disk. They answer with the same about
@@ -190,7 +185,7 @@ func (m *simMember) mayRefuseWrites() bool {
 		if !other.space.lacksRoom(now) {
 			room++
 		}
-		if !full && (other == m || m.isConnected(id)) {
+		if !full && (other == m || m.reaches(id)) {
 			able++
 		}
 		anyFull = anyFull || full

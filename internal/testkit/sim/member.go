@@ -69,6 +69,8 @@ type life struct {
 	// unapplied has the grants and revocations that this member has appended as the leader.
 	unapplied *member.UnappliedLeases
 	disks     diskMonitor
+	// connections has the connection to each other member. Only the disk monitor uses them.
+	connections map[uint64]*connection
 
 	turning, writing, applying, removing, flushing, stopping bool
 
@@ -180,6 +182,7 @@ func (m *simMember) openAndRun() error {
 	}
 	cfg.Log = limitedLog{w.memberLogs.CheckStart(&m.who, &cfg), m}
 	m.disks = diskMonitor{levels: member.NewDiskLevels(m.id)}
+	m.connections = map[uint64]*connection{}
 	if cfg, err = m.followForce(cfg); err != nil {
 		return err
 	}

@@ -75,6 +75,7 @@ type bugs struct {
 	refuseWhenLow bool     // members refuse writes while their own disk is nearly full
 	ignoreFull    bool     // members with a full disk go on taking entries
 	forceKnown    bool     // a forced member keeps only the entries that it knows to be committed, as etcd does
+	trustRequests bool     // a member counts as disconnected if the last request to it has failed, as in rafthttp
 	trustSilence  bool     // a member without data takes part if no other one says at its start that it has run before
 }
 
