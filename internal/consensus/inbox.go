@@ -178,7 +178,9 @@ func (in *inbox) addMessage(m *raftpb.Message) error {
 	case in.mu.stopped:
 		return ErrStopped
 	case len(in.mu.messages) >= maxQueuedMessages:
-		return ErrBusy
+		if in.mu.messages = DropSuperseded(in.mu.messages); len(in.mu.messages) >= maxQueuedMessages {
+			return ErrBusy
+		}
 	}
 	in.mu.messages = append(in.mu.messages, m)
 	in.wakeLoop()

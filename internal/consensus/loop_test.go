@@ -153,20 +153,20 @@ func TestNoLeader(t *testing.T) {
 
 func TestMessagesAndCommandsAreBounded(t *testing.T) {
 	n := &Node{inbox: newInbox(maxQueuedProposals, 0)} // nothing takes from it
-	heartbeat := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: proto.Uint64(2), To: proto.Uint64(1)}
+	vote := &raftpb.Message{Type: raftpb.MsgVote.Enum(), From: proto.Uint64(2), To: proto.Uint64(1)}
 	for range maxQueuedMessages {
-		require.NoError(t, n.Step(context.Background(), heartbeat))
+		require.NoError(t, n.Step(context.Background(), vote))
 	}
-	require.ErrorIs(t, n.Step(context.Background(), heartbeat), ErrBusy)
+	require.ErrorIs(t, n.Step(context.Background(), vote), ErrBusy)
 	for range maxQueuedCommands + 1 {
 		n.ReportUnreachable(2)
 	}
 	require.Len(t, n.inbox.peek().commands, maxQueuedCommands)
 	n.inbox.stop()
-	require.ErrorIs(t, n.Step(context.Background(), heartbeat), ErrStopped)
+	require.ErrorIs(t, n.Step(context.Background(), vote), ErrStopped)
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	require.ErrorIs(t, n.Step(ctx, heartbeat), context.Canceled)
+	require.ErrorIs(t, n.Step(ctx, vote), context.Canceled)
 	require.ErrorContains(t, n.Step(context.Background(), &raftpb.Message{}), "step a message from member 0")
 }
 

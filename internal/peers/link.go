@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	"go.etcd.io/raft/v3/raftpb"
 
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/socket"
 )
@@ -111,7 +112,7 @@ func (l *link) greet(hasDialed bool) error {
 }
 
 // send sends messages without blocking, and does not keep the slice. It returns false if it has
-// dropped them because the queue is full.
+// dropped them because the queue is full even without its superseded messages.
 func (l *link) send(msgs []*raftpb.Message) bool {
 	// Write on the caller's goroutine if no queued message must go first, if the messages are
 	// small, and if no other goroutine is writing.
@@ -131,7 +132,9 @@ func (l *link) send(msgs []*raftpb.Message) bool {
 	// Queue the messages for the writer goroutine. Both paths to this point hold l.mu.
 	l.mu.queued = time.Now() // tells pickHeartbeat that the link may have a backlog
 	if len(l.mu.queue) >= maxQueuedMessages {
-		return false
+		if l.mu.queue = consensus.DropSuperseded(l.mu.queue); len(l.mu.queue) >= maxQueuedMessages {
+			return false
+		}
 	}
 	l.mu.queue = append(l.mu.queue, msgs...)
 	l.wakeWriter()

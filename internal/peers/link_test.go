@@ -138,6 +138,50 @@ func TestLinkNeverBlocks(t *testing.T) {
 	require.Error(t, <-ended)
 }
 
+// TestReadsDoNotOverflowTheQueue: each round of reads sends a heartbeat, and each response of a
+// follower that lags causes an append without entries. They displace no entries while the writer is
+// held up, and the newest of them arrive.
+func TestReadsDoNotOverflowTheQueue(t *testing.T) {
+	t.Parallel()
+	l, other := openLinkTo(t, deadline.Limits{Read: time.Hour, Write: time.Hour})
+	const entries, roundsPerEntry = 100, 100
+	var round []*raftpb.Message
+	for i := range uint64(entries) {
+		require.True(t, l.send([]*raftpb.Message{appendOf(i, maxDirectBytes+1)}))
+		for j := range uint64(roundsPerEntry) {
+			round = nil
+			for _, kind := range []raftpb.MessageType{raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp, raftpb.MsgApp} {
+				round = append(round, &raftpb.Message{Type: &kind, Commit: new(i*roundsPerEntry + j)})
+			}
+			require.True(t, l.send(round), "round %d after entry %d is dropped", j, i)
+		}
+	}
+
+	// Further entries fill the queue, until only the last round is left beside them.
+	taken := uint64(entries)
+	for l.send([]*raftpb.Message{appendOf(taken, 1)}) {
+		taken++
+	}
+
+	ended := make(chan error)
+	go func() { ended <- l.run(func(*raftpb.Message) {}) }()
+	frames := frameReader{from: bufio.NewReader(other)}
+	for want := uint64(0); want < taken; {
+		m, _, err := frames.next()
+		require.NoError(t, err)
+		if len(m.GetEntries()) > 0 {
+			require.Equal(t, want, m.GetIndex())
+			want++
+		} else if m != nil {
+			require.True(t, proto.Equal(round[0], m), "%v", m)
+			round = round[1:]
+		}
+	}
+	require.Empty(t, round)
+	require.NoError(t, other.Close())
+	require.Error(t, <-ended)
+}
+
 func TestLinkEnds(t *testing.T) {
 	t.Parallel()
 	run := func(l *link) error { return l.run(func(*raftpb.Message) { t.Error("no message was sent") }) }
