@@ -94,7 +94,8 @@ type Transport struct {
 
 	mu struct {
 		sync.Mutex
-		peers   map[types.ID][]string // the peer URLs of the other members
+		peers   map[types.ID][]string    // the peer URLs of the other members
+		leaving map[types.ID]*time.Timer // the former peers that wait for their disconnectDelay
 		stopped bool
 	}
 }
@@ -117,6 +118,7 @@ func NewTransport(cfg TransportConfig) (*Transport, error) {
 		clusterChecker: newClusterChecker(cfg.Logger, cfg.MemberID, cfg.ClusterID),
 	}
 	t.mu.peers = map[types.ID][]string{}
+	t.mu.leaving = map[types.ID]*time.Timer{}
 
 	t.links = newLinks(linksConfig{
 		TransportConfig: cfg,
@@ -237,14 +239,20 @@ func (t *Transport) SendSnapshot(m *raftpb.Message, body io.ReadCloser, size int
 // the removal.
 const disconnectDelay = time.Second
 
-// disconnect disconnects a removed member.
-func (t *Transport) disconnect(id types.ID) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if !t.mu.stopped {
-		t.links.removePeer(id)
-		t.inner.RemovePeer(id)
-	}
+// disconnectLaterLocked disconnects a former peer after disconnectDelay, unless it has become a
+// peer again meanwhile. The caller holds t.mu.
+func (t *Transport) disconnectLaterLocked(id types.ID) {
+	var timer *time.Timer
+	timer = time.AfterFunc(disconnectDelay, func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		if t.mu.leaving[id] == timer && !t.mu.stopped {
+			delete(t.mu.leaving, id)
+			t.links.removePeer(id)
+			t.inner.RemovePeer(id)
+		}
+	})
+	t.mu.leaving[id] = timer
 }
 
 // SetPeers connects to the given members, and disconnects from all others after disconnectDelay.
@@ -267,7 +275,7 @@ func (t *Transport) SetPeers(members map[uint64][]string) error {
 	for id := range t.mu.peers {
 		if _, stays := members[uint64(id)]; !stays {
 			delete(t.mu.peers, id)
-			time.AfterFunc(disconnectDelay, func() { t.disconnect(id) })
+			t.disconnectLaterLocked(id)
 		}
 	}
 
@@ -277,10 +285,11 @@ func (t *Transport) SetPeers(members map[uint64][]string) error {
 		switch {
 		case member == t.cfg.MemberID:
 			continue
-		case !found:
+		case !found && t.mu.leaving[id] == nil:
 			t.inner.AddPeer(id, encodeSocketPaths(urls))
 			t.links.setPeer(id, urls)
-		case !slices.Equal(oldURLs, urls):
+		case !slices.Equal(oldURLs, urls): // also a leaving peer, which rafthttp still has
+			delete(t.mu.leaving, id)
 			t.inner.UpdatePeer(id, encodeSocketPaths(urls))
 			t.links.setPeer(id, urls)
 		}

@@ -210,6 +210,20 @@ func TestSetPeers(t *testing.T) {
 	require.ErrorIs(t, a.transport.SetPeers(nil), ErrStopped)
 }
 
+// TestPeerReturnsWithinDisconnectDelay: the peer stays, and is reached at its new URL.
+func TestPeerReturnsWithinDisconnectDelay(t *testing.T) {
+	t.Parallel()
+	a, b := newMember(t, 1, 7), newMember(t, 2, 7)
+	elsewhere := []string{a.server.URL}
+	for _, members := range []map[uint64][]string{{2: elsewhere, 3: elsewhere}, {3: elsewhere}, {2: {b.server.URL}}} {
+		require.NoError(t, a.transport.SetPeers(members))
+	}
+
+	// Member 3 has left after member 2, so its delay ends last.
+	require.Eventually(t, func() bool { return a.transport.inner.Get(3) == nil }, patience, time.Millisecond)
+	exchange(t, a, b, 3)
+}
+
 // Messages of a member of another cluster are refused.
 func TestForeignCluster(t *testing.T) {
 	a, b := newMember(t, 1, 7), newMember(t, 2, 8)
