@@ -76,7 +76,7 @@ func (r *Replacer) Run(ctx context.Context) error {
 		if err == nil || isUsualDuringReplacement(err) {
 			return
 		}
-		if checkCtx.Err() != nil { // the check has timed out or Run is ending; neither is logged
+		if ctx.Err() != nil { // Run is ending
 			return
 		}
 
