@@ -42,7 +42,7 @@ func TestBackupHealth(t *testing.T) {
 				metrics[f.GetName()] = f
 			}
 			require.Equal(t, want == 1, m.archiving.status().Error != "")
-			require.Equal(t, diagnosis.Number(want), metrics.Value("dolmen_backup_failing"), m.archiving.status().Errors)
+			require.Equal(t, diagnosis.Number(want), metrics.Value("dolmen_backup_failing"))
 			require.Equal(t, diagnosis.Number(1), metrics.Value("dolmen_backup_beside_data"))
 		}
 

@@ -91,7 +91,10 @@ func isAnswerOfS3(request *http.Request, answer *http.Response, body []byte) boo
 	switch answer.StatusCode {
 	case http.StatusOK, http.StatusNoContent, http.StatusPartialContent:
 	case http.StatusUnauthorized, http.StatusForbidden, http.StatusNotFound, http.StatusPreconditionFailed:
-		return document.Code != "" || isMarked(answer, body)
+		// Credentials need no permission to ask for the region. The client then guesses it, and
+		// corrects a wrong guess.
+		hidesRegion := answer.StatusCode == http.StatusForbidden && request.URL.Query().Has("location")
+		return document.Code != "" || isMarked(answer, body) || hidesRegion
 	default:
 		return true // the request fails, and callers conclude nothing
 	}

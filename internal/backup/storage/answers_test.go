@@ -172,6 +172,38 @@ func TestForeignAnswers(t *testing.T) {
 	}
 }
 
+// TestErrorPages: a server works behind a proxy that replaces the bodies of its errors.
+func TestErrorPages(t *testing.T) {
+	const html = "<html>Sorry</html>"
+	server := &fakeS3{}
+	to := openOn(t, func(r *http.Request) *http.Response {
+		if r.URL.Query().Has("location") {
+			return respond(staticPage{http.StatusForbidden, "text/html", html}, r)
+		}
+		answer := respond(server, r)
+		if answer.StatusCode >= http.StatusBadRequest {
+			answer.Body = io.NopCloser(strings.NewReader(html))
+		}
+		return answer
+	})
+	synctest.Test(t, func(t *testing.T) {
+		_, err := to.Open(t.Context(), "a")
+		require.ErrorIs(t, err, archive.ErrNotFound)
+		require.NoError(t, to.Create(t.Context(), "a", strings.NewReader("a")))
+		require.NotEmpty(t, read(t, to, "a"))
+	})
+}
+
+// TestAnswersWithCredentials: the services that hand out the credentials of a role do not speak S3.
+func TestAnswersWithCredentials(t *testing.T) {
+	transport := checkedTransport{network(func(r *http.Request) *http.Response {
+		return respond(staticPage{http.StatusOK, "text/plain", "token"}, r)
+	}), timeout}
+	answer, err := transport.RoundTrip(httptest.NewRequest(http.MethodPut, "http://127.0.0.1/token", nil))
+	require.NoError(t, err)
+	require.NoError(t, answer.Body.Close())
+}
+
 // TestCachedListing: a cache that ignores the query repeats the first page of a listing for ever.
 func TestCachedListing(t *testing.T) {
 	server := &fakeS3{keys: nameSegments(1001)}

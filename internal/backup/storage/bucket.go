@@ -214,12 +214,11 @@ func (b *bucket) checkFree(ctx context.Context, name string) error {
 
 	// A web page has the same headers as an object, and callers drop data that they believe to be
 	// archived. So a listing must confirm the object.
-	return b.listAsSent(ctx, name, "", func(o archive.Object) error {
-		if o.Name == name {
-			return fmt.Errorf("write %s in %s: %w", name, b, archive.ErrExists)
-		}
-		return nil
-	})
+	isListed, err := b.isListed(ctx, name)
+	if isListed {
+		return fmt.Errorf("write %s in %s: %w", name, b, archive.ErrExists)
+	}
+	return err
 }
 
 // putOptions returns the options of an unconditional upload.
@@ -316,6 +315,12 @@ func (b *bucket) uploadParts(ctx context.Context, key string, part []byte, rest 
 // Open implements archive.Target.
 func (b *bucket) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 	content, _, _, err := b.client.GetObject(ctx, b.name, b.prefix+name, minio.GetObjectOptions{})
+	if errors.As(err, new(answerError)) {
+		// Some proxies replace each error of the server by a page of their own.
+		if isListed, listErr := b.isListed(ctx, name); listErr == nil && !isListed {
+			return nil, fmt.Errorf("read %s in %s: %w", name, b, archive.ErrNotFound)
+		}
+	}
 	if err != nil {
 		return nil, b.explain("read", name, err)
 	}

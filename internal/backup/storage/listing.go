@@ -63,6 +63,15 @@ func (b *bucket) List(ctx context.Context, prefix, after string, fn func(archive
 	return pass()
 }
 
+// isListed reports whether the server lists an object.
+func (b *bucket) isListed(ctx context.Context, name string) (found bool, err error) {
+	err = b.listAsSent(ctx, name, "", func(o archive.Object) error {
+		found = found || o.Name == name
+		return nil
+	})
+	return found, err
+}
+
 // listAsSent calls fn for the objects with a prefix, in the order of the server. The server may
 // leave out the names up to after.
 func (b *bucket) listAsSent(ctx context.Context, prefix, after string, fn func(archive.Object) error) error {
