@@ -88,12 +88,15 @@ const (
 )
 
 // wouldElectAlone reports whether this member's setting alone would decide the recipients of an
-// existing archive: the member knows no earlier election, and none of the others answers.
+// existing archive: the member knows no earlier election, and none of the others answers. It also
+// reports true if the member would then begin an archive in clear text, which cannot be undone.
 func (a *Archiver) wouldElectAlone(others []Recipients) bool {
 	anyAnswers := slices.ContainsFunc(others, func(o Recipients) bool { return !o.IsSilent })
 	allSilent := len(others) > 0 && !anyAnswers
-	hasArchive := !a.survey.newestLine.IsZero()
-	return hasArchive && a.known.Recipients == "" && allSilent
+	if hasArchive := !a.survey.newestLine.IsZero(); !hasArchive {
+		return a.settings.Recipients == "" && allSilent
+	}
+	return a.known.Recipients == "" && allSilent
 }
 
 // checkRecipients elects the recipients, the public keys for which the archive is encrypted. It
@@ -113,8 +116,7 @@ func (a *Archiver) checkRecipients() {
 
 	// The election needs the recipients of the other members, so this member must not write until
 	// they were asked. A leader also waits for a first answer, if its own setting would otherwise
-	// decide the recipients of an existing archive. It is connected to a majority, so an answer
-	// will come soon.
+	// decide the recipients. It is connected to a majority, so an answer will come soon.
 	if !asked || (a.wouldElectAlone(others) && a.Member.IsLeader()) {
 		a.duty.unfitReason = reasonUnknownRecipients
 		return

@@ -140,3 +140,23 @@ func TestRecipientsChangeWithoutWrites(t *testing.T) {
 	c.pass(20 * time.Second)
 	c.requireRestorable("new")
 }
+
+// TestFirstLeaderAwaitsRecipients: a leader without recipients begins no archive while the others
+// have not answered, as in the first seconds of a cluster. They may have recipients.
+func TestFirstLeaderAwaitsRecipients(t *testing.T) {
+	for _, leadsAtOnce := range []bool{true, false} {
+		c := newCluster(t)
+		m := c.addMember(leadsAtOnce)
+		others := []Recipients{{Member: 2, IsSilent: true}, {Member: 3, IsSilent: true}}
+		m.archiver.OtherRecipients = func() ([]Recipients, bool) { return others, true }
+		c.write(1)
+		c.pass(time.Second)
+		c.elect(0)
+		c.pass(10 * time.Second)
+		require.Zero(t, c.target.created)
+
+		others[0].IsSilent = false
+		c.pass(10 * time.Second)
+		c.requireArchived(1, 1)
+	}
+}
