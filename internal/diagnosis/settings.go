@@ -59,8 +59,10 @@ func settingRules() (rules []settingRule) {
 		"backup-to", "backup-recipients", "backup-s3-encryption", "strict-security")
 	add(settingRule{essence: whole},
 		"auto-tls", "peer-auto-tls", "peer-skip-client-san-verification", "quota-backend-bytes", "max-request-bytes",
-		"max-txn-ops", "max-learners", "auto-compaction-mode", "auto-compaction-retention", "replace-after",
+		"max-txn-ops", "auto-compaction-mode", "auto-compaction-retention", "replace-after",
 		"backup-keep", "backup-s3-endpoint", "prefix-limits")
+	// These affect the state (see state.Config): the election timeout sets the shortest lease.
+	add(settingRule{essence: whole}, "max-learners", "election-timeout")
 	// Members must agree on the kind of tokens and their signing method, and on the signing key.
 	add(settingRule{essence: tokenKindOf}, "auth-token")
 	add(settingRule{essence: whole, manual: "give it the key files of --auth-token that the others have"}, TokenKey)
@@ -73,7 +75,7 @@ func settingRules() (rules []settingRule) {
 	add(settingRule{},
 		"client-cert-file", "client-key-file", "peer-client-cert-file", "peer-client-key-file", "cipher-suites",
 		"tls-max-version", "cors", "host-whitelist", "auth-token-ttl", "bcrypt-cost", "audit-log", "audit-policy",
-		"heartbeat-interval", "election-timeout", "max-response-bytes", "backup-full-every", "backup-verify-every",
+		"heartbeat-interval", "max-response-bytes", "backup-full-every", "backup-verify-every",
 		"backup-backlog", "backup-s3-region", "backup-s3-path-style", "backup-s3-credentials", "backup-s3-ca-file")
 	return rules
 }

@@ -40,7 +40,8 @@ func TestCorrections(t *testing.T) {
 			"http://127.0.0.1:1,https://0.0.0.0:2", "https://0.0.0.0:2", "http://0.0.0.0:2,https://0.0.0.0:2",
 		},
 			"c: DOLMEN_LISTEN_CLIENT_URLS=https://0.0.0.0:2"},
-		{"election-timeout", [3]string{"500", "", ""}, ""},
+		{"election-timeout", [3]string{"500", "", ""}, "a: DOLMEN_ELECTION_TIMEOUT="},
+		{"heartbeat-interval", [3]string{"50", "", ""}, ""},
 	} {
 		c := clusterWith(test.flag, test.values, nil)
 		var got []string
