@@ -25,6 +25,10 @@ const (
 	ForceFollowed ForceRecord = "--force-new-cluster was followed\n"
 	ForceRefused  ForceRecord = "--force-new-cluster was refused\n"
 
+	// ForceBehind is written if the backup has writes that the member lacks. Later starts with the
+	// flag then need --accept-data-loss, even if they cannot read the backup.
+	ForceBehind ForceRecord = "--force-new-cluster was refused, because the backup has more\n"
+
 	// ForceBegun is written before the entries that remove the other members. The log may have a
 	// part of these entries, so the member can no longer rejoin its old cluster.
 	ForceBegun ForceRecord = "--force-new-cluster has begun\n"

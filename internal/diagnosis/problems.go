@@ -22,6 +22,7 @@ const (
 //   - {member} is the member that has the problem, {name} its name, and {id} its ID.
 //   - {url} is where it answers, {advertised} where clients look for it, and {peer} its peer URLs.
 //   - {file} has its certificate, and {left} is the time until this expires.
+//   - {record} is the file with the outcome of its --force-new-cluster.
 //   - {client} is its busiest client, and {settings} says what to change in its settings.
 //   - {revision} is the current revision, and {missing} names the voters that do not answer.
 //   - {endpoints} and {flags} are those with which the caller reached the cluster. {user} is the
@@ -70,7 +71,7 @@ const (
 // Problems returns all problems. Those that an operator should solve first come first.
 func Problems() []Problem {
 	return slices.Concat(memberProblems(), diskProblems(), dataProblems(), settingsProblems(), loadProblems(),
-		prefixProblems(), certificateProblems(),
+		forceProblems(), prefixProblems(), certificateProblems(),
 		upgradeProblems(), backupProblems(), securityProblems())
 }
 
@@ -174,7 +175,8 @@ func memberProblems() []Problem {
 			"DOLMEN_FORCE_NEW_CLUSTER=true), which can lose the last writes",
 		Command: "dolmen status --endpoints={url}{flags}",
 		// --force-new-cluster keeps only the data of {member}, so choose the most current member.
-		found: func(c *Cluster, m *Member) bool { return !c.HasQuorum() && m == c.mostCurrent() },
+		found:  func(c *Cluster, m *Member) bool { return !c.HasQuorum() && m == c.mostCurrent() },
+		refine: refineQuorumLost,
 	}, {
 		Key: "no-writes", Severity: Critical, OfCluster: true,
 		Sentence: "too few members can store new data, so the cluster refuses writes that add data",

@@ -21,6 +21,10 @@ type StatusPage struct {
 	Member  string `json:"member"`
 	// Run is random, and new at each start. It tells two members with the same ID apart.
 	Run string `json:"run"`
+	// Force is nil unless the member runs with --force-new-cluster. AcceptsLoss is its
+	// --accept-data-loss.
+	Force       *UsedForce `json:"force,omitempty"`
+	AcceptsLoss bool       `json:"accepts_loss,omitempty"`
 	// SettingsDiffer says that another member has reported other settings than this one has.
 	SettingsDiffer bool `json:"settings_differ"`
 	// AuditBlocks says that the member refuses requests because it cannot write its audit log.

@@ -342,6 +342,9 @@ func (m *Member) startParts() {
 	if m.origin.firstRun != nil {
 		m.life.startBackground("first run", m.origin.firstRun.Run)
 	}
+	if m.cfg.ForceNewCluster {
+		m.life.startBackground("forced start", start.Starter{Config: m.cfg, Disk: m.disk}.AwaitForceRequest)
+	}
 	m.life.startBackground("publish", m.publishAttributes)
 	if m.cfg.ReplaceAfter > 0 {
 		// The network is nil only in tests that replace it, and these do not set ReplaceAfter.

@@ -8,6 +8,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -18,6 +20,10 @@ type origin struct {
 	// forced is true if this start has obeyed --force-new-cluster, even if the member was new and
 	// had no cluster to leave.
 	forced bool
+
+	// forceRefused is true if this start ignores --force-new-cluster, because an earlier one has
+	// refused it.
+	forceRefused bool
 
 	// firstRun is nil unless the member has started without data.
 	firstRun *start.FirstRun
@@ -84,6 +90,11 @@ func (m *Member) bootstrap(
 	if facts.forced, err = starter.ForceOnce(ctx, m.storage.eng, revision, &opened); err != nil {
 		return opened, facts, err
 	}
+	record, err := datadir.ReadForceRecord(m.disk.FileSystem(), memberDirectory(m.cfg))
+	if err != nil {
+		return opened, facts, err
+	}
+	facts.forceRefused = record == datadir.ForceRefused
 
 	// Find the last index that is known to be committed. After a crash the log may have an old
 	// commit index, so the engine's applied index can be higher.
@@ -101,4 +112,16 @@ func (m *Member) bootstrap(
 	facts.firstRun = opened.FirstRun
 	facts.replayEnd = consensus.LastIndex(opened.Consensus.Entries)
 	return opened, facts, nil
+}
+
+// describeForce returns the state of --force-new-cluster for the status page, nil without the flag.
+func (m *Member) describeForce(isAdministrator bool) *diagnosis.UsedForce {
+	if !m.cfg.ForceNewCluster {
+		return nil
+	}
+	force := &diagnosis.UsedForce{Refused: m.origin.forceRefused}
+	if isAdministrator {
+		force.Record = start.Starter{Config: m.cfg}.ForceRecordPath()
+	}
+	return force
 }

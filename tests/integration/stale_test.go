@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -70,7 +71,7 @@ func TestForceStaleMember(t *testing.T) {
 
 	args = append(args, "--force-new-cluster")
 	stale.SetArgs(args...)
-	for range 2 { // the refusal is not recorded
+	for range 2 { // as under a supervisor
 		c.StartNoWait(0)
 		err := stale.Await()
 		if err == nil {
@@ -83,6 +84,14 @@ func TestForceStaleMember(t *testing.T) {
 			stale.Log())
 	}
 	if !t.Failed() {
+		// One of the repeated starts finds the share of the backup unmounted.
+		require.NoError(t, os.Rename(target, target+".away"))
+		c.StartNoWait(0)
+		require.Error(t, stale.Await(), "the member has dropped archived writes")
+		require.Contains(t, stale.Log(), "an earlier start has found them")
+		require.NoError(t, os.RemoveAll(target))
+		require.NoError(t, os.Rename(target+".away", target))
+
 		stale.SetArgs(append(args, "--accept-data-loss")...)
 	}
 	c.Restart(0)

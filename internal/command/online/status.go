@@ -292,6 +292,7 @@ func (c *statusCall) placeholders(
 	flags, addedUserFlag := c.flagsForCommands(cluster)
 	contact := cmp.Or(cluster.Contact(), &diagnosis.Member{}) // an empty member if none answers
 	access := "--endpoints=" + quote(chooseGRPCAddress(cluster, contact)) + flags + addedUserFlag
+	force, _ := m.UsedForce()
 
 	return strings.NewReplacer(
 		"{member}", "member "+quote(cmp.Or(m.Name, m.ID, m.Address)),
@@ -304,6 +305,7 @@ func (c *statusCall) placeholders(
 		"{missing}", quote(nameMembers(cluster.Missing())),
 		"{settings}", describeCorrections(cluster.Corrections(m)),
 		"{file}", quote(cmp.Or(m.CertificateFile, "the file of its --cert-file")),
+		"{record}", quote(force.Record),
 		"{left}", countDays(m.CertificateDays),
 		"{client}", "client "+quote(busiestClient),
 		"{revision}", fmt.Sprintf("%.0f", contact.Metrics.Value("etcd_debugging_mvcc_current_revision")),

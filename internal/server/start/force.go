@@ -25,20 +25,17 @@ import (
 var ErrForceInterrupted = errors.New(
 	"a start with --force-new-cluster was interrupted, and the raft log may disagree with those of the other members")
 
-const (
-	finishForceAdvice = "if the majority is lost for good, stop the other members and start this one with --force-new-cluster; " +
-		"else replace this member: remove it from the cluster, remove its data, and add it again"
-	forceAgainAdvice = "if the majority is lost for good, stop the other members, start this one once without the flag and then with it"
-)
+const finishForceAdvice = "if the majority is lost for good, stop the other members and start this one with --force-new-cluster; " +
+	"else replace this member: remove it from the cluster, remove its data, and add it again"
 
 // ForceOnce makes the member the only one of its cluster if --force-new-cluster is set. The flag
 // may stay in a unit file by mistake, so ForceOnce writes a datadir.ForceRecord when it obeys the
-// flag. Later starts then ignore the flag, until a start without it removes the record.
+// flag. Later starts then ignore the flag, until the operator or a start without the flag removes
+// the record.
 //
 // ForceOnce refuses the flag and returns an error in these cases:
 //   - Another member may run. This is recorded too, so later starts ignore the flag.
-//   - The backup has writes that the member lacks. This is not recorded, so the next start with the
-//     flag tries again.
+//   - The backup has writes that the member lacks. The next start with the flag compares again.
 //
 // If a crash has interrupted a forced start, ForceOnce fails until a start with the flag has
 // finished the work.
@@ -56,28 +53,29 @@ func (s Starter) ForceOnce(
 	}
 
 	if !s.Config.ForceNewCluster {
+		if s.Config.AcceptDataLoss {
+			s.Logger.Warn("--accept-data-loss is meant for one start with --force-new-cluster; remove it, or a " +
+				"later forced start drops writes that the backup has")
+		}
 		return false, s.resetForce(record)
 	}
 
-	hasRecord, interrupted := record != "", record.Interrupted()
 	switch {
 	case record == datadir.ForceSuspended:
 		// An earlier start has tried to finish an interrupted one, but has found that another
 		// member may run. A flag that merely stays set must not cause another attempt.
 		return false, fmt.Errorf(
 			"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
-			ErrForceInterrupted, forceAgainAdvice)
-	case hasRecord && !interrupted: // an earlier start has obeyed or refused the flag
-		s.Logger.Warn("--force-new-cluster is ignored, because an earlier start already used it; remove the flag. To "+
-			"force the member again, start it once without the flag and then with it",
-			zap.String("path", datadir.ForceRecordPath(s.memberDir())))
+			ErrForceInterrupted, s.adviseForceAgain(record))
+	case record == datadir.ForceBehind: // requireNotBehind decides again
+	case record != "" && !record.Interrupted(): // an earlier start has obeyed or refused the flag
+		s.warnForceIgnored(record)
 		return false, nil
 	}
 
-	// There is no record, or a crash has interrupted the last forced start, which is repeated now.
 	// A member whose log is new has no old cluster to leave.
 	if from.Reopened {
-		if err := s.leaveOldCluster(ctx, eng, revision, from, interrupted); err != nil {
+		if err := s.leaveOldCluster(ctx, eng, revision, from, record); err != nil {
 			return false, err
 		}
 	}
@@ -106,11 +104,12 @@ func (s Starter) resetForce(record datadir.ForceRecord) error {
 }
 
 // leaveOldCluster checks that the member may be forced, makes it the only one of its cluster, and
-// updates *from accordingly. interrupted says that a crash has interrupted an earlier attempt. The
+// updates *from accordingly. record is the outcome of an earlier attempt, "" if there was none. The
 // other arguments are those of ForceOnce.
 func (s Starter) leaveOldCluster(
-	ctx context.Context, eng engine.Engine, revision int64, from *Result, interrupted bool,
+	ctx context.Context, eng engine.Engine, revision int64, from *Result, record datadir.ForceRecord,
 ) (err error) {
+	interrupted := record.Interrupted()
 	if err := s.requireOthersDown(ctx, eng, from, interrupted); err != nil {
 		return err
 	}
@@ -118,7 +117,7 @@ func (s Starter) leaveOldCluster(
 	// Only the first attempt compares the member with the backup. An interrupted attempt has passed
 	// this check, and may have changed the log afterwards.
 	if !interrupted {
-		if err := s.requireNotBehind(ctx, revision, from); err != nil {
+		if err := s.requireNotBehind(ctx, revision, from, record == datadir.ForceBehind); err != nil {
 			return err
 		}
 	}
@@ -184,11 +183,11 @@ func (s Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from 
 			// in its old cluster. After an interrupted attempt it cannot, because its log may
 			// already have forced entries.
 			record := datadir.ForceRefused
-			advice := "the member was not changed, and later starts with the flag go on as without it; " +
-				forceAgainAdvice
+			outcome := "the member was not changed, and later starts with the flag go on as without it"
 			if interrupted {
-				record, advice = datadir.ForceSuspended, ErrForceInterrupted.Error()+"; "+finishForceAdvice
+				record, outcome = datadir.ForceSuspended, ErrForceInterrupted.Error()
 			}
+			advice := "the flag is refused: " + outcome + "; " + s.adviseForceAgain(record)
 			return errors.Join(fmt.Errorf("--force-new-cluster: %s %w; %s", describeMember(other), err, advice),
 				s.recordForce(record))
 		}

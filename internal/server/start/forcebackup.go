@@ -10,6 +10,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
+	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -27,9 +28,9 @@ const backupSilence = 10 * time.Second
 // If the archive cannot be read or compared, requireNotBehind logs a warning and returns nil. The
 // backup may be lost together with the other members, and that must not prevent the start.
 //
-// A start that fails here writes no datadir.ForceRecord, which would make later starts ignore the
-// flag. So the next start with --force-new-cluster compares again.
-func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Result) error {
+// The exception is a member that an earlier start has found behind, as wasBehind says. A supervisor
+// repeats the refused start, which must not succeed as soon as the backup fails once.
+func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Result, wasBehind bool) error {
 	if s.Config.Backup.To == "" {
 		return nil
 	}
@@ -38,21 +39,20 @@ func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Res
 	if ctx.Err() != nil { // the start was canceled
 		return fmt.Errorf("--force-new-cluster: compare with the backup: %w", ctx.Err())
 	}
-	warnNotCompared := func(err error) {
+
+	var lead archive.Lead // how far the archive is ahead of the member
+	if err == nil {
+		lead, err = catalog.Compare(describeLog(revision, from))
+	}
+	switch {
+	case wasBehind && !s.Config.AcceptDataLoss && (err != nil || !lead.ChangesKeys()):
+		// The member has not run since, so it cannot have caught up.
+		return errors.Join(fmt.Errorf("%w: an earlier start has found them in %s, which does not show them now. %s",
+			ErrBehindBackup, address, behindAdvice), err)
+	case err != nil:
 		s.Logger.Warn("--force-new-cluster cannot compare this member with the backup, and continues; the backup may "+
 			"have newer writes",
 			zap.String("target", address), zap.Error(err))
-	}
-	if err != nil {
-		warnNotCompared(err)
-		return nil
-	}
-
-	// lead is how far the archive is ahead of the member.
-	lead, err := catalog.Compare(describeLog(revision, from))
-	switch {
-	case err != nil:
-		warnNotCompared(err)
 		return nil
 	case lead.Line == "": // the archive has no entries that the member lacks
 		return nil
@@ -69,11 +69,13 @@ func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Res
 			zap.String("target", address), zap.String("lost", lost))
 		return nil
 	}
-	return fmt.Errorf("%w: %s has %s. The member was not changed. To keep these writes, remove the flag and "+
-		`restore all members by the four steps of restore.md, "Machines are gone". `+
-		"To lose them, add --accept-data-loss (DOLMEN_ACCEPT_DATA_LOSS=true) for this one start",
-		ErrBehindBackup, address, lost)
+	return errors.Join(fmt.Errorf("%w: %s has %s. %s", ErrBehindBackup, address, lost, behindAdvice),
+		s.recordForce(datadir.ForceBehind))
 }
+
+const behindAdvice = "The member was not changed. To keep these writes, remove the flag and " +
+	`restore all members by the four steps of restore.md, "Machines are gone". ` +
+	"To lose them, add --accept-data-loss (DOLMEN_ACCEPT_DATA_LOSS=true) for this one start"
 
 // describeLog returns how far the data of a starting member reaches.
 func describeLog(revision int64, from *Result) archive.MemberLog {

@@ -1,0 +1,62 @@
+package server
+
+import (
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/server/start"
+)
+
+// runAdvice runs the command that a text has between backticks.
+func runAdvice(t *testing.T, text string) {
+	t.Helper()
+	parts := strings.Split(text, "`")
+	require.Len(t, parts, 3, text)
+	out, err := exec.CommandContext(t.Context(), "sh", "-c", parts[1]).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+}
+
+// TestRefusedForceUnderSupervisor: all starts after the refusal have the same flags.
+func TestRefusedForceUnderSupervisor(t *testing.T) {
+	t.Parallel()
+	f := newFleetWith(t, config.EngineMemory, 3, func(cfg *config.Config) { cfg.DataDir += "/it's here" })
+	f.put(0, "k", "v")
+	f.stopClean(0)
+	f.cfgs[0].ForceNewCluster = true
+	_, err := Open(t.Context(), f.cfgs[0], zap.NewNop())
+	require.ErrorContains(t, err, "still answers")
+
+	f.crash(1)
+	f.crash(2)
+	f.open(0)
+	lines := f.lines[0].FilterMessageSnippet("it was refused").All()
+	require.Len(t, lines, 1)
+	runAdvice(t, lines[0].ContextMap()["advice"].(string))
+	<-f.members[0].Done()
+	require.ErrorIs(t, f.members[0].Err(), start.ErrForceRequested)
+
+	f.crash(0)
+	f.open(0)
+	f.awaitReady(0)
+	require.Len(t, f.members[0].appliedMembers(), 1)
+	f.require("k", "v")
+}
+
+func TestSuspendedForceUnderSupervisor(t *testing.T) {
+	t.Parallel()
+	cfg, hash := survivor(t)
+	require.NoError(t, datadir.ForceSuspended.Write(files.OS(), memberDirectory(cfg)))
+	cfg.ForceNewCluster = true
+	_, err := Open(t.Context(), cfg, zap.NewNop())
+	require.ErrorIs(t, err, start.ErrForceInterrupted)
+
+	runAdvice(t, err.Error())
+	requireForced(t, cfg, hash)
+}
