@@ -70,6 +70,9 @@ type Config struct {
 	// Expect is the number of machines in Join that found a cluster if there is none. If it is 0,
 	// the member only joins one. Dolmen's own.
 	Expect uint
+	// NewPeerURLs lists the members with their new addresses; see ReadNewPeerURLs. Dolmen's own.
+	NewPeerURLs string
+
 	// IgnoreCluster is the ID of a cluster whose calls do not keep this machine from founding a new
 	// one, or 0. Dolmen's own.
 	IgnoreCluster uint64

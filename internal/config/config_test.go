@@ -174,6 +174,7 @@ func anotherValue(o *option) string {
 		"discovery-fallback":          fallbackProxy,
 		"feature-gates":               "AllBeta=false",
 		"initial-cluster":             "a=" + elsewhere,
+		"new-peer-urls":               "a=" + elsewhere,
 		"quota-backend-bytes":         "7",
 		"max-request-bytes":           "7",
 		"v2-deprecation":              "gone",

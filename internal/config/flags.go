@@ -168,6 +168,9 @@ func (t *optionTable) addClusterOptions(c *Config) {
 	t.value(clusterIDValue{&c.IgnoreCluster}, "ignore-cluster", formNumber,
 		"Hexadecimal ID of a cluster to ignore: --join may bootstrap a new cluster although members of "+
 			"that one contact this machine. Dolmen only.")
+	t.value(textValue{&c.NewPeerURLs}, "new-peer-urls", formWords,
+		"Addresses of all members after they have moved, as in 'a=10.1.0.1,b=10.1.0.2,c=10.1.0.3'; must be the same "+
+			"on all of them. Dolmen only.")
 	t.bool(&c.Insecure, "insecure",
 		"Let --join join a running cluster without a peer certificate, for networks that only members can "+
 			"reach. Dolmen only.")

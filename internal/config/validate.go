@@ -56,7 +56,7 @@ func (c *Config) validate(fromFlags bool) error {
 	for _, check := range []func() error{
 		c.checkSeparators, c.Log.validate, c.checkListen, c.checkAdvertise, c.checkJoin, c.checkBootstrap,
 		c.checkTiming, c.checkCompaction, c.checkGates, c.checkTLS, c.checkInitialMembers, c.checkEngine,
-		c.checkBounds, c.checkAudit, c.checkBackup, c.checkPod,
+		c.checkBounds, c.checkAudit, c.checkBackup, c.checkPod, c.checkNewPeerURLs,
 	} {
 		if err := check(); err != nil {
 			return err

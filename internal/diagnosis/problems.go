@@ -22,6 +22,8 @@ const (
 //   - {member} is the member that has the problem, {name} its name, and {id} its ID.
 //   - {url} is where it answers, {advertised} where clients look for it, and {peer} its peer URLs.
 //   - {file} has its certificate, and {left} is the time until this expires.
+//   - {new-peer} and {obstacle} are the fields of its Move. {moves} describes the moves of all
+//     members, and {new-peer-urls} is the setting that completes them.
 //   - {record} is the file with the outcome of its --force-new-cluster.
 //   - {client} is its busiest client, and {settings} says what to change in its settings.
 //   - {revision} is the current revision, and {missing} names the voters that do not answer.
@@ -70,7 +72,8 @@ const (
 
 // Problems returns all problems. Those that an operator should solve first come first.
 func Problems() []Problem {
-	return slices.Concat(memberProblems(), diskProblems(), dataProblems(), settingsProblems(), loadProblems(),
+	return slices.Concat(moveProblems(),
+		memberProblems(), diskProblems(), dataProblems(), settingsProblems(), loadProblems(),
 		forceProblems(), prefixProblems(), certificateProblems(),
 		upgradeProblems(), backupProblems(), securityProblems())
 }
@@ -104,7 +107,7 @@ func (c *Cluster) Diagnose() (all []Finding) {
 			if p.OfCluster && m.Metrics == nil {
 				continue
 			}
-			if !p.found(c, m) {
+			if !p.found(c, m) || c.followsFromMove(p.Key, m) {
 				continue
 			}
 
@@ -276,7 +279,8 @@ func memberProblems() []Problem {
 		Check:    "leader",
 		Page:     "troubleshooting.md#no-leader",
 		Sentence: "{member} knows no leader, so it takes no writes",
-		Advice:   "Check the network and firewalls between the peer URLs of the members",
+		Advice: "Check the network and firewalls between the members. The others look for it at {peer}. " +
+			"If its address has changed, correct its settings and restart it",
 		found: func(c *Cluster, m *Member) bool {
 			// A successful read proves that the member has a leader, whatever its metrics say.
 			// Without a quorum, "quorum-lost" is reported instead.

@@ -21,6 +21,8 @@ type StatusPage struct {
 	Member  string `json:"member"`
 	// Run is random, and new at each start. It tells two members with the same ID apart.
 	Run string `json:"run"`
+	// Move is nil unless the member has a new address.
+	Move *Move `json:"move,omitempty"`
 	// Force is nil unless the member runs with --force-new-cluster. AcceptsLoss is its
 	// --accept-data-loss.
 	Force       *UsedForce `json:"force,omitempty"`

@@ -100,7 +100,7 @@ func peerRoutes() []guardedRoute {
 	return []guardedRoute{
 		{route: "/version"}, {route: "/dolmen/version"}, {route: "/members"}, {route: "/downgrade/enabled"},
 		{route: "GET /dolmen/joining"}, {route: "GET /dolmen/candidate"}, {route: "GET /dolmen/backup"},
-		{route: "GET /dolmen/settings"}, {route: "GET /dolmen/progress"},
+		{route: "GET /dolmen/settings"}, {route: "GET /dolmen/identity"}, {route: "GET /dolmen/progress"},
 		{route: "/members/hashkv", request: "GET /members/hashkv {}"},
 		{route: "/raft", status: http.StatusMethodNotAllowed},
 		{route: "/raft/", request: "GET /raft/probing"},

@@ -50,6 +50,7 @@ type Member struct {
 	id      start.Identity
 	origin  origin
 
+	moving    *moving
 	shared    *sharedSettings
 	archiving *archiving
 	peering   *peering
@@ -146,7 +147,9 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, env envir
 	// Peers are served before the initial check: members that start at the same time have to
 	// compare their data with each other.
 	m.frontend.servePeers(m)
-	err = m.checkInitially(ctx)
+	if err = m.moving.checkNoCopy(ctx); err == nil {
+		err = m.checkInitially(ctx)
+	}
 	if err == nil {
 		err = ctx.Err() // the caller may have given up during the check
 	}
@@ -192,12 +195,16 @@ func (m *Member) openParts(ctx context.Context, env environment) (err error) {
 	// cluster, which all later parts need.
 	client := peers.NewClient(m.lg, m.settings.requestTimeout, m.frontend.PeerDialer)
 	defer client.CloseIdleConnections()
+	given := *m.cfg // bootstrap changes the addresses
 	opened, origin, err := m.bootstrap(ctx, client, env.resolver, applied)
 	m.log = opened.Consensus.Log // set even after an error, so that abortOpen closes the log
 	if err != nil {
 		return err
 	}
 	m.id, m.origin = opened.Identity, origin
+	if m.moving, err = m.openMoving(ctx, &given, client, env.resolver, opened); err != nil {
+		return err
+	}
 
 	m.shared = newSharedSettings(m)
 	hasNetwork := env.peers == nil // some tests replace the network by their own peers
@@ -317,6 +324,8 @@ func (m *Member) startParts() {
 		m.life.startBackground("snapshots for members", m.peering.network.sender.Run)
 		m.life.startBackground("snapshots of members", m.peering.network.receiver.Run)
 		m.life.startBackground("forwarding", m.serving.forwarder.Run)
+		m.life.startBackground("own address", m.moving.watchAddress)
+		m.life.startBackground("new peer URLs", m.moving.run)
 		m.life.startBackground("clocks", m.compareClocks)
 		m.life.startBackground("settings of the members", m.shared.run)
 		successors := &member.SuccessorFinder{Config: m.requests.config, AwaitCaughtUp: m.peering.client.AwaitCaughtUp}

@@ -34,6 +34,7 @@ type network struct {
 	*peers.Client
 	m         *Member
 	transport *peers.Transport
+	addresses *peerAddresses
 
 	// initialMembers are the members that this one knew at the start and that are not in its state
 	// yet: those of a new cluster, or of the cluster that it joins. After the start, only the
@@ -88,6 +89,7 @@ func (m *Member) openNetwork(
 		return nil, err
 	}
 
+	n.addresses = &peerAddresses{transport: n.transport}
 	n.Client = client.InCluster(m.id.Cluster, n.transport.ReportClusterMismatch)
 	return n, nil
 }
@@ -181,7 +183,7 @@ func (n *network) updatePeers(v *membership.View) error {
 	}
 
 	// The transport stops only when the member does, so ErrStopped is no failure.
-	err := n.transport.SetPeers(urls)
+	err := n.addresses.setStored(urls)
 	if errors.Is(err, peers.ErrStopped) {
 		return nil
 	}
@@ -293,6 +295,7 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 		},
 	})
 	m.registerForwarding(mux)
+	mux.Handle("GET "+peers.IdentityPath, m.moving.locator.Own)
 
 	if m.peering.network == nil { // a test has replaced the network
 		return mux

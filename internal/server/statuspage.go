@@ -28,6 +28,7 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, runID s
 		Cluster:        types.ID(m.id.Cluster).String(),
 		Member:         types.ID(m.id.Member).String(),
 		Run:            runID,
+		Move:           m.moving.describe(standing >= etcdapi.User),
 		Force:          m.describeForce(standing == etcdapi.Administrator),
 		AcceptsLoss:    m.cfg.AcceptDataLoss,
 		SettingsDiffer: m.shared.differ(),

@@ -292,6 +292,7 @@ func (c *statusCall) placeholders(
 	flags, addedUserFlag := c.flagsForCommands(cluster)
 	contact := cmp.Or(cluster.Contact(), &diagnosis.Member{}) // an empty member if none answers
 	access := "--endpoints=" + quote(chooseGRPCAddress(cluster, contact)) + flags + addedUserFlag
+	move, _ := m.Move()
 	force, _ := m.UsedForce()
 
 	return strings.NewReplacer(
@@ -305,6 +306,10 @@ func (c *statusCall) placeholders(
 		"{missing}", quote(nameMembers(cluster.Missing())),
 		"{settings}", describeCorrections(cluster.Corrections(m)),
 		"{file}", quote(cmp.Or(m.CertificateFile, "the file of its --cert-file")),
+		"{new-peer}", quote(move.URL),
+		"{obstacle}", quote(strings.ReplaceAll(move.Obstacle, "\n", "; ")),
+		"{moves}", quote(cluster.DescribeMoves()),
+		"{new-peer-urls}", quote(cluster.NewPeerURLs().Line()),
 		"{record}", quote(force.Record),
 		"{left}", countDays(m.CertificateDays),
 		"{client}", "client "+quote(busiestClient),

@@ -1,0 +1,133 @@
+package diagnosis
+
+import (
+	"slices"
+	"strings"
+)
+
+// Move describes a member that runs at another peer URL than its cluster has stored. While
+// authentication is on, only users get its fields.
+type Move struct {
+	// URL is the new peer URL.
+	URL string `json:"url,omitempty"`
+	// Obstacle says why the member's --new-peer-urls has no effect yet.
+	Obstacle string `json:"obstacle,omitempty"`
+}
+
+// Move returns the move of a member, and whether it has moved.
+func (m *Member) Move() (Move, bool) {
+	// A member that lags may not know yet that the cluster has its new URL.
+	if m.Page == nil || m.Page.Move == nil || slices.Contains(m.Listed.GetPeerURLs(), m.Page.Move.URL) {
+		return Move{}, false
+	}
+	return *m.Page.Move, true
+}
+
+// hasMoved reports whether a member has moved, and is not known to run twice.
+func (c *Cluster) hasMoved(m *Member) bool {
+	_, moved := m.Move()
+	return moved && !slices.ContainsFunc(c.Members, func(other *Member) bool { return other != m && other.ID == m.ID })
+}
+
+// isStranded reports whether members have moved, and none serves.
+func (c *Cluster) isStranded() bool {
+	return slices.ContainsFunc(c.own(), c.hasMoved) &&
+		!slices.ContainsFunc(c.own(), func(m *Member) bool { return m.Serves })
+}
+
+// followsFromMove reports whether a problem is only an effect of new addresses. Its advice would
+// mislead: members that seem lost may run elsewhere, and --force-new-cluster would not find them.
+func (c *Cluster) followsFromMove(key string, m *Member) bool {
+	return slices.Contains([]string{"quorum-lost", "member-down", "unreachable", NoLeader}, key) &&
+		(c.isStranded() || c.hasMoved(m) && !m.Serves)
+}
+
+// DescribeMoves returns the stored peer URLs of all members and their new ones, for a sentence.
+func (c *Cluster) DescribeMoves() string {
+	var parts []string
+	for _, m := range c.own() {
+		if m.Listed == nil {
+			continue
+		}
+		text := m.Label() + " is stored at " + strings.Join(m.Listed.GetPeerURLs(), ",")
+		if move, moved := m.Move(); moved {
+			text += " and runs at " + move.URL
+		}
+		parts = append(parts, text)
+	}
+	return strings.Join(parts, "; ")
+}
+
+// NewPeerURLs returns the --new-peer-urls for the members that answer.
+func (c *Cluster) NewPeerURLs() Setting {
+	var entries []string
+	for _, m := range c.own() {
+		if m.Listed == nil || m.Error != "" {
+			continue
+		}
+		urls := m.Listed.GetPeerURLs()
+		if move, moved := m.Move(); moved {
+			urls = []string{move.URL}
+		}
+		for _, u := range urls {
+			entries = append(entries, m.ID+"="+u)
+		}
+	}
+	return NewSetting("new-peer-urls", strings.Join(entries, ","))
+}
+
+// moveProblems returns the problems of members with new addresses.
+func moveProblems() []Problem {
+	const page = "addresses.md"
+	return []Problem{{
+		Key: "new-addresses", Severity: Critical, Page: page, OfCluster: true,
+		Sentence: "members have new addresses, but look for each other at their stored peer URLs, so there is no leader",
+		Advice: "Make sure that no member runs or can start at an old address, and that certificates have the new ones. " +
+			"Then restart all members with the same --new-peer-urls, which keeps all data. Remove it when they serve",
+		Command: `printf '\n%s\n' {new-peer-urls} >> /etc/dolmen/dolmen.env && systemctl restart --no-block dolmen`,
+		found:   func(c *Cluster, m *Member) bool { return c.isStranded() && c.hasMoved(m) },
+		refine:  refineNewAddresses,
+	}, {
+		Key: "new-address", Severity: Warning, Page: page,
+		Sentence: "{member} has a new address, but the cluster has stored its old peer URL",
+		Advice:   "If it is a copy of a member that still exists, stop it. Otherwise, store the new URL and restart it",
+		Command:  "{ctl} member update {id} --peer-urls={new-peer}",
+		found:    func(c *Cluster, m *Member) bool { return !c.isStranded() && c.hasMoved(m) },
+		refine: func(_ *Cluster, m *Member, p *Problem) {
+			if m.Serves { // the stored URL may lead to it through NAT
+				p.Severity = Note
+			}
+			if move, _ := m.Move(); move.URL == "" {
+				p.Advice, p.Command = nameUserForMove, showAsUser
+				return
+			}
+			p.Sentence += " {peer}"
+		},
+	}}
+}
+
+const nameUserForMove = "Name a user to see the addresses, and the command that keeps all data"
+
+// refineNewAddresses adds the addresses, or says how to learn those that are missing.
+func refineNewAddresses(c *Cluster, m *Member, p *Problem) {
+	move, _ := m.Move()
+	if move.URL == "" {
+		p.Advice, p.Command = nameUserForMove, showAsUser
+		return
+	}
+	p.Sentence += ": {moves}"
+
+	const findMissing = "Start {missing}, and give the new addresses of all members as --endpoints. "
+	switch {
+	case !c.HasQuorum():
+		p.Advice, p.Command = findMissing+"Only if their data is gone for good, continue with one member "+
+			"by --force-new-cluster, or restore a backup", ""
+		return
+	case len(c.Missing()) > 0:
+		p.Advice = findMissing + "You can also go on without them. " + p.Advice
+	}
+	if move.Obstacle != "" {
+		p.Advice = "At {member}, the flag has no effect yet: {obstacle}. " + p.Advice
+	}
+	p.Advice += ". With systemd, run this on each machine"
+}

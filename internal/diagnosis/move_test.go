@@ -1,0 +1,43 @@
+package diagnosis
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+func TestNewAddresses(t *testing.T) {
+	// In this cluster, a and b have moved.
+	moved := func(change func([]Answer)) *Cluster {
+		return testCluster(func(a []Answer, list []*pb.Member) {
+			for i := range a {
+				list[i].PeerURLs = []string{"http://old" + a[i].ID}
+				a[i].Page = &StatusPage{Member: a[i].ID, Move: &Move{URL: "http://new" + a[i].ID}}
+				a[i].Serves = false
+				a[i].Metrics["etcd_server_has_leader"] = series("x", 0)["x"]
+			}
+			a[2].Page.Move = nil
+			change(a)
+		})
+	}
+
+	c := moved(func([]Answer) {})
+	require.Len(t, c.Diagnose(), 1, "no firewall is blamed")
+	require.Contains(t, commandsOf(c)["new-addresses"], "{new-peer-urls}")
+	require.Equal(t, "1=http://new1,2=http://new2,3=http://old3", c.NewPeerURLs().Value)
+	require.Contains(t, c.DescribeMoves(), "b is stored at http://old2 and runs at http://new2")
+
+	c = moved(func(a []Answer) { a[0].Page.Move.URL = "" })
+	require.Equal(t, map[string]string{"new-addresses": showAsUser}, commandsOf(c))
+
+	c = moved(func(a []Answer) {
+		a[1] = Answer{Address: a[1].Address, Error: "no route"}
+		a[2] = Answer{Address: a[2].Address, Error: "no route"}
+	})
+	require.Equal(t, map[string]string{"new-addresses": ""}, commandsOf(c))
+
+	c = moved(func(a []Answer) { a[2].Serves = true })
+	require.Contains(t, commandsOf(c)["new-address"], "member update")
+	require.NotContains(t, commandsOf(c), NoLeader)
+}

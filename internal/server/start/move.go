@@ -1,0 +1,133 @@
+package start
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"syscall"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// Move has the peer URLs of --new-peer-urls by member ID.
+//
+// Members that have all changed their addresses cannot commit a "member update". With the flag,
+// they send their raft messages to the new URLs, elect a leader as usual, and that leader proposes
+// the updates. No log is rewritten, so each acknowledged write stays.
+//
+// Members never move without the flag. They cannot tell a move from copies of their directories on
+// a network that does not reach the originals.
+type Move map[uint64][]string
+
+// PlanMove assigns the URLs of --new-peer-urls to members.
+func (l Locator) PlanMove(members []membership.Member) (Move, error) {
+	given, err := l.Config.ReadNewPeerURLs()
+	if err != nil {
+		return nil, err
+	}
+
+	move := Move{}
+	for _, label := range slices.Sorted(maps.Keys(given)) {
+		named := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool {
+			return m.Name != label && types.ID(m.ID).String() != label
+		})
+		if len(named) != 1 {
+			return nil, fmt.Errorf("%d members have the name or ID %q; the members are %s", len(named), label,
+				runningCluster{members: members}.formatMembers())
+		}
+		id := named[0].ID
+		move[id] = sortedURLs(append(move[id], given[label].StringSlice()...))
+	}
+	return move, nil
+}
+
+// Next returns the next membership change of the move, and false if the move is complete.
+func (move Move) Next(members []membership.Member) (membership.Change, bool) {
+	update := func(id uint64, urls ...string) membership.Change {
+		return membership.Change{Kind: membership.UpdateNode, ID: id, Member: membership.Member{ID: id, PeerURLs: urls}}
+	}
+	for _, m := range members {
+		urls := move[m.ID]
+		if urls == nil || slices.Equal(urls, sortedURLs(m.OriginalPeerURLs())) {
+			continue
+		}
+
+		// Machines may have exchanged addresses, but two members cannot have the same URL. So its
+		// former owner first gets one that leads nowhere.
+		for _, u := range urls {
+			if owner, found := memberAt(members, u); found && owner.ID != m.ID {
+				return update(owner.ID, "unix://moved-"+types.ID(owner.ID).String()+":0"), true
+			}
+		}
+		return update(m.ID, urls...), true
+	}
+	return membership.Change{}, false
+}
+
+// CheckMove returns an error unless the members may use their new URLs:
+//   - The move has this member, and a majority of the voters.
+//   - Each member of the move answers at its new URLs, and has the same --new-peer-urls.
+//   - No member runs at any other stored URL. It could be the original of a copy, or form a
+//     majority with one.
+func (l Locator) CheckMove(ctx context.Context, move Move, members []membership.Member) error {
+	voters, moving := 0, 0
+	for _, m := range members {
+		if !m.IsLearner {
+			voters++
+			moving += min(len(move[m.ID]), 1)
+		}
+	}
+	if move[l.Own.Member] == nil || 2*moving <= voters {
+		return errors.New("the flag must list all running members, which must be a majority; " +
+			`while the cluster has a leader, use "member update" instead`)
+	}
+
+	failures := make([]error, len(members))
+	var checks sync.WaitGroup
+	for i, m := range members {
+		checks.Go(func() { failures[i] = errors.Join(l.checkArrived(ctx, move, m), l.checkLeft(ctx, move, m)) })
+	}
+	checks.Wait()
+	return errors.Join(append(failures, ctx.Err())...)
+}
+
+// checkArrived returns an error unless a member answers at its new URLs, and agrees to the move.
+func (l Locator) checkArrived(ctx context.Context, move Move, m membership.Member) error {
+	for _, u := range move[m.ID] {
+		id, err := l.Client.WithTimeout(downTimeout).Identify(ctx, u)
+		isSelf := m.ID == l.Own.Member
+		switch {
+		case err != nil && isSelf: // NAT may prevent it, and the others check this URL too
+		case err != nil:
+			return fmt.Errorf("member %s does not answer at %s: %w", m.Label(), u, err)
+		case id.Run == "":
+			return fmt.Errorf("the program at %s lacks this flag; install this version of Dolmen there", u)
+		case id.Cluster != l.Own.Cluster || id.Member != m.ID || isSelf && id != l.Own:
+			return fmt.Errorf("%s should be member %s, but is another process: member %s of cluster %s",
+				u, m.Label(), types.ID(id.Member), types.ID(id.Cluster))
+		case id.NewPeerURLs != l.Own.NewPeerURLs:
+			return fmt.Errorf("member %s at %s does not have the same --new-peer-urls yet", m.Label(), u)
+		}
+	}
+	return nil
+}
+
+// checkLeft returns an error if a member may run at a stored URL that the move lacks.
+func (l Locator) checkLeft(ctx context.Context, move Move, m membership.Member) error {
+	inUse := slices.Concat(slices.Collect(maps.Values(move))...)
+	for _, u := range m.OriginalPeerURLs() {
+		if slices.Contains(inUse, u) {
+			continue
+		}
+		// After a move, there often is no route to the old network.
+		if err := l.requireDown(ctx, u, l.Own.Cluster); err != nil && !errors.Is(err, syscall.ENETUNREACH) {
+			return fmt.Errorf("%s %w; if it has not moved, list it with that URL", describeMember(m), err)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,107 @@
+package start
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+)
+
+// serveIdentity returns the peer URL of a member of cluster 7.
+func serveIdentity(t *testing.T, member uint64, run, flag string) string {
+	mux := http.NewServeMux()
+	mux.Handle(peers.IdentityPath, peers.Identity{Cluster: 7, Member: member, Run: run, NewPeerURLs: flag})
+	mux.HandleFunc("/members", func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set(peers.ClusterHeader, "7")
+		_, _ = w.Write([]byte("[]"))
+	})
+	server := httptest.NewServer(mux)
+	t.Cleanup(server.Close)
+	return server.URL
+}
+
+// newLocator returns the locator of member 1, and the URL at which that member answers.
+func newLocator(t *testing.T) (Locator, string) {
+	client := peers.NewClient(zap.NewNop(), time.Minute, nil)
+	t.Cleanup(client.CloseIdleConnections)
+	return Locator{
+		Starter: Starter{Config: config.Default(), Client: client},
+		Own:     peers.Identity{Cluster: 7, Member: 1, Run: "own", NewPeerURLs: "same"},
+	}, serveIdentity(t, 1, "own", "same")
+}
+
+// membersAt returns the members a, b, ... with the IDs 1, 2, ...
+func membersAt(urls ...string) (all []membership.Member) {
+	for i, u := range urls {
+		all = append(all, membership.Member{ID: uint64(i + 1), Name: string(rune('a' + i)), PeerURLs: []string{u}})
+	}
+	return all
+}
+
+func TestLocate(t *testing.T) {
+	l, own := newLocator(t)
+	silent, unused := "http://"+servertest.Address(t), "http://"+servertest.Address(t)
+	for name, test := range map[string]struct {
+		stored, flag string
+		want         Location
+	}{
+		"outdated flag":       {own, silent, Location{}},
+		"firewall":            {silent, silent, Location{}},
+		"moved":               {silent, own, Location{URL: own}},
+		"exchanged addresses": {serveIdentity(t, 2, "b", ""), own, Location{URL: own}},
+		"old certificate":     {silent, unused, Location{URL: unused, IsGuess: true}},
+	} {
+		l.Config.AdvertisePeerURLs = types.MustNewURLs([]string{test.flag})
+		got, err := l.Locate(t.Context(), membersAt(test.stored, unused))
+		require.NoError(t, err, name)
+		require.Equal(t, test.want, got, name)
+	}
+
+	original := serveIdentity(t, 1, "original", "")
+	require.ErrorIs(t, l.CheckNoCopy(t.Context(), membersAt(original, unused)), datadir.ErrMismatch)
+	require.NoError(t, l.CheckNoCopy(t.Context(), membersAt(original)))
+}
+
+func TestCheckMove(t *testing.T) {
+	l, own := newLocator(t)
+	silent, b := "http://"+servertest.Address(t), serveIdentity(t, 2, "b", "same")
+	check := func(others, storedB, storedC string) error {
+		l.Config.NewPeerURLs = "a=" + own + "," + others
+		members := membersAt(silent, storedB, storedC)
+		move, err := l.PlanMove(members)
+		if err != nil {
+			return err
+		}
+		return l.CheckMove(t.Context(), move, members)
+	}
+
+	require.NoError(t, check("2="+b, silent, silent))
+	require.NoError(t, check("b="+b, b, silent), "b has stayed")
+	require.ErrorContains(t, check("", silent, silent), "majority")
+	require.ErrorContains(t, check("x="+b, silent, silent), `0 members have the name or ID "x"`)
+	require.ErrorContains(t, check("c="+b, silent, silent), "should be member c")
+	require.ErrorContains(t, check("b="+silent, silent, silent), "does not answer")
+	require.ErrorContains(t, check("b="+serveIdentity(t, 2, "b", ""), silent, silent), "the same --new-peer-urls")
+	require.ErrorContains(t, check("b="+b, serveIdentity(t, 2, "original", ""), silent), "still answers")
+	require.ErrorContains(t, check("b="+b, silent, serveIdentity(t, 3, "c", "")), "still answers")
+}
+
+func TestMoveExchangesAddresses(t *testing.T) {
+	members, move := membersAt("x", "y", "z"), Move{1: {"y"}, 2: {"z"}, 3: {"x"}}
+	for change, remains := move.Next(members); remains; change, remains = move.Next(members) {
+		_, isTaken := memberAt(members, change.Member.PeerURLs[0])
+		require.False(t, isTaken)
+		members[change.ID-1].PeerURLs = change.Member.PeerURLs
+	}
+	require.Equal(t, membersAt("y", "z", "x"), members)
+}
