@@ -158,6 +158,10 @@ socket-options:
 # contact this machine. Dolmen only.
 #ignore-cluster: 0
 
+# Addresses of all members after they have moved, as in 'a=10.1.0.1,b=10.1.0.2,c=10.1.0.3'; must be the same on
+# all of them. Dolmen only.
+#new-peer-urls: ""
+
 # Let --join join a running cluster without a peer certificate, for networks that only members can reach.
 # Dolmen only.
 #insecure: false
@@ -423,7 +427,7 @@ peer-transport-security:
 
 # ---- Backup ----
 
-# Where to archive all changes: a directory that the members share, 'file:///mnt/backups', or
+# Where to archive all changes: a directory that the members share, 'file:///mnt/backups/dolmen/prod', or
 # 's3://bucket/prefix'. Dolmen only. Changes while running.
 #backup-to: ""
 

@@ -152,6 +152,7 @@ func play(t *testing.T, seed uint64, p plan) {
 	t.Cleanup(o.reportFailure)
 
 	actions := map[step]func(){
+		stepSupervisor: o.forceTooEarly, stepNewAddresses: o.changeAddresses,
 		stepKill: o.kill, stepWipe: o.wipe, stepFullDisk: o.fillDisk, stepFirewall: o.firewall,
 		stepLostMajority: o.loseMajority, stepAllLost: o.loseAll, stepStaleCopy: o.startStaleCopy,
 		stepOtherSettings: o.changeSettings, stepFullQuota: o.fillQuota, stepFullPrefix: o.fillPrefix,

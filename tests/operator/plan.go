@@ -65,6 +65,8 @@ const (
 	stepKill          step = "kill"
 	stepWipe          step = "wipe"
 	stepFullDisk      step = "full-disk"
+	stepSupervisor    step = "supervisor"
+	stepNewAddresses  step = "new-addresses"
 	stepFirewall      step = "firewall"
 	stepLostMajority  step = "lost-majority"
 	stepAllLost       step = "all-lost"
@@ -89,6 +91,7 @@ const (
 // members first grows or shrinks the cluster.
 func (s setup) possibleSteps() []step {
 	steps := []step{
+		stepSupervisor, stepNewAddresses,
 		stepKill, stepWipe, stepFullDisk, stepFirewall, stepLostMajority, stepAllLost, stepStaleCopy,
 		stepOtherSettings, stepFullQuota, stepFullPrefix, stepGrow, stepShrink, stepReplace, stepUpgrade,
 		stepUndo, stepRestore, stepTwoOperators,

@@ -29,6 +29,14 @@ func (s *Site) NewMachine() *Machine {
 	return m
 }
 
+// Renumber replaces the machine's address by one that no machine has had.
+func (m *Machine) Renumber() {
+	m.site.t.Helper()
+	m.site.machines++
+	m.Address = fmt.Sprint("192.0.2.", m.site.machines)
+	m.site.Must(m.wrap("ip -4 address flush dev eth0 && ip address add " + m.Address + "/24 dev eth0"))
+}
+
 // Namespace returns the path of the machine's network namespace.
 func (m *Machine) Namespace() string { return filepath.Join(root, m.Name, "net") }
 
