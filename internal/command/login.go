@@ -40,7 +40,7 @@ func mentions(message string, errs ...error) bool {
 }
 
 // AdviseOnLogin returns the advice for an error message that is about the user or the password of a
-// command with these flags. It returns "" for other messages, and if the message has advice already.
+// command with these flags. It returns "" for other messages, and for those with advice.
 func AdviseOnLogin(flags *pflag.FlagSet, message string) string {
 	var names, users []string
 	flags.VisitAll(func(f *pflag.Flag) {

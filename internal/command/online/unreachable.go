@@ -14,7 +14,7 @@ import (
 )
 
 // explainFailure replaces the error of a request that got no response, if no member answers at any
-// endpoint. All commands then report the same causes as "status". It returns other errors unchanged.
+// endpoint. All commands then report the same causes as "status". Other errors stay unchanged.
 func (a *access) explainFailure(ctx context.Context, err error) error {
 	var unsent *url.Error
 	if code := status.Code(err); code != codes.Unavailable && code != codes.DeadlineExceeded &&
