@@ -361,12 +361,8 @@ func (d *Directory) waitForLock(ctx context.Context) error {
 // raft log may be on different volumes; FreeBytes then returns the lower number. The error is
 // errors.ErrUnsupported where the free space is not known.
 func (o Options) FreeBytes() (int64, error) {
-	_, member, err := o.Files.Space(MemberDir(o.DataDir))
-	if err != nil {
-		return 0, err
-	}
-	_, log, err := o.Files.Space(WALDir(o.DataDir, o.WALDir))
-	return min(member, log), err
+	data, log, err := o.readVolumes()
+	return min(data.free, log.free), err
 }
 
 // openEngineIn opens or creates an engine in the subdirectory name of the member's directory.

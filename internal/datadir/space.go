@@ -1,6 +1,8 @@
 package datadir
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"path/filepath"
 
@@ -31,19 +33,40 @@ func segmentBytes(volume int64) int64 {
 	return min(max(volume/segmentShare, minSegmentBytes), wal.DefaultSegmentBytes)
 }
 
+// volume has the size and the free space of a volume, in bytes.
+type volume struct{ size, free int64 }
+
+// unlimitedBytes stands for the size and the free space of a volume that reports neither.
+const unlimitedBytes = 1 << 61
+
+// readVolumes measures the volumes of the engine and of the raft log. If only one of them reports
+// its size, the other counts as unlimited. If neither does, the error is errors.ErrUnsupported.
+func (o Options) readVolumes() (data, log volume, err error) {
+	var dataErr, logErr error
+	data.size, data.free, dataErr = o.Files.Space(MemberDir(o.DataDir))
+	log.size, log.free, logErr = o.Files.Space(WALDir(o.DataDir, o.WALDir))
+
+	unlimited := volume{unlimitedBytes, unlimitedBytes}
+	switch {
+	case errors.Is(dataErr, errors.ErrUnsupported):
+		return unlimited, log, logErr
+	case errors.Is(logErr, errors.ErrUnsupported):
+		return data, unlimited, dataErr
+	}
+	return data, log, cmp.Or(dataErr, logErr)
+}
+
 // Space returns the free disk space for the engine and the raft log, and the reserve that must stay
 // free. If the two are on different volumes, the result describes the volume that has less left
-// above its reserve. The error is errors.ErrUnsupported on systems that do not report free space.
+// above its reserve. The error is errors.ErrUnsupported if neither volume reports its size.
 func (o Options) Space() (files.Space, error) {
 	dataDir, logDir := MemberDir(o.DataDir), WALDir(o.DataDir, o.WALDir)
-	dataSize, dataFree, err := o.Files.Space(dataDir)
+	dataVolume, logVolume, err := o.readVolumes()
 	if err != nil {
 		return files.Space{}, err
 	}
-	logSize, logFree, err := o.Files.Space(logDir)
-	if err != nil {
-		return files.Space{}, err
-	}
+	dataSize, dataFree := dataVolume.size, dataVolume.free
+	logSize, logFree := logVolume.size, logVolume.free
 
 	// Old segments of the log can be deleted only after a flush of the engine. So a flush is due
 	// each time the log has grown by one segment, as sized for the smaller volume.
@@ -126,6 +149,9 @@ func (o Options) exportBytes() (bytes int64) {
 // space for writes. recordBytes is the size of the records in the copy.
 func CheckRoom(fsys files.System, dir string, recordBytes int64) error {
 	size, free, err := fsys.Space(dir)
+	if errors.Is(err, errors.ErrUnsupported) {
+		return nil // the free space is unknown, so let the caller try
+	}
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"errors"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -29,6 +30,9 @@ func (v volumes) Space(name string) (size, free int64, err error) {
 	key := filepath.Base(name)
 	if _, found := v.size[key]; !found {
 		key = ""
+	}
+	if v.size[key] == 0 {
+		return 0, 0, errors.ErrUnsupported
 	}
 	return v.size[key], v.free[key], nil
 }
@@ -235,5 +239,26 @@ func TestFitsData(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, tc.fits, s.FitsData(tc.bytes), "%+v", s)
 		})
+	}
+}
+
+// TestVolumeWithoutSize: a volume that reports no size refuses nothing, and does not hide that the
+// other one is full.
+func TestVolumeWithoutSize(t *testing.T) {
+	o := testOptions(t, config.EngineMemory)
+	require.NoError(t, os.MkdirAll(WALDir(o.DataDir, o.WALDir), 0o700))
+	o.Files = volumes{System: files.OS()}
+	_, err := o.Space()
+	require.ErrorIs(t, err, errors.ErrUnsupported)
+	require.NoError(t, CheckRoom(o.Files, o.DataDir, mib))
+
+	for _, known := range []string{"member", walDir} {
+		for _, free := range []int64{0, 500 * mib} {
+			o.Files = volumes{files.OS(), map[string]int64{known: 1 << 40}, map[string]int64{known: free}}
+			s, err := o.Space()
+			require.NoError(t, err)
+			require.Equal(t, free, s.Free, known)
+			require.Equal(t, free > 0, s.FitsData(mib), known)
+		}
 	}
 }

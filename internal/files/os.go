@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"math"
 	"os"
 	"os/user"
 	"path/filepath"
@@ -126,10 +125,21 @@ func (osSystem) Space(name string) (size, free int64, err error) {
 	if err := unix.Statfs(name, &st); err != nil {
 		return 0, 0, fmt.Errorf("read the free space of %s: %w", name, err)
 	}
-	bytes := func(blocks uint64) int64 {
-		return int64(min(blocks, math.MaxInt64/uint64(st.Bsize)) * uint64(st.Bsize))
+	return measureVolume(blockBytes(&st), st.Blocks, st.Bavail)
+}
+
+// maxVolumeBytes limits the figures of a volume, so that sums of them do not overflow. File systems
+// without a fixed size often report the largest number.
+const maxVolumeBytes = 1 << 60
+
+// measureVolume converts the blocks of a volume to bytes. The error is errors.ErrUnsupported if the
+// volume reports no size, as ramfs, tmpfs with size=0, and some FUSE file systems do.
+func measureVolume(unit, blocks, available uint64) (size, free int64, err error) {
+	if unit == 0 || blocks == 0 {
+		return 0, 0, errors.ErrUnsupported
 	}
-	return bytes(st.Blocks), bytes(st.Bavail), nil
+	bytes := func(n uint64) int64 { return int64(min(n, maxVolumeBytes/unit) * unit) }
+	return bytes(blocks), bytes(available), nil
 }
 
 // OnSameDevice reports whether two files are on the same device. It returns false if that is not

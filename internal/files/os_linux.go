@@ -1,6 +1,7 @@
 package files
 
 import (
+	"cmp"
 	"errors"
 	"os"
 	"path/filepath"
@@ -63,3 +64,7 @@ func (osSystem) SyncVolume(dir string) error {
 	}
 	return errors.Join(err, d.Close())
 }
+
+// blockBytes returns the unit in which a volume counts its blocks. On FUSE, Bsize can be a much
+// larger size that the file system prefers for transfers.
+func blockBytes(st *unix.Statfs_t) uint64 { return uint64(cmp.Or(st.Frsize, st.Bsize)) }

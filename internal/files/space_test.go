@@ -1,6 +1,8 @@
 package files
 
 import (
+	"errors"
+	"math"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -22,5 +24,22 @@ func TestSpaceLevels(t *testing.T) {
 		tc.space.Reserve = 100
 		require.Equal(t, tc.low, tc.space.IsLow(), "%+v", tc.space)
 		require.Equal(t, tc.full, tc.space.IsFull(), "%+v", tc.space)
+	}
+}
+
+func TestMeasureVolume(t *testing.T) {
+	for _, tc := range []struct {
+		unit, blocks, available uint64
+		size, free              int64
+		err                     error
+	}{
+		{512, 4, 1, 2048, 512, nil},
+		{512, 4, 0, 2048, 0, nil},
+		{4096, 0, 0, 0, 0, errors.ErrUnsupported},
+		{0, 4, 1, 0, 0, errors.ErrUnsupported},
+		{4096, math.MaxUint64, math.MaxUint64, maxVolumeBytes, maxVolumeBytes, nil},
+	} {
+		size, free, err := measureVolume(tc.unit, tc.blocks, tc.available)
+		require.Equal(t, []any{tc.size, tc.free, tc.err}, []any{size, free, err}, "%+v", tc)
 	}
 }

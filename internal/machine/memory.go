@@ -237,11 +237,17 @@ func (g *memoryGroup) readFree(root fs.FS) int64 {
 		return math.MaxInt64
 	}
 
+	knowsCache := false
 	for _, line := range readLines(root, path.Join(g.dir, "memory.stat")) {
 		name, value, _ := strings.Cut(line, " ")
 		if n, err := strconv.ParseInt(value, 10, 64); err == nil && (name == g.cached[0] || name == g.cached[1]) {
 			usage -= n
+			knowsCache = true
 		}
+	}
+	if !knowsCache {
+		// Cached files fill a group up to its limit, so the usage alone says nothing.
+		return limit
 	}
 	return limit - usage
 }

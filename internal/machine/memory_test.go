@@ -139,7 +139,12 @@ func TestReadFreeMemory(t *testing.T) {
 			"proc/self/mountinfo": unified, "proc/self/cgroup": "0::/a/b\n",
 			"sys/fs/cgroup/a/memory.max": "1000\n", "sys/fs/cgroup/a/memory.current": "900\n",
 			"sys/fs/cgroup/a/b/memory.max": "1000\n", "sys/fs/cgroup/a/b/memory.current": "300\n",
+			"sys/fs/cgroup/a/memory.stat": "inactive_file 0\n",
 		}, 100},
+		{"a group that does not report its cached files", map[string]string{
+			"proc/self/mountinfo": unified, "proc/self/cgroup": "0::/a\n",
+			"sys/fs/cgroup/a/memory.max": "1000\n", "sys/fs/cgroup/a/memory.current": "1000\n",
+		}, 1000},
 		{"version 1", map[string]string{
 			"proc/self/mountinfo": hybrid, "proc/self/cgroup": "4:memory:/x\n0::/z\n",
 			"sys/fs/cgroup/memory/x/memory.limit_in_bytes": "1000\n",

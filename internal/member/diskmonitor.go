@@ -264,6 +264,9 @@ type DiskUsage struct {
 	Low bool
 }
 
+// IsKnown reports whether the disk has told its free space.
+func (u DiskUsage) IsKnown() bool { return u.Reserve > 0 }
+
 // Usage returns the result of the last check.
 func (m *DiskMonitor) Usage() DiskUsage {
 	return DiskUsage{Free: m.free.Load(), Reserve: m.reserve.Load(), Low: m.level(m.cfg.MemberID) != DiskAmple}

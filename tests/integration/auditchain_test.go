@@ -1,7 +1,6 @@
 package integration
 
 import (
-	"bufio"
 	"context"
 	"encoding/json"
 	"flag"
@@ -39,24 +38,8 @@ type auditDisk struct {
 }
 
 func newAuditDisk(t *testing.T) *auditDisk {
-	d := &auditDisk{t: t, dir: t.TempDir()}
-	holder := exec.Command("unshare", "--map-root-user", "--mount", "sh", "-c",
-		`mount -t tmpfs -o size=48m none "$0" && echo mounted && exec cat`, d.dir)
-	in, err := holder.StdinPipe()
-	require.NoError(t, err)
-	out, err := holder.StdoutPipe()
-	require.NoError(t, err)
-
-	if holder.Start() == nil {
-		t.Cleanup(func() { in.Close(); holder.Wait() })
-		d.canFill = bufio.NewScanner(out).Scan()
-	}
-	if d.canFill {
-		d.dir = fmt.Sprintf("/proc/%d/root%s", holder.Process.Pid, d.dir)
-	} else {
-		t.Log("the disk of the audit log will not be full, this system gives a process no mounts of its own")
-	}
-	return d
+	dir, canFill := mountVolume(t, "tmpfs", "48m")
+	return &auditDisk{t: t, dir: dir, canFill: canFill}
 }
 
 func (d *auditDisk) path() string { return filepath.Join(d.dir, "audit.log") }

@@ -1,6 +1,7 @@
 package metrics
 
 import (
+	"math"
 	"runtime"
 	"slices"
 	"strconv"
@@ -215,8 +216,13 @@ func (m *metricSet) addDisk(s *Sources) {
 		"Whether less than dolmen_disk_reserve_bytes is free on the disk, or a snapshot from another member does not fit. Snapshots being sent count as free space.",
 		func() float64 { return boolValue(s.Disks.Usage().Low) })
 	m.addGaugeFunc("dolmen_disk_free_bytes",
-		"Free space on the disk of the data or of the raft log, whichever has less above its reserve.",
-		func() float64 { return float64(s.Disks.Usage().Free) })
+		"Free space on the disk of the data or of the raft log, whichever has less above its reserve. NaN if the disks report no size.",
+		func() float64 {
+			if usage := s.Disks.Usage(); usage.IsKnown() {
+				return float64(usage.Free)
+			}
+			return math.NaN()
+		})
 	m.addGaugeFunc("dolmen_disk_reserve_bytes",
 		"Space that should stay free on the disk. Writes that add data need a majority of the voters with that much free. With less than half of it free, a member stores no more entries, unless it is the only voter.",
 		func() float64 { return float64(s.Disks.Usage().Reserve) })

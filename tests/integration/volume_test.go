@@ -1,0 +1,63 @@
+package integration
+
+import (
+	"bufio"
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
+)
+
+// mountVolume returns a file system in memory that lasts until the test ends. If the system gives a
+// process no mounts of its own, it returns an ordinary directory and false.
+func mountVolume(t *testing.T, kind, size string) (dir string, mounted bool) {
+	dir = t.TempDir()
+	holder := exec.Command("unshare", "--map-root-user", "--mount", "sh", "-c",
+		`mount -t "$1" -o "size=$2" none "$0" && echo mounted && exec cat`, dir, kind, size)
+	in, err := holder.StdinPipe()
+	require.NoError(t, err)
+	out, err := holder.StdoutPipe()
+	require.NoError(t, err)
+
+	if holder.Start() == nil {
+		t.Cleanup(func() { in.Close(); holder.Wait() })
+		mounted = bufio.NewScanner(out).Scan()
+	}
+	if !mounted {
+		t.Log("using an ordinary directory, this system gives a process no mounts of its own")
+		return dir, false
+	}
+	return fmt.Sprintf("/proc/%d/root%s", holder.Process.Pid, dir), true
+}
+
+// TestVolumeWithoutSize: a member and its tools work on a volume that reports no size.
+func TestVolumeWithoutSize(t *testing.T) {
+	for _, kind := range []string{"ramfs", "tmpfs"} {
+		t.Run(kind, func(t *testing.T) {
+			dir, mounted := mountVolume(t, kind, "0")
+			server := harness.Start(t, harness.Dolmen, harness.Options{DataDir: filepath.Join(dir, "data")})
+			_, err := pb.NewKVClient(server.Dial()).Put(t.Context(), &pb.PutRequest{Key: []byte("key")})
+			require.NoError(t, err)
+
+			endpoints := "--endpoints=" + server.URL()
+			report, _ := runTool(t, "status", endpoints, "--json")
+			if mounted {
+				require.Regexp(t, `"disk_free_bytes": ?null`, report)
+			}
+
+			snapshot := filepath.Join(dir, "snapshot")
+			for _, args := range [][]string{
+				{"ctl", endpoints, "snapshot", "save", snapshot},
+				{"snapshot", "restore", snapshot, "--data-dir", filepath.Join(dir, "restored")},
+			} {
+				report, status := runTool(t, args...)
+				require.Zero(t, status, report)
+			}
+		})
+	}
+}
