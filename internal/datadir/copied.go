@@ -25,7 +25,7 @@ import (
 // different time.
 //
 // The copy contains everything that was acknowledged before the copying began, because a running
-// member retains obsolete files for files.RetainFor. But the files need not fit together:
+// member retains obsolete files (files.Retainer). But the files need not fit together:
 //
 //   - The end of the raft log can have holes. The log is cut off at the first hole.
 //   - The engine can lack its newest files. It opens in an earlier state, and the member applies
@@ -69,6 +69,7 @@ func (d *Directory) startProgress(log *wal.Log) error {
 	keepsTimes := d.stampLogID(w.logFailure)
 	w.start(keepsTimes)
 	d.progress = w
+	d.watchCopies()
 
 	// Record in FORMAT that the directory has PROGRESS, but only if that file was really written:
 	// from then on, a start refuses the directory without it.
@@ -78,6 +79,14 @@ func (d *Directory) startProgress(log *wal.Log) error {
 		w.logFailure(d.writeFormat(format))
 	}
 	return nil
+}
+
+// watchCopies begins to detect copies. A copy of either directory counts for both, because a raft
+// log outside the data directory is copied separately.
+func (d *Directory) watchCopies() {
+	if err := d.Copies.Watch(d.memberDir, d.logDir); err != nil && !errors.Is(err, errors.ErrUnsupported) {
+		d.Logger.Info("cannot detect copies of the data directory, so obsolete files stay longer", zap.Error(err))
+	}
 }
 
 // stampLogID gives the ID file in the log's directory its special modification time (see
@@ -217,7 +226,7 @@ func (d *Directory) dirSize(path string) (bytes int64, err error) {
 	return bytes, err
 }
 
-// removeLater removes an obsolete file or directory after files.RetainFor, so that a program that
+// removeLater removes an obsolete file or directory after a while, so that a program that
 // copies the data directory still finds it. The retainer needs the size, because it removes files
 // earlier if they take too much space. Without a retainer, removeLater removes the file at once.
 func (d *Directory) removeLater(name string) error {

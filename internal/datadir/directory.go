@@ -57,6 +57,10 @@ type Options struct {
 
 	// WAL are the options of the raft log. WAL.Files is ignored; the log is on Files too.
 	WAL wal.Options
+
+	// Copies detects programs that copy the directory. It watches from the opening of the raft log
+	// until Close. Engines must use the same one. It may be nil.
+	Copies *files.CopyDetector
 }
 
 // Engines opens storage engines by name.
@@ -88,7 +92,7 @@ type Directory struct {
 	// is a copy, see copied.go.
 	copiedApplied state.Applied
 
-	// retainer removes replaced engines after files.RetainFor. If it is nil, they are removed at
+	// retainer removes replaced engines after a while. If it is nil, they are removed at
 	// once.
 	retainer *files.Retainer
 
@@ -154,7 +158,9 @@ func Open(ctx context.Context, o Options) (*Directory, error) {
 	// The retainer delays the removal of replaced engines. Simulations, which set Inline, get none
 	// and remove them at once.
 	if !o.WAL.Inline {
-		d.retainer = files.NewRetainer(o.Logger, o.Files.RemoveAll, o.FreeBytes)
+		d.retainer = files.NewRetainer(files.Retention{
+			Logger: o.Logger, Remove: o.Files.RemoveAll, Free: o.FreeBytes, Copies: o.Copies,
+		})
 	}
 	if err := d.prepare(ctx); err != nil {
 		return nil, errors.Join(err, d.Close())
@@ -182,6 +188,7 @@ func (d *Directory) Close() error {
 	if d.retainer != nil {
 		d.retainer.Close()
 	}
+	d.Copies.Close()
 
 	// The last write of PROGRESS must happen while the directory is still locked.
 	if d.progress != nil {

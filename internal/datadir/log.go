@@ -301,6 +301,7 @@ func (d *Directory) CreateLog(md wal.Metadata) (*wal.Log, error) {
 // condition in which the last run has left the log.
 func (d *Directory) logOptions() wal.Options {
 	o := d.WAL
+	o.Copies = d.Copies
 	o.Retain, o.Copied, o.Reached = !o.Inline, d.condition.LogCopied, d.condition.Reached
 	// If the size of the volume is unknown, the log uses its default.
 	if size, _, err := d.Files.Space(d.logDir); err == nil && o.SegmentBytes == 0 {

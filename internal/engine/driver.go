@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -59,9 +60,10 @@ type Options struct {
 	// Fatal must end the process soon, and must not call the engine. It may be nil.
 	Fatal func(error)
 
-	// Retain keeps each obsolete file for files.RetainFor, for programs that copy the directory
-	// while the engine runs.
+	// Retain keeps obsolete files for programs that copy the directory while the engine runs.
+	// Copies detects such programs, and may be nil. See files.Retainer.
 	Retain bool
+	Copies *files.CopyDetector
 
 	// Free returns the free space on the directory's volume, in bytes. If it is nil, the engine
 	// assumes that there is enough.
@@ -70,6 +72,13 @@ type Options struct {
 	// Copied says that the directory was copied while its engine was running. The engine opens in
 	// the newest state for which the copy has all files.
 	Copied bool
+}
+
+// NewRetainer starts the retainer of an engine's obsolete files. remove removes one of them.
+func (o Options) NewRetainer(remove func(path string) error) *files.Retainer {
+	return files.NewRetainer(files.Retention{
+		Logger: cmp.Or(o.Logger, zap.NewNop()), Remove: remove, Free: o.Free, Copies: o.Copies,
+	})
 }
 
 // Description describes an engine that is not open.

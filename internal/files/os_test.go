@@ -60,9 +60,8 @@ func TestFilesStayForCopies(t *testing.T) {
 		for _, path := range []string{kept, emptied} {
 			require.NoError(t, os.WriteFile(path, []byte("content"), 0o600))
 		}
-		for _, r := range []*files.Retainer{
-			files.NewRetainer(zap.NewNop(), os.Remove, nil), files.NewOrderedRetainer(zap.NewNop(), os.Remove, nil),
-		} {
+		for _, ordered := range []bool{false, true} {
+			r := files.NewRetainer(files.Retention{Logger: zap.NewNop(), Remove: os.Remove, Ordered: ordered})
 			defer r.Close()
 			r.RemoveLater(kept, 7)
 		}

@@ -13,18 +13,24 @@ import (
 )
 
 const (
-	// RetainFor is the minimum time for which a member keeps an obsolete file, for programs that
-	// copy the data directory of a running member. "kubeadm upgrade" does that with "cp -r", which
-	// first lists the files, and fails if one of them is removed before it is copied. So RetainFor
-	// is also the maximum duration of such a copy. A disk with 100 MB/s copies 18 GB in this time.
+	// RetainFor is how long a program may take to copy the data directory of a running member.
+	// "kubeadm upgrade" does that with "cp -r", which first lists the files, and fails if one of
+	// them is removed before it is copied. A disk with 100 MB/s copies 18 GB in this time.
 	RetainFor = 3 * time.Minute
-	// maxRetention is the maximum time for which a file is kept. Any removal can make a copy in
-	// progress fail. So files are removed rarely, and many at a time.
+	// maxRetention is the age at which obsolete files are freed even if they are small.
 	maxRetention = time.Hour
-	// maxRetainedBytes is the total size above which a Retainer removes all files that are older
-	// than RetainFor, before maxRetention. Each copy includes the retained files, which takes
-	// another 20 seconds at 100 MB/s.
+	// batchBytes is the total size above which a Retainer frees the files that no copy needs. Each
+	// copy includes the retained files.
+	batchBytes = 128 << 20
+	// maxRetainedBytes is the total size above which a Retainer removes files that it cannot empty,
+	// although a copy may have listed them.
 	maxRetainedBytes = 2 << 30
+	// If copies seem to follow each other without a pause, the names of emptied files are removed
+	// all at once, after maxNameRetention or when there are more than maxNames.
+	maxNameRetention = 24 * time.Hour
+	maxNames         = 20_000
+	// smallFileBytes is the size up to which a file is not worth emptying.
+	smallFileBytes = 8 << 10
 	// retainShare limits the retained files to an eighth of the free space, because the copy needs
 	// space too.
 	retainShare = 8
@@ -41,17 +47,38 @@ const (
 	retryRemoval = time.Minute
 )
 
-// Retainer removes obsolete files, but only after RetainFor, and many at a time. It removes them
-// earlier if they take more than an eighth of the free space, and during heavy writes, see
-// AddWritten. Close does not remove the remaining files. The owner of the files removes them at its
-// next start.
-type Retainer struct {
-	lg     *zap.Logger
-	remove func(path string) error
-	free   func() (int64, error) // the free space in bytes; may be nil
+// Retention says how a Retainer removes files.
+type Retention struct {
+	Logger *zap.Logger
 
-	// ordered says that files must be removed in the order in which they were added.
-	ordered bool
+	// Remove removes a file.
+	Remove func(path string) error
+
+	// Free returns the free space in bytes. If it is nil or fails, there is enough.
+	Free func() (int64, error)
+
+	// Copies detects copies of the directory. If it is set, paths must be those of the operating
+	// system. If it is nil, no file is emptied.
+	Copies *CopyDetector
+
+	// Ordered frees files only in the order of the calls of RemoveLater. If a file cannot be
+	// removed, the later ones wait. Otherwise they go first.
+	Ordered bool
+}
+
+// Retainer removes obsolete files without disturbing a program that copies their directory. While a
+// copy may be in progress, it removes no names, and only empties the files that were obsolete
+// before the copy began. It disregards copies if the files take more than an eighth of the free
+// space, and during heavy writes, see AddWritten.
+//
+// Close leaves the files that still have their content. Their owner passes them to a new Retainer
+// at its next start.
+type Retainer struct {
+	cfg Retention
+
+	// emptied has the files of which only the names are left, the oldest first. Only the goroutine
+	// uses it.
+	emptied []retainedFile
 
 	cancel  context.CancelFunc
 	running sync.WaitGroup // the goroutine that removes files
@@ -60,7 +87,7 @@ type Retainer struct {
 		sync.Mutex
 
 		// files is the queue, the oldest first. Only the goroutine takes files from it, so the
-		// first file stays the same between nextDue and dropOldest.
+		// first file stays the same between peekOldest and dropOldest.
 		files []retainedFile
 
 		bytes int64 // the total size of files
@@ -86,25 +113,9 @@ type retainedFile struct {
 	since time.Time // when it became obsolete
 }
 
-// NewRetainer returns a Retainer that removes files with the function remove. free returns the free
-// space. If free is nil or returns an error, the Retainer assumes that there is enough. If a file
-// cannot be removed, the Retainer removes the others first and tries again later.
-func NewRetainer(lg *zap.Logger, remove func(path string) error, free func() (int64, error)) *Retainer {
-	return newRetainer(lg, remove, free, false).start()
-}
-
-// NewOrderedRetainer returns a Retainer that removes files only in the order of the calls of
-// RemoveLater. If a file cannot be removed, the later ones wait. Otherwise it is like NewRetainer.
-func NewOrderedRetainer(lg *zap.Logger, remove func(path string) error, free func() (int64, error)) *Retainer {
-	return newRetainer(lg, remove, free, true).start()
-}
-
-func newRetainer(lg *zap.Logger, remove func(path string) error, free func() (int64, error), ordered bool) *Retainer {
-	return &Retainer{lg: lg, remove: remove, free: free, ordered: ordered}
-}
-
-// start starts the goroutine that removes files. Tests call removeDue instead.
-func (r *Retainer) start() *Retainer {
+// NewRetainer returns a Retainer, and starts its goroutine.
+func NewRetainer(cfg Retention) *Retainer {
+	r := &Retainer{cfg: cfg}
 	ctx, cancel := context.WithCancel(context.Background())
 	r.cancel = cancel
 	r.running.Go(func() { r.run(ctx) })
@@ -147,10 +158,13 @@ func (r *Retainer) Bytes() int64 {
 	return r.mu.bytes
 }
 
-// Close stops the removal of files.
+// Close stops the goroutine. It removes the emptied files, which older versions do not expect.
 func (r *Retainer) Close() {
 	r.cancel()
 	r.running.Wait()
+	for len(r.emptied) > 0 {
+		r.removeOldestName()
+	}
 }
 
 // run calls removeDue regularly until ctx ends.
@@ -167,66 +181,109 @@ func (r *Retainer) run(ctx context.Context) {
 	}
 }
 
-// removeDue removes obsolete files in a batch. It does nothing until the oldest file has reached
-// maxRetention, the files together exceed maxRetainedBytes, or there is no room for them (see
-// hasRoom). It then removes all files that have been obsolete for RetainFor. While there is still
-// no room, it goes on with younger files.
-//
-// removeDue also samples the rate of writes, so the caller must call it once in each retainPoll.
+// removeDue frees the files that are due. It also samples the rate of writes, so the caller must
+// call it once in each retainPoll.
 func (r *Retainer) removeDue(now time.Time) {
 	r.sampleWrites()
-	paused := !now.After(r.pausedUntil) // a removal has failed recently
-	if paused || !r.removalDue(now) {
+	copies := r.cfg.Copies.check(now)
+	r.removeNames(now)
+
+	oldest, bytes, found := r.peekOldest()
+	if paused := !now.After(r.pausedUntil); paused || !found {
 		return
 	}
 
-	for {
-		f, due := r.nextDue(now)
-		if !due {
-			return
+	// A file that is due by its age waits for the end of copies for another maxRetention. A blind
+	// detector would never see that end.
+	age := now.Sub(oldest.since)
+	overdue := bytes > maxRetainedBytes || age >= 2*maxRetention || copies.blind && age >= maxRetention
+	if age >= maxRetention || bytes > batchBytes || !r.hasRoom(bytes) {
+		for more := true; more; {
+			more = r.freeOldest(now, overdue)
 		}
-
-		// A failure pauses the following calls for retryRemoval. The current call still tries the
-		// other files, unless they must be removed in order.
-		if err := r.remove(f.path); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			r.pausedUntil = now.Add(retryRemoval)
-			r.lg.Warn("cannot remove an obsolete file; check the permissions of its directory",
-				zap.String("path", f.path), zap.Error(err))
-			if r.ordered {
-				return
-			}
-
-			// Move the file to the end of the queue, as if it had become obsolete just now. nextDue
-			// does not count such a file as due, so this loop does not try it again.
-			r.dropOldest()
-			r.addFile(f.path, f.bytes, now)
-			continue
-		}
-		r.dropOldest()
 	}
 }
 
-// removalDue reports whether it is time to remove files: the oldest has reached maxRetention, or
-// their total size exceeds maxRetainedBytes or a limit of hasRoom.
-func (r *Retainer) removalDue(now time.Time) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if len(r.mu.files) == 0 {
+// freeOldest empties or removes the oldest file, unless a copy needs it. It reports whether the
+// next file should be tried. If overdue is set, a file that cannot be emptied is removed even if a
+// copy may have listed it.
+func (r *Retainer) freeOldest(now time.Time, overdue bool) (more bool) {
+	f, bytes, found := r.peekOldest()
+	if !found || !f.since.Before(now) {
 		return false
 	}
-	return now.Sub(r.mu.files[0].since) >= maxRetention || r.mu.bytes > maxRetainedBytes || !r.hasRoom(r.mu.bytes)
+
+	// A copy can begin at any time, so ask again for each file.
+	copies := r.cfg.Copies.check(now)
+	needed := copies.needsContent(f)
+	if copies.active && !needed && r.tryEmpty(f) {
+		r.dropOldest()
+		r.emptied = append(r.emptied, f)
+		return true
+	}
+	if mustStay := needed || copies.active && !overdue; mustStay && r.hasRoom(bytes) {
+		return false
+	}
+
+	if !r.tryRemove(f) {
+		r.pausedUntil = now.Add(retryRemoval)
+		if r.cfg.Ordered {
+			return false
+		}
+		r.addFile(f.path, f.bytes, now) // with this time, the current batch does not try it again
+	}
+	r.dropOldest()
+	return true
 }
 
-// nextDue returns the oldest file, and whether it must be removed now. A file is never due if
-// f.since equals now. removeDue relies on that to skip a file that it has just failed to remove.
-func (r *Retainer) nextDue(now time.Time) (f retainedFile, due bool) {
+// tryEmpty frees the space of a file but keeps its name, and reports whether it has succeeded.
+func (r *Retainer) tryEmpty(f retainedFile) bool {
+	if r.cfg.Copies == nil {
+		return false
+	}
+	if !r.cfg.Ordered && f.bytes <= smallFileBytes {
+		return true
+	}
+	err := emptyUnused(f.path)
+	return err == nil || errors.Is(err, fs.ErrNotExist)
+}
+
+// tryRemove removes a file, and reports whether it is gone. It logs a failure.
+func (r *Retainer) tryRemove(f retainedFile) bool {
+	err := r.cfg.Remove(f.path)
+	if err == nil || errors.Is(err, fs.ErrNotExist) {
+		return true
+	}
+	r.cfg.Logger.Warn("cannot remove an obsolete file; check the permissions of its directory",
+		zap.String("path", f.path), zap.Error(err))
+	return false
+}
+
+// removeNames removes the emptied files while no copy is in progress, or if they are overdue.
+func (r *Retainer) removeNames(now time.Time) {
+	if len(r.emptied) == 0 {
+		return
+	}
+	overdue := len(r.emptied) > maxNames || now.Sub(r.emptied[0].since) >= maxNameRetention
+	for len(r.emptied) > 0 && (overdue || !r.cfg.Copies.check(now).active) {
+		r.removeOldestName()
+	}
+}
+
+// removeOldestName removes the oldest emptied file. After a failure it stays until the next start.
+func (r *Retainer) removeOldestName() {
+	r.tryRemove(r.emptied[0])
+	r.emptied = r.emptied[1:]
+}
+
+// peekOldest returns the oldest file, and the total size of all files.
+func (r *Retainer) peekOldest() (f retainedFile, bytes int64, found bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.mu.files) == 0 {
-		return f, false
+		return f, 0, false
 	}
-	f = r.mu.files[0]
-	return f, f.since.Before(now) && (now.Sub(f.since) >= RetainFor || !r.hasRoom(r.mu.bytes))
+	return r.mu.files[0], r.mu.bytes, true
 }
 
 // dropOldest removes the oldest file from the list.
@@ -243,10 +300,10 @@ func (r *Retainer) hasRoom(bytes int64) bool {
 	if r.heavy && bytes > heavyRetainedBytes {
 		return false
 	}
-	if r.free == nil {
+	if r.cfg.Free == nil {
 		return true
 	}
-	free, err := r.free()
+	free, err := r.cfg.Free()
 	return err != nil || bytes <= free/retainShare
 }
 

@@ -21,13 +21,13 @@ type retention struct {
 
 func newRetention(ordered bool) *retention {
 	r := &retention{start: time.Now(), free: math.MaxInt64}
-	r.Retainer = newRetainer(zap.NewNop(), func(path string) error {
+	r.Retainer = &Retainer{cfg: Retention{Logger: zap.NewNop(), Remove: func(path string) error {
 		if path == r.broken {
 			return errors.New("read-only")
 		}
 		r.removed = append(r.removed, path)
 		return nil
-	}, func() (int64, error) { return r.free, nil }, ordered)
+	}, Free: func() (int64, error) { return r.free, nil }, Ordered: ordered}}
 	for i, path := range []string{"a", "b", "c", "d", "e"} {
 		r.addFile(path, 100, r.start.Add(time.Duration(i)*time.Minute))
 	}
@@ -66,11 +66,11 @@ func TestRetainerWithoutRoom(t *testing.T) {
 func TestRetainerDuringHeavyWrites(t *testing.T) {
 	start := time.Now()
 	now, shortest := start, time.Duration(math.MaxInt64)
-	r := newRetainer(zap.NewNop(), func(path string) error {
+	r := &Retainer{cfg: Retention{Remove: func(path string) error {
 		added, err := time.ParseDuration(path)
 		shortest = min(shortest, now.Sub(start)-added)
 		return err
-	}, nil, false)
+	}}}
 
 	// write returns the largest size of the retained files. Each byte makes three obsolete.
 	write := func(rate, seconds int) (most int64) {

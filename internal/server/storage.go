@@ -198,6 +198,7 @@ func dataDirOptions(cfg *config.Config, lg *zap.Logger) datadir.Options {
 		DataDir: cfg.DataDir,
 		WALDir:  cfg.WALDir,
 		Engine:  cfg.StorageEngine,
+		Copies:  new(files.CopyDetector),
 		WAL:     wal.Options{UnsafeNoFsync: cfg.UnsafeNoFsync, MaxWALs: cfg.MaxWALs},
 	}
 
@@ -209,6 +210,7 @@ func dataDirOptions(cfg *config.Config, lg *zap.Logger) datadir.Options {
 		BlockCache: memory.BlockCache,
 		MemTables:  memory.MemTables,
 		Free:       o.FreeBytes,
+		Copies:     o.Copies,
 	}
 	return o
 }

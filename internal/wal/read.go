@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"path/filepath"
+	"slices"
 
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
@@ -161,6 +163,16 @@ func (c *logContents) addRecord(at recordPos, rec record) error {
 // segments have no snapshot record at all, ErrNoCheckpoint if none of these records qualifies, as
 // when the log has deleted entries that the engine still needs.
 func (c *logContents) chooseCheckpoint(applied uint64) (Checkpoint, error) {
+	// An empty segment is damage unless it was released, which takes a checkpoint after it.
+	first := c.walker.segments[0]
+	releases := func(at Checkpoint) bool { return first.first <= at.Index && at.Index <= applied }
+	if first.emptyBefore != "" && !slices.ContainsFunc(c.log.Checkpoints(), releases) {
+		return Checkpoint{}, &CorruptionError{
+			Path: filepath.Join(c.walker.dir, first.emptyBefore),
+			Err:  errors.New("the segment is empty, but the engine needs its entries"),
+		}
+	}
+
 	// The field checkpoints has all snapshot records. The method Checkpoints, used below, returns
 	// only the usable ones: those that are committed, and from which the log can be read.
 	if len(c.log.checkpoints) == 0 {

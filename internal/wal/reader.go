@@ -316,7 +316,7 @@ func newWalker(dir string, all []segment, opts Options) *walker {
 // listSegments returns the segments of the log in dir, oldest first. It returns a CorruptionError
 // if there is none.
 func listSegments(fsys files.System, dir string) ([]segment, error) {
-	all, err := findSegments(fsys, dir)
+	all, err := findFilledSegments(fsys, dir)
 	if err != nil {
 		return nil, err
 	}

@@ -67,7 +67,7 @@ type SegmentFile struct {
 
 // SegmentFiles returns the segments of the log in dir, oldest first.
 func SegmentFiles(fsys files.System, dir string) ([]SegmentFile, error) {
-	all, err := findSegments(fsys, dir)
+	all, err := findFilledSegments(fsys, dir)
 	if err != nil {
 		return nil, err
 	}

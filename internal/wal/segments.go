@@ -26,6 +26,9 @@ type segment struct {
 	// highest is the highest index of an entry in the segment, including replaced entries. It is 0
 	// if there is none, or if the segment was not read.
 	highest uint64
+
+	// emptyBefore is the name of the previous segment if findFilledSegments has skipped it.
+	emptyBefore string
 }
 
 // segmentName returns the name of a segment, in the format of etcd (storage/wal/util.go, v3.7.3:
@@ -53,6 +56,24 @@ func findSegments(fsys files.System, dir string) ([]segment, error) {
 	// The numbers in the names have a fixed width, so the names sort by sequence number.
 	slices.SortFunc(out, func(a, b segment) int { return strings.Compare(a.name, b.name) })
 	return out, nil
+}
+
+// findFilledSegments is findSegments without the released segments that were emptied while a
+// program copied the directory. They are emptied oldest first, so it also omits all segments before
+// an empty one. The newest segment is never released, and is returned even if it is empty.
+func findFilledSegments(fsys files.System, dir string) ([]segment, error) {
+	all, err := findSegments(fsys, dir)
+	if err != nil {
+		return nil, err
+	}
+	for i := len(all) - 2; i >= 0; i-- {
+		// An error is left to the code that reads the segment.
+		if info, err := fsys.Stat(filepath.Join(dir, all[i].name)); err == nil && info.Size() == 0 {
+			all[i+1].emptyBefore = all[i].name
+			return all[i+1:], nil
+		}
+	}
+	return all, nil
 }
 
 // checkEmptyDir returns ErrOccupied unless a new log can be created in dir. It ignores temporary
@@ -298,24 +319,29 @@ type purger struct {
 
 	retainer *files.Retainer // nil without Options.Retain
 
-	// retained is the lowest sequence number that the retainer does not have yet. The purger's
-	// goroutine owns it.
-	retained uint64
-
 	mu struct {
 		sync.Mutex
 		index   uint64 // the newest released index, see Log.Release
 		stopped bool
+
+		// segments are those that the retainer does not have yet, oldest first. A purger with a
+		// retainer does not list the directory, because that would look like a copy.
+		segments []segment
 	}
 }
 
-// newPurger returns a purger, and starts its goroutine unless Options.Inline is set.
-func newPurger(lg *zap.Logger, dir string, opts Options) *purger {
+// newPurger returns a purger, and starts its goroutine unless Options.Inline is set. existing are
+// the segments of earlier runs.
+func newPurger(lg *zap.Logger, dir string, existing []segment, opts Options) *purger {
 	p := &purger{lg: lg, fsys: opts.Files, dir: dir, maxSegments: opts.MaxWALs}
 	if !opts.Inline && opts.Retain {
-		p.retainer = files.NewOrderedRetainer(lg, p.removeSegment, func() (int64, error) {
-			_, free, err := opts.Files.Space(dir)
-			return free, err
+		p.mu.segments = existing
+		p.retainer = files.NewRetainer(files.Retention{
+			Logger: lg, Remove: p.removeSegment, Copies: opts.Copies, Ordered: true,
+			Free: func() (int64, error) {
+				_, free, err := opts.Files.Space(dir)
+				return free, err
+			},
 		})
 	}
 	if !opts.Inline {
@@ -323,6 +349,30 @@ func newPurger(lg *zap.Logger, dir string, opts Options) *purger {
 		p.running.Go(p.run)
 	}
 	return p
+}
+
+// noteSegments tells the purger about the newest segments. It may know some of them already.
+func (p *purger) noteSegments(newest []segment) {
+	if p.retainer == nil || p.maxSegments == 0 {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, s := range newest {
+		if n := len(p.mu.segments); n == 0 || s.seq > p.mu.segments[n-1].seq {
+			p.mu.segments = append(p.mu.segments, s)
+		}
+	}
+}
+
+// remainingSegments returns the segments that the purger has not discarded, oldest first.
+func (p *purger) remainingSegments() ([]segment, error) {
+	if p.retainer == nil {
+		return findSegments(p.fsys, p.dir)
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.Clone(p.mu.segments), nil
 }
 
 // countWritten tells the retainer about new entries, because it keeps fewer segments during heavy
@@ -400,7 +450,7 @@ func (p *purger) purge(index uint64) error {
 	if p.maxSegments == 0 { // all segments are kept
 		return nil
 	}
-	all, err := findSegments(p.fsys, p.dir)
+	all, err := p.remainingSegments()
 	if err != nil {
 		return err
 	}
@@ -416,24 +466,25 @@ func (p *purger) purge(index uint64) error {
 	return nil
 }
 
-// discardSegment deletes a segment. If the purger has a retainer, it only hands the segment to the
+// discardSegment deletes the oldest segment. If the purger has a retainer, it only hands it to the
 // retainer, which deletes it later.
 func (p *purger) discardSegment(s segment) error {
 	path := filepath.Join(p.dir, s.name)
 	if p.retainer == nil {
 		return p.removeSegment(path)
 	}
-	if s.seq < p.retained { // the retainer has it already
-		return nil
-	}
 
-	info, err := p.fsys.Stat(path)
-	if err != nil {
+	switch info, err := p.fsys.Stat(path); {
+	case err == nil:
+		files.DropCache(path, 0, files.ToEnd) // the file stays for a while, but this member does not read it again
+		p.retainer.RemoveLater(path, info.Size())
+	case !errors.Is(err, fs.ErrNotExist):
 		return err
 	}
-	p.retained = s.seq + 1
-	files.DropCache(path, 0, files.ToEnd) // the file stays for a while, but this member does not read it again
-	p.retainer.RemoveLater(path, info.Size())
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.mu.segments = p.mu.segments[1:]
 	return nil
 }
 

@@ -261,3 +261,32 @@ func TestCreateWhileChildrenStart(t *testing.T) {
 	cancel()
 	running.Wait()
 }
+
+// TestCopyWithEmptiedSegments: a copy can have whole and emptied segments in any order. It opens if
+// they are all released, and otherwise names the empty one.
+func TestCopyWithEmptiedSegments(t *testing.T) {
+	smallSegments(t, 4<<10)
+	l, dir := create(t, Options{})
+	for i := uint64(1); i < 1000; i += 10 {
+		require.NoError(t, l.Append(hardState(1, 7, i-1), entries(1, i, i+9)))
+	}
+	const applied = 600
+	require.NoError(t, l.Checkpoint(applied, 1, &raftpb.ConfState{Voters: []uint64{7}}))
+	require.NoError(t, l.Close())
+	all, err := findSegments(files.OS(), dir)
+	require.NoError(t, err)
+
+	for i, s := range all[:len(all)-1] {
+		copied := copyDir(t, dir)
+		require.NoError(t, os.Truncate(filepath.Join(copied, s.name), 0))
+		l, r, err := Open(zap.NewNop(), copied, applied, sized(Options{Copied: true}))
+		if i >= countReleasable(all, applied) {
+			require.ErrorIs(t, err, ErrCorrupt)
+			require.ErrorContains(t, err, s.name)
+			continue
+		}
+		require.NoError(t, err)
+		require.Equal(t, "601-1000@1", indexes(r.Entries))
+		require.NoError(t, l.Close())
+	}
+}

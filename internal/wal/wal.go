@@ -95,9 +95,12 @@ type Options struct {
 	// segments, oldest first. It never deletes segments that a restart needs. 0 keeps all segments.
 	MaxWALs uint
 
-	// Retain keeps each released segment for files.RetainFor longer, for programs that copy the
+	// Retain keeps released segments for a while (see files.Retainer), for programs that copy the
 	// directory while the log is open. Open then reads only the segments that it needs.
 	Retain bool
+
+	// Copies detects such programs. It may be nil.
+	Copies *files.CopyDetector
 
 	// Copied says that the directory is a copy that was made while the log was open. The end of
 	// such a copy can have holes. So Open uses only the records before the first unsound one. They
@@ -212,7 +215,7 @@ func createLog(lg *zap.Logger, dir string, md Metadata, opts Options) (*Log, err
 	if err := files.SyncParent(fsys, dir); err != nil {
 		return nil, errors.Join(err, a.close(withoutSync))
 	}
-	return newLog(a, opts), nil
+	return newLog(a, nil, opts), nil
 }
 
 // Open opens the log in dir and reads it from the newest checkpoint that is not above applied, the
@@ -261,14 +264,19 @@ func openLog(lg *zap.Logger, dir string, applied uint64, opts Options) (_ *Log, 
 		return nil, nil, err
 	}
 
-	l := newLog(a, opts)
+	existing, err := findSegments(opts.Files, dir)
+	if err != nil {
+		return nil, nil, err
+	}
+
+	l := newLog(a, existing, opts)
 	l.hs = c.state
 	l.committed.Store(l.hs.GetCommit())
 	return l, &Restored{Metadata: c.owner, HardState: c.state, Checkpoint: checkpoint, Entries: ents}, nil
 }
 
-func newLog(t *appender, opts Options) *Log {
-	return &Log{dir: t.dir, appender: t, purger: newPurger(t.lg, t.dir, opts)}
+func newLog(t *appender, existing []segment, opts Options) *Log {
+	return &Log{dir: t.dir, appender: t, purger: newPurger(t.lg, t.dir, existing, opts)}
 }
 
 // write calls run, which writes to the log, unless an earlier write has failed. After an error it
@@ -406,6 +414,7 @@ func (l *Log) Install(index, term uint64, cs *raftpb.ConfState) error {
 // Release permits the deletion of segments that hold only entries at or below index. index must not
 // be above the last checkpoint. The segments are deleted in the background; see Options.MaxWALs.
 func (l *Log) Release(index uint64) error {
+	l.purger.noteSegments(l.appender.segments)
 	if err := l.appender.releaseSegments(index); err != nil {
 		return fmt.Errorf("release raft log %s up to index %d: %w", l.dir, index, err)
 	}

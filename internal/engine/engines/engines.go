@@ -13,6 +13,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
 	"github.com/dolmen-io/dolmen/internal/engine/pebble"
 	"github.com/dolmen-io/dolmen/internal/engine/rocksdb"
+	"github.com/dolmen-io/dolmen/internal/files"
 )
 
 // drivers returns all engines, the default first. To add an engine, add an entry here. Flags, help
@@ -77,6 +78,7 @@ type Opener struct {
 	Logger                *zap.Logger
 	BlockCache, MemTables int64
 	Free                  func() (int64, error)
+	Copies                *files.CopyDetector
 }
 
 // Check returns an error if the engine is unknown or is not part of this program.
@@ -118,6 +120,6 @@ func (o Opener) OpenCopy(name, path string, check func(engine.Engine) error, fat
 func (o Opener) engineOptions(copied bool, fatal func(error)) engine.Options {
 	return engine.Options{
 		Logger: o.Logger, BlockCache: o.BlockCache, MemTables: o.MemTables, Free: o.Free,
-		Fatal: fatal, Retain: true, Copied: copied,
+		Fatal: fatal, Retain: true, Copies: o.Copies, Copied: copied,
 	}
 }

@@ -413,7 +413,7 @@ func openDirectory(path string, opts Options) (*directory, error) {
 
 	d := &directory{fsys: fsys, path: path, lock: lock}
 	if opts.Retain {
-		d.retainer, d.retained = files.NewRetainer(opts.Logger, fsys.Remove, opts.Free), map[string]bool{}
+		d.retainer, d.retained = opts.NewRetainer(fsys.Remove), map[string]bool{}
 	}
 	return d, nil
 }
@@ -437,7 +437,7 @@ func (d *directory) Open(name string) (files.File, error) {
 // RemoveNow removes a file.
 func (d *directory) RemoveNow(name string) error { return d.fsys.Remove(filepath.Join(d.path, name)) }
 
-// Remove removes a file. If the directory has a retainer, the file stays for up to files.RetainFor,
+// Remove removes a file. If the directory has a retainer, the file stays for a while,
 // so that a program that is copying the directory still finds it.
 func (d *directory) Remove(name string) error {
 	if d.retainer == nil {

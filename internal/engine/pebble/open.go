@@ -14,7 +14,6 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/dolmen-io/dolmen/internal/engine"
-	"github.com/dolmen-io/dolmen/internal/files"
 )
 
 // Open opens the engine in dir. It creates dir if necessary, and locks it against other processes.
@@ -49,7 +48,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 	}
 
 	if opts.Retain {
-		e.retainer = files.NewRetainer(e.events.log, fs.Remove, opts.Free)
+		e.retainer = opts.NewRetainer(fs.Remove)
 	}
 	popts.FS, popts.Lock = orderedFS{fs, e.events, e.retainer}, lock
 	compactions := e.events.scheduler

@@ -7,8 +7,6 @@ import (
 	"strconv"
 	"unsafe"
 
-	"go.uber.org/zap"
-
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/files"
 )
@@ -145,11 +143,7 @@ type retainedFiles struct {
 
 // newRetainedFiles returns a file system for a database that is about to open, see attachTo.
 func newRetainedFiles(opts Options) *retainedFiles {
-	log := opts.Logger
-	if log == nil {
-		log = zap.NewNop()
-	}
-	return &retainedFiles{removed: C.dolmen_files_new(), retainer: files.NewRetainer(log, os.Remove, opts.Free)}
+	return &retainedFiles{removed: C.dolmen_files_new(), retainer: opts.NewRetainer(os.Remove)}
 }
 
 func (f *retainedFiles) attachTo(options *C.rocksdb_options_t) {
