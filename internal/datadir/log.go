@@ -336,5 +336,13 @@ func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 	if err := errors.Join(d.assignLogID(), d.startProgress(log)); err != nil {
 		return nil, nil, errors.Join(err, log.Close())
 	}
+
+	// Release the segments that the last run has retained. The next release follows a flush, which
+	// may lack the room that they take. Simulations retain none.
+	if !d.WAL.Inline {
+		if err := log.Release(restored.Checkpoint.Index); err != nil {
+			return nil, nil, errors.Join(err, log.Close())
+		}
+	}
 	return log, restored, nil
 }

@@ -90,6 +90,7 @@ func (d *Directory) SwitchToStaged(index uint64) (remove func() error, err error
 // was written. OpenEngine then opens the staged engine and names it in FORMAT, provided that it has
 // the whole snapshot.
 func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
+	d.makeRoom()
 	stagedIndexes, err := d.otherStaged()
 	if err != nil {
 		return nil, err

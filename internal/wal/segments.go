@@ -306,6 +306,30 @@ func (s *segmentPipeline) createSegment() (next spareSegment) {
 	return spareSegment{file: file}
 }
 
+// Purge deletes the segments of a closed log that an engine with this durable applied index does
+// not need, as far as opts.MaxWALs allows. It needs no free space. It deletes nothing if Open would
+// refuse the log.
+func Purge(lg *zap.Logger, dir string, applied uint64, opts Options) (err error) {
+	opts = opts.withDefaults()
+	newest, err := lockNewestSegment(opts.Files, dir)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, newest.Close()) }()
+
+	_, checkpoint, err := readNeededSegments(dir, applied, opts)
+	if err != nil {
+		return err
+	}
+	// A killed process may not have synced the checkpoint, or the name of its segment.
+	if err := errors.Join(newest.Sync(), opts.Files.SyncDir(dir)); err != nil {
+		return err
+	}
+
+	opts.Inline = true
+	return newPurger(lg, dir, nil, opts).purge(checkpoint.Index)
+}
+
 // purger deletes released segments. It does so on its own goroutine, because deleting a large file
 // can take as long as many fsyncs. With Options.Inline it has no goroutine and deletes them at
 // once. With Options.Retain it passes them to a retainer, which deletes them later.
@@ -407,7 +431,7 @@ func (p *purger) releaseUpTo(index uint64) {
 }
 
 // stop waits until the segments that were released before are deleted. Segments that the retainer
-// still has stay; the next start deletes them at its first release.
+// still has stay; the next start releases them again.
 func (p *purger) stop() {
 	p.mu.Lock()
 	p.mu.stopped = true

@@ -3,9 +3,12 @@ package integration
 import (
 	"bufio"
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -58,6 +61,49 @@ func TestVolumeWithoutSize(t *testing.T) {
 				report, status := runTool(t, args...)
 				require.Zero(t, status, report)
 			}
+		})
+	}
+}
+
+// TestObsoleteFilesAfterRestart: a restarted member frees the files that its last run has retained,
+// whether the volume fills before or after the start.
+func TestObsoleteFilesAfterRestart(t *testing.T) {
+	for name, fillsFirst := range map[string]bool{"full before the start": true, "full after it": false} {
+		t.Run(name, func(t *testing.T) {
+			const volumeBytes, puts = 64 << 20, 100 // a segment has 4 MiB
+			dir, mounted := mountVolume(t, "tmpfs", fmt.Sprint(volumeBytes))
+			if !mounted {
+				return
+			}
+			server := harness.Start(t, harness.Dolmen, harness.Options{
+				DataDir: filepath.Join(dir, "data"), Args: []string{"--max-wals=1", "--snapshot-count=10"},
+			})
+			kv := pb.NewKVClient(server.Dial())
+			for i := range puts {
+				_, err := kv.Put(t.Context(), newRandomPut(i, 55_000))
+				require.NoError(t, err)
+			}
+			server.Stop()
+			obsolete := filepath.Join(server.DataDir, "member", "wal", "0000000000000000-0000000000000000.wal")
+			require.FileExists(t, obsolete)
+
+			filler := filepath.Join(dir, "filler")
+			if !fillsFirst {
+				server.Restart()
+			}
+			require.ErrorIs(t, os.WriteFile(filler, make([]byte, volumeBytes), 0o600), syscall.ENOSPC)
+			if fillsFirst {
+				server.Restart()
+			}
+
+			require.Eventually(t, func() bool {
+				_, err := os.Stat(obsolete)
+				return os.IsNotExist(err)
+			}, 30*time.Second, 10*time.Millisecond)
+			resp, err := pb.NewKVClient(server.Dial()).Range(t.Context(),
+				&pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+			require.NoError(t, err)
+			require.Len(t, resp.Kvs, puts)
 		})
 	}
 }

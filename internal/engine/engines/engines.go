@@ -90,6 +90,12 @@ func (o Opener) Open(name, path string, fatal func(error)) (engine.Engine, error
 	return Open(name, path, o.engineOptions(false, fatal))
 }
 
+// OpenReadOnly opens an engine that is no copy for reading, and changes nothing in its directory.
+func (Opener) OpenReadOnly(name, path string) (engine.Engine, error) {
+	const copied = false
+	return OpenReadOnly(name, path, copied)
+}
+
 // OpenCopy is like Open, for the copy of an engine that was in use while it was copied. Such a copy
 // may lack files, so it is opened in the newest state for which it has all files.
 //

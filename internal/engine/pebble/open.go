@@ -72,6 +72,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 }
 
 // prepareFiles checks the files before Pebble changes any of them, and repairs a copied directory.
+// On a full disk it also makes room.
 func (o Options) prepareFiles(fs vfs.FS, dir string) error {
 	if o.Copied {
 		view, err := o.findCompleteState(fs, dir)
@@ -82,7 +83,10 @@ func (o Options) prepareFiles(fs vfs.FS, dir string) error {
 			return err
 		}
 	}
-	return checkFiles(fs, dir)
+	if err := checkFiles(fs, dir); err != nil || !o.isShortOfSpace() {
+		return err
+	}
+	return o.removeObsoleteTables(fs, dir)
 }
 
 func (e *Engine) closeRetainer() {
