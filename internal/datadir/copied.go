@@ -66,8 +66,8 @@ func (d *Directory) startProgress(log *wal.Log) error {
 
 	// From here on, errors are only logged. On a full volume the member must still start, so that
 	// the operator can delete keys.
-	keepsTimes := d.stampLogID(w.logFailure)
-	w.start(keepsTimes)
+	id := d.format.Log
+	w.start(func() (bool, error) { return d.stampLogID(id) })
 	d.progress = w
 	d.watchCopies()
 
@@ -91,16 +91,13 @@ func (d *Directory) watchCopies() {
 
 // stampLogID gives the ID file in the log's directory its special modification time (see
 // contentTime), unless the file has it already. Without this time, a later start takes the log for
-// a copy. If stampLogID has to write the file, it passes the result of the write to logFailure.
-//
-// keepsTimes says whether the file now has the time. It is false on a file system that does not
-// store modification times.
-func (d *Directory) stampLogID(logFailure func(error)) (keepsTimes bool) {
+// a copy. keepsTimes is false after an error, and if the file system does not store such times.
+func (d *Directory) stampLogID(id string) (keepsTimes bool, err error) {
 	path := filepath.Join(d.logDir, idFile)
 	if !hasContentTime(d.Files, path) {
-		logFailure(d.writeLogID(d.format.Log)) // writing the file sets its time
+		err = d.writeLogID(id) // writing the file sets its time
 	}
-	return hasContentTime(d.Files, path)
+	return err == nil && hasContentTime(d.Files, path), err
 }
 
 // copyOpener is an optional interface of Engines. It opens an engine that was copied while a member
@@ -264,8 +261,8 @@ func (d *Directory) removeLater(name string) error {
 
 // progress is the content of PROGRESS.
 type progress struct {
-	// Running says that a member runs on the directory, or has crashed there. It stays false if
-	// PROGRESS or the log's ID file did not get its special time, see progressWriter.start.
+	// Running says that a member runs on the directory, or has crashed there. It is false while
+	// PROGRESS or the log's ID file cannot get its special time, see progressWriter.start.
 	Running bool `json:"running"`
 
 	// Committed is an index that the raft log had reached when the file was written.
@@ -371,7 +368,7 @@ const progressWriteInterval = 10 * time.Second
 const maxProgressHistory = int(files.RetainFor/progressWriteInterval) + 2
 
 // progressWriter keeps PROGRESS up to date while a member runs. Between start and stop, only its
-// own goroutine may use history, running, written and failed.
+// own goroutine may use history, running, stampLog, written and failed.
 type progressWriter struct {
 	fsys   files.System
 	logger *zap.Logger
@@ -383,9 +380,12 @@ type progressWriter struct {
 	// history has an index for each progressWriteInterval, the oldest first.
 	history []uint64
 
-	// running is written as progress.Running. It is true from start to stop, but only if start has
-	// found the special modification time on both PROGRESS and the log's ID file.
+	// running is written as progress.Running. It is true from the success of stampLog until stop,
+	// unless PROGRESS or the log's ID file turns out not to keep its special modification time.
 	running bool
+
+	// stampLog is the argument of start, and nil once it has succeeded.
+	stampLog func() (keepsTimes bool, err error)
 
 	written *progress // the content of PROGRESS, nil before the first write
 	failed  bool      // the last write has failed
@@ -394,22 +394,16 @@ type progressWriter struct {
 	loop   sync.WaitGroup
 }
 
-// start writes PROGRESS and keeps it up to date until stop is called. logKeepsTimes says whether
-// the file system of the raft log stores modification times.
+// start writes PROGRESS and keeps it up to date until stop is called. stampLog gives the log's ID
+// file its special time, see Directory.stampLogID. It is repeated until it succeeds.
 //
 // If PROGRESS says "running", the next start of the member expects a special modification time (see
 // contentTime) on PROGRESS and on the log's ID file, and takes a lost time as the sign of a copy.
 // On a file system that does not store these times, a crash would look like a copy. So PROGRESS
 // says "running" only if the file systems of both files store them.
-func (w *progressWriter) start(logKeepsTimes bool) {
-	// The first write also tests whether the file system of PROGRESS stores the time. If the file
-	// lacks it, even if only because the write has failed, running stays false for this whole run.
-	w.running = logKeepsTimes
+func (w *progressWriter) start(stampLog func() (keepsTimes bool, err error)) {
+	w.stampLog = stampLog
 	w.writeCurrent()
-	if logKeepsTimes && !hasContentTime(w.fsys, w.path) {
-		w.running = false
-		w.writeCurrent()
-	}
 
 	ctx, cancel := context.WithCancel(context.Background())
 	w.cancel = cancel
@@ -434,11 +428,26 @@ func (w *progressWriter) writeCurrent() {
 		w.history = w.history[1:]
 	}
 
+	var stampErr error
+	if w.stampLog != nil {
+		if w.running, stampErr = w.stampLog(); stampErr == nil {
+			w.stampLog = nil
+		}
+	}
+
 	next := progress{Running: w.running, Committed: w.history[len(w.history)-1], Before: w.history[0]}
 	if w.written != nil && next == *w.written {
 		return
 	}
-	w.logFailure(w.write(next))
+
+	// The first successful write of "running" shows whether the file system stores the time.
+	testsTime := next.Running && (w.written == nil || !w.written.Running)
+	err := w.write(next)
+	if err == nil && testsTime && !hasContentTime(w.fsys, w.path) {
+		w.running, next.Running = false, false
+		err = w.write(next)
+	}
+	w.logFailure(errors.Join(stampErr, err))
 }
 
 // logFailure logs the first of several errors in a row.
@@ -469,6 +478,6 @@ func (w *progressWriter) write(p progress) error {
 func (w *progressWriter) stop() {
 	w.cancel()
 	w.loop.Wait()
-	w.running, w.history = false, nil
+	w.running, w.stampLog, w.history = false, nil, nil
 	w.writeCurrent()
 }

@@ -427,9 +427,48 @@ func TestProgressWithoutTimes(t *testing.T) {
 		path:      path,
 		committed: func() uint64 { return 0 },
 	}
-	w.start(true)
+	w.start(func() (bool, error) { return true, nil })
 	content, err := os.ReadFile(path)
 	require.NoError(t, err)
 	require.JSONEq(t, `{"running":false,"committed":0,"before":0}`, string(content))
 	w.stop()
+}
+
+// refusing is a file system on which one file cannot be replaced.
+type refusing struct {
+	files.System
+	name string
+}
+
+func (s *refusing) Rename(from, to string) error {
+	if filepath.Base(to) == s.name {
+		return errors.New("no space left on device")
+	}
+	return s.System.Rename(from, to)
+}
+
+// TestCopyAfterAFailedFirstWrite: a member that has started on a full disk marks its directory as
+// soon as it can, so that later copies are recognized.
+func TestCopyAfterAFailedFirstWrite(t *testing.T) {
+	for _, name := range []string{progressFile, idFile} {
+		t.Run(name, func(t *testing.T) {
+			r := newRunning(t, config.EngineMemory)
+			defer r.stop()
+			r.dir.progress.stop()
+			for _, path := range []string{progressFile, filepath.Join(walDir, idFile)} { // as after a move
+				require.NoError(t, os.Chtimes(r.dir.memberPath(path), time.Now(), time.Now()))
+			}
+
+			disk := &refusing{files.OS(), name}
+			r.dir.Files = disk
+			require.NoError(t, r.dir.startProgress(r.log))
+			r.dir.progress.cancel()
+			r.dir.progress.loop.Wait()
+
+			disk.name = ""
+			r.dir.progress.writeCurrent()
+			r.copied(walDir, formatFile, progressFile)
+			require.Equal(t, Condition{Copied: true, LogCopied: true}, r.condition())
+		})
+	}
 }
