@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"net/url"
 	"os"
@@ -99,7 +100,7 @@ func listen(cfg *config.Config, lg *zap.Logger) (l *listeners, err error) {
 				continue
 			}
 
-			ln, err := bind(u, socketOptions(cfg))
+			ln, err := bind(lg, u, socketOptions(cfg))
 			if err != nil {
 				return nil, errors.Join(fmt.Errorf("listen on %s of %s: %w", u.String(), group.flag, err), l.Close())
 			}
@@ -125,24 +126,49 @@ func socketOptions(cfg *config.Config) (options []int) {
 // bind binds the TCP address or the unix socket that u names. For a unix socket, it creates the
 // directory and removes a socket file that a killed process has left behind. It fails if another
 // process still uses the socket. options are socket options, and apply only to TCP.
-func bind(u url.URL, options []int) (net.Listener, error) {
+func bind(lg *zap.Logger, u url.URL, options []int) (net.Listener, error) {
 	if !strings.HasPrefix(u.Scheme, "unix") {
 		return bindTCP(u.Host, options)
 	}
 
-	// If path accepts a connection, a running process uses it. Otherwise the file at path is taken
-	// for a stale socket and removed, whatever its type.
+	// If path accepts a connection, a running process uses it.
 	path := config.BindAddress(u)
 	if c, err := net.Dial("unix", path); err == nil {
 		return nil, errors.Join(errors.New("the socket is in use"), c.Close())
 	}
-	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
+	if err := clearSocketPath(lg, path); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, err
 	}
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, err
 	}
 	return net.Listen("unix", path)
+}
+
+// ErrNotSocket says that a unix URL names a file that must not be replaced by a socket.
+var ErrNotSocket = errors.New("exists and is not a socket; correct the URL, or move the file away")
+
+// clearSocketPath removes a stale socket. With a warning, it also removes a placeholder that holds
+// no data, such as the empty file that mktemp leaves. It refuses other files.
+func clearSocketPath(lg *zap.Logger, path string) error {
+	info, err := os.Lstat(path)
+	if err != nil {
+		return err
+	}
+	mode := info.Mode()
+	if mode.IsRegular() && info.Size() > 0 || mode&fs.ModeDevice != 0 {
+		return fmt.Errorf("%q %w", path, ErrNotSocket)
+	}
+
+	switch err := os.Remove(path); {
+	case errors.Is(err, fs.ErrExist): // a directory that is not empty
+		return fmt.Errorf("%q %w", path, ErrNotSocket)
+	case err != nil:
+		return err
+	case mode&fs.ModeSocket == 0:
+		lg.Warn("replaced an empty file or a link by the socket of a unix URL", zap.String("path", path))
+	}
+	return nil
 }
 
 // bindTCP binds a TCP address, after it has turned the given socket options on.
