@@ -299,8 +299,9 @@ test-metamorphic: ## METAMORPHIC_SEEDS scripts from FIRST_SEED on, each on all e
 	$(GO) test -tags "$$(.ci/rocksdb)" -count=1 -v -timeout 0 ./internal/testkit/metamorphic -run '^TestSeeds$$' \
 		-args -first-seed $(FIRST_SEED) -seeds $(METAMORPHIC_SEEDS) -operations $(OPERATIONS)
 
-test-copies: ## COPIES copies of the data directory of a member under load, each started and compared, on each engine; about 20 minutes
+test-copies: ## COPIES copies of the data directory of a member under load, each started and compared, on each engine; then cp -r after minutes of writes; about 30 minutes
 	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./integration -run '^TestCopyWhileRunning$$' -args -copies $(COPIES)
+	cd tests && $(GO) test -count=1 -v -timeout 60m ./integration -run '^TestCopyInSteadyState$$' -args -steady 4m
 
 test-bigdata: ## KEYS keys of a KiB in a member that may take LIMIT MiB, on ENGINE and TRANSPORT; needs disk for three times the data
 	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 0 ./bigdata -args -keys $(KEYS) -limit $(LIMIT) \

@@ -72,9 +72,11 @@ func TestCopyInSteadyState(t *testing.T) {
 
 // writeSteadily writes and compacts until a request fails or the test ends.
 func writeSteadily(t *testing.T, kv pb.KVClient, revision *atomic.Int64) error {
-	began := time.Now()
+	began, ticks := time.Now(), time.Tick(steadyPause)
 	for n := 1; ; n++ {
-		<-time.After(time.Until(began.Add(time.Duration(n) * steadyPause)))
+		for time.Since(began) < time.Duration(n)*steadyPause { // after a slow put, the next ones catch up
+			<-ticks
+		}
 		resp, err := kv.Put(t.Context(), newRandomPut(n%steadyKeys, steadyValue))
 		if err == nil && n%steadyKeys == 0 {
 			_, err = kv.Compact(t.Context(), &pb.CompactionRequest{Revision: resp.Header.Revision})

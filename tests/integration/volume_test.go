@@ -2,7 +2,9 @@ package integration
 
 import (
 	"bufio"
+	"bytes"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -47,15 +49,16 @@ func TestVolumeWithoutSize(t *testing.T) {
 			_, err := pb.NewKVClient(server.Dial()).Put(t.Context(), &pb.PutRequest{Key: []byte("key")})
 			require.NoError(t, err)
 
-			endpoints := "--endpoints=" + server.URL()
-			report, _ := runTool(t, "status", endpoints, "--json")
-			if mounted {
-				require.Regexp(t, `"disk_free_bytes": ?null`, report)
-			}
+			resp, err := server.HTTPClient().Get(server.URL() + "/metrics")
+			require.NoError(t, err)
+			defer resp.Body.Close()
+			metrics, err := io.ReadAll(resp.Body)
+			require.NoError(t, err)
+			require.Equal(t, mounted, bytes.Contains(metrics, []byte("dolmen_disk_free_bytes NaN")))
 
 			snapshot := filepath.Join(dir, "snapshot")
 			for _, args := range [][]string{
-				{"ctl", endpoints, "snapshot", "save", snapshot},
+				{"ctl", "--endpoints", server.URL(), "snapshot", "save", snapshot},
 				{"snapshot", "restore", snapshot, "--data-dir", filepath.Join(dir, "restored")},
 			} {
 				report, status := runTool(t, args...)
@@ -68,15 +71,17 @@ func TestVolumeWithoutSize(t *testing.T) {
 // TestObsoleteFilesAfterRestart: a restarted member frees the files that its last run has retained,
 // whether the volume fills before or after the start.
 func TestObsoleteFilesAfterRestart(t *testing.T) {
-	for name, fillsFirst := range map[string]bool{"full before the start": true, "full after it": false} {
-		t.Run(name, func(t *testing.T) {
+	// Pebble must write to open. The memory engine frees nothing here that would allow a flush.
+	for engine, fillsFirst := range map[string]bool{"pebble": true, "memory": false} {
+		t.Run(engine, func(t *testing.T) {
 			const volumeBytes, puts = 64 << 20, 100 // a segment has 4 MiB
 			dir, mounted := mountVolume(t, "tmpfs", fmt.Sprint(volumeBytes))
 			if !mounted {
 				return
 			}
 			server := harness.Start(t, harness.Dolmen, harness.Options{
-				DataDir: filepath.Join(dir, "data"), Args: []string{"--max-wals=1", "--snapshot-count=10"},
+				Engine: engine, DataDir: filepath.Join(dir, "data"),
+				Args: []string{"--max-wals=1", "--snapshot-count=10"},
 			})
 			kv := pb.NewKVClient(server.Dial())
 			for i := range puts {
