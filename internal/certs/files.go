@@ -51,6 +51,9 @@ type unitState struct {
 	// failure is the error if the files could not be read or parsed, otherwise "".
 	failure string
 
+	// readErr is the error behind failure if a file could not be read.
+	readErr error
+
 	// stamps has a stamp for each path, in order. It ends before a file that could not be read.
 	stamps []fileStamp
 }
@@ -86,7 +89,7 @@ func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 		content, s, err := readFile(path, now)
 		if err != nil {
 			// The new state has no stamp for this file, so the following check reads it again.
-			next.failure = err.Error()
+			next.failure, next.readErr = err.Error(), err
 			return next
 		}
 		contents, next.stamps = append(contents, content), append(next.stamps, s)

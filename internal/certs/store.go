@@ -11,6 +11,7 @@
 package certs
 
 import (
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -166,7 +167,8 @@ func Open(cfg Config) (*Store, error) {
 	for i, u := range s.units {
 		first.states[i] = u.loadState(nil, cfg.Now)
 		if failure := first.states[i].failure; failure != "" {
-			return nil, fmt.Errorf("TLS for %ss: cannot load the %s: %s", cfg.Role, u, failure)
+			cause := cmp.Or(first.states[i].readErr, errors.New(failure))
+			return nil, fmt.Errorf("TLS for %ss: cannot load the %s: %w", cfg.Role, u, cause)
 		}
 		s.trackExpiry(i, first.states[i])
 	}

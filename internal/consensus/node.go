@@ -63,6 +63,10 @@ var (
 	ErrImpossible = errors.New("consensus: impossible state")
 )
 
+// ConfigError means that Open has refused its Config, usually because the log does not fit the
+// engine.
+type ConfigError struct{ error }
+
 // Peer is a member of an initial cluster: its ID, and the context of the conf change entry that
 // adds it.
 type Peer = raft.Peer
@@ -213,7 +217,7 @@ type Node struct {
 func Open(cfg Config) (*Node, error) {
 	hs, err := cfg.validate()
 	if err != nil {
-		return nil, err
+		return nil, &ConfigError{err}
 	}
 
 	// Without a hard state, the log is new, or a crash has torn its first write. The log then

@@ -149,7 +149,9 @@ func (o *operator) startStaleCopy() {
 		o.await(goodAdvice, func() error {
 			if strings.Contains(m.newLines(), "systemd: the member exited") {
 				o.requireAdvice(m.Name+"'s log", m.newLines(), "lost writes that it had acknowledged")
-				o.must(m, "systemctl stop dolmen")
+				if !strings.Contains(m.newLines(), "exited with status 78") {
+					o.violate(goodAdvice, "systemd restarts %s, although its data is outdated", m.Name)
+				}
 				return nil
 			}
 			err := o.checkServing([]*machine{m})

@@ -14,10 +14,17 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
 // statusConfigError tells systemd that the same start would fail again. It is sysexits.h's
@@ -64,15 +71,40 @@ func (p *program) setupFailureStatus(err error) int {
 // errors below are permanent failures. All others may pass with time, such as a port that is in
 // use, a name that is not resolved or a full disk.
 func (p *program) openFailureStatus(err error) int {
-	for _, lasting := range []error{
-		config.ErrNameNotListed, datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission, start.ErrRegistryFull,
-		start.ErrBehindBackup,
-	} {
-		if errors.Is(err, lasting) {
-			return p.permanentFailureStatus(command.StatusFailed)
-		}
+	refused := isAny(err, config.ErrNameNotListed, datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission,
+		start.ErrRegistryFull, start.ErrBehindBackup, start.ErrForceInterrupted, server.ErrNotSocket, wal.ErrOccupied,
+		etcdfile.ErrDamaged, etcdfile.ErrVersion)
+	if refused || isUnusableCertificate(err) {
+		return p.permanentFailureStatus(command.StatusFailed)
+	}
+	return p.memberFailureStatus(err)
+}
+
+// memberFailureStatus returns the exit status of a member that has failed. The failure is permanent
+// if its data is damaged, outdated, or too new for this program.
+func (p *program) memberFailureStatus(err error) int {
+	_, logMisfits := errors.AsType[*consensus.ConfigError](err)
+	unusable := logMisfits || isAny(err, wal.ErrCorrupt, wal.ErrNoCheckpoint, engine.ErrCorrupt, mvcc.ErrCorrupt,
+		consensus.ErrLostEntries, state.ErrUnknownRequest, member.ErrDowngrade)
+
+	// Data that the disk has failed to read may be intact.
+	if unusable && !errors.Is(err, syscall.EIO) {
+		return p.permanentFailureStatus(command.StatusFailed)
 	}
 	return command.StatusFailed
+}
+
+// isUnusableCertificate reports whether the TLS settings or the content of a TLS file were refused.
+// A missing file does not count, because another service may be about to issue or mount it.
+func isUnusableCertificate(err error) bool {
+	failed, found := errors.AsType[*server.StartError](err)
+	_, ofSystem := errors.AsType[syscall.Errno](err)
+	return found && failed.Part == server.PartCertificates && !ofSystem
+}
+
+// isAny reports whether err wraps one of the targets.
+func isAny(err error, targets ...error) bool {
+	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
 }
 
 // logConfigError logs why the configuration is refused. The log lines are etcd's, because tools

@@ -15,7 +15,9 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 )
 
@@ -78,6 +80,22 @@ func TestHopelessStarts(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// TestHopelessFailures: a member that finds its data unusable while it runs is not restarted.
+func TestHopelessFailures(t *testing.T) {
+	for err, want := range map[error]int{
+		consensus.ErrLostEntries:                    statusConfigError,
+		engine.ErrCorrupt:                           statusConfigError,
+		errors.Join(engine.ErrCorrupt, syscall.EIO): command.StatusFailed,
+		syscall.ENOSPC:                              command.StatusFailed,
+	} {
+		m, v := newFakeMember(), invoke(t, "dolmen")
+		m.err = err
+		close(m.done)
+		v.Environ, v.open = []string{restartPreventEnv}, opens(m, nil)
+		require.Equal(t, command.Outcome{Status: want}, v.run(), "%v", err)
 	}
 }
 

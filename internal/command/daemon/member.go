@@ -219,7 +219,7 @@ func (p *program) superviseMember(m runningMember, stopTimeout time.Duration, lg
 		case <-m.Done():
 			if err := m.Err(); err != nil {
 				logFatal(lg, "member failed", zap.Error(err))
-				return command.Outcome{Status: command.StatusFailed}
+				return command.Outcome{Status: p.memberFailureStatus(err)}
 			}
 			return command.Outcome{Status: command.StatusOK}
 		}
