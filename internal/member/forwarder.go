@@ -92,6 +92,9 @@ type Forwarder struct {
 	// without a timeout have their own slots, so that they cannot starve the others.
 	timedSlots, untimedSlots chan struct{}
 
+	// listSlots keeps lists from taking all timedSlots, which keep-alives and writes need too.
+	listSlots chan struct{}
+
 	mu struct {
 		sync.Mutex
 
@@ -129,6 +132,7 @@ type target struct {
 func NewForwarder(c ForwarderConfig) *Forwarder {
 	f, v := &Forwarder{cfg: c}, &forwardingView{}
 	f.timedSlots, f.untimedSlots = make(chan struct{}, c.Slots), make(chan struct{}, c.Slots)
+	f.listSlots = make(chan struct{}, (c.Slots+1)/2)
 	v.following, v.abandon = context.WithCancel(context.Background())
 	f.view.Store(v)
 	return f
@@ -364,6 +368,14 @@ func (f *Forwarder) Progress() Progress {
 func (f *Forwarder) Forward(
 	ctx context.Context, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (request.ForwardedResult, error) {
+	// A burst of lists waits here as it would for memory, before the timeouts of its calls begin.
+	if call.IsList {
+		if err := takeSlot(ctx, f.listSlots, request.MaxMemoryWait); err != nil {
+			return request.ForwardedResult{}, err
+		}
+		defer func() { <-f.listSlots }()
+	}
+
 	ctx, cancel := f.limitCall(ctx, call.MayWait)
 	defer cancel()
 
@@ -373,14 +385,10 @@ func (f *Forwarder) Forward(
 	if call.MayWait {
 		slots = f.untimedSlots
 	}
-	select {
-	case slots <- struct{}{}:
-		defer func() { <-slots }()
-	case <-time.After(f.cfg.RequestTimeout):
-		return request.ForwardedResult{}, request.ErrNoSlot
-	case <-ctx.Done():
-		return request.ForwardedResult{}, ctx.Err()
+	if err := takeSlot(ctx, slots, f.cfg.RequestTimeout); err != nil {
+		return request.ForwardedResult{}, err
 	}
+	defer func() { <-slots }()
 
 	for _, t := range f.view.Load().targets {
 		res, err := f.cfg.Send(ctx, t.member, call, reserve)
@@ -406,6 +414,18 @@ func (f *Forwarder) Forward(
 		return res, err
 	}
 	return request.ForwardedResult{}, request.ErrNotForwarded
+}
+
+// takeSlot adds an element to a semaphore. It returns request.ErrNoSlot after the timeout.
+func takeSlot(ctx context.Context, slots chan<- struct{}, timeout time.Duration) error {
+	select {
+	case slots <- struct{}{}:
+		return nil
+	case <-time.After(timeout):
+		return request.ErrNoSlot
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 }
 
 // limitCall returns the context for a forwarded call, usually with a timeout. If mayWait is set,

@@ -63,7 +63,7 @@ func NewBudget(limit int64) *Budget {
 	}
 	return &Budget{
 		limit:      limit,
-		queue:      waitQueue{wanted: map[string]int64{}},
+		queue:      waitQueue{clients: map[string]*waitingClient{}, stopped: make(chan struct{})},
 		runGC:      runtime.GC,
 		deliveries: deliveries{newWaiter: make(chan struct{}, 1)},
 	}
@@ -97,7 +97,10 @@ type Reservation struct {
 	size    atomic.Int64
 
 	isAdmitted bool // see IsAdmitted
-	hasWaited  bool // it had its turn in the queue, and so may grow while others wait
+	isLasting  bool // see ResizeLasting
+
+	// waiter is set if the response had its turn in the queue. It may then grow while others wait.
+	waiter *Waiter
 
 	// deliveryPosition is the reservation's position in the list of budget.deliveries, counted from
 	// 1. It is 0 if the reservation is not in the list. It changes only under deliveries.mu.
@@ -127,7 +130,7 @@ func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 
 	b.queue.mu.Lock()
 	defer b.queue.mu.Unlock()
-	isDue := b.Waiting() == 0 || s != nil && s.hasWaited
+	isDue := b.Waiting() == 0 || s != nil && s.waiter != nil
 	if !isDue || !b.fits(s, n) {
 		return s, NoRoomError{Bytes: n}
 	}
@@ -148,23 +151,27 @@ func (b *Budget) admit(s *Reservation, n int64) *Reservation {
 // count as at most half of the budget. The largest response and the streams together count as at
 // most three quarters, even if they take more.
 func (b *Budget) fits(s *Reservation, n int64) bool {
+	// In this order, a concurrent release of the largest response cannot be subtracted twice.
+	all := b.unaryBytes.Load() - s.Bytes() + n
 	holder := b.largest.Load()
 	largest := holder.Bytes()
 	if n > b.LargeResponse() && (holder == nil || holder == s) {
 		largest = n
 	}
-	others := b.unaryBytes.Load() - s.Bytes() + n - largest
+	others := all - largest
 	return others+min(largest+min(b.streamBytes.Load(), b.limit/2), b.limit-b.LargeResponse()) <= b.limit
 }
 
 // fitsAsModest is fits for the share of modest responses.
 func (b *Budget) fitsAsModest(s *Reservation, n int64) bool {
-	return b.modestPart(n) > 0 && b.modestBytes.Load()-s.Bytes()+n <= b.limit/allModestShare
+	return b.isModest(n) && b.modestBytes.Load()-s.Bytes()+n <= b.limit/allModestShare
 }
 
-// modestPart returns how much a reservation of n bytes adds to modestBytes.
-func (b *Budget) modestPart(n int64) int64 {
-	if n > b.limit/modestShare {
+func (b *Budget) isModest(n int64) bool { return n <= b.limit/modestShare }
+
+// modestPart returns how much the reservation adds to modestBytes if it has n bytes.
+func (r *Reservation) modestPart(n int64) int64 {
+	if r.isLasting || !r.budget.isModest(n) {
 		return 0
 	}
 	return n
@@ -184,6 +191,17 @@ func (b *Budget) Resize(s *Reservation, n int64) *Reservation {
 	b.setSize(s, n)
 	b.grant()
 	return s
+}
+
+// ResizeLasting is Resize for a range stream, which keeps one reservation for all its chunks.
+// However small that is, it leaves the share of modest responses to others.
+func (b *Budget) ResizeLasting(s *Reservation, n int64) *Reservation {
+	if s == nil {
+		s = &Reservation{budget: b}
+	}
+	b.modestBytes.Add(-s.modestPart(s.Bytes()))
+	s.isLasting = true
+	return b.Resize(s, n)
 }
 
 // ResizeChunk is Resize for a chunk of a watch stream.
@@ -233,7 +251,7 @@ func (b *Budget) setSize(s *Reservation, n int64) {
 	}
 
 	b.unaryBytes.Add(n - old)
-	b.modestBytes.Add(b.modestPart(n) - b.modestPart(old))
+	b.modestBytes.Add(s.modestPart(n) - s.modestPart(old))
 	switch largest := b.largest.Load(); {
 	case largest == nil && n > b.LargeResponse():
 		b.largest.CompareAndSwap(nil, s)

@@ -164,6 +164,7 @@ func (b *Budget) checkWhileWaiting(ctx context.Context, lg *zap.Logger) {
 			}
 		}
 		quietChecks = 0
+		b.unblock()
 
 		// When a connection dies, grpc-go drops its queued messages without telling their owner.
 		// Only a garbage collection releases their reservations. While all requests wait, the
@@ -193,6 +194,7 @@ func (d *deliveries) endSlow(paces map[*Reservation]*pace) (ended int64) {
 		}
 
 		if slow, stuck := p.check(response.Progress()); slow {
+			response.throttleClient()
 			response.Abort(stuck)
 
 			// Count each response only once. An aborted response can be found slow again: with

@@ -28,6 +28,9 @@ type ForwardedCall struct {
 	// MayWait says that the call has no timeout, like that of a lock.
 	MayWait bool `json:"-"`
 
+	// IsList is true if the call can return many keys, and so may have to wait for memory.
+	IsList bool `json:"-"`
+
 	// IsSecret says that the message must not cross a network in clear text.
 	IsSecret bool `json:"-"`
 

@@ -31,22 +31,44 @@ type waitQueue struct {
 	length  atomic.Int64 // len(waiters), for readers without the lock
 	refused atomic.Int64
 
+	stopped  chan struct{} // closed by Stop
+	stopOnce sync.Once
+
 	// mu guards the following fields. It also makes checking and reserving memory one step.
 	mu sync.Mutex
 
-	waiters []*Waiter        // sorted by rank, and then by arrival
-	wanted  map[string]int64 // the bytes that the waiters of each client want
-	weight  int64            // the memory that the waiters themselves take
+	waiters []*Waiter                 // sorted by rank, and then by arrival
+	clients map[string]*waitingClient // only those with waiters
+	modest  int                       // how many waiters have modest responses
+	weight  int64                     // the memory that the waiters themselves take
 
 	// served is the queue's virtual time: the bytes that a client would have been granted so far if
 	// it had always been waiting.
 	served int64
+
+	// isStuck is true if no waiter was granted memory since the last call of unblock. overtakers
+	// are the reservations that unblock has granted out of order.
+	isStuck    bool
+	overtakers []*Reservation
 }
+
+// waitingClient is a client with requests in the queue.
+type waitingClient struct {
+	wanted int64 // bytes, of all its waiters
+
+	// isSlow is true if a response was aborted because the client did not read it. The client then
+	// gets one response at a time, or its next requests would fill the budget again.
+	isSlow bool
+	latest *Reservation
+}
+
+func (c *waitingClient) isThrottled() bool { return c.isSlow && c.latest.Bytes() > 0 }
 
 // Waiter is a request that waits for the memory of its response, once or several times.
 type Waiter struct {
 	budget *Budget
 	client string
+	queued *waitingClient // the client's entry in the queue, during a wait
 	weight int64
 	giveUp time.Time
 
@@ -72,10 +94,14 @@ func (b *Budget) NewWaiter(client string, requestBytes int) *Waiter {
 
 // Wait blocks until it has reserved at least n bytes. The request must hold no other reservation.
 // The error is that of ctx, or rpctypes.ErrGRPCRequestTooManyRequests if the queue is full or the
-// request has waited for MaxMemoryWait.
+// request has waited for MaxMemoryWait. After Stop it is rpctypes.ErrGRPCStopped.
 func (w *Waiter) Wait(ctx context.Context, n int64) (*Reservation, error) {
-	// A range learns its size only while it runs. Doubling bounds how often it begins again.
+	// A range learns its size only while it runs. Doubling bounds how often it begins again. It
+	// must not make the request wait for the largest response without need.
 	w.bytes = max(n, 2*w.bytes)
+	if large := w.budget.LargeResponse(); n <= large {
+		w.bytes = min(w.bytes, large)
+	}
 	w.enter()
 	w.budget.deliveries.requestChecks()
 
@@ -89,6 +115,9 @@ func (w *Waiter) Wait(ctx context.Context, n int64) (*Reservation, error) {
 	case <-ctx.Done():
 		w.leave()
 		return nil, ctx.Err()
+	case <-w.budget.queue.stopped:
+		w.leave()
+		return nil, rpctypes.ErrGRPCStopped
 	}
 
 	w.budget.queue.refused.Add(1)
@@ -101,10 +130,17 @@ func (w *Waiter) enter() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 
-	q.wanted[w.client] += w.bytes
+	if q.clients[w.client] == nil {
+		q.clients[w.client] = &waitingClient{}
+	}
+	w.queued = q.clients[w.client]
+	w.queued.wanted += w.bytes
+	if b.isModest(w.bytes) {
+		q.modest++
+	}
 	q.weight += w.weight
 	if w.rank == 0 {
-		w.rank = q.served + q.wanted[w.client]
+		w.rank = q.served + w.queued.wanted
 	}
 	at := sort.Search(len(q.waiters), func(i int) bool { return q.waiters[i].rank > w.rank })
 	q.waiters = slices.Insert(q.waiters, at, w)
@@ -139,8 +175,11 @@ func (q *waitQueue) remove(at int, granted *Reservation) {
 	q.waiters = slices.Delete(q.waiters, at, at+1)
 	q.length.Add(-1)
 	q.weight -= w.weight
-	if q.wanted[w.client] -= w.bytes; q.wanted[w.client] == 0 {
-		delete(q.wanted, w.client)
+	if w.budget.isModest(w.bytes) {
+		q.modest--
+	}
+	if w.queued.wanted -= w.bytes; w.queued.wanted == 0 {
+		delete(q.clients, w.client)
 	}
 	w.outcome <- granted
 }
@@ -157,20 +196,72 @@ func (b *Budget) grant() {
 // grantLocked is grant for callers with the queue's lock.
 func (b *Budget) grantLocked() {
 	q := &b.queue
-	for at := 0; at < len(q.waiters); {
+	isBlocked := false // an earlier waiter needs the memory that is free
+	for at := 0; at < len(q.waiters) && (!isBlocked || q.modest > 0); {
 		switch w := q.waiters[at]; {
-		case b.fitsAsModest(nil, w.bytes) || b.fits(nil, w.bytes):
-			q.served += w.bytes / int64(len(q.wanted))
-			q.remove(at, b.admit(&Reservation{budget: b, hasWaited: true}, w.bytes))
+		case w.queued.isThrottled():
+		case b.fitsAsModest(nil, w.bytes) || !isBlocked && b.fits(nil, w.bytes):
+			b.grantTo(at)
+			continue
 		case w.bytes > b.LargeResponse() && b.largest.Load() != nil:
 			// The largest response may take minutes. Others can use the memory beside it until
 			// then.
-			at++
-		default: // later waiters would take the memory that this one needs
-			return
+		default:
+			isBlocked = true
 		}
+		at++
 	}
 }
+
+// grantTo reserves the memory for the waiter at an index, and removes it. Called with the lock.
+func (b *Budget) grantTo(at int) *Reservation {
+	q := &b.queue
+	w := q.waiters[at]
+	granted := b.admit(&Reservation{budget: b, waiter: w}, w.bytes)
+	w.queued.latest = granted
+	q.served += w.bytes / int64(len(q.clients))
+	q.isStuck = false
+	q.remove(at, granted)
+	return granted
+}
+
+// unblock lets the waiters that fit overtake the others, if the queue has not moved since the last
+// call. The first waiter then waits for slow responses, and the free memory would lie idle. It
+// cannot starve, because the next ones may overtake only after these have released their memory.
+func (b *Budget) unblock() {
+	q := &b.queue
+	q.mu.Lock()
+	defer q.mu.Unlock()
+
+	q.overtakers = slices.DeleteFunc(q.overtakers, func(r *Reservation) bool { return r.Bytes() == 0 })
+	if q.isStuck && len(q.overtakers) == 0 {
+		for at := 0; at < len(q.waiters); {
+			if w := q.waiters[at]; !w.queued.isThrottled() && b.fits(nil, w.bytes) {
+				q.overtakers = append(q.overtakers, b.grantTo(at))
+			} else {
+				at++
+			}
+		}
+	}
+	q.isStuck = true
+}
+
+// throttleClient records that the client of a response reads too slowly. The client is known only
+// if the response has waited.
+func (r *Reservation) throttleClient() {
+	if r.waiter == nil {
+		return
+	}
+	q := &r.budget.queue
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if c := q.clients[r.waiter.client]; c != nil {
+		c.isSlow = true
+	}
+}
+
+// Stop ends all present and later waits, so that clients turn to other members.
+func (b *Budget) Stop() { b.queue.stopOnce.Do(func() { close(b.queue.stopped) }) }
 
 // Waiting returns how many requests wait for memory.
 func (b *Budget) Waiting() int64 { return b.queue.length.Load() }

@@ -59,7 +59,7 @@ func TestClientsTakeTurns(t *testing.T) {
 			release(held[i])
 			require.NotNil(t, next.granted, i)
 		}
-		require.Empty(t, b.queue.wanted)
+		require.Empty(t, b.queue.clients)
 	})
 }
 
@@ -99,12 +99,63 @@ func TestModestResponsesPass(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, _ := fullBudget()
 		beginWait(t.Context(), b, "list", mib)
+		var modest *Reservation
 		for range 16 {
-			_, err := b.Reserve(64 << 10)
+			stream, err := b.Reserve(32 << 10)
+			require.NoError(t, err)
+			b.ResizeLasting(stream, MinStreamChunk)
+			modest, err = b.Reserve(64 << 10)
 			require.NoError(t, err)
 		}
 		_, err := b.Reserve(64 << 10)
 		require.ErrorAs(t, err, &NoRoomError{}, "their share is bounded too")
+
+		get := beginWait(t.Context(), b, "list", 64<<10)
+		release(modest)
+		require.NotNil(t, get.granted, "it waits for the list of its client")
+	})
+}
+
+// TestFreeMemoryIsUsed: others overtake a request that waits for slow responses, but not for ever.
+func TestFreeMemoryIsUsed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := NewBudget(16 * mib)
+		b.runGC = func() {}
+		go b.Run(t.Context(), zap.NewNop())
+		slow := b.Resize(nil, 3*mib)
+		b.Resize(nil, 3*mib)
+		large, page := beginWait(t.Context(), b, "a", 20*mib), beginWait(t.Context(), b, "a", 2*mib)
+		time.Sleep(2 * deliveryCheckInterval)
+		synctest.Wait()
+		require.NotNil(t, page.granted)
+
+		beginWait(t.Context(), b, "a", 2*mib)
+		time.Sleep(time.Minute)
+		release(slow)
+		release(page.granted)
+		require.NotNil(t, large.granted)
+	})
+}
+
+// unread is a response that its client never reads.
+type unread struct{ *Reservation }
+
+func (u unread) Progress() Progress { return Progress{Unsent: u.Bytes()} }
+func (u unread) Abort(bool)         { u.Release() }
+
+func TestSlowClientCannotRefillTheBudget(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := NewBudget(16 * mib)
+		b.runGC = func() {}
+		go b.Run(t.Context(), zap.NewNop())
+		for range 100 {
+			go func() {
+				r, _ := b.NewWaiter("slow", 0).Wait(t.Context(), mib)
+				r.Deliver(unread{r})
+			}()
+		}
+		time.Sleep((slowChecks + 2) * deliveryCheckInterval)
+		require.NotNil(t, beginWait(t.Context(), b, "other", 4*mib).granted)
 	})
 }
 
@@ -127,6 +178,11 @@ func TestWaitsEnd(t *testing.T) {
 		synctest.Wait()
 		require.ErrorIs(t, patient.err, rpctypes.ErrGRPCRequestTooManyRequests)
 		require.EqualValues(t, 1, b.Refused())
+
+		last := beginWait(t.Context(), b, "a", mib)
+		b.Stop()
+		synctest.Wait()
+		require.ErrorIs(t, last.err, rpctypes.ErrGRPCStopped)
 		require.Zero(t, b.Waiting())
 	})
 }

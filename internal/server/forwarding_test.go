@@ -205,6 +205,51 @@ func TestForwardedRights(t *testing.T) {
 	require.Equal(t, rpctypes.ErrorDesc(rpctypes.ErrGRPCUserEmpty), res.Error)
 }
 
+// TestForwardedListsWait: forwarded lists wait for memory on both members, and a write passes them.
+func TestForwardedListsWait(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	f := newSizedFleet(t, 3)
+	full := (f.leader() + 1) % 3
+	ctx, cancel := context.WithTimeout(t.Context(), fleetPatience)
+	defer cancel()
+	_, err := f.clients[full].Put(ctx, &pb.PutRequest{Key: []byte("list/a"), Value: make([]byte, 8<<10)})
+	require.NoError(t, err)
+	f.fill(full)
+
+	held := make([][]*request.Reservation, len(f.members))
+	for i, m := range f.members {
+		for b := m.serving.responseBudget; b.Used() <= b.Limit(); {
+			held[i] = append(held[i], b.Resize(nil, b.Limit()/1000))
+		}
+	}
+	waiting := func(i int) int { return int(f.members[i%3].serving.responseBudget.Waiting()) }
+	release := func(i int) {
+		for _, r := range held[i%3] {
+			r.Release()
+		}
+	}
+
+	lists := member.ForwardingSlots(machine.OpenFileLimit())
+	results := make(chan error, lists)
+	for range lists {
+		go func() {
+			_, err := f.clients[full].Range(ctx, &pb.RangeRequest{Key: []byte("list/"), RangeEnd: []byte("list0")})
+			results <- err
+		}()
+	}
+	require.Eventually(t, func() bool { return waiting(full+1)+waiting(full+2) >= lists/2 }, fleetPatience, 10*time.Millisecond)
+	_, err = f.clients[full].Put(ctx, &pb.PutRequest{Key: []byte("other")})
+	require.NoError(t, err)
+
+	release(full + 1)
+	release(full + 2)
+	require.Eventually(t, func() bool { return waiting(full) == lists }, fleetPatience, 10*time.Millisecond)
+	release(full)
+	for range lists {
+		require.NoError(t, <-results)
+	}
+}
+
 // TestForwardedLocksAreBounded: waiting calls take only their own slots.
 func TestForwardedLocksAreBounded(t *testing.T) {
 	t.Parallel() // it waits most of the time

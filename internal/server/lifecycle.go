@@ -233,6 +233,7 @@ func (m *Member) stopAfterFailure() (allEnded bool) {
 func (m *Member) drainClients(timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
+	m.serving.responseBudget.Stop()
 	if err := m.frontend.shutdownClients(ctx); err != nil {
 		m.lg.Warn("some requests were cut off", zap.Error(err))
 	}

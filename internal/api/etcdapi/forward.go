@@ -101,6 +101,17 @@ func mayWait(req any) bool {
 	return false
 }
 
+// isList reports whether a request reads a range of keys without writing.
+func isList(req any) bool {
+	switch r := req.(type) {
+	case *pb.RangeRequest:
+		return len(r.GetRangeEnd()) > 0 && !r.GetCountOnly() && r.GetLimit() != 1
+	case *pb.TxnRequest:
+		return IsReadOnly(r) && countReturned(r) > 1
+	}
+	return false
+}
+
 // mustForward reports whether another member should execute a call. local is the result of
 // isLocalRead. Such a read is forwarded only if this member lacks the client's login, or a write
 // that the client may have seen through this member.
@@ -302,7 +313,9 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 	if err != nil {
 		return nil, fmt.Errorf("encode the request for another member: %w", err)
 	}
-	call := &request.ForwardedCall{Method: method, Message: message, MayWait: mayWait(req), Audited: s.isAudited(req)}
+	call := &request.ForwardedCall{
+		Method: method, Message: message, MayWait: mayWait(req), IsList: isList(req), Audited: s.isAudited(req),
+	}
 	if isLocalRead(req) {
 		// This is a serializable read. It must not return older data than the client has already
 		// seen in forwarded responses, so the other member must first apply the log that far.

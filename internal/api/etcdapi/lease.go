@@ -41,8 +41,8 @@ func (s leaseServer) LeaseRevoke(ctx context.Context, r *pb.LeaseRevokeRequest) 
 	return &pb.LeaseRevokeResponse{Header: s.responseHeader(res.Revision)}, toStatus(err)
 }
 
-// leaseServiceDesc returns the description of etcd's Lease service. It replaces the handlers of two
-// methods, whose responses encode themselves.
+// leaseServiceDesc returns the description of etcd's Lease service. It replaces the handlers of
+// the methods whose responses encode themselves.
 func leaseServiceDesc() *grpc.ServiceDesc {
 	desc := pb.Lease_ServiceDesc
 	desc.Methods = slices.Clone(desc.Methods)
@@ -50,6 +50,8 @@ func leaseServiceDesc() *grpc.ServiceDesc {
 		switch m := &desc.Methods[i]; m.MethodName {
 		case "LeaseGrant":
 			*m = unaryMethod(&desc, m.MethodName, leaseServer.grant)
+		case "LeaseLeases":
+			*m = unaryMethod(&desc, m.MethodName, leaseServer.list)
 		case "LeaseTimeToLive":
 			*m = unaryMethod(&desc, m.MethodName, leaseServer.timeToLive)
 		}
@@ -130,14 +132,19 @@ func encodeTimeToLive(res *pb.LeaseTimeToLiveResponse, keys []string, reserved *
 	for _, k := range keys {
 		res.Keys = append(res.Keys, []byte(k))
 	}
+	return encodeReserved(res, res.Header.Revision, reserved)
+}
 
-	answer := &encodedResponse{revision: res.Header.Revision, size: proto.Size(res), appendTo: func(b []byte) []byte {
+// encodeReserved returns a response of the Lease service as an *encodedResponse that holds its
+// reserved memory.
+func encodeReserved(res proto.Message, revision int64, reserved *reserver) (any, error) {
+	answer := &encodedResponse{revision: revision, size: proto.Size(res), appendTo: func(b []byte) []byte {
 		// MarshalAppend fails only for invalid strings, and the message has no strings.
 		b, _ = proto.MarshalOptions{}.MarshalAppend(b, res)
 		return b
 	}}
 
-	// The reservation so far covers only the keys. It is resized to the whole message, and passed
+	// The reservation so far is an estimate. It is resized to the whole message, and passed
 	// to the response. The transport releases it when the response is sent.
 	if err := reserved.resizeToMessage(answer.size); err != nil {
 		return nil, err
@@ -160,24 +167,35 @@ func (s leaseServer) authorizeKeys(ctx context.Context, keys []string) error {
 	return nil
 }
 
-// LeaseLeases implements pb.LeaseServer. It lists the IDs of all leases. The client must be allowed
-// to read every key that is attached to a lease.
-func (s leaseServer) LeaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest) (*pb.LeaseLeasesResponse, error) {
-	ids := s.leases.IDs()
-	if err := s.authorizeLeases(ctx, auth.Read, ids...); err != nil {
-		return nil, toStatus(err)
-	}
+// list is the handler of LeaseLeases. It lists the IDs of all leases. The client must be allowed to
+// read every key that is attached to a lease.
+func (s leaseServer) list(ctx context.Context, r *pb.LeaseLeasesRequest) (any, error) {
+	const leaseBytes = 12 // in the response: two tags, a length and the ID
 
-	rev, err := s.currentRevision(ctx)
-	if err != nil {
-		return nil, toStatus(err)
-	}
+	return withMemory(ctx, s.Services, r, func(granted *request.Reservation) (any, error) {
+		ids := s.leases.IDs()
+		if err := s.authorizeLeases(ctx, auth.Read, ids...); err != nil {
+			return nil, err
+		}
+		rev, err := s.currentRevision(ctx)
+		if err != nil {
+			return nil, err
+		}
 
-	res := &pb.LeaseLeasesResponse{Header: s.responseHeader(rev)}
-	for _, id := range ids {
-		res.Leases = append(res.Leases, &pb.LeaseStatus{ID: id})
-	}
-	return res, nil
+		// The list has no pages, so it is never refused for its length.
+		reserved := s.newReserver(ctx, granted)
+		reserved.maxBytes, reserved.memory = maxResponseSize, nil
+		size := int64(len(ids)) * leaseBytes
+		if err := reserved.Reserve(size, size); err != nil {
+			return nil, err
+		}
+
+		res := &pb.LeaseLeasesResponse{Header: s.responseHeader(rev)}
+		for _, id := range ids {
+			res.Leases = append(res.Leases, &pb.LeaseStatus{ID: id})
+		}
+		return encodeReserved(res, rev, reserved)
+	})
 }
 
 // admitLease checks the limits on leases before a lease is granted. It returns an error if a limit

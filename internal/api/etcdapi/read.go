@@ -451,7 +451,7 @@ func (c *chunkedRange) resizeChunks(size int64) {
 	// A stream may last long, so it must not take the place of the budget's largest response.
 	budget := c.reserved.budget
 	room := budget.ChunkRoom(c.reserved.reservation, min(want, budget.LargeResponse()))
-	c.reserved.reservation = budget.Resize(c.reserved.reservation, max(room, size))
+	c.reserved.reservation = budget.ResizeLasting(c.reserved.reservation, max(room, size))
 	c.next.MaxBytes = room / chunksInFlight
 }
 

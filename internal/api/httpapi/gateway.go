@@ -198,9 +198,9 @@ func (c reservingConn) Invoke(ctx context.Context, method string, args, reply an
 	holder := ctx.Value(reservationKey{}).(*requestReservation)
 	holder.relay = c.budget.OpenRelay()
 
-	// These requests can return many keys, and so wait for their memory in the services.
+	// These requests can return many keys or leases, and so wait for their memory in the services.
 	switch args.(type) {
-	case *pb.RangeRequest, *pb.TxnRequest, *pb.DeleteRangeRequest, *pb.LeaseTimeToLiveRequest:
+	case *pb.RangeRequest, *pb.TxnRequest, *pb.DeleteRangeRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
 		ctx = metadata.AppendToOutgoingContext(ctx, request.RelayMetadata, holder.relay.ID())
 	}
 
