@@ -416,8 +416,12 @@ func (r *restore) removeLog(note restoreNote) error {
 	if note.WAL == "" || note.ID == "" {
 		return nil
 	}
-	if err := r.Files.RemoveAll(filepath.Join(note.WAL, buildPrefix+note.ID)); err != nil {
-		return err
+
+	// A read-only file system refuses even the removal of a directory that was never made.
+	if dir := filepath.Join(note.WAL, buildPrefix+note.ID); files.Exists(r.Files, dir) {
+		if err := r.Files.RemoveAll(dir); err != nil {
+			return err
+		}
 	}
 
 	// placeLog may already have moved files of the log to their final directory.
@@ -649,7 +653,13 @@ func segmentPaths(segments []wal.SegmentFile) (all []string) {
 func (r *restore) finish(failed bool) error {
 	var errs []error
 	if failed && !r.committed {
-		errs = append(errs, r.removeLog(r.note), r.Files.RemoveAll(r.buildDir()))
+		// The note in the build directory may still be that of an earlier restore. It must outlast
+		// its log, or later restores would take that log for a member's.
+		if err := r.removeInterrupted(); err != nil {
+			errs = append(errs, fmt.Errorf("clean up, which the next restore tries again: %w", err))
+		} else {
+			errs = append(errs, r.Files.RemoveAll(r.buildDir()))
+		}
 		for _, dir := range r.createdDirs {
 			_ = r.Files.Remove(dir) // fails if another program has put files there
 		}
