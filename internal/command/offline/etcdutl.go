@@ -48,6 +48,11 @@ func RunEtcdutl(p *command.Process) int {
 
 	// cobra has already printed errors about the arguments, above the usage. etcdutl prints them
 	// again below the usage.
+	return ReportEtcdutlError(p, err)
+}
+
+// ReportEtcdutlError prints the error of one of etcdutl's commands, and returns the exit status.
+func ReportEtcdutlError(p *command.Process, err error) int {
 	fmt.Fprintln(p.Stderr, "Error:", err)
 	var exit *command.ExitError
 	if errors.As(err, &exit) {
@@ -82,6 +87,16 @@ func etcdutlRoot(p *command.Process) *cobra.Command {
 		u.migrateCommand())
 	root.SetHelpTemplate(`{{.UsageString}}`)
 	return root
+}
+
+// EtcdctlSnapshotCommands returns the commands "restore" and "status", which "etcdctl snapshot" had
+// up to etcd 3.5. They are etcdutl's, and set SilenceErrors if the caller must print the error.
+// Their root must have the flag --write-out.
+func EtcdctlSnapshotCommands(p *command.Process) []*cobra.Command {
+	u := &etcdutlCall{Process: p}
+	status := u.statusCommand()
+	status.PreRun = func(cmd *cobra.Command, _ []string) { u.format = cmd.Flag("write-out").Value.String() }
+	return []*cobra.Command{u.restoreCommand(), status}
 }
 
 // must panics if one of errs is not nil, which means that a command was defined with a misspelled

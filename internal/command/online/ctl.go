@@ -20,6 +20,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/command/offline"
 )
 
 const (
@@ -34,11 +35,16 @@ func RunEtcdctl(p *command.Process) int {
 	cobra.EnablePrefixMatching = true // a global switch of cobra's, but this process runs no other command
 	root := etcdctlRoot()
 	warnOutdatedSnapshot(p, root)
+	addOlderSnapshotCommands(p, root)
 	root.SetArgs(p.Args)
-	if err := root.Execute(); err != nil {
-		return command.StatusFailed // cobra has printed it
+
+	switch cmd, err := root.ExecuteC(); {
+	case err == nil:
+		return command.StatusOK
+	case cmd.SilenceErrors:
+		return offline.ReportEtcdutlError(p, err)
 	}
-	return command.StatusOK
+	return command.StatusFailed // cobra has printed the error
 }
 
 func etcdctlRoot() *cobra.Command {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -11,7 +12,21 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/command/offline"
 )
+
+// addOlderSnapshotCommands adds "snapshot restore" and "snapshot status" of etcd 3.5, which
+// recovery scripts still call. A command is added only if an argument names it. So the help stays
+// that of etcd 3.7, and "snapshot s" still means "save".
+func addOlderSnapshotCommands(p *command.Process, root *cobra.Command) {
+	groups := root.Commands()
+	snapshot := groups[slices.IndexFunc(groups, func(c *cobra.Command) bool { return c.Name() == "snapshot" })]
+	for _, cmd := range offline.EtcdctlSnapshotCommands(p) {
+		if slices.Contains(p.Args, cmd.Name()) {
+			snapshot.AddCommand(cmd)
+		}
+	}
+}
 
 // warnOutdatedSnapshot makes "snapshot save" warn if its member serves no linearizable reads. Such
 // a member, for example one without a majority, still sends a snapshot, which may lack the last
