@@ -45,9 +45,9 @@ func (c *Catalog) ClusterOf(line string) *Cluster {
 	return nil
 }
 
-// restoredRevision is a revision that only restored clusters reach: a restore raises revisions to
-// the time in microseconds since 1970.
-const restoredRevision = 1e15
+// HighRevision is a revision that a cluster reaches only if a restore has raised its revisions to
+// the time in microseconds since 1970. All versions that wrote no origins did so.
+const HighRevision = 1e15
 
 // identifyLines returns for each timeline the ID of its cluster.
 //
@@ -85,7 +85,7 @@ func (c *Catalog) identifyLines() []string {
 		// If no timeline matches, l may have been restored. Very high revisions show a restore, but
 		// not its source. So they help only if there is a single older cluster.
 		olderClusters := slices.Compact(slices.Sorted(slices.Values(ids[:i])))
-		isRestored := len(l.Fulls) > 0 && l.Fulls[0].Revision >= restoredRevision
+		isRestored := len(l.Fulls) > 0 && l.Fulls[0].Revision >= HighRevision
 		hasSameRaftID := func(k int) bool { return ids[k] != "" && c.Lines[k].raft == l.raft }
 		if k := findNearest(i, len(ids), hasSameRaftID); k >= 0 {
 			ids[i] = ids[k]

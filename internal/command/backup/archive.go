@@ -50,6 +50,10 @@ type Archive struct {
 	// state. If NameState is nil, the flag is --at.
 	NameState func(state string) (flag, value string)
 
+	// wantsHigh is true if new point IDs are on the high scale, whatever the archive has: the user
+	// has given HighFlag, or a point ID on that scale.
+	wantsHigh bool
+
 	// damaged is set if a full snapshot was damaged and an older one has replaced it. It is the
 	// error of the damaged one.
 	damaged *replay.ObjectError
@@ -65,12 +69,17 @@ func (s *Source) Open(ctx context.Context, p *command.Process, url string) (*Arc
 	if err != nil {
 		return nil, err
 	}
+
+	givenID, err := archive.ParsePointID(s.At())
+	hasHighID := err == nil && IsHigh(givenID.Bump)
 	return &Archive{
 		Target:   t,
 		Catalog:  c,
 		Warnings: p.Stderr,
 		Notes:    io.Discard,
 		Args:     s.writeExactTime(p.Args, time.Now()),
+
+		wantsHigh: s.high || hasHighID,
 	}, nil
 }
 
@@ -150,6 +159,9 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 
 	point.ID.Index, point.ID.Bump = point.Index, a.chooseBump(point.Revision, time.Now())
 	if givenID, err := archive.ParsePointID(at.Point); err == nil { // at is a point ID
+		if a.wantsHigh && !IsHigh(point.Revision+givenID.Bump) {
+			return nil, RefuseLowID(point.ID)
+		}
 		point.ID.Bump = givenID.Bump
 	}
 	return point, nil

@@ -101,7 +101,7 @@ func TestFetch(t *testing.T) {
 	text := run(t, "fetch", dir, "--at", strconv.FormatInt(want.Revision, 10), "-o", out)
 	require.Regexp(t, `^Wrote `+out+` in \S+: revision `+strconv.FormatInt(want.Revision, 10)+
 		` of 2024-05-06 14:3\d:\d\d UTC\.\nPoint ID: `+
-		commandtest.Line+`\.`+strconv.FormatUint(want.Index, 10)+`\.\d+000000\n`, text)
+		commandtest.Line+`\.`+strconv.FormatUint(want.Index, 10)+`\.\d+00000\n`, text)
 	require.Equal(t, want.Hash, hashOf(t, out))
 	entries, err := os.ReadDir(filepath.Dir(out))
 	require.NoError(t, err)
@@ -155,10 +155,13 @@ func TestChooseFileBump(t *testing.T) {
 	noon := time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)
 	require.False(t, IsAheadOfClock(40_000, noon))
 
-	for _, revision := range []int64{40_000, noon.UnixMicro(), noon.Add(20*time.Minute).UnixMicro() + 7} {
-		highest := ChooseFileBump(revision, noon)
-		for now := noon.Add(time.Second); now.Before(noon.Add(time.Hour)); now = now.Add(time.Second) {
-			bump := ChooseFileBump(revision, now)
+	for _, revision := range []int64{
+		40_000, usualScale().revisionAt(noon), usualScale().revisionAt(noon.Add(20*time.Minute)) + 7,
+		noon.UnixMicro(), noon.Add(20*time.Minute).UnixMicro() + 7,
+	} {
+		highest := ChooseFileBump(revision, false, noon)
+		for now := noon.Add(time.Second); now.Before(noon.Add(4 * time.Hour)); now = now.Add(time.Second) {
+			bump := ChooseFileBump(revision, false, now)
 			require.True(t, bump > highest || IsAheadOfClock(revision, now), "revision %d at %v", revision, now)
 			highest = max(highest, bump)
 		}
@@ -174,11 +177,20 @@ func TestChooseBump(t *testing.T) {
 	}}}}}
 	first := 40_000 + a.chooseBump(40_000, noon)
 	require.Greater(t, first, int64(1_000_000_000))
-	require.Equal(t, int64(40_000), first%revisionsPerSecond)
+	require.Equal(t, int64(40_000), first%100_000)
 	require.Greater(t, 40_000+a.chooseBump(40_000, noon.Add(time.Minute)), first+50_000)
 	require.Greater(t, 40_000+a.chooseBump(40_000, time.Unix(0, 0)), int64(1_000_000_000), "the clock is wrong")
 	a.Catalog.Lines[0].Segments[0].Revision = first + 10_000_000_000
 	require.Greater(t, 40_000+a.chooseBump(40_000, noon), first+10_000_000_000)
+	require.Less(t, 40_000+a.chooseBump(40_000, noon.AddDate(30, 0, 0)), int64(1e14))
+
+	// A cluster on the high scale has archived only its origin.
+	origin := &archive.Origin{From: archive.PointID{Line: "a", Bump: noon.UnixMicro()}, IsRestored: true}
+	a.Catalog.Lines = append(a.Catalog.Lines, &archive.Line{Origin: origin})
+	later := noon.AddDate(0, 0, 1)
+	require.Greater(t, 40_000+a.chooseBump(40_000, later), later.UnixMicro())
+	require.True(t, IsFresh(noon.UnixMicro(), noon))
+	require.False(t, IsFresh(noon.UnixMicro(), later))
 }
 
 func TestRefusals(t *testing.T) {

@@ -14,57 +14,58 @@ const RepeatsRevisions = "hands out revisions again that clients may have seen, 
 const UseOnceNote = "Note: use a point ID for one restore of the cluster only. If a cluster has already run from " +
 	"this one, this restore " + RepeatsRevisions + "."
 
-const (
-	// revisionStep is the least that revisions are raised by. It is the number that etcd's
-	// documentation recommends.
-	revisionStep = 1_000_000_000
-
-	// unarchived is a bound for the writes that clients have seen and the archive has not.
-	unarchived = 100_000_000
-
-	// revisionsPerSecond is more than a cluster can write. Until the year 2255 its product with the
-	// Unix time is below 2^53, up to which programs that read numbers as floating point are exact.
-	revisionsPerSecond = 1_000_000
-)
+// revisionStep is a bound for the writes that clients have seen and a backup has not. It is the
+// number that etcd's documentation recommends.
+const revisionStep = 1_000_000_000
 
 // chooseBump returns by how much a restore raises the revisions, so that the new cluster begins
-// above all revisions that clients have seen.
-//
-// The archive does not have the revisions of a cluster that was restored earlier and had no backup.
-// By the rule below, they began at the Unix time of that restore times revisionsPerSecond, so those
-// of a later restore are higher. The result is a multiple of revisionsPerSecond, which keeps the
-// last digits of revisions.
+// above all revisions that clients have seen: revisionStep above the highest known one, or at the
+// revision that the scale has for now. The latter covers a cluster that was restored earlier and
+// had no backup.
 func (a *Archive) chooseBump(revision int64, now time.Time) int64 {
-	lowest := max(revision+revisionStep, a.highestRevision()+unarchived, now.Unix()*revisionsPerSecond)
-	return bumpAbove(revision, lowest)
+	known := max(revision, a.highestRevision())
+	s := scaleOf(known)
+	if a.wantsHigh {
+		s = highScale()
+	}
+	return s.bumpAbove(revision, max(known+revisionStep, s.revisionAt(now)))
 }
 
-// bumpAbove returns the least multiple of revisionsPerSecond that raises a revision above lowest.
-func bumpAbove(revision, lowest int64) int64 {
-	return ((lowest-revision)/revisionsPerSecond + 1) * revisionsPerSecond
-}
-
-// highestRevision returns the highest revision in all timelines of the archive.
+// highestRevision returns the highest revision that the timelines of the archive are known to have
+// reached. A restored cluster may have archived only its origin, which has the bump.
 func (a *Archive) highestRevision() (highest int64) {
 	for _, l := range a.Catalog.Lines {
-		highest = max(highest, l.HighestRevision())
+		highest = max(highest, l.HighestRevision(), l.Before().Bump)
 	}
 	return highest
 }
 
 // ChooseFileBump is chooseBump for a snapshot file. Only the time tells two restores of a file
-// apart, so the new cluster begins at the revision for now, unless the file is ahead of it.
-func ChooseFileBump(revision int64, now time.Time) int64 {
-	if lowest := now.Unix() * revisionsPerSecond; lowest > revision {
-		return bumpAbove(revision, lowest)
+// apart, so the new cluster begins at the revision for now, unless the file is ahead of it. high
+// demands the high scale.
+func ChooseFileBump(revision int64, high bool, now time.Time) int64 {
+	s := scaleOf(revision)
+	if high {
+		s = highScale()
 	}
-	return bumpAbove(revision, revision+revisionStep)
+	if lowest := s.revisionAt(now); lowest > revision {
+		return s.bumpAbove(revision, lowest)
+	}
+	return s.bumpAbove(revision, revision+revisionStep)
 }
 
 // IsAheadOfClock reports whether ChooseFileBump may have given an earlier restore of a revision the
-// same or higher revisions than it gives one now. That is so for some minutes after a restore.
+// same or higher revisions than it gives one now. That is so for some hours after a restore.
 func IsAheadOfClock(revision int64, now time.Time) bool {
-	return revision+revisionStep+revisionsPerSecond >= now.Unix()*revisionsPerSecond
+	s := scaleOf(revision)
+	return revision+revisionStep+s.perSecond >= s.revisionAt(now)
+}
+
+// RefuseLowID returns the error for a point ID that contradicts HighFlag. high is an ID of the same
+// state on the high scale.
+func RefuseLowID(high fmt.Stringer) error {
+	return fmt.Errorf("a point ID fixes the revisions, so --%s needs another one: give all machines --at=%s",
+		HighFlag, high)
 }
 
 // freshFor is how long the restores of all machines may take. An older point ID is probably that of
@@ -73,7 +74,7 @@ const freshFor = time.Hour
 
 // IsFresh reports whether the first revision of a restored cluster was chosen shortly before now.
 func IsFresh(first int64, now time.Time) bool {
-	return first > now.Add(-freshFor).Unix()*revisionsPerSecond
+	return first > scaleOf(first).revisionAt(now.Add(-freshFor))
 }
 
 // WarnOfUsedRevisions tells the operator if a cluster that is restored from p may reuse revision

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -17,6 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -26,6 +28,7 @@ type Source struct {
 	options     storage.Options
 	credentials string
 	at          string
+	high        bool // HighFlag
 
 	// cluster, line and allowMissing are as in archive.Choice.
 	cluster, line string
@@ -61,6 +64,21 @@ func (s *Source) AddFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&o.IdentityFile, "identity", "", "file with the age key for an encrypted archive")
 }
 
+// UseSettings takes a member's settings for the flags for S3 that were not given. Environment
+// variables still take precedence.
+func (s *Source) UseSettings(s3 live.S3) error {
+	var errs []error
+	for name, value := range map[string]string{
+		"endpoint": s3.Endpoint, "region": s3.Region, "path-style": strconv.FormatBool(s3.PathStyle),
+		"credentials": s3.Credentials, "ca-file": s3.CAFile,
+	} {
+		if f := s.flags.Lookup(flagPrefix + name); !f.Changed {
+			errs = append(errs, f.Value.Set(value))
+		}
+	}
+	return errors.Join(errs...)
+}
+
 // repeatTarget returns the URL of a target with the flags of AddFlags that were given, quoted for a
 // shell.
 func (s *Source) repeatTarget(url string) string {
@@ -76,6 +94,8 @@ func (s *Source) repeatTarget(url string) string {
 // AddPointFlags defines the flags that choose a state. at is the default of --at.
 func (s *Source) AddPointFlags(flags *pflag.FlagSet, at string) {
 	flags.StringVar(&s.at, "at", at, "the state to restore: "+when.Examples)
+	flags.BoolVar(&s.high, HighFlag, false,
+		"choose a point ID with revisions of 16 digits, if clients have seen such after an earlier restore")
 	s.AddLineFlags(flags)
 }
 
@@ -108,6 +128,9 @@ func (s *Source) FindGivenFlag() string {
 
 // HasPoint reports whether --at was given.
 func (s *Source) HasPoint() bool { return s.at != "" }
+
+// WantsHigh reports whether HighFlag was given.
+func (s *Source) WantsHigh() bool { return s.high }
 
 // At returns the value of --at.
 func (s *Source) At() string { return strings.TrimSpace(s.at) }
@@ -254,7 +277,7 @@ func (s *Source) choiceFor(a *Archive) archive.Choice {
 // explainPlan adds advice to err, the error of Catalog.Plan for at and choice. If several states
 // match, the result lists a command line for each, and has the exit status StatusAmbiguous. If the
 // archive lacks the state but can restore an earlier one, the result suggests --allow-missing.
-// Other errors are returned unchanged.
+// It also names other timelines that have the state. Other errors are returned unchanged.
 func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choice archive.Choice) error {
 	var ambiguous *archive.AmbiguousError
 	if errors.As(err, &ambiguous) {
@@ -267,7 +290,13 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 	}
 
 	var missing *archive.MissingError
-	if errors.As(err, &missing) && !choice.AllowMissing {
+	if !errors.As(err, &missing) {
+		return err
+	}
+	if choice.Current != "" {
+		err = a.offerOtherLines(missing, at, choice.Current)
+	}
+	if !choice.AllowMissing {
 		// Suggest --allow-missing only if it would lead to a plan.
 		choice.AllowMissing = true
 		if _, planErr := a.Catalog.Plan(at, choice); planErr == nil {

@@ -46,6 +46,9 @@ type restoreFlags struct {
 	// wroteScratch says that the temporary snapshot file in the data directory belongs to this
 	// restore.
 	wroteScratch bool
+
+	// scaleWarning is the warning about the size of the new revisions, see warnOfScale.
+	scaleWarning string
 }
 
 // forgetDefaults keeps the defaults of flags such as --name from overriding the member's settings
@@ -322,6 +325,8 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 	case hasPoint && (f.bump > 0 || f.compacted):
 		return errors.New("--bump-revision and --mark-compacted are for snapshot files without --at; " +
 			"with --at the revisions are raised by as much as is needed")
+	case f.source.WantsHigh() && (!hasPoint || f.keep):
+		return fmt.Errorf("--%s goes with --at, as in --at=latest, and not with --keep-revisions", backup.HighFlag)
 	case hasPoint && !isFile(from): // a restore from an archive, which may use all remaining flags
 		return nil
 	case !isFile(from) && (strings.Contains(from, "://") || fileExists(from)):
@@ -353,6 +358,9 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 		return err
 	}
 
+	if err := f.source.UseSettings(m.cfg.Backup.S3); err != nil {
+		return err
+	}
 	a, endProgress, err := f.source.OpenForRestore(ctx, p, url, f.format)
 	if err != nil {
 		return err
@@ -370,6 +378,7 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 		point.ID.Bump = 0 // do not raise the revisions
 	}
 	a.AnnounceState(point)
+	f.warnOfScale(a.Warnings, m, point.Revision+point.ID.Bump)
 	if f.needsPointID(m) && !f.source.IsPointID() {
 		return demandPointID(p, point.String(), point.ID)
 	}
@@ -393,6 +402,7 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 type restoredPoint struct {
 	contents
 	Point    string `json:"point_id"`
+	Warning  string `json:"warning"`
 	Archived struct {
 		Revision int64     `json:"revision"`
 		Time     time.Time `json:"time"`
@@ -407,7 +417,9 @@ func (f *restoreFlags) writeRestoredPoint(
 	p *command.Process, url string, m newMember, point *backup.Point, r *datadir.Restored, took time.Duration,
 ) error {
 	dir := m.cfg.DataDir
-	record := restoredPoint{contents: newRestoredContents(url, dir, r), Point: point.ID.String()}
+	record := restoredPoint{
+		contents: newRestoredContents(url, dir, r), Point: point.ID.String(), Warning: f.scaleWarning,
+	}
 	record.Archived.Revision, record.Archived.Time = point.Revision, point.Time.Local()
 	record.Archived.Cluster, record.Archived.Label = point.Cluster.ID, point.Cluster.Label
 	text := fmt.Sprintf("Restored %s to %s in %v: %d keys, %d leases, %d users.\n", point, dir,

@@ -207,7 +207,7 @@ func TestRestoreAnnounces(t *testing.T) {
 	v := call(t, command.StatusOK, "snapshot", "restore", dir, "--at", want.Time.Format("2006-01-02 15:04:05"))
 	require.Regexp(t, `^This is cluster `+commandtest.Line+
 		` at revision \d+ of .*, its last change by then. Newer changes, up to revision \d+ of .*, are left out.\n`+
-		`It has \d+ keys, which default.etcd gets now.\n$`, v.Errs.String())
+		`Warning: .* --high-revisions\nIt has \d+ keys, which default.etcd gets now.\n$`, v.Errs.String())
 	require.Contains(t, v.Out.String(),
 		"The alarm NOSPACE is still raised: the cluster refuses writes that add data until you type: dolmen ctl alarm disarm\n")
 

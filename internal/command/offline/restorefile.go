@@ -32,13 +32,14 @@ func isLatest(at string) bool { return strings.EqualFold(at, "latest") || string
 // chooseFilePoint returns the point ID for restoring a snapshot file with the contents c. at is the
 // value of --at. For "latest" or "now", it makes a new ID, whose bump (the amount by which the
 // restore raises the revision) depends on the time now. Any other value must be a point ID that was
-// made for the same data. After an error the caller must not use the returned ID.
-func chooseFilePoint(c *etcdfile.Contents, at string, now time.Time) (filePoint, error) {
+// made for the same data. high demands revisions on the high scale. After an error the caller must
+// not use the returned ID.
+func chooseFilePoint(c *etcdfile.Contents, at string, high bool, now time.Time) (filePoint, error) {
 	// A compaction may have removed the records of the newest revision. So the revisions of the
 	// scheduled and the finished compaction count too.
 	ofFile := filePoint{hash: c.StateHash, revision: max(c.Revision, c.Scheduled, c.Finished)}
+	ofFile.bump = backup.ChooseFileBump(ofFile.revision, high, now)
 	if isLatest(at) {
-		ofFile.bump = backup.ChooseFileBump(ofFile.revision, now)
 		return ofFile, nil
 	}
 
@@ -52,6 +53,8 @@ func chooseFilePoint(c *etcdfile.Contents, at string, now time.Time) (filePoint,
 	case given.hash != ofFile.hash || given.revision != ofFile.revision:
 		return given, fmt.Errorf("--at=%s is the ID of other data, at revision %d, and this file has revision %d; "+
 			"copy the same file to all machines", at, given.revision, ofFile.revision)
+	case high && !backup.IsHigh(given.revision+given.bump):
+		return given, backup.RefuseLowID(ofFile)
 	}
 	return given, nil
 }
@@ -95,6 +98,8 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 		restored.Revision, restored.Keys, restored.Leases, restored.Users)
 	if o.Point != "" {
 		text += fmt.Sprintf("Point ID: %s\n", o.Point)
+	} else {
+		f.warnOfBumpedScale(p.Stderr, restored.Revision, time.Now())
 	}
 	text += m.describeCluster(restored, howToRestoreOthers)
 	if o.BumpRevision == 0 { // warn that fencing tokens go back with the revisions
@@ -102,8 +107,9 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	}
 	record := struct {
 		contents
-		Point string `json:"point_id,omitempty"`
-	}{newRestoredContents(from, m.cfg.DataDir, restored), o.Point}
+		Point   string `json:"point_id,omitempty"`
+		Warning string `json:"warning"`
+	}{newRestoredContents(from, m.cfg.DataDir, restored), o.Point, f.scaleWarning}
 	return f.format.Print(p.Stdout, record, text)
 }
 
@@ -121,10 +127,11 @@ func (f *restoreFlags) findFilePoint(
 	}
 
 	now := time.Now()
-	id, err := chooseFilePoint(c, f.source.At(), now)
+	id, err := chooseFilePoint(c, f.source.At(), f.source.WantsHigh(), now)
 	if err != nil {
 		return id, err
 	}
+	f.warnOfScale(p.Stderr, m, id.revision+id.bump)
 
 	// With "latest", the clock decides how far the revision is raised. That would differ between
 	// machines.
@@ -139,7 +146,8 @@ func (f *restoreFlags) findFilePoint(
 	case backup.IsAheadOfClock(id.revision, now):
 		fmt.Fprintf(p.Stderr,
 			"Warning: the revision of this file is too close to the time to tell two restores apart. "+
-				"If the file was restored before, this restore %s.\n", backup.RepeatsRevisions)
+				"If the file was restored before, or its cluster wrote more than %d revisions after it, "+
+				"this restore %s.\n", id.bump, backup.RepeatsRevisions)
 	case !backup.IsFresh(id.revision+id.bump, now): // the point ID was chosen long ago
 		fmt.Fprintf(p.Stderr, "Warning: if a cluster has already run from this ID or a later one, this restore %s. "+
 			"For a new restore, get a fresh ID with --at=latest.\n", backup.RepeatsRevisions)

@@ -152,7 +152,7 @@ func TestPointRestoredBefore(t *testing.T) {
 	require.NoError(t, err)
 	require.Greater(t, fresh.Bump, segment.Revision)
 	require.NotContains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+fresh.String()).Errs.String(),
-		"Warning")
+		"Unless this machine completes")
 
 	id.Bump -= 1_000_000 // an ID that was chosen earlier, and never used
 	require.Contains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+id.String()).Errs.String(),
@@ -186,9 +186,9 @@ func TestFileRestoredBefore(t *testing.T) {
 	// Restores differ even if the file is from a cluster that was restored just before.
 	now := time.Now()
 	recent := &etcdfile.Contents{Revision: now.Add(-time.Minute).UnixMicro()}
-	first, err := chooseFilePoint(recent, "latest", now)
+	first, err := chooseFilePoint(recent, "latest", false, now)
 	require.NoError(t, err)
-	second, err := chooseFilePoint(recent, "Latest", now.Add(time.Minute))
+	second, err := chooseFilePoint(recent, "Latest", false, now.Add(time.Minute))
 	require.NoError(t, err)
 	require.Equal(t, int64(60_000_000), second.bump-first.bump)
 }

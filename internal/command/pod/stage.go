@@ -3,8 +3,8 @@ package pod
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
-	"strconv"
 
 	"github.com/spf13/pflag"
 	"go.uber.org/zap"
@@ -73,6 +73,9 @@ func (r *restore) stage(ctx context.Context) error {
 		return nil
 	}
 
+	remedy := `restore again with an ID from "dolmen backup verify --` + backup.HighFlag + `"`
+	fmt.Fprintln(from.Warnings, "Warning:", backup.ExplainScale(firstRevision, remedy))
+
 	r.lg.Info("reading the point from the backup", zap.Stringer("point-id", r.point), zap.Stringer("state", point))
 	return offline.RestoreFounder(ctx, &stagedCfg, r.founders, from, point)
 }
@@ -87,13 +90,5 @@ func (r *restore) newSource() (*backup.Source, error) {
 	source.AddFlags(flags)
 	source.AddPointFlags(flags, r.point.String())
 
-	s3 := r.cfg.Backup.S3
-	return source, errors.Join(
-		flags.Set("identity", r.cfg.Pod.RestoreIdentity),
-		flags.Set("backup-s3-endpoint", s3.Endpoint),
-		flags.Set("backup-s3-region", s3.Region),
-		flags.Set("backup-s3-path-style", strconv.FormatBool(s3.PathStyle)),
-		flags.Set("backup-s3-credentials", s3.Credentials),
-		flags.Set("backup-s3-ca-file", s3.CAFile),
-	)
+	return source, errors.Join(flags.Set("identity", r.cfg.Pod.RestoreIdentity), source.UseSettings(r.cfg.Backup.S3))
 }

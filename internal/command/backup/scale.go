@@ -1,0 +1,67 @@
+package backup
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+)
+
+// scale gives each second a revision, at which a cluster begins that is restored then. The scale
+// rises faster than clusters write on average. So a restore lands above the revisions of an earlier
+// one, even if that has left no trace.
+type scale struct {
+	epoch     int64 // the Unix time of revision 0
+	perSecond int64
+}
+
+// usualScale begins with the year 2026, and stays below inexactRevision until 2057.
+func usualScale() scale { return scale{epoch: 1_767_225_600, perSecond: 100_000} }
+
+// highScale is the time in microseconds since 1970, which earlier versions used for all restores.
+func highScale() scale { return scale{perSecond: 1_000_000} }
+
+// inexactRevision is the first revision with 15 digits. lua-cjson, the JSON encoder of OpenResty
+// and APISIX, rounds numbers to 14.
+const inexactRevision = 1e14
+
+// IsHigh reports whether a revision is on the high scale.
+func IsHigh(revision int64) bool { return revision >= archive.HighRevision }
+
+// scaleOf returns the scale for a cluster whose clients have seen a revision. A cluster never
+// leaves the high scale, because its revisions would go down.
+func scaleOf(seen int64) scale {
+	if IsHigh(seen) {
+		return highScale()
+	}
+	return usualScale()
+}
+
+// revisionAt returns the revision for a time. It is negative before the epoch.
+func (s scale) revisionAt(t time.Time) int64 { return (t.Unix() - s.epoch) * s.perSecond }
+
+// bumpAbove returns the least multiple of s.perSecond that raises a revision above lowest. Such a
+// bump keeps the last digits of revisions.
+func (s scale) bumpAbove(revision, lowest int64) int64 {
+	return ((lowest-revision)/s.perSecond + 1) * s.perSecond
+}
+
+// HighFlag is the name of the flag that chooses a point ID on the high scale.
+const HighFlag = "high-revisions"
+
+// ExplainScale returns the warning for a restored cluster that begins at the revision first. Below
+// the high scale there is always one: neither a file nor an archive shows a restore whose cluster
+// wrote to no archive, or to another. remedy says how to restore on the high scale.
+func ExplainScale(first int64, remedy string) string {
+	var text string
+	if first >= inexactRevision {
+		text = "revisions are above 10^14, so clients in Lua, such as APISIX, can miss events. " +
+			`"High revisions" in docs/restore.md says how to lower them.`
+		if IsHigh(first) {
+			return text
+		}
+		text += " Also, "
+	}
+	return text + fmt.Sprintf("if an earlier version of Dolmen has restored this cluster, clients may have seen "+
+		"revisions of 16 digits, and would miss events at lower ones. Only in that case, %s", remedy)
+}

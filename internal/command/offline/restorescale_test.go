@@ -1,0 +1,47 @@
+package offline
+
+import (
+	"encoding/json"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+)
+
+// A restore stays below 10^14, and prints the flags that keep the scale of earlier versions.
+func TestRestoreScales(t *testing.T) {
+	restore := func(args ...string) (r restoredPoint) {
+		c := restoreWith(t, command.StatusOK, nil, append(args, "--json")...)
+		require.NoError(t, json.Unmarshal(c.Out.Bytes(), &r))
+		return r
+	}
+	seen := time.Now().Add(-time.Second).UnixMicro()
+	dir, _ := recordArchive(t)
+	file := snapshotFile(t)
+
+	for _, from := range []string{dir, file} {
+		low := restore(from, "--at=latest")
+		require.Less(t, low.Revision, int64(1e14))
+		require.Contains(t, low.Warning, "--high-revisions")
+		require.Contains(t, restoreWith(t, command.StatusFailed, nil, from, "--at=latest", "--as-member").Errs.String(),
+			low.Warning)
+
+		id := printedID(t, restoreWith(t, command.StatusFailed, nil, from, "--at="+low.Point, "--high-revisions"))
+		for _, at := range []string{"latest", id} {
+			high := restore(from, "--at="+at, "--high-revisions")
+			require.Greater(t, high.Revision, seen)
+			require.Contains(t, high.Warning, "APISIX")
+		}
+	}
+
+	for _, args := range [][]string{{file}, {file, "--bump-revision=1000000000", "--mark-compacted"}} {
+		warning := restoreWith(t, command.StatusOK, nil, args...).Errs.String()
+		flags := regexp.MustCompile(`--bump-revision=\d+ --mark-compacted`).FindString(warning)
+		require.Greater(t, restore(append(args, strings.Fields(flags)...)...).Revision, seen)
+	}
+	restoreWith(t, command.StatusUsage, nil, file, "--high-revisions")
+}
