@@ -94,7 +94,7 @@ ENDPOINTS ?= leader follower leads-etcd follows-etcd etcd-leads etcd-follower
 E2E     ?=
 
 # The released commit with which `make test-surface` compares.
-BASE    ?= 14475ba
+BASE    ?= 70828592
 
 # COVER=1 makes `make test` and `make test-rest` measure the coverage.
 COVER   ?=
@@ -198,7 +198,7 @@ help: ## this list
 	@awk -F ':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  %-22s%s\n", $$1, $$2 }' Makefile
 
 deps: ## installs the Debian packages that the longer suites need; run it as root
-	.ci/deps compiler network rocksdb rpm browser clients ceph
+	.ci/deps compiler network lua rocksdb rpm browser clients ceph
 
 ##@ Before a commit
 

@@ -6,6 +6,7 @@ import (
 	"go/types"
 	"io"
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -63,6 +64,9 @@ func (s surface) addJSON(line string, values *json.Decoder) bool {
 	return true
 }
 
+// memberID matches a key that is the ID of a member, which differs from run to run.
+var memberID = regexp.MustCompile(`^[0-9a-f]{10,16}$`)
+
 func (s surface) addFields(name string, value any) {
 	kind := fmt.Sprintf("%T", value)
 	switch v := value.(type) {
@@ -71,7 +75,7 @@ func (s surface) addFields(name string, value any) {
 	case map[string]any:
 		kind = "object"
 		for key, field := range v {
-			s.addFields(name+"."+key, field)
+			s.addFields(name+"."+memberID.ReplaceAllString(key, "ID"), field)
 		}
 	case []any:
 		kind = "list"

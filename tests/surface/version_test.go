@@ -90,10 +90,18 @@ func (v *version) observe(settings string) (failed []string) {
 	v.listVariables()
 	v.listKeys(settings)
 	options := harness.Options{Program: filepath.Join(v.dir, "bin", "dolmen")}
+	if v.hasMemberFlag("--audit-log") {
+		options.Args = []string{"--audit-level=write", "--audit-log=" + filepath.Join(v.dir, "audit.log")}
+	}
 	v.env["OTHER"] = harness.Start(v.t, harness.Dolmen, options).URL()
 	options.Args = []string{"--metrics=extensive", "--enable-pprof"}
-	if _, exists := v.surface["a member: flag --backup-to"]; exists {
+	if v.hasMemberFlag("--backup-to") {
 		options.Args = append(options.Args, "--backup-to="+v.env["ARCHIVE"])
+	}
+	for _, flag := range []string{"--console=read", "--audit-level=write", "--prefix-limits=app/=1GiB:99keys:999/s"} {
+		if name, _, _ := strings.Cut(flag, "="); v.hasMemberFlag(name) {
+			options.Args = append(options.Args, flag)
+		}
 	}
 	cluster := harness.StartCluster(v.t, harness.Dolmen, 3, harness.ClusterOptions{Options: options})
 	member := cluster.Members[0]
@@ -118,6 +126,11 @@ func (v *version) observe(settings string) (failed []string) {
 	}, time.Minute, 100*time.Millisecond)
 	member.Stop()
 	return append(failed, v.play(stoppedScript)...)
+}
+
+func (v *version) hasMemberFlag(name string) bool {
+	_, exists := v.surface["a member: flag "+name]
+	return exists
 }
 
 // scrape adds the metrics of members.
