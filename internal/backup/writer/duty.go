@@ -56,6 +56,7 @@ type duty struct {
 	lacksEntries  condition // this member lacks entries that the archive needs next
 	leaderIdle    condition // the leader has no target, and there is no timeline
 	fullRequested condition // an administrator waits for a full snapshot, and there is no timeline
+	unanswered    condition // this member leads, and no member that may share its target answers
 
 	leaderless bool // this member begins the timeline because no member leads, see lacksLeader
 
@@ -105,7 +106,7 @@ func (c *condition) update(isTrue bool, now time.Time) (since time.Time) {
 //
 // An error says why this member cannot write, although a request or an overdue change needs it.
 func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Duration) (bool, error) {
-	a.checkRecipients()
+	a.checkRecipients(now)
 	leads := a.leads()
 	isRequested := len(a.fulls.waiting) > 0 // an administrator has requested a full snapshot
 

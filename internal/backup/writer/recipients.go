@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 	"unicode"
 )
 
@@ -87,16 +88,24 @@ const (
 	reasonUnknownRecipients = "this member does not know yet which --backup-recipients the others have"
 )
 
-// wouldElectAlone reports whether this member's setting alone would decide the recipients of an
-// existing archive: the member knows no earlier election, and none of the others answers. It also
-// reports true if the member would then begin an archive in clear text, which cannot be undone.
-func (a *Archiver) wouldElectAlone(others []Recipients) bool {
+// firstAnswerTimeout is how long a leader waits for the recipients of another member before it
+// begins an archive in clear text. The members are asked several times in this period.
+const firstAnswerTimeout = 15 * time.Second
+
+// awaitsFirstAnswer reports whether this member leads, and must wait until one of the others
+// answers. Its setting alone would otherwise decide the recipients of an existing archive, or begin
+// a new one in clear text.
+//
+// The wait for a new archive is limited. The others may stay down, because the leader's majority
+// can consist of members without this target, such as those of etcd.
+func (a *Archiver) awaitsFirstAnswer(others []Recipients, now time.Time) bool {
 	anyAnswers := slices.ContainsFunc(others, func(o Recipients) bool { return !o.IsSilent })
-	allSilent := len(others) > 0 && !anyAnswers
-	if hasArchive := !a.survey.newestLine.IsZero(); !hasArchive {
-		return a.settings.Recipients == "" && allSilent
+	isUnanswered := len(others) > 0 && !anyAnswers && a.Member.IsLeader()
+	since := a.duty.unanswered.update(isUnanswered, now)
+	if hasArchive := !a.survey.newestLine.IsZero(); hasArchive {
+		return isUnanswered && a.known.Recipients == ""
 	}
-	return a.known.Recipients == "" && allSilent
+	return isUnanswered && a.settings.Recipients == "" && now.Sub(since) < firstAnswerTimeout
 }
 
 // checkRecipients elects the recipients, the public keys for which the archive is encrypted. It
@@ -109,15 +118,14 @@ func (a *Archiver) wouldElectAlone(others []Recipients) bool {
 //
 // If the election has to wait for the other members, a.known stays unchanged, and a.duty says that
 // this member must not write.
-func (a *Archiver) checkRecipients() {
+func (a *Archiver) checkRecipients(now time.Time) {
 	own := strings.Join(SplitRecipients(a.settings.Recipients), ",")
 	others, asked := a.OtherRecipients()
 	a.duty.unfitReason, a.duty.standsIn = "", false
 
 	// The election needs the recipients of the other members, so this member must not write until
-	// they were asked. A leader also waits for a first answer, if its own setting would otherwise
-	// decide the recipients. It is connected to a majority, so an answer will come soon.
-	if !asked || (a.wouldElectAlone(others) && a.Member.IsLeader()) {
+	// they were asked.
+	if !asked || a.awaitsFirstAnswer(others, now) {
 		a.duty.unfitReason = reasonUnknownRecipients
 		return
 	}

@@ -160,3 +160,14 @@ func TestFirstLeaderAwaitsRecipients(t *testing.T) {
 		c.requireArchived(1, 1)
 	}
 }
+
+// TestFirstLeaderWithMemberDown: the leader begins the archive although the only member that may
+// share its target stays down. Its majority consists of members of etcd, or of itself.
+func TestFirstLeaderWithMemberDown(t *testing.T) {
+	c := newCluster(t)
+	m := c.addMember(true)
+	m.archiver.OtherRecipients = func() ([]Recipients, bool) { return []Recipients{{Member: 2, IsSilent: true}}, true }
+	c.write(1)
+	c.pass(30 * time.Second)
+	c.requireArchived(1, 1)
+}
