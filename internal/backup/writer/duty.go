@@ -337,6 +337,7 @@ const (
 	dueByReplay  fullReason = "a restore would take too long to replay what follows the last one"
 	dueByKeys    fullReason = "the recipients have changed"
 	dueOnRequest fullReason = "an administrator has asked for it"
+	dueAsRetry   fullReason = "the last attempt has failed"
 )
 
 // decideFull returns why a timeline needs a full snapshot now, or notDue.

@@ -53,3 +53,24 @@ func TestStalledFull(t *testing.T) {
 		require.NotNil(t, status.LastFull)
 	})
 }
+
+// TestFailedRequestIsRepeated: the error of a requested full snapshot ends soon after its cause,
+// although no other snapshot is due.
+func TestFailedRequestIsRepeated(t *testing.T) {
+	for changes := range 2 {
+		c := newCluster(t)
+		m := c.addMember(true)
+		c.pass(10 * time.Second)
+		c.write(changes)
+
+		c.target.refuse = "/full/"
+		m.archiver.fulls.waiting = append(m.archiver.fulls.waiting, make(chan fullResult, 1))
+		c.pass(10 * time.Second)
+		require.NotEmpty(t, m.archiver.Status(c.now).FullError)
+
+		c.target.refuse = ""
+		c.pass(fullPause + surveyInterval)
+		require.Empty(t, m.archiver.Status(c.now).Errors)
+		c.requireArchived(1, 1+changes)
+	}
+}
