@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"syscall"
 
 	"github.com/dolmen-io/dolmen/internal/files"
 )
@@ -16,6 +17,9 @@ import (
 const (
 	// passwordFile holds a [PasswordRequest].
 	passwordFile = "PASSWORD"
+
+	// passwordFlags open that file. A symbolic link to any locked file would pass for a request.
+	passwordFlags = os.O_RDWR | syscall.O_NOFOLLOW
 
 	// maxPasswordFile limits how much of that file is read. Its two lines are much shorter.
 	maxPasswordFile = 64 << 10
@@ -76,7 +80,7 @@ func OpenPasswordRequest(fsys files.System, dir string) (*PasswordRequest, error
 	if isLocked, err := removeUnlessLocked(fsys, path); !isLocked {
 		return nil, err
 	}
-	f, err := fsys.OpenFile(path, os.O_RDWR, 0)
+	f, err := fsys.OpenFile(path, passwordFlags, 0)
 	if err != nil {
 		return nil, ignoreWithdrawn(err)
 	}
@@ -128,7 +132,7 @@ func removeUnlessLocked(fsys files.System, path string) (isLocked bool, err erro
 	if !files.Exists(fsys, path) {
 		return false, nil
 	}
-	f, err := fsys.Lock(path, os.O_RDWR, 0)
+	f, err := fsys.Lock(path, passwordFlags, 0)
 	switch {
 	case errors.Is(err, files.ErrLocked):
 		return true, nil

@@ -44,3 +44,18 @@ func TestPasswordRequest(t *testing.T) {
 	sent.Withdraw()
 	require.NoFileExists(t, filepath.Join(dir, passwordFile))
 }
+
+// TestSymlinkIsNoPasswordRequest: the lock of another file makes no request valid, and no answer is
+// written to that file.
+func TestSymlinkIsNoPasswordRequest(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	other, err := files.OS().Lock(filepath.Join(dir, "other"), os.O_RDWR|os.O_CREATE, files.FileMode)
+	require.NoError(t, err)
+	defer other.Close()
+	require.NoError(t, os.Symlink(other.Name(), filepath.Join(dir, passwordFile)))
+
+	r, err := OpenPasswordRequest(files.OS(), dir)
+	require.Nil(t, r)
+	require.ErrorContains(t, err, passwordFile)
+}

@@ -145,11 +145,15 @@ func WriteWithModTime(fsys System, path string, content []byte, modified time.Ti
 	}, nil)
 }
 
+// createTemporary has the flags that create a file with a temporary name. They refuse a symbolic
+// link, by which the owner of the directory could make a command of root overwrite any file.
+const createTemporary = os.O_CREATE | os.O_TRUNC | syscall.O_NOFOLLOW
+
 // writeNamed is WriteAtomic for file systems without unnamed files. It writes the content to the
 // file tmp, and then renames this file to path. ready is called just before the rename, and may be
 // nil. If ready returns an error, the old file at path remains.
 func writeNamed(fsys System, tmp, path string, write func(io.Writer) error, ready func() error) (err error) {
-	f, err := fsys.OpenFile(tmp, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, FileMode)
+	f, err := fsys.OpenFile(tmp, os.O_WRONLY|createTemporary, FileMode)
 	if err != nil {
 		return err
 	}
@@ -256,7 +260,7 @@ func NewPendingFile(fsys System, temporary string) (*PendingFile, error) {
 	if d, err := newUnnamed(fsys, temporary); !errors.Is(err, errors.ErrUnsupported) {
 		return d, err
 	}
-	f, err := fsys.Lock(temporary, os.O_RDWR|os.O_CREATE|os.O_TRUNC, FileMode)
+	f, err := fsys.Lock(temporary, os.O_RDWR|createTemporary, FileMode)
 	if err != nil {
 		return nil, err
 	}

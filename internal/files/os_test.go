@@ -39,6 +39,22 @@ func TestWriteAtomicWithNames(t *testing.T) {
 	require.ErrorIs(t, err, os.ErrNotExist)
 }
 
+// TestTemporaryNameIsSymlink: the owner of a directory cannot make a command of root overwrite
+// another file.
+func TestTemporaryNameIsSymlink(t *testing.T) {
+	fsys, path, other := named{files.OS()}, filepath.Join(t.TempDir(), "f"), filepath.Join(t.TempDir(), "other")
+	require.NoError(t, os.WriteFile(other, []byte("kept"), files.FileMode))
+	require.NoError(t, os.Symlink(other, path+".tmp"))
+
+	_, pendingErr := files.NewPendingFile(fsys, path+".tmp")
+	atomicErr := files.WriteJSON(fsys, path, 1)
+	content, err := os.ReadFile(other)
+	require.NoError(t, err)
+	require.Equal(t, "kept", string(content))
+	require.Error(t, pendingErr)
+	require.Error(t, atomicErr)
+}
+
 func TestDirectories(t *testing.T) {
 	fsys, dir := files.OS(), t.TempDir()
 	deep := filepath.Join(dir, "a", "b")
