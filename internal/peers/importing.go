@@ -66,6 +66,10 @@ func (e *snapshotExchange) stopHeartbeats() {
 	if e.cancel != nil {
 		e.cancel()
 		e.beating.Wait()
+
+		// nginx 1.22 takes the first heartbeat for the response, and forwards the rest as a body
+		// that ends with the connection. Until then it would not read the sender's next request.
+		e.w.Header().Set("Connection", "close")
 	}
 }
 

@@ -41,11 +41,16 @@ func TestHeartbeatsDuringImport(t *testing.T) {
 		require.NoError(t, conn.SetDeadline(time.Now().Add(patience)))
 		fmt.Fprintf(conn, "POST /raft/snapshot %s\r\nHost: b\r\nX-Etcd-Cluster-ID: 7\r\nX-Server-Version: %s\r\n"+
 			"Content-Length: %d\r\n\r\n%s", protocol, version, len(body), body)
-		in := bufio.NewReader(conn)
+		in, hadHeartbeat := bufio.NewReader(conn), false
 		return func() int {
 			res, err := http.ReadResponse(in, nil)
 			require.NoError(t, err)
 			require.NoError(t, res.Body.Close())
+			if res.StatusCode == http.StatusProcessing {
+				hadHeartbeat = true
+			} else if hadHeartbeat {
+				require.True(t, res.Close, "the connection must not be reused")
+			}
 			return res.StatusCode
 		}
 	}
