@@ -56,8 +56,10 @@ func (m *Member) openMoving(
 		return nil, err
 	}
 	v := &moving{m: m, locator: start.Locator{
-		Starter: start.Starter{Config: given, Client: client, Resolver: resolver},
-		Own:     peers.Identity{Cluster: m.id.Cluster, Member: m.id.Member, Run: rand.Text(), NewPeerURLs: urls.String()},
+		Starter: start.Starter{Config: given, Disk: m.disk, Client: client, Resolver: resolver},
+		Own: peers.Identity{
+			Cluster: m.id.Cluster, Member: m.id.Member, Run: rand.Text(), NewPeerURLs: urls.String(),
+		},
 	}}
 	v.newURL.Store("")
 	v.obstacle.Store("")

@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -148,8 +149,19 @@ func (l Locator) FollowMove(ctx context.Context, cfg *config.Config, members []m
 		if text != urls[0] {
 			cfg.AdvertisePeerURLs = []url.URL{*u}
 			cfg.AdvertiseClientURLs = replaceAnyHost(l.Config.AdvertiseClientURLs, u.Hostname())
+			l.recordPlace(text)
 		}
 		return
+	}
+}
+
+// recordPlace stores a new peer URL in the machine's Candidate, for older versions, which advertise
+// only that address. A failure, as on a full disk, must not prevent the start. The next retries.
+func (l Locator) recordPlace(peerURL string) {
+	fsys := l.Disk.FileSystem()
+	if c, err := ReadCandidate(fsys, l.memberDir()); err == nil && c.Place.URL != "" {
+		c.Place.URL = peerURL
+		_ = files.WriteJSON(fsys, datadir.FoundingPath(l.memberDir()), c)
 	}
 }
 

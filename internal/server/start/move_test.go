@@ -1,8 +1,10 @@
 package start
 
 import (
+	"net"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"testing"
 	"time"
 
@@ -12,6 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
@@ -104,4 +107,23 @@ func TestMoveExchangesAddresses(t *testing.T) {
 		members[change.ID-1].PeerURLs = change.Member.PeerURLs
 	}
 	require.Equal(t, membersAt("y", "z", "x"), members)
+}
+
+func TestFollowMove(t *testing.T) {
+	const old, moved = "http://203.0.113.1:7", "http://127.0.0.1:7"
+	l, _ := newLocator(t)
+	l.Disk, l.Resolver = filesOnly{}, net.DefaultResolver
+	l.Config.DataDir, l.Config.Join = t.TempDir(), types.MustNewURLs([]string{moved})
+	l.Config.AdvertiseClientURLs = types.MustNewURLs([]string{"http://0.0.0.0:8"})
+	require.NoError(t, os.Mkdir(l.memberDir(), 0o700))
+	require.NoError(t,
+		files.WriteJSON(files.OS(), datadir.FoundingPath(l.memberDir()), Candidate{Place: Place{URL: old}}))
+
+	cfg := *l.Config
+	cfg.AdvertisePeerURLs = types.MustNewURLs([]string{old})
+	l.FollowMove(t.Context(), &cfg, membersAt(moved))
+	require.Equal(t, "http://127.0.0.1:8", cfg.AdvertiseClientURLs[0].String())
+	c, err := ReadCandidate(files.OS(), l.memberDir())
+	require.NoError(t, err)
+	require.Equal(t, moved, c.Place.URL)
 }
