@@ -22,7 +22,7 @@ size() {
 	test-robustness) variables=(TIME=90s) ;;
 	test-leases) variables=(TIME=70s) ;;
 	test-locks) variables=(CALLS=500) ;;
-	test-operator) variables=('OPERATOR_SEEDS=12479,215,682') ;;
+	test-operator) variables=('OPERATOR_SEEDS=14088,1290,603') ;;
 	test-audit) variables=(AUDIT_ROUNDS=10 AUDIT_LOGS=100) ;;
 	test-backup) variables=(BACKUP_TIME=15s REVISIONS=20) ;;
 	test-compat) variables=(COMPAT_SEEDS=2 COMPAT_STEPS=1000 SHORT=-short) ;;
