@@ -23,7 +23,7 @@ const revisionStep = 1_000_000_000
 // revision that the scale has for now. The latter covers a cluster that was restored earlier and
 // had no backup.
 func (a *Archive) chooseBump(revision int64, now time.Time) int64 {
-	known := max(revision, a.highestRevision())
+	known := max(revision, a.HighestRevision())
 	s := scaleOf(known)
 	if a.wantsHigh {
 		s = highScale()
@@ -31,27 +31,29 @@ func (a *Archive) chooseBump(revision int64, now time.Time) int64 {
 	return s.bumpAbove(revision, max(known+revisionStep, s.revisionAt(now)))
 }
 
-// highestRevision returns the highest revision that the timelines of the archive are known to have
+// HighestRevision returns the highest revision that the timelines of the archive are known to have
 // reached. A restored cluster may have archived only its origin, which has the bump.
-func (a *Archive) highestRevision() (highest int64) {
+func (a *Archive) HighestRevision() (highest int64) {
 	for _, l := range a.Catalog.Lines {
 		highest = max(highest, l.HighestRevision(), l.Before().Bump)
 	}
 	return highest
 }
 
-// ChooseFileBump is chooseBump for a snapshot file. Only the time tells two restores of a file
+// ChooseFileBump is chooseBump for a snapshot file. archived is the highest revision in the
+// cluster's archive, 0 if that is unknown. Otherwise only the time tells two restores of a file
 // apart, so the new cluster begins at the revision for now, unless the file is ahead of it. high
 // demands the high scale.
-func ChooseFileBump(revision int64, high bool, now time.Time) int64 {
-	s := scaleOf(revision)
+func ChooseFileBump(revision, archived int64, high bool, now time.Time) int64 {
+	known := max(revision, archived)
+	s := scaleOf(known)
 	if high {
 		s = highScale()
 	}
-	if lowest := s.revisionAt(now); lowest > revision {
+	if lowest := s.revisionAt(now); lowest > known {
 		return s.bumpAbove(revision, lowest)
 	}
-	return s.bumpAbove(revision, revision+revisionStep)
+	return s.bumpAbove(revision, known+revisionStep)
 }
 
 // IsAheadOfClock reports whether ChooseFileBump may have given an earlier restore of a revision the

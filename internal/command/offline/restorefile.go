@@ -32,13 +32,13 @@ func isLatest(at string) bool { return strings.EqualFold(at, "latest") || string
 // chooseFilePoint returns the point ID for restoring a snapshot file with the contents c. at is the
 // value of --at. For "latest" or "now", it makes a new ID, whose bump (the amount by which the
 // restore raises the revision) depends on the time now. Any other value must be a point ID that was
-// made for the same data. high demands revisions on the high scale. After an error the caller must
-// not use the returned ID.
-func chooseFilePoint(c *etcdfile.Contents, at string, high bool, now time.Time) (filePoint, error) {
+// made for the same data. archived and high are as for backup.ChooseFileBump. After an error the
+// caller must not use the returned ID.
+func chooseFilePoint(c *etcdfile.Contents, at string, archived int64, high bool, now time.Time) (filePoint, error) {
 	// A compaction may have removed the records of the newest revision. So the revisions of the
 	// scheduled and the finished compaction count too.
 	ofFile := filePoint{hash: c.StateHash, revision: max(c.Revision, c.Scheduled, c.Finished)}
-	ofFile.bump = backup.ChooseFileBump(ofFile.revision, high, now)
+	ofFile.bump = backup.ChooseFileBump(ofFile.revision, archived, high, now)
 	if isLatest(at) {
 		return ofFile, nil
 	}
@@ -126,8 +126,9 @@ func (f *restoreFlags) findFilePoint(
 		return filePoint{}, err
 	}
 
+	archived := f.readArchivedRevision(ctx, p, m)
 	now := time.Now()
-	id, err := chooseFilePoint(c, f.source.At(), f.source.WantsHigh(), now)
+	id, err := chooseFilePoint(c, f.source.At(), archived, f.source.WantsHigh(), now)
 	if err != nil {
 		return id, err
 	}

@@ -2,6 +2,9 @@ package offline
 
 import (
 	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -9,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/command"
 )
 
@@ -44,4 +48,28 @@ func TestRestoreScales(t *testing.T) {
 		require.Greater(t, restore(append(args, strings.Fields(flags)...)...).Revision, seen)
 	}
 	restoreWith(t, command.StatusUsage, nil, file, "--high-revisions")
+}
+
+// The restore of an old file stays above the restores that the member's archive has seen.
+func TestFileStaysAboveArchive(t *testing.T) {
+	file := snapshotFile(t)
+	choose := func(target string) (id filePoint, errs string) {
+		environ := []string{"DOLMEN_BACKUP_TO=" + target}
+		c := restoreWith(t, command.StatusFailed, environ, file, "--at=latest", "--as-member")
+		_, err := fmt.Sscanf(printedID(t, c), filePointFormat, &id.hash, &id.revision, &id.bump)
+		require.NoError(t, err)
+		return id, c.Errs.String()
+	}
+
+	for _, seen := range []int64{9e13, 1.7e15} { // ahead of the clock, and on the high scale
+		dir, at := t.TempDir(), archive.Position{Index: 1, Revision: seen, Time: time.Now()}
+		name := filepath.Join(dir, archive.Full{Line: "20261219t090012z-9f3a1c02", Position: at}.Name())
+		require.NoError(t, os.MkdirAll(filepath.Dir(name), 0o700))
+		require.NoError(t, os.WriteFile(name, nil, 0o600))
+		id, _ := choose(dir)
+		require.Greater(t, id.revision+id.bump, seen)
+	}
+
+	_, errs := choose(filepath.Join(file, "no", "directory"))
+	require.Contains(t, errs, "cannot read the archive")
 }
