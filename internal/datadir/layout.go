@@ -18,6 +18,7 @@ import (
 //	<data-dir>/member/LOCK       held while a member runs
 //	<data-dir>/member/PROGRESS   how far the raft log has come, and whether a member runs: see copied.go
 //	<data-dir>/member/FORCED     whether --force-new-cluster took effect: see ForceRecord
+//	<data-dir>/member/MOVED      the --new-peer-urls that the cluster has stored: see start.Move
 //	<data-dir>/member/FIRSTRUN   the member began without data, and the cluster has not confirmed yet that it never ran: see FirstRun
 //	<data-dir>/member/FOUNDING   what the member knew of its cluster before it had a raft log: see start.Candidate
 //	<data-dir>/member/RESTORED   a restore has made the directory: see RestoreRecord
@@ -50,6 +51,9 @@ const (
 
 	// restoredFile holds a [RestoreRecord].
 	restoredFile = "RESTORED"
+
+	// MovedFile is written by package start. A member can do without it.
+	MovedFile = "MOVED"
 
 	// AuditFile is written by package audit. A member can do without it.
 	AuditFile = "AUDIT"

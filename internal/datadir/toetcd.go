@@ -204,7 +204,7 @@ func (d *Directory) finishConversion() error {
 		_, isKeyIndex := engineOfKeyIndex(e.Name())
 		isOurs := slices.Contains([]string{
 			engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
-			WritersFile, restoredFile, AuditFile, foundingFile, passwordFile,
+			WritersFile, restoredFile, AuditFile, foundingFile, passwordFile, MovedFile,
 		}, e.Name())
 		if isStagedEngine || isKeyIndex || isOurs {
 			if err := d.Files.RemoveAll(d.memberPath(e.Name())); err != nil {

@@ -41,6 +41,9 @@ type moving struct {
 	// atStart has the members as of the log's commit index at the start.
 	atStart []membership.Member
 
+	// isUsed is true if an earlier start has completed this --new-peer-urls.
+	isUsed bool
+
 	// newURL is the member's peer URL if the cluster has stored another one. obstacle says why
 	// --new-peer-urls has no effect yet. Both hold strings, which are empty otherwise.
 	newURL, obstacle atomic.Value
@@ -63,6 +66,9 @@ func (m *Member) openMoving(
 	}}
 	v.newURL.Store("")
 	v.obstacle.Store("")
+	if v.isUsed = v.locator.RecallMove(opened); v.isUsed {
+		given.NewPeerURLs = "" // Own keeps the list, for members that have not completed the move
+	}
 
 	if v.atStart, err = v.locator.CommittedMembers(m.storage.eng, opened); err != nil {
 		return nil, err
@@ -154,6 +160,11 @@ func (v *moving) run(ctx context.Context) error {
 	if v.locator.Own.NewPeerURLs == "" {
 		return nil
 	}
+	if v.isUsed {
+		v.m.lg.Warn("--new-peer-urls is ignored, because an earlier start already used it; remove the flag")
+		v.obstacle.Store("an earlier start already used its list; to use the same list again, start once without it")
+		return nil
+	}
 	defer v.obstacle.Store("")
 
 	var logged time.Time
@@ -162,7 +173,8 @@ func (v *moving) run(ctx context.Context) error {
 		isComplete, err := v.advance(ctx, members)
 		switch {
 		case isComplete:
-			v.m.lg.Info("the cluster has stored the URLs of --new-peer-urls; remove the flag")
+			err = v.recordMove() // a full disk must not end the member
+			v.m.lg.Info("the cluster has stored the URLs of --new-peer-urls; remove the flag", zap.Error(err))
 			return v.m.peering.network.addresses.redirect(nil)
 		case err == nil || ctx.Err() != nil:
 			v.obstacle.Store("")
@@ -183,6 +195,14 @@ func (v *moving) run(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// recordMove makes later starts ignore the flag.
+func (v *moving) recordMove() error {
+	view := v.m.storage.state.AcquireView()
+	index := view.Applied.Index
+	view.Release()
+	return v.locator.RecordMove(index)
 }
 
 // advance redirects the raft messages if the move is safe. The leader also stores the new URLs.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
@@ -51,6 +52,34 @@ func TestNewPeerURLs(t *testing.T) {
 	runUntil("", "published local member")
 	f.require("k", "119")
 	f.requireEqual()
+}
+
+// TestForgottenNewPeerURLs: the operator stores another URL for a member, which restarts before
+// that URL leads to it. The flag of an earlier move must not take the update back.
+func TestForgottenNewPeerURLs(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, config.EngineMemory, 1)
+	restart := func(flag string) []string {
+		f.stopClean(0)
+		f.cfgs[0].NewPeerURLs = flag
+		f.open(0)
+		f.awaitReady(0)
+		require.Eventually(t, func() bool {
+			return flag == "" || f.lines[0].FilterMessageSnippet("--new-peer-urls").Len() > 0
+		}, fleetPatience, 10*time.Millisecond)
+		members, _ := f.members[0].knownMembers()
+		return members[0].PeerURLs
+	}
+	first := restart(f.cluster())
+
+	id, updated := f.members[0].id.Member, []string{"http://" + servertest.Address(t)}
+	_, err := f.members[0].serving.operator.Reconfigure(t.Context(),
+		membership.Change{Kind: membership.UpdateNode, ID: id, Member: membership.Member{ID: id, PeerURLs: updated}})
+	require.NoError(t, err)
+	require.Equal(t, updated, restart(f.cluster()))
+
+	restart("")
+	require.Equal(t, first, restart(f.cluster()), "the flag is given anew")
 }
 
 func TestCopyOfRunningMember(t *testing.T) {

@@ -118,13 +118,11 @@ func (l Locator) advertisedURLs(stored []string) (urls []string) {
 
 // CommittedMembers returns the members after the committed entries of a starting member's log.
 func (s Starter) CommittedMembers(eng engine.Engine, from Result) ([]membership.Member, error) {
-	c := from.Consensus
-	replayed, err := loadMembership(eng, s.Config.MaxLearners, from.Member, c)
+	replayed, err := loadCommitted(eng, s.Config.MaxLearners, from.Member, from.Consensus)
 	if err != nil {
 		return nil, err
 	}
-	err = replayed.replayRange(c.Entries, c.Applied, c.HardState.GetCommit())
-	return replayed.table.CurrentView().Members(), err
+	return replayed.table.CurrentView().Members(), nil
 }
 
 // FollowMove corrects the advertised URLs in cfg for a member with --join that has moved. OpenLog
@@ -135,12 +133,17 @@ func (l Locator) FollowMove(ctx context.Context, cfg *config.Config, members []m
 		return
 	}
 	plan, _ := l.PlanMove(members) // the running member reports the error
-	urls := slices.Compact(slices.Concat(
-		types.URLs(cfg.AdvertisePeerURLs).StringSlice(), l.StoredURLs(members), plan[l.Own.Member]))
-	if len(urls) < 2 {
+	advertised, stored := types.URLs(cfg.AdvertisePeerURLs).StringSlice(), l.StoredURLs(members)
+	final := plan[l.Own.Member]
+	if final == nil {
+		final = stored
+	}
+	// An address that stays valid is kept even if the machine lacks it, as behind NAT.
+	if len(final) == 0 || slices.ContainsFunc(advertised, func(u string) bool { return slices.Contains(final, u) }) {
 		return
 	}
 
+	urls := slices.Compact(slices.Concat(advertised, stored, final))
 	for _, text := range urls {
 		u, err := url.Parse(text)
 		if err != nil || !strings.HasPrefix(u.Scheme, "http") || !l.isThisMachine(ctx, u.Hostname()) {

@@ -5,12 +5,15 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"path/filepath"
 	"slices"
 	"sync"
 	"syscall"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -23,6 +26,38 @@ import (
 // Members never move without the flag. They cannot tell a move from copies of their directories on
 // a network that does not reach the originals.
 type Move map[uint64][]string
+
+// moveRecord is the content of datadir.MovedFile. Without it, a flag that stays set could take back
+// a later "member update".
+type moveRecord struct {
+	URLs string `json:"urls"`
+
+	// Index is an index of the log at which the cluster had these URLs.
+	Index uint64 `json:"index"`
+}
+
+func (l Locator) moveRecordPath() string { return filepath.Join(l.memberDir(), datadir.MovedFile) }
+
+// RecordMove notes that the cluster has the URLs of --new-peer-urls at an index of its log.
+func (l Locator) RecordMove(index uint64) error {
+	return files.WriteJSON(l.Disk.FileSystem(), l.moveRecordPath(), moveRecord{URLs: l.Own.NewPeerURLs, Index: index})
+}
+
+// RecallMove reports whether an earlier start has completed this --new-peer-urls. A start with
+// another list, or none, removes the record. A record that cannot be read or removed must not
+// prevent a start.
+func (l Locator) RecallMove(from Result) (isUsed bool) {
+	record, _ := files.ReadJSON[moveRecord](l.Disk.FileSystem(), l.moveRecordPath())
+	switch record.URLs {
+	case "":
+		return false
+	case l.Own.NewPeerURLs:
+		// After a crash, the member may not know that the move was committed, and needs the flag.
+		return record.Index <= max(from.Consensus.Applied, from.Consensus.HardState.GetCommit())
+	}
+	_ = l.Disk.FileSystem().Remove(l.moveRecordPath())
+	return false
+}
 
 // PlanMove assigns the URLs of --new-peer-urls to members.
 func (l Locator) PlanMove(members []membership.Member) (Move, error) {

@@ -109,6 +109,19 @@ func TestMoveExchangesAddresses(t *testing.T) {
 	require.Equal(t, membersAt("y", "z", "x"), members)
 }
 
+func TestMoveCountsOnlyIfCommitted(t *testing.T) {
+	l, _ := newLocator(t)
+	l.Disk, l.Config.DataDir = filesOnly{}, t.TempDir()
+	require.NoError(t, os.Mkdir(l.memberDir(), 0o700))
+	require.NoError(t, l.RecordMove(9))
+
+	var from Result
+	from.Consensus.Applied = 8
+	require.False(t, l.RecallMove(from))
+	from.Consensus.Applied = 9
+	require.True(t, l.RecallMove(from))
+}
+
 func TestFollowMove(t *testing.T) {
 	const old, moved = "http://203.0.113.1:7", "http://127.0.0.1:7"
 	l, _ := newLocator(t)
@@ -121,6 +134,9 @@ func TestFollowMove(t *testing.T) {
 
 	cfg := *l.Config
 	cfg.AdvertisePeerURLs = types.MustNewURLs([]string{old})
+	l.FollowMove(t.Context(), &cfg, []membership.Member{{ID: 1, PeerURLs: []string{moved, old}}})
+	require.Equal(t, old, cfg.AdvertisePeerURLs[0].String(), "a member behind NAT has got a second URL")
+
 	l.FollowMove(t.Context(), &cfg, membersAt(moved))
 	require.Equal(t, "http://127.0.0.1:8", cfg.AdvertiseClientURLs[0].String())
 	c, err := ReadCandidate(files.OS(), l.memberDir())

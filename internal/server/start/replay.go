@@ -186,6 +186,15 @@ func LoggedMembers(
 	return others, nil
 }
 
+// loadCommitted returns the membership after the committed entries of c.
+func loadCommitted(eng engine.Engine, maxLearners int, self uint64, c consensus.Config) (*replayedMembership, error) {
+	replayed, err := loadMembership(eng, maxLearners, self, c)
+	if err != nil {
+		return nil, err
+	}
+	return replayed, replayed.replayRange(c.Entries, c.Applied, c.HardState.GetCommit())
+}
+
 // CommittedRemovals returns the members that the committed entries in c.Entries remove. The result
 // has every such removal that the state has not applied yet, and may have applied ones too. A
 // starting member must refuse messages from these members at once: if --force-new-cluster has
@@ -193,15 +202,11 @@ func LoggedMembers(
 func CommittedRemovals(
 	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
 ) (removed []uint64, err error) {
-	replayed, err := loadMembership(eng, maxLearners, self, c)
+	replayed, err := loadCommitted(eng, maxLearners, self, c)
 	if err != nil {
 		return nil, err
 	}
-
 	commit := c.HardState.GetCommit()
-	if err := replayed.replayRange(c.Entries, c.Applied, commit); err != nil {
-		return nil, err
-	}
 
 	// A committed removal may have been rejected, so return only those that have taken effect.
 	for _, e := range c.Entries {
