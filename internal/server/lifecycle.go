@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -98,7 +99,11 @@ func (l *lifecycle) supervise(shutdown func(failed bool)) {
 	defer close(l.done)
 	select {
 	case l.err = <-l.failure:
-		l.lg.Error("a part of the member has failed; stopping", zap.Error(l.err))
+		if errors.Is(l.err, start.ErrForceRequested) {
+			l.lg.Warn("stopping, so that the next start forces a new cluster", zap.Error(l.err))
+		} else {
+			l.lg.Error("a part of the member has failed; stopping", zap.Error(l.err))
+		}
 		l.beginStop()
 		shutdown(true)
 	case <-l.stopping:

@@ -25,6 +25,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server"
+	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -218,7 +219,9 @@ func (p *program) superviseMember(m runningMember, stopTimeout time.Duration, lg
 			return stopMember(m, sig.(syscall.Signal), stopTimeout, lg)
 		case <-m.Done():
 			if err := m.Err(); err != nil {
-				logFatal(lg, "member failed", zap.Error(err))
+				if !errors.Is(err, start.ErrForceRequested) { // no fault, but the supervisor must restart
+					logFatal(lg, "member failed", zap.Error(err))
+				}
 				return command.Outcome{Status: p.memberFailureStatus(err)}
 			}
 			return command.Outcome{Status: command.StatusOK}

@@ -163,7 +163,7 @@ func (f *restoreFlags) findFilePoint(
 func (f *restoreFlags) noteFileRevisions(p *command.Process) {
 	condition := "if the cluster went on after the file was saved"
 	if f.bump > 0 {
-		condition = "if a cluster has already run from a restore with this --bump-revision or a higher one"
+		condition = "if a cluster has already run from a restore with --at, or with this --bump-revision or a higher one"
 	}
 	fmt.Fprintf(p.Stderr,
 		"Note: %s, this restore %s. \"dolmen snapshot restore --at=latest\" chooses unused revisions.\n",
