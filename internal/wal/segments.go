@@ -76,6 +76,32 @@ func findFilledSegments(fsys files.System, dir string) ([]segment, error) {
 	return all, nil
 }
 
+// removeEmptiedSegments deletes the segments that findFilledSegments omits, and returns the others.
+// etcd and older versions of Dolmen take the gap at an empty segment for damage. The caller has
+// checked that the remaining segments suffice.
+func removeEmptiedSegments(lg *zap.Logger, fsys files.System, dir string) ([]segment, error) {
+	filled, err := listSegments(fsys, dir)
+	if err != nil || filled[0].emptyBefore == "" {
+		return filled, err
+	}
+	all, err := findSegments(fsys, dir)
+	if err != nil {
+		return nil, err
+	}
+
+	// The oldest goes first, so that after a crash an empty segment still marks each gap.
+	p := newPurger(lg, dir, nil, Options{Files: fsys, Inline: true})
+	for _, s := range all {
+		if s.seq >= filled[0].seq {
+			break
+		}
+		if err := p.discardSegment(s); err != nil {
+			return nil, err
+		}
+	}
+	return filled, fsys.SyncDir(dir)
+}
+
 // checkEmptyDir returns ErrOccupied unless a new log can be created in dir. It ignores temporary
 // files, which a crash in Create leaves, and lost+found, which a new volume has. The directory may
 // be missing.
@@ -527,8 +553,13 @@ func countReleasable(all []segment, index uint64) int {
 
 // removeSegment deletes a segment and syncs the directory. Otherwise a crash could bring back this
 // segment but not the next ones, which would look like a missing segment.
+//
+// An emptied segment may come back, because the log begins after it. It gets no sync, as thousands
+// of them can be due at a stop.
 func (p *purger) removeSegment(path string) error {
-	if err := p.fsys.Remove(path); err != nil {
+	info, err := p.fsys.Stat(path)
+	isEmptied := err == nil && info.Size() == 0
+	if err := p.fsys.Remove(path); err != nil || isEmptied {
 		return err
 	}
 	if err := p.fsys.SyncDir(p.dir); err != nil {

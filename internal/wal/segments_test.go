@@ -288,5 +288,35 @@ func TestCopyWithEmptiedSegments(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "601-1000@1", indexes(r.Entries))
 		require.NoError(t, l.Close())
+
+		// etcd reads all segments, and refuses a log with a gap.
+		left, err := findSegments(files.OS(), copied)
+		require.NoError(t, err)
+		require.Equal(t, all[i+1:], left)
+	}
+}
+
+// dirSyncCounter counts the syncs of directories.
+type dirSyncCounter struct {
+	files.System
+	syncs int
+}
+
+func (c *dirSyncCounter) SyncDir(dir string) error {
+	c.syncs++
+	return c.System.SyncDir(dir)
+}
+
+// TestEmptiedSegmentsNeedNoSync: a stop may have to remove thousands of them.
+func TestEmptiedSegmentsNeedNoSync(t *testing.T) {
+	for content, syncs := range map[string]int{"": 0, "records": 1} {
+		dir, fsys := t.TempDir(), &dirSyncCounter{System: files.OS()}
+		path := filepath.Join(dir, segmentName(0, 0))
+		require.NoError(t, os.WriteFile(path, []byte(content), files.FileMode))
+
+		p := newPurger(zap.NewNop(), dir, nil, Options{Files: fsys, Inline: true})
+		require.NoError(t, p.removeSegment(path))
+		require.NoFileExists(t, path)
+		require.Equal(t, syncs, fsys.syncs)
 	}
 }

@@ -264,7 +264,7 @@ func openLog(lg *zap.Logger, dir string, applied uint64, opts Options) (_ *Log, 
 		return nil, nil, err
 	}
 
-	existing, err := findSegments(opts.Files, dir)
+	existing, err := removeEmptiedSegments(lg, opts.Files, dir)
 	if err != nil {
 		return nil, nil, err
 	}
