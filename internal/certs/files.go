@@ -28,6 +28,9 @@ const (
 	minMtimeAge = 2 * time.Second
 )
 
+// ErrEmptyFile means that a file has no content, as when its issuer has yet to write it.
+var ErrEmptyFile = errors.New("a file is empty")
+
 // unit is a file, or two files that are valid only together and therefore loaded together.
 type unit struct {
 	name  string // for log lines and errors
@@ -51,8 +54,8 @@ type unitState struct {
 	// failure is the error if the files could not be read or parsed, otherwise "".
 	failure string
 
-	// readErr is the error behind failure if a file could not be read.
-	readErr error
+	// cause is the error behind failure if a file could not be read or is empty.
+	cause error
 
 	// stamps has a stamp for each path, in order. It ends before a file that could not be read.
 	stamps []fileStamp
@@ -89,7 +92,7 @@ func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 		content, s, err := readFile(path, now)
 		if err != nil {
 			// The new state has no stamp for this file, so the following check reads it again.
-			next.failure, next.readErr = err.Error(), err
+			next.failure, next.cause = err.Error(), err
 			return next
 		}
 		contents, next.stamps = append(contents, content), append(next.stamps, s)
@@ -109,6 +112,9 @@ func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 	value, err := u.parse(u.paths, contents)
 	if err != nil {
 		next.failure = err.Error()
+		if slices.ContainsFunc(contents, func(content []byte) bool { return len(content) == 0 }) {
+			next.cause = fmt.Errorf("%w (%w)", err, ErrEmptyFile)
+		}
 		return next
 	}
 	next.value, next.good = value, next.seen

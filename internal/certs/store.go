@@ -167,7 +167,7 @@ func Open(cfg Config) (*Store, error) {
 	for i, u := range s.units {
 		first.states[i] = u.loadState(nil, cfg.Now)
 		if failure := first.states[i].failure; failure != "" {
-			cause := cmp.Or(first.states[i].readErr, errors.New(failure))
+			cause := cmp.Or(first.states[i].cause, errors.New(failure))
 			return nil, fmt.Errorf("TLS for %ss: cannot load the %s: %w", cfg.Role, u, cause)
 		}
 		s.trackExpiry(i, first.states[i])

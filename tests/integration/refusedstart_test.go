@@ -54,6 +54,7 @@ func TestStatusForTheUnit(t *testing.T) {
 		{"rolled-back log", "cp old/*.wal data/member/wal", "ends at index", nil, 78},
 		{"invalid certificate", "echo nonsense >pem", "PEM", tls, 78},
 		{"certificate that is yet to be issued", "true", "no such file", tls, 1},
+		{"certificate that is yet to be written", ": >pem", "PEM", tls, 1},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			cmd := exec.Command("sh", "-c", `cp -r --sparse=always "$0"/* . && `+tc.mishap, source)

@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
@@ -95,11 +96,11 @@ func (p *program) memberFailureStatus(err error) int {
 }
 
 // isUnusableCertificate reports whether the TLS settings or the content of a TLS file were refused.
-// A missing file does not count, because another service may be about to issue or mount it.
+// A missing or empty file does not count, because another service may be about to provide it.
 func isUnusableCertificate(err error) bool {
 	failed, found := errors.AsType[*server.StartError](err)
 	_, ofSystem := errors.AsType[syscall.Errno](err)
-	return found && failed.Part == server.PartCertificates && !ofSystem
+	return found && failed.Part == server.PartCertificates && !ofSystem && !errors.Is(err, certs.ErrEmptyFile)
 }
 
 // isAny reports whether err wraps one of the targets.
