@@ -15,21 +15,31 @@ type readOnlyOpener interface {
 	OpenReadOnly(name, path string) (engine.Engine, error)
 }
 
-// makeRoom removes obsolete files if the engine's volume is full, because an engine must write to
-// open. A copy is left alone, because it has not been repaired yet.
-func (d *Directory) makeRoom() {
+// makeRoom removes obsolete files if a volume is full, because the engine and the log must write to
+// start. A copy is left alone, because it has not been repaired yet.
+//
+// It fails if the log does not continue the engine. The engine must then stay closed: if its
+// manifest has lost its end, it would remove needed tables to make room.
+func (d *Directory) makeRoom() error {
 	engines, able := d.Engines.(readOnlyOpener)
-	if !able || d.condition.Copied || !d.HasLog() {
-		return
-	}
-	if space, err := d.Space(); err != nil || !space.DataFull {
-		return
+	if !able || d.condition.Copied || !d.HasLog() || !d.lacksSegmentRoom() {
+		return nil
 	}
 
-	// The start may succeed all the same. If the data is damaged, it says so in its usual words.
-	if err := d.removeObsolete(engines); err != nil {
+	switch err := d.removeObsolete(engines); {
+	case errors.Is(err, wal.ErrNoCheckpoint), errors.Is(err, wal.ErrCorrupt):
+		return err
+	case err != nil:
+		// The start may succeed all the same. If the engine is damaged, opening it says so.
 		d.Logger.Info("could not remove obsolete files before opening the engine on a full disk", zap.Error(err))
 	}
+	return nil
+}
+
+// lacksSegmentRoom reports whether either volume has less free space than a segment takes.
+func (d *Directory) lacksSegmentRoom() bool {
+	data, log, err := d.readVolumes()
+	return err == nil && (data.free < segmentBytes(data.size) || log.free < segmentBytes(log.size))
 }
 
 // removeObsolete removes a partly received snapshot, the released segments of the raft log, and the

@@ -90,7 +90,9 @@ func (d *Directory) SwitchToStaged(index uint64) (remove func() error, err error
 // was written. OpenEngine then opens the staged engine and names it in FORMAT, provided that it has
 // the whole snapshot.
 func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
-	d.makeRoom()
+	if err := d.makeRoom(); err != nil {
+		return nil, err
+	}
 	stagedIndexes, err := d.otherStaged()
 	if err != nil {
 		return nil, err

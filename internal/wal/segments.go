@@ -345,7 +345,7 @@ func Purge(lg *zap.Logger, dir string, applied uint64, opts Options) (err error)
 
 	_, checkpoint, err := readNeededSegments(dir, applied, opts)
 	if err != nil {
-		return err
+		return fmt.Errorf("open raft log %s: %w", dir, withAdvice(err))
 	}
 	// A killed process may not have synced the checkpoint, or the name of its segment.
 	if err := errors.Join(newest.Sync(), opts.Files.SyncDir(dir)); err != nil {
