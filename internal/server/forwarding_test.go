@@ -237,7 +237,8 @@ func TestForwardedListsWait(t *testing.T) {
 			results <- err
 		}()
 	}
-	require.Eventually(t, func() bool { return waiting(full+1)+waiting(full+2) >= lists/2 }, fleetPatience, 10*time.Millisecond)
+	require.Eventually(t, func() bool { return waiting(full+1)+waiting(full+2) >= lists/2 },
+		fleetPatience, 10*time.Millisecond)
 	_, err = f.clients[full].Put(ctx, &pb.PutRequest{Key: []byte("other")})
 	require.NoError(t, err)
 

@@ -183,7 +183,8 @@ func TestWaitingRequests(t *testing.T) {
 		"read":  txn(`success:R("a" range_end:"b")`),
 		"write": txn(`success:P("a") success:R("a" range_end:"b")`),
 		"delete": func(s *secured) error {
-			return errorOf(s.kv.DeleteRange(s.u, &pb.DeleteRangeRequest{Key: all.Key, RangeEnd: all.RangeEnd, PrevKv: true}))
+			return errorOf(s.kv.DeleteRange(s.u,
+				&pb.DeleteRangeRequest{Key: all.Key, RangeEnd: all.RangeEnd, PrevKv: true}))
 		},
 		"lease": func(s *secured) error {
 			return errorOf(s.lease.LeaseTimeToLive(s.u, &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true}))

@@ -17,7 +17,7 @@ import (
 // startWithRoot starts a member with authentication and with both alarms. reset runs
 // "reset-password" for it, and returns the output.
 func startWithRoot(
-	t *testing.T, options clientv3.UserAddOptions, flags ...string,
+	t *testing.T, options *clientv3.UserAddOptions, flags ...string,
 ) (client *clientv3.Client, reset func(input string, args ...string) string) {
 	dir := t.TempDir()
 	m := embedtest.Start(t, append(flags, "--data-dir="+dir, "--bcrypt-cost=4")...)
@@ -30,7 +30,7 @@ func startWithRoot(
 		must(pb.NewMaintenanceClient(client.ActiveConnection()).Alarm(t.Context(),
 			&pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: alarm}))
 	}
-	must(client.UserAddWithOptions(t.Context(), "root", "lost", &options))
+	must(client.UserAddWithOptions(t.Context(), "root", "lost", options))
 	must(client.UserGrantRole(t.Context(), "root", "root"))
 	must(client.AuthEnable(t.Context()))
 
@@ -47,7 +47,7 @@ func startWithRoot(
 
 func TestResetPassword(t *testing.T) {
 	log := filepath.Join(t.TempDir(), "audit.log")
-	client, reset := startWithRoot(t, clientv3.UserAddOptions{},
+	client, reset := startWithRoot(t, &clientv3.UserAddOptions{},
 		"--audit-level=write", "--audit-policy=block", "--audit-log="+log)
 	require.Contains(t, reset("\n"), "is empty")
 	require.Contains(t, reset("\xff\xfea\x00"), "UTF-8")
@@ -68,6 +68,6 @@ func TestResetPassword(t *testing.T) {
 }
 
 func TestResetPasswordOfRootWithoutOne(t *testing.T) {
-	_, reset := startWithRoot(t, clientv3.UserAddOptions{NoPassword: true})
+	_, reset := startWithRoot(t, &clientv3.UserAddOptions{NoPassword: true})
 	require.Contains(t, reset("new"), "certificate with the common name root")
 }

@@ -248,7 +248,9 @@ func TestAdmittedResponses(t *testing.T) {
 	share, err := request.NewBudget(0).Reserve(size)
 	require.NoError(t, err)
 	p := start(t, func(cfg *Config) {
-		cfg.Unary = func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		cfg.Unary = func(
+			ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+		) (any, error) {
 			if info.FullMethod == "/grpc.testing.TestService/EmptyCall" {
 				return next(ctx, req)
 			}
