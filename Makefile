@@ -136,7 +136,7 @@ ROCKSDB_PACKAGES := ./internal/engine/rocksdb ./internal/config ./internal/comma
 
 # What goroutines of a member share, and what compiles soon for the race detector.
 SHARED_PACKAGES := ./internal/audit ./internal/state/auth ./internal/consensus ./internal/engine ./internal/state/lease ./internal/config/limit ./internal/config/live \
-	./internal/peers ./internal/rpc/transport ./internal/telemetry ./internal/watch
+	./internal/peers ./internal/request ./internal/rpc/transport ./internal/telemetry ./internal/watch
 
 # The tests with processes that `make test-rest` runs, the longest first.
 PROCESS_PACKAGES := ./integration ./compat ./backup ./conformance ./e2e ./harness ./leases ./locks ./operator ./surface

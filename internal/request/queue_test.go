@@ -167,7 +167,7 @@ func TestWaitsEnd(t *testing.T) {
 		hasty := beginWait(ctx, b, "a", 2*mib)
 		behind, patient := beginWait(t.Context(), b, "a", mib), beginWait(t.Context(), b, "a", mib)
 		release(held[0])
-		require.Nil(t, behind.granted)
+		require.EqualValues(t, 3, b.Waiting())
 
 		time.Sleep(time.Second)
 		synctest.Wait()
