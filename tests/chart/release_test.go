@@ -325,7 +325,8 @@ func (r *release) loseAllVolumes() {
 		awaited = append(awaited, r.expectLog(p.Name, "to found one, start all its machines with --expect"),
 			r.expectLog(p.Name, "run `kubectl delete configmap dolmen-founded`"))
 	}
-	r.run("kubectl delete persistentvolumeclaim,pod --selector app=dolmen")
+	// kubectl 1.34 can wait for ever for a pod whose name is already in use again.
+	r.run("kubectl delete persistentvolumeclaim,pod --selector app=dolmen --wait=false")
 	for _, wait := range awaited {
 		wait()
 	}
