@@ -39,6 +39,8 @@ type conn struct {
 	idle   chan struct{} // receives a value when no request is in flight
 	// refusable is Config.Refusable.
 	refusable *Method
+	// sheds is Config.Sheds.
+	sheds bool
 	// arrival returns when the data of the last read arrived.
 	arrival func() time.Time
 	in      []byte // buffer for reads
@@ -93,6 +95,7 @@ func newConn(nc net.Conn, callers []Caller, config Config) *conn {
 		net:       nc,
 		window:    int64(config.Window),
 		refusable: config.Refusable,
+		sheds:     config.Sheds,
 		idle:      make(chan struct{}, 1),
 		arrival:   time.Now,
 		in:        make([]byte, readBuffer),
@@ -162,7 +165,7 @@ func (c *conn) startRun(closed bool) {
 }
 
 // sendDue makes n requests that were due at a time. Requests for which no caller is free are sent
-// when one is.
+// when one is, or shed.
 func (c *conn) sendDue(when time.Time, n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -171,7 +174,7 @@ func (c *conn) sendDue(when time.Time, n int) {
 			call := c.mu.free[last]
 			c.mu.free = c.mu.free[:last]
 			c.sendRequest(call, when)
-		} else {
+		} else if !c.sheds {
 			c.mu.due = append(c.mu.due, when)
 		}
 	}

@@ -142,8 +142,12 @@ func (c *conn) processHeaders(t http2.FrameType, flags http2.Flags, id uint32, p
 func (c *conn) endStream(call *call, fields *responseFields) error {
 	path := call.method.Path
 	isRefused := fields.status != "0" && fields.message == tooManyRequests && call.method == c.refusable
+	tolerant, isTolerant := call.Caller.(Tolerant)
 	switch {
 	case isRefused:
+	case fields.status != "0" && isTolerant:
+		call.unsent = nil // the server may answer before it has the whole request
+		tolerant.RecordFailure()
 	case fields.status != "0":
 		return fmt.Errorf("%s: grpc-status %q, want 0: %s", path, fields.status, fields.message)
 	case call.method.Stream:

@@ -55,6 +55,13 @@ type Scheduled interface {
 	SetDue(time.Time)
 }
 
+// Tolerant is a Caller whose requests may fail without ending the run. Such a request counts like
+// an answered one.
+type Tolerant interface {
+	// RecordFailure is called instead of CheckResponse if the status is not OK.
+	RecordFailure()
+}
+
 // Config describes the servers, the connections and their callers.
 type Config struct {
 	// Addresses are the addresses of the servers. Connections are distributed over them in turn.
@@ -75,6 +82,8 @@ type Config struct {
 	// Refusable, unless it is nil, is the method for which the error "too many requests" does not
 	// end a run. Such a request is not counted, and its caller makes the next one at once.
 	Refusable *Method
+	// Sheds is set if a request for which no caller is free is dropped, and not sent later.
+	Sheds bool
 }
 
 // Load is a set of connections with their callers.

@@ -63,6 +63,14 @@ func (p *poller) run(ctx context.Context, requests iter.Seq[dueRequest], late *m
 	if err := unix.Prctl(unix.PR_SET_TIMERSLACK, 1, 0, 0, 0); err != nil { // otherwise sleeps last 50 us longer
 		return fmt.Errorf("set the timer slack: %w", err)
 	}
+	// A server that this thread starts later would inherit its timer slack and its priority.
+	defer func() { _ = unix.Prctl(unix.PR_SET_TIMERSLACK, 0, 0, 0, 0) }()
+	priority, err := unix.Getpriority(unix.PRIO_PROCESS, unix.Gettid()) // 20 minus the nice value
+	if err != nil {
+		return fmt.Errorf("get the priority: %w", err)
+	}
+	defer func() { _ = unix.Setpriority(unix.PRIO_PROCESS, unix.Gettid(), 20-priority) }()
+
 	// Clients on other machines do not wait for the server's processors. Without the permission for
 	// this, half of the requests are more than 1 ms late at 80,000 a second.
 	_ = unix.Setpriority(unix.PRIO_PROCESS, unix.Gettid(), highPriority)

@@ -55,6 +55,7 @@ func (b *bench) run(ctx context.Context) error {
 	for round := range b.rounds {
 		for _, kind := range []serverKind{
 			kubernetesServers,
+			burstServers,
 			{},
 			{audit: "drop"},
 			{audit: "block"},

@@ -184,6 +184,11 @@ func (c *controlPlane) compact(ctx context.Context) error {
 	if listed := c.listed.Load(); listed != 0 {
 		revision = min(revision, listed)
 	}
+	return c.compactTo(ctx, revision)
+}
+
+// compactTo compacts to a revision, unless that was requested before.
+func (c *controlPlane) compactTo(ctx context.Context, revision int64) error {
 	if revision <= c.compacted {
 		return nil
 	}

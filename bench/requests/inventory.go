@@ -43,15 +43,24 @@ type rotation struct {
 	next int
 }
 
-// take returns the next object that is not busy. There must be one.
+// take returns the next object that is not busy, or nil.
 func (r *rotation) take() *object {
-	for {
+	for range r.all {
 		o := r.all[r.next%len(r.all)]
 		if r.next++; !o.busy {
 			o.busy = true
 			return o
 		}
 	}
+	return nil
+}
+
+// newestRevision returns the revision of the last known write.
+func (r *rotation) newestRevision() (revision int64) {
+	for _, o := range r.all {
+		revision = max(revision, o.revision)
+	}
+	return revision
 }
 
 // inventory has the objects of a cluster. All clients share it.
@@ -62,6 +71,7 @@ type inventory struct {
 	uncreated    []*object
 	revision     int64 // the newest one of all objects
 	updates      int   // successful writes, without creations
+	failures     int   // failed writes, which only a burst tolerates
 }
 
 func newInventory(pods int) *inventory {
@@ -97,7 +107,9 @@ func (v *inventory) nextUpdate() *object {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.random.Float64() < leaseShare {
-		return v.leases.take()
+		if o := v.leases.take(); o != nil { // a burst can have all of them in flight
+			return o
+		}
 	}
 	return v.pods.take()
 }
@@ -110,6 +122,21 @@ func (v *inventory) recordWrite(o *object, revision int64) {
 		v.updates++
 	}
 	o.revision, o.busy, v.revision = revision, false, max(v.revision, revision)
+}
+
+// recordFailure ends a write that has failed. revision is the object's last known one.
+func (v *inventory) recordFailure(o *object, revision int64) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	o.revision, o.busy = revision, false
+	v.failures++
+}
+
+// progress returns the newest revision, and the number of updates so far.
+func (v *inventory) progress() (revision int64, updates int) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return v.revision, v.updates
 }
 
 // objectWriter writes objects as kube-apiserver does: a transaction puts the key if its revision is

@@ -48,7 +48,7 @@ func kubernetesScenarios() []scenario {
 	for i := range all {
 		all[i].servers = kubernetesServers
 	}
-	return all
+	return append(all, scenario{name: "kubernetes-burst", title: "Kubernetes, a burst", servers: burstServers})
 }
 
 // The figures of a scenario with traffic. Its title is their group.
@@ -107,9 +107,12 @@ func (b *bench) measureCluster(ctx context.Context, round int, t *target, chosen
 
 	for i, s := range chosen {
 		b.logProgress("round %d of %d: %s", round+1, b.rounds, s.title)
-		if s.traffic.rate == 0 {
+		switch {
+		case s.servers == burstServers:
+			err = b.measureBurst(ctx, round, &s, c)
+		case s.traffic.rate == 0:
 			err = b.climbLadder(ctx, &s, c)
-		} else {
+		default:
 			err = b.measureTraffic(ctx, round, &s, c)
 		}
 		if err != nil {
@@ -166,11 +169,16 @@ func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *c
 		figures = append(figures, milliseconds(progressP99, &result.progress, 0.99),
 			milliseconds(listMedian, &result.lists, 0.5))
 	}
-	for _, f := range figures {
-		b.logProgress("  %s: %s: %s %s", t.subject, f.Name, measure.FormatNumber(f.Value), f.Unit)
-		b.report.Add(s.title, t.subject, f)
-	}
+	b.addFigures(s.title, t.subject, figures...)
 	return <-profiled
+}
+
+// addFigures logs the figures of a subject, and adds them to a group of the report.
+func (b *bench) addFigures(group, subject string, figures ...measure.Figure) {
+	for _, f := range figures {
+		b.logProgress("  %s: %s: %s %s", subject, f.Name, measure.FormatNumber(f.Value), f.Unit)
+		b.report.Add(group, subject, f)
+	}
 }
 
 // milliseconds returns a quantile of latencies as a figure.

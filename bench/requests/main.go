@@ -50,6 +50,8 @@ type options struct {
 	memoryPuts            int
 	pods                  int
 	trafficTime, stepTime time.Duration
+	burstRate             float64
+	slowReaders           int
 	serverArgs, args      string
 	address               string
 	dir                   string
@@ -65,6 +67,7 @@ func defaultOptions() options {
 		connections: 8, streams: 64, dataset: dataset{keys: 100_000, valueSize: 256},
 		unusedKeys: 300_000, unusedFor: 30 * time.Second, memoryPuts: 1_000_000,
 		pods: 20_000, trafficTime: 2 * compactionInterval, stepTime: 3 * time.Second,
+		burstRate: 8000, slowReaders: 3,
 	}
 	for _, s := range scenarios() {
 		if !s.servers.onSlowDisk {
@@ -98,6 +101,8 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.DurationVar(&o.trafficTime, "kubernetes-time", o.trafficTime,
 		"how long each of them is measured; a compaction runs once in every 10s")
 	f.DurationVar(&o.stepTime, "ladder-time", o.stepTime, "how long each rate of kubernetes-ladder is measured")
+	f.Float64Var(&o.burstRate, "burst-rate", o.burstRate, "updates a second that kubernetes-burst offers")
+	f.IntVar(&o.slowReaders, "slow-readers", o.slowReaders, "clients that read their watch slowly in kubernetes-burst")
 	f.StringVar(&o.serverArgs, "server-args", o.serverArgs, "further flags of our server, with spaces between them")
 	f.StringVar(&o.args, "args", o.args, "further flags of all servers, with spaces between them")
 	f.StringVar(&o.address, "address", o.address,
@@ -115,6 +120,7 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 
 func main() {
 	slowdisk.ExecLaunched()
+	runIfObserver()
 	o := defaultOptions()
 	o.registerFlags(flag.CommandLine)
 	flag.Parse()
@@ -157,6 +163,9 @@ func (o *options) validate() error {
 	}
 	if o.rounds < 1 || o.connections < 1 || o.streams < 1 || o.keys < 1 || o.unusedKeys < 1 || o.memoryPuts < 1 {
 		return errors.New("rounds, connections, streams, keys, cold keys and puts have to be at least 1")
+	}
+	if o.burstRate <= 0 {
+		return errors.New("the rate of the burst has to be above 0")
 	}
 	if least := podsPerNode * kubernetesServers.members; o.pods < least {
 		return fmt.Errorf("pods have to be at least %d", least)

@@ -39,6 +39,7 @@ func shortOptions(t *testing.T) options {
 
 func TestMain(m *testing.M) {
 	slowdisk.ExecLaunched()
+	runIfObserver()
 	os.Exit(m.Run())
 }
 
@@ -61,6 +62,8 @@ func TestRun(t *testing.T) {
 	for _, s := range kubernetesScenarios() {
 		names := []string{updateCPU, updateP99, eventP99, peakMemory, generatorCPU}
 		switch {
+		case s.name == "kubernetes-burst":
+			names = []string{burstWrites, eventP50, eventP99, canceledWatches, peakMemory, getP99, renewalP99}
 		case s.traffic.rate == 0:
 			names = []string{highestRate, "p99 at 1000 updates a second"}
 		case s.traffic.reads:

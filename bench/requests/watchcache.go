@@ -33,16 +33,19 @@ type watchCache struct {
 	eventDelays, progressDelays measure.Histogram
 }
 
+// newWatchRequest returns the request with which kube-apiserver watches a prefix.
+func newWatchRequest(prefix string, id, start int64) *pb.WatchRequest {
+	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
+		Key: []byte(prefix), RangeEnd: []byte(clientv3.GetPrefixRangeEnd(prefix)),
+		StartRevision: start, WatchId: id, PrevKv: true, ProgressNotify: true,
+	}}}
+}
+
 // startWatches creates the watches, which begin after a revision.
 func (w *watchCache) startWatches(l *load.Load, revision int64) error {
 	for i, prefix := range watchedPrefixes {
 		w.revisions[i] = revision
-		w.stream.Send(appendMessage(nil, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
-			CreateRequest: &pb.WatchCreateRequest{
-				Key: []byte(prefix), RangeEnd: []byte(clientv3.GetPrefixRangeEnd(prefix)),
-				StartRevision: revision + 1, WatchId: int64(i + 1), PrevKv: true, ProgressNotify: true,
-			},
-		}}))
+		w.stream.Send(appendMessage(nil, newWatchRequest(prefix, int64(i+1), revision+1)))
 		if err := l.Await(func() bool { return w.created > i }); err != nil {
 			return fmt.Errorf("watch %s: %w", prefix, err)
 		}

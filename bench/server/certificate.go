@@ -20,18 +20,25 @@ type Certificate struct {
 
 // NewCertificate creates a certificate in a directory.
 func NewCertificate(dir string) (*Certificate, error) {
-	c := &Certificate{Roots: x509.NewCertPool()}
+	c := &Certificate{}
 	var err error
 	if c.File, c.KeyFile, err = certs.GenerateSelfSigned(dir, []string{"127.0.0.1"}, 1, time.Now(),
 		zap.NewNop()); err != nil {
 		return nil, err
 	}
-	text, err := os.ReadFile(c.File)
+	c.Roots, err = ReadRoots(c.File)
+	return c, err
+}
+
+// ReadRoots returns the authorities in a file.
+func ReadRoots(path string) (*x509.CertPool, error) {
+	text, err := os.ReadFile(path)
 	if err != nil {
 		return nil, err
 	}
-	if !c.Roots.AppendCertsFromPEM(text) {
-		return nil, fmt.Errorf("%s has no certificate", c.File)
+	roots := x509.NewCertPool()
+	if !roots.AppendCertsFromPEM(text) {
+		return nil, fmt.Errorf("%s has no certificate", path)
 	}
-	return c, nil
+	return roots, nil
 }
