@@ -33,6 +33,11 @@ const (
 	// takes at most a fifth of the applier's time, and the checksum a fifth of the hasher's. If steps
 	// take long, because the processors or the engine are busy, the pauses grow with them.
 	pausePerWork = 4
+
+	// verifyInterval is the time after which a checksum reads all revisions from the engine again, to
+	// find damage in values that no client reads. That is each hourly compaction, and about every
+	// tenth of kube-apiserver.
+	verifyInterval = 50 * time.Minute
 )
 
 // pauseAfter returns the pause after a step. looked is the number of revisions and keys that the
@@ -250,10 +255,14 @@ func (r *remover) finishCompaction(revision int64) {
 }
 
 // hasher computes the checksum of a compaction from an engine snapshot while the applier removes
-// revisions. It reads the same data as etcd's compaction, and pauses like the remover.
+// revisions. The checksum equals that of etcd's compaction. The hasher pauses like the remover.
 type hasher struct {
 	state *state.State
 	pace  CompactionPace
+
+	// verified is the time at which a checksum last ignored the cached CRCs. At first it is the time
+	// of the start, when none are cached.
+	verified time.Time
 
 	// jobs holds the next job, and has capacity 1. Only the applier sends on it. At most one job is
 	// current, but an abandoned one may still be running.
@@ -275,7 +284,7 @@ type hashJob struct {
 }
 
 func newHasher(s *state.State, p CompactionPace) *hasher {
-	return &hasher{state: s, pace: p, jobs: make(chan *hashJob, 1)}
+	return &hasher{state: s, pace: p, verified: time.Now(), jobs: make(chan *hashJob, 1)}
 }
 
 // startJob queues a job for the hasher, and does not block. Only the applier calls it, after it has
@@ -319,6 +328,11 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, sum.Close()) }()
+
+	if time.Since(h.verified) >= verifyInterval {
+		sum.IgnoreCache()
+		h.verified = time.Now()
+	}
 
 	// sum reads from its own snapshot of the engine, so the applier may remove revisions now.
 	job.begun <- struct{}{}

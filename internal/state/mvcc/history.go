@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"hash"
 	"hash/crc32"
 	"slices"
 
@@ -196,7 +195,7 @@ type Hash struct {
 // more than others. So from the revisions up to compacted, the checksum includes only those that
 // are still the newest of their key at revision last. No member has removed these.
 type historyHasher struct {
-	crc             hash.Hash32
+	crc             uint32
 	root            *node
 	compacted, last int64
 
@@ -218,12 +217,11 @@ func (v *View) newHistoryHasher(
 	compacted, last int64, isKept func(*version) bool, survivesCompaction func(*item, Revision) bool,
 ) *historyHasher {
 	h := &historyHasher{
-		crc: crc32.New(castagnoli), root: v.root,
-		compacted: compacted, last: last, isKept: isKept, survivesCompaction: survivesCompaction,
+		root: v.root, compacted: compacted, last: last, isKept: isKept, survivesCompaction: survivesCompaction,
 	}
 
 	// The checksum begins with the name of etcd's bucket.
-	_, _ = h.crc.Write([]byte("key"))
+	h.crc = crc32.Checksum([]byte("key"), castagnoli)
 
 	// Set anyKept: search for a key whose newest version at revision last satisfies isKept. If
 	// there is none, the hasher selects revisions with survivesCompaction instead.
@@ -261,8 +259,8 @@ func (h *historyHasher) add(key, value []byte) (more bool, err error) {
 		}
 	}
 
-	_, _ = h.crc.Write(key)
-	_, _ = h.crc.Write(value)
+	h.crc = crc32.Update(h.crc, castagnoli, key)
+	h.crc = crc32.Update(h.crc, castagnoli, value)
 	return true, nil
 }
 
@@ -279,8 +277,17 @@ func (h *historyHasher) includesRevision(it *item, rev Revision) bool {
 	return ver != nil && ver.rev() == rev && h.isKept(ver)
 }
 
+// isLiveAt reports whether a read of the key at revision main returns rev. The item may be nil.
+func (it *item) isLiveAt(rev Revision, main int64) bool {
+	if it == nil {
+		return false
+	}
+	ver := it.liveAt(main)
+	return ver != nil && ver.rev() == rev
+}
+
 func (h *historyHasher) sum() Hash {
-	return Hash{Sum: h.crc.Sum32(), Compacted: h.compacted, Revision: h.last}
+	return Hash{Sum: h.crc, Compacted: h.compacted, Revision: h.last}
 }
 
 // HashByRev computes the checksum by which members compare their data, over the history up to a
@@ -320,13 +327,7 @@ func (v *View) hashUntil(checkCanceled func() error, revision int64) (Hash, erro
 	// requested revision, the checksum instead includes the puts that a read at the compacted
 	// revision returns (survivesCompaction). These are the rules of etcd, see historyHasher.
 	isKept := func(ver *version) bool { return !ver.tombstone() }
-	survivesCompaction := func(it *item, rev Revision) bool {
-		if it == nil {
-			return false
-		}
-		ver := it.liveAt(v.compacted)
-		return ver != nil && ver.rev() == rev
-	}
+	survivesCompaction := func(it *item, rev Revision) bool { return it.isLiveAt(rev, v.compacted) }
 	h := v.newHistoryHasher(v.compacted, revision, isKept, survivesCompaction)
 
 	var visitErr error
@@ -347,63 +348,3 @@ func (v *View) hashUntil(checkCanceled func() error, revision int64) (Hash, erro
 	}
 	return h.sum(), nil
 }
-
-// CompactionHash is the checksum of a compaction. It covers all revisions since the previous
-// compaction, and those that this compaction keeps of the older ones. It is computed in steps while
-// revisions are removed, from an engine snapshot that was taken before. Until Close it holds that
-// snapshot and the key index as it was then, which takes at most the memory of one more index. Only
-// one goroutine may use it.
-type CompactionHash struct {
-	h    *historyHasher
-	sn   engine.Snapshot
-	next []byte // the engine key at which AddRevisions continues
-}
-
-// NewCompactionHash begins the checksum of a compaction. It must be called on a view that knows of
-// the compaction, and before its first revision is removed. No later compaction may begin to remove
-// revisions before the checksum is complete.
-func (v *View) NewCompactionHash(c Compaction) (*CompactionHash, error) {
-	sn, err := v.eng.Snapshot()
-	if err != nil {
-		return nil, fmt.Errorf("mvcc: hash compaction %d: %w", c.Revision, err)
-	}
-	h := v.newHistoryHasher(c.Previous, c.Revision,
-		func(ver *version) bool { return !ver.tombstone() || ver.main == c.Revision },
-		func(*item, Revision) bool { return true })
-	return &CompactionHash{h: h, sn: sn}, nil
-}
-
-// hashStepBytes limits a step of a checksum if values are large. Reading and decompressing this
-// amount takes a few milliseconds.
-const hashStepBytes = 512 << 10
-
-// AddRevisions performs one step of the checksum. It scans the next limit revisions, or fewer if
-// they are large, and adds those that the checksum includes. It returns how many it has scanned,
-// and whether the checksum is complete.
-func (c *CompactionHash) AddRevisions(limit int) (scanned int, done bool, err error) {
-	var visitErr error
-	size := 0 // of the revisions that this call has scanned, in bytes
-	done = true
-	err = c.sn.Scan(c.next, engine.RevisionsEnd, false, func(key, value []byte) bool {
-		if scanned >= limit || size >= hashStepBytes {
-			c.next, done = bytes.Clone(key), false // the next call continues here
-			return false
-		}
-
-		scanned++
-		size += len(key) + len(value)
-		var more bool
-		more, visitErr = c.h.add(key, value)
-		return more && visitErr == nil
-	})
-	if err = errors.Join(err, visitErr); err != nil {
-		return 0, false, fmt.Errorf("mvcc: hash compaction %d: %w", c.h.last, err)
-	}
-	return scanned, done, nil
-}
-
-// Sum returns the checksum of the revisions that were added so far.
-func (c *CompactionHash) Sum() Hash { return c.h.sum() }
-
-// Close releases the engine snapshot.
-func (c *CompactionHash) Close() error { return c.sn.Close() }

@@ -91,7 +91,7 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	defer func() { err = errors.Join(err, sn.Close()) }()
 
 	// An empty store has revision 1.
-	s := &Store{eng: eng, values: &valueCache{}, extent: extent{current: 1}, noEvents: o.Unobserved}
+	s := &Store{eng: eng, values: &valueCache{}, sums: &sumCache{}, extent: extent{current: 1}, noEvents: o.Unobserved}
 	if !o.Unobserved {
 		s.retained.limits = defaultRootLimits()
 	}

@@ -76,6 +76,7 @@ type Store struct {
 	// hashComparable is Compaction.HashComparable of the compaction accepted last.
 	hashComparable bool
 
+	sums     *sumCache
 	removal  removal
 	retained retainedRoots
 	counters counters
@@ -175,7 +176,7 @@ func (s *Store) Publish() *View {
 	return &View{
 		eng: s.eng, values: s.values, root: s.tree.publish(), extent: s.extent,
 		roots: s.retained.roots, openChanges: s.retained.openChanges, rootBytes: s.retained.bytes,
-		addedBytes: s.addedBytes,
+		addedBytes: s.addedBytes, sums: s.sums,
 	}
 }
 
@@ -501,6 +502,7 @@ func (t *Txn) record(it *item, stored, event []byte, prev *version, tombstone bo
 	s.bytes += int64(len(key) + len(stored))
 	s.addedBytes += int64(len(key) + len(stored))
 	s.revisions++
+	s.cacheSum(it, t.rev, key, stored)
 	s.changedItems = append(s.changedItems, it)
 
 	sub := t.rev.Sub

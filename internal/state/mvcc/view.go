@@ -139,6 +139,7 @@ type RangeResult struct {
 type View struct {
 	eng    engine.Engine
 	values *valueCache
+	sums   *sumCache
 	root   *node
 	extent
 
