@@ -34,6 +34,11 @@ const (
 	// take long, because the processors or the engine are busy, the pauses grow with them.
 	pausePerWork = 4
 
+	// workPerWrite is how many revisions and keys a late compaction examines for each new revision.
+	// A new revision causes up to two such units of work, so the backlog shrinks at any rate of
+	// writes.
+	workPerWrite = 4
+
 	// verifyInterval is the time after which a checksum reads all revisions from the engine again, to
 	// find damage in values that no client reads. That is each hourly compaction, and about every
 	// tenth of kube-apiserver.
@@ -86,6 +91,10 @@ type remover struct {
 	removedCount int           // revisions removed so far
 	nextPause    time.Duration // the pause before the next step
 	hash         *mvcc.Hash    // nil until the hasher has computed it
+
+	// written is the result of countWritten after the last batch of entries. debt is the work that
+	// the next step must do regardless of the pace; see chargeWrites.
+	written, debt int64
 }
 
 // removalPhase is the state of a remover. A compaction passes through the phases in order, and then
@@ -132,9 +141,11 @@ func (r *remover) abandonCompaction() {
 }
 
 // startNext starts the next compaction whose log entry was applied, unless one is under way. The
-// removal itself begins when the hasher is ready; see hashBegun.
+// removal itself begins when the hasher is ready; see hashBegun. The applier calls startNext after
+// each batch of entries, so that a compaction under way learns of the writes.
 func (r *remover) startNext() {
 	if r.phase != removalIdle {
+		r.chargeWrites()
 		return
 	}
 	c, due := r.state.BeginRemoval()
@@ -142,6 +153,28 @@ func (r *remover) startNext() {
 		return
 	}
 	r.phase, r.job, r.began, r.removedCount, r.hash = removalWaiting, r.hasher.startJob(c), time.Now(), 0, nil
+	r.written, r.debt = r.countWritten(), 0
+}
+
+// countWritten returns a number that grows with each revision that is written during the current
+// compaction.
+func (r *remover) countWritten() int64 {
+	v := r.state.AcquireView()
+	defer v.Release()
+	return v.KV.RevisionCount() + int64(r.removedCount)
+}
+
+// chargeWrites makes the removal and the checksum keep pace with the writes if they are late, which
+// means that the next compaction waits for them. A busy applier can write thousands of revisions
+// between two steps, so at the usual pace old revisions would pile up until the quota is used up.
+func (r *remover) chargeWrites() {
+	before := r.written
+	r.written = r.countWritten()
+	if _, compacted := r.state.Revisions(); compacted > r.job.Revision {
+		work := workPerWrite * (r.written - before)
+		r.debt += work
+		r.job.debt.Add(work)
+	}
 }
 
 // resumeInterrupted continues a compaction that a stop or a crash interrupted.
@@ -172,9 +205,9 @@ func (r *remover) stepPause() time.Duration {
 
 // step removes the next batch of compacted revisions, and sets the pause before the following step.
 // A batch is pace.Batch units of work: each examined key and each removed revision counts as 1.
-// step stops early after maxStepTime, or if a reader still needs the revisions. Once nothing is
-// left to remove and the checksum is known, one last step records the compaction as complete and
-// starts the next one.
+// step stops early after maxStepTime, or if a reader still needs the revisions. A debt can make it
+// longer. Once nothing is left to remove and the checksum is known, one last step records the
+// compaction as complete and starts the next one.
 func (r *remover) step() error {
 	if !r.stepDue() {
 		return nil // the compaction was abandoned after this step was planned
@@ -197,15 +230,17 @@ func (r *remover) step() error {
 		work, removed int                 // units of work (each slice counts in full); revisions
 		result        state.RemovalResult // of the latest slice
 	)
-	for work < r.pace.Batch {
-		limit := min(sliceRevisions, r.pace.Batch-work)
+	debt := int(r.debt)
+	r.debt = 0 // also if a reader blocks the step, or one very long step would follow
+	for batch := max(r.pace.Batch, debt); work < batch; {
+		limit := min(sliceRevisions, batch-work)
 		var err error
 		if result, err = r.state.RemoveCompacted(limit, isLastStep); err != nil {
 			return err
 		}
 		work += limit
 		removed += result.Removed
-		if result.Empty || result.Blocked || time.Since(start) >= maxStepTime {
+		if result.Empty || result.Blocked || work >= debt && time.Since(start) >= maxStepTime {
 			break
 		}
 	}
@@ -215,6 +250,9 @@ func (r *remover) step() error {
 		r.nextPause = r.pace.Pause
 	} else {
 		r.nextPause = r.pace.pauseAfter(work, took)
+		if debt > sliceRevisions { // a pause would only make the next debt and its step larger
+			r.nextPause = 0
+		}
 		r.metrics.observeStep(removed, took)
 	}
 
@@ -281,6 +319,10 @@ type hashJob struct {
 	// abandoned is set by the applier when the state is replaced. The checksum is then useless, and
 	// the hasher ignores an error in computing it.
 	abandoned atomic.Bool
+
+	// debt is the number of revisions that the hasher must examine before its next pause, if it is
+	// positive; see remover.chargeWrites.
+	debt atomic.Int64
 }
 
 func newHasher(s *state.State, p CompactionPace) *hasher {
@@ -358,7 +400,12 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 			job.done <- sum.Sum()
 			return nil
 		}
-		timer.Reset(h.pace.pauseAfter(added, time.Since(began)))
+
+		pause := h.pace.pauseAfter(added, time.Since(began))
+		if job.debt.Load() > 0 && job.debt.Add(-int64(added)) > 0 {
+			pause = 0
+		}
+		timer.Reset(pause)
 	}
 }
 

@@ -85,3 +85,27 @@ func TestChecksumsFindDamage(t *testing.T) {
 		require.NotEqual(t, compact(sound), compact(damaged), "the cache has what was read")
 	})
 }
+
+// TestRemovalKeepsUp: the stored revisions stay bounded although each batch of writes adds five
+// times as many as a step at the usual pace removes.
+func TestRemovalKeepsUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const batchesPerCompaction, putsPerBatch = 10, 50
+		r := startRemover(t, CompactionPace{Batch: putsPerBatch / 5, Pause: defaultPause})
+		var puts []*pb.InternalRaftRequest
+		for i := range putsPerBatch {
+			puts = append(puts, put(fmt.Sprint(i), "v"))
+		}
+
+		for range 20 {
+			for range batchesPerCompaction {
+				applyAndStep(t, r, puts...)
+			}
+			v := r.state.AcquireView()
+			current, stored := v.KV.CurrentRevision(), v.KV.RevisionCount()
+			v.Release()
+			require.Less(t, stored, int64(3*batchesPerCompaction*putsPerBatch))
+			applyTo(t, r.state, compaction(current))
+		}
+	})
+}
