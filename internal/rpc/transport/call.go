@@ -187,11 +187,11 @@ func (s *serverStream) SendMsg(v any) error {
 		return nil
 	}
 
-	b, err := s.st.encodeMessage(v)
+	p, err := s.st.encodePiece(v)
 	if err != nil {
 		return err
 	}
-	return s.st.sendData(s.ctx, b)
+	return s.st.sendData(s.ctx, p)
 }
 
 // TrySend sends a message if that is possible without blocking. If it returns false, the caller

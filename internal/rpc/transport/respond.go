@@ -26,7 +26,7 @@ type outbox struct {
 
 	// pending is the data that waits for a flow-control window or for room in the output buffer, in
 	// order.
-	pending [][]byte
+	pending []piece
 
 	// parts encodes the rest of the message, which follows pending. It is nil unless the message is
 	// sent in parts.
@@ -57,6 +57,30 @@ type outbox struct {
 	// quotaFreed is signalled when pendingBytes falls to streamQuota or below. It is nil until a
 	// sender first has to wait.
 	quotaFreed chan struct{}
+}
+
+// piece is a part of the data that a stream has yet to send.
+type piece struct {
+	data []byte
+
+	// pooled is the buffer that holds data, if it returns to the pool as soon as data is sent.
+	// Otherwise it is nil.
+	pooled []byte
+}
+
+// encodePiece encodes a message of a stream like encodeMessage, but into a pooled buffer if its
+// size is known in advance. Events with large values then cause no garbage.
+func (st *stream) encodePiece(v any) (piece, error) {
+	raw, ok := v.(Marshaler)
+	if !ok || st.compressor != nil {
+		b, err := st.encodeMessage(v)
+		return piece{data: b}, err
+	}
+
+	n := raw.Size()
+	b := appendFramed(st.c.srv.buffers.get(prefixSize+n), raw, n)
+	st.c.srv.cfg.OnSent(n)
+	return piece{data: b, pooled: b}, nil
 }
 
 // encodeMessage encodes a message with its gRPC prefix. If the client uses compression, it
@@ -184,7 +208,7 @@ func (st *stream) respondLater(r queuedResponse) {
 		st.c.mu.out.queue.admitted += box.admittedBytes
 	}
 	box.parts = r.parts
-	st.queueData(r.data)
+	st.queueData(piece{data: r.data})
 
 	// queueData has counted only r.data. The bytes that are not encoded yet count as unsent too.
 	box.pendingBytes += int64(r.partsBytes)
@@ -278,9 +302,9 @@ func (st *stream) isInterleaved() bool {
 	return st.outbox.lastInPlace == o.bufferNumber() && !o.lastData.endsBuffer(st.id, len(o.buf))
 }
 
-// queueSmall encodes a message of n bytes at the end of outbox.pending, whose buffers are called
-// pieces. It does nothing and returns false if the pending data would exceed streamQuota bytes.
-// Called with the lock. The caller wakes the writer.
+// queueSmall encodes a message of n bytes at the end of outbox.pending. It does nothing and returns
+// false if the pending data would exceed streamQuota bytes. Called with the lock. The caller wakes
+// the writer.
 func (st *stream) queueSmall(raw Marshaler, n int) bool {
 	box := &st.outbox
 	size := n + prefixSize
@@ -289,14 +313,14 @@ func (st *stream) queueSmall(raw Marshaler, n int) bool {
 	}
 
 	last := len(box.pending) - 1
-	fitsLastPiece := last >= 0 && cap(box.pending[last])-len(box.pending[last]) >= size
+	fitsLastPiece := last >= 0 && cap(box.pending[last].data)-len(box.pending[last].data) >= size
 	if fitsLastPiece {
-		box.pending[last] = appendFramed(box.pending[last], raw, n)
+		box.pending[last].data = appendFramed(box.pending[last].data, raw, n)
 	} else {
 		// Begin a new piece. Its capacity is at least the size of all pending data, so that many
 		// messages take few allocations.
-		piece := make([]byte, 0, max(size, int(box.pendingBytes)))
-		box.pending = append(box.pending, appendFramed(piece, raw, n))
+		b := st.c.srv.buffers.get(max(size, int(box.pendingBytes)))
+		box.pending = append(box.pending, piece{data: appendFramed(b, raw, n), pooled: b})
 	}
 
 	// Count the new bytes, and add the stream to those that wait for their turn to send.
@@ -375,7 +399,7 @@ const (
 
 // encodeNextPart makes the next part of the message pending. Called with the lock.
 func (box *outbox) encodeNextPart() {
-	box.pending = append(box.pending[:0], box.parts.NextPart(box.pooled[:0]))
+	box.pending = append(box.pending[:0], piece{data: box.parts.NextPart(box.pooled[:0])})
 }
 
 // EncodesInParts reports whether a PartMarshaler is encoded in parts on this stream. Compressed
@@ -451,7 +475,6 @@ func (p *bufferPool) get(n int) []byte {
 func (p *bufferPool) put(b []byte) {
 	request.OverwriteBuffer(b[:cap(b)])
 	if n := cap(b); n >= smallestBuffer && n <= largestBuffer {
-		b = b[:0]
-		p[bits.Len(uint(n))-1-smallestShift].Put(&b)
+		p[bits.Len(uint(n))-1-smallestShift].Put(new(b[:0]))
 	}
 }

@@ -12,13 +12,13 @@ import (
 
 // queueData adds bytes to the data that the stream has to send, and queues the stream. Called with
 // the lock.
-func (st *stream) queueData(b []byte) {
-	if st.closed != nil || len(b) == 0 {
+func (st *stream) queueData(p piece) {
+	if st.closed != nil || len(p.data) == 0 {
 		return
 	}
-	st.outbox.pending = append(st.outbox.pending, b)
-	st.outbox.pendingBytes += int64(len(b))
-	st.c.mu.out.queue.held += int64(len(b))
+	st.outbox.pending = append(st.outbox.pending, p)
+	st.outbox.pendingBytes += int64(len(p.data))
+	st.c.mu.out.queue.held += int64(len(p.data))
 	st.enqueue()
 	st.c.responseReady()
 }
@@ -182,15 +182,16 @@ func (box *outbox) moveTo(o *output, n int) (endsSlice bool) {
 			box.encodeNextPart()
 		}
 
-		first := box.pending[0]
-		moved := first[:min(n, len(first))]
+		first := &box.pending[0]
+		moved := first.data[:min(n, len(first.data))]
 		o.buf = append(o.buf, moved...)
 		n -= len(moved)
-		box.pending[0] = first[len(moved):]
-		if len(box.pending[0]) > 0 {
+		first.data = first.data[len(moved):]
+		if len(first.data) > 0 {
 			return false // n is used up within this slice
 		}
-		box.pending[0] = nil
+		o.buffers.put(first.pooled)
+		*first = piece{}
 		box.pending = box.pending[1:]
 	}
 	return true
@@ -220,10 +221,10 @@ func (st *stream) discardQueued() {
 // sendData queues a message of a stream, and then blocks while more than streamQuota bytes of the
 // stream are unsent. If the stream is closed, the message is dropped and sendData returns an error.
 // It also returns an error if ctx ends during the wait, but the message then stays queued.
-func (st *stream) sendData(ctx context.Context, b []byte) error {
+func (st *stream) sendData(ctx context.Context, p piece) error {
 	c := st.c
 	c.mu.Lock()
-	st.queueData(b) // does nothing if the stream is closed, which the loop reports
+	st.queueData(p) // does nothing if the stream is closed, which the loop reports
 
 	for { // each iteration begins with the lock held
 		if err := st.closed; err != nil {
@@ -362,7 +363,7 @@ func (st *stream) respondEarly(early *earlyResponse) {
 		o.endFrame(at, 0)
 		st.outbox.headers = true
 		if st.request.method != http.MethodHead {
-			st.queueData([]byte(early.grpc.Message() + "\n"))
+			st.queueData(piece{data: []byte(early.grpc.Message() + "\n")})
 		}
 		st.finish(nil)
 		return

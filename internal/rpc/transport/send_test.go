@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"bytes"
 	"context"
 	"io"
 	"net"
@@ -134,6 +135,38 @@ func TestSendWithoutWindow(t *testing.T) {
 	require.True(t, ss.TrySend(inPlaceAnswer{m}))
 }
 
+// TestPooledPieces: a buffer is not reused while flow control holds back a part of its messages.
+func TestPooledPieces(t *testing.T) {
+	c := newConn(newFuzzed(t), &tape{}, nil, nil)
+	c.mu.out.window = 1 << 30
+	st := c.newStream(1, &requestHeader{grpc: true, contentType: grpcContentType}, false)
+	c.mu.streams[st.id] = st
+	ss := &serverStream{st: st, ctx: t.Context()}
+
+	var want, got []byte
+	sendAllBut := func(rest int64) {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		st.outbox.window = st.outbox.pendingBytes - rest
+		st.requeue()
+		c.fillOutput()
+	}
+	for i, size := range slices.Repeat([]int{20_000, 20_000, 300, 15_000, 15_000, 40_000}, 3) {
+		m := &testpb.SimpleResponse{Payload: &testpb.Payload{Body: bytes.Repeat([]byte{byte(i)}, size)}}
+		require.NoError(t, ss.SendMsg(inPlaceAnswer{m}))
+		want = append(want, framed(m)...)
+		sendAllBut(5000)
+	}
+	sendAllBut(0)
+
+	parse(t, c.mu.out.takeFrames(), func(f http2.Frame) {
+		if data, ok := f.(*http2.DataFrame); ok {
+			got = append(got, data.Data()...)
+		}
+	})
+	require.True(t, bytes.Equal(want, got))
+}
+
 // TestWaitingStreamsGoFirst: when the connection's window grows, streams that wait for it send
 // before responses to requests that arrive with the update.
 func TestWaitingStreamsGoFirst(t *testing.T) {
@@ -174,7 +207,7 @@ func TestTurnsOfStreams(t *testing.T) {
 		st := c.newStream(2*i+1, &requestHeader{grpc: true, contentType: grpcContentType}, false)
 		st.outbox.window = maxWindow
 		c.mu.streams[st.id] = st
-		st.queueData(make([]byte, 1<<20))
+		st.queueData(piece{data: make([]byte, 1<<20)})
 	}
 	var frames []byte
 	for range 50 {

@@ -293,7 +293,7 @@ func (w *webWriter) flush() error {
 	if w.isHead() {
 		return nil // the response to HEAD has no body, whatever the handler writes
 	}
-	return w.st.sendData(w.st.handler.ctx, b)
+	return w.st.sendData(w.st.handler.ctx, piece{data: b})
 }
 
 // finish sends the rest of the response when the handler has returned.
@@ -302,7 +302,7 @@ func (w *webWriter) finish() {
 	w.st.c.mu.Lock()
 	defer w.st.c.mu.Unlock()
 	if !w.isHead() {
-		w.st.queueData(w.buf)
+		w.st.queueData(piece{data: w.buf})
 	}
 	w.st.finish(nil)
 }
