@@ -27,10 +27,10 @@ func ReadHeap() Heap {
 	return Heap{Collections: sample[0].Value.Uint64(), Live: sample[1].Value.Uint64(), Limit: sample[2].Value.Uint64()}
 }
 
-// SetMinGarbage makes Go's garbage collector wait until there are this many bytes of garbage. By
-// default the collector starts when there is as much garbage as live memory. With a small store
-// under load, it would then run many times a second and take a third of the CPU time of a put. The
-// soft limit of Go's memory still takes precedence.
+// SetMinGarbage makes Go's garbage collector wait for a minimum of garbage: half the live memory,
+// but between low and high bytes. By default the collector starts when there is as much garbage as
+// live memory. With a small store under load, it would then run many times a second and take a
+// third of the CPU time of a put. The soft limit of Go's memory still takes precedence.
 //
 // With a large store, the garbage is at most maxPercent of the live memory. The cost of a
 // collection depends on the memory with pointers, and values have none. So the garbage is also
@@ -39,8 +39,8 @@ func ReadHeap() Heap {
 //
 // The setting holds until stop is called. It changes the whole process, so only the program's main
 // function and its commands should call SetMinGarbage.
-func SetMinGarbage(bytes int64) (stop func()) {
-	g := &gcTuner{least: uint64(bytes)}
+func SetMinGarbage(low, high int64) (stop func()) {
+	g := &gcTuner{low: uint64(low), high: uint64(high)}
 	g.adjustPercent()
 	return func() {
 		g.mu.Lock()
@@ -59,12 +59,15 @@ const (
 	// puts. That costs a microsecond per put. Most live memory of such a store is its key index.
 	maxPercent   = 100
 	maxScanShare = 2
+	// minGarbageShare: large values cause more garbage for each write than small ones, and they
+	// also take more live memory. So the minimum grows with the live memory.
+	minGarbageShare = 2
 )
 
 // gcTuner adjusts the garbage collector's percentage (GOGC) to the live memory after each
 // collection.
 type gcTuner struct {
-	least uint64 // the argument of SetMinGarbage
+	low, high uint64 // the arguments of SetMinGarbage
 
 	// mu is held while the percentage is set, so that no adjustment follows the stop.
 	mu struct {
@@ -94,7 +97,7 @@ func (g *gcTuner) adjustPercent() {
 	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"}}
 	metrics.Read(sample)
 	live, scanned := sample[0].Value.Uint64(), sample[1].Value.Uint64()
-	percent := gcPercentFor(g.least, live, scanned)
+	percent := gcPercentFor(g.low, g.high, live, scanned)
 
 	// Setting the percentage stops the program for a moment, so small changes are skipped.
 	if change := percent - g.mu.percent; max(change, -change) > g.mu.percent/minChangeShare {
@@ -108,11 +111,11 @@ func (g *gcTuner) adjustPercent() {
 const minLiveHeap = 4 << 20
 
 // gcPercentFor returns how much garbage there should be before the next collection, in percent of
-// the live memory. The garbage is at least least bytes. With more live memory, the result is
-// maxPercent, or less if only a small part of the live memory has pointers. scanned is the size of
-// that part.
-func gcPercentFor(least, live, scanned uint64) int {
+// the live memory. SetMinGarbage describes the rule. scanned is the size of the live memory that
+// has pointers.
+func gcPercentFor(low, high, live, scanned uint64) int {
 	live = max(live, minLiveHeap)
+	least := min(max(live/minGarbageShare, low), high)
 	garbage := max(least, min(live/100*maxPercent, maxScanShare*scanned))
 	return int(min(max(100*garbage/live, 1), math.MaxInt32))
 }
@@ -127,9 +130,8 @@ type Trimmer struct {
 	freeMemory func()
 
 	// Only Run's goroutine uses the following fields.
-	allocated   uint64 // heapUse.allocated at the last check
-	trimmedAt   uint64 // heapUse.allocated when memory was last returned
-	quietChecks int    // the number of successive checks at which little had been allocated
+	allocated uint64 // heapUse.allocated at the last check
+	trimmedAt uint64 // heapUse.allocated when memory was last returned
 }
 
 // heapUse is the state of Go's heap, in bytes.
@@ -140,14 +142,14 @@ type heapUse struct {
 }
 
 const (
-	checkInterval = time.Second
-	// A process is idle if it has allocated at most quietBytes before each of idleChecks successive
-	// checks. Some hundred requests allocate that much.
-	quietBytes = 1 << 20
-	idleChecks = 5
+	// A process is idle if it has allocated at most quietBytes within checkInterval. Some hundred
+	// requests a second allocate that much. The interval evens out periodic work, such as a backup.
+	checkInterval = 5 * time.Second
+	quietBytes    = 5 << 20
 	// minUnusedBytes is the minimum of unused memory for which a collection is worthwhile. With
 	// much live memory, a collection costs more, and the minimum is a quarter of the live memory.
-	minUnusedBytes = 24 << 20
+	// A member of a small Kubernetes cluster is then trimmed one to three times a minute.
+	minUnusedBytes = 6 << 20
 	minUnusedShare = 4
 )
 
@@ -173,16 +175,9 @@ func (t *Trimmer) Run(done <-chan struct{}) {
 func (t *Trimmer) check() {
 	use := t.readHeap()
 
-	// The process is idle if it has allocated little before each of idleChecks checks in a row.
 	allocatedSinceCheck := use.allocated - t.allocated
 	t.allocated = use.allocated
 	if allocatedSinceCheck > quietBytes {
-		t.quietChecks = 0
-		return
-	}
-
-	t.quietChecks++
-	if t.quietChecks < idleChecks {
 		return
 	}
 
@@ -196,7 +191,7 @@ func (t *Trimmer) check() {
 		return
 	}
 
-	t.trimmedAt, t.quietChecks = use.allocated, 0
+	t.trimmedAt = use.allocated
 	t.freeMemory()
 }
 

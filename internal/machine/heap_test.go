@@ -24,17 +24,21 @@ func TestReadHeap(t *testing.T) {
 }
 
 func TestGCPercentFor(t *testing.T) {
-	require.Equal(t, maxPercent, gcPercentFor(10, 1000<<20, 1<<30))
-	require.Equal(t, 400, gcPercentFor(4<<30, 1<<30, 1<<30))
-	require.Equal(t, 6400, gcPercentFor(256<<20, 0, 0), "before the first collection")
-	require.Equal(t, 10, gcPercentFor(10, 1000<<20, 50<<20), "most are values")
-	require.Equal(t, 1, gcPercentFor(0, 1<<40, 0))
+	require.Equal(t, maxPercent, gcPercentFor(10, 10, 1000<<20, 1<<30))
+	require.Equal(t, 400, gcPercentFor(4<<30, 4<<30, 1<<30, 1<<30))
+	require.Equal(t, 6400, gcPercentFor(256<<20, 512<<20, 0, 0), "before the first collection")
+	require.Equal(t, 10, gcPercentFor(10, 10, 1000<<20, 50<<20), "most are values")
+	require.Equal(t, 1, gcPercentFor(0, 0, 1<<40, 0))
+
+	require.Equal(t, 80, gcPercentFor(40<<20, 64<<20, 50<<20, 0), "the low minimum")
+	require.Equal(t, 50, gcPercentFor(40<<20, 64<<20, 100<<20, 0), "half the live memory")
+	require.Equal(t, 16, gcPercentFor(40<<20, 64<<20, 400<<20, 0), "the high minimum")
 }
 
 // TestSetMinGarbage: the size of the live memory after a collection decides how much garbage the
 // next collection waits for.
 func TestSetMinGarbage(t *testing.T) {
-	stop := SetMinGarbage(1 << 30)
+	stop := SetMinGarbage(1<<30, 1<<30)
 	defer stop()
 	percent := func() int {
 		p := debug.SetGCPercent(100)
@@ -50,7 +54,7 @@ func TestSetMinGarbage(t *testing.T) {
 	}, time.Minute, time.Millisecond)
 	runtime.KeepAlive(used)
 	stop()
-	stop = SetMinGarbage(1)
+	stop = SetMinGarbage(1, 1)
 	values := make([]byte, 256<<20)
 	require.Eventually(t, func() bool {
 		runtime.GC()
@@ -80,13 +84,13 @@ func TestTrimmer(t *testing.T) {
 	}
 	check(100, 10*mib)
 	require.Zero(t, freed, "under load")
-	check(idleChecks, 0)
+	check(1, 0)
 	require.Equal(t, 1, freed, "after a load")
 	check(100, 0)
 	require.Equal(t, 1, freed, "nothing is left to return")
-	check(20, mib/2)
+	check(5, mib)
 	require.Equal(t, 1, freed, "little is unused")
-	check(100, mib/2)
+	check(4, 3*mib)
 	require.Equal(t, 3, freed, "a light load leaves garbage too")
 
 	use.live, use.resident = 1000*mib, 1000*mib

@@ -450,7 +450,8 @@ func (s *Source) OpenForRestore(
 		return a, bar.Clear, nil // the user has decided how much memory the process may use
 	}
 	availableBytes := machine.ReadMemory(os.DirFS("/")).Available()
-	resetCollector := machine.SetMinGarbage(min(availableBytes/garbageShare, maxGarbage))
+	garbage := min(availableBytes/garbageShare, maxGarbage)
+	resetCollector := machine.SetMinGarbage(garbage, garbage)
 	return a, func() {
 		bar.Clear()
 		resetCollector()

@@ -298,7 +298,8 @@ func tuneMemory(cfg *config.Config, has machine.Memory, environ []string, lg *za
 	shares := machine.DivideMemory(cfg.MemoryBudget, has)
 	// GOGC is the operator's own setting for the collector, and has priority.
 	if command.Getenv(environ, "GOGC") == "" {
-		machine.SetMinGarbage(min(shares.Total/garbageShare, maxGarbage))
+		share := shares.Total / garbageShare
+		machine.SetMinGarbage(min(share, lowGarbage), min(share, highGarbage))
 	}
 	limit := memoryLimit(shares, cfg.StorageEngine, has, environ)
 	if limit == 0 {
@@ -330,9 +331,12 @@ const (
 	// collector would run all the time.
 	minMemoryLimit = 64 << 20
 	// garbageShare is the part of the memory budget that may always be garbage: an eighth, but at
-	// most maxGarbage bytes. With 100,000 keys the collector then runs once in 37,000 puts.
+	// most lowGarbage bytes with a small heap. With 100,000 keys the collector then runs once in
+	// 37,000 puts. A larger heap gets up to highGarbage bytes. With more, a member would need more
+	// memory than etcd under the traffic of Kubernetes.
 	garbageShare = 8
-	maxGarbage   = 40 << 20
+	lowGarbage   = 40 << 20
+	highGarbage  = 64 << 20
 )
 
 // memoryLimit returns the limit for Go's heap in bytes: the memory of the process without the part
