@@ -153,11 +153,11 @@ COMPAT_PART := '^Test(Random|HashKV|Compact|Defragment|WatchCompacted)$$'
 # Where `make bench` and `make bench-store` write their figures; empty is a file of each in OUT.
 JSON    ?=
 
-# A commit or a program that `make bench` measures too. In `make bench-pages` it is for the part kubernetes.
+# A commit or a program that `make bench` measures too. So do `make bench-large` and most parts of `make bench-pages`.
 BEFORE  ?=
 
 # The parts of `make bench-pages`, each with its file in docs/performance.
-PARTS   ?= kubernetes variants requests large
+PARTS   ?= kubernetes burst variants requests memory targets ordinary steady large
 
 ##@ Build and run
 
@@ -424,6 +424,7 @@ test-kubernetes: ## compares how the console decodes each kind of Kubernetes wit
 
 REQUESTS_BENCH = $(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd
 BEFORE_FLAG = $(if $(BEFORE),-before $(OUT)/bench-before)
+LARGE_BENCH = $(OUT)/bench-large -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd $(BEFORE_FLAG)
 
 bench-programs: ## only builds what `make bench`, `make bench-before` and `make bench-pages` run
 	@mkdir -p $(OUT)
@@ -432,24 +433,23 @@ bench-programs: ## only builds what `make bench`, `make bench-before` and `make 
 	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
 	$(if $(BEFORE),GO="$(GO)" tools/build-before.sh "$(BEFORE)" "$(PGO)" "$(abspath $(OUT))/bench-before")
 
-bench: bench-programs ## the traffic of Kubernetes and other requests to Dolmen and to etcd, in turns; about 45 minutes; ARGS="-help" lists its flags
+bench: bench-programs ## the traffic of Kubernetes and other requests to Dolmen and to etcd, in turns; about an hour; ARGS="-help" lists its flags
 	$(REQUESTS_BENCH) $(BEFORE_FLAG) -json $(or $(JSON),$(OUT)/bench-requests.json) $(ARGS)
 
-bench-before: ## most scenarios of `make bench` in turns with BEFORE, a commit or a program; marks losses of more than 10%; about 7 minutes
+bench-before: ## most scenarios of `make bench` in turns with BEFORE, a commit or a program; marks losses of more than 10%; about 10 minutes
 	@test -n "$(BEFORE)" || { echo "name a commit or a program, as in: make bench-before BEFORE=HEAD~1" >&2; exit 1; }
 	@$(MAKE) bench JSON=$(OUT)/bench-before.json ARGS="-subjects dolmen -rounds 4 -warm 200ms -time 1s -open 0 \
-		-scenarios put,get-serializable,get,get-token,txn,page,count,mixed,put-15k,get-80k,put-1x1,get-1x1,put-1x64,get-1x64,put-clientv3,get-clientv3,watch,watch-10,watch-clientv3,delete,keep-alive,grant,put-compaction,put-3,get-3,put-sync-5ms $(ARGS)"
+		-scenarios waiting,waiting-500,waiting-1500,put,get-serializable,get,get-token,txn,page,count,mixed,put-15k,get-80k,put-1x1,get-1x1,put-1x64,get-1x64,put-clientv3,get-clientv3,watch,watch-10,watch-clientv3,delete,keep-alive,grant,put-compaction,put-3,get-3,put-sync-5ms $(ARGS)"
 
 bench-store: ## storage of each engine against etcd's, as packages and as servers; ARGS="-help" lists its flags
 	@mkdir -p $(OUT)
 	cd bench && $(GO) build -tags "$$(../.ci/rocksdb)" -o ../$(OUT)/bench-store ./store
 	$(OUT)/bench-store -json $(or $(JSON),$(OUT)/bench-store.json) $(ARGS)
 
-bench-large: ## 6 GB in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 75 minutes and 45 GB of disk; ARGS="-help" lists its flags
-	@mkdir -p $(OUT)
-	cd bench && $(GO) build -o ../$(OUT)/bench-large ./large
-	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
-	$(OUT)/bench-large -dolmen $(OUT)/bench-dolmen -json $(or $(JSON),$(OUT)/bench-large.json) $(ARGS)
+bench-large: bench-programs ## 6 GB in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 75 minutes and 45 GB of disk; ARGS="-help" lists its flags
+	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large
+	@sync; sleep 2
+	$(LARGE_BENCH) -json $(or $(JSON),$(OUT)/bench-large.json) $(ARGS)
 
 bench-packages: ## every benchmark of the packages once, with allocations
 	$(GO) test -run '^$$' -bench . -benchmem -tags "$$(.ci/rocksdb)" ./...
@@ -476,17 +476,24 @@ bench-profiles: ## how our server's CPU time of a request divides among its part
 	@cat $(OUT)/parts.md
 
 # The commands of the parts of `make bench-pages`. docs/performance.md describes their durations.
-PART_kubernetes = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-500,kubernetes-1500 -rounds 4 -kubernetes-time 10s
-PART_variants = $(REQUESTS_BENCH) -scenarios kubernetes-uncompacted,kubernetes-reads,kubernetes-ladder -rounds 1 \
+PART_kubernetes = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-500,kubernetes-1500,waiting,waiting-500 -rounds 3 \
+	-kubernetes-time 10s -warm 200ms -time 700ms
+PART_burst = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-burst -rounds 1
+PART_variants = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-uncompacted,kubernetes-reads,kubernetes-ladder -rounds 1 \
 	-kubernetes-time 10s -ladder-time 2s
-PART_requests = $(REQUESTS_BENCH) -scenarios put,get,txn,page,put-1x1,watch,put-3,get-3,put-sync-5ms -rounds 3 -time 1500ms -open 0
-PART_large = $(OUT)/bench-large -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd -parts compare
+PART_requests = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios put,get,txn,page,put-1x1,watch,put-3,get-3,put-sync-5ms -rounds 3 \
+	-warm 200ms -time 1s -open 0
+PART_memory = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios memory,memory-3 -rounds 2 -memory-puts 100000
+PART_targets = $(REQUESTS_BENCH) -scenarios permissions,put-15k,get-80k -rounds 1 -time 3s -open 3s
+PART_ordinary = $(REQUESTS_BENCH) -scenarios kubernetes-ordinary -subjects etcd,dolmen,dolmen-backup -rounds 1 -kubernetes-time 30s
+PART_steady = $(REQUESTS_BENCH) -scenarios kubernetes-steady -rounds 1
+PART_large = $(LARGE_BENCH) -parts compare
 
 # A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
-bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; about 35 minutes
+bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; about 45 minutes
 	$(if $(filter large,$(PARTS)),cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large)
 	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 2; \
-		$(PART_$(part)) -json docs/performance/$(part).json || failed="$$failed $(part)";) \
+		$(PART_$(part)) -json docs/performance/$(part).json $(ARGS) || failed="$$failed $(part)";) \
 		$(MAKE) performance-page && [ -z "$$failed" ] || { echo "incomplete: $${failed:-the pages}" >&2; exit 1; }
 
 performance-page: ## the figures of docs/performance.md and the READMEs, from the reports below docs/performance

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/dolmen-io/dolmen/bench/measure"
@@ -17,6 +18,9 @@ const ours = "dolmen"
 // compare fills etcd and Dolmen in turns, and reports what that costs.
 func compare(ctx context.Context, out io.Writer, o options) error {
 	group := fmt.Sprintf("%g GB that no client reads", o.compareGB)
+	if o.before != "" {
+		o.subjects = append(slices.Clone(o.subjects), measure.Before)
+	}
 	r := measure.NewReport("large data", time.Now(), o.rounds, o.subjects...)
 	r.Command = fmt.Sprintf(`make bench-large ARGS="-parts=%s -compare-gb=%g -rounds=%d"`, comparePart, o.compareGB,
 		o.rounds)
@@ -29,7 +33,7 @@ func compare(ctx context.Context, out io.Writer, o options) error {
 		fmt.Fprintln(os.Stderr, "large:", err)
 	}
 
-	programs := map[string]string{measure.Reference: o.programs.Etcd, ours: o.programs.Dolmen}
+	programs := map[string]string{measure.Reference: o.programs.Etcd, ours: o.programs.Dolmen, measure.Before: o.before}
 	for round := range o.rounds {
 		for i := range r.Subjects {
 			subject := r.Subjects[(round+i)%len(r.Subjects)]

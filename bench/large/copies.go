@@ -23,6 +23,9 @@ const (
 
 	// pollInterval is the time between two checks whether the new member is up to date.
 	pollInterval = 50 * time.Millisecond
+
+	// joinLimit ends a run whose new member never gets its snapshot. That is 30 GB at 17 MB/s.
+	joinLimit = 30 * time.Minute
 )
 
 // saveSnapshot reads a snapshot as a backup does, and checks its size and checksum. It does not
@@ -108,6 +111,8 @@ func (s *store) writeUntil(ctx context.Context, stop <-chan struct{}) error {
 
 // awaitLearner waits until a learner has the revision that the leader had at the check before.
 func (s *store) awaitLearner(ctx context.Context, learner *server.Server, conn *grpc.ClientConn) error {
+	ctx, cancel := context.WithTimeout(ctx, joinLimit)
+	defer cancel()
 	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
 	for {

@@ -105,6 +105,8 @@ func measureLife(ctx context.Context, o options, gb, copyGB float64) (_ []step, 
 		if err = work(); err != nil {
 			err = fmt.Errorf("%s: %w", st.name, err)
 		}
+		// A later failure must not lose these figures.
+		fmt.Fprintf(os.Stderr, "  %.2f s, %.0f MiB, %.2f GB\n", st.took.Seconds(), st.memory/(1<<20), st.disk/1e9)
 	}
 	observe := func(st *step, work func() error) {
 		do(st, func() error { return st.observe(s.DataDir, s.Pid(), work) })

@@ -33,7 +33,7 @@ type options struct {
 	compareGB, growthGB, copyGB float64
 	rounds                      int
 	programs                    server.Programs
-	dir, json                   string
+	before, dir, json           string
 }
 
 func main() {
@@ -41,6 +41,7 @@ func main() {
 	flag.Var(&o.parts, "parts", "the parts to run")
 	flag.Float64Var(&o.compareGB, "compare-gb", 6, "compare: the size of the data")
 	flag.Var(&o.subjects, "subjects", "compare: the servers to measure")
+	flag.StringVar(&o.before, "before", "", "compare: a program of an earlier version of ours, which is measured too")
 	flag.IntVar(&o.rounds, "rounds", 4, "compare: the number of rounds")
 	flag.StringVar(&o.json, "json", "", "compare: the file that gets the report")
 	flag.Float64Var(&o.growthGB, "gb", 30, "growth: the size of the data")

@@ -388,3 +388,23 @@ func TestPool(t *testing.T) {
 		require.ErrorIs(t, err, failure)
 	}
 }
+
+// tolerantCaller counts its failures.
+type tolerantCaller struct {
+	*echoCaller
+	failures int
+}
+
+func (c *tolerantCaller) RecordFailure() { c.failures++ }
+
+// Requests without a free caller are shed, and the failure of a tolerant caller does not end a run.
+func TestOverload(t *testing.T) {
+	_, address := serve(t, &service{fails: errors.New("timed out")})
+	caller := &tolerantCaller{echoCaller: newEcho(t, 1, unlimited)}
+	l := dial(t, Config{Addresses: []string{address}, Sheds: true}, 1, 1, func() Caller { return caller })
+	for run := range 2 {
+		_, err := l.Run(leastInterval, 10/leastInterval.Seconds()) // ten requests at once
+		require.NoError(t, err)
+		require.Equal(t, run+1, caller.failures)
+	}
+}

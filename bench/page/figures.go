@@ -23,6 +23,8 @@ type figure struct {
 	headline bool
 	// ofGenerator is set if the figure describes the load generator, and not the servers.
 	ofGenerator bool
+	// withBackup is set if Dolmen's value is that with a continuous backup.
+	withBackup bool
 }
 
 // table is a table of docs/performance.md.
@@ -38,11 +40,16 @@ func tables() []table {
 	kubernetes := text{"Kubernetes, ", "Kubernetes，"}
 	return []table{
 		{"kubernetes", kubernetes, slices.Concat(updateFigures("500"), updateFigures("1,500"))},
+		{"steady", kubernetes, steadyFigures()},
+		{"burst", text{"Kubernetes, a burst: ", "Kubernetes，突发写入："}, burstFigures()},
+		{"ordinary", text{"Kubernetes, 30 nodes: ", "Kubernetes，30 个节点："}, ordinaryFigures()},
 		{"variants", kubernetes, variantFigures()},
 		{"ladder", kubernetes, ladderFigures()},
+		{"waiting", text{"three members: ", "三个成员："}, waitingFigures()},
 		{"large", text{"6 GB of objects: ", "6 GB 对象："}, largeFigures()},
 		{"throughput", text{"full load: ", "满负载："}, throughputFigures()},
 		{"cost", text{"full load: ", "满负载："}, costFigures()},
+		{"memory", text{"full load: ", "满负载："}, memoryFigures()},
 	}
 }
 
@@ -83,15 +90,63 @@ func updateFigures(rate string) []figure {
 
 func variantFigures() []figure {
 	const group = "Kubernetes, 500 updates a second, "
-	all := slices.Concat(
+	return withoutHeadlines(
 		groupFigures(group+"no compactions", text{"no compactions: ", "不压缩历史版本："}, updateCPU, updateP99, eventP99),
 		groupFigures(group+"lists and progress requests", text{"with reads: ", "同时读取："}, updateP99,
 			quantity{name: "p99 of a progress answer", label: text{"p99 of a progress answer", "进度响应延迟的 p99"}},
 			quantity{name: "median of a list", label: text{"p50 of a list", "列表耗时的 p50"}}))
+}
+
+// withoutHeadlines joins figures, which the READMEs show only where Dolmen is no better.
+func withoutHeadlines(figures ...[]figure) []figure {
+	all := slices.Concat(figures...)
 	for i := range all {
 		all[i].headline = false
 	}
 	return all
+}
+
+func steadyFigures() []figure {
+	return withoutHeadlines(groupFigures("Kubernetes, 500 updates a second, steady state",
+		text{"steady state: ", "稳态："}, updateCPU, updateP50, updateP99, eventP99, peak))
+}
+
+func burstFigures() []figure {
+	return groupFigures("Kubernetes, a burst", text{},
+		quantity{"writes", text{"updates", "更新"}, true},
+		quantity{"failed writes", text{"failed updates", "失败的更新"}, false},
+		quantity{"p50 of an event's delay", text{"p50 of an event", "事件延迟的 p50"}, false},
+		quantity{eventP99.name, eventP99.label, true},
+		quantity{"canceled watches of prompt readers", text{"canceled watches, of 6", "被取消的监听（共 6 个）"}, false},
+		quantity{peak.name, peak.label, false},
+		quantity{"p99 of a serializable get", text{"p99 of a serializable get", "串行化读延迟的 p99"}, false},
+		quantity{"p99 of a linearizable get", text{"p99 of a linearizable get", "线性一致性读延迟的 p99"}, false},
+		quantity{"p99 of a lease's renewal", text{"p99 of a lease's renewal", "租约续期延迟的 p99"}, false},
+		quantity{"failed gets, renewals and compactions", text{"other failed requests", "其他失败的请求"}, false})
+}
+
+func ordinaryFigures() []figure {
+	const group = "Kubernetes, an ordinary cluster"
+	cpu := quantity{"CPU time of all members in a second", text{"CPU time in a second", "每秒的 CPU 时间"}, false}
+	memory := quantity{"memory of a member at the end", text{"memory of a member", "单个成员的内存"}, false}
+	getP50 := quantity{"p50 of a linearizable get", text{"p50 of a get", "读延迟的 p50"}, false}
+
+	archived := groupFigures(group, text{"Dolmen with a backup: ", "Dolmen 启用备份："}, cpu, memory, updateP50)
+	for i := range archived {
+		archived[i].withBackup = true
+	}
+	return withoutHeadlines(groupFigures(group, text{}, cpu, memory, updateP50, updateP99, getP50), archived)
+}
+
+func waitingFigures() []figure {
+	var puts []quantity
+	for _, clients := range []string{"1", "2", "4", "16"} {
+		name := "puts, " + clients + " in flight"
+		puts = append(puts, quantity{name: name, label: text{name, "写入（并发数 " + clients + "）"}})
+	}
+	beside := text{"beside 500 updates/s: ", "同时每秒 500 次更新："}
+	return slices.Concat(groupFigures("waiting clients", text{}, puts...),
+		groupFigures("waiting clients beside 500 updates a second", beside, puts...))
 }
 
 func ladderFigures() (all []figure) {
@@ -136,11 +191,12 @@ func throughputFigures() []figure {
 }
 
 func costFigures() []figure {
-	all := slices.Concat(
-		groupFigures("server's CPU", text{"CPU time of ", "CPU 时间，"}, put, get, txn, page, put3, get3),
-		groupFigures("memory", text{"memory after ", "内存，"}, put, put3))
-	for i := range all {
-		all[i].headline = false
-	}
-	return all
+	return withoutHeadlines(
+		groupFigures("server's CPU", text{"CPU time of ", "CPU 时间，"}, put, get, txn, page, put3, get3))
+}
+
+func memoryFigures() []figure {
+	return groupFigures("resident memory", text{"memory after 100,000 puts", "100,000 次写入后的内存"},
+		quantity{name: "after 100000 puts"},
+		quantity{name: "after 100000 puts, 3 members", label: text{", three members", "（三个成员）"}})
 }

@@ -48,6 +48,12 @@ func sampleReport() *measure.Report {
 		r.Add("requests", ours, measure.Figure{Name: name, Value: value})
 	}
 	r.Add("Kubernetes, rising rates", ours, measure.Figure{Name: "p99 at 8000 updates a second", Unit: "ms", Value: 9})
+	r.Add("p99", ours, measure.Figure{Name: "15,000 puts a second", Unit: "us", Value: 7100})
+	r.Add("requests", ours, measure.Figure{Name: "checks of permissions", Unit: "/s", HigherIsBetter: true, Value: 2e5})
+	for subject, value := range map[string]float64{measure.Reference: 6, ours: 2, "dolmen-backup": 3} {
+		r.Add("Kubernetes, an ordinary cluster", subject,
+			measure.Figure{Name: updateP50.name, Unit: "ms", Value: value})
+	}
 	return r
 }
 
@@ -60,6 +66,12 @@ func TestInsertFigures(t *testing.T) {
 			"| full load: transactions that update a key | 1,000/s | 900/s | 0.90 |\n",
 		"ladder": "| one round | etcd | Dolmen | ratio |\n" + alignments +
 			"| p99 at 8,000 updates/s | - | 9.00 ms | - |\n",
+		"ordinary": "| one round | etcd | Dolmen | ratio |\n" + alignments +
+			"| p50 of an update | 6.00 ms | 2.00 ms | 3.0 |\n" +
+			"| Dolmen with a backup: p50 of an update | 6.00 ms | 3.00 ms | 2.0 |\n",
+		"targets": "| | etcd | Dolmen | target |\n" + alignments +
+			"| p99 at 15,000 puts/s | - | 7,100 us | 7,000 us: **not met** |\n" +
+			"| checks of permissions at full load | - | 200,000/s | 150,000/s: met |\n",
 		"large": "`make bench-pages` measures these figures.\n",
 	} {
 		before, after := "# Title\n"+beginMark+name+markEnd, endMark+"Text.\n"

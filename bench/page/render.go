@@ -12,6 +12,14 @@ import (
 // ours is the name of Dolmen among the subjects.
 const ours = "dolmen"
 
+// subject returns the subject whose values stand in Dolmen's column.
+func (f figure) subject() string {
+	if f.withBackup {
+		return ours + "-backup"
+	}
+	return ours
+}
+
 // noBetter is the ratio below which the READMEs show a figure, even if it is no headline. Smaller
 // differences are noise.
 const noBetter = 1.1
@@ -34,6 +42,8 @@ func (all reports) render(name string, lang language) (string, error) {
 	switch name {
 	case "setup":
 		return describeSetup(all[0]), nil
+	case "targets":
+		return all.renderTargets(), nil
 	case "summary":
 		return all.renderSummary(lang), nil
 	}
@@ -53,6 +63,9 @@ func describeSetup(r *measure.Report) string {
 
 const alignments = "|---|--:|--:|--:|\n"
 
+// notMeasured stands in the place of a table without figures.
+const notMeasured = "`make bench-pages` measures these figures.\n"
+
 // renderTable returns a table of docs/performance.md.
 func (all reports) renderTable(t table) string {
 	var rows string
@@ -65,7 +78,7 @@ func (all reports) renderTable(t table) string {
 	}
 	switch rounds {
 	case 0:
-		return "`make bench-pages` measures these figures.\n"
+		return notMeasured
 	case 1:
 		return "| one round | etcd | Dolmen | ratio |\n" + alignments + rows
 	}
@@ -82,7 +95,7 @@ func (all reports) renderSummary(lang language) string {
 			if row == nil || f.ofGenerator {
 				continue
 			}
-			if ratio, ok := row.Ratio(ours); f.headline || ok && ratio < noBetter {
+			if ratio, ok := row.Ratio(f.subject()); f.headline || ok && ratio < noBetter {
 				summary += formatRow(t.subject[lang]+f.label[lang], f, row)
 			}
 		}
@@ -92,20 +105,27 @@ func (all reports) renderSummary(lang language) string {
 
 // formatRow returns a line of a table.
 func formatRow(label string, f figure, row *measure.Row) string {
-	cells := []string{label, "-", "-", "-"}
-	for i, subject := range []string{measure.Reference, ours} {
-		if median, ok := row.Median(subject); ok {
-			cells[1+i] = formatDigits(median, 3) + formatUnit(row.Unit)
-		}
-	}
-	if ratio, ok := row.Ratio(ours); ok && !f.ofGenerator {
+	cells := []string{label, formatMedian(row, measure.Reference), formatMedian(row, f.subject()), "-"}
+	if ratio, ok := row.Ratio(f.subject()); ok && !f.ofGenerator {
 		cells[3] = formatDigits(ratio, 2)
 	}
 	return "| " + strings.Join(cells, " | ") + " |\n"
 }
 
+// formatMedian returns the median of a subject with its unit.
+func formatMedian(row *measure.Row, subject string) string {
+	median, ok := row.Median(subject)
+	switch {
+	case !ok:
+		return "-"
+	case row.Unit == "" && median < 100: // a count needs no decimal zeros
+		return fmt.Sprint(median)
+	}
+	return formatDigits(median, 3) + formatUnit(row.Unit)
+}
+
 func formatUnit(unit string) string {
-	if unit == "/s" || unit == "%" {
+	if unit == "" || unit == "/s" || unit == "%" {
 		return unit
 	}
 	return " " + unit

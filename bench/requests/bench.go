@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -56,10 +57,12 @@ func (b *bench) run(ctx context.Context) error {
 		for _, kind := range []serverKind{
 			kubernetesServers,
 			burstServers,
+			ordinaryServers,
 			{},
 			{audit: "drop"},
 			{audit: "block"},
 			{alone: true},
+			{members: 3, alone: true},
 			{members: 3},
 			{onSlowDisk: true},
 		} {
@@ -145,7 +148,7 @@ func subjectOrder(subjects []string, round int) []string {
 
 // serverCommand returns the program of a target and its flags, except those for addresses.
 func (b *bench) serverCommand(t *target, kind serverKind) (binary string, args []string) {
-	args = append(strings.Fields(serverFlags), strings.Fields(b.args)...)
+	args = slices.Concat(strings.Fields(serverFlags), strings.Fields(kind.flag), strings.Fields(b.args))
 	if b.profile != "" {
 		args = append(args, "--enable-pprof")
 	}
@@ -234,6 +237,7 @@ func (b *bench) measureScenario(ctx context.Context, round int, s *scenario, tar
 			rate = latencyRateShare * answered
 		}
 	}
+	rate = cmp.Or(s.latencyRate, rate)
 	for _, r := range all {
 		if rate == 0 || b.openTime == 0 || s.rate > 0 || s.servers.alone {
 			break

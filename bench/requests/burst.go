@@ -44,6 +44,7 @@ const (
 	failedProbes    = "failed gets, renewals and compactions"
 	eventP50        = "p50 of an event's delay"
 	canceledWatches = "canceled watches of prompt readers"
+	pollP99         = "p99 of a serializable get"
 	getP99          = "p99 of a linearizable get"
 	renewalP99      = "p99 of a lease's renewal"
 )
@@ -104,6 +105,7 @@ func (b *bench) measureBurst(ctx context.Context, round int, s *scenario, c *con
 		measure.Figure{Name: eventP99, Unit: "ms", Value: seen.P99, Target: 3},
 		measure.Figure{Name: canceledWatches, Value: float64(seen.Canceled)},
 		measure.Figure{Name: peakMemory, Unit: "MiB", Value: peak / (1 << 20), Target: 1},
+		measure.Figure{Name: pollP99, Unit: "ms", Value: seen.PollP99},
 		milliseconds(getP99, &r.gets.Latencies, 0.99),
 		milliseconds(renewalP99, &r.renewals.Latencies, 0.99),
 		measure.Figure{Name: failedProbes, Value: float64(r.failedProbes.Load())})
@@ -111,19 +113,16 @@ func (b *bench) measureBurst(ctx context.Context, round int, s *scenario, c *con
 }
 
 // connectBurst replaces the clients and their watches by the writers of a burst.
-func (c *controlPlane) connectBurst(ctx context.Context) (err error) {
+func (c *controlPlane) connectBurst(ctx context.Context) error {
 	inFlight := min(burstInFlight, len(c.objects.pods.all))
 	config := c.configureClients(inFlight/len(c.target.servers), c.objects.nextUpdate)
-	config.Independent, config.Sheds, config.Refusable = true, true, nil
+	config.Sheds, config.Refusable = true, nil
 	for _, writers := range config.Callers {
 		for i, w := range writers {
 			writers[i] = burstWriter{w.(*objectWriter)}
 		}
 	}
-
-	closed := c.updates.Close()
-	c.updates, err = load.Dial(ctx, config)
-	return errors.Join(closed, err)
+	return c.replaceClients(ctx, config)
 }
 
 // runBurst offers updates at a rate. Meanwhile it compacts, reads a key and renews a lease.

@@ -18,6 +18,8 @@ import (
 const (
 	// compactionInterval is a thirtieth of kube-apiserver's, so that a short run has a compaction.
 	compactionInterval = 10 * time.Second
+	// steadyCompactions is the number of compactions in the steady state.
+	steadyCompactions = 3
 	// progressInterval is how often kube-apiserver requests progress while a read waits.
 	progressInterval = 100 * time.Millisecond
 	// listInterval is the time between two lists of a namespace.
@@ -102,6 +104,15 @@ func (c *controlPlane) configureClients(callers int, next func() *object) load.C
 	return config
 }
 
+// replaceClients closes the clients and their watches, and connects independent ones without
+// watches. The method run must not be called afterwards.
+func (c *controlPlane) replaceClients(ctx context.Context, config load.Config) (err error) {
+	closed := c.updates.Close()
+	config.Independent = true
+	c.updates, err = load.Dial(ctx, config)
+	return errors.Join(closed, err)
+}
+
 // createObjects creates each object with a transaction of its own. Large transactions would inflate
 // the memory of the members, which keep a number of entries of the raft log.
 func (c *controlPlane) createObjects(ctx context.Context) error {
@@ -131,9 +142,13 @@ func (c *controlPlane) close() (err error) {
 func (c *controlPlane) run(ctx context.Context, long time.Duration, t traffic) (*trafficResult, error) {
 	r := &trafficResult{}
 	var chores []chore
-	if t.compacts { // early, so that the run includes the work that follows the response
-		chores = append(chores, chore{min(long, compactionInterval) / 5, compactionInterval,
-			func(time.Time) error { return c.compact(ctx) }})
+	compact := func(time.Time) error { return c.compact(ctx) }
+	switch {
+	case t.steady: // late, so that the run removes about as many revisions as it writes
+		interval := long / steadyCompactions
+		chores = append(chores, chore{interval * 9 / 10, interval, compact})
+	case t.compacts: // early, so that the run includes the work that follows the response
+		chores = append(chores, chore{min(long, compactionInterval) / 5, compactionInterval, compact})
 	}
 	if t.reads {
 		chores = append(chores, chore{0, listInterval, func(due time.Time) error {

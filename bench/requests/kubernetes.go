@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,15 +14,17 @@ import (
 // traffic describes a scenario with the traffic of Kubernetes. Three members have TLS, also between
 // them. Each has one client, which updates objects and watches all of them.
 type traffic struct {
-	// rate is the number of updates a second; 0 means each rate of the ladder.
+	// rate is the number of updates a second.
 	rate float64
 	// compacts is set if a compaction runs every compactionInterval.
 	compacts bool
+	// steady is set if the run is long, and has steadyCompactions compactions.
+	steady bool
 	// reads is set if the clients also list pods and request progress.
 	reads bool
 }
 
-// kubernetesServers are the servers of all scenarios with traffic.
+// kubernetesServers are the servers that most scenarios with traffic share.
 var kubernetesServers = serverKind{members: 3, kubernetes: true}
 
 func kubernetesScenarios() []scenario {
@@ -42,13 +45,35 @@ func kubernetesScenarios() []scenario {
 			name: "kubernetes-reads", title: "Kubernetes, 500 updates a second, lists and progress requests",
 			traffic: traffic{rate: 500, compacts: true, reads: true},
 		},
-		// It comes last, because it overloads the servers.
-		{name: "kubernetes-ladder", title: "Kubernetes, rising rates"},
+		{
+			name: "kubernetes-steady", title: "Kubernetes, 500 updates a second, steady state",
+			traffic: traffic{rate: 500, steady: true},
+		},
+		{name: "waiting", title: "waiting clients", measure: (*bench).measureWaiting},
+		{
+			name: "waiting-500", title: "waiting clients beside 500 updates a second",
+			traffic: traffic{rate: 500}, measure: (*bench).measureWaiting,
+		},
+		{
+			name: "waiting-1500", title: "waiting clients beside 1,500 updates a second",
+			traffic: traffic{rate: 1500}, measure: (*bench).measureWaiting,
+		},
+		// It comes last on its servers, because it overloads them.
+		{name: "kubernetes-ladder", title: "Kubernetes, rising rates", measure: (*bench).climbLadder},
+		{name: "kubernetes-burst", title: "Kubernetes, a burst", servers: burstServers, measure: (*bench).measureBurst},
+		{
+			name: "kubernetes-ordinary", title: "Kubernetes, an ordinary cluster",
+			servers: ordinaryServers, measure: (*bench).measureOrdinary,
+		},
 	}
 	for i := range all {
-		all[i].servers = kubernetesServers
+		s := &all[i]
+		s.servers = cmp.Or(s.servers, kubernetesServers)
+		if s.measure == nil {
+			s.measure = (*bench).measureTraffic
+		}
 	}
-	return append(all, scenario{name: "kubernetes-burst", title: "Kubernetes, a burst", servers: burstServers})
+	return all
 }
 
 // The figures of a scenario with traffic. Its title is their group.
@@ -77,7 +102,7 @@ const givesUp = time.Second
 func (b *bench) runKubernetes(ctx context.Context, round int, chosen []scenario) {
 	for _, subject := range subjectOrder(b.subjects, round) {
 		for left := chosen; len(left) > 0 && ctx.Err() == nil; {
-			b.logProgress("round %d of %d: start %s with %d pods", round+1, b.rounds, subject, b.pods)
+			b.logProgress("round %d of %d: start and fill %s", round+1, b.rounds, subject)
 			t := &target{subject: subject, certificate: b.certificate}
 			done, err := b.measureCluster(ctx, round, t, left)
 			if err != nil {
@@ -93,10 +118,11 @@ func (b *bench) runKubernetes(ctx context.Context, round int, chosen []scenario)
 // measureCluster starts and fills the servers of a target, and runs the scenarios on them until one
 // fails. It returns the number of those that have succeeded.
 func (b *bench) measureCluster(ctx context.Context, round int, t *target, chosen []scenario) (done int, err error) {
-	if err := b.startServers(ctx, t, kubernetesServers); err != nil {
+	kind := chosen[0].servers
+	if err := b.startServers(ctx, t, kind); err != nil {
 		return 0, err
 	}
-	c, err := newControlPlane(ctx, t, b.pods)
+	c, err := newControlPlane(ctx, t, cmp.Or(kind.pods, b.pods))
 	if err != nil {
 		return 0, err
 	}
@@ -107,15 +133,7 @@ func (b *bench) measureCluster(ctx context.Context, round int, t *target, chosen
 
 	for i, s := range chosen {
 		b.logProgress("round %d of %d: %s", round+1, b.rounds, s.title)
-		switch {
-		case s.servers == burstServers:
-			err = b.measureBurst(ctx, round, &s, c)
-		case s.traffic.rate == 0:
-			err = b.climbLadder(ctx, &s, c)
-		default:
-			err = b.measureTraffic(ctx, round, &s, c)
-		}
-		if err != nil {
+		if err := s.measure(b, ctx, round, &s, c); err != nil {
 			return i, err
 		}
 	}
@@ -124,7 +142,10 @@ func (b *bench) measureCluster(ctx context.Context, round int, t *target, chosen
 
 // measureTraffic runs a scenario with a fixed rate, and adds its figures to the report.
 func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *controlPlane) error {
-	t := c.target
+	t, long := c.target, b.trafficTime
+	if s.traffic.steady {
+		long = b.steadyTime
+	}
 	if _, err := c.run(ctx, b.warm, traffic{rate: s.traffic.rate}); err != nil {
 		return err
 	}
@@ -132,12 +153,12 @@ func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *c
 	if err := t.resetPeakMemory(); err != nil {
 		return err
 	}
-	profiled := b.startProfile(ctx, s, round, t, b.trafficTime)
+	profiled := b.startProfile(ctx, s, round, t, long)
 	before, err := t.cpuUsed()
 	if err != nil {
 		return err
 	}
-	result, err := c.run(ctx, b.trafficTime, s.traffic)
+	result, err := c.run(ctx, long, s.traffic)
 	if err != nil {
 		return err
 	}
@@ -187,7 +208,7 @@ func milliseconds(name string, latencies *measure.Histogram, q float64) measure.
 }
 
 // climbLadder measures the p99 of updates at each rate of the ladder, until the servers give up.
-func (b *bench) climbLadder(ctx context.Context, s *scenario, c *controlPlane) error {
+func (b *bench) climbLadder(ctx context.Context, _ int, s *scenario, c *controlPlane) error {
 	subject, highest, share := c.target.subject, 0., 0.
 	for _, rate := range ladder {
 		began, used := time.Now(), measure.SelfCPU()

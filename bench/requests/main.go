@@ -50,6 +50,7 @@ type options struct {
 	memoryPuts            int
 	pods                  int
 	trafficTime, stepTime time.Duration
+	steadyTime            time.Duration
 	burstRate             float64
 	slowReaders           int
 	serverArgs, args      string
@@ -67,10 +68,10 @@ func defaultOptions() options {
 		connections: 8, streams: 64, dataset: dataset{keys: 100_000, valueSize: 256},
 		unusedKeys: 300_000, unusedFor: 30 * time.Second, memoryPuts: 1_000_000,
 		pods: 20_000, trafficTime: 2 * compactionInterval, stepTime: 3 * time.Second,
-		burstRate: 8000, slowReaders: 3,
+		steadyTime: 300 * time.Second, burstRate: 8000, slowReaders: 3,
 	}
 	for _, s := range scenarios() {
-		if !s.servers.onSlowDisk {
+		if !s.servers.onSlowDisk && !s.traffic.steady {
 			o.scenarios = append(o.scenarios, s.name)
 		}
 	}
@@ -96,11 +97,13 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.IntVar(&o.unusedKeys, "cold-keys", o.unusedKeys, "keys with values of 1 KiB for the scenario get-cold")
 	f.DurationVar(&o.unusedFor, "cold-after", o.unusedFor,
 		"how long the server runs in that scenario before they are read")
-	f.IntVar(&o.memoryPuts, "memory-puts", o.memoryPuts, "puts in the scenario memory")
+	f.IntVar(&o.memoryPuts, "memory-puts", o.memoryPuts, "puts in the scenarios memory and memory-3")
 	f.IntVar(&o.pods, "pods", o.pods, "pods in the scenarios kubernetes-*; there are a tenth as many leases")
 	f.DurationVar(&o.trafficTime, "kubernetes-time", o.trafficTime,
-		"how long each of them is measured; a compaction runs once in every 10s")
+		"how long each of them is measured; a compaction runs once in every 10s, in the burst every 5s")
 	f.DurationVar(&o.stepTime, "ladder-time", o.stepTime, "how long each rate of kubernetes-ladder is measured")
+	f.DurationVar(&o.steadyTime, "steady-time", o.steadyTime,
+		"how long kubernetes-steady is measured, which runs only if -scenarios names it")
 	f.Float64Var(&o.burstRate, "burst-rate", o.burstRate, "updates a second that kubernetes-burst offers")
 	f.IntVar(&o.slowReaders, "slow-readers", o.slowReaders, "clients that read their watch slowly in kubernetes-burst")
 	f.StringVar(&o.serverArgs, "server-args", o.serverArgs, "further flags of our server, with spaces between them")

@@ -18,13 +18,22 @@ const residentGroup = "resident memory"
 type limited struct {
 	load.Caller
 	left *atomic.Int64 // shared by all callers of the load
+	// unanswered is set from a request to its response. The repetition of a refused request does
+	// not count.
+	unanswered bool
 }
 
 func (l *limited) NextRequest(b []byte) (*load.Method, []byte) {
-	if l.left.Add(-1) < 0 {
+	if !l.unanswered && l.left.Add(-1) < 0 {
 		return nil, b
 	}
+	l.unanswered = true
 	return l.Caller.NextRequest(b)
+}
+
+func (l *limited) CheckResponse(answer []byte) error {
+	l.unanswered = false
+	return l.Caller.CheckResponse(answer)
 }
 
 // startLimited connects callers that make as many puts as the scenario "memory" needs.
@@ -32,7 +41,7 @@ func startLimited(ctx context.Context, s *scenario, o *options, t *target) (runn
 	left := &atomic.Int64{}
 	left.Store(int64(o.memoryPuts))
 	return connectCallers(ctx, s, o, t, func(d dataset, p callerState) load.Caller {
-		return &limited{s.caller(d, p), left}
+		return &limited{Caller: s.caller(d, p), left: left}
 	})
 }
 
@@ -51,9 +60,13 @@ func (s *session) measureMemory() error {
 		return err
 	}
 	s.logProgress("  %s: %.0f MiB", s.target.subject, memory/(1<<20))
+	name := fmt.Sprintf("after %d puts", s.memoryPuts)
+	if members := len(s.target.servers); members > 1 {
+		name += fmt.Sprintf(", %d members", members)
+	}
 	s.report.Add(residentGroup, s.target.subject,
 		measure.Figure{
-			Name:   fmt.Sprintf("after %d puts", s.memoryPuts),
+			Name:   name,
 			Unit:   "MiB",
 			Value:  memory / (1 << 20),
 			Target: 1.3,

@@ -51,6 +51,7 @@ type watchRevisions [len(watchedPrefixes)]int64
 // observation has the delays of the events that have arrived, and the number of canceled watches.
 type observation struct {
 	P50, P99 float64 // in milliseconds
+	PollP99  float64 // in milliseconds; slow polls hide a part of the delays
 	Canceled int
 }
 
@@ -113,7 +114,7 @@ func runIfObserver() {
 	os.Exit(0)
 }
 
-// observe is the observer's side of the dialog. Its connections and goroutines end with the process.
+// observe is the observer's side of the dialog. Its goroutines end with the process.
 func observe(in *json.Decoder, out *json.Encoder) error {
 	var config observerConfig
 	if err := in.Decode(&config); err != nil {
@@ -131,17 +132,18 @@ func observe(in *json.Decoder, out *json.Encoder) error {
 		return err
 	}
 	var seen observation
-	var delays measure.Histogram
+	var delays, polls measure.Histogram
 	limited, cancel := context.WithTimeout(ctx, catchUpLimit)
 	defer cancel()
 	for _, m := range members {
 		m.await(limited, func() bool { return m.countBehind(last) == 0 })
-		seen.Canceled += m.collect(last, &delays)
+		seen.Canceled += m.collect(last, &delays, &polls)
 	}
 	if err := context.Cause(ctx); err != nil {
 		return err
 	}
 	seen.P50, seen.P99 = delays.Quantile(0.5)/1000, delays.Quantile(0.99)/1000
+	seen.PollP99 = polls.Quantile(0.99) / 1000
 	return out.Encode(seen)
 }
 
@@ -196,9 +198,12 @@ type memberView struct {
 	revisions watchRevisions // of the last events
 	canceled  [len(watchedPrefixes)]bool
 	delays    measure.Histogram
+	polled    time.Time         // when the last poll was sent
+	polls     measure.Histogram // their latencies
 }
 
 func (m *memberView) NextRequest(b []byte) (*load.Method, []byte) {
+	m.polled = time.Now()
 	return methodRange, appendMessage(b, &pb.RangeRequest{Key: []byte("absent"), Serializable: true})
 }
 
@@ -210,6 +215,7 @@ func (m *memberView) CheckResponse(answer []byte) error {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	m.polls.Add(time.Since(m.polled))
 	if n := len(m.shown); n == 0 || m.shown[n-1].revision < int64(revision.value) {
 		m.shown = append(m.shown, sighting{int64(revision.value), time.Now()})
 	}
@@ -291,12 +297,13 @@ func (m *memberView) countBehind(last watchRevisions) (n int) {
 	return n
 }
 
-// collect adds the member's delays to all. It returns the number of watches that are canceled or
-// behind.
-func (m *memberView) collect(last watchRevisions, all *measure.Histogram) (lost int) {
+// collect adds the member's latencies to those of all members. It returns the number of watches
+// that are canceled or behind.
+func (m *memberView) collect(last watchRevisions, delays, polls *measure.Histogram) (lost int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	all.Merge(&m.delays)
+	delays.Merge(&m.delays)
+	polls.Merge(&m.polls)
 	for _, canceled := range m.canceled {
 		if canceled {
 			lost++

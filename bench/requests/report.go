@@ -106,7 +106,16 @@ func (o *options) describeConditions() []string {
 		holds func(*scenario) bool
 	}{
 		{fmt.Sprintf("Kubernetes has %d pods and is measured for %v, as docs/performance.md describes it.", o.pods,
-			o.trafficTime), func(s *scenario) bool { return s.servers.kubernetes }},
+			o.trafficTime),
+			func(s *scenario) bool { return s.servers.kubernetes && s.servers.pods == 0 && !s.traffic.steady }},
+		{fmt.Sprintf("The steady state has %d pods and lasts %v.", o.pods, o.steadyTime),
+			func(s *scenario) bool { return s.traffic.steady }},
+		{fmt.Sprintf("The burst offers %.0f updates a second, and has %d slow readers.", o.burstRate, o.slowReaders),
+			func(s *scenario) bool { return s.servers == burstServers }},
+		{fmt.Sprintf("The ordinary cluster is measured for %v.", o.trafficTime),
+			func(s *scenario) bool { return s.servers == ordinaryServers }},
+		{"Checks of permissions are gets with a token. Their latencies are measured at 150,000 a second.",
+			func(s *scenario) bool { return s.name == "permissions" }},
 		{"In rows with \"one connection\", it has 64 concurrent requests.", func(s *scenario) bool {
 			return s.connections == 1 && s.streams > 1
 		}},

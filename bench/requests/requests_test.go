@@ -46,15 +46,17 @@ func TestMain(m *testing.M) {
 // A short run of everything writes a complete report and removes its files.
 func TestRun(t *testing.T) {
 	o := shortOptions(t)
+	o.scenarios, o.steadyTime = append(o.scenarios, "kubernetes-steady"), o.trafficTime
 	if runtime.GOOS == "linux" {
 		o.scenarios = append(o.scenarios, "put-sync-1ms")
 	}
 	require.NoError(t, run(t.Context(), o))
 	r, err := measure.ReadReport(o.json)
 	require.NoError(t, err)
-	require.Len(t, r.ColumnRowNames(), len(o.scenarios)-1-len(kubernetesScenarios()))
+	require.Len(t, r.ColumnRowNames(), len(o.scenarios)-2-len(kubernetesScenarios()))
 	for _, subject := range o.subjects {
 		require.Len(t, r.FindRow(residentGroup, "after 1000 puts").Values[subject], 1)
+		require.Len(t, r.FindRow(residentGroup, "after 1000 puts, 3 members").Values[subject], 1)
 		for _, name := range []string{"p99 of Put", "p99 of Range"} {
 			require.Len(t, r.FindRow("15,000 puts and 80,000 gets a second", name).Values[subject], 1)
 		}
@@ -64,6 +66,10 @@ func TestRun(t *testing.T) {
 		switch {
 		case s.name == "kubernetes-burst":
 			names = []string{burstWrites, eventP50, eventP99, canceledWatches, peakMemory, getP99, renewalP99}
+		case s.name == "kubernetes-ordinary":
+			names = []string{clusterCPU, finalMemory, updateP50, getP50}
+		case strings.HasPrefix(s.name, "waiting"):
+			names = []string{"puts, 1 in flight", "puts, 16 in flight"}
 		case s.traffic.rate == 0:
 			names = []string{highestRate, "p99 at 1000 updates a second"}
 		case s.traffic.reads:

@@ -18,8 +18,10 @@ type scenario struct {
 	title string // name in the report
 	// servers are those that it needs.
 	servers serverKind
-	// traffic is the load on kubernetesServers. Only cpuTarget applies besides.
+	// traffic is the load on kubernetesServers. Only measure and cpuTarget apply besides.
 	traffic traffic
+	// measure runs a round of a scenario on the servers of Kubernetes.
+	measure func(*bench, context.Context, int, *scenario, *controlPlane) error
 	// tls is set if the connections use TLS.
 	tls bool
 	// connections and streams per connection; 0 means those of the options.
@@ -31,6 +33,8 @@ type scenario struct {
 	// rate is the number of requests that are due per second, as those of independent clients are.
 	// 0 means a closed loop, followed by latencies at a rate that etcd can handle.
 	rate float64
+	// latencyRate, unless it is 0, replaces the rate that etcd can handle.
+	latencyRate float64
 	// rateTarget, cpuTarget and p99Target are the wanted ratios of the requests per second, of the
 	// CPU time and of the 99th percentile of the latencies. 0 means none, for p99Target 1.
 	rateTarget, cpuTarget, p99Target float64
@@ -51,6 +55,10 @@ type serverKind struct {
 	members int // of a cluster; 0 means a single server
 	// kubernetes: they have TLS between them, and the objects of Kubernetes.
 	kubernetes bool
+	// pods is the number of their pods; 0 means that of the options.
+	pods int
+	// flag is a further flag of all subjects.
+	flag string
 	// alone: no other scenario uses them.
 	alone bool
 	// onSlowDisk: syncs take at least as long as the scenario says.
@@ -97,6 +105,10 @@ func requestScenarios() []scenario {
 			start:   startAuthorized,
 			without: "get",
 			least:   0.95,
+		},
+		{
+			name: "permissions", title: "checks of permissions", caller: get, start: startAuthorized,
+			latencyRate: 150_000,
 		},
 		{name: "txn", title: "txn that updates a key", caller: newUpdater, cpuTarget: 6},
 		// etcd would need seconds for more concurrent pages after the end of a run.
@@ -188,6 +200,10 @@ func requestScenarios() []scenario {
 			caller:  newPutter,
 			servers: serverKind{alone: true},
 			start:   startLimited,
+		},
+		{
+			name: "memory-3", title: "memory after puts, three members", caller: newPutter,
+			servers: serverKind{members: 3, alone: true}, start: startLimited,
 		},
 		{name: "put-audit-drop", title: "put, audited with drop", caller: newPutter,
 			servers: serverKind{audit: "drop"}, without: "put", least: 0.7},
