@@ -116,6 +116,10 @@ func (q *applyQueue) snapshotBatch() Batch {
 // isSnapshotNext reports whether a snapshot waits, and all entries before it are in batches.
 func (q *applyQueue) isSnapshotNext() bool { return q.snapshot != nil && q.beforeSnapshot == 0 }
 
+// maxBatchEntries bounds a batch, because the applier counts as stalled while it completes none.
+// Even a tiny entry can make it read from disk.
+const maxBatchEntries = 1024
+
 // nextBatch returns the next batch for the applier, or false if there is none now. A batch is
 // either a snapshot or the waiting entries. The entries end with the first conf change, or before a
 // waiting snapshot. After a conf change or a snapshot, there is no batch until the applier has
@@ -133,10 +137,11 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 
 	b := Batch{ConfState: q.conf}
 
-	// Collect entries until the batch ends with a conf change, or the snapshot is next.
-	for len(q.msgs) > 0 && !q.awaitingConf && !q.isSnapshotNext() {
+	// Collect entries until the batch is full or ends with a conf change, or the snapshot is next.
+	for len(q.msgs) > 0 && len(b.Entries) < maxBatchEntries && !q.awaitingConf && !q.isSnapshotNext() {
 		m := q.msgs[0]
 		ents := m.GetEntries()[q.consumed:]
+		ents = ents[:min(len(ents), maxBatchEntries-len(b.Entries))]
 		if i := slices.IndexFunc(ents, isConfChange); i >= 0 {
 			ents = ents[:i+1]
 			q.awaitingConf = true // this is the last round of the loop
@@ -151,7 +156,7 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 		}
 
 		// The responses of a message belong to the batch with its last entry. A message with
-		// entries after a conf change stays in the queue for the next batch.
+		// further entries stays in the queue for the next batch.
 		q.consumed += len(ents)
 		if q.consumed == len(m.GetEntries()) {
 			b.responses = append(b.responses, m.GetResponses()...)

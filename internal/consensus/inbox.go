@@ -280,6 +280,13 @@ func (in *inbox) stop() arrivals {
 	return got
 }
 
+// isHalfFull reports whether the proposals take half of the queue.
+func (in *inbox) isHalfFull() bool {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	return in.mu.queued >= in.maxProposals/2 || in.mu.queuedBytes >= in.maxBytes/2
+}
+
 func (in *inbox) pendingProposals() int {
 	in.mu.Lock()
 	defer in.mu.Unlock()

@@ -11,6 +11,8 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/machine"
 )
 
 const (
@@ -39,6 +41,9 @@ type loop struct {
 	// occupies room in the inbox until raft accepts it or it is dropped.
 	waiting      []waitingProposal
 	spareEntries []raftpb.Entry // a buffer of offerProposals
+
+	brake      brake
+	brakeTimer machine.Timer // wakes the loop when the brake lets further proposals pass
 
 	reads      readRounds
 	succession succession
@@ -75,6 +80,7 @@ func newLoop(n *Node, c *core, firstRound uint64, hs *raftpb.HardState) *loop {
 		node:           n,
 		core:           c,
 		requestTimeout: timeout,
+		brakeTimer:     machine.NewTimer(n.inbox.wakeLoop),
 		reads:          readRounds{nextID: firstRound, retry: ticks(readRetryInterval), deadline: timeout},
 		succession:     newSuccession(c.id, n.cfg.ElectionTicks, n.cfg.HeartbeatTicks),
 		applierStall:   applierStall{bound: applierStallElections * uint64(n.cfg.ElectionTicks)},
@@ -132,6 +138,7 @@ func (l *loop) run(ctx context.Context) (err error) {
 	defer l.node.recoverPanic(&err)
 	ticker := time.NewTicker(l.node.cfg.TickInterval)
 	defer ticker.Stop()
+	defer l.brakeTimer.Close()
 
 	// The first turn needs no input: it can write the first entries of a new log, or make a sole
 	// voter the leader.
@@ -350,6 +357,7 @@ func (l *loop) executeEffects(eff effects) {
 		}
 	}
 
+	l.passBrakeRequest(eff.write)
 	if len(eff.send) > 0 && n.cfg.Transport != nil {
 		n.cfg.Transport.Send(eff.send)
 	}

@@ -114,7 +114,7 @@ type Config struct {
 	// published the Status of the entries' term. It must not block or change the entries.
 	OnLeaderAppend func(entries []*raftpb.Entry, applied uint64)
 
-	// Now, if not nil, is the clock of Status.LeaderSince and of EntryTimes.
+	// Now, if not nil, is the clock of Status.LeaderSince, of EntryTimes and of the brake.
 	Now func() time.Time
 
 	// NewTimer returns the timer of the log writer, whose waits can be shorter than 100 us. nil
@@ -202,6 +202,9 @@ type Node struct {
 	// diskFull and yields are set by SetDiskFull. The loop copies them to diskState at the
 	// beginning of each turn.
 	diskFull, yields atomic.Bool
+
+	// wantsBrake is set by RequestBrake. The loop clears it when it has passed the request on.
+	wantsBrake atomic.Bool
 
 	// fullVoters is set by SetFullVoters and read by the loop.
 	fullVoters atomic.Pointer[[]uint64]

@@ -174,6 +174,7 @@ func (l *loop) finishAccepted(offered []waitingProposal, replaced []int, bytes i
 	markWaiting(requeued)
 
 	count := len(offered) - len(requeued)
+	l.brake.left -= count
 	l.node.counters.Proposed.Add(uint64(count))
 	l.node.inbox.releaseRoom(count, bytes, 0)
 	return requeued
@@ -212,7 +213,7 @@ func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, 
 // selectProposals splits the waiting proposals into those that are selected for raft in this turn
 // and those that are deferred to a later turn. It selects no more bytes than raft has room for; the
 // room grows with the next apply. raft allows only one conf change that is not applied yet. So at
-// most one is selected, and none while an earlier one is pending.
+// most one is selected, and none while an earlier one is pending. The brake can defer others.
 //
 // It also stops at maxTurnBytes. needsAnotherTurn is then true: raft has room for more, so the next
 // turn should follow at once.
@@ -221,12 +222,20 @@ func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, 
 func (l *loop) selectProposals() (selected, deferred []waitingProposal, needsAnotherTurn bool) {
 	maySelectConfChange := !l.core.hasPendingConfChange()
 	room := l.core.proposalRoom()
-	if l.allWaitingFit(min(room, maxTurnBytes)) {
+	quota := l.proposalQuota()
+	if len(l.waiting) <= quota && l.allWaitingFit(min(room, maxTurnBytes)) {
 		return l.waiting, nil, false
+	}
+	if quota == 0 && !slices.ContainsFunc(l.waiting, passesBrake) {
+		return nil, nil, false
 	}
 
 	bytes := 0
 	for i, p := range l.waiting {
+		if i >= quota && !passesBrake(p) {
+			deferred = append(deferred, p)
+			continue
+		}
 		if p.Type != raftpb.EntryNormal { // a conf change
 			if !maySelectConfChange {
 				deferred = append(deferred, p)
@@ -311,6 +320,9 @@ func (l *loop) stepMessages(msgs []*raftpb.Message) {
 		if m.GetType() == raftpb.MsgTimeoutNow && l.applierStall.isStalled() {
 			continue // a member whose applier hangs must not become the leader
 		}
+		if asksToBrake(m) {
+			l.engageBrake()
+		}
 		if m.GetType() == raftpb.MsgProp {
 			// A leader, or a member without a leader, handles the proposal itself. A follower that
 			// knows the leader goes on to core.step below, where raft forwards the proposal.
@@ -333,6 +345,10 @@ func (l *loop) stepMessages(msgs []*raftpb.Message) {
 // transfer and while there is no leader. The follower would not learn that an entry was dropped,
 // and its client would wait until the request times out.
 func (l *loop) proposeForwarded(ents []*raftpb.Entry) {
+	if l.brake.isOn() && l.tryQueueForwarded(ents) {
+		return
+	}
+
 	v, replaced := l.core.proposeEntries(ents)
 	switch v {
 	case retry, refused:
@@ -344,17 +360,23 @@ func (l *loop) proposeForwarded(ents []*raftpb.Entry) {
 	}
 }
 
-// queueForwarded queues forwarded proposals if the bounds allow it. Proposals beyond the bounds are
-// lost.
+// queueForwarded queues forwarded proposals. Proposals beyond the bounds are lost.
 func (l *loop) queueForwarded(ents []*raftpb.Entry) {
-	if !l.node.inbox.admitProposals(len(ents), int(payloadSize(ents))) {
+	if !l.tryQueueForwarded(ents) {
 		l.node.counters.ProposalsRefused.Add(uint64(len(ents)))
-		return
+	}
+}
+
+// tryQueueForwarded queues forwarded proposals if the bounds allow it, and reports whether it did.
+func (l *loop) tryQueueForwarded(ents []*raftpb.Entry) bool {
+	if !l.node.inbox.admitProposals(len(ents), int(payloadSize(ents))) {
+		return false
 	}
 	for _, e := range ents {
 		l.waiting = append(l.waiting,
 			waitingProposal{Proposal: Proposal{Type: e.GetType(), Data: e.GetData()}, since: l.now, forwarded: true})
 	}
+	return true
 }
 
 // splitRefused splits proposals that raft has refused into those that wait for another turn and

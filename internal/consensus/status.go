@@ -68,6 +68,7 @@ type Counters struct {
 	LateHeartbeats   atomic.Uint64 // to one member each, an interval or more late
 	DiskStalls       atomic.Uint64 // how often the disk has stalled
 	StallTransfers   atomic.Uint64 // transfers of leadership begun because of that
+	BrakeRequests    atomic.Uint64 // calls of RequestBrake
 	SlowestWrite     RecentMax     // of the log, its sync included
 }
 

@@ -1,0 +1,113 @@
+package consensus
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// startBraked starts three members. The leader, or else a follower, asks to brake until release is
+// called.
+func startBraked(t *testing.T, leaderAsks bool, queue int) (lead, follower *runningNode, release func()) {
+	_, nodes := startThreeAs(t, func(cfg *Config) { cfg.Now, cfg.QueuedProposals = time.Now, queue })
+	id := leader(t, nodes, 0)
+	lead, follower = nodes[id], nodes[id%3+1]
+	asker := nodes[(id+1)%3+1]
+	if leaderAsks {
+		asker = lead
+	}
+
+	released := make(chan struct{})
+	go func() {
+		for {
+			asker.RequestBrake()
+			select {
+			case <-released:
+				return
+			case <-t.Context().Done():
+				return
+			case <-time.After(time.Millisecond):
+			}
+		}
+	}()
+	synctest.Wait()
+	proposeMany(t, lead, 1) // its response carries a follower's request
+	return lead, follower, func() { close(released) }
+}
+
+func proposeMany(t *testing.T, n *runningNode, count int) {
+	t.Helper()
+	for range count {
+		require.NoError(t, n.Propose(Proposal{Data: []byte("x")}))
+	}
+	synctest.Wait()
+}
+
+// TestBrakeSlowsAllMembersForALimitedTime: whichever member asks, the proposals of all are held, but
+// only for maxBrakeDelay. Reads and the leader's own decisions do not wait.
+func TestBrakeSlowsAllMembersForALimitedTime(t *testing.T) {
+	for _, leaderAsks := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) {
+			lead, follower, _ := startBraked(t, leaderAsks, 0)
+			first := lead.Status().Applied
+			proposeMany(t, lead, 2000)
+			proposeMany(t, follower, 2000)
+
+			time.Sleep(maxBrakeDelay/2 + brakeSlot/2)
+			synctest.Wait()
+			applied := lead.Status().Applied
+			require.InDelta(t, 550, applied-first, 100)
+
+			began := time.Now()
+			index, err := follower.read(t)
+			require.NoError(t, err)
+			require.Equal(t, follower.Status().Applied, index)
+			require.NoError(t, lead.Propose(Proposal{Data: []byte("lease"), Term: lead.Status().Term}))
+			synctest.Wait()
+			require.Equal(t, applied+1, lead.Status().Applied)
+			require.Zero(t, time.Since(began))
+
+			time.Sleep(maxBrakeDelay / 2)
+			synctest.Wait()
+			require.Equal(t, first+4001, follower.Status().Applied)
+		})
+	}
+}
+
+func TestBrakeEndsWithoutRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		lead, follower, release := startBraked(t, false, 0)
+		want := lead.Status().Applied + 8000
+		proposeMany(t, follower, 4000)
+		proposeMany(t, lead, 4000)
+		require.Less(t, lead.Status().Applied, want)
+
+		release()
+		time.Sleep(brakeTime + 2*brakeSlot)
+		require.Equal(t, want, lead.Status().Applied)
+	})
+}
+
+// TestBrakeLosesNoProposals: neither a small queue nor a new leader drops the proposals that the
+// brake holds.
+func TestBrakeLosesNoProposals(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		lead, follower, _ := startBraked(t, true, 100)
+		first := lead.Status().Applied
+		for range 20 {
+			proposeMany(t, lead, 40)
+			proposeMany(t, follower, 90)
+		}
+		time.Sleep(brakeTime)
+		proposeMany(t, lead, 1)
+		proposeMany(t, follower, 40)
+		require.Positive(t, lead.ProposalsPending())
+
+		lead.TransferLeader(follower.Status().ID)
+		synctest.Wait()
+		const entryOfNewLeader = 1
+		require.Equal(t, first+20*130+41+entryOfNewLeader, follower.Status().Applied)
+	})
+}
