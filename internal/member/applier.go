@@ -202,13 +202,24 @@ func (a *Applier) applyBatch(b consensus.Batch) error {
 	return nil
 }
 
+// A turn that reads previous values for watches has at most maxReadingTurn entries, because its
+// events and responses wait for all of these reads. maxReadingTime ends the reads on a slow disk.
+const (
+	maxReadingTurn = 64
+	maxReadingTime = 100 * time.Millisecond
+)
+
 // applyTurn applies as many of the entries as fit in one turn, and returns their number. entries is
 // the part of the batch that earlier turns have not applied. Once the new state is readable,
 // applyTurn informs the parts of the member that depend on it. It then answers the applied
 // requests. After an error the member must stop, and the number is of no use.
 func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, error) {
-	start := time.Now()
-	turn, err := a.State.Apply(entries)
+	start, offered := time.Now(), entries
+	readsPrevValues := a.Hub.WantsPrevValues()
+	if readsPrevValues {
+		offered = entries[:min(len(entries), maxReadingTurn)]
+	}
+	turn, err := a.State.Apply(offered)
 	if err != nil {
 		return 0, err
 	}
@@ -229,8 +240,17 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 		a.Expiry.ApplyChanges(turn.LeaseChanges, now)
 	}
 
+	if readsPrevValues {
+		if err := a.Hub.LoadPrevValues(turn.Events, now.Add(maxReadingTime)); err != nil {
+			return 0, err
+		}
+	}
+
 	// Publish a turn without events too: progress notifications need the revision.
 	a.Hub.Publish(turn.Events, turn.View.KV.CurrentRevision())
+	if a.Hub.IsStarved(now) {
+		a.Consensus.RequestBrake()
+	}
 
 	// Raise the NOSPACE alarm if a new write has exceeded the quota. Entries up to ReplayEnd do not
 	// count: they raised the alarm before the restart, and it may have been disarmed since.

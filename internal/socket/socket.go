@@ -12,6 +12,7 @@ import (
 	"net"
 	"os"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -45,6 +46,9 @@ type transfer struct {
 	data []byte
 	done int // bytes of data
 	err  error
+
+	// isFull is true if the last attempt to write found no room in the kernel. It needs no lock.
+	isFull atomic.Bool
 
 	// try is tryRead or tryWrite. It returns true if the transfer has ended, and false if it has to
 	// wait for the socket.
@@ -180,12 +184,14 @@ func (c *Conn) Write(p []byte) (int, error) {
 // returns false if the kernel accepts no more data now. It returns true when all data is written,
 // or after an error, which it stores in t.err. An interrupted system call is retried.
 func (t *transfer) tryWrite(fd uintptr) bool {
+	t.isFull.Store(false)
 	for t.done < len(t.data) {
 		n, err := write(fd, t.data[t.done:min(len(t.data), t.done+maxCallBytes)])
 		switch {
 		case err == nil:
 			t.done += n
 		case errors.Is(err, syscall.EAGAIN):
+			t.isFull.Store(true)
 			return false
 		case errors.Is(err, syscall.EINTR):
 			continue
@@ -196,6 +202,9 @@ func (t *transfer) tryWrite(fd uintptr) bool {
 	}
 	return true
 }
+
+// IsFull reports whether written data waits for the network or the other side. It does not block.
+func (c *Conn) IsFull() bool { return c.writer.isFull.Load() }
 
 // describe returns the error that package net has for a failed operation, or nil. waitErr is the
 // error of the syscall.RawConn, and callErr that of the system call.

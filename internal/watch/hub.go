@@ -3,8 +3,8 @@
 // Delivery never blocks the applier. It appends the events of a turn to a ring that is bounded in
 // bytes, and wakes the hub. The hub matches events to watchers and queues them on streams, whose
 // queues are bounded too. A watcher whose events do not fit, or that starts in the past, reads the
-// history by revision at the pace of its own client. So no watcher can slow down writes or make
-// memory grow.
+// history by revision at the pace of its own client. So a client that reads slowly can neither slow
+// down writes nor make memory grow. Hub.IsStarved tells the applier if the member itself is too slow.
 package watch
 
 import (
@@ -112,6 +112,9 @@ type Hub struct {
 	streams atomic.Uint64 // number of streams opened so far; spreads their progress ticks
 	stats   counters
 
+	prev       prevDemand
+	starvation starvation
+
 	// Only the goroutine of Run uses these two lists. It empties them in each call of dispatch.
 	sleepingStreams []*Stream // streams whose goroutine sleeps, and for which dispatch has queued events
 	flushes         []func()  // the flush functions of streams on which the hub has sent since the last flush
@@ -153,7 +156,9 @@ func New(h History, opts Options) *Hub {
 	}
 	hub.ring = newRing(hub.opts.RingBytes, current)
 	hub.mu.index = newIndex()
-	hub.mu.dispatched = current
+	hub.advanceDispatched(current)
+	hub.prev.index = newIndex()
+	hub.starvation.overflowed = make(chan *streamBacklog, maxSampledStreams)
 	return hub
 }
 
@@ -249,18 +254,14 @@ func (h *Hub) dispatchDropped(from, to int64) (last int64, err error) {
 func (h *Hub) skipUnwatched(to int64) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if len(h.mu.index.keys) > 0 || len(h.mu.index.ranges) > 0 {
+	if !h.mu.index.isEmpty() {
 		return false
 	}
 	h.advanceDispatched(to)
 	return true
 }
 
-func (h *Hub) dispatchedTo() int64 {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return h.mu.dispatched
-}
+func (h *Hub) dispatchedTo() int64 { return h.stats.dispatched.Load() }
 
 // readHistory reads the events of the revisions [from, to] from the history, because the ring
 // dropped them before they were dispatched. One read serves all live watchers. groups has only the
@@ -395,6 +396,7 @@ func (h *Hub) queueRevisions(groups []revisionEvents, last int64) {
 // it. Hub.mu is held.
 func (h *Hub) advanceDispatched(to int64) {
 	h.mu.dispatched = to
+	h.stats.dispatched.Store(to)
 	kept := h.mu.awaiting[:0]
 	for _, a := range h.mu.awaiting {
 		if !a.stream.answerProgress(a.target, to) {
@@ -516,6 +518,7 @@ type counters struct {
 	catchingUp atomic.Int64
 	events     atomic.Int64
 	pending    atomic.Int64
+	dispatched atomic.Int64 // a copy of Hub.mu.dispatched
 }
 
 // Stats holds the counts of a hub.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -62,7 +61,7 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 			}
 			if hasResponse {
 				s.hub.stats.events.Add(int64(len(r.Events)))
-				return s.loadPrevValues(r)
+				return s.withPrevValues(r)
 			}
 		case s.queueLen() > 0:
 			s.mu.queueHasTurn = false
@@ -82,8 +81,11 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 // can send in place of Next.
 func (s *Stream) sleep(ctx context.Context) {
 	s.mu.isSleeping = true
+	s.mu.backlog, s.mu.isReplaying = nil, false
+
 	var tick time.Duration // the time until the next progress notifications
-	if len(s.mu.wantProgress) > 0 {
+	s.awaitsTick = len(s.mu.wantProgress) > 0
+	if s.awaitsTick {
 		tick = max(1, time.Until(s.mu.nextTick)) // at least 1 ns, because 0 sets no timer
 	}
 	s.mu.Unlock()
@@ -150,7 +152,7 @@ func (s *Stream) nextDequeued() (Response, error) {
 	r := s.dequeued[s.returned]
 	s.dequeued[s.returned] = Response{}
 	s.returned++
-	return s.loadPrevValues(r)
+	return s.withPrevValues(r)
 }
 
 // trySendQueued sends the queued responses on the hub's goroutine, while the goroutine that calls
@@ -184,7 +186,8 @@ func (s *Stream) trySendQueued() (done bool) {
 	for {
 		s.mu.Lock()
 		// The hub leaves catch-ups, progress notifications and the end of the stream to Next.
-		needsNext := s.mu.closed || len(s.mu.laggards) > 0 || len(s.mu.wantProgress) > 0 || len(s.mu.progressDue) > 0
+		lacksTimer := len(s.mu.wantProgress) > 0 && !s.awaitsTick
+		needsNext := s.mu.closed || len(s.mu.laggards) > 0 || lacksTimer || len(s.mu.progressDue) > 0
 		if needsNext {
 			s.mu.isSleeping = false // a wake-up is pending: the caller wakes Next
 			s.mu.Unlock()
@@ -208,46 +211,6 @@ func (s *Stream) trySendQueued() (done bool) {
 			s.dequeued[s.returned] = Response{}
 		}
 	}
-}
-
-// readsHistory reports whether loadPrevValues has to read values from the history.
-func (r *Response) readsHistory() bool {
-	return r.PrevKV && slices.ContainsFunc(r.Events, func(e Event) bool { return e.PrevRef != KVRef{} })
-}
-
-// prevBytes returns the size in bytes of the values that loadPrevValues reads.
-func (r *Response) prevBytes() (bytes int) {
-	for i := 0; r.PrevKV && i < len(r.Events); i++ {
-		bytes += int(r.Events[i].PrevRef.Size)
-	}
-	return bytes
-}
-
-// loadPrevValues returns the response with the previous values of its events, if the watch wants
-// them. It reads those that are not in memory from the history. Other watches share the events, so
-// it changes a copy of them.
-func (s *Stream) loadPrevValues(r Response) (Response, error) {
-	if !r.PrevKV {
-		return r, nil
-	}
-
-	copied := false
-	for i := range r.Events {
-		at := r.Events[i].PrevRef
-		if at == (KVRef{}) {
-			continue // the previous value is in memory, or there is none
-		}
-		if !copied {
-			r.Events, copied = slices.Clone(r.Events), true
-		}
-
-		kv, err := s.hub.history.ReadKV(at)
-		if err != nil {
-			return Response{}, fmt.Errorf("watch: read revision %d: %w", at.Main, err)
-		}
-		r.Events[i].Prev, r.Events[i].PrevRef = kv, KVRef{}
-	}
-	return r, nil
 }
 
 // awaitWake blocks until the stream is woken or closed, the context ends, or the duration tick has
@@ -315,6 +278,12 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 		r, ok = s.endCompacted(w, compactedRev)
 		return r, ok, nil
 	}
+
+	// Revisions that are not published yet will soon be in the ring, with their previous values. So
+	// leave them out, unless the client has already seen them in a header.
+	s.mu.Lock()
+	current = min(current, max(s.hub.ring.newest(), s.mu.minProgressRevision))
+	s.mu.Unlock()
 
 	// Make a new memory reservation before reading. The budget may grant less than BatchBytes, and
 	// the granted bytes limit the response.
@@ -479,6 +448,7 @@ func (s *Stream) endCompacted(w *watcher, rev int64) (r Response, ok bool) {
 	s.mu.laggards = s.mu.laggards[1:] // w is the first laggard
 	s.hub.stats.catchingUp.Add(-1)
 	s.hub.stats.watchers.Add(-1)
+	s.hub.prev.remove(w)
 	w.state = compacted
 	return Response{WatchID: w.id, Canceled: true, CompactRevision: rev}, true
 }

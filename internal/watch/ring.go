@@ -99,6 +99,13 @@ func (r *ring) append(events []Event, high int64) {
 	}
 }
 
+// newest returns the newest published revision.
+func (r *ring) newest() int64 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.mu.high
+}
+
 // dropBelow removes the revisions below rev.
 func (r *ring) dropBelow(rev int64) {
 	r.mu.Lock()

@@ -80,6 +80,8 @@ type Stream struct {
 	limiter  Limiter       // may be nil
 	interval time.Duration // the time between progress notifications, including jitter
 
+	waitsForClient func() bool // from SetClientProbe; may be nil
+
 	controls chan struct{} // has an element for every queued control response
 	wake     chan struct{} // has an element if Next should look for responses
 	done     chan struct{} // closed by Close
@@ -95,6 +97,7 @@ type Stream struct {
 	dequeued       []Response // taken from the queue; Next has yet to return dequeued[returned:]
 	returned       int
 	hasReservation bool // mu.sending belongs to the response that was returned last
+	awaitsTick     bool // the sleep of Next ends when progress notifications are due
 	delay          eventDelay
 
 	mu struct {
@@ -105,6 +108,11 @@ type Stream struct {
 		// Both are false once a wake-up is pending, even if Next does not run yet.
 		isSleeping bool
 		isPausing  bool
+
+		// backlog is set if the queue has overflowed, and isReplaying if a watch has started in the
+		// past. Next clears both when it has nothing left to send.
+		backlog     *streamBacklog
+		isReplaying bool
 
 		// watchers has all watchers by ID, including those that a compaction has ended.
 		watchers map[int64]*watcher
@@ -344,6 +352,9 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 	if w.notify {
 		s.addNotify(w)
 	}
+	if w.prevKV {
+		h.prev.add(w)
+	}
 
 	// Record a watch that starts in the future. Until the hub reaches its start, the stream does
 	// not answer progress requests (see answerProgress).
@@ -357,6 +368,7 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 	// A start revision of 0 means the revision after the current one.
 	startsInPast := w.startRevision != 0 && w.startRevision <= current
 	if startsInPast {
+		s.mu.isReplaying = true
 		s.startCatchUp(w, w.startRevision)
 		return
 	}
@@ -468,6 +480,7 @@ func (s *Stream) removeWatcher(w *watcher) {
 	}
 
 	w.state = gone
+	s.hub.prev.remove(w)
 	if s.limiter != nil {
 		s.limiter.Release()
 	}
@@ -531,6 +544,7 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 	// A queue without events accepts a response of any size.
 	exceedsBytes := s.mu.bytes > 0 && s.mu.bytes+b.bytes > opts.QueueBytes
 	if s.mu.responses >= opts.QueueResponses || exceedsBytes {
+		s.beginBacklog()
 		s.startCatchUp(w, rev)
 		return false
 	}

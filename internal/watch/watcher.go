@@ -58,6 +58,9 @@ type watcher struct {
 	set      *watcherSet
 	setIndex int
 
+	// prevEntry stands for the watcher in Hub.prev; nil if it is not there. Stream.mu guards it.
+	prevEntry *watcher
+
 	// barrier is the value of Stream.mu.pushed when the watcher fell behind. The responses queued
 	// before then are sent first. It is guarded by Stream.mu.
 	barrier uint64
@@ -126,7 +129,7 @@ func (c *collector) add(e *Event) bool {
 	}
 
 	c.bytesLeft -= len(e.Key) + len(e.KV) + len(e.Prev) + eventOverhead
-	// A previous value that is not in memory counts too, because loadPrevValues reads it later.
+	// A previous value that is not in memory counts too, because withPrevValues reads it later.
 	if c.w.prevKV {
 		c.bytesLeft -= int(e.PrevRef.Size)
 	}
@@ -196,7 +199,7 @@ func (s *span) bounds() (key, end []byte) {
 var all = []byte{0}
 
 // index finds the live watchers of a key. Watchers of equal spans share a set, so that a thousand
-// watchers of one prefix cost a single lookup. It is guarded by Hub.mu, as are its sets.
+// watchers of one prefix cost a single lookup. Its owner's lock also guards its sets.
 type index struct {
 	keys   map[string]*watcherSet // the sets of single keys
 	ranges map[span]*watcherSet   // all other sets
@@ -235,6 +238,8 @@ func (i *index) add(w *watcher) {
 	w.set = s
 	s.watchers = append(s.watchers, w)
 }
+
+func (i *index) isEmpty() bool { return len(i.keys) == 0 && len(i.ranges) == 0 }
 
 func (i *index) find(s span) *watcherSet {
 	if s.single {

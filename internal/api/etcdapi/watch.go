@@ -15,6 +15,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/rpc/transport"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
@@ -46,6 +47,7 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 
 	stream := s.hub.NewLimitedStream(&watchAllowance{Services: s.Services, client: s.clientID(call.Context())})
 	defer stream.Close()
+	stream.SetClientProbe(transport.ClientProbe(ctx))
 
 	// The guard lets EndRevokedWatches end the stream if its user loses access.
 	guard := &watchGuard{stream: stream, cancel: cancel}

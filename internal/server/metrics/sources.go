@@ -209,6 +209,9 @@ func (m *metricSet) addDisk(s *Sources) {
 	m.addCounterFunc("dolmen_disk_stall_handovers_total",
 		"Leadership transfers that this member started because its disk stalled.",
 		func() float64 { return float64(c.StallTransfers.Load()) })
+	m.addCounterFunc("dolmen_watch_brake_requests_total",
+		"Times that this member asked the leader to slow down writes, because it could not send events fast enough.",
+		func() float64 { return float64(c.BrakeRequests.Load()) })
 	m.addGaugeFunc("dolmen_disk_slowest_write_seconds",
 		"Duration of the slowest raft log write in the last 5 to 15 seconds, including its sync.",
 		func() float64 { return c.SlowestWrite.Add(time.Now(), 0).Seconds() }) // adding 0 only reads the maximum

@@ -1,0 +1,92 @@
+package watch
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// starvedTime writes once in each sampleInterval, and returns for how long the hub is starved.
+func starvedTime(hub *Hub, past *history, long time.Duration) (starved time.Duration) {
+	for range long / sampleInterval {
+		events := past.commit("k=v")
+		hub.Publish(events, past.current)
+		if hub.IsStarved(time.Now()) {
+			starved += sampleInterval
+		}
+		time.Sleep(sampleInterval)
+	}
+	return starved
+}
+
+// TestStarvedStream: a stream that falls behind counts only if it waits for the server, and only for
+// a limited time.
+func TestStarvedStream(t *testing.T) {
+	never := func() bool { return false }
+	samples := 0
+	for name, c := range map[string]struct {
+		waitsForClient func() bool
+		start          int64
+		starves        bool
+	}{
+		"prompt client":   {waitsForClient: never, starves: true},
+		"stalled client":  {waitsForClient: func() bool { return true }},
+		"slow client":     {waitsForClient: func() bool { samples++; return samples%2 == 0 }},
+		"unknown client":  {},
+		"beside a replay": {waitsForClient: never, start: 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := newScenario(t, Options{QueueResponses: 2})
+				defer s.close()
+				stream := s.stream("behind")
+				stream.SetClientProbe(c.waitsForClient)
+				for _, start := range []int64{0, c.start} {
+					require.NoError(t, stream.Create(t.Context(), CreateRequest{Key: []byte("k"), StartRevision: start}))
+				}
+
+				starved := starvedTime(s.hub, s.history, 2*maxBacklogAge)
+				if !c.starves {
+					require.Zero(t, starved)
+					return
+				}
+				require.InEpsilon(t, maxBacklogAge, starved, 0.01)
+
+				// Each time the stream has caught up, only a new backlog counts.
+				for range 2 {
+					s.recv(stream, 1000, time.Second)
+					require.Zero(t, starvedTime(s.hub, s.history, 2*sampleInterval))
+					require.Positive(t, starvedTime(s.hub, s.history, time.Second))
+				}
+			})
+		})
+	}
+}
+
+func TestStarvedHub(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		hub, past, _ := fanOut(t, 1, 1, onePrefix) // the hub does not run
+		require.InEpsilon(t, maxBacklogAge, starvedTime(hub, past, 2*maxBacklogAge), 0.01)
+
+		require.NoError(t, hub.dispatchPublished(t.Context()))
+		require.Zero(t, starvedTime(hub, past, time.Second), "no watch is live, so none waits for the hub")
+	})
+}
+
+// TestHubSendsBesideProgressNotifications: the hub sends the events of a watch with progress
+// notifications itself, and the notifications still come.
+func TestHubSendsBesideProgressNotifications(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScenario(t, Options{ProgressInterval: time.Minute})
+		defer s.close()
+		stream, sent := s.stream("kubernetes"), ""
+		stream.SetTrySend(func(r Response) bool { sent += format(r); return true }, func() {})
+		require.NoError(t, stream.Create(t.Context(), CreateRequest{Key: []byte("k"), ProgressNotify: true}))
+
+		time.AfterFunc(time.Second, func() { s.hub.Publish(s.history.commit("k=v"), 2) })
+		require.Equal(t, "id=0 rev=1 created\nid=0 rev=2\n", s.recv(stream, 2, time.Hour))
+		require.Equal(t, "id=0 rev=2 2/0:k=v\n", sent)
+	})
+}
