@@ -156,7 +156,7 @@ func TestCloseAfterFatalError(t *testing.T) {
 	fs := &heldFS{FS: vfs.NewMem(), held: make(chan struct{}), closing: make(chan struct{})}
 	e, err := Open("engine", Options{FS: fs})
 	require.NoError(t, err)
-	for range l0CompactionRuns {
+	for range ampleL0Factor * l0CompactionRuns {
 		require.NoError(t, commitValue(e, []byte("value")))
 		require.NoError(t, e.Flush())
 	}

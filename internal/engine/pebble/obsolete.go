@@ -10,12 +10,15 @@ import (
 
 // isShortOfSpace reports whether the disk may have no room for the manifest and the options that
 // pebble.Open writes. The size of a table is ample for them.
-func (o Options) isShortOfSpace() bool {
+func (o Options) isShortOfSpace() bool { return o.hasLessFreeThan(tableBytes) }
+
+// hasLessFreeThan reports whether the volume is known to have less free space than size bytes.
+func (o Options) hasLessFreeThan(size int64) bool {
 	if o.Free == nil {
 		return false
 	}
 	free, err := o.Free()
-	return err == nil && free < tableBytes
+	return err == nil && free < size
 }
 
 // removeObsoleteTables removes the tables that the manifest does not name, and needs no free space.

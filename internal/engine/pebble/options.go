@@ -85,6 +85,14 @@ const (
 	l0CompactionRuns   = 4
 	l0StopRuns         = 24
 
+	// If the volume has ampleFreeBytes when the engine opens, L0 grows ampleL0Factor times as large
+	// before it is compacted. A compaction of the key space deletes revisions in nearly all tables,
+	// so the next compaction of L0 rewrites them all. A larger L0 makes this less frequent, and
+	// more values are deleted before they were ever compressed. But L0 then takes up to 100 MiB,
+	// and the space of deleted revisions is freed later.
+	ampleFreeBytes = 1 << 30
+	ampleL0Factor  = 2
+
 	// baseLevelBytes is the size of the first level below L0 at which data moves further down. It
 	// is about the data of a member of ordinary size.
 	baseLevelBytes = 512 << 20
@@ -137,6 +145,11 @@ func (o Options) pebbleOptions(events *eventHandler) *pebble.Options {
 		CompactionConcurrencyRange:  func() (int, int) { return minCompactions, maxCompactions },
 		EventListener:               &listener,
 		Logger:                      events,
+	}
+
+	if !o.hasLessFreeThan(ampleFreeBytes) {
+		p.L0CompactionFileThreshold *= ampleL0Factor
+		p.L0CompactionThreshold *= ampleL0Factor
 	}
 
 	p.Experimental.SpanPolicyFunc = splitAtRevisionsEnd

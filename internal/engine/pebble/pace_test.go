@@ -71,7 +71,7 @@ func TestFullL0IsUrgent(t *testing.T) {
 	for runs := 1; runs <= l0StopRuns/2; runs++ {
 		require.NoError(t, commitValue(e, []byte("value")))
 		require.NoError(t, e.Flush())
-		if runs <= l0CompactionRuns {
+		if runs <= ampleL0Factor*l0CompactionRuns {
 			require.False(t, e.events.scheduler.isUrgent())
 		}
 	}

@@ -91,6 +91,14 @@ func TestTablesApart(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
+// TestL0FollowsFreeSpace: uncompressed tables wait longer only on a volume that has room for them.
+func TestL0FollowsFreeSpace(t *testing.T) {
+	for free, tables := range map[int64]int{200 << 20: 8, 2 << 30: 16} {
+		o := pebble.Options{Options: engine.Options{Free: func() (int64, error) { return free, nil }}}
+		require.Equal(t, tables, pebble.PebbleOptions(o).L0CompactionFileThreshold)
+	}
+}
+
 // TestOpensWhatWasWrittenBefore: directories of versions that had larger blocks and tables over all
 // keys stay readable and writable, and read again what they held.
 func TestOpensWhatWasWrittenBefore(t *testing.T) {
