@@ -248,7 +248,7 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 
 	// Publish a turn without events too: progress notifications need the revision.
 	a.Hub.Publish(turn.Events, turn.View.KV.CurrentRevision())
-	if a.Hub.IsStarved(now) {
+	if unapplied := max(a.Consensus.Status().Commit, index) - index; a.Hub.IsStarved(now, unapplied) {
 		a.Consensus.RequestBrake()
 	}
 

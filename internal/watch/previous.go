@@ -81,6 +81,7 @@ func (h *Hub) LoadPrevValues(events []Event, deadline time.Time) error {
 		if err := e.loadPrev(h.history); err != nil {
 			return err
 		}
+		h.starvation.hasRead = true
 		values++
 		bytes += len(e.Prev)
 	}

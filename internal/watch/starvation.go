@@ -25,12 +25,16 @@ const (
 	// they only harm the other clients.
 	maxBacklogAge = 5 * time.Second
 
+	// maxUnapplied is how many committed entries may wait for an applier that reads previous values.
+	// They keep it busy until the brake eases. More only delay events and linearizable reads.
+	maxUnapplied = 512
+
 	// maxSampledStreams bounds the work of a sample. If the server is too slow, any few of its
 	// streams show it.
 	maxSampledStreams = 32
 )
 
-// backlog is an uninterrupted period in which the hub or a stream has unsent events.
+// backlog is an uninterrupted period in which the applier, the hub or a stream is behind.
 type backlog struct {
 	since time.Time // of the first sample
 	score int
@@ -52,6 +56,16 @@ func (b *backlog) isIgnored(now time.Time) bool {
 
 func (b *backlog) isStarved(now time.Time) bool { return b.score >= starvedScore && !b.isIgnored(now) }
 
+// sampleServer adds a sample of a part that never waits for a client, and returns isStarved.
+func (b *backlog) sampleServer(now time.Time, isBehind bool) bool {
+	if isBehind {
+		b.addSample(now, 1)
+	} else {
+		*b = backlog{}
+	}
+	return b.isStarved(now)
+}
+
 // streamBacklog is the backlog of a stream. It begins when the queue overflows, and ends when the
 // stream has nothing left to send.
 type streamBacklog struct {
@@ -64,9 +78,11 @@ type starvation struct {
 	overflowed chan *streamBacklog // backlogs that are not in streams yet
 	streams    []*streamBacklog
 	dispatch   backlog // of the hub
+	apply      backlog // of the applier
 
 	sampled   time.Time
 	published int64 // the newest revision at the last sample
+	hasRead   bool  // LoadPrevValues has read a value since the last sample
 }
 
 // SetClientProbe registers a function that reports whether the stream's data waits for the client.
@@ -97,19 +113,18 @@ func (b *streamBacklog) lasts() bool {
 // IsStarved reports whether events are late because this member is too slow to send them. It
 // ignores clients that read slowly or replay history. It is true at most once in 10 ms. The
 // goroutine that calls Publish should call it after each turn, and no other goroutine may.
-func (h *Hub) IsStarved(now time.Time) (starved bool) {
+// unapplied is the number of committed entries that wait for that goroutine.
+func (h *Hub) IsStarved(now time.Time, unapplied uint64) (starved bool) {
 	s := &h.starvation
 	if now.Sub(s.sampled) < sampleInterval {
 		return false
 	}
 
-	if h.dispatchedTo() < s.published {
-		s.dispatch.addSample(now, 1)
-		starved = s.dispatch.isStarved(now) && h.stats.watchers.Load() > h.stats.catchingUp.Load()
-	} else {
-		s.dispatch = backlog{}
-	}
-	s.sampled, s.published = now, h.ring.newest()
+	dispatchesLate := s.dispatch.sampleServer(now, h.dispatchedTo() < s.published)
+	appliesLate := s.apply.sampleServer(now, unapplied > maxUnapplied) && s.hasRead
+	hasLiveWatch := h.stats.watchers.Load() > h.stats.catchingUp.Load()
+	starved = hasLiveWatch && (dispatchesLate || appliesLate)
+	s.sampled, s.published, s.hasRead = now, h.ring.newest(), false
 
 	for len(s.streams) < maxSampledStreams && len(s.overflowed) > 0 {
 		s.streams = append(s.streams, <-s.overflowed)

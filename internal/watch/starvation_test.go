@@ -13,7 +13,7 @@ func starvedTime(hub *Hub, past *history, long time.Duration) (starved time.Dura
 	for range long / sampleInterval {
 		events := past.commit("k=v")
 		hub.Publish(events, past.current)
-		if hub.IsStarved(time.Now()) {
+		if hub.IsStarved(time.Now(), 0) {
 			starved += sampleInterval
 		}
 		time.Sleep(sampleInterval)
@@ -73,6 +73,27 @@ func TestStarvedHub(t *testing.T) {
 		require.NoError(t, hub.dispatchPublished(t.Context()))
 		require.Zero(t, starvedTime(hub, past, time.Second), "no watch is live, so none waits for the hub")
 	})
+}
+
+// TestStarvedApplier: an applier that is behind counts only while it reads values for watches.
+func TestStarvedApplier(t *testing.T) {
+	for _, c := range []struct {
+		prevKV    bool
+		unapplied uint64
+		starves   bool
+	}{{true, maxUnapplied + 1, true}, {true, maxUnapplied, false}, {false, maxUnapplied + 1, false}} {
+		hub, past, _ := fanOut(t, 1, 1, func(int) CreateRequest { return CreateRequest{Key: []byte("k"), PrevKV: c.prevKV} })
+		now, starved := time.Now(), false
+		for range starvedScore {
+			events := past.commitCold("k=v")
+			require.NoError(t, hub.LoadPrevValues(events, now.Add(time.Hour)))
+			hub.Publish(events, past.current)
+			require.NoError(t, hub.dispatchPublished(t.Context()))
+			now = now.Add(sampleInterval)
+			starved = hub.IsStarved(now, c.unapplied)
+		}
+		require.Equal(t, c.starves, starved, "%+v", c)
+	}
 }
 
 // TestHubSendsBesideProgressNotifications: the hub sends the events of a watch with progress
