@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -91,7 +92,7 @@ func (b *bench) compareBackup(s *scenario, busy bool) {
 	}
 	row := b.report.FindRow(group, s.title)
 	with, without := row.Values[archived], row.Values[ours]
-	if len(with) == 0 || len(with) != len(without) {
+	if len(with) == 0 || len(with) != len(without) || slices.Contains(with, 0) || slices.Contains(without, 0) {
 		return
 	}
 	for round := range with {

@@ -74,6 +74,9 @@ func (b *bench) compareWithout(s *scenario, busy bool) {
 		with, without := b.report.FindRow(f.group, s.title), b.report.FindRow(f.group, title)
 		for _, subject := range b.subjects {
 			for round, value := range with.Values[subject] {
+				if value == 0 || without.Values[subject][round] == 0 { // a short run may have no CPU time
+					continue
+				}
 				ratio := value / without.Values[subject][round]
 				if !f.more {
 					ratio = 1 / ratio
@@ -81,8 +84,8 @@ func (b *bench) compareWithout(s *scenario, busy bool) {
 				b.report.Add(group, subject, measure.Figure{Name: f.name, HigherIsBetter: true, Value: ratio})
 			}
 		}
-		if f.more != busy {
-			b.report.FindRow(group, f.name).Least = s.least
+		if row := b.report.FindRow(group, f.name); row != nil && f.more != busy {
+			row.Least = s.least
 		}
 	}
 }

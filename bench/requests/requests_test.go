@@ -331,3 +331,19 @@ func TestJudge(t *testing.T) {
 		require.Equal(t, client < busyClient, requests.Least > 0)
 	}
 }
+
+// A short run may have no CPU time. JSON could not represent a ratio to it.
+func TestNoCPUTime(t *testing.T) {
+	o := defaultOptions()
+	o.subjects = measure.List{ours, archived}
+	b := newBench(o)
+	for _, title := range []string{"linearizable get", "get with a token"} {
+		for _, subject := range b.subjects {
+			for group, value := range map[string]float64{rateGroup: 100, cpuGroup: 0, clientGroup: 50} {
+				b.report.Add(group, subject, measure.Figure{Name: title, Value: value})
+			}
+		}
+	}
+	b.setTargets()
+	require.NoError(t, b.report.WriteFile(filepath.Join(t.TempDir(), "report.json")))
+}
