@@ -17,6 +17,10 @@ const (
 	// maxRevokeRate is the maximum number of leases revoked per second, as in etcd.
 	maxRevokeRate = 1000
 
+	// maxRevokeCatchUp is the longest time whose revocations a late check makes up for. They then
+	// take a quarter of the default queue of proposals.
+	maxRevokeCatchUp = 4 * time.Second
+
 	// checkpointBatch is the maximum number of checkpoints in one entry, as in etcd.
 	checkpointBatch = 1000
 
@@ -94,6 +98,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 
 	var guard RevocationGuard
 	confirmed := make(chan error, 1) // the result of the confirmation that guard has asked for
+	lastRevoked := time.Now()        // the last check that could revoke leases, or did not have to
 	for {
 		// Take the channel before reading the term, so that no change of leader is missed.
 		changed := l.Consensus.LeaderChanged()
@@ -107,6 +112,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 		case <-changed:
 		case now := <-ticker.C:
 			if !keepsExpiryTimes || l.isStopping() {
+				lastRevoked = now
 				continue
 			}
 
@@ -120,9 +126,11 @@ func (l *Lessor) Run(ctx context.Context) error {
 				l.proposeCheckpoints(l.Expiry.DueCheckpoints(now, checkpointBatch), term)
 			}
 		case err := <-confirmed:
-			expiredBy, mayRevoke := guard.Confirm(time.Now(), l.ElectionTimeout, err)
+			now := time.Now()
+			expiredBy, mayRevoke := guard.Confirm(now, l.ElectionTimeout, err)
 			if mayRevoke && keepsExpiryTimes && !l.isStopping() {
-				l.revokeExpired(expiredBy, term)
+				l.revokeExpired(expiredBy, now.Sub(lastRevoked), term)
+				lastRevoked = now
 			}
 		}
 	}
@@ -232,8 +240,12 @@ func (g *RevocationGuard) Confirm(
 
 // revokeExpired proposes to revoke the leases that had expired by the time at. It does not wait for
 // the outcome: if a proposal is lost, Expiry returns the lease again later.
-func (l *Lessor) revokeExpired(at time.Time, term uint64) {
-	most := max(int(maxRevokeRate*l.CheckInterval/time.Second), 1)
+//
+// passed is the time since the last call. It decides how many leases may be revoked, because under
+// overload a confirmation takes several check intervals.
+func (l *Lessor) revokeExpired(at time.Time, passed time.Duration, term uint64) {
+	period := max(l.CheckInterval, min(passed, maxRevokeCatchUp))
+	most := max(int(maxRevokeRate*period/time.Second), 1)
 	for _, id := range l.Expiry.ExpiredLeases(at, most) {
 		l.OnExpired()
 		l.Proposer.ProposeAsLeader(&pb.InternalRaftRequest{LeaseRevoke: &pb.LeaseRevokeRequest{ID: id}}, term, nil)
