@@ -107,10 +107,6 @@ type Reservation struct {
 	deliveryPosition atomic.Int64
 }
 
-// Reserve reserves n bytes for a response. The reservation is nil for a response of at most
-// SmallResponse bytes. The error is a NoRoomError.
-func (b *Budget) Reserve(n int64) (*Reservation, error) { return b.Grow(nil, n) }
-
 // Grow grows the reservation s to n bytes and returns it. If s is nil, Grow creates the
 // reservation. It returns s unchanged, even a nil one, if s already has at least n bytes or n is at
 // most SmallResponse.

@@ -118,7 +118,7 @@ func TestCodecReleases(t *testing.T) {
 	require.NoError(t, err)
 	c, b := newCodec(m.sent, m.received, nil), request.NewBudget(0)
 	message := func(size int) heldRaw {
-		share, err := b.Reserve(int64(size))
+		share, err := b.Grow(nil, int64(size))
 		require.NoError(t, err)
 		return heldRaw{raw{make([]byte, size), size}, share}
 	}
@@ -327,7 +327,7 @@ func TestResetByGRPCGo(t *testing.T) {
 				if string(req.(*pb.RangeRequest).GetKey()) != "large" {
 					return next(ctx, req)
 				}
-				share, err := b.Reserve(1 << 20)
+				share, err := b.Grow(nil, 1 << 20)
 				delivered <- deliveryOf(ctx, 1<<20)
 				return heldRaw{raw{make([]byte, 1<<20), 1 << 20}, share}, err
 			})

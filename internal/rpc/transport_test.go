@@ -64,7 +64,7 @@ func TestPanicReleasesResponse(t *testing.T) {
 		for _, size := range []int{2 * request.SmallResponse, 1 << 20} {
 			budget := request.NewBudget(0)
 			answer := func() unencodable {
-				share, err := budget.Reserve(int64(size))
+				share, err := budget.Grow(nil, int64(size))
 				require.NoError(t, err)
 				return unencodable{size, share}
 			}

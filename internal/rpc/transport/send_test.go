@@ -278,7 +278,7 @@ func (a blankAnswer) NextPart(b []byte) []byte { return b[:cap(b)] }
 // connection refuse other requests.
 func TestAdmittedResponses(t *testing.T) {
 	const size = 2 * maxHeld
-	share, err := request.NewBudget(0).Reserve(size)
+	share, err := request.NewBudget(0).Grow(nil, size)
 	require.NoError(t, err)
 	p := start(t, func(cfg *Config) {
 		cfg.Unary = func(
@@ -316,7 +316,7 @@ func TestDeliveries(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			budget, delivered := request.NewBudget(0), make(chan request.Delivery, 1)
-			share, err := budget.Reserve(size)
+			share, err := budget.Grow(nil, size)
 			require.NoError(t, err)
 			p := start(t, func(cfg *Config) {
 				cfg.Unary = func(
@@ -417,7 +417,7 @@ func TestPanics(t *testing.T) {
 			ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 		) (any, error) {
 			if size > 0 {
-				share, err := budget.Reserve(int64(size))
+				share, err := budget.Grow(nil, int64(size))
 				return heldAnswer{bomb(size), share}, err
 			}
 			return handler(ctx, req)
