@@ -22,28 +22,28 @@ func TestBudget(t *testing.T) {
 	require.Zero(t, small.Bytes())
 	small.Release()
 
-	alone, err := b.Grow(nil, 1 << 30)
+	alone, err := b.Grow(nil, 1<<30)
 	require.NoError(t, err, "one alone")
-	beside, err := b.Grow(nil, 25 << 10)
+	beside, err := b.Grow(nil, 25<<10)
 	require.NoError(t, err, "a quarter is left to others")
-	_, err = b.Grow(nil, 5 << 10)
+	_, err = b.Grow(nil, 5<<10)
 	require.ErrorAs(t, err, &NoRoomError{})
-	_, err = b.Grow(nil, 1 << 30)
+	_, err = b.Grow(nil, 1<<30)
 	require.ErrorAs(t, err, &NoRoomError{}, "a second one of any size")
 	require.EqualValues(t, 1<<30+25<<10, b.Used())
 	alone, err = b.Grow(alone, 2<<30)
 	require.NoError(t, err, "one alone grows")
 	alone.Release()
 	alone.Release()
-	alone, err = b.Grow(nil, 1 << 30)
+	alone, err = b.Grow(nil, 1<<30)
 	require.NoError(t, err, "beside others")
 	alone.Release()
 	beside.Release()
 	require.Zero(t, b.Used())
 
-	first, err := b.Grow(nil, 60 << 10)
+	first, err := b.Grow(nil, 60<<10)
 	require.NoError(t, err)
-	second, err := b.Grow(nil, 40 << 10)
+	second, err := b.Grow(nil, 40<<10)
 	require.NoError(t, err, "up to the limit")
 	second, err = b.Grow(second, 40<<10+1)
 	require.ErrorAs(t, err, &NoRoomError{})
@@ -74,7 +74,7 @@ func TestBudget(t *testing.T) {
 // length of time leave the other half to single responses.
 func TestPieces(t *testing.T) {
 	b := NewBudget(8 << 20)
-	answer, err := b.Grow(nil, 1 << 20)
+	answer, err := b.Grow(nil, 1<<20)
 	require.NoError(t, err)
 	grown, n := b.GrowChunk(nil, 2<<20)
 	require.EqualValues(t, 2<<20, n)
@@ -90,23 +90,23 @@ func TestPieces(t *testing.T) {
 		stalled = append(stalled, b.ResizeChunk(s, s.Bytes()+100<<10)) // a revision is never split
 	}
 	require.Greater(t, b.Used(), b.Limit())
-	small, err := b.Grow(nil, 8 << 10)
+	small, err := b.Grow(nil, 8<<10)
 	require.NoError(t, err)
-	large, err := b.Grow(nil, 1 << 20)
+	large, err := b.Grow(nil, 1<<20)
 	require.NoError(t, err)
-	largest, err := b.Grow(nil, 3 << 20)
+	largest, err := b.Grow(nil, 3<<20)
 	require.NoError(t, err, "with the streams it takes three quarters")
-	_, err = b.Grow(nil, 1 << 20)
+	_, err = b.Grow(nil, 1<<20)
 	require.Error(t, err, "a quarter is left and no more")
 	small.Release()
 	large.Release()
 	largest.Release()
-	alone, err := b.Grow(nil, 6 << 20)
+	alone, err := b.Grow(nil, 6<<20)
 	require.NoError(t, err, "the only answer")
 	alone.Release()
 	last := b.Resize(stalled[0], 1<<20)
 	require.Same(t, stalled[0], last)
-	_, err = b.Grow(nil, 4 << 20)
+	_, err = b.Grow(nil, 4<<20)
 	require.NoError(t, err, "the last piece of a stream is a piece")
 	for _, s := range stalled {
 		s.Release()
@@ -122,7 +122,7 @@ func TestBudgetOfMany(t *testing.T) {
 	for range 8 {
 		all.Go(func() {
 			for i := range 2000 {
-				s, err := b.Grow(nil, int64(100+i%200) << 10)
+				s, err := b.Grow(nil, int64(100+i%200)<<10)
 				if err == nil && b.Used() < s.Bytes() {
 					t.Error("less is used than this one has")
 				}
@@ -189,7 +189,7 @@ func TestSlowReaders(t *testing.T) {
 				defer synctest.Wait()
 				defer cancel()
 				go b.Run(ctx, zap.NewNop())
-				held, err := b.Grow(nil, 1 << 30)
+				held, err := b.Grow(nil, 1<<30)
 				require.NoError(t, err)
 				c := test.client
 				c.begun = time.Now()
@@ -218,7 +218,7 @@ func TestDeliveriesAreForgotten(t *testing.T) {
 	b := NewBudget(0)
 	var all []*Reservation
 	for range 5 {
-		s, err := b.Grow(nil, 10 << 10)
+		s, err := b.Grow(nil, 10<<10)
 		require.NoError(t, err)
 		s.Deliver(&slowClient{})
 		s.Deliver(&slowClient{})

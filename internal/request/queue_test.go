@@ -101,13 +101,13 @@ func TestModestResponsesPass(t *testing.T) {
 		beginWait(t.Context(), b, "list", mib)
 		var modest *Reservation
 		for range 16 {
-			stream, err := b.Grow(nil, 32 << 10)
+			stream, err := b.Grow(nil, 32<<10)
 			require.NoError(t, err)
 			b.ResizeLasting(stream, MinStreamChunk)
-			modest, err = b.Grow(nil, 64 << 10)
+			modest, err = b.Grow(nil, 64<<10)
 			require.NoError(t, err)
 		}
-		_, err := b.Grow(nil, 64 << 10)
+		_, err := b.Grow(nil, 64<<10)
 		require.ErrorAs(t, err, &NoRoomError{}, "their share is bounded too")
 
 		get := beginWait(t.Context(), b, "list", 64<<10)

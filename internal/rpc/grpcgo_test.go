@@ -327,7 +327,7 @@ func TestResetByGRPCGo(t *testing.T) {
 				if string(req.(*pb.RangeRequest).GetKey()) != "large" {
 					return next(ctx, req)
 				}
-				share, err := b.Grow(nil, 1 << 20)
+				share, err := b.Grow(nil, 1<<20)
 				delivered <- deliveryOf(ctx, 1<<20)
 				return heldRaw{raw{make([]byte, 1<<20), 1 << 20}, share}, err
 			})

@@ -332,7 +332,7 @@ func TestUnauditedMessageIsReleased(t *testing.T) {
 	defer close(out.until)
 	f.recordWrites(out, time.Millisecond)
 	budget := request.NewBudget(1 << 30)
-	reservation, err := budget.Grow(nil, 1 << 20)
+	reservation, err := budget.Grow(nil, 1<<20)
 	require.NoError(t, err)
 	require.NotZero(t, budget.Used())
 

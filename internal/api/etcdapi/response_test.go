@@ -525,7 +525,7 @@ func repeatNumbered(n int, text string) string {
 func TestWritesAreMeasured(t *testing.T) {
 	f := newFixture(t)
 	b := f.putLargeValues(64, 32<<10, 2<<20)
-	share, err := b.Grow(nil, 1 << 20)
+	share, err := b.Grow(nil, 1<<20)
 	require.NoError(t, err)
 	before := f.member.proposed
 	for name, text := range map[string]string{
