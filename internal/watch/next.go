@@ -419,6 +419,7 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, hasResponse boo
 	isBehind := next <= max(s.hub.mu.dispatched, s.hub.mu.readingUpTo, current)
 	if isBehind {
 		s.mu.laggards = append(s.mu.laggards, w)
+		s.listBacklog()
 		return true
 	}
 

@@ -36,7 +36,7 @@ const (
 
 // backlog is an uninterrupted period in which the applier, the hub or a stream is behind.
 type backlog struct {
-	since time.Time // of the first sample
+	since time.Time // of the overflow, or else of the first sample
 	score int
 }
 
@@ -70,10 +70,11 @@ func (b *backlog) sampleServer(now time.Time, isBehind bool) bool {
 // stream has nothing left to send.
 type streamBacklog struct {
 	backlog
-	stream *Stream
+	stream   *Stream
+	isListed bool // it was sent on starvation.overflowed; guarded by Stream.mu
 }
 
-// starvation is the state of Hub.IsStarved, whose caller owns it. The hub only sends on overflowed.
+// starvation is the state of Hub.IsStarved, whose caller owns it. Others only send on overflowed.
 type starvation struct {
 	overflowed chan *streamBacklog // backlogs that are not in streams yet
 	streams    []*streamBacklog
@@ -95,9 +96,20 @@ func (s *Stream) beginBacklog() {
 	if s.mu.backlog != nil || s.waitsForClient == nil {
 		return
 	}
-	s.mu.backlog = &streamBacklog{stream: s}
+	s.mu.backlog = &streamBacklog{backlog: backlog{since: time.Now()}, stream: s}
+	s.listBacklog()
+}
+
+// listBacklog offers the stream's backlog for sampling. Each step of a catch-up repeats the offer,
+// because slow clients may have taken all places. Stream.mu is held.
+func (s *Stream) listBacklog() {
+	b := s.mu.backlog
+	if b == nil || b.isListed {
+		return
+	}
 	select {
-	case s.hub.starvation.overflowed <- s.mu.backlog:
+	case s.hub.starvation.overflowed <- b:
+		b.isListed = true
 	default: // enough other streams are sampled
 	}
 }

@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"fmt"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -109,5 +110,46 @@ func TestHubSendsBesideProgressNotifications(t *testing.T) {
 		time.AfterFunc(time.Second, func() { s.hub.Publish(s.history.commit("k=v"), 2) })
 		require.Equal(t, "id=0 rev=1 created\nid=0 rev=2\n", s.recv(stream, 2, time.Hour))
 		require.Equal(t, "id=0 rev=2 2/0:k=v\n", sent)
+	})
+}
+
+// openProbed opens streams with one watch each, whose probes always have the same result.
+func openProbed(t *testing.T, s *scenario, count int, waitsForClient bool) (last *Stream) {
+	t.Helper()
+	for i := range count {
+		last = s.stream(fmt.Sprint(waitsForClient, i))
+		last.SetClientProbe(func() bool { return waitsForClient })
+		require.NoError(t, last.Create(t.Context(), CreateRequest{Key: []byte("k")}))
+	}
+	return last
+}
+
+// TestSlowClientsHideNoStarvedStream: a stream that overflows together with more streams than are
+// sampled gets its turn later.
+func TestSlowClientsHideNoStarvedStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScenario(t, Options{QueueResponses: 2, BatchRevisions: 1})
+		defer s.close()
+		prompt := openProbed(t, s, 1, false) // the hub serves the oldest watch last
+		openProbed(t, s, maxSampledStreams, true)
+		starvedTime(s.hub, s.history, time.Second)
+
+		s.recv(prompt, 5, time.Second)
+		require.Positive(t, starvedTime(s.hub, s.history, time.Second))
+	})
+}
+
+// TestBacklogAgesWhileNotSampled: streams that wait for their turn do not prolong the brake.
+func TestBacklogAgesWhileNotSampled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScenario(t, Options{QueueResponses: 2})
+		defer s.close()
+		openProbed(t, s, maxSampledStreams, false)
+		starvedTime(s.hub, s.history, time.Second)
+
+		late := s.stream("late")
+		late.SetClientProbe(func() bool { return false })
+		require.NoError(t, late.Create(t.Context(), CreateRequest{Key: []byte("k")}))
+		require.InEpsilon(t, maxBacklogAge, starvedTime(s.hub, s.history, 2*maxBacklogAge), 0.02)
 	})
 }
