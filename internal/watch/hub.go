@@ -157,7 +157,7 @@ func New(h History, opts Options) *Hub {
 	hub.ring = newRing(hub.opts.RingBytes, current)
 	hub.mu.index = newIndex()
 	hub.advanceDispatched(current)
-	hub.prev.index = newIndex()
+	hub.prev.live, hub.prev.lagging = newIndex(), newIndex()
 	hub.starvation.overflowed = make(chan *streamBacklog, maxSampledStreams)
 	return hub
 }

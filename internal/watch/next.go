@@ -427,6 +427,7 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, hasResponse boo
 	s.mu.unsynced--
 	s.hub.stats.catchingUp.Add(-1)
 	w.state = live
+	s.hub.prev.updateState(w)
 	s.hub.mu.index.add(w)
 	return true
 }

@@ -19,7 +19,15 @@ const (
 // taken while it is held.
 type prevDemand struct {
 	sync.Mutex
-	index index // of watcher.prevEntry
+	live, lagging index // of watcher.prevEntry
+}
+
+// indexOf returns the index for the state of a watcher.prevEntry.
+func (d *prevDemand) indexOf(entry *watcher) *index {
+	if entry.state == live {
+		return &d.live
+	}
+	return &d.lagging
 }
 
 // add records that a watcher wants previous values. Stream.mu is held.
@@ -29,7 +37,21 @@ func (d *prevDemand) add(w *watcher) {
 
 	d.Lock()
 	defer d.Unlock()
-	d.index.add(w.prevEntry)
+	d.live.add(w.prevEntry)
+}
+
+// updateState records that a watcher has fallen behind or caught up. Stream.mu is held.
+func (d *prevDemand) updateState(w *watcher) {
+	entry := w.prevEntry
+	if entry == nil {
+		return
+	}
+
+	d.Lock()
+	defer d.Unlock()
+	d.indexOf(entry).remove(entry)
+	entry.state = w.state
+	d.indexOf(entry).add(entry)
 }
 
 // remove undoes add. It does nothing for other watchers. Stream.mu is held.
@@ -40,25 +62,30 @@ func (d *prevDemand) remove(w *watcher) {
 
 	d.Lock()
 	defer d.Unlock()
-	d.index.remove(w.prevEntry)
+	d.indexOf(w.prevEntry).remove(w.prevEntry)
 	w.prevEntry = nil
 }
 
-// covers reports whether a watch wants the previous value of an event.
-func (d *prevDemand) covers(e *Event) (found bool) {
+// covers reports whether a watch wants the previous value of an event, and whether a live one does.
+func (d *prevDemand) covers(e *Event) (found, isLive bool) {
 	d.Lock()
 	defer d.Unlock()
-	d.index.visit(e.Key, func(s *watcherSet) {
+	check := func(s *watcherSet) {
 		found = found || slices.ContainsFunc(s.watchers, func(w *watcher) bool { return w.filter.passes(e) })
-	})
-	return found
+	}
+	d.live.visit(e.Key, check)
+	if found {
+		return true, true
+	}
+	d.lagging.visit(e.Key, check)
+	return found, false
 }
 
 // WantsPrevValues reports whether any watch wants previous values.
 func (h *Hub) WantsPrevValues() bool {
 	h.prev.Lock()
 	defer h.prev.Unlock()
-	return !h.prev.index.isEmpty()
+	return !h.prev.live.isEmpty() || !h.prev.lagging.isEmpty()
 }
 
 // LoadPrevValues reads the previous values that watches want and that are not in memory, and stores
@@ -71,7 +98,11 @@ func (h *Hub) LoadPrevValues(events []Event, deadline time.Time) error {
 	values, bytes := 0, 0
 	for i := range events {
 		e := &events[i]
-		if !e.lacksPrev() || !h.prev.covers(e) {
+		if !e.lacksPrev() {
+			continue
+		}
+		isWanted, isLive := h.prev.covers(e)
+		if !isWanted {
 			continue
 		}
 		if values == maxLoadedValues || bytes >= maxLoadedBytes || time.Now().After(deadline) {
@@ -81,7 +112,7 @@ func (h *Hub) LoadPrevValues(events []Event, deadline time.Time) error {
 		if err := e.loadPrev(h.history); err != nil {
 			return err
 		}
-		h.starvation.hasRead = true
+		h.starvation.hasRead = h.starvation.hasRead || isLive
 		values++
 		bytes += len(e.Prev)
 	}

@@ -83,7 +83,7 @@ type starvation struct {
 
 	sampled   time.Time
 	published int64 // the newest revision at the last sample
-	hasRead   bool  // LoadPrevValues has read a value since the last sample
+	hasRead   bool  // LoadPrevValues has read a value for a live watch since the last sample
 }
 
 // SetClientProbe registers a function that reports whether the stream's data waits for the client.

@@ -153,3 +153,29 @@ func TestBacklogAgesWhileNotSampled(t *testing.T) {
 		require.InEpsilon(t, maxBacklogAge, starvedTime(s.hub, s.history, 2*maxBacklogAge), 0.02)
 	})
 }
+
+// TestReadsForSlowClientsDoNotCount: the applier's reads count only while their watch keeps up, also
+// if other watches are live.
+func TestReadsForSlowClientsDoNotCount(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScenario(t, Options{QueueResponses: 2})
+		defer s.close()
+		slow := s.stream("slow")
+		require.NoError(t, slow.Create(t.Context(), CreateRequest{Key: []byte("k"), PrevKV: true}))
+		require.NoError(t, s.stream("idle").Create(t.Context(), CreateRequest{Key: []byte("other"), PrevKV: true}))
+		starves := func() bool {
+			events := s.history.commitCold("k=v")
+			require.NoError(t, s.hub.LoadPrevValues(events, time.Now().Add(time.Hour)))
+			s.hub.Publish(events, s.history.current)
+			time.Sleep(sampleInterval)
+			return s.hub.IsStarved(time.Now(), maxUnapplied+1)
+		}
+
+		starvedTime(s.hub, s.history, time.Second) // the queue overflows
+		for range 2 * starvedScore {
+			require.False(t, starves())
+		}
+		s.recv(slow, 1000, time.Second)
+		require.True(t, starves())
+	})
+}

@@ -584,6 +584,7 @@ func (s *Stream) startCatchUp(w *watcher, next int64) {
 	s.mu.laggards = append(s.mu.laggards, w)
 	s.mu.unsynced++
 	s.hub.stats.catchingUp.Add(1)
+	s.hub.prev.updateState(w)
 	s.notifyNext()
 }
 
