@@ -55,6 +55,9 @@ type ApplierConfig struct {
 	InstallSnapshot func(b consensus.Batch) error
 	StateReplaced   func(v *state.View, now time.Time)
 
+	// Compacted, which may be nil, is called when a compaction has removed all its revisions.
+	Compacted func()
+
 	// UpdateMembers is called with the current members at the start, and whenever they or the
 	// cluster version change.
 	UpdateMembers func(v *membership.View) error
@@ -96,6 +99,7 @@ func NewApplier(c ApplierConfig) *Applier {
 		pace:    pace,
 		metrics: newCompactionMetrics(),
 		removed: c.Reader.removed,
+		onDone:  c.Compacted,
 	}}
 }
 

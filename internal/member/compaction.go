@@ -82,6 +82,7 @@ type remover struct {
 	// removed advances when a compaction has finished; see removedUpTo. Requests for a physical
 	// compaction wait for it.
 	removed *watermark
+	onDone  func() // ApplierConfig.Compacted
 
 	phase removalPhase
 
@@ -289,6 +290,9 @@ func (r *remover) finishCompaction(revision int64) {
 			zap.Int64("compact-revision", revision))
 	}
 
+	if r.onDone != nil {
+		r.onDone()
+	}
 	r.removed.Advance(removedUpTo(revision))
 }
 

@@ -238,6 +238,24 @@ func (d *Defragmenter) Start() {
 	d.running.Go(func() { d.compact(compactor) })
 }
 
+// The engine's files are mostly waste if they exceed wasteFactor times the live data by wasteBytes.
+// wasteBytes is more than the tables that gather between two of Pebble's own compactions.
+const (
+	wasteFactor = 3
+	wasteBytes  = 128 << 20
+)
+
+// ReclaimWaste calls Start if the engine's files are mostly waste, unless the disk is known to have
+// no room for a flush and a copy of the live data.
+func (d *Defragmenter) ReclaimWaste(liveBytes int64, readSpace func() (files.Space, error)) {
+	if d.eng.Stats().DiskBytes <= wasteFactor*liveBytes+wasteBytes {
+		return
+	}
+	if space, err := readSpace(); err != nil || !space.DataFull && space.FitsData(liveBytes) {
+		d.Start()
+	}
+}
+
 // compact compacts the engine, allows Start to begin the next compaction, and logs the result with
 // etcd's messages.
 func (d *Defragmenter) compact(c engine.Compactor) {

@@ -183,6 +183,40 @@ func TestDefragmenter(t *testing.T) {
 	require.Equal(t, 3, finished())
 }
 
+// wastefulEngine has files of 1 GiB, and counts its compactions.
+type wastefulEngine struct {
+	engine.Engine
+	compactions int
+}
+
+func (*wastefulEngine) Stats() engine.Stats { return engine.Stats{DiskBytes: 1 << 30} }
+
+func (e *wastefulEngine) Compact() error {
+	e.compactions++
+	return nil
+}
+
+func TestReclaimWaste(t *testing.T) {
+	for name, c := range map[string]struct {
+		live  int64
+		space files.Space
+		err   error
+		want  int
+	}{
+		"mostly waste":        {live: 290 << 20, space: files.Space{Free: 1 << 30}, want: 1},
+		"unknown space":       {live: 290 << 20, err: errors.ErrUnsupported, want: 1},
+		"enough live data":    {live: 300 << 20, space: files.Space{Free: 1 << 30}},
+		"no room for a copy":  {live: 290 << 20, space: files.Space{Free: 280 << 20}},
+		"no room for a flush": {space: files.Space{DataFull: true}},
+	} {
+		eng := &wastefulEngine{}
+		d := NewDefragmenter(zap.NewNop(), eng)
+		d.ReclaimWaste(c.live, func() (files.Space, error) { return c.space, c.err })
+		d.Wait()
+		require.Equal(t, c.want, eng.compactions, name)
+	}
+}
+
 // countedEngine implements only Stats.
 type countedEngine struct{ engine.Engine }
 

@@ -269,10 +269,19 @@ func (m *Member) newApplier(shared member.Config) *member.Applier {
 		TurnApplied:     m.turnApplied,
 		InstallSnapshot: func(b consensus.Batch) error { return m.peering.network.receiver.Install(b) },
 		StateReplaced:   m.stateReplaced,
+		Compacted:       m.reclaimSpace,
 		UpdateMembers:   m.updateMembers,
 		CountDue:        m.serving.prefixes.Due(),
 		CountStep:       m.serving.prefixes.CountStep,
 	})
+}
+
+// reclaimSpace frees the disk space after a compaction that has removed most of the data. Pebble
+// would do so only after many more flushes, which may never come.
+func (m *Member) reclaimSpace() {
+	if m.cfg.StorageEngine == config.EnginePebble {
+		m.storage.defragmenter.ReclaimWaste(m.storage.state.QuotaBytes(), m.disk.Space)
+	}
 }
 
 // turnApplied passes the changes of a turn to the other parts of the member. A turn is a group of
