@@ -21,6 +21,13 @@ const (
 	maxQueuedCommands  = 1024
 )
 
+// Proposals with a Term may exceed the bounds by this much, so that clients cannot keep expired
+// leases from being revoked. It is enough for the revocations of eight seconds.
+const (
+	leaderProposals = 8192
+	leaderBytes     = 1 << 20
+)
+
 // arrivals is the loop's input since its last turn.
 type arrivals struct {
 	proposals []Proposal
@@ -124,7 +131,7 @@ func (in *inbox) addProposal(p Proposal) error {
 	switch {
 	case in.mu.stopped:
 		return ErrStopped
-	case !in.admitLocked(1, len(p.Data)):
+	case !in.admitLocked(1, len(p.Data), p.Term != 0):
 		return ErrBusy
 	}
 
@@ -138,13 +145,18 @@ func (in *inbox) addProposal(p Proposal) error {
 func (in *inbox) admitProposals(proposals, bytes int) bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	return in.admitLocked(proposals, bytes)
+	const hasTerm = false
+	return in.admitLocked(proposals, bytes, hasTerm)
 }
 
 // admitLocked reserves room in the queue, or returns false if there is none. Unless full is set, an
 // empty queue takes a proposal of any size.
-func (in *inbox) admitLocked(proposals, bytes int) bool {
-	if in.mu.full || in.mu.queued >= in.maxProposals || in.mu.queued > 0 && in.mu.queuedBytes+bytes > in.maxBytes {
+func (in *inbox) admitLocked(proposals, bytes int, hasTerm bool) bool {
+	queued, queuedBytes := in.mu.queued, in.mu.queuedBytes
+	if hasTerm {
+		queued, queuedBytes = queued-leaderProposals, queuedBytes-leaderBytes
+	}
+	if in.mu.full || queued >= in.maxProposals || in.mu.queued > 0 && queuedBytes+bytes > in.maxBytes {
 		return false
 	}
 	in.mu.queued += proposals
