@@ -46,6 +46,7 @@ const (
 type link struct {
 	conn    net.Conn     // with TLS, if the peer URL has it
 	socket  *socket.Conn // below conn
+	out     io.Writer    // writes to conn
 	frames  frameReader  // only greet and then run use it
 	limits  deadline.Limits
 	metrics linkMetrics
@@ -75,6 +76,7 @@ func newLink(conn net.Conn, raw *socket.Conn, in io.Reader, limits deadline.Limi
 	return &link{
 		conn:    conn,
 		socket:  raw,
+		out:     socket.JoinRecords(conn),
 		frames:  frameReader{from: in},
 		limits:  limits,
 		metrics: metrics,
@@ -221,7 +223,7 @@ func (l *link) writeSome(msgs []*raftpb.Message) (rest []*raftpb.Message, err er
 		l.buffer = b // reuse the buffer, unless a large message has made it too large to keep
 	}
 
-	if _, err := l.conn.Write(b); err != nil {
+	if _, err := l.out.Write(b); err != nil {
 		return nil, err
 	}
 	l.metrics.sentBytes.Add(float64(len(b)))

@@ -37,6 +37,11 @@ type Conn struct {
 	// unsent is the data that Write has accepted and the kernel has not. While it is not empty,
 	// only Flush writes to the socket.
 	unsent []byte
+
+	// held has the records that were written while holdsWrites was set; see JoinRecords. The lock
+	// of writer guards it.
+	held        *[]byte
+	holdsWrites atomic.Bool
 }
 
 // transfer is the read or the write in progress. Its callbacks are made once, so that a call
@@ -90,14 +95,20 @@ func (l listener) Accept() (net.Conn, error) {
 // Find returns the Conn below the layers of a connection, such as TLS, or nil if there is none.
 // Each layer must have the method NetConn.
 func Find(conn net.Conn) *Conn {
+	c, _ := findLayer[*Conn](conn)
+	return c
+}
+
+// findLayer returns the uppermost layer of a connection that has the type T.
+func findLayer[T net.Conn](conn net.Conn) (layer T, found bool) {
 	for {
 		switch c := conn.(type) {
-		case *Conn:
-			return c
+		case T:
+			return c, true
 		case interface{ NetConn() net.Conn }:
 			conn = c.NetConn()
 		default:
-			return nil
+			return layer, false
 		}
 	}
 }
@@ -149,9 +160,17 @@ func (t *transfer) tryRead(fd uintptr) bool {
 // Write implements net.Conn. After BufferWrites it never blocks: data that the kernel does not
 // accept stays in memory until Flush sends it.
 func (c *Conn) Write(p []byte) (int, error) {
+	c.writer.Lock()
+	defer c.writer.Unlock()
+	if c.held != nil || c.holdsWrites.Load() {
+		return c.joinRecord(p)
+	}
+	return c.writeLocked(p)
+}
+
+// writeLocked passes p to the kernel or to c.unsent. The caller holds the lock of c.writer.
+func (c *Conn) writeLocked(p []byte) (int, error) {
 	w := &c.writer
-	w.Lock()
-	defer w.Unlock()
 
 	// p must not overtake the data that waits for Flush.
 	if len(c.unsent) > 0 {

@@ -20,6 +20,8 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+
+	sockets "github.com/dolmen-io/dolmen/internal/socket"
 )
 
 const (
@@ -90,6 +92,7 @@ type conn struct {
 type socket struct {
 	net.Conn
 	tls   *tls.ConnectionState // nil without TLS
+	out   io.Writer            // writes to Conn; only the writer uses it
 	begun time.Time
 
 	// lastRead is the time of the last read, for keep-alive. It is in nanoseconds since begun,
@@ -162,7 +165,7 @@ type connShared struct {
 func newConn(s *Server, nc net.Conn, state *tls.ConnectionState, web http.Handler) *conn {
 	c := &conn{
 		srv:  s,
-		nc:   socket{Conn: nc, tls: state, begun: time.Now()},
+		nc:   socket{Conn: nc, out: sockets.JoinRecords(nc), tls: state, begun: time.Now()},
 		web:  web,
 		wake: make(chan struct{}, 1),
 		done: make(chan struct{}),
@@ -411,7 +414,7 @@ func (c *conn) takeReadyFrames() (frames []byte, ended bool) {
 // time out.
 func (c *conn) write(b []byte) error {
 	for {
-		n, err := c.nc.Write(b[:min(len(b), writeSize)])
+		n, err := c.nc.out.Write(b[:min(len(b), writeSize)])
 		c.nc.sent.Add(int64(n))
 		if err != nil {
 			return err
