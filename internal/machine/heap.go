@@ -27,9 +27,9 @@ func ReadHeap() Heap {
 	return Heap{Collections: sample[0].Value.Uint64(), Live: sample[1].Value.Uint64(), Limit: sample[2].Value.Uint64()}
 }
 
-// SetMinGarbage makes Go's garbage collector wait for a minimum of garbage: half the live memory,
-// but between low and high bytes. By default the collector starts when there is as much garbage as
-// live memory. With a small store under load, it would then run many times a second and take a
+// SetMinGarbage makes Go's garbage collector wait for a minimum of garbage: the live memory minus
+// low, but between low and high bytes. By default the collector starts when there is as much garbage
+// as live memory. With a small store under load, it would then run many times a second and take a
 // third of the CPU time of a put. The soft limit of Go's memory still takes precedence.
 //
 // With a large store, the garbage is at most maxPercent of the live memory. The cost of a
@@ -59,9 +59,6 @@ const (
 	// puts. That costs a microsecond per put. Most live memory of such a store is its key index.
 	maxPercent   = 100
 	maxScanShare = 2
-	// minGarbageShare: large values cause more garbage for each write than small ones, and they
-	// also take more live memory. So the minimum grows with the live memory.
-	minGarbageShare = 2
 )
 
 // gcTuner adjusts the garbage collector's percentage (GOGC) to the live memory after each
@@ -115,7 +112,10 @@ const minLiveHeap = 4 << 20
 // has pointers.
 func gcPercentFor(low, high, live, scanned uint64) int {
 	live = max(live, minLiveHeap)
-	least := min(max(live/minGarbageShare, low), high)
+
+	// Large values cause more garbage for each write than small ones, and they also take more live
+	// memory. So the minimum grows with the live memory.
+	least := min(max(live, 2*low)-low, high)
 	garbage := max(least, min(live/100*maxPercent, maxScanShare*scanned))
 	return int(min(max(100*garbage/live, 1), math.MaxInt32))
 }
