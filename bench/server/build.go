@@ -18,7 +18,7 @@ type Programs struct{ Dolmen, Etcd string }
 // build tags, and etcd from the version that this module requires.
 func (p *Programs) Build(ctx context.Context, tags string) error {
 	module, err := findModule()
-	if err != nil {
+	if err != nil && (p.Dolmen == "" || p.Etcd == "") {
 		return err
 	}
 	for _, b := range []struct {
