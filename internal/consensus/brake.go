@@ -15,15 +15,16 @@ import (
 
 const (
 	// After a request, brakeQuota proposals pass in a brakeSlot, which is 1,000 a second. The quota
-	// grows by the factor brakeEasing with each slot. After brakeTime it is above any real load.
-	brakeSlot   = 10 * time.Millisecond
-	brakeQuota  = 10
-	brakeEasing = 1.2
-	brakeTime   = 300 * time.Millisecond
+	// grows by the factor brakeEasing with each slot. After brakeTime it is above most loads.
+	// Shorter slots would make more and smaller writes to the log, which cost CPU time.
+	brakeSlot   = 50 * time.Millisecond
+	brakeQuota  = 50
+	brakeEasing = 2
+	brakeTime   = 350 * time.Millisecond
 
 	// maxBrakeDelay is how long the brake holds a proposal at most. Requests time out after 7
 	// seconds by default.
-	maxBrakeDelay = time.Second
+	maxBrakeDelay = 2 * time.Second
 
 	// brakeMark is the context of a MsgAppResp by which a follower asks the leader to brake. raft
 	// does not read the context of these messages, so a leader without a brake ignores it.
@@ -58,7 +59,7 @@ func (b *brake) quota(now time.Time) int {
 }
 
 // RequestBrake asks the leader to slow down proposals for a moment. The caller repeats it as long
-// as it is overloaded. The brake holds a proposal for at most a second, and never holds conf changes
+// as it is overloaded. The brake holds a proposal for at most 2 s, and never holds conf changes
 // or proposals with a Term. A leader without Config.Now does not brake.
 func (n *Node) RequestBrake() {
 	n.counters.BrakeRequests.Add(1)

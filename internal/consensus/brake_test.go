@@ -52,13 +52,13 @@ func TestBrakeSlowsAllMembersForALimitedTime(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			lead, follower, _ := startBraked(t, leaderAsks, 0)
 			first := lead.Status().Applied
-			proposeMany(t, lead, 2000)
-			proposeMany(t, follower, 2000)
+			proposeMany(t, lead, 3000)
+			proposeMany(t, follower, 3000)
 
 			time.Sleep(maxBrakeDelay/2 + brakeSlot/2)
 			synctest.Wait()
 			applied := lead.Status().Applied
-			require.InDelta(t, 550, applied-first, 100)
+			require.InDelta(t, 1600, applied-first, 600, "1,000 to 2,000 a second")
 
 			began := time.Now()
 			index, err := follower.read(t)
@@ -71,7 +71,7 @@ func TestBrakeSlowsAllMembersForALimitedTime(t *testing.T) {
 
 			time.Sleep(maxBrakeDelay / 2)
 			synctest.Wait()
-			require.Equal(t, first+4001, follower.Status().Applied)
+			require.Equal(t, first+6001, follower.Status().Applied)
 		})
 	}
 }
@@ -94,20 +94,20 @@ func TestBrakeEndsWithoutRequests(t *testing.T) {
 // brake holds.
 func TestBrakeLosesNoProposals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		lead, follower, _ := startBraked(t, true, 100)
+		lead, follower, _ := startBraked(t, true, 1000)
 		first := lead.Status().Applied
-		for range 20 {
-			proposeMany(t, lead, 40)
-			proposeMany(t, follower, 90)
+		for range 5 {
+			proposeMany(t, lead, 400)
+			proposeMany(t, follower, 900)
 		}
-		time.Sleep(brakeTime)
+		time.Sleep(maxBrakeDelay)
 		proposeMany(t, lead, 1)
-		proposeMany(t, follower, 40)
+		proposeMany(t, follower, 400)
 		require.Positive(t, lead.ProposalsPending())
 
 		lead.TransferLeader(follower.Status().ID)
 		synctest.Wait()
 		const entryOfNewLeader = 1
-		require.Equal(t, first+20*130+41+entryOfNewLeader, follower.Status().Applied)
+		require.Equal(t, first+5*1300+401+entryOfNewLeader, follower.Status().Applied)
 	})
 }

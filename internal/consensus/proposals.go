@@ -150,6 +150,7 @@ func (l *loop) proposeWaiting() {
 		case len(confChanges) > 0:
 			l.waiting = append(confChanges, deferred...)
 		case len(deferred) > 0:
+			clear(selected) // deferred may share their array, which would keep their data alive
 			l.waiting = deferred
 		default:
 			l.waiting = request.Recycle(oldQueue) // an empty queue that reuses the memory of the old one
@@ -223,11 +224,12 @@ func (l *loop) selectProposals() (selected, deferred []waitingProposal, needsAno
 	maySelectConfChange := !l.core.hasPendingConfChange()
 	room := l.core.proposalRoom()
 	quota := l.proposalQuota()
-	if len(l.waiting) <= quota && l.allWaitingFit(min(room, maxTurnBytes)) {
-		return l.waiting, nil, false
+	passing, held := l.waiting, []waitingProposal(nil)
+	if quota < len(passing) {
+		passing, held = passing[:quota:quota], passing[quota:]
 	}
-	if quota == 0 && !slices.ContainsFunc(l.waiting, passesBrake) {
-		return nil, nil, false
+	if allFit(passing, min(room, maxTurnBytes)) && !slices.ContainsFunc(held, passesBrake) {
+		return passing, held, false // the usual case needs no copy
 	}
 
 	bytes := 0
@@ -261,12 +263,12 @@ func (l *loop) selectProposals() (selected, deferred []waitingProposal, needsAno
 	return selected, deferred, false
 }
 
-// allWaitingFit reports whether all waiting proposals can be offered at once: they hold no conf
-// change and at most this many bytes.
-func (l *loop) allWaitingFit(most uint64) bool {
+// allFit reports whether proposals can be offered at once: they hold no conf change and at most
+// this many bytes.
+func allFit(ps []waitingProposal, most uint64) bool {
 	bytes := uint64(0)
-	for i := range l.waiting {
-		if bytes += uint64(len(l.waiting[i].Data)); bytes > most || l.waiting[i].Type != raftpb.EntryNormal {
+	for i := range ps {
+		if bytes += uint64(len(ps[i].Data)); bytes > most || ps[i].Type != raftpb.EntryNormal {
 			return false
 		}
 	}

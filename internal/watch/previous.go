@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -12,6 +13,13 @@ import (
 const (
 	maxLoadedValues = 256
 	maxLoadedBytes  = 4 << 20
+)
+
+// Each read can wait for the disk, or for a processor after its system call. So up to maxReaders
+// goroutines read at a time. One is worth starting for minReaderValues values.
+const (
+	maxReaders      = 8
+	minReaderValues = 3
 )
 
 // prevDemand has the watches that want previous values, whether they are live or catching up. It
@@ -95,26 +103,48 @@ func (h *Hub) WantsPrevValues() bool {
 // It stops at the deadline, and after a bounded amount of data. Each stream then reads the
 // remaining values itself.
 func (h *Hub) LoadPrevValues(events []Event, deadline time.Time) error {
-	values, bytes := 0, 0
-	for i := range events {
+	wanted := h.selectWanted(events)
+	readers := min(len(wanted)/minReaderValues, maxReaders)
+	if readers < 2 {
+		return h.loadEach(wanted, deadline)
+	}
+
+	var running sync.WaitGroup
+	failures := make([]error, readers)
+	for i := range readers {
+		part := wanted[i*len(wanted)/readers : (i+1)*len(wanted)/readers]
+		running.Go(func() { failures[i] = h.loadEach(part, deadline) })
+	}
+	running.Wait()
+	return errors.Join(failures...)
+}
+
+// selectWanted returns the events whose previous values LoadPrevValues should read.
+func (h *Hub) selectWanted(events []Event) (wanted []*Event) {
+	var bytes int64
+	for i := 0; i < len(events) && len(wanted) < maxLoadedValues && bytes < maxLoadedBytes; i++ {
 		e := &events[i]
 		if !e.lacksPrev() {
 			continue
 		}
-		isWanted, isLive := h.prev.covers(e)
-		if !isWanted {
-			continue
+		if isWanted, isLive := h.prev.covers(e); isWanted {
+			wanted = append(wanted, e)
+			bytes += e.PrevRef.Size
+			h.starvation.hasRead = h.starvation.hasRead || isLive
 		}
-		if values == maxLoadedValues || bytes >= maxLoadedBytes || time.Now().After(deadline) {
+	}
+	return wanted
+}
+
+// loadEach reads the previous values of events one after the other, until the deadline.
+func (h *Hub) loadEach(events []*Event, deadline time.Time) error {
+	for _, e := range events {
+		if time.Now().After(deadline) {
 			break
 		}
-
 		if err := e.loadPrev(h.history); err != nil {
 			return err
 		}
-		h.starvation.hasRead = h.starvation.hasRead || isLive
-		values++
-		bytes += len(e.Prev)
 	}
 	return nil
 }

@@ -27,7 +27,7 @@ const (
 
 	// maxUnapplied is how many committed entries may wait for an applier that reads previous values.
 	// They keep it busy until the brake eases. More only delay events and linearizable reads.
-	maxUnapplied = 512
+	maxUnapplied = 1024
 
 	// maxSampledStreams bounds the work of a sample. If the server is too slow, any few of its
 	// streams show it.
