@@ -478,7 +478,7 @@ bench-profiles: ## how our server's CPU time of a request divides among its part
 # The commands of the parts of `make bench-pages`. docs/performance.md describes their durations.
 PART_kubernetes = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-500,kubernetes-1500,waiting,waiting-500 -rounds 3 \
 	-kubernetes-time 10s -warm 200ms -time 700ms
-PART_burst = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-burst -rounds 1
+PART_burst = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-burst -rounds 3
 PART_variants = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-uncompacted,kubernetes-reads,kubernetes-ladder -rounds 1 \
 	-kubernetes-time 10s -ladder-time 2s
 PART_requests = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios put,get,txn,page,put-1x1,watch,put-3,get-3,put-sync-5ms -rounds 3 \

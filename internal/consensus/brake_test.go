@@ -45,8 +45,8 @@ func proposeMany(t *testing.T, n *runningNode, count int) {
 	synctest.Wait()
 }
 
-// TestBrakeSlowsAllMembersForALimitedTime: whichever member asks, the proposals of all are held, but
-// only for maxBrakeDelay. Reads and the leader's own decisions do not wait.
+// TestBrakeSlowsAllMembersForALimitedTime: whichever member asks, the proposals of all are held,
+// but only for maxBrakeDelay. Reads and the leader's own decisions do not wait.
 func TestBrakeSlowsAllMembersForALimitedTime(t *testing.T) {
 	for _, leaderAsks := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {

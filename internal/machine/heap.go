@@ -28,9 +28,9 @@ func ReadHeap() Heap {
 }
 
 // SetMinGarbage makes Go's garbage collector wait for a minimum of garbage: the live memory minus
-// low, but between low and high bytes. By default the collector starts when there is as much garbage
-// as live memory. With a small store under load, it would then run many times a second and take a
-// third of the CPU time of a put. The soft limit of Go's memory still takes precedence.
+// low, but between low and high bytes. By default the collector starts when there is as much
+// garbage as live memory. With a small store under load, it would then run many times a second and
+// take a third of the CPU time of a put. The soft limit of Go's memory still takes precedence.
 //
 // With a large store, the garbage is at most maxPercent of the live memory. The cost of a
 // collection depends on the memory with pointers, and values have none. So the garbage is also

@@ -39,9 +39,14 @@ const (
 	// writes.
 	workPerWrite = 4
 
-	// verifyInterval is the time after which a checksum reads all revisions from the engine again, to
-	// find damage in values that no client reads. That is each hourly compaction, and about every
-	// tenth of kube-apiserver.
+	// A step pays minPayment of its debt, which covers a few batches of puts, or 1/debtShare if
+	// that is more. So the debt of a huge delete does not hold up the applier for seconds.
+	minPayment = 16 << 10
+	debtShare  = 16
+
+	// verifyInterval is the time after which a checksum reads all revisions from the engine again,
+	// to find damage in values that no client reads. That is each hourly compaction, and about
+	// every tenth of kube-apiserver.
 	verifyInterval = 50 * time.Minute
 )
 
@@ -94,7 +99,7 @@ type remover struct {
 	hash         *mvcc.Hash    // nil until the hasher has computed it
 
 	// written is the result of countWritten after the last batch of entries. debt is the work that
-	// the next step must do regardless of the pace; see chargeWrites.
+	// the next steps must do regardless of the pace; see chargeWrites.
 	written, debt int64
 }
 
@@ -231,8 +236,8 @@ func (r *remover) step() error {
 		work, removed int                 // units of work (each slice counts in full); revisions
 		result        state.RemovalResult // of the latest slice
 	)
-	debt := int(r.debt)
-	r.debt = 0 // also if a reader blocks the step, or one very long step would follow
+	debt := int(min(r.debt, max(minPayment, r.debt/debtShare)))
+	r.debt -= int64(debt) // also if a reader blocks the step, or very long steps would follow
 	for batch := max(r.pace.Batch, debt); work < batch; {
 		limit := min(sliceRevisions, batch-work)
 		var err error
@@ -302,8 +307,8 @@ type hasher struct {
 	state *state.State
 	pace  CompactionPace
 
-	// verified is the time at which a checksum last ignored the cached CRCs. At first it is the time
-	// of the start, when none are cached.
+	// verified is the time at which a checksum last ignored the cached CRCs. At first it is the
+	// time of the start, when none are cached.
 	verified time.Time
 
 	// jobs holds the next job, and has capacity 1. Only the applier sends on it. At most one job is

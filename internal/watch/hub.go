@@ -4,7 +4,8 @@
 // bytes, and wakes the hub. The hub matches events to watchers and queues them on streams, whose
 // queues are bounded too. A watcher whose events do not fit, or that starts in the past, reads the
 // history by revision at the pace of its own client. So a client that reads slowly can neither slow
-// down writes nor make memory grow. Hub.IsStarved tells the applier if the member itself is too slow.
+// down writes nor make memory grow. Hub.IsStarved tells the applier if the member itself is too
+// slow.
 package watch
 
 import (

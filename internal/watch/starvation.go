@@ -25,8 +25,9 @@ const (
 	// they only harm the other clients.
 	maxBacklogAge = 5 * time.Second
 
-	// maxUnapplied is how many committed entries may wait for an applier that reads previous values.
-	// They keep it busy until the brake eases. More only delay events and linearizable reads.
+	// maxUnapplied is how many committed entries may wait for an applier that reads previous
+	// values. They keep it busy until the brake eases. More only delay events and linearizable
+	// reads.
 	maxUnapplied = 1024
 
 	// maxSampledStreams bounds the work of a sample. If the server is too slow, any few of its

@@ -22,8 +22,8 @@ func starvedTime(hub *Hub, past *history, long time.Duration) (starved time.Dura
 	return starved
 }
 
-// TestStarvedStream: a stream that falls behind counts only if it waits for the server, and only for
-// a limited time.
+// TestStarvedStream: a stream that falls behind counts only if it waits for the server, and only
+// for a limited time.
 func TestStarvedStream(t *testing.T) {
 	never := func() bool { return false }
 	samples := 0
@@ -154,8 +154,8 @@ func TestBacklogAgesWhileNotSampled(t *testing.T) {
 	})
 }
 
-// TestReadsForSlowClientsDoNotCount: the applier's reads count only while their watch keeps up, also
-// if other watches are live.
+// TestReadsForSlowClientsDoNotCount: the applier's reads count only while their watch keeps up,
+// also if other watches are live.
 func TestReadsForSlowClientsDoNotCount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScenario(t, Options{QueueResponses: 2})

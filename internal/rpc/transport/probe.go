@@ -9,8 +9,8 @@ import (
 )
 
 // ClientProbe returns a function that reports whether the data of a streaming call waits for its
-// client: for a flow-control window, or for room in the socket. Any goroutine may call it, also after
-// the end of the call. ctx is the context of the call's handler.
+// client: for a flow-control window, or for room in the socket. Any goroutine may call it, also
+// after the end of the call. ctx is the context of the call's handler.
 //
 // ClientProbe returns nil if it cannot tell, because the call has another transport or no socket.
 func ClientProbe(ctx context.Context) func() bool {
