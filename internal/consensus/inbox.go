@@ -7,6 +7,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"go.etcd.io/raft/v3/tracker"
 
+	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/state/confchange"
 )
 
@@ -95,6 +96,8 @@ type inbox struct {
 	// maxProposals and maxBytes bound the queued proposals.
 	maxProposals, maxBytes int
 
+	gatherTimer machine.Timer // calls endGathering
+
 	mu struct {
 		sync.Mutex
 
@@ -105,6 +108,8 @@ type inbox struct {
 		// them with releaseRoom.
 		queued, queuedBytes, queuedReads int
 
+		isGathering bool // the loop does not take the proposals yet
+
 		stopped bool
 		full    bool  // proposals are refused until more of the log is flushed, see setFull
 		failure error // the first error passed to setFailure
@@ -112,7 +117,9 @@ type inbox struct {
 }
 
 func newInbox(proposals, bytes int) *inbox {
-	return &inbox{wake: make(chan struct{}, 1), maxProposals: proposals, maxBytes: max(bytes, maxQueuedBytes)}
+	in := &inbox{wake: make(chan struct{}, 1), maxProposals: proposals, maxBytes: max(bytes, maxQueuedBytes)}
+	in.gatherTimer = machine.NewTimer(in.endGathering)
+	return in
 }
 
 func (in *inbox) wakeLoop() {
@@ -136,7 +143,9 @@ func (in *inbox) addProposal(p Proposal) error {
 	}
 
 	in.mu.proposals = append(in.mu.proposals, p)
-	in.wakeLoop()
+	if !in.gatherLocked(p) {
+		in.wakeLoop()
+	}
 	return nil
 }
 
@@ -263,6 +272,9 @@ func (in *inbox) takeArrivals(spare arrivals) (arrivals, error) {
 	defer in.mu.Unlock()
 	got := in.mu.arrivals
 	in.mu.arrivals = spare
+	if in.mu.isGathering {
+		got.proposals, in.mu.proposals = in.mu.proposals, got.proposals
+	}
 	return got, in.mu.failure
 }
 
@@ -287,6 +299,7 @@ func (in *inbox) stop() arrivals {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.stopped = true
+	in.gatherTimer.Close()
 	got := in.mu.arrivals
 	in.mu.arrivals = arrivals{}
 	return got
@@ -296,6 +309,10 @@ func (in *inbox) stop() arrivals {
 func (in *inbox) isHalfFull() bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
+	return in.isHalfFullLocked()
+}
+
+func (in *inbox) isHalfFullLocked() bool {
 	return in.mu.queued >= in.maxProposals/2 || in.mu.queuedBytes >= in.maxBytes/2
 }
 

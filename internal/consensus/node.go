@@ -156,6 +156,9 @@ type Proposal struct {
 	Type raftpb.EntryType // EntryNormal, or EntryConfChange with an encoded raftpb.ConfChange
 	Data []byte
 
+	// MayGather lets the proposal wait up to 10 ms for further ones; see GatherAbove.
+	MayGather bool
+
 	// Term, if not 0, binds the proposal to this member's leadership: it may enter the log only
 	// while this member leads in Term. It is for decisions that another leader might not make. With
 	// Term 0, the proposal waits for any leader and is forwarded to it.

@@ -270,6 +270,8 @@ func (pr *Proposer) submitEntry(id uint64, c *call, p consensus.Proposal) error 
 		return err
 	}
 
+	p.MayGather = pr.pending.size() > consensus.GatherAbove
+
 	// If Propose fails but the call is gone, another goroutine has ended it. The error must then
 	// not be returned too.
 	p.State, p.ID, p.Dropped = &c.proposalState, id, pr.dropped
