@@ -448,7 +448,7 @@ bench-store: ## storage of each engine against etcd's, as packages and as server
 
 bench-large: bench-programs ## 6 GB in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 75 minutes and 45 GB of disk; ARGS="-help" lists its flags
 	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large
-	@sync; sleep 2
+	@sync; sleep 5
 	$(LARGE_BENCH) -json $(or $(JSON),$(OUT)/bench-large.json) $(ARGS)
 
 bench-packages: ## every benchmark of the packages once, with allocations
@@ -492,7 +492,7 @@ PART_large = $(LARGE_BENCH) -parts compare
 # A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
 bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; about 45 minutes
 	$(if $(filter large,$(PARTS)),cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large)
-	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 2; \
+	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 5; \
 		$(PART_$(part)) -json docs/performance/$(part).json $(ARGS) || failed="$$failed $(part)";) \
 		$(MAKE) performance-page && [ -z "$$failed" ] || { echo "incomplete: $${failed:-the pages}" >&2; exit 1; }
 

@@ -33,7 +33,7 @@ func TestMemberView(t *testing.T) {
 		"canceled":          {&pb.WatchResponse{WatchId: 1, Canceled: true}, 0, 1},
 	} {
 		began := time.Now()
-		m := &memberView{shown: []sighting{{10, began}, {20, began.Add(time.Second)}}}
+		m := &memberView{ended: make(chan uint64, 1), shown: []sighting{{10, began}, {20, began.Add(time.Second)}}}
 		require.NoError(t, m.receive(appendMessage(nil, test.response), began.Add(3*time.Second)), name)
 
 		var delays, polls measure.Histogram

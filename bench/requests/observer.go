@@ -154,7 +154,10 @@ func connectViews(ctx context.Context, config observerConfig, fail func(error)) 
 		return nil, err
 	}
 	for _, address := range config.Addresses {
-		m := &memberView{revisions: watchRevisions{config.Revision, config.Revision}}
+		m := &memberView{
+			revisions: watchRevisions{config.Revision, config.Revision},
+			ended:     make(chan uint64, len(watchedPrefixes)),
+		}
 		all = append(all, m)
 
 		// Polls have their own connection, so that they do not queue behind events.
@@ -175,6 +178,7 @@ func connectViews(ctx context.Context, config observerConfig, fail func(error)) 
 		}
 		context.AfterFunc(watches.Context(), func() { fail(context.Cause(watches.Context())) })
 		stream := watches.NewStream(0, methodWatch, m.receive)
+		go m.reopenWatches(ctx, stream)
 		for i, prefix := range watchedPrefixes {
 			stream.Send(appendMessage(nil, newWatchRequest(prefix, int64(i+1), config.Revision+1)))
 			m.await(ctx, func() bool { return m.created > i })
@@ -197,6 +201,7 @@ type memberView struct {
 	created   int            // number of watches
 	revisions watchRevisions // of the last events
 	canceled  [len(watchedPrefixes)]bool
+	ended     chan uint64 // the IDs of the watches that the member has canceled
 	delays    measure.Histogram
 	polled    time.Time         // when the last poll was sent
 	polls     measure.Histogram // their latencies
@@ -222,13 +227,30 @@ func (m *memberView) CheckResponse(answer []byte) error {
 	return nil
 }
 
+// prefixIndex returns the position in watchedPrefixes of the watch with an ID.
+func prefixIndex(id uint64) int { return int((id - 1) % uint64(len(watchedPrefixes))) }
+
+// reopenWatches replaces each canceled watch by one at the current revision, until ctx ends.
+// Otherwise a server would have less work, and so more writes, the more watches it loses.
+func (m *memberView) reopenWatches(ctx context.Context, stream *load.Stream) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case id := <-m.ended:
+			next := int64(id) + int64(len(watchedPrefixes))
+			stream.Send(appendMessage(nil, newWatchRequest(watchedPrefixes[prefixIndex(id)], next, 0)))
+		}
+	}
+}
+
 // receive processes a message of the watch stream.
 func (m *memberView) receive(message []byte, arrived time.Time) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	id, _ := findField(message, 2)
-	watch := id.value - 1
-	if watch >= uint64(len(watchedPrefixes)) {
+	watch := prefixIndex(id.value)
+	if int64(id.value) < 1 {
 		return fmt.Errorf("a response for the unknown watch %d", int64(id.value))
 	}
 
@@ -239,8 +261,9 @@ func (m *memberView) receive(message []byte, arrived time.Time) error {
 			m.created++
 		case 4:
 			m.canceled[watch] = true
+			m.ended <- id.value
 		case 11:
-			if err := m.recordEvent(int(watch), f.bytes, arrived); err != nil {
+			if err := m.recordEvent(watch, f.bytes, arrived); err != nil {
 				return err
 			}
 		}
