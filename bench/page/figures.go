@@ -91,7 +91,8 @@ func updateFigures(rate string) []figure {
 func variantFigures() []figure {
 	const group = "Kubernetes, 500 updates a second, "
 	return withoutHeadlines(
-		groupFigures(group+"no compactions", text{"no compactions: ", "不压缩历史版本："}, updateCPU, updateP99, eventP99),
+		groupFigures(group+"no compactions", text{"no compactions: ", "不压缩历史版本："},
+			updateCPU, updateP99, eventP99, peak),
 		groupFigures(group+"lists and progress requests", text{"with reads: ", "同时读取："}, updateP99,
 			quantity{name: "p99 of a progress answer", label: text{"p99 of a progress answer", "进度响应延迟的 p99"}},
 			quantity{name: "median of a list", label: text{"p50 of a list", "列表耗时的 p50"}}))
@@ -131,7 +132,8 @@ func ordinaryFigures() []figure {
 	memory := quantity{"memory of a member at the end", text{"memory of a member", "单个成员的内存"}, false}
 	getP50 := quantity{"p50 of a linearizable get", text{"p50 of a get", "读延迟的 p50"}, false}
 
-	archived := groupFigures(group, text{"Dolmen with a backup: ", "Dolmen 启用备份："}, cpu, memory, updateP50)
+	archived := groupFigures(group, text{"Dolmen with a backup: ", "Dolmen 启用备份："},
+		cpu, memory, updateP50, updateP99)
 	for i := range archived {
 		archived[i].withBackup = true
 	}
