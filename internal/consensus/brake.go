@@ -58,6 +58,18 @@ func (b *brake) quota(now time.Time) int {
 	return max(b.left, 0)
 }
 
+// charge deducts proposals that have entered the log from the quota, unless they are exempt.
+func (b *brake) charge(passed []waitingProposal) {
+	if !b.isOn() {
+		return
+	}
+	for _, p := range passed {
+		if !passesBrake(p) {
+			b.left--
+		}
+	}
+}
+
 // RequestBrake asks the leader to slow down proposals for a moment. The caller repeats it as long
 // as it is overloaded. The brake holds a proposal for at most 2 s, and never holds conf changes
 // or proposals with a Term. A leader without Config.Now does not brake.

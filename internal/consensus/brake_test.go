@@ -76,6 +76,19 @@ func TestBrakeSlowsAllMembersForALimitedTime(t *testing.T) {
 	}
 }
 
+// TestBrakeQuotaIsForClients: many expired leases do not use it up.
+func TestBrakeQuotaIsForClients(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		lead, _, _ := startBraked(t, true, 0)
+		for range 2 * brakeQuota {
+			require.NoError(t, lead.Propose(Proposal{Data: []byte("lease"), Term: lead.Status().Term}))
+		}
+		synctest.Wait()
+		proposeMany(t, lead, brakeQuota+1)
+		require.Equal(t, 1, lead.ProposalsPending())
+	})
+}
+
 func TestBrakeEndsWithoutRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		lead, follower, release := startBraked(t, false, 0)

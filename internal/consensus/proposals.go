@@ -175,7 +175,7 @@ func (l *loop) finishAccepted(offered []waitingProposal, replaced []int, bytes i
 	markWaiting(requeued)
 
 	count := len(offered) - len(requeued)
-	l.brake.left -= count
+	l.brake.charge(offered)
 	l.node.counters.Proposed.Add(uint64(count))
 	l.node.inbox.releaseRoom(count, bytes, 0)
 	return requeued

@@ -45,7 +45,8 @@ func TestStarvedStream(t *testing.T) {
 				stream := s.stream("behind")
 				stream.SetClientProbe(c.waitsForClient)
 				for _, start := range []int64{0, c.start} {
-					require.NoError(t, stream.Create(t.Context(), CreateRequest{Key: []byte("k"), StartRevision: start}))
+					watch := CreateRequest{Key: []byte("k"), StartRevision: start}
+					require.NoError(t, stream.Create(t.Context(), watch))
 				}
 
 				starved := starvedTime(s.hub, s.history, 2*maxBacklogAge)
@@ -83,7 +84,8 @@ func TestStarvedApplier(t *testing.T) {
 		unapplied uint64
 		starves   bool
 	}{{true, maxUnapplied + 1, true}, {true, maxUnapplied, false}, {false, maxUnapplied + 1, false}} {
-		hub, past, _ := fanOut(t, 1, 1, func(int) CreateRequest { return CreateRequest{Key: []byte("k"), PrevKV: c.prevKV} })
+		watch := CreateRequest{Key: []byte("k"), PrevKV: c.prevKV}
+		hub, past, _ := fanOut(t, 1, 1, func(int) CreateRequest { return watch })
 		now, starved := time.Now(), false
 		for range starvedScore {
 			events := past.commitCold("k=v")
