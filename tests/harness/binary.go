@@ -24,6 +24,8 @@ type program struct {
 var (
 	dolmenProgram  = program{name: "dolmen", env: "DOLMEN_BINARY", pkg: "./cmd/dolmen", dir: "..", ours: true}
 	etcdProgram    = program{name: "etcd", env: "ETCD_BINARY", pkg: "go.etcd.io/etcd/server/v3", dir: "."}
+	etcd35Program  = program{name: "etcd35", env: "ETCD35_BINARY", pkg: "go.etcd.io/etcd/server/v3", dir: "etcd35"}
+	etcd36Program  = program{name: "etcd36", env: "ETCD36_BINARY", pkg: "go.etcd.io/etcd/server/v3", dir: "etcd36"}
 	etcdctlProgram = program{name: "etcdctl", env: "ETCDCTL_BINARY", pkg: "go.etcd.io/etcd/etcdctl/v3", dir: "."}
 	etcdutlProgram = program{name: "etcdutl", env: "ETCDUTL_BINARY", pkg: "go.etcd.io/etcd/etcdutl/v3", dir: "."}
 )
@@ -33,12 +35,20 @@ var (
 var (
 	dolmenBinary  = sync.OnceValues(dolmenProgram.build)
 	etcdBinary    = sync.OnceValues(etcdProgram.build)
+	etcd35Binary  = sync.OnceValues(etcd35Program.build)
+	etcd36Binary  = sync.OnceValues(etcd36Program.build)
 	etcdctlBinary = sync.OnceValues(etcdctlProgram.build)
 	etcdutlBinary = sync.OnceValues(etcdutlProgram.build)
 )
 
 // EtcdPath returns the path of the real etcd 3.7.5.
 func EtcdPath() (string, error) { return etcdBinary() }
+
+// Etcd35Path returns the path of the real etcd 3.5. Its first build takes minutes.
+func Etcd35Path() (string, error) { return etcd35Binary() }
+
+// Etcd36Path returns the path of the real etcd 3.6. Its first build takes minutes.
+func Etcd36Path() (string, error) { return etcd36Binary() }
 
 // EtcdctlPath returns the path of the official etcdctl 3.7.5.
 func EtcdctlPath() (string, error) { return etcdctlBinary() }

@@ -56,6 +56,10 @@ type Options struct {
 	DataDir string   // where the data is already; "" = a new directory
 	Env     []string // further environment, as "NAME=value"
 
+	// EtcdProgram is the path of another version of etcd, such as that of Etcd35Path. If it is
+	// empty, a server of the kind Etcd runs that of EtcdPath.
+	EtcdProgram string
+
 	// Timeout is the timeout of a start and of a stop, for members with much data. 0 selects a
 	// minute and half a minute.
 	Timeout time.Duration
@@ -363,6 +367,8 @@ func plainEnvironment() []string {
 
 func (s *Server) binary() (string, error) {
 	switch {
+	case s.Kind == Etcd && s.opts.EtcdProgram != "":
+		return s.opts.EtcdProgram, nil
 	case s.Kind == Etcd:
 		return etcdBinary()
 	case s.opts.Program != "":
