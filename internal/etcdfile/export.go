@@ -28,8 +28,9 @@ type record struct{ key, value []byte }
 // cluster cannot be used (see StorageVersion).
 const defaultVersion = "3.7.0"
 
-// firstVersioned is the first version of etcd that stores the storage version in its file.
-var firstVersioned = semver.Version{Major: 3, Minor: 6}
+// lastUnversioned is the last version of etcd that stores no storage version in its file. It would
+// keep one that it finds, and etcd 3.6 would then refuse the file at the upgrade.
+var lastUnversioned = semver.Version{Major: 3, Minor: 5}
 
 // An exporter and a scanner check their context each time they have read checkEvery bytes of
 // records. Each record counts recordCost bytes in addition to its size, because many small records
@@ -214,7 +215,9 @@ func (e *exporter) metaRecords() ([]record, error) {
 		{[]byte(confStateKey), conf},
 		{[]byte(indexKey), binary.BigEndian.AppendUint64(nil, at.Index)},
 		{[]byte(termKey), binary.BigEndian.AppendUint64(nil, at.Term)},
-		{[]byte(storageVersionKey), []byte(version)},
+	}
+	if version != "" {
+		out = append(out, record{[]byte(storageVersionKey), []byte(version)})
 	}
 
 	// The compaction marks are copied from the engine. They are missing before a first compaction.
@@ -235,8 +238,8 @@ func (e *exporter) metaRecords() ([]record, error) {
 
 // StorageVersion returns the storage version (etcd's version of the file format) for a file that is
 // exported from sn. It is the version of the cluster, so that after a downgrade an older etcd
-// accepts the file. If the cluster has no version yet, or one outside 3.6 to 3.7, it is
-// defaultVersion.
+// accepts the file. It is empty for 3.5, whose files have none. If the cluster has no version yet,
+// or one outside 3.5 to 3.7, it is defaultVersion.
 func StorageVersion(sn engine.Snapshot) (string, error) {
 	value, err := sn.Get(engine.TableKey(engine.TableCluster, []byte(clusterVersionKey)))
 	if errors.Is(err, engine.ErrNotFound) {
@@ -254,7 +257,10 @@ func StorageVersion(sn engine.Snapshot) (string, error) {
 	// A storage version has no patch number. Etcd before 3.6 has no storage version at all, and
 	// this program cannot write a format that is newer than newestVersion.
 	v.Patch = 0
-	if v.LessThan(firstVersioned) || isNewer(v.String()) {
+	if v.Equal(lastUnversioned) {
+		return "", nil
+	}
+	if v.LessThan(lastUnversioned) || isNewer(v.String()) {
 		return defaultVersion, nil
 	}
 	return v.String(), nil
