@@ -237,6 +237,7 @@ func (d *Directory) prepare(ctx context.Context) error {
 	if err := d.stopOlderEtcd(); err != nil {
 		return fmt.Errorf("protect the directory from a start of etcd 3.5 or 3.6: %w", err)
 	}
+	d.markOldDatabases()
 
 	return d.removeExports()
 }
