@@ -41,6 +41,9 @@ import (
 // not, the directory belongs to etcd, but step 5 is not complete.
 const convertedFile = formatFile + ".back"
 
+// ErrBelongsToEtcd is the error of ConvertToEtcd for a directory that needs no conversion.
+var ErrBelongsToEtcd = errors.New("already belongs to etcd")
+
 // errStaysSealed refuses to give a member of a sealed cluster back to etcd.
 var errStaysSealed = fmt.Errorf(
 	"%w: other members may send it what etcd cannot read; save a snapshot of the cluster and restore it with etcdutl",
@@ -148,7 +151,7 @@ func (d *Directory) checkConvertible() error {
 	// There is no FORMAT file. The other files only decide which error the operator gets.
 	switch {
 	case d.has(etcdDatabase) && !d.has(engineDir):
-		return fmt.Errorf("%w: %s already belongs to etcd; start etcd on it", ErrForeign, d.memberDir)
+		return fmt.Errorf("%w: %s %w; start etcd on it", ErrForeign, d.memberDir, ErrBelongsToEtcd)
 	case d.has(engineDir) || wal.Exist(d.Files, d.logDir):
 		return fmt.Errorf(
 			"%w: %s has no %s file that says what wrote it; restore the file, or restore the member from a backup",

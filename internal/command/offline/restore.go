@@ -443,37 +443,3 @@ func dataDirOptions(data, wal, engine string) datadir.Options {
 	o.Engines = engines.Opener{Logger: lg, Free: o.FreeBytes}
 	return o
 }
-
-// ConvertToEtcd converts the data directory of a stopped Dolmen member to one from which etcd
-// starts, and prints a description of the data. It refuses a member whose start with
-// --force-new-cluster was interrupted.
-func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, form command.Format) error {
-	const existingEngine = ""
-	o := dataDirOptions(at.data, at.wal, existingEngine)
-	forcedStart, err := datadir.ReadForceRecord(o.Files, datadir.MemberDir(at.data))
-	if err != nil {
-		return err
-	}
-	if forcedStart.Interrupted() {
-		return errors.New(
-			"a start with --force-new-cluster was interrupted: etcd could rejoin the old cluster with a log that disagrees; " +
-				"start the member with the flag again first, or replace it")
-	}
-
-	bar := p.ProgressBar()
-	start := time.Now()
-	c, err := datadir.ConvertToEtcd(ctx, o, datadir.ConvertOptions{Progress: bar.ProgressFunc()})
-	bar.Clear()
-	if err != nil {
-		return err
-	}
-
-	converted := newContents(c.Contents)
-	converted.DataDir, converted.Ahead = at.data, c.Ahead
-	text := fmt.Sprintf("%s is etcd's again after %v: revision %d, %d keys, %d leases, %d users.\n",
-		at.data, time.Since(start).Round(time.Millisecond), c.Revision, c.Keys, c.Leases, c.Users)
-	if c.Ahead > 0 {
-		text += fmt.Sprintf("The raft log holds up to %d more requests, which etcd applies when it starts.\n", c.Ahead)
-	}
-	return form.Print(p.Stdout, converted, text+"Start etcd on it with the flags that it had.\n")
-}

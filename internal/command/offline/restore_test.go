@@ -259,4 +259,12 @@ func TestGiveBack(t *testing.T) {
 	require.Contains(t, v.Errs.String(), "%")
 	require.FileExists(t, filepath.Join("default.etcd", "member", "snap", "db"))
 	require.ErrorContains(t, giveBack(command.FormatSimple), "already belongs to etcd")
+	require.Contains(t, v.Out.String(), "It needs etcd 3.7. For etcd 3.6,")
+
+	ifNeeded := func(dir string) error {
+		return ConvertToEtcdIfNeeded(t.Context(), &v.Process, DataDirFlags{data: dir}, command.FormatSimple)
+	}
+	require.NoError(t, ifNeeded("default.etcd"))
+	require.Contains(t, v.Out.String(), "Nothing was changed.")
+	require.ErrorContains(t, ifNeeded("mistyped.etcd"), "there is no member in")
 }

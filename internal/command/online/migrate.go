@@ -353,6 +353,7 @@ func (f *migrateFlags) replaceMembers(ctx context.Context, r *migrate.Runner) er
 func migrateBackCommand(p *command.Process) *cobra.Command {
 	f := migrateFlags{Process: p}
 	var dataDir offline.DataDirFlags
+	var ifNeeded bool
 	cmd := &cobra.Command{
 		Use:   "back",
 		Short: "Go back to etcd: a running cluster by its plan, or a stopped member in place",
@@ -362,7 +363,7 @@ members join again and get the current data, so each has to begin without data. 
 
 With --data-dir, makes the data directory of a stopped member one that etcd 3.7 starts from, with the flags that it
 had before, as the same member of the same cluster: keys with their history, leases, users, alarms and the raft log.
-etcd 3.6 starts from it if the cluster was downgraded to 3.6 before. The other members can keep running, so a
+An older etcd starts from it if the cluster has that version. The other members can keep running, so a
 cluster goes back member by member. The engine's files are removed when etcd's are complete and were read back. An
 interrupted call leaves a directory that dolmen starts from, and can be repeated. Dolmen takes the directory over
 again when it is started on it.
@@ -377,10 +378,15 @@ Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the comman
 			case inPlace == byPlan: // both or neither
 				return errors.New(
 					"say what goes back: a running cluster by its plan with -f, or a stopped member with --data-dir")
+			case byPlan && ifNeeded:
+				return errors.New("--if-needed is only for --data-dir; leave it out, because a plan can always be repeated")
 			case byPlan:
 				return f.runPlan(cmd.Context(), migrate.BackToEtcd)
 			}
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+				if ifNeeded {
+					return offline.ConvertToEtcdIfNeeded(ctx, p, dataDir, f.format)
+				}
 				return offline.ConvertToEtcd(ctx, p, dataDir, f.format)
 			})
 		},
@@ -388,6 +394,8 @@ Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the comman
 	f.addCommonFlags(cmd, command.FormatSimple, command.FormatJSON)
 	f.addChangeFlags(cmd)
 	dataDir.AddFlags(cmd)
+	cmd.Flags().BoolVar(&ifNeeded, "if-needed", false,
+		"with --data-dir: succeed if the directory already belongs to etcd, as an init container must")
 	return cmd
 }
 

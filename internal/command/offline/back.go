@@ -1,0 +1,77 @@
+package offline
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/version"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+)
+
+// ConvertToEtcd converts the data directory of a stopped Dolmen member to one from which etcd
+// starts, and prints a description of the data. It refuses a member whose start with
+// --force-new-cluster was interrupted.
+func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, form command.Format) error {
+	const existingEngine = ""
+	o := dataDirOptions(at.data, at.wal, existingEngine)
+	forcedStart, err := datadir.ReadForceRecord(o.Files, datadir.MemberDir(at.data))
+	if err != nil {
+		return err
+	}
+	if forcedStart.Interrupted() {
+		return errors.New(
+			"a start with --force-new-cluster was interrupted: etcd could rejoin the old cluster with a log that disagrees; " +
+				"start the member with the flag again first, or replace it")
+	}
+
+	bar := p.ProgressBar()
+	start := time.Now()
+	c, err := datadir.ConvertToEtcd(ctx, o, datadir.ConvertOptions{Progress: bar.ProgressFunc()})
+	bar.Clear()
+	if err != nil {
+		return err
+	}
+
+	converted := newContents(c.Contents)
+	converted.DataDir, converted.Ahead = at.data, c.Ahead
+	text := fmt.Sprintf("%s is etcd's again after %v: revision %d, %d keys, %d leases, %d users.\n",
+		at.data, time.Since(start).Round(time.Millisecond), c.Revision, c.Keys, c.Leases, c.Users)
+	if c.Ahead > 0 {
+		text += fmt.Sprintf("The raft log holds up to %d more requests, which etcd applies when it starts.\n", c.Ahead)
+	}
+	text += "Start etcd on it with the flags that it had.\n" + describeNeededEtcd(c.Version)
+	return form.Print(p.Stdout, converted, text)
+}
+
+// ConvertToEtcdIfNeeded is ConvertToEtcd, but also succeeds if the directory belongs to etcd. So an
+// init container can run it before each start of etcd.
+func ConvertToEtcdIfNeeded(ctx context.Context, p *command.Process, at DataDirFlags, form command.Format) error {
+	err := ConvertToEtcd(ctx, p, at, form)
+	if !errors.Is(err, datadir.ErrBelongsToEtcd) {
+		return err
+	}
+
+	record := struct {
+		DataDir   string `json:"data_dir"`
+		Unchanged bool   `json:"unchanged"`
+	}{at.data, true}
+	return form.Print(p.Stdout, record, at.data+" already belongs to etcd. Nothing was changed.\n")
+}
+
+// describeNeededEtcd says which etcd starts on a database with the given storage version. A cluster
+// raises its version when its last old member has left, so that may not be the etcd that it had.
+func describeNeededEtcd(storageVersion string) string {
+	switch needed := version.Cluster(storageVersion); needed {
+	case "":
+		return "It needs etcd 3.5 or 3.6.\n"
+	case "3.7":
+		return "It needs etcd 3.7. For etcd 3.6, start Dolmen on it again, " +
+			"run \"dolmen ctl downgrade enable 3.6\", and repeat this command.\n"
+	default:
+		return fmt.Sprintf("It needs etcd %s or newer.\n", needed)
+	}
+}
