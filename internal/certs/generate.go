@@ -46,8 +46,8 @@ func GenerateSelfSigned(
 	if dir, err = filepath.Abs(dir); err != nil {
 		return "", "", fmt.Errorf("generate a certificate: %w", err)
 	}
-	certFile, keyFile = filepath.Join(dir, certName), filepath.Join(dir, keyName)
-	if isUsablePair(certFile, keyFile, now) {
+	certFile, keyFile, found := FindSelfSigned(dir, now)
+	if found {
 		return certFile, keyFile, nil
 	}
 
@@ -130,4 +130,10 @@ func addHosts(template *x509.Certificate, hosts []string) {
 			template.DNSNames = append(template.DNSNames, host)
 		}
 	}
+}
+
+// FindSelfSigned returns the files of GenerateSelfSigned, and reports whether they are usable.
+func FindSelfSigned(dir string, now time.Time) (certFile, keyFile string, found bool) {
+	certFile, keyFile = filepath.Join(dir, certName), filepath.Join(dir, keyName)
+	return certFile, keyFile, isUsablePair(certFile, keyFile, now)
 }

@@ -43,15 +43,27 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, layout Layout, file *etcdfil
 		return nil, err
 	}
 
-	// Refuse a log that is damaged or does not fit the database, before any of its entries is used.
-	if err := wal.VerifyWith(layout.WAL, applied, wal.Options{Files: fsys}); err != nil {
+	members, keys, err := replayV2Store(lg, layout, applied, wal.Options{Files: fsys})
+	if err = errors.Join(err, keys.CheckEmpty()); err != nil {
 		return nil, err
+	}
+	return members, nil
+}
+
+// replayV2Store returns the members in the v2 store at the index applied, and the keys that clients
+// have in it at the end of the raft log.
+func replayV2Store(
+	lg *zap.Logger, layout Layout, applied uint64, opts wal.Options,
+) (*membership.View, etcdfile.V2Keys, error) {
+	// Refuse a log that is damaged or does not fit the database, before any of its entries is used.
+	if err := wal.VerifyWith(layout.WAL, applied, opts); err != nil {
+		return nil, nil, err
 	}
 
 	// Start from the v2 store of the newest checkpoint that the database has applied.
-	checkpoints, err := wal.Checkpoints(layout.WAL, wal.Options{Files: fsys})
+	checkpoints, err := wal.Checkpoints(layout.WAL, opts)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	var base wal.Checkpoint
 	for _, c := range checkpoints {
@@ -64,39 +76,48 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, layout Layout, file *etcdfil
 		name := fmt.Sprintf("%016x-%016x.snap", base.Term, base.Index)
 		path := filepath.Join(filepath.Dir(layout.EtcdDatabase), name)
 		if snapshot, err = snap.Read(lg, path); err != nil {
-			return nil, fmt.Errorf("read the members from %s: %w", path, err)
+			return nil, nil, fmt.Errorf("read the members from %s: %w", path, err)
 		}
 	}
 	table, err := etcdfile.DecodeMembers(snapshot)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
+	}
+	keys, err := etcdfile.DecodeV2Keys(snapshot)
+	if err != nil {
+		return nil, nil, err
 	}
 
-	changes, err := readMemberChanges(fsys, layout.WAL, base.Index, applied)
+	changes, commit, err := readStoreChanges(layout.WAL, base.Index, opts)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	for _, c := range changes {
-		if err := c.apply(table); err != nil {
-			return nil, fmt.Errorf("apply the membership in entry %d: %w", c.index, err)
+		if c.client != nil {
+			keys.Apply(*c.client, c.index <= max(commit, applied))
+		} else if c.index <= applied {
+			if err := c.apply(table); err != nil {
+				return nil, nil, fmt.Errorf("apply the membership in entry %d: %w", c.index, err)
+			}
 		}
 	}
-	return table.CurrentView(), nil
+	return table.CurrentView(), keys, nil
 }
 
-// memberChange is the effect of an entry of the raft log on the membership. At most one of the
-// pointers is set. Both are nil if the entry does not change the membership.
-type memberChange struct {
+// storeChange is the effect of an entry of the raft log on the v2 store. At most one of the
+// pointers is set.
+type storeChange struct {
 	index   uint64
 	conf    *raftpb.ConfChange
 	request *pb.InternalRaftRequest // sets the cluster version, or the name and client URLs of a member
+	client  *state.V2Request
 }
 
-// readMemberChanges returns the membership changes in the log entries whose index is in the range
-// (after, last]. It reads the log to its end, and fails with etcdfile.ErrV2Keys at a client's
-// request of the v2 API, even if that entry lies beyond the range.
-func readMemberChanges(fsys files.System, dir string, after, last uint64) (changes []memberChange, err error) {
-	_, err = wal.Scan(dir, wal.Options{Files: fsys}, func(r wal.Record) error {
+// readStoreChanges returns the changes in the log entries after an index, and the log's commit
+// index.
+func readStoreChanges(dir string, after uint64, opts wal.Options) (changes []storeChange, commit uint64, err error) {
+	_, err = wal.Scan(dir, opts, func(r wal.Record) error {
+		commit = max(commit, r.HardState.GetCommit())
 		if r.Entry == nil || r.Entry.GetIndex() <= after {
 			return nil
 		}
@@ -107,23 +128,20 @@ func readMemberChanges(fsys files.System, dir string, after, last uint64) (chang
 			changes = changes[:len(changes)-1]
 		}
 
-		c, err := decodeMemberChange(r.Entry)
+		c, err := decodeStoreChange(r.Entry)
 		if err != nil {
 			return fmt.Errorf("%s: %w", r, err)
 		}
-		changesMembership := c.conf != nil || c.request != nil
-		if changesMembership && c.index <= last {
+		if c.conf != nil || c.request != nil || c.client != nil {
 			changes = append(changes, c)
 		}
 		return nil
 	})
-	return changes, err
+	return changes, commit, err
 }
 
-// decodeMemberChange decodes an entry. For an entry that does not change the membership, both
-// pointers of c are nil. The error is etcdfile.ErrV2Keys for a client's request of the v2 API.
-// After any error, c is not valid.
-func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
+// decodeStoreChange decodes an entry. After an error, c is not valid.
+func decodeStoreChange(e *raftpb.Entry) (c storeChange, err error) {
 	c.index = e.GetIndex()
 	if e.GetType() != raftpb.EntryNormal {
 		c.conf = &raftpb.ConfChange{}
@@ -136,15 +154,14 @@ func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 	}
 
 	// etcd 3.5 writes the cluster version and the attributes of members as requests of the v2 API.
-	req, err := state.DecodeV2Request(e.GetData())
+	req, err := state.DecodeRequest(e.GetData())
 	switch {
 	case errors.Is(err, state.ErrV2Client):
-		return c, fmt.Errorf("%w: %w", etcdfile.ErrV2Keys, err)
-	case err != nil: // the entry is not a request of the v2 API, so decode it as one of the v3 API
-		req = &pb.InternalRaftRequest{}
-		if err := proto.Unmarshal(e.GetData(), req); err != nil {
-			return c, err
-		}
+		client, err := state.ParseV2Request(e.GetData())
+		c.client = &client
+		return c, err
+	case err != nil:
+		return c, err
 	}
 
 	if req.ClusterVersionSet != nil || req.ClusterMemberAttrSet != nil {
@@ -153,11 +170,11 @@ func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 	return c, nil
 }
 
-// apply applies the change to a table. One of the pointers of c must be set.
+// apply applies the change to a table. c.conf or c.request must be set.
 //
 // A change of the raft configuration that cannot be parsed is an error. One that the table rejects
 // is skipped, as in etcd.
-func (c memberChange) apply(t *membership.Table) error {
+func (c storeChange) apply(t *membership.Table) error {
 	var unused engine.Batch // never committed, because only the table in memory is needed
 	switch {
 	case c.conf != nil:

@@ -119,24 +119,8 @@ func (f *File) Scan(
 		return nil, err
 	}
 
-	// The scanner checks ctx each time its count of unchecked bytes reaches checkEvery. The count
-	// begins at this limit, so that ctx is already checked at the first record.
-	//
-	// The scanner adds the members to Conf. AutoLeave is false and not nil, as in the
-	// configurations that raft itself returns.
-	s := &scanner{
-		ctx:       ctx,
-		fn:        fn,
-		progress:  progress,
-		unchecked: checkEvery,
-		liveKeys:  map[string]struct{}{},
-		expected:  allBuckets(),
-		crc:       crc32.New(crc32.MakeTable(crc32.Castagnoli)),
-		stateCRC:  crc32.New(crc32.MakeTable(crc32.Castagnoli)),
-		tablesCRC: crc32.New(crc32.MakeTable(crc32.Castagnoli)),
-		contents:  Contents{Size: f.used, Conf: &raftpb.ConfState{AutoLeave: new(bool)}},
-	}
-
+	s := newScanner(ctx, f.used)
+	s.fn, s.progress = fn, progress
 	if f.isPacked() {
 		err = s.scanPacked(f.f, f.length)
 	} else {
@@ -174,7 +158,7 @@ func (c *Contents) checkFormatVersion() error {
 		hasData := c.Index != 0 || c.Revisions > 0
 		if c.Term == 0 && hasData {
 			return fmt.Errorf(
-				"%w: it says neither its version nor its term, as before etcd 3.5; start it once with etcd 3.5 and 3.6",
+				"%w: it says neither its version nor its term, as before etcd 3.5; upgrade etcd 3.4 to 3.5 first, and write a key",
 				ErrVersion)
 		}
 		return nil
@@ -245,6 +229,25 @@ type scanner struct {
 
 	contents Contents
 	expected []bucket // the buckets that have not been found yet
+}
+
+// newScanner returns a scanner for a file with size bytes in use.
+func newScanner(ctx context.Context, size int64) *scanner {
+	// The scanner checks ctx each time its count of unchecked bytes reaches checkEvery. The count
+	// begins at this limit, so that ctx is already checked at the first record.
+	//
+	// The scanner adds the members to Conf. AutoLeave is false and not nil, as in the
+	// configurations that raft itself returns.
+	return &scanner{
+		ctx:       ctx,
+		unchecked: checkEvery,
+		liveKeys:  map[string]struct{}{},
+		expected:  allBuckets(),
+		crc:       crc32.New(crc32.MakeTable(crc32.Castagnoli)),
+		stateCRC:  crc32.New(crc32.MakeTable(crc32.Castagnoli)),
+		tablesCRC: crc32.New(crc32.MakeTable(crc32.Castagnoli)),
+		contents:  Contents{Size: size, Conf: &raftpb.ConfState{AutoLeave: new(bool)}},
+	}
 }
 
 // scanTx reads all buckets of a bbolt file.

@@ -146,13 +146,9 @@ func encodeMembers(
 	return b, nil
 }
 
-// ErrV2Keys says that clients have stored keys, users or roles with etcd's API v2.
-var ErrV2Keys = errors.New("clients have stored data with etcd's API v2, which Dolmen does not have; " +
-	"delete this data with etcd 3.5 and start that once with --snapshot-count=1, or leave it out with `dolmen snapshot restore`")
-
 // DecodeMembers returns the membership in a raft snapshot of etcd 3.5 or 3.6. The data of such a
-// snapshot is a v2 store, see EncodeMembers. The error is ErrV2Keys if the store also has data of
-// clients. A nil snapshot stands for the beginning of the raft log, and gives an empty table.
+// snapshot is a v2 store, see EncodeMembers. A nil snapshot stands for the beginning of the raft
+// log, and gives an empty table.
 //
 // The table is meant for replaying the later membership changes in a log of etcd 3.5. So it always
 // has that version's limit of learners, and rejects the same additions of learners as etcd 3.5 did.
@@ -160,9 +156,6 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 	s, err := decodeV2Store(snapshot)
 	if err != nil {
 		return nil, err
-	}
-	if s.hasClientData() {
-		return nil, ErrV2Keys
 	}
 
 	var members []membership.Member
@@ -246,19 +239,6 @@ func (s *v2Store) children(name string) map[string]*storeNode {
 		return nil
 	}
 	return node.Children
-}
-
-// hasClientData reports whether clients have stored keys, which are below /1, or users and roles,
-// which are below /2. Etcd itself creates empty directories for users and roles.
-func (s *v2Store) hasClientData() bool {
-	for name, dir := range s.Root.Children {
-		for _, node := range dir.Children {
-			if name != "0" && (name != "2" || len(node.Children) > 0) {
-				return true
-			}
-		}
-	}
-	return false
 }
 
 // ErrDamagedMessage is returned for a snapshot message whose data cannot be decoded.

@@ -68,8 +68,6 @@ func TestDecodeMembers(t *testing.T) {
 
 	for data, want := range map[string]error{
 		`{"Root":{"Children":{"1":{"Children":{}},"2":{"Children":{"enabled":{"Value":"false"},"users":{"Children":{}}}}}}}`: nil,
-		`{"Root":{"Children":{"1":{"Children":{"k":{"Value":"v"}}}}}}`:                                                       ErrV2Keys,
-		`{"Root":{"Children":{"2":{"Children":{"users":{"Children":{"root":{}}}}}}}}`:                                        ErrV2Keys,
 		`{}`: ErrDamagedMessage,
 		`{`:  ErrDamagedMessage,
 		`{"Root":{"Children":{"0":{"Children":{"members":{"Children":{"x":{}}}}}}}}`:         ErrDamagedMessage,

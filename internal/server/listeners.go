@@ -31,6 +31,9 @@ type listeners struct {
 	lg       *zap.Logger
 	registry *prometheus.Registry // gets the metrics of certificates
 
+	// readOnly keeps LoadCertificates from generating certificates.
+	readOnly bool
+
 	Client, ClientHTTP, Metrics, Peer []*listener
 
 	// ClientTLS and PeerTLS hold the certificates. Each is nil if its role has none.
@@ -259,9 +262,15 @@ func (l *listeners) openCertificates(
 	generated := !t.HasCertificate()
 	if generated {
 		dir := filepath.Join(cfg.DataDir, generatedDir, role)
-		certFile, keyFile, err := certs.GenerateSelfSigned(dir, hosts, cfg.SelfSignedCertValidity, time.Now(), l.lg)
-		if err != nil {
-			return nil, fmt.Errorf("failed to get %s self-signed certs: %w", role, err)
+		certFile, keyFile, found := certs.FindSelfSigned(dir, time.Now())
+		if !l.readOnly {
+			var err error
+			certFile, keyFile, err = certs.GenerateSelfSigned(dir, hosts, cfg.SelfSignedCertValidity, time.Now(), l.lg)
+			if err != nil {
+				return nil, fmt.Errorf("failed to get %s self-signed certs: %w", role, err)
+			}
+		} else if !found {
+			return nil, nil // the start will generate one
 		}
 		// No CA has signed a generated certificate, so none is trusted. This member then does not
 		// verify the servers to which it connects (TrustAnyServer below).

@@ -166,6 +166,9 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, env envir
 // openParts opens the storage and the raft log, and builds all parts of the member. startParts
 // starts them later.
 func (m *Member) openParts(ctx context.Context, env environment) (err error) {
+	if err := refuseTakeOver(ctx, m.cfg); err != nil {
+		return err
+	}
 	if m.disk, err = env.disk(ctx, m.cfg, m.lg); err != nil {
 		return asStartError(PartData, err)
 	}

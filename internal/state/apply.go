@@ -134,7 +134,10 @@ func (s *State) applyEntry(result *ApplyResult, e *Entry, req *pb.InternalRaftRe
 			return nil // a leader's first entry
 		}
 		var err error
-		if req, err = decodeRequest(e.Data); err != nil {
+		switch req, err = DecodeRequest(e.Data); {
+		case errors.Is(err, ErrV2Client):
+			return nil // a takeover has checked that such requests leave no data
+		case err != nil:
 			return err
 		}
 	}

@@ -291,20 +291,19 @@ var (
 // the v2 store. It returns errNotV2Request for entries of other kinds, and also if the attributes
 // of a member cannot be decoded.
 func DecodeV2Request(data []byte) (*pb.InternalRaftRequest, error) {
-	id, method, path, value, err := decodeV2Fields(data)
+	v2, err := ParseV2Request(data)
 	if err != nil {
 		return nil, err
 	}
+	method, path, value := v2.Method, v2.Path, v2.value
 
-	req := &pb.InternalRaftRequest{Header: &pb.RequestHeader{ID: id}}
+	req := &pb.InternalRaftRequest{Header: &pb.RequestHeader{ID: v2.id}}
 
 	// The attributes of a member have the path /0/members/ID/attributes, with the ID in hex.
 	hexID, hasPrefix := strings.CutPrefix(path, v2MembersPath)
 	hexID, hasSuffix := strings.CutSuffix(hexID, v2AttributesSuffix)
 	isAttributesPath := hasPrefix && hasSuffix
 	switch {
-	case method == "": // each request of the v2 store has a method
-		return nil, errNotV2Request
 	case method != "PUT":
 		return nil, fmt.Errorf("%w: %q of %q", ErrV2Client, method, path)
 	case path == v2VersionPath:
@@ -333,47 +332,86 @@ func DecodeV2Request(data []byte) (*pb.InternalRaftRequest, error) {
 	return req, nil
 }
 
-// decodeRequest decodes the request of an entry, which etcd 3.5 may have written.
-func decodeRequest(data []byte) (*pb.InternalRaftRequest, error) {
-	req := &pb.InternalRaftRequest{}
-	err := proto.Unmarshal(data, req)
-	if err == nil {
-		return req, nil
+// DecodeRequest decodes the request of an entry, which etcd 3.5 may have written. The error is
+// ErrV2Client for a request that concerns only the v2 store.
+func DecodeRequest(data []byte) (*pb.InternalRaftRequest, error) {
+	// The v2 form is tried first, because protobuf takes a v2 request without a path for a put.
+	req, v2Err := DecodeV2Request(data)
+	if !errors.Is(v2Err, errNotV2Request) {
+		return req, v2Err
 	}
 
-	v2, v2Err := DecodeV2Request(data)
-	if v2Err != nil {
-		return nil, fmt.Errorf("not a request: %w", errors.Join(err, v2Err))
+	req = &pb.InternalRaftRequest{}
+	if err := proto.Unmarshal(data, req); err != nil {
+		return nil, fmt.Errorf("not a request: %w", err)
 	}
-	return v2, nil
+	return req, nil
 }
 
-// decodeV2Fields returns the first four fields of etcd 3.5's message etcdserverpb.Request, and
-// skips the others. It returns errNotV2Request if the encoding is invalid.
-func decodeV2Fields(b []byte) (id uint64, method, path, value string, err error) {
-	const v2ID, v2Method, v2Path, v2Value = 1, 2, 3, 4 // field numbers
-	stringFields := map[protowire.Number]*string{v2Method: &method, v2Path: &path, v2Value: &value}
+// V2Sync is the method of the request by which a leader removes expired keys from the v2 store.
+const V2Sync = "SYNC"
+
+// V2Request has the fields of etcd 3.5's message etcdserverpb.Request that decide which keys the v2
+// store has afterwards.
+type V2Request struct {
+	Method, Path string
+
+	// Expiry is when a written key expires, 0 for never. Time is the leader's clock in a V2Sync.
+	// Both are in Unix nanoseconds.
+	Expiry, Time int64
+
+	// IsConditional is true if the request depends on the key's previous value or index.
+	IsDirectory, IsRecursive, IsConditional bool
+
+	id    uint64
+	value string
+}
+
+// ParseV2Request decodes a request of the v2 store. It fails for entries of other kinds.
+func ParseV2Request(b []byte) (V2Request, error) {
+	const (
+		id, method, path, value, dir, prevValue, prevIndex = 1, 2, 3, 4, 5, 6, 7
+		expiration, recursive, time, fields                = 9, 12, 15, 16
+	)
+	var texts [fields][]byte
+	var numbers [fields]uint64
 	for len(b) > 0 {
-		number, kind, n := protowire.ConsumeTag(b)
+		field, kind, n := protowire.ConsumeTag(b)
 		if n < 0 {
-			return 0, "", "", "", errNotV2Request
+			return V2Request{}, errNotV2Request
 		}
 		b = b[n:]
 
-		switch into := stringFields[number]; {
-		case number == v2ID && kind == protowire.VarintType:
-			id, n = protowire.ConsumeVarint(b)
-		case into != nil && kind == protowire.BytesType:
-			*into, n = protowire.ConsumeString(b)
+		switch {
+		case field < fields && kind == protowire.VarintType:
+			numbers[field], n = protowire.ConsumeVarint(b)
+		case field < fields && kind == protowire.BytesType:
+			texts[field], n = protowire.ConsumeBytes(b)
 		default: // skip the field
-			n = protowire.ConsumeFieldValue(number, kind, b)
+			n = protowire.ConsumeFieldValue(field, kind, b)
 		}
 		if n < 0 {
-			return 0, "", "", "", errNotV2Request
+			return V2Request{}, errNotV2Request
 		}
 		b = b[n:]
 	}
-	return id, method, path, value, nil
+
+	switch string(texts[method]) {
+	case "PUT", "POST", "DELETE", "QGET", V2Sync:
+	default:
+		return V2Request{}, errNotV2Request
+	}
+	return V2Request{
+		Method:        string(texts[method]),
+		Path:          string(texts[path]),
+		Expiry:        int64(numbers[expiration]),
+		Time:          int64(numbers[time]),
+		IsDirectory:   numbers[dir] != 0,
+		IsRecursive:   numbers[recursive] != 0,
+		IsConditional: len(texts[prevValue]) > 0 || numbers[prevIndex] != 0,
+		id:            numbers[id],
+		value:         string(texts[value]),
+	}, nil
 }
 
 // LoggedMembers tells which members of the cluster have run before, on a member that has just
@@ -405,7 +443,7 @@ func ReadLoggedMembers(committed uint64, entries []*raftpb.Entry) LoggedMembers 
 		}
 
 		// An entry that cannot be decoded is skipped here. The applier reports it.
-		if req, err := decodeRequest(e.GetData()); err == nil && req.ClusterMemberAttrSet != nil {
+		if req, err := DecodeRequest(e.GetData()); err == nil && req.ClusterMemberAttrSet != nil {
 			l.published[req.ClusterMemberAttrSet.GetMember_ID()] = req
 		}
 	}

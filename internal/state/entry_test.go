@@ -104,10 +104,13 @@ func TestDecodeV2Request(t *testing.T) {
 	for _, data := range [][]byte{
 		oldRequest(9, "DELETE", "/1/k", ""), oldRequest(9, "PUT", "/1/k", "v"),
 		oldRequest(9, "PUT", "/0/members/xyz/attributes", "{}"),
-		oldRequest(9, "SYNC", "", ""),
+		oldRequest(9, "SYNC", "", ""), oldRequest(9, "QGET", "", ""),
 	} {
 		_, err := DecodeV2Request(data)
 		require.ErrorIs(t, err, ErrV2Client, "%q", data)
+		require.NoError(t, apply(data))
+		revision, _ := s.Revisions()
+		require.Equal(t, int64(1), revision, "%q", data)
 	}
 	v3, err := proto.Marshal(&pb.InternalRaftRequest{ID: 7, LeaseRevoke: &pb.LeaseRevokeRequest{ID: 1}})
 	require.NoError(t, err)

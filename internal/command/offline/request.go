@@ -2,6 +2,7 @@ package offline
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"strconv"
 	"strings"
@@ -100,15 +101,12 @@ func (f formatter) decodeNormalEntry(data []byte) Request {
 		return Request{Kind: "empty"}
 	}
 
-	m := &pb.InternalRaftRequest{}
-	if err := proto.Unmarshal(data, m); err != nil {
-		// The entry may be one of the few writes to etcd's v2 store that can be translated. If it
-		// is not, report the first error, which is about the usual format.
-		translated, v2Err := state.DecodeV2Request(data)
-		if v2Err != nil {
-			return Request{Kind: "unreadable", Err: err}
-		}
-		m = translated
+	m, err := state.DecodeRequest(data)
+	switch {
+	case errors.Is(err, state.ErrV2Client): // it has no effect
+		return Request{Kind: "empty"}
+	case err != nil:
+		return Request{Kind: "unreadable", Err: err}
 	}
 
 	var r Request

@@ -1,0 +1,143 @@
+package datadir
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/dolmen-io/dolmen/internal/etcdfile"
+	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/wal"
+)
+
+var (
+	// ErrNoEtcdData is the error of InspectEtcd for a directory that is missing or has no database.
+	ErrNoEtcdData = errors.New("the directory has no data of etcd")
+
+	// ErrTakenOver is the error of InspectEtcd for a directory of Dolmen.
+	ErrTakenOver = errors.New("the directory already belongs to Dolmen")
+)
+
+// EtcdDirectory describes the data directory of an etcd member before a takeover.
+type EtcdDirectory struct {
+	MemberID, ClusterID uint64
+	Members             []membership.Member
+
+	// ClusterVersion is a version such as "3.5.0". It is empty if it is unknown.
+	ClusterVersion string
+
+	// FreeBytes is the free space beside the database, or -1 if it is unknown. NeededBytes is enough
+	// for a takeover. Less often suffices, because engines compress the data.
+	DatabaseBytes, FreeBytes, NeededBytes int64
+
+	// Problems are the reasons for which a start refuses the directory. They wrap
+	// etcdfile.ErrVersion, etcdfile.ErrV2Keys, files.ErrNoRoom or ErrMismatch. If there are any, the
+	// other fields may be incomplete.
+	Problems []error
+}
+
+// inspectAttempts is how often InspectEtcd tries to read a directory. A running etcd may remove a
+// segment or a snapshot in the middle of an attempt.
+const inspectAttempts = 3
+
+// InspectEtcd checks whether the directory of an etcd member can be taken over. It writes nothing
+// and takes no lock, so that member may be running. It does not read the keys, and so misses damage
+// to them. An error means that the directory could not be read.
+func InspectEtcd(ctx context.Context, o Options) (found *EtcdDirectory, err error) {
+	d := newDirectory(o)
+	if d.has(formatFile) {
+		return nil, fmt.Errorf("%s: %w", o.DataDir, ErrTakenOver)
+	}
+	if err := errors.Join(CheckAccess(o.Files, o.DataDir, o.WALDir), d.checkForeign()); err != nil {
+		return nil, err
+	}
+	if !d.has(etcdDatabase) {
+		return nil, fmt.Errorf("%s: %w", o.DataDir, ErrNoEtcdData)
+	}
+
+	for range inspectAttempts {
+		if found, err = d.inspectEtcd(ctx); err == nil {
+			return found, nil
+		}
+	}
+	return nil, err
+}
+
+// inspectEtcd is one attempt of InspectEtcd.
+func (d *Directory) inspectEtcd(ctx context.Context) (*EtcdDirectory, error) {
+	found := &EtcdDirectory{FreeBytes: -1}
+	database, err := etcdfile.Peek(ctx, d.memberPath(etcdDatabase))
+	switch {
+	case errors.Is(err, etcdfile.ErrVersion):
+		found.addProblem(err)
+		return found, nil
+	case err != nil:
+		return nil, err
+	case !d.HasLog() && database.Index == 0:
+		return nil, fmt.Errorf("%s: %w", d.DataDir, ErrNoEtcdData)
+	case !d.HasLog():
+		found.addProblem(d.checkEtcdLog(database))
+		return found, nil
+	}
+
+	// The end of a log that is being written looks like that of a copy.
+	logOptions := wal.Options{Files: d.Files, Copied: true}
+	owner, err := readLogOwner(d.logDir, logOptions)
+	if err != nil {
+		return nil, err
+	}
+	if database.Version == "" {
+		members, keys, err := replayV2Store(d.Logger, NewLayout(d.Files, d.DataDir, d.WALDir), database.Index, logOptions)
+		if err != nil {
+			return nil, err
+		}
+		database.SetMembers(members)
+		found.addProblem(keys.CheckEmpty())
+	}
+	found.MemberID, found.ClusterID = owner.NodeID, owner.ClusterID
+	found.Members, found.ClusterVersion = database.MemberList, database.ClusterVersion
+
+	found.DatabaseBytes = database.Size
+	if size, free, err := d.Files.Space(d.memberDir); err == nil {
+		found.FreeBytes, found.NeededBytes = free, database.Size+(1+reservedSegments)*segmentBytes(size)
+	}
+	if hasLeftovers := d.has(importDir) || d.has(convertedFile); !hasLeftovers { // a start frees their space
+		found.addProblem(d.checkRoomToServe())
+	}
+	return found, nil
+}
+
+func (e *EtcdDirectory) addProblem(err error) {
+	if err != nil {
+		e.Problems = append(e.Problems, err)
+	}
+}
+
+// readLogOwner returns the IDs at the beginning of a raft log.
+func readLogOwner(dir string, opts wal.Options) (owner wal.Metadata, err error) {
+	errFound := errors.New("the metadata")
+	_, err = wal.Scan(dir, opts, func(r wal.Record) error {
+		if r.Metadata == nil {
+			return nil
+		}
+		owner = *r.Metadata
+		return errFound
+	})
+	if errors.Is(err, errFound) {
+		return owner, nil
+	}
+	return owner, err
+}
+
+// checkRoomToServe returns files.ErrNoRoom if a member would refuse writes for lack of disk space.
+func (o Options) checkRoomToServe() error {
+	if space, err := o.Space(); err == nil && space.IsFull() {
+		return fmt.Errorf("%w: at most %s would stay free for %s, and the member needs %s to accept writes; "+
+			"enlarge the volume, or compact and defragment etcd first", files.ErrNoRoom,
+			humanize.Bytes(uint64(space.Free)), o.DataDir, humanize.Bytes(uint64(space.Reserve/files.FullShare)))
+	}
+	return nil
+}

@@ -1,0 +1,103 @@
+package start
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// ErrOldPeer says that another member still runs etcd 3.5, or has not finished the upgrade from it.
+var ErrOldPeer = errors.New("etcd 3.5 cannot be in one cluster with Dolmen")
+
+// versionTimeout is how long a silent peer URL delays a start. The running member asks again.
+const versionTimeout = time.Second
+
+// PeerVersion is the answer of another member about its version.
+type PeerVersion struct {
+	Member membership.Member
+
+	// Server is the version of the member, and Cluster that of its cluster. Both are empty if Err
+	// is set, which means that the member has not answered.
+	Server, Cluster string
+	Err             error
+}
+
+// isOld reports whether the member runs etcd 3.5 or older, or etcd 3.6 in a cluster of that
+// version. Members of Dolmen also report such a cluster for a while after a takeover.
+func (p PeerVersion) isOld() bool {
+	return membership.WritesV2Requests(p.Server, p.Cluster) && !membership.VersionsCompatible(p.Server, "3.7.0")
+}
+
+// AskVersions asks all members except self for their versions, in parallel.
+func AskVersions(ctx context.Context, client *peers.Client, self Identity, members []membership.Member) []PeerVersion {
+	var all []PeerVersion
+	for _, m := range members {
+		if m.ID != self.Member {
+			all = append(all, PeerVersion{Member: m})
+		}
+	}
+
+	var asked sync.WaitGroup
+	for i := range all {
+		asked.Go(func() { all[i] = askVersion(ctx, client.WithTimeout(versionTimeout), self.Cluster, all[i].Member) })
+	}
+	asked.Wait()
+	return all
+}
+
+func askVersion(ctx context.Context, client *peers.Client, cluster uint64, m membership.Member) PeerVersion {
+	p := PeerVersion{Member: m}
+	if p.Server, p.Cluster, p.Err = client.Versions(ctx, m.PeerURLs); !p.isOld() {
+		return p
+	}
+
+	// The answer does not name its cluster, and another etcd may have got the member's address.
+	for _, url := range m.PeerURLs {
+		if theirs, err := client.Members(ctx, url); err == nil && theirs.ID != cluster {
+			return PeerVersion{Member: m, Err: fmt.Errorf("%s belongs to another cluster", url)}
+		}
+	}
+	return p
+}
+
+// CheckPeerVersions returns ErrOldPeer if one of the other members is too old for a takeover.
+// Members that have not answered do not count.
+func CheckPeerVersions(others []PeerVersion) error {
+	var old []string
+	for _, p := range others {
+		if p.isOld() {
+			old = append(old, fmt.Sprintf("%s runs etcd %s in a cluster of version %s",
+				describeMember(p.Member), p.Server, p.Cluster))
+		}
+	}
+	if len(old) == 0 {
+		return nil
+	}
+	return fmt.Errorf("%w: %s; either upgrade all members to etcd 3.6 first and then swap one at a time, "+
+		"or stop all members and then start Dolmen on each", ErrOldPeer, strings.Join(old, ", "))
+}
+
+// CheckMajorityVersions is CheckPeerVersions for a voter whose directory belongs to Dolmen. It
+// fails only if the voters that run etcd 3.5 leave it no majority.
+func CheckMajorityVersions(others []PeerVersion) error {
+	voters, usable := 1, 1
+	for _, p := range others {
+		if p.Member.IsLearner {
+			continue
+		}
+		voters++
+		if !membership.WritesV2Requests(p.Server, "") {
+			usable++
+		}
+	}
+	if usable > voters/2 {
+		return nil
+	}
+	return CheckPeerVersions(others)
+}
