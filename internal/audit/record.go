@@ -46,6 +46,7 @@ const (
 	Restored         Event = "restore"
 	Forced           Event = "force-new-cluster"
 	PasswordReset    Event = "reset-password"
+	RootSetup        Event = "root-setup"
 	SettingsChanged  Event = "settings"
 	MemberAdded      Event = "member-added"
 	MemberPromoted   Event = "member-promoted"

@@ -27,10 +27,6 @@ import (
 // EtcdName is the program name under which the program behaves as etcd.
 const EtcdName = "etcd"
 
-// PackagedDataDir is the data directory of the systemd unit and of the container image. Both run
-// the member in the directory above it.
-const PackagedDataDir = "/var/lib/dolmen/data"
-
 // Process is the process that runs a command: its arguments, environment, output and signals.
 type Process struct {
 	Name           string   // of the program as it was called, without the directory

@@ -219,6 +219,8 @@ type Config struct {
 	// Program is the path of the running program, if it has Dolmen's commands. It is not a setting;
 	// the program sets it.
 	Program string
+	// RootPassword comes from variables that have no flags.
+	RootPassword RootPassword
 	// Audit configures the audit log.
 	Audit Audit
 	// WarningApplyDuration and WarningUnaryRequestDuration are the durations above which an applied

@@ -50,6 +50,14 @@ func (e *environment) load(environ []string) {
 	}
 }
 
+// take removes a variable and returns its value, which is empty if it is not set.
+func (e *environment) take(name string) string {
+	value := e.values[name]
+	delete(e.values, name)
+	e.names = slices.DeleteFunc(e.names, func(other string) bool { return other == name })
+	return value
+}
+
 // trailingComment matches a comment after the value of a variable. systemd and Docker keep it in
 // the value. If the value is in quotes, systemd drops the spaces before the comment.
 var trailingComment = regexp.MustCompile(`\s+#.*|#\s.*`)

@@ -446,6 +446,9 @@ func (t *optionTable) addOtherOptions(c *Config) {
 	t.text(&t.configFile, "config-file",
 		"YAML or JSON file to read instead of flags and environment. Write durations as 10s; a plain "+
 			"integer means seconds, or nanoseconds as in etcd if it is 1,000,000 or more.").flagOnly()
+	t.value(choiceValue{&t.image, []string{imageNone, imageDolmen, imageBitnami}}, "image-defaults", formText,
+		"Container image whose data directory and client URLs are the defaults. With bitnami, the member "+
+			"also reads Bitnami's variables. The images set this flag. Dolmen only.").flagOnly()
 	t.bool(&t.version, "version", "Print the versions and exit.").flagOnly()
 	for _, name := range []string{
 		"cluster-active-size", "cluster-remove-delay", "cluster-sync-interval", "config", "force",

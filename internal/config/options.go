@@ -51,9 +51,10 @@ type optionTable struct {
 	options []*option
 	group   string // of the options that are added next
 
-	// configFile and version are the values of --config-file and --version, which are no settings
-	// of the member.
+	// configFile, image and version are the values of --config-file, --image-defaults and
+	// --version, which are no settings of the member.
 	configFile string
+	image      string
 	version    bool
 }
 
@@ -89,7 +90,7 @@ func allOptions(cfg *Config) []*option {
 // emptyOptionTable returns a table without options. Its flag set prints nothing, because the
 // program reports errors itself.
 func emptyOptionTable() *optionTable {
-	t := &optionTable{flags: flag.NewFlagSet("dolmen", flag.ContinueOnError)}
+	t := &optionTable{flags: flag.NewFlagSet("dolmen", flag.ContinueOnError), image: imageNone}
 	t.flags.SetOutput(io.Discard)
 	t.flags.Usage = func() {}
 	return t

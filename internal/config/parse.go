@@ -55,6 +55,10 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		return cfg, nil, err
 	}
 
+	if cfg.RootPassword, err = t.readImage(&env, environ); err != nil {
+		return cfg, env.notices, err
+	}
+
 	if path != "" {
 		// The file replaces all flags and variables. The data directory that they name is recorded
 		// as IgnoredDataDir, so that a member without data can look there for its former data.
@@ -64,7 +68,8 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 
 		// Even after an error, fileCfg is not nil, and the caller gets it with the notices.
 		fileCfg, fileNotices, err := parseFile(path, engines)
-		fileCfg.IgnoredDataDir = cmp.Or(cfg.DataDir, trimQuotes(envDataDir))
+		fileCfg.IgnoredDataDir = cmp.Or(cfg.DataDir, trimQuotes(envDataDir), imageDefaults(t.image)["data-dir"])
+		fileCfg.RootPassword = cfg.RootPassword
 		return fileCfg, append(fileNotices, env.notices...), err
 	}
 
@@ -75,6 +80,7 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 
 	// The settings are completed even after an error in the environment, because the caller uses
 	// them and the notices to report that error.
+	t.setImageDefaults(given)
 	cfg.normalizeFlags(given, &notices)
 	cfg.setDurationDefaults()
 	cfg.completeURLs()

@@ -12,6 +12,8 @@ type SecurityFacts struct {
 	Authentication bool `json:"authentication"`
 	// SharedAuthority says that the peer port accepts the certificates of clients.
 	SharedAuthority bool `json:"shared_authority"`
+	// IgnoresPassword is true if the member has ETCD_ROOT_PASSWORD, but does not implement it.
+	IgnoresPassword bool `json:"ignores_password,omitempty"`
 	// HTTPURLs and MetricsURLs are those of --listen-client-http-urls and --listen-metrics-urls.
 	HTTPURLs    []string `json:"http_urls"`
 	MetricsURLs []string `json:"metrics_urls"`
@@ -358,6 +360,14 @@ func securityProblems() []Problem {
 		Advice:   "See what is open, and which settings close it",
 		Command:  "dolmen status --security --endpoints={endpoints}{flags}{user}",
 		found:    func(_ *Cluster, m *Member) bool { return m.TellsSecurity() && m.Page.Security.SharedAuthority },
+	}, {
+		// A warning would change the exit status, on which the health check of a container may rely.
+		Key: "ignored-password", Severity: Note, Page: "images.md#replacing-bitnamis-image", OfCluster: true,
+		Sentence: "ETCD_ROOT_PASSWORD protects nothing: authentication is off, so every client may read and write",
+		Advice:   "Use the image dolmen-bitnami, or add the user root and run dolmen ctl auth enable",
+		found: func(_ *Cluster, m *Member) bool {
+			return m.TellsSecurity() && m.Page.Security.IgnoresPassword && !m.Page.Security.Authentication
+		},
 	}, {
 		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "users.md#many-wrong-passwords",
 		Sentence: "many logins fail at {member}",

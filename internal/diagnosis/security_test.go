@@ -136,3 +136,14 @@ func TestSharedAuthorityIsANote(t *testing.T) {
 	require.Len(t, found, 1)
 	require.Equal(t, Note, found[0].Severity)
 }
+
+func TestIgnoredPassword(t *testing.T) {
+	diagnose := func(hasUsers bool) []Finding {
+		return hardenedCluster(nil, func(a *Answer, _ *pb.Member) {
+			a.Page.Security.IgnoresPassword, a.Page.Security.Authentication = true, hasUsers
+		}).Diagnose()
+	}
+	require.Empty(t, diagnose(true))
+	require.Len(t, diagnose(false), 1)
+	require.Equal(t, "ignored-password", diagnose(false)[0].Key)
+}

@@ -72,7 +72,7 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 
 		// Full disks may prevent the proposal. If an earlier run has published the same attributes,
 		// the member becomes ready nevertheless, so that it serves reads.
-		if m.awaitsRoom() && stateHasAttributes() {
+		if m.awaitsRoom() && stateHasAttributes() && !awaitsAuthentication(m) {
 			becomeReady()
 		}
 		if !m.awaitRetry(ctx, task, errors.Join(err, res.Err)) {
@@ -83,6 +83,9 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 	m.lg.Info("published local member to cluster through raft", zap.Stringer("local-member-id", types.ID(m.id.Member)),
 		zap.String("local-member-attributes", m.cfg.Name), zap.Strings("client-urls", urls),
 		zap.Duration("publish-timeout", m.settings.requestTimeout))
+	if mayServe, err := requireAuthentication(ctx, m); !mayServe {
+		return err
+	}
 	becomeReady()
 	return nil
 }

@@ -83,6 +83,7 @@ func (m *Member) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 	return &diagnosis.SecurityFacts{
 		Authentication:  m.hasUsers(),
 		SharedAuthority: clientTLS != nil && peerTLS != nil && peerTLS.AcceptsClientsOf(clientTLS, presented, isUser),
+		IgnoresPassword: m.cfg.RootPassword.IsIgnored,
 		HTTPURLs:        types.URLs(m.cfg.ListenClientHTTPURLs).StringSlice(),
 		MetricsURLs:     types.URLs(m.cfg.ListenMetricsURLs).StringSlice(),
 	}

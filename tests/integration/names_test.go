@@ -17,6 +17,7 @@ import (
 var (
 	flagWord     = regexp.MustCompile("(?:^|[\\s`(/=])--([a-z][a-z0-9-]+)")
 	variableWord = regexp.MustCompile(`\b(?:DOLMEN|ETCD)_([A-Z_]+[A-Z])\b`)
+	bitnamiWord  = regexp.MustCompile(`^ETCD_(ROOT_PASSWORD(_FILE)?|START_FROM_SNAPSHOT|DISASTER_RECOVERY)$`)
 	pageLink     = regexp.MustCompile(`\]\(([^)\s]+)\)`)
 	heading      = regexp.MustCompile(`(?m)^#+ (.*)$`)
 	fence        = regexp.MustCompile("(?s)(<!-- not run -->\n)?```([a-z]*)\n(.*?)```")
@@ -118,7 +119,8 @@ func checkNames(t *testing.T, known map[string]bool, where, text string) {
 		}
 	}
 	for _, match := range variableWord.FindAllStringSubmatch(text, -1) {
-		if flag := strings.ToLower(strings.ReplaceAll(match[1], "_", "-")); !known[flag] {
+		flag := strings.ToLower(strings.ReplaceAll(match[1], "_", "-"))
+		if !known[flag] && !bitnamiWord.MatchString(match[0]) {
 			t.Errorf("%s: %s stands for no flag", where, match[0])
 		}
 	}

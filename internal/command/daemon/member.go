@@ -165,6 +165,7 @@ func (p *program) runMember(
 
 	completionNotices := cfg.Complete(netutil.GetDefaultHost)
 	completionNotices.Log(lg)
+	warnOfBitnamiData(cfg.DataDir, lg)
 	if err := errors.Join(checkDefaultDataDir(&asRead, cfg.DataDir), inspectDataDir(cfg.DataDir, lg)); err != nil {
 		logFatal(lg, dataDirUnusable, zap.String("data-dir", cfg.DataDir), zap.Error(err))
 		return command.Outcome{Status: p.setupFailureStatus(err)}

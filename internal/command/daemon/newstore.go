@@ -6,7 +6,6 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/files"
@@ -53,8 +52,8 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 	}
 
 	// The systemd unit and the container image run the member in the parent of PackagedDataDir.
-	if wd, err := os.Getwd(); err == nil && wd == filepath.Dir(command.PackagedDataDir) {
-		dirs = append(dirs, command.PackagedDataDir)
+	if wd, err := os.Getwd(); err == nil && wd == filepath.Dir(config.PackagedDataDir) {
+		dirs = append(dirs, config.PackagedDataDir)
 	}
 
 	// A name from an environment variable may end in a comment by mistake. The member may have used

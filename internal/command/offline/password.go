@@ -17,6 +17,7 @@ import (
 	"golang.org/x/crypto/bcrypt"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -46,7 +47,7 @@ to write that member's data directory. It needs no login, but a majority of the 
 The command asks for the password, or reads the first line of its standard input if that is no terminal.
 
 Without --data-dir, it uses DOLMEN_DATA_DIR or ETCD_DATA_DIR, else ./` + defaultDataDir + ` if that exists, else
-` + command.PackagedDataDir + `.`,
+` + config.PackagedDataDir + `.`,
 		Example: "  dolmen reset-password\n  dolmen reset-password --data-dir /var/lib/a <password.txt",
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 0 { // the error must not repeat them, because one may be the password
@@ -69,7 +70,7 @@ Without --data-dir, it uses DOLMEN_DATA_DIR or ETCD_DATA_DIR, else ./` + default
 }
 
 func (c *resetCall) run(ctx context.Context, in io.Reader) error {
-	usual := command.PackagedDataDir
+	usual := config.PackagedDataDir
 	if fileExists(defaultDataDir) {
 		usual = defaultDataDir
 	}

@@ -165,6 +165,12 @@ func (v *View) WasDeleted(who Identity) bool {
 // HasUser reports whether a user exists.
 func (v *View) HasUser(name string) bool { return v.findUser(name) != nil }
 
+// LacksPassword reports whether a user exists and was added with the option NoPassword.
+func (v *View) LacksPassword(name string) bool {
+	u := v.findUser(name)
+	return u != nil && u.noPassword
+}
+
 // CheckAdmin returns an error unless the user has the role root, or authentication is off. Unlike
 // CheckAccess it accepts an identity from before the last change of users and roles.
 //

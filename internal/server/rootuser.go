@@ -1,0 +1,93 @@
+package server
+
+import (
+	"context"
+	"encoding/base64"
+	"errors"
+
+	"go.etcd.io/etcd/api/v3/authpb"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+)
+
+// errRootLacksPassword prevents a cluster that no administrator can log in to.
+var errRootLacksPassword = errors.New("ETCD_ROOT_PASSWORD cannot apply, because root was added with --no-password; " +
+	"start once with ALLOW_NONE_AUTHENTICATION=yes in its place, and run `etcdctl user delete root`")
+
+// awaitsAuthentication reports whether ETCD_ROOT_PASSWORD still forbids the member to serve.
+func awaitsAuthentication(m *Member) bool {
+	return m.cfg.RootPassword.Initial != "" && !m.hasUsers()
+}
+
+// requireAuthentication turns authentication on if ETCD_ROOT_PASSWORD asks for that. The member's
+// state must be current. mayServe is false after an error, and if the member stops first.
+//
+// Each step follows from the state, so members may do this concurrently, and a start continues
+// after a crash. No step changes the password of an existing root.
+func requireAuthentication(ctx context.Context, m *Member) (mayServe bool, err error) {
+	password := m.cfg.RootPassword.Initial
+	if password == "" {
+		return true, nil
+	}
+
+	for awaitsAuthentication(m) {
+		before := m.storage.state.Users()
+		if before.LacksPassword(auth.RootUser) && !m.cfg.ClientTLS.ClientCertAuth {
+			return false, errRootLacksPassword
+		}
+
+		// A step is rejected if another member was faster, which has changed the users.
+		err := commitAuthenticationStep(ctx, m, before)
+		if err != nil && m.storage.state.Users() == before && !m.awaitRetry(ctx, "turn authentication on", err) {
+			return false, nil
+		}
+	}
+
+	hash, err := m.storage.state.Users().PasswordHash(auth.RootUser)
+	if err == nil {
+		err = m.users.passwords.Verify(ctx, auth.Client{}, auth.RootUser, hash, password)
+	}
+	if errors.Is(err, auth.ErrInvalidCredentials) {
+		m.lg.Warn("root keeps its existing password, which differs from ETCD_ROOT_PASSWORD",
+			zap.String("advice", "to change it, run `etcdctl user passwd root` or `dolmen reset-password`"))
+	}
+	return true, nil
+}
+
+// commitAuthenticationStep adds root, gives it its role or turns authentication on, whichever is
+// next. The log entries are those of a client's requests, so members of etcd apply them too.
+func commitAuthenticationStep(ctx context.Context, m *Member, users *auth.View) error {
+	var (
+		req  pb.InternalRaftRequest
+		step string
+	)
+	switch {
+	case !users.HasUser(auth.RootUser):
+		hash, err := m.users.passwords.Hash(ctx, auth.Client{}, m.cfg.RootPassword.Initial)
+		if err != nil {
+			return err
+		}
+		step = "add-user"
+		req.AuthUserAdd = &pb.AuthUserAddRequest{
+			Name:           auth.RootUser,
+			HashedPassword: base64.StdEncoding.EncodeToString(hash),
+			Options:        &authpb.UserAddOptions{},
+		}
+	case !users.HasRole(auth.RootUser, auth.RootRole):
+		step = "grant-role"
+		req.AuthUserGrantRole = &pb.AuthUserGrantRoleRequest{User: auth.RootUser, Role: auth.RootRole}
+	default:
+		step = "enable"
+		req.AuthEnable = &pb.AuthEnableRequest{}
+	}
+
+	if log := m.frontend.audit; !log.Off() {
+		if err := log.WriteBefore(ctx, audit.NewEvent(audit.RootSetup, audit.Details{"step": step})); err != nil {
+			return err
+		}
+	}
+	return m.requests.proposer.Commit(ctx, &req)
+}
