@@ -184,7 +184,7 @@ static-rocksdb: ## bin/static/dolmen with the rocksdb engine, for this machine's
 	CGO_ENABLED=1 $(GO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata,netgo,osusergo,rocksdb \
 		-ldflags "$(STATIC_LDFLAGS) -linkmode=external -extldflags '-static -lsnappy -lz -lbz2 -llz4'" -o $(OUT)/static/dolmen ./cmd/dolmen
 
-release: ## bin/release: archives and packages for Linux on amd64 and arm64 with checksums and lists of their parts, made twice and compared
+release: ## bin/release: archives, packages and images for Linux on amd64 and arm64 with checksums and lists of their parts, made twice and compared
 	@OUT=$(OUT) tools/release.sh $(OUT)/release
 
 etcdctl: ## bin/etcdctl, etcd's own client at the version that the tests use, in the place of the link
@@ -233,14 +233,15 @@ cover: ## the statement coverage of each package after `make test test-rest COVE
 vet: ## go vet and the formatting of all modules
 	@unformatted=$$($$($(GO) env GOROOT)/bin/gofmt -l .); [ -z "$$unformatted" ] || { echo "not formatted by gofmt: $$unformatted" >&2; exit 1; }
 	$(GO) vet -tags s3 ./...
-	cd tests && $(GO) vet -tags chart,clients,outages ./...
+	cd tests && $(GO) vet -tags chart,clients,images,outages ./...
 	cd bench && $(GO) vet ./...
+	cd tools/images && $(GO) vet .
 
 lint: ## the linters of .golangci.yml in all modules, go vet among them; builds them first, in three minutes
 	$(GO) tool -modfile=tools/go.mod golangci-lint run ./...
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
 		$(GO) tool -modfile=tools/go.mod golangci-lint run --build-tags $$tags ./internal/engine/rocksdb; }
-	cd tests && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml --build-tags chart,clients,outages ./...
+	cd tests && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml --build-tags chart,clients,images,outages ./...
 	cd bench && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml ./...
 
 docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, docs/logs.md, deploy/kubernetes.yaml from the chart, and the problems in docs/troubleshooting.md
@@ -354,7 +355,7 @@ versitygw:
 ##@ Suites: etcd, clients and releases
 
 .PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-replace36
-.PHONY: test-clients test-surface test-packages test-chart test-chart-short test-runaway test-console test-kubernetes
+.PHONY: test-clients test-surface test-packages test-images test-chart test-chart-short test-runaway test-console test-kubernetes
 
 test-compat: ## the long comparison with a real etcd, on each engine
 	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
@@ -398,6 +399,10 @@ test-surface: ## whether the Go API, flags, commands, JSON, exit statuses, HTTP 
 
 test-packages: ## install, upgrade and remove the packages in a copy of this machine's files; needs root on Debian, and rpm
 	cd tests && $(GO) test -count=1 -v -timeout 10m ./integration -run '^Test(Packages|Parts)$$' -args -packages
+
+test-images: static ## unpack the images from their OCI archives, and run them as compose files do; needs root, skopeo, umoci and curl; 2 minutes
+	cd tests && $(GO) test -tags images -count=1 -v -timeout 20m -exec 'unshare --pid --fork --kill-child --mount-proc' \
+		./images -args -program $(abspath $(OUT))/static/dolmen
 
 test-chart: ## the life of the Helm chart in a real control plane, with Helm 3, Helm 4 and kubectl apply; needs root and micromamba; about 7 minutes
 	.ci/chart-programs

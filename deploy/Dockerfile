@@ -1,10 +1,10 @@
-# Two images from one program, without a shell. One is Dolmen's own, run by a user without rights:
+# Three images from one program, without a shell: Dolmen's own, and replacements of etcd's and Bitnami's. See docs/images.md.
 #
 #   docker build --file deploy/Dockerfile --tag dolmen .
+#   docker build --file deploy/Dockerfile --target etcd --tag dolmen-etcd .
+#   docker build --file deploy/Dockerfile --target bitnami --tag dolmen-bitnami .
 #
-# The other takes the place of etcd's official image where that is called by its names, as in Kubernetes:
-#
-#   docker build --file deploy/Dockerfile --target etcd --tag etcd .
+# `make release` builds them from this file without Docker. After FROM scratch, use only what tools/images understands.
 
 FROM --platform=$BUILDPLATFORM golang:1.26 AS build
 WORKDIR /src
@@ -12,8 +12,7 @@ COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
 ARG TARGETARCH
-RUN make static GOARCH=$TARGETARCH && tools/layout.sh etcd bin/static/dolmen /etcd && \
-	tools/layout.sh image bin/static/dolmen /dolmen && install -d -o 65532 -g 65532 /data
+RUN make static GOARCH=$TARGETARCH && tools/layout.sh images bin/static/dolmen /
 
 FROM scratch AS etcd
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
@@ -24,7 +23,20 @@ WORKDIR /var/lib/etcd/
 EXPOSE 2379 2380
 CMD ["/usr/local/bin/etcd"]
 
-FROM scratch
+FROM scratch AS bitnami
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
+COPY --from=build /bitnami /
+COPY --from=build --chown=1001:0 /bitnami-data /bitnami
+ENV PATH=/opt/bitnami/etcd/bin
+ENV DOLMEN_IMAGE_DEFAULTS=bitnami
+# For commands such as dolmen reset-password.
+ENV ETCD_DATA_DIR=/bitnami/etcd/data
+USER 1001:0
+WORKDIR /opt/bitnami/etcd
+EXPOSE 2379 2380
+CMD ["/opt/bitnami/etcd/bin/etcd"]
+
+FROM scratch AS dolmen
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 COPY --from=build /dolmen /
 COPY --from=build --chown=65532:65532 /data /var/lib/dolmen
@@ -38,4 +50,5 @@ EXPOSE 2379 2380
 HEALTHCHECK --start-period=60s CMD ["/usr/local/bin/dolmen", "ctl", "endpoint", "health"]
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/usr/local/bin/dolmen"]
-CMD ["--data-dir=/var/lib/dolmen/data", "--listen-client-urls=http://0.0.0.0:2379", "--advertise-client-urls=http://localhost:2379"]
+# The data directory is /var/lib/dolmen/data, and clients connect to 0.0.0.0:2379. Variables override both.
+CMD ["--image-defaults=dolmen"]

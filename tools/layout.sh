@@ -4,7 +4,10 @@
 #   layout.sh archive PROGRAM DIRECTORY   what an archive of a release holds
 #   layout.sh image PROGRAM DIRECTORY     the files of Dolmen's own image
 #   layout.sh etcd PROGRAM DIRECTORY      the files of the image that takes the place of etcd's official one
+#   layout.sh bitnami PROGRAM DIRECTORY   the files of the image that takes the place of Bitnami's
+#   layout.sh images PROGRAM DIRECTORY    all that deploy/Dockerfile copies into its images, except the certificates
 set -eu
+umask 022
 
 cd "$(dirname "$0")/.."
 kind=$1 program=$2 directory=$3
@@ -50,9 +53,28 @@ etcd() {
 	chmod 644 "$directory/etc/passwd" "$directory/etc/group"
 }
 
+# Compose files name two of Bitnami's scripts. The program acts by the name that it is called with.
+bitnami() {
+	install -d -m 755 "$directory/opt/bitnami/etcd/bin" "$directory/opt/bitnami/etcd/conf" "$directory/opt/bitnami/scripts/etcd"
+	install -d -m 1777 "$directory/tmp"
+	programs "$directory/opt/bitnami/etcd/bin"
+	for name in run.sh healthcheck.sh; do
+		ln -s ../../etcd/bin/dolmen "$directory/opt/bitnami/scripts/etcd/$name"
+	done
+}
+
+images() {
+	tools/layout.sh image "$program" "$directory/dolmen"
+	tools/layout.sh etcd "$program" "$directory/etcd"
+	tools/layout.sh bitnami "$program" "$directory/bitnami"
+	install -d -m 755 "$directory/data"
+	# As in Bitnami's image, any user of group 0 may write the data.
+	install -d -m 775 "$directory/bitnami-data/etcd" "$directory/bitnami-data/etcd/data"
+}
+
 install -d -m 755 "$directory"
 case $kind in
-archive | image | etcd) "$kind" ;;
+archive | image | etcd | bitnami | images) "$kind" ;;
 *)
 	echo "there is no layout $kind" >&2
 	exit 2

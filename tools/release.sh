@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes the archives and packages of a release, and makes them again under other circumstances: both must be equal, byte for byte.
+# Makes the archives, packages and images of a release, and makes them again under other circumstances: both must be equal, byte for byte.
 #
 #   release.sh DIRECTORY
 #
@@ -53,6 +53,7 @@ artifacts() { # DIRECTORY
 		make -s static OUT="$out" GOARCH=$arch
 		archive "$1" $arch
 		tools/packages.sh "$out/static/dolmen" $arch "$version" "$name"
+		tools/images.sh "$out/static/dolmen" $arch "$version" "$name"
 	done
 	if [ -n "$rocksdb" ]; then
 		make -s static-rocksdb OUT="$out"

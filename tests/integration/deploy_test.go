@@ -222,8 +222,8 @@ func TestDockerfile(t *testing.T) {
 	}
 	program := words(last["ENTRYPOINT"])
 	require.Equal(t, []string{"/usr/local/bin/dolmen"}, program)
-	require.Contains(t, readText(t, deploy+"Dockerfile"), "tools/layout.sh image bin/static/dolmen /dolmen ")
-	require.Contains(t, instructions(t, "")["COPY"], "--from=build /dolmen /")
+	require.Contains(t, readText(t, deploy+"Dockerfile"), "tools/layout.sh images bin/static/dolmen /\n")
+	require.Contains(t, instructions(t, "dolmen")["COPY"], "--from=build /dolmen /")
 	for _, name := range []string{"dolmen", "etcd"} { // a manifest may name either as its command
 		version, err := exec.CommandContext(t.Context(),
 			filepath.Join(installedLayout(t, "image"), "usr/local/bin", name), "--version").Output()
@@ -231,11 +231,9 @@ func TestDockerfile(t *testing.T) {
 		require.Contains(t, string(version), "Dolmen Version")
 	}
 	r := newReader(t, false)
-	line := "dolmen"
-	for _, arg := range words(last["CMD"]) {
-		arg = strings.NewReplacer(last["VOLUME"]+"/", "", "0.0.0.0", "127.0.0.1", "=", " ").Replace(arg)
-		line += " " + r.address(arg)
-	}
+	client := r.address("http://127.0.0.1:2379")
+	line := "dolmen " + strings.Join(words(last["CMD"]), " ") +
+		" --data-dir data --listen-client-urls " + client + " --advertise-client-urls " + client
 	peer := r.address("http://127.0.0.1:2380")
 	r.awaitReady([]string{r.start(line + " --listen-peer-urls " + peer)})
 	_, check, _ := strings.Cut(last["HEALTHCHECK"], "CMD ")

@@ -104,7 +104,7 @@ func TestEtcdImage(t *testing.T) {
 		require.Empty(t, image[word], "the official image has no %s", word)
 	}
 	require.Contains(t, image["COPY"], "--from=build /etcd /")
-	require.Contains(t, instructions(t, "build")["RUN"][1], "tools/layout.sh etcd bin/static/dolmen /etcd ")
+	require.Contains(t, instructions(t, "build")["RUN"][1], "tools/layout.sh images bin/static/dolmen /")
 
 	root := installedLayout(t, "etcd")
 	for _, dir := range []string{"tmp", "var/etcd", "var/lib/etcd"} {
