@@ -233,7 +233,7 @@ cover: ## the statement coverage of each package after `make test test-rest COVE
 vet: ## go vet and the formatting of all modules
 	@unformatted=$$($$($(GO) env GOROOT)/bin/gofmt -l .); [ -z "$$unformatted" ] || { echo "not formatted by gofmt: $$unformatted" >&2; exit 1; }
 	$(GO) vet -tags s3 ./...
-	cd tests && $(GO) vet -tags chart,clients,images,outages ./...
+	cd tests && $(GO) vet -tags chart,clients,images,kubeadm,outages ./...
 	cd bench && $(GO) vet ./...
 	cd tools/images && $(GO) vet .
 
@@ -241,7 +241,7 @@ lint: ## the linters of .golangci.yml in all modules, go vet among them; builds 
 	$(GO) tool -modfile=tools/go.mod golangci-lint run ./...
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
 		$(GO) tool -modfile=tools/go.mod golangci-lint run --build-tags $$tags ./internal/engine/rocksdb; }
-	cd tests && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml --build-tags chart,clients,images,outages ./...
+	cd tests && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml --build-tags chart,clients,images,kubeadm,outages ./...
 	cd bench && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml ./...
 
 docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, docs/logs.md, deploy/kubernetes.yaml from the chart, and the problems in docs/troubleshooting.md
@@ -354,7 +354,7 @@ versitygw:
 
 ##@ Suites: etcd, clients and releases
 
-.PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-replace36
+.PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-replace36 test-kubeadm
 .PHONY: test-clients test-surface test-packages test-images test-chart test-chart-short test-runaway test-console test-kubernetes
 
 test-compat: ## the long comparison with a real etcd, on each engine
@@ -411,6 +411,10 @@ test-chart: ## the life of the Helm chart in a real control plane, with Helm 3, 
 test-chart-short: ## only the installation and an upgrade of the chart, its values, and the alerts with promtool; needs root and micromamba
 	.ci/chart-programs helm promtool
 	cd tests && $(GO) test -short -vet=off -tags "chart,$$(../.ci/rocksdb)" -count=1 -parallel 6 -timeout 10m ./chart
+
+test-kubeadm: ## swaps the image in the manifests of the real kubeadm, from etcd 3.5 and 3.6, and goes back; needs root and micromamba; about 5 minutes
+	.ci/chart-programs helm
+	cd tests && $(GO) test -tags kubeadm -count=1 -v -timeout 60m ./kubeadm
 
 test-runaway: ## custom resources run away in a real kube-apiserver, and --prefix-limits stops only them; needs micromamba; about 2 minutes
 	.ci/chart-programs helm
