@@ -124,7 +124,7 @@ func (f *File) Scan(
 	if f.isPacked() {
 		err = s.scanPacked(f.f, f.length)
 	} else {
-		err = f.db.View(s.scanTx)
+		err = s.scanPages(f)
 	}
 	if err != nil {
 		return nil, err
@@ -250,20 +250,23 @@ func newScanner(ctx context.Context, size int64) *scanner {
 	}
 }
 
-// scanTx reads all buckets of a bbolt file.
-func (s *scanner) scanTx(tx *bbolt.Tx) error {
-	// Read the storage version in advance. It decides how records are checked, but the loop below
+// scanPages reads all buckets of a bbolt file, whose pages the caller has verified.
+func (s *scanner) scanPages(f *File) error {
+	// Read the storage version in advance. It decides how records are checked, but the walk below
 	// reaches the bucket "meta" last.
-	if meta := tx.Bucket([]byte(bucketMeta)); meta != nil {
-		s.isFromNewerEtcd = isNewer(string(meta.Get([]byte(storageVersionKey))))
+	meta, err := f.readMeta()
+	if err != nil {
+		return err
 	}
+	s.isFromNewerEtcd = isNewer(meta.Version)
 
-	err := tx.ForEach(func(name []byte, b *bbolt.Bucket) error {
-		kind, err := s.beginBucket(name)
-		if err != nil {
+	var kind bucket
+	_, err = checkPages(f.f, f.size, f.db.Info().PageSize, visitor{
+		bucket: func(name []byte) (err error) {
+			kind, err = s.beginBucket(name)
 			return err
-		}
-		return b.ForEach(func(k, v []byte) error { return s.scanRecord(kind, k, v) })
+		},
+		record: func(key, value []byte) error { return s.scanRecord(kind, key, value) },
 	})
 	if err != nil {
 		return err

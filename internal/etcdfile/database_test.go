@@ -93,7 +93,7 @@ func requireSame(t testing.TB, eng engine.Engine) string {
 	require.True(t, slices.Equal(records(t, want), records(t, got)))
 	require.NoError(t, want.Close())
 	require.NoError(t, got.Close())
-	_, err := checkPages(bytes.NewReader(must(os.ReadFile(path))), must(os.Stat(path)).Size(), pageBytes)
+	_, err := checkPages(bytes.NewReader(must(os.ReadFile(path))), must(os.Stat(path)).Size(), pageBytes, visitor{})
 	require.NoError(t, err)
 	return path
 }

@@ -253,42 +253,15 @@ func (r *progressReader) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// maxPageErrors limits the findings of bbolt's own check in an error text.
-const maxPageErrors = 5
-
-// verifyPages checks all pages, first with pageChecker and then with bbolt's own check, which would
-// crash on some damaged files. It also sets f.used.
-func (f *File) verifyPages() error {
+// verifyPages checks all pages, and sets f.used.
+func (f *File) verifyPages() (err error) {
 	if f.isPacked() {
 		f.used = f.size
 		return nil // a packed file has no pages, but a checksum that is verified when the file is read
 	}
 
-	used, err := checkPages(f.f, f.size, f.db.Info().PageSize)
-	if err != nil {
-		return err
-	}
-	f.used = used
-
-	return f.db.View(func(tx *bbolt.Tx) error {
-		var errs []error
-		omitted := 0
-		for err := range tx.Check() {
-			if len(errs) < maxPageErrors {
-				errs = append(errs, err)
-			} else {
-				omitted++
-			}
-		}
-
-		if omitted > 0 {
-			errs = append(errs, fmt.Errorf("and %d more findings", omitted))
-		}
-		if len(errs) > 0 {
-			return fmt.Errorf("%w: %w", ErrDamaged, errors.Join(errs...))
-		}
-		return nil
-	})
+	f.used, err = checkPages(f.f, f.size, f.db.Info().PageSize, visitor{})
+	return err
 }
 
 // errFoundRecord ends the iteration of IsEmpty at the first record.

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/fnv"
 	"io"
+	"slices"
 )
 
 // A bbolt file consists of pages. A large page spans several. Numbers are in the machine's byte
@@ -56,13 +57,42 @@ const (
 // page of the expected kind, no two may lead to the same page, and no record may reach beyond its
 // page. bbolt maps the file into memory and does not check this, so one flipped bit could crash the
 // process.
+//
+// It also replaces bbolt's own check and its cursors for reading a whole file. bbolt turns off
+// read-ahead for its mapping (v1.5.0, bolt_unix.go), so it waits for the disk at each page that is
+// not cached. Its check takes three such passes.
 type pageChecker struct {
 	r        io.ReaderAt
 	size     int64 // the size of the file, in bytes
 	pageSize int64
 	end      uint64   // the number of pages in the database, including free ones; all IDs are lower
-	seen     []uint64 // a bitmap with one bit for each page that was read, or that an earlier page spans
+	seen     []uint64 // a bitmap with one bit for each page that is free, was read, or is spanned
 	buf      []byte   // reused by readPage
+	visit    visitor
+}
+
+// visitor receives the buckets of a file in order, each followed by its records. The bytes are valid
+// only within a call. Both functions may be nil.
+type visitor struct {
+	bucket func(name []byte) error
+	record func(key, value []byte) error
+}
+
+// errSkipBucket is the result of visitor.bucket that makes checkTree leave a bucket unread.
+var errSkipBucket = errors.New("skip this bucket")
+
+// keyOrder checks that the keys of a bucket ascend during a walk through its tree.
+type keyOrder struct {
+	last     []byte
+	inBranch bool // last is from a branch, so the first key of its child may be equal
+}
+
+// advance records the next key, and reports whether it is in order.
+func (o *keyOrder) advance(key []byte, inBranch bool) bool {
+	c := bytes.Compare(key, o.last)
+	ok := c > 0 || c == 0 && o.inBranch
+	o.last, o.inBranch = append(o.last[:0], key...), inBranch
+	return ok
 }
 
 // pageError returns an error that says which page is damaged, and where.
@@ -90,8 +120,8 @@ func (p *pageChecker) readLayout() (root, freelist uint64, used int64, err error
 //
 // size is the size of the file. The result is the size of the database as the meta page states it,
 // including free pages; the file may be larger. After an error, the caller must ignore the result.
-func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
-	p := &pageChecker{r: r, size: size, pageSize: int64(pageSize)}
+func checkPages(r io.ReaderAt, size int64, pageSize int, visit visitor) (int64, error) {
+	p := &pageChecker{r: r, size: size, pageSize: int64(pageSize), visit: visit}
 	root, freelist, used, err := p.readLayout()
 	if err != nil {
 		return 0, err
@@ -109,8 +139,17 @@ func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 
 	// The tree of the root bucket begins at depth 0, and no key precedes it.
 	const inRootBucket = true
-	var lastKey []byte
-	return used, p.checkTree(root, 0, inRootBucket, &lastKey)
+	if err := p.checkTree(root, 0, inRootBucket, &keyOrder{}); err != nil {
+		return 0, err
+	}
+
+	// Without a list, all remaining pages count as free.
+	for id := uint64(0); freelist != noFreelist && id < p.end; id++ {
+		if !p.markSeen(id) {
+			return 0, p.pageError(id, "it is neither in use nor free")
+		}
+	}
+	return used, nil
 }
 
 // readMeta reads the two meta pages and uses the newest valid one. It returns the IDs of the root
@@ -141,6 +180,8 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 	switch {
 	case !found:
 		return 0, 0, fmt.Errorf("%w: neither of its two first pages is whole", ErrDamaged)
+	case p.pageSize < pageHeader+metaSize || p.pageSize > maxPageBytes:
+		return 0, 0, fmt.Errorf("%w: it claims to have pages of %d bytes", ErrDamaged, p.pageSize)
 	case p.end < metaPages+1 || p.end > uint64(maxFileBytes/p.pageSize):
 		// A file has at least the two meta pages and a root page. The upper limit keeps the offsets
 		// of pages from overflowing.
@@ -199,11 +240,11 @@ func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 		return nil, fmt.Errorf("%w: page %d is referred to, of %d pages", ErrDamaged, id, p.end)
 	}
 
-	var head [pageHeader]byte
-	if _, err := p.r.ReadAt(head[:], int64(id)*p.pageSize); err != nil {
+	head := slices.Grow(p.buf[:0], int(p.pageSize))[:p.pageSize]
+	if _, err := p.r.ReadAt(head, int64(id)*p.pageSize); err != nil {
 		return nil, err
 	}
-	if got := binary.NativeEndian.Uint64(head[:]); got != id {
+	if got := binary.NativeEndian.Uint64(head); got != id {
 		return nil, p.pageError(id, "it says that it is page %d", got)
 	}
 
@@ -218,17 +259,17 @@ func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 	}
 
 	n := int(span) * int(p.pageSize)
-	if cap(p.buf) < n {
-		p.buf = make([]byte, n)
+	p.buf = slices.Grow(head, n-len(head))[:n]
+	if span == 1 {
+		return p.buf, nil
 	}
-	p.buf = p.buf[:n]
-	_, err := p.r.ReadAt(p.buf, int64(id)*p.pageSize)
+	_, err := p.r.ReadAt(p.buf[len(head):], int64(id+1)*p.pageSize)
 	return p.buf, err
 }
 
 // checkFreelist checks the page with the list of free pages. Each listed page must lie after the
-// meta pages and within the database. checkFreelist does not check that the free pages are
-// unreferenced; bbolt's own check does.
+// meta pages and within the database. checkFreelist marks the free pages as seen, so that a
+// reference to one is an error.
 //
 // After the page header, the list has the ID of each free page in 8 bytes.
 func (p *pageChecker) checkFreelist(id uint64) error {
@@ -253,17 +294,20 @@ func (p *pageChecker) checkFreelist(id uint64) error {
 	}
 
 	for i := range int(count) {
-		if free := order.Uint64(b[at+8*i:]); free < metaPages || free >= p.end {
+		free := order.Uint64(b[at+8*i:])
+		if free < metaPages || free >= p.end {
 			return p.pageError(id, "it lists page %d as free, of %d pages", free, p.end)
+		}
+		if p.markSeen(free) {
+			return p.pageError(free, "it is referred to twice")
 		}
 	}
 	return nil
 }
 
 // checkTree checks a page and its subtree, and all buckets below it. inRootBucket says that the
-// page belongs to the root bucket, in which all values are buckets. lastKey is the largest key
-// found in the bucket so far, nil before the first one; checkTree updates it.
-func (p *pageChecker) checkTree(id uint64, depth int, inRootBucket bool, lastKey *[]byte) error {
+// page belongs to the root bucket, in which all values are buckets.
+func (p *pageChecker) checkTree(id uint64, depth int, inRootBucket bool, keys *keyOrder) error {
 	if depth > maxDepth {
 		return p.pageError(id, "it is %d levels deep", depth)
 	}
@@ -272,57 +316,44 @@ func (p *pageChecker) checkTree(id uint64, depth int, inRootBucket bool, lastKey
 		return err
 	}
 
+	// A page with children is copied, because reading them overwrites b.
 	switch flags := binary.NativeEndian.Uint16(b[flagsOffset:]); flags {
 	case flagBranch:
-		children, err := p.checkBranch(id, b)
-		if err != nil {
-			return err
-		}
-		for _, child := range children {
-			if err := p.checkTree(child, depth+1, inRootBucket, lastKey); err != nil {
-				return err
-			}
-		}
-		return nil
+		return p.checkBranch(id, bytes.Clone(b), depth, inRootBucket, keys)
 	case flagLeaf:
-		bucketRoots, err := p.checkLeaf(id, b, inRootBucket, lastKey)
-		if err != nil {
-			return err
+		if inRootBucket {
+			b = bytes.Clone(b)
 		}
-		// A leaf of the root bucket refers to the trees of other buckets. The order of keys begins
-		// anew in each of them.
-		for _, root := range bucketRoots {
-			const isRootBucket = false
-			var lastKeyOfBucket []byte
-			if err := p.checkTree(root, depth+1, isRootBucket, &lastKeyOfBucket); err != nil {
-				return err
-			}
-		}
-		return nil
+		return p.checkLeaf(id, b, depth, inRootBucket, keys)
 	default:
 		return p.pageError(id, "it is neither branch nor leaf (flags %#x)", flags)
 	}
 }
 
-// checkBranch checks the branch page id, whose bytes are b, and returns the IDs of its children.
+// checkBranch checks the branch page id, whose bytes are b, and the subtrees of its children.
 // The layout at the beginning of this file shows the offsets.
-func (p *pageChecker) checkBranch(id uint64, b []byte) ([]uint64, error) {
+func (p *pageChecker) checkBranch(id uint64, b []byte, depth int, inRootBucket bool, keys *keyOrder) error {
 	order := binary.NativeEndian
 	count := int(order.Uint16(b[countOffset:]))
 	if count == 0 || pageHeader+count*elementSize > len(b) {
-		return nil, p.pageError(id, "it claims to have %d entries", count)
+		return p.pageError(id, "it claims to have %d entries", count)
 	}
 
-	children := make([]uint64, count)
 	for i := range count {
 		at := pageHeader + i*elementSize
 		keyOffset, keyLen := order.Uint32(b[at:]), order.Uint32(b[at+4:])
-		if _, ok := elementBytes(b, at, keyOffset, keyLen); !ok {
-			return nil, p.pageError(id, "the key of entry %d lies outside of it", i)
+		key, ok := elementBytes(b, at, keyOffset, keyLen)
+		if !ok {
+			return p.pageError(id, "the key of entry %d lies outside of it", i)
 		}
-		children[i] = order.Uint64(b[at+8:])
+		if !keys.advance(key, true) {
+			return p.pageError(id, "entry %d, key %q, is not in order", i, key)
+		}
+		if err := p.checkTree(order.Uint64(b[at+8:]), depth+1, inRootBucket, keys); err != nil {
+			return err
+		}
 	}
-	return children, nil
+	return nil
 }
 
 // elementBytes returns n bytes that begin offset bytes after the element at the position at. It
@@ -337,17 +368,12 @@ func elementBytes(b []byte, at int, offset, n uint32) ([]byte, bool) {
 }
 
 // checkLeaf checks the records of the leaf page id, whose bytes are b. The layout at the beginning
-// of this file shows the offsets. lastKey is the largest key of the bucket so far, nil before the
-// first one. The keys of the page must be larger, and checkLeaf updates lastKey.
-//
-// The records of the root bucket are buckets. If inRootBucket is set, checkLeaf returns their root
-// pages, for the caller to check. A small bucket has no root page, because its only page is inside
-// its record. checkLeaf checks such a bucket itself.
-func (p *pageChecker) checkLeaf(id uint64, b []byte, inRootBucket bool, lastKey *[]byte) (roots []uint64, err error) {
+// of this file shows the offsets. The records of the root bucket are buckets, which it checks too.
+func (p *pageChecker) checkLeaf(id uint64, b []byte, depth int, inRootBucket bool, keys *keyOrder) error {
 	order := binary.NativeEndian
 	count := int(order.Uint16(b[countOffset:]))
 	if pageHeader+count*elementSize > len(b) {
-		return nil, p.pageError(id, "it claims to have %d records", count)
+		return p.pageError(id, "it claims to have %d records", count)
 	}
 
 	for i := range count {
@@ -356,46 +382,58 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, inRootBucket bool, lastKey 
 		keyLen, valueLen := order.Uint32(b[at+8:]), order.Uint32(b[at+12:])
 		key, ok := elementBytes(b, at, keyOffset, keyLen)
 		if !ok || keyLen == 0 { // bbolt stores no empty keys, so a length of 0 is damage too
-			return nil, p.pageError(id, "the key of record %d lies outside of it", i)
+			return p.pageError(id, "the key of record %d lies outside of it", i)
 		}
 		value, ok := elementBytes(b, at, keyOffset+keyLen, valueLen) // the value follows the key
 		if !ok {
-			return nil, p.pageError(id, "the value of record %d, key %q, lies outside of it", i, key)
+			return p.pageError(id, "the value of record %d, key %q, lies outside of it", i, key)
 		}
 
-		if isFirstKey := *lastKey == nil; !isFirstKey && bytes.Compare(key, *lastKey) <= 0 {
-			return nil, p.pageError(id, "record %d, key %q, is not in order", i, key)
+		if !keys.advance(key, false) {
+			return p.pageError(id, "record %d, key %q, is not in order", i, key)
 		}
-		*lastKey = append((*lastKey)[:0], key...)
 
 		// In etcd's file, the root bucket holds only buckets, and those hold only plain records.
 		if isBucket := flags&flagBucketLeaf != 0; isBucket != inRootBucket {
-			return nil, p.pageError(id, "record %d, key %q, is a bucket where a record must be, or the other way round",
+			return p.pageError(id, "record %d, key %q, is a bucket where a record must be, or the other way round",
 				i, key)
 		}
-		if !inRootBucket {
-			continue
-		}
 
-		// The value is a bucket: its header, followed by its only page if the root is 0.
-		if len(value) < bucketSize {
-			return nil, p.pageError(id, "bucket %q has a header of %d bytes", key, len(value))
+		var err error
+		if inRootBucket {
+			err = p.checkBucket(id, key, value, depth+1)
+		} else if p.visit.record != nil {
+			err = p.visit.record(key, value)
 		}
-		if root := order.Uint64(value); root != 0 {
-			roots = append(roots, root)
-		} else if err := p.checkInlineBucket(id, key, value[bucketSize:]); err != nil {
-			return nil, err
+		if err != nil {
+			return err
 		}
 	}
-	return roots, nil
+	return nil
 }
 
-// checkInlineBucket checks a small bucket whose only page, b, is stored inside the bucket's record
-// on page id.
-func (p *pageChecker) checkInlineBucket(id uint64, name, b []byte) error {
+// checkBucket checks the bucket that a record on page id describes.
+func (p *pageChecker) checkBucket(id uint64, name, value []byte, depth int) error {
+	if len(value) < bucketSize {
+		return p.pageError(id, "bucket %q has a header of %d bytes", name, len(value))
+	}
+	if p.visit.bucket != nil {
+		if err := p.visit.bucket(name); errors.Is(err, errSkipBucket) {
+			return nil
+		} else if err != nil {
+			return err
+		}
+	}
+
+	const inRootBucket = false
+	if root := binary.NativeEndian.Uint64(value); root != 0 {
+		return p.checkTree(root, depth, inRootBucket, &keyOrder{})
+	}
+
+	// The only page of a small bucket follows its header.
+	b := value[bucketSize:]
 	if len(b) < pageHeader || binary.NativeEndian.Uint16(b[flagsOffset:]) != flagLeaf {
 		return p.pageError(id, "bucket %q has no page", name)
 	}
-	_, err := p.checkLeaf(id, b, false, new([]byte))
-	return err
+	return p.checkLeaf(id, b, depth, inRootBucket, &keyOrder{})
 }

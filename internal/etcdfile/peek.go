@@ -7,6 +7,7 @@ import (
 	"errors"
 	"io"
 	"os"
+	"slices"
 )
 
 // Peek reads the database of an etcd member without taking its lock, so that member may be running.
@@ -72,26 +73,21 @@ func peekOnce(ctx context.Context, f *os.File, pageSize int64) (*Contents, error
 	}
 	p.seen = make([]uint64, p.end/64+1)
 
-	buckets := map[string][]byte{}
-	const inRootBucket = true
-	err = p.visitTree(root, 0, inRootBucket, func(name, value []byte) error {
-		buckets[string(name)] = bytes.Clone(value)
-		return nil
-	})
-	if err != nil {
-		return nil, err
+	s, all := newScanner(ctx, used), allBuckets()
+	var kind bucket
+	p.visit = visitor{
+		bucket: func(name []byte) error {
+			if !slices.Contains([]string{bucketMeta, "cluster", "members"}, string(name)) {
+				return errSkipBucket
+			}
+			kind = all[slices.IndexFunc(all, func(b bucket) bool { return b.name == string(name) })]
+			return nil
+		},
+		record: func(key, value []byte) error { return s.scanRecord(kind, key, value) },
 	}
-
-	s := newScanner(ctx, used)
-	for _, kind := range allBuckets() {
-		value := buckets[kind.name]
-		isWanted := kind.name == bucketMeta || kind.name == "cluster" || kind.name == "members"
-		if !isWanted || value == nil {
-			continue
-		}
-		if err := p.visitBucket(value, func(k, v []byte) error { return s.scanRecord(kind, k, v) }); err != nil {
-			return nil, err
-		}
+	const inRootBucket = true
+	if err := p.checkTree(root, 0, inRootBucket, &keyOrder{}); err != nil {
+		return nil, err
 	}
 
 	c := &s.contents
@@ -99,59 +95,4 @@ func peekOnce(ctx context.Context, f *os.File, pageSize int64) (*Contents, error
 		return nil, err
 	}
 	return c, nil
-}
-
-// visitBucket calls fn for each record of a bucket, which is given by its checked record in the
-// root bucket.
-func (p *pageChecker) visitBucket(record []byte, fn func(key, value []byte) error) error {
-	if root := binary.NativeEndian.Uint64(record); root != 0 {
-		const inRootBucket = false
-		return p.visitTree(root, 0, inRootBucket, fn)
-	}
-	return visitLeaf(record[bucketSize:], fn)
-}
-
-// visitTree checks a page and its subtree, and calls fn for each record. Unlike checkTree, it does
-// not descend into buckets. key and value are valid only within the call.
-func (p *pageChecker) visitTree(id uint64, depth int, inRootBucket bool, fn func(key, value []byte) error) error {
-	if depth > maxDepth {
-		return p.pageError(id, "it is %d levels deep", depth)
-	}
-	b, err := p.readPage(id)
-	if err != nil {
-		return err
-	}
-
-	if binary.NativeEndian.Uint16(b[flagsOffset:]) == flagLeaf {
-		if _, err := p.checkLeaf(id, b, inRootBucket, new([]byte)); err != nil {
-			return err
-		}
-		return visitLeaf(b, fn)
-	}
-
-	children, err := p.checkBranch(id, b)
-	if err != nil {
-		return err
-	}
-	for _, child := range children {
-		if err := p.visitTree(child, depth+1, inRootBucket, fn); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// visitLeaf calls fn for each record of a page that checkLeaf has accepted.
-func visitLeaf(b []byte, fn func(key, value []byte) error) error {
-	order := binary.NativeEndian
-	for i := range int(order.Uint16(b[countOffset:])) {
-		at := pageHeader + i*elementSize
-		keyOffset, keyLen, valueLen := order.Uint32(b[at+4:]), order.Uint32(b[at+8:]), order.Uint32(b[at+12:])
-		key, _ := elementBytes(b, at, keyOffset, keyLen)
-		value, _ := elementBytes(b, at, keyOffset+keyLen, valueLen)
-		if err := fn(key, value); err != nil {
-			return err
-		}
-	}
-	return nil
 }
