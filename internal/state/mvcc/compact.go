@@ -68,7 +68,7 @@ func (s *Store) Compact(revision int64) error {
 	s.hashComparable = !s.removal.active && s.compacted == s.finished
 	s.compacted = revision
 	s.batch.Put(scheduledKey, mainRevisionKey(revision))
-	s.sums.closeRun()
+	s.sums.closeRun(s.maxSumRuns())
 
 	// Begin the removal now. Otherwise the next compaction could arrive first, and one removal with
 	// one checksum would cover both. If an earlier removal is still in progress, the call does

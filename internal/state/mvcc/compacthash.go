@@ -27,6 +27,7 @@ type CompactionHash struct {
 	// the cache at the end.
 	fillsCache bool
 	surviving  []sumRun
+	maxRuns    int // the capacity of the cache
 }
 
 // NewCompactionHash begins the checksum of a compaction. It must be called on a view that knows of
@@ -41,7 +42,7 @@ func (v *View) NewCompactionHash(c Compaction) (*CompactionHash, error) {
 		func(ver *version) bool { return !ver.tombstone() || ver.main == c.Revision },
 		func(*item, Revision) bool { return true })
 
-	sum := &CompactionHash{h: h, sn: sn, cache: v.sums, fillsCache: v.hasLargeRevisions()}
+	sum := &CompactionHash{h: h, sn: sn, cache: v.sums, fillsCache: v.hasLargeRevisions(), maxRuns: v.maxSumRuns()}
 	if h.anyKept { // otherwise the engine's content decides which revisions count, and not the index
 		sum.cached = v.sums.runsFor(c)
 	}
@@ -79,7 +80,7 @@ func (c *CompactionHash) AddRevisions(limit int) (examined int, done bool, err e
 	}
 
 	if c.done {
-		c.cache.replaceUpTo(c.h.last, c.surviving)
+		c.cache.replaceUpTo(c.h.last, c.surviving, c.maxRuns)
 	}
 	return examined, c.done, nil
 }
@@ -117,7 +118,7 @@ func (c *CompactionHash) retainStored(key, value []byte) error {
 		return fmt.Errorf("revision %d.%d: %w", rev.Main, rev.Sub, err)
 	}
 	if it := c.h.root.get(kv.Key); it.isLiveAt(rev, c.h.last) {
-		c.surviving = appendSum(c.surviving, newRevisionSum(it, rev, key, value))
+		c.surviving = appendSum(c.surviving, newRevisionSum(it, rev, key, value), c.maxRuns)
 	}
 	return nil
 }
@@ -140,7 +141,7 @@ func (c *CompactionHash) addCached(limit int) (examined int) {
 			size += int(s.size)
 		}
 		if c.fillsCache && s.item.isLiveAt(s.rev(), c.h.last) {
-			c.surviving = appendSum(c.surviving, s)
+			c.surviving = appendSum(c.surviving, s, c.maxRuns)
 		}
 	}
 

@@ -7,10 +7,9 @@ import (
 )
 
 const (
-	// sumsPerRun and maxSumRuns limit a sumCache to 8 MiB. The checksum of a compaction reads the
-	// revisions that do not fit from the engine.
-	sumsPerRun = 1024
-	maxSumRuns = 256
+	// sumsPerRun and spareSumRuns give a sumCache 8 MiB besides one sum for each key.
+	sumsPerRun   = 1024
+	spareSumRuns = 256
 
 	// minCachedBytes is the average size of revisions from which their CRCs are cached. Smaller
 	// revisions are cheap to read, and a revisionSum would take more than 3% of their size.
@@ -19,6 +18,11 @@ const (
 
 // hasLargeRevisions reports whether the CRCs of the revisions are worth caching.
 func (e *extent) hasLargeRevisions() bool { return e.bytes >= e.revisions*minCachedBytes }
+
+// maxSumRuns returns the capacity of a sumCache. The checksum of a compaction reads the revisions
+// that do not fit from the engine. It covers all keys, so with a fixed capacity each compaction of
+// a large store would read nearly all values.
+func (e *extent) maxSumRuns() int { return spareSumRuns + int(e.keys/sumsPerRun) }
 
 // revisionSum replaces a stored revision in the checksum of a compaction. It has 32 bytes.
 type revisionSum struct {
@@ -84,15 +88,15 @@ func (s *Store) cacheSum(it *item, rev Revision, key, value []byte) {
 	}
 	c.open = append(c.open, newRevisionSum(it, rev, key, value))
 	if len(c.open) == sumsPerRun {
-		c.closeRun()
+		c.closeRun(s.maxSumRuns())
 	}
 }
 
 // closeRun makes the open run available to checksums, or drops it if the cache is full.
-func (c *sumCache) closeRun() {
+func (c *sumCache) closeRun(maxRuns int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.open) > 0 && len(c.runs) < maxSumRuns {
+	if len(c.open) > 0 && len(c.runs) < maxRuns {
 		c.runs = append(c.runs, slices.Clone(c.open))
 	}
 	clear(c.open)
@@ -111,12 +115,12 @@ func (c *sumCache) runsFor(compaction Compaction) []sumRun {
 }
 
 // replaceUpTo replaces the sums up to the revision of a compaction by runs, which it then owns.
-func (c *sumCache) replaceUpTo(revision int64, runs []sumRun) {
+func (c *sumCache) replaceUpTo(revision int64, runs []sumRun, maxRuns int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, run := range c.runs {
 		later := slices.IndexFunc(run, func(s revisionSum) bool { return s.main > revision })
-		if later >= 0 && len(runs) < maxSumRuns {
+		if later >= 0 && len(runs) < maxRuns {
 			runs = append(runs, run[later:])
 		}
 	}
@@ -124,10 +128,10 @@ func (c *sumCache) replaceUpTo(revision int64, runs []sumRun) {
 }
 
 // appendSum appends a sum to the last run or to a new one, unless the runs fill a cache already.
-func appendSum(runs []sumRun, s revisionSum) []sumRun {
+func appendSum(runs []sumRun, s revisionSum, maxRuns int) []sumRun {
 	if n := len(runs); n > 0 && len(runs[n-1]) < sumsPerRun {
 		runs[n-1] = append(runs[n-1], s)
-	} else if n < maxSumRuns {
+	} else if n < maxRuns {
 		runs = append(runs, append(make(sumRun, 0, sumsPerRun), s))
 	}
 	return runs

@@ -88,7 +88,7 @@ func (m *modelTest) writeLarge(size int) {
 				case 0:
 					m.store.sums.open = nil
 				case 1, 2:
-					m.store.sums.closeRun()
+					m.store.sums.closeRun(spareSumRuns)
 				}
 			}
 			txn.End()
@@ -96,16 +96,18 @@ func (m *modelTest) writeLarge(size int) {
 	})
 }
 
+// TestSumCacheIsBounded checks that the cache has room for each key, and a fixed amount more.
 func TestSumCacheIsBounded(t *testing.T) {
+	const keys, maxSumRuns = 10 * sumsPerRun, spareSumRuns + 10
 	const count = (maxSumRuns + 2) * sumsPerRun
-	s := &Store{sums: &sumCache{}}
+	s := &Store{sums: &sumCache{}, extent: extent{keys: keys}}
 	var older []sumRun
 	for main := range int64(count) {
-		older = appendSum(older, revisionSum{main: main})
+		older = appendSum(older, revisionSum{main: main}, s.maxSumRuns())
 		s.cacheSum(nil, Revision{Main: count + main}, nil, nil)
 	}
 	require.Len(t, s.sums.runs, maxSumRuns)
-	s.sums.replaceUpTo(count-1, older)
+	s.sums.replaceUpTo(count-1, older, s.maxSumRuns())
 	require.Len(t, s.sums.runs, maxSumRuns)
 	require.Len(t, s.sums.runs[maxSumRuns-1], sumsPerRun)
 }
