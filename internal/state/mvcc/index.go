@@ -322,15 +322,15 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 // checkIndexFits returns an error unless the index file x fits the engine. The file fits if all of
 // these hold, in the order of the checks:
 //
-//   - The engine has no compaction in progress.
 //   - The file is not compacted further than the engine.
 //   - The engine is not compacted beyond the revision of the file.
 //   - The file has none of the revisions that LoadOptions.BeforeRevision leaves out.
 //   - The file and the engine have the same history up to the revision of the file.
+//
+// If a compaction is in progress, the file may have versions that the engine has lost already. No
+// read can request them, and the resumed removal deletes them again. Until then they count in
+// StoredBytes.
 func (l *loader) checkIndexFits(x *indexFile, s *Store) error {
-	if s.compacted != s.finished {
-		return fmt.Errorf("of no use before the compaction at %d is complete", s.compacted)
-	}
 	if x.compacted > s.finished {
 		return fmt.Errorf("newer than the data: it is compacted to %d, and the data to %d",
 			x.compacted, s.finished)

@@ -108,6 +108,42 @@ func TestIndex(t *testing.T) {
 	}
 }
 
+// TestIndexDuringCompaction checks that a start uses the index file after a crash in a compaction,
+// and that the resumed compaction has the usual result.
+func TestIndexDuringCompaction(t *testing.T) {
+	for seed := range uint64(12) {
+		rng, eng := rand.New(rand.NewPCG(seed, 4)), openEngine(t)
+		remove := func(s *Store, limit int, finish bool) {
+			batch := &engine.Batch{}
+			s.BeginTurn(batch, 0)
+			s.RemoveCompacted(limit, finish)
+			require.NoError(t, eng.Commit(batch))
+		}
+
+		s, _ := loadStore(t, eng, LoadOptions{})
+		writeMore(t, s, eng, rng, 100, 1000)
+		index := indexOf(t, s)
+		compactTo(t, s, eng, 100, true)
+		compactTo(t, s, eng, s.current-int64(seed%3)*50, false)
+		remove(s, int(seed)*100, false)
+		writeMore(t, s, eng, rng, 100, 100)
+
+		with, _ := loadStore(t, eng,
+			LoadOptions{IndexFile: newSection(index), IndexRefused: func(err error) { t.Error(err) }})
+		for _, revision := range []int64{s.compacted, s.current} {
+			require.Equal(t, must(s.Publish().HashByRev(revision)), must(with.Publish().HashByRev(revision)))
+		}
+
+		remove(with, 1<<20, true)
+		without, _ := loadStore(t, eng, LoadOptions{})
+		remove(s, 1<<20, true)
+		for _, want := range []*Store{s, without} {
+			require.Equal(t, history(want), history(with))
+			require.Equal(t, want.extent, with.extent)
+		}
+	}
+}
+
 func loadStore(t testing.TB, eng engine.Engine, o LoadOptions) (*Store, []string) {
 	var leases []string
 	o.Attach = func(a Attachment) { leases = append(leases, fmt.Sprintf("%s %d", a.Key, a.Lease)) }
@@ -184,12 +220,10 @@ func TestIndexRefused(t *testing.T) {
 			index := indexOf(t, s)
 			writeMore(t, s, eng, rng, 100, 100)
 			compactTo(t, s, eng, s.CurrentRevision(), whole)
-			if whole {
-				require.ErrorContains(t, refusal(t, eng, index), "older than the last compaction")
-				return
+			require.ErrorContains(t, refusal(t, eng, index), "older than the last compaction")
+			if !whole {
+				require.ErrorIs(t, s.Publish().WriteIndex(io.Discard), ErrCompacting)
 			}
-			require.ErrorContains(t, refusal(t, eng, index), "before the compaction")
-			require.ErrorIs(t, s.Publish().WriteIndex(io.Discard), ErrCompacting)
 		})
 	}
 }

@@ -373,6 +373,9 @@ func TestStoreAgainstModel(t *testing.T) {
 	for seed := range seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			w := newWorld(t, seed)
+
+			// After a load from an index file, removed versions count until this compaction is complete.
+			overcountedUntil := int64(-1)
 			for i := range 250 {
 				w.turn()
 				for range 4 {
@@ -386,9 +389,20 @@ func TestStoreAgainstModel(t *testing.T) {
 					w.finish()
 				}
 				if i%60 == 59 {
-					bytes, keys := w.store.StoredBytes(), w.store.KeyCount()
+					plain, keys, indexedBefore := must(Load(w.eng, LoadOptions{})), w.store.KeyCount(), w.indexed
+					checkBytes := func() {
+						if w.store.finished < overcountedUntil {
+							require.LessOrEqual(t, plain.StoredBytes(), w.store.StoredBytes())
+						} else {
+							require.Equal(t, plain.StoredBytes(), w.store.StoredBytes())
+						}
+					}
+					checkBytes()
 					w.load()
-					require.Equal(t, bytes, w.store.StoredBytes())
+					if w.indexed > indexedBefore {
+						overcountedUntil = w.store.compacted
+					}
+					checkBytes()
 					require.Equal(t, keys, w.store.KeyCount())
 					require.Equal(t, max(w.model.current, 1), w.store.CurrentRevision())
 					w.publish()
