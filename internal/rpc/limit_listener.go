@@ -307,18 +307,14 @@ func (c *limitedConn) CloseWrite() error { return closeWrite(c.Conn) }
 // may be served.
 func establishConn(conn net.Conn) bool {
 	for {
-		switch c := conn.(type) {
-		case *limitedConn:
-			isEstablished := c.established.Load() || c.listener.establish(c)
-			if !isEstablished { // the listener has evicted the connection
-				return false
-			}
-			conn = c.Conn // continue, in case another LimitListener lies below this one
-		case interface{ NetConn() net.Conn }: // such as *tls.Conn
-			conn = c.NetConn()
-		default: // the innermost connection is reached, and no listener has evicted it
+		c, found := socket.FindLayer[*limitedConn](conn)
+		if !found {
 			return true
 		}
+		if !c.established.Load() && !c.listener.establish(c) {
+			return false
+		}
+		conn = c.Conn // another LimitListener may lie below this one
 	}
 }
 

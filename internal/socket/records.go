@@ -22,7 +22,7 @@ var heldBuffers = sync.Pool{New: func() any { return new([]byte) }}
 // tls makes one for each, which costs more than the encryption. Without TLS on top of a Conn, the
 // result is conn itself. The writer is not safe for concurrent use, and is useless after an error.
 func JoinRecords(conn net.Conn) io.Writer {
-	_, isSecure := findLayer[*tls.Conn](conn)
+	_, isSecure := FindLayer[*tls.Conn](conn)
 	if raw := Find(conn); raw != nil && isSecure {
 		return recordJoiner{conn, raw}
 	}

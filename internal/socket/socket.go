@@ -95,12 +95,12 @@ func (l listener) Accept() (net.Conn, error) {
 // Find returns the Conn below the layers of a connection, such as TLS, or nil if there is none.
 // Each layer must have the method NetConn.
 func Find(conn net.Conn) *Conn {
-	c, _ := findLayer[*Conn](conn)
+	c, _ := FindLayer[*Conn](conn)
 	return c
 }
 
-// findLayer returns the uppermost layer of a connection that has the type T.
-func findLayer[T net.Conn](conn net.Conn) (layer T, found bool) {
+// FindLayer returns the uppermost layer of a connection that has the type T.
+func FindLayer[T net.Conn](conn net.Conn) (layer T, found bool) {
 	for {
 		switch c := conn.(type) {
 		case T:
