@@ -92,3 +92,14 @@ func TestCheckAgreesWithBbolt(t *testing.T) {
 		require.ErrorContains(t, refusals, text)
 	}
 }
+
+func TestPeekAgreesWithScan(t *testing.T) {
+	eng := newEngine(t, "memory")
+	fill(t, eng, sample(t, 17, 60))
+	path := export(t, eng)
+
+	want, got := must(open(t, path).Scan(t.Context(), nil, nil)), must(Peek(t.Context(), path))
+	require.Equal(t, []any{want.Index, want.Term, want.Version, want.ClusterVersion, want.MemberList, want.Size},
+		[]any{got.Index, got.Term, got.Version, got.ClusterVersion, got.MemberList, got.Size})
+	require.Zero(t, got.Revisions)
+}
