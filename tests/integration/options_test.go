@@ -125,7 +125,6 @@ func effects() map[string]string {
 		"force-new-cluster":                  "internal/server TestForceNewCluster",
 		"unsafe-no-fsync":                    "internal/server TestCrashWithoutSync",
 		"version":                            "cmd/dolmen TestVersion",
-		"image-defaults":                     "internal/config TestImageDefaults",
 		"config-file":                        "internal/config TestParse",
 		"AllAlpha":                           "internal/config TestGates",
 		"AllBeta":                            "internal/config TestGates",
