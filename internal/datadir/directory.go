@@ -15,6 +15,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -61,6 +62,9 @@ type Options struct {
 	// Copies detects programs that copy the directory. It watches from the opening of the raft log
 	// until Close. Engines must use the same one. It may be nil.
 	Copies *files.CopyDetector
+
+	// DeferTakeOver leaves the takeover of an etcd member's directory pending until CommitTakeOver.
+	DeferTakeOver bool
 }
 
 // Engines opens storage engines by name.
@@ -95,6 +99,9 @@ type Directory struct {
 	// retainer removes replaced engines after a while. If it is nil, they are removed at
 	// once.
 	retainer *files.Retainer
+
+	// pending is true while a takeover is pending, see pending.go.
+	pending atomic.Bool
 
 	// mu guards format.
 	mu sync.Mutex
@@ -183,7 +190,7 @@ func (d *Directory) warnIfReadable() {
 // FileSystem returns the file system that holds the directory.
 func (d *Directory) FileSystem() files.System { return d.Files }
 
-// Close unlocks the directory. Its engine and log must be closed.
+// Close cancels a pending takeover and unlocks the directory. Its engine and log must be closed.
 func (d *Directory) Close() error {
 	if d.retainer != nil {
 		d.retainer.Close()
@@ -195,14 +202,14 @@ func (d *Directory) Close() error {
 		d.progress.stop()
 	}
 
-	return d.lock.Close()
+	return errors.Join(d.cancelTakeOver(), d.lock.Close())
 }
 
 // prepare brings a locked directory into the form that OpenEngine expects. It completes operations
 // that a crash has interrupted, and takes over the directory of an etcd member. It writes FORMAT in
 // a new directory, and removes files that the member cannot use.
 func (d *Directory) prepare(ctx context.Context) error {
-	// If a conversion back to etcd was interrupted, remove the rest of Dolmen's files.
+	// If a pending takeover or a conversion to etcd was interrupted, remove the rest of Dolmen's files.
 	if err := d.finishConversion(); err != nil {
 		return err
 	}
@@ -212,7 +219,7 @@ func (d *Directory) prepare(ctx context.Context) error {
 	if err := d.checkLog(); err != nil {
 		return err
 	}
-	if err := d.takeOver(ctx); err != nil {
+	if err := d.takeOver(ctx); err != nil || d.IsTakeOverPending() {
 		return err
 	}
 	if err := d.loadFormat(); err != nil {
@@ -234,10 +241,9 @@ func (d *Directory) prepare(ctx context.Context) error {
 	if err := d.finishTakeOver(ctx); err != nil {
 		return err
 	}
-	if err := d.stopOlderEtcd(); err != nil {
-		return fmt.Errorf("protect the directory from a start of etcd 3.5 or 3.6: %w", err)
+	if err := d.guardEtcdFiles(); err != nil {
+		return err
 	}
-	d.markOldDatabases()
 
 	return d.removeExports()
 }

@@ -209,7 +209,11 @@ func (d *Directory) engineDirName() string {
 
 // writeFormat replaces the FORMAT file, and sets d.format. A crash leaves the old or the new file.
 func (d *Directory) writeFormat(f Format) error {
-	if err := files.WriteJSON(d.Files, d.memberPath(formatFile), f); err != nil {
+	name := formatFile
+	if d.IsTakeOverPending() {
+		name = convertedFile
+	}
+	if err := files.WriteJSON(d.Files, d.memberPath(name), f); err != nil {
 		return fmt.Errorf("write the format of the data directory: %w", err)
 	}
 	d.mu.Lock()

@@ -339,7 +339,7 @@ func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 
 	// Release the segments that the last run has retained. The next release follows a flush, which
 	// may lack the room that they take. Simulations retain none.
-	if !d.WAL.Inline {
+	if !d.WAL.Inline && !d.IsTakeOverPending() {
 		if err := log.Release(restored.Checkpoint.Index); err != nil {
 			return nil, nil, errors.Join(err, log.Close())
 		}

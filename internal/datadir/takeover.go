@@ -36,7 +36,7 @@ import (
 //  5. The newest file *.snap is copied back to member/snap, see stopOlderEtcd.
 //
 // The log stays where it is. When the member opens it, it applies the entries that are newer than
-// db.
+// db. A starting member defers the steps 2, 4 and 5, see pending.go.
 const (
 	snapDir       = "snap"
 	importDir     = "engine.import"
@@ -54,8 +54,16 @@ func (d *Directory) takeOver(ctx context.Context) error {
 		return nil
 	}
 	err := d.importEtcd(ctx)
+	if err == nil && d.DeferTakeOver && d.has(importDir) { // an empty database is not imported
+		if err = d.beginPendingTakeOver(); err == nil {
+			err = d.checkRoomToServe()
+		}
+	}
 	if err != nil {
 		return fmt.Errorf("take over the directory of an etcd member, which is left as it was: %w", err)
+	}
+	if d.IsTakeOverPending() {
+		return nil
 	}
 	return d.loadFormat() // writes the FORMAT file, because there is none yet
 }
@@ -81,6 +89,20 @@ func (d *Directory) finishTakeOver(ctx context.Context) error {
 	if err := d.importNewerEtcd(ctx); err != nil {
 		return fmt.Errorf("take over what an etcd member has written since: %w", err)
 	}
+	return d.putEtcdAside()
+}
+
+// guardEtcdFiles keeps etcd and operators from using the outdated data after a takeover.
+func (d *Directory) guardEtcdFiles() error {
+	if err := d.stopOlderEtcd(); err != nil {
+		return fmt.Errorf("protect the directory from a start of etcd 3.5 or 3.6: %w", err)
+	}
+	d.markOldDatabases()
+	return nil
+}
+
+// putEtcdAside is step 4 of a takeover.
+func (d *Directory) putEtcdAside() error {
 	aside, err := d.renameEtcdFiles()
 	if err != nil {
 		return fmt.Errorf("put etcd's files aside: %w", err)

@@ -193,6 +193,7 @@ func (d *Directory) finishConversion() error {
 		return nil
 	}
 
+	d.condition = Condition{} // it describes the files that are removed here
 	formatBackPath := d.memberPath(convertedFile)
 	if err := d.removeLogID(formatBackPath); err != nil {
 		return err

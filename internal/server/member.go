@@ -86,12 +86,13 @@ func Open(ctx context.Context, cfg *config.Config, lg *zap.Logger) (*Member, err
 func OpenWithConsole(
 	ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole,
 ) (*Member, error) {
-	return openWith(ctx, cfg, lg, environment{
+	m, err := openWith(ctx, cfg, lg, environment{
 		disk:       openDirectory,
 		resolver:   net.DefaultResolver,
 		memory:     machine.ReadMemory(os.DirFS("/")),
 		newConsole: newConsole,
 	})
+	return m, start.AddWayBack(cfg, err)
 }
 
 // environment has the disk, the network and the memory that a member uses. Tests replace them.
@@ -188,6 +189,13 @@ func (m *Member) openParts(ctx context.Context, env environment) (err error) {
 		return asStartError(PartData, err)
 	}
 
+	// A forced start rewrites the log, and must keep its record even if it fails.
+	if dir := pendingTakeOver(m.disk); dir != nil && m.cfg.ForceNewCluster {
+		if err := dir.CommitTakeOver(); err != nil {
+			return asStartError(PartData, err)
+		}
+	}
+
 	applied := m.storage.state.Applied()
 
 	// The backup uses the time of the log's last write as the time of the entries that are already
@@ -219,6 +227,9 @@ func (m *Member) openParts(ctx context.Context, env environment) (err error) {
 		opened.Consensus.Transport = m.peering.network.transport
 	}
 
+	if dir := pendingTakeOver(m.disk); dir != nil {
+		opened.Consensus.Log = takeOverLog{opened.Consensus.Log, dir}
+	}
 	if env.wrapLog != nil { // only in tests
 		opened.Consensus.Log = env.wrapLog(opened.Consensus.Log)
 	}
@@ -326,6 +337,7 @@ func (m *Member) startParts() {
 		m.life.startBackground("removal", m.peering.network.watchRemoval)
 		m.life.startBackground("snapshots for members", m.peering.network.sender.Run)
 		m.life.startBackground("snapshots of members", m.peering.network.receiver.Run)
+		m.life.startBackground("versions of the members", m.peering.network.watchOldPeers)
 		m.life.startBackground("forwarding", m.serving.forwarder.Run)
 		m.life.startBackground("own address", m.moving.watchAddress)
 		m.life.startBackground("new peer URLs", m.moving.run)
@@ -405,7 +417,7 @@ func (m *Member) Done() <-chan struct{} { return m.life.done }
 
 // Err returns the error that stopped the member or that occurred while it stopped, nil if there was
 // none. It must not be called before Done is closed.
-func (m *Member) Err() error { return m.life.err }
+func (m *Member) Err() error { return start.AddWayBack(m.cfg, m.life.err) }
 
 // Stop stops the member: it refuses new requests, waits for those in flight, stops the parts, and
 // makes all data durable. If ctx ends first, Stop returns its error and the member continues to

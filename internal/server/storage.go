@@ -183,7 +183,9 @@ type diskOpener func(ctx context.Context, cfg *config.Config, lg *zap.Logger) (d
 
 // openDirectory is the diskOpener of members that are not in a test. It opens the data directory.
 func openDirectory(ctx context.Context, cfg *config.Config, lg *zap.Logger) (disk, error) {
-	d, err := datadir.Open(ctx, dataDirOptions(cfg, lg))
+	o := dataDirOptions(cfg, lg)
+	o.DeferTakeOver = true
+	d, err := datadir.Open(ctx, o)
 	if err != nil {
 		return nil, err // without d, because an interface with a nil *datadir.Directory is not nil
 	}

@@ -7,12 +7,15 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // TakeOverCheck is the result of CheckTakeOver. Besides those of the directory, its Problems can be
@@ -65,4 +68,86 @@ func refuseTakeOver(ctx context.Context, cfg *config.Config) error {
 		return err
 	}
 	return asStartError(PartData, err)
+}
+
+// pendingTakeOver returns the directory of a disk if its takeover is pending, and otherwise nil.
+func pendingTakeOver(d disk) *datadir.Directory {
+	if dir, ok := d.(*datadir.Directory); ok && dir.IsTakeOverPending() {
+		return dir
+	}
+	return nil
+}
+
+// takeOverLog is a raft log that commits a pending takeover before it stores an entry or a
+// snapshot. Terms and votes need no commit, because etcd reads them from the same log.
+type takeOverLog struct {
+	consensus.Log
+	dir *datadir.Directory
+}
+
+// Append implements consensus.Log.
+func (l takeOverLog) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
+	if len(ents) > 0 {
+		if err := l.dir.CommitTakeOver(); err != nil {
+			return err
+		}
+	}
+	return l.Log.Append(hs, ents)
+}
+
+// Install implements consensus.Log.
+func (l takeOverLog) Install(index, term uint64, cs *raftpb.ConfState) error {
+	if err := l.dir.CommitTakeOver(); err != nil {
+		return err
+	}
+	return l.Log.Install(index, term, cs)
+}
+
+// Checkpoint implements consensus.Log. It does nothing while the takeover is pending, because
+// etcd's database may be behind the engine.
+func (l takeOverLog) Checkpoint(index, term uint64, cs *raftpb.ConfState) error {
+	if l.dir.IsTakeOverPending() {
+		return nil
+	}
+	return l.Log.Checkpoint(index, term, cs)
+}
+
+// Release implements consensus.Log. Like Checkpoint, it does nothing while the takeover is pending.
+func (l takeOverLog) Release(index uint64) error {
+	if l.dir.IsTakeOverPending() {
+		return nil
+	}
+	return l.Log.Release(index)
+}
+
+// oldPeersInterval is the pause between two rounds of watchOldPeers.
+const oldPeersInterval = 500 * time.Millisecond
+
+// watchOldPeers fails if members that were silent at the start prove to run etcd 3.5, so that this
+// member does not wait for them for ever. It ends when the cluster has left that version.
+func (n *network) watchOldPeers(ctx context.Context) error {
+	isPending := func() bool { return pendingTakeOver(n.m.disk) != nil }
+	isOldCluster := func() bool {
+		v := n.m.storage.state.AcquireView()
+		defer v.Release()
+		return membership.WritesV2Requests("", v.Members.ClusterVersion())
+	}
+
+	for isPending() || isOldCluster() {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(oldPeersInterval):
+		}
+
+		others := start.AskVersions(ctx, n.Client, n.m.id, n.m.appliedMembers())
+		check := start.CheckMajorityVersions
+		if isPending() {
+			check = start.CheckPeerVersions
+		}
+		if err := check(others); err != nil && !n.m.requests.role.HasLeader() {
+			return err
+		}
+	}
+	return nil
 }

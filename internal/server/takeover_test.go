@@ -130,12 +130,12 @@ func filesIn(t *testing.T, dir string) map[string]string {
 func TestTakeOverAfterCrash(t *testing.T) {
 	killEach(t, config.EngineMemory, etcdDirectory, func(cfg *config.Config, fsys files.System) error {
 		o := dataDirOptions(cfg, zap.NewNop())
-		o.Files = fsys
+		o.Files, o.DeferTakeOver = fsys, true
 		d, err := datadir.Open(t.Context(), o)
 		if err != nil {
 			return err
 		}
-		return d.Close()
+		return errors.Join(d.CommitTakeOver(), d.Close())
 	}, func(t *testing.T, cfg *config.Config) { requireTakenOver(t, cfg, zap.NewNop()) })
 	t.Run("half of an import", func(t *testing.T) {
 		cfg := quietConfig(t, config.EngineMemory)

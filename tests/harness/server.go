@@ -143,6 +143,9 @@ func (s *Server) SetArgs(args ...string) { s.opts.Args = args }
 // SetProgram replaces Options.Program, from the next start on.
 func (s *Server) SetProgram(path string) { s.opts.Program = path }
 
+// SetEtcdProgram replaces Options.EtcdProgram, from the next start on.
+func (s *Server) SetEtcdProgram(path string) { s.opts.EtcdProgram = path }
+
 // Await waits until the server, which StartNoWait started, is ready or ends by itself. It returns
 // why it has ended, nil if it is ready.
 func (s *Server) Await() error {

@@ -82,7 +82,7 @@ func (p *program) run() command.Outcome {
 
 	// Even after an error, cfg has the settings that were read so far, so the log can be opened.
 	cfg, notices, settingsErr := config.Parse(p.Args, p.Environ, engines.DescribeAll())
-	if status, done := p.handleParseError(settingsErr); done {
+	if status, done := p.handleParseError(cfg, settingsErr); done {
 		return command.Outcome{Status: status}
 	}
 
@@ -110,7 +110,7 @@ func (p *program) run() command.Outcome {
 // usage, a malformed URL in the configuration file, and --help and --version, which Parse also
 // returns as errors. done is then true, and the process should exit with status. For nil and all
 // other errors it does nothing.
-func (p *program) handleParseError(err error) (status int, done bool) {
+func (p *program) handleParseError(cfg *config.Config, err error) (status int, done bool) {
 	var (
 		usage   *config.UsageError
 		fileURL *config.FileURLError
@@ -124,7 +124,7 @@ func (p *program) handleParseError(err error) (status int, done bool) {
 		fmt.Fprint(p.Stdout, ReadVersions())
 		return command.StatusOK, true
 	case errors.As(err, &usage):
-		fmt.Fprintln(p.Stderr, usage.Error()+p.suggest())
+		fmt.Fprintln(p.Stderr, start.AddWayBack(cfg, errors.New(usage.Error()+p.suggest())))
 		return p.permanentFailureStatus(command.StatusUsage), true
 	case errors.As(err, &fileURL):
 		fmt.Fprintln(p.Stderr, fileURL)
@@ -146,7 +146,7 @@ func (p *program) runMember(
 	lg.Info("Running: ", zap.Strings("args", append([]string{p.Name}, config.HidePasswords(p.Args)...)))
 
 	if settingsErr != nil {
-		logConfigError(lg, settingsErr)
+		logConfigError(lg, start.AddWayBack(cfg, settingsErr))
 		return command.Outcome{Status: p.setupFailureStatus(settingsErr)}
 	}
 

@@ -2,11 +2,14 @@ package start
 
 import (
 	"cmp"
+	"fmt"
 	"path/filepath"
 	"slices"
 	"strings"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -86,4 +89,18 @@ func (c runningCluster) contact(absent uint64) Contact {
 		}
 	}
 	return Contact{Member: m, HasUsers: c.hasUsers}
+}
+
+// AddWayBack adds the command that returns the data directory to etcd to the error of a member, if
+// the directory was taken over. It returns nil for nil.
+func AddWayBack(cfg *config.Config, err error) error {
+	if err == nil || !datadir.WasTakenOver(files.OS(), cfg.DataDir) {
+		return err
+	}
+	command := []string{"dolmen", "migrate", "back", "--data-dir", absolute(cfg.DataDir)}
+	if cfg.WALDir != "" {
+		command = append(command, "--wal-dir", absolute(cfg.WALDir))
+	}
+	return fmt.Errorf("%w; Dolmen has converted the data directory, so before you start etcd on it again, run: %s",
+		err, telemetry.ShellLine(command...))
 }

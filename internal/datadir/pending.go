@@ -1,0 +1,77 @@
+package datadir
+
+import (
+	"fmt"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/files"
+)
+
+// If a new image fails, an installer starts etcd again, but cannot convert the directory back. So a
+// takeover is pending until the member has to store an entry or a snapshot, which shows that it has
+// reached its cluster.
+//
+// Meanwhile the member runs on the imported engine, etcd's files stay in place, and FORMAT has the
+// name FORMAT.back. An interrupted conversion to etcd leaves the same state (toetcd.go). So etcd
+// starts on the directory even after a kill, and a start of Dolmen discards the engine and imports
+// the database again.
+
+// beginPendingTakeOver puts the imported engine in its place, and leaves the directory to etcd.
+func (d *Directory) beginPendingTakeOver() error {
+	id, err := newLogID()
+	if err != nil {
+		return err
+	}
+
+	// FORMAT.back comes first, because it lets finishConversion remove the log's ID and the engine.
+	d.pending.Store(true)
+	if err := d.writeFormat(Format{Product: product, Format: firstFormat, Engine: d.Engine, Log: id}); err != nil {
+		return err
+	}
+	if err := d.writeLogID(id); err != nil {
+		return err
+	}
+	return files.RenameDurably(d.Files, d.memberPath(importDir), d.memberPath(engineDir))
+}
+
+// IsTakeOverPending reports whether etcd can still start on the directory. While it can, the caller
+// may write only hard states to the raft log. Any goroutine may call it.
+func (d *Directory) IsTakeOverPending() bool { return d.pending.Load() }
+
+// CommitTakeOver ends a pending takeover, if there is one. The directory then belongs to Dolmen.
+// Only the writer of the raft log may call it.
+func (d *Directory) CommitTakeOver() error {
+	if !d.IsTakeOverPending() {
+		return nil
+	}
+	if err := files.RenameDurably(d.Files, d.memberPath(convertedFile), d.memberPath(formatFile)); err != nil {
+		return fmt.Errorf("complete the takeover of etcd's directory: %w", err)
+	}
+	d.pending.Store(false)
+
+	if err := d.putEtcdAside(); err != nil {
+		return err
+	}
+	return d.guardEtcdFiles()
+}
+
+// cancelTakeOver removes the files of a pending takeover. The engine and the log must be closed.
+func (d *Directory) cancelTakeOver() error {
+	if !d.IsTakeOverPending() {
+		return nil
+	}
+	d.Logger.Info("the takeover was not completed; etcd or Dolmen can start on the data directory",
+		zap.String("data-dir", d.DataDir))
+	if err := d.Files.RemoveAll(d.memberPath(importDir)); err != nil {
+		return err
+	}
+	return d.finishConversion()
+}
+
+// WasTakenOver reports whether a data directory belongs to Dolmen, and still has the files of the
+// etcd member that it has replaced.
+func WasTakenOver(fsys files.System, dataDir string) bool {
+	d := newDirectory(Options{Files: fsys, DataDir: dataDir})
+	return d.has(formatFile) && (d.has(takenOverName) || d.has(etcdDatabase))
+}
