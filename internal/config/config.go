@@ -41,6 +41,8 @@ type Config struct {
 	// engines are the valid storage engines. It is nil unless Parse or FromFile has made the
 	// configuration.
 	engines engine.Descriptions
+	// removedBootstrap is the text of checkRemovedBootstrap, empty if there is nothing to refuse.
+	removedBootstrap string
 
 	// ListenPeerURLs and ListenClientURLs are bound at start. If ListenClientHTTPURLs is not empty,
 	// HTTP is served there only and ListenClientURLs serve gRPC only.

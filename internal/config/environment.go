@@ -207,7 +207,7 @@ func (t *optionTable) readEnvironment(
 // values conflict or are invalid. checkUnused then does not report them as unrecognized.
 func (t *optionTable) setFromVariables(env *environment, given, used map[string]bool, notices *Notices) error {
 	var lastErr error
-	t.flags.VisitAll(func(f *flag.Flag) {
+	set := func(f *flag.Flag) {
 		if given[f.Name] {
 			return
 		}
@@ -227,14 +227,27 @@ func (t *optionTable) setFromVariables(env *environment, given, used map[string]
 			return
 		}
 
-		if err := t.flags.Set(f.Name, value); err != nil {
+		if isFormer(f.Value) {
+			if !setFormer(t.find(f.Name), func(o *option) error { return o.Value.Set(value) }, given, notices) {
+				return
+			}
+		} else if err := t.flags.Set(f.Name, value); err != nil {
 			lastErr = fmt.Errorf("invalid value %q for %s: %w", value, variable, err)
 			return
 		}
 		given[f.Name] = true
 		notices.info("recognized and used environment variable",
 			zap.String("variable-name", variable), zap.String("variable-value", hidePassword(f.Name, value)))
-	})
+	}
+
+	// Former flags come last, because they yield to their replacements.
+	for _, former := range []bool{false, true} {
+		t.flags.VisitAll(func(f *flag.Flag) {
+			if isFormer(f.Value) == former {
+				set(f)
+			}
+		})
+	}
 	return lastErr
 }
 

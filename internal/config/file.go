@@ -44,6 +44,14 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 			continue
 		}
 
+		if isFormer(o.Value) { // these options follow their replacements
+			if setFormer(o, func(o *option) error { return o.setFromFile(raw) }, given, notices) {
+				c.File.noteUnquoted(o, raw, notices)
+				noteSeconds(o, raw, notices)
+			}
+			continue
+		}
+
 		given[o.Name] = true
 		c.File.noteUnquoted(o, raw, notices)
 		if err := o.setFromFile(raw); err != nil {

@@ -184,9 +184,11 @@ type formerFlag struct {
 	flag, gate string
 	// key is the key in the configuration file, "" if that is the name.
 	key string
-	// refusal is the error for a flag that turns on a removed function. off is the flag's usual
-	// value for leaving the function off. Only tests and the generated reference of flags use off:
-	// formerValue.Set accepts any empty or false value.
+	// inertReason says why the flag has no effect. It may be empty.
+	inertReason string
+	// refusal is the error of a member without data for a flag that turns on a removed function.
+	// off is the flag's usual value for leaving the function off. Only tests and the generated
+	// reference of flags use off: formerValue.Set accepts any empty or false value.
 	refusal, off string
 	// boolean says that the command line may have the flag without a value.
 	boolean bool
@@ -199,13 +201,13 @@ const experimental = "experimental-"
 // is replaced by a flag or a feature gate, refuses to turn on a removed function, or has no effect.
 func formerFlags() []formerFlag {
 	const (
-		noV2        = "etcd's API v2 was removed; move the clients to v3, and leave this flag out"
+		noV2        = "Dolmen does not serve etcd's API v2"
 		noV2Proxy   = "etcd's proxy for the API v2 was removed; run `dolmen gateway start` or `dolmen grpc-proxy start`"
 		noDiscovery = "discovery with the API v2 was removed; use --discovery-endpoints and --discovery-token"
 	)
 	all := []formerFlag{
-		{name: "enable-v2", off: "false", refusal: noV2, boolean: true},
-		{name: experimental + "enable-v2v3", refusal: noV2},
+		{name: "enable-v2", inertReason: noV2, boolean: true},
+		{name: experimental + "enable-v2v3", inertReason: noV2},
 		{name: "discovery", refusal: noDiscovery},
 		{name: "proxy", off: "off", refusal: noV2Proxy},
 		{name: experimental + "compact-hash-check-enabled", gate: GateCompactHashCheck},
@@ -258,9 +260,9 @@ func (f formerFlag) replacement() string {
 
 // addFormerOptions adds the former flags as hidden options. A former flag sets the option that has
 // replaced it, so the caller adds all other options first.
-func (t *optionTable) addFormerOptions(gates *FeatureGates) {
+func (t *optionTable) addFormerOptions(cfg *Config) {
 	for _, f := range formerFlags() {
-		v, kind := formerValue{formerFlag: f, gates: gates}, formText
+		v, kind := formerValue{formerFlag: f, cfg: cfg}, formText
 		if f.flag != "" {
 			by := t.find(f.flag)
 			v.by, kind = by.Value, by.form
@@ -276,8 +278,8 @@ func (t *optionTable) addFormerOptions(gates *FeatureGates) {
 // formerValue is the value of a former flag.
 type formerValue struct {
 	formerFlag
-	by    flag.Value // the value of the flag that has replaced this one, or nil
-	gates *FeatureGates
+	by  flag.Value // the value of the flag that has replaced this one, or nil
+	cfg *Config
 }
 
 // IsBoolFlag reports whether package flag accepts the flag without a value.
@@ -288,7 +290,7 @@ func (v formerValue) IsBoolFlag() bool {
 
 // Set sets the flag or the gate that has replaced the former flag. A former flag without a
 // replacement either has no effect and accepts any value, or turns on a function that was removed.
-// In the second case, Set returns v.refusal as an error unless the value leaves the function off.
+// In the second case, Set leaves the decision to checkRemovedBootstrap.
 func (v formerValue) Set(text string) error {
 	switch {
 	case v.by != nil: // another flag has replaced this one
@@ -298,18 +300,19 @@ func (v formerValue) Set(text string) error {
 		if err != nil {
 			return err
 		}
-		return v.gates.setByFlag(v.gate, on)
+		return v.cfg.FeatureGates.setByFlag(v.gate, on)
 	case v.refusal == "":
 		return nil // the flag has no effect
 	}
 
-	// An empty or false value leaves the removed function off. Any other value is refused.
+	// An empty or false value leaves the removed function off.
 	on, err := parseBoolean(text)
 	isFalse := err == nil && !on
 	if isFalse || trimQuotes(text) == "" {
 		return nil
 	}
-	return errors.New(v.refusal)
+	v.cfg.removedBootstrap = "--" + v.name + ": " + v.refusal
+	return nil
 }
 
 // String returns "", because the setting is shown under its present name.
@@ -338,6 +341,9 @@ func noteFormer(given map[string]bool, notices *Notices) {
 		case by != "":
 			notices.warn("the flag is of an older version of etcd; use the one that has taken its place",
 				zap.String("flag", f.name), zap.String("replacement", by))
+		case f.inertReason != "":
+			notices.warn("the flag is of an older version of etcd and has no effect; leave it out",
+				zap.String("flag", f.name), zap.String("reason", f.inertReason))
 		default:
 			notices.warn("the flag is of an older version of etcd and has no effect; leave it out",
 				zap.String("flag", f.name))

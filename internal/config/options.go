@@ -77,7 +77,7 @@ func newOptionTable(cfg *Config) *optionTable {
 	t.addTracingOptions(&cfg.Tracing)
 	t.addFeatureOptions(cfg)
 	t.addOtherOptions(cfg)
-	t.addFormerOptions(&cfg.FeatureGates)
+	t.addFormerOptions(cfg)
 	return t
 }
 

@@ -73,6 +73,7 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		return fileCfg, append(fileNotices, env.notices...), err
 	}
 
+	hasRemovedFlag := cfg.removedBootstrap != ""
 	notices := env.notices
 	given, envErr := t.readEnvironment(&env, &notices, func(name, value string) bool {
 		return repeatsFlag(args, engines, name, value)
@@ -89,6 +90,9 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		return cfg, notices, envErr
 	}
 
+	if err := cfg.checkRemovedBootstrap(); err != nil && hasRemovedFlag {
+		return cfg, nil, &UsageError{err}
+	}
 	if err := cfg.Validate(); err != nil {
 		return cfg, notices, err
 	}

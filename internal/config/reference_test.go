@@ -155,14 +155,16 @@ func renderReference() string {
 func writeFormer(b *strings.Builder) {
 	b.WriteString(
 		"\n## Flags of etcd 3.5 and 3.6\n\netcd 3.7 removed these flags. They still work, as variables and in the file too, and the log names their replacements. " +
-			"Setting both the old and the new flag is an error.\n\n| flag | now |\n|---|---|\n")
+			"Setting both the old and the new flag is an error. An old variable or key yields to the new setting.\n\n| flag | now |\n|---|---|\n")
 	for _, f := range formerFlags() {
 		now := codeSpan(f.replacement())
 		switch {
 		case f.refusal != "" && f.off != "":
-			now = "only `" + f.off + "` is accepted: " + f.refusal
+			now = "without data, only `" + f.off + "` is accepted: " + f.refusal
 		case f.refusal != "":
-			now = "only an empty value is accepted: " + f.refusal
+			now = "without data, only an empty value is accepted: " + f.refusal
+		case f.inertReason != "":
+			now = "no effect: " + f.inertReason
 		case now == "":
 			now = "no effect"
 		}
