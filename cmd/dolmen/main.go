@@ -131,7 +131,7 @@ func newRootCommand(p *command.Process) *cobra.Command {
 		offline.WALCommand(p), offline.ResetPasswordCommand(p))
 	command.AddGroup(root, "Back up and restore",
 		backup.NewCommand(p, online.BackupCommands(p)...), offline.SnapshotCommand(p))
-	command.AddGroup(root, "Move from etcd", online.MigrateCommand(p), online.MirrorCommand(p))
+	command.AddGroup(root, "Move from etcd", online.MigrateCommand(p, daemon.CheckSwap), online.MirrorCommand(p))
 	command.AddGroup(root, "Run a proxy", daemon.GRPCCommand(p), daemon.GatewayCommand(p))
 	root.AddCommand(online.CompletionCommand(), versionCommand(p))
 	root.InitDefaultHelpCmd()

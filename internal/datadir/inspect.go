@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 
 	"github.com/dustin/go-humanize"
 
@@ -48,8 +49,11 @@ const inspectAttempts = 3
 // to them. An error means that the directory could not be read.
 func InspectEtcd(ctx context.Context, o Options) (found *EtcdDirectory, err error) {
 	d := newDirectory(o)
-	if d.has(formatFile) {
+	switch _, err := o.Files.Stat(d.memberPath(formatFile)); {
+	case err == nil:
 		return nil, fmt.Errorf("%s: %w", o.DataDir, ErrTakenOver)
+	case !errors.Is(err, fs.ErrNotExist):
+		return nil, err
 	}
 	if err := errors.Join(CheckAccess(o.Files, o.DataDir, o.WALDir), d.checkForeign()); err != nil {
 		return nil, err

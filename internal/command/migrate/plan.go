@@ -111,6 +111,10 @@ func ReadPlan(path string) (*Plan, error) {
 func parsePlan(text []byte) (*Plan, error) {
 	p := &Plan{Timeout: Duration(defaultTimeout)}
 	if err := yaml.UnmarshalStrict(text, p); err != nil {
+		var object struct{ Kind string }
+		if yaml.Unmarshal(text, &object) == nil && object.Kind == "Pod" {
+			return nil, errors.New("this is a pod manifest and not a plan; check it with `dolmen migrate plan --manifest`")
+		}
 		return nil, err
 	}
 

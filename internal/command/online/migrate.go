@@ -42,7 +42,7 @@ type migration struct {
 }
 
 // MigrateCommand returns the tree of commands that replace the members of a cluster.
-func MigrateCommand(p *command.Process) *cobra.Command {
+func MigrateCommand(p *command.Process, checkSwap SwapChecker) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "migrate COMMAND",
 		Short: "Replace the members of a running etcd cluster, and go back",
@@ -56,13 +56,15 @@ Each run finds the next step from the state of the cluster. So after an interrup
   dolmen migrate run -f migration.yaml
   dolmen migrate status -f migration.yaml
   dolmen migrate back -f migration.yaml
+  dolmen migrate plan --config-file /etc/etcd/etcd.yaml             whether a swap in place will work
   dolmen migrate back --data-dir /var/lib/a                         a stopped member, in place`,
 		Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			return errors.New("a command is missing: plan, run, back or status")
 		},
 	}
-	cmd.AddCommand(migratePlanCommand(p), migrateRunCommand(p), migrateBackCommand(p), migrateStatusCommand(p))
+	cmd.AddCommand(migratePlanCommand(p, checkSwap), migrateRunCommand(p), migrateBackCommand(p),
+		migrateStatusCommand(p))
 	return cmd
 }
 
@@ -85,20 +87,33 @@ func (f *migrateFlags) addChangeFlags(cmd *cobra.Command) {
 }
 
 // migratePlanCommand returns the command "migrate plan".
-func migratePlanCommand(p *command.Process) *cobra.Command {
+func migratePlanCommand(p *command.Process, checkSwap SwapChecker) *cobra.Command {
 	f := migrateFlags{Process: p}
+	member := swapFlags{check: checkSwap}
 	cmd := &cobra.Command{
-		Use:   "plan",
-		Short: "Show the steps of a plan, or draft a plan from the running cluster",
-		Long: `With -f, shows the state of the cluster and the steps that "run" would take. If something prevents a step, it
+		Use:   "plan [-- ETCD-FLAGS]",
+		Short: "Check whether Dolmen can take an etcd member's place, or draft and show a plan",
+		Long: `With the settings of an etcd member, checks whether Dolmen can take its place: flags, versions, certificates,
+v2 data and disk space. Run it on that member's machine, while etcd runs. Give --manifest, or any of --config-file,
+--env-file, --env and etcd's flags after --.
+Exit status: 0 the member is ready; 1 a check has failed; 2 the command line is invalid; 3 a check could not be made.
+
+With -f, shows the state of the cluster and the steps that "run" would take. If something prevents a step, it
 says what, and the exit status is 1.
 
-Without -f, prints the draft of a plan for the cluster at --endpoints. Comments say what to fill in.
+Otherwise, prints the draft of a plan for the cluster at --endpoints. Comments say what to fill in.
 
 Nothing is changed.`,
-		Example: "  dolmen migrate plan --endpoints 10.0.0.1:2379 > migration.yaml\n  dolmen migrate plan -f migration.yaml",
-		Args:    command.OnlyFlags("file"),
-		RunE: func(cmd *cobra.Command, _ []string) error {
+		Example: `  dolmen migrate plan --manifest /etc/kubernetes/manifests/etcd.yaml
+  dolmen migrate plan --env-file /etc/default/etcd -- --data-dir /var/lib/etcd/default
+
+  dolmen migrate plan --endpoints 10.0.0.1:2379 > migration.yaml
+  dolmen migrate plan -f migration.yaml`,
+		Args: member.checkArgs,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if asksForSwap(cmd, args) {
+				return member.printReport(cmd.Context(), p, f.format, args)
+			}
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
 				if f.file == "" {
 					return f.draftPlan(ctx)
@@ -111,6 +126,7 @@ Nothing is changed.`,
 	}
 	f.addCommonFlags(cmd, command.FormatSimple, command.FormatJSON)
 	addAccessFlags(cmd.Flags(), "endpoints")
+	member.addFlags(cmd)
 	return cmd
 }
 
