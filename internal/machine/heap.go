@@ -28,9 +28,9 @@ func ReadHeap() Heap {
 }
 
 // SetMinGarbage makes Go's garbage collector wait for a minimum of garbage: the live memory minus
-// low, but between low and high bytes. By default the collector starts when there is as much
-// garbage as live memory. With a small store under load, it would then run many times a second and
-// take a third of the CPU time of a put. The soft limit of Go's memory still takes precedence.
+// 1.5 times low, but between low and high bytes. By default the collector starts when there is as
+// much garbage as live memory. With a small store under load, it would then run many times a second
+// and take a third of the CPU time of a put. The soft limit of Go's memory still takes precedence.
 //
 // With a large store, the garbage is at most maxPercent of the live memory. The cost of a
 // collection depends on the memory with pointers, and values have none. So the garbage is also
@@ -115,7 +115,7 @@ func gcPercentFor(low, high, live, scanned uint64) int {
 
 	// Large values cause more garbage for each write than small ones, and they also take more live
 	// memory. So the minimum grows with the live memory.
-	least := min(max(live, 2*low)-low, high)
+	least := min(max(live-min(live, low*3/2), low), high)
 	garbage := max(least, min(live/100*maxPercent, maxScanShare*scanned))
 	return int(min(max(100*garbage/live, 1), math.MaxInt32))
 }

@@ -31,7 +31,7 @@ func TestGCPercentFor(t *testing.T) {
 	require.Equal(t, 1, gcPercentFor(0, 0, 1<<40, 0))
 
 	require.Equal(t, 80, gcPercentFor(40<<20, 64<<20, 50<<20, 0), "the low minimum")
-	require.Equal(t, 60, gcPercentFor(40<<20, 64<<20, 100<<20, 0), "between the two")
+	require.Equal(t, 50, gcPercentFor(40<<20, 64<<20, 120<<20, 0), "between the two")
 	require.Equal(t, 16, gcPercentFor(40<<20, 64<<20, 400<<20, 0), "the high minimum")
 }
 
