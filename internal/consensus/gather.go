@@ -11,8 +11,8 @@ const (
 	GatherAbove = 512
 
 	// Gathered proposals go to the loop when there are gatherCount of them, or after maxGatherTime.
-	gatherCount   = GatherAbove / 16
-	maxGatherTime = 10 * time.Millisecond
+	gatherCount   = GatherAbove / 8
+	maxGatherTime = 40 * time.Millisecond
 )
 
 // gatherLocked reports whether the proposals in the inbox stay there for now. p is the one that was

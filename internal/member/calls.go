@@ -89,15 +89,15 @@ func newPendingCalls(ended func(*pb.InternalRaftRequest, bool, time.Duration)) *
 	return p
 }
 
-// add registers a call. After stop it returns stop's error.
-func (p *pendingCalls) add(id uint64, c *call) error {
+// add registers a call, and returns the number of calls. After stop it returns stop's error.
+func (p *pendingCalls) add(id uint64, c *call) (int, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.mu.stopped != nil {
-		return p.mu.stopped
+		return 0, p.mu.stopped
 	}
 	p.mu.calls[id] = c
-	return nil
+	return len(p.mu.calls), nil
 }
 
 // remove removes a call whose proposer has stopped waiting, or whose entry never got into the log.

@@ -266,11 +266,11 @@ func (pr *Proposer) recordStages(ctx context.Context, index uint64, begun time.T
 // the result of the entry, or an error if there is none or it is unknown.
 func (pr *Proposer) submitEntry(id uint64, c *call, p consensus.Proposal) error {
 	// Register the call first, because the entry may be applied before Propose returns.
-	if err := pr.pending.add(id, c); err != nil {
+	inFlight, err := pr.pending.add(id, c)
+	if err != nil {
 		return err
 	}
-
-	p.MayGather = pr.pending.size() > consensus.GatherAbove
+	p.MayGather = inFlight > consensus.GatherAbove
 
 	// If Propose fails but the call is gone, another goroutine has ended it. The error must then
 	// not be returned too.

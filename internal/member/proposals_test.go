@@ -50,7 +50,7 @@ func TestPending(t *testing.T) {
 		return &call{begun: begun, proposer: answers[i], inApplier: true}
 	}
 	for i := range n {
-		require.NoError(t, p.add(uint64(i), newCall(i)))
+		addCall(t, p, uint64(i), newCall(i))
 	}
 	require.Equal(t, n, p.size())
 	errDropped, errLate, errStopped := errors.New("dropped"), errors.New("late"), errors.New("stopped")
@@ -79,7 +79,8 @@ func TestPending(t *testing.T) {
 	sides.Go(func() { p.stop(errStopped) })
 	sides.Wait()
 	require.Zero(t, p.size())
-	require.ErrorIs(t, p.add(1, &call{}), errStopped)
+	_, err := p.add(1, &call{})
+	require.ErrorIs(t, err, errStopped)
 	for i, got := range answers {
 		require.Len(t, got, 1)
 		if a := <-got; a.err == nil {
@@ -94,7 +95,7 @@ func TestRemoveLost(t *testing.T) {
 	signals := 0
 	ends, waits := &call{ctx: t.Context()}, &call{ctx: consensus.WithLostSignal(t.Context(), func() { signals++ })}
 	for i, c := range []*call{ends, waits, {inApplier: true}} {
-		require.NoError(t, p.add(uint64(i), c))
+		addCall(t, p, uint64(i), c)
 	}
 	require.Equal(t, []*call{ends}, p.removeLost(func(*consensus.ProposalState) bool { return true }))
 	require.Equal(t, 1, signals)
@@ -137,7 +138,7 @@ func TestFillRequests(t *testing.T) {
 	})
 	require.NoError(t, err)
 	ended := make(resultChan, 2)
-	require.NoError(t, p.add(7, &call{data: own, request: req, proposer: ended}))
+	addCall(t, p, 7, &call{data: own, request: req, proposer: ended})
 	entries := []state.Entry{{Data: foreign}, {}, {Data: sameID}, {Data: own, ConfChange: &raftpb.ConfChange{}}}
 	p.fillRequests(entries)
 	for _, e := range entries {
@@ -160,7 +161,7 @@ func TestFillRequests(t *testing.T) {
 	conf := &raftpb.ConfChange{Id: new(uint64(9))}
 	change, err := proto.Marshal(conf)
 	require.NoError(t, err)
-	require.NoError(t, p.add(9, &call{data: change, proposer: ended}))
+	addCall(t, p, 9, &call{data: change, proposer: ended})
 	p.fillRequests([]state.Entry{{Data: change, ConfChange: conf}})
 	p.answerApplied([]state.Outcome{{ID: 9}})
 	require.Len(t, ended, 2, "a membership change")
@@ -407,4 +408,11 @@ func TestReconfigureWhileBusy(t *testing.T) {
 	}, time.Minute, time.Millisecond)
 	c.proposer.Done(request.Result{Response: state.MembersResponse{}}, nil, nil)
 	require.NoError(t, <-ended)
+}
+
+func addCall(t *testing.T, p *pendingCalls, id uint64, c *call) {
+	t.Helper()
+	count, err := p.add(id, c)
+	require.NoError(t, err)
+	require.Positive(t, count)
 }

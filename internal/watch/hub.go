@@ -120,15 +120,15 @@ type Hub struct {
 	sleepingStreams []*Stream // streams whose goroutine sleeps, and for which dispatch has queued events
 	flushes         []func()  // the flush functions of streams on which the hub has sent since the last flush
 
+	// dispatched is the revision up to which every live watcher has been given its events. Only Run
+	// changes it, while it holds mu. It never decreases.
+	dispatched atomic.Int64
+
 	// Lock order: Stream.sendMu, Hub.mu, Stream.mu, ring.mu.
 	mu struct {
 		sync.Mutex
 
 		index index
-
-		// dispatched is the revision up to which every live watcher has been given its events. Only
-		// Run changes it, and it never decreases.
-		dispatched int64
 
 		// readingUpTo is the revision up to which readHistory reads events for the watchers that
 		// are live at that time. A watcher that catches up becomes live only when it has been given
@@ -262,7 +262,7 @@ func (h *Hub) skipUnwatched(to int64) bool {
 	return true
 }
 
-func (h *Hub) dispatchedTo() int64 { return h.stats.dispatched.Load() }
+func (h *Hub) dispatchedTo() int64 { return h.dispatched.Load() }
 
 // readHistory reads the events of the revisions [from, to] from the history, because the ring
 // dropped them before they were dispatched. One read serves all live watchers. groups has only the
@@ -396,8 +396,7 @@ func (h *Hub) queueRevisions(groups []revisionEvents, last int64) {
 // advanceDispatched sets the dispatched revision and answers the progress requests that waited for
 // it. Hub.mu is held.
 func (h *Hub) advanceDispatched(to int64) {
-	h.mu.dispatched = to
-	h.stats.dispatched.Store(to)
+	h.dispatched.Store(to)
 	kept := h.mu.awaiting[:0]
 	for _, a := range h.mu.awaiting {
 		if !a.stream.answerProgress(a.target, to) {
@@ -519,7 +518,6 @@ type counters struct {
 	catchingUp atomic.Int64
 	events     atomic.Int64
 	pending    atomic.Int64
-	dispatched atomic.Int64 // a copy of Hub.mu.dispatched
 }
 
 // Stats holds the counts of a hub.

@@ -416,7 +416,7 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, hasResponse boo
 	// The hub gives a watcher that becomes live none of the revisions that it has dispatched or is
 	// reading from the history, so the watcher must be past these. It must also be past current:
 	// otherwise the limits of one scan have left revisions of the store unread.
-	isBehind := next <= max(s.hub.mu.dispatched, s.hub.mu.readingUpTo, current)
+	isBehind := next <= max(s.hub.dispatchedTo(), s.hub.mu.readingUpTo, current)
 	if isBehind {
 		s.mu.laggards = append(s.mu.laggards, w)
 		s.listBacklog()

@@ -16,10 +16,11 @@ const (
 )
 
 // Each read can wait for the disk, or for a processor after its system call. So up to maxReaders
-// goroutines read at a time. One is worth starting for minReaderValues values.
+// goroutines read at a time. One is worth starting for minReaderValues values, because its
+// stack must grow first.
 const (
 	maxReaders      = 8
-	minReaderValues = 3
+	minReaderValues = 16
 )
 
 // prevDemand has the watches that want previous values, whether they are live or catching up. It

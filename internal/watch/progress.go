@@ -22,7 +22,7 @@ func (s *Stream) RequestProgress(ctx context.Context) error {
 	current, _ := h.history.Revisions()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if !s.answerProgress(current, h.mu.dispatched) {
+	if !s.answerProgress(current, h.dispatchedTo()) {
 		h.mu.awaiting = append(h.mu.awaiting, progressRequest{s, current})
 	}
 	return nil
@@ -122,7 +122,7 @@ func (s *Stream) queueProgress(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	rev := s.hub.mu.dispatched
+	rev := s.hub.dispatchedTo()
 	for len(s.mu.progressDue) > 0 && s.mu.responses < s.hub.opts.QueueResponses {
 		w := s.mu.progressDue[0]
 		s.mu.progressDue = s.mu.progressDue[1:]

@@ -15,7 +15,7 @@ const (
 
 	// maxPause limits one pause, because a compaction does not notice meanwhile that it has become
 	// urgent.
-	maxPause = 50 * time.Millisecond
+	maxPause = 200 * time.Millisecond
 )
 
 // pacer is the permission for one compaction to run. It makes the compaction work in steps, with
