@@ -2,6 +2,7 @@ package consensus
 
 import (
 	"math"
+	"slices"
 	"time"
 
 	"go.etcd.io/raft/v3"
@@ -64,7 +65,7 @@ func (b *brake) charge(passed []waitingProposal) {
 		return
 	}
 	for _, p := range passed {
-		if !passesBrake(p) {
+		if !p.isUrgent() {
 			b.left--
 		}
 	}
@@ -112,15 +113,23 @@ func (l *loop) engageBrake() {
 	}
 }
 
-// passesBrake reports whether a proposal is exempt from the brake. Renewals of leases can wait for
-// the proposals with a Term.
-func passesBrake(p waitingProposal) bool { return p.Term != 0 || p.Type != raftpb.EntryNormal }
+// isUrgent reports whether a proposal is neither held by the brake nor gathered. Renewals of leases
+// can wait for the proposals with a Term.
+func (p Proposal) isUrgent() bool { return p.Term != 0 || p.isConfChange() }
+
+func (p Proposal) isConfChange() bool { return p.Type != raftpb.EntryNormal }
+
+// brakeMustEnd reports whether held proposals could fail: because the queue fills up, or because
+// this member stops leading. A conf change may be its removal.
+func (l *loop) brakeMustEnd() bool {
+	return l.core.soft.RaftState != raft.StateLeader || l.node.inbox.isHalfFull() ||
+		l.core.hasPendingConfChange() || slices.ContainsFunc(l.waiting, waitingProposal.isConfChange)
+}
 
 // proposalQuota returns how many of the first waiting proposals the brake lets pass in this turn.
 // If it holds some, it arranges for another turn.
 func (l *loop) proposalQuota() int {
-	// The brake gives way before the queue is full, so that it causes no refusals.
-	if l.brake.isOn() && (l.core.soft.RaftState != raft.StateLeader || l.node.inbox.isHalfFull()) {
+	if l.brake.isOn() && l.brakeMustEnd() {
 		l.brake = brake{}
 	}
 	if !l.brake.isOn() {

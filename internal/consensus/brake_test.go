@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/raft/v3/raftpb"
 )
 
 // startBraked starts three members. The leader, or else a follower, asks to brake until release is
@@ -86,6 +87,20 @@ func TestBrakeQuotaIsForClients(t *testing.T) {
 		synctest.Wait()
 		proposeMany(t, lead, brakeQuota+1)
 		require.Equal(t, 1, lead.ProposalsPending())
+	})
+}
+
+// TestLeaderRemovalFollowsHeldProposals: a leader that was removed could no longer propose them.
+func TestLeaderRemovalFollowsHeldProposals(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		lead, follower, _ := startBraked(t, true, 0)
+		first := lead.Status().Applied
+		proposeMany(t, follower, 400)
+
+		removal := newConfChange(t, raftpb.ConfChangeRemoveNode, lead.Status().ID)
+		require.NoError(t, lead.Propose(Proposal{Type: raftpb.EntryConfChange, Data: removal}))
+		synctest.Wait()
+		require.GreaterOrEqual(t, lead.Status().Applied, first+401)
 	})
 }
 

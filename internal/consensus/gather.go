@@ -19,7 +19,7 @@ const (
 // just added.
 func (in *inbox) gatherLocked(p Proposal) bool {
 	switch count := len(in.mu.proposals); {
-	case !p.MayGather || count >= gatherCount || in.isHalfFullLocked():
+	case !p.MayGather || p.isUrgent() || count >= gatherCount || in.isHalfFullLocked():
 		in.mu.isGathering = false
 	case count == 1:
 		in.mu.isGathering = true

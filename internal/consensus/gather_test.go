@@ -17,6 +17,7 @@ func TestGathering(t *testing.T) {
 	}{
 		"enough":         {next: []Proposal{gathering}},
 		"an urgent one":  {next: []Proposal{{Data: []byte("x")}}},
+		"a revocation":   {next: []Proposal{{Data: []byte("x"), MayGather: true, Term: 1}}},
 		"a large one":    {next: []Proposal{{Data: make([]byte, maxQueuedBytes/2), MayGather: true}}},
 		"the time is up": {wait: maxGatherTime},
 	} {
@@ -36,6 +37,9 @@ func TestGathering(t *testing.T) {
 				}
 
 				for _, p := range c.next {
+					if p.Term != 0 {
+						p.Term = n.Status().Term
+					}
 					require.NoError(t, n.Propose(p))
 				}
 				time.Sleep(c.wait)

@@ -228,13 +228,13 @@ func (l *loop) selectProposals() (selected, deferred []waitingProposal, needsAno
 	if quota < len(passing) {
 		passing, held = passing[:quota:quota], passing[quota:]
 	}
-	if allFit(passing, min(room, maxTurnBytes)) && !slices.ContainsFunc(held, passesBrake) {
+	if allFit(passing, min(room, maxTurnBytes)) && !slices.ContainsFunc(held, waitingProposal.isUrgent) {
 		return passing, held, false // the usual case needs no copy
 	}
 
 	bytes := 0
 	for i, p := range l.waiting {
-		if i >= quota && !passesBrake(p) {
+		if i >= quota && !p.isUrgent() {
 			deferred = append(deferred, p)
 			continue
 		}
