@@ -198,7 +198,7 @@ help: ## this list
 	@awk -F ':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  %-22s%s\n", $$1, $$2 }' Makefile
 
 deps: ## installs the Debian packages that the longer suites need; run it as root
-	.ci/deps compiler network lua rocksdb rpm browser clients ceph
+	.ci/deps compiler network lua rocksdb rpm images browser clients ceph
 
 ##@ Before a commit
 
