@@ -199,13 +199,18 @@ func (n *node) follow(heading string, number int) string {
 }
 
 // awaitPod waits until the pod of the current manifest fulfills a condition, and returns its log.
-func (n *node) awaitPod(what string, holds func(p *pod, log string) bool) (log string) {
+func (n *node) awaitPod(what string, holds func(p *pod, log string) bool) string {
 	n.t.Helper()
 	require.Eventually(n.t, func() bool {
 		p := n.pod.Load()
 		return p != nil && p.manifest == n.read(manifestPath) && holds(p, n.read("/log")[p.logStart:])
 	}, patience, poll, "%s: waiting for %s", n.Name, what)
 	return n.read("/log")[n.pod.Load().logStart:]
+}
+
+func (n *node) awaitLog(text string) (log string) {
+	n.t.Helper()
+	return n.awaitPod(text, func(_ *pod, log string) bool { return strings.Contains(log, text) })
 }
 
 // awaitOutcome waits until the pod is ready or has failed.

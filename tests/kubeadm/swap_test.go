@@ -56,19 +56,21 @@ func TestFrom35(t *testing.T) {
 	})
 }
 
-// TestFailureFrom36: swaps fail after the conversion, and the old manifest is put back.
+// TestFailureFrom36: swaps fail before and after the conversion.
 func TestFailureFrom36(t *testing.T) {
 	inSite(t, with36, func(c *cluster) {
-		// This member never gets ready.
-		n := c.nodes[0]
-		c.rescue(n, c.swapCutOff(n))
+		c.failBeforeConversion(c.nodes[0])
 
-		// This member crashes after it has served, so its last writes are only in the raft log.
-		n = c.nodes[1]
+		// This member crashes after it has served, and its next start fails.
+		n := c.nodes[1]
 		n.prepare()
 		c.swap(n)
-		require.NoError(t, n.pod.Load().process.Load().Kill())
-		c.rescue(n, n.read("/log"))
+		n.must("mv /etc/kubernetes/pki/etcd/server.key{,.away}")
+		n.kill()
+		printed := n.awaitWayBack()
+		n.stop()
+		n.must("mv /etc/kubernetes/pki/etcd/server.key{.away,}")
+		c.rescue(n, printed)
 
 		// The page's way back does no harm if there is nothing to convert.
 		n.follow("Go back", 2)
@@ -76,14 +78,21 @@ func TestFailureFrom36(t *testing.T) {
 	})
 }
 
-// TestFailureFrom35: the other members are silent at the swap, so Dolmen converts the directory.
-// After the way back, the member survives the upgrade to 3.6 that Dolmen has advised.
+// TestFailureFrom35: the other members are silent at the swap, so Dolmen cannot refuse it. After
+// the way back, the member survives the upgrade to 3.6 that Dolmen advises.
 func TestFailureFrom35(t *testing.T) {
 	inSite(t, with35, func(c *cluster) {
+		c.failBeforeConversion(c.nodes[0])
+
+		// Earlier releases converted the directory at once. This one waits for an entry, which
+		// etcd 3.5 does not send it. So the test does the first step of datadir's CommitTakeOver.
 		n := c.nodes[2]
 		c.swapCutOff(n)
-		c.site.Must("ip link set dev " + n.Name + " up")
-		c.rescue(n, n.awaitFailure())
+		n.must("mv /var/lib/etcd/member/FORMAT{.back,}")
+		n.kill()
+		n.awaitLog("etcd's files were put aside")
+		c.reconnect(n)
+		c.rescue(n, n.awaitWayBack())
 
 		for _, n := range c.nodes {
 			c.configure(n, with36)
@@ -133,26 +142,38 @@ func (c *cluster) goBackTo36() {
 	}
 }
 
-// swapCutOff swaps a member that cannot reach the others. It returns the log after the conversion.
-func (c *cluster) swapCutOff(n *node) (log string) {
+// swapCutOff swaps a member that cannot reach the others, and so never gets ready.
+func (c *cluster) swapCutOff(n *node) {
 	n.prepare()
 	c.site.Must("ip link set dev " + n.Name + " down")
 	n.follow("Swap", 1)
-	return n.awaitPod("the conversion", func(_ *pod, log string) bool { return wayBack.MatchString(log) })
+	n.awaitLog("is starting a new election")
 }
 
-// wayBack matches the command that Dolmen prints.
-var wayBack = regexp.MustCompile(`dolmen migrate back( --[\w-]+[ =][\w/]+)+`)
+func (c *cluster) reconnect(n *node) { c.site.Must("ip link set dev " + n.Name + " up") }
+
+// failBeforeConversion checks that the old manifest undoes the swap of a member that is cut off.
+func (c *cluster) failBeforeConversion(n *node) {
+	c.swapCutOff(n)
+	n.restoreManifest()
+	n.awaitLog("starting etcd server")
+	c.reconnect(n)
+	c.requireNothingLost()
+}
+
+func (n *node) kill() { require.NoError(n.t, n.pod.Load().process.Load().Kill()) }
+
+// awaitWayBack returns the command that a failing member prints.
+func (n *node) awaitWayBack() string {
+	const command = "dolmen migrate back"
+	return regexp.MustCompile(command + `( --[\w-]+ [\w/]+)*`).FindString(n.awaitLog(command))
+}
 
 // rescue puts the old manifest back, as kubeadm does after a failure. etcd fails on the converted
-// directory, until the command in Dolmen's log has run as the page's init container.
-func (c *cluster) rescue(n *node, log string) {
-	printed := wayBack.FindString(log)
-	require.NotEmpty(c.t, printed, "the log of %s has no way back", n.Name)
-
+// directory, until the printed command has run as the page's init container.
+func (c *cluster) rescue(n *node, printed string) {
 	n.restoreManifest()
-	n.awaitFailure()
-	c.site.Must("ip link set dev " + n.Name + " up")
+	require.Contains(c.t, n.awaitFailure(), "failed to find database snapshot file")
 
 	command := "command: [" + strings.ReplaceAll(printed, " ", ", ") + "]"
 	n.must(regexp.MustCompile(`command: .*`).ReplaceAllString(block(c.t, "Go back", 2), command))
