@@ -58,7 +58,7 @@ func ExceedsQuota(bytes, cost, quota int64) bool { return quota > 0 && cost > 0 
 // quotaBytes returns the size that counts towards the quota: that of all keys and values that the
 // state has in the engine.
 func (s *State) quotaBytes() int64 {
-	return s.store.StoredBytes() + s.leases.StoredBytes() + s.tableSizes.total
+	return s.store.QuotaBytes() + s.leases.StoredBytes() + s.tableSizes.total
 }
 
 // tableSizes has the sizes of the small tables in the engine: members, alarms, users, roles and the

@@ -138,6 +138,13 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 
 	// Each iteration either deletes one version from the engine, or examines one key.
 	for range limit {
+		// Leftovers go first, because they are older than the versions of their keys in the index.
+		if len(s.leftovers) > 0 {
+			s.deleteLeftover()
+			res.Removed++
+			continue
+		}
+
 		// Before the next key is examined, delete the versions that cutKey has cut from the
 		// previous one. The oldest goes first, see removal.pending.
 		if n := len(r.pending); n > 0 {
@@ -229,6 +236,17 @@ func (s *Store) deleteVersion(v removedVersion) {
 	s.batch.Delete(key)
 	s.bytes -= int64(len(key)) + int64(v.size)
 	s.revisions--
+}
+
+// deleteLeftover adds the delete of the last of s.leftovers to the turn's batch.
+func (s *Store) deleteLeftover() {
+	last := len(s.leftovers) - 1
+	v := s.leftovers[last]
+	s.deleteVersion(v)
+	s.leftoverBytes -= engineBytes(int64(v.size), v.tombstone)
+	if s.leftovers = s.leftovers[:last]; last == 0 {
+		s.leftovers = nil // release the memory
+	}
 }
 
 // itemsPerSeek is how many keys a removal looks up at a time.

@@ -238,8 +238,8 @@ type indexFile struct {
 	fingerprint historyFingerprint
 	blocks      []blockHandle
 
-	// finished is the last complete compaction of the engine.
-	finished int64
+	// finished is the last complete compaction of the engine, and scheduled the last accepted one.
+	finished, scheduled int64
 }
 
 // blockHandle is the position of a block in the file.
@@ -285,8 +285,8 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	}
 
 	// The engine may have been compacted since the file was written. readBlocks leaves out the
-	// versions that the engine's last complete compaction has removed.
-	x.finished = s.finished
+	// versions that the engine's compactions have made unreadable.
+	x.finished, x.scheduled = s.finished, s.compacted
 
 	// Decode the blocks in parallel, in at least one part. Each task decodes consecutive blocks, so
 	// the parts are in key order.
@@ -309,6 +309,7 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	for _, p := range parts {
 		whole.bytes -= p.compactedBytes
 		whole.revisions += p.revisions
+		whole.leftovers = append(whole.leftovers, p.leftovers...)
 		whole.hasLeases = whole.hasLeases || p.hasLeases
 		leaves = append(leaves, buildLeaves(p.items)...)
 	}
@@ -327,9 +328,8 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 //   - The file has none of the revisions that LoadOptions.BeforeRevision leaves out.
 //   - The file and the engine have the same history up to the revision of the file.
 //
-// If a compaction is in progress, the file may have versions that the engine has lost already. No
-// read can request them, and the resumed removal deletes them again. Until then they count in
-// StoredBytes.
+// If a compaction is in progress, the file may have versions that the engine has lost already,
+// see Store.leftovers.
 func (l *loader) checkIndexFits(x *indexFile, s *Store) error {
 	if x.compacted > s.finished {
 		return fmt.Errorf("newer than the data: it is compacted to %d, and the data to %d",
@@ -443,7 +443,7 @@ func (l *loader) readBlocks(x *indexFile, blocks []blockHandle) (*part, error) {
 		before := len(p.items)
 		d := decoder{b: payload}
 		for len(d.b) > 0 && !d.bad {
-			p.addIndexed(&d, slab, x.finished)
+			p.addIndexed(&d, slab, x)
 		}
 		if d.bad {
 			return nil, fmt.Errorf("%w: the block at %d", errIndexCorrupt, b.offset)
@@ -454,10 +454,9 @@ func (l *loader) readBlocks(x *indexFile, blocks []blockHandle) (*part, error) {
 }
 
 // addIndexed decodes one key of an index file with its versions, newest first, and adds it to the
-// part. finished is the revision of the last complete compaction: the versions that this compaction
-// has removed are left out. The values stay in the engine. If the data is damaged, addIndexed sets
-// d.bad. The format is described at indexMagic.
-func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
+// part. Compacted versions are left out. The values stay in the engine. If the data is damaged,
+// addIndexed sets d.bad. The format is described at indexMagic.
+func (p *part) addIndexed(d *decoder, slab *slab, x *indexFile) {
 	key := d.key()
 	versions := d.uvarint()
 	it := slab.allocItem()
@@ -504,7 +503,7 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 	}
 
 	it.past.Store(newPast(slab.records))
-	p.addCompactedItem(it, finished)
+	p.addCompactedItem(it, x)
 }
 
 // makeNewest allocates the newest version of a key, without its value, which stays in the engine.
@@ -531,13 +530,17 @@ func (s *slab) makeNewest(key []byte, rev Revision, size int64, tombstone bool, 
 	return v
 }
 
-// addCompactedItem adds a key to the part, without the versions that the compaction at main has
-// removed. It adds their size to p.compactedBytes.
-func (p *part) addCompactedItem(it *item, main int64) {
-	removed, gone := it.cutCompacted(main, nil)
+// addCompactedItem adds a key to the part, without its compacted versions. Those of complete
+// compactions count in p.compactedBytes, and the others go to p.leftovers.
+func (p *part) addCompactedItem(it *item, x *indexFile) {
+	removed, gone := it.cutCompacted(x.finished, nil)
 	for _, v := range removed {
 		p.compactedBytes += int64(len(v.engineKey())) + int64(v.size)
 		p.revisions--
+	}
+	if !gone && x.scheduled > x.finished {
+		removed, gone = it.cutCompacted(x.scheduled, removed[:0])
+		p.leftovers = append(p.leftovers, removed...)
 	}
 	if !gone {
 		p.items = append(p.items, it)

@@ -134,9 +134,22 @@ func TestIndexDuringCompaction(t *testing.T) {
 			require.Equal(t, must(s.Publish().HashByRev(revision)), must(with.Publish().HashByRev(revision)))
 		}
 
-		remove(with, 1<<20, true)
+		// A second compaction may overtake the first. No further crash brings a deleted key back.
+		if seed%2 == 1 {
+			compactTo(t, s, eng, s.current, false)
+			compactTo(t, with, eng, with.current, false)
+		}
+		for with.finished < with.compacted {
+			remove(with, 97, true)
+			crashed := must(Load(eng, LoadOptions{}))
+			require.Equal(t, s.keys, crashed.keys)
+			require.Equal(t, must(crashed.Publish().HashByRev(0)), must(with.Publish().HashByRev(0)))
+		}
+
 		without, _ := loadStore(t, eng, LoadOptions{})
-		remove(s, 1<<20, true)
+		for s.finished < s.compacted {
+			remove(s, 1<<20, true)
+		}
 		for _, want := range []*Store{s, without} {
 			require.Equal(t, history(want), history(with))
 			require.Equal(t, want.extent, with.extent)
@@ -304,7 +317,7 @@ func FuzzIndex(f *testing.F) {
 		p := &part{}
 		d := decoder{b: payload}
 		for slab := (&slab{}); len(d.b) > 0 && !d.bad; {
-			p.addIndexed(&d, slab, 50)
+			p.addIndexed(&d, slab, &indexFile{finished: 50, scheduled: 70})
 		}
 		for _, it := range p.items {
 			_, _ = it.key(), it.head.Load().summary()

@@ -127,6 +127,10 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 		s.addedBytes += part.scannedBytes
 		s.revisions += part.revisions
 	}
+	s.leftovers = parts[0].leftovers // an index file is the first part
+	for _, v := range s.leftovers {
+		s.leftoverBytes += engineBytes(int64(v.size), v.tombstone)
+	}
 
 	var leased []*item
 	s.tree, leased = l.joinParts(parts)
@@ -189,6 +193,9 @@ type part struct {
 	// compactedBytes is the size of the versions that an index file has, but that a later
 	// compaction has removed from the engine.
 	compactedBytes int64
+
+	// leftovers become Store.leftovers.
+	leftovers []removedVersion
 
 	// scannedBytes is the size of the revisions that were read from the engine.
 	scannedBytes int64

@@ -373,9 +373,6 @@ func TestStoreAgainstModel(t *testing.T) {
 	for seed := range seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			w := newWorld(t, seed)
-
-			// After a load from an index file, removed versions count until this compaction is complete.
-			overcountedUntil := int64(-1)
 			for i := range 250 {
 				w.turn()
 				for range 4 {
@@ -389,19 +386,14 @@ func TestStoreAgainstModel(t *testing.T) {
 					w.finish()
 				}
 				if i%60 == 59 {
-					plain, keys, indexedBefore := must(Load(w.eng, LoadOptions{})), w.store.KeyCount(), w.indexed
+					plain, keys := must(Load(w.eng, LoadOptions{})), w.store.KeyCount()
 					checkBytes := func() {
-						if w.store.finished < overcountedUntil {
-							require.LessOrEqual(t, plain.StoredBytes(), w.store.StoredBytes())
-						} else {
-							require.Equal(t, plain.StoredBytes(), w.store.StoredBytes())
-						}
+						present, lost := w.measureLeftovers()
+						require.Equal(t, plain.StoredBytes()+lost, w.store.StoredBytes())
+						require.Equal(t, plain.StoredBytes()-present, w.store.QuotaBytes())
 					}
 					checkBytes()
 					w.load()
-					if w.indexed > indexedBefore {
-						overcountedUntil = w.store.compacted
-					}
 					checkBytes()
 					require.Equal(t, keys, w.store.KeyCount())
 					require.Equal(t, max(w.model.current, 1), w.store.CurrentRevision())
@@ -419,6 +411,19 @@ func TestStoreAgainstModel(t *testing.T) {
 		"some way is hardly taken: %+v", reads)
 	require.True(t, 12*indexed > 10*int(seeds) && refused > 1 && cooled > 1000,
 		"indexes used %d, refused %d; cooled %d", indexed, refused, cooled)
+}
+
+// measureLeftovers returns the bytes of the store's leftovers that the engine has, and of the others.
+func (m *modelTest) measureLeftovers() (present, lost int64) {
+	for _, v := range m.store.leftovers {
+		size := engineBytes(int64(v.size), v.tombstone)
+		if _, err := m.eng.Get(v.engineKey()); isNotFound(err) {
+			lost += size
+		} else {
+			present += size
+		}
+	}
+	return present, lost
 }
 
 // drain finishes all compaction and checks that the engine holds exactly what may still be read.

@@ -86,6 +86,12 @@ type Store struct {
 	prefetched prefetched
 	keyBlock   []byte // see newEngineKey
 
+	// leftovers are the versions of an index file that an interrupted compaction removes. Load has
+	// cut them from the index, and the engine may have lost any of them already. They are in the
+	// order of removal.pending. leftoverBytes is their part of extent.bytes.
+	leftovers     []removedVersion
+	leftoverBytes int64
+
 	// noEvents is LoadOptions.Unobserved.
 	noEvents bool
 }
@@ -122,6 +128,10 @@ func (e *extent) KeyCount() int64 { return e.keys }
 
 // StoredBytes returns the bytes of keys and values of every revision that is not yet removed.
 func (e *extent) StoredBytes() int64 { return e.bytes }
+
+// QuotaBytes is StoredBytes without the revisions that a compaction may have removed before Load.
+// Newer writes may have taken their room, so counting them could raise a false alarm.
+func (s *Store) QuotaBytes() int64 { return s.bytes - s.leftoverBytes }
 
 // RevisionCount returns the number of revisions of keys that are not yet removed.
 func (e *extent) RevisionCount() int64 { return e.revisions }
