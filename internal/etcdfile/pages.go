@@ -128,8 +128,9 @@ func checkPages(r io.ReaderAt, size int64, pageSize int, visit visitor) (int64, 
 	}
 
 	p.seen = make([]uint64, p.end/64+1) // one bit for each page
-	p.markSeen(0)                       // the two meta pages, to which nothing refers
-	p.markSeen(1)
+	if err := p.checkMetaHeaders(); err != nil {
+		return 0, err
+	}
 
 	if freelist != noFreelist {
 		if err := p.checkFreelist(freelist); err != nil {
@@ -188,6 +189,23 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 		return 0, 0, fmt.Errorf("%w: it claims to have %d pages", ErrDamaged, p.end)
 	}
 	return root, freelist, nil
+}
+
+// checkMetaHeaders checks the headers of the meta pages, and marks these pages as seen. A header
+// never changes, so a crash cannot tear it. A page with a wrong one was overwritten, and may have
+// had the newest transaction.
+func (p *pageChecker) checkMetaHeaders() error {
+	head := make([]byte, pageHeader)
+	for id := range uint64(metaPages) {
+		if _, err := p.r.ReadAt(head, int64(id)*p.pageSize); err != nil {
+			return err
+		}
+		if binary.NativeEndian.Uint64(head) != id || binary.NativeEndian.Uint16(head[flagsOffset:]) != flagMeta {
+			return p.pageError(id, "it lacks the header of a meta page")
+		}
+		p.markSeen(id)
+	}
+	return nil
 }
 
 // metaPage has the fields of a meta page that pageChecker needs.

@@ -16,7 +16,7 @@ import (
 
 // churnedFile returns a file with free pages and a tree of three levels, which bbolt has split and
 // merged many times. It checks that checkPages reads the same as bbolt after each transaction.
-func churnedFile(t *testing.T, pageSize int, hasFreelist bool) []byte {
+func churnedFile(t testing.TB, pageSize int, hasFreelist bool) []byte {
 	path := filepath.Join(t.TempDir(), "db")
 	db := must(bbolt.Open(path, 0o600, &bbolt.Options{PageSize: pageSize, NoSync: true, NoFreelistSync: !hasFreelist}))
 	defer db.Close()
@@ -45,14 +45,15 @@ func churnedFile(t *testing.T, pageSize int, hasFreelist bool) []byte {
 	return must(os.ReadFile(path))
 }
 
-// TestCheckAgreesWithBbolt damages counts, free pages and the keys of branches. bbolt's own check
+// TestCheckAgreesWithBbolt damages headers, free pages and the keys of branches. bbolt's own check
 // must find nothing in a file that checkPages accepts.
 func TestCheckAgreesWithBbolt(t *testing.T) {
 	const pageSize = 1024
 	churnedFile(t, pageSize, false)
+	churnedFile(t, 64<<10, true)
 	whole, path := churnedFile(t, pageSize, true), filepath.Join(t.TempDir(), "bad")
 
-	var offsets []int
+	offsets := []int{0, flagsOffset, pageSize, pageSize + flagsOffset}
 	order := binary.NativeEndian
 	for page := metaPages * pageSize; page < len(whole); page += pageSize {
 		first := page + pageHeader
@@ -77,15 +78,7 @@ func TestCheckAgreesWithBbolt(t *testing.T) {
 				continue
 			}
 
-			require.NoError(t, os.WriteFile(path, bad, 0o600))
-			db := must(bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true}))
-			require.NoError(t, db.View(func(tx *bbolt.Tx) (all error) {
-				for err := range tx.Check() {
-					all = errors.Join(all, err)
-				}
-				return all
-			}), "offset %d", at)
-			require.NoError(t, db.Close())
+			requireBboltAgrees(t, path, bad, pageSize)
 		}
 	}
 	for _, text := range []string{"neither in use nor free", "referred to twice", "entry 1, key", "record 0, key"} {
@@ -102,4 +95,50 @@ func TestPeekAgreesWithScan(t *testing.T) {
 	require.Equal(t, []any{want.Index, want.Term, want.Version, want.ClusterVersion, want.MemberList, want.Size},
 		[]any{got.Index, got.Term, got.Version, got.ClusterVersion, got.MemberList, got.Size})
 	require.Zero(t, got.Revisions)
+}
+
+// requireBboltAgrees writes a file that checkPages accepts. bbolt must find no damage in it, and
+// must read the same buckets and records.
+func requireBboltAgrees(t *testing.T, path string, content []byte, pageSize int) {
+	var want, got []string
+	_, err := checkPages(bytes.NewReader(content), int64(len(content)), pageSize, visitor{
+		bucket: func(name []byte) error { got = append(got, string(name)); return nil },
+		record: func(k, v []byte) error { got = append(got, string(k), string(v)); return nil },
+	})
+	require.NoError(t, errors.Join(err, os.WriteFile(path, content, 0o600)))
+
+	db := must(bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, PageSize: pageSize}))
+	defer db.Close()
+	require.NoError(t, db.View(func(tx *bbolt.Tx) (all error) {
+		for err := range tx.Check() {
+			all = errors.Join(all, err)
+		}
+		return errors.Join(all, tx.ForEach(func(name []byte, b *bbolt.Bucket) error {
+			want = append(want, string(name))
+			return b.ForEach(func(k, v []byte) error { want = append(want, string(k), string(v)); return nil })
+		}))
+	}))
+	require.Equal(t, want, got)
+}
+
+// FuzzPages overwrites bytes near the beginning of a page. checkPages must refuse the file, or
+// agree with bbolt.
+func FuzzPages(f *testing.F) {
+	const pageSize = 1024
+	originals := map[bool][]byte{false: churnedFile(f, pageSize, false), true: churnedFile(f, pageSize, true)}
+	path := filepath.Join(f.TempDir(), "bad")
+	for page := range uint8(8) {
+		f.Add(true, page, uint8(pageHeader), []byte{1})
+		f.Add(false, page, uint8(overflowOffset), []byte{1})
+	}
+
+	f.Fuzz(func(t *testing.T, hasFreelist bool, page, offset uint8, damage []byte) {
+		bad := bytes.Clone(originals[hasFreelist])
+		copy(bad[(int(page)*pageSize+int(offset))%len(bad):], damage)
+		if _, err := checkPages(bytes.NewReader(bad), int64(len(bad)), pageSize, visitor{}); err != nil {
+			require.ErrorIs(t, err, ErrDamaged)
+			return
+		}
+		requireBboltAgrees(t, path, bad, pageSize)
+	})
 }
