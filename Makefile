@@ -386,6 +386,10 @@ test-interchange: ## INTERCHANGE_KEYS keys from a real etcd to ours and back, on
 test-migrate: ## three members of etcd replaced by ours and back, again and again, with somebody killed at each step; about 15 minutes
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./migrate -args -all=$(ALL_KILLS)
 
+.PHONY: test-swap
+test-swap: ## Dolmen takes the place of a real etcd 3.5 or 3.6, or fails so that this etcd starts again; needs root
+	cd tests && $(GO) test -count=1 -v -timeout 30m ./swap
+
 test-replace36: ## three members of etcd 3.6 are replaced by ours under load, and go back in place
 	cd tests/etcd36 && $(GO) build -o ../bin/etcd36 go.etcd.io/etcd/server/v3
 	cd tests && ETCD_BINARY=$$PWD/bin/etcd36 $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestReplaceEtcd$$'

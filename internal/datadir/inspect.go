@@ -94,7 +94,8 @@ func (d *Directory) inspectEtcd(ctx context.Context) (*EtcdDirectory, error) {
 		return nil, err
 	}
 	if database.Version == "" {
-		members, keys, err := replayV2Store(d.Logger, NewLayout(d.Files, d.DataDir, d.WALDir), database.Index, logOptions)
+		layout := NewLayout(d.Files, d.DataDir, d.WALDir)
+		members, keys, err := replayV2Store(d.Logger, layout, database.Index, logOptions)
 		if err != nil {
 			return nil, err
 		}
@@ -105,8 +106,10 @@ func (d *Directory) inspectEtcd(ctx context.Context) (*EtcdDirectory, error) {
 	found.Members, found.ClusterVersion = database.MemberList, database.ClusterVersion
 
 	found.DatabaseBytes = database.Size
-	if size, free, err := d.Files.Space(d.memberDir); err == nil {
-		found.FreeBytes, found.NeededBytes = free, database.Size+(1+reservedSegments)*segmentBytes(size)
+	space, spaceErr := d.Space()
+	if _, free, err := d.Files.Space(d.memberDir); err == nil && spaceErr == nil {
+		// A compaction during the import can hold the data twice.
+		found.FreeBytes, found.NeededBytes = free, 2*database.Size+roomToServe(space)
 	}
 	if hasLeftovers := d.has(importDir) || d.has(convertedFile); !hasLeftovers { // a start frees their space
 		found.addProblem(d.checkRoomToServe())
@@ -136,12 +139,22 @@ func readLogOwner(dir string, opts wal.Options) (owner wal.Metadata, err error) 
 	return owner, err
 }
 
-// checkRoomToServe returns files.ErrNoRoom if a member would refuse writes for lack of disk space.
+// roomToServe returns the free space with which a member accepts writes after a takeover. Its log
+// may at once begin a segment and prepare the next one, which must leave the reserve free.
+func roomToServe(space files.Space) int64 {
+	return space.Reserve + reservedSegments*space.FlushBytes
+}
+
+// checkRoomToServe returns files.ErrNoRoom if less than roomToServe is free.
 func (o Options) checkRoomToServe() error {
-	if space, err := o.Space(); err == nil && space.IsFull() {
-		return fmt.Errorf("%w: at most %s would stay free for %s, and the member needs %s to accept writes; "+
-			"enlarge the volume, or compact and defragment etcd first", files.ErrNoRoom,
-			humanize.Bytes(uint64(space.Free)), o.DataDir, humanize.Bytes(uint64(space.Reserve/files.FullShare)))
+	if space, err := o.Space(); err == nil && space.Free < roomToServe(space) {
+		return o.noRoomError(space)
 	}
 	return nil
+}
+
+func (o Options) noRoomError(space files.Space) error {
+	return fmt.Errorf("%w: the member in %s needs room for a copy of etcd's database, and %s more to accept writes; "+
+		"enlarge the volume, or compact and defragment etcd first", files.ErrNoRoom, o.DataDir,
+		humanize.Bytes(uint64(roomToServe(space))))
 }

@@ -327,7 +327,15 @@ func (d *Directory) copyInto(
 ) (*etcdfile.Contents, error) {
 	start := time.Now()
 	last := start
-	return file.Import(ctx, eng, etcdfile.ImportOptions{Members: members, Progress: func(bytes int64) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+
+	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{Members: members, Progress: func(bytes int64) {
+		// Give up before the disk is full, because Pebble would then wait for ever. The limit is
+		// below roomToServe, since compactions take space for a moment.
+		if space, err := d.Space(); err == nil && space.IsLow() && d.DeferTakeOver {
+			cancel(d.noRoomError(space))
+		}
 		if time.Since(last) < ProgressLogInterval {
 			return
 		}
@@ -335,6 +343,10 @@ func (d *Directory) copyInto(
 		d.Logger.Info("reading etcd's database", zap.Int64("bytes", bytes), zap.Int64("of", file.Size()),
 			zap.Duration("took", last.Sub(start)))
 	}})
+	if cause := context.Cause(ctx); errors.Is(cause, files.ErrNoRoom) {
+		return nil, cause
+	}
+	return contents, err
 }
 
 // checkEtcdLog returns an error if the raft log does not fit etcd's database. After such an error

@@ -47,7 +47,9 @@ func TestPeekBesideAWriter(t *testing.T) {
 
 	// etcd 3.4 writes neither of these.
 	for _, key := range []string{termKey, storageVersionKey} {
-		require.NoError(t, db.Update(func(tx *bbolt.Tx) error { return tx.Bucket([]byte(bucketMeta)).Delete([]byte(key)) }))
+		require.NoError(t, db.Update(func(tx *bbolt.Tx) error {
+			return tx.Bucket([]byte(bucketMeta)).Delete([]byte(key))
+		}))
 	}
 	_, err = Peek(t.Context(), path)
 	require.ErrorIs(t, err, ErrVersion)
