@@ -1,6 +1,9 @@
 package config
 
-import "errors"
+import (
+	"errors"
+	"strings"
+)
 
 // Pod has the settings of a member in a pod of the Helm chart. All are Dolmen's own. Only the
 // program uses them, and not a member that is embedded.
@@ -10,7 +13,8 @@ type Pod struct {
 	// Release is the name of the release whose record the member writes. It may be empty.
 	Release string
 	// RestorePoint is the point ID of the state that all pods restore from the archive at
-	// RestoreFrom. RestoreIdentity is the key file of that archive, if it is encrypted.
+	// RestoreFrom. RestoreIdentity is the key file of that archive, if it is encrypted. The ID of a
+	// snapshot file needs neither.
 	RestorePoint, RestoreFrom, RestoreIdentity string
 	// Restored has the point IDs that are never restored again, with commas between them. Cluster
 	// names the cluster that has served last, as DIRECTORY:ID. Both are from the record.
@@ -41,7 +45,7 @@ func (c *Config) checkPod() error {
 		return nil
 	case p.UID == "" || len(c.Join) == 0:
 		return errors.New("the --pod- flags are for the Helm chart, and need --pod-uid and --join")
-	case p.RestorePoint != "" && p.RestoreFrom == "":
+	case p.RestorePoint != "" && p.RestoreFrom == "" && !strings.HasPrefix(p.RestorePoint, "file-"):
 		return errors.New("--pod-restore-point needs the address of the backup as --pod-restore-from")
 	case p.RestorePoint != "" && c.WALDir != "":
 		return errors.New("--pod-restore-point moves only the data directory; remove --wal-dir")

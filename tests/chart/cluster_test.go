@@ -65,6 +65,8 @@ func TestCluster(t *testing.T) {
 	run("first-apply", way{helm: helm4, applies: true}, upgradeFirstChart)
 	run("restores", way{helm: helm4, tls: true}, restoreRunningCluster)
 	run("missed-restore", way{helm: helm4}, missRestore)
+	run("snapshot-page", way{helm: helm4}, startFromSnapshot)
+	run("snapshot-users-tls", way{helm: helm4, tls: true}, restoreSnapshotWithUsers)
 	run("refusals", way{helm: helm3}, refuseUnsafeChanges)
 }
 
@@ -85,6 +87,11 @@ func reenter(t *testing.T, dolmen string) {
 		fmt.Sprint("-test.short=", testing.Short()), fmt.Sprint("-test.v=", testing.Verbose()),
 		"-logs="+*logDir, "-test.parallel="+flag.Lookup("test.parallel").Value.String())
 	cmd.Env = append(cmd.Env, "DOLMEN_BINARY="+dolmen, "TMPDIR="+t.TempDir())
+	if !testing.Short() {
+		etcd, err := harness.EtcdPath()
+		require.NoError(t, err)
+		cmd.Env = append(cmd.Env, "ETCD_BINARY="+etcd)
+	}
 	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
 	require.NoError(t, cmd.Run())
 }

@@ -77,10 +77,14 @@ func (n *node) upgrade(
 	}
 }
 
-// execute runs a command without input in a container. The image has no other program than dolmen.
+// execute runs a command in a container. The image has no other program than dolmen.
 func execute(p *pod, r *http.Request, next func() httpstream.Stream) {
 	streams := map[string]httpstream.Stream{}
-	for len(streams) < 3 {
+	expected := 3 // both outputs and the status
+	if r.URL.Query().Get(core.ExecStdinParam) == "1" {
+		expected++
+	}
+	for len(streams) < expected {
 		s := next()
 		if s == nil {
 			return
@@ -93,6 +97,7 @@ func execute(p *pod, r *http.Request, next func() httpstream.Stream) {
 	err := fmt.Errorf("the image has no %s", words[0])
 	if words[0] == "dolmen" {
 		cmd := p.command(p.node.t.Context(), words[1:])
+		cmd.Stdin = streams[core.StreamTypeStdin]
 		cmd.Stdout, cmd.Stderr = streams[core.StreamTypeStdout], streams[core.StreamTypeStderr]
 		if err = p.start(cmd); err == nil {
 			err = cmd.Wait()

@@ -38,27 +38,28 @@ func installAndUpgrade(r *release) {
 // requirePeerPortClosed: the port for members accepts only the certificate of this release's
 // members. That for clients accepts each one from the authority.
 func requirePeerPortClosed(r *release) {
-	get := func(url, name string) error {
-		secure := r.authority.ClientConfig(r.authority.Issue("client", []string{"*.dolmen-peers", name}))
-		secure.ServerName = "dolmen"
-		transport := &http.Transport{TLSClientConfig: secure, DisableKeepAlives: true}
-		response, err := (&http.Client{Timeout: patience, Transport: transport}).Get(url)
-		if err != nil {
-			return err
-		}
-		defer response.Body.Close()
-		require.Equal(r.t, http.StatusOK, response.StatusCode, url)
-		return nil
-	}
-
 	for _, p := range r.listPods() {
 		host := "https://" + p.Status.PodIP
 		for _, name := range []string{"client", "*.dolmen-peers.other.svc"} {
-			require.NoError(r.t, get(host+":2379/version", name))
-			require.Error(r.t, get(host+":2380/members", name), name)
+			require.NoError(r.t, r.getAs(host+":2379/version", name))
+			require.Error(r.t, r.getAs(host+":2380/members", name), name)
 		}
-		require.NoError(r.t, get(host+":2380/members", "*.dolmen-peers."+r.namespace+".svc"))
+		require.NoError(r.t, r.getAs(host+":2380/members", "*.dolmen-peers."+r.namespace+".svc"))
 	}
+}
+
+// getAs gets a URL with a certificate that the release's authority has issued for a name.
+func (r *release) getAs(url, name string) error {
+	secure := r.authority.ClientConfig(r.authority.Issue("client", []string{"*.dolmen-peers", name}))
+	secure.ServerName = "dolmen"
+	transport := &http.Transport{TLSClientConfig: secure, DisableKeepAlives: true}
+	response, err := (&http.Client{Timeout: patience, Transport: transport}).Get(url)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	require.Equal(r.t, http.StatusOK, response.StatusCode, url)
+	return nil
 }
 
 // live takes a release through all changes, and rolls them back.

@@ -14,6 +14,7 @@ import (
 func followPage(r *release) {
 	blocks := readBlocks(r.t)
 	blocks[storeSection] = blocks[storeSection][1:] // the control plane runs with it
+	delete(blocks, snapshotSection)                 // startFromSnapshot runs them
 	next := func(section string) string {
 		require.NotEmpty(r.t, blocks[section], section)
 		block := blocks[section][0]

@@ -315,6 +315,13 @@ func (r *release) choosePoint(flags string) string {
 	return pointID.FindString(after)
 }
 
+// volumeOf returns the directory that has the volume of a pod.
+func (r *release) volumeOf(pod string) string {
+	var claim core.PersistentVolumeClaim
+	require.NoError(r.t, r.get("persistentvolumeclaims", "data-"+pod, &claim))
+	return filepath.Join(r.node.volumes, string(claim.UID))
+}
+
 // loseAllVolumes deletes all volumes and pods. The new pods must found no cluster.
 func (r *release) loseAllVolumes() {
 	r.t.Helper()
@@ -335,9 +342,7 @@ func (r *release) loseAllVolumes() {
 	r.awaitPods(len(pods))
 	require.Empty(r.t, r.node.findPods(r.namespace, func(p *pod) bool { return p.isReady.Load() }))
 	for _, p := range pods {
-		var claim core.PersistentVolumeClaim
-		require.NoError(r.t, r.get("persistentvolumeclaims", "data-"+p.Name, &claim))
-		dir := filepath.Join(r.node.volumes, string(claim.UID))
+		dir := r.volumeOf(p.Name)
 		require.DirExists(r.t, dir)
 		require.False(r.t, wal.Exist(files.OS(), datadir.WALDir(dir+"/data", "")), p.Name)
 	}

@@ -84,6 +84,9 @@ func TestValues(t *testing.T) {
 		"replicas: 7": {"replicas: 7", "--expect=3", "!kind: Job"},
 		"prefixLimits: [/*/=1GiB:500/s, /a/=unlimited]": {`"--prefix-limits=/*/=1GiB:500/s,/a/=unlimited"`},
 
+		`restore: {point: " file-5c1e09aa.12.1000\n", from: s3://earlier, identitySecret: earlier}`: {
+			"--pod-restore-point=file-5c1e09aa.12.1000\n", "!earlier",
+		},
 		"rbac: false": {"serviceAccountName: default", "!kind: Role", "!DOLMEN_POD_RELEASE", "!Token: true"},
 		"tls: {issuer: ca, issuerKind: ClusterIssuer}": {
 			"kind: ClusterIssuer", "secretName: dolmen-tls", `"*.dolmen-peers.space.svc"`,
@@ -142,6 +145,7 @@ func TestRefusedValues(t *testing.T) {
 		"flags: {max-txn-ops: [1]}":                                    "at '/flags/max-txn-ops': got array, want ",
 		`monitoring: {enabled: "false"}`:                               "at '/monitoring/enabled': got string, want boolean",
 		"pod: {containers: []}":                                        "additional properties 'containers' not allowed",
+		"restore: {point: backup.db}":                                  "for a file dolmen snapshot verify",
 		`restore: {point: "14:03"}`:                                    `restore.point is "14:03", which is no point ID`,
 		"{prefixLimits: [/a/=1G], flags: {prefix-limits: /b/=1G}}":     "keep one of them",
 		"restore: {point: 20261219t090012z-9f3a1c02.12400.1000000000}": "set restore.from or backup.to",

@@ -38,9 +38,9 @@ backup:
 
 # A restore of all members, see docs/kubernetes.md. It happens once, so these values can stay unless rbac is false.
 restore:
-  # The point ID that "dolmen backup verify" prints.
+  # The point ID that "dolmen backup verify" prints for a backup, or "dolmen snapshot verify" for a file.
   point: ""
-  # The backup, if it is not backup.to. It needs the same credentials.
+  # The backup, if it is not backup.to. It needs the same credentials. A snapshot file is uploaded instead.
   from: ""
   # For an encrypted backup: a secret with the key file as key.txt.
   identitySecret: ""

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -13,47 +14,39 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// filePoint is the point ID of a snapshot file: its data, and by how much a restore raises the
-// revisions.
-type filePoint struct {
-	hash           uint32
-	revision, bump int64
-}
-
-const filePointFormat = "file-%08x.%d.%d"
-
-func (p filePoint) String() string {
-	return fmt.Sprintf(filePointFormat, p.hash, p.revision, p.bump)
-}
-
 // isLatest reports whether the value of --at asks for a new point ID of a file.
 func isLatest(at string) bool { return strings.EqualFold(at, "latest") || strings.EqualFold(at, "now") }
+
+// newFilePoint returns a fresh point ID for a snapshot file. The other arguments are as for
+// backup.ChooseFileBump.
+func newFilePoint(c *etcdfile.Contents, archived int64, high bool, now time.Time) snapfile.PointID {
+	point := snapfile.PointOf(c)
+	point.Bump = backup.ChooseFileBump(point.Revision, archived, high, now)
+	return point
+}
 
 // chooseFilePoint returns the point ID for restoring a snapshot file with the contents c. at is the
 // value of --at. For "latest" or "now", it makes a new ID, whose bump (the amount by which the
 // restore raises the revision) depends on the time now. Any other value must be a point ID that was
 // made for the same data. archived and high are as for backup.ChooseFileBump. After an error the
 // caller must not use the returned ID.
-func chooseFilePoint(c *etcdfile.Contents, at string, archived int64, high bool, now time.Time) (filePoint, error) {
-	// A compaction may have removed the records of the newest revision. So the revisions of the
-	// scheduled and the finished compaction count too.
-	ofFile := filePoint{hash: c.StateHash, revision: max(c.Revision, c.Scheduled, c.Finished)}
-	ofFile.bump = backup.ChooseFileBump(ofFile.revision, archived, high, now)
+func chooseFilePoint(
+	c *etcdfile.Contents, at string, archived int64, high bool, now time.Time,
+) (snapfile.PointID, error) {
+	ofFile := newFilePoint(c, archived, high, now)
 	if isLatest(at) {
 		return ofFile, nil
 	}
 
-	var given filePoint
-	// Sscanf ignores trailing text, so the ID must also print as it was given.
-	_, err := fmt.Sscanf(at, filePointFormat, &given.hash, &given.revision, &given.bump)
+	given, ok := snapfile.ParsePointID(at)
 	switch {
-	case err != nil || given.String() != at || given.bump < 0:
+	case !ok:
 		return given, fmt.Errorf("--at=%s is no point ID of a snapshot file, which has only one state; "+
 			"give --at=latest, or the whole ID that this has printed", at)
-	case given.hash != ofFile.hash || given.revision != ofFile.revision:
+	case !given.HasSameData(ofFile):
 		return given, fmt.Errorf("--at=%s is the ID of other data, at revision %d, and this file has revision %d; "+
-			"copy the same file to all machines", at, given.revision, ofFile.revision)
-	case high && !backup.IsHigh(given.revision+given.bump):
+			"copy the same file to all machines", at, given.Revision, ofFile.Revision)
+	case high && !backup.IsHigh(given.FirstRevision()):
 		return given, backup.RefuseLowID(ofFile)
 	}
 	return given, nil
@@ -80,7 +73,7 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 		if err != nil {
 			return err
 		}
-		o.BumpRevision, o.Point, howToRestoreOthers = id.bump, id.String(), othersAt(id)
+		o.BumpRevision, o.Point, howToRestoreOthers = id.Bump, id.String(), othersAt(id)
 	} else {
 		f.noteFileRevisions(p)
 	}
@@ -119,11 +112,11 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 // error the caller must not use the returned point.
 func (f *restoreFlags) findFilePoint(
 	ctx context.Context, p *command.Process, m newMember, file string,
-) (filePoint, error) {
+) (snapfile.PointID, error) {
 	const verifyChecksum = false // the restore itself verifies it, unless --skip-hash-check is set
 	c, err := scanSnapshot(ctx, p, file, verifyChecksum)
 	if err != nil {
-		return filePoint{}, err
+		return snapfile.PointID{}, err
 	}
 
 	archived := f.readArchivedRevision(ctx, p, m)
@@ -132,24 +125,24 @@ func (f *restoreFlags) findFilePoint(
 	if err != nil {
 		return id, err
 	}
-	f.warnOfScale(p.Stderr, m, id.revision+id.bump)
+	f.warnOfScale(p.Stderr, m, id.FirstRevision())
 
 	// With "latest", the clock decides how far the revision is raised. That would differ between
 	// machines.
 	if isLatest(f.source.At()) && f.needsPointID(m) {
-		return id, demandPointID(p, fmt.Sprintf("revision %d", id.revision), id)
+		return id, demandPointID(p, fmt.Sprintf("revision %d", id.Revision), id)
 	}
 
 	// Nothing records earlier restores of a file. Only the clock keeps two restores from using the
-	// same revisions: the restored cluster begins at id.revision+id.bump, which is higher the later
+	// same revisions: the restored cluster begins at id.FirstRevision(), which is higher the later
 	// the point ID was chosen. Warn where the clock does not guarantee unused revisions.
 	switch {
-	case backup.IsAheadOfClock(id.revision, now):
+	case backup.IsAheadOfClock(id.Revision, now):
 		fmt.Fprintf(p.Stderr,
 			"Warning: the revision of this file is too close to the time to tell two restores apart. "+
 				"If the file was restored before, or its cluster wrote more than %d revisions after it, "+
-				"this restore %s.\n", id.bump, backup.RepeatsRevisions)
-	case !backup.IsFresh(id.revision+id.bump, now): // the point ID was chosen long ago
+				"this restore %s.\n", id.Bump, backup.RepeatsRevisions)
+	case !backup.IsFresh(id.FirstRevision(), now): // the point ID was chosen long ago
 		fmt.Fprintf(p.Stderr, "Warning: if a cluster has already run from this ID or a later one, this restore %s. "+
 			"For a new restore, get a fresh ID with --at=latest.\n", backup.RepeatsRevisions)
 	case !isLatest(f.source.At()): // the operator has given a point ID that was chosen recently

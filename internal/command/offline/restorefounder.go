@@ -6,6 +6,7 @@ import (
 	"os"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -26,6 +27,15 @@ func RestoreFounder(
 		_, err = m.restore(ctx, pointOptions(a, point, file))
 	}
 	return errors.Join(err, os.RemoveAll(file))
+}
+
+// RestoreFounderFromFile is RestoreFounder for a snapshot file that has passed snapfile.Verify.
+func RestoreFounderFromFile(
+	ctx context.Context, cfg *config.Config, founders config.InitialCluster, file string, point snapfile.PointID,
+) error {
+	o := datadir.RestoreOptions{Snapshot: file, SkipHashCheck: true, BumpRevision: point.Bump, Point: point.String()}
+	_, err := newMember{cfg: cfg, cluster: founders}.restore(ctx, o)
+	return err
 }
 
 // pointOptions returns the options that restore a point from the snapshot file with its state.

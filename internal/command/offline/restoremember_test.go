@@ -190,5 +190,5 @@ func TestFileRestoredBefore(t *testing.T) {
 	require.NoError(t, err)
 	second, err := chooseFilePoint(recent, "Latest", 0, false, now.Add(time.Minute))
 	require.NoError(t, err)
-	require.Equal(t, int64(60_000_000), second.bump-first.bump)
+	require.Equal(t, int64(60_000_000), second.Bump-first.Bump)
 }

@@ -2,7 +2,6 @@ package offline
 
 import (
 	"encoding/json"
-	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -13,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/command"
 )
 
@@ -53,11 +53,11 @@ func TestRestoreScales(t *testing.T) {
 // The restore of an old file stays above the restores that the member's archive has seen.
 func TestFileStaysAboveArchive(t *testing.T) {
 	file := snapshotFile(t)
-	choose := func(target string) (id filePoint, errs string) {
+	choose := func(target string) (id snapfile.PointID, errs string) {
 		environ := []string{"DOLMEN_BACKUP_TO=" + target}
 		c := restoreWith(t, command.StatusFailed, environ, file, "--at=latest", "--as-member")
-		_, err := fmt.Sscanf(printedID(t, c), filePointFormat, &id.hash, &id.revision, &id.bump)
-		require.NoError(t, err)
+		id, ok := snapfile.ParsePointID(printedID(t, c))
+		require.True(t, ok)
 		return id, c.Errs.String()
 	}
 
@@ -67,7 +67,7 @@ func TestFileStaysAboveArchive(t *testing.T) {
 		require.NoError(t, os.MkdirAll(filepath.Dir(name), 0o700))
 		require.NoError(t, os.WriteFile(name, nil, 0o600))
 		id, _ := choose(dir)
-		require.Greater(t, id.revision+id.bump, seen)
+		require.Greater(t, id.FirstRevision(), seen)
 	}
 
 	_, errs := choose(filepath.Join(file, "no", "directory"))

@@ -7,10 +7,12 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 )
@@ -28,10 +30,10 @@ func SnapshotCommand(p *command.Process) *cobra.Command {
 member, and copies of an etcd member's own file (member/snap/db). No member needs to run.`,
 		Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
-			return errors.New("a command is missing: restore, status or verify")
+			return errors.New("a command is missing: receive, restore, status or verify")
 		},
 	}
-	cmd.AddCommand(restoreCommand(p), statusCommand(p), verifyCommand(p))
+	cmd.AddCommand(receiveCommand(p), restoreCommand(p), statusCommand(p), verifyCommand(p))
 	return cmd
 }
 
@@ -98,14 +100,16 @@ whole and its structure checked, but not its checksum: see "verify" for that.`,
 
 // verifyCommand returns the command "snapshot verify".
 func verifyCommand(p *command.Process) *cobra.Command {
-	var skipHash bool
+	var skipHash, high bool
 	var form command.Format
 	cmd := &cobra.Command{
 		Use:   "verify FILE",
 		Short: "Check a snapshot: its checksum, its pages and every record",
 		Long: `Checks a snapshot from end to end: its checksum, the references between its pages, that every bucket is
 there, and the form of every record. Prints what it holds. The exit status is not zero if it is damaged, and
-the message says where.`,
+the message says where.
+
+If the checksum is right, it also prints a fresh point ID, for one restore with the Helm chart's restore.point.`,
 		Example: "  dolmen snapshot verify backup.db",
 		Args:    command.OneArgument("file"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -116,15 +120,26 @@ the message says where.`,
 					return err
 				}
 
-				record := newContents(found)
+				record := struct {
+					contents
+					Point string `json:"point_id,omitempty"`
+				}{contents: newContents(found)}
 				record.File, record.Checksum = path, &verifyChecksum
-				return form.Print(p.Stdout, record, describeSnapshot(path, found, verifyChecksum))
+				text := describeSnapshot(path, found, verifyChecksum)
+				if verifyChecksum { // pods accept no file without a checksum
+					const archived = 0 // the pods compare the ID with their archive
+					record.Point = newFilePoint(found, archived, high, time.Now()).String()
+					text += fmt.Sprintf("Point ID: %s\n", record.Point)
+				}
+				return form.Print(p.Stdout, record, text)
 			})
 		},
 	}
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().BoolVar(&skipHash, "skip-hash-check", false,
 		"do not check the checksum: a copy of an etcd member's own file has none")
+	cmd.Flags().BoolVar(&high, backup.HighFlag, false,
+		"print a point ID for a cluster whose clients have seen revisions of 16 digits")
 	return cmd
 }
 

@@ -22,7 +22,7 @@ type verdict int
 
 const (
 	wait       verdict = iota
-	stage              // read the point from the archive
+	stage              // read the point from the archive or the snapshot file
 	takeStaged         // start from the staged directory
 	startEmpty         // move the data away, and join the restored cluster
 	keepData           // start with the volume as it is, now and later
@@ -35,6 +35,9 @@ type founder struct {
 
 	// hasStaged says that the pod has staged the point, and has not started its member yet.
 	hasStaged bool
+
+	// hasFile is true if the pod serves the snapshot file of the point.
+	hasFile bool
 
 	// cluster is the ID of the restored cluster if the pod is a member of that, and otherwise 0.
 	cluster uint64

@@ -51,7 +51,7 @@ type Member interface {
 // Prepare makes the pod's volume ready for the member that cfg describes:
 //   - If the volume has the data of a removed member, Prepare moves it away, or fails if --wal-dir
 //     is set. But if that member has served in this same pod, Prepare blocks until ctx ends.
-//   - If cfg names a restore point of the backup, Prepare restores it once. It also sets
+//   - If cfg names a point of a backup or a snapshot file, Prepare restores it once. It also sets
 //     cfg.InitialClusterState to existing.
 //   - If the data belongs to another cluster, or TLS was switched on or off since it was written,
 //     Prepare returns an error.

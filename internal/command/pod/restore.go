@@ -15,6 +15,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -34,7 +35,10 @@ const (
 // restore is the restore of a point in one pod. decide.go has its rules.
 type restore struct {
 	*Pod
-	point archive.PointID
+	point string // the point ID
+
+	// stage makes one attempt to stage the point, from an archive or from a snapshot file.
+	stage func(ctx context.Context, client *peers.Client, others []founder) error
 
 	// founders are the initial members of the restored cluster. Self is zero if this pod is none.
 	founders  config.InitialCluster
@@ -44,6 +48,24 @@ type restore struct {
 // stagedAnswer is what a pod answers at peers.CandidatePath during a restore.
 type stagedAnswer struct {
 	Point string `json:"staged,omitempty"`
+	// File is the point ID whose snapshot file the pod serves at filePath.
+	File string `json:"snapshot_file,omitempty"`
+}
+
+// newRestore returns the restore of the point that the flags name.
+func newRestore(p *Pod) (*restore, error) {
+	r := &restore{Pod: p, point: p.cfg.Pod.RestorePoint}
+	if id, isFile := snapfile.ParsePointID(r.point); isFile {
+		r.stage = (&fileRestore{restore: r, id: id}).stage
+		return r, nil
+	}
+
+	id, err := archive.ParsePointID(r.point)
+	if err != nil {
+		return nil, err
+	}
+	r.stage = func(ctx context.Context, _ *peers.Client, _ []founder) error { return r.stageArchived(ctx, id) }
+	return r, nil
 }
 
 // restoreOnce restores the backup point that the flags name, together with the other pods. It waits
@@ -56,8 +78,8 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 		return nil
 	}
 
-	r := &restore{Pod: p}
-	if r.point, err = archive.ParsePointID(pointID); err != nil {
+	r, err := newRestore(p)
+	if err != nil {
 		return err
 	}
 	known, err := r.plan()
@@ -78,12 +100,15 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 	if keepsVolume := decided == keepData || decided == skipPoint; keepsVolume {
 		p.lg.Warn("the point is not restored, because a cluster has already run from it or from a later one",
 			zap.String("point-id", pointID), zap.String("advice", "for another restore, set restore.point to a new "+
-				"point ID, which `dolmen backup verify` prints"))
+				"point ID, which `dolmen backup verify` or `dolmen snapshot verify` prints"))
 	} else {
 		p.lg.Info("starting in the restored cluster", zap.String("point-id", pointID),
 			zap.Bool("founder", decided == takeStaged), zap.String("old-data", p.volume.beforeDir(pointID)))
 	}
-	return p.volume.settle(pointID, decided, p.cfg.Pod.Cluster)
+	if err := p.volume.settle(pointID, decided, p.cfg.Pod.Cluster); err != nil {
+		return err
+	}
+	return p.volume.cleanInbox(pointID)
 }
 
 // plan collects the facts about the restore that this pod knows without asking other pods. They
@@ -93,7 +118,7 @@ func (r *restore) plan() (s situation, err error) {
 	// The ConfigMap lists the points that were already restored, and names the cluster that runs
 	// now (r.cfg.Pod.Cluster). The volume remembers the points that this pod has found to be used
 	// (note.Used), so that they stay ruled out if the ConfigMap is lost.
-	point := r.point.String()
+	point := r.point
 	isRecorded := slices.Contains(r.recordedPoints(), point)
 	s.dataCluster = r.volume.readCluster()
 	s.wasUsed = isRecorded || slices.Contains(r.volume.note.Used, point)
@@ -159,8 +184,9 @@ func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situ
 		case v == stage && time.Now().After(nextAttempt):
 			// The attempt may find that a cluster has already run from the point. The next round
 			// then decides with that fact.
-			s.wasUsed = r.tryStage(ctx)
-			nextAttempt = time.Now().Add(stageInterval)
+			var backoff time.Duration
+			s.wasUsed, backoff = r.tryStage(ctx, client, s.others)
+			nextAttempt = time.Now().Add(backoff)
 		}
 		command.Sleep(ctx, askInterval)
 	}
@@ -168,17 +194,21 @@ func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situ
 
 // tryStage makes one attempt to stage the point, and sets r.hasStaged. It logs a failure. wasUsed
 // says that the point was not staged because a cluster has already run from it.
-func (r *restore) tryStage(ctx context.Context) (wasUsed bool) {
-	err := r.stage(ctx)
+func (r *restore) tryStage(
+	ctx context.Context, client *peers.Client, others []founder,
+) (wasUsed bool, backoff time.Duration) {
+	err := r.stage(ctx, client, others)
 	r.hasStaged.Store(err == nil)
-	if errors.Is(err, errUsed) {
-		return true
-	}
-	if err != nil && ctx.Err() == nil {
+	switch {
+	case errors.Is(err, errUsed):
+		return true, 0
+	case errors.Is(err, errNoFile):
+		return false, 0
+	case err != nil && ctx.Err() == nil:
 		r.lg.Warn("failed to read the point from the backup; trying again. The data of this pod is unchanged",
-			zap.Stringer("point-id", r.point), zap.Error(err))
+			zap.String("point-id", r.point), zap.Error(err))
 	}
-	return false
+	return false, stageInterval
 }
 
 // askFounders asks the other founders, the initial members of the restored cluster, how far they
@@ -193,7 +223,8 @@ func (r *restore) askFounders(ctx context.Context, client *peers.Client, restore
 		f := founder{url: m.PeerURLs[0]}
 		var answer stagedAnswer
 		cluster, err := client.Candidate(ctx, f.url, &answer)
-		f.hasStaged = err == nil && answer.Point == r.point.String()
+		f.hasStaged = err == nil && answer.Point == r.point
+		f.hasFile = err == nil && answer.File == r.point
 
 		// cluster is 0 if the pod does not answer, or belongs to no cluster yet.
 		if slices.Contains(restoredIDs, cluster) { // the pod runs a member of the restored cluster
@@ -210,17 +241,26 @@ func (r *restore) askFounders(ctx context.Context, client *peers.Client, restore
 	return all
 }
 
-// answerPeer tells other pods whether this one has staged the point.
+// answerPeer tells other pods whether this one has staged the point, and serves its snapshot file.
 func (r *restore) answerPeer(w http.ResponseWriter, request *http.Request) {
-	if request.URL.Path != peers.CandidatePath {
+	id, isFile := snapfile.ParsePointID(r.point)
+	hasFile := isFile && r.volume.inbox().Has(id)
+
+	switch path := request.URL.Path; {
+	case path == peers.CandidatePath:
+		var answer stagedAnswer
+		if r.hasStaged.Load() {
+			answer.Point = r.point
+		}
+		if hasFile {
+			answer.File = r.point
+		}
+		_ = json.NewEncoder(w).Encode(answer) // the other pod may be gone
+	case path == filePath+r.point && hasFile:
+		http.ServeFile(w, request, r.volume.inbox().Path(id))
+	default:
 		http.Error(w, "this pod restores a backup; try again", http.StatusServiceUnavailable)
-		return
 	}
-	var answer stagedAnswer
-	if r.hasStaged.Load() {
-		answer.Point = r.point.String()
-	}
-	_ = json.NewEncoder(w).Encode(answer) // the other pod may be gone
 }
 
 // answerProbe answers the probes of Kubernetes. The first pod is updated last, and is not ready

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/files"
@@ -82,7 +83,20 @@ func openVolume(cfg *config.Config) (v *volume, err error) {
 			err = errors.Join(err, v.fsys.RemoveAll(v.stagedDir(point)))
 		}
 	}
-	return v, err
+	return v, errors.Join(err, v.cleanInbox(cfg.Pod.RestorePoint))
+}
+
+// inbox returns the place of uploaded snapshot files.
+func (v *volume) inbox() snapfile.Inbox { return snapfile.Inbox{Dir: filepath.Dir(v.dir)} }
+
+// cleanInbox removes the snapshot files that the restore of point does not need any more. The image
+// has no program with which the operator could do that. While the restore needs a file, partial
+// files stay, because the upload can begin as soon as the container runs.
+func (v *volume) cleanInbox(point string) error {
+	if id, isFile := snapfile.ParsePointID(point); isFile && !v.hasSettled(point) {
+		return v.inbox().KeepOnly(id)
+	}
+	return v.inbox().Clear()
 }
 
 func (v *volume) notePath() string              { return v.dir + ".pod" }

@@ -138,8 +138,8 @@ func hashAll(t testing.TB, eng engine.Engine) uint32 {
 // Now returns the present state.
 func (r *Recorder) Now() Truth { return r.Truths[len(r.Truths)-1] }
 
-// ArchiveFull stores a full snapshot of the present state, and a checksum of it.
-func (r *Recorder) ArchiveFull() {
+// Snapshot returns a snapshot file of the present state.
+func (r *Recorder) Snapshot() []byte {
 	path := filepath.Join(r.t.TempDir(), "full.db")
 	sn, err := r.eng.Snapshot()
 	require.NoError(r.t, err)
@@ -149,13 +149,18 @@ func (r *Recorder) ArchiveFull() {
 	db, err := os.ReadFile(path)
 	require.NoError(r.t, err)
 	sum := sha256.Sum256(db)
+	return append(db, sum[:]...)
+}
+
+// ArchiveFull stores a full snapshot of the present state, and a checksum of it.
+func (r *Recorder) ArchiveFull() {
 	_, compacted := r.state.Revisions()
 	full := archive.Full{Line: r.Line, Position: r.Now().Position, Compacted: max(0, compacted), Member: 1}
 	if n := len(r.Entries); n > 0 {
 		full.Checksum = archive.EntryChecksum(&r.Entries[n-1])
 	}
 	var compressed bytes.Buffer
-	require.NoError(r.t, archive.WriteFull(&compressed, full.Name(), bytes.NewReader(append(db, sum[:]...))))
+	require.NoError(r.t, archive.WriteFull(&compressed, full.Name(), bytes.NewReader(r.Snapshot())))
 	full.Size = int64(compressed.Len())
 	require.NoError(r.t, r.Target.Create(r.t.Context(), full.Name(), &compressed))
 	r.Fulls = append(r.Fulls, full)

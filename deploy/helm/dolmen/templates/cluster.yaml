@@ -11,15 +11,17 @@
 {{- $restore := .Values.restore | default dict }}
 {{- $point := $restore.point | default "" | trim }}
 {{- $from := $restore.from | default .Values.backup.to }}
-{{- if and $point (not (regexMatch "^[0-9]{8}t[0-9]{6}z-[0-9a-f]+\\.[1-9][0-9]*\\.[1-9][0-9]*$" $point)) }}
-{{- fail (printf "restore.point is %q, which is no point ID; a time could mean another state in each pod, so give the ID that dolmen backup verify prints" $point) }}
+{{- $isFile := regexMatch "^file-[0-9a-f]{8}\\.(0|[1-9][0-9]*)\\.[1-9][0-9]*$" $point }}
+{{- $isArchived := and $point (not $isFile) }}
+{{- if and $isArchived (not (regexMatch "^[0-9]{8}t[0-9]{6}z-[0-9a-f]+\\.[1-9][0-9]*\\.[1-9][0-9]*$" $point)) }}
+{{- fail (printf "restore.point is %q, which is no point ID; a time could mean another state in each pod, so give the ID that dolmen backup verify prints, or for a file dolmen snapshot verify" $point) }}
 {{- end }}
-{{- if and $point (not $from) }}
+{{- if and $isArchived (not $from) }}
 {{- fail "restore.point needs a backup; set restore.from or backup.to" }}
 {{- end }}
 {{- /* A member refuses a flag beside its variable. "existing" takes the place of the record, and "new" is the default without one. */}}
 {{- $exists := eq (get .Values.flags "initial-cluster-state" | toString) "existing" }}
-{{- $identity := and $point $restore.identitySecret }}
+{{- $identity := and $isArchived $restore.identitySecret }}
 {{- $rbac := eq (include "dolmen.rbac" .) "true" }}
 {{- $account := include "dolmen.account" . }}
 {{- /* The first three members create the cluster, and others join it. So the flags stay the same if the number of members changes between 3 and 7. */}}
@@ -169,6 +171,8 @@ spec:
             {{- end }}
             {{- if $point }}
             - --pod-restore-point={{ $point }}
+            {{- end }}
+            {{- if $isArchived }}
             - --pod-restore-from={{ $from }}
             {{- end }}
             {{- if $identity }}
