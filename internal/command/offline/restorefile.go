@@ -75,6 +75,7 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 		}
 		o.BumpRevision, o.Point, howToRestoreOthers = id.Bump, id.String(), othersAt(id)
 	} else {
+		warnIfOutdated(p, file) // findFilePoint does that in the other case
 		f.noteFileRevisions(p)
 	}
 

@@ -49,6 +49,7 @@ func scanSnapshot(
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
+	warnIfOutdated(p, path)
 
 	bar := p.ProgressBar()
 	defer bar.Clear()
