@@ -189,6 +189,11 @@ func (m *Member) openParts(ctx context.Context, env environment) (err error) {
 		return asStartError(PartData, err)
 	}
 
+	// requireAuthentication would refuse this too, but only after etcd has lost its directory.
+	if pendingTakeOver(m.disk) != nil && locksRootOut(m.cfg, m.storage.state.Users()) {
+		return errRootLacksPassword
+	}
+
 	// A forced start rewrites the log, and must keep its record even if it fails.
 	if dir := pendingTakeOver(m.disk); dir != nil && m.cfg.ForceNewCluster {
 		if err := dir.CommitTakeOver(); err != nil {

@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
@@ -20,6 +21,13 @@ var errRootLacksPassword = errors.New("ETCD_ROOT_PASSWORD cannot apply, because 
 // awaitsAuthentication reports whether ETCD_ROOT_PASSWORD still forbids the member to serve.
 func awaitsAuthentication(m *Member) bool {
 	return m.cfg.RootPassword.Initial != "" && !m.hasUsers()
+}
+
+// locksRootOut reports whether ETCD_ROOT_PASSWORD would turn authentication on although root has no
+// way to log in.
+func locksRootOut(cfg *config.Config, users *auth.View) bool {
+	return cfg.RootPassword.Initial != "" && !users.Enabled() &&
+		users.LacksPassword(auth.RootUser) && !cfg.ClientTLS.ClientCertAuth
 }
 
 // requireAuthentication turns authentication on if ETCD_ROOT_PASSWORD asks for that. The member's
@@ -35,7 +43,7 @@ func requireAuthentication(ctx context.Context, m *Member) (mayServe bool, err e
 
 	for awaitsAuthentication(m) {
 		before := m.storage.state.Users()
-		if before.LacksPassword(auth.RootUser) && !m.cfg.ClientTLS.ClientCertAuth {
+		if locksRootOut(m.cfg, before) {
 			return false, errRootLacksPassword
 		}
 

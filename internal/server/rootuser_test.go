@@ -60,3 +60,21 @@ func TestInitialRootPasswordLocksNoOperatorOut(t *testing.T) {
 		t.Fatal("the member serves")
 	}
 }
+
+func TestInitialRootPasswordIsRefusedBeforeTakeOver(t *testing.T) {
+	t.Parallel()
+	cfg := configWithRoot(t, &pb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}})
+	open := *cfg
+	open.RootPassword.Initial = ""
+	etcdDirectory(t, &open)
+	before := filesIn(t, walDirectory(cfg))
+
+	m, err := Open(t.Context(), cfg, zap.NewNop())
+	if err == nil {
+		<-m.Done()
+		err = m.Err()
+	}
+	require.ErrorIs(t, err, errRootLacksPassword)
+	require.FileExists(t, databaseOf(cfg))
+	require.Equal(t, before, filesIn(t, walDirectory(cfg)))
+}
