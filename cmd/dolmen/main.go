@@ -88,22 +88,12 @@ func run(p *command.Process) command.Outcome {
 	case p.Name == offline.EtcdutlName:
 		return command.Outcome{Status: offline.RunEtcdutl(p)}
 	case p.Name == daemon.BitnamiHealthCheck:
-		return checkHealth(p)
+		p.Name, p.Args = online.EtcdctlName, daemon.HealthCheckArgs(p.Environ)
+		return command.Outcome{Status: online.RunEtcdctl(p)}
 	case isCommand(p):
 		return runCommand(p)
 	}
 	return daemon.RunMember(p, func() string { return suggestCtlCommand(p) }, online.NewMemberConsole)
-}
-
-// checkHealth checks the health of the member that the environment configures.
-func checkHealth(p *command.Process) command.Outcome {
-	args, err := daemon.HealthCheckArgs(p.Environ)
-	if err != nil {
-		fmt.Fprintln(p.Stderr, "Error:", err)
-		return command.Outcome{Status: command.StatusFailed}
-	}
-	p.Name, p.Args = online.EtcdctlName, args
-	return command.Outcome{Status: online.RunEtcdctl(p)}
 }
 
 // takeProgramName makes "dolmen etcd --name=a" the same as "etcd --name=a", and so for the other

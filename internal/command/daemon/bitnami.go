@@ -18,11 +18,10 @@ const BitnamiHealthCheck = "healthcheck.sh"
 
 // HealthCheckArgs returns the arguments with which etcdctl checks the health of the member that
 // environ configures. Variables of etcdctl have priority.
-func HealthCheckArgs(environ []string) ([]string, error) {
-	cfg, _, err := config.Parse(nil, environ, engines.DescribeAll())
-	if err != nil {
-		return nil, err
-	}
+func HealthCheckArgs(environ []string) []string {
+	// The variables may be valid only with the member's flags, which are unknown here. If the member
+	// has refused them too, it does not answer.
+	cfg, _, _ := config.Parse(nil, environ, engines.DescribeAll())
 
 	args := []string{"endpoint", "health"}
 	add := func(flag, variable, value string) {
@@ -34,7 +33,7 @@ func HealthCheckArgs(environ []string) ([]string, error) {
 		add("--user", "ETCDCTL_USER", "root:"+password)
 	}
 	if len(cfg.AdvertiseClientURLs) == 0 {
-		return args, nil
+		return args
 	}
 
 	endpoint, tls := cfg.AdvertiseClientURLs[0], cfg.ClientTLS
@@ -48,7 +47,7 @@ func HealthCheckArgs(environ []string) ([]string, error) {
 			add("--insecure-skip-tls-verify", "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true")
 		}
 	}
-	return args, nil
+	return args
 }
 
 // warnOfBitnamiData warns if a member with the data directory dir runs beside the volume of
