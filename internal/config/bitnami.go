@@ -49,6 +49,10 @@ func (t *optionTable) readBitnami(env *environment, environ []string) (RootPassw
 			errs = append(errs, fmt.Errorf("this image does not implement Bitnami's %s; %s", name, advice))
 		}
 	}
+	if hosts := trimQuotes(env.values["ETCD_INITIAL_CLUSTER"]); hosts != "" && !strings.Contains(hosts, "=") {
+		errs = append(errs, errors.New("this image does not implement Bitnami's list of hosts in ETCD_INITIAL_CLUSTER; "+
+			"write each member with its peer URL, as in a=http://a:2380,b=http://b:2380"))
+	}
 	return RootPassword{Initial: password}, errors.Join(errs...)
 }
 

@@ -104,6 +104,7 @@ func TestBitnamiRefusals(t *testing.T) {
 		{"ETCD_CLIENT_CERT_AUTH_FILE=a", "set ETCD_CLIENT_CERT_AUTH to"},
 		{"ETCD_START_FROM_SNAPSHOT=YES", "snapshot restore"},
 		{"ETCD_DISASTER_RECOVERY=1", "DOLMEN_BACKUP_TO"},
+		{"ETCD_INITIAL_CLUSTER=a,b,c", "a=http://a:2380"},
 		{"ETCD_ON_K8S=true", "Dolmen's chart"},
 		{"ETCD_DATA_DIR=" + filepath.Dir(mountFile(t, "member", "")), "set DOLMEN_DATA_DIR="},
 		{"DOLMEN_IMAGE_DEFAULTS=other", "must be one of"},
