@@ -109,7 +109,7 @@ func (d *Directory) inspectEtcd(ctx context.Context) (*EtcdDirectory, error) {
 	space, spaceErr := d.Space()
 	if _, free, err := d.Files.Space(d.memberDir); err == nil && spaceErr == nil {
 		// A compaction during the import can hold the data twice.
-		found.FreeBytes, found.NeededBytes = free, 2*database.Size+roomToServe(space)
+		found.FreeBytes, found.NeededBytes = free, 2*database.Size+RoomToServe(space)
 	}
 	if hasLeftovers := d.has(importDir) || d.has(convertedFile); !hasLeftovers { // a start frees their space
 		found.addProblem(d.checkRoomToServe())
@@ -139,15 +139,15 @@ func readLogOwner(dir string, opts wal.Options) (owner wal.Metadata, err error) 
 	return owner, err
 }
 
-// roomToServe returns the free space with which a member accepts writes after a takeover. Its log
+// RoomToServe returns the free space with which a member accepts writes after a takeover. Its log
 // may at once begin a segment and prepare the next one, which must leave the reserve free.
-func roomToServe(space files.Space) int64 {
+func RoomToServe(space files.Space) int64 {
 	return space.Reserve + reservedSegments*space.FlushBytes
 }
 
-// checkRoomToServe returns files.ErrNoRoom if less than roomToServe is free.
+// checkRoomToServe returns files.ErrNoRoom if less than RoomToServe is free.
 func (o Options) checkRoomToServe() error {
-	if space, err := o.Space(); err == nil && space.Free < roomToServe(space) {
+	if space, err := o.Space(); err == nil && space.Free < RoomToServe(space) {
 		return o.noRoomError(space)
 	}
 	return nil
@@ -156,5 +156,5 @@ func (o Options) checkRoomToServe() error {
 func (o Options) noRoomError(space files.Space) error {
 	return fmt.Errorf("%w: the member in %s needs room for a copy of etcd's database, and %s more to accept writes; "+
 		"enlarge the volume, or compact and defragment etcd first", files.ErrNoRoom, o.DataDir,
-		humanize.Bytes(uint64(roomToServe(space))))
+		humanize.Bytes(uint64(RoomToServe(space))))
 }

@@ -332,7 +332,7 @@ func (d *Directory) copyInto(
 
 	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{Members: members, Progress: func(bytes int64) {
 		// Give up before the disk is full, because Pebble would then wait for ever. The limit is
-		// below roomToServe, since compactions take space for a moment.
+		// below RoomToServe, since compactions take space for a moment.
 		if space, err := d.Space(); err == nil && space.IsLow() && d.DeferTakeOver {
 			cancel(d.noRoomError(space))
 		}

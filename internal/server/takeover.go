@@ -49,7 +49,9 @@ func CheckTakeOver(ctx context.Context, cfg *config.Config) (*TakeOverCheck, err
 	defer client.CloseIdleConnections()
 	self := start.Identity{Member: dir.MemberID, Cluster: dir.ClusterID}
 	check.Peers = start.AskVersions(ctx, client, self, dir.Members)
-	if err := start.CheckPeerVersions(check.Peers); err != nil {
+
+	// A forced start drops the other members, so their versions do not matter.
+	if err := start.CheckPeerVersions(check.Peers); err != nil && !cfg.ForceNewCluster {
 		check.Problems = append(check.Problems, err)
 	}
 	return check, nil

@@ -42,7 +42,7 @@ func mayHaveRoomAfterStop(o datadir.Options) bool {
 
 	o.Files = freed
 	space, err := o.Space()
-	return err == nil && !space.IsFull()
+	return err == nil && space.Free >= datadir.RoomToServe(space)
 }
 
 // freedDisk is a file system that reports more free space than it has.

@@ -164,6 +164,8 @@ func TestPreallocatedSegmentCountsAsRoom(t *testing.T) {
 	servertest.WriteFile(t, o.WALDir, "0.wal", make([]byte, 2<<20))
 	require.False(t, mayHaveRoomAfterStop(o))
 	servertest.WriteFile(t, o.WALDir, "0.tmp", make([]byte, 2<<20))
+	require.False(t, mayHaveRoomAfterStop(o), "less than a start demands")
+	servertest.WriteFile(t, o.WALDir, "1.tmp", make([]byte, 6<<20))
 	require.True(t, mayHaveRoomAfterStop(o))
 }
 

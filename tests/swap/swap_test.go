@@ -107,6 +107,18 @@ func hashFiles(t *testing.T, dir string) map[string][sha256.Size]byte {
 
 var bothWays = []string{"upgrade all members to etcd 3.6", "stop all members"}
 
+func TestForcedStartIgnoresMembersOf35(t *testing.T) {
+	c := startEtcd(t, 3, with(t, harness.Etcd35Path))
+	c.Members[0].Stop()
+	c.Members[1].Kill()
+
+	c.Members[0].Kind = harness.Dolmen
+	c.Members[0].SetArgs("--force-new-cluster")
+	c.StartNoWait(0)
+	c.AwaitReady(0)
+	requireServes(t, c.Members[0])
+}
+
 func TestOneMemberOf35IsRefused(t *testing.T) {
 	files := harness.NewTLSFiles(t)
 	cert, key := files.Authority.Issue("peer", []string{"127.0.0.1"}).WriteFiles(files.Dir, "peer")
