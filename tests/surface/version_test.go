@@ -170,7 +170,8 @@ func (v *version) listVariables() {
 		env := []string{prefix + "UNKNOWN=?"}
 		for name := range v.surface {
 			flag, found := strings.CutPrefix(name, "a member: flag --")
-			if found && flag != "config-file" && flag != "log-outputs" { // the log has to stay here
+			isReadFirst := flag == "config-file" || flag == "image-defaults" // a wrong value would hide the others
+			if found && !isReadFirst && flag != "log-outputs" {              // the log has to stay here
 				env = append(env, prefix+strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))+"=?")
 			}
 		}
