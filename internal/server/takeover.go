@@ -49,9 +49,7 @@ func CheckTakeOver(ctx context.Context, cfg *config.Config) (*TakeOverCheck, err
 	defer client.CloseIdleConnections()
 	self := start.Identity{Member: dir.MemberID, Cluster: dir.ClusterID}
 	check.Peers = start.AskVersions(ctx, client, self, dir.Members)
-
-	// A forced start drops the other members, so their versions do not matter.
-	if err := start.CheckPeerVersions(check.Peers); err != nil && !cfg.ForceNewCluster {
+	if err := start.CheckPeerVersions(check.Peers); err != nil {
 		check.Problems = append(check.Problems, err)
 	}
 	return check, nil

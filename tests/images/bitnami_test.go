@@ -122,7 +122,8 @@ func (all images) testCluster(t *testing.T) {
 	for i := 1; i <= 3; i++ {
 		s := shared.with(strings.Fields(fmt.Sprintf(`ETCD_NAME=etcd%[1]d
 			ETCD_LISTEN_PEER_URLS=http://127.0.0.1%[1]d:2380 ETCD_INITIAL_ADVERTISE_PEER_URLS=http://etcd%[1]d:2380
-			ETCD_LISTEN_CLIENT_URLS=http://127.0.0.1%[1]d:2379 ETCD_ADVERTISE_CLIENT_URLS=http://etcd%[1]d:2379`, i))...)
+			ETCD_LISTEN_CLIENT_URLS=http://127.0.0.1%[1]d:2379
+			ETCD_ADVERTISE_CLIENT_URLS=http://etcd%[1]d:2379`, i))...)
 		s.volumes["/bitnami/etcd"] = all.bitnami.newVolume(t, "/bitnami/etcd")
 		s.start()
 

@@ -129,7 +129,8 @@ func (c *cluster) addNode() *node {
 			install -d -m 700 %[1]s$dir
 			mount --bind %[1]s$dir $dir
 		done
-		ln -s %[2]s/{kubeadm,kubectl} %[3]s/usr/local/bin/dolmen /usr/local/bin`, n.disk, programs, imageRoot(dolmenImage)))
+		ln -s %[2]s/{kubeadm,kubectl} %[3]s/usr/local/bin/dolmen /usr/local/bin`,
+		n.disk, programs, imageRoot(dolmenImage)))
 	return n
 }
 

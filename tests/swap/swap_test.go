@@ -107,16 +107,16 @@ func hashFiles(t *testing.T, dir string) map[string][sha256.Size]byte {
 
 var bothWays = []string{"upgrade all members to etcd 3.6", "stop all members"}
 
-func TestForcedStartIgnoresMembersOf35(t *testing.T) {
+func TestForcedStartBeside35IsRefused(t *testing.T) {
 	c := startEtcd(t, 3, with(t, harness.Etcd35Path))
-	c.Members[0].Stop()
-	c.Members[1].Kill()
+	m := c.Members[0]
+	m.Stop()
+	before := hashFiles(t, m.DataDir)
 
-	c.Members[0].Kind = harness.Dolmen
-	c.Members[0].SetArgs("--force-new-cluster")
-	c.StartNoWait(0)
-	c.AwaitReady(0)
-	requireServes(t, c.Members[0])
+	m.SetArgs("--force-new-cluster")
+	startAs(c, harness.Dolmen, 0)
+	requireEnds(t, m, bothWays...)
+	require.Equal(t, before, hashFiles(t, m.DataDir))
 }
 
 func TestOneMemberOf35IsRefused(t *testing.T) {
