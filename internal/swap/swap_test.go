@@ -80,7 +80,7 @@ func TestPlan(t *testing.T) {
 		pattern string
 	}{
 		{flags(), OK, "stop etcd and start dolmen"},
-		{flags("--nmae=a"), Failed, "flags +failed .*nmae"},
+		{flags("--nickname=a"), Failed, "flags +failed .*nickname"},
 		{flags("--auth-token=jwt,sign-method=RS256,priv-key=" + conf + "/password"), Failed, "flags +failed"},
 		{flags("--wal-dir=" + t.TempDir()), Failed, "v2-data +unchecked"},
 		{flags("--peer-cert-file=missing", "--peer-key-file=missing"), Failed, "members +unchecked"},
