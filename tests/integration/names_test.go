@@ -30,7 +30,9 @@ func knownFlags(t *testing.T) map[string]bool {
 	known := map[string]bool{
 		"help": true,
 		// Flags of systemctl and Helm.
-		"now": true, "no-block": true, "no-hooks": true, "atomic": true, "rollback-on-failure": true,
+		"now": true, "no-block": true, "no-hooks": true, "atomic": true, "rollback-on-failure": true, "wait": true,
+		// Flags of kubeadm, RKE2 and the etcdutl of etcd.
+		"etcd-upgrade": true, "cluster-reset-restore-path": true, "target-version": true, "force": true,
 	}
 	texts := config.Help(engines.DescribeAll())
 	for _, command := range []string{
@@ -40,7 +42,7 @@ func knownFlags(t *testing.T) map[string]bool {
 		"help mirror", "help export", "help import",
 		"help history", "help diff", "help undo", "help cluster replace", "help console", "help backup prune",
 		"help backup verify", "help migrate plan", "help migrate run", "help migrate status", "help grpc-proxy start",
-		"help gateway start",
+		"help gateway start", "help migrate back",
 	} {
 		text, status := runTool(t, strings.Fields(command)...)
 		require.Zero(t, status, command)
