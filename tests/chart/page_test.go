@@ -66,7 +66,7 @@ func followPage(r *release) {
 
 	r = newRelease(r.t, r.node, r.way, "without-rbac")
 	r.change("rbac=false", "replicas=1")
-	r.run(next("The record"))
+	r.run(next("If you may not create roles"))
 	r.loseAllVolumes()
 	r.run(uninstall)
 	require.ErrorIs(r.t, r.get("configmaps", "dolmen-founded", nil), errNotFound)
