@@ -52,7 +52,7 @@ const shared = "/mnt/backups/dolmen"
 
 // clientReady has the commands that are no members and go on all the same, and what they print when
 // the page continues. A page stops them by these names.
-var clientReady = map[string]string{"mirror": "", "cluster": "with an empty data directory"}
+var clientReady = map[string]string{"mirror": "", "cluster": "with an empty data directory", "console": "/?key="}
 
 // memberPatience is how long a member may take until it serves.
 const memberPatience = 90 * time.Second
@@ -61,7 +61,7 @@ var (
 	pageStep    = regexp.MustCompile("(?s)<!-- (.*?) ?-->|```sh\n(.*?)```\n(?:```text\n(.*?)```\n)?")
 	anyAddress  = regexp.MustCompile(`(127\.0\.0\.1|localhost):(\d+)`)
 	startMember = regexp.MustCompile(`^(?:bin/)?(dolmen|etcd) --`)
-	clientStart = regexp.MustCompile(`^dolmen (mirror|cluster) `)
+	clientStart = regexp.MustCompile(`^dolmen (mirror |cluster |console$)`)
 	exportLine  = regexp.MustCompile(`^export (\w+=\S+)$`)
 	clientsLog  = regexp.MustCompile(`(?m)^\{"level".*\n`)
 	readyLine   = `"msg":"ready to serve client requests"`
@@ -166,7 +166,11 @@ func (r *reader) start(line string) (name string) {
 	require.NoError(r.t, err)
 	program, args := commands[0][0], commands[0][1:]
 	if _, isClient := clientReady[args[0]]; isClient {
-		r.startProcess(args[0], program, args)
+		var env []string
+		if args[0] == "console" { // its page names neither endpoints nor a port
+			args, env = append(args, "--listen=127.0.0.1:0"), r.exports
+		}
+		r.startProcess(args[0], program, args, env...)
 		return args[0]
 	}
 	name = "default"
@@ -262,7 +266,7 @@ func (r *reader) runIn(shell, line string, fails bool) (printed string) {
 		}
 		return (err != nil) == fails
 	}
-	if strings.Contains(line, "dolmen ctl ") || strings.HasPrefix(line, "dolmen status ") {
+	if strings.Contains(line, "dolmen ctl ") || strings.HasPrefix(line, "dolmen status") {
 		require.Eventually(r.t, run, memberPatience, 100*time.Millisecond, "%s: fails: %t, %s", line, !fails, &refusal)
 	} else {
 		require.True(r.t, run(), "%s: fails: %t, %s", line, !fails, &refusal)
