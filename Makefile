@@ -434,7 +434,7 @@ test-kubernetes: ## compares how the console decodes each kind of Kubernetes wit
 ##@ Measurements, for an idle machine
 
 .PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
-.PHONY: bench-prefixes bench-programs bench-before bench-pages performance-page pgo
+.PHONY: bench-prefixes bench-programs bench-before bench-pages performance-page console-picture pgo
 
 REQUESTS_BENCH = $(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd
 BEFORE_FLAG = $(if $(BEFORE),-before $(OUT)/bench-before)
@@ -510,8 +510,11 @@ bench-pages: bench-programs ## the figures of docs/performance.md and the README
 		$(PART_$(part)) -json docs/performance/$(part).json $(ARGS) || failed="$$failed $(part)";) \
 		$(MAKE) performance-page && [ -z "$$failed" ] || { echo "incomplete: $${failed:-the pages}" >&2; exit 1; }
 
-performance-page: ## the figures of docs/performance.md and the READMEs, from the reports below docs/performance
+performance-page: ## the figures of docs/performance.md and the READMEs, with their chart, from the reports below docs/performance
 	cd bench && $(GO) run ./page
+
+console-picture: ## docs/console/overview.png: three members after five minutes of about 1,000 requests a second; needs Chromium
+	cd tests && $(GO) test -tags browser,picture -count=1 -timeout 15m ./browser -run '^TestPicture$$' -args $(ARGS)
 
 pgo: ## records the profile PGO anew, which is due when the way of frequent requests has changed; about two minutes
 	@$(MAKE) bench PGO=off JSON=$(OUT)/pgo.json ARGS="-subjects dolmen -rounds 1 -time 4s -open 0 -kubernetes-time 10s \
