@@ -19,8 +19,6 @@ type text [2]string
 type figure struct {
 	group, name string // in the report
 	label       text
-	// headline is set if the READMEs show the figure, however good it is.
-	headline bool
 	// ofGenerator is set if the figure describes the load generator, and not the servers.
 	ofGenerator bool
 	// withBackup is set if Dolmen's value is that with a continuous backup.
@@ -40,39 +38,38 @@ func tables() []table {
 	kubernetes := text{"Kubernetes, ", "Kubernetes，"}
 	return []table{
 		{"kubernetes", kubernetes, slices.Concat(updateFigures("500"), updateFigures("1,500"))},
-		{"steady", kubernetes, steadyFigures()},
+		{"steady", text{"Kubernetes, 500 updates/s, ", "Kubernetes，每秒 500 次更新，"}, steadyFigures()},
 		{"burst", text{"Kubernetes, a burst: ", "Kubernetes，突发写入："}, burstFigures()},
 		{"ordinary", text{"Kubernetes, 30 nodes: ", "Kubernetes，30 个节点："}, ordinaryFigures()},
 		{"variants", kubernetes, variantFigures()},
 		{"ladder", kubernetes, ladderFigures()},
-		{"waiting", text{"three members: ", "三个成员："}, waitingFigures()},
+		{"waiting", text{"Three members: ", "三个成员："}, waitingFigures()},
 		{"large", text{"6 GB of objects: ", "6 GB 对象："}, largeFigures()},
-		{"throughput", text{"full load: ", "满负载："}, throughputFigures()},
-		{"cost", text{"full load: ", "满负载："}, costFigures()},
-		{"memory", text{"full load: ", "满负载："}, memoryFigures()},
+		{"throughput", text{"Full load: ", "满负载："}, throughputFigures()},
+		{"cost", text{"Full load: ", "满负载："}, costFigures()},
+		{"memory", text{"Full load: ", "满负载："}, memoryFigures()},
 	}
 }
 
 // quantity is the name of a row, with its label.
 type quantity struct {
-	name     string
-	label    text
-	headline bool
+	name  string
+	label text
 }
 
 var (
-	updateCPU = quantity{"CPU time of all members for an update", text{"CPU time of an update", "每次更新的 CPU 时间"}, true}
-	updateP50 = quantity{"p50 of an update", text{"p50 of an update", "更新延迟的 p50"}, false}
-	updateP99 = quantity{"p99 of an update", text{"p99 of an update", "更新延迟的 p99"}, true}
-	eventP99  = quantity{"p99 of an event's delay", text{"p99 of an event", "事件延迟的 p99"}, false}
-	peak      = quantity{"peak memory of a member", text{"peak memory of a member", "单个成员的内存峰值"}, true}
+	updateCPU = quantity{"CPU time of all members for an update", text{"CPU time of an update", "每次更新的 CPU 时间"}}
+	updateP50 = quantity{"p50 of an update", text{"p50 of an update", "更新延迟的 p50"}}
+	updateP99 = quantity{"p99 of an update", text{"p99 of an update", "更新延迟的 p99"}}
+	eventP99  = quantity{"p99 of an event's delay", text{"p99 of an event", "事件延迟的 p99"}}
+	peak      = quantity{"peak memory of a member", text{"peak memory of a member", "单个成员的内存峰值"}}
 )
 
 // groupFigures returns figures of one group. Their labels begin with a prefix.
 func groupFigures(group string, prefix text, quantities ...quantity) (all []figure) {
 	for _, q := range quantities {
 		all = append(all, figure{
-			group: group, name: q.name, headline: q.headline,
+			group: group, name: q.name,
 			label: text{prefix[english] + q.label[english], prefix[chinese] + q.label[chinese]},
 		})
 	}
@@ -90,7 +87,7 @@ func updateFigures(rate string) []figure {
 
 func variantFigures() []figure {
 	const group = "Kubernetes, 500 updates a second, "
-	return withoutHeadlines(
+	return slices.Concat(
 		groupFigures(group+"no compactions", text{"no compactions: ", "不压缩历史版本："},
 			updateCPU, updateP99, eventP99, peak),
 		groupFigures(group+"lists and progress requests", text{"with reads: ", "同时读取："}, updateP99,
@@ -98,46 +95,37 @@ func variantFigures() []figure {
 			quantity{name: "median of a list", label: text{"p50 of a list", "列表耗时的 p50"}}))
 }
 
-// withoutHeadlines joins figures, which the READMEs show only where Dolmen is no better.
-func withoutHeadlines(figures ...[]figure) []figure {
-	all := slices.Concat(figures...)
-	for i := range all {
-		all[i].headline = false
-	}
-	return all
-}
-
 func steadyFigures() []figure {
-	return withoutHeadlines(groupFigures("Kubernetes, 500 updates a second, steady state",
-		text{"steady state: ", "稳态："}, updateCPU, updateP50, updateP99, eventP99, peak))
+	return groupFigures("Kubernetes, 500 updates a second, steady state",
+		text{"steady state: ", "稳态："}, updateCPU, updateP50, updateP99, eventP99, peak)
 }
 
 func burstFigures() []figure {
 	return groupFigures("Kubernetes, a burst", text{},
-		quantity{"writes", text{"updates", "更新"}, true},
-		quantity{"failed writes", text{"failed updates", "失败的更新"}, false},
-		quantity{"p50 of an event's delay", text{"p50 of an event", "事件延迟的 p50"}, false},
-		quantity{eventP99.name, eventP99.label, true},
-		quantity{"canceled watches of prompt readers", text{"canceled watches, of 6", "被取消的监听（共 6 个）"}, false},
-		quantity{peak.name, peak.label, false},
-		quantity{"p99 of a serializable get", text{"p99 of a serializable get", "串行化读延迟的 p99"}, false},
-		quantity{"p99 of a linearizable get", text{"p99 of a linearizable get", "线性一致性读延迟的 p99"}, false},
-		quantity{"p99 of a lease's renewal", text{"p99 of a lease's renewal", "租约续期延迟的 p99"}, false},
-		quantity{"failed gets, renewals and compactions", text{"other failed requests", "其他失败的请求"}, false})
+		quantity{"writes", text{"updates", "更新"}},
+		quantity{"failed writes", text{"failed updates", "失败的更新"}},
+		quantity{"p50 of an event's delay", text{"p50 of an event", "事件延迟的 p50"}},
+		eventP99,
+		quantity{"canceled watches of prompt readers", text{"canceled watches, of 6", "被取消的监听（共 6 个）"}},
+		peak,
+		quantity{"p99 of a serializable get", text{"p99 of a serializable get", "串行化读延迟的 p99"}},
+		quantity{"p99 of a linearizable get", text{"p99 of a linearizable get", "线性一致性读延迟的 p99"}},
+		quantity{"p99 of a lease's renewal", text{"p99 of a lease's renewal", "租约续期延迟的 p99"}},
+		quantity{"failed gets, renewals and compactions", text{"other failed requests", "其他失败的请求"}})
 }
 
 func ordinaryFigures() []figure {
 	const group = "Kubernetes, an ordinary cluster"
-	cpu := quantity{"CPU time of all members in a second", text{"CPU time in a second", "每秒的 CPU 时间"}, false}
-	memory := quantity{"memory of a member at the end", text{"memory of a member", "单个成员的内存"}, false}
-	getP50 := quantity{"p50 of a linearizable get", text{"p50 of a get", "读延迟的 p50"}, false}
+	cpu := quantity{"CPU time of all members in a second", text{"CPU time in a second", "每秒的 CPU 时间"}}
+	memory := quantity{"memory of a member at the end", text{"memory of a member", "单个成员的内存"}}
+	getP50 := quantity{"p50 of a linearizable get", text{"p50 of a get", "读延迟的 p50"}}
 
 	archived := groupFigures(group, text{"Dolmen with a backup: ", "Dolmen 启用备份："},
 		cpu, memory, updateP50, updateP99)
 	for i := range archived {
 		archived[i].withBackup = true
 	}
-	return withoutHeadlines(groupFigures(group, text{}, cpu, memory, updateP50, updateP99, getP50), archived)
+	return slices.Concat(groupFigures(group, text{}, cpu, memory, updateP50, updateP99, getP50), archived)
 }
 
 func waitingFigures() []figure {
@@ -161,7 +149,7 @@ func ladderFigures() (all []figure) {
 		})
 	}
 	return append(all,
-		figure{group: group, name: "highest rate", label: text{"highest sustained rate", "可持续的最高更新速率"}, headline: true},
+		figure{group: group, name: "highest rate", label: text{"highest sustained rate", "可持续的最高更新速率"}},
 		figure{
 			group: group, name: "load generator's share of the CPUs", ofGenerator: true,
 			label: text{"the load generator's share of the CPUs at the last rate"},
@@ -170,31 +158,30 @@ func ladderFigures() (all []figure) {
 
 func largeFigures() []figure {
 	return groupFigures("6 GB that no client reads", text{},
-		quantity{"puts", text{"puts", "写入"}, false},
-		quantity{"peak anonymous memory", text{"peak anonymous memory", "匿名内存峰值"}, true},
-		quantity{"peak disk space", text{"peak disk space", "磁盘占用峰值"}, true},
-		quantity{"start after a kill", text{"start after a kill", "强制终止后的启动耗时"}, true})
+		quantity{"puts", text{"puts", "写入"}},
+		quantity{"peak anonymous memory", text{"peak anonymous memory", "匿名内存峰值"}},
+		quantity{"peak disk space", text{"peak disk space", "磁盘占用峰值"}},
+		quantity{"start after a kill", text{"start after a kill", "强制终止后的启动耗时"}})
 }
 
 var (
-	put   = quantity{"put", text{"puts", "写入"}, true}
-	get   = quantity{"linearizable get", text{"linearizable gets", "线性一致性读"}, true}
-	txn   = quantity{"txn that updates a key", text{"transactions that update a key", "更新单个键的事务"}, false}
-	page  = quantity{"page of 500 of all keys", text{"pages of 500 keys", "分页读取（每页 500 个键）"}, false}
-	put3  = quantity{"put, three members", text{"puts, three members", "写入（三个成员）"}, true}
-	get3  = quantity{"get, three members", text{"linearizable gets, three members", "线性一致性读（三个成员）"}, false}
-	watch = quantity{"put to 1,000 watchers", text{"puts to 1,000 watchers", "写入并通知 1,000 个监听者"}, false}
+	put   = quantity{"put", text{"puts", "写入"}}
+	get   = quantity{"linearizable get", text{"linearizable gets", "线性一致性读"}}
+	txn   = quantity{"txn that updates a key", text{"transactions that update a key", "更新单个键的事务"}}
+	page  = quantity{"page of 500 of all keys", text{"pages of 500 keys", "分页读取（每页 500 个键）"}}
+	put3  = quantity{"put, three members", text{"puts, three members", "写入（三个成员）"}}
+	get3  = quantity{"get, three members", text{"linearizable gets, three members", "线性一致性读（三个成员）"}}
+	watch = quantity{"put to 1,000 watchers", text{"puts to 1,000 watchers", "写入并通知 1,000 个监听者"}}
 )
 
 func throughputFigures() []figure {
 	return groupFigures("requests", text{}, put, get, txn, page, watch, put3, get3,
-		quantity{"put, one at a time", text{"puts, one at a time", "逐个写入"}, false},
-		quantity{"put, syncs of 5ms", text{"puts, if a sync takes 5 ms", "写入（每次同步耗时 5 ms）"}, false})
+		quantity{"put, one at a time", text{"puts, one at a time", "逐个写入"}},
+		quantity{"put, syncs of 5ms", text{"puts, if a sync takes 5 ms", "写入（每次同步耗时 5 ms）"}})
 }
 
 func costFigures() []figure {
-	return withoutHeadlines(
-		groupFigures("server's CPU", text{"CPU time of ", "CPU 时间，"}, put, get, txn, page, put3, get3))
+	return groupFigures("server's CPU", text{"CPU time of ", "CPU 时间，"}, put, get, txn, page, put3, get3)
 }
 
 func memoryFigures() []figure {

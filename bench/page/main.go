@@ -1,5 +1,6 @@
 // Command page writes the figures of the reports below docs/performance into docs/performance.md
-// and both READMEs. The figures must not be edited by hand; a test compares them with the reports.
+// and both READMEs, and draws the READMEs' chart. The figures must not be edited by hand; a test
+// compares them with the reports.
 //
 // A table is inserted between two marks:
 //
@@ -44,7 +45,7 @@ func run(root string) error {
 	return nil
 }
 
-// generatePages returns the contents of the pages, by path.
+// generatePages returns the contents of the pages and charts, by path.
 func generatePages(root string) (map[string]string, error) {
 	all, err := readReports(filepath.Join(root, "docs", "performance"))
 	if err != nil {
@@ -52,6 +53,9 @@ func generatePages(root string) (map[string]string, error) {
 	}
 
 	files := map[string]string{}
+	for lang, name := range chartFiles {
+		files[filepath.Join(root, name)] = all.drawChart(language(lang))
+	}
 	for name, lang := range pages {
 		path := filepath.Join(root, name)
 		text, err := os.ReadFile(path)

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"encoding/xml"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -42,8 +43,8 @@ func TestTranslations(t *testing.T) {
 
 func sampleReport() *measure.Report {
 	r := measure.NewReport("requests", time.Now(), 1, measure.Reference, ours)
-	r.Etcd = "3.7.0"
-	for name, value := range map[string]float64{put.name: 12_345, txn.name: 900, page.name: 2000} {
+	r.Etcd, r.Machine.Cores = "3.7.0", 4
+	for name, value := range map[string]float64{put3.name: 4000, txn.name: 900, page.name: 2000} {
 		r.Add("requests", measure.Reference, measure.Figure{Name: name, Unit: "/s", HigherIsBetter: true, Value: 1000})
 		r.Add("requests", ours, measure.Figure{Name: name, Value: value})
 	}
@@ -60,10 +61,12 @@ func sampleReport() *measure.Report {
 func TestInsertFigures(t *testing.T) {
 	t.Parallel()
 	for name, want := range map[string]string{
-		// It has the headline, and the row in which etcd is better.
-		"summary": "| | etcd 3.7.0 | Dolmen | ratio |\n" + alignments +
-			"| full load: puts | 1,000/s | 12,300/s | 12 |\n" +
-			"| full load: transactions that update a key | 1,000/s | 900/s | 0.90 |\n",
+		// It lists only the row in which etcd is better.
+		"summary": "etcd 3.7.0 and Dolmen did the same work on one machine with 4 cores, " +
+			"which also ran the load generator.\n\n" +
+			"![Bars that compare Dolmen with etcd](docs/performance/chart.svg)\n\n" +
+			"Dolmen is worse, or about the same, in these measurements:\n\n" +
+			"* Full load, transactions that update a key: 900/s (etcd: 1,000/s)\n",
 		"ladder": "| one round | etcd | Dolmen | ratio |\n" + alignments +
 			"| p99 at 8,000 updates/s | - | 9.00 ms | - |\n",
 		"ordinary": "| one round | etcd | Dolmen | ratio |\n" + alignments +
@@ -89,6 +92,39 @@ func TestInsertFigures(t *testing.T) {
 	}
 }
 
+func TestChart(t *testing.T) {
+	t.Parallel()
+	type bar struct {
+		Subject string `xml:"class,attr"`
+		Length  int    `xml:"width,attr"`
+	}
+	var chart struct {
+		Panels []struct {
+			Texts []string `xml:"text"`
+			Bars  []bar    `xml:"rect"`
+		} `xml:"g"`
+	}
+	require.NoError(t, xml.Unmarshal([]byte(reports{sampleReport()}.drawChart(english)), &chart))
+
+	require.Len(t, chart.Panels, 1, "the report has one headline")
+	require.Equal(t,
+		[]string{"Full load, puts, three members", "more is better", "etcd", "1,000/s", "Dolmen", "4,000/s"},
+		chart.Panels[0].Texts)
+	require.Equal(t, []bar{{"etcd", longestBar / 4}, {"dolmen", longestBar}}, chart.Panels[0].Bars)
+}
+
+// A headline with a wrong name would be missing from the chart.
+func TestHeadlinesAreFigures(t *testing.T) {
+	t.Parallel()
+	var rows [][2]string
+	for _, table := range tables() {
+		for _, f := range table.figures {
+			rows = append(rows, [2]string{f.group, f.name})
+		}
+	}
+	require.Subset(t, rows, headlines)
+}
+
 func TestRun(t *testing.T) {
 	t.Parallel()
 	root := t.TempDir()
@@ -104,7 +140,8 @@ func TestRun(t *testing.T) {
 	require.NoError(t, run(root))
 	readme, err := os.ReadFile(filepath.Join(root, "README.zh-CN.md"))
 	require.NoError(t, err)
-	require.Contains(t, string(readme), "| 满负载：写入 | 1,000/s | 12,300/s | 12 |\n")
+	require.Contains(t, string(readme), "* 满负载，更新单个键的事务：900/s（etcd：1,000/s）\n")
+	require.FileExists(t, filepath.Join(root, chartFiles[chinese]))
 
 	r.Etcd = "3.7.1"
 	require.NoError(t, r.WriteFile(filepath.Join(dir, "b.json")))

@@ -20,10 +20,6 @@ func (f figure) subject() string {
 	return ours
 }
 
-// noBetter is the ratio below which the READMEs show a figure, even if it is no headline. Smaller
-// differences are noise.
-const noBetter = 1.1
-
 // reports are the parts of one run.
 type reports []*measure.Report
 
@@ -72,7 +68,7 @@ func (all reports) renderTable(t table) string {
 	var rounds int
 	for _, f := range t.figures {
 		if row, r := all.findRow(f); row != nil {
-			rows += formatRow(f.label[english], f, row)
+			rows += formatRow(f, row)
 			rounds = r.Rounds
 		}
 	}
@@ -85,27 +81,9 @@ func (all reports) renderTable(t table) string {
 	return fmt.Sprintf("| medians of %d rounds | etcd | Dolmen | ratio |\n", rounds) + alignments + rows
 }
 
-// renderSummary returns the table of a README. It has the headlines, and all figures in which
-// Dolmen is no better than etcd.
-func (all reports) renderSummary(lang language) string {
-	summary := fmt.Sprintf("| | etcd %s | Dolmen | %s |\n", all[0].Etcd, text{"ratio", "倍数"}[lang]) + alignments
-	for _, t := range tables() {
-		for _, f := range t.figures {
-			row, _ := all.findRow(f)
-			if row == nil || f.ofGenerator {
-				continue
-			}
-			if ratio, ok := row.Ratio(f.subject()); f.headline || ok && ratio < noBetter {
-				summary += formatRow(t.subject[lang]+f.label[lang], f, row)
-			}
-		}
-	}
-	return summary
-}
-
 // formatRow returns a line of a table.
-func formatRow(label string, f figure, row *measure.Row) string {
-	cells := []string{label, formatMedian(row, measure.Reference), formatMedian(row, f.subject()), "-"}
+func formatRow(f figure, row *measure.Row) string {
+	cells := []string{f.label[english], formatMedian(row, measure.Reference), formatMedian(row, f.subject()), "-"}
 	if ratio, ok := row.Ratio(f.subject()); ok && !f.ofGenerator {
 		cells[3] = formatDigits(ratio, 2)
 	}

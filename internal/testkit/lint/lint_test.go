@@ -192,7 +192,10 @@ func TestChineseReadme(t *testing.T) {
 		}
 		text = strings.ReplaceAll(text, "\n", " ")
 		for _, link := range linkTo.FindAllStringSubmatch(text, -1) {
-			links = append(links, link[1])
+			// The chart and the README's own headings are translated.
+			if !strings.HasPrefix(link[1], "#") {
+				links = append(links, strings.Replace(link[1], ".zh-CN.svg", ".svg", 1))
+			}
 		}
 		spans, numbers = codeSpan.FindAllString(text, -1), number.FindAllString(text, -1)
 		for _, unordered := range [][]string{spans, numbers, links} { // a translation may have another order
