@@ -51,6 +51,16 @@ func (r *reader) addMachines(words []string) {
 	}
 }
 
+// addSettings appends variables to the dolmen.env of the machines on which commands are typed.
+func (r *reader) addSettings(variables []string) {
+	r.t.Helper()
+	added := r.machineAddresses(r.address(strings.Join(variables, "\n") + "\n"))
+	for _, machine := range r.machines {
+		path := r.onMachine(machine, machineConfig+"/dolmen.env")
+		require.NoError(r.t, os.WriteFile(path, []byte(readText(r.t, path)+r.onMachine(machine, added)), 0o600))
+	}
+}
+
 // machineAddresses puts free ports of this machine in the place of the addresses 10.0.0.n. An
 // address without a port is that for members.
 func (r *reader) machineAddresses(text string) string {
@@ -60,14 +70,16 @@ func (r *reader) machineAddresses(text string) string {
 	})
 }
 
-// removeMachines ends all members and removes their data. The page goes on without machines.
+// removeMachines ends all members and removes their data. The page goes on without machines, and
+// without the variables that it has exported.
 func (r *reader) removeMachines() {
 	r.t.Helper()
 	for name := range r.members {
 		r.end(name, syscall.SIGKILL)
 		require.NoError(r.t, os.RemoveAll(filepath.Join(r.dir, name+".etcd")))
+		require.NoError(r.t, os.RemoveAll(r.onMachine(name, machineState)))
 	}
-	r.machines = []string{""}
+	r.machines, r.exports = []string{""}, nil
 }
 
 // startOnMachines starts a member with a command line on each machine. Of the machine's settings,
@@ -137,7 +149,7 @@ func (r *reader) changeShell(machine, line string) bool {
 func (r *reader) systemctl(verb string) (started []string) {
 	r.t.Helper()
 	switch verb {
-	case "start dolmen":
+	case "start dolmen", "enable --now dolmen":
 		for _, machine := range r.machines {
 			env := append(r.readSettings(machine), "DOLMEN_DATA_DIR="+r.onMachine(machine, machineState+"/data"))
 			r.startProcess(machine, "dolmen", []string{"--log-format=json"}, env...)

@@ -33,6 +33,9 @@ import (
 //	                                    runs twice: with the flags of etcd, and with --join and --expect
 //	<!-- only with --join -->, <!-- only without --join -->
 //	                                    the next block or comment is left out in the other run
+//	<!-- only with --join, until the machines are gone -->
+//	                                    so is everything up to and including that comment
+//	<!-- settings of the machines -->   the ini block that follows is added to the dolmen.env of those that "on" has named
 //	<!-- on a b -->                     the commands that follow are typed on these machines
 //	<!-- machines are gone -->          with all members; the commands that follow are typed on one machine again
 //	<!-- until it prints this -->       the next block shows a state that takes a moment
@@ -45,6 +48,7 @@ import (
 const (
 	docs       = "../../docs/"
 	notRunNote = "not run"
+	goneNote   = "machines are gone"
 )
 
 // shared is a directory that the machines of the pages share. A reader has one below its own.
@@ -59,9 +63,10 @@ const memberPatience = 90 * time.Second
 
 var (
 	pageStep    = regexp.MustCompile("(?s)<!-- (.*?) ?-->|```sh\n(.*?)```\n(?:```text\n(.*?)```\n)?")
+	pageINI     = regexp.MustCompile("<!-- settings of the machines -->\n```ini\n([^`]*)```")
 	anyAddress  = regexp.MustCompile(`(127\.0\.0\.1|localhost):(\d+)`)
 	startMember = regexp.MustCompile(`^(?:bin/)?(dolmen|etcd) --`)
-	clientStart = regexp.MustCompile(`^dolmen (mirror |cluster |console$)`)
+	clientStart = regexp.MustCompile(`^dolmen (mirror |cluster replace |console$)`)
 	exportLine  = regexp.MustCompile(`^export (\w+=\S+)$`)
 	clientsLog  = regexp.MustCompile(`(?m)^\{"level".*\n`)
 	readyLine   = `"msg":"ready to serve client requests"`
@@ -167,8 +172,11 @@ func (r *reader) start(line string) (name string) {
 	program, args := commands[0][0], commands[0][1:]
 	if _, isClient := clientReady[args[0]]; isClient {
 		var env []string
-		if args[0] == "console" { // its page names neither endpoints nor a port
+		switch {
+		case args[0] == "console": // its page names neither endpoints nor a port
 			args, env = append(args, "--listen=127.0.0.1:0"), r.exports
+		case r.machines[0] != "":
+			env = r.clientVariables(line)
 		}
 		r.startProcess(args[0], program, args, env...)
 		return args[0]
@@ -251,10 +259,7 @@ func (r *reader) runIn(shell, line string, fails bool) (printed string) {
 		if !fails { // an answer that is late on a busy machine is waited for, since not every command can be repeated
 			cmd.Env = append(cmd.Env, "ETCDCTL_COMMAND_TIMEOUT="+answerPatience.String())
 		}
-		if !strings.Contains(line, "--endpoints") {
-			cmd.Env = append(cmd.Env, "ETCDCTL_ENDPOINTS="+r.address("127.0.0.1:2379"))
-			cmd.Env = append(cmd.Env, r.exports...)
-		}
+		cmd.Env = append(cmd.Env, r.clientVariables(line)...)
 		var out, errs bytes.Buffer
 		cmd.Stdout, cmd.Stderr = &out, &errs
 		err := cmd.Run()
@@ -272,6 +277,15 @@ func (r *reader) runIn(shell, line string, fails bool) (printed string) {
 		require.True(r.t, run(), "%s: fails: %t, %s", line, !fails, &refusal)
 	}
 	return printed
+}
+
+// clientVariables returns the default endpoint and the page's exports, unless the command names its
+// endpoints itself.
+func (r *reader) clientVariables(line string) []string {
+	if strings.Contains(line, "--endpoints") {
+		return nil
+	}
+	return append([]string{"ETCDCTL_ENDPOINTS=" + r.address("127.0.0.1:2379")}, r.exports...)
 }
 
 // runCurl does without the program.
@@ -310,7 +324,7 @@ func (r *reader) run(block string) (printed string) {
 	var started []string
 	for i, line := range lines {
 		if export := exportLine.FindStringSubmatch(line); export != nil {
-			r.exports = append(r.exports, export[1])
+			r.exports = append(r.exports, r.onMachine(r.machines[0], export[1]))
 			continue
 		}
 		if r.machines[0] != "" {
@@ -381,7 +395,9 @@ func (r *reader) followNote(note string) {
 		cmd := r.members[words[0]]
 		delete(r.members, words[0])
 		require.NoError(r.t, cmd.Wait(), "member %s", words[0])
-	case note == "machines are gone":
+	case words[0] == "settings":
+		r.addSettings(words[1:])
+	case note == goneNote:
 		r.removeMachines()
 	case note == "until it prints this":
 		r.repeats = true
@@ -473,13 +489,17 @@ func followPage(t *testing.T, text string, joins bool) {
 	r.joins = joins
 
 	skipsNext := map[string]bool{notRunNote: true, "only with --join": !joins, "only without --join": joins}
-	blocks, skip := 0, false
-	for _, step := range pageStep.FindAllStringSubmatch(text, -1) {
+	blocks, skip, skipSection := 0, false, false
+	for _, step := range pageStep.FindAllStringSubmatch(pageINI.ReplaceAllString(text, "<!-- settings $1-->"), -1) {
 		note, commands, want := step[1], step[2], step[3]
 		if note == "" {
 			blocks++
 		}
 		switch skips, isCondition := skipsNext[note]; {
+		case skipSection:
+			skipSection = note != goneNote
+		case note == "only with --join, until the "+goneNote:
+			skipSection = !joins
 		case isCondition:
 			skip = skips
 		case skip:
