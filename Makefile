@@ -513,7 +513,7 @@ bench-pages: bench-programs ## the figures of docs/performance.md and the README
 performance-page: ## the figures of docs/performance.md and the READMEs, with their chart, from the reports below docs/performance
 	cd bench && $(GO) run ./page
 
-console-picture: ## docs/console/overview.png: three members after five minutes of about 1,000 requests a second; needs Chromium
+console-picture: ## docs/console/overview.png: three members under about 1,000 requests a second; 5 minutes; needs Chromium
 	cd tests && $(GO) test -tags browser,picture -count=1 -timeout 15m ./browser -run '^TestPicture$$' -args $(ARGS)
 
 pgo: ## records the profile PGO anew, which is due when the way of frequent requests has changed; about two minutes

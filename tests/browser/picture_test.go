@@ -22,7 +22,8 @@ import (
 
 var (
 	pictureFile = flag.String("picture", "../../docs/console/overview.png", "file for the picture of the overview")
-	pictureLoad = flag.Duration("picture-load", 5*time.Minute, "how long clients use the cluster before the picture")
+	// With the start, the default nearly fills charts of five minutes.
+	pictureLoad = flag.Duration("picture-load", 270*time.Second, "how long clients use the cluster before the picture")
 )
 
 // shopService is a program that reads and writes the keys below one prefix.
@@ -52,7 +53,7 @@ func TestPicture(t *testing.T) {
 
 	// The start of Chromium takes much CPU time, so it precedes the load.
 	b := startBrowser(t, startConsole(t, cluster.Members[0].Endpoint()))
-	b.do(chromedp.EmulateViewport(1060, 820))
+	b.do(chromedp.EmulateViewport(1060, 785)) // ends below the prefixes
 	b.chooseScheme("light")
 	b.see("#overview h1", "Healthy")
 
