@@ -69,14 +69,14 @@ func (t *ticket) release(ctx context.Context) error {
 
 	graceCtx, done := s.graceContext(ctx)
 	defer done()
-	lastAttemptFailed := false
+	mayHaveDeleted := false
 	found, err := lockqueue.Retry(graceCtx, func() (bool, error) {
 		found, err := remove(graceCtx)
-		if err == nil && lastAttemptFailed {
+		if err == nil && mayHaveDeleted {
 			// The failed attempt may have deleted the key, so a missing key counts as released.
 			found = true
 		}
-		lastAttemptFailed = err != nil
+		mayHaveDeleted = mayHaveDeleted || err != nil && !lockqueue.IsRefused(err)
 		return found, err
 	})
 

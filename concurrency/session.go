@@ -15,10 +15,11 @@
 // which own no keys. No lock is re-entrant: a second Lock waits for the first one, even on the same
 // session. All types are safe for concurrent use.
 //
-// While no server answers, or the cluster has no leader, calls retry their requests until their
-// context or the session ends, and waiters keep their place in the queue. A call that fails removes
-// its key from the queue. It returns at most two seconds after its context has ended. If the key
-// may still exist by then, the session continues to remove it in the background.
+// While no server answers, the cluster has no leader, or Dolmen limits the rate of requests, calls
+// retry their requests until their context or the session ends, and waiters keep their place in the
+// queue. A call that fails removes its key from the queue. It returns at most two seconds after its
+// context has ended. If the key may still exist by then, the session continues to remove it in the
+// background.
 //
 // A server refuses watches with an old token, for example after users or roles have changed. Etcd's
 // client (3.7.3) may then stop serving some of its watches. Waiters and observers notice that, and
@@ -138,7 +139,9 @@ func NewSession(ctx context.Context, client *clientv3.Client, ttl time.Duration)
 		seconds++
 	}
 
-	lease, err := client.Grant(ctx, seconds)
+	lease, err := lockqueue.RetryAtRate(ctx, func() (*clientv3.LeaseGrantResponse, error) {
+		return client.Grant(ctx, seconds)
+	})
 	if err != nil {
 		return nil, fmt.Errorf("open session: grant lease: %w", err)
 	}
@@ -191,7 +194,9 @@ func (s *Session) Close(ctx context.Context) error {
 	}
 
 	s.inner.Orphan() // stops the keep-alive
-	_, err := s.client.Revoke(ctx, s.Lease())
+	_, err := lockqueue.RetryAtRate(ctx, func() (*clientv3.LeaseRevokeResponse, error) {
+		return s.client.Revoke(ctx, s.Lease())
+	})
 	if err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		return fmt.Errorf("close session: revoke lease %x: %w", int64(s.Lease()), err)
 	}

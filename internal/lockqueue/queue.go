@@ -15,6 +15,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/refusal"
 )
 
 // ErrGone says that the key of a waiter or holder is no longer in its queue.
@@ -117,9 +119,21 @@ const raftDropped = "raft proposal dropped"
 // Retry calls f until it succeeds, fails with an error that is not temporary, or ctx ends. It
 // returns the last result of f. A call of f may have taken effect even if it failed.
 func Retry[T any](ctx context.Context, f func() (T, error)) (T, error) {
+	return retryWhile(ctx, IsTemporary, f)
+}
+
+// RetryAtRate is like Retry, but retries only while a limit on the rate refuses the request. Such a
+// request has had no effect, so any write may be repeated.
+func RetryAtRate[T any](ctx context.Context, f func() (T, error)) (T, error) {
+	return retryWhile(ctx, exceedsRate, f)
+}
+
+func exceedsRate(err error) bool { return refusal.ReasonOf(err) == refusal.Rate }
+
+func retryWhile[T any](ctx context.Context, mayPass func(error) bool, f func() (T, error)) (T, error) {
 	for pause := minBackoff; ; pause = min(2*pause, maxBackoff) {
 		result, err := f()
-		if err == nil || !IsTemporary(err) {
+		if err == nil || !mayPass(err) {
 			return result, err
 		}
 		if sleep(ctx, pause) != nil {
@@ -141,14 +155,14 @@ func sleep(ctx context.Context, pause time.Duration) error {
 	}
 }
 
-// IsTemporary reports whether an error is temporary: the server is down or too busy, or the cluster
-// has no leader. The same request may succeed later.
+// IsTemporary reports whether an error is temporary: the server is down or too busy, the cluster
+// has no leader, or the request exceeds a rate. The same request may succeed later.
 func IsTemporary(err error) bool {
 	switch grpcCode(err) {
 	case codes.Unavailable, codes.DeadlineExceeded:
 		return true
 	case codes.ResourceExhausted:
-		return errors.Is(err, rpctypes.ErrTooManyRequests)
+		return errors.Is(err, rpctypes.ErrTooManyRequests) || exceedsRate(err)
 	case codes.Unknown:
 		return rpctypes.ErrorDesc(err) == raftDropped
 	}
@@ -162,7 +176,7 @@ func IsRefused(err error) bool {
 	case codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.Unauthenticated, codes.FailedPrecondition:
 		return true
 	}
-	return false
+	return exceedsRate(err)
 }
 
 // IsFinal reports whether the outcome of a write is final: it was applied or refused, and will not

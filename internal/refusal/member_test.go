@@ -1,6 +1,7 @@
 package refusal_test
 
 import (
+	"net/http"
 	"strings"
 	"testing"
 
@@ -41,5 +42,27 @@ func TestMemberSendsTheReason(t *testing.T) {
 			require.Equal(t, "dolmen", info.GetDomain())
 			require.Equal(t, reason, info.GetReason())
 		})
+	}
+}
+
+// TestRetryAfter: a client of JSON learns when to try again, also if a stream is refused.
+func TestRetryAfter(t *testing.T) {
+	t.Parallel()
+	for path, flag := range map[string]string{
+		"/v3/kv/put":               "--prefix-limits=/a/=1/s",
+		"/v3/maintenance/snapshot": "--max-client-requests=1",
+	} {
+		url := embedtest.Start(t, flag).Endpoints()[0] + path
+		for sent := 0; ; sent++ {
+			require.Less(t, sent, 100, "the member has refused nothing at %s", path)
+			response, err := http.Post(url, "application/json", strings.NewReader(`{"key": "L2EvYg=="}`))
+			require.NoError(t, err)
+			require.NoError(t, response.Body.Close())
+			if response.StatusCode == http.StatusTooManyRequests {
+				require.Equal(t, "1", response.Header.Get("Retry-After"), path)
+				break
+			}
+			require.Empty(t, response.Header.Get("Retry-After"))
+		}
 	}
 }

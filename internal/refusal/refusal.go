@@ -21,6 +21,10 @@ const (
 	PrefixKeys   Reason = "PREFIX_KEYS"
 )
 
+// RetryAfter is the value of the header Retry-After in an HTTP response with the status 429. All
+// rates are counted per second.
+const RetryAfter = "1"
+
 // domain distinguishes Dolmen's reasons from those that a proxy may send.
 const domain = "dolmen"
 

@@ -26,6 +26,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/refusal"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
@@ -235,7 +236,19 @@ func (g *Gateway) serveRequest(w http.ResponseWriter, r *http.Request) {
 		// address that the client claims in a header.
 		r.RemoteAddr = net.JoinHostPort(r.RemoteAddr, "0")
 	}
-	g.mux.ServeHTTP(h.writer, r)
+	g.mux.ServeHTTP(retryAfterWriter{h.writer}, r)
+}
+
+// retryAfterWriter adds the header Retry-After to a response with the status 429. An error handler
+// of the mux cannot do that, because it is not called for a stream that fails.
+type retryAfterWriter struct{ *rpc.DeliveryWriter }
+
+// WriteHeader implements http.ResponseWriter.
+func (w retryAfterWriter) WriteHeader(status int) {
+	if status == http.StatusTooManyRequests {
+		w.Header().Set("Retry-After", refusal.RetryAfter)
+	}
+	w.DeliveryWriter.WriteHeader(status)
 }
 
 const (

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/lockqueue"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
@@ -72,7 +73,7 @@ func unknownMethodError(method string) error {
 
 // Invoke implements grpc.ClientConnInterface. A transaction is not canceled with ctx. It may create
 // the key of a lock or an election, and the caller needs its outcome to know whether it must remove
-// that key.
+// that key. If the rate of its prefix refuses it, it is repeated until ctx ends.
 func (c *localConn) Invoke(ctx context.Context, method string, args, reply any, _ ...grpc.CallOption) error {
 	call, found := c.methods.unary[method]
 	if !found {
@@ -84,10 +85,13 @@ func (c *localConn) Invoke(ctx context.Context, method string, args, reply any, 
 		return err
 	}
 
+	callCtx := ctx
 	if method == pb.KV_Txn_FullMethodName {
-		ctx = context.WithoutCancel(ctx) // the member limits how long a transaction takes
+		callCtx = context.WithoutCancel(ctx) // the member limits how long a transaction takes
 	}
-	res, err := call(ctx, func(req any) error { return decode(request, req) })
+	res, err := lockqueue.RetryAtRate(ctx, func() (any, error) {
+		return call(callCtx, func(req any) error { return decode(request, req) })
+	})
 	if err != nil {
 		return err
 	}

@@ -520,6 +520,7 @@ func TestRefusedConnectionServesNothing(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, resp.Body.Close())
 		require.Equal(t, http.StatusTooManyRequests, resp.StatusCode)
+		require.Equal(t, "1", resp.Header.Get("Retry-After"))
 		require.Equal(t, "too many\n", string(body))
 	})
 }

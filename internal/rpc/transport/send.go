@@ -8,6 +8,8 @@ import (
 	"golang.org/x/net/http2"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/refusal"
 )
 
 // queueData adds bytes to the data that the stream has to send, and queues the stream. Called with
@@ -357,6 +359,9 @@ func (st *stream) respondEarly(early *earlyResponse) {
 	at := o.beginFrame(http2.FrameHeaders, st.id)
 	o.beginHeaderBlock()
 	o.appendStatus(early.http)
+	if early.http == http.StatusTooManyRequests {
+		o.appendLiteral("retry-after", refusal.RetryAfter)
+	}
 
 	if st.web {
 		o.appendLiteral("content-type", "text/plain; charset=utf-8")
