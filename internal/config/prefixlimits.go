@@ -62,18 +62,41 @@ func parsePrefixRule(text string) (rule prefix.Rule, err error) {
 		return rule, nil // rule.Limit stays zero, which means no limit
 	}
 	for one := range strings.SplitSeq(limits, ":") {
+		if addWaiver(&rule.Waived, one) {
+			continue
+		}
 		if err := addPrefixLimit(&rule.Limit, one); err != nil {
 			return rule, fmt.Errorf("limit %q: %w", strings.TrimSpace(one), err)
 		}
 	}
+	if rule.IsContradictory() {
+		return rule, errors.New("it has a limit of a kind that it also calls unlimited; remove one of them")
+	}
 	return rule, nil
+}
+
+// addWaiver adds the kind that a word such as unlimited-bytes waives. It returns false for other
+// texts.
+func addWaiver(waived *prefix.Kinds, text string) bool {
+	words := strings.Fields(strings.NewReplacer("-", " ", "_", " ").Replace(strings.ToLower(text)))
+	switch strings.Join(words, "-") {
+	case prefix.UnlimitedBytes:
+		waived.Bytes = true
+	case prefix.UnlimitedKeys:
+		waived.Keys = true
+	case prefix.UnlimitedRate:
+		waived.Rate = true
+	default:
+		return false
+	}
+	return true
 }
 
 // countWithUnit matches a limit on keys or writes, in upper case. Its groups are the number, a
 // letter for thousands or millions, and the unit if it is that of keys.
 var countWithUnit = regexp.MustCompile(`^([0-9]+(?:\.[0-9]+)?) ?([KM]?) ?(?:(KEYS?)|(?:WRITES?)? ?/ ?S(?:EC(?:OND)?)?)$`)
 
-var errPrefixLimit = errors.New("give a size (1GiB), keys (100000keys) or writes (500/s), with colons between them, or only unlimited")
+var errPrefixLimit = errors.New("give a size (1GiB), keys (100000keys) or writes (500/s), with colons between them, or only unlimited; to lift one kind of limit, add unlimited-bytes, unlimited-keys or unlimited-rate")
 
 // addPrefixLimit parses one limit of a rule, and sets its field in l.
 func addPrefixLimit(l *prefix.Limit, text string) error {

@@ -19,6 +19,11 @@ type Limit struct {
 	Rate  int64 `json:"writes_per_second,omitempty"` // through each member
 }
 
+// Multiple is the factor by which the bytes of a prefix can exceed its limit, besides the writes in
+// flight. The current data can take 1.25 times the limit, the old revisions the limit again, and
+// tombstones as much as the keys that they delete. member/prefixes has the checks.
+const Multiple = 4
+
 // Unlimited is the text of the zero Limit.
 const Unlimited = "unlimited"
 
@@ -62,10 +67,19 @@ type Rule struct {
 	// Pattern is a result of CleanPattern. It ends with a slash, and a * stands for one name.
 	Pattern string `json:"pattern"`
 	Limit   Limit  `json:"limit"`
+
+	// Waived has the kinds of limits that the rule lacks on purpose. It only prevents a Drop.
+	Waived Kinds `json:"unlimited,omitzero"`
 }
 
 // String returns the rule as in the flag.
-func (r Rule) String() string { return r.Pattern + "=" + r.Limit.String() }
+func (r Rule) String() string {
+	parts := r.Waived.words()
+	if r.Limit != (Limit{}) || len(parts) == 0 {
+		parts = slices.Insert(parts, 0, r.Limit.String())
+	}
+	return r.Pattern + "=" + strings.Join(parts, ":")
+}
 
 // HasWildcard reports whether more than one prefix can match the rule.
 func (r Rule) HasWildcard() bool { return strings.Contains(r.Pattern, wildcard) }
@@ -160,13 +174,16 @@ func Join(rules []Rule) string {
 //
 // Longer prefixes below the new one keep their limits. For example, a new rule for /a/ takes
 // precedence over an old rule for /*/b/ (see Match), so /a/b/ would lose its limit. Add therefore
-// also adds a rule for /a/b/, with the limit of /*/b/.
+// also adds a rule for /a/b/, with the limit of /*/b/. A new rule waives what its predecessor did.
 func Add(list []Rule, rule Rule) []Rule {
+	// If the old rules contradict each other, oldRules is nil and matches no key.
+	oldRules, _ := NewRules(list)
+	if old, found := oldRules.ownRule(rule.Pattern); found {
+		rule.Waived = old.Waived.without(rule.Limit.kinds())
+	}
 	result := slices.DeleteFunc(slices.Clone(list), func(r Rule) bool { return r.Pattern == rule.Pattern })
 	result = append(result, rule)
 
-	// If the old rules contradict each other, oldRules is nil and matches no key.
-	oldRules, _ := NewRules(list)
 	for _, other := range list {
 		// below is a pattern below the new prefix that may lose its limit. In the example, rule is
 		// for /a/, other is for /*/b/, and below is /a/b/.
@@ -177,8 +194,8 @@ func Add(list []Rule, rule Rule) []Rule {
 
 		// Add a rule only if the old rules gave below a limit of its own. They may instead have
 		// given it no limit, or counted it towards the limit of a shorter prefix.
-		if limit, found := oldRules.ownLimit(below); found {
-			result = append(result, Rule{Pattern: below, Limit: limit})
+		if old, found := oldRules.ownRule(below); found {
+			result = append(result, Rule{Pattern: below, Limit: old.Limit, Waived: old.Waived})
 		}
 	}
 	return result
@@ -195,16 +212,16 @@ func replaceStart(pattern, start string) (replaced string, ok bool) {
 	return start + parts[depth], true
 }
 
-// ownLimit returns the limit that each prefix of a pattern has for itself. found is false if these
-// prefixes have no rule, or share the limit of a shorter prefix.
-func (r *Rules) ownLimit(pattern string) (limit Limit, found bool) {
+// ownRule returns the rule that gives each prefix of a pattern a limit for itself. found is false
+// if these prefixes have no rule, or share the limit of a shorter prefix.
+func (r *Rules) ownRule(pattern string) (own Rule, found bool) {
 	// Match the pattern as a key. A * in this key is an ordinary name, which wildcards match.
 	key := []byte(Unescape(pattern))
 	rule, length := r.Match(key)
 	if rule == NoRule || length != len(key) {
-		return Limit{}, false
+		return Rule{}, false
 	}
-	return r.list[rule].Limit, true
+	return r.list[rule], true
 }
 
 // Match returns the position in List of the most specific rule for a key, and the length of the

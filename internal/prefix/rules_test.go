@@ -11,7 +11,7 @@ import (
 func rulesOf(t *testing.T, keys int64, patterns ...string) *Rules {
 	var list []Rule
 	for _, pattern := range patterns {
-		list = append(list, Rule{pattern, Limit{Keys: keys}})
+		list = append(list, Rule{Pattern: pattern, Limit: Limit{Keys: keys}})
 	}
 	rules, err := NewRules(list)
 	require.NoError(t, err)
@@ -54,14 +54,14 @@ func TestMatch(t *testing.T) {
 
 func TestRulesAsText(t *testing.T) {
 	t.Parallel()
-	all := Rule{"/b/*/", Limit{Bytes: 3 << 29, Keys: 5, Rate: 7}}
-	rules, err := NewRules([]Rule{all, {"/a/", Limit{}}, all, {"/c/", Limit{Bytes: 1000}}})
+	all := Rule{Pattern: "/b/*/", Limit: Limit{Bytes: 3 << 29, Keys: 5, Rate: 7}}
+	rules, err := NewRules([]Rule{all, {Pattern: "/a/"}, all, {Pattern: "/c/", Limit: Limit{Bytes: 1000}}})
 	require.NoError(t, err)
 	require.Equal(t, "/a/=unlimited,/b/*/=1536MiB:5keys:7/s,/c/=1000B", rules.String())
 	require.True(t, all.HasWildcard())
 	require.Equal(t, "1.5 GiB", FormatSize(all.Limit.Bytes))
 
-	_, err = NewRules([]Rule{all, {"/b/*/", Limit{}}})
+	_, err = NewRules([]Rule{all, {Pattern: "/b/*/"}})
 	require.ErrorContains(t, err, "are for the same prefix")
 }
 
@@ -121,19 +121,21 @@ func FuzzEscape(f *testing.F) {
 func TestAdd(t *testing.T) {
 	t.Parallel()
 	list := []Rule{
-		{"/*/", Limit{Keys: 1}}, {"/*/locks/", Limit{}}, {"/*/logs/*/", Limit{Keys: 2}},
-		{"/b/", Limit{Keys: 3}}, {"/b/own/", Limit{Keys: 4}}, {"/c/locks/", Limit{Keys: 5}},
+		{Pattern: "/*/", Limit: Limit{Keys: 1}}, {Pattern: "/*/locks/"},
+		{Pattern: "/*/logs/*/", Limit: Limit{Keys: 2}},
+		{Pattern: "/b/", Limit: Limit{Keys: 3}}, {Pattern: "/b/own/", Limit: Limit{Keys: 4}},
+		{Pattern: "/c/locks/", Limit: Limit{Keys: 5}},
 	}
 	for pattern, added := range map[string]string{
 		"/a/":       "/a/=9keys,/a/locks/=unlimited,/a/logs/*/=2keys",
 		"/c/":       "/c/=9keys,/c/logs/*/=2keys",
 		"/a/locks/": "/a/locks/=9keys",
 	} {
-		require.Equal(t, Join(list)+","+added, Join(Add(list, Rule{pattern, Limit{Keys: 9}})))
+		require.Equal(t, Join(list)+","+added, Join(Add(list, Rule{Pattern: pattern, Limit: Limit{Keys: 9}})))
 	}
 
 	// The old rule for /b/ has hidden those with wildcards already.
 	require.Equal(t, strings.Replace(Join(list), "/b/=3keys,", "", 1)+",/b/=9keys",
-		Join(Add(list, Rule{"/b/", Limit{Keys: 9}})))
+		Join(Add(list, Rule{Pattern: "/b/", Limit: Limit{Keys: 9}})))
 	require.Equal(t, "/a/=unlimited", Join(Add(nil, Rule{Pattern: "/a/"})))
 }
