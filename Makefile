@@ -269,6 +269,7 @@ test-long: ## other engines, moves from etcd and back, killed and stalled member
 		$(GO) test -tags $$tags -timeout 15m ./internal/server -run $(ROCKSDB_NODE) && \
 		$(GO) test -tags $$tags -timeout 15m ./internal/testkit/metamorphic -run '^TestSeeds$$' -args -seeds 5; }
 	$(GO) test -timeout 5m ./internal/server -run '^TestStalledReaders$$'
+	$(GO) test -timeout 5m ./internal/server -run '^TestGreedyTenant$$' -args -tenant-seed=2 -tenant-rounds=40
 	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -timeout 15m ./interchange ./migrate ./recovery ./robustness ./bigdata
 	@set -e; tags=$$(.ci/rocksdb); for engine in $(filter-out pebble,$(ENGINES)) $$tags; do \
 		echo "a part of the integration and comparing tests, our engine is $$engine; the first on grpc-go"; cd tests; \

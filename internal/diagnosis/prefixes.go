@@ -37,6 +37,12 @@ type PrefixPage struct {
 	Prefixes []PrefixUsage `json:"prefixes"`
 }
 
+// Drops returns the rules of the page that drop a limit of a wider rule.
+func (p *PrefixPage) Drops() []prefix.Drop {
+	rules, _ := prefix.NewRules(p.Rules) // a member sends no rules that contradict each other
+	return rules.Drops()
+}
+
 // PrefixUsage is the usage of one prefix, without the longer prefixes that are listed themselves.
 type PrefixUsage struct {
 	// Prefix is a result of prefix.Escape. It is empty for the keys that are in no other prefix.

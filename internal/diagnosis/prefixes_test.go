@@ -68,7 +68,7 @@ func TestPrefixesNearTheirLimits(t *testing.T) {
 
 func TestProblemsOfPrefixRules(t *testing.T) {
 	t.Parallel()
-	rules := []prefix.Rule{{Pattern: "/*/", Limit: prefix.Limit{Bytes: 512<<20 - 1}}}
+	rules := []prefix.Rule{{Pattern: "/*/", Limit: prefix.Limit{Bytes: 256 << 20}}}
 	require.Empty(t, diagnosePrefixes(rules, nil, nil))
 
 	found := diagnosePrefixes(rules, []PrefixUsage{{Prefix: "/*/", Shared: true, Limit: &rules[0].Limit}}, nil)
@@ -89,9 +89,25 @@ func TestProblemsOfPrefixRules(t *testing.T) {
 	})
 	require.Contains(t, found["prefix-fills"].Advice, "Only administrators")
 
-	rules[0].Limit.Bytes++
+	rules[0].Limit.Bytes += 1 << 20
 	require.Contains(t, diagnosePrefixes(rules, nil, nil)["prefix-limit-high"].Sentence,
-		"the rule is /*/=512MiB, and the quota 1.0 GiB")
+		"the rule is /*/=257MiB, and the quota 1.0 GiB")
+}
+
+func TestDroppedLimit(t *testing.T) {
+	t.Parallel()
+	rules := []prefix.Rule{
+		{Pattern: "/*/", Limit: prefix.Limit{Bytes: 1 << 20}}, {Pattern: "/noisy/", Limit: prefix.Limit{Keys: 10}},
+	}
+	found := diagnosePrefixes(rules, nil, nil)["prefix-limit-dropped"]
+	require.Contains(t, found.Sentence, ": /noisy/=10keys drops 1MiB of /*/")
+	require.Contains(t, found.Advice, `DOLMEN_PREFIX_LIMITS="/*/=1MiB,/noisy/=1MiB:10keys"`)
+	require.Contains(t, found.Advice, "write /noisy/=10keys:unlimited-bytes")
+
+	rules[1].Waived.Bytes = true
+	require.Empty(t, diagnosePrefixes(rules, nil, nil))
+	full := []PrefixUsage{{Prefix: "/noisy/", Keys: 10, Limit: &rules[1].Limit, Full: true}}
+	require.Contains(t, diagnosePrefixes(rules, full, nil)["prefix-full"].Advice, "/noisy/=20keys:unlimited-bytes")
 }
 
 // TestGrowthNearTheQuota: the advice names the prefix, and a rule that refuses its next write.

@@ -15,11 +15,15 @@ import (
 // characters of placeholders and of shells in them.
 
 const (
-	prefixPage   = "limits.md#limits-by-prefix"
+	prefixPage   = "prefixes.md#when-a-prefix-is-full"
+	sizePage     = "prefixes.md#how-large-a-prefix-can-get"
 	showPrefixes = "dolmen top --prefixes --once --endpoints={url}{flags}{user}"
 
 	// maxNamedPrefixes is the number of prefixes that one sentence names.
 	maxNamedPrefixes = 3
+
+	// minCompactedShare is the share of a limit that a compaction must free to be advised.
+	minCompactedShare = 0.1
 )
 
 // prefixProblems returns the definitions of the problems that concern --prefix-limits.
@@ -54,7 +58,7 @@ func prefixProblems() []Problem {
 			c.refineFullest(p, isNear)
 		},
 	}, {
-		Key: "prefix-shared", Severity: Warning, Page: "limits.md#how-many-prefixes", OfCluster: true,
+		Key: "prefix-shared", Severity: Warning, Page: "prefixes.md#how-many-prefixes", OfCluster: true,
 		Sentence: "a rule matches too many or too long prefixes, so some of them share one limit",
 		Advice:   "Delete the keys of unused prefixes and compact, or use a rule with fewer * in --prefix-limits",
 		Command:  showPrefixes,
@@ -63,15 +67,21 @@ func prefixProblems() []Problem {
 			p.Sentence = strings.Replace(p.Sentence, "a rule", "the rule for "+c.selectPrefixes(isShared)[0].Prefix, 1)
 		},
 	}, {
-		Key: "prefix-limit-high", Severity: Warning, Page: prefixPage, OfCluster: true,
-		Sentence: "one prefix can use up the quota, because old revisions can take it to twice its limit",
-		Advice:   "Lower its limit in --prefix-limits to less than half of --quota-backend-bytes, or raise the quota, on all members",
+		Key: "prefix-limit-dropped", Severity: Warning, Page: "prefixes.md#a-narrower-rule", OfCluster: true,
+		Sentence: "a narrower rule in --prefix-limits drops a limit of a wider one",
+		Advice:   "Repeat the limit in the narrower rule. If that is meant, add unlimited-bytes, unlimited-keys or unlimited-rate to it",
+		found:    func(_ *Cluster, m *Member) bool { return len(m.droppedLimits()) > 0 },
+		refine:   func(_ *Cluster, m *Member, p *Problem) { p.listDrops(m.Page.Prefixes) },
+	}, {
+		Key: "prefix-limit-high", Severity: Warning, Page: sizePage, OfCluster: true,
+		Sentence: "one prefix can use up the quota, because old revisions and deletions can take it to four times its limit",
+		Advice:   "Lower its limit in --prefix-limits to a quarter of --quota-backend-bytes or less, or raise the quota, on all members",
 		found:    func(_ *Cluster, m *Member) bool { return m.excessiveRule() != nil },
 		refine: func(_ *Cluster, m *Member, p *Problem) {
 			p.Sentence += fmt.Sprintf(": the rule is %s, and the quota %s", m.excessiveRule(), prefix.FormatSize(m.quota()))
 		},
 	}, {
-		Key: "prefix-unenforced", Severity: Warning, Page: prefixPage,
+		Key: "prefix-unenforced", Severity: Warning, Page: sizePage,
 		Sentence: "{member} runs etcd or an older Dolmen, so --prefix-limits does not apply to its clients",
 		Advice:   "Install the newest version of Dolmen there. Until then, let clients use the other members",
 		found: func(c *Cluster, m *Member) bool {
@@ -160,7 +170,7 @@ func (c *Cluster) adviseOnRoom(p *Problem, selected []PrefixUsage) {
 
 	// Advise a compaction if it helps one of the prefixes, and the cluster has old revisions left.
 	isCompacted := metric("etcd_debugging_mvcc_compact_revision") >= metric("etcd_debugging_mvcc_current_revision")
-	if at := slices.IndexFunc(selected, PrefixUsage.gainsByCompaction); at >= 0 && !isCompacted {
+	if at := slices.IndexFunc(selected, PrefixUsage.GainsByCompaction); at >= 0 && !isCompacted {
 		u := selected[at]
 		p.Advice = fmt.Sprintf("Old revisions take %s of %s. Stop its writer if that runs away. The command saves "+
 			"a snapshot, and removes the old revisions of all keys. %s", prefix.FormatSize(u.OldBytes), u.Prefix, raise)
@@ -179,12 +189,39 @@ func (c *Cluster) adviseOnRoom(p *Problem, selected []PrefixUsage) {
 
 func (u PrefixUsage) refusesUpdates() bool { return u.Limit.Bytes > 0 && u.OldBytes > u.Limit.Bytes }
 
-// gainsByCompaction reports whether a compaction lets updates pass again, or takes the prefix below
-// the share for a warning.
-func (u PrefixUsage) gainsByCompaction() bool {
+// GainsByCompaction reports whether a compaction is worth the history that it destroys. That is so
+// if it lets updates pass again, or frees much of the limit and takes the prefix below the share
+// for a warning. Both "dolmen status" and refusals advise by this rule. The prefix must have a
+// limit.
+func (u PrefixUsage) GainsByCompaction() bool {
 	compacted := u
 	compacted.Bytes -= u.OldBytes
-	return u.refusesUpdates() || compacted.Share() < PrefixWarningShare
+	freesMuch := shareOf(u.OldBytes, u.Limit.Bytes) >= minCompactedShare
+	return u.refusesUpdates() || freesMuch && compacted.Share() < PrefixWarningShare
+}
+
+// droppedLimits returns the drops among the rules of a member, none if these are unknown.
+func (m *Member) droppedLimits() []prefix.Drop {
+	if m.Page == nil || m.Page.Prefixes == nil {
+		return nil
+	}
+	return m.Page.Prefixes.Drops()
+}
+
+// listDrops makes p name each drop among the rules of a page, and the rules that end them.
+func (p *Problem) listDrops(page *PrefixPage) {
+	var lost []string
+	var waiving []prefix.Rule
+	keeping := slices.Clone(page.Rules)
+	for _, d := range page.Drops() {
+		lost = append(lost, fmt.Sprintf("%s drops %s", d.Rule, d.DescribeLost()))
+		waiving = append(waiving, d.Waiving())
+		keeping[slices.Index(keeping, d.Rule)] = d.Keeping()
+	}
+
+	p.Sentence += ": " + strings.Join(lost, "; ")
+	p.Advice = fmt.Sprintf("Only the narrowest rule applies to a key. To keep the limit, %s. If that is meant, write %s",
+		describeRules(keeping), prefix.Join(waiving))
 }
 
 // refineDifferentRules shows the rules of a member if they differ from those of the others.
@@ -241,7 +278,7 @@ func (m *Member) excessiveRule() *prefix.Rule {
 		return nil
 	}
 	for _, rule := range m.Page.Prefixes.Rules {
-		if rule.Limit.Bytes >= m.quota()-m.quota()/2 {
+		if rule.Limit.Bytes > m.quota()/prefix.Multiple {
 			return &rule
 		}
 	}
@@ -304,9 +341,9 @@ func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 	//     the old revisions alone exceed the limit.
 	largerPart := max(u.OldBytes, u.Bytes-u.OldBytes)
 
-	// Half of the quota would cause the problem "prefix-limit-high", so allow at most a quarter.
+	// A larger part of the quota would cause the problem "prefix-limit-high".
 	// The limit is at least 1, because 0 means no limit.
-	ceiling := max(min(largerPart-1, quota/4), 1)
+	ceiling := max(min(largerPart-1, quota/prefix.Multiple), 1)
 
 	// Round down to a power of two, so that the operator gets a round number such as 512MiB.
 	lowered := int64(1) << (bits.Len64(uint64(ceiling)) - 1)

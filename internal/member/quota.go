@@ -103,13 +103,25 @@ func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 	}
 
 	if state.ExceedsQuota(q.State.QuotaBytes(), cost, q.Limit()) {
-		q.raiseAlarm(ctx, q.ownAlarmRaised)
+		if q.deservesAlarm(cost) {
+			q.raiseAlarm(ctx, q.ownAlarmRaised)
+		}
 		return state.ErrNoSpace
 	}
 	if q.Disks.RefusesData() {
 		return state.ErrNoSpace
 	}
 	return nil
+}
+
+// deservesAlarm reports whether a write whose cost exceeds the quota raises the alarm.
+//
+// The cost of a transaction with many small puts is about 30 times its size. With limits by prefix,
+// the store must really be full, or a tenant could stop all others with one refused request.
+func (q *Quota) deservesAlarm(cost int64) bool {
+	settings := q.Live.Load()
+	return settings.PrefixLimits == nil ||
+		state.ExceedsQuota(q.State.QuotaBytes(), min(cost, int64(settings.MaxRequestBytes)), q.Limit())
 }
 
 // reportExceeded reports that a write has exceeded the quota. It never blocks.

@@ -403,6 +403,7 @@ func (m *Member) startParts() {
 	m.life.startBackground("corruption checks", m.checkData)
 	m.life.startBackground("quota", m.requests.quota.Run)
 	m.life.startBackground("prefixes", m.serving.prefixes.Run)
+	m.life.startBackground("unsettled writes", m.settleWrites)
 	m.life.startBackground("samples", m.metrics.SampleRequests(m.storage.databaseSizes))
 	m.life.startBackground("free space", m.disks.Run)
 	m.life.startBackground("reports of free space", m.disks.RunReports)

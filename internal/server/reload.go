@@ -22,7 +22,7 @@ func (m *Member) Reload(cfg *config.Config) error {
 	m.settings.live.Store(&settings)
 
 	// Tell the parts that keep something derived from the settings.
-	m.serving.prefixes.Wake()
+	m.serving.prefixes.LoadRules()
 	m.shared.reload(cfg)
 	m.archiving.reload()
 

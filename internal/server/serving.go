@@ -26,6 +26,9 @@ type serving struct {
 
 	// forwarder forwards the calls of clients while this member cannot serve them.
 	forwarder *member.Forwarder
+
+	// stopping is closed when the member begins to stop.
+	stopping <-chan struct{}
 }
 
 // servingConfig has the arguments of newServing.
@@ -46,6 +49,7 @@ func newServing(c servingConfig) *serving {
 	budget := request.NewBudget(c.settings.memory.Responses)
 	return &serving{
 		responseBudget: budget,
+		stopping:       c.stopping,
 		hub: watch.New(c.storage.state, watch.Options{
 			QueueBytes:       int(c.cfg.WatchQueueBytes),
 			ProgressInterval: c.cfg.WatchProgressNotifyInterval,
@@ -54,7 +58,7 @@ func newServing(c servingConfig) *serving {
 		backups:     snapshots.NewBackup(c.snapshots, c.stopping),
 		clients:     &limit.Clients{},
 		leaseOwners: etcdapi.NewLeaseOwners(c.storage.state, c.settings.requestTimeout),
-		prefixes:    prefixes.NewTracker(c.requests.config.Logger, c.settings.live, c.storage.state),
+		prefixes:    prefixes.NewTracker(c.requests.config),
 		operator: &member.Operator{
 			Config:            c.requests.config,
 			Role:              c.requests.role,

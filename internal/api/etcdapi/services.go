@@ -28,6 +28,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/member/prefixes"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -109,9 +110,12 @@ type Options struct {
 	// LeaseOwners records the owners of leases; nil means that leases are not limited.
 	LeaseOwners *LeaseOwners
 
-	// AdmitPuts is prefixes.Tracker.Admit, whose errors wrap a gRPC status. nil means that prefixes
-	// are not limited.
-	AdmitPuts func(req *pb.InternalRaftRequest, who auth.Identity, users *auth.View) error
+	// Prefixes checks puts against the limits of their prefixes; nil means that these are not
+	// limited.
+	Prefixes *prefixes.Tracker
+
+	// Stopping is closed when the member begins to stop. It may be nil.
+	Stopping <-chan struct{}
 
 	// SnapshotChunk is the number of bytes of a snapshot in one message; 0 means 32 KiB, as in
 	// etcd.

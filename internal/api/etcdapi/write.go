@@ -8,6 +8,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/member/prefixes"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -38,6 +39,9 @@ type write struct {
 	// undoAdmitLease undoes admitLease if the lease is not granted; nil if there is nothing to
 	// undo.
 	undoAdmitLease func()
+
+	// flight is the room that checkPrefixLimits has taken for the write; nil if it needs none.
+	flight *prefixes.Flight
 }
 
 // prepare runs every check that precedes the proposal of a write, in etcd's order. It also puts the
@@ -67,7 +71,7 @@ func (w *write) prepare(ctx context.Context, granted *request.Reservation) error
 	if err := w.reserveResponse(ctx, who, granted); err != nil {
 		return err
 	}
-	return w.checkPrefixLimits(who, users)
+	return w.checkPrefixLimits(ctx, who, users)
 }
 
 // validate refuses a request that is invalid regardless of the data.
@@ -162,6 +166,9 @@ func (w *write) txnForEstimate() *pb.TxnRequest {
 // returns either of them, or an error if the response is too long for gRPC. If a lease was
 // certainly not granted, it also takes the lease out of the client's count (see admitLease).
 func (w *write) setResponse(res request.Result, err error) error {
+	if w.flight != nil {
+		w.endFlight(outcomeOf(res, err))
+	}
 	if w.undoAdmitLease != nil && hasCertainlyFailed(res, err) {
 		w.undoAdmitLease()
 	}
@@ -205,11 +212,10 @@ func (w *write) handle(ctx context.Context) (any, error) {
 		if w.response == nil && w.reserver != nil {
 			w.reserver.reservation.Release()
 		}
+		w.endFlight(prefixes.Unknown) // after a panic
 	}()
 
-	// After a wait for memory all checks run again, because users or free space may have changed.
-	prepare := func(granted *request.Reservation) (any, error) { return nil, w.prepare(ctx, granted) }
-	if _, err := withMemory(ctx, w.Services, &w.req, prepare); err != nil {
+	if err := w.prepareInTurn(ctx); err != nil {
 		return nil, err
 	}
 	res, proposeErr := w.member.Propose(ctx, &w.req)
@@ -293,6 +299,7 @@ func (w *earlyWrite) tryPropose() error {
 	err := w.member.TryPropose(request.Proposal{Request: &w.req, Body: w.body, Receiver: w, Deadline: deadline})
 	if err != nil {
 		w.proposed = false
+		w.endFlight(prefixes.Settled)
 		if w.undoAdmitLease != nil {
 			w.undoAdmitLease()
 		}

@@ -36,7 +36,7 @@ func (f *topFlags) showPrefixes(p *command.Process, m *memberClient) error {
 				if err != nil {
 					return "", err
 				}
-				rows := max(height-prefixOtherLines, 1)
+				rows := max(height-prefixOtherLines-len(page.Drops()), 1)
 				page.Prefixes = page.Prefixes[:min(len(page.Prefixes), rows)]
 				var text bytes.Buffer
 				err = writePrefixes(&text, page, max(width-prefixNumbersWidth, minPrefixName))
@@ -50,9 +50,35 @@ func (f *topFlags) showPrefixes(p *command.Process, m *memberClient) error {
 		return err
 	}
 	if f.format == command.FormatJSON {
-		return json.NewEncoder(p.Stdout).Encode(page)
+		return json.NewEncoder(p.Stdout).Encode(withDrops(page))
 	}
 	return writePrefixes(p.Stdout, page, math.MaxInt)
+}
+
+// prefixReport is the output of "top --prefixes --json".
+type prefixReport struct {
+	*diagnosis.PrefixPage
+	Dropped []droppedLimit `json:"dropped_limits,omitempty"`
+}
+
+// droppedLimit is a prefix.Drop with its rules as in the flag.
+type droppedLimit struct {
+	Rule    string       `json:"rule"`
+	Drops   prefix.Limit `json:"drops"`
+	From    []string     `json:"from"`
+	ToKeep  string       `json:"to_keep"`
+	IfMeant string       `json:"if_meant"`
+}
+
+func withDrops(page *diagnosis.PrefixPage) prefixReport {
+	report := prefixReport{PrefixPage: page}
+	for _, d := range page.Drops() {
+		report.Dropped = append(report.Dropped, droppedLimit{
+			Rule: d.Rule.String(), Drops: d.Lost, From: d.From,
+			ToKeep: d.Keeping().String(), IfMeant: d.Waiving().String(),
+		})
+	}
+	return report
 }
 
 // fetchPrefixes returns the page of the first member that has one. All members have the same keys,
@@ -75,6 +101,9 @@ func writePrefixes(out io.Writer, p *diagnosis.PrefixPage, nameWidth int) error 
 		counting)
 	if len(p.Unmatched) > 0 {
 		fmt.Fprintln(w, "rules without keys:", telemetry.ReplaceUnprintable(strings.Join(p.Unmatched, " ")))
+	}
+	for _, d := range p.Drops() {
+		fmt.Fprintln(w, telemetry.ReplaceUnprintable(d.String()))
 	}
 
 	fmt.Fprintln(w, "\nPREFIX\tSIZE\tOLD\tKEYS\tWRITES/S\tREFUSED\tUSED\tLIMIT")

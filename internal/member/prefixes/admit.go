@@ -3,16 +3,14 @@ package prefixes
 import (
 	"bytes"
 	"cmp"
-	"fmt"
+	"context"
 	"slices"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/prefix"
-	"github.com/dolmen-io/dolmen/internal/refusal"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
-	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
 // recordOverhead is the most that a revision takes besides its key and value: its engine key, and
@@ -22,7 +20,10 @@ const recordOverhead = 64
 // limitedPut is a put into a prefix that has a limit.
 type limitedPut struct {
 	key  []byte
-	size int64
+	size int64 // of key, value and recordOverhead
+
+	// copiesValue is true for a put with ignore_value, whose size omits the value that it stores.
+	copiesValue bool
 
 	// group counts the key. It is nil if the prefix has no data yet. prefixLen is the length of the
 	// prefix in key, and 0 if the prefix shares the root of its rule.
@@ -30,42 +31,90 @@ type limitedPut struct {
 	rule, prefixLen int
 }
 
+func (p *limitedPut) valueSize() int64 { return p.size - int64(len(p.key)) - recordOverhead }
+
 // comparePrefix orders puts so that those with a common limit are adjacent.
 func (p *limitedPut) comparePrefix(other *limitedPut) int {
 	return cmp.Or(cmp.Compare(p.rule, other.rule), bytes.Compare(p.key[:p.prefixLen], other.key[:other.prefixLen]))
 }
 
 // Admit checks the puts of a request against the limits of their prefixes. It returns a *Refusal if
-// they exceed one, and does not block. It judges a transaction by the puts of all its branches,
-// because this member may lag, and so cannot tell which branch will run.
+// they exceed one. It judges a transaction by the puts of all its branches, because this member may
+// lag, and so cannot tell which branch will run. If the Flight is not nil, the caller must end it.
+//
+// The check needs counts that are nearly up to date. So Admit first waits until the keys are
+// counted, and until the prefixes have room for another write in flight. It then has the errors of
+// flights.await.
 //
 // who is the user that sends the request. If that user lacks the permission to write one of the
-// limited keys, Admit returns nil, and the request is rejected when it is applied. So such a user
+// limited keys, Admit accepts the request, which is rejected when it is applied. So such a user
 // learns nothing about the prefix, and cannot use up its rate. A refusal tells the usage of the
 // prefix only to a user with access to all of its keys.
-func (t *Tracker) Admit(req *pb.InternalRaftRequest, who auth.Identity, users *auth.View) error {
-	tab := t.current.Load()
-	if tab == nil || tab.rules == nil {
-		return nil
-	}
+func (t *Tracker) Admit(
+	ctx context.Context, req *pb.InternalRaftRequest, who auth.Identity, users *auth.View,
+) (*Flight, error) {
+	for {
+		tab := t.current.Load()
+		rules := t.rulesOf(tab)
+		if rules == nil {
+			return nil, nil
+		}
 
-	var room [2]limitedPut // spares a small request an allocation
-	puts := room[:0]
-	if req.Put != nil {
-		puts = tab.appendPut(puts, req.Put)
-	} else if req.Txn != nil {
-		puts = tab.appendTxn(puts, req.Txn)
+		var room [2]limitedPut // spares a small request an allocation
+		puts := appendRequest(room[:0], rules, req)
+		if len(puts) == 0 || isCertainlyDenied(puts, who, users) {
+			return nil, nil
+		}
+		if tab != nil {
+			tab.findGroups(puts)
+		}
+		sortPuts(puts)
+
+		flight, err := t.flights.begin(ctx, req, rules, puts, int64(t.live.Load().MaxRequestBytes))
+		switch {
+		case err != nil:
+			return nil, err
+		case tab == nil && flight == nil: // the prefixes have only rates, which need not wait for the count
+			return nil, nil
+		case tab == nil || tab != t.current.Load(): // a count has ended meanwhile, or has become void
+			flight.End(Settled)
+			continue
+		}
+
+		tab.refreshGroups(puts)
+		if r := t.judge(tab, puts); r != nil {
+			flight.End(Settled)
+			return nil, t.recordRefusal(r, who, users)
+		}
+		return flight, nil
+	}
+}
+
+// rulesOf returns the rules of a table. For nil, it returns those by which the keys will be
+// counted.
+func (t *Tracker) rulesOf(tab *table) *prefix.Rules {
+	if tab == nil {
+		return t.live.Load().PrefixLimits
+	}
+	return tab.rules
+}
+
+// isCertainlyDenied reports whether the applier will reject puts for lack of a permission. That is
+// not certain if the user's token is newer than the permissions that this member knows.
+func isCertainlyDenied(puts []limitedPut, who auth.Identity, users *auth.View) bool {
+	if who.Revision > users.Revision() {
+		return false
 	}
 	for i := range puts {
 		if users.CheckAccess(who, puts[i].key, nil, auth.Write) != nil {
-			return nil
+			return true
 		}
 	}
+	return false
+}
 
-	r := t.judge(tab, puts)
-	if r == nil {
-		return nil
-	}
+// recordRefusal counts a refusal, and returns it as the user may see it.
+func (t *Tracker) recordRefusal(r *Refusal, who auth.Identity, users *auth.View) *Refusal {
 	t.refusals[r.kind].Add(1)
 	t.lastRefusal.Store(r)
 	if !users.Enabled() || r.isVisibleTo(who, users) {
@@ -78,48 +127,77 @@ func (t *Tracker) Admit(req *pb.InternalRaftRequest, who auth.Identity, users *a
 	return &censored
 }
 
+// appendRequest appends the puts of a request whose prefixes have a limit.
+func appendRequest(puts []limitedPut, rules *prefix.Rules, req *pb.InternalRaftRequest) []limitedPut {
+	if req.Put != nil {
+		return appendPut(puts, rules, req.Put)
+	}
+	return appendTxn(puts, rules, req.Txn)
+}
+
 // appendPut appends a put if its prefix has a limit.
-func (t *table) appendPut(puts []limitedPut, r *pb.PutRequest) []limitedPut {
+func appendPut(puts []limitedPut, rules *prefix.Rules, r *pb.PutRequest) []limitedPut {
 	key := r.GetKey()
-	rule, length := t.rules.Match(key)
-	if rule == prefix.NoRule || *t.ruleRoots[rule].limit == (prefix.Limit{}) {
+	rule, length := rules.Match(key)
+	if rule == prefix.NoRule || rules.List()[rule].Limit == (prefix.Limit{}) {
 		return puts
 	}
 
-	g := t.find(key[:length])
-	if root := &t.ruleRoots[rule]; g == nil && root.takesKeysOf(key[:length]) {
-		g, length = root, 0
-	}
 	size := int64(len(key) + len(r.GetValue()) + recordOverhead)
-	return append(puts, limitedPut{key: key, size: size, group: g, rule: rule, prefixLen: length})
+	return append(puts, limitedPut{
+		key: key, size: size, copiesValue: r.GetIgnoreValue(), rule: rule, prefixLen: length,
+	})
 }
 
-// appendTxn is appendPut for all puts of a transaction, also of nested ones.
-func (t *table) appendTxn(puts []limitedPut, r *pb.TxnRequest) []limitedPut {
+// appendTxn is appendPut for all puts of a transaction, also of nested ones. r may be nil.
+func appendTxn(puts []limitedPut, rules *prefix.Rules, r *pb.TxnRequest) []limitedPut {
 	for _, branch := range [...][]*pb.RequestOp{r.GetSuccess(), r.GetFailure()} {
 		for _, op := range branch {
 			if put := op.GetRequestPut(); put != nil {
-				puts = t.appendPut(puts, put)
+				puts = appendPut(puts, rules, put)
 			} else if txn := op.GetRequestTxn(); txn != nil {
-				puts = t.appendTxn(puts, txn)
+				puts = appendTxn(puts, rules, txn)
 			}
 		}
 	}
 	return puts
 }
 
-// judge checks the puts of a request against the limits of their prefixes, and returns nil if they
-// pass. It sorts puts. It checks the rates last, so that a request that is refused for its size
-// uses up no rate.
-func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
+// findGroups sets the group of each put, and clears prefixLen if that is the root of its rule.
+func (t *table) findGroups(puts []limitedPut) {
+	for i := range puts {
+		p := &puts[i]
+		name := p.key[:p.prefixLen]
+		p.group = t.find(name)
+		if root := &t.ruleRoots[p.rule]; p.group == nil && root.takesKeysOf(name) {
+			p.group, p.prefixLen = root, 0
+		}
+	}
+}
+
+// refreshGroups looks up the groups again that may have been added or removed since findGroups.
+func (t *table) refreshGroups(puts []limitedPut) {
+	for i := range puts {
+		if p := &puts[i]; p.prefixLen > 0 && (p.group == nil || p.group.bytes.Load() == 0) {
+			p.group = t.find(p.key[:p.prefixLen])
+		}
+	}
+}
+
+// sortPuts sorts by prefix and then by key. Of several puts of one key, the largest comes first,
+// because sumAdditions counts only the first.
+func sortPuts(puts []limitedPut) {
 	if len(puts) > 1 {
-		// Sort by prefix and then by key. Of several puts of one key, the largest comes first,
-		// because sumNewKeys counts only the first.
 		slices.SortFunc(puts, func(a, b limitedPut) int {
 			return cmp.Or(a.comparePrefix(&b), bytes.Compare(a.key, b.key), cmp.Compare(b.size, a.size))
 		})
 	}
+}
 
+// judge checks the sorted puts of a request against the limits of their prefixes, and returns nil
+// if they pass. It checks the rates last, so that a request that is refused for its size uses up no
+// rate.
+func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
 	for from := 0; from < len(puts); {
 		to := prefixEnd(puts, from)
 		if r := t.judgeSize(tab, puts[from:to]); r != nil {
@@ -159,75 +237,6 @@ func prefixEnd(puts []limitedPut, from int) int {
 	return to
 }
 
-// judgeSize checks puts against the limits on bytes and keys of their common prefix, and returns
-// nil if they pass. puts must be sorted by key, with the largest put of each key first.
-//
-// Only new keys have to fit, so a full prefix still accepts updates. But if its old revisions alone
-// exceed the limit on bytes, all puts are refused.
-func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
-	first := &puts[0]
-	limit := tab.ruleRoots[first.rule].limit
-	var has mvcc.Usage // zero if the prefix has no data yet
-	if g := first.group; g != nil {
-		has = g.usage()
-	}
-
-	// A limit of 0 means no limit. Adding nothing is allowed even if the prefix is over its limit.
-	exceeds := func(used, extra, most int64) bool { return most > 0 && extra > 0 && used+extra > most }
-
-	// Usually the puts fit even if all keys are new, and the keys need not be looked up. The old
-	// revisions are then within the limit too, because has.Bytes includes them.
-	var atMost mvcc.Usage
-	for i := range puts {
-		atMost.Bytes += puts[i].size
-		atMost.Keys++
-	}
-	if !exceeds(has.Bytes, atMost.Bytes, limit.Bytes) && !exceeds(has.Keys, atMost.Keys, limit.Keys) {
-		return nil
-	}
-
-	// Updates need not fit, but each leaves an old revision behind. Without this check they could
-	// make the prefix grow without bound.
-	if limit.Bytes > 0 && has.OldBytes > limit.Bytes {
-		return tab.refuse(first, kindHistory, has.OldBytes, 0)
-	}
-
-	// Look up which keys are new, and check only those.
-	added := t.sumNewKeys(puts)
-	switch {
-	case exceeds(has.Keys, added.Keys, limit.Keys):
-		return tab.refuse(first, kindKeys, has.Keys, added.Keys)
-	case exceeds(has.Bytes, added.Bytes, limit.Bytes):
-		r := tab.refuse(first, kindBytes, has.Bytes, added.Bytes)
-		r.fitsCompacted = !exceeds(has.Bytes-has.OldBytes, added.Bytes, limit.Bytes)
-		return r
-	}
-	return nil
-}
-
-// sumNewKeys returns the usage of those puts whose keys do not exist. puts must be sorted by key.
-// Of several puts of one key, only the first counts.
-func (t *Tracker) sumNewKeys(puts []limitedPut) (added mvcc.Usage) {
-	v := t.state.AcquireView()
-	defer v.Release()
-
-	for i := range puts {
-		if i > 0 && bytes.Equal(puts[i].key, puts[i-1].key) {
-			continue
-		}
-		// Counting at the current revision reads only the index, and cannot fail.
-		if res, _ := v.KV.Range(mvcc.RangeOptions{Key: puts[i].key, CountOnly: true}); res.Count == 0 {
-			added.Bytes += puts[i].size
-			added.Keys++
-		}
-	}
-	return added
-}
-
-func (g *group) usage() mvcc.Usage {
-	return mvcc.Usage{Bytes: g.bytes.Load(), OldBytes: g.oldBytes.Load(), Keys: g.keys.Load()}
-}
-
 // tokenInterval returns the time between two writes at the rate of the group.
 func (g *group) tokenInterval() time.Duration { return time.Second / time.Duration(g.limit.Rate) }
 
@@ -245,121 +254,4 @@ func (g *group) takeToken(now time.Duration) bool {
 			return true
 		}
 	}
-}
-
-// kind is the reason of a refusal.
-type kind int
-
-const (
-	kindBytes   kind = iota // new keys would exceed the limit on bytes
-	kindHistory             // old revisions alone exceed the limit on bytes
-	kindKeys
-	kindRate
-	numKinds
-)
-
-// String returns the name of the kind in metrics.
-func (k kind) String() string { return [numKinds]string{"bytes", "old_revisions", "keys", "rate"}[k] }
-
-// reason returns the kind as clients know it.
-func (k kind) reason() refusal.Reason {
-	return [numKinds]refusal.Reason{refusal.PrefixBytes, refusal.PrefixBytes, refusal.PrefixKeys, refusal.Rate}[k]
-}
-
-// Refusal is the error for a request that exceeds a limit.
-type Refusal struct {
-	kind kind
-	rule prefix.Rule
-
-	// name is the prefix. It is empty if the prefix has no group of its own. All such prefixes of a
-	// rule are counted together in the rule's root group, and share one limit.
-	name string
-
-	// has is the usage of the prefix, and added that of the request, in the unit of kind.
-	has, added int64
-
-	// fitsCompacted says that a compaction alone makes room for the bytes of the request.
-	fitsCompacted bool
-
-	// hidesUsage keeps the usage of the prefix out of the message, also where the advice would
-	// imply it. It is set for a user who lacks access to some keys of the prefix.
-	hidesUsage bool
-}
-
-// refuse returns the refusal of a put, and counts it for its group.
-func (t *table) refuse(p *limitedPut, k kind, has, added int64) *Refusal {
-	if g := p.group; g != nil {
-		g.refused.Add(1)
-		if k == kindBytes {
-			g.wanted.Store(added)
-		}
-	}
-	return &Refusal{kind: k, rule: t.rules.List()[p.rule], name: string(p.key[:p.prefixLen]), has: has, added: added}
-}
-
-// isVisibleTo reports whether a user may read or write all keys that the usage is about.
-func (r *Refusal) isVisibleTo(who auth.Identity, users *auth.View) bool {
-	if r.name == "" {
-		return users.CheckAdmin(who) == nil
-	}
-	end := []byte(r.name)
-	end[len(end)-1]++ // it is a slash
-	return users.CheckAccess(who, []byte(r.name), end, auth.Write) == nil ||
-		users.CheckAccess(who, []byte(r.name), end, auth.Read) == nil
-}
-
-// Error implements error.
-func (r *Refusal) Error() string { return refusal.Message(r.explain()) }
-
-// Unwrap returns the error for the client, which has the reason.
-func (r *Refusal) Unwrap() error {
-	cause, advice := r.explain()
-	return refusal.New(r.kind.reason(), cause, advice)
-}
-
-// explain returns the cause of the refusal, and advice for the user. Neither text may resemble
-// etcd's "database space exceeded": operators would then defragment, which does not help here.
-func (r *Refusal) explain() (cause, advice string) {
-	subject := "prefix " + prefix.Escape(r.name)
-	if r.name == "" { // the limit is shared by the rule's prefixes that have no group of their own
-		subject = "the group of further prefixes " + r.rule.Pattern
-	}
-	limit := r.rule.Limit
-	maxBytes := prefix.Limit{Bytes: limit.Bytes} // prints as in a rule, such as "64MiB"
-
-	const compact = "compact to remove all old revisions"
-	var problem, usage string
-	switch r.kind {
-	case kindBytes:
-		problem = fmt.Sprintf("has no room for new keys within its limit of %s", maxBytes)
-		usage = fmt.Sprintf(": it has %s, and the request adds %s", prefix.FormatSize(r.has),
-			prefix.FormatSize(r.added))
-		switch {
-		case r.added > limit.Bytes: // the request would not fit into an empty prefix
-			advice = "write less data there"
-		case r.fitsCompacted && !r.hidesUsage: // with hidesUsage, this advice would reveal too much
-			advice = compact
-		default:
-			advice = "delete keys there and compact"
-		}
-	case kindHistory:
-		problem = fmt.Sprintf("has more old revisions than its limit of %s", maxBytes)
-		usage = ": they take " + prefix.FormatSize(r.has)
-		advice = compact
-	case kindKeys:
-		problem = fmt.Sprintf("has no room for new keys within its limit of %d keys", limit.Keys)
-		usage = fmt.Sprintf(": it has %d, and the request adds %d", r.has, r.added)
-		advice = "delete keys there"
-		if r.added > limit.Keys {
-			advice = "write fewer keys there"
-		}
-	default: // kindRate
-		problem = fmt.Sprintf("gets more writes than its limit of %d a second", limit.Rate)
-		advice = "try again later"
-	}
-
-	if r.hidesUsage {
-		usage = ""
-	}
-	return fmt.Sprintf("dolmen: %s %s%s", subject, problem, usage), advice + ", or raise --prefix-limits"
 }

@@ -83,7 +83,7 @@ func TestRate(t *testing.T) {
 	m.apply(put("/a/k", 1), put("/b/k", 1))
 	admitted := func(req *pb.InternalRaftRequest) (n int) {
 		for range 100 {
-			if m.Admit(req, m.state.Users().Identity(""), m.state.Users()) == nil {
+			if m.check(req, m.state.Users().Identity("")) == nil {
 				n++
 			}
 		}
@@ -128,12 +128,15 @@ func TestRefusalNeedsRights(t *testing.T) {
 	m.apply(&pb.InternalRaftRequest{AuthEnable: &pb.AuthEnableRequest{}})
 	users := m.state.Users()
 	require.True(t, users.Enabled())
-	admit := func(user, key string) error { return m.Admit(put(key, 1), users.Identity(user), users) }
+	admit := func(user, key string) error { return m.check(put(key, 1), users.Identity(user)) }
 
 	require.ErrorContains(t, admit("owner", "/a/guest/k"), "limit of 1 keys: it has 1,")
 	require.ErrorContains(t, admit("guest", "/a/guest/k"), "limit of 1 keys; delete")
 	require.NoError(t, admit("stranger", "/a/guest/k"))
 	require.NoError(t, admit("stranger", "/a/k"))
+	granted := users.Identity("stranger")
+	granted.Revision++ // another member knows newer permissions, and has issued the token
+	require.ErrorContains(t, m.check(put("/a/guest/k", 1), granted), "limit of 1 keys; delete")
 	require.NoError(t, admit("owner", "/a/k"))
 	require.ErrorContains(t, admit("root", "/a/k"), "more writes")
 }
@@ -154,7 +157,7 @@ func BenchmarkPut(b *testing.B) {
 			b.ReportAllocs()
 			for i := 0; b.Loop(); i++ {
 				req := requests[i%len(requests)]
-				if err := m.Admit(req, users.Identity(""), users); err != nil {
+				if err := m.check(req, users.Identity("")); err != nil {
 					b.Fatal(err)
 				}
 				tab.Count(req.Put.Key, mvcc.Usage{Bytes: 300, OldBytes: 300}, int64(i))

@@ -35,7 +35,7 @@ func defaultBounds() bounds {
 // its prefix, or the parent of that if there was no room for it.
 //
 // Counting a put mostly waits for memory. So the fields that it uses come first, within one cache
-// line of 64 bytes.
+// line of 64 bytes. The allocator begins a group at a cache line, because it has 192 bytes.
 type group struct {
 	hash uint64                // of name; never changes, and is 0 for a root
 	next atomic.Pointer[group] // in the same bucket
@@ -44,6 +44,10 @@ type group struct {
 	// only the applier reads, is the last of them.
 	bytes, oldBytes, keys, writes atomic.Int64
 	lastPut                       int64
+
+	// current is bytes minus oldBytes, which readers cannot load at one moment. Only the applier
+	// changes it, and only in a table with rules.
+	current atomic.Int64
 
 	// These fields never change. limit is nil without a rule. parent is nil for a root, which is
 	// not in the hash table. childPool is nil if the group can have no children.
@@ -59,13 +63,14 @@ type group struct {
 	children int // only the applier uses it
 
 	// Requests change these. refilledAt is the state of the rate limit, see takeToken. wanted is
-	// the size of the last new keys that the limit on bytes has refused.
+	// the size of the last request that the limit on bytes has refused.
 	refilledAt, refused, wanted atomic.Int64
 
-	marks marks // guarded by Tracker.mu
+	// floor is the least value of current at which small growth has needed the last reserve, and 0
+	// before that. Requests change it.
+	floor atomic.Int64
 
-	// The allocator begins an object of 192 bytes at a cache line.
-	_ [16]byte
+	marks marks // guarded by Tracker.mu
 }
 
 // pool limits the number of groups of one kind. Only the applier changes it.
@@ -139,6 +144,9 @@ func (t *table) Count(key []byte, change mvcc.Usage, putAt int64) {
 	}
 	if change.Keys != 0 {
 		g.keys.Add(change.Keys)
+	}
+	if t.rules != nil {
+		g.current.Add(change.Bytes - change.OldBytes)
 	}
 	// The puts of a transaction share a revision, and count as one write.
 	if putAt > g.lastPut {

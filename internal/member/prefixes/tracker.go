@@ -3,8 +3,9 @@
 //
 // The counts are not stored. After a start, a snapshot or a change of the rules, the applier walks
 // the key index in small steps between its turns. From then on the store reports each change. The
-// check precedes the proposal and reads the counts without a lock. It never affects how an entry is
-// applied, so members may have different rules, or run etcd.
+// check precedes the proposal and reads the counts without a lock. The counts lack the writes in
+// flight, so these are limited for each prefix. The check never affects how an entry is applied, so
+// members may have different rules, or run etcd.
 package prefixes
 
 import (
@@ -17,6 +18,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
@@ -46,6 +48,9 @@ type Tracker struct {
 	current atomic.Pointer[table]
 	next    *table
 
+	// flights is paused while current is nil.
+	flights *flights
+
 	refusals    [numKinds]atomic.Int64
 	lastRefusal atomic.Pointer[Refusal]
 
@@ -59,22 +64,33 @@ type Tracker struct {
 }
 
 // NewTracker returns a tracker that has counted nothing yet.
-func NewTracker(lg *zap.Logger, settings *live.Current, s *state.State) *Tracker {
+func NewTracker(c member.Config) *Tracker {
 	begun := time.Now()
 	t := &Tracker{
-		lg: lg, live: settings, state: s, bounds: defaultBounds(), stepLimit: versionsPerStep,
-		uptime: func() time.Duration { return time.Since(begun) },
-		due:    make(chan struct{}, 1),
+		lg: c.Logger, live: c.Live, state: c.State, bounds: defaultBounds(), stepLimit: versionsPerStep,
+		uptime:  func() time.Duration { return time.Since(begun) },
+		due:     make(chan struct{}, 1),
+		flights: newFlights(c.RequestTimeout, c.Halted),
+	}
+	t.LoadRules()
+	return t
+}
+
+// LoadRules warns of the limits that the rules of the settings drop, and begins a count if these
+// rules are new. The member calls it after a change of its settings.
+func (t *Tracker) LoadRules() {
+	for _, d := range t.live.Load().PrefixLimits.Drops() {
+		t.lg.Warn("a narrower rule in --prefix-limits drops a limit of a wider one",
+			zap.Stringer("rule", d.Rule), zap.String("drops", d.DescribeLost()),
+			zap.Stringer("to-keep", d.Keeping()), zap.Stringer("if-meant", d.Waiving()))
 	}
 	t.Wake()
-	return t
 }
 
 // Due returns the channel that tells the applier to call CountStep.
 func (t *Tracker) Due() <-chan struct{} { return t.due }
 
-// Wake makes the tracker check whether it must count anew. The member calls it after a change of
-// its settings.
+// Wake makes the tracker check whether it must count anew.
 func (t *Tracker) Wake() {
 	select {
 	case t.due <- struct{}{}:
@@ -84,6 +100,7 @@ func (t *Tracker) Wake() {
 
 // StateReplaced drops all counts. The applier calls it after a snapshot has replaced the state.
 func (t *Tracker) StateReplaced() {
+	t.flights.pause()
 	t.current.Store(nil)
 	t.next = nil
 	t.Wake()
@@ -117,6 +134,7 @@ func (t *Tracker) CountStep() {
 	t.next.resetMarks(t.uptime())
 	t.current.Store(t.next)
 	t.next = nil
+	t.flights.resume()
 }
 
 // hasWantedRules reports whether a table, which may be nil, has the rules of the settings.

@@ -2,6 +2,7 @@ package prefixes
 
 import (
 	"bytes"
+	"context"
 	"flag"
 	"fmt"
 	"io"
@@ -24,8 +25,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
 	"github.com/dolmen-io/dolmen/internal/engine/pebble"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
@@ -84,15 +87,17 @@ func (m *testMember) start(settings *live.Current, o mvcc.LoadOptions) {
 	s, err := state.Open(m.eng, state.Config{MinTTL: 1, LoadOptions: o})
 	require.NoError(m.t, err)
 	core, logs := observer.New(zap.InfoLevel)
-	m.Tracker, m.logs = NewTracker(zap.New(core), settings, s), logs
+	m.Tracker, m.logs = NewTracker(member.Config{
+		Logger: zap.New(core), Live: settings, State: s, RequestTimeout: time.Minute,
+	}), logs
 	m.uptime = func() time.Duration { return m.now }
 }
 
 func (m *testMember) setRules(text string) {
 	rules, err := config.ParsePrefixLimits(text)
 	require.NoError(m.t, err)
-	m.live.Store(&live.Settings{PrefixLimits: rules})
-	m.Wake()
+	m.live.Store(&live.Settings{PrefixLimits: rules, MaxRequestBytes: 1 << 20})
+	m.LoadRules()
 }
 
 // stepIfDue does what the applier does, and reports whether a step was due.
@@ -126,10 +131,22 @@ func (m *testMember) apply(requests ...*pb.InternalRaftRequest) {
 	require.NoError(m.t, err)
 }
 
+// nonBlocking is the context of a request that must not wait.
+type nonBlocking struct{ context.Context }
+
+func (nonBlocking) MustNotBlock() {}
+
+// check returns the error of Admit for a request that must not wait, and ends at once.
+func (m *testMember) check(req *pb.InternalRaftRequest, who auth.Identity) error {
+	flight, err := m.Admit(nonBlocking{context.Background()}, req, who, m.state.Users())
+	flight.End(Settled)
+	return err
+}
+
 // write applies a request unless the tracker refuses it.
 func (m *testMember) write(req *pb.InternalRaftRequest) error {
 	reads := m.eng.reads.Load()
-	err := m.Admit(req, m.state.Users().Identity(""), m.state.Users())
+	err := m.check(req, m.state.Users().Identity(""))
 	require.Equal(m.t, reads, m.eng.reads.Load(), "the check must not read the engine")
 	if err == nil {
 		m.apply(req)
@@ -484,7 +501,7 @@ func TestReadersBesideTheApplier(t *testing.T) {
 	defer readers.Wait()
 	readers.Go(func() {
 		for range 200 {
-			if m.Admit(put("/full/2", 1), users.Identity(""), users) == nil {
+			if m.check(put("/full/2", 1), users.Identity("")) == nil {
 				t.Error("a full prefix has accepted a key")
 			}
 			m.mark()

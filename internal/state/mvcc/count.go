@@ -1,6 +1,10 @@
 package mvcc
 
-import "bytes"
+import (
+	"bytes"
+
+	"google.golang.org/protobuf/encoding/protowire"
+)
 
 // Usage is the part of the store that some keys take, or a change of it.
 type Usage struct {
@@ -93,6 +97,26 @@ func (it *item) usage() (u Usage, versions int) {
 		u.Keys = 1
 	}
 	return u, versions
+}
+
+// ValueSize returns the length of the current value of a key, and whether the key exists. It reads
+// only the index.
+func (v *View) ValueSize(key []byte) (size int64, exists bool) {
+	f, exists := reader{v: v, revision: v.current}.findKey(key)
+	if !exists {
+		return 0, false
+	}
+
+	// The rest of the encoded KeyValue is the field with the value, which is absent if that is
+	// empty. It has a tag of one byte, the length, and the value.
+	others := f.withoutValue()
+	field := f.v.size() - int64(others.size())
+	for size = field - 2; size > 0; size-- {
+		if 1+int64(protowire.SizeVarint(uint64(size)))+size <= field {
+			return size, true
+		}
+	}
+	return 0, true
 }
 
 // engineBytes returns the size of a version together with its engine key.

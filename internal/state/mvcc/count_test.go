@@ -75,3 +75,30 @@ func TestCountWhileKeysChange(t *testing.T) {
 	want["b"], want["c"], want["d"] = want["a"], Usage{Bytes: tombstone}, Usage{Bytes: tombstone}
 	require.Equal(t, want, second)
 }
+
+// TestValueSize covers the sizes at which the encoding of the length grows.
+func TestValueSize(t *testing.T) {
+	t.Parallel()
+	eng, err := memory.Open(t.TempDir(), memory.Options{})
+	require.NoError(t, err)
+	defer eng.Close()
+	s, err := Load(eng, LoadOptions{})
+	require.NoError(t, err)
+
+	for _, size := range []int64{0, 1, 126, 127, 128, 129, 16383, 16384, 16385} {
+		var batch engine.Batch
+		s.BeginTurn(&batch, 0)
+		txn := s.BeginTxn()
+		_, err := txn.Put([]byte("key"), make([]byte, size), size)
+		require.NoError(t, err)
+		txn.End()
+		require.NoError(t, eng.Commit(&batch))
+
+		v := s.Publish()
+		found, exists := v.ValueSize([]byte("key"))
+		require.True(t, exists)
+		require.Equal(t, size, found)
+		_, exists = v.ValueSize([]byte("other"))
+		require.False(t, exists)
+	}
+}
