@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	// runawayLimit replaces the limit in the rules of docs/limits.md, and runawayQuota the quota.
+	// runawayLimit replaces the limit in the rules of docs/prefixes.md, and runawayQuota the quota.
 	runawayLimit, runawayQuota = 2 << 20, 16 << 20
 	runawayObjectBytes         = 100 << 10
 )
@@ -40,7 +40,7 @@ type runawayCluster struct {
 	dir, settings, config, dolmen, storeURL string
 }
 
-// TestRunawayResources: with the rules of docs/limits.md, custom resources that run away do not
+// TestRunawayResources: with the rules of docs/prefixes.md, custom resources that run away do not
 // stop a real kube-apiserver, and kubectl can remove them afterwards.
 func TestRunawayResources(t *testing.T) {
 	t.Parallel()
@@ -93,9 +93,9 @@ func TestRunawayResources(t *testing.T) {
 	c.checkOthers()
 }
 
-// documentedRules returns the rules for Kubernetes in docs/limits.md.
+// documentedRules returns the rules for Kubernetes in docs/prefixes.md.
 func documentedRules(t *testing.T) string {
-	found := regexp.MustCompile(`--prefix-limits='(/registry/[^']*)'`).FindStringSubmatch(readText(t, root+"docs/limits.md"))
+	found := regexp.MustCompile(`--prefix-limits='(/registry/[^']*)'`).FindStringSubmatch(readText(t, root+"docs/prefixes.md"))
 	require.NotNil(t, found)
 	return strings.Join(strings.Fields(found[1]), " ")
 }

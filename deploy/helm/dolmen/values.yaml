@@ -7,7 +7,7 @@ replicas: 3
 # Further flags of the members, such as auto-compaction-retention: 1h. See docs/configuration.md.
 flags: {}
 
-# Limits by key prefix, such as ["/*/=512MiB:500/s"]. A change restarts the members. See docs/limits.md.
+# Limits by key prefix, such as ["/*/=512MiB:500/s"]. A change restarts the members. See docs/prefixes.md.
 prefixLimits: []
 
 # See docs/hardware.md. The memory is for ten million keys.
