@@ -104,6 +104,7 @@ var assets embed.FS
 // unsupported methods. A read-only console also refuses the pages and forms that change keys.
 // ServeHTTP serves assets without a session, and pages and forms only with one.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	w = retryAfterWriter{w}
 	for name, value := range securityHeaders {
 		w.Header().Set(name, value)
 	}

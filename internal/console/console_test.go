@@ -94,6 +94,7 @@ func (b *browser) read(status int, res *http.Response) string {
 	require.NoError(b.t, res.Body.Close())
 	require.Equal(b.t, status, res.StatusCode, "%s", text)
 	require.Contains(b.t, res.Header.Get("Content-Security-Policy"), "default-src 'none'")
+	require.Equal(b.t, status == http.StatusTooManyRequests, res.Header.Get("Retry-After") != "")
 	return string(text)
 }
 
