@@ -55,7 +55,7 @@ type Server struct {
 	attempts   attempts
 	uploads    uploads
 	liveViews  liveViews
-	bulkTurns  chan struct{} // has an element for each running request that reads many keys
+	bulkTurns  turns // of the requests that read many keys
 
 	mu  sync.Mutex
 	key string // opens the next session
@@ -75,7 +75,6 @@ func New(cfg Config) *Server {
 		Config:     cfg,
 		protection: http.NewCrossOriginProtection(),
 		cookie:     "dolmen-" + rand.Text()[:8],
-		bulkTurns:  make(chan struct{}, maxBulkRequests),
 		key:        rand.Text(),
 	}
 	if s.Member == nil {

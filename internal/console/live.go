@@ -42,7 +42,7 @@ func (r *reader) readLive(ctx context.Context) (page, error) {
 	p.Command = r.cluster.Command("ctl watch --prefix", t.narrowPrefix(prefix))
 	// serveEvents refuses a stream beyond maxLiveViews, but a browser does not tell the script why
 	// a stream was refused. So the limit is also checked here, where the user sees the error.
-	if r.liveViews.streams.Load() >= maxLiveViews {
+	if !r.liveViews.hasRoom(r.owner) {
 		return p, errManyLiveViews
 	}
 	p.Body = livePage{r.address("events", "prefix", prefix), revision + 1, r.describeLimits(t)}
@@ -146,11 +146,24 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		refuse(rd.badNumber)
 		return
 	}
-	if !reserve(&s.liveViews.streams, 1, maxLiveViews) {
-		refuse(errManyLiveViews)
+
+	// etcd's client puts watches with the same metadata on one gRPC stream. That stream keeps the
+	// token with which it was opened, which may have expired by now. A random field in the metadata
+	// gives this view a new gRPC stream.
+	ctx, cancel := context.WithCancelCause(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(r.Context()),
+		rpc.LiveViewField, rand.Text()))
+	defer cancel(nil)
+	view, err := s.liveViews.open(current.owner, func() { cancel(errViewEvicted) })
+	if err != nil {
+		refuse(err)
 		return
 	}
-	defer s.liveViews.streams.Add(-1)
+	var watches sync.WaitGroup
+	defer func() {
+		cancel(nil)
+		watches.Wait()
+		view.close()
+	}()
 
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // nginx would keep the changes until its buffer is full
@@ -160,17 +173,8 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	earliest := currentRevision - maxReplay
 	changes := &liveChanges{
 		reader: rd, filter: strings.ToLower(rd.query.Get("filter")), now: currentRevision,
-		replayBytes: maxReplayBytes, isCut: from < earliest, views: &s.liveViews,
+		replayBytes: maxReplayBytes, isCut: from < earliest, view: view,
 	}
-	var watches sync.WaitGroup
-	defer watches.Wait() // runs after the deferred cancel below, which ends the watches
-
-	// etcd's client puts watches with the same metadata on one gRPC stream. That stream keeps the
-	// token with which it was opened, which may have expired by now. A random field in the metadata
-	// gives this view a new gRPC stream.
-	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(r.Context()),
-		rpc.LiveViewField, rand.Text()))
-	defer cancel()
 
 	// Open a watch for each range that the user may read. The loop waits until each has begun,
 	// because the first message of streamEvents tells the browser that all have.
@@ -195,7 +199,7 @@ type liveChanges struct {
 	filter      string // in lower case
 	now         int64  // the revision at which the stream has begun
 	replayBytes int64  // how many bytes of events up to now each watch reads
-	views       *liveViews
+	view        *liveView
 	skipped     atomic.Int64 // events since the last message for which the backlog had no room
 
 	mu     sync.Mutex
@@ -222,7 +226,7 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 			if ctx.Err() == nil {
 				c.add(batch.events)
 			}
-			c.views.release(batch)
+			c.view.release(batch)
 		}
 	})
 
@@ -237,6 +241,9 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 	}
 	close(backlog)
 	adding.Wait()
+	if errors.Is(context.Cause(ctx), errViewEvicted) {
+		err = errViewEvicted
+	}
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -268,7 +275,7 @@ func (c *liveChanges) read(
 		}
 
 		batch := newEventBatch(res.Events)
-		if !c.views.enqueue(backlog, batch) {
+		if !c.view.enqueue(backlog, batch) {
 			c.skipped.Add(int64(len(res.Events)))
 		}
 		receivedBytes += batch.bytes

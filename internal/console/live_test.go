@@ -18,7 +18,9 @@ import (
 func TestReplayIsBounded(t *testing.T) {
 	t.Parallel()
 	// Further events are only counted.
-	changes := &liveChanges{now: 20, replayBytes: 25, events: make([]keyRow, liveEvents), views: &liveViews{}}
+	changes := &liveChanges{
+		now: 20, replayBytes: 25, events: make([]keyRow, liveEvents), view: openView(t, &liveViews{}, ""),
+	}
 	var begun []int64
 	changes.collect(t.Context(), 2, func(_ context.Context, from int64) clientv3.WatchChan {
 		begun = append(begun, from)
@@ -60,7 +62,9 @@ func TestLagIsBounded(t *testing.T) {
 	kv := &mvccpb.KeyValue{Key: []byte("a"), Value: make([]byte, size)}
 	for _, filter := range []string{"", "a"} {
 		slow := slowCluster{resumed: make(chan struct{})}
-		changes := &liveChanges{reader: newReader(slow, nil, english), filter: filter, views: &liveViews{}}
+		changes := &liveChanges{
+			reader: newReader(slow, nil, english), filter: filter, view: openView(t, &liveViews{}, ""),
+		}
 		watch := make(chan clientv3.WatchResponse)
 		go func() {
 			for range sent {
@@ -76,7 +80,7 @@ func TestLagIsBounded(t *testing.T) {
 		require.Len(t, message.Events, 3)
 		require.Equal(t, filter != "", message.IsCut)
 		require.Equal(t, filter == "", message.More == sent-3)
-		require.Zero(t, changes.views.backlogBytes.Load())
+		require.Zero(t, changes.view.views.backlogBytes)
 	}
 }
 

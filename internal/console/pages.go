@@ -93,8 +93,9 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 	// openReader may log in, which has its own timeout. So the page's timeout begins afterwards.
 	// rd is not nil even after an error, but it may then lack a connection.
 	rd, signedIn, err := s.openReader(r, current)
-	ctx, end := s.beginRequest(r.Context(), name)
+	ctx, end, refused := s.beginRequest(r.Context(), current, name)
 	defer end()
+	err = cmp.Or(err, refused)
 	if err == nil && needsConnection(name) {
 		err = rd.cluster.CheckConnection(ctx)
 	}
@@ -136,6 +137,7 @@ type reader struct {
 	outage     *outageMemory
 	uploads    *uploads
 	liveViews  *liveViews
+	owner      string // of the session
 }
 
 // openReader returns the reader for a request, with the connection of its session. After an error,
@@ -145,6 +147,7 @@ func (s *Server) openReader(r *http.Request, current *session) (rd *reader, sign
 	c, signedIn, err := current.connection(s.Connect)
 	rd = newReader(c, r.Form, chooseLanguage(r))
 	rd.isReadOnly, rd.outage, rd.uploads, rd.liveViews = s.IsReadOnly, &current.outage, &s.uploads, &s.liveViews
+	rd.owner = current.owner
 	// Only the body of a POST counts. So no address reveals a secret, whether it is shared,
 	// bookmarked or linked from another site.
 	rd.isRevealed = r.PostForm.Has("reveal")

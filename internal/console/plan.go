@@ -17,8 +17,6 @@ import (
 const (
 	// bulkTimeout bounds a page or a form that reads all keys of a folder, or an archive.
 	bulkTimeout = 10 * time.Minute
-	// maxBulkRequests is how many of these a console serves at once. Further ones wait.
-	maxBulkRequests = 4
 	// A page changes at most maxPlanKeys keys with maxPlanBytes, because it keeps their values in a
 	// temporary file, which may be on a member's machine.
 	maxPlanKeys, maxPlanBytes = 100_000, 256 << 20
@@ -347,18 +345,19 @@ func (r *reader) previewed() (int64, error) {
 }
 
 // beginRequest returns the context for a request of that name, and the function that ends it. A
-// request that reads many keys first waits for its turn.
-func (s *Server) beginRequest(ctx context.Context, name string) (context.Context, func()) {
+// request that reads many keys first waits for a turn. The caller must call end also after an error.
+func (s *Server) beginRequest(
+	ctx context.Context, current *session, name string,
+) (_ context.Context, end func(), err error) {
 	if !isBulk(name) {
-		return context.WithTimeout(ctx, pageTimeout)
+		ctx, cancel := context.WithTimeout(ctx, pageTimeout)
+		return ctx, cancel, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, bulkTimeout)
-	select {
-	case s.bulkTurns <- struct{}{}:
-		return ctx, func() { cancel(); <-s.bulkTurns }
-	case <-ctx.Done(): // the first request to the cluster fails
-		return ctx, cancel
+	if err := s.bulkTurns.acquire(ctx, current.owner); err != nil {
+		return ctx, cancel, err
 	}
+	return ctx, func() { cancel(); s.bulkTurns.release(current.owner) }, nil
 }
 
 // newFormHandler returns the handler of a form that leads to another page. submit returns the
@@ -383,11 +382,11 @@ func (s *Server) serveForm(
 	// openReader reads the form. Even after an error it returns a reader, for the error page.
 	rd, signedIn, err := s.openReader(r, current)
 
-	// A request that may read many keys (see isBulk) waits here for one of maxBulkRequests slots,
-	// even if openReader has failed. The form was read first, so that a browser that sends it
-	// slowly does not occupy a slot.
-	ctx, end := s.beginRequest(r.Context(), name)
+	// A request that may read many keys (see isBulk) waits here for a turn, even if openReader has
+	// failed. The form was read first, so that a browser that sends it slowly holds no turn.
+	ctx, end, refused := s.beginRequest(r.Context(), current, name)
 	defer end()
+	err = cmp.Or(err, refused)
 
 	// The error page shows the user's name, which rd has only if openReader has succeeded. The
 	// address may have a long key in abbreviated form, and expandKey finds the whole key.

@@ -1,8 +1,11 @@
 package console
 
 import (
+	"cmp"
 	"errors"
+	"maps"
 	"net/http"
+	"slices"
 	"sync"
 	"time"
 
@@ -142,22 +145,10 @@ func (ss *sessions) add(s *session) *session {
 }
 
 // chooseEvicted returns the session to evict: the least recently used one among those of the owners
-// with the most sessions. So a user cannot push out the sessions of users that have fewer. All
-// sessions without a user count as those of one owner. The caller must hold ss.mu.
-func (ss *sessions) chooseEvicted() (chosen *session) {
-	owned := map[string]int{}
-	for _, s := range ss.all {
-		owned[s.owner]++
-	}
-	for _, s := range ss.all {
-		switch {
-		case chosen == nil, owned[s.owner] > owned[chosen.owner]:
-			chosen = s
-		case owned[s.owner] == owned[chosen.owner] && s.used < chosen.used:
-			chosen = s
-		}
-	}
-	return chosen
+// with the most sessions. The caller must hold ss.mu.
+func (ss *sessions) chooseEvicted() *session {
+	all := slices.SortedFunc(maps.Values(ss.all), func(a, b *session) int { return cmp.Compare(a.used, b.used) })
+	return all[chooseEvicted(all, func(s *session) string { return s.owner })]
 }
 
 // remove removes a session if it is still there. The caller must hold ss.mu.

@@ -13,7 +13,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -130,29 +129,29 @@ const uploadTimeout = 3 * time.Minute
 type upload struct {
 	id, name string
 	data     []byte
-	owner    Cluster // only this connection reads the file, so signing out ends the access to it
+	owner    string  // of the session
+	cluster  Cluster // only this connection reads the file, so signing out ends the access to it
 }
 
 // uploads are the files that wait for their import. The zero value has none.
 type uploads struct {
 	mu  sync.Mutex
 	all []*upload // the oldest first
-	// receiving counts the files that are being received. Each may take maxUpload bytes.
-	receiving atomic.Int64
+	// receiving has a turn for each file that is being received, which may take maxUpload bytes.
+	receiving turns
 }
 
-// receive reads the file that the request uploads. It refuses the request if maxUploads other
-// uploads are in progress.
-func (us *uploads) receive(w http.ResponseWriter, r *http.Request) (*upload, error) {
-	defer us.receiving.Add(-1)
-	if us.receiving.Add(1) > maxUploads {
+// receive reads the file that the request uploads. It refuses the request if the owner gets no turn.
+func (us *uploads) receive(w http.ResponseWriter, r *http.Request, owner string) (*upload, error) {
+	if !us.receiving.tryAcquire(owner) {
 		return nil, refusal{
 			http.StatusTooManyRequests, errors.New("the console is receiving other files; try again in a minute"),
 		}
 	}
+	defer us.receiving.release(owner)
 
 	// Setting the deadline fails on a member's HTTP/2, which has no deadlines. That is acceptable,
-	// because a browser that stalls there blocks only other uploads.
+	// because a browser that stalls there blocks only a turn of its user.
 	_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(uploadTimeout))
 	u, err := readUpload(r)
 	switch {
@@ -166,16 +165,20 @@ func (us *uploads) receive(w http.ResponseWriter, r *http.Request) (*upload, err
 	return u, nil
 }
 
-// add keeps a file for idleTimeout. It replaces the owner's last file, or else the oldest one if
-// there are too many.
+// add keeps a file for idleTimeout. It replaces the last file of the same connection. If there are
+// too many files, the user with the most loses the oldest one.
 func (us *uploads) add(u *upload) {
-	us.remove(func(old *upload) bool { return old.owner == u.owner })
+	us.remove(func(old *upload) bool { return old.cluster == u.cluster })
 	id := u.id // the timer must not retain the data
 	time.AfterFunc(idleTimeout, func() { us.remove(func(old *upload) bool { return old.id == id }) })
 
 	us.mu.Lock()
 	defer us.mu.Unlock()
-	us.all = append(slices.Delete(us.all, 0, max(len(us.all)+1-maxUploads, 0)), u)
+	us.all = append(us.all, u)
+	if len(us.all) > maxUploads {
+		at := chooseEvicted(us.all, func(u *upload) string { return u.owner })
+		us.all = slices.Delete(us.all, at, at+1)
+	}
 }
 
 func (us *uploads) remove(matches func(*upload) bool) {
@@ -184,12 +187,12 @@ func (us *uploads) remove(matches func(*upload) bool) {
 	us.all = slices.DeleteFunc(us.all, matches)
 }
 
-// find returns a file of an owner.
-func (us *uploads) find(owner Cluster, id string) (*upload, error) {
+// find returns a file that was uploaded with a connection.
+func (us *uploads) find(c Cluster, id string) (*upload, error) {
 	us.mu.Lock()
 	defer us.mu.Unlock()
 	for _, u := range us.all {
-		if u.owner == owner && u.id == id {
+		if u.cluster == c && u.id == id {
 			return u, nil
 		}
 	}
@@ -207,11 +210,11 @@ func (s *Server) serveUpload(w http.ResponseWriter, r *http.Request, current *se
 			return "", err
 		}
 
-		u, err := s.uploads.receive(w, r)
+		u, err := s.uploads.receive(w, r, current.owner)
 		if err != nil {
 			return "", err
 		}
-		u.id, u.owner = rand.Text(), rd.cluster
+		u.id, u.owner, u.cluster = rand.Text(), current.owner, rd.cluster
 		s.uploads.add(u)
 		return rd.address("import", "prefix", prefix, "file", u.id), nil
 	})
