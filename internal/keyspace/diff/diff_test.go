@@ -41,7 +41,7 @@ func deployment(image, manager string) string {
 
 func TestCompare(t *testing.T) {
 	t.Parallel()
-	pad := strings.Repeat("word ", 100)
+	pad, long := strings.Repeat("word ", 100), strings.Repeat("a", 100)
 	const yaml = "spec:\n  containers:\n  - image: a\n    name: log\n  - image: b\n    limits: # of the pod\n      memory: %s\n" +
 		"    name: web\n  ports:\n    - 1\n    - port: 2\n      open: %s\n  file: |\n    a:\n      b: %s\nlast: %s\n"
 	for name, c := range map[string]struct{ before, after, want string }{
@@ -53,9 +53,15 @@ func TestCompare(t *testing.T) {
 		"line ends":     {"a\r\nb", "a\nb\n", "-a«\\r»\\n\n+a\\n\n-b\n+b«\\n»"},
 		"spaces":        {"a b\nc\n", "a\tb\nc \n", "-a« »b\n+a«\\t»b\n-c\n+c«\\x20»"},
 		"escape":        {`a\t`, "a\t", `-a«"\\t"»` + "\n" + `+a«"\t"»`},
-		"joiner":        {"می\u200cشود 1", "میشود 1", "-می«\\u200c»شود 1\n+میشود 1"},
+		"joiner":        {"می\u200cشود 1", "میشود 1", "-«می\\u200cشود» 1\n+«میشود» 1"},
 		"mark of order": {"\ufefflimit: 100", "\ufefflimit: 999", "-\ufefflimit: «100»\n+\ufefflimit: «999»"},
 		"controls":      {"", "\x1b[2J\u202e", `+\x1b[2J\u202e`},
+		"words":         {"on: true, x", "on: false, x", "-on: «true», x\n+on: «false», x"},
+		"longer word":   {"max 100 größe", "max 1000 größe", "-max «100» größe\n+max «1000» größe"},
+		"accents":       {"größe", "grüße", "-«größe»\n+«grüße»"},
+		"added word":    {"a cat", "a big cat", "-a cat\n+a «big »cat"},
+		"Chinese":       {"今天下雨了", "今天下雪了", "-今天下«雨»了\n+今天下«雪»了"},
+		"long word":     {long + "1", long + "2", "-" + long + "«1»\n+" + long + "«2»"},
 		"binary": {
 			"\xff" + pad + "limit: 100\x00", "\xff" + pad + "limit: 999\x00",
 			"-…word word word word word limit: «100»\\x00\n+…word word word word word limit: «999»\\x00",
@@ -85,7 +91,7 @@ func TestCompare(t *testing.T) {
 		"file in a field": {`{"f":"a\nb=1\n"}`, `{"f":"a\nb=2\n"}`, "@ .f\n-b=«1»\n+b=«2»"},
 		"Deployment": {
 			deployment("nginx:1.27", "helm"), deployment("nginx:1.28", "kubectl"),
-			"@ .spec.template.spec.containers[web]\n-image: \"nginx:1.2«7»\"\n+image: \"nginx:1.2«8»\"",
+			"@ .spec.template.spec.containers[web]\n-image: \"nginx:1.«27»\"\n+image: \"nginx:1.«28»\"",
 		},
 		"managed fields": {
 			deployment("a", "x"), deployment("a", "y"),

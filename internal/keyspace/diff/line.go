@@ -17,6 +17,9 @@ const (
 	// A line of up to shortLine bytes is shown whole. Of a longer one, contextBytes are shown on
 	// each side of a change.
 	shortLine, contextBytes = 160, 32
+	// maxWordBytes is how far a marked part grows on each side to the end of a word. It is enough
+	// for a SHA-256 in hexadecimal. In longer words, such as base64, only the change is marked.
+	maxWordBytes = 64
 	// ellipsis stands for the part of a line that is cut.
 	ellipsis = "…"
 )
@@ -57,6 +60,9 @@ func (w *writer) writePair(p pair) {
 		// lines of the remaining parts too.
 		if !w.begin(p.path, 2) {
 			continue
+		}
+		if words := widen(p.before, p.after, h); words.size() <= p.maxBytes { // a cut would hide the change
+			h = words
 		}
 		partA := cutEnd(p.before[h.fromA:h.toA], p.maxBytes)
 		partB := cutEnd(p.after[h.fromB:h.toB], p.maxBytes)
@@ -169,6 +175,51 @@ func narrow(a, b string, h hunk) hunk {
 		h.toA, h.toB = h.toA-len(char), h.toB-len(char)
 	}
 	return h
+}
+
+// widen extends a hunk of bytes to whole words, so that "true" and "false" do not share their "e".
+func widen(a, b string, h hunk) hunk {
+	if isInWord(firstChar(a[h.fromA:])) || isInWord(firstChar(b[h.fromB:])) {
+		n := measureWord(a[:h.fromA], b[:h.fromB], cutLastChar)
+		h.fromA, h.fromB = h.fromA-n, h.fromB-n
+	}
+	if isInWord(lastChar(a[:h.toA])) || isInWord(lastChar(b[:h.toB])) {
+		n := measureWord(a[h.toA:], b[h.toB:], cutFirstChar)
+		h.toA, h.toB = h.toA+n, h.toB+n
+	}
+	return h
+}
+
+// measureWord returns how many bytes of a word two texts share at one of their ends, or 0 if these
+// are more than maxWordBytes. cut removes a character from that end.
+func measureWord(a, b string, cut func(text string) (char, rest string)) (bytes int) {
+	for bytes <= maxWordBytes {
+		charA, restA := cut(a)
+		charB, restB := cut(b)
+		if charA != charB || !isInWord(charA) {
+			return bytes
+		}
+		a, b, bytes = restA, restB, bytes+len(charA)
+	}
+	return 0
+}
+
+// isInWord reports whether a character continues a word. In scripts without spaces between their
+// words, each character counts as a word.
+func isInWord(char string) bool {
+	r, _ := utf8.DecodeRuneInString(char)
+	return (r == '_' || unicode.In(r, unicode.Letter, unicode.Digit, unicode.Mark)) && !isInvisible(r) &&
+		!unicode.In(r, unicode.Han, unicode.Hiragana, unicode.Katakana, unicode.Thai)
+}
+
+func cutFirstChar(text string) (char, rest string) {
+	char = firstChar(text)
+	return char, text[len(char):]
+}
+
+func cutLastChar(text string) (char, rest string) {
+	char = lastChar(text)
+	return char, text[:len(text)-len(char)]
 }
 
 // firstChar returns the first character of a text, or its first byte if that is invalid UTF-8.
