@@ -118,19 +118,6 @@ func TestWritesOfOtherMembers(t *testing.T) {
 	})
 }
 
-// awaitConnected waits until the members have been connected for so long that they may be
-// reconfigured, which shows when a member can be added.
-func (r *Recorder) awaitConnected() {
-	cluster := pb.NewClusterClient(r.conn)
-	r.awaitCondition("members can be added", func() bool {
-		resp, err := cluster.MemberAdd(r.ctx, add(true, "http://127.0.0.9:9"))
-		if err == nil {
-			_, err = cluster.MemberRemove(r.ctx, &pb.MemberRemoveRequest{ID: resp.Member.ID})
-		}
-		return err == nil
-	})
-}
-
 // awaitInSync waits until the other member has nearly all that the leader has: only then does a
 // promotion fail because the member has its vote.
 func (r *Recorder) awaitInSync() {

@@ -197,6 +197,9 @@ func newRealm(r *Recorder) *realm {
 		return err == nil && r.published(members.Members)
 	})
 	r.awaitClusterVersion()
+	if r.cluster != nil {
+		r.awaitConnected() // or the answers to changes of members would depend on the time
+	}
 	w := &realm{Recorder: r}
 	w.clearCache()
 	const (

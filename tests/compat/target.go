@@ -319,6 +319,19 @@ func (t *target) discard() {
 // memberCount returns the number of members at the start.
 func (t *target) memberCount() int { return max(1, len(t.members)) }
 
+// awaitConnected waits until the members have been connected for so long that they may be
+// reconfigured, which shows when a member can be added.
+func (r *Recorder) awaitConnected() {
+	cluster := pb.NewClusterClient(r.conn)
+	r.awaitCondition("members can be added", func() bool {
+		resp, err := cluster.MemberAdd(r.ctx, add(true, "http://127.0.0.9:9"))
+		if err == nil {
+			_, err = cluster.MemberRemove(r.ctx, &pb.MemberRemoveRequest{ID: resp.Member.ID})
+		}
+		return err == nil
+	})
+}
+
 // addedMember is a member that a scenario has added.
 type addedMember struct {
 	id     uint64
