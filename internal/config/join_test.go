@@ -1,6 +1,7 @@
 package config
 
 import (
+	"fmt"
 	"net/url"
 	"strings"
 	"testing"
@@ -77,4 +78,14 @@ func TestJoinDefaults(t *testing.T) {
 	require.Equal(t, "http://127.0.0.1:12380", one(cfg.AdvertisePeerURLs))
 	require.Equal(t, "http://127.0.0.1:12379", one(cfg.AdvertiseClientURLs))
 	require.Equal(t, "http://localhost:5380", one(parseJoin(t, "--join=127.0.0.1:5380").ListenPeerURLs))
+}
+
+// TestJoinWarnsOfUnusedCertificates: the warning is about the URLs on which the member will listen.
+func TestJoinWarnsOfUnusedCertificates(t *testing.T) {
+	const flags = "--join=10.0.0.1 --cert-file=a --key-file=b --peer-cert-file=c --peer-key-file=d"
+	for args, want := range map[string]int{flags: 0, flags + " --listen-client-urls=http://10.0.0.1:2379": 1} {
+		_, notices, err := Parse(strings.Fields(args), nil, engines.DescribeAll())
+		require.NoError(t, err)
+		require.Equal(t, want, strings.Count(fmt.Sprint(notices), "ignoring key and cert files"), args)
+	}
 }

@@ -402,6 +402,12 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 			"--cipher-suites has no effect with --tls-min-version=TLS1.3, whose suites cannot be chosen; leave it out")
 	}
 
+	// --join replaces the default URLs later, by ones whose scheme fits the certificates.
+	listens := *c
+	if len(c.Join) > 0 {
+		listens.completeJoin()
+	}
+
 	// The same checks apply to the peer listeners and to the client listeners. role, scheme, flag
 	// and field only fill in the texts of the warnings; field is the name of the URL's log field.
 	for _, side := range []struct {
@@ -409,9 +415,9 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 		tls                       *TLS
 		urls                      []url.URL
 	}{
-		{"peer", "HTTP", "--peer-client-cert-auth", "peer-url", &c.PeerTLS, c.ListenPeerURLs},
+		{"peer", "HTTP", "--peer-client-cert-auth", "peer-url", &c.PeerTLS, listens.ListenPeerURLs},
 		{"client", "http or unix", "--client-cert-auth", "client-url", &c.ClientTLS,
-			slices.Concat(c.ListenClientURLs, c.ListenClientHTTPURLs)},
+			slices.Concat(listens.ListenClientURLs, c.ListenClientHTTPURLs)},
 	} {
 		switch {
 		case side.tls.AutoTLS && side.tls.HasCertificate():
