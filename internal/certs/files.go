@@ -196,6 +196,21 @@ func (a *authorities) vouchFor(cert *x509.Certificate) bool {
 	})
 }
 
+// IsFromOtherAuthority reports whether no authority in caFile vouches for a certificate in
+// certFile. It is false if a file cannot be read.
+func IsFromOtherAuthority(certFile, caFile string) bool {
+	read := func(path string) []*x509.Certificate {
+		content, _, err := readFile(path, time.Now)
+		if err != nil {
+			return nil
+		}
+		parsed, _ := pemfile.ParseCertificates(content) // nil after an error
+		return parsed
+	}
+	chain, trusted := read(certFile), authorities{certs: read(caFile)}
+	return len(chain) > 0 && len(trusted.certs) > 0 && !slices.ContainsFunc(chain, trusted.vouchFor)
+}
+
 // parseKeyPair parses a certificate file and a key file, which paths and contents have in this
 // order. It returns a *keyPair.
 func parseKeyPair(paths []string, contents [][]byte) (any, error) {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/files"
@@ -47,14 +48,14 @@ func clientTLSFlags(cfg *config.Config) (flags []string) {
 
 	// First the flag for verifying the other member. With AutoTLS and no configured certificate, a
 	// member generates a self-signed one, which no CA can verify. If the client port has no trusted
-	// CA, the CA of the peer port is taken as a guess.
-	isSelfSigned := own.AutoTLS && !own.HasCertificate()
-	authority := cmp.Or(own.TrustedCAFile, cfg.PeerTLS.TrustedCAFile)
-	switch {
-	case isSelfSigned:
+	// CA, that of the peer port may do. A wrong one would override the operator's ETCDCTL_CACERT.
+	switch peerCA := cfg.PeerTLS.TrustedCAFile; {
+	case own.AutoTLS && !own.HasCertificate():
 		flags = append(flags, "--insecure-skip-tls-verify")
-	case authority != "":
-		flags = append(flags, "--cacert="+absolute(authority))
+	case own.TrustedCAFile != "":
+		flags = append(flags, "--cacert="+absolute(own.TrustedCAFile))
+	case peerCA != "" && !certs.IsFromOtherAuthority(own.CertFile, peerCA):
+		flags = append(flags, "--cacert="+absolute(peerCA))
 	}
 
 	// The client port requires a certificate with --client-cert-auth, and also with a trusted CA

@@ -7,6 +7,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 func TestContactCommand(t *testing.T) {
@@ -27,5 +28,20 @@ func TestContactCommand(t *testing.T) {
 		contact := Contact{Member: membership.Member{ClientURLs: []string{tc.endpoint}}, HasUsers: tc.hasUsers}
 		require.Equal(t, "`dolmen cluster replace 'a; b' --endpoints="+tc.endpoint+" "+tc.flags+"`",
 			contact.Command(cfg, "cluster", "replace", "a; b"))
+	}
+}
+
+// TestContactCommandWithTwoAuthorities: the peers' authority is named only if it can verify the
+// client port.
+func TestContactCommandWithTwoAuthorities(t *testing.T) {
+	dir := t.TempDir()
+	peers, clients := servertest.NewAuthority(t, "peers"), servertest.NewAuthority(t, "clients")
+	peerCA := servertest.WriteFile(t, dir, "peers.crt", peers.PEM())
+	contact := Contact{Member: membership.Member{ClientURLs: []string{"https://b:1"}}}
+
+	for issuer, flags := range map[*servertest.Authority]string{peers: " --cacert=" + peerCA, clients: ""} {
+		cfg := &config.Config{PeerTLS: config.TLS{TrustedCAFile: peerCA}}
+		cfg.ClientTLS.CertFile, cfg.ClientTLS.KeyFile = issuer.Issue("a", nil).WriteFiles(dir, "a")
+		require.Equal(t, "`dolmen status --endpoints=https://b:1"+flags+"`", contact.Command(cfg, "status"))
 	}
 }
