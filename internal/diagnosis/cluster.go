@@ -122,6 +122,9 @@ type Member struct {
 // expired runs, although clients get no answer.
 func (m *Member) runs() bool { return m.Error == "" || m.Hangs || m.connected || m.CertificateDays < 0 }
 
+// IsConnected reports whether another member has a connection to this one.
+func (m *Member) IsConnected() bool { return m.connected }
+
 // Health returns the health of a member for the replacement of another one. A machine that has lost
 // its data and waits with --join accepts connections, but does not answer. It is down if no other
 // member is connected to it.
@@ -333,6 +336,11 @@ func (m *Member) mergeAnswer(a Answer) {
 	case a.Serves && !m.Serves:
 		// Both addresses have the pages, but only the new one has served a read.
 		m.Address = a.Address
+	}
+
+	// An address without TLS may have got no credentials, and then has told less.
+	if m.Page != nil && m.Page.Members == nil && a.Page != nil {
+		m.Page, m.Top = a.Page, a.Top
 	}
 
 	m.Serves = servesAtAnyAddress

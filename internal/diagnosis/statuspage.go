@@ -38,6 +38,9 @@ type StatusPage struct {
 
 	// Members is the list of members. While authentication is on, only users get it.
 	Members []ListedMember `json:"members,omitempty"`
+	// Leader is the ID of the leader, "" if the member knows none. Only the clients that get
+	// Members get it.
+	Leader string `json:"leader,omitempty"`
 	// AuditHead identifies the last line of the audit log, and is "" if there is none. Only the
 	// clients that get Members get it.
 	AuditHead *string `json:"audit_head,omitempty"`
@@ -53,6 +56,9 @@ type StatusPage struct {
 	Security *SecurityFacts      `json:"security,omitempty"`
 	// Prefixes is a result of PrefixPage.Summary. It too is only for administrators.
 	Prefixes *PrefixPage `json:"prefixes,omitempty"`
+	// OwnPrefixes is for users that are no administrators. It has the usage and the limits of those
+	// prefixes whose keys the user may all read, and no rules.
+	OwnPrefixes *PrefixPage `json:"own_prefixes,omitempty"`
 }
 
 // ListedMember is a member in the list of a StatusPage.

@@ -72,7 +72,7 @@ func clientRoutes(isStrict bool) []guardedRoute {
 		{route: "/dolmen/status", needs: signedIn, shows: `"members"`, line: "/dolmen/status"},
 		{route: "/dolmen/status", needs: administrators, shows: `"settings"`, line: "/dolmen/status"},
 		{route: "/dolmen/status", needs: administrators, shows: `"security"`, line: "/dolmen/status"},
-		{route: "/dolmen/status", needs: administrators, shows: `"tracked"`, line: "/dolmen/status"},
+		{route: "/dolmen/status", needs: administrators, shows: `"prefixes":{`, line: "/dolmen/status"},
 		{
 			route:   "/revision/writers",
 			needs:   administrators,

@@ -19,11 +19,11 @@ import (
 //   - Any sender gets the IDs, and the booleans that report problems.
 //   - An authenticated user also gets the members, and the identifier of the last line of the audit
 //     log. If the query asks for the samples of the console's charts, the user gets them too, with
-//     the name of the cluster.
+//     the name of the cluster. A user that is no administrator gets the usage of its own prefixes.
 //   - An administrator also gets the settings, the top requests, the security facts and the summary
 //     of the key prefixes. While authentication is off, every sender is an administrator.
 func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, runID string) *diagnosis.StatusPage {
-	standing := services.StandingOf(httpapi.WithPeer(r), r)
+	standing, who := services.StandingOf(httpapi.WithPeer(r), r)
 	page := &diagnosis.StatusPage{
 		Cluster:        types.ID(m.id.Cluster).String(),
 		Member:         types.ID(m.id.Member).String(),
@@ -40,6 +40,9 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, runID s
 	if standing >= etcdapi.User {
 		head := m.frontend.audit.Head()
 		page.AuditHead = &head
+		if leader := m.cons.Status().Lead; leader != 0 {
+			page.Leader = types.ID(leader).String()
+		}
 		for _, listed := range m.appliedMembers() {
 			page.Members = append(page.Members, diagnosis.ListedMember{
 				ID:         listed.ID,
@@ -59,6 +62,9 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, runID s
 		}
 	}
 
+	if standing == etcdapi.User {
+		page.OwnPrefixes = m.ownPrefixPage(who)
+	}
 	if standing == etcdapi.Administrator {
 		page.Settings, page.Top = m.shared.all(), m.topPage(m.frontend.top)
 		page.Security, page.Prefixes = m.securityFacts(r), m.prefixPage().Summary()

@@ -23,19 +23,20 @@ const (
 	Administrator
 )
 
-// StandingOf returns which parts of the status page the sender of r may see. It identifies the
-// sender by a password, a token or a certificate. ctx must have the peer of the request. While
-// authentication is off, every sender is an Administrator, and nothing is checked or audited.
+// StandingOf returns which parts of the status page the sender of r may see, and its user. It
+// identifies the sender by a password, a token or a certificate. ctx must have the peer of the
+// request. While authentication is off, every sender is an Administrator, and nothing is checked or
+// audited.
 //
 // A password is verified against this member's users, without a login. So it works without a quorum
 // and adds nothing to the raft log. Like a login, the check may wait for its turn to use bcrypt. If
 // too many checks are waiting, it fails, and the sender is Anonymous.
 //
 // The audit log records a request with a password like a login, and one without like a read.
-func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
+func (s *Services) StandingOf(ctx context.Context, r *http.Request) (Standing, auth.Identity) {
 	users := s.member.Users()
 	if !users.Enabled() {
-		return Administrator
+		return Administrator, auth.Identity{}
 	}
 
 	var who auth.Identity
@@ -57,13 +58,13 @@ func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 
 	switch {
 	case isWrongPassword(err):
-		return WrongPassword
+		return WrongPassword, auth.Identity{}
 	case err != nil, s.checkSignedIn(users, who) != nil: // for example an invalid token, or none
-		return Anonymous
+		return Anonymous, auth.Identity{}
 	case users.CheckAdmin(who) != nil:
-		return User
+		return User, who
 	}
-	return Administrator
+	return Administrator, who
 }
 
 // verifyPassword returns an error unless a user has this password. path is for the audit log.
