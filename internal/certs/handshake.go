@@ -102,6 +102,18 @@ func (s *Store) ClientConfig() *tls.Config {
 	return cfg
 }
 
+// VerifyingConfig is ClientConfig for connections that carry the tokens of users. It always
+// verifies the server, even if this member's own certificate is generated. It ignores the allowed
+// names, which are those of clients.
+func (s *Store) VerifyingConfig() *tls.Config {
+	cfg, current := s.ClientConfig(), s.checkFiles()
+	cfg.InsecureSkipVerify = false
+	cfg.VerifyConnection = func(cs tls.ConnectionState) error {
+		return s.checkRevoked(current, cs.PeerCertificates, cs.VerifiedChains)
+	}
+	return cfg
+}
+
 // LoopbackConfig returns the TLS configuration for connections of this member to itself. It accepts
 // only the member's own certificate, whatever its names and authority are.
 func (s *Store) LoopbackConfig() *tls.Config {

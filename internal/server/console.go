@@ -62,12 +62,7 @@ func (f *frontend) configForOtherMembers() *tls.Config {
 	if f.ClientTLS == nil {
 		return nil
 	}
-	cfg := f.ClientTLS.ClientConfig()
-
-	// VerifyConnection checks the names that are allowed for clients. The standard verification of
-	// the server remains.
-	cfg.VerifyConnection = nil
-	return cfg
+	return f.ClientTLS.VerifyingConfig()
 }
 
 // ServeHTTP implements http.Handler. It removes the header of --cors, which by default lets the
