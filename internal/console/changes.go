@@ -277,11 +277,11 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, stateName 
 	}
 }
 
-// undoCommand returns the command that shows the same changes, and asks whether to take them back.
+// undoCommand returns the command that shows the same changes. Like the page, it writes nothing.
 func (r *reader) undoCommand(s selection, since, flags string) string {
-	command := "undo --to=" + r.cluster.Quote(since)
+	command := "undo --dry-run --to=" + r.cluster.Quote(since)
 	if until := r.number("until"); until > 0 {
-		command = "undo --changed-between=" + r.cluster.Quote(fmt.Sprint(since, ",", until))
+		command = "undo --dry-run --changed-between=" + r.cluster.Quote(fmt.Sprint(since, ",", until))
 	}
 	if r.isOn("only") {
 		command += " --deleted-only"

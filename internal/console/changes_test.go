@@ -136,7 +136,7 @@ func TestChangedInArchive(t *testing.T) {
 	plain.open("")
 	b.open("")
 	page := plain.get(http.StatusOK, address)
-	require.Contains(t, page, "dolmen undo --to=3 --backup="+target+" --prefix ")
+	require.Contains(t, page, "dolmen undo --dry-run --to=3 --backup="+target+" --prefix ")
 	require.NotContains(t, page, "treasure")
 
 	enableUsers(t, c)

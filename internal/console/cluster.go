@@ -5,15 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"slices"
-	"strconv"
 	"strings"
-	"time"
 	"unicode"
 
 	"go.etcd.io/etcd/api/v3/authpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
@@ -26,19 +22,24 @@ type Status struct {
 	Problems []Problem  // those to solve first come first
 	Cluster  *diagnosis.Cluster
 	Command  string // prints the status
+	// IsTenant says that the user is known to be no administrator. Prefixes then has only its own.
+	IsTenant bool
+	Prefixes *diagnosis.PrefixPage // nil if members tell none
+	// Unchecked has the members that run, but which the console of a member cannot ask in full.
+	Unchecked []*diagnosis.Member
 }
 
 // Problem is a fault of the cluster, with its remedy.
 type Problem struct {
 	Key, Severity             string // as in diagnosis.Problem
 	Member                    string // its name or ID, empty if the whole cluster has the problem
-	Sentence, Advice, Command string
+	Sentence, Advice, Command string // Command may be empty
 }
 
 func (r *reader) readCluster(ctx context.Context) (page, error) {
 	p := page{Title: "Members", Section: "cluster", Command: r.cluster.Command("status")}
 	found, err := r.cluster.ReadStatus(ctx, false)
-	p.Body = found
+	p.Body, p.IsTenant = found, err == nil && found.IsTenant
 	return p, err
 }
 
@@ -158,115 +159,14 @@ func markUntold(p page, err error) (page, error) {
 		return p, err
 	}
 	p.Error = err.Error()
+	if p.IsTenant = errors.Is(err, ErrNotAdministrator); p.IsTenant {
+		p.Command = ""
+	}
 	return p, nil
 }
 
-const (
-	// pageLeases is how many leases a page shows, with a request for each.
-	pageLeases = 50
-	// maxLeaseKeys, maxUsers and maxRoles bound the lists of a page.
-	maxLeaseKeys, maxUsers, maxRoles = 1000, 100, 100
-)
-
-// leasesPage is the body of a page with leases.
-type leasesPage struct {
-	Total int
-	Rows  []leaseRow
-	Next  string
-}
-
-// leaseRow is a lease with its address.
-type leaseRow struct {
-	ID                 int64
-	Remaining, Address string
-}
-
-// readLeases returns a page with up to pageLeases leases. The URL parameter "from" is the number of
-// leases to skip.
-func (r *reader) readLeases(ctx context.Context) (page, error) {
-	p := page{Title: "Leases", Section: "leases", Command: r.cluster.Command("ctl lease list")}
-	all, err := r.cluster.API().Leases(ctx)
-	if isDenied(err) {
-		return p, refusal{
-			http.StatusForbidden,
-			errors.New(
-				"permission denied: to list leases, your roles must let you read all their keys; open the lease of a key instead"),
-		}
-	}
-	if err != nil {
-		return p, err
-	}
-	from := int(min(r.number("from"), int64(len(all.Leases))))
-	body := leasesPage{Total: len(all.Leases)}
-	for _, l := range all.Leases[from:min(from+pageLeases, len(all.Leases))] {
-		body.Rows = append(body.Rows,
-			leaseRow{int64(l.ID), r.readRemaining(ctx, l.ID), r.address("lease", "id", fmt.Sprintf("%x", l.ID))})
-	}
-	if from+pageLeases < len(all.Leases) {
-		body.Next = r.address("leases", "from", strconv.Itoa(from+pageLeases))
-	}
-	p.Body = body
-	return p, nil
-}
-
-// readRemaining returns the remaining time of a lease. The user may lack the permission to see it,
-// because the lease has other keys.
-func (r *reader) readRemaining(ctx context.Context, id clientv3.LeaseID) string {
-	lease, err := r.cluster.API().TimeToLive(ctx, id)
-	if err != nil {
-		return r.say("remaining time unknown: %s", r.say(explain(err)))
-	}
-	return r.describeRemaining(lease)
-}
-
-func (r *reader) describeRemaining(lease *clientv3.LeaseTimeToLiveResponse) string {
-	if lease.TTL < 0 {
-		return r.say("ended, or never granted")
-	}
-	return r.say("%v left of %v", time.Duration(lease.TTL)*time.Second, time.Duration(lease.GrantedTTL)*time.Second)
-}
-
-// leasePage is the body of a page with a lease.
-type leasePage struct {
-	Remaining string
-	Keys      []link
-	MoreKeys  int
-}
-
-// readLease returns the page with the remaining time of a lease and up to maxLeaseKeys of its keys.
-// The URL parameter "id" has the ID of the lease in hexadecimal.
-func (r *reader) readLease(ctx context.Context) (page, error) {
-	id, err := strconv.ParseInt(r.query.Get("id"), 16, 64)
-	if err != nil {
-		return page{}, refusal{
-			http.StatusBadRequest,
-			errors.New("the address has no ID of a lease; add id= with up to 16 hexadecimal digits"),
-		}
-	}
-	p := page{
-		Title:   "Lease",
-		Name:    fmt.Sprintf("%016x", id),
-		Section: "leases",
-		Command: r.cluster.Command(fmt.Sprintf("ctl lease timetolive --keys %x", id)),
-	}
-	lease, err := r.cluster.API().TimeToLive(ctx, clientv3.LeaseID(id), clientv3.WithAttachedKeys())
-	if isDenied(err) {
-		return p, refusal{
-			http.StatusForbidden,
-			errors.New("permission denied: this lease has keys that your roles do not let you read"),
-		}
-	}
-	if err != nil {
-		return p, err
-	}
-	body := leasePage{Remaining: r.describeRemaining(lease), MoreKeys: max(len(lease.Keys)-maxLeaseKeys, 0)}
-	for _, key := range lease.Keys[:min(len(lease.Keys), maxLeaseKeys)] {
-		body.Keys = append(body.Keys,
-			link{Text: formatName(string(key)), Address: r.address("key", "key", string(key))})
-	}
-	p.Body = body
-	return p, nil
-}
+// maxUsers and maxRoles bound the lists of a page.
+const maxUsers, maxRoles = 100, 100
 
 // rootRole may do everything. It needs no permissions, and users can have it although it was never
 // added.
@@ -349,14 +249,14 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 		if err != nil {
 			return p, err
 		}
-		body.addRole(roleRow{name, r.describePermissions(name, role.Perm)})
+		body.addRole(roleRow{name, r.describePermissions(name, role.Perm, body.IsLimited)})
 	}
 
 	// The page always shows the role root if a shown user has it. shownRoles may lack it, because
 	// users can have this role although it was never added to the cluster, or because of maxRoles.
 	hasRoot := func(user userRow) bool { return slices.Contains(user.Roles, rootRole) }
 	if !slices.Contains(shownRoles, rootRole) && slices.ContainsFunc(body.Users, hasRoot) {
-		body.addRole(roleRow{rootRole, r.describePermissions(rootRole, nil)})
+		body.addRole(roleRow{rootRole, r.describePermissions(rootRole, nil, body.IsLimited)})
 	}
 	p.Body = body
 	return p, nil
@@ -374,8 +274,8 @@ func (p *usersPage) addRole(role roleRow) {
 
 // describePermissions returns the permissions of a role as the page shows them. granted has those
 // that the cluster lists for the role. It is ignored for the role root, which may read and write
-// all keys.
-func (r *reader) describePermissions(role string, granted []*authpb.Permission) (described []permission) {
+// all keys. areOwn says that the role is one of the user's, who is no administrator.
+func (r *reader) describePermissions(role string, granted []*authpb.Permission, areOwn bool) (described []permission) {
 	access := map[authpb.Permission_Type]string{
 		authpb.READ:      r.say("read"),
 		authpb.WRITE:     r.say("write"),
@@ -385,8 +285,11 @@ func (r *reader) describePermissions(role string, granted []*authpb.Permission) 
 		return []permission{{access[authpb.READWRITE], r.describeRange(keyRange{})}}
 	}
 	for _, p := range granted {
-		described = append(described,
-			permission{access[p.PermType], r.describeRange(parseRange(string(p.Key), string(p.RangeEnd)))})
+		keys := r.describeRange(parseRange(string(p.Key), string(p.RangeEnd)))
+		if areOwn && p.PermType == authpb.WRITE { // the user may not read the keys
+			keys.Address = ""
+		}
+		described = append(described, permission{access[p.PermType], keys})
 	}
 	return described
 }

@@ -43,7 +43,7 @@ func TestDenied(t *testing.T) {
 	lease, err := c.Grant(t.Context(), 1000)
 	require.NoError(t, err)
 	put(t, c, "/other", "", clientv3.WithLease(lease.ID))
-	require.Contains(t, b.get(http.StatusForbidden, "leases"), "your roles must let you read all their keys")
+	require.Contains(t, b.get(http.StatusOK, "leases"), "Leases in all: 0")
 	require.Contains(t, b.get(http.StatusForbidden, fmt.Sprintf("lease?id=%x", lease.ID)),
 		"this lease has keys that your roles do not let you read")
 

@@ -43,8 +43,8 @@ func TestBacklogIsShared(t *testing.T) {
 	require.Len(t, views.shares, 1)
 }
 
-// TestTurns: each further user gets half of the free turns. When all are taken, the next one goes to
-// a user that has none, however many requests the others have queued.
+// TestTurns: each further user gets half of the free turns. When all are taken, the next one goes
+// to a user that has none, however many requests the others have queued.
 func TestTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var all turns

@@ -31,6 +31,7 @@ type keyPage struct {
 	Delete       string // the address of the preview, empty if the user cannot delete the key here
 	IsInRegistry bool   // the key does not exist, and only Kubernetes may create it
 	Longer       string // the address of the keys that begin with this name
+	Folder       string // the address of the list that script.js shows beside the value
 }
 
 // readKey returns the page with a key and its value. The parameter "revision" chooses the revision
@@ -52,6 +53,7 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 		Now:      r.address("key", "key", key),
 		Versions: r.address("versions", "key", key),
 		Longer:   r.address("keys", "prefix", p.Prefix),
+		Folder:   r.address("keys", "prefix", r.folderOf(p.Prefix)),
 	}
 	p.Body = body
 	if len(res.Kvs) > 0 {

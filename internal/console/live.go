@@ -39,7 +39,9 @@ func (r *reader) readLive(ctx context.Context) (page, error) {
 		return p, err
 	}
 
-	p.Command = r.cluster.Command("ctl watch --prefix", t.narrowPrefix(prefix))
+	if narrowed, ok := t.narrowPrefix(prefix); ok {
+		p.Command = r.cluster.Command("ctl watch --prefix", narrowed)
+	}
 	// serveEvents refuses a stream beyond maxLiveViews, but a browser does not tell the script why
 	// a stream was refused. So the limit is also checked here, where the user sees the error.
 	if !r.liveViews.hasRoom(r.owner) {
@@ -362,8 +364,7 @@ func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges) {
 	}
 }
 
-// describeEvent returns the row for an event. The row shows the first previewBytes of the value,
-// unless the value is secret, encrypted or an object of Kubernetes.
+// describeEvent returns the row for an event.
 func (r *reader) describeEvent(e *mvccpb.Event) keyRow {
 	key := string(e.Kv.Key)
 	row := keyRow{
@@ -372,17 +373,7 @@ func (r *reader) describeEvent(e *mvccpb.Event) keyRow {
 		Revision:  e.Kv.ModRevision,
 		IsDeleted: e.Type == mvccpb.Event_DELETE,
 	}
-	v := r.inspect(key, e.Kv.Value)
-	row.Value = r.newPreview(key, row.Revision, v)
-	if !v.IsSecret && v.Object == "" && v.Encryption == "" {
-		// A preview splits its text into Before, Match and After, to highlight a search result.
-		// An event has nothing to highlight, so all its text goes into After.
-		row.Value.After = flatten(v.bytes, 0, previewBytes)
-		if v.Size() > previewBytes {
-			row.Value.After += "…"
-		}
-	}
-	row.Value.bytes = nil // the row is kept until the next message, and must not retain the value
+	row.Value = r.previewStart(key, row.Revision, e.Kv.Value)
 	return row
 }
 

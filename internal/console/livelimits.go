@@ -34,7 +34,8 @@ type liveViews struct {
 	mu           sync.Mutex
 	all          []*liveView // the oldest first
 	backlogBytes int64
-	// shares has an entry for each owner with a view that has not closed yet, even if it is evicted.
+	// shares has an entry for each owner with a view that has not closed yet, even if it is
+	// evicted.
 	shares map[string]*liveShare
 }
 

@@ -84,7 +84,7 @@ func (r *reader) readOverview(ctx context.Context) (page, error) {
 	// unless the cluster lacks the majority that a login needs.
 	contact := status.Cluster.Contact()
 	canSignIn := contact != nil && contact.Serves
-	lacksUser := status.Cluster.NeedsUser() && r.cluster.API().Username == ""
+	lacksUser := status.Cluster.NeedsUser() && !status.IsTenant && r.cluster.API().Password == ""
 	if lacksUser && canSignIn {
 		// Try a read. If the cluster demands a user, return its error, for which servePage shows
 		// the sign-in form. After any other result, show the overview with the details it has.
@@ -127,7 +127,7 @@ func (r *reader) newOverview(status *Status, now time.Time) page {
 	// All members are listed, but only those of this cluster count for the charts and the size.
 	var samples [][]diagnosis.Sample
 	for _, m := range status.Cluster.Members {
-		body.Members = append(body.Members, r.describeMember(m, body.Problems))
+		body.Members = append(body.Members, r.describeMember(m, body.Problems, slices.Contains(status.Unchecked, m)))
 		if m.IsForeign {
 			continue
 		}
@@ -140,11 +140,14 @@ func (r *reader) newOverview(status *Status, now time.Time) page {
 		}
 	}
 	body.Sampled = len(samples)
-	body.Prefixes = r.describePrefixes(status.Cluster.Prefixes())
+	body.Prefixes = r.describePrefixes(status.Prefixes, status.IsTenant)
 	body.Charts, body.Minutes = r.drawCharts(diagnosis.MergeSamples(samples...))
 
 	// Name is shown in the title of the browser tab. Here it is the headline, not a key or prefix.
-	return page{Title: "Overview", Name: body.Health.Headline, Section: firstPage, Command: status.Command, Body: body}
+	return page{
+		Title: "Overview", Name: body.Health.Headline, Section: firstPage, Command: status.Command,
+		IsTenant: status.IsTenant, Body: body,
+	}
 }
 
 // nameCluster returns the name that members give their cluster, or else its ID.
@@ -196,17 +199,22 @@ func (r *reader) describeHealth(status *Status) health {
 }
 
 // describeMember returns the card of a member. problems has no notes.
-func (r *reader) describeMember(m *diagnosis.Member, problems []Problem) memberCard {
+func (r *reader) describeMember(m *diagnosis.Member, problems []Problem, isUnchecked bool) memberCard {
 	card := memberCard{Level: levelGood, Name: cmp.Or(m.Name, m.ID, "?"), Address: m.Address, Build: m.Build}
 	card.State = map[string]string{
 		"leader": r.say("leader"), "follower": r.say("follower"), "learner": r.say("learner"),
 	}[m.Role]
 
 	switch {
-	case m.Error != "":
+	case m.Error != "" && !isUnchecked && m.IsConnected() && !m.Hangs:
+		card.Level, card.State = levelWarning, r.say("runs, but does not answer here")
+	case m.Error != "" && !isUnchecked:
 		card.Level, card.State = levelCritical, r.say("no answer")
 	case slices.ContainsFunc(problems, func(p Problem) bool { return p.Member == card.Name }):
 		card.Level = levelWarning
+	}
+	if isUnchecked {
+		card.State = r.say("%s, not checked", cmp.Or(card.State, r.say("runs")))
 	}
 	return card
 }
@@ -271,12 +279,16 @@ func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
 		lastVerified = max(lastVerified, seconds(m.Metrics.Value("dolmen_backup_last_verified_timestamp_seconds")))
 	}
 
-	// If no member reports a backup, the state is "None" only with the problem "no-backup": a
-	// member has said that its backup is off. Members that are down or run etcd say nothing.
+	// If no member reports a backup, the state is "None" only if a member has said that its backup
+	// is off. Members that are down or run etcd say nothing.
 	card := backupCard{State: r.say("Unknown")}
 	if !hasBackup {
-		if len(filterProblems(status.Problems, "no-backup")) > 0 {
-			card.State, card.Details = r.say("None"), []string{r.say("Set --backup-to on all members.")}
+		isOff := func(m *diagnosis.Member) bool { return m.Metrics.Value("dolmen_backup_enabled") == 0 && !m.IsForeign }
+		if slices.ContainsFunc(status.Cluster.Members, isOff) {
+			card.State = r.say("None")
+		}
+		if len(filterProblems(status.Problems, "no-backup")) > 0 { // a tenant does not get this note
+			card.Details = []string{r.say("Set --backup-to on all members.")}
 		}
 		return card
 	}

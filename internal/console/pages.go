@@ -32,6 +32,7 @@ type page struct {
 	Command           string // shows the same in a terminal
 	Parents           []link
 	IsStale           bool         // the cluster has not confirmed the keys on the page
+	IsTenant          bool         // the user is known to be no administrator, so the page has no links for those
 	IsPosted          bool         // the page answers a form, so it may have a secret
 	Unsent            *editPage    // the text of a form that has failed, which the user would otherwise lose
 	Retry             *changesPage // the form that chooses another time after "What changed?" has failed
@@ -62,6 +63,7 @@ var loadTemplates = sync.OnceValue(func() map[language]*template.Template {
 			"took":     func(d time.Duration) time.Duration { return d.Round(10 * time.Microsecond) },
 			"lease":    func(id int64) string { return fmt.Sprintf("%016x", id) },
 			"name":     formatName,
+			"ago":      func(t time.Time) string { return l.say("%s ago", l.formatAge(time.Since(t))) },
 			"time":     func(t time.Time) string { return t.Local().Format("2006-01-02 15:04:05 MST") },
 		}).ParseFS(pagesHTML, "*.html"))
 	}
@@ -131,6 +133,7 @@ type reader struct {
 	query      url.Values // of the page's address and form
 	separator  string     // of the folders in the names of keys
 	isRevealed bool       // the user has asked for secret values
+	isPart     bool       // a script takes only a part of the page, which has no links to actions
 	isReadOnly bool       // the console changes no values
 	badNumber  error      // see number
 	isStale    bool       // see staleKV
@@ -140,6 +143,9 @@ type reader struct {
 	owner      string // of the session
 }
 
+// partHeader marks the requests with which script.js loads a part of a page.
+const partHeader = "Dolmen-Part"
+
 // openReader returns the reader for a request, with the connection of its session. After an error,
 // the reader can only make addresses and texts.
 func (s *Server) openReader(r *http.Request, current *session) (rd *reader, signedIn bool, err error) {
@@ -147,7 +153,7 @@ func (s *Server) openReader(r *http.Request, current *session) (rd *reader, sign
 	c, signedIn, err := current.connection(s.Connect)
 	rd = newReader(c, r.Form, chooseLanguage(r))
 	rd.isReadOnly, rd.outage, rd.uploads, rd.liveViews = s.IsReadOnly, &current.outage, &s.uploads, &s.liveViews
-	rd.owner = current.owner
+	rd.owner, rd.isPart = current.owner, r.Header.Get(partHeader) != ""
 	// Only the body of a POST counts. So no address reveals a secret, whether it is shared,
 	// bookmarked or linked from another site.
 	rd.isRevealed = r.PostForm.Has("reveal")
@@ -263,122 +269,6 @@ func (r *reader) parents(name string) []link {
 		at = end
 	}
 	return all
-}
-
-// keysPage is the body of a page with entries.
-type keysPage struct {
-	Rows        []row
-	Next        string // the address of the next page, empty after the last one
-	IsContinued bool   // the page is not the first one
-	// The addresses of other pages about these keys. Versions is that of a key with the prefix as
-	// its whole name.
-	Live, Size, Search, Versions, Changed, Export string
-	// New, Import and Delete are empty if the user cannot write here.
-	New, Import, Delete string
-	Ranges              []link // the readable keys; nil if the user may read all
-}
-
-// row is an entry with its name relative to the folder, and its address.
-type row struct {
-	entry
-	Name, Address string
-	Size          string // the address of the page with the number and size of a folder's keys
-}
-
-// readKeys returns the page that lists the keys and folders below a prefix. The query has the
-// prefix in "prefix", and the key at which the list begins in "from" (empty on the first page).
-// With an error, it returns the page without a body, from which the caller builds the error page.
-func (r *reader) readKeys(ctx context.Context) (page, error) {
-	prefix, from := r.query.Get("prefix"), r.query.Get("from")
-	p := r.newKeyPage(prefix, "")
-	p.Title = "Keys"
-	var entries []entry
-	var next string
-	t, err := r.readTree(ctx, func(t *tree) (err error) {
-		// A member of etcd counts all keys up to the end of a requested range, so a short range is
-		// faster. The keys of this page probably all begin with guessedPrefix, whose length the
-		// previous page has put into its link as "shared" (see guessShared). So the first requests
-		// end at t.split, after the keys with guessedPrefix. If these keys do not fill the page,
-		// further requests continue from t.split.
-		guessedLength := min(r.number("shared"), int64(len(from)))
-		guessedPrefix := from[:guessedLength]
-		t.split = withPrefix(guessedPrefix).End
-		entries, next, err = t.listPage(ctx, prefix, from)
-		return err
-	})
-	if err != nil {
-		return p, err
-	}
-	p.Command = r.listCommand(t.narrowPrefix(prefix), from)
-	body := keysPage{
-		Live:     r.address("live", "prefix", prefix),
-		Size:     r.address("size", "prefix", prefix),
-		Search:   r.address("search", "prefix", prefix),
-		Versions: r.address("versions", "key", prefix), Ranges: r.describeLimits(t), IsContinued: from != "",
-	}
-	r.offerFolderActions(ctx, &body, t, prefix)
-	if next != "" { // a page that has a next one has at least one entry
-		body.Next = r.address("keys", "prefix", prefix, "from", next, "shared",
-			formatNumber(int64(guessShared(prefix, entries[0].Key, next))))
-	}
-
-	// Rows are named relative to their folder, which is the prefix up to its last separator.
-	// If the prefix has no separator, or folders are off (r.separator is empty), rows show the
-	// whole key.
-	folderLength := 0
-	if at := strings.LastIndex(prefix, r.separator); at >= 0 && r.separator != "" {
-		folderLength = at + len(r.separator)
-	}
-	for _, e := range entries {
-		one := row{entry: e, Name: e.Key[folderLength:], Address: r.address("key", "key", e.Key)}
-		if e.IsFolder {
-			one.Address, one.Size = r.address("keys", "prefix", e.Key), r.address("size", "prefix", e.Key)
-		}
-		if one.Name == "" { // the key has the name of its folder
-			one.Name = e.Key
-		}
-		body.Rows = append(body.Rows, one)
-	}
-	p.Body = body
-	return p, nil
-}
-
-// offerFolderActions adds to body the addresses of the pages that read or change all keys with a
-// prefix. It leaves out the pages that write if the console is read-only, if the cluster has not
-// confirmed the listed keys (r.isStale), or if the user is known to lack the permission.
-func (r *reader) offerFolderActions(ctx context.Context, body *keysPage, t *tree, prefix string) {
-	// If the user may read only one longer prefix, the linked pages are about that prefix.
-	prefix = t.narrowPrefix(prefix)
-	body.Changed, body.Export = r.address("changed", "prefix", prefix), r.address("export", "prefix", prefix)
-	if r.isReadOnly || r.isStale {
-		return
-	}
-
-	// mayWriteRange reads the user's roles, which is costly because it goes through the raft log.
-	// So it is called only if the list of keys has needed the roles too (t.isLimited). For other
-	// users, the linked page checks the permission.
-	if t.isLimited && !r.mayWriteRange(ctx, withPrefix(prefix)) {
-		return
-	}
-
-	body.New, body.Import = r.address("new", "prefix", prefix), r.address("import", "prefix", prefix)
-	if prefix != "" { // the console refuses to delete all keys
-		body.Delete = r.address("delete", "prefix", prefix)
-	}
-}
-
-// listCommand returns the command that lists keys with a prefix, from a key on.
-func (r *reader) listCommand(prefix, from string) string {
-	const flags = " --keys-only --limit=100"
-	from = strings.TrimRight(from, "\x00") // no command line can have this byte, so the list begins one key earlier
-	switch end := withPrefix(prefix).End; {
-	case from <= prefix:
-		return r.cluster.Command("ctl get --prefix"+flags, prefix)
-	case end == "":
-		return r.cluster.Command("ctl get --from-key"+flags, from)
-	default:
-		return r.cluster.Command("ctl get"+flags, from, end)
-	}
 }
 
 // describeLimits returns the ranges that the user may read, nil if the tree has all requested keys.

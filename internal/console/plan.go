@@ -319,7 +319,7 @@ func (r *reader) readDone(context.Context) (page, error) {
 	if since, until := formatNumber(r.number("since")), formatNumber(r.number("until")); since != "" && until != "" {
 		body.Undo = r.addressOf(s, "changed", "since", since, "until", until, "leased", r.query.Get("leased"),
 			"own", formatNumber(r.number("own")))
-		p.Command = r.commandOf(s, "undo --changed-between="+since+","+until+r.leaseFlags())
+		p.Command = r.commandOf(s, "undo --dry-run --changed-between="+since+","+until+r.leaseFlags())
 	}
 	p.Body = body
 	return p, nil
@@ -345,7 +345,8 @@ func (r *reader) previewed() (int64, error) {
 }
 
 // beginRequest returns the context for a request of that name, and the function that ends it. A
-// request that reads many keys first waits for a turn. The caller must call end also after an error.
+// request that reads many keys first waits for a turn. The caller must call end also after an
+// error.
 func (s *Server) beginRequest(
 	ctx context.Context, current *session, name string,
 ) (_ context.Context, end func(), err error) {

@@ -1,6 +1,8 @@
 package console
 
 import (
+	"math"
+
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 )
@@ -12,14 +14,15 @@ const largestPrefixes = 6
 type prefixRow struct {
 	Name        link
 	Level       string // empty unless it nears its limit
-	Bar         string // its size, relative to the largest prefix
+	Bar         string // its size, relative to the largest prefix or to its limit
 	Size, Limit string
 	Keys        int64
 }
 
 // describePrefixes returns rows for the largest prefixes, and for those that are near their limits.
-// It returns no rows if page is nil.
-func (r *reader) describePrefixes(page *diagnosis.PrefixPage) (rows []prefixRow) {
+// It returns no rows if page is nil. If the prefixes are the user's own, it adds all with a limit,
+// and their bars show how much of it is used.
+func (r *reader) describePrefixes(page *diagnosis.PrefixPage, areOwn bool) (rows []prefixRow) {
 	if page == nil {
 		return nil
 	}
@@ -27,7 +30,8 @@ func (r *reader) describePrefixes(page *diagnosis.PrefixPage) (rows []prefixRow)
 	// page.Prefixes is sorted by size. The first is the largest, and sets the scale of all bars.
 	for i, u := range page.Prefixes {
 		isNearLimit := u.Full || u.Share() >= diagnosis.PrefixWarningShare
-		if i >= largestPrefixes && !isNearLimit {
+		hasOwnLimit := areOwn && u.Limit != nil
+		if i >= largestPrefixes && !isNearLimit && !hasOwnLimit {
 			continue
 		}
 
@@ -46,6 +50,9 @@ func (r *reader) describePrefixes(page *diagnosis.PrefixPage) (rows []prefixRow)
 			row.Limit = u.Limit.String()
 			if u.Limit.Bytes > 0 || u.Limit.Keys > 0 { // Share covers only limits on bytes and keys
 				row.Limit = r.say("%d%% of %s", int(100*u.Share()), row.Limit)
+				if areOwn {
+					row.Bar = formatPercent(int64(math.Ceil(1000*u.Share())), 1000)
+				}
 			}
 		}
 

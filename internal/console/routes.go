@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -29,6 +30,8 @@ type Cluster interface {
 	ListDeletions(
 		ctx context.Context, key string, last int64, fn func(revision int64) error,
 	) (compacted int64, err error)
+	// FindTimes returns the times of revisions, as far as members know them.
+	FindTimes(ctx context.Context, revisions []int64) map[int64]time.Time
 	// FindOrigins returns the times and users of revisions, as far as members know them and tell
 	// them to this user.
 	FindOrigins(ctx context.Context, revisions []int64) map[int64]Origin

@@ -18,13 +18,14 @@ addEventListener('pagehide', () => {
 addEventListener('pageshow', event => event.persisted && location.reload());
 
 // fetchPart returns an element of the page to which a link or a button leads. If the page has none, the browser goes there, which shows the reason.
+// For an optional link, it stays.
 async function fetchPart(link, selector, signal) {
   const address = link.href ?? link.formAction, form = link.href ? {} : { method: 'POST', body: new URLSearchParams({ [link.name]: link.value }) };
   mayHaveSecret ||= !link.href;
-  const text = await fetch(address, { signal, ...form }).then(response => response.ok && response.text()).catch(() => null);
+  const text = await fetch(address, { signal, headers: { 'Dolmen-Part': selector }, ...form }).then(response => response.ok && response.text()).catch(() => null);
   const page = parse(text || ''), part = page.querySelector(selector), stale = page.querySelector('.stale');
   if (part && stale && !document.querySelector('.stale')) document.querySelector('main').prepend(stale);
-  if (!part && !signal?.aborted) location = address;
+  if (!part && !signal?.aborted && !link.isOptional) location = address;
   return part;
 }
 
@@ -62,9 +63,50 @@ function reopen() {
     if (link.dataset.load) load(link);
     else link.closest('details').open = true;
   }
+  document.querySelectorAll('.tree details[open] > ul > .more:only-child > a').forEach(load); // a folder that is alone in its list
+  markShown();
   if (scrolled) scrollTo(0, scrolled);
 }
 ['wheel', 'keydown', 'pointerdown'].forEach(kind => addEventListener(kind, () => { scrolled = 0; }, { passive: true }));
+
+// In a wide window, the pane shows a key beside the tree. The address of a list has the key in its fragment, for links, Back and Reload.
+const pane = document.querySelector('.pane'), folder = document.querySelector('[data-folder]'), isWide = matchMedia('(min-width: 900px)');
+let showing;
+
+// markShown marks the row of the key in the pane.
+function markShown() {
+  for (const link of document.querySelectorAll('.panes .key > a')) link.ariaCurrent = link.getAttribute('href') === pane.dataset.key ? 'true' : null;
+}
+
+// showKey puts the page of a key into the pane, and its command into the footer.
+async function showKey(link) {
+  showing?.abort();
+  showing = new AbortController();
+  const part = await fetchPart(link, '.pane', showing.signal);
+  if (!part) return;
+  const page = part.ownerDocument, hadFocus = pane.contains(document.activeElement), address = 'key' + new URL(link.href ?? link.formAction, location).search;
+  pane.replaceChildren(...part.childNodes);
+  [pane.hidden, pane.scrollTop, pane.dataset.key] = [false, 0, part.dataset.key];
+  pane.querySelectorAll('pre[data-view]').forEach(highlight);
+  if (hadFocus) pane.querySelector('pre, .views [aria-current]')?.focus({ preventScroll: true });
+  markShown();
+
+  document.querySelector('footer')?.remove();
+  document.body.append(...page.querySelectorAll('footer'));
+  document.title = page.title;
+  remember({}, folder ? address : '#' + address);
+  if (folder) document.querySelector('.language').replaceWith(page.querySelector('.language'));
+}
+
+// showFolder adds the tree to the page of a key.
+async function showFolder() {
+  folder.hidden = false;
+  const part = await fetchPart({ href: folder.dataset.folder, isOptional: true }, '.tree');
+  folder.hidden = !part?.querySelector('.key, summary');
+  if (folder.hidden) return;
+  folder.replaceChildren(...part.children);
+  reopen();
+}
 
 // The groups of these patterns are classes of style.css. No pattern goes beyond its line.
 const syntaxes = {
@@ -141,12 +183,14 @@ document.addEventListener('toggle', event => {
 
 document.addEventListener('click', event => {
   if (event.target.closest('.tree a')) remember({ scrolled: scrollY });
-  const target = event.target.closest('[data-load], .next, .copy');
+  const inPane = '.panes .key > a, .pane .views a[href^="key?"], .pane [form=reveal]';
+  const target = event.target.closest('[data-load], .next, .copy' + (isWide.matches ? ', ' + inPane : ''));
   if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
   event.preventDefault();
   if (target.matches('.tree [data-load]')) markOpened(target, true);
   if (target.matches('.next')) scan(target.closest('.scan'));
   else if (target.matches('[data-load]')) load(target);
+  else if (target.matches(inPane)) showKey(target);
   else copy(target);
 });
 
@@ -154,6 +198,11 @@ document.querySelectorAll('a[data-auto], [data-auto] .next').forEach(link => lin
 document.querySelectorAll('pre[data-view]').forEach(highlight);
 document.querySelectorAll('input[name=key][autofocus]').forEach(input => input.setSelectionRange(input.value.length, input.value.length));
 if (document.querySelector('.tree')) reopen();
+if (folder && isWide.matches) showFolder();
+if (pane && !folder && location.hash.startsWith('#key?')) {
+  if (isWide.matches) showKey({ href: location.hash.slice(1), isOptional: true });
+  else location.replace(location.hash.slice(1));
+}
 
 // A draft is the user's text together with the revision on which it is based. Back and Reload restore both, so a change of another client is noticed.
 const editor = document.querySelector('form[data-draft]');
@@ -233,13 +282,13 @@ document.addEventListener('keydown', event => {
   if (event.target.matches('input, textarea, select, pre') || event.ctrlKey || event.metaKey || event.altKey) return;
   const rows = [...document.querySelectorAll('.tree summary, .tree li > a, .rows li > a')].filter(row => row.checkVisibility());
   const at = rows.indexOf(event.target.closest('summary, li > a'));
-  const folder = event.target.closest('summary')?.parentElement;
+  const details = event.target.closest('summary')?.parentElement;
   if (event.key === ' ' && event.target.matches('a[role=checkbox]')) event.target.click();
   else if (event.key === '/') document.querySelector('#search')?.focus();
   else if (event.key === 'ArrowDown' && rows.length) rows[Math.min(at + 1, rows.length - 1)].focus();
   else if (event.key === 'ArrowUp' && at > 0) rows[at - 1].focus();
-  else if (event.key === 'ArrowRight' && folder) folder.open = true;
-  else if (event.key === 'ArrowLeft' && folder) folder.open = false;
+  else if (event.key === 'ArrowRight' && details) details.open = true;
+  else if (event.key === 'ArrowLeft' && details) details.open = false;
   else return;
   event.preventDefault();
 });

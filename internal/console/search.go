@@ -225,7 +225,7 @@ type progress struct {
 	IsDone      bool
 	Next        string // the address of the next page, empty after the last one
 	Ranges      []link // what the user may read, if these are not all keys with the prefix
-	prefix      string // for the command of the page
+	tree        *tree  // has the keys that the user may read
 }
 
 // Percent returns the part of the keys that was read. It is below 100 before the end, although keys
@@ -260,7 +260,7 @@ func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err err
 	if err != nil {
 		return p, err
 	}
-	p.Seen, p.Ranges, p.prefix = r.number("seen")+s.seen, r.describeLimits(t), t.narrowPrefix(prefix)
+	p.Seen, p.Ranges, p.tree = r.number("seen")+s.seen, r.describeLimits(t), t
 	return p, nil
 }
 
@@ -296,10 +296,14 @@ func (r *reader) readSize(ctx context.Context) (page, error) {
 	var err error
 	body.progress, err = r.continueScan(ctx, s)
 	r.linkNext(&body.progress, s, "size", "bytes", formatNumber(body.Bytes))
-	if err == nil {
-		p.Body, p.Command = body, r.cluster.Command("ctl get --prefix --count-only --write-out=fields", body.prefix)
+	if err != nil {
+		return p, err
 	}
-	return p, err
+	if prefix, ok := body.tree.narrowPrefix(p.Name); ok {
+		p.Command = r.cluster.Command("ctl get --prefix --count-only --write-out=fields", prefix)
+	}
+	p.Body = body
+	return p, nil
 }
 
 // searchPage is the body of the page that searches names or values.
@@ -325,7 +329,7 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 	if body.InNames {
 		get, grep = get+" --keys-only", "grep -a -i -F"
 	}
-	p := r.newKeyPage(prefix, r.cluster.Command(get, prefix))
+	p := r.newKeyPage(prefix, "")
 	p.Title, p.Section, p.Body = "Search", "search", body
 	if body.Text == "" {
 		return p, nil
@@ -348,9 +352,11 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 		return p, err
 	}
 
-	// The command is built again with the prefix of the scan, which is longer if the user may read
-	// only a part of the keys. The command is empty if no command line can contain that prefix.
-	if p.Command = r.cluster.Command(get, body.prefix); p.Command != "" {
+	// The command stays empty if no command line can name the keys that the user may read.
+	if narrowed, ok := body.tree.narrowPrefix(prefix); ok {
+		p.Command = r.cluster.Command(get, narrowed)
+	}
+	if p.Command != "" {
 		p.Command += " | " + grep + " -e " + r.cluster.Quote(body.Text)
 	}
 

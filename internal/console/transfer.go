@@ -141,7 +141,8 @@ type uploads struct {
 	receiving turns
 }
 
-// receive reads the file that the request uploads. It refuses the request if the owner gets no turn.
+// receive reads the file that the request uploads. It refuses the request if the owner gets no
+// turn.
 func (us *uploads) receive(w http.ResponseWriter, r *http.Request, owner string) (*upload, error) {
 	if !us.receiving.tryAcquire(owner) {
 		return nil, refusal{

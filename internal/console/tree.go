@@ -48,9 +48,15 @@ func (r keyRange) get(
 
 // entry is a key, or a folder: all keys that begin with Key, which ends with the separator.
 type entry struct {
-	Key             string
-	IsFolder        bool
-	Revision, Lease int64 // of a key
+	Key      string
+	IsFolder bool
+	Revision int64 // of a key
+
+	// A folder that is alone in its list is open. inner then has its first entries, unless the page
+	// had no time left for them, and innerNext is the key at which its next page begins.
+	IsOpen    bool
+	inner     []entry
+	innerNext string
 }
 
 const (
@@ -93,14 +99,22 @@ func (t *tree) below(prefix string) (all []keyRange) {
 	return all
 }
 
-// narrowPrefix returns the prefix for a command that reads the same keys as a page. It is longer
-// than the page's if the user may read only one prefix below that: a member would refuse the
-// command otherwise.
-func (t *tree) narrowPrefix(prefix string) string {
-	if ranges := t.below(prefix); t.isLimited && len(ranges) == 1 && ranges[0] == withPrefix(ranges[0].Start) {
-		return ranges[0].Start
+// narrowPrefix returns the prefix for a command or another page that reads the same keys as a page.
+// It is longer than the page's if the user may read only one prefix below that. ok is false if no
+// prefix has exactly the readable keys, so that a member would refuse the request.
+func (t *tree) narrowPrefix(prefix string) (narrowed string, ok bool) {
+	if !t.isLimited {
+		return prefix, true
 	}
-	return prefix
+	if ranges := t.below(prefix); len(ranges) == 1 && ranges[0] == withPrefix(ranges[0].Start) {
+		return ranges[0].Start, true
+	}
+	return prefix, false
+}
+
+// allows reports whether the user may read a key.
+func (t *tree) allows(key string) bool {
+	return slices.ContainsFunc(t.ranges, func(keys keyRange) bool { return keys.Start <= key && !keys.endsBefore(key) })
 }
 
 // list returns up to maxEntries entries (keys and folders) for the keys that begin with prefix,
@@ -153,7 +167,7 @@ func (t *tree) newEntry(prefix string, kv *mvccpb.KeyValue) (e entry, after stri
 	key := string(kv.Key)
 	name, _, isInFolder := strings.Cut(key[len(prefix):], t.separator)
 	if !isInFolder || t.separator == "" {
-		return entry{Key: key, Revision: kv.ModRevision, Lease: kv.Lease}, key + "\x00"
+		return entry{Key: key, Revision: kv.ModRevision}, key + "\x00"
 	}
 	folder := prefix + name + t.separator
 	return entry{Key: folder, IsFolder: true}, withPrefix(folder).End
@@ -195,7 +209,8 @@ const maxJoined = 8
 
 // listPage returns a page of the entries below prefix; from and next are as for list. If the whole
 // list is a single folder, listPage descends into it: it returns /a/b/c/ instead of /a/ if all keys
-// are in /a/b/c/. It descends at most maxJoined levels, and only while the page has time left.
+// are in /a/b/c/, and opens that folder. It descends at most maxJoined levels, and only while the
+// page has time left.
 func (t *tree) listPage(ctx context.Context, prefix, from string) (entries []entry, next string, err error) {
 	entries, next, err = t.list(ctx, prefix, from, pageEntries)
 	if err != nil {
@@ -205,18 +220,20 @@ func (t *tree) listPage(ctx context.Context, prefix, from string) (entries []ent
 		return entries, next, nil
 	}
 
+	folder := entries[0]
 	for joined := 0; joined < maxJoined && !t.isLate(); joined++ {
-		// One entry is enough, because innerNext tells whether the folder has more.
-		inner, innerNext, err := t.list(ctx, entries[0].Key, "", 1)
+		inner, innerNext, err := t.list(ctx, folder.Key, "", pageEntries)
 		if err != nil {
 			return nil, "", err
 		}
 		if !isSingleFolder(inner, innerNext) {
+			folder.inner, folder.innerNext = inner, innerNext
 			break
 		}
-		entries = inner
+		folder = inner[0]
 	}
-	return entries, "", nil
+	folder.IsOpen = true
+	return []entry{folder}, "", nil
 }
 
 // isSingleFolder reports whether a result of tree.list has only one folder, and no next page.

@@ -99,6 +99,13 @@ type countingCluster struct {
 
 func (c countingCluster) API() *clientv3.Client { return &clientv3.Client{KV: c.kv} }
 
+func (countingCluster) FindTimes(context.Context, []int64) map[int64]time.Time { return nil }
+
+// Do fails, so a list has no values.
+func (*countingKV) Do(context.Context, clientv3.Op) (clientv3.OpResponse, error) {
+	return clientv3.OpResponse{}, errors.ErrUnsupported
+}
+
 func (countingCluster) Command(string, ...string) string { return "" }
 
 // TestLargeFolder: if counting a large folder takes long, as in etcd, a page counts it at most

@@ -249,6 +249,20 @@ func (r *reader) newPreview(key string, revision int64, v storedValue) preview {
 	return preview{storedValue: v, Show: r.address("key", "key", key, "revision", formatNumber(revision))}
 }
 
+// previewStart returns the preview with the first previewBytes of a value, unless the value is
+// secret, encrypted or an object of Kubernetes. The preview does not retain the value.
+func (r *reader) previewStart(key string, revision int64, value []byte) preview {
+	p := r.newPreview(key, revision, r.inspect(key, value))
+	if !p.IsSecret && !p.isOfKubernetes() {
+		p.After = flatten(value, 0, previewBytes) // there is no match to highlight
+		if len(value) > previewBytes {
+			p.After += "…"
+		}
+	}
+	p.bytes = nil
+	return p
+}
+
 var lineBreaks = strings.NewReplacer("\r", " ", "\n", " ")
 
 // flatten returns a part of a text in one line. It leaves out a character that the part cuts.

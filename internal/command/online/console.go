@@ -2,6 +2,9 @@ package online
 
 import (
 	"context"
+	"crypto/tls"
+	"encoding/base64"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
@@ -193,7 +196,30 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 	if err != nil {
 		return nil, explainLogin(err)
 	}
+	if client.Username == "" {
+		// The pages need the name to read the user's roles. It causes no login without a password.
+		client.Username = a.findImpliedUser()
+	}
 	return &consoleCluster{pastClient: client, tlsFlags: c.tlsFlags, archive: &c.archive}, nil
+}
+
+// findImpliedUser returns the user that the token or else the certificate names, "" if there is
+// none. It verifies neither: members do that for each request.
+func (a *access) findImpliedUser() string {
+	if a.token != "" {
+		var claims struct{ Username string }
+		if parts := strings.Split(a.token, "."); len(parts) == 3 {
+			if text, err := base64.RawURLEncoding.DecodeString(parts[1]); err == nil {
+				_ = json.Unmarshal(text, &claims) // a damaged token names no user
+			}
+		}
+		return claims.Username
+	}
+	pair, err := tls.LoadX509KeyPair(a.cert, a.key)
+	if err != nil { // as without these flags
+		return ""
+	}
+	return pair.Leaf.Subject.CommonName
 }
 
 // survey implements console.Config.Survey: it asks all members for their health, as "status" does.

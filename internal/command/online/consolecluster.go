@@ -14,7 +14,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/console"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -27,6 +26,8 @@ type consoleCluster struct {
 
 	mu       sync.Mutex // guards the fields userClient, silent, tellsWriters and withholdsWriters of the pastClient
 	loggedIn time.Time  // the time of the last successful login in openMembers
+
+	untrusted untrustedMembers
 }
 
 // tokenLifetime is how long the console uses a token for the HTTP pages of members. A login costs a
@@ -70,8 +71,23 @@ func (c *consoleCluster) openMembers() (*memberClient, error) {
 // userAccess returns the access of the user, with the short timeout that "status" has for a login.
 func (c *consoleCluster) userAccess() *access {
 	a := *c.access
-	a.user, a.password, a.timeout = c.Username, c.Password, statusLoginTimeout
+	a.timeout = statusLoginTimeout
+	if c.Password != "" || a.browser != nil { // otherwise the name is from the flags' certificate or token
+		a.user, a.password = c.Username, c.Password
+	}
 	return &a
+}
+
+// FindTimes implements console.Cluster. It rounds the times up, so that the state at a displayed
+// time includes its revision.
+func (c *consoleCluster) FindTimes(ctx context.Context, revisions []int64) map[int64]time.Time {
+	times := c.members.findTimes(ctx, revisions)
+	for revision, written := range times {
+		if !written.IsZero() {
+			times[revision] = nextSecond(written)
+		}
+	}
+	return times
 }
 
 // FindOrigins implements console.Cluster. It returns the time and the user of each revision's
@@ -79,7 +95,7 @@ func (c *consoleCluster) userAccess() *access {
 // because the user is no administrator, IsWithheld is set for all revisions. The map is nil if
 // revisions is empty or the request for times fails.
 func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map[int64]console.Origin {
-	times := c.members.findTimes(ctx, revisions)
+	times := c.FindTimes(ctx, revisions)
 	if times == nil {
 		// Skip the writers too. Members of etcd, for example, know neither times nor writers.
 		return nil
@@ -89,11 +105,7 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 
 	found := map[int64]console.Origin{}
 	for _, revision := range revisions {
-		o := console.Origin{IsWithheld: isWithheld}
-		if written := times[revision]; !written.IsZero() {
-			// Round up, so that the state at the displayed time includes the revision.
-			o.Time = nextSecond(written)
-		}
+		o := console.Origin{Time: times[revision], IsWithheld: isWithheld}
 		if w := writers[revision]; w != nil {
 			o.User, o.LeaseEnded = w.User, w.LeaseEnded
 		}
@@ -135,29 +147,11 @@ func (c *consoleCluster) ReadStatus(ctx context.Context, withSamples bool) (*con
 		timeout:      surveyTimeout,
 		flags:        c.flags(),
 		prefersToken: true,
+		skipped:      c.untrusted.list(time.Now()),
 	}
-	return s.surveyForConsole(ctx, withSamples), nil
-}
-
-// surveyForConsole asks the members for their status, and returns the table and the problems that
-// "dolmen status" would print. With withSamples, it also requests the samples for the console's
-// charts.
-func (c *statusCall) surveyForConsole(ctx context.Context, withSamples bool) *console.Status {
-	if withSamples {
-		c.query = "?" + diagnosis.SamplesParameter
-	}
-	cluster := c.survey(ctx)
-
-	found := &console.Status{
-		Rows: tabulate(cluster.Members), Cluster: cluster, Command: c.access.commandLine("status", c.flags),
-	}
-	for _, p := range c.report(cluster) {
-		found.Problems = append(found.Problems, console.Problem{
-			Key: p.Problem, Severity: p.Severity, Member: p.Member,
-			Sentence: p.begin(), Advice: p.Advice, Command: p.Command,
-		})
-	}
-	return found
+	status := s.surveyForConsole(ctx, withSamples)
+	c.untrusted.remember(status.Cluster)
+	return status, nil
 }
 
 // ReadTop implements console.Cluster.

@@ -54,6 +54,9 @@ type statusCall struct {
 	// query follows the path of a member's status page.
 	query string
 
+	// skipped has the URLs that a survey does not ask, each with the error that it would get.
+	skipped map[string]string
+
 	// loginErr says why the last survey could not use the user.
 	loginErr error
 }

@@ -138,9 +138,13 @@ func (s *survey) fetchToken() string {
 }
 
 // mayGetCredentials reports whether the password or the token may be sent to a URL. If the operator
-// has named only endpoints with TLS, a member that lacks it must not reveal them.
+// has named only endpoints with TLS, a member that lacks it must not reveal them. The same holds
+// for a browser that has reached the console of a member with TLS.
 func (s *survey) mayGetCredentials(url string) bool {
 	isPlain := func(url string) bool { return strings.HasPrefix(url, "http:") }
+	if b := s.access.browser; b != nil && b.HasTLS() { // its own member is asked in memory
+		return !isPlain(url) || slices.Contains(s.client.urls, url)
+	}
 	return !isPlain(url) || slices.ContainsFunc(s.client.urls, isPlain)
 }
 
@@ -151,6 +155,9 @@ func (s *survey) ask(surveyCtx context.Context, url string) (a diagnosis.Answer)
 	ctx, cancel := context.WithTimeout(surveyCtx, s.timeout)
 	defer cancel()
 	a.Address, a.IsEndpoint = url, slices.Contains(s.client.urls, url)
+	if a.Error = s.skipped[url]; a.Error != "" {
+		return a
+	}
 
 	// Connect without a login: tryRead needs no token, and a member that lags would have to apply
 	// the login before it could answer. A console (s.prefersToken) already has a token, and sends

@@ -10,8 +10,11 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
+	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -48,8 +51,8 @@ type Member struct {
 	// Listener leads to its gRPC services, and Handler serves its HTTP paths.
 	Listener *rpc.Loopback
 	Handler  http.Handler
-	// TLS returns the configuration for a connection to the client URL of another member, nil for
-	// Go's default.
+	// TLS returns a new configuration for a connection to the client URL of another member, nil for
+	// Go's default. It must verify the server.
 	TLS func() *tls.Config
 }
 
@@ -91,6 +94,9 @@ func (m *Member) NewBrowser(r *http.Request) *Browser {
 
 // SetAddress sets the address of further requests.
 func (b *Browser) SetAddress(address string) { b.address.Store(&address) }
+
+// HasTLS reports whether the browser has connected with TLS.
+func (b *Browser) HasTLS() bool { return b.tls != nil }
 
 // User returns the name of the user that the browser's certificate names, "" if there is none.
 func (b *Browser) User() string {
@@ -149,7 +155,40 @@ func (b *Browser) RoundTrip(r *http.Request) (*http.Response, error) {
 	if r.Header.Get("Authorization") == "" {
 		r.Header.Set("Authorization", noUser)
 	}
-	return (&http.Transport{TLSClientConfig: b.member.TLS(), DisableKeepAlives: true}).RoundTrip(r)
+	return b.askOtherMember(r)
+}
+
+// The errors of a request to another member that runs, but with which there is no trusted
+// connection. The request was not sent, or not read.
+var (
+	ErrUnverified = errors.New("the certificate cannot be verified")
+	ErrRefused    = errors.New("this member's certificate is not accepted there")
+)
+
+// askOtherMember sends a request on a new connection.
+func (b *Browser) askOtherMember(r *http.Request) (*http.Response, error) {
+	var isRevoked atomic.Bool
+	cfg := b.member.TLS()
+	if cfg != nil && cfg.VerifyConnection != nil {
+		verify := cfg.VerifyConnection
+		cfg.VerifyConnection = func(state tls.ConnectionState) error {
+			err := verify(state)
+			isRevoked.Store(err != nil)
+			return err
+		}
+	}
+	res, err := (&http.Transport{TLSClientConfig: cfg, DisableKeepAlives: true}).RoundTrip(r)
+
+	var invalid x509.CertificateInvalidError
+	var alert *net.OpError // crypto/tls does not export the type of a received alert
+	switch {
+	case errors.As(err, &invalid) && invalid.Reason == x509.Expired: // all clients fail, not only the console
+	case errors.As(err, new(*tls.CertificateVerificationError)), isRevoked.Load():
+		err = ErrUnverified
+	case errors.As(err, &alert) && alert.Op == "remote error":
+		err = ErrRefused
+	}
+	return res, err
 }
 
 // askOwnMember calls the member's handler as if the browser had requested the path, and returns the
