@@ -426,8 +426,8 @@ test-runaway: ## custom resources run away in a real kube-apiserver, and --prefi
 	.ci/chart-programs helm
 	cd tests && $(GO) test -tags chart,runaway -count=1 -v -timeout 15m ./chart -run '^TestRunawayResources$$'
 
-test-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; needs Chromium and a font for Chinese
-	cd tests && $(GO) test -tags browser -count=1 -v -timeout 10m ./browser -args -shots "$(abspath $(OUT))/console"
+test-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; needs Chromium, certutil and a font for Chinese
+	cd tests && $(GO) test -tags browser -count=1 -v -timeout 25m ./browser -args -shots "$(abspath $(OUT))/console"
 
 test-kubernetes: ## compares how the console decodes each kind of Kubernetes with Kubernetes' own types; ARGS=-update generates its table of fields anew
 	cd tests && $(GO) test -tags kubernetes -count=1 ./kubernetes -args $(ARGS)

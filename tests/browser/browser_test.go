@@ -42,7 +42,8 @@ var (
 type browser struct {
 	ctx   context.Context
 	t     *testing.T
-	proxy *proxy
+	base  string // the address of the console
+	proxy *proxy // nil if the browser connects directly
 	// restored counts the pages that came from the browser's cache of pages.
 	restored *atomic.Int64
 	marks    int // how many pages leave has marked
@@ -59,7 +60,7 @@ func (b *browser) do(actions ...chromedp.Action[chromedp.Void]) {
 // open opens a page of the console.
 func (b *browser) open(address string) {
 	b.t.Helper()
-	b.do(chromedp.Navigate(b.proxy.base + address))
+	b.do(chromedp.Navigate(b.base + address))
 }
 
 // await waits until an expression of JavaScript is true on a page that has been loaded.
@@ -158,15 +159,17 @@ func (b *browser) shoot(name string) {
 	require.NoError(b.t, err)
 	require.NoError(b.t, os.MkdirAll(*shots, 0o755))
 	tests := strings.Split(strings.TrimPrefix(strings.TrimPrefix(b.t.Name(), "TestConsole/"), "Test"), "/")
-	name = strings.ToLower(strings.Join(append(tests[:min(len(tests), 2)], name), "-"))
+	depth := map[bool]int{true: 3, false: 2}[tests[0] == "TLS"] // up to the name of the user
+	name = strings.ToLower(strings.Join(append(tests[:min(len(tests), depth)], name), "-"))
 	require.NoError(b.t, os.WriteFile(filepath.Join(*shots, name+".png"), image, 0o644))
 }
 
 // startConsole runs a console until the test ends, and returns the address that it prints.
-func startConsole(t *testing.T, endpoint string) *url.URL {
+func startConsole(t *testing.T, endpoint string, flags ...string) *url.URL {
 	dolmen, err := harness.DolmenPath()
 	require.NoError(t, err)
-	cmd := exec.Command(dolmen, "console", "--endpoints", endpoint, "--listen=127.0.0.1:0")
+	cmd := exec.Command(dolmen,
+		append([]string{"console", "--endpoints", endpoint, "--listen=127.0.0.1:0"}, flags...)...)
 	out, err := cmd.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, cmd.Start())
@@ -215,11 +218,19 @@ func startProxy(t *testing.T, console *url.URL) *proxy {
 	return p
 }
 
-// startBrowser opens the address of a console through a proxy. It fails the test if a page has an
-// error of JavaScript. The cache of pages is on, also for pages with "no-store", as in a desktop's
-// Chrome.
+// startBrowser opens the address of a console through a proxy.
 func startBrowser(t *testing.T, address *url.URL, more ...chromedp.ExecAllocatorOption) *browser {
 	p := startProxy(t, address)
+	b := startChromium(t, p.base, more...)
+	b.proxy = p
+	b.open("?" + address.RawQuery)
+	return b
+}
+
+// startChromium starts a browser for the console at base. It fails the test if a page has an error
+// of JavaScript. The cache of pages is on, also for pages with "no-store", as in a desktop's
+// Chrome.
+func startChromium(t *testing.T, base string, more ...chromedp.ExecAllocatorOption) *browser {
 	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.Flag("disable-quic", true),
 		chromedp.Flag("accept-lang", "en"),
 		chromedp.Flag("disable-component-update", true),
@@ -251,7 +262,6 @@ func startBrowser(t *testing.T, address *url.URL, more ...chromedp.ExecAllocator
 		require.Empty(t, faults)
 	})
 	// The first call starts Chromium, which ends with the context.
-	require.NoError(t, chromedp.Do(ctx, chromedp.EmulateViewport(1060, 620),
-		chromedp.Navigate(p.base+"?"+address.RawQuery)))
-	return &browser{ctx: ctx, t: t, proxy: p, restored: &restored}
+	require.NoError(t, chromedp.Do(ctx, chromedp.EmulateViewport(1060, 620)))
+	return &browser{ctx: ctx, t: t, base: base, restored: &restored}
 }

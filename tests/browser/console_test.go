@@ -66,7 +66,8 @@ func (w *walk) visitAll() {
 		name string
 		do   func()
 	}{
-		{"tree", w.walkTree}, {"search", w.search}, {"values", w.readValues}, {"odd", w.readOddValues},
+		{"tree", w.walkTree}, {"panes", w.browseSideBySide},
+		{"search", w.search}, {"values", w.readValues}, {"odd", w.readOddValues},
 		{"long", w.readLongKey},
 		{"versions", w.readVersions},
 		{"live", w.watchChanges}, {"edit", w.edit}, {"cluster", w.readCluster}, {"commands", w.runCommands},
@@ -214,8 +215,9 @@ func (w *walk) walkTree() {
 	w.focus("summary a", "odd/")
 	w.keys(kb.ArrowRight)
 	w.see(".tree ul", "large")
+	w.see(".tree .tag", "binary")
 	// and nothing from the internet
-	w.await(`performance.getEntriesByType('resource').every(r => r.name.startsWith(%q))`, w.proxy.base)
+	w.await(`performance.getEntriesByType('resource').every(r => r.name.startsWith(%q))`, w.base)
 	w.shoot("tree")
 	w.hit("/", "/", 191)
 	w.await(`document.activeElement.id === 'search'`)
@@ -225,6 +227,63 @@ func (w *walk) walkTree() {
 	w.count(".tree .key", 200)
 	w.see(":focus", "100")
 	w.await(`document.querySelector('footer input').value.startsWith('dolmen ctl get --prefix')`)
+}
+
+// browseSideBySide reads several values while the tree stays, and finds both again after Reload.
+func (w *walk) browseSideBySide() {
+	w.open("keys")
+	w.see(".tree details[open]", map[bool]string{true: "test/", false: "app/"}[w.isRoot])
+	w.shoot("root")
+	w.open("keys?prefix=/prod/")
+	w.focus("summary a", "app/")
+	w.keys(kb.ArrowRight)
+	w.see(".key .preview", `{"rate":100`)
+	w.see(".key .tag", "lease")
+	w.see(".key .size", "30 B")
+	w.see(".key .age", map[bool]string{true: " ago", false: "revision "}[w.isDolmen])
+	w.shoot("list")
+
+	w.press("limits")
+	w.see(".pane pre", `"rate": 100`)
+	w.await(`document.querySelector('.tree').getBoundingClientRect().right <=
+		document.querySelector('.pane').getBoundingClientRect().left`)
+	w.await(`document.querySelector('footer input').value.endsWith(' /prod/app/limits')`)
+	w.shoot("panes")
+	w.press("YAML")
+	w.see(".pane pre", "rate: 100")
+	w.reload()
+	w.see(".pane pre", "rate: 100")
+	w.see(".key [aria-current]", "limits")
+	w.press("config")
+	w.see(".pane h1", configKey)
+
+	w.open("keys?prefix=/prod/")
+	for _, folder := range []string{"app/", "registry/", "deployments/"} {
+		w.focus("summary a", folder)
+		w.keys(kb.ArrowRight)
+	}
+	w.press("web")
+	w.see(".pane pre", "replicas: 6")
+	w.shoot("panes-object")
+
+	w.open("keys?prefix=/prod/registry/secrets/")
+	w.press("db")
+	w.reveal("Show the secret value", ".pane pre")
+	w.reload()
+	w.reveal("Show the secret value", ".pane pre")
+
+	// The page of a key has the tree too. A phone has room for only one of them.
+	w.open("key?key=" + configKey)
+	w.see(".key [aria-current]", "config")
+	w.press("limits")
+	w.await(`location.search.endsWith('limits')`)
+	w.do(chromedp.EmulateViewport(390, 844))
+	defer w.do(chromedp.EmulateViewport(1060, 620))
+	w.open("keys?prefix=/prod/app/")
+	w.await(`document.documentElement.scrollWidth <= innerWidth`)
+	w.shoot("list-phone")
+	w.follow("limits")
+	w.count(".tree", 0)
 }
 
 // search stops a search, and continues it to the end.
@@ -435,11 +494,12 @@ func (w *walk) readCluster() {
 		{"Load", ".columns", "/prod/app/"},
 		{"Backup", "table", "Can be restored up to\trevision"},
 	} {
-		switch w.press(page.name); {
-		case !w.isDolmen:
+		if w.isDolmen && !w.isRoot {
+			w.count(".views a", 1)
+			continue
+		}
+		if w.press(page.name); !w.isDolmen {
 			page.selector, page.text = ".untold", "of etcd cannot tell this"
-		case !w.isRoot:
-			page.selector, page.text = ".untold", "only to administrators"
 		}
 		w.see(".views [aria-current]", page.name)
 		w.see(page.selector, page.text)
@@ -447,6 +507,8 @@ func (w *walk) readCluster() {
 	}
 	w.press("Leases")
 	w.see("td", "left of 1h0m0s")
+	w.see("td", configKey)
+	w.shoot("leases")
 	w.press("Users")
 	w.see("tr", "read /prod/*")
 	w.await(`document.querySelector('main').innerText.includes('read and write all keys') === %v`, w.isRoot)

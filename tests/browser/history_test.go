@@ -198,9 +198,12 @@ func (w *walk) returnToTree() {
 	w.focus("summary a", "many/")
 	w.keys(kb.ArrowRight)
 	w.press("More")
-	w.follow("150")
+	w.press("150")
 	w.see("h1", "/prod/many/150")
+	w.shoot("scrolled")
+	w.follow("Versions")
 	w.back()
+	w.see("h1", "/prod/many/150")
 	w.count(".tree .key", 200)
 	w.await(`scrollY > 2000`)
 }
@@ -298,7 +301,8 @@ func (w *walk) createAndDelete() {
 	w.shoot("changed")
 	command, err := chromedp.Run(w.ctx, chromedp.Evaluate[string](`document.querySelector('footer input').value`))
 	require.NoError(w.t, err)
-	require.Contains(w.t, w.runInShell(command+" --dry-run"), key)
+	require.Contains(w.t, w.runInShell(command), key)
+	require.Equal(w.t, value, w.get(key), "the command writes nothing")
 }
 
 // exportAndImport downloads a folder, and uploads the file after the folder has changed.

@@ -54,7 +54,7 @@ func TestOverview(t *testing.T) {
 	w.seeHealth("member-down", "1 of 3 members down")
 
 	// The page is older than the outage, and loads a folder in place.
-	w.open("keys?prefix=/orders")
+	w.open("keys?prefix=/")
 	w.count(".stale", 0)
 	cluster.Members[1].Kill()
 	w.focus("summary a", "orders/")

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -29,6 +30,10 @@ type ClusterOptions struct {
 	// Advertise returns the host:port that member i advertises to the others. The member listens at
 	// listens. It serves to put a proxy between the members. If it is nil, they connect directly.
 	Advertise func(i int, listens string) string
+
+	// MemberArgs returns further flags for a new member that listens for clients at a host:port. It
+	// may be nil.
+	MemberArgs func(client string) []string
 
 	// Launcher returns a command that runs the member with an injected fault. The command of the
 	// member is appended to it. The launcher must exec that command, so that signals reach the
@@ -123,6 +128,9 @@ func (c *Cluster) newMember(state string) *Server {
 	}
 	s := &Server{Kind: kind, DataDir: filepath.Join(c.tb.TempDir(), p.name), tb: c.tb, opts: c.opts.Options, place: p,
 		endpoint: p.client, peerURL: p.peerScheme + p.peer, out: newOutput(0)}
+	if c.opts.MemberArgs != nil {
+		s.opts.Args = slices.Concat(s.opts.Args, c.opts.MemberArgs(client))
+	}
 	c.tb.Cleanup(s.cleanup)
 	c.Members = append(c.Members, s)
 	return s

@@ -28,8 +28,9 @@ type Authority struct {
 	key *ecdsa.PrivateKey
 }
 
-// NewAuthority creates an authority with a common name.
-func NewAuthority(tb testing.TB, name string) *Authority {
+// NewAuthority creates an authority with a common name. changes modify the template before it is
+// signed.
+func NewAuthority(tb testing.TB, name string, changes ...func(*x509.Certificate)) *Authority {
 	tb.Helper()
 	a := &Authority{tb: tb, key: newKey(tb)}
 	template := &x509.Certificate{
@@ -40,6 +41,9 @@ func NewAuthority(tb testing.TB, name string) *Authority {
 		KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
 		BasicConstraintsValid: true,
 		IsCA:                  true,
+	}
+	for _, change := range changes {
+		change(template)
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, &a.key.PublicKey, a.key)
 	require.NoError(tb, err)
