@@ -101,7 +101,8 @@ func createSelfSigned(hosts []string, now, expiry time.Time) (certPEM, keyPEM []
 	}
 	addHosts(template, hosts)
 
-	key, err := ecdsa.GenerateKey(elliptic.P521(), rand.Reader)
+	// etcd uses P-521, which Chromium does not support, so it could not open the console.
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, nil, err
 	}

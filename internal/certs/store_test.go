@@ -392,7 +392,7 @@ func TestGenerate(t *testing.T) {
 	require.Equal(t, []string{"etcd"}, leaf.Subject.Organization)
 	require.Equal(t, []string{"localhost"}, leaf.DNSNames)
 	require.Len(t, leaf.IPAddresses, 2)
-	require.Equal(t, "P-521", first.curve)
+	require.Equal(t, "P-256", first.curve)
 	require.WithinDuration(t, now.Add(2*365*24*time.Hour), leaf.NotAfter, time.Second)
 	info, err := os.Stat(keyFile)
 	require.NoError(t, err)
