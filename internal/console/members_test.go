@@ -100,3 +100,20 @@ func TestUncheckedMemberStops(t *testing.T) {
 	page := b.awaitHealth("warning", "1 of 3 members down")
 	require.Equal(t, []string{"m2"}, findAll(page, `(?s)<li class="critical">.*?<b>(\w+)</b>`))
 }
+
+// TestHTTPEndpoints: "dolmen console" sends no gRPC request to an endpoint with TLS that serves
+// only HTTP, and still reads the member's pages there.
+func TestHTTPEndpoints(t *testing.T) {
+	pages, dir := "https://"+servertest.Address(t), t.TempDir()
+	members, c := startServing(t, []string{"--listen-client-http-urls=" + pages})
+	enableUsers(t, c)
+	m := members[0]
+	cert, key := m.authority.Issue("root", nil).WriteFiles(dir, "root")
+	b := startConsole(t, "--endpoints="+pages+",https://"+m.address, "--cert="+cert, "--key="+key,
+		"--cacert="+servertest.WriteFile(t, dir, "ca.crt", m.authority.PEM()))
+	b.open("")
+	for range 20 {
+		require.NotContains(t, b.get(http.StatusOK, "key?key=/app/a"), pages, "dolmen ctl would fail there")
+	}
+	require.Contains(t, b.get(http.StatusOK, "load"), "Busiest users")
+}

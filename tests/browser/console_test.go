@@ -232,7 +232,7 @@ func (w *walk) walkTree() {
 // browseSideBySide reads several values while the tree stays, and finds both again after Reload.
 func (w *walk) browseSideBySide() {
 	w.open("keys")
-	w.see(".tree details[open]", map[bool]string{true: "test/", false: "app/"}[w.isRoot])
+	w.see(".tree details[open]", map[bool]string{true: "prod/", false: "app/"}[w.isRoot])
 	w.shoot("root")
 	w.open("keys?prefix=/prod/")
 	w.focus("summary a", "app/")

@@ -42,6 +42,8 @@ type access struct {
 	// flagPrefix is the beginning of the flags' names, for errors: "from-" if they are
 	// --from-cacert and so on.
 	flagPrefix string
+	// withoutGRPC has the endpoints that a gRPC client leaves out, unless it has no others.
+	withoutGRPC []string
 	// browser carries all requests of the console of a member. It is nil for all other tools.
 	browser *host.Browser
 }
@@ -186,7 +188,9 @@ func (a *access) tlsConfig() (*tls.Config, error) {
 // is missing, clientConfig prints a prompt to out and reads the password from in. After an error,
 // cfg is incomplete and must not be used.
 func (a *access) clientConfig(in io.Reader, out io.Writer) (cfg clientv3.Config, err error) {
-	cfg = clientv3.Config{Endpoints: a.endpoints, DialTimeout: a.dialTimeout, Token: a.token, Logger: zap.NewNop()}
+	cfg = clientv3.Config{
+		Endpoints: a.grpcEndpoints(), DialTimeout: a.dialTimeout, Token: a.token, Logger: zap.NewNop(),
+	}
 	if a.usesTLS() {
 		if cfg.TLS, err = a.tlsConfig(); err != nil {
 			return cfg, err

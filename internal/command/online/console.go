@@ -182,6 +182,7 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 	if name != "" {
 		a.user, a.password, a.token = name, password, ""
 	}
+	a.withoutGRPC = a.findWithoutGRPC(context.Background())
 	if a.user != "" { // a login at a wrong endpoint would only time out
 		if err := a.checkEndpoints(context.Background()); err != nil {
 			return nil, err

@@ -222,7 +222,11 @@ const maxArgument = 128 << 10
 // Command implements console.Cluster. It returns the command line that runs "dolmen" with words and
 // arguments against this cluster, or "" if no command line can carry these arguments.
 func (c *consoleCluster) Command(words string, arguments ...string) string {
-	text := c.access.commandLine(words, c.flags())
+	a := *c.access
+	if strings.HasPrefix(words, "ctl ") { // it speaks only gRPC
+		a.endpoints = a.grpcEndpoints()
+	}
+	text := a.commandLine(words, c.flags())
 
 	// An argument that looks like a flag must follow "--".
 	if slices.ContainsFunc(arguments, func(a string) bool { return strings.HasPrefix(a, "-") }) {

@@ -7,11 +7,13 @@ import (
 	neturl "net/url"
 	"slices"
 	"strings"
+	"sync"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/command"
@@ -48,6 +50,58 @@ func (c *consoleCall) warnOfAccess(ctx context.Context) {
 		return
 	}
 	_ = cluster.Close() // no request is in flight
+}
+
+// findWithoutGRPC returns the endpoints that a gRPC client should leave out. With TLS, such a
+// client connects to a URL of --listen-client-http-urls too, and its share of the requests then
+// fails. If there is such a URL, an endpoint that does not answer may be another one, and is left
+// out as well.
+func (a *access) findWithoutGRPC(ctx context.Context) (without []string) {
+	hasScheme := func(endpoint string) bool { return strings.HasPrefix(endpoint, "https:") }
+	if len(a.endpoints) < 2 || !a.usesTLS() && !slices.ContainsFunc(a.endpoints, hasScheme) {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
+	defer cancel()
+	results := make([]error, len(a.endpoints))
+	var probes sync.WaitGroup
+	for i, endpoint := range a.endpoints {
+		probes.Go(func() { results[i] = a.probeGRPC(ctx, endpoint) })
+	}
+	probes.Wait()
+
+	if !slices.ContainsFunc(results, func(err error) bool { return err != nil && lacksGRPC(err) }) {
+		return nil
+	}
+	for i, err := range results {
+		if err != nil {
+			without = append(without, a.endpoints[i])
+		}
+	}
+	return without
+}
+
+// probeGRPC calls gRPC's health service at an endpoint. That needs no user and no majority.
+func (a *access) probeGRPC(ctx context.Context, endpoint string) error {
+	one := a.withoutUser()
+	one.endpoints = []string{endpoint}
+	client, err := one.connect(nil, nil)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = client.Close() }() // no request is in flight
+	_, err = healthpb.NewHealthClient(client.ActiveConnection()).Check(ctx, &healthpb.HealthCheckRequest{})
+	return err
+}
+
+// grpcEndpoints returns the endpoints for a gRPC client.
+func (a *access) grpcEndpoints() []string {
+	isLeftOut := func(endpoint string) bool { return slices.Contains(a.withoutGRPC, endpoint) }
+	if left := slices.DeleteFunc(slices.Clone(a.endpoints), isLeftOut); len(left) > 0 {
+		return left
+	}
+	return a.endpoints
 }
 
 // explainLogin returns the error of the console for a client that has failed to connect or to log
