@@ -387,7 +387,7 @@ func TestWatchPermissions(t *testing.T) {
 	require.Equal(t, rpctypes.ErrGRPCAuthOldRevision.Error(), watchRefusal(auth.ErrOldRevision))
 }
 
-// TestRangeStreamPermissions: a RangeStream ends when users or roles change.
+// TestRangeStreamPermissions: a RangeStream needs the permission for its whole range.
 func TestRangeStreamPermissions(t *testing.T) {
 	s := newSecured(t)
 	for i := range 40 {
@@ -409,17 +409,6 @@ func TestRangeStreamPermissions(t *testing.T) {
 	require.EqualError(t, err, "EOF")
 	_, err = read(s.u, "d")
 	requireText(t, rpctypes.ErrGRPCPermissionDenied, err)
-
-	reads := 0
-	s.member.readAlso = func() {
-		if reads++; reads == 2 {
-			s.apply(&pb.InternalRaftRequest{AuthRoleAdd: &pb.AuthRoleAddRequest{Name: "x"},
-				Header: &pb.RequestHeader{Username: "root", AuthRevision: 99}})
-		}
-	}
-	n, err = read(s.u, "c")
-	require.Equal(t, firstChunkKeys, n)
-	requireText(t, rpctypes.ErrGRPCAuthOldRevision, err)
 }
 
 // TestTokenOfAnotherMember: a token issued by a member that is ahead is valid here once its entry

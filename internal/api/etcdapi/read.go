@@ -365,7 +365,7 @@ type chunkedRange struct {
 	kvServer
 	stream   grpc.ServerStream
 	reserved *reserver
-	permit   func(*auth.View) error // see permitStream
+	user     streamUser // set when the first chunk is read
 
 	next         mvcc.RangeOptions // the options for the next chunk
 	wanted, sent int64             // the number of keys that the client wants, and that were sent
@@ -415,7 +415,6 @@ func (c *chunkedRange) readFirstChunk(r *pb.RangeRequest) (mvcc.RangeResult, err
 	ctx := c.stream.Context()
 	return withMemory(ctx, c.Services, r, func(granted *request.Reservation) (mvcc.RangeResult, error) {
 		c.reserved = c.newReserver(ctx, granted)
-		c.permit = c.permitStream(ctx, c.next.Key, c.next.End)
 		res, err := c.readChunk(needsReadIndex(r.GetSerializable(), granted))
 		if err != nil {
 			c.reserved.reservation.Release()
@@ -464,13 +463,19 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 		return res, err
 	}
 	defer v.Release()
-	if err := c.permit(v.Auth); err != nil {
+
+	isFirst := c.revision == 0
+	if isFirst {
+		err = c.authorize(v.Auth)
+	} else {
+		err = c.checkStillReader(&c.user, v.Auth, c.next.Key, c.next.End)
+	}
+	if err != nil {
 		return res, err
 	}
 
 	// Only the first chunk reserves memory here, and so may wait. resizeChunks reserves for the
 	// others.
-	isFirst := c.revision == 0
 	o := c.next
 	if isFirst {
 		o.Reserve = c.reserved
@@ -509,21 +514,16 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 	return res, nil
 }
 
-// permitStream returns a function that must be called before each chunk of a stream is read. Its
-// first call identifies the caller and checks the permission for the range. Later calls return an
-// error if users or roles have changed since.
-func (s kvServer) permitStream(ctx context.Context, key, end []byte) func(*auth.View) error {
-	var who auth.Identity
-	first := true
-	return func(users *auth.View) (err error) {
-		if first {
-			first = false
-			if who, err = s.authorizeRead(ctx, users, key, end); err != nil {
-				return err
-			}
-		}
-		return checkAuthRevision(who, users)
+// authorize checks the caller's permission for the whole range, and records the user of the stream.
+func (c *chunkedRange) authorize(users *auth.View) error {
+	ctx := c.stream.Context()
+	who, err := c.authorizeRead(ctx, users, c.next.Key, c.next.End)
+	if err != nil {
+		return err
 	}
+	c.user = c.newStreamUser(ctx, who, users)
+	c.user.isUnchecked = !users.Enabled()
+	return checkAuthRevision(who, users)
 }
 
 // chunkMessage returns the message for a chunk that is not the last one. It has only key-values.

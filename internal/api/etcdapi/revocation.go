@@ -22,6 +22,9 @@ type streamUser struct {
 
 	// since is the auth revision at which the user was first seen to exist, 0 before that.
 	since uint64
+
+	// isUnchecked says that a range stream has begun while authentication was off.
+	isUnchecked bool
 }
 
 // recordExistence sets since if the user exists for the first time. The user of a certificate may
@@ -58,6 +61,20 @@ func (s *Services) checkStillAdmin(u *streamUser) error {
 		return rpc.ErrAccessLost
 	}
 	return nil
+}
+
+// checkStillReader returns auth.ErrPermissionDenied if the user of a range stream was deleted, or
+// may no longer read the rest of its range. A stream that has begun while authentication was off
+// needs the permission only with Options.StrictSecurity.
+func (s *Services) checkStillReader(u *streamUser, users *auth.View, key, end []byte) error {
+	u.recordExistence(users)
+	switch {
+	case u.wasDeleted(users):
+		return auth.ErrPermissionDenied
+	case u.isUnchecked && !s.options.StrictSecurity:
+		return nil
+	}
+	return users.CheckAccess(users.Identity(u.name), key, end, auth.Read)
 }
 
 // watchGuard ends a watch stream whose user has lost access.
