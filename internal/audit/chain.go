@@ -132,6 +132,8 @@ type parsedLine struct {
 	event        Event
 	// dropped is the number of lines that the member has left out before this one.
 	dropped int64
+	// counted is the number of requests for which this line is the summary.
+	counted int64
 }
 
 // lineStart begins each line. It occurs nowhere else in a line, because strings escape their
@@ -179,6 +181,7 @@ func parseLine(text []byte) parsedLine {
 		Member, Chain, Previous string
 		Sequence                int64
 		LeftOut                 int64 `json:"left_out"`
+		Details                 struct{ Requests int64 }
 	}
 	var syntax *json.SyntaxError
 	// Only a syntax error shows a cut line. A field of a wrong type stays zero, and the checks
@@ -195,7 +198,7 @@ func parseLine(text []byte) parsedLine {
 		return parsedLine{
 			kind: chained, Head: Head{Chain: fields.Chain, Sequence: fields.Sequence, Hash: sha256.Sum256(text)},
 			marks: fields.marks, previous: previous, time: fields.Time, member: fields.Member, dropped: fields.LeftOut,
-			event: Event(fields.Event),
+			event: Event(fields.Event), counted: fields.Details.Requests,
 		}
 	case fields.Method == "" && fields.Event == "" && fields.LeftOut == 0:
 		// An audit line describes a request, an event, or dropped lines. This text does not.

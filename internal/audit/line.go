@@ -23,11 +23,11 @@ const (
 	// maxOperationsEnd is the offset in a line at which its operations must end. The fields after
 	// them fit into the rest.
 	maxOperationsEnd = maxLine - 4<<10
-	// maxRefusedEnd replaces maxOperationsEnd for a refused or anonymous request.
+	// maxRefusedEnd replaces maxOperationsEnd for a refused request, or one with a quota.
 	maxRefusedEnd = 2 << 10
 	maxDetails    = 32 << 10
 
-	// Keys are cut to maxKey, or to maxRefusedKey for a refused or anonymous request.
+	// Keys are cut to maxKey, or to maxRefusedKey for a refused request or one with a quota.
 	maxKey        = 1024
 	maxRefusedKey = 256
 	// maxText limits names, addresses, URLs and errors.
@@ -62,9 +62,9 @@ func (r *Record) appendPart(b []byte, part int, operations []Operation) (_ []byt
 		o.b = append(o.b, r.details...)
 	}
 
-	// A refused or anonymous request gets a single short line. Operations that do not fit into
-	// it are only counted. For other requests, they continue in the next line.
-	if r.Refused || r.Anonymous {
+	// A refused request, or one with a quota, gets a single short line. Operations that do not fit
+	// into it are only counted. For other requests, they continue in the next line.
+	if r.Refused || r.Quota != NoQuota {
 		omitted := o.appendOperations(operations, maxRefusedKey, start+maxRefusedEnd)
 		o.appendNumber("operations_left_out", int64(len(omitted)))
 	} else {
@@ -80,6 +80,7 @@ func (r *Record) appendPart(b []byte, part int, operations []Operation) (_ []byt
 		o.b = strconv.AppendBool(o.b, *r.Succeeded)
 	}
 	o.appendNumber("revision", r.Revision)
+	o.appendFlag("export", r.Export)
 	o.appendFlag("begins", r.Begins)
 	o.appendText("code", r.Code)
 	o.appendText("error", r.Error)

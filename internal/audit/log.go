@@ -57,11 +57,13 @@ type Log struct {
 	cfg                 Config
 	saved               Saved // from the run before
 	dropped, summarized atomic.Int64
+	history             atomic.Pointer[history] // nil until the file is opened
 
 	mu struct {
 		sync.Mutex
 		queue      *batch
-		quota      quota
+		quotas     quotas
+		pruned     time.Time     // when the quotas last dropped their idle accounts
 		head       string        // the last line that was written, see Head.String
 		unreported int64         // dropped lines that no line in the log reports yet
 		writeBegun time.Time     // when the present write began, zero if no write is running
@@ -107,7 +109,7 @@ func New(cfg Config) *Log {
 	}
 
 	l.mu.queue, l.mu.room, l.mu.head = newBatch(), make(chan struct{}), l.saved.Head
-	l.mu.quota = newQuota(cfg.File.maxBytes(), time.Now())
+	l.mu.quotas = newQuotas(cfg.File, time.Now())
 	go newWriter(l).run()
 	return l
 }
@@ -150,7 +152,7 @@ func (l *Log) CheckWritable() error {
 	return file.Close()
 }
 
-// Summarized returns the number of requests without a login that were only counted since the start.
+// Summarized returns the number of requests beyond a Quota since the start.
 func (l *Log) Summarized() int64 {
 	if l == nil {
 		return 0
@@ -241,8 +243,8 @@ func (l *Log) Append(r *Record) {
 // then returns ErrStuck if that takes longer than Config.MaxWait or the log is closed, and the
 // error of ctx if ctx ends first. After an error the line may still be written.
 //
-// An anonymous request gets no line if such requests are over their limits (see queueLine), or if
-// the log is closed. In both cases Write returns nil.
+// A request with a Quota gets no line if it is over its limits (see queueLine), or if the log is
+// closed. In both cases Write returns nil.
 func (l *Log) Write(ctx context.Context, r *Record) error {
 	if !l.cfg.Block {
 		l.Append(r)
@@ -295,7 +297,7 @@ func (l *Log) WriteThen(r *Record, w Waiter, turn *request.ResponseBatch) {
 // unqueuedError returns the result for a request whose line was not queued although Config.Block is
 // set. Either the request was only counted, or the log is closed.
 func unqueuedError(r *Record) error {
-	if r.Anonymous {
+	if r.Quota != NoQuota {
 		return nil
 	}
 	return ErrStuck
@@ -354,19 +356,24 @@ func (l *Log) wakeWriter() {
 	}
 }
 
-// queueLine queues the line of r, and reports whether it did. If r is anonymous and over its
-// limits, it is only counted for a summary. Otherwise its line is dropped if the log is closed, and
+// queueLine queues the line of r, and reports whether it did. If r is over the limits of its
+// Quota, it is only counted for a summary. Otherwise its line is dropped if the log is closed, and
 // may be dropped if the queue is full. The caller must hold l.mu.
 func (l *Log) queueLine(r *Record) bool {
 	q := l.mu.queue
 
-	// Lines of clients without a login have a quota, and may use only the first half of the queue.
-	// Beyond that, their requests are only counted for a summary, so that other lines still have
-	// room.
-	if r.Anonymous && (!l.mu.quota.hasRoom(time.Now()) || len(q.lines) >= maxQueued/2) {
-		l.mu.quota.count(r.Address, time.Now())
-		l.summarized.Add(1)
-		return false
+	// Lines that need no permission may use only the first half of the queue, so that other lines
+	// still have room.
+	var quota *quota
+	if r.Quota != NoQuota {
+		quota = l.mu.quotas[r.Quota]
+		isCrowding := r.Quota != Exports && len(q.lines) >= maxQueued/2
+		if now := time.Now(); isCrowding || !quota.hasRoom(r, now) {
+			if quota.count(r, now) {
+				l.summarized.Add(1)
+			}
+			return false
+		}
 	}
 
 	// A full queue drops only lines of requests, never those of the member's events (see NewEvent).
@@ -382,8 +389,8 @@ func (l *Log) queueLine(r *Record) bool {
 
 	before := len(q.lines)
 	q.lines = r.appendLines(q.lines)
-	if r.Anonymous {
-		l.mu.quota.charge(len(q.lines) - before)
+	if quota != nil {
+		quota.charge(r, len(q.lines)-before)
 	}
 	return true
 }
@@ -391,8 +398,8 @@ func (l *Log) queueLine(r *Record) bool {
 // takeBatch returns the queued lines for the next write, and records that this write begins. The
 // new, empty queue reuses the memory of spare. isLast says that Close was called.
 //
-// If lines were dropped, the batch gets a line with their number. It also gets the summary of the
-// requests that were counted instead of logged, if that summary is due.
+// If lines were dropped, the batch gets a line with their number. It also gets the summaries of
+// the requests that were counted instead of logged, if these are due.
 func (l *Log) takeBatch(spare []byte) (b *batch, isLast bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -407,8 +414,14 @@ func (l *Log) takeBatch(spare []byte) (b *batch, isLast bool) {
 		b.lines = appendDropped(b.lines, now, l.mu.unreported)
 		l.mu.unreported = 0
 	}
-	if summary := l.mu.quota.takeSummary(now, l.mu.closed); summary != nil {
-		b.lines = summary.appendLines(b.lines)
+	for kind := WithoutLogin; kind <= Exports; kind++ {
+		b.lines = l.mu.quotas[kind].appendSummaries(b.lines, now, l.mu.closed)
+	}
+	if now.Sub(l.mu.pruned) >= summaryInterval {
+		l.mu.pruned = now
+		for _, q := range l.mu.quotas {
+			q.dropIdleAccounts(now)
+		}
 	}
 	l.mu.writeBegun = now
 	return b, l.mu.closed

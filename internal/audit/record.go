@@ -28,8 +28,12 @@ type Record struct {
 
 	// Refused says that the request had no effect. Its line lists only the first operations.
 	Refused bool
-	// Anonymous says that the caller has no login and has changed nothing. Such lines have a quota.
-	Anonymous bool
+	// Export says that the request reads nearly all keys.
+	Export bool
+	// Quota limits the lines of such requests. QuotaUser is the user that pays for the line, if
+	// there is one. It differs from User in a login.
+	Quota     Quota
+	QuotaUser string
 
 	// event and details are set by NewEvent.
 	event   Event
@@ -54,7 +58,11 @@ const (
 	MemberRemoved    Event = "member-removed"
 	SnapshotSent     Event = "snapshot-to-member"
 	SnapshotReceived Event = "snapshot-from-member"
-	summarized       Event = "without-login"
+
+	// These events count the requests beyond a Quota.
+	countedWithoutLogin      Event = "without-login"
+	countedWithoutPermission Event = "without-permission"
+	countedExports           Event = "repeated-exports"
 )
 
 // Details are the fields of an event. The values must encode as JSON, and must not be secrets.

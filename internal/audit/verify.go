@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strconv"
+	"time"
 )
 
 // ErrNoChain says that the files have no line that can be verified.
@@ -41,6 +42,10 @@ type ChainSummary struct {
 	Last      int64    `json:"last"`
 	FirstTime string   `json:"first_time"`
 	LastTime  string   `json:"last_time"`
+	// Seconds is the length of the period from FirstTime to LastTime.
+	Seconds int64 `json:"seconds"`
+	// Counted is the number of requests that were beyond a Quota, and have only a summary.
+	Counted int64 `json:"counted"`
 	// Head identifies the last line.
 	Head string `json:"head"`
 	// Confirmed is the newest line that equals one of Expected.Heads, 0 if there is none.
@@ -302,6 +307,7 @@ func (v *verifier) checkLine(line *parsedLine, at place) (isNew bool) {
 	}
 	c.Last, c.LastTime, c.lastPlace = line.Sequence, line.time, at
 	c.stopped = line.event == Stopped
+	c.Counted += line.counted
 	c.hashes[line.Sequence] = line.Hash
 	delete(c.hashes, line.Sequence-rememberedLines) // only the newest hashes are kept, to bound memory
 	return true
@@ -406,6 +412,7 @@ func (v *verifier) checkHeads() {
 func (v *verifier) finish() {
 	for _, c := range v.order {
 		c.Head = Head{Chain: c.Chain, Sequence: c.Last, Hash: c.hashes[c.Last]}.String()
+		c.Seconds = secondsBetween(c.FirstTime, c.LastTime)
 
 		// These texts come from the files, which may be forged.
 		c.FirstTime, c.LastTime = escapeControls(c.FirstTime), escapeControls(c.LastTime)
@@ -415,6 +422,17 @@ func (v *verifier) finish() {
 		v.report.Chains = append(v.report.Chains, c.ChainSummary)
 	}
 	v.report.Sound = len(v.report.Findings) == 0
+}
+
+// secondsBetween returns the seconds between the times of two lines. It returns 0 if a time is
+// invalid, or if the clock was set back.
+func secondsBetween(first, last string) int64 {
+	from, fromErr := time.Parse(lineTime, first)
+	to, toErr := time.Parse(lineTime, last)
+	if fromErr != nil || toErr != nil {
+		return 0
+	}
+	return int64(max(to.Sub(from), 0) / time.Second)
 }
 
 // escapeControls makes a field safe for a terminal, where a forged one could hide the findings.

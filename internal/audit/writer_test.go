@@ -279,7 +279,7 @@ func TestCallersWithoutLogin(t *testing.T) {
 		l := New(cfg)
 		require.NoError(t, l.Write(t.Context(), putOf("precious")))
 		refused := longRecord()
-		refused.Anonymous = true
+		refused.Quota = WithoutLogin
 		const requests = 5000
 		for i := range requests {
 			refused.Address = fmt.Sprintf("10.0.0.%d:%d", i%20, i)

@@ -3,7 +3,6 @@ package etcdapi
 import (
 	"context"
 	"errors"
-	"slices"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -154,8 +153,11 @@ type auditLine struct {
 	// have been applied on this member yet, so complete tries again.
 	unidentified bool
 
-	// needsLogin says that authentication was on when the request began.
-	needsLogin bool
+	// users has the users and roles from when the request began.
+	users *auth.View
+
+	// isOnlyExport says that the request has a line only because it reads nearly all keys.
+	isOnlyExport bool
 }
 
 // BackupNowPath is the HTTP path that exports all data to the continuous backup.
@@ -169,13 +171,15 @@ func (s *Services) selectLine(ctx context.Context, method string, req any) *audi
 	}
 	line := s.auditLines.Acquire()
 	line.Operations = auditOperations(line.single[:], req)
-	if !s.mustAudit(line.Operations) {
+	line.Export = s.isExport(ctx, req)
+	isSelected := s.mustAudit(line.Operations)
+	if !isSelected && !line.Export {
 		s.auditLines.Release(line)
 		return nil
 	}
 
 	line.services, line.request = s, req
-	line.needsLogin = s.member.Users().Enabled()
+	line.users, line.isOnlyExport = s.member.Users(), !isSelected
 	line.Begun, line.Method = time.Now(), method
 	c := rpc.CallMetadataOf(ctx)
 	line.Certificate, line.Address = auditedCertificate(c), rpc.ClientAddr(c)
@@ -224,8 +228,9 @@ func (l *auditLine) announce(ctx context.Context) error {
 	if l.unidentified {
 		l.identifyCaller(ctx)
 	}
+	l.assignQuota(nil)
 	first := l.Record
-	first.Begins, first.Took, first.Anonymous = true, time.Since(l.Begun), l.isAnonymous(nil)
+	first.Begins, first.Took = true, time.Since(l.Begun)
 	return auditStatus(l.services.audit.Write(ctx, &first), errUnaudited)
 }
 
@@ -247,7 +252,7 @@ func (l *auditLine) finish(ctx context.Context, resp any, err error) error {
 func (l *auditLine) complete(ctx context.Context, resp any, err error) {
 	l.Took = time.Since(l.Begun)
 	st := status.Convert(toStatus(err))
-	l.Code, l.Error, l.Refused = st.Code().String(), st.Message(), isRefusal(st.Code())
+	l.Code, l.Error, l.Refused = st.Code().String(), st.Message(), isRefusal(st)
 	if err == nil {
 		l.addResponse(resp)
 	}
@@ -255,32 +260,7 @@ func (l *auditLine) complete(ctx context.Context, resp any, err error) {
 	if l.unidentified {
 		l.identifyCaller(ctx)
 	}
-	l.Anonymous = l.isAnonymous(err)
-}
-
-// isAnonymous reports whether the line falls under the quota of callers without a login. err is the
-// error of the request, nil while it runs.
-func (l *auditLine) isAnonymous(err error) bool {
-	// Without authentication, a failed request may have changed something, and a certificate is the
-	// only login.
-	if !l.needsLogin {
-		return l.Certificate == "" && l.Refused
-	}
-
-	// Operations of the level audit.All change no data. A change that has not failed is exempt from
-	// the quota, even without a user.
-	changes := slices.ContainsFunc(l.Operations, func(op audit.Operation) bool { return op.Level < audit.All })
-	return l.User == "" && (err != nil || !changes)
-}
-
-// isRefusal reports whether a request that ends with this code has certainly changed nothing.
-func isRefusal(code codes.Code) bool {
-	switch code {
-	case codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.FailedPrecondition, codes.OutOfRange,
-		codes.Unauthenticated:
-		return true
-	}
-	return false
+	l.assignQuota(err)
 }
 
 // addResponse adds the fields that are only known from the response: the revision, the executed

@@ -172,7 +172,7 @@ func (e *Executor) runHandler(
 	) (any, error) {
 		// Refuse a call that the sender would audit but this member would not, or its audit line
 		// would be lost.
-		if call.Audited && !s.isAudited(req) {
+		if call.Audited && !s.mayAudit(req) {
 			return nil, errNotAudited
 		}
 

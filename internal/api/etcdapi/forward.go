@@ -314,7 +314,7 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 		return nil, fmt.Errorf("encode the request for another member: %w", err)
 	}
 	call := &request.ForwardedCall{
-		Method: method, Message: message, MayWait: mayWait(req), IsList: isList(req), Audited: s.isAudited(req),
+		Method: method, Message: message, MayWait: mayWait(req), IsList: isList(req), Audited: s.isAudited(ctx, req),
 	}
 	if isLocalRead(req) {
 		// This is a serializable read. It must not return older data than the client has already
@@ -351,8 +351,14 @@ func (s *Services) mayUseTLS(p *peer.Peer) bool {
 }
 
 // isAudited reports whether a request needs a line in this member's audit log.
-func (s *Services) isAudited(req any) bool {
-	return !s.audit.Off() && s.mustAudit(auditOperations(nil, req))
+func (s *Services) isAudited(ctx context.Context, req any) bool {
+	return !s.audit.Off() && (s.mustAudit(auditOperations(nil, req)) || s.isExport(ctx, req))
+}
+
+// mayAudit is isAudited by the rules alone. Two members with the same rules agree on it, even if
+// one of them lags.
+func (s *Services) mayAudit(req any) bool {
+	return !s.audit.Off() && (s.mustAudit(auditOperations(nil, req)) || len(s.exportSpans(req)) > 0)
 }
 
 // reportUnknownOutcome returns the error for a forwarded request without an answer. It writes an
@@ -362,7 +368,7 @@ func (s *Services) reportUnknownOutcome(ctx context.Context, method string, req 
 	if ctx.Err() != nil {
 		outcome = ctx.Err()
 	}
-	if s.isAudited(req) {
+	if s.isAudited(ctx, req) {
 		if line, _ := s.beginLine(ctx, method, req); line != nil {
 			_ = line.finish(ctx, nil, outcome) // the client gets an error anyway
 		}

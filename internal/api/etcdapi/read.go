@@ -131,6 +131,9 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 	if s.audit.Selects(audit.All, r.GetKey(), r.GetRangeEnd()) {
 		return false
 	}
+	if len(r.GetRangeEnd()) > 0 && !s.audit.Off() && s.isExport(c.Call, &r) {
+		return false
+	}
 	if s.mustForward(c.Call, r.GetSerializable()) {
 		return false
 	}

@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"time"
 	"unicode"
 
 	"github.com/spf13/cobra"
@@ -304,8 +305,30 @@ func describeVerification(r *audit.Report) string {
 		fmt.Fprintf(&text, "Further notes and faults: %d\n", r.Unlisted)
 	}
 
+	for _, c := range r.Chains {
+		text.WriteString(describeCoverage(c))
+	}
 	if r.Sound {
 		return text.String() + "The audit log is sound.\n"
 	}
 	return text.String() + "The audit log is incomplete or was changed.\n"
+}
+
+// describeCoverage says which period the lines of a chain cover. The verdict holds only for it.
+func describeCoverage(c audit.ChainSummary) string {
+	const day = 24 * 60 * 60
+	length := (time.Duration(c.Seconds) * time.Second).String()
+	if c.Seconds >= 2*day {
+		length = fmt.Sprintf("%d days", c.Seconds/day)
+	}
+
+	text := fmt.Sprintf("The log of member %s covers %s, from %s to %s.\n",
+		c.Members[len(c.Members)-1], length, c.FirstTime, c.LastTime)
+	if c.First > 1 {
+		text += fmt.Sprintf("  Earlier lines that were rotated away, removed or not given: %d\n", c.First-1)
+	}
+	if c.Counted > 0 {
+		text += fmt.Sprintf("  Repeated requests that were only counted: %d\n", c.Counted)
+	}
+	return text
 }

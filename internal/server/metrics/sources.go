@@ -74,7 +74,7 @@ func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 		"Lines of the audit log that were dropped because its queue was full.",
 		func() float64 { return float64(s.Audit.Dropped()) })
 	set.addCounterFunc("dolmen_audit_summarized_total",
-		"Unauthenticated requests that the audit log counted instead of logging each one.",
+		"Requests beyond a quota, which the audit log counted instead of logging each one.",
 		func() float64 { return float64(s.Audit.Summarized()) })
 
 	if s.Transport != nil {

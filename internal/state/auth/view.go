@@ -232,6 +232,12 @@ func (v *View) IsAdmin(name string) bool {
 	return u != nil && u.root
 }
 
+// MayWrite reports whether a user exists and may change at least one key.
+func (v *View) MayWrite(name string) bool {
+	u := v.findUser(name)
+	return u != nil && (u.root || len(u.write) > 0)
+}
+
 // HasRole reports whether a user exists and holds a role.
 func (v *View) HasRole(name, role string) bool {
 	u := v.findUser(name)
