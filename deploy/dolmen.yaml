@@ -1,6 +1,6 @@
 # A configuration file with the keys that have an effect, and their defaults: dolmen --config-file dolmen.yaml
 #
-# To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored.
+# To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored, and the log names them.
 # What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key with a value is named in the log.
 #
 # `make docs` writes this file.
@@ -48,6 +48,20 @@
 
 # Serve the JSON gateway under /v3.
 #enable-grpc-gateway: true
+
+socket-options:
+
+  # Read timeout of connections between members; raised to 5s if shorter.
+  #raft-read-timeout: 5s
+
+  # Write timeout of connections between members; raised to 5s if shorter.
+  #raft-write-timeout: 5s
+
+  # Set SO_REUSEPORT on listeners.
+  #reuse-port: false
+
+  # Set SO_REUSEADDR on listeners.
+  #reuse-address: false
 
 # Feature gates to turn on or off, as in 'A=true,B=false'; --help lists them.
 #feature-gates: ""
@@ -103,14 +117,6 @@
 # Maximum time for a clean shutdown, after which the process exits anyway. No acknowledged write is lost.
 # Dolmen only.
 #shutdown-timeout: 30s
-
-socket-options:
-
-  # Set SO_REUSEPORT on listeners.
-  #reuse-port: false
-
-  # Set SO_REUSEADDR on listeners.
-  #reuse-address: false
 
 
 # ---- Clients ----
@@ -246,6 +252,9 @@ discovery-config:
       # Password for the discovery service.
       #password: ""
 
+  # What to do when discovery fails; only 'exit' is still supported.
+  #fallback: exit
+
 # DNS domain whose SRV records name the members.
 #discovery-srv: ""
 
@@ -271,6 +280,9 @@ client-transport-security:
 
   # Require a certificate from clients.
   #client-cert-auth: false
+
+  # Revocation list (CRL) for client certificates.
+  #crl-file: ""
 
   # Allowed host names in client certificates.
   #allowed-hostname: []
@@ -339,6 +351,9 @@ peer-transport-security:
 
   # Use a generated certificate for connections between members.
   #auto-tls: false
+
+  # Revocation list (CRL) for member certificates.
+  #crl-file: ""
 
   # Do not check that a member's certificate matches its address.
   #skip-client-san-verification: false
@@ -423,6 +438,10 @@ peer-transport-security:
 
 # Maximum number of rotated files to keep; 0 means no limit. Dolmen only.
 #audit-max-backups: 10
+
+# How long lines should stay, as in 90d. The limits on size still hold, and 'dolmen status' warns if they are
+# too low for that. 0 turns it off. Dolmen only.
+#audit-keep: 0s
 
 
 # ---- Backup ----

@@ -34,6 +34,9 @@ type Config struct {
 	// IgnoredDataDir is the value of --data-dir or its variable if a configuration file has
 	// replaced the flags.
 	IgnoredDataDir string
+	// ignoredFlags are the flags and variables that a configuration file has replaced. misplacedKeys
+	// are the unknown keys in it that have the name of a flag.
+	ignoredFlags, misplacedKeys []ignoredSetting
 	// WALDir is a dedicated directory for the raft log; empty means inside DataDir.
 	WALDir string
 	// StorageEngine is the name of the storage engine. Dolmen's own.
@@ -351,6 +354,8 @@ type Audit struct {
 	// MaxSize is the maximum size of a file in MB. Old files are removed after MaxAge days, or if
 	// there are more than MaxBackups. 0 for either turns that rule off.
 	MaxSize, MaxAge, MaxBackups uint
+	// Keep is how long lines should stay within these limits, or 0.
+	Keep time.Duration
 }
 
 // Values of Audit's fields.

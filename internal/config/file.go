@@ -30,7 +30,7 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 
 	given := map[string]bool{}
 	options := allOptions(c)
-	noteUnknown(keys, options, notices)
+	c.noteUnknown(keys, options, notices)
 	if line := c.File.unreadLine(); line > 0 {
 		notices.warn(
 			"the configuration file is not read to its end, and the rest has no effect; begin all settings in the same column, and have no --- between them",
@@ -120,8 +120,8 @@ func (f File) unreadLine() int {
 }
 
 // noteUnknown adds a notice for each key that belongs to no option. It skips keys without a value,
-// which YAML reads as null.
-func noteUnknown(keys map[string]json.RawMessage, options []*option, notices *Notices) {
+// which YAML reads as null. It records a key that has the name of a flag in c.misplacedKeys.
+func (c *Config) noteUnknown(keys map[string]json.RawMessage, options []*option, notices *Notices) {
 	var known []string
 	for _, o := range options {
 		if o.key != "" {
@@ -134,7 +134,12 @@ func noteUnknown(keys map[string]json.RawMessage, options []*option, notices *No
 			continue
 		}
 		fields := []zap.Field{zap.String("key", key)}
-		if like := closestName(key, known); like != "" {
+		like := closestName(key, known)
+		if o := findByFlagName(allOptions(defaultWith(c.engines)), key); o != nil {
+			like = o.key
+			c.misplacedKeys = append(c.misplacedKeys, newIgnored("the key "+key, o, o.setFromFile(keys[key])))
+		}
+		if like != "" {
 			fields = append(fields, zap.String("did-you-mean", like))
 		}
 		notices.warn("unknown key in the configuration file; it has no effect", fields...)

@@ -47,9 +47,11 @@ func (t *optionTable) addMemberOptions(c *Config) {
 	t.int(&c.Backend.BatchLimit, "backend-batch-limit", "No effect: "+noBbolt+".").noEffect(noBbolt)
 	t.bool(&c.EnableGRPCGateway, "enable-grpc-gateway", "Serve the JSON gateway under /v3.")
 	t.duration(&c.RaftReadTimeout, "raft-read-timeout",
-		"Read timeout of connections between members; raised to 5s if shorter.").flagOnly()
+		"Read timeout of connections between members; raised to 5s if shorter.").
+		withKey("socket-options.raft-read-timeout")
 	t.duration(&c.RaftWriteTimeout, "raft-write-timeout",
-		"Write timeout of connections between members; raised to 5s if shorter.").flagOnly()
+		"Write timeout of connections between members; raised to 5s if shorter.").
+		withKey("socket-options.raft-write-timeout")
 	t.value(&c.FeatureGates, "feature-gates", formWords,
 		"Feature gates to turn on or off, as in 'A=true,B=false'; --help lists them.")
 }
@@ -229,7 +231,8 @@ func (t *optionTable) addDiscoveryOptions(d *Discovery) {
 	t.text(&d.Password, "discovery-password",
 		"Password for the discovery service.").withKey(in + "client.auth.password")
 	t.value(choiceValue{p: &d.Fallback, choices: []string{fallbackExit, fallbackProxy}},
-		"discovery-fallback", formText, "What to do when discovery fails; only 'exit' is still supported.").flagOnly()
+		"discovery-fallback", formText, "What to do when discovery fails; only 'exit' is still supported.").
+		withKey(in + "fallback")
 	t.text(&d.SRVDomain, "discovery-srv", "DNS domain whose SRV records name the members.")
 	t.text(&d.SRVServiceName, "discovery-srv-name", "Suffix of the SRV service name.")
 }
@@ -250,7 +253,8 @@ func (t *optionTable) addSecurityOptions(c *Config) {
 		"Private key for --client-cert-file.").withKey(in + "client-key-file").reloadsFiles()
 	t.bool(&s.ClientCertAuth, "client-cert-auth",
 		"Require a certificate from clients.").withKey(in + "client-cert-auth")
-	t.text(&s.CRLFile, "client-crl-file", "Revocation list (CRL) for client certificates.").flagOnly().reloadsFiles()
+	t.text(&s.CRLFile, "client-crl-file",
+		"Revocation list (CRL) for client certificates.").withKey(in + "crl-file").reloadsFiles()
 	t.value(listValue{&s.AllowedHostnames}, "client-cert-allowed-hostname", formList,
 		"Allowed host names in client certificates.").withKey(in + "allowed-hostname")
 	t.text(&s.TrustedCAFile, "trusted-ca-file",
@@ -303,7 +307,8 @@ func (t *optionTable) addPeerTLSOptions(s *TLS) {
 		"Allowed host names in member certificates.").withKey(in + "allowed-hostname")
 	t.bool(&s.AutoTLS, "peer-auto-tls",
 		"Use a generated certificate for connections between members.").withKey(in + "auto-tls")
-	t.text(&s.CRLFile, "peer-crl-file", "Revocation list (CRL) for member certificates.").flagOnly().reloadsFiles()
+	t.text(&s.CRLFile, "peer-crl-file",
+		"Revocation list (CRL) for member certificates.").withKey(in + "crl-file").reloadsFiles()
 	t.bool(&s.SkipClientSANVerification, "peer-skip-client-san-verification",
 		"Do not check that a member's certificate matches its address.").withKey(in + "skip-client-san-verification")
 }
@@ -364,6 +369,9 @@ func (t *optionTable) addAuditOptions(a *Audit) {
 	t.uint(&a.MaxAge, "audit-max-age", "Days to keep rotated files; 0 means no limit. Dolmen only.")
 	t.uint(&a.MaxBackups, "audit-max-backups",
 		"Maximum number of rotated files to keep; 0 means no limit. Dolmen only.")
+	t.duration(&a.Keep, "audit-keep",
+		"How long lines should stay, as in 90d. The limits on size still hold, and 'dolmen status' warns if they "+
+			"are too low for that. 0 turns it off. Dolmen only.")
 }
 
 // addBackupOptions adds the options of the continuous backup.

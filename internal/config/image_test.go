@@ -65,6 +65,7 @@ func TestReleasedImageArguments(t *testing.T) {
 		got, _, err := parseWords("--image-defaults=dolmen " + variables)
 		require.NoError(t, err)
 		want.engines, got.engines = nil, nil
+		want.ignoredFlags, got.ignoredFlags = nil, nil // they only lead to warnings
 		require.Equal(t, want, got, variables)
 	}
 }

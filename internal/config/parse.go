@@ -20,7 +20,8 @@ import (
 // A setting comes from its flag, such as --data-dir. Without the flag, it comes from the variable
 // DOLMEN_DATA_DIR or ETCD_DATA_DIR, unless that is empty. If the flag is given, its variable must
 // be absent or have the same value; here even an empty variable is compared. If the flags or
-// variables name a configuration file, all settings come from this file instead.
+// variables name a configuration file, all settings come from this file instead. Notices then name
+// the flags and variables that lose their effect.
 //
 // The result is valid, see [Config.Validate]. After an error, it has the settings that were read
 // before the error, so that the caller can report the error according to the Log settings.
@@ -70,6 +71,10 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		fileCfg, fileNotices, err := parseFile(path, engines)
 		fileCfg.IgnoredDataDir = cmp.Or(cfg.DataDir, trimQuotes(envDataDir), imageDefaults(t.image)["data-dir"])
 		fileCfg.RootPassword = cfg.RootPassword
+		if fileCfg.File.Path != "" { // the file was read; an ignored flag may be why it is refused
+			fileCfg.ignoredFlags = t.listGiven(&env, engines)
+			fileCfg.noteIgnoredFlags(&fileNotices)
+		}
 		return fileCfg, append(fileNotices, env.notices...), err
 	}
 
@@ -82,7 +87,8 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 	// The settings are completed even after an error in the environment, because the caller uses
 	// them and the notices to report that error.
 	t.setImageDefaults(given)
-	cfg.normalizeFlags(given, &notices)
+	cfg.normalizeFlags(given)
+	cfg.raiseRaftTimeouts(&notices)
 	cfg.setDurationDefaults()
 	cfg.completeURLs()
 	noteIneffective(given, &notices)
@@ -208,9 +214,9 @@ func (t *optionTable) joinBooleans(args []string) []string {
 	return joined
 }
 
-// normalizeFlags sets the defaults that depend on which flags were given, and raises the raft
-// timeouts to their minimum. As in etcd, these rules do not apply to a configuration file.
-func (c *Config) normalizeFlags(given map[string]bool, notices *Notices) {
+// normalizeFlags sets the defaults that depend on which flags were given. As in etcd, these rules do
+// not apply to a configuration file.
+func (c *Config) normalizeFlags(given map[string]bool) {
 	// The default advertised URL may not match the given listen URLs. Remove that default, so that
 	// Validate asks for --advertise-client-urls. With --join, completeJoin derives the advertised
 	// URLs instead.
@@ -224,7 +230,10 @@ func (c *Config) normalizeFlags(given map[string]bool, notices *Notices) {
 	if findsMembers && !given["initial-cluster"] {
 		c.InitialCluster = ""
 	}
+}
 
+// raiseRaftTimeouts raises the raft timeouts to their minimum.
+func (c *Config) raiseRaftTimeouts(notices *Notices) {
 	for _, raised := range []struct {
 		name    string
 		timeout *time.Duration

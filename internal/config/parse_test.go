@@ -159,6 +159,10 @@ func TestAudit(t *testing.T) {
 		{[]string{"--audit-level=write", "--audit-log=a.log", "--audit-rules=/a=all,/b=none"}, ""},
 		{[]string{"--audit-log=a.log", "--audit-max-size=0"}, ""}, // nothing is written
 		{[]string{"--audit-rules=/a"}, `--audit-level, --audit-rules: audit rule "/a": want prefix=level`},
+		{[]string{"--audit-log=a.log", "--audit-keep=90d", "--audit-max-age=90"}, ""},
+		{[]string{"--audit-log=a.log", "--audit-keep=90d", "--audit-max-age=30"}, "raise it to 90"},
+		{[]string{"--audit-log=a.log", "--audit-keep=90"}, "with a unit as in 90d"},
+		{[]string{"--audit-keep=90d"}, "--audit-keep needs a file"},
 		{[]string{"--audit-level=some"}, "must be one of none, auth, write, all"},
 		{[]string{"--audit-policy=wait"}, "must be one of drop, block"},
 		{[]string{"--audit-level=all", "--audit-log="}, "--audit-log must be a file or stdout"},

@@ -74,7 +74,7 @@ A setting is given in one of three ways:
 | an environment variable | ` + "`DOLMEN_LOG_LEVEL=debug`" + `, ` + "`ETCD_LOG_LEVEL=debug`" +
 	` | refused if both are set to different values, or if the flag has another value on the command line |
 | a key in the file of ` + "`--config-file`" + ` | ` + "`log-level: debug`" +
-	` | YAML or JSON. All other flags and variables are ignored then. An unknown key has no effect. If it has a value, the log names it, with a similar key if there is one |
+	` | YAML or JSON. Each setting has a key. The file [replaces all flags and variables](operations.md#use-a-configuration-file). The log names those that are ignored, and unknown keys |
 
 A dot in a key of the file stands for a section: ` + "`client-transport-security.cert-file`" + ` is ` + "`cert-file`" +
 	` below ` + "`client-transport-security:`" + `.
@@ -237,7 +237,7 @@ func kindCell(o *option) string {
 //nolint:lll // the text of the sample file
 const sampleHead = `# A configuration file with the keys that have an effect, and their defaults: dolmen --config-file dolmen.yaml
 #
-# To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored.
+# To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored, and the log names them.
 # What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key with a value is named in the log.
 #
 # ` + "`make docs`" + ` writes this file.

@@ -40,6 +40,7 @@ func (c *Config) LiveSettings() (live.Settings, error) {
 		QuotaBytes:       c.QuotaBackendBytes,
 		SlowRequest:      c.WarningUnaryRequestDuration,
 		SlowApply:        c.WarningApplyDuration,
+		IgnoredGuards:    c.ignoredGuards(),
 		Audit:            rules,
 		ClientLimits:     c.ClientLimits,
 		MaxResponseBytes: c.MaxResponseBytes,
@@ -141,7 +142,7 @@ func (c *Config) MergeFile(wanted *Config) (next *Config, changed, waiting []Cha
 
 	merged := *c
 	next = &merged
-	next.File = wanted.File
+	next.File, next.misplacedKeys = wanted.File, wanted.misplacedKeys
 
 	// Both lists have the same options in the same order. Those in nextOptions are bound to the
 	// fields of next, so setting one of them changes next.
@@ -228,6 +229,7 @@ func fromFile(file File, engines engine.Descriptions) (cfg *Config, given map[st
 	if given, err = cfg.readFile(&notices); err != nil {
 		return cfg, given, notices, err
 	}
+	cfg.raiseRaftTimeouts(&notices)
 	cfg.setDurationDefaults()
 	cfg.completeURLs()
 	const fromFlags = false

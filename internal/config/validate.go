@@ -395,6 +395,9 @@ func (c *Config) checkAudit() error {
 	if err != nil {
 		return fmt.Errorf("--audit-level, --audit-rules: %w", err)
 	}
+	if err := a.checkKeep(); err != nil {
+		return err
+	}
 	if rules.Off() || a.Path == AuditStdout {
 		return nil // no file is written, so its settings do not matter
 	}
@@ -403,6 +406,23 @@ func (c *Config) checkAudit() error {
 	}
 	if a.MaxSize == 0 {
 		return errors.New("--audit-max-size=0 is too small; the least is 1")
+	}
+	return nil
+}
+
+// checkKeep returns an error if other settings keep --audit-keep from being met.
+func (a *Audit) checkKeep() error {
+	days := a.Keep.Hours() / 24
+	switch {
+	case a.Keep == 0:
+		return nil
+	case a.Keep < time.Hour: // a number without a unit is in seconds here, but in days in --audit-max-age
+		return fmt.Errorf("--audit-keep=%v is too short; give at least 1h, with a unit as in 90d", a.Keep)
+	case a.Path == AuditStdout:
+		return errors.New("--audit-keep needs a file as --audit-log, because the member cannot keep its standard output")
+	case a.MaxAge > 0 && float64(a.MaxAge) < days:
+		return fmt.Errorf("--audit-max-age=%d removes lines that --audit-keep wants to keep; raise it to %.0f, or remove it",
+			a.MaxAge, math.Ceil(days))
 	}
 	return nil
 }

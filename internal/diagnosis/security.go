@@ -2,6 +2,7 @@ package diagnosis
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
 )
@@ -14,6 +15,9 @@ type SecurityFacts struct {
 	SharedAuthority bool `json:"shared_authority"`
 	// IgnoresPassword is true if the member has ETCD_ROOT_PASSWORD, but does not implement it.
 	IgnoresPassword bool `json:"ignores_password,omitempty"`
+	// IgnoredGuards has the flags, variables and misplaced keys that would protect the member, but
+	// have no effect. Each maps to the key that would have one in the configuration file.
+	IgnoredGuards map[string]string `json:"ignored_guards,omitempty"`
 	// HTTPURLs and MetricsURLs are those of --listen-client-http-urls and --listen-metrics-urls.
 	HTTPURLs    []string `json:"http_urls"`
 	MetricsURLs []string `json:"metrics_urls"`
@@ -150,7 +154,7 @@ func accessChecks() []SecurityCheck {
 	strict := func(key, sentence string) SecurityCheck {
 		return SecurityCheck{
 			Key: key, Sentence: sentence, Page: "security.md#stricter-than-etcd",
-			Advice: "Set --strict-security, which etcd and older versions lack",
+			Advice: "Set --strict-security, which etcd lacks",
 			told:   bySettings(func(s Settings) bool { return s["strict-security"] == "" }),
 			seen:   func(m *Member) Exposure { return seenOpenIf(m.isOlder()) },
 		}
@@ -188,8 +192,11 @@ func accessChecks() []SecurityCheck {
 	}
 }
 
-// recordChecks returns the checks of the audit log and of the backup, and the check that the
-// members have equal settings.
+// ignoredGuards is the key of the check whose result has SecurityResult.Ignored.
+const ignoredGuards = "ignored-guards"
+
+// recordChecks returns the checks of the audit log and of the backup, and the checks that the
+// members' settings have an effect and are equal.
 func recordChecks() []SecurityCheck {
 	recordsWrites := func(level string) bool {
 		return slices.Contains([]string{"write", "all"}, strings.ToLower(strings.TrimSpace(level)))
@@ -225,6 +232,13 @@ func recordChecks() []SecurityCheck {
 				return Closed
 			}
 			return Unknown
+		},
+	}, {
+		Key: ignoredGuards, Page: "operations.md#use-a-configuration-file",
+		Sentence: "a setting that protects the member is ignored, because its configuration file lacks the key",
+		Advice:   "Put the setting into the file under the right key, or remove it. Then restart the member",
+		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure {
+			return openIf(len(f.IgnoredGuards) > 0)
 		},
 	}, {
 		Key: SettingsDiffer, Page: "troubleshooting.md#settings-differ",
@@ -273,6 +287,8 @@ type SecurityResult struct {
 	Open    []string `json:"open"`
 	Unknown []string `json:"unknown"`
 	Closed  []string `json:"closed"`
+	// Ignored has the SecurityFacts.IgnoredGuards of the open members, by their labels.
+	Ignored map[string]map[string]string `json:"ignored,omitempty"`
 }
 
 // Label returns the name of the member, or else its ID or its address.
@@ -289,11 +305,15 @@ func (c *Cluster) CheckSecurity() (results []SecurityResult) {
 			Open:          []string{},
 			Unknown:       []string{},
 			Closed:        []string{},
+			Ignored:       map[string]map[string]string{},
 		}
 		for _, m := range c.Members {
 			switch c.exposureOf(m, &check) {
 			case Open:
 				r.Open = append(r.Open, m.Label())
+				if check.Key == ignoredGuards {
+					r.Ignored[m.Label()] = m.Page.Security.IgnoredGuards
+				}
 			case Closed:
 				r.Closed = append(r.Closed, m.Label())
 			default:
@@ -367,6 +387,14 @@ func securityProblems() []Problem {
 		Advice:   "Use the image dolmen-bitnami, or add the user root and run dolmen ctl auth enable",
 		found: func(_ *Cluster, m *Member) bool {
 			return m.TellsSecurity() && m.Page.Security.IgnoresPassword && !m.Page.Security.Authentication
+		},
+	}, {
+		Key: "audit-keep", Severity: Warning, Page: "audit.md#keep-lines-for-a-period",
+		Sentence: "the audit log of {member} grows too fast to keep its lines for --audit-keep",
+		Advice:   "Raise --audit-max-backups or --audit-max-size, or record less",
+		found:    func(_ *Cluster, m *Member) bool { return m.Page != nil && m.Page.AuditBackupsNeeded > 0 },
+		refine: func(_ *Cluster, m *Member, p *Problem) {
+			p.Advice += fmt.Sprintf(". At its recent rate, it needs --audit-max-backups=%d", m.Page.AuditBackupsNeeded)
 		},
 	}, {
 		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "users.md#many-wrong-passwords",

@@ -90,7 +90,10 @@ func TestSecurityOfOneMember(t *testing.T) {
 		"client-tls":       func(a *Answer, _ *pb.Member) { a.Page.Security.HTTPURLs = []string{"http://b:1"} },
 		"metrics-tls":      func(a *Answer, _ *pb.Member) { a.Page.Security.MetricsURLs = []string{"http://b:1"} },
 		"shared-authority": func(a *Answer, _ *pb.Member) { a.Page.Security.SharedAuthority = true },
-		"settings-differ":  func(a *Answer, _ *pb.Member) { a.Page.Settings["2"]["max-txn-ops"] = "5" },
+		"ignored-guards": func(a *Answer, _ *pb.Member) {
+			a.Page.Security.IgnoredGuards = map[string]string{"--cors": "cors"}
+		},
+		"settings-differ": func(a *Answer, _ *pb.Member) { a.Page.Settings["2"]["max-txn-ops"] = "5" },
 
 		"authentication debug-paths": func(a *Answer, _ *pb.Member) { a.Page.Security.Authentication = false },
 

@@ -31,6 +31,9 @@ type StatusPage struct {
 	SettingsDiffer bool `json:"settings_differ"`
 	// AuditBlocks says that the member refuses requests because it cannot write its audit log.
 	AuditBlocks bool `json:"audit_blocks"`
+	// AuditBackupsNeeded is 0 unless the audit log grows too fast for --audit-keep. It is then the
+	// --audit-max-backups that would be enough.
+	AuditBackupsNeeded int `json:"audit_backups_needed,omitempty"`
 	// Forwards says that the member has other members execute the requests of its clients.
 	Forwards bool `json:"forwards"`
 	// WrongPassword says that the request had a name and a password of no user.

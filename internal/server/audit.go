@@ -43,6 +43,7 @@ func (m *Member) openAudit() error {
 		MaxSize:    int(cfg.MaxSize),
 		MaxAge:     int(cfg.MaxAge),
 		MaxBackups: int(cfg.MaxBackups),
+		Keep:       cfg.Keep,
 	}
 	if cfg.Path == config.AuditStdout {
 		file.Path = "" // the log then writes to Out

@@ -25,16 +25,17 @@ import (
 func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, runID string) *diagnosis.StatusPage {
 	standing, who := services.StandingOf(httpapi.WithPeer(r), r)
 	page := &diagnosis.StatusPage{
-		Cluster:        types.ID(m.id.Cluster).String(),
-		Member:         types.ID(m.id.Member).String(),
-		Run:            runID,
-		Move:           m.moving.describe(standing >= etcdapi.User),
-		Force:          m.describeForce(standing == etcdapi.Administrator),
-		AcceptsLoss:    m.cfg.AcceptDataLoss,
-		SettingsDiffer: m.shared.differ(),
-		AuditBlocks:    m.frontend.audit.IsBlocking(),
-		Forwards:       m.serving.forwarder.IsForwarding(),
-		WrongPassword:  standing == etcdapi.WrongPassword,
+		Cluster:            types.ID(m.id.Cluster).String(),
+		Member:             types.ID(m.id.Member).String(),
+		Run:                runID,
+		Move:               m.moving.describe(standing >= etcdapi.User),
+		Force:              m.describeForce(standing == etcdapi.Administrator),
+		AcceptsLoss:        m.cfg.AcceptDataLoss,
+		SettingsDiffer:     m.shared.differ(),
+		AuditBlocks:        m.frontend.audit.IsBlocking(),
+		AuditBackupsNeeded: m.frontend.audit.BackupsNeeded(),
+		Forwards:           m.serving.forwarder.IsForwarding(),
+		WrongPassword:      standing == etcdapi.WrongPassword,
 	}
 
 	if standing >= etcdapi.User {
@@ -90,6 +91,7 @@ func (m *Member) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 		Authentication:  m.hasUsers(),
 		SharedAuthority: clientTLS != nil && peerTLS != nil && peerTLS.AcceptsClientsOf(clientTLS, presented, isUser),
 		IgnoresPassword: m.cfg.RootPassword.IsIgnored,
+		IgnoredGuards:   m.settings.live.Load().IgnoredGuards,
 		HTTPURLs:        types.URLs(m.cfg.ListenClientHTTPURLs).StringSlice(),
 		MetricsURLs:     types.URLs(m.cfg.ListenMetricsURLs).StringSlice(),
 	}
