@@ -36,7 +36,8 @@ func TestQuotaOfLines(t *testing.T) {
 	require.NoError(t, errorOf(s.auth.UserAdd(s.root, &pb.AuthUserAddRequest{Name: "reader", Password: "p"})))
 	require.NoError(t, errorOf(s.auth.RoleAdd(s.root, &pb.AuthRoleAddRequest{Name: "read"})))
 	require.NoError(t, s.grant("read", authpb.READ, "a", "c"))
-	require.NoError(t, errorOf(s.auth.UserGrantRole(s.root, &pb.AuthUserGrantRoleRequest{User: "reader", Role: "read"})))
+	grant := &pb.AuthUserGrantRoleRequest{User: "reader", Role: "read"}
+	require.NoError(t, errorOf(s.auth.UserGrantRole(s.root, grant)))
 	s.auditAt("all")
 
 	key, timeout := []byte("a"), context.DeadlineExceeded

@@ -48,7 +48,8 @@ func TestRangeStreamOutlastsChanges(t *testing.T) {
 		"a new role":           {changes{{AuthRoleAdd: &pb.AuthRoleAddRequest{Name: "x"}}}, false},
 		"another user is gone": {changes{{AuthUserDelete: &pb.AuthUserDeleteRequest{Name: "n"}}}, false},
 		"a new password": {
-			changes{{AuthUserChangePassword: &pb.AuthUserChangePasswordRequest{Name: "u", HashedPassword: "eA=="}}}, false,
+			changes{{AuthUserChangePassword: &pb.AuthUserChangePasswordRequest{Name: "u", HashedPassword: "eA=="}}},
+			false,
 		},
 		"authentication is off": {changes{{AuthDisable: &pb.AuthDisableRequest{}}}, false},
 		"another role replaces its own": {changes{
