@@ -241,6 +241,50 @@ type importPage struct {
 	Upload  string // the address of the form
 	File    string // its name
 	Preview transfer.Preview
+	Move    moveForm
+}
+
+// moveForm is the form of a preview that replaces the prefix From of the file's keys by To. To
+// becomes the folder of the page.
+type moveForm struct {
+	From, To string
+	Kept     map[string]string // the other parameters of the preview
+}
+
+// importedPrefix returns the prefix of the file's keys that are imported into the page's folder.
+// The parameter "move" is needed because an address drops an empty "from", which means all keys.
+func (r *reader) importedPrefix() string {
+	if r.isOn("move") {
+		return r.query.Get("from")
+	}
+	return r.query.Get("prefix")
+}
+
+// explainDenial translates the error about a key of the file that the user may not read or write.
+// It returns other errors unchanged.
+func (r *reader) explainDenial(err error) error {
+	var denied *transfer.DeniedError
+	if !errors.As(err, &denied) {
+		return err
+	}
+	key := fmt.Sprintf("%.200q", denied.Key)
+	text := r.say("you may not read the key %s in line %d of the file", key, denied.Line)
+	if denied.IsWrite {
+		text = r.say("you may not write the key %s in line %d of the file", key, denied.Line)
+	}
+	return refusal{http.StatusForbidden, errors.New(text)}
+}
+
+// importWriter is an import whose Write names a denied key in the language of the page.
+type importWriter struct {
+	*transfer.Import
+	reader *reader
+}
+
+// Write implements bulkWriter.
+func (w importWriter) Write(ctx context.Context, onSkip func(revert.Step)) (revert.Result, error) {
+	result, err := w.Import.Write(ctx, onSkip)
+	return result, w.reader.explainDenial(err)
 }
 
 // IsPreview reports whether a file was chosen.
@@ -253,7 +297,7 @@ func (r *reader) planImport(
 	ctx context.Context, file *upload, revision int64, fn func(revert.Step) error,
 ) (*transfer.Import, transfer.Preview, error) {
 	i := &transfer.Import{
-		Client: r.bulkClient(), Keys: revert.WithPrefix(r.query.Get("prefix")), Revision: revision,
+		Client: r.bulkClient(), Prefix: r.importedPrefix(), NewPrefix: new(r.query.Get("prefix")), Revision: revision,
 		Overwrite: r.isOn("overwrite"), Leased: r.isOn("leased"), WithoutLease: r.isOn("unleased"),
 	}
 
@@ -267,7 +311,7 @@ func (r *reader) planImport(
 	if malformed := new(transfer.FileError); errors.As(err, &malformed) {
 		err = refusal{http.StatusBadRequest, errors.New(r.say("the file cannot be read: %v", malformed))}
 	}
-	return i, found, cmp.Or(err, guard.err)
+	return i, found, cmp.Or(r.explainDenial(err), guard.err)
 }
 
 // readImport returns the import page. At first the page has only a form to upload a file. Once the
@@ -294,8 +338,12 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 
 	// The page shows the command line that does the same import.
 	command := "import" + r.leaseFlags()
-	if s.Name != "" {
-		command += " --prefix=" + r.cluster.Quote(s.Name)
+	from := r.importedPrefix()
+	if from != "" {
+		command += " --prefix=" + r.cluster.Quote(from)
+	}
+	if from != s.Name {
+		command += " --to-prefix=" + r.cluster.Quote(s.Name)
 	}
 	if r.isOn("overwrite") {
 		command += " --overwrite"
@@ -312,6 +360,10 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 		return p, err
 	}
 	body.Preview = found
+	body.Move = moveForm{From: from, To: s.Name, Kept: map[string]string{"move": "yes", "separator": r.separator}}
+	for _, name := range []string{"file", "overwrite", "leased", "unleased"} {
+		body.Move.Kept[name] = r.query.Get(name)
+	}
 
 	// An option is shown if keys are skipped without it, or if it is on and can be switched off.
 	if body.skips[transfer.Exists] || r.isOn("overwrite") {
@@ -322,7 +374,8 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 	if body.Writes > 0 {
 		body.Button = r.say("Import keys: %d", body.Writes)
 		body.Submit = r.addressOf(s, "import", "file", file.id, "preview", formatNumber(i.Revision),
-			"overwrite", r.query.Get("overwrite"), "leased", r.query.Get("leased"), "unleased", r.query.Get("unleased"))
+			"overwrite", r.query.Get("overwrite"), "leased", r.query.Get("leased"), "unleased", r.query.Get("unleased"),
+			"move", r.query.Get("move"), "from", r.query.Get("from"))
 	}
 	return p, nil
 }
@@ -356,5 +409,5 @@ func (r *reader) importFile(ctx context.Context) (string, error) {
 
 	// found.Prefix is the longest prefix of all keys to write, so the result page and its undo
 	// cover as few other keys as possible.
-	return r.writePlan(ctx, i, selection{Name: found.Prefix})
+	return r.writePlan(ctx, importWriter{i, r}, selection{Name: found.Prefix})
 }

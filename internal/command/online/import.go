@@ -21,7 +21,7 @@ type importCall struct {
 	*command.Process
 	transfer.Import
 	format              command.Format
-	prefix              string
+	toPrefix            string
 	yes, dryRun, values bool
 
 	access *access
@@ -34,21 +34,26 @@ func ImportCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "import FILE",
 		Short: "Write the keys of a file to a cluster, after a preview",
-		Long: `Reads a file of "dolmen export", shows which keys it would create or change, asks, and writes them. It deletes
-no keys, and writes nothing if the file has a mistake. The file - is standard input.
+		Long: `Reads a file from "dolmen export", "etcdctl get -w json" or "consul kv export". It shows which keys it would
+create or change, asks, and writes them. It deletes no keys, and writes nothing if the file has a mistake. The
+file - is standard input.
 
 A key that exists with another value is left alone unless --overwrite is given. So is a key that changes while you
 read the list. Keys with a lease, in the file or in the cluster, are written only with --include-leased or
 --without-lease.
 
 More than 100 keys or 1 MiB take several transactions, so that clients may see some keys before the others. If the
-command is interrupted, the same command writes the rest. Works with clusters of etcd too.`,
+command is interrupted, run it again to write the rest. Works with clusters of etcd too.`,
 		Example: "  dolmen import app.json\n  dolmen import app.json --overwrite --values --dry-run\n" +
-			"  dolmen import all.json --prefix /app/ --yes",
+			"  dolmen import all.json --prefix /app/ --yes\n" +
+			"  dolmen import all.json --prefix /staging/ --to-prefix /production/",
 		Args: command.OneArgument("file"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if args[0] == standardStream && !c.yes && !c.dryRun {
 				return errors.New("standard input has the file, so the command cannot ask; add --yes or --dry-run")
+			}
+			if cmd.Flags().Changed("to-prefix") {
+				c.NewPrefix = &c.toPrefix
 			}
 			return newFailure(c.run(cmd, args[0]))
 		},
@@ -56,7 +61,8 @@ command is interrupted, the same command writes the rest. Works with clusters of
 	flags := cmd.Flags()
 	addAccessFlags(flags, accessFlags()...)
 	c.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
-	flags.StringVar(&c.prefix, "prefix", "", "only the keys of the file that begin with this")
+	flags.StringVar(&c.Prefix, "prefix", "", "only the keys of the file that begin with this")
+	flags.StringVar(&c.toPrefix, "to-prefix", "", "replace --prefix by this in each key; without --prefix, prepend it")
 	flags.BoolVar(&c.Overwrite, "overwrite", false, "also write keys that exist with another value")
 	flags.BoolVar(&c.Leased, "include-leased", false,
 		"also write keys with a live lease; a lock can then have two holders")
@@ -92,9 +98,9 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 		return c.access.explainFailure(cmd.Context(), err)
 	}
 
-	// Close, Client and Keys are those of the embedded transfer.Import.
+	// Close and Client are those of the embedded transfer.Import.
 	defer func() { err = errors.Join(err, c.Close(), client.Close()) }()
-	c.Client, c.Keys = client.Client, revert.WithPrefix(c.prefix)
+	c.Client = client.Client
 
 	// printResult needs these flags for the command that takes the import back.
 	c.flags = repeatTLSFlags(cmd.Flags())
@@ -104,10 +110,12 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 
 	messages := c.format.Messages(c.Process)
 	preview, err := c.printPreview(cmd.Context(), messages, file)
-	var mistake *transfer.FileError
 	switch {
-	case errors.As(err, &mistake):
+	case errors.As(err, new(*transfer.FileError)):
 		return fmt.Errorf("%s, %w\nNothing was written", name, err)
+	case errors.As(err, new(*transfer.DeniedError)):
+		return fmt.Errorf("%s, %w\nNothing was written. Choose your keys with --prefix, move them with --to-prefix, "+
+			"or name another user with --user", name, err)
 	case err != nil:
 		return c.access.explainFailure(cmd.Context(), err)
 	case preview.Created+preview.Changed == 0:
@@ -156,6 +164,7 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 		text string
 	}{
 		{preview.Outside, "Left out because they do not begin with the prefix: %d.\n"},
+		{preview.Flagged, "Keys whose Consul flags are not imported: %d.\n"},
 		{skipped[transfer.Exists], "Left alone because they exist: %d. To replace their values, add --overwrite.\n"},
 		{skipped[revert.Leased], "Left alone because they have a live lease: %d. Such keys can be locks, which would " +
 			"get two holders. To write them too, add --include-leased.\n"},
@@ -165,6 +174,11 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 		if hint.keys > 0 {
 			fmt.Fprintf(messages, hint.text, hint.keys)
 		}
+	}
+
+	// From /staging/ to /production, the key /staging/a becomes /productiona.
+	if c.Prefix != "" && c.toPrefix != "" && strings.HasSuffix(c.Prefix, "/") != strings.HasSuffix(c.toPrefix, "/") {
+		fmt.Fprintln(messages, "Only one of --prefix and --to-prefix ends with a slash. Check the new names above.")
 	}
 	return preview, nil
 }

@@ -37,14 +37,6 @@ func WithPrefix(prefix string) Keys {
 	return Keys{string(request.KeyBytes()), string(request.RangeBytes())}
 }
 
-// Contains reports whether a key is one of the keys.
-func (k Keys) Contains(key string) bool {
-	if k.End == "" {
-		return key == k.Start
-	}
-	return key >= k.Start && (key < k.End || k.End == "\x00")
-}
-
 // CompactedError says that a revision is no longer in the live history.
 type CompactedError struct {
 	Revision int64
@@ -79,7 +71,7 @@ func (c *Client) send(ctx context.Context, op clientv3.Op) (res clientv3.OpRespo
 		res, err = c.Do(ctx, op)
 		return err
 	})
-	return res, err
+	return res, recordDenied(err, op)
 }
 
 // repeatAtRate calls request, and retries while a member refuses it because of a rate limit. A

@@ -2,48 +2,58 @@ package transfer
 
 import (
 	"crypto/sha256"
-	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
 	"strconv"
-	"strings"
-
-	"go.etcd.io/etcd/api/v3/mvccpb"
 )
+
+// keyLines has the line of each key of a file. It is the only memory that grows with the file, so
+// it has only hashes of the keys.
+type keyLines map[[16]byte]int
+
+func hashKey(key []byte) [16]byte {
+	sum := sha256.Sum256(key)
+	return [16]byte(sum[:])
+}
 
 // fileReader reads the keys of a file.
 type fileReader struct {
 	*scanner
-	fn func(*mvccpb.KeyValue) error
-	// lines has the line of each key so far, by its hash. It is the only memory that grows with the
-	// file.
-	lines map[[16]byte]int
+	fn    func(entry) error
+	lines keyLines
+	// loose has the records of etcd outside a response, as "jq .kvs" prints them.
+	loose response
+	// last is the last response of etcd so far.
+	last response
 }
 
-// readFile calls fn for each key of a file, in the file's order. A file is a sequence of exports,
-// lists of keys, and single keys. So it may be the output of cat or jq.
-func readFile(file io.Reader, fn func(*mvccpb.KeyValue) error) error {
+// readFile calls fn for each key of a file, in the file's order, after it has added the key to
+// lines. A file is a sequence of exports, responses of etcd, lists of keys, and single keys. So it
+// may be the output of cat or jq.
+func readFile(file io.Reader, lines keyLines, fn func(entry) error) error {
 	s, err := newScanner(file)
 	if err != nil {
 		return err
 	}
 
-	r := fileReader{scanner: s, fn: fn, lines: map[[16]byte]int{}}
+	r := fileReader{scanner: s, fn: fn, lines: lines}
 	for isEmpty := true; ; isEmpty = false {
 		c, err := r.skipSpace()
 		switch {
 		case errors.Is(err, io.EOF) && isEmpty:
 			return r.fail("the file is empty")
 		case errors.Is(err, io.EOF):
-			return nil
+			if err := r.loose.checkValues(); err != nil {
+				return err
+			}
+			return r.last.checkNextPage(response{})
 		case err != nil:
 			return err
 		case c == '[':
-			err = r.readList()
+			err = r.readList(&r.loose)
 		default:
-			const isTop = true // so the object may be a whole export
-			err = r.readObject(isTop)
+			err = r.readTopObject()
 		}
 		if err != nil {
 			return err
@@ -51,57 +61,95 @@ func readFile(file io.Reader, fn func(*mvccpb.KeyValue) error) error {
 	}
 }
 
-func (r *fileReader) readList() error {
-	return r.readItems("[", "]", func() error { return r.readObject(false) })
+// readList reads a list of records, and counts those of etcd in res.
+func (r *fileReader) readList(res *response) error {
+	return r.readItems("[", "]", func() error {
+		line, record := r.line, fields{}
+		if err := r.readFields(func(name string) error { return r.readField(record, name) }); err != nil {
+			return err
+		}
+		return r.addRecord(line, record, res)
+	})
 }
 
-// readObject reads a JSON object that describes one key, and passes the key to r.fn. isTop says
-// that the object is not inside a list. Such an object may instead be a whole export, as
-// Export.Write writes it. r.fn then gets each key of the export's list "keys".
-func (r *fileReader) readObject(isTop bool) error {
-	line, isExport := r.line, false
-	fields := map[string]string{} // the fields of a key; those of an export are not kept
+// readTopObject reads a JSON object that is not inside a list: an export as Export.Write writes it,
+// a response of etcd, or a single record.
+func (r *fileReader) readTopObject() error {
+	line, record := r.line, fields{}
+	isExport, res := false, response{line: line}
 	err := r.readFields(func(name string) (err error) {
-		switch _, isRepeated := fields[name]; {
-		case isRepeated:
-			return r.fail("the field %q is there twice", name)
-		case isTop && name == "keys":
-			isExport = true
-			return r.readList()
-		case isTop && name == "revision":
+		switch name {
+		case "dolmen_export":
+			return r.readVersion()
+		case "revision":
 			_, err = r.readNumber() // an import does not need the revision of the export
-		case isTop && name == "dolmen_export":
-			err = r.readVersion()
-		case name == "key", name == "key_base64", name == "value", name == "value_base64", name == "lease":
-			fields[name], err = r.readString("the " + name + " as a text in quotes")
-		default:
-			return r.fail(`the field %.40q is unknown; write each key as in {"key": "/a", "value": "b"}`, name)
+			return err
+		case "keys":
+			isExport = true
+			return r.readList(&r.loose)
+		case "header", "kvs", "more", "count":
+			return r.readResponseField(&res, name)
 		}
-		return err
+		return r.readField(record, name)
 	})
 	if err != nil {
 		return err
 	}
 
-	// readList has already passed the keys of an export to r.fn. If the export has fields of a key
-	// beside its list, they are read as one more key.
-	if isExport && len(fields) == 0 {
-		return nil
+	if res.isWhole {
+		if err := r.endResponse(res); err != nil {
+			return err
+		}
 	}
 
-	kv, reason := parseRecord(fields)
+	// If an export has fields of a key beside its list, they are read as one more key.
+	if (isExport || res.isWhole) && len(record) == 0 {
+		return nil
+	}
+	return r.addRecord(line, record, &r.loose)
+}
+
+// readField reads the value of a field into record.
+func (r *fileReader) readField(record fields, name string) (err error) {
+	switch {
+	case record.has(name):
+		return r.fail("the field %q is there twice", name)
+	case !isRecordField(name):
+		return r.fail("the field %.40q is unknown; %s", name, knownFormats)
+	}
+
+	switch name {
+	case "lease", "create_revision", "mod_revision", "version", "flags":
+		record[name], err = r.readNumberOrString()
+	default:
+		var text string
+		text, err = r.readString("the " + name + " as a text in quotes")
+		record[name] = field{text: text}
+	}
+	return err
+}
+
+// addRecord passes the key of a record to r.fn. A record of etcd is counted in res.
+func (r *fileReader) addRecord(line int, record fields, res *response) error {
+	d := record.detectDialect()
+	if res.isWhole {
+		d = ofEtcd
+	}
+	if d == ofEtcd {
+		res.addRecord(line, record)
+	}
+
+	e, reason := record.parse(d)
 	if reason != "" {
 		return &FileError{line, reason}
 	}
 
-	// A key may occur only once in the file. To save memory, r.lines has only hashes of the keys.
-	sum := sha256.Sum256(kv.Key)
-	hash := [16]byte(sum[:])
+	hash := hashKey(e.Key)
 	if first, isRepeated := r.lines[hash]; isRepeated {
-		return &FileError{line, fmt.Sprintf("the key %.200q is also in line %d; remove one of them", kv.Key, first)}
+		return &FileError{line, fmt.Sprintf("the key %.200q is also in line %d; remove one of them", e.Key, first)}
 	}
 	r.lines[hash] = line
-	return r.fn(kv)
+	return r.fn(e)
 }
 
 // readVersion reads the version of the format, and refuses other versions.
@@ -112,47 +160,4 @@ func (r *fileReader) readVersion() error {
 			formatVersion)
 	}
 	return err
-}
-
-// parseRecord returns the key, value and lease of a record, which is the JSON object for one key.
-// fields maps the names in that object to their texts. If the record is invalid, reason says why.
-func parseRecord(fields map[string]string) (kv *mvccpb.KeyValue, reason string) {
-	kv = &mvccpb.KeyValue{}
-	if kv.Key, reason = parseBytes(fields, "key"); reason != "" {
-		return nil, reason
-	}
-	if len(kv.Key) == 0 {
-		return nil, "the key is empty"
-	}
-	if kv.Value, reason = parseBytes(fields, "value"); reason != "" {
-		return nil, reason
-	}
-
-	if text := strings.TrimSpace(fields["lease"]); text != "" {
-		lease, err := strconv.ParseUint(text, 16, 64)
-		if err != nil {
-			return nil, fmt.Sprintf("the lease %.40q is no hexadecimal ID", text)
-		}
-		kv.Lease = int64(lease)
-	}
-	return kv, ""
-}
-
-// parseBytes returns the key or the value of a record; name is "key" or "value". fields must have
-// it either as text under name, or encoded under name+"_base64". Otherwise reason says what is
-// wrong.
-func parseBytes(fields map[string]string, name string) (b []byte, reason string) {
-	text, hasText := fields[name]
-	encoded, hasEncoded := fields[name+"_base64"]
-	switch {
-	case hasText == hasEncoded: // the record has both fields, or neither
-		return nil, fmt.Sprintf(`a key needs either the field "%s" or "%[1]s_base64"`, name)
-	case hasText:
-		return []byte(text), ""
-	}
-	b, err := base64.StdEncoding.DecodeString(strings.TrimSpace(encoded))
-	if err != nil {
-		return nil, fmt.Sprintf("%s_base64 is damaged: %v", name, err)
-	}
-	return b, ""
 }

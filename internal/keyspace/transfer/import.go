@@ -3,7 +3,9 @@ package transfer
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"io"
+	"slices"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
@@ -14,8 +16,10 @@ import (
 // Write changes them. An import deletes no keys. The caller must close it.
 type Import struct {
 	Client *revert.Client
-	// Keys limits the import to some keys of the file. The zero value means all.
-	Keys revert.Keys
+	// Prefix limits the import to the keys of the file that begin with it.
+	Prefix string
+	// NewPrefix, if not nil, replaces Prefix in each key.
+	NewPrefix *string
 	// Revision is that of the preview. A key that has changed since is left alone. If it is 0,
 	// Steps sets it to the current revision.
 	Revision int64
@@ -30,7 +34,27 @@ type Import struct {
 
 	plan    revert.Plan
 	preview Preview
+	lines   keyLines
 }
+
+// DeniedError says that the user lacks a permission for a key of the file.
+type DeniedError struct {
+	Line    int
+	Key     []byte // in the cluster, so with Import.NewPrefix
+	IsWrite bool   // the user may read the key
+	err     error
+}
+
+// Error implements error.
+func (e *DeniedError) Error() string {
+	verb := "read"
+	if e.IsWrite {
+		verb = "write"
+	}
+	return fmt.Sprintf("line %d: you may not %s the key %.200q (%v)", e.Line, verb, e.Key, e.err)
+}
+
+func (e *DeniedError) Unwrap() error { return e.err }
 
 // Exists is the reason to skip a key without Overwrite.
 const Exists = "it exists with another value"
@@ -39,7 +63,8 @@ const Exists = "it exists with another value"
 type Preview struct {
 	Created, Changed, Skipped int
 	Same                      int // keys that already have their value, and no lease to remove
-	Outside                   int // keys that are not among Import.Keys
+	Outside                   int // keys that do not begin with Import.Prefix
+	Flagged                   int // keys of Consul whose flags are not imported
 	// Prefix is the longest prefix of all keys that are created or changed.
 	Prefix string
 }
@@ -49,27 +74,34 @@ const batchKeys, batchBytes = 1000, 4 << 20
 
 // Steps plans the import of a file without changing any key. It calls fn for each key of the file
 // that differs in the cluster: the key is missing there, has another value, or has a lease although
-// it has none in the file. Keys outside i.Keys are only counted. Steps keeps the values for Write.
+// it has none in the file. Keys outside i.Prefix are only counted. Steps keeps the values for Write.
 //
-// A mistake in the file is a *FileError. After any error, the Preview is incomplete: it counts only
-// the keys that were handled before the error.
+// A mistake in the file is a *FileError, and a key that the user may not read a *DeniedError. After
+// any error, the Preview is incomplete: it counts only the keys that were handled before the error.
 func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step) error) (Preview, error) {
 	i.plan = revert.Plan{Client: i.Client, Leased: i.Leased, WithoutLease: i.WithoutLease, Dir: i.Dir}
+	i.lines = keyLines{}
 
 	var batch []*mvccpb.KeyValue
 	size := 0
 	flush := func() error {
 		err := i.compare(ctx, batch, fn)
 		batch, size = nil, 0
-		return err
+		return i.explainDenial(ctx, err, false)
 	}
-	err := readFile(file, func(kv *mvccpb.KeyValue) error {
-		isLimited := i.Keys != revert.Keys{}
-		if isLimited && !i.Keys.Contains(string(kv.Key)) {
+	err := readFile(file, i.lines, func(e entry) error {
+		if !bytes.HasPrefix(e.Key, []byte(i.Prefix)) {
 			i.preview.Outside++
 			return ctx.Err() // such keys cause no request that would notice the end of ctx
 		}
-		batch, size = append(batch, kv), size+len(kv.Key)+len(kv.Value)
+		if err := i.move(e.KeyValue); err != nil {
+			return err
+		}
+		if e.hasFlags {
+			i.preview.Flagged++
+		}
+
+		batch, size = append(batch, e.KeyValue), size+len(e.Key)+len(e.Value)
 		if len(batch) < batchKeys && size < batchBytes {
 			return nil
 		}
@@ -79,6 +111,34 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 		err = flush()
 	}
 	return i.preview, err
+}
+
+// move gives a key of the file the name that it gets in the cluster.
+func (i *Import) move(kv *mvccpb.KeyValue) error {
+	if i.NewPrefix == nil {
+		return nil
+	}
+	moved := slices.Concat([]byte(*i.NewPrefix), kv.Key[len(i.Prefix):])
+	if len(moved) == 0 {
+		return &FileError{i.lines[hashKey(kv.Key)], fmt.Sprintf(
+			"the key %.200q would be empty without its prefix; remove it, or give a new prefix", kv.Key)}
+	}
+	kv.Key = moved
+	return nil
+}
+
+// explainDenial converts the error of a denied request to a DeniedError. It returns other errors
+// unchanged.
+func (i *Import) explainDenial(ctx context.Context, err error, isWrite bool) error {
+	key := i.Client.FindDeniedKey(ctx, err)
+	if key == nil {
+		return err
+	}
+	inFile := key
+	if i.NewPrefix != nil {
+		inFile = slices.Concat([]byte(i.Prefix), bytes.TrimPrefix(key, []byte(*i.NewPrefix)))
+	}
+	return &DeniedError{Line: i.lines[hashKey(inFile)], Key: key, IsWrite: isWrite, err: err}
 }
 
 // compare compares some keys of the file with the cluster at i.Revision. For each key that differs,
@@ -149,9 +209,11 @@ func (p *Preview) count(s revert.Step) {
 }
 
 // Write writes the keys that Steps has not skipped, as revert.Plan.Write does. The caller must not
-// call it after an error of Steps. After an error of Write, another Import writes the rest.
+// call it after an error of Steps. After an error of Write, another Import writes the rest. A
+// key that the user may not write is a *DeniedError.
 func (i *Import) Write(ctx context.Context, onSkip func(revert.Step)) (revert.Result, error) {
-	return i.plan.Write(ctx, onSkip)
+	result, err := i.plan.Write(ctx, onSkip)
+	return result, i.explainDenial(ctx, err, true)
 }
 
 // Close discards the values that Steps has kept.

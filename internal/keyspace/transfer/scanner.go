@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strconv"
 	"strings"
 )
 
@@ -31,32 +32,39 @@ type scanner struct {
 	line int
 }
 
-// newScanner returns a scanner for a file, and skips a byte order mark of UTF-8. It returns a
-// FileError if the first bytes show that the file is compressed with gzip or is in UTF-16.
+// knownFormats is the advice for a file in another format.
+const knownFormats = `the file must be JSON from "dolmen export", "etcdctl get -w json" or "consul kv export"`
+
+// newScanner returns a scanner for a file in UTF-8 or UTF-16, and skips a byte order mark. It
+// returns a FileError if the first bytes show that the file is compressed with gzip.
 func newScanner(file io.Reader) (*scanner, error) {
 	s := &scanner{in: bufio.NewReaderSize(file, 64<<10), line: 1}
-	start, err := s.in.Peek(3)
-	switch {
-	case err != nil && !errors.Is(err, io.EOF):
+	start, err := s.in.Peek(2)
+	if err != nil && !errors.Is(err, io.EOF) {
 		return nil, err
-	case string(start) == "\ufeff":
-		_, err = s.in.Discard(len(start))
-		return s, err
-	case bytes.HasPrefix(start, []byte("\x1f\x8b")):
-		return nil, s.fail("the file is compressed; unpack it with gunzip")
-	case looksLikeUTF16(start):
-		return nil, s.fail("the file is in UTF-16; save it as UTF-8")
 	}
-	return s, nil
+	if string(start) == "\x1f\x8b" {
+		return nil, s.fail("the file is compressed; unpack it with gunzip")
+	}
+	if order := detectUTF16(start); order != nil {
+		s.in = bufio.NewReader(&utf16Reader{in: s.in, order: order})
+	}
+
+	_, err = s.skipWord("\ufeff")
+	return s, err
 }
 
-// looksLikeUTF16 reports whether the first bytes of a file are a byte order mark of UTF-16, or have
-// an opening bracket and a zero byte, as JSON in UTF-16 does.
-func looksLikeUTF16(start []byte) bool {
-	if bytes.HasPrefix(start, []byte("\xff\xfe")) || bytes.HasPrefix(start, []byte("\xfe\xff")) {
-		return true
+// skipWord consumes a word if the input continues with it, and reports whether it does.
+func (s *scanner) skipWord(word string) (bool, error) {
+	next, err := s.in.Peek(len(word))
+	if err != nil && !errors.Is(err, io.EOF) {
+		return false, err
 	}
-	return bytes.Count(start, []byte{0}) > 0 && bytes.ContainsAny(start, "{[")
+	if string(next) != word {
+		return false, nil
+	}
+	_, err = s.in.Discard(len(word))
+	return true, err
 }
 
 // fail returns a FileError for the current line.
@@ -110,7 +118,7 @@ func (s *scanner) expect(marks string) (byte, error) {
 // failAt returns the error for a next character that is not the expected one.
 func (s *scanner) failAt(expected string) error {
 	found, _, _ := s.in.ReadRune() // the caller has seen its first byte
-	return s.fail("found %q instead of %s; the file must be JSON, as dolmen export writes it", found, expected)
+	return s.fail("found %q instead of %s; %s", found, expected, knownFormats)
 }
 
 // readItems reads a JSON array or object, including its opening and closing bracket. It calls fn at
@@ -187,7 +195,7 @@ func (s *scanner) readString(expected string) (text string, err error) {
 		return "", s.fail(`%v; write a backslash as \\, and a tab as \t`, err)
 	}
 	if hasReplacements(raw, text) {
-		return "", s.fail("a text is no valid UTF-8; save the file as UTF-8")
+		return "", s.fail("a text has an invalid character; save the file as UTF-8")
 	}
 	return text, nil
 }
@@ -203,17 +211,45 @@ func hasReplacements(raw []byte, text string) bool {
 	return found > strings.Count(written, "\ufffd")+strings.Count(strings.ToLower(written), `\ufffd`)
 }
 
-// readNumber reads an integer.
+// readNumber reads a number. It may have a fraction and an exponent, as jq prints large numbers.
 func (s *scanner) readNumber() (string, error) {
-	const maxDigits = 21
+	const maxDigits = 32
 	if _, err := s.peek(); err != nil {
 		return "", err
 	}
 	next, _ := s.in.Peek(maxDigits) // the next read returns the error again
-	number := string(next[:len(next)-len(bytes.TrimLeft(next, "-0123456789"))])
+	number := string(next[:len(next)-len(bytes.TrimLeft(next, "+-.0123456789Ee"))])
 	if number == "" {
 		return "", s.failAt("a number")
 	}
 	_, err := s.in.Discard(len(number))
 	return number, err
+}
+
+// readNumberOrString reads a number that may be in quotes, as etcd's JSON gateway writes it.
+func (s *scanner) readNumberOrString() (f field, err error) {
+	c, err := s.peek()
+	if err != nil {
+		return f, err
+	}
+	if f.isNumber = c != '"'; f.isNumber {
+		f.text, err = s.readNumber()
+	} else {
+		f.text, err = s.readString("a number")
+	}
+	return f, err
+}
+
+// readBool reads true or false.
+func (s *scanner) readBool() (bool, error) {
+	c, err := s.peek()
+	if err != nil {
+		return false, err
+	}
+	value := c == 't'
+	found, err := s.skipWord(strconv.FormatBool(value))
+	if err == nil && !found {
+		err = s.failAt("true or false")
+	}
+	return value, err
 }

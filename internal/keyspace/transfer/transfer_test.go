@@ -3,6 +3,7 @@ package transfer_test
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -155,7 +156,7 @@ func TestImportGuards(t *testing.T) {
 		[{"key":"a/late","value":"4"}, {"key":"a/refused","value":""}, {"key":"b","value":"5"},]`
 	newImport := func(revision int64, overwrite bool) *transfer.Import {
 		return &transfer.Import{
-			Client: c, Keys: revert.WithPrefix("a/"), Revision: revision, Overwrite: overwrite,
+			Client: c, Prefix: "a/", Revision: revision, Overwrite: overwrite,
 			Refuse: func(c revert.Change) string { return map[string]string{"a/refused": "no"}[string(c.Key())] },
 		}
 	}
@@ -280,7 +281,7 @@ func TestLeases(t *testing.T) {
 
 // readOnly reads a file without a cluster: none of its keys is to be imported.
 func readOnly(ctx context.Context, file io.Reader) error {
-	_, err := (&transfer.Import{Keys: revert.Keys{Start: "b", End: "a"}}).Steps(ctx, file, nil)
+	_, err := (&transfer.Import{Prefix: strings.Repeat("no key begins so", 100)}).Steps(ctx, file, nil)
 	return err
 }
 
@@ -289,11 +290,11 @@ func TestFileErrors(t *testing.T) {
 	const start = "{\"dolmen_export\": 1, \"revision\": 2, \"keys\": [\r\n{\"key\":\"a\",\"value\":\"1\"},\n"
 	for file, want := range map[string]string{
 		"\ufeff\n":                                   "line 2: the file is empty",
-		"\xff\xfe{\x00":                              "line 1: the file is in UTF-16",
-		"{\x00\"\x00":                                "line 1: the file is in UTF-16",
+		"\xff\xfe{\x00\"\x00\x00\xd8\"\x00":          "line 1: a text has an invalid character",
+		"{\x00\"\x00a":                               "line 1: the file ends too early",
 		"\x1f\x8b\x08":                               "line 1: the file is compressed",
 		"a: b":                                       "line 1: found 'a' instead of {",
-		`{"header":{},"kvs":[]}`:                     `line 1: the field "header" is unknown`,
+		`[{"Key":"a"}]`:                              `line 1: the field "Key" is unknown; the file must be JSON from`,
 		`{"dolmen_export":2}`:                        "line 1: the file has format 2",
 		`{"revision":"2"}`:                           `line 1: found '"' instead of a number`,
 		start + `{"key":"a","value":"2"}]}`:          `line 3: the key "a" is also in line 2`,
@@ -304,10 +305,10 @@ func TestFileErrors(t *testing.T) {
 		start + `{"key":"b","value":1}]}`:            "line 3: found '1' instead of the value as a text in quotes",
 		start + `{"key":"b","value_base64":"?"}]}`:   "line 3: value_base64 is damaged",
 		start + `{"key":"b","value":"C:\dir"}]}`:     "line 3: invalid character 'd' in string escape code",
-		start + `{"key":"b","value":"\ud800"}]}`:     "line 3: a text is no valid UTF-8",
-		start + "{\"key\":\"b\",\"value\":\"\xe4\"":  "line 3: a text is no valid UTF-8",
+		start + `{"key":"b","value":"\ud800"}]}`:     "line 3: a text has an invalid character",
+		start + "{\"key\":\"b\",\"value\":\"\xe4\"":  "line 3: a text has an invalid character",
 		start + "{\"key\":\"b\n\"}]}":                "line 3: a text lacks its closing quote",
-		start + `{"key":"b","value":"","lease":"x"}`: `line 3: the lease "x" is no hexadecimal ID`,
+		start + `{"key":"b","value":"","lease":"x"}`: `line 3: the lease "x" is not a hexadecimal ID`,
 		start + `{"key":"b","value":""}` + "\n{":     "line 4: found '{' instead of , or ]",
 	} {
 		var damaged *transfer.FileError
@@ -324,6 +325,9 @@ func TestFileErrors(t *testing.T) {
 
 func FuzzFile(f *testing.F) {
 	f.Add(`{"dolmen_export":1,"keys":[{"key":"a","value_base64":"AA==","lease":"1f"}]}`)
+	f.Add(etcdctlOutput)
+	f.Add(consulOutput)
+	f.Add(encodeUTF16("\ufeff"+etcdctlOutput, binary.LittleEndian))
 	f.Fuzz(func(t *testing.T, file string) {
 		var damaged *transfer.FileError
 		if err := readOnly(t.Context(), strings.NewReader(file)); err != nil && !errors.As(err, &damaged) {
