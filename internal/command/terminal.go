@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"github.com/cheggaaa/pb/v3"
-	"github.com/dustin/go-humanize"
 	"golang.org/x/term"
 
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // Window is a terminal on which a command redraws its output.
@@ -155,7 +155,7 @@ func (b *ProgressBar) ProgressFunc() func(step string, done, total int64) {
 			return
 		}
 		b.last = time.Now()
-		amount := FormatBytes(total)
+		amount := units.FormatBytes(total)
 		if b.Entries {
 			amount = fmt.Sprintf("%d entries", total)
 		}
@@ -193,6 +193,3 @@ func PrintableLines(text string) string {
 	}
 	return strings.Join(lines, "\n")
 }
-
-// FormatBytes writes a size in powers of 1000, with one decimal below ten, as etcd's tools do.
-func FormatBytes(n int64) string { return humanize.Bytes(uint64(n)) }

@@ -34,12 +34,14 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 	begin := end - int64(60*minutes)
 	samples = slices.DeleteFunc(samples, func(s diagnosis.Sample) bool { return s.Time < begin })
 
-	draw := func(title string, value func(diagnosis.Sample) float64, format func(float64) string) chart {
+	draw := func(
+		title string, value func(diagnosis.Sample) float64, chooseTop func(float64) float64, format func(float64) string,
+	) chart {
 		highest := 0.0
 		for _, s := range samples {
 			highest = max(highest, value(s))
 		}
-		top := roundUp(highest)
+		top := chooseTop(highest)
 		c := chart{Title: title, Last: format(value(samples[len(samples)-1])), Top: format(top)}
 		// In SVG, y grows downwards. So the value top is at y = 0, and the value 0 at chartHeight.
 		c.Line, c.Area = drawPaths(samples, func(s diagnosis.Sample) (x, y float64) {
@@ -53,9 +55,9 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 	size := func(s diagnosis.Sample) float64 { return float64(s.Bytes) }
 	formatBytes := func(bytes float64) string { return formatSize(int64(bytes)) }
 	return []chart{
-		draw(r.say("Requests per second"), requests, formatAmount),
-		draw(r.say("Latency, 99th percentile"), latencyMillis, formatLatency),
-		draw(r.say("Size of the data"), size, formatBytes),
+		draw(r.say("Requests per second"), requests, roundUp, formatAmount),
+		draw(r.say("Latency, 99th percentile"), latencyMillis, roundUp, formatLatency),
+		draw(r.say("Size of the data"), size, roundUpBytes, formatBytes),
 	}, minutes
 }
 
@@ -107,6 +109,15 @@ func roundUp(value float64) float64 {
 		}
 	}
 	return 10 * unit
+}
+
+// roundUpBytes is roundUp for a size, which is round in the unit in which it is shown.
+func roundUpBytes(bytes float64) float64 {
+	unit := 1.0
+	for bytes >= 1024*unit {
+		unit *= 1024
+	}
+	return min(roundUp(bytes/unit), 1024) * unit
 }
 
 // formatLatency returns milliseconds with a unit.

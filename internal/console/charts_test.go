@@ -22,7 +22,7 @@ func TestCharts(t *testing.T) {
 		Line: "M 60.0,66.7 90.0,16.7 h0M 360.0,50.0 h0",
 		Area: "M 60.0,100 60.0,66.7 90.0,16.7 V100 zM 360.0,100 360.0,50.0 V100 z",
 	}, charts[0])
-	require.Equal(t, []string{"1.5 ms", "4.0 MB", "5.0 MB"}, []string{charts[1].Top, charts[2].Last, charts[2].Top})
+	require.Equal(t, []string{"1.5 ms", "3.8 MiB", "5.0 MiB"}, []string{charts[1].Top, charts[2].Last, charts[2].Top})
 
 	// The clocks of members may differ by more than an hour.
 	charts, minutes = r.drawCharts([]diagnosis.Sample{{Time: 1000, Requests: 9}, {Time: 9000}})

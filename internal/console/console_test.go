@@ -170,7 +170,7 @@ func TestTree(t *testing.T) {
 
 	page := b.get(http.StatusOK, "keys")
 	require.Contains(t, page, "dolmen ctl get --prefix --keys-only --limit=100 --endpoints=")
-	require.Contains(t, b.finishScan(b.follow(page, "Count keys and bytes")), "Keys: 371 · 4.1 kB")
+	require.Contains(t, b.finishScan(b.follow(page, "Count keys and bytes")), "Keys: 371 · 4.0 KiB")
 	for folder, n := range map[string]int{"": 3, "big/": 250, "dirs/": 120} {
 		page := b.get(http.StatusOK, "keys?prefix=/a/"+folder)
 		names := entries(page)

@@ -18,6 +18,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // page is the data of a template.
@@ -70,7 +71,7 @@ var loadTemplates = sync.OnceValue(func() map[language]*template.Template {
 	return all
 })
 
-func formatSize(n int64) string { return humanize.Bytes(uint64(n)) }
+func formatSize(n int64) string { return units.FormatBytes(n) }
 
 // writePage writes a page with the template of that name, in the language of the request.
 func writePage(w http.ResponseWriter, r *http.Request, status int, name string, p page) {

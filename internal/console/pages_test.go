@@ -188,7 +188,7 @@ func TestSearch(t *testing.T) {
 	require.Contains(t, page, "Found: 225. Keys searched: 4,500.")
 	require.Equal(t, []string{"/k/0499", "/k/1499", "/k/2499", "/k/3499", "/k/4499"},
 		listRows(b.finishScan(b.get(http.StatusOK, "search?in=names&text=499"))))
-	require.Contains(t, b.finishScan(b.get(http.StatusOK, "size?prefix=/k/")), "Keys: 4,500 · 47 kB<")
+	require.Contains(t, b.finishScan(b.get(http.StatusOK, "size?prefix=/k/")), "Keys: 4,500 · 46 KiB<")
 }
 
 // TestVersions goes through the pages of a key that was deleted twice.
@@ -339,7 +339,7 @@ func TestLongKeys(t *testing.T) {
 	b.open("")
 	list := b.get(http.StatusOK, "keys")
 	require.Less(t, len(list), 50_000)
-	require.Equal(t, beginning[:199]+"… (524 kB)", entries(list)[1])
+	require.Equal(t, beginning[:199]+"… (512 KiB)", entries(list)[1])
 	address := findAll(list, `<li class="key"><a href="([^"]*)"`)[1]
 	page := b.get(http.StatusOK, address)
 	require.Contains(t, page, "value of b")

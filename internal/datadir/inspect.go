@@ -6,11 +6,10 @@ import (
 	"fmt"
 	"io/fs"
 
-	"github.com/dustin/go-humanize"
-
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/units"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -156,5 +155,5 @@ func (o Options) checkRoomToServe() error {
 func (o Options) noRoomError(space files.Space) error {
 	return fmt.Errorf("%w: the member in %s needs room for a copy of etcd's database, and %s more to accept writes; "+
 		"enlarge the volume, or compact and defragment etcd first", files.ErrNoRoom, o.DataDir,
-		humanize.Bytes(uint64(RoomToServe(space))))
+		units.FormatBytes(RoomToServe(space)))
 }

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 
 	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/units"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -159,8 +160,9 @@ func CheckRoom(fsys files.System, dir string, recordBytes int64) error {
 	// The file is a little larger than its records, because its pages are not completely filled.
 	if need := recordBytes + recordBytes/4 + (1+reservedSegments)*segmentBytes(size)/files.FullShare; free < need {
 		return fmt.Errorf(
-			"%w: %s has %d bytes free, the copy takes %d with what must stay free; make room, have the member compact its "+
-				"history first, or take the copy from another member", files.ErrNoRoom, filepath.Clean(dir), free, need)
+			"%w: %s has %s free, and the copy needs %s more; make room, have the member compact its "+
+				"history first, or take the copy from another member", files.ErrNoRoom, filepath.Clean(dir),
+			units.FormatBytes(free), units.FormatBytes(need-free))
 	}
 	return nil
 }

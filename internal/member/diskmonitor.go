@@ -15,6 +15,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 const (
@@ -288,7 +289,8 @@ func (m *DiskMonitor) Check() error {
 	default:
 		return nil
 	}
-	return fmt.Errorf("%s: %d MiB are free, and %d MiB must stay free", problem, u.Free>>20, u.Reserve>>20)
+	return fmt.Errorf("%s: %s are free, and %s must stay free", problem, units.FormatBytes(u.Free),
+		units.FormatBytes(u.Reserve))
 }
 
 // CheckLeftBehind returns the error of Check if IsLeftBehind is true.
@@ -366,8 +368,8 @@ func (m *DiskMonitor) AdmitSnapshot(partBytes, totalBytes int64) error {
 			"refused a snapshot from another member, because the disk has no room for it; free some space",
 			zap.Int64("free-bytes", free), zap.Int64("reserve-bytes", reserve))
 	}
-	return fmt.Errorf("%w of another member: %d bytes are free, and %d should be; free some space", files.ErrNoRoom,
-		free, reserve)
+	return fmt.Errorf("%w of another member: %s are free, and %s should be; free some space", files.ErrNoRoom,
+		units.FormatBytes(free), units.FormatBytes(reserve))
 }
 
 // spaceOfRefusingVolume returns the free bytes and the reserve of the volume that has caused the

@@ -218,7 +218,7 @@ func TestSnapshotBesideASmallLogVolume(t *testing.T) {
 	c.space.DataFree, c.space.DataReserve = 100*reserve, reserve
 	require.NoError(t, m.AdmitSnapshot(10*reserve, 20*reserve))
 
-	require.ErrorContains(t, m.AdmitSnapshot(100*reserve, 200*reserve), "100000 bytes are free")
+	require.ErrorContains(t, m.AdmitSnapshot(100*reserve, 200*reserve), "98 KiB are free")
 	m.update(time.Now())
 	require.True(t, m.IsHalted())
 	c.space.DataFree = 201 * reserve

@@ -9,7 +9,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/dustin/go-humanize"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // Limit is what one prefix may use. A field that is 0 has no limit.
@@ -32,13 +32,13 @@ func (l Limit) String() string {
 	var parts []string
 	if l.Bytes > 0 {
 		// Use the largest unit in which the size is a whole number.
-		units := []string{"B", "KiB", "MiB", "GiB", "TiB"}
+		names := []string{"B", "KiB", "MiB", "GiB", "TiB"}
 		n, unit := l.Bytes, 0
-		for n%1024 == 0 && unit < len(units)-1 {
+		for n%1024 == 0 && unit < len(names)-1 {
 			n /= 1024
 			unit++
 		}
-		parts = append(parts, strconv.FormatInt(n, 10)+units[unit])
+		parts = append(parts, strconv.FormatInt(n, 10)+names[unit])
 	}
 	if l.Keys > 0 {
 		parts = append(parts, strconv.FormatInt(l.Keys, 10)+"keys")
@@ -60,7 +60,7 @@ func (l Limit) permitsMore(other Limit) bool {
 }
 
 // FormatSize returns a rounded size in the units of limits, which are powers of 1024.
-func FormatSize(bytes int64) string { return humanize.IBytes(uint64(max(bytes, 0))) }
+func FormatSize(bytes int64) string { return units.FormatBytes(bytes) }
 
 // Rule gives a limit to each prefix that matches a pattern.
 type Rule struct {

@@ -5,22 +5,21 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/dustin/go-humanize"
-
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 func isNoRoom(err error) bool { return errors.Is(err, files.ErrNoRoom) }
 
 // recordSpace compares the free space with the most that a takeover needs.
 func (r *Report) recordSpace(dir *datadir.EtcdDirectory) {
-	free, needed := humanize.Bytes(uint64(dir.FreeBytes)), humanize.Bytes(uint64(dir.NeededBytes))
+	free, needed := units.FormatBytes(dir.FreeBytes), units.FormatBytes(dir.NeededBytes)
 	switch {
 	case slices.ContainsFunc(dir.Problems, isNoRoom): // that problem has the figures
 	case dir.FreeBytes < 0:
 		r.record(checkSpace, Unchecked, "the free space is unknown; make sure that a copy of the database (%s) fits",
-			humanize.Bytes(uint64(dir.DatabaseBytes)))
+			units.FormatBytes(dir.DatabaseBytes))
 	case dir.FreeBytes < dir.NeededBytes:
 		r.record(checkSpace, Unchecked, "%s are free, and the swap needs up to %s, depending on how well the data "+
 			"compresses; free more space", free, needed)

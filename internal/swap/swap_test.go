@@ -125,7 +125,7 @@ func TestFindingsOfTheStartNeverPass(t *testing.T) {
 		"\ndata +failed +new":            problem(errors.New("new")),
 		"certificates +unchecked":        problem(&server.StartError{Part: server.PartCertificates, Err: fs.ErrPermission}),
 		"disk-space +unchecked +the":     func(c *check) { c.FreeBytes = -1 },
-		"disk-space +unchecked .*1.0 kB": func(c *check) { c.NeededBytes = 1000 },
+		"disk-space +unchecked .*1000 B": func(c *check) { c.NeededBytes = 1000 },
 		"version +unchecked":             func(c *check) { c.ClusterVersion = "" },
 		"members +unchecked":             func(c *check) { c.Peers = []start.PeerVersion{{Err: errors.New("down")}, {}} },
 	} {

@@ -211,7 +211,7 @@ func (w *walk) walkTree() {
 	w.see(".tree ul", "config")
 	// the folder many/, its link, and the link that counts
 	w.keys(strings.Repeat(kb.ArrowDown, 3) + kb.Tab + kb.Tab + kb.Enter)
-	w.see("summary", "Keys: 300 · 6.9 kB")
+	w.see("summary", "Keys: 300 · 6.7 KiB")
 	w.focus("summary a", "odd/")
 	w.keys(kb.ArrowRight)
 	w.see(".tree ul", "large")
@@ -380,7 +380,7 @@ func (w *walk) readLongKey() {
 	key := "/prod/long/" + strings.Repeat("1 MiB of <text> ", 1<<16)
 	w.put(key, "value of a long key")
 	w.open("keys?prefix=/prod/long/")
-	w.press(key[len("/prod/long/"):][:200] + "… (1.0 MB)")
+	w.press(key[len("/prod/long/"):][:200] + "… (1.0 MiB)")
 	w.see("h1", "1 MiB of <text>")
 	w.see("pre", "value of a long key")
 	w.await(`document.querySelector('main text') === null`)

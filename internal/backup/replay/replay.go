@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // Options configures a restore.
@@ -448,11 +449,11 @@ func checkRoom(fsys files.System, dir string, bytes int64) error {
 		return err
 	}
 
-	// The message rounds the free MiB down and the needed MiB up, so that they never look equal.
+	// The message names what is missing, because two rounded sizes could look equal.
 	if need := bytes + min(reservedBytes, size/reservedShare); free < need {
 		return fmt.Errorf(
-			"%w: %s has %d MiB free, and the next step needs %d MiB; nothing was restored; make room there, or restore to another disk",
-			errNoSpace, dir, free>>20, need>>20+1)
+			"%w: %s has %s free, and the next step needs %s more; nothing was restored; make room there, or restore to another disk",
+			errNoSpace, dir, units.FormatBytes(free), units.FormatBytes(need-free))
 	}
 	return nil
 }

@@ -500,7 +500,7 @@ func TestSmallDisk(t *testing.T) {
 	o.Progress = func(step string, _, _ int64) { steps = append(steps, step) }
 	_, err := Restore(t.Context(), o, filepath.Join(t.TempDir(), "point.db"))
 	require.ErrorIs(t, err, errNoSpace)
-	require.ErrorContains(t, err, "has 15360 MiB free")
+	require.ErrorContains(t, err, "has 15 GiB free")
 	require.Empty(t, steps)
 }
 

@@ -27,6 +27,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 const (
@@ -285,7 +286,7 @@ func (b *bucket) uploadParts(ctx context.Context, key string, part []byte, rest 
 	var parts []minio.CompletePart
 	for len(part) > 0 {
 		if len(parts) == maxParts {
-			return fmt.Errorf("the object is larger than %d GB", partBytes*maxParts/1_000_000_000)
+			return fmt.Errorf("the object is larger than %s", units.FormatBytes(partBytes*maxParts))
 		}
 
 		number := len(parts) + 1

@@ -19,6 +19,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // scratchDir is the directory in DrillConfig.Dir for the temporary files of a restore.
@@ -69,15 +70,15 @@ func (d *Driller) findObstacle() string {
 	case d.Settings().Recipients != "":
 		return "the backup is encrypted, and members do not have the private key; " + elsewhere
 	case diskFree < diskNeeded:
-		// diskFree can be negative, see FreeBytes. The message rounds the free MiB down and the
-		// needed MiB up, so that it never shows equal numbers.
-		return fmt.Sprintf("the disk has %d MiB left for it, and it takes %d MiB; make room, or %s",
-			max(diskFree, 0)>>20, diskNeeded>>20+1, elsewhere)
+		// diskFree can be negative, see FreeBytes. The message names what is missing, because two
+		// rounded sizes could look equal.
+		return fmt.Sprintf("the disk has %s left for it, and it needs %s more; make room, or %s",
+			units.FormatBytes(diskFree), units.FormatBytes(diskNeeded-diskFree), elsewhere)
 	}
 
 	if need, free := d.MemoryBytes+d.memoryReserve(), d.FreeMemory(); free < need {
-		return fmt.Sprintf("%d MiB of memory are free, and it needs %d MiB beside the member; %s", max(free, 0)>>20,
-			need>>20, elsewhere)
+		return fmt.Sprintf("%s of memory are free, and it needs %s more; %s", units.FormatBytes(free),
+			units.FormatBytes(need-free), elsewhere)
 	}
 
 	// Only one restore may run at a time, so the process of the last drill must have ended.
@@ -235,7 +236,7 @@ func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error)
 func (d *Driller) findExcess(pid int) string {
 	switch {
 	case privateBytes(pid) > d.MemoryBytes:
-		return fmt.Sprintf("the restore takes more than %d MiB of memory; %s", d.MemoryBytes>>20, elsewhere)
+		return fmt.Sprintf("the restore takes more than %s of memory; %s", units.FormatBytes(d.MemoryBytes), elsewhere)
 	case d.FreeMemory() < d.memoryReserve():
 		return "the memory became short during the restore; " + elsewhere
 	case d.FreeBytes() < 0:

@@ -185,8 +185,8 @@ func TestObstacles(t *testing.T) {
 	for reason, prepare := range map[string]func(*drilledMember){
 		"runs inside another program":    func(m *drilledMember) { m.Program = "" },
 		"do not have the private key":    func(m *drilledMember) { m.settings.Recipients = "age1x" },
-		"the disk has 1 MiB left":        func(m *drilledMember) { m.free = 1 << 20 },
-		"1024 MiB of memory are free":    func(m *drilledMember) { m.memory = 1 << 30 },
+		"the disk has 1.0 MiB left":      func(m *drilledMember) { m.free = 1 << 20 },
+		"1.0 GiB of memory are free":     func(m *drilledMember) { m.memory = 1 << 30 },
 		"another member does not answer": func(m *drilledMember) { m.others = []*drilledMember{{down: true}} },
 		"start the program: ":            func(m *drilledMember) { m.Program += " that is missing" },
 		"a gap before its newest full snapshot": func(m *drilledMember) {

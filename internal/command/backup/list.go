@@ -14,6 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/units"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -211,7 +212,7 @@ func writeTimelines(w *strings.Builder, cluster string, timelines []timelineReco
 			continue
 		}
 
-		id, fulls, size := l.Line, fmt.Sprint(l.Fulls), command.FormatBytes(l.Bytes)
+		id, fulls, size := l.Line, fmt.Sprint(l.Fulls), units.FormatBytes(l.Bytes)
 		if len(l.Ranges) == 0 {
 			fmt.Fprintf(table, "%s\tnothing can be restored\t\t\t%s\t%s\n", id, fulls, size)
 		}

@@ -91,7 +91,7 @@ func text(t *testing.T, r *offline.Report, dir string) string {
 		{`engine( +)(\w+), [\d.]+ \w+`, "engine${1}ENGINE, SIZE"},
 		{`index \d+ of term \d`, "index N of term N"},
 		{`\d+ entries, 1 to \d+; term \d, committed to \d+`, "N entries"}, {`reads from \d+`, "reads from N"},
-		{`stored, [\d.]+ kB`, "stored, SIZE"}, {`etcd's, [\d.]+ kB`, "etcd's, SIZE"},
+		{`stored, [\d.]+ KiB`, "stored, SIZE"}, {`etcd's, [\d.]+ KiB`, "etcd's, SIZE"},
 		{`that ran: \d+ entries`, "that ran: N"},
 	} {
 		s = regexp.MustCompile(mask[0]).ReplaceAllString(s, mask[1])
@@ -111,7 +111,7 @@ member          ID of cluster ID
 version         3.7.0
 members         ID "default" at http://ADDRESS
 engine          ENGINE, SIZE; applied index N of term N
-raft log        DIR/member/wal, 1 segment of 64.0 MB
+raft log        DIR/member/wal, 1 segment of 61 MiB
                 N entries; a start reads from N
 keys            4 keys at revision 22; 15 revisions stored, SIZE
 compaction      to revision 12
@@ -393,7 +393,7 @@ member          ID of cluster ID
 version         3.7.0
 members         ID "default" at http://ADDRESS
 database        etcd's, SIZE; applied index N of term N
-raft log        DIR/member/wal, 1 segment of 64.0 MB
+raft log        DIR/member/wal, 1 segment of 61 MiB
                 N entries; a start reads from N
 note            the member has crashed, or this is a copy of one that ran: N of the log are not in the database yet, and the figures below are without what they did; the next start applies them
 keys            4 keys at revision 22; 15 revisions stored, SIZE

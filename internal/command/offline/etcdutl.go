@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/coreos/go-semver/semver"
+	"github.com/dustin/go-humanize"
 	"github.com/olekukonko/tablewriter"
 	"github.com/olekukonko/tablewriter/tw"
 	"github.com/spf13/cobra"
@@ -396,7 +397,7 @@ func statusRecord(c *etcdfile.Contents) record {
 		heads: []string{"HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"},
 		cells: []string{
 			fmt.Sprintf("%x", c.Hash), fmt.Sprint(c.Revision), fmt.Sprint(c.EtcdKeys),
-			command.FormatBytes(c.Size), c.Version,
+			humanize.Bytes(uint64(c.Size)), c.Version, // in powers of 1000, as etcdutl prints it
 		},
 		fields: []string{"Hash", "Revision", "Keys", "Size", "Version"},
 		values: []any{c.Hash, c.Revision, c.EtcdKeys, c.Size, c.Version},

@@ -4,8 +4,9 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
+
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // Report is the result of Check. Parts of the directory that could not be read are nil.
@@ -139,13 +140,13 @@ func (r *Report) String() string {
 
 	r.writeCluster(line)
 	if e := r.Engine; e != nil {
-		line("engine", "%s, %s; applied index %d of term %d", e.Name, formatBytes(e.Bytes), e.Applied, e.AppliedTerm)
+		line("engine", "%s, %s; applied index %d of term %d", e.Name, units.FormatBytes(e.Bytes), e.Applied, e.AppliedTerm)
 	}
 	if d := r.Database; d != nil {
-		line("database", "etcd's, %s; applied index %d of term %d", formatBytes(d.Bytes), d.Applied, d.AppliedTerm)
+		line("database", "etcd's, %s; applied index %d of term %d", units.FormatBytes(d.Bytes), d.Applied, d.AppliedTerm)
 	}
 	if l := r.Log; l != nil {
-		line("raft log", "%s, %s", l.Dir, plural(l.Segments, "segment")+" of "+formatBytes(l.Bytes))
+		line("raft log", "%s, %s", l.Dir, plural(l.Segments, "segment")+" of "+units.FormatBytes(l.Bytes))
 		line("", "%s, %d to %d; term %d, committed to %d; a start reads from %d",
 			plural(l.Entries, "entry"), l.First, l.Last, l.Term, l.Commit, l.ReadFrom)
 	}
@@ -197,7 +198,7 @@ func (r *Report) writeCluster(line func(name, format string, args ...any)) {
 func (r *Report) writeContent(line func(name, format string, args ...any)) {
 	if k := r.Keys; k != nil {
 		line("keys", "%s at revision %d; %s stored, %s", plural(int(k.Keys), "key"), k.Revision,
-			plural(int(k.Revisions), "revision"), formatBytes(k.Bytes))
+			plural(int(k.Revisions), "revision"), units.FormatBytes(k.Bytes))
 		switch {
 		case k.Compacted == 0:
 			line("compaction", "none")
@@ -221,12 +222,3 @@ func (r *Report) writeContent(line func(name, format string, args ...any)) {
 
 // plural returns a number with its noun in the right form.
 func plural(n int, noun string) string { return fmt.Sprint(n, " ", english.PluralWord(n, noun, "")) }
-
-// formatBytes returns a size with one decimal.
-func formatBytes(n int64) string {
-	if n < 1000 {
-		return fmt.Sprintf("%d B", n)
-	}
-	size, prefix := humanize.ComputeSI(float64(n))
-	return fmt.Sprintf("%.1f %sB", size, prefix)
-}

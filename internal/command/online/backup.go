@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
+	"github.com/dolmen-io/dolmen/internal/units"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -189,8 +190,8 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	default:
 		line("writes nothing", "until %s: %s", when.When{Time: s.Waiting.Until.Local()}, s.Waiting.Reason)
 	}
-	line("waiting", "%s on the member's disk", command.FormatBytes(s.BacklogBytes))
-	line("since its start", "%s written, %d gaps, %d failures", command.FormatBytes(s.UploadedBytes),
+	line("waiting", "%s on the member's disk", units.FormatBytes(s.BacklogBytes))
+	line("since its start", "%s written, %d gaps, %d failures", units.FormatBytes(s.UploadedBytes),
 		s.Gaps, s.Failures)
 	return text.String()
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // DiffCommand returns the command "diff".
@@ -155,8 +156,8 @@ func (l *changeList) printStep(s revert.Step) error {
 // describeSizes returns the size of the value before and after a change, or only one size if the
 // key was created or deleted. If the value is the same, only the lease has changed.
 func describeSizes(c revert.Change) string {
-	before, after := command.FormatBytes(int64(len(c.Before.GetValue()))),
-		command.FormatBytes(int64(len(c.After.GetValue())))
+	before, after := units.FormatBytes(int64(len(c.Before.GetValue()))),
+		units.FormatBytes(int64(len(c.After.GetValue())))
 	switch {
 	case c.Before == nil:
 		return after

@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/keyspace/transfer"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // standardStream is the name of standard input or output in place of a file.
@@ -102,7 +103,7 @@ func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) 
 		out = f.Stderr // standard output has the keys
 	}
 	text := fmt.Sprintf("%s %s with %s at revision %d.\n", verb, countKeys(done.Keys),
-		command.FormatBytes(done.Bytes), done.Revision)
+		units.FormatBytes(done.Bytes), done.Revision)
 	if done.Leased > 0 {
 		text += fmt.Sprintf("Left out because they have a lease: %d. To export them too, add --include-leased.\n",
 			done.Leased)

@@ -21,6 +21,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/units"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -350,7 +351,7 @@ func (l *versionList) printVersion(v replay.Version) error {
 		at = nextSecond(written).Local().Format(time.DateTime)
 	}
 	if !r.Deleted {
-		size = command.FormatBytes(int64(r.Size))
+		size = units.FormatBytes(int64(r.Size))
 	}
 	if r.Lease != 0 {
 		lease = fmt.Sprintf("%016x", r.Lease)

@@ -20,6 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command/migrate"
 	"github.com/dolmen-io/dolmen/internal/command/offline"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // migrateFlags are the flags of the commands that work on a running cluster.
@@ -490,7 +491,7 @@ func formatMembers(rows []migrate.Row) string {
 	for _, r := range rows {
 		var size, behind string
 		if r.Answers {
-			size, behind = command.FormatBytes(r.Size), fmt.Sprint(r.Behind)
+			size, behind = units.FormatBytes(r.Size), fmt.Sprint(r.Behind)
 		}
 		cells := []string{r.Name, string(r.Kind), r.Version, r.Role, size, behind, r.State}
 		for i, cell := range cells {

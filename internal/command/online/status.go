@@ -18,6 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 const (
@@ -474,7 +475,7 @@ func tabulate(members []*diagnosis.Member) [][]string {
 		if !n.IsKnown() {
 			return ""
 		}
-		return command.FormatBytes(int64(n))
+		return units.FormatBytes(int64(n))
 	}
 
 	for _, m := range members {

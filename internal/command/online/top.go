@@ -20,6 +20,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // topFlags are the flags of "top" for the form of its output.
@@ -278,7 +279,7 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 		fmt.Fprintf(w, "\n%s\tREQUESTS/S\tBYTES/S\n", list.title)
 		for _, h := range list.hot {
 			fmt.Fprintf(w, "%s\t%.0f\t%s\n", truncateName(h.Name, nameWidth), float64(h.Requests)/float64(seconds),
-				command.FormatBytes(h.Bytes/seconds))
+				units.FormatBytes(h.Bytes/seconds))
 		}
 	}
 
@@ -301,7 +302,7 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 				keys = strconv.FormatInt(s.Keys, 10)
 			}
 			fmt.Fprintf(w, "%s\t%v\t%s\t%s\t%s\t%s\t%s\n", telemetry.ReplaceUnprintable(s.Method),
-				s.Took.Round(10*time.Microsecond), keys, command.FormatBytes(s.Bytes),
+				s.Took.Round(10*time.Microsecond), keys, units.FormatBytes(s.Bytes),
 				telemetry.ReplaceUnprintable(s.Client), telemetry.ReplaceUnprintable(s.User), key)
 		}
 	}

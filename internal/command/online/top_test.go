@@ -69,8 +69,8 @@ func TestTop(t *testing.T) {
 	}
 	out, _ := run(command.StatusOK, "--endpoints", server.URL, "--user", "root:a:b")
 	require.Contains(t, out, "a, the last 50 seconds; 3 watches on 2 streams, 0 behind, 0 events waiting\n")
-	require.Regexp(t, `KEYS BELOW +REQUESTS/S +BYTES/S\n/pods/ +100 +100 kB\n`, out)
-	require.Regexp(t, `Range +1s +7 +1.5 kB +10.0.0.1 +e�\[2J�ve +/pods/ to /pods0\n`, out)
+	require.Regexp(t, `KEYS BELOW +REQUESTS/S +BYTES/S\n/pods/ +100 +98 KiB\n`, out)
+	require.Regexp(t, `Range +1s +7 +1.5 KiB +10.0.0.1 +e�\[2J�ve +/pods/ to /pods0\n`, out)
 
 	_, errs := run(command.StatusFailed, "--endpoints", server.URL)
 	require.Contains(t, errs, "etcdserver: user name is empty; name an administrator with --user")

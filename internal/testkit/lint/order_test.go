@@ -14,7 +14,7 @@ import (
 var order = strings.Fields(
 	`cmd testkit command swap embed server console keyspace api rpc snapshots peers member consensus datadir backup
 	etcdfile wal config audit diagnosis kubernetes telemetry machine when prefix state engine certs files socket
-	deadline watch request concurrency lockqueue refusal`)
+	deadline watch request concurrency lockqueue refusal units`)
 
 func TestImportsFollowTheOrder(t *testing.T) {
 	files, err := Load(filepath.Join("..", "..", ".."))
