@@ -59,13 +59,6 @@ func (p *Process) ProgramName() string {
 	return "dolmen"
 }
 
-// RunInterruptible calls run and waits until it returns. A signal cancels the context of run. An
-// error of run becomes an [ExitError].
-func (p *Process) RunInterruptible(ctx context.Context, run func(context.Context) error) error {
-	_, err := p.RunUntilSignal(ctx, func(os.Signal) {}, run)
-	return Failure(err)
-}
-
 // RunUntilSignal calls run and waits until it returns. If a signal arrives meanwhile,
 // RunUntilSignal calls announce with it, cancels the context of run, and returns the signal as
 // stoppedBy. Otherwise stoppedBy is 0.
@@ -170,7 +163,9 @@ func (p *Process) Run(root *cobra.Command, args []string) Outcome {
 	case errors.As(err, &stopped):
 		return Outcome{Signal: syscall.Signal(stopped)}
 	case errors.As(err, &exit):
-		if exit.Err != nil {
+		if IsInterruption(exit.Err) {
+			fmt.Fprintln(p.Stderr, PrintableLines(exit.Err.Error()))
+		} else if exit.Err != nil {
 			explained := ExplainLogin(cmd.Flags(), files.ExplainAccess(exit.Err))
 			fmt.Fprintln(p.Stderr, "Error:", PrintableLines(explained.Error()))
 		}

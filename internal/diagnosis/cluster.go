@@ -92,6 +92,8 @@ type Member struct {
 	Clock           Number   `json:"clock_difference_seconds"`
 	BackupLag       Number   `json:"backup_lag_seconds"`
 
+	// CertificateSeconds is CertificateDays in seconds. Both are negative after the expiry.
+	CertificateSeconds Number `json:"-"`
 	// CertificateFile is the file of the certificate that expires first. It is empty if that
 	// certificate is not in the member's metrics.
 	CertificateFile string `json:"-"`
@@ -475,6 +477,7 @@ func (m *Member) describe(c *Cluster, highestCommit Number, now time.Time) {
 		}
 	}
 	secondsLeft := float64(expiry) - float64(now.Unix())
+	m.CertificateSeconds = Number(secondsLeft)
 	m.CertificateDays = Number(math.Floor(secondsLeft / (24 * time.Hour).Seconds()))
 
 	m.Clock = c.clockOf(m.ID)

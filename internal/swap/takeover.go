@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // recordDirectoryError records why the data directory could not be inspected.
@@ -98,8 +99,8 @@ func (r *Report) checkValidity(cfg *config.Config, now time.Time) {
 		case err != nil:
 			r.record(checkCertificates, Unchecked, "read the expiry of %s: %v", names[0], err)
 		case now.After(pair.Leaf.NotAfter):
-			r.record(checkCertificates, Failed, "%s expired on %s, so new connections will fail; renew it",
-				names[0], pair.Leaf.NotAfter.Format(time.DateOnly))
+			r.record(checkCertificates, Failed, "%s expired %s ago, so new connections will fail; renew it",
+				names[0], units.FormatAge(now.Sub(pair.Leaf.NotAfter)))
 		default:
 			r.record(checkCertificates, OK, "the files load, and the member's certificates have not expired")
 		}

@@ -452,7 +452,8 @@ func TestInterrupted(t *testing.T) {
 		outcome = c.Run(NewCommand(&c.Process))
 		require.Contains(t, []command.Outcome{{}, {Status: command.StatusFailed}}, outcome)
 	}
-	require.Contains(t, c.Errs.String(), context.Canceled.Error())
+	require.Contains(t, c.Errs.String(), "Interrupted. No file was written. Run the same command again.\n")
+	require.NotContains(t, c.Errs.String(), context.Canceled.Error())
 	entries, err := os.ReadDir(filepath.Dir(out))
 	require.NoError(t, err)
 	require.Empty(t, entries)

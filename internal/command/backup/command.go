@@ -95,7 +95,8 @@ func fetchCommand(p *command.Process) *cobra.Command {
 					command.ShellQuote(source.writeExactTime(p.Args, time.Now())))
 			}
 
-			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+			const interrupted = "Interrupted. No file was written. Run the same command again."
+			return p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) error {
 				if _, err := os.Lstat(out); err == nil {
 					return fmt.Errorf("%s exists already; choose another name with -o", out)
 				}

@@ -54,7 +54,8 @@ func pruneCommand(p *command.Process) *cobra.Command {
 				return err
 			}
 
-			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+			const interrupted = "Interrupted. Run the same command again for the remaining objects."
+			return p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) error {
 				a, err := source.Open(ctx, p, args[0])
 				if err != nil {
 					return err

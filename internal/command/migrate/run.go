@@ -73,7 +73,7 @@ func (r *Runner) Run(ctx context.Context) error {
 	for {
 		s, err := r.runStep(ctx)
 		if ctx.Err() != nil {
-			return fmt.Errorf("interrupted; `%s` goes on from here", r.Task.Command)
+			return command.Interruption(fmt.Sprintf("Interrupted. Run `%s` to continue.", r.Task.Command))
 		}
 		if err != nil {
 			if isFinal(err) {

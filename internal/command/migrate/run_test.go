@@ -275,7 +275,7 @@ func TestLookAgain(t *testing.T) {
 		lines = append(lines, line)
 		cancel()
 	}
-	require.ErrorContains(t, r.Run(ctx), "interrupted")
+	require.ErrorContains(t, r.Run(ctx), "Interrupted")
 	require.Equal(t, []string{"start a2"}, lines)
 	require.NoFileExists(t, cleared)
 }
@@ -311,7 +311,7 @@ func TestRunEnds(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	require.ErrorContains(t, r.Run(ctx), "interrupted; `again` goes on from here")
+	require.ErrorContains(t, r.Run(ctx), "Interrupted. Run `again` to continue.")
 }
 
 // TestCompare finds members whose data differ: here of two clusters. Both advertise the first one's

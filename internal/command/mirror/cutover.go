@@ -35,9 +35,6 @@ const (
 // After that it waits for KeepLeases, because the leases are renewed only while it runs.
 func (m *mirror) runCutOver(ctx context.Context) error {
 	res, err := m.fenceAndCompare(ctx)
-	if err != nil && ctx.Err() != nil {
-		return fmt.Errorf("interrupted: %w", err)
-	}
 	if err != nil {
 		return err
 	}
@@ -69,7 +66,7 @@ func (m *mirror) fenceAndCompare(ctx context.Context) (res *Result, err error) {
 		defer func() {
 			if err != nil {
 				// lift always returns an error, which says whether the old cluster is open again.
-				err = fmt.Errorf("%w; %w", err, m.fence.lift(context.WithoutCancel(ctx)))
+				err = errors.Join(err, m.fence.lift(context.WithoutCancel(ctx)))
 			}
 		}()
 		m.fence.isOwn = true // also if set fails, because its request may have been applied

@@ -517,7 +517,7 @@ func TestInterruptedCutOver(t *testing.T) {
 	require.ErrorIs(t, err, rpctypes.ErrNoSpace)
 	m.stop()
 	_, err = m.end()
-	require.ErrorContains(t, err, "interrupted: ")
+	require.ErrorContains(t, err, "context canceled\n") // the command replaces this line
 	require.ErrorContains(t, err, "the old cluster takes writes again")
 	from.put("a", "")
 }

@@ -161,7 +161,7 @@ func (c *resetCall) askMember(ctx context.Context, hash []byte) error {
 	}
 
 	if ctx.Err() != nil {
-		return errors.New("interrupted; root may have either password, so repeat the command")
+		return command.Interruption("Interrupted. root may have the old or the new password. Run the command again.")
 	}
 	return fmt.Errorf("the member has not answered within %v, and root may have either password; see the member's "+
 		"log, restart it with this program if it runs an older one, and repeat the command", c.timeout)

@@ -85,7 +85,10 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 		return err
 	}
 
-	return p.RunInterruptible(ctx, func(ctx context.Context) error { return f.restoreMember(ctx, p, cfg, from) })
+	const interrupted = "The restore was interrupted, and its files were removed. Run it again."
+	return p.RunOrExplain(ctx, interrupted, func(ctx context.Context) error {
+		return f.restoreMember(ctx, p, cfg, from)
+	})
 }
 
 // restoreMember creates the data directory of the member that cfg describes. from names the source:

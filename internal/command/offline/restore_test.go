@@ -66,6 +66,7 @@ func TestSnapshotInterrupted(t *testing.T) {
 	case signals <- syscall.SIGINT:
 		if o := <-done; o.Status != 0 {
 			require.NoDirExists(t, "default.etcd")
+			require.Contains(t, v.Errs.String(), "The restore was interrupted, and its files were removed.")
 		}
 	case o := <-done: // it was faster than the signal
 		require.Equal(t, command.Outcome{}, o)

@@ -52,7 +52,8 @@ Keys with a lease, such as locks, are left out unless --include-leased is given.
 			if err != nil {
 				return newFailure(err)
 			}
-			err = p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+			const interrupted = "The export was interrupted and is incomplete. Run it again."
+			err = p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) error {
 				return f.export(ctx, c, keys)
 			})
 			return newFailure(errors.Join(err, c.Close()))

@@ -193,9 +193,12 @@ func (c *importCall) write(ctx context.Context, messages io.Writer, preview tran
 		skipped[s.Skipped]++
 		fmt.Fprintf(messages, "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
 	})
-	if err != nil {
-		err = fmt.Errorf("the import has stopped after %d of %s: %w\n%s", result.Restored,
-			countKeys(preview.Created+preview.Changed), c.access.explainFailure(ctx, err), adviseOnRest(err))
+	progress := fmt.Sprintf("after %d of %s", result.Restored, countKeys(preview.Created+preview.Changed))
+	if err != nil && ctx.Err() != nil {
+		err = command.Interruption(fmt.Sprintf("The import was interrupted %s.\n%s.", progress, adviseOnRest(err)))
+	} else if err != nil {
+		err = fmt.Errorf("the import has stopped %s: %w\n%s", progress, c.access.explainFailure(ctx, err),
+			adviseOnRest(err))
 	}
 	if n := skipped[revert.LeaseEndedLate]; n > 0 {
 		err = errors.Join(err, fmt.Errorf("%d keys were left out because their lease has ended since the preview; "+

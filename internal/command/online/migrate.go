@@ -400,7 +400,8 @@ Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the comman
 			case byPlan:
 				return f.runPlan(cmd.Context(), migrate.BackToEtcd)
 			}
-			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+			const interrupted = "Interrupted. Run the same command again to finish, or start Dolmen on the directory."
+			return p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) error {
 				if ifNeeded {
 					return offline.ConvertToEtcdIfNeeded(ctx, p, dataDir, f.format)
 				}

@@ -142,7 +142,11 @@ keys, and ends. If anything is wrong the old cluster takes writes again and the 
 			if o.To, err = to.clientConfig(); err != nil {
 				return err
 			}
-			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+			interrupted := command.InterruptedHalfway
+			if o.CutOver {
+				interrupted = "The cut-over was interrupted. Keep the clients on the old cluster, and run the command again."
+			}
+			return p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) error {
 				return runMirror(ctx, p, o, form, from.repeatFlags())
 			})
 		},

@@ -141,8 +141,8 @@ func (f *pastFlags) runPast(cmd *cobra.Command, k revert.Keys, run func(*pastCli
 
 // newFailure is command.Failure without the prefix that gRPC adds to errors.
 func newFailure(err error) error {
-	if err == nil {
-		return nil
+	if err == nil || command.IsInterruption(err) {
+		return command.Failure(err)
 	}
 	return command.NewExitError(command.StatusOf(err), errors.New(trimRPCPrefix(err)))
 }

@@ -66,7 +66,8 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 			defer func() { _ = client.Close() }() // no request is in flight
 
 			var removed []string
-			err = p.RunInterruptible(cmd.Context(), func(ctx context.Context) (err error) {
+			const interrupted = "Interrupted. A member may have been removed. Run the same command again to continue."
+			err = p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) (err error) {
 				removed, err = removeMembers(ctx, client, a.timeout, names, ifNeeded)
 				return a.explainFailure(ctx, err)
 			})

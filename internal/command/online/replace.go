@@ -82,7 +82,7 @@ until that has all data. Then the new member gets the vote of the lost one.
 MEMBER is the name, the ID or an address of the lost member. A majority of the members must be healthy. Until the new
 one has all data, the lost one keeps its place if it comes back.
 
-You can interrupt the command. The same command continues from there. It fails if others remove the new member
+You can interrupt the command and run it again to continue. It fails if others remove the new member
 meanwhile. If a learner at another --address has not started yet, the command asks before it removes that learner.`,
 		Example: "  dolmen cluster replace c\n  dolmen cluster replace c --address 10.0.0.9      the new member is on another machine",
 		Args:    command.OneArgument("member"),
@@ -277,7 +277,7 @@ func (c *replaceCall) run(ctx context.Context, name string) error {
 		case command.NeedsOtherLogin(err):
 			return err
 		case ctx.Err() != nil:
-			return errors.New("interrupted; the same command continues")
+			return command.InterruptedHalfway
 		case errors.Is(err, membership.ErrLearnerNotReady), errors.Is(err, errLookAgain):
 			patientSince = time.Now()
 		case time.Since(patientSince) < replacePatience: // the error may pass

@@ -183,7 +183,8 @@ func (c *statusCall) checkPassword() error {
 // surveyOnce asks the members. A wrong password is an error, and other failed logins get a warning.
 func (c *statusCall) surveyOnce(ctx context.Context) (*diagnosis.Cluster, error) {
 	cluster := c.survey(ctx)
-	if err := c.checkPassword(); err != nil {
+	// After a signal, the survey has healthy members as not answering.
+	if err := cmp.Or(ctx.Err(), c.checkPassword()); err != nil {
 		return nil, err
 	}
 	if c.loginErr != nil {
@@ -487,10 +488,14 @@ func tabulate(members []*diagnosis.Member) [][]string {
 			build = build[:min(len(build), 7)]
 		}
 		_, address, _ := strings.Cut(m.Address, "://")
+		certificate := count(m.CertificateDays, "d")
+		if m.CertificateDays < 0 {
+			certificate = "expired " + units.FormatAge(time.Duration(-m.CertificateSeconds)*time.Second) + " ago"
+		}
 		rows = append(rows, []string{
 			cutText(m.Name, maxStatusName), address, build, m.Role, count(m.Lag, ""), size(m.DiskFree), size(m.Memory),
 			strings.Join(m.Alarms, ","),
-			count(m.CertificateDays, "d"), count(m.Clock, "s"), count(m.BackupLag, "s"),
+			certificate, count(m.Clock, "s"), count(m.BackupLag, "s"),
 		})
 	}
 

@@ -284,8 +284,11 @@ func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) er
 	if err != nil {
 		// The message ends like "repeat the command with --to 1234". It gives the exact goal,
 		// because a time such as "10m" would mean another revision in the next run.
-		return fmt.Errorf("after %s: %w\n%s with %s", countKeys(result.Restored+result.Deleted), err,
-			adviseOnRest(err), goal.flag())
+		written, advice := countKeys(result.Restored+result.Deleted), adviseOnRest(err)+" with "+goal.flag()
+		if ctx.Err() != nil {
+			return command.Interruption(fmt.Sprintf("The undo was interrupted after %s.\n%s", written, advice))
+		}
+		return fmt.Errorf("after %s: %w\n%s", written, err, advice)
 	}
 	if err := f.printResult(result); err != nil {
 		return err

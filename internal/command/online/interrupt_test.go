@@ -1,0 +1,46 @@
+package online
+
+import (
+	"net"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/command/backup"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
+)
+
+// TestInterruptedCommands interrupts commands while they wait for a member that never answers.
+func TestInterruptedCommands(t *testing.T) {
+	silent, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	defer silent.Close()
+
+	for _, line := range []string{
+		"status", "status --security", "backup status", "backup now", "cluster remove a", "cluster replace a",
+		"migrate plan",
+	} {
+		c := commandtest.New(t, "dolmen", append(strings.Fields(line), "--endpoints="+silent.Addr().String())...)
+		signals := make(chan os.Signal, 1)
+		signals <- syscall.SIGINT
+		c.StopSignals = func() <-chan os.Signal { return signals }
+		p := &c.Process
+		outcome := c.Run(StatusCommand(p), ClusterCommand(p), MigrateCommand(p, nil),
+			backup.NewCommand(p, BackupCommands(p)...))
+		require.NotEqual(t, command.StatusOK, outcome.Status, line)
+		require.Regexp(t, `^Interrupted\. .*Run the same command again.*\.\n$`, c.Out.String()+c.Errs.String(), line)
+	}
+}
+
+func TestExpiredCertificateInTable(t *testing.T) {
+	t.Parallel()
+	for left, want := range map[diagnosis.Number]string{-2: "expired 2 s ago", -3 * 86400: "expired 3 d ago"} {
+		rows := tabulate([]*diagnosis.Member{{CertificateDays: -1, CertificateSeconds: left}})
+		require.Contains(t, rows[1], want)
+	}
+}
