@@ -265,7 +265,7 @@ func suggestRestore(args []string) string {
 		args[i] = config.HidePasswords([]string{"--backup-to", arg})[1]
 	}
 
-	return "there is no command \"restore\". To make a member from a snapshot file or a backup, type:\n" +
+	return "there is no command \"restore\". To create a member from a snapshot file or a backup, type:\n" +
 		"  dolmen snapshot restore " + cmp.Or(command.ShellQuote(args), "FILE|TARGET") + "\n" +
 		"To bring back keys in a running cluster, from its history or from a file of dolmen export:\n" +
 		"  dolmen undo --prefix KEYS/ --to WHEN\n  dolmen import FILE"
@@ -320,7 +320,7 @@ func suggestCtlSubcommand(p *command.Process, root *cobra.Command, args []string
 	outsideCtl, extra, err := root.Find(path)
 	isDolmenCommand := err == nil && outsideCtl.HasParent() && len(extra) == 0
 	if isDolmenCommand {
-		return fmt.Sprintf("%q is no command of dolmen ctl; type:\n  %s", strings.Join(path, " "),
+		return fmt.Sprintf("%q is not a command of dolmen ctl; type:\n  %s", strings.Join(path, " "),
 			strings.TrimSpace(outsideCtl.CommandPath()+" "+command.ShellQuote(rest[1:])))
 	}
 	switch {

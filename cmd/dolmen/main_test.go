@@ -188,7 +188,7 @@ func TestMisunderstood(t *testing.T) {
 		{"etcd", "completion bash", 1, `"completion\" is not a valid flag`},
 		{"dolmen", "etcd check", 1, `"check\" is not a valid flag`},
 		{"etcd", "gateway start --nonsense", 1,
-			"Error: unknown flag: --nonsense\nRun 'etcd gateway start --help' for what it takes.\n"},
+			"Error: unknown flag: --nonsense\nSee 'etcd gateway start --help'.\n"},
 		{"etcd", "--endpoints=10.0.0.1:2379 get a", 2, "flag provided but not defined: -endpoints\n"},
 		{"dolmen", "--endpoints=10.0.0.1:2379 get a$b", 2,
 			"flag provided but not defined: -endpoints; \"get\" is a command of dolmen ctl; type:\n  dolmen ctl --endpoints=10.0.0.1:2379 get 'a$b'\n"},

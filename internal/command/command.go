@@ -171,7 +171,7 @@ func (p *Process) Run(root *cobra.Command, args []string) Outcome {
 		}
 		return Outcome{Status: exit.Status}
 	}
-	fmt.Fprintf(p.Stderr, "Error: %v\nRun '%s --help' for what it takes.\n", err, cmd.CommandPath())
+	fmt.Fprintf(p.Stderr, "Error: %v\nSee '%s --help'.\n", err, cmd.CommandPath())
 	if p.Name == EtcdName {
 		return Outcome{Status: StatusFailed} // as etcd's commands gateway and grpc-proxy do
 	}
@@ -190,10 +190,10 @@ func (p *Process) NewRootCommand() *cobra.Command {
 		Use:   p.ProgramName(),
 		Short: "A metadata store that speaks the etcd v3 protocol",
 		Long: "Dolmen is a metadata store that speaks the etcd v3 protocol.\n\n" +
-			"Without a command it runs a member, and takes etcd's flags, environment and configuration file;\n" +
+			"Without a command it runs a member, and accepts etcd's flags, environment and configuration file;\n" +
 			"dolmen --help lists them. With a command it is one of the tools below.",
 		Example: "  dolmen                                    a member on localhost:2379, its data in ./default.etcd\n" +
-			"  dolmen --name a --data-dir /var/lib/a     one with a name and a place for its data\n" +
+			"  dolmen --name a --data-dir /var/lib/a     a member with a name and a data directory\n" +
 			"  dolmen help check                         what a command does, with an example",
 		SilenceErrors:     true,
 		SilenceUsage:      true,
@@ -231,13 +231,13 @@ func OnlyFlags(flags ...string) cobra.PositionalArgs {
 			return nil
 		}
 		if args[0] == "help" {
-			return errors.New("help is a flag here") // Run adds the advice to type --help
+			return errors.New("use the flag --help instead of \"help\"") // Run adds the advice to type --help
 		}
 		call := cmd.CommandPath()
 		for i, flag := range flags[:min(len(flags), len(args))] {
 			call += " --" + flag + " " + Quote(args[i])
 		}
-		return fmt.Errorf("%s takes flags and nothing else; type:\n  %s", cmd.CommandPath(), call)
+		return fmt.Errorf("%s takes only flags; type:\n  %s", cmd.CommandPath(), call)
 	}
 }
 

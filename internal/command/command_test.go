@@ -25,9 +25,9 @@ func TestRun(t *testing.T) {
 		{"dolmen", NewExitError(3, nil), Outcome{Status: 3}, ""},
 		{"dolmen", SignalError(syscall.SIGTERM), Outcome{Signal: syscall.SIGTERM}, ""},
 		{"dolmen", errors.New("no such flag"), Outcome{Status: StatusUsage},
-			"Error: no such flag\nRun 'dolmen do --help' for what it takes.\n"},
+			"Error: no such flag\nSee 'dolmen do --help'.\n"},
 		{EtcdName, errors.New("no such flag"), Outcome{Status: StatusFailed},
-			"Error: no such flag\nRun 'etcd do --help' for what it takes.\n"},
+			"Error: no such flag\nSee 'etcd do --help'.\n"},
 	} {
 		var errs bytes.Buffer
 		p := &Process{Name: tc.name, Stderr: &errs}
@@ -55,7 +55,7 @@ func TestSuggestFlag(t *testing.T) {
 		cmd.Flags().String("to", "", "")
 		root.AddCommand(cmd)
 		require.Equal(t, Outcome{Status: StatusUsage}, p.Run(root, []string{"do", typed}))
-		require.Equal(t, want+"Run 'dolmen do --help' for what it takes.\n", errs.String())
+		require.Equal(t, want+"See 'dolmen do --help'.\n", errs.String())
 	}
 }
 
@@ -104,8 +104,8 @@ func TestArguments(t *testing.T) {
 	cmd := &cobra.Command{Use: "do"}
 	require.NoError(t, OnlyFlags("file")(cmd, nil))
 	require.EqualError(t, OnlyFlags("file")(cmd, []string{"a b", "c"}),
-		"do takes flags and nothing else; type:\n  do --file 'a b'")
-	require.EqualError(t, OnlyFlags()(cmd, []string{"help"}), "help is a flag here")
+		"do takes only flags; type:\n  do --file 'a b'")
+	require.EqualError(t, OnlyFlags()(cmd, []string{"help"}), "use the flag --help instead of \"help\"")
 	require.NoError(t, OneArgument("file")(cmd, []string{"a"}))
 	require.EqualError(t, OneArgument("file")(cmd, nil), "the file is missing; type:\n  do FILE")
 	require.EqualError(t, OneArgument("file")(cmd, []string{"a", "b"}), "do takes one file at a time; type:\n  do a")

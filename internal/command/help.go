@@ -77,7 +77,7 @@ func writeCommands(out io.Writer, parent *cobra.Command) {
 			fmt.Fprintf(out, "  %-*s %s\n", cmd.NamePadding(), cmd.Name(), cmd.Short)
 		}
 	}
-	fmt.Fprintf(out, "\n\"%s COMMAND --help\" says more about one.\n", parent.CommandPath())
+	fmt.Fprintf(out, "\n\"%s COMMAND --help\" describes a command.\n", parent.CommandPath())
 }
 
 // isListed reports whether the help lists a command. cobra does not count "help" as available.

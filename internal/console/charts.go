@@ -35,7 +35,8 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 	samples = slices.DeleteFunc(samples, func(s diagnosis.Sample) bool { return s.Time < begin })
 
 	draw := func(
-		title string, value func(diagnosis.Sample) float64, chooseTop func(float64) float64, format func(float64) string,
+		title string, value func(diagnosis.Sample) float64,
+		chooseTop func(float64) float64, format func(float64) string,
 	) chart {
 		highest := 0.0
 		for _, s := range samples {

@@ -13,7 +13,8 @@ func TestImportMovesKeys(t *testing.T) {
 	members, c := startServing(t, []string{"--console=write"})
 	enableUsers(t, c)
 	b := members[0].browse("alice")
-	const file = `[{"key": "staging/color", "flags": 7, "value": "cmVk"},` + "\n" + `{"key": "x", "flags": 0, "value": ""}]`
+	const file = `[{"key": "staging/color", "flags": 7, "value": "cmVk"},
+		{"key": "x", "flags": 0, "value": ""}]`
 	require.Regexp(t, `you may not read the key \S*staging/color\S* in line 1`,
 		b.upload(http.StatusForbidden, "upload", file))
 

@@ -166,7 +166,7 @@ func (d *Directory) repairCopiedLog(log *wal.Log, restored *wal.Restored, applie
 	// the log and the engine cannot be copies from the same member.
 	if found && restored.HardState.GetCommit() >= applied.Index {
 		return fmt.Errorf(
-			"%w: entry %d is of term %d in the raft log and of term %d in the engine, so they are of different members",
+			"%w: entry %d is of term %d in the raft log and of term %d in the engine, so they belong to different members",
 			ErrMismatch, applied.Index, term, applied.Term)
 	}
 
@@ -339,7 +339,7 @@ func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 		err = json.Unmarshal(content, &p)
 	}
 	if err != nil {
-		return c, fmt.Errorf("%w: %s cannot be read, so this is a copy that is not complete: copy it again, or %s: %w",
+		return c, fmt.Errorf("%w: %s cannot be read, so this copy is incomplete: copy it again, or %s: %w",
 			ErrForeign, path, files.ReplaceAdvice, err)
 	}
 

@@ -32,7 +32,7 @@ var (
 	ErrForeign = errors.New("the data directory cannot be used")
 
 	// ErrMismatch says that the data directory belongs to a member with another configuration.
-	ErrMismatch = errors.New("the data directory does not fit the configuration")
+	ErrMismatch = errors.New("the data directory does not match the configuration")
 
 	// ErrRunning says that a member has the data directory open.
 	ErrRunning = errors.New("a member is running on the data directory; stop it first")
@@ -142,7 +142,7 @@ func Open(ctx context.Context, o Options) (*Directory, error) {
 
 	for _, dir := range []string{o.DataDir, d.memberDir} {
 		if err := files.MkdirAllDurably(o.Files, dir); err != nil {
-			return nil, fmt.Errorf("make the data directory: %w", err)
+			return nil, fmt.Errorf("create the data directory: %w", err)
 		}
 	}
 	d.warnIfReadable()
@@ -281,7 +281,7 @@ func (d *Directory) checkForeign() error {
 	}
 	if restoreFiles := d.findRestore(); len(restoreFiles) > 0 {
 		return fmt.Errorf(
-			"%w: a restore into %s has not ended, or was interrupted: wait for it, call it again, or remove %s to begin without the data",
+			"%w: a restore into %s is still running or was interrupted: wait for it, run it again, or remove %s to start without the data",
 			ErrForeign, d.DataDir, strings.Join(restoreFiles, " and "))
 	}
 
@@ -296,13 +296,13 @@ func (d *Directory) checkForeign() error {
 	//   - A conversion to etcd keeps FORMAT.back until the engine is removed.
 	if d.HasLog() {
 		return fmt.Errorf(
-			"%w: %s is a raft log, but %s has no %s file, which says what wrote it, and no database of etcd: "+
-				"if the log is this member's, put back what is missing; if it is another's, name another --data-dir or --wal-dir",
+			"%w: %s is a raft log, but %s has no %s file and no etcd database: "+
+				"if the log is this member's, restore the missing files; otherwise name another --data-dir or --wal-dir",
 			ErrForeign, d.logDir, d.memberDir, formatFile)
 	}
 	if d.has(engineDir) {
 		return fmt.Errorf(
-			"%w: %s is there but %s has no %s file that says what wrote it; restore the file, or start with another --data-dir",
+			"%w: %s exists, but %s has no %s file; restore the file, or start with another --data-dir",
 			ErrForeign, d.memberPath(engineDir), d.memberDir, formatFile)
 	}
 	return nil

@@ -59,7 +59,7 @@ func TestUnfinishedRestore(t *testing.T) {
 		require.NoError(t, os.MkdirAll(left, 0o700))
 		_, err := Open(t.Context(), o)
 		require.ErrorIs(t, err, ErrForeign)
-		require.ErrorContains(t, err, "remove "+left+" to begin without the data")
+		require.ErrorContains(t, err, "remove "+left+" to start without the data")
 		require.NoDirExists(t, MemberDir(o.DataDir))
 		require.NoError(t, os.Remove(left))
 		d, err := Open(t.Context(), o)
@@ -214,8 +214,8 @@ func TestForceRecord(t *testing.T) {
 	require.NoError(t, os.Remove(ForceRecordPath(dir)))
 	require.NoError(t, os.Mkdir(ForceRecordPath(dir), 0o700))
 	_, err = ReadForceRecord(fsys, dir)
-	require.ErrorContains(t, err, "read what became of --force-new-cluster")
-	require.ErrorContains(t, ForceBegun.Write(fsys, dir), "record what became of --force-new-cluster")
+	require.ErrorContains(t, err, "read the outcome of --force-new-cluster")
+	require.ErrorContains(t, ForceBegun.Write(fsys, dir), "record the outcome of --force-new-cluster")
 }
 
 func TestIndexNames(t *testing.T) {

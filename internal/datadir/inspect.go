@@ -15,7 +15,7 @@ import (
 
 var (
 	// ErrNoEtcdData is the error of InspectEtcd for a directory that is missing or has no database.
-	ErrNoEtcdData = errors.New("the directory has no data of etcd")
+	ErrNoEtcdData = errors.New("the directory has no etcd data")
 
 	// ErrTakenOver is the error of InspectEtcd for a directory of Dolmen.
 	ErrTakenOver = errors.New("the directory already belongs to Dolmen")

@@ -166,10 +166,10 @@ func ReadFormat(fsys files.System, path string) (Format, error) {
 	var got Format
 	switch err := json.Unmarshal(b, &got); {
 	case err != nil || got.Product != product:
-		return Format{}, fmt.Errorf("%w: %s does not say that dolmen wrote it, it says %.80q", ErrForeign, path, b)
+		return Format{}, fmt.Errorf("%w: %s was not written by dolmen; it contains %.80q", ErrForeign, path, b)
 	case got.Format > formatVersion:
 		return got, fmt.Errorf(
-			"%w: %s says format %d, this version knows up to %d; start the version that wrote it, or a newer one",
+			"%w: %s has format %d, but this version supports formats up to %d; start the version that wrote it, or a newer one",
 			ErrForeign, path, got.Format, formatVersion)
 	}
 	return got, nil

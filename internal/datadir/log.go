@@ -87,7 +87,7 @@ func ReadLogTime(fsys files.System, dir string, now time.Time) time.Time {
 func newLogID() (string, error) {
 	id := make([]byte, idBytes)
 	if _, err := io.ReadFull(rand.Reader, id); err != nil {
-		return "", fmt.Errorf("make an identity: %w", err)
+		return "", fmt.Errorf("generate an identity: %w", err)
 	}
 	return hex.EncodeToString(id), nil
 }
@@ -123,7 +123,7 @@ func (d *Directory) checkLog() error {
 		receivedSnapshot := format.Directory != "" || len(staged) > 0
 		if format.Log != "" || receivedSnapshot {
 			return fmt.Errorf(
-				"%w: there is no raft log in %s, though this data has one: mount its disk, or give the --wal-dir that the member had",
+				"%w: there is no raft log in %s, but this data directory needs one: mount its disk, or give the --wal-dir that the member had",
 				ErrMismatch, d.logDir)
 		}
 		return nil
@@ -282,7 +282,7 @@ func (d *Directory) HasLog() bool { return wal.Exist(d.Files, d.logDir) }
 // belongs to the data, and starts to keep the log's commit index in the file PROGRESS.
 func (d *Directory) CreateLog(md wal.Metadata) (*wal.Log, error) {
 	if err := files.MkdirAllDurably(d.Files, d.logDir); err != nil {
-		return nil, fmt.Errorf("make the directory of the raft log: %w", err)
+		return nil, fmt.Errorf("create the directory of the raft log: %w", err)
 	}
 
 	log, err := wal.Create(d.Logger, d.logDir, md, d.logOptions())

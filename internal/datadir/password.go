@@ -56,7 +56,7 @@ func SubmitPasswordRequest(fsys files.System, dir string, hash []byte) (*Passwor
 	case err != nil:
 		return nil, err
 	case isLocked:
-		return nil, fmt.Errorf("another command is setting a password in %s; wait until it has ended", dir)
+		return nil, fmt.Errorf("another command is setting a password in %s; wait until it has finished", dir)
 	}
 
 	// The file is complete and locked before the member can see it.

@@ -52,7 +52,7 @@ func ReadForceRecord(fsys files.System, dir string) (ForceRecord, error) {
 	case errors.Is(err, fs.ErrNotExist):
 		return "", nil
 	case err != nil:
-		return "", fmt.Errorf("read what became of --force-new-cluster: %w", err)
+		return "", fmt.Errorf("read the outcome of --force-new-cluster: %w", err)
 	case len(text) == 0: // the first version with this file wrote nothing into it
 		return ForceFollowed, nil
 	}
@@ -66,7 +66,7 @@ func (r ForceRecord) Write(fsys files.System, dir string) error {
 		return err
 	}, nil)
 	if err != nil {
-		return fmt.Errorf("record what became of --force-new-cluster: %w", err)
+		return fmt.Errorf("record the outcome of --force-new-cluster: %w", err)
 	}
 	return nil
 }

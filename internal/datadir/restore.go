@@ -129,8 +129,8 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 	if !opts.SkipHashCheck {
 		if !file.HasTrailer() { // the trailer has the checksum
 			return nil, fmt.Errorf(
-				"%s: snapshot missing hash but --skip-hash-check=false: only what was saved as a snapshot has one, "+
-					"a copy of a member's own file has not; if this is such a copy, give --skip-hash-check",
+				"%s: snapshot missing hash but --skip-hash-check=false: saved snapshots have a hash, but copies "+
+					"of a member's database do not; if this is such a copy, give --skip-hash-check",
 				opts.Snapshot)
 		}
 		if err := file.VerifyTrailer(ctx, opts.progressFunc("checking", file.Size())); err != nil {
@@ -289,7 +289,7 @@ func (r *restore) prepareTarget() (err error) {
 
 	for _, dir := range []string{r.DataDir, r.buildDir()} {
 		if err := r.makeDir(dir); err != nil {
-			return fmt.Errorf("make the data directory: %w", err)
+			return fmt.Errorf("create the data directory: %w", err)
 		}
 	}
 
@@ -311,7 +311,7 @@ func (r *restore) prepareTarget() (err error) {
 	}()
 
 	if err := r.removeInterrupted(); err != nil {
-		return fmt.Errorf("remove what an interrupted restore has left: %w", err)
+		return fmt.Errorf("remove the files of an interrupted restore: %w", err)
 	}
 	if err := r.checkEmpty("data-dir", r.DataDir); err != nil {
 		return err
@@ -359,7 +359,7 @@ func (r *restore) checkEmpty(flag, dir string) error {
 		ignored := holdsLog || isOfRestore || e.Name() == lostAndFound
 		if !ignored {
 			return fmt.Errorf(
-				"%s %q not empty or could not be read: it holds %s; give a directory that is empty or not there",
+				"%s %q not empty or could not be read: it holds %s; give a directory that is empty or does not exist",
 				flag, dir, e.Name())
 		}
 	}
@@ -576,7 +576,7 @@ func (r *restore) confState() *raftpb.ConfState {
 // the member never expects to find this data in log entries.
 func (r *restore) createLog(d *Directory, cluster uint64) error {
 	if err := errors.Join(r.makeDir(filepath.Dir(d.logDir)), r.makeDir(d.logDir)); err != nil {
-		return fmt.Errorf("make the directory of the raft log: %w", err)
+		return fmt.Errorf("create the directory of the raft log: %w", err)
 	}
 
 	log, err := wal.Create(r.Logger, d.logDir, wal.Metadata{NodeID: r.opts.Self.ID, ClusterID: cluster}, d.logOptions())
@@ -604,14 +604,14 @@ func (r *restore) writeLog(log *wal.Log) error {
 func (r *restore) commit() error {
 	if r.note.WAL != "" {
 		if err := r.placeLog(); err != nil {
-			return fmt.Errorf("put the raft log in its place: %w", err)
+			return fmt.Errorf("move the raft log into place: %w", err)
 		}
 	}
 
 	err := files.RenameDurably(r.Files, r.buildDir(), MemberDir(r.DataDir))
 	r.committed = files.Exists(r.Files, MemberDir(r.DataDir)) // also if only the sync has failed
 	if err != nil {
-		return fmt.Errorf("put the member in its place: %w", err)
+		return fmt.Errorf("move the member's data into place: %w", err)
 	}
 	return r.Files.Remove(filepath.Join(MemberDir(r.DataDir), restoreFile))
 }
@@ -656,7 +656,7 @@ func (r *restore) finish(failed bool) error {
 		// The note in the build directory may still be that of an earlier restore. It must outlast
 		// its log, or later restores would take that log for a member's.
 		if err := r.removeInterrupted(); err != nil {
-			errs = append(errs, fmt.Errorf("clean up, which the next restore tries again: %w", err))
+			errs = append(errs, fmt.Errorf("clean up (the next restore tries again): %w", err))
 		} else {
 			errs = append(errs, r.Files.RemoveAll(r.buildDir()))
 		}

@@ -60,7 +60,7 @@ func (d *Directory) takeOver(ctx context.Context) error {
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("take over the directory of an etcd member, which is left as it was: %w", err)
+		return fmt.Errorf("take over the directory of an etcd member, which is unchanged: %w", err)
 	}
 	if d.IsTakeOverPending() {
 		return nil
@@ -79,7 +79,7 @@ func (d *Directory) finishTakeOver(ctx context.Context) error {
 	importAwaitsRename := d.has(importDir) && !d.has(engineDir) && d.engineDirName() == engineDir
 	if importAwaitsRename {
 		if err := files.RenameDurably(d.Files, d.memberPath(importDir), d.memberPath(engineDir)); err != nil {
-			return fmt.Errorf("put the imported engine in its place: %w", err)
+			return fmt.Errorf("move the imported engine into place: %w", err)
 		}
 	}
 
@@ -137,8 +137,8 @@ func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	databaseIsAhead := etcdIndex > engineAt.Index && etcdTerm >= engineAt.Term
 	if !databaseIsAhead {
 		return fmt.Errorf(
-			"%w: %s is at index %d of term %d, and the engine beside it at %d of %d, so they are of different histories: "+
-				"move the one away that is not this member's", ErrMismatch, d.memberPath(etcdDatabase),
+			"%w: %s is at index %d of term %d, and the engine beside it at %d of %d, so they have different histories: move "+
+				"away the one that does not belong to this member", ErrMismatch, d.memberPath(etcdDatabase),
 			etcdIndex, etcdTerm, engineAt.Index, engineAt.Term)
 	}
 
@@ -366,7 +366,7 @@ func (d *Directory) checkEtcdLog(database *etcdfile.Contents) error {
 	}
 	if receivedIndex > database.Index {
 		return fmt.Errorf(
-			"%w: etcd was stopped while it took over a snapshot of its leader: %s is at index %d, the snapshot at %d; "+
+			"%w: etcd was stopped while it installed a snapshot from its leader: %s is at index %d, the snapshot at %d; "+
 				"start etcd once more and stop it", ErrMismatch, d.memberPath(etcdDatabase), database.Index,
 			receivedIndex)
 	}

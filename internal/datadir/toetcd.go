@@ -46,7 +46,7 @@ var ErrBelongsToEtcd = errors.New("already belongs to etcd")
 
 // errStaysSealed refuses to give a member of a sealed cluster back to etcd.
 var errStaysSealed = fmt.Errorf(
-	"%w: other members may send it what etcd cannot read; save a snapshot of the cluster and restore it with etcdutl",
+	"%w: other members may send it data that etcd cannot read; save a snapshot of the cluster and restore it with etcdutl",
 	ErrSealed)
 
 // ConvertOptions are the options of ConvertToEtcd.
@@ -124,7 +124,7 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 	data, err := conversion.buildFiles(ctx)
 	if err != nil {
 		// The unfinished files are in member/export, which removeExports removes as a whole.
-		return nil, errors.Join(fmt.Errorf("give %s back to etcd, which is left as it was: %w", d.memberDir, err),
+		return nil, errors.Join(fmt.Errorf("give %s back to etcd, which is unchanged: %w", d.memberDir, err),
 			d.removeExports())
 	}
 
@@ -154,7 +154,7 @@ func (d *Directory) checkConvertible() error {
 		return fmt.Errorf("%w: %s %w; start etcd on it", ErrForeign, d.memberDir, ErrBelongsToEtcd)
 	case d.has(engineDir) || wal.Exist(d.Files, d.logDir):
 		return fmt.Errorf(
-			"%w: %s has no %s file that says what wrote it; restore the file, or restore the member from a backup",
+			"%w: %s has no %s file; restore the file, or restore the member from a backup",
 			ErrForeign, d.memberDir, formatFile)
 	}
 	return fmt.Errorf("%w: there is no member in %s; give the --data-dir that it had",
@@ -450,7 +450,7 @@ func (e *etcdConversion) verifyDatabase(
 	if c.StateHash != engineSum || c.Index != e.at.Index || c.Term != e.at.Term {
 		return nil, fmt.Errorf(
 			"%w: it reads back with checksum %08x at index %d of term %d, the engine has %08x at %d of %d; "+
-				"the disk or the memory of this machine is at fault", etcdfile.ErrDamaged, c.StateHash, c.Index, c.Term,
+				"the disk or the memory of this machine is faulty", etcdfile.ErrDamaged, c.StateHash, c.Index, c.Term,
 			engineSum, e.at.Index, e.at.Term)
 	}
 	return c, nil

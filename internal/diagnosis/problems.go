@@ -183,7 +183,7 @@ func memberProblems() []Problem {
 	}, {
 		Key: "no-writes", Severity: Critical, OfCluster: true,
 		Sentence: "too few members can store new data, so the cluster refuses writes that add data",
-		Advice:   "Solve the problems of the single members",
+		Advice:   "Solve the problems of the individual members",
 		found:    func(c *Cluster, _ *Member) bool { return c.lacksWriters() },
 	}, {
 		Key: "member-down", Severity: Warning, Alert: "DolmenMemberDown", Page: replacePage,
@@ -317,7 +317,7 @@ func settingsProblems() []Problem {
 	return []Problem{{
 		Key: SettingsDiffer, Severity: Warning, Page: page,
 		Sentence: "{member} has other settings than the rest of the cluster",
-		Advice:   "Unless you are changing all members one after the other, {settings}, and restart it",
+		Advice:   "Unless you are changing all members one at a time, {settings}, and restart it",
 		found:    func(c *Cluster, m *Member) bool { return len(c.Corrections(m)) > 0 },
 		refine:   (*Cluster).refineDifferentRules,
 	}, {
@@ -359,7 +359,7 @@ func upgradeProblems() []Problem {
 	}, {
 		Key: "upgrade", Severity: Note, Page: "operations.md#upgrading", OfCluster: true,
 		Sentence: "an upgrade is under way: the members run different versions",
-		Advice:   "Install the newest version of Dolmen on the others, one after the other, the leader last",
+		Advice:   "Install the newest version of Dolmen on the others, one at a time, the leader last",
 		found:    func(c *Cluster, _ *Member) bool { return c.haveDifferentBuilds() },
 	}}
 }
@@ -409,7 +409,7 @@ func dataProblems() []Problem {
 	return []Problem{{
 		Key: "nospace", Severity: Critical, Page: "troubleshooting.md#nospace-the-quota-is-used-up", OfCluster: true,
 		Sentence: "the quota is used up (NOSPACE), so writes that add data are refused",
-		Advice: "Save a snapshot, remove old revisions, and allow writes again. If this does not last, delete keys, or raise --quota-backend-bytes on all " +
+		Advice: "Save a snapshot, remove old revisions, and allow writes again. If the alarm returns, delete keys, or raise --quota-backend-bytes on all " +
 			"members",
 		// "compact" fails if the cluster has meanwhile been compacted to this revision or beyond.
 		// The alarm must be disarmed then too, so ";" follows "compact" instead of "&&".
@@ -420,7 +420,7 @@ func dataProblems() []Problem {
 			metric := c.Contact().Metrics.Value
 			// If the cluster is compacted up to its current revision, a compaction frees nothing.
 			if metric("etcd_debugging_mvcc_compact_revision") >= metric("etcd_debugging_mvcc_current_revision") {
-				p.Advice = "Old revisions are removed already. Allow writes again. If this does not last, delete keys, " +
+				p.Advice = "Old revisions are already removed. Allow writes again. If the alarm returns, delete keys, " +
 					"or raise --quota-backend-bytes on all members"
 				p.Command = "{ctl} alarm disarm"
 			}
@@ -502,7 +502,7 @@ func loadProblems() []Problem {
 	}, {
 		Key: "flood", Severity: Note, Page: "limits.md#limits-that-you-set",
 		Sentence: "one client sends most of the requests to {member}",
-		Advice:   "If {client} should not, stop it, or set max-client-requests on all members. See what it does",
+		Advice:   "If that is not intended, stop {client}, or set max-client-requests on all members. See what it does",
 		Command:  showTop,
 		found:    func(_ *Cluster, m *Member) bool { return floods(m.Top) },
 	}, {
@@ -516,7 +516,7 @@ func loadProblems() []Problem {
 	}, {
 		Key: "files", Severity: Warning, Alert: "DolmenFewFilesLeft",
 		Sentence: "{member} has opened nearly all files and connections that it may have",
-		Advice:   "Raise LimitNOFILE or ulimit -n, or find the clients with so many connections",
+		Advice:   "Raise LimitNOFILE or ulimit -n, or find the clients that open so many connections",
 		found: func(_ *Cluster, m *Member) bool {
 			return m.Metrics.Value("os_fd_used")/m.Metrics.Value("os_fd_limit") > 0.8
 		},
@@ -552,7 +552,7 @@ func certificateProblems() []Problem {
 	}, {
 		Key: "certificate-file", Severity: Warning, Alert: "DolmenCertificateFileBad",
 		Sentence: "{member} cannot load a new TLS file, and uses the old one",
-		Advice:   "Its log says why. Do not restart the member before: it would not start",
+		Advice:   "Its log says why. Fix the file before you restart the member, or it will not start",
 		found:    isAbove("dolmen_tls_file_outdated", 0),
 	}, {
 		Key: "clock", Severity: Warning, Alert: "DolmenClocksDiffer",
@@ -602,7 +602,7 @@ func backupProblems() []Problem {
 		Sentence: "changes are missing in the backup",
 		Advice: "The backup was off, more changes waited than --backup-backlog or the disk allows, " +
 			"a member's disk lost them, or objects were removed. " +
-			"You cannot restore states of that time, but all from the next full snapshot on",
+			"You cannot restore states from that time, only from the next full snapshot on",
 	}, {
 		Key:       "backup-unsound",
 		Severity:  Critical,

@@ -197,7 +197,7 @@ func TestGiveBackRefused(t *testing.T) {
 			names, err := filepath.Glob(filepath.Join(memberDirectory(cfg), engineDir, "checkpoint-*"))
 			require.NoError(t, err)
 			require.NoError(t, os.Truncate(names[0], 40))
-		}, engine.ErrCorrupt, "left as it was"},
+		}, engine.ErrCorrupt, "which is unchanged"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			cfg := quietConfig(t, config.EngineMemory)

@@ -110,7 +110,7 @@ func TestFoundedBesideAnother(t *testing.T) {
 			founded(t, a, cfg, true)
 			cfg.InitialClusterToken = "other"
 		}, []string{
-			"cluster ID mismatch: AURL is of cluster ", "--initial-cluster-token=other makes cluster ",
+			"cluster ID mismatch: AURL belongs to cluster ", "--initial-cluster-token=other describes cluster ",
 			"the tokens differ", "the same --initial-cluster-token",
 		}},
 		"other members": {func(t *testing.T, a *otherMember, cfg *config.Config) {
@@ -188,7 +188,7 @@ func TestRefused(t *testing.T) {
 			founded(t, a, cfg, true)
 			a.cluster++
 		}, []string{"has already been bootstrapped", `AURL knows it as "b"`,
-			"to found a new cluster in the place of that one, give all its members an --initial-cluster-token of its own"}},
+			"to replace that cluster with a new one, give all new members a different --initial-cluster-token"}},
 		"new: it was added": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)
 			cfg.InitialClusterState = config.ClusterNew
@@ -205,7 +205,7 @@ func TestRefused(t *testing.T) {
 				PeerURLs:   []string{a.URL},
 				ClientURLs: []string{"http://c"},
 			}
-		}, []string{"is no member of the cluster any more, as AURL says", "its ID never comes back", "add it again"}},
+		}, []string{"is no longer in the cluster, according to AURL", "IDs are never reused", "add it again"}},
 		"existing: the name is not there": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)
 			cfg.Name = "c"
@@ -223,7 +223,7 @@ func TestRefused(t *testing.T) {
 		},
 			[]string{
 				"cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs",
-				"has this member alone",
+				"lists only this member",
 			}},
 		"existing: nobody answers": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)
@@ -277,7 +277,7 @@ func TestRefused(t *testing.T) {
 			[]string{
 				"incompatible with current running cluster",
 				"member a (a) at AURL says that the cluster has version 3.8.0",
-				"this program of version " + serverVersion, "downgrade the cluster first",
+				"this program (version " + serverVersion, "downgrade the cluster first",
 			}},
 		"existing: an older version": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)

@@ -47,7 +47,7 @@ func TestDataDirectoriesThatCannotBeUsed(t *testing.T) {
 		{
 			"a damaged etcd member's",
 			func(t *testing.T, cfg *config.Config) { write(t, "bolt", cfg.DataDir, "member", "snap", "db") },
-			etcdfile.ErrDamaged, "take over the directory of an etcd member, which is left as it was",
+			etcdfile.ErrDamaged, "take over the directory of an etcd member, which is unchanged",
 		},
 		{
 			"a log without a format",
@@ -55,12 +55,12 @@ func TestDataDirectoriesThatCannotBeUsed(t *testing.T) {
 				used(t, cfg)
 				require.NoError(t, os.Remove(filepath.Join(cfg.DataDir, "member", formatFile)))
 			},
-			datadir.ErrForeign, "put back what is missing",
+			datadir.ErrForeign, "restore the missing files",
 		},
 		{
 			"an engine without a format",
 			func(t *testing.T, cfg *config.Config) { write(t, "", cfg.DataDir, "member", engineDir, "000004.sst") },
-			datadir.ErrForeign, "has no FORMAT file that says what wrote it",
+			datadir.ErrForeign, "has no FORMAT file",
 		},
 		{
 			"an etcd proxy's",
@@ -72,19 +72,19 @@ func TestDataDirectoriesThatCannotBeUsed(t *testing.T) {
 			func(t *testing.T, cfg *config.Config) {
 				write(t, `{"product":"dolmen","format":3,"engine":"memory"}`, cfg.DataDir, "member", formatFile)
 			},
-			datadir.ErrForeign, "says format 3, this version knows up to 2",
+			datadir.ErrForeign, "has format 3, but this version supports formats up to 2",
 		},
 		{
 			"garbage for a format",
 			func(t *testing.T, cfg *config.Config) { write(t, "\x00\x01", cfg.DataDir, "member", formatFile) },
-			datadir.ErrForeign, `does not say that dolmen wrote it, it says "\x00\x01"`,
+			datadir.ErrForeign, `was not written by dolmen; it contains "\x00\x01"`,
 		},
 		{
 			"another product's format",
 			func(t *testing.T, cfg *config.Config) {
 				write(t, `{"product":"menhir","format":1}`, cfg.DataDir, "member", formatFile)
 			},
-			datadir.ErrForeign, "does not say that dolmen wrote it",
+			datadir.ErrForeign, "was not written by dolmen",
 		},
 		{
 			"a directory for a format",
@@ -135,7 +135,7 @@ func TestDataDirectoriesThatCannotBeUsed(t *testing.T) {
 				cfg.DataDir = filepath.Join(cfg.DataDir, "f")
 				write(t, "", cfg.DataDir)
 			},
-			nil, "make the data directory",
+			nil, "create the data directory",
 		},
 		{
 			"a directory for a lock",

@@ -100,7 +100,7 @@ func TestPlan(t *testing.T) {
 		{env("/data", "ETCD_DATA_DIR=/data", "ETCD_ROOT_PASSWORD=hunter2"), OK, "(?s)protects nothing.*dolmen-etcd"},
 
 		{pod("command: [etcd, --config-file, /conf/etcd.yaml]"), OK, "original to dolmen-etcd"},
-		{pod("command: [etcd, --data-dir=/other]"), Failed, "no persistent volume"},
+		{pod("command: [etcd, --data-dir=/other]"), Failed, "not on a persistent volume"},
 		{pod("command: [etcd]"), Unchecked, "working directory of the image"},
 		{pod("command: [etcd, --name=a], env: [{name: ETCD_NAME, value: b}]"), Failed, "ETCD_NAME differs"},
 		{pod("command: [sh, -c, etcd]"), Failed, "starts no member"},

@@ -103,7 +103,7 @@ func refuseUnsafeChanges(r *release) {
 	waits := r.expectLog("dolmen-0", "cluster replace dolmen-0")
 	r.run("kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0")
 	waits()
-	require.Contains(r.t, r.fail(r.deployCommand(r.values("replicas=1"), "")), "nothing is removed")
+	require.Contains(r.t, r.fail(r.deployCommand(r.values("replicas=1"), "")), "nothing was removed")
 	require.NoError(r.t, r.client.checkVoters(3))
 	r.run("kubectl exec dolmen-1 -- dolmen cluster replace dolmen-0")
 	r.change()

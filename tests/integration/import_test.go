@@ -22,7 +22,8 @@ func TestImportFromEtcdctl(t *testing.T) {
 	must(t, err)
 	etcdctl, err := harness.EtcdctlPath()
 	must(t, err)
-	source, target := harness.Start(t, harness.Etcd, harness.Options{}), harness.Start(t, harness.Dolmen, harness.Options{})
+	source := harness.Start(t, harness.Etcd, harness.Options{})
+	target := harness.Start(t, harness.Dolmen, harness.Options{})
 	from, ctx := newClient(t, source.Endpoint())
 	to, _ := newClient(t, target.Endpoint())
 
@@ -37,8 +38,8 @@ func TestImportFromEtcdctl(t *testing.T) {
 	must(t, err)
 
 	get := func(flags ...string) []byte {
-		args := append([]string{"--endpoints", source.Endpoint(), "get", "/staging/", "--prefix", "-w", "json"}, flags...)
-		out, err := exec.CommandContext(ctx, etcdctl, args...).Output()
+		args := []string{"--endpoints", source.Endpoint(), "get", "/staging/", "--prefix", "-w", "json"}
+		out, err := exec.CommandContext(ctx, etcdctl, append(args, flags...)...).Output()
 		must(t, err)
 		return out
 	}

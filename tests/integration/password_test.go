@@ -34,7 +34,7 @@ func TestLostPassword(t *testing.T) {
 
 	c.Members[2].Stop()
 	const reset = "echo new | dolmen reset-password --bcrypt-cost=4 --data-dir="
-	require.Contains(t, o.fails(reset+c.Members[0].DataDir), "no data of a member of Dolmen")
+	require.Contains(t, o.fails(reset+c.Members[0].DataDir), "is not the data directory of a Dolmen member")
 	require.Contains(t, o.fails(reset+c.Members[2].DataDir), "start it as usual")
 	o.must(reset + c.Members[1].DataDir)
 

@@ -19,7 +19,7 @@ import (
 func convertToEtcd(t *testing.T, s *harness.Server) {
 	t.Helper()
 	out := run(t, binary(t, harness.DolmenPath), "migrate", "back", "--data-dir="+s.DataDir)
-	if !strings.Contains(out, "is etcd's again") {
+	if !strings.Contains(out, "belongs to etcd again") {
 		t.Errorf("migrate back says\n%s", out)
 	}
 }

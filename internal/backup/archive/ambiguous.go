@@ -57,9 +57,9 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 	e := &AmbiguousError{}
 	var b strings.Builder
 	if len(found) > 1 {
-		fmt.Fprintf(&b, "%s may be of several clusters; choose one:", w)
+		fmt.Fprintf(&b, "%s may refer to several clusters; choose one:", w)
 	} else {
-		fmt.Fprintf(&b, "%s is in several timelines; choose one, of which the last is the newest:", w)
+		fmt.Fprintf(&b, "%s is in several timelines; choose one (the last is the newest):", w)
 	}
 
 	for _, f := range found {
@@ -326,7 +326,7 @@ func (c *Catalog) explainClocks(candidates []Candidate, w when.When) string {
 		what, choose = "may be before the first state in the archive", "by the other clock it is this one"
 	}
 
-	fmt.Fprintf(&b, "%s %s, because clocks contradicted each other by %v then, and no majority agreed; %s:", w, what,
+	fmt.Fprintf(&b, "%s %s, because clocks differed by %v at that time, and no majority agreed; %s:", w, what,
 		difference.Round(time.Second), choose)
 	for _, candidate := range candidates {
 		fmt.Fprintf(&b, "\n  --at=%q  if %s was right", when.When{Revision: candidate.Last.Revision}, candidate.Clock)

@@ -138,7 +138,7 @@ func ReadSegment(r io.Reader, fn func(*SegmentHeader, *Entry) error) error {
 	// checksum of the zstd frame, which only compressed segments have.
 	switch _, err := in.ReadByte(); {
 	case err == nil:
-		return d.explain(errors.New("something follows its last entry"))
+		return d.explain(errors.New("it has extra data after its last entry"))
 	case !errors.Is(err, io.EOF):
 		return d.explain(err)
 	}

@@ -40,7 +40,7 @@ func (e *Entry) ConfChange() (*raftpb.ConfChange, error) {
 	}
 	change := &raftpb.ConfChange{}
 	if err := proto.Unmarshal(e.Data, change); err != nil {
-		return nil, fmt.Errorf("%w: entry %d is no membership change: %w", ErrDamaged, e.Index, err)
+		return nil, fmt.Errorf("%w: entry %d is not a membership change: %w", ErrDamaged, e.Index, err)
 	}
 	return change, nil
 }

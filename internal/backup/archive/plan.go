@@ -269,7 +269,7 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 // line is the ID of the timeline that was searched, or empty if whole clusters were searched.
 func (c *Catalog) explainNothing(line string) error {
 	if len(c.Lines) == 0 {
-		return errors.New("there is no archive at this place; check the address")
+		return errors.New("there is no archive here; check the address")
 	}
 
 	var names []string

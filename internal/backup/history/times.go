@@ -41,7 +41,7 @@ const (
 
 // Errors of RevisionAt, which wraps them and adds the times.
 var (
-	ErrUnknown = errors.New("this member does not know the revision then")
+	ErrUnknown = errors.New("this member does not know the revision at that time")
 	ErrFuture  = errors.New("this time is in the future")
 )
 
@@ -254,7 +254,7 @@ func (ti *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 		if ti.length() == 0 {
 			return 0, fmt.Errorf("%w: it has not been up to date since its start", ErrUnknown)
 		}
-		return 0, fmt.Errorf("%w: it knows those since %s", ErrUnknown,
+		return 0, fmt.Errorf("%w: it knows the revisions since %s", ErrUnknown,
 			formatTime(time.UnixMilli(ti.span(0).from).In(t.Location())))
 	}
 

@@ -70,7 +70,7 @@ type Point struct {
 }
 
 // ErrDiffers says that replayed data differs from that of the member that archived it.
-var ErrDiffers = errors.New("the restored data differs from what a member had")
+var ErrDiffers = errors.New("the restored data differs from a member's data")
 
 // DifferenceError is an ErrDiffers that says where the data differs.
 type DifferenceError struct {
@@ -364,7 +364,7 @@ const (
 // restores. release unlocks dir and removes it with those files.
 func lockScratch(fsys files.System, dir string) (release func() error, err error) {
 	if err := fsys.MkdirAll(dir, files.DirMode); err != nil {
-		return nil, describeSpace(fmt.Errorf("make the directory for temporary files: %w", err), dir)
+		return nil, describeSpace(fmt.Errorf("create the directory for temporary files: %w", err), dir)
 	}
 
 	lock, err := fsys.Lock(filepath.Join(dir, lockFile), os.O_WRONLY|os.O_CREATE, files.FileMode)

@@ -362,7 +362,7 @@ func (r *replayer) finish(ctx context.Context) error {
 	// The replay must have reached r.end. An unknown end has index 0, and so counts as reached.
 	if r.last.Index < r.end.Index {
 		return fmt.Errorf(
-			"the archive ends at entry %d, before entry %d; list what it holds with: dolmen backup list %s",
+			"the archive ends at entry %d, before entry %d; list its contents with: dolmen backup list %s",
 			r.last.Index, r.end.Index, telemetry.ShellLine(fmt.Sprint(r.Target)))
 	}
 

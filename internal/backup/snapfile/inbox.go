@@ -67,7 +67,7 @@ func (b Inbox) Receive(ctx context.Context, point PointID, from io.Reader) (size
 		return 0, errSuperseded
 	}
 	if err := Verify(ctx, partial.Name(), point); err != nil {
-		return 0, fmt.Errorf("refused the %d bytes that have arrived: %w", size, err)
+		return 0, fmt.Errorf("refused the %d bytes received: %w", size, err)
 	}
 
 	if err := files.RenameDurably(files.OS(), partial.Name(), b.Path(point)); err != nil {

@@ -63,7 +63,7 @@ func openBucket(address string, o Options) (*bucket, error) {
 	u, err := url.Parse(address)
 	if err != nil || !isBucketURL(u) {
 		return nil, errors.New(
-			"the address of backups in S3 must have the form s3://bucket/prefix; credentials and endpoint are settings of their own")
+			"the address of backups in S3 must have the form s3://bucket/prefix; credentials and endpoint are separate settings")
 	}
 
 	b := &bucket{name: u.Host, prefix: strings.Trim(u.Path, "/")}
@@ -122,7 +122,7 @@ func parseEndpoint(text string) (*url.URL, error) {
 		u.Fragment != "" ||
 		strings.Trim(u.Path, "/") != "" {
 		return nil, errors.New(
-			"the endpoint for backups must be a URL such as https://minio.example:9000; bucket and credentials are settings of their own")
+			"the endpoint for backups must be a URL such as https://minio.example:9000; bucket and credentials are separate settings")
 	}
 	return u, nil
 }
@@ -400,7 +400,8 @@ func (b *bucket) classify(err error) (text string, kind error) {
 	case "QuotaExceeded":
 		// This response has the status 403. Without this case, the check below would take it for a
 		// missing permission.
-		return "the quota of the bucket or of its user is used up; raise it, or keep less", archive.ErrUnavailable
+		return "the quota of the bucket or of its user is used up; raise it, or shorten --backup-keep",
+			archive.ErrUnavailable
 	}
 
 	if response.StatusCode == http.StatusForbidden || response.StatusCode == http.StatusUnauthorized {
@@ -417,7 +418,7 @@ func (b *bucket) describeNetworkError(err error) string {
 	}
 	var authority x509.UnknownAuthorityError
 	if errors.As(err, &authority) {
-		return fmt.Sprintf("the certificate of %s is of an unknown authority; give its CA file",
+		return fmt.Sprintf("the certificate of %s is signed by an unknown authority; give its CA file",
 			b.client.EndpointURL().Host)
 	}
 	return fmt.Sprintf("no connection to %s: %v", b.client.EndpointURL().Host, err)

@@ -142,7 +142,7 @@ func TestNoConnection(t *testing.T) {
 	ignore := func(archive.Object) error { return nil }
 	err := open(Options{}).List(t.Context(), "", "", ignore)
 	require.ErrorIs(t, err, archive.ErrUnavailable)
-	require.ErrorContains(t, err, "is of an unknown authority; give its CA file")
+	require.ErrorContains(t, err, "is signed by an unknown authority; give its CA file")
 
 	ca := filepath.Join(t.TempDir(), "ca.pem")
 	require.NoError(t,

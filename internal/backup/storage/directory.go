@@ -45,7 +45,7 @@ func (d *directory) makeRoot() error {
 
 	switch err := d.fsys.Mkdir(d.root, files.DirMode); {
 	case errors.Is(err, fs.ErrNotExist):
-		return fmt.Errorf("create the directory for backups: %w; mount its disk, or make the directory above it", err)
+		return fmt.Errorf("create the directory for backups: %w; mount its disk, or create its parent directory", err)
 	case err != nil && !files.Exists(d.fsys, d.root):
 		return fmt.Errorf("create the directory for backups: %w", err)
 	}

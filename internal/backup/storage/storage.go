@@ -89,7 +89,7 @@ func Open(address string, o Options) (archive.Target, error) {
 	case "s3":
 		to, err = openBucket(address, o)
 	default:
-		err = errors.New("the address of the backups is of an unknown kind; " + addressForms)
+		err = errors.New("the backup address has an unknown scheme; " + addressForms)
 	}
 	if err != nil {
 		return nil, err
@@ -130,17 +130,17 @@ func parseDir(address string) (string, error) {
 		if err != nil || !isLocalFileURL(u) {
 			return "",
 				errors.New(
-					"the address of the backups is not the URL of a directory; it has three slashes, as in file:///mnt/backups/dolmen/prod")
+					"the backup address is not a directory URL; it needs three slashes, as in file:///mnt/backups/dolmen/prod")
 		}
 		path = u.Path
 	}
 
 	if path == "" {
-		return "", errors.New("the address of the backups is empty; " + addressForms)
+		return "", errors.New("the backup address is empty; " + addressForms)
 	}
 	// A mistyped address such as s3:/bucket must not be taken for a relative path.
 	if strings.HasPrefix(strings.ToLower(path), "s3:") {
-		return "", errors.New("the address of the backups lacks a slash; " + addressForms)
+		return "", errors.New("the backup address lacks a slash; " + addressForms)
 	}
 	return filepath.Abs(path)
 }
@@ -259,7 +259,7 @@ func (s *sealed) decrypt(stored io.ReadCloser) (io.ReadCloser, error) {
 	case source.Err != nil:
 		return nil, source.Err
 	case errors.As(err, &other):
-		return nil, errors.New("the backup is encrypted for another key than those in the given file")
+		return nil, errors.New("the backup is not encrypted for any key in the given file")
 	case err != nil:
 		return nil, fmt.Errorf("%w: %w", archive.ErrDamaged, err)
 	}

@@ -151,7 +151,7 @@ func TestEncryption(t *testing.T) {
 	for text, to := range map[string]archive.Target{
 		"add --identity with the file": writer,
 		"it is encrypted; add":         open(Options{}),
-		"for another key":              open(Options{IdentityFile: otherFile}),
+		"not encrypted for any key":    open(Options{IdentityFile: otherFile}),
 	} {
 		_, err := to.Open(t.Context(), "x")
 		require.ErrorContains(t, err, strings.TrimPrefix(text, "it is "))
@@ -198,11 +198,11 @@ func TestBadOptions(t *testing.T) {
 		options Options
 		want    string
 	}{
-		{"", Options{}, "the address of the backups is empty"},
-		{"gs://bucket", Options{}, "the address of the backups is of an unknown kind"},
-		{"file://host/dir", Options{}, "it has three slashes"},
-		{"file://", Options{}, "it has three slashes"},
-		{"file:dir", Options{}, "it has three slashes"},
+		{"", Options{}, "the backup address is empty"},
+		{"gs://bucket", Options{}, "the backup address has an unknown scheme"},
+		{"file://host/dir", Options{}, "it needs three slashes"},
+		{"file://", Options{}, "it needs three slashes"},
+		{"file:dir", Options{}, "it needs three slashes"},
 		{"S3:/bucket", Options{}, "lacks a slash"},
 		{"s3://", Options{}, "must have the form s3://bucket/prefix"},
 		{"s3://key:secret@bucket", Options{}, "must have the form s3://bucket/prefix"},

@@ -87,7 +87,7 @@ func (d *Driller) findObstacle() string {
 		case <-d.leftover:
 			d.leftover = nil
 		default:
-			return "the process of the last drill does not end: it waits for the file system of the backup"
+			return "the process of the last drill hangs on the backup's file system"
 		}
 	}
 	return ""
@@ -104,7 +104,7 @@ func (d *Driller) findObstacle() string {
 func (d *Driller) restore(ctx context.Context, target, point string) (*Restored, error) {
 	scratch := filepath.Join(d.Dir, scratchDir)
 	if err := errors.Join(RemoveScratch(d.Files, d.Dir), d.Files.MkdirAll(scratch, files.DirMode)); err != nil {
-		return nil, skipError(fmt.Sprintf("make a directory for the restore: %v", err))
+		return nil, skipError(fmt.Sprintf("create a directory for the restore: %v", err))
 	}
 	defer func() {
 		if err := RemoveScratch(d.Files, d.Dir); err != nil {
@@ -114,7 +114,8 @@ func (d *Driller) restore(ctx context.Context, target, point string) (*Restored,
 		}
 	}()
 
-	ctx, cancel := context.WithTimeoutCause(ctx, maxTime, skipError("the restore has not ended in a day; "+elsewhere))
+	ctx, cancel := context.WithTimeoutCause(ctx, maxTime,
+		skipError("the restore did not finish within a day; "+elsewhere))
 	defer cancel()
 	out, err := d.runProgram(ctx, makeArgs(target, point, scratch, &d.Settings().S3))
 	if err != nil {
@@ -238,7 +239,7 @@ func (d *Driller) findExcess(pid int) string {
 	case privateBytes(pid) > d.MemoryBytes:
 		return fmt.Sprintf("the restore takes more than %s of memory; %s", units.FormatBytes(d.MemoryBytes), elsewhere)
 	case d.FreeMemory() < d.memoryReserve():
-		return "the memory became short during the restore; " + elsewhere
+		return "memory ran low during the restore; " + elsewhere
 	case d.FreeBytes() < 0:
 		return "the disk became too full during the restore; make room, or " + elsewhere
 	}

@@ -199,7 +199,7 @@ func TestObstacles(t *testing.T) {
 			require.NoError(t, os.WriteFile(m.Program,
 				[]byte("#!/bin/sh\necho 'Error: no route to the target' >&2; exit ${"+DrillVariable+":+75}"), 0o700))
 		},
-		"the process of the last drill does not e": func(m *drilledMember) { m.leftover = make(chan struct{}) },
+		"the process of the last drill hangs": func(m *drilledMember) { m.leftover = make(chan struct{}) },
 	} {
 		t.Run(reason, func(t *testing.T) {
 			m := newMember(t, succeed)
@@ -262,7 +262,7 @@ func TestLimits(t *testing.T) {
 		limit         func(*drilledMember)
 	}{
 		{"memory", "of memory", func(m *drilledMember) { m.MemoryBytes = 1 }},
-		{"memory of the member", "memory became short", func(m *drilledMember) {
+		{"memory of the member", "memory ran low", func(m *drilledMember) {
 			m.FreeMemory = m.whileRunning(1<<20, m.memory)
 		}},
 		{"disk", "too full", func(m *drilledMember) { m.FreeBytes = m.whileRunning(-1, m.free) }},

@@ -65,8 +65,8 @@ func answerAll(waiting []chan<- fullResult, r fullResult) {
 }
 
 var (
-	errMoved = errors.New("the backup has got another target meanwhile")
-	errEnded = errors.New("this member has ended its backup: it stops, or its settings name no target")
+	errMoved = errors.New("the backup target has changed meanwhile")
+	errEnded = errors.New("this member has ended its backup: it is stopping, or has no backup target")
 )
 
 // fullPause is how long to wait after a full snapshot has failed. Each attempt reads all data.

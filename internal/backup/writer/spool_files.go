@@ -267,7 +267,7 @@ func (s *store) appendTurns(turns []Turn) error {
 					continue // a restart applies entries again
 				}
 				s.discard(fmt.Errorf(
-					"entry %d is another one than before: the data of this member was put back to an earlier state",
+					"entry %d has changed: this member's data was rolled back to an earlier state",
 					index))
 			}
 

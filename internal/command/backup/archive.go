@@ -129,7 +129,7 @@ func (s *Source) Find(ctx context.Context, a *Archive, scratch string) (*Point, 
 func (s *Source) FindState(ctx context.Context, a *Archive, at when.When, scratch string) (*Point, error) {
 	point, err := a.findPoint(ctx, at, s.choiceFor(a), scratch)
 	if err == nil && point.isLast {
-		fmt.Fprintf(a.Warnings, "Note: the last change in the archive is %s; one that followed may be missing\n", point)
+		fmt.Fprintf(a.Warnings, "Note: the last change in the archive is %s; a later one may be missing\n", point)
 	}
 	return point, err
 }
@@ -290,12 +290,12 @@ func (a *Archive) explainDamage(timeline string, err error) error {
 // explainDifference completes the error for data that differs from a member's: what the difference
 // means, and how to go on.
 func (a *Archive) explainDifference(timeline string, d *replay.DifferenceError, err error) error {
-	text := "Either that member had wrong data when it archived this, or the archive does not have the changes as the members applied them."
+	text := "Either that member had wrong data when it wrote the archive, or the archived changes differ from those that the members applied."
 	if d.Equal.Index != 0 {
-		text += "\nThe last state up to which nothing differed is " + a.describeRestorable(timeline, d.Equal)
+		text += "\nThe last state without a difference is " + a.describeRestorable(timeline, d.Equal)
 	}
 	return fmt.Errorf(
-		"%w\n%s\nTo restore a later state nevertheless, add --skip-hash-check to \"backup fetch\" or \"snapshot restore\"", err, text)
+		"%w\n%s\nTo restore a later state anyway, add --skip-hash-check to \"backup fetch\" or \"snapshot restore\"", err, text)
 }
 
 // describeRestorable describes a state, and names the flag that restores it.
@@ -310,7 +310,7 @@ func (a *Archive) replayOptions(plan *archive.Plan, scratch string) replay.Optio
 	o := replay.Options{Target: a.Target, Plan: plan, Files: files.OS(), Dir: scratch, Progress: a.Progress}
 	if a.AcceptsDifferences {
 		o.AcceptDifference = func(d *replay.DifferenceError) {
-			fmt.Fprintf(a.Warnings, "Warning: %v; the restore goes on\n", d)
+			fmt.Fprintf(a.Warnings, "Warning: %v; the restore continues\n", d)
 		}
 	}
 	return o

@@ -207,7 +207,7 @@ func TestRefusals(t *testing.T) {
 	exists := filepath.Join(t.TempDir(), "point.db")
 	require.NoError(t, os.WriteFile(exists, []byte("mine"), 0o600))
 	require.Contains(t, refuse(t, command.StatusFailed, "fetch", dir, "-o", exists),
-		"exists already; choose another name")
+		"already exists; choose another name")
 	for at, want := range map[string]string{
 		"2024-05-06 14:00": "before the first state in the archive; that is --at=",
 		"2024-05-07 14:00": "after the last state in the archive",
@@ -317,7 +317,7 @@ func TestDamage(t *testing.T) {
 	require.Contains(t, c.Errs.String(), "trying the full snapshot before it")
 	require.Equal(t, r.Now().Hash, hashOf(t, out))
 
-	require.Regexp(t, `damaged.* can be restored nevertheless, from another full snapshot: --at=`+commandtest.Line,
+	require.Regexp(t, `damaged.* can still be restored from another full snapshot: --at=`+commandtest.Line,
 		refuse(t, command.StatusFailed, "verify", dir))
 
 	broken := r.Segments[len(r.Segments)-2]
@@ -362,7 +362,7 @@ func TestDamageOfSearch(t *testing.T) {
 	c := call(t, command.StatusOK, "fetch", dir, at, "-o", out)
 	require.Equal(t, 1, strings.Count(c.Errs.String(), damaged))
 	require.Equal(t, want.Hash, hashOf(t, out))
-	require.Regexp(t, `damaged.* can be restored nevertheless, from another full snapshot: --at=`+commandtest.Line,
+	require.Regexp(t, `damaged.* can still be restored from another full snapshot: --at=`+commandtest.Line,
 		refuse(t, command.StatusFailed, "verify", dir, at))
 }
 
@@ -398,7 +398,7 @@ func testDifference(t *testing.T, change func(*commandtest.Recorder, *archive.Ch
 	out := filepath.Join(t.TempDir(), "point.db")
 	for _, args := range [][]string{{"fetch", dir, "-o", out}, {"verify", dir}} {
 		text := refuse(t, command.StatusFailed, args...)
-		require.Contains(t, text, "differs from what a member had at revision "+strconv.FormatInt(wrong.Revision, 10))
+		require.Contains(t, text, "differs from a member's data at revision "+strconv.FormatInt(wrong.Revision, 10))
 		require.Contains(t, text, "add --skip-hash-check")
 		_, rest, found := strings.Cut(text, "restore that with --at=")
 		require.True(t, found, text)

@@ -24,7 +24,7 @@ func NewCommand(p *command.Process, online ...*cobra.Command) *cobra.Command {
 		Long: "Works on the archive that members with --backup-to write. TARGET is the same address: s3://bucket/prefix,\n" +
 			"file:///directory, or a directory. Only \"now\" and \"status\" ask a running member; the others need the\n" +
 			"target and its credentials.\n\n" +
-			"To make a member from a state in the archive, use: dolmen snapshot restore TARGET --at WHEN",
+			"To create a member from a state in the archive, use: dolmen snapshot restore TARGET --at WHEN",
 		Example: "  dolmen backup status\n  dolmen backup list s3://bucket/prod\n" +
 			"  dolmen backup fetch s3://bucket/prod --at \"2026-12-19 14:03\" -o point.db",
 		Args: cobra.NoArgs,
@@ -98,7 +98,7 @@ func fetchCommand(p *command.Process) *cobra.Command {
 			const interrupted = "Interrupted. No file was written. Run the same command again."
 			return p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) error {
 				if _, err := os.Lstat(out); err == nil {
-					return fmt.Errorf("%s exists already; choose another name with -o", out)
+					return fmt.Errorf("%s already exists; choose another name with -o", out)
 				}
 
 				start := time.Now()
@@ -231,7 +231,7 @@ func describeVerified(
 	case restored.Checksums > 0:
 		text += fmt.Sprintf("Compared: %d checksums of members.\n", restored.Checksums)
 	default:
-		text += "Compared: nothing, for the archive has no checksum of a member on the way to this state.\n"
+		text += "Compared: nothing, because the archive has no member checksum before this state.\n"
 	}
 
 	return text +
@@ -294,5 +294,5 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 
 // explainReplaced adds to the error of a damaged full snapshot that another one leads to the point.
 func explainReplaced(point *Point, err error) error {
-	return fmt.Errorf("%w; %s can be restored nevertheless, from another full snapshot: --at=%s", err, point, point.ID)
+	return fmt.Errorf("%w; %s can still be restored from another full snapshot: --at=%s", err, point, point.ID)
 }

@@ -75,13 +75,13 @@ func (g gapRecord) String() string {
 	describe := func(e *endRecord) string { return DescribeState(e.Revision, e.Time) }
 	switch {
 	case g.After == nil && g.Before == nil:
-		return fmt.Sprintf("Gap: nothing of line %s can be restored", g.Line)
+		return fmt.Sprintf("Gap: nothing of timeline %s can be restored", g.Line)
 	case g.After == nil:
-		return fmt.Sprintf("Gap: before %s, objects of line %s are missing", describe(g.Before), g.Line)
+		return fmt.Sprintf("Gap: before %s, objects of timeline %s are missing", describe(g.Before), g.Line)
 	case g.Before == nil:
-		return fmt.Sprintf("Gap: after %s, objects of line %s are missing", describe(g.After), g.Line)
+		return fmt.Sprintf("Gap: after %s, objects of timeline %s are missing", describe(g.After), g.Line)
 	}
-	return fmt.Sprintf("Gap: between %s and %s, objects of line %s are missing", describe(g.After),
+	return fmt.Sprintf("Gap: between %s and %s, objects of timeline %s are missing", describe(g.After),
 		describe(g.Before), g.Line)
 }
 
@@ -228,7 +228,7 @@ func writeTimelines(w *strings.Builder, cluster string, timelines []timelineReco
 		case l.Restored:
 			fmt.Fprintf(&notes, "%s was restored from %s\n", l.Line, l.From)
 		case l.From != "":
-			fmt.Fprintf(&notes, "%s goes on with the log of %s\n", l.Line, l.From)
+			fmt.Fprintf(&notes, "%s continues the log of %s\n", l.Line, l.From)
 		}
 		for _, g := range l.Gaps {
 			fmt.Fprintln(&notes, g)
@@ -248,7 +248,7 @@ func labelCommand(p *command.Process) *cobra.Command {
 		Short: "Give a cluster of an archive a name",
 		Long: "Gives a cluster a readable name. Other commands show it, and accept it as --cluster. An empty " +
 			"name removes it.\n" +
-			"If the archive has several clusters, --cluster says which one is meant.",
+			"If the archive has several clusters, choose one with --cluster.",
 		Example: "  dolmen backup label s3://bucket/backups prod\n  dolmen backup label s3://bucket/backups test --cluster 20261220t143000z-9f3a1c02",
 		Args:    cobra.MaximumNArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {

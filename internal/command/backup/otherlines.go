@@ -21,7 +21,7 @@ func (a *Archive) offerOtherLines(missing *archive.MissingError, at when.When, c
 	var offers string
 	for _, l := range lines {
 		if plan, err := a.Catalog.Plan(at, archive.Choice{Line: l.ID}); err == nil {
-			offers += fmt.Sprintf("\nTimeline %s of cluster %s has that state. To take it, type:\n  %s",
+			offers += fmt.Sprintf("\nTimeline %s of cluster %s has that state. To use it, type:\n  %s",
 				l.ID, DescribeCluster(plan.Cluster), a.commandWith("--line="+l.ID))
 		}
 	}

@@ -7,7 +7,7 @@ import (
 )
 
 // RepeatsRevisions is the part of a warning that names the harm of revisions that are used twice.
-const RepeatsRevisions = "hands out revisions again that clients may have seen, so that their watches can miss events"
+const RepeatsRevisions = "hands out revisions again that clients may have seen, so their watches can miss events"
 
 // UseOnceNote is printed for a given point ID that is not known to have been used. A restored
 // cluster may have left no trace of its run.
@@ -95,7 +95,8 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGivenID bool, now time.Time) {
 	freshID.Bump = a.chooseBump(p.Revision, now)
 
 	if p.ID.Bump == 0 { // the restore does not raise the revisions
-		fmt.Fprintf(a.Warnings, "Note: if the cluster went on after this state, this restore %s.\n", RepeatsRevisions)
+		fmt.Fprintf(a.Warnings, "Note: if the cluster kept running after this state, this restore %s.\n",
+			RepeatsRevisions)
 		return
 	}
 

@@ -105,7 +105,7 @@ func (s *Source) AddLineFlags(flags *pflag.FlagSet) {
 	s.addClusterFlag(flags)
 	flags.StringVar(&s.line, "line", "", "the timeline, if the time or revision is in several")
 	flags.BoolVar(&s.allowMissing, "allow-missing", false,
-		"if objects of the archive are missing: take the last state before them")
+		"if objects of the archive are missing: use the last state before them")
 }
 
 func (s *Source) addClusterFlag(flags *pflag.FlagSet) {
@@ -300,7 +300,7 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 		// Suggest --allow-missing only if it would lead to a plan.
 		choice.AllowMissing = true
 		if _, planErr := a.Catalog.Plan(at, choice); planErr == nil {
-			return fmt.Errorf("%w\nTo take the last state before it nevertheless, type:\n  %s", err,
+			return fmt.Errorf("%w\nTo use the last state before it instead, type:\n  %s", err,
 				a.commandWith("--allow-missing"))
 		}
 	}
@@ -367,7 +367,7 @@ func (a *Archive) describeBetween(older, newer int64) string {
 		return ""
 	}
 	flag, value := a.nameState(fmt.Sprint(older + 1))
-	return fmt.Sprintf("\nThe %d revisions between them can be taken too, as in --%s=%s", between, flag, value)
+	return fmt.Sprintf("\nThe %d revisions between them can be chosen too, as in --%s=%s", between, flag, value)
 }
 
 // nameState returns the flag that names a state in the call, and its value.
@@ -457,7 +457,7 @@ func (a *Archive) AnnounceState(p *Point) {
 	if abandoned := p.Cluster.FindAbandoned(p.ID.Line); abandoned != nil && p.isLatest {
 		last, _ := abandoned.Last()
 		fmt.Fprintf(a.Warnings, "Warning: this state lacks the last changes of the earlier timeline %s, up to %s. "+
-			"A restore or --force-new-cluster has left them behind. To take that state instead, add --line=%[1]s\n",
+			"A restore or --force-new-cluster has left them behind. To use that state instead, add --line=%[1]s\n",
 			abandoned.ID, DescribeState(abandoned.HighestRevision(), last.Time))
 	}
 }

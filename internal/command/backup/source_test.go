@@ -115,7 +115,7 @@ func TestMissingObjects(t *testing.T) {
 	for _, args := range [][]string{{"fetch", dir, "-o", out}, {"verify", dir}} {
 		text := refuse(t, command.StatusFailed, args...)
 		require.Contains(t, text, "the newest state in the archive cannot be restored, because objects are missing")
-		require.Contains(t, text, "To take the last state before it nevertheless, type:\n  dolmen backup "+
+		require.Contains(t, text, "To use the last state before it instead, type:\n  dolmen backup "+
 			strings.Join(args, " ")+" --allow-missing\n")
 	}
 	run(t, "fetch", dir, "-o", out, "--allow-missing")
@@ -147,7 +147,7 @@ func TestDisputedTime(t *testing.T) {
 	text := refuse(t, command.StatusAmbiguous, "fetch", dir, "--at", at, "-o", out)
 	require.NoFileExists(t, out)
 	require.Contains(t, text,
-		at+" UTC may mean several states, because clocks contradicted each other by 2h0m0s then, and no majority agreed; choose one:\n")
+		at+" UTC may mean several states, because clocks differed by 2h0m0s at that time, and no majority agreed; choose one:\n")
 	commands := regexp.MustCompile(`(?m)^  dolmen backup (fetch .*)$`).FindAllStringSubmatch(text, -1)
 	require.Len(t, commands, 2, text)
 	for i, want := range []uint64{first.First - 1, last.Index} {
@@ -159,7 +159,7 @@ func TestDisputedTime(t *testing.T) {
 		require.NoError(t, os.Remove(out))
 	}
 	between := strconv.FormatInt(r.Truths[first.First-1].Revision+1, 10)
-	require.Contains(t, text, " revisions between them can be taken too, as in --at="+between+"\n")
+	require.Contains(t, text, " revisions between them can be chosen too, as in --at="+between+"\n")
 
 	for _, certain := range []uint64{first.First - 2, last.Index + 1, r.Now().Index} {
 		truth := r.Truths[certain]

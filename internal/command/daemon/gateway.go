@@ -79,7 +79,7 @@ func newProxyCommand(p *command.Process, name, short string, start *cobra.Comman
 // finds no member.
 func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, hasEndpoints bool) error {
 	if f.retryDelay < 0 {
-		return fmt.Errorf("--retry-delay=%v is below 0", f.retryDelay)
+		return fmt.Errorf("--retry-delay=%v must not be negative", f.retryDelay)
 	}
 	if f.retryDelay == 0 {
 		f.retryDelay = defaultRetryDelay
@@ -140,11 +140,12 @@ func (f *gatewayFlags) parseEndpoints() (all []*net.SRV, err error) {
 	for _, endpoint := range f.endpoints {
 		host, port, err := net.SplitHostPort(trimScheme(endpoint))
 		if err != nil {
-			return nil, fmt.Errorf("--endpoints: %q is no address with a port, as 10.0.0.1:2379 is: %w", endpoint, err)
+			return nil, fmt.Errorf("--endpoints: %q is not an address with a port, such as 10.0.0.1:2379: %w", endpoint,
+				err)
 		}
 		number, err := strconv.ParseUint(port, 10, 16)
 		if err != nil {
-			return nil, fmt.Errorf("--endpoints: the port of %q is no number: %w", endpoint, err)
+			return nil, fmt.Errorf("--endpoints: the port of %q is not a number: %w", endpoint, err)
 		}
 		all = append(all, &net.SRV{Target: host, Port: uint16(number)})
 	}
@@ -209,7 +210,7 @@ func filterVerified(
 		kept = append(kept, e)
 	}
 	if len(kept) == 0 {
-		return nil, fmt.Errorf("--trusted-ca-file=%s has the authority of no member that --discovery-srv=%s lists",
+		return nil, fmt.Errorf("--trusted-ca-file=%s has no CA for any member that --discovery-srv=%s lists",
 			caFile, domain)
 	}
 	return kept, nil

@@ -116,7 +116,7 @@ func (f *proxyFlags) addFlags(flags *pflag.FlagSet) {
 	flags.DurationVar(&f.proxy.KeepAlive.Timeout, "grpc-keepalive-timeout", d.KeepAliveTimeout,
 		"how long a client may take to answer a ping")
 	flags.Uint32Var(&f.proxy.MaxConcurrentStreams, "max-concurrent-streams", math.MaxUint32,
-		"most calls at once on one connection of a client")
+		"maximum number of concurrent calls on a client connection")
 	flags.BoolVar(&f.proxy.Ordered, "experimental-serializable-ordering", false,
 		"serializable reads never return an older revision than before")
 	flags.StringVar(&f.leasingPrefix, "experimental-leasing-prefix", "",

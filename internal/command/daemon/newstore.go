@@ -28,7 +28,7 @@ func checkDefaultDataDir(given *config.Config, dir string) error {
 	for _, other := range formerDataDirs(given) {
 		if holdsMember(other) {
 			return fmt.Errorf("the default data directory %[1]s is new, but %[2]s has the data of a member. "+
-				"To go on with that data, %[3]s%[2]s. To begin without it, name %[1]s in that way",
+				"To keep using that data, %[3]s%[2]s. To start without it, name %[1]s in the same way",
 				dir, other, howToSet)
 		}
 	}
@@ -36,8 +36,8 @@ func checkDefaultDataDir(given *config.Config, dir string) error {
 	const byteOrderMark = "\ufeff" // an editor may leave one in an empty file
 	hasEmptyFile := given.File.Path != "" && strings.Trim(given.File.Text, " \t\r\n"+byteOrderMark) == ""
 	if hasEmptyFile {
-		return fmt.Errorf("the configuration file is empty, so the member would begin without data. "+
-			"Put its settings back. To begin a new member, %s%s", howToSet, dir)
+		return fmt.Errorf("the configuration file is empty, so the member would start without data. "+
+			"Restore its settings. To start a new member, %s%s", howToSet, dir)
 	}
 	return nil
 }

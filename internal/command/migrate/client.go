@@ -205,7 +205,7 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	// So read one member's log index first, and cap the others at it: later entries do not count.
 	firstStatus, err := c.requestStatus(ctx, c.etcd.Endpoints()[0])
 	if err != nil {
-		return nil, fmt.Errorf("ask %s how it is: %w", c.etcd.Endpoints()[0], err)
+		return nil, fmt.Errorf("get the status of %s: %w", c.etcd.Endpoints()[0], err)
 	}
 
 	seen := &Cluster{ID: list.Header.GetClusterId()}
@@ -400,8 +400,8 @@ func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
 			return &BlockedError{
 				Problem: fmt.Sprintf("%s and %s have different data at revision %d",
 					voters[0].Name, m.Name, revision),
-				Remedy: "find out which is right with `dolmen ctl endpoint hashkv --cluster` " +
-					"before anything is replaced",
+				Remedy: "find out which one is right with `dolmen ctl endpoint hashkv --cluster` " +
+					"before you replace any member",
 				final: true,
 			}
 		}

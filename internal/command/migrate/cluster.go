@@ -135,13 +135,13 @@ func (m *MemberState) describeStall(lasts time.Duration) string {
 	peers := strings.Join(m.PeerURLs, " ")
 	switch {
 	case m.Listens && m.Answers:
-		return fmt.Sprintf("it runs, but has got nothing new for %v", lasts)
+		return fmt.Sprintf("it runs, but has received no new data for %v", lasts)
 	case m.Listens:
-		return fmt.Sprintf("it runs, but has got nothing new for %v, and %s", lasts, m.describeSilence())
+		return fmt.Sprintf("it runs, but has received no new data for %v, and %s", lasts, m.describeSilence())
 	case m.ConnRefused:
 		return "nothing listens at " + peers
 	}
-	return "no answer from " + peers + ", which this machine has to reach to see it come up"
+	return "no answer from " + peers + ", which this machine must reach to see the member start"
 }
 
 // countVoters returns the number of voters, whether they answer or not.

@@ -81,7 +81,7 @@ type Duration time.Duration
 func (d *Duration) UnmarshalText(text []byte) error {
 	v, err := time.ParseDuration(string(text))
 	if err == nil && v <= 0 {
-		err = fmt.Errorf("%s is not a time to wait", text)
+		err = fmt.Errorf("%s is not a valid timeout", text)
 	}
 	*d = Duration(v)
 	return err
@@ -113,7 +113,7 @@ func parsePlan(text []byte) (*Plan, error) {
 	if err := yaml.UnmarshalStrict(text, p); err != nil {
 		var object struct{ Kind string }
 		if yaml.Unmarshal(text, &object) == nil && object.Kind == "Pod" {
-			return nil, errors.New("this is a pod manifest and not a plan; check it with `dolmen migrate plan --manifest`")
+			return nil, errors.New("this is a pod manifest, not a plan; check it with `dolmen migrate plan --manifest`")
 		}
 		return nil, err
 	}
@@ -173,7 +173,7 @@ func (m *PlannedMember) validate(place string, names, peers map[string]string) (
 		// By default the member listens at its advertised URLs. That fails with host names.
 		if slices.ContainsFunc(advertised, namesHost) {
 			wrong("listen-"+field,
-				"is missing; a member listens at an address and not at a name: try http://0.0.0.0:PORT")
+				"is missing; a member listens on an IP address, not on a host name: try http://0.0.0.0:PORT")
 		}
 		return advertised
 	}
@@ -240,21 +240,21 @@ func (p *Plan) Moves(direction Direction) []Move {
 
 // planTemplate is the template of a plan. The fields that only the operator knows are empty, and
 // ReadPlan reports each of them.
-const planTemplate = `# A plan for "dolmen migrate". Fill in what is empty, and ask what it comes to:
+const planTemplate = `# A plan for "dolmen migrate". Fill in the empty fields, and then preview the steps:
 #
 #     dolmen migrate plan -f migration.yaml
 #
-# The commands are run by /bin/sh on this machine. They may be run again when all is done already, and must then do
+# The commands are run by /bin/sh on this machine. They may run again after they have succeeded, and must then do
 # no harm. Processes that they leave running must not write to their output.
 #
-# start   gets the settings of the member that joins in its environment, and again on its standard input, a line each:
+# start   gets the settings of the member that joins in its environment, and again on its standard input, one per line:
 #         ETCD_NAME, ETCD_INITIAL_CLUSTER, ETCD_INITIAL_CLUSTER_STATE, ETCD_INITIAL_ADVERTISE_PEER_URLS,
 #         ETCD_LISTEN_PEER_URLS, ETCD_ADVERTISE_CLIENT_URLS and ETCD_LISTEN_CLIENT_URLS. dolmen and etcd read them
 #         there, so do not give them as flags too. It should not wait until the member serves:
 #             ssh HOST 'cat > /etc/dolmen/dolmen.env && systemctl enable dolmen && systemctl start --no-block dolmen'
 # stop    stops the member for good, after it was removed from the cluster:
 #             ssh HOST systemctl disable --now dolmen
-# clear   puts the data directory of a member aside before it joins: it has to begin without data. The members that are
+# clear   moves the data directory of a member away before it joins: it must start without data. The members that are
 #         replaced need it for the way back. It is run only while the member is not in the cluster:
 #             ssh HOST 'test ! -e /var/lib/dolmen/data || mv /var/lib/dolmen/data /var/lib/dolmen/data.$(date +%s)'
 #
@@ -263,11 +263,11 @@ const planTemplate = `# A plan for "dolmen migrate". Fill in what is empty, and 
 
 endpoints:{{range .Members}}{{range .ClientURLs}}
 - {{.}}{{end}}{{end}}
-cacert: {{printf "%q" .Plan.CACert}}   # files of this machine, if the cluster speaks TLS
+cacert: {{printf "%q" .Plan.CACert}}   # files of this machine, if the cluster uses TLS
 cert: {{printf "%q" .Plan.Cert}}
 key: {{printf "%q" .Plan.Key}}
-user: {{printf "%q" .Plan.User}}     # an administrator, if it asks for users; the password comes from ETCDCTL_PASSWORD
-timeout: 10m # for a command, and for a member that was started and gets nothing new
+user: {{printf "%q" .Plan.User}}     # an administrator, if authentication is on; the password comes from ETCDCTL_PASSWORD
+timeout: 10m # for a command, and for a started member that receives no new data
 
 members:{{range .Members}}
 # {{.Kind}} {{.Version}}{{if eq .ID $.Leader}}, leads{{end}}

@@ -202,7 +202,7 @@ func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 		// that message.
 		if stalledFor > r.ErrorTimeout && !r.stall.isPrinted {
 			r.stall.isPrinted = true
-			r.Print(fmt.Sprintf("%s: so far %s; this ends after %v", s, m.describeStall(r.ErrorTimeout), limit))
+			r.Print(fmt.Sprintf("%s: so far %s; giving up after %v", s, m.describeStall(r.ErrorTimeout), limit))
 		}
 		return nil
 	}
@@ -210,7 +210,7 @@ func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 	return &BlockedError{
 		Problem: fmt.Sprintf("%s does not come up: %s", s.Member.Name, m.describeStall(limit)),
 		Remedy: fmt.Sprintf(
-			"see its log, which may find data of before in its directory. `%s` goes on; with --lost %s it is taken out first and joins anew",
+			"check its log; its directory may still have old data. Run `%s` to continue, or add --lost %s to remove the member and add it again",
 			r.Task.Command, s.Member.Name),
 		final: true,
 	}
@@ -229,7 +229,8 @@ func (r *Runner) executeStep(ctx context.Context, seen *Cluster, s Step) error {
 		return runCommand(ctx, m, "start", m.Start, settings, limit)
 	case Stop:
 		if err := runCommand(ctx, m, "stop", m.Stop, settings, limit); err != nil {
-			r.Print(fmt.Sprintf("warning: %v\n%s is no member any more; see that it does not start again", err, m.Name))
+			r.Print(fmt.Sprintf("warning: %v\n%s is no longer a member; make sure that it does not start again", err,
+				m.Name))
 		}
 		return nil
 	case Remove:

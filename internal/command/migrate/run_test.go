@@ -237,7 +237,7 @@ func TestKnock(t *testing.T) {
 
 	require.Equal(t, "nothing listens at x",
 		(&MemberState{PeerURLs: []string{"x"}, ConnRefused: true}).describeStall(time.Minute))
-	require.Equal(t, "no answer from x, which this machine has to reach to see it come up",
+	require.Equal(t, "no answer from x, which this machine must reach to see the member start",
 		(&MemberState{PeerURLs: []string{"x"}}).describeStall(time.Minute))
 }
 
@@ -307,7 +307,7 @@ func TestRunEnds(t *testing.T) {
 	defer silent.Close()
 	p.Timeout = Duration(time.Millisecond)
 	require.ErrorContains(t, newRunner(t, p, ToDolmen, &lines).Run(t.Context()),
-		"it runs, but has got nothing new for 1ms")
+		"it runs, but has received no new data for 1ms")
 
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()

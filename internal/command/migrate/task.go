@@ -244,7 +244,7 @@ func (t *Task) removeLost(c *Cluster) (Step, error) {
 		planned := t.plannedMembers()
 		i := slices.IndexFunc(planned, func(m *PlannedMember) bool { return m.Name == name })
 		if i < 0 {
-			return Step{}, blockedf("give a name of the plan", "--lost %s names no member of the plan", name)
+			return Step{}, blockedf("use a name from the plan", "--lost %s names no member of the plan", name)
 		}
 		switch m := c.findMember(planned[i]); {
 		case m == nil: // it is removed already
@@ -265,10 +265,10 @@ const oldestVersion = "3.6.0"
 // to be started.
 func (t *Task) checkCluster(c *Cluster) error {
 	if c.Leader == 0 {
-		return blockedf("look at its members' logs", "the cluster has no leader")
+		return blockedf("check its members' logs", "the cluster has no leader")
 	}
 	if len(c.Alarms) > 0 {
-		return blockedf("see to its cause, then `dolmen ctl alarm disarm`", "the cluster has an alarm: %s",
+		return blockedf("fix its cause, then run `dolmen ctl alarm disarm`", "the cluster has an alarm: %s",
 			strings.Join(c.Alarms, ", "))
 	}
 
@@ -291,12 +291,12 @@ func (t *Task) checkMember(c *Cluster, m *MemberState) error {
 			"member %x %s is a learner that the plan does not name, and most clusters allow one", m.ID, m.Name)
 	case m.OtherMemberAnswers && isJoining:
 		// The joining member answers with another ID, so it runs on an old data directory.
-		return blockedf(fmt.Sprintf("stop it, put its data directory aside, and run `%s --lost %s`", t.Command,
+		return blockedf(fmt.Sprintf("stop it, move its data directory away, and run `%s --lost %s`", t.Command,
 			planned.Name),
 			"%s has started on the data of a member that was removed", planned.Name)
 	case m.OtherMemberAnswers:
-		return blockedf("give each member client URLs of its own with --advertise-client-urls",
-			"at the client URLs of member %x %s, %s, another one answers", m.ID, m.Name,
+		return blockedf("give each member its own client URLs with --advertise-client-urls",
+			"at the client URLs of member %x %s, %s, another member answers", m.ID, m.Name,
 			strings.Join(m.ClientURLs, " "))
 	case m.Sealed && t.WantedKind == Etcd:
 		return blockedf("restore a snapshot with `etcdutl snapshot restore` instead",
@@ -332,7 +332,7 @@ func (t *Task) checkSilentMember(m *MemberState, planned *PlannedMember) error {
 // lagError returns the error for a voter that answers but does not follow the others. planned is
 // nil if the plan does not name it.
 func (t *Task) lagError(c *Cluster, m *MemberState, planned *PlannedMember) error {
-	const remedy = "look at its log, its disk and its way to the others"
+	const remedy = "check its log, its disk and its network connection to the others"
 	if planned == nil {
 		return blockedf(remedy+", or remove it with `dolmen ctl member remove`", "member %x %s %s", m.ID, m.Name,
 			c.describeLag(m))
@@ -401,9 +401,9 @@ func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (S
 		s.Action = Await
 	case isKindKnown && t.WantedKind != "" && seen.Kind != t.WantedKind: // the wrong program was started
 		return s, blockedf(fmt.Sprintf(
-			"correct its start command, stop it, put its data directory aside, and run `%s --lost %s`",
+			"correct its start command, stop it, move its data directory away, and run `%s --lost %s`",
 			t.Command, m.Name),
-			"%s runs %s and not %s", m.Name, seen.Kind, t.WantedKind)
+			"%s runs %s instead of %s", m.Name, seen.Kind, t.WantedKind)
 	case seen.Applied+maxPromotionLag < c.highestIndex(): // the learner has not caught up yet
 		s.Action = Await
 	default:
@@ -446,8 +446,8 @@ func (t *Task) nextToJoin(c *Cluster) (next *PlannedMember) {
 // the member's peer URL: only the step after this one starts the member.
 func (t *Task) addStep(c *Cluster, m *PlannedMember) (Step, error) {
 	if slices.Contains(c.StrayServers, m.Name) {
-		return Step{}, blockedf("stop what runs there; this starts it when it is a member",
-			"something listens at the peer URL of %s, which is no member yet", m.Name)
+		return Step{}, blockedf("stop that process; this command starts the member after adding it",
+			"something listens at the peer URL of %s, which is not a member yet", m.Name)
 	}
 	return Step{Action: Add, Member: *m}, nil
 }
@@ -470,7 +470,7 @@ func (t *Task) removalStep(c *Cluster) (Step, error) {
 	}
 
 	if handOver.Action == "" {
-		return Step{}, blockedf("look at `dolmen ctl member list`",
+		return Step{}, blockedf("check `dolmen ctl member list`",
 			"the cluster has %d voters, which fits no step of the plan", c.countVoters())
 	}
 	return handOver, nil

@@ -239,7 +239,7 @@ func TestDoubts(t *testing.T) {
 		{func(c *Cluster, _ *Task) { c.Members[1].Answers, c.Members[1].StatusError = false, "busy" },
 			"b does not answer at http://b:2379: busy"},
 		{func(c *Cluster, _ *Task) { c.Members[1].Leader = 0 },
-			"b answers but knows no leader; look at its log, its disk and its way to the others; if it is lost for good, stop it and run `run --lost b`"},
+			"b answers but knows no leader; check its log, its disk and its network connection to the others; if it is lost for good, stop it and run `run --lost b`"},
 		{func(c *Cluster, _ *Task) { c.Members[1].Applied = 10 }, "b answers but is 4990 entries behind"},
 		{func(c *Cluster, _ *Task) {
 			c.Members = append(c.Members, newMemberState(planMember("b2"), 9, voter))
@@ -248,10 +248,10 @@ func TestDoubts(t *testing.T) {
 		{func(c *Cluster, _ *Task) {
 			c.Members = append(c.Members, other)
 			c.Members[3].Applied = 10
-		}, "member 9 x answers but is 4990 entries behind; look at its log, its disk and its way to the others, or remove it"},
+		}, "member 9 x answers but is 4990 entries behind; check its log, its disk and its network connection to the others, or remove it"},
 		{func(c *Cluster, task *Task) { c.Members[1].Sealed, task.WantedKind = true, Etcd }, "the cluster is sealed"},
 		{func(c *Cluster, _ *Task) { c.StrayServers = []string{"b2"} }, "something listens at the peer URL of b2"},
-		{func(c *Cluster, _ *Task) { c.Members[1].OtherMemberAnswers = true }, "another one answers"},
+		{func(c *Cluster, _ *Task) { c.Members[1].OtherMemberAnswers = true }, "another member answers"},
 		{func(c *Cluster, _ *Task) { c.Members = append(c.Members, other); c.Members[3].Learner = true },
 			"a learner that the plan does not name"},
 		{func(c *Cluster, _ *Task) { c.Members = append(c.Members, other); c.Members[3].Answers = false },
@@ -260,11 +260,11 @@ func TestDoubts(t *testing.T) {
 		{func(c *Cluster, _ *Task) {
 			c.Members = append(c.Members, newMemberState(planMember("b2"), 9, ready))
 			c.Members[3].Kind = Etcd
-		}, "b2 runs etcd and not dolmen"},
+		}, "b2 runs etcd instead of dolmen"},
 		{func(c *Cluster, _ *Task) {
 			c.Members = append(c.Members, newMemberState(planMember("b2"), 9, ready))
 			c.Members[3].Answers, c.Members[3].OtherMemberAnswers = false, true
-		}, "b2 has started on the data of a member that was removed; stop it, put its data directory aside, and run `run --lost b2`"},
+		}, "b2 has started on the data of a member that was removed; stop it, move its data directory away, and run `run --lost b2`"},
 	} {
 		c, task := healthyCluster(false, 1), &Task{Moves: moves(3), Command: "run", WantedKind: Dolmen}
 		tc.change(c, task)

@@ -190,8 +190,8 @@ func (f *fence) check(ctx context.Context) error {
 // operator whether the old cluster accepts writes again.
 func (f *fence) lift(ctx context.Context) error {
 	if err := f.set(ctx, pb.AlarmRequest_DEACTIVATE); err != nil {
-		return fmt.Errorf("the old cluster is still fenced, open it with `dolmen ctl alarm disarm` there: %w", err)
+		return fmt.Errorf("the old cluster is still fenced; open it with `dolmen ctl alarm disarm` there: %w", err)
 	}
 	f.isOwn = false
-	return errors.New("nothing is cut over: the old cluster takes writes again, and the clients stay there")
+	return errors.New("the cut-over did not happen: the old cluster takes writes again, so keep the clients there")
 }

@@ -184,5 +184,5 @@ func TestLastRenewal(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, 1, res.Leases)
 	require.Len(t, m.warnings, 1)
-	require.Contains(t, m.warnings[0], "at once: not now")
+	require.Contains(t, m.warnings[0], "clients now: not now")
 }

@@ -159,7 +159,7 @@ func Run(ctx context.Context, o Options) error {
 		return nil
 	case o.CutOver: // the cut-over has succeeded, which included a renewal of the leases
 		o.OnWarning(fmt.Sprintf(
-			"the leases of the new cluster could not be renewed once more, so have the clients go over at once: %s",
+			"the leases of the new cluster could not be renewed a last time, so switch the clients now: %s",
 			status.Convert(renewErr).Message()))
 		return nil
 	}
@@ -250,7 +250,7 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 	}
 	if len(alarms.Alarms) > 0 {
 		return fmt.Errorf(
-			"the new cluster has the alarm %v, which a snapshot may have brought: when its cause is gone, use `dolmen ctl alarm disarm` there",
+			"the new cluster has the alarm %v, perhaps from the snapshot: fix its cause, then run `dolmen ctl alarm disarm` there",
 			alarms.Alarms[0].GetAlarm())
 	}
 
@@ -313,7 +313,7 @@ func (m *mirror) checkDistinct(ctx context.Context) error {
 	oldLease, err := m.from.TimeToLive(ctx, id)
 	_, revokeErr := m.to.Revoke(ctx, id)
 	if err != nil || revokeErr != nil {
-		return fmt.Errorf("see whether both are one cluster: %w", errors.Join(err, revokeErr))
+		return fmt.Errorf("check whether both are the same cluster: %w", errors.Join(err, revokeErr))
 	}
 	if oldLease.GrantedTTL > 0 { // the old cluster has the lease
 		return errors.New("--from and --to are the same cluster")
@@ -508,15 +508,15 @@ var (
 // errFenced says that an earlier cut-over has fenced the old cluster, which the new one must not
 // follow any more.
 var errFenced = finalError{
-	errors.New("the old cluster is fenced, as after a cut-over: its clients have gone over to the new one; " +
+	errors.New("the old cluster is fenced, as after a cut-over: its clients have switched to the new one; " +
 		"if they have not, as after a cut-over that was killed, open it with `dolmen ctl alarm disarm` there and start the mirror again"),
 }
 
 // restartAdvice tells the operator what to do when the new cluster cannot follow any more. A mirror
 // cannot know whether clients have gone over: the old cluster may have been opened again since, or
 // was never fenced. So the advice begins with the case in which a restart would lose their writes.
-const restartAdvice = "if clients use the new cluster already, keep it and start no mirror, because their writes are only there; " +
-	"if none does, begin again: save a new snapshot of the old cluster, restore it for each member of the new one, and start the mirror at once"
+const restartAdvice = "if clients use the new cluster already, keep it and do not start a mirror, because their writes are only there; " +
+	"otherwise start over: save a new snapshot of the old cluster, restore it for each member of the new one, and start the mirror at once"
 
 func divergedError(format string, args ...any) error {
 	return finalError{fmt.Errorf("%w: %s", ErrDiverged, fmt.Sprintf(format, args...))}

@@ -252,7 +252,7 @@ func TestForgottenMirror(t *testing.T) {
 	to.put("new", "") // now it is ahead of the old one
 	_, err = mirrorOf(t, from, to).end()
 	require.ErrorIs(t, err, ErrDiverged)
-	require.ErrorContains(t, err, "its clients have gone over to the new one")
+	require.ErrorContains(t, err, "its clients have switched to the new one")
 	require.NotContains(t, err.Error(), "snapshot")
 }
 

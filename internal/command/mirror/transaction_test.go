@@ -300,7 +300,7 @@ func TestGatherer(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, whole[0].events, 2)
 	_, err = g.add([]*mvccpb.Event{event(9)}, false)
-	require.ErrorContains(t, err, "sent revision 9 where 8 was due")
+	require.ErrorContains(t, err, "sent revision 9 instead of 8")
 
 	g = gatherer{next: 1}
 	big := event(1)

@@ -174,7 +174,7 @@ func (g *gatherer) add(events []*mvccpb.Event, fragment bool) (complete []revisi
 				g.next++ // the first revision of the watch had no events
 			}
 			if number != g.next {
-				return complete, fmt.Errorf("the old cluster sent revision %d where %d was due", number, g.next)
+				return complete, fmt.Errorf("the old cluster sent revision %d instead of %d", number, g.next)
 			}
 			g.mayMiss = false
 		}

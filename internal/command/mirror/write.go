@@ -130,7 +130,7 @@ func isRefused(err error) bool {
 
 func revisionError(at, due int64) error {
 	return divergedError(
-		"it is at revision %d where %d was due, so another client writes to it, or a lease ended in it while no mirror kept it alive", at, due)
+		"it is at revision %d instead of %d, so another client writes to it, or a lease ended in it while no mirror kept it alive", at, due)
 }
 
 // readKey returns a key of the new cluster at a revision, or nil if the key did not exist. Revision
@@ -176,7 +176,7 @@ func (m *mirror) findDifference(ctx context.Context, r revision) error {
 				r.number, kv.GetKey(), inNew.GetVersion(), versionBefore)
 		}
 	}
-	return divergedError("the keys of revision %d are not as they were in the old one", r.number)
+	return divergedError("the keys of revision %d differ from those in the old one", r.number)
 }
 
 // explainRefusal returns an error that tells the operator what to do about a revision that the new
@@ -190,7 +190,7 @@ func (m *mirror) explainRefusal(r revision, err error) error {
 	switch known := rpctypes.Error(err); {
 	case errors.Is(known, rpctypes.ErrNoSpace):
 		return fmt.Errorf(
-			"the new cluster has no space (%w): raise --quota-backend-bytes of its members, then `dolmen ctl alarm disarm` there, and start the mirror again", err)
+			"the new cluster has no space (%w): raise --quota-backend-bytes of its members, run `dolmen ctl alarm disarm` there, and start the mirror again", err)
 	case errors.Is(known, rpctypes.ErrTooManyOps):
 		return fmt.Errorf(
 			"revision %d has %d changes (%w): restart the new cluster's members with --max-txn-ops=128 or more, and start the mirror again", r.number, len(r.events), err)
@@ -267,7 +267,8 @@ func (m *mirror) verifyRevision(ctx context.Context, r revision) error {
 		}
 		deleted := e.GetType() == mvccpb.Event_DELETE
 		if deleted != (got == nil) || !deleted && !proto.Equal(want, got) {
-			return divergedError("revision %d left the key %q otherwise in the old one", r.number, want.GetKey())
+			return divergedError("revision %d left the key %q in a different state in the old one", r.number,
+				want.GetKey())
 		}
 	}
 	return nil

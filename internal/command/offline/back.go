@@ -24,7 +24,7 @@ func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, for
 	}
 	if forcedStart.Interrupted() {
 		return errors.New(
-			"a start with --force-new-cluster was interrupted: etcd could rejoin the old cluster with a log that disagrees; " +
+			"a start with --force-new-cluster was interrupted: etcd could rejoin the old cluster with a conflicting log; " +
 				"start the member with the flag again first, or replace it")
 	}
 
@@ -38,7 +38,7 @@ func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, for
 
 	converted := newContents(c.Contents)
 	converted.DataDir, converted.Ahead = at.data, c.Ahead
-	text := fmt.Sprintf("%s is etcd's again after %v: revision %d, %d keys, %d leases, %d users.\n",
+	text := fmt.Sprintf("%s belongs to etcd again after %v: revision %d, %d keys, %d leases, %d users.\n",
 		at.data, time.Since(start).Round(time.Millisecond), c.Revision, c.Keys, c.Leases, c.Users)
 	if c.Ahead > 0 {
 		text += fmt.Sprintf("The raft log holds up to %d more requests, which etcd applies when it starts.\n", c.Ahead)

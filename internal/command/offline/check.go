@@ -38,7 +38,7 @@ type DataDirFlags struct{ data, wal string }
 // AddFlags defines the flags of a command.
 func (d *DataDirFlags) AddFlags(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&d.data, "data-dir", defaultDataDir, "the member's data directory")
-	cmd.Flags().StringVar(&d.wal, "wal-dir", "", "the raft log's directory, if the member has one of its own")
+	cmd.Flags().StringVar(&d.wal, "wal-dir", "", "the raft log's directory, if the member has a separate one")
 }
 
 // CheckCommand returns the command "check".
@@ -153,7 +153,7 @@ func (r *Report) detectKind(at datadir.Layout) error {
 	case fileExists(at.EtcdDatabase):
 		r.Kind = "etcd"
 	case wal.Exist(files.OS(), at.WAL) || fileExists(at.Engine): // counts as Dolmen's, with a lost FORMAT file
-		r.addFinding("FORMAT", "Restore the file, or the member from a backup: without it no member starts here.",
+		r.addFinding("FORMAT", "Restore the file, or the member from a backup: a member cannot start here without it.",
 			"%s is missing, though there is a raft log or an engine that it belongs to", at.Format)
 	default:
 		return fmt.Errorf("%w: neither dolmen nor etcd has written to %s; name another --data-dir",
@@ -239,8 +239,8 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 	}
 	if condition.Copied {
 		r.addNote(
-			"the directory is a copy that was made while a member ran on it; the next start makes its parts fit together, " +
-				"and the figures below can be older than what is in the raft log")
+			"the directory is a copy that was made while a member ran on it; the next start makes it consistent, " +
+				"and the figures below can be older than the raft log")
 	}
 
 	if err := r.checkEngine(engineDir, format.Engine, condition.Copied); err != nil {
@@ -272,7 +272,8 @@ func (r *Report) checkFormatFile(at datadir.Layout) (format datadir.Format, hasF
 	switch {
 	case errors.Is(err, fs.ErrNotExist): // detectKind has reported it
 	case errors.Is(err, datadir.ErrForeign) && !hasFormat: // the file is damaged, or of another program
-		r.addFinding("FORMAT", "Restore the file, or the member from a backup: without it no member starts here.", "%v",
+		r.addFinding("FORMAT", "Restore the file, or the member from a backup: a member cannot start here without it.",
+			"%v",
 			err)
 	case err != nil: // the file cannot be read, or a newer version of Dolmen wrote it
 		return datadir.Format{}, false, err
@@ -320,7 +321,7 @@ func (r *Report) noteUnapplied() {
 	}
 	n := int(r.Log.Commit - s.applied)
 	r.addNote(
-		"the member has crashed, or this is a copy of one that ran: %s of the log %s not in the %s yet, and the figures below are without what they did; "+
+		"the member has crashed, or this is a copy of a running member: %s of the log %s not in the %s yet, so the figures below do not include them; "+
 			"the next start applies them", plural(n, "entry"), english.PluralWord(n, "is", "are"), s.name)
 }
 
@@ -337,11 +338,11 @@ func (r *Report) checkMember() {
 		return
 	}
 	if r.Cluster.Removed > 0 {
-		r.addNote("member %s is no member of its cluster any more", r.Cluster.Member)
+		r.addNote("member %s is no longer a member of its cluster", r.Cluster.Member)
 		return
 	}
 	r.addFinding("raft log", "Name the --wal-dir that belongs to the --data-dir.",
-		"it is that of member %s, which the %s does not list as a member", r.Cluster.Member, s.name)
+		"it belongs to member %s, which the %s does not list as a member", r.Cluster.Member, s.name)
 }
 
 // checkEngine reads the engine in dir. engineName is from the FORMAT file, such as "pebble". copied
@@ -474,9 +475,9 @@ var (
 	// ErrInUse says that a member is running on the directory.
 	ErrInUse = errors.New("a member is running on it")
 	// ErrNoData says that there is nothing to inspect.
-	ErrNoData = errors.New("there is no member's data")
+	ErrNoData = errors.New("there is no member data")
 	// ErrNoDatabase says that a path in the data directory of a Dolmen member names etcd's
 	// database, which only members of etcd have.
-	ErrNoDatabase = errors.New("this is the data directory of a Dolmen member, which has no database of etcd's; " +
-		"save a snapshot of the member, or look at the directory with: dolmen check --data-dir")
+	ErrNoDatabase = errors.New("this is the data directory of a Dolmen member, which has no etcd database; " +
+		"save a snapshot of the member, or inspect the directory with: dolmen check --data-dir")
 )

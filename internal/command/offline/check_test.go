@@ -92,7 +92,7 @@ func text(t *testing.T, r *offline.Report, dir string) string {
 		{`index \d+ of term \d`, "index N of term N"},
 		{`\d+ entries, 1 to \d+; term \d, committed to \d+`, "N entries"}, {`reads from \d+`, "reads from N"},
 		{`stored, [\d.]+ KiB`, "stored, SIZE"}, {`etcd's, [\d.]+ KiB`, "etcd's, SIZE"},
-		{`that ran: \d+ entries`, "that ran: N"},
+		{`running member: \d+ entries`, "running member: N"},
 	} {
 		s = regexp.MustCompile(mask[0]).ReplaceAllString(s, mask[1])
 	}
@@ -244,7 +244,7 @@ func TestCheckDamage(t *testing.T) {
 			"FORMAT", `FORMAT is missing`},
 		{"FORMAT lost in a crash", embed.EnginePebble, func(t *testing.T, dir string) {
 			require.NoError(t, os.WriteFile(glob(t, dir, "FORMAT"), make([]byte, 50), 0o600))
-		}, "FORMAT", `does not say that dolmen wrote it`},
+		}, "FORMAT", `was not written by dolmen`},
 		{"another member's log", embed.EnginePebble, func(t *testing.T, dir string) {
 			other := filepath.Join(t.TempDir(), "data")
 			cfg := embed.NewConfig()
@@ -320,7 +320,7 @@ func TestCheckAfterCrash(t *testing.T) {
 	r = checkSound(t, crashed)
 	require.Len(t, r.Notes, 1)
 	require.Regexp(t,
-		`the member has crashed, or this is a copy of one that ran: \d+ entr(y|ies) of the log (is|are) not in the engine yet`, r.Notes[0])
+		`the member has crashed, or this is a copy of a running member: \d+ entr(y|ies) of the log (is|are) not in the engine yet`, r.Notes[0])
 }
 
 // TestCheckIncompleteCopy: a copy that lacks acknowledged writes is not sound.
@@ -395,7 +395,7 @@ members         ID "default" at http://ADDRESS
 database        etcd's, SIZE; applied index N of term N
 raft log        DIR/member/wal, 1 segment of 61 MiB
                 N entries; a start reads from N
-note            the member has crashed, or this is a copy of one that ran: N of the log are not in the database yet, and the figures below are without what they did; the next start applies them
+note            the member has crashed, or this is a copy of a running member: N of the log are not in the database yet, so the figures below do not include them; the next start applies them
 keys            4 keys at revision 22; 15 revisions stored, SIZE
 compaction      to revision 12
 leases          1 lease, 4 keys attached
@@ -486,7 +486,7 @@ func TestCheckRefuses(t *testing.T) {
 	require.NoError(t, os.WriteFile(format, []byte(`{"product":"dolmen","format":99,"engine":"pebble"}`), 0o600))
 	_, err = offline.Check(dir, "")
 	require.ErrorIs(t, err, datadir.ErrForeign)
-	require.ErrorContains(t, err, "says format 99")
+	require.ErrorContains(t, err, "has format 99")
 	require.NoError(t, os.WriteFile(format, []byte(`{"product":"dolmen","format":1,"engine":"granite"}`), 0o600))
 	_, err = offline.Check(dir, "")
 	require.ErrorContains(t, err, `this version knows no engine "granite"`)

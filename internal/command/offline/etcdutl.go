@@ -339,11 +339,11 @@ func (e *etcdutlCall) migrateCommand() *cobra.Command {
 
 			if own := semver.New(version.Version); to.Major != own.Major || to.Minor != own.Minor {
 				return fmt.Errorf(
-					"%s is of a Dolmen member, and etcd %s does not start on it; make it etcd's first: dolmen migrate back --data-dir %s",
+					"%s belongs to a Dolmen member, and etcd %s cannot start on it; convert it first: dolmen migrate back --data-dir %s",
 					dir, target, command.Quote(dir))
 			}
 			_, err = fmt.Fprintf(e.Stderr,
-				"Nothing to do: %s is of a Dolmen member, which is compatible with etcd %s.\n", dir, target)
+				"Nothing to do: %s belongs to a Dolmen member, which is compatible with etcd %s.\n", dir, target)
 			return err
 		}),
 	}

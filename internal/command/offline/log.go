@@ -14,7 +14,7 @@ import (
 )
 
 // restoreAdvice is the advice for damage that cannot be repaired.
-const restoreAdvice = "If the cluster has other members, remove this one from it and add it again empty. Otherwise restore it from a backup."
+const restoreAdvice = "If the cluster has other members, remove this one and add it again with an empty data directory. Otherwise restore it from a backup."
 
 // store describes the data with which a raft log is compared: the engine of a Dolmen member, or the
 // database of an etcd member.
@@ -85,7 +85,7 @@ func (c *logCheck) checkRecord(r wal.Record) error {
 // adds the number of the others.
 func (c *logCheck) checkEntry(r wal.Record) {
 	if before, found := c.history.Term(r.Entry.GetIndex() - 1); found && r.Entry.GetTerm() < before {
-		c.addProblem("%s follows on one of term %d: terms never go back", r, before)
+		c.addProblem("%s follows an entry of term %d, but terms never decrease", r, before)
 	}
 	if req := decodeRequest(r.Entry, false); req.Err != nil {
 		if c.unreadable++; c.unreadable == 1 {
@@ -126,7 +126,7 @@ func (c *logCheck) compareWithStore() {
 		c.addProblem("it has no state although the %s has applied index %d: it belongs to another member or was lost",
 			c.name, c.applied)
 	case checkpoint == nil && nextToApply < c.history.FirstIndex():
-		c.addProblem("it begins behind index %d but the %s has applied only up to %d: the %s is older than the log",
+		c.addProblem("it begins after index %d but the %s has applied only up to %d: the %s is older than the log",
 			c.history.FirstIndex()-1, c.name, c.applied, c.name)
 	case checkpoint == nil:
 		c.addProblem("it has no snapshot record for its entries, which begin at %d: those before are missing",
@@ -166,7 +166,7 @@ func (c *logCheck) checkRange(checkpoint *wal.Checkpoint) {
 		c.addProblem("it ends at index %d but says that it is committed up to %d: it has lost its end", last, commit)
 	}
 	if term, found := c.history.Term(c.applied); found && term != c.term {
-		c.addProblem("entry %d is of term %d, the %s has applied one of term %d: they belong to different histories",
+		c.addProblem("entry %d has term %d, but the %s has applied an entry with term %d: they belong to different histories",
 			c.applied, term, c.name, c.term)
 	}
 }
@@ -233,7 +233,7 @@ func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 
 	if torn != nil {
 		r.addNote(
-			"a crash has torn the end of the raft log, %s at offset %d; the next start cuts it off, nothing in it was acknowledged",
+			"a crash has torn the end of the raft log, %s at offset %d; the next start truncates it, and no acknowledged write is lost",
 			torn.Path, torn.Offset)
 	}
 	if c.metadata != nil {

@@ -41,10 +41,10 @@ func ResetPasswordCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "reset-password",
 		Short: "Give root a new password, if the old one is lost",
-		Long: `Gives the user root a new password in the whole cluster. Run it on the machine of one running member, with the right
-to write that member's data directory. It needs no login, but a majority of the members. Authentication stays on.
+		Long: `Gives the user root a new password in the whole cluster. Run it on the machine of one running member, with
+write access to that member's data directory. It needs no login, but a majority of the members. Authentication stays on.
 
-The command asks for the password, or reads the first line of its standard input if that is no terminal.
+The command asks for the password, or reads the first line of its standard input if that is not a terminal.
 
 Without --data-dir, it uses DOLMEN_DATA_DIR or ETCD_DATA_DIR, else ./` + defaultDataDir + ` if that exists, else
 ` + config.PackagedDataDir + `.`,
@@ -63,7 +63,8 @@ Without --data-dir, it uses DOLMEN_DATA_DIR or ETCD_DATA_DIR, else ./` + default
 		},
 	}
 	cmd.Flags().StringVar(&c.dataDir, "data-dir", "", "the data directory of a running member")
-	cmd.Flags().IntVar(&c.cost, "bcrypt-cost", auth.DefaultCost, "how slow it is to check or guess the new password")
+	cmd.Flags().IntVar(&c.cost, "bcrypt-cost", auth.DefaultCost,
+		"bcrypt cost of the new password; a higher one is slower to check and to guess")
 	cmd.Flags().DurationVar(&c.timeout, "timeout", 30*time.Second, "how long to wait for the member")
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
@@ -87,7 +88,7 @@ func (c *resetCall) run(ctx context.Context, in io.Reader) error {
 	case auth.IsEmptyPassword(password):
 		return errors.New("the new password is empty; pass it on standard input, or use a terminal, as with kubectl exec -it")
 	case !utf8.ValidString(password) || strings.ContainsRune(password, 0): // clients could not send it
-		return errors.New("the new password is no text in UTF-8; convert it, for example with iconv")
+		return errors.New("the new password is not valid UTF-8; convert it, for example with iconv")
 	}
 	hash, err := bcrypt.GenerateFromPassword([]byte(password), c.cost)
 	if err != nil {
@@ -101,7 +102,7 @@ func checkRunning(dataDir string) error {
 	at := datadir.NewLayout(files.OS(), dataDir, "")
 	switch _, err := os.Stat(at.Format); {
 	case errors.Is(err, fs.ErrNotExist):
-		return fmt.Errorf("%s has no data of a member of Dolmen; name the --data-dir of one", dataDir)
+		return fmt.Errorf("%s is not the data directory of a Dolmen member; correct --data-dir", dataDir)
 	case err != nil:
 		return err
 	}

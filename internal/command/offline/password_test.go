@@ -53,7 +53,7 @@ func TestResetPassword(t *testing.T) {
 	require.Contains(t, reset("\xff\xfea\x00"), "UTF-8")
 	require.Contains(t, reset(strings.Repeat("a", 73)), "72 bytes")
 	require.Contains(t, reset("a", "--bcrypt-cost=1"), "from 4 to 31")
-	require.Contains(t, reset("a", "--data-dir=."), "has no data")
+	require.Contains(t, reset("a", "--data-dir=."), "is not the data directory")
 	require.Contains(t, reset("a", "--timeout=0"), "has not answered")
 	require.NotContains(t, reset("", "secret"), "secret")
 

@@ -31,7 +31,7 @@ snapshot when the value restore.point is this ID.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			point, ok := snapfile.ParsePointID(strings.TrimSpace(args[0]))
 			if !ok {
-				return fmt.Errorf(`%q is no point ID of a snapshot file; give the ID that "dolmen snapshot verify" `+
+				return fmt.Errorf(`%q is not the point ID of a snapshot file; give the ID that "dolmen snapshot verify" `+
 					"prints, and the file as standard input", args[0])
 			}
 			size, err := inbox.Receive(cmd.Context(), point, cmd.InOrStdin())

@@ -33,7 +33,7 @@ func TestSnapshotReceive(t *testing.T) {
 		{id, ".", data[:len(data)-1], command.StatusFailed, "the whole, uncompressed file"},
 		{id, "missing", data, command.StatusFailed, "run this command in a pod"},
 		{"file-00000000.4.1", ".", data, command.StatusFailed, "a different snapshot"},
-		{"backup.db", ".", data, command.StatusUsage, "is no point ID"},
+		{"backup.db", ".", data, command.StatusUsage, "is not the point ID"},
 	} {
 		c := commandtest.New(t, "dolmen", "snapshot", "receive", tc.id, "--volume", tc.volume)
 		cmd := SnapshotCommand(&c.Process)

@@ -140,10 +140,12 @@ func (r *Report) String() string {
 
 	r.writeCluster(line)
 	if e := r.Engine; e != nil {
-		line("engine", "%s, %s; applied index %d of term %d", e.Name, units.FormatBytes(e.Bytes), e.Applied, e.AppliedTerm)
+		line("engine", "%s, %s; applied index %d of term %d", e.Name, units.FormatBytes(e.Bytes), e.Applied,
+			e.AppliedTerm)
 	}
 	if d := r.Database; d != nil {
-		line("database", "etcd's, %s; applied index %d of term %d", units.FormatBytes(d.Bytes), d.Applied, d.AppliedTerm)
+		line("database", "etcd's, %s; applied index %d of term %d", units.FormatBytes(d.Bytes), d.Applied,
+			d.AppliedTerm)
 	}
 	if l := r.Log; l != nil {
 		line("raft log", "%s, %s", l.Dir, plural(l.Segments, "segment")+" of "+units.FormatBytes(l.Bytes))

@@ -76,9 +76,9 @@ func (f *restoreFlags) forgetDefaults(flags *pflag.FlagSet) {
 func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string) error {
 	switch {
 	case (f.bump > 0) != f.compacted:
-		return errors.New("--bump-revision and --mark-compacted go together: give both or neither")
+		return errors.New("--bump-revision and --mark-compacted must be used together")
 	case f.bump > math.MaxInt64:
-		return fmt.Errorf("--bump-revision %d is larger than any revision can be", f.bump)
+		return fmt.Errorf("--bump-revision %d is larger than the highest possible revision", f.bump)
 	}
 	cfg, err := f.config(p.Environ)
 	if err != nil {
@@ -215,7 +215,7 @@ func demandPointID(p *command.Process, state string, id fmt.Stringer) error {
 
 // othersAt says how the other members are restored from a point.
 func othersAt(id fmt.Stringer) string {
-	return fmt.Sprintf("with --at=%s, which must print the same ID of the cluster", id)
+	return fmt.Sprintf("with --at=%s, which must print the same cluster ID", id)
 }
 
 // restoreCommand returns the command "snapshot restore".
@@ -225,7 +225,7 @@ func restoreCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "restore FILE|TARGET",
 		Short: "Create a data directory for a new cluster from a snapshot or a continuous backup",
-		Long: `Makes the data directory of a member of a new cluster that begins with the data of a snapshot. Keys, their
+		Long: `Creates the data directory for a member of a new cluster, with the data of a snapshot. Keys, their
 history, leases, users, roles and alarms are kept; the members are those of --initial-cluster. Each member of
 the new cluster is restored from the same file, with the same --initial-cluster and its own --name, and then
 started on its directory.
@@ -264,13 +264,13 @@ With --skip-hash-check, FILE can be the data directory of a stopped member, or i
 		"peer URLs of this member, as in --initial-cluster")
 	flags.StringVar(&f.name, "name", def.Name, "name of this member")
 	flags.BoolVar(&f.asMember, "as-member", false,
-		"take the settings that no flag gives from the member's variables or configuration file; --at must then be "+
+		"read the other settings from the member's variables or configuration file; --at must then be "+
 			"a point ID")
 	flags.StringVar(&f.join, "join", "",
 		"instead of --initial-cluster: the member's --join; write https:// before the addresses if members use TLS")
 	flags.StringVar(&f.expect, "expect", "", "with --join: the member's --expect")
 	flags.StringVar(&f.engine, "storage-engine", def.StorageEngine,
-		"engine that the member is to run with: "+command.JoinWithOr(engines.DescribeAll().Names()))
+		"storage engine of the member: "+command.JoinWithOr(engines.DescribeAll().Names()))
 	flags.BoolVar(&f.skipHash, "skip-hash-check", false, "accept data without a checksum: a member's directory, or "+
 		"an etcd member's own file; with --at: accept data whose checksum differs from that of a member")
 	flags.Uint64Var(&f.bump, "bump-revision", 0,
@@ -304,7 +304,7 @@ func describeAlarms(names []string) (text string) {
 
 // oldTokensText warns after a restore that has not raised the revisions. The caller appends how to
 // raise them.
-const oldTokensText = "Revisions go back to those of the backup, and with them the fencing tokens of locks: a resource that has seen later tokens refuses the " +
+const oldTokensText = "Revisions go back to those of the backup, and so do the fencing tokens of locks: a resource that has seen later tokens refuses the " +
 	"new holders until its record is reset. To avoid that, "
 
 // RestoreSnapshot makes the data directory of a member of a new cluster. cfg names the member, the
@@ -327,24 +327,25 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 		return errors.New("--join and --initial-cluster both name the members; give the one that the member runs with")
 	case hasPoint && (f.bump > 0 || f.compacted):
 		return errors.New("--bump-revision and --mark-compacted are for snapshot files without --at; " +
-			"with --at the revisions are raised by as much as is needed")
+			"with --at the revisions are raised as far as needed")
 	case f.source.WantsHigh() && (!hasPoint || f.keep):
-		return fmt.Errorf("--%s goes with --at, as in --at=latest, and not with --keep-revisions", backup.HighFlag)
+		return fmt.Errorf("--%s needs --at, as in --at=latest, and cannot be used with --keep-revisions",
+			backup.HighFlag)
 	case hasPoint && !isFile(from): // a restore from an archive, which may use all remaining flags
 		return nil
 	case !isFile(from) && (strings.Contains(from, "://") || fileExists(from)):
 		// A URL or a directory is probably an archive, but --at is missing.
 		return fmt.Errorf(
-			"%s is no snapshot file; if it is the target of a continuous backup, say which state to restore, as in --at=latest", from)
+			"%s is not a snapshot file; if it is the target of a continuous backup, say which state to restore, as in --at=latest", from)
 	case f.keep:
-		return errors.New("--keep-revisions goes with --at and a continuous backup; " +
+		return errors.New("--keep-revisions needs --at and a continuous backup; " +
 			"the revisions of a snapshot file stay unless --bump-revision or --at is given")
 	}
 
 	// The source is a file, so refuse the flags that only an archive needs.
 	if name := f.source.FindGivenFlag(); name != "" {
 		return fmt.Errorf(
-			"--%s goes with --at, for a restore from a continuous backup; a snapshot file needs no such flag", name)
+			"--%s needs --at, for a restore from a continuous backup; a snapshot file needs no such flag", name)
 	}
 	return nil
 }
@@ -429,7 +430,8 @@ func (f *restoreFlags) writeRestoredPoint(
 		took.Round(time.Millisecond), r.Keys, r.Leases, r.Users)
 
 	if point.ID.Bump > 0 {
-		text += fmt.Sprintf("Revisions are raised by %d, to %d: clients read anew.\n", point.ID.Bump, r.Revision)
+		text += fmt.Sprintf("Revisions are raised by %d, to %d: clients must read their keys again.\n", point.ID.Bump,
+			r.Revision)
 	}
 	text += fmt.Sprintf("Point ID: %s\n", point.ID) + m.describeCluster(r, othersAt(point.ID))
 	if f.keep {

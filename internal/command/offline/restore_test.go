@@ -47,7 +47,7 @@ func TestSnapshotRestore(t *testing.T) {
 			"--initial-advertise-peer-urls="+url,
 			"--initial-cluster=a=http://a:1,b=http://b:1")
 		_, advice, _ := strings.Cut(each.Out.String(), "\n")
-		require.Regexp(t, "^It is of cluster [0-9a-f]+: restore each other member", advice)
+		require.Regexp(t, "^It belongs to cluster [0-9a-f]+: restore each other member", advice)
 		require.Contains(t, advice, "fencing tokens of locks")
 		said[advice] = true
 	}
@@ -224,12 +224,12 @@ func TestRestorePointUsage(t *testing.T) {
 		{"s3://bucket/prod --identity=key", "say which state to restore, as in --at=latest"},
 		{dir + " --at=latest --bump-revision=5 --mark-compacted", "are for snapshot files"},
 		{dir + " --at=latest --mark-compacted", "are for snapshot files"},
-		{"file.db --line=a", "--line goes with --at"},
-		{"file.db --identity=key", "--identity goes with --at"},
-		{"file.db --cluster=prod", "--cluster goes with --at"},
-		{"file.db --backup-s3-path-style", "--backup-s3-path-style goes with --at"},
-		{"file.db --backup-s3-region=eu-west-1", "--backup-s3-region goes with --at"},
-		{"file.db --keep-revisions", "--keep-revisions goes with --at"},
+		{"file.db --line=a", "--line needs --at"},
+		{"file.db --identity=key", "--identity needs --at"},
+		{"file.db --cluster=prod", "--cluster needs --at"},
+		{"file.db --backup-s3-path-style", "--backup-s3-path-style needs --at"},
+		{"file.db --backup-s3-region=eu-west-1", "--backup-s3-region needs --at"},
+		{"file.db --keep-revisions", "--keep-revisions needs --at"},
 	} {
 		v := call(t, command.StatusUsage, append([]string{"snapshot", "restore"}, strings.Fields(tc.args)...)...)
 		require.Contains(t, v.Errs.String(), tc.want)
@@ -254,7 +254,7 @@ func TestGiveBack(t *testing.T) {
 	require.NoError(t, datadir.ForceFollowed.Write(files.OS(), member))
 	require.NoError(t, giveBack(command.FormatSimple))
 	require.NoFileExists(t, datadir.ForceRecordPath(member))
-	require.Contains(t, v.Out.String(), " is etcd's again after ")
+	require.Contains(t, v.Out.String(), " belongs to etcd again after ")
 	require.Contains(t, v.Out.String(),
 		": revision 4, 1 keys, 1 leases, 0 users.\nStart etcd on it with the flags that it had.\n")
 	require.Contains(t, v.Errs.String(), "%")

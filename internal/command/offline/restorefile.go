@@ -41,8 +41,8 @@ func chooseFilePoint(
 	given, ok := snapfile.ParsePointID(at)
 	switch {
 	case !ok:
-		return given, fmt.Errorf("--at=%s is no point ID of a snapshot file, which has only one state; "+
-			"give --at=latest, or the whole ID that this has printed", at)
+		return given, fmt.Errorf("--at=%s is not the point ID of a snapshot file, which has only one state; "+
+			"give --at=latest, or the whole ID that an earlier run printed", at)
 	case !given.HasSameData(ofFile):
 		return given, fmt.Errorf("--at=%s is the ID of other data, at revision %d, and this file has revision %d; "+
 			"copy the same file to all machines", at, given.Revision, ofFile.Revision)
@@ -155,7 +155,7 @@ func (f *restoreFlags) findFilePoint(
 // noteFileRevisions says which revisions a restore without a point ID repeats. Nothing records
 // whether a file was restored before.
 func (f *restoreFlags) noteFileRevisions(p *command.Process) {
-	condition := "if the cluster went on after the file was saved"
+	condition := "if the cluster kept running after the file was saved"
 	if f.bump > 0 {
 		condition = "if a cluster has already run from a restore with --at, or with this --bump-revision or a higher one"
 	}
@@ -181,7 +181,7 @@ func (f *restoreFlags) prepareFile(ctx context.Context, m newMember, from string
 	}
 	if !f.skipHash {
 		return "", fmt.Errorf("%s is the data of a member, which has no checksum and may lack the last writes of "+
-			"its cluster; to restore it nevertheless, add --skip-hash-check", from)
+			"its cluster; to restore it anyway, add --skip-hash-check", from)
 	}
 
 	at := datadir.NewLayout(files.OS(), dir, "")

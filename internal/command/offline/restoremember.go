@@ -116,7 +116,7 @@ func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) 
 		// config.Parse drops the default initial cluster if the settings have --join or use
 		// discovery. So without --join, an empty initial cluster means discovery.
 		if usesDiscovery := cfg.InitialCluster == "" && len(cfg.Join) == 0; usesDiscovery {
-			return nil, errors.New("the member finds the others by discovery, which a restore does not ask; " +
+			return nil, errors.New("the member finds the others by discovery, which a restore does not use; " +
 				"list all members with --initial-cluster=NAME=URL,NAME=URL")
 		}
 
@@ -219,13 +219,14 @@ func (m newMember) describeCluster(r *datadir.Restored, howToRestoreOthers strin
 	// Unlike r.MemberList, the count r.Members describes the new cluster.
 	switch {
 	case r.Members > 1:
-		return text + fmt.Sprintf("It is of cluster %x: restore each other member %s.\n", r.Cluster, howToRestoreOthers)
+		return text + fmt.Sprintf("It belongs to cluster %x: restore each other member %s.\n", r.Cluster,
+			howToRestoreOthers)
 	case len(m.cfg.Join) > 0:
 		return text + "It founds the new cluster alone. Other machines get the data when they start with --join " +
 			"and an empty directory.\n"
 	}
 	// The operator may have wanted to restore only one member of a running cluster.
-	return text + "It is the only member of a new cluster. A member of several is not restored but replaced: " +
+	return text + "It is the only member of a new cluster. To replace one member of a larger cluster, " +
 		"see \"dolmen cluster replace\".\n"
 }
 

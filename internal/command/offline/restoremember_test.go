@@ -179,7 +179,7 @@ func TestFileRestoredBefore(t *testing.T) {
 	require.Contains(t, restoreWith(t, command.StatusOK, nil, file, "--at="+old).Errs.String(),
 		"hands out revisions again")
 	for at, want := range map[string]string{"file-00000001.4.1000000": "copy the same file",
-		"14:03": "no point ID of a snapshot file"} {
+		"14:03": "not the point ID of a snapshot file"} {
 		require.Contains(t, restoreWith(t, command.StatusFailed, nil, file, "--at="+at).Errs.String(), want)
 	}
 

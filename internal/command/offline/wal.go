@@ -63,7 +63,7 @@ func dumpCommand(p *command.Process) *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			for _, kind := range o.Kinds {
 				if !slices.Contains(DumpKinds(), kind) {
-					return fmt.Errorf("there is no kind %q; these are: %s", kind, strings.Join(DumpKinds(), ", "))
+					return fmt.Errorf("there is no kind %q; the kinds are: %s", kind, strings.Join(DumpKinds(), ", "))
 				}
 			}
 
@@ -94,7 +94,7 @@ func dumpLog(p *command.Process, dir string, o DumpOptions) error {
 		fmt.Fprintln(p.Stderr, "note: a member has this log open; its end may be incomplete")
 	}
 	if summary.Torn != nil {
-		fmt.Fprintf(p.Stderr, "note: a crash has torn the end, %s at offset %d; a member's start cuts it off\n",
+		fmt.Fprintf(p.Stderr, "note: a crash has torn the end, %s at offset %d; the next start truncates it\n",
 			summary.Torn.Path, summary.Torn.Offset)
 	}
 	switch {
@@ -166,7 +166,7 @@ func DumpLog(w io.Writer, dir string, o DumpOptions) (DumpSummary, error) {
 		return d.DumpSummary, fmt.Errorf("read the raft log: %w", err)
 	}
 	if len(segments) == 0 {
-		return d.DumpSummary, fmt.Errorf("%w: %s holds no file of a raft log", ErrNoData, dir)
+		return d.DumpSummary, fmt.Errorf("%w: %s has no raft log files", ErrNoData, dir)
 	}
 
 	// A running member holds a lock on the last segment. Try to lock it, only to learn whether a

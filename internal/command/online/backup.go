@@ -56,7 +56,7 @@ func (c *backupCall) addFlags(cmd *cobra.Command) {
 func refuseArguments(cmd *cobra.Command, args []string) error {
 	if len(args) > 0 && isTarget(args[0]) {
 		return fmt.Errorf(
-			"%s asks a member, which knows its target; to see what is in a target, type:\n  dolmen backup list %s",
+			"%s takes no target, because it asks a running member; to list a target, type:\n  dolmen backup list %s",
 			cmd.CommandPath(), command.Quote(args[0]))
 	}
 	return command.OnlyFlags("endpoints")(cmd, args)
@@ -103,7 +103,7 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 				case err != nil:
 					return err
 				case !s.Enabled:
-					return errors.New("the member has no target for a backup; start it with --backup-to")
+					return errors.New("the member has no backup target; start it with --backup-to")
 				case s.Error != "":
 					return fmt.Errorf("nothing is archived at present: %s", s.Error)
 				case s.FullError != "":
@@ -149,7 +149,7 @@ func describeBackupStatus(s *writer.Status, address string) string {
 		}
 		line("archived up to", "%s", point(s.Archived))
 	} else {
-		line("archived up to", "not known yet to this member; another one may be archiving")
+		line("archived up to", "not yet known to this member; another one may be archiving")
 	}
 
 	// Until the member knows the archive, its lag matters only if archiving has failed.
@@ -177,9 +177,9 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	switch clock := s.Clock; {
 	case clock == nil: // the member has not compared its clock with others
 	case clock.Disputed:
-		line("times", "may be wrong: no majority of clocks agrees, those of the members and of the target")
+		line("times", "may be wrong: the clocks of the members and the target disagree")
 	case math.Abs(clock.AheadSeconds) > archive.ClockTolerance.Seconds():
-		line("clock of member", "wrong by %v; the backup has the time of the other clocks",
+		line("clock of member", "wrong by %v; the backup uses the time of the other clocks",
 			time.Duration(clock.AheadSeconds)*time.Second)
 	}
 
@@ -209,9 +209,9 @@ func backupNowCommand(p *command.Process) *cobra.Command {
 	c := &backupCall{Process: p}
 	cmd := &cobra.Command{
 		Use:   "now",
-		Short: "Have a running cluster archive a full snapshot, and wait for it",
-		Long: "Has a member archive a full snapshot to the target of its continuous backup, and returns when it is there.\n" +
-			"It is never needed for safety: changes are archived every few seconds. A restore to a moment after it is\n" +
+		Short: "Archive a full snapshot of a running cluster now",
+		Long: "Asks a member to write a full snapshot to its backup target, and waits until that is done.\n" +
+			"It is never needed for safety: changes are archived every few seconds. It makes restores of later states\n" +
 			"faster. Flags and environment are etcdctl's.",
 		Example: "  dolmen backup now\n  dolmen backup now --endpoints 10.0.0.1:2379",
 		Args:    refuseArguments,

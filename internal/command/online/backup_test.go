@@ -50,7 +50,7 @@ func TestBackup(t *testing.T) {
 	status = writer.Status{Enabled: true, Target: "s3://bucket/prod"}
 	out, _ = run(command.StatusOK, "status")
 	require.Regexp(t, `^member +`+server.URL+
-		`\ntarget +s3://bucket/prod\narchived up to +not known yet to this member; another one may be archiving\nverified `, out)
+		`\ntarget +s3://bucket/prod\narchived up to +not yet known to this member; another one may be archiving\nverified `, out)
 
 	point := &writer.Point{Index: 9, Revision: 7, Time: at}
 	status = writer.Status{
@@ -131,7 +131,7 @@ func TestBackupInMixedCluster(t *testing.T) {
 
 func TestBackupArguments(t *testing.T) {
 	for args, want := range map[string]string{
-		"status file:///mnt/prod":      "dolmen backup status asks a member, which knows its target; to see what is in a target, type:\n  dolmen backup list file:///mnt/prod\n",
+		"status file:///mnt/prod":      "dolmen backup status takes no target, because it asks a running member; to list a target, type:\n  dolmen backup list file:///mnt/prod\n",
 		"now s3://bucket/prod":         "type:\n  dolmen backup list s3://bucket/prod\n",
 		"status bk/prod":               "type:\n  dolmen backup list bk/prod\n",
 		"status 10.0.0.1:2379":         "type:\n  dolmen backup status --endpoints 10.0.0.1:2379\n",

@@ -108,7 +108,7 @@ func TestConsoleWarnings(t *testing.T) {
 // TestExplainMissingCertificate: the alert of a member with --client-cert-auth leads to the flags.
 func TestExplainMissingCertificate(t *testing.T) {
 	alert := &neturl.Error{Err: &net.OpError{Op: "remote error", Err: tls.AlertError(116)}}
-	require.Equal(t, "it demands a certificate: give --cert and --key", explainSilence(alert))
+	require.Equal(t, "it requires a client certificate: give --cert and --key", explainSilence(alert))
 }
 
 func TestConsoleListen(t *testing.T) {

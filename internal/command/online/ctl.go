@@ -122,7 +122,7 @@ func warnExtraPutArgs(p *command.Process, root *cobra.Command) {
 		cmd.PreRun = func(_ *cobra.Command, args []string) {
 			if len(args) > 2 {
 				fmt.Fprintln(p.Stderr,
-					"Warning: put stores one value and leaves out what follows it; put a value with spaces in quotes")
+					"Warning: put stores one value and ignores further arguments; quote a value that has spaces")
 			}
 		}
 	}
@@ -303,7 +303,7 @@ The command fails if any member runs etcd or does not respond.`,
 
 			if !yes {
 				prompt := form.Messages(p)
-				fmt.Fprintln(prompt, "No member of etcd can be in the cluster after this, and it cannot be taken back.")
+				fmt.Fprintln(prompt, "After this, no etcd member can join the cluster. This cannot be undone.")
 				if err := askConfirmation(prompt, cmd.InOrStdin()); err != nil {
 					return err
 				}

@@ -50,7 +50,7 @@ starting at the last full snapshot before the compaction. Use --since to start e
 			}
 			if diffs && f.format == command.FormatJSON {
 				return errors.New(
-					"--diff is for people and does not go with JSON; --values adds the whole values to it")
+					"--diff cannot be used with JSON; use --values to get the whole values")
 			}
 			begin, err := f.parseSince(since)
 			if err != nil {
@@ -84,7 +84,7 @@ func (f *pastFlags) parseSince(text string) (when.When, error) {
 	}
 	if f.archive.url == "" {
 		return when.When{},
-			errors.New("--since goes with --backup; without it all versions are listed that the cluster has")
+			errors.New("--since needs --backup; without it, all versions in the cluster are listed")
 	}
 	state, err := f.archive.parseState("since", text)
 	if err == nil && state.when.Point != "" {
@@ -210,7 +210,7 @@ func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 				found.end, compacted))
 	}
 
-	note := fmt.Sprintf("The archive was read from its full snapshot at %v on.", found.begin)
+	note := fmt.Sprintf("The archive was read starting from its full snapshot at %v.", found.begin)
 	if found.hasOlder && l.since == (when.When{}) { // --since was not given
 		note += " If it has older versions, --since 7d lists them too."
 	}

@@ -48,12 +48,12 @@ func MigrateCommand(p *command.Process, checkSwap SwapChecker) *cobra.Command {
 		Use:   "migrate COMMAND",
 		Short: "Replace the members of a running etcd cluster, and go back",
 		Long: `Replaces the members of a running cluster one at a time. You write a plan, which names each old member and the new
-one that replaces it. The new member joins without a vote, gets all data and then its vote. After that, the old
+one that replaces it. The new member joins as a learner, gets all data, and is promoted. After that, the old
 member is removed. Clients keep working, and one of three members may fail at any step.
 
 Each run finds the next step from the state of the cluster. So after an interruption, repeat the command.`,
 		Example: `  dolmen migrate plan --endpoints 10.0.0.1:2379 > migration.yaml    a draft, to be completed
-  dolmen migrate plan -f migration.yaml                             what it comes to
+  dolmen migrate plan -f migration.yaml                             preview its steps
   dolmen migrate run -f migration.yaml
   dolmen migrate status -f migration.yaml
   dolmen migrate back -f migration.yaml
@@ -138,7 +138,7 @@ func migrateRunCommand(p *command.Process) *cobra.Command {
 		Use:   "run",
 		Short: "Replace the members that a plan names, one at a time",
 		Long: `Replaces one member after the other, the leader last, and prints each step. If a step is not safe, the command ends
-and says what to do. The cluster still serves, and the same command continues from there.
+and says what to do. The cluster keeps serving. Run the same command again to continue.
 
 A member that is down prevents all steps. If it will not return, name it with --lost. It is then removed first, and
 its replacement joins next.`,
@@ -331,7 +331,7 @@ func askConfirmation(out io.Writer, in io.Reader) error {
 		return err
 	}
 	if word := strings.ToLower(strings.TrimSpace(answer)); word != "y" && word != "yes" {
-		return errors.New("nothing was changed; answer y, or give --yes")
+		return errors.New("nothing was changed; answer y, or add --yes")
 	}
 	return nil
 }
@@ -375,17 +375,17 @@ func migrateBackCommand(p *command.Process) *cobra.Command {
 		Use:   "back",
 		Short: "Go back to etcd: a running cluster by its plan, or a stopped member in place",
 		Long: `With -f, replaces the new members by the old ones, from whatever step "run" has reached. The old
-members join again and get the current data, so each has to begin without data. For that, the plan has the command
+members join again and get the current data, so each must start without data. For that, the plan has the command
 "clear".
 
-With --data-dir, makes the data directory of a stopped member one that etcd 3.7 starts from, with the flags that it
+With --data-dir, converts the data directory of a stopped member so that etcd 3.7 starts from it, with the flags that it
 had before, as the same member of the same cluster: keys with their history, leases, users, alarms and the raft log.
 An older etcd starts from it if the cluster has that version. The other members can keep running, so a
 cluster goes back member by member. The engine's files are removed when etcd's are complete and were read back. An
 interrupted call leaves a directory that dolmen starts from, and can be repeated. Dolmen takes the directory over
 again when it is started on it.
 
-Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the command line is invalid.`,
+Exit status: 0 success; 1 failure, and the message says why; 2 the command line is invalid.`,
 		Example: "  dolmen migrate back -f migration.yaml\n\n" +
 			"  dolmen migrate back --data-dir /var/lib/a\n  etcd --name a --data-dir /var/lib/a",
 		Args: planOrDirectory,
@@ -394,7 +394,7 @@ Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the comman
 			switch {
 			case inPlace == byPlan: // both or neither
 				return errors.New(
-					"say what goes back: a running cluster by its plan with -f, or a stopped member with --data-dir")
+					"give -f with the plan for a running cluster, or --data-dir for a stopped member")
 			case byPlan && ifNeeded:
 				return errors.New("--if-needed is only for --data-dir; leave it out, because a plan can always be repeated")
 			case byPlan:
@@ -472,7 +472,7 @@ func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.
 	case obstacle != nil:
 		result.Obstacle = obstacle.Error()
 	case len(steps) == 0:
-		text += "\nNothing is to be done.\n"
+		text += "\nThere is nothing to do.\n"
 	default:
 		text += fmt.Sprintf("\nSteps:\n  %s\n", strings.Join(result.Steps, "\n  "))
 	}

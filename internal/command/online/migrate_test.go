@@ -60,7 +60,7 @@ func TestMigrate(t *testing.T) {
 
 	out, errs := run(command.StatusFailed, "run", "-f", file)
 	require.Contains(t, out, "\nBegin? [y/N] ")
-	require.Equal(t, "Error: nothing was changed; answer y, or give --yes\n", errs)
+	require.Equal(t, "Error: nothing was changed; answer y, or add --yes\n", errs)
 	require.NoFileExists(t, stopped)
 	out, _ = run(command.StatusOK, "run", "-f", file, "--yes")
 	require.Equal(t, "stop a\nAll members of the plan are in place.\n", out)

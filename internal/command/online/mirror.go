@@ -86,7 +86,7 @@ func (f *clusterFlags) clientConfig() (cfg clientv3.Config, err error) {
 			"--%s is missing: give the client addresses of a cluster's members, as in 10.0.0.1:2379,10.0.0.2:2379",
 			f.name)
 	case (f.cert == "") != (f.key == ""):
-		return cfg, fmt.Errorf("--%s-cert and --%[1]s-key go together: give both or neither", f.name)
+		return cfg, fmt.Errorf("--%s-cert and --%[1]s-key must be used together", f.name)
 	case f.user != "" && f.password == "" && !strings.Contains(f.user, ":"):
 		return cfg, fmt.Errorf("--%s-user has no password; give name:password", f.name)
 	}
@@ -131,7 +131,7 @@ keys, and ends. If anything is wrong the old cluster takes writes again and the 
 		Args: command.OnlyFlags("from", "to"),
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			if (o.NoFence || o.KeepLeases != 0) && !o.CutOver {
-				return errors.New("--no-fence and --keep-leases are for --cut-over; give it too, or neither")
+				return errors.New("--no-fence and --keep-leases need --cut-over")
 			}
 			if err := from.useEnvironment(p.Environ); err != nil {
 				return err
@@ -144,7 +144,7 @@ keys, and ends. If anything is wrong the old cluster takes writes again and the 
 			}
 			interrupted := command.InterruptedHalfway
 			if o.CutOver {
-				interrupted = "The cut-over was interrupted. Keep the clients on the old cluster, and run the command again."
+				interrupted = "The cut-over was interrupted. Keep the clients on the old cluster, and run it again."
 			}
 			return p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) error {
 				return runMirror(ctx, p, o, form, from.repeatFlags())
@@ -209,7 +209,7 @@ func runMirror(ctx context.Context, p *command.Process, o mirror.Options, form c
 	}
 	if !o.CutOver && form != command.FormatJSON {
 		_, err = fmt.Fprintln(p.Stdout,
-			"The mirror has ended. Start it again before the shortest lease of the new cluster is over.")
+			"The mirror has ended. Start it again before the shortest lease of the new cluster expires.")
 	}
 	return err
 }

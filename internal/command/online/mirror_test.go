@@ -90,8 +90,8 @@ func TestMirrorRefuses(t *testing.T) {
 	for args, want := range map[string]string{
 		"":                           "--from is missing: give the client addresses",
 		"--from a:1":                 "--to is missing: give the client addresses",
-		"--from a:1 --no-fence":      "--no-fence and --keep-leases are for --cut-over",
-		"--from a:1 --from-cert x":   "--from-cert and --from-key go together",
+		"--from a:1 --no-fence":      "--no-fence and --keep-leases need --cut-over",
+		"--from a:1 --from-cert x":   "--from-cert and --from-key must be used together",
 		"--from a:1 --from-user x":   "--from-user has no password; give name:password",
 		"--from a:1 --from-cacert x": "use --from-cacert, --from-cert and --from-key: ",
 	} {

@@ -195,12 +195,12 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 	name := command.Quote(k.Start)
 	switch {
 	case k == revert.WithPrefix(""):
-		return "There is no key at all in either state.\n"
+		return "Neither state has any keys.\n"
 	case k.End == "": // a single key was named
 		return fmt.Sprintf("Neither state has a key %s. For all keys that begin with it, give --prefix %[1]s\n", name)
 	default:
 		return fmt.Sprintf(
-			"In neither state does a key begin with %s. Check the prefix; if the keys were deleted before, give an earlier time.\n", name)
+			"Neither state has a key that begins with %s. Check the prefix; if the keys were deleted before, give an earlier time.\n", name)
 	}
 }
 

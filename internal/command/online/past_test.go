@@ -129,11 +129,11 @@ func TestPast(t *testing.T) {
 	}
 
 	for args, want := range map[string]string{
-		"undo --prefix /app/ --to 6":   "There is nothing to write.\nIn neither state does a key begin with /app/. Check the prefix; if the keys were deleted before, give an earlier time.\n",
-		"undo --prefix app/ --to 7":    "There is nothing to write.\nIn neither state does a key begin with app/. ",
+		"undo --prefix /app/ --to 6":   "There is nothing to write.\nNeither state has a key that begins with /app/. Check the prefix; if the keys were deleted before, give an earlier time.\n",
+		"undo --prefix app/ --to 7":    "There is nothing to write.\nNeither state has a key that begins with app/. ",
 		"undo /app/ --to 6":            "There is nothing to write.\nNeither state has a key /app/. For all keys that begin with it, give --prefix /app/\n",
-		"undo --prefix= --to 7":        "There is no key at all in either state.\n",
-		"diff --prefix /app/ --from 6": "0 deleted\nIn neither state does a key begin with /app/. ",
+		"undo --prefix= --to 7":        "Neither state has any keys.\n",
+		"diff --prefix /app/ --from 6": "0 deleted\nNeither state has a key that begins with /app/. ",
 	} {
 		out, _ = run("", command.StatusOK, strings.Fields(args)...)
 		require.Contains(t, out, want, args)
@@ -151,7 +151,7 @@ func TestPast(t *testing.T) {
 		"after":{"key":"YXBwL2NvbmZpZw==","revision":3,"create_revision":2,"version":2,"size":20}}`, out)
 
 	out, errs = run("", command.StatusFailed, "undo", "--prefix", "app/", "--to", "6")
-	require.Equal(t, "Error: nothing was changed; answer y, or give --yes\n", errs)
+	require.Equal(t, "Error: nothing was changed; answer y, or add --yes\n", errs)
 	require.Contains(t, out, "Back to revision 6:\n+ \"app/\\x1b[2J\"  4 B\n")
 	require.Contains(t, out, "4 created, 0 changed, 0 deleted\n\nBegin? [y/N] ")
 	out, _ = run("y\n", command.StatusOK, "undo", "--prefix", "app/", "--to", "6")
@@ -230,8 +230,8 @@ func TestPastRefuses(t *testing.T) {
 		"history a b":          "dolmen history takes one key or --prefix",
 		"history a --prefix b": "dolmen history takes one key or --prefix",
 		"undo --prefix a --to 2026-12-20 20:55:04":               `a date with a time needs quotes, as in "2026-12-19 14:03"`,
-		"history a --diff --json":                                "--diff is for people and does not go with JSON",
-		"history a --diff -w json":                               "--diff is for people and does not go with JSON",
+		"history a --diff --json":                                "--diff cannot be used with JSON",
+		"history a --diff -w json":                               "--diff cannot be used with JSON",
 		"diff a":                                                 "--from is missing: give a time or a revision, as in --from 10m",
 		"undo a":                                                 "--to is missing: give a time or a revision, as in --to 10m",
 		"undo a --to 5 --json=maybe":                             "invalid argument",
@@ -243,9 +243,9 @@ func TestPastRefuses(t *testing.T) {
 		"undo a --to yesterday":                                  `--to: "yesterday" has no time of day`,
 		"diff a --from noon":                                     `--from: "noon" is neither a time nor a revision`,
 		"diff a --from 5 --to 1x":                                `--to: "1x" is neither a time nor a revision`,
-		"undo a --to 20261220t143000z-9f3a1c02.1.0":              "is a point of an archive, and not of the live history; name the archive with --backup",
+		"undo a --to 20261220t143000z-9f3a1c02.1.0":              "is a point in an archive, not in the live history; name the archive with --backup",
 		"undo a --to 20261220t143000z-9f3a1c02.1 --backup /none": "is not a point ID",
-		"history a --since 2d":                                   "--since goes with --backup",
+		"history a --since 2d":                                   "--since needs --backup",
 		"history a --since 2x --backup /none":                    `--since: "2x" is neither a time nor a revision`,
 	} {
 		_, errs := run(t, "", command.StatusUsage, strings.Fields(args)...)

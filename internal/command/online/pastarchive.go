@@ -160,17 +160,17 @@ func (a *pastArchive) requireCluster(ctx context.Context, opened *openedArchive,
 	})
 	if i < 0 {
 		return fmt.Errorf(
-			"the archive does not tell which cluster line %s is of; if it is the right one, add --line=%[1]s", timeline)
+			"the archive does not say which cluster timeline %s belongs to; if it is the right one, add --line=%[1]s", timeline)
 	}
 
 	segments := opened.Catalog.Lines[i].Segments
 	switch h, err := archive.ReadSegmentHeader(ctx, opened.Target, segments[len(segments)-1]); {
 	case err != nil:
-		return fmt.Errorf("%w; it would tell which cluster line %s is of; if it is the right one, add --line=%[2]s",
+		return fmt.Errorf("%w; so the cluster of timeline %s is unknown; if it is the right one, add --line=%[2]s",
 			err, timeline)
 	case h.Cluster != a.cluster:
 		return fmt.Errorf(
-			"this state is of cluster %x, and the keys would be written to cluster %x; if you want that, as after a restore, add --line=%s",
+			"this state belongs to cluster %x, but the keys would be written to cluster %x; if you want that, as after a restore, add --line=%s",
 			h.Cluster, a.cluster, timeline)
 	}
 	return nil

@@ -78,7 +78,8 @@ func TestPastArchive(t *testing.T) {
 	require.Regexp(t, `^4 +2024-05-0\d \d\d:\d\d:\d\d  deleted `, lines[3])
 	require.Equal(t, "    -red", lines[4])
 	require.Regexp(t, `^6 .* 3 B `, lines[5])
-	require.Regexp(t, `The archive was read from its full snapshot at revision 1 \(2024-05-0[^)]*\) on\.\n$`, errs,
+	require.Regexp(t, `The archive was read starting from its full snapshot at revision 1 \(2024-05-0[^)]*\)\.\n$`,
+		errs,
 		"there is nothing older")
 
 	for args, want := range map[string]string{
@@ -158,7 +159,7 @@ func TestChangedBetweenInArchive(t *testing.T) {
 	compact(11)
 	_, errs := run(t, m.Endpoints()[0], command.StatusFailed, undo...)
 	require.Contains(t, errs,
-		"nor the cluster has all from revision 6 to 11, which would tell which keys were deleted again")
+		"nor the cluster has all changes from revision 6 to 11, so it is unknown which keys were deleted again")
 }
 
 // TestCompactionWhileArchiveIsRead: no deletion is missed if the cluster compacts its history while

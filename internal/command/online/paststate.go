@@ -94,7 +94,7 @@ func (a *pastArchive) parseStateAt(name, text string, now time.Time) (stateFlag,
 	if err == nil && w.Point != "" {
 		if _, err = archive.ParsePointID(w.Point); err == nil && a.url == "" {
 			err = fmt.Errorf(
-				"%s is a point of an archive, and not of the live history; name the archive with --backup, or give a time or a revision", w.Point)
+				"%s is a point in an archive, not in the live history; name the archive with --backup, or give a time or a revision", w.Point)
 		}
 	}
 	if err != nil {
@@ -218,8 +218,8 @@ func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *past
 	}
 	if found.begin.Revision > after.Revision || found.end.Revision < compacted {
 		return fmt.Errorf(
-			"neither the archive, which has the changes from %v to %v, nor the cluster has all from revision %d to %d, which would tell which keys were "+
-				"deleted again; take the keys back one by one with --to", found.begin, found.end,
+			"neither the archive, which has the changes from %v to %v, nor the cluster has all changes from revision %d to %d, so it is unknown which keys "+
+				"were deleted again; restore the keys one by one with --to", found.begin, found.end,
 			after.Revision, compacted)
 	}
 	return nil

@@ -32,7 +32,7 @@ func removeCommand(p *command.Process) *cobra.Command {
 because the cluster would then survive fewer losses or none.
 
 MEMBER is the name, the ID or an address of a member. You can repeat the command: it ignores members that do not exist.
-If a MEMBER fits several members, nothing is removed, and the command lists their IDs.
+If a MEMBER matches several members, nothing is removed, and the command lists their IDs.
 
 With --if-needed or ETCDCTL_IF_NEEDED=true, the command needs a healthy cluster and a user only if there is a member to
 remove. It also succeeds if no member answers, but only if each MEMBER is a URL whose host name does not exist. During a
@@ -115,7 +115,7 @@ func removeMembers(
 	}
 	leaving, err := chooseMembers(members, names, ifNeeded)
 	if err != nil {
-		return nil, fmt.Errorf("nothing is removed, because %w", err)
+		return nil, fmt.Errorf("nothing was removed, because %w", err)
 	}
 
 	var staying []membership.Member // the voters that stay
@@ -127,7 +127,7 @@ func removeMembers(
 		url, err := findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
 		if err != nil {
 			return nil, fmt.Errorf(
-				"nothing is removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
+				"nothing was removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
 		}
 		staying, urls = append(staying, m), append(urls, url)
 	}
@@ -195,7 +195,7 @@ func removeMember(ctx context.Context, cluster clientv3.Cluster, id uint64, stay
 	for _, m := range staying {
 		if !isListed(m.ID) {
 			return finalError{fmt.Errorf("member %s was removed meanwhile, perhaps by another operator; "+
-				"repeat the command if the cluster should become still smaller", m.Label())}
+				"repeat the command if you still want to remove a member", m.Label())}
 		}
 	}
 

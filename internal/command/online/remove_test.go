@@ -31,12 +31,12 @@ func TestChooseMembers(t *testing.T) {
 
 		for _, text := range []string{"x", "one", "pod-3", "pod-3.peers"} {
 			_, err := chooseMembers(members, []string{"new", text}, ifNeeded)
-			require.ErrorContains(t, err, "several members fit", text)
+			require.ErrorContains(t, err, "several members match", text)
 		}
 	}
 
 	_, err := chooseMembers(members, []string{pod}, false)
-	require.EqualError(t, err, `several members fit "`+pod+`"; give the ID of one:`+
+	require.EqualError(t, err, `several members match "`+pod+`"; give the ID of one:`+
 		"\n  c3  pod-3 at "+pod+", a learner\n  d4  pod-3 at "+pod+", is being replaced")
 	chosen, err := chooseMembers(members, []string{pod}, true)
 	require.NoError(t, err)
@@ -55,7 +55,7 @@ func TestRemoveRefusesAmbiguousName(t *testing.T) {
 	}
 
 	_, errs := run(t, m.Endpoints()[0], command.StatusFailed, "cluster", "remove", "127.0.0.2")
-	require.Contains(t, errs, `nothing is removed, because several members fit "127.0.0.2"`)
+	require.Contains(t, errs, `nothing was removed, because several members match "127.0.0.2"`)
 	for _, id := range ids {
 		require.Contains(t, errs, "\n  "+id+"  ")
 		out, _ := run(t, m.Endpoints()[0], command.StatusOK, "cluster", "remove", id)

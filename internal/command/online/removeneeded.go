@@ -47,7 +47,7 @@ func needsRemoval(ctx context.Context, p *command.Process, cmd *cobra.Command, n
 	for _, name := range names {
 		if mayExist(ctx, name) {
 			cause := status.explainNoMembers(ctx, connectErr)
-			return false, fmt.Errorf("nothing is removed, because %s may be a member, and the cluster cannot be "+
+			return false, fmt.Errorf("nothing was removed, because %s may be a member, and the cluster cannot be "+
 				"asked; repair the cluster before you make it smaller: %w", name, cause)
 		}
 	}

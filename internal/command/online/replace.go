@@ -473,7 +473,7 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 		return nil
 	case m.IsLearner:
 		return fmt.Errorf(
-			"member %s has no vote that another one could get; if its data is lost, run `%s` and add it again",
+			"member %s is a learner, and only voters can be replaced; if its data is lost, run `%s` and add it again",
 			m.Label(), c.removeCommand(m))
 	}
 
@@ -484,7 +484,7 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 	c.begun = m.IsBeingReplaced()
 	if at := slices.IndexFunc(v.members, membership.Member.IsBeingReplaced); at >= 0 && !c.begun {
 		unfinished := v.members[at].Label()
-		return fmt.Errorf("members are replaced one after the other; first complete the replacement of %s with `%s`",
+		return fmt.Errorf("members are replaced one at a time; first complete the replacement of %s with `%s`",
 			unfinished, c.access.commandLine("cluster replace "+command.Quote(unfinished), c.flags))
 	}
 	seen := v.find(m.ID)
@@ -548,7 +548,7 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 				"; if an interrupted replacement has removed the lost member, name the new one, %s, to give it the vote", m.Label())
 		}
 	}
-	return membership.Member{}, fmt.Errorf("no member is called %q; there are %s%s", text,
+	return membership.Member{}, fmt.Errorf("no member is called %q; the members are %s%s", text,
 		strings.Join(names, ", "), hint)
 }
 
@@ -565,7 +565,7 @@ func newAmbiguityError(text string, found []membership.Member) error {
 			list.WriteString(", a learner")
 		}
 	}
-	return fmt.Errorf("several members fit %q; give the ID of one:%s", text, &list)
+	return fmt.Errorf("several members match %q; give the ID of one:%s", text, &list)
 }
 
 // isNamed reports whether a text is the name, the ID or an address of a member.

@@ -40,7 +40,7 @@ func TestFindMember(t *testing.T) {
 		require.Equal(t, want, m.ID, text)
 	}
 	_, err := findMember(members, "x")
-	require.EqualError(t, err, `no member is called "x"; there are a, B, c, c, A`)
+	require.EqualError(t, err, `no member is called "x"; the members are a, B, c, c, A`)
 	members[0].Name = "B"
 	_, err = findMember(members, "B")
 	require.ErrorContains(t, err, "give the ID of one")

@@ -56,7 +56,7 @@ func (c *replaceCall) trackSuccessor(v *clusterView) error {
 		found, err := c.target.FindSuccessor(v.members)
 		if err != nil {
 			return finalError{
-				errors.New("there are several learners; name the address of the one that takes the place with --address"),
+				errors.New("there are several learners; name the address of the new member with --address"),
 			}
 		}
 		c.target.Successor = found.ID
@@ -71,7 +71,7 @@ func (c *replaceCall) trackSuccessor(v *clusterView) error {
 	case !hasSuccessor:
 		return c.newConflictError(v, "the lost member was removed")
 	case successor.IsLearner && len(v.voterLabels()) >= c.voters:
-		return c.newConflictError(v, "the vote went to another member than the learner "+describeMember(successor))
+		return c.newConflictError(v, "another member was promoted instead of the learner "+describeMember(successor))
 	}
 	return nil
 }
@@ -92,7 +92,7 @@ func (c *replaceCall) confirmDisplacement(ctx context.Context, v *clusterView) e
 		return nil
 	}
 
-	obstacle := "the learner " + describeMember(learner) + " has not started yet, and another operator may wait for it"
+	obstacle := "the learner " + describeMember(learner) + " has not started yet, and another operator may be waiting for it"
 	if !command.IsTerminal(c.in) {
 		if c.mayBeLeadersChoice(v, learner) {
 			return nil

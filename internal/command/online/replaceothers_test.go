@@ -36,7 +36,7 @@ func TestTrackSuccessor(t *testing.T) {
 		{before: "abcD", after: "abc", failure: "the new member d"},
 		{before: "abcD", after: "abcE", failure: "the new member d"},
 		{before: "abcD", after: "abe", failure: "the new member d"},
-		{before: "abcD", after: "abDe", failure: "the vote went to another member"},
+		{before: "abcD", after: "abDe", failure: "another member was promoted"},
 		{before: "abc", after: "ab", failure: "the lost member was removed"},
 		{before: "abc", after: "abcDE", failure: "--address"},
 	} {

@@ -29,8 +29,8 @@ func (c *replaceCall) tellStart(v *clusterView) {
 		args, environment = append(args, "--"+s.Flag+"="+s.Value), append(environment, s.Line())
 	}
 
-	hint := "If the machine already runs with an empty directory, leave it alone: it takes the place by itself. That\n" +
-		"is so if it waits with --join, or if systemd restarts it with flags that name the present members.\n\n" +
+	hint := "If the machine already runs with an empty directory, leave it alone. A machine that waits with --join\n" +
+		"replaces the member automatically. So does one that systemd restarts with flags that name the present members.\n\n" +
 		"With systemd, put these lines into " + environmentFile + " in place of the lost member's, and run\n" +
 		"systemctl restart dolmen:\n\n    " + strings.Join(environment, "\n    ") + "\n\n"
 	if slices.ContainsFunc(settings, func(s diagnosis.Setting) bool { return strings.HasSuffix(s.Flag, "-file") }) {
@@ -40,7 +40,7 @@ func (c *replaceCall) tellStart(v *clusterView) {
 		hint += "One setting has no flag, so the member needs a --config-file instead:\n" + text + ".\n"
 	}
 	if !membersToldSettings {
-		hint += "The members do not tell their settings. Add their flags for TLS, tokens, quota and backup.\n"
+		hint += "The members do not report their settings. Add their flags for TLS, tokens, quota and backup.\n"
 	}
 
 	// At the address of the lost member, the user may reuse that member's flags. These can still
@@ -54,7 +54,7 @@ func (c *replaceCall) tellStart(v *clusterView) {
 		Step:    "start",
 		Text:    fmt.Sprintf("Start the new member %s with an empty data directory:", types.ID(c.successor.ID)),
 		Command: command.ShellQuote(args), Environment: environment,
-		Hint: hint + "This command waits until the new member has all data. You can interrupt and repeat it.\n",
+		Hint: hint + "This command waits until the new member has all data. You can interrupt it and run it again.\n",
 	})
 }
 

@@ -95,7 +95,8 @@ func StatusCommand(p *command.Process) *cobra.Command {
 	// set to minutes for a defragmentation.
 	addAccessFlags(cmd.Flags(), accessFlagsWithoutTimeouts()...)
 	cmd.Flags().DurationVar(&c.dialTimeout, "dial-timeout", 0, "time for each member to answer (default 2.5s)")
-	cmd.Flags().DurationVar(&c.commandTimeout, "command-timeout", 0, "the same; if both are given, their sum counts")
+	cmd.Flags().DurationVar(&c.commandTimeout, "command-timeout", 0,
+		"like the other timeout; if both are given, they are added")
 	command.SetSection(cmd.Flags(), command.ConnectionFlags, "dial-timeout", "command-timeout")
 	for _, name := range []string{"dial-timeout", "command-timeout"} {
 		cmd.Flags().Lookup(name).Annotations[noVariableAnnotation] = []string{"true"}

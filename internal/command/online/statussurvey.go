@@ -478,10 +478,10 @@ func explainSilence(err error) string {
 	case errors.Is(err, http.ErrSchemeMismatch):
 		return "it has no TLS: write http://"
 	case errors.As(err, &authority):
-		return "its certificate is of an unknown authority: give --cacert"
+		return "its certificate is signed by an unknown authority: give --cacert"
 	case strings.HasSuffix(err.Error(), "tls: certificate required"):
 		// crypto/tls does not export the type of a received alert
-		return "it demands a certificate: give --cert and --key"
+		return "it requires a client certificate: give --cert and --key"
 	case strings.Contains(err.Error(), "malformed HTTP"): // the error quotes the bytes of HTTP/2
 		return "it serves no HTTP pages"
 	case errors.As(err, &call):

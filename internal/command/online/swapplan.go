@@ -46,7 +46,7 @@ func (f *swapFlags) checkArgs(cmd *cobra.Command, args []string) error {
 	}
 	for _, name := range []string{"file", "endpoints", "cacert", "cert", "key", "user", "password"} {
 		if cmd.Flags().Changed(name) {
-			return fmt.Errorf("the check of a swap needs only etcd's own settings; leave out --%s", name)
+			return fmt.Errorf("the swap check needs only etcd's own settings; leave out --%s", name)
 		}
 	}
 	for _, name := range []string{"manifest", "config-file"} {

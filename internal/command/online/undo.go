@@ -45,7 +45,7 @@ which could get two holders.
 
 A key that changes while you read the list is left alone. So is one whose lease has ended, unless --without-lease is
 given. More than 100 keys or 1 MiB take several transactions, so that clients may see some of the changes before the
-others. If the command is interrupted, the same command with the revision that it has printed writes the rest.
+others. If the command is interrupted, run it again with the revision that it has printed to write the rest.
 
 --backup names the target of the continuous backup. A state that the cluster has compacted is read from there.`,
 		Example: "  dolmen undo --prefix /app/ --to 14:03\n  dolmen undo --prefix /app/ --to 14:03 --deleted-only\n" +

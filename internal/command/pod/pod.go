@@ -124,7 +124,7 @@ func (p *Pod) checkCluster() error {
 		return nil
 	}
 	return fmt.Errorf("%w: the volume %s has the cluster %s, but other pods have run %s, as after a restore. "+
-		"Either can have the newer data, so first look at the keys that the other pods serve. "+
+		"Either may have the newer data, so first look at the keys that the other pods serve. "+
 		"To drop this volume's data and join them, run `kubectl delete persistentvolumeclaim/%[2]s pod/%[5]s`. "+
 		"To keep it, remove their volumes and pods instead, and run `kubectl delete configmap %[6]s`",
 		datadir.ErrMismatch, p.claim(), p.volume.nameCluster(id), recorded, p.cfg.Name, recordName(p.release()))

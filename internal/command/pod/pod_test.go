@@ -166,7 +166,7 @@ func TestOtherCluster(t *testing.T) {
 	require.ErrorIs(t, err, datadir.ErrMismatch)
 	require.ErrorContains(t, err, "`kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0`")
 	require.ErrorContains(t, err, "`kubectl delete configmap dolmen-founded`")
-	require.ErrorContains(t, err, "Either can have the newer data")
+	require.ErrorContains(t, err, "Either may have the newer data")
 
 	// Data that a pod gets by joining is newer than the record.
 	require.NoError(t, os.Rename(cfg.DataDir, cfg.DataDir+".later"))

@@ -169,7 +169,8 @@ func TestDeniedKeys(t *testing.T) {
 				_, err = i.Write(ctx, nil)
 			}
 			require.Equal(t, folder == "read", verb == "write")
-			require.ErrorContains(t, err, fmt.Sprintf(`line %d: you may not %s the key "/%s/%[1]d"`, line, verb, folder))
+			require.ErrorContains(t, err, fmt.Sprintf(`line %d: you may not %s the key "/%s/%[1]d"`, line, verb,
+				folder))
 			require.True(t, revert.IsRefused(err))
 			require.NoError(t, i.Close())
 		}

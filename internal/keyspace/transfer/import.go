@@ -74,7 +74,7 @@ const batchKeys, batchBytes = 1000, 4 << 20
 
 // Steps plans the import of a file without changing any key. It calls fn for each key of the file
 // that differs in the cluster: the key is missing there, has another value, or has a lease although
-// it has none in the file. Keys outside i.Prefix are only counted. Steps keeps the values for Write.
+// it has none in the file. Keys without i.Prefix are only counted. It keeps the values for Write.
 //
 // A mistake in the file is a *FileError, and a key that the user may not read a *DeniedError. After
 // any error, the Preview is incomplete: it counts only the keys that were handled before the error.

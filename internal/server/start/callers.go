@@ -120,7 +120,7 @@ func explainSilentCaller(c Caller) string {
 // explainForeignCaller says that a machine waits because of a caller whose cluster does not list
 // it.
 func explainForeignCaller(c Caller) string {
-	return fmt.Sprintf("an operator: %[1]s calls this machine for cluster %[2]s, of which this machine is no member. "+
+	return fmt.Sprintf("an operator: %[1]s calls this machine for cluster %[2]s, and this machine is not a member of it. "+
 		"To join that cluster, add %[1]s to --join. To have another cluster here, add --ignore-cluster=%[2]s",
 		c.URL, types.ID(c.Cluster))
 }

@@ -515,7 +515,7 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 		return nil, strings.Join(silent, ", ") + advice
 	case urlByID[c.ID] == "": // this machine is not in --join
 		return nil, strings.Join(join, ", ") +
-			" to found a cluster, which this machine joins then. To found one with it, add its address to --join"
+			" to found a cluster, which this machine will then join. To found one with it, add its address to --join"
 	}
 	return machines, ""
 }

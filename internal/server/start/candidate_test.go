@@ -183,7 +183,7 @@ func TestWaiting(t *testing.T) {
 			[]string{a, b},
 			map[string]Answer{a: machine(1, 2), b: machine(2, 3)},
 		},
-		a + ", " + b + " to found a cluster, which this machine joins": {
+		a + ", " + b + " to found a cluster, which this machine will then join": {
 			Candidate{ID: 3, Expect: 2},
 			[]string{a, b},
 			map[string]Answer{a: machine(1, 2), b: machine(2, 2)},

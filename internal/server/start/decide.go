@@ -247,7 +247,7 @@ func (in intent) findSelfIn(
 const replaceAdvice = "give the --data-dir and --wal-dir that it had, or if they are lost run `dolmen cluster replace` on another machine, " +
 	"and start this member with --initial-cluster-state=existing"
 
-const otherTokenAdvice = "to found a new cluster in the place of that one, give all its members an --initial-cluster-token of its own"
+const otherTokenAdvice = "to replace that cluster with a new one, give all new members a different --initial-cluster-token"
 
 // explainLostData returns the error for a member that has run before and has no data now.
 func (in intent) explainLostData(running runningCluster, self membership.Member) error {
@@ -271,14 +271,14 @@ func (in intent) explainAdded(running runningCluster, self membership.Member) er
 // one that has added it.
 func (in intent) explainFoundedBefore(running runningCluster, self membership.Member) error {
 	return fmt.Errorf(
-		"the raft log is of cluster %s, which an earlier start of this member has begun to found, but the member was added to cluster %s "+
+		"the raft log belongs to cluster %s, which an earlier start of this member began to create, but the member was added to cluster %s "+
 			"of %s, as %s", types.ID(in.id), types.ID(running.id), running.url, describeMember(self))
 }
 
 // explainRemoved returns the error for an initial member that its cluster has removed.
 func (in intent) explainRemoved(running runningCluster, _ membership.Member) error {
 	return fmt.Errorf(
-		"member %s=%s with ID %s is no member of the cluster any more, as %s says: it was removed, and its ID never comes back; "+
+		"member %s=%s with ID %s is no longer in the cluster, according to %s: it was removed, and IDs are never reused; "+
 			"add it again and start it with --initial-cluster-state=existing and an empty data directory",
 		in.Self.Name, strings.Join(in.Self.PeerURLs, ","), types.ID(in.Self.ID), running.url)
 }
@@ -291,7 +291,7 @@ var ErrAlreadyMember = errors.New("this member belongs to a cluster already")
 // try to connect.
 func (in intent) explainCalled(running runningCluster, _ membership.Member) error {
 	return fmt.Errorf(
-		`%w: %s of cluster %s calls it here as member %s, but there is no data; if "member add" has just added it, start it with the `+
+		`%w: %s of cluster %s contacts it here as member %s, but there is no data; if "member add" has just added it, start it with the `+
 			"--initial-cluster that was printed and --initial-cluster-state=existing; if it had data, %s; %s",
 		ErrAlreadyMember, describeMember(running.members[0]), types.ID(running.id), types.ID(running.calledAs),
 		replaceAdvice, otherTokenAdvice)
@@ -311,13 +311,13 @@ func (in intent) explainOtherCluster(running runningCluster, _ membership.Member
 	}
 	sameURLs := len(running.members) == len(in.Members) && !slices.ContainsFunc(running.members, isMissingInFlags)
 
-	why := "its members are others: " + running.describeDifference(in.InitialCluster)
+	why := "its members differ: " + running.describeDifference(in.InitialCluster)
 	if sameURLs {
 		why = "the URLs are the same, so the tokens differ, or members were replaced since it began; " +
 			"give all members the same --initial-cluster-token, or join it with --initial-cluster-state=existing"
 	}
 
 	return fmt.Errorf(
-		"%w: %s is of cluster %s, but --initial-cluster=%s with --initial-cluster-token=%s makes cluster %s: %s",
+		"%w: %s belongs to cluster %s, but --initial-cluster=%s with --initial-cluster-token=%s describes cluster %s: %s",
 		errClusterIDMismatch, cmp.Or(running.url, "a member"), types.ID(running.id), in, in.Token, types.ID(in.id), why)
 }

@@ -227,7 +227,7 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 	for _, u := range q.Advertised {
 		if !listedOwnURLs[u.String()] {
 			return "", fmt.Errorf(
-				"--initial-advertise-peer-urls has %s but missing from --initial-cluster=%s, which the SRV records of %s make; "+
+				"--initial-advertise-peer-urls has %s but missing from --initial-cluster=%s, which comes from the SRV records of %s; "+
 					"correct the records or the URLs", u.String(), cluster, q.Domain)
 		}
 	}

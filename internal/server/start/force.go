@@ -26,7 +26,7 @@ var ErrForceInterrupted = errors.New(
 	"a start with --force-new-cluster was interrupted, and the raft log may disagree with those of the other members")
 
 const finishForceAdvice = "if the majority is lost for good, stop the other members and start this one with --force-new-cluster; " +
-	"else replace this member: remove it from the cluster, remove its data, and add it again"
+	"otherwise replace this member: remove it from the cluster, remove its data, and add it again"
 
 // ForceOnce makes the member the only one of its cluster if --force-new-cluster is set. The flag
 // may stay in a unit file by mistake, so ForceOnce writes a datadir.ForceRecord when it obeys the
@@ -183,7 +183,7 @@ func (s Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from 
 			// in its old cluster. After an interrupted attempt it cannot, because its log may
 			// already have forced entries.
 			record := datadir.ForceRefused
-			outcome := "the member was not changed, and later starts with the flag go on as without it"
+			outcome := "the member was not changed, and later starts ignore the flag"
 			if interrupted {
 				record, outcome = datadir.ForceSuspended, ErrForceInterrupted.Error()
 			}
@@ -354,7 +354,7 @@ func (f *forcing) confChangeEntries(
 	switch {
 	case view.Removed(id):
 		return nil, nil, fmt.Errorf(
-			"%w: its log says that member %s was removed, and an ID never comes back; force one that was not, "+
+			"%w: its log says that member %s was removed, and IDs are never reused; force a member that was not removed, "+
 				"or restore a backup", errNotMember, types.ID(id))
 	case !found:
 		// The log does not have this member yet: the member was about to join, or a crash has torn
@@ -415,7 +415,7 @@ func (s Starter) requireDown(ctx context.Context, peerURL string, cluster uint64
 		if isDownError(err) {
 			return nil
 		}
-		return fmt.Errorf("may run, since this machine cannot reach its network: %w", err)
+		return fmt.Errorf("may be running, because this machine cannot reach its network: %w", err)
 	}
 
 	// Something listens at the address. It may be a machine that has lost its data and looks for a
@@ -430,7 +430,7 @@ func (s Starter) requireDown(ctx context.Context, peerURL string, cluster uint64
 	running, err := s.askCluster(ctx, peerURL, downTimeout)
 	switch {
 	case err != nil:
-		return fmt.Errorf("may run, since %s accepts connections: %w", peerURL, err)
+		return fmt.Errorf("may be running, because %s accepts connections: %w", peerURL, err)
 	case running.id == cluster:
 		return errors.New("still answers")
 	}

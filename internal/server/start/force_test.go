@@ -187,7 +187,7 @@ func TestForcedEntries(t *testing.T) {
 			members: three[1:],
 			removed: []uint64{1},
 			commit:  10,
-			refused: "member 1 was removed, and an ID never comes back",
+			refused: "member 1 was removed, and IDs are never reused",
 		},
 		"removed by what is not applied": {
 			members: three,

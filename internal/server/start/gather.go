@@ -338,7 +338,7 @@ func (g *gathering) explainBackup(founders []Founder) string {
 		"--expect", strconv.Itoa(len(join)), "--initial-advertise-peer-urls", own.URL)
 	return fmt.Sprintf("an operator: no machine of --join has data, but %s has the backup of a cluster. If that is "+
 		"this one, and no disk is missing, stop all machines, move %s away and run here: %s; the first machine prints "+
-		"which --at you have to give on all, instead of latest; to found another cluster, set --backup-to only when it runs",
+		"the --at to use on all machines instead of latest; to found another cluster, set --backup-to only when it runs",
 		g.Config.Backup.To, g.Config.DataDir, restore)
 }
 

@@ -87,7 +87,7 @@ func (s Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 	const noAnswer = "could not retrieve cluster information from the given URLs"
 	urls := otherURLs(flags)
 	if len(urls) == 0 {
-		return runningCluster{}, fmt.Errorf("%s: --initial-cluster=%s has this member alone; add one that runs",
+		return runningCluster{}, fmt.Errorf("%s: --initial-cluster=%s lists only this member; add a running one",
 			noAnswer, flags)
 	}
 
@@ -172,12 +172,12 @@ func (s Starter) matchMembers(
 		m := match.onlyRunning[0]
 		return self,
 			fmt.Errorf("unmatched member while checking PeerURLs: no match found for existing member (%s, %v), "+
-				"last resolver error (%v), as %s tells: %s", types.ID(m.ID), m.PeerURLs, match.resolverErrs[m.ID],
+				"last resolver error (%v), according to %s: %s", types.ID(m.ID), m.PeerURLs, match.resolverErrs[m.ID],
 				running.url, running.describeDifference(flags))
 	}
 	if self.ID == 0 { // this member was in none of the pairs
 		return self,
-			fmt.Errorf("unmatched member while checking PeerURLs: %s says that %s=%s is no member of the cluster: %s",
+			fmt.Errorf("unmatched member while checking PeerURLs: %s says that %s=%s is not a member of the cluster: %s",
 				running.url, flags.Self.Name, strings.Join(flags.Self.PeerURLs, ","), running.describeDifference(flags))
 	}
 	return self, nil
@@ -259,7 +259,7 @@ func (s Starter) checkVersions(ctx context.Context, members []membership.Member,
 		}
 		if !membership.VersionsCompatible(version.Version, clusterVersion) {
 			return fmt.Errorf(
-				"%s says that the cluster has version %s, which this program of version %s does not serve; "+
+				"%s says that the cluster has version %s, which this program (version %s) does not support; "+
 					"use a program of that version, or downgrade the cluster first", describeMember(m),
 				clusterVersion, version.Version)
 		}
@@ -270,8 +270,8 @@ func (s Starter) checkVersions(ctx context.Context, members []membership.Member,
 		return nil
 	}
 	return fmt.Errorf(
-		"no member of it could be asked for its version, which must be one that this program of version %s serves; "+
-			"try again when one runs: %w", version.Version, errors.Join(reasons...))
+		"no member could be asked whether this program (version %s) supports the cluster's version; try "+
+			"again when one is running: %w", version.Version, errors.Join(reasons...))
 }
 
 // runningCluster describes the cluster of another member. It comes from an answer of that member
@@ -342,7 +342,7 @@ func (c runningCluster) learners() (n int) {
 
 func tooManyLearnersError(learners, most int) error {
 	return fmt.Errorf(
-		"membership: too many learner members in cluster: it has %d, and --max-learners=%d allows no more than that; "+
+		"membership: too many learner members in cluster: it has %d, and --max-learners=%d allows no more; "+
 			"give all members the same --max-learners", learners, most)
 }
 

@@ -60,7 +60,7 @@ func (l Locator) askStored(ctx context.Context, members []membership.Member) (fo
 		// Unrelated clusters of one member have equal IDs if they have equal flags.
 		if len(members) > 1 && id.Cluster == l.Own.Cluster && id.Member == l.Own.Member && id.Run != l.Own.Run {
 			return nil, fmt.Errorf("%w: %s is a copy of the data of member %s, which runs at %s. To add this machine, "+
-				"start it with an empty data directory. To move the member here, stop it there, and copy its data anew",
+				"start it with an empty data directory. To move the member here, stop it there, and copy its data again",
 				datadir.ErrMismatch, l.Config.DataDir, types.ID(id.Member), stored)
 		}
 		found = append(found, id)

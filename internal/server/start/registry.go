@@ -283,7 +283,7 @@ func (j *registryJoiner) readRegistrations(ctx context.Context) (r registeredClu
 	}
 	if ahead >= r.size {
 		return r, fmt.Errorf(
-			"%w: its %d members are %s; begin each cluster with a token of its own, whose size is in %s",
+			"%w: its %d members are %s; begin each cluster with its own token, and store its size in %s",
 			ErrRegistryFull, r.size, strings.Join(r.values()[:r.size], " "), j.sizeKey())
 	}
 	return r, nil
@@ -304,12 +304,12 @@ func (j *registryJoiner) readSize(ctx context.Context) (int, error) {
 	}
 
 	if len(res.Kvs) == 0 {
-		return 0, fmt.Errorf("%w: write how many members the cluster is to have to %s", ErrSizeNotFound, j.sizeKey())
+		return 0, fmt.Errorf("%w: write the number of members to %s", ErrSizeNotFound, j.sizeKey())
 	}
 	text := string(res.Kvs[0].GetValue())
 	size, err := strconv.Atoi(text)
 	if err != nil || size <= 0 {
-		return 0, fmt.Errorf("%w: %s is %.40q, which is no number above 0", ErrBadSize, j.sizeKey(), text)
+		return 0, fmt.Errorf("%w: %s is %.40q, which is not a positive number", ErrBadSize, j.sizeKey(), text)
 	}
 	return size, nil
 }

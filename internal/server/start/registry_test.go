@@ -182,9 +182,9 @@ func TestJoinFails(t *testing.T) {
 	}{
 		"no size": {
 			is:   start.ErrSizeNotFound,
-			text: "write how many members the cluster is to have to /_etcd/registry/no size/_config/size",
+			text: "write the number of members to /_etcd/registry/no size/_config/size",
 		},
-		"size is a word":  {size: "three", is: start.ErrBadSize, text: `is "three", which is no number above 0`},
+		"size is a word":  {size: "three", is: start.ErrBadSize, text: `is "three", which is not a positive number`},
 		"size is nothing": {size: "0", is: start.ErrBadSize},
 		"size is less":    {size: "-1", is: start.ErrBadSize},
 		"the same name": {

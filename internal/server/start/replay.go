@@ -139,7 +139,7 @@ func (m *replayedMembership) isSoleVoter() bool {
 func (m *replayedMembership) replayChange(e *raftpb.Entry) error {
 	cc := &raftpb.ConfChange{}
 	if err := proto.Unmarshal(e.GetData(), cc); err != nil {
-		return fmt.Errorf("entry %d is no membership change: %w", e.GetIndex(), err)
+		return fmt.Errorf("entry %d is not a membership change: %w", e.GetIndex(), err)
 	}
 	change, err := membership.ParseChange(membership.ChangeKind(cc.GetType()), cc.GetNodeId(), cc.GetContext())
 	if err != nil {

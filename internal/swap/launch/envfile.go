@@ -74,7 +74,7 @@ func (v variables) addLine(text string, inherited variables) (rest, note string,
 	}
 	match := assignment.FindStringSubmatch(line)
 	if match == nil {
-		return "", "", errors.New("want NAME=value, or a comment that begins with #")
+		return "", "", errors.New("expected NAME=value, or a comment that begins with #")
 	}
 
 	isExported, name, hasValue := match[1] != "", match[2], match[3] != ""

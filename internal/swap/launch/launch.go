@@ -106,7 +106,7 @@ func ParseMount(text string) (Mount, error) {
 }
 
 // ErrEphemeral is the error for a path whose content does not outlast its pod.
-var ErrEphemeral = errors.New("is on no persistent volume, so a pod with another image will not have it")
+var ErrEphemeral = errors.New("is not on a persistent volume, so a pod with another image will not have it")
 
 // ErrUnknownPath is the error for a path whose place on this machine is unknown.
 var ErrUnknownPath = errors.New("cannot be located on this machine")

@@ -34,7 +34,7 @@ var envFiles = []struct{ text, value, note, err string }{
 	{text: "export ETCD_A=x", value: "x", note: "export"},
 	{text: "\ufeffETCD_A=x", value: "x", note: "byte order mark"},
 	{text: "A='1\n2'\nETCD_A=\"secret\nB=1", err: "line 3: the closing quote is missing"},
-	{text: "password: secret", err: "line 1: want NAME=value"},
+	{text: "password: secret", err: "line 1: expected NAME=value"},
 	{text: "\xff\xfeE\x00", err: "UTF-16"},
 }
 
@@ -165,7 +165,7 @@ func TestManifestErrorsNameTheCause(t *testing.T) {
 	for _, c := range [][2]string{
 		{podWithVariables, "the value of IP"},
 		{"data-dir: x", "--config-file"},
-		{"ETCD_NAME=a", "want a Pod"},
+		{"ETCD_NAME=a", "expected a Pod"},
 		{"kind: StatefulSet", "one Pod"},
 		{pod("{name: a}, {name: b}"), "found 0"},
 		{pod("{envFrom: [{secretRef: {name: a}}]}"), "envFrom"},

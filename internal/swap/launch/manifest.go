@@ -58,14 +58,15 @@ type handler struct{ Exec struct{ Command []string } }
 func parseManifest(text []byte, given variables) (*Spec, error) {
 	var m manifest
 	if err := yaml.Unmarshal(text, &m); err != nil {
-		return nil, fmt.Errorf("want a Pod in YAML or JSON: %w; look for tabs, non-breaking spaces and pasted text", err)
+		return nil, fmt.Errorf("expected a Pod in YAML or JSON: %w; look for tabs, non-breaking spaces and pasted text",
+			err)
 	}
 	switch m.Kind {
 	case "Pod":
 	case "":
 		return nil, errors.New(`the file is empty or lacks "kind: Pod"; give etcd's own configuration with --config-file`)
 	default:
-		return nil, fmt.Errorf("the kind is %q and not \"Pod\"; give the manifest of one Pod", m.Kind)
+		return nil, fmt.Errorf("the kind is %q, not \"Pod\"; give the manifest of one Pod", m.Kind)
 	}
 	c, err := findEtcd(m.Spec.Containers)
 	if err != nil {
@@ -99,7 +100,7 @@ func findEtcd(containers []container) (*container, error) {
 		})
 	}
 	if len(containers) != 1 {
-		return nil, fmt.Errorf("want one container that is named etcd or runs it, found %d", len(containers))
+		return nil, fmt.Errorf("expected one container that is named etcd or runs it, found %d", len(containers))
 	}
 	return &containers[0], nil
 }
