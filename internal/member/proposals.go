@@ -93,7 +93,7 @@ func (pr *Proposer) Propose(ctx context.Context, req *pb.InternalRaftRequest) (r
 	if err == nil && errors.Is(res.Err, state.ErrNoSpace) {
 		// The write may have been applied in excess of the quota. The alarm must be raised before
 		// the client learns of the error.
-		pr.quota.raiseAlarm(ctx, pr.quota.anyAlarmRaised)
+		pr.quota.raiseAlarmAfterWrite(ctx)
 	}
 	return res, err
 }

@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"errors"
+	"math"
 	"sync"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -138,8 +139,15 @@ func (q *Quota) Run(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-q.wake:
-			q.raiseAlarm(ctx, q.anyAlarmRaised)
+			q.raiseAlarmAfterWrite(ctx)
 		}
+	}
+}
+
+// raiseAlarmAfterWrite raises the alarm for a write that exceeded the quota when it was applied.
+func (q *Quota) raiseAlarmAfterWrite(ctx context.Context) {
+	if q.deservesAlarm(math.MaxInt64) { // the write's cost is not known here
+		q.raiseAlarm(ctx, q.anyAlarmRaised)
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/state"
 )
 
 // TestForwardedWriteMeetsPrefixLimit: the member that executes a forwarded write applies the rules
@@ -88,6 +89,22 @@ func TestCostlyRequestRaisesNoAlarm(t *testing.T) {
 	_, err := f.clients[0].Txn(t.Context(), &pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{op}, 140_000)})
 	require.Error(t, err)
 	require.Empty(t, alarms(f.members[0]))
+}
+
+// TestCostlyEntryRaisesNoAlarm: such a request can also pass the check, and exceed the quota only
+// when it is applied.
+func TestCostlyEntryRaisesNoAlarm(t *testing.T) {
+	t.Parallel()
+	m := newLimitedMember(t, "/*/=1MiB").members[0]
+	puts := slices.Repeat([]*pb.RequestOp{putOp(&pb.PutRequest{Key: []byte("/a/")})}, 140_000)
+	res, err := m.requests.proposer.Propose(t.Context(), &pb.InternalRaftRequest{Txn: &pb.TxnRequest{Failure: puts}})
+	require.NoError(t, err)
+	require.ErrorIs(t, res.Err, state.ErrNoSpace)
+
+	for range 20 { // an alarm would overtake some of these
+		propose(t, m, "/b/key", "value")
+	}
+	require.Empty(t, alarms(m))
 }
 
 // TestLogNamesDroppedLimit: the start and a reload print the rule that keeps the limit.
