@@ -27,7 +27,11 @@ func (w *write) checkPrefixLimits(ctx context.Context, who auth.Identity, users 
 	if w.options.Prefixes == nil {
 		return nil
 	}
-	if w.flight, err = w.options.Prefixes.Admit(ctx, &w.req, who, users); err == nil {
+	var reserved int64
+	if w.reserver != nil {
+		reserved = w.reserver.reservation.Bytes()
+	}
+	if w.flight, err = w.options.Prefixes.Admit(ctx, &w.req, who, users, reserved); err == nil {
 		return nil
 	}
 

@@ -8,8 +8,10 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
@@ -49,9 +51,10 @@ func (p *limitedPut) comparePrefix(other *limitedPut) int {
 // who is the user that sends the request. If that user lacks the permission to write one of the
 // limited keys, Admit accepts the request, which is rejected when it is applied. So such a user
 // learns nothing about the prefix, and cannot use up its rate. A refusal tells the usage of the
-// prefix only to a user with access to all of its keys.
+// prefix only to a user with access to all of its keys. reserved is the memory in bytes that the
+// request holds for its response.
 func (t *Tracker) Admit(
-	ctx context.Context, req *pb.InternalRaftRequest, who auth.Identity, users *auth.View,
+	ctx context.Context, req *pb.InternalRaftRequest, who auth.Identity, users *auth.View, reserved int64,
 ) (*Flight, error) {
 	for {
 		tab := t.current.Load()
@@ -70,7 +73,11 @@ func (t *Tracker) Admit(
 		}
 		sortPuts(puts)
 
-		flight, err := t.flights.begin(ctx, req, rules, puts, int64(t.live.Load().MaxRequestBytes))
+		var memory int64 // only needed for a wait
+		if request.MayBlock(ctx) {
+			memory = int64(proto.Size(req)) + reserved + waiterOverhead
+		}
+		flight, err := t.flights.begin(ctx, memory, rules, puts, int64(t.live.Load().MaxRequestBytes))
 		switch {
 		case err != nil:
 			return nil, err

@@ -8,9 +8,6 @@ import (
 	"sync"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/proto"
-
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -22,8 +19,8 @@ const (
 	windowParts   = 8
 	minWindowPuts = 64
 
-	// A waiting request counts as its size plus waiterOverhead, for its goroutine. The waiters of
-	// one prefix may take maxLaneWaiting bytes, so that other prefixes get a part of maxWaiting.
+	// A waiting request counts as its size, its response, and waiterOverhead for its goroutine. The
+	// waiters of one prefix may take maxLaneWaiting bytes, so that others get a part of maxWaiting.
 	waiterOverhead = 16 << 10
 	maxLaneWaiting = 64 << 20
 	maxWaiting     = 256 << 20
@@ -160,15 +157,10 @@ func (fl *Flight) End(outcome Outcome) {
 
 // begin waits until each prefix has room for the sorted puts of a request. The Flight is nil if
 // none of the prefixes has a limit on bytes or keys. maxValue is the size of the largest possible
-// value. The errors are those of await.
+// value. memory and the errors are those of await.
 func (f *flights) begin(
-	ctx context.Context, req *pb.InternalRaftRequest, rules *prefix.Rules, puts []limitedPut, maxValue int64,
+	ctx context.Context, memory int64, rules *prefix.Rules, puts []limitedPut, maxValue int64,
 ) (*Flight, error) {
-	var memory int64 // only needed for a wait
-	if request.MayBlock(ctx) {
-		memory = int64(proto.Size(req)) + waiterOverhead
-	}
-
 	// All requests take their lanes in the order of puts, so they cannot wait for each other.
 	var fl *Flight
 	for from := 0; from < len(puts); {

@@ -24,9 +24,14 @@ type admission struct {
 
 // admit calls Admit, and returns when the call has ended or waits. It needs a synctest bubble.
 func (m *testMember) admit(ctx context.Context, req *pb.InternalRaftRequest) *admission {
+	return m.admitReserved(ctx, req, 0)
+}
+
+// admitReserved is admit for a request that holds memory for its response.
+func (m *testMember) admitReserved(ctx context.Context, req *pb.InternalRaftRequest, reserved int64) *admission {
 	a := &admission{}
 	go func() {
-		a.flight, a.err = m.Admit(ctx, req, auth.Identity{}, m.state.Users())
+		a.flight, a.err = m.Admit(ctx, req, auth.Identity{}, m.state.Users(), reserved)
 		a.hasEnded = true
 	}()
 	synctest.Wait()
@@ -64,6 +69,16 @@ func TestCopiedValueWaits(t *testing.T) {
 		require.NoError(t, m.write(copying))
 		m.admit(t.Context(), put("/a/k", 10<<10))
 		require.ErrorIs(t, m.write(copying), request.ErrWouldBlock)
+	})
+}
+
+// TestResponsesOfWaitersCount: small requests cannot hold the memory of other clients' responses.
+func TestResponsesOfWaitersCount(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := newMember(t, "/a/=2MiB")
+		m.admit(t.Context(), put("/a/k", 1<<20))
+		require.False(t, m.admitReserved(t.Context(), put("/a/k", 1), maxLaneWaiting).hasEnded)
+		require.ErrorIs(t, m.admit(t.Context(), put("/a/k", 1)).err, consensus.ErrBusy)
 	})
 }
 

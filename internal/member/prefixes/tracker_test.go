@@ -138,7 +138,7 @@ func (nonBlocking) MustNotBlock() {}
 
 // check returns the error of Admit for a request that must not wait, and ends at once.
 func (m *testMember) check(req *pb.InternalRaftRequest, who auth.Identity) error {
-	flight, err := m.Admit(nonBlocking{context.Background()}, req, who, m.state.Users())
+	flight, err := m.Admit(nonBlocking{context.Background()}, req, who, m.state.Users(), 0)
 	flight.End(Settled)
 	return err
 }
