@@ -92,6 +92,11 @@ func TestProblemsOfPrefixRules(t *testing.T) {
 	rules[0].Limit.Bytes += 1 << 20
 	require.Contains(t, diagnosePrefixes(rules, nil, nil)["prefix-limit-high"].Sentence,
 		"the rule is /*/=257MiB, and the quota 1.0 GiB")
+
+	// Below half of the quota, the exit status of "dolmen status" stays 0.
+	require.Equal(t, Note, diagnosePrefixes(rules, nil, nil)["prefix-limit-high"].Severity)
+	rules[0].Limit.Bytes = 512 << 20
+	require.Equal(t, Warning, diagnosePrefixes(rules, nil, nil)["prefix-limit-high"].Severity)
 }
 
 func TestDroppedLimit(t *testing.T) {
@@ -100,6 +105,7 @@ func TestDroppedLimit(t *testing.T) {
 		{Pattern: "/*/", Limit: prefix.Limit{Bytes: 1 << 20}}, {Pattern: "/noisy/", Limit: prefix.Limit{Keys: 10}},
 	}
 	found := diagnosePrefixes(rules, nil, nil)["prefix-limit-dropped"]
+	require.Equal(t, Note, found.Severity)
 	require.Contains(t, found.Sentence, ": /noisy/=10keys drops 1MiB of /*/")
 	require.Contains(t, found.Advice, `DOLMEN_PREFIX_LIMITS="/*/=1MiB,/noisy/=1MiB:10keys"`)
 	require.Contains(t, found.Advice, "write /noisy/=10keys:unlimited-bytes")

@@ -67,7 +67,7 @@ func prefixProblems() []Problem {
 			p.Sentence = strings.Replace(p.Sentence, "a rule", "the rule for "+c.selectPrefixes(isShared)[0].Prefix, 1)
 		},
 	}, {
-		Key: "prefix-limit-dropped", Severity: Warning, Page: "prefixes.md#a-narrower-rule", OfCluster: true,
+		Key: "prefix-limit-dropped", Severity: Note, Page: "prefixes.md#a-narrower-rule", OfCluster: true,
 		Sentence: "a narrower rule in --prefix-limits drops a limit of a wider one",
 		Advice:   "Repeat the limit in the narrower rule. If that is meant, add unlimited-bytes, unlimited-keys or unlimited-rate to it",
 		found:    func(_ *Cluster, m *Member) bool { return len(m.droppedLimits()) > 0 },
@@ -78,7 +78,11 @@ func prefixProblems() []Problem {
 		Advice:   "Lower its limit in --prefix-limits to a quarter of --quota-backend-bytes or less, or raise the quota, on all members",
 		found:    func(_ *Cluster, m *Member) bool { return m.excessiveRule() != nil },
 		refine: func(_ *Cluster, m *Member, p *Problem) {
-			p.Sentence += fmt.Sprintf(": the rule is %s, and the quota %s", m.excessiveRule(), prefix.FormatSize(m.quota()))
+			rule := m.excessiveRule()
+			if rule.Limit.Bytes < m.quota()-m.quota()/2 { // most full prefixes stay near twice their limit
+				p.Severity = Note
+			}
+			p.Sentence += fmt.Sprintf(": the rule is %s, and the quota %s", rule, prefix.FormatSize(m.quota()))
 		},
 	}, {
 		Key: "prefix-unenforced", Severity: Warning, Page: sizePage,
@@ -271,18 +275,19 @@ func (m *Member) quota() int64 {
 	return 0
 }
 
-// excessiveRule returns a rule of the member that lets one prefix use up the quota, nil if there
-// is none.
-func (m *Member) excessiveRule() *prefix.Rule {
+// excessiveRule returns the member's rule with the most bytes if it lets one prefix use up the
+// quota, and otherwise nil.
+func (m *Member) excessiveRule() (highest *prefix.Rule) {
 	if m.Page == nil || m.Page.Prefixes == nil || m.quota() == 0 {
 		return nil
 	}
+	most := m.quota() / prefix.Multiple
 	for _, rule := range m.Page.Prefixes.Rules {
-		if rule.Limit.Bytes > m.quota()/prefix.Multiple {
-			return &rule
+		if rule.Limit.Bytes > most {
+			highest, most = &rule, rule.Limit.Bytes
 		}
 	}
-	return nil
+	return highest
 }
 
 // adviseOnGrowth adds to the advice of p, a problem of member m that concerns its quota. It names
