@@ -35,10 +35,6 @@ func (r readSpan) isUnbounded() bool {
 	return request.IsOpenEnd(r.end) && bytes.Compare(r.key, []byte{0}) <= 0
 }
 
-// isLaterPage reports whether the span begins right after some key, as the pages of a list do that
-// follow the first one.
-func (r readSpan) isLaterPage() bool { return len(r.key) > 1 && r.key[len(r.key)-1] == 0 }
-
 // isKubernetesList reports whether the span lies within one resource of Kubernetes. Pods or events
 // can be nearly all keys, and kube-apiserver lists them all the time.
 func (r readSpan) isKubernetesList() bool {
@@ -123,11 +119,15 @@ func (s *Services) coversNearlyAllKeys(ctx context.Context, spans []readSpan) bo
 		covered += count(span.key, span.end)
 	}
 
+	// A later page of a list begins right after a key. The first page has the line.
+	previous, followsKey := bytes.CutSuffix(spans[0].key, []byte{0})
+	isLaterPage := len(spans) == 1 && followsKey && len(previous) > 0 && count(previous, nil) > 0
+
 	switch {
 	case all == 0: // only the history can have keys
 		return slices.ContainsFunc(spans, func(r readSpan) bool { return r.isPast })
-	case len(spans) == 1 && spans[0].isLaterPage(): // the first page has the line
-		return covered == all
+	case isLaterPage:
+		return false
 	}
 	return float64(covered) >= exportShare*float64(all)
 }

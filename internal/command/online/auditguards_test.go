@@ -222,6 +222,7 @@ func TestAuditOfExports(t *testing.T) {
 		{"JSON", inJSON, 1},
 		{"other bounds", get("!", clientv3.WithRange("~")), 1},
 		{"bounds like a later page", get("\x00\x00", clientv3.WithFromKey()), 1},
+		{"such bounds for all but one key", get("/registry/\x00", clientv3.WithRange("/registry0")), 1},
 		{"all but one key", get("/registry/", prefix), 1},
 		{"a nested transaction", txn(clientv3.OpTxn(nil, nil, []clientv3.Op{clientv3.OpGet("", prefix)})), 1},
 		{"two halves", txn(
