@@ -65,7 +65,7 @@ func TestFullQuota(t *testing.T) {
 	put(t, c, "/small/a", strings.Repeat("a", 50<<10))
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
-	require.Regexp(t, `% of the quota of 1.0 MiB`, b.awaitHealth("good", "Healthy"))
+	require.Regexp(t, `% of the quota of 977 KiB`, b.awaitHealth("good", "Healthy"))
 
 	require.EventuallyWithT(t, func(collect *assert.CollectT) {
 		_, err := c.Put(t.Context(), "/large", strings.Repeat("a", 200_000))

@@ -251,7 +251,7 @@ func TestRefused(t *testing.T) {
 			added(t, a, cfg)
 			a.members[1].PeerURLs = []string{"http://127.0.0.1:1"}
 		}, []string{"PeerURLs: no match found for existing member (b, [http://127.0.0.1:1]), last resolver error (",
-			"as AURL tells", "--initial-cluster lacks member b at http://127.0.0.1:1, the cluster lacks b=" + selfURL}},
+			"according to AURL", "--initial-cluster lacks member b at http://127.0.0.1:1, the cluster lacks b=" + selfURL}},
 		"existing: it has run before": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)
 			a.members[1].Name, a.members[1].ClientURLs = "z", []string{"http://c"}
