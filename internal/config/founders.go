@@ -165,9 +165,9 @@ func (c *Config) findOwnAddress(
 		return url.URL{}, fmt.Errorf("find this machine in --join: %w; correct the name, or give the address of "+
 			"this machine as --initial-advertise-peer-urls", unresolved)
 	}
-	return url.URL{}, fmt.Errorf("%w (%s). If the others reach it at one of them, add "+
-		"--initial-advertise-peer-urls with that address. If it only joins them, it needs no restore: remove its "+
-		"--expect, and start it with an empty directory", ErrNotInJoin, machines)
+	return url.URL{}, fmt.Errorf("%w (%s). If the machines have new addresses, correct --join on all of them. "+
+		"If the others reach it at one of them, add --initial-advertise-peer-urls with that address. If it only "+
+		"joins them, it needs no restore: remove its --expect, and start it with an empty directory", ErrNotInJoin, machines)
 }
 
 // listensAt reports whether a connection to u reaches one of this member's peer listeners. local

@@ -29,8 +29,9 @@ func (c *replaceCall) tellStart(v *clusterView) {
 		args, environment = append(args, "--"+s.Flag+"="+s.Value), append(environment, s.Line())
 	}
 
-	hint := "If the machine already runs with an empty directory, leave it alone. A machine that waits with --join\n" +
-		"replaces the member automatically. So does one that systemd restarts with flags that name the present members.\n\n" +
+	hint := "If the members use --join, start the machine with their settings and an empty directory. If it waits already,\n" +
+		"it replaces the member automatically. So does one that systemd restarts with flags that name the present members.\n" +
+		"Any other machine needs the settings below.\n\n" +
 		"With systemd, put these lines into " + environmentFile + " in place of the lost member's, and run\n" +
 		"systemctl restart dolmen:\n\n    " + strings.Join(environment, "\n    ") + "\n\n"
 	if slices.ContainsFunc(settings, func(s diagnosis.Setting) bool { return strings.HasSuffix(s.Flag, "-file") }) {
