@@ -10,6 +10,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // chart is a value over time, as paths of SVG.
@@ -54,7 +55,7 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 	requests := func(s diagnosis.Sample) float64 { return float64(s.Requests) }
 	latencyMillis := func(s diagnosis.Sample) float64 { return 1000 * float64(s.Latency) }
 	size := func(s diagnosis.Sample) float64 { return float64(s.Bytes) }
-	formatBytes := func(bytes float64) string { return formatSize(int64(bytes)) }
+	formatBytes := func(bytes float64) string { return units.FormatBytes(int64(bytes)) }
 	return []chart{
 		draw(r.say("Requests per second"), requests, roundUp, formatAmount),
 		draw(r.say("Latency, 99th percentile"), latencyMillis, roundUp, formatLatency),

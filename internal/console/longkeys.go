@@ -11,6 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 const (
@@ -33,7 +34,7 @@ func formatName(name string) string {
 	for end > shownOfLongKey-utf8.UTFMax && !utf8.RuneStart(name[end]) {
 		end--
 	}
-	return telemetry.QuoteUnprintable(name[:end]) + "… (" + formatSize(int64(len(name))) + ")"
+	return telemetry.QuoteUnprintable(name[:end]) + "… (" + units.FormatBytes(int64(len(name))) + ")"
 }
 
 // abbreviateKey returns the parameters that name a key in an address: the key itself, or the

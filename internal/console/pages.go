@@ -57,8 +57,8 @@ var loadTemplates = sync.OnceValue(func() map[language]*template.Template {
 		all[l] = template.Must(template.New("").Funcs(template.FuncMap{
 			"t":        l.say,
 			"language": func() language { return l },
-			"size":     func(n int) string { return formatSize(int64(n)) },
-			"size64":   formatSize,
+			"size":     func(n int) string { return units.FormatBytes(int64(n)) },
+			"size64":   units.FormatBytes,
 			"count":    humanize.Comma,
 			"percent":  formatPercent,
 			"took":     func(d time.Duration) time.Duration { return d.Round(10 * time.Microsecond) },
@@ -70,8 +70,6 @@ var loadTemplates = sync.OnceValue(func() map[language]*template.Template {
 	}
 	return all
 })
-
-func formatSize(n int64) string { return units.FormatBytes(n) }
 
 // writePage writes a page with the template of that name, in the language of the request.
 func writePage(w http.ResponseWriter, r *http.Request, status int, name string, p page) {

@@ -5,6 +5,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // largestPrefixes is how many prefixes the overview lists, besides those that near their limits.
@@ -37,7 +38,7 @@ func (r *reader) describePrefixes(page *diagnosis.PrefixPage, areOwn bool) (rows
 
 		row := prefixRow{
 			Name: link{Text: u.Label()}, Bar: formatPercent(u.Bytes, page.Prefixes[0].Bytes),
-			Size: formatSize(u.Bytes), Keys: u.Keys,
+			Size: units.FormatBytes(u.Bytes), Keys: u.Keys,
 		}
 
 		// Two kinds of rows get no link, because no page lists their keys: the sum of several

@@ -9,6 +9,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // The texts in this file contain prefixes, which clients choose. prefix.Escape has replaced the
@@ -82,7 +83,7 @@ func prefixProblems() []Problem {
 			if rule.Limit.Bytes < m.quota()-m.quota()/2 { // most full prefixes stay near twice their limit
 				p.Severity = Note
 			}
-			p.Sentence += fmt.Sprintf(": the rule is %s, and the quota %s", rule, prefix.FormatSize(m.quota()))
+			p.Sentence += fmt.Sprintf(": the rule is %s, and the quota %s", rule, units.FormatBytes(m.quota()))
 		},
 	}, {
 		Key: "prefix-unenforced", Severity: Warning, Page: sizePage,
@@ -177,7 +178,7 @@ func (c *Cluster) adviseOnRoom(p *Problem, selected []PrefixUsage) {
 	if at := slices.IndexFunc(selected, PrefixUsage.GainsByCompaction); at >= 0 && !isCompacted {
 		u := selected[at]
 		p.Advice = fmt.Sprintf("Old revisions take %s of %s. Stop its writer if that runs away. The command saves "+
-			"a snapshot, and removes the old revisions of all keys. %s", prefix.FormatSize(u.OldBytes), u.Prefix, raise)
+			"a snapshot, and removes the old revisions of all keys. %s", units.FormatBytes(u.OldBytes), u.Prefix, raise)
 		p.Command = "{ctl} snapshot save before-" + timestamp + ".db && {ctl} compact --physical {revision}"
 		return
 	}
@@ -246,7 +247,7 @@ func (u PrefixUsage) describe() string {
 	if shareOf(u.Keys, u.Limit.Keys) > shareOf(u.Bytes, u.Limit.Bytes) {
 		return fmt.Sprintf("%s has %d of %d keys", u.Label(), u.Keys, u.Limit.Keys)
 	}
-	return fmt.Sprintf("%s has %s of %s", u.Label(), prefix.FormatSize(u.Bytes), prefix.Limit{Bytes: u.Limit.Bytes})
+	return fmt.Sprintf("%s has %s of %s", u.Label(), units.FormatBytes(u.Bytes), prefix.Limit{Bytes: u.Limit.Bytes})
 }
 
 // raisedRule returns a rule for the prefix alone, which doubles its limits until they are not near.
@@ -304,11 +305,11 @@ func (c *Cluster) adviseOnGrowth(m *Member, p *Problem) {
 	// is the first of the page.
 	u := slices.MinFunc(page.Prefixes, byGrowth) // byGrowth puts the highest growth first
 	if u.GrownBytes > m.quota()/100 {
-		p.Advice += fmt.Sprintf(". %s has grown most, by %s to %s", namePrefix(u), prefix.FormatSize(u.GrownBytes),
-			prefix.FormatSize(u.Bytes))
+		p.Advice += fmt.Sprintf(". %s has grown most, by %s to %s", namePrefix(u), units.FormatBytes(u.GrownBytes),
+			units.FormatBytes(u.Bytes))
 	} else {
 		u = page.Prefixes[0]
-		p.Advice += fmt.Sprintf(". %s is the largest, with %s", namePrefix(u), prefix.FormatSize(u.Bytes))
+		p.Advice += fmt.Sprintf(". %s is the largest, with %s", namePrefix(u), units.FormatBytes(u.Bytes))
 	}
 
 	if rule, found := u.stoppingRule(m.quota()); found {

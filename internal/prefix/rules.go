@@ -8,8 +8,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // Limit is what one prefix may use. A field that is 0 has no limit.
@@ -58,9 +56,6 @@ func (l Limit) permitsMore(other Limit) bool {
 	isHigher := func(a, b int64) bool { return b > 0 && (a == 0 || a > b) }
 	return isHigher(l.Bytes, other.Bytes) || isHigher(l.Keys, other.Keys) || isHigher(l.Rate, other.Rate)
 }
-
-// FormatSize returns a rounded size in the units of limits, which are powers of 1024.
-func FormatSize(bytes int64) string { return units.FormatBytes(bytes) }
 
 // Rule gives a limit to each prefix that matches a pattern.
 type Rule struct {

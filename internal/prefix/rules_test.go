@@ -59,7 +59,6 @@ func TestRulesAsText(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, "/a/=unlimited,/b/*/=1536MiB:5keys:7/s,/c/=1000B", rules.String())
 	require.True(t, all.HasWildcard())
-	require.Equal(t, "1.5 GiB", FormatSize(all.Limit.Bytes))
 
 	_, err = NewRules([]Rule{all, {Pattern: "/b/*/"}})
 	require.ErrorContains(t, err, "are for the same prefix")

@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/console"
 	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // surveyForConsole asks the members for their status, and returns the table and the problems of
@@ -152,7 +152,7 @@ func describeOwnPrefix(u diagnosis.PrefixUsage) console.Problem {
 	}
 	if u.Limit.Bytes > 0 {
 		p.Advice += ". Old and deleted values count until the cluster is compacted, and now take " +
-			prefix.FormatSize(u.OldBytes)
+			units.FormatBytes(u.OldBytes)
 	}
 	return p
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 const (
@@ -118,7 +119,7 @@ func writePrefixes(out io.Writer, p *diagnosis.PrefixPage, nameWidth int) error 
 			used = fmt.Sprintf("%.0f%%", math.Floor(100*share))
 		}
 		fmt.Fprintf(w, "%s\t%s\t%s\t%d\t%.1f\t%d\t%s\t%s\n", truncateName(u.Label(), nameWidth),
-			prefix.FormatSize(u.Bytes), prefix.FormatSize(u.OldBytes), u.Keys, u.WritesPerSecond, u.Refused,
+			units.FormatBytes(u.Bytes), units.FormatBytes(u.OldBytes), u.Keys, u.WritesPerSecond, u.Refused,
 			used, limit)
 	}
 	return w.Flush()

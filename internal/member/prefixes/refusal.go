@@ -8,6 +8,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/refusal"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // kind is the reason of a refusal.
@@ -107,16 +108,16 @@ func (r *Refusal) explain() (cause, advice string) {
 	switch {
 	case r.isGrowth:
 		problem = fmt.Sprintf("has no room for larger values within its limit of %s", maxBytes)
-		usage = fmt.Sprintf(": it has %s without old revisions, and the request adds %s", prefix.FormatSize(r.has),
-			prefix.FormatSize(r.added))
+		usage = fmt.Sprintf(": it has %s without old revisions, and the request adds %s", units.FormatBytes(r.has),
+			units.FormatBytes(r.added))
 		advice = "delete or shrink values there"
 		if r.added > limit.Bytes {
 			advice = "write less data there"
 		}
 	case r.kind == kindBytes:
 		problem = fmt.Sprintf("has no room for new keys within its limit of %s", maxBytes)
-		usage = fmt.Sprintf(": it has %s, and the request adds %s", prefix.FormatSize(r.has),
-			prefix.FormatSize(r.added))
+		usage = fmt.Sprintf(": it has %s, and the request adds %s", units.FormatBytes(r.has),
+			units.FormatBytes(r.added))
 		switch {
 		case r.added > limit.Bytes: // the request would not fit into an empty prefix
 			advice = "write less data there"
@@ -127,7 +128,7 @@ func (r *Refusal) explain() (cause, advice string) {
 		}
 	case r.kind == kindHistory:
 		problem = fmt.Sprintf("has more old revisions than its limit of %s", maxBytes)
-		usage = ": they take " + prefix.FormatSize(r.has)
+		usage = ": they take " + units.FormatBytes(r.has)
 		advice = compact
 	case r.kind == kindKeys:
 		problem = fmt.Sprintf("has no room for new keys within its limit of %d keys", limit.Keys)
