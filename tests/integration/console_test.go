@@ -184,7 +184,7 @@ func (u *consoleUser) checkLists() {
 		{"cluster", "status", "leader"},
 		{"load", "top", "only to administrators"},
 		{"backup", "status", "only to administrators"},
-		{"leases", "LeaseLeases", "permission denied"},
+		{"leases", "LeaseLeases", "only the keys that you may read"},
 		{"lease?id=7", "LeaseTimeToLive", "permission denied"},
 		{"users", "UserGet", "alice"},
 	} {
