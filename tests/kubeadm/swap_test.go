@@ -36,7 +36,7 @@ func TestFrom35(t *testing.T) {
 		const listFiles = "find /var/lib/etcd -print -type f -exec cksum {} + | sort"
 		before := n.must(listFiles)
 		n.follow("Swap", 1)
-		require.Regexp(t, "is unchanged.*etcd 3.6 first.*stop all members", n.awaitFailure())
+		require.Regexp(t, "is left as it was.*etcd 3.6 first.*stop all members", n.awaitFailure())
 		require.Equal(t, before, n.must(listFiles))
 		n.restoreManifest()
 		c.requireNothingLost()
