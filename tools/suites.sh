@@ -3,13 +3,13 @@
 #
 #     tools/suites.sh LOG-DIRECTORY [SUITE...]
 #
-# Without names, it runs each target test-* of the Makefile that is not part of .ci/run. So a new suite cannot be forgotten.
+# Without names, it runs each target test-* of `make help` that is not part of .ci/run. So a new suite cannot be forgotten.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit
 logs=$1
 shift
 
-# size sets the variables of the Makefile with which a suite fits into a run of 90 minutes. Suites that it does not name run in full.
+# size sets the variables of make with which a suite fits into a run of 90 minutes. Suites that it does not name run in full.
 size() {
 	case $1 in
 	test-race) variables=('RACE_PRODUCT=./internal/server -run $(QUICK_NODE)' RACE_PROCESSES=./recovery RACE_BENCH=./load) ;;
@@ -62,7 +62,7 @@ run() {
 
 suites=("$@")
 if [ $# = 0 ]; then
-	mapfile -t suites < <(sed -n 's/^\(test-[a-z0-9-]*\):.*##.*/\1/p' Makefile | grep -vx -e test-rest -e test-chart-short -e test-release)
+	mapfile -t suites < <("${MAKE:-make}" help | awk '$1 ~ /^test-/ { print $1 }' | grep -vx -e test-rest -e test-chart-short -e test-release)
 fi
 
 mkdir -p "$logs"

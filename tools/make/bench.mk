@@ -1,0 +1,98 @@
+##@ Measurements, for an idle machine
+
+# Where `make bench` and `make bench-store` write their figures; empty is a file of each in OUT.
+JSON    ?=
+
+# A commit or a program that `make bench` measures too. So do `make bench-large` and most parts of `make bench-pages`.
+BEFORE  ?=
+
+# The parts of `make bench-pages`, each with its file in docs/performance.
+PARTS   ?= kubernetes burst variants requests memory targets ordinary steady large
+
+.PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
+.PHONY: bench-prefixes bench-programs bench-before bench-pages performance-page console-picture pgo
+
+REQUESTS_BENCH = $(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd
+BEFORE_FLAG = $(if $(BEFORE),-before $(OUT)/bench-before)
+LARGE_BENCH = $(OUT)/bench-large -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd $(BEFORE_FLAG)
+
+bench-programs: ## only builds what `make bench`, `make bench-before` and `make bench-pages` run
+	@mkdir -p $(OUT)
+	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-requests" ./requests
+	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-etcd" go.etcd.io/etcd/server/v3
+	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
+	$(if $(BEFORE),GO="$(GO)" tools/build-before.sh "$(BEFORE)" "$(PGO)" "$(abspath $(OUT))/bench-before")
+
+bench: bench-programs ## the traffic of Kubernetes and other requests to Dolmen and to etcd, in turns; about an hour; ARGS="-help" lists its flags
+	$(REQUESTS_BENCH) $(BEFORE_FLAG) -json $(or $(JSON),$(OUT)/bench-requests.json) $(ARGS)
+
+bench-before: ## most scenarios of `make bench` in turns with BEFORE, a commit or a program; marks losses of more than 10%; about 10 minutes
+	@test -n "$(BEFORE)" || { echo "name a commit or a program, as in: make bench-before BEFORE=HEAD~1" >&2; exit 1; }
+	@$(MAKE) bench JSON=$(OUT)/bench-before.json ARGS="-subjects dolmen -rounds 4 -warm 200ms -time 1s -open 0 \
+		-scenarios waiting,waiting-500,waiting-1500,put,get-serializable,get,get-token,txn,page,count,mixed,put-15k,get-80k,put-1x1,get-1x1,put-1x64,get-1x64,put-clientv3,get-clientv3,watch,watch-10,watch-clientv3,delete,keep-alive,grant,put-compaction,put-3,get-3,put-sync-5ms $(ARGS)"
+
+bench-store: ## storage of each engine against etcd's, as packages and as servers; ARGS="-help" lists its flags
+	@mkdir -p $(OUT)
+	cd bench && $(GO) build -tags "$$(../.ci/rocksdb)" -o ../$(OUT)/bench-store ./store
+	$(OUT)/bench-store -json $(or $(JSON),$(OUT)/bench-store.json) $(ARGS)
+
+bench-large: bench-programs ## 6 GB in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 75 minutes and 45 GB of disk; ARGS="-help" lists its flags
+	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large
+	@sync; sleep 5
+	$(LARGE_BENCH) -json $(or $(JSON),$(OUT)/bench-large.json) $(ARGS)
+
+bench-packages: ## every benchmark of the packages once, with allocations
+	$(GO) test -run '^$$' -bench . -benchmem -tags "$$(.ci/rocksdb)" ./...
+
+bench-console: build ## the times of the console's pages with a million keys, and whether a busy console holds up other clients; 10 minutes
+	cd bench && $(GO) run ./console -dolmen "$(abspath $(OUT))/dolmen" $(ARGS)
+
+bench-floods: ## whether a client that asks for far too much holds up others; half a minute
+	cd bench && $(GO) run ./floods
+
+bench-prefixes: ## the share of --prefix-limits in a put, and whether one of 1,000 tenants that floods holds up the others; 2 minutes
+	cd bench && $(GO) run ./prefixes $(ARGS)
+
+bench-growth: ## what ten times as much of everything costs, at a twentieth of the whole size; about 6 minutes
+	@$(MAKE) bench-store JSON=$(OUT)/bench-growth.json ARGS="-engines pebble -groups growth -rounds 1 -scale 0.05 -idle 2s"
+
+bench-small-machines: ## puts on disks that sync slowly, and requests on one CPU; about 5 minutes
+	@$(MAKE) bench JSON=$(OUT)/bench-disks.json ARGS="-scenarios put-sync-1ms,put-sync-5ms,put-sync-20ms -streams 8"
+	@taskset -c 0 $(MAKE) bench JSON=$(OUT)/bench-one-cpu.json ARGS="-scenarios put,get,txn,mixed -streams 8"
+
+bench-profiles: ## how our server's CPU time of a request divides among its parts; about a minute
+	@$(MAKE) bench JSON=$(OUT)/profiles.json ARGS="-subjects dolmen -scenarios put,get,txn,page,watch -rounds 1 -time 5s \
+		-profile $(OUT)/profiles -parts $(OUT)/parts.md"
+	@cat $(OUT)/parts.md
+
+# The commands of the parts of `make bench-pages`. docs/performance.md describes their durations.
+PART_kubernetes = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-500,kubernetes-1500,waiting,waiting-500 -rounds 3 \
+	-kubernetes-time 10s -warm 200ms -time 700ms
+PART_burst = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-burst -rounds 3
+PART_variants = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-uncompacted,kubernetes-reads,kubernetes-ladder -rounds 1 \
+	-kubernetes-time 10s -ladder-time 2s
+PART_requests = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios put,get,txn,page,put-1x1,watch,put-3,get-3,put-sync-5ms -rounds 3 \
+	-warm 200ms -time 1s -open 0
+PART_memory = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios memory,memory-3 -rounds 2 -memory-puts 100000
+PART_targets = $(REQUESTS_BENCH) -scenarios permissions,put-15k,get-80k -rounds 1 -time 3s -open 3s
+PART_ordinary = $(REQUESTS_BENCH) -scenarios kubernetes-ordinary -subjects etcd,dolmen,dolmen-backup -rounds 1 -kubernetes-time 30s
+PART_steady = $(REQUESTS_BENCH) -scenarios kubernetes-steady -rounds 1
+PART_large = $(LARGE_BENCH) -parts compare
+
+# A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
+bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; about 45 minutes
+	$(if $(filter large,$(PARTS)),cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large)
+	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 5; \
+		$(PART_$(part)) -json docs/performance/$(part).json $(ARGS) || failed="$$failed $(part)";) \
+		$(MAKE) performance-page && [ -z "$$failed" ] || { echo "incomplete: $${failed:-the pages}" >&2; exit 1; }
+
+performance-page: ## the figures of docs/performance.md and the READMEs, with their chart, from the reports below docs/performance
+	cd bench && $(GO) run ./page
+
+console-picture: ## docs/console/overview.png: three members under about 1,000 requests a second; 5 minutes; needs Chromium
+	cd tests && $(GO) test -tags browser,picture -count=1 -timeout 15m ./browser -run '^TestPicture$$' -args $(ARGS)
+
+pgo: ## records the profile PGO anew, which is due when the way of frequent requests has changed; about two minutes
+	@$(MAKE) bench PGO=off JSON=$(OUT)/pgo.json ARGS="-subjects dolmen -rounds 1 -time 4s -open 0 -kubernetes-time 10s \
+		-profile $(OUT)/profiles -pgo $(PGO) \
+		-scenarios kubernetes-500,kubernetes-1500,put,get,txn,page,put-tls,get-tls,put-15k,watch,delete,keep-alive,put-compaction,put-3,get-3"

@@ -1,0 +1,98 @@
+##@ Before a commit
+
+# COVER=1 makes `make test` and `make test-rest` measure the coverage.
+COVER   ?=
+
+# The least statement coverage of a package, in percent.
+COVERAGE ?= 75
+
+# Backups, the console and the commands for operators. Most of their tests link and start whole members, which is too slow for `make test`.
+TOOL_PACKAGES := ./internal/backup/... ./internal/console ./internal/etcdfile ./internal/keyspace/... \
+	$(addprefix ./internal/command/,backup migrate mirror offline online proxy)
+
+# The packages of `make test-rest` and of `make test`. The tests of pemfile need openssl, and those of testkit test other tests.
+OTHER_PACKAGES = $(shell $(GO) list $(TOOL_PACKAGES) ./internal/certs/pemfile ./internal/testkit/... | grep -v -e /lint$$ -e /sim$$)
+QUICK_PACKAGES = $(filter-out $(OTHER_PACKAGES) %/internal/server %/internal/testkit/sim,$(shell $(GO) list ./...))
+
+# The tests of whole members that `make test` runs: one or two for each subject.
+QUICK_NODE := '^Test(Archiving|AutoCompaction|Crash|GiveBack|Guards|JoinFounds|Learner|LeaseOfReplacedLeader|LeasesOnFollowers|OneDiskFills|Quota|ReleasedDirectories|Restore|SecureClients|SnapshotForALaggingMember|StopUnderLoad|TakeOver|ThreeMembers|WritesWhileLeadershipMoves)$$'
+
+# coverage,NAME,PACKAGES gives the flags that write a profile of coverage, if COVER is set.
+coverage = $(if $(COVER),-coverprofile=$(OUT)/cover-$1.out $(if $2,-coverpkg=$2))
+
+# What the tests of internal/server measure: a data directory is mostly tested with the member that runs on it.
+NODE_COVERS := ./internal/server,./internal/datadir,./internal/member,./internal/server/start,./internal/server/metrics,./internal/peers,./internal/snapshots
+
+# What the tests of internal/testkit/sim measure: a checker is tested with members that are broken on purpose.
+SIM_COVERS := ./internal/testkit/sim,./internal/testkit/sim/check
+
+# What differs with the build tag rocksdb.
+ROCKSDB_PACKAGES := ./internal/engine/rocksdb ./internal/config ./internal/command/offline ./embed
+
+# What goroutines of a member share, and what compiles soon for the race detector.
+SHARED_PACKAGES := ./internal/audit ./internal/state/auth ./internal/consensus ./internal/engine ./internal/state/lease ./internal/config/limit ./internal/config/live \
+	./internal/peers ./internal/request ./internal/rpc/transport ./internal/telemetry ./internal/watch
+
+# The tests with processes that `make test-rest` runs, the longest first.
+PROCESS_PACKAGES := ./integration ./compat ./backup ./conformance ./e2e ./harness ./leases ./locks ./operator ./surface
+
+.PHONY: test test-rest cover vet lint docs
+
+# Tests wait much, so more packages run at a time than there are processors.
+test: ## the short tests of the server and its libraries; needs only Go
+	@mkdir -p $(OUT)
+	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,quick) $(QUICK_PACKAGES)
+	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node-quick,$(NODE_COVERS)) ./internal/server -run $(QUICK_NODE)
+	@echo "Left out: backups, the console, the commands for operators, most tests of whole members, RocksDB,"
+	@echo "the race detector, and the comparisons with etcd."
+	@echo "make test-rest runs those, and make help lists the long suites."
+
+test-rest: ## the other short tests: of backups, console and commands, of whole members, of processes, with etcd, RocksDB and the race detector; about 20 minutes
+	@mkdir -p $(OUT)
+	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,rest) $(OTHER_PACKAGES)
+	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node,$(NODE_COVERS)) ./internal/server -skip $(QUICK_NODE)
+	$(GO) test -short -vet=off -timeout 15m $(call coverage,sim,$(SIM_COVERS)) ./internal/testkit/sim
+	DOLMEN_TEST_TRANSPORT=grpc-go $(GO) test -vet=off -count=1 ./internal/rpc
+	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
+		$(GO) test -short -vet=off -tags $$tags -timeout 15m $(call coverage,rocksdb) $(ROCKSDB_PACKAGES); }
+	$(GO) test -race -short -vet=off -p 3 -timeout 15m $(SHARED_PACKAGES)
+	@echo "comparing with a real etcd, which is built first"
+	cd tests && $(GO) test -short -vet=off -p 3 -parallel 4 -tags "$$(../.ci/rocksdb)" -timeout 25m $(PROCESS_PACKAGES)
+	cd bench && $(GO) test -vet=off -p 4 -timeout 15m ./...
+
+cover: ## the statement coverage of each package after `make test test-rest COVER=1`; fails below COVERAGE
+	@test -f $(OUT)/cover-rest.out || { echo "run make test test-rest COVER=1 first: it measures the coverage" >&2; exit 1; }
+	@awk -v least=$(COVERAGE) -f .ci/coverage.awk $(OUT)/cover-*.out
+
+vet: ## go vet and the formatting of all modules
+	@unformatted=$$($$($(GO) env GOROOT)/bin/gofmt -l .); [ -z "$$unformatted" ] || { echo "not formatted by gofmt: $$unformatted" >&2; exit 1; }
+	$(GO) vet -tags s3 ./...
+	cd tests && $(GO) vet -tags chart,clients,images,kubeadm,outages ./...
+	cd bench && $(GO) vet ./...
+	cd tools/images && $(GO) vet .
+
+lint: ## the linters of .golangci.yml in all modules, go vet among them; builds them first, in three minutes
+	$(GO) tool -modfile=tools/go.mod golangci-lint run ./...
+	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
+		$(GO) tool -modfile=tools/go.mod golangci-lint run --build-tags $$tags ./internal/engine/rocksdb; }
+	cd tests && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml --build-tags chart,clients,images,kubeadm,outages ./...
+	cd bench && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml ./...
+	cd tools/images && $(GO) tool -modfile=../go.mod golangci-lint run -c ../../.golangci.yml .
+
+docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, docs/logs.md, deploy/kubernetes.yaml from the chart, and the problems in docs/troubleshooting.md
+	$(GO) test -count=1 ./internal/testkit/lint -run '^TestLogPage$$' -args -update-docs
+	$(GO) test -count=1 ./internal/config -run '^TestReference$$' -args -update-docs
+	$(GO) test -count=1 ./internal/diagnosis -run '^Test(Pages|Alerts)$$' -args -update-docs
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 ./integration -run '^Test(Monitoring|ChartFiles)$$' -args -update-docs
+	.ci/chart-programs helm
+	cd tests && $(GO) test -tags chart -count=1 ./chart -run '^TestPlainManifest$$' -args -update-docs
+
+##@ Before a release
+
+# The suites that `make test-release` runs; empty is all.
+ONLY    ?=
+
+.PHONY: test-release
+
+test-release: ## each suite below at a small size, within 90 minutes, and a table of the results; needs root and make deps; ONLY names some
+	@MAKE="$(MAKE)" tools/suites.sh $(OUT)/suites $(ONLY)

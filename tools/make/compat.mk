@@ -1,0 +1,102 @@
+##@ Suites: etcd, clients and releases
+
+# How many random sequences `make test-compat` compares and how long they are, and how many `make test-compat-cluster` compares.
+COMPAT_SEEDS ?= 50
+COMPAT_STEPS ?= 2000
+CLUSTER_SEEDS ?= 10
+
+# Whom `make test-compat-cluster` talks to; `go test ./compat -args -help` says what they are.
+ENDPOINTS ?= leader follower leads-etcd follows-etcd etcd-leads etcd-follower
+
+# Flags of `make test-e2e`; `make test-e2e E2E=-help` lists them.
+E2E     ?=
+
+# A pattern for the tests that `make test-integration` runs.
+INTEGRATION_TESTS ?= .
+
+# How many keys `make test-interchange` moves.
+INTERCHANGE_KEYS ?= 100000
+
+# With false, `make test-migrate` kills only some of the processes at each step.
+ALL_KILLS ?= true
+
+# How many requests each client sends in `make test-clients`, beside a watch.
+REQUESTS ?= 100000
+
+# The released commit with which `make test-surface` compares.
+BASE    ?= 70828592
+
+.PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-swap test-replace36 test-kubeadm
+.PHONY: test-clients test-surface test-packages test-images test-chart test-chart-short test-runaway test-console test-kubernetes
+
+test-compat: ## the long comparison with a real etcd, on each engine
+	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
+		echo "comparing with etcd, our engine is $$engine"; \
+		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test $(SHORT) -tags "$$tags" -count=1 -v -parallel 6 -timeout 60m ./compat \
+			-args -seeds $(COMPAT_SEEDS) -steps $(COMPAT_STEPS)); \
+	done
+
+test-compat-cluster: ## the long comparison of three members with three of etcd: of ours, and of both kinds, at the leader and at a follower
+	@set -e; for endpoint in $(ENDPOINTS); do \
+		echo "comparing with etcd at the $$endpoint of three members"; \
+		(cd tests && $(GO) test $(SHORT) -count=1 -v -parallel 4 -timeout 60m ./compat -args -endpoint $$endpoint -seeds $(CLUSTER_SEEDS) -steps 1000); \
+	done
+
+test-e2e: ## etcd's own common tests on ours, with the official etcdctl and etcdutl; E2E="-run TestKV" runs some, E2E=-mixed also with members of etcd
+	cd tests && $(GO) run ./e2e $(E2E)
+
+test-integration: ## the tests with clients and clusters of processes, on each engine
+	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
+		echo "our engine is $$engine"; \
+		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test $(SHORT) -race -tags "$$tags" -count=1 -timeout 30m ./integration \
+			-run $(INTEGRATION_TESTS)); \
+	done
+
+test-interchange: ## INTERCHANGE_KEYS keys from a real etcd to ours and back, on each engine
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 60m ./interchange -run ThereAndBack -args -keys $(INTERCHANGE_KEYS)
+
+test-migrate: ## three members of etcd replaced by ours and back, again and again, with somebody killed at each step; about 15 minutes
+	cd tests && $(GO) test -count=1 -v -timeout 0 ./migrate -args -all=$(ALL_KILLS)
+
+test-swap: ## Dolmen takes the place of a real etcd 3.5 or 3.6, or fails so that this etcd starts again; needs root
+	cd tests && $(GO) test -count=1 -v -timeout 30m ./swap
+
+test-replace36: ## three members of etcd 3.6 are replaced by ours under load, and go back in place
+	cd tests/etcd36 && $(GO) build -o ../bin/etcd36 go.etcd.io/etcd/server/v3
+	cd tests && ETCD_BINARY=$$PWD/bin/etcd36 $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestReplaceEtcd$$'
+
+# With REQUESTS in their environment, the clients leave out the smoke tests.
+test-clients: ## smoke tests with clients in Node.js and Python, and REQUESTS of each; needs make deps
+	@python=$$(.ci/clients) && cd tests && unset REQUESTS && PYTHON=$$python $(GO) test -tags clients -count=1 -v -timeout 60m ./clients -args -requests $(REQUESTS)
+
+test-surface: ## whether the Go API, flags, commands, JSON, exit statuses, HTTP and metrics of BASE are still there; about 3 minutes
+	cd tests && $(GO) test -count=1 -v -timeout 30m ./surface -args -base $(BASE)
+
+test-packages: ## install, upgrade and remove the packages in a copy of this machine's files; needs root on Debian, and rpm
+	cd tests && $(GO) test -count=1 -v -timeout 10m ./integration -run '^Test(Packages|Parts)$$' -args -packages
+
+test-images: static ## unpack the images from their OCI archives, and run them as compose files do; needs root, skopeo, umoci and curl; 2 minutes
+	cd tests && $(GO) test -tags images -count=1 -v -timeout 20m -exec 'unshare --pid --fork --kill-child --mount-proc' \
+		./images -args -program $(abspath $(OUT))/static/dolmen
+
+test-chart: ## the life of the Helm chart in a real control plane, with Helm 3, Helm 4 and kubectl apply; needs root and micromamba; about 7 minutes
+	.ci/chart-programs
+	cd tests && $(GO) test -tags chart,operators -count=1 -v -parallel 6 -timeout 60m ./chart
+
+test-chart-short: ## only the installation and an upgrade of the chart, its values, and the alerts with promtool; needs root and micromamba
+	.ci/chart-programs helm promtool
+	cd tests && $(GO) test -short -vet=off -tags "chart,$$(../.ci/rocksdb)" -count=1 -parallel 6 -timeout 10m ./chart
+
+test-kubeadm: ## swaps the image in the manifests of the real kubeadm, from etcd 3.5 and 3.6, and goes back; needs root and micromamba; about 5 minutes
+	.ci/chart-programs helm
+	cd tests && $(GO) test -tags kubeadm -count=1 -v -timeout 60m ./kubeadm
+
+test-runaway: ## custom resources run away in a real kube-apiserver, and --prefix-limits stops only them; needs micromamba; about 2 minutes
+	.ci/chart-programs helm
+	cd tests && $(GO) test -tags chart,runaway -count=1 -v -timeout 15m ./chart -run '^TestRunawayResources$$'
+
+test-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; needs Chromium, certutil and a font for Chinese
+	cd tests && $(GO) test -tags browser -count=1 -v -timeout 25m ./browser -args -shots "$(abspath $(OUT))/console"
+
+test-kubernetes: ## compares how the console decodes each kind of Kubernetes with Kubernetes' own types; ARGS=-update generates its table of fields anew
+	cd tests && $(GO) test -tags kubernetes -count=1 ./kubernetes -args $(ARGS)

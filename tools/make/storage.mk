@@ -1,0 +1,85 @@
+##@ Suites: storage and consensus
+
+# The tests of internal/server that run on each engine, on rocksdb, and what `make test-long` runs of the tests of processes on each
+# engine: a little of each, since all of it runs on the default one.
+ROCKSDB_NODE := '^Test(ThreeMembers|StopUnderLoad|Quota|TakeOver)$$/rocksdb'
+INTEGRATION_PART := '^Test(STM|Leasing|ClientWatchResumes|UsersAtOnce)$$'
+COMPAT_PART := '^Test(Random|HashKV|Compact|Defragment|WatchCompacted)$$'
+
+# What `make test-race` runs in each of the three modules: packages, and flags of go test.
+RACE_PRODUCT ?= ./...
+RACE_PROCESSES ?= ./integration ./interchange ./recovery ./robustness
+RACE_BENCH ?= ./...
+
+# Fuzzing time for each fuzz test.
+FUZZTIME ?= 20s
+
+# How many seeds `make test-sim` simulates, from which one on, and in how many processes.
+SEEDS   ?= 20000
+FIRST_SEED ?= 1
+SIM_PROCESSES ?= $(shell nproc 2>/dev/null || echo 1)
+
+# How often `make test-crash` ends each server.
+CRASH_ROUNDS ?= 100
+
+# How many seeds `make test-metamorphic` runs, and how many operations each has.
+METAMORPHIC_SEEDS ?= 1000
+OPERATIONS ?= 400
+
+# How many copies `make test-copies` makes on each engine.
+COPIES  ?= 100
+
+# How many keys of a KiB `make test-bigdata` loads, the memory that the member may take in MiB (0 is 4 GiB for ten million keys), and the
+# engine and transport; empty is each.
+KEYS    ?= 10000000
+LIMIT   ?= 0
+ENGINE  ?= pebble
+TRANSPORT ?= dolmen
+
+.PHONY: test-long test-race test-asan test-fuzz test-sim test-crash test-metamorphic test-copies test-bigdata
+
+test-long: ## other engines, moves from etcd and back, killed and stalled members, much data; about 15 minutes
+	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
+		$(GO) test -tags $$tags -timeout 15m ./internal/server -run $(ROCKSDB_NODE) && \
+		$(GO) test -tags $$tags -timeout 15m ./internal/testkit/metamorphic -run '^TestSeeds$$' -args -seeds 5; }
+	$(GO) test -timeout 5m ./internal/server -run '^TestStalledReaders$$'
+	$(GO) test -timeout 5m ./internal/server -run '^TestGreedyTenant$$' -args -tenant-seed=2 -tenant-rounds=40
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -timeout 15m ./interchange ./migrate ./recovery ./robustness ./bigdata
+	@set -e; tags=$$(.ci/rocksdb); for engine in $(filter-out pebble,$(ENGINES)) $$tags; do \
+		echo "a part of the integration and comparing tests, our engine is $$engine; the first on grpc-go"; cd tests; \
+		DOLMEN_TEST_TRANSPORT=grpc-go DOLMEN_TEST_ENGINE=$$engine \
+			$(GO) test -short -tags "$$tags" -timeout 15m ./integration -run $(INTEGRATION_PART); \
+		DOLMEN_TEST_ENGINE=$$engine $(GO) test -short -tags "$$tags" -timeout 15m ./compat -run $(COMPAT_PART) -args -seeds 1 -steps 300; \
+		cd ..; done
+
+test-race: ## the short tests of the product and those with clients and clusters of processes under the race detector; about an hour
+	$(GO) test -race -tags overwrite -short -p 3 -timeout 30m $(RACE_PRODUCT)
+	cd tests && $(GO) test -race -short -tags "$$(../.ci/rocksdb)" -timeout 30m $(RACE_PROCESSES)
+	cd bench && $(GO) test -race -timeout 15m $(RACE_BENCH)
+
+test-asan: ## the rocksdb engine under the address sanitizer, which also finds what is never freed
+	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; $(GO) test -asan -tags $$tags -timeout 15m ./internal/engine/rocksdb; }
+
+test-fuzz: ## every fuzz test for FUZZTIME
+	@GO="$(GO)" tools/fuzz.sh $(FUZZTIME)
+
+test-sim: ## SEEDS simulated clusters, each from its seed; a failure prints its seed, and FIRST_SEED=n SEEDS=1 repeats it
+	$(GO) test -c -o $(OUT)/sim.test ./internal/testkit/sim
+	@tools/sim.sh $(OUT)/sim.test $(FIRST_SEED) $(SEEDS) $(SIM_PROCESSES)
+
+test-crash: ## the long kill-and-restart and power-cut rounds, on each engine
+	$(GO) test $(SHORT) -tags "$$(.ci/rocksdb)" -count=1 -timeout 60m ./internal/engine/...
+	$(GO) test -count=1 -v -timeout 60m ./internal/server -run Crash -args -rounds $(CRASH_ROUNDS)
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./robustness -run '^TestKillUnderLoad$$' -args -rounds $(CRASH_ROUNDS)
+
+test-metamorphic: ## METAMORPHIC_SEEDS scripts from FIRST_SEED on, each on all engines, options and restarts, with equal answers
+	$(GO) test -tags "$$(.ci/rocksdb)" -count=1 -v -timeout 0 ./internal/testkit/metamorphic -run '^TestSeeds$$' \
+		-args -first-seed $(FIRST_SEED) -seeds $(METAMORPHIC_SEEDS) -operations $(OPERATIONS)
+
+test-copies: ## COPIES copies of the data directory of a member under load, each started and compared, on each engine; then cp -r after minutes of writes; about 30 minutes
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./integration -run '^TestCopyWhileRunning$$' -args -copies $(COPIES)
+	cd tests && $(GO) test -count=1 -v -timeout 60m ./integration -run '^TestCopyInSteadyState$$' -args -steady 4m
+
+test-bigdata: ## KEYS keys of a KiB in a member that may take LIMIT MiB, on ENGINE and TRANSPORT; needs disk for three times the data
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 0 ./bigdata -args -keys $(KEYS) -limit $(LIMIT) \
+		-engine "$(ENGINE)" -transport "$(TRANSPORT)"
