@@ -6,6 +6,10 @@
 // finds lines that are missing, changed or out of order.
 //
 // A line contains keys, but never values, passwords or tokens: a Record has no fields for these.
+//
+// One goroutine numbers, hashes and writes all lines, so the chain has no lock. With
+// --audit-policy=block, it also syncs the lines of a turn and then sends their responses
+// ([Log.WriteThen]). The applier never waits for it.
 package audit
 
 import (

@@ -8,6 +8,9 @@
 // because it is half written, the previous contents stay in use. One log line reports the error,
 // and a metric shows it until the file is valid again. [Store.CloseDistrusted] applies a revocation
 // to open connections.
+//
+// Once a member serves, [Store.Handshake] makes each TLS connection on its client and peer ports.
+// The member checks them again once a second, so requests pay nothing for revocations.
 package certs
 
 import (

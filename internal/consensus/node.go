@@ -18,6 +18,35 @@
 //
 // raft runs with asynchronous storage writes, so a member applies only entries that are durable in
 // its own log. A cluster of one member runs the same code.
+//
+// As in etcd, a new commit index alone is not synced at once, so the log may have an old one after
+// a crash. A starting member uses the engine's applied index if that is higher.
+//
+// # Proposals
+//
+// The queue of proposals is limited in number and bytes. When it is full, clients get "too many
+// requests". The default limit must not be lower than etcd's, so that clients get no new errors.
+//
+// A follower forwards each write to the leader only once, because a second attempt could apply it
+// twice. If the leader changes meanwhile, the client may get an error although the write has taken
+// effect. The follower repeats reads, unless it stays without a leader for long.
+//
+// The leader brakes writes while a member cannot keep up with its watches (brake.go). It holds them
+// before they enter the log, because linearizable reads wait for all committed entries. A follower
+// asks for the brake in its MsgAppResp. A change of members ends the brake, because it may remove
+// the leader, and the held writes would then fail.
+//
+// # Fewer syncs and messages
+//
+//   - Clients that are answered together send their next requests together. So the log writer may
+//     wait briefly, to cover them with one sync. The wait depends on the duration of the last write
+//     (groupcommit.go).
+//   - A follower does not answer a message that only raises its commit index (commitonly.go). So an
+//     entry takes three messages for each follower: the entry, its acknowledgement, and the commit
+//     index.
+//   - A member gathers proposals only while it has more than 512 writes in flight (gather.go). At a
+//     moderate load, rounds of 4 ms would save about 8% of the CPU time, and double the latency of
+//     a write.
 package consensus
 
 import (

@@ -1,5 +1,7 @@
 // Package console shows the keys of a cluster in a browser. It reads them through etcd's API, with
 // the rights of the signed-in user, so permissions, audit log and limits apply as for any client.
+//
+// Users share its sessions, live views, files and turns by the two rules in fairness.go.
 package console
 
 import (

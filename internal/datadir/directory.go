@@ -4,6 +4,10 @@
 //
 // The package runs no member. A crash may interrupt each of its operations at any point: the next
 // start completes the operation.
+//
+// A takeover leaves etcd's files in place until the member stores its first entry or snapshot
+// (pending.go). So an installer can undo a failed swap by starting etcd, even after a kill. A start
+// with --force-new-cluster converts the directory at once, because it rewrites the log.
 package datadir
 
 import (

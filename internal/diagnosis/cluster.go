@@ -1,6 +1,9 @@
 // Package diagnosis knows what can be wrong with a cluster. It combines the answers of the members
 // to a Cluster, finds its problems, and has the advice for each. "dolmen status", the health
 // checks, the console and the alerts share these rules. The package does no I/O.
+//
+// For the charts of the console, each member keeps samples of its last hour in memory ([Sampler]),
+// also without --console. They come from its metrics, so they add no work to a request.
 package diagnosis
 
 import (

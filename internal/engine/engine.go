@@ -7,6 +7,9 @@
 // replays exactly those from the raft log. The contract below therefore guarantees a durable
 // prefix, and not the durability of a single batch.
 //
+// Pebble's OnlyReadGuaranteedDurable and RocksDB's kPersistedTier read the index that is durable.
+// RocksDB must have only one column family, or data could survive a crash without earlier batches.
+//
 // The suite in enginetest checks that each implementation keeps this contract. A program finds the
 // implementations through their [Driver].
 package engine

@@ -29,6 +29,37 @@
 // then, a member whose disk fills up transfers leadership and keeps working. When its disk is full,
 // it takes no more entries and leaves the work to the other members. It catches up when there is
 // room again.
+//
+// A member with a full disk still votes, and accepts a new leader's empty entry. The only voter of
+// a cluster also accepts deletes and compactions.
+//
+// # The quota
+//
+// A write is checked before its proposal. Once it is committed, it is applied even if it exceeds
+// the quota: data sizes differ between members, so they would not all refuse it. Its client may
+// then get NoSpace although the write has taken effect. The NOSPACE alarm makes all members refuse
+// further puts and lease grants. With --prefix-limits, only a store that has no room for a request
+// of the largest size raises the alarm. Otherwise one refused transaction could stop all tenants.
+//
+// # Leases
+//
+// Only the leader proposes to revoke expired leases, or to record their remaining time. If its term
+// ends before such a proposal is in the log, the proposal is dropped. Without a quorum, the leader
+// renews no leases, and so revokes none (RevocationGuard). A stopping member revokes none either,
+// even while it still leads. A renewal waits for the applier only in these cases:
+//
+//   - The log has a grant or a revocation of its lease that is not applied yet (UnappliedLeases).
+//   - A recorded remaining time must be cleared.
+//   - The leader is new.
+//   - The login of its token is not applied yet.
+//
+// # The applier
+//
+// A turn has at most 1,024 entries, and 256 while a watch wants previous values.
+//
+// The removal of old revisions and the checksum of a compaction run in short steps (compaction.go).
+// The pause after a step grows with its duration, so they slow down when the processors are busy.
+// While the next compaction waits, both keep pace with the writes.
 package member
 
 import (

@@ -4,7 +4,24 @@
 // and etcd can form one cluster. Between two members of Dolmen, raft messages take a link instead,
 // which needs less CPU time. Client makes all other requests to members, and RegisterHandlers
 // registers the handlers that answer them. Either side may be a member of etcd. One Dialer opens
-// all connections.
+// all connections, so they share the certificate store and the source address.
+//
+// # Links
+//
+// At a moderate load a member is idle between any two messages, and waking threads costs more CPU
+// time than the work. So a message passes few goroutines. A link is a connection to the peer port
+// that is upgraded from HTTP, and carries raft messages in both directions. The goroutine that
+// reads it puts them into the inbox of the consensus loop.
+//
+// The loop and the log writer usually write small messages themselves, with one write for all that
+// a peer gets in a turn. They never wait for a peer: the socket keeps the bytes that the kernel
+// does not accept (socket.Conn.BufferWrites). The link's own goroutine sends these, and large
+// messages.
+//
+// rafthttp stays connected beside a link. Its streams show whether a peer is connected (Presence).
+// It carries snapshots, and all messages while there is no link. After large messages it also
+// carries copies of heartbeats, which must not wait behind entries on a slow network
+// (link.pickHeartbeat).
 package peers
 
 import (

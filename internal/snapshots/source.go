@@ -7,6 +7,16 @@
 //
 // The data has the form of etcd's database file. If the receiver allows that, the file is made
 // while it is sent.
+//
+// Unless the cluster is sealed, a snapshot for a member is such a file, whose consistent_index
+// equals the snapshot's index. Its raft message contains the membership as a v2 store. The sender
+// must know the file's size before its first byte. After "dolmen ctl cluster seal" has excluded
+// members of etcd, snapshots for members have a smaller format: 6% of the size, if the data is
+// Pods.
+//
+// The receiver writes a snapshot into a second engine. The member then begins a new log segment,
+// which invalidates the older log, and switches to the second engine. The next start completes an
+// interrupted switch.
 package snapshots
 
 import (

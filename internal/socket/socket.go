@@ -4,6 +4,9 @@
 // scheduler. In a process that was idle, this wakes the runtime's monitor thread (sysmon), which
 // then polls until the process is idle again. A member with a moderate load is idle between any two
 // messages, and the monitor would cost more CPU time than the calls.
+//
+// So on Linux, connections of clients and peers make their calls without telling the scheduler.
+// Several TLS records share one call.
 package socket
 
 import (

@@ -6,6 +6,10 @@
 // together with the raft index of the last entry. The batch is committed and a new View is
 // published. Only then do proposers receive the outcomes, and watchers the events.
 //
+// A batch has a bounded size (DefaultBatchBytes), because engines refuse very large ones. A larger
+// entry is committed in parts. If its last part is missing after a crash, the member ignores the
+// other parts.
+//
 // Applying is deterministic: it depends on no clock, no randomness and nothing that differs between
 // members. An entry that cannot be carried out, because a lease is gone or an alarm is raised,
 // gives a rejection. A rejection is an ordinary result and the same on all members. An error that

@@ -20,6 +20,9 @@
 // and so never acknowledged to another member. Any other unreadable record is damage, and Open
 // fails with an error that names the file. A member must not start without entries that it has
 // acknowledged, because the cluster could then lose committed writes.
+//
+// A starting member usually reads the log from the segment that has the entry of its last
+// checkpoint. It does not notice damage in the segments that it skips.
 package wal
 
 import (

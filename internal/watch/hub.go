@@ -6,6 +6,13 @@
 // history by revision at the pace of its own client. So a client that reads slowly can neither slow
 // down writes nor make memory grow. Hub.IsStarved tells the applier if the member itself is too
 // slow.
+//
+// Events are encoded once. The hub itself sends them to a bounded number of idle streams, because
+// waking their goroutines costs more. The stream of a console's live view instead pauses after it
+// has sent events, and joins those that arrive meanwhile (Stream.DelayEvents).
+//
+// If a watch wants a previous value that is not in memory, the applier reads it before it publishes
+// the event (Hub.LoadPrevValues). Beyond a limit for each turn, the stream reads it.
 package watch
 
 import (

@@ -8,6 +8,35 @@
 // Frequent requests begin on the goroutine that reads their connection, which must not block
 // (request.MayBlock). There, a step that would have to wait returns request.ErrWouldBlock, and the
 // method's gRPC handler runs the same code again on a worker goroutine.
+//
+// Frequent requests have their own decoders. A request enters the log unchanged only if its
+// encoding is canonical: known fields, each once, in order, with minimal varints. Other requests
+// are encoded anew, so that all members decode the same.
+//
+// # Memory
+//
+// A small write and its call come from pools (request.Pool). They return there only after the write
+// was applied and answered. A write that ends in another way is left to the garbage collector,
+// because the applier may still read it.
+//
+// After the permission check, a large range reserves memory before it collects keys, and again
+// before it loads values. A write that can return several key-values reserves memory before it is
+// proposed. For a request in JSON, the service also reserves the gateway's memory (request.Relay).
+// If too little is left, the request releases its reservation and its view, waits in a fair queue,
+// and begins again (withMemory). So waiting requests cannot block each other.
+//
+// # Access that ends
+//
+// A watch stream is checked when it begins and then once a second, so events pay nothing for
+// revocations (watchGuard). It ends when its user is deleted or, with --strict-security, loses a
+// permission that it needs. It outlasts its token. Locks, elections and live views wait on such
+// streams, but the reads of locks and elections need a valid token. A range stream compares its
+// user with the present roles before each chunk (checkStillReader).
+//
+// # Audit
+//
+// The applier queues the line of a small write, and a gRPC handler that of its own request. Lines
+// that need no permission have quotas, so that they cannot rotate the others away (auditquota.go).
 package etcdapi
 
 import (

@@ -7,6 +7,9 @@
 // segments, which hold applied raft entries, and of full snapshots. Several clusters can share an
 // archive.
 //
+// Members cannot decrypt an encrypted archive. So the names of the objects must suffice to decide
+// which objects to write, restore or remove.
+//
 // The package reads no clock and starts no goroutine.
 package archive
 

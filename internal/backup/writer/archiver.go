@@ -19,6 +19,8 @@
 // unless they are archived by then. The raft log keeps entries until they are in a file or
 // archived.
 //
+// The spool grows up to --backup-backlog, and only while its disk has room.
+//
 // The spool has no gaps. If it loses entries, because the disk is slow, full or broken, it drops
 // everything before the gap. If no other member has archived the lost entries, the archive then
 // needs a full snapshot.

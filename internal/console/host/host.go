@@ -4,6 +4,12 @@
 // address and the certificate of the browser for which it is made, so permissions, audit log and
 // limits apply to the browser. The package has no pages, so that programs that embed a member do
 // not link them.
+//
+// The console has no rights of its own. The services accept a browser's certificate only from these
+// connections and in forwarded requests (etcdapi.ConsoleAddr). The console asks other members for
+// their status with the member's certificate, but with the browser's token or an invalid one. It
+// asks no member whose certificate it cannot verify. The peer connections then tell whether that
+// member runs.
 package host
 
 import (

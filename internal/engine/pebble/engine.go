@@ -8,6 +8,9 @@
 // UpdateVersionLocked; db.go, makeRoomForWrite.
 //
 // Do not use Pebble's Ingest on an engine in service: ingested tables overtake the memtables.
+//
+// Pebble's compactions pause while commits arrive, unless they have fallen behind (pace.go). A
+// failed compaction is retried, and stops the member only if it has found damage.
 package pebble
 
 import (

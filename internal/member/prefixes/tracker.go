@@ -6,6 +6,10 @@
 // check precedes the proposal and reads the counts without a lock. The counts lack the writes in
 // flight, so these are limited for each prefix. The check never affects how an entry is applied, so
 // members may have different rules, or run etcd.
+//
+// A put to a prefix with a limit on bytes or keys waits until the count has ended, and until the
+// prefix has room for another write in flight. A write with an unknown outcome keeps its room until
+// an empty transaction has passed through the log after it.
 package prefixes
 
 import (

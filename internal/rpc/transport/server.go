@@ -16,6 +16,18 @@
 // responses that wait for windows, incomplete messages, header lists and pending replies to control
 // frames. The numbers of streams that a client may reset and of useless frames that it may send are
 // bounded too.
+//
+// While a connection has too much unsent output (maxUnsent), its new requests are refused. A client
+// that stops reading its socket is disconnected (writeTimeout). floodLimiter limits the frames that
+// belong to no request, such as pings.
+//
+// # Why not grpc-go
+//
+// The reader itself usually answers small ranges whose data is in memory. It also begins small
+// writes and, while authentication is off, small linearizable reads. On an AMD EPYC, a unary call
+// takes 15 to 20 microseconds with grpc-go. It takes 1.2 microseconds if one goroutine reads all
+// waiting requests, answers them, and flushes once (responses of 290 bytes, 8 connections with 64
+// streams).
 package transport
 
 import (

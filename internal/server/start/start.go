@@ -7,6 +7,18 @@
 //   - The member joins a running cluster, which has added it before.
 //   - --force-new-cluster makes the member the only one of its old cluster.
 //
+// # No second cluster
+//
+//   - Machines with --join found a cluster by a two-phase commit (Candidate). They do so only if no
+//     member of a cluster calls them (--ignore-cluster exempts one), and the backup has no cluster.
+//     So members also call the machines of their --join that are no members.
+//   - A member without data exchanges no raft messages until enough others have confirmed that it
+//     never ran (decide.go).
+//   - --force-new-cluster first compares the member with the archive, if it can reach one. That
+//     needs only the names of objects.
+//   - --new-peer-urls only redirects raft messages. The members then elect a leader and store their
+//     URLs through the log, so a move loses no write (Move).
+//
 // # A forced member
 //
 // --force-new-cluster makes a member the only one of its cluster. It is for clusters that have lost

@@ -24,6 +24,21 @@
 // has no copy of a key either: besides its encoded KeyValue a key costs an item of 16 bytes, a
 // version of 32 and its share of a leaf (BenchmarkMemory). A newest value stays in memory only if
 // it was written or read recently, see valueCache. Otherwise the key and a summary replace it.
+//
+// In all, the index takes about 80 bytes per key besides the key itself. Counting keys takes O(log
+// n), and reading an unfiltered page of L keys in ascending order O(log n + L). This also holds for
+// revisions of the last minute, as long as their retained roots fit into 32 MiB.
+//
+// # In the engine
+//
+// A revision has the same key as in etcd: its number, as main, "_", sub, tombstone mark. So new
+// revisions are appended, and an export to etcd copies records unchanged. In all other tables, the
+// first byte of a key is 0x80 or more.
+//
+// A starting member loads the key index from a file if the file matches the engine. Otherwise it
+// reads all revisions, in parallel. The memory engine has no such file. With an engine on disk, a
+// start loads no values. The checksum of a compaction usually combines cached CRCs instead of
+// reading large values (sums.go).
 package mvcc
 
 import (
