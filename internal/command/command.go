@@ -22,6 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // EtcdName is the program name under which the program behaves as etcd.
@@ -131,6 +132,9 @@ func StatusOf(err error) int {
 	var exit *ExitError
 	if errors.As(err, &exit) {
 		return exit.Status
+	}
+	if errors.As(err, new(when.AmbiguousError)) {
+		return StatusAmbiguous
 	}
 	return StatusFailed
 }

@@ -20,6 +20,11 @@ type When struct {
 	Point    string // the ID of a point in a backup archive; Parse checks only the beginning of the ID
 }
 
+// AmbiguousError is the error for a When that may mean several states. Its text lists them.
+type AmbiguousError string
+
+func (e AmbiguousError) Error() string { return string(e) }
+
 // Examples lists the accepted forms, for help texts and errors.
 const Examples = `"2026-12-19 14:03", "14:03", "yesterday 14:03", "10m" (ago), an RFC 3339 time, a revision, a point ID, or "now"`
 

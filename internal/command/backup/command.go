@@ -1,3 +1,6 @@
+// Package backup has the commands that read the archive of a continuous backup, and the code that
+// "dolmen snapshot restore" shares with them. They need the target and its credentials, and no
+// running member.
 package backup
 
 import (
@@ -10,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/command"
@@ -58,7 +62,7 @@ type pointRecord struct {
 	Gaps      []gapRecord `json:"gaps,omitempty"`
 }
 
-func newPointRecord(p *Point, r *replay.Point) pointRecord {
+func newPointRecord(p *reader.Point, r *replay.Point) pointRecord {
 	return pointRecord{
 		Point:     p.ID.String(),
 		Revision:  r.Revision,
@@ -136,7 +140,7 @@ func fetchCommand(p *command.Process) *cobra.Command {
 
 // fetch writes the state that the flags name to the new snapshot file out. Temporary files are in a
 // directory beside it.
-func (s *Source) fetch(ctx context.Context, a *Archive, out string) (*Point, *replay.Point, error) {
+func (s *Source) fetch(ctx context.Context, a *reader.Archive, out string) (*reader.Point, *replay.Point, error) {
 	scratch := out + ".restoring"
 	point, err := s.Find(ctx, a, scratch)
 	if err != nil {
@@ -213,7 +217,7 @@ func markForDrill(p *command.Process, err error) error {
 // full snapshot with which it was compared, if restored.Compared is set. target has the arguments
 // that name the archive, for the command line that the text suggests.
 func describeVerified(
-	target string, point *Point, restored *replay.Point, comparedFull *archive.Full, gaps []gapRecord,
+	target string, point *reader.Point, restored *replay.Point, comparedFull *archive.Full, gaps []gapRecord,
 ) string {
 	text := fmt.Sprintf("The archive is sound up to %s.\n", point)
 	if len(gaps) > 0 {
@@ -223,7 +227,7 @@ func describeVerified(
 		}
 	}
 
-	text += fmt.Sprintf("Cluster: %s, with %d keys then.\n", DescribeCluster(point.Cluster), restored.Keys)
+	text += fmt.Sprintf("Cluster: %s, with %d keys then.\n", reader.DescribeCluster(point.Cluster), restored.Keys)
 	switch {
 	case restored.Compared:
 		text += fmt.Sprintf("Compared: %d checksums of members, and the full snapshot at revision %d.\n",
@@ -240,15 +244,10 @@ func describeVerified(
 			point.ID, target, point.ID)
 }
 
-// verify checks that the state which the flags select can be restored from the archive at url. It
-// replays the archive in the directory scratch, and compares the data with the checksums that
-// members have archived. A damaged full snapshot is an error even if another one leads to the
-// state.
-//
-// point identifies the state, and restored is the result of the replay. comparedFull is a newer
-// full snapshot on the way, with which the data was compared too, or nil if there was none.
+// verify checks that the state which the flags select can be restored from the archive at url. The
+// results besides its point are those of reader.Archive.Verify.
 func (s *Source) verify(ctx context.Context, p *command.Process, url string, form command.Format, scratch string) (
-	point *Point, restored *replay.Point, comparedFull *archive.Full, err error,
+	point *reader.Point, restored *replay.Point, comparedFull *archive.Full, err error,
 ) {
 	a, end, err := s.OpenForRestore(ctx, p, url, form)
 	if err != nil {
@@ -260,39 +259,6 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	if a.damaged != nil { // Find has passed over a damaged full snapshot
-		return nil, nil, nil, explainReplaced(point, a.damaged)
-	}
-
-	plan, comparedFull, err := a.planVerification(point)
-	if err != nil {
-		return nil, nil, nil, err
-	}
-	o := a.replayOptions(plan, scratch)
-	o.Compare = comparedFull
-	restored, err = replay.Verify(ctx, o)
-
-	// If the first checksum that the replay compares differs (ErrDiffers), the replay suspects
-	// plan.Full and returns an ObjectError for it. That snapshot was readable, so the error is
-	// reported as a difference and not as damage.
-	var damaged *replay.ObjectError
-	isFullDamaged := errors.As(err, &damaged) && damaged.Full && !errors.Is(err, replay.ErrDiffers)
-
-	// The replay may read two full snapshots: plan.Full, at which it begins, and comparedFull. If
-	// one of them is damaged, the other one still leads to the point.
-	usesTwoFulls := comparedFull != nil
-	if isFullDamaged && usesTwoFulls {
-		return nil, nil, nil, explainReplaced(point, err)
-	}
-	if err != nil {
-		return nil, nil, nil, a.explainDamage(plan.Line, err)
-	}
-
-	point.setReplayed(restored.Position)
-	return point, restored, comparedFull, nil
-}
-
-// explainReplaced adds to the error of a damaged full snapshot that another one leads to the point.
-func explainReplaced(point *Point, err error) error {
-	return fmt.Errorf("%w; %s can still be restored from another full snapshot: --at=%s", err, point, point.ID)
+	restored, comparedFull, err = a.Verify(ctx, point, scratch)
+	return point, restored, comparedFull, err
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/units"
 	"github.com/dolmen-io/dolmen/internal/when"
@@ -72,7 +73,7 @@ type gapRecord struct {
 
 // String describes the gap for people.
 func (g gapRecord) String() string {
-	describe := func(e *endRecord) string { return DescribeState(e.Revision, e.Time) }
+	describe := func(e *endRecord) string { return reader.DescribeState(e.Revision, e.Time) }
 	switch {
 	case g.After == nil && g.Before == nil:
 		return fmt.Sprintf("Gap: nothing of timeline %s can be restored", g.Line)
@@ -134,8 +135,8 @@ func listCommand(p *command.Process) *cobra.Command {
 
 				// The result is printed even if there is no archive. The error then sets the exit
 				// status.
-				record := a.describe(ctx, clusters)
-				return errors.Join(form.Print(p.Stdout, record, record.String()), a.requireArchive())
+				record := describeArchive(ctx, a, clusters)
+				return errors.Join(form.Print(p.Stdout, record, record.String()), a.RequireArchive())
 			})
 		},
 	}
@@ -146,11 +147,11 @@ func listCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// describe returns the description of some clusters of the archive, and of their timelines.
-func (a *Archive) describe(ctx context.Context, clusters []*archive.Cluster) *archiveRecord {
+// describeArchive returns the description of some clusters of an archive, and of their timelines.
+func describeArchive(ctx context.Context, a *reader.Archive, clusters []*archive.Cluster) *archiveRecord {
 	r := &archiveRecord{Target: a.Target.String(), Lines: []timelineRecord{}}
 	for _, c := range clusters {
-		r.Clusters = append(r.Clusters, clusterRecord{Cluster: c.ID, Label: c.Label, Members: a.readMembers(ctx, c)})
+		r.Clusters = append(r.Clusters, clusterRecord{Cluster: c.ID, Label: c.Label, Members: a.ReadMembers(ctx, c)})
 		for _, l := range c.Lines {
 			r.Lines = append(r.Lines, newTimelineRecord(c, l))
 		}
@@ -191,7 +192,7 @@ func (r *archiveRecord) String() string {
 		if i > 0 {
 			fmt.Fprintln(&text)
 		}
-		fmt.Fprintf(&text, "Cluster %s", DescribeCluster(&archive.Cluster{ID: c.Cluster, Label: c.Label}))
+		fmt.Fprintf(&text, "Cluster %s", reader.DescribeCluster(&archive.Cluster{ID: c.Cluster, Label: c.Label}))
 		if len(c.Members) > 0 {
 			fmt.Fprintf(&text, " of %s", strings.Join(c.Members, ", "))
 		}
@@ -287,7 +288,7 @@ func (s *Source) label(ctx context.Context, p *command.Process, url, name string
 	if err != nil {
 		return err
 	}
-	if err := a.requireArchive(); err != nil {
+	if err := a.RequireArchive(); err != nil {
 		return err
 	}
 
@@ -300,7 +301,7 @@ func (s *Source) label(ctx context.Context, p *command.Process, url, name string
 		text := "the archive has several clusters; choose one:"
 		for _, c := range clusters {
 			candidate := archive.Candidate{Choice: archive.Choice{Cluster: c.ID}, Cluster: c}
-			text += fmt.Sprintf("\n%s\n  %s", a.describeCandidate(ctx, candidate), a.commandWith("--cluster="+c.ID))
+			text += fmt.Sprintf("\n%s\n  %s", a.DescribeCandidate(ctx, candidate), a.Call.With("--cluster="+c.ID))
 		}
 		return command.NewExitError(command.StatusAmbiguous, errors.New(text))
 	}
@@ -321,11 +322,11 @@ func (s *Source) label(ctx context.Context, p *command.Process, url, name string
 		return fmt.Errorf("write the name of the cluster: %w", err)
 	}
 	labelled.Label = name
-	_, err = fmt.Fprintf(p.Stdout, "The name of the cluster is set: %s.\n", DescribeCluster(labelled))
+	_, err = fmt.Fprintf(p.Stdout, "The name of the cluster is set: %s.\n", reader.DescribeCluster(labelled))
 	return err
 }
 
 // findClusters returns the clusters that --cluster means, or all clusters without this flag.
-func (s *Source) findClusters(a *Archive) ([]*archive.Cluster, error) {
-	return archive.FindClusters(a.Catalog.Clusters(), s.cluster)
+func (s *Source) findClusters(a *reader.Archive) ([]*archive.Cluster, error) {
+	return archive.FindClusters(a.Catalog.Clusters(), s.history.Cluster)
 }

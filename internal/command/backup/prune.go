@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
@@ -65,7 +66,7 @@ func pruneCommand(p *command.Process) *cobra.Command {
 					return err
 				}
 
-				names, err := a.prune(ctx, clusters, period, time.Now(), dryRun)
+				names, err := prune(ctx, a, clusters, period, time.Now(), dryRun)
 				if err != nil {
 					return err
 				}
@@ -154,10 +155,10 @@ func findOldest(clusters []*archive.Cluster, removedNames []string) (oldest time
 // prune removes expired objects and returns their names. With dryRun it only returns the names.
 // Every state of the retention period stays restorable. The period has the length keep, and ends at
 // the time of each cluster's newest restorable state, or at now if that is earlier.
-func (a *Archive) prune(
-	ctx context.Context, clusters []*archive.Cluster, keep time.Duration, now time.Time, dryRun bool,
+func prune(
+	ctx context.Context, a *reader.Archive, clusters []*archive.Cluster, keep time.Duration, now time.Time, dryRun bool,
 ) ([]string, error) {
-	if err := a.requireArchive(); err != nil {
+	if err := a.RequireArchive(); err != nil {
 		return nil, err
 	}
 

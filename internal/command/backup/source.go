@@ -1,12 +1,11 @@
 package backup
 
 import (
-	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -15,10 +14,12 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -28,15 +29,8 @@ type Source struct {
 	options     storage.Options
 	credentials string
 	at          string
-	high        bool // HighFlag
-
-	// cluster, line and allowMissing are as in archive.Choice.
-	cluster, line string
-	allowMissing  bool
-
-	// running and current are the IDs of the running cluster and of its present timeline, see
-	// Follow.
-	running, current string
+	high        bool // reader.HighFlag
+	history     reader.History
 }
 
 // flagPrefix begins the names of the flags that members have too. A flag that was not given takes
@@ -94,7 +88,7 @@ func (s *Source) repeatTarget(url string) string {
 // AddPointFlags defines the flags that choose a state. at is the default of --at.
 func (s *Source) AddPointFlags(flags *pflag.FlagSet, at string) {
 	flags.StringVar(&s.at, "at", at, "the state to restore: "+when.Examples)
-	flags.BoolVar(&s.high, HighFlag, false,
+	flags.BoolVar(&s.high, reader.HighFlag, false,
 		"choose a point ID with revisions of 16 digits, if clients have seen such after an earlier restore")
 	s.AddLineFlags(flags)
 }
@@ -103,13 +97,13 @@ func (s *Source) AddPointFlags(flags *pflag.FlagSet, at string) {
 // another way.
 func (s *Source) AddLineFlags(flags *pflag.FlagSet) {
 	s.addClusterFlag(flags)
-	flags.StringVar(&s.line, "line", "", "the timeline, if the time or revision is in several")
-	flags.BoolVar(&s.allowMissing, "allow-missing", false,
+	flags.StringVar(&s.history.Line, "line", "", "the timeline, if the time or revision is in several")
+	flags.BoolVar(&s.history.AllowMissing, "allow-missing", false,
 		"if objects of the archive are missing: use the last state before them")
 }
 
 func (s *Source) addClusterFlag(flags *pflag.FlagSet) {
-	flags.StringVar(&s.cluster, "cluster", "",
+	flags.StringVar(&s.history.Cluster, "cluster", "",
 		"the cluster, if the archive has several: its label, or the beginning of its ID")
 }
 
@@ -129,7 +123,7 @@ func (s *Source) FindGivenFlag() string {
 // HasPoint reports whether --at was given.
 func (s *Source) HasPoint() bool { return s.at != "" }
 
-// WantsHigh reports whether HighFlag was given.
+// WantsHigh reports whether reader.HighFlag was given.
 func (s *Source) WantsHigh() bool { return s.high }
 
 // At returns the value of --at.
@@ -139,6 +133,19 @@ func (s *Source) At() string { return strings.TrimSpace(s.at) }
 func (s *Source) IsPointID() bool {
 	_, err := archive.ParsePointID(s.At())
 	return err == nil
+}
+
+// Args are the arguments of a command, with exact times. They implement reader.Call.
+type Args []string
+
+// With implements reader.Call.
+func (a Args) With(argument string) string {
+	return "dolmen " + command.ShellQuote(append(slices.Clone(a), argument))
+}
+
+// WithFlag implements reader.Call.
+func (a Args) WithFlag(name, value string) string {
+	return "dolmen " + command.ShellQuote(SetFlag(a, name, value))
 }
 
 // SetFlag returns the arguments of a command with a new value for a flag. If the arguments lack the
@@ -221,36 +228,8 @@ func boundTarget(t archive.Target, announcements io.Writer) archive.Target {
 	return storage.NewBounded(t, storage.NewCalls(parallelCalls, report))
 }
 
-// Follow makes later calls read the history of a running cluster. cluster is the ID of the cluster
-// in the archive, and timeline the ID of the timeline that its members write at present. Either may
-// be empty; without the timeline, later calls read all timelines of the cluster.
-//
-// Follow has no effect if the archive has neither of them, or if the user has chosen a cluster or a
-// timeline.
-func (s *Source) Follow(cluster, timeline string) { s.running, s.current = cluster, timeline }
-
-// Follows reports whether the history in an archive is that of the timeline that Follow has named.
-// The cluster's ID alone does not prove that: a restored cluster keeps the ID of its origin.
-func (s *Source) Follows(a *Archive) bool { return s.ownHistory(a).Current != "" }
-
-// ownHistory returns the choice of the history that Follow has named. It is empty if Follow has no
-// effect on this archive.
-func (s *Source) ownHistory(a *Archive) archive.Choice {
-	switch {
-	case s.HasChoice(): // which takes precedence over Follow
-	case a.Catalog.ClusterOf(s.current) != nil:
-		return archive.Choice{Current: s.current}
-	case slices.ContainsFunc(a.Catalog.Clusters(), func(c *archive.Cluster) bool { return c.ID == s.running }):
-		return archive.Choice{Cluster: s.running}
-	}
-	return archive.Choice{}
-}
-
-// NamesTimeline reports whether the user has chosen a timeline by its ID.
-func (s *Source) NamesTimeline(timeline string) bool { return s.line != "" && s.line == timeline }
-
-// HasChoice reports whether the user has chosen a cluster or a timeline.
-func (s *Source) HasChoice() bool { return s.cluster != "" || s.line != "" }
+// History returns the history in the archive that the flags choose.
+func (s *Source) History() reader.History { return s.history }
 
 // ChoiceFlags returns the names of the flags with which the user has chosen a cluster or a
 // timeline.
@@ -263,211 +242,82 @@ func (s *Source) ChoiceFlags() (names []string) {
 	return names
 }
 
-// choiceFor returns the history in which to look for a state: the one that the user has chosen,
-// otherwise that of the running cluster.
-func (s *Source) choiceFor(a *Archive) archive.Choice {
-	choice := s.ownHistory(a)
-	if s.HasChoice() {
-		choice = archive.Choice{Cluster: s.cluster, Line: s.line}
+// Open opens the archive at a URL and lists its objects.
+func (s *Source) Open(ctx context.Context, p *command.Process, url string) (*reader.Archive, error) {
+	t, err := s.openTarget(p, url)
+	if err != nil {
+		return nil, err
 	}
-	choice.AllowMissing = s.allowMissing
-	return choice
+	c, err := archive.ReadCatalog(ctx, t)
+	if err != nil {
+		return nil, err
+	}
+
+	givenID, err := archive.ParsePointID(s.At())
+	hasHighID := err == nil && reader.IsHigh(givenID.Bump)
+	return &reader.Archive{
+		Target:    t,
+		Catalog:   c,
+		Warnings:  p.Stderr,
+		Notes:     io.Discard,
+		Call:      Args(s.writeExactTime(p.Args, time.Now())),
+		WantsHigh: s.high || hasHighID,
+	}, nil
 }
 
-// explainPlan adds advice to err, the error of Catalog.Plan for at and choice. If several states
-// match, the result lists a command line for each, and has the exit status StatusAmbiguous. If the
-// archive lacks the state but can restore an earlier one, the result suggests --allow-missing.
-// It also names other timelines that have the state. Other errors are returned unchanged.
-func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choice archive.Choice) error {
-	var ambiguous *archive.AmbiguousError
-	if errors.As(err, &ambiguous) {
-		// There are two causes: the members' clocks disagreed at the wanted time, or several
-		// clusters or timelines have the state. Only in the first case do candidates have a Plan.
-		if isAboutClocks := ambiguous.Candidates[0].Plan != nil; isAboutClocks {
-			return command.NewExitError(command.StatusAmbiguous, errors.New(a.explainClocks(ambiguous)))
-		}
-		return command.NewExitError(command.StatusAmbiguous, errors.New(a.explainHistories(ctx, ambiguous)))
+// Find returns the point that the flags --at and --line name. scratch is a directory for temporary
+// files.
+func (s *Source) Find(ctx context.Context, a *reader.Archive, scratch string) (*reader.Point, error) {
+	now := time.Now()
+	at, err := when.Parse(s.at, now)
+	if err != nil {
+		return nil, fmt.Errorf("--at: %w", err)
 	}
-
-	var missing *archive.MissingError
-	if !errors.As(err, &missing) {
-		return err
+	if strings.EqualFold(strings.TrimSpace(s.at), "now") {
+		at = when.When{} // the newest state that there is, also if the cluster has been quiet since
 	}
-	if choice.Current != "" {
-		err = a.offerOtherLines(missing, at, choice.Current)
-	}
-	if !choice.AllowMissing {
-		// Suggest --allow-missing only if it would lead to a plan.
-		choice.AllowMissing = true
-		if _, planErr := a.Catalog.Plan(at, choice); planErr == nil {
-			return fmt.Errorf("%w\nTo use the last state before it instead, type:\n  %s", err,
-				a.commandWith("--allow-missing"))
-		}
-	}
-	return err
+	point, err := a.FindState(ctx, s.history, at, scratch)
+	return point, when.ExplainDay(err, s.at, now)
 }
 
-// explainHistories returns the text for a state that several clusters or timelines have. It lists
-// each of them with the complete command line that chooses it.
-func (a *Archive) explainHistories(ctx context.Context, e *archive.AmbiguousError) string {
-	// Keep only the first line of the error. The list below replaces the others.
-	text, _, _ := strings.Cut(e.Error(), "\n")
-	for _, c := range e.Candidates {
-		flag := "--line=" + c.Line
-		if c.Choice.Cluster != "" {
-			flag = "--cluster=" + c.Choice.Cluster
-		}
-		text += fmt.Sprintf("\n%s: the last change is %s\n  %s", a.describeCandidate(ctx, c),
-			DescribeState(c.Last.Revision, c.Last.Time), a.commandWith(flag))
-	}
-	return text
-}
+const (
+	// garbageShare is the part of the memory that may be garbage during a restore: an eighth, but
+	// at most maxGarbage bytes. Go's default is as much garbage as there is data. Then small
+	// amounts of data are collected many times a second.
+	garbageShare = 8
+	maxGarbage   = 512 << 20
+)
 
-// explainClocks returns the text for a time that may mean several states, because clocks
-// contradicted each other then. It lists the state by each clock, with a complete command line, and
-// says how many revisions lie between them.
-func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
-	// Keep only the first line of the error. The list below replaces the others.
-	text, _, _ := strings.Cut(e.Error(), "\n")
-
-	// There is one candidate for the clock that was most ahead, and one for the clock that was most
-	// behind. If only one of these clocks leads to a state, first and last are the same.
-	first, last := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
-	for _, c := range e.Candidates {
-		text += fmt.Sprintf("\nIf %s was right, the last change is %s in the archive", c.Clock,
-			DescribeState(c.Last.Revision, c.Last.Time))
-		// The cluster is named only if the candidates belong to different ones.
-		if first.Cluster.ID != last.Cluster.ID {
-			text += ", of cluster " + DescribeCluster(c.Cluster)
-		}
-
-		// The time is ambiguous, so the command line names the state by its point ID instead. That
-		// ID also says by how much a restore raises the revisions (Bump).
-		id := archive.PointID{Line: c.Line, Index: c.Last.Index, Bump: a.chooseBump(c.Last.Revision, time.Now())}
-		flag, value := a.nameState(id.String())
-		text += "\n  dolmen " + command.ShellQuote(SetFlag(a.Args, flag, value))
+// OpenForRestore opens the archive at a URL for a command that restores. The command shows its
+// progress on standard error, unless form is JSON. end erases the progress bar, and must be called
+// before the result is printed. end may be called more than once.
+//
+// Until end is called, the garbage collector runs less often (see garbageShare), unless GOGC or
+// GOMEMLIMIT is set.
+func (s *Source) OpenForRestore(
+	ctx context.Context, p *command.Process, url string, form command.Format,
+) (a *reader.Archive, end func(), err error) {
+	a, err = s.Open(ctx, p, url)
+	if err != nil {
+		return nil, nil, err
 	}
 
-	// Revisions can lie only between two states of the same timeline.
-	if len(e.Candidates) == 1 || first.Line != last.Line {
-		return text
+	// Notes and warnings go through the bar, which erases itself before it writes them.
+	bar := p.ProgressBar()
+	if form != command.FormatJSON {
+		bar.Lines = true // without a terminal, show the progress as lines of text
+		a.Progress, a.Notes = bar.ProgressFunc(), bar
 	}
-	return text + a.describeBetween(first.Last.Revision, last.Last.Revision)
-}
+	a.Warnings = bar
 
-// describeBetween returns a line on the revisions between two states of a timeline, which have the
-// revisions older and newer. The line begins with a line feed. The result is "" if the two
-// revisions are adjacent.
-func (a *Archive) describeBetween(older, newer int64) string {
-	if newer <= older {
-		return "\nThe keys are the same in both; leases, users or members may differ."
+	if command.Getenv(p.Environ, "GOGC") != "" || command.Getenv(p.Environ, "GOMEMLIMIT") != "" {
+		return a, bar.Clear, nil // the user has decided how much memory the process may use
 	}
-	between := newer - older - 1
-	if between == 0 {
-		return ""
-	}
-	flag, value := a.nameState(fmt.Sprint(older + 1))
-	return fmt.Sprintf("\nThe %d revisions between them can be chosen too, as in --%s=%s", between, flag, value)
-}
-
-// nameState returns the flag that names a state in the call, and its value.
-func (a *Archive) nameState(state string) (flag, value string) {
-	if a.NameState != nil {
-		return a.NameState(state)
-	}
-	return "at", state
-}
-
-// describeCandidate names what a candidate chooses: a timeline, or a cluster with its members.
-func (a *Archive) describeCandidate(ctx context.Context, c archive.Candidate) string {
-	if c.Choice.Cluster == "" {
-		return "Line " + c.Line
-	}
-	text := "Cluster " + DescribeCluster(c.Cluster)
-	if members := a.readMembers(ctx, c.Cluster); len(members) > 0 {
-		text += " of " + strings.Join(members, ", ")
-	}
-	return text
-}
-
-// commandWith returns the command line of the present command with one more flag, as text to type.
-func (a *Archive) commandWith(flag string) string {
-	return "dolmen " + command.ShellQuote(append(slices.Clone(a.Args), flag))
-}
-
-// DescribeCluster returns the label and the ID of a cluster.
-func DescribeCluster(c *archive.Cluster) string {
-	if c.Label == "" {
-		return c.ID
-	}
-	return fmt.Sprintf("%s (%s)", c.Label, c.ID)
-}
-
-// maxOriginBytes limits how much of an Origin object is read.
-const maxOriginBytes = 1 << 20
-
-// readMembers returns the names and addresses of a cluster's members, from the newest timeline that
-// has them. They only help people to recognize the cluster. So readMembers returns nil if it cannot
-// read them, for example in an encrypted archive.
-func (a *Archive) readMembers(ctx context.Context, c *archive.Cluster) []string {
-	for _, l := range slices.Backward(c.Lines) {
-		if l.Origin == nil {
-			continue
-		}
-		object, err := a.Target.Open(ctx, l.Origin.Name())
-		if err != nil {
-			continue
-		}
-
-		var origin struct {
-			Members []struct {
-				Name     string
-				PeerURLs []string
-			}
-		}
-		err = errors.Join(json.NewDecoder(io.LimitReader(object, maxOriginBytes)).Decode(&origin), object.Close())
-		if err != nil || len(origin.Members) == 0 {
-			continue
-		}
-
-		members := make([]string, len(origin.Members))
-		for i, m := range origin.Members {
-			members[i] = cmp.Or(m.Name, "a member") + " at " + strings.Join(m.PeerURLs, " and ")
-		}
-		return members
-	}
-	return nil
-}
-
-// AnnounceState writes which state a command is about to take, and up to when the archive has newer
-// changes. If the user has asked for the newest state, it also warns of an abandoned timeline: an
-// earlier one whose last changes are in no later timeline, so that this state lacks them.
-func (a *Archive) AnnounceState(p *Point) {
-	text := fmt.Sprintf("This is cluster %s at %s, its last change by then.", DescribeCluster(p.Cluster), p)
-
-	// Entries that change no key, such as those from the start of a member, do not raise the
-	// revision. They count as newer changes only if they are more than a second later than p.
-	newest := newestChange(p.Cluster)
-	hasNewerChanges := newest.Revision > p.Revision || newest.Time.Sub(p.Time) > time.Second
-	if hasNewerChanges {
-		text += fmt.Sprintf(" Newer changes, up to %s, are left out.", DescribeState(newest.Revision, newest.Time))
-	}
-	fmt.Fprintln(a.Notes, text)
-
-	if abandoned := p.Cluster.FindAbandoned(p.ID.Line); abandoned != nil && p.isLatest {
-		last, _ := abandoned.Last()
-		fmt.Fprintf(a.Warnings, "Warning: this state lacks the last changes of the earlier timeline %s, up to %s. "+
-			"A restore or --force-new-cluster has left them behind. To use that state instead, add --line=%[1]s\n",
-			abandoned.ID, DescribeState(abandoned.HighestRevision(), last.Time))
-	}
-}
-
-// newestChange returns the position of the newest archived change of a cluster.
-func newestChange(c *archive.Cluster) (newest archive.Position) {
-	for _, l := range c.Lines {
-		if last, _ := l.Last(); last.Time.After(newest.Time) {
-			newest = last
-		}
-	}
-	return newest
+	availableBytes := machine.ReadMemory(os.DirFS("/")).Available()
+	garbage := min(availableBytes/garbageShare, maxGarbage)
+	resetCollector := machine.SetMinGarbage(garbage, garbage)
+	return a, func() {
+		bar.Clear()
+		resetCollector()
+	}, nil
 }

@@ -9,9 +9,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
 
@@ -50,5 +50,5 @@ func TestVerifyPrintsHighPoint(t *testing.T) {
 	}
 	require.NoError(t, json.Unmarshal(c.Out.Bytes(), &record))
 	point, _ := snapfile.ParsePointID(record.Point)
-	require.True(t, backup.IsHigh(point.FirstRevision()), record.Point)
+	require.True(t, reader.IsHigh(point.FirstRevision()), record.Point)
 }

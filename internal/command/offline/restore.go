@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/pflag"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/config"
@@ -330,7 +331,7 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 			"with --at the revisions are raised as far as needed")
 	case f.source.WantsHigh() && (!hasPoint || f.keep):
 		return fmt.Errorf("--%s needs --at, as in --at=latest, and cannot be used with --keep-revisions",
-			backup.HighFlag)
+			reader.HighFlag)
 	case hasPoint && !isFile(from): // a restore from an archive, which may use all remaining flags
 		return nil
 	case !isFile(from) && (strings.Contains(from, "://") || fileExists(from)):
@@ -418,7 +419,7 @@ type restoredPoint struct {
 // writeRestoredPoint prints the result of a restore from an archive, and how to restore the other
 // members from the same state.
 func (f *restoreFlags) writeRestoredPoint(
-	p *command.Process, url string, m newMember, point *backup.Point, r *datadir.Restored, took time.Duration,
+	p *command.Process, url string, m newMember, point *reader.Point, r *datadir.Restored, took time.Duration,
 ) error {
 	dir := m.cfg.DataDir
 	record := restoredPoint{

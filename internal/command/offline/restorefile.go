@@ -6,9 +6,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/files"
@@ -18,17 +18,17 @@ import (
 func isLatest(at string) bool { return strings.EqualFold(at, "latest") || strings.EqualFold(at, "now") }
 
 // newFilePoint returns a fresh point ID for a snapshot file. The other arguments are as for
-// backup.ChooseFileBump.
+// reader.ChooseFileBump.
 func newFilePoint(c *etcdfile.Contents, archived int64, high bool, now time.Time) snapfile.PointID {
 	point := snapfile.PointOf(c)
-	point.Bump = backup.ChooseFileBump(point.Revision, archived, high, now)
+	point.Bump = reader.ChooseFileBump(point.Revision, archived, high, now)
 	return point
 }
 
 // chooseFilePoint returns the point ID for restoring a snapshot file with the contents c. at is the
 // value of --at. For "latest" or "now", it makes a new ID, whose bump (the amount by which the
 // restore raises the revision) depends on the time now. Any other value must be a point ID that was
-// made for the same data. archived and high are as for backup.ChooseFileBump. After an error the
+// made for the same data. archived and high are as for reader.ChooseFileBump. After an error the
 // caller must not use the returned ID.
 func chooseFilePoint(
 	c *etcdfile.Contents, at string, archived int64, high bool, now time.Time,
@@ -46,8 +46,8 @@ func chooseFilePoint(
 	case !given.HasSameData(ofFile):
 		return given, fmt.Errorf("--at=%s is the ID of other data, at revision %d, and this file has revision %d; "+
 			"copy the same file to all machines", at, given.Revision, ofFile.Revision)
-	case high && !backup.IsHigh(given.FirstRevision()):
-		return given, backup.RefuseLowID(ofFile)
+	case high && !reader.IsHigh(given.FirstRevision()):
+		return given, reader.RefuseLowID(ofFile)
 	}
 	return given, nil
 }
@@ -138,16 +138,16 @@ func (f *restoreFlags) findFilePoint(
 	// same revisions: the restored cluster begins at id.FirstRevision(), which is higher the later
 	// the point ID was chosen. Warn where the clock does not guarantee unused revisions.
 	switch {
-	case backup.IsAheadOfClock(id.Revision, now):
+	case reader.IsAheadOfClock(id.Revision, now):
 		fmt.Fprintf(p.Stderr,
 			"Warning: the revision of this file is too close to the time to tell two restores apart. "+
 				"If the file was restored before, or its cluster wrote more than %d revisions after it, "+
-				"this restore %s.\n", id.Bump, backup.RepeatsRevisions)
-	case !backup.IsFresh(id.FirstRevision(), now): // the point ID was chosen long ago
+				"this restore %s.\n", id.Bump, reader.RepeatsRevisions)
+	case !reader.IsFresh(id.FirstRevision(), now): // the point ID was chosen long ago
 		fmt.Fprintf(p.Stderr, "Warning: if a cluster has already run from this ID or a later one, this restore %s. "+
-			"For a new restore, get a fresh ID with --at=latest.\n", backup.RepeatsRevisions)
+			"For a new restore, get a fresh ID with --at=latest.\n", reader.RepeatsRevisions)
 	case !isLatest(f.source.At()): // the operator has given a point ID that was chosen recently
-		fmt.Fprintln(p.Stderr, backup.UseOnceNote)
+		fmt.Fprintln(p.Stderr, reader.UseOnceNote)
 	}
 	return id, nil
 }
@@ -161,7 +161,7 @@ func (f *restoreFlags) noteFileRevisions(p *command.Process) {
 	}
 	fmt.Fprintf(p.Stderr,
 		"Note: %s, this restore %s. \"dolmen snapshot restore --at=latest\" chooses unused revisions.\n",
-		condition, backup.RepeatsRevisions)
+		condition, reader.RepeatsRevisions)
 }
 
 // prepareFile returns the path of the snapshot file to restore. from is the path that the user has

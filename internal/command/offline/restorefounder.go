@@ -6,8 +6,8 @@ import (
 	"os"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
-	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 )
@@ -16,7 +16,7 @@ import (
 // restore" does for a member with --join. founders are the initial members of the new cluster. The
 // state passes through a temporary snapshot file in the data directory.
 func RestoreFounder(
-	ctx context.Context, cfg *config.Config, founders config.InitialCluster, a *backup.Archive, point *backup.Point,
+	ctx context.Context, cfg *config.Config, founders config.InitialCluster, a *reader.Archive, point *reader.Point,
 ) error {
 	m := newMember{cfg: cfg, cluster: founders}
 	scratch, file, err := new(restoreFlags).prepareScratch(m)
@@ -39,7 +39,7 @@ func RestoreFounderFromFile(
 }
 
 // pointOptions returns the options that restore a point from the snapshot file with its state.
-func pointOptions(a *backup.Archive, point *backup.Point, file string) datadir.RestoreOptions {
+func pointOptions(a *reader.Archive, point *reader.Point, file string) datadir.RestoreOptions {
 	note := archive.RestoreNote{Cluster: point.Cluster.ID, Point: point.ID.String()}
 	return datadir.RestoreOptions{
 		Snapshot: file, BumpRevision: point.ID.Bump, Point: note.Point, Progress: a.Progress,

@@ -12,8 +12,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/files"
@@ -131,7 +131,7 @@ func TestPointRestoredBefore(t *testing.T) {
 	dir, _ := recordArchive(t)
 	first := printedID(t, restoreWith(t, command.StatusFailed, nil, dir, "--as-member", "--at=latest"))
 	require.Contains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+first, "--json").Errs.String(),
-		backup.UseOnceNote)
+		reader.UseOnceNote)
 
 	// The restored cluster begins its timeline.
 	id, err := archive.ParsePointID(first)
@@ -173,7 +173,7 @@ func TestFileRestoredBefore(t *testing.T) {
 	}
 
 	id := printedID(t, restoreWith(t, command.StatusFailed, nil, file, "--as-member", "--at=latest"))
-	require.Equal(t, backup.UseOnceNote+"\n",
+	require.Equal(t, reader.UseOnceNote+"\n",
 		restoreWith(t, command.StatusOK, nil, file, "--at="+id, "--json").Errs.String())
 	old := regexp.MustCompile(`\d+$`).ReplaceAllString(id, "1000000000")
 	require.Contains(t, restoreWith(t, command.StatusOK, nil, file, "--at="+old).Errs.String(),

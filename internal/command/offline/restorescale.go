@@ -6,8 +6,8 @@ import (
 	"io"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/backup"
 )
 
 // archivePatience is how long the restore of a file waits for the archive, which may be lost.
@@ -23,14 +23,14 @@ func (f *restoreFlags) readArchivedRevision(ctx context.Context, p *command.Proc
 	ctx, cancel := context.WithTimeout(ctx, archivePatience)
 	defer cancel()
 
-	var a *backup.Archive
+	var a *reader.Archive
 	err := f.source.UseSettings(m.cfg.Backup.S3)
 	if err == nil {
 		a, err = f.source.Open(ctx, p, m.cfg.Backup.To)
 	}
 	if err != nil {
 		fmt.Fprintf(p.Stderr, "Warning: cannot read the archive: %v. If the cluster was restored from it "+
-			"in the last hours, this restore %s.\n", err, backup.RepeatsRevisions)
+			"in the last hours, this restore %s.\n", err, reader.RepeatsRevisions)
 		return 0
 	}
 	return a.HighestRevision()
@@ -39,11 +39,11 @@ func (f *restoreFlags) readArchivedRevision(ctx context.Context, p *command.Proc
 // warnOfScale warns of the scale of the revisions of a point ID, and keeps the warning for a result
 // in JSON. first is the revision at which the new cluster begins.
 func (f *restoreFlags) warnOfScale(w io.Writer, m newMember, first int64) {
-	remedy := "restore with --" + backup.HighFlag
+	remedy := "restore with --" + reader.HighFlag
 	if f.keep {
 		remedy += " instead of --keep-revisions"
 	}
-	f.scaleWarning = backup.ExplainScale(first, remedy)
+	f.scaleWarning = reader.ExplainScale(first, remedy)
 
 	// Scripts that restore a single member parse both streams as JSON.
 	if f.format != command.FormatJSON || f.needsPointID(m) {
@@ -56,10 +56,10 @@ func (f *restoreFlags) warnOfScale(w io.Writer, m newMember, first int64) {
 func (f *restoreFlags) warnOfBumpedScale(w io.Writer, first int64, now time.Time) {
 	const high = true
 	remedy := fmt.Sprintf("restore all members into empty directories with --bump-revision=%d --mark-compacted",
-		backup.ChooseFileBump(first-int64(f.bump), 0, high, now))
+		reader.ChooseFileBump(first-int64(f.bump), 0, high, now))
 
-	f.scaleWarning = backup.ExplainScale(first, remedy)
-	if backup.IsHigh(first) && !backup.IsFresh(first, now) {
+	f.scaleWarning = reader.ExplainScale(first, remedy)
+	if reader.IsHigh(first) && !reader.IsFresh(first, now) {
 		f.scaleWarning += " If the cluster was restored since this file was saved, clients have seen higher " +
 			"revisions: " + remedy
 	}

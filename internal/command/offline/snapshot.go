@@ -11,8 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 )
@@ -139,7 +139,7 @@ If the checksum is right, it also prints a fresh point ID, for one restore with 
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().BoolVar(&skipHash, "skip-hash-check", false,
 		"do not check the checksum: a copy of an etcd member's own file has none")
-	cmd.Flags().BoolVar(&high, backup.HighFlag, false,
+	cmd.Flags().BoolVar(&high, reader.HighFlag, false,
 		"print a point ID for a cluster whose clients have seen revisions of 16 digits")
 	return cmd
 }

@@ -14,9 +14,9 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/units"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
@@ -130,7 +130,7 @@ func describeBackupStatus(s *writer.Status, address string) string {
 		if p == nil {
 			return "none"
 		}
-		return backup.DescribeState(p.Revision, p.Time)
+		return reader.DescribeState(p.Revision, p.Time)
 	}
 	line("member", "%s", address)
 	line("target", "%s", s.Target)
@@ -166,7 +166,7 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	// In a drill, a member restores the archive to test it.
 	verified := "never"
 	if v := s.Drill.Verified; v != nil {
-		verified = fmt.Sprintf("%s, restored at %s", backup.DescribeState(v.Revision, v.Time),
+		verified = fmt.Sprintf("%s, restored at %s", reader.DescribeState(v.Revision, v.Time),
 			when.When{Time: v.At.Local()})
 	}
 	line("verified", "%s", verified)
@@ -223,7 +223,7 @@ func backupNowCommand(p *command.Process) *cobra.Command {
 					return err
 				}
 				return c.form.Print(p.Stdout, archivedFull{full.Line, full.Revision, full.Time.Local(), full.Index},
-					fmt.Sprintf("Archived a full snapshot: %s.\n", backup.DescribeState(full.Revision, full.Time)))
+					fmt.Sprintf("Archived a full snapshot: %s.\n", reader.DescribeState(full.Revision, full.Time)))
 			})
 		},
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/console"
 	"github.com/dolmen-io/dolmen/internal/console/host"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 )
 
 // consoleCall is a call of "console".
@@ -28,7 +29,8 @@ type consoleCall struct {
 	listen, url string
 	noBrowser   bool
 	isReadOnly  bool
-	archive     consoleArchive
+	backup      consoleArchive
+	archive     *past.Archive // for all browsers; nil without --backup
 	access      *access
 	tlsFlags    string // quoted for a shell
 }
@@ -58,6 +60,7 @@ func ConsoleCommand(p *command.Process) *cobra.Command {
 				return command.Failure(err)
 			}
 			c.tlsFlags = repeatTLSFlags(cmd.Flags())
+			c.archive = c.backup.newArchive()
 			return p.RunInterruptible(cmd.Context(), c.serve)
 		},
 	}
@@ -69,7 +72,7 @@ func ConsoleCommand(p *command.Process) *cobra.Command {
 	cmd.Flags().BoolVar(&c.noBrowser, "no-browser", false,
 		"only print the address. Otherwise a console in a terminal opens $BROWSER or the desktop's browser")
 	cmd.Flags().BoolVar(&c.isReadOnly, "read-only", false, "offer no pages that create, change or delete keys")
-	c.archive.addFlags(cmd.Flags(), p)
+	c.backup.addFlags(cmd.Flags(), p)
 	return cmd
 }
 
@@ -190,7 +193,7 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 	}
 
 	// There is no terminal to ask for a password, so in and out are nil.
-	client, err := newPastClient(&a, nil, nil)
+	client, err := newConnection(&a, nil, nil)
 	if name == "" && errors.Is(err, rpctypes.ErrAuthFailed) { // the password in the flags is wrong
 		return nil, &console.EndpointError{Endpoints: strings.Join(a.endpoints, ","), RefusedUser: a.user}
 	}
@@ -201,7 +204,9 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 		// The pages need the name to read the user's roles. It causes no login without a password.
 		client.Username = a.findImpliedUser()
 	}
-	return &consoleCluster{pastClient: client, tlsFlags: c.tlsFlags, archive: &c.archive}, nil
+	return &consoleCluster{
+		connection: client, tlsFlags: c.tlsFlags, archive: c.archive, archiveFlags: c.backup.repeatFlags(),
+	}, nil
 }
 
 // findImpliedUser returns the user that the token or else the certificate names, "" if there is

@@ -146,7 +146,7 @@ func TestConsoleURL(t *testing.T) {
 // none.
 func TestConsoleCommandLine(t *testing.T) {
 	c := &consoleCluster{
-		pastClient: &pastClient{
+		connection: &connection{
 			access: &access{endpoints: []string{"a:1", "b:1"}},
 			Client: &revert.Client{Client: &clientv3.Client{}},
 		},

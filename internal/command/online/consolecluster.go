@@ -14,17 +14,19 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/console"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // consoleCluster is the connection of a user of the console.
 type consoleCluster struct {
-	*pastClient
-	tlsFlags string
-	archive  *consoleArchive // nil in the console of a member
+	*connection
+	tlsFlags     string
+	archive      *past.Archive // nil without --backup
+	archiveFlags string        // name the archive in a command; quoted for a shell
 
-	mu       sync.Mutex // guards the fields userClient, silent, tellsWriters and withholdsWriters of the pastClient
+	mu       sync.Mutex // guards userClient and loggedIn
 	loggedIn time.Time  // the time of the last successful login in openMembers
 
 	untrusted untrustedMembers
@@ -81,10 +83,10 @@ func (c *consoleCluster) userAccess() *access {
 // FindTimes implements console.Cluster. It rounds the times up, so that the state at a displayed
 // time includes its revision.
 func (c *consoleCluster) FindTimes(ctx context.Context, revisions []int64) map[int64]time.Time {
-	times := c.members.findTimes(ctx, revisions)
+	times := pastMembers(c.members).FindTimes(ctx, revisions)
 	for revision, written := range times {
 		if !written.IsZero() {
-			times[revision] = nextSecond(written)
+			times[revision] = past.NextSecond(written)
 		}
 	}
 	return times
@@ -101,7 +103,7 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 		return nil
 	}
 
-	writers, isWithheld := c.findWritersAnew(ctx, revisions)
+	writers, isWithheld := c.findWriters(ctx, revisions)
 
 	found := map[int64]console.Origin{}
 	for _, revision := range revisions {
@@ -114,24 +116,18 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 	return found
 }
 
-// findWritersAnew asks the members which users have written the revisions. It first forgets which
-// members have failed or refused to answer, so that each page of the console tries them again.
-// isWithheld says that a member has refused because the user is no administrator. If the login
-// fails, writers is nil.
-func (c *consoleCluster) findWritersAnew(
+// findWriters asks the members which users have written the revisions. isWithheld is true if a
+// member has refused because the user is no administrator. If the login fails, found is nil.
+func (c *consoleCluster) findWriters(
 	ctx context.Context, revisions []int64,
-) (writers map[int64]*history.Writer, isWithheld bool) {
-	// openMembers renews the login in c.userClient, which findWriters uses.
-	if _, err := c.openMembers(); err != nil {
+) (found map[int64]*history.Writer, isWithheld bool) {
+	m, err := c.openMembers()
+	if err != nil {
 		return nil, false
 	}
-
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	clear(c.silent)
-	c.withholdsWriters = false
-	writers = c.findWriters(ctx, revisions)
-	return writers, c.withholdsWriters
+	writers := past.NewWriters(pastMembers(m))
+	found = writers.Find(ctx, revisions)
+	return found, errors.Is(writers.Err(), errNoAdministrator)
 }
 
 // ReadStatus implements console.Cluster. Like the command, it goes on without a login if the

@@ -14,7 +14,7 @@ const memberDialTimeout, memberRequestTimeout = 2 * time.Second, 5 * time.Second
 // NewMemberConsole returns the console that a member serves. It implements host.NewConsole.
 func NewMemberConsole(m *host.Member) host.Console {
 	connect := func(b *host.Browser, name, password string) (console.Cluster, error) {
-		client, err := newPastClient(&access{
+		client, err := newConnection(&access{
 			endpoints:   m.URLs[:1], // Browser.Configure expects one endpoint, and connects to it in memory
 			user:        name,
 			password:    password,
@@ -30,7 +30,7 @@ func NewMemberConsole(m *host.Member) host.Console {
 			// that the pages can show that user. This causes no login, which needs a password too.
 			client.Username = b.User()
 		}
-		return &consoleCluster{pastClient: client}, nil
+		return &consoleCluster{connection: client}, nil
 	}
 	return console.New(console.Config{Connect: connect, Member: m, Hosts: m.Hosts, IsReadOnly: m.IsReadOnly})
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/keyspace/diff"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -65,22 +66,22 @@ func DiffCommand(p *command.Process) *cobra.Command {
 
 // printDiff prints the keys that differ between two states of the cluster. If none differs, and the
 // user may have named the wrong keys, it adds a hint.
-func (f *pastFlags) printDiff(ctx context.Context, c *pastClient, k revert.Keys, from, to stateFlag) (err error) {
-	before, err := c.find(ctx, from, k)
+func (f *pastFlags) printDiff(ctx context.Context, c *pastClient, k revert.Keys, from, to past.Query) (err error) {
+	before, err := c.Find(ctx, from, k)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, before.close()) }()
-	after, err := c.find(ctx, to, k)
+	defer func() { err = errors.Join(err, before.Close()) }()
+	after, err := c.Find(ctx, to, k)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, after.close()) }()
+	defer func() { err = errors.Join(err, after.Close()) }()
 
 	messages := f.format.Messages(f.Process)
 	fmt.Fprintf(messages, "From %v to %v:\n", before, after)
 	list := changeList{out: f.Stdout, asJSON: f.format == command.FormatJSON, values: f.values}
-	if err := c.Compare(ctx, k, before.state(), after.state(), func(change revert.Change) error {
+	if err := c.Compare(ctx, k, before.State, after.State, func(change revert.Change) error {
 		return list.printStep(revert.Step{Change: change})
 	}); err != nil {
 		return err

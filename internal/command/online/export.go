@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/keyspace/transfer"
 	"github.com/dolmen-io/dolmen/internal/units"
@@ -73,21 +74,22 @@ Keys with a lease, such as locks, are left out unless --include-leased is given.
 
 // export writes the keys k to the output that the flags name, and prints a summary of them.
 func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) error {
-	if f.revision > c.current {
-		return fmt.Errorf("the cluster is only at revision %d; give an earlier --rev, or leave it out", c.current)
+	if f.revision > c.Current {
+		return fmt.Errorf("the cluster is only at revision %d; give an earlier --rev, or leave it out", c.Current)
 	}
 
 	// If the named key exists neither now nor at --rev, but longer keys begin with it, the user has
 	// probably forgotten --prefix. The export then fails with a hint, instead of writing an empty
 	// file. Without --rev, f.revision is 0, which means the current revision.
-	stateAtRev := &pastState{revisionTime: revisionTime{Revision: f.revision}}
+	stateAtRev := past.LiveState(f.revision)
 	if hint := c.suggestPrefix(ctx, k, stateAtRev); hint != "" {
 		return errors.New(strings.TrimSpace(hint))
 	}
 
 	var done transfer.Exported
 	err := f.writeFile(func(w io.Writer) (err error) {
-		done, err = transfer.Export{Client: c.Client, Keys: k, Revision: f.revision, Leased: f.leased}.Write(ctx, w)
+		export := transfer.Export{Client: c.conn.Client, Keys: k, Revision: f.revision, Leased: f.leased}
+		done, err = export.Write(ctx, w)
 		if err != nil && done.Keys > 0 {
 			return fmt.Errorf("the export has stopped after %s, and must be repeated: %w", countKeys(done.Keys), err)
 		}

@@ -14,11 +14,10 @@ import (
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/backup"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/units"
@@ -87,10 +86,10 @@ func (f *pastFlags) parseSince(text string) (when.When, error) {
 			errors.New("--since needs --backup; without it, all versions in the cluster are listed")
 	}
 	state, err := f.archive.parseState("since", text)
-	if err == nil && state.when.Point != "" {
+	if err == nil && state.When.Point != "" {
 		err = errors.New("--since takes a time or a revision")
 	}
-	return state.when, err
+	return state.When, err
 }
 
 // versionRecord is a version of a key, in JSON.
@@ -127,6 +126,7 @@ func newVersionRecord(kv *mvccpb.KeyValue, withValue bool) *versionRecord {
 // versionList prints the versions of keys.
 type versionList struct {
 	client        *pastClient
+	writers       *past.Writers // nil until the user has logged in
 	messages, out io.Writer
 	asJSON        bool
 	values, diffs bool
@@ -182,41 +182,34 @@ func (l *versionList) print(ctx context.Context) error {
 // addArchived also adds notes that say which versions are still missing, and how to list them. If
 // the archive begins after the compaction, the error is revert.ErrNoOlder.
 func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
-	wanted := backup.Versions{Range: newReplayRange(l.keys), Since: l.since, Previous: l.diffs}
-	found, err := l.client.archive.readVersions(ctx, compacted, wanted, func(v replay.Version) error {
+	wanted := past.Versions{Keys: l.keys, Since: l.since, Until: compacted, Previous: l.diffs}
+	found, err := l.client.ReadArchivedVersions(ctx, wanted, func(v replay.Version) error {
 		return l.add(ctx, v)
 	})
-
-	// A MissingError says that the archive cannot restore the compaction's revision. missing.Next
-	// is the first later state that it can restore. If there is one, the archive just begins later,
-	// unless the cause is a damaged full snapshot. Damage must be reported as an error.
-	missing, isMissing := errors.AsType[*archive.MissingError](err)
-	isDamaged := errors.As(err, new(*replay.ObjectError))
-	beginsLater := isMissing && missing.Next.Revision > compacted
-	if beginsLater && !isDamaged {
+	if first, ok := past.BeginsLater(err, compacted); ok {
 		// The backup was turned on after the compaction. The cluster still has the later versions.
 		l.notes = append(l.notes, fmt.Sprintf(
 			"The history before revision %d has been compacted, and the archive begins later, at revision %d.",
-			compacted, missing.Next.Revision))
+			compacted, first))
 		return revert.ErrNoOlder
 	}
 	if err != nil {
 		return err
 	}
 
-	if found.end.Revision < compacted {
+	if found.End.Revision < compacted {
 		l.notes = append(l.notes,
 			fmt.Sprintf("The archive ends at %v. Versions between that and revision %d are missing.",
-				found.end, compacted))
+				found.End, compacted))
 	}
 
-	note := fmt.Sprintf("The archive was read starting from its full snapshot at %v.", found.begin)
-	if found.hasOlder && l.since == (when.When{}) { // --since was not given
+	note := fmt.Sprintf("The archive was read starting from its full snapshot at %v.", found.Begin)
+	if found.HasOlder && l.since == (when.When{}) { // --since was not given
 		note += " If it has older versions, --since 7d lists them too."
 	}
-	if found.previousTimeline != "" {
+	if found.PreviousTimeline != "" {
 		note += fmt.Sprintf(
-			" For versions from before the cluster was restored, add --line=%s, or another line that `dolmen backup list` shows.", found.previousTimeline)
+			" For versions from before the cluster was restored, add --line=%s, or another line that `dolmen backup list` shows.", found.PreviousTimeline)
 	}
 	l.notes = append(l.notes, note)
 	return nil
@@ -288,8 +281,8 @@ func (l *versionList) complete(ctx context.Context) {
 		}
 	}
 
-	times := l.client.members.findTimes(ctx, withoutTime)
-	writers := l.client.findWriters(ctx, withoutWriter)
+	times := l.client.Members.FindTimes(ctx, withoutTime)
+	writers := l.findWriters(ctx, withoutWriter)
 	for i := range l.pending {
 		v := &l.pending[i]
 		if v.Written.IsZero() {
@@ -301,10 +294,22 @@ func (l *versionList) complete(ctx context.Context) {
 	}
 }
 
+// findWriters returns the users that wrote revisions, or nil if the login fails.
+func (l *versionList) findWriters(ctx context.Context, revisions []int64) map[int64]*history.Writer {
+	if l.writers == nil {
+		members, err := l.client.LogIn()
+		if err != nil {
+			return nil
+		}
+		l.writers = past.NewWriters(members)
+	}
+	return l.writers.Find(ctx, revisions)
+}
+
 // printHeader prints the heads of the columns. There is a column with users if the cluster tells
 // them to this user, or if one of the first versions has a user.
 func (l *versionList) printHeader() {
-	l.showsUsers = l.client.tellsWriters && l.client.userClient.token != "" ||
+	l.showsUsers = l.writers != nil && l.writers.HasAnswer() && l.client.conn.userClient.token != "" ||
 		slices.ContainsFunc(l.pending, func(v replay.Version) bool { return v.Writer != nil && v.Writer.User != "" })
 	header := fmt.Sprintf("%-*s  %-19s  %-8s  %s", l.revisionWidth(), "REVISION", "TIME", "SIZE", "LEASE")
 	if l.showsUsers {
@@ -317,7 +322,7 @@ func (l *versionList) printHeader() {
 // revisionWidth returns the width of the first column. Restored clusters have revisions of 16
 // digits.
 func (l *versionList) revisionWidth() int {
-	return max(10, len(strconv.FormatInt(l.client.current, 10)))
+	return max(10, len(strconv.FormatInt(l.client.Current, 10)))
 }
 
 // describeWriter returns the user of a version. A lease that ends deletes its keys without a user.
@@ -348,7 +353,7 @@ func (l *versionList) printVersion(v replay.Version) error {
 	at, size, lease := "-", "deleted", "-"
 	if !written.IsZero() {
 		// The time is rounded up, so that --to with the printed time includes this version.
-		at = nextSecond(written).Local().Format(time.DateTime)
+		at = past.NextSecond(written).Local().Format(time.DateTime)
 	}
 	if !r.Deleted {
 		size = units.FormatBytes(int64(r.Size))
@@ -377,10 +382,4 @@ func (l *versionList) printVersion(v replay.Version) error {
 		printLines(l.out, diffValues(e.PrevKv, e.Kv))
 	}
 	return err
-}
-
-// nextSecond returns the first full second that is not before t. Versions are printed with this
-// time: if it is given as --to, the state includes the version.
-func nextSecond(t time.Time) time.Time {
-	return t.Add(time.Second - time.Nanosecond).Truncate(time.Second)
 }

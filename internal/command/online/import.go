@@ -93,7 +93,7 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 	if c.access, err = readAccess(cmd.Flags(), c.Environ); err != nil {
 		return err
 	}
-	client, err := newPastClient(c.access, cmd.InOrStdin(), c.Stderr)
+	client, err := newConnection(c.access, cmd.InOrStdin(), c.Stderr)
 	if err != nil {
 		return c.access.explainFailure(cmd.Context(), err)
 	}

@@ -7,17 +7,13 @@ import (
 	"fmt"
 	"io"
 	"math"
-	"net/url"
 	"slices"
-	"strconv"
-	"time"
 
 	"github.com/spf13/cobra"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/api/httpapi"
-	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 )
 
@@ -48,56 +44,51 @@ func (f *pastFlags) parseKeys(cmd *cobra.Command, args []string) (revert.Keys, e
 	return revert.Keys{Start: key}, err
 }
 
-// currentRevision is the revision that stands for the current one in a read.
-const currentRevision = 0
-
-// pastClient reads earlier states of a cluster.
-type pastClient struct {
+// connection is a connection to a cluster, over gRPC and to the HTTP pages of its members.
+type connection struct {
 	*revert.Client
 	access  *access
-	archive *pastArchive
-	members *memberClient // for the times of revisions, which etcd's API does not have
+	members *memberClient // without a login
 	// userClient is logged in as the user, if there is one. It requests what members tell only
-	// administrators. It is nil until openUserClient is called.
-	userClient       *memberClient
-	tellsWriters     bool // a member has answered findWriters
-	withholdsWriters bool // a member has refused to tell them, because the user is no administrator
-	// the URLs of members that have not answered findWriters; it does not ask them again
-	silent map[string]bool
-	// the cluster's revision when the client was opened, or when an archive was last read
-	current   int64
-	clusterID uint64 // the ID that raft uses for the cluster
+	// administrators. It is nil until the first login.
+	userClient *memberClient
 }
 
-// openClient connects to the cluster and reads its current revision. It takes the revision from the
-// response to a read of k, because the user may have permission for these keys only.
+// pastClient is the client of a command that reads earlier states of a cluster.
+type pastClient struct {
+	*past.Client
+	conn    *connection
+	archive *pastArchive
+}
+
+// openClient connects to the cluster. k names the keys that the command works on.
 func (f *pastFlags) openClient(cmd *cobra.Command, k revert.Keys) (*pastClient, error) {
 	a, err := readAccess(cmd.Flags(), f.Environ)
 	if err != nil {
 		return nil, err
 	}
-	c, err := newPastClient(a, cmd.InOrStdin(), f.Stderr)
+	c, err := newConnection(a, cmd.InOrStdin(), f.Stderr)
 	if err != nil {
 		return nil, a.explainFailure(cmd.Context(), err)
 	}
-	c.archive = &f.archive
 	c.OnSlowProgress = func() {
 		fmt.Fprintln(f.Stderr,
 			"Note: this member is an etcd before 3.5.8, which may take 20 minutes to say that it has sent all changes")
 	}
 
-	now, err := c.ReadHeader(cmd.Context(), k, currentRevision)
+	client, err := past.Open(cmd.Context(), past.Config{
+		Client: c.Client, Members: pastMembers(c.members), LogIn: c.logIn, Archive: f.archive.newArchive(),
+	}, k)
 	if err != nil {
 		err = a.explainFailure(cmd.Context(), fmt.Errorf("asking %v: %w", a.endpoints, err))
 		return nil, errors.Join(err, c.Close())
 	}
-	c.current, c.clusterID = now.Revision, now.ClusterId
-	return c, nil
+	return &pastClient{Client: client, conn: c, archive: &f.archive}, nil
 }
 
-// newPastClient connects to the cluster. The times of revisions are requested without a login,
+// newConnection connects to the cluster. The times of revisions are requested without a login,
 // which they do not need.
-func newPastClient(a *access, in io.Reader, out io.Writer) (*pastClient, error) {
+func newConnection(a *access, in io.Reader, out io.Writer) (*connection, error) {
 	members, err := newMemberClient(a.withoutUser(), nil, nil)
 	if err != nil {
 		return nil, err
@@ -106,9 +97,9 @@ func newPastClient(a *access, in io.Reader, out io.Writer) (*pastClient, error) 
 	if err != nil {
 		return nil, err
 	}
-	return &pastClient{ // a timeout of 0 means no limit
+	return &connection{ // a timeout of 0 means no limit
 		Client: &revert.Client{Client: client, Timeout: cmp.Or(max(a.timeout, 0), math.MaxInt64)},
-		access: a, members: members, silent: map[string]bool{},
+		access: a, members: members,
 	}, nil
 }
 
@@ -120,20 +111,8 @@ func (f *pastFlags) runPast(cmd *cobra.Command, k revert.Keys, run func(*pastCli
 	if err != nil {
 		return newFailure(err)
 	}
-	if f.archive.url != "" {
-		// An archive may have several clusters and timelines. Those of the running cluster are
-		// read, unless the user has chosen others.
-		running := c.backupStatus(cmd.Context())
-		f.archive.source.Follow(running.Cluster, running.Line)
-
-		// With --cluster or --line, the user may have chosen a history whose revisions differ from
-		// those of the running cluster. Earlier states must then come only from the archive.
-		choseRunningTimeline := f.archive.source.NamesTimeline(running.Line)
-		f.archive.isOtherHistory = f.archive.source.HasChoice() && !choseRunningTimeline
-	}
-
 	err = run(c)
-	if isMissing(err) && f.archive.url == "" {
+	if past.IsMissing(err) && f.archive.url == "" {
 		err = fmt.Errorf("%w\n%s", err, c.suggestArchive(cmd.Context()))
 	}
 	return newFailure(errors.Join(err, c.Close()))
@@ -150,14 +129,14 @@ func newFailure(err error) error {
 // suggestPrefix returns a line that suggests --prefix if k is a single key that does not exist,
 // while longer keys begin with its name. Otherwise it returns "". It looks at the current state and
 // at the given states, except those from an archive.
-func (c *pastClient) suggestPrefix(ctx context.Context, k revert.Keys, states ...*pastState) string {
+func (c *pastClient) suggestPrefix(ctx context.Context, k revert.Keys, states ...*past.State) string {
 	if k.End != "" { // several keys were named
 		return ""
 	}
-	revisions := []int64{c.current}
+	revisions := []int64{c.Current}
 	for _, s := range states {
 		// An archived state is left out, because only the named key was read from the archive.
-		if s.saved == nil {
+		if s.Saved == nil {
 			revisions = append(revisions, s.Revision)
 		}
 	}
@@ -171,7 +150,7 @@ func (c *pastClient) suggestPrefix(ctx context.Context, k revert.Keys, states ..
 // explainAbsence returns a hint for a diff or an undo that has found no changes between the states.
 // The user may have forgotten --prefix, or may have named keys that none of the states has. It
 // returns "" if it finds neither mistake.
-func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states ...*pastState) string {
+func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states ...*past.State) string {
 	if hint := c.suggestPrefix(ctx, k, states...); hint != "" {
 		return hint
 	}
@@ -180,8 +159,8 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 	// found. An undo with --deleted-only or --changed-between considers only some of the changes.
 	readCtx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
-	mayHaveKeys := func(s *pastState) bool {
-		if s.saved != nil { // the state is from an archive, so the cluster cannot tell
+	mayHaveKeys := func(s *past.State) bool {
+		if s.Saved != nil { // the state is from an archive, so the cluster cannot tell
 			return true
 		}
 		res, err := c.Get(readCtx, k.Start, clientv3.WithRange(k.End), clientv3.WithRev(s.Revision),
@@ -209,122 +188,20 @@ func describePrefix(key string) string {
 		command.Quote(key))
 }
 
-// findRevisions returns a revision with its time for each element of at, which is a time or a
-// revision as text. It asks one member after the other until all elements are known. The result for
-// an element that no member knows has an Error. err is set only if no member has answered.
-func (m *memberClient) findRevisions(ctx context.Context, at []string) (found []revisionTime, err error) {
-	var failed []error
-	for _, member := range m.urls {
-		var answer []revisionTime
-		if err := m.getJSON(ctx, member+"/revision?"+url.Values{"at": at}.Encode(), &answer); err != nil {
-			failed = append(failed, err)
-			continue
+// logIn implements past.Config.LogIn. The first call logs in if there is a user, and later calls
+// use the same token.
+func (c *connection) logIn() (past.Members, error) {
+	if c.userClient == nil {
+		a := *c.access
+		a.user, a.password = c.Username, c.Password // the user may have typed the password, and is not asked again
+		m, err := newMemberClient(&a, nil, nil)
+		if err != nil {
+			return past.Members{}, err
 		}
-		if len(answer) != len(at) {
-			failed = append(failed, fmt.Errorf("%s/revision returned %d results for %d", member, len(answer), len(at)))
-			continue
-		}
-
-		// The first answer is the base. Later answers replace the elements that are still unknown.
-		if found == nil {
-			found = answer
-		}
-		isComplete := true
-		for i := range found {
-			if found[i].Error != "" {
-				found[i] = answer[i]
-			}
-			isComplete = isComplete && found[i].Error == ""
-		}
-		if isComplete {
-			return found, nil
-		}
-	}
-	if found == nil {
-		return nil, errors.Join(failed...)
-	}
-	return found, nil
-}
-
-// findTimes returns the times at which revisions were written, as far as members know them.
-func (m *memberClient) findTimes(ctx context.Context, revisions []int64) map[int64]time.Time {
-	if len(revisions) == 0 {
-		return nil
-	}
-	found, err := m.findRevisions(ctx, formatRevisions(revisions))
-	if err != nil {
-		return nil // members of etcd do not know times
-	}
-	times := map[int64]time.Time{}
-	for i, f := range found {
-		times[revisions[i]] = f.Time
-	}
-	return times
-}
-
-// formatRevisions returns revisions as text, for the query of a URL.
-func formatRevisions(revisions []int64) []string {
-	texts := make([]string, len(revisions))
-	for i, revision := range revisions {
-		texts[i] = strconv.FormatInt(revision, 10)
-	}
-	return texts
-}
-
-// openUserClient returns a client for the HTTP pages of members, with the rights of the user. The
-// first call logs in if there is a user, and later calls return the same client.
-func (c *pastClient) openUserClient() (*memberClient, error) {
-	if c.userClient != nil {
-		return c.userClient, nil
-	}
-	a := *c.access
-	a.user, a.password = c.Username, c.Password // the user may have typed the password, and is not asked again
-	m, err := newMemberClient(&a, nil, nil)
-	if err == nil {
 		c.userClient = m
 	}
-	return m, err
+	return pastMembers(c.userClient), nil
 }
 
-// findWriters returns which user wrote each of the revisions. It asks one member after the other
-// for the revisions that are still unknown. Failures are not reported: the result lacks the
-// revisions for which no member has named a writer, and is nil if the login fails.
-//
-// If a request fails, later calls skip that member (c.silent). findWriters also records whether any
-// member has answered (c.tellsWriters), or has refused the user (c.withholdsWriters).
-func (c *pastClient) findWriters(ctx context.Context, revisions []int64) map[int64]*history.Writer {
-	m, err := c.openUserClient()
-	if err != nil {
-		return nil
-	}
-	found := map[int64]*history.Writer{}
-	remaining := revisions // those whose writers are still unknown
-	for _, member := range m.urls {
-		if len(remaining) == 0 || c.silent[member] {
-			continue
-		}
-		var answer []httpapi.RevisionWriter
-		query := url.Values{"of": formatRevisions(remaining)}.Encode()
-		if err := m.getJSON(ctx, member+httpapi.WritersPath+"?"+query, &answer); err != nil {
-			// The member may be down, or run etcd or an older version. Or the user is no
-			// administrator.
-			c.silent[member] = true
-			if errors.Is(err, errNoAdministrator) {
-				c.withholdsWriters = true
-			}
-			continue
-		}
-		c.tellsWriters = true
-
-		var unknown []int64
-		for _, r := range answer {
-			if r.Unknown {
-				unknown = append(unknown, r.Revision)
-			} else {
-				found[r.Revision] = &r.Writer
-			}
-		}
-		remaining = unknown
-	}
-	return found
-}
+// pastMembers lets package past ask members through m.
+func pastMembers(m *memberClient) past.Members { return past.Members{URLs: m.urls, GetJSON: m.getJSON} }

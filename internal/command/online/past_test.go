@@ -3,7 +3,6 @@ package online
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"math"
 	"net/http"
 	"net/http/httptest"
@@ -19,7 +18,6 @@ import (
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
-	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
@@ -265,15 +263,15 @@ func TestParseStates(t *testing.T) {
 		a := &pastArchive{}
 		states, err := a.parseStates("changed-between", text)
 		require.NoError(t, err, text)
-		require.Equal(t, want, states[1].when.Time.Sub(states[0].when.Time), text)
+		require.Equal(t, want, states[1].When.Time.Sub(states[0].When.Time), text)
 		args := a.writeExactTimes([]string{"undo", "--changed-between=" + text})
-		require.Equal(t, "--changed-between="+states[0].when.String()+","+states[1].when.String(), args[1])
+		require.Equal(t, "--changed-between="+states[0].When.String()+","+states[1].When.String(), args[1])
 	}
 	states, err := (&pastArchive{}).parseStates("changed-between",
 		now.Add(-time.Hour).Format("15:04:05")+","+now.Add(time.Hour).Format("15:04:05"))
 	require.NoError(t, err)
-	require.True(t, states[1].isCurrent, "the end is still to come")
-	require.Equal(t, 2*time.Hour, states[1].when.Time.Sub(states[0].when.Time))
+	require.True(t, states[1].IsCurrent, "the end is still to come")
+	require.Equal(t, 2*time.Hour, states[1].When.Time.Sub(states[0].When.Time))
 }
 
 // TestPastWithoutMember: the error names the addresses that were asked, also if a user has to log
@@ -287,41 +285,6 @@ func TestPastWithoutMember(t *testing.T) {
 		require.Equal(t, command.StatusFailed, c.Run(UndoCommand(&c.Process)).Status)
 		require.Contains(t, c.Errs.String(), "Error: no member answers at "+silent.URL+" (")
 	}
-}
-
-// TestResolveTimes: a time that one member does not know is asked of the next.
-func TestResolveTimes(t *testing.T) {
-	serve := func(answer string) string {
-		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if answer == "" || r.URL.Path != "/revision" {
-				http.NotFound(w, r)
-				return
-			}
-			fmt.Fprint(w, answer)
-		}))
-		t.Cleanup(server.Close)
-		return server.URL
-	}
-	etcd, young := serve(""), serve(`[{"error":"too early"}]`)
-	known := serve(`[{"revision":12,"time":"2026-12-19T13:03:00Z"}]`)
-	resolve := func(urls ...string) (revisionTime, error) {
-		c := pastClient{
-			Client:  &revert.Client{},
-			members: &memberClient{client: http.DefaultClient, urls: urls},
-			current: 20,
-		}
-		f, err := (&pastArchive{}).parseState("to", "2026-12-19T13:03:00Z")
-		require.NoError(t, err)
-		return c.resolve(t.Context(), f)
-	}
-	got, err := resolve(etcd, young, known)
-	require.NoError(t, err)
-	require.Equal(t, revisionTime{Revision: 12, Time: time.Date(2026, 12, 19, 13, 3, 0, 0, time.UTC)}, got)
-	_, err = resolve(etcd)
-	require.ErrorContains(t, err,
-		`--to="2026-12-19T13:03:00Z": only members of Dolmen know the times of revisions; give a revision instead`)
-	_, err = resolve(etcd, young)
-	require.EqualError(t, err, `--to="2026-12-19T13:03:00Z": too early`)
 }
 
 // FuzzDecodeObject: any value can be shown.

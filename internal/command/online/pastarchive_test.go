@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -19,6 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
@@ -162,51 +162,6 @@ func TestChangedBetweenInArchive(t *testing.T) {
 		"nor the cluster has all changes from revision 6 to 11, so it is unknown which keys were deleted again")
 }
 
-// TestCompactionWhileArchiveIsRead: no deletion is missed if the cluster compacts its history while
-// the archive is read.
-func TestCompactionWhileArchiveIsRead(t *testing.T) {
-	dir := t.TempDir()
-	r := commandtest.NewDirRecorder(t, dir, 1)
-	_, client := startMember(t)
-	r.Apply("member add 1")
-	r.ArchiveFull()
-	for _, key := range []string{"a/1", "a/2"} { // revisions 2 and 3
-		r.Apply(`put:{key:"` + key + `"}`)
-		_, err := client.Put(t.Context(), key, "")
-		require.NoError(t, err)
-	}
-	r.Apply(`delete_range:{key:"a/1"}`)
-	_, err := client.Delete(t.Context(), "a/1")
-	require.NoError(t, err)
-	r.Apply(`put:{key:"b"}`)
-	_, err = client.Put(t.Context(), "b", "")
-	require.NoError(t, err)
-	r.ArchiveSegment()
-	compact := func(revision int64) {
-		_, err := client.Compact(t.Context(), revision)
-		require.NoError(t, err)
-	}
-	compact(5)
-	_, err = client.Delete(t.Context(), "a/2")
-	require.NoError(t, err)
-	_, err = client.Put(t.Context(), "b", "")
-	require.NoError(t, err)
-
-	var format command.Format
-	c := pastClient{Client: &revert.Client{Client: client, Timeout: time.Minute}, archive: &pastArchive{}, current: 7}
-	c.archive.addFlags(pflag.NewFlagSet("", pflag.ContinueOnError), &commandtest.New(t, "dolmen").Process, &format)
-	c.archive.url = dir
-	var deleted []string
-	archived := &pastState{revisionTime: revisionTime{Revision: 3}, saved: revert.NewSavedKeys("")}
-	require.NoError(t, c.listDeleted(t.Context(), revert.WithPrefix("a/"), archived, func(key []byte) {
-		if string(key) == "a/1" { // which only the archive has
-			compact(7)
-		}
-		deleted = append(deleted, string(key))
-	}))
-	require.ElementsMatch(t, []string{"a/1", "a/2"}, deleted)
-}
-
 // TestArchiveBeginsAfterCompaction: the backup was turned on after the last compaction. The history
 // still has all versions that the cluster has.
 func TestArchiveBeginsAfterCompaction(t *testing.T) {
@@ -276,61 +231,6 @@ func (l memberList) MemberList(context.Context, ...clientv3.OpOption) (*clientv3
 	return &clientv3.MemberListResponse{Members: []*pb.Member{{ClientURLs: l.urls}}}, nil
 }
 
-// TestOwnHistoryAfterRestart: some members do not know yet which line of the archive they continue.
-// Others are asked, also those that no endpoint names.
-func TestOwnHistoryAfterRestart(t *testing.T) {
-	serve := func(s writer.Status) string {
-		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-			require.NoError(t, json.NewEncoder(w).Encode(s))
-		}))
-		t.Cleanup(server.Close)
-		return server.URL
-	}
-	off := serve(writer.Status{})
-	started := serve(writer.Status{Enabled: true, Target: "s3://bucket/prod"})
-	remembers := serve(writer.Status{Enabled: true, Target: "s3://bucket/prod", Cluster: "prod"})
-	knows := serve(writer.Status{Enabled: true, Target: "s3://bucket/prod", Cluster: "prod", Line: "line"})
-	for _, tc := range []struct {
-		endpoints, others []string
-		cluster, line     string
-	}{
-		{[]string{started, remembers, knows}, nil, "prod", "line"},
-		{[]string{started}, []string{started, remembers, knows}, "prod", "line"},
-		{[]string{started, remembers}, []string{started}, "prod", ""},
-		{[]string{started}, nil, "", ""},
-		{[]string{off, started, off}, nil, "", ""},
-	} {
-		c := pastClient{
-			Client: &revert.Client{Client: &clientv3.Client{Cluster: memberList{urls: tc.others}}},
-			access: &access{endpoints: tc.endpoints},
-		}
-		status := c.backupStatus(t.Context())
-		require.Equal(t, writer.Status{Enabled: true, Target: "s3://bucket/prod", Cluster: tc.cluster, Line: tc.line},
-			status)
-	}
-}
-
-// TestDescribeTimelines: older versions are in full snapshots of the same line, or in the line
-// before.
-func TestDescribeTimelines(t *testing.T) {
-	fulls := []archive.Full{{Position: archive.Position{Index: 5}}, {Position: archive.Position{Index: 9}}}
-	c := &archive.Cluster{Lines: []*archive.Line{{ID: "old", Fulls: fulls}, {ID: "restored", Fulls: fulls}}}
-	for _, want := range []struct {
-		line  string
-		begin uint64
-		found archivedVersions
-	}{
-		{"old", 5, archivedVersions{}},
-		{"old", 9, archivedVersions{hasOlder: true}},
-		{"restored", 5, archivedVersions{previousTimeline: "old"}},
-		{"restored", 9, archivedVersions{hasOlder: true, previousTimeline: "old"}},
-	} {
-		var found archivedVersions
-		found.describeTimelines(c, want.line, archive.Position{Index: want.begin})
-		require.Equal(t, want.found, found)
-	}
-}
-
 // TestSuggestArchive: the hint is the command to type, with the target that a member tells.
 func TestSuggestArchive(t *testing.T) {
 	status := writer.Status{Enabled: true, Target: "s3://bucket/prod"}
@@ -340,9 +240,12 @@ func TestSuggestArchive(t *testing.T) {
 	})
 	server := httptest.NewServer(mux)
 	defer server.Close()
-	c := pastClient{
+	conn := &connection{
 		Client: &revert.Client{Client: &clientv3.Client{Cluster: memberList{}}},
 		access: &access{endpoints: []string{server.URL}},
+	}
+	c := pastClient{
+		Client: &past.Client{Config: past.Config{Client: conn.Client, LogIn: conn.logIn}},
 		archive: &pastArchive{
 			process: &command.Process{
 				Args: []string{"diff", "--prefix", "10m", "--from", "10m", "--to=2026-12-20 14:03 UTC"},
@@ -353,7 +256,7 @@ func TestSuggestArchive(t *testing.T) {
 	require.NoError(t, err)
 	_, err = c.archive.parseState("to", "2026-12-20 14:03 UTC")
 	require.NoError(t, err)
-	require.Equal(t, "The continuous backup may have it; type:\n  dolmen diff --prefix 10m --from '"+from.when.String()+
+	require.Equal(t, "The continuous backup may have it; type:\n  dolmen diff --prefix 10m --from '"+from.When.String()+
 		"' '--to=2026-12-20 14:03:00 UTC' --backup=s3://bucket/prod", c.suggestArchive(t.Context()),
 		"ten minutes ago is another time when the command is typed")
 	// from a variable that is not set

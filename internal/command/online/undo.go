@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 )
 
@@ -79,7 +80,7 @@ others. If the command is interrupted, run it again with the revision that it ha
 
 // parseStates returns the states that the flags name: the one to go back to, and with
 // --changed-between also the end of that period.
-func (f *undoFlags) parseStates() ([]stateFlag, error) {
+func (f *undoFlags) parseStates() ([]past.Query, error) {
 	switch {
 	case f.to != "" && f.between != "":
 		return nil, errors.New("--changed-between already says what to go back to; leave out --to")
@@ -89,7 +90,7 @@ func (f *undoFlags) parseStates() ([]stateFlag, error) {
 		return nil, errors.New("--to is missing: give a time or a revision, as in --to 10m")
 	}
 	to, err := f.archive.parseState("to", f.to)
-	return []stateFlag{to}, err
+	return []past.Query{to}, err
 }
 
 // dryRunNote ends the preview of a command with --dry-run.
@@ -97,13 +98,13 @@ const dryRunNote = "Nothing was written, because of --dry-run."
 
 // undoGoal is what to go back to: a state and, with --changed-between, the end of the changes that
 // are taken back.
-type undoGoal struct{ to, end *pastState }
+type undoGoal struct{ to, end *past.State }
 
 // findGoal finds the states that parseStates has returned. The caller must close the goal.
-func (c *pastClient) findGoal(ctx context.Context, states []stateFlag, k revert.Keys) (g undoGoal, err error) {
-	if g.to, err = c.find(ctx, states[0], k); err == nil && len(states) > 1 {
-		if g.end, err = c.find(ctx, states[1], k); err != nil {
-			err = errors.Join(err, g.to.close())
+func (c *pastClient) findGoal(ctx context.Context, states []past.Query, k revert.Keys) (g undoGoal, err error) {
+	if g.to, err = c.Find(ctx, states[0], k); err == nil && len(states) > 1 {
+		if g.end, err = c.Find(ctx, states[1], k); err != nil {
+			err = errors.Join(err, g.to.Close())
 		}
 	}
 	return g, err
@@ -119,16 +120,16 @@ func (g undoGoal) String() string {
 // flag returns the flag that names the same states again.
 func (g undoGoal) flag() string {
 	if g.end == nil {
-		return "--to " + g.to.exactName()
+		return "--to " + g.to.ExactName()
 	}
-	return "--changed-between " + g.to.exactName() + "," + g.end.exactName()
+	return "--changed-between " + g.to.ExactName() + "," + g.end.ExactName()
 }
 
 func (g undoGoal) close() error {
 	if g.end == nil {
-		return g.to.close()
+		return g.to.Close()
 	}
-	return errors.Join(g.to.close(), g.end.close())
+	return errors.Join(g.to.Close(), g.end.Close())
 }
 
 // undo reverts the keys k. It shows the changes, asks for confirmation, and writes them. states has
@@ -136,13 +137,11 @@ func (g undoGoal) close() error {
 //
 // While undo reads an archive or writes keys, a signal cancels that work. At other times a signal
 // ends the process at once.
-func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, states []stateFlag) (err error) {
+func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, states []past.Query) (err error) {
 	// Require that a state from an archive belongs to the running cluster. The exception is a
 	// history that the user has chosen with a point ID, --cluster or --line.
-	userChoseHistory := states[0].when.Point != "" || c.archive.source.HasChoice()
-	if c.archive.url != "" && !userChoseHistory {
-		c.archive.cluster = c.clusterID
-	}
+	userChoseHistory := states[0].When.Point != "" || c.archive.source.History().HasChoice()
+	c.RequiresOwnCluster = !userChoseHistory
 	goal, err := c.findGoal(cmd.Context(), states, k)
 	if err != nil {
 		return err
@@ -150,10 +149,10 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 	defer func() { err = errors.Join(err, goal.close()) }()
 
 	u := &revert.Undo{
-		Client:       c.Client,
+		Client:       c.conn.Client,
 		Keys:         k,
-		Preview:      c.current,
-		Target:       goal.to.state(),
+		Preview:      c.Current,
+		Target:       goal.to.State,
 		DeletedOnly:  f.deletedOnly,
 		WithoutLease: f.withoutLease,
 		Leased:       f.leased,
@@ -161,9 +160,9 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 	}
 	if goal.end != nil { // --changed-between
 		u.Window = &revert.Window{
-			End: goal.end.state(),
+			End: goal.end.State,
 			ListDeleted: func(ctx context.Context, fn func(key []byte)) error {
-				return c.listDeleted(ctx, k, goal.end, fn)
+				return c.ListDeletedSince(ctx, k, goal.end, fn)
 			},
 		}
 	}
@@ -176,7 +175,7 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 	}
 	if list.created+list.changed+list.deleted == 0 { // there is nothing to write
 		if list.isEmpty() { // no key was skipped either, so the user may have named the wrong keys
-			now := &pastState{revisionTime: revisionTime{Revision: c.current}}
+			now := past.LiveState(c.Current)
 			fmt.Fprint(messages, c.explainAbsence(cmd.Context(), k, goal.to, now))
 		}
 		return f.printResult(revert.Result{Skipped: list.skipped})
@@ -232,7 +231,7 @@ func (f *undoFlags) exportCommand(cmd *cobra.Command, c *pastClient, k revert.Ke
 	if cmd.Flags().Changed("user") {
 		flags += repeatUserFlag(c.Username)
 	}
-	return c.access.commandLine(export, flags)
+	return c.conn.access.commandLine(export, flags)
 }
 
 // preview prints the changes that an undo will write, and explains which keys it leaves alone. The
@@ -254,7 +253,7 @@ func (f *undoFlags) preview(ctx context.Context, out io.Writer, u *revert.Undo, 
 
 	if n := left[revert.ChangedAgain]; n > 0 {
 		fmt.Fprintf(out,
-			"Left alone because of later changes: %d. To take one back with its later changes, give its name and --to %s\n", n, goal.to.exactName())
+			"Left alone because of later changes: %d. To take one back with its later changes, give its name and --to %s\n", n, goal.to.ExactName())
 	}
 	if n := left[revert.Leased]; n > 0 {
 		fmt.Fprintf(out,

@@ -9,9 +9,9 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/command/offline"
 	"github.com/dolmen-io/dolmen/internal/peers"
 )
@@ -58,9 +58,9 @@ func (r *fileRestore) stage(ctx context.Context, client *peers.Client, others []
 		return err
 	}
 
-	remedy := `restore again with an ID from "dolmen snapshot verify --` + backup.HighFlag + `"`
+	remedy := `restore again with an ID from "dolmen snapshot verify --` + reader.HighFlag + `"`
 	r.lg.Info("restoring the snapshot file", zap.Stringer("point-id", r.id),
-		zap.String("note", backup.ExplainScale(r.id.FirstRevision(), remedy)))
+		zap.String("note", reader.ExplainScale(r.id.FirstRevision(), remedy)))
 	return offline.RestoreFounderFromFile(ctx, r.stagedConfig(), r.founders, r.volume.inbox().Path(r.id), r.id)
 }
 
@@ -87,7 +87,7 @@ func (r *fileRestore) checkBackup(ctx context.Context) error {
 	// "snapshot verify" knows only the clock, and the archive can be ahead of that.
 	const high = false
 	fresh := r.id
-	fresh.Bump = backup.ChooseFileBump(r.id.Revision, archived, high, time.Now())
+	fresh.Bump = reader.ChooseFileBump(r.id.Revision, archived, high, time.Now())
 	r.lg.Info("the backup has reached the revisions of this point ID",
 		zap.String("advice", "to restore the file with higher revisions, set restore.point="+fresh.String()))
 	return errUsed

@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/command/offline"
@@ -73,8 +74,8 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 		return nil
 	}
 
-	remedy := `restore again with an ID from "dolmen backup verify --` + backup.HighFlag + `"`
-	fmt.Fprintln(from.Warnings, "Warning:", backup.ExplainScale(firstRevision, remedy))
+	remedy := `restore again with an ID from "dolmen backup verify --` + reader.HighFlag + `"`
+	fmt.Fprintln(from.Warnings, "Warning:", reader.ExplainScale(firstRevision, remedy))
 
 	r.lg.Info("reading the point from the backup", zap.Stringer("point-id", id), zap.Stringer("state", point))
 	return offline.RestoreFounder(ctx, stagedCfg, r.founders, from, point)

@@ -1,25 +1,21 @@
-// Package backup has the commands that read the archive of a continuous backup, and the code that
-// "dolmen snapshot restore" shares with them. They need the target and its credentials, and no
-// running member.
-package backup
+// Package reader finds states in the archive of a continuous backup, and restores or reads them. It
+// passes over damaged full snapshots, chooses the revisions of a restored cluster, and says in its
+// errors how to go on.
+package reader
 
 import (
 	"context"
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"slices"
-	"strings"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
-	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/files"
-	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -42,50 +38,25 @@ type Archive struct {
 	// Progress may be nil.
 	Progress func(step string, done, total int64)
 
-	// Args are the arguments of the command, with exact times. Errors suggest command lines that
-	// are made from them.
-	Args []string
+	// Call makes the command lines that errors suggest.
+	Call Call
 
 	// NameState returns the flag, and its value, with which such a command line names another
 	// state. If NameState is nil, the flag is --at.
 	NameState func(state string) (flag, value string)
 
-	// wantsHigh is true if new point IDs are on the high scale, whatever the archive has: the user
+	// WantsHigh is true if new point IDs are on the high scale, whatever the archive has: the user
 	// has given HighFlag, or a point ID on that scale.
-	wantsHigh bool
+	WantsHigh bool
 
 	// damaged is set if a full snapshot was damaged and an older one has replaced it. It is the
 	// error of the damaged one.
 	damaged *replay.ObjectError
 }
 
-// Open opens the archive at a URL and lists its objects.
-func (s *Source) Open(ctx context.Context, p *command.Process, url string) (*Archive, error) {
-	t, err := s.openTarget(p, url)
-	if err != nil {
-		return nil, err
-	}
-	c, err := archive.ReadCatalog(ctx, t)
-	if err != nil {
-		return nil, err
-	}
-
-	givenID, err := archive.ParsePointID(s.At())
-	hasHighID := err == nil && IsHigh(givenID.Bump)
-	return &Archive{
-		Target:   t,
-		Catalog:  c,
-		Warnings: p.Stderr,
-		Notes:    io.Discard,
-		Args:     s.writeExactTime(p.Args, time.Now()),
-
-		wantsHigh: s.high || hasHighID,
-	}, nil
-}
-
-// requireArchive returns an error if there is no archive at the target. A target without an archive
+// RequireArchive returns an error if there is no archive at the target. A target without an archive
 // lists as empty.
-func (a *Archive) requireArchive() error {
+func (a *Archive) RequireArchive() error {
 	if len(a.Catalog.Lines) > 0 {
 		return nil
 	}
@@ -104,30 +75,10 @@ type Point struct {
 // String returns the revision, the time and the zone.
 func (p *Point) String() string { return DescribeState(p.Revision, p.Time) }
 
-// DescribeState returns a revision and its time in the local zone, as text for users.
-func DescribeState(revision int64, at time.Time) string {
-	return fmt.Sprintf("revision %d of %s", revision, when.When{Time: at.Local()})
-}
-
-// Find returns the point that the flags --at and --line name. scratch is a directory for temporary
-// files.
-func (s *Source) Find(ctx context.Context, a *Archive, scratch string) (*Point, error) {
-	now := time.Now()
-	at, err := when.Parse(s.at, now)
-	if err != nil {
-		return nil, fmt.Errorf("--at: %w", err)
-	}
-	if strings.EqualFold(strings.TrimSpace(s.at), "now") {
-		at = when.When{} // the newest state that there is, also if the cluster has been quiet since
-	}
-	point, err := s.FindState(ctx, a, at, scratch)
-	return point, when.ExplainDay(err, s.at, now)
-}
-
-// FindState returns the point of a state, in the cluster and the timeline that the flags name. It
-// warns if changes that followed the state may be missing in the archive.
-func (s *Source) FindState(ctx context.Context, a *Archive, at when.When, scratch string) (*Point, error) {
-	point, err := a.findPoint(ctx, at, s.choiceFor(a), scratch)
+// FindState returns the point of a state in a history. It warns if changes that followed the state
+// may be missing in the archive. scratch is a directory for temporary files.
+func (a *Archive) FindState(ctx context.Context, h History, at when.When, scratch string) (*Point, error) {
+	point, err := a.findPoint(ctx, at, h.choiceFor(a), scratch)
 	if err == nil && point.isLast {
 		fmt.Fprintf(a.Warnings, "Note: the last change in the archive is %s; a later one may be missing\n", point)
 	}
@@ -141,7 +92,7 @@ func (s *Source) FindState(ctx context.Context, a *Archive, at when.When, scratc
 // The point's ID includes the bump, the amount by which a restore raises the revisions. If at is a
 // point ID, its bump is kept. Otherwise findPoint chooses a new one.
 func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Choice, scratch string) (*Point, error) {
-	if err := a.requireArchive(); err != nil {
+	if err := a.RequireArchive(); err != nil {
 		return nil, err
 	}
 
@@ -159,7 +110,7 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 
 	point.ID.Index, point.ID.Bump = point.Index, a.chooseBump(point.Revision, time.Now())
 	if givenID, err := archive.ParsePointID(at.Point); err == nil { // at is a point ID
-		if a.wantsHigh && !IsHigh(point.Revision+givenID.Bump) {
+		if a.WantsHigh && !IsHigh(point.Revision+givenID.Bump) {
 			return nil, RefuseLowID(point.ID)
 		}
 		point.ID.Bump = givenID.Bump
@@ -273,37 +224,6 @@ func (a *Archive) dropFull(timeline, name string) bool {
 	return len(l.Fulls) < before
 }
 
-// explainDamage completes the error for a damaged segment, or for data that differs from a
-// member's, with the last state that can be restored.
-func (a *Archive) explainDamage(timeline string, err error) error {
-	var difference *replay.DifferenceError
-	if errors.As(err, &difference) {
-		return a.explainDifference(timeline, difference, err)
-	}
-	var damaged *replay.ObjectError
-	if !errors.As(err, &damaged) || damaged.Full {
-		return err
-	}
-	return fmt.Errorf("%w; the last state before it is %s", err, a.describeRestorable(timeline, damaged.Before))
-}
-
-// explainDifference completes the error for data that differs from a member's: what the difference
-// means, and how to go on.
-func (a *Archive) explainDifference(timeline string, d *replay.DifferenceError, err error) error {
-	text := "Either that member had wrong data when it wrote the archive, or the archived changes differ from those that the members applied."
-	if d.Equal.Index != 0 {
-		text += "\nThe last state without a difference is " + a.describeRestorable(timeline, d.Equal)
-	}
-	return fmt.Errorf(
-		"%w\n%s\nTo restore a later state anyway, add --skip-hash-check to \"backup fetch\" or \"snapshot restore\"", err, text)
-}
-
-// describeRestorable describes a state, and names the flag that restores it.
-func (a *Archive) describeRestorable(timeline string, at archive.Position) string {
-	id := archive.PointID{Line: timeline, Index: at.Index, Bump: a.chooseBump(at.Revision, time.Now())}
-	return fmt.Sprintf("%s: restore that with --at=%s", DescribeState(at.Revision, at.Time), id)
-}
-
 // replayOptions returns the options for package replay to execute a plan. scratch is a directory
 // for temporary files.
 func (a *Archive) replayOptions(plan *archive.Plan, scratch string) replay.Options {
@@ -314,29 +234,6 @@ func (a *Archive) replayOptions(plan *archive.Plan, scratch string) replay.Optio
 		}
 	}
 	return o
-}
-
-// planVerification plans a replay up to p that also checks a full snapshot: the one at which a
-// normal restore of p would begin. It returns a plan that begins at an older snapshot, and the
-// snapshot to compare the replayed data with. If no older snapshot leads to p, it returns the
-// normal plan and a nil snapshot.
-func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, error) {
-	at := when.When{Point: p.ID.String()}
-	normalPlan, err := a.Catalog.Plan(at, archive.Choice{})
-	if err != nil {
-		return nil, nil, err
-	}
-
-	// Hide the snapshot of the normal plan for a moment, so that the catalog chooses an older one.
-	timeline := a.findTimeline(normalPlan.Line)
-	allFulls := slices.Clone(timeline.Fulls)
-	a.dropFull(normalPlan.Line, normalPlan.Full.Name())
-	olderPlan, err := a.Catalog.Plan(at, archive.Choice{})
-	timeline.Fulls = allFulls
-	if err != nil {
-		return normalPlan, nil, nil //nolint:nilerr // no older snapshot leads to the point
-	}
-	return olderPlan, &normalPlan.Full, nil
 }
 
 // ReadKeys calls fn for the keys of a range that exist at a point, in ascending order. scratch is a
@@ -352,8 +249,8 @@ func (a *Archive) ReadKeys(
 
 // FindRevision returns the point of a revision. If the archive does not have the revision, it
 // returns the last point before it.
-func (s *Source) FindRevision(ctx context.Context, a *Archive, revision int64, scratch string) (*Point, error) {
-	choice := s.choiceFor(a)
+func (a *Archive) FindRevision(ctx context.Context, h History, revision int64, scratch string) (*Point, error) {
+	choice := h.choiceFor(a)
 	choice.AllowMissing = true
 	return a.findPoint(ctx, when.When{Revision: revision}, choice, scratch)
 }
@@ -414,46 +311,4 @@ func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 		}
 	}
 	return nil
-}
-
-const (
-	// garbageShare is the part of the memory that may be garbage during a restore: an eighth, but
-	// at most maxGarbage bytes. Go's default is as much garbage as there is data. Then small
-	// amounts of data are collected many times a second.
-	garbageShare = 8
-	maxGarbage   = 512 << 20
-)
-
-// OpenForRestore opens the archive at a URL for a command that restores. The command shows its
-// progress on standard error, unless form is JSON. end erases the progress bar, and must be called
-// before the result is printed. end may be called more than once.
-//
-// Until end is called, the garbage collector runs less often (see garbageShare), unless GOGC or
-// GOMEMLIMIT is set.
-func (s *Source) OpenForRestore(
-	ctx context.Context, p *command.Process, url string, form command.Format,
-) (a *Archive, end func(), err error) {
-	a, err = s.Open(ctx, p, url)
-	if err != nil {
-		return nil, nil, err
-	}
-
-	// Notes and warnings go through the bar, which erases itself before it writes them.
-	bar := p.ProgressBar()
-	if form != command.FormatJSON {
-		bar.Lines = true // without a terminal, show the progress as lines of text
-		a.Progress, a.Notes = bar.ProgressFunc(), bar
-	}
-	a.Warnings = bar
-
-	if command.Getenv(p.Environ, "GOGC") != "" || command.Getenv(p.Environ, "GOMEMLIMIT") != "" {
-		return a, bar.Clear, nil // the user has decided how much memory the process may use
-	}
-	availableBytes := machine.ReadMemory(os.DirFS("/")).Available()
-	garbage := min(availableBytes/garbageShare, maxGarbage)
-	resetCollector := machine.SetMinGarbage(garbage, garbage)
-	return a, func() {
-		bar.Clear()
-		resetCollector()
-	}, nil
 }

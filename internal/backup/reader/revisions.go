@@ -1,4 +1,4 @@
-package backup
+package reader
 
 import (
 	"fmt"
@@ -25,7 +25,7 @@ const revisionStep = 1_000_000_000
 func (a *Archive) chooseBump(revision int64, now time.Time) int64 {
 	known := max(revision, a.HighestRevision())
 	s := scaleOf(known)
-	if a.wantsHigh {
+	if a.WantsHigh {
 		s = highScale()
 	}
 	return s.bumpAbove(revision, max(known+revisionStep, s.revisionAt(now)))

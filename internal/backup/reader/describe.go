@@ -1,0 +1,110 @@
+package reader
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/when"
+)
+
+// DescribeState returns a revision and its time in the local zone, as text for users.
+func DescribeState(revision int64, at time.Time) string {
+	return fmt.Sprintf("revision %d of %s", revision, when.When{Time: at.Local()})
+}
+
+// DescribeCluster returns the label and the ID of a cluster.
+func DescribeCluster(c *archive.Cluster) string {
+	if c.Label == "" {
+		return c.ID
+	}
+	return fmt.Sprintf("%s (%s)", c.Label, c.ID)
+}
+
+// DescribeCandidate names what a candidate chooses: a timeline, or a cluster with its members.
+func (a *Archive) DescribeCandidate(ctx context.Context, c archive.Candidate) string {
+	if c.Choice.Cluster == "" {
+		return "Line " + c.Line
+	}
+	text := "Cluster " + DescribeCluster(c.Cluster)
+	if members := a.ReadMembers(ctx, c.Cluster); len(members) > 0 {
+		text += " of " + strings.Join(members, ", ")
+	}
+	return text
+}
+
+// maxOriginBytes limits how much of an Origin object is read.
+const maxOriginBytes = 1 << 20
+
+// ReadMembers returns the names and addresses of a cluster's members, from the newest timeline that
+// has them. They only help people to recognize the cluster. So ReadMembers returns nil if it cannot
+// read them, for example in an encrypted archive.
+func (a *Archive) ReadMembers(ctx context.Context, c *archive.Cluster) []string {
+	for _, l := range slices.Backward(c.Lines) {
+		if l.Origin == nil {
+			continue
+		}
+		object, err := a.Target.Open(ctx, l.Origin.Name())
+		if err != nil {
+			continue
+		}
+
+		var origin struct {
+			Members []struct {
+				Name     string
+				PeerURLs []string
+			}
+		}
+		err = errors.Join(json.NewDecoder(io.LimitReader(object, maxOriginBytes)).Decode(&origin), object.Close())
+		if err != nil || len(origin.Members) == 0 {
+			continue
+		}
+
+		members := make([]string, len(origin.Members))
+		for i, m := range origin.Members {
+			members[i] = cmp.Or(m.Name, "a member") + " at " + strings.Join(m.PeerURLs, " and ")
+		}
+		return members
+	}
+	return nil
+}
+
+// AnnounceState writes which state a command is about to take, and up to when the archive has newer
+// changes. If the user has asked for the newest state, it also warns of an abandoned timeline: an
+// earlier one whose last changes are in no later timeline, so that this state lacks them.
+func (a *Archive) AnnounceState(p *Point) {
+	text := fmt.Sprintf("This is cluster %s at %s, its last change by then.", DescribeCluster(p.Cluster), p)
+
+	// Entries that change no key, such as those from the start of a member, do not raise the
+	// revision. They count as newer changes only if they are more than a second later than p.
+	newest := newestChange(p.Cluster)
+	hasNewerChanges := newest.Revision > p.Revision || newest.Time.Sub(p.Time) > time.Second
+	if hasNewerChanges {
+		text += fmt.Sprintf(" Newer changes, up to %s, are left out.", DescribeState(newest.Revision, newest.Time))
+	}
+	fmt.Fprintln(a.Notes, text)
+
+	if abandoned := p.Cluster.FindAbandoned(p.ID.Line); abandoned != nil && p.isLatest {
+		last, _ := abandoned.Last()
+		fmt.Fprintf(a.Warnings, "Warning: this state lacks the last changes of the earlier timeline %s, up to %s. "+
+			"A restore or --force-new-cluster has left them behind. To use that state instead, add --line=%[1]s\n",
+			abandoned.ID, DescribeState(abandoned.HighestRevision(), last.Time))
+	}
+}
+
+// newestChange returns the position of the newest archived change of a cluster.
+func newestChange(c *archive.Cluster) (newest archive.Position) {
+	for _, l := range c.Lines {
+		if last, _ := l.Last(); last.Time.After(newest.Time) {
+			newest = last
+		}
+	}
+	return newest
+}

@@ -1,0 +1,81 @@
+package reader
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/replay"
+	"github.com/dolmen-io/dolmen/internal/when"
+)
+
+// Verify checks that a point can be restored. It replays the archive in the directory scratch, and
+// compares the data with the checksums that members have archived. A damaged full snapshot is an
+// error even if another one leads to the state.
+//
+// comparedFull is a newer full snapshot on the way, with which the data was compared too, or nil if
+// there was none.
+func (a *Archive) Verify(
+	ctx context.Context, point *Point, scratch string,
+) (restored *replay.Point, comparedFull *archive.Full, err error) {
+	if a.damaged != nil { // FindState has passed over a damaged full snapshot
+		return nil, nil, explainReplaced(point, a.damaged)
+	}
+
+	plan, comparedFull, err := a.planVerification(point)
+	if err != nil {
+		return nil, nil, err
+	}
+	o := a.replayOptions(plan, scratch)
+	o.Compare = comparedFull
+	restored, err = replay.Verify(ctx, o)
+
+	// If the first checksum that the replay compares differs (ErrDiffers), the replay suspects
+	// plan.Full and returns an ObjectError for it. That snapshot was readable, so the error is
+	// reported as a difference and not as damage.
+	var damaged *replay.ObjectError
+	isFullDamaged := errors.As(err, &damaged) && damaged.Full && !errors.Is(err, replay.ErrDiffers)
+
+	// The replay may read two full snapshots: plan.Full, at which it begins, and comparedFull. If
+	// one of them is damaged, the other one still leads to the point.
+	usesTwoFulls := comparedFull != nil
+	if isFullDamaged && usesTwoFulls {
+		return nil, nil, explainReplaced(point, err)
+	}
+	if err != nil {
+		return nil, nil, a.explainDamage(plan.Line, err)
+	}
+
+	point.setReplayed(restored.Position)
+	return restored, comparedFull, nil
+}
+
+// planVerification plans a replay up to p that also checks a full snapshot: the one at which a
+// normal restore of p would begin. It returns a plan that begins at an older snapshot, and the
+// snapshot to compare the replayed data with. If no older snapshot leads to p, it returns the
+// normal plan and a nil snapshot.
+func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, error) {
+	at := when.When{Point: p.ID.String()}
+	normalPlan, err := a.Catalog.Plan(at, archive.Choice{})
+	if err != nil {
+		return nil, nil, err
+	}
+
+	// Hide the snapshot of the normal plan for a moment, so that the catalog chooses an older one.
+	timeline := a.findTimeline(normalPlan.Line)
+	allFulls := slices.Clone(timeline.Fulls)
+	a.dropFull(normalPlan.Line, normalPlan.Full.Name())
+	olderPlan, err := a.Catalog.Plan(at, archive.Choice{})
+	timeline.Fulls = allFulls
+	if err != nil {
+		return normalPlan, nil, nil //nolint:nilerr // no older snapshot leads to the point
+	}
+	return olderPlan, &normalPlan.Full, nil
+}
+
+// explainReplaced adds to the error of a damaged full snapshot that another one leads to the point.
+func explainReplaced(point *Point, err error) error {
+	return fmt.Errorf("%w; %s can still be restored from another full snapshot: --at=%s", err, point, point.ID)
+}

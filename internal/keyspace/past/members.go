@@ -1,0 +1,210 @@
+package past
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/backup/history"
+	"github.com/dolmen-io/dolmen/internal/backup/writer"
+)
+
+// Members requests the HTTP pages of members, which tell what etcd's API does not.
+type Members struct {
+	URLs []string // of the members to ask, in this order
+	// GetJSON requests a URL of one member and decodes the response.
+	GetJSON func(ctx context.Context, url string, answer any) error
+}
+
+// RevisionTime is a revision and a time at which it was current, as /revision of a member returns
+// them.
+type RevisionTime struct {
+	Revision int64     `json:"revision"`
+	Time     time.Time `json:"time,omitzero"`
+	Error    string    `json:"error,omitempty"`
+}
+
+func (r RevisionTime) String() string {
+	if r.Time.IsZero() {
+		return fmt.Sprintf("revision %d", r.Revision)
+	}
+	return fmt.Sprintf("revision %d (%s)", r.Revision, r.Time.Local().Format("2006-01-02 15:04:05 MST"))
+}
+
+// findRevisions returns a revision with its time for each element of at, which is a time or a
+// revision as text. It asks one member after the other until all elements are known. The result for
+// an element that no member knows has an Error. err is set only if no member has answered.
+func (m Members) findRevisions(ctx context.Context, at []string) (found []RevisionTime, err error) {
+	var failed []error
+	for _, member := range m.URLs {
+		var answer []RevisionTime
+		if err := m.GetJSON(ctx, member+"/revision?"+url.Values{"at": at}.Encode(), &answer); err != nil {
+			failed = append(failed, err)
+			continue
+		}
+		if len(answer) != len(at) {
+			failed = append(failed, fmt.Errorf("%s/revision returned %d results for %d", member, len(answer), len(at)))
+			continue
+		}
+
+		// The first answer is the base. Later answers replace the elements that are still unknown.
+		if found == nil {
+			found = answer
+		}
+		isComplete := true
+		for i := range found {
+			if found[i].Error != "" {
+				found[i] = answer[i]
+			}
+			isComplete = isComplete && found[i].Error == ""
+		}
+		if isComplete {
+			return found, nil
+		}
+	}
+	if found == nil {
+		return nil, errors.Join(failed...)
+	}
+	return found, nil
+}
+
+// FindTimes returns the times at which revisions were written, as far as members know them.
+func (m Members) FindTimes(ctx context.Context, revisions []int64) map[int64]time.Time {
+	if len(revisions) == 0 {
+		return nil
+	}
+	found, err := m.findRevisions(ctx, formatRevisions(revisions))
+	if err != nil {
+		return nil // members of etcd do not know times
+	}
+	times := map[int64]time.Time{}
+	for i, f := range found {
+		times[revisions[i]] = f.Time
+	}
+	return times
+}
+
+// NextSecond returns the first full second that is not before t. Versions are printed with this
+// time: if it is given as --to, the state includes the version.
+func NextSecond(t time.Time) time.Time {
+	return t.Add(time.Second - time.Nanosecond).Truncate(time.Second)
+}
+
+// formatRevisions returns revisions as text, for the query of a URL.
+func formatRevisions(revisions []int64) []string {
+	texts := make([]string, len(revisions))
+	for i, revision := range revisions {
+		texts[i] = strconv.FormatInt(revision, 10)
+	}
+	return texts
+}
+
+// Writers finds the users that have written revisions. It is not safe for concurrent use.
+type Writers struct {
+	members     Members
+	failed      map[string]error // by the URL of the member, which is not asked again
+	hasAnswered bool
+}
+
+// NewWriters returns Writers that ask members. Members answer only administrators.
+func NewWriters(m Members) *Writers { return &Writers{members: m, failed: map[string]error{}} }
+
+// HasAnswer reports whether a member has answered Find.
+func (w *Writers) HasAnswer() bool { return w.hasAnswered }
+
+// Err returns the errors of the members that have not answered Find.
+func (w *Writers) Err() error { return errors.Join(slices.Collect(maps.Values(w.failed))...) }
+
+// Find returns which user wrote each of the revisions. It asks one member after the other for the
+// revisions that are still unknown. The result lacks those for which no member has named a writer.
+func (w *Writers) Find(ctx context.Context, revisions []int64) map[int64]*history.Writer {
+	found := map[int64]*history.Writer{}
+	remaining := revisions // those whose writers are still unknown
+	for _, member := range w.members.URLs {
+		if len(remaining) == 0 || w.failed[member] != nil {
+			continue
+		}
+		var answer []httpapi.RevisionWriter
+		query := url.Values{"of": formatRevisions(remaining)}.Encode()
+		if err := w.members.GetJSON(ctx, member+httpapi.WritersPath+"?"+query, &answer); err != nil {
+			// The member may be down, or run etcd or an older version. Or the user is no
+			// administrator.
+			w.failed[member] = err
+			continue
+		}
+		w.hasAnswered = true
+
+		var unknown []int64
+		for _, r := range answer {
+			if r.Unknown {
+				unknown = append(unknown, r.Revision)
+			} else {
+				found[r.Revision] = &r.Writer
+			}
+		}
+		remaining = unknown
+	}
+	return found
+}
+
+// BackupStatus returns what a member knows of the continuous backup. It is empty if no member
+// answers, or if the user is no administrator.
+//
+// In the first seconds after its start, a member does not know which timeline of the archive the
+// cluster writes. So BackupStatus asks the members at the endpoints, and then all others, until one
+// of them knows the timeline. If none does, it returns the first status that has the target and the
+// ID of the cluster, or else the first one with the target.
+func (c *Client) BackupStatus(ctx context.Context) writer.Status {
+	m, err := c.LogIn()
+	if err != nil {
+		return writer.Status{}
+	}
+	best := m.improveBackupStatus(ctx, m.URLs, writer.Status{})
+	if best.Line == "" { // no member at the endpoints knows the timeline
+		best = m.improveBackupStatus(ctx, c.listOtherURLs(ctx, m.URLs), best)
+	}
+	return best
+}
+
+// improveBackupStatus asks the members at urls in turn for their backup status, and returns the
+// first status that names the timeline. Members that do not answer are skipped.
+//
+// best is the most complete status that the caller has so far. If no member knows the timeline, the
+// result is best or an answer that has replaced it. An answer replaces best if best has no target,
+// or if only the answer has a cluster ID.
+func (m Members) improveBackupStatus(ctx context.Context, urls []string, best writer.Status) writer.Status {
+	for _, url := range urls {
+		var s writer.Status
+		if err := m.GetJSON(ctx, url+httpapi.BackupStatusPath, &s); err != nil {
+			continue
+		}
+		if s.Line != "" { // the member knows the timeline
+			return s
+		}
+		addsCluster := best.Cluster == "" && s.Cluster != ""
+		if best.Target == "" || addsCluster {
+			best = s
+		}
+	}
+	return best
+}
+
+// listOtherURLs returns the client URLs of the cluster's members, without the known ones.
+func (c *Client) listOtherURLs(ctx context.Context, known []string) (urls []string) {
+	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	list, err := c.MemberList(ctx)
+	if err != nil {
+		return nil
+	}
+	for _, m := range list.Members {
+		urls = append(urls, m.ClientURLs...)
+	}
+	return slices.DeleteFunc(urls, func(url string) bool { return slices.Contains(known, url) })
+}
