@@ -23,6 +23,10 @@ coverage = $(if $(COVER),-coverprofile=$(OUT)/cover-$1.out $(if $2,-coverpkg=$2)
 # What the tests of internal/server measure: a data directory is mostly tested with the member that runs on it.
 NODE_COVERS := ./internal/server,./internal/datadir,./internal/member,./internal/server/start,./internal/server/metrics,./internal/peers,./internal/snapshots
 
+# Commands, and the packages that are mostly tested through them. The tests of each measure all of these.
+COMMAND_COVERS := ./internal/command/backup,./internal/command/offline,./internal/command/online,./internal/backup/reader,./internal/keyspace/past
+COMMAND_PACKAGES = $(shell $(GO) list $$(echo $(COMMAND_COVERS) | tr , ' '))
+
 # What the tests of internal/testkit/sim measure: a checker is tested with members that are broken on purpose.
 SIM_COVERS := ./internal/testkit/sim,./internal/testkit/sim/check
 
@@ -49,7 +53,8 @@ test: ## the short tests of the server and its libraries; needs only Go
 
 test-rest: ## the other short tests: of backups, console and commands, of whole members, of processes, with etcd, RocksDB and the race detector; about 20 minutes
 	@mkdir -p $(OUT)
-	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,rest) $(OTHER_PACKAGES)
+	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,rest) $(filter-out $(COMMAND_PACKAGES),$(OTHER_PACKAGES))
+	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,commands,$(COMMAND_COVERS)) $(COMMAND_PACKAGES)
 	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node,$(NODE_COVERS)) ./internal/server -skip $(QUICK_NODE)
 	$(GO) test -short -vet=off -timeout 15m $(call coverage,sim,$(SIM_COVERS)) ./internal/testkit/sim
 	DOLMEN_TEST_TRANSPORT=grpc-go $(GO) test -vet=off -count=1 ./internal/rpc

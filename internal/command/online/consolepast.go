@@ -39,8 +39,11 @@ func (a *consoleArchive) addFlags(flags *pflag.FlagSet, p *command.Process) {
 	flags.AddFlagSet(a.flags)
 }
 
-// repeatFlags returns the given flags, quoted for a shell.
+// repeatFlags returns the given flags, quoted for a shell. Without --backup they have no effect.
 func (a *consoleArchive) repeatFlags() string {
+	if a.url == "" {
+		return ""
+	}
 	var text strings.Builder
 	a.flags.VisitAll(func(f *pflag.Flag) {
 		if f.Changed {

@@ -211,7 +211,7 @@ func (c *Client) resolve(ctx context.Context, q Query) (RevisionTime, error) {
 // ListDeletedSince calls fn for the keys that were deleted after a state, up to the revision
 // c.Current. It may call fn several times for a key.
 //
-// If the cluster has compacted some of these deletions, ListDeletedSince reads them from the archive.
+// If the cluster has compacted some of these deletions, it reads them from the archive.
 // In that case it fails if the archive lacks them too, or if the state was found in the cluster.
 func (c *Client) ListDeletedSince(ctx context.Context, k revert.Keys, after *State, fn func(key []byte)) error {
 	compacted, err := c.ListDeleted(ctx, k, after.Revision, c.Current, fn)
