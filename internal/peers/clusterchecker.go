@@ -11,7 +11,6 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	"go.uber.org/zap"
-	"go.uber.org/zap/zapcore"
 )
 
 // ClusterHeader is the HTTP header in which members send the ID of their cluster, in requests and
@@ -138,77 +137,4 @@ func (cc *clusterChecker) reportMismatch(url, theirs string) {
 			zap.String("remote-peer-cluster-id", theirs), zap.Duration("next-line-after", mismatchLogInterval),
 			zap.String("advice", mismatchAdvice))
 	}
-}
-
-// versionAdvice is for a member whose messages are refused because of its version, see
-// excludeEtcd35.
-const versionAdvice = "etcd 3.5 cannot be in one cluster with this program: stop all its members, and start this program on their data directories"
-
-// countingLogger returns the logger for rafthttp. rafthttp logs a line for each message that
-// another cluster has refused, and reports these refusals in no other way. So the logger counts
-// these lines, and suppresses most of them. It also suppresses most lines about members of etcd
-// 3.5.
-func (cc *clusterChecker) countingLogger() *zap.Logger {
-	return cc.lg.WithOptions(zap.WrapCore(func(c zapcore.Core) zapcore.Core { return mismatchCore{c, cc} }))
-}
-
-// mismatchCore is the zapcore.Core of countingLogger.
-type mismatchCore struct {
-	zapcore.Core
-	checker *clusterChecker
-}
-
-// With implements zapcore.Core.
-func (c mismatchCore) With(fields []zapcore.Field) zapcore.Core {
-	return mismatchCore{c.Core.With(fields), c.checker}
-}
-
-// Check implements zapcore.Core. Lines about mismatched cluster IDs or versions go to the method
-// Write of c, and all others to the wrapped core.
-func (c mismatchCore) Check(e zapcore.Entry, ce *zapcore.CheckedEntry) *zapcore.CheckedEntry {
-	switch e.Message {
-	case "request sent was ignored by remote peer due to cluster ID mismatch",
-		"request sent was ignored due to cluster ID mismatch",
-		versionRefused, versionIgnored:
-		return ce.AddCore(e, c)
-	}
-	return c.Core.Check(e, ce)
-}
-
-// Lines of rafthttp about a member with another version. The first is about a request from that
-// member, and the second about a request to it.
-const (
-	versionRefused = "failed version compatibility check"
-	versionIgnored = "request sent was ignored by remote peer due to server version incompatibility"
-)
-
-// Write implements zapcore.Core. It gets only the lines about mismatched cluster IDs or versions.
-// It counts the lines about cluster IDs. It logs a line as a warning with advice, unless a similar
-// line about the same member was logged within mismatchLogInterval.
-func (c mismatchCore) Write(e zapcore.Entry, fields []zapcore.Field) error {
-	// subject is the key for logDue: the kind of the line, followed by the other member.
-	subject, advice := "to ", mismatchAdvice
-	if e.Message == versionRefused || e.Message == versionIgnored {
-		subject, advice = "version of ", versionAdvice
-	} else {
-		c.checker.sent.Add(1) // a request of this member has reached another cluster
-	}
-
-	for _, f := range fields {
-		if f.Key == "remote-peer-id" || f.Key == "remote-peer-server-name" {
-			subject += f.String
-		}
-	}
-
-	// Drop the line if a similar one was logged recently, or if the log level excludes its original
-	// level. Check passes these lines at any log level, so that all of them are counted.
-	if !c.checker.logDue(subject) || !c.Enabled(e.Level) {
-		return nil
-	}
-
-	// rafthttp logs an error, but the cause is a wrong configuration and not a failure of this
-	// member.
-	e.Level = zapcore.WarnLevel
-	return c.Core.Write(e, append(fields, zap.Duration("next-line-after", mismatchLogInterval),
-		zap.String("advice", advice)))
 }

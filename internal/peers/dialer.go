@@ -173,15 +173,6 @@ func encodeSocketPath(peerURL string) string {
 	return u.Scheme + "://" + hex.EncodeToString([]byte(u.Host+u.Path)) + socketSuffix
 }
 
-// encodeSocketPaths applies encodeSocketPath to each URL.
-func encodeSocketPaths(urls []string) []string {
-	encoded := make([]string, len(urls))
-	for i, u := range urls {
-		encoded[i] = encodeSocketPath(u)
-	}
-	return encoded
-}
-
 // decodeSocketPath returns the path in a host that encodeSocketPath has made.
 func decodeSocketPath(address string) (path string, ok bool) {
 	encoded, found := strings.CutSuffix(address, socketSuffix)

@@ -1,12 +1,7 @@
 package peers
 
 import (
-	"io"
-	"net/http"
-	"sync"
 	"time"
-
-	"go.etcd.io/etcd/client/pkg/v3/types"
 )
 
 // Presence decides whether one peer is connected. It does no I/O and reads no clock, so the
@@ -44,68 +39,4 @@ func (p *Presence) ConnectedSince(succeedingSince time.Time) time.Time {
 		return p.since
 	}
 	return succeedingSince
-}
-
-// streamTracker is the http.RoundTripper for the streams of rafthttp. It keeps the Presence of the
-// peers. Any goroutine may call its methods.
-type streamTracker struct {
-	next http.RoundTripper
-
-	mu struct {
-		sync.Mutex
-		peers map[types.ID]Presence // those with an open stream
-	}
-}
-
-func newStreamTracker(next http.RoundTripper) *streamTracker {
-	t := &streamTracker{next: next}
-	t.mu.peers = map[types.ID]Presence{}
-	return t
-}
-
-// RoundTrip implements http.RoundTripper. It must not call rafthttp, which holds its lock while it
-// waits for the streams of a removed peer.
-func (t *streamTracker) RoundTrip(req *http.Request) (*http.Response, error) {
-	id, err := types.IDFromString(req.Header.Get(toHeader))
-	if err != nil { // the stream is for no peer
-		return t.next.RoundTrip(req)
-	}
-
-	// A member accepts a stream only if it has that ID, and cluster and version are right.
-	res, err := t.next.RoundTrip(req)
-	if err == nil && res.StatusCode == http.StatusOK {
-		t.update(id, func(p *Presence) { p.OpenStream(time.Now()) })
-		res.Body = trackedStream{res.Body, sync.OnceFunc(func() { t.update(id, (*Presence).CloseStream) })}
-	}
-	return res, err
-}
-
-func (t *streamTracker) update(id types.ID, change func(*Presence)) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	p := t.mu.peers[id]
-	change(&p)
-	if p.HasStream() {
-		t.mu.peers[id] = p
-	} else {
-		delete(t.mu.peers, id)
-	}
-}
-
-func (t *streamTracker) presenceOf(id types.ID) Presence {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.mu.peers[id]
-}
-
-// trackedStream is the body of a stream. rafthttp closes it as soon as a read fails.
-type trackedStream struct {
-	io.ReadCloser
-	recordEnd func()
-}
-
-// Close implements io.Closer.
-func (s trackedStream) Close() error {
-	s.recordEnd()
-	return s.ReadCloser.Close()
 }

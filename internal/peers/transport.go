@@ -22,6 +22,7 @@
 // It carries snapshots, and all messages while there is no link. After large messages it also
 // carries copies of heartbeats, which must not wait behind entries on a slow network
 // (link.pickHeartbeat).
+// rafthttp.go has the workarounds for that library.
 package peers
 
 import (
@@ -32,11 +33,9 @@ import (
 	"net/http"
 	"os"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/version"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/snap"
@@ -165,34 +164,14 @@ func NewTransport(cfg TransportConfig) (*Transport, error) {
 	return t, nil
 }
 
-// excludeEtcd35 makes rafthttp refuse all messages from and to members of etcd 3.5, whose requests
-// and snapshots can differ. rafthttp keeps the oldest version in a global variable. Etcd 3.5
-// compares it too.
-var excludeEtcd35 = sync.OnceFunc(func() { version.MinClusterVersion = "3.6.0" })
-
-// peerURLsHeader has the peer URLs of a request's sender. rafthttp answers an unknown member there.
-const peerURLsHeader = "X-PeerURLs"
-
 // Handler returns the handler for the paths below /raft, at which other members deliver raft
 // messages and snapshots.
 func (t *Transport) Handler() http.Handler {
-	inner := withImportHeartbeats(t.inner.Handler())
+	inner := adaptHandler(t.inner.Handler(), t.bodyTimeout)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == linkPath {
 			t.links.ServeHTTP(w, r)
 			return
-		}
-
-		// rafthttp may connect to the sender's URLs, so socket paths must be in the form that the
-		// Dialer expects.
-		r = r.Clone(r.Context())
-		if urls := r.Header.Get(peerURLsHeader); urls != "" {
-			r.Header.Set(peerURLsHeader, strings.Join(encodeSocketPaths(strings.Split(urls, ",")), ","))
-		}
-
-		// A sender that goes silent within its body must not block the handler for ever.
-		if r.ContentLength != 0 {
-			r.Body = &limitedBody{ReadCloser: r.Body, control: http.NewResponseController(w), timeout: t.bodyTimeout}
 		}
 		inner.ServeHTTP(w, r)
 	})
@@ -372,13 +351,6 @@ func (in inbound) Process(ctx context.Context, m *raftpb.Message) error {
 	}
 	return errors.Join(cfg.Member.ReceiveSnapshot(ctx, m, path), os.Remove(path))
 }
-
-// refusal is an error that rafthttp sends to the other member as an HTTP response, by calling
-// WriteTo.
-type refusal struct{ error }
-
-// WriteTo writes the refusal as the response to a request.
-func (r refusal) WriteTo(w http.ResponseWriter) { http.Error(w, r.Error(), http.StatusForbidden) }
 
 // IsIDRemoved implements rafthttp.Raft.
 func (in inbound) IsIDRemoved(id uint64) bool { return in.t.cfg.Member.Removed(id) }
