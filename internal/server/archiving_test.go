@@ -59,9 +59,9 @@ func archivedRevisions(t *testing.T, cfg *config.Config) map[string]int64 {
 	return revisions
 }
 
-// archivingConfig has a backup in a directory. The engine in memory writes its snapshots beside the
-// data before they are sent.
-func archivingConfig(t *testing.T, cfg *config.Config) *config.Config {
+// configWithArchive has a backup in a directory. The engine in memory writes its snapshots beside
+// the data before they are sent.
+func configWithArchive(t *testing.T, cfg *config.Config) *config.Config {
 	cfg.Backup.To = t.TempDir()
 	require.NoError(t, os.MkdirAll(memberDirectory(cfg), 0o700))
 	return cfg
@@ -70,7 +70,7 @@ func archivingConfig(t *testing.T, cfg *config.Config) *config.Config {
 // TestArchiving finds each write of a member in its backup with its revision, also after restarts.
 func TestArchiving(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cfg, disk := archivingConfig(t, quietConfig(t, config.EngineMemory)), newCrashDisk(config.EngineMemory)
+		cfg, disk := configWithArchive(t, quietConfig(t, config.EngineMemory)), newCrashDisk(config.EngineMemory)
 		written := map[string]int64{}
 		for round := range 3 {
 			m, err := openOn(t, cfg, zaptest.NewLogger(t), disk)
@@ -102,7 +102,7 @@ func TestArchiving(t *testing.T) {
 // is not: the raft log still has what is to be archived.
 func TestArchivingAfterPowerCut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cfg, disk := archivingConfig(t, crashConfig(t, config.EngineMemory)), newCrashDisk(config.EngineMemory)
+		cfg, disk := configWithArchive(t, crashConfig(t, config.EngineMemory)), newCrashDisk(config.EngineMemory)
 		rng := rand.New(rand.NewPCG(1, 2))
 		written := map[string]bool{}
 		for round := range 10 {
@@ -139,7 +139,7 @@ func TestArchivingFollowsSettings(t *testing.T) {
 		require.False(t, m.archiving.status().Enabled)
 
 		with := *cfg
-		archivingConfig(t, &with)
+		configWithArchive(t, &with)
 		require.NoError(t, m.Reload(&with))
 		time.Sleep(15 * time.Second)
 		require.Empty(t, archivedRevisions(t, &with), "without any write there is a full snapshot")
@@ -262,7 +262,7 @@ func TestArchivedTimeAfterCrash(t *testing.T) {
 	for name, flushed := range map[string]bool{"applied again": false, "in the engine": true} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				cfg, before := archivingConfig(t, quietConfig(t, config.EngineMemory)),
+				cfg, before := configWithArchive(t, quietConfig(t, config.EngineMemory)),
 					newCrashDisk(config.EngineMemory)
 				m, err := openOn(t, cfg, zaptest.NewLogger(t), before)
 				require.NoError(t, err)
@@ -301,7 +301,7 @@ func TestArchivedTimeAfterCrash(t *testing.T) {
 // TestDrillWithoutProgram: a member inside another program cannot restore its backup, and says so.
 func TestDrillWithoutProgram(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cfg, disk := archivingConfig(t, quietConfig(t, config.EngineMemory)), newCrashDisk(config.EngineMemory)
+		cfg, disk := configWithArchive(t, quietConfig(t, config.EngineMemory)), newCrashDisk(config.EngineMemory)
 		m, err := openOn(t, cfg, zaptest.NewLogger(t), disk)
 		require.NoError(t, err)
 		<-m.Ready()
@@ -323,13 +323,12 @@ func TestDrillWithoutProgram(t *testing.T) {
 // TestDrillGivesWayToSpool: on a disk that becomes full, a drill ends before the changes that wait
 // for the archive are dropped.
 func TestDrillGivesWayToSpool(t *testing.T) {
-	a := &archiving{
-		member: &Member{
-			disk:     tightDisk{},
-			settings: &settings{live: live.New(live.Settings{Backup: live.Backup{Backlog: 1}})},
-		},
+	r := &replica{
+		disk:     tightDisk{},
+		settings: &settings{live: live.New(live.Settings{Backup: live.Backup{Backlog: 1}})},
 	}
-	require.Positive(t, a.spoolLimit())
+	s, a := &spooling{replica: r}, &archiving{archivingConfig: archivingConfig{replica: r}}
+	require.Positive(t, s.spoolLimit())
 	require.Negative(t, a.roomForDrill())
 }
 

@@ -30,14 +30,21 @@ import (
 // stops.
 const auditCloseTimeout = 2 * time.Second
 
+// auditor records the events of the member itself in the audit log. The services record requests.
+type auditor struct {
+	*replica
+	log    *audit.Log
+	shared *sharedSettings
+}
+
 // openAudit opens the audit log and records the start of the member. A restore or a
 // --force-new-cluster gets a line of its own, ahead of that of the start. If auditing is off, the
 // start is recorded only if the previous run was audited; see reportAuditTurnedOff.
 //
 // openAudit only queues these lines and does not wait until they are written. A member with a full
 // disk must still start, because it can vote.
-func (m *Member) openAudit() error {
-	cfg := &m.cfg.Audit
+func openAudit(r *replica, shared *sharedSettings) (*auditor, error) {
+	cfg := &r.cfg.Audit
 	file := audit.File{
 		Path:       cfg.Path,
 		MaxSize:    int(cfg.MaxSize),
@@ -49,80 +56,80 @@ func (m *Member) openAudit() error {
 		file.Path = "" // the log then writes to Out
 	}
 	log := audit.New(audit.Config{
-		Rules:     func() *audit.Rules { return m.settings.live.Load().Audit },
+		Rules:     func() *audit.Rules { return r.settings.live.Load().Audit },
 		Block:     cfg.Policy == config.AuditBlock,
-		NoSync:    m.cfg.UnsafeNoFsync,
-		MaxWait:   m.settings.requestTimeout,
+		NoSync:    r.cfg.UnsafeNoFsync,
+		MaxWait:   r.settings.requestTimeout,
 		File:      file,
 		Out:       os.Stdout,
-		Member:    m.id.Member,
-		Logger:    m.lg,
-		Files:     m.disk.FileSystem(),
-		SavedPath: filepath.Join(memberDirectory(m.cfg), datadir.AuditFile),
+		Member:    r.id.Member,
+		Logger:    r.lg,
+		Files:     r.disk.FileSystem(),
+		SavedPath: filepath.Join(memberDirectory(r.cfg), datadir.AuditFile),
 	})
-	m.frontend.audit = log
+	a := &auditor{replica: r, log: log, shared: shared}
 
 	if log.Off() {
-		m.reportAuditTurnedOff(file.Path)
-		return nil
+		a.reportAuditTurnedOff(file.Path)
+		return a, nil
 	}
 
 	if err := log.CheckWritable(); err != nil {
-		return errors.Join(err, log.Close(context.Background())) // the log has no lines to wait for
+		return nil, errors.Join(err, log.Close(context.Background())) // the log has no lines to wait for
 	}
-	m.auditRestore()
-	if m.origin.forced {
-		log.Append(audit.NewEvent(audit.Forced, m.positionDetails()))
+	a.auditRestore()
+	if r.origin.forced {
+		log.Append(audit.NewEvent(audit.Forced, a.positionDetails()))
 	}
-	log.Append(m.startEvent())
-	return nil
+	log.Append(a.startEvent())
+	return a, nil
 }
 
 // reportAuditTurnedOff warns and records the start if the previous run had auditing on. The caller
 // has found that this run has it off. path is the file of the audit log, "" for standard output.
-func (m *Member) reportAuditTurnedOff(path string) {
-	log := m.frontend.audit
+func (a *auditor) reportAuditTurnedOff(path string) {
+	log := a.log
 	previous := log.Saved()
 	neverWritten := previous.Head == ""
 	if neverWritten || previous.Off {
 		return
 	}
 
-	m.lg.Warn("this member records no audit log, although it did in an earlier run", zap.String("head", previous.Head))
+	a.lg.Warn("this member records no audit log, although it did in an earlier run", zap.String("head", previous.Head))
 	if previous.Path == path { // a line in another place would leave a gap in the chain
-		log.Append(m.startEvent())
+		log.Append(a.startEvent())
 	}
 }
 
 // positionDetails returns the cluster ID and the current revision of this member.
-func (m *Member) positionDetails() audit.Details {
-	revision, _ := m.storage.state.Revisions()
-	return audit.Details{"cluster": types.ID(m.id.Cluster).String(), "revision": revision}
+func (a *auditor) positionDetails() audit.Details {
+	revision, _ := a.storage.state.Revisions()
+	return audit.Details{"cluster": types.ID(a.id.Cluster).String(), "revision": revision}
 }
 
 // startEvent returns the record of this start, with the position, the version and the shared
 // settings that are not empty.
-func (m *Member) startEvent() *audit.Record {
-	settings := m.shared.own()
+func (a *auditor) startEvent() *audit.Record {
+	settings := a.shared.own()
 	maps.DeleteFunc(settings, func(_, value string) bool { return value == "" })
-	settings["audit-level"], settings["audit-policy"] = m.cfg.Audit.Level, m.cfg.Audit.Policy
+	settings["audit-level"], settings["audit-policy"] = a.cfg.Audit.Level, a.cfg.Audit.Policy
 
-	details := m.positionDetails()
-	details["name"], details["version"] = m.cfg.Name, httpapi.ReadDolmenVersion().Dolmen
+	details := a.positionDetails()
+	details["name"], details["version"] = a.cfg.Name, httpapi.ReadDolmenVersion().Dolmen
 	details["settings"] = settings
 	return audit.NewEvent(audit.Started, details)
 }
 
 // auditRestore records the restore that created the data directory, unless an earlier run has
 // recorded it.
-func (m *Member) auditRestore() {
+func (a *auditor) auditRestore() {
 	// A restored member records the restore before any other event. So there is nothing to do if it
 	// has written any line with this data directory, in this run or an earlier one.
-	if m.frontend.audit.Head() != "" {
+	if a.log.Head() != "" {
 		return
 	}
 
-	r, err := datadir.ReadRestoreRecord(m.disk.FileSystem(), memberDirectory(m.cfg))
+	r, err := datadir.ReadRestoreRecord(a.disk.FileSystem(), memberDirectory(a.cfg))
 	if err == nil && r.Time.IsZero() { // no restore has created the directory
 		return
 	}
@@ -130,20 +137,19 @@ func (m *Member) auditRestore() {
 	// If the restore record cannot be read, the event is still logged, with the error.
 	event := audit.NewEvent(audit.Restored, audit.Details{
 		"at": r.Time, "snapshot": r.Snapshot, "point": r.Point, "revision": r.Revision,
-		"cluster": types.ID(m.id.Cluster).String(),
+		"cluster": types.ID(a.id.Cluster).String(),
 	})
 	if err != nil {
 		event.Error = err.Error()
 	}
-	m.frontend.audit.Append(event)
+	a.log.Append(event)
 }
 
-// closeAudit records the stop and closes the audit log, if it was opened. failed says that an error
-// stops the member.
-func (m *Member) closeAudit(failed bool) {
-	log := m.frontend.audit
+// close records the stop and closes the audit log. failed is true if an error stops the member.
+func (a *auditor) close(failed bool) {
+	log := a.log
 	if !log.Off() {
-		details := m.positionDetails()
+		details := a.positionDetails()
 		details["failed"] = failed
 		log.Append(audit.NewEvent(audit.Stopped, details))
 	}
@@ -151,16 +157,16 @@ func (m *Member) closeAudit(failed bool) {
 	ctx, cancel := context.WithTimeout(context.Background(), auditCloseTimeout)
 	defer cancel()
 	if err := log.Close(ctx); err != nil {
-		m.lg.Warn("could not close the audit log", zap.Error(err))
+		a.lg.Warn("could not close the audit log", zap.Error(err))
 	}
 }
 
 // auditReload records which settings a reload changes, before they take effect. cfg is the new
 // configuration, and rules are its audit rules. After an error the caller must keep the old
 // settings.
-func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
-	log, changes := m.frontend.audit, audit.Details{}
-	for _, c := range m.settings.reloaded.LiveChanges(cfg) {
+func (a *auditor) auditReload(cfg *config.Config, rules *audit.Rules) error {
+	log, changes := a.log, audit.Details{}
+	for _, c := range a.settings.reloaded.LiveChanges(cfg) {
 		changes[c.Key] = audit.Details{"from": c.From, "to": c.To}
 	}
 	if len(changes) == 0 {
@@ -175,7 +181,7 @@ func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 		if err := log.CheckWritable(); err != nil {
 			return err
 		}
-		m.auditRestore()
+		a.auditRestore()
 	}
 
 	event := audit.NewEvent(audit.SettingsChanged, changes)
@@ -191,8 +197,8 @@ func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 //
 // Every member records a change. The member that received the request for it also records that
 // request, in a separate line.
-func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchange.Change) {
-	if m.frontend.audit.Off() {
+func (a *auditor) auditMemberChanges(entries []*raftpb.Entry, changes []confchange.Change) {
+	if a.log.Off() {
 		return
 	}
 
@@ -209,7 +215,7 @@ func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchang
 		// err is nil here.
 		change, err := membership.ParseChange(membership.ChangeKind(cc.GetType()), cc.GetNodeId(), cc.GetContext())
 		if err == nil && !cc.Rejected {
-			m.frontend.audit.Append(memberEvent(change, e.GetIndex()))
+			a.log.Append(memberEvent(change, e.GetIndex()))
 		}
 	}
 }
@@ -233,25 +239,25 @@ func memberEvent(c membership.Change, index uint64) *audit.Record {
 }
 
 // auditSentSnapshot implements snapshots.SenderConfig.RecordExport.
-func (m *Member) auditSentSnapshot(ctx context.Context, to membership.Member, index uint64) error {
-	if m.frontend.audit.Off() {
+func (a *auditor) auditSentSnapshot(ctx context.Context, to membership.Member, index uint64) error {
+	if a.log.Off() {
 		return nil
 	}
 	details := audit.Details{"id": types.ID(to.ID).String(), "urls": to.OriginalPeerURLs(), "index": index}
-	return m.frontend.audit.WriteBefore(ctx, audit.NewEvent(audit.SnapshotSent, details))
+	return a.log.WriteBefore(ctx, audit.NewEvent(audit.SnapshotSent, details))
 }
 
 // auditReceivedSnapshot records that a snapshot has replaced the data. The line lists the members,
 // because this member never applies the changes that the snapshot covers.
-func (m *Member) auditReceivedSnapshot(v *state.View) {
-	if m.frontend.audit.Off() {
+func (a *auditor) auditReceivedSnapshot(v *state.View) {
+	if a.log.Off() {
 		return
 	}
 	members := map[string][]string{}
 	for _, other := range v.Members.Members() {
 		members[types.ID(other.ID).String()] = other.PeerURLs
 	}
-	m.frontend.audit.Append(audit.NewEvent(audit.SnapshotReceived, audit.Details{
+	a.log.Append(audit.NewEvent(audit.SnapshotReceived, audit.Details{
 		"index": v.Applied.Index, "revision": v.KV.CurrentRevision(), "members": members,
 	}))
 }

@@ -21,7 +21,7 @@ import (
 // long as `dolmen backup status` does.
 func TestBackupHealth(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cfg, target := archivingConfig(t, quietConfig(t, config.EngineMemory)), t.TempDir()
+		cfg, target := configWithArchive(t, quietConfig(t, config.EngineMemory)), t.TempDir()
 		cfg.Backup.To = target
 		core, lines := observer.New(zap.WarnLevel)
 		m, err := openOn(t, cfg, zap.New(core), newCrashDisk(config.EngineMemory))

@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -13,37 +12,38 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
+// dataChecks compares the data of this member with that of the others, as the flags demand.
+type dataChecks struct {
+	*replica
+	requests *requests
+	client   *peers.Client
+}
+
 // newDataChecker returns a checker that compares the data of this member with that of the others.
-func (m *Member) newDataChecker() *member.DataChecker {
+func (c *dataChecks) newDataChecker() *member.DataChecker {
 	return member.NewDataChecker(member.DataCheckerConfig{
-		Logger:           m.lg,
-		MemberID:         m.id.Member,
-		PeerCount:        func() int { return len(m.otherMembers()) },
-		LocalHash:        m.localHash,
-		CompactionHashes: m.compactionHashes,
-		AwaitCommitted:   m.requests.reader.ReadIndex,
-		RaiseAlarm:       m.raiseCorruptAlarm,
+		Logger:           c.lg,
+		MemberID:         c.id.Member,
+		PeerCount:        func() int { return len(c.otherMembers()) },
+		LocalHash:        c.localHash,
+		CompactionHashes: c.compactionHashes,
+		AwaitCommitted:   c.requests.reader.ReadIndex,
+		RaiseAlarm:       c.raiseCorruptAlarm,
 		FetchPeerHashes: func(ctx context.Context, revision int64) []member.PeerHash {
-			return m.peering.client.Hashes(ctx, m.otherMembers(), revision)
+			return c.client.Hashes(ctx, c.otherMembers(), revision)
 		},
 	})
 }
 
-// otherMembers returns all members except this one.
-func (m *Member) otherMembers() []membership.Member {
-	return slices.DeleteFunc(slices.Clone(m.appliedMembers()), func(other membership.Member) bool {
-		return other.ID == m.id.Member
-	})
-}
-
 // localHash returns the checksum of this member's data at a revision.
-func (m *Member) localHash(revision int64) (member.DataHash, error) {
-	v := m.storage.state.AcquireView()
+func (c *dataChecks) localHash(revision int64) (member.DataHash, error) {
+	v := c.storage.state.AcquireView()
 	defer v.Release()
 	h, err := v.KV.HashByRev(revision)
 	return member.DataHash{
@@ -53,18 +53,18 @@ func (m *Member) localHash(revision int64) (member.DataHash, error) {
 	}, err
 }
 
-func (m *Member) compactionHashes() []mvcc.Hash {
-	v := m.storage.state.AcquireView()
+func (c *dataChecks) compactionHashes() []mvcc.Hash {
+	v := c.storage.state.AcquireView()
 	defer v.Release()
 	return v.CompactionHashes
 }
 
 // raiseCorruptAlarm raises the CORRUPT alarm for a member, unless it is raised already.
-func (m *Member) raiseCorruptAlarm(ctx context.Context, member uint64) error {
-	if m.storage.state.Alarms().IsRaised(member, alarm.Corrupt) {
+func (c *dataChecks) raiseCorruptAlarm(ctx context.Context, member uint64) error {
+	if c.storage.state.Alarms().IsRaised(member, alarm.Corrupt) {
 		return nil
 	}
-	return m.requests.proposer.Commit(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
+	return c.requests.proposer.Commit(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
 		Action:   pb.AlarmRequest_ACTIVATE,
 		MemberID: member,
 		Alarm:    pb.AlarmType_CORRUPT,
@@ -74,48 +74,42 @@ func (m *Member) raiseCorruptAlarm(ctx context.Context, member uint64) error {
 // checkInitially compares the data of this member with the data of the others before it serves
 // clients. If the data differs, it returns an error, and the member does not start. Only members
 // with data and with the feature gate InitialCorruptCheck are checked.
-func (m *Member) checkInitially(ctx context.Context) error {
-	if !m.cfg.FeatureGates.Enabled(config.GateInitialCorruptCheck) {
+func (c *dataChecks) checkInitially(ctx context.Context) error {
+	if !c.cfg.FeatureGates.Enabled(config.GateInitialCorruptCheck) {
 		return nil
 	}
-	if m.storage.state.Applied().Index == 0 {
+	if c.storage.state.Applied().Index == 0 {
 		return nil // the member has no data yet
 	}
-	if m.origin.forced {
+	if c.origin.forced {
 		return nil // --force-new-cluster has just removed the other members
 	}
 
-	defer m.peering.client.CloseIdleConnections()
-	err := m.newDataChecker().InitialCheck(ctx)
+	defer c.client.CloseIdleConnections()
+	err := c.newDataChecker().InitialCheck(ctx)
 	if err != nil {
-		m.lg.Error("checkInitialHashKV failed", zap.Error(err))
+		c.lg.Error("checkInitialHashKV failed", zap.Error(err))
 	}
 	return err
-}
-
-// compareClocks compares the clocks of the members until ctx ends.
-func (m *Member) compareClocks(ctx context.Context) error {
-	defer m.peering.client.CloseIdleConnections()
-	return m.monitors.clocks.run(ctx)
 }
 
 // checkData compares the data of all members at intervals, until ctx ends. Flags enable two checks:
 // the periodic one computes checksums of the current data, and the other compares the checksums
 // that were computed at compactions. Only the leader runs the checks, so that a cluster runs each
 // of them once.
-func (m *Member) checkData(ctx context.Context) error {
-	defer m.peering.client.CloseIdleConnections()
-	checker := m.newDataChecker()
+func (c *dataChecks) checkData(ctx context.Context) error {
+	defer c.client.CloseIdleConnections()
+	checker := c.newDataChecker()
 
 	var periodic, compactions <-chan time.Time // ticks for the two checks; nil if the check is disabled
-	if every := m.cfg.CorruptCheckTime; every > 0 {
-		m.lg.Info("enabled corruption checking", zap.Duration("interval", every))
+	if every := c.cfg.CorruptCheckTime; every > 0 {
+		c.lg.Info("enabled corruption checking", zap.Duration("interval", every))
 		ticker := time.NewTicker(every)
 		defer ticker.Stop()
 		periodic = ticker.C
 	}
-	if m.cfg.FeatureGates.Enabled(config.GateCompactHashCheck) {
-		ticker := time.NewTicker(m.cfg.CompactHashCheckTime)
+	if c.cfg.FeatureGates.Enabled(config.GateCompactHashCheck) {
+		ticker := time.NewTicker(c.cfg.CompactHashCheckTime)
 		defer ticker.Stop()
 		compactions = ticker.C
 	}
@@ -131,11 +125,11 @@ func (m *Member) checkData(ctx context.Context) error {
 			check = checker.PeriodicCheck
 		}
 
-		if !m.requests.role.IsLeader() {
+		if !c.requests.role.IsLeader() {
 			continue
 		}
 		if err := check(ctx); err != nil && ctx.Err() == nil {
-			m.lg.Warn("failed to check hash KV", zap.Error(err))
+			c.lg.Warn("failed to check hash KV", zap.Error(err))
 		}
 	}
 }

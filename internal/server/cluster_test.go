@@ -282,14 +282,14 @@ func TestDowngradeOfASingleMember(t *testing.T) {
 		m.setDowngrade(t, "3.6.0")
 		require.Equal(t, "3.6.0", m.clusterVersion())
 		require.Equal(t, "3.6.0", m.Status().StorageVersion)
-		require.Equal(t, "3.6.0", m.reportedVersions().Storage)
+		require.Equal(t, "3.6.0", m.frontend.served.reportedVersions().Storage)
 		for _, line := range []string{"updated cluster version", "Cluster version downgrade detected, forcing snapshot",
 			"updated storage version", "The server is ready to downgrade", "saved snapshot to disk"} {
 			require.NotZero(t, lines.FilterMessage(line).Len(), line)
 		}
 		for version, want := range map[string]float64{"3.6": 1, "3.7": 0} {
 			var metric dto.Metric
-			require.NoError(t, m.monitors.versions.Metric().WithLabelValues(version).Write(&metric))
+			require.NoError(t, m.versions.Metric().WithLabelValues(version).Write(&metric))
 			require.Equal(t, want, metric.GetGauge().GetValue(), version)
 		}
 		time.Sleep(3 * cfg.DowngradeCheckTime)

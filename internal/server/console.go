@@ -28,7 +28,7 @@ type servedConsole struct {
 }
 
 // openConsole creates the console and serves it at consolePath on the client URLs, if the flags
-// enable it. f.handlers must be set before.
+// enable it.
 func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 	if cfg.Console == config.ConsoleOff {
 		return
@@ -73,12 +73,12 @@ func (c *servedConsole) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 // serveConsole serves the gRPC requests of the console, if there is one.
-func (f *frontend) serveConsole(m *Member) {
+func (f *frontend) serveConsole() {
 	if f.console == nil {
 		return
 	}
 	l := &listener{Listener: f.console.listener, URL: url.URL{Path: consolePath}}
-	f.goServe(&f.serving, m, l, func() error { return f.rpc.Serve(rpc.Endpoint{Listener: l, Plain: true, GRPC: true}) })
+	f.goServe(&f.serving, l, func() error { return f.rpc.Serve(rpc.Endpoint{Listener: l, Plain: true, GRPC: true}) })
 }
 
 // logConsole logs the URL of the console at a listener that serves HTTP to clients, if there is a

@@ -9,6 +9,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 )
 
@@ -16,7 +18,14 @@ import (
 // confirms the commit index. It implements etcdapi.Backup.
 type currentBackup struct {
 	*snapshots.Backup
-	member *Member
+	*replica
+	cons   *consensus.Node
+	reader *member.Reader
+	disks  *member.DiskMonitor
+}
+
+func newCurrentBackup(r *replica, q *requests, b *snapshots.Backup) currentBackup {
+	return currentBackup{Backup: b, replica: r, cons: q.config.Consensus, reader: q.reader, disks: q.config.Disks}
 }
 
 // Snapshot waits until the member has applied all committed entries, and returns its data.
@@ -25,26 +34,25 @@ type currentBackup struct {
 // instead. If no majority confirms the commit index, or if the leader itself cannot catch up, there
 // may be no better member to ask. Snapshot then logs a warning and returns the data as it is.
 func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, error) {
-	m := b.member
-	committed, isConfirmed := m.askCommitted(ctx)
+	committed, isConfirmed := b.askCommitted(ctx)
 	if !isConfirmed {
-		m.lg.Warn(
+		b.lg.Warn(
 			"no majority confirms that this member has the last writes, so the snapshot for a client may lack them",
-			zap.Uint64("applied-index", m.storage.state.AppliedIndex()))
+			zap.Uint64("applied-index", b.storage.state.AppliedIndex()))
 		return b.Backup.Snapshot(ctx)
 	}
 
-	err := m.requests.reader.AwaitIndex(ctx, committed)
-	applied, leader := m.storage.state.AppliedIndex(), m.cons.Status().Lead
+	err := b.reader.AwaitIndex(ctx, committed)
+	applied, leader := b.storage.state.AppliedIndex(), b.cons.Status().Lead
 
 	// A failed wait does not show a lag in two cases: the client has given up (ctx has ended), or
 	// the member has caught up just after the wait. In both, err is ignored on purpose.
 	cannotCatchUp := err != nil && ctx.Err() == nil && applied < committed
 	if cannotCatchUp {
-		if leader != m.id.Member {
-			return nil, status.Error(codes.FailedPrecondition, m.describeLag(committed-applied, leader))
+		if leader != b.id.Member {
+			return nil, status.Error(codes.FailedPrecondition, b.describeLag(committed-applied, leader))
 		}
-		m.lg.Warn("the leader has not applied the last writes, so the snapshot for a client lacks them",
+		b.lg.Warn("the leader has not applied the last writes, so the snapshot for a client lacks them",
 			zap.Uint64("applied-index", applied), zap.Uint64("commit-index", committed))
 	}
 	return b.Backup.Snapshot(ctx)
@@ -53,18 +61,18 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 // askCommitted returns the index of the cluster's last committed entry. isConfirmed is false if the
 // request for the index fails, if ctx ends, or if no majority answers within two election timeouts.
 // Two election timeouts are the longest that a follower waits before it begins an election.
-func (m *Member) askCommitted(ctx context.Context) (index uint64, isConfirmed bool) {
+func (b currentBackup) askCommitted(ctx context.Context) (index uint64, isConfirmed bool) {
 	type answer struct {
 		index uint64
 		err   error
 	}
 	got := make(chan answer, 1)
-	m.cons.ReadIndex(func(index uint64, err error) { got <- answer{index, err} })
+	b.cons.ReadIndex(func(index uint64, err error) { got <- answer{index, err} })
 
 	select {
 	case a := <-got:
 		return a.index, a.err == nil
-	case <-time.After(2 * m.cfg.ElectionTimeout):
+	case <-time.After(2 * b.cfg.ElectionTimeout):
 	case <-ctx.Done():
 	}
 	return 0, false
@@ -72,17 +80,17 @@ func (m *Member) askCommitted(ctx context.Context) (index uint64, isConfirmed bo
 
 // describeLag returns the error text for a snapshot of this follower, which lacks this many entries.
 // leader is the leader's ID.
-func (m *Member) describeLag(missing, leader uint64) string {
+func (b currentBackup) describeLag(missing, leader uint64) string {
 	cause, source := "", "another member"
-	if m.disks.IsHalted() {
+	if b.disks.IsHalted() {
 		cause = " because its disk is full"
 	}
-	for _, other := range m.otherMembers() {
+	for _, other := range b.otherMembers() {
 		if other.ID == leader && len(other.ClientURLs) > 0 {
 			source = "member " + other.Label() + " with --endpoints=" + other.ClientURLs[0]
 		}
 	}
 	return fmt.Sprintf(
 		"member %s is behind%s, so its snapshot would lack the last %d entries of the log; save the snapshot from %s",
-		m.cfg.Name, cause, missing, source)
+		b.cfg.Name, cause, missing, source)
 }

@@ -29,7 +29,7 @@ const earlyTimeout = 5 * time.Second
 //
 // answerStatusUntilReady needs a deadline to interrupt Accept. If l supports no deadlines, it
 // returns l at once.
-func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
+func (f *frontend) answerStatusUntilReady(l *listener) net.Listener {
 	ln, ok := l.Listener.(rpc.DeadlineListener)
 	if !ok {
 		return l
@@ -41,7 +41,7 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	lobby := rpc.NewLobby(ln, diagnosis.StatusMark, l.Plain, f.ClientTLSConfig(l, anyClientAddress, protocolHTTP1))
 
 	server := &http.Server{
-		Handler:      m.earlyHandler(f.handlers.Client),
+		Handler:      f.earlyHandler(f.handlers.Client),
 		ReadTimeout:  earlyTimeout,
 		WriteTimeout: earlyTimeout,
 		ErrorLog:     log.New(io.Discard, "", 0), // the command reports its own errors
@@ -54,8 +54,8 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	running.Go(func() { _ = server.Serve(lobby.Marked()) }) // it ends with http.ErrServerClosed
 
 	select {
-	case <-m.life.ready:
-	case <-m.life.stopping:
+	case <-f.life.ready:
+	case <-f.life.stopping:
 	}
 
 	// Stop the lobby from accepting, and then the server. Its requests get a second to finish.
@@ -73,11 +73,11 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 // are served at once if the member knows the users and roles, which decide what the pages show. The
 // member knows them if it has started with data and has applied its log. Any other request waits
 // until the member is ready, and is aborted after earlyTimeout.
-func (m *Member) earlyHandler(next http.Handler) http.Handler {
+func (f *frontend) earlyHandler(next http.Handler) http.Handler {
 	pages := []string{"/metrics", peers.DolmenVersionPath, diagnosis.StatusPath}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		_, hasApplied := m.knownMembers()
-		startedWithData := m.origin.firstRun == nil
+		_, hasApplied := f.replica.knownMembers()
+		startedWithData := f.replica.origin.firstRun == nil
 		if startedWithData && hasApplied && slices.Contains(pages, r.URL.Path) {
 			next.ServeHTTP(w, r)
 			return
@@ -85,7 +85,7 @@ func (m *Member) earlyHandler(next http.Handler) http.Handler {
 
 		// `dolmen status` treats a member that does not answer in time as waiting.
 		select {
-		case <-m.life.ready:
+		case <-f.life.ready:
 			next.ServeHTTP(w, r)
 		case <-r.Context().Done():
 			panic(http.ErrAbortHandler) // net/http closes the connection without a response

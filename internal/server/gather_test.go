@@ -147,7 +147,7 @@ func TestMayVote(t *testing.T) {
 		}
 		return append(members, membership.Member{IsLearner: true})
 	}
-	m := &Member{peering: &peering{peers: &fakePeers{since: time.Now()}}}
+	m := &promoter{peering: &peering{peers: &fakePeers{since: time.Now()}}}
 	require.True(t, m.mayVote(voters(2)))
 	require.False(t, m.mayVote(voters(3)))
 	require.True(t, m.mayVote(append(voters(3), membership.Member{IsLearner: true})), "another one joins")

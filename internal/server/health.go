@@ -12,9 +12,11 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/state/alarm"
 )
 
 // thisMember is the subject of the sentences of health checks.
@@ -62,6 +64,17 @@ type healthMonitor struct {
 		sync.Mutex
 		applier applierProgress
 		serving servingStatus
+	}
+}
+
+func newHealthMonitor(c member.Config, applier *member.Applier, log *audit.Log, setServing func(bool)) *healthMonitor {
+	return &healthMonitor{
+		lg:                 c.Logger,
+		status:             c.Consensus.Status,
+		installingSnapshot: applier.InstallingSnapshot,
+		checkLeftBehind:    func() error { return errors.Join(c.Disks.CheckLeftBehind(), checkAudit(log)) },
+		setServing:         setServing,
+		maxLateChecks:      int(c.RequestTimeout / checkInterval),
 	}
 }
 
@@ -206,48 +219,46 @@ func (m *healthMonitor) checkApplyHang() error {
 //   - Named has checks that are served only at /readyz/NAME. Some of their faults can affect
 //     all members at once. If /readyz failed then, clients would lose all members, although these
 //     still serve reads and deletes.
-func (m *Member) healthChecks() httpapi.Checks {
+func healthChecks(health *healthMonitor, q *requests, log *audit.Log) httpapi.Checks {
 	check := func(name string, run func() error) httpapi.Check {
 		return httpapi.Check{Name: name, Run: func(context.Context) error { return run() }}
 	}
-	auditLog := check("audit_log", m.checkAudit)
+	disks := q.config.Disks
+	auditLog := check("audit_log", func() error { return checkAudit(log) })
 	return httpapi.Checks{
-		Live: []httpapi.Check{check("apply_hang", m.monitors.health.checkApplyHang)},
+		Live: []httpapi.Check{check("apply_hang", health.checkApplyHang)},
 		Ready: []httpapi.Check{
-			check("disk_stall", m.monitors.health.checkDiskStall), check("apply_lag", m.monitors.health.checkApplyLag),
-			check("disk_space", m.disks.Check), auditLog,
+			check("disk_stall", health.checkDiskStall), check("apply_lag", health.checkApplyLag),
+			check("disk_space", disks.Check), auditLog,
 		},
 		Health: []httpapi.Check{auditLog},
 		Named: []httpapi.Check{
-			check("leader", m.checkLeader), check("alarms", m.checkAlarms), check("disks", m.disks.CheckAll),
+			check("leader", func() error { return checkLeader(q.role) }),
+			check("alarms", func() error { return checkAlarms(q.config.State.Alarms().Alarms) }),
+			check("disks", disks.CheckAll),
 		},
 	}
 }
 
-// checkLeftBehind implements healthMonitor.checkLeftBehind.
-func (m *Member) checkLeftBehind() error {
-	return errors.Join(m.disks.CheckLeftBehind(), m.checkAudit())
-}
-
 // checkAudit returns an error while requests wait for the audit log, or are refused because of it.
-func (m *Member) checkAudit() error {
-	if m.frontend.audit.IsBlocking() {
+func checkAudit(log *audit.Log) error {
+	if log.IsBlocking() {
 		return errors.New(diagnosis.Describe(diagnosis.AuditBlocks, thisMember))
 	}
 	return nil
 }
 
-func (m *Member) checkLeader() error {
-	if !m.requests.role.KnowsLeader() {
+func checkLeader(role *member.Role) error {
+	if !role.KnowsLeader() {
 		return errors.New(diagnosis.Describe(diagnosis.NoLeader, thisMember))
 	}
 	return nil
 }
 
 // checkAlarms returns an error that lists the raised alarms, nil if there are none.
-func (m *Member) checkAlarms() error {
+func checkAlarms(alarms []alarm.Alarm) error {
 	var raised []string
-	for _, a := range m.alarms() {
+	for _, a := range alarms {
 		raised = append(raised, fmt.Sprintf("%v of member %v", a.Type, types.ID(a.Member)))
 	}
 	if len(raised) > 0 {

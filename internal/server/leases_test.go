@@ -325,7 +325,7 @@ func TestStalledClientCostsNoLease(t *testing.T) {
 	require.NoError(t, err)
 	require.NotNil(t, header)
 
-	require.Eventually(t, func() bool { return m.lessor.IsPrimary() && m.monitors.versions.StorageVersion() != "" },
+	require.Eventually(t, func() bool { return m.lessor.IsPrimary() && m.versions.StorageVersion() != "" },
 		testPatience, time.Millisecond) // from here on no goroutine reads patience
 	m.settings.requestTimeout = 5 * time.Second
 	m.lessor.Expiry.Promote(time.Now().Add(-10*time.Second), 0) // a part of their time has passed

@@ -2,18 +2,15 @@
 // of the member, runs their goroutines, and stops them in reverse order. No other package knows all
 // parts.
 //
-// A write takes this path: etcdapi calls member.Proposer, which registers the request and passes it
-// to consensus. The log writer makes it durable. The applier takes it from consensus, applies it to
-// the state, publishes its events to the watch hub, and returns the result to the proposer.
+// The function assemble builds each part from earlier ones, and Member.startParts runs them.
+// Member.shutdown goes the way back: clients, background jobs, consensus and applier, peers, files.
 package server
 
 import (
 	"context"
 	"errors"
-	"math"
 	"net"
 	"os"
-	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
@@ -21,8 +18,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/console/host"
-	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -31,33 +26,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/start"
 )
 
-// Member is a running member. Open sets its fields in the order in which they stand here, and each
-// part is built from earlier ones. Only the field log changes afterwards.
+// Member is a running member. It starts, reloads and stops its parts, and no part refers to it. Its
+// fields never change.
 type Member struct {
-	lg       *zap.Logger
-	metrics  *metrics.Recorder
-	life     *lifecycle
-	settings *settings
-	users    *users
-	frontend *frontend
+	*replica
+	life    *lifecycle
+	metrics *metrics.Recorder
+	users   *users
 
-	// cfg is the configuration of the start, with the bound ports and the memory budget in use.
-	cfg *config.Config
-
-	disk    disk
-	storage *storageParts
-	log     consensus.Log // the raft log; nil once consensus runs, which then closes it
-	id      start.Identity
-	origin  origin
-
-	moving    *moving
-	shared    *sharedSettings
-	archiving *archiving
-	peering   *peering
-
-	// unappliedLeases is written by consensus and read by the lessor.
-	unappliedLeases member.UnappliedLeases
-
+	peering  *peering
 	cons     *consensus.Node
 	flusher  *member.Flusher
 	disks    *member.DiskMonitor
@@ -65,13 +42,19 @@ type Member struct {
 	serving  *serving
 	history  *revisionHistory
 	lessor   *member.Lessor
+	versions *member.VersionMonitor
+
+	shared   *sharedSettings
+	auditor  *auditor
 	applier  *member.Applier
+	keyIndex *member.KeyIndexWriter // nil with the memory engine
 
-	// keyIndex writes the next key-index file. It is nil with the memory engine, which needs no
-	// such file.
-	keyIndex *member.KeyIndexWriter
-
-	monitors monitors
+	archiving *archiving
+	moving    *moving
+	clocks    *clocks
+	checks    *dataChecks
+	health    *healthMonitor
+	frontend  *frontend
 }
 
 // Open starts a member: it opens the data, binds the listeners and starts the goroutines. It
@@ -120,43 +103,27 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, env envir
 		return nil, errNoConsole
 	}
 
-	m := &Member{lg: lg, metrics: metrics.NewRecorder(), life: newLifecycle(lg)}
-	var err error
-	if m.settings, err = newSettings(cfg, env.memory); err != nil {
-		return nil, err
+	var undo rollback
+	m, err := assemble(ctx, cfg, lg, env, &undo)
+	if err == nil {
+		err = m.metrics.Register(m.frontend.registry, m.metricSources())
 	}
-	if m.users, err = newUsers(cfg, lg); err != nil {
-		return nil, err
-	}
-
-	front, err := openFrontend(cfg, lg)
 	if err != nil {
-		return nil, asStartError(PartListeners, err)
-	}
-	m.frontend = front
-
-	// m.cfg has the values in effect where the flags leave the choice to the system: the ports that
-	// the listeners have got, and the memory budget.
-	m.cfg = front.WithBoundPorts(cfg)
-	m.cfg.MemoryBudget = m.settings.memory.Total
-	logMemory(lg, m.settings.memory, env.memory)
-
-	if err := m.openParts(ctx, env); err != nil {
-		return nil, errors.Join(asDataError(err), m.abortOpen())
+		return nil, errors.Join(asDataError(err), undo.run())
 	}
 
 	// Peers are served before the initial check: members that start at the same time have to
 	// compare their data with each other.
-	m.frontend.servePeers(m)
+	m.frontend.servePeers()
 	if err = m.moving.checkNoCopy(ctx); err == nil {
-		err = m.checkInitially(ctx)
+		err = m.checks.checkInitially(ctx)
 	}
 	if err == nil {
 		err = ctx.Err() // the caller may have given up during the check
 	}
 	if err != nil {
 		m.frontend.shutdownPeers()
-		return nil, errors.Join(err, m.abortOpen())
+		return nil, errors.Join(err, undo.run())
 	}
 
 	m.frontend.openConsole(m.cfg, env.newConsole)
@@ -164,185 +131,19 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, env envir
 	return m, nil
 }
 
-// openParts opens the storage and the raft log, and builds all parts of the member. startParts
-// starts them later.
-func (m *Member) openParts(ctx context.Context, env environment) (err error) {
-	if err := refuseTakeOver(ctx, m.cfg); err != nil {
-		return err
-	}
-	if m.disk, err = env.disk(ctx, m.cfg, m.lg); err != nil {
-		return asStartError(PartData, err)
-	}
-	if err := m.frontend.LoadCertificates(m.cfg); err != nil {
-		return asStartError(PartCertificates, err)
-	}
-
-	m.storage, err = openStorage(storageConfig{
-		lg:       m.lg,
-		cfg:      m.cfg,
-		settings: m.settings,
-		disk:     m.disk,
-		metrics:  m.metrics,
-		fatal:    m.life.fail,
-	})
-	if err != nil {
-		return asStartError(PartData, err)
-	}
-
-	// requireAuthentication would refuse this too, but only after etcd has lost its directory.
-	if pendingTakeOver(m.disk) != nil && locksRootOut(m.cfg, m.storage.state.Users()) {
-		return errRootLacksPassword
-	}
-
-	// A forced start rewrites the log, and must keep its record even if it fails.
-	if dir := pendingTakeOver(m.disk); dir != nil && m.cfg.ForceNewCluster {
-		if err := dir.CommitTakeOver(); err != nil {
-			return asStartError(PartData, err)
-		}
-	}
-
-	applied := m.storage.state.Applied()
-
-	// The backup uses the time of the log's last write as the time of the entries that are already
-	// in the log. Read it before bootstrap opens the log, which changes that time.
-	logTime := datadir.ReadLogTime(m.disk.FileSystem(), datadir.WALDir(m.cfg.DataDir, m.cfg.WALDir), time.Now())
-
-	// bootstrap opens or creates the raft log. That determines the IDs of the member and its
-	// cluster, which all later parts need.
-	client := peers.NewClient(m.lg, m.settings.requestTimeout, m.frontend.PeerDialer)
-	defer client.CloseIdleConnections()
-	given := *m.cfg // bootstrap changes the addresses
-	opened, origin, err := m.bootstrap(ctx, client, env.resolver, applied)
-	m.log = opened.Consensus.Log // set even after an error, so that abortOpen closes the log
-	if err != nil {
-		return err
-	}
-	m.id, m.origin = opened.Identity, origin
-	if m.moving, err = m.openMoving(ctx, &given, client, env.resolver, opened); err != nil {
-		return err
-	}
-
-	m.shared = newSharedSettings(m)
-	hasNetwork := env.peers == nil // some tests replace the network by their own peers
-	m.archiving = newArchiving(m, opened.Consensus.Entries, logTime, applied.Index, hasNetwork)
-	if m.peering, err = m.openPeering(env, client, opened); err != nil {
-		return err
-	}
-	if m.peering.network != nil {
-		opened.Consensus.Transport = m.peering.network.transport
-	}
-
-	if dir := pendingTakeOver(m.disk); dir != nil {
-		opened.Consensus.Log = takeOverLog{opened.Consensus.Log, dir}
-	}
-	if env.wrapLog != nil { // only in tests
-		opened.Consensus.Log = env.wrapLog(opened.Consensus.Log)
-	}
-	if err := m.openConsensus(opened.Consensus); err != nil {
-		return err
-	}
-	m.logStart(applied)
-
-	if err := m.buildParts(); err != nil {
-		return err
-	}
-	if m.peering.network != nil {
-		if err := m.peering.network.openSnapshots(); err != nil {
-			return err
-		}
-	}
-
-	return m.frontend.buildServers(m)
-}
-
-// openConsensus opens consensus with the state from which the member starts, c, and with the
-// settings of the flags. startParts runs it.
-func (m *Member) openConsensus(c consensus.Config) (err error) {
-	c.TickInterval = m.cfg.HeartbeatInterval
-	c.ElectionTicks = m.cfg.ElectionTicks()
-	c.HeartbeatTicks = 1
-	c.PreVote = m.cfg.PreVote
-	c.MaxRetainedBytes = uint64(m.settings.memory.Backlog())
-	c.QueuedBytes = int(m.settings.memory.QueuedWrites())
-	c.QueuedProposals = int(min(m.cfg.MaxQueuedRequests, math.MaxInt32))
-	c.Logger, c.Now, c.NewTimer = m.lg, time.Now, machine.NewExactTimer
-	c.OnLeaderAppend = m.unappliedLeases.Record
-	m.cons, err = consensus.Open(c)
-	return err
-}
-
-// buildParts creates the parts that use storage and consensus. It starts no goroutines; startParts
-// does.
-func (m *Member) buildParts() (err error) {
-	hasRoom := func() bool {
-		space, err := m.disk.Space()
-		return err != nil || !space.DataFull // if the free space is unknown, assume that a flush fits
-	}
-	m.flusher = member.NewFlusher(m.lg, m.storage.eng, m.archiving.cutLog, member.FlushPolicy{
-		Entries:        m.cfg.SnapshotCount,
-		Bytes:          flushThreshold(m.disk),
-		CatchUpEntries: m.cfg.SnapshotCatchUpEntries,
-		HasRoom:        hasRoom,
-	})
-	m.disks = m.newDiskMonitor()
-
-	m.requests = newRequests(member.Config{
-		Logger:          m.lg,
-		Live:            m.settings.live,
-		ClusterID:       m.id.Cluster,
-		MemberID:        m.id.Member,
-		State:           m.storage.state,
-		Consensus:       m.cons,
-		Peers:           m.peering.peers,
-		Disks:           m.disks,
-		RequestTimeout:  m.settings.requestTimeout,
-		ElectionTimeout: m.cfg.ElectionTimeout,
-	}, m.metrics)
-
-	m.serving = newServing(servingConfig{
-		cfg:          m.cfg,
-		settings:     m.settings,
-		storage:      m.storage,
-		peering:      m.peering,
-		requests:     m.requests,
-		snapshots:    m.snapshotSource(),
-		otherMembers: m.otherMembers,
-		stopping:     m.life.stopping,
-	})
-	m.history = newRevisionHistory(m)
-
-	m.lessor = member.NewLessor(member.LessorConfig{
-		Config:        m.requests.config,
-		Role:          m.requests.role,
-		Proposer:      m.requests.proposer,
-		Reader:        m.requests.reader,
-		CheckInterval: m.cfg.LeaseCheckInterval,
-		Stopping:      m.life.stopping,
-		OnRenewed:     m.metrics.Leases.Renewed,
-		OnExpired:     m.metrics.Leases.Expired,
-		Unapplied:     &m.unappliedLeases,
-	})
-	m.applier = m.newApplier(m.requests.config)
-
-	if !engines.IsInMemory(m.cfg.StorageEngine) {
-		m.keyIndex = member.NewKeyIndexWriter(m.applier, m.disk.FileSystem(), m.disk.IndexFile,
-			m.storage.keyIndexRevision)
-	}
-
-	m.monitors, err = m.newMonitors()
-	return err
-}
-
 // startParts starts the goroutines of all parts. From then on the member takes part in its cluster,
 // and serves clients as soon as it is ready.
 func (m *Member) startParts() {
-	m.log = nil // from now on, consensus closes the raft log
 	m.life.started.Store(true)
 	if m.peering.network != nil {
-		m.life.startBackground("removal", m.peering.network.watchRemoval)
+		m.life.startBackground("removal", func(ctx context.Context) error {
+			return m.peering.network.watchRemoval(ctx, m.requests.halt, m.life.beginStop)
+		})
 		m.life.startBackground("snapshots for members", m.peering.network.sender.Run)
 		m.life.startBackground("snapshots of members", m.peering.network.receiver.Run)
-		m.life.startBackground("versions of the members", m.peering.network.watchOldPeers)
+		m.life.startBackground("versions of the members", func(ctx context.Context) error {
+			return m.peering.network.watchOldPeers(ctx, m.requests.role)
+		})
 		m.life.startBackground("forwarding", m.serving.forwarder.Run)
 		m.life.startBackground("own address", m.moving.watchAddress)
 		m.life.startBackground("new peer URLs", m.moving.run)
@@ -356,7 +157,7 @@ func (m *Member) startParts() {
 	m.life.startCore("applier", func(context.Context) error { return m.applier.Run() })
 
 	m.life.startBackground("watch", m.serving.hub.Run)
-	m.life.startBackground("slow readers", m.endSlowResponses)
+	m.life.startBackground("slow readers", m.serving.endSlowResponses)
 	m.life.startBackground("flush", m.flusher.Run)
 	m.life.startBackground("late requests", m.requests.runTimeouts)
 	m.life.startBackground("reads that wait", m.requests.reader.Run)
@@ -374,7 +175,11 @@ func (m *Member) startParts() {
 	if m.cfg.ForceNewCluster {
 		m.life.startBackground("forced start", start.Starter{Config: m.cfg, Disk: m.disk}.AwaitForceRequest)
 	}
-	m.life.startBackground("publish", m.publishAttributes)
+	publisher := &publisher{
+		replica: m.replica, requests: m.requests, cons: m.cons, disks: m.disks,
+		passwords: m.users.passwords, audit: m.auditor.log, ready: m.life.ready,
+	}
+	m.life.startBackground("publish", publisher.publishAttributes)
 	if m.cfg.ReplaceAfter > 0 {
 		// The network is nil only in tests that replace it, and these do not set ReplaceAfter.
 		r := &member.Replacer{
@@ -388,31 +193,48 @@ func (m *Member) startParts() {
 		m.life.startBackground("calls to absent machines", m.callAbsent)
 	}
 	if m.origin.candidate.Joins {
-		m.life.startBackground("promotion", m.requestPromotion)
+		p := &promoter{replica: m.replica, peering: m.peering, operator: m.serving.operator, ready: m.life.ready}
+		m.life.startBackground("promotion", p.requestPromotion)
 	}
 
 	m.life.startBackground("revoked certificates", m.frontend.closeDistrusted)
 	m.life.startBackground("revoked watches", m.frontend.endRevokedWatches)
 	m.life.startBackground("tokens", m.users.maintainTokens)
-	m.life.startBackground("lost passwords", m.answerPasswordRequests)
+	resetter := &passwordResetter{replica: m.replica, requests: m.requests, audit: m.auditor.log}
+	m.life.startBackground("lost passwords", resetter.answerPasswordRequests)
 	m.life.startBackground("compaction hash", m.applier.RunHasher)
 	m.life.startBackground("auto compaction", func(ctx context.Context) error {
 		c := member.AutoCompactor{Config: m.requests.config, Role: m.requests.role, Proposer: m.requests.proposer}
 		return c.Run(ctx, m.cfg)
 	})
-	m.life.startBackground("corruption checks", m.checkData)
+	m.life.startBackground("corruption checks", m.checks.checkData)
 	m.life.startBackground("quota", m.requests.quota.Run)
 	m.life.startBackground("prefixes", m.serving.prefixes.Run)
-	m.life.startBackground("unsettled writes", m.settleWrites)
+	m.life.startBackground("unsettled writes", m.serving.settleWrites)
 	m.life.startBackground("samples", m.metrics.SampleRequests(m.storage.databaseSizes))
 	m.life.startBackground("free space", m.disks.Run)
 	m.life.startBackground("reports of free space", m.disks.RunReports)
-	m.life.startBackground("health", m.monitors.health.run)
-	m.life.startBackground("versions", m.monitors.versions.Run)
+	m.life.startBackground("health", m.health.run)
+	m.life.startBackground("versions", m.versions.Run)
 	m.life.startBackground("times of revisions", m.history.run)
 
-	m.frontend.serveClients(m)
+	m.frontend.serveClients()
 	go m.life.supervise(m.shutdown)
+}
+
+// compareClocks compares the clocks of the members until ctx ends.
+func (m *Member) compareClocks(ctx context.Context) error {
+	defer m.peering.client.CloseIdleConnections()
+	return m.clocks.run(ctx)
+}
+
+// callAbsent runs start.Starter.CallAbsent.
+func (m *Member) callAbsent(ctx context.Context) error {
+	// A separate client does not count the responses of other clusters as mismatches.
+	client := peers.NewClient(m.lg, m.settings.requestTimeout, m.frontend.PeerDialer)
+	starter := start.Starter{Config: m.cfg, Client: client, Resolver: m.peering.resolver}
+	starter.CallAbsent(ctx, m.id.Cluster, m.appliedMembers)
+	return nil
 }
 
 // Ready is closed when the member serves clients.
@@ -436,27 +258,5 @@ func (m *Member) ClientURLs() []string { return m.frontend.ClientURLs() }
 // Registry returns the metrics of this member.
 func (m *Member) Registry() prometheus.Gatherer { return m.frontend.registry }
 
-// Status returns the status of the member, for etcd's request Status and for programs that embed
-// the member.
-func (m *Member) Status() request.MemberStatus {
-	st := m.cons.Status()
-	v := m.storage.state.AcquireView()
-	defer v.Release()
-
-	total, inUse := m.storage.databaseSizes()
-	down := v.Members.Downgrade()
-	return request.MemberStatus{
-		Version:          serverVersion,
-		StorageVersion:   m.monitors.versions.StorageVersion(),
-		DiskBytes:        total,
-		LiveBytes:        inUse,
-		QuotaBytes:       m.requests.quota.Limit(),
-		Leader:           st.Lead,
-		RaftIndex:        st.Commit,
-		RaftApplied:      v.Applied.Index,
-		IsLearner:        st.IsLearner,
-		DowngradeEnabled: down.Enabled,
-		DowngradeTarget:  down.TargetVersion,
-		DiskProblems:     m.disks.Problems(),
-	}
-}
+// Status returns the status of the member, for programs that embed it.
+func (m *Member) Status() request.MemberStatus { return m.frontend.served.Status() }

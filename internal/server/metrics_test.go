@@ -127,7 +127,7 @@ func TestRevisionsDuringSample(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := startMember(t, quietConfig(t, config.EngineMemory), newCrashDisk(config.EngineMemory))
 		defer stop(t, m)
-		r := &revisionHistory{member: m} // only the test takes samples
+		r := &revisionHistory{replica: m.replica, reader: m.requests.reader} // only the test takes samples
 		r.sample(t.Context(), 0)
 		_, recorded := r.file.Last()
 		r.mu.Lock() // as a sample that waits for a leader

@@ -32,10 +32,8 @@ const (
 	maxNeedlessMoves = 20
 )
 
-// moving notices that the member has a new address, and carries out --new-peer-urls (see
-// start.Move).
-type moving struct {
-	m       *Member
+// whereabouts is what a starting member finds out about its address. It does not change afterwards.
+type whereabouts struct {
 	locator start.Locator
 
 	// atStart has the members as of the log's commit index at the start.
@@ -43,43 +41,55 @@ type moving struct {
 
 	// isUsed is true if an earlier start has completed this --new-peer-urls.
 	isUsed bool
+}
+
+// findWhereabouts also corrects the advertised URLs in cfg if the member has moved. given has cfg
+// as it was before bootstrap, and a client that accepts responses of any cluster.
+func findWhereabouts(
+	ctx context.Context, cfg *config.Config, given start.Starter, store *storageParts, opened start.Result,
+) (w whereabouts, err error) {
+	urls, err := given.Config.ReadNewPeerURLs()
+	if err != nil {
+		return w, err
+	}
+	w.locator = start.Locator{Starter: given, Own: peers.Identity{
+		Cluster: opened.Cluster, Member: opened.Member, Run: rand.Text(), NewPeerURLs: urls.String(),
+	}}
+	if w.isUsed = w.locator.RecallMove(opened); w.isUsed {
+		given.Config.NewPeerURLs = "" // Own keeps the list, for members that have not completed the move
+	}
+
+	if w.atStart, err = w.locator.CommittedMembers(store.eng, opened); err != nil {
+		return w, err
+	}
+	w.locator.FollowMove(ctx, cfg, w.atStart)
+	return w, nil
+}
+
+// moving notices that the member has a new address, and carries out --new-peer-urls (see
+// start.Move).
+type moving struct {
+	*replica
+	whereabouts
+	network  *network
+	operator *member.Operator
+	ready    <-chan struct{} // closed when the member serves clients
 
 	// newURL is the member's peer URL if the cluster has stored another one. obstacle says why
 	// --new-peer-urls has no effect yet. Both hold strings, which are empty otherwise.
 	newURL, obstacle atomic.Value
 }
 
-// openMoving also corrects the advertised URLs in m.cfg if the member has moved. given is m.cfg as
-// it was before bootstrap, and client accepts responses of any cluster.
-func (m *Member) openMoving(
-	ctx context.Context, given *config.Config, client *peers.Client, resolver config.SRVResolver, opened start.Result,
-) (*moving, error) {
-	urls, err := given.ReadNewPeerURLs()
-	if err != nil {
-		return nil, err
-	}
-	v := &moving{m: m, locator: start.Locator{
-		Starter: start.Starter{Config: given, Disk: m.disk, Client: client, Resolver: resolver},
-		Own: peers.Identity{
-			Cluster: m.id.Cluster, Member: m.id.Member, Run: rand.Text(), NewPeerURLs: urls.String(),
-		},
-	}}
+func newMoving(r *replica, w whereabouts, n *network, operator *member.Operator, ready <-chan struct{}) *moving {
+	v := &moving{replica: r, whereabouts: w, network: n, operator: operator, ready: ready}
 	v.newURL.Store("")
 	v.obstacle.Store("")
-	if v.isUsed = v.locator.RecallMove(opened); v.isUsed {
-		given.NewPeerURLs = "" // Own keeps the list, for members that have not completed the move
-	}
-
-	if v.atStart, err = v.locator.CommittedMembers(m.storage.eng, opened); err != nil {
-		return nil, err
-	}
-	v.locator.FollowMove(ctx, m.cfg, v.atStart)
-	return v, nil
+	return v
 }
 
 // checkNoCopy returns an error if the member already runs elsewhere. The peer URLs must be served.
 func (v *moving) checkNoCopy(ctx context.Context) error {
-	if v.m.peering.network == nil { // a test has replaced the network
+	if v.network == nil { // a test has replaced the network
 		return nil
 	}
 	defer v.locator.Client.CloseIdleConnections()
@@ -107,7 +117,7 @@ func (v *moving) awaitRound(ctx context.Context) []membership.Member {
 			return nil
 		case <-time.After(moveInterval):
 		}
-		if members, known := v.m.knownMembers(); known && len(members) > 0 {
+		if members, known := v.knownMembers(); known && len(members) > 0 {
 			return members
 		}
 	}
@@ -117,7 +127,7 @@ func (v *moving) awaitRound(ctx context.Context) []membership.Member {
 func (v *moving) watchAddress(ctx context.Context) error {
 	isSettled := false
 	for members := v.awaitRound(ctx); members != nil; members = v.awaitRound(ctx) {
-		hasLeader := v.m.requests.role.HasLeader()
+		hasLeader := v.operator.Role.HasLeader()
 		if isSettled && hasLeader {
 			continue
 		}
@@ -150,8 +160,8 @@ func (v *moving) logNewAddress(at start.Location, members []membership.Member) {
 		advice = "first make sure that this member listens at the new address, and that its certificates have it. " +
 			"Then " + advice
 	}
-	v.m.lg.Warn("this member has a new address, but the members look for each other at their stored peer URLs",
-		zap.Stringer("local-member-id", types.ID(v.m.id.Member)), zap.String("new-peer-url", at.URL),
+	v.lg.Warn("this member has a new address, but the members look for each other at their stored peer URLs",
+		zap.Stringer("local-member-id", types.ID(v.id.Member)), zap.String("new-peer-url", at.URL),
 		zap.Any("stored-peer-urls", stored), zap.String("advice", advice))
 }
 
@@ -161,7 +171,7 @@ func (v *moving) run(ctx context.Context) error {
 		return nil
 	}
 	if v.isUsed {
-		v.m.lg.Warn("--new-peer-urls is ignored, because an earlier start already used it; remove the flag")
+		v.lg.Warn("--new-peer-urls is ignored, because an earlier start already used it; remove the flag")
 		v.obstacle.Store("an earlier start already used its list; to use the same list again, start once without it")
 		return nil
 	}
@@ -174,24 +184,24 @@ func (v *moving) run(ctx context.Context) error {
 		switch {
 		case isComplete:
 			err = v.recordMove() // a full disk must not end the member
-			v.m.lg.Info("the cluster has stored the URLs of --new-peer-urls; remove the flag", zap.Error(err))
-			return v.m.peering.network.addresses.redirect(nil)
+			v.lg.Info("the cluster has stored the URLs of --new-peer-urls; remove the flag", zap.Error(err))
+			return v.network.addresses.redirect(nil)
 		case err == nil || ctx.Err() != nil:
 			v.obstacle.Store("")
 			continue
-		case member.IsClosed(v.m.life.ready) && !v.m.peering.network.addresses.isRedirected():
+		case member.IsClosed(v.ready) && !v.network.addresses.isRedirected():
 			needless++
 		}
 
 		if needless == maxNeedlessMoves {
-			v.m.lg.Warn("--new-peer-urls is ignored, because the cluster works without it; remove the flag",
+			v.lg.Warn("--new-peer-urls is ignored, because the cluster works without it; remove the flag",
 				zap.Error(err))
 			return nil
 		}
 		v.obstacle.Store(err.Error())
 		if time.Since(logged) > moveLogInterval {
 			logged = time.Now()
-			v.m.lg.Warn("--new-peer-urls has no effect yet; trying again", zap.Error(err))
+			v.lg.Warn("--new-peer-urls has no effect yet; trying again", zap.Error(err))
 		}
 	}
 	return nil
@@ -199,7 +209,7 @@ func (v *moving) run(ctx context.Context) error {
 
 // recordMove makes later starts ignore the flag.
 func (v *moving) recordMove() error {
-	view := v.m.storage.state.AcquireView()
+	view := v.storage.state.AcquireView()
 	index := view.Applied.Index
 	view.Release()
 	return v.locator.RecordMove(index)
@@ -215,19 +225,19 @@ func (v *moving) advance(ctx context.Context, members []membership.Member) (isCo
 		return true, nil
 	}
 
-	if addresses := v.m.peering.network.addresses; !addresses.isRedirected() {
+	if addresses := v.network.addresses; !addresses.isRedirected() {
 		if err := v.locator.CheckMove(ctx, move, members); err != nil {
 			return false, err
 		}
 		return false, addresses.redirect(move)
 	}
 
-	for v.m.requests.role.IsLeader() {
+	for v.operator.Role.IsLeader() {
 		change, remains := move.Next(members)
 		if !remains {
 			return true, nil
 		}
-		if members, err = v.m.serving.operator.Reconfigure(ctx, change); err != nil {
+		if members, err = v.operator.Reconfigure(ctx, change); err != nil {
 			return false, err
 		}
 	}

@@ -5,12 +5,9 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
-	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state"
 )
@@ -40,39 +37,37 @@ type origin struct {
 	replayEnd uint64
 }
 
+// withBackup returns a starter that also consults the target of the backup.
+func withBackup(s start.Starter, backup func() *live.Backup) start.Starter {
+	calls := storage.NewCalls(1, func() {}) // the starter reports the errors
+	s.HasBackup = func(ctx context.Context) (bool, error) { return hasBackup(ctx, backup(), calls) }
+	s.OpenBackup = func() (archive.Target, error) { return openBackupTarget(backup()) }
+	return s
+}
+
 // bootstrap opens or creates the raft log. It returns an error if the flags contradict the data. If
 // --force-new-cluster is set, it makes this member the only one of its cluster.
 //
-// applied identifies the last entry that the engine has applied. opened has the log and the state
-// from which consensus starts. facts has what the member needs to know later about this start.
+// opened has the log and the state from which consensus starts. facts has what the member needs to
+// know later about this start.
 //
 // Once the log is open, opened contains it even if err is not nil. The caller must close the log.
 // After an error, facts is incomplete and must not be used.
-func (m *Member) bootstrap(
-	ctx context.Context, client *peers.Client, resolver config.SRVResolver, applied state.Applied,
+func bootstrap(
+	ctx context.Context, starter start.Starter, store *storageParts,
 ) (opened start.Result, facts origin, err error) {
-	backup := func() *live.Backup { return &m.settings.live.Load().Backup }
-	backupCalls := storage.NewCalls(1, func() {}) // the starter reports the errors
-	starter := start.Starter{
-		Config:        m.cfg,
-		Logger:        m.lg,
-		Disk:          m.disk,
-		Client:        client,
-		Resolver:      resolver,
-		PeerListeners: m.frontend.PeerListeners(),
-		HasBackup:     func(ctx context.Context) (bool, error) { return hasBackup(ctx, backup(), backupCalls) },
-		OpenBackup:    func() (archive.Target, error) { return openBackupTarget(backup()) },
-	}
+	applied := store.state.Applied()
 	if opened, err = starter.OpenLog(ctx, applied); err != nil {
 		return start.Result{}, facts, err
 	}
 
-	if facts.candidate, err = start.ReadCandidate(m.disk.FileSystem(), memberDirectory(m.cfg)); err != nil {
+	fsys, dir := starter.Disk.FileSystem(), memberDirectory(starter.Config)
+	if facts.candidate, err = start.ReadCandidate(fsys, dir); err != nil {
 		return opened, facts, err
 	}
 
 	if opened.Reopened {
-		v := m.storage.state.AcquireView()
+		v := store.state.AcquireView()
 		err := starter.CheckRestartFlags(opened.Identity.Member, v.Members)
 		v.Release()
 		if err != nil {
@@ -82,15 +77,15 @@ func (m *Member) bootstrap(
 
 	// Refuse to start if the data is that of a one-member cluster, but the flags describe this
 	// member as part of another cluster.
-	if err := starter.CheckAlone(ctx, m.storage.eng, opened); err != nil {
+	if err := starter.CheckAlone(ctx, store.eng, opened); err != nil {
 		return opened, facts, err
 	}
 
-	revision, _ := m.storage.state.Revisions()
-	if facts.forced, err = starter.ForceOnce(ctx, m.storage.eng, revision, &opened); err != nil {
+	revision, _ := store.state.Revisions()
+	if facts.forced, err = starter.ForceOnce(ctx, store.eng, revision, &opened); err != nil {
 		return opened, facts, err
 	}
-	record, err := datadir.ReadForceRecord(m.disk.FileSystem(), memberDirectory(m.cfg))
+	record, err := datadir.ReadForceRecord(fsys, dir)
 	if err != nil {
 		return opened, facts, err
 	}
@@ -112,16 +107,4 @@ func (m *Member) bootstrap(
 	facts.firstRun = opened.FirstRun
 	facts.replayEnd = consensus.LastIndex(opened.Consensus.Entries)
 	return opened, facts, nil
-}
-
-// describeForce returns the state of --force-new-cluster for the status page, nil without the flag.
-func (m *Member) describeForce(isAdministrator bool) *diagnosis.UsedForce {
-	if !m.cfg.ForceNewCluster {
-		return nil
-	}
-	force := &diagnosis.UsedForce{Refused: m.origin.forceRefused}
-	if isAdministrator {
-		force.Record = start.Starter{Config: m.cfg}.ForceRecordPath()
-	}
-	return force
 }

@@ -21,21 +21,28 @@ import (
 // passwordPoll is how often a member looks for a request of "dolmen reset-password".
 const passwordPoll = time.Second
 
+// passwordResetter gives root a new password when the old one is lost.
+type passwordResetter struct {
+	*replica
+	requests *requests
+	audit    *audit.Log
+}
+
 // answerPasswordRequests carries out the requests of "dolmen reset-password" until ctx ends. They
 // arrive only through the data directory, so the right to write there is their authorization.
-func (m *Member) answerPasswordRequests(ctx context.Context) error {
+func (p *passwordResetter) answerPasswordRequests(ctx context.Context) error {
 	var (
 		lastHash []byte // identifies the last request, because each hash has its own salt
 		answer   datadir.PasswordAnswer
 		logged   string // the last error
 	)
 	member.Every(ctx, passwordPoll, func(time.Time) {
-		r, err := datadir.OpenPasswordRequest(m.disk.FileSystem(), memberDirectory(m.cfg))
+		r, err := datadir.OpenPasswordRequest(p.disk.FileSystem(), memberDirectory(p.cfg))
 		if r != nil {
 			// A request comes again if its answer could not be written.
 			if !bytes.Equal(r.Hash, lastHash) {
-				lastHash, answer = r.Hash, datadir.PasswordAnswer{Member: m.cfg.Name}
-				if err := m.resetPassword(ctx, r.Hash); err != nil {
+				lastHash, answer = r.Hash, datadir.PasswordAnswer{Member: p.cfg.Name}
+				if err := p.resetPassword(ctx, r.Hash); err != nil {
 					answer.Error = err.Error()
 				}
 			}
@@ -44,7 +51,7 @@ func (m *Member) answerPasswordRequests(ctx context.Context) error {
 
 		if err != nil && err.Error() != logged {
 			logged = err.Error()
-			m.lg.Warn("cannot answer a request of dolmen reset-password", zap.Error(files.ExplainAccess(err)))
+			p.lg.Warn("cannot answer a request of dolmen reset-password", zap.Error(files.ExplainAccess(err)))
 		}
 	})
 	return nil
@@ -52,13 +59,13 @@ func (m *Member) answerPasswordRequests(ctx context.Context) error {
 
 // resetPassword gives root the password with this hash. The log entry is the one that root's own
 // request would cause, so members of etcd and of earlier releases apply it too.
-func (m *Member) resetPassword(ctx context.Context, hash []byte) error {
-	root, err := m.identifyRoot(ctx)
+func (p *passwordResetter) resetPassword(ctx context.Context, hash []byte) error {
+	root, err := p.identifyRoot(ctx)
 	if err != nil {
 		return err
 	}
 
-	log, details := m.frontend.audit, audit.Details{"user": root.User}
+	log, details := p.audit, audit.Details{"user": root.User}
 	isAudited := !log.Off()
 	if isAudited {
 		if err := log.WriteBefore(ctx, audit.NewEvent(audit.PasswordReset, details)); err != nil {
@@ -67,8 +74,8 @@ func (m *Member) resetPassword(ctx context.Context, hash []byte) error {
 		}
 	}
 
-	m.lg.Warn("setting a new password for root at the request of dolmen reset-password")
-	err = m.requests.proposer.Commit(ctx, &pb.InternalRaftRequest{
+	p.lg.Warn("setting a new password for root at the request of dolmen reset-password")
+	err = p.requests.proposer.Commit(ctx, &pb.InternalRaftRequest{
 		Header: &pb.RequestHeader{Username: root.User, AuthRevision: root.Revision},
 		AuthUserChangePassword: &pb.AuthUserChangePasswordRequest{
 			Name: root.User, HashedPassword: base64.StdEncoding.EncodeToString(hash),
@@ -87,14 +94,14 @@ func (m *Member) resetPassword(ctx context.Context, hash []byte) error {
 }
 
 // identifyRoot returns the identity of root, or the reason why root cannot get a password now.
-func (m *Member) identifyRoot(ctx context.Context) (root auth.Identity, err error) {
-	ctx, cancel := context.WithTimeout(ctx, m.settings.requestTimeout)
+func (p *passwordResetter) identifyRoot(ctx context.Context) (root auth.Identity, err error) {
+	ctx, cancel := context.WithTimeout(ctx, p.settings.requestTimeout)
 	defer cancel()
 
 	// Without a majority, a proposal could stay in the log, and take effect long after the command
 	// has failed. The read finds that out first.
 	const linearizable = true
-	v, err := m.requests.reader.Read(ctx, linearizable)
+	v, err := p.requests.reader.Read(ctx, linearizable)
 	if err != nil {
 		return root, fmt.Errorf("the password is unchanged, because the member lags or reaches no majority (%w); "+
 			"first follow `dolmen status` without a user, or use another member", err)

@@ -21,25 +21,27 @@ type peering struct {
 	lastJoinRequest atomic.Int64
 }
 
-// openPeering sets up the connections with the other members. The storage must be open, and the
-// member must know its ID. opened has the raft log and the initial members with which it starts.
+// openPeering sets up the connections with the other members. opened has the raft log and the
+// initial members with which the member starts.
 //
 // client accepts responses of any cluster. The result has a copy of it that accepts only those of
 // this member's cluster.
-func (m *Member) openPeering(env environment, client *peers.Client, opened start.Result) (*peering, error) {
+func openPeering(
+	r *replica, env environment, dialer *peers.Dialer, client *peers.Client, opened start.Result,
+) (*peering, error) {
 	if env.peers != nil { // a test replaces the network
 		ignoreMismatch := func(string, string) {}
-		client = client.InCluster(m.id.Cluster, ignoreMismatch)
+		client = client.InCluster(r.id.Cluster, ignoreMismatch)
 		return &peering{peers: env.peers, client: client, resolver: env.resolver}, nil
 	}
 
 	// The network must refuse removed members from the start, even if the state has not applied
 	// their removal yet.
-	removed, err := start.CommittedRemovals(m.storage.eng, m.cfg.MaxLearners, m.id.Member, opened.Consensus)
+	removed, err := start.CommittedRemovals(r.storage.eng, r.cfg.MaxLearners, r.id.Member, opened.Consensus)
 	if err != nil {
 		return nil, err
 	}
-	n, err := m.openNetwork(client, opened.InitialMembers, removed)
+	n, err := openNetwork(r, dialer, client, opened.InitialMembers, removed)
 	if err != nil {
 		return nil, err
 	}

@@ -34,7 +34,7 @@ func TestForwardedWriteMeetsPrefixLimit(t *testing.T) {
 		cfg.PrefixLimits = "/*/=1keys"
 		require.NoError(t, m.Reload(&cfg))
 		require.Eventually(t, func() bool {
-			page := m.prefixPage()
+			page := m.serving.prefixes.Page()
 			return !page.Counting && (i == full || page.Tracked > 0)
 		}, fleetPatience, time.Millisecond)
 	}
@@ -53,7 +53,7 @@ func newLimitedMember(t *testing.T, rules string) *sizedFleet {
 
 // prefixBytes returns the size of a prefix on a member. It is 0 until the keys are counted.
 func prefixBytes(m *Member, name string) int64 {
-	for _, u := range m.prefixPage().Prefixes {
+	for _, u := range m.serving.prefixes.Page().Prefixes {
 		if u.Prefix == name {
 			return u.Bytes
 		}

@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/server/start"
@@ -24,96 +25,81 @@ import (
 // serverVersion is the version of etcd that this program implements.
 var serverVersion = version.Version
 
+// publisher makes the proposals after which a starting member may serve clients.
+type publisher struct {
+	*replica
+	requests  *requests
+	cons      *consensus.Node
+	disks     *member.DiskMonitor
+	passwords *auth.Passwords
+	audit     *audit.Log
+	ready     chan<- struct{} // the publisher closes it
+}
+
 // publishAttributes writes the name and the client URLs of this member to the replicated
 // membership, which tells the other members that this one has started. It then closes the channel
 // of Ready, and the member begins to serve clients. With full disks, that may happen earlier.
 //
 // It retries until it succeeds, and also returns nil if the member stops first. It fails if the
 // member has run before and lost its data, or cannot remove the record of its first run.
-func (m *Member) publishAttributes(ctx context.Context) error {
-	urls := make([]string, 0, len(m.cfg.AdvertiseClientURLs))
-	for _, u := range m.cfg.AdvertiseClientURLs {
+func (p *publisher) publishAttributes(ctx context.Context) error {
+	urls := make([]string, 0, len(p.cfg.AdvertiseClientURLs))
+	for _, u := range p.cfg.AdvertiseClientURLs {
 		urls = append(urls, u.String())
 	}
 	newRequest := func() *pb.InternalRaftRequest {
 		return &pb.InternalRaftRequest{ClusterMemberAttrSet: &membershippb.ClusterMemberAttrSetRequest{
-			Member_ID:        m.id.Member,
-			MemberAttributes: &membershippb.Attributes{Name: m.cfg.Name, ClientUrls: urls},
+			Member_ID:        p.id.Member,
+			MemberAttributes: &membershippb.Attributes{Name: p.cfg.Name, ClientUrls: urls},
 		}}
 	}
 	stateHasAttributes := func() bool {
-		v := m.storage.state.AcquireView()
+		v := p.storage.state.AcquireView()
 		defer v.Release()
-		self, ok := v.Members.Member(m.id.Member)
-		return ok && self.Name == m.cfg.Name && slices.Equal(self.ClientURLs, urls)
+		self, ok := v.Members.Member(p.id.Member)
+		return ok && self.Name == p.cfg.Name && slices.Equal(self.ClientURLs, urls)
 	}
 
-	if !m.awaitMembership(ctx) {
+	if !p.awaitMembership(ctx) {
 		return nil
 	}
 
 	// Published attributes tell the cluster that this member has run. A member that has started
 	// without data must first check that no earlier run has published them.
 	const task = "publish this member's attributes"
-	if ended, err := m.endFirstRun(ctx, task); !ended {
+	if ended, err := p.endFirstRun(ctx, task); !ended {
 		return err // nil if the member stops; an error if it has run before and lost its data
 	}
 
-	becomeReady := sync.OnceFunc(func() { close(m.life.ready) })
+	becomeReady := sync.OnceFunc(func() { close(p.ready) })
 
 	// Propose the attributes even if the state has them from an earlier run: a log entry that is
 	// not applied yet may still replace them. Retry until a proposal succeeds and the state shows
 	// them.
 	for {
-		res, err := m.requests.proposer.Propose(ctx, newRequest())
+		res, err := p.requests.proposer.Propose(ctx, newRequest())
 		if err == nil && res.Err == nil && stateHasAttributes() {
 			break
 		}
 
 		// Full disks may prevent the proposal. If an earlier run has published the same attributes,
 		// the member becomes ready nevertheless, so that it serves reads.
-		if m.awaitsRoom() && stateHasAttributes() && !awaitsAuthentication(m) {
+		if p.awaitsRoom() && stateHasAttributes() && !p.awaitsAuthentication() {
 			becomeReady()
 		}
-		if !m.awaitRetry(ctx, task, errors.Join(err, res.Err)) {
+		if !p.awaitRetry(ctx, task, errors.Join(err, res.Err)) {
 			return nil
 		}
 	}
 
-	m.lg.Info("published local member to cluster through raft", zap.Stringer("local-member-id", types.ID(m.id.Member)),
-		zap.String("local-member-attributes", m.cfg.Name), zap.Strings("client-urls", urls),
-		zap.Duration("publish-timeout", m.settings.requestTimeout))
-	if mayServe, err := requireAuthentication(ctx, m); !mayServe {
+	p.lg.Info("published local member to cluster through raft", zap.Stringer("local-member-id", types.ID(p.id.Member)),
+		zap.String("local-member-attributes", p.cfg.Name), zap.Strings("client-urls", urls),
+		zap.Duration("publish-timeout", p.settings.requestTimeout))
+	if mayServe, err := p.requireAuthentication(ctx); !mayServe {
 		return err
 	}
 	becomeReady()
 	return nil
-}
-
-// membershipPoll is how often awaitMembership checks the state.
-const membershipPoll = 10 * time.Millisecond
-
-// awaitMembership waits until this member's own state lists it as a member. It returns false if ctx
-// ends first.
-//
-// A joining member must wait for that before it proposes anything, because it may first receive the
-// data of the cluster as a snapshot. If the snapshot contained the effect of a proposal, the member
-// would never apply the entry of the proposal, and the proposal would get no answer.
-func (m *Member) awaitMembership(ctx context.Context) bool {
-	for {
-		v := m.storage.state.AcquireView()
-		_, known := v.Members.Member(m.id.Member)
-		v.Release()
-		if known {
-			return true
-		}
-
-		select {
-		case <-ctx.Done():
-			return false
-		case <-time.After(membershipPoll):
-		}
-	}
 }
 
 // endFirstRun lifts the restrictions on a member that has begun without data (see start.FirstRun).
@@ -127,21 +113,21 @@ func (m *Member) awaitMembership(ctx context.Context) bool {
 // ended is true if the caller may go on. A member that is stopping gets false and no error. An
 // error means that the member has run before and has lost its data, or that the record of the first
 // run could not be removed from the disk.
-func (m *Member) endFirstRun(ctx context.Context, task string) (ended bool, err error) {
-	if m.origin.firstRun == nil {
+func (p *publisher) endFirstRun(ctx context.Context, task string) (ended bool, err error) {
+	if p.origin.firstRun == nil {
 		return true, nil
 	}
 
 	for {
 		const linearizable = true
-		v, readErr := m.requests.reader.Read(ctx, linearizable)
+		v, readErr := p.requests.reader.Read(ctx, linearizable)
 		if readErr == nil {
-			self, _ := v.Members.Member(m.id.Member)
+			self, _ := v.Members.Member(p.id.Member)
 			v.Release()
-			err = m.origin.firstRun.End(self)
+			err = p.origin.firstRun.End(self)
 			return err == nil, err
 		}
-		if !m.awaitRetry(ctx, task, readErr) {
+		if !p.awaitRetry(ctx, task, readErr) {
 			return false, nil
 		}
 	}
@@ -153,25 +139,25 @@ const proposeRetryDelay = 100 * time.Millisecond
 // awaitsRoom reports whether full disks prevent proposals of this member: its own disk, or those of
 // so many members that no majority can take writes. It returns false if the proposals fail only
 // until members that are not connected now are back.
-func (m *Member) awaitsRoom() bool {
-	return m.disks.IsHalted() || m.disks.RefusesAll() && !m.disks.RefusesUntilReconnect()
+func (p *publisher) awaitsRoom() bool {
+	return p.disks.IsHalted() || p.disks.RefusesAll() && !p.disks.RefusesUntilReconnect()
 }
 
 // awaitRetry waits proposeRetryDelay after an attempt at task has failed with err. It logs the
 // failure, unless a full disk caused it. It returns true if the caller should try again, and false
 // if the member stops.
-func (m *Member) awaitRetry(ctx context.Context, task string, err error) bool {
+func (p *publisher) awaitRetry(ctx context.Context, task string, err error) bool {
 	if ctx.Err() != nil || errors.Is(err, consensus.ErrStopped) {
 		return false
 	}
 
 	switch {
 	case errors.Is(err, consensus.ErrDiskFull): // the disk monitor logs it
-	case m.cons.Status().Lead == 0:
-		m.lg.Warn("there is no leader yet: a majority of the members must run and reach one another; waiting to "+task,
-			zap.Int("voters", len(m.cons.Status().Voters)))
+	case p.cons.Status().Lead == 0:
+		p.lg.Warn("there is no leader yet: a majority of the members must run and reach one another; waiting to "+task,
+			zap.Int("voters", len(p.cons.Status().Voters)))
 	default:
-		m.lg.Warn("failed to "+task+"; trying again", zap.Error(err))
+		p.lg.Warn("failed to "+task+"; trying again", zap.Error(err))
 	}
 
 	select {
@@ -191,37 +177,45 @@ const (
 	joinRequestAge = 30 * time.Second
 )
 
+// promoter gets a vote for a member that has joined as a learner.
+type promoter struct {
+	*replica
+	peering  *peering
+	operator *member.Operator
+	ready    <-chan struct{} // closed when the member serves clients
+}
+
 // requestPromotion repeatedly asks the leader to promote this member from learner to voter. It asks
 // only once the member serves clients, and only while the cluster would benefit from another voter
 // (see mayVote). It returns when the member is a voter or ctx ends. It runs on members that have
 // joined the cluster by --join.
-func (m *Member) requestPromotion(ctx context.Context) error {
+func (p *promoter) requestPromotion(ctx context.Context) error {
 	ticker := time.NewTicker(voteInterval)
 	defer ticker.Stop()
 
 	lastRefusal := "" // a repeated refusal is not logged again
 	for {
-		if !m.awaitMembership(ctx) {
+		if !p.awaitMembership(ctx) {
 			return nil // ctx has ended
 		}
 
-		v := m.storage.state.AcquireView()
+		v := p.storage.state.AcquireView()
 		members := v.Members.Members()
-		self, _ := v.Members.Member(m.id.Member)
+		self, _ := v.Members.Member(p.id.Member)
 		v.Release()
 		if !self.IsLearner {
 			return nil
 		}
 
-		isReady := member.IsClosed(m.life.ready)
-		if isReady && m.mayVote(members) {
+		isReady := member.IsClosed(p.ready)
+		if isReady && p.mayVote(members) {
 			// The request is made in the name of root. While authentication is on, a leader that
 			// runs Dolmen accepts this name only if this member has a peer certificate.
-			_, err := m.serving.operator.PromoteByLeader(ctx, m.id.Member, auth.ForwardedCaller{User: auth.RootUser})
+			_, err := p.operator.PromoteByLeader(ctx, p.id.Member, auth.ForwardedCaller{User: auth.RootUser})
 			isRefused := err != nil && ctx.Err() == nil // ctx ends when the member stops
 			if isRefused && err.Error() != lastRefusal {
 				lastRefusal = err.Error()
-				m.logRefusedVote(err, members)
+				p.logRefusedVote(err, members)
 			}
 		}
 
@@ -234,25 +228,25 @@ func (m *Member) requestPromotion(ctx context.Context) error {
 }
 
 // logRefusedVote logs why the leader has not promoted this member.
-func (m *Member) logRefusedVote(err error, members []membership.Member) {
+func (p *promoter) logRefusedVote(err error, members []membership.Member) {
 	if !errors.Is(err, rpctypes.ErrGRPCUserEmpty) {
-		m.lg.Info("the leader has not promoted this learner yet; asking again", zap.Error(err))
+		p.lg.Info("the leader has not promoted this learner yet; asking again", zap.Error(err))
 		return
 	}
 
 	voter := members[slices.IndexFunc(members, func(other membership.Member) bool { return !other.IsLearner })]
 	promote := start.Contact{Member: voter, HasUsers: true}.
-		Command(m.cfg, "ctl", "member", "promote", types.ID(m.id.Member).String())
-	m.lg.Warn("this learner has no peer certificate, so only an administrator can give it a vote",
+		Command(p.cfg, "ctl", "member", "promote", types.ID(p.id.Member).String())
+	p.lg.Warn("this learner has no peer certificate, so only an administrator can give it a vote",
 		zap.String("advice", "run "+promote))
 }
 
 // mayVote reports whether the cluster benefits if this learner gets a vote now. All voters must be
 // connected. An even number of voters tolerates no more failures than one voter fewer, so a learner
 // that would make the number even waits for another machine to join.
-func (m *Member) mayVote(members []membership.Member) bool {
+func (p *promoter) mayVote(members []membership.Member) bool {
 	for _, other := range members {
-		if !other.IsLearner && m.peering.peers.ActiveSince(other.ID).IsZero() {
+		if !other.IsLearner && p.peering.peers.ActiveSince(other.ID).IsZero() {
 			return false
 		}
 	}
@@ -260,7 +254,7 @@ func (m *Member) mayVote(members []membership.Member) bool {
 	// If the voters are even now, this vote makes them odd. Otherwise a second machine must be able
 	// to follow: another learner, or a machine that has recently asked to join.
 	learners := countLearners(members)
-	another := learners > 1 || time.Since(time.Unix(0, m.peering.lastJoinRequest.Load())) < joinRequestAge
+	another := learners > 1 || time.Since(time.Unix(0, p.peering.lastJoinRequest.Load())) < joinRequestAge
 	return (len(members)-learners)%2 == 0 || another
 }
 

@@ -2,11 +2,15 @@ package server
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
@@ -28,14 +32,28 @@ type requests struct {
 	haltOnce sync.Once
 }
 
-// newRequests creates the parts for requests. It sets c.Halted.
-func newRequests(c member.Config, recorder *metrics.Recorder) *requests {
+// newRequests creates the parts for requests.
+func newRequests(
+	r *replica, cons *consensus.Node, others member.Peers, disks *member.DiskMonitor, recorder *metrics.Recorder,
+) *requests {
 	halted := make(chan struct{})
-	c.Halted = halted
+	c := member.Config{
+		Logger:          r.lg,
+		Live:            r.settings.live,
+		ClusterID:       r.id.Cluster,
+		MemberID:        r.id.Member,
+		State:           r.storage.state,
+		Consensus:       cons,
+		Peers:           others,
+		Disks:           disks,
+		Halted:          halted,
+		RequestTimeout:  r.settings.requestTimeout,
+		ElectionTimeout: r.cfg.ElectionTimeout,
+	}
 
-	r := &requests{config: c, role: member.NewRole(c), reader: member.NewReader(c), halted: halted}
-	r.proposer, r.quota = member.NewProposer(c, r.role, recorder.RecordProposal)
-	return r
+	q := &requests{config: c, role: member.NewRole(c), reader: member.NewReader(c), halted: halted}
+	q.proposer, q.quota = member.NewProposer(c, q.role, recorder.RecordProposal)
+	return q
 }
 
 // runTimeouts ends the requests that have timed out or were lost, until ctx ends.
@@ -53,15 +71,26 @@ func (r *requests) halt() {
 	})
 }
 
+// probe checks for the health pages whether a read of a client would succeed now. serializable has
+// the same meaning as in a Range request.
+func (r *requests) probe(ctx context.Context, serializable bool) error {
+	v, err := r.reader.Read(ctx, !serializable)
+	if err != nil {
+		return errors.New(etcdapi.ErrorText(err))
+	}
+	v.Release()
+	return nil
+}
+
 // servedMember implements etcdapi.Member. It passes each call to the part that has its subject.
 type servedMember struct {
 	requests *requests
-	status   func() request.MemberStatus
+	storage  *storageParts
+	versions *member.VersionMonitor
 }
 
-func (s *servedMember) Header() request.Header       { return s.requests.role.Header() }
-func (s *servedMember) Users() *auth.View            { return s.requests.config.State.Users() }
-func (s *servedMember) Status() request.MemberStatus { return s.status() }
+func (s *servedMember) Header() request.Header { return s.requests.role.Header() }
+func (s *servedMember) Users() *auth.View      { return s.requests.config.State.Users() }
 
 func (s *servedMember) Read(ctx context.Context, linearizable bool) (*state.View, error) {
 	return s.requests.reader.Read(ctx, linearizable)
@@ -89,4 +118,39 @@ func (s *servedMember) TryPropose(p request.Proposal) error { return s.requests.
 
 func (s *servedMember) WriteStages(index uint64, begun time.Time) request.Stages {
 	return s.requests.proposer.WriteStages(index, begun)
+}
+
+func (s *servedMember) Status() request.MemberStatus {
+	st := s.requests.config.Consensus.Status()
+	v := s.storage.state.AcquireView()
+	defer v.Release()
+
+	total, inUse := s.storage.databaseSizes()
+	down := v.Members.Downgrade()
+	return request.MemberStatus{
+		Version:          serverVersion,
+		StorageVersion:   s.versions.StorageVersion(),
+		DiskBytes:        total,
+		LiveBytes:        inUse,
+		QuotaBytes:       s.requests.quota.Limit(),
+		Leader:           st.Lead,
+		RaftIndex:        st.Commit,
+		RaftApplied:      v.Applied.Index,
+		IsLearner:        st.IsLearner,
+		DowngradeEnabled: down.Enabled,
+		DowngradeTarget:  down.TargetVersion,
+		DiskProblems:     s.requests.config.Disks.Problems(),
+	}
+}
+
+// reportedVersions returns the versions that clients and other members see.
+func (s *servedMember) reportedVersions() httpapi.Versions {
+	v := s.storage.state.AcquireView()
+	defer v.Release()
+	return httpapi.Versions{
+		Server:  serverVersion,
+		Cluster: v.Members.ClusterVersion(),
+		Storage: s.versions.StorageVersion(),
+		Sealed:  v.Members.Sealed(),
+	}
 }

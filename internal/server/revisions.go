@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
@@ -33,7 +34,8 @@ const (
 // revisionHistory records which revision was current at which time, and which user wrote each
 // revision. The commands history, diff and undo need it.
 type revisionHistory struct {
-	member  *Member
+	*replica
+	reader  *member.Reader
 	writers history.WriterIndex
 
 	// times is the index in file, nil if file is nil. Lookups read it without mu, so they never
@@ -48,13 +50,13 @@ type revisionHistory struct {
 
 // newRevisionHistory returns the history of a starting member. It loads the writers, the users who
 // wrote each revision, from the file that an earlier run has saved.
-func newRevisionHistory(m *Member) *revisionHistory {
-	r := &revisionHistory{member: m, writers: history.WriterIndex{Limit: history.MaxSpans}}
-	if err := r.writers.Load(m.disk.FileSystem(), r.path(datadir.WritersFile)); err != nil {
-		m.lg.Warn("this member does not know which users wrote earlier revisions", zap.Error(err))
+func newRevisionHistory(of *replica, reader *member.Reader) *revisionHistory {
+	r := &revisionHistory{replica: of, reader: reader, writers: history.WriterIndex{Limit: history.MaxSpans}}
+	if err := r.writers.Load(r.disk.FileSystem(), r.path(datadir.WritersFile)); err != nil {
+		r.lg.Warn("this member does not know which users wrote earlier revisions", zap.Error(err))
 	}
 
-	v := m.storage.state.AcquireView()
+	v := r.storage.state.AcquireView()
 	defer v.Release()
 	current := v.KV.CurrentRevision()
 
@@ -70,7 +72,7 @@ func newRevisionHistory(m *Member) *revisionHistory {
 
 // path returns the path of a file in the directory that has the engine.
 func (r *revisionHistory) path(name string) string {
-	return filepath.Join(filepath.Dir(r.member.disk.IndexFile()), name)
+	return filepath.Join(filepath.Dir(r.disk.IndexFile()), name)
 }
 
 // record adds the writers of the revisions that a turn, a group of log entries, has produced. The
@@ -88,8 +90,8 @@ func (r *revisionHistory) record(t *state.ApplyResult) {
 
 // saveWriters writes the writers of revisions to their file.
 func (r *revisionHistory) saveWriters() {
-	if err := r.writers.Save(r.member.disk.FileSystem(), r.path(datadir.WritersFile)); err != nil {
-		r.member.lg.Warn("could not save which users wrote the latest revisions; this is lost if the member stops",
+	if err := r.writers.Save(r.disk.FileSystem(), r.path(datadir.WritersFile)); err != nil {
+		r.lg.Warn("could not save which users wrote the latest revisions; this is lost if the member stops",
 			zap.Error(err))
 	}
 }
@@ -130,10 +132,10 @@ func (r *revisionHistory) open() bool {
 		return false
 	}
 
-	file, err := history.OpenTimes(r.member.disk.FileSystem(), r.path(datadir.TimesFile))
+	file, err := history.OpenTimes(r.disk.FileSystem(), r.path(datadir.TimesFile))
 	if err != nil {
 		r.closed = true
-		r.member.lg.Warn("the times of revisions are not recorded; undo and diff need revisions instead of times",
+		r.lg.Warn("the times of revisions are not recorded; undo and diff need revisions instead of times",
 			zap.Error(err))
 		return false
 	}
@@ -154,7 +156,7 @@ func (r *revisionHistory) close() {
 		return
 	}
 	if err := r.file.Close(); err != nil {
-		r.member.lg.Warn("the times of the latest revisions are lost", zap.Error(err))
+		r.lg.Warn("the times of the latest revisions are lost", zap.Error(err))
 	}
 	r.file = nil
 }
@@ -177,7 +179,7 @@ func (r *revisionHistory) sample(ctx context.Context, minInterval time.Duration)
 	}
 
 	if err := r.file.Add(time.Now(), revision); err != nil {
-		r.member.lg.Debug("could not store the time of a revision", zap.Error(err))
+		r.lg.Debug("could not store the time of a revision", zap.Error(err))
 	}
 }
 
@@ -188,7 +190,7 @@ func (r *revisionHistory) readRevision(
 	ctx context.Context, times *history.TimeIndex, minInterval time.Duration,
 ) (revision int64, ok bool) {
 	begun := time.Now()
-	v := r.member.storage.state.AcquireView()
+	v := r.storage.state.AcquireView()
 	localRevision := v.KV.CurrentRevision()
 	v.Release()
 
@@ -204,7 +206,7 @@ func (r *revisionHistory) readRevision(
 	ctx, cancel := context.WithTimeout(ctx, revisionTimeInterval)
 	defer cancel()
 	const linearizable = true
-	v, err := r.member.requests.reader.Read(ctx, linearizable)
+	v, err := r.reader.Read(ctx, linearizable)
 	if err != nil {
 		return 0, false
 	}

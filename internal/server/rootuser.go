@@ -19,8 +19,8 @@ var errRootLacksPassword = errors.New("ETCD_ROOT_PASSWORD cannot apply, because 
 	"start once with ALLOW_NONE_AUTHENTICATION=yes in its place, and run `etcdctl user delete root`")
 
 // awaitsAuthentication reports whether ETCD_ROOT_PASSWORD still forbids the member to serve.
-func awaitsAuthentication(m *Member) bool {
-	return m.cfg.RootPassword.Initial != "" && !m.hasUsers()
+func (p *publisher) awaitsAuthentication() bool {
+	return p.cfg.RootPassword.Initial != "" && !p.hasUsers()
 }
 
 // locksRootOut reports whether ETCD_ROOT_PASSWORD would turn authentication on although root has no
@@ -35,31 +35,31 @@ func locksRootOut(cfg *config.Config, users *auth.View) bool {
 //
 // Each step follows from the state, so members may do this concurrently, and a start continues
 // after a crash. No step changes the password of an existing root.
-func requireAuthentication(ctx context.Context, m *Member) (mayServe bool, err error) {
-	password := m.cfg.RootPassword.Initial
+func (p *publisher) requireAuthentication(ctx context.Context) (mayServe bool, err error) {
+	password := p.cfg.RootPassword.Initial
 	if password == "" {
 		return true, nil
 	}
 
-	for awaitsAuthentication(m) {
-		before := m.storage.state.Users()
-		if locksRootOut(m.cfg, before) {
+	for p.awaitsAuthentication() {
+		before := p.storage.state.Users()
+		if locksRootOut(p.cfg, before) {
 			return false, errRootLacksPassword
 		}
 
 		// A step is rejected if another member was faster, which has changed the users.
-		err := commitAuthenticationStep(ctx, m, before)
-		if err != nil && m.storage.state.Users() == before && !m.awaitRetry(ctx, "turn authentication on", err) {
+		err := p.commitAuthenticationStep(ctx, before)
+		if err != nil && p.storage.state.Users() == before && !p.awaitRetry(ctx, "turn authentication on", err) {
 			return false, nil
 		}
 	}
 
-	hash, err := m.storage.state.Users().PasswordHash(auth.RootUser)
+	hash, err := p.storage.state.Users().PasswordHash(auth.RootUser)
 	if err == nil {
-		err = m.users.passwords.Verify(ctx, auth.Client{}, auth.RootUser, hash, password)
+		err = p.passwords.Verify(ctx, auth.Client{}, auth.RootUser, hash, password)
 	}
 	if errors.Is(err, auth.ErrInvalidCredentials) {
-		m.lg.Warn("root keeps its existing password, which differs from ETCD_ROOT_PASSWORD",
+		p.lg.Warn("root keeps its existing password, which differs from ETCD_ROOT_PASSWORD",
 			zap.String("advice", "to change it, run `etcdctl user passwd root` or `dolmen reset-password`"))
 	}
 	return true, nil
@@ -67,14 +67,14 @@ func requireAuthentication(ctx context.Context, m *Member) (mayServe bool, err e
 
 // commitAuthenticationStep adds root, gives it its role or turns authentication on, whichever is
 // next. The log entries are those of a client's requests, so members of etcd apply them too.
-func commitAuthenticationStep(ctx context.Context, m *Member, users *auth.View) error {
+func (p *publisher) commitAuthenticationStep(ctx context.Context, users *auth.View) error {
 	var (
 		req  pb.InternalRaftRequest
 		step string
 	)
 	switch {
 	case !users.HasUser(auth.RootUser):
-		hash, err := m.users.passwords.Hash(ctx, auth.Client{}, m.cfg.RootPassword.Initial)
+		hash, err := p.passwords.Hash(ctx, auth.Client{}, p.cfg.RootPassword.Initial)
 		if err != nil {
 			return err
 		}
@@ -92,10 +92,10 @@ func commitAuthenticationStep(ctx context.Context, m *Member, users *auth.View) 
 		req.AuthEnable = &pb.AuthEnableRequest{}
 	}
 
-	if log := m.frontend.audit; !log.Off() {
+	if log := p.audit; !log.Off() {
 		if err := log.WriteBefore(ctx, audit.NewEvent(audit.RootSetup, audit.Details{"step": step})); err != nil {
 			return err
 		}
 	}
-	return m.requests.proposer.Commit(ctx, &req)
+	return p.requests.proposer.Commit(ctx, &req)
 }

@@ -1,15 +1,18 @@
 package server
 
 import (
+	"context"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
-	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/member/prefixes"
+	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
-	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
@@ -31,49 +34,51 @@ type serving struct {
 	stopping <-chan struct{}
 }
 
-// servingConfig has the arguments of newServing.
-type servingConfig struct {
-	cfg      *config.Config
-	settings *settings
-	storage  *storageParts
-	peering  *peering
-	requests *requests
-
-	snapshots    snapshots.Source
-	otherMembers func() []membership.Member
-	stopping     <-chan struct{}
-}
-
 // newServing creates the parts for clients. It starts no goroutines.
-func newServing(c servingConfig) *serving {
-	budget := request.NewBudget(c.settings.memory.Responses)
+func newServing(r *replica, q *requests, client *peers.Client, stopping <-chan struct{}) *serving {
+	budget := request.NewBudget(r.settings.memory.Responses)
 	return &serving{
 		responseBudget: budget,
-		stopping:       c.stopping,
-		hub: watch.New(c.storage.state, watch.Options{
-			QueueBytes:       int(c.cfg.WatchQueueBytes),
-			ProgressInterval: c.cfg.WatchProgressNotifyInterval,
+		stopping:       stopping,
+		hub: watch.New(r.storage.state, watch.Options{
+			QueueBytes:       int(r.cfg.WatchQueueBytes),
+			ProgressInterval: r.cfg.WatchProgressNotifyInterval,
 			Budget:           budget,
 		}),
-		backups:     snapshots.NewBackup(c.snapshots, c.stopping),
+		backups:     snapshots.NewBackup(r.snapshotSource(), stopping),
 		clients:     &limit.Clients{},
-		leaseOwners: etcdapi.NewLeaseOwners(c.storage.state, c.settings.requestTimeout),
-		prefixes:    prefixes.NewTracker(c.requests.config),
+		leaseOwners: etcdapi.NewLeaseOwners(r.storage.state, r.settings.requestTimeout),
+		prefixes:    prefixes.NewTracker(q.config),
 		operator: &member.Operator{
-			Config:            c.requests.config,
-			Role:              c.requests.role,
-			Proposer:          c.requests.proposer,
-			Reader:            c.requests.reader,
-			HeartbeatInterval: c.cfg.HeartbeatInterval,
-			Defragmenter:      c.storage.defragmenter,
+			Config:            q.config,
+			Role:              q.role,
+			Proposer:          q.proposer,
+			Reader:            q.reader,
+			HeartbeatInterval: r.cfg.HeartbeatInterval,
+			Defragmenter:      r.storage.defragmenter,
 		},
 		forwarder: member.NewForwarder(member.ForwarderConfig{
-			Config:       c.requests.config,
-			Stopping:     c.stopping,
-			OtherMembers: c.otherMembers,
+			Config:       q.config,
+			Stopping:     stopping,
+			OtherMembers: r.otherMembers,
 			Slots:        member.ForwardingSlots(machine.OpenFileLimit()),
-			AskProgress:  c.peering.client.Progress,
-			Send:         c.peering.client.Forward,
+			AskProgress:  client.Progress,
+			Send:         client.Forward,
 		}),
 	}
+}
+
+// settleWrites frees the room of limited writes whose outcome is unknown, until ctx ends. Its
+// barrier is an empty transaction, which members of etcd apply too.
+func (s *serving) settleWrites(ctx context.Context) error {
+	return s.prefixes.RunSettler(ctx, func(ctx context.Context) error {
+		_, err := s.operator.Proposer.Propose(ctx, &pb.InternalRaftRequest{Txn: &pb.TxnRequest{}})
+		return err // a rejected entry has passed through the log too
+	})
+}
+
+// endSlowResponses ends responses that clients read too slowly, if other requests wait for memory.
+func (s *serving) endSlowResponses(ctx context.Context) error {
+	s.responseBudget.Run(ctx, s.operator.Logger)
+	return nil
 }

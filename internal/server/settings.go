@@ -47,3 +47,9 @@ func checkedLiveSettings(cfg *config.Config) (live.Settings, error) {
 	}
 	return current, checkBackupTarget(&current.Backup)
 }
+
+// backup returns the present settings of the continuous backup.
+func (s *settings) backup() *live.Backup { return &s.live.Load().Backup }
+
+// hasBackupTarget reports whether --backup-to names a target now.
+func (s *settings) hasBackupTarget() bool { return s.backup().To != "" }

@@ -14,8 +14,10 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -28,7 +30,10 @@ const (
 
 // sharedSettings compares the settings that must be equal on all members.
 type sharedSettings struct {
-	member *Member
+	*replica
+	tokens  auth.Tokens
+	peering *peering
+	cons    *consensus.Node
 
 	// flags holds the settings of this member. reload replaces the map, and a stored map never
 	// changes.
@@ -52,15 +57,15 @@ type reportedSettings struct {
 	logged []string
 }
 
-func newSharedSettings(m *Member) *sharedSettings {
-	s := &sharedSettings{member: m}
-	s.reload(m.cfg)
+func newSharedSettings(r *replica, tokens auth.Tokens, p *peering, cons *consensus.Node) *sharedSettings {
+	s := &sharedSettings{replica: r, tokens: tokens, peering: p, cons: cons}
+	s.reload(r.cfg)
 	return s
 }
 
 // reload takes the settings that can change at run time from cfg.
 func (s *sharedSettings) reload(cfg *config.Config) {
-	started := s.member.cfg
+	started := s.cfg
 	flags := diagnosis.Settings(started.FlagValues(diagnosis.SharedSettings(), cfg))
 
 	// The same setting must have the same text on all members, and addresses are never left out.
@@ -77,7 +82,7 @@ func (s *sharedSettings) reload(cfg *config.Config) {
 // own returns the settings of this member.
 func (s *sharedSettings) own() diagnosis.Settings {
 	own := maps.Clone(*s.flags.Load())
-	if signed, ok := s.member.users.tokens.(interface{ KeyFingerprint() string }); ok {
+	if signed, ok := s.tokens.(interface{ KeyFingerprint() string }); ok {
 		own[diagnosis.TokenKey] = signed.KeyFingerprint()
 	}
 	return own
@@ -93,7 +98,7 @@ func (s *sharedSettings) lastReports() map[uint64]reportedSettings {
 
 // all returns the settings of this member and the last known ones of the others, by hexadecimal ID.
 func (s *sharedSettings) all() map[string]diagnosis.Settings {
-	all := map[string]diagnosis.Settings{types.ID(s.member.id.Member).String(): s.own()}
+	all := map[string]diagnosis.Settings{types.ID(s.id.Member).String(): s.own()}
 	for id, other := range s.lastReports() {
 		if len(other.settings) > 0 {
 			all[types.ID(id).String()] = other.settings
@@ -127,7 +132,7 @@ func (s *sharedSettings) compare(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()
 
-	members, before := s.member.otherMembers(), s.lastReports()
+	members, before := s.otherMembers(), s.lastReports()
 	results := make([]reportedSettings, len(members))
 	var requests sync.WaitGroup
 	for i, other := range members {
@@ -147,14 +152,14 @@ func (s *sharedSettings) compare(ctx context.Context) {
 // settings changes.
 func (s *sharedSettings) ask(ctx context.Context, other membership.Member, before reportedSettings) reportedSettings {
 	report := reportedSettings{answers: true}
-	if err := s.member.peering.client.Settings(ctx, other, &report.settings); err != nil {
+	if err := s.peering.client.Settings(ctx, other, &report.settings); err != nil {
 		before.answers = false
 		return before
 	}
 
 	report.logged = s.own().Differing(report.settings)
 	if len(report.logged) > 0 && !slices.Equal(report.logged, before.logged) {
-		s.member.lg.Warn("another member has other settings than this one; `dolmen status` says what to set where",
+		s.lg.Warn("another member has other settings than this one; `dolmen status` says what to set where",
 			zap.String("member", other.Label()), zap.Strings("settings", report.logged))
 	}
 	return report
@@ -171,19 +176,19 @@ func (s *sharedSettings) recipients() (others []writer.Recipients, isComplete bo
 	reports := s.lastReports()
 	ownTarget := (*s.flags.Load())["backup-to"]
 
-	for _, other := range s.member.otherMembers() {
+	for _, other := range s.otherMembers() {
 		report, wasAsked := reports[other.ID]
 
 		// A test may run without a network. No member is asked then, so the result would never be
 		// complete. The other members count as silent there, because their report is zero.
-		hasNetwork := s.member.peering.network != nil
+		hasNetwork := s.peering.network != nil
 		if !wasAsked && hasNetwork {
 			return nil, false
 		}
 
 		r := writer.Recipients{
 			Member:   other.ID,
-			Leads:    other.ID == s.member.cons.Status().Lead,
+			Leads:    other.ID == s.cons.Status().Lead,
 			IsSilent: !report.answers,
 		}
 		if r.IsSilent || report.settings["backup-to"] == ownTarget {

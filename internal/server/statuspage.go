@@ -2,18 +2,41 @@ package server
 
 import (
 	"crypto/x509"
+	"fmt"
 	"net/http"
+	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/server/metrics"
+	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// statusPage returns the parts of the status page that the sender of a request may see. runID is a
-// random text that identifies this start of the member.
+// statusPages describes the member to `dolmen status`, `dolmen top` and the console.
+type statusPages struct {
+	*replica
+	listeners *listeners
+	cons      *consensus.Node
+	serving   *serving
+	moving    *moving
+	shared    *sharedSettings
+	audit     *audit.Log
+	services  *etcdapi.Services
+	top       *telemetry.TopTable
+	metrics   *metrics.Recorder
+
+	// runID is random, and new at each start. It tells two members with the same ID apart.
+	runID string
+}
+
+// statusPage returns the parts of the status page that the sender of a request may see.
 //
 // The sender's standing is one of these, and each includes the ones before it:
 //   - Any sender gets the IDs, and the booleans that report problems.
@@ -22,29 +45,29 @@ import (
 //     the name of the cluster. A user that is no administrator gets the usage of its own prefixes.
 //   - An administrator also gets the settings, the top requests, the security facts and the summary
 //     of the key prefixes. While authentication is off, every sender is an administrator.
-func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, runID string) *diagnosis.StatusPage {
-	standing, who := services.StandingOf(httpapi.WithPeer(r), r)
+func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
+	standing, who := s.services.StandingOf(httpapi.WithPeer(r), r)
 	page := &diagnosis.StatusPage{
-		Cluster:            types.ID(m.id.Cluster).String(),
-		Member:             types.ID(m.id.Member).String(),
-		Run:                runID,
-		Move:               m.moving.describe(standing >= etcdapi.User),
-		Force:              m.describeForce(standing == etcdapi.Administrator),
-		AcceptsLoss:        m.cfg.AcceptDataLoss,
-		SettingsDiffer:     m.shared.differ(),
-		AuditBlocks:        m.frontend.audit.IsBlocking(),
-		AuditBackupsNeeded: m.frontend.audit.BackupsNeeded(),
-		Forwards:           m.serving.forwarder.IsForwarding(),
+		Cluster:            types.ID(s.id.Cluster).String(),
+		Member:             types.ID(s.id.Member).String(),
+		Run:                s.runID,
+		Move:               s.moving.describe(standing >= etcdapi.User),
+		Force:              s.describeForce(standing == etcdapi.Administrator),
+		AcceptsLoss:        s.cfg.AcceptDataLoss,
+		SettingsDiffer:     s.shared.differ(),
+		AuditBlocks:        s.audit.IsBlocking(),
+		AuditBackupsNeeded: s.audit.BackupsNeeded(),
+		Forwards:           s.serving.forwarder.IsForwarding(),
 		WrongPassword:      standing == etcdapi.WrongPassword,
 	}
 
 	if standing >= etcdapi.User {
-		head := m.frontend.audit.Head()
+		head := s.audit.Head()
 		page.AuditHead = &head
-		if leader := m.cons.Status().Lead; leader != 0 {
+		if leader := s.cons.Status().Lead; leader != 0 {
 			page.Leader = types.ID(leader).String()
 		}
-		for _, listed := range m.appliedMembers() {
+		for _, listed := range s.appliedMembers() {
 			page.Members = append(page.Members, diagnosis.ListedMember{
 				ID:         listed.ID,
 				Name:       listed.Name,
@@ -56,19 +79,19 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, runID s
 	}
 
 	if standing >= etcdapi.User && r.URL.Query().Has(diagnosis.SamplesParameter) {
-		page.Samples = m.metrics.Sampler.Samples()
+		page.Samples = s.metrics.Sampler.Samples()
 		// --initial-cluster-token serves as the name of the cluster, unless it is the default.
-		if m.cfg.InitialClusterToken != config.Default().InitialClusterToken {
-			page.Name = m.cfg.InitialClusterToken
+		if s.cfg.InitialClusterToken != config.Default().InitialClusterToken {
+			page.Name = s.cfg.InitialClusterToken
 		}
 	}
 
 	if standing == etcdapi.User {
-		page.OwnPrefixes = m.ownPrefixPage(who)
+		page.OwnPrefixes = s.ownPrefixPage(who)
 	}
 	if standing == etcdapi.Administrator {
-		page.Settings, page.Top = m.shared.all(), m.topPage(m.frontend.top)
-		page.Security, page.Prefixes = m.securityFacts(r), m.prefixPage().Summary()
+		page.Settings, page.Top = s.shared.all(), s.topPage()
+		page.Security, page.Prefixes = s.securityFacts(r), s.prefixPage().Summary()
 	}
 	return page
 }
@@ -77,22 +100,46 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, runID s
 // status page. One of them is whether the peer port accepts certificates that are meant for the
 // client port. r is the request for the page. Its certificate, if any, serves as an example of a
 // client's certificate.
-func (m *Member) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
+func (s *statusPages) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 	var presented []*x509.Certificate
 	if r.TLS != nil {
 		presented = r.TLS.PeerCertificates
 	}
 
 	// The name in a certificate identifies a user only with --client-cert-auth.
-	isUser := func(name string) bool { return m.cfg.ClientTLS.ClientCertAuth && m.storage.state.Users().HasUser(name) }
+	isUser := func(name string) bool { return s.cfg.ClientTLS.ClientCertAuth && s.storage.state.Users().HasUser(name) }
 
-	clientTLS, peerTLS := m.frontend.ClientTLS, m.frontend.PeerTLS
+	clientTLS, peerTLS := s.listeners.ClientTLS, s.listeners.PeerTLS
 	return &diagnosis.SecurityFacts{
-		Authentication:  m.hasUsers(),
+		Authentication:  s.hasUsers(),
 		SharedAuthority: clientTLS != nil && peerTLS != nil && peerTLS.AcceptsClientsOf(clientTLS, presented, isUser),
-		IgnoresPassword: m.cfg.RootPassword.IsIgnored,
-		IgnoredGuards:   m.settings.live.Load().IgnoredGuards,
-		HTTPURLs:        types.URLs(m.cfg.ListenClientHTTPURLs).StringSlice(),
-		MetricsURLs:     types.URLs(m.cfg.ListenMetricsURLs).StringSlice(),
+		IgnoresPassword: s.cfg.RootPassword.IsIgnored,
+		IgnoredGuards:   s.settings.live.Load().IgnoredGuards,
+		HTTPURLs:        types.URLs(s.cfg.ListenClientHTTPURLs).StringSlice(),
+		MetricsURLs:     types.URLs(s.cfg.ListenMetricsURLs).StringSlice(),
+	}
+}
+
+// describeForce returns the state of --force-new-cluster for the status page, nil without the flag.
+func (s *statusPages) describeForce(isAdministrator bool) *diagnosis.UsedForce {
+	if !s.cfg.ForceNewCluster {
+		return nil
+	}
+	force := &diagnosis.UsedForce{Refused: s.origin.forceRefused}
+	if isAdministrator {
+		force.Record = start.Starter{Config: s.cfg}.ForceRecordPath()
+	}
+	return force
+}
+
+// topPage returns the content of /debug/top: the requests that keep this member busy, and the
+// numbers of watches.
+func (s *statusPages) topPage() *telemetry.TopPage {
+	w := s.serving.hub.Stats()
+	return &telemetry.TopPage{
+		Member:   s.cfg.Name,
+		MemberID: fmt.Sprintf("%x", s.id.Member),
+		Report:   s.top.Report(time.Now()),
+		Watches:  telemetry.Watches{Streams: w.Streams, Watches: w.Watchers, Behind: w.Slow, Waiting: w.Pending},
 	}
 }

@@ -23,7 +23,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state"
-	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
@@ -224,24 +223,40 @@ func walDirectory(cfg *config.Config) string    { return datadir.WALDir(cfg.Data
 // another member.
 const diskReportTimeout = time.Second
 
-// newDiskMonitor returns the monitor of the free disk space of all members. m.cons and m.flusher
-// must already be set.
-func (m *Member) newDiskMonitor() *member.DiskMonitor {
+// newDiskMonitor returns the monitor of the free disk space of all members.
+func newDiskMonitor(r *replica, p *peering, cons *consensus.Node, flusher *member.Flusher) *member.DiskMonitor {
 	// Reports over the network get a short timeout. Only tests have peers without a network.
-	report := m.peering.peers.ReportDisk
-	if m.peering.network != nil {
-		report = m.peering.network.WithTimeout(diskReportTimeout).ReportDisk
+	report := p.peers.ReportDisk
+	if p.network != nil {
+		report = p.network.WithTimeout(diskReportTimeout).ReportDisk
 	}
 	return member.NewDiskMonitor(member.DiskMonitorConfig{
-		Logger:          m.lg,
-		MemberID:        m.id.Member,
-		Consensus:       m.cons,
-		ElectionTimeout: m.cfg.ElectionTimeout,
-		ReadSpace:       m.disk.Space,
-		RequestFlush:    m.flusher.RequestFlush,
-		Members:         m.appliedMembers,
-		IsConnected:     func(id uint64) bool { return !m.peering.peers.ActiveSince(id).IsZero() },
+		Logger:          r.lg,
+		MemberID:        r.id.Member,
+		Consensus:       cons,
+		ElectionTimeout: r.cfg.ElectionTimeout,
+		ReadSpace:       r.disk.Space,
+		RequestFlush:    flusher.RequestFlush,
+		Members:         r.appliedMembers,
+		IsConnected:     func(id uint64) bool { return !p.peers.ActiveSince(id).IsZero() },
 		SendReport:      report,
+	})
+}
+
+// newFlusher returns the part that flushes the engine, and then truncates the raft log.
+func newFlusher(r *replica, s *spooling, cons *consensus.Node) *member.Flusher {
+	hasRoom := func() bool {
+		space, err := r.disk.Space()
+		return err != nil || !space.DataFull // if the free space is unknown, assume that a flush fits
+	}
+	cutLog := func(index, term uint64, members *raftpb.ConfState, keep uint64) {
+		s.cutLog(cons, index, term, members, keep)
+	}
+	return member.NewFlusher(r.lg, r.storage.eng, cutLog, member.FlushPolicy{
+		Entries:        r.cfg.SnapshotCount,
+		Bytes:          flushThreshold(r.disk),
+		CatchUpEntries: r.cfg.SnapshotCatchUpEntries,
+		HasRoom:        hasRoom,
 	})
 }
 
@@ -252,72 +267,4 @@ func flushThreshold(d disk) int {
 		return int(min(space.FlushBytes, member.FlushBytes))
 	}
 	return member.FlushBytes
-}
-
-// newApplier returns the applier, which applies committed log entries to the state. shared is the
-// configuration that it shares with other parts.
-func (m *Member) newApplier(shared member.Config) *member.Applier {
-	return member.NewApplier(member.ApplierConfig{
-		Config:          shared,
-		Engine:          m.storage.eng,
-		Flusher:         m.flusher,
-		Proposer:        m.requests.proposer,
-		Reader:          m.requests.reader,
-		Quota:           m.requests.quota,
-		Expiry:          m.lessor.Expiry,
-		Hub:             m.serving.hub,
-		ReplayEnd:       m.origin.replayEnd,
-		Pace:            member.CompactionPace{Batch: m.cfg.CompactionBatchLimit, Pause: m.cfg.CompactionSleepInterval},
-		TurnApplied:     m.turnApplied,
-		InstallSnapshot: func(b consensus.Batch) error { return m.peering.network.receiver.Install(b) },
-		StateReplaced:   m.stateReplaced,
-		Compacted:       m.reclaimSpace,
-		UpdateMembers:   m.updateMembers,
-		CountDue:        m.serving.prefixes.Due(),
-		CountStep:       m.serving.prefixes.CountStep,
-	})
-}
-
-// reclaimSpace frees the disk space after a compaction that has removed most of the data. Pebble
-// would do so only after many more flushes, which may never come.
-func (m *Member) reclaimSpace() {
-	if m.cfg.StorageEngine == config.EnginePebble {
-		m.storage.defragmenter.ReclaimWaste(m.storage.state.QuotaBytes(), m.disk.Space)
-	}
-}
-
-// turnApplied passes the changes of a turn to the other parts of the member. A turn is a group of
-// log entries that the applier has applied together. The applier calls turnApplied after each turn:
-// readers can already see the changes, but the requests of the turn are not answered yet.
-func (m *Member) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time, took time.Duration) {
-	m.archiving.record(entries, t, now)
-	m.history.record(t)
-	if len(t.ConfChanges) > 0 {
-		m.auditMemberChanges(entries, t.ConfChanges)
-	}
-	if len(t.LeaseChanges) > 0 {
-		m.serving.leaseOwners.RemoveRevoked(t.LeaseChanges)
-	}
-	m.users.applyChanges(dropReplayedLogins(t.AuthChanges, m.origin.replayEnd), t.View.Auth, now)
-	m.metrics.RecordTurn(t.Outcomes, t.AppliedEntries, took, m.settings.live.Load().SlowApply)
-}
-
-// stateReplaced tells the parts that follow the entries of the log that a snapshot from another
-// member has replaced the state. The entries that the snapshot covers are never applied here.
-func (m *Member) stateReplaced(v *state.View, now time.Time) {
-	m.auditReceivedSnapshot(v)
-	m.archiving.skip(v.Applied.Index)
-	m.serving.prefixes.StateReplaced()
-	m.history.writers.Skip(v.KV.CurrentRevision())
-	m.users.applyChanges(nil, v.Auth, now)
-}
-
-// updateMembers passes the current members to the parts that depend on them. The applier calls it
-// at the start and after each change.
-func (m *Member) updateMembers(v *membership.View) error {
-	m.monitors.versions.MembersChanged()
-	if m.peering.network == nil {
-		return nil
-	}
-	return m.peering.network.updatePeers(v)
 }

@@ -13,8 +13,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -78,6 +80,23 @@ func pendingTakeOver(d disk) *datadir.Directory {
 	return nil
 }
 
+// prepareTakeOver does the steps of a pending takeover that precede the opening of the raft log.
+// users are those in etcd's data.
+func prepareTakeOver(cfg *config.Config, d disk, users *auth.View) error {
+	dir := pendingTakeOver(d)
+	switch {
+	case dir == nil:
+		return nil
+	case locksRootOut(cfg, users):
+		// requireAuthentication would refuse this too, but only after etcd has lost its directory.
+		return errRootLacksPassword
+	case cfg.ForceNewCluster:
+		// A forced start rewrites the log, and must keep its record even if it fails.
+		return asStartError(PartData, dir.CommitTakeOver())
+	}
+	return nil
+}
+
 // takeOverLog is a raft log that commits a pending takeover before it stores an entry or a
 // snapshot. Terms and votes need no commit, because etcd reads them from the same log.
 type takeOverLog struct {
@@ -125,10 +144,10 @@ const oldPeersInterval = 500 * time.Millisecond
 
 // watchOldPeers fails if members that were silent at the start prove to run etcd 3.5, so that this
 // member does not wait for them for ever. It ends when the cluster has left that version.
-func (n *network) watchOldPeers(ctx context.Context) error {
-	isPending := func() bool { return pendingTakeOver(n.m.disk) != nil }
+func (n *network) watchOldPeers(ctx context.Context, role *member.Role) error {
+	isPending := func() bool { return pendingTakeOver(n.disk) != nil }
 	isOldCluster := func() bool {
-		v := n.m.storage.state.AcquireView()
+		v := n.storage.state.AcquireView()
 		defer v.Release()
 		return membership.WritesV2Requests("", v.Members.ClusterVersion())
 	}
@@ -140,12 +159,12 @@ func (n *network) watchOldPeers(ctx context.Context) error {
 		case <-time.After(oldPeersInterval):
 		}
 
-		others := start.AskVersions(ctx, n.Client, n.m.id, n.m.appliedMembers())
+		others := start.AskVersions(ctx, n.Client, n.id, n.appliedMembers())
 		check := start.CheckMajorityVersions
 		if isPending() {
 			check = start.CheckPeerVersions
 		}
-		if err := check(others); err != nil && !n.m.requests.role.HasLeader() {
+		if err := check(others); err != nil && !role.HasLeader() {
 			return err
 		}
 	}

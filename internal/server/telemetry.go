@@ -2,32 +2,22 @@ package server
 
 import (
 	"context"
-	"fmt"
 	"os"
 	"runtime"
+	"slices"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/machine"
-	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
-
-// topPage returns the content of /debug/top: the requests that keep this member busy, from table,
-// and the numbers of watches.
-func (m *Member) topPage(table *telemetry.TopTable) *telemetry.TopPage {
-	s := m.serving.hub.Stats()
-	return &telemetry.TopPage{
-		Member:   m.cfg.Name,
-		MemberID: fmt.Sprintf("%x", m.id.Member),
-		Report:   table.Report(time.Now()),
-		Watches:  telemetry.Watches{Streams: s.Streams, Watches: s.Watchers, Behind: s.Slow, Waiting: s.Pending},
-	}
-}
 
 // openTracer returns the exporter of traces, nil if tracing is disabled. Without a sampling rate in
 // the flags, the environment variables of OpenTelemetry decide which requests are traced.
@@ -70,9 +60,9 @@ func closeTracer(t *telemetry.Tracer) error {
 
 // logStart logs the settings of the member. The fields have the same names as in etcd, because
 // tools read them.
-func (m *Member) logStart(applied state.Applied) {
-	cfg := m.cfg
-	m.lg.Info("starting an etcd server",
+func logStart(r *replica) {
+	cfg, applied := r.cfg, r.storage.state.Applied()
+	r.lg.Info("starting an etcd server",
 		zap.String("etcd-version", serverVersion),
 		zap.String("git-sha", httpapi.ReadCommit()),
 		zap.String("go-version", runtime.Version()),
@@ -108,7 +98,7 @@ func (m *Member) logStart(applied state.Applied) {
 		zap.String("discovery-token", cfg.Discovery.Token),
 		zap.Strings("discovery-endpoints", cfg.Discovery.Endpoints),
 		zap.String("discovery-srv", cfg.Discovery.SRVDomain),
-		zap.Int64("quota-backend-bytes", m.settings.live.Load().QuotaBytes),
+		zap.Int64("quota-backend-bytes", r.settings.live.Load().QuotaBytes),
 		zap.Uint("max-request-bytes", cfg.MaxRequestBytes),
 		zap.Uint32("max-concurrent-streams", cfg.GRPC.MaxConcurrentStreams),
 		zap.Bool("pre-vote", cfg.PreVote),
@@ -123,15 +113,15 @@ func (m *Member) logStart(applied state.Applied) {
 	// With this threshold, which is in MiB, the operator asks for a defragmentation at the start.
 	// Dolmen needs none, and logs that it skips this step.
 	if threshold := cfg.Backend.DefragThreshold; threshold > 0 {
-		size, inUse := m.storage.databaseSizes()
-		m.lg.Info("Skipping defragmentation", zap.String("reason", "the engine frees space by itself"),
+		size, inUse := r.storage.databaseSizes()
+		r.lg.Info("Skipping defragmentation", zap.String("reason", "the engine frees space by itself"),
 			zap.Int64("current-db-size-bytes", size),
 			zap.Int64("current-db-size-in-use-bytes", inUse),
 			zap.Uint("bootstrap-defrag-threshold-bytes", threshold<<20))
 	}
 
-	m.lg.Info("starting local member", zap.Stringer("local-member-id", types.ID(m.id.Member)),
-		zap.Stringer("cluster-id", types.ID(m.id.Cluster)))
+	r.lg.Info("starting local member", zap.Stringer("local-member-id", types.ID(r.id.Member)),
+		zap.Stringer("cluster-id", types.ID(r.id.Cluster)))
 }
 
 // logMemory logs the memory budget, and the memory that the machine has.
@@ -143,4 +133,33 @@ func logMemory(lg *zap.Logger, b machine.Budget, has machine.Memory) {
 		fields = append(fields, zap.Int64(p.Name, p.Bytes))
 	}
 	lg.Info("memory budget, in bytes", fields...)
+}
+
+// metricSources returns the parts of the member from which metrics are read.
+func (m *Member) metricSources() metrics.Sources {
+	s := metrics.Sources{
+		Config:        m.serving.operator.Config,
+		FeatureGates:  &m.cfg.FeatureGates,
+		Memory:        m.settings.memory,
+		Role:          m.requests.role,
+		Proposer:      m.requests.proposer,
+		Quota:         m.requests.quota,
+		Applier:       m.applier,
+		Engine:        m.storage.eng,
+		DatabaseSizes: m.storage.databaseSizes,
+		Hub:           m.serving.hub,
+		Clients:       m.serving.clients,
+		Responses:     m.serving.responseBudget,
+		Audit:         m.auditor.log,
+		Collectors: slices.Concat(
+			m.frontend.services.Collectors(),
+			m.serving.prefixes.Collectors(),
+			[]prometheus.Collector{m.versions.Metric(), m.clocks.metric},
+			writer.NewMetrics(m.archiving.status),
+		),
+	}
+	if m.peering.network != nil { // it is nil only in tests
+		s.Transport, s.SnapshotReceiver = m.peering.network.transport, m.peering.network.receiver
+	}
+	return s
 }

@@ -1,0 +1,104 @@
+package server
+
+import (
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/server/metrics"
+	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// observers are the parts that the applier tells of changes to the state.
+type observers struct {
+	*replica
+	network  *network // nil in tests that have other peers
+	spooling *spooling
+	serving  *serving
+	history  *revisionHistory
+	auditor  *auditor
+	users    *users
+	versions *member.VersionMonitor
+	metrics  *metrics.Recorder
+}
+
+// newApplier returns the applier, which applies committed log entries to the state.
+func newApplier(q *requests, flusher *member.Flusher, lessor *member.Lessor, o *observers) *member.Applier {
+	return member.NewApplier(member.ApplierConfig{
+		Config:          q.config,
+		Engine:          o.storage.eng,
+		Flusher:         flusher,
+		Proposer:        q.proposer,
+		Reader:          q.reader,
+		Quota:           q.quota,
+		Expiry:          lessor.Expiry,
+		Hub:             o.serving.hub,
+		ReplayEnd:       o.origin.replayEnd,
+		Pace:            member.CompactionPace{Batch: o.cfg.CompactionBatchLimit, Pause: o.cfg.CompactionSleepInterval},
+		TurnApplied:     o.turnApplied,
+		InstallSnapshot: func(b consensus.Batch) error { return o.network.receiver.Install(b) },
+		StateReplaced:   o.stateReplaced,
+		Compacted:       o.reclaimSpace,
+		UpdateMembers:   o.updateMembers,
+		CountDue:        o.serving.prefixes.Due(),
+		CountStep:       o.serving.prefixes.CountStep,
+	})
+}
+
+// reclaimSpace frees the disk space after a compaction that has removed most of the data. Pebble
+// would do so only after many more flushes, which may never come.
+func (o *observers) reclaimSpace() {
+	if o.cfg.StorageEngine == config.EnginePebble {
+		o.storage.defragmenter.ReclaimWaste(o.storage.state.QuotaBytes(), o.disk.Space)
+	}
+}
+
+// turnApplied passes the changes of a turn to the other parts of the member. A turn is a group of
+// log entries that the applier has applied together. The applier calls turnApplied after each turn:
+// readers can already see the changes, but the requests of the turn are not answered yet.
+func (o *observers) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time, took time.Duration) {
+	o.spooling.record(entries, t, now)
+	o.history.record(t)
+	if len(t.ConfChanges) > 0 {
+		o.auditor.auditMemberChanges(entries, t.ConfChanges)
+	}
+	if len(t.LeaseChanges) > 0 {
+		o.serving.leaseOwners.RemoveRevoked(t.LeaseChanges)
+	}
+	o.users.applyChanges(dropReplayedLogins(t.AuthChanges, o.origin.replayEnd), t.View.Auth, now)
+	o.metrics.RecordTurn(t.Outcomes, t.AppliedEntries, took, o.settings.live.Load().SlowApply)
+}
+
+// stateReplaced tells the parts that follow the entries of the log that a snapshot from another
+// member has replaced the state. The entries that the snapshot covers are never applied here.
+func (o *observers) stateReplaced(v *state.View, now time.Time) {
+	o.auditor.auditReceivedSnapshot(v)
+	o.spooling.skip(v.Applied.Index)
+	o.serving.prefixes.StateReplaced()
+	o.history.writers.Skip(v.KV.CurrentRevision())
+	o.users.applyChanges(nil, v.Auth, now)
+}
+
+// updateMembers passes the current members to the parts that depend on them. The applier calls it
+// at the start and after each change.
+func (o *observers) updateMembers(v *membership.View) error {
+	o.versions.MembersChanged()
+	if o.network == nil {
+		return nil
+	}
+	return o.network.updatePeers(v)
+}
+
+// newKeyIndexWriter returns the writer of the next key-index file. It returns nil for the memory
+// engine, which needs no such file.
+func newKeyIndexWriter(r *replica, applier *member.Applier) *member.KeyIndexWriter {
+	if engines.IsInMemory(r.cfg.StorageEngine) {
+		return nil
+	}
+	return member.NewKeyIndexWriter(applier, r.disk.FileSystem(), r.disk.IndexFile, r.storage.keyIndexRevision)
+}

@@ -1,0 +1,228 @@
+package server
+
+import (
+	"context"
+	"crypto/rand"
+	"math"
+	"net/http"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/machine"
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/server/metrics"
+	"github.com/dolmen-io/dolmen/internal/server/start"
+)
+
+// assemble opens the parts of a member in the order of the start, and builds each from earlier
+// ones. It runs none of them. undo gets each part that the caller must close if the start fails.
+func assemble(
+	ctx context.Context, cfg *config.Config, lg *zap.Logger, env environment, undo *rollback,
+) (*Member, error) {
+	// Settings and addresses. A mistake in them leaves the data untouched.
+	life, recorder := newLifecycle(lg), metrics.NewRecorder()
+	settings, err := newSettings(cfg, env.memory)
+	if err != nil {
+		return nil, err
+	}
+	users, err := newUsers(cfg, lg)
+	if err != nil {
+		return nil, err
+	}
+	listeners, err := listen(cfg, lg)
+	if err != nil {
+		return nil, asStartError(PartListeners, err)
+	}
+	undo.listeners = listeners
+
+	// From here on, cfg is a copy with the values in effect where the flags leave the choice to the
+	// system: the ports that the listeners have got, and the memory budget.
+	cfg = listeners.WithBoundPorts(cfg)
+	cfg.MemoryBudget = settings.memory.Total
+	logMemory(lg, settings.memory, env.memory)
+
+	// The data directory, and the state in it.
+	if err := refuseTakeOver(ctx, cfg); err != nil {
+		return nil, err
+	}
+	disk, err := env.disk(ctx, cfg, lg)
+	if err != nil {
+		return nil, asStartError(PartData, err)
+	}
+	undo.disk = disk
+	if err := listeners.LoadCertificates(cfg); err != nil {
+		return nil, asStartError(PartCertificates, err)
+	}
+	store, err := openStorage(storageConfig{
+		lg: lg, cfg: cfg, settings: settings, disk: disk, metrics: recorder, fatal: life.fail,
+	})
+	if err != nil {
+		return nil, asStartError(PartData, err)
+	}
+	undo.storage = store
+	if err := prepareTakeOver(cfg, disk, store.state.Users()); err != nil {
+		return nil, err
+	}
+
+	// The backup uses the time of the log's last write as the time of the entries that are already
+	// in the log. Read it before bootstrap opens the log, which changes that time.
+	logTime := datadir.ReadLogTime(disk.FileSystem(), walDirectory(cfg), time.Now())
+
+	// The raft log. It determines the IDs of the member and its cluster, which later parts need.
+	// bootstrap changes the addresses in cfg, so given keeps a copy.
+	client := peers.NewClient(lg, settings.requestTimeout, listeners.PeerDialer)
+	defer client.CloseIdleConnections()
+	given := start.Starter{Config: new(*cfg), Disk: disk, Client: client, Resolver: env.resolver}
+	starter := start.Starter{
+		Config: cfg, Disk: disk, Client: client, Resolver: env.resolver,
+		Logger: lg, PeerListeners: listeners.PeerListeners(),
+	}
+	opened, origin, err := bootstrap(ctx, withBackup(starter, settings.backup), store)
+	undo.log = opened.Consensus.Log // it may be open even after an error
+	if err != nil {
+		return nil, err
+	}
+	place, err := findWhereabouts(ctx, cfg, given, store, opened)
+	if err != nil {
+		return nil, err
+	}
+	r := &replica{lg: lg, cfg: cfg, settings: settings, disk: disk, storage: store, id: opened.Identity, origin: origin}
+
+	// The spool of the backup, the transport and consensus all begin from the log's entries.
+	hasNetwork := env.peers == nil // some tests replace the network by their own peers
+	spooling := openSpooling(r, opened.Consensus.Entries, logTime, hasNetwork)
+	undo.spooling = spooling
+	peering, err := openPeering(r, env, listeners.PeerDialer, client, opened)
+	if err != nil {
+		return nil, err
+	}
+	undo.peering = peering
+	unapplied := new(member.UnappliedLeases) // consensus writes it, and the lessor reads it
+	cons, err := openConsensus(r, env, opened.Consensus, peering.network, unapplied)
+	if err != nil {
+		return nil, err
+	}
+	logStart(r)
+
+	// The parts that propose and read.
+	flusher := newFlusher(r, spooling, cons)
+	disks := newDiskMonitor(r, peering, cons, flusher)
+	requests := newRequests(r, cons, peering.peers, disks, recorder)
+	serving := newServing(r, requests, peering.client, life.stopping)
+	history := newRevisionHistory(r, requests.reader)
+	lessor := member.NewLessor(member.LessorConfig{
+		Config: requests.config, Role: requests.role, Proposer: requests.proposer, Reader: requests.reader,
+		CheckInterval: cfg.LeaseCheckInterval, Stopping: life.stopping, Unapplied: unapplied,
+		OnRenewed: recorder.Leases.Renewed, OnExpired: recorder.Leases.Expired,
+	})
+	versions, err := member.NewVersionMonitor(member.VersionConfig{
+		Config: requests.config, Role: requests.role, Proposer: requests.proposer, Reader: requests.reader,
+		ServerVersion: serverVersion, Lessor: lessor, Flusher: flusher, DowngradeCheckInterval: cfg.DowngradeCheckTime,
+	})
+	if err != nil {
+		return nil, err
+	}
+
+	// The audit log, and the parts that change the state, which record events in it.
+	shared := newSharedSettings(r, users.tokens, peering, cons)
+	auditor, err := openAudit(r, shared)
+	if err != nil {
+		return nil, err
+	}
+	undo.auditor = auditor
+	if hasNetwork {
+		if err := peering.network.deliverTo(cons, disks, auditor, life.fail); err != nil {
+			return nil, err
+		}
+	}
+	applier := newApplier(requests, flusher, lessor, &observers{
+		replica: r, network: peering.network, spooling: spooling, serving: serving, history: history,
+		auditor: auditor, users: users, versions: versions, metrics: recorder,
+	})
+
+	// Background jobs.
+	keyIndex := newKeyIndexWriter(r, applier)
+	archiving := newArchiving(archivingConfig{
+		replica: r, life: life, spooling: spooling, requests: requests, client: peering.client,
+		backups: serving.backups, shared: shared,
+	})
+	moving := newMoving(r, place, peering.network, serving.operator, life.ready)
+	clocks := newClocks(clocksConfig{
+		Logger: lg, OtherMembers: r.otherMembers, Difference: peering.client.ClockDifference,
+		Backup: spooling.clock, ReadTarget: archiving.readTargetClock, HasLeader: requests.role.KnowsLeader,
+	})
+	checks := &dataChecks{replica: r, requests: requests, client: peering.client}
+
+	// The services and pages for clients.
+	api, err := openClientAPI(clientAPIConfig{
+		replica: r, listeners: listeners, requests: requests, serving: serving, lessor: lessor,
+		versions: versions, users: users, audit: auditor.log, metrics: recorder,
+	})
+	if err != nil {
+		return nil, err
+	}
+	undo.api = api
+	health := newHealthMonitor(requests.config, applier, auditor.log, api.rpc.SetServing)
+	pages := &statusPages{
+		replica: r, listeners: listeners, cons: cons, serving: serving, moving: moving, shared: shared,
+		audit: auditor.log, services: api.services, top: api.top, metrics: recorder, runID: rand.Text(),
+	}
+	handlers, err := newHandlers(handlersConfig{
+		replica: r, registry: listeners.registry, requests: requests, api: api, pages: pages,
+		checks: healthChecks(health, requests, auditor.log), archiving: archiving, history: history,
+	})
+	if err != nil {
+		return nil, err
+	}
+
+	// The routes for other members, and the servers of all listeners.
+	forPeers := &peerAPI{
+		replica: r, life: life, peering: peering, requests: requests, disks: disks, lessor: lessor,
+		forwarder: serving.forwarder, archiving: archiving, shared: shared,
+		services: api.services, executor: api.executor, identity: place.locator.Own,
+	}
+	frontend := &frontend{
+		listeners: listeners, clientAPI: api, replica: r, life: life, clients: serving.clients,
+		handlers: handlers, peerServer: http.Server{Handler: forPeers.handler(handlers.Peer)},
+	}
+
+	return &Member{
+		replica: r, life: life, metrics: recorder, users: users,
+		peering: peering, cons: cons, flusher: flusher, disks: disks, requests: requests, serving: serving,
+		history: history, lessor: lessor, versions: versions,
+		shared: shared, auditor: auditor, applier: applier, keyIndex: keyIndex,
+		archiving: archiving, moving: moving, clocks: clocks, checks: checks, health: health, frontend: frontend,
+	}, nil
+}
+
+// openConsensus opens consensus with the state from which the member starts, c, and with the
+// settings of the flags. startParts runs it.
+func openConsensus(
+	r *replica, env environment, c consensus.Config, n *network, leases *member.UnappliedLeases,
+) (*consensus.Node, error) {
+	if n != nil {
+		c.Transport = n.transport
+	}
+	if dir := pendingTakeOver(r.disk); dir != nil {
+		c.Log = takeOverLog{c.Log, dir}
+	}
+	if env.wrapLog != nil { // only in tests
+		c.Log = env.wrapLog(c.Log)
+	}
+
+	c.TickInterval = r.cfg.HeartbeatInterval
+	c.ElectionTicks = r.cfg.ElectionTicks()
+	c.HeartbeatTicks = 1
+	c.PreVote = r.cfg.PreVote
+	c.MaxRetainedBytes = uint64(r.settings.memory.Backlog())
+	c.QueuedBytes = int(r.settings.memory.QueuedWrites())
+	c.QueuedProposals = int(min(r.cfg.MaxQueuedRequests, math.MaxInt32))
+	c.Logger, c.Now, c.NewTimer = r.lg, time.Now, machine.NewExactTimer
+	c.OnLeaderAppend = leases.Record
+	return consensus.Open(c)
+}

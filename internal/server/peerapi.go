@@ -1,0 +1,168 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"net/http"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// peerAPI answers the requests that other members send to the peer URLs.
+type peerAPI struct {
+	*replica
+	life      *lifecycle
+	peering   *peering
+	requests  *requests
+	disks     *member.DiskMonitor
+	lessor    *member.Lessor
+	forwarder *member.Forwarder
+	archiving *archiving
+	shared    *sharedSettings
+	services  *etcdapi.Services
+	executor  *etcdapi.Executor
+	identity  peers.Identity
+}
+
+// handler returns the handler of the peer URLs. It adds two kinds of routes to mux: those for
+// raft messages, and those for the other requests that members make to each other. The handler
+// refuses raft requests from members of other clusters.
+func (a *peerAPI) handler(mux *httpapi.Mux) http.Handler {
+	registerAudited(mux, a.services, peers.HandlerConfig{
+		ClusterID:         a.id.Cluster,
+		Logger:            a.lg,
+		IsRunning:         a.life.started.Load,
+		Members:           a.knownMembers,
+		HashKV:            a.hashKV,
+		AwaitCommitted:    a.requests.reader.AwaitCommitted,
+		Renew:             a.renewForMember,
+		TimeToLive:        a.lessor.TimeToLiveLocally,
+		Downgrading:       a.isDowngrading,
+		JoinProgress:      a.joinProgress,
+		Candidate:         a.origin.candidate,
+		BackupReport:      func() any { return a.archiving.report() },
+		ReceiveDiskReport: a.disks.Receive,
+		HasUsers:          a.hasUsers,
+		Promote:           a.services.Promote,
+		ErrorText:         etcdapi.ErrorText,
+		Settings:          func() any { return a.shared.own() },
+		Join: func(ctx context.Context, isVerified bool, peerURL string) error {
+			if err := a.peering.client.CheckJoiner(ctx, isVerified, peerURL); err != nil {
+				return err
+			}
+
+			// Record that a machine waits to join, even if its request is refused below. mayVote
+			// uses this to decide whether a learner should get its vote.
+			a.peering.lastJoinRequest.Store(time.Now().UnixNano())
+
+			// services.Join proposes to add the machine as a learner. Check --max-learners first:
+			// a waiting machine asks every second, and each rejected proposal would add an entry
+			// to the raft log.
+			if countLearners(a.appliedMembers()) >= a.cfg.MaxLearners {
+				return membership.ErrTooManyLearners
+			}
+			return a.services.Join(ctx, isVerified, peerURL)
+		},
+	})
+	a.registerForwarding(mux)
+	mux.Handle("GET "+peers.IdentityPath, a.identity)
+
+	if a.peering.network == nil { // a test has replaced the network
+		return mux
+	}
+	raft := peers.WhenRunning(a.life.started.Load, a.limitSnapshots(a.peering.network.transport.Handler()))
+	mux.Handle("/raft", raft)
+	mux.Handle("/raft/", raft)
+	return a.peering.network.transport.CheckClusterID(mux)
+}
+
+// limitSnapshots returns a handler that refuses a snapshot of another member if the disk is full,
+// and aborts it before it fills the disk.
+func (a *peerAPI) limitSnapshots(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if peers.CarriesSnapshot(r) {
+			if err := a.disks.AdmitSnapshot(0, 1); err != nil { // the size of the snapshot is not known yet
+				http.Error(w, err.Error(), http.StatusInsufficientStorage)
+				return
+			}
+			r.Body = a.disks.LimitSnapshot(r.Body)
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// registerForwarding adds the routes at which this member executes the calls that others forward.
+func (a *peerAPI) registerForwarding(mux *httpapi.Mux) {
+	peers.RegisterForwarding(mux.Handle, peers.ForwardingConfig{
+		ClusterID:       a.id.Cluster,
+		Logger:          a.lg,
+		Progress:        a.progress,
+		Execute:         a.executor.Execute,
+		MaxMessageBytes: func() int { return rpc.MaxMessageBytes(a.settings.live.Load()) },
+	})
+}
+
+// progress returns the progress of this member. The member executes forwarded calls only while it
+// serves its own clients. isVerified says that the requesting member has a certificate of the
+// cluster's CA.
+func (a *peerAPI) progress(isVerified bool) member.Progress {
+	p := a.forwarder.Progress()
+	p.CanServe = p.CanServe && member.IsClosed(a.life.ready) && !member.IsClosed(a.requests.halted)
+	if refusal := a.executor.Refusal(isVerified); p.CanServe && refusal != "" {
+		p.CanServe, p.Refusal = false, refusal
+	}
+	return p
+}
+
+// renewForMember renews leases for another member, which has received the keep-alives of clients.
+// Only the leader can renew leases.
+func (a *peerAPI) renewForMember(ctx context.Context, ids []int64) (ttls []int64, err error) {
+	ctx, cancel := context.WithTimeout(ctx, a.settings.requestTimeout)
+	defer cancel()
+	return a.lessor.RenewLocally(ctx, ids)
+}
+
+// isDowngrading reports whether the cluster is being downgraded to an earlier version.
+func (a *peerAPI) isDowngrading(ctx context.Context) (bool, error) {
+	v, err := a.requests.reader.Read(ctx, true)
+	if err != nil {
+		return false, err
+	}
+	defer v.Release()
+	return v.Members.Downgrade().Enabled, nil
+}
+
+// joinProgress returns how much of the cluster's data this member has received. It is of use while
+// the member joins and serves no clients yet.
+func (a *peerAPI) joinProgress() (j peers.JoinProgress, err error) {
+	j.Received, err = dirSize(filepath.Join(memberDirectory(a.cfg), datadir.ReceivedDir))
+	j.Applied = a.storage.state.AppliedIndex()
+	return j, err
+}
+
+// dirSize returns the size of the files in a directory. It ignores files that are removed
+// meanwhile.
+func dirSize(dir string) (size int64, err error) {
+	files, err := os.ReadDir(dir)
+	for _, file := range files {
+		info, err := file.Info()
+		switch {
+		case errors.Is(err, fs.ErrNotExist): // it was removed after ReadDir
+		case err != nil:
+			return 0, err
+		default:
+			size += info.Size()
+		}
+	}
+	return size, err
+}

@@ -1,0 +1,133 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/snapshots"
+	"github.com/dolmen-io/dolmen/internal/state/alarm"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+)
+
+// replica is a member's copy of the data, with the identity and the settings under which it was
+// opened. It refers to no running part, and its fields never change. Parts embed it, as those of
+// package member embed member.Config.
+type replica struct {
+	lg *zap.Logger
+
+	// cfg is the configuration of the start, with the bound ports and the memory budget in use.
+	cfg *config.Config
+
+	settings *settings
+	disk     disk
+	storage  *storageParts
+	id       start.Identity
+	origin   origin
+}
+
+// knownMembers returns the members by ascending ID. Other members request them to join, or to learn
+// whether they have run before. known is false until this member has applied the log that it had at
+// the start.
+func (r *replica) knownMembers() (members []membership.Member, known bool) {
+	v := r.storage.state.AcquireView()
+	defer v.Release()
+	members, known = r.origin.logged.Members(v)
+	return r.origin.firstRun.CompleteRuns(members), known
+}
+
+// appliedMembers returns the members according to the log entries that this member has applied.
+func (r *replica) appliedMembers() []membership.Member {
+	v := r.storage.state.AcquireView()
+	defer v.Release()
+	return v.Members.Members()
+}
+
+// otherMembers returns all members except this one.
+func (r *replica) otherMembers() []membership.Member {
+	return slices.DeleteFunc(slices.Clone(r.appliedMembers()), func(other membership.Member) bool {
+		return other.ID == r.id.Member
+	})
+}
+
+// membershipPoll is how often awaitMembership checks the state.
+const membershipPoll = 10 * time.Millisecond
+
+// awaitMembership waits until this member's own state lists it as a member. It returns false if ctx
+// ends first.
+//
+// A joining member must wait for that before it proposes anything, because it may first receive the
+// data of the cluster as a snapshot. If the snapshot contained the effect of a proposal, the member
+// would never apply the entry of the proposal, and the proposal would get no answer.
+func (r *replica) awaitMembership(ctx context.Context) bool {
+	for {
+		v := r.storage.state.AcquireView()
+		_, known := v.Members.Member(r.id.Member)
+		v.Release()
+		if known {
+			return true
+		}
+
+		select {
+		case <-ctx.Done():
+			return false
+		case <-time.After(membershipPoll):
+		}
+	}
+}
+
+// wasRemoved reports whether this member has applied the removal of a member.
+func (r *replica) wasRemoved(id uint64) bool {
+	v := r.storage.state.AcquireView()
+	defer v.Release()
+	return v.Members.Removed(id)
+}
+
+// hasUsers reports whether the cluster requires authentication.
+func (r *replica) hasUsers() bool {
+	v := r.storage.state.AcquireView()
+	defer v.Release()
+	return v.Auth.Enabled()
+}
+
+// alarms returns the raised alarms.
+func (r *replica) alarms() []alarm.Alarm { return r.storage.state.Alarms().Alarms }
+
+// hashKV returns the checksum of the history up to a revision, and the current revision.
+func (r *replica) hashKV(revision int64) (mvcc.Hash, int64, error) {
+	v := r.storage.state.AcquireView()
+	defer v.Release()
+	h, err := v.HashKV(revision)
+	return h, v.KV.CurrentRevision(), err
+}
+
+// snapshotSource returns everything needed to make a snapshot of this member: its state and engine,
+// and two checks of the disk. CheckSpace fails if the disk is known to be nearly full. CheckRoom
+// fails if a copy of the given size would not fit.
+func (r *replica) snapshotSource() snapshots.Source {
+	return snapshots.Source{
+		Logger:   r.lg,
+		State:    r.storage.state,
+		Engine:   r.storage.eng,
+		DataDir:  r.cfg.DataDir,
+		InMemory: engines.IsInMemory(r.cfg.StorageEngine),
+		CheckSpace: func() error {
+			if room, err := r.disk.Space(); err == nil && room.DataLow {
+				return errors.New("the disk of the data directory is nearly full")
+			}
+			return nil
+		},
+		CheckRoom: func(recordBytes int64) error {
+			return datadir.CheckRoom(files.OS(), memberDirectory(r.cfg), recordBytes)
+		},
+	}
+}

@@ -1,0 +1,162 @@
+package server
+
+import (
+	"sync/atomic"
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/state"
+)
+
+// spooling keeps the applied entries in the spool of the backup, while --backup-to names a target.
+// archiving takes them from there.
+type spooling struct {
+	*replica
+
+	// current is nil without a target. After the start, only the goroutine of archiving.run stores
+	// it. Any goroutine may load it.
+	current atomic.Pointer[writer.Spool]
+
+	clock   *archive.TrustedClock
+	logTime time.Time // when the raft log was last written before this start
+
+	// revision is the revision of the store after the last recorded turn, 0 if it is not known.
+	// Only the applier uses it.
+	revision int64
+}
+
+// openSpooling prepares the continuous backup of a starting member. If there is a target, it opens
+// the spool, which keeps applied entries on the disk until they are archived. Otherwise it empties
+// the spool of an earlier run. In both cases it removes the files left by a drill, which is a test
+// restore of the archive.
+//
+// logged has the entries of the raft log, and logTime is when the log was last written. hasNetwork
+// is false only in tests.
+func openSpooling(r *replica, logged []*raftpb.Entry, logTime time.Time, hasNetwork bool) *spooling {
+	s := &spooling{replica: r, logTime: logTime, clock: &archive.TrustedClock{}}
+	if !hasNetwork {
+		s.clock = archive.NewLocalClock() // tests without a network compare no clocks
+	}
+
+	fsys, dir := r.disk.FileSystem(), datadir.BackupDir(r.cfg.DataDir)
+	if !files.Exists(fsys, dir) && !s.settings.hasBackupTarget() {
+		return s // there is nothing to open and nothing to remove
+	}
+
+	if err := writer.RemoveScratch(fsys, dir); err != nil {
+		r.lg.Warn("could not remove the files left by a backup drill; remove them by hand", zap.String("path", dir),
+			zap.Error(err))
+	}
+
+	if s.settings.hasBackupTarget() {
+		s.current.Store(s.openSpool(logged, r.storage.state.Applied().Index))
+	} else {
+		// The spool is left from a run that had a target. It is opened only to remove its
+		// entries, so it needs neither the raft log nor the applied index.
+		s.openSpool(nil, 0).Clear()
+	}
+	return s
+}
+
+// openSpool opens the spool, which keeps applied log entries on the disk until they are archived.
+// The arguments are those of writer.OpenSpool.
+func (s *spooling) openSpool(logged []*raftpb.Entry, applied uint64) *writer.Spool {
+	return writer.OpenSpool(writer.SpoolOptions{
+		Files:   s.disk.FileSystem(),
+		Dir:     datadir.BackupDir(s.cfg.DataDir),
+		Logger:  s.lg,
+		Limit:   s.spoolLimit,
+		Clock:   s.clock,
+		LogTime: s.logTime,
+		Settings: writer.SpoolSettings{
+			MinTTL:      minTTL(s.cfg.ElectionTimeout),
+			MaxLearners: s.cfg.MaxLearners,
+		},
+	}, logged, applied)
+}
+
+// spoolLimit returns how many bytes the spool may have. When the disk is nearly full, the limit is
+// 0: the backup then has a gap, but the spool does not fill the disk, which would make the member
+// refuse writes.
+func (s *spooling) spoolLimit() int64 {
+	if space, err := s.disk.Space(); err == nil && space.Free < 2*space.Reserve {
+		return 0
+	}
+	return s.settings.backup().Backlog
+}
+
+// record adds the entries of one turn of the applier to the spool of the backup. entries must not
+// be empty. Each entry gets the revision of the store after it, or 0 if that is unknown. record
+// does nothing if the backup has no target. It must not block, because the applier calls it.
+func (s *spooling) record(entries []*raftpb.Entry, result *state.ApplyResult, now time.Time) {
+	spool := s.current.Load()
+	if spool == nil {
+		return
+	}
+
+	turn := writer.Turn{Entries: entries, Revisions: make([]int64, len(entries)), Time: now}
+
+	// Match the outcomes to the entries: both are in the same order, but some entries have no
+	// outcome. s.revision carries the revision from one entry to the next, also across turns.
+	outcomes := result.Outcomes
+	for i, e := range entries {
+		hasOutcome := len(outcomes) > 0 && outcomes[0].Result.Index == e.GetIndex()
+		switch {
+		case hasOutcome:
+			s.revision = outcomes[0].Result.Revision
+			outcomes = outcomes[1:]
+		case len(e.GetData()) > 0:
+			// The entry is a membership change, whose outcome has no index and no revision. Or it
+			// is a request without an ID, which old versions of etcd wrote, and has no outcome.
+			s.revision = 0 // unknown
+		default: // an empty entry, which raft appends for a new leader, keeps the revision
+		}
+		turn.Revisions[i] = s.revision
+	}
+
+	// The revision after the last entry is always known, because it is that of the new view. This
+	// covers a membership change, which is always the last entry of its turn.
+	s.revision = result.View.KV.CurrentRevision()
+	turn.Revisions[len(entries)-1] = s.revision
+	spool.Add(turn)
+}
+
+// skip tells the spool that a snapshot from another member has replaced the data, so that the
+// entries up to index are never applied here. The applier calls skip, so it must not wait.
+func (s *spooling) skip(index uint64) {
+	if spool := s.current.Load(); spool != nil {
+		spool.Skip(index)
+	}
+}
+
+// cutLog truncates the raft log after a flush of the engine. index is the last entry that the
+// engine has durably applied, and term and members belong to this entry. keep is the number of
+// entries before index that stay in memory, for members that lag.
+//
+// With a backup, the log must still keep the entries that are neither archived nor in a file of the
+// spool. So cutLog frees only their memory now, and truncates the log when the spool has written
+// them. If the spool has lost entries, the log does not wait for them.
+func (s *spooling) cutLog(log *consensus.Node, index, term uint64, members *raftpb.ConfState, keep uint64) {
+	truncate := func() { log.Checkpoint(index, term, members, keep) }
+	if spool := s.current.Load(); spool != nil {
+		log.Release(index, keep)
+		spool.CallWhenDurable(index, truncate)
+		return
+	}
+	truncate()
+}
+
+// close closes the spool, if there is one.
+func (s *spooling) close() error {
+	if spool := s.current.Load(); spool != nil {
+		return spool.Close()
+	}
+	return nil
+}
