@@ -1,5 +1,6 @@
-// Package kubernetes reads the objects that the API server of Kubernetes stores in a cluster:
-// built-in kinds as protobuf, and custom resources as JSON.
+// Package kubernetes knows how the API server of Kubernetes stores its objects: under which keys,
+// and built-in kinds as protobuf and custom resources as JSON. It also decides how deleted objects
+// can be written again without breaking what Kubernetes assumes (Recovery). It does no I/O.
 //
 // It decodes protobuf with a table of fields, which tests/kubernetes generates from the Go types of
 // Kubernetes. Those types would make each member larger and its start slower; docs/dependencies.md
@@ -60,10 +61,13 @@ func Identify(value []byte) *Object {
 	return &Object{o.APIVersion, o.Kind, o.Metadata.Namespace, o.Metadata.Name}
 }
 
+// protobufMagic begins each object in protobuf.
+const protobufMagic = "k8s\x00"
+
 // openEnvelope returns the kind and the message of an object in protobuf, and nil for other values.
 // The envelope is runtime.Unknown: field 1 is the type, and field 2 the object.
 func openEnvelope(value []byte) (o *Object, message []byte) {
-	envelope, found := bytes.CutPrefix(value, []byte("k8s\x00"))
+	envelope, found := bytes.CutPrefix(value, []byte(protobufMagic))
 	if !found {
 		return nil, nil
 	}

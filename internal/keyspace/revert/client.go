@@ -29,12 +29,22 @@ type Client struct {
 }
 
 // Keys is a single key, or the range from Start to End if End is not empty.
-type Keys struct{ Start, End string }
+type Keys struct {
+	Start, End string
+	// Filter, if not nil, limits comparisons and lists of versions to some keys of the range.
+	Filter Filter
+}
+
+// Filter chooses keys by their names.
+type Filter interface{ Matches(key []byte) bool }
+
+// Excludes reports whether k.Filter rejects a key.
+func (k Keys) Excludes(key []byte) bool { return k.Filter != nil && !k.Filter.Matches(key) }
 
 // WithPrefix returns the keys that begin with a prefix. The empty prefix means all keys.
 func WithPrefix(prefix string) Keys {
 	request := clientv3.OpGet(prefix, clientv3.WithPrefix())
-	return Keys{string(request.KeyBytes()), string(request.RangeBytes())}
+	return Keys{Start: string(request.KeyBytes()), End: string(request.RangeBytes())}
 }
 
 // CompactedError says that a revision is no longer in the live history.
@@ -65,8 +75,8 @@ func exceedsMessageSize(err error) bool {
 // ratePause is the time after which a request is repeated that has exceeded a rate.
 const ratePause = 200 * time.Millisecond
 
-// send sends an operation on keys, as repeatAtRate does.
-func (c *Client) send(ctx context.Context, op clientv3.Op) (res clientv3.OpResponse, err error) {
+// Send sends an operation on keys, and retries while a rate limit refuses it.
+func (c *Client) Send(ctx context.Context, op clientv3.Op) (res clientv3.OpResponse, err error) {
 	err = c.repeatAtRate(ctx, func(ctx context.Context) (err error) {
 		res, err = c.Do(ctx, op)
 		return err
@@ -98,7 +108,7 @@ func (c *Client) get(
 	ctx context.Context, k Keys, revision int64, options ...clientv3.OpOption,
 ) (*clientv3.GetResponse, error) {
 	options = append(options, clientv3.WithRange(k.End), clientv3.WithRev(revision))
-	res, err := c.send(ctx, clientv3.OpGet(k.Start, options...))
+	res, err := c.Send(ctx, clientv3.OpGet(k.Start, options...))
 	return res.Get(), c.explainCompaction(ctx, k, revision, err)
 }
 

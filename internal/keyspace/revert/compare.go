@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -37,7 +38,7 @@ func (c Change) isSame() bool {
 // keys. A key differs if only one state has it, or if its values or leases differ.
 //
 // k selects the keys of a state that is read from the cluster. If a state has its keys in
-// State.Saved instead, all of them are compared, even those outside k.
+// State.Saved instead, only k.Filter applies to them.
 func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Change) error) error {
 	before, after := c.newCursor(k, from), c.newCursor(k, to)
 
@@ -87,7 +88,12 @@ func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Ch
 
 // ReadAll calls fn for each key that exists at a revision, in the order of the keys.
 func (c *Client) ReadAll(ctx context.Context, k Keys, revision int64, fn func(*mvccpb.KeyValue) error) error {
-	return c.Compare(ctx, k, State{Saved: NewSavedKeys("")}, State{Revision: revision}, func(created Change) error {
+	return c.ReadState(ctx, k, State{Revision: revision}, fn)
+}
+
+// ReadState calls fn for each key of a state, in the order of the keys.
+func (c *Client) ReadState(ctx context.Context, k Keys, s State, fn func(*mvccpb.KeyValue) error) error {
+	return c.Compare(ctx, k, State{Saved: NewSavedKeys("")}, s, func(created Change) error {
 		return fn(created.After)
 	})
 }
@@ -211,7 +217,7 @@ func (l *valueLoader) read(ctx context.Context, reads []valueRead) (size int, er
 	for i, r := range reads {
 		operations[i] = clientv3.OpGet(string((*r.kv).Key), clientv3.WithRev(r.from.Revision))
 	}
-	res, err := l.client.send(ctx, clientv3.OpTxn(nil, operations, nil))
+	res, err := l.client.Send(ctx, clientv3.OpTxn(nil, operations, nil))
 	if err != nil {
 		// explainCompaction needs a key to watch. Any of the keys will do, because a compaction
 		// applies to all of them.
@@ -276,7 +282,7 @@ type cursor struct {
 
 func (c *Client) newCursor(k Keys, s State) *cursor {
 	if s.Saved != nil {
-		return &cursor{saved: s.Saved.records.read()}
+		return &cursor{keys: k, saved: s.Saved.records.read()}
 	}
 	return &cursor{client: c, keys: k, revision: s.Revision}
 }
@@ -290,6 +296,7 @@ func (c *cursor) peek(ctx context.Context) (*mvccpb.KeyValue, error) {
 		if err := c.readPage(ctx); err != nil {
 			return nil, err
 		}
+		c.page = slices.DeleteFunc(c.page, func(kv *mvccpb.KeyValue) bool { return c.keys.Excludes(kv.Key) })
 	}
 	return c.page[0], nil
 }

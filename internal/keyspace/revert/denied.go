@@ -42,7 +42,7 @@ func (c *Client) FindDeniedKey(ctx context.Context, err error) []byte {
 	for len(suspects) > 1 {
 		half := len(suspects) / 2
 		never := clientv3.Compare(clientv3.ModRevision(string(suspects[0].KeyBytes())), "<", 0)
-		switch _, err := c.send(ctx, clientv3.OpTxn([]clientv3.Cmp{never}, suspects[:half], nil)); {
+		switch _, err := c.Send(ctx, clientv3.OpTxn([]clientv3.Cmp{never}, suspects[:half], nil)); {
 		case err == nil:
 			suspects = suspects[half:]
 		case errors.Is(err, rpctypes.ErrPermissionDenied):

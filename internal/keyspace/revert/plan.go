@@ -158,10 +158,10 @@ type Result struct {
 }
 
 const (
-	// maxSteps and maxStepBytes keep a transaction below etcd's default limits of 128 operations
+	// MaxSteps and MaxStepBytes keep a transaction below etcd's default limits of 128 operations
 	// and 1.5 MiB.
-	maxSteps     = 100
-	maxStepBytes = 1 << 20
+	MaxSteps     = 100
+	MaxStepBytes = 1 << 20
 )
 
 // Write writes the steps that Add has not skipped. It calls onSkip for each one that cannot be
@@ -176,7 +176,7 @@ func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 		client:       p.Client,
 		onSkip:       onSkip,
 		withoutLease: p.WithoutLease,
-		batchSize:    maxSteps,
+		batchSize:    MaxSteps,
 		result:       Result{Skipped: p.skipped},
 	}
 	all := func(Step) bool { return true }
@@ -240,7 +240,7 @@ type stepWriter struct {
 // add adds a step to the next transaction. If the transaction is full, add writes it first.
 func (w *stepWriter) add(ctx context.Context, s Step) error {
 	size := 2*len(s.Key()) + len(s.After.GetValue()) // the condition has the key too
-	if len(w.pending) >= w.batchSize || len(w.pending) > 0 && w.size+size > maxStepBytes {
+	if len(w.pending) >= w.batchSize || len(w.pending) > 0 && w.size+size > MaxStepBytes {
 		if err := w.flush(ctx); err != nil {
 			return err
 		}
@@ -324,7 +324,7 @@ func (w *stepWriter) writeTogether(ctx context.Context, steps []Step) (revision 
 		unchanged = append(unchanged, clientv3.Compare(clientv3.ModRevision(key), "=", s.Before.GetModRevision()))
 		writes = append(writes, newWrite(key, s.After))
 	}
-	res, err := w.client.send(ctx, clientv3.OpTxn(unchanged, writes, nil))
+	res, err := w.client.Send(ctx, clientv3.OpTxn(unchanged, writes, nil))
 	if err != nil {
 		return 0, false, err
 	}
@@ -351,7 +351,7 @@ func (w *stepWriter) writeAlone(ctx context.Context, s Step) (revision int64, wr
 		return 0, false, nil
 	}
 
-	res, err := w.client.send(ctx, newWrite(string(s.Key()), s.After))
+	res, err := w.client.Send(ctx, newWrite(string(s.Key()), s.After))
 	if err != nil {
 		return 0, false, err
 	}

@@ -6,6 +6,8 @@ import (
 	"hash/maphash"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
 
 // Undo brings keys back to an earlier state: Steps finds what has to change, and Write changes it.
@@ -31,7 +33,8 @@ type Undo struct {
 	// empty, the system's directory is used.
 	Dir string
 
-	plan Plan
+	plan  Plan
+	guard kubernetes.RewindGuard
 }
 
 // Steps plans the undo without changing any key. It calls fn, in key order, with a step for each
@@ -42,6 +45,7 @@ type Undo struct {
 // also none for a key that differs only by an ended lease.
 func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	u.plan = Plan{Client: u.Client, WithoutLease: u.WithoutLease, Leased: u.Leased, Dir: u.Dir}
+	u.guard = kubernetes.RewindGuard{}
 	var window *windowReader
 	if u.Window != nil {
 		window = u.Client.newWindowReader(u.Keys, u.Window)
@@ -63,9 +67,37 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 				step.Skipped = ChangedAgain
 			}
 		}
+		if err := u.checkKubernetes(ctx, &step); err != nil {
+			return err
+		}
 		return u.plan.Add(ctx, step, fn)
 	})
 }
+
+// checkKubernetes skips a step after which Kubernetes could reclaim a volume, and records the warning
+// for one that rewinds its heartbeats, elections or allocations.
+func (u *Undo) checkKubernetes(ctx context.Context, s *Step) error {
+	isDeletion := u.Target.Revision == 0 && u.Target.Saved != nil // the target is no earlier state
+	hasLease := s.Before.GetLease() != 0 || s.After.GetLease() != 0
+	if s.Skipped != "" || hasLease && !u.Leased && !u.WithoutLease || isDeletion {
+		return nil
+	}
+
+	isSafe, err := u.guard.Allows(s.Before, s.After, func(key string) ([]byte, error) {
+		res, err := u.Client.get(ctx, Keys{Start: key}, u.Preview)
+		if err != nil || len(res.Kvs) == 0 {
+			return nil, err
+		}
+		return res.Kvs[0].Value, nil
+	})
+	if !isSafe {
+		s.Skipped = kubernetes.WouldReclaim
+	}
+	return err
+}
+
+// Warnings returns how the changes that Steps has found can harm Kubernetes.
+func (u *Undo) Warnings() []kubernetes.Warning { return u.guard.Warnings }
 
 // Write changes the keys as Steps has found; see Plan.Write. After an error, another Undo writes
 // the rest. The error is a NoRoomError if the values exceed the bytes of a prefix.

@@ -1,10 +1,12 @@
 package revert
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -18,9 +20,9 @@ type VersionOptions struct {
 	// Previous requests each event with the version before it, unless that version is compacted.
 	Previous bool
 	// Older lists the versions up to a compaction, which the cluster does not have any more. It is
-	// called once, before the later versions are passed on. Without it, a single key begins with
-	// the version that was current at the compaction, and of a range only later changes are listed.
-	// The same holds if Older returns ErrNoOlder.
+	// called once, before the later versions are passed on. Without it, a single key or filtered
+	// keys begin with the version that was current at the compaction. Of a whole range, only later
+	// changes are listed. The same holds if Older returns ErrNoOlder.
 	Older func(compacted int64) error
 	// Dir is the directory for a temporary file, as in Undo. It is used only with Older.
 	Dir string
@@ -63,22 +65,30 @@ func (c *Client) ListVersions(
 	return compacted, c.readRest(ctx, k, o, compacted, last, fn)
 }
 
-// listKept calls fn for the version that a single key had at the revision compacted. A compaction
-// does not remove that version. If k is a range, listKept lists nothing.
+// listKept calls fn for the versions that keys had at the revision compacted. A compaction does not
+// remove these versions. If k is a range without a filter, listKept lists nothing.
 func (c *Client) listKept(ctx context.Context, k Keys, compacted int64, fn func(*mvccpb.Event) error) error {
-	if k.End != "" {
+	if k.End != "" && k.Filter == nil {
 		return nil
 	}
-	res, err := c.get(ctx, k, compacted)
-	if err != nil {
-		return err
-	}
-	for _, kv := range res.Kvs {
-		if err := fn(&mvccpb.Event{Type: mvccpb.Event_PUT, Kv: kv}); err != nil {
+
+	// Sort the keys without their values, which may not fit into memory.
+	var kept []*mvccpb.KeyValue
+	for keys := c.newCursor(k, State{Revision: compacted}); ; {
+		kv, err := keys.peek(ctx)
+		if err != nil {
 			return err
 		}
+		if kv == nil {
+			break
+		}
+		kept = append(kept, keys.next())
 	}
-	return nil
+	slices.SortStableFunc(kept, func(a, b *mvccpb.KeyValue) int { return cmp.Compare(a.ModRevision, b.ModRevision) })
+
+	return c.CompareEach(ctx, compacted, kept, func(read Change) error {
+		return fn(&mvccpb.Event{Type: mvccpb.Event_PUT, Kv: read.Before})
+	})
 }
 
 // readRest calls fn for the events after the compaction at revision compacted, up to the revision
@@ -97,8 +107,8 @@ func (c *Client) readRest(
 }
 
 // listWithOlder lists a history that is compacted at the revision compacted. o.Older lists the
-// versions up to that revision. If it has none, fn gets the version that the compaction has kept,
-// provided that k is a single key. Then fn gets the later events, up to the revision last.
+// versions up to that revision. If it has none, fn gets the versions that listKept finds.
+// Then fn gets the later events, up to the revision last.
 func (c *Client) listWithOlder(
 	ctx context.Context, k Keys, o VersionOptions, compacted, last int64, fn func(*mvccpb.Event) error,
 ) (err error) {
@@ -384,6 +394,9 @@ func (r *eventReader) passEvents(events []*mvccpb.Event, arrived *int) (finished
 		revision := e.Kv.ModRevision
 		if revision > r.until {
 			return true, nil
+		}
+		if r.keys.Excludes(e.Kv.Key) {
+			continue
 		}
 		if revision > r.next { // a new revision begins
 			r.next, r.passed, *arrived = revision, 0, 0

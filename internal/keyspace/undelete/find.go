@@ -1,0 +1,84 @@
+// Package undelete brings deleted objects of Kubernetes back, while Kubernetes runs. Package kubernetes
+// decides what to write. This one reads the history, waits, writes, and checks the result. It uses only
+// etcd's API.
+package undelete
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
+)
+
+// SelectedKeys returns the keys of the selected objects.
+func SelectedKeys(s kubernetes.Selection) revert.Keys { return filterKeys(s.Prefix(), s) }
+
+// NeededKeys returns the keys that the state for Prepare must have.
+func NeededKeys(s kubernetes.Selection) revert.Keys { return revert.WithPrefix(s.Registry()) }
+
+func filterKeys(prefix string, f revert.Filter) revert.Keys {
+	k := revert.WithPrefix(prefix)
+	k.Filter = f
+	return k
+}
+
+// ReadArchive calls fn for the archived versions of keys up to a revision, from the last full snapshot
+// before it. It returns the revision up to which another call finds older versions, or 0.
+type ReadArchive func(ctx context.Context, k revert.Keys, until int64, fn func(*mvccpb.Event) error) (int64, error)
+
+// NotFoundError says that the history does not show the deletion of a selection.
+type NotFoundError struct {
+	Selection kubernetes.Selection
+	// Compacted is the revision before which the history was not searched, or 0. An archive may have
+	// that part.
+	Compacted int64
+}
+
+func (e *NotFoundError) Error() string {
+	if e.Compacted > 0 {
+		return fmt.Sprintf("no deletion of %v has begun since revision %d, and the history before it is compacted",
+			e.Selection, e.Compacted)
+	}
+	return fmt.Sprintf("the history has no deletion of %v; check the name, or give a time if only a part was deleted",
+		e.Selection)
+}
+
+// FindDeletion returns the last deletion of a selection. It searches the cluster's history, and then the
+// archive from its end backwards. archive may be nil. The error may be a NotFoundError.
+func FindDeletion(
+	ctx context.Context, c *revert.Client, archive ReadArchive, s kubernetes.Selection,
+) (found kubernetes.Deletion, err error) {
+	search, err := kubernetes.NewDeletionSearch(s)
+	if err != nil {
+		return found, err
+	}
+	add := func(e *mvccpb.Event) error { search.Add(e); return nil }
+
+	var until int64 // the end of the next part of the history; 0 means the part in the cluster
+	for {
+		prefix := search.Prefix()
+		if until == 0 {
+			until, err = c.ListVersions(ctx, filterKeys(prefix, search), revert.VersionOptions{}, add)
+		} else {
+			until, err = archive(ctx, filterKeys(prefix, search), until, add)
+		}
+		if err != nil {
+			return found, err
+		}
+		if search.Prefix() != prefix {
+			until = 0
+			continue
+		}
+
+		if found, err = search.Find(); !errors.Is(err, kubernetes.ErrNoDeletion) {
+			return found, err
+		}
+		if until == 0 || archive == nil {
+			return found, &NotFoundError{s, until}
+		}
+	}
+}

@@ -1,0 +1,222 @@
+package kubernetes
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+)
+
+// ReadState calls fn for those keys of one state that isWanted accepts. fn may keep the key-value.
+type ReadState func(isWanted func(key []byte) bool, fn func(*mvccpb.KeyValue)) error
+
+// Recovery has the selected objects of an earlier state, and all that their deletion takes along. It
+// keeps them in memory, so that a compaction does not disturb it. Plan compares them with the present.
+type Recovery struct {
+	selection Selection
+	// old has the objects of the earlier state that the selected ones can refer to.
+	old map[objectName]*oldObject
+	// wanted has the objects to bring back, in the order of writing.
+	wanted []*oldObject
+	// unclear has the encrypted objects that are not wanted, but may have a wanted owner.
+	unclear []*oldObject
+	// volumeOf has the volume of each bound claim.
+	volumeOf map[objectName]objectName
+}
+
+// oldObject is an object of the earlier state.
+type oldObject struct {
+	objectName
+	objectMeta
+	created int64  // the revision
+	value   []byte // only of wanted objects, volumes and allocations
+
+	knownOwners []*oldObject // the owners that the state has
+	dependents  []*oldObject // the objects that it owns
+	contents    []*oldObject // of a namespace or a definition
+
+	isWanted  bool
+	isDerived bool // a controller makes it anew; see isDerived
+	place     place
+}
+
+// NewRecovery reads a selection from an earlier state.
+func NewRecovery(s Selection, read ReadState) (*Recovery, error) {
+	r := &Recovery{selection: s, old: map[objectName]*oldObject{}, volumeOf: map[objectName]objectName{}}
+
+	// Any object may have a selected owner. So the first pass reads many, and keeps few values.
+	if err := read(r.mayMatter, r.addOld); err != nil {
+		return nil, err
+	}
+	r.linkObjects()
+	if err := r.chooseObjects(); err != nil {
+		return nil, err
+	}
+
+	lacksValue := func(key []byte) bool {
+		o := r.findOld(key)
+		return o != nil && o.isWanted && o.value == nil
+	}
+	if slices.ContainsFunc(r.wanted, func(o *oldObject) bool { return o.value == nil }) {
+		if err := read(lacksValue, func(kv *mvccpb.KeyValue) { r.findOld(kv.Key).value = kv.Value }); err != nil {
+			return nil, err
+		}
+	}
+
+	for _, o := range r.wanted {
+		o.isDerived = r.isDerived(o)
+	}
+	r.findVolumes()
+	r.findUnclear()
+	r.sortWanted()
+	return r, nil
+}
+
+func (r *Recovery) mayMatter(key []byte) bool {
+	n, ok := parseKey(r.selection.registry, key)
+	return ok && n.resource != events && r.selection.isInScope(n)
+}
+
+func (r *Recovery) findOld(key []byte) *oldObject {
+	if n, ok := parseKey(r.selection.registry, key); ok {
+		return r.old[n]
+	}
+	return nil
+}
+
+func (r *Recovery) addOld(kv *mvccpb.KeyValue) {
+	if kv.Lease != 0 { // it was meant to expire
+		return
+	}
+	n, _ := parseKey(r.selection.registry, kv.Key)
+	o := &oldObject{objectName: n, objectMeta: readMeta(kv.Value), created: kv.CreateRevision}
+	if r.selection.includes(n) || slices.Contains([]string{volumes, addresses, ranges}, n.resource) {
+		o.value = kv.Value
+	}
+	r.old[n] = o
+}
+
+// linkObjects connects each object with its owners and containers.
+func (r *Recovery) linkObjects() {
+	byUID := map[string]*oldObject{}
+	opaque := map[[2]string][]*oldObject{} // by namespace and name
+	for _, o := range r.old {
+		if at := [2]string{o.namespace, o.name}; o.isOpaque {
+			opaque[at] = append(opaque[at], o)
+		} else {
+			byUID[o.uid] = o
+		}
+	}
+
+	// The UID of an encrypted owner is unknown, so its kind and name must do.
+	findOwner := func(namespace string, ref ownerReference) *oldObject {
+		for _, o := range slices.Concat(opaque[[2]string{namespace, ref.Name}], opaque[[2]string{"", ref.Name}]) {
+			if hasKind(o.resource, qualifyKind(ref.APIVersion, ref.Kind)) {
+				return o
+			}
+		}
+		return byUID[ref.UID]
+	}
+
+	for _, o := range r.old {
+		for _, ref := range o.owners {
+			if owner := findOwner(o.namespace, ref); owner != nil {
+				o.knownOwners = append(o.knownOwners, owner)
+				owner.dependents = append(owner.dependents, o)
+			}
+		}
+		for _, container := range r.findContainers(o) {
+			container.contents = append(container.contents, o)
+		}
+	}
+}
+
+// findContainers returns the namespace and the definition of an object. The kinds of an aggregated
+// API server have no definition.
+func (r *Recovery) findContainers(o *oldObject) (found []*oldObject) {
+	for _, n := range o.containers() {
+		if container := r.old[n]; container != nil {
+			found = append(found, container)
+		}
+	}
+	return found
+}
+
+// chooseObjects fills r.wanted. It leaves out objects whose deletion had begun before.
+func (r *Recovery) chooseObjects() error {
+	var next []*oldObject
+	for n, o := range r.old {
+		if r.selection.isHead(n) && o.isTerminating {
+			return fmt.Errorf("%v was already terminating at that time; give an earlier one, or none", n)
+		}
+		if r.selection.includes(n) {
+			next = append(next, o)
+		}
+	}
+	if len(next) == 0 {
+		return fmt.Errorf("there was no %v at that time", r.selection)
+	}
+
+	for i := 0; i < len(next); i++ {
+		o := next[i]
+		isAllocation := o.resource == addresses || o.resource == ranges // they come with their Services
+		isUnread := o.resource == namespaces && !r.selection.isInScope(defaultAccount(o.name))
+		if o.isWanted || o.isTerminating || isAllocation || isUnread {
+			continue
+		}
+		o.isWanted = true
+		r.wanted = append(r.wanted, o)
+		next = append(append(next, o.dependents...), o.contents...)
+	}
+	return nil
+}
+
+// findUnclear fills r.unclear.
+func (r *Recovery) findUnclear() {
+	affected := map[string]bool{} // namespaces
+	for _, o := range r.wanted {
+		affected[o.namespace] = true
+	}
+	for _, o := range r.old {
+		if o.isOpaque && !o.isWanted && o.namespace != "" && affected[o.namespace] {
+			r.unclear = append(r.unclear, o)
+		}
+	}
+	slices.SortFunc(r.unclear, compareAge)
+}
+
+// Needs returns what Plan must know of the present: some keys, and all keys with some prefixes.
+func (r *Recovery) Needs() (keys, prefixes []string) {
+	needed := map[string]bool{}
+	add := func(names ...objectName) {
+		for _, n := range names {
+			needed[r.key(n)] = true
+		}
+	}
+
+	for _, o := range r.unclear {
+		add(o.objectName)
+	}
+	for _, o := range r.wanted {
+		for _, related := range slices.Concat([]*oldObject{o}, o.knownOwners, r.findContainers(o)) {
+			add(related.objectName)
+			if related.resource == namespaces {
+				add(defaultAccount(related.name))
+			}
+		}
+		if volume, isBound := r.volumeOf[o.objectName]; isBound {
+			add(volume)
+		}
+		if o.resource == pods && !o.isDerived {
+			add(findNode(o.value))
+		}
+		if o.resource == services {
+			prefixes = []string{r.selection.registry + services + "/", r.selection.registry + ranges + "/"}
+			add(listAddressObjects(o.value)...)
+		}
+	}
+	return slices.Sorted(maps.Keys(needed)), prefixes
+}
+
+func (r *Recovery) key(n objectName) string { return r.selection.registry + n.path() }

@@ -1,0 +1,166 @@
+package kubernetes
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"strings"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+)
+
+// Hazard is the harm that it does to rewind some keys of Kubernetes. Its text has one %d, for the
+// number of these keys.
+type Hazard string
+
+// The hazards of an undo by prefix.
+const (
+	Heartbeats  Hazard = "this rewinds heartbeats of nodes or API servers (keys: %d). Kubernetes may take nodes for dead, and evict their pods."
+	Elections   Hazard = "this rewinds leader elections (keys: %d). Controllers may restart, or have two leaders for a moment."
+	Allocations Hazard = "this rewinds Services or their allocations (keys: %d). A node port or an address may then be given out twice."
+)
+
+// WouldReclaim is the reason for which a RewindGuard refuses a change.
+const WouldReclaim = "Kubernetes could then reclaim a volume, and destroy its data"
+
+// Warning is a hazard, and the number of keys that have it.
+type Warning struct {
+	Hazard Hazard
+	Keys   int
+}
+
+// RewindGuard examines the changes of an undo that selects keys instead of objects. It ignores values
+// that are not Kubernetes'. The zero value is ready for use.
+type RewindGuard struct {
+	Warnings []Warning
+	// claims has the UID of each claim that the undo writes, and "" for one that it deletes.
+	claims map[objectName]string
+}
+
+// ReadKey returns the present value of a key, nil if the key does not exist.
+type ReadKey func(key string) ([]byte, error)
+
+// Allows reports whether a key may change from now to target, either of which may be nil. It adds the
+// hazard of an allowed change to g.Warnings. Calls must come in the order of writing.
+func (g *RewindGuard) Allows(now, target *mvccpb.KeyValue, read ReadKey) (isSafe bool, err error) {
+	registry, n, ok := locateKey(cmp.Or(now, target))
+	if !ok {
+		return true, nil
+	}
+	readObject := func(n objectName) ([]byte, error) { return read(registry + n.path()) }
+
+	switch n.resource {
+	case claims:
+		return g.allowsClaim(n, now.GetValue(), target.GetValue(), readObject)
+	case volumes:
+		return g.allowsVolume(now.GetValue(), target.GetValue(), readObject)
+	case nodes, serverLeases:
+		g.warn(Heartbeats)
+	case services, addresses, ranges:
+		g.warn(Allocations)
+	case leases:
+		if n.namespace == "kube-node-lease" || strings.HasPrefix(n.name, "apiserver-") {
+			g.warn(Heartbeats)
+		} else {
+			g.warn(Elections)
+		}
+	}
+	return true, nil
+}
+
+// locateKey finds the registry and the name of an object that has a hazard, below any prefix.
+func locateKey(kv *mvccpb.KeyValue) (registry string, n objectName, ok bool) {
+	guarded := []string{claims, volumes, nodes, serverLeases, services, addresses, ranges, leases}
+	if !slices.ContainsFunc(guarded, func(folder string) bool { return bytes.Contains(kv.Key, []byte(folder)) }) {
+		return "", n, false
+	}
+	o := Identify(kv.Value)
+	if o == nil && !bytes.HasPrefix(kv.Value, []byte("k8s:enc:")) {
+		return "", n, false
+	}
+
+	// A key ends with at most four names. The first known folder counts, because a namespace may have
+	// the name of another one.
+	parts := strings.Split(string(kv.Key), "/")
+	for i := max(len(parts)-4, 1); i < len(parts); i++ {
+		registry = strings.Join(parts[:i], "/") + "/"
+		n, ok = parseKey(registry, kv.Key)
+		isKnown := slices.Contains(guarded, n.resource) || loadBuiltIns().kinds[n.resource] != ""
+		isOwnGroup := o != nil && strings.HasPrefix(o.APIVersion, parts[i]+"/") && isCustom(n.resource)
+		if ok && (isKnown || isOwnGroup) {
+			return registry, n, true
+		}
+	}
+	return "", n, false
+}
+
+func (g *RewindGuard) warn(h Hazard) {
+	if i := slices.IndexFunc(g.Warnings, func(w Warning) bool { return w.Hazard == h }); i >= 0 {
+		g.Warnings[i].Keys++
+	} else {
+		g.Warnings = append(g.Warnings, Warning{h, 1})
+	}
+}
+
+// allowsClaim refuses to take a claim away from a volume that is not retained.
+func (g *RewindGuard) allowsClaim(
+	n objectName, now, target []byte, read func(objectName) ([]byte, error),
+) (bool, error) {
+	present, isReadable := readFields[claim](now)
+	if now != nil && !isReadable {
+		return false, nil
+	}
+
+	uid := readLivingUID(target)
+	if name := present.Spec.VolumeName; name != "" && uid != readMeta(now).uid {
+		value, err := read(objectName{resource: volumes, name: name})
+		if v, _ := readFields[volume](value); err != nil || value != nil && !v.isRetained() {
+			return false, err
+		}
+	}
+
+	if g.claims == nil {
+		g.claims = map[objectName]string{}
+	}
+	g.claims[n] = uid
+	return true, nil
+}
+
+// allowsVolume refuses to write a volume that is not retained, unless its claim will be there. Claims
+// sort before volumes, so their changes are known. It also keeps the volume of a refused claim.
+func (g *RewindGuard) allowsVolume(now, target []byte, read func(objectName) ([]byte, error)) (bool, error) {
+	value := target
+	if target == nil {
+		value = now
+	}
+	v, isReadable := readFields[volume](value)
+	if !isReadable || v.isRetained() || v.Spec.ClaimRef.UID == "" {
+		return isReadable, nil
+	}
+
+	uid, isChanged := g.claims[v.claimName()]
+	if !isChanged {
+		claim, err := read(v.claimName())
+		if err != nil {
+			return false, err
+		}
+		uid = readLivingUID(claim)
+	}
+
+	hasClaim := uid == v.Spec.ClaimRef.UID
+	if target == nil {
+		return !hasClaim, nil
+	}
+
+	// A claim in a terminating namespace is deleted at once.
+	namespace, err := read(objectName{resource: namespaces, name: v.Spec.ClaimRef.Namespace})
+	return hasClaim && v.Status.Phase == "Bound" && !readMeta(namespace).isTerminating, err
+}
+
+// readLivingUID returns the UID of an object, or "" if it is missing, encrypted or terminating.
+func readLivingUID(value []byte) string {
+	if m := readMeta(value); !m.isTerminating {
+		return m.uid
+	}
+	return ""
+}
