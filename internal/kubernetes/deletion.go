@@ -22,6 +22,9 @@ type Deletion struct {
 // history may show it.
 var ErrNoDeletion = errors.New("the history does not show when a deletion began")
 
+// ErrNeedsTime ends the errors of a search that the user can replace by naming a state.
+var ErrNeedsTime = errors.New("give a time")
+
 // DeletionSearch finds the moment at which the deletion of a selection began. Kubernetes first marks
 // an object as terminating, then deletes what it contains, and then removes it.
 type DeletionSearch struct {
@@ -41,7 +44,7 @@ type version struct {
 func NewDeletionSearch(s Selection) (*DeletionSearch, error) {
 	isKind := s.kind != "" && s.name == ""
 	if isKind && (s.namespace != "" || loadBuiltIns().folders[s.kind] != "") {
-		return nil, fmt.Errorf("the objects of %v are deleted one by one; name one of them, or give a time", s)
+		return nil, fmt.Errorf("the objects of %v are deleted one by one; name one of them, or %w", s, ErrNeedsTime)
 	}
 	return &DeletionSearch{s, map[objectName][]version{}}, nil
 }
@@ -112,7 +115,7 @@ func (d *DeletionSearch) Find() (found Deletion, err error) {
 			continue
 		}
 		if n.resource == definitions && versions[first-1].isOpaque {
-			return found, fmt.Errorf("%v is encrypted, so the beginning of its deletion is unknown; give a time", n)
+			return found, fmt.Errorf("%v is encrypted, so the beginning of its deletion is unknown; %w", n, ErrNeedsTime)
 		}
 		found = Deletion{d.selection.narrow(n), versions[first].revision - 1}
 	}

@@ -33,17 +33,19 @@ func DiffCommand(p *command.Process) *cobra.Command {
 		Long: `Shows the keys whose value or lease differs between two states of a cluster. A state is a revision or a time, as in
 "2026-12-19 14:03", "14:03" or "10m" (ago). Clusters of etcd know only revisions.
 
+With --namespace, --kind or --object, the default of --from is the moment before their last deletion.
+
 --backup names the target of the continuous backup. States that the cluster has compacted are read from there.`,
 		Example: "  dolmen diff --prefix /app/ --from 10m\n  dolmen diff --prefix /app/ --from 14:03 --to 14:10 --values\n  dolmen diff /app/config --from 1234",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			keys, err := f.parseKeys(cmd, args)
+			keys, selection, err := f.parseKeys(cmd, args)
 			if err != nil {
 				return err
 			}
-			if from == "" {
+			if from == "" && selection == nil {
 				return errors.New("--from is missing: give a time or a revision, as in --from 10m")
 			}
-			before, err := f.archive.parseState("from", from)
+			before, err := f.archive.parseOptionalState("from", from)
 			if err != nil {
 				return err
 			}
@@ -53,7 +55,12 @@ func DiffCommand(p *command.Process) *cobra.Command {
 			}
 			return f.runPast(cmd, keys, func(c *pastClient) error {
 				return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
-					return f.printDiff(ctx, c, keys, before, after)
+					if before == nil {
+						if _, before, err = c.findDeletion(ctx, *selection, "from"); err != nil {
+							return err
+						}
+					}
+					return f.printDiff(ctx, c, keys, *before, after)
 				})
 			})
 		},

@@ -42,7 +42,7 @@ Keys with a lease, such as locks, are left out unless --include-leased is given.
 		Example: "  dolmen export --prefix /app/ -o app.json\n  dolmen export --prefix /app/ --dry-run\n" +
 			"  dolmen export --prefix /app/ | dolmen import - --endpoints 10.0.0.4:2379 --yes",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			keys, err := f.parseKeys(cmd, args)
+			keys, _, err := f.parseKeys(cmd, args)
 			if err != nil {
 				return err
 			}

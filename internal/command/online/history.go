@@ -41,9 +41,9 @@ etcd too.
 --backup names the target of the continuous backup. Versions that the cluster has compacted are read from there,
 starting at the last full snapshot before the compaction. Use --since to start earlier.`,
 		Example: "  dolmen history /app/config\n  dolmen history /app/config --diff\n  dolmen history /app/ --prefix --json\n" +
-			"  dolmen history /app/config --backup s3://bucket/prod --since 2d",
+			"  dolmen history /app/config --backup s3://bucket/prod --since 2d\n  dolmen history --object deployment/web -n shop --diff",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			keys, err := f.parseKeys(cmd, args)
+			keys, _, err := f.parseKeys(cmd, args)
 			if err != nil {
 				return err
 			}

@@ -15,12 +15,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/undelete"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
 
 // pastFlags are the flags that "history", "diff" and "undo" share.
 type pastFlags struct {
 	*command.Process
 	keys    command.KeyArguments
+	objects selectionFlags
 	values  bool
 	format  command.Format
 	archive pastArchive
@@ -31,17 +34,27 @@ func (f *pastFlags) addFlags(cmd *cobra.Command) {
 	addAccessFlags(cmd.Flags(), accessFlags()...)
 	f.format.AddFlags(cmd, command.FormatSimple, command.FormatTable, command.FormatJSON)
 	f.keys.AddFlag(cmd.Flags())
+	f.objects.addFlags(cmd.Flags())
 	cmd.Flags().BoolVar(&f.values, "values", false, "show values")
 	f.archive.addFlags(cmd.Flags(), f.Process, &f.format)
 }
 
-// parseKeys returns the keys that the arguments name: a single key, or those of --prefix.
-func (f *pastFlags) parseKeys(cmd *cobra.Command, args []string) (revert.Keys, error) {
+// parseKeys returns the keys that the arguments name: a single key, those of --prefix, or those of
+// objects of Kubernetes. The selection is nil except in the last case.
+func (f *pastFlags) parseKeys(cmd *cobra.Command, args []string) (revert.Keys, *kubernetes.Selection, error) {
+	s, err := f.objects.parse(cmd, args)
+	if err != nil {
+		return revert.Keys{}, nil, err
+	}
+	if s != nil {
+		return undelete.SelectedKeys(*s), s, nil
+	}
+
 	key, isPrefix, err := f.keys.Parse(cmd, args)
 	if isPrefix {
-		return revert.WithPrefix(key), err
+		return revert.WithPrefix(key), nil, err
 	}
-	return revert.Keys{Start: key}, err
+	return revert.Keys{Start: key}, nil, err
 }
 
 // connection is a connection to a cluster, over gRPC and to the HTTP pages of its members.

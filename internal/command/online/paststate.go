@@ -21,6 +21,15 @@ func (a *pastArchive) parseState(name, text string) (past.Query, error) {
 	return f, err
 }
 
+// parseOptionalState is like parseState, but returns nil for a flag without a value.
+func (a *pastArchive) parseOptionalState(name, text string) (*past.Query, error) {
+	if text == "" {
+		return nil, nil
+	}
+	q, err := a.parseState(name, text)
+	return &q, err
+}
+
 // parseStates parses the value of a flag that names two states, like "--changed-between
 // 14:00,14:05". If the first is a time and the second has no date, the second falls into the 24
 // hours from the first. So "23:50,00:10" spans midnight. If the second time is still to come, it

@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
 
 // undoFlags are the flags of "undo".
@@ -38,6 +39,9 @@ func UndoCommand(p *command.Process) *cobra.Command {
 that were created since are deleted, unless --deleted-only is given. A time is as in "2026-12-19 14:03", "14:03" or
 "10m" (ago). Clusters of etcd know only revisions.
 
+Below Kubernetes, --namespace, --kind and --object bring back deleted objects, with their ports, addresses and volumes.
+They need no time: the command finds the last deletion.
+
 --changed-between reverts only the changes between two times or revisions. Keys that changed again later are
 listed and left alone.
 
@@ -50,11 +54,15 @@ others. If the command is interrupted, run it again with the revision that it ha
 
 --backup names the target of the continuous backup. A state that the cluster has compacted is read from there.`,
 		Example: "  dolmen undo --prefix /app/ --to 14:03\n  dolmen undo --prefix /app/ --to 14:03 --deleted-only\n" +
-			"  dolmen undo --prefix /app/ --changed-between 14:00,14:05\n  dolmen undo /app/config --to 10m --values\n  dolmen undo --prefix /app/ --to 1234 --yes",
+			"  dolmen undo --prefix /app/ --changed-between 14:00,14:05\n  dolmen undo /app/config --to 10m --values\n  dolmen undo --prefix /app/ --to 1234 --yes\n" +
+			"  dolmen undo --namespace shop\n  dolmen undo --kind widgets.example.com\n  dolmen undo --object deployment/web -n shop",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			keys, err := f.parseKeys(cmd, args)
+			keys, selection, err := f.parseKeys(cmd, args)
 			if err != nil {
 				return err
+			}
+			if selection != nil {
+				return f.runForObjects(cmd, *selection)
 			}
 			states, err := f.parseStates()
 			if err != nil {
@@ -132,16 +140,20 @@ func (g undoGoal) close() error {
 	return errors.Join(g.to.Close(), g.end.Close())
 }
 
+// requireOwnCluster requires that a state from an archive belongs to the running cluster. The exception
+// is a history that the user has chosen with a point ID, --cluster or --line. to may be nil.
+func (c *pastClient) requireOwnCluster(to *past.Query) {
+	userChoseHistory := to != nil && to.When.Point != "" || c.archive.source.History().HasChoice()
+	c.RequiresOwnCluster = !userChoseHistory
+}
+
 // undo reverts the keys k. It shows the changes, asks for confirmation, and writes them. states has
 // the value of --to, or the two values of --changed-between.
 //
 // While undo reads an archive or writes keys, a signal cancels that work. At other times a signal
 // ends the process at once.
 func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, states []past.Query) (err error) {
-	// Require that a state from an archive belongs to the running cluster. The exception is a
-	// history that the user has chosen with a point ID, --cluster or --line.
-	userChoseHistory := states[0].When.Point != "" || c.archive.source.History().HasChoice()
-	c.RequiresOwnCluster = !userChoseHistory
+	c.requireOwnCluster(&states[0])
 	goal, err := c.findGoal(cmd.Context(), states, k)
 	if err != nil {
 		return err
@@ -251,6 +263,12 @@ func (f *undoFlags) preview(ctx context.Context, out io.Writer, u *revert.Undo, 
 	}
 	fmt.Fprintln(out, list.summary())
 
+	for _, w := range u.Warnings() {
+		fmt.Fprintf(out, "Warning: "+string(w.Hazard)+"\n", w.Keys)
+	}
+	if len(u.Warnings())+left[kubernetes.WouldReclaim] > 0 {
+		fmt.Fprintln(out, "To bring back deleted objects of Kubernetes safely, give --namespace, --kind or --object instead.")
+	}
 	if n := left[revert.ChangedAgain]; n > 0 {
 		fmt.Fprintf(out,
 			"Left alone because of later changes: %d. To take one back with its later changes, give its name and --to %s\n", n, goal.to.ExactName())

@@ -215,6 +215,9 @@ func (c *Client) ReadArchivedVersions(ctx context.Context, v Versions, fn func(r
 
 		wanted := reader.Versions{Range: newReplayRange(v.Keys), Since: v.Since, Previous: v.Previous}
 		first, err := opened.ReadVersions(ctx, point, wanted, opened.scratch, func(version replay.Version) error {
+			if v.Keys.Excludes(version.Kv.Key) {
+				return nil
+			}
 			opened.endProgress() // fn may print the version
 			return fn(version)
 		})

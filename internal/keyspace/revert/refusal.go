@@ -35,9 +35,9 @@ func (e *NoRoomError) Error() string {
 		`or first save the keys with "dolmen export --rev=%d"`, e.Cause, e.Revision)
 }
 
-// explainNoRoom converts a refusal because of the bytes of a prefix to a NoRoomError. It returns
+// ExplainNoRoom converts a refusal because of the bytes of a prefix to a NoRoomError. It returns
 // other errors unchanged, and also all errors if a compaction cannot remove the target.
-func explainNoRoom(err error, target State) error {
+func ExplainNoRoom(err error, target State) error {
 	if refusal.ReasonOf(err) != refusal.PrefixBytes || target.Saved != nil {
 		return err
 	}

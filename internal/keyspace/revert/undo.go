@@ -103,7 +103,7 @@ func (u *Undo) Warnings() []kubernetes.Warning { return u.guard.Warnings }
 // the rest. The error is a NoRoomError if the values exceed the bytes of a prefix.
 func (u *Undo) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 	result, err := u.plan.Write(ctx, onSkip)
-	return result, explainNoRoom(err, u.Target)
+	return result, ExplainNoRoom(err, u.Target)
 }
 
 // Close discards what Steps has kept.

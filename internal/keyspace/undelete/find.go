@@ -10,6 +10,8 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/dolmen-io/dolmen/internal/backup/replay"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
@@ -26,10 +28,6 @@ func filterKeys(prefix string, f revert.Filter) revert.Keys {
 	return k
 }
 
-// ReadArchive calls fn for the archived versions of keys up to a revision, from the last full snapshot
-// before it. It returns the revision up to which another call finds older versions, or 0.
-type ReadArchive func(ctx context.Context, k revert.Keys, until int64, fn func(*mvccpb.Event) error) (int64, error)
-
 // NotFoundError says that the history does not show the deletion of a selection.
 type NotFoundError struct {
 	Selection kubernetes.Selection
@@ -43,15 +41,18 @@ func (e *NotFoundError) Error() string {
 		return fmt.Sprintf("no deletion of %v has begun since revision %d, and the history before it is compacted",
 			e.Selection, e.Compacted)
 	}
-	return fmt.Sprintf("the history has no deletion of %v; check the name, or give a time if only a part was deleted",
-		e.Selection)
+	return fmt.Sprintf("the history has no deletion of %v; check the name. If only a part was deleted, %v",
+		e.Selection, kubernetes.ErrNeedsTime)
+}
+
+// Is reports whether the text ends with the advice target.
+func (e *NotFoundError) Is(target error) bool {
+	return target == kubernetes.ErrNeedsTime && e.Compacted == 0
 }
 
 // FindDeletion returns the last deletion of a selection. It searches the cluster's history, and then the
-// archive from its end backwards. archive may be nil. The error may be a NotFoundError.
-func FindDeletion(
-	ctx context.Context, c *revert.Client, archive ReadArchive, s kubernetes.Selection,
-) (found kubernetes.Deletion, err error) {
+// client's archive from its end backwards. The error may be a NotFoundError.
+func FindDeletion(ctx context.Context, c *past.Client, s kubernetes.Selection) (found kubernetes.Deletion, err error) {
 	search, err := kubernetes.NewDeletionSearch(s)
 	if err != nil {
 		return found, err
@@ -64,7 +65,7 @@ func FindDeletion(
 		if until == 0 {
 			until, err = c.ListVersions(ctx, filterKeys(prefix, search), revert.VersionOptions{}, add)
 		} else {
-			until, err = archive(ctx, filterKeys(prefix, search), until, add)
+			until, err = searchArchive(ctx, c, search, until)
 		}
 		if err != nil {
 			return found, err
@@ -77,8 +78,22 @@ func FindDeletion(
 		if found, err = search.Find(); !errors.Is(err, kubernetes.ErrNoDeletion) {
 			return found, err
 		}
-		if until == 0 || archive == nil {
+		if until == 0 || c.Archive == nil {
 			return found, &NotFoundError{s, until}
 		}
 	}
+}
+
+// searchArchive adds the archived versions up to a revision, from the last full snapshot before it. It
+// returns the revision up to which another call finds older versions, or 0.
+func searchArchive(ctx context.Context, c *past.Client, search *kubernetes.DeletionSearch, until int64) (int64, error) {
+	wanted := past.Versions{Keys: filterKeys(search.Prefix(), search), Until: until}
+	read, err := c.ReadArchivedVersions(ctx, wanted, func(v replay.Version) error { search.Add(v.Event); return nil })
+	if _, beginsLater := past.BeginsLater(err, until); beginsLater {
+		return 0, nil
+	}
+	if err != nil || !read.HasOlder {
+		return 0, err
+	}
+	return min(read.Begin.Revision, until) - 1, nil
 }

@@ -17,6 +17,7 @@ import (
 type Undo struct {
 	client   *revert.Client
 	registry revert.Keys
+	state    revert.State // only for messages
 	recovery *kubernetes.Recovery
 }
 
@@ -34,7 +35,7 @@ func Prepare(ctx context.Context, c *revert.Client, s kubernetes.Selection, stat
 	if err != nil {
 		return nil, err
 	}
-	return &Undo{c, NeededKeys(s), r}, nil
+	return &Undo{c, NeededKeys(s), state, r}, nil
 }
 
 // Preview returns what Write would do now.
@@ -143,7 +144,7 @@ func (u *Undo) Write(ctx context.Context, o Options) (Result, error) {
 			err = o.Sleep(ctx, pause)
 		}
 		if err != nil {
-			return r.result, err
+			return r.result, revert.ExplainNoRoom(err, u.state)
 		}
 	}
 }
