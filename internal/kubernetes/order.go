@@ -127,7 +127,12 @@ func (s *sorter) findPlace(o *oldObject) place {
 
 	var earliest []place
 	for _, owner := range o.knownOwners {
-		if owner.isWanted {
+		switch {
+		case !owner.isWanted:
+		case o.resource == claims && owner.resource == "statefulsets" && s.selection.kind != "":
+			// The namespace exists, so the controller would make an empty claim during a pause.
+			earliest = append(earliest, s.findPlace(owner).after(0))
+		default:
 			earliest = append(earliest, s.findPlace(owner).after(s.pauseAfter(owner)))
 		}
 	}

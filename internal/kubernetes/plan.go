@@ -1,6 +1,7 @@
 package kubernetes
 
 import (
+	"bytes"
 	"cmp"
 	"slices"
 	"time"
@@ -176,6 +177,13 @@ func (p *planner) findFate(o *oldObject) fate {
 		if f == isBack && o.resource == services {
 			p.mendAllocations(o)
 		}
+		isForeign := p.Written[p.key(o.objectName)] == 0 && !bytes.Equal(p.present[o.objectName].Value, o.value)
+		if f == isBack && o.isOpaque && isForeign {
+			p.note(o.objectName, Replaced, "")
+		}
+	}
+	if o.isWanted && o.resource == claims && f != isBack && f != untouched {
+		p.protectVolume(o, f)
 	}
 	p.fates[o] = f
 	return f

@@ -237,6 +237,10 @@ func TestPlan(t *testing.T) {
 			selected: "n", old: withPolicy("Retain"), now: store{volumePath: storedVolume("Retain", "Bound", "x")},
 			reasons: []Reason{VolumeTaken},
 		},
+		"a new claim": {
+			selected: "n", old: withPolicy("Delete"), now: withPolicy("Delete").with(store{claimPath: plain("new")}),
+			writes: volumePath, reasons: []Reason{Replaced, VolumeLeft, Protected},
+		},
 		"a volume alone": {
 			selected: "||pv/v", old: withPolicy("Delete"), writes: volumePath,
 			reasons: []Reason{VolumeRemoved, Protected}, contains: store{volumePath: "Retain"},

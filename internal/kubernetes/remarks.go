@@ -2,6 +2,7 @@ package kubernetes
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -20,6 +21,14 @@ func newRemark(n objectName, reason Reason, detail string) Remark {
 
 func (r Remark) String() string {
 	return fmt.Sprintf("%s: %s", r.Object, strings.ReplaceAll(string(r.Reason), "%s", r.Detail))
+}
+
+// AwaitsOperator reports whether r names a finalizer that Kubernetes does not remove itself.
+func (r Remark) AwaitsOperator() bool {
+	return r.Reason == HeldByFinalizer && slices.ContainsFunc(strings.Split(r.Detail, ", "), func(name string) bool {
+		return !strings.Contains(name, "kubernetes.io/") && !strings.HasSuffix(name, ".k8s.io") &&
+			name != "foregroundDeletion" && name != "orphan"
+	})
 }
 
 // MarshalText implements encoding.TextMarshaler.
@@ -48,6 +57,7 @@ const (
 	Reclaimed      Reason = "its volume %s was reclaimed, and the data cannot come back. The claim will get an empty volume"
 	Protected      Reason = "its reclaim policy changes from %s to Retain, which protects the data. Change it back when all is well"
 	MayBeReclaimed Reason = "Kubernetes may have begun to reclaim it; check its data"
+	VolumeLeft     Reason = "it has the data of the old claim %s, which does not come back"
 	VolumeRemoved  Reason = "only its object comes back; check that its disk still exists"
 	BalancerLost   Reason = "its load balancer cannot come back. The cloud makes a new one, which may have another address"
 	FinalizerRan   Reason = "what the finalizer %s has removed outside Kubernetes cannot come back"

@@ -35,25 +35,42 @@ type RewindGuard struct {
 	Warnings []Warning
 	// claims has the UID of each claim that the undo writes, and "" for one that it deletes.
 	claims map[objectName]string
+	// vital has, for each registry, the UIDs of the direct and indirect owners of the claims whose
+	// volumes are not retained.
+	vital map[string]map[string]bool
 }
 
-// ReadKey returns the present value of a key, nil if the key does not exist.
-type ReadKey func(key string) ([]byte, error)
+// ReadValues returns the present value of a key, or those of all keys in a folder if key ends with a slash.
+type ReadValues func(key string) ([][]byte, error)
+
+// readObject returns the present value of an object, nil if it does not exist.
+type readObject func(objectName) ([]byte, error)
 
 // Allows reports whether a key may change from now to target, either of which may be nil. It adds the
 // hazard of an allowed change to g.Warnings. Calls must come in the order of writing.
-func (g *RewindGuard) Allows(now, target *mvccpb.KeyValue, read ReadKey) (isSafe bool, err error) {
+func (g *RewindGuard) Allows(now, target *mvccpb.KeyValue, readValues ReadValues) (isSafe bool, err error) {
 	registry, n, ok := locateKey(cmp.Or(now, target))
 	if !ok {
 		return true, nil
 	}
-	readObject := func(n objectName) ([]byte, error) { return read(registry + n.path()) }
+	read := func(n objectName) ([]byte, error) {
+		values, err := readValues(registry + n.path())
+		return slices.Concat(values...), err
+	}
+
+	if uid := readLivingUID(now.GetValue()); uid != "" && uid != readLivingUID(target.GetValue()) {
+		if err := g.findVital(registry, readValues, read); err != nil || g.vital[registry][uid] {
+			return false, err
+		}
+	}
 
 	switch n.resource {
+	case namespaces, definitions: // a terminating version would delete the contents once more
+		return !readMeta(target.GetValue()).isTerminating, nil
 	case claims:
-		return g.allowsClaim(n, now.GetValue(), target.GetValue(), readObject)
+		return g.allowsClaim(n, now.GetValue(), target.GetValue(), read)
 	case volumes:
-		return g.allowsVolume(now.GetValue(), target.GetValue(), readObject)
+		return g.allowsVolume(now.GetValue(), target.GetValue(), read)
 	case nodes, serverLeases:
 		g.warn(Heartbeats)
 	case services, addresses, ranges:
@@ -68,12 +85,8 @@ func (g *RewindGuard) Allows(now, target *mvccpb.KeyValue, read ReadKey) (isSafe
 	return true, nil
 }
 
-// locateKey finds the registry and the name of an object that has a hazard, below any prefix.
+// locateKey finds the registry and the name of an object, below any prefix.
 func locateKey(kv *mvccpb.KeyValue) (registry string, n objectName, ok bool) {
-	guarded := []string{claims, volumes, nodes, serverLeases, services, addresses, ranges, leases}
-	if !slices.ContainsFunc(guarded, func(folder string) bool { return bytes.Contains(kv.Key, []byte(folder)) }) {
-		return "", n, false
-	}
 	o := Identify(kv.Value)
 	if o == nil && !bytes.HasPrefix(kv.Value, []byte("k8s:enc:")) {
 		return "", n, false
@@ -85,7 +98,7 @@ func locateKey(kv *mvccpb.KeyValue) (registry string, n objectName, ok bool) {
 	for i := max(len(parts)-4, 1); i < len(parts); i++ {
 		registry = strings.Join(parts[:i], "/") + "/"
 		n, ok = parseKey(registry, kv.Key)
-		isKnown := slices.Contains(guarded, n.resource) || loadBuiltIns().kinds[n.resource] != ""
+		isKnown := n.resource == ranges || n.resource == serverLeases || loadBuiltIns().kinds[n.resource] != ""
 		isOwnGroup := o != nil && strings.HasPrefix(o.APIVersion, parts[i]+"/") && isCustom(n.resource)
 		if ok && (isKnown || isOwnGroup) {
 			return registry, n, true
@@ -102,19 +115,76 @@ func (g *RewindGuard) warn(h Hazard) {
 	}
 }
 
-// allowsClaim refuses to take a claim away from a volume that is not retained.
-func (g *RewindGuard) allowsClaim(
-	n objectName, now, target []byte, read func(objectName) ([]byte, error),
-) (bool, error) {
-	present, isReadable := readFields[claim](now)
-	if now != nil && !isReadable {
-		return false, nil
+// findVital fills g.vital for a registry, once.
+func (g *RewindGuard) findVital(registry string, readValues ReadValues, read readObject) error {
+	if g.vital[registry] != nil {
+		return nil
 	}
+	if g.vital == nil {
+		g.vital = map[string]map[string]bool{}
+	}
+	g.vital[registry] = map[string]bool{}
 
+	all, err := readValues(registry + claims + "/")
+	if err != nil {
+		return err
+	}
+	for _, value := range all {
+		if len(readMeta(value).owners) == 0 {
+			continue
+		}
+		atRisk, err := mayReclaim(value, read)
+		if err == nil && atRisk {
+			err = collectOwners(value, read, g.vital[registry])
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// collectOwners adds the UIDs of the direct and indirect owners of an object to found.
+func collectOwners(value []byte, read readObject, found map[string]bool) error {
+	o := Identify(value)
+	for _, ref := range readMeta(value).owners {
+		if o == nil || found[ref.UID] {
+			continue
+		}
+		found[ref.UID] = true
+
+		group, _, _ := strings.Cut(ref.APIVersion, "/")
+		folder := cmp.Or(loadBuiltIns().folders[qualifyKind(ref.APIVersion, ref.Kind)],
+			group+"/"+pluralize(strings.ToLower(ref.Kind)))
+		for _, namespace := range []string{o.Namespace, ""} {
+			owner, err := read(objectName{folder, namespace, ref.Name})
+			if err == nil {
+				err = collectOwners(owner, read, found)
+			}
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// mayReclaim reports whether the deletion of a claim may destroy data.
+func mayReclaim(value []byte, read readObject) (bool, error) {
+	c, isReadable := readFields[claim](value)
+	if c.Spec.VolumeName == "" {
+		return !isReadable, nil
+	}
+	value, err := read(objectName{resource: volumes, name: c.Spec.VolumeName})
+	v, _ := readFields[volume](value)
+	return value != nil && !v.isRetained(), err
+}
+
+// allowsClaim refuses to take a claim away from a volume that is not retained.
+func (g *RewindGuard) allowsClaim(n objectName, now, target []byte, read readObject) (bool, error) {
 	uid := readLivingUID(target)
-	if name := present.Spec.VolumeName; name != "" && uid != readMeta(now).uid {
-		value, err := read(objectName{resource: volumes, name: name})
-		if v, _ := readFields[volume](value); err != nil || value != nil && !v.isRetained() {
+	if m := readMeta(now); now != nil && (m.isOpaque || uid != m.uid) {
+		if atRisk, err := mayReclaim(now, read); atRisk || err != nil {
 			return false, err
 		}
 	}
@@ -128,7 +198,7 @@ func (g *RewindGuard) allowsClaim(
 
 // allowsVolume refuses to write a volume that is not retained, unless its claim will be there. Claims
 // sort before volumes, so their changes are known. It also keeps the volume of a refused claim.
-func (g *RewindGuard) allowsVolume(now, target []byte, read func(objectName) ([]byte, error)) (bool, error) {
+func (g *RewindGuard) allowsVolume(now, target []byte, read readObject) (bool, error) {
 	value := target
 	if target == nil {
 		value = now

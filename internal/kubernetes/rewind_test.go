@@ -19,7 +19,14 @@ func rewind(t *testing.T, now, target store) (refused []string, _ []Warning) {
 		}
 		return &mvccpb.KeyValue{Key: []byte(registry + path), Value: []byte(s[path])}
 	}
-	read := func(key string) ([]byte, error) { return find(now, strings.TrimPrefix(key, registry)).GetValue(), nil }
+	read := func(key string) (values [][]byte, _ error) {
+		for path, value := range now {
+			if registry+path == key || strings.HasSuffix(key, "/") && strings.HasPrefix(registry+path, key) {
+				values = append(values, []byte(value))
+			}
+		}
+		return values, nil
+	}
 
 	var g RewindGuard
 	for _, path := range slices.Sorted(maps.Keys(now.with(target))) {
@@ -48,6 +55,10 @@ func TestRewindReclaimsNothing(t *testing.T) {
 	claim := store{claimPath: boundClaim}
 	deleting := store{volumePath: storedVolume("Delete", "Bound", "c")}
 	retained := store{volumePath: storedVolume("Retain", "Bound", "c")}
+	database := deleting.with(store{"statefulsets/n/s": owned("s", "top"), claimPath: stored("c",
+		`,"namespace":"n","ownerReferences":[{"apiVersion":"apps/v1","kind":"StatefulSet","name":"s","uid":"s"}]`,
+		`,"spec":{"volumeName":"v"}`)})
+	jobs := store{"jobs/n/top": plain("top"), "jobs/n/other": plain("other")}
 	ending := store{"namespaces/n": stored("n", terminating, "")}
 	for name, c := range map[string]struct {
 		now, target store
@@ -59,6 +70,8 @@ func TestRewindReclaimsNothing(t *testing.T) {
 		"the namespace terminates": {ending, ending.with(claim).with(deleting), []string{volumePath}},
 		"both are new":             {claim.with(deleting), nil, []string{claimPath, volumePath}},
 		"an earlier claim":         {claim.with(deleting), deleting.with(store{claimPath: plain("x")}), []string{claimPath}},
+		"an owner is new":          {database.with(jobs), database, []string{"jobs/n/top"}},
+		"a terminating version":    {namespace, ending, []string{"namespaces/n"}},
 		"a retained volume":        {claim.with(retained), nil, nil},
 	} {
 		refused, _ := rewind(t, c.now, c.target)

@@ -1,5 +1,7 @@
 package kubernetes
 
+import "slices"
+
 const retainPolicy = "Retain"
 
 type claim struct {
@@ -56,16 +58,13 @@ func (p *planner) adaptClaim(o *oldObject, w *Write) (edits []fieldEdit, ok bool
 		return nil, true
 	}
 
-	v, isReadable := readFields[volume](now.GetValue())
+	v, _ := readFields[volume](now.GetValue())
 	if v.claimName().name != "" && !v.isFor(o.objectName, o.uid) {
 		p.skip(o, VolumeTaken, n.name)
 		return nil, false
 	}
 	if now.exists() && !now.isTerminating {
 		p.require(w, n)
-		if isReadable && !v.isRetained() {
-			return nil, p.protectVolume(o, n, v)
-		}
 		return nil, true
 	}
 
@@ -86,21 +85,30 @@ func (p *planner) adaptClaim(o *oldObject, w *Write) (edits []fieldEdit, ok bool
 	}, true
 }
 
-// protectVolume keeps Kubernetes from reclaiming the volume n of a claim: while the deletion goes on,
-// and if it deletes the claim once more. If that is impossible, it skips the claim and returns false.
-func (p *planner) protectVolume(claim *oldObject, n objectName, v volume) bool {
-	value, err := editObject(p.present[n].Value, retainVolume())
-	if err != nil {
-		p.skip(claim, Unreadable, "")
-		return false
+// protectVolume keeps Kubernetes from reclaiming the volume of a deleted claim: while the deletion goes
+// on, if the claim cannot come back, and if Kubernetes deletes it once more. f is the claim's fate.
+func (p *planner) protectVolume(claim *oldObject, f fate) {
+	n := p.volumeOf[claim.objectName]
+	now := p.present[n]
+	v, isReadable := readFields[volume](now.GetValue())
+	isOwn := v.isFor(claim.objectName, claim.uid) || f == returns
+	isEphemeral := slices.ContainsFunc(claim.knownOwners, func(o *oldObject) bool { return o.isDerived })
+	if !isReadable || now.isTerminating || !isOwn || isEphemeral && f != returns {
+		return
+	}
+	if f != returns {
+		p.note(n, VolumeLeft, claim.qualified())
+	}
+
+	value, err := editObject(now.Value, retainVolume())
+	if err != nil || v.isRetained() { // a readable volume can be edited
+		return
 	}
 	p.plan.Safeguards = append(p.plan.Safeguards, p.newUpdate(n, value))
-
 	p.note(n, Protected, v.Spec.Policy)
 	if v.Status.Phase != "Bound" {
 		p.note(n, MayBeReclaimed, "")
 	}
-	return true
 }
 
 // adaptVolume gives a volume the policy Retain, because its claim may be missing.

@@ -163,8 +163,7 @@ func reportWaiting(out io.Writer) undelete.Options {
 			if len(holds) > maxHolds {
 				fmt.Fprintf(out, "  and %d more\n", len(holds)-maxHolds)
 			}
-			isFinalizer := func(r kubernetes.Remark) bool { return r.Reason == kubernetes.HeldByFinalizer }
-			if !isAdvised && slices.ContainsFunc(holds, isFinalizer) {
+			if !isAdvised && slices.ContainsFunc(holds, kubernetes.Remark.AwaitsOperator) {
 				isAdvised = true
 				fmt.Fprint(out, finalizerAdvice)
 			}

@@ -3,9 +3,12 @@ package revert
 import (
 	"bytes"
 	"context"
+	"errors"
 	"hash/maphash"
+	"strings"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
@@ -83,12 +86,19 @@ func (u *Undo) checkKubernetes(ctx context.Context, s *Step) error {
 		return nil
 	}
 
-	isSafe, err := u.guard.Allows(s.Before, s.After, func(key string) ([]byte, error) {
-		res, err := u.Client.get(ctx, Keys{Start: key}, u.Preview)
-		if err != nil || len(res.Kvs) == 0 {
-			return nil, err
+	isSafe, err := u.guard.Allows(s.Before, s.After, func(key string) (values [][]byte, _ error) {
+		k := Keys{Start: key}
+		if strings.HasSuffix(key, "/") {
+			k = WithPrefix(key)
 		}
-		return res.Kvs[0].Value, nil
+		err := u.Client.ReadAll(ctx, k, u.Preview, func(kv *mvccpb.KeyValue) error {
+			values = append(values, kv.Value)
+			return nil
+		})
+		if errors.Is(err, rpctypes.ErrPermissionDenied) { // an undo needs permission only for its own keys
+			return nil, nil
+		}
+		return values, err
 	})
 	if !isSafe {
 		s.Skipped = kubernetes.WouldReclaim
