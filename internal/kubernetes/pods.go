@@ -13,12 +13,21 @@ func findNode(value []byte) objectName {
 	return objectName{resource: nodes, name: p.Spec.NodeName}
 }
 
+func isControlledPod(o *oldObject) bool {
+	hasController := slices.ContainsFunc(o.owners, func(ref ownerReference) bool { return ref.Controller })
+	return o.resource == pods && (hasController || o.isOpaque)
+}
+
 // isDerived reports whether an object describes running containers, and a controller makes it anew.
 // Its old version has addresses of pods, which other pods may have by now.
 func (r *Recovery) isDerived(o *oldObject) bool {
+	if len(o.owners) == 1 && slices.ContainsFunc(o.knownOwners, isControlledPod) { // such as an ephemeral claim
+		return true
+	}
+
 	switch o.resource {
 	case pods:
-		return o.isOpaque || slices.ContainsFunc(o.owners, func(ref ownerReference) bool { return ref.Controller })
+		return isControlledPod(o)
 	case endpointSlices:
 		slice, ok := readFields[struct {
 			Metadata struct{ Labels map[string]string }

@@ -1,7 +1,5 @@
 package kubernetes
 
-import "slices"
-
 const retainPolicy = "Retain"
 
 type claim struct {
@@ -92,8 +90,7 @@ func (p *planner) protectVolume(claim *oldObject, f fate) {
 	now := p.present[n]
 	v, isReadable := readFields[volume](now.GetValue())
 	isOwn := v.isFor(claim.objectName, claim.uid) || f == returns
-	isEphemeral := slices.ContainsFunc(claim.knownOwners, func(o *oldObject) bool { return o.isDerived })
-	if !isReadable || now.isTerminating || !isOwn || isEphemeral && f != returns {
+	if !isReadable || now.isTerminating || !isOwn || claim.isDerived {
 		return
 	}
 	if f != returns {
