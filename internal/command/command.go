@@ -14,7 +14,6 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
-	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -79,18 +78,6 @@ func (p *Process) RunUntilSignal(
 		err = <-result
 	}
 	return stoppedBy, err
-}
-
-// Sleep waits for a time, or until ctx ends. It reports whether ctx is still active.
-func Sleep(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }
 
 // The exit statuses, etcd's.

@@ -1,4 +1,5 @@
-// Package deadline ends reads and writes on connections that have gone silent.
+// Package deadline ends reads and writes on connections that have gone silent, and pauses whose
+// context has ended.
 //
 // TCP does not notice that a proxy or a tunnel has stopped forwarding, because the proxy itself
 // still answers TCP's keep-alive probes. Without a deadline, a read or write then blocks forever.

@@ -18,8 +18,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/proxy"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/proxy"
 )
 
 // defaultRetryDelay is the delay for --retry-delay=0, as in etcd.

@@ -22,8 +22,8 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/proxy"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/proxy"
 )
 
 const (

@@ -25,7 +25,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/proxy"
+	"github.com/dolmen-io/dolmen/internal/proxy"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"

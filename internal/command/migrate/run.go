@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 )
 
 // pollInterval is the time between two calls of ReadCluster while the run waits for a change.
@@ -82,7 +83,7 @@ func (r *Runner) Run(ctx context.Context) error {
 			if timedOut := r.recordFailure(); timedOut {
 				return err
 			}
-			command.Sleep(ctx, pollInterval)
+			deadline.Sleep(ctx, pollInterval)
 			continue
 		}
 
@@ -91,7 +92,7 @@ func (r *Runner) Run(ctx context.Context) error {
 		}
 		r.failingSince = time.Time{} // a success ends the series of errors
 		if s.Action == Await {
-			command.Sleep(ctx, pollInterval)
+			deadline.Sleep(ctx, pollInterval)
 		}
 	}
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
@@ -149,7 +150,7 @@ func (c *resetCall) askMember(ctx context.Context, hash []byte) error {
 
 	waiting, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	for command.Sleep(waiting, answerPoll) {
+	for deadline.Sleep(waiting, answerPoll) {
 		switch answer, err := request.ReadAnswer(); {
 		case err != nil:
 			return err

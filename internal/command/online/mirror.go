@@ -16,7 +16,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/mirror"
+	"github.com/dolmen-io/dolmen/internal/mirror"
 )
 
 // clusterFlags are the flags for the access to one of the two clusters. Without endpoints, the old

@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/mirror"
+	"github.com/dolmen-io/dolmen/internal/mirror"
 )
 
 // TestMirrorLine: a terminal has one line, a log one for each step, and what goes wrong is told

@@ -14,6 +14,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -210,7 +211,7 @@ func retryRemoval(ctx context.Context, remove func() error) error {
 	err := remove()
 	began := time.Now()
 	for err != nil && time.Since(began) < removePatience {
-		if errors.As(err, new(finalError)) || command.NeedsOtherLogin(err) || !command.Sleep(ctx, time.Second) {
+		if errors.As(err, new(finalError)) || command.NeedsOtherLogin(err) || !deadline.Sleep(ctx, time.Second) {
 			break
 		}
 		err = remove()

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -286,7 +287,7 @@ func (c *replaceCall) run(ctx context.Context, name string) error {
 		default: // give up; if no endpoint is reachable, that is reported instead of err
 			return cmp.Or(c.access.checkReachable(ctx), err)
 		}
-		command.Sleep(ctx, replaceInterval)
+		deadline.Sleep(ctx, replaceInterval)
 	}
 }
 

@@ -29,7 +29,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/rpc"
@@ -389,7 +389,7 @@ func tryRead(ctx context.Context, conn *grpc.ClientConn) error {
 		if err == nil || isRefusal(err) {
 			return nil
 		}
-		if !errors.Is(rpctypes.Error(err), rpctypes.ErrLeaderChanged) || !command.Sleep(ctx, readRetryDelay) {
+		if !errors.Is(rpctypes.Error(err), rpctypes.ErrLeaderChanged) || !deadline.Sleep(ctx, readRetryDelay) {
 			return err
 		}
 	}

@@ -16,9 +16,9 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
-	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server"
@@ -188,7 +188,7 @@ func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situ
 			s.wasUsed, backoff = r.tryStage(ctx, client, s.others)
 			nextAttempt = time.Now().Add(backoff)
 		}
-		command.Sleep(ctx, askInterval)
+		deadline.Sleep(ctx, askInterval)
 	}
 }
 

@@ -12,9 +12,9 @@ import (
 // order has the folders of the program from top to bottom. A package imports packages of its own
 // folder and of later ones.
 var order = strings.Fields(
-	`cmd testkit command swap embed server console keyspace api rpc snapshots peers member consensus datadir backup
-	etcdfile wal config audit diagnosis kubernetes telemetry machine when prefix state engine certs files socket
-	deadline watch request concurrency lockqueue refusal units`)
+	`cmd testkit command swap embed server console proxy mirror keyspace api rpc snapshots
+	peers member consensus datadir backup etcdfile wal config audit diagnosis kubernetes telemetry machine when prefix
+	state engine certs files socket deadline watch request concurrency lockqueue refusal units`)
 
 func TestImportsFollowTheOrder(t *testing.T) {
 	files, err := Load(filepath.Join("..", "..", ".."))

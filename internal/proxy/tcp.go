@@ -15,7 +15,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 )
 
 const (
@@ -105,7 +105,7 @@ func (t *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
 		case ctx.Err() != nil:
 			return nil
 		case errors.As(err, &temporary) && temporary.Temporary():
-			command.Sleep(ctx, pause)
+			deadline.Sleep(ctx, pause)
 			pause = min(2*pause, maxAcceptBackoff)
 		default:
 			return errors.Join(err, ln.Close())
@@ -263,7 +263,7 @@ func (t *TCPProxy) orderEndpoints() []*endpoint {
 
 // retryDown tries the endpoints that are down, once per RetryDelay, until ctx ends.
 func (t *TCPProxy) retryDown(ctx context.Context) {
-	for command.Sleep(ctx, t.cfg.RetryDelay) {
+	for deadline.Sleep(ctx, t.cfg.RetryDelay) {
 		var trying sync.WaitGroup
 		for _, e := range t.downEndpoints() {
 			trying.Go(func() {

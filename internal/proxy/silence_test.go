@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/command/proxy"
+	"github.com/dolmen-io/dolmen/internal/proxy"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 

@@ -11,7 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 )
 
 const (
@@ -39,7 +39,7 @@ func (m *mirror) runCutOver(ctx context.Context) error {
 		return err
 	}
 	m.OnCutOver(*res)
-	command.Sleep(ctx, m.KeepLeases)
+	deadline.Sleep(ctx, m.KeepLeases)
 	return nil
 }
 

@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/command/proxy"
+	"github.com/dolmen-io/dolmen/internal/proxy"
 )
 
 var errRefused = errors.New("refused")

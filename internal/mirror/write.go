@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 )
 
@@ -116,7 +116,7 @@ func (m *mirror) awaitUnfenced(ctx context.Context) error {
 func (m *mirror) pauseAfter(ctx context.Context, err error) {
 	m.lastError = err
 	m.reportProgress()
-	command.Sleep(ctx, retryPause)
+	deadline.Sleep(ctx, retryPause)
 }
 
 // isRefused reports whether the new cluster would refuse the same request again.
@@ -214,7 +214,7 @@ func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, er
 		// The pause lets a request in flight arrive. The request may then still wait in the log of
 		// the new cluster, so readSettledRevision waits until that log is applied. For that it
 		// grants a lease, which the cluster can refuse like any write, such as when it is full.
-		command.Sleep(ctx, retryPause)
+		deadline.Sleep(ctx, retryPause)
 		clusterRevision, err := m.readSettledRevision(ctx)
 		switch {
 		case err != nil && isRefused(err):

@@ -13,7 +13,7 @@ import (
 	"go.etcd.io/etcd/client/v3/namespace"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/dolmen-io/dolmen/internal/command/proxy"
+	"github.com/dolmen-io/dolmen/internal/proxy"
 )
 
 // operations has a request for each way to specify keys.

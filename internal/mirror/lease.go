@@ -14,7 +14,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 
-	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 )
 
 const (
@@ -121,7 +121,7 @@ func (k *leaseKeeper) renewAll(ctx context.Context) error {
 		if err == nil || isFinal(err) || ctx.Err() != nil {
 			return err
 		}
-		command.Sleep(ctx, renewInterval)
+		deadline.Sleep(ctx, renewInterval)
 	}
 }
 
@@ -497,7 +497,7 @@ func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 		default:
 			// The error is temporary. Pause here, because writeRevision retries at once.
 			m.lastError = err
-			command.Sleep(ctx, retryPause)
+			deadline.Sleep(ctx, retryPause)
 		}
 	}
 	return nil

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 )
 
 const (
@@ -70,7 +70,7 @@ func watchChanges(ctx context.Context, client *clientv3.Client, g gatherer) <-ch
 			if isFinal(err) {
 				return
 			}
-			command.Sleep(ctx, retryPause)
+			deadline.Sleep(ctx, retryPause)
 			// Drop the incomplete revision. The next stream sends all its events again.
 			g.partial, g.bytes = revision{}, 0
 		}

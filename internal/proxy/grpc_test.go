@@ -22,7 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/dolmen-io/dolmen/internal/command/proxy"
+	"github.com/dolmen-io/dolmen/internal/proxy"
 )
 
 // TestForward: a member gets the client's request with its token and with fields that the proxy

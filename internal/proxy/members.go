@@ -19,7 +19,7 @@ import (
 	"go.etcd.io/etcd/client/v3/naming/endpoints"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 )
 
 // ownTimeout limits a login and a request for the member list.
@@ -223,7 +223,7 @@ func (g *GRPCProxy) keepRegistered(ctx context.Context) {
 				g.cfg.Logger.Warn("cannot register this proxy; retrying",
 					zap.String("prefix", g.cfg.Registration.Prefix), zap.Error(err))
 			}
-			if !command.Sleep(ctx, registerInterval) { // ctx has ended
+			if !deadline.Sleep(ctx, registerInterval) { // ctx has ended
 				return
 			}
 			continue

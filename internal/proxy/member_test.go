@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/dolmen-io/dolmen/internal/command/proxy"
+	"github.com/dolmen-io/dolmen/internal/proxy"
 )
 
 // fakeMember records the requests that it gets and returns the test's responses, or empty ones if

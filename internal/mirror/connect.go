@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 
-	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/lockqueue"
 )
 
@@ -29,7 +29,7 @@ func reconnectSoon(cfg clientv3.Config) clientv3.Config {
 // If cfg has a user, clientv3.New logs in, which fails while the cluster does not run yet. So
 // connect retries for up to startTimeout, and passes each failed attempt to report.
 func connect(ctx context.Context, cfg clientv3.Config, name string, report func(Progress)) (*clientv3.Client, error) {
-	deadline := time.Now().Add(startTimeout)
+	giveUp := time.Now().Add(startTimeout)
 	for {
 		client, err := clientv3.New(cfg)
 		if err == nil {
@@ -42,8 +42,8 @@ func connect(ctx context.Context, cfg clientv3.Config, name string, report func(
 
 		err = fmt.Errorf("%s at %v does not answer the login: %w", name, cfg.Endpoints, err)
 		report(Progress{Step: stepStarting, Err: err})
-		command.Sleep(ctx, retryPause)
-		if ctx.Err() != nil || time.Now().After(deadline) {
+		deadline.Sleep(ctx, retryPause)
+		if ctx.Err() != nil || time.Now().After(giveUp) {
 			return nil, err
 		}
 	}
