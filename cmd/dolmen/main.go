@@ -25,6 +25,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command/offline"
 	"github.com/dolmen-io/dolmen/internal/command/online"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/console/backend"
 )
 
 // signalTimeout is how long exitProcess waits until the process is ended by the signal that it
@@ -93,7 +94,7 @@ func run(p *command.Process) command.Outcome {
 	case isCommand(p):
 		return runCommand(p)
 	}
-	return daemon.RunMember(p, func() string { return suggestCtlCommand(p) }, online.NewMemberConsole)
+	return daemon.RunMember(p, func() string { return suggestCtlCommand(p) }, backend.NewMemberConsole)
 }
 
 // takeProgramName makes "dolmen etcd --name=a" the same as "etcd --name=a", and so for the other

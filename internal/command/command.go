@@ -302,12 +302,6 @@ func findOwningFlag(args []string, i int) (flag, value string) {
 
 var userFlag = regexp.MustCompile(`^--([a-z]+-)?user$`)
 
-// NewUnreachableError returns the error of all commands for endpoints at which no member answers.
-// endpoints lists them, each with its cause in parentheses.
-func NewUnreachableError(endpoints string) error {
-	return fmt.Errorf("no member answers at %s; correct --endpoints, or start the member", endpoints)
-}
-
 // endpointList is a list of endpoints, separated by commas that may have spaces around them.
 type endpointList struct{ pflag.Value }
 

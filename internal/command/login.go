@@ -26,13 +26,6 @@ func AskPassword(in io.Reader, out io.Writer, prompt string) (string, error) {
 	return string(password), err
 }
 
-// NeedsOtherLogin reports whether a cluster has refused a request because of its user or password.
-// A retry cannot help then.
-func NeedsOtherLogin(err error) bool {
-	return err != nil && mentions(err.Error(),
-		rpctypes.ErrUserEmpty, rpctypes.ErrAuthFailed, rpctypes.ErrPermissionDenied, rpctypes.ErrUserNotFound)
-}
-
 // mentions reports whether a message has the text of one of the errors. Only the text is the same
 // over gRPC, etcd's client and HTTP.
 func mentions(message string, errs ...error) bool {

@@ -7,6 +7,8 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 func TestExplainLogin(t *testing.T) {
@@ -19,11 +21,11 @@ func TestExplainLogin(t *testing.T) {
 		rpctypes.ErrGRPCPermissionDenied: "has the permission with --to-user",
 		rpctypes.ErrGRPCAuthFailed:       "dolmen reset-password",
 	} {
-		require.True(t, NeedsOtherLogin(err))
+		require.True(t, remote.NeedsOtherLogin(err))
 		require.ErrorContains(t, ExplainLogin(flags, err), advice)
 	}
 	for _, err := range []error{fs.ErrPermission, rpctypes.ErrInvalidAuthToken} {
-		require.False(t, NeedsOtherLogin(err))
+		require.False(t, remote.NeedsOtherLogin(err))
 		require.Equal(t, err, ExplainLogin(flags, err))
 	}
 }

@@ -97,7 +97,7 @@ func TestTranslations(t *testing.T) {
 		}
 	}
 	heads := regexp.MustCompile(`{"NAME", .*"}`).
-		FindString(readSources(t, "../command/online/status.go")["../command/online/status.go"])
+		FindString(readSources(t, "../diagnosis/table.go")["../diagnosis/table.go"])
 	texts = append(texts, regexp.MustCompile(`[A-Z]+`).FindAllString(heads, -1)...)
 
 	verbs := func(text string) (all []string) {

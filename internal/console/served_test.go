@@ -17,8 +17,8 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest/observer"
 
-	"github.com/dolmen-io/dolmen/internal/command/online"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/console/backend"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
@@ -70,7 +70,7 @@ func startServing(t *testing.T, flags ...[]string) (members []*servingMember, c 
 		opened := make(chan error, 1) // the first members of a cluster wait for each other
 		go func() {
 			var err error
-			m.Member, err = server.OpenWithConsole(t.Context(), cfg, zap.New(core), online.NewMemberConsole)
+			m.Member, err = server.OpenWithConsole(t.Context(), cfg, zap.New(core), backend.NewMemberConsole)
 			opened <- err
 		}()
 		defer func() {

@@ -46,6 +46,9 @@ type Problem struct {
 	// whose metrics could be read.
 	OfCluster bool
 
+	// adviceAtMember replaces an Advice that names flags of "dolmen status" in the console of a
+	// member, which has no such flags.
+	adviceAtMember string
 	// found reports whether a member has the problem. It is nil if only an alert or a health check
 	// can detect the problem.
 	found func(*Cluster, *Member) bool
@@ -164,6 +167,8 @@ func memberProblems() []Problem {
 		Sentence: "{member} at {url} belongs to another cluster",
 		Advice: "Correct --endpoints. If the machine should be in this cluster, stop its member, move its data directory away " +
 			"and keep it, and start the member as a new one",
+		adviceAtMember: "If the machine should be in this cluster, stop its member, move its data directory away " +
+			"and keep it, and start the member as a new one",
 		ofForeign: true,
 		found:     func(*Cluster, *Member) bool { return true },
 	}, {
@@ -227,6 +232,8 @@ func memberProblems() []Problem {
 		Sentence: "{member} runs, but does not answer at {advertised}, where clients look for it",
 		Advice: "Check the firewall. If clients cannot reach it either, correct its --listen-client-urls or " +
 			"--advertise-client-urls. If they reach it elsewhere, add that address to --endpoints",
+		adviceAtMember: "Check the firewall between the members. If clients cannot reach it either, correct its " +
+			"--listen-client-urls or --advertise-client-urls",
 		found: func(c *Cluster, m *Member) bool {
 			// A hidden address, a hang and an expired certificate are problems of their own.
 			isExplained := c.isListHidden || m.Hangs || m.CertificateDays < 0
@@ -239,9 +246,10 @@ func memberProblems() []Problem {
 		},
 	}, {
 		Key: "unchecked", Severity: Warning, Page: "users.md",
-		Sentence: "{member} was not checked, because only users may see its address",
-		Advice:   "Name a user, or give the addresses of all members as --endpoints",
-		Command:  showAsUser,
+		Sentence:       "{member} was not checked, because only users may see its address",
+		Advice:         "Name a user, or give the addresses of all members as --endpoints",
+		adviceAtMember: "Sign in",
+		Command:        showAsUser,
 		found: func(c *Cluster, m *Member) bool {
 			// The member has given no answer, but is known to run, usually because other members
 			// are connected to it.
@@ -249,9 +257,10 @@ func memberProblems() []Problem {
 		},
 	}, {
 		Key: NoMetrics, Severity: Warning,
-		Sentence: "the metrics of {member} cannot be read, so some of its problems are not shown",
-		Advice:   "If it has --listen-client-http-urls, add such a URL to --endpoints. If it is only slow, try again",
-		found:    func(_ *Cluster, m *Member) bool { return m.Unread != "" },
+		Sentence:       "the metrics of {member} cannot be read, so some of its problems are not shown",
+		Advice:         "If it has --listen-client-http-urls, add such a URL to --endpoints. If it is only slow, try again",
+		adviceAtMember: "The member may be slow. Open its own console",
+		found:          func(_ *Cluster, m *Member) bool { return m.Unread != "" },
 		refine: func(_ *Cluster, m *Member, p *Problem) {
 			// Missing metrics are only a note if the member serves linearizable reads. A learner
 			// never serves them, so it does not have to pass this test.
@@ -261,10 +270,11 @@ func memberProblems() []Problem {
 		},
 	}, {
 		Key: "no-list", Severity: Warning, Page: "users.md", OfCluster: true,
-		Sentence: "only users may see all members",
-		Advice:   "Name a user",
-		Command:  showAsUser,
-		found:    func(c *Cluster, _ *Member) bool { return c.isListHidden && c.HasQuorum() },
+		Sentence:       "only users may see all members",
+		Advice:         "Name a user",
+		adviceAtMember: "Sign in",
+		Command:        showAsUser,
+		found:          func(c *Cluster, _ *Member) bool { return c.isListHidden && c.HasQuorum() },
 		refine: func(c *Cluster, _ *Member, p *Problem) {
 			// The list is hidden, but the metrics may still name the members. Then each member was
 			// checked, or has a problem of its own.
@@ -322,10 +332,11 @@ func settingsProblems() []Problem {
 		refine:   (*Cluster).refineDifferentRules,
 	}, {
 		Key: "settings-hidden", Severity: Warning, Page: page, OfCluster: true,
-		Sentence: "the settings of the members differ, and only administrators may see how",
-		Advice:   "Name an administrator with --user",
-		Command:  showAsUser,
-		found:    func(c *Cluster, _ *Member) bool { return c.hidesDifferences() },
+		Sentence:       "the settings of the members differ, and only administrators may see how",
+		Advice:         "Name an administrator with --user",
+		adviceAtMember: "Sign in as an administrator",
+		Command:        showAsUser,
+		found:          func(c *Cluster, _ *Member) bool { return c.hidesDifferences() },
 	}}
 }
 

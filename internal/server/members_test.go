@@ -19,8 +19,8 @@ import (
 	"go.uber.org/zap/zapcore"
 	"go.uber.org/zap/zaptest/observer"
 
-	"github.com/dolmen-io/dolmen/internal/command/online"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/console/backend"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -99,7 +99,7 @@ func newFleetWith(t *testing.T, engineName string, n int, change func(*config.Co
 func (f *fleet) open(i int) {
 	f.t.Helper()
 	core, lines := observer.New(zapcore.InfoLevel)
-	m, err := OpenWithConsole(f.t.Context(), f.cfgs[i], zap.New(core), online.NewMemberConsole)
+	m, err := OpenWithConsole(f.t.Context(), f.cfgs[i], zap.New(core), backend.NewMemberConsole)
 	require.NoError(f.t, err)
 	f.members[i], f.lines[i] = m, lines
 }

@@ -25,6 +25,6 @@ func TestUserFlagWithVariable(t *testing.T) {
 
 		a, err := readAccess(flags, []string{"ETCDCTL_USER=root:secret"})
 		require.NoError(t, err)
-		require.Equal(t, tc.user, a.user)
+		require.Equal(t, tc.user, a.User)
 	}
 }

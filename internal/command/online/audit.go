@@ -16,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // statusUnverified is the exit status of "audit verify" if it cannot say whether a log is sound.
@@ -74,20 +75,20 @@ type memberHead struct {
 // endpoint. A head identifies the last line of a log. fetchHeads fails unless every member reports
 // a head.
 func fetchHeads(p *command.Process, cmd *cobra.Command) (heads []memberHead, err error) {
-	a, err := readAccess(cmd.Flags(), p.Environ)
+	a, err := readLogin(cmd, p)
 	if err != nil {
 		return nil, err
 	}
-	client, err := newMemberClient(a, cmd.InOrStdin(), p.Stderr)
+	client, err := remote.LogIn(a)
 	if err != nil {
-		return nil, a.explainFailure(cmd.Context(), err)
+		return nil, a.ExplainFailure(cmd.Context(), err)
 	}
-	defer client.client.CloseIdleConnections()
+	defer client.Close()
 
-	for _, url := range client.urls {
+	for _, url := range client.URLs {
 		var page diagnosis.StatusPage
-		if err := client.getJSON(context.Background(), url+diagnosis.StatusPath, &page); err != nil {
-			return nil, a.explainFailure(cmd.Context(), fmt.Errorf("ask for the head of the audit log: %w", err))
+		if err := client.GetJSON(context.Background(), url+diagnosis.StatusPath, &page); err != nil {
+			return nil, a.ExplainFailure(cmd.Context(), fmt.Errorf("ask for the head of the audit log: %w", err))
 		}
 		// While authentication is on, only users get the member list and the head. So a page that
 		// has the list but no head comes from an older version.

@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/units"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
@@ -33,17 +34,17 @@ type backupCall struct {
 }
 
 // run connects to the members that the flags name, and calls ask with the client.
-func (c *backupCall) run(cmd *cobra.Command, ask func(context.Context, *memberClient) error) error {
-	a, err := readAccess(cmd.Flags(), c.Environ)
+func (c *backupCall) run(cmd *cobra.Command, ask func(context.Context, *remote.Client) error) error {
+	a, err := readLogin(cmd, c.Process)
 	if err != nil {
 		return err
 	}
 	return c.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
-		m, err := newMemberClient(a, cmd.InOrStdin(), c.Stderr)
+		m, err := remote.LogIn(a)
 		if err == nil {
 			err = ask(ctx, m)
 		}
-		return a.explainFailure(ctx, err)
+		return a.ExplainFailure(ctx, err)
 	})
 }
 
@@ -87,15 +88,15 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 		Example: "  dolmen backup status\n  dolmen backup status --endpoints 10.0.0.1:2379 --json",
 		Args:    refuseArguments,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.run(cmd, func(ctx context.Context, m *memberClient) error {
+			return c.run(cmd, func(ctx context.Context, m *remote.Client) error {
 				var s writer.Status
-				if err := m.requestJSON(ctx, http.MethodGet, httpapi.BackupStatusPath, nil, &s); err != nil {
+				if err := m.RequestJSON(ctx, http.MethodGet, httpapi.BackupStatusPath, nil, &s); err != nil {
 					return err
 				}
 				text := ""
 				if s.Enabled {
-					// requestJSON has moved the URL that has answered to the front.
-					text = describeBackupStatus(&s, m.urls[0])
+					// RequestJSON has moved the URL that has answered to the front.
+					text = describeBackupStatus(&s, m.URLs[0])
 				}
 
 				// The status is printed in any case. A fault in it then makes the command fail.
@@ -216,10 +217,10 @@ func backupNowCommand(p *command.Process) *cobra.Command {
 		Example: "  dolmen backup now\n  dolmen backup now --endpoints 10.0.0.1:2379",
 		Args:    refuseArguments,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.run(cmd, func(ctx context.Context, m *memberClient) error {
-				m.client.Timeout = 0 // no limit, because the request lasts as long as the upload
+			return c.run(cmd, func(ctx context.Context, m *remote.Client) error {
+				m.HTTP.Timeout = 0 // no limit, because the request lasts as long as the upload
 				var full writer.TakenFull
-				if err := m.requestJSON(ctx, http.MethodPost, httpapi.BackupNowPath, nil, &full); err != nil {
+				if err := m.RequestJSON(ctx, http.MethodPost, httpapi.BackupNowPath, nil, &full); err != nil {
 					return err
 				}
 				return c.form.Print(p.Stdout, archivedFull{full.Line, full.Revision, full.Time.Local(), full.Index},

@@ -2,9 +2,6 @@ package online
 
 import (
 	"context"
-	"crypto/tls"
-	"encoding/base64"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
@@ -15,12 +12,10 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/console"
-	"github.com/dolmen-io/dolmen/internal/console/host"
-	"github.com/dolmen-io/dolmen/internal/keyspace/past"
+	"github.com/dolmen-io/dolmen/internal/console/backend"
 )
 
 // consoleCall is a call of "console".
@@ -30,9 +25,7 @@ type consoleCall struct {
 	noBrowser   bool
 	isReadOnly  bool
 	backup      consoleArchive
-	archive     *past.Archive // for all browsers; nil without --backup
-	access      *access
-	tlsFlags    string // quoted for a shell
+	cluster     backend.Standalone
 }
 
 // ConsoleCommand returns the command "console".
@@ -50,17 +43,17 @@ func ConsoleCommand(p *command.Process) *cobra.Command {
 		Example: "  dolmen console\n  dolmen console --endpoints 10.0.0.1:2379 --user alice",
 		Args:    command.OnlyFlags("endpoints"),
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
-			if c.access, err = readAccess(cmd.Flags(), p.Environ); err != nil {
+			if c.cluster.Access, err = readAccess(cmd.Flags(), p.Environ); err != nil {
 				return err
 			}
 
 			// Ask for a missing password now, and keep it. The connections for browsers are opened
 			// later, and cannot use the terminal.
-			if c.access.user, c.access.password, err = c.access.credentials(cmd.InOrStdin(), p.Stderr); err != nil {
+			if err := separateCredentials(c.cluster.Access, cmd.InOrStdin(), p.Stderr); err != nil {
 				return command.Failure(err)
 			}
-			c.tlsFlags = repeatTLSFlags(cmd.Flags())
-			c.archive = c.backup.newArchive()
+			c.cluster.TLSFlags = repeatTLSFlags(cmd.Flags())
+			c.cluster.Archive, c.cluster.ArchiveFlags = c.backup.newArchive(), c.backup.repeatFlags()
 			return p.RunInterruptible(cmd.Context(), c.serve)
 		},
 	}
@@ -106,8 +99,8 @@ func (c *consoleCall) serve(ctx context.Context) error {
 		fmt.Fprintf(c.Stdout, "%s\n  %v?key=%s\n", text, address, key)
 	}
 	handler := console.New(console.Config{
-		Connect: c.connect, PrintKey: printKey, Hosts: []string{address.Hostname()}, HasTLS: address.Scheme == "https",
-		IsReadOnly: c.isReadOnly, Survey: c.survey,
+		Connect: c.cluster.Connect, Survey: c.cluster.Survey, PrintKey: printKey,
+		Hosts: []string{address.Hostname()}, HasTLS: address.Scheme == "https", IsReadOnly: c.isReadOnly,
 	})
 	defer handler.Close()
 	removeBrowserFile := c.leadToConsole(address, firstLink)
@@ -178,79 +171,12 @@ func (c *consoleCall) findURL(listening net.Addr) (*neturl.URL, error) {
 	return &neturl.URL{Scheme: "http", Host: net.JoinHostPort(urlHost, port), Path: "/"}, nil
 }
 
-// connect connects to the cluster as the user with the given name and password. If name is empty,
-// it uses the credentials in the flags.
-func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.Cluster, error) {
-	a := *c.access
-	if name != "" {
-		a.user, a.password, a.token = name, password, ""
-	}
-	a.withoutGRPC = a.findWithoutGRPC(context.Background())
-	if a.user != "" { // a login at a wrong endpoint would only time out
-		if err := a.checkEndpoints(context.Background()); err != nil {
-			return nil, err
+// warnOfAccess prints what is wrong with the endpoints and the user. The console runs anyway,
+// because the cluster may start later.
+func (c *consoleCall) warnOfAccess(ctx context.Context) {
+	c.cluster.CheckAccess(ctx, func(err error) {
+		if ctx.Err() == nil { // otherwise the console is ending, which may have caused err
+			fmt.Fprintln(c.Stderr, "Warning:", command.PrintableLines(err.Error()))
 		}
-	}
-
-	// There is no terminal to ask for a password, so in and out are nil.
-	client, err := newConnection(&a, nil, nil)
-	if name == "" && errors.Is(err, rpctypes.ErrAuthFailed) { // the password in the flags is wrong
-		return nil, &console.EndpointError{Endpoints: strings.Join(a.endpoints, ","), RefusedUser: a.user}
-	}
-	if err != nil {
-		return nil, explainLogin(err)
-	}
-	if client.Username == "" {
-		// The pages need the name to read the user's roles. It causes no login without a password.
-		client.Username = a.findImpliedUser()
-	}
-	return &consoleCluster{
-		connection: client, tlsFlags: c.tlsFlags, archive: c.archive, archiveFlags: c.backup.repeatFlags(),
-	}, nil
-}
-
-// findImpliedUser returns the user that the token or else the certificate names, "" if there is
-// none. It verifies neither: members do that for each request.
-func (a *access) findImpliedUser() string {
-	if a.token != "" {
-		var claims struct{ Username string }
-		if parts := strings.Split(a.token, "."); len(parts) == 3 {
-			if text, err := base64.RawURLEncoding.DecodeString(parts[1]); err == nil {
-				_ = json.Unmarshal(text, &claims) // a damaged token names no user
-			}
-		}
-		return claims.Username
-	}
-	pair, err := tls.LoadX509KeyPair(a.cert, a.key)
-	if err != nil { // as without these flags
-		return ""
-	}
-	return pair.Leaf.Subject.CommonName
-}
-
-// survey implements console.Config.Survey: it asks all members for their health, as "status" does.
-//
-// The survey must work in a cluster without a majority, where a login fails. So it sends the
-// password itself with each request for a status page. It logs in only for members that need a
-// token, such as those of etcd.
-func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
-	withUser := *c.access
-	withUser.timeout = statusLoginTimeout // without a majority, a login would hold up the survey
-
-	// Create the client without the user, or newMemberClient would log in at once.
-	members, err := newMemberClient(withUser.withoutUser(), nil, nil)
-	if err != nil {
-		return nil, err
-	}
-	defer members.client.CloseIdleConnections()
-	members.token = withUser.token // a token from the flags needs no login
-
-	// The commands that the status page suggests must reach the cluster as the console does, so
-	// s.flags gives them the same TLS flags and user.
-	s := &statusCall{access: &withUser, client: members, timeout: surveyTimeout, flags: c.tlsFlags}
-	if withUser.user != "" {
-		s.flags += repeatUserFlag(withUser.user)
-	}
-	const withSamples = true
-	return s.surveyForConsole(ctx, withSamples), nil
+	})
 }

@@ -3,13 +3,11 @@ package online
 import (
 	"bufio"
 	"context"
-	"crypto/tls"
 	"errors"
 	"io"
 	"net"
 	"net/http"
 	"net/http/httptest"
-	neturl "net/url"
 	"strings"
 	"testing"
 	"time"
@@ -18,7 +16,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/console/backend"
+	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 )
 
@@ -31,7 +30,7 @@ func TestConsoleServe(t *testing.T) {
 	c := &consoleCall{
 		Process: &command.Process{Stdout: stdout, Stderr: stderr},
 		listen:  "127.0.0.1:0",
-		access:  &access{endpoints: []string{down.URL}},
+		cluster: backend.Standalone{Access: &remote.Access{Endpoints: []string{down.URL}}},
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error, 1)
@@ -71,10 +70,11 @@ func TestConsoleServe(t *testing.T) {
 // TestConsoleWarnings: the console names each wrong endpoint with the cause, and a wrong password.
 func TestConsoleWarnings(t *testing.T) {
 	member := embedtest.Start(t, "--bcrypt-cost=4").Endpoints()[0]
-	warn := func(a access) string {
+	warn := func(a remote.Access) string {
 		var out strings.Builder
-		a.dialTimeout = time.Minute
-		(&consoleCall{Process: &command.Process{Stderr: &out}, access: &a}).warnOfAccess(t.Context())
+		a.DialTimeout = time.Minute
+		c := &consoleCall{Process: &command.Process{Stderr: &out}, cluster: backend.Standalone{Access: &a}}
+		c.warnOfAccess(t.Context())
 		return out.String()
 	}
 	peer := httptest.NewServer(http.NotFoundHandler())
@@ -86,12 +86,12 @@ func TestConsoleWarnings(t *testing.T) {
 		address:              peer.URL + " has no metrics: it may be a peer URL",
 		"https://" + address: "it has no TLS",
 	} {
-		a := access{endpoints: []string{endpoint}, user: "root", password: "secret"}
+		a := remote.Access{Endpoints: []string{endpoint}, User: "root", Password: "secret"}
 		require.Contains(t, warn(a), "Warning: no member answers at "+endpoint+" ("+cause)
-		_, err := (&consoleCall{access: &a}).connect(nil, "", "")
+		_, err := (&backend.Standalone{Access: &a}).Connect(nil, "", "")
 		require.ErrorContains(t, err, cause)
 	}
-	require.Equal(t, 1, strings.Count(warn(access{endpoints: []string{member, address}}), "Warning"))
+	require.Equal(t, 1, strings.Count(warn(remote.Access{Endpoints: []string{member, address}}), "Warning"))
 
 	c, err := clientv3.New(clientv3.Config{Endpoints: []string{member}})
 	require.NoError(t, err)
@@ -100,15 +100,9 @@ func TestConsoleWarnings(t *testing.T) {
 	do(c.UserAdd(t.Context(), "root", "secret"))
 	do(c.UserGrantRole(t.Context(), "root", "root"))
 	do(c.AuthEnable(t.Context()))
-	require.Empty(t, warn(access{endpoints: []string{member}, user: "root", password: "secret"}))
-	require.Contains(t, warn(access{endpoints: []string{member}, user: "root", password: "wrong"}),
+	require.Empty(t, warn(remote.Access{Endpoints: []string{member}, User: "root", Password: "secret"}))
+	require.Contains(t, warn(remote.Access{Endpoints: []string{member}, User: "root", Password: "wrong"}),
 		member+" refuses the user root")
-}
-
-// TestExplainMissingCertificate: the alert of a member with --client-cert-auth leads to the flags.
-func TestExplainMissingCertificate(t *testing.T) {
-	alert := &neturl.Error{Err: &net.OpError{Op: "remote error", Err: tls.AlertError(116)}}
-	require.Equal(t, "it requires a client certificate: give --cert and --key", explainSilence(alert))
 }
 
 func TestConsoleListen(t *testing.T) {
@@ -140,24 +134,4 @@ func TestConsoleURL(t *testing.T) {
 	}
 	_, err := (&consoleCall{url: "example.com"}).findURL(nil)
 	require.ErrorContains(t, err, "--url=example.com is no URL")
-}
-
-// TestConsoleCommandLine: the command that a page shows names the key of the page, or there is
-// none.
-func TestConsoleCommandLine(t *testing.T) {
-	c := &consoleCluster{
-		connection: &connection{
-			access: &access{endpoints: []string{"a:1", "b:1"}},
-			Client: &revert.Client{Client: &clientv3.Client{}},
-		},
-	}
-	begin := "dolmen ctl get --endpoints=a:1,b:1"
-	require.Equal(t, begin+" k", c.Command("ctl get", "k"))
-	require.Equal(t, begin+" 'a b'", c.Command("ctl get", "a b"))
-	require.Equal(t, begin+" -- -k", c.Command("ctl get", "-k"))
-	require.Equal(t, begin+` $'a\x01\x27'`, c.Command("ctl get", "a\x01'"))
-	require.Empty(t, c.Command("ctl get", "a\x00"))
-	require.Empty(t, c.Command("ctl watch", "-k"))
-	c.Username, c.Password, c.tlsFlags = "alice", "secret", " --cacert=ca.crt"
-	require.Equal(t, begin+" --cacert=ca.crt --user=alice k", c.Command("ctl get", "k"))
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/offline"
+	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 const (
@@ -322,15 +323,15 @@ The command fails if any member runs etcd or does not respond.`,
 // sealCluster excludes members of etcd from the cluster that the flags name. The request is a
 // downgrade with an action that etcd does not know.
 func sealCluster(p *command.Process, cmd *cobra.Command) error {
-	a, err := readAccess(cmd.Flags(), p.Environ)
+	a, err := readLogin(cmd, p)
 	if err != nil {
 		return err
 	}
-	client, err := a.connect(cmd.InOrStdin(), p.Stderr)
+	client, err := a.Connect()
 	if err != nil {
-		return a.explainFailure(cmd.Context(), err)
+		return a.ExplainFailure(cmd.Context(), err)
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), a.timeout)
+	ctx, cancel := context.WithTimeout(context.Background(), a.Timeout)
 	defer cancel()
 	_, err = pb.NewMaintenanceClient(client.ActiveConnection()).
 		Downgrade(ctx, &pb.DowngradeRequest{Action: etcdapi.SealAction})
@@ -338,8 +339,8 @@ func sealCluster(p *command.Process, cmd *cobra.Command) error {
 	if err != nil && strings.HasSuffix(status.Convert(err).Message(), "unknown method") {
 		err = errors.New("the member at this endpoint runs etcd, which cannot be sealed")
 	}
-	if err = errors.Join(a.explainFailure(cmd.Context(), err), client.Close()); err != nil {
-		return errors.New(trimRPCPrefix(err))
+	if err = errors.Join(a.ExplainFailure(cmd.Context(), err), client.Close()); err != nil {
+		return errors.New(remote.TrimRPCPrefix(err))
 	}
 	return nil
 }

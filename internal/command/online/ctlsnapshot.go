@@ -1,15 +1,11 @@
 package online
 
 import (
-	"context"
-	"errors"
 	"fmt"
 	"slices"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/offline"
@@ -45,16 +41,16 @@ func warnOutdatedSnapshot(p *command.Process, root *cobra.Command) {
 // outdated data.
 func checkSnapshotSource(p *command.Process, cmd *cobra.Command, args []string) {
 	a, err := readAccess(copyAccessFlags(cmd.Flags()), p.Environ)
-	isValidCall := err == nil && len(args) == 1 && len(a.endpoints) == 1 // one file and one member
+	isValidCall := err == nil && len(args) == 1 && len(a.Endpoints) == 1 // one file and one member
 	if !isValidCall {
 		return // the command itself reports the mistake
 	}
 	if cmd.Flags().Changed("discovery-srv") {
-		return // the member comes from DNS, and not from a.endpoints
+		return // the member comes from DNS, and not from a.Endpoints
 	}
-	if err := checkCurrent(a); err != nil {
+	if err := a.CheckCurrent(); err != nil {
 		fmt.Fprintf(p.Stderr, "Warning: the member at %s cannot confirm that it has the last writes (%s), "+
-			"so a snapshot from it may lack them\n", a.endpoints[0], explainReadError(err))
+			"so a snapshot from it may lack them\n", a.Endpoints[0], err)
 	}
 }
 
@@ -70,39 +66,4 @@ func copyAccessFlags(given *pflag.FlagSet) *pflag.FlagSet {
 		}
 	})
 	return own
-}
-
-// checkCurrent returns an error if the member at a's endpoint may have outdated data: it answers a
-// serializable read, but no linearizable one. It returns nil for a learner, which never serves
-// linearizable reads. It also returns nil if it cannot connect or the member answers neither read,
-// because that says nothing about the member's data.
-func checkCurrent(a *access) error {
-	client, err := a.withoutUser().connect(nil, nil)
-	if err != nil {
-		return nil //nolint:nilerr // "snapshot save" connects too, and reports the error
-	}
-	defer func() { _ = client.Close() }() // no request is in flight
-	conn := client.ActiveConnection()
-
-	ctx, cancel := context.WithTimeout(context.Background(), a.dialTimeout)
-	defer cancel()
-	_, err = pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{
-		Key:          []byte(probeKey),
-		CountOnly:    true,
-		Serializable: true,
-	})
-	// The client has not logged in, so a refusal for lack of permissions counts as an answer too.
-	answers := err == nil || isRefusal(err)
-	if !answers {
-		return nil
-	}
-
-	// Unlike the first read, that of tryRead is linearizable.
-	ctx, cancel = context.WithTimeout(context.Background(), statusTimeout)
-	defer cancel()
-	err = tryRead(ctx, conn)
-	if errors.Is(err, rpctypes.ErrGRPCNotSupportedForLearner) {
-		return nil
-	}
-	return err
 }

@@ -309,7 +309,7 @@ func (l *versionList) findWriters(ctx context.Context, revisions []int64) map[in
 // printHeader prints the heads of the columns. There is a column with users if the cluster tells
 // them to this user, or if one of the first versions has a user.
 func (l *versionList) printHeader() {
-	l.showsUsers = l.writers != nil && l.writers.HasAnswer() && l.client.conn.userClient.token != "" ||
+	l.showsUsers = l.writers != nil && l.writers.HasAnswer() && l.client.conn.userClient.Token != "" ||
 		slices.ContainsFunc(l.pending, func(v replay.Version) bool { return v.Writer != nil && v.Writer.User != "" })
 	header := fmt.Sprintf("%-*s  %-19s  %-8s  %s", l.revisionWidth(), "REVISION", "TIME", "SIZE", "LEASE")
 	if l.showsUsers {

@@ -12,8 +12,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/keyspace/transfer"
+	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // importCall is a call of "import".
@@ -24,7 +27,7 @@ type importCall struct {
 	toPrefix            string
 	yes, dryRun, values bool
 
-	access *access
+	access *remote.Access
 	flags  string // for the access, but not the endpoints, and quoted for a shell
 }
 
@@ -90,12 +93,12 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 		file = opened
 	}
 
-	if c.access, err = readAccess(cmd.Flags(), c.Environ); err != nil {
+	if c.access, err = readLogin(cmd, c.Process); err != nil {
 		return err
 	}
-	client, err := newConnection(c.access, cmd.InOrStdin(), c.Stderr)
+	client, err := past.Connect(c.access)
 	if err != nil {
-		return c.access.explainFailure(cmd.Context(), err)
+		return c.access.ExplainFailure(cmd.Context(), err)
 	}
 
 	// Close and Client are those of the embedded transfer.Import.
@@ -105,7 +108,7 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 	// printResult needs these flags for the command that takes the import back.
 	c.flags = repeatTLSFlags(cmd.Flags())
 	if cmd.Flags().Changed("user") {
-		c.flags += repeatUserFlag(client.Username)
+		c.flags += diagnosis.UserFlag(client.Username)
 	}
 
 	messages := c.format.Messages(c.Process)
@@ -117,7 +120,7 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 		return fmt.Errorf("%s, %w\nNothing was written. Choose your keys with --prefix, move them with --to-prefix, "+
 			"or name another user with --user", name, err)
 	case err != nil:
-		return c.access.explainFailure(cmd.Context(), err)
+		return c.access.ExplainFailure(cmd.Context(), err)
 	case preview.Created+preview.Changed == 0:
 		fmt.Fprintln(messages, "There is nothing to write.")
 		return c.printResult(preview, revert.Result{Skipped: preview.Skipped})
@@ -197,7 +200,7 @@ func (c *importCall) write(ctx context.Context, messages io.Writer, preview tran
 	if err != nil && ctx.Err() != nil {
 		err = command.Interruption(fmt.Sprintf("The import was interrupted %s.\n%s.", progress, adviseOnRest(err)))
 	} else if err != nil {
-		err = fmt.Errorf("the import has stopped %s: %w\n%s", progress, c.access.explainFailure(ctx, err),
+		err = fmt.Errorf("the import has stopped %s: %w\n%s", progress, c.access.ExplainFailure(ctx, err),
 			adviseOnRest(err))
 	}
 	if n := skipped[revert.LeaseEndedLate]; n > 0 {
@@ -232,7 +235,7 @@ func (c *importCall) printResult(preview transfer.Preview, r revert.Result) erro
 			undo += " --include-leased"
 		}
 		text = fmt.Sprintf("Wrote %s, the last at revision %d. To take that back, type:\n  %s\n",
-			countKeys(r.Restored), r.Revision, c.access.commandLine(undo, c.flags))
+			countKeys(r.Restored), r.Revision, c.access.CommandLine(undo, c.flags))
 		// Each transaction of the import has raised the revision by one. Any further revisions
 		// since r.Previous, the one before the import, are from other clients.
 		if r.Revision-r.Previous > int64(r.Transactions) {

@@ -12,8 +12,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/keyspace/transfer"
+	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
@@ -91,7 +93,7 @@ func TestImportWarnsOfOtherWriters(t *testing.T) {
 	t.Parallel()
 	for revision, warns := range map[int64]bool{12: false, 13: true} {
 		var out strings.Builder
-		c := importCall{Process: &command.Process{Stdout: &out}, access: &access{}}
+		c := importCall{Process: &command.Process{Stdout: &out}, access: &remote.Access{}}
 		result := revert.Result{Transactions: 2, Previous: 10, Revision: revision}
 		require.NoError(t, c.printResult(transfer.Preview{}, result))
 		require.Equal(t, warns, strings.Contains(out.String(), "Other clients have written"))
@@ -104,7 +106,7 @@ func TestStatusIgnoresTimeoutVariables(t *testing.T) {
 	p := &command.Process{Environ: []string{"ETCDCTL_COMMAND_TIMEOUT=60s", "ETCDCTL_DIAL_TIMEOUT=5"}}
 	a, err := readAccess(StatusCommand(p).Flags(), p.Environ)
 	require.NoError(t, err)
-	require.Zero(t, a.dialTimeout+a.timeout)
+	require.Zero(t, a.DialTimeout+a.Timeout)
 }
 
 // TestObjectsAreDecoded: all commands that show differences name the field of an object.
@@ -136,7 +138,7 @@ func TestDeadEndpoint(t *testing.T) {
 		_, errs := run(t, down, command.StatusFailed, args...)
 		// On a busy machine, these timeouts can pass before the connection is refused.
 		require.Regexp(t, `^Error: no member answers at `+regexp.QuoteMeta(down)+` \((connection refused|`+
-			regexp.QuoteMeta(noResponse)+`)\); correct --endpoints, or start the member\n$`, errs, line)
+			regexp.QuoteMeta(diagnosis.NoResponse)+`)\); correct --endpoints, or start the member\n$`, errs, line)
 	}
 	_, errs := run(t, down, command.StatusFailed, "cluster", "remove", "a", "--if-needed")
 	require.Contains(t, errs, "no member answers at "+down+" (connection refused)")

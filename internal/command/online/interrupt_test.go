@@ -1,6 +1,7 @@
 package online
 
 import (
+	"context"
 	"net"
 	"os"
 	"strings"
@@ -11,8 +12,9 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/migrate"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 // TestInterruptedCommands interrupts commands while they wait for a member that never answers.
@@ -37,10 +39,14 @@ func TestInterruptedCommands(t *testing.T) {
 	}
 }
 
-func TestExpiredCertificateInTable(t *testing.T) {
-	t.Parallel()
-	for left, want := range map[diagnosis.Number]string{-2: "expired 2 s ago", -3 * 86400: "expired 3 d ago"} {
-		rows := tabulate([]*diagnosis.Member{{CertificateDays: -1, CertificateSeconds: left}})
-		require.Contains(t, rows[1], want)
-	}
+func TestInterruptedMigration(t *testing.T) {
+	client, err := migrate.NewClient(&migrate.Plan{Endpoints: []string{servertest.Address(t)}}, "")
+	require.NoError(t, err)
+	defer client.Close()
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+
+	f := migrateFlags{Process: &command.Process{}}
+	err = f.replaceMembers(ctx, &migrate.Runner{Client: client, Task: &migrate.Task{Command: "again"}})
+	require.Equal(t, command.Interruption("Interrupted. Run `again` to continue."), err)
 }

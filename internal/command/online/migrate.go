@@ -17,8 +17,9 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/migrate"
 	"github.com/dolmen-io/dolmen/internal/command/offline"
+	"github.com/dolmen-io/dolmen/internal/migrate"
+	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/units"
 )
@@ -225,7 +226,7 @@ func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err err
 	for _, setting := range []struct {
 		flag, given string
 		inPlan      *string
-	}{{"cacert", a.cacert, &p.CACert}, {"cert", a.cert, &p.Cert}, {"key", a.key, &p.Key}} {
+	}{{"cacert", a.CACert, &p.CACert}, {"cert", a.Cert, &p.Cert}, {"key", a.Key, &p.Key}} {
 		fillsGap := *setting.inPlan == "" && usesEnvironment
 		if flags.Changed(setting.flag) || fillsGap {
 			*setting.inPlan = setting.given
@@ -237,17 +238,17 @@ func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err err
 // completeUser decides as which user the migration logs in, sets p.User to that name, and returns
 // the password. a has the values of the flags or their environment variables. If there is a user
 // but no password, completeUser prompts for it.
-func (f *migrateFlags) completeUser(p *migrate.Plan, a *access) (password string, err error) {
-	name, password := a.user, a.password
+func (f *migrateFlags) completeUser(p *migrate.Plan, a *remote.Access) (password string, err error) {
+	name, password := a.User, a.Password
 	if password == "" { // the user may be given as name:password
-		name, password, _ = strings.Cut(a.user, ":")
+		name, password, _ = strings.Cut(a.User, ":")
 	}
 
 	// --user takes precedence over the plan, and the plan over ETCDCTL_USER.
 	switch {
 	case f.cmd.Flags().Changed("user"), p.User == "":
 		p.User = name
-	case p.User != name && a.password == "":
+	case p.User != name && a.Password == "":
 		// The plan's user stays. A password that was cut from ETCDCTL_USER belongs to another user,
 		// so drop it. One from --password or ETCDCTL_PASSWORD names no user, and would be kept.
 		password = ""
@@ -269,7 +270,7 @@ func (f *migrateFlags) draftPlan(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return f.withCluster(ctx, &migrate.Plan{Endpoints: a.endpoints}, func(m *migration) error {
+	return f.withCluster(ctx, &migrate.Plan{Endpoints: a.Endpoints}, func(m *migration) error {
 		draft, err := migrate.Draft(m.plan, m.cluster)
 		if err != nil {
 			return err
@@ -290,11 +291,11 @@ func (f *migrateFlags) newTask(p *migrate.Plan, direction migrate.Direction) *mi
 	t := &migrate.Task{
 		Moves:      p.Moves(direction),
 		Command:    "dolmen migrate run -f " + command.Quote(f.file),
-		WantedKind: migrate.Dolmen,
+		WantedKind: remote.Dolmen,
 		Lost:       f.lost,
 	}
 	if direction == migrate.BackToEtcd {
-		t.Command, t.WantedKind = "dolmen migrate back -f "+command.Quote(f.file), migrate.Etcd
+		t.Command, t.WantedKind = "dolmen migrate back -f "+command.Quote(f.file), remote.Etcd
 	}
 	return t
 }
@@ -360,6 +361,9 @@ func (f *migrateFlags) replaceMembers(ctx context.Context, r *migrate.Runner) er
 	}
 	err := r.Run(ctx)
 	bar.Clear()
+	if err != nil && ctx.Err() != nil {
+		return command.Interruption(fmt.Sprintf("Interrupted. Run `%s` to continue.", r.Task.Command))
+	}
 	if err != nil {
 		return err
 	}

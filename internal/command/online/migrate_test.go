@@ -14,7 +14,8 @@ import (
 
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/migrate"
+	"github.com/dolmen-io/dolmen/internal/migrate"
+	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // TestMigrate looks at a cluster of one member, which is in the place of another already, and does
@@ -93,9 +94,9 @@ func TestForecastOfEtcd36(t *testing.T) {
 	}
 	p := &migrate.Plan{Members: []migrate.Replacement{{PlannedMember: old, Successor: joins}}}
 	for version, told := range map[string]bool{"3.6.5": true, "3.7.5": false} {
-		c := &migrate.Cluster{Leader: 1, Members: []migrate.MemberState{{
-			ID: 1, Name: "a", PeerURLs: old.PeerURLs, ClientURLs: old.ClientURLs, Answers: true, Kind: migrate.Etcd,
-			MemberStatus: migrate.MemberStatus{Leader: 1, Version: version},
+		c := &migrate.Cluster{Leader: 1, Members: []remote.MemberState{{
+			ID: 1, Name: "a", PeerURLs: old.PeerURLs, ClientURLs: old.ClientURLs, Answers: true, Kind: remote.Etcd,
+			MemberStatus: remote.MemberStatus{Leader: 1, Version: version},
 		}}}
 		var out bytes.Buffer
 		var f migrateFlags

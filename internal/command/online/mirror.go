@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"regexp"
 	"strings"
 	"time"
 
@@ -17,29 +16,30 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/mirror"
+	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // clusterFlags are the flags for the access to one of the two clusters. Without endpoints, the old
 // cluster is the one that etcdctl's environment variables name.
 type clusterFlags struct {
-	access
+	remote.Access
 	name string // of the flag with the endpoints
 }
 
 // addFlags defines the flags of a cluster. Their names begin with name, and their texts call the
 // cluster old or new. The user and the password can come from the environment instead.
 func (f *clusterFlags) addFlags(cmd *cobra.Command, name, cluster string, environ []string) {
-	f.name, f.flagPrefix, f.dialTimeout = name, name+"-", loginTimeout
+	f.name, f.FlagPrefix, f.DialTimeout = name, name+"-", loginTimeout
 	flags := cmd.Flags()
-	flags.StringSliceVar(&f.endpoints, name, nil, "client addresses of the "+cluster+" cluster's members")
+	flags.StringSliceVar(&f.Endpoints, name, nil, "client addresses of the "+cluster+" cluster's members")
 	command.AllowSpaces(flags, name)
-	flags.StringVar(&f.cacert, name+"-cacert", "", "CA that signed the "+cluster+" cluster's certificates")
-	flags.StringVar(&f.cert, name+"-cert", "", "certificate to present to the "+cluster+" cluster")
-	flags.StringVar(&f.key, name+"-key", "", "key of that certificate")
+	flags.StringVar(&f.CACert, name+"-cacert", "", "CA that signed the "+cluster+" cluster's certificates")
+	flags.StringVar(&f.Cert, name+"-cert", "", "certificate to present to the "+cluster+" cluster")
+	flags.StringVar(&f.Key, name+"-key", "", "key of that certificate")
 	variable := "MIRROR_" + strings.ToUpper(name) + "_USER"
-	flags.StringVar(&f.user, name+"-user", "",
+	flags.StringVar(&f.User, name+"-user", "",
 		"an administrator of the "+cluster+" cluster, as name:password (or "+variable+")")
-	f.user = command.Getenv(environ, variable)
+	f.User = command.Getenv(environ, variable)
 	command.SetSection(flags, command.ConnectionFlags, name+"-cacert", name+"-cert", name+"-key", name+"-user")
 }
 
@@ -47,7 +47,7 @@ func (f *clusterFlags) addFlags(cmd *cobra.Command, name, cluster string, enviro
 // etcdctl's other variables also supply the TLS files and the user that the flags lack. They are
 // ignored in all other cases, because they may be meant for another cluster.
 func (f *clusterFlags) useEnvironment(environ []string) error {
-	if len(f.endpoints) > 0 || command.Getenv(environ, "ETCDCTL_ENDPOINTS") == "" {
+	if len(f.Endpoints) > 0 || command.Getenv(environ, "ETCDCTL_ENDPOINTS") == "" {
 		return nil
 	}
 
@@ -60,10 +60,10 @@ func (f *clusterFlags) useEnvironment(environ []string) error {
 		return err
 	}
 
-	f.endpoints = env.endpoints
-	f.cacert, f.cert, f.key = cmp.Or(f.cacert, env.cacert), cmp.Or(f.cert, env.cert), cmp.Or(f.key, env.key)
-	if f.user == "" {
-		f.user, f.password = env.user, env.password
+	f.Endpoints = env.Endpoints
+	f.CACert, f.Cert, f.Key = cmp.Or(f.CACert, env.CACert), cmp.Or(f.Cert, env.Cert), cmp.Or(f.Key, env.Key)
+	if f.User == "" {
+		f.User, f.Password = env.User, env.Password
 	}
 	return nil
 }
@@ -81,27 +81,25 @@ const (
 // incomplete and must not be used.
 func (f *clusterFlags) clientConfig() (cfg clientv3.Config, err error) {
 	switch {
-	case len(f.endpoints) == 0:
+	case len(f.Endpoints) == 0:
 		return cfg, fmt.Errorf(
 			"--%s is missing: give the client addresses of a cluster's members, as in 10.0.0.1:2379,10.0.0.2:2379",
 			f.name)
-	case (f.cert == "") != (f.key == ""):
+	case (f.Cert == "") != (f.Key == ""):
 		return cfg, fmt.Errorf("--%s-cert and --%[1]s-key must be used together", f.name)
-	case f.user != "" && f.password == "" && !strings.Contains(f.user, ":"):
+	case f.User != "" && f.Password == "" && !strings.Contains(f.User, ":"):
 		return cfg, fmt.Errorf("--%s-user has no password; give name:password", f.name)
 	}
 
-	// The nil arguments are the input and the output for a password prompt. No prompt is needed,
-	// because a user without a password was refused above.
-	cfg, err = f.access.clientConfig(nil, nil)
+	cfg, err = f.ClientConfig()
 	cfg.DialKeepAliveTime, cfg.DialKeepAliveTimeout = pingInterval, pingTimeout
 	return cfg, err
 }
 
 // repeatFlags returns etcdctl's flags for the certificates and the user, quoted for a shell.
 func (f *clusterFlags) repeatFlags() (text string) {
-	user, _, _ := strings.Cut(f.user, ":")
-	for _, flag := range [][2]string{{"cacert", f.cacert}, {"cert", f.cert}, {"key", f.key}, {"user", user}} {
+	user, _, _ := strings.Cut(f.User, ":")
+	for _, flag := range [][2]string{{"cacert", f.CACert}, {"cert", f.Cert}, {"key", f.Key}, {"user", user}} {
 		if flag[1] != "" {
 			text += " --" + flag[0] + "=" + command.Quote(flag[1])
 		}
@@ -205,18 +203,13 @@ func runMirror(ctx context.Context, p *command.Process, o mirror.Options, form c
 	err := mirror.Run(ctx, o)
 	line.clearLine()
 	if err != nil {
-		return errors.New(trimRPCPrefix(err))
+		return errors.New(remote.TrimRPCPrefix(err))
 	}
 	if !o.CutOver && form != command.FormatJSON {
 		_, err = fmt.Fprintln(p.Stdout,
 			"The mirror has ended. Start it again before the shortest lease of the new cluster expires.")
 	}
 	return err
-}
-
-// trimRPCPrefix returns the text of an error without the prefix that gRPC adds.
-func trimRPCPrefix(err error) string {
-	return regexp.MustCompile(`rpc error: code = \w+ desc = `).ReplaceAllString(err.Error(), "")
 }
 
 // progressLine writes the progress of a mirror. On a terminal it redraws one line, and elsewhere it
@@ -240,7 +233,7 @@ const logInterval = 5 * time.Second
 func (l *progressLine) showProgress(p mirror.Progress) {
 	if p.Err != nil && time.Since(l.lastTrouble) >= logInterval {
 		l.lastTrouble = time.Now()
-		l.printLine("trying again: " + trimRPCPrefix(p.Err))
+		l.printLine("trying again: " + remote.TrimRPCPrefix(p.Err))
 	}
 	text := fmt.Sprintf("%s: revision %d, %d behind (%v), %d leases", p.Step, p.Revision, p.Behind,
 		p.Lag.Round(100*time.Millisecond), p.Leases)

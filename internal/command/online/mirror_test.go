@@ -11,6 +11,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/mirror"
+	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // TestMirrorLine: a terminal has one line, a log one for each step, and what goes wrong is told
@@ -62,22 +63,22 @@ func TestMirrorOfEnvironment(t *testing.T) {
 	}
 	var f clusterFlags
 	require.NoError(t, f.useEnvironment(environ))
-	require.Equal(t, access{
-		endpoints: []string{"10.0.0.1:2379", "10.0.0.2:2379"},
-		user:      "root:secret",
-		cacert:    "absent.pem",
-	}, f.access)
-	given := access{endpoints: []string{"10.0.0.3:2379"}}
-	f.access = given
+	require.Equal(t, remote.Access{
+		Endpoints: []string{"10.0.0.1:2379", "10.0.0.2:2379"},
+		User:      "root:secret",
+		CACert:    "absent.pem",
+	}, f.Access)
+	given := remote.Access{Endpoints: []string{"10.0.0.3:2379"}}
+	f.Access = given
 	require.NoError(t, f.useEnvironment(environ))
-	require.Equal(t, given, f.access)
+	require.Equal(t, given, f.Access)
 }
 
 // TestMirrorUserFromEnvironment: no password needs to stand on the command line.
 func TestMirrorUserFromEnvironment(t *testing.T) {
 	var f clusterFlags
 	f.addFlags(&cobra.Command{}, "from", "old", []string{"MIRROR_FROM_USER=root:secret:with colon"})
-	f.endpoints = []string{"127.0.0.1:1"}
+	f.Endpoints = []string{"127.0.0.1:1"}
 	cfg, err := f.clientConfig()
 	require.NoError(t, err)
 	require.Equal(t, "root", cfg.Username)

@@ -1,12 +1,9 @@
 package online
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"math"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -17,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/keyspace/undelete"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // pastFlags are the flags that "history", "diff" and "undo" share.
@@ -57,14 +55,12 @@ func (f *pastFlags) parseKeys(cmd *cobra.Command, args []string) (revert.Keys, *
 	return revert.Keys{Start: key}, nil, err
 }
 
-// connection is a connection to a cluster, over gRPC and to the HTTP pages of its members.
+// connection is the connection of a command to a cluster.
 type connection struct {
-	*revert.Client
-	access  *access
-	members *memberClient // without a login
+	*past.Connection
 	// userClient is logged in as the user, if there is one. It requests what members tell only
 	// administrators. It is nil until the first login.
-	userClient *memberClient
+	userClient *remote.Client
 }
 
 // pastClient is the client of a command that reads earlier states of a cluster.
@@ -76,13 +72,13 @@ type pastClient struct {
 
 // openClient connects to the cluster. k names the keys that the command works on.
 func (f *pastFlags) openClient(cmd *cobra.Command, k revert.Keys) (*pastClient, error) {
-	a, err := readAccess(cmd.Flags(), f.Environ)
+	a, err := readLogin(cmd, f.Process)
 	if err != nil {
 		return nil, err
 	}
-	c, err := newConnection(a, cmd.InOrStdin(), f.Stderr)
-	if err != nil {
-		return nil, a.explainFailure(cmd.Context(), err)
+	c := &connection{}
+	if c.Connection, err = past.Connect(a); err != nil {
+		return nil, a.ExplainFailure(cmd.Context(), err)
 	}
 	c.OnSlowProgress = func() {
 		fmt.Fprintln(f.Stderr,
@@ -90,30 +86,13 @@ func (f *pastFlags) openClient(cmd *cobra.Command, k revert.Keys) (*pastClient, 
 	}
 
 	client, err := past.Open(cmd.Context(), past.Config{
-		Client: c.Client, Members: pastMembers(c.members), LogIn: c.logIn, Archive: f.archive.newArchive(),
+		Client: c.Client, Members: c.Members, LogIn: c.logIn, Archive: f.archive.newArchive(),
 	}, k)
 	if err != nil {
-		err = a.explainFailure(cmd.Context(), fmt.Errorf("asking %v: %w", a.endpoints, err))
+		err = a.ExplainFailure(cmd.Context(), fmt.Errorf("asking %v: %w", a.Endpoints, err))
 		return nil, errors.Join(err, c.Close())
 	}
 	return &pastClient{Client: client, conn: c, archive: &f.archive}, nil
-}
-
-// newConnection connects to the cluster. The times of revisions are requested without a login,
-// which they do not need.
-func newConnection(a *access, in io.Reader, out io.Writer) (*connection, error) {
-	members, err := newMemberClient(a.withoutUser(), nil, nil)
-	if err != nil {
-		return nil, err
-	}
-	client, err := a.connect(in, out)
-	if err != nil {
-		return nil, err
-	}
-	return &connection{ // a timeout of 0 means no limit
-		Client: &revert.Client{Client: client, Timeout: cmp.Or(max(a.timeout, 0), math.MaxInt64)},
-		access: a, members: members,
-	}, nil
 }
 
 // runPast connects to the cluster, calls run with the client, and closes the client. k names the
@@ -136,7 +115,7 @@ func newFailure(err error) error {
 	if err == nil || command.IsInterruption(err) {
 		return command.Failure(err)
 	}
-	return command.NewExitError(command.StatusOf(err), errors.New(trimRPCPrefix(err)))
+	return command.NewExitError(command.StatusOf(err), errors.New(remote.TrimRPCPrefix(err)))
 }
 
 // suggestPrefix returns a line that suggests --prefix if k is a single key that does not exist,
@@ -205,16 +184,11 @@ func describePrefix(key string) string {
 // use the same token.
 func (c *connection) logIn() (past.Members, error) {
 	if c.userClient == nil {
-		a := *c.access
-		a.user, a.password = c.Username, c.Password // the user may have typed the password, and is not asked again
-		m, err := newMemberClient(&a, nil, nil)
+		m, err := remote.LogIn(c.Access)
 		if err != nil {
 			return past.Members{}, err
 		}
 		c.userClient = m
 	}
-	return pastMembers(c.userClient), nil
+	return past.MembersOf(c.userClient), nil
 }
-
-// pastMembers lets package past ask members through m.
-func pastMembers(m *memberClient) past.Members { return past.Members{URLs: m.urls, GetJSON: m.getJSON} }

@@ -20,6 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
 
@@ -240,10 +241,10 @@ func TestSuggestArchive(t *testing.T) {
 	})
 	server := httptest.NewServer(mux)
 	defer server.Close()
-	conn := &connection{
+	conn := &connection{Connection: &past.Connection{
 		Client: &revert.Client{Client: &clientv3.Client{Cluster: memberList{}}},
-		access: &access{endpoints: []string{server.URL}},
-	}
+		Access: &remote.Access{Endpoints: []string{server.URL}},
+	}}
 	c := pastClient{
 		Client: &past.Client{Config: past.Config{Client: conn.Client, LogIn: conn.logIn}},
 		archive: &pastArchive{

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
 
@@ -55,7 +56,7 @@ func TestStatus(t *testing.T) {
 			}, args...)...)
 		began := time.Now()
 		require.Equal(t, command.StatusFailed, c.Run(StatusCommand(&c.Process)).Status)
-		require.Less(t, time.Since(began), 2*statusTimeout)
+		require.Less(t, time.Since(began), 2*remote.StatusTimeout)
 		return c.Out.String()
 	}
 	out := run()

@@ -2,17 +2,12 @@ package online
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"maps"
-	"net/http"
 	"slices"
 	"strings"
-	"sync"
 	"text/tabwriter"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
@@ -71,23 +66,13 @@ func (c *statusCall) checkSecurityFlags() error {
 // and returns the exit status. After an error, also one of printing, the caller ignores that status
 // and exits with statusUnchecked.
 func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
-	cluster, err := c.surveyOnce(ctx)
+	survey, err := c.surveyOnce(ctx)
 	if err != nil {
 		return statusUnchecked, err
 	}
+	survey.ProbeSecurity(ctx)
 
-	// A member of this cluster that does not report its security settings is probed from outside.
-	// No member is probed if the members withhold their settings because the user is not an
-	// administrator.
-	var probes sync.WaitGroup
-	for _, m := range cluster.Members {
-		if !m.TellsSecurity() && !m.IsForeign && !cluster.WithholdsSecurity() {
-			probes.Go(func() { m.Probes = c.probe(ctx, m) })
-		}
-	}
-	probes.Wait()
-
-	report := newSecurityReport(cluster, c.accepted)
+	report := newSecurityReport(survey.Cluster, c.accepted)
 	exit := command.StatusOK
 	switch report.State {
 	case diagnosis.Open:
@@ -96,76 +81,6 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 		exit = statusUnchecked
 	}
 	return exit, c.form.Print(c.Stdout, report, report.describe())
-}
-
-// probe tests from outside whether a member demands authentication, and whether its peer ports
-// accept a connection without a certificate or with the command's client certificate. Its requests
-// change nothing.
-//
-// A member that has not answered the survey is not probed. The result is then the zero value, whose
-// Authentication is neither Open nor Closed.
-func (c *statusCall) probe(ctx context.Context, m *diagnosis.Member) (p diagnosis.Probes) {
-	if m.Error != "" { // the member does not answer
-		return p
-	}
-	p.Authentication = c.probeAuthentication(ctx, m.Address)
-
-	// Each peer port with TLS is first tried without a certificate. If that fails, it is tried with
-	// the command's client certificate, provided that one is given and can be loaded.
-	withCertificate, err := c.access.tlsConfig()
-	hasCertificate := err == nil && c.access.cert != ""
-	for _, url := range m.Listed.GetPeerURLs() {
-		switch {
-		case !strings.HasPrefix(url, "https:"): // without TLS, there are no certificates to probe
-		case c.peerPortAnswers(ctx, url, &tls.Config{}):
-			p.PeersNeedNoCertificate = true
-		case hasCertificate && c.peerPortAnswers(ctx, url, withCertificate):
-			p.PeersAcceptClient = true
-		}
-	}
-	return p
-}
-
-// probeAuthentication finds out whether a member demands authentication. It reads with a token that
-// no member has issued, which succeeds only while authentication is off. A read without a token
-// would prove nothing, because the operator's certificate may name a user. The request AuthStatus
-// is not used, because it adds an entry to the raft log.
-func (c *statusCall) probeAuthentication(ctx context.Context, url string) diagnosis.Exposure {
-	withBadToken := c.access.withoutUser()
-	withBadToken.endpoints = []string{url}
-	withBadToken.token = diagnosis.StatusMark // a fixed text that is no valid token
-	client, err := withBadToken.connect(nil, nil)
-	if err != nil {
-		return diagnosis.Unknown
-	}
-	defer func() { _ = client.Close() }() // no request is in flight
-
-	ctx, cancel := context.WithTimeout(ctx, c.timeout)
-	defer cancel()
-	_, err = pb.NewKVClient(client.ActiveConnection()).Range(ctx, &pb.RangeRequest{
-		Key:       []byte(probeKey),
-		CountOnly: true,
-	})
-	switch {
-	case err == nil:
-		return diagnosis.Open
-	case isRefusal(err):
-		return diagnosis.Closed
-	}
-	return diagnosis.Unknown
-}
-
-// peerPortAnswers reports whether a peer URL tells its version on a connection with this
-// configuration.
-func (c *statusCall) peerPortAnswers(ctx context.Context, url string, cfg *tls.Config) bool {
-	// The operator need not know the authority of the members, and the request has no secret.
-	cfg = cfg.Clone()
-	cfg.InsecureSkipVerify = true
-	transport := &http.Transport{TLSClientConfig: cfg, DisableKeepAlives: true}
-	client := memberClient{client: &http.Client{Transport: transport, Timeout: c.timeout}}
-
-	var version struct{}
-	return client.getJSON(ctx, url+"/version", &version) == nil
 }
 
 // newSecurityReport evaluates all security checks for a cluster. accepted has the keys of the

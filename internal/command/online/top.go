@@ -4,21 +4,19 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"math"
 	"os"
-	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/units"
 )
@@ -49,20 +47,20 @@ func TopCommand(p *command.Process) *cobra.Command {
 			"  dolmen top --json | jq .clients",
 		Args: command.OnlyFlags("endpoints"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			a, err := readAccess(cmd.Flags(), p.Environ)
+			a, err := readLogin(cmd, p)
 			if err != nil {
 				return err
 			}
-			m, err := newMemberClient(a, cmd.InOrStdin(), p.Stderr)
+			m, err := remote.LogIn(a)
 			if err != nil {
-				return command.Failure(a.explainFailure(cmd.Context(), err))
+				return command.Failure(a.ExplainFailure(cmd.Context(), err))
 			}
 			if f.prefixes {
 				err = f.showPrefixes(p, m)
 			} else {
 				err = f.showTop(p, m)
 			}
-			return command.Failure(a.explainFailure(cmd.Context(), err))
+			return command.Failure(a.ExplainFailure(cmd.Context(), err))
 		},
 	}
 	addAccessFlags(cmd.Flags(), accessFlags()...)
@@ -77,11 +75,11 @@ func TopCommand(p *command.Process) *cobra.Command {
 
 // showTop refreshes a page in the window until the user quits. If the output is no terminal, or
 // with --once or --json, it prints a single page.
-func (f *topFlags) showTop(p *command.Process, m *memberClient) error {
+func (f *topFlags) showTop(p *command.Process, m *remote.Client) error {
 	if window := command.WindowOf(p.Stdout); window != nil && !f.once && f.format != command.FormatJSON {
 		return p.RunInterruptible(context.Background(), func(ctx context.Context) error {
 			return refreshWindow(ctx, window, f.interval, func(ctx context.Context, width, height int) (string, error) {
-				page, err := m.fetchTop(ctx)
+				page, err := m.FetchTop(ctx)
 				if err != nil {
 					return "", err
 				}
@@ -94,7 +92,7 @@ func (f *topFlags) showTop(p *command.Process, m *memberClient) error {
 		})
 	}
 
-	page, err := m.fetchTop(context.Background())
+	page, err := m.FetchTop(context.Background())
 	if err != nil {
 		return err
 	}
@@ -145,43 +143,6 @@ func refreshWindow(
 		case <-ticker.C:
 		}
 	}
-}
-
-// slowestTimeout is how long fetchTop waits for other members after the first page has arrived.
-const slowestTimeout = 2 * time.Second
-
-// fetchTop asks all members for their pages in parallel, and merges them into one. After the first
-// page has arrived, it waits at most slowestTimeout for the others. The result's NotShown has the
-// URLs of the members that have failed or were too slow. fetchTop fails only if it gets no page.
-func (m *memberClient) fetchTop(ctx context.Context) (*telemetry.TopPage, error) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	pages, errs := make([]*telemetry.TopPage, len(m.urls)), make([]error, len(m.urls))
-	var running sync.WaitGroup
-	for i, url := range m.urls {
-		running.Go(func() {
-			page := &telemetry.TopPage{Report: &telemetry.Report{}}
-			if errs[i] = m.getJSON(ctx, url+"/debug/top", page); errs[i] == nil {
-				pages[i] = page
-				time.AfterFunc(slowestTimeout, cancel) // ends the requests that are still running then
-			}
-		})
-	}
-	running.Wait()
-
-	var notShown []string
-	for i, err := range errs {
-		if err != nil {
-			notShown = append(notShown, m.urls[i])
-		}
-	}
-	pages = slices.DeleteFunc(pages, func(p *telemetry.TopPage) bool { return p == nil })
-	if len(pages) == 0 {
-		return nil, errors.Join(errs...)
-	}
-	page := telemetry.Merge(pages)
-	page.NotShown = notShown
-	return page, nil
 }
 
 const (
@@ -278,8 +239,8 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 		}
 		fmt.Fprintf(w, "\n%s\tREQUESTS/S\tBYTES/S\n", list.title)
 		for _, h := range list.hot {
-			fmt.Fprintf(w, "%s\t%.0f\t%s\n", truncateName(h.Name, nameWidth), float64(h.Requests)/float64(seconds),
-				units.FormatBytes(h.Bytes/seconds))
+			fmt.Fprintf(w, "%s\t%.0f\t%s\n", telemetry.TruncateName(h.Name, nameWidth),
+				float64(h.Requests)/float64(seconds), units.FormatBytes(h.Bytes/seconds))
 		}
 	}
 
@@ -293,9 +254,9 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 		}
 		fmt.Fprintf(w, "\n%s\tTOOK\tKEYS\tBYTES\tCLIENT\tUSER\tKEY\n", list.title)
 		for _, s := range list.all {
-			key := truncateName(s.Key, maxKey)
+			key := telemetry.TruncateName(s.Key, maxKey)
 			if s.End != "" {
-				key += " to " + truncateName(s.End, maxKey)
+				key += " to " + telemetry.TruncateName(s.End, maxKey)
 			}
 			keys := "-" // for a request that is not about keys
 			if s.Keys >= 0 {
@@ -307,13 +268,4 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 		}
 	}
 	return w.Flush()
-}
-
-// truncateName shortens a name to a number of characters, and marks the cut with dots.
-func truncateName(name string, length int) string {
-	name = telemetry.ReplaceUnprintable(name)
-	if runes := []rune(name); len(runes) > length {
-		return string(runes[:length]) + "..."
-	}
-	return name
 }

@@ -7,13 +7,13 @@ import (
 	"fmt"
 	"io"
 	"math"
-	"net/http"
 	"strings"
 	"text/tabwriter"
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/units"
 )
@@ -29,11 +29,11 @@ const (
 
 // showPrefixes shows the page of "top --prefixes", and refreshes it in the window until the user
 // quits. If the output is no terminal, or with --once or --json, it prints a single page.
-func (f *topFlags) showPrefixes(p *command.Process, m *memberClient) error {
+func (f *topFlags) showPrefixes(p *command.Process, m *remote.Client) error {
 	if window := command.WindowOf(p.Stdout); window != nil && !f.once && f.format != command.FormatJSON {
 		return p.RunInterruptible(context.Background(), func(ctx context.Context) error {
 			return refreshWindow(ctx, window, f.interval, func(ctx context.Context, width, height int) (string, error) {
-				page, err := m.fetchPrefixes(ctx)
+				page, err := m.FetchPrefixes(ctx)
 				if err != nil {
 					return "", err
 				}
@@ -46,7 +46,7 @@ func (f *topFlags) showPrefixes(p *command.Process, m *memberClient) error {
 		})
 	}
 
-	page, err := m.fetchPrefixes(context.Background())
+	page, err := m.FetchPrefixes(context.Background())
 	if err != nil {
 		return err
 	}
@@ -82,14 +82,6 @@ func withDrops(page *diagnosis.PrefixPage) prefixReport {
 	return report
 }
 
-// fetchPrefixes returns the page of the first member that has one. All members have the same keys,
-// so their pages are not added.
-func (m *memberClient) fetchPrefixes(ctx context.Context) (*diagnosis.PrefixPage, error) {
-	page := &diagnosis.PrefixPage{}
-	err := m.requestJSON(ctx, http.MethodGet, diagnosis.PrefixesPath, nil, page)
-	return page, err
-}
-
 // writePrefixes writes a page of "top --prefixes" as a summary and a table. A prefix longer than
 // nameWidth characters is cut to that length, and followed by "...".
 func writePrefixes(out io.Writer, p *diagnosis.PrefixPage, nameWidth int) error {
@@ -118,7 +110,7 @@ func writePrefixes(out io.Writer, p *diagnosis.PrefixPage, nameWidth int) error 
 		} else if share := u.Share(); share > 0 {
 			used = fmt.Sprintf("%.0f%%", math.Floor(100*share))
 		}
-		fmt.Fprintf(w, "%s\t%s\t%s\t%d\t%.1f\t%d\t%s\t%s\n", truncateName(u.Label(), nameWidth),
+		fmt.Fprintf(w, "%s\t%s\t%s\t%d\t%.1f\t%d\t%s\t%s\n", telemetry.TruncateName(u.Label(), nameWidth),
 			units.FormatBytes(u.Bytes), units.FormatBytes(u.OldBytes), u.Keys, u.WritesPerSecond, u.Refused,
 			used, limit)
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // TestTopPrefixes: the page comes from the first member that has one.
@@ -35,8 +36,8 @@ func TestTopPrefixes(t *testing.T) {
 	}))
 	defer member.Close()
 
-	client := &memberClient{client: member.Client(), urls: []string{etcd.URL, member.URL}}
-	page, err := client.fetchPrefixes(t.Context())
+	client := &remote.Client{HTTP: member.Client(), URLs: []string{etcd.URL, member.URL}}
+	page, err := client.FetchPrefixes(t.Context())
 	require.NoError(t, err)
 	var text strings.Builder
 	require.NoError(t, writePrefixes(&text, page, math.MaxInt))
@@ -50,7 +51,7 @@ PREFIX                  SIZE      OLD      KEYS  WRITES/S  REFUSED  USED  LIMIT
 (other keys)            10 B      0 B      1     0.0       0        -     -
 `, text.String())
 
-	client.urls = []string{etcd.URL}
-	_, err = client.fetchPrefixes(t.Context())
-	require.ErrorIs(t, err, errNoPage)
+	client.URLs = []string{etcd.URL}
+	_, err = client.FetchPrefixes(t.Context())
+	require.ErrorIs(t, err, remote.ErrNoPage)
 }

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
@@ -241,9 +242,9 @@ func (f *undoFlags) exportCommand(cmd *cobra.Command, c *pastClient, k revert.Ke
 
 	flags := repeatTLSFlags(cmd.Flags())
 	if cmd.Flags().Changed("user") {
-		flags += repeatUserFlag(c.Username)
+		flags += diagnosis.UserFlag(c.Username)
 	}
-	return c.conn.access.commandLine(export, flags)
+	return c.conn.Access.CommandLine(export, flags)
 }
 
 // preview prints the changes that an undo will write, and explains which keys it leaves alone. The

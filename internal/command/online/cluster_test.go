@@ -1,0 +1,58 @@
+package online
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+)
+
+// TestRemoveRefusesAmbiguousName: an address that fits two members removes neither, and their IDs
+// work.
+func TestRemoveRefusesAmbiguousName(t *testing.T) {
+	m, client := startMember(t, "--max-learners=2", "--strict-reconfig-check=false")
+	var ids []string
+	for _, url := range []string{"http://127.0.0.2:0", "https://127.0.0.2:0"} { // no server can listen there
+		added, err := client.MemberAddAsLearner(t.Context(), []string{url})
+		require.NoError(t, err)
+		ids = append(ids, fmt.Sprintf("%x", added.Member.ID))
+	}
+
+	_, errs := run(t, m.Endpoints()[0], command.StatusFailed, "cluster", "remove", "127.0.0.2")
+	require.Contains(t, errs, `nothing was removed, because several members match "127.0.0.2"`)
+	for _, id := range ids {
+		require.Contains(t, errs, "\n  "+id+"  ")
+		out, _ := run(t, m.Endpoints()[0], command.StatusOK, "cluster", "remove", id)
+		require.Equal(t, "Removed "+id+"\n", out)
+	}
+}
+
+// TestRemoveAsksOwnCluster: a member is not removed just because another cluster does not know it.
+func TestRemoveAsksOwnCluster(t *testing.T) {
+	other, _ := startMember(t, "--initial-cluster-token=other")
+	m, client := startMember(t, "--advertise-client-urls="+other.Endpoints()[0], "--strict-reconfig-check=false")
+	_, err := client.MemberAddAsLearner(t.Context(), []string{"http://127.0.0.2:0"})
+	require.NoError(t, err)
+
+	_, errs := run(t, m.Endpoints()[0], command.StatusFailed, "cluster", "remove", "127.0.0.2")
+	require.Contains(t, errs, "a member of another cluster answers")
+}
+
+func TestRemoveIfNeeded(t *testing.T) {
+	m, client := startMember(t, "--strict-reconfig-check=false")
+	_, err := client.MemberAddAsLearner(t.Context(), []string{"http://127.0.0.2:0"})
+	require.NoError(t, err)
+	args := []string{"cluster", "remove", "--if-needed", "127.0.0.2"}
+
+	for _, want := range []string{"Removed 127.0.0.2\n", "There is no such member\n"} {
+		out, _ := run(t, m.Endpoints()[0], command.StatusOK, args...)
+		require.Equal(t, want, out)
+	}
+	_, errs := run(t, servertest.Address(t), command.StatusFailed, args...)
+	require.Regexp(t, "127.0.0.2 may be a member.*no member answers at", errs)
+	_, errs = run(t, m.Endpoints()[0], command.StatusFailed, append(args, "--cacert=absent")...)
+	require.Regexp(t, "127.0.0.2 may be a member.*use --cacert", errs)
+}

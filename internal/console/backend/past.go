@@ -1,0 +1,53 @@
+package backend
+
+import (
+	"cmp"
+	"context"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/dolmen-io/dolmen/internal/console"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/when"
+)
+
+// FindState implements console.Cluster. It returns the keys k as they were at a time or a revision.
+// If the cluster no longer has that state, it reads the archive that the console's --backup names.
+// If it needs an archive and none is named, it returns a *console.MissingStateError.
+func (c *session) FindState(ctx context.Context, k revert.Keys, at when.When) (*console.State, error) {
+	client, err := c.openPast(ctx, k)
+	if err != nil {
+		return nil, err
+	}
+	if at.Revision > client.Current {
+		return nil, rpctypes.ErrFutureRev
+	}
+
+	found, err := client.Find(ctx, past.At(at), k)
+	if past.IsMissing(err) {
+		return nil, &console.MissingStateError{Archive: client.BackupStatus(ctx).Target}
+	}
+	if err != nil {
+		return nil, cmp.Or(ctx.Err(), err)
+	}
+	state := &console.State{State: found.State, Time: found.Time}
+	if found.Saved != nil {
+		state.Flags = c.archiveFlags
+	}
+	return state, nil
+}
+
+// openPast returns a client for one page, if the user may read the keys k.
+func (c *session) openPast(ctx context.Context, k revert.Keys) (*past.Client, error) {
+	logIn := func() (past.Members, error) {
+		m, err := c.openMembers()
+		if err != nil {
+			return past.Members{}, err
+		}
+		return past.MembersOf(m), nil
+	}
+	return past.Open(ctx, past.Config{
+		Client: c.Client, Members: c.Members, LogIn: logIn, Archive: c.archive, RequiresOwnCluster: true,
+	}, k)
+}

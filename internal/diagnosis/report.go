@@ -1,0 +1,225 @@
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// NoResponse is the reason in an Answer for a request that has timed out.
+const NoResponse = "no response in time"
+
+// Caller says how an operator has reached a cluster. Suggested commands reach it in the same way.
+type Caller struct {
+	Endpoints     []string
+	Flags         string // for TLS and the user, quoted for a shell
+	StatusCommand string // "dolmen status" with these endpoints and flags
+	User          string
+	LoginFailed   bool
+}
+
+// UserFlag returns the flag for a user, quoted for a shell. The command then asks for the
+// password.
+func UserFlag(name string) string { return " --user=" + telemetry.ShellLine(name) }
+
+// Report is what a Caller is told about a cluster.
+type Report struct {
+	Cluster  *Cluster
+	Problems []Reported  // those to solve first come first
+	Prefixes *PrefixPage // nil if members tell none
+	// IsTenant is true if AdaptToTenant has found that the user is no administrator.
+	IsTenant bool
+	// Unchecked has the members that run, but were not asked in full. AdaptToMember sets it.
+	Unchecked []*Member
+}
+
+// Reported is a problem of the cluster whose placeholders are filled in.
+type Reported struct {
+	Problem  string `json:"problem"`
+	Severity string `json:"severity"`
+	Member   string `json:"member"` // empty if the whole cluster has the problem
+	Sentence string `json:"sentence"`
+	Advice   string `json:"advice"`
+	Command  string `json:"command"`
+	Page     string `json:"page"`
+	// Settings are those that the member needs to agree with the others.
+	Settings []Setting `json:"settings,omitempty"`
+
+	adviceAtMember string // as in Problem
+}
+
+// Headline returns the sentence with a capital letter.
+func (p *Reported) Headline() string { return strings.ToUpper(p.Sentence[:1]) + p.Sentence[1:] }
+
+// Report describes what is wrong with a cluster. It fills in the placeholders, so the commands are
+// ready to run. A problem without a command of its own gets "dolmen status".
+func (c *Caller) Report(cluster *Cluster) *Report {
+	printable := telemetry.ReplaceUnprintable
+
+	all := []Reported{}
+	for _, f := range cluster.Diagnose() {
+		// A finding always has a member, even if the problem is one of the whole cluster.
+		m := f.Member
+
+		// Values in sentences only have to be printable. In commands, they are quoted for a shell.
+		inSentence := c.placeholders(cluster, m, printable)
+		inCommand := c.placeholders(cluster, m, func(word string) string { return telemetry.ShellLine(word) })
+		r := Reported{
+			Problem:  f.Key,
+			Severity: f.Severity,
+			Page:     f.Page,
+			Sentence: inSentence.Replace(f.Sentence),
+			Advice:   inSentence.Replace(f.Advice),
+			Command:  cmp.Or(inCommand.Replace(f.Command), c.StatusCommand),
+
+			adviceAtMember: f.adviceAtMember,
+		}
+		if !f.OfCluster {
+			r.Member = cmp.Or(m.Name, m.ID)
+		}
+
+		// If an error explains the problem, it follows the sentence in parentheses. Two problems
+		// have an error field of their own. All others get m.Error, which is empty if m answers.
+		reason := m.Error
+		switch f.Key {
+		case NoMetrics:
+			reason = m.Unread
+		case NoReads:
+			reason = m.ReadError
+		case SettingsDiffer: // keeps m.Error, and also lists the settings to correct
+			r.Settings = cluster.Corrections(m)
+		}
+		if reason != "" {
+			r.Sentence += " (" + printable(reason) + ")"
+		}
+		all = append(all, r)
+	}
+	return &Report{Cluster: cluster, Problems: all, Prefixes: cluster.Prefixes()}
+}
+
+// placeholders returns a replacer that fills in the placeholders of a problem that member m has.
+// [Problem] says what each placeholder means. There is one exception: if the operator's
+// user is no administrator, {flags} may name root instead, see flagsForCommands.
+//
+// quote escapes the inserted names and addresses: for a shell in a command, and for a terminal in a
+// sentence.
+func (c *Caller) placeholders(
+	cluster *Cluster, m *Member, quote func(string) string,
+) *strings.Replacer {
+	busiestClient := ""
+	if m.Top != nil && len(m.Top.Clients) > 0 {
+		busiestClient = m.Top.Clients[0].Name
+	}
+
+	flags, addedUserFlag := c.flagsForCommands(cluster)
+	contact := cmp.Or(cluster.Contact(), &Member{}) // an empty member if none answers
+	access := "--endpoints=" + quote(chooseGRPCAddress(cluster, contact)) + flags + addedUserFlag
+	move, _ := m.Move()
+	force, _ := m.UsedForce()
+
+	return strings.NewReplacer(
+		"{member}", "member "+quote(cmp.Or(m.Name, m.ID, m.Address)),
+		"{name}", quote(cmp.Or(m.Name, m.ID)),
+		"{id}", quote(m.ID),
+		"{url}", quote(m.Address),
+		"{endpoints}", quote(strings.Join(c.Endpoints, ",")),
+		"{advertised}", quote(strings.Join(m.Listed.GetClientURLs(), ",")),
+		"{peer}", quote(cmp.Or(strings.Join(m.Listed.GetPeerURLs(), ","), "its peer URL")),
+		"{missing}", quote(NameMembers(cluster.Missing())),
+		"{settings}", describeCorrections(cluster.Corrections(m)),
+		"{file}", quote(cmp.Or(m.CertificateFile, "the file of its --cert-file")),
+		"{new-peer}", quote(move.URL),
+		"{obstacle}", quote(strings.ReplaceAll(move.Obstacle, "\n", "; ")),
+		"{moves}", quote(cluster.DescribeMoves()),
+		"{new-peer-urls}", quote(cluster.NewPeerURLs().Line()),
+		"{record}", quote(force.Record),
+		"{left}", countDays(m.CertificateDays),
+		"{client}", "client "+quote(busiestClient),
+		"{revision}", fmt.Sprintf("%.0f", contact.Metrics.Value("etcd_debugging_mvcc_current_revision")),
+		"{access}", access,
+		"{ctl}", "dolmen ctl "+access,
+		"{flags}", flags,
+		"{user}", addedUserFlag,
+	)
+}
+
+// flagsForCommands returns the access flags for the commands that the report suggests. If members
+// have withheld something from the operator, these commands name the user root: in addedUserFlag if
+// the operator has named no user, and otherwise in flags, in place of the operator's user.
+func (c *Caller) flagsForCommands(cluster *Cluster) (flags, addedUserFlag string) {
+	switch {
+	case !cluster.NeedsUser():
+		return c.Flags, ""
+	case c.User == "":
+		return c.Flags, UserFlag("root")
+	case c.LoginFailed: // the user may still be an administrator
+		return c.Flags, ""
+	}
+	// The user is valid, but is no administrator. If c.Flags has the user, it is the last flag.
+	withoutUser := strings.TrimSuffix(c.Flags, UserFlag(c.User))
+	return withoutUser + UserFlag("root"), ""
+}
+
+// chooseGRPCAddress returns the address for commands that need gRPC. That is usually the address
+// of contact. If contact has served no read, its URL may serve only HTTP pages, so a member of the
+// same cluster that has served one is preferred.
+func chooseGRPCAddress(cluster *Cluster, contact *Member) string {
+	if contact.Serves {
+		return contact.Address
+	}
+	for _, other := range slices.Backward(cluster.Members) {
+		if other.Serves && !other.IsForeign {
+			return other.Address
+		}
+	}
+	return contact.Address
+}
+
+// NameMembers returns the names of members for a sentence, as in "members b, c".
+func NameMembers(members []*Member) string {
+	var names []string
+	for _, m := range members {
+		names = append(names, cmp.Or(m.Name, m.ID))
+	}
+	if len(names) == 1 {
+		return "member " + names[0]
+	}
+	return "members " + strings.Join(names, ", ")
+}
+
+// describeCorrections says how to give a member some settings, as a part of a sentence.
+func describeCorrections(settings []Setting) string {
+	var edits, steps []string
+	for _, s := range settings {
+		switch {
+		case s.Manual != "": // the setting has no flag
+			steps = append(steps, s.Manual)
+		case s.Value == "": // the member needs the default
+			edits = append(edits, "remove "+s.Variable)
+		default:
+			edits = append(edits, "set "+s.Line())
+		}
+	}
+	if len(edits) > 0 {
+		steps = slices.Insert(steps, 0,
+			strings.Join(edits, " and ")+" in its "+EnvironmentFile+" (or the flags of these names)")
+	}
+	return strings.Join(steps, ", ")
+}
+
+// EnvironmentFile has the settings of a member that systemd runs.
+const EnvironmentFile = "/etc/dolmen/dolmen.env"
+
+// countDays returns a number of whole days that remain, in words.
+func countDays(days Number) string {
+	switch days {
+	case 0:
+		return "less than a day"
+	case 1:
+		return "1 day"
+	}
+	return fmt.Sprintf("%.0f days", days)
+}

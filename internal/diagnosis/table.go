@@ -1,0 +1,62 @@
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"strings"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/units"
+)
+
+// In a table, names and builds are cut to this many characters.
+const maxStatusName, maxBuild = 16, 12
+
+// Tabulate returns the cells of a table with a row for each member, below the heads of the columns.
+// A dash stands for an empty cell.
+func Tabulate(members []*Member) [][]string {
+	rows := [][]string{
+		{"NAME", "ADDRESS", "BUILD", "ROLE", "LAG", "FREE", "MEMORY", "ALARMS", "CERT", "CLOCK", "BACKUP"},
+	}
+	count := func(n Number, unit string) string {
+		if !n.IsKnown() {
+			return ""
+		}
+		return fmt.Sprintf("%d%s", int64(math.Round(float64(n))), unit)
+	}
+	size := func(n Number) string {
+		if !n.IsKnown() {
+			return ""
+		}
+		return units.FormatBytes(int64(n))
+	}
+
+	for _, m := range members {
+		build := m.Build
+		if len(build) > maxBuild {
+			// Show only the commit, which ends the name of a build that is no release. The commit
+			// is cut to seven characters, as Git does.
+			build = build[strings.LastIndex(build, "-")+1:]
+			build = build[:min(len(build), 7)]
+		}
+		_, address, _ := strings.Cut(m.Address, "://")
+		certificate := count(m.CertificateDays, "d")
+		if m.CertificateDays < 0 {
+			certificate = "expired " + units.FormatAge(time.Duration(-m.CertificateSeconds)*time.Second) + " ago"
+		}
+		rows = append(rows, []string{
+			telemetry.CutText(m.Name, maxStatusName), address, build, m.Role, count(m.Lag, ""),
+			size(m.DiskFree), size(m.Memory), strings.Join(m.Alarms, ","),
+			certificate, count(m.Clock, "s"), count(m.BackupLag, "s"),
+		})
+	}
+
+	for _, row := range rows {
+		for column := range row {
+			row[column] = cmp.Or(row[column], "-")
+		}
+	}
+	return rows
+}

@@ -1,0 +1,186 @@
+// Package remote is the client with which commands and the console ask a running cluster of Dolmen
+// or etcd. An [Access] says how to reach the cluster. A [Client] finds its members, requests their
+// pages, and collects their state.
+//
+// [Client.Survey] collects all that a diagnosis needs, and works without a majority.
+// [Client.FindMembers] and [Client.ReadMembers] need a majority. They return the agreed member list
+// and exact positions in the log, and are cheap enough for polling.
+package remote
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"net/http"
+	"strings"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/etcd/client/pkg/v3/transport"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// Access has the endpoints, certificates and user with which a tool connects to a cluster.
+type Access struct {
+	Endpoints             []string
+	CACert, Cert, Key     string
+	SkipVerify            bool // the certificates of members are not checked
+	User, Password, Token string
+	// DialTimeout bounds connecting, Timeout a request.
+	DialTimeout, Timeout time.Duration
+	// FlagPrefix is the beginning of the flags' names, for errors: "from-" if they are
+	// --from-cacert and so on.
+	FlagPrefix string
+	// WithoutGRPC has the endpoints that a gRPC client leaves out, unless it has no others.
+	WithoutGRPC []string
+	// Browser carries all requests of the console of a member. It is nil for all other tools.
+	Browser Browser
+}
+
+// Browser carries the requests that the console of a member makes for one browser.
+type Browser interface {
+	http.RoundTripper
+	// Configure completes the configuration of a gRPC client with one endpoint.
+	Configure(*clientv3.Config)
+	// HasTLS reports whether the browser has connected with TLS.
+	HasTLS() bool
+}
+
+// ErrNoPassword is the error for an Access that has a user, but no password.
+var ErrNoPassword = errors.New("--user has no password; give name:password, --password or ETCDCTL_PASSWORD")
+
+// CommandLine returns a command of dolmen for the same endpoints. flags are the other flags for the
+// access, quoted for a shell.
+func (a *Access) CommandLine(words, flags string) string {
+	return "dolmen " + words + " --endpoints=" + telemetry.ShellLine(strings.Join(a.Endpoints, ",")) + flags
+}
+
+// Credentials returns the user and the password. Without --user, the name is empty. As in etcdctl,
+// the password may follow the user after a colon. If there is no password, the error is
+// ErrNoPassword.
+func (a *Access) Credentials() (name, password string, err error) {
+	if a.Browser != nil && a.Password == "" { // the browser's certificate names the user, so there is no login
+		return "", "", nil
+	}
+	if a.User == "" || a.Password != "" {
+		return a.User, a.Password, nil
+	}
+	name, password, found := strings.Cut(a.User, ":")
+	if !found {
+		err = ErrNoPassword
+	}
+	return name, password, err
+}
+
+// FindImpliedUser returns the user that the token or else the certificate names, "" if there is
+// none. It verifies neither: members do that for each request.
+func (a *Access) FindImpliedUser() string {
+	if a.Token != "" {
+		var claims struct{ Username string }
+		if parts := strings.Split(a.Token, "."); len(parts) == 3 {
+			if text, err := base64.RawURLEncoding.DecodeString(parts[1]); err == nil {
+				_ = json.Unmarshal(text, &claims) // a damaged token names no user
+			}
+		}
+		return claims.Username
+	}
+	pair, err := tls.LoadX509KeyPair(a.Cert, a.Key)
+	if err != nil { // as without these flags
+		return ""
+	}
+	return pair.Leaf.Subject.CommonName
+}
+
+// usesTLS reports whether to use TLS for an endpoint without a scheme. As in etcdctl, each of the
+// flags for certificates means it.
+func (a *Access) usesTLS() bool { return a.SkipVerify || a.CACert != "" || a.Cert != "" || a.Key != "" }
+
+// TLSConfig returns the TLS configuration with the certificates that the flags name.
+func (a *Access) TLSConfig() (*tls.Config, error) {
+	cfg, err := transport.TLSInfo{TrustedCAFile: a.CACert, CertFile: a.Cert, KeyFile: a.Key}.ClientConfig()
+	if err != nil {
+		return nil, fmt.Errorf("use --%[1]scacert, --%[1]scert and --%[1]skey: %[2]w", a.FlagPrefix, err)
+	}
+	cfg.InsecureSkipVerify = a.SkipVerify
+	return cfg, nil
+}
+
+// ClientConfig returns the configuration of a gRPC client with this access. After an error, cfg is
+// incomplete and must not be used.
+func (a *Access) ClientConfig() (cfg clientv3.Config, err error) {
+	cfg = clientv3.Config{
+		Endpoints: a.GRPCEndpoints(), DialTimeout: a.DialTimeout, Token: a.Token, Logger: zap.NewNop(),
+	}
+	if a.usesTLS() {
+		if cfg.TLS, err = a.TLSConfig(); err != nil {
+			return cfg, err
+		}
+	}
+	if a.Token == "" { // a client that has a token needs no login
+		cfg.Username, cfg.Password, err = a.Credentials()
+	}
+
+	// A console that a member serves reaches this member in memory, and the other members with this
+	// member's certificate. Configure only changes cfg, so it does no harm if err is set.
+	if a.Browser != nil {
+		a.Browser.Configure(&cfg)
+	}
+	return cfg, err
+}
+
+// WithoutUser returns a copy of the access that neither logs in nor has a token.
+func (a *Access) WithoutUser() *Access {
+	anonymous := *a
+	anonymous.User, anonymous.Token = "", ""
+	return &anonymous
+}
+
+// Connect returns a client. With a user it logs in, which fails if no member answers.
+func (a *Access) Connect() (*clientv3.Client, error) {
+	cfg, err := a.ClientConfig()
+	if err != nil {
+		return nil, err
+	}
+	cfg.MaxCallSendMsgSize = math.MaxInt32 // the cluster has a limit of its own
+	client, err := clientv3.New(cfg)
+	if err != nil {
+		return nil, fmt.Errorf("asking %v: %w", a.Endpoints, err)
+	}
+	return client, nil
+}
+
+// FetchToken returns a token of a user, or "" while authentication is off. It logs in over gRPC, as
+// etcdctl does: the JSON gateway may be off, and it refuses clients whose certificates name a user.
+func (a *Access) FetchToken(name, password string) (token string, err error) {
+	// Connect without the user: clientv3 would log in by itself, but does not expose its token.
+	client, err := a.WithoutUser().Connect()
+	if err != nil {
+		return "", err
+	}
+	defer func() { _ = client.Close() }() // no request is in flight
+
+	ctx, cancel := context.WithTimeout(context.Background(), a.DialTimeout+a.Timeout)
+	defer cancel()
+
+	// A plain gRPC call fails early if the endpoint serves no gRPC. client.Authenticate would wait
+	// for a working connection until the timeout.
+	answer, err := pb.NewAuthClient(client.ActiveConnection()).Authenticate(ctx, &pb.AuthenticateRequest{
+		Name:     name,
+		Password: password,
+	})
+	switch {
+	case errors.Is(rpctypes.Error(err), rpctypes.ErrAuthNotEnabled):
+		return "", nil
+	case err != nil:
+		return "", fmt.Errorf("log in as %s: %w", name, err)
+	}
+	return answer.Token, nil
+}

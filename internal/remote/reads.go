@@ -1,0 +1,70 @@
+package remote
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+
+	"github.com/dolmen-io/dolmen/internal/deadline"
+)
+
+const (
+	// probeKey is the key that is read to see whether a member serves, as in "endpoint health".
+	probeKey = "health"
+	// readRetryDelay is the pause before tryRead repeats a read.
+	readRetryDelay = 100 * time.Millisecond
+)
+
+// tryRead makes a linearizable read, and repeats it if the leader changes. Members check
+// permissions after they have caught up with the leader, so a refusal for lack of them counts as a
+// success.
+func tryRead(ctx context.Context, conn *grpc.ClientConn) error {
+	for {
+		_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte(probeKey), CountOnly: true})
+		if err == nil || isRefusal(err) {
+			return nil
+		}
+		if !errors.Is(rpctypes.Error(err), rpctypes.ErrLeaderChanged) || !deadline.Sleep(ctx, readRetryDelay) {
+			return err
+		}
+	}
+}
+
+// CheckCurrent returns an error if the member at a's endpoint may have outdated data: it answers a
+// serializable read, but no linearizable one. It returns nil for a learner, which never serves
+// linearizable reads. It also returns nil if it cannot connect or the member answers neither read,
+// because that says nothing about the member's data.
+func (a *Access) CheckCurrent() error {
+	client, err := a.WithoutUser().Connect()
+	if err != nil {
+		return nil //nolint:nilerr // the caller connects too, and reports the error
+	}
+	defer func() { _ = client.Close() }() // no request is in flight
+	conn := client.ActiveConnection()
+
+	ctx, cancel := context.WithTimeout(context.Background(), a.DialTimeout)
+	defer cancel()
+	_, err = pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{
+		Key:          []byte(probeKey),
+		CountOnly:    true,
+		Serializable: true,
+	})
+	// The client has not logged in, so a refusal for lack of permissions counts as an answer too.
+	answers := err == nil || isRefusal(err)
+	if !answers {
+		return nil
+	}
+
+	// Unlike the first read, that of tryRead is linearizable.
+	ctx, cancel = context.WithTimeout(context.Background(), StatusTimeout)
+	defer cancel()
+	err = tryRead(ctx, conn)
+	if err == nil || errors.Is(err, rpctypes.ErrGRPCNotSupportedForLearner) {
+		return nil
+	}
+	return errors.New(explainReadError(err))
+}

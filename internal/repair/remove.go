@@ -1,0 +1,200 @@
+package repair
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// removePatience is how long the cluster may refuse to remove a member. It does so until the other
+// members have been connected for five seconds.
+const removePatience = 15 * time.Second
+
+// Remove removes the members that names stand for, one after the other. Each element of
+// names is a name, an ID or an address. It returns the names of the removed members, also together
+// with an error.
+//
+// It removes none unless all other voters answer. The cluster itself refuses a removal that would
+// cost it the majority. Each request has the given timeout. With ifNeeded, a peer URL may stand for
+// both a lost member and its successor; see chooseMembers.
+func Remove(
+	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string, ifNeeded bool,
+) (removed []string, err error) {
+	listCtx, cancel := context.WithTimeout(ctx, timeout)
+	list, err := client.MemberList(listCtx)
+	cancel()
+	if err != nil {
+		return nil, fmt.Errorf("list the members: %w", err)
+	}
+
+	members := convertMembers(list.Members)
+	leaving, err := chooseMembers(members, names, ifNeeded)
+	if err != nil {
+		return nil, fmt.Errorf("nothing was removed, because %w", err)
+	}
+
+	var staying []membership.Member // the voters that stay
+	var urls []string               // a client URL of each
+	for _, m := range members {
+		if m.IsLearner || slices.ContainsFunc(leaving, func(r removal) bool { return r.id == m.ID }) {
+			continue
+		}
+		url, err := findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
+		if err != nil {
+			return nil, fmt.Errorf(
+				"nothing was removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
+		}
+		staying, urls = append(staying, m), append(urls, url)
+	}
+	if len(staying) == 0 {
+		return nil, errors.New("a cluster needs at least one voter, so leave out one of the members")
+	}
+
+	// The requests go to the voters that stay. The present endpoints may all belong to members that
+	// leave, and a removed member stops.
+	client.SetEndpoints(preferTLS(urls)...)
+
+	for _, r := range leaving {
+		remove := func() error {
+			ctx, cancel := context.WithTimeout(ctx, timeout)
+			defer cancel()
+			return removeMember(ctx, client, r.id, staying)
+		}
+		if err := retryRemoval(ctx, remove); err != nil {
+			return removed, fmt.Errorf("remove member %s: %w", r.name, err)
+		}
+		removed = append(removed, r.name)
+	}
+	return removed, nil
+}
+
+// findAnsweringURL returns the first client URL at which m answers. Each attempt has the given
+// timeout. If all fail, the error is that of the last URL. It also fails if m has no client URLs,
+// which a member publishes when it first runs.
+func findAnsweringURL(
+	ctx context.Context, client *clientv3.Client, timeout time.Duration, clusterID uint64, m membership.Member,
+) (string, error) {
+	if len(m.ClientURLs) == 0 {
+		return "", errors.New("it has never run")
+	}
+	var err error
+	for _, url := range m.ClientURLs {
+		attempt, cancel := context.WithTimeout(ctx, timeout)
+		var answer *clientv3.StatusResponse
+		answer, err = client.Status(attempt, url)
+		cancel()
+		if err == nil && answer.Header.GetClusterId() != clusterID {
+			// That cluster would report every member of this one as absent.
+			err = fmt.Errorf("a member of another cluster answers at %s", url)
+		}
+		if err == nil {
+			return url, nil
+		}
+	}
+	return "", err
+}
+
+// removeMember makes one attempt to remove a member, and returns nil if the cluster's own list then
+// lacks it. It returns a finalError if one of the voters that should stay is no member any more.
+func removeMember(ctx context.Context, cluster clientv3.Cluster, id uint64, staying []membership.Member) error {
+	list, err := cluster.MemberList(ctx)
+	if err != nil {
+		return err
+	}
+	isListed := func(id uint64) bool {
+		return slices.ContainsFunc(list.Members, func(m *pb.Member) bool { return m.ID == id })
+	}
+	if !isListed(id) {
+		return nil // by an earlier attempt whose response was lost, or by another operator
+	}
+	for _, m := range staying {
+		if !isListed(m.ID) {
+			return finalError{fmt.Errorf("member %s was removed meanwhile, perhaps by another operator; "+
+				"repeat the command if you still want to remove a member", m.Label())}
+		}
+	}
+
+	_, err = cluster.MemberRemove(ctx, id) // a member responds after it has applied the change
+	return err
+}
+
+// retryRemoval calls remove, which asks the cluster to remove a member. The cluster may refuse at
+// first, so a failed call is repeated each second if that can help, until removePatience is over or
+// ctx ends.
+func retryRemoval(ctx context.Context, remove func() error) error {
+	err := remove()
+	began := time.Now()
+	for err != nil && time.Since(began) < removePatience {
+		if errors.As(err, new(finalError)) || remote.NeedsOtherLogin(err) || !deadline.Sleep(ctx, time.Second) {
+			break
+		}
+		err = remove()
+	}
+	return err
+}
+
+// removal is a member to remove. If it has no name yet, name is the argument that has named it.
+type removal struct {
+	id   uint64
+	name string
+}
+
+// chooseMembers returns the members that names stand for, each once and in the order of removal. It
+// ignores a name that fits no member, and returns an error for a name that fits several.
+//
+// ifNeeded (--if-needed) makes one exception: a peer URL chooses all members that share it, such as
+// a lost member and its successor. The Helm chart needs this before it stops the pod at that URL.
+func chooseMembers(members []membership.Member, names []string, ifNeeded bool) (chosen []removal, err error) {
+	for _, text := range names {
+		found := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool { return !isNamed(m, text) })
+		if len(found) > 1 {
+			choosesAll := ifNeeded && isPeerURLOfAll(text, found)
+			if !choosesAll {
+				return nil, newAmbiguityError(text, found)
+			}
+		}
+
+		// The lost member is removed before its successor. Otherwise the replacement that is under
+		// way could add another successor.
+		if lost := slices.IndexFunc(found, membership.Member.IsBeingReplaced); lost > 0 {
+			found[0], found[lost] = found[lost], found[0]
+		}
+		for _, m := range found {
+			if !slices.ContainsFunc(chosen, func(r removal) bool { return r.id == m.ID }) {
+				chosen = append(chosen, removal{id: m.ID, name: cmp.Or(m.Name, text)})
+			}
+		}
+	}
+	return chosen, nil
+}
+
+// isPeerURLOfAll reports whether text is a peer URL of each of the members.
+func isPeerURLOfAll(text string, members []membership.Member) bool {
+	for _, m := range members {
+		if !slices.Contains(m.OriginalPeerURLs(), strings.TrimSuffix(text, "/")) {
+			return false
+		}
+	}
+	return true
+}
+
+// preferTLS returns those of the URLs that have TLS, or all if none has it. A client uses the same
+// kind of connection for all its endpoints.
+func preferTLS(urls []string) []string {
+	secure := slices.DeleteFunc(slices.Clone(urls), func(url string) bool { return !strings.HasPrefix(url, "https:") })
+	if len(secure) == 0 {
+		return urls
+	}
+	return secure
+}

@@ -1,0 +1,58 @@
+package repair
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
+)
+
+func TestChooseMembers(t *testing.T) {
+	t.Parallel()
+	const pod = "http://pod-3.peers:2380"
+	members := []membership.Member{
+		{ID: 0xa1, Name: "x", PeerURLs: []string{"http://one:1"}},
+		{ID: 0xb2, Name: "X", PeerURLs: []string{"http://one:2"}},
+		{ID: 0xc3, Name: "pod-3", PeerURLs: []string{pod}, IsLearner: true},
+		{ID: 0xd4, Name: "pod-3", PeerURLs: []string{"http://127.0.0.1:0", "http://127.0.0.1:0?" + pod}},
+		{ID: 0xe5, PeerURLs: []string{"http://new:1"}},
+	}
+	for _, ifNeeded := range []bool{false, true} {
+		chosen, err := chooseMembers(members, []string{"new", "gone", "", "a1", "one:1"}, ifNeeded)
+		require.NoError(t, err)
+		require.Equal(t, []removal{{0xe5, "new"}, {0xa1, "x"}}, chosen)
+
+		chosen, err = chooseMembers(members, []string{""}, ifNeeded)
+		require.NoError(t, err)
+		require.Empty(t, chosen)
+
+		for _, text := range []string{"x", "one", "pod-3", "pod-3.peers"} {
+			_, err := chooseMembers(members, []string{"new", text}, ifNeeded)
+			require.ErrorContains(t, err, "several members match", text)
+		}
+	}
+
+	_, err := chooseMembers(members, []string{pod}, false)
+	require.EqualError(t, err, `several members match "`+pod+`"; give the ID of one:`+
+		"\n  c3  pod-3 at "+pod+", a learner\n  d4  pod-3 at "+pod+", is being replaced")
+	chosen, err := chooseMembers(members, []string{pod}, true)
+	require.NoError(t, err)
+	require.Equal(t, []removal{{0xd4, "pod-3"}, {0xc3, "pod-3"}}, chosen)
+}
+
+// TestRemoveAfterOtherRemoval: a removal ends at once if a voter that should stay is gone.
+func TestRemoveAfterOtherRemoval(t *testing.T) {
+	client, err := embedtest.Start(t, "--strict-reconfig-check=false").Client()
+	require.NoError(t, err)
+	added, err := client.MemberAddAsLearner(t.Context(), []string{"http://127.0.0.2:0"})
+	require.NoError(t, err)
+
+	attempts := 0
+	require.ErrorContains(t, retryRemoval(t.Context(), func() error {
+		attempts++
+		return removeMember(t.Context(), client, added.Member.ID, []membership.Member{{ID: 1, Name: "gone"}})
+	}), "member gone was removed meanwhile")
+	require.Equal(t, 1, attempts)
+}
