@@ -13,8 +13,10 @@ import (
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
+	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -665,4 +667,13 @@ func (r *restore) finish(failed bool) error {
 		}
 	}
 	return errors.Join(append(errs, r.lock.Close())...)
+}
+
+// OfflineOptions returns the options for a data directory in which no member runs. An empty engine
+// means the one that the directory already has.
+func OfflineOptions(data, wal, engine string) Options {
+	lg := zap.NewNop()
+	o := Options{Files: files.OS(), Logger: lg, DataDir: data, WALDir: wal, Engine: engine}
+	o.Engines = engines.Opener{Logger: lg, Free: o.FreeBytes}
+	return o
 }

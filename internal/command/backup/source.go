@@ -195,7 +195,7 @@ func (s *Source) openTarget(p *command.Process, url string) (archive.Target, err
 	if err != nil {
 		return nil, err
 	}
-	return boundTarget(t, p.Stderr), nil
+	return reader.BoundTarget(t, p.Stderr), nil
 }
 
 // setFlagsFromVariables fills in the flags for S3 that the command line lacks. It reads the same
@@ -216,16 +216,6 @@ func (s *Source) setFlagsFromVariables(environ []string) (lastErr error) {
 		}
 	})
 	return lastErr
-}
-
-// parallelCalls limits the concurrent calls to the target. No command makes so many.
-const parallelCalls = 16
-
-// boundTarget returns a target whose calls fail if the server does not answer for long. Some time
-// before that, it writes to announcements that the command waits.
-func boundTarget(t archive.Target, announcements io.Writer) archive.Target {
-	report := func() { fmt.Fprintf(announcements, "Waiting for %s: %v\n", t, storage.ErrSilent) }
-	return storage.NewBounded(t, storage.NewCalls(parallelCalls, report))
 }
 
 // History returns the history in the archive that the flags choose.

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
@@ -207,7 +208,7 @@ func TestSilentTarget(t *testing.T) {
 		var errs strings.Builder
 		ended := make(chan error, 1)
 		go func() {
-			_, err := archive.ReadCatalog(t.Context(), boundTarget(silentTarget{}, &errs))
+			_, err := archive.ReadCatalog(t.Context(), reader.BoundTarget(silentTarget{}, &errs))
 			ended <- err
 		}()
 		time.Sleep(10 * time.Second)

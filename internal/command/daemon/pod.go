@@ -2,11 +2,13 @@ package daemon
 
 import (
 	"context"
+	"net"
 
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/command/pod"
+	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/pod"
 )
 
 // followPodRules wraps open for members of the Helm chart, whose flags name a Kubernetes pod. For
@@ -17,7 +19,9 @@ func followPodRules(open opener, environ []string) opener {
 		if cfg.Pod.UID == "" {
 			return open(ctx, cfg, lg)
 		}
-		p, err := pod.Prepare(ctx, cfg, lg, environ)
+		apiServer := net.JoinHostPort(
+			command.Getenv(environ, "KUBERNETES_SERVICE_HOST"), command.Getenv(environ, "KUBERNETES_SERVICE_PORT"))
+		p, err := pod.Prepare(ctx, cfg, lg, apiServer)
 		if err != nil {
 			return nil, err
 		}

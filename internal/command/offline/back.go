@@ -17,7 +17,7 @@ import (
 // --force-new-cluster was interrupted.
 func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, form command.Format) error {
 	const existingEngine = ""
-	o := dataDirOptions(at.data, at.wal, existingEngine)
+	o := datadir.OfflineOptions(at.data, at.wal, existingEngine)
 	forcedStart, err := datadir.ReadForceRecord(o.Files, datadir.MemberDir(at.data))
 	if err != nil {
 		return err

@@ -64,7 +64,7 @@ func exportMember(ctx context.Context, at datadir.Layout, scratch, file string) 
 
 	// Recover the copy: open it as a start does, and bring its engine up to the end of its log.
 	const defaultWALDir = ""
-	o := dataDirOptions(scratch, defaultWALDir, format.Engine)
+	o := datadir.OfflineOptions(scratch, defaultWALDir, format.Engine)
 	d, err := datadir.Open(ctx, o)
 	if err != nil {
 		return err

@@ -19,7 +19,7 @@ func TestOutdatedDatabase(t *testing.T) {
 	v := call(t, command.StatusOK, "snapshot", "restore", snapshotFile(t), "--data-dir", dir)
 	require.NotContains(t, v.Errs.String(), "is outdated")
 	require.NoError(t, ConvertToEtcd(t.Context(), &v.Process, DataDirFlags{data: dir}, command.FormatSimple))
-	d, err := datadir.Open(t.Context(), dataDirOptions(dir, "", config.EngineMemory))
+	d, err := datadir.Open(t.Context(), datadir.OfflineOptions(dir, "", config.EngineMemory))
 	require.NoError(t, err)
 	require.NoError(t, d.Close())
 

@@ -18,8 +18,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/datadir/seed"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
-	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 )
 
@@ -159,19 +159,12 @@ func isFile(from string) bool {
 	return isMember || err == nil && !info.IsDir()
 }
 
-// prepareScratch returns the paths of a temporary directory and of a temporary snapshot file in the
-// member's data directory. It fails early if the data directory is not empty.
+// prepareScratch is seed.PrepareScratch, and records that the temporary file belongs to this call.
 func (f *restoreFlags) prepareScratch(m newMember) (dir, file string, err error) {
-	if err := datadir.CheckRestoreTarget(m.dirOptions()); err != nil {
-		return "", "", err
+	if dir, file, err = seed.PrepareScratch(m.cfg); err == nil {
+		f.wroteScratch = true
 	}
-	f.wroteScratch = true
-	dir = datadir.RestoreScratchPath(m.cfg.DataDir)
-	file = dir + datadir.SnapshotSuffix
-	if err := os.Remove(file); err != nil && !errors.Is(err, os.ErrNotExist) { // left by an interrupted restore
-		return "", "", err
-	}
-	return dir, file, nil
+	return dir, file, err
 }
 
 // skipMember tells the operator that nothing is restored on this machine: it is no founder, and
@@ -185,7 +178,7 @@ func (f *restoreFlags) skipMember(p *command.Process, m newMember) error {
 	}
 
 	// The directory must be empty, or the member would start with its old data instead of joining.
-	if err := datadir.CheckRestoreTarget(m.dirOptions()); err != nil {
+	if err := seed.CheckTarget(m.cfg); err != nil {
 		return err
 	}
 
@@ -394,7 +387,7 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 		return err
 	}
 	fmt.Fprintf(a.Notes, "It has %d keys, which %s gets now.\n", replayed.Keys, m.cfg.DataDir)
-	restored, err := m.restore(ctx, pointOptions(a, point, file))
+	restored, err := m.restore(ctx, seed.PointOptions(a, point, file))
 	if err != nil {
 		return err
 	}
@@ -439,13 +432,4 @@ func (f *restoreFlags) writeRestoredPoint(
 		text += oldTokensText + "restore without --keep-revisions.\n"
 	}
 	return f.format.Print(p.Stdout, record, text)
-}
-
-// dataDirOptions returns the options for a data directory. An empty engine means the one that the
-// directory already has.
-func dataDirOptions(data, wal, engine string) datadir.Options {
-	lg := zap.NewNop()
-	o := datadir.Options{Files: files.OS(), Logger: lg, DataDir: data, WALDir: wal, Engine: engine}
-	o.Engines = engines.Opener{Logger: lg, Free: o.FreeBytes}
-	return o
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/datadir/seed"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -159,34 +160,14 @@ func (f *restoreFlags) readSettings(environ []string) (*config.Config, error) {
 	return cfg, nil
 }
 
-// dirOptions returns the options of the member's data directory.
-func (m newMember) dirOptions() datadir.Options {
-	return dataDirOptions(m.cfg.DataDir, m.cfg.WALDir, m.cfg.StorageEngine)
-}
-
 // restore creates the member's data directory from the snapshot that o names.
 func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*datadir.Restored, error) {
-	o.Members, o.Self, o.MaxLearners = m.cluster.Members, m.cluster.Self, m.cfg.MaxLearners
-
-	// A member with --join needs the FOUNDING file that it would have written when founding the
-	// cluster. The file makes the member advertise the address that --join lists for it.
-	if len(m.cfg.Join) > 0 {
-		o.Founding = func(snapshotMembers []membership.Member) datadir.Founding {
-			f := datadir.Founding{ID: o.Self.ID, Name: m.cfg.Name, Expect: len(o.Members)}
-			// The member's name in the cluster is --name, with a number added if the members in
-			// the snapshot show that several machines share --name.
-			f.Place.Name = m.cfg.RestoredName(m.cluster, snapshotMembers)
-			f.Place.URL = o.Self.PeerURLs[0]
-			return f
-		}
-	}
-
 	// If --as-member has found no settings that name a cluster, this member becomes a cluster of
 	// its own. Refuse that if the snapshot is from a cluster of several members.
 	if m.lacksSettings {
 		o.CheckFormer = m.checkWasAlone
 	}
-	return datadir.Restore(ctx, m.dirOptions(), o)
+	return seed.Restore(ctx, m.cfg, m.cluster, o)
 }
 
 // checkWasAlone returns an error if the backup has several members. Without their settings, each

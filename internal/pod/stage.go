@@ -4,18 +4,20 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"os"
 	"slices"
 
-	"github.com/spf13/pflag"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
-	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/backup"
-	"github.com/dolmen-io/dolmen/internal/command/offline"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/datadir/seed"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // errUsed says that a restore of the point would hand out revisions a second time.
@@ -27,12 +29,7 @@ var errUsed = errors.New("a cluster has run from the point, or from a later one"
 // an archive shows that the point was restored before, or that the restored cluster would repeat
 // revisions.
 func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
-	source, err := r.newSource()
-	if err != nil {
-		return err
-	}
-	process := &command.Process{Stderr: zap.NewStdLog(r.lg).Writer()}
-	from, err := source.Open(ctx, process, r.cfg.Pod.RestoreFrom)
+	from, err := r.openArchive(ctx, r.cfg.Pod.RestoreFrom)
 	if err != nil {
 		return err
 	}
@@ -41,7 +38,7 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 	// checked too.
 	var targetLines []*archive.Line
 	if address := r.cfg.Backup.To; address != "" && address != r.cfg.Pod.RestoreFrom {
-		to, err := source.Open(ctx, process, address)
+		to, err := r.openArchive(ctx, address)
 		if err != nil {
 			return err
 		}
@@ -49,15 +46,16 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 	}
 
 	// Each restored cluster begins a new timeline in its archive. So a timeline that branches off
-	// at the point shows that the point was restored before. Check this before Find, which would
-	// fail if the point has expired from the archive since then.
+	// at the point shows that the point was restored before. Check this before FindState, which
+	// would fail if the point has expired from the archive since then.
 	branchesAtPoint := func(l *archive.Line) bool { return l.Before() == id }
 	if slices.ContainsFunc(slices.Concat(from.Catalog.Lines, targetLines), branchesAtPoint) {
 		return errUsed
 	}
 
 	stagedCfg := r.stagedConfig()
-	point, err := source.Find(ctx, from, datadir.RestoreScratchPath(stagedCfg.DataDir))
+	point, err := from.FindState(ctx, reader.History{}, when.When{Point: id.String()},
+		datadir.RestoreScratchPath(stagedCfg.DataDir))
 	if err != nil {
 		return err
 	}
@@ -78,7 +76,14 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 	fmt.Fprintln(from.Warnings, "Warning:", reader.ExplainScale(firstRevision, remedy))
 
 	r.lg.Info("reading the point from the backup", zap.Stringer("point-id", id), zap.Stringer("state", point))
-	return offline.RestoreFounder(ctx, stagedCfg, r.founders, from, point)
+	scratch, file, err := seed.PrepareScratch(stagedCfg)
+	if err != nil {
+		return err
+	}
+	if _, err = from.Restore(ctx, point, scratch, file); err == nil {
+		_, err = seed.Restore(ctx, stagedCfg, r.founders, seed.PointOptions(from, point, file))
+	}
+	return errors.Join(err, os.RemoveAll(file))
 }
 
 // stagedConfig returns the member's configuration with the staging directory for its data.
@@ -88,15 +93,36 @@ func (r *restore) stagedConfig() *config.Config {
 	return &staged
 }
 
-// newSource returns a backup.Source that opens archives and finds r.point in them. It uses the
-// member's settings for S3, and the pod's identity for decryption. After an error, the returned
-// Source lacks a setting and must not be used.
-func (r *restore) newSource() (*backup.Source, error) {
-	// A backup.Source takes its settings only from flags. So they are defined and set here, as if
-	// they came from a command line.
-	source, flags := &backup.Source{}, pflag.NewFlagSet("restore", pflag.ContinueOnError)
-	source.AddFlags(flags)
-	source.AddPointFlags(flags, r.point)
+// openArchive opens the archive at a URL and lists its objects. It uses the member's settings for
+// S3, and the pod's identity for decryption.
+func (r *restore) openArchive(ctx context.Context, url string) (*reader.Archive, error) {
+	s3 := r.cfg.Backup.S3
+	o := storage.Options{
+		Endpoint: s3.Endpoint, Region: s3.Region, PathStyle: s3.PathStyle, CAFile: s3.CAFile,
+		IdentityFile: r.cfg.Pod.RestoreIdentity,
+	}
+	if s3.Credentials == config.BackupCredentialsInstance {
+		o.Credentials = storage.InstanceCredentials
+	}
+	target, err := storage.Open(url, o)
+	if err != nil {
+		return nil, err
+	}
 
-	return source, errors.Join(flags.Set("identity", r.cfg.Pod.RestoreIdentity), source.UseSettings(r.cfg.Backup.S3))
+	a := &reader.Archive{Warnings: zap.NewStdLog(r.lg).Writer(), Notes: io.Discard, Call: verifyCall{url, r.point}}
+	a.Target = reader.BoundTarget(target, a.Warnings)
+	if a.Catalog, err = archive.ReadCatalog(ctx, a.Target); err != nil {
+		return nil, err
+	}
+	return a, nil
 }
+
+// verifyCall implements reader.Call. A pod has no command line to repeat, so errors suggest the
+// command that prints a point ID.
+type verifyCall struct{ url, point string }
+
+func (c verifyCall) With(argument string) string {
+	return telemetry.ShellLine("dolmen", "backup", "verify", c.url, "--at="+c.point, argument)
+}
+
+func (c verifyCall) WithFlag(name, value string) string { return c.With("--" + name + "=" + value) }

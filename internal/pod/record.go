@@ -8,7 +8,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -17,7 +16,6 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 )
 
@@ -155,12 +153,10 @@ func (p *Pod) connect() (*apiClient, error) {
 
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM([]byte(account["ca.crt"])) // without any, the handshake reports an unknown authority
-	host := net.JoinHostPort(
-		command.Getenv(p.environ, "KUBERNETES_SERVICE_HOST"), command.Getenv(p.environ, "KUBERNETES_SERVICE_PORT"))
 	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}
 	return &apiClient{
 		client: &http.Client{Timeout: apiTimeout, Transport: transport},
-		base:   "https://" + host + "/api/v1/namespaces/" + account["namespace"] + "/",
+		base:   "https://" + p.apiServer + "/api/v1/namespaces/" + account["namespace"] + "/",
 		token:  account["token"],
 	}, nil
 }

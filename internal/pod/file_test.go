@@ -85,7 +85,7 @@ func TestFileIsCopied(t *testing.T) {
 	defer running.Wait()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	running.Go(func() { _, _ = Prepare(ctx, pods[1], zap.NewNop(), nil) })
+	running.Go(func() { _, _ = Prepare(ctx, pods[1], zap.NewNop(), "") })
 	prepareUntilLog(t, pods[0], "waits for others", func() {})
 }
 

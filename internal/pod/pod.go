@@ -30,11 +30,12 @@ import (
 
 // Pod is the pod in which this process runs a member.
 type Pod struct {
-	cfg     *config.Config
-	lg      *zap.Logger
-	environ []string
-	volume  *volume
+	cfg    *config.Config
+	lg     *zap.Logger
+	volume *volume
 
+	// apiServer is the host and port of Kubernetes.
+	apiServer string
 	// accountDir has the token and the authority with which the pod reaches Kubernetes.
 	accountDir string
 }
@@ -56,13 +57,14 @@ type Member interface {
 //   - If the data belongs to another cluster, or TLS was switched on or off since it was written,
 //     Prepare returns an error.
 //
-// After an error the caller must not use the Pod, even if it is not nil.
-func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []string) (*Pod, error) {
+// apiServer is the host and port of Kubernetes. After an error the caller must not use the Pod,
+// even if it is not nil.
+func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, apiServer string) (*Pod, error) {
 	v, err := openVolume(cfg)
 	if err != nil {
 		return nil, err
 	}
-	p := &Pod{cfg: cfg, lg: lg, environ: environ, volume: v, accountDir: accountDir}
+	p := &Pod{cfg: cfg, lg: lg, apiServer: apiServer, volume: v, accountDir: accountDir}
 
 	if err := p.leaveRemovedMember(ctx); err != nil {
 		return nil, err

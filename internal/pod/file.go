@@ -11,8 +11,8 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
-	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/offline"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/datadir/seed"
 	"github.com/dolmen-io/dolmen/internal/peers"
 )
 
@@ -61,7 +61,11 @@ func (r *fileRestore) stage(ctx context.Context, client *peers.Client, others []
 	remedy := `restore again with an ID from "dolmen snapshot verify --` + reader.HighFlag + `"`
 	r.lg.Info("restoring the snapshot file", zap.Stringer("point-id", r.id),
 		zap.String("note", reader.ExplainScale(r.id.FirstRevision(), remedy)))
-	return offline.RestoreFounderFromFile(ctx, r.stagedConfig(), r.founders, r.volume.inbox().Path(r.id), r.id)
+	_, err = seed.Restore(ctx, r.stagedConfig(), r.founders, datadir.RestoreOptions{
+		Snapshot: r.volume.inbox().Path(r.id), BumpRevision: r.id.Bump, Point: r.id.String(),
+		SkipHashCheck: true, // obtain has verified the file
+	})
+	return err
 }
 
 // checkBackup returns errUsed if the release's archive has revisions that the restored cluster
@@ -70,11 +74,7 @@ func (r *fileRestore) checkBackup(ctx context.Context) error {
 	if r.cfg.Backup.To == "" {
 		return nil
 	}
-	source, err := r.newSource()
-	if err != nil {
-		return err
-	}
-	to, err := source.Open(ctx, &command.Process{Stderr: zap.NewStdLog(r.lg).Writer()}, r.cfg.Backup.To)
+	to, err := r.openArchive(ctx, r.cfg.Backup.To)
 	if err != nil {
 		return fmt.Errorf("compare the revisions with those at backup.to: %w; if that backup is lost, "+
 			"remove the value", err)

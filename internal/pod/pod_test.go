@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/pem"
 	"io"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -55,7 +54,7 @@ func testArchive(t *testing.T) (flags []string, point archive.PointID) {
 }
 
 func prepare(t *testing.T, cfg *config.Config) *Pod {
-	p, err := Prepare(t.Context(), cfg, zap.NewNop(), nil)
+	p, err := Prepare(t.Context(), cfg, zap.NewNop(), "")
 	require.NoError(t, err)
 	return p
 }
@@ -67,7 +66,7 @@ func prepareUntilLog(t *testing.T, cfg *config.Config, text string, meanwhile fu
 	defer cancel()
 	result := make(chan error, 1)
 	go func() {
-		_, err := Prepare(ctx, cfg, zap.New(core), nil)
+		_, err := Prepare(ctx, cfg, zap.New(core), "")
 		result <- err
 	}()
 
@@ -132,7 +131,7 @@ func TestOtherScheme(t *testing.T) {
 	cfg := testPods(t, 1, flags...)[0]
 	prepare(t, cfg)
 	requireRefusal := func() {
-		_, err := Prepare(t.Context(), cfg, zap.NewNop(), nil)
+		_, err := Prepare(t.Context(), cfg, zap.NewNop(), "")
 		require.ErrorIs(t, err, datadir.ErrMismatch)
 		require.ErrorContains(t, err, "the volume data-dolmen-0 has a member at http://")
 	}
@@ -162,7 +161,7 @@ func TestOtherCluster(t *testing.T) {
 	}
 
 	cfg.Pod.Cluster, cfg.Pod.RestorePoint = "data:2", ""
-	_, err := Prepare(t.Context(), cfg, zap.NewNop(), nil)
+	_, err := Prepare(t.Context(), cfg, zap.NewNop(), "")
 	require.ErrorIs(t, err, datadir.ErrMismatch)
 	require.ErrorContains(t, err, "`kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0`")
 	require.ErrorContains(t, err, "`kubectl delete configmap dolmen-founded`")
@@ -210,7 +209,7 @@ func TestRestoreWaits(t *testing.T) {
 	for _, cfg := range pods {
 		running.Go(func() {
 			defer cancel()
-			_, _ = Prepare(ctx, cfg, zap.NewNop(), nil)
+			_, _ = Prepare(ctx, cfg, zap.NewNop(), "")
 		})
 	}
 	running.Wait()
@@ -325,9 +324,7 @@ func TestRecordRetries(t *testing.T) {
 
 	flags, point := testArchive(t)
 	p := prepare(t, testPods(t, 1, append(flags, "--pod-release=store", "--pod-restored=1.2.3")...)[0])
-	host, port, err := net.SplitHostPort(api.Listener.Addr().String())
-	require.NoError(t, err)
-	p.environ = []string{"KUBERNETES_SERVICE_HOST=" + host, "KUBERNETES_SERVICE_PORT=" + port}
+	p.apiServer = api.Listener.Addr().String()
 	p.accountDir = filepath.Dir(servertest.WriteFile(t, t.TempDir(), "token", []byte("secret\n")))
 	servertest.WriteFile(t, p.accountDir, "namespace", []byte("space"))
 	servertest.WriteFile(t, p.accountDir, "ca.crt",
