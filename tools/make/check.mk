@@ -7,8 +7,8 @@ COVER   ?=
 COVERAGE ?= 75
 
 # Backups, the console and the commands for operators. Most of their tests link and start whole members, which is too slow for `make test`.
-TOOL_PACKAGES := ./internal/backup/... ./internal/console ./internal/etcdfile ./internal/keyspace/... \
-	$(addprefix ./internal/command/,backup migrate mirror offline online proxy)
+TOOL_PACKAGES := $(addprefix ./internal/,backup/... command/backup command/offline command/online console console/backend \
+	datadir/seed etcdfile keyspace/... migrate mirror proxy remote repair)
 
 # The packages of `make test-rest` and of `make test`. The tests of pemfile need openssl, and those of testkit test other tests.
 OTHER_PACKAGES = $(shell $(GO) list $(TOOL_PACKAGES) ./internal/certs/pemfile ./internal/testkit/... | grep -v -e /lint$$ -e /sim$$)
@@ -23,9 +23,10 @@ coverage = $(if $(COVER),-coverprofile=$(OUT)/cover-$1.out $(if $2,-coverpkg=$2)
 # What the tests of internal/server measure: a data directory is mostly tested with the member that runs on it.
 NODE_COVERS := ./internal/server,./internal/datadir,./internal/member,./internal/server/start,./internal/server/metrics,./internal/peers,./internal/snapshots
 
-# Commands, and the packages that are mostly tested through them. The tests of each measure all of these.
-COMMAND_COVERS := ./internal/command/backup,./internal/command/offline,./internal/command/online,./internal/backup/reader,./internal/keyspace/past
-COMMAND_PACKAGES = $(shell $(GO) list $$(echo $(COMMAND_COVERS) | tr , ' '))
+# Commands, the console, and the packages that are mostly tested through them. The tests of each measure all of these.
+COMMAND_PACKAGES = $(shell $(GO) list $(addprefix ./internal/,command/backup command/offline command/online console \
+	backup/reader console/backend datadir/seed diagnosis keyspace/past migrate remote repair))
+COMMAND_COVERS = $(shell echo $(COMMAND_PACKAGES) | tr ' ' ,)
 
 # What the tests of internal/testkit/sim measure: a checker is tested with members that are broken on purpose.
 SIM_COVERS := ./internal/testkit/sim,./internal/testkit/sim/check
