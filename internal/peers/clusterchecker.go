@@ -2,7 +2,6 @@ package peers
 
 import (
 	"net/http"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -79,16 +78,6 @@ func (cc *clusterChecker) logDue(subject string) bool {
 const mismatchAdvice = "give all members the same --initial-cluster and --initial-cluster-token, and each a URL of its own; " +
 	"a member of another cluster keeps its ID in its data directory"
 
-// isRaftRequest reports whether rafthttp handles a request, by its path and method. Such a request
-// must name its cluster.
-func isRaftRequest(r *http.Request) bool {
-	switch r.URL.Path {
-	case rafthttp.RaftPrefix, rafthttp.RaftSnapshotPrefix:
-		return r.Method == http.MethodPost
-	}
-	return strings.HasPrefix(r.URL.Path, rafthttp.RaftStreamPrefix+"/") && r.Method == http.MethodGet
-}
-
 // refuseMismatch checks the cluster of a request from another member, by its ClusterHeader. If a
 // raft request comes from another cluster, refuseMismatch responds with etcd's error and returns
 // true.
@@ -107,12 +96,12 @@ func (cc *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request)
 	}
 
 	cc.received.Add(1)
-	from := r.Header.Get("X-Server-From")
+	from := r.Header.Get(fromHeader)
 	if cc.logDue("from " + from + theirs) {
 		cc.lg.Warn("request cluster ID mismatch", zap.String("local-member-id", cc.id.String()),
 			zap.String("local-member-cluster-id", cc.cluster.String()), zap.String("remote-peer-server-name", from),
 			zap.String("remote-peer-cluster-id", theirs), zap.String("remote-address", r.RemoteAddr),
-			zap.String("remote-peer-urls", r.Header.Get("X-PeerURLs")), zap.String("path", r.URL.Path),
+			zap.String("remote-peer-urls", r.Header.Get(URLsHeader)), zap.String("path", r.URL.Path),
 			zap.Duration("next-line-after", mismatchLogInterval), zap.String("advice", mismatchAdvice))
 	}
 

@@ -39,13 +39,27 @@ import (
 //	overwrites the path of a socket's URL           encodeSocketPaths
 //	is silent while a snapshot is imported          withImportHeartbeats
 //	panics at errors without a method WriteTo       refusal, NewServerLog
-//	reports other clusters only in its log          countingLogger
+//	reports other clusters only in its log          countingLogger, isRaftRequest
 //	does not export its counters                    findCounter
 
 // excludeEtcd35 makes rafthttp refuse all messages from and to members of etcd 3.5, whose requests
 // and snapshots can differ. rafthttp keeps the oldest version in a global variable. Etcd 3.5
 // compares it too.
 var excludeEtcd35 = sync.OnceFunc(func() { version.MinClusterVersion = "3.6.0" })
+
+// redialsPerSecond is how often rafthttp calls a peer that is not connected. It must not change with
+// the library's default, because a member without data listens for calls only briefly.
+const redialsPerSecond = 10
+
+// isRaftRequest reports whether rafthttp handles a request, by its path and method. Such a request
+// must name its cluster.
+func isRaftRequest(r *http.Request) bool {
+	switch r.URL.Path {
+	case rafthttp.RaftPrefix, rafthttp.RaftSnapshotPrefix:
+		return r.Method == http.MethodPost
+	}
+	return strings.HasPrefix(r.URL.Path, rafthttp.RaftStreamPrefix+"/") && r.Method == http.MethodGet
+}
 
 // timeouts say how long the connections of a Transport may be silent.
 type timeouts struct {
@@ -261,9 +275,6 @@ func encodeSocketPaths(urls []string) []string {
 	return encoded
 }
 
-// peerURLsHeader has the peer URLs of a request's sender. rafthttp answers an unknown member there.
-const peerURLsHeader = "X-PeerURLs"
-
 // adaptHandler wraps the handler of rafthttp. bodyTimeout is timeouts.body.
 func adaptHandler(inner http.Handler, bodyTimeout time.Duration) http.Handler {
 	inner = withImportHeartbeats(inner)
@@ -271,8 +282,8 @@ func adaptHandler(inner http.Handler, bodyTimeout time.Duration) http.Handler {
 		// rafthttp may connect to the sender's URLs, so socket paths must be in the form that the
 		// Dialer expects.
 		r = r.Clone(r.Context())
-		if urls := r.Header.Get(peerURLsHeader); urls != "" {
-			r.Header.Set(peerURLsHeader, strings.Join(encodeSocketPaths(strings.Split(urls, ",")), ","))
+		if urls := r.Header.Get(URLsHeader); urls != "" {
+			r.Header.Set(URLsHeader, strings.Join(encodeSocketPaths(strings.Split(urls, ",")), ","))
 		}
 
 		// A sender that goes silent within its body must not block the handler for ever.

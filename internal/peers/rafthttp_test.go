@@ -109,7 +109,7 @@ func TestRafthttpUsesTheDialer(t *testing.T) {
 	<-deliverSnapshot(m)
 
 	require.Equal(t, "2", awaitRequest(rafthttp.RaftStreamPrefix+"/message/1").Get(toHeader))
-	require.Equal(t, m.server.URL, awaitRequest(rafthttp.RaftPrefix).Get(peerURLsHeader))
+	require.Equal(t, m.server.URL, awaitRequest(rafthttp.RaftPrefix).Get(URLsHeader))
 	require.Equal(t, version.Version, awaitRequest(rafthttp.RaftSnapshotPrefix).Get("X-Server-Version"))
 	awaitRequest(rafthttp.ProbingPrefix)
 }
@@ -118,7 +118,7 @@ func TestRafthttpUsesTheDialer(t *testing.T) {
 func TestRafthttpAnswersUnknownSender(t *testing.T) {
 	peerURL, awaitRequest := listenAtSocket(t)
 	m := newMember(t, 1, 7)
-	require.Equal(t, http.StatusNoContent, postToRafthttp(t, m, map[string]string{peerURLsHeader: peerURL}).Code)
+	require.Equal(t, http.StatusNoContent, postToRafthttp(t, m, map[string]string{URLsHeader: peerURL}).Code)
 	m.transport.Send([]*raftpb.Message{heartbeat(1, 2, 1)})
 	awaitRequest(rafthttp.RaftPrefix)
 }

@@ -154,6 +154,8 @@ func NewTransport(cfg TransportConfig) (*Transport, error) {
 		ErrorC:      t.removed,
 		ServerStats: stats.NewServerStats("", id.String()),
 		LeaderStats: stats.NewLeaderStats(cfg.Logger, id.String()),
+
+		DialRetryFrequency: redialsPerSecond,
 	}
 	if err := t.inner.Start(); err != nil {
 		return nil, fmt.Errorf("peers: start the transport: %w", err)

@@ -20,7 +20,8 @@ import (
 )
 
 // assemble opens the parts of a member in the order of the start, and builds each from earlier
-// ones. It runs none of them. undo gets each part that the caller must close if the start fails.
+// ones. startParts runs them, and shutdown stops them. undo gets each part that the caller must close
+// if the start fails.
 func assemble(
 	ctx context.Context, cfg *config.Config, lg *zap.Logger, env environment, undo *rollback,
 ) (*Member, error) {
