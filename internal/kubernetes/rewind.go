@@ -72,14 +72,14 @@ func (g *RewindGuard) Allows(now, target *mvccpb.KeyValue, readValues ReadValues
 	case volumes:
 		return g.allowsVolume(now.GetValue(), target.GetValue(), read)
 	case nodes, serverLeases:
-		g.warn(Heartbeats)
+		g.addHazard(Heartbeats)
 	case services, addresses, ranges:
-		g.warn(Allocations)
+		g.addHazard(Allocations)
 	case leases:
 		if n.namespace == "kube-node-lease" || strings.HasPrefix(n.name, "apiserver-") {
-			g.warn(Heartbeats)
+			g.addHazard(Heartbeats)
 		} else {
-			g.warn(Elections)
+			g.addHazard(Elections)
 		}
 	}
 	return true, nil
@@ -107,7 +107,7 @@ func locateKey(kv *mvccpb.KeyValue) (registry string, n objectName, ok bool) {
 	return "", n, false
 }
 
-func (g *RewindGuard) warn(h Hazard) {
+func (g *RewindGuard) addHazard(h Hazard) {
 	if i := slices.IndexFunc(g.Warnings, func(w Warning) bool { return w.Hazard == h }); i >= 0 {
 		g.Warnings[i].Keys++
 	} else {
