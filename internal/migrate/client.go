@@ -30,7 +30,10 @@ type Client struct {
 func NewClient(p *Plan, password string) (*Client, error) {
 	a := &remote.Access{
 		Endpoints: slices.Clone(p.Endpoints), CACert: p.CACert, Cert: p.Cert, Key: p.Key,
-		User: p.User, Password: password, DialTimeout: requestTimeout,
+		DialTimeout: requestTimeout,
+	}
+	if password != "" { // otherwise a certificate names the user, or the cluster has no users
+		a.User, a.Password = p.User, password
 	}
 	for _, m := range p.allMembers() {
 		a.Endpoints = append(a.Endpoints, m.ClientURLs...)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"slices"
 
@@ -53,6 +52,7 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 		return errUsed
 	}
 
+	from.WantsHigh = reader.IsHigh(id.Bump) // for the IDs that errors suggest
 	stagedCfg := r.stagedConfig()
 	point, err := from.FindState(ctx, reader.History{}, when.When{Point: id.String()},
 		datadir.RestoreScratchPath(stagedCfg.DataDir))
@@ -104,17 +104,7 @@ func (r *restore) openArchive(ctx context.Context, url string) (*reader.Archive,
 	if s3.Credentials == config.BackupCredentialsInstance {
 		o.Credentials = storage.InstanceCredentials
 	}
-	target, err := storage.Open(url, o)
-	if err != nil {
-		return nil, err
-	}
-
-	a := &reader.Archive{Warnings: zap.NewStdLog(r.lg).Writer(), Notes: io.Discard, Call: verifyCall{url, r.point}}
-	a.Target = reader.BoundTarget(target, a.Warnings)
-	if a.Catalog, err = archive.ReadCatalog(ctx, a.Target); err != nil {
-		return nil, err
-	}
-	return a, nil
+	return reader.Open(ctx, url, o, zap.NewStdLog(r.lg).Writer(), verifyCall{url, r.point})
 }
 
 // verifyCall implements reader.Call. A pod has no command line to repeat, so errors suggest the

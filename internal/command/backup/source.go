@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"slices"
 	"strconv"
@@ -175,12 +174,11 @@ func (s *Source) writeExactTime(args []string, now time.Time) []string {
 	return SetFlag(args, "at", at.String())
 }
 
-// openTarget opens the target at url with the settings of the command's flags. A flag for S3 that
-// was not given takes its value from the environment. The target's calls fail if the server is
-// silent for long.
-func (s *Source) openTarget(p *command.Process, url string) (archive.Target, error) {
-	if err := s.setFlagsFromVariables(p.Environ); err != nil {
-		return nil, err
+// TargetOptions returns the settings of the target. A flag for S3 that was not given takes its value
+// from the environment.
+func (s *Source) TargetOptions(environ []string) (storage.Options, error) {
+	if err := s.setFlagsFromVariables(environ); err != nil {
+		return s.options, err
 	}
 
 	switch s.credentials {
@@ -188,14 +186,9 @@ func (s *Source) openTarget(p *command.Process, url string) (archive.Target, err
 	case storage.InstanceCredentials:
 		s.options.Credentials = s.credentials
 	default:
-		return nil, fmt.Errorf("--%scredentials=%s is unknown; give files or instance", flagPrefix, s.credentials)
+		return s.options, fmt.Errorf("--%scredentials=%s is unknown; give files or instance", flagPrefix, s.credentials)
 	}
-
-	t, err := storage.Open(url, s.options)
-	if err != nil {
-		return nil, err
-	}
-	return reader.BoundTarget(t, p.Stderr), nil
+	return s.options, nil
 }
 
 // setFlagsFromVariables fills in the flags for S3 that the command line lacks. It reads the same
@@ -234,25 +227,19 @@ func (s *Source) ChoiceFlags() (names []string) {
 
 // Open opens the archive at a URL and lists its objects.
 func (s *Source) Open(ctx context.Context, p *command.Process, url string) (*reader.Archive, error) {
-	t, err := s.openTarget(p, url)
+	o, err := s.TargetOptions(p.Environ)
 	if err != nil {
 		return nil, err
 	}
-	c, err := archive.ReadCatalog(ctx, t)
+	a, err := reader.Open(ctx, url, o, p.Stderr, Args(s.writeExactTime(p.Args, time.Now())))
 	if err != nil {
 		return nil, err
 	}
 
 	givenID, err := archive.ParsePointID(s.At())
 	hasHighID := err == nil && reader.IsHigh(givenID.Bump)
-	return &reader.Archive{
-		Target:    t,
-		Catalog:   c,
-		Warnings:  p.Stderr,
-		Notes:     io.Discard,
-		Call:      Args(s.writeExactTime(p.Args, time.Now())),
-		WantsHigh: s.high || hasHighID,
-	}, nil
+	a.WantsHigh = s.high || hasHighID
+	return a, nil
 }
 
 // Find returns the point that the flags --at and --line name. scratch is a directory for temporary

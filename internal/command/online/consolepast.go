@@ -1,35 +1,56 @@
 package online
 
 import (
+	"context"
 	"io"
-	"os"
 	"strings"
 
 	"github.com/spf13/pflag"
 
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/command/backup"
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 )
 
 // consoleArchive has the flags for the archive that "console --backup" reads.
 type consoleArchive struct {
-	pastArchive
-	flags *pflag.FlagSet // those of the archive
+	process      *command.Process
+	source       backup.Source
+	url, scratch string
+	flags        *pflag.FlagSet // those of the archive
 }
 
 // addFlags defines the flags. Pages name a state only by its time or revision, so there are no
 // flags that choose another history.
 func (a *consoleArchive) addFlags(flags *pflag.FlagSet, p *command.Process) {
-	quiet, form := *p, command.Format(command.FormatJSON) // this format has no progress bar
-	quiet.Stdout, quiet.Stderr, quiet.Terminal = io.Discard, io.Discard, false
-	quiet.StopSignals = func() <-chan os.Signal { return nil } // the console ends its pages itself
-	a.process, a.format, a.processOwnsSignals = &quiet, &form, true
-
+	a.process = p
 	a.flags = pflag.NewFlagSet("archive", pflag.ContinueOnError)
 	a.flags.StringVar(&a.url, "backup", "",
 		`target of the continuous backup, from which "What changed?" reads what the cluster has compacted`)
 	a.flags.StringVar(&a.scratch, "scratch-dir", "", "directory for temporary files of --backup (default: the system's)")
 	a.source.AddFlags(a.flags)
 	flags.AddFlagSet(a.flags)
+}
+
+// newArchive returns the archive that the flags name, nil without --backup. A wrong setting fails only
+// the pages that read the archive.
+func (a *consoleArchive) newArchive() *past.Archive {
+	if a.url == "" {
+		return nil
+	}
+
+	options, badSetting := a.source.TargetOptions(a.process.Environ)
+	return past.NewArchive(func(ctx context.Context, read past.ReadFunc) error {
+		if badSetting != nil {
+			return badSetting
+		}
+		opened, err := reader.Open(ctx, a.url, options, io.Discard, backup.Args(a.process.Args))
+		if err != nil {
+			return err
+		}
+		return read(ctx, opened, func() {})
+	}, a.source.History(), a.scratch)
 }
 
 // repeatFlags returns the given flags, quoted for a shell. Without --backup they have no effect.

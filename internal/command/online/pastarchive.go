@@ -24,8 +24,6 @@ type pastArchive struct {
 	scratch string // the directory for temporary files; empty means the system's
 	typed   []typedValue
 	format  *command.Format // of the command's result
-	// processOwnsSignals says that the process handles signals itself, also after the read.
-	processOwnsSignals bool
 }
 
 // typedValue is the exact value of a flag that names states. It means the same when it is typed
@@ -54,10 +52,8 @@ func (a *pastArchive) newArchive() *past.Archive {
 // read instead of ending the process, so that no temporary files are left behind.
 func (a *pastArchive) open(ctx context.Context, read past.ReadFunc) error {
 	// RunInterruptible catches signals, and they stay caught after it returns. So their default
-	// action is restored here, except in a process that handles them itself, such as the console.
-	if !a.processOwnsSignals {
-		defer signal.Reset(os.Interrupt, syscall.SIGTERM)
-	}
+	// action is restored here.
+	defer signal.Reset(os.Interrupt, syscall.SIGTERM)
 	return a.process.RunInterruptible(ctx, func(ctx context.Context) error {
 		opened, eraseProgress, err := a.source.OpenForRestore(ctx, a.process, a.url, *a.format)
 		if err != nil {

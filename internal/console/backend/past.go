@@ -25,6 +25,12 @@ func (c *session) FindState(ctx context.Context, k revert.Keys, at when.When) (*
 	}
 
 	found, err := client.Find(ctx, past.At(at), k)
+	if err != nil {
+		// Without a login, members do not tell their archive and timeline, so that may be the cause.
+		if _, failed := client.LogIn(); failed != nil {
+			return nil, failed
+		}
+	}
 	if past.IsMissing(err) {
 		return nil, &console.MissingStateError{Archive: client.BackupStatus(ctx).Target}
 	}
