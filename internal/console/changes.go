@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -50,6 +51,10 @@ type changesPage struct {
 	Own int64
 	// Missing is set if the page begins later than the user has asked for.
 	Missing *missingState
+	// Warnings say how the restore can harm Kubernetes. Undelete is the address of the page that
+	// brings back its objects instead, empty if the keys are not Kubernetes'.
+	Warnings []kubernetes.Warning
+	Undelete string
 }
 
 // HasForeign reports whether the undo would write more keys than the console has changed (Own). The
@@ -182,9 +187,18 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 		return p, err
 	}
 	defer discard(u)
-	if err := u.Steps(ctx, func(step revert.Step) error { return r.addStep(body.plan, step) }); err != nil {
+
+	body.Undelete = r.suggestUndelete(s)
+	addStep := func(step revert.Step) error {
+		if body.Undelete == "" {
+			body.Undelete = r.suggestUndelete(selection{Name: string(step.Key())})
+		}
+		return r.addStep(body.plan, step)
+	}
+	if err := u.Steps(ctx, addStep); err != nil {
 		return p, err
 	}
+	body.Warnings = u.Warnings()
 	r.addOrigins(ctx, body.Rows)
 	r.offerRestore(ctx, body, stateName, u.Preview)
 	p.Body = body
@@ -205,9 +219,13 @@ func (r *reader) findStateOrOldest(
 	}
 
 	oldest, err := r.findOldest(ctx, s)
-	backupFlag := " --backup=" + r.cluster.Quote(cmp.Or(missing.Archive, "s3://BUCKET/PREFIX"))
-	advice := &missingState{Command: r.undoCommand(s, exactSince, backupFlag), IsKnown: missing.Archive != ""}
-	return oldest, advice, err
+	command := r.undoCommand(s, exactSince, r.backupFlag(missing))
+	return oldest, &missingState{Command: command, IsKnown: missing.Archive != ""}, err
+}
+
+// backupFlag returns the flag with which a command reads a missing state from the archive.
+func (r *reader) backupFlag(missing *MissingStateError) string {
+	return " --backup=" + r.cluster.Quote(cmp.Or(missing.Archive, "s3://BUCKET/PREFIX"))
 }
 
 // findOldest returns the oldest state that the cluster has.
@@ -311,7 +329,7 @@ func (r *reader) restore(ctx context.Context) (string, error) {
 	// FindState has looked the state up anew, and a time may now lead to another revision than in
 	// the preview. The parameter "found" has the revision of the state that the user has seen.
 	if state.Revision != r.number("found") {
-		return "", refusal{http.StatusConflict, errors.New("the preview is outdated; open it again")}
+		return "", errOutdatedPreview
 	}
 
 	u, err := r.newRestore(ctx, s, state.State, preview)

@@ -114,20 +114,22 @@ func TestWhatChanged(t *testing.T) {
 	b.post(http.StatusConflict, "changed?since=7&found=6&preview=9")
 }
 
+// archiveNow makes a member archive a full snapshot.
+func archiveNow(t *testing.T, endpoint string) {
+	res, err := http.Post("http://"+strings.TrimPrefix(endpoint, "http://")+"/backup/now", "", nil)
+	require.NoError(t, err)
+	require.NoError(t, res.Body.Close())
+	require.Equal(t, http.StatusOK, res.StatusCode)
+}
+
 // TestChangedInArchive: only a console with --backup reads a compacted state, and only for keys
 // that the user may read. Others print the command.
 func TestChangedInArchive(t *testing.T) {
 	target := "file://" + t.TempDir()
 	endpoint, c := newCluster(t, "--backup-to="+target, "--bcrypt-cost=4")
-	archive := func() {
-		res, err := http.Post("http://"+strings.TrimPrefix(endpoint, "http://")+"/backup/now", "", nil)
-		require.NoError(t, err)
-		require.NoError(t, res.Body.Close())
-		require.Equal(t, http.StatusOK, res.StatusCode)
-	}
 	put(t, c, "/app/lost", "treasure")
 	put(t, c, "/hidden", "treasure") // revision 3
-	archive()
+	archiveNow(t, endpoint)
 	_, err := c.Compact(t.Context(), remove(t, c, "/app/lost"))
 	require.NoError(t, err)
 

@@ -51,13 +51,14 @@ type Config struct {
 // last segment of a path, and all links are relative.
 type Server struct {
 	Config
-	protection *http.CrossOriginProtection
-	cookie     string // its name. Consoles on other ports of the same host get the same cookies
-	sessions   sessions
-	attempts   attempts
-	uploads    uploads
-	liveViews  liveViews
-	bulkTurns  turns // of the requests that read many keys
+	protection  *http.CrossOriginProtection
+	cookie      string // its name. Consoles on other ports of the same host get the same cookies
+	sessions    sessions
+	attempts    attempts
+	uploads     uploads
+	liveViews   liveViews
+	undeletions undeletions
+	bulkTurns   turns // of the requests that read many keys
 
 	mu  sync.Mutex
 	key string // opens the next session
@@ -85,8 +86,11 @@ func New(cfg Config) *Server {
 	return s
 }
 
-// Close ends all sessions and their streams, and refuses new ones.
-func (s *Server) Close() { s.sessions.close() }
+// Close ends all sessions with their streams and writes, and refuses new ones.
+func (s *Server) Close() {
+	s.undeletions.close()
+	s.sessions.close()
+}
 
 // securityHeaders are the headers of all responses. The referrer is not hidden from the console
 // itself, because browsers would then send forms with the origin "null", which looks like another

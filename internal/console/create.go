@@ -6,12 +6,12 @@ import (
 	"errors"
 	"net/http"
 	"slices"
-	"strings"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
 
 // newPage is the body of the form for a new key.
@@ -29,9 +29,6 @@ func (r *reader) readNew(ctx context.Context) (page, error) {
 	return p, r.checkCreatable(ctx, prefix)
 }
 
-// registryFolders are the folders in which distributions of Kubernetes keep their objects.
-var registryFolders = []string{"/registry/", "/kubernetes.io/"}
-
 // errRegistry is the error for a new key among the objects of Kubernetes. Its API server cannot
 // list a kind of objects if one of them is plain text.
 var errRegistry = refusal{
@@ -42,19 +39,14 @@ var errRegistry = refusal{
 // checkCreatable returns errRegistry if name, a key or a prefix, is in a folder where Kubernetes
 // keeps its objects.
 //
-// Such a folder ends in one of registryFolders, as /registry/ and /a/registry/ do. Other programs
+// Such a folder is one of kubernetes.Registries, like /registry/ or /a/registry/. Other programs
 // may use these names too, so checkCreatable reads the first keys of the folder, and looks for an
 // object of Kubernetes. If the folder is empty or the user may not read it, checkCreatable guesses:
 // /registry/ belongs to Kubernetes, but a nested folder such as /a/registry/ does not.
 func (r *reader) checkCreatable(ctx context.Context, name string) error {
 	const inspected = 5 // how many keys of a folder are read
-	for _, folder := range registryFolders {
-		parent, _, found := strings.Cut(name, folder)
-		if !found {
-			continue
-		}
-
-		res, err := r.keys().Get(ctx, parent+folder, clientv3.WithPrefix(), clientv3.WithLimit(inspected))
+	for _, folder := range kubernetes.Registries(name) {
+		res, err := r.keys().Get(ctx, folder, clientv3.WithPrefix(), clientv3.WithLimit(inspected))
 		if err != nil && !isDenied(err) {
 			return err
 		}
@@ -63,7 +55,7 @@ func (r *reader) checkCreatable(ctx context.Context, name string) error {
 		if seesKeys && slices.ContainsFunc(res.Kvs, isObject) {
 			return errRegistry
 		}
-		if isTopLevel := parent == ""; !seesKeys && isTopLevel {
+		if !seesKeys && kubernetes.IsUsualRegistry(folder) {
 			return errRegistry
 		}
 	}
@@ -96,7 +88,11 @@ func (g *registryGuard) findReason(ctx context.Context, c revert.Change) string 
 // isInRegistry reports whether checkCreatable refuses a key. It caches the answer for the key's
 // folder. If the cluster cannot be asked, it returns false and records the error in g.err.
 func (g *registryGuard) isInRegistry(ctx context.Context, key string) bool {
-	folder := findRegistryFolder(key)
+	folders := kubernetes.Registries(key)
+	if len(folders) == 0 {
+		return false
+	}
+	folder := folders[len(folders)-1] // it begins with the others
 	if isRegistry, isKnown := g.isRegistry[folder]; isKnown {
 		return isRegistry
 	}
@@ -108,16 +104,4 @@ func (g *registryGuard) isInRegistry(ctx context.Context, key string) bool {
 	}
 	g.isRegistry[folder] = isRegistry
 	return isRegistry
-}
-
-// findRegistryFolder returns the shortest prefix of a key that contains the same registryFolders as
-// the whole key: /a/registry/ for /a/registry/pods/b. It returns "" if the key contains none.
-func findRegistryFolder(key string) string {
-	end := 0
-	for _, folder := range registryFolders {
-		if at := strings.Index(key, folder); at >= 0 {
-			end = max(end, at+len(folder))
-		}
-	}
-	return key[:end]
 }

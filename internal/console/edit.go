@@ -14,6 +14,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/keyspace/diff"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
 
 // editPage is the body of the pages that change a value: first the form with the value, and then
@@ -87,7 +88,7 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 		Value:      value,
 		Revision:   current.ModRevision,
 		IsRevealed: r.isRevealed,
-		IsSecret:   r.isRevealed || isSecretKey(key),
+		IsSecret:   r.isRevealed || kubernetes.IsSecretKey(key),
 		ReadsInput: !isValueInCommand && p.Command != "", // "" if no command can have this key
 	}
 
@@ -233,7 +234,7 @@ func (r *reader) keepUnsent() *editPage {
 	return &editPage{
 		Address: r.address("edit", "key", key, "sum", r.query.Get("sum")), Value: r.readText(),
 		Revision: r.number("revision"), IsUnsent: true,
-		IsRevealed: r.isRevealed, IsSecret: r.isRevealed || isSecretKey(key),
+		IsRevealed: r.isRevealed, IsSecret: r.isRevealed || kubernetes.IsSecretKey(key),
 	}
 }
 

@@ -23,7 +23,8 @@ var (
 	errWriteDenied = refusal{
 		http.StatusForbidden, errors.New("permission denied: your roles do not let you write this key"),
 	}
-	errIncompleteForm = refusal{http.StatusBadRequest, errors.New("the form is incomplete")}
+	errIncompleteForm  = refusal{http.StatusBadRequest, errors.New("the form is incomplete")}
+	errOutdatedPreview = refusal{http.StatusConflict, errors.New("the preview is outdated; open it again")}
 	// errUndoConflict is the error of an undo after another write.
 	errUndoConflict = refusal{http.StatusConflict, errors.New("the key has changed meanwhile, so nothing was undone")}
 )

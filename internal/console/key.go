@@ -30,6 +30,7 @@ type keyPage struct {
 	Edit         string
 	Delete       string // the address of the preview, empty if the user cannot delete the key here
 	IsInRegistry bool   // the key does not exist, and only Kubernetes may create it
+	Undelete     string // the address that brings back the object of such a key
 	Longer       string // the address of the keys that begin with this name
 	Folder       string // the address of the list that script.js shows beside the value
 }
@@ -97,7 +98,11 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 // offerKeyActions adds the addresses that create, change and delete a key, as far as the user may.
 func (r *reader) offerKeyActions(ctx context.Context, body *keyPage, key string) {
 	body.IsInRegistry = body.Key == nil && errors.Is(r.checkCreatable(ctx, key), errRegistry)
-	if body.IsInRegistry || !r.mayWrite(ctx, key) {
+	if body.IsInRegistry {
+		body.Undelete = r.suggestUndelete(selection{key, true})
+		return
+	}
+	if !r.mayWrite(ctx, key) {
 		return
 	}
 

@@ -16,6 +16,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
 
 // readSources returns the files that match a pattern, without tests.
@@ -99,6 +101,14 @@ func TestTranslations(t *testing.T) {
 	heads := regexp.MustCompile(`{"NAME", .*"}`).
 		FindString(readSources(t, "../diagnosis/table.go")["../diagnosis/table.go"])
 	texts = append(texts, regexp.MustCompile(`[A-Z]+`).FindAllString(heads, -1)...)
+
+	// Package kubernetes has the texts about its objects.
+	texts = append(texts, kubernetes.WouldReclaim)
+	for _, source := range readSources(t, "../kubernetes/*.go") {
+		for _, found := range regexp.MustCompile(`(?:Reason|Hazard) += "(.*)"`).FindAllStringSubmatch(source, -1) {
+			texts = append(texts, found[1])
+		}
+	}
 
 	verbs := func(text string) (all []string) {
 		for _, found := range regexp.MustCompile(`%(?:\[\d\])?([.\d]*[a-z%])`).FindAllStringSubmatch(text, -1) {

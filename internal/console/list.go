@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -19,7 +20,7 @@ type keysPage struct {
 	// The addresses of other pages about these keys. Each is empty if the user may not use it.
 	// Versions is that of a key with the prefix as its whole name.
 	Live, Size, Search, Versions, Changed, Export string
-	New, Import, Delete                           string
+	New, Import, Delete, Undelete                 string
 	Ranges                                        []link // the readable keys; nil if the user may read all
 }
 
@@ -76,6 +77,12 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	}
 	r.describeKeys(ctx, listed)
 	r.offerFolderActions(ctx, &body, t, prefix)
+	body.Undelete = r.suggestUndelete(selection{Name: prefix})
+	for _, one := range listed { // the folder of Kubernetes may be one of the entries
+		if body.Undelete == "" {
+			body.Undelete = r.suggestUndelete(selection{Name: one.Key})
+		}
+	}
 	if narrowed, ok := t.narrowPrefix(prefix); ok {
 		p.Command = r.listCommand(narrowed, from)
 	}
@@ -129,7 +136,8 @@ func (r *reader) describeKeys(ctx context.Context, rows []*row) {
 	keys := slices.DeleteFunc(slices.Clone(rows), func(one *row) bool { return one.IsFolder })
 
 	// A look at a folder must not appear in the audit log as a read of its secrets.
-	r.addValues(ctx, slices.DeleteFunc(slices.Clone(keys), func(one *row) bool { return isSecretKey(one.Key) }))
+	isSecret := func(one *row) bool { return kubernetes.IsSecretKey(one.Key) }
+	r.addValues(ctx, slices.DeleteFunc(slices.Clone(keys), isSecret))
 	if r.isStale { // members would wait for the missing majority
 		return
 	}

@@ -37,6 +37,8 @@ type page struct {
 	IsPosted          bool         // the page answers a form, so it may have a secret
 	Unsent            *editPage    // the text of a form that has failed, which the user would otherwise lose
 	Retry             *changesPage // the form that chooses another time after "What changed?" has failed
+	Objects           *objectQuery // the form of the page "undelete", which also stays after an error
+	IsReloading       bool         // the browser loads the page again and again
 	Body              any
 }
 
@@ -56,6 +58,7 @@ var loadTemplates = sync.OnceValue(func() map[language]*template.Template {
 	for _, l := range []language{english, chinese} {
 		all[l] = template.Must(template.New("").Funcs(template.FuncMap{
 			"t":        l.say,
+			"reason":   l.sayReason,
 			"language": func() language { return l },
 			"size":     func(n int) string { return units.FormatBytes(int64(n)) },
 			"size64":   units.FormatBytes,
@@ -128,18 +131,19 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 // reader reads the pages about a cluster.
 type reader struct {
 	language
-	cluster    Cluster
-	query      url.Values // of the page's address and form
-	separator  string     // of the folders in the names of keys
-	isRevealed bool       // the user has asked for secret values
-	isPart     bool       // a script takes only a part of the page, which has no links to actions
-	isReadOnly bool       // the console changes no values
-	badNumber  error      // see number
-	isStale    bool       // see staleKV
-	outage     *outageMemory
-	uploads    *uploads
-	liveViews  *liveViews
-	owner      string // of the session
+	cluster     Cluster
+	query       url.Values // of the page's address and form
+	separator   string     // of the folders in the names of keys
+	isRevealed  bool       // the user has asked for secret values
+	isPart      bool       // a script takes only a part of the page, which has no links to actions
+	isReadOnly  bool       // the console changes no values
+	badNumber   error      // see number
+	isStale     bool       // see staleKV
+	outage      *outageMemory
+	uploads     *uploads
+	liveViews   *liveViews
+	undeletions *undeletions
+	owner       string // of the session
 }
 
 // partHeader marks the requests with which script.js loads a part of a page.
@@ -152,7 +156,7 @@ func (s *Server) openReader(r *http.Request, current *session) (rd *reader, sign
 	c, signedIn, err := current.connection(s.Connect)
 	rd = newReader(c, r.Form, chooseLanguage(r))
 	rd.isReadOnly, rd.outage, rd.uploads, rd.liveViews = s.IsReadOnly, &current.outage, &s.uploads, &s.liveViews
-	rd.owner, rd.isPart = current.owner, r.Header.Get(partHeader) != ""
+	rd.undeletions, rd.owner, rd.isPart = &s.undeletions, current.owner, r.Header.Get(partHeader) != ""
 	// Only the body of a POST counts. So no address reveals a secret, whether it is shared,
 	// bookmarked or linked from another site.
 	rd.isRevealed = r.PostForm.Has("reveal")

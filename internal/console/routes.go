@@ -12,6 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
@@ -38,6 +39,9 @@ type Cluster interface {
 	// FindState returns the state of keys at a time or a revision, if the user may read them. Its
 	// error may be a MissingStateError.
 	FindState(ctx context.Context, keys revert.Keys, at when.When) (*State, error)
+	// FindDeletion returns the last deletion of objects of Kubernetes, if the user may read all
+	// keys of Kubernetes. Its error may be a MissingStateError or an undelete.NotFoundError.
+	FindDeletion(ctx context.Context, s kubernetes.Selection) (kubernetes.Deletion, error)
 	// ReadStatus asks all members how they are, and if withSamples is set, for their samples.
 	ReadStatus(ctx context.Context, withSamples bool) (*Status, error)
 	// ReadTop returns the data of "dolmen top". Its error may be ErrNotDolmen or
@@ -76,6 +80,7 @@ var pageReaders = map[string]func(*reader, context.Context) (page, error){
 	firstPage: (*reader).readOverview, "changed": (*reader).readChanges, "done": (*reader).readDone,
 	"new": (*reader).readNew, "delete": (*reader).readDelete,
 	"export": (*reader).readExport, "import": (*reader).readImport,
+	"undelete": (*reader).readUndelete, "undeleted": (*reader).readUndeleted,
 }
 
 // handler answers a request of a session. name is the last part of the request's path.
@@ -106,7 +111,8 @@ var forms = map[string]handler{
 		s.serveEdit(w, r, current)
 	},
 	"changed": newFormHandler((*reader).restore), "delete": newFormHandler((*reader).delete),
-	"export": (*Server).serveExport, "upload": (*Server).serveUpload, "import": newFormHandler((*reader).importFile),
+	"undelete": newFormHandler((*reader).undelete),
+	"export":   (*Server).serveExport, "upload": (*Server).serveUpload, "import": newFormHandler((*reader).importFile),
 	"key": (*Server).serveReveal, "versions": (*Server).serveReveal,
 	"sign-in": func(s *Server, w http.ResponseWriter, r *http.Request, current *session, _ string) {
 		r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
@@ -157,12 +163,12 @@ func needsConnection(name string) bool {
 // changesKeys reports whether a request writes keys, or only prepares that.
 func changesKeys(method, name string) bool {
 	return slices.Contains([]string{"edit", "new", "delete", "upload", "import"}, name) ||
-		name == "changed" && method == http.MethodPost
+		(name == "changed" || name == "undelete") && method == http.MethodPost
 }
 
 // isBulk reports whether a request may read all keys of a folder with their values.
 func isBulk(name string) bool {
-	return slices.Contains([]string{"changed", "delete", "export", "import"}, name)
+	return slices.Contains([]string{"changed", "delete", "export", "import", "undelete"}, name)
 }
 
 // isOwnPage reports whether an address is the relative address of one of the pageReaders.

@@ -13,6 +13,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/dolmen-io/dolmen/internal/keyspace/diff"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -35,13 +36,10 @@ func (r *reader) inspect(key string, value []byte) storedValue {
 	return storedValue{
 		bytes:      value,
 		Object:     label,
-		Encryption: findEncryption(value),
-		IsSecret:   kind == "Secret" || isSecretKey(key),
+		Encryption: kubernetes.FindEncryption(value),
+		IsSecret:   kind == "Secret" || kubernetes.IsSecretKey(key),
 	}
 }
-
-// isSecretKey reports whether all values of a key are secret.
-func isSecretKey(key string) bool { return strings.Contains(key, "/secrets/") }
 
 // isOfKubernetes reports whether the API server of Kubernetes has written the value.
 func (v storedValue) isOfKubernetes() bool { return v.Object != "" || v.Encryption != "" }
@@ -57,21 +55,6 @@ func (v storedValue) Exact() string {
 
 // isHidden reports whether a page must not contain a value.
 func (r *reader) isHidden(v storedValue) bool { return v.IsSecret && !r.isRevealed }
-
-// findEncryption returns "aescbc:v1:key1" for a value that begins with "k8s:enc:aescbc:v1:key1:",
-// and "" for a value that is not encrypted.
-func findEncryption(value []byte) string {
-	const maxLabel = 100
-	rest, isEncrypted := bytes.CutPrefix(value, []byte("k8s:enc:"))
-	if !isEncrypted {
-		return ""
-	}
-	parts := bytes.SplitN(rest[:min(len(rest), maxLabel)], []byte(":"), 4)
-	if len(parts) < 4 {
-		return "?"
-	}
-	return telemetry.QuoteUnprintable(string(bytes.Join(parts[:3], []byte(":"))))
-}
 
 // maxEdit is the size of the largest value that can be changed, in bytes.
 const maxEdit = 256 << 10

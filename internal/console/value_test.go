@@ -84,16 +84,6 @@ func FuzzFormatYAML(f *testing.F) {
 	})
 }
 
-func TestFindEncryption(t *testing.T) {
-	for value, want := range map[string]string{
-		"k8s:enc:aescbc:v1:key1:\xff:": "aescbc:v1:key1",
-		"k8s:enc:\xff":                 "?",
-		"k8s\x00":                      "",
-	} {
-		require.Equal(t, want, findEncryption([]byte(value)))
-	}
-}
-
 func TestFlatten(t *testing.T) {
 	text := []byte("你\n好吗")
 	require.Equal(t, " 好", flatten(text, 1, 9))

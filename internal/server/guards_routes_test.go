@@ -163,6 +163,15 @@ func consoleRoutes() []guardedRoute {
 			route: "POST delete", needs: keyOwner, request: "POST delete?key=a/treasure&preview={now}",
 			status: http.StatusSeeOther, line: read,
 		},
+		{ // only administrators may read /registry/, in which nothing was deleted
+			route: "GET undelete", needs: administrators, request: "GET undelete?namespace=a",
+			status: http.StatusNotFound, line: read,
+		},
+		{
+			route: "POST undelete", needs: administrators, request: "POST undelete?namespace=a&found={now}",
+			status: http.StatusNotFound, line: read,
+		},
+		{route: "GET undeleted", status: http.StatusGone}, // it shows only the user's own results
 		{route: "GET done"}, // it only repeats its address
 		{route: "GET export", needs: keyOwner, request: "GET export?prefix=a/", line: read},
 		{

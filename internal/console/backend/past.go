@@ -3,12 +3,15 @@ package backend
 import (
 	"cmp"
 	"context"
+	"errors"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/console"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/undelete"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -42,6 +45,19 @@ func (c *session) FindState(ctx context.Context, k revert.Keys, at when.When) (*
 		state.Flags = c.archiveFlags
 	}
 	return state, nil
+}
+
+// FindDeletion implements console.Cluster.
+func (c *session) FindDeletion(ctx context.Context, s kubernetes.Selection) (kubernetes.Deletion, error) {
+	client, err := c.openPast(ctx, undelete.NeededKeys(s))
+	if err != nil {
+		return kubernetes.Deletion{}, err
+	}
+	found, err := undelete.FindDeletion(ctx, client, s)
+	if missing, ok := errors.AsType[*undelete.NotFoundError](err); ok && missing.Compacted > 0 {
+		err = &console.MissingStateError{Archive: client.BackupStatus(ctx).Target}
+	}
+	return found, err
 }
 
 // openPast returns a client for one page, if the user may read the keys k.
