@@ -89,18 +89,18 @@ func (r *reader) findDeletedObjects(ctx context.Context, q *objectQuery) (*delet
 	}
 	defer discard(found.State)
 
-	if found.undo, err = undelete.Prepare(ctx, r.bulkClient(), s, found.State.State); err != nil {
+	found.undo, err = undelete.Prepare(ctx, r.bulkClient(), s, found.State.State, maxPlanBytes)
+	if errors.Is(err, kubernetes.ErrTooLarge) {
+		return nil, errPlanTooLarge
+	}
+	if err != nil {
 		return nil, blameSelection(err)
 	}
 	if found.Plan, err = found.undo.Preview(ctx); err != nil {
 		return nil, err
 	}
 
-	objects, bytes := found.Plan.Objects(), 0
-	for _, o := range objects {
-		bytes += len(o.Key) + len(o.Value)
-	}
-	if len(objects) > maxPlanKeys || bytes > maxPlanBytes {
+	if len(found.Plan.Objects()) > maxPlanKeys {
 		return nil, errPlanTooLarge
 	}
 	return found, nil

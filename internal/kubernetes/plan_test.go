@@ -55,14 +55,15 @@ type trial struct {
 }
 
 func newTrial(t *testing.T, selected string, old, now store) *trial {
-	r, err := NewRecovery(selection(t, selected), func(isWanted func([]byte) bool, fn func(*mvccpb.KeyValue)) error {
+	read := func(isWanted func([]byte) bool, fn func(*mvccpb.KeyValue) error) error {
 		for path, value := range old {
 			if key := []byte(DefaultRegistry + path); isWanted(key) {
-				fn(&mvccpb.KeyValue{Key: key, Value: []byte(value)})
+				require.NoError(t, fn(&mvccpb.KeyValue{Key: key, Value: []byte(value)}))
 			}
 		}
 		return nil
-	})
+	}
+	r, err := NewRecovery(selection(t, selected), 1<<20, read)
 	require.NoError(t, err)
 	return &trial{t, r, now.with(nil), Progress{Now: time.Unix(60, 0), Written: map[string]int{}}}
 }

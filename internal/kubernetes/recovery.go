@@ -1,6 +1,7 @@
 package kubernetes
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -9,7 +10,7 @@ import (
 )
 
 // ReadState calls fn for those keys of one state that isWanted accepts. fn may keep the key-value.
-type ReadState func(isWanted func(key []byte) bool, fn func(*mvccpb.KeyValue)) error
+type ReadState func(isWanted func(key []byte) bool, fn func(*mvccpb.KeyValue) error) error
 
 // Recovery has the selected objects of an earlier state, and all that their deletion takes along. It
 // keeps them in memory, so that a compaction does not disturb it. Plan compares them with the present.
@@ -41,12 +42,24 @@ type oldObject struct {
 	place     place
 }
 
-// NewRecovery reads a selection from an earlier state.
-func NewRecovery(s Selection, read ReadState) (*Recovery, error) {
+// ErrTooLarge means that a recovery needs more memory than its caller allows.
+var ErrTooLarge = errors.New("the objects need too much memory")
+
+// oldObjectBytes is about the memory of an oldObject without its value.
+const oldObjectBytes = 600
+
+// NewRecovery reads a selection from an earlier state, into about maxBytes of memory.
+func NewRecovery(s Selection, maxBytes int, read ReadState) (*Recovery, error) {
 	r := &Recovery{selection: s, old: map[objectName]*oldObject{}, volumeOf: map[objectName]objectName{}}
+	use := func(bytes int) error {
+		if maxBytes -= bytes; maxBytes < 0 {
+			return ErrTooLarge
+		}
+		return nil
+	}
 
 	// Any object may have a selected owner. So the first pass reads many, and keeps few values.
-	if err := read(r.mayMatter, r.addOld); err != nil {
+	if err := read(r.mayMatter, func(kv *mvccpb.KeyValue) error { return use(r.addOld(kv)) }); err != nil {
 		return nil, err
 	}
 	r.linkObjects()
@@ -58,8 +71,12 @@ func NewRecovery(s Selection, read ReadState) (*Recovery, error) {
 		o := r.findOld(key)
 		return o != nil && o.isWanted && o.value == nil
 	}
+	addValue := func(kv *mvccpb.KeyValue) error {
+		r.findOld(kv.Key).value = kv.Value
+		return use(len(kv.Value))
+	}
 	if slices.ContainsFunc(r.wanted, func(o *oldObject) bool { return o.value == nil }) {
-		if err := read(lacksValue, func(kv *mvccpb.KeyValue) { r.findOld(kv.Key).value = kv.Value }); err != nil {
+		if err := read(lacksValue, addValue); err != nil {
 			return nil, err
 		}
 	}
@@ -85,9 +102,10 @@ func (r *Recovery) findOld(key []byte) *oldObject {
 	return nil
 }
 
-func (r *Recovery) addOld(kv *mvccpb.KeyValue) {
+// addOld adds an object to r.old, and returns the memory that it takes.
+func (r *Recovery) addOld(kv *mvccpb.KeyValue) (bytes int) {
 	if kv.Lease != 0 { // it was meant to expire
-		return
+		return 0
 	}
 	n, _ := parseKey(r.selection.registry, kv.Key)
 	o := &oldObject{objectName: n, objectMeta: readMeta(kv.Value), created: kv.CreateRevision}
@@ -95,6 +113,7 @@ func (r *Recovery) addOld(kv *mvccpb.KeyValue) {
 		o.value = kv.Value
 	}
 	r.old[n] = o
+	return oldObjectBytes + len(o.value)
 }
 
 // linkObjects connects each object with its owners and containers.

@@ -1,7 +1,6 @@
 package kubernetes
 
 import (
-	"bytes"
 	"cmp"
 	"slices"
 	"strings"
@@ -88,7 +87,7 @@ func (g *RewindGuard) Allows(now, target *mvccpb.KeyValue, readValues ReadValues
 // locateKey finds the registry and the name of an object, below any prefix.
 func locateKey(kv *mvccpb.KeyValue) (registry string, n objectName, ok bool) {
 	o := Identify(kv.Value)
-	if o == nil && !bytes.HasPrefix(kv.Value, []byte("k8s:enc:")) {
+	if o == nil && FindEncryption(kv.Value) == "" {
 		return "", n, false
 	}
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -66,7 +67,7 @@ func (f *undoFlags) prepareObjects(
 	}
 
 	fmt.Fprintf(f.format.Messages(f.Process), "Back to %v%s:\n", state, remark)
-	return undelete.Prepare(ctx, c.Client.Client, s, state.State)
+	return undelete.Prepare(ctx, c.Client.Client, s, state.State, math.MaxInt)
 }
 
 // findDeletion returns what exactly was deleted, and the state just before that. flag is the one with

@@ -54,7 +54,9 @@ func (r registry) find(object string) (kubernetes.Deletion, error) {
 func (r registry) prepare(object string) *Undo {
 	d, err := r.find(object)
 	require.NoError(r.t, err)
-	u, err := Prepare(r.t.Context(), r.Client, d.Selection, revert.State{Revision: d.Before})
+	_, err = Prepare(r.t.Context(), r.Client, d.Selection, revert.State{Revision: d.Before}, 1000)
+	require.ErrorIs(r.t, err, kubernetes.ErrTooLarge)
+	u, err := Prepare(r.t.Context(), r.Client, d.Selection, revert.State{Revision: d.Before}, 1<<20)
 	require.NoError(r.t, err)
 	return u
 }
@@ -120,7 +122,7 @@ func TestIdleGarbageCollector(t *testing.T) {
 
 	waits := 0
 	result, err := r.prepare("deploy/d").Write(t.Context(),
-		Options{Sleep: instead(func() {}), OnWait: func([]kubernetes.Remark) { waits++ }})
+		Options{Sleep: instead(func() {}), OnWait: func(holds []kubernetes.Remark) { waits += len(holds) }})
 	require.NoError(t, err)
 	require.Equal(t, 1, waits)
 	require.Len(t, result.Restored, 1)

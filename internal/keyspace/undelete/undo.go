@@ -26,12 +26,14 @@ type filterFunc func(key []byte) bool
 func (f filterFunc) Matches(key []byte) bool { return f(key) }
 
 // Prepare reads the selected objects from a state with the NeededKeys. Afterwards the state may be
-// closed or compacted.
-func Prepare(ctx context.Context, c *revert.Client, s kubernetes.Selection, state revert.State) (*Undo, error) {
-	r, err := kubernetes.NewRecovery(s, func(isWanted func([]byte) bool, fn func(*mvccpb.KeyValue)) error {
-		return c.ReadState(ctx, filterKeys(s.Registry(), filterFunc(isWanted)), state,
-			func(kv *mvccpb.KeyValue) error { fn(kv); return nil })
-	})
+// closed or compacted. The error is kubernetes.ErrTooLarge if they need more than maxBytes of memory.
+func Prepare(
+	ctx context.Context, c *revert.Client, s kubernetes.Selection, state revert.State, maxBytes int,
+) (*Undo, error) {
+	read := func(isWanted func([]byte) bool, fn func(*mvccpb.KeyValue) error) error {
+		return c.ReadState(ctx, filterKeys(s.Registry(), filterFunc(isWanted)), state, fn)
+	}
+	r, err := kubernetes.NewRecovery(s, maxBytes, read)
 	if err != nil {
 		return nil, err
 	}
@@ -95,6 +97,7 @@ type Result struct {
 // Options say how Write waits. Each may be nil.
 type Options struct {
 	// OnWait is called when Write begins to wait for the end of the deletion, and when the causes change.
+	// holds is empty when the wait ends.
 	OnWait func(holds []kubernetes.Remark)
 	// OnPause is called before a pause between two waves of objects.
 	OnPause func(time.Duration)
@@ -196,7 +199,7 @@ func (r *run) observeHolds(holds []kubernetes.Remark) {
 	}
 
 	r.holds, r.heldFor = holds, 0
-	if r.OnWait != nil && len(holds) > 0 {
+	if r.OnWait != nil {
 		r.OnWait(holds)
 	}
 }
