@@ -2,10 +2,14 @@ module github.com/dolmen-io/dolmen/bench
 
 go 1.26.0
 
-replace github.com/dolmen-io/dolmen => ../
+replace (
+	github.com/dolmen-io/dolmen => ../
+	github.com/dolmen-io/dolmen/tests/harness/proc => ../tests/harness/proc
+)
 
 require (
 	github.com/dolmen-io/dolmen v0.0.0
+	github.com/dolmen-io/dolmen/tests/harness/proc v0.0.0
 	github.com/google/pprof v0.0.0-20261207092506-5fc685c84086
 	github.com/stretchr/testify v1.12.1
 	go.etcd.io/etcd/api/v3 v3.7.5

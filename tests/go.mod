@@ -8,7 +8,10 @@ tool (
 	go.etcd.io/etcd/server/v3
 )
 
-replace github.com/dolmen-io/dolmen => ../
+replace (
+	github.com/dolmen-io/dolmen => ../
+	github.com/dolmen-io/dolmen/tests/harness/proc => ./harness/proc
+)
 
 require (
 	filippo.io/age v1.3.1
@@ -17,6 +20,7 @@ require (
 	github.com/chromedp/chromedp v0.24.8
 	github.com/coder/websocket v1.8.15
 	github.com/dolmen-io/dolmen v0.0.0
+	github.com/dolmen-io/dolmen/tests/harness/proc v0.0.0
 	github.com/golang-jwt/jwt/v5 v5.3.1
 	github.com/minio/minio-go/v7 v7.0.97
 	github.com/prometheus-operator/prometheus-operator/pkg/apis/monitoring v0.88.0

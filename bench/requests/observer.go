@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/bench/load"
 	"github.com/dolmen-io/dolmen/bench/measure"
 	"github.com/dolmen-io/dolmen/bench/server"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 const (
@@ -34,9 +35,9 @@ const (
 // It speaks JSON on its standard input and output: it answers an observerConfig with true when the
 // watches exist, and the last watchRevisions with an observation.
 type observer struct {
-	cmd *exec.Cmd
-	in  *json.Encoder
-	out *json.Decoder
+	process *proc.Process
+	in      *json.Encoder
+	out     *json.Decoder
 }
 
 type observerConfig struct {
@@ -63,20 +64,16 @@ func startObserver(ctx context.Context, t *target, revision int64) (*observer, e
 	}
 	cmd := exec.CommandContext(ctx, program)
 	cmd.Env, cmd.Stderr = append(os.Environ(), observerVariable+"=1"), os.Stderr
-	cmd.SysProcAttr = server.ChildAttributes()
 	in, err := cmd.StdinPipe()
 	if err != nil {
 		return nil, err
 	}
-	out, err := cmd.StdoutPipe()
+	p, err := proc.StartGroup(cmd)
 	if err != nil {
 		return nil, err
 	}
-	if err := cmd.Start(); err != nil {
-		return nil, err
-	}
 
-	o := &observer{cmd, json.NewEncoder(in), json.NewDecoder(out)}
+	o := &observer{p, json.NewEncoder(in), json.NewDecoder(p.Follow())}
 	if err := o.call(observerConfig{t.tlsAddresses, t.certificate.File, revision}, new(bool)); err != nil {
 		o.kill()
 		return nil, err
@@ -97,10 +94,7 @@ func (o *observer) call(request, response any) error {
 	return nil
 }
 
-func (o *observer) kill() {
-	_ = o.cmd.Process.Kill() // it may have exited
-	_ = o.cmd.Wait()
-}
+func (o *observer) kill() { o.process.Kill() }
 
 // runIfObserver does the work of the observer and exits, if startObserver has started this process.
 func runIfObserver() {

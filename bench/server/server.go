@@ -18,6 +18,9 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // Server is a member that runs as a process.
@@ -35,10 +38,7 @@ type Server struct {
 	binary               string
 	args                 []string
 	client, secure, peer string
-	cmd                  *exec.Cmd
-	exited               chan struct{} // closed when the process has exited; ended is its error then
-	ended                error
-	log                  *os.File
+	process              *proc.Process // nil before Launch, and after Kill or Stop
 }
 
 // New prepares a cluster of one member, with its data and log below dir. It does not start the
@@ -58,12 +58,9 @@ func NewCluster(members int, binary, dir string, args ...string) (all []*Server,
 	for i := range members {
 		var addresses [3]string
 		for i := range addresses {
-			l, err := net.Listen("tcp", "127.0.0.1:0")
-			if err != nil {
+			if addresses[i], err = servertest.TakeAddress(); err != nil {
 				return nil, fmt.Errorf("find a free port: %w", err)
 			}
-			defer func() { _ = l.Close() }()
-			addresses[i] = l.Addr().String()
 		}
 		name := string(rune('a' + i))
 		cluster = append(cluster, name+"=http://"+addresses[1])
@@ -96,26 +93,19 @@ func (s *Server) Start(ctx context.Context) (ready time.Duration, err error) {
 }
 
 // Launch starts the process, and does not wait for it.
-func (s *Server) Launch() (err error) {
-	if s.log, err = os.Create(s.DataDir + ".log"); err != nil {
+func (s *Server) Launch() error {
+	log, err := os.Create(s.logPath())
+	if err != nil {
 		return err
 	}
 	command := slices.Concat(s.Launcher, []string{s.binary}, s.addressFlags(), s.args)
-	s.cmd = exec.Command(command[0], command[1:]...)
-	s.cmd.Stdout, s.cmd.Stderr = s.log, s.log
-	s.cmd.Env = plainEnvironment()
-	s.cmd.SysProcAttr = ChildAttributes()
-	if err := s.cmd.Start(); err != nil {
-		return errors.Join(err, s.log.Close())
-	}
-	cmd, exited := s.cmd, make(chan struct{})
-	s.exited = exited
-	go func() {
-		s.ended = cmd.Wait()
-		close(exited)
-	}()
-	return nil
+	cmd := exec.Command(command[0], command[1:]...)
+	cmd.Stdout, cmd.Stderr, cmd.Env = log, log, proc.PlainEnvironment()
+	s.process, err = proc.StartGroup(cmd)
+	return errors.Join(err, log.Close())
 }
+
+func (s *Server) logPath() string { return s.DataDir + ".log" }
 
 // addressFlags returns the flags for the server's name, directory, addresses and certificate.
 func (s *Server) addressFlags() []string {
@@ -148,8 +138,8 @@ func (s *Server) awaitReady(ctx context.Context) error {
 			break
 		}
 		select {
-		case <-s.exited:
-			return errors.Join(errors.New("it ended"), s.ended)
+		case <-s.process.Ended():
+			return errors.Join(errors.New("it ended"), s.process.Wait())
 		case <-ctx.Done():
 			return errors.New("it does not listen")
 		case <-retry.C:
@@ -166,8 +156,8 @@ func (s *Server) awaitReady(ctx context.Context) error {
 			return err
 		}
 		select { // there may be no leader yet, so try again
-		case <-s.exited:
-			return errors.Join(errors.New("it ended"), s.ended)
+		case <-s.process.Ended():
+			return errors.Join(errors.New("it ended"), s.process.Wait())
 		case <-retry.C:
 		}
 	}
@@ -181,15 +171,11 @@ func (s *Server) Dial() (*grpc.ClientConn, error) {
 
 // CheckRunning returns an error if the process has exited by itself, nil while it runs.
 func (s *Server) CheckRunning() error {
-	if s.cmd == nil {
+	if s.process == nil || !s.process.HasEnded() {
 		return nil
 	}
-	select {
-	case <-s.exited:
-		return fmt.Errorf("%s has ended: %w: %s", s.binary, cmp.Or(s.ended, errors.New("it stopped")), s.lastLine())
-	default:
-		return nil
-	}
+	cause := cmp.Or(s.process.Wait(), errors.New("it stopped"))
+	return fmt.Errorf("%s has ended: %w: %s", s.binary, cause, s.lastLine())
 }
 
 // Address returns the address for clients without TLS.
@@ -200,7 +186,7 @@ func (s *Server) Address() string { return s.client }
 func (s *Server) TLSAddress() string { return s.secure }
 
 // Pid returns the ID of the running process.
-func (s *Server) Pid() int { return s.cmd.Process.Pid }
+func (s *Server) Pid() int { return s.process.Pid() }
 
 // Kill kills the process, if it runs.
 func (s *Server) Kill() error { return s.signalAndWait(syscall.SIGKILL) }
@@ -208,38 +194,27 @@ func (s *Server) Kill() error { return s.signalAndWait(syscall.SIGKILL) }
 // Stop asks the process to terminate, and waits until it has.
 func (s *Server) Stop() error { return s.signalAndWait(syscall.SIGTERM) }
 
-// Pause suspends the process until Resume, on systems that support this.
-func (s *Server) Pause() error { return s.cmd.Process.Signal(pauseSignal) }
+// Pause suspends the process until Resume.
+func (s *Server) Pause() error { return s.process.Signal(syscall.SIGSTOP) }
 
 // Resume resumes the process after Pause.
-func (s *Server) Resume() error { return s.cmd.Process.Signal(resumeSignal) }
+func (s *Server) Resume() error { return s.process.Signal(syscall.SIGCONT) }
 
 func (s *Server) signalAndWait(signal syscall.Signal) error {
-	if s.cmd == nil {
+	if s.process == nil {
 		return nil
 	}
-	if err := s.cmd.Process.Signal(signal); err != nil && !errors.Is(err, os.ErrProcessDone) {
+	if err := s.process.Signal(signal); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return err
 	}
-	<-s.exited
-	s.cmd = nil
-	return s.log.Close()
+	<-s.process.Ended()
+	s.process = nil
+	return nil
 }
 
 // lastLine returns the last line that the server has printed.
 func (s *Server) lastLine() string {
-	text, _ := os.ReadFile(s.log.Name())
+	text, _ := os.ReadFile(s.logPath())
 	lines := strings.Split(strings.TrimSpace(string(text)), "\n")
 	return lines[len(lines)-1]
-}
-
-// plainEnvironment returns the environment without variables that the servers read as
-// configuration.
-func plainEnvironment() (plain []string) {
-	for _, variable := range os.Environ() {
-		if !strings.HasPrefix(variable, "ETCD") && !strings.HasPrefix(variable, "DOLMEN_") {
-			plain = append(plain, variable)
-		}
-	}
-	return plain
 }

@@ -127,13 +127,3 @@ func TestReadyPrograms(t *testing.T) {
 	p.Etcd += ".not"
 	require.ErrorIs(t, p.Build(t.Context(), ""), os.ErrNotExist)
 }
-
-func TestEnvironment(t *testing.T) {
-	t.Setenv("ETCD_NAME", "x")
-	t.Setenv("DOLMEN_NAME", "x")
-	t.Setenv("OTHER_NAME", "x")
-	plain := plainEnvironment()
-	require.Contains(t, plain, "OTHER_NAME=x")
-	require.NotContains(t, plain, "ETCD_NAME=x")
-	require.NotContains(t, plain, "DOLMEN_NAME=x")
-}

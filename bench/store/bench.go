@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/bench/measure"
-	"github.com/dolmen-io/dolmen/bench/server"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // bench is a run of the benchmark.
@@ -234,7 +234,7 @@ func (b *bench) measureReads() (err error) {
 
 // process is a running worker.
 type process struct {
-	cmd     *exec.Cmd
+	*proc.Process
 	orders  io.WriteCloser
 	encoder *json.Encoder
 	decoder *json.Decoder
@@ -262,16 +262,15 @@ func (b *bench) startWorker(subject, dir string) (*process, error) {
 	cmd := exec.Command(self)
 	cmd.Env = append(os.Environ(), workerVariable+"="+string(text))
 	cmd.Stderr = os.Stderr
-	cmd.SysProcAttr = server.ChildAttributes()
 	orders, err := cmd.StdinPipe()
 	if err != nil {
 		return nil, err
 	}
-	answers, err := cmd.StdoutPipe()
+	p, err := proc.StartGroup(cmd)
 	if err != nil {
 		return nil, err
 	}
-	return &process{cmd, orders, json.NewEncoder(orders), json.NewDecoder(answers), subject}, cmd.Start()
+	return &process{p, orders, json.NewEncoder(orders), json.NewDecoder(p.Follow()), subject}, nil
 }
 
 // execute executes orders one after the other and adds their figures to a report.
@@ -295,4 +294,7 @@ func (p *process) execute(r *measure.Report, group string, orders ...order) erro
 }
 
 // end ends the worker and waits for its exit.
-func (p *process) end() error { return errors.Join(p.orders.Close(), p.cmd.Wait()) }
+func (p *process) end() error {
+	_ = p.orders.Close() // fails if the worker has ended
+	return p.Wait()
+}

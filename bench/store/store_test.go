@@ -2,10 +2,8 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"flag"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"testing"
@@ -226,23 +224,14 @@ func TestOptions(t *testing.T) {
 
 // A worker ends on invalid input. If an order fails, it returns the error and continues.
 func TestWorkerProcess(t *testing.T) {
-	self, err := os.Executable()
+	p, err := new(bench).startWorker("none", t.TempDir())
 	require.NoError(t, err)
-	text, err := json.Marshal(workerConfig{Subject: "none", Dir: t.TempDir()})
-	require.NoError(t, err)
-	cmd := exec.CommandContext(t.Context(), self)
-	cmd.Env = append(os.Environ(), workerVariable+"="+string(text))
-	in, err := cmd.StdinPipe()
-	require.NoError(t, err)
-	out, err := cmd.StdoutPipe()
-	require.NoError(t, err)
-	require.NoError(t, cmd.Start())
-	p := &process{cmd, in, json.NewEncoder(in), json.NewDecoder(out), "none"}
+	defer p.Kill()
 	for range 2 {
 		require.ErrorContains(t, p.execute(nil, "", order{Do: "load", Keys: 1}),
 			"--storage-engine=none is not an engine")
 	}
-	_, err = in.Write([]byte("nonsense\n"))
+	_, err = p.orders.Write([]byte("nonsense\n"))
 	require.NoError(t, err)
 	require.ErrorContains(t, p.execute(nil, "", order{Do: "load"}), "the process ended")
 	require.Error(t, p.end())

@@ -2,14 +2,13 @@ package backup
 
 import (
 	"fmt"
-	"os"
-	"os/exec"
 	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // clockVariable says by how many seconds the clock of a process is ahead, if its program was built
@@ -31,7 +30,7 @@ func readSecondsAhead() int64 {
 `
 
 // sourceDir is the directory of our module.
-var sourceDir = filepath.Join("..", "..")
+var sourceDir = filepath.Dir(harness.ModuleDir())
 
 // buildWithClock builds our program from a directory, with a time.Now that clockVariable moves. It
 // lies below a name beside the other programs of the tests: all tests of a run share it. Go
@@ -43,12 +42,11 @@ func buildWithClock(t *testing.T, directory, name string) (program string) {
 	overlay := harness.Overlay{}
 	source := overlay.EditLibrary(t, "time/time.go", reading, reading+"\tsec += secondsAhead\n")
 	overlay[filepath.Join(filepath.Dir(source), "seconds_ahead.go")] = clockReader
-	program, err := filepath.Abs(filepath.Join("..", "bin", name))
+	program, err := proc.Program{
+		Path: name, Module: directory, Package: proc.DolmenPackage,
+		Flags: []string{overlay.Flag(t)}, Env: []string{"CGO_ENABLED=0"},
+	}.Build(t.Context())
 	require.NoError(t, err)
-	build := exec.Command("go", "build", overlay.Flag(t), "-o", program, "./cmd/dolmen")
-	build.Dir, build.Env = directory, append(os.Environ(), "CGO_ENABLED=0")
-	out, err := build.CombinedOutput()
-	require.NoError(t, err, "%s", out)
 	return program
 }
 

@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"bytes"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -15,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 const (
@@ -29,8 +29,8 @@ type s3Server struct {
 	listens string
 	wire    *wire
 	command func() *exec.Cmd // starts the server
-	process *exec.Cmd        // nil while it does not run
-	output  bytes.Buffer
+	process *proc.Process    // nil while it does not run
+	output  proc.Output
 }
 
 func newS3Server(t *testing.T, listens string, command func() *exec.Cmd) *s3Server {
@@ -52,9 +52,11 @@ func newS3Server(t *testing.T, listens string, command func() *exec.Cmd) *s3Serv
 
 func (s *s3Server) start() {
 	s.t.Helper()
-	s.process = s.command()
-	s.process.Stdout, s.process.Stderr, s.process.SysProcAttr = &s.output, &s.output, harness.ChildAttributes()
-	require.NoError(s.t, s.process.Start(), "make test-backup builds or installs the server")
+	cmd := s.command()
+	cmd.Stdout, cmd.Stderr = &s.output, &s.output
+	var err error
+	s.process, err = proc.Start(cmd)
+	require.NoError(s.t, err, "make test-backup builds or installs the server")
 	require.Eventually(s.t, func() bool {
 		c, err := net.Dial("tcp", s.listens)
 		return err == nil && c.Close() == nil
@@ -63,8 +65,7 @@ func (s *s3Server) start() {
 
 func (s *s3Server) stop() {
 	if s.process != nil {
-		_ = s.process.Process.Kill()
-		_ = s.process.Wait() // the signal has ended it
+		s.process.Kill()
 		s.process = nil
 	}
 }

@@ -3,7 +3,6 @@
 package browser
 
 import (
-	"bufio"
 	"context"
 	"flag"
 	"fmt"
@@ -12,12 +11,10 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
@@ -29,8 +26,6 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 	"github.com/stretchr/testify/require"
-
-	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
 var (
@@ -162,28 +157,6 @@ func (b *browser) shoot(name string) {
 	depth := map[bool]int{true: 3, false: 2}[tests[0] == "TLS"] // up to the name of the user
 	name = strings.ToLower(strings.Join(append(tests[:min(len(tests), depth)], name), "-"))
 	require.NoError(b.t, os.WriteFile(filepath.Join(*shots, name+".png"), image, 0o644))
-}
-
-// startConsole runs a console until the test ends, and returns the address that it prints.
-func startConsole(t *testing.T, endpoint string, flags ...string) *url.URL {
-	dolmen, err := harness.DolmenPath()
-	require.NoError(t, err)
-	cmd := exec.Command(dolmen,
-		append([]string{"console", "--endpoints", endpoint, "--listen=127.0.0.1:0"}, flags...)...)
-	out, err := cmd.StdoutPipe()
-	require.NoError(t, err)
-	require.NoError(t, cmd.Start())
-	t.Cleanup(func() {
-		require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
-		require.NoError(t, cmd.Wait())
-	})
-	for lines := bufio.NewScanner(out); lines.Scan(); {
-		if address, err := url.Parse(strings.TrimSpace(lines.Text())); err == nil && address.Scheme == "http" {
-			return address
-		}
-	}
-	require.FailNow(t, "the console printed no address")
-	return nil
 }
 
 // proxy serves a console below a path.

@@ -49,7 +49,7 @@ func TestConsole(t *testing.T) {
 				w.client = addUsers(t, endpoint)
 				address := &url.URL{Scheme: "http", Host: endpoint, Path: "/console/"}
 				if !c.isServed {
-					address = startConsole(t, endpoint)
+					address = harness.StartConsole(t, endpoint)
 				}
 				w.browser = startBrowser(t, address)
 				w.visitAll()

@@ -26,7 +26,7 @@ func startWalk(t *testing.T, isServed bool, options ...chromedp.ExecAllocatorOpt
 	w := &walk{user: "root", isRoot: true, isDolmen: true, client: addUsers(t, endpoint)}
 	address := &url.URL{Scheme: "http", Host: endpoint, Path: "/console/"}
 	if !isServed {
-		address = startConsole(t, endpoint)
+		address = harness.StartConsole(t, endpoint)
 	}
 	w.browser = startBrowser(t, address, options...)
 	w.enter()

@@ -34,7 +34,7 @@ func TestOverview(t *testing.T) {
 	c, err := clientv3.New(clientv3.Config{Endpoints: cluster.Endpoints()[:1]})
 	require.NoError(t, err)
 	defer c.Close()
-	w := &walk{client: c, browser: startBrowser(t, startConsole(t, cluster.Members[0].Endpoint()))}
+	w := &walk{client: c, browser: startBrowser(t, harness.StartConsole(t, cluster.Members[0].Endpoint()))}
 	w.see("#overview h1", "")
 	for i := range 100 {
 		w.put(fmt.Sprintf("/orders/%05d", i), "")

@@ -52,7 +52,7 @@ func TestPicture(t *testing.T) {
 	defer client.Close()
 
 	// The start of Chromium takes much CPU time, so it precedes the load.
-	b := startBrowser(t, startConsole(t, cluster.Members[0].Endpoint()))
+	b := startBrowser(t, harness.StartConsole(t, cluster.Members[0].Endpoint()))
 	b.do(chromedp.EmulateViewport(1060, 785)) // ends below the prefixes
 	b.chooseScheme("light")
 	b.see("#overview h1", "Healthy")

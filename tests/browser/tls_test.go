@@ -92,7 +92,7 @@ func TestTLS(t *testing.T) {
 					w.visitWithTLS(c, c.unchecked, "member")
 					member := w.base
 
-					address := startConsole(t, c.endpoints(), c.consoleFlags(cert, key)...)
+					address := harness.StartConsole(t, c.endpoints(), c.consoleFlags(cert, key)...)
 					w.base = "http://" + address.Host + "/"
 					w.open("?" + address.RawQuery)
 					w.visitWithTLS(c, 0, "dolmen")

@@ -6,15 +6,13 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
-	"github.com/dolmen-io/dolmen/tests/site"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 const (
@@ -75,11 +73,7 @@ func TestCluster(t *testing.T) {
 func reenter(t *testing.T, dolmen string) {
 	first := *firstProgram
 	if first == "" && !testing.Short() {
-		first = filepath.Join(t.TempDir(), "dolmen")
-		build := exec.CommandContext(t.Context(), "go", "build", "-o", first, "./cmd/dolmen")
-		build.Dir = harness.CheckOut(t, firstChart)
-		output, err := build.CombinedOutput()
-		require.NoError(t, err, "%s", output)
+		first = harness.BuildDolmen(t, harness.CheckOut(t, firstChart), "dolmen-"+firstChart)
 	}
 
 	_, scenarios, _ := strings.Cut(flag.Lookup("test.run").Value.String(), "/")

@@ -18,7 +18,7 @@ import (
 
 // root returns the root directory of the container. It belongs to root, so the container cannot
 // write to it. Its mounts end with the namespaces of the test.
-func (p *pod) root() string { return "/run/pods/" + p.network() }
+func (p *pod) root() string { return "/run/pods/" + p.id() }
 
 // mountVolumes builds the root directory.
 func (p *pod) mountVolumes() error {

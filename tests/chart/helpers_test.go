@@ -3,17 +3,16 @@
 package chart
 
 import (
-	"bytes"
 	"context"
 	"os"
 	"path/filepath"
 	"regexp"
-	"strings"
-	"sync"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 const (
@@ -89,26 +88,11 @@ func readBlocks(t *testing.T) map[string][]string {
 
 // logBuffer collects output. Any goroutine may use it.
 type logBuffer struct {
-	mu   sync.Mutex
-	text bytes.Buffer
+	proc.Output
 	file *os.File // gets a copy; may be nil
 }
 
 func (b *logBuffer) Write(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
 	b.file.Write(p)
-	return b.text.Write(p)
-}
-
-func (b *logBuffer) String() string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.text.String()
-}
-
-// tail returns the last lines.
-func (b *logBuffer) tail(n int) string {
-	lines := strings.SplitAfter(b.String(), "\n")
-	return strings.Join(lines[max(0, len(lines)-n-1):], "")
+	return b.Output.Write(p)
 }

@@ -15,6 +15,8 @@ import (
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/util/httpstream"
 	"k8s.io/apimachinery/pkg/util/httpstream/spdy"
+
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 const kubeletPort = 10250
@@ -99,8 +101,9 @@ func execute(p *pod, r *http.Request, next func() httpstream.Stream) {
 		cmd := p.command(p.node.t.Context(), words[1:])
 		cmd.Stdin = streams[core.StreamTypeStdin]
 		cmd.Stdout, cmd.Stderr = streams[core.StreamTypeStdout], streams[core.StreamTypeStderr]
-		if err = p.start(cmd); err == nil {
-			err = cmd.Wait()
+		var process *proc.Process
+		if process, err = p.network.Start(cmd); err == nil {
+			err = process.Wait()
 		}
 	}
 

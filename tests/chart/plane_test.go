@@ -14,14 +14,14 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
-	"github.com/dolmen-io/dolmen/tests/site"
+	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 const (
@@ -94,15 +94,8 @@ func startControlPlane(t *testing.T, dolmen string) *controlPlane {
 // start runs a program until the test ends.
 func (c *controlPlane) start(path string, args ...string) {
 	cmd := exec.CommandContext(c.t.Context(), path, args...)
-	output := &logBuffer{}
-	cmd.Stdout, cmd.Stderr, cmd.Env = output, output, []string{"GOGC=300"}
-	require.NoError(c.t, cmd.Start())
-	c.t.Cleanup(func() {
-		_ = cmd.Wait() // it was killed
-		if c.t.Failed() {
-			c.t.Logf("%s:\n%s", filepath.Base(path), output.tail(5))
-		}
-	})
+	cmd.Env = []string{"GOGC=300"}
+	harness.StartProcess(c.t, cmd)
 }
 
 // writeConfig writes the configuration of an administrator into a directory, and returns its path.

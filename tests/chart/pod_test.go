@@ -8,16 +8,16 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"os"
 	"os/exec"
-	"runtime"
 	"sync/atomic"
 	"syscall"
 	"time"
 
-	"golang.org/x/sys/unix"
 	core "k8s.io/api/core/v1"
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 const (
@@ -37,13 +37,14 @@ type pod struct {
 	log       *logBuffer
 	terminate context.CancelFunc
 
+	network             site.Network // valid while hasAddress is true
 	hasAddress, isReady atomic.Bool
 	environ             atomic.Pointer[[]string] // of the last container
 	restarts            int32
 }
 
 func (p *pod) address() string { return fmt.Sprintf("10.244.%d.%d", 1+p.number/250, 1+p.number%250) }
-func (p *pod) network() string { return fmt.Sprint("pod", p.number) }
+func (p *pod) id() string      { return fmt.Sprint("pod", p.number) }
 func (p *pod) path() string    { return pathOf(p.Namespace, "pods", p.Name) }
 
 // retry calls step until it succeeds, and returns false if ctx ends before.
@@ -70,11 +71,9 @@ func (p *pod) run(ctx context.Context) {
 	}
 
 	if p.retry(ctx, p.schedule) && p.retry(ctx, p.mountVolumes) {
-		if err := p.connect(); err != nil {
+		if err := p.runInNetwork(ctx); err != nil {
 			p.node.t.Errorf("connect pod %s: %v", p.Name, err)
 		}
-		p.runContainer(ctx)
-		p.disconnect()
 	}
 	<-ctx.Done()
 }
@@ -104,44 +103,51 @@ func (p *pod) get(resource, name string, result any) error {
 	return p.node.call(http.MethodGet, pathOf(p.Namespace, resource, name), nil, result)
 }
 
-func (p *pod) connect() error {
+// runInNetwork is runContainer in a new network, which has a link to the bridge.
+func (p *pod) runInNetwork(ctx context.Context) error {
+	network, remove, err := site.NewNetwork()
+	if err != nil {
+		return err
+	}
+	defer remove()
+
 	output, err := exec.Command("sh", "-ec", `
-		ip netns add $0
-		ip link add name $0 up master bridge type veth peer name eth0 netns $0
-		printf 'link set lo up\nlink set eth0 up\naddress add %s/16 dev eth0\nroute add default via %s\n' $1 $2 |
-			ip -netns $0 -batch -`, p.network(), p.address(), hostAddress).CombinedOutput()
+		ip link add name $0 up master bridge type veth peer name eth0 netns $1
+		printf 'link set eth0 up\naddress add %s/16 dev eth0\nroute add default via %s\n' $2 $3 |
+			nsenter --net=$1 ip -batch -`, p.id(), string(network), p.address(), hostAddress).CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("%w: %s", err, output)
 	}
-	p.hasAddress.Store(true)
-	return nil
-}
+	defer exec.Command("ip", "link", "delete", p.id()).Run()
 
-func (p *pod) disconnect() {
-	p.hasAddress.Store(false)
-	exec.Command("sh", "-c", "ip link delete $0; ip netns delete $0", p.network()).Run()
+	p.network = network
+	p.hasAddress.Store(true)
+	defer p.hasAddress.Store(false)
+	p.runContainer(ctx)
+	return nil
 }
 
 // runContainer runs the container as often as the restart policy says, or until ctx ends.
 func (p *pod) runContainer(ctx context.Context) {
 	for ; ; p.restarts++ {
-		var cmd *exec.Cmd
+		var container *proc.Process
 		started := p.retry(ctx, func() error {
 			args, environ, err := p.expandContainer()
 			if err != nil {
 				return err
 			}
 			p.environ.Store(&environ)
-			cmd = p.command(context.Background(), args)
+			cmd := p.command(context.Background(), args)
 			cmd.Stdout, cmd.Stderr = p.log, p.log
-			return p.start(cmd)
+			container, err = p.network.Start(cmd)
+			return err
 		})
 		if !started {
 			p.report(core.PodFailed, core.ContainerState{})
 			return
 		}
 
-		code := p.supervise(ctx, cmd)
+		code := p.supervise(ctx, container)
 		fmt.Fprintln(p.log, "kubelet: the container has ended with status", code)
 		state := core.ContainerState{
 			Terminated: &core.ContainerStateTerminated{ExitCode: int32(code), FinishedAt: meta.Now()},
@@ -174,40 +180,13 @@ func (p *pod) command(ctx context.Context, args []string) *exec.Cmd {
 	return cmd
 }
 
-// start starts a command in the network of the pod.
-func (p *pod) start(cmd *exec.Cmd) error {
-	network, err := os.Open("/run/netns/" + p.network())
-	if err != nil {
-		return err
-	}
-	defer network.Close()
-
-	started := make(chan error)
-	go func() {
-		runtime.LockOSThread() // the thread ends with this goroutine, so no other one gets its network
-		if err := unix.Setns(int(network.Fd()), unix.CLONE_NEWNET); err != nil {
-			started <- err
-			return
-		}
-		started <- cmd.Start()
-	}()
-	return <-started
-}
-
 // supervise probes a container until it ends, and returns its exit status. It stops the container
 // when ctx ends, or when the startup or liveness probe has failed for as long as the pod allows.
-func (p *pod) supervise(ctx context.Context, cmd *exec.Cmd) int {
-	ended, end := context.WithCancel(context.Background())
-	go func() {
-		defer end()
-		cmd.Wait()
-	}()
+func (p *pod) supervise(ctx context.Context, container *proc.Process) int {
 	running := core.ContainerState{Running: &core.ContainerStateRunning{StartedAt: meta.Now()}}
 	p.report(core.PodRunning, running)
 
-	probing, stopProbing := context.WithCancel(ctx)
-	defer stopProbing()
-	context.AfterFunc(ended, stopProbing)
+	probing := container.WhileRunning(ctx)
 	c := p.Spec.Containers[0]
 	if c.ReadinessProbe == nil { // as in a job
 		<-probing.Done()
@@ -235,17 +214,10 @@ func (p *pod) supervise(ctx context.Context, cmd *exec.Cmd) int {
 	}
 
 	p.isReady.Store(false)
-	cmd.Process.Signal(syscall.SIGTERM)
-	pause(ended, time.Duration(*p.Spec.TerminationGracePeriodSeconds)*time.Second)
-	if ended.Err() == nil {
+	if err := container.Stop(time.Duration(*p.Spec.TerminationGracePeriodSeconds) * time.Second); err != nil {
 		p.node.t.Errorf("pod %s/%s has not stopped within its grace period", p.Namespace, p.Name)
-		cmd.Process.Kill()
 	}
-	<-ended.Done()
-	if status := cmd.ProcessState.Sys().(syscall.WaitStatus); status.Signaled() {
-		return 128 + int(status.Signal())
-	}
-	return cmd.ProcessState.ExitCode()
+	return container.ExitStatus()
 }
 
 // probe reports whether a probe succeeds.

@@ -28,6 +28,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/wal"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // way is how a release is managed.
@@ -111,7 +112,7 @@ func (r *release) clean() {
 	r.node.mu.Unlock()
 	for _, name := range slices.Sorted(maps.Keys(logs)) {
 		if r.t.Failed() && strings.HasPrefix(name, r.namespace+"/") {
-			r.t.Logf("%s:\n%s", name, logs[name].tail(10))
+			r.t.Logf("%s:\n%s", name, logs[name].Tail(10))
 		}
 	}
 	r.node.call(http.MethodDelete, r.setPath(), nil, nil)
@@ -145,10 +146,10 @@ func (r *release) try(commands string) (string, error) {
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "bash", "-e", "-o", "pipefail", "-c", commands)
 	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = r.dir, r.environ, output, output
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	require.NoError(r.t, cmd.Start())
-	err = cmd.Wait()
-	syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL)
+	shell, err := proc.StartGroup(cmd)
+	require.NoError(r.t, err)
+	err = shell.Wait()
+	shell.SignalGroup(syscall.SIGKILL)
 	return readText(r.t, output.Name()), err
 }
 

@@ -4,26 +4,28 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 func TestEndPrograms(t *testing.T) {
 	sleep, err := exec.LookPath("sleep")
 	require.NoError(t, err)
-	start := func(dir string) *exec.Cmd {
+	start := func(dir string) *proc.Process {
 		program := filepath.Join(dir, "etcd")
 		require.NoError(t, os.Symlink(sleep, program))
-		cmd := exec.Command(program, "60")
-		require.NoError(t, cmd.Start())
-		return cmd
+		return harness.StartProcess(t, exec.Command(program, "60"))
 	}
 	ours, other := t.TempDir(), t.TempDir()
 	left, stranger := start(ours), start(other)
 	endPrograms(ours)
 	require.ErrorContains(t, left.Wait(), "killed")
-	require.NoError(t, stranger.Process.Signal(os.Interrupt), "it runs")
+	require.NoError(t, stranger.Signal(syscall.SIGINT), "it runs")
 	require.ErrorContains(t, stranger.Wait(), "interrupt")
 }
 

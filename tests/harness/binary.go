@@ -1,45 +1,39 @@
 package harness
 
 import (
-	"fmt"
+	"context"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
-	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
-// program is a program that the tests build and run.
-type program struct {
-	name string // file name under bin/
-	env  string // variable that names a ready binary
-	pkg  string // package to build
-	dir  string // module to build it in, relative to the tests' module
-	ours bool   // built as the tests are: with the race detector or not, and with the same engines
+var (
+	dolmenBinary = buildOnce("DOLMEN_BINARY",
+		proc.Dolmen(strings.Join(engines.DescribeAll().BuildTags(), ","), raceEnabled))
+	etcdBinary    = buildEtcdOnce("etcd", "tests", proc.EtcdPackage)
+	etcd35Binary  = buildEtcdOnce("etcd35", "tests/etcd35", proc.EtcdPackage)
+	etcd36Binary  = buildEtcdOnce("etcd36", "tests/etcd36", proc.EtcdPackage)
+	etcdctlBinary = buildEtcdOnce("etcdctl", "tests", "go.etcd.io/etcd/etcdctl/v3")
+	etcdutlBinary = buildEtcdOnce("etcdutl", "tests", "go.etcd.io/etcd/etcdutl/v3")
+)
+
+// buildOnce returns a function that builds a program at its first call, unless an environment
+// variable then names a ready one.
+func buildOnce(variable string, p proc.Program) func() (path string, err error) {
+	return sync.OnceValues(func() (string, error) { return p.BuildUnless(context.Background(), os.Getenv(variable)) })
 }
 
-var (
-	dolmenProgram  = program{name: "dolmen", env: "DOLMEN_BINARY", pkg: "./cmd/dolmen", dir: "..", ours: true}
-	etcdProgram    = program{name: "etcd", env: "ETCD_BINARY", pkg: "go.etcd.io/etcd/server/v3", dir: "."}
-	etcd35Program  = program{name: "etcd35", env: "ETCD35_BINARY", pkg: "go.etcd.io/etcd/server/v3", dir: "etcd35"}
-	etcd36Program  = program{name: "etcd36", env: "ETCD36_BINARY", pkg: "go.etcd.io/etcd/server/v3", dir: "etcd36"}
-	etcdctlProgram = program{name: "etcdctl", env: "ETCDCTL_BINARY", pkg: "go.etcd.io/etcd/etcdctl/v3", dir: "."}
-	etcdutlProgram = program{name: "etcdutl", env: "ETCDUTL_BINARY", pkg: "go.etcd.io/etcd/etcdutl/v3", dir: "."}
-)
-
-// Each binary is built at most once per test process; which file that is does not change while it
-// runs.
-var (
-	dolmenBinary  = sync.OnceValues(dolmenProgram.build)
-	etcdBinary    = sync.OnceValues(etcdProgram.build)
-	etcd35Binary  = sync.OnceValues(etcd35Program.build)
-	etcd36Binary  = sync.OnceValues(etcd36Program.build)
-	etcdctlBinary = sync.OnceValues(etcdctlProgram.build)
-	etcdutlBinary = sync.OnceValues(etcdutlProgram.build)
-)
+// buildEtcdOnce is buildOnce for a program of etcd, whose variable is NAME_BINARY.
+func buildEtcdOnce(name, module, pkg string) func() (path string, err error) {
+	return buildOnce(strings.ToUpper(name)+"_BINARY", proc.Program{Path: name, Module: module, Package: pkg})
+}
 
 // EtcdPath returns the path of the real etcd 3.7.5.
 func EtcdPath() (string, error) { return etcdBinary() }
@@ -71,69 +65,22 @@ func RaceDetectorOn() bool { return raceEnabled }
 // Engines returns the engines that our program is built with: those that the tests themselves are.
 func Engines() []string { return engines.DescribeAll().BuiltNames() }
 
-func (p program) build() (string, error) {
-	if ready := os.Getenv(p.env); ready != "" {
-		if _, err := os.Stat(ready); err != nil {
-			return "", fmt.Errorf("%s names no binary: %w", p.env, err)
-		}
-		return ready, nil
-	}
-	module := ModuleDir()
-	bin := filepath.Join(module, "bin")
-	if err := os.MkdirAll(bin, 0o755); err != nil {
-		return "", fmt.Errorf("make the directory of test binaries: %w", err)
-	}
-	unlock, err := lockFile(filepath.Join(bin, p.name+".lock"))
-	if err != nil {
-		return "", err
-	}
-	defer unlock()
-
-	out := filepath.Join(bin, p.name)
-	args := []string{"build"}
-	if p.ours && raceEnabled {
-		out += "-race"
-		args = append(args, "-race")
-	}
-	if tags := engines.DescribeAll().BuildTags(); p.ours && len(tags) > 0 {
-		out += "-" + strings.Join(tags, "-")
-		args = append(args, "-tags", strings.Join(tags, ","))
-	}
-	cmd := exec.Command("go", append(args, "-o", out, p.pkg)...)
-	cmd.Dir = filepath.Join(module, p.dir)
-	if text, err := cmd.CombinedOutput(); err != nil {
-		return "", fmt.Errorf("build %s: %w\n%s", p.pkg, err, text)
-	}
-	return out, nil
+// BuildDolmen builds our program from a source directory, such as that of CheckOut, with flags of
+// go build. It returns the absolute form of path, see proc.Program.
+func BuildDolmen(tb testing.TB, source, path string, flags ...string) string {
+	tb.Helper()
+	source, err := filepath.Abs(source)
+	require.NoError(tb, err)
+	path, err = proc.Program{Path: path, Module: source, Package: proc.DolmenPackage, Flags: flags}.Build(tb.Context())
+	require.NoError(tb, err)
+	return path
 }
 
-// workingDir is where the process was started: for a test the directory of its package.
-var workingDir, errWorkingDir = os.Getwd()
-
-// ModuleDir returns the directory of the tests' module, which the process was started in. The names
-// of source files would not tell it where the tests are built with -trimpath.
+// ModuleDir returns the directory of the tests' module.
 func ModuleDir() string {
-	if errWorkingDir != nil {
-		panic(errWorkingDir)
-	}
-	for dir := workingDir; ; dir = filepath.Dir(dir) {
-		if _, err := os.Stat(filepath.Join(dir, "go.mod")); err == nil {
-			return dir
-		}
-		if dir == filepath.Dir(dir) {
-			panic("no directory above " + workingDir + " has a go.mod")
-		}
-	}
-}
-
-// lockFile serialises the builds of test packages that run at the same time.
-func lockFile(path string) (unlock func(), err error) {
-	f, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o644)
+	root, err := proc.Root()
 	if err != nil {
-		return nil, fmt.Errorf("open build lock: %w", err)
+		panic(err)
 	}
-	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX); err != nil {
-		return nil, fmt.Errorf("take build lock %s: %w", path, err)
-	}
-	return func() { f.Close() }, nil
+	return filepath.Join(root, "tests")
 }

@@ -127,7 +127,7 @@ func (c *Cluster) newMember(state string) *Server {
 		kind = c.opts.Kinds[i]
 	}
 	s := &Server{Kind: kind, DataDir: filepath.Join(c.tb.TempDir(), p.name), tb: c.tb, opts: c.opts.Options, place: p,
-		endpoint: p.client, peerURL: p.peerScheme + p.peer, out: newOutput(0)}
+		endpoint: p.client, peerURL: p.peerScheme + p.peer}
 	if c.opts.MemberArgs != nil {
 		s.opts.Args = slices.Concat(s.opts.Args, c.opts.MemberArgs(client))
 	}
@@ -162,20 +162,15 @@ func (c *Cluster) initialCluster() string {
 // none of them runs.
 func (c *Cluster) startMembers(members ...*Server) error {
 	for _, m := range members {
-		path, err := m.binary()
-		if err == nil {
-			err = m.startProcess(path)
-		}
-		if err != nil {
+		if err := m.startProcess(); err != nil {
 			killAll(members)
 			return fmt.Errorf("member %s: %w", m.place.name, err)
 		}
 	}
 	for _, m := range members {
 		if err := m.awaitReady(); err != nil {
-			m.cmd = nil // awaitReady has seen its end
 			killAll(members)
-			return fmt.Errorf("member %s: %w\n%s", m.place.name, err, lastLines(m.out.String(), 40))
+			return fmt.Errorf("member %s: %w\n%s", m.place.name, err, m.process.Output.Tail(shownLines))
 		}
 	}
 	return nil
@@ -192,14 +187,10 @@ func killAll(members []*Server) {
 func (c *Cluster) StartNoWait(i int) {
 	c.tb.Helper()
 	m := c.Members[i]
-	if m.cmd != nil {
+	if m.running {
 		c.tb.Fatalf("start member %s: it still runs; Kill or Stop it first", m.place.name)
 	}
-	path, err := m.binary()
-	if err == nil {
-		err = m.startProcess(path)
-	}
-	if err != nil {
+	if err := m.startProcess(); err != nil {
 		c.tb.Fatalf("start member %s: %v", m.place.name, err)
 	}
 }
@@ -209,8 +200,7 @@ func (c *Cluster) AwaitReady(i int) {
 	c.tb.Helper()
 	m := c.Members[i]
 	if err := m.awaitReady(); err != nil {
-		m.cmd = nil // awaitReady has seen its end
-		c.tb.Fatalf("member %s: %v\n%s", m.place.name, err, lastLines(m.out.String(), 40))
+		c.tb.Fatalf("member %s: %v\n%s", m.place.name, err, m.process.Output.Tail(shownLines))
 	}
 }
 

@@ -9,6 +9,12 @@
 // A Cluster is several such members that know each other. They keep their addresses over their
 // starts, can be paused, and more of them can join.
 //
+// StartProcess runs any other program beside a test, and Addresses picks its ports. A command that
+// a test only runs to its end needs no more than os/exec.
+//
+// Package proc builds all programs and runs all processes, also for the benchmarks. Package site
+// makes namespaces, containers and networks of machines.
+//
 // Environment:
 //
 //	DOLMEN_TEST_SUBJECT  "dolmen" (default) or "etcd": what SubjectKind starts. With "etcd" the comparing tests run

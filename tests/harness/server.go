@@ -5,7 +5,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"net/http"
 	"os"
 	"os/exec"
@@ -19,6 +18,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // Kind is the implementation that a Server runs.
@@ -84,6 +86,14 @@ const (
 	bindAttempts  = 10 // another process may take a port between our picking it and the server's listening
 )
 
+const (
+	// ReadyLine is what a member of either kind logs when it serves clients.
+	ReadyLine = "ready to serve client requests"
+
+	raceLine = "WARNING: DATA RACE"
+	bindLine = "address already in use"
+)
+
 // Server is one member as a process. Its methods are called from the test's goroutine only.
 type Server struct {
 	Kind    Kind
@@ -94,18 +104,16 @@ type Server struct {
 	place    *memberPlace // of a member of a Cluster; nil for a server that stands alone
 	endpoint string       // host:port of the client listener; changes with each start of a server that stands alone
 	peerURL  string
-	out      *output // of the current or last run
-	cmd      *exec.Cmd
-	exited   chan error // one value when the process is gone
-	history  []*output
+	process  *proc.Process // of the current or last run; nil before the first
+	running  bool          // whether the test expects the process to run
+	history  []*proc.Process
 }
 
 // Start starts a server, with an empty data directory unless opts names one, and returns when it is
 // ready. The server is killed when the test ends; its log is shown if the test failed.
 func Start(tb testing.TB, kind Kind, opts Options) *Server {
 	tb.Helper()
-	s := &Server{Kind: kind, DataDir: filepath.Join(tb.TempDir(), kind.String()), tb: tb, opts: opts,
-		out: newOutput(0)}
+	s := &Server{Kind: kind, DataDir: filepath.Join(tb.TempDir(), kind.String()), tb: tb, opts: opts}
 	if opts.DataDir != "" {
 		s.DataDir = opts.DataDir
 	}
@@ -118,7 +126,7 @@ func Start(tb testing.TB, kind Kind, opts Options) *Server {
 // ready.
 func (s *Server) Restart() {
 	s.tb.Helper()
-	if s.cmd != nil {
+	if s.running {
 		s.tb.Fatalf("restart %s: it still runs; Kill or Stop it first", s.Kind)
 	}
 	s.startWithRetries()
@@ -127,12 +135,11 @@ func (s *Server) Restart() {
 // Kill sends SIGKILL and waits until the process is gone.
 func (s *Server) Kill() {
 	s.tb.Helper()
-	if s.cmd == nil {
+	if !s.running {
 		return
 	}
-	s.signal(syscall.SIGKILL)
-	<-s.exited
-	s.cmd = nil
+	s.process.Kill()
+	s.running = false
 	s.checkRaces()
 }
 
@@ -152,7 +159,6 @@ func (s *Server) Await() error {
 	s.tb.Helper()
 	err := s.awaitReady()
 	if err != nil {
-		s.cmd = nil // awaitReady has seen its end
 		s.checkRaces()
 	}
 	return err
@@ -162,44 +168,32 @@ func (s *Server) Await() error {
 // the kill interrupts its recovery.
 func (s *Server) KillAtLine(n int) {
 	s.tb.Helper()
-	if s.cmd != nil {
+	if s.running {
 		s.tb.Fatalf("start %s to kill it: it still runs", s.Kind)
 	}
-	path, err := s.binary()
-	if err != nil {
-		s.tb.Fatal(err)
-	}
-	cmd, exited, err := s.spawnProcess(path, n)
-	if err != nil {
+	if err := s.startProcess(); err != nil {
 		s.tb.Fatalf("start %s to kill it: %v", s.Kind, err)
 	}
-	select {
-	case <-s.out.line:
-	case <-s.out.ready:
-	case <-exited: // a port was taken: it did not get far, which is allowed here
-		exited <- nil
+	_, err := s.process.AwaitLine(cmp.Or(s.opts.Timeout, startDeadline), func(line string) bool {
+		n--
+		return n == 0 || strings.Contains(line, ReadyLine)
+	})
+	if errors.Is(err, os.ErrDeadlineExceeded) { // it may end early, as when a port was taken
+		s.tb.Errorf("start %s to kill it: %v", s.Kind, err)
 	}
-	s.cmd, s.exited = cmd, exited
 	s.Kill()
 }
 
 // Stop asks the server to end with SIGTERM and fails the test if it does not end by itself.
 func (s *Server) Stop() {
 	s.tb.Helper()
-	if s.cmd == nil {
+	if !s.running {
 		return
 	}
-	s.signal(syscall.SIGTERM)
-	timeout := time.NewTimer(cmp.Or(s.opts.Timeout, stopDeadline))
-	defer timeout.Stop()
-	select {
-	case <-s.exited:
-	case <-timeout.C:
-		s.signal(syscall.SIGQUIT) // the log then shows where it hangs
-		<-s.exited
-		s.tb.Errorf("%s did not stop within %v of SIGTERM", s.Kind, cmp.Or(s.opts.Timeout, stopDeadline))
+	if err := s.process.Stop(cmp.Or(s.opts.Timeout, stopDeadline)); err != nil {
+		s.tb.Errorf("%s %v", s.Kind, err)
 	}
-	s.cmd = nil
+	s.running = false
 	s.checkRaces()
 }
 
@@ -235,10 +229,15 @@ func (s *Server) scheme() string {
 }
 
 // Log returns what the current (or last) run printed.
-func (s *Server) Log() string { return s.out.String() }
+func (s *Server) Log() string {
+	if s.process == nil {
+		return ""
+	}
+	return s.process.Output.String()
+}
 
 // Pid returns the process id of the running server.
-func (s *Server) Pid() int { return s.cmd.Process.Pid }
+func (s *Server) Pid() int { return s.process.Pid() }
 
 // Dial opens a gRPC connection without retries, so that a test sees what the server sent. It is
 // closed with the test.
@@ -277,95 +276,61 @@ func (s *Server) HTTPClient() *http.Client {
 
 func (s *Server) startWithRetries() {
 	s.tb.Helper()
-	path, err := s.binary()
-	if err != nil {
-		s.tb.Fatal(err)
-	}
+	var err error
 	for range bindAttempts {
-		err = s.startOnce(path)
+		if err = s.startProcess(); err == nil {
+			err = s.awaitReady()
+		}
 		if !errors.Is(err, errPortTaken) {
 			break
 		}
 	}
 	if err != nil {
-		s.tb.Fatalf("start %s: %v\n%s", s.Kind, err, s.out.String())
+		s.tb.Fatalf("start %s: %v\n%s", s.Kind, err, s.Log())
 	}
 }
 
 var errPortTaken = errors.New("a picked port was taken by another process")
 
-func (s *Server) startOnce(path string) error {
-	if err := s.startProcess(path); err != nil {
-		return err
-	}
-	err := s.awaitReady()
-	if err != nil {
-		s.cmd = nil // awaitReady has seen its end
-	}
-	return err
-}
-
-// startProcess starts the process and does not wait for it to be ready.
-func (s *Server) startProcess(path string) error {
-	cmd, exited, err := s.spawnProcess(path, 0)
-	if err == nil {
-		s.cmd, s.exited = cmd, exited
-	}
-	return err
-}
-
 // awaitReady waits until the process that was begun is ready. When it returns an error, the process
 // is gone.
 func (s *Server) awaitReady() error {
-	timeout := time.NewTimer(cmp.Or(s.opts.Timeout, startDeadline))
-	defer timeout.Stop()
-	select {
-	case <-s.out.ready:
+	_, err := s.process.AwaitText(cmp.Or(s.opts.Timeout, startDeadline), ReadyLine)
+	if err == nil {
 		return nil
-	case err := <-s.exited:
-		if s.out.contains(bindLine) {
-			return errPortTaken
-		}
-		return fmt.Errorf("it ended before it was ready: %w", err)
-	case <-timeout.C:
-		_ = s.cmd.Process.Signal(syscall.SIGQUIT)
-		<-s.exited
-		return fmt.Errorf("not ready within %v", cmp.Or(s.opts.Timeout, startDeadline))
 	}
+	s.running = false
+	if !errors.Is(err, os.ErrDeadlineExceeded) && strings.Contains(s.Log(), bindLine) {
+		return errPortTaken
+	}
+	return err
 }
 
-// spawnProcess starts the process, on new ports if it stands alone; exited gets one value when it
-// is gone.
-func (s *Server) spawnProcess(path string, lineAt int) (cmd *exec.Cmd, exited chan error, err error) {
-	s.endpoint, s.peerURL = servertest.Address(s.tb), "http://"+servertest.Address(s.tb)
-	command := append([]string{path}, s.args()...)
-	if s.place != nil {
-		s.endpoint, s.peerURL = s.place.client, s.place.peerScheme+s.place.peer
-		command = append(slices.Clone(s.place.launcher), append([]string{path}, s.args()...)...)
+// startProcess starts the process, on new ports if it stands alone, and does not wait for it.
+func (s *Server) startProcess() error {
+	path, err := s.binary()
+	if err != nil {
+		return err
 	}
-	s.out = newOutput(lineAt)
-	s.history = append(s.history, s.out)
+	var launcher []string
+	if s.place == nil {
+		s.endpoint, s.peerURL = servertest.Address(s.tb), "http://"+servertest.Address(s.tb)
+	} else {
+		launcher = s.place.launcher
+	}
 
-	cmd = exec.Command(command[0], command[1:]...)
-	cmd.Stdout, cmd.Stderr = s.out, s.out
-	cmd.SysProcAttr = ChildAttributes()
+	command := slices.Concat(launcher, []string{path}, s.args())
+	cmd := exec.Command(command[0], command[1:]...)
 	// A race is fatal at once, where the log still shows what led to it. ETCD_VERIFY turns on
 	// etcd's own checks.
-	cmd.Env = append(plainEnvironment(), "GORACE=halt_on_error=1", "ETCD_VERIFY=all")
+	cmd.Env = append(proc.PlainEnvironment(), "GORACE=halt_on_error=1", "ETCD_VERIFY=all")
 	cmd.Env = append(cmd.Env, s.opts.Env...)
-	if err := cmd.Start(); err != nil {
-		return nil, nil, err
+	p, err := proc.Start(cmd)
+	if err != nil {
+		return err
 	}
-	exited = make(chan error, 1)
-	go func() { exited <- cmd.Wait() }()
-	return cmd, exited, nil
-}
-
-// plainEnvironment returns the environment without the variables that configure servers.
-func plainEnvironment() []string {
-	return slices.DeleteFunc(os.Environ(), func(variable string) bool {
-		return strings.HasPrefix(variable, "ETCD") || strings.HasPrefix(variable, "DOLMEN_")
-	})
+	s.process, s.running, s.history = p, true, append(s.history, p)
+	return nil
 }
 
 func (s *Server) binary() (string, error) {
@@ -417,7 +382,7 @@ func (s *Server) args() []string {
 }
 
 func (s *Server) signal(sig syscall.Signal) {
-	if err := s.cmd.Process.Signal(sig); err != nil && !errors.Is(err, os.ErrProcessDone) {
+	if err := s.process.Signal(sig); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		s.tb.Errorf("signal %s with %v: %v", s.Kind, sig, err)
 	}
 }
@@ -427,10 +392,10 @@ func (s *Server) PeerURL() string { return s.peerURL }
 
 // Died reports whether the process ended without being told to, and the last lines it printed.
 func (s *Server) Died() (last string, died bool) {
-	if s.cmd == nil || len(s.exited) == 0 {
+	if !s.running || !s.process.HasEnded() {
 		return "", false
 	}
-	return lastLines(s.out.String(), 40), true
+	return s.process.Output.Tail(shownLines), true
 }
 
 func (s *Server) cleanup() {
@@ -441,39 +406,15 @@ func (s *Server) cleanup() {
 	if !s.tb.Failed() {
 		return
 	}
-	for i, out := range s.history {
-		name := fmt.Sprintf("%s-%s-%d.log", strings.ReplaceAll(s.tb.Name(), "/", "_"), s, i+1)
-		path, err := keepLog(name, out.String())
-		if err != nil {
-			s.tb.Logf("keep the log of %s: %v", s, err)
-			continue
-		}
-		s.tb.Logf("log of %s, start %d: %s", s, i+1, path)
+	for i, p := range s.history {
+		keepLog(s.tb, fmt.Sprintf("%s-%d", s, i+1), p)
 	}
-}
-
-// keepLog writes a log to a file that is kept after the test.
-func keepLog(name, text string) (path string, err error) {
-	dir := filepath.Join(ModuleDir(), "bin", "logs")
-	if err := os.MkdirAll(dir, 0o755); err != nil {
-		return "", err
-	}
-	path = filepath.Join(dir, name)
-	return path, os.WriteFile(path, []byte(text), 0o644)
 }
 
 // checkRaces fails the test if the server reported a data race.
 func (s *Server) checkRaces() {
 	s.tb.Helper()
-	if text := s.out.String(); strings.Contains(text, raceLine) {
+	if text := s.Log(); strings.Contains(text, raceLine) {
 		s.tb.Errorf("%s has a data race:\n%s", s.Kind, text[strings.Index(text, raceLine):])
 	}
-}
-
-func lastLines(text string, lines int) string {
-	all := strings.Split(strings.TrimRight(text, "\n"), "\n")
-	if len(all) > lines {
-		all = all[len(all)-lines:]
-	}
-	return strings.Join(all, "\n")
 }

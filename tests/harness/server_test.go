@@ -45,22 +45,3 @@ func TestEqualIDs(t *testing.T) {
 		t.Errorf("headers differ:\netcd   %s\nsubject %s", a, b)
 	}
 }
-
-func TestOutputFindsReadyLineAcrossWrites(t *testing.T) {
-	o := newOutput(0)
-	for _, part := range []string{"first\n{\"msg\":\"ready to ser", "ve client requests\"}", "\nmore"} {
-		select {
-		case <-o.ready:
-			t.Fatal("ready before the line was complete")
-		default:
-		}
-		if _, err := o.Write([]byte(part)); err != nil {
-			t.Fatal(err)
-		}
-	}
-	select {
-	case <-o.ready:
-	default:
-		t.Error("not ready after the ready line")
-	}
-}

@@ -99,7 +99,8 @@ func (all images) testAPISIX(t *testing.T) {
 	s, data := all.newBitnami(t, "ETCD_ENABLE_V2=true", "ALLOW_NONE_AUTHENTICATION=yes",
 		"ETCD_ADVERTISE_CLIENT_URLS=http://etcd:2379", "ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379")
 	curl := func(args ...string) string {
-		return run(t, append([]string{"nsenter", string(s.network), "curl", "-sSf", "--noproxy", "*"}, args...)...)
+		words := append([]string{"curl", "-sSf", "--noproxy", "*"}, args...)
+		return mustRun(t, s.network.Command(t.Context(), words...))
 	}
 
 	old := s.upEtcd35(data)
@@ -132,7 +133,7 @@ func (all images) testCluster(t *testing.T) {
 	}
 
 	for i, s := range members {
-		<-clients[i].done
+		<-clients[i].Ended()
 		require.Contains(t, clients[i].log(), needsUser)
 		s.exec(healthCheck)
 	}
@@ -162,7 +163,7 @@ func (all images) testRefusals(t *testing.T) {
 	} {
 		p := refused.start()
 		require.False(t, p.becomesReady(), text)
-		require.Equal(t, 1, p.cmd.ProcessState.ExitCode())
+		require.Equal(t, 1, p.ExitStatus())
 		require.Contains(t, p.log(), text)
 		require.Equal(t, before, listFiles())
 	}

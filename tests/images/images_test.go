@@ -121,7 +121,7 @@ func (all images) testArguments(t *testing.T) {
 		s.command = command
 		s.up()
 		require.DirExists(t, fmt.Sprintf("%s/%s/member", volume, dir))
-		require.Contains(t, run(t, "nsenter", string(s.network), "ss", "-ltn"), "127.0.0.1:2379")
+		require.Contains(t, mustRun(t, s.network.Command(t.Context(), "ss", "-ltn")), "127.0.0.1:2379")
 	}
 }
 

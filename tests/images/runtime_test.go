@@ -5,7 +5,6 @@ package images
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"maps"
 	"os"
 	"os/exec"
@@ -20,18 +19,22 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
-const (
-	patience = 3 * time.Minute
-	poll     = 200 * time.Millisecond
-)
+const patience = 3 * time.Minute
 
 // run runs a program of this machine, which must succeed, and returns its output.
 func run(t *testing.T, words ...string) string {
 	t.Helper()
-	out, err := exec.CommandContext(t.Context(), words[0], words[1:]...).CombinedOutput()
-	require.NoError(t, err, "%v: %s", words, out)
+	return mustRun(t, exec.CommandContext(t.Context(), words[0], words[1:]...))
+}
+
+func mustRun(t *testing.T, cmd *exec.Cmd) string {
+	t.Helper()
+	out, err := cmd.CombinedOutput()
+	require.NoError(t, err, "%v: %s", cmd, out)
 	return string(out)
 }
 
@@ -64,25 +67,11 @@ func (i *image) newVolume(t *testing.T, dir string) string {
 	return volume
 }
 
-// network is a network namespace with only a loopback device. enter.sh has its host names.
-type network string
-
-func newNetwork(t *testing.T) network {
-	holder := exec.CommandContext(t.Context(), "sleep", "infinity")
-	holder.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET}
-	require.NoError(t, holder.Start())
-	t.Cleanup(func() { holder.Wait() })
-
-	n := network(fmt.Sprintf("--net=/proc/%d/ns/net", holder.Process.Pid))
-	run(t, "nsenter", string(n), "ip", "link", "set", "lo", "up")
-	return n
-}
-
 // service is a service of a compose file.
 type service struct {
 	t        *testing.T
 	image    *image
-	network  network
+	network  site.Network
 	env      []string
 	command  string
 	volumes  map[string]string // directories of this machine, by their paths in the container
@@ -91,7 +80,10 @@ type service struct {
 }
 
 func newService(t *testing.T, i *image, env ...string) *service {
-	return &service{t: t, image: i, network: newNetwork(t), env: env, volumes: map[string]string{}, user: i.Config.User}
+	network, remove, err := site.NewNetwork()
+	require.NoError(t, err)
+	t.Cleanup(remove)
+	return &service{t: t, image: i, network: network, env: env, volumes: map[string]string{}, user: i.Config.User}
 }
 
 // with returns a copy of the service with further variables.
@@ -110,26 +102,17 @@ func (s *service) mountFile(path, content string) {
 
 // container returns a command that runs words in a new container of the service.
 func (s *service) container(words []string) *exec.Cmd {
-	scratch, mode := s.t.TempDir(), "ro"
-	if s.writable {
-		mode = "rw"
+	c := site.Container{
+		Network: s.network, Image: s.image.root, Scratch: s.t.TempDir(), Writable: s.writable,
+		Env: slices.Concat(s.image.Config.Env, s.env), Dir: s.image.Config.WorkingDir, User: s.user,
 	}
-	enter := []string{string(s.network), "./enter.sh", s.image.root, scratch, mode}
 	for target, source := range s.volumes {
-		enter = append(enter, source+":"+target)
-	}
-
-	chroot := []string{"/usr/bin/unshare", "--root", scratch + "/root", "--wd", s.image.Config.WorkingDir}
-	if uid, gid, found := strings.Cut(s.user, ":"); found {
-		chroot = append(chroot, "--setuid", uid, "--setgid", gid)
+		c.Volumes = append(c.Volumes, source+":"+target)
 	}
 
 	ctx, cancel := context.WithTimeout(s.t.Context(), 2*patience)
 	s.t.Cleanup(cancel)
-	cmd := exec.CommandContext(ctx, "nsenter",
-		slices.Concat(enter, []string{"--", "env", "-i"}, s.image.Config.Env, s.env, chroot, words)...)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS | syscall.CLONE_NEWPID}
-	return cmd
+	return c.Command(ctx, words...)
 }
 
 // client returns a command that runs beside the service, with the same variables, volumes and
@@ -176,59 +159,34 @@ func (s *service) up() *process { return s.start().awaitReady() }
 func (s *service) upEtcd35(dataDir string) *process {
 	etcd, err := harness.Etcd35Path()
 	require.NoError(s.t, err)
-	cmd := exec.CommandContext(s.t.Context(), "nsenter", string(s.network), etcd, "--data-dir", dataDir)
+	cmd := s.network.Command(s.t.Context(), etcd, "--data-dir", dataDir)
 	cmd.Env = s.env
 	return startProcess(s.t, cmd).awaitReady()
 }
 
 // process is a member that runs.
 type process struct {
-	t       *testing.T
-	cmd     *exec.Cmd
-	logFile string
-	done    chan struct{}
+	*proc.Process
+	t *testing.T
 }
 
+// startProcess starts a process that must never print the password.
 func startProcess(t *testing.T, cmd *exec.Cmd) *process {
-	p := &process{t: t, cmd: cmd, logFile: filepath.Join(t.TempDir(), "log"), done: make(chan struct{})}
-	log, err := os.Create(p.logFile)
-	require.NoError(t, err)
-	defer log.Close()
-	cmd.Stdout, cmd.Stderr = log, log
-	require.NoError(t, cmd.Start())
-
-	go func() {
-		defer close(p.done)
-		cmd.Wait()
-	}()
+	p := &process{harness.StartProcess(t, cmd), t}
 	t.Cleanup(func() {
-		<-p.done
+		p.Kill()
 		assert.NotContains(t, p.log(), password)
-		if t.Failed() {
-			t.Log(p.log())
-		}
 	})
 	return p
 }
 
-func (p *process) log() string {
-	text, _ := os.ReadFile(p.logFile)
-	return string(text)
-}
+func (p *process) log() string { return p.Output.String() }
 
 // becomesReady waits until the member serves clients or has ended.
 func (p *process) becomesReady() bool {
-	ticks, timeout := time.Tick(poll), time.After(patience)
-	for !strings.Contains(p.log(), "ready to serve client requests") {
-		select {
-		case <-p.done:
-			return false
-		case <-timeout:
-			p.t.Fatal("the member neither serves nor ends")
-		case <-ticks:
-		}
-	}
-	return true
+	_, err := p.AwaitText(patience, harness.ReadyLine)
+	require.NotErrorIs(p.t, err, os.ErrDeadlineExceeded, "the member neither serves nor ends")
+	return err == nil
 }
 
 func (p *process) awaitReady() *process {
@@ -238,7 +196,6 @@ func (p *process) awaitReady() *process {
 
 // stop stops the member, and returns its exit status.
 func (p *process) stop() int {
-	require.NoError(p.t, p.cmd.Process.Signal(syscall.SIGTERM))
-	<-p.done
-	return p.cmd.ProcessState.ExitCode()
+	require.NoError(p.t, p.Signal(syscall.SIGTERM))
+	return p.ExitStatus()
 }

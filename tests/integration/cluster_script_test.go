@@ -28,24 +28,14 @@ func TestClusterScript(t *testing.T) {
 	for range 2 {
 		cmd := exec.Command("../../tools/cluster.sh", program, dir, "--heartbeat-interval=50", "--election-timeout=500")
 		cmd.Env = append(os.Environ(), harness.QuickExit, "MEMBERS="+members)
-		out, err := os.Create(filepath.Join(t.TempDir(), "out"))
-		require.NoError(t, err)
-		defer out.Close()
-		cmd.Stdout, cmd.Stderr = out, out
-		require.NoError(t, cmd.Start())
-		said := func() string {
-			text, err := os.ReadFile(out.Name())
-			require.NoError(t, err)
-			return string(text)
-		}
-		ended := make(chan error, 1)
-		go func() { ended <- cmd.Wait() }()
-		t.Cleanup(func() { _ = cmd.Process.Signal(syscall.SIGTERM) }) // it may have ended
+		script := harness.StartProcess(t, cmd)
+		t.Cleanup(func() { _ = script.Stop(memberPatience) }) // a kill would leave its members
+		said := script.Output.String
 		require.Eventually(t, func() bool { return strings.Contains(said(), "Ctrl-C stops all members") },
 			memberPatience, 50*time.Millisecond)
 		require.Equal(t, 3, strings.Count(said(), ": serves clients at http://127.0.0.1:"))
-		require.NoError(t, cmd.Process.Signal(syscall.SIGINT))
-		require.NoError(t, <-ended)
+		require.NoError(t, script.Signal(syscall.SIGINT))
+		require.NoError(t, script.Wait())
 		require.Contains(t, said(), "all members have stopped")
 	}
 }

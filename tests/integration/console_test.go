@@ -7,7 +7,6 @@ import (
 	"io"
 	"net/http"
 	"net/http/cookiejar"
-	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -88,25 +87,6 @@ func (u *consoleUser) mayRun(args ...string) bool {
 	return err == nil
 }
 
-// runConsole runs "dolmen console" until the test ends, and returns the address that it prints.
-func runConsole(t *testing.T, endpoint string) *url.URL {
-	dolmen, err := harness.DolmenPath()
-	require.NoError(t, err)
-	cmd := exec.CommandContext(t.Context(), dolmen, "console", "--endpoints="+endpoint, "--listen=127.0.0.1:0")
-	cmd.SysProcAttr = harness.ChildAttributes()
-	out, err := cmd.StdoutPipe()
-	require.NoError(t, err)
-	require.NoError(t, cmd.Start())
-	t.Cleanup(func() { cmd.Wait() })
-	lines := bufio.NewScanner(out)
-	for range 2 { // a sentence, and the address
-		require.True(t, lines.Scan())
-	}
-	address, err := url.Parse(strings.TrimSpace(lines.Text()))
-	require.NoError(t, err)
-	return address
-}
-
 // prepareAlice writes a key for each kind of permission, and turns authentication on. The key that
 // alice may not use has the lease 7.
 func prepareAlice(t *testing.T, member *harness.Server) (root *clientv3.Client) {
@@ -155,7 +135,7 @@ func TestConsoleRights(t *testing.T) {
 			root := prepareAlice(t, u.member)
 			u.base = u.member.URL() + "/console/"
 			if way == "command" {
-				address := runConsole(t, u.member.Endpoint())
+				address := harness.StartConsole(t, u.member.Endpoint())
 				u.base = "http://" + address.Host + "/"
 				u.send("?"+address.RawQuery, "")
 			}

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // commandDeadline bounds one etcdctl command.
@@ -156,31 +157,26 @@ func (c *ctl) addLine(format string, args ...any) {
 
 // process is a command that runs until it is stopped.
 type process struct {
+	*proc.Process
 	c     *ctl
-	cmd   *exec.Cmd
 	stdin io.WriteCloser
 	out   *bufio.Reader
-	stop  context.CancelFunc
 }
 
 // start starts a command that prints as things happen.
 func (c *ctl) start(command string) *process {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), commandDeadline)
+	c.t.Cleanup(cancel)
 	cmd := c.newCommand(ctx, command)
+	cmd.Stderr = io.Discard
 	stdin, err := cmd.StdinPipe()
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	stdout, err := cmd.StdoutPipe()
-	if err != nil {
-		c.t.Fatal(err)
-	}
-	if err := cmd.Start(); err != nil {
-		c.t.Fatal(err)
-	}
+	p := harness.StartProcess(c.t, cmd)
 	c.addLine("$ %s", command)
-	return &process{c: c, cmd: cmd, stdin: stdin, out: bufio.NewReader(stdout), stop: cancel}
+	return &process{Process: p, c: c, stdin: stdin, out: bufio.NewReader(p.Follow())}
 }
 
 // expectLines reads n lines, as many as etcd prints, within the command's deadline.
@@ -189,7 +185,7 @@ func (p *process) expectLines(n int) {
 	for range n {
 		line, err := p.out.ReadString('\n')
 		if err != nil {
-			p.c.t.Errorf("%s: etcdctl %v: %v after %v", p.c.server.Kind, p.cmd.Args[1:], err, p.c.lines)
+			p.c.t.Errorf("%s: %v: %v after %v", p.c.server.Kind, p, err, p.c.lines)
 			return
 		}
 		p.c.addLine("%s", strings.TrimSuffix(line, "\n"))
@@ -202,11 +198,6 @@ func (p *process) sendLine(line string) {
 	if _, err := io.WriteString(p.stdin, line+"\n"); err != nil {
 		p.c.t.Errorf("write to etcdctl: %v", err)
 	}
-}
-
-func (p *process) end() {
-	p.stop()
-	_ = p.cmd.Wait() // it was killed
 }
 
 // compareCtl runs the same commands with etcdctl against etcd and the subject, and with our own

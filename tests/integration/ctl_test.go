@@ -126,7 +126,7 @@ func useWatches(c *ctl, lines int) {
 	}
 	w := c.start(`watch a --rev=4 --prefix`)
 	w.expectLines(lines)
-	w.end()
+	w.Kill()
 	if c.format == "simple" {
 		watchSimple(c)
 	}
@@ -137,7 +137,7 @@ func useWatches(c *ctl, lines int) {
 func watchSimple(c *ctl) {
 	w := c.start(`watch a --rev=3 --prev-kv`)
 	w.expectLines(5 + 5) // type, old pair, new pair; a deletion has an empty new value
-	w.end()
+	w.Kill()
 	w = c.start(`watch -i`)
 	w.sendLine(`watch b --rev=1`)
 	w.expectLines(3)
@@ -148,7 +148,7 @@ func watchSimple(c *ctl) {
 	w.expectLines(1)
 	c.run("", `put c 9`)
 	w.expectLines(3)
-	w.end()
+	w.Kill()
 	c.run("", `compaction 4`)
 	c.run("", `watch a --rev=2`)
 }
@@ -164,11 +164,11 @@ func useLocks(c *ctl) {
 	c.run("", `lock first false`)
 	holder := c.start(`lock second`)
 	holder.expectLines(1)
-	holder.end()
+	holder.Kill()
 	leader := c.start(`elect office one`)
 	leader.expectLines(2)
 	listener := c.start(`elect office --listen`)
 	listener.expectLines(2)
-	listener.end()
-	leader.end()
+	listener.Kill()
+	leader.Kill()
 }

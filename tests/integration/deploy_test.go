@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // deploy has what the program is installed with: a unit, an image, a chart.
@@ -99,33 +100,24 @@ func newUnit(t *testing.T) *unit {
 }
 
 // start starts the member with what /etc/dolmen/dolmen.env says.
-func (u *unit) start(env ...string) (cmd *exec.Cmd, log *os.File) {
+func (u *unit) start(env ...string) *proc.Process {
 	u.t.Helper()
 	state := "/var/lib/" + u.directives["StateDirectory"]
 	require.Equal(u.t, state, u.directives["WorkingDirectory"])
 	require.Contains(u.t, u.directives["Environment"], "="+state+"/")
-	log, err := os.Create(filepath.Join(u.dir, "journal"))
-	require.NoError(u.t, err)
-	cmd = u.command(context.Background(), u.program)
-	cmd.Stdout, cmd.Stderr = log, log
+	cmd := u.command(context.Background(), u.program)
 	cmd.Env = append(cmd.Env, strings.Fields(strings.ReplaceAll(u.directives["Environment"], state, u.dir))...)
 	cmd.Env = append(append(cmd.Env, "NOTIFY_SOCKET="+u.socket.LocalAddr().String()), env...)
-	require.NoError(u.t, cmd.Start())
-	u.t.Cleanup(func() {
-		_ = cmd.Process.Kill()
-		_ = cmd.Wait() // it was killed, or has ended
-		_ = log.Close()
-	})
-	return cmd, log
+	return harness.StartProcess(u.t, cmd)
 }
 
 // awaitReady waits for what systemd waits for.
-func (u *unit) awaitReady(log *os.File) {
+func (u *unit) awaitReady() {
 	u.t.Helper()
 	require.NoError(u.t, u.socket.SetReadDeadline(time.Now().Add(memberPatience)))
 	message := make([]byte, 100)
 	n, err := u.socket.Read(message)
-	require.NoError(u.t, err, readText(u.t, log.Name()))
+	require.NoError(u.t, err)
 	require.Equal(u.t, "READY=1", string(message[:n]))
 }
 
@@ -145,8 +137,8 @@ func TestUnit(t *testing.T) {
 	patience, err := strconv.Atoi(u.directives["TimeoutStopSec"])
 	require.NoError(t, err)
 	require.Greater(t, patience, longestStop)
-	_, log := u.start(variables(u.urls())...)
-	u.awaitReady(log)
+	u.start(variables(u.urls())...)
+	u.awaitReady()
 	require.DirExists(t, filepath.Join(u.dir, "data", "member"))
 }
 
@@ -160,17 +152,14 @@ func TestUnitWithSampleFile(t *testing.T) {
 	}
 	file := filepath.Join(u.dir, "dolmen.yaml")
 	require.NoError(t, os.WriteFile(file, []byte(sample), 0o600))
-	cmd, log := u.start("DOLMEN_CONFIG_FILE=" + file)
-	u.awaitReady(log)
+	member := u.start("DOLMEN_CONFIG_FILE=" + file)
+	u.awaitReady()
 	require.DirExists(t, filepath.Join(u.dir, "default.etcd", "member"))
 
 	require.NoError(t, os.WriteFile(file, []byte(sample+"\nmax-txn-ops: 1000\n"), 0o600))
 	require.Equal(t, "/bin/kill -HUP $MAINPID", u.directives["ExecReload"])
-	require.NoError(t, cmd.Process.Signal(syscall.SIGHUP))
-	require.Eventually(t, func() bool {
-		return strings.Contains(readText(t, log.Name()), "reloaded the configuration file")
-	},
-		memberPatience, 20*time.Millisecond)
+	require.NoError(t, member.Signal(syscall.SIGHUP))
+	awaitText(t, member, "reloaded the configuration file")
 }
 
 // TestUnitGivesUp: a start that fails in the same way each time is not repeated.
@@ -186,11 +175,11 @@ func TestUnitGivesUp(t *testing.T) {
 		"", "DOLMEN_HEARTBEAT_INTERVAL=0", "DOLMEN_CONFIG_FILE=absent.yaml", "DOLMEN_STORAGE_ENGINE=granite",
 		"DOLMEN_LISTEN_CLIENT_URLS=nonsense",
 	} {
-		cmd, log := u.start(append(variables(u.urls()), env)...)
+		member := u.start(append(variables(u.urls()), env)...)
 		var exit *exec.ExitError
-		require.ErrorAs(t, cmd.Wait(), &exit, env)
+		require.ErrorAs(t, member.Wait(), &exit, env)
 		require.Contains(t, strings.Fields(u.directives["RestartPreventExitStatus"]), strconv.Itoa(exit.ExitCode()),
-			readText(t, log.Name()))
+			member.Output.String())
 	}
 }
 

@@ -6,10 +6,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -17,6 +15,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 func clientOf(t *testing.T, endpoints ...string) *clientv3.Client {
@@ -94,52 +93,32 @@ func TestDiscoveryThrough(t *testing.T) {
 			_, err := c.Put(testContext(t), "/_etcd/registry/t/_config/size", "3")
 			require.NoError(t, err)
 			dir := t.TempDir()
-			var endpoints, logs []string
-			start := func(name string) *exec.Cmd {
+			var endpoints []string
+			start := func(name string) *proc.Process {
 				client, peer := servertest.Address(t), servertest.Address(t)
-				endpoints, logs = append(endpoints, client), append(logs, filepath.Join(dir, name+".log"))
-				out, err := os.Create(logs[len(logs)-1])
-				require.NoError(t, err)
-				defer out.Close() // the process has its own
+				endpoints = append(endpoints, client)
 				cmd := exec.Command(program, "--name="+name, "--data-dir="+filepath.Join(dir, name),
 					"--log-format=json",
 					"--listen-client-urls=http://"+client, "--advertise-client-urls=http://"+client,
 					"--listen-peer-urls=http://"+peer, "--initial-advertise-peer-urls=http://"+peer,
 					"--heartbeat-interval=50", "--election-timeout=500",
 					"--discovery-token=t", "--discovery-endpoints=http://"+service.Endpoint())
-				cmd.Stdout, cmd.Stderr, cmd.Env = out, out, append(os.Environ(), harness.QuickExit)
-				require.NoError(t, cmd.Start())
-				t.Cleanup(func() {
-					_ = cmd.Process.Kill() // it may have ended
-					_ = cmd.Wait()
-				})
-				return cmd
-			}
-			said := func(i int) string {
-				text, err := os.ReadFile(logs[i])
-				require.NoError(t, err)
-				return string(text)
+				cmd.Env = append(os.Environ(), harness.QuickExit)
+				return harness.StartProcess(t, cmd)
 			}
 			// The first is stopped by a signal while it waits, and comes back.
 			first := start("m0")
-			require.Eventually(t, func() bool {
-				return strings.Contains(said(0), "waiting for peers from discovery service")
-			},
-				memberPatience, 20*time.Millisecond)
-			require.NoError(t, first.Process.Signal(syscall.SIGTERM))
+			awaitText(t, first, "waiting for peers from discovery service")
+			require.NoError(t, first.Signal(syscall.SIGTERM))
 			require.Error(t, first.Wait(), "a signal ends it")
-			require.Contains(t, said(0), "stopped before the member was open")
-			endpoints, logs = nil, nil
+			require.Contains(t, first.Output.String(), "stopped before the member was open")
+			endpoints = nil
 			// its address is another one now
 			_, err = c.Delete(testContext(t), "/_etcd/registry/t/members/", clientv3.WithPrefix())
 			require.NoError(t, err)
 
-			for i := range 3 {
-				start(fmt.Sprintf("m%d", i))
-			}
-			for i := range 3 {
-				require.Eventually(t, func() bool { return strings.Contains(said(i), readyLine) }, memberPatience,
-					20*time.Millisecond)
+			for _, member := range []*proc.Process{start("m0"), start("m1"), start("m2")} {
+				awaitText(t, member, readyLine)
 			}
 			members, err := clientOf(t, endpoints...).MemberList(testContext(t))
 			require.NoError(t, err)
@@ -147,9 +126,10 @@ func TestDiscoveryThrough(t *testing.T) {
 
 			late := start("late")
 			require.Error(t, late.Wait())
-			require.Equal(t, 1, late.ProcessState.ExitCode())
-			require.Contains(t, said(3), "discovery: cluster is full")
-			require.Contains(t, said(3), "do not reuse discovery token; generate a new one to bootstrap a cluster")
+			require.Equal(t, 1, late.ExitStatus())
+			require.Contains(t, late.Output.String(), "discovery: cluster is full")
+			require.Contains(t, late.Output.String(),
+				"do not reuse discovery token; generate a new one to bootstrap a cluster")
 		})
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // jsonPage is the page whose commands are run.
@@ -173,28 +174,22 @@ func sendLikeCurl(ctx context.Context, args []string) (io.ReadCloser, error) {
 // running is a curl process; closing it ends it.
 type running struct {
 	io.Reader
-	end func() error
+	process *proc.Process
 }
 
-func (r running) Close() error { return r.end() }
+func (r running) Close() error {
+	r.process.Kill()
+	return nil
+}
 
 func runCurl(ctx context.Context, args []string) (io.ReadCloser, error) {
-	ctx, cancel := context.WithCancel(ctx)
 	cmd := exec.CommandContext(ctx, args[0], append([]string{"-sS"}, args[1:]...)...)
 	cmd.Stderr = os.Stderr
-	out, err := cmd.StdoutPipe()
-	if err == nil {
-		err = cmd.Start()
-	}
+	p, err := proc.Start(cmd)
 	if err != nil {
-		cancel()
 		return nil, err
 	}
-	return running{out, func() error {
-		cancel()
-		_ = cmd.Wait() // it was killed, or has ended
-		return nil
-	}}, nil
+	return running{p.Follow(), p}, nil
 }
 
 // matches reports whether an answer is as shown, where "..." stands for anything.

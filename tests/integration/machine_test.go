@@ -157,7 +157,7 @@ func (r *reader) systemctl(verb string) (started []string) {
 		return r.machines
 	case "stop dolmen":
 		for _, machine := range r.machines {
-			_ = r.members[machine].Process.Signal(syscall.SIGTERM) // all together
+			_ = r.members[machine].Signal(syscall.SIGTERM) // all together
 		}
 		for _, machine := range r.machines {
 			r.end(machine, 0)

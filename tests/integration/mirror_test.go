@@ -1,10 +1,8 @@
 package integration
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -24,6 +22,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // mirrorLease is how long the leases of these tests have, in seconds: longer than any test, so that
@@ -93,34 +92,23 @@ func writers(t *testing.T, endpoint string) (wait func()) {
 // mirrorProcess is a running "dolmen mirror".
 type mirrorProcess struct {
 	t *testing.T
-	*exec.Cmd
-	out, errs bytes.Buffer
+	*proc.Process
 }
 
 func startMirror(t *testing.T, from, to string, more ...string) *mirrorProcess {
 	t.Helper()
 	program, err := harness.DolmenPath()
 	require.NoError(t, err)
-	m := &mirrorProcess{
-		t: t,
-		Cmd: exec.CommandContext(t.Context(), program,
-			append([]string{"mirror", "--from", from, "--to", to}, more...)...),
-	}
-	m.Env = append(m.Environ(), harness.QuickExit)
-	m.Stdout, m.Stderr = &m.out, &m.errs
-	require.NoError(t, m.Start())
-	return m
+	cmd := exec.Command(program, append([]string{"mirror", "--from", from, "--to", to}, more...)...)
+	cmd.Env = append(cmd.Environ(), harness.QuickExit)
+	return &mirrorProcess{t, harness.StartProcess(t, cmd)}
 }
 
 // end waits for its end and returns what it has printed.
 func (m *mirrorProcess) end(status int) string {
 	m.t.Helper()
-	var exit *exec.ExitError
-	if err := m.Wait(); err != nil && !errors.As(err, &exit) {
-		require.NoError(m.t, err)
-	}
-	require.Equal(m.t, status, m.ProcessState.ExitCode(), "%s%s", &m.out, &m.errs)
-	return m.out.String() + m.errs.String()
+	require.Equal(m.t, status, m.ExitStatus())
+	return m.Output.String()
 }
 
 // awaitRevision waits until a cluster is at a revision.
@@ -161,11 +149,11 @@ func TestCopyAndCutOver(t *testing.T) {
 		awaitRevision(t, to, res.Header.Revision+100)
 	}
 	further()
-	require.NoError(t, first.Process.Kill())
-	first.end(-1)
+	require.NoError(t, first.Signal(syscall.SIGKILL))
+	first.end(proc.Killed)
 	second := startMirror(t, old.Endpoint(), address)
 	further()
-	require.NoError(t, second.Process.Signal(syscall.SIGINT))
+	require.NoError(t, second.Signal(syscall.SIGINT))
 	require.Contains(t, second.end(0), "The mirror has ended.")
 
 	out := startMirror(t, old.Endpoint(), address, "--cut-over").end(0)

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 var withPackages = flag.Bool("packages", false, "test the packages of a release; needs root and rpm")
@@ -49,8 +50,7 @@ func (m *machineCopy) run(packages, script string) string {
 	m.t.Helper()
 	const enter = `cd "$0"; mount -t overlay overlay -o lowerdir=/,upperdir=changes,workdir=work root
 		mount --bind "$1" root/mnt; mount --rbind /dev root/dev; mount -t proc proc root/proc; exec chroot root sh -exc "$2"`
-	cmd := exec.CommandContext(m.t.Context(), "unshare", "--mount", "--net", "--pid", "--kill-child", "sh", "-ec",
-		enter, m.dir, packages, script)
+	cmd := site.Isolated.Command(m.t.Context(), "sh", "-ec", enter, m.dir, packages, script)
 	cmd.Env = []string{"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL=C"}
 	out, err := cmd.CombinedOutput()
 	require.NoError(m.t, err, "%s", out)

@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // The commands of the pages in docs are run. A page says what else happens in comments, which are
@@ -78,7 +79,7 @@ type reader struct {
 	dir     string
 	ports   map[string]string // on the page, and which is free
 	words   []string          // further words on the page, each followed by what stands for it
-	members map[string]*exec.Cmd
+	members map[string]*proc.Process
 	exports []string // variables that the page has exported
 	whose   string   // name of the member that ID on the page stands for
 	fails   bool
@@ -99,7 +100,7 @@ func newReader(t *testing.T, withEtcd bool) *reader {
 		t:        t,
 		dir:      t.TempDir(),
 		ports:    map[string]string{},
-		members:  map[string]*exec.Cmd{},
+		members:  map[string]*proc.Process{},
 		machines: []string{""},
 		shells:   map[string]string{},
 	}
@@ -115,15 +116,7 @@ func newReader(t *testing.T, withEtcd bool) *reader {
 		require.NoError(t, err)
 		require.NoError(t, os.Symlink(path, filepath.Join(r.dir, "bin", name)))
 	}
-	t.Cleanup(func() {
-		for name := range r.members {
-			r.end(name, syscall.SIGKILL)
-			if text, err := os.ReadFile(r.log(name)); t.Failed() && err == nil {
-				t.Logf("%s:\n%s", name, text)
-			}
-		}
-		r.endOthers()
-	})
+	t.Cleanup(r.endOthers)
 	return r
 }
 
@@ -153,8 +146,6 @@ func (r *reader) address(text string) string {
 		return host + ":" + r.ports[port]
 	})
 }
-
-func (r *reader) log(name string) string { return filepath.Join(r.dir, name+".log") }
 
 func (r *reader) command(ctx context.Context, name string, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, name, args...)
@@ -200,13 +191,9 @@ func (r *reader) start(line string) (name string) {
 // startProcess starts what goes on until the page says that it is stopped.
 func (r *reader) startProcess(name, program string, args []string, env ...string) {
 	r.t.Helper()
-	out, err := os.Create(r.log(name))
-	require.NoError(r.t, err)
-	defer out.Close() // the process has its own
 	cmd := r.command(context.Background(), filepath.Join(r.dir, "bin", filepath.Base(program)), args...)
-	cmd.Stdout, cmd.Stderr, cmd.Env = out, out, append(cmd.Env, env...)
-	require.NoError(r.t, cmd.Start())
-	r.members[name] = cmd
+	cmd.Env = append(cmd.Env, env...)
+	r.members[name] = harness.StartProcess(r.t, cmd)
 }
 
 func (r *reader) awaitReady(names []string) {
@@ -216,20 +203,24 @@ func (r *reader) awaitReady(names []string) {
 		if !isClient {
 			line = readyLine
 		}
-		require.Eventually(r.t, func() bool {
-			text, err := os.ReadFile(r.log(name))
-			require.NoError(r.t, err)
-			return strings.Contains(string(text), line)
-		}, memberPatience, 20*time.Millisecond, "member %s", name)
+		if line != "" {
+			awaitText(r.t, r.members[name], line)
+		}
 	}
 }
 
+// awaitText waits until a process has printed a line with a text.
+func awaitText(t *testing.T, p *proc.Process, text string) {
+	t.Helper()
+	_, err := p.AwaitText(memberPatience, text)
+	require.NoError(t, err, "%v has not printed %q", p, text)
+}
+
 func (r *reader) end(name string, sig syscall.Signal) {
-	cmd := r.members[name]
-	require.NotNil(r.t, cmd, "no member %s runs", name)
+	p := r.members[name]
+	require.NotNil(r.t, p, "no member %s runs", name)
 	delete(r.members, name)
-	_ = cmd.Process.Signal(sig)
-	_ = cmd.Wait() // a signal is what ended it
+	_ = p.End(sig) // a signal is what ended it
 }
 
 // runClient runs a command other than a member in a shell, and returns its output. It retries a
@@ -392,9 +383,9 @@ func (r *reader) followNote(note string) {
 	case words[0] == "kill":
 		r.end(words[1], syscall.SIGKILL)
 	case len(words) == 2 && words[1] == "ends":
-		cmd := r.members[words[0]]
+		p := r.members[words[0]]
 		delete(r.members, words[0])
-		require.NoError(r.t, cmd.Wait(), "member %s", words[0])
+		require.NoError(r.t, p.Wait(), "member %s", words[0])
 	case words[0] == "settings":
 		r.addSettings(words[1:])
 	case note == goneNote:

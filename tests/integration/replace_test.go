@@ -3,33 +3,33 @@ package integration
 import (
 	"encoding/json"
 	"fmt"
+	"io"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // replacing is a running "dolmen cluster replace".
 type replacing struct {
+	*proc.Process
 	t      *testing.T
-	cmd    *exec.Cmd
 	events *json.Decoder
 }
 
 // replace starts a command that replaces a member.
 func (o *operator) replace(command string) *replacing {
-	cmd := exec.CommandContext(o.Context(), "sh", "-c", "exec "+command+" --json")
-	cmd.Dir, cmd.Env = o.dir, append(os.Environ(), harness.QuickExit, "PATH="+o.dir+":"+os.Getenv("PATH"))
-	out, err := cmd.StdoutPipe()
-	require.NoError(o, err)
-	require.NoError(o, cmd.Start())
-	return &replacing{o.T, cmd, json.NewDecoder(out)}
+	cmd := o.shell(o.Context(), "exec "+command+" --json")
+	cmd.Stderr = io.Discard
+	p := harness.StartProcess(o.T, cmd)
+	return &replacing{p, o.T, json.NewDecoder(p.Follow())}
 }
 
 // await returns the command that starts the new member, which is printed with the step "start", and
@@ -66,13 +66,13 @@ func TestReplace(t *testing.T) {
 	lost.Kill()
 	first := o.replace(replace + o.flags)
 	first.await("start")
-	require.NoError(t, first.cmd.Process.Kill())
-	require.Error(t, first.cmd.Wait())
+	require.NoError(t, first.Signal(syscall.SIGKILL))
+	require.Error(t, first.Wait())
 	put("while lost")
 	c.Restart(2) // its disk was only not mounted
 	second := o.replace(replace + o.flags)
 	second.await("remove")
-	require.Error(t, second.cmd.Wait(), "the lost member keeps its place")
+	require.Error(t, second.Wait(), "the lost member keeps its place")
 	o.awaitProblems(o.flags)
 
 	lost.Kill()
@@ -83,11 +83,9 @@ func TestReplace(t *testing.T) {
 	require.Contains(t, start, "dolmen --name=m2 ")
 	c.Members[1].Kill() // which may lead
 	c.Restart(1)
-	successor := exec.CommandContext(t.Context(), "sh", "-c", "exec "+start)
-	successor.Dir, successor.Env = o.dir, third.cmd.Env
-	require.NoError(t, successor.Start())
+	successor := o.startProcess(start)
 	third.await("done")
-	require.NoError(t, third.cmd.Wait())
+	require.NoError(t, third.Wait())
 
 	list, err := pb.NewClusterClient(lost.Dial()).MemberList(t.Context(), &pb.MemberListRequest{Linearizable: true})
 	require.NoError(t, err)
@@ -104,7 +102,7 @@ func TestReplace(t *testing.T) {
 		require.Len(t, got.GetKvs(), 1)
 	}
 
-	require.NoError(t, successor.Process.Kill())
+	require.NoError(t, successor.Signal(syscall.SIGKILL))
 	require.Error(t, successor.Wait())
 	require.NoError(t, os.Rename(old, lost.DataDir))
 	c.StartNoWait(2)
@@ -122,12 +120,10 @@ func TestReplaceBesideEtcd(t *testing.T) {
 	start, _ := r.await("start")
 	c.Members[0].Stop()
 	c.Restart(0) // it reads the unusual URLs from its disk
-	successor := exec.CommandContext(t.Context(), "sh", "-c", "exec "+start)
-	successor.Dir, successor.Env = o.dir, r.cmd.Env
-	require.NoError(t, successor.Start())
+	successor := o.startProcess(start)
 	r.await("done")
-	require.NoError(t, r.cmd.Wait())
-	require.NoError(t, successor.Process.Kill())
+	require.NoError(t, r.Wait())
+	require.NoError(t, successor.Signal(syscall.SIGKILL))
 	require.Error(t, successor.Wait())
 	_, err := pb.NewKVClient(c.Members[0].Dial()).Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 	require.NoError(t, err, "two of three members are a majority")

@@ -3,7 +3,6 @@ package integration
 import (
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // joined is a cluster that was formed with --join. Its members are called m0, m1 and so on.
@@ -23,7 +23,7 @@ type joined struct {
 	*operator
 	peers, clients []string
 	scheme         string
-	members        []*exec.Cmd
+	members        []*proc.Process
 }
 
 // newJoined reserves the addresses of n members.
@@ -34,7 +34,7 @@ func newJoined(t *testing.T, n int, scheme string) *joined {
 		peers:    addresses[:n],
 		clients:  addresses[n:],
 		scheme:   scheme,
-		members:  make([]*exec.Cmd, n),
+		members:  make([]*proc.Process, n),
 	}
 	j.flags = "--endpoints=" + scheme + "://" + j.clients[0]
 	return j
@@ -51,15 +51,12 @@ func (j *joined) start(i int, flags string) {
 // startCommand starts member i with a command line.
 func (j *joined) startCommand(i int, line string) {
 	logFile := filepath.Join(j.dir, fmt.Sprintf("m%d.log", i))
-	cmd := exec.Command("sh", "-c", "exec "+line+" >>"+logFile+" 2>&1")
-	cmd.Dir, cmd.Env = j.dir, append(os.Environ(), harness.QuickExit, "PATH="+j.dir+":"+os.Getenv("PATH"))
-	require.NoError(j, cmd.Start())
-	j.members[i] = cmd
+	p := j.startProcess(line + " >>" + logFile + " 2>&1")
+	j.members[i] = p
 	j.Cleanup(func() {
-		if j.members[i] != cmd {
+		if j.members[i] != p {
 			return
 		}
-		j.end(i, syscall.SIGKILL)
 		if text, _ := os.ReadFile(logFile); j.Failed() {
 			j.Logf("the log of m%d ends with:\n%s", i, text[max(0, len(text)-1500):])
 		}
@@ -68,8 +65,7 @@ func (j *joined) startCommand(i int, line string) {
 
 // end ends member i with a signal.
 func (j *joined) end(i int, signal syscall.Signal) {
-	_ = j.members[i].Process.Signal(signal) // a removed member has ended by itself
-	_ = j.members[i].Wait()
+	_ = j.members[i].End(signal) // a removed member has ended by itself
 }
 
 // wipe kills member i and removes its data.
@@ -129,7 +125,7 @@ func TestReplaceKeepsSettings(t *testing.T) {
 	require.NotContains(t, start, "secret")
 	j.startCommand(2, start)
 	replacing.await("done")
-	require.NoError(t, replacing.cmd.Wait())
+	require.NoError(t, replacing.Wait())
 	j.eventually("dolmen status --json "+j.flags+" | grep -o '\"serves\":true' | wc -l", "3")
 	out, _ := j.run("dolmen status --json " + j.flags)
 	require.NotContains(t, out, "settings-differ")

@@ -27,6 +27,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowdisk"
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 func TestMain(m *testing.M) {
@@ -52,10 +54,20 @@ func newOperator(t *testing.T, flags string) *operator {
 func (o *operator) run(command string) (out string, err error) {
 	ctx, cancel := context.WithTimeout(o.Context(), answerPatience)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, "sh", "-c", command)
-	cmd.Dir, cmd.Env = o.dir, append(os.Environ(), harness.QuickExit, "PATH="+o.dir+":"+os.Getenv("PATH"))
-	text, err := cmd.CombinedOutput()
+	text, err := o.shell(ctx, command).CombinedOutput()
 	return string(text), err
+}
+
+// shell returns a command that runs a line in the operator's shell.
+func (o *operator) shell(ctx context.Context, line string) *exec.Cmd {
+	cmd := exec.CommandContext(ctx, "sh", "-c", line)
+	cmd.Dir, cmd.Env = o.dir, append(os.Environ(), harness.QuickExit, "PATH="+o.dir+":"+os.Getenv("PATH"))
+	return cmd
+}
+
+// startProcess starts one command, and does not wait for it.
+func (o *operator) startProcess(command string) *proc.Process {
+	return harness.StartProcess(o.T, o.shell(o.Context(), "exec "+command))
 }
 
 // findAdvice matches a sentence of dolmen status and the command below it.
@@ -128,9 +140,7 @@ func TestStatus(t *testing.T) {
 // smallDisk returns a launcher that gives a member a small file system at dir/data, which is full
 // as long as the file dir/full exists. The launcher is nil if the system does not allow that.
 func smallDisk(t *testing.T) (launcher []string, dir string) {
-	const own = "unshare --map-root-user --mount "
-	if err := exec.CommandContext(t.Context(), "sh", "-c", own+"mount -t tmpfs none /mnt").Run(); err != nil {
-		t.Log("no disk will be full, this system gives a process no mounts of its own:", err)
+	if !site.CanMount(t) {
 		return nil, ""
 	}
 	dir = t.TempDir()
@@ -138,7 +148,7 @@ func smallDisk(t *testing.T) (launcher []string, dir string) {
 		{ until [ -e "$0/full" ]; do [ -d "$0" ] || exit; sleep 0.1; done; cat /dev/zero >"$0/data/file"; while [ -e "$0/full" ]; do sleep 0.1; done; rm "$0/data/file"; } 2>/dev/null &
 		exec "$@"`
 	require.NoError(t, os.Mkdir(filepath.Join(dir, "data"), 0o700))
-	return append(strings.Fields(own), "sh", "-c", fill, dir), dir
+	return site.OwnMounts.Wrap("sh", "-c", fill, dir), dir
 }
 
 func testFullDisk(t *testing.T) {
@@ -334,7 +344,7 @@ func testLosses(t *testing.T) {
 	replacing.await("start")
 	lost.SetArgs("--initial-cluster-state=existing")
 	c.Restart(2)
-	require.NoError(t, replacing.cmd.Wait())
+	require.NoError(t, replacing.Wait())
 	o.awaitProblems(o.flags)
 
 	c.Members[1].Kill()

@@ -2,7 +2,6 @@ package integration
 
 import (
 	"fmt"
-	"os/exec"
 	"strings"
 	"testing"
 
@@ -35,7 +34,7 @@ func TestReplaceWhileColleagueRemoves(t *testing.T) {
 	t.Parallel()
 	o, r, lost, learner := beginReplacement(t)
 	o.must("dolmen cluster remove " + lost + " " + learner + " " + o.flags)
-	require.Error(t, r.cmd.Wait())
+	require.Error(t, r.Wait())
 	require.Regexp(t, learner+`.* was removed meanwhile.* the voters are now m[01], m[01];`, o.must("cat errors"))
 }
 
@@ -50,11 +49,10 @@ func TestSecondReplaceAsks(t *testing.T) {
 
 	second := o.replace(strings.Split(refusal, "`")[1])
 	_, learner = second.await("start")
-	require.Error(t, first.cmd.Wait())
+	require.Error(t, first.Wait())
 	require.Contains(t, o.must("dolmen ctl member list "+o.flags), learner)
 
-	third := exec.CommandContext(t.Context(), "sh", "-c", "exec "+elsewhere())
-	third.Env = first.cmd.Env
+	third := o.shell(t.Context(), "exec "+elsewhere())
 	terminal := commandtest.OpenTerminal(t, 200, 50)
 	terminal.Start(third)
 	require.Contains(t, terminal.WaitFor("[y/N]"), learner)
@@ -62,5 +60,5 @@ func TestSecondReplaceAsks(t *testing.T) {
 	defer third.Wait()
 	defer third.Process.Kill()
 	terminal.WaitFor("Start the new member")
-	require.Error(t, second.cmd.Wait())
+	require.Error(t, second.Wait())
 }

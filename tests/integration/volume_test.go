@@ -1,12 +1,10 @@
 package integration
 
 import (
-	"bufio"
 	"bytes"
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"syscall"
 	"testing"
@@ -16,28 +14,20 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 // mountVolume returns a file system in memory that lasts until the test ends. If the system gives a
 // process no mounts of its own, it returns an ordinary directory and false.
 func mountVolume(t *testing.T, kind, size string) (dir string, mounted bool) {
 	dir = t.TempDir()
-	holder := exec.Command("unshare", "--map-root-user", "--mount", "sh", "-c",
-		`mount -t "$1" -o "size=$2" none "$0" && echo mounted && exec cat`, dir, kind, size)
-	in, err := holder.StdinPipe()
-	require.NoError(t, err)
-	out, err := holder.StdoutPipe()
-	require.NoError(t, err)
-
-	if holder.Start() == nil {
-		t.Cleanup(func() { in.Close(); holder.Wait() })
-		mounted = bufio.NewScanner(out).Scan()
-	}
-	if !mounted {
-		t.Log("using an ordinary directory, this system gives a process no mounts of its own")
+	holder, err := site.OwnMounts.Hold(`mount -t "$1" -o "size=$2" none "$0"`, dir, kind, size)
+	if err != nil {
+		t.Log("using an ordinary directory, this system gives a process no mounts of its own:", err)
 		return dir, false
 	}
-	return fmt.Sprintf("/proc/%d/root%s", holder.Process.Pid, dir), true
+	t.Cleanup(holder.Kill)
+	return fmt.Sprintf("/proc/%d/root%s", holder.Pid(), dir), true
 }
 
 // TestVolumeWithoutSize: a member and its tools work on a volume that reports no size.

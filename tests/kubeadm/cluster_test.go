@@ -20,7 +20,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
-	"github.com/dolmen-io/dolmen/tests/site"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 const (

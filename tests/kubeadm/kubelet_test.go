@@ -9,20 +9,18 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
-	"runtime"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/assert"
-	"golang.org/x/sys/unix"
 	core "k8s.io/api/core/v1"
 	"sigs.k8s.io/yaml"
 
-	"github.com/dolmen-io/dolmen/tests/site"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 // These are shorter than in Kubernetes.
@@ -47,7 +45,7 @@ type pod struct {
 
 	isReady  atomic.Bool
 	failures atomic.Int32 // how often a container has ended by itself, except a completed init container
-	process  atomic.Pointer[os.Process]
+	process  atomic.Pointer[proc.Process]
 }
 
 // read returns the content of a file of the node, "" if there is none.
@@ -88,25 +86,21 @@ func (n *node) runContainer(ctx context.Context, p *pod, c core.Container) {
 	for ; ctx.Err() == nil; pause(ctx, restartDelay) {
 		cmd := n.command(ctx, p, c)
 		cmd.Stdout, cmd.Stderr = log, log
-		if err := cmd.Start(); err != nil {
+		process, err := proc.Start(cmd)
+		if err != nil {
 			fmt.Fprintln(log, "kubelet:", err)
 			continue
 		}
-		p.process.Store(cmd.Process)
+		p.process.Store(process)
 
-		running, end := context.WithCancel(context.Background())
-		go func() {
-			defer end()
-			cmd.Wait()
-		}()
 		isInit := c.Name != p.Spec.Containers[0].Name
 		if !isInit {
-			n.supervise(running, p, c)
+			n.supervise(process.WhileRunning(context.Background()), p, c)
 		}
-		<-running.Done()
+		status := process.ExitStatus()
 
-		fmt.Fprintf(log, "kubelet: %s of %s has ended: %v\n", c.Name, c.Image, cmd.ProcessState)
-		if ctx.Err() != nil || isInit && cmd.ProcessState.Success() {
+		fmt.Fprintf(log, "kubelet: %s of %s has ended: exit status %d\n", c.Name, c.Image, status)
+		if ctx.Err() != nil || isInit && status == 0 {
 			return
 		}
 		p.failures.Add(1)
@@ -115,20 +109,21 @@ func (n *node) runContainer(ctx context.Context, p *pod, c core.Container) {
 
 // command returns the command for a container, which sees only its image and its volumes.
 func (n *node) command(ctx context.Context, p *pod, c core.Container) *exec.Cmd {
-	args := []string{"--net=" + n.Namespace(), "../images/enter.sh", imageRoot(c.Image), scratch, "ro"}
+	var volumes []string
 	for _, dir := range []string{"/lib", "/lib64"} { // the programs of the tests are not linked statically
 		if _, err := os.Stat(dir); err == nil {
-			args = append(args, dir+":"+dir)
+			volumes = append(volumes, dir+":"+dir)
 		}
 	}
 	for _, mount := range c.VolumeMounts {
 		i := slices.IndexFunc(p.Spec.Volumes, func(v core.Volume) bool { return v.Name == mount.Name })
-		args = append(args, n.disk+p.Spec.Volumes[i].HostPath.Path+":"+mount.MountPath)
+		volumes = append(volumes, n.disk+p.Spec.Volumes[i].HostPath.Path+":"+mount.MountPath)
 	}
-	args = append(args, strings.Fields("-- env -i PATH=/usr/local/bin /usr/bin/unshare --root "+scratch+"/root")...)
 
-	cmd := exec.CommandContext(ctx, "nsenter", slices.Concat(args, c.Command, c.Args)...)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS | syscall.CLONE_NEWPID}
+	cmd := site.Container{
+		Network: n.Network(), Image: imageRoot(c.Image), Scratch: scratch, Volumes: volumes,
+		Env: []string{"PATH=/usr/local/bin"},
+	}.Command(ctx, slices.Concat(c.Command, c.Args)...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	cmd.WaitDelay = core.DefaultTerminationGracePeriodSeconds * time.Second
 	return cmd
@@ -156,32 +151,12 @@ func (n *node) probe(ctx context.Context, c core.Container, probe *core.Probe) b
 	url := fmt.Sprintf("http://%s%s", net.JoinHostPort(get.Host, fmt.Sprint(c.Ports[i].ContainerPort)), get.Path)
 
 	client := http.Client{
-		Transport: &http.Transport{DialContext: n.dial, DisableKeepAlives: true},
+		Transport: &http.Transport{DialContext: n.Network().Dial, DisableKeepAlives: true},
 		Timeout:   time.Duration(probe.TimeoutSeconds) * time.Second,
 	}
 	request, _ := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	response, err := client.Do(request)
 	return err == nil && response.Body.Close() == nil && response.StatusCode < http.StatusBadRequest
-}
-
-// dial connects from the network of the node.
-func (n *node) dial(ctx context.Context, network, address string) (conn net.Conn, err error) {
-	namespace, err := os.Open(n.Namespace())
-	if err != nil {
-		return nil, err
-	}
-	defer namespace.Close()
-
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		runtime.LockOSThread() // the thread ends with this goroutine, so no other one gets its network
-		if err = unix.Setns(int(namespace.Fd()), unix.CLONE_NEWNET); err == nil {
-			conn, err = new(net.Dialer).DialContext(ctx, network, address)
-		}
-	}()
-	<-done
-	return conn, err
 }
 
 func pause(ctx context.Context, d time.Duration) {

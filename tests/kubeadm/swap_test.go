@@ -5,6 +5,7 @@ package kubeadm
 import (
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -161,7 +162,7 @@ func (c *cluster) failBeforeConversion(n *node) {
 	c.requireNothingLost()
 }
 
-func (n *node) kill() { require.NoError(n.t, n.pod.Load().process.Load().Kill()) }
+func (n *node) kill() { require.NoError(n.t, n.pod.Load().process.Load().Signal(syscall.SIGKILL)) }
 
 // awaitWayBack returns the command that a failing member prints.
 func (n *node) awaitWayBack() string {

@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"context"
 	"fmt"
-	"io"
 	"net"
 	"os"
 	"os/exec"
@@ -18,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // testTimeout is the timeout for a cluster on a busy machine.
@@ -41,7 +41,7 @@ type machine struct {
 	program      string
 	client, peer string // URLs
 	settings     []string
-	running      *exec.Cmd
+	running      *proc.Process
 }
 
 // newSite starts a cluster of three etcd members, a, b and c, which are to be replaced by a2, b2
@@ -139,17 +139,14 @@ func (s *site) start(name string, settings []string) {
 	} else if m == nil || m.running != nil || m.settings == nil {
 		return
 	}
-	out, err := os.OpenFile(s.log(name), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
-	require.NoError(s.t, err)
-	defer out.Close() // the process has its own descriptor
 	// With the check, changes of members are refused during the first 5 seconds of a connection.
-	m.running = exec.Command(m.program, "--data-dir="+filepath.Join(s.dir, name+".etcd"),
+	cmd := exec.Command(m.program, "--data-dir="+filepath.Join(s.dir, name+".etcd"),
 		"--strict-reconfig-check="+strict(),
 		"--unsafe-no-fsync", "--heartbeat-interval=50", "--election-timeout=500")
-	m.running.Env = append(os.Environ(), append([]string{harness.QuickExit}, m.settings...)...)
-	m.running.Stdout, m.running.Stderr = out, out
-	m.running.SysProcAttr = harness.ChildAttributes()
-	require.NoError(s.t, m.running.Start())
+	cmd.Env = append(os.Environ(), append([]string{harness.QuickExit}, m.settings...)...)
+	var err error
+	m.running, err = proc.StartLogged(cmd, s.log(name))
+	require.NoError(s.t, err)
 }
 
 func (s *site) end(name string, sig syscall.Signal) {
@@ -157,8 +154,7 @@ func (s *site) end(name string, sig syscall.Signal) {
 	if m.running == nil {
 		return
 	}
-	_ = m.running.Process.Signal(sig) // fails if a removed member has ended by itself
-	_ = m.running.Wait()              // the error is that a signal has ended the process
+	_ = m.running.End(sig) // the error is that a signal has ended the process
 	m.running = nil
 }
 
@@ -166,11 +162,7 @@ func (s *site) end(name string, sig syscall.Signal) {
 func (s *site) kill(name string) bool {
 	process := s.machine[name].running
 	s.end(name, syscall.SIGKILL)
-	if process == nil {
-		return false
-	}
-	status, ok := process.ProcessState.Sys().(syscall.WaitStatus)
-	return ok && status.Signaled() && status.Signal() == syscall.SIGKILL
+	return process != nil && process.ExitStatus() == proc.Killed
 }
 
 // awaitJoining waits until a member that was started listens for the other members. It then begins
@@ -194,19 +186,16 @@ func (s *site) migrate(direction string, see func(line string) bool, flags ...st
 	cmd := exec.CommandContext(ctx, s.program,
 		append([]string{"migrate", direction, "-f", s.plan, "--yes"}, flags...)...)
 	cmd.Env = append(os.Environ(), harness.QuickExit)
-	cmd.SysProcAttr = harness.ChildAttributes()
-	out, err := cmd.StdoutPipe()
-	require.NoError(s.t, err)
 	var errs strings.Builder
 	cmd.Stderr = &errs
-	require.NoError(s.t, cmd.Start())
+	p, err := proc.Start(cmd)
+	require.NoError(s.t, err)
 	steps := make(chan string)
 	go func() {
 		defer close(steps)
-		for lines := bufio.NewScanner(out); lines.Scan(); {
+		for lines := bufio.NewScanner(p.Follow()); lines.Scan(); {
 			steps <- lines.Text()
 		}
-		_, _ = io.Copy(io.Discard, out)
 	}()
 	for {
 		select {
@@ -214,20 +203,20 @@ func (s *site) migrate(direction string, see func(line string) bool, flags ...st
 			if wish[0] == "start" {
 				s.start(wish[1], wish[2:])
 				if !see(started + wish[1]) {
-					_ = cmd.Process.Kill()
+					_ = p.Signal(syscall.SIGKILL)
 				}
 			} else {
 				s.end(wish[1], syscall.SIGTERM)
 			}
 		case line, more := <-steps:
 			if !more {
-				err := cmd.Wait()
+				err := p.Wait()
 				s.t.Logf("%s ends: %v %s", direction, err, &errs)
 				return err == nil
 			}
 			s.t.Logf("%s %s", time.Now().Format("05.000"), line)
 			if !see(line) {
-				_ = cmd.Process.Kill()
+				_ = p.Signal(syscall.SIGKILL)
 			}
 		}
 	}

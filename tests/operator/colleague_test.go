@@ -5,7 +5,7 @@ package operator
 import (
 	"errors"
 
-	"github.com/dolmen-io/dolmen/tests/site"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 // workAtOnce lets two operators deal with the same lost machine. While the first one's replacement

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -19,7 +18,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
-	"github.com/dolmen-io/dolmen/tests/site"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 // released is the commit from which the operator upgrades.
@@ -99,11 +98,7 @@ func preparePrograms(t *testing.T, upgrades bool) {
 		source := harness.CheckOut(t, released)
 		if *previousFlag == "" {
 			// The scripts of failures name this file, so it outlasts the test.
-			*previousFlag = filepath.Join(harness.ModuleDir(), "bin", "dolmen-"+released)
-			build := exec.CommandContext(t.Context(), "go", "build", "-o", *previousFlag, "./cmd/dolmen")
-			build.Dir = source
-			out, err := build.CombinedOutput()
-			require.NoError(t, err, "%s", out)
+			*previousFlag = harness.BuildDolmen(t, source, "dolmen-"+released)
 		}
 		if *oldFlag {
 			*programFlag, *docsFlag = *previousFlag, filepath.Join(source, "docs")

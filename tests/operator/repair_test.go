@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/dolmen-io/dolmen/tests/site"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 // trouble is what a mishap has done to a machine. The operator acts on it only after

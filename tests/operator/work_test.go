@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dolmen-io/dolmen/tests/site"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 // grow adds two members. A cluster of five first loses two.

@@ -22,7 +22,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
-	"github.com/dolmen-io/dolmen/tests/site"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 // TestFormation runs machines that find their cluster by --join, on a site.
@@ -83,7 +83,7 @@ func (s *formationSite) testDisturbed(t *testing.T) {
 			}
 			pause := time.Duration(rng.IntN(2000)) * time.Millisecond
 			fault := []string{"disconnected", "killed", "a lost volume"}[rng.IntN(3)]
-			t.Logf("%s has committed: %v; then %s: %s, for %v", watched.name, committed,
+			t.Logf("%s has committed: %v; then %s: %s, for %v", watched.Name, committed,
 				addresses(victims), fault, pause)
 			switch fault {
 			case "disconnected":
@@ -119,7 +119,7 @@ func (s *formationSite) replaceVolume(t *testing.T, machines []*machine, lost *m
 	lost.loseVolume(t)
 	s.start(t, addresses(machines), []string{"--expect=3"}, lost)
 	wasMember := false
-	eventually(t, lost.name+" has a cluster or knows that it has lost its data", func(context.Context) error {
+	eventually(t, lost.Name+" has a cluster or knows that it has lost its data", func(context.Context) error {
 		log := lost.log()[skip:]
 		wasMember = strings.Contains(log, "had data at")
 		if !wasMember && !strings.Contains(log, "ready to serve client requests") {
@@ -202,10 +202,10 @@ func (l *formationLoad) check(t *testing.T, machines []*machine) (end int64) {
 	require.Empty(t, append(append(wrong, order...), l.journal.mu.forbidden...))
 	var hash uint32
 	for i, m := range machines {
-		eventually(t, "the hash of "+m.name, func(ctx context.Context) error {
-			got, err := l.etcd.HashKV(ctx, m.address+":2379", end)
+		eventually(t, "the hash of "+m.Name, func(ctx context.Context) error {
+			got, err := l.etcd.HashKV(ctx, m.Address+":2379", end)
 			if err == nil {
-				require.True(t, i == 0 || got.Hash == hash, "%s has other data", m.name)
+				require.True(t, i == 0 || got.Hash == hash, "%s has other data", m.Name)
 				hash = got.Hash
 			}
 			return err

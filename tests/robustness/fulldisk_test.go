@@ -12,11 +12,25 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 // ownDiskSize is room for what a member wants to keep free for writes, 192 MiB, and for the log and
 // the engine of a test.
 const ownDiskSize = 1 << 30
+
+// withOwnDisks is site.WithOwnMounts. f gets the size of the file systems that members may have to
+// themselves, or 0 if they can have none.
+func withOwnDisks(t *testing.T, f func(size int64)) {
+	t.Helper()
+	site.WithOwnMounts(t, func(canMount bool) {
+		if canMount {
+			f(ownDiskSize)
+		} else {
+			f(0)
+		}
+	})
+}
 
 const probeKey = "probe"
 

@@ -20,7 +20,8 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/tests/harness"
-	"github.com/dolmen-io/dolmen/tests/site"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 // formationSite has the machines of a site. The test starts their members itself, with flags.
@@ -31,11 +32,9 @@ type formationSite struct {
 
 // machine is one machine of a site. Its address is 192.0.2.1, 192.0.2.2 and so on.
 type machine struct {
-	name, address string
-	namespace     string // its path
-	dir           string // with the data, and the log of all starts
-	process       *exec.Cmd
-	exited        chan struct{} // closed when the process has ended
+	*site.Machine
+	dir     string // with the data, and the log of all starts
+	process *proc.Process
 }
 
 func runIP(t *testing.T, args string) {
@@ -50,8 +49,7 @@ func newFormationSite(t *testing.T) *formationSite {
 
 	s, network := &formationSite{program: program}, site.New(t)
 	for range 6 {
-		m := network.NewMachine()
-		s.machines = append(s.machines, &machine{name: m.Name, address: m.Address, namespace: m.Namespace()})
+		s.machines = append(s.machines, &machine{Machine: network.NewMachine()})
 	}
 	return s
 }
@@ -59,13 +57,13 @@ func newFormationSite(t *testing.T) *formationSite {
 // renew gives all machines empty disks for a test, and ends their processes after it.
 func (s *formationSite) renew(t *testing.T) {
 	for _, m := range s.machines {
-		m.dir = filepath.Join(t.TempDir(), m.name)
+		m.dir = filepath.Join(t.TempDir(), m.Name)
 		require.NoError(t, os.Mkdir(m.dir, 0o700))
 		t.Cleanup(func() {
 			m.kill()
 			if t.Failed() {
 				log := m.log()
-				t.Logf("the log of %s ends with\n%s", m.name, log[max(0, len(log)-6000):])
+				t.Logf("the log of %s ends with\n%s", m.Name, log[max(0, len(log)-6000):])
 			}
 		})
 	}
@@ -75,35 +73,23 @@ func (s *formationSite) renew(t *testing.T) {
 func (s *formationSite) start(t *testing.T, join string, args []string, machines ...*machine) {
 	t.Helper()
 	for _, m := range machines {
-		log, err := os.OpenFile(filepath.Join(m.dir, "log"), os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
+		cmd := m.Command(context.Background(), append([]string{
+			s.program, "--join=" + join, "--data-dir=" + m.dataDir(), "--insecure", "--heartbeat-interval=50",
+			"--election-timeout=500",
+		}, args...)...)
+		cmd.Env = []string{"PATH=" + os.Getenv("PATH"), harness.QuickExit}
+		var err error
+		m.process, err = proc.StartLogged(cmd, filepath.Join(m.dir, "log"))
 		require.NoError(t, err)
-		m.process = exec.Command("nsenter",
-			append([]string{
-				"--net=" + m.namespace, "unshare", "--uts", "sh", "-c", `hostname "$0" && exec "$@"`, m.name,
-				s.program, "--join=" + join, "--data-dir=" + m.dataDir(), "--insecure", "--heartbeat-interval=50",
-				"--election-timeout=500",
-			}, args...)...)
-		m.process.Stdout, m.process.Stderr, m.process.SysProcAttr = log, log, harness.ChildAttributes()
-		m.process.Env = []string{"PATH=" + os.Getenv("PATH"), harness.QuickExit}
-		require.NoError(t, m.process.Start())
-		m.exited = make(chan struct{})
-		go func(p *exec.Cmd, exited chan struct{}) {
-			_ = p.Wait() // the log says why it has ended
-			_ = log.Close()
-			close(exited)
-		}(m.process, m.exited)
 	}
 }
 
 func (m *machine) dataDir() string { return filepath.Join(m.dir, "data") }
 
 func (m *machine) kill() {
-	if m.process == nil {
-		return
+	if m.process != nil {
+		m.process.Kill()
 	}
-	_ = m.process.Process.Kill() // it may have ended
-	<-m.exited
-	m.process = nil
 }
 
 func (m *machine) loseVolume(t *testing.T) {
@@ -120,7 +106,7 @@ func (m *machine) log() string {
 // connect connects or disconnects the machine and the network.
 func (m *machine) connect(t *testing.T, up bool) {
 	t.Helper()
-	runIP(t, "link set "+m.name+map[bool]string{true: " up", false: " down"}[up])
+	runIP(t, "link set "+m.Name+map[bool]string{true: " up", false: " down"}[up])
 }
 
 func eventually(t *testing.T, what string, f func(context.Context) error) {
@@ -131,7 +117,7 @@ func eventually(t *testing.T, what string, f func(context.Context) error) {
 // awaitLine returns when the machine has logged a text after the first skip bytes of its log.
 func (m *machine) awaitLine(t *testing.T, skip int, text string) {
 	t.Helper()
-	eventually(t, m.name+" logs "+text, func(context.Context) error {
+	eventually(t, m.Name+" logs "+text, func(context.Context) error {
 		if !strings.Contains(m.log()[skip:], text) {
 			return errors.New("it has not")
 		}
@@ -141,7 +127,7 @@ func (m *machine) awaitLine(t *testing.T, skip int, text string) {
 
 func endpoints(machines []*machine) (all []string) {
 	for _, m := range machines {
-		all = append(all, m.address+":2379")
+		all = append(all, m.Address+":2379")
 	}
 	return all
 }
@@ -149,7 +135,7 @@ func endpoints(machines []*machine) (all []string) {
 func addresses(machines []*machine) string {
 	var all []string
 	for _, m := range machines {
-		all = append(all, m.address)
+		all = append(all, m.Address)
 	}
 	return strings.Join(all, ",")
 }
@@ -159,9 +145,9 @@ func addresses(machines []*machine) string {
 func awaitVoters(t *testing.T, machines []*machine) {
 	t.Helper()
 	for _, m := range machines {
-		etcd, err := connect("", m.address+":2379")
+		etcd, err := connect("", m.Address+":2379")
 		require.NoError(t, err)
-		eventually(t, m.name+" sees all voters", func(ctx context.Context) error {
+		eventually(t, m.Name+" sees all voters", func(ctx context.Context) error {
 			if _, err := etcd.Put(ctx, "voters", ownValue); err != nil {
 				return err
 			}
@@ -191,13 +177,13 @@ func (m *machine) record() (r struct {
 // removeMember removes the member of a machine, as an operator does.
 func removeMember(t *testing.T, etcd *clientv3.Client, m *machine) {
 	t.Helper()
-	eventually(t, "the removal of "+m.name, func(ctx context.Context) error {
+	eventually(t, "the removal of "+m.Name, func(ctx context.Context) error {
 		list, err := etcd.MemberList(ctx)
 		if err != nil {
 			return err
 		}
 		for _, member := range list.Members {
-			if slices.Contains(member.PeerURLs, "http://"+m.address+":2380") {
+			if slices.Contains(member.PeerURLs, "http://"+m.Address+":2380") {
 				_, err = etcd.MemberRemove(ctx, member.ID)
 			}
 		}

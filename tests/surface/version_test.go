@@ -57,10 +57,7 @@ func build(t *testing.T, source string) *version {
 		"HOME":    dir,
 		"ARCHIVE": filepath.Join(dir, "archive"),
 	}}
-	command := exec.Command("go", "build", v.overlay, "-o", filepath.Join(bin, "dolmen"), "./cmd/dolmen")
-	command.Dir = source
-	out, err := command.CombinedOutput()
-	require.NoError(t, err, "%s", out)
+	harness.BuildDolmen(t, source, filepath.Join(bin, "dolmen"), v.overlay)
 	for _, name := range []string{"etcd", "etcdctl", "etcdutl"} {
 		require.NoError(t, os.Symlink("dolmen", filepath.Join(bin, name)))
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
 // putRandom writes 80 MB that do not compress, which is more than a segment of the log.
@@ -70,7 +71,7 @@ func TestFullDisk(t *testing.T) {
 			opts := with(t, harness.Etcd35Path, "--snapshot-count=100")
 			opts.Env = []string{fmt.Sprint("FREE_MB=", freeMB), "OLD_ETCD=" + opts.EtcdProgram}
 			opts.Launcher = func(int) []string {
-				return []string{"unshare", "--mount-proc", "--pid", "--kill-child", "sh", "-c", onSmallVolume, "sh"}
+				return site.OwnProcesses.Wrap("sh", "-c", onSmallVolume, "sh")
 			}
 			c := startEtcd(t, 1, opts)
 			m := c.Members[0]

@@ -68,7 +68,7 @@ func TestNothingOfEtcdsServerIsLinked(t *testing.T) {
 
 // TestOtherModules holds the modules that compare with etcd to the rules for tests.
 func TestOtherModules(t *testing.T) {
-	for _, module := range []string{"tests", "bench"} {
+	for _, module := range []string{"tests", "tests/harness/proc", "bench"} {
 		files, err := Load(filepath.Join("..", "..", "..", module))
 		require.NoError(t, err)
 		require.NotEmpty(t, files)

@@ -41,10 +41,13 @@ var processPorts portPool
 // runs.
 func Address(t testing.TB) string {
 	t.Helper()
-	address, err := processPorts.take()
+	address, err := TakeAddress()
 	require.NoError(t, err)
 	return address
 }
+
+// TakeAddress is Address outside a test.
+func TakeAddress() (string, error) { return processPorts.take() }
 
 // take returns the address of the next port that no program uses.
 func (p *portPool) take() (string, error) {

@@ -1,13 +1,13 @@
 // Package site gives a test a network of machines, each in its own namespaces. The functions of
 // site.sh do all the work, so a test can print what it has done as a shell script.
 //
+// The package also makes all other namespaces of tests: see Namespaces, Network and Container.
+//
 // A site needs Linux, the rights of root, and the programs of iproute2 and util-linux.
 package site
 
 import (
-	"bytes"
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -18,33 +18,18 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 const (
-	// insideVariable is set in a test process that has namespaces of its own.
-	insideVariable = "DOLMEN_TEST_IN_SITE"
 	// root is $SITE of site.sh.
 	root = "/run/site"
 	// commandTimeout ends a command that hangs. It is longer than any wait of a command of Dolmen.
 	commandTimeout = 5 * time.Minute
 )
 
-// namespaces are the flags of unshare that give a process everything that a site needs.
-const namespaces = "--net --mount --pid --fork --mount-proc"
-
-// IsInside reports whether Reenter has started this process.
-func IsInside() bool { return os.Getenv(insideVariable) != "" }
-
-// Reenter returns a command that runs this test program with other arguments, in namespaces of its
-// own. All processes in these namespaces end with the program.
-func Reenter(t *testing.T, args ...string) *exec.Cmd {
-	// The shell is the first process of the namespace, which has to reap orphans.
-	words := append(strings.Fields(namespaces), "--kill-child", "sh", "-c", `"$@"; exit $?`, "sh", os.Args[0])
-	cmd := exec.CommandContext(t.Context(), "unshare", append(words, args...)...)
-	cmd.Env = append(os.Environ(), insideVariable+"=1")
-	cmd.SysProcAttr = harness.ChildAttributes()
-	return cmd
-}
+// scriptDir returns the directory of this package.
+func scriptDir() string { return filepath.Join(harness.ModuleDir(), "harness", "site") }
 
 // Site is a network of machines. The test process has the address 192.0.2.254 in it.
 type Site struct {
@@ -64,10 +49,10 @@ func New(t *testing.T) *Site {
 	t.Helper()
 	require.True(t, IsInside(), "a site needs a process that Reenter has started")
 
-	tools := filepath.Join(harness.ModuleDir(), "site")
+	tools := scriptDir()
 	s := &Site{t: t, library: filepath.Join(tools, "site.sh")}
 	s.mu.last = time.Now()
-	s.Note("Run this as root: unshare %s bash FILE", namespaces)
+	s.Note("Run this as root: unshare %s bash FILE", Isolated)
 	s.record(". " + Quote(s.library))
 	s.Must("create_site " + Quote(tools))
 	return s
@@ -115,62 +100,28 @@ func (s *Site) Must(commands string) {
 func (s *Site) start(commands string) *Job {
 	cmd := exec.Command("timeout", fmt.Sprint(commandTimeout.Seconds()),
 		"bash", "-c", `. "$0"; eval "$1"`, s.library, commands)
-	job := &Job{cmd: cmd, done: make(chan struct{})}
-	cmd.Stdout, cmd.Stderr = &job.stdout, &job.stderr
-	if job.err = cmd.Start(); job.err != nil {
-		close(job.done)
-		return job
-	}
-	go func() {
-		defer close(job.done)
-		job.err = cmd.Wait()
-	}()
+	job := &Job{}
+	cmd.Stderr = &job.stderr
+	var err error
+	job.process, err = proc.Start(cmd)
+	require.NoError(s.t, err)
 	return job
 }
 
 // Job is a command that runs, or has ended.
 type Job struct {
-	cmd            *exec.Cmd
-	stdout, stderr lockedBuffer
-	done           chan struct{}
-	err            error // valid after done is closed
+	process *proc.Process
+	stderr  proc.Output
 }
 
 // Wait waits for the end of the command. It returns an error unless the exit status is 0.
-func (j *Job) Wait() error {
-	<-j.done
-	return j.err
-}
+func (j *Job) Wait() error { return j.process.Wait() }
 
 // HasEnded reports whether Wait would return at once.
-func (j *Job) HasEnded() bool {
-	select {
-	case <-j.done:
-		return true
-	default:
-		return false
-	}
-}
+func (j *Job) HasEnded() bool { return j.process.HasEnded() }
 
 // Stdout returns the standard output so far.
-func (j *Job) Stdout() string { return j.stdout.String() }
+func (j *Job) Stdout() string { return j.process.Output.String() }
 
 // Output returns the standard output so far, followed by the standard error.
-func (j *Job) Output() string { return j.stdout.String() + j.stderr.String() }
-
-type lockedBuffer struct {
-	mu   sync.Mutex
-	text bytes.Buffer
-}
-
-func (b *lockedBuffer) Write(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.text.Write(p)
-}
-
-func (b *lockedBuffer) String() string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.text.String()
-}
+func (j *Job) Output() string { return j.Stdout() + j.stderr.String() }

@@ -37,9 +37,6 @@ func (m *Machine) Renumber() {
 	m.site.Must(m.wrap("ip -4 address flush dev eth0 && ip address add " + m.Address + "/24 dev eth0"))
 }
 
-// Namespace returns the path of the machine's network namespace.
-func (m *Machine) Namespace() string { return filepath.Join(root, m.Name, "net") }
-
 // Journal returns the output of all runs of the machine's member.
 func (m *Machine) Journal() string { return m.read("log/journal") }
 

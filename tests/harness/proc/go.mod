@@ -1,0 +1,3 @@
+module github.com/dolmen-io/dolmen/tests/harness/proc
+
+go 1.26.0
