@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"strings"
 	"testing"
 	"time"
 
@@ -69,14 +70,24 @@ func await(t *testing.T, what string, check func() error) {
 	}
 }
 
-// storeSection is the section of docs/kubernetes.md whose command starts kube-apiserver.
-const storeSection = "Dolmen as the store of Kubernetes"
+// The pages whose commands the tests run.
+const (
+	chartPage = "docs/kubernetes.md"
+	storePage = "docs/below-kubernetes.md"
+)
 
-// readBlocks returns the blocks of commands in docs/kubernetes.md, by the heading of their section.
-func readBlocks(t *testing.T) map[string][]string {
+// readCommand returns the words of a section's nth block of commands in storePage.
+func readCommand(t *testing.T, section string, n int) []string {
+	blocks := readBlocks(t, storePage)[section]
+	require.Greater(t, len(blocks), n, section)
+	return strings.Fields(strings.ReplaceAll(blocks[n], "\\\n", ""))
+}
+
+// readBlocks returns the blocks of commands in a page, by the heading of their section.
+func readBlocks(t *testing.T, page string) map[string][]string {
 	blocks, heading := map[string][]string{}, ""
 	parts := regexp.MustCompile("(?ms)^#+ ([^\n]+)$|^```sh\n(.*?)^```$")
-	for _, found := range parts.FindAllStringSubmatch(readText(t, root+"docs/kubernetes.md"), -1) {
+	for _, found := range parts.FindAllStringSubmatch(readText(t, root+page), -1) {
 		if found[1] != "" {
 			heading = found[1]
 		} else {

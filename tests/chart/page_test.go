@@ -12,9 +12,8 @@ import (
 
 // followPage runs each command in docs/kubernetes.md. The stand-in has the program for any image.
 func followPage(r *release) {
-	blocks := readBlocks(r.t)
-	blocks[storeSection] = blocks[storeSection][1:] // the control plane runs with it
-	delete(blocks, snapshotSection)                 // startFromSnapshot runs them
+	blocks := readBlocks(r.t, chartPage)
+	delete(blocks, snapshotSection) // startFromSnapshot runs them
 	next := func(section string) string {
 		require.NotEmpty(r.t, blocks[section], section)
 		block := blocks[section][0]

@@ -30,7 +30,7 @@ const (
 	apiPort     = "6443"
 	apiURL      = "https://" + hostAddress + ":" + apiPort
 	adminToken  = "administrator"
-	// pki has the files that the command in docs/kubernetes.md names.
+	// pki has the files that the command in storePage names.
 	pki = "/etc/kubernetes/pki"
 )
 
@@ -67,28 +67,37 @@ func startControlPlane(t *testing.T, dolmen string) *controlPlane {
 	clientCert, clientKey := c.authority.Issue("apiserver", nil).WriteFiles(pki, "client")
 	require.NoError(t, os.Rename(clientCert, pki+"/apiserver-etcd-client.crt"))
 	require.NoError(t, os.Rename(clientKey, pki+"/apiserver-etcd-client.key"))
-	tokens := servertest.WriteFile(t, pki, "tokens", []byte(adminToken+",admin,1,system:masters\n"))
 
 	// One member has the three addresses of the page.
 	urls := "https://10.0.0.1:2379,https://10.0.0.2:2379,https://10.0.0.3:2379"
 	c.start(dolmen, "--data-dir=/var/lib/store", "--listen-client-urls="+urls, "--advertise-client-urls="+urls,
 		"--cert-file="+cert, "--key-file="+key, "--trusted-ca-file="+ca)
 
-	documented := strings.Fields(strings.ReplaceAll(readBlocks(t)[storeSection][0], "\\\n", ""))
-	c.start(program(t, "kubernetes/bin/"+documented[0]), append(documented[1:],
-		"--bind-address="+hostAddress, "--advertise-address="+hostAddress, "--secure-port="+apiPort,
-		"--tls-cert-file="+cert, "--tls-private-key-file="+key, "--token-auth-file="+tokens,
-		"--authorization-mode=RBAC", "--service-account-issuer="+apiURL,
-		"--service-account-key-file="+cert, "--service-account-signing-key-file="+key,
-		"--service-cluster-ip-range=10.96.0.0/16", "--kubelet-preferred-address-types=InternalIP",
+	c.startAPIServer(cert, key, append(readCommand(t, "Set it up", 0)[1:],
+		"--bind-address="+hostAddress, "--secure-port="+apiPort, "--authorization-mode=RBAC",
 		"--enable-admission-plugins=OwnerReferencesPermissionEnforcement", // as on OpenShift
-		"--enable-priority-and-fairness=false")...)
-	await(t, "kube-apiserver", func() error { return c.call(http.MethodGet, "/readyz", nil, nil) })
-
-	c.start(program(t, "kubernetes/bin/kube-controller-manager"), "--kubeconfig="+c.writeConfig(pki, "default"),
-		"--leader-elect=false", "--secure-port=0", "--root-ca-file="+ca, "--kube-api-qps=200", "--kube-api-burst=400",
+		"--kubelet-preferred-address-types=InternalIP")...)
+	c.startControllers("kube-controller-manager", "--leader-elect=false", "--root-ca-file="+ca,
 		"--controllers=statefulset,job,garbagecollector,serviceaccount,pvc-protection,disruption,ttl-after-finished")
 	return c
+}
+
+// startAPIServer starts kube-apiserver with the files of a certificate, and waits until it is
+// ready. The flags name its store, and make it listen at c.url.
+func (c *controlPlane) startAPIServer(cert, key string, flags ...string) {
+	tokens := servertest.WriteFile(c.t, c.t.TempDir(), "tokens", []byte(adminToken+",admin,1,system:masters\n"))
+	c.start(program(c.t, "kubernetes/bin/kube-apiserver"), append(flags, "--advertise-address="+hostAddress,
+		"--tls-cert-file="+cert, "--tls-private-key-file="+key, "--token-auth-file="+tokens,
+		"--service-account-issuer="+c.url, "--service-account-key-file="+cert,
+		"--service-account-signing-key-file="+key, "--service-cluster-ip-range=10.96.0.0/16",
+		"--enable-priority-and-fairness=false")...)
+	await(c.t, "kube-apiserver", func() error { return c.call(http.MethodGet, "/readyz", nil, nil) })
+}
+
+// startControllers starts kube-controller-manager or kube-scheduler.
+func (c *controlPlane) startControllers(name string, flags ...string) {
+	c.start(program(c.t, "kubernetes/bin/"+name), append(flags, "--kubeconfig="+c.writeConfig(c.t.TempDir(), "default"),
+		"--secure-port=0", "--kube-api-qps=200", "--kube-api-burst=400")...)
 }
 
 // start runs a program until the test ends.

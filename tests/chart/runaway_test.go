@@ -5,7 +5,6 @@ package chart
 import (
 	"encoding/json"
 	"fmt"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -24,9 +23,11 @@ import (
 )
 
 const (
-	// runawayLimit replaces the limit in the rules of docs/prefixes.md, and runawayQuota the quota.
+	// runawayLimit replaces the limits in the rules of storePage, and runawayQuota the quota.
 	runawayLimit, runawayQuota = 2 << 20, 16 << 20
 	runawayObjectBytes         = 100 << 10
+
+	limitsSection = "Limit each namespace"
 )
 
 // runawayCluster is a kube-apiserver on a member with a configuration file.
@@ -40,13 +41,13 @@ type runawayCluster struct {
 	dir, settings, config, dolmen, storeURL string
 }
 
-// TestRunawayResources: with the rules of docs/prefixes.md, custom resources that run away do not
+// TestRunawayResources: with the documented rules, custom resources that run away do not
 // stop a real kube-apiserver, and kubectl can remove them afterwards.
 func TestRunawayResources(t *testing.T) {
 	t.Parallel()
 	c := startRunawayCluster(t)
-	c.defineResource("objects.io")
-	c.defineResource("updates.io")
+	c.defineWidgets("objects.io")
+	c.defineWidgets("updates.io")
 	c.kubectl(`{"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "node", "namespace": "kube-node-lease"}}`,
 		"create", "--filename=-")
 
@@ -55,30 +56,30 @@ func TestRunawayResources(t *testing.T) {
 	for i := range before + 1 {
 		require.NoError(t, c.create("objects.io", fmt.Sprint("before-", i)))
 	}
-	c.setRules(strings.ReplaceAll(documentedRules(t), "1GiB", fmt.Sprint(runawayLimit, "B")))
+	c.setRules(documentedRules(t))
 	out, err := c.tryKubectl(widget("objects.io", "refused"), "create", "--filename=-")
 	require.Error(t, err)
-	require.Contains(t, out, "prefix /registry/objects.io/ has no room for new keys within its limit of 2MiB: it has 6.")
+	require.Contains(t, out, "prefix /registry/objects.io/widgets/default/ has no room for new keys within its limit of 2MiB: it has 6.")
 	t.Log(out)
 	c.flood(func(i int) error { return c.create("objects.io", fmt.Sprint("after-", i)) }, "no room for new keys")
 
 	// The other one runs away by updates of one object.
 	require.NoError(t, c.create("updates.io", "only"))
 	c.flood(func(i int) error {
-		return c.call(http.MethodPatch, widgetsPath("updates.io")+"/only", object{"count": i}, nil)
-	}, "prefix /registry/updates.io/ has more old revisions than its limit of 2MiB")
+		return c.call(http.MethodPatch, widgetsPath("updates.io", "default")+"/only", object{"count": i}, nil)
+	}, "prefix /registry/updates.io/widgets/default/ has more old revisions than its limit of 2MiB")
 
 	t.Log(c.top())
 
 	// kubectl deletes an object with a finalizer by an update, which needs a compaction now.
 	out, err = c.tryKubectl("", "delete", "widgets.updates.io", "only", "--wait=false")
 	require.Error(t, err)
-	require.Contains(t, out, "prefix /registry/updates.io/ has more old revisions")
+	require.Contains(t, out, "prefix /registry/updates.io/widgets/default/ has more old revisions")
 	t.Log(out)
 
 	// The deletions make old revisions themselves, so the owner needs several compactions. They
 	// come from a second kube-apiserver, because an earlier one would have disturbed the floods.
-	c.startAPIServer(servertest.Address(t), time.Second)
+	startOnLoopback(t, c.authority, "--etcd-servers="+c.storeURL, "--etcd-compaction-interval=1s")
 	for _, group := range []string{"updates.io", "objects.io"} {
 		resource := "widgets." + group
 		await(t, "the removal of "+resource, func() error {
@@ -93,17 +94,76 @@ func TestRunawayResources(t *testing.T) {
 	c.checkOthers()
 }
 
-// documentedRules returns the rules for Kubernetes in docs/prefixes.md.
+// TestRunawayNamespace: with the documented rules, a namespace that has used up its room leaves
+// that of a new namespace alone.
+func TestRunawayNamespace(t *testing.T) {
+	t.Parallel()
+	c := startRunawayCluster(t)
+	c.startControllers("kube-controller-manager", "--leader-elect=false",
+		"--controllers=serviceaccount,root-ca-cert-publisher")
+	c.defineWidgets("objects.io")
+	c.setRules(documentedRules(t))
+	c.createNamespace("greedy")
+
+	kinds := []struct{ api, kind, path, prefix string }{
+		{"v1", "ConfigMap", pathOf("%s", "configmaps", ""), "configmaps"},
+		{"v1", "Secret", pathOf("%s", "secrets", ""), "secrets"},
+		{"v1", "Endpoints", pathOf("%s", "endpoints", ""), "services/endpoints"},
+		{"objects.io/v1", "Widget", widgetsPath("objects.io", "%s"), "objects.io/widgets"},
+	}
+	for _, k := range kinds {
+		create := func(namespace string, size int) error {
+			return c.call(http.MethodPost, fmt.Sprintf(k.path, namespace), object{
+				"apiVersion": k.api, "kind": k.kind,
+				"metadata": object{"generateName": "a-", "annotations": object{"a": strings.Repeat("x", size)}},
+			}, nil)
+		}
+
+		// Smaller and smaller objects leave no room in which a certificate would fit.
+		for _, size := range []int{runawayObjectBytes, runawayObjectBytes / 20, 0} {
+			var err error
+			for i := 0; i < 50 && err == nil; i++ {
+				err = create("greedy", size)
+			}
+			require.ErrorContains(t, err, "prefix /registry/"+k.prefix+"/greedy/ has no room for new keys")
+		}
+
+		namespace := "after-" + strings.ToLower(k.kind)
+		c.createNamespace(namespace)
+		require.NoError(t, create(namespace, runawayObjectBytes))
+	}
+	t.Log(c.top())
+
+	// The rule for a whole API group takes precedence, and counts all namespaces together.
+	wide := regexp.MustCompile("`(/registry/)kyverno.io(/=\\w+)`").FindStringSubmatch(readText(t, root+storePage))
+	require.NotNil(t, wide)
+	c.setRules(documentedRules(t) + ", " + wide[1] + "objects.io" + wide[2])
+	require.ErrorContains(t, c.create("objects.io", "refused"), "prefix /registry/objects.io/ has no room")
+}
+
+// TestRunawayRulesPassStatus: "dolmen status" has no remark on the documented rules and quota.
+func TestRunawayRulesPassStatus(t *testing.T) {
+	t.Parallel()
+	flags := []string{readCommand(t, limitsSection, 0)[1], "--prefix-limits=" + documentedRules(t)}
+	options := harness.ClusterOptions{Options: harness.Options{Args: flags}}
+	member := harness.StartCluster(t, harness.Dolmen, 1, options).Members[0]
+	dolmen, err := harness.DolmenPath()
+	require.NoError(t, err)
+
+	status := harness.StartProcess(t, exec.Command(dolmen, "status", "--endpoints="+member.URL()))
+	require.NoError(t, status.Wait())
+	require.NotContains(t, status.Output.String(), "prefix")
+}
+
+// documentedRules returns the rules in storePage.
 func documentedRules(t *testing.T) string {
-	found := regexp.MustCompile(`--prefix-limits='(/registry/[^']*)'`).FindStringSubmatch(readText(t, root+"docs/prefixes.md"))
-	require.NotNil(t, found)
-	return strings.Join(strings.Fields(found[1]), " ")
+	_, rules, found := strings.Cut(strings.Join(readCommand(t, limitsSection, 0), " "), "--prefix-limits=")
+	require.True(t, found)
+	return strings.Trim(rules, "' ")
 }
 
 func startRunawayCluster(t *testing.T) *runawayCluster {
-	c, apiAddress := &runawayCluster{dir: t.TempDir()}, servertest.Address(t)
-	c.controlPlane = newControlPlane(t, servertest.NewAuthority(t, "kubernetes"), "https://"+apiAddress)
-
+	c := &runawayCluster{dir: t.TempDir()}
 	var err error
 	c.dolmen, err = harness.DolmenPath()
 	require.NoError(t, err)
@@ -111,41 +171,25 @@ func startRunawayCluster(t *testing.T) *runawayCluster {
 	c.storeURL = "http://" + address
 	c.settings = fmt.Sprintf("data-dir: %s/data\nlisten-client-urls: %s\nadvertise-client-urls: %[2]s\n"+
 		"listen-peer-urls: %s\nquota-backend-bytes: %d\n", c.dir, c.storeURL, peer, runawayQuota)
-	c.start(c.dolmen, "--config-file="+servertest.WriteFile(t, c.dir, "dolmen.yaml", []byte(c.settings)))
+	file := servertest.WriteFile(t, c.dir, "dolmen.yaml", []byte(c.settings))
+	harness.StartProcess(t, exec.Command(c.dolmen, "--config-file="+file))
 	c.store, err = grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
 	t.Cleanup(func() { c.store.Close() })
 
-	c.startAPIServer(apiAddress, 0)
-	await(t, "kube-apiserver", func() error { return c.call(http.MethodGet, "/readyz", nil, nil) })
-	await(t, "namespaces", func() error {
-		return c.call(http.MethodGet, "/api/v1/namespaces/kube-node-lease", nil, nil)
-	})
+	c.controlPlane = startOnLoopback(t, servertest.NewAuthority(t, "kubernetes"),
+		"--etcd-servers="+c.storeURL, "--disable-admission-plugins=ServiceAccount")
 	c.config = c.writeConfig(c.dir, "default")
 	return c
 }
 
-// startAPIServer starts a kube-apiserver that compacts at an interval, or never if that is 0.
-func (c *runawayCluster) startAPIServer(address string, compaction time.Duration) {
-	host, port, err := net.SplitHostPort(address)
-	require.NoError(c.t, err)
-	dir := c.t.TempDir()
-	cert, key := c.authority.Issue("server", []string{host}).WriteFiles(dir, "server")
-	tokens := servertest.WriteFile(c.t, dir, "tokens", []byte(adminToken+",admin,1,system:masters\n"))
-
-	c.start(program(c.t, "kubernetes/bin/kube-apiserver"), "--etcd-servers="+c.storeURL,
-		"--etcd-compaction-interval="+compaction.String(), "--bind-address="+host, "--secure-port="+port,
-		"--advertise-address="+hostAddress, "--tls-cert-file="+cert, "--tls-private-key-file="+key,
-		"--token-auth-file="+tokens, "--service-account-issuer="+c.url, "--service-account-key-file="+cert,
-		"--service-account-signing-key-file="+key, "--service-cluster-ip-range=10.96.0.0/16",
-		"--disable-admission-plugins=ServiceAccount", "--enable-priority-and-fairness=false")
-}
-
 // setRules changes the configuration file, and waits until the member has counted by the rules.
+// Their sizes become runawayLimit.
 func (c *runawayCluster) setRules(rules string) {
+	rules = regexp.MustCompile(`\d+[MG]iB`).ReplaceAllString(rules, fmt.Sprint(runawayLimit, "B"))
 	require.NoError(c.t, os.WriteFile(c.dir+"/dolmen.yaml", []byte(c.settings+"prefix-limits: "+rules+"\n"), 0o600))
 	await(c.t, "the rules", func() error {
-		if out := c.top(); !strings.Contains(out, "unlimited") {
+		if out := c.top(); !strings.Contains(out, fmt.Sprint("rules: ", strings.Count(rules, "="))) {
 			return fmt.Errorf("dolmen top prints:\n%s", out)
 		}
 		return nil
@@ -173,27 +217,6 @@ func (c *runawayCluster) kubectl(input string, args ...string) string {
 	return out
 }
 
-// defineResource defines the kind Widget in an API group.
-func (c *runawayCluster) defineResource(group string) {
-	c.kubectl(fmt.Sprintf(`
-apiVersion: apiextensions.k8s.io/v1
-kind: CustomResourceDefinition
-metadata: {name: widgets.%s}
-spec:
-  group: %[1]s
-  scope: Namespaced
-  names: {kind: Widget, plural: widgets}
-  versions:
-    - name: v1
-      served: true
-      storage: true
-      schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}
-`, group), "create", "--filename=-")
-	await(c.t, group, func() error { return c.call(http.MethodGet, widgetsPath(group), nil, nil) })
-}
-
-func widgetsPath(group string) string { return "/apis/" + group + "/v1/namespaces/default/widgets" }
-
 // widget returns a large object with a finalizer, as JSON.
 func widget(group, name string) string {
 	return fmt.Sprintf(`{"apiVersion": "%s/v1", "kind": "Widget", "metadata": {"name": %q, "finalizers": ["%[1]s/cleanup"]}, "data": %[3]q}`,
@@ -201,7 +224,7 @@ func widget(group, name string) string {
 }
 
 func (c *runawayCluster) create(group, name string) error {
-	return c.call(http.MethodPost, widgetsPath(group), json.RawMessage(widget(group, name)), nil)
+	return c.call(http.MethodPost, widgetsPath(group, "default"), json.RawMessage(widget(group, name)), nil)
 }
 
 // finalize does the work of a controller: it removes the finalizers of deleted objects. It returns
@@ -212,11 +235,11 @@ func (c *runawayCluster) finalize(group string) (remaining error) {
 			Metadata struct{ Name, DeletionTimestamp string }
 		}
 	}
-	require.NoError(c.t, c.call(http.MethodGet, widgetsPath(group), nil, &list))
+	require.NoError(c.t, c.call(http.MethodGet, widgetsPath(group, "default"), nil, &list))
 	for _, item := range list.Items {
 		if item.Metadata.DeletionTimestamp == "" {
 			remaining = fmt.Errorf("%s is not deleted", item.Metadata.Name)
-		} else if err := c.call(http.MethodPatch, widgetsPath(group)+"/"+item.Metadata.Name,
+		} else if err := c.call(http.MethodPatch, widgetsPath(group, "default")+"/"+item.Metadata.Name,
 			object{"metadata": object{"finalizers": nil}}, nil); err != nil {
 			return err
 		}

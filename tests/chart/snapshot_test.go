@@ -33,7 +33,7 @@ var filePointID = regexp.MustCompile(`file-[0-9a-f]{8}\.\d+\.\d+`)
 // startFromSnapshot installs a release from a snapshot of etcd, and later restores it from one of
 // its own, with the commands of the page. The value stays set meanwhile.
 func startFromSnapshot(r *release) {
-	blocks := readBlocks(r.t)[snapshotSection]
+	blocks := readBlocks(r.t, chartPage)[snapshotSection]
 	require.Len(r.t, blocks, 3)
 	verify, install, restore := blocks[0], blocks[1], blocks[2]
 	follow := func(block string) (point string) {

@@ -91,9 +91,9 @@ test-kubeadm: ## swaps the image in the manifests of the real kubeadm, from etcd
 	.ci/chart-programs helm
 	cd tests && $(GO) test -tags kubeadm -count=1 -v -timeout 60m ./kubeadm
 
-test-runaway: ## custom resources run away in a real kube-apiserver, and --prefix-limits stops only them; needs micromamba; about 2 minutes
+test-runaway: ## custom resources and namespaces run away in a real kube-apiserver, and --prefix-limits stops only them; needs micromamba; about 2 minutes
 	.ci/chart-programs helm
-	cd tests && $(GO) test -tags chart,runaway -count=1 -v -timeout 15m ./chart -run '^TestRunawayResources$$'
+	cd tests && $(GO) test -tags chart,runaway -count=1 -v -timeout 15m ./chart -run '^TestRunaway'
 
 test-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; needs Chromium, certutil and a font for Chinese
 	cd tests && $(GO) test -tags browser -count=1 -v -timeout 25m ./browser -args -shots "$(abspath $(OUT))/console"
