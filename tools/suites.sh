@@ -40,7 +40,7 @@ size() {
 mostly_waits() {
 	case ${1#test-} in
 	robustness | troubles | leases | locks | formation | operator | audit | backup | s3) ;;
-	compat-cluster | migrate | replace36 | swap | chart | kubeadm | runaway | console) ;;
+	compat-cluster | migrate | replace36 | swap | chart | kubeadm | runaway | undelete | console) ;;
 	*) return 1 ;;
 	esac
 }

@@ -4,4 +4,7 @@
 //
 // TestCluster runs in namespaces of its own, which have no route to other machines. It needs the
 // rights of root. A stand-in takes the place of scheduler, kubelet, DNS, kube-proxy and volumes.
+//
+// TestRunaway* and TestUndelete test Dolmen as the store of such a control plane, on the loopback
+// interface. They also need the tags runaway and undelete.
 package chart

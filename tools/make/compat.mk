@@ -27,7 +27,7 @@ REQUESTS ?= 100000
 BASE    ?= 70828592
 
 .PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-swap test-replace36 test-kubeadm
-.PHONY: test-clients test-surface test-packages test-images test-chart test-chart-short test-runaway test-console test-kubernetes
+.PHONY: test-clients test-surface test-packages test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes
 
 test-compat: ## the long comparison with a real etcd, on each engine
 	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
@@ -94,6 +94,10 @@ test-kubeadm: ## swaps the image in the manifests of the real kubeadm, from etcd
 test-runaway: ## custom resources and namespaces run away in a real kube-apiserver, and --prefix-limits stops only them; needs micromamba; about 2 minutes
 	.ci/chart-programs helm
 	cd tests && $(GO) test -tags chart,runaway -count=1 -v -timeout 15m ./chart -run '^TestRunaway'
+
+test-undelete: ## dolmen undo brings back namespaces, kinds and objects in a real control plane; needs micromamba and Chromium; about 5 minutes
+	.ci/chart-programs helm
+	cd tests && $(GO) test -tags chart,undelete -count=1 -v -timeout 25m ./chart -run '^TestUndelete$$'
 
 test-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; needs Chromium, certutil and a font for Chinese
 	cd tests && $(GO) test -tags browser -count=1 -v -timeout 25m ./browser -args -shots "$(abspath $(OUT))/console"
