@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/units"
@@ -335,7 +336,7 @@ func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 	//   - one with heartbeats or leader elections of Kubernetes, which refused puts would break.
 	isOtherKeys := u.Prefix == ""
 	isExempt := u.Limit != nil && *u.Limit == (prefix.Limit{})
-	if isOtherKeys || isExempt || hasHeartbeats(u.Prefix) {
+	if isOtherKeys || isExempt || kubernetes.HasHeartbeats(u.Prefix) {
 		return rule, false
 	}
 
@@ -362,12 +363,4 @@ func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 	}
 	limit.Bytes = lowered
 	return prefix.Rule{Pattern: u.Prefix, Limit: limit}, true
-}
-
-// hasHeartbeats reports whether Kubernetes needs puts below a prefix for heartbeats or leader
-// election.
-func hasHeartbeats(name string) bool {
-	return slices.ContainsFunc([]string{"leases/", "masterleases/", "minions/", "pods/"}, func(resource string) bool {
-		return strings.HasPrefix("/registry/"+resource, name) || strings.HasPrefix(name, "/registry/"+resource)
-	})
 }

@@ -36,6 +36,14 @@ func NameKey(registry, key string) (namespace, object string) {
 	return n.namespace, describeResource(n.resource) + "/" + n.name
 }
 
+// HasHeartbeats reports whether Kubernetes needs puts below a prefix for heartbeats or leader election.
+func HasHeartbeats(prefix string) bool {
+	return slices.ContainsFunc([]string{leases, serverLeases, nodes, pods}, func(resource string) bool {
+		folder := DefaultRegistry + resource + "/"
+		return strings.HasPrefix(folder, prefix) || strings.HasPrefix(prefix, folder)
+	})
+}
+
 // IsSecretKey reports whether a key is in a folder of Secrets, below any prefix.
 func IsSecretKey(key string) bool { return strings.Contains(key, "/secrets/") }
 

@@ -8,6 +8,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
@@ -19,9 +20,6 @@ import (
 // exportShare is the share of all keys from which on a read is an export. It is below 1 so that a
 // few other keys, such as Kubernetes's compact_rev_key, do not hide an export of /registry/.
 const exportShare = 0.9
-
-// kubernetesPrefix is where kube-apiserver keeps its resources by default.
-const kubernetesPrefix = "/registry/"
 
 // readSpan is a range whose keys a request returns. key and end are as in etcd's requests.
 type readSpan struct {
@@ -38,14 +36,14 @@ func (r readSpan) isUnbounded() bool {
 // isKubernetesList reports whether the span lies within one resource of Kubernetes. Pods or events
 // can be nearly all keys, and kube-apiserver lists them all the time.
 func (r readSpan) isKubernetesList() bool {
-	rest, found := bytes.CutPrefix(r.key, []byte(kubernetesPrefix))
+	rest, found := bytes.CutPrefix(r.key, []byte(kubernetes.DefaultRegistry))
 	slash := bytes.IndexByte(rest, '/')
 	if !found || slash <= 0 {
 		return false
 	}
 
 	// The end must be in the folder of the resource too, or be the first key after it.
-	after, found := bytes.CutPrefix(r.end, r.key[:len(kubernetesPrefix)+slash])
+	after, found := bytes.CutPrefix(r.end, r.key[:len(kubernetes.DefaultRegistry)+slash])
 	return found && (bytes.HasPrefix(after, []byte("/")) || string(after) == "0")
 }
 
