@@ -157,9 +157,22 @@ func (f *undoFlags) finishObjects(r undelete.Result) error {
 // reportWaiting returns the options with which an undo tells why it takes time.
 func reportWaiting(out io.Writer) undelete.Options {
 	const maxHolds = 10
+	var shown []kubernetes.Remark
 	isAdvised := false
 	return undelete.Options{
 		OnWait: func(holds []kubernetes.Remark) {
+			// The holds change with each object that goes. Print them again only if a cause is new, or if
+			// half of them are gone.
+			isNew := func(r kubernetes.Remark) bool {
+				return !slices.ContainsFunc(shown, func(s kubernetes.Remark) bool {
+					return s.Reason == r.Reason && (s.Detail == r.Detail || r.Reason != kubernetes.HeldByFinalizer)
+				})
+			}
+			if !slices.ContainsFunc(holds, isNew) && len(holds) > len(shown)/2 {
+				return
+			}
+
+			shown = holds
 			printRemarks(out, "Waiting until Kubernetes has finished the deletion:", holds[:min(len(holds), maxHolds)])
 			if len(holds) > maxHolds {
 				fmt.Fprintf(out, "  and %d more\n", len(holds)-maxHolds)
