@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
@@ -16,6 +17,8 @@ type Deletion struct {
 	Selection Selection
 	// Before is the last revision before the deletion began.
 	Before int64
+	// Earlier is the same for the deletion before that, or 0 if the search has seen none.
+	Earlier int64
 }
 
 // ErrNoDeletion means that a history does not show the beginning of a deletion. An older part of the
@@ -36,6 +39,7 @@ type DeletionSearch struct {
 type version struct {
 	revision  int64
 	isRemoval bool
+	isUpdate  bool // the key existed before
 	objectMeta
 }
 
@@ -82,12 +86,31 @@ func (d *DeletionSearch) Add(e *mvccpb.Event) {
 	if !d.Matches(e.Kv.Key) {
 		return
 	}
-	v := version{revision: e.Kv.ModRevision, isRemoval: e.Type == mvccpb.Event_DELETE}
+	v := version{revision: e.Kv.ModRevision, isRemoval: e.Type == mvccpb.Event_DELETE, isUpdate: e.Kv.Version > 1}
 	if !v.isRemoval {
 		v.objectMeta = readMeta(e.Kv.Value)
 	}
 	n, _ := parseKey(d.selection.registry, e.Kv.Key)
 	d.versions[n] = append(d.versions[n], v)
+}
+
+// MarkDelay is the time in which the deletion of an encrypted namespace shows in the keys. The namespace
+// controller begins after 5 seconds.
+const MarkDelay = 12 * time.Second
+
+// MayHaveJustBegun reports whether the newest version is an update of an encrypted namespace. Only the
+// versions of the next MarkDelay tell whether that update has marked it.
+func (d *DeletionSearch) MayHaveJustBegun() bool {
+	var newest version
+	var name objectName
+	for n, versions := range d.versions {
+		for _, v := range versions {
+			if v.revision > newest.revision {
+				newest, name = v, n
+			}
+		}
+	}
+	return name.resource == namespaces && newest.isOpaque && newest.isUpdate
 }
 
 // Find returns the last deletion that the versions show, or ErrNoDeletion.
@@ -117,7 +140,10 @@ func (d *DeletionSearch) Find() (found Deletion, err error) {
 		if n.resource == definitions && versions[first-1].isOpaque {
 			return found, fmt.Errorf("%v is encrypted, so the beginning of its deletion is unknown; %w", n, ErrNeedsTime)
 		}
-		found = Deletion{d.selection.narrow(n), versions[first].revision - 1}
+		found = Deletion{Selection: d.selection.narrow(n), Before: versions[first].revision - 1}
+		if earlier := findLastDeletion(versions[:first]); earlier > 0 {
+			found.Earlier = versions[earlier].revision - 1
+		}
 	}
 
 	switch slices.Sort(deleted); {

@@ -70,10 +70,11 @@ func (p *planner) explainHolds() {
 	}
 
 	for _, n := range p.awaited {
-		if p.isTerminating(n) {
+		if p.isTerminating(n) || p.present[n].isOpaque { // its finalizers are unknown
 			hold(n, Terminating, "")
-			return
 		}
 	}
-	hold(p.awaited[0], HeldByCollector, strconv.Itoa(len(p.awaited)))
+	if len(p.plan.Holds) == 0 {
+		hold(p.awaited[0], HeldByCollector, strconv.Itoa(len(p.awaited)))
+	}
 }

@@ -174,7 +174,7 @@ func (r *Recovery) chooseObjects() error {
 		}
 	}
 	if len(next) == 0 {
-		return fmt.Errorf("there was no %v at that time", r.selection)
+		return fmt.Errorf("there was no %v below %q at that time", r.selection, r.selection.registry)
 	}
 
 	for i := 0; i < len(next); i++ {

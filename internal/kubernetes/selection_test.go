@@ -53,6 +53,29 @@ func TestSelection(t *testing.T) {
 	}
 }
 
+func TestFreshMarkOfEncryptedNamespace(t *testing.T) {
+	search, err := NewDeletionSearch(selection(t, "n"))
+	require.NoError(t, err)
+	const head, account = "namespaces/n", "serviceaccounts/n/default"
+	for i, step := range []struct {
+		path    string
+		version int64 // 0 is a removal
+	}{{head, 1}, {account, 1}, {head, 2}, {account, 0}, {head, 0}, {account, 1}, {head, 1}, {head, 2}, {account, 0}} {
+		e := &mvccpb.Event{Kv: &mvccpb.KeyValue{
+			Key: []byte(DefaultRegistry + step.path), ModRevision: int64(i + 1), Version: step.version,
+		}}
+		if step.version == 0 {
+			e.Type = mvccpb.Event_DELETE
+		}
+		search.Add(e)
+		require.Equal(t, step.version == 2, search.MayHaveJustBegun(), i)
+	}
+
+	found, err := search.Find()
+	require.NoError(t, err)
+	require.Equal(t, Deletion{selection(t, "n"), 7, 2}, found)
+}
+
 func TestDeletionSearch(t *testing.T) {
 	paths := map[byte]string{
 		'n': "namespaces/shop", 'a': "serviceaccounts/shop/default", 'd': definitions + "/widgets.a.io",

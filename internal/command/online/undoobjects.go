@@ -85,6 +85,11 @@ func (c *pastClient) findDeletion(
 		return s, nil, err
 	}
 
+	if d.Earlier > 0 {
+		fmt.Fprintf(c.archive.process.Stderr, "Note: %v was also deleted earlier. For that deletion, add --%s %d\n",
+			d.Selection, flag, d.Earlier)
+	}
+
 	before := past.At(when.When{Revision: d.Before})
 	before.Flag = flag
 	return d.Selection, &before, nil

@@ -52,6 +52,7 @@ func TestUndoOfNamespace(t *testing.T) {
 	expect(command.StatusOK, "undo --prefix /registry/ --to 6 --dry-run", "Warning: this rewinds heartbeats")
 	expect(command.StatusFailed, "undo --kind secrets", "as in --to 10m")
 	expect(command.StatusFailed, "undo -n shop --to 7", "was already terminating")
+	expect(command.StatusFailed, "undo -n shop --etcd-prefix k8s", `no keys below "/k8s/"`)
 	expect(command.StatusUsage, "undo --kind secrets --namespace=", "--namespace is empty")
 	expect(command.StatusUsage, "undo -n shop --prefix /registry/", "either keys")
 

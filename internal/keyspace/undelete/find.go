@@ -4,11 +4,13 @@
 package undelete
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
@@ -26,6 +28,15 @@ func filterKeys(prefix string, f revert.Filter) revert.Keys {
 	k := revert.WithPrefix(prefix)
 	k.Filter = f
 	return k
+}
+
+// checkRegistry returns an error if the cluster has no keys where the selection expects Kubernetes.
+func checkRegistry(ctx context.Context, c *revert.Client, s kubernetes.Selection) error {
+	res, err := c.Send(ctx, clientv3.OpGet(s.Registry(), clientv3.WithPrefix(), clientv3.WithCountOnly()))
+	if err == nil && res.Get().Count == 0 {
+		return fmt.Errorf("the cluster has no keys below %q; give kube-apiserver's --etcd-prefix", s.Registry())
+	}
+	return err
 }
 
 // NotFoundError says that the history does not show the deletion of a selection.
@@ -60,6 +71,7 @@ func FindDeletion(ctx context.Context, c *past.Client, s kubernetes.Selection) (
 	add := func(e *mvccpb.Event) error { search.Add(e); return nil }
 
 	var until int64 // the end of the next part of the history; 0 means the part in the cluster
+	hasWaited := false
 	for {
 		prefix := search.Prefix()
 		if until == 0 {
@@ -75,11 +87,19 @@ func FindDeletion(ctx context.Context, c *past.Client, s kubernetes.Selection) (
 			continue
 		}
 
+		if !hasWaited && search.MayHaveJustBegun() {
+			if err := Sleep(ctx, kubernetes.MarkDelay); err != nil {
+				return found, err
+			}
+			until, hasWaited = 0, true
+			continue
+		}
+
 		if found, err = search.Find(); !errors.Is(err, kubernetes.ErrNoDeletion) {
 			return found, err
 		}
 		if until == 0 || c.Archive == nil {
-			return found, &NotFoundError{s, until}
+			return found, cmp.Or[error](checkRegistry(ctx, c.Client, s), &NotFoundError{s, until})
 		}
 	}
 }
