@@ -226,46 +226,18 @@ func (r *reader) readUndeleted(context.Context) (page, error) {
 // objectReport is what a preview or a result says about objects. It has no values.
 type objectReport struct {
 	Objects               int
-	Selected, Outside     []kindRow // Outside went with the selected objects
+	Selected, Outside     []kubernetes.KindCount // Outside went with the selected objects
 	Skipped, Notes, Holds remarkList
 }
 
 func newObjectReport(objects []kubernetes.Put, skipped, notes []kubernetes.Remark) objectReport {
-	var selected, outside []kubernetes.Put
-	for _, o := range objects {
-		if o.IsOutside {
-			outside = append(outside, o)
-		} else {
-			selected = append(selected, o)
-		}
-	}
+	const maxNames = 10
+	selected, outside := kubernetes.SplitOutside(objects)
 	return objectReport{
-		Objects: len(objects), Selected: listKinds(selected), Outside: listKinds(outside),
+		Objects:  len(objects),
+		Selected: kubernetes.CountKinds(selected, maxNames), Outside: kubernetes.CountKinds(outside, maxNames),
 		Skipped: newRemarkList(skipped), Notes: newRemarkList(notes),
 	}
-}
-
-// kindRow has the number of objects of one kind, and their first names.
-type kindRow struct {
-	kubernetes.KindCount
-	Names string
-}
-
-func listKinds(objects []kubernetes.Put) (rows []kindRow) {
-	const maxNames = 10
-	names := map[string][]string{}
-	for _, o := range objects {
-		names[o.Kind] = append(names[o.Kind], strings.TrimPrefix(o.Object, o.Kind+" "))
-	}
-
-	for _, k := range kubernetes.CountKinds(objects) {
-		shown := names[k.Kind]
-		if slices.Sort(shown); len(shown) > maxNames {
-			shown = append(shown[:maxNames], "…")
-		}
-		rows = append(rows, kindRow{k, strings.Join(shown, ", ")})
-	}
-	return rows
 }
 
 // remarkList has the first planRows of some remarks.

@@ -13,7 +13,8 @@ import (
 
 // Deletion is the last deletion of a selection.
 type Deletion struct {
-	// Selection names exactly what was deleted, even if the user has left out a group or a namespace.
+	// Selection names exactly what was deleted, even if the user has left out a group or a
+	// namespace.
 	Selection Selection
 	// Before is the last revision before the deletion began.
 	Before int64
@@ -21,15 +22,15 @@ type Deletion struct {
 	Earlier int64
 }
 
-// ErrNoDeletion means that a history does not show the beginning of a deletion. An older part of the
-// history may show it.
+// ErrNoDeletion means that a history does not show the beginning of a deletion. An older part of
+// the history may show it.
 var ErrNoDeletion = errors.New("the history does not show when a deletion began")
 
 // ErrNeedsTime ends the errors of a search that the user can replace by naming a state.
 var ErrNeedsTime = errors.New("give a time")
 
-// DeletionSearch finds the moment at which the deletion of a selection began. Kubernetes first marks
-// an object as terminating, then deletes what it contains, and then removes it.
+// DeletionSearch finds the moment at which the deletion of a selection began. Kubernetes first
+// marks an object as terminating, then deletes what it contains, and then removes it.
 type DeletionSearch struct {
 	selection Selection
 	versions  map[objectName][]version
@@ -94,12 +95,12 @@ func (d *DeletionSearch) Add(e *mvccpb.Event) {
 	d.versions[n] = append(d.versions[n], v)
 }
 
-// MarkDelay is the time in which the deletion of an encrypted namespace shows in the keys. The namespace
-// controller begins after 5 seconds.
+// MarkDelay is the time in which the deletion of an encrypted namespace shows in the keys. The
+// namespace controller begins after 5 seconds.
 const MarkDelay = 12 * time.Second
 
-// MayHaveJustBegun reports whether the newest version is an update of an encrypted namespace. Only the
-// versions of the next MarkDelay tell whether that update has marked it.
+// MayHaveJustBegun reports whether the newest version is an update of an encrypted namespace. Only
+// the versions of the next MarkDelay tell whether that update has marked it.
 func (d *DeletionSearch) MayHaveJustBegun() bool {
 	var newest version
 	var name objectName
@@ -168,11 +169,11 @@ func findLastDeletion(versions []version) int {
 	return i
 }
 
-// guessMarks returns the versions of a namespace, and marks the encrypted ones that were terminating.
-// account has the versions of its defaultAccount.
+// guessMarks returns the versions of a namespace, and marks the encrypted ones that were
+// terminating. account has the versions of its defaultAccount.
 //
-// The namespace controller deletes the account in its first pass, and writes the namespace only after
-// that pass. So a version is marked if the account was gone when the version was replaced.
+// The namespace controller deletes the account in its first pass, and writes the namespace only
+// after that pass. So a version is marked if the account was gone when the version was replaced.
 func guessMarks(versions, account []version) []version {
 	versions = slices.Clone(versions)
 	seen := 0 // the versions of the account before the next one of the namespace

@@ -4,8 +4,8 @@ import "encoding/json"
 
 // objectMeta is the part of an object's metadata that concerns its deletion.
 type objectMeta struct {
-	// isOpaque is true if the value is encrypted, or in an unknown format. The other fields are then
-	// empty.
+	// isOpaque is true if the value is encrypted, or in an unknown format. The other fields are
+	// then empty.
 	isOpaque      bool
 	uid           string
 	isTerminating bool
@@ -66,7 +66,8 @@ func readProtobufMeta(message []byte) (m objectMeta) {
 	return m
 }
 
-// readFields decodes the fields that T has. ok is false if the value is missing, encrypted or damaged.
+// readFields decodes the fields that T has. ok is false if the value is missing, encrypted or
+// damaged.
 func readFields[T any](value []byte) (fields T, ok bool) {
 	text, err := Decode(value)
 	ok = err == nil && json.Unmarshal(text, &fields) == nil

@@ -106,8 +106,8 @@ func describeResource(resource string) string {
 	return resource
 }
 
-// hasKind reports whether a folder has the objects of a kind. The kind is in lower case, singular or
-// plural, and may end with its group. A built-in kind hides custom ones of the same name.
+// hasKind reports whether a folder has the objects of a kind. The kind is in lower case, singular
+// or plural, and may end with its group. A built-in kind hides custom ones of the same name.
 func hasKind(resource, kind string) bool {
 	if folder := loadBuiltIns().folders[kind]; folder != "" {
 		return resource == folder

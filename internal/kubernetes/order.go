@@ -21,8 +21,8 @@ const (
 	// WatchDelay is the time in which Kubernetes' controllers normally see a write.
 	WatchDelay = 2 * time.Second
 
-	// discoveryDelay is the time in which the garbage collector begins to watch a new kind. It looks
-	// for new kinds every 30 seconds, and retries a failed watch after up to a minute.
+	// discoveryDelay is the time in which the garbage collector begins to watch a new kind. It
+	// looks for new kinds every 30 seconds, and retries a failed watch after up to a minute.
 	discoveryDelay = 65 * time.Second
 
 	// CollectionDelay is the time after a write in which Kubernetes would normally have begun to
@@ -75,8 +75,8 @@ func (r *Recovery) sortWanted() {
 		}
 	}
 
-	// An encrypted object may depend on any other. Among the encrypted ones, an owner is nearly always
-	// older than its dependents.
+	// An encrypted object may depend on any other. Among the encrypted ones, an owner is nearly
+	// always older than its dependents.
 	var lastWave time.Duration
 	var encrypted []*oldObject
 	for _, o := range r.wanted {
@@ -155,7 +155,8 @@ func (s *sorter) findPlace(o *oldObject) place {
 
 // pauseAfter returns the time that must pass between an owner and its dependents.
 func (s *sorter) pauseAfter(owner *oldObject) time.Duration {
-	isDependent := owner.isOpaque || slices.ContainsFunc(owner.knownOwners, func(o *oldObject) bool { return o.isWanted })
+	isDependent := owner.isOpaque ||
+		slices.ContainsFunc(owner.knownOwners, func(o *oldObject) bool { return o.isWanted })
 	isNewKind := s.findWantedDefinition(owner) != nil // it counts as missing until each API server serves it
 	switch {
 	case isDependent && isNewKind:

@@ -2,7 +2,6 @@ package kubernetes
 
 import (
 	"bytes"
-	"cmp"
 	"slices"
 	"time"
 
@@ -30,8 +29,8 @@ type Plan struct {
 type Write struct {
 	Puts         []Put
 	Reservations []Reservation
-	// Conditions has the revision at which each of some keys must have been written last, 0 for a key
-	// that must not exist. If one fails, the plan is outdated.
+	// Conditions has the revision at which each of some keys must have been written last, 0 for a
+	// key that must not exist. If one fails, the plan is outdated.
 	Conditions map[string]int64
 	// Delay is the sum of the pauses before this write. Writes with the same delay are a wave.
 	Delay time.Duration
@@ -49,12 +48,6 @@ type Put struct {
 	IsOutside bool
 }
 
-// KindCount is the number of objects of one kind.
-type KindCount struct {
-	Kind  string `json:"kind"`
-	Count int    `json:"count"`
-}
-
 // IsDone reports whether there is nothing to write.
 func (p *Plan) IsDone() bool { return len(p.Writes)+len(p.Safeguards) == 0 }
 
@@ -64,20 +57,6 @@ func (p *Plan) Objects() (found []Put) {
 		found = append(found, w.Puts...)
 	}
 	return slices.DeleteFunc(found, func(put Put) bool { return put.Object == "" })
-}
-
-// CountKinds counts objects by their kind, in alphabetical order.
-func CountKinds(objects []Put) []KindCount {
-	byKind := map[string]int{}
-	for _, put := range objects {
-		byKind[put.Kind]++
-	}
-	counts := make([]KindCount, 0, len(byKind))
-	for kind, n := range byKind {
-		counts = append(counts, KindCount{kind, n})
-	}
-	slices.SortFunc(counts, func(a, b KindCount) int { return cmp.Compare(a.Kind, b.Kind) })
-	return counts
 }
 
 // fate is what becomes of an object of the earlier state.
@@ -96,12 +75,13 @@ type Progress struct {
 	Now time.Time
 	// Written tells how often the undo has brought back each key.
 	Written map[string]int
-	// IsCollectorIdle is true if HeldByCollector has not changed for long. The plan then stops waiting.
+	// IsCollectorIdle is true if HeldByCollector has not changed for long. The plan then stops
+	// waiting.
 	IsCollectorIdle bool
 }
 
-// maxRewrites is how often one object is brought back. The garbage collector may still have it in its
-// queue, but a controller that keeps deleting it has a reason.
+// maxRewrites is how often one object is brought back. The garbage collector may still have it in
+// its queue, but a controller that keeps deleting it has a reason.
 const maxRewrites = 3
 
 // planner makes one Plan.
@@ -319,8 +299,8 @@ func (p *planner) note(n objectName, reason Reason, detail string) {
 	p.plan.Notes = append(p.plan.Notes, newRemark(n, reason, detail))
 }
 
-// wakeControllers writes those objects again, unchanged, that are back without their namespace. Their
-// controllers have failed since then. After an interrupted undo, they may have given up.
+// wakeControllers writes those objects again, unchanged, that are back without their namespace.
+// Their controllers have failed since then. After an interrupted undo, they may have given up.
 func (p *planner) wakeControllers(lastWave time.Duration) {
 	for _, o := range p.wanted {
 		namespace := p.old[objectName{resource: namespaces, name: o.namespace}]

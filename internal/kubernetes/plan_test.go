@@ -142,7 +142,9 @@ func TestPlan(t *testing.T) {
 	withPolicy := func(policy string) store {
 		return store{claimPath: boundClaim, volumePath: storedVolume(policy, "Bound", "c")}
 	}
-	widgets := namespace.with(store{definitionPath: plain("crd"), "a.io/ws/n/w": stored("w", `,"finalizers":["f"]`, "")})
+	widgets := namespace.with(store{
+		definitionPath: plain("crd"), "a.io/ws/n/w": stored("w", `,"finalizers":["f"]`, ""),
+	})
 
 	for name, c := range map[string]struct {
 		selected string
@@ -266,8 +268,8 @@ func TestHolds(t *testing.T) {
 	p := tr.plan()
 	require.Equal(t, "[Namespace n: it is still terminating]", fmt.Sprint(p.Holds))
 	require.Equal(t, volumePath, tr.write(p.Safeguards))
-	require.Equal(t, []KindCount{{"Deployment", 1}, {"Namespace", 1}, {"PersistentVolumeClaim", 1}, {"ReplicaSet", 1}},
-		CountKinds(p.Objects()))
+	require.Equal(t, "[{Deployment 1 n/d} {Namespace 1 n} {PersistentVolumeClaim 1 n/c} {ReplicaSet 1 n/r}]",
+		fmt.Sprint(CountKinds(p.Objects(), 1)))
 
 	tr.now["namespaces/n"] = stored("n", terminating, `,"status":{"conditions":[{"status":"True"},{"status":"False"}]}`)
 	tr.now[claimPath] = stored("c", terminating+`,"finalizers":["f"]`, "")
@@ -290,8 +292,8 @@ func TestLateRelease(t *testing.T) {
 	require.Equal(t, "30000 "+addressPath, tr.write(tr.plan().Writes))
 }
 
-// TestInterruptedPlans: with random owners and interruptions, no object precedes its owner or follows
-// the namespace, and all come back.
+// TestInterruptedPlans: with random owners and interruptions, no object precedes its owner or
+// follows the namespace, and all come back.
 func TestInterruptedPlans(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for range 50 {

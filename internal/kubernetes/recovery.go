@@ -12,8 +12,9 @@ import (
 // ReadState calls fn for those keys of one state that isWanted accepts. fn may keep the key-value.
 type ReadState func(isWanted func(key []byte) bool, fn func(*mvccpb.KeyValue) error) error
 
-// Recovery has the selected objects of an earlier state, and all that their deletion takes along. It
-// keeps them in memory, so that a compaction does not disturb it. Plan compares them with the present.
+// Recovery has the selected objects of an earlier state, and all that their deletion takes along.
+// It keeps them in memory, so that a compaction does not disturb it. Plan compares them with the
+// present.
 type Recovery struct {
 	selection Selection
 	// old has the objects of the earlier state that the selected ones can refer to.

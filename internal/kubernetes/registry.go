@@ -36,7 +36,8 @@ func NameKey(registry, key string) (namespace, object string) {
 	return n.namespace, describeResource(n.resource) + "/" + n.name
 }
 
-// HasHeartbeats reports whether Kubernetes needs puts below a prefix for heartbeats or leader election.
+// HasHeartbeats reports whether Kubernetes needs puts below a prefix for heartbeats or leader
+// election.
 func HasHeartbeats(prefix string) bool {
 	return slices.ContainsFunc([]string{leases, serverLeases, nodes, pods}, func(resource string) bool {
 		folder := DefaultRegistry + resource + "/"

@@ -28,8 +28,8 @@ type Warning struct {
 	Keys   int
 }
 
-// RewindGuard examines the changes of an undo that selects keys instead of objects. It ignores values
-// that are not Kubernetes'. The zero value is ready for use.
+// RewindGuard examines the changes of an undo that selects keys instead of objects. It ignores
+// values that are not Kubernetes'. The zero value is ready for use.
 type RewindGuard struct {
 	Warnings []Warning
 	// claims has the UID of each claim that the undo writes, and "" for one that it deletes.
@@ -39,14 +39,15 @@ type RewindGuard struct {
 	vital map[string]map[string]bool
 }
 
-// ReadValues returns the present value of a key, or those of all keys in a folder if key ends with a slash.
+// ReadValues returns the present value of a key, or those of all keys in a folder if key ends with
+// a slash.
 type ReadValues func(key string) ([][]byte, error)
 
 // readObject returns the present value of an object, nil if it does not exist.
 type readObject func(objectName) ([]byte, error)
 
-// Allows reports whether a key may change from now to target, either of which may be nil. It adds the
-// hazard of an allowed change to g.Warnings. Calls must come in the order of writing.
+// Allows reports whether a key may change from now to target, either of which may be nil. It adds
+// the hazard of an allowed change to g.Warnings. Calls must come in the order of writing.
 func (g *RewindGuard) Allows(now, target *mvccpb.KeyValue, readValues ReadValues) (isSafe bool, err error) {
 	registry, n, ok := locateKey(cmp.Or(now, target))
 	if !ok {
@@ -91,8 +92,8 @@ func locateKey(kv *mvccpb.KeyValue) (registry string, n objectName, ok bool) {
 		return "", n, false
 	}
 
-	// A key ends with at most four names. The first known folder counts, because a namespace may have
-	// the name of another one.
+	// A key ends with at most four names. The first known folder counts, because a namespace may
+	// have the name of another one.
 	parts := strings.Split(string(kv.Key), "/")
 	for i := max(len(parts)-4, 1); i < len(parts); i++ {
 		registry = strings.Join(parts[:i], "/") + "/"
@@ -195,8 +196,9 @@ func (g *RewindGuard) allowsClaim(n objectName, now, target []byte, read readObj
 	return true, nil
 }
 
-// allowsVolume refuses to write a volume that is not retained, unless its claim will be there. Claims
-// sort before volumes, so their changes are known. It also keeps the volume of a refused claim.
+// allowsVolume refuses to write a volume that is not retained, unless its claim will be there.
+// Claims sort before volumes, so their changes are known. It also keeps the volume of a refused
+// claim.
 func (g *RewindGuard) allowsVolume(now, target []byte, read readObject) (bool, error) {
 	value := target
 	if target == nil {

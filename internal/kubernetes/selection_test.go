@@ -108,7 +108,8 @@ func TestDeletionSearch(t *testing.T) {
 		for range 2 { // parts of an archive overlap
 			for i, word := range strings.Fields(c.history) {
 				e := &mvccpb.Event{Kv: &mvccpb.KeyValue{
-					Key: []byte(DefaultRegistry + paths[word[0]]), Value: []byte(values[word[1]]), ModRevision: int64(i + 1),
+					Key: []byte(DefaultRegistry + paths[word[0]]), Value: []byte(values[word[1]]),
+					ModRevision: int64(i + 1),
 				}}
 				if word[1] == '-' {
 					e.Type = mvccpb.Event_DELETE

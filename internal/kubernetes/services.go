@@ -37,7 +37,8 @@ func (s service) listAllocations() (found []allocation) {
 	return found
 }
 
-// listAddressObjects returns the names that the IPAddress objects of a Service have, if there are any.
+// listAddressObjects returns the names that the IPAddress objects of a Service have, if there are
+// any.
 func listAddressObjects(value []byte) (found []objectName) {
 	s, _ := readFields[service](value)
 	for _, a := range s.listAllocations() {
@@ -84,11 +85,11 @@ func (p *planner) adaptService(o *oldObject, w *Write) (edits []fieldEdit, ok bo
 	return edits, true
 }
 
-// allocate adds to w what gives a port or an address to the Service o. If that is impossible, it skips
-// the Service and returns false.
+// allocate adds to w what gives a port or an address to the Service o. If that is impossible, it
+// skips the Service and returns false.
 //
-// Since Kubernetes 1.33, an IPAddress object stands for an address. An upgraded cluster also has the
-// old bitmap, which it may no longer keep up to date.
+// Since Kubernetes 1.33, an IPAddress object stands for an address. An upgraded cluster also has
+// the old bitmap, which it may no longer keep up to date.
 func (p *planner) allocate(o *oldObject, a allocation, w *Write) bool {
 	for _, holder := range p.holders[a] {
 		if holder != o.objectName {
@@ -97,7 +98,8 @@ func (p *planner) allocate(o *oldObject, a allocation, w *Write) bool {
 		}
 	}
 
-	// The API server allocates before it writes a Service. So an allocation counts without a holder.
+	// The API server allocates before it writes a Service. So an allocation counts without a
+	// holder.
 	object := p.old[a.addressObject()]
 	reservation, isSet, hasBitmap := p.findBit(a)
 	isOwn := len(p.holders[a]) > 0 // the Service is still terminating

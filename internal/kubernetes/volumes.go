@@ -83,8 +83,9 @@ func (p *planner) adaptClaim(o *oldObject, w *Write) (edits []fieldEdit, ok bool
 	}, true
 }
 
-// protectVolume keeps Kubernetes from reclaiming the volume of a deleted claim: while the deletion goes
-// on, if the claim cannot come back, and if Kubernetes deletes it once more. f is the claim's fate.
+// protectVolume keeps Kubernetes from reclaiming the volume of a deleted claim: while the deletion
+// goes on, if the claim cannot come back, and if Kubernetes deletes it once more. f is the claim's
+// fate.
 func (p *planner) protectVolume(claim *oldObject, f fate) {
 	n := p.volumeOf[claim.objectName]
 	now := p.present[n]

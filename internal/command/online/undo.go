@@ -141,8 +141,9 @@ func (g undoGoal) close() error {
 	return errors.Join(g.to.Close(), g.end.Close())
 }
 
-// requireOwnCluster requires that a state from an archive belongs to the running cluster. The exception
-// is a history that the user has chosen with a point ID, --cluster or --line. to may be nil.
+// requireOwnCluster requires that a state from an archive belongs to the running cluster. The
+// exception is a history that the user has chosen with a point ID, --cluster or --line. to may be
+// nil.
 func (c *pastClient) requireOwnCluster(to *past.Query) {
 	userChoseHistory := to != nil && to.When.Point != "" || c.archive.source.History().HasChoice()
 	c.RequiresOwnCluster = !userChoseHistory

@@ -7,7 +7,6 @@ import (
 	"io"
 	"math"
 	"slices"
-	"strings"
 	"text/tabwriter"
 	"time"
 
@@ -70,8 +69,8 @@ func (f *undoFlags) prepareObjects(
 	return undelete.Prepare(ctx, c.Client.Client, s, state.State, math.MaxInt)
 }
 
-// findDeletion returns what exactly was deleted, and the state just before that. flag is the one with
-// which the user can name a state instead.
+// findDeletion returns what exactly was deleted, and the state just before that. flag is the one
+// with which the user can name a state instead.
 func (c *pastClient) findDeletion(
 	ctx context.Context, s kubernetes.Selection, flag string,
 ) (kubernetes.Selection, *past.Query, error) {
@@ -149,7 +148,7 @@ func (f *undoFlags) finishObjects(r undelete.Result) error {
 		Revision int64                  `json:"revision,omitempty"`
 		DryRun   bool                   `json:"dry_run,omitempty"`
 	}{
-		len(r.Restored), kubernetes.CountKinds(r.Restored), len(r.Skipped), r.Skipped, r.Notes, r.Revision, f.dryRun,
+		len(r.Restored), kubernetes.CountKinds(r.Restored, 0), len(r.Skipped), r.Skipped, r.Notes, r.Revision, f.dryRun,
 	}, text)
 
 	if err == nil && len(r.Skipped) > 0 && !f.dryRun {
@@ -166,8 +165,8 @@ func reportWaiting(out io.Writer) undelete.Options {
 	isAdvised := false
 	return undelete.Options{
 		OnWait: func(holds []kubernetes.Remark) {
-			// The holds change with each object that goes. Print them again only if a cause is new, or if
-			// half of them are gone.
+			// The holds change with each object that goes. Print them again only if a cause is new,
+			// or if half of them are gone.
 			isNew := func(r kubernetes.Remark) bool {
 				return !slices.ContainsFunc(shown, func(s kubernetes.Remark) bool {
 					return s.Reason == r.Reason && (s.Detail == r.Detail || r.Reason != kubernetes.HeldByFinalizer)
@@ -202,8 +201,8 @@ If the controller of a finalizer was deleted too, remove the finalizer. The obje
 
 // printObjectPlan prints the preview of an undo of objects.
 func printObjectPlan(out io.Writer, plan *kubernetes.Plan) {
-	printKinds(out, slices.DeleteFunc(plan.Objects(), func(o kubernetes.Put) bool { return o.IsOutside }))
-	outside := slices.DeleteFunc(plan.Objects(), func(o kubernetes.Put) bool { return !o.IsOutside })
+	selected, outside := kubernetes.SplitOutside(plan.Objects())
+	printKinds(out, selected)
 	if len(outside) > 0 {
 		fmt.Fprintln(out, "Deleted with them:")
 		printKinds(out, outside)
@@ -221,18 +220,9 @@ func printObjectPlan(out io.Writer, plan *kubernetes.Plan) {
 // printKinds prints a line for each kind, with the number of its objects and the first names.
 func printKinds(out io.Writer, objects []kubernetes.Put) {
 	const maxNames = 4
-	names := map[string][]string{}
-	for _, o := range objects {
-		names[o.Kind] = append(names[o.Kind], strings.TrimPrefix(o.Object, o.Kind+" "))
-	}
-
 	table := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	for _, k := range kubernetes.CountKinds(objects) {
-		shown := names[k.Kind]
-		if slices.Sort(shown); len(shown) > maxNames {
-			shown = append(shown[:maxNames], "...")
-		}
-		fmt.Fprintf(table, "+ %d\t%s\t%s\n", k.Count, k.Kind, strings.Join(shown, ", "))
+	for _, k := range kubernetes.CountKinds(objects, maxNames) {
+		fmt.Fprintf(table, "+ %d\t%s\t%s\n", k.Count, k.Kind, k.Names)
 	}
 	_ = table.Flush() // the command fails when it prints its result
 }

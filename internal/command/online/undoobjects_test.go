@@ -11,7 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
 
-// TestUndoOfNamespace finds a deletion in the cluster, and later behind two full snapshots of an archive.
+// TestUndoOfNamespace finds a deletion in the cluster, and later behind two full snapshots of an
+// archive.
 func TestUndoOfNamespace(t *testing.T) {
 	dir := t.TempDir()
 	r := commandtest.NewDirRecorder(t, dir, 1)

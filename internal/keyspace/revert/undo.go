@@ -77,8 +77,8 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	})
 }
 
-// checkKubernetes skips a step after which Kubernetes could reclaim a volume, and records the warning
-// for one that rewinds its heartbeats, elections or allocations.
+// checkKubernetes skips a step after which Kubernetes could reclaim a volume, and records the
+// warning for one that rewinds its heartbeats, elections or allocations.
 func (u *Undo) checkKubernetes(ctx context.Context, s *Step) error {
 	isDeletion := u.Target.Revision == 0 && u.Target.Saved != nil // the target is no earlier state
 	hasLease := s.Before.GetLease() != 0 || s.After.GetLease() != 0

@@ -1,6 +1,6 @@
-// Package undelete brings deleted objects of Kubernetes back, while Kubernetes runs. Package kubernetes
-// decides what to write. This one reads the history, waits, writes, and checks the result. It uses only
-// etcd's API.
+// Package undelete brings deleted objects of Kubernetes back, while Kubernetes runs. Package
+// kubernetes decides what to write. This one reads the history, waits, writes, and checks the
+// result. It uses only etcd's API.
 package undelete
 
 import (
@@ -42,8 +42,8 @@ func checkRegistry(ctx context.Context, c *revert.Client, s kubernetes.Selection
 // NotFoundError says that the history does not show the deletion of a selection.
 type NotFoundError struct {
 	Selection kubernetes.Selection
-	// Compacted is the revision before which the history was not searched, or 0. An archive may have
-	// that part.
+	// Compacted is the revision before which the history was not searched, or 0. An archive may
+	// have that part.
 	Compacted int64
 }
 
@@ -61,8 +61,8 @@ func (e *NotFoundError) Is(target error) bool {
 	return target == kubernetes.ErrNeedsTime && e.Compacted == 0
 }
 
-// FindDeletion returns the last deletion of a selection. It searches the cluster's history, and then the
-// client's archive from its end backwards. The error may be a NotFoundError.
+// FindDeletion returns the last deletion of a selection. It searches the cluster's history, and
+// then the client's archive from its end backwards. The error may be a NotFoundError.
 func FindDeletion(ctx context.Context, c *past.Client, s kubernetes.Selection) (found kubernetes.Deletion, err error) {
 	search, err := kubernetes.NewDeletionSearch(s)
 	if err != nil {
@@ -104,8 +104,8 @@ func FindDeletion(ctx context.Context, c *past.Client, s kubernetes.Selection) (
 	}
 }
 
-// searchArchive adds the archived versions up to a revision, from the last full snapshot before it. It
-// returns the revision up to which another call finds older versions, or 0.
+// searchArchive adds the archived versions up to a revision, from the last full snapshot before it.
+// It returns the revision up to which another call finds older versions, or 0.
 func searchArchive(ctx context.Context, c *past.Client, search *kubernetes.DeletionSearch, until int64) (int64, error) {
 	wanted := past.Versions{Keys: filterKeys(search.Prefix(), search), Until: until}
 	read, err := c.ReadArchivedVersions(ctx, wanted, func(v replay.Version) error { search.Add(v.Event); return nil })

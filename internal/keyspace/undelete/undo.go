@@ -12,8 +12,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
 
-// Undo brings back the objects of an earlier state that have been deleted since. It stores no progress,
-// because each step follows from the present state. So another Undo finishes an interrupted one.
+// Undo brings back the objects of an earlier state that have been deleted since. It stores no
+// progress, because each step follows from the present state. So another Undo finishes an
+// interrupted one.
 type Undo struct {
 	client   *revert.Client
 	registry revert.Keys
@@ -26,7 +27,8 @@ type filterFunc func(key []byte) bool
 func (f filterFunc) Matches(key []byte) bool { return f(key) }
 
 // Prepare reads the selected objects from a state with the NeededKeys. Afterwards the state may be
-// closed or compacted. The error is kubernetes.ErrTooLarge if they need more than maxBytes of memory.
+// closed or compacted. The error is kubernetes.ErrTooLarge if they need more than maxBytes of
+// memory.
 func Prepare(
 	ctx context.Context, c *revert.Client, s kubernetes.Selection, state revert.State, maxBytes int,
 ) (*Undo, error) {
@@ -96,8 +98,8 @@ type Result struct {
 
 // Options say how Write waits. Each may be nil.
 type Options struct {
-	// OnWait is called when Write begins to wait for the end of the deletion, and when the causes change.
-	// holds is empty when the wait ends.
+	// OnWait is called when Write begins to wait for the end of the deletion, and when the causes
+	// change. holds is empty when the wait ends.
 	OnWait func(holds []kubernetes.Remark)
 	// OnPause is called before a pause between two waves of objects.
 	OnPause func(time.Duration)

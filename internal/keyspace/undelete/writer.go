@@ -14,8 +14,8 @@ import (
 
 var errOutdated = errors.New("other clients keep changing the objects")
 
-// maxPlanAge is how long a plan is followed. Its addresses have the time of the plan, and Kubernetes
-// spares them for one minute.
+// maxPlanAge is how long a plan is followed. Its addresses have the time of the plan, and
+// Kubernetes spares them for one minute.
 const maxPlanAge = 20 * time.Second
 
 // writer writes plans in transactions.
@@ -33,7 +33,8 @@ func newWriter(c *revert.Client) *writer {
 	return &writer{client: c, written: map[string]int{}, isNoted: map[kubernetes.Remark]bool{}}
 }
 
-// addRemarks records what a plan tells the user. A later plan lacks the notes on objects that are back.
+// addRemarks records what a plan tells the user. A later plan lacks the notes on objects that are
+// back.
 func (w *writer) addRemarks(plan *kubernetes.Plan) {
 	w.result.Skipped = plan.Skipped
 	for _, note := range plan.Notes {
@@ -127,8 +128,8 @@ func (w *writer) commit(ctx context.Context, writes []kubernetes.Write) error {
 	return errOutdated
 }
 
-// mergeBitmaps reads the bitmaps in which writes reserve something. It returns their revisions, and the
-// puts of their new values.
+// mergeBitmaps reads the bitmaps in which writes reserve something. It returns their revisions, and
+// the puts of their new values.
 func (w *writer) mergeBitmaps(
 	ctx context.Context, writes []kubernetes.Write,
 ) (revisions map[string]int64, puts []clientv3.Op, err error) {
