@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/url"
 	neturl "net/url"
 	"slices"
 	"strings"
@@ -30,7 +29,7 @@ func (e *UnreachableError) Error() string {
 // ExplainFailure replaces the error of a request that got no response, if no member answers at any
 // endpoint. All commands then report the same causes as "status". Other errors stay unchanged.
 func (a *Access) ExplainFailure(ctx context.Context, err error) error {
-	var unsent *url.Error
+	var unsent *neturl.Error
 	if code := status.Code(err); code != codes.Unavailable && code != codes.DeadlineExceeded &&
 		!errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &unsent) {
 		return err
