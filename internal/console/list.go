@@ -78,10 +78,8 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	r.describeKeys(ctx, listed)
 	r.offerFolderActions(ctx, &body, t, prefix)
 	body.Undelete = r.suggestUndelete(selection{Name: prefix})
-	for _, one := range listed { // the folder of Kubernetes may be one of the entries
-		if body.Undelete == "" {
-			body.Undelete = r.suggestUndelete(selection{Name: one.Key})
-		}
+	if body.Undelete == "" && !t.isLimited {
+		body.Undelete = r.suggestUndeleteBelow(ctx, prefix)
 	}
 	if narrowed, ok := t.narrowPrefix(prefix); ok {
 		p.Command = r.listCommand(narrowed, from)

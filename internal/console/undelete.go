@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/keyspace/undelete"
@@ -51,6 +52,19 @@ func (r *reader) suggestUndelete(s selection) string {
 		q.Registry = ""
 	}
 	return r.undeleteAddress(q)
+}
+
+// suggestUndeleteBelow is suggestUndelete for a folder that contains the one of Kubernetes. It asks
+// the cluster, because a slow list may end before that folder.
+func (r *reader) suggestUndeleteBelow(ctx context.Context, prefix string) string {
+	if !strings.HasPrefix(kubernetes.DefaultRegistry, prefix) {
+		return ""
+	}
+	res, err := r.keys().Get(ctx, kubernetes.DefaultNamespaces, clientv3.WithPrefix(), clientv3.WithCountOnly())
+	if err != nil || res.Count == 0 { // the link is optional
+		return ""
+	}
+	return r.undeleteAddress(objectQuery{})
 }
 
 // undeleteCommand returns the command that shows the same preview. Like the page, it writes

@@ -10,6 +10,9 @@ import (
 // DefaultRegistry is the prefix of kube-apiserver's keys, unless it has --etcd-prefix.
 const DefaultRegistry = "/registry/"
 
+// DefaultNamespaces is a small folder in DefaultRegistry that is never empty.
+const DefaultNamespaces = DefaultRegistry + namespaces + "/"
+
 // The folders of the resources that have rules of their own.
 const (
 	namespaces      = "namespaces"

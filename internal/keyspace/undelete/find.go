@@ -4,7 +4,6 @@
 package undelete
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -30,24 +29,20 @@ func filterKeys(prefix string, f revert.Filter) revert.Keys {
 	return k
 }
 
-// checkRegistry returns an error if the cluster has no keys where the selection expects Kubernetes.
-func checkRegistry(ctx context.Context, c *revert.Client, s kubernetes.Selection) error {
-	res, err := c.Send(ctx, clientv3.OpGet(s.Registry(), clientv3.WithPrefix(), clientv3.WithCountOnly()))
-	if err == nil && res.Get().Count == 0 {
-		return fmt.Errorf("the cluster has no keys below %q; give kube-apiserver's --etcd-prefix", s.Registry())
-	}
-	return err
-}
-
 // NotFoundError says that the history does not show the deletion of a selection.
 type NotFoundError struct {
 	Selection kubernetes.Selection
 	// Compacted is the revision before which the history was not searched, or 0. An archive may
 	// have that part.
 	Compacted int64
+
+	isRegistryEmpty bool
 }
 
 func (e *NotFoundError) Error() string {
+	if e.isRegistryEmpty {
+		return fmt.Sprintf("the cluster has no keys below %q; give kube-apiserver's --etcd-prefix", e.Selection.Registry())
+	}
 	if e.Compacted > 0 {
 		return fmt.Sprintf("no deletion of %v has begun since revision %d, and the history before it is compacted",
 			e.Selection, e.Compacted)
@@ -58,7 +53,7 @@ func (e *NotFoundError) Error() string {
 
 // Is reports whether the text ends with the advice target.
 func (e *NotFoundError) Is(target error) bool {
-	return target == kubernetes.ErrNeedsTime && e.Compacted == 0
+	return target == kubernetes.ErrNeedsTime && e.Compacted == 0 && !e.isRegistryEmpty
 }
 
 // FindDeletion returns the last deletion of a selection. It searches the cluster's history, and
@@ -99,7 +94,8 @@ func FindDeletion(ctx context.Context, c *past.Client, s kubernetes.Selection) (
 			return found, err
 		}
 		if until == 0 || c.Archive == nil {
-			return found, cmp.Or[error](checkRegistry(ctx, c.Client, s), &NotFoundError{s, until})
+			res, err := c.Send(ctx, clientv3.OpGet(s.Registry(), clientv3.WithPrefix(), clientv3.WithCountOnly()))
+			return found, &NotFoundError{s, until, err == nil && res.Get().Count == 0}
 		}
 	}
 }
