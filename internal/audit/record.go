@@ -51,6 +51,7 @@ const (
 	Forced           Event = "force-new-cluster"
 	PasswordReset    Event = "reset-password"
 	RootSetup        Event = "root-setup"
+	SiteRole         Event = "site-role"
 	SettingsChanged  Event = "settings"
 	MemberAdded      Event = "member-added"
 	MemberPromoted   Event = "member-promoted"

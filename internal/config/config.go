@@ -78,6 +78,8 @@ type Config struct {
 	// NewPeerURLs lists the members with their new addresses; see ReadNewPeerURLs. Dolmen's own.
 	NewPeerURLs string
 
+	Standby Standby
+
 	// IgnoreCluster is the ID of a cluster whose calls do not keep this machine from founding a new
 	// one, or 0. Dolmen's own.
 	IgnoreCluster uint64

@@ -26,7 +26,9 @@ type peerListValue struct{ p *[]url.URL }
 
 // Set replaces the list by the comma-separated addresses in text. It sorts them, and drops empty
 // and repeated ones.
-func (v peerListValue) Set(text string) error {
+func (v peerListValue) Set(text string) error { return v.setWithPort(text, peerPort) }
+
+func (v peerListValue) setWithPort(text, defaultPort string) error {
 	entries := strings.Split(trimQuotes(text), ",")
 
 	// Refuse addresses that are separated by something other than commas. An address can be a plain
@@ -41,7 +43,7 @@ func (v peerListValue) Set(text string) error {
 		if entry = trimQuotes(entry); entry == "" {
 			continue
 		}
-		u, err := parsePeer(entry)
+		u, err := parseAddress(entry, defaultPort)
 		if err != nil {
 			return err
 		}
@@ -53,17 +55,17 @@ func (v peerListValue) Set(text string) error {
 
 func (v peerListValue) String() string { return urlListValue(v).String() }
 
-// parsePeer parses an address of the form [scheme://]host[:port]. The port defaults to peerPort,
+// parseAddress parses an address of the form [scheme://]host[:port]. The port has a default,
 // and a missing scheme stays empty. It normalizes the spelling, because the machines that found a
 // cluster compare their lists of addresses.
-func parsePeer(text string) (u url.URL, err error) {
+func parseAddress(text, defaultPort string) (u url.URL, err error) {
 	address := strings.TrimRight(strings.ToLower(text), "/")
 	if scheme, rest, found := strings.Cut(address, "://"); found {
 		u.Scheme, address = scheme, rest
 	}
 	host, port, err := net.SplitHostPort(address)
 	if err != nil { // there is no port, but an IPv6 address may still be in brackets
-		host, port = strings.TrimSuffix(strings.TrimPrefix(address, "["), "]"), peerPort
+		host, port = strings.TrimSuffix(strings.TrimPrefix(address, "["), "]"), defaultPort
 	}
 
 	// Give the host its canonical spelling: ::ffff:10.0.0.1 becomes 10.0.0.1, and a name loses the
@@ -84,7 +86,8 @@ func parsePeer(text string) (u url.URL, err error) {
 	_, portErr := strconv.ParseUint(port, 10, 16)
 	if portErr != nil || host == "" || isWrongIP || isWrongName || isWrongScheme {
 		return u, fmt.Errorf(
-			"%q is no address of a machine; write it as 10.0.0.1, 10.0.0.1:2380, node1 or https://node1:2380", text)
+			"%q is no address of a machine; write it as 10.0.0.1, 10.0.0.1:%[2]s, node1 or https://node1:%[2]s",
+			text, defaultPort)
 	}
 
 	u.Host = net.JoinHostPort(host, port)

@@ -17,7 +17,7 @@ func (c *Config) ReadNewPeerURLs() (types.URLsMap, error) {
 		}
 		member, address, _ := strings.Cut(entry, "=")
 		member = trimQuotes(member)
-		u, err := parsePeer(trimQuotes(address))
+		u, err := parseAddress(trimQuotes(address), peerPort)
 		if err != nil || member == "" || strings.ContainsAny(u.Host, "=; \t\r\n") {
 			return nil, fmt.Errorf("--new-peer-urls: %q is not one member with its address; write the list as "+
 				"a=10.1.0.1,b=https://10.1.0.2:2380", entry)

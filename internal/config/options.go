@@ -73,6 +73,7 @@ func newOptionTable(cfg *Config) *optionTable {
 	t.addLogOptions(cfg)
 	t.addAuditOptions(&cfg.Audit)
 	t.addBackupOptions(&cfg.Backup)
+	t.addStandbyOptions(&cfg.Standby)
 	t.addPodOptions(&cfg.Pod)
 	t.addTracingOptions(&cfg.Tracing)
 	t.addFeatureOptions(cfg)

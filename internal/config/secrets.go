@@ -109,7 +109,7 @@ func hideURLUser(address string) string {
 // hideVariable is hidePassword for environment variables that Dolmen does not read. Some images
 // pass passwords to their start scripts in such variables.
 func hideVariable(name, value string) string {
-	for _, word := range []string{"PASSWORD", "PASSWD", "SECRET"} {
+	for _, word := range []string{"PASSWORD", "PASSWD", "SECRET", "STANDBY_USER"} {
 		if strings.Contains(strings.ToUpper(name), word) {
 			return hiddenPassword
 		}

@@ -64,12 +64,22 @@ const (
 	// WritersFile is written by package history. A member can do without it.
 	WritersFile = "WRITERS"
 
+	// StandbysFile is written by package standby. A member can do without it.
+	StandbysFile = "STANDBYS"
+
 	// ReceivedDir holds snapshots of other members while they arrive. The next start removes it.
 	ReceivedDir = "received"
 
 	// formatVersion is increased by each change after which older versions cannot read the
 	// directory.
-	formatVersion = 2
+	formatVersion = siteFormat
+
+	// siteFormat is written once the cluster is one of two sites. Older versions would accept
+	// writes at a standby.
+	siteFormat = 3
+
+	// stagedFormat names the directory of the engine.
+	stagedFormat = 2
 
 	// firstFormat is written as long as the engine is in member/engine. Older versions can read
 	// such a directory.
@@ -205,6 +215,16 @@ func (d *Directory) engineDirName() string {
 		return engineDir
 	}
 	return d.format.Directory
+}
+
+// MarkAsSite makes versions that know no sites refuse the directory. Only the applier may call it.
+func (d *Directory) MarkAsSite() error {
+	if d.format.Format >= siteFormat {
+		return nil
+	}
+	f := d.format
+	f.Format = siteFormat
+	return d.writeFormat(f)
 }
 
 // writeFormat replaces the FORMAT file, and sets d.format. A crash leaves the old or the new file.

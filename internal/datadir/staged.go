@@ -72,7 +72,7 @@ func (d *Directory) RemoveStaged(index uint64) error {
 func (d *Directory) SwitchToStaged(index uint64) (remove func() error, err error) {
 	previous := d.engineDirName()
 	f := d.format
-	f.Directory, f.Format = stagedName(index), formatVersion
+	f.Directory, f.Format = stagedName(index), max(f.Format, stagedFormat)
 	if err := d.writeFormat(f); err != nil {
 		return nil, err
 	}

@@ -76,7 +76,8 @@ func settingRules() (rules []settingRule) {
 		"client-cert-file", "client-key-file", "peer-client-cert-file", "peer-client-key-file", "cipher-suites",
 		"tls-max-version", "cors", "host-whitelist", "auth-token-ttl", "bcrypt-cost", "audit-log", "audit-policy",
 		"heartbeat-interval", "max-response-bytes", "backup-full-every", "backup-verify-every",
-		"backup-backlog", "backup-s3-region", "backup-s3-path-style", "backup-s3-credentials", "backup-s3-ca-file")
+		"backup-backlog", "backup-s3-region", "backup-s3-path-style", "backup-s3-credentials", "backup-s3-ca-file",
+		"standby-of", "standby-cacert", "standby-cert", "standby-key")
 	return rules
 }
 

@@ -23,6 +23,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // bucket is a bucket of etcd's file, with the engine table that holds the same records. Its check
@@ -326,9 +327,18 @@ func checkCluster(key, value []byte) error {
 		return nil
 	case sealKey: // any value is valid, because only the existence of the record matters
 		return nil
+	case site.RecordKey:
+		_, err := site.DecodeRecord(value)
+		return err
+	}
+	if isChunk(key) {
+		return nil
 	}
 	return errUnknownRecord
 }
+
+// isChunk reports whether a key of the bucket "cluster" holds a part of a standby's next copy.
+func isChunk(key []byte) bool { return bytes.HasPrefix(key, []byte(site.ChunkPrefix)) }
 
 func checkVersion(value []byte) error {
 	if _, err := semver.NewVersion(string(value)); err != nil {

@@ -156,6 +156,8 @@ func (e *exporter) exportRecord(b bucket, key, value []byte, sorter *fileSorter)
 		return sorter.fn(key, withFullTTL(value))
 	case b.table == engine.TableCluster && string(key) == sealKey:
 		return nil // the record is left out, because etcd does not know Dolmen's seal
+	case b.table == engine.TableCluster && isChunk(key):
+		return nil // only other members need an unfinished copy
 	}
 	return sorter.add(key, value)
 }

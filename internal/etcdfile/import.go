@@ -8,8 +8,10 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // ErrNotEmpty says that the target engine of an import already holds data.
@@ -27,6 +29,10 @@ type ImportOptions struct {
 	// NewCluster leaves out the members, the removed members and the seal: the data begins a new
 	// cluster.
 	NewCluster bool
+
+	// KeepSite keeps the role of a standby or another site, for an engine that continues the same
+	// raft log. Otherwise the data belongs to an ordinary cluster.
+	KeepSite bool
 
 	// Members, if set, replaces the members, the removed members and the cluster version of the
 	// file. It is for files of etcd 3.5, see DecodeMembers.
@@ -53,7 +59,7 @@ func (f *File) Import(ctx context.Context, eng engine.Engine, opts ImportOptions
 		return nil, wrapPath(f.path, err)
 	}
 
-	in := &importer{eng: eng, newCluster: opts.NewCluster, members: opts.Members}
+	in := &importer{eng: eng, newCluster: opts.NewCluster, keepSite: opts.KeepSite, members: opts.Members}
 	contents, err := f.Scan(ctx, opts.Progress, in.add)
 	if err != nil {
 		return nil, err
@@ -99,6 +105,7 @@ type importer struct {
 	eng        engine.Engine
 	batch      engine.Batch
 	newCluster bool             // see ImportOptions.NewCluster
+	keepSite   bool             // see ImportOptions.KeepSite
 	members    *membership.View // see ImportOptions.Members
 }
 
@@ -124,6 +131,9 @@ func (in *importer) skipsRecord(table byte, key, value []byte) bool {
 	case engine.TableMember, engine.TableMemberRemoved:
 		return in.newCluster || replacesMembers
 	case engine.TableCluster:
+		if string(key) == site.RecordKey || isChunk(key) {
+			return !in.keepSite
+		}
 		switch string(key) {
 		case sealKey: // the seal excludes members of etcd; a new cluster begins without it
 			return in.newCluster
@@ -134,10 +144,26 @@ func (in *importer) skipsRecord(table byte, key, value []byte) bool {
 	case engine.TableMeta:
 		// Only the compaction marks are copied. finish writes the position in the raft log, and an
 		// engine does not store the version of etcd's format.
-		isCompactionMark := string(key) == scheduledKey || string(key) == finishedKey
-		return !isCompactionMark
+		return !isCompactionMark(key)
 	}
 	return false
+}
+
+func isCompactionMark(key []byte) bool {
+	return string(key) == scheduledKey || string(key) == finishedKey
+}
+
+// ScanData is Scan for the records that a standby shares with its source: revisions, compactions,
+// leases and users. fn gets the keys of an engine.
+func (f *File) ScanData(ctx context.Context, fn func(key, value []byte) error) (*Contents, error) {
+	return f.Scan(ctx, nil, func(table byte, key, value []byte) error {
+		engineKey := bucket{table: table}.engineKey(key)
+		isMark := table == engine.TableMeta && isCompactionMark(key)
+		if table == 0 || table == engine.TableLease || isMark || auth.IsRecord(engineKey) {
+			return fn(engineKey, value)
+		}
+		return nil
+	})
 }
 
 // commit writes the batch to the engine and begins another one.

@@ -2,6 +2,7 @@ package member
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -19,6 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
@@ -55,6 +57,11 @@ type ApplierConfig struct {
 	InstallSnapshot func(b consensus.Batch) error
 	StateReplaced   func(v *state.View, now time.Time)
 
+	// InstallCopy replaces the engine in use by a new one, which fill brings to an index.
+	// SiteChanged is called at the start, and when readers can see another record of the site.
+	InstallCopy func(index uint64, fill func(engine.Engine) error) error
+	SiteChanged func(*site.Record) error
+
 	// Compacted, which may be nil, is called when a compaction has removed all its revisions.
 	Compacted func()
 
@@ -72,11 +79,12 @@ type ApplierConfig struct {
 type Applier struct {
 	ApplierConfig
 
-	// Only the goroutine of Run uses remover, members and entries. It passes jobs to hasher, which
+	// Only the goroutine of Run uses the next fields. It passes jobs to hasher, which
 	// runs on the goroutine of RunHasher.
 	remover *remover
 	hasher  *hasher
 	members *membership.View // as last passed to UpdateMembers
+	site    *site.Record     // as last passed to SiteChanged
 	entries []state.Entry    // reused by decodeEntries
 
 	// installing is true while replaceState runs. Any goroutine may read it.
@@ -136,7 +144,7 @@ func (a *Applier) Run() error {
 
 	// Report the members of the loaded state. Later changes are reported as they are applied.
 	v := a.State.AcquireView()
-	err := a.updateMembers(v.Members)
+	err := errors.Join(a.updateMembers(v.Members), a.updateSite(v.Site))
 	v.Release()
 	if err != nil {
 		return err
@@ -185,7 +193,7 @@ func (a *Applier) Run() error {
 // a flush is due.
 func (a *Applier) applyBatch(b consensus.Batch) error {
 	if b.Snapshot != nil {
-		return a.replaceState(b)
+		return a.replaceState(func() error { return a.InstallSnapshot(b) }, func() { a.Consensus.BatchApplied(b, nil) })
 	}
 
 	entries, size, err := a.decodeEntries(b.Entries)
@@ -218,6 +226,10 @@ const (
 // applyTurn informs the parts of the member that depend on it. It then answers the applied
 // requests. After an error the member must stop, and the number is of no use.
 func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, error) {
+	if a.State.InstallsCopy(&entries[0]) {
+		return a.installCopy(b, entries)
+	}
+
 	start, offered := time.Now(), entries
 	readsPrevValues := a.Hub.WantsPrevValues()
 	if readsPrevValues {
@@ -242,6 +254,9 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 	// new index wakes the renewals that wait for these changes (see UnappliedLeases).
 	if len(turn.LeaseChanges) > 0 {
 		a.Expiry.ApplyChanges(turn.LeaseChanges, now)
+	}
+	if err := a.updateSite(turn.View.Site); err != nil {
+		return 0, err
 	}
 
 	if readsPrevValues {
@@ -280,16 +295,16 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 	return turn.AppliedEntries, a.updateMembers(turn.View.Members)
 }
 
-// replaceState installs the snapshot of another member and resets everything that is derived from
-// the state.
-func (a *Applier) replaceState(b consensus.Batch) error {
+// replaceState calls install to replace the engine, and resets everything that is derived from the
+// state. It calls report before it wakes the requests that wait for the new state.
+func (a *Applier) replaceState(install func() error, report func()) error {
 	start := time.Now()
 	a.installing.Store(true)
 	defer a.installing.Store(false)
 
 	// Abandon the compaction first, so that the hasher ignores errors from the replaced engine.
 	a.remover.abandonCompaction()
-	view, err := a.installSnapshot(b)
+	view, err := a.installSnapshot(install)
 	if err != nil {
 		return err
 	}
@@ -298,8 +313,14 @@ func (a *Applier) replaceState(b consensus.Batch) error {
 	// find them up to date.
 	a.StateReplaced(view, time.Now())
 	a.Expiry.ReloadLeases(a.State.LoadedLeases(), time.Now())
+	if view.Site.Lineage != a.site.Lineage {
+		a.Hub.Restart(view.KV.CurrentRevision())
+	}
+	if err := a.updateSite(view.Site); err != nil {
+		return err
+	}
 	a.Hub.Publish(nil, view.KV.CurrentRevision())
-	a.Consensus.BatchApplied(b, nil)
+	report()
 
 	// Wake the requests that wait for a physical compaction, and those that wait for an index.
 	a.Reader.removed.Advance(removedUpTo(a.State.FinishedCompaction()))
@@ -318,10 +339,10 @@ func (a *Applier) replaceState(b consensus.Batch) error {
 
 // installSnapshot replaces the engine by that of a snapshot, and loads the state from it. The lock
 // ensures that KeyIndexWriter gets an engine and a state that belong together.
-func (a *Applier) installSnapshot(b consensus.Batch) (*state.View, error) {
+func (a *Applier) installSnapshot(install func() error) (*state.View, error) {
 	a.replacing.Lock()
 	defer a.replacing.Unlock()
-	if err := a.InstallSnapshot(b); err != nil {
+	if err := install(); err != nil {
 		return nil, err
 	}
 	return a.State.Reload()

@@ -45,7 +45,8 @@ func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
 	Every(ctx, policy.Interval(), func(time.Time) {
 		now := time.Now() // the tick may be old after a slow compaction
 		current, _ := a.State.Revisions()
-		revision, due := policy.CompactionDue(now, current, a.Role.IsLeader())
+		// A standby repeats the compactions of its source, and a fenced site keeps its history.
+		revision, due := policy.CompactionDue(now, current, a.Role.IsLeader() && a.State.Site().IsWritable())
 		if !due {
 			return
 		}

@@ -80,6 +80,7 @@ type Lessor struct {
 func NewLessor(c LessorConfig) *Lessor {
 	l := &Lessor{LessorConfig: c, Expiry: lease.NewExpiry(lease.Options{RetryAfter: c.RequestTimeout}, time.Now())}
 	l.Expiry.ApplyChanges(c.State.LoadedLeases(), time.Now())
+	l.Expiry.Suspend(!c.State.Site().IsWritable(), time.Now(), 0)
 	return l
 }
 

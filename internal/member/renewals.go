@@ -17,6 +17,10 @@ import (
 // exist. The value lease.RenewLater means that the lease cannot be renewed yet. The caller retries
 // that lease after lease.RenewalRetry, so that it does not hold up the others.
 func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err error) {
+	if err := l.Reader.CheckWritable(ctx); err != nil {
+		return nil, err
+	}
+
 	err = l.withLeader(ctx, func(ctx context.Context) error {
 		ttls, err = l.RenewLocally(ctx, ids)
 		return err
@@ -42,6 +46,9 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 		return nil, lease.ErrNotPrimary
 	}
 	if err := l.confirmLeadership(ctx); err != nil {
+		return nil, err
+	}
+	if err := l.Reader.CheckWritable(ctx); err != nil { // the member that forwards may not know yet
 		return nil, err
 	}
 

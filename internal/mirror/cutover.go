@@ -12,6 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 )
 
 const (
@@ -26,9 +27,6 @@ const (
 	// fenced. A cut-over takes longer than that after it has set the fence, because it polls at
 	// least minQuietPolls times. So another mirror stops writing before the cut-over is done.
 	fenceValidity = 2 * pollInterval
-	// fenceID is the member ID under which the fence's alarm is raised. No member has this ID, so
-	// lifting the fence clears no member's own alarm.
-	fenceID = 0x6d6972726f72
 )
 
 // runCutOver follows the old cluster until the new one can replace it, and then calls OnCutOver.
@@ -50,7 +48,7 @@ func (m *mirror) runCutOver(ctx context.Context) error {
 func (m *mirror) fenceAndCompare(ctx context.Context) (res *Result, err error) {
 	m.step = "following before the cut-over"
 	isCloseEnough := func() bool {
-		behind, _ := m.lag.behind(m.revision, time.Now())
+		behind, _ := m.lag.Behind(m.revision, time.Now())
 		return behind <= maxFenceLag
 	}
 	if err := m.followChanges(ctx, isCloseEnough); err != nil {
@@ -135,12 +133,7 @@ type fence struct {
 func (f *fence) set(ctx context.Context, action pb.AlarmRequest_AlarmAction) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	_, err := pb.NewMaintenanceClient(f.cluster.ActiveConnection()).Alarm(ctx, &pb.AlarmRequest{
-		Action:   action,
-		MemberID: fenceID,
-		Alarm:    pb.AlarmType_NOSPACE,
-	})
-	return err
+	return feed.SetFence(ctx, f.cluster.ActiveConnection(), action)
 }
 
 // ensureAbsent returns errFenced if another mirror has fenced the old cluster for a cut-over. It is
@@ -179,7 +172,7 @@ func (f *fence) check(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("ask the old cluster for its alarms: %w", err)
 	}
-	if slices.ContainsFunc(alarms.Alarms, func(a *pb.AlarmMember) bool { return a.GetMemberID() == fenceID }) {
+	if slices.ContainsFunc(alarms.Alarms, func(a *pb.AlarmMember) bool { return a.GetMemberID() == feed.FenceID }) {
 		return errFenced
 	}
 	f.absent = asked

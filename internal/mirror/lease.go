@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 )
 
 const (
@@ -457,9 +458,9 @@ func (l *leaseMatcher) endEmpty(ctx context.Context, id int64) (stillDiffers boo
 
 // grantMissingLeases grants the leases that revisions need and the new cluster may lack. It returns
 // no error: if a lease is missing, the write of its revision fails with the cause.
-func (m *mirror) grantMissingLeases(ctx context.Context, revisions []revision) {
+func (m *mirror) grantMissingLeases(ctx context.Context, revisions []feed.Revision) {
 	for _, r := range revisions {
-		if slices.ContainsFunc(r.events, func(e *mvccpb.Event) bool {
+		if slices.ContainsFunc(r.Events, func(e *mvccpb.Event) bool {
 			id := e.GetKv().GetLease()
 			return id != 0 && !m.leases.known[id]
 		}) {
@@ -476,11 +477,11 @@ func (m *mirror) grantMissingLeases(ctx context.Context, revisions []revision) {
 // It returns only errors that a retry cannot mend. After a temporary error it skips the lease, so a
 // nil result does not mean that all leases exist. The write of r then fails, and writeRevision
 // calls grantLeasesFor again.
-func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
+func (m *mirror) grantLeasesFor(ctx context.Context, r feed.Revision) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	tried := map[int64]bool{}
-	for _, e := range r.events {
+	for _, e := range r.Events {
 		id := e.GetKv().GetLease()
 		if id == int64(clientv3.NoLease) || tried[id] {
 			continue

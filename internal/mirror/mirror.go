@@ -27,6 +27,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 )
 
 const (
@@ -106,7 +108,7 @@ type mirror struct {
 	unverified bool
 
 	step       string
-	lag        lagTracker
+	lag        feed.Lag
 	compared   int       // how many keys the present comparison has compared
 	lastHeard  time.Time // when the watch last sent something, or began
 	quietPolls int       // how many polls in a row found both clusters at the same revision
@@ -234,7 +236,7 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 	}
 
 	m.sentRevision = m.revision // no write is in flight yet
-	m.lag.addSample(oldRevision, time.Now())
+	m.lag.AddSample(oldRevision, time.Now())
 	if m.revision > oldRevision {
 		return divergedError(
 			"it is at revision %d and the old one at %d, so it has changes of its own, as after a cut-over",
@@ -344,12 +346,12 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 	m.lastHeard = time.Now()
 
 	// The watch normally begins with the first revision that the new cluster lacks.
-	g := gatherer{next: m.revision + 1}
+	g := feed.Gatherer{Next: m.revision + 1}
 	if m.unverified {
 		// Begin one revision earlier, so that writeRevisions can compare that revision in both
 		// clusters and detect different histories. The watch may skip it, if its events were
 		// compacted or the store was empty.
-		g = gatherer{next: m.revision, mayMiss: true}
+		g = feed.Gatherer{Next: m.revision, MayMiss: true}
 	}
 	changes := watchChanges(ctx, m.from, g)
 
@@ -390,7 +392,7 @@ func (m *mirror) writeRevisions(ctx context.Context, batch watchBatch) error {
 			return err
 		}
 		// Without an error, written is at least 1.
-		m.revision = rest[written-1].number
+		m.revision = rest[written-1].Number
 		m.unverified = false // later watches begin after m.revision, and compare nothing
 		m.lastError = nil
 		rest = rest[written:]
@@ -407,9 +409,9 @@ func (m *mirror) writeRevisions(ctx context.Context, batch watchBatch) error {
 
 // writeFirstRevisions makes sure that the new cluster has at least the first of the revisions.
 // Unless it fails, it returns how many of them the cluster has now.
-func (m *mirror) writeFirstRevisions(ctx context.Context, revisions []revision) (int, error) {
+func (m *mirror) writeFirstRevisions(ctx context.Context, revisions []feed.Revision) (int, error) {
 	first := revisions[0]
-	if first.number == m.revision { // the new cluster had this revision already at the start
+	if first.Number == m.revision { // the new cluster had this revision already at the start
 		return 1, m.verifyRevision(ctx, first)
 	}
 	if written := m.writePipelined(ctx, revisions); written > 0 {
@@ -459,7 +461,7 @@ func (m *mirror) pollClusters(ctx context.Context) error {
 func (m *mirror) compareClusters(ctx context.Context) (int64, error) {
 	oldRevision, oldErr := revisionOf(ctx, m.from)
 	if oldErr == nil {
-		m.lag.addSample(oldRevision, time.Now())
+		m.lag.AddSample(oldRevision, time.Now())
 		if oldRevision < m.revision {
 			return 0, divergedError(
 				"the old one went back to revision %d from %d or more, as after a backup was restored",
@@ -493,7 +495,7 @@ func (m *mirror) reportProgress() {
 		Leases:   len(m.leases.known),
 		Err:      m.lastError,
 	}
-	p.Behind, p.Lag = m.lag.behind(m.revision, time.Now())
+	p.Behind, p.Lag = m.lag.Behind(m.revision, time.Now())
 	m.OnProgress(p)
 }
 
@@ -558,46 +560,4 @@ func isFinal(err error) bool {
 		}
 	}
 	return status.Code(err) == codes.Unimplemented
-}
-
-// maxSamples bounds how many revisions of the old cluster are remembered. They cover a quarter of
-// an hour.
-const maxSamples = 3600
-
-// lagTracker measures how far the new cluster is behind. It remembers which revision the old
-// cluster had at which time.
-type lagTracker struct {
-	samples []lagSample // in order; the first is the newest that the new cluster has reached
-}
-
-type lagSample struct {
-	revision int64
-	at       time.Time
-}
-
-// addSample records the old cluster's revision at a time.
-func (l *lagTracker) addSample(revision int64, at time.Time) {
-	if n := len(l.samples); n == maxSamples {
-		// The list is full. The lag becomes less exact until the new cluster catches up.
-		l.samples[n-1] = lagSample{revision, at}
-		return
-	}
-	l.samples = append(l.samples, lagSample{revision, at})
-}
-
-// behind returns by how many revisions the new cluster, which has the given revision, is behind the
-// old one, and for how long it has been behind.
-func (l *lagTracker) behind(revision int64, now time.Time) (int64, time.Duration) {
-	// Keep only the newest sample that the new cluster has reached.
-	for len(l.samples) > 1 && l.samples[1].revision <= revision {
-		l.samples = l.samples[1:]
-	}
-	if len(l.samples) == 0 {
-		return 0, 0
-	}
-	newest := l.samples[len(l.samples)-1]
-	if newest.revision <= revision {
-		return 0, 0
-	}
-	return newest.revision - revision, now.Sub(l.samples[0].at)
 }

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/embed"
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
@@ -271,7 +272,7 @@ func TestFenceBeforeWrites(t *testing.T) {
 	for range 3 {
 		from.put("a", "")
 	}
-	received := <-watchChanges(testContext(t), from.Client, gatherer{next: 2})
+	received := <-watchChanges(testContext(t), from.Client, feed.Gatherer{Next: 2})
 	require.NoError(t, received.err)
 	_, err = from.Revoke(testContext(t), ended)
 	require.NoError(t, err)
@@ -447,7 +448,7 @@ func TestCompactedMeanwhile(t *testing.T) {
 	from.put("a", "")
 	_, err := from.Compact(testContext(t), 3)
 	require.NoError(t, err)
-	told := <-watchChanges(testContext(t), from.Client, gatherer{next: 2})
+	told := <-watchChanges(testContext(t), from.Client, feed.Gatherer{Next: 2})
 	require.ErrorIs(t, told.err, ErrCompacted)
 	require.ErrorContains(t, told.err, "revision 2 is needed, and it keeps those from 3 on")
 }
@@ -595,28 +596,4 @@ func TestUsers(t *testing.T) {
 	from.cfg.Username, from.cfg.Password = "alice", "secret"
 	_, err = mirrorOf(t, from, to).end()
 	require.ErrorContains(t, err, "permission denied")
-}
-
-func TestLag(t *testing.T) {
-	var l lagTracker
-	start := time.Unix(1000, 0)
-	at := func(seconds int) time.Time { return start.Add(time.Duration(seconds) * time.Second) }
-	check := func(revision int64, now time.Time, revisions int64, d time.Duration) {
-		t.Helper()
-		n, behind := l.behind(revision, now)
-		require.Equal(t, revisions, n)
-		require.Equal(t, d, behind)
-	}
-	check(5, start, 0, 0)
-	l.addSample(5, at(0))
-	l.addSample(9, at(1))
-	l.addSample(12, at(2))
-	check(5, at(3), 7, 3*time.Second)
-	check(10, at(3), 2, 2*time.Second)
-	check(12, at(4), 0, 0)
-	for i := range 2 * maxSamples {
-		l.addSample(int64(13+i), at(3+i))
-	}
-	require.Len(t, l.samples, maxSamples)
-	check(12, at(2*maxSamples+2), 2*maxSamples, 2*maxSamples*time.Second)
 }

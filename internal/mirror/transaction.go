@@ -12,6 +12,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 )
 
 // fanOut is the largest number of operations at one level of a transaction. More operations are
@@ -25,14 +27,14 @@ const fanOut = 32
 // The request has conditions on the changed keys, or on the first ones if there are many. A key to
 // put must have the version that it had in the old cluster before the revision. A key to delete
 // must not have been written in or after the revision.
-func newTransaction(r revision) *pb.TxnRequest {
-	t := &pb.TxnRequest{Success: nestOps(replayOps(r.events))}
+func newTransaction(r feed.Revision) *pb.TxnRequest {
+	t := &pb.TxnRequest{Success: nestOps(replayOps(r.Events))}
 
 	// After a broken connection, a duplicate of the request may arrive and must fail. The condition
 	// on a put fails the second time, because the put has raised the key's version. The condition
 	// on a deletion still holds once the key is gone. One failing condition is enough, so only a
 	// revision that begins with a deletion needs another one: that the deleted key exists.
-	if first := r.events[0]; first.GetType() == mvccpb.Event_DELETE {
+	if first := r.Events[0]; first.GetType() == mvccpb.Event_DELETE {
 		t.Compare = append(t.Compare, &pb.Compare{
 			Key:         first.GetKv().GetKey(),
 			Target:      pb.Compare_VERSION,
@@ -43,7 +45,7 @@ func newTransaction(r revision) *pb.TxnRequest {
 
 	// --max-txn-ops limits conditions like operations, so there must be at most fanOut of them. Two
 	// places are reserved: for the condition above, and for the one that pipelineTransactions adds.
-	for _, e := range r.events[:min(len(r.events), fanOut-2)] {
+	for _, e := range r.Events[:min(len(r.Events), fanOut-2)] {
 		t.Compare = append(t.Compare, beforeCondition(e))
 	}
 	return t
@@ -102,9 +104,9 @@ type countFunc func(first, last []byte) (int64, error)
 // revision. If consecutive events delete all keys of a range in ascending order, one deletion of
 // that range replaces them. shortTransaction calls count to check that the range has no other keys
 // in the new cluster, and fails only if count does.
-func shortTransaction(r revision, count countFunc) (*pb.TxnRequest, error) {
+func shortTransaction(r feed.Revision, count countFunc) (*pb.TxnRequest, error) {
 	var puts [][]byte // the keys that the revision puts; no deleted range may contain one
-	for _, e := range r.events {
+	for _, e := range r.Events {
 		if e.GetType() == mvccpb.Event_PUT {
 			puts = append(puts, e.GetKv().GetKey())
 		}
@@ -112,7 +114,7 @@ func shortTransaction(r revision, count countFunc) (*pb.TxnRequest, error) {
 	slices.SortFunc(puts, bytes.Compare)
 
 	var ops []*pb.RequestOp
-	for rest := r.events; len(rest) > 0; {
+	for rest := r.Events; len(rest) > 0; {
 		leadingDeletions := rest[:countAscending(rest)] // empty if rest begins with a put
 		joinable, err := countAdjacent(leadingDeletions, puts, count)
 		if err != nil {
@@ -258,20 +260,20 @@ func (p *pipeline) close() {
 // The transactions form a chain: each but the first has the condition that the previous one was
 // applied. If the previous one puts a key, the key must have the revision of that put. If it
 // deletes a key, the key must be missing.
-func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
+func pipelineTransactions(revisions []feed.Revision) []*pb.TxnRequest {
 	var chain []*pb.TxnRequest
 	changedKeys := map[string]bool{} // the keys that the revisions before the previous one change
 	for i, r := range revisions {
 		t := newTransaction(r)
 		// A large revision ends the chain. The caller writes it by itself.
-		if len(r.events) > fanOut || proto.Size(t) > maxPipelinedBytes {
+		if len(r.Events) > fanOut || proto.Size(t) > maxPipelinedBytes {
 			break
 		}
 
 		if i > 0 {
 			// The previous revision has exactly one event, because one with more ends the chain
 			// (see below).
-			previous := revisions[i-1].events[0]
+			previous := revisions[i-1].Events[0]
 			key := string(previous.GetKv().GetKey())
 
 			// If previous deletes a key that an earlier revision of the chain has put, the key is
@@ -287,7 +289,7 @@ func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 		chain = append(chain, t)
 		// A transaction with several operations ends the chain. A member checks it on another
 		// goroutine, so a later transaction could overtake it.
-		if len(r.events) > 1 {
+		if len(r.Events) > 1 {
 			break
 		}
 	}
@@ -309,7 +311,7 @@ func appliedCondition(e *mvccpb.Event) *pb.Compare {
 // of them. It sends all their transactions before it waits for the responses, and returns how many
 // revisions it has written. The result may be 0, for example after an error or if revisions has
 // only one element. The caller then writes the first revision without the pipeline.
-func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (written int) {
+func (m *mirror) writePipelined(ctx context.Context, revisions []feed.Revision) (written int) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	p := m.pipeline
@@ -352,7 +354,7 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 //
 // It stops at the first error, but does not return it. The caller sees the failure as a missing
 // stream, or when it reads the response of the last stream.
-func (m *mirror) sendPipelined(ctx context.Context, txns []*pb.TxnRequest, revisions []revision) []grpc.ClientStream {
+func (m *mirror) sendPipelined(ctx context.Context, txns []*pb.TxnRequest, revisions []feed.Revision) []grpc.ClientStream {
 	var streams []grpc.ClientStream
 	for i, t := range txns {
 		// The unary call is opened as a stream, so that its message is sent now and in this order.
@@ -361,7 +363,7 @@ func (m *mirror) sendPipelined(ctx context.Context, txns []*pb.TxnRequest, revis
 		if err != nil {
 			break
 		}
-		m.sentRevision = max(m.sentRevision, revisions[i].number)
+		m.sentRevision = max(m.sentRevision, revisions[i].Number)
 		streams = append(streams, stream)
 		if stream.SendMsg(t) != nil {
 			break
@@ -376,14 +378,14 @@ func (m *mirror) sendPipelined(ctx context.Context, txns []*pb.TxnRequest, revis
 // written is the number of leading transactions that have succeeded and created the expected
 // revision. anyFailed reports whether a call has returned an error. A transaction whose conditions
 // do not hold is no error.
-func readPipelined(streams []grpc.ClientStream, revisions []revision) (written int, anyFailed bool) {
+func readPipelined(streams []grpc.ClientStream, revisions []feed.Revision) (written int, anyFailed bool) {
 	for i, stream := range streams {
 		var res pb.TxnResponse
 		if err := stream.RecvMsg(&res); err != nil {
 			anyFailed = true
 			continue
 		}
-		applied := res.GetSucceeded() && res.GetHeader().GetRevision() == revisions[i].number
+		applied := res.GetSucceeded() && res.GetHeader().GetRevision() == revisions[i].Number
 		allEarlierApplied := written == i
 		if applied && allEarlierApplied {
 			written++

@@ -16,6 +16,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 )
 
 // store is a model of the keys of a cluster. It applies transactions as a member does.
@@ -144,9 +146,9 @@ func put(key []byte, value string) *pb.RequestOp {
 }
 
 // history makes changes and returns the revisions, and the store after each.
-func history(t *testing.T, r *rand.Rand, changes int) (revisions []revision, after map[int64]*store) {
+func history(t *testing.T, r *rand.Rand, changes int) (revisions []feed.Revision, after map[int64]*store) {
 	source := newStore()
-	g := gatherer{next: 2}
+	g := feed.Gatherer{Next: 2}
 	after = map[int64]*store{1: source.clone()}
 	for range changes {
 		events, _ := source.txn(randomChange(r))
@@ -154,9 +156,9 @@ func history(t *testing.T, r *rand.Rand, changes int) (revisions []revision, aft
 		if len(events) > 0 {
 			cut = r.IntN(len(events))
 		}
-		part, err := g.add(events[:cut], true)
+		part, err := g.Add(events[:cut], true)
 		require.NoError(t, err)
-		rest, err := g.add(events[cut:], false)
+		rest, err := g.Add(events[cut:], false)
 		require.NoError(t, err)
 		revisions = append(revisions, append(part, rest...)...)
 		after[source.revision] = source.clone()
@@ -174,21 +176,21 @@ func TestTransactionsRepeatHistory(t *testing.T) {
 		for _, r := range revisions {
 			events, done := long.txn(newTransaction(r))
 			require.True(t, done)
-			require.Len(t, events, len(r.events))
+			require.Len(t, events, len(r.Events))
 			for i, e := range events {
-				require.True(t, proto.Equal(r.events[i], e), "the order is part of the revision")
+				require.True(t, proto.Equal(r.Events[i], e), "the order is part of the revision")
 			}
-			long.requireEqual(t, after[r.number])
+			long.requireEqual(t, after[r.Number])
 			_, again := long.txn(newTransaction(r))
-			require.False(t, again, "revision %d applied twice", r.number)
+			require.False(t, again, "revision %d applied twice", r.Number)
 			few, err := shortTransaction(r, short.count)
 			require.NoError(t, err)
 			events, done = short.txn(few)
 			require.True(t, done)
-			require.True(t, slices.EqualFunc(r.events, events, func(a, b *mvccpb.Event) bool {
+			require.True(t, slices.EqualFunc(r.Events, events, func(a, b *mvccpb.Event) bool {
 				return proto.Equal(a, b)
 			}))
-			short.requireEqual(t, after[r.number])
+			short.requireEqual(t, after[r.Number])
 		}
 	}
 }
@@ -197,15 +199,15 @@ func TestTransactionsRepeatHistory(t *testing.T) {
 // its keys are there again.
 func TestManyDeletionsOnce(t *testing.T) {
 	s := newStore()
-	r := revision{number: 102}
+	r := feed.Revision{Number: 102}
 	for i := range 100 {
 		key := fmt.Appendf(nil, "%02d", i)
 		s.txn(&pb.TxnRequest{Success: []*pb.RequestOp{put(key, "")}})
-		r.events = append(r.events,
-			&mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: key, ModRevision: r.number}})
+		r.Events = append(r.Events,
+			&mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: key, ModRevision: r.Number}})
 	}
-	r.events = append(r.events,
-		&mvccpb.Event{Kv: &mvccpb.KeyValue{Key: []byte("put"), ModRevision: r.number, Version: 1}})
+	r.Events = append(r.Events,
+		&mvccpb.Event{Kv: &mvccpb.KeyValue{Key: []byte("put"), ModRevision: r.Number, Version: 1}})
 	once := newTransaction(r)
 	require.LessOrEqual(t, len(once.Compare), fanOut)
 	_, done := s.txn(once)
@@ -258,7 +260,7 @@ func TestShortTransactionOfAdjacentKeys(t *testing.T) {
 				&mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: key, ModRevision: 1002}})
 		}
 	}
-	few, err := shortTransaction(revision{1002, events}, s.count)
+	few, err := shortTransaction(feed.Revision{Number: 1002, Events: events}, s.count)
 	require.NoError(t, err)
 	require.Len(t, few.Success, 2)
 	require.Less(t, proto.Size(few), 100)
@@ -266,7 +268,7 @@ func TestShortTransactionOfAdjacentKeys(t *testing.T) {
 	require.True(t, done)
 	require.Len(t, s.keys, 1)
 
-	_, err = shortTransaction(revision{1003, events}, func([]byte, []byte) (int64, error) { return 0, errSilent })
+	_, err = shortTransaction(feed.Revision{Number: 1003, Events: events}, func([]byte, []byte) (int64, error) { return 0, errSilent })
 	require.ErrorIs(t, err, errSilent)
 }
 
@@ -285,31 +287,6 @@ func TestNest(t *testing.T) {
 	one := deleteOp([]byte("a"), nil)
 	require.LessOrEqual(t, budget(nestOps(slices.Repeat([]*pb.RequestOp{one}, 1<<18))), 128)
 	require.Equal(t, []*pb.RequestOp{one}, nestOps([]*pb.RequestOp{one}))
-}
-
-func TestGatherer(t *testing.T) {
-	event := func(revision int64) *mvccpb.Event {
-		return &mvccpb.Event{Kv: &mvccpb.KeyValue{Key: []byte("a"), ModRevision: revision}}
-	}
-	g := gatherer{next: 5, mayMiss: true}
-	whole, err := g.add([]*mvccpb.Event{event(6), event(6), event(7)}, true)
-	require.NoError(t, err)
-	require.Len(t, whole, 1)
-	require.Len(t, whole[0].events, 2)
-	whole, err = g.add([]*mvccpb.Event{event(7)}, false)
-	require.NoError(t, err)
-	require.Len(t, whole[0].events, 2)
-	_, err = g.add([]*mvccpb.Event{event(9)}, false)
-	require.ErrorContains(t, err, "sent revision 9 instead of 8")
-
-	g = gatherer{next: 1}
-	big := event(1)
-	big.Kv.Value = bytes.Repeat([]byte("x"), 1<<20)
-	for range maxRevisionBytes >> 20 {
-		whole, err = g.add([]*mvccpb.Event{big}, true)
-		require.Empty(t, whole)
-	}
-	require.ErrorContains(t, err, "changes more than 256 MiB at once")
 }
 
 // slowLog lets the first put time out, but applies it before the next request that goes through the

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 )
 
 const (
@@ -30,7 +31,7 @@ const (
 // watchBatch has revisions from a watch, the error that interrupted it, or both. The watch goes on
 // unless the error is final, see isFinal.
 type watchBatch struct {
-	revisions []revision
+	revisions []feed.Revision
 	err       error
 }
 
@@ -51,12 +52,10 @@ func (b watchBatch) appendPending(more <-chan watchBatch) watchBatch {
 	return b
 }
 
-// watchChanges watches all keys of the old cluster from revision g.next on, and sends complete
+// watchChanges watches all keys of the old cluster from revision g.Next on, and sends complete
 // revisions on the returned channel. If the watch fails, it sends the error too, and then resumes
 // the watch. It closes the channel when ctx ends, or after an error that no retry would change.
-//
-// It reads the gRPC stream itself, because etcd's client buffers without limit.
-func watchChanges(ctx context.Context, client *clientv3.Client, g gatherer) <-chan watchBatch {
+func watchChanges(ctx context.Context, client *clientv3.Client, g feed.Gatherer) <-chan watchBatch {
 	out := make(chan watchBatch, readAhead)
 	go func() {
 		defer close(out)
@@ -71,8 +70,6 @@ func watchChanges(ctx context.Context, client *clientv3.Client, g gatherer) <-ch
 				return
 			}
 			deadline.Sleep(ctx, retryPause)
-			// Drop the incomplete revision. The next stream sends all its events again.
-			g.partial, g.bytes = revision{}, 0
 		}
 	}()
 	return out
@@ -80,121 +77,29 @@ func watchChanges(ctx context.Context, client *clientv3.Client, g gatherer) <-ch
 
 // readStream opens one watch stream and sends its revisions to out until the stream fails. It
 // returns the reason.
-func readStream(ctx context.Context, client *clientv3.Client, g *gatherer, out chan<- watchBatch) error {
-	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
-	defer cancel()
-	stream, err := pb.NewWatchClient(client.ActiveConnection()).Watch(ctx, grpc.MaxCallRecvMsgSize(math.MaxInt32))
-	if err != nil {
+func readStream(ctx context.Context, client *clientv3.Client, g *feed.Gatherer, out chan<- watchBatch) error {
+	err := g.Watch(ctx, client.ActiveConnection(), func(revisions []feed.Revision) error {
+		if len(revisions) == 0 {
+			return nil
+		}
+		select {
+		case out <- watchBatch{revisions: revisions}:
+			return nil
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	})
+
+	canceled, isCanceled := errors.AsType[*feed.CanceledError](err)
+	switch {
+	case errors.Is(err, feed.ErrUnusable):
+		return finalError{fmt.Errorf("%w; restore a snapshot that was saved after it", err)}
+	case !isCanceled:
 		return err
-	}
-
-	// A key and a range end of one zero byte select all keys.
-	all := []byte{0}
-	if err := stream.Send(&pb.WatchRequest{
-		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
-			Key: all, RangeEnd: all, StartRevision: g.next, Fragment: true}},
-	}); err != nil {
-		return err
-	}
-
-	for {
-		resp, err := stream.Recv()
-		if err != nil {
-			return err
-		}
-		if resp.GetCanceled() {
-			return cancelError(resp, g.next)
-		}
-
-		// Even with an error, add returns the revisions that were complete before. Send them first.
-		revisions, err := g.add(resp.GetEvents(), resp.GetFragment())
-		if len(revisions) > 0 {
-			select {
-			case out <- watchBatch{revisions: revisions}:
-			case <-ctx.Done():
-				return ctx.Err()
-			}
-		}
-		if err != nil {
-			return finalError{err}
-		}
-	}
-}
-
-// cancelError returns the reason for which the old cluster has canceled a watch.
-func cancelError(resp *pb.WatchResponse, next int64) error {
-	if resp.GetCompactRevision() != 0 {
-		return compactedError(next, resp.GetCompactRevision())
-	}
-	err := fmt.Errorf("the old cluster ended the watch: %s", resp.GetCancelReason())
-	if strings.Contains(resp.GetCancelReason(), rpctypes.ErrorDesc(rpctypes.ErrGRPCPermissionDenied)) {
+	case canceled.Compacted != 0:
+		return compactedError(g.Next, canceled.Compacted)
+	case strings.Contains(canceled.Reason, rpctypes.ErrorDesc(rpctypes.ErrGRPCPermissionDenied)):
 		return finalError{errors.Join(err, errors.New("--from-user needs the role root"))}
 	}
 	return err
-}
-
-// maxRevisionBytes bounds the memory for the events of one revision. By default a member accepts
-// requests up to 1.5 MiB, but a small request can delete many keys, and the watch sends an event
-// for each.
-const maxRevisionBytes = 256 << 20
-
-// revision has all events of one revision, in their order.
-type revision struct {
-	number int64
-	events []*mvccpb.Event
-}
-
-// gatherer joins the events from a watch of all keys to complete revisions. The last revision of a
-// response may continue in the next response if the response is a fragment.
-type gatherer struct {
-	next int64 // the next revision that the watch has to send
-
-	// mayMiss allows the watch to begin at next+1. The revision at which the watch starts may have
-	// no events, because they were compacted or the store was empty. All later revisions have
-	// events, so the first event clears mayMiss.
-	mayMiss bool
-
-	partial revision // the revision that is being gathered; it has no events between revisions
-	bytes   int      // the encoded size of the events in partial
-}
-
-// add takes the events of a watch response and returns the revisions that are now complete. If
-// fragment is set, the last revision may continue in the next response, so it stays in g.partial.
-//
-// add fails if a revision is missing or too large, which no retry would change. It then still
-// returns the revisions that were complete before the error.
-func (g *gatherer) add(events []*mvccpb.Event, fragment bool) (complete []revision, err error) {
-	for _, e := range events {
-		number := e.GetKv().GetModRevision()
-		if endsPartial := len(g.partial.events) > 0 && number != g.partial.number; endsPartial {
-			complete = append(complete, g.takeRevision())
-		}
-		if beginsRevision := len(g.partial.events) == 0; beginsRevision {
-			if g.mayMiss && number == g.next+1 {
-				g.next++ // the first revision of the watch had no events
-			}
-			if number != g.next {
-				return complete, fmt.Errorf("the old cluster sent revision %d instead of %d", number, g.next)
-			}
-			g.mayMiss = false
-		}
-
-		g.partial.number, g.partial.events = number, append(g.partial.events, e)
-		if g.bytes += proto.Size(e); g.bytes > maxRevisionBytes {
-			return complete, fmt.Errorf(
-				"revision %d of the old cluster changes more than %d MiB at once; restore a snapshot that was saved after it",
-				number, maxRevisionBytes>>20)
-		}
-	}
-
-	if !fragment && len(g.partial.events) > 0 {
-		complete = append(complete, g.takeRevision())
-	}
-	return complete, nil
-}
-
-func (g *gatherer) takeRevision() revision {
-	r := g.partial
-	g.next, g.partial, g.bytes = r.number+1, revision{}, 0
-	return r
 }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 )
 
 const (
@@ -33,11 +34,11 @@ const (
 
 // writeFunc is one way to write the changes of a revision. It returns the new cluster's revision
 // afterwards, and whether the changes were applied.
-type writeFunc func(ctx context.Context, r revision) (clusterRevision int64, wrote bool, err error)
+type writeFunc func(ctx context.Context, r feed.Revision) (clusterRevision int64, wrote bool, err error)
 
 // writeRevision writes the next revision to the new cluster. It retries until the revision is
 // applied or a retry cannot help.
-func (m *mirror) writeRevision(ctx context.Context, r revision) error {
+func (m *mirror) writeRevision(ctx context.Context, r feed.Revision) error {
 	// A revision can be written in three forms: as a transaction with conditions, as the revocation
 	// of a lease, or as a short request without conditions. forms[0] is the form in use. If it
 	// fails as too large, the next one takes its place.
@@ -69,7 +70,7 @@ func (m *mirror) writeRevision(ctx context.Context, r revision) error {
 			return m.explainRefusal(r, err)
 		default:
 			// The request may have been applied, or may still be in flight.
-			m.sentRevision, m.lastError = max(m.sentRevision, r.number), err
+			m.sentRevision, m.lastError = max(m.sentRevision, r.Number), err
 			if applied, err := m.awaitOutcome(ctx, r); applied || err != nil {
 				return err
 			}
@@ -79,25 +80,25 @@ func (m *mirror) writeRevision(ctx context.Context, r revision) error {
 
 // checkResponse returns nil if the response to a write shows that the new cluster has the revision
 // r. clusterRevision and wrote are the results of the writeFunc.
-func (m *mirror) checkResponse(ctx context.Context, r revision, clusterRevision int64, wrote bool) error {
+func (m *mirror) checkResponse(ctx context.Context, r feed.Revision, clusterRevision int64, wrote bool) error {
 	switch {
-	case wrote && clusterRevision == r.number: // the usual case
-		m.sentRevision = max(m.sentRevision, r.number)
+	case wrote && clusterRevision == r.Number: // the usual case
+		m.sentRevision = max(m.sentRevision, r.Number)
 		return nil
 	case !wrote && m.coversRevision(clusterRevision, r):
 		// The cluster has the revision already, from an earlier copy of the request.
 		return m.verifyRevision(ctx, r)
-	case clusterRevision == r.number-1:
+	case clusterRevision == r.Number-1:
 		// Nothing was written, because a condition did not hold.
 		return m.findDifference(ctx, r)
 	}
-	return revisionError(clusterRevision, r.number) // another client has written to the new cluster
+	return revisionError(clusterRevision, r.Number) // another client has written to the new cluster
 }
 
 // coversRevision reports whether the new cluster, which is at clusterRevision, has reached r, but
 // no revision that the mirror has not sent.
-func (m *mirror) coversRevision(clusterRevision int64, r revision) bool {
-	return r.number <= clusterRevision && clusterRevision <= m.sentRevision
+func (m *mirror) coversRevision(clusterRevision int64, r feed.Revision) bool {
+	return r.Number <= clusterRevision && clusterRevision <= m.sentRevision
 }
 
 // awaitUnfenced returns nil when the old cluster has answered that it is not fenced, and errFenced
@@ -157,10 +158,10 @@ func (m *mirror) readKey(ctx context.Context, key []byte, revision int64) (*mvcc
 // findDifference explains why the conditions of the transaction for r did not hold. It looks for a
 // key that r puts, and whose version in the new cluster is not the one that the old cluster had
 // before r. It returns an ErrDiverged, which names the key if there is one, or the error of a read.
-func (m *mirror) findDifference(ctx context.Context, r revision) error {
+func (m *mirror) findDifference(ctx context.Context, r feed.Revision) error {
 	// newTransaction puts conditions only on the first keys of r, fewer than fanOut. Later keys
 	// cannot have made the transaction fail.
-	for _, e := range r.events[:min(len(r.events), fanOut)] {
+	for _, e := range r.Events[:min(len(r.Events), fanOut)] {
 		kv := e.GetKv()
 		const currentRevision = 0
 		inNew, err := m.readKey(ctx, kv.GetKey(), currentRevision)
@@ -173,17 +174,17 @@ func (m *mirror) findDifference(ctx context.Context, r revision) error {
 		versionBefore := kv.GetVersion() - 1
 		if e.GetType() == mvccpb.Event_PUT && inNew.GetVersion() != versionBefore {
 			return divergedError("before revision %d the key %q has version %d in it, and had %d in the old one",
-				r.number, kv.GetKey(), inNew.GetVersion(), versionBefore)
+				r.Number, kv.GetKey(), inNew.GetVersion(), versionBefore)
 		}
 	}
-	return divergedError("the keys of revision %d differ from those in the old one", r.number)
+	return divergedError("the keys of revision %d differ from those in the old one", r.Number)
 }
 
 // explainRefusal returns an error that tells the operator what to do about a revision that the new
 // cluster refuses.
-func (m *mirror) explainRefusal(r revision, err error) error {
+func (m *mirror) explainRefusal(r feed.Revision, err error) error {
 	size := 0
-	for _, e := range r.events {
+	for _, e := range r.Events {
 		size += proto.Size(e)
 	}
 
@@ -193,23 +194,23 @@ func (m *mirror) explainRefusal(r revision, err error) error {
 			"the new cluster has no space (%w): raise --quota-backend-bytes of its members, run `dolmen ctl alarm disarm` there, and start the mirror again", err)
 	case errors.Is(known, rpctypes.ErrTooManyOps):
 		return fmt.Errorf(
-			"revision %d has %d changes (%w): restart the new cluster's members with --max-txn-ops=128 or more, and start the mirror again", r.number, len(r.events), err)
+			"revision %d has %d changes (%w): restart the new cluster's members with --max-txn-ops=128 or more, and start the mirror again", r.Number, len(r.Events), err)
 	case revert.IsTooLarge(err):
 		// The suggested limit is the size in whole MiB, with at least 1 MiB to spare.
 		const mib = 1 << 20
 		return fmt.Errorf(
 			"revision %d has %d changes in %d bytes (%w): restart the new cluster's members with --max-request-bytes=%d, and start the mirror again",
-			r.number, len(r.events), size, err, (size/mib+2)*mib)
+			r.Number, len(r.Events), size, err, (size/mib+2)*mib)
 	}
 	return fmt.Errorf(
 		"the new cluster refuses revision %d of the old one: %w; restore a snapshot that was saved after it",
-		r.number, err)
+		r.Number, err)
 }
 
 // awaitOutcome finds out whether the new cluster has applied r, after the request that writes r has
 // failed with an unknown outcome. If it returns false and no error, the caller may send r again.
 // If r was applied, err is the result of comparing its keys in both clusters.
-func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, err error) {
+func (m *mirror) awaitOutcome(ctx context.Context, r feed.Revision) (applied bool, err error) {
 	for ctx.Err() == nil {
 		// The pause lets a request in flight arrive. The request may then still wait in the log of
 		// the new cluster, so readSettledRevision waits until that log is applied. For that it
@@ -226,10 +227,10 @@ func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, er
 			m.reportProgress()
 		case m.coversRevision(clusterRevision, r): // the request was applied
 			return true, m.verifyRevision(ctx, r)
-		case clusterRevision == r.number-1: // the request was not applied
+		case clusterRevision == r.Number-1: // the request was not applied
 			return false, nil
 		default: // the mirror's own requests cannot have led to this revision
-			return false, revisionError(clusterRevision, r.number)
+			return false, revisionError(clusterRevision, r.Number)
 		}
 	}
 	return false, ctx.Err()
@@ -258,16 +259,16 @@ func (m *mirror) awaitApplied(ctx context.Context) error {
 
 // verifyRevision returns ErrDiverged unless the new cluster had the keys of a revision as the old
 // one had them. It compares only the first fanOut keys.
-func (m *mirror) verifyRevision(ctx context.Context, r revision) error {
-	for _, e := range r.events[:min(len(r.events), fanOut)] {
+func (m *mirror) verifyRevision(ctx context.Context, r feed.Revision) error {
+	for _, e := range r.Events[:min(len(r.Events), fanOut)] {
 		want := e.GetKv()
-		got, err := m.readKey(ctx, want.GetKey(), r.number)
+		got, err := m.readKey(ctx, want.GetKey(), r.Number)
 		if err != nil {
 			return err
 		}
 		deleted := e.GetType() == mvccpb.Event_DELETE
 		if deleted != (got == nil) || !deleted && !proto.Equal(want, got) {
-			return divergedError("revision %d left the key %q in a different state in the old one", r.number,
+			return divergedError("revision %d left the key %q in a different state in the old one", r.Number,
 				want.GetKey())
 		}
 	}
@@ -286,14 +287,14 @@ func revisionOf(ctx context.Context, client *clientv3.Client) (int64, error) {
 
 // writeGuarded writes a revision if its keys are as they were in the old cluster before it. This is
 // the usual form.
-func (m *mirror) writeGuarded(ctx context.Context, r revision) (int64, bool, error) {
+func (m *mirror) writeGuarded(ctx context.Context, r feed.Revision) (int64, bool, error) {
 	return m.commitTxn(ctx, newTransaction(r))
 }
 
 // writeShort writes a revision with as small a request as possible: it sends no conditions, and
 // deletes whole ranges instead of single keys where it can. It is the last resort for a revision
 // that is too large for a transaction with conditions.
-func (m *mirror) writeShort(ctx context.Context, r revision) (clusterRevision int64, wrote bool, err error) {
+func (m *mirror) writeShort(ctx context.Context, r feed.Revision) (clusterRevision int64, wrote bool, err error) {
 	// shortTransaction counts keys to check that a range has only keys that the revision deletes.
 	countKeys := func(first, last []byte) (int64, error) {
 		res, err := m.to.Get(ctx, string(first), clientv3.WithRange(string(nextKey(last))), clientv3.WithCountOnly())
@@ -328,16 +329,16 @@ func (m *mirror) commitTxn(ctx context.Context, t *pb.TxnRequest) (int64, bool, 
 //
 // This works only if the revision deletes exactly the keys of one lease, in ascending order.
 // Otherwise writeRevoke returns the error "too large", so that writeRevision tries the next form.
-func (m *mirror) writeRevoke(ctx context.Context, r revision) (clusterRevision int64, wrote bool, err error) {
+func (m *mirror) writeRevoke(ctx context.Context, r feed.Revision) (clusterRevision int64, wrote bool, err error) {
 	tryNextForm := rpctypes.ErrGRPCRequestTooLarge
 
 	// A revocation deletes keys in ascending order, so all events must be such deletions.
-	if countAscending(r.events) < len(r.events) {
+	if countAscending(r.Events) < len(r.Events) {
 		return 0, false, tryNextForm
 	}
 
 	// If one lease has all these keys, it is that of the first key.
-	first, err := m.to.Get(ctx, string(r.events[0].GetKv().GetKey()))
+	first, err := m.to.Get(ctx, string(r.Events[0].GetKv().GetKey()))
 	if err != nil {
 		return 0, false, err
 	}
@@ -353,7 +354,7 @@ func (m *mirror) writeRevoke(ctx context.Context, r revision) (clusterRevision i
 
 	// The lease must have exactly the keys that the revision deletes.
 	slices.SortFunc(lease.Keys, bytes.Compare)
-	if !slices.EqualFunc(lease.Keys, r.events, func(key []byte, e *mvccpb.Event) bool {
+	if !slices.EqualFunc(lease.Keys, r.Events, func(key []byte, e *mvccpb.Event) bool {
 		return bytes.Equal(key, e.GetKv().GetKey())
 	}) {
 		return 0, false, tryNextForm

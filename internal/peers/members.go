@@ -81,6 +81,18 @@ func (c *Client) RunsDolmen(ctx context.Context, m membership.Member) (bool, err
 	return r.status == http.StatusOK, nil
 }
 
+// SitesHeader is in the response to DolmenVersionPath if the member can apply a site.Entry.
+const SitesHeader = "X-Dolmen-Sites"
+
+// KnowsSites reports whether a member can apply a site.Entry. etcd and early releases cannot.
+func (c *Client) KnowsSites(ctx context.Context, m membership.Member) (bool, error) {
+	r, err := c.ask(ctx, m.OriginalPeerURLs(), get(DolmenVersionPath))
+	if err == nil && r.status != http.StatusOK && r.status != http.StatusNotFound {
+		err = r.statusError()
+	}
+	return r.header.Get(SitesHeader) != "", err
+}
+
 // downgradePath is the path at which a member tells whether its cluster is being downgraded.
 const downgradePath = "/downgrade/enabled"
 

@@ -87,13 +87,13 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 		return err
 	}
 
-	// Until the verdict, a standby answers the other pods and the probes in place of the member.
-	standby, err := server.OpenStandby(p.cfg, p.lg, http.HandlerFunc(r.answerPeer), http.HandlerFunc(r.answerProbe))
+	// Until the verdict, a placeholder answers the other pods and the probes in place of the member.
+	placeholder, err := server.OpenPlaceholder(p.cfg, p.lg, http.HandlerFunc(r.answerPeer), http.HandlerFunc(r.answerProbe))
 	if err != nil {
 		return err
 	}
-	decided, err := r.awaitVerdict(ctx, standby.Client, known)
-	if err := errors.Join(err, standby.Close()); err != nil {
+	decided, err := r.awaitVerdict(ctx, placeholder.Client, known)
+	if err := errors.Join(err, placeholder.Close()); err != nil {
 		return err
 	}
 

@@ -7,11 +7,14 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
+	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // observers are the parts that the applier tells of changes to the state.
@@ -25,6 +28,7 @@ type observers struct {
 	users    *users
 	versions *member.VersionMonitor
 	metrics  *metrics.Recorder
+	site     *standby.Site
 }
 
 // newApplier returns the applier, which applies committed log entries to the state.
@@ -43,6 +47,8 @@ func newApplier(q *requests, flusher *member.Flusher, lessor *member.Lessor, o *
 		TurnApplied:     o.turnApplied,
 		InstallSnapshot: func(b consensus.Batch) error { return o.network.receiver.Install(b) },
 		StateReplaced:   o.stateReplaced,
+		InstallCopy:     o.installCopy,
+		SiteChanged:     o.siteChanged,
 		Compacted:       o.reclaimSpace,
 		UpdateMembers:   o.updateMembers,
 		CountDue:        o.serving.prefixes.Due(),
@@ -80,8 +86,24 @@ func (o *observers) stateReplaced(v *state.View, now time.Time) {
 	o.auditor.auditReceivedSnapshot(v)
 	o.spooling.skip(v.Applied.Index)
 	o.serving.prefixes.StateReplaced()
+	if v.Site.Exists() {
+		o.history.writers.Cut(0) // the revisions may be those of another history now
+	}
 	o.history.writers.Skip(v.KV.CurrentRevision())
 	o.users.applyChanges(nil, v.Auth, now)
+}
+
+func (o *observers) installCopy(index uint64, fill func(engine.Engine) error) error {
+	return o.network.receiver.InstallCopy(index, fill)
+}
+
+// siteChanged passes on a new record of the site.
+func (o *observers) siteChanged(r *site.Record) error {
+	o.site.Observe(r)
+	if dir, ok := o.disk.(interface{ MarkAsSite() error }); ok { // some disks of tests have no format
+		return dir.MarkAsSite()
+	}
+	return nil
 }
 
 // updateMembers passes the current members to the parts that depend on them. The applier calls it

@@ -141,9 +141,10 @@ func assemble(
 			return nil, err
 		}
 	}
+	site := newSite(r, requests, peering, serving, shared, auditor.log)
 	applier := newApplier(requests, flusher, lessor, &observers{
 		replica: r, network: peering.network, spooling: spooling, serving: serving, history: history,
-		auditor: auditor, users: users, versions: versions, metrics: recorder,
+		auditor: auditor, users: users, versions: versions, metrics: recorder, site: site,
 	})
 
 	// Background jobs.
@@ -162,7 +163,7 @@ func assemble(
 	// The services and pages for clients.
 	api, err := openClientAPI(clientAPIConfig{
 		replica: r, listeners: listeners, requests: requests, serving: serving, lessor: lessor,
-		versions: versions, users: users, audit: auditor.log, metrics: recorder,
+		versions: versions, users: users, audit: auditor.log, metrics: recorder, site: site,
 	})
 	if err != nil {
 		return nil, err
@@ -171,7 +172,7 @@ func assemble(
 	health := newHealthMonitor(requests.config, applier, auditor.log, api.rpc.SetServing)
 	pages := &statusPages{
 		replica: r, listeners: listeners, cons: cons, serving: serving, moving: moving, shared: shared,
-		audit: auditor.log, services: api.services, top: api.top, metrics: recorder, runID: rand.Text(),
+		audit: auditor.log, services: api.services, top: api.top, metrics: recorder, site: site, runID: rand.Text(),
 	}
 	handlers, err := newHandlers(handlersConfig{
 		replica: r, registry: listeners.registry, requests: requests, api: api, pages: pages,
@@ -196,7 +197,7 @@ func assemble(
 		replica: r, life: life, metrics: recorder, users: users,
 		peering: peering, cons: cons, flusher: flusher, disks: disks, requests: requests, serving: serving,
 		history: history, lessor: lessor, versions: versions,
-		shared: shared, auditor: auditor, applier: applier, keyIndex: keyIndex,
+		shared: shared, auditor: auditor, applier: applier, keyIndex: keyIndex, site: site,
 		archiving: archiving, moving: moving, clocks: clocks, checks: checks, health: health, frontend: frontend,
 	}, nil
 }
@@ -207,7 +208,7 @@ func openConsensus(
 	r *replica, env environment, c consensus.Config, n *network, leases *member.UnappliedLeases,
 ) (*consensus.Node, error) {
 	if n != nil {
-		c.Transport = n.transport
+		c.Transport = n.siteGate
 	}
 	if dir := pendingTakeOver(r.disk); dir != nil {
 		c.Log = takeOverLog{c.Log, dir}

@@ -15,6 +15,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
+	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -49,6 +50,7 @@ type clientAPIConfig struct {
 	versions  *member.VersionMonitor
 	users     *users
 	audit     *audit.Log
+	site      *standby.Site
 	metrics   *metrics.Recorder
 }
 
@@ -73,6 +75,7 @@ func openClientAPI(c clientAPIConfig) (*clientAPI, error) {
 		Prefixes:       c.serving.prefixes,
 		Stopping:       c.serving.stopping,
 		Forwarder:      c.serving.forwarder,
+		Site:           c.site,
 		StrictSecurity: c.cfg.StrictSecurity,
 		HasClientTLS:   c.cfg.ClientTLS.CertFile != "" || c.cfg.ClientTLS.AutoTLS,
 	}, etcdapi.Credentials{
@@ -121,6 +124,7 @@ func openClientAPI(c clientAPIConfig) (*clientAPI, error) {
 
 	services.Register(a.rpc)
 	services.RegisterNonBlocking(a.rpc)
+	services.RegisterSite(a.rpc)
 
 	// a.coordination implements the services Lock and Election. These call the other services
 	// within this process, so a.coordination also acts as a server on which those are registered.

@@ -77,7 +77,7 @@ func (f *frontend) earlyHandler(next http.Handler) http.Handler {
 	pages := []string{"/metrics", peers.DolmenVersionPath, diagnosis.StatusPath}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, hasApplied := f.replica.knownMembers()
-		startedWithData := f.replica.origin.firstRun == nil
+		startedWithData := f.replica.origin.firstRun == nil || f.replica.storage.state.Site().Following.IsEmpty
 		if startedWithData && hasApplied && slices.Contains(pages, r.URL.Path) {
 			next.ServeHTTP(w, r)
 			return

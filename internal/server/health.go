@@ -236,6 +236,7 @@ func healthChecks(health *healthMonitor, q *requests, log *audit.Log) httpapi.Ch
 			check("leader", func() error { return checkLeader(q.role) }),
 			check("alarms", func() error { return checkAlarms(q.config.State.Alarms().Alarms) }),
 			check("disks", disks.CheckAll),
+			check("primary", func() error { return checkPrimary(q.config.State.Site()) }),
 		},
 	}
 }

@@ -24,6 +24,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/standby"
 )
 
 // Member is a running member. It starts, reloads and stops its parts, and no part refers to it. Its
@@ -46,6 +47,7 @@ type Member struct {
 
 	shared   *sharedSettings
 	auditor  *auditor
+	site     *standby.Site
 	applier  *member.Applier
 	keyIndex *member.KeyIndexWriter // nil with the memory engine
 
@@ -144,6 +146,8 @@ func (m *Member) startParts() {
 		m.life.startBackground("versions of the members", func(ctx context.Context) error {
 			return m.peering.network.watchOldPeers(ctx, m.requests.role)
 		})
+		m.life.startBackground("members that know sites", m.peering.network.siteGate.run)
+		m.life.startBackground("other site", m.site.Run)
 		m.life.startBackground("forwarding", m.serving.forwarder.Run)
 		m.life.startBackground("own address", m.moving.watchAddress)
 		m.life.startBackground("new peer URLs", m.moving.run)
@@ -177,7 +181,7 @@ func (m *Member) startParts() {
 	}
 	publisher := &publisher{
 		replica: m.replica, requests: m.requests, cons: m.cons, disks: m.disks,
-		passwords: m.users.passwords, audit: m.auditor.log, ready: m.life.ready,
+		passwords: m.users.passwords, audit: m.auditor.log, site: m.site, ready: m.life.ready,
 	}
 	m.life.startBackground("publish", publisher.publishAttributes)
 	if m.cfg.ReplaceAfter > 0 {

@@ -29,6 +29,7 @@ type network struct {
 	*replica
 	transport *peers.Transport
 	addresses *peerAddresses
+	siteGate  *siteGate
 
 	// initialMembers are the members that this one knew at the start and that are not in its state
 	// yet: those of a new cluster, or of the cluster that it joins. After the start, only the
@@ -87,6 +88,7 @@ func openNetwork(
 
 	n.addresses = &peerAddresses{transport: n.transport}
 	n.Client = client.InCluster(r.id.Cluster, n.transport.ReportClusterMismatch)
+	n.siteGate = newSiteGate(r, n.transport, n.WithTimeout(runsDolmenTimeout).KnowsSites)
 	return n, nil
 }
 
@@ -129,6 +131,9 @@ const runsDolmenTimeout = time.Second
 // checkRunsDolmen returns an error unless another member reports within runsDolmenTimeout that it
 // runs Dolmen.
 func (n *network) checkRunsDolmen(ctx context.Context, m membership.Member) error {
+	if n.storage.state.Site().Exists() {
+		return n.siteGate.confirm(ctx, m)
+	}
 	return member.CheckRunsDolmen(ctx, &network{Client: n.WithTimeout(runsDolmenTimeout), transport: n.transport}, m)
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -33,6 +34,7 @@ type publisher struct {
 	disks     *member.DiskMonitor
 	passwords *auth.Passwords
 	audit     *audit.Log
+	site      *standby.Site
 	ready     chan<- struct{} // the publisher closes it
 }
 
@@ -84,7 +86,7 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 
 		// Full disks may prevent the proposal. If an earlier run has published the same attributes,
 		// the member becomes ready nevertheless, so that it serves reads.
-		if p.awaitsRoom() && stateHasAttributes() && !p.awaitsAuthentication() {
+		if p.awaitsRoom() && stateHasAttributes() && !p.awaitsAuthentication() && !p.site.AwaitsFirstCopy() {
 			becomeReady()
 		}
 		if !p.awaitRetry(ctx, task, errors.Join(err, res.Err)) {
@@ -95,6 +97,9 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 	p.lg.Info("published local member to cluster through raft", zap.Stringer("local-member-id", types.ID(p.id.Member)),
 		zap.String("local-member-attributes", p.cfg.Name), zap.Strings("client-urls", urls),
 		zap.Duration("publish-timeout", p.settings.requestTimeout))
+	if err := p.site.AwaitFirstCopy(ctx); err != nil || p.site.AwaitsFirstCopy() {
+		return err
+	}
 	if mayServe, err := p.requireAuthentication(ctx); !mayServe {
 		return err
 	}

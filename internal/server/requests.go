@@ -107,6 +107,9 @@ func (s *servedMember) AwaitAcknowledged(ctx context.Context, index uint64) erro
 }
 
 func (s *servedMember) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
+	if err := s.requests.reader.CheckWritable(ctx); err != nil {
+		return err
+	}
 	return s.requests.quota.Admit(ctx, req)
 }
 

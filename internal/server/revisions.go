@@ -82,6 +82,10 @@ func (r *revisionHistory) record(t *state.ApplyResult) {
 	for _, o := range t.Outcomes {
 		if o.Result.Revision > last { // the request has written and so produced a new revision
 			last = o.Result.Revision
+			if o.Request == nil { // a standby does not learn the writers of its source
+				r.writers.Skip(last)
+				continue
+			}
 			r.writers.Add(last, history.WriterOf(o.Request))
 		}
 	}

@@ -20,7 +20,7 @@ var errRootLacksPassword = errors.New("ETCD_ROOT_PASSWORD cannot apply, because 
 
 // awaitsAuthentication reports whether ETCD_ROOT_PASSWORD still forbids the member to serve.
 func (p *publisher) awaitsAuthentication() bool {
-	return p.cfg.RootPassword.Initial != "" && !p.hasUsers()
+	return p.cfg.RootPassword.Initial != "" && !p.hasUsers() && p.storage.state.Site().IsWritable()
 }
 
 // locksRootOut reports whether ETCD_ROOT_PASSWORD would turn authentication on although root has no

@@ -16,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -28,6 +29,7 @@ type statusPages struct {
 	moving    *moving
 	shared    *sharedSettings
 	audit     *audit.Log
+	site      *standby.Site
 	services  *etcdapi.Services
 	top       *telemetry.TopTable
 	metrics   *metrics.Recorder
@@ -57,6 +59,7 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 		SettingsDiffer:     s.shared.differ(),
 		AuditBlocks:        s.audit.IsBlocking(),
 		AuditBackupsNeeded: s.audit.BackupsNeeded(),
+		Site:               s.site.Page(),
 		Forwards:           s.serving.forwarder.IsForwarding(),
 		WrongPassword:      standing == etcdapi.WrongPassword,
 	}

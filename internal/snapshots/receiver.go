@@ -371,6 +371,7 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (e
 
 	lastLog := begun
 	contents, err := file.Import(r.ctx, eng, etcdfile.ImportOptions{
+		KeepSite: true,
 		Position: &state.Applied{Index: index, Term: meta.GetTerm(), ConfState: meta.GetConfState()},
 		Progress: func(bytes int64) {
 			if time.Since(lastLog) >= datadir.ProgressLogInterval {
@@ -405,6 +406,39 @@ func (r *Receiver) Install(b consensus.Batch) error {
 		return fmt.Errorf("the log says that a snapshot at index %d takes the engine's place, but there is none", index)
 	}
 
+	return r.switchTo(index, eng)
+}
+
+// InstallCopy replaces the engine in use with a new one, which fill brings to an index and makes
+// durable. After a crash before the switch, the applier reaches the index again.
+func (r *Receiver) InstallCopy(index uint64, fill func(engine.Engine) error) error {
+	select {
+	case r.slot <- struct{}{}:
+	case <-r.ctx.Done():
+		return consensus.ErrStopped
+	}
+	// A late snapshot at the same index has the same data. None is staged from now on.
+	eng := r.takeForInstall(index)
+	<-r.slot
+	if eng != nil {
+		return r.switchTo(index, eng)
+	}
+
+	eng, err := r.Disk.OpenStaged(index, r.Fatal)
+	if err != nil {
+		return err
+	}
+	if err = fill(eng); err == nil {
+		err = r.Disk.SyncStaged(index)
+	}
+	if err != nil {
+		return errors.Join(err, eng.Close(), r.Disk.RemoveStaged(index))
+	}
+	return r.switchTo(index, eng)
+}
+
+// switchTo makes the staged engine of an index the one in use.
+func (r *Receiver) switchTo(index uint64, eng engine.Engine) error {
 	// The data directory must name the new engine as the one in use before the files of the
 	// previous engine are removed.
 	removePrevious, err := r.Disk.SwitchToStaged(index)

@@ -16,14 +16,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
 // Apply applies entries in order, commits their changes to the engine, and publishes the new state.
 // The entries must follow the last applied one without a gap, and only the last one may be a
 // membership change. Apply stops before the last entry if the changes and the responses together
-// reach Config.BatchBytes, or if it has committed an entry in parts. ApplyResult.AppliedEntries
-// says how many were applied.
+// reach Config.BatchBytes, if it has committed an entry in parts, after a change of the site's
+// record, or before a new copy (InstallsCopy). ApplyResult.AppliedEntries says how many were applied.
 //
 // After an error nothing is published, and the member must stop. The caller must then ignore the
 // result, even if it is not nil.
@@ -54,6 +55,14 @@ func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 			return nil, fmt.Errorf("state: entry %d is a membership change but not the last of its turn", e.Index)
 		}
 
+		if s.InstallsCopy(e) {
+			if i == 0 {
+				return nil, ErrInstallsCopy
+			}
+			break
+		}
+
+		siteBefore := s.site
 		if err := s.applyEntry(result, e, requests[i%prefetchBatch]); err != nil {
 			return nil, fmt.Errorf("state: apply entry %d of term %d: %w", e.Index, e.Term, err)
 		}
@@ -67,7 +76,7 @@ func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 		// A turn is one call of Apply. End it early if the entry was so large that it was committed
 		// in parts (see commitPart), or if batch and responses take too much memory.
 		inParts := s.endEntry()
-		if inParts || s.batch.ByteSize()+result.responseBytes >= s.cfg.BatchBytes {
+		if inParts || s.site != siteBefore || s.batch.ByteSize()+result.responseBytes >= s.cfg.BatchBytes {
 			break
 		}
 	}
@@ -129,6 +138,9 @@ func (s *State) applyEntry(result *ApplyResult, e *Entry, req *pb.InternalRaftRe
 		return s.applyConfChange(result, e.ConfChange)
 	}
 
+	if site.IsEntry(e.Data) {
+		return s.applySiteEntry(result, e)
+	}
 	if req == nil {
 		if len(e.Data) == 0 {
 			return nil // a leader's first entry
@@ -209,6 +221,9 @@ func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error
 	// Each check covers some kinds of requests and accepts all others. As in etcd, an alarm rejects
 	// a request before the user's access to its keys is checked.
 	if err := s.authorizeAdmin(req); err != nil {
+		return request.Result{}, err
+	}
+	if err := s.checkRole(req); err != nil {
 		return request.Result{}, err
 	}
 	if err := s.checkAlarms(req); err != nil {
@@ -462,7 +477,8 @@ type ApplyResult struct {
 	responseBytes int // bytes of key-values in the outcomes
 }
 
-// Outcome is the result of the request with the given ID. Request is nil for a membership change.
+// Outcome is the result of the request with the given ID. Request is nil for a membership change
+// and for a site.Entry.
 type Outcome struct {
 	ID      uint64
 	Request *pb.InternalRaftRequest

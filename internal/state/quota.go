@@ -71,7 +71,7 @@ type tableSizes struct {
 
 // isCountedKey reports whether an engine key belongs to one of the small tables.
 func isCountedKey(key []byte) bool {
-	return len(key) > 0 && key[0] >= engine.TableMeta && key[0] != engine.TableLease
+	return len(key) > 0 && key[0] >= engine.TableMeta && key[0] != engine.TableLease && !isChunkKey(key)
 }
 
 // loadTableSizes reads the sizes of the small tables from an engine.

@@ -37,6 +37,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
@@ -139,6 +140,8 @@ type content struct {
 	members    *membership.Table
 	alarms     *alarm.Table
 	users      *auth.Table
+	site       *site.Record
+	chunks     uint64 // the number of chunks of a copy that is not installed yet
 
 	// applied is the position of the last applied entry. During a turn it is ahead of the engine
 	// and of the newest view.
@@ -160,6 +163,7 @@ type View struct {
 	Members *membership.View
 	Alarms  *alarm.View
 	Auth    *auth.View
+	Site    *site.Record
 	Applied Applied
 
 	// QuotaBytes is the size that counts towards the space quota.
@@ -285,6 +289,12 @@ func loadContent(eng engine.Engine, cfg Config) (c content, err error) {
 	if c.users, err = auth.Load(sn); err != nil {
 		return c, err
 	}
+	if c.site, err = site.Load(sn); err != nil {
+		return c, err
+	}
+	if c.chunks, err = countChunks(sn); err != nil {
+		return c, err
+	}
 	if c.leases, err = lease.Load(sn, cfg.MinTTL); err != nil {
 		return c, err
 	}
@@ -336,6 +346,7 @@ func (s *State) publishView() *View {
 		Members: s.members.CurrentView(),
 		Alarms:  s.alarms.CurrentView(),
 		Auth:    s.users.CurrentView(),
+		Site:    s.site,
 		Applied: s.applied, QuotaBytes: s.quotaBytes(), CompactionHashes: s.compactionHashes,
 	}
 	s.views.publish(v)

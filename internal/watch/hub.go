@@ -127,9 +127,10 @@ type Hub struct {
 	sleepingStreams []*Stream // streams whose goroutine sleeps, and for which dispatch has queued events
 	flushes         []func()  // the flush functions of streams on which the hub has sent since the last flush
 
-	// dispatched is the revision up to which every live watcher has been given its events. Only Run
-	// changes it, while it holds mu. It never decreases.
-	dispatched atomic.Int64
+	// dispatched is the revision up to which every live watcher has been given its events. It
+	// changes while dispatching and mu are held. Only Restart lowers it.
+	dispatched  atomic.Int64
+	dispatching sync.Mutex
 
 	// Lock order: Stream.sendMu, Hub.mu, Stream.mu, ring.mu.
 	mu struct {
@@ -185,6 +186,19 @@ func (h *Hub) Publish(events []Event, current int64) {
 	}
 }
 
+// Restart tells the hub that another history has replaced the published one. Its revision current
+// may be lower. Only the caller of Publish may call it, and must end all streams.
+func (h *Hub) Restart(current int64) {
+	h.dispatching.Lock()
+	defer h.dispatching.Unlock()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	h.ring.restart(current)
+	h.mu.readingUpTo, h.mu.awaiting = 0, nil
+	h.dispatched.Store(current)
+}
+
 // Run dispatches published events until ctx ends, and then returns nil. It returns an error only if
 // it cannot read the history.
 func (h *Hub) Run(ctx context.Context) error {
@@ -204,6 +218,9 @@ func (h *Hub) Run(ctx context.Context) error {
 // ring. If the hub is so far behind that the ring has dropped some of them, it reads these from the
 // history.
 func (h *Hub) dispatchPublished(ctx context.Context) error {
+	h.dispatching.Lock()
+	defer h.dispatching.Unlock()
+
 	buf := make([]revisionEvents, 0, maxDispatchRevisions)
 	from := h.dispatchedTo() + 1
 	for ctx.Err() == nil {

@@ -99,6 +99,14 @@ func (r *ring) append(events []Event, high int64) {
 	}
 }
 
+// restart empties the ring, which then continues after high.
+func (r *ring) restart(high int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.dropAll()
+	r.mu.low, r.mu.high = high+1, high
+}
+
 // newest returns the newest published revision.
 func (r *ring) newest() int64 {
 	r.mu.Lock()

@@ -171,6 +171,9 @@ func (s *Services) selectLine(ctx context.Context, method string, req any) *audi
 	}
 	line := s.auditLines.Acquire()
 	line.Operations = auditOperations(line.single[:], req)
+	if isSiteEvent(method) {
+		line.Operations[0].Level = audit.Auth
+	}
 	line.Export = s.isExport(ctx, req)
 	isSelected := s.mustAudit(line.Operations)
 	if !isSelected && !line.Export {

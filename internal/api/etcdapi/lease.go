@@ -91,6 +91,9 @@ func (s leaseServer) readTimeToLive(
 		// The permission is checked for exactly the returned keys, and not for the lease, which may
 		// have other keys by now.
 		keys = found.Keys
+		if err := s.admitStandbyReader(ctx); err != nil {
+			return nil, err
+		}
 		if err := s.authorizeKeys(ctx, keys); err != nil {
 			return nil, err
 		}

@@ -125,6 +125,9 @@ func (s maintenanceServer) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance
 	if err := users.CheckAdmin(who); err != nil {
 		return toStatus(err)
 	}
+	if err := s.admitStandbyReader(stream.Context()); err != nil {
+		return toStatus(err)
+	}
 	user := s.newStreamUser(stream.Context(), who, users)
 
 	snapshot, err := s.backup.Snapshot(stream.Context())

@@ -37,7 +37,7 @@ func (s *Services) rangeView(
 	if err := checkRange(r); err != nil {
 		return nil, err
 	}
-	return s.readView(ctx, needsReadIndex(r.GetSerializable(), granted))
+	return s.readKeys(ctx, needsReadIndex(r.GetSerializable(), granted))
 }
 
 // needsReadIndex reports whether an attempt of withMemory must ask the leader before it reads. Only
@@ -234,6 +234,9 @@ func (w *waitingRange) readNow(c rpc.NonBlockingCall) (*rangeResponse, error) {
 		return nil, err
 	}
 	defer v.Release()
+	if !v.Site.IsWritable() { // the handler also waits for the source
+		return nil, request.ErrWouldBlock
+	}
 	return w.readRange(c.Call, &r, v, nil)
 }
 
@@ -263,7 +266,7 @@ func (s kvServer) txn(ctx context.Context, r *pb.TxnRequest) (any, error) {
 // readTxn checks the client's permissions, and returns the response to a transaction that only
 // reads. granted comes from withMemory.
 func (s kvServer) readTxn(ctx context.Context, r *pb.TxnRequest, granted *request.Reservation) (answer any, err error) {
-	v, err := s.readView(ctx, needsReadIndex(isSerializable(r), granted))
+	v, err := s.readKeys(ctx, needsReadIndex(isSerializable(r), granted))
 	if err != nil {
 		return nil, err
 	}
@@ -461,7 +464,7 @@ func (c *chunkedRange) resizeChunks(size int64) {
 // response, it is sorted by the client's sort target. A response of several chunks is always in key
 // order.
 func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err error) {
-	v, err := c.readView(c.stream.Context(), linearizable)
+	v, err := c.readKeys(c.stream.Context(), linearizable)
 	if err != nil {
 		return res, err
 	}

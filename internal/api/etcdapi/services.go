@@ -65,6 +65,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
@@ -156,6 +157,9 @@ type Options struct {
 	// Forwarder passes on the calls that this member cannot serve; nil means that none is passed
 	// on.
 	Forwarder Forwarder
+
+	// Site is nil only in tests.
+	Site Site
 
 	// HasClientTLS says that clients can connect with TLS.
 	HasClientTLS bool
@@ -401,6 +405,7 @@ var (
 // decides:
 //
 //   - An error in the table statuses becomes the error that etcd's clients recognize.
+//   - A site.Refusal gets the code FailedPrecondition.
 //   - An error of a context gets the code Canceled or DeadlineExceeded.
 //   - An error that has a gRPC status keeps it.
 //   - Any other error gets the code Unknown.
@@ -412,6 +417,10 @@ func toStatus(err error) error {
 		if errors.Is(err, s.err) {
 			return s.status
 		}
+	}
+
+	if refused, ok := errors.AsType[site.Refusal](err); ok {
+		return status.Error(codes.FailedPrecondition, refused.Error())
 	}
 
 	// FromContextError gives the errors of a context their gRPC codes, and all others the code

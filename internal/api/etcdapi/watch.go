@@ -45,6 +45,12 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	}
 	defer stopFollowing()
 
+	stopSite, err := s.admitWatchStream(ctx, cancel)
+	if err != nil {
+		return toStatus(err)
+	}
+	defer stopSite()
+
 	stream := s.hub.NewLimitedStream(&watchAllowance{Services: s.Services, client: s.clientID(call.Context())})
 	defer stream.Close()
 	stream.SetClientProbe(transport.ClientProbe(ctx))
@@ -85,6 +91,9 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 func watchEndError(ctx context.Context, call pb.Watch_WatchServer, err error, stopFollowing func() bool) error {
 	if errors.Is(context.Cause(ctx), rpc.ErrAccessLost) { // the watchGuard has canceled ctx
 		return rpc.ErrAccessLost
+	}
+	if errors.Is(context.Cause(ctx), errSiteChanged) {
+		return errSiteChanged
 	}
 
 	// Two errors do not say why the stream has ended: that of a canceled ctx, and that of a closed

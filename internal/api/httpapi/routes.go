@@ -25,6 +25,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
+	"github.com/dolmen-io/dolmen/internal/peers"
 )
 
 // newMetricsHandler returns the handler of /metrics.
@@ -397,6 +398,7 @@ func serveDolmenVersion(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		v := ReadDolmenVersion()
 		v.Sealed = cfg.Versions().Sealed
+		w.Header().Set(peers.SitesHeader, "1")
 		writeJSON(cfg, w, r, v)
 	}
 }

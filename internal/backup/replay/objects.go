@@ -81,6 +81,7 @@ func (o *Options) importFull(ctx context.Context, eng engine.Engine) (isNamed bo
 	}
 
 	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{
+		KeepSite: true,
 		Progress: func(done int64) { o.reportProgress("restoring", done, file.Size()) },
 	})
 	if err != nil {

@@ -17,12 +17,15 @@ import (
 func ClusterCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "cluster COMMAND",
-		Short:   "Replace or remove members of a running cluster",
-		Example: "  dolmen cluster replace c\n  dolmen cluster remove d e",
+		Short:   "Replace or remove members, or switch between two sites",
+		Example: "  dolmen cluster replace c\n  dolmen cluster remove d e\n  dolmen cluster take-over",
 		Args:    cobra.NoArgs,
-		RunE:    func(*cobra.Command, []string) error { return errors.New("a command is missing: replace or remove") },
+		RunE: func(*cobra.Command, []string) error {
+			return errors.New("a command is missing, such as replace, remove or take-over")
+		},
 	}
 	cmd.AddCommand(replaceCommand(p), removeCommand(p))
+	cmd.AddCommand(takeOverCommand(p), followCommand(p), fenceCommand(p), forgetCommand(p))
 	return cmd
 }
 
@@ -93,8 +96,13 @@ func (c *replaceCall) printEvent(e repair.Event) {
 // confirm prints a warning, and returns an error unless the operator answers yes before ctx ends.
 func (c *replaceCall) confirm(ctx context.Context, in io.Reader, warning string) error {
 	fmt.Fprintln(c.Stderr, command.PrintableLines(warning))
+	return awaitConfirmation(ctx, c.Stderr, in)
+}
+
+// awaitConfirmation is askConfirmation, but gives up when ctx ends.
+func awaitConfirmation(ctx context.Context, out io.Writer, in io.Reader) error {
 	answer := make(chan error, 1)
-	go func() { answer <- askConfirmation(c.Stderr, in) }() // abandoned after a signal
+	go func() { answer <- askConfirmation(out, in) }() // abandoned after a signal
 	select {
 	case <-ctx.Done():
 		return ctx.Err()

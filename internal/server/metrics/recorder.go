@@ -153,7 +153,7 @@ func (rec *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slo
 
 	for i := range outcomes {
 		o := &outcomes[i]
-		if o.Request == nil { // a membership change
+		if o.Request == nil { // a membership change, or an entry of a site
 			continue
 		}
 

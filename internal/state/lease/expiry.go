@@ -54,7 +54,8 @@ type Expiry struct {
 
 		// primary is true between Promote and Demote. Only then are the times in items valid.
 		// Otherwise both queues are empty.
-		primary bool
+		primary   bool
+		suspended bool // see Suspend
 
 		// leases maps the ID of each lease to its item in arena.
 		leases map[int64]itemIndex
@@ -196,8 +197,25 @@ func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 
-	e.dropQueues()
 	e.mu.primary = true
+	e.scheduleAll(now, extend)
+}
+
+// Suspend stops or resumes the time of all leases. At a site that accepts no renewals, no lease
+// expires or gets a checkpoint. Afterwards the times begin anew, as after Promote.
+func (e *Expiry) Suspend(suspended bool, now time.Time, extend time.Duration) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+
+	if e.mu.suspended && !suspended && e.mu.primary {
+		e.scheduleAll(now, extend)
+	}
+	e.mu.suspended = suspended
+}
+
+// scheduleAll begins the time of each lease at now plus extend. e.mu is held.
+func (e *Expiry) scheduleAll(now time.Time, extend time.Duration) {
+	e.dropQueues()
 
 	at := e.itemTime(now)
 	all := make([]leaseExpiry, 0, len(e.mu.leases))
@@ -364,6 +382,9 @@ func (e *Expiry) RemainingTTL(id int64, now time.Time) (left time.Duration, gran
 	if it == nil {
 		return 0, 0, ErrNotFound
 	}
+	if e.mu.suspended {
+		return ttlDuration(it.TTL), it.TTL, nil
+	}
 	return it.expiry - e.itemTime(now), it.TTL, nil
 }
 
@@ -377,7 +398,7 @@ func (e *Expiry) ExpiredLeases(now time.Time, limit int) []int64 {
 	at := e.itemTime(now)
 	var ids []int64
 	q := &e.mu.expire
-	for len(ids) < limit && len(q.items) > 0 {
+	for !e.mu.suspended && len(ids) < limit && len(q.items) > 0 {
 		index := q.items[0]
 		it := e.mu.arena.itemAt(index)
 		if it.dueAt[expiryQueue] > at {
@@ -411,7 +432,7 @@ func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 	at := e.itemTime(now)
 	var due []Checkpoint
 	q := &e.mu.checkpoints
-	for len(due) < limit && len(q.items) > 0 {
+	for !e.mu.suspended && len(due) < limit && len(q.items) > 0 {
 		index := q.items[0]
 		it := e.mu.arena.itemAt(index)
 		if it.dueAt[checkpointQueue] > at {
@@ -445,7 +466,7 @@ func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if !e.mu.primary {
+	if !e.mu.primary || e.mu.suspended {
 		return nil
 	}
 

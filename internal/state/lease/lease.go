@@ -10,6 +10,7 @@
 package lease
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -195,6 +196,34 @@ func (t *Table) Grant(b *engine.Batch, id, ttl int64) (int64, error) {
 	t.bytes += int64(size)
 	t.changes = append(t.changes, Change{Granted, l})
 	return l.TTL, nil
+}
+
+// Set grants a lease or changes its TTL, as a standby does for the leases of its source.
+func (t *Table) Set(b *engine.Batch, l Lease) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	l.TTL = t.LimitTTL(l.TTL)
+	size := putLease(b, l)
+	t.bytes += int64(size - t.mu.leases[l.ID].size)
+	t.mu.leases[l.ID] = leaseEntry{ttl: l.TTL, remainingTTL: l.RemainingTTL, size: size}
+	t.changes = append(t.changes, Change{Granted, l})
+}
+
+// LimitTTL returns the TTL that Set stores for ttl.
+func (t *Table) LimitTTL(ttl int64) int64 { return min(max(ttl, t.minTTL), MaxTTL) }
+
+// List returns all leases by ascending ID. Any goroutine may call it.
+func (t *Table) List() []Lease {
+	t.mu.RLock()
+	all := make([]Lease, 0, len(t.mu.leases))
+	for id, e := range t.mu.leases {
+		all = append(all, Lease{ID: id, TTL: e.ttl, RemainingTTL: e.remainingTTL})
+	}
+	t.mu.RUnlock()
+
+	slices.SortFunc(all, func(a, b Lease) int { return cmp.Compare(a.ID, b.ID) })
+	return all
 }
 
 // Revoke removes a lease and returns its keys, which the caller must delete in the same batch. The

@@ -77,6 +77,30 @@ func (s *Store) Compact(revision int64) error {
 	return nil
 }
 
+// Jump raises the current revision and compacts all history. It writes the same record without a
+// key as a restore does, so that etcd's tools find the revision in a snapshot.
+func (s *Store) Jump(revision int64) error {
+	const isTombstone, exists = false, false
+	t := Txn{s: s, rev: Revision{Main: revision}, eventsDropped: true}
+	v, err := newVersion(t.rev, isTombstone, []byte{})
+	if err != nil {
+		return err
+	}
+
+	it, added := s.tree.get(nil), Usage{Bytes: engineBytes(0, isTombstone)}
+	if it == nil {
+		it = newItem(v)
+		s.tree.insert(it, exists)
+	} else {
+		v.prev.Store(it.head.Load())
+		it.head.Store(v)
+		added.OldBytes = added.Bytes
+	}
+	s.counters.count(nil, added, 0)
+	t.record(it, []byte{}, nil, nil, isTombstone)
+	return s.Compact(t.End())
+}
+
 // RemovalDue reports whether RemoveCompacted has work to do, and below which revision it would
 // remove data. RemoveCompacted must not be called while a View with a lower CompactedRevision is in
 // use, because that view may still read the data.

@@ -297,6 +297,11 @@ func (v *View) HashByRev(revision int64) (Hash, error) {
 	return v.hashUntil(func() error { return nil }, revision)
 }
 
+// HashUntil is HashByRev, but gives up when ctx ends.
+func (v *View) HashUntil(ctx context.Context, revision int64) (Hash, error) {
+	return v.hashUntil(ctx.Err, revision)
+}
+
 // HashCurrent is HashByRev for the current revision. It fails soon after ctx has ended.
 func (v *View) HashCurrent(ctx context.Context) (Hash, error) { return v.hashUntil(ctx.Err, 0) }
 

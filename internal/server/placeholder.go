@@ -14,12 +14,12 @@ import (
 	"github.com/dolmen-io/dolmen/internal/peers"
 )
 
-// standbyTimeout limits the requests that a Standby sends and receives.
-const standbyTimeout = 2 * time.Second
+// placeholderTimeout limits the requests that a Placeholder sends and receives.
+const placeholderTimeout = 2 * time.Second
 
-// Standby uses the peer URLs and the metrics URLs of a member that is not open yet, with the
+// Placeholder uses the peer URLs and the metrics URLs of a member that is not open yet, with the
 // member's certificates. It must be closed before the member is opened.
-type Standby struct {
+type Placeholder struct {
 	// Client asks other members.
 	Client *peers.Client
 
@@ -27,10 +27,10 @@ type Standby struct {
 	serving sync.WaitGroup
 }
 
-// OpenStandby binds the peer URLs and the metrics URLs of cfg, but not the client URLs, and serves
+// OpenPlaceholder binds the peer URLs and the metrics URLs of cfg, but not the client URLs, and serves
 // them in the background. peer handles the requests at the peer URLs, with TLS where a URL asks for
 // it. metrics handles those at the metrics URLs, always without TLS.
-func OpenStandby(cfg *config.Config, lg *zap.Logger, peer, metrics http.Handler) (*Standby, error) {
+func OpenPlaceholder(cfg *config.Config, lg *zap.Logger, peer, metrics http.Handler) (*Placeholder, error) {
 	withoutClients := *cfg
 	withoutClients.ListenClientURLs, withoutClients.ListenClientHTTPURLs = nil, nil
 	l, err := listen(&withoutClients, lg)
@@ -41,7 +41,7 @@ func OpenStandby(cfg *config.Config, lg *zap.Logger, peer, metrics http.Handler)
 		return nil, errors.Join(err, l.Close())
 	}
 
-	s := &Standby{Client: peers.NewClient(lg, standbyTimeout, l.PeerDialer)}
+	s := &Placeholder{Client: peers.NewClient(lg, placeholderTimeout, l.PeerDialer)}
 	for _, bound := range l.PeerListeners() {
 		if bound.TLS != nil {
 			bound.Listener = tls.NewListener(bound.Listener, bound.TLS)
@@ -54,14 +54,14 @@ func OpenStandby(cfg *config.Config, lg *zap.Logger, peer, metrics http.Handler)
 	return s, nil
 }
 
-func (s *Standby) serve(l net.Listener, handler http.Handler) {
-	server := &http.Server{Handler: handler, ReadHeaderTimeout: standbyTimeout, ErrorLog: zap.NewStdLog(zap.NewNop())}
+func (s *Placeholder) serve(l net.Listener, handler http.Handler) {
+	server := &http.Server{Handler: handler, ReadHeaderTimeout: placeholderTimeout, ErrorLog: zap.NewStdLog(zap.NewNop())}
 	s.servers = append(s.servers, server)
 	s.serving.Go(func() { _ = server.Serve(l) }) // it closes l, and ends with http.ErrServerClosed
 }
 
 // Close releases the addresses, and closes all connections.
-func (s *Standby) Close() error {
+func (s *Placeholder) Close() error {
 	var errs []error
 	for _, server := range s.servers {
 		errs = append(errs, server.Close())

@@ -1,0 +1,155 @@
+package etcdapi
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/dolmen-io/dolmen/internal/request"
+	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/site"
+)
+
+// Site is the member's part in one of two sites. *standby.Site implements and documents it.
+type Site interface {
+	Call(ctx context.Context, method SiteMethod, request []byte) ([]byte, error)
+	AwaitSource(ctx context.Context) error
+	Watches() context.Context
+}
+
+// SiteMethod is a method of Dolmen's own service for sites. Each needs an administrator. Requests
+// and responses are JSON in a google.protobuf.BytesValue.
+type SiteMethod string
+
+// The other site calls the first group of methods, and the operator the second.
+const (
+	SitePosition  SiteMethod = "Position"
+	SiteAttach    SiteMethod = "Attach"
+	SiteYield     SiteMethod = "Yield"
+	SiteSupersede SiteMethod = "Supersede"
+
+	SiteTakeOver SiteMethod = "TakeOver"
+	SiteFollow   SiteMethod = "Follow"
+	SiteFence    SiteMethod = "Fence"
+	SiteForget   SiteMethod = "Forget"
+)
+
+const siteService = "dolmen.Site"
+
+// Path returns the full name of the method in gRPC.
+func (m SiteMethod) Path() string { return "/" + siteService + "/" + string(m) }
+
+// isSiteEvent reports whether a method of the service for sites is audited at every level. Only the
+// polls count as reads.
+func isSiteEvent(path string) bool {
+	method, found := strings.CutPrefix(path, "/"+siteService+"/")
+	return found && SiteMethod(method) != SitePosition
+}
+
+// RegisterSite adds the service for sites to a server.
+func (s *Services) RegisterSite(r grpc.ServiceRegistrar) {
+	desc := &grpc.ServiceDesc{ServiceName: siteService, HandlerType: (*any)(nil)}
+	for _, method := range []SiteMethod{
+		SitePosition, SiteAttach, SiteYield, SiteSupersede, SiteTakeOver, SiteFollow, SiteFence, SiteForget,
+	} {
+		desc.Methods = append(desc.Methods, unaryMethod(desc, string(method),
+			func(s *Services, ctx context.Context, req *wrapperspb.BytesValue) (any, error) {
+				if err := s.authorizeAdmin(ctx); err != nil {
+					return nil, err
+				}
+				answer, err := s.options.Site.Call(ctx, method, req.GetValue())
+				return wrapperspb.Bytes(answer), err
+			}))
+	}
+	r.RegisterService(desc, s)
+}
+
+// readKeys is readView for a read of keys. At a standby, a linearizable one also waits for the
+// writes that the source has acknowledged.
+func (s *Services) readKeys(ctx context.Context, linearizable bool) (*state.View, error) {
+	v, err := s.readView(ctx, linearizable)
+	if err != nil || v.Site.IsWritable() {
+		return v, err
+	}
+
+	err = s.checkStandbyReader(ctx, v)
+	if err == nil && !linearizable {
+		return v, nil
+	}
+	v.Release()
+	switch {
+	case err != nil:
+		return nil, err
+	case !request.MayBlock(ctx):
+		return nil, request.ErrWouldBlock
+	}
+
+	if err := s.options.Site.AwaitSource(ctx); err != nil {
+		return nil, err
+	}
+	return s.readKeys(ctx, localRead)
+}
+
+// checkStandbyReader refuses a reader while the data or the permissions of a standby are not those
+// of its source.
+func (s *Services) checkStandbyReader(ctx context.Context, v *state.View) error {
+	switch following := &v.Site.Following; {
+	case following.NeedsCopy:
+		return status.Errorf(codes.Unavailable, "dolmen: this standby is fetching a copy of %v", v.Site.Other)
+	case !following.IsRootOnly:
+		return nil
+	}
+
+	who, err := s.identifyCaller(ctx, v.Auth)
+	if err != nil || v.Auth.IsAdmin(who.User) {
+		return err
+	}
+	return site.Refusal(fmt.Sprintf("this standby serves only root until it has the current users of %v", v.Site.Other))
+}
+
+// admitStandbyReader is checkStandbyReader for a request that needs no view.
+func (s *Services) admitStandbyReader(ctx context.Context) error {
+	if s.options.Site == nil {
+		return nil
+	}
+	v, err := s.member.Read(ctx, localRead)
+	if err != nil {
+		return err
+	}
+	defer v.Release()
+	return s.checkStandbyReader(ctx, v)
+}
+
+// errSiteChanged ends a watch stream. Clients then resume their watches, which are checked anew.
+var errSiteChanged = status.Error(codes.Unavailable, "dolmen: the role or the data of this site has changed")
+
+// admitWatchStream refuses a stream that this site must not serve. Otherwise it arranges for
+// endStream to be called if that may have changed. The caller must call stop.
+func (s *Services) admitWatchStream(ctx context.Context, endStream func(error)) (stop func() bool, err error) {
+	if s.options.Site == nil {
+		return func() bool { return true }, nil
+	}
+
+	watches := s.options.Site.Watches() // before the check, so that no change is missed
+	v, err := s.member.Read(ctx, localRead)
+	if err != nil {
+		return nil, err
+	}
+	defer v.Release()
+
+	if v.Site.Role == site.Fenced {
+		return nil, v.Site.CheckWritable()
+	}
+	if v.Site.Following.IsRootOnly {
+		s.awaitToken(ctx)
+	}
+	if err := s.checkStandbyReader(ctx, v); err != nil {
+		return nil, err
+	}
+	return context.AfterFunc(watches, func() { endStream(errSiteChanged) }), nil
+}

@@ -1,0 +1,65 @@
+package config
+
+import (
+	"errors"
+	"net/url"
+	"strings"
+)
+
+// Standby says how a member reaches the other site. Dolmen's own.
+type Standby struct {
+	// Of has the client addresses of the source. They may lack a scheme.
+	Of                        []url.URL
+	CAFile, CertFile, KeyFile string
+	User                      string // name:password
+}
+
+// sourcePort is the port of an address in --standby-of that has none.
+const sourcePort = "2379"
+
+// sourceListValue is peerListValue for client addresses.
+type sourceListValue struct{ peerListValue }
+
+// Set implements flag.Value.
+func (v sourceListValue) Set(text string) error { return v.setWithPort(text, sourcePort) }
+
+// ParseSource parses a list of addresses like --standby-of, and returns its endpoints.
+func ParseSource(text string) ([]string, error) {
+	var s Standby
+	err := sourceListValue{peerListValue{&s.Of}}.Set(text)
+	return s.Endpoints(), err
+}
+
+// Endpoints returns Of as host:port or as URLs.
+func (s *Standby) Endpoints() (endpoints []string) {
+	for _, u := range s.Of {
+		endpoints = append(endpoints, strings.TrimPrefix(u.String(), "//"))
+	}
+	return endpoints
+}
+
+func (v sourceListValue) String() string { return strings.Join((&Standby{Of: *v.p}).Endpoints(), ",") }
+
+// addStandbyOptions adds the options of a second site.
+func (t *optionTable) addStandbyOptions(s *Standby) {
+	t.group = "Standby"
+	t.value(sourceListValue{peerListValue{&s.Of}}, "standby-of", formList,
+		"Client addresses of a cluster of Dolmen or etcd, as in 'a1:2379,a2:2379'; a new cluster becomes its read-only standby. Dolmen only.")
+	t.text(&s.User, "standby-user",
+		"'name:password' of a user with the role root at the other site; best given as DOLMEN_STANDBY_USER. Dolmen only.")
+	t.text(&s.CAFile, "standby-cacert", "Authorities of the other site's certificates. Dolmen only.").
+		withHelpDefault("--trusted-ca-file")
+	t.text(&s.CertFile, "standby-cert", "Client certificate for the other site. Dolmen only.").
+		withHelpDefault("--cert-file")
+	t.text(&s.KeyFile, "standby-key", "Key of --standby-cert. Dolmen only.").withHelpDefault("--key-file")
+}
+
+func (s *Standby) validate() error {
+	switch {
+	case s.User != "" && !strings.Contains(s.User, ":"):
+		return errors.New("--standby-user has no password; give name:password")
+	case (s.CertFile == "") != (s.KeyFile == ""):
+		return errors.New("--standby-cert and --standby-key need each other")
+	}
+	return nil
+}

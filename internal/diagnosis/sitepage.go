@@ -1,0 +1,114 @@
+package diagnosis
+
+import (
+	"fmt"
+	"strconv"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/state/site"
+	"github.com/dolmen-io/dolmen/internal/units"
+)
+
+// SitePage is what a member knows about its site and the other one. Cluster IDs are hexadecimal.
+type SitePage struct {
+	Role  site.Role `json:"role"` // site.Primary also for a cluster that is only followed
+	Since time.Time `json:"since,omitzero"`
+	// Fork is the last revision that both sites share after a disaster, or 0.
+	Fork int64 `json:"fork,omitempty"`
+	// Aside names the member and the file with the data from before "dolmen cluster follow".
+	Aside string `json:"aside,omitempty"`
+
+	// Other is the source of a standby or a drill, the former source of a primary, or the successor
+	// of a fenced site.
+	Other *OtherSite `json:"other,omitempty"`
+	// Standby is nil unless Role is site.Standby.
+	Standby *StandbyState `json:"standby,omitempty"`
+	// Standbys have reported to this member. Another member may have a newer report.
+	Standbys []KnownStandby `json:"standbys,omitempty"`
+}
+
+// OtherSite describes the site that a member asks for its position.
+type OtherSite struct {
+	Cluster   string   `json:"cluster,omitempty"` // empty before the first contact
+	Endpoints []string `json:"endpoints,omitempty"`
+	IsEtcd    bool     `json:"etcd,omitempty"`
+	// Role is empty while the site does not answer. Drills and fenced sites do not ask.
+	Role site.Role `json:"role,omitempty"`
+	// SilentSeconds is the time since the last contact, or since this site got its role.
+	SilentSeconds float64 `json:"silent_seconds"`
+	Error         string  `json:"error,omitempty"`
+}
+
+// StandbyState says how well a standby follows its source.
+type StandbyState struct {
+	Behind int64 `json:"revisions_behind"`
+	// LagSeconds is the time since the standby last had all changes, as far as it can know.
+	LagSeconds float64 `json:"lag_seconds"`
+
+	// NeedsCopy is true while the data is not the source's. Only the leader reports the progress
+	// of a copy, the last failure, and the last comparison that found equal data.
+	NeedsCopy bool      `json:"needs_copy,omitempty"`
+	Copying   string    `json:"copying,omitempty"`
+	Error     string    `json:"error,omitempty"`
+	Compared  time.Time `json:"compared,omitzero"`
+
+	// Stopped is the reason why the standby waits for "dolmen cluster follow".
+	Stopped    string `json:"stopped,omitempty"`
+	IsRootOnly bool   `json:"root_only,omitempty"`
+	// IsSwitching is true during a planned switch, in which neither site accepts writes.
+	IsSwitching bool `json:"switching,omitempty"`
+	// Risks are from TakeOverRisks.
+	Risks []string `json:"risks,omitempty"`
+}
+
+// KnownStandby is the last report of a standby to a member of its source.
+type KnownStandby struct {
+	Cluster       string   `json:"cluster"`
+	Endpoints     []string `json:"endpoints,omitempty"`
+	SilentSeconds float64  `json:"silent_seconds"`
+	StandbyState
+}
+
+// SiteLimits are the settings on which clients depend after a take-over. etcd reveals at most its
+// quota, and the other fields are then zero.
+type SiteLimits struct {
+	QuotaBytes      int64 `json:"quota_bytes,omitempty"` // negative for none
+	MaxRequestBytes int   `json:"max_request_bytes,omitempty"`
+	MaxTxnOps       int   `json:"max_txn_ops,omitempty"`
+	// PrefixLimits and TokenKey are only compared.
+	PrefixLimits string `json:"prefix_limits,omitempty"`
+	TokenKey     string `json:"token_key,omitempty"`
+}
+
+// TakeOverRisks describes the settings of a standby that would make clients of its source fail
+// after a take-over. dataBytes is the size that counts towards the quota.
+func TakeOverRisks(standby, source SiteLimits, dataBytes int64) (risks []string) {
+	lower := func(flag, is, was string) {
+		risks = append(risks, fmt.Sprintf("--%s is %s at the standby, and %s at its source", flag, is, was))
+	}
+
+	switch quota := units.FormatBytes(standby.QuotaBytes); {
+	case standby.QuotaBytes <= 0:
+	case dataBytes >= standby.QuotaBytes:
+		risks = append(risks, fmt.Sprintf("--quota-backend-bytes is %s at the standby, and the data has %s",
+			quota, units.FormatBytes(dataBytes)))
+	case source.QuotaBytes < 0:
+		lower("quota-backend-bytes", quota, "unlimited")
+	case source.QuotaBytes > standby.QuotaBytes:
+		lower("quota-backend-bytes", quota, units.FormatBytes(source.QuotaBytes))
+	}
+	if source.MaxRequestBytes > standby.MaxRequestBytes {
+		lower("max-request-bytes", strconv.Itoa(standby.MaxRequestBytes), strconv.Itoa(source.MaxRequestBytes))
+	}
+	if source.MaxTxnOps > standby.MaxTxnOps {
+		lower("max-txn-ops", strconv.Itoa(standby.MaxTxnOps), strconv.Itoa(source.MaxTxnOps))
+	}
+
+	if standby.PrefixLimits != source.PrefixLimits {
+		risks = append(risks, "--prefix-limits differs between the sites")
+	}
+	if source.TokenKey != "" && standby.TokenKey != source.TokenKey {
+		risks = append(risks, "the standby lacks the source's keys of --auth-token, and so refuses its tokens")
+	}
+	return risks
+}

@@ -1,0 +1,104 @@
+package member
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/request"
+	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/site"
+)
+
+// CommitSiteEntries proposes entries in order, waits until they are applied, and returns the first
+// error or rejection. Unless term is 0, they enter the log only while this member leads in it.
+// --max-request-bytes does not apply.
+func (pr *Proposer) CommitSiteEntries(ctx context.Context, term uint64, entries ...site.Entry) error {
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+
+	ended := make(resultChan, len(entries))
+	for i := range entries {
+		id := pr.nextRequestID()
+		data := state.EncodeSiteEntry(&entries[i], id)
+		c := &call{data: data, begun: time.Now(), ctx: ctx, proposer: ended}
+		err := pr.submitEntry(id, c, consensus.Proposal{Type: raftpb.EntryNormal, Data: data, Term: term})
+		if err != nil {
+			return err
+		}
+	}
+
+	for range entries {
+		select {
+		case a := <-ended:
+			if err := cmp.Or(a.err, a.result.Err); err != nil {
+				return err
+			}
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+// AwaitState returns when isReached is true. It calls isReached again after each applied turn.
+func (r *Reader) AwaitState(ctx context.Context, isReached func() bool) error {
+	for {
+		index := r.applied.Load()
+		if isReached() {
+			return nil
+		}
+		if err := r.awaitIndex(ctx, index+1); err != nil {
+			return err
+		}
+	}
+}
+
+// CheckWritable returns a site.Refusal at a standby or a fenced site. It first catches up, because
+// the client may know of a take-over that this member has not applied.
+func (r *Reader) CheckWritable(ctx context.Context) error {
+	if r.cfg.State.Site().IsWritable() {
+		return nil
+	}
+	if !request.MayBlock(ctx) {
+		return request.ErrWouldBlock
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, r.cfg.ElectionTimeout)
+	defer cancel()
+	_ = r.ReadIndex(ctx) // without a quorum, the last known role is the best answer
+	return r.cfg.State.Site().CheckWritable()
+}
+
+// installCopy is applyTurn if the first entry replaces all data by a copy of the standby's source.
+func (a *Applier) installCopy(b consensus.Batch, entries []state.Entry) (int, error) {
+	e := &entries[0]
+	install := func() error {
+		return a.InstallCopy(e.Index, func(into engine.Engine) error { return a.State.WriteCopy(into, e) })
+	}
+	return 1, a.replaceState(install, func() {
+		if len(entries) == 1 {
+			a.Consensus.BatchApplied(b, nil)
+		}
+		outcome := state.Outcome{ID: state.EntryID(e.Data), Result: request.Result{Index: e.Index}}
+		a.Proposer.pending.answerApplied([]state.Outcome{outcome})
+	})
+}
+
+// updateSite passes a new record of the site to the parts that depend on it.
+func (a *Applier) updateSite(r *site.Record) error {
+	if r == a.site {
+		return nil
+	}
+	a.site = r
+	if !r.Exists() {
+		return nil
+	}
+	a.Expiry.Suspend(!r.IsWritable(), time.Now(), a.ElectionTimeout)
+	return a.SiteChanged(r)
+}

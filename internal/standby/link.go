@@ -1,0 +1,201 @@
+package standby
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/etcd/client/pkg/v3/transport"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+)
+
+// requestTimeout limits a request to the other site, including the connection and the login. It
+// outlasts an election there.
+const requestTimeout = 5 * time.Second
+
+// link is a connection to one member of the other site, which logs in as needed. Unlike etcd's
+// client, it never changes the member, so its answers do not go back in time.
+type link struct {
+	endpoint string
+	conn     *grpc.ClientConn
+	user     string // name:password, or empty
+
+	token  atomic.Pointer[string] // nil before the first login; empty if authentication is off
+	isEtcd atomic.Bool            // the member lacks the service for sites
+}
+
+// newLink returns a link that connects with its first request.
+func newLink(flags *config.Config, endpoint string) (*link, error) {
+	scheme, host, hasScheme := strings.Cut(endpoint, "://")
+	if !hasScheme {
+		host = endpoint
+	}
+
+	given, own := &flags.Standby, &flags.ClientTLS
+	files := transport.TLSInfo{
+		TrustedCAFile: cmp.Or(given.CAFile, own.TrustedCAFile),
+		CertFile:      cmp.Or(given.CertFile, own.ClientCertFile, own.CertFile),
+		KeyFile:       cmp.Or(given.KeyFile, own.ClientKeyFile, own.KeyFile),
+	}
+	security := insecure.NewCredentials()
+	if scheme == "https" || !hasScheme && files.TrustedCAFile+files.CertFile != "" {
+		tls, err := files.ClientConfig()
+		if err != nil {
+			return nil, fmt.Errorf("use --standby-cacert, --standby-cert and --standby-key: %w", err)
+		}
+		security = credentials.NewTLS(tls)
+	}
+
+	// etcd closes connections that ping more often than every 5 s. On a slow line, the answer waits
+	// behind the data of a copy.
+	pings := keepalive.ClientParameters{Time: 30 * time.Second, Timeout: time.Minute}
+	conn, err := grpc.NewClient("passthrough:///"+host, grpc.WithTransportCredentials(security),
+		grpc.WithKeepaliveParams(pings), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
+	if err != nil {
+		return nil, err
+	}
+	return &link{endpoint: endpoint, conn: conn, user: given.User}, nil
+}
+
+// close may be called on nil.
+func (l *link) close() {
+	if l != nil {
+		_ = l.conn.Close() // nothing of it is needed any more
+	}
+}
+
+// Invoke implements grpc.ClientConnInterface.
+func (l *link) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
+	if l.user == "" || l.token.Load() != nil {
+		err := l.conn.Invoke(l.withToken(ctx), method, req, resp, opts...)
+		isStale := isOneOf(err, rpctypes.ErrGRPCInvalidAuthToken, rpctypes.ErrGRPCAuthOldRevision)
+		if l.user == "" || !isStale && !isLoginError(err) {
+			return err
+		}
+	}
+
+	name, password, _ := strings.Cut(l.user, ":")
+	login, err := pb.NewAuthClient(l.conn).Authenticate(ctx, &pb.AuthenticateRequest{Name: name, Password: password})
+	if err != nil && !isOneOf(err, rpctypes.ErrGRPCAuthNotEnabled) {
+		return err
+	}
+	l.token.Store(new(login.GetToken()))
+	return l.conn.Invoke(l.withToken(ctx), method, req, resp, opts...)
+}
+
+// NewStream implements grpc.ClientConnInterface. It uses the token of the last request.
+func (l *link) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	return l.conn.NewStream(l.withToken(ctx), desc, method, opts...)
+}
+
+func (l *link) withToken(ctx context.Context) context.Context {
+	if token := l.token.Load(); token != nil && *token != "" {
+		return metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, *token)
+	}
+	return ctx
+}
+
+func isOneOf(err error, known ...error) bool {
+	return slices.ContainsFunc(known, func(k error) bool { return errors.Is(err, k) })
+}
+
+// isLoginError reports whether the other site has refused the user. etcd 3.5 gives some of these
+// errors other codes and prefixes, so only their texts tell.
+func isLoginError(err error) bool {
+	known := []error{
+		rpctypes.ErrGRPCUserEmpty, rpctypes.ErrGRPCUserNotFound, rpctypes.ErrGRPCAuthFailed,
+		rpctypes.ErrGRPCPermissionDenied,
+	}
+	var remote interface{ GRPCStatus() *status.Status }
+	return errors.As(err, &remote) && slices.ContainsFunc(known, func(k error) bool {
+		_, text, _ := strings.Cut(remote.GRPCStatus().Message(), ": ")
+		return "etcdserver: "+text == rpctypes.ErrorDesc(k)
+	})
+}
+
+// describe returns an error as a text for the operator.
+func describe(err error) string {
+	if err == nil {
+		return ""
+	}
+	text := err.Error()
+	if before, rest, found := strings.Cut(text, "rpc error: code = "); found {
+		_, message, _ := strings.Cut(rest, "desc = ")
+		text = before + message
+	}
+	if isLoginError(err) {
+		text += "; set --standby-user or --standby-cert to a user with the role root"
+	}
+	return text
+}
+
+// pauseAfter returns how long to wait after an error. Each login costs the other site a bcrypt hash,
+// so errors that need an operator get a long pause.
+func pauseAfter(err error) time.Duration {
+	if isLoginError(err) || errors.As(err, new(*partedError)) {
+		return requestTimeout
+	}
+	return retryPause
+}
+
+// connect tries all endpoints at once, and returns the first link on which ask succeeds. If none
+// does, it returns the error that says most.
+func (s *Site) connect(
+	ctx context.Context, endpoints []string, ask func(context.Context, *link) (*position, error),
+) (found *link, at *position, err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	type attempt struct {
+		link *link
+		at   *position
+		err  error
+	}
+	attempts := make(chan attempt)
+	for _, endpoint := range endpoints {
+		go func() {
+			var a attempt
+			if a.link, a.err = newLink(s.Flags, endpoint); a.err == nil {
+				a.at, a.err = ask(ctx, a.link)
+			}
+			if a.err != nil {
+				a.err = fmt.Errorf("%s: %w", endpoint, a.err)
+			}
+			attempts <- a
+		}()
+	}
+
+	for range endpoints {
+		a := <-attempts
+		if a.err == nil && found == nil {
+			found, at = a.link, a.at
+			cancel()
+			continue
+		}
+		a.link.close()
+		if err == nil || pauseAfter(a.err) > pauseAfter(err) {
+			err = a.err
+		}
+	}
+	if found != nil {
+		return found, at, nil
+	}
+	return nil, nil, cmp.Or(err, errors.New("no address of the other site is known"))
+}

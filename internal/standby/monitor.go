@@ -1,0 +1,246 @@
+package standby
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"go.uber.org/zap"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
+	"github.com/dolmen-io/dolmen/internal/state/site"
+)
+
+const (
+	// pollInterval is how often each member asks the other site. It is the precision of the lag.
+	pollInterval = 500 * time.Millisecond
+	// detailsInterval is how often such a poll of a standby includes the settings.
+	detailsInterval = 10 * time.Second
+)
+
+// contact is what this member has heard from the other site in the current tenure.
+type contact struct {
+	heard  time.Time
+	role   site.Role // empty if the last poll got no answer
+	err    error
+	lag    feed.Lag
+	limits *diagnosis.SiteLimits // nil until they are known
+}
+
+// poll is one request for the source's revision. All reads that wait for it began before it.
+type poll struct {
+	done     chan struct{} // closed when the other fields are set
+	revision int64
+	err      error
+}
+
+func newPoll() *poll { return &poll{done: make(chan struct{})} }
+
+// monitor keeps contact with the other site for one tenure.
+func (s *Site) monitor(ctx context.Context, _ tenure) {
+	r := s.State.Site()
+	if !r.IsWritable() {
+		s.standbys.forget(clusterName(r.Other.Cluster))
+	}
+
+	switch {
+	case r.Role == site.Standby:
+		s.pollSource(ctx, r.Other.Endpoints)
+	case r.Role == site.Primary && len(r.Other.Endpoints) > 0:
+		s.guard(ctx, r)
+	}
+}
+
+// keepAsking calls ask on the link l. If l is nil or fails, it looks for another one, which it returns.
+func (s *Site) keepAsking(
+	ctx context.Context, l *link, endpoints []string, ask func(context.Context, *link) (*position, error),
+) (*link, *position, error) {
+	if l != nil {
+		if p, err := ask(ctx, l); err == nil {
+			return l, p, nil
+		}
+		l.close()
+	}
+	return s.connect(ctx, endpoints, ask)
+}
+
+// pollSource asks the source for its revision regularly, and whenever a read waits.
+func (s *Site) pollSource(ctx context.Context, endpoints []string) {
+	var l *link
+	defer func() { l.close() }()
+
+	var detailsAt time.Time
+	for ctx.Err() == nil {
+		s.mu.Lock()
+		current := s.mu.nextPoll
+		s.mu.nextPoll = newPoll()
+		s.mu.Unlock()
+
+		began := time.Now()
+		q := question{Report: s.Page().Standby, WantsDetails: began.Sub(detailsAt) > detailsInterval}
+		var p *position
+		l, p, current.err = s.keepAsking(ctx, l, endpoints, func(ctx context.Context, l *link) (*position, error) {
+			return s.askSource(ctx, l, etcdapi.SitePosition, q)
+		})
+		if current.err == nil {
+			current.revision = p.Revision
+		}
+		close(current.done)
+		s.recordContact(ctx, p, began, current.err)
+
+		if current.err != nil {
+			deadline.Sleep(ctx, pauseAfter(current.err))
+			continue
+		}
+		if q.WantsDetails {
+			detailsAt = began
+		}
+		select {
+		case <-ctx.Done():
+		case <-s.asked:
+		case <-time.After(pollInterval - time.Since(began)):
+		}
+	}
+}
+
+// recordContact records the result of a poll. p is nil if the other site has not answered.
+func (s *Site) recordContact(ctx context.Context, p *position, began time.Time, err error) {
+	if ctx.Err() != nil {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	c := &s.mu.contact
+	c.role, c.err = "", err
+	if p == nil {
+		return
+	}
+	c.heard, c.role = time.Now(), p.role()
+	c.lag.AddSample(p.Revision, began)
+	if p.Index != 0 {
+		c.limits = &p.Limits
+	}
+}
+
+// AwaitSource returns when this member has all writes that the source acknowledged before the call.
+// The caller must have made a linearizable read of this cluster, which may have been primary.
+func (s *Site) AwaitSource(ctx context.Context) error {
+	limited, cancel := context.WithTimeout(ctx, s.RequestTimeout)
+	defer cancel()
+
+	for {
+		r := s.State.Site()
+		switch {
+		case r.Role != site.Standby:
+			return r.CheckWritable()
+		case r.Following.Stopped != "":
+			return site.Refusal("this standby has stopped following, and serves only serializable reads: " +
+				r.Following.Stopped)
+		}
+
+		err := s.awaitPoll(limited, r.Tenure)
+		switch {
+		case ctx.Err() != nil:
+			return ctx.Err()
+		case s.State.Site().Tenure != r.Tenure: // the answer may be of another source
+		case err == nil:
+			return nil
+		default:
+			return status.Errorf(codes.Unavailable,
+				"dolmen: this standby cannot confirm that it has all writes of %v; only serializable reads work: %s",
+				r.Other, describe(err))
+		}
+	}
+}
+
+// awaitPoll waits for the next poll and for its revision, or for the end of a tenure.
+func (s *Site) awaitPoll(ctx context.Context, tenure uint64) error {
+	s.mu.Lock()
+	next := s.mu.nextPoll
+	s.mu.Unlock()
+	member.Wake(s.asked)
+
+	for !member.IsClosed(next.done) {
+		r, changed := s.watchRecord()
+		if r.Tenure != tenure {
+			return site.ErrOutdated
+		}
+		select {
+		case <-next.done:
+		case <-changed:
+		case <-ctx.Done():
+			return errors.New("it does not answer")
+		}
+	}
+	if next.err != nil {
+		return next.err
+	}
+
+	hasEnded := func() bool { return s.revision() >= next.revision || s.State.Site().Tenure != tenure }
+	if err := s.Reader.AwaitState(ctx, hasEnded); err != nil {
+		return fmt.Errorf("%d revisions are still missing: %w", next.revision-s.revision(), err)
+	}
+	return nil
+}
+
+// guard watches the former source of this primary, and fences it if it accepts writes too.
+func (s *Site) guard(ctx context.Context, own *site.Record) {
+	var l *link
+	defer func() { l.close() }()
+
+	ask := func(ctx context.Context, l *link) (*position, error) {
+		p, err := s.askDetails(ctx, l)
+		if err == nil && p.Record.ID == own.ID {
+			err = errors.New("the address now leads to this site")
+		}
+		return p, err
+	}
+	for isLogged := false; ctx.Err() == nil; {
+		var p *position
+		var err error
+		l, p, err = s.keepAsking(ctx, l, own.Other.Endpoints, ask)
+		if err == nil && p.role() == site.Primary {
+			err = s.settleConflict(ctx, l, own, p)
+			if err != nil && !isLogged && ctx.Err() == nil {
+				s.Logger.Error("two sites accept writes; `dolmen status` says what to do", zap.Error(err))
+			}
+			isLogged = err != nil
+		}
+		s.recordContact(ctx, p, time.Now(), err)
+		deadline.Sleep(ctx, max(pollInterval, pauseAfter(err)))
+	}
+}
+
+// askDetails returns the position of any cluster.
+func (s *Site) askDetails(ctx context.Context, l *link) (*position, error) {
+	return l.readPosition(ctx, etcdapi.SitePosition, question{From: s.address(), WantsDetails: true})
+}
+
+// settleConflict fences the older of two primaries, and updates p.
+func (s *Site) settleConflict(ctx context.Context, l *link, own *site.Record, p *position) error {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+
+	switch {
+	case p.isEtcd:
+		return errors.New("etcd is fenced only by `dolmen cluster fence`")
+	case p.Cluster != own.Other.Cluster:
+		return fmt.Errorf("another cluster, %x, now has the addresses of the old site", p.Cluster)
+	case p.Record.Epoch > own.Epoch && p.Record.Other.ID == own.ID:
+		_, err := s.supersede(ctx, claim{
+			From: own.Other, To: s.ClusterID, Epoch: p.Record.Epoch, Fork: p.Record.Fork, Revision: p.Revision,
+		})
+		return err
+	}
+
+	c := claim{From: s.address(), To: p.Cluster, Epoch: own.Epoch, Fork: own.Fork, Revision: s.revision()}
+	return Call(ctx, l, etcdapi.SiteSupersede, c, &p.Record)
+}

@@ -1,0 +1,210 @@
+package standby
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
+	"github.com/dolmen-io/dolmen/internal/state/site"
+)
+
+// Order is the request of an operator. The member changes nothing unless IsConfirmed is set, and
+// answers with a plan.
+type Order struct {
+	IsConfirmed bool `json:"confirmed,omitempty"`
+
+	AcceptsLoss bool     `json:"accepts_loss,omitempty"` // for etcdapi.SiteTakeOver
+	IsDrill     bool     `json:"drill,omitempty"`        // for etcdapi.SiteTakeOver
+	Source      []string `json:"source,omitempty"`       // for etcdapi.SiteFollow; empty for the other site
+	Cluster     string   `json:"cluster,omitempty"`      // for etcdapi.SiteForget, in hexadecimal
+}
+
+// Answer is the plan for an Order, or its result.
+type Answer struct {
+	Lines    []string  `json:"says"`
+	IsDone   bool      `json:"done"`
+	Role     site.Role `json:"role"`
+	Revision int64     `json:"revision"`
+
+	// HasWarnings is true if a person should confirm the plan. IsDangerous is true if a script must
+	// confirm it too.
+	HasWarnings bool `json:"warns,omitempty"`
+	IsDangerous bool `json:"dangerous,omitempty"`
+}
+
+func (a *Answer) say(format string, args ...any) {
+	a.Lines = append(a.Lines, fmt.Sprintf(format, args...))
+}
+
+func (a *Answer) warn(format string, args ...any) {
+	a.say(format, args...)
+	a.HasWarnings = true
+}
+
+func (s *Site) plan(format string, args ...any) *Answer {
+	a := &Answer{Role: cmp.Or(s.State.Site().Role, site.Primary), Revision: s.revision()}
+	a.say(format, args...)
+	return a
+}
+
+func (s *Site) done(format string, args ...any) *Answer {
+	a := s.plan(format, args...)
+	a.IsDone = true
+	return a
+}
+
+// follow makes this site a standby. It keeps the data if the source continues it.
+func (s *Site) follow(ctx context.Context, o Order) (*Answer, error) {
+	r, revision := s.State.Site(), s.revision()
+	endpoints := o.Source
+	if len(endpoints) == 0 {
+		endpoints = r.Other.Endpoints
+	}
+	if len(endpoints) == 0 {
+		return nil, refuse("this cluster knows no other site; name the source, as in `dolmen cluster follow a1,a2,a3`")
+	}
+
+	l, p, err := s.connect(ctx, endpoints, s.askOtherCluster)
+	if err != nil {
+		return nil, refuse("cannot follow: %s", describe(err))
+	}
+	l.close()
+	source, t := p.address(endpoints), tenure{number: r.Tenure}
+
+	if r.Role == site.Standby && r.Following.Stopped == "" && checkSource(r, revision, p) == nil {
+		if slices.Equal(endpoints, r.Other.Endpoints) {
+			return s.done("This site is the standby of %v already.", source), nil
+		}
+		if !o.IsConfirmed {
+			return s.plan("This standby keeps its data, and uses other addresses of its source."), nil
+		}
+		err := s.update(ctx, t, anyRevision, func(r *site.Record) {
+			r.Other.Endpoints = endpoints
+			r.Tenure++
+		})
+		return s.done("This site is now the standby of %v.", source), err
+	}
+
+	if p.role() != site.Primary && !hasYielded(&p.Record, r) {
+		return nil, refuse("the role of %v is %s; run the command at the site that is to become the standby",
+			source, p.role())
+	}
+	if !o.IsConfirmed {
+		return s.planFollow(r, source, p), nil
+	}
+	if err := s.update(ctx, t, anyRevision, func(r *site.Record) {
+		setRole(r, site.Standby)
+		r.Other, r.Aside, r.Following.NeedsCopy = source, "", true
+		if p.role() == site.Primary {
+			r.Epoch = p.Record.Epoch
+		}
+	}); err != nil {
+		return nil, err
+	}
+	return s.done("This site is now the standby of %v, and fetches a copy. `dolmen status` shows the progress, "+
+		"and the file with the old data.", source), nil
+}
+
+// askOtherCluster is askDetails, but fails for this cluster itself. Two clusters can have the same
+// ID, so without a record only the position in the log tells.
+func (s *Site) askOtherCluster(ctx context.Context, l *link) (*position, error) {
+	before := s.State.AppliedIndex()
+	p, err := s.askDetails(ctx, l)
+	if err != nil || p.Cluster != s.ClusterID || p.Record.ID != s.State.Site().ID {
+		return p, err
+	}
+	if err := s.Reader.ReadIndex(ctx); err != nil {
+		return nil, err
+	}
+	if p.Record.Exists() || before <= p.Index && p.Index <= s.State.AppliedIndex() {
+		return nil, errors.New("the address leads to this cluster itself")
+	}
+	return p, nil
+}
+
+func (s *Site) planFollow(r *site.Record, source site.Address, p *position) *Answer {
+	plan := s.plan("This site becomes the standby of %v, which is at revision %d.", source, p.Revision)
+	plan.warn("A copy of that site replaces all keys, leases and users here, at revision %d. The leader first saves "+
+		"them as a snapshot in its data directory.", s.revision())
+	if plan.Role == site.Primary {
+		plan.IsDangerous = true
+		plan.say("Warning: this cluster accepts writes now. Its clients will fail.")
+	} else if r.Fork != 0 && r.Fork < s.revision() {
+		plan.say("Until then, `dolmen cluster lost-writes` lists the changes that only this site has.")
+	}
+	return plan
+}
+
+// fence fences the former source of this primary. The guard does that by itself only for the same
+// cluster of Dolmen.
+func (s *Site) fence(ctx context.Context, o Order) (*Answer, error) {
+	r := s.State.Site()
+	if r.Role != site.Primary || len(r.Other.Endpoints) == 0 {
+		return nil, refuse("this cluster has not taken over from another one; run the command at the new site")
+	}
+	l, p, err := s.connect(ctx, r.Other.Endpoints, s.askOtherCluster)
+	if err != nil {
+		return nil, refuse("cannot fence the old site: %s", describe(err))
+	}
+	defer l.close()
+
+	old := p.address(r.Other.Endpoints)
+	if role := p.role(); role != site.Primary {
+		return s.done("The role of %v is %s.", old, role), nil
+	}
+	if !o.IsConfirmed {
+		plan := s.plan("This site fences %v, which accepts writes too.", old)
+		plan.HasWarnings = true
+		if p.isEtcd {
+			plan.say(etcdFenceNote)
+		}
+		return plan, nil
+	}
+
+	if p.isEtcd {
+		err = feed.SetFence(ctx, l, pb.AlarmRequest_ACTIVATE)
+	} else if err = s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
+		if r.Other.Cluster != p.Cluster {
+			r.Fork = 0
+		}
+		r.Other, r.Epoch = old, max(r.Epoch, p.Record.Epoch+1)
+		r.Tenure++
+	}); err == nil {
+		err = s.settleConflict(ctx, l, s.State.Site(), p)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("fence %v: %s", old, describe(err))
+	}
+	return s.done("The old site is fenced."), nil
+}
+
+// forget makes this member forget a standby, and a writable site its former source. It needs no plan.
+// The answer has no lines if the cluster was not known.
+func (s *Site) forget(ctx context.Context, o Order) (*Answer, error) {
+	r := s.State.Site()
+	cluster := strings.TrimLeft(strings.TrimPrefix(strings.ToLower(strings.TrimSpace(o.Cluster)), "0x"), "0")
+	isOther := cluster != "" && cluster == clusterName(r.Other.Cluster)
+	if isOther && !r.IsWritable() {
+		return nil, refuse("this site depends on cluster %s; first run `dolmen cluster take-over`", cluster)
+	}
+	if isOther {
+		if err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
+			setRole(r, site.Primary)
+			r.Other, r.Fork, r.Aside = site.Address{}, 0, ""
+		}); err != nil {
+			return nil, err
+		}
+	}
+
+	answer := s.done("This site has forgotten cluster %s, and will neither report nor fence it.", cluster)
+	if !s.standbys.forget(cluster) && !isOther {
+		answer.Lines = nil
+	}
+	return answer, nil
+}

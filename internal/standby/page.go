@@ -1,0 +1,74 @@
+package standby
+
+import (
+	"cmp"
+	"strconv"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/state/site"
+)
+
+// work is what the leader of a standby reports about its session.
+type work struct {
+	copying  string
+	err      error
+	compared time.Time
+}
+
+func (s *Site) reportWork(change func(*work)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	change(&s.mu.work)
+}
+
+// clusterName returns a cluster's ID as people see it, or "" for 0.
+func clusterName(id uint64) string {
+	if id == 0 {
+		return ""
+	}
+	return strconv.FormatUint(id, 16)
+}
+
+// Page describes both sites. It returns nil if the cluster is no site and has no standby.
+func (s *Site) Page() *diagnosis.SitePage {
+	r, now := s.State.Site(), time.Now()
+	page := &diagnosis.SitePage{
+		Role: cmp.Or(r.Role, site.Primary), Since: r.Since, Fork: r.Fork, Aside: r.Aside,
+		Standbys: s.standbys.list(now),
+	}
+	if !r.Exists() && len(page.Standbys) == 0 {
+		return nil
+	}
+	if len(r.Other.Endpoints) == 0 {
+		return page
+	}
+
+	limits := s.Limits()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	c := &s.mu.contact
+	silence := max(now.Sub(cmp.Or(c.heard, r.Following.Mark.Time, r.Since)), 0)
+	page.Other = &diagnosis.OtherSite{
+		Cluster: clusterName(r.Other.Cluster), Endpoints: r.Other.Endpoints, IsEtcd: r.Other.IsEtcd,
+		Role: c.role, SilentSeconds: silence.Seconds(), Error: describe(c.err),
+	}
+	if r.Role != site.Standby {
+		return page
+	}
+
+	behind, lag := c.lag.Behind(s.revision(), now)
+	if c.role == "" || silence > requestTimeout { // the source may have changed since
+		lag = max(lag, silence)
+	}
+	f := &r.Following
+	page.Standby = &diagnosis.StandbyState{
+		Behind: max(behind, f.Mark.Revision-s.revision()), LagSeconds: lag.Seconds(),
+		NeedsCopy: f.NeedsCopy, Stopped: f.Stopped, IsRootOnly: f.IsRootOnly,
+		IsSwitching: f.IsSwitching || f.HasYielded && c.role == site.Standby,
+		Copying:     s.mu.work.copying, Error: describe(s.mu.work.err), Compared: s.mu.work.compared,
+		Risks: diagnosis.TakeOverRisks(limits, *cmp.Or(c.limits, &limits), s.State.QuotaBytes()),
+	}
+	return page
+}

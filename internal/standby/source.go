@@ -1,0 +1,195 @@
+package standby
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/state/site"
+)
+
+// Call answers a request of the other site or of the operator.
+func (s *Site) Call(ctx context.Context, method etcdapi.SiteMethod, request []byte) ([]byte, error) {
+	if err := s.Reader.ReadIndex(ctx); err != nil {
+		return nil, err
+	}
+
+	switch method {
+	case etcdapi.SitePosition:
+		return serve(ctx, request, s.tellPosition)
+	case etcdapi.SiteAttach:
+		return serve(ctx, request, s.tellUsers)
+	case etcdapi.SiteYield:
+		return serve(ctx, request, s.yield)
+	case etcdapi.SiteSupersede:
+		return serve(ctx, request, s.supersede)
+	case etcdapi.SiteTakeOver:
+		return serve(ctx, request, s.takeOver)
+	case etcdapi.SiteFollow:
+		return serve(ctx, request, s.follow)
+	case etcdapi.SiteFence:
+		return serve(ctx, request, s.fence)
+	case etcdapi.SiteForget:
+		return serve(ctx, request, s.forget)
+	}
+	return nil, status.Errorf(codes.Unimplemented, "dolmen: unknown method %s", method)
+}
+
+func serve[Req, Resp any](
+	ctx context.Context, request []byte, handle func(context.Context, Req) (Resp, error),
+) ([]byte, error) {
+	var req Req
+	if err := json.Unmarshal(request, &req); err != nil {
+		return nil, status.Errorf(codes.InvalidArgument, "dolmen: the request is not valid JSON: %v", err)
+	}
+	resp, err := handle(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	return json.Marshal(resp)
+}
+
+// refuse returns the error for a request that has changed nothing.
+func refuse(format string, args ...any) error { return site.Refusal(fmt.Sprintf(format, args...)) }
+
+// tellPosition answers a question.
+func (s *Site) tellPosition(ctx context.Context, q question) (*position, error) {
+	r := s.State.Site()
+	if isThirdSite := r.Other.ID != q.From.ID; q.Report != nil && (r.IsWritable() || isThirdSite) {
+		s.standbys.record(diagnosis.KnownStandby{
+			Cluster: clusterName(q.From.Cluster), Endpoints: q.From.Endpoints, StandbyState: *q.Report,
+		}, time.Now())
+
+		// Reads at the standby of a standby depend on the writes of the primary.
+		if r.Role == site.Standby && r.ID != q.From.ID {
+			if err := s.AwaitSource(ctx); err != nil {
+				return nil, err
+			}
+		}
+	}
+
+	v := s.State.AcquireView()
+	defer v.Release()
+	p := &position{
+		Cluster: s.ClusterID, Term: v.Applied.Term, Revision: v.KV.CurrentRevision(), Record: *v.Site,
+		Compacted: v.KV.CompactedRevision(), Auth: usersVersion{v.Auth.Revision(), v.Auth.Enabled()},
+	}
+	if q.WantsDetails {
+		p.Index, p.Voters, p.Limits = v.Applied.Index, v.Applied.ConfState.GetVoters(), s.Limits()
+	}
+	if q.WantsLeases {
+		for _, l := range s.State.Leases().List() {
+			p.Leases = site.AppendLease(p.Leases, l.ID, l.TTL)
+		}
+	}
+	return p, nil
+}
+
+// tellUsers is tellPosition with all users, roles and hashes of passwords.
+func (s *Site) tellUsers(ctx context.Context, q question) (*position, error) {
+	p, err := s.tellPosition(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+
+	v := s.State.AcquireView()
+	defer v.Release()
+	sn, err := v.EngineSnapshot()
+	if err != nil {
+		return nil, err
+	}
+	err = sn.Scan([]byte{engine.TableAuth}, []byte{engine.TableAuthRole + 1}, false, func(key, value []byte) bool {
+		p.Users = site.AppendPair(p.Users, key, value)
+		return true
+	})
+	return p, errors.Join(err, sn.Close())
+}
+
+// claim asks the cluster To to give up its writes for the site From.
+type claim struct {
+	From site.Address `json:"from"`
+	To   uint64       `json:"to,string"`
+	// Epoch is the one that From has or gets. It keeps a delayed claim from undoing a later switch.
+	Epoch uint64 `json:"epoch"`
+	Fork  int64  `json:"fork,omitempty"`
+	// Revision is the current one of From.
+	Revision int64 `json:"revision,omitempty"`
+	// IsTrial asks only whether the site could yield, and could follow afterwards.
+	IsTrial bool `json:"trial,omitempty"`
+}
+
+// yield makes this primary the standby of its standby. After a trial, obstacle says why it could not
+// follow.
+func (s *Site) yield(ctx context.Context, c claim) (obstacle string, err error) {
+	r := s.State.Site()
+	switch {
+	case c.To != s.ClusterID || c.From.ID == "":
+		return "", refuse("the request is not for cluster %x", s.ClusterID)
+	case isStandbyOf(r, c.From.ID) && r.Epoch == c.Epoch: // a repeated request
+		return "", nil
+	case r.Exists() && r.Role != site.Primary:
+		return "", refuse("its role is %s", r.Role)
+	case r.Epoch+1 != c.Epoch:
+		return "", refuse("the sites have switched meanwhile")
+	}
+
+	if c.IsTrial {
+		if err := s.CheckMembers(ctx); err != nil {
+			return "", err
+		}
+		l, _, err := s.connect(ctx, reachable(r, c.From).Endpoints, func(ctx context.Context, l *link) (*position, error) {
+			p, err := s.askDetails(ctx, l)
+			if err == nil && p.Record.ID != c.From.ID {
+				err = errors.New("the address leads to another cluster")
+			}
+			return p, err
+		})
+		l.close()
+		return describe(err), nil
+	}
+
+	return "", s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
+		setRole(r, site.Standby)
+		r.Other, r.Epoch, r.Fork, r.Following.HasYielded = reachable(r, c.From), c.Epoch, 0, true
+	})
+}
+
+// reachable returns the address of the other site. The operator's endpoints win over those that the
+// site advertises, which may be private.
+func reachable(r *site.Record, other site.Address) site.Address {
+	if r.Other.Cluster == other.Cluster && len(r.Other.Endpoints) > 0 {
+		other.Endpoints = r.Other.Endpoints
+	}
+	return other
+}
+
+// supersede fences this site if it accepts writes although the other one has taken over. It returns
+// the record afterwards.
+func (s *Site) supersede(ctx context.Context, c claim) (*site.Record, error) {
+	r := s.State.Site()
+	switch {
+	case c.To != s.ClusterID || c.From.ID == r.ID:
+		return nil, refuse("the request is not for cluster %x", s.ClusterID)
+	case r.Exists() && r.Role != site.Primary:
+		return r, nil
+	case r.Epoch >= c.Epoch:
+		return nil, refuse("cluster %x has not been replaced by an earlier take-over", s.ClusterID)
+	}
+
+	err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
+		setRole(r, site.Fenced)
+		r.Other, r.Epoch, r.Fork, r.OtherRevision = reachable(r, c.From), c.Epoch, c.Fork, c.Revision
+	})
+	if r = s.State.Site(); !r.IsWritable() { // each member of the other site sends the request
+		return r, nil
+	}
+	return r, err
+}

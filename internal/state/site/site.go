@@ -1,0 +1,172 @@
+// Package site defines the role of a cluster that is one of two sites, and the log entries by which
+// a standby copies its source. Package state applies the entries, and package standby proposes
+// them.
+//
+// A cluster that is only followed has no Record. It gets one when it hands over its role or is
+// fenced.
+package site
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/engine"
+)
+
+// Role says whether a site accepts writes, and why not. It is empty without a Record.
+type Role string
+
+// The roles of a site.
+const (
+	Primary Role = "primary" // accepts writes
+	Standby Role = "standby" // follows the other site
+	Fenced  Role = "fenced"  // was replaced by the other site after a disaster
+	Drill   Role = "drill"   // was a standby, and accepts writes beside its source
+)
+
+// Record is the replicated state of a site. A published Record never changes.
+type Record struct {
+	// ID is random. Unlike the ID of a cluster, it does not survive a restore.
+	ID    string    `json:"id"`
+	Role  Role      `json:"role"`
+	Since time.Time `json:"since"` // when the site got its role
+	Other Address   `json:"other"`
+
+	// Version counts all changes of the record. Tenure counts those after which earlier data from
+	// the source must not be applied any more.
+	Version uint64 `json:"version"`
+	Tenure  uint64 `json:"tenure"`
+
+	// Epoch counts the take-overs of both sites. Of two writable sites, the higher one wins.
+	Epoch uint64 `json:"epoch"`
+
+	// Lineage counts the copies that have replaced the data by another history.
+	Lineage uint64 `json:"lineage"`
+
+	// Fork is the last revision that both sites share, or 0 if they have not parted or it is
+	// unknown. JumpedTo is the revision at which this site went on after a disaster.
+	Fork     int64 `json:"fork,omitempty"`
+	JumpedTo int64 `json:"jumped_to,omitempty"`
+
+	// OtherRevision is a revision of the site that has fenced this one. A later jump must exceed it.
+	OtherRevision int64 `json:"other_revision,omitempty"`
+
+	// Flag is the last value of --standby-of that has set the endpoints of Other.
+	Flag string `json:"flag,omitempty"`
+
+	// Aside names the member and the file with the data that the last change of Lineage replaced.
+	Aside string `json:"aside,omitempty"`
+
+	Following Following `json:"following,omitzero"`
+}
+
+// Address identifies a site. Only Endpoints is known before the first contact.
+type Address struct {
+	Endpoints []string `json:"endpoints,omitempty"`
+	Cluster   uint64   `json:"cluster,omitempty,string"`
+	ID        string   `json:"id,omitempty"` // of its Record, if it has one
+	// IsEtcd is also true for a release of Dolmen that does not know sites.
+	IsEtcd bool `json:"etcd,omitempty"`
+}
+
+// String names the site for people.
+func (a Address) String() string {
+	if a.Cluster == 0 {
+		return strings.Join(a.Endpoints, ",")
+	}
+	return fmt.Sprintf("cluster %x at %s", a.Cluster, strings.Join(a.Endpoints, ","))
+}
+
+// Following is the part of a Record that only a standby has.
+type Following struct {
+	// NeedsCopy is true while the data is not the source's. IsEmpty is also true if there is none.
+	NeedsCopy bool `json:"needs_copy,omitempty"`
+	IsEmpty   bool `json:"empty,omitempty"`
+
+	// IsRootOnly is true while the users may differ from the source's.
+	IsRootOnly bool `json:"root_only,omitempty"`
+
+	// HasYielded is true from when this site hands over its role until it sees the other one in it.
+	// IsSwitching is true at the other site, once that has stopped the writes here.
+	HasYielded  bool `json:"yielded,omitempty"`
+	IsSwitching bool `json:"switching,omitempty"`
+
+	// Stopped is the reason why the standby waits for its operator, or empty.
+	Stopped string `json:"stopped,omitempty"`
+
+	Mark Mark `json:"mark,omitzero"`
+}
+
+// Mark is a position that the source has had. A later position must continue it.
+type Mark struct {
+	Time     time.Time `json:"time"`
+	Term     uint64    `json:"term"`
+	Index    uint64    `json:"index"`
+	Revision int64     `json:"revision"`
+	Voters   []uint64  `json:"voters"`
+}
+
+// Exists reports whether the cluster has ever been a site.
+func (r *Record) Exists() bool { return r.Role != "" }
+
+// IsWritable reports whether the site accepts the writes of clients, and ends leases.
+func (r *Record) IsWritable() bool { return r.Role != Standby && r.Role != Fenced }
+
+// Follows reports whether the site has a copy of its source, and applies the source's changes.
+func (r *Record) Follows() bool {
+	return r.Role == Standby && !r.Following.NeedsCopy && r.Following.Stopped == ""
+}
+
+// Refusal rejects a request because of the site's role. The request has had no effect.
+type Refusal string
+
+// Error implements error.
+func (r Refusal) Error() string { return "dolmen: " + string(r) }
+
+// CheckWritable returns a Refusal unless the site accepts writes and renewals.
+func (r *Record) CheckWritable() error {
+	switch r.Role {
+	case Standby:
+		return Refusal(fmt.Sprintf("this cluster is a read-only standby; write to its source, %v", r.Other))
+	case Fenced:
+		return Refusal(fmt.Sprintf("this cluster is fenced, because %v has taken over; use that one", r.Other))
+	}
+	return nil
+}
+
+// Keys in engine.TableCluster. Keys with ChunkPrefix hold a copy that is not installed yet.
+const (
+	RecordKey   = "site"
+	ChunkPrefix = "site-copy/"
+)
+
+// EngineKey returns the key of the Record in an engine.
+func EngineKey() []byte { return engine.TableKey(engine.TableCluster, []byte(RecordKey)) }
+
+// DecodeRecord decodes a Record from its JSON.
+func DecodeRecord(data []byte) (*Record, error) {
+	r := &Record{}
+	if err := json.Unmarshal(data, r); err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrMalformed, err)
+	}
+	switch r.Role {
+	case Primary, Standby, Fenced, Drill:
+		return r, nil
+	}
+	return nil, fmt.Errorf("%w: unknown role %q", ErrMalformed, r.Role)
+}
+
+// Load returns the Record in an engine, or the zero Record.
+func Load(sn engine.Snapshot) (*Record, error) {
+	data, err := sn.Get(EngineKey())
+	if errors.Is(err, engine.ErrNotFound) {
+		return &Record{}, nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("site: load: %w", err)
+	}
+	return DecodeRecord(data)
+}
