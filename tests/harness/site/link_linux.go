@@ -1,0 +1,121 @@
+package site
+
+import (
+	"bytes"
+	"context"
+	"os"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/dolmen-io/dolmen/internal/deadline"
+)
+
+const (
+	// LinkDevice is the name of a Link in both of its networks.
+	LinkDevice = "wan"
+
+	// maxPackets is the number of packets that can be in flight in each direction.
+	maxPackets = 8192
+	// maxQueueTime is how long a packet may wait for a throttled link. Later packets are dropped.
+	maxQueueTime = 300 * time.Millisecond
+)
+
+// Link is a long line between two networks. The test process carries its IP packets, because not
+// every kernel has netem. Any goroutine may use it.
+type Link struct {
+	delay time.Duration // in each direction
+	isCut atomic.Bool
+	rate  atomic.Int64 // in bytes per second; 0 is unlimited
+}
+
+// packet is an IP packet in flight.
+type packet struct {
+	data    []byte
+	arrival time.Time
+}
+
+// NewLink connects two networks until the test ends. The caller must bring LinkDevice up in both,
+// and add the routes.
+func NewLink(tb testing.TB, a, b Network, roundTrip time.Duration) *Link {
+	tb.Helper()
+	l := &Link{delay: roundTrip / 2}
+	var running sync.WaitGroup
+	tb.Cleanup(running.Wait)
+
+	ends := []*os.File{a.createDevice(tb), b.createDevice(tb)}
+	for i, from := range ends {
+		inFlight := make(chan packet, maxPackets)
+		running.Go(func() { l.accept(from, inFlight) })
+		running.Go(func() { l.deliver(inFlight, ends[1-i]) })
+	}
+	return l
+}
+
+// Cut drops all packets until Heal, also those in flight. The senders get no error.
+func (l *Link) Cut() { l.isCut.Store(true) }
+
+// Throttle limits each direction until Heal.
+func (l *Link) Throttle(bytesPerSecond int64) { l.rate.Store(bytesPerSecond) }
+
+// Heal ends Cut and Throttle.
+func (l *Link) Heal() {
+	l.rate.Store(0)
+	l.isCut.Store(false)
+}
+
+// accept schedules the packets of a device until it is closed.
+func (l *Link) accept(from *os.File, inFlight chan<- packet) {
+	defer close(inFlight)
+	buffer := make([]byte, 1<<16)
+	var busyUntil time.Time
+	for {
+		n, err := from.Read(buffer)
+		if err != nil {
+			return
+		}
+		wait := max(time.Until(busyUntil), 0)
+		if l.isCut.Load() || wait > maxQueueTime {
+			continue
+		}
+
+		if rate := l.rate.Load(); rate > 0 {
+			wait += time.Duration(n) * time.Second / time.Duration(rate)
+		}
+		busyUntil = time.Now().Add(wait)
+		inFlight <- packet{bytes.Clone(buffer[:n]), busyUntil.Add(l.delay)}
+	}
+}
+
+func (l *Link) deliver(inFlight <-chan packet, to *os.File) {
+	for p := range inFlight {
+		deadline.Sleep(context.Background(), time.Until(p.arrival))
+		if !l.isCut.Load() {
+			_, _ = to.Write(p.data) // a device that is down or closed loses the packet
+		}
+	}
+}
+
+// createDevice creates LinkDevice as a TUN device, which lasts until the test ends.
+func (n Network) createDevice(tb testing.TB) *os.File {
+	tb.Helper()
+	request, err := unix.NewIfreq(LinkDevice)
+	require.NoError(tb, err)
+	request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
+
+	// The device belongs to the network in which the file was opened.
+	var fd int
+	require.NoError(tb, n.enter(func() error {
+		fd, err = unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
+		return err
+	}))
+	err = unix.IoctlIfreq(fd, unix.TUNSETIFF, request)
+	device := os.NewFile(uintptr(fd), LinkDevice) // Go can poll the file only after the ioctl
+	tb.Cleanup(func() { device.Close() })
+	require.NoError(tb, err)
+	return device
+}
