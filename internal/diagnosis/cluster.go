@@ -66,6 +66,7 @@ type Answer struct {
 	// Serves says that the member itself has served a linearizable read. Otherwise ReadError says
 	// why not: the read has failed, as it does at a learner, or the member forwards reads to
 	// another one. Neither is set if the member does not answer, or the address serves only HTTP.
+	// At a read-only site, the read is one of the member list. A new standby gets none.
 	Serves    bool   `json:"serves"`
 	ReadError string `json:"-"`
 	// IsEndpoint says that the operator has named the address.
@@ -156,7 +157,9 @@ func (m *Member) isBeingReplaced() bool {
 // Cluster has the members of a cluster and their alarms at one moment.
 type Cluster struct {
 	Members []*Member `json:"members"`
-	alarms  []alarmOf
+	// Site combines the views of the members. It is nil if the cluster has no second site.
+	Site   *SitePage `json:"site,omitempty"`
+	alarms []alarmOf
 	// isListHidden says that there are answers, but none has the list of members. The list is then
 	// taken from the metrics, without addresses, and stays unknown if they have none either.
 	isListHidden bool
@@ -208,6 +211,7 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 		m.settings = c.settingsOf(m)
 		m.describe(c, highestCommit, now)
 	}
+	c.Site = mergeSites(c.Members)
 
 	for _, a := range foreign {
 		c.addForeign(a, now)
@@ -615,7 +619,7 @@ func (c *Cluster) haveDifferentBuilds() bool {
 
 // NeedsUser reports whether members have withheld something from the operator for lack of a user.
 func (c *Cluster) NeedsUser() bool {
-	return c.isListHidden || c.hidesDifferences() || c.hidesPrefixes()
+	return c.isListHidden || c.hidesDifferences() || c.hidesPrefixes() || c.Site != nil && c.Site.IsRedacted
 }
 
 // hidesDifferences reports whether the settings of members differ, but the operator may not see

@@ -31,6 +31,7 @@ const (
 //     flag for a user if the cluster needs one and the caller has named none.
 //   - {access} is the endpoint of a member that answers with {flags} and {user}, and {ctl} is
 //     "dolmen ctl" with {access}.
+//   - {site} is like {access} for the site that has the problem, and {site-id} is its cluster ID.
 type Problem struct {
 	Key      string
 	Severity string
@@ -56,6 +57,11 @@ type Problem struct {
 	refine func(*Cluster, *Member, *Problem)
 	// ofForeign says that members of other clusters have the problem. They have no other problems.
 	ofForeign bool
+
+	// refine may set the following. reason follows the sentence in parentheses. site is zero unless
+	// another site has the problem.
+	reason string
+	site   OtherSite
 }
 
 // The keys of problems that other packages know.
@@ -71,12 +77,13 @@ const (
 	ApplyLag       = "apply-lag"
 	ApplyHang      = "apply-hang"
 	AuditBlocks    = "audit-blocks"
+	FirstCopy      = "first-copy"
 )
 
 // Problems returns all problems. Those that an operator should solve first come first.
 func Problems() []Problem {
 	return slices.Concat(moveProblems(),
-		memberProblems(), diskProblems(), dataProblems(), settingsProblems(), loadProblems(),
+		memberProblems(), diskProblems(), dataProblems(), siteProblems(), settingsProblems(), loadProblems(),
 		forceProblems(), prefixProblems(), certificateProblems(),
 		upgradeProblems(), backupProblems(), securityProblems())
 }

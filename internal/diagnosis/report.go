@@ -65,8 +65,8 @@ func (c *Caller) Report(cluster *Cluster) *Report {
 		m := f.Member
 
 		// Values in sentences only have to be printable. In commands, they are quoted for a shell.
-		inSentence := c.placeholders(cluster, m, printable)
-		inCommand := c.placeholders(cluster, m, func(word string) string { return telemetry.ShellLine(word) })
+		inSentence := c.placeholders(cluster, f, printable)
+		inCommand := c.placeholders(cluster, f, func(word string) string { return telemetry.ShellLine(word) })
 		r := Reported{
 			Problem:  f.Key,
 			Severity: f.Severity,
@@ -83,7 +83,7 @@ func (c *Caller) Report(cluster *Cluster) *Report {
 
 		// If an error explains the problem, it follows the sentence in parentheses. Two problems
 		// have an error field of their own. All others get m.Error, which is empty if m answers.
-		reason := m.Error
+		reason := cmp.Or(f.reason, m.Error)
 		switch f.Key {
 		case NoMetrics:
 			reason = m.Unread
@@ -100,15 +100,16 @@ func (c *Caller) Report(cluster *Cluster) *Report {
 	return &Report{Cluster: cluster, Problems: all, Prefixes: cluster.Prefixes()}
 }
 
-// placeholders returns a replacer that fills in the placeholders of a problem that member m has.
+// placeholders returns a replacer that fills in the placeholders of a finding.
 // [Problem] says what each placeholder means. There is one exception: if the operator's
 // user is no administrator, {flags} may name root instead, see flagsForCommands.
 //
 // quote escapes the inserted names and addresses: for a shell in a command, and for a terminal in a
 // sentence.
 func (c *Caller) placeholders(
-	cluster *Cluster, m *Member, quote func(string) string,
+	cluster *Cluster, f Finding, quote func(string) string,
 ) *strings.Replacer {
+	m := f.Member
 	busiestClient := ""
 	if m.Top != nil && len(m.Top.Clients) > 0 {
 		busiestClient = m.Top.Clients[0].Name
@@ -117,6 +118,10 @@ func (c *Caller) placeholders(
 	flags, addedUserFlag := c.flagsForCommands(cluster)
 	contact := cmp.Or(cluster.Contact(), &Member{}) // an empty member if none answers
 	access := "--endpoints=" + quote(chooseGRPCAddress(cluster, contact)) + flags + addedUserFlag
+	siteAccess := access
+	if f.site.Cluster != "" {
+		siteAccess = "--endpoints=" + quote(strings.Join(f.site.Endpoints, ",")) + flags + addedUserFlag
+	}
 	move, _ := m.Move()
 	force, _ := m.UsedForce()
 
@@ -140,6 +145,8 @@ func (c *Caller) placeholders(
 		"{client}", "client "+quote(busiestClient),
 		"{revision}", fmt.Sprintf("%.0f", contact.Metrics.Value("etcd_debugging_mvcc_current_revision")),
 		"{access}", access,
+		"{site}", siteAccess,
+		"{site-id}", quote(f.site.Cluster),
 		"{ctl}", "dolmen ctl "+access,
 		"{flags}", flags,
 		"{user}", addedUserFlag,

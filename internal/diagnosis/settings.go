@@ -29,8 +29,13 @@ type settingRule struct {
 	protects bool
 	// isAddress says that each member has its own URLs, of which only the scheme is shared.
 	isAddress bool
-	// manual says how to correct a setting that has no flag.
+	// manual says how to correct a setting that has no flag, or whose value is secret.
 	manual string
+}
+
+// standbyUserRule is for a flag with a password. Members tell only whether it is set.
+var standbyUserRule = settingRule{
+	flag: "standby-user", essence: presenceOf, manual: "set --standby-user on all members or on none",
 }
 
 // settingRules returns the rules of all shared settings. A rule's essence is the part of a value
@@ -71,6 +76,7 @@ func settingRules() (rules []settingRule) {
 		essence: presenceOf, protects: true,
 		manual: "give it the client-transport-security.allowed-cn of the others' configuration files",
 	}, "client-cert-allowed-cn")
+	add(standbyUserRule, standbyUserRule.flag)
 	// These settings have no essence, so members may differ in them.
 	add(settingRule{},
 		"client-cert-file", "client-key-file", "peer-client-cert-file", "peer-client-key-file", "cipher-suites",
@@ -327,6 +333,12 @@ func (c *Cluster) SettingsWithoutFlag() (texts []string) {
 		}
 	}
 	return texts
+}
+
+// HasStandbyUser reports whether a new member needs --standby-user, which SettingsFor leaves out.
+func (c *Cluster) HasStandbyUser() bool {
+	value, _ := standbyUserRule.prevailing(c.running())
+	return value != ""
 }
 
 // ServesClientsWithTLS reports whether a running member accepts clients only with TLS.

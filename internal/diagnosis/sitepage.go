@@ -17,6 +17,8 @@ type SitePage struct {
 	Fork int64 `json:"fork,omitempty"`
 	// Aside names the member and the file with the data from before "dolmen cluster follow".
 	Aside string `json:"aside,omitempty"`
+	// IsRedacted is true for the result of Redacted.
+	IsRedacted bool `json:"redacted,omitempty"`
 
 	// Other is the source of a standby or a drill, the former source of a primary, or the successor
 	// of a fenced site.
@@ -51,12 +53,16 @@ type StandbyState struct {
 	Copying   string    `json:"copying,omitempty"`
 	Error     string    `json:"error,omitempty"`
 	Compared  time.Time `json:"compared,omitzero"`
+	// IsEmpty is true until the first copy is installed.
+	IsEmpty bool `json:"empty,omitempty"`
 
 	// Stopped is the reason why the standby waits for "dolmen cluster follow".
 	Stopped    string `json:"stopped,omitempty"`
 	IsRootOnly bool   `json:"root_only,omitempty"`
 	// IsSwitching is true during a planned switch, in which neither site accepts writes.
+	// HasYielded is then true at the site that hands over its role.
 	IsSwitching bool `json:"switching,omitempty"`
+	HasYielded  bool `json:"yielded,omitempty"`
 	// Risks are from TakeOverRisks.
 	Risks []string `json:"risks,omitempty"`
 }

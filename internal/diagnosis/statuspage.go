@@ -36,7 +36,8 @@ type StatusPage struct {
 	AuditBackupsNeeded int `json:"audit_backups_needed,omitempty"`
 	// Forwards says that the member has other members execute the requests of its clients.
 	Forwards bool `json:"forwards"`
-	// Site is nil unless the cluster is a standby, has one, or was one of the two.
+	// Site is nil unless the cluster is a standby, has one, or was one of the two. While
+	// authentication is on, it is redacted for all but administrators.
 	Site *SitePage `json:"site,omitempty"`
 	// WrongPassword says that the request had a name and a password of no user.
 	WrongPassword bool `json:"wrong_password,omitempty"`

@@ -19,12 +19,27 @@ const (
 	readRetryDelay = 100 * time.Millisecond
 )
 
+// probe is a linearizable read whose result does not matter.
+type probe func(context.Context, *grpc.ClientConn) error
+
+// probeKeys reads a key. At a standby, it also needs the source.
+func probeKeys(ctx context.Context, conn *grpc.ClientConn) error {
+	_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte(probeKey), CountOnly: true})
+	return err
+}
+
+// probeMembers reads the member list, which needs only the quorum of the member's own site.
+func probeMembers(ctx context.Context, conn *grpc.ClientConn) error {
+	_, err := pb.NewClusterClient(conn).MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
+	return err
+}
+
 // tryRead makes a linearizable read, and repeats it if the leader changes. Members check
 // permissions after they have caught up with the leader, so a refusal for lack of them counts as a
 // success.
-func tryRead(ctx context.Context, conn *grpc.ClientConn) error {
+func tryRead(ctx context.Context, conn *grpc.ClientConn, read probe) error {
 	for {
-		_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte(probeKey), CountOnly: true})
+		err := read(ctx, conn)
 		if err == nil || isRefusal(err) {
 			return nil
 		}
@@ -62,7 +77,7 @@ func (a *Access) CheckCurrent() error {
 	// Unlike the first read, that of tryRead is linearizable.
 	ctx, cancel = context.WithTimeout(context.Background(), StatusTimeout)
 	defer cancel()
-	err = tryRead(ctx, conn)
+	err = tryRead(ctx, conn, probeKeys)
 	if err == nil || errors.Is(err, rpctypes.ErrGRPCNotSupportedForLearner) {
 		return nil
 	}

@@ -230,7 +230,7 @@ func (s *surveyor) ask(surveyCtx context.Context, url string) (a diagnosis.Answe
 	readCtx, endRead := context.WithCancel(surveyCtx)
 	defer endRead()
 	readResult := make(chan error, 1)
-	s.requests.Go(func() { readResult <- tryRead(readCtx, conn) })
+	s.requests.Go(func() { readResult <- tryRead(readCtx, conn, probeKeys) })
 
 	// A member that has sent its metrics is alive, and gets a new timeout for its pages. So
 	// askPages is called with surveyCtx instead of ctx.
@@ -245,7 +245,17 @@ func (s *surveyor) ask(surveyCtx context.Context, url string) (a diagnosis.Answe
 		s.start(surveyCtx, m.GetClientURLs())
 	}
 
-	err = awaitRead(ctx, readResult)
+	switch {
+	case a.Site().AwaitsFirstCopy(): // only its pages answer
+		return a
+	case a.Site().IsReadOnly(), !servesHTTP:
+		// Healthy members of a read-only site can refuse keys. Without a page, the role is unknown.
+		listCtx, cancel := context.WithTimeout(surveyCtx, s.Timeout)
+		defer cancel()
+		err = tryRead(listCtx, conn, probeMembers)
+	default:
+		err = awaitRead(ctx, readResult)
+	}
 	a.Serves = err == nil
 	// A URL that serves only HTTP pages cannot answer a read, which is no problem of the member.
 	servesOnlyHTTP := err != nil && servesHTTP && lacksGRPC(err)

@@ -42,6 +42,9 @@ func (c *replacer) tellStart(v *clusterView) {
 	for _, text := range v.SettingsWithoutFlag() {
 		hint += "One setting has no flag, so the member needs a --config-file instead:\n" + text + ".\n"
 	}
+	if v.HasStandbyUser() {
+		hint += "The member also needs the --standby-user of the others: add DOLMEN_STANDBY_USER=name:password.\n"
+	}
 	if !membersToldSettings {
 		hint += "The members do not report their settings. Add their flags for TLS, tokens, quota and backup.\n"
 	}

@@ -176,7 +176,7 @@ func assemble(
 	}
 	handlers, err := newHandlers(handlersConfig{
 		replica: r, registry: listeners.registry, requests: requests, api: api, pages: pages,
-		checks: healthChecks(health, requests, auditor.log), archiving: archiving, history: history,
+		checks: healthChecks(health, requests, auditor.log, site), archiving: archiving, history: history,
 	})
 	if err != nil {
 		return nil, err

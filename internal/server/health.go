@@ -16,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 )
 
@@ -219,19 +220,20 @@ func (m *healthMonitor) checkApplyHang() error {
 //   - Named has checks that are served only at /readyz/NAME. Some of their faults can affect
 //     all members at once. If /readyz failed then, clients would lose all members, although these
 //     still serve reads and deletes.
-func healthChecks(health *healthMonitor, q *requests, log *audit.Log) httpapi.Checks {
+func healthChecks(health *healthMonitor, q *requests, log *audit.Log, site *standby.Site) httpapi.Checks {
 	check := func(name string, run func() error) httpapi.Check {
 		return httpapi.Check{Name: name, Run: func(context.Context) error { return run() }}
 	}
 	disks := q.config.Disks
 	auditLog := check("audit_log", func() error { return checkAudit(log) })
+	firstCopy := check("first_copy", func() error { return checkFirstCopy(site) })
 	return httpapi.Checks{
 		Live: []httpapi.Check{check("apply_hang", health.checkApplyHang)},
 		Ready: []httpapi.Check{
 			check("disk_stall", health.checkDiskStall), check("apply_lag", health.checkApplyLag),
-			check("disk_space", disks.Check), auditLog,
+			check("disk_space", disks.Check), auditLog, firstCopy,
 		},
-		Health: []httpapi.Check{auditLog},
+		Health: []httpapi.Check{auditLog, firstCopy},
 		Named: []httpapi.Check{
 			check("leader", func() error { return checkLeader(q.role) }),
 			check("alarms", func() error { return checkAlarms(q.config.State.Alarms().Alarms) }),
@@ -245,6 +247,14 @@ func healthChecks(health *healthMonitor, q *requests, log *audit.Log) httpapi.Ch
 func checkAudit(log *audit.Log) error {
 	if log.IsBlocking() {
 		return errors.New(diagnosis.Describe(diagnosis.AuditBlocks, thisMember))
+	}
+	return nil
+}
+
+// checkFirstCopy returns an error while a new standby has a quorum, but serves no clients.
+func checkFirstCopy(site *standby.Site) error {
+	if site.AwaitsFirstCopy() {
+		return errors.New(diagnosis.Describe(diagnosis.FirstCopy, thisMember))
 	}
 	return nil
 }

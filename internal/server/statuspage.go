@@ -41,7 +41,7 @@ type statusPages struct {
 // statusPage returns the parts of the status page that the sender of a request may see.
 //
 // The sender's standing is one of these, and each includes the ones before it:
-//   - Any sender gets the IDs, and the booleans that report problems.
+//   - Any sender gets the IDs, the booleans that report problems, and the redacted page of the site.
 //   - An authenticated user also gets the members, and the identifier of the last line of the audit
 //     log. If the query asks for the samples of the console's charts, the user gets them too, with
 //     the name of the cluster. A user that is no administrator gets the usage of its own prefixes.
@@ -95,6 +95,8 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 	if standing == etcdapi.Administrator {
 		page.Settings, page.Top = s.shared.all(), s.topPage()
 		page.Security, page.Prefixes = s.securityFacts(r), s.prefixPage().Summary()
+	} else {
+		page.Site = page.Site.Redacted()
 	}
 	return page
 }

@@ -151,6 +151,7 @@ func (m *Member) metricSources() metrics.Sources {
 		Clients:       m.serving.clients,
 		Responses:     m.serving.responseBudget,
 		Audit:         m.auditor.log,
+		Site:          m.site.Page,
 		Collectors: slices.Concat(
 			m.frontend.services.Collectors(),
 			m.serving.prefixes.Collectors(),

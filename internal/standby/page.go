@@ -66,6 +66,7 @@ func (s *Site) Page() *diagnosis.SitePage {
 	page.Standby = &diagnosis.StandbyState{
 		Behind: max(behind, f.Mark.Revision-s.revision()), LagSeconds: lag.Seconds(),
 		NeedsCopy: f.NeedsCopy, Stopped: f.Stopped, IsRootOnly: f.IsRootOnly,
+		IsEmpty: f.IsEmpty, HasYielded: f.HasYielded,
 		IsSwitching: f.IsSwitching || f.HasYielded && c.role == site.Standby,
 		Copying:     s.mu.work.copying, Error: describe(s.mu.work.err), Compared: s.mu.work.compared,
 		Risks: diagnosis.TakeOverRisks(limits, *cmp.Or(c.limits, &limits), s.State.QuotaBytes()),

@@ -139,6 +139,8 @@ func TestMonitoring(t *testing.T) {
 		_, err := pb.NewKVClient(m.Dial()).Put(t.Context(), &pb.PutRequest{Key: []byte{byte('a' + i)}})
 		require.NoError(t, err)
 	}
+	standby := harness.Start(t, harness.SubjectKind(),
+		harness.Options{Args: []string{"--standby-of=" + cluster.Members[0].Endpoint()}})
 	_, err := pb.NewMaintenanceClient(cluster.Members[0].Dial()).Alarm(t.Context(), &pb.AlarmRequest{
 		Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_NOSPACE,
 	})
@@ -158,13 +160,13 @@ func TestMonitoring(t *testing.T) {
 	var families map[string]*dto.MetricFamily
 	require.Eventually(t, func() bool {
 		all, families = nil, map[string]*dto.MetricFamily{}
-		for _, m := range append(alone, cluster.Members[:2]...) {
+		for _, m := range append(alone, standby, cluster.Members[0], cluster.Members[1]) {
 			all.scraped(t, m, families)
 		}
 		// Members measure their distance, and find that one is gone, every few seconds.
 		return all.has("etcd_network_peer_round_trip_time_seconds_count") &&
 			all.has("etcd_network_peer_sent_failures_total") &&
-			all.has("dolmen_peer_clock_difference_seconds")
+			all.has("dolmen_peer_clock_difference_seconds") && all.has("dolmen_standby_silent_seconds")
 	}, time.Minute, 100*time.Millisecond)
 	requireDocumented(t, families)
 	for _, query := range etcdQueries {

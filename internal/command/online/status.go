@@ -200,6 +200,12 @@ const withAdvice, withoutAdvice = true, false
 func describeStatus(r *diagnosis.Report, advise bool) string {
 	var text strings.Builder
 	writeMembers(&text, r.Cluster.Members)
+	if site := r.Cluster.Site; site != nil {
+		text.WriteString("\n")
+		for _, line := range site.Summary() {
+			fmt.Fprintln(&text, telemetry.ReplaceUnprintable(line))
+		}
+	}
 
 	if len(r.Problems) == 0 {
 		text.WriteString("\nNothing is wrong.\n")

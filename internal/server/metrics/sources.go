@@ -15,6 +15,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -42,6 +43,7 @@ type Sources struct {
 	Clients       *limit.Clients
 	Responses     *request.Budget
 	Audit         *audit.Log
+	Site          func() *diagnosis.SitePage
 
 	// Transport and SnapshotReceiver are nil for a member without a network.
 	Transport        *peers.Transport
@@ -64,6 +66,7 @@ func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 	set.addLimits(s.Clients)
 	set.addResponseBudget(s.Responses)
 	set.addMemoryBudget(s.Memory)
+	set.addSite(s.Site)
 
 	set.add(engineCollector{s.Engine}, knownPeers(&s), raisedAlarms(s.State), diskLevels(s.Disks),
 		featureGates(s.FeatureGates))

@@ -426,3 +426,176 @@
   fires: false
   series:
     0 dolmen_auth_failed_logins_total: 0x24 3x5
+
+- alert: DolmenTwoWritableSites
+  name: the old site is back
+  fires: true
+  series:
+    012 dolmen_site_role{role="primary"}: "1x30"
+    0 dolmen_site_other_role{role="primary"}: "1x30"
+
+- alert: DolmenTwoWritableSites
+  name: a standby sees its source
+  fires: false
+  series:
+    012 dolmen_site_role{role="primary"}: "0x30"
+    012 dolmen_site_role{role="standby"}: "1x30"
+    0 dolmen_site_other_role{role="primary"}: "1x30"
+
+- alert: DolmenSiteFenced
+  name: the site stays fenced
+  fires: true
+  series:
+    012 dolmen_site_role{role="fenced"}: "1x30"
+
+- alert: DolmenSiteFenced
+  name: the site follows again
+  fires: false
+  series:
+    012 dolmen_site_role{role="fenced"}: "1x20 0x9"
+
+- alert: DolmenLongDrill
+  name: a drill was forgotten
+  fires: true
+  long: true
+  series:
+    012 dolmen_site_role{role="drill"}: "1x30"
+
+- alert: DolmenLongDrill
+  name: a drill of half an hour
+  fires: false
+  series:
+    012 dolmen_site_role{role="drill"}: "1x30"
+
+- alert: DolmenSourceSilent
+  name: no member hears the source
+  fires: true
+  series:
+    012 dolmen_site_role{role="standby"}: "1x30"
+    012 dolmen_site_silent_seconds{site="9f3a"}: "0+60x30"
+
+- alert: DolmenSourceSilent
+  name: one member hears the source
+  fires: false
+  series:
+    012 dolmen_site_role{role="standby"}: "1x30"
+    01 dolmen_site_silent_seconds{site="9f3a"}: "0+60x30"
+    2 dolmen_site_silent_seconds{site="9f3a"}: "0x30"
+
+- alert: DolmenSourceSilent
+  name: a drill does not ask
+  fires: false
+  series:
+    012 dolmen_site_role{role="standby"}: "0x30"
+    012 dolmen_site_silent_seconds{site="9f3a"}: "0+60x30"
+
+- alert: DolmenSourceSilent
+  name: the standby has stopped
+  fires: false
+  series:
+    012 dolmen_site_role{role="standby"}: "1x30"
+    012 dolmen_site_silent_seconds{site="9f3a"}: "0+60x30"
+    012 dolmen_standby_condition{site="self",condition="stopped"}: "1x30"
+
+- alert: DolmenSwitchUnfinished
+  name: a switch hangs
+  fires: true
+  series:
+    012 dolmen_standby_condition{site="self",condition="switching"}: "1x30"
+
+- alert: DolmenSwitchUnfinished
+  name: a switch has just begun
+  fires: false
+  series:
+    012 dolmen_standby_condition{site="self",condition="switching"}: "0x29 1"
+
+- alert: DolmenStandbyRootOnly
+  name: no snapshot arrives
+  fires: true
+  series:
+    012 dolmen_standby_condition{site="self",condition="root_only"}: "1x30"
+
+- alert: DolmenStandbyRootOnly
+  name: a user was just added
+  fires: false
+  series:
+    012 dolmen_standby_condition{site="self",condition="root_only"}: "0x29 1"
+
+- alert: DolmenStandbySettings
+  name: the quota stays lower
+  fires: true
+  series:
+    012 dolmen_standby_condition{site="self",condition="risky_settings"}: "1x30"
+
+- alert: DolmenStandbySettings
+  name: the sites are changed one after the other
+  fires: false
+  series:
+    012 dolmen_standby_condition{site="self",condition="risky_settings"}: "0x29 1"
+
+- alert: DolmenStandbyStopped
+  name: the source was restored
+  fires: true
+  series:
+    012 dolmen_standby_condition{site="self",condition="stopped"}: "0x20 1x9"
+
+- alert: DolmenStandbyStopped
+  name: the standby fetches a new copy
+  fires: false
+  series:
+    012 dolmen_standby_condition{site="self",condition="stopped"}: "1x20 0x9"
+    012 dolmen_standby_condition{site="self",condition="needs_copy"}: "0x20 1x9"
+
+- alert: DolmenStandbyFails
+  name: the leader reports an error
+  fires: true
+  series:
+    0 dolmen_standby_condition{site="self",condition="failing"}: "1x30"
+    12 dolmen_standby_condition{site="self",condition="failing"}: "0x30"
+
+- alert: DolmenStandbyFails
+  name: a short break
+  fires: false
+  series:
+    0 dolmen_standby_condition{site="self",condition="failing"}: "0x28 1 1"
+
+- alert: DolmenStandbyBehind
+  name: the lag grows
+  fires: true
+  series:
+    012 dolmen_standby_lag_seconds{site="9f3a"}: "0+60x30"
+
+- alert: DolmenStandbyBehind
+  name: only one member lags
+  fires: false
+  series:
+    0 dolmen_standby_lag_seconds{site="9f3a"}: "0+60x30"
+    12 dolmen_standby_lag_seconds{site="9f3a"}: "0.04x30"
+
+- alert: DolmenOldSiteSilent
+  name: the old site is lost
+  fires: true
+  series:
+    012 dolmen_site_role{role="primary"}: "1x30"
+    012 dolmen_site_silent_seconds{site="9f3a"}: "0+60x30"
+
+- alert: DolmenOldSiteSilent
+  name: the old site follows through a firewall
+  fires: false
+  series:
+    012 dolmen_site_role{role="primary"}: "1x30"
+    012 dolmen_site_silent_seconds{site="9f3a"}: "0+60x30"
+    0 dolmen_standby_silent_seconds{site="9f3a"}: "0x30"
+
+- alert: DolmenStandbyLost
+  name: no member is asked
+  fires: true
+  series:
+    012 dolmen_standby_silent_seconds{site="9f3a"}: "0+60x30"
+
+- alert: DolmenStandbyLost
+  name: the standby asks another member
+  fires: false
+  series:
+    01 dolmen_standby_silent_seconds{site="9f3a"}: "0+60x30"
+    2 dolmen_standby_silent_seconds{site="9f3a"}: "0x30"

@@ -186,3 +186,92 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has opened nearly all files and connections that it may have"
           description: "{{ $value | humanizePercentage }} are open"
+      # The alerts for two sites compare the members of a job, so each site needs its own job.
+      - alert: DolmenTwoWritableSites
+        expr: max by (job) (dolmen_site_other_role{role="primary"} * dolmen_site_role{role="primary"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "two sites accept writes, so their data drifts apart"
+          description: "{{ $labels.job }} and its old site"
+      - alert: DolmenSwitchUnfinished
+        expr: max by (job, site) (dolmen_standby_condition{condition="switching"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "a switch between the sites is not finished, so neither accepts writes"
+          description: "{{ $labels.job }}"
+      - alert: DolmenSiteFenced
+        expr: max by (job) (dolmen_site_role{role="fenced"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "this site is fenced, because the other one has taken over"
+          description: "{{ $labels.job }}"
+      - alert: DolmenLongDrill
+        expr: max by (job) (dolmen_site_role{role="drill"}) == 1
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "this site is in a drill, so its source has no standby"
+          description: "{{ $labels.job }}"
+      - alert: DolmenSourceSilent
+        expr: |
+          min by (job) (dolmen_site_silent_seconds and on (job, instance) dolmen_site_role{role="standby"} == 1) > 30
+          unless on (job) dolmen_standby_condition{condition="stopped", site="self"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "this standby has no contact with its source"
+          description: "{{ $labels.job }}, for {{ $value | humanizeDuration }}"
+      - alert: DolmenStandbyStopped
+        expr: max by (job, site) (dolmen_standby_condition{condition="stopped"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the standby keeps its data, and has stopped following"
+          description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
+      - alert: DolmenStandbyFails
+        expr: max by (job, site) (dolmen_standby_condition{condition="failing"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the standby cannot follow its source"
+          description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
+      - alert: DolmenStandbyBehind
+        expr: min by (job, site) (dolmen_standby_lag_seconds) > 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the standby is far behind its source"
+          description: "standby {{ $labels.site }}, as {{ $labels.job }} reports, by {{ $value | humanizeDuration }}"
+      - alert: DolmenStandbyRootOnly
+        expr: max by (job, site) (dolmen_standby_condition{condition="root_only"}) == 1
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "the standby serves only root, because the users of its source have changed"
+          description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
+      - alert: DolmenStandbySettings
+        expr: max by (job, site) (dolmen_standby_condition{condition="risky_settings"}) == 1
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "the settings of the standby would make clients fail after a take-over"
+          description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
+      - alert: DolmenOldSiteSilent
+        expr: |
+          min by (job, site) (dolmen_site_silent_seconds and on (job, instance) dolmen_site_role{role="primary"} == 1) > 30
+          unless on (job, site) dolmen_standby_silent_seconds
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the old site does not answer, and may still accept writes"
+          description: "cluster {{ $labels.site }}, as {{ $labels.job }} reports"
+      - alert: DolmenStandbyLost
+        expr: min by (job, site) (dolmen_standby_silent_seconds) > 30
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "a standby no longer asks this site for changes"
+          description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"

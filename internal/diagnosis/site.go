@@ -1,0 +1,194 @@
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/state/site"
+	"github.com/dolmen-io/dolmen/internal/units"
+)
+
+// Site returns the member's view of the sites, nil if it has told none.
+func (a *Answer) Site() *SitePage {
+	if a.Page == nil {
+		return nil
+	}
+	return a.Page.Site
+}
+
+// IsReadOnly reports whether the site refuses writes. p may be nil.
+func (p *SitePage) IsReadOnly() bool { return p != nil && !(&site.Record{Role: p.Role}).IsWritable() }
+
+// AwaitsFirstCopy reports whether the site is a new standby, which serves no clients. p may be nil.
+func (p *SitePage) AwaitsFirstCopy() bool { return p != nil && p.Standby != nil && p.Standby.IsEmpty }
+
+// HasTwoPrimaries reports whether both sites accept writes, other than in a drill.
+func (p *SitePage) HasTwoPrimaries() bool { return p.hasOldSite() && p.Other.Role == site.Primary }
+
+// hasOldSite reports whether the site has taken over from another one, and still watches it.
+func (p *SitePage) hasOldSite() bool { return p.Role == site.Primary && p.Other != nil }
+
+// hiddenText replaces a text that only administrators may see.
+const hiddenText = "only administrators see the details"
+
+// Redacted returns a copy with only what the metrics show too. It has no addresses, paths or texts
+// of errors. p may be nil.
+func (p *SitePage) Redacted() *SitePage {
+	if p == nil {
+		return nil
+	}
+
+	shown := &SitePage{Role: p.Role, IsRedacted: true}
+	if o := p.Other; o != nil {
+		shown.Other = &OtherSite{Cluster: o.Cluster, Role: o.Role, SilentSeconds: o.SilentSeconds}
+	}
+	if p.Standby != nil {
+		shown.Standby = new(p.Standby.redacted())
+	}
+	for _, s := range p.Standbys {
+		shown.Standbys = append(shown.Standbys,
+			KnownStandby{Cluster: s.Cluster, SilentSeconds: s.SilentSeconds, StandbyState: s.redacted()})
+	}
+	return shown
+}
+
+func (s *StandbyState) redacted() StandbyState {
+	hide := func(text string) string {
+		if text == "" {
+			return ""
+		}
+		return hiddenText
+	}
+	shown := StandbyState{
+		Behind: s.Behind, LagSeconds: s.LagSeconds, NeedsCopy: s.NeedsCopy, IsRootOnly: s.IsRootOnly,
+		IsSwitching: s.IsSwitching, Error: hide(s.Error), Stopped: hide(s.Stopped),
+	}
+	if len(s.Risks) > 0 {
+		shown.Risks = []string{hiddenText}
+	}
+	return shown
+}
+
+// mergeSites combines the members' views. It returns nil if the cluster has no second site.
+func mergeSites(members []*Member) *SitePage {
+	members = slices.DeleteFunc(slices.Clone(members), func(m *Member) bool { return m.Site() == nil })
+	if len(members) == 0 {
+		return nil
+	}
+
+	// The leader has the current role, and only it knows how following goes. A leader that serves
+	// no reads may have been deposed.
+	merged := *slices.MaxFunc(members, func(a, b *Member) int {
+		return cmp.Or(compareBool(a.Serves, b.Serves), compareBool(!a.Site().IsRedacted, !b.Site().IsRedacted),
+			compareBool(a.Role == "leader", b.Role == "leader"), cmp.Compare(b.Lag, a.Lag))
+	}).Site()
+
+	// Each member has its own contact with the other site, and the newest one counts.
+	newest := map[string]KnownStandby{}
+	for _, m := range members {
+		p := m.Site()
+		if p.Role != merged.Role || !p.Since.Equal(merged.Since) || p.IsRedacted != merged.IsRedacted {
+			continue
+		}
+		if p.Other != nil && merged.Other != nil && p.Other.Role != "" &&
+			p.Other.SilentSeconds < merged.Other.SilentSeconds {
+			merged.Other = p.Other
+		}
+		for _, s := range p.Standbys {
+			if known, found := newest[s.Cluster]; !found || s.SilentSeconds < known.SilentSeconds {
+				newest[s.Cluster] = s
+			}
+		}
+	}
+	merged.Standbys = slices.SortedFunc(maps.Values(newest), func(a, b KnownStandby) int {
+		return cmp.Compare(a.Cluster, b.Cluster)
+	})
+	return &merged
+}
+
+// OldSite returns the site from which this primary has taken over. It returns nil if there is none,
+// or if that site is among Standbys.
+func (p *SitePage) OldSite() *OtherSite {
+	isOther := func(s KnownStandby) bool { return s.Cluster == p.Other.Cluster }
+	if !p.hasOldSite() || slices.ContainsFunc(p.Standbys, isOther) {
+		return nil
+	}
+	return p.Other
+}
+
+// Summary describes the role of the site and the state of the other ones, in sentences.
+func (p *SitePage) Summary() (lines []string) {
+	say := func(format string, args ...any) { lines = append(lines, fmt.Sprintf(format, args...)) }
+
+	switch other := cmp.Or(p.Other, &OtherSite{}); {
+	case p.Standby != nil:
+		say("This site is the standby of %s: %s; %s.", other.name(), p.Standby.progress(), other.contact())
+	case p.Role == site.Fenced:
+		say("This site is fenced: %s has taken over.", other.name())
+	case p.Role == site.Drill:
+		say("This site is in a drill, and does not follow %s.", other.name())
+	default:
+		say("This site is the %s.", p.Role)
+	}
+
+	if old := p.OldSite(); old != nil {
+		say("The old site is %s: %s; %s.", old.name(), cmp.Or(old.Role, "no answer"), old.contact())
+	}
+	for _, s := range p.Standbys {
+		say("Its standby is cluster %s: %s; last contact %s ago.", s.Cluster, s.progress(),
+			formatSeconds(s.SilentSeconds))
+	}
+	if p.Aside != "" {
+		say("Its old data was saved as %s.", p.Aside)
+	}
+	return lines
+}
+
+func (o *OtherSite) name() string {
+	if o.Cluster == "" {
+		return strings.Join(o.Endpoints, ",")
+	}
+	return "cluster " + o.Cluster
+}
+
+// contact says how long the site has been silent. It may never have answered.
+func (o *OtherSite) contact() string {
+	if o.Role == "" {
+		return "no contact for " + formatSeconds(o.SilentSeconds)
+	}
+	return "last contact " + formatSeconds(o.SilentSeconds) + " ago"
+}
+
+func (s *StandbyState) progress() string {
+	switch {
+	case s.Stopped != "":
+		return "stopped"
+	case s.NeedsCopy && s.Copying == "":
+		return "waiting for a copy"
+	case s.NeedsCopy:
+		return "fetching a copy (" + s.Copying + ")"
+	case s.Copying != "":
+		return s.lag() + ", fetching a copy (" + s.Copying + ")"
+	}
+	return s.lag()
+}
+
+func (s *StandbyState) lag() string {
+	unit := "revisions"
+	if s.Behind == 1 {
+		unit = "revision"
+	}
+	return fmt.Sprintf("%d %s and %s behind", s.Behind, unit, formatSeconds(s.LagSeconds))
+}
+
+// formatSeconds is units.FormatAge with milliseconds as the smallest unit.
+func formatSeconds(seconds float64) string {
+	if seconds < 2 {
+		return fmt.Sprintf("%.0f ms", 1000*seconds)
+	}
+	return units.FormatAge(time.Duration(seconds) * time.Second)
+}

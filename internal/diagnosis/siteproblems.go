@@ -1,0 +1,279 @@
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/state/site"
+)
+
+// The limits of "dolmen status" for two sites, in seconds.
+const (
+	// maxSiteSilence covers an election at the other site, which each member asks twice a second.
+	maxSiteSilence = 5
+	// maxStandbySilence is longer, because a standby that has stopped asks only every 5 seconds.
+	maxStandbySilence = 15
+	maxStandbyLag     = 10
+)
+
+const (
+	standbyPage = "standby.md"
+	followThere = "dolmen cluster follow {site}"
+	forgetSite  = "dolmen cluster forget {site-id} {access}"
+	showSite    = "dolmen status {site}"
+)
+
+// siteRule is a problem of a cluster with a second site.
+type siteRule struct {
+	Problem
+	// detect reports whether the sites have the problem, and adapts p to them.
+	detect func(s *SitePage, p *Problem) bool
+}
+
+// siteProblems returns the problems of two sites. They are not reported without a quorum, because
+// members then lose contact with the other site, and refuse the commands.
+func siteProblems() (all []Problem) {
+	for _, rule := range slices.Concat(roleRules(), sourceRules(), standbyRules(), oldSiteRules()) {
+		p := rule.Problem
+		p.OfCluster, p.Page = true, standbyPage
+		p.found = func(c *Cluster, _ *Member) bool {
+			return c.Site != nil && c.HasQuorum() && rule.detect(c.Site, &Problem{})
+		}
+		p.refine = func(c *Cluster, _ *Member, p *Problem) {
+			rule.detect(c.Site, p)
+			if c.Site.IsRedacted { // the right command depends on what is hidden
+				p.Advice, p.Command = "Name an administrator with --user to see what to do", showAsUser
+				p.adviceAtMember = "Sign in as an administrator"
+			}
+		}
+		all = append(all, p)
+	}
+
+	return append(all, Problem{
+		Key: "member-without-source", Severity: Warning, Page: standbyPage,
+		Sentence: "{member} has no contact with the source, although other members have",
+		Advice:   "It serves no linearizable reads, and cannot follow as the leader. Check its firewall and its --standby-* flags",
+		found: func(c *Cluster, m *Member) bool {
+			return m.Serves && m.Site().lacksSource() && c.Site.Standby != nil && !c.Site.lacksSource()
+		},
+		refine: func(_ *Cluster, m *Member, p *Problem) { p.reason = m.Site().Other.Error },
+	})
+}
+
+// IsSiteProblem reports whether a key is that of a problem of two sites.
+func IsSiteProblem(key string) bool {
+	return slices.ContainsFunc(siteProblems(), func(p Problem) bool { return p.Key == key })
+}
+
+// lacksSource reports whether the site is a standby that waits for a silent source. p may be nil.
+func (p *SitePage) lacksSource() bool {
+	return p != nil && p.Standby != nil && p.Standby.Stopped == "" &&
+		p.Other != nil && p.Other.SilentSeconds > maxSiteSilence
+}
+
+// concern makes the problem one of another site. detail may be empty.
+func (p *Problem) concern(other *OtherSite, detail string) {
+	p.site, p.reason = *other, strings.TrimSuffix(other.name()+": "+detail, ": ")
+}
+
+// roleRules returns the problems with the right to write.
+func roleRules() []siteRule {
+	return []siteRule{{Problem{
+		Key: "two-primaries", Severity: Critical, Alert: "DolmenTwoWritableSites",
+		Sentence: "two sites accept writes, so their data drifts apart",
+		Advice:   "Keep clients away from the old site, and fence it",
+		Command:  "dolmen cluster fence {access}",
+	}, func(s *SitePage, p *Problem) bool {
+		if s.HasTwoPrimaries() {
+			p.concern(s.Other, s.Other.Error)
+		}
+		return s.HasTwoPrimaries()
+	}}, {Problem{
+		Key: "switch-unfinished", Severity: Critical, Alert: "DolmenSwitchUnfinished",
+		Sentence: "a switch between the sites is not finished, so neither accepts writes",
+		Advice:   "Finish it at the site that is to take over",
+		Command:  "dolmen cluster take-over {site}",
+	}, func(s *SitePage, p *Problem) bool {
+		if s.Standby == nil || !s.Standby.IsSwitching {
+			return false
+		}
+		p.reason = s.Standby.Error
+		if s.Standby.HasYielded && s.Other != nil {
+			p.concern(s.Other, "it has not taken over yet")
+		}
+		return true
+	}}, {Problem{
+		Key: "site-fenced", Severity: Warning, Alert: "DolmenSiteFenced",
+		Sentence: "this site is fenced, because the other one has taken over",
+		Advice:   rejoinAdvice,
+	}, func(s *SitePage, p *Problem) bool {
+		adviseRejoin(s, p)
+		return s.Role == site.Fenced
+	}}, {Problem{
+		Key: "site-drill", Severity: Warning, Alert: "DolmenLongDrill",
+		Sentence: "this site is in a drill, so its source has no standby",
+		Advice:   "End the drill when you are done. A copy of the source then replaces the data",
+		Command:  followThere,
+	}, func(s *SitePage, _ *Problem) bool { return s.Role == site.Drill }}}
+}
+
+const rejoinAdvice = "List the writes that only the fenced site has; --export saves them. Then make it the standby"
+
+// adviseRejoin gives p the commands that make a fenced site of Dolmen the standby.
+func adviseRejoin(s *SitePage, p *Problem) {
+	// The list fails after a compaction. That must not prevent "follow", which saves the old data.
+	p.Command = "dolmen cluster lost-writes {site}; " + followThere
+	if s.Fork == 0 {
+		p.Advice, p.Command = "Make the fenced site the standby. It first saves its data as a snapshot", followThere
+	}
+}
+
+// sourceRules returns the problems of a standby that waits for its source.
+func sourceRules() []siteRule {
+	return []siteRule{{Problem{
+		Key: FirstCopy, Severity: Warning, Check: "first_copy",
+		Sentence: "this new standby serves no clients until it has a copy of its source",
+		Advice: "Check that the source runs, and that the members reach its client port. If --standby-of, " +
+			"--standby-user or the TLS files are wrong, correct them on all members and restart these",
+	}, func(s *SitePage, p *Problem) bool {
+		if !s.AwaitsFirstCopy() || s.Other == nil {
+			return false
+		}
+		p.reason = cmp.Or(s.Standby.Stopped, s.Other.Error, s.Standby.Error)
+		if p.reason == "" && s.Other.Role != "" {
+			p.Advice = "Wait for the copy"
+		}
+		return true
+	}}, {Problem{
+		Key: "source-silent", Severity: Critical, Alert: "DolmenSourceSilent",
+		Sentence: "this standby has no contact with its source",
+		Advice: "Check the source, the network and the --standby-* flags. The standby then catches up by itself. " +
+			"Only if the source is lost for good, make sure that it stays stopped, and take over",
+		Command: "dolmen cluster take-over --accept-data-loss {access}",
+	}, func(s *SitePage, p *Problem) bool {
+		if !s.lacksSource() || s.AwaitsFirstCopy() {
+			return false
+		}
+		p.reason = s.Other.Error
+		return true
+	}}}
+}
+
+// standbyRules returns the problems of a standby that both sites report.
+func standbyRules() []siteRule {
+	return []siteRule{{Problem{
+		Key: "standby-stopped", Severity: Critical, Alert: "DolmenStandbyStopped",
+		Sentence: "the standby keeps its data, and has stopped following",
+		Advice: "If the source has the data that you want, follow it again. The standby first saves its own data " +
+			"as a snapshot",
+		Command: followThere,
+	}, anyStandby(func(s *StandbyState) (string, bool) { return s.Stopped, s.Stopped != "" })}, {Problem{
+		Key: "standby-fails", Severity: Warning, Alert: "DolmenStandbyFails",
+		Sentence: "the standby cannot follow its source",
+		Advice:   "It keeps trying. Remove the cause; the log of its leader says more",
+		Command:  showSite,
+	}, anyStandby(func(s *StandbyState) (string, bool) {
+		return s.Error, s.Error != "" && s.Stopped == "" && !s.IsSwitching
+	})}, {Problem{
+		Key: "standby-copies", Severity: Warning,
+		Sentence: "the standby serves no keys until it has a copy of its source",
+		Advice:   "Wait for the copy",
+		Command:  showSite,
+	}, anyStandby(func(s *StandbyState) (string, bool) {
+		return s.Copying, s.NeedsCopy && s.Error == "" && s.Stopped == ""
+	})}, {Problem{
+		Key: "standby-behind", Severity: Warning, Alert: "DolmenStandbyBehind",
+		Sentence: "the standby is far behind its source",
+		Advice:   "If it does not catch up, look for a slow link between the sites, or a slow disk at the standby",
+		Command:  showSite,
+	}, anyStandby(func(s *StandbyState) (string, bool) {
+		return s.lag(), s.LagSeconds > maxStandbyLag && !s.NeedsCopy && s.Error == "" && s.Stopped == ""
+	})}, {Problem{
+		Key: "standby-root-only", Severity: Warning, Alert: "DolmenStandbyRootOnly",
+		Sentence: "the standby serves only root, because the users of its source have changed",
+		Advice:   "Wait for its next snapshot of the source. etcd reveals passwords in no other way",
+		Command:  showSite,
+	}, anyStandby(func(s *StandbyState) (string, bool) { return "", s.IsRootOnly && s.Stopped == "" })}, {Problem{
+		Key: "standby-settings", Severity: Warning, Alert: "DolmenStandbySettings",
+		Sentence: "the settings of the standby would make clients fail after a take-over",
+		Advice:   "Give all members of the standby the settings of the source",
+		Command:  showSite,
+	}, anyStandby(func(s *StandbyState) (string, bool) { return strings.Join(s.Risks, "; "), len(s.Risks) > 0 })}}
+}
+
+// anyStandby returns a siteRule.detect that finds the first standby with a fault: this site, or one
+// that follows it. It skips those that sourceRules or "standby-lost" explain.
+func anyStandby(check func(*StandbyState) (detail string, found bool)) func(*SitePage, *Problem) bool {
+	return func(s *SitePage, p *Problem) bool {
+		if s.Standby != nil && !s.lacksSource() && !s.AwaitsFirstCopy() {
+			if detail, found := check(s.Standby); found {
+				p.reason = detail
+				return true
+			}
+		}
+		for _, known := range s.Standbys {
+			if detail, found := check(&known.StandbyState); found && !known.IsLost() {
+				p.concern(&OtherSite{Cluster: known.Cluster, Endpoints: known.Endpoints}, detail)
+				return true
+			}
+		}
+		return false
+	}
+}
+
+// IsLost reports whether the standby no longer asks its source, so that its report is outdated.
+func (s KnownStandby) IsLost() bool { return s.SilentSeconds > maxStandbySilence }
+
+// oldSiteRules returns the problems of a site whose counterpart does not follow it.
+func oldSiteRules() []siteRule {
+	return []siteRule{{Problem{
+		Key: "old-site-fenced", Severity: Warning,
+		Sentence: "the old site is fenced, and does not follow this one",
+		Advice:   rejoinAdvice,
+	}, detectFencedOldSite}, {Problem{
+		Key: "old-site-silent", Severity: Warning, Alert: "DolmenOldSiteSilent",
+		Sentence: "the old site does not answer, and may still accept writes",
+		Advice:   "Keep clients away from it until it is fenced. Only if it is gone for good, forget it",
+		Command:  forgetSite,
+	}, func(s *SitePage, p *Problem) bool {
+		old := s.OldSite()
+		if old == nil || old.SilentSeconds <= maxSiteSilence {
+			return false
+		}
+		p.concern(old, old.Error)
+		return true
+	}}, {Problem{
+		Key: "standby-lost", Severity: Warning, Alert: "DolmenStandbyLost",
+		Sentence: "a standby no longer asks this site for changes",
+		Advice: "Run dolmen status there: it may be down, cut off or in a drill, or may have taken over. " +
+			"Only if it is gone for good, forget it",
+		Command: forgetSite,
+	}, func(s *SitePage, p *Problem) bool {
+		i := slices.IndexFunc(s.Standbys, KnownStandby.IsLost)
+		if i >= 0 {
+			p.concern(&OtherSite{Cluster: s.Standbys[i].Cluster}, strings.Join(s.Standbys[i].Endpoints, ","))
+		}
+		return i >= 0
+	}}}
+}
+
+func detectFencedOldSite(s *SitePage, p *Problem) bool {
+	if !s.hasOldSite() || s.Other.Role != site.Fenced {
+		return false
+	}
+
+	p.concern(s.Other, "")
+	switch {
+	case !s.Other.IsEtcd:
+		adviseRejoin(s, p)
+	case s.Fork == 0: // as after a planned switch
+		p.Advice, p.Command = "etcd cannot be a standby. Stop its members, and then forget it", forgetSite
+	default: // etcd has no record of the fork
+		p.Advice = "List the writes that only it has; --export saves them. Then stop its members, because etcd " +
+			"cannot be a standby, and run dolmen cluster forget {site-id} here"
+		p.Command = fmt.Sprintf("dolmen cluster lost-writes --after=%d {site}", s.Fork)
+	}
+	return true
+}
