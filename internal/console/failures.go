@@ -71,6 +71,8 @@ func needsSignIn(err error) bool {
 func findRefusal(err error) (found refusal, ok bool) {
 	switch known := rpctypes.Error(err); {
 	case errors.As(err, &found): // err is a refusal already
+	case findSiteRefusal(err) != "":
+		found = refusal{http.StatusConflict, errors.New(findSiteRefusal(err))}
 	case errors.Is(known, rpctypes.ErrAuthFailed):
 		found = refusal{
 			http.StatusForbidden,

@@ -43,6 +43,7 @@ type overviewPage struct {
 	Members  []memberCard
 	Data     *dataCard // nil if no member tells its size
 	Backup   backupCard
+	Site     *siteCard // nil without a second site
 	Prefixes []prefixRow
 	Charts   []chart
 	Minutes  int // how much time the charts cover
@@ -88,7 +89,9 @@ func (r *reader) readOverview(ctx context.Context) (page, error) {
 	if lacksUser && canSignIn {
 		// Try a read. If the cluster demands a user, return its error, for which servePage shows
 		// the sign-in form. After any other result, show the overview with the details it has.
-		if _, err := r.cluster.API().Get(ctx, firstKey, clientv3.WithCountOnly()); needsSignIn(err) {
+		// The read is serializable, because a standby may lack its source.
+		_, err := r.cluster.API().Get(ctx, firstKey, clientv3.WithCountOnly(), clientv3.WithSerializable())
+		if needsSignIn(err) {
 			return page{}, err
 		}
 	}
@@ -123,6 +126,7 @@ func (r *reader) newOverview(status *Status, now time.Time) page {
 		}
 	}
 	body.Health = r.describeHealth(status)
+	body.Site = r.describeSite(status.Cluster.Site, body.Problems)
 
 	// All members are listed, but only those of this cluster count for the charts and the size.
 	var samples [][]diagnosis.Sample
@@ -177,6 +181,12 @@ func (r *reader) describeHealth(status *Status) health {
 	find := func(keyOrSeverity string) []Problem { return filterProblems(status.Problems, keyOrSeverity) }
 	c := status.Cluster
 	voters := len(c.Voters())
+	serves := r.say("The cluster serves reads and writes.")
+	stillServes := r.say("The cluster still serves reads and writes.")
+	if c.Site.IsReadOnly() {
+		serves = r.say("This site is read-only. Write to the other one.")
+		stillServes = serves
+	}
 
 	switch {
 	case c.Contact() == nil:
@@ -190,12 +200,11 @@ func (r *reader) describeHealth(status *Status) health {
 	case len(find(diagnosis.Critical)) > 0:
 		return health{levelCritical, r.say("Act now"), find(diagnosis.Critical)[0].Sentence + "."}
 	case len(find(memberDown)) > 0:
-		return health{levelWarning, r.say("%d of %d members down", len(find(memberDown)), len(c.Members)),
-			r.say("The cluster still serves reads and writes.")}
+		return health{levelWarning, r.say("%d of %d members down", len(find(memberDown)), len(c.Members)), stillServes}
 	case len(find(diagnosis.Warning)) > 0:
 		return health{levelWarning, r.say("Needs attention"), find(diagnosis.Warning)[0].Sentence + "."}
 	}
-	return health{levelGood, r.say("Healthy"), r.say("The cluster serves reads and writes.")}
+	return health{levelGood, r.say("Healthy"), serves}
 }
 
 // describeMember returns the card of a member. problems has no notes.

@@ -77,9 +77,9 @@ func (kv staleKV) Get(ctx context.Context, key string, options ...clientv3.OpOpt
 			return res, err
 		}
 
-		// Only a timeout or an unavailable member counts as an outage. Any other error, such as a
-		// denied permission, is an answer: the read counts as confirmed, and is not repeated.
-		r.isStale = err != nil && (linearizableCtx.Err() != nil || isUnavailable(err))
+		// A timeout, an unavailable member and a site that does not follow count as an outage. Any
+		// other error, such as a denied permission, is an answer, and the read is not repeated.
+		r.isStale = err != nil && (linearizableCtx.Err() != nil || isUnavailable(err) || findSiteRefusal(err) != "")
 		r.outage.record(!r.isStale)
 		if !r.isStale {
 			return res, err
