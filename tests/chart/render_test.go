@@ -87,6 +87,9 @@ func TestValues(t *testing.T) {
 		`restore: {point: " file-5c1e09aa.12.1000\n", from: s3://earlier, identitySecret: earlier}`: {
 			"--pod-restore-point=file-5c1e09aa.12.1000\n", "!earlier",
 		},
+		"standby: null":            {"!standby"},
+		"standby: {caSecret: far}": {"--standby-cacert=", `secretName: "far"`, "!standby-of", "!standby-cert"},
+
 		"rbac: false": {"serviceAccountName: default", "!kind: Role", "!DOLMEN_POD_RELEASE", "!Token: true"},
 		"tls: {issuer: ca, issuerKind: ClusterIssuer}": {
 			"kind: ClusterIssuer", "secretName: dolmen-tls", `"*.dolmen-peers.space.svc"`,
@@ -131,6 +134,31 @@ func TestPodValues(t *testing.T) {
 	}
 }
 
+// TestStandbyValues: each flag names a file of the right secret, and the password stays in its own.
+func TestStandbyValues(t *testing.T) {
+	t.Parallel()
+	output := mustRender(t, `standby: {of: ["https://a1:2379", a2], userSecret: user, caSecret: ca, certSecret: cert}`)
+	pod := decodeKind[apps.StatefulSet](t, output, "StatefulSet").Spec.Template.Spec
+	member := pod.Containers[0]
+
+	paths := map[string]string{} // by secret
+	for _, volume := range pod.Volumes {
+		for _, mount := range member.VolumeMounts {
+			if mount.Name == volume.Name {
+				paths[volume.Secret.SecretName] = mount.MountPath
+			}
+		}
+	}
+	require.Subset(t, member.Args, []string{
+		"--standby-of=https://a1:2379,a2", "--standby-cacert=" + paths["ca"] + "/ca.crt",
+		"--standby-cert=" + paths["cert"] + "/tls.crt", "--standby-key=" + paths["cert"] + "/tls.key",
+	})
+
+	const variable = "DOLMEN_STANDBY_USER"
+	secret := &core.SecretKeySelector{LocalObjectReference: core.LocalObjectReference{Name: "user"}, Key: variable}
+	require.Contains(t, member.Env, core.EnvVar{Name: variable, ValueFrom: &core.EnvVarSource{SecretKeyRef: secret}})
+}
+
 // TestRefusedValues: a wrong value is named, with the reason.
 func TestRefusedValues(t *testing.T) {
 	t.Parallel()
@@ -149,6 +177,12 @@ func TestRefusedValues(t *testing.T) {
 		`restore: {point: "14:03"}`:                                    `restore.point is "14:03", which is no point ID`,
 		"{prefixLimits: [/a/=1G], flags: {prefix-limits: /b/=1G}}":     "keep one of them",
 		"restore: {point: 20261219t090012z-9f3a1c02.12400.1000000000}": "set restore.from or backup.to",
+
+		"standby: {of: a1}":                 "at '/standby/of': got string, want array",
+		`standby: {of: ["root:secret@a1"]}`: "at '/standby/of/0'",
+
+		"{standby: {userSecret: a}, flags: {standby-user: b}}":           "standby.userSecret and flags.standby-user",
+		"{standby: {of: [a1]}, restore: {point: file-5c1e09aa.12.1000}}": "to restore, remove standby.of",
 	} {
 		output, err := render(t, values)
 		require.Error(t, err, values)

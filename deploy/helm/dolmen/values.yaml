@@ -45,6 +45,16 @@ restore:
   # For an encrypted backup: a secret with the key file as key.txt.
   identitySecret: ""
 
+# A second site, see docs/chart.md. A source needs only the secrets, with which it follows after a switch.
+standby:
+  # Client addresses of the source, such as ["https://a1:2379", "https://a2:2379"]. A new release becomes its read-only standby.
+  of: []
+  # A secret with DOLMEN_STANDBY_USER=root:password, for a user of the other site.
+  userSecret: ""
+  # A secret with ca.crt, and one with tls.crt and tls.key, for the other site. The default of both is the secret of tls.
+  caSecret: ""
+  certSecret: ""
+
 # Metrics, alerts and the dashboard, for the operator of Prometheus and for Grafana.
 monitoring:
   enabled: false

@@ -19,6 +19,15 @@
 {{- if and $isArchived (not $from) }}
 {{- fail "restore.point needs a backup; set restore.from or backup.to" }}
 {{- end }}
+{{- $standby := .Values.standby | default dict }}
+{{- if and $point $standby.of }}
+{{- fail "restore.point and standby.of are both set, but a restored cluster accepts writes; to restore, remove standby.of, and for a standby, remove restore.point" }}
+{{- end }}
+{{- range $flag, $value := dict "standby-of" "of" "standby-user" "userSecret" "standby-cacert" "caSecret" "standby-cert" "certSecret" "standby-key" "certSecret" }}
+{{- if and (get $standby $value) (hasKey $.Values.flags $flag) }}
+{{- fail (printf "standby.%s and flags.%s are both set; keep one of them" $value $flag) }}
+{{- end }}
+{{- end }}
 {{- /* A member refuses a flag beside its variable. "existing" takes the place of the record, and "new" is the default without one. */}}
 {{- $exists := eq (get .Values.flags "initial-cluster-state" | toString) "existing" }}
 {{- $identity := and $isArchived $restore.identitySecret }}
@@ -169,6 +178,16 @@ spec:
             {{- end }}
             - {{ printf "--prefix-limits=%s" (join "," .) | quote }}
             {{- end }}
+            {{- with $standby.of }}
+            - {{ printf "--standby-of=%s" (join "," .) | quote }}
+            {{- end }}
+            {{- if $standby.caSecret }}
+            - --standby-cacert=/etc/dolmen/standby-ca/ca.crt
+            {{- end }}
+            {{- if $standby.certSecret }}
+            - --standby-cert=/etc/dolmen/standby-cert/tls.crt
+            - --standby-key=/etc/dolmen/standby-cert/tls.key
+            {{- end }}
             {{- if $point }}
             - --pod-restore-point={{ $point }}
             {{- end }}
@@ -201,6 +220,10 @@ spec:
               valueFrom: {configMapKeyRef: {name: {{ $name }}-founded, key: DOLMEN_POD_CLUSTER, optional: true}}
             - name: DOLMEN_POD_RESTORED
               valueFrom: {configMapKeyRef: {name: {{ $name }}-founded, key: DOLMEN_POD_RESTORED, optional: true}}
+            {{- with $standby.userSecret }}
+            - name: DOLMEN_STANDBY_USER
+              valueFrom: {secretKeyRef: {name: {{ quote . }}, key: DOLMEN_STANDBY_USER}}
+            {{- end }}
             {{- if $tls }}
             - {name: ETCDCTL_ENDPOINTS, value: "https://127.0.0.1:2379"}
             {{- include "dolmen.clientVariables" . | nindent 12 }}
@@ -240,7 +263,13 @@ spec:
             {{- if $identity }}
             - {name: identity, mountPath: /etc/dolmen/identity, readOnly: true}
             {{- end }}
-      {{- if or $tls $identity }}
+            {{- if $standby.caSecret }}
+            - {name: standby-ca, mountPath: /etc/dolmen/standby-ca, readOnly: true}
+            {{- end }}
+            {{- if $standby.certSecret }}
+            - {name: standby-cert, mountPath: /etc/dolmen/standby-cert, readOnly: true}
+            {{- end }}
+      {{- if or $tls $identity $standby.caSecret $standby.certSecret }}
       volumes:
         {{- if $tls }}
         - {name: tls, secret: {secretName: {{ include "dolmen.certificate" . }}}}
@@ -248,6 +277,12 @@ spec:
         {{- if $identity }}
         # You can delete the secret after the restore.
         - {name: identity, secret: {secretName: {{ $identity }}, optional: true}}
+        {{- end }}
+        {{- with $standby.caSecret }}
+        - {name: standby-ca, secret: {secretName: {{ quote . }}}}
+        {{- end }}
+        {{- with $standby.certSecret }}
+        - {name: standby-cert, secret: {secretName: {{ quote . }}}}
         {{- end }}
       {{- end }}
   volumeClaimTemplates:
