@@ -41,7 +41,7 @@ type statusPages struct {
 // statusPage returns the parts of the status page that the sender of a request may see.
 //
 // The sender's standing is one of these, and each includes the ones before it:
-//   - Any sender gets the IDs, the booleans that report problems, and the redacted page of the site.
+//   - Any sender gets the IDs, the booleans that report problems, and a redacted SitePage.
 //   - An authenticated user also gets the members, and the identifier of the last line of the audit
 //     log. If the query asks for the samples of the console's charts, the user gets them too, with
 //     the name of the cluster. A user that is no administrator gets the usage of its own prefixes.
