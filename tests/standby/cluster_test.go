@@ -11,11 +11,14 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	sitestate "github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/tests/harness"
@@ -86,14 +89,19 @@ func (c *cluster) standbyFlags() []string {
 	return flags
 }
 
-// start starts the members that do not run, and waits until all are ready.
-func (c *cluster) start() {
-	c.w.t.Helper()
+// launch starts the members that do not run.
+func (c *cluster) launch() {
 	for _, m := range c.members {
 		if !m.isRunning {
 			m.launch()
 		}
 	}
+}
+
+// start is launch, and waits until all members are ready.
+func (c *cluster) start() {
+	c.w.t.Helper()
+	c.launch()
 	for _, m := range c.members {
 		m.awaitLog(harness.ReadyLine)
 	}
@@ -137,20 +145,20 @@ func (c *cluster) leader() (leader *member) {
 	return leader
 }
 
-// startDolmen starts a command of Dolmen in the outside network, with the site's endpoints.
-func (c *cluster) startDolmen(args ...string) *proc.Process {
-	t, endpoints := c.w.t, "--endpoints="+strings.Join(c.urls(), ",")
-	cmd := c.w.outside.Command(t.Context(),
-		slices.Concat([]string{dolmenProgram(t)}, args, []string{endpoints}, c.w.accessFlags)...)
+// startDolmen starts a command of Dolmen in the outside network.
+func (w *world) startDolmen(urls []string, args ...string) *proc.Process {
+	t, endpoints := w.t, "--endpoints="+strings.Join(urls, ",")
+	cmd := w.outside.Command(t.Context(),
+		slices.Concat([]string{dolmenProgram(t)}, args, []string{endpoints}, w.accessFlags)...)
 	cmd.Env = proc.PlainEnvironment()
 	p, err := proc.Start(cmd)
 	require.NoError(t, err)
 	return p
 }
 
-// tryDolmen runs a command to its end. The error includes the output.
+// tryDolmen runs a command with the site's endpoints. The error includes the output.
 func (c *cluster) tryDolmen(args ...string) (output string, err error) {
-	p := c.startDolmen(args...)
+	p := c.w.startDolmen(c.urls(), args...)
 	if err = p.Wait(); err != nil {
 		err = fmt.Errorf("dolmen %s at %s: %w\n%s", strings.Join(args, " "), c.name, err, &p.Output)
 	}
@@ -171,6 +179,30 @@ func (c *cluster) awaitPages(what string, holds func(*diagnosis.SitePage) bool) 
 	for _, m := range c.running() {
 		c.w.await(m.name+" "+what, func(ctx context.Context) error { return m.checkPage(ctx, holds) })
 	}
+}
+
+// catchPage returns the first running member for whose page a condition holds. It polls often
+// enough for states that last half a round trip.
+func (c *cluster) catchPage(what string, holds func(*diagnosis.SitePage) bool) *member {
+	c.w.t.Helper()
+	ctx, cancel := context.WithTimeout(c.w.t.Context(), patience)
+	var polling sync.WaitGroup
+	var first atomic.Pointer[member]
+	errs := make([]error, len(c.members))
+	for i, m := range c.running() {
+		polling.Go(func() {
+			for deadline.Sleep(ctx, roundTrip/10) {
+				if errs[i] = m.checkPage(ctx, holds); errs[i] == nil {
+					first.CompareAndSwap(nil, m)
+					cancel()
+				}
+			}
+		})
+	}
+	polling.Wait()
+	cancel()
+	require.NotNil(c.w.t, first.Load(), "waited in vain until %s %s: %v", c.name, what, errs)
+	return first.Load()
 }
 
 func (c *cluster) awaitRole(role sitestate.Role) {

@@ -5,6 +5,7 @@ package standby
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"fmt"
 	"net"
 	"net/http"
@@ -69,7 +70,7 @@ func newWorld(t testing.TB) *world {
 		w.shell(c.network, `ip address add %[1]s/24 dev lo
 			ip link set dev outside up
 			ip route add %[2]s dev outside src %[1]s
-			ip link set dev %[3]s up
+			ip link set dev %[3]s txqueuelen 10000 up
 			ip route add %[4]s/24 dev %[3]s src %[1]s`,
 			c.address(1), outsideAddress, site.LinkDevice, c.other().address(0))
 	}
@@ -108,8 +109,9 @@ func (w *world) secure() {
 	for n := 1; n < 10; n++ {
 		hosts = append(hosts, w.a.address(n), w.b.address(n))
 	}
-	dir, authority := w.t.TempDir(), servertest.NewAuthority(w.t, "both sites")
-	pair := authority.Issue("machine", hosts)
+	forAYear := func(c *x509.Certificate) { c.NotAfter = time.Now().AddDate(1, 0, 0) } // or status warns
+	dir, authority := w.t.TempDir(), servertest.NewAuthority(w.t, "both sites", forAYear)
+	pair := authority.Issue("machine", hosts, forAYear)
 	cert, key := pair.WriteFiles(dir, "machine")
 	ca := servertest.WriteFile(w.t, dir, "ca.crt", authority.PEM())
 

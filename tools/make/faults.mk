@@ -25,7 +25,7 @@ BACKUP_TIME ?= 4m
 REVISIONS ?= 200
 
 .PHONY: test-robustness test-troubles test-leases test-locks test-formation test-operator test-audit test-backup
-.PHONY: test-s3 versitygw
+.PHONY: test-standby test-s3 versitygw
 
 test-robustness: ## TIME of random faults, from SEED, on a cluster of MEMBERS processes under load, and whether all was right
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./robustness -run '^TestRandomFaults$$' -args -time $(TIME) -seed $(SEED) -members $(MEMBERS)
@@ -46,6 +46,9 @@ test-formation: ## machines that find their cluster by --join: 20,000 simulated 
 
 test-operator: ## an operator installs, damages and repairs clusters by what status, logs and pages say, from OPERATOR_SEEDS; needs root; ARGS=-help lists its flags
 	cd tests && $(GO) test -count=1 -v -timeout 60m -parallel $(OPERATOR_SITES) -tags outages ./operator -args -seeds $(OPERATOR_SEEDS) $(ARGS)
+
+test-standby: ## standbys of Dolmen and of etcd at a second site, through broken links, switches and disasters; needs root; 6 minutes; ARGS="-run TestLua" runs some
+	cd tests && $(GO) test -count=1 -v -timeout 45m -parallel 5 -tags outages ./standby $(ARGS)
 
 test-audit: ## kills, full disks and rotations under a busy audit log, and damage to each line of random logs; 5 minutes
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./integration -run '^TestAuditUnderFaults$$' -args -audit-rounds $(AUDIT_ROUNDS)
