@@ -25,7 +25,7 @@ func ClusterCommand(p *command.Process) *cobra.Command {
 		},
 	}
 	cmd.AddCommand(replaceCommand(p), removeCommand(p))
-	cmd.AddCommand(takeOverCommand(p), followCommand(p), fenceCommand(p), forgetCommand(p))
+	cmd.AddCommand(takeOverCommand(p), followCommand(p), fenceCommand(p), forgetCommand(p), lostWritesCommand(p))
 	return cmd
 }
 

@@ -108,15 +108,18 @@ func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) 
 	text := fmt.Sprintf("%s %s with %s at revision %d.\n", verb, countKeys(done.Keys),
 		units.FormatBytes(done.Bytes), done.Revision)
 	if done.Leased > 0 {
-		text += fmt.Sprintf("Left out because they have a lease: %d. To export them too, add --include-leased.\n",
-			done.Leased)
+		text += describeLeftOut(done.Leased)
 	} else if done.Keys == 0 {
 		text += "There is no such key at this revision. Check the key or the prefix.\n"
 	}
 	return f.format.Print(out, done, text)
 }
 
-// writeFile calls write with the output that the flags name. It removes an incomplete file.
+func describeLeftOut(leased int) string {
+	return fmt.Sprintf("Left out because they have a lease: %d. To export them too, add --include-leased.\n", leased)
+}
+
+// writeFile calls write with the output that the flags name.
 func (f *exportFlags) writeFile(write func(io.Writer) error) error {
 	switch {
 	case f.dryRun:
@@ -124,10 +127,14 @@ func (f *exportFlags) writeFile(write func(io.Writer) error) error {
 	case f.file == standardStream:
 		return write(f.Stdout)
 	}
+	return writeNewFile(f.file, "-o", write)
+}
 
-	file, err := os.OpenFile(f.file, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600) // values may be secrets
+// writeNewFile creates the file that a flag names, and calls write. It removes an incomplete file.
+func writeNewFile(path, flag string, write func(io.Writer) error) error {
+	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600) // values may be secrets
 	if errors.Is(err, fs.ErrExist) {
-		return fmt.Errorf("%s exists; remove it, or name another file with -o", f.file)
+		return fmt.Errorf("%s exists; remove it, or name another file with %s", path, flag)
 	} else if err != nil {
 		return err
 	}
@@ -135,7 +142,7 @@ func (f *exportFlags) writeFile(write func(io.Writer) error) error {
 		err = file.Sync()
 	}
 	if err = errors.Join(err, file.Close()); err != nil {
-		return errors.Join(err, os.Remove(f.file))
+		return errors.Join(err, os.Remove(path))
 	}
 	return nil
 }

@@ -26,6 +26,9 @@ type Client struct {
 	// OnSlowProgress is called when a member takes minutes to say that it has sent all events, as
 	// etcd before 3.5.8 does. It may be nil.
 	OnSlowProgress func()
+	// Serializable makes comparisons work without a quorum and without watches. A compacted revision
+	// is then reported as etcd's error, and not as a CompactedError.
+	Serializable bool
 }
 
 // Keys is a single key, or the range from Start to End if End is not empty.
@@ -107,15 +110,22 @@ func (c *Client) repeatAtRate(ctx context.Context, request func(context.Context)
 func (c *Client) get(
 	ctx context.Context, k Keys, revision int64, options ...clientv3.OpOption,
 ) (*clientv3.GetResponse, error) {
-	options = append(options, clientv3.WithRange(k.End), clientv3.WithRev(revision))
-	res, err := c.Send(ctx, clientv3.OpGet(k.Start, options...))
+	res, err := c.Send(ctx, c.newRead(k, revision, options...))
 	return res.Get(), c.explainCompaction(ctx, k, revision, err)
+}
+
+func (c *Client) newRead(k Keys, revision int64, options ...clientv3.OpOption) clientv3.Op {
+	options = append(options, clientv3.WithRange(k.End), clientv3.WithRev(revision))
+	if c.Serializable {
+		options = append(options, clientv3.WithSerializable())
+	}
+	return clientv3.OpGet(k.Start, options...)
 }
 
 // explainCompaction converts the error of a read at a compacted revision to a CompactedError, which
 // says from which revision on the history can be read. It returns other errors unchanged.
 func (c *Client) explainCompaction(ctx context.Context, k Keys, revision int64, err error) error {
-	if !errors.Is(err, rpctypes.ErrCompacted) {
+	if !errors.Is(err, rpctypes.ErrCompacted) || c.Serializable {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"slices"
 
@@ -40,12 +41,17 @@ func (c Change) isSame() bool {
 // k selects the keys of a state that is read from the cluster. If a state has its keys in
 // State.Saved instead, only k.Filter applies to them.
 func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Change) error) error {
+	return c.CompareWritten(ctx, k, from, to, math.MaxInt64, fn)
+}
+
+// CompareWritten is Compare, but also passes on equal keys that were written after the revision since.
+func (c *Client) CompareWritten(ctx context.Context, k Keys, from, to State, since int64, fn func(Change) error) error {
 	before, after := c.newCursor(k, from), c.newCursor(k, to)
 
 	// The cursors read the cluster's keys without values. The loader reads the values of each key
 	// that may have changed, so that isSame can tell whether it has.
 	values := c.newValueLoader(from, to, func(change Change) error {
-		if change.isSame() {
+		if change.isSame() && change.After.ModRevision <= since {
 			return nil
 		}
 		return fn(change)
@@ -76,7 +82,7 @@ func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Ch
 			change.After = after.next()
 		default:
 			change = Change{before.next(), after.next()}
-			if isOneHistory && a.ModRevision == b.ModRevision {
+			if isOneHistory && a.ModRevision == b.ModRevision && b.ModRevision <= since {
 				continue // the key was not written in between
 			}
 		}
@@ -215,7 +221,7 @@ func (l *valueLoader) readPending(ctx context.Context) (total int, err error) {
 func (l *valueLoader) read(ctx context.Context, reads []valueRead) (size int, err error) {
 	operations := make([]clientv3.Op, len(reads))
 	for i, r := range reads {
-		operations[i] = clientv3.OpGet(string((*r.kv).Key), clientv3.WithRev(r.from.Revision))
+		operations[i] = l.client.newRead(Keys{Start: string((*r.kv).Key)}, r.from.Revision)
 	}
 	res, err := l.client.Send(ctx, clientv3.OpTxn(nil, operations, nil))
 	if err != nil {

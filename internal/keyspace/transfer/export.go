@@ -49,15 +49,21 @@ func (e Export) Write(ctx context.Context, w io.Writer) (Exported, error) {
 	if err != nil {
 		return Exported{}, err
 	}
-	done := Exported{Revision: e.Revision}
 	if e.Revision == 0 {
-		done.Revision = header.Revision
+		e.Revision = header.Revision
 	}
+	return e.WriteKeys(w, func(fn func(*mvccpb.KeyValue) error) error {
+		return e.Client.ReadAll(ctx, e.Keys, e.Revision, fn)
+	})
+}
 
+// WriteKeys is Write for the keys that read passes to its argument. It ignores e.Client and e.Keys.
+func (e Export) WriteKeys(w io.Writer, read func(func(*mvccpb.KeyValue) error) error) (Exported, error) {
+	done := Exported{Revision: e.Revision}
 	out := bufio.NewWriterSize(w, 64<<10) // it keeps the first error for later writes and for Flush
 	fmt.Fprintf(out, `{"dolmen_export": %d, "revision": %d, "keys": [`+"\n", formatVersion, done.Revision)
 	records := recordWriter{out: out}
-	err = e.Client.ReadAll(ctx, e.Keys, done.Revision, func(kv *mvccpb.KeyValue) error {
+	err := read(func(kv *mvccpb.KeyValue) error {
 		switch {
 		case e.Omit != nil && e.Omit(kv):
 			done.Omitted++
