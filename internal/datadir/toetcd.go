@@ -20,6 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -48,6 +49,10 @@ var ErrBelongsToEtcd = errors.New("already belongs to etcd")
 var errStaysSealed = fmt.Errorf(
 	"%w: other members may send it data that etcd cannot read; save a snapshot of the cluster and restore it with etcdutl",
 	ErrSealed)
+
+// errStaysSite refuses to give a member of a standby or another site to etcd.
+var errStaysSite = fmt.Errorf("%w: it is or was one of two sites, and etcd can neither read its log nor keep its role; "+
+	"save a snapshot of the cluster and restore it with etcdutl", ErrSealed)
 
 // ConvertOptions are the options of ConvertToEtcd.
 type ConvertOptions struct {
@@ -208,7 +213,7 @@ func (d *Directory) finishConversion() error {
 		_, isKeyIndex := engineOfKeyIndex(e.Name())
 		isOurs := slices.Contains([]string{
 			engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
-			WritersFile, restoredFile, AuditFile, foundingFile, passwordFile, MovedFile,
+			WritersFile, restoredFile, AuditFile, foundingFile, passwordFile, MovedFile, StandbysFile,
 		}, e.Name())
 		if isStagedEngine || isKeyIndex || isOurs {
 			if err := d.Files.RemoveAll(d.memberPath(e.Name())); err != nil {
@@ -294,6 +299,13 @@ func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 		return nil, err
 	}
 
+	switch record, err := site.Load(sn); {
+	case err != nil:
+		return nil, err
+	case record.Exists():
+		return nil, errStaysSite
+	}
+
 	// The table is only read, so the limit for learners does not matter.
 	table, err := membership.Load(sn, 0)
 	if err != nil {
@@ -336,6 +348,8 @@ func (e *etcdConversion) markLog() (ahead int, err error) {
 	}
 	ahead, sealed := requestsAfter(restored.Entries, e.at.Index)
 	switch {
+	case slices.ContainsFunc(restored.Entries, func(e *raftpb.Entry) bool { return site.IsEntry(e.GetData()) }):
+		err = errStaysSite
 	case sealed:
 		err = errStaysSealed
 	case e.at.Index > 0:

@@ -108,6 +108,10 @@ func (p *passwordResetter) identifyRoot(ctx context.Context) (root auth.Identity
 	}
 	defer v.Release()
 
+	if !v.Site.IsWritable() {
+		return root, fmt.Errorf("the password is unchanged, because a %s site accepts no changes of users; "+
+			"set it at %v, from which a standby copies it", v.Site.Role, v.Site.Other)
+	}
 	switch _, err := v.Auth.PasswordHash(auth.RootUser); {
 	case errors.Is(err, auth.ErrNotEnabled):
 		return root, errors.New("authentication is off, so `dolmen ctl user passwd root` needs no login")

@@ -75,36 +75,29 @@ func exportMember(ctx context.Context, at datadir.Layout, scratch, file string) 
 		return err
 	}
 	defer func() { err = errors.Join(err, eng.Close()) }()
-	if err := applyLog(ctx, d, eng); err != nil {
-		return err
-	}
 
-	sn, err := eng.Snapshot()
+	applied, err := state.DurableApplied(eng)
 	if err != nil {
 		return err
 	}
-	_, err = etcdfile.Export(ctx, sn, file)
-	return errors.Join(err, sn.Close())
+	unapplied, err := readUnapplied(d, applied.Index)
+	if err != nil {
+		return err
+	}
+	return applyAndExport(ctx, d, eng, unapplied, file)
 }
 
-// applyLog applies the entries of the raft log that the engine lacks. Like --force-new-cluster, it
+// readUnapplied returns the entries of the raft log after an index. Like --force-new-cluster, it
 // includes entries that are not known to be committed, because a majority may have acknowledged
 // them.
-func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) error {
-	st, err := openState(eng)
-	if err != nil {
-		return err
-	}
-	defer st.Close()
-	applied := st.Applied().Index
-
+func readUnapplied(d *datadir.Directory, applied uint64) ([]state.Entry, error) {
 	// OpenLog reads the entries into memory, so the log can be closed at once.
 	log, restored, err := d.OpenLog(applied)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if err := log.Close(); err != nil {
-		return err
+		return nil, err
 	}
 
 	var unapplied []state.Entry
@@ -116,13 +109,36 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 		if e.GetType() == raftpb.EntryConfChange {
 			entry.Data, entry.ConfChange = nil, &raftpb.ConfChange{}
 			if err := proto.Unmarshal(e.GetData(), entry.ConfChange); err != nil {
-				return fmt.Errorf("decode entry %d of the raft log: %w", e.GetIndex(), err)
+				return nil, fmt.Errorf("decode entry %d of the raft log: %w", e.GetIndex(), err)
 			}
 		}
 		unapplied = append(unapplied, entry)
 	}
+	return unapplied, nil
+}
+
+// applyAndExport applies entries to an engine, and writes the result to a snapshot file.
+func applyAndExport(
+	ctx context.Context, d *datadir.Directory, eng engine.Engine, unapplied []state.Entry, file string,
+) error {
+	st, err := openState(eng)
+	if err != nil {
+		return err
+	}
+	defer st.Close()
 
 	for len(unapplied) > 0 && ctx.Err() == nil {
+		if next := &unapplied[0]; st.InstallsCopy(next) { // a standby goes on in a new engine
+			copied, err := d.OpenStaged(next.Index, nil)
+			if err != nil {
+				return err
+			}
+			if err = st.WriteCopy(copied, next); err == nil {
+				err = applyAndExport(ctx, d, copied, unapplied[1:], file)
+			}
+			return errors.Join(err, copied.Close())
+		}
+
 		// Apply accepts a membership change only as the last entry of a call.
 		end := len(unapplied)
 		if i := slices.IndexFunc(unapplied, func(e state.Entry) bool { return e.ConfChange != nil }); i >= 0 {
@@ -134,7 +150,16 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 		}
 		unapplied = unapplied[result.AppliedEntries:] // Apply stops early if its batch becomes too large
 	}
-	return ctx.Err()
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+
+	sn, err := eng.Snapshot()
+	if err != nil {
+		return err
+	}
+	_, err = etcdfile.Export(ctx, sn, file)
+	return errors.Join(err, sn.Close())
 }
 
 // copyTree copies a file or directory. It follows links, so that no change of the copy reaches the

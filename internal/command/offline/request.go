@@ -14,12 +14,13 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // Request is the decoded request of a log entry.
 type Request struct {
 	// Kind is the field of etcd's InternalRaftRequest, as in "put"; "conf_change" or
-	// "conf_change_v2"; "empty" for the entry with which a leader begins; "unreadable".
+	// "conf_change_v2"; "empty" for the entry with which a leader begins; "site"; "unreadable".
 	Kind   string
 	fields []field
 	// Err says why the request is unreadable.
@@ -99,6 +100,9 @@ func (f formatter) decodeConfChange(kind string, data []byte, m proto.Message) R
 func (f formatter) decodeNormalEntry(data []byte) Request {
 	if len(data) == 0 {
 		return Request{Kind: "empty"}
+	}
+	if site.IsEntry(data) {
+		return f.decodeSiteEntry(data)
 	}
 
 	m, err := state.DecodeRequest(data)

@@ -137,7 +137,7 @@ func DumpKinds() []string {
 			kinds = append(kinds, string(d.Name()))
 		}
 	}
-	return kinds
+	return append(kinds, siteKind)
 }
 
 // DumpSummary describes the log that DumpLog has read.
