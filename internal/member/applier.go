@@ -57,9 +57,9 @@ type ApplierConfig struct {
 	InstallSnapshot func(b consensus.Batch) error
 	StateReplaced   func(v *state.View, now time.Time)
 
-	// InstallCopy replaces the engine in use by a new one, which fill brings to an index.
+	// InstallCopy replaces the engine in use by a new one, which fill brings up to the entry e.
 	// SiteChanged is called at the start, and when readers can see another record of the site.
-	InstallCopy func(index uint64, fill func(engine.Engine) error) error
+	InstallCopy func(e *state.Entry, fill func(engine.Engine) error) error
 	SiteChanged func(*site.Record) error
 
 	// Compacted, which may be nil, is called when a compaction has removed all its revisions.

@@ -79,7 +79,7 @@ func (r *Reader) CheckWritable(ctx context.Context) error {
 func (a *Applier) installCopy(b consensus.Batch, entries []state.Entry) (int, error) {
 	e := &entries[0]
 	install := func() error {
-		return a.InstallCopy(e.Index, func(into engine.Engine) error { return a.State.WriteCopy(into, e) })
+		return a.InstallCopy(e, func(into engine.Engine) error { return a.State.WriteCopy(into, e) })
 	}
 	return 1, a.replaceState(install, func() {
 		if len(entries) == 1 {

@@ -84,7 +84,7 @@ func (o *observers) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, n
 // member has replaced the state. The entries that the snapshot covers are never applied here.
 func (o *observers) stateReplaced(v *state.View, now time.Time) {
 	o.auditor.auditReceivedSnapshot(v)
-	o.spooling.skip(v.Applied.Index)
+	o.spooling.stateReplaced(v, now)
 	o.serving.prefixes.StateReplaced()
 	if v.Site.Exists() {
 		o.history.writers.Cut(0) // the revisions may be those of another history now
@@ -93,8 +93,9 @@ func (o *observers) stateReplaced(v *state.View, now time.Time) {
 	o.users.applyChanges(nil, v.Auth, now)
 }
 
-func (o *observers) installCopy(index uint64, fill func(engine.Engine) error) error {
-	return o.network.receiver.InstallCopy(index, fill)
+func (o *observers) installCopy(e *state.Entry, fill func(engine.Engine) error) error {
+	o.spooling.installed = *e
+	return o.network.receiver.InstallCopy(e.Index, fill)
 }
 
 // siteChanged passes on a new record of the site.

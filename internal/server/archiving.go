@@ -24,7 +24,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
+	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // archivingConfig has the arguments of newArchiving.
@@ -36,6 +38,7 @@ type archivingConfig struct {
 	client   *peers.Client
 	backups  *snapshots.Backup
 	shared   *sharedSettings
+	site     *standby.Site
 }
 
 // archiving runs the continuous backup of a member while --backup-to names a target. The flag can
@@ -224,6 +227,12 @@ func (a *archiving) IsAlone() bool { return len(a.otherMembers()) == 0 }
 func (a *archiving) IsCorrupt() bool {
 	return a.storage.state.Alarms().IsRaised(a.id.Member, alarm.Corrupt)
 }
+
+// Site implements writer.Member.
+func (a *archiving) Site() *site.Record { return a.storage.state.Site() }
+
+// AwaitsFirstCopy implements writer.Member.
+func (a *archiving) AwaitsFirstCopy() bool { return a.site.AwaitsFirstCopy() }
 
 // AwaitCommitted implements writer.Member.
 func (a *archiving) AwaitCommitted(ctx context.Context) error {

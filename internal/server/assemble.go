@@ -151,7 +151,7 @@ func assemble(
 	keyIndex := newKeyIndexWriter(r, applier)
 	archiving := newArchiving(archivingConfig{
 		replica: r, life: life, spooling: spooling, requests: requests, client: peering.client,
-		backups: serving.backups, shared: shared,
+		backups: serving.backups, shared: shared, site: site,
 	})
 	moving := newMoving(r, place, peering.network, serving.operator, life.ready)
 	clocks := newClocks(clocksConfig{

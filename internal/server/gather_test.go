@@ -139,6 +139,24 @@ func TestJoinWithBackup(t *testing.T) {
 		" --name m0 --join http://127.0.0.1")
 }
 
+// TestStandbyJoinsWithBackup: the backup of its source does not keep a standby from being founded.
+func TestStandbyJoinsWithBackup(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	target := "file://" + t.TempDir()
+	var source []url.URL
+	timelines := map[string]bool{}
+	for range 2 {
+		f := newFounders(t, 1)
+		f.cfgs[0].Backup.To, f.cfgs[0].Standby.Of = target, source
+		f.seek(0).awaitMember()
+		full, err := f.members[0].archiving.current.Load().archiver.TakeFull(t.Context())
+		require.NoError(t, err)
+		timelines[full.Line] = true
+		source = []url.URL{{Scheme: "http", Host: clientAddress(f.members[0])}}
+	}
+	require.Len(t, timelines, 2)
+}
+
 // TestMayVote: a learner gets a vote if the cluster is better off with it.
 func TestMayVote(t *testing.T) {
 	voters := func(n int) (members []membership.Member) {

@@ -40,7 +40,12 @@ type origin struct {
 // withBackup returns a starter that also consults the target of the backup.
 func withBackup(s start.Starter, backup func() *live.Backup) start.Starter {
 	calls := storage.NewCalls(1, func() {}) // the starter reports the errors
-	s.HasBackup = func(ctx context.Context) (bool, error) { return hasBackup(ctx, backup(), calls) }
+	s.HasBackup = func(ctx context.Context) (bool, error) {
+		if len(s.Config.Standby.Endpoints()) > 0 {
+			return false, nil // a standby never serves an empty store, and may share its source's target
+		}
+		return hasBackup(ctx, backup(), calls)
+	}
 	s.OpenBackup = func() (archive.Target, error) { return openBackupTarget(backup()) }
 	return s
 }

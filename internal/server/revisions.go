@@ -42,10 +42,11 @@ type revisionHistory struct {
 	// wait for a sample.
 	times atomic.Pointer[history.TimeIndex]
 
-	// mu guards file and closed. It is held while a sample is taken.
-	mu     sync.Mutex
-	file   *history.TimeFile // nil until open succeeds, and again after close
-	closed bool              // open must not try again: it has failed, or close was called
+	// mu guards the next fields. It is held while a sample is taken.
+	mu      sync.Mutex
+	file    *history.TimeFile // nil until open succeeds, and again after close
+	closed  bool              // open must not try again: it has failed, or close was called
+	lineage uint64            // of the revisions in file, see site.Record
 }
 
 // newRevisionHistory returns the history of a starting member. It loads the writers, the users who
@@ -59,6 +60,7 @@ func newRevisionHistory(of *replica, reader *member.Reader) *revisionHistory {
 	v := r.storage.state.AcquireView()
 	defer v.Release()
 	current := v.KV.CurrentRevision()
+	r.lineage = v.Site.Lineage
 
 	// The file may be ahead of the state. Remove the writers of the later revisions: the member
 	// records them again when it applies the log entries. If the data directory is a copy that was
@@ -159,10 +161,21 @@ func (r *revisionHistory) close() {
 	if r.file == nil {
 		return
 	}
-	if err := r.file.Close(); err != nil {
+	if err := errors.Join(r.followLineage(), r.file.Close()); err != nil {
 		r.lg.Warn("the times of the latest revisions are lost", zap.Error(err))
 	}
 	r.file = nil
+}
+
+// followLineage forgets the times when a standby's data is replaced by another history. An undo to
+// such a time would otherwise get a state that was never current then. The caller must hold mu.
+func (r *revisionHistory) followLineage() error {
+	lineage := r.storage.state.Site().Lineage
+	if lineage == r.lineage {
+		return nil
+	}
+	r.lineage = lineage
+	return r.file.Clear()
 }
 
 // sample adds the cluster's current revision and the present time to the file of times. It adds
@@ -175,6 +188,7 @@ func (r *revisionHistory) sample(ctx context.Context, minInterval time.Duration)
 		return
 	}
 
+	_ = r.followLineage() // the next Add writes the file again, and reports the error
 	revision, ok := r.readRevision(ctx, &r.file.TimeIndex, minInterval)
 	if !ok {
 		// The read was skipped or has failed. If reads keep failing, lookups report the revisions

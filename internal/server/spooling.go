@@ -30,6 +30,9 @@ type spooling struct {
 	// revision is the revision of the store after the last recorded turn, 0 if it is not known.
 	// Only the applier uses it.
 	revision int64
+
+	// installed is the last entry that has installed a standby's copy. Only the applier uses it.
+	installed state.Entry
 }
 
 // openSpooling prepares the continuous backup of a starting member. If there is a target, it opens
@@ -128,12 +131,22 @@ func (s *spooling) record(entries []*raftpb.Entry, result *state.ApplyResult, no
 	spool.Add(turn)
 }
 
-// skip tells the spool that a snapshot from another member has replaced the data, so that the
-// entries up to index are never applied here. The applier calls skip, so it must not wait.
-func (s *spooling) skip(index uint64) {
-	if spool := s.current.Load(); spool != nil {
-		spool.Skip(index)
+// stateReplaced tells the spool of new data. After a snapshot from another member, it lacks entries.
+// After a standby's copy it has them all, and the archive still needs the earlier ones. The applier
+// calls stateReplaced, so it must not wait.
+func (s *spooling) stateReplaced(v *state.View, now time.Time) {
+	spool, e := s.current.Load(), s.installed
+	if spool == nil {
+		return
 	}
+
+	s.revision = v.KV.CurrentRevision()
+	if e.Index != v.Applied.Index {
+		spool.Skip(v.Applied.Index)
+		return
+	}
+	logged := &raftpb.Entry{Index: &e.Index, Term: &e.Term, Data: e.Data}
+	spool.Add(writer.Turn{Entries: []*raftpb.Entry{logged}, Revisions: []int64{s.revision}, Time: now})
 }
 
 // cutLog truncates the raft log after a flush of the engine. index is the last entry that the

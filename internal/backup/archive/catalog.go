@@ -19,6 +19,7 @@ type Line struct {
 	Checks   []Check
 	Ends     []End
 	Clocks   []ClockNote
+	Sites    []SiteNote // oldest first
 
 	// Origin is nil if the archive has none, because an early version began the timeline.
 	Origin *Origin
@@ -146,6 +147,8 @@ func (l *Line) add(name string, size int64) (ok bool) {
 		return appendParsed(&l.Ends, parseEnd, l.ID, text)
 	case clockDir:
 		return appendParsed(&l.Clocks, parseClockNote, l.ID, text)
+	case siteDir:
+		return appendParsed(&l.Sites, parseSiteNote, l.ID, text)
 	case originDir:
 		var o Origin
 

@@ -552,6 +552,9 @@ func (l *Line) appendAllNames(names []string) []string {
 	if n := len(l.Clocks); n > 0 {
 		names = append(names, l.Clocks[n-1].Name())
 	}
+	for _, n := range l.Sites {
+		names = append(names, n.Name())
+	}
 	if l.Origin != nil {
 		names = append(names, l.Origin.Name())
 	}

@@ -1,6 +1,7 @@
 package archive
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
@@ -11,6 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // Entry is an applied raft entry without login tokens and passwords.
@@ -55,7 +58,12 @@ const (
 // Scrub returns the data of a normal entry without secrets, so that it may leave the member. A
 // login becomes an entry without data, which does nothing. Hashes of passwords stay, because a
 // restored cluster needs them. The result may share the memory of data.
+//
+// The chunks of a standby's copy lose their data too, because a full snapshot takes their place.
 func Scrub(data []byte) []byte {
+	if site.IsEntry(data) && decodeSiteEntry(data).Kind == site.Chunk {
+		return nil
+	}
 	if !mayHoldSecret(data) {
 		return data
 	}
@@ -107,6 +115,26 @@ func mayHoldSecret(data []byte) bool {
 		data = data[tagBytes+valueBytes:]
 	}
 	return false
+}
+
+// decodeSiteEntry returns the zero entry for other data.
+func decodeSiteEntry(data []byte) site.Entry {
+	e, _ := site.DecodeEntry(data)
+	return e
+}
+
+// InstallsCopy reports whether the entry may replace all data of a standby. It cannot be replayed.
+func (e *Entry) InstallsCopy() bool {
+	return site.IsEntry(e.Data) && decodeSiteEntry(e.Data).Kind == site.Install
+}
+
+// IsChange reports whether the entry may change the result of a restore. Entries without data do
+// not. Nor does the record in which even an idle standby keeps marking the position of its source.
+func (e *Entry) IsChange() bool {
+	// Only a standby has a mark. Thousands of records may wait, so they are not decoded.
+	s := decodeSiteEntry(e.Data)
+	isMark := s.Kind == site.SetRecord && bytes.Contains(s.Body, []byte(`"mark":{`))
+	return len(e.Data) > 0 && !isMark
 }
 
 // Position returns the position after the entry.

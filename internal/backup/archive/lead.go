@@ -11,6 +11,7 @@ type MemberLog struct {
 	Index, Term uint64 // of the last entry in the raft log
 	Committed   uint64 // the last entry that is known to be committed
 	Revision    int64  // of the engine, which may not have applied the whole log
+	Site        SiteNote
 }
 
 // Lead describes entries that an archive has and a member lacks. It is zero if there are none.
@@ -37,7 +38,7 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 	var own *Line
 	for _, l := range c.Lines {
 		isFallback := l.raft == 0 && own == nil
-		if l.raft == log.Raft || isFallback {
+		if (l.raft == log.Raft || isFallback) && !l.IsOfOtherSite(log.Site) {
 			own = l
 		}
 	}

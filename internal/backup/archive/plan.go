@@ -193,6 +193,9 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	if len(f.spans) == 0 {
 		return nil, c.explainNothing("") // the cluster has no full snapshot
 	}
+	if err := c.refuseAbandoned(&f, until, choice); err != nil {
+		return nil, err
+	}
 
 	// At most one span has the state. nearest is that span, or else the last one before the state.
 	nearest := f.before

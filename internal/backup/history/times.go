@@ -453,6 +453,15 @@ func (f *TimeFile) Add(now time.Time, revision int64) error {
 	return f.append(at.UnixMilli(), revision)
 }
 
+// Clear forgets all samples, because their revisions are those of another history.
+func (f *TimeFile) Clear() error {
+	f.mu.Lock()
+	f.spans, f.latest = nil, timeSpan{}
+	f.mu.Unlock()
+	f.written = timeSpan{}
+	return f.rewrite()
+}
+
 // sizeLimit returns the size at which the file is written anew: that of the records that the index
 // needs, and of spareRecords more.
 func (f *TimeFile) sizeLimit() int64 {

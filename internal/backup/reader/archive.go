@@ -79,10 +79,14 @@ func (p *Point) String() string { return DescribeState(p.Revision, p.Time) }
 // may be missing in the archive. scratch is a directory for temporary files.
 func (a *Archive) FindState(ctx context.Context, h History, at when.When, scratch string) (*Point, error) {
 	point, err := a.findPoint(ctx, at, h.choiceFor(a), scratch)
-	if err == nil && point.isLast {
+	if err != nil {
+		return nil, err
+	}
+	if point.isLast {
 		fmt.Fprintf(a.Warnings, "Note: the last change in the archive is %s; a later one may be missing\n", point)
 	}
-	return point, err
+	a.warnOfAbandonedSite(point)
+	return point, nil
 }
 
 // findPoint resolves at, such as a time or a revision, to an exact point in the archive: a timeline

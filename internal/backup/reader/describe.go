@@ -30,14 +30,26 @@ func DescribeCluster(c *archive.Cluster) string {
 
 // DescribeCandidate names what a candidate chooses: a timeline, or a cluster with its members.
 func (a *Archive) DescribeCandidate(ctx context.Context, c archive.Candidate) string {
+	role := ""
+	if standing := a.Catalog.StandingOf(c.Line); standing.Role != "" {
+		role = fmt.Sprintf(" (%v)", standing)
+	}
 	if c.Choice.Cluster == "" {
-		return "Line " + c.Line
+		return "Line " + c.Line + role
 	}
 	text := "Cluster " + DescribeCluster(c.Cluster)
 	if members := a.ReadMembers(ctx, c.Cluster); len(members) > 0 {
 		text += " of " + strings.Join(members, ", ")
 	}
-	return text
+	return text + role
+}
+
+// warnOfAbandonedSite warns if a state may not be one that the other site has continued.
+func (a *Archive) warnOfAbandonedSite(p *Point) {
+	if s := a.Catalog.StandingOf(p.ID.Line); s.IsAbandoned() && (p.isLatest || p.Revision > s.Fork) {
+		fmt.Fprintf(a.Warnings, "Warning: timeline %s is that of %v; the other site may never have had this state\n",
+			p.ID.Line, s)
+	}
 }
 
 // maxOriginBytes limits how much of an Origin object is read.

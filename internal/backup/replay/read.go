@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
@@ -133,7 +134,9 @@ func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftReq
 		return // the entry has written nothing, or its revision is unknown
 	}
 
-	if request == nil {
+	if site.IsEntry(e.Data) {
+		isWriterUnknown = true // a standby does not learn the writers of its source
+	} else if request == nil {
 		request = &pb.InternalRaftRequest{}
 		if proto.Unmarshal(e.Data, request) != nil {
 			isWriterUnknown = true // an entry of etcd 2, which had no users

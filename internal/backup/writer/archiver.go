@@ -46,6 +46,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // Member is the member whose data is archived. Its methods may be called from any goroutine.
@@ -59,6 +60,12 @@ type Member interface {
 	// IsCorrupt reports whether the data of the member is suspected to differ from that of the
 	// others.
 	IsCorrupt() bool
+
+	// Site returns the record of the member's site, which is zero in most clusters.
+	Site() *site.Record
+
+	// AwaitsFirstCopy reports whether the cluster is a standby without data.
+	AwaitsFirstCopy() bool
 
 	// AwaitCommitted returns when the member has applied all entries that were committed before the
 	// call, and has passed them to the spool.
@@ -297,6 +304,11 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	if err := a.openTarget(ctx); err != nil {
 		_, missingErr := a.findMissing(now) // the status shows how long changes are missing
 		return errors.Join(err, missingErr)
+	}
+
+	if a.Member.AwaitsFirstCopy() {
+		a.awaitFirstCopy(now)
+		return nil
 	}
 
 	// Segments and full snapshots are named by the trusted time, so no round runs without it.

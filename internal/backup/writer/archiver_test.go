@@ -21,6 +21,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
 )
@@ -92,6 +93,7 @@ type cluster struct {
 	mu      sync.Mutex // guards the log, and what is applied, while archivers run
 	padding string     // at the end of each entry
 	removed uint64     // the ID of a member that was removed
+	site    site.Record
 }
 
 func newCluster(t *testing.T) *cluster {

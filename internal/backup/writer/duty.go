@@ -399,11 +399,10 @@ func findRun(knownFirst uint64, segments []archive.Segment) (first uint64) {
 	return first
 }
 
-// firstChange returns the first entry that may change something, nil if there is none. Entries
-// without data change nothing: a leader begins its term with one.
+// firstChange returns the first entry that may change something, nil if there is none.
 func firstChange(entries []archive.Entry) *archive.Entry {
 	for i := range entries {
-		if len(entries[i].Data) > 0 {
+		if entries[i].IsChange() {
 			return &entries[i]
 		}
 	}

@@ -82,7 +82,7 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	// After a failed upload, the next one waits until retryAt, unless an administrator requests it.
 	isRequested := len(a.fulls.waiting) > 0
 	mustPause := now.Before(a.fulls.retryAt) && !isRequested
-	if a.line == nil || a.fulls.job != nil || mustPause {
+	if a.line == nil || a.fulls.job != nil || mustPause || a.hasOtherLineage() {
 		return
 	}
 
@@ -260,6 +260,7 @@ type uploader struct {
 	end      archive.Segment // the newest segment of the timeline
 	began    time.Time       // the time of Archiver.Clock when the uploader was created
 	previous *archive.Full   // the newest full snapshot so far, nil if the timeline has none
+	lineage  uint64          // see site.Record
 }
 
 func (a *Archiver) newUploader(target archive.Target, l *line, now time.Time) uploader {
@@ -270,6 +271,7 @@ func (a *Archiver) newUploader(target archive.Target, l *line, now time.Time) up
 		end:      l.end,
 		began:    a.Clock.Time(now),
 		previous: l.full,
+		lineage:  l.site.Lineage,
 	}
 }
 
@@ -296,6 +298,9 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 	}
 	defer func() { err = errors.Join(err, data.Close()) }()
 
+	if u.Member.Site().Lineage != u.lineage {
+		return full, errCopied
+	}
 	if full, err = u.newFull(data); err != nil {
 		return full, err
 	}

@@ -62,6 +62,9 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	if err := errors.Join(a.storeMissingOrigin(ctx), a.extendLine(ctx, spooled, now)); err != nil {
 		return err
 	}
+	if err := a.followCopy(ctx, now); err != nil {
+		return err
+	}
 
 	// If the timeline ends in the future, its further entries would get that wrong time too,
 	// because times never run backwards in a timeline. So the leader begins a new timeline, at the
@@ -102,6 +105,10 @@ func (a *Archiver) endsInFuture(now time.Time) bool {
 // extendLine archives the entries of the spool that the timeline lacks. In a short round it
 // archives only one segment.
 func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time) error {
+	if ends, err := a.endsAtCopy(); err != nil || ends {
+		return err
+	}
+
 	// If the spool has lost entries, the timeline continues after the gap.
 	next := max(a.line.end.Index+1, spooled.First)
 
@@ -117,7 +124,7 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 			return err
 		}
 
-		// writeSegment writes nothing if the remaining entries change nothing.
+		// writeSegment writes nothing if the remaining entries change nothing, or begin with a copy.
 		wroteNothing := a.line.end.Index < next
 		if wroteNothing || a.round.isShort {
 			return nil
@@ -150,6 +157,10 @@ func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	// Write the progress file even if extendLine fails, because it may have stored some segments.
 	if err := errors.Join(a.extendLine(ctx, spooled, now), a.writeProgress(now)); err != nil {
 		return err
+	}
+
+	if ends, err := a.endsAtCopy(); err != nil || ends {
+		return err // an End would deny the copy
 	}
 
 	// The sole member of a cluster knows that nothing has changed since the last entry, so its End
@@ -231,7 +242,11 @@ func (a *Archiver) beginLine(ctx context.Context, firstIndex uint64, now time.Ti
 	if err != nil {
 		return err
 	}
-	if first != nil && !first.IsUnique() && !a.duty.leaderless {
+	isCopy := first != nil && first.InstallsCopy()
+	if isCopy {
+		firstIndex++
+	}
+	if isCopy || first != nil && !first.IsUnique() && !a.duty.leaderless {
 		if err := a.appendEntry(ctx); err != nil {
 			return err
 		}
@@ -248,6 +263,10 @@ func (a *Archiver) beginLine(ctx context.Context, firstIndex uint64, now time.Ti
 	origin, err := a.findOrigin(ctx, id)
 	if err != nil {
 		return err
+	}
+	if a.line != nil && a.Member.Site().Exists() {
+		// Before a copy, the old timeline may have a full snapshot beyond its last segment.
+		origin.From.Index = max(origin.From.Index, firstIndex)
 	}
 
 	// storeMissingOrigin and writeSegment work on a.line. So set it first, and reset it if they
@@ -281,6 +300,17 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		return fmt.Errorf("the spool has lost entry %d", first)
 	}
 
+	// The note comes first, so that the archive never has the writes of a drill without it.
+	if err := a.storeSiteNote(ctx); err != nil {
+		return err
+	}
+	if run = run.beforeCopy(); len(run.Entries) == 0 {
+		if evenIfUnchanged {
+			return errCopied
+		}
+		return nil
+	}
+
 	// End the segment before the settings change, because its header has one set of settings for
 	// all its entries. If possible, end it with an entry that no other cluster can have, see
 	// Run.UpToUnique. Both cuts leave at least one entry.
@@ -289,7 +319,11 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	last := &run.Entries[len(run.Entries)-1]
 	changesNothing := firstChange(run.Entries) == nil
 	if !evenIfUnchanged && changesNothing && last.Index == a.Spool.Extent().Last.Index {
-		return nil // the run reaches the end of the spool, so no later entry changes anything either
+		// The run reaches the end of the spool, so no later entry changes anything either.
+		if run = a.line.upToFull(run); len(run.Entries) == 0 {
+			return nil
+		}
+		last = &run.Entries[len(run.Entries)-1]
 	}
 
 	timesChanged, err := a.dateEntries(ctx, run.Entries, now)

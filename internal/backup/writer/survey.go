@@ -96,6 +96,8 @@ type line struct {
 	full         *archive.Full   // the newest full snapshot, nil if there is none
 	isReplayable bool            // there is an older full snapshot, from which a drill can replay to the newest one
 	later        []string        // the names of the newest segments of later timelines, which belong to other clusters
+
+	site archive.SiteNote // the newest one, zero if there is none
 }
 
 // last returns the name of the newest segment, empty if there is none yet.
@@ -529,7 +531,7 @@ func nameLaterEnds(c *archive.Catalog, line string) (names []string) {
 // timeline's listing in c. It may lack older objects, but must have at least one segment.
 func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	last := l.Segments[len(l.Segments)-1]
-	found := &line{end: last}
+	found := &line{end: last, site: l.LastSiteNote()}
 	switch before := a.line; {
 	case l.Origin != nil:
 		found.origin, found.hasOrigin = *l.Origin, true
@@ -570,7 +572,7 @@ func (a *Archiver) findOrphanedEnd(l *archive.Line) archive.PointID {
 		return archive.PointID{}
 	}
 	last := l.Segments[len(l.Segments)-1]
-	if !a.WasRemoved(last.Member) {
+	if !a.WasRemoved(last.Member) || l.IsOfOtherSite(archive.NewSiteNote(l.ID, a.Member.Site())) {
 		return archive.PointID{}
 	}
 	return archive.PointID{Line: l.ID, Index: last.Index}

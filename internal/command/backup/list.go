@@ -50,6 +50,9 @@ type timelineRecord struct {
 	// restore.
 	From     string `json:"from_line,omitempty"`
 	Restored bool   `json:"restored,omitempty"`
+
+	// Site is set if one of two sites has written the timeline.
+	Site archive.Standing `json:"site,omitzero"`
 }
 
 type rangeRecord struct {
@@ -153,7 +156,9 @@ func describeArchive(ctx context.Context, a *reader.Archive, clusters []*archive
 	for _, c := range clusters {
 		r.Clusters = append(r.Clusters, clusterRecord{Cluster: c.ID, Label: c.Label, Members: a.ReadMembers(ctx, c)})
 		for _, l := range c.Lines {
-			r.Lines = append(r.Lines, newTimelineRecord(c, l))
+			line := newTimelineRecord(c, l)
+			line.Site = a.Catalog.StandingOf(l.ID)
+			r.Lines = append(r.Lines, line)
 		}
 	}
 	slices.SortFunc(r.Lines, func(a, b timelineRecord) int { return cmp.Compare(a.Line, b.Line) }) // oldest first
@@ -230,6 +235,9 @@ func writeTimelines(w *strings.Builder, cluster string, timelines []timelineReco
 			fmt.Fprintf(&notes, "%s was restored from %s\n", l.Line, l.From)
 		case l.From != "":
 			fmt.Fprintf(&notes, "%s continues the log of %s\n", l.Line, l.From)
+		}
+		if l.Site.Role != "" {
+			fmt.Fprintf(&notes, "%s is the history of %v\n", l.Line, l.Site)
 		}
 		for _, g := range l.Gaps {
 			fmt.Fprintln(&notes, g)

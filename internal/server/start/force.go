@@ -117,7 +117,7 @@ func (s Starter) leaveOldCluster(
 	// Only the first attempt compares the member with the backup. An interrupted attempt has passed
 	// this check, and may have changed the log afterwards.
 	if !interrupted {
-		if err := s.requireNotBehind(ctx, revision, from, record == datadir.ForceBehind); err != nil {
+		if err := s.requireNotBehind(ctx, eng, revision, from, record == datadir.ForceBehind); err != nil {
 			return err
 		}
 	}

@@ -11,6 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -30,9 +32,15 @@ const backupSilence = 10 * time.Second
 //
 // The exception is a member that an earlier start has found behind, as wasBehind says. A supervisor
 // repeats the refused start, which must not succeed as soon as the backup fails once.
-func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Result, wasBehind bool) error {
+func (s Starter) requireNotBehind(
+	ctx context.Context, eng engine.Engine, revision int64, from *Result, wasBehind bool,
+) error {
 	if s.Config.Backup.To == "" {
 		return nil
+	}
+	log, err := describeLog(eng, revision, from)
+	if err != nil {
+		return err
 	}
 
 	catalog, address, err := s.readBackup(ctx)
@@ -42,7 +50,7 @@ func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Res
 
 	var lead archive.Lead // how far the archive is ahead of the member
 	if err == nil {
-		lead, err = catalog.Compare(describeLog(revision, from))
+		lead, err = catalog.Compare(log)
 	}
 	switch {
 	case wasBehind && !s.Config.AcceptDataLoss && (err != nil || !lead.ChangesKeys()):
@@ -78,16 +86,43 @@ const behindAdvice = "The member was not changed. To keep these writes, remove t
 	"To lose them, add --accept-data-loss (DOLMEN_ACCEPT_DATA_LOSS=true) for this one start"
 
 // describeLog returns how far the data of a starting member reaches.
-func describeLog(revision int64, from *Result) archive.MemberLog {
+func describeLog(eng engine.Engine, revision int64, from *Result) (archive.MemberLog, error) {
+	record, err := readSite(eng, from)
+	if err != nil {
+		return archive.MemberLog{}, err
+	}
+
 	c := from.Consensus
 	log := archive.MemberLog{
 		Raft: from.Cluster, Revision: revision, Committed: max(c.HardState.GetCommit(), c.Applied),
-		Index: c.PrevEntry.Index, Term: c.PrevEntry.Term,
+		Index: c.PrevEntry.Index, Term: c.PrevEntry.Term, Site: archive.NewSiteNote("", record),
 	}
 	if n := len(c.Entries); n > 0 {
 		log.Index, log.Term = c.Entries[n-1].GetIndex(), c.Entries[n-1].GetTerm()
 	}
-	return log
+	return log, nil
+}
+
+// readSite returns the newest record of the member's site. After a crash, only the log may have it.
+func readSite(eng engine.Engine, from *Result) (*site.Record, error) {
+	sn, err := eng.Snapshot()
+	if err != nil {
+		return nil, err
+	}
+	record, err := site.Load(sn)
+	if err = errors.Join(err, sn.Close()); err != nil {
+		return nil, err
+	}
+
+	for _, logged := range from.Consensus.Entries {
+		e, err := site.DecodeEntry(logged.GetData())
+		if err == nil && (e.Kind == site.SetRecord || e.Kind == site.Install) && e.Guard == record.Version {
+			if record, err = site.DecodeRecord(e.Body); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return record, nil
 }
 
 // describeLead names the changes that only the archive has.

@@ -1,0 +1,168 @@
+package archive
+
+import (
+	"fmt"
+	"hash/fnv"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/state/site"
+)
+
+const siteDir = "site"
+
+// Roles that only an archive gives to a site.
+const (
+	// Detached is a standby whose source does not continue its data.
+	Detached site.Role = "detached"
+	// Replaced is a site that was abandoned without noting it. Only other timelines show that.
+	Replaced site.Role = "replaced"
+)
+
+// Standing is the role in which one of two sites has written a timeline. It is zero for other
+// clusters.
+type Standing struct {
+	Role site.Role `json:"role"`
+	Fork int64     `json:"fork,omitempty"` // see site.Record
+}
+
+// IsAbandoned reports whether the data has gone on at the other site, without the changes after Fork.
+func (s Standing) IsAbandoned() bool {
+	return s.Role != "" && s.Role != site.Primary && s.Role != site.Standby
+}
+
+// String describes the site for people.
+func (s Standing) String() string {
+	text := "a " + string(s.Role) + " site"
+	switch s.Role {
+	case site.Drill:
+		text = "a site in a drill"
+	case Detached:
+		text = "a standby that has stopped following"
+	}
+	if s.IsAbandoned() && s.Fork != 0 {
+		text += fmt.Sprintf(", abandoned after revision %d", s.Fork)
+	}
+	return text
+}
+
+// SiteNote has the parts of a site.Record that tell the histories of two sites apart. It is an object
+// without content, and the one with the highest Version counts.
+type SiteNote struct {
+	Line                    string
+	Version, Epoch, Lineage uint64
+	Site                    uint64 // a hash of the record's ID
+	Other                   uint64 // raft's ID of the other site
+	Since                   time.Time
+	Standing
+}
+
+// NewSiteNote returns the note for a record, or zero if the cluster is no site.
+func NewSiteNote(line string, r *site.Record) SiteNote {
+	if !r.Exists() {
+		return SiteNote{}
+	}
+	id := fnv.New64a()
+	_, _ = id.Write([]byte(r.ID)) // it never fails
+	n := SiteNote{
+		Line: line, Version: r.Version, Epoch: r.Epoch, Lineage: r.Lineage, Site: id.Sum64(), Other: r.Other.Cluster,
+		Since: time.UnixMilli(int64(milliseconds(r.Since))).UTC(), Standing: Standing{r.Role, r.Fork},
+	}
+	if r.Role == site.Standby && !r.Follows() {
+		n.Role = Detached
+	}
+	return n
+}
+
+// Updates reports whether n must be stored after last, the newest note of its timeline.
+func (n SiteNote) Updates(last SiteNote) bool {
+	if n.Role == Detached && last.IsAbandoned() {
+		return false // the last note has the better reason
+	}
+	return n.Version > last.Version && (n.Standing != last.Standing || n.Epoch != last.Epoch || n.Other != last.Other)
+}
+
+// Name returns the name of the object.
+func (n SiteNote) Name() string {
+	numbers := joinNumbers(n.Version, n.Epoch, n.Lineage, n.Site, n.Other, milliseconds(n.Since), uint64(n.Fork))
+	return linesDir + n.Line + "/" + siteDir + "/" + numbers + "." + string(n.Role)
+}
+
+// parseSiteNote parses the last part of SiteNote.Name.
+func parseSiteNote(line, text string) (SiteNote, bool) {
+	numbers, role, _ := strings.Cut(text, ".")
+	isKnown := slices.Contains([]site.Role{site.Primary, site.Standby, site.Fenced, site.Drill, Detached}, site.Role(role))
+	var n [7]uint64
+	if !isKnown || !splitName(numbers, "", n[:]) || n[5] > maxTime || n[6] > math.MaxInt64 {
+		return SiteNote{}, false
+	}
+	return SiteNote{
+		Line: line, Version: n[0], Epoch: n[1], Lineage: n[2], Site: n[3], Other: n[4],
+		Since: time.UnixMilli(int64(n[5])).UTC(), Standing: Standing{site.Role(role), int64(n[6])},
+	}, true
+}
+
+// LastSiteNote returns the newest note of the timeline, or zero.
+func (l *Line) LastSiteNote() SiteNote {
+	if len(l.Sites) == 0 {
+		return SiteNote{}
+	}
+	return l.Sites[len(l.Sites)-1]
+}
+
+// IsOfOtherSite reports whether the timeline is not that of the cluster whose record has the note own.
+// Two sites can have the same IDs in raft.
+func (l *Line) IsOfOtherSite(own SiteNote) bool {
+	last := l.LastSiteNote()
+	if last.Site != 0 && own.Site != 0 {
+		return last.Site != own.Site
+	}
+	return last.Lineage != own.Lineage // a source may have no record, but then it has no copy either
+}
+
+// StandingOf returns the last standing of a timeline.
+func (c *Catalog) StandingOf(line string) Standing {
+	l := findLine(c.Lines, line)
+	if l == nil {
+		return Standing{}
+	}
+	own := l.LastSiteNote()
+	if own.IsAbandoned() {
+		return own.Standing
+	}
+
+	standing := own.Standing
+	for _, other := range c.Lines {
+		for _, n := range other.Sites {
+			// A site that is lost in a disaster cannot write that the other one has taken over.
+			hasTakenOver := n.Role == site.Primary && n.Fork != 0 && n.Epoch > own.Epoch && n.Site != own.Site
+			if hasTakenOver && n.Other == l.raft && l.start().Before(n.Since) {
+				return Standing{Replaced, n.Fork}
+			}
+			if other.continues(l) && n.Lineage != own.Lineage {
+				standing = Standing{Role: Replaced}
+			}
+		}
+	}
+	return standing
+}
+
+// refuseAbandoned returns an AmbiguousError if the newest state is that of an abandoned site, and the
+// user has not chosen that site. The other site's history may be in another archive.
+func (c *Catalog) refuseAbandoned(f *finding, until Until, choice Choice) error {
+	if !until.isNewest() || choice.Cluster != "" || choice.Line != "" || choice.Current != "" {
+		return nil
+	}
+	s := f.fitting[0]
+	standing := c.StandingOf(s.ID)
+	if !standing.IsAbandoned() {
+		return nil
+	}
+	return &AmbiguousError{
+		Candidates: []Candidate{{Choice: Choice{Line: s.ID}, Cluster: f.Cluster, Line: s.ID, Last: s.To}},
+		text: fmt.Sprintf("the newest state here is that of %v; use the backup of the other site, or choose it anyway:"+
+			"\n  --line=%s", standing, s.ID),
+	}
+}
