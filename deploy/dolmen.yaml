@@ -489,6 +489,26 @@ peer-transport-security:
 #backup-s3-ca-file: ""
 
 
+# ---- Standby ----
+
+# Client addresses of a cluster of Dolmen or etcd, as in 'a1:2379,a2:2379'; a new cluster becomes its read-only
+# standby. Dolmen only.
+#standby-of: []
+
+# 'name:password' of a user with the role root at the other site; best given as DOLMEN_STANDBY_USER. Dolmen
+# only.
+#standby-user: ""
+
+# Authorities of the other site's certificates. Dolmen only. The default is --trusted-ca-file.
+#standby-cacert: ""
+
+# Client certificate for the other site. Dolmen only. The default is --cert-file.
+#standby-cert: ""
+
+# Key of --standby-cert. Dolmen only. The default is --key-file.
+#standby-key: ""
+
+
 # ---- Pods of the Helm chart ----
 
 # UID of this member's pod. A removed member joins again without its data, but only in another pod. Dolmen

@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/config/live"
@@ -94,6 +95,7 @@ type guardedMethod struct {
 func guardedMethods(peerURL string) []guardedMethod {
 	key, lease := []byte("a/key"), int64(guardedLease)
 	leader := &v3electionpb.LeaderKey{Name: []byte("a/election"), Key: []byte("a/election/7"), Lease: lease}
+	toSite := wrapperspb.Bytes([]byte("{}"))
 	return []guardedMethod{
 		{"KV/Put", keyOwner, &pb.PutRequest{Key: key}, ""},
 		{"KV/Range", keyOwner, &pb.RangeRequest{Key: key, Serializable: true}, ""},
@@ -133,6 +135,14 @@ func guardedMethods(peerURL string) []guardedMethod {
 		{"Maintenance/Status", signedIn, &pb.StatusRequest{}, ""},
 		{"Maintenance/Alarm", signedIn, &pb.AlarmRequest{}, ""},
 		{"Maintenance/Alarm", administrators, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE}, ""},
+		{"dolmen.Site/Position", administrators, toSite, ""},
+		{"dolmen.Site/Attach", administrators, toSite, ""},
+		{"dolmen.Site/Yield", administrators, toSite, "not for cluster"},
+		{"dolmen.Site/Supersede", administrators, toSite, "not for cluster"},
+		{"dolmen.Site/TakeOver", administrators, toSite, "no standby"},
+		{"dolmen.Site/Follow", administrators, toSite, "no other site"},
+		{"dolmen.Site/Fence", administrators, toSite, "not taken over"},
+		{"dolmen.Site/Forget", administrators, toSite, ""},
 		{"Maintenance/Defragment", administrators, &pb.DefragmentRequest{}, ""},
 		{"Maintenance/Hash", administrators, &pb.HashRequest{}, ""},
 		{"Maintenance/HashKV", administrators, &pb.HashKVRequest{}, ""},

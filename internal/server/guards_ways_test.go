@@ -23,8 +23,10 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protodesc"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/descriptorpb"
 	"google.golang.org/protobuf/types/dynamicpb"
 )
 
@@ -217,6 +219,9 @@ func jsonPath(m protoreflect.MethodDescriptor) (path string) {
 }
 
 func (m *guardedMethod) descriptor(t *testing.T) protoreflect.MethodDescriptor {
+	if method, found := strings.CutPrefix(m.method, "dolmen.Site/"); found {
+		return siteDescriptor(t, method)
+	}
 	name := strings.ReplaceAll(m.method, "/", ".")
 	if strings.Count(name, ".") == 1 {
 		name = "etcdserverpb." + name
@@ -224,6 +229,20 @@ func (m *guardedMethod) descriptor(t *testing.T) protoreflect.MethodDescriptor {
 	d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(name))
 	require.NoError(t, err)
 	return d.(protoreflect.MethodDescriptor)
+}
+
+// siteDescriptor describes a method of the service for sites, which has no generated code.
+func siteDescriptor(t *testing.T, method string) protoreflect.MethodDescriptor {
+	message := new(".google.protobuf.BytesValue")
+	file, err := protodesc.NewFile(&descriptorpb.FileDescriptorProto{
+		Name: new("site.proto"), Package: new("dolmen"), Dependency: []string{"google/protobuf/wrappers.proto"},
+		Service: []*descriptorpb.ServiceDescriptorProto{{
+			Name:   new("Site"),
+			Method: []*descriptorpb.MethodDescriptorProto{{Name: &method, InputType: message, OutputType: message}},
+		}},
+	}, protoregistry.GlobalFiles)
+	require.NoError(t, err)
+	return file.Services().Get(0).Methods().Get(0)
 }
 
 // refusals are where answers have the reason for which a request is refused.

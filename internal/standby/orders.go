@@ -42,7 +42,7 @@ func (a *Answer) say(format string, args ...any) {
 	a.Lines = append(a.Lines, fmt.Sprintf(format, args...))
 }
 
-func (a *Answer) warn(format string, args ...any) {
+func (a *Answer) caution(format string, args ...any) {
 	a.say(format, args...)
 	a.HasWarnings = true
 }
@@ -130,7 +130,7 @@ func (s *Site) askOtherCluster(ctx context.Context, l *link) (*position, error) 
 
 func (s *Site) planFollow(r *site.Record, source site.Address, p *position) *Answer {
 	plan := s.plan("This site becomes the standby of %v, which is at revision %d.", source, p.Revision)
-	plan.warn("A copy of that site replaces all keys, leases and users here, at revision %d. The leader first saves "+
+	plan.caution("A copy of that site replaces all keys, leases and users here, at revision %d. The leader first saves "+
 		"them as a snapshot in its data directory.", s.revision())
 	if plan.Role == site.Primary {
 		plan.IsDangerous = true

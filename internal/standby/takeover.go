@@ -52,11 +52,11 @@ func (s *Site) takeOver(ctx context.Context, o Order) (*Answer, error) {
 func (s *Site) addRisks(plan *Answer) {
 	if standby := s.Page().Standby; standby != nil {
 		for _, risk := range standby.Risks {
-			plan.warn("Warning: %s.", risk)
+			plan.caution("Warning: %s.", risk)
 		}
 	}
 	for _, a := range s.State.Alarms().Alarms {
-		plan.warn("Warning: this site has the alarm %v, which refuses writes.", a.Type)
+		plan.caution("Warning: this site has the alarm %v, which refuses writes.", a.Type)
 	}
 }
 
@@ -112,9 +112,9 @@ func (s *Site) planSwitch(ctx context.Context, l *link, r *site.Record, p *posit
 	switch {
 	case hasYielded(&p.Record, r):
 	case p.hasEtcdFence:
-		plan.warn("The source is fenced already. Make sure that no other copy has taken over from it.")
+		plan.caution("The source is fenced already. Make sure that no other copy has taken over from it.")
 	case p.isEtcd:
-		plan.warn(etcdFenceNote)
+		plan.caution(etcdFenceNote)
 	default:
 		ctx, cancel := context.WithTimeout(ctx, 2*requestTimeout)
 		defer cancel()
@@ -124,11 +124,11 @@ func (s *Site) planSwitch(ctx context.Context, l *link, r *site.Record, p *posit
 			return nil, refuse("the source cannot hand over its role: %s", describe(err))
 		}
 		if obstacle != "" {
-			plan.warn("Warning: the source will not be able to follow this site, which then has no standby: %s.", obstacle)
+			plan.caution("Warning: the source will not be able to follow this site, which then has no standby: %s.", obstacle)
 		}
 	}
 	if r.Following.IsRootOnly && p.isEtcd {
-		plan.warn("Warning: the users of etcd have changed, so the switch waits for a snapshot of it.")
+		plan.caution("Warning: the users of etcd have changed, so the switch waits for a snapshot of it.")
 	}
 	return plan, nil
 }
@@ -231,10 +231,10 @@ func (s *Site) planLoss(r *site.Record) *Answer {
 	heard := time.Now().Add(-silence).UTC().Format(time.RFC3339)
 
 	if r.Follows() {
-		plan.warn("The source was last heard at %s, %s ago. Its changes after revision %d are lost: %d that are "+
+		plan.caution("The source was last heard at %s, %s ago. Its changes after revision %d are lost: %d that are "+
 			"known, and all since then.", heard, units.FormatAge(silence), s.revision(), page.Standby.Behind)
 	} else {
-		plan.warn("This site has not followed it since %s or earlier. All its changes since then are lost, and this "+
+		plan.caution("This site has not followed it since %s or earlier. All its changes since then are lost, and this "+
 			"site's own changes stay.", r.Since.Format(time.RFC3339))
 	}
 
@@ -270,7 +270,7 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o Order) (*Answer
 		return nil, refuse("a switch is under way; `dolmen cluster take-over` finishes it")
 	case !o.IsConfirmed:
 		plan := s.plan("This site stops following %v, and accepts writes of its own.", r.Other)
-		plan.warn("The source goes on unchanged, but has no standby meanwhile. Keep its clients away from this site.")
+		plan.caution("The source goes on unchanged, but has no standby meanwhile. Keep its clients away from this site.")
 		return plan, nil
 	}
 

@@ -8,7 +8,7 @@ COVERAGE ?= 75
 
 # Backups, the console and the commands for operators. Most of their tests link and start whole members, which is too slow for `make test`.
 TOOL_PACKAGES := $(addprefix ./internal/,backup/... command/backup command/offline command/online console console/backend \
-	datadir/seed etcdfile keyspace/... migrate mirror proxy remote repair)
+	datadir/seed etcdfile keyspace/... migrate mirror/... proxy remote repair standby state/site)
 
 # The packages of `make test-rest` and of `make test`. The tests of pemfile need openssl, and those of testkit test other tests.
 OTHER_PACKAGES = $(shell $(GO) list $(TOOL_PACKAGES) ./internal/certs/pemfile ./internal/testkit/... | grep -v -e /lint$$ -e /sim$$)
@@ -25,7 +25,7 @@ NODE_COVERS := ./internal/server,./internal/datadir,./internal/member,./internal
 
 # Commands, the console, and the packages that are mostly tested through them. The tests of each measure all of these.
 COMMAND_PACKAGES = $(shell $(GO) list $(addprefix ./internal/,command/backup command/offline command/online console \
-	backup/reader console/backend datadir/seed diagnosis keyspace/past migrate remote repair))
+	backup/reader console/backend datadir/seed diagnosis keyspace/past migrate mirror/feed remote repair standby state/site))
 COMMAND_COVERS = $(shell echo $(COMMAND_PACKAGES) | tr ' ' ,)
 
 # What the tests of internal/testkit/sim measure: a checker is tested with members that are broken on purpose.
@@ -55,7 +55,7 @@ test: ## the short tests of the server and its libraries; needs only Go
 test-rest: ## the other short tests: of backups, console and commands, of whole members, of processes, with etcd, RocksDB and the race detector; about 20 minutes
 	@mkdir -p $(OUT)
 	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,rest) $(filter-out $(COMMAND_PACKAGES),$(OTHER_PACKAGES))
-	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,commands,$(COMMAND_COVERS)) $(COMMAND_PACKAGES)
+	$(GO) test -short -vet=off -p 4 -parallel 4 -timeout 15m $(call coverage,commands,$(COMMAND_COVERS)) $(COMMAND_PACKAGES)
 	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node,$(NODE_COVERS)) ./internal/server -skip $(QUICK_NODE)
 	$(GO) test -short -vet=off -timeout 15m $(call coverage,sim,$(SIM_COVERS)) ./internal/testkit/sim
 	DOLMEN_TEST_TRANSPORT=grpc-go $(GO) test -vet=off -count=1 ./internal/rpc
