@@ -174,6 +174,7 @@ func anotherValue(o *option) string {
 		"discovery-fallback":          fallbackProxy,
 		"feature-gates":               "AllBeta=false",
 		"initial-cluster":             "a=" + elsewhere,
+		"standby-of":                  "a:7,https://b:7",
 		"new-peer-urls":               "a=" + elsewhere,
 		"quota-backend-bytes":         "7",
 		"max-request-bytes":           "7",

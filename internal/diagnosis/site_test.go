@@ -82,6 +82,9 @@ func TestSiteProblems(t *testing.T) {
 		{parted(site.Primary, etcd, 0), "old-site-fenced", "9f3a", "cluster forget 9f3a" + here},
 		{parted(site.Primary, otherSite(site.Primary), 7), "two-primaries", "9f3a", "cluster fence" + here},
 		{parted(site.Primary, otherSite(""), 7), "old-site-silent", "refuses", "cluster forget 9f3a" + here},
+		{parted(site.Primary, &OtherSite{
+			Cluster: "9f3a", Endpoints: otherSite("").Endpoints, Role: site.Standby, Error: "it follows c1",
+		}, 7), "third-site", "follows c1", "status" + there},
 		{lostAfterSwitch, "standby-lost", "far1", "cluster forget 9f3a" + here},
 	} {
 		t.Run(test.key, func(t *testing.T) {

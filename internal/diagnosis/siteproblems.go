@@ -91,6 +91,18 @@ func roleRules() []siteRule {
 		}
 		return s.HasTwoPrimaries()
 	}}, {Problem{
+		Key: "third-site", Severity: Critical,
+		Sentence: "the old site has handed over to a third one, which may accept writes too",
+		Advice:   "Decide which of the two stays, and run dolmen cluster follow with its addresses at the other",
+		Command:  showSite,
+	}, func(s *SitePage, p *Problem) bool {
+		// An old site that answers and is read-only has an error only in this case.
+		found := s.hasOldSite() && (s.Other.Role == site.Standby || s.Other.Role == site.Fenced) && s.Other.Error != ""
+		if found {
+			p.concern(s.Other, s.Other.Error)
+		}
+		return found
+	}}, {Problem{
 		Key: "switch-unfinished", Severity: Critical, Alert: "DolmenSwitchUnfinished",
 		Sentence: "a switch between the sites is not finished, so neither accepts writes",
 		Advice:   "Finish it at the site that is to take over",

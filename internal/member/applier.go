@@ -57,10 +57,12 @@ type ApplierConfig struct {
 	InstallSnapshot func(b consensus.Batch) error
 	StateReplaced   func(v *state.View, now time.Time)
 
-	// InstallCopy replaces the engine in use by a new one, which fill brings up to the entry e.
+	// InstallCopy replaces the engine in use by one of about this size, which fill brings to e.
 	// SiteChanged is called at the start, and when readers can see another record of the site.
-	InstallCopy func(e *state.Entry, fill func(engine.Engine) error) error
-	SiteChanged func(*site.Record) error
+	InstallCopy func(e *state.Entry, bytes int64, fill func(engine.Engine) error) error
+	SiteChanged func(*site.Record)
+	// MarkAsSite is called before the first site.Entry is applied, and with each record.
+	MarkAsSite func() error
 
 	// Compacted, which may be nil, is called when a compaction has removed all its revisions.
 	Compacted func()
@@ -197,6 +199,9 @@ func (a *Applier) applyBatch(b consensus.Batch) error {
 	}
 
 	entries, size, err := a.decodeEntries(b.Entries)
+	if err == nil && !a.site.Exists() && slices.ContainsFunc(entries, isSiteEntry) {
+		err = a.MarkAsSite()
+	}
 	if err != nil {
 		return err
 	}

@@ -40,6 +40,9 @@ type DataHash struct {
 	// CompactionFinished is true if the compaction that the checksum takes into account has
 	// finished. It is set only in this member's own checksums.
 	CompactionFinished bool
+
+	// Lineage is that of the site's record. Checksums of different lineages cannot be compared.
+	Lineage uint64
 }
 
 // PeerHash is the checksum of another member, or the error if that member did not answer.

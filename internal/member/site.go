@@ -79,7 +79,8 @@ func (r *Reader) CheckWritable(ctx context.Context) error {
 func (a *Applier) installCopy(b consensus.Batch, entries []state.Entry) (int, error) {
 	e := &entries[0]
 	install := func() error {
-		return a.InstallCopy(e, func(into engine.Engine) error { return a.State.WriteCopy(into, e) })
+		fill := func(into engine.Engine) error { return a.State.WriteCopy(into, e) }
+		return a.InstallCopy(e, a.State.CopyBytes(), fill)
 	}
 	return 1, a.replaceState(install, func() {
 		if len(entries) == 1 {
@@ -100,5 +101,8 @@ func (a *Applier) updateSite(r *site.Record) error {
 		return nil
 	}
 	a.Expiry.Suspend(!r.IsWritable(), time.Now(), a.ElectionTimeout)
-	return a.SiteChanged(r)
+	a.SiteChanged(r)
+	return a.MarkAsSite() // the record may have come in a snapshot
 }
+
+func isSiteEntry(e state.Entry) bool { return site.IsEntry(e.Data) }

@@ -354,7 +354,9 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []feed.Revision) 
 //
 // It stops at the first error, but does not return it. The caller sees the failure as a missing
 // stream, or when it reads the response of the last stream.
-func (m *mirror) sendPipelined(ctx context.Context, txns []*pb.TxnRequest, revisions []feed.Revision) []grpc.ClientStream {
+func (m *mirror) sendPipelined(
+	ctx context.Context, txns []*pb.TxnRequest, revisions []feed.Revision,
+) []grpc.ClientStream {
 	var streams []grpc.ClientStream
 	for i, t := range txns {
 		// The unary call is opened as a stream, so that its message is sent now and in this order.

@@ -268,7 +268,8 @@ func TestShortTransactionOfAdjacentKeys(t *testing.T) {
 	require.True(t, done)
 	require.Len(t, s.keys, 1)
 
-	_, err = shortTransaction(feed.Revision{Number: 1003, Events: events}, func([]byte, []byte) (int64, error) { return 0, errSilent })
+	_, err = shortTransaction(feed.Revision{Number: 1003, Events: events},
+		func([]byte, []byte) (int64, error) { return 0, errSilent })
 	require.ErrorIs(t, err, errSilent)
 }
 

@@ -17,7 +17,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
 // JoinProgressPath is the path at which a joining member reports on its peer URLs how much of the
@@ -54,7 +53,7 @@ type HandlerConfig struct {
 	// HashKV returns the checksum of the history up to a revision, and the current revision. The
 	// revision 0 stands for the current one. The error is mvcc.ErrCompacted, mvcc.ErrFuture or an
 	// error of the engine.
-	HashKV func(revision int64) (hash mvcc.Hash, current int64, err error)
+	HashKV func(revision int64) (member.DataHash, error)
 
 	// AwaitCommitted blocks until this member has applied every entry that was committed at the
 	// time of the call.

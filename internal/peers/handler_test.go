@@ -234,14 +234,14 @@ func TestServeHashKV(t *testing.T) {
 	RegisterHandlers(mux.Handle, HandlerConfig{
 		ClusterID: 0xcdf818194e3a8c32,
 		Logger:    zap.NewNop(),
-		HashKV: func(revision int64) (mvcc.Hash, int64, error) {
+		HashKV: func(revision int64) (member.DataHash, error) {
 			switch {
 			case revision > 9:
-				return mvcc.Hash{}, 9, mvcc.ErrFuture
+				return member.DataHash{}, mvcc.ErrFuture
 			case revision > 0 && revision < 3:
-				return mvcc.Hash{}, 9, mvcc.ErrCompacted
+				return member.DataHash{}, mvcc.ErrCompacted
 			}
-			return mvcc.Hash{Sum: 77, Compacted: -1, Revision: revision}, 9, nil
+			return member.DataHash{Hash: mvcc.Hash{Sum: 77, Compacted: -1, Revision: revision}, CurrentRevision: 9}, nil
 		},
 	})
 	for _, test := range []struct {

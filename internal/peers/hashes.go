@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"strconv"
 	"strings"
 	"sync"
 
@@ -23,6 +24,9 @@ import (
 // hashPath is the path at which members request the checksum of each other's data. Its handler
 // refuses requests of other clusters itself.
 const hashPath = "/members/hashkv"
+
+// lineageHeader has member.DataHash.Lineage, unless that is 0.
+const lineageHeader = "X-Dolmen-Lineage"
 
 // maxHashResponseBytes limits how much of a response is read. The response has four numbers or a
 // line of text.
@@ -90,6 +94,7 @@ func (c *Client) hashAt(ctx context.Context, url string, revision int64) (hash m
 		Revision:  answer.GetHashRevision(),
 	}
 	hash.CurrentRevision = answer.GetHeader().GetRevision()
+	hash.Lineage, _ = strconv.ParseUint(r.header.Get(lineageHeader), 10, 64) // 0 without the header
 	return hash, nil
 }
 
@@ -152,7 +157,7 @@ func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	hash, current, err := h.HashKV(req.GetRevision())
+	hash, err := h.HashKV(req.GetRevision())
 	if err != nil {
 		h.Logger.Warn("failed to get hashKV", zap.Int64("requested-revision", req.GetRevision()), zap.Error(err))
 		refuseHash(w, err)
@@ -160,7 +165,7 @@ func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
 	}
 
 	out, err := json.Marshal(&pb.HashKVResponse{
-		Header:          &pb.ResponseHeader{Revision: current},
+		Header:          &pb.ResponseHeader{Revision: hash.CurrentRevision},
 		Hash:            hash.Sum,
 		CompactRevision: hash.Compacted,
 		HashRevision:    hash.Revision,
@@ -168,6 +173,9 @@ func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return
+	}
+	if hash.Lineage != 0 {
+		w.Header().Set(lineageHeader, strconv.FormatUint(hash.Lineage, 10))
 	}
 	w.Header().Set(ClusterHeader, cluster)
 	w.Header().Set("Content-Type", "application/json")

@@ -88,7 +88,8 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 	}
 
 	// Until the verdict, a placeholder answers the other pods and the probes in place of the member.
-	placeholder, err := server.OpenPlaceholder(p.cfg, p.lg, http.HandlerFunc(r.answerPeer), http.HandlerFunc(r.answerProbe))
+	placeholder, err := server.OpenPlaceholder(p.cfg, p.lg,
+		http.HandlerFunc(r.answerPeer), http.HandlerFunc(r.answerProbe))
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"fmt"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -13,8 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // observers are the parts that the applier tells of changes to the state.
@@ -48,7 +49,8 @@ func newApplier(q *requests, flusher *member.Flusher, lessor *member.Lessor, o *
 		InstallSnapshot: func(b consensus.Batch) error { return o.network.receiver.Install(b) },
 		StateReplaced:   o.stateReplaced,
 		InstallCopy:     o.installCopy,
-		SiteChanged:     o.siteChanged,
+		SiteChanged:     o.site.Observe,
+		MarkAsSite:      o.markAsSite,
 		Compacted:       o.reclaimSpace,
 		UpdateMembers:   o.updateMembers,
 		CountDue:        o.serving.prefixes.Due(),
@@ -88,19 +90,21 @@ func (o *observers) stateReplaced(v *state.View, now time.Time) {
 	o.serving.prefixes.StateReplaced()
 	if v.Site.Exists() {
 		o.history.writers.Cut(0) // the revisions may be those of another history now
+		o.users.applyChanges([]auth.Change{{Kind: auth.Reset}}, v.Auth, now)
 	}
 	o.history.writers.Skip(v.KV.CurrentRevision())
 	o.users.applyChanges(nil, v.Auth, now)
 }
 
-func (o *observers) installCopy(e *state.Entry, fill func(engine.Engine) error) error {
+func (o *observers) installCopy(e *state.Entry, bytes int64, fill func(engine.Engine) error) error {
+	if err := o.snapshotSource().CheckRoom(bytes); err != nil { // on a full disk, the engine would hang
+		return fmt.Errorf("install a copy of the source: %w", err)
+	}
 	o.spooling.installed = *e
 	return o.network.receiver.InstallCopy(e.Index, fill)
 }
 
-// siteChanged passes on a new record of the site.
-func (o *observers) siteChanged(r *site.Record) error {
-	o.site.Observe(r)
+func (o *observers) markAsSite() error {
 	if dir, ok := o.disk.(interface{ MarkAsSite() error }); ok { // some disks of tests have no format
 		return dir.MarkAsSite()
 	}

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -35,10 +36,21 @@ func (c *dataChecks) newDataChecker() *member.DataChecker {
 		CompactionHashes: c.compactionHashes,
 		AwaitCommitted:   c.requests.reader.ReadIndex,
 		RaiseAlarm:       c.raiseCorruptAlarm,
-		FetchPeerHashes: func(ctx context.Context, revision int64) []member.PeerHash {
-			return c.client.Hashes(ctx, c.otherMembers(), revision)
-		},
+		FetchPeerHashes:  c.peerHashes,
 	})
+}
+
+// peerHashes returns the checksums of the other members. The members of a standby install another
+// history at different times, so a member with another one counts as silent.
+func (c *dataChecks) peerHashes(ctx context.Context, revision int64) []member.PeerHash {
+	own := c.storage.state.Site().Lineage
+	hashes := c.client.Hashes(ctx, c.otherMembers(), revision)
+	for i := range hashes {
+		if h := &hashes[i]; h.Err == nil && h.Lineage != own {
+			h.Err = errors.New("the member has another copy of the standby's source")
+		}
+	}
+	return hashes
 }
 
 // localHash returns the checksum of this member's data at a revision.

@@ -62,7 +62,7 @@ func newTwin(t *testing.T) *twin {
 			_ = json.NewEncoder(w).Encode(fixed)
 			return
 		}
-		h, current, err := tw.m.Load().hashKV(req.GetRevision())
+		h, err := tw.m.Load().hashKV(req.GetRevision())
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
@@ -70,7 +70,7 @@ func newTwin(t *testing.T) *twin {
 		if tw.corrupt.Load() {
 			h.Sum++
 		}
-		out, err := json.Marshal(&pb.HashKVResponse{Header: &pb.ResponseHeader{Revision: current},
+		out, err := json.Marshal(&pb.HashKVResponse{Header: &pb.ResponseHeader{Revision: h.CurrentRevision},
 			Hash: h.Sum, CompactRevision: h.Compacted, HashRevision: h.Revision})
 		if err != nil {
 			t.Error(err)

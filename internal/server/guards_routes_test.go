@@ -45,6 +45,7 @@ func metricsRoutes() (routes []guardedRoute) {
 		"/readyz/disk_stall", "/readyz/apply_lag", "/readyz/disk_space", "/readyz/leader", "/readyz/alarms",
 		"/readyz/disks",
 		"/readyz/audit_log",
+		"/readyz/first_copy", "/readyz/primary",
 	} {
 		routes = append(routes, guardedRoute{route: path})
 	}

@@ -55,7 +55,9 @@ func OpenPlaceholder(cfg *config.Config, lg *zap.Logger, peer, metrics http.Hand
 }
 
 func (s *Placeholder) serve(l net.Listener, handler http.Handler) {
-	server := &http.Server{Handler: handler, ReadHeaderTimeout: placeholderTimeout, ErrorLog: zap.NewStdLog(zap.NewNop())}
+	server := &http.Server{
+		Handler: handler, ReadHeaderTimeout: placeholderTimeout, ErrorLog: zap.NewStdLog(zap.NewNop()),
+	}
 	s.servers = append(s.servers, server)
 	s.serving.Go(func() { _ = server.Serve(l) }) // it closes l, and ends with http.ErrServerClosed
 }

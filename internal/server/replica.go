@@ -12,11 +12,11 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
 // replica is a member's copy of the data, with the identity and the settings under which it was
@@ -103,11 +103,11 @@ func (r *replica) hasUsers() bool {
 func (r *replica) alarms() []alarm.Alarm { return r.storage.state.Alarms().Alarms }
 
 // hashKV returns the checksum of the history up to a revision, and the current revision.
-func (r *replica) hashKV(revision int64) (mvcc.Hash, int64, error) {
+func (r *replica) hashKV(revision int64) (member.DataHash, error) {
 	v := r.storage.state.AcquireView()
 	defer v.Release()
 	h, err := v.HashKV(revision)
-	return h, v.KV.CurrentRevision(), err
+	return member.DataHash{Hash: h, CurrentRevision: v.KV.CurrentRevision(), Lineage: v.Site.Lineage}, err
 }
 
 // snapshotSource returns everything needed to make a snapshot of this member: its state and engine,

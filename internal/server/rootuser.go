@@ -40,6 +40,9 @@ func (p *publisher) requireAuthentication(ctx context.Context) (mayServe bool, e
 	if password == "" {
 		return true, nil
 	}
+	if !p.hasUsers() && !p.awaitsAuthentication() {
+		p.lg.Warn("ETCD_ROOT_PASSWORD has no effect at a standby, whose source has no authentication")
+	}
 
 	for p.awaitsAuthentication() {
 		before := p.storage.state.Users()

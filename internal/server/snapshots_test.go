@@ -174,8 +174,8 @@ func (r *readers) start(ctx context.Context) (wait func()) {
 }
 
 func (r *readers) hashKV() (sums, error) {
-	h, _, err := r.m.hashKV(0)
-	return sums{h}, err
+	h, err := r.m.hashKV(0)
+	return sums{h.Hash}, err
 }
 
 // history reads what was, revision by revision: each is of its revision, or compacted.

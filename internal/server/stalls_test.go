@@ -232,6 +232,8 @@ func callsOfAllMethods() []call {
 // shortResponses are the methods whose responses are short: they depend on the number of members,
 // users, roles and leases, or are of one key, which has a name.
 var shortResponses = []string{
+	"dolmen.Site/Position", "dolmen.Site/Attach", "dolmen.Site/Yield", "dolmen.Site/Supersede",
+	"dolmen.Site/TakeOver", "dolmen.Site/Follow", "dolmen.Site/Fence", "dolmen.Site/Forget",
 	"etcdserverpb.KV/Compact", "etcdserverpb.Lease/LeaseGrant", "etcdserverpb.Lease/LeaseRevoke",
 	"etcdserverpb.Lease/LeaseKeepAlive",
 	"etcdserverpb.Lease/LeaseLeases", "etcdserverpb.Cluster/MemberAdd", "etcdserverpb.Cluster/MemberRemove",

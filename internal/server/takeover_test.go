@@ -299,6 +299,7 @@ func TestReleasedDirectories(t *testing.T) {
 		"format1":  {config.EnginePebble, []string{"k1", "k8", "last"}},
 		"format2":  {config.EnginePebble, []string{"k1", "j12", "after"}},
 		"memory":   {config.EngineMemory, []string{"k1", "k8", "last"}},
+		"format3":  {config.EngineMemory, []string{"k1", "leased", "last"}}, // killed in a drill
 		"restored": {config.EnginePebble, []string{"k1", "k8", "last"}},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -3,11 +3,16 @@ package standby
 import (
 	"cmp"
 	"context"
+	"errors"
+	"slices"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
 const (
@@ -15,55 +20,113 @@ const (
 	compareInterval = time.Hour
 	// compareDelay is the time before the first comparison, and the least before a repetition.
 	compareDelay = 10 * time.Second
-	// hashTimeout is enough for 100 GB.
-	hashTimeout = 30 * time.Minute
-	// maxMismatches in a row stop the standby. A single one can come from a running compaction of etcd.
-	maxMismatches = 3
+	// compareTimeout is enough for the checksum of 100 GB.
+	compareTimeout = 30 * time.Minute
+	// pageKeys and pageBytes keep a range short enough not to delay etcd's writes.
+	pageKeys, pageBytes = 1000, 1 << 20
 )
 
-// compareRegularly compares the checksums of both histories, and returns a partedError if they differ.
+// compareRegularly compares the data of both sites, and returns a partedError if it differs. Other
+// failures, such as a compaction in between, lead to a repetition. keepUp reports a failing source.
 func (s *session) compareRegularly(ctx context.Context) error {
+	compare := s.compareChecksums
+	if s.control.isEtcd.Load() {
+		compare = s.compareKeys
+	}
+
 	for {
 		deadline.Sleep(ctx, max(time.Until(s.nextComparison), compareDelay))
 		began := time.Now()
-		revision, isEqual := s.compareOnce(ctx)
-		if ctx.Err() != nil {
+		switch err := compare(ctx); {
+		case ctx.Err() != nil:
 			return ctx.Err()
-		}
-
-		s.nextComparison = time.Now().Add(min(idleFactor*time.Since(began), compareInterval))
-		switch {
-		case isEqual:
-			s.mismatches, s.nextComparison = 0, time.Now().Add(compareInterval)
+		case errors.As(err, new(*partedError)):
+			return err
+		case err != nil:
+			s.nextComparison = time.Now().Add(min(idleFactor*time.Since(began), compareInterval))
+		default:
+			s.nextComparison = time.Now().Add(compareInterval)
 			s.reportWork(func(w *work) { w.compared = time.Now().UTC() })
-		case revision != 0:
-			if s.mismatches++; s.mismatches >= maxMismatches {
-				return parted("the data differs from that of %s at revision %d", s.control.endpoint, revision)
-			}
 		}
 	}
 }
 
-// compareOnce returns the revision that it has compared, or 0 if it could not compare, as when a
-// compaction came in between. The other jobs of the session report a failing source.
-func (s *session) compareOnce(ctx context.Context) (revision int64, isEqual bool) {
-	ctx, cancel := context.WithTimeout(ctx, hashTimeout)
+func (s *session) differsAt(revision int64) error {
+	return parted("the data differs from that of %s at revision %d", s.control.endpoint, revision)
+}
+
+// compareChecksums compares the whole history with that of a member of Dolmen.
+func (s *session) compareChecksums(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()
 
 	source, err := pb.NewMaintenanceClient(s.control).HashKV(ctx, &pb.HashKVRequest{})
-	revision = cmp.Or(source.GetHashRevision(), source.GetHeader().GetRevision()) // etcd 3.5 lacks the first
-	if err != nil || s.awaitRevision(ctx, revision) != nil {
-		return 0, false
+	if err != nil {
+		return err
+	}
+	if err := s.awaitRevision(ctx, source.GetHashRevision()); err != nil {
+		return err
 	}
 
 	v := s.State.AcquireView()
 	defer v.Release()
-	if max(v.KV.CompactedRevision(), 0) != max(source.GetCompactRevision(), 0) {
-		return 0, false
+	if v.KV.CompactedRevision() != source.GetCompactRevision() {
+		return mvcc.ErrCompacted
 	}
-	own, err := v.KV.HashUntil(ctx, revision)
+	own, err := v.KV.HashUntil(ctx, source.GetHashRevision())
+	if err == nil && own.Sum != source.GetHash() {
+		return s.differsAt(own.Revision)
+	}
+	return err
+}
+
+// compareKeys compares the current keys with etcd's, page by page, from where the last call has
+// stopped. etcd's checksum would block its writes while it reads all data.
+func (s *session) compareKeys(ctx context.Context) error {
+	for {
+		began := time.Now()
+		next, err := s.comparePage(ctx, cmp.Or(s.compareFrom, "\x00"))
+		if err != nil {
+			return err
+		}
+		if s.compareFrom = next; next == "" {
+			return nil
+		}
+		deadline.Sleep(ctx, 4*time.Since(began)) // leaves most of the line to the watch
+	}
+}
+
+// comparePage compares some keys at the standby's revision. next is empty after the last ones.
+func (s *session) comparePage(ctx context.Context, from string) (next string, err error) {
+	v := s.State.AcquireView()
+	req := &pb.RangeRequest{Key: []byte(from), RangeEnd: []byte{0}, Revision: v.KV.CurrentRevision()}
+	own, err := v.KV.Range(mvcc.RangeOptions{Key: req.Key, End: req.RangeEnd, Limit: pageKeys, MaxBytes: pageBytes})
+	v.Release()
 	if err != nil {
-		return 0, false
+		return "", err
 	}
-	return revision, own.Sum == source.GetHash()
+
+	// With only a limit, etcd would count all following keys.
+	if req.Limit = int64(len(own.KVs)) + 1; own.More {
+		last, err := mvcc.DecodeKeyValue(own.KVs[len(own.KVs)-1])
+		if err != nil {
+			return "", err
+		}
+		next = string(last.Key) + "\x00"
+		req.RangeEnd = []byte(next)
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, listTimeout)
+	defer cancel()
+	source, err := pb.NewKVClient(s.data).Range(ctx, req)
+	if err == nil && !slices.EqualFunc(own.KVs, source.GetKvs(), encodes) {
+		return "", s.differsAt(req.Revision)
+	}
+	return next, err
+}
+
+// encodes reports whether stored is an encoding of kv.
+func encodes(stored []byte, kv *mvccpb.KeyValue) bool {
+	var own mvccpb.KeyValue
+	return proto.Unmarshal(stored, &own) == nil && proto.Equal(&own, kv)
 }

@@ -24,10 +24,8 @@ import (
 )
 
 const (
-	// chunkBytes is the size of raft's messages.
-	chunkBytes = 1 << 20
-	// copiesOnDisk counts the snapshot file, the chunks and the new engine.
-	copiesOnDisk = 3
+	// copiesOnDisk counts the snapshot file, the log, the chunks and the new engine.
+	copiesOnDisk = 4
 	// idleFactor keeps optional snapshots and checksums below 5% of the source's time.
 	idleFactor = 20
 	// minDownloadPause lets a series of changes to etcd's users share one snapshot.
@@ -38,8 +36,10 @@ const (
 func (s *session) fetchCopy(ctx context.Context, p *position) error {
 	began := time.Now()
 	s.Logger.Info("fetching a full copy of the source", zap.String("endpoint", s.data.endpoint))
-	if err := s.putAside(ctx); err != nil {
-		return fmt.Errorf("save the old data of this site: %w", err)
+	if r := s.State.Site(); r.Following.NeedsCopy && !r.Following.IsEmpty && r.Aside == "" {
+		if err := s.putAside(ctx); err != nil {
+			return err
+		}
 	}
 
 	later, err := s.recordBacklog(ctx, p.Revision+1)
@@ -64,22 +64,19 @@ func (s *session) fetchCopy(ctx context.Context, p *position) error {
 		return err
 	}
 
-	s.needsCopy = false
+	s.needsCopy, s.hasCopied = false, true
 	s.Logger.Info("installed a full copy of the source", zap.Int64("revision", s.revision()),
 		zap.Duration("took", time.Since(began)))
 	return s.commitBacklog(ctx, later)
 }
 
-// putAside saves data that the source does not have as a snapshot file, once.
+// putAside saves the data as a snapshot file.
 func (s *session) putAside(ctx context.Context) error {
-	r := s.State.Site()
-	if !r.Following.NeedsCopy || r.Following.IsEmpty || r.Aside != "" {
-		return nil
-	}
 	if err := s.Backup.CheckRoom(s.State.QuotaBytes()); err != nil {
 		return err
 	}
-	path, err := filepath.Abs(filepath.Join(s.Flags.DataDir, "before-follow-"+r.Since.Format("20060102T150405.000Z")+".db"))
+	name := "before-follow-" + time.Now().UTC().Format("20060102T150405.000Z") + ".db"
+	path, err := filepath.Abs(filepath.Join(s.Flags.DataDir, name))
 	if err != nil {
 		return err
 	}
@@ -93,7 +90,7 @@ func (s *session) putAside(ctx context.Context) error {
 		return err
 	}, nil)
 	if err = errors.Join(err, snapshot.Close()); err != nil {
-		return err
+		return fmt.Errorf("save the old data of this site: %w", err)
 	}
 
 	s.Logger.Info("saved the old data of this site; remove the file when you no longer need it", zap.String("path", path))
@@ -182,18 +179,19 @@ func (s *session) commitChunks(ctx context.Context, file *etcdfile.File, p *posi
 	flush := func() error {
 		err := s.commit(ctx, site.Entry{Kind: site.Chunk, Sequence: chunks, Body: body})
 		chunks, body = chunks+1, body[:0]
-		s.reportCopy("stored", int64(chunks)*chunkBytes, file.Size())
+		s.reportCopy("stored", int64(chunks)*site.ChunkBytes, file.Size())
 		return err
 	}
 
-	continues := !s.State.Site().Following.NeedsCopy
+	continues, shared := !s.State.Site().Following.NeedsCopy, overlap{own: s.Backup.Engine}
+	shared.current, shared.compacted = s.State.Revisions()
 	contents, err := file.ScanData(ctx, func(key, value []byte) error {
 		if continues {
-			if err := s.verifyRecord(key, value); err != nil {
+			if err := shared.add(key, value); err != nil {
 				return err
 			}
 		}
-		if body = site.AppendPair(body, key, value); len(body) < chunkBytes {
+		if body = site.AppendPair(body, key, value); len(body) < site.ChunkBytes {
 			return nil
 		}
 		return flush()
@@ -204,26 +202,51 @@ func (s *session) commitChunks(ctx context.Context, file *etcdfile.File, p *posi
 	if max(contents.Revision, contents.Scheduled, 1) < p.Revision {
 		return 0, errors.New("the snapshot of the source lacks its last revisions")
 	}
+	if shared.oldMismatch != 0 && contents.Finished >= shared.compacted {
+		return 0, otherRevision(shared.oldMismatch)
+	}
+	if continues && shared.matches == 0 && shared.current > 1 { // nothing proves that it is the same history
+		if err := s.putAside(ctx); err != nil {
+			return 0, err
+		}
+	}
+
 	err = flush()
 	return chunks, err
 }
 
-// verifyRecord returns a partedError if a record of a snapshot contradicts the standby's history.
-func (s *session) verifyRecord(key, value []byte) error {
+// overlap compares the revisions that both a snapshot and the standby should have.
+type overlap struct {
+	own                engine.Engine
+	current, compacted int64
+
+	matches int
+	// oldMismatch is a revision up to compacted that the standby lacks, or 0. That proves nothing
+	// while the source is still removing such revisions.
+	oldMismatch int64
+}
+
+// add returns a partedError if a record of the snapshot contradicts the standby's history.
+func (o *overlap) add(key, value []byte) error {
 	if bytes.Compare(key, engine.RevisionsEnd) >= 0 {
 		return nil
 	}
-	current, compacted := s.State.Revisions()
-	at, _, err := mvcc.ParseEngineKey(key)
-	if err != nil || at.Main <= compacted || at.Main > current {
+	at, isDeletion, err := mvcc.ParseEngineKey(key)
+	if err != nil || at.Main > o.current {
 		return err
 	}
 
-	own, err := s.Backup.Engine.Get(key)
-	if errors.Is(err, engine.ErrNotFound) || err == nil && !bytes.Equal(own, value) {
+	switch own, err := o.own.Get(key); {
+	case err != nil && !errors.Is(err, engine.ErrNotFound):
+		return err
+	case err == nil && bytes.Equal(own, value):
+		o.matches++
+	case at.Main > o.compacted:
 		return otherRevision(at.Main)
+	case !isDeletion && len(value) > 0:
+		o.oldMismatch = at.Main
 	}
-	return err
+	return nil
 }
 
 // install makes all members replace their data by the chunks.

@@ -38,7 +38,8 @@ func (l *link) readEtcdPosition(ctx context.Context, wantsDetails bool) (*positi
 		return nil, err
 	}
 	p.Index, p.Limits.QuotaBytes = status.GetRaftIndex(), status.GetDbSizeQuota()
-	p.hasEtcdFence = slices.ContainsFunc(status.GetErrors(), func(alarm string) bool {
+	p.isEtcdLeader = status.GetLeader() == h.GetMemberId()
+	p.HasEtcdFence = slices.ContainsFunc(status.GetErrors(), func(alarm string) bool {
 		return strings.Contains(alarm, strconv.FormatUint(feed.FenceID, 10))
 	})
 

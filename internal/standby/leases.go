@@ -19,6 +19,9 @@ const (
 	parallelLookups = 128
 	// entryLeases is the number of leases in an entry of 1 MiB.
 	entryLeases = 1 << 16
+	// A client of etcd may grant an ID again with another TTL. So each list also looks up a few known
+	// leases, and that of a switch up to a second's worth.
+	rechecks, finalRechecks = 8, 1024
 )
 
 // leaseInterval returns the time between two lists of n leases, so that the source lists at most
@@ -26,14 +29,25 @@ const (
 func leaseInterval(n int) time.Duration { return time.Duration(n) * time.Second / 10_000 }
 
 // copyLeases gives the standby the leases of the source.
-func (s *session) copyLeases(ctx context.Context) error {
+func (s *session) copyLeases(ctx context.Context, isFinal bool) error {
 	// The own list comes first. A lease in it that the source then lacks has ended.
 	table := s.State.Leases()
 	own := map[int64]int64{}
 	for _, l := range table.List() {
 		own[l.ID] = l.TTL
 	}
-	changes, err := s.listLeases(ctx, own)
+
+	trusted, doubted := maps.Clone(own), rechecks
+	if isFinal {
+		doubted = finalRechecks
+	}
+	for id := range trusted { // in a random order
+		if len(own)-len(trusted) == doubted {
+			break
+		}
+		delete(trusted, id)
+	}
+	changes, err := s.listLeases(ctx, trusted)
 	if err != nil {
 		return err
 	}

@@ -130,6 +130,17 @@ func isLoginError(err error) bool {
 	})
 }
 
+// isCertificateError reports whether a server has answered, but one side distrusts the other. gRPC
+// passes on only the text.
+func isCertificateError(err error) bool {
+	return strings.Contains(err.Error(), "x509: ") || strings.Contains(err.Error(), "remote error: tls: ")
+}
+
+// needsOperator reports whether an error comes from a running member, and will not pass by itself.
+func needsOperator(err error) bool {
+	return err != nil && (isLoginError(err) || isCertificateError(err) || errors.As(err, new(*partedError)))
+}
+
 // describe returns an error as a text for the operator.
 func describe(err error) string {
 	if err == nil {
@@ -149,7 +160,7 @@ func describe(err error) string {
 // pauseAfter returns how long to wait after an error. Each login costs the other site a bcrypt hash,
 // so errors that need an operator get a long pause.
 func pauseAfter(err error) time.Duration {
-	if isLoginError(err) || errors.As(err, new(*partedError)) {
+	if needsOperator(err) {
 		return requestTimeout
 	}
 	return retryPause
@@ -182,20 +193,25 @@ func (s *Site) connect(
 		}()
 	}
 
+	allParted := true
 	for range endpoints {
 		a := <-attempts
+		allParted = allParted && errors.As(a.err, new(*partedError))
 		if a.err == nil && found == nil {
 			found, at = a.link, a.at
 			cancel()
 			continue
 		}
 		a.link.close()
-		if err == nil || pauseAfter(a.err) > pauseAfter(err) {
+		if err == nil || needsOperator(a.err) && !needsOperator(err) {
 			err = a.err
 		}
 	}
 	if found != nil {
 		return found, at, nil
+	}
+	if end, ok := errors.AsType[*partedError](err); ok && end.isForeign && !allParted {
+		err = errors.New(err.Error() + "; if it was restored or founded anew, run `dolmen cluster follow`")
 	}
 	return nil, nil, cmp.Or(err, errors.New("no address of the other site is known"))
 }

@@ -71,6 +71,9 @@ func (s *Site) keepAsking(
 	return s.connect(ctx, endpoints, ask)
 }
 
+var errFencedByOther = errors.New("the source is fenced; if another copy has taken over, name it to " +
+	"`dolmen cluster follow`, and otherwise run `dolmen cluster take-over --yes`")
+
 // pollSource asks the source for its revision regularly, and whenever a read waits.
 func (s *Site) pollSource(ctx context.Context, endpoints []string) {
 	var l *link
@@ -91,6 +94,9 @@ func (s *Site) pollSource(ctx context.Context, endpoints []string) {
 		})
 		if current.err == nil {
 			current.revision = p.Revision
+			if p.HasEtcdFence && !s.State.Site().Following.IsSwitching {
+				current.err = errFencedByOther
+			}
 		}
 		close(current.done)
 		s.recordContact(ctx, p, began, current.err)
@@ -138,12 +144,8 @@ func (s *Site) AwaitSource(ctx context.Context) error {
 
 	for {
 		r := s.State.Site()
-		switch {
-		case r.Role != site.Standby:
-			return r.CheckWritable()
-		case r.Following.Stopped != "":
-			return site.Refusal("this standby has stopped following, and serves only serializable reads: " +
-				r.Following.Stopped)
+		if err := r.CheckCurrent(); err != nil || r.IsWritable() {
+			return err
 		}
 
 		err := s.awaitPoll(limited, r.Tenure)
@@ -207,13 +209,17 @@ func (s *Site) guard(ctx context.Context, own *site.Record) {
 		var p *position
 		var err error
 		l, p, err = s.keepAsking(ctx, l, own.Other.Endpoints, ask)
-		if err == nil && p.role() == site.Primary {
+		if err == nil && defersToThirdSite(&p.Record, own.ID) {
+			err = fmt.Errorf("the old site follows %v, which may accept writes too", p.Record.Other)
+		} else if err == nil && p.role() == site.Primary {
 			err = s.settleConflict(ctx, l, own, p)
-			if err != nil && !isLogged && ctx.Err() == nil {
-				s.Logger.Error("two sites accept writes; `dolmen status` says what to do", zap.Error(err))
-			}
-			isLogged = err != nil
 		}
+
+		hasConflict := p != nil && err != nil
+		if hasConflict && !isLogged && ctx.Err() == nil {
+			s.Logger.Error("two sites accept writes; `dolmen status` says what to do", zap.Error(err))
+		}
+		isLogged = hasConflict
 		s.recordContact(ctx, p, time.Now(), err)
 		deadline.Sleep(ctx, max(pollInterval, pauseAfter(err)))
 	}

@@ -91,6 +91,10 @@ func (s *Site) follow(ctx context.Context, o Order) (*Answer, error) {
 		return s.done("This site is now the standby of %v.", source), err
 	}
 
+	if defersToThirdSite(&p.Record, r.ID) {
+		return nil, refuse("another site has taken over from %v; run `dolmen cluster follow %s`", source,
+			strings.Join(p.Record.Other.Endpoints, ","))
+	}
 	if p.role() != site.Primary && !hasYielded(&p.Record, r) {
 		return nil, refuse("the role of %v is %s; run the command at the site that is to become the standby",
 			source, p.role())
@@ -132,6 +136,9 @@ func (s *Site) planFollow(r *site.Record, source site.Address, p *position) *Ans
 	plan := s.plan("This site becomes the standby of %v, which is at revision %d.", source, p.Revision)
 	plan.caution("A copy of that site replaces all keys, leases and users here, at revision %d. The leader first saves "+
 		"them as a snapshot in its data directory.", s.revision())
+	if p.Record.JumpedTo <= s.revision() {
+		plan.say("Restart the clients of this site afterwards, because the source may use its revisions for other changes.")
+	}
 	if plan.Role == site.Primary {
 		plan.IsDangerous = true
 		plan.say("Warning: this cluster accepts writes now. Its clients will fail.")

@@ -2,6 +2,7 @@ package standby
 
 import (
 	"cmp"
+	"errors"
 	"strconv"
 	"time"
 
@@ -70,6 +71,9 @@ func (s *Site) Page() *diagnosis.SitePage {
 		IsSwitching: f.IsSwitching || f.HasYielded && c.role == site.Standby,
 		Copying:     s.mu.work.copying, Error: describe(s.mu.work.err), Compared: s.mu.work.compared,
 		Risks: diagnosis.TakeOverRisks(limits, *cmp.Or(c.limits, &limits), s.State.QuotaBytes()),
+	}
+	if errors.Is(c.err, errFencedByOther) {
+		page.Standby.Error = c.err.Error()
 	}
 	return page
 }

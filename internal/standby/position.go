@@ -38,6 +38,8 @@ type position struct {
 	Index  uint64               `json:"index,omitempty"`
 	Voters []uint64             `json:"voters,omitempty"`
 	Limits diagnosis.SiteLimits `json:"limits,omitzero"`
+	// HasEtcdFence is true after feed.SetFence. Members of Dolmen have it beside members of etcd.
+	HasEtcdFence bool `json:"alarm,omitempty"`
 
 	// Only Dolmen sends the following. Leases is from site.AppendLease. Users is from
 	// site.AppendPair, and only in the response to etcdapi.SiteAttach.
@@ -46,8 +48,7 @@ type position struct {
 	Leases    []byte       `json:"leases,omitempty"`
 	Users     []byte       `json:"users,omitempty"`
 
-	isEtcd       bool
-	hasEtcdFence bool // a detail
+	isEtcd, isEtcdLeader bool
 }
 
 // usersVersion differs after each change of users, roles or authentication.
@@ -91,7 +92,7 @@ func (l *link) readPosition(ctx context.Context, method etcdapi.SiteMethod, q qu
 // role returns the role of the other site. For etcd, it needs the details.
 func (p *position) role() site.Role {
 	switch {
-	case p.hasEtcdFence:
+	case p.HasEtcdFence:
 		return site.Fenced
 	case !p.Record.Exists():
 		return site.Primary
@@ -112,6 +113,11 @@ func isStandbyOf(r *site.Record, id string) bool {
 	return r.Role == site.Standby && id != "" && r.Other.ID == id
 }
 
+// defersToThirdSite reports whether a site names a primary other than the site with the ID.
+func defersToThirdSite(r *site.Record, id string) bool {
+	return !r.IsWritable() && r.ID != id && r.Other.ID != id && r.Other.ID != ""
+}
+
 // hasYielded reports whether from has handed over the right to write, and to has not taken it yet.
 func hasYielded(from, to *site.Record) bool {
 	return from.Following.HasYielded && isStandbyOf(from, to.ID) && to.Role == site.Standby && from.Epoch > to.Epoch
@@ -121,6 +127,8 @@ func hasYielded(from, to *site.Record) bool {
 type partedError struct {
 	reason string
 	fork   int64 // the last common revision, 0 if it is unknown
+	// isForeign is true for another cluster, which a single outdated address may lead to.
+	isForeign bool
 }
 
 func (e *partedError) Error() string { return e.reason }
@@ -148,13 +156,16 @@ func checkSource(own *site.Record, revision int64, p *position) error {
 		return nil
 
 	case p.Cluster != own.Other.Cluster:
-		return parted("the source is now cluster %x instead of %x", p.Cluster, own.Other.Cluster)
+		return &partedError{
+			reason:    fmt.Sprintf("the source is now cluster %x instead of %x", p.Cluster, own.Other.Cluster),
+			isForeign: true,
+		}
 	case own.Following.NeedsCopy, hasYielded(own, other):
 		return nil
 	case own.Other.ID != "" && other.ID != own.Other.ID, other.Epoch < own.Epoch:
 		return parted("the source was restored or founded anew")
 	case other.JumpedTo > revision:
-		return &partedError{"the source has taken over after a disaster", other.Fork}
+		return &partedError{reason: "the source has taken over after a disaster", fork: other.Fork}
 	case p.Revision < revision:
 		return parted("the source went back from revision %d to %d, as after a restore", revision, p.Revision)
 	case p.Term < mark.Term, p.Index != 0 && p.Index < mark.Index:

@@ -142,8 +142,7 @@ func (s *session) verifyRevision(r feed.Revision) error {
 		}
 		isEqual := len(own.KVs) == 0
 		if e.GetType() == mvccpb.Event_PUT {
-			var kv mvccpb.KeyValue
-			isEqual = len(own.KVs) == 1 && proto.Unmarshal(own.KVs[0], &kv) == nil && proto.Equal(&kv, e.GetKv())
+			isEqual = len(own.KVs) == 1 && encodes(own.KVs[0], e.GetKv())
 		}
 		if !isEqual {
 			return otherRevision(r.Number)

@@ -1,6 +1,7 @@
 package standby
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -24,6 +25,14 @@ const (
 	watchTimeout = 20 * time.Second
 	// warnInterval is the least time between two warnings of a leader that cannot follow.
 	warnInterval = 30 * time.Second
+
+	// maxEtcdBacklog is the number of missing revisions above which a snapshot is kinder to etcd. For
+	// each 1,000 that its watch sends, it reads all the others, and applies no writes meanwhile.
+	maxEtcdBacklog = 20_000
+	// leaderHandicap lets a follower of etcd answer first, so that such stalls spare the leader.
+	leaderHandicap = 500 * time.Millisecond
+	// maxFinalRounds ends a switch from an etcd that keeps deleting keys behind its fence.
+	maxFinalRounds = 3
 )
 
 var (
@@ -39,11 +48,12 @@ type leader struct {
 	tenure tenure
 
 	needsCopy bool
+	hasCopied bool // the last session has installed a copy
 	// nextDownload is the earliest time for another snapshot that no switch waits for.
 	nextDownload time.Time
-	// nextComparison and mismatches belong to compareRegularly.
+	// nextComparison and compareFrom belong to compareRegularly.
 	nextComparison time.Time
-	mismatches     int
+	compareFrom    string
 }
 
 // session copies the changes of one member of the source, until anything fails.
@@ -126,10 +136,14 @@ func (l *leader) commit(ctx context.Context, entries ...site.Entry) error {
 func (l *leader) runSession(ctx context.Context) (err error) {
 	s := &session{leader: l}
 	var p *position
-	s.control, p, err = l.connect(ctx, l.State.Site().Other.Endpoints,
-		func(ctx context.Context, to *link) (*position, error) {
-			return l.askSource(ctx, to, etcdapi.SiteAttach, question{WantsDetails: true})
-		})
+	endpoints := l.State.Site().Other.Endpoints
+	s.control, p, err = l.connect(ctx, endpoints, func(ctx context.Context, to *link) (*position, error) {
+		p, err := l.askSource(ctx, to, etcdapi.SiteAttach, question{WantsDetails: true})
+		if err == nil && p.isEtcdLeader && len(endpoints) > 1 {
+			deadline.Sleep(ctx, leaderHandicap)
+		}
+		return p, err
+	})
 	if err != nil {
 		return err
 	}
@@ -149,7 +163,9 @@ func (l *leader) runSession(ctx context.Context) (err error) {
 		return err
 	}
 
-	if l.needsCopy || l.State.Site().Following.NeedsCopy {
+	isFarBehind := p.isEtcd && p.Revision-l.revision() > maxEtcdBacklog && !l.hasCopied
+	l.hasCopied = false
+	if l.needsCopy || isFarBehind || l.State.Site().Following.NeedsCopy {
 		return s.fetchCopy(ctx, p)
 	}
 	l.Logger.Info("following the source", zap.String("endpoint", s.control.endpoint),
@@ -185,6 +201,7 @@ func runAll(ctx context.Context, jobs ...func(context.Context) error) error {
 // keepUp copies everything that the watch does not deliver. It returns nil after a planned switch.
 func (s *session) keepUp(ctx context.Context) error {
 	var leasesAt time.Time
+	var stoppedAt, finalRounds int64 // the first revision seen of a stopped source, and the rounds with it
 	for isFinal := false; ; {
 		r, changed := s.watchRecord()
 		revision := s.revision()
@@ -199,7 +216,7 @@ func (s *session) keepUp(ctx context.Context) error {
 		}
 		if isFinal || time.Since(leasesAt) >= leaseInterval(s.State.Leases().Len()) {
 			leasesAt = time.Now()
-			if err := s.copyLeases(ctx); err != nil {
+			if err := s.copyLeases(ctx, isFinal); err != nil {
 				return err
 			}
 		}
@@ -208,9 +225,13 @@ func (s *session) keepUp(ctx context.Context) error {
 		}
 
 		// The last round must begin after the source has stopped, and after its last revision.
-		hasStopped := hasYielded(&p.Record, r) || r.Following.IsSwitching && p.hasEtcdFence
-		if hasStopped && isFinal && revision == p.Revision {
-			return s.becomePrimary(ctx, p)
+		hasStopped := hasYielded(&p.Record, r) || r.Following.IsSwitching && p.HasEtcdFence
+		if stoppedAt = cmp.Or(stoppedAt, p.Revision); !hasStopped {
+			stoppedAt, finalRounds = 0, 0
+		} else if isFinal && revision >= stoppedAt {
+			if finalRounds++; revision == p.Revision || finalRounds == maxFinalRounds {
+				return s.becomePrimary(ctx, p)
+			}
 		}
 		if isFinal = hasStopped; isFinal {
 			limited, cancel := context.WithTimeout(ctx, upkeepInterval)
@@ -287,11 +308,12 @@ func adoptPosition(r *site.Record, p *position) {
 
 // becomePrimary completes a planned switch.
 func (s *session) becomePrimary(ctx context.Context, p *position) error {
-	return s.update(ctx, s.tenure, p.Revision, func(r *site.Record) {
-		setRole(r, site.Primary)
-		r.Other, r.Epoch, r.Fork = p.address(r.Other.Endpoints), max(p.Record.Epoch, r.Epoch+1), 0
-		if p.isEtcd { // it still deletes keys
-			r.Fork = p.Revision
+	return s.change(ctx, func(r *site.Record) {
+		r.Fork = 0
+		if !hasYielded(&p.Record, r) { // behind the alarm, it still deletes keys
+			r.Fork = s.revision()
 		}
+		setRole(r, site.Primary)
+		r.Other, r.Epoch = p.address(r.Other.Endpoints), max(p.Record.Epoch, r.Epoch+1)
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -227,6 +228,7 @@ type line struct {
 	to         *grpc.ClientConn
 	hidesSites bool
 	server     *grpc.Server
+	onCall     atomic.Pointer[func(method string)]
 }
 
 func newLine(to *cluster, hidesSites bool) *line {
@@ -253,6 +255,9 @@ func (l *line) forward(_ any, in grpc.ServerStream) error {
 	method, _ := grpc.MethodFromServerStream(in)
 	if l.hidesSites && strings.HasPrefix(method, "/dolmen.") {
 		return status.Error(codes.Unimplemented, "unknown service")
+	}
+	if onCall := l.onCall.Load(); onCall != nil {
+		(*onCall)(method)
 	}
 	md, _ := metadata.FromIncomingContext(in.Context())
 	out, err := l.to.NewStream(metadata.NewOutgoingContext(in.Context(), md),

@@ -13,6 +13,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
+	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -84,6 +86,7 @@ func (s *Site) tellPosition(ctx context.Context, q question) (*position, error) 
 	}
 	if q.WantsDetails {
 		p.Index, p.Voters, p.Limits = v.Applied.Index, v.Applied.ConfState.GetVoters(), s.Limits()
+		p.HasEtcdFence = v.Alarms.IsRaised(feed.FenceID, alarm.NoSpace)
 	}
 	if q.WantsLeases {
 		for _, l := range s.State.Leases().List() {
@@ -139,13 +142,17 @@ func (s *Site) yield(ctx context.Context, c claim) (obstacle string, err error) 
 		return "", refuse("its role is %s", r.Role)
 	case r.Epoch+1 != c.Epoch:
 		return "", refuse("the sites have switched meanwhile")
+	case r.Other.Cluster != c.From.Cluster && s.isGuarding():
+		return "", refuse("it still has to fence %v; if that is gone for good, run `dolmen cluster forget %x` at the source",
+			r.Other, r.Other.Cluster)
 	}
 
 	if c.IsTrial {
 		if err := s.CheckMembers(ctx); err != nil {
 			return "", err
 		}
-		l, _, err := s.connect(ctx, reachable(r, c.From).Endpoints, func(ctx context.Context, l *link) (*position, error) {
+		endpoints := reachable(r, c.From).Endpoints
+		l, _, err := s.connect(ctx, endpoints, func(ctx context.Context, l *link) (*position, error) {
 			p, err := s.askDetails(ctx, l)
 			if err == nil && p.Record.ID != c.From.ID {
 				err = errors.New("the address leads to another cluster")
@@ -160,6 +167,12 @@ func (s *Site) yield(ctx context.Context, c claim) (obstacle string, err error) 
 		setRole(r, site.Standby)
 		r.Other, r.Epoch, r.Fork, r.Following.HasYielded = reachable(r, c.From), c.Epoch, 0, true
 	})
+}
+
+// isGuarding reports whether the site that this one has replaced may still accept writes.
+func (s *Site) isGuarding() bool {
+	page := s.Page()
+	return page != nil && page.Other != nil && page.Other.Role != site.Standby && page.Other.Role != site.Fenced
 }
 
 // reachable returns the address of the other site. The operator's endpoints win over those that the

@@ -120,7 +120,8 @@ func (s *Site) Observe(r *site.Record) {
 
 // mustEndWatches reports whether open watches may be forbidden or wrong after a change of the record.
 func mustEndWatches(old, r *site.Record) bool {
-	return r.Lineage != old.Lineage || r.Role == site.Fenced || r.Following.NeedsCopy ||
+	// A jump cancels watches as compacted, but some clients, such as Patroni, notice only a stream's end.
+	return r.Lineage != old.Lineage || r.JumpedTo != old.JumpedTo || r.CheckCurrent() != nil || r.Following.NeedsCopy ||
 		r.Following.IsRootOnly && !old.Following.IsRootOnly
 }
 

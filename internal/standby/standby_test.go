@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -84,7 +85,8 @@ func TestFollowing(t *testing.T) {
 	b.stop()
 	a.stop()
 	a.start()
-	a.obeys(etcdapi.SiteForget, standby.Order{Cluster: " 0x" + strings.ToUpper(a.page().Standbys[0].Cluster)}, "forgotten")
+	typed := " 0x" + strings.ToUpper(a.page().Standbys[0].Cluster)
+	a.obeys(etcdapi.SiteForget, standby.Order{Cluster: typed}, "forgotten")
 	require.Nil(t, a.page())
 }
 
@@ -153,7 +155,8 @@ func TestSwitchAndBack(t *testing.T) {
 	b.obeys(etcdapi.SiteTakeOver, plain, "primary already")
 	a.obeys(etcdapi.SiteFollow, plain, "already")
 	revision = b.put("short", "", clientv3.WithLease(must(b.Grant(b.ctx(), 2)).ID))
-	require.Equal(t, clientv3.EventTypeDelete, (<-a.Watch(a.ctx(), "short", clientv3.WithRev(revision+1))).Events[0].Type)
+	expiry := <-a.Watch(a.ctx(), "short", clientv3.WithRev(revision+1))
+	require.Equal(t, clientv3.EventTypeDelete, expiry.Events[0].Type)
 	a.awaitEqual(b)
 }
 
@@ -230,7 +233,7 @@ func TestSourceFoundedAnew(t *testing.T) {
 	t.Parallel()
 	for _, compacts := range []bool{false, true} {
 		a := startCluster(t, 1)
-		a.put("k", "old")
+		must(a.Compact(a.ctx(), a.put("k", "old")))
 		b := startCluster(t, 1, a.asSource())
 		b.stop()
 
@@ -242,12 +245,13 @@ func TestSourceFoundedAnew(t *testing.T) {
 			a.put(fmt.Sprint("k", i), "new")
 		}
 		if compacts {
-			must(a.Compact(a.ctx(), 10))
+			must(a.Compact(a.ctx(), 10, clientv3.WithCompactPhysical()))
 		}
 
 		b.start()
 		b.awaitPage(`"stopped":"revision 2 of the source`)
 		require.Equal(t, "old", string(must(b.Get(b.ctx(), "k", clientv3.WithSerializable())).Kvs[0].Value))
+		require.ErrorContains(t, new(<-b.Watch(b.ctx(), "k")).Err(), "stopped following")
 		b.obeys(etcdapi.SiteFollow, plain, "fetches a copy")
 		b.awaitEqual(a)
 	}
@@ -267,6 +271,9 @@ func TestSourceWithoutSites(t *testing.T) {
 	t.Parallel()
 	a := startCluster(t, 1)
 	a.enableUsers()
+	for i := range 3 { // more than one page of a comparison
+		a.put(fmt.Sprint("big", i), strings.Repeat("x", 600_000))
+	}
 	wire := newLine(a, true)
 	b := startCluster(t, 1, wire.asSource())
 	app := b.logIn("app")
@@ -281,6 +288,8 @@ func TestSourceWithoutSites(t *testing.T) {
 	must(a.Compact(a.ctx(), a.put("k", "", clientv3.WithLease(must(a.Grant(a.ctx(), 200)).ID))))
 	b.awaitEqual(a)
 
+	b.awaitPage(`"compared"`)
+
 	a.addUser("late")
 	revision := a.put("k", "last")
 	b.obeys(etcdapi.SiteTakeOver, plain, "NOSPACE")
@@ -294,4 +303,56 @@ func TestSourceWithoutSites(t *testing.T) {
 	a.refusesPuts("space exceeded")
 	b.obeys(etcdapi.SiteForget, standby.Order{Cluster: b.page().Other.Cluster}, "forgotten")
 	require.Nil(t, b.page().Other)
+}
+
+func TestMemberMissesEndOfDrill(t *testing.T) {
+	t.Parallel()
+	a := startCluster(t, 1)
+	b := startCluster(t, 3, a.asSource())
+	b.obeys(etcdapi.SiteTakeOver, standby.Order{IsDrill: true}, "now in a drill")
+	a.put("k", "source")
+	b.put("k", "drill")
+	b.awaitEqual(b)
+
+	b.stopMember(2)
+	b.obeys(etcdapi.SiteFollow, plain, "fetches a copy")
+	b.awaitEqual(a)
+	b.start()
+	b.awaitEqual(a)
+}
+
+// The alarm does not stop deletions, so the switch must not wait for their end.
+func TestSwitchWhileSourceDeletes(t *testing.T) {
+	t.Parallel()
+	a := startCluster(t, 1)
+	const keys = 100
+	for i := range keys {
+		a.put(fmt.Sprint(i), "")
+	}
+	wire := newLine(a, true)
+	b := startCluster(t, 1, wire.asSource())
+
+	var deleted atomic.Int64
+	wire.onCall.Store(new(func(method string) {
+		if strings.HasSuffix(method, "/Range") {
+			a.Delete(t.Context(), fmt.Sprint(deleted.Add(1)))
+		}
+	}))
+	b.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
+	require.Less(t, deleted.Load(), int64(keys))
+}
+
+func TestThirdSite(t *testing.T) {
+	t.Parallel()
+	a := startCluster(t, 1)
+	b, c := startCluster(t, 1, a.asSource()), startCluster(t, 1, a.asSource())
+	a.stop()
+	b.obeys(etcdapi.SiteTakeOver, withLoss, "jumped")
+	d := startCluster(t, 1, b.asSource())
+	d.refuses(etcdapi.SiteTakeOver, plain, "still has to fence")
+
+	a.start()
+	c.awaitPage(`"stopped"`)
+	c.refuses(etcdapi.SiteTakeOver, withLoss, "still works")
+	c.refuses(etcdapi.SiteFollow, plain, "follow "+b.endpoints[0])
 }

@@ -79,7 +79,7 @@ func (s *Site) switchOver(ctx context.Context, r *site.Record, o Order) (*Answer
 	if !o.IsConfirmed {
 		return s.planSwitch(ctx, l, r, p)
 	}
-	if !hasYielded(&p.Record, r) && !p.hasEtcdFence {
+	if !hasYielded(&p.Record, r) && !p.HasEtcdFence {
 		if err := s.stopSource(ctx, l, p); err != nil {
 			return nil, err
 		}
@@ -111,8 +111,9 @@ func (s *Site) planSwitch(ctx context.Context, l *link, r *site.Record, p *posit
 
 	switch {
 	case hasYielded(&p.Record, r):
-	case p.hasEtcdFence:
+	case p.HasEtcdFence:
 		plan.caution("The source is fenced already. Make sure that no other copy has taken over from it.")
+		plan.IsDangerous = !r.Following.IsSwitching
 	case p.isEtcd:
 		plan.caution(etcdFenceNote)
 	default:
@@ -204,9 +205,8 @@ func (s *Site) checkSourceIsGone(ctx context.Context, r *site.Record) error {
 		if err != nil || p.role() == site.Primary {
 			return p, err
 		}
-		followsThirdSite := p.Record.Follows() && p.Record.ID != r.ID && !isStandbyOf(&p.Record, r.ID)
 		isSwitching := hasYielded(r, &p.Record) && p.Record.Follows()
-		if !followsThirdSite && !isSwitching {
+		if !defersToThirdSite(&p.Record, r.ID) && !isSwitching {
 			return nil, errors.New("it accepts no writes")
 		}
 		return p, nil
@@ -218,7 +218,7 @@ func (s *Site) checkSourceIsGone(ctx context.Context, r *site.Record) error {
 		return refuse("the source still works at %s; to switch without loss, leave out --accept-data-loss", l.endpoint)
 	case err == nil:
 		return refuse("the other site still works at %s; stop its members first", l.endpoint)
-	case isLoginError(err):
+	case needsOperator(err):
 		return refuse("the other site still answers; stop its members first, or let this site log in: %s", describe(err))
 	}
 	return nil
@@ -226,7 +226,7 @@ func (s *Site) checkSourceIsGone(ctx context.Context, r *site.Record) error {
 
 // planLoss says what a take-over without the source may lose.
 func (s *Site) planLoss(r *site.Record) *Answer {
-	plan, page := s.plan("This site takes over from %v, which accepts no writes from here.", r.Other), s.Page()
+	plan, page := s.plan("This site takes over without the help of %v.", r.Other), s.Page()
 	silence := time.Duration(page.Other.SilentSeconds * float64(time.Second))
 	heard := time.Now().Add(-silence).UTC().Format(time.RFC3339)
 
@@ -236,6 +236,10 @@ func (s *Site) planLoss(r *site.Record) *Answer {
 	} else {
 		plan.caution("This site has not followed it since %s or earlier. All its changes since then are lost, and this "+
 			"site's own changes stay.", r.Since.Format(time.RFC3339))
+	}
+
+	if page.Other.Error != "" {
+		plan.say("The last error was: %s.", page.Other.Error)
 	}
 
 	longest := ""

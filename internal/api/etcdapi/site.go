@@ -142,8 +142,8 @@ func (s *Services) admitWatchStream(ctx context.Context, endStream func(error)) 
 	}
 	defer v.Release()
 
-	if v.Site.Role == site.Fenced {
-		return nil, v.Site.CheckWritable()
+	if err := v.Site.CheckCurrent(); err != nil {
+		return nil, err
 	}
 	if v.Site.Following.IsRootOnly {
 		s.awaitToken(ctx)

@@ -188,7 +188,9 @@ func (c *siteCall) planAndConfirm(ctx context.Context, client *clientv3.Client, 
 }
 
 // tellAllMembers sends the order to each voter, because each has its own list of standbys.
-func (c *siteCall) tellAllMembers(ctx context.Context, client *clientv3.Client, list *clientv3.MemberListResponse) error {
+func (c *siteCall) tellAllMembers(
+	ctx context.Context, client *clientv3.Client, list *clientv3.MemberListResponse,
+) error {
 	result, err := c.call(ctx, client.ActiveConnection())
 	if err != nil {
 		return err

@@ -37,6 +37,9 @@ const (
 	Install
 )
 
+// ChunkBytes is the size at which a Chunk ends. It is that of raft's messages.
+const ChunkBytes = 1 << 20
+
 // Entry is a request in the log of a site.
 type Entry struct {
 	Kind Kind

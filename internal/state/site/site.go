@@ -137,6 +137,18 @@ func (r *Record) CheckWritable() error {
 	return nil
 }
 
+// CheckCurrent returns a Refusal if the site gets no more changes, and so serves neither watches nor
+// linearizable reads.
+func (r *Record) CheckCurrent() error {
+	switch {
+	case r.Role == Fenced:
+		return r.CheckWritable()
+	case r.Following.Stopped != "":
+		return Refusal("this standby has stopped following, and serves only serializable reads: " + r.Following.Stopped)
+	}
+	return nil
+}
+
 // Keys in engine.TableCluster. Keys with ChunkPrefix hold a copy that is not installed yet.
 const (
 	RecordKey   = "site"

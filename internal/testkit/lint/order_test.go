@@ -13,8 +13,8 @@ import (
 // folder and of later ones.
 var order = strings.Fields(
 	`cmd testkit command pod swap embed server console proxy migrate repair standby mirror keyspace remote api rpc
-	snapshots peers member consensus datadir backup etcdfile wal config audit diagnosis kubernetes telemetry machine when prefix
-	state engine certs files socket deadline watch request concurrency lockqueue refusal units`)
+	snapshots peers member consensus datadir backup etcdfile wal config audit diagnosis kubernetes telemetry machine
+	when prefix state engine certs files socket deadline watch request concurrency lockqueue refusal units`)
 
 func TestImportsFollowTheOrder(t *testing.T) {
 	files, err := Load(filepath.Join("..", "..", ".."))
