@@ -131,9 +131,9 @@ func (s *spooling) record(entries []*raftpb.Entry, result *state.ApplyResult, no
 	spool.Add(turn)
 }
 
-// stateReplaced tells the spool of new data. After a snapshot from another member, it lacks entries.
-// After a standby's copy it has them all, and the archive still needs the earlier ones. The applier
-// calls stateReplaced, so it must not wait.
+// stateReplaced tells the spool of new data. After a snapshot from another member, it lacks
+// entries. After a standby's copy it has them all, and the archive still needs the earlier ones.
+// The applier calls stateReplaced, so it must not wait.
 func (s *spooling) stateReplaced(v *state.View, now time.Time) {
 	spool, e := s.current.Load(), s.installed
 	if spool == nil {

@@ -28,7 +28,8 @@ type Standing struct {
 	Fork int64     `json:"fork,omitempty"` // see site.Record
 }
 
-// IsAbandoned reports whether the data has gone on at the other site, without the changes after Fork.
+// IsAbandoned reports whether the data has gone on at the other site, without the changes after
+// Fork.
 func (s Standing) IsAbandoned() bool {
 	return s.Role != "" && s.Role != site.Primary && s.Role != site.Standby
 }
@@ -48,8 +49,8 @@ func (s Standing) String() string {
 	return text
 }
 
-// SiteNote has the parts of a site.Record that tell the histories of two sites apart. It is an object
-// without content, and the one with the highest Version counts.
+// SiteNote has the parts of a site.Record that tell the histories of two sites apart. It is an
+// object without content, and the one with the highest Version counts.
 type SiteNote struct {
 	Line                    string
 	Version, Epoch, Lineage uint64
@@ -93,7 +94,8 @@ func (n SiteNote) Name() string {
 // parseSiteNote parses the last part of SiteNote.Name.
 func parseSiteNote(line, text string) (SiteNote, bool) {
 	numbers, role, _ := strings.Cut(text, ".")
-	isKnown := slices.Contains([]site.Role{site.Primary, site.Standby, site.Fenced, site.Drill, Detached}, site.Role(role))
+	roles := []site.Role{site.Primary, site.Standby, site.Fenced, site.Drill, Detached}
+	isKnown := slices.Contains(roles, site.Role(role))
 	var n [7]uint64
 	if !isKnown || !splitName(numbers, "", n[:]) || n[5] > maxTime || n[6] > math.MaxInt64 {
 		return SiteNote{}, false
@@ -112,8 +114,8 @@ func (l *Line) LastSiteNote() SiteNote {
 	return l.Sites[len(l.Sites)-1]
 }
 
-// IsOfOtherSite reports whether the timeline is not that of the cluster whose record has the note own.
-// Two sites can have the same IDs in raft.
+// IsOfOtherSite reports whether the timeline is not that of the cluster whose record has the note
+// own. Two sites can have the same IDs in raft.
 func (l *Line) IsOfOtherSite(own SiteNote) bool {
 	last := l.LastSiteNote()
 	if last.Site != 0 && own.Site != 0 {
@@ -149,8 +151,8 @@ func (c *Catalog) StandingOf(line string) Standing {
 	return standing
 }
 
-// refuseAbandoned returns an AmbiguousError if the newest state is that of an abandoned site, and the
-// user has not chosen that site. The other site's history may be in another archive.
+// refuseAbandoned returns an AmbiguousError if the newest state is that of an abandoned site, and
+// the user has not chosen that site. The other site's history may be in another archive.
 func (c *Catalog) refuseAbandoned(f *finding, until Until, choice Choice) error {
 	if !until.isNewest() || choice.Cluster != "" || choice.Line != "" || choice.Current != "" {
 		return nil

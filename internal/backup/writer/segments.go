@@ -124,7 +124,8 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 			return err
 		}
 
-		// writeSegment writes nothing if the remaining entries change nothing, or begin with a copy.
+		// writeSegment writes nothing if the remaining entries change nothing, or begin with a
+		// copy.
 		wroteNothing := a.line.end.Index < next
 		if wroteNothing || a.round.isShort {
 			return nil

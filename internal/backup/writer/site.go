@@ -36,8 +36,9 @@ func (r Run) beforeCopy() Run {
 // hasOtherLineage reports whether the member's data is of another history than the timeline.
 func (a *Archiver) hasOtherLineage() bool { return a.Member.Site().Lineage != a.line.site.Lineage }
 
-// endsAtCopy reports whether the timeline cannot go on, because a copy comes next. If the spool lacks
-// the next entries, only the record tells. A copy of the same history is then an ordinary gap.
+// endsAtCopy reports whether the timeline cannot go on, because a copy comes next. If the spool
+// lacks the next entries, only the record tells. A copy of the same history is then an ordinary
+// gap.
 func (a *Archiver) endsAtCopy() (bool, error) {
 	if !a.Member.Site().Exists() {
 		return false, nil
@@ -79,8 +80,8 @@ func (a *Archiver) storeSiteNote(ctx context.Context) error {
 	return err
 }
 
-// upToFull returns the part of a run without changes that is worth a segment: a standby's notes up to
-// the newest full snapshot, which a drill must reach.
+// upToFull returns the part of a run without changes that is worth a segment: a standby's notes up
+// to the newest full snapshot, which a drill must reach.
 func (l *line) upToFull(r Run) Run {
 	if l.full == nil || l.site.Role == "" {
 		return Run{}

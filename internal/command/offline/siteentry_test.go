@@ -82,7 +82,8 @@ func TestToolsAtStandby(t *testing.T) {
 			loseEngine(t, dir)
 		}
 		call(t, command.StatusOK, "check", "--data-dir="+dir)
-		require.ErrorContains(t, ConvertToEtcd(ctx, &c.Process, DataDirFlags{data: dir}, command.FormatSimple), "two sites")
+		err := ConvertToEtcd(ctx, &c.Process, DataDirFlags{data: dir}, command.FormatSimple)
+		require.ErrorContains(t, err, "two sites")
 
 		into := []string{"--data-dir=" + t.TempDir(), "--storage-engine=memory"}
 		call(t, command.StatusOK, append([]string{"snapshot", "restore", dir, "--skip-hash-check"}, into...)...)

@@ -29,8 +29,8 @@ type Member struct {
 	pageErr  error
 }
 
-// Connect connects to the endpoint with the highest revision, to read the keys k. Serializable reads
-// must stay with one member, because the others may lag.
+// Connect connects to the endpoint with the highest revision, to read the keys k. Serializable
+// reads must stay with one member, because the others may lag.
 func Connect(ctx context.Context, a *remote.Access, k revert.Keys) (*Member, error) {
 	members, errs := make([]*Member, len(a.Endpoints)), make([]error, len(a.Endpoints))
 	var asking sync.WaitGroup

@@ -26,8 +26,8 @@ type Client struct {
 	// OnSlowProgress is called when a member takes minutes to say that it has sent all events, as
 	// etcd before 3.5.8 does. It may be nil.
 	OnSlowProgress func()
-	// Serializable makes comparisons work without a quorum and without watches. A compacted revision
-	// is then reported as etcd's error, and not as a CompactedError.
+	// Serializable makes comparisons work without a quorum and without watches. A compacted
+	// revision is then reported as etcd's error, and not as a CompactedError.
 	Serializable bool
 }
 

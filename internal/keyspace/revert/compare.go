@@ -44,7 +44,8 @@ func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Ch
 	return c.CompareWritten(ctx, k, from, to, math.MaxInt64, fn)
 }
 
-// CompareWritten is Compare, but also passes on equal keys that were written after the revision since.
+// CompareWritten is Compare, but also passes on equal keys that were written after the revision
+// since.
 func (c *Client) CompareWritten(ctx context.Context, k Keys, from, to State, since int64, fn func(Change) error) error {
 	before, after := c.newCursor(k, from), c.newCursor(k, to)
 
