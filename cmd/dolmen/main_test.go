@@ -112,7 +112,7 @@ func makeFixture(t *testing.T, what string) {
 		require.NoError(t, os.Truncate(segment, 140))
 	case "newer":
 		require.NoError(t, os.WriteFile(filepath.Join(member, "FORMAT"),
-			[]byte(`{"product":"dolmen","format":3,"engine":"pebble"}`), 0o600))
+			[]byte(`{"product":"dolmen","format":4,"engine":"pebble"}`), 0o600))
 	default:
 		t.Fatalf("nothing is prepared for %q", what)
 	}
