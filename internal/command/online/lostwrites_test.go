@@ -122,3 +122,17 @@ func TestLostWrites(t *testing.T) {
 	require.NoError(t, err)
 	require.Contains(t, string(saved), "blue", "a fenced site still gives out its data")
 }
+
+// TestLostWritesWithUsers: only an administrator learns the fork.
+func TestLostWritesWithUsers(t *testing.T) {
+	a := startLoneSite(t, "--bcrypt-cost=4")
+	must := func(_ any, err error) { require.NoError(t, err) }
+	must(a.UserAdd(t.Context(), "root", "secret"))
+	must(a.UserGrantRole(t.Context(), "root", "root"))
+	must(a.AuthEnable(t.Context()))
+
+	b := startLoneSite(t, "--standby-of="+a.url, "--standby-user=root:secret")
+	b.run(command.StatusOK, "cluster take-over --drill --yes --user=root:secret")
+	require.Contains(t, b.run(command.StatusOK, "cluster lost-writes --user=root:secret"), "After revision 1,")
+	require.Contains(t, b.run(command.StatusFailed, "cluster lost-writes"), "--user")
+}

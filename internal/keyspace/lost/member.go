@@ -80,11 +80,7 @@ func connectMember(ctx context.Context, a *remote.Access, k revert.Keys) (*Membe
 	_, unconfirmed := m.ReadHeader(limited, k, 0)
 
 	// The role is read before the revision, which is final if the site accepts no writes.
-	var page diagnosis.StatusPage
-	m.pageErr = c.Members.GetJSON(ctx, c.Members.URLs[0]+diagnosis.StatusPath, &page)
-	if page.Site != nil {
-		m.site = *page.Site
-	}
+	m.site, m.pageErr = readSitePage(ctx, a)
 	m.MayLag = unconfirmed != nil && m.site.Role != site.Fenced && m.site.Role != site.Standby
 
 	m.Serializable = true
@@ -95,6 +91,21 @@ func connectMember(ctx context.Context, a *remote.Access, k revert.Keys) (*Membe
 	}
 	m.cluster, m.revision = header.ClusterId, header.Revision
 	return m, nil
+}
+
+// readSitePage logs in, because a member tells the fork only to administrators.
+func readSitePage(ctx context.Context, a *remote.Access) (diagnosis.SitePage, error) {
+	c, err := remote.LogIn(a)
+	if err != nil {
+		return diagnosis.SitePage{}, err
+	}
+	defer c.Close()
+
+	var page diagnosis.StatusPage
+	if err := c.GetJSON(ctx, c.URLs[0]+diagnosis.StatusPath, &page); err != nil || page.Site == nil {
+		return diagnosis.SitePage{}, err
+	}
+	return *page.Site, nil
 }
 
 const afterAdvice = "give --after with the revision from which `dolmen cluster take-over` has jumped"
@@ -110,7 +121,8 @@ func (m *Member) Fork() (int64, error) {
 	case s.Standby != nil && s.Standby.Stopped == "":
 		return 0, errors.New("this site follows its source, and has no writes of its own")
 	case s.Fork == 0:
-		return 0, errors.New("this site does not know the last common revision; if it is the old one, " + afterAdvice)
+		return 0, errors.New("this site does not know the last common revision, or the user is no administrator; " +
+			"if it is the old site, " + afterAdvice)
 	}
 	return m.site.Fork, nil
 }
