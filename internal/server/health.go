@@ -227,6 +227,8 @@ func healthChecks(health *healthMonitor, q *requests, log *audit.Log, site *stan
 	disks := q.config.Disks
 	auditLog := check("audit_log", func() error { return checkAudit(log) })
 	firstCopy := check("first_copy", func() error { return checkFirstCopy(site) })
+	primary := check("primary", func() error { return checkPrimary(q.config.State.Site()) })
+	primary.IsRole = true
 	return httpapi.Checks{
 		Live: []httpapi.Check{check("apply_hang", health.checkApplyHang)},
 		Ready: []httpapi.Check{
@@ -238,7 +240,7 @@ func healthChecks(health *healthMonitor, q *requests, log *audit.Log, site *stan
 			check("leader", func() error { return checkLeader(q.role) }),
 			check("alarms", func() error { return checkAlarms(q.config.State.Alarms().Alarms) }),
 			check("disks", disks.CheckAll),
-			check("primary", func() error { return checkPrimary(q.config.State.Site()) }),
+			primary,
 		},
 	}
 }

@@ -395,7 +395,7 @@ func TestNewRefuses(t *testing.T) {
 // as etcd's.
 func TestOwnChecks(t *testing.T) {
 	check := func(name string, err error) Check {
-		return Check{name, func(context.Context) error { return err }}
+		return Check{Name: name, Run: func(context.Context) error { return err }}
 	}
 	bad := errors.New("bad")
 	f := newFixture(t, &member{}, func(c *Config) {

@@ -37,6 +37,8 @@ type HealthConfig struct {
 type Check struct {
 	Name string
 	Run  func(context.Context) error
+	// IsRole is true if a healthy member can fail the check. Its own path then logs no failure.
+	IsRole bool
 }
 
 // Checks are health checks that etcd does not have. The responses of /livez and /readyz list them
@@ -87,14 +89,14 @@ func newHealth(cfg Config) (*health, error) {
 // installHandlers registers the paths of all health checks.
 func (h *health) installHandlers(mux *Mux) {
 	mux.Handle("/health", h.logWrongMethod("/health error", onlyGET(h.serveHealth)))
-	local := Check{"serializable_read", func(ctx context.Context) error { return h.cfg.Probe(ctx, true) }}
+	local := Check{Name: "serializable_read", Run: func(ctx context.Context) error { return h.cfg.Probe(ctx, true) }}
 	own := h.cfg.Checks
 	h.installChecks(mux, "livez", []Check{local}, own.Live)
 	h.installChecks(mux, "readyz", []Check{
-		{"data_corruption", h.checkCorruption},
+		{Name: "data_corruption", Run: h.checkCorruption},
 		local,
-		{"linearizable_read", func(ctx context.Context) error { return h.cfg.Probe(ctx, false) }},
-		{"non_learner", h.checkLearner},
+		{Name: "linearizable_read", Run: func(ctx context.Context) error { return h.cfg.Probe(ctx, false) }},
+		{Name: "non_learner", Run: h.checkLearner},
 	}, own.Ready)
 	h.installEach(mux, "readyz", own.Named)
 }
@@ -211,6 +213,10 @@ func (h *health) installEach(mux *Mux, kind string, checks []Check) {
 		mux.Handle("/"+kind+"/"+c.Name,
 			h.logWrongMethod("Health request error", onlyGET(func(w http.ResponseWriter, r *http.Request) {
 				text, ok := h.runChecks(r.Context(), kind, []Check{c}, false)
+				if !ok && c.IsRole {
+					http.Error(w, text, http.StatusServiceUnavailable)
+					return
+				}
 				h.writeResult(w, r, text, ok)
 			})))
 	}
