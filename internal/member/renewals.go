@@ -18,7 +18,7 @@ import (
 // that lease after lease.RenewalRetry, so that it does not hold up the others.
 func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err error) {
 	if err := l.Reader.CheckWritable(ctx); err != nil {
-		return nil, err
+		return nil, l.delayAfterSwitch(ctx, err)
 	}
 
 	err = l.withLeader(ctx, func(ctx context.Context) error {
@@ -28,7 +28,7 @@ func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err erro
 		ttls, err = l.forwardRenewals(ctx, leader, ids)
 		return err
 	})
-	return ttls, err
+	return ttls, l.delayAfterSwitch(ctx, err)
 }
 
 // RenewLocally renews leases on the leader, and returns their TTLs in the order of ids. It returns

@@ -8,6 +8,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -73,6 +74,23 @@ func (r *Reader) CheckWritable(ctx context.Context) error {
 	defer cancel()
 	_ = r.ReadIndex(ctx) // without a quorum, the last known role is the best answer
 	return r.cfg.State.Site().CheckWritable()
+}
+
+// balancerTime is how long a load balancer may need to notice a switch: two health checks and their
+// round trips.
+const balancerTime = 3 * time.Second
+
+// delayAfterSwitch returns the error of a renewal, but not within balancerTime after this site has
+// become the standby. A load balancer then closes the connection first, and the client retries at the
+// other site. Patroni takes a refusal for the loss of its lock, and stops PostgreSQL.
+func (l *Lessor) delayAfterSwitch(ctx context.Context, err error) error {
+	if err == nil || !request.MayBlock(ctx) {
+		return err
+	}
+	if r := l.State.Site(); r.Role == site.Standby && r.Epoch > 0 {
+		deadline.Sleep(ctx, min(balancerTime, balancerTime-time.Since(r.Since))) // Since is of another clock
+	}
+	return err
 }
 
 // installCopy is applyTurn if the first entry replaces all data by a copy of the standby's source.

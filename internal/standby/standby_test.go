@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -136,8 +137,14 @@ func TestSwitchAndBack(t *testing.T) {
 
 	for i, from, to := 0, a, b; i < 3; i, from, to = i+1, to, from {
 		keyless := must(from.Grant(a.ctx(), 200)).ID
+		began := time.Now()
 		to.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
 		from.refusesPuts(to.endpoints[0])
+		if i == 0 {
+			_, err := from.KeepAliveOnce(a.ctx(), lease)
+			require.ErrorContains(t, err, "read-only standby")
+			require.Greater(t, time.Since(began), 3*time.Second, "a load balancer must notice the switch first")
+		}
 
 		revision++
 		require.Equal(t, revision, to.put("k", ""))
