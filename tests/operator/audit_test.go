@@ -18,6 +18,7 @@ const (
 	auditedBackup   = `"method":"/backup/now".*"code":"OK"`
 	auditedRestore  = `"event":"restore"`
 	auditedForce    = `"event":"force-new-cluster"`
+	auditedTakeOver = `"event":"site-role".*"role":"primary"`
 )
 
 // auditedByLogLine has the audit line that belongs to a line of a member's own log.

@@ -169,14 +169,20 @@ func (o *operator) checkRepaired() {
 	o.checkOneCluster()
 	o.checkData()
 
+	o.awaitSilentStatus()
+	o.checkStatusOnlyReads()
+	o.checkGuards()
+}
+
+// awaitSilentStatus waits until `dolmen status` reports no problem.
+func (o *operator) awaitSilentStatus() {
+	o.t.Helper()
 	o.await(trueStatus, func() error {
 		if r := o.status(); r.failed || len(r.problems) > 0 {
 			return fmt.Errorf("all is repaired, but status says: %v", r)
 		}
 		return nil
 	})
-	o.checkStatusOnlyReads()
-	o.checkGuards()
 }
 
 // checkOneCluster checks that each machine that accepts a write has the writes of all others.

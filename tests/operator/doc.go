@@ -4,6 +4,7 @@
 // machines of a site, and clients write to every machine all the time (clients_test.go). A step is
 // a mishap (mishaps_test.go) or ordinary work (work_test.go). The operator repairs the cluster only
 // by what `dolmen status`, the log and the pages in docs/ say (repair_test.go, recovery_test.go).
+// Some plans end with a second site (standby_test.go).
 // The test checks the cluster while it is damaged and after each step (checks_test.go):
 //
 //  1. At most one cluster accepts writes.

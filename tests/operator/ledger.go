@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 )
@@ -57,10 +58,19 @@ func (l *ledger) newest() (revision int64) {
 }
 
 // excuseLoss accepts that the writes after a revision are lost, because a command has said so.
-func (l *ledger) excuseLoss(after int64) {
+func (l *ledger) excuseLoss(after int64) { l.excuseLossBetween(after, math.MaxInt64) }
+
+// excuseLossBetween is excuseLoss for the writes between two revisions. It returns their keys.
+func (l *ledger) excuseLossBetween(after, before int64) (keys []string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	maps.DeleteFunc(l.mu.due, func(_ string, revision int64) bool { return revision > after })
+	for key, revision := range l.mu.due {
+		if after < revision && revision < before {
+			keys = append(keys, key)
+			delete(l.mu.due, key)
+		}
+	}
+	return keys
 }
 
 // excuseRepeats accepts that the revisions after one are handed out again, because a command has

@@ -123,6 +123,7 @@ type operator struct {
 	// machines has all machines that were ever created, and members those that should be voters
 	// now.
 	machines, members []*machine
+	standby           []*machine // the members of the other site, if there is one
 	ledger            *ledger
 	audited           auditState
 	// recipient is the public key of an encrypted backup.
@@ -154,6 +155,7 @@ func play(t *testing.T, seed uint64, p plan) {
 		stepGrow: o.grow, stepShrink: o.shrink, stepReplace: o.moveMember, stepRenew: o.renewCertificates,
 		stepUpgrade: o.upgrade, stepUndo: o.undo, stepRestore: o.restoreEarlierState,
 		stepUnmounted: o.unmountShare, stepLostPassword: o.losePassword, stepTwoOperators: o.workAtOnce,
+		stepSecondSite: o.runSecondSite,
 	}
 	o.runStep("install", o.install)
 	for _, name := range p.steps {

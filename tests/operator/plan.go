@@ -85,10 +85,14 @@ const (
 	stepUpgrade step = "upgrade"
 	stepUndo    step = "undo"
 	stepRestore step = "restore"
+
+	// stepSecondSite can only be the last step. The others expect one cluster, and the release of
+	// stepUpgrade refuses the directories of a site.
+	stepSecondSite step = "second-site"
 )
 
-// possibleSteps returns the steps that can happen to a set-up. A step that needs more or fewer
-// members first grows or shrinks the cluster.
+// possibleSteps returns the steps that can happen to a set-up in any order. A step that needs more
+// or fewer members first grows or shrinks the cluster.
 func (s setup) possibleSteps() []step {
 	steps := []step{
 		stepSupervisor, stepNewAddresses,
@@ -112,6 +116,9 @@ func (s setup) possibleSteps() []step {
 // and small enough for a plan to take a few minutes.
 const stepsPerPlan = 8
 
+// One in plansPerSecondSite plans ends with a second site, which takes as long as several steps.
+const plansPerSecondSite = 3
+
 // plan is what a seed means.
 type plan struct {
 	setup
@@ -125,6 +132,9 @@ func drawPlan(seed uint64, setups []setup) plan {
 	p.steps = p.possibleSteps()
 	random.Shuffle(len(p.steps), func(i, j int) { p.steps[i], p.steps[j] = p.steps[j], p.steps[i] })
 	p.steps = p.steps[:stepsPerPlan]
+	if random.IntN(plansPerSecondSite) == 0 {
+		p.steps = append(p.steps, stepSecondSite)
+	}
 	return p
 }
 
@@ -149,7 +159,7 @@ func (p plan) pairs() (all []pair) {
 func possiblePairs(setups []setup) map[pair]bool {
 	all := map[pair]bool{}
 	for _, s := range setups {
-		for _, p := range (plan{s, s.possibleSteps()}).pairs() {
+		for _, p := range (plan{s, append(s.possibleSteps(), stepSecondSite)}).pairs() {
 			all[p] = true
 		}
 	}
