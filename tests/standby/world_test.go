@@ -105,7 +105,7 @@ func (w *world) shell(network site.Network, format string, args ...any) {
 // secure makes all later members demand TLS with client certificates. Clients, commands and
 // standbys then log in as root, whom the test must create.
 func (w *world) secure() {
-	var hosts []string
+	hosts := []string{"127.0.0.1"} // for a load balancer
 	for n := 1; n < 10; n++ {
 		hosts = append(hosts, w.a.address(n), w.b.address(n))
 	}
