@@ -44,7 +44,7 @@ func (p *SitePage) Redacted() *SitePage {
 
 	shown := &SitePage{Role: p.Role, IsRedacted: true}
 	if o := p.Other; o != nil {
-		shown.Other = &OtherSite{Cluster: o.Cluster, Role: o.Role, SilentSeconds: o.SilentSeconds}
+		shown.Other = &OtherSite{Cluster: o.Cluster, Role: o.Role, SilentSeconds: o.SilentSeconds, Error: hide(o.Error)}
 	}
 	if p.Standby != nil {
 		shown.Standby = new(p.Standby.redacted())
@@ -56,13 +56,14 @@ func (p *SitePage) Redacted() *SitePage {
 	return shown
 }
 
-func (s *StandbyState) redacted() StandbyState {
-	hide := func(text string) string {
-		if text == "" {
-			return ""
-		}
-		return hiddenText
+func hide(text string) string {
+	if text == "" {
+		return ""
 	}
+	return hiddenText
+}
+
+func (s *StandbyState) redacted() StandbyState {
 	shown := StandbyState{
 		Behind: s.Behind, LagSeconds: s.LagSeconds, NeedsCopy: s.NeedsCopy, IsRootOnly: s.IsRootOnly,
 		IsSwitching: s.IsSwitching, Error: hide(s.Error), Stopped: hide(s.Stopped),
