@@ -103,7 +103,8 @@ func (a *archiving) open(spool *writer.Spool) {
 // It returns when ctx ends.
 func (a *archiving) run(ctx context.Context) error {
 	for {
-		if a.settings.hasBackupTarget() {
+		// If a reload has removed the target during the start, archive only empties the spool.
+		if a.settings.hasBackupTarget() || a.current.Load() != nil {
 			a.archive(ctx)
 		}
 
