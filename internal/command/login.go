@@ -49,6 +49,7 @@ func AdviseOnLogin(flags *pflag.FlagSet, message string) string {
 
 	switch {
 	case len(names) == 0:
+	case strings.Contains(message, "--standby-user"): // the other site has refused a member, not this user
 	case mentions(message, rpctypes.ErrAuthFailed) && mayBeRoot:
 		return "if the password of root is lost, run `dolmen reset-password` on the machine of a member"
 	case slices.ContainsFunc(names, func(name string) bool { return strings.Contains(message, name) }):

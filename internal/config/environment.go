@@ -232,7 +232,7 @@ func (t *optionTable) setFromVariables(env *environment, given, used map[string]
 				return
 			}
 		} else if err := t.flags.Set(f.Name, value); err != nil {
-			lastErr = fmt.Errorf("invalid value %q for %s: %w", value, variable, err)
+			lastErr = fmt.Errorf("invalid value %q for %s: %w", hidePassword(f.Name, value), variable, err)
 			return
 		}
 		given[f.Name] = true

@@ -227,7 +227,7 @@ func (o *option) setFromFile(raw json.RawMessage) error {
 
 	text, err := o.form.formatValue(decoded)
 	if err != nil {
-		return fmt.Errorf("%w, not %s", err, raw)
+		return fmt.Errorf("%w, not %s", err, hidePassword(o.Name, string(raw)))
 	}
 
 	if text == "" && o.form.emptyIsUnset() {
@@ -244,7 +244,7 @@ func (o *option) setFromFile(raw json.RawMessage) error {
 		if o.form == formURLs {
 			return &FileURLError{Key: o.key, Err: err}
 		}
-		return fmt.Errorf("invalid value %q: %w", text, err)
+		return fmt.Errorf("invalid value %q: %w", hidePassword(o.Name, text), err)
 	}
 	return nil
 }

@@ -34,6 +34,9 @@ import (
 func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notices, error) {
 	cfg := defaultWith(engines)
 	t := newOptionTable(cfg)
+	if hasMisplacedPassword(args) {
+		return cfg, nil, &UsageError{errMisplacedPassword}
+	}
 	args = t.joinBooleans(args)
 	if err := t.flags.Parse(args); err != nil {
 		if errors.Is(err, flag.ErrHelp) {

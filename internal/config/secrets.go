@@ -2,6 +2,7 @@ package config
 
 import (
 	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -80,6 +81,8 @@ func hidePassword(flagName, value string) string {
 	switch {
 	case holdsPassword(flagName):
 		return hiddenPassword
+	case flagName == "standby-of":
+		value = hideURLSecrets(value)
 	case strings.HasPrefix(flagName, "backup-"):
 		value = hideURLUser(value)
 	}
@@ -122,6 +125,10 @@ func hideVariable(name, value string) string {
 // operator, in logs and messages. Arguments that are shown to clients need HideSecrets, which hides
 // more.
 func HidePasswords(args []string) []string {
+	if hasMisplacedPassword(args) { // any part may be the password
+		return slices.Repeat([]string{hiddenPassword}, len(args))
+	}
+
 	shown := make([]string, len(args))
 	pendingFlag := "" // the name of the previous argument, if that is a flag without "="
 	for i, arg := range args {

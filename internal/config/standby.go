@@ -3,6 +3,7 @@ package config
 import (
 	"errors"
 	"net/url"
+	"regexp"
 	"strings"
 )
 
@@ -14,6 +15,9 @@ type Standby struct {
 	User                      string // name:password
 }
 
+// Login returns User without the spaces and quotes that an environment file may leave around it.
+func (s *Standby) Login() string { return trimQuotes(s.User) }
+
 // sourcePort is the port of an address in --standby-of that has none.
 const sourcePort = "2379"
 
@@ -21,7 +25,12 @@ const sourcePort = "2379"
 type sourceListValue struct{ peerListValue }
 
 // Set implements flag.Value.
-func (v sourceListValue) Set(text string) error { return v.setWithPort(text, sourcePort) }
+func (v sourceListValue) Set(text string) error {
+	if strings.Contains(text, "@") {
+		return errMisplacedPassword
+	}
+	return v.setWithPort(text, sourcePort)
+}
 
 // ParseSource parses a list of addresses like --standby-of, and returns its endpoints.
 func ParseSource(text string) ([]string, error) {
@@ -62,4 +71,16 @@ func (s *Standby) validate() error {
 		return errors.New("--standby-cert and --standby-key need each other")
 	}
 	return nil
+}
+
+// misplacedPassword matches a --standby-user whose password is not its value, and a --standby-of with one.
+var misplacedPassword = regexp.MustCompile(
+	`(?i)(^|\x00)--?standby[-_](user( |[=\x00][^\x00]*\x00[^-])|of[=\x00][^\x00]*@)`)
+
+var errMisplacedPassword = errors.New(
+	"give the user of the other site as one argument, --standby-user=name:password, and not in an address")
+
+// hasMisplacedPassword reports whether the usual errors about args would quote the standby's password.
+func hasMisplacedPassword(args []string) bool {
+	return misplacedPassword.MatchString(strings.Join(args, "\x00"))
 }

@@ -2,8 +2,10 @@ package diagnosis
 
 import (
 	"slices"
+	"strconv"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -422,9 +424,19 @@ func diskProblems() []Problem {
 	}}
 }
 
+func hasFence(c *Cluster, _ *Member) bool {
+	return slices.Contains(c.alarms, alarmOf{strconv.FormatUint(site.FenceID, 16), "NOSPACE"})
+}
+
 // dataProblems returns the problems with alarms and with the quota.
 func dataProblems() []Problem {
 	return []Problem{{
+		Key: "cut-over", Severity: Warning, Page: standbyPage, OfCluster: true,
+		Sentence: "a standby or a mirror has fenced this cluster (NOSPACE), to take over from it",
+		Advice: "Move the clients to the new cluster, and stop this one. Disarm the alarm only if the other cluster " +
+			"accepts no writes",
+		found: hasFence,
+	}, {
 		Key: "nospace", Severity: Critical, Page: "troubleshooting.md#nospace-the-quota-is-used-up", OfCluster: true,
 		Sentence: "the quota is used up (NOSPACE), so writes that add data are refused",
 		Advice: "Save a snapshot, remove old revisions, and allow writes again. If the alarm returns, delete keys, or raise --quota-backend-bytes on all " +
@@ -433,7 +445,7 @@ func dataProblems() []Problem {
 		// The alarm must be disarmed then too, so ";" follows "compact" instead of "&&".
 		Command: "{ctl} snapshot save before-" + timestamp +
 			".db && ({ctl} compact --physical {revision}; {ctl} alarm disarm)",
-		found: hasAlarm("NOSPACE"),
+		found: func(c *Cluster, m *Member) bool { return hasAlarm("NOSPACE")(c, m) && !hasFence(c, m) },
 		refine: func(c *Cluster, m *Member, p *Problem) {
 			metric := c.Contact().Metrics.Value
 			// If the cluster is compacted up to its current revision, a compaction frees nothing.

@@ -74,10 +74,10 @@ func TestSiteProblems(t *testing.T) {
 			"cluster take-over" + there},
 		{parted(site.Drill, otherSite(""), 7), "site-drill", "", "cluster follow" + here},
 		{parted(site.Fenced, otherSite(""), 7), "site-fenced", "",
-			"cluster lost-writes" + here + "; dolmen cluster follow" + here},
+			"cluster lost-writes --export lost-" + timestamp + ".json" + here + " && dolmen cluster follow" + here},
 		{parted(site.Fenced, otherSite(""), 0), "site-fenced", "", "cluster follow" + here},
 		{parted(site.Primary, otherSite(site.Fenced), 7), "old-site-fenced", "9f3a",
-			"cluster lost-writes" + there + "; dolmen cluster follow" + there},
+			"cluster lost-writes --export lost-" + timestamp + ".json" + there + " && dolmen cluster follow" + there},
 		{parted(site.Primary, etcd, 7), "old-site-fenced", "9f3a", "cluster lost-writes --after=7" + there},
 		{parted(site.Primary, etcd, 0), "old-site-fenced", "9f3a", "cluster forget 9f3a" + here},
 		{parted(site.Primary, otherSite(site.Primary), 7), "two-primaries", "9f3a", "cluster fence" + here},
@@ -155,4 +155,16 @@ func TestStandbyUser(t *testing.T) {
 	require.True(t, c.HasStandbyUser())
 	settings, _ := c.SettingsFor("d", nil)
 	require.Empty(t, settings)
+}
+
+// Disarming a fence as if it were the quota's alarm would give two writable sites.
+func TestFenceIsNoFullQuota(t *testing.T) {
+	c := &Cluster{alarms: []alarmOf{{"6d6972726f72", "NOSPACE"}, {"a1", "NOSPACE"}}}
+	var found []string
+	for _, p := range dataProblems() {
+		if p.found(c, &Member{}) {
+			found = append(found, p.Key)
+		}
+	}
+	require.Equal(t, []string{"cut-over"}, found)
 }

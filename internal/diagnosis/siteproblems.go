@@ -131,12 +131,11 @@ func roleRules() []siteRule {
 	}, func(s *SitePage, _ *Problem) bool { return s.Role == site.Drill }}}
 }
 
-const rejoinAdvice = "List the writes that only the fenced site has; --export saves them. Then make it the standby"
+const rejoinAdvice = "Save the writes that only the fenced site has. Then make it the standby"
 
 // adviseRejoin gives p the commands that make a fenced site of Dolmen the standby.
 func adviseRejoin(s *SitePage, p *Problem) {
-	// The list fails after a compaction. That must not prevent "follow", which saves the old data.
-	p.Command = "dolmen cluster lost-writes {site}; " + followThere
+	p.Command = "dolmen cluster lost-writes --export lost-" + timestamp + ".json {site} && " + followThere
 	if s.Fork == 0 {
 		p.Advice, p.Command = "Make the fenced site the standby. It first saves its data as a snapshot", followThere
 	}
@@ -259,7 +258,7 @@ func oldSiteRules() []siteRule {
 	}}, {Problem{
 		Key: "standby-lost", Severity: Warning, Alert: "DolmenStandbyLost",
 		Sentence: "a standby no longer asks this site for changes",
-		Advice: "Run dolmen status there: it may be down, cut off or in a drill, or may have taken over. " +
+		Advice: "Run dolmen status there: it may be down, cut off, unable to log in or in a drill, or may have taken over. " +
 			"Only if it is gone for good, forget it",
 		Command: forgetSite,
 	}, func(s *SitePage, p *Problem) bool {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/mirror/feed"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 const (
@@ -172,7 +173,7 @@ func (f *fence) check(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("ask the old cluster for its alarms: %w", err)
 	}
-	if slices.ContainsFunc(alarms.Alarms, func(a *pb.AlarmMember) bool { return a.GetMemberID() == feed.FenceID }) {
+	if slices.ContainsFunc(alarms.Alarms, func(a *pb.AlarmMember) bool { return a.GetMemberID() == site.FenceID }) {
 		return errFenced
 	}
 	f.absent = asked

@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/mirror/feed"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // This file finds out by etcd's API what a member of Dolmen tells in one position.
@@ -40,7 +41,7 @@ func (l *link) readEtcdPosition(ctx context.Context, wantsDetails bool) (*positi
 	p.Index, p.Limits.QuotaBytes = status.GetRaftIndex(), status.GetDbSizeQuota()
 	p.isEtcdLeader = status.GetLeader() == h.GetMemberId()
 	p.HasEtcdFence = slices.ContainsFunc(status.GetErrors(), func(alarm string) bool {
-		return strings.Contains(alarm, strconv.FormatUint(feed.FenceID, 10))
+		return strings.Contains(alarm, strconv.FormatUint(site.FenceID, 10))
 	})
 
 	members, err := pb.NewClusterClient(l).MemberList(ctx, &pb.MemberListRequest{})

@@ -16,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 const (
@@ -80,6 +81,17 @@ func (l *ledger) record(standby diagnosis.KnownStandby, now time.Time) {
 
 	if isDue {
 		l.save()
+	}
+}
+
+// expect notes a standby that should report, so that it counts as lost if it never does.
+func (l *ledger) expect(standby site.Address, since time.Time) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	name := clusterName(standby.Cluster)
+	if _, isKnown := l.mu.reports[name]; !isKnown && time.Since(since) > 2*requestTimeout {
+		l.mu.reports[name] = report{diagnosis.KnownStandby{Cluster: name, Endpoints: standby.Endpoints}, since}
 	}
 }
 

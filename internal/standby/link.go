@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"net"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -32,6 +33,7 @@ const requestTimeout = 5 * time.Second
 // client, it never changes the member, so its answers do not go back in time.
 type link struct {
 	endpoint string
+	socket   net.Conn
 	conn     *grpc.ClientConn
 	user     string // name:password, or empty
 
@@ -39,8 +41,8 @@ type link struct {
 	isEtcd atomic.Bool            // the member lacks the service for sites
 }
 
-// newLink returns a link that connects with its first request.
-func newLink(flags *config.Config, endpoint string) (*link, error) {
+// newLink connects to an endpoint.
+func newLink(ctx context.Context, flags *config.Config, endpoint string) (*link, error) {
 	scheme, host, hasScheme := strings.Cut(endpoint, "://")
 	if !hasScheme {
 		host = endpoint
@@ -61,21 +63,36 @@ func newLink(flags *config.Config, endpoint string) (*link, error) {
 		security = credentials.NewTLS(tls)
 	}
 
+	// gRPC gets one connection. It would log each failure to make one, and behind a load balancer, the
+	// next one could lead to another member.
+	socket, err := (&net.Dialer{Timeout: requestTimeout}).DialContext(ctx, "tcp", host)
+	if err != nil {
+		return nil, err
+	}
+	var isUsed atomic.Bool
+	dial := func(context.Context, string) (net.Conn, error) {
+		if isUsed.Swap(true) {
+			return nil, errors.New("the connection has ended")
+		}
+		return socket, nil
+	}
+
 	// etcd closes connections that ping more often than every 5 s. On a slow line, the answer waits
 	// behind the data of a copy.
 	pings := keepalive.ClientParameters{Time: 30 * time.Second, Timeout: time.Minute}
 	conn, err := grpc.NewClient("passthrough:///"+host, grpc.WithTransportCredentials(security),
+		grpc.WithContextDialer(dial), grpc.WithIdleTimeout(0),
 		grpc.WithKeepaliveParams(pings), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
 	if err != nil {
-		return nil, err
+		return nil, errors.Join(err, socket.Close())
 	}
-	return &link{endpoint: endpoint, conn: conn, user: given.User}, nil
+	return &link{endpoint: endpoint, socket: socket, conn: conn, user: given.Login()}, nil
 }
 
 // close may be called on nil.
 func (l *link) close() {
 	if l != nil {
-		_ = l.conn.Close() // nothing of it is needed any more
+		_, _ = l.conn.Close(), l.socket.Close() // gRPC takes the socket only with the first request
 	}
 }
 
@@ -136,6 +153,12 @@ func isCertificateError(err error) bool {
 	return strings.Contains(err.Error(), "x509: ") || strings.Contains(err.Error(), "remote error: tls: ")
 }
 
+// isProtocolError reports whether a server has accepted the connection, but has not spoken gRPC. A
+// load balancer without members does that too.
+func isProtocolError(err error) bool {
+	return strings.Contains(err.Error(), "server preface") || strings.Contains(err.Error(), "handshake failed")
+}
+
 // needsOperator reports whether an error comes from a running member, and will not pass by itself.
 func needsOperator(err error) bool {
 	return err != nil && (isLoginError(err) || isCertificateError(err) || errors.As(err, new(*partedError)))
@@ -151,8 +174,13 @@ func describe(err error) string {
 		_, message, _ := strings.Cut(rest, "desc = ")
 		text = before + message
 	}
-	if isLoginError(err) {
+	switch {
+	case isLoginError(err):
 		text += "; set --standby-user or --standby-cert to a user with the role root"
+	case isCertificateError(err):
+		text += "; check --standby-cacert and --standby-cert, and that this is a port for clients"
+	case isProtocolError(err):
+		text += "; check http:// or https://, and that this is a port for clients"
 	}
 	return text
 }
@@ -160,8 +188,11 @@ func describe(err error) string {
 // pauseAfter returns how long to wait after an error. Each login costs the other site a bcrypt hash,
 // so errors that need an operator get a long pause.
 func pauseAfter(err error) time.Duration {
-	if needsOperator(err) {
+	switch {
+	case needsOperator(err):
 		return requestTimeout
+	case err != nil && isProtocolError(err):
+		return time.Second // both sides log each attempt
 	}
 	return retryPause
 }
@@ -183,7 +214,7 @@ func (s *Site) connect(
 	for _, endpoint := range endpoints {
 		go func() {
 			var a attempt
-			if a.link, a.err = newLink(s.Flags, endpoint); a.err == nil {
+			if a.link, a.err = newLink(ctx, s.Flags, endpoint); a.err == nil {
 				a.at, a.err = ask(ctx, a.link)
 			}
 			if a.err != nil {

@@ -214,6 +214,9 @@ func (s *Site) guard(ctx context.Context, own *site.Record) {
 		} else if err == nil && p.role() == site.Primary {
 			err = s.settleConflict(ctx, l, own, p)
 		}
+		if err == nil && p.role() == site.Standby {
+			s.standbys.expect(own.Other, own.Since)
+		}
 
 		hasConflict := p != nil && err != nil
 		if hasConflict && !isLogged && ctx.Err() == nil {

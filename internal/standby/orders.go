@@ -67,7 +67,8 @@ func (s *Site) follow(ctx context.Context, o Order) (*Answer, error) {
 		endpoints = r.Other.Endpoints
 	}
 	if len(endpoints) == 0 {
-		return nil, refuse("this cluster knows no other site; name the source, as in `dolmen cluster follow a1,a2,a3`")
+		return nil, refuse("this cluster has followed no other site; run the command at the site that is to become " +
+			"the standby, or name the source, as in `dolmen cluster follow a1,a2,a3`")
 	}
 
 	l, p, err := s.connect(ctx, endpoints, s.askOtherCluster)

@@ -153,7 +153,7 @@ func (l *leader) runSession(ctx context.Context) (err error) {
 	}
 
 	// Behind a load balancer, the second connection may lead to another member or cluster.
-	if s.data, err = newLink(l.Flags, s.control.endpoint); err != nil {
+	if s.data, err = newLink(ctx, l.Flags, s.control.endpoint); err != nil {
 		return err
 	}
 	defer s.data.close()

@@ -13,7 +13,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
-	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
@@ -86,7 +85,7 @@ func (s *Site) tellPosition(ctx context.Context, q question) (*position, error) 
 	}
 	if q.WantsDetails {
 		p.Index, p.Voters, p.Limits = v.Applied.Index, v.Applied.ConfState.GetVoters(), s.Limits()
-		p.HasEtcdFence = v.Alarms.IsRaised(feed.FenceID, alarm.NoSpace)
+		p.HasEtcdFence = v.Alarms.IsRaised(site.FenceID, alarm.NoSpace)
 	}
 	if q.WantsLeases {
 		for _, l := range s.State.Leases().List() {

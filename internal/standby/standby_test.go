@@ -363,3 +363,16 @@ func TestThirdSite(t *testing.T) {
 	c.refuses(etcdapi.SiteTakeOver, withLoss, "still works")
 	c.refuses(etcdapi.SiteFollow, plain, "follow "+b.endpoints[0])
 }
+
+func TestSourceCannotFollow(t *testing.T) {
+	t.Parallel()
+	a := startCluster(t, 1, "--standby-user=")
+	a.enableUsers()
+	b := startCluster(t, 1, a.asSource())
+	b.obeys(etcdapi.SiteTakeOver, plain, "will not be able to follow")
+	a.awaitPage("--standby-user")
+	b.eventually(func(t *assert.CollectT) {
+		standbys := b.page().Standbys
+		require.True(t, len(standbys) == 1 && standbys[0].IsLost())
+	})
+}

@@ -99,7 +99,7 @@ func (s *Site) switchOver(ctx context.Context, r *site.Record, o Order) (*Answer
 	answer := s.done("This site is now the primary, and has all changes up to the switch.")
 	answer.say("Point the clients to %s.", strings.Join(s.address().Endpoints, ","))
 	if !p.isEtcd {
-		answer.say("Cluster %x is its standby. The same command there switches back.", p.Cluster)
+		answer.say("Cluster %x is its standby; check that with `dolmen status`. The same command there switches back.", p.Cluster)
 	}
 	return answer, nil
 }
@@ -126,6 +126,7 @@ func (s *Site) planSwitch(ctx context.Context, l *link, r *site.Record, p *posit
 		}
 		if obstacle != "" {
 			plan.caution("Warning: the source will not be able to follow this site, which then has no standby: %s.", obstacle)
+			plan.IsDangerous = true
 		}
 	}
 	if r.Following.IsRootOnly && p.isEtcd {

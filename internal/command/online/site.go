@@ -108,7 +108,7 @@ func (c *siteCall) addFlags(cmd *cobra.Command) *cobra.Command {
 	addAccessFlags(cmd.Flags(), accessFlags()...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	if c.method != etcdapi.SiteForget {
-		cmd.Flags().BoolVarP(&c.yes, "yes", "y", false, "do not ask")
+		cmd.Flags().BoolVarP(&c.yes, "yes", "y", false, "do not ask; scripts need it only for a plan with an unusual risk")
 	}
 	return cmd
 }

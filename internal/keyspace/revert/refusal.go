@@ -6,6 +6,8 @@ import (
 	"slices"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/refusal"
 )
@@ -13,6 +15,9 @@ import (
 // IsRefused reports whether the cluster has certainly not applied the request that failed with err.
 // The error of the quota is not such an error, because etcd can return it for an applied write.
 func IsRefused(err error) bool {
+	if status.Code(err) == codes.FailedPrecondition { // as at a standby
+		return true
+	}
 	switch refusal.ReasonOf(err) {
 	case refusal.Rate, refusal.PrefixBytes, refusal.PrefixKeys:
 		return true

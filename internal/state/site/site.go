@@ -149,6 +149,10 @@ func (r *Record) CheckCurrent() error {
 	return nil
 }
 
+// FenceID is the member ID under which an alarm fences etcd. No member has this ID, so
+// lifting the fence clears no member's own alarm.
+const FenceID = 0x6d6972726f72
+
 // Keys in engine.TableCluster. Keys with ChunkPrefix hold a copy that is not installed yet.
 const (
 	RecordKey   = "site"
