@@ -147,15 +147,15 @@ func (o *operator) correctFoundingSettings() {
 			want = o.joiningSettings()
 			want["JOIN"], want["EXPECT"] = first.Address, ""
 		}
+		if o.formation == byFlags { // in the same write, because systemd keeps restarting the member
+			want["INITIAL_CLUSTER_STATE"] = "existing"
+		}
 		has := readSettings(m)
 		for name, value := range want {
 			if has[name] != value {
 				o.configure(m, o.commonSettings(), want)
 				break
 			}
-		}
-		if o.formation == byFlags && readSettings(m)["INITIAL_CLUSTER_STATE"] == "" {
-			o.must(m, "echo DOLMEN_INITIAL_CLUSTER_STATE=existing >>"+settingsFile)
 		}
 	}
 }
