@@ -56,11 +56,13 @@ func TestInterruptedSwitches(t *testing.T) {
 	for _, v := range []victim{theCommand, theSourceLeader, theStandbyLeader, theLink} {
 		for _, s := range []step{planned, yielded, switching, takenOver} {
 			// On a busy machine, the switch can be past the step before the fault strikes.
+			// A longer link then gives the next try more time.
 			for tries, isHit := 0, false; !isHit; tries++ {
 				require.Less(t, tries, 8, "the test is too slow for this step")
 				primary = primary.other()
 				switches++
 				t.Logf("%.0f s: %s takes over, and %s fails %s", time.Since(h.began).Seconds(), primary.name, v, s)
+				w.link.Lengthen(time.Duration(min(tries, 2)) * 3 * roundTrip)
 				isHit = interruptSwitch(primary, s, v)
 
 				w.await("the repeated command finishes the switch", func(context.Context) error {

@@ -29,6 +29,7 @@ const (
 // every kernel has netem. Any goroutine may use it.
 type Link struct {
 	delay time.Duration // in each direction
+	extra atomic.Int64  // further nanoseconds of delay
 	isCut atomic.Bool
 	rate  atomic.Int64 // in bytes per second; 0 is unlimited
 }
@@ -62,8 +63,12 @@ func (l *Link) Cut() { l.isCut.Store(true) }
 // Throttle limits each direction until Heal.
 func (l *Link) Throttle(bytesPerSecond int64) { l.rate.Store(bytesPerSecond) }
 
-// Heal ends Cut and Throttle.
+// Lengthen adds to the round trip until Heal.
+func (l *Link) Lengthen(by time.Duration) { l.extra.Store(int64(by / 2)) }
+
+// Heal ends Cut, Throttle and Lengthen.
 func (l *Link) Heal() {
+	l.extra.Store(0)
 	l.rate.Store(0)
 	l.isCut.Store(false)
 }
@@ -87,7 +92,7 @@ func (l *Link) accept(from *os.File, inFlight chan<- packet) {
 			wait += time.Duration(n) * time.Second / time.Duration(rate)
 		}
 		busyUntil = time.Now().Add(wait)
-		inFlight <- packet{bytes.Clone(buffer[:n]), busyUntil.Add(l.delay)}
+		inFlight <- packet{bytes.Clone(buffer[:n]), busyUntil.Add(l.delay + time.Duration(l.extra.Load()))}
 	}
 }
 
