@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -192,7 +193,11 @@ func (c *cluster) catchPage(what string, holds func(*diagnosis.SitePage) bool) *
 	for i, m := range c.running() {
 		polling.Go(func() {
 			for deadline.Sleep(ctx, roundTrip/10) {
-				if errs[i] = m.checkPage(ctx, holds); errs[i] == nil {
+				// A member holds a request from its first moments until it is ready.
+				limited, release := context.WithTimeout(ctx, time.Second)
+				errs[i] = m.checkPage(limited, holds)
+				release()
+				if errs[i] == nil {
 					first.CompareAndSwap(nil, m)
 					cancel()
 				}

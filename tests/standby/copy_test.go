@@ -15,6 +15,7 @@ import (
 // A standby gets a whole copy although members die during it, and keeps its old data until then.
 func TestInterruptedCopy(t *testing.T) {
 	t.Parallel()
+	const slowRate = 1 << 20 // a copy takes 16 s
 	w := newWorld(t)
 	w.a.found(dolmenProgram(t), 1)
 	for i := range 32 {
@@ -24,10 +25,12 @@ func TestInterruptedCopy(t *testing.T) {
 
 	// The first copy loses the leader, the source, and then all members of the standby.
 	w.b.add(dolmenProgram(t), 3, w.b.standbyFlags()...)
+	w.link.Throttle(slowRate)
 	w.b.launch()
 	w.b.awaitCopyStep("fetched").kill()
 	w.b.awaitCopyStep("fetched")
 	w.a.kill()
+	w.link.Heal()
 	w.a.start()
 	w.b.launch()
 	w.b.awaitCopyStep("stored")
@@ -43,7 +46,7 @@ func TestInterruptedCopy(t *testing.T) {
 	w.b.awaitBreak()
 	w.a.compact(w.a.churn())
 	w.link.Heal()
-	w.link.Throttle(200 << 10)
+	w.link.Throttle(slowRate)
 	w.b.awaitCopyStep("fetched")
 	require.Equal(t, before, w.b.contents())
 	w.a.churn()
