@@ -101,7 +101,7 @@ type Applier struct {
 func NewApplier(c ApplierConfig) *Applier {
 	pace := c.Pace.withDefaults()
 	h := newHasher(c.State, pace)
-	return &Applier{ApplierConfig: c, hasher: h, remover: &remover{
+	return &Applier{ApplierConfig: c, site: &site.Record{}, hasher: h, remover: &remover{
 		lg:      c.Logger,
 		state:   c.State,
 		eng:     c.Engine,

@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
@@ -98,7 +99,7 @@ func TestReplace(t *testing.T) {
 			read := func() (revisions []int64, err error) {
 				err = s.ReadEvents(4, 7, []byte("k"), nil, func(e watch.Event) bool {
 					if e.Main == 5 && s.Applied().Index == 7 {
-						require.NoError(t, a.replaceState(consensus.Batch{}))
+						require.NoError(t, a.applyBatch(consensus.Batch{Snapshot: &raftpb.SnapshotMetadata{}}))
 					}
 					revisions = append(revisions, e.Main)
 					return true
