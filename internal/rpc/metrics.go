@@ -227,10 +227,12 @@ func (m *callMetrics) addMethod(service, method, kind string) {
 }
 
 // createSeries creates the series of every method with value 0, so that rates exist from the first
-// scrape. As in etcd, locks and elections have theirs from their first use on.
+// scrape. As in etcd, locks and elections have theirs from their first use on. So have Dolmen's own
+// services, which most clusters never use.
 func (m *callMetrics) createSeries() {
 	for name, one := range m.methods {
-		if !strings.HasPrefix(name, "/v3lockpb.") && !strings.HasPrefix(name, "/v3electionpb.") {
+		if !strings.HasPrefix(name, "/v3lockpb.") && !strings.HasPrefix(name, "/v3electionpb.") &&
+			!strings.HasPrefix(name, "/dolmen.") {
 			one.once.Do(one.createSeries)
 		}
 	}
