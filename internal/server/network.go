@@ -107,7 +107,7 @@ func (n *network) deliverTo(cons *consensus.Node, disks *member.DiskMonitor, a *
 		MaxLearners:     n.cfg.MaxLearners,
 		Consensus:       n.cons,
 		Transport:       n.transport,
-		CheckRunsDolmen: n.checkRunsDolmen,
+		CheckRunsDolmen: n.checkReceiver,
 		IsDiskFull:      disks.IsFull,
 		RecordExport:    a.auditSentSnapshot,
 	})
@@ -128,12 +128,17 @@ func (n *network) deliverTo(cons *consensus.Node, disks *member.DiskMonitor, a *
 // Dolmen. Snapshots for other members wait meanwhile.
 const runsDolmenTimeout = time.Second
 
-// checkRunsDolmen returns an error unless another member reports within runsDolmenTimeout that it
-// runs Dolmen.
-func (n *network) checkRunsDolmen(ctx context.Context, m membership.Member) error {
+// checkReceiver is checkRunsDolmen, but the snapshot of a site also needs a release that knows sites.
+func (n *network) checkReceiver(ctx context.Context, m membership.Member) error {
 	if n.storage.state.Site().Exists() {
 		return n.siteGate.confirm(ctx, m)
 	}
+	return n.checkRunsDolmen(ctx, m)
+}
+
+// checkRunsDolmen returns an error unless another member reports within runsDolmenTimeout that it
+// runs Dolmen.
+func (n *network) checkRunsDolmen(ctx context.Context, m membership.Member) error {
 	return member.CheckRunsDolmen(ctx, &network{Client: n.WithTimeout(runsDolmenTimeout), transport: n.transport}, m)
 }
 

@@ -236,8 +236,9 @@ func TestNothingSecretIsShown(t *testing.T) {
 		}
 	}
 	walk((&pb.InternalRaftRequest{}).ProtoReflect().Descriptor())
+	const siteKinds = 1
 	require.Len(t, DumpKinds(),
-		len(recordKinds())+(&pb.InternalRaftRequest{}).ProtoReflect().Descriptor().Fields().Len()-2)
+		len(recordKinds())+siteKinds+(&pb.InternalRaftRequest{}).ProtoReflect().Descriptor().Fields().Len()-2)
 }
 
 // TestRequestOfEtcd35 describes an entry that a cluster wrote when it was of version 3.5.
