@@ -42,7 +42,7 @@ func knownFlags(t *testing.T) map[string]bool {
 		"help mirror", "help export", "help import",
 		"help history", "help diff", "help undo", "help cluster replace", "help console", "help backup prune",
 		"help backup verify", "help migrate plan", "help migrate run", "help migrate status", "help grpc-proxy start",
-		"help gateway start", "help migrate back",
+		"help gateway start", "help migrate back", "help cluster take-over", "help cluster lost-writes",
 	} {
 		text, status := runTool(t, strings.Fields(command)...)
 		require.Zero(t, status, command)
