@@ -70,9 +70,9 @@ func TestDataDirectoriesThatCannotBeUsed(t *testing.T) {
 		{
 			"a newer format",
 			func(t *testing.T, cfg *config.Config) {
-				write(t, `{"product":"dolmen","format":3,"engine":"memory"}`, cfg.DataDir, "member", formatFile)
+				write(t, `{"product":"dolmen","format":99,"engine":"memory"}`, cfg.DataDir, "member", formatFile)
 			},
-			datadir.ErrForeign, "has format 3, but this version supports formats up to 2",
+			datadir.ErrForeign, "has format 99, but this version supports formats up to 3",
 		},
 		{
 			"garbage for a format",
