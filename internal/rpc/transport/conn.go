@@ -364,8 +364,11 @@ func (c *conn) writeFrames() {
 			}
 			<-c.wake
 			// Often other goroutines are about to add responses too. Yield to them, so that one
-			// write sends all of these.
-			runtime.Gosched()
+			// write sends all of these. On busy processors, that takes milliseconds. A stream with a
+			// backlog would lose them for each streamQuota of its data.
+			if !c.hasFullWrite() {
+				runtime.Gosched()
+			}
 			continue
 		}
 
@@ -379,6 +382,13 @@ func (c *conn) writeFrames() {
 		c.mu.out.recycleBuffer(b)
 		c.mu.Unlock()
 	}
+}
+
+// hasFullWrite reports whether the unsent data already fills a write.
+func (c *conn) hasFullWrite() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return int64(len(c.mu.out.buf))+c.mu.out.queue.held >= writeSize
 }
 
 // takeReadyFrames returns the frames that the writer sends next, nil if there are none, and renews
