@@ -222,7 +222,7 @@ func (a *Applier) applyBatch(b consensus.Batch) error {
 // A turn that reads previous values for watches has at most maxReadingTurn entries, because its
 // events and responses wait for all of these reads. maxReadingTime ends the reads on a slow disk.
 const (
-	maxReadingTurn = 256
+	maxReadingTurn = 128
 	maxReadingTime = 100 * time.Millisecond
 )
 

@@ -20,7 +20,7 @@ const (
 // stack must grow first.
 const (
 	maxReaders      = 8
-	minReaderValues = 16
+	minReaderValues = 8
 )
 
 // prevDemand has the watches that want previous values, whether they are live or catching up. It
