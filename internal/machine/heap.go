@@ -35,7 +35,7 @@ func ReadHeap() Heap {
 // With a large store, the garbage is at most maxPercent of the live memory. The cost of a
 // collection depends on the memory with pointers, and values have none. So the garbage is also
 // limited to maxScanShare times the memory with pointers, which depends on the number of keys and
-// not on the size of their values.
+// not on the size of their values. Above high bytes, the factor is largeScanShare.
 //
 // The setting holds until stop is called. It changes the whole process, so only the program's main
 // function and its commands should call SetMinGarbage.
@@ -59,6 +59,8 @@ const (
 	// puts. That costs a microsecond per put. Most live memory of such a store is its key index.
 	maxPercent   = 100
 	maxScanShare = 2
+	// largeScanShare matters for many large values, whose cached checksums have pointers too.
+	largeScanShare = 1.5
 )
 
 // gcTuner adjusts the garbage collector's percentage (GOGC) to the live memory after each
@@ -116,7 +118,8 @@ func gcPercentFor(low, high, live, scanned uint64) int {
 	// Large values cause more garbage for each write than small ones, and they also take more live
 	// memory. So the minimum grows with the live memory.
 	least := min(max(live-min(live, low*3/2), low), high)
-	garbage := max(least, min(live/100*maxPercent, maxScanShare*scanned))
+	forPointers := max(min(maxScanShare*scanned, high), uint64(largeScanShare*float64(scanned)))
+	garbage := max(least, min(live/100*maxPercent, forPointers))
 	return int(min(max(100*garbage/live, 1), math.MaxInt32))
 }
 

@@ -27,7 +27,9 @@ func TestGCPercentFor(t *testing.T) {
 	require.Equal(t, maxPercent, gcPercentFor(10, 10, 1000<<20, 1<<30))
 	require.Equal(t, 400, gcPercentFor(4<<30, 4<<30, 1<<30, 1<<30))
 	require.Equal(t, 6400, gcPercentFor(256<<20, 512<<20, 0, 0), "before the first collection")
-	require.Equal(t, 10, gcPercentFor(10, 10, 1000<<20, 50<<20), "most are values")
+	require.Equal(t, 10, gcPercentFor(1<<20, 100<<20, 1000<<20, 50<<20), "most are values")
+	require.Equal(t, 60, gcPercentFor(40<<20, 128<<20, 100<<20, 30<<20), "twice the pointers")
+	require.Equal(t, 30, gcPercentFor(40<<20, 128<<20, 1000<<20, 200<<20), "less above the high minimum")
 	require.Equal(t, 1, gcPercentFor(0, 0, 1<<40, 0))
 
 	require.Equal(t, 80, gcPercentFor(40<<20, 64<<20, 50<<20, 0), "the low minimum")

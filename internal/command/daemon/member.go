@@ -337,7 +337,7 @@ const (
 	// memory than etcd under the traffic of Kubernetes.
 	garbageShare = 8
 	lowGarbage   = 40 << 20
-	highGarbage  = 176 << 20
+	highGarbage  = 128 << 20
 )
 
 // memoryLimit returns the limit for Go's heap in bytes: the memory of the process without the part
