@@ -48,7 +48,7 @@ var (
 type Engine interface {
 	// Commit applies the batch as a whole. When it returns, reads see it; it is durable only after
 	// a Flush that starts later. The caller may Reset and reuse the batch, but not the bytes put
-	// into it.
+	// into it. Commit may wait for flushes, but returns an error once the engine has failed.
 	Commit(b *Batch) error
 
 	// Get returns the value of key as of the last Commit, or ErrNotFound.

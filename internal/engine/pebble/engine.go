@@ -10,7 +10,8 @@
 // Do not use Pebble's Ingest on an engine in service: ingested tables overtake the memtables.
 //
 // Pebble's compactions pause while commits arrive, unless they have fallen behind (pace.go). A
-// failed compaction is retried, and stops the member only if it has found damage.
+// failed compaction is retried, and stops the member only if it has found damage. An engine without
+// Options.Fatal also stops if a commit keeps waiting for compactions that fail.
 package pebble
 
 import (
@@ -112,18 +113,16 @@ const maxBatchBytes = 2 << 30
 
 // Commit implements engine.Engine. It refuses the whole batch if it has a put with an empty key, or
 // more than 2 GiB. If the unflushed data has reached Options.MemTables bytes, Commit waits for a
-// flush. If flushes keep failing, this wait never ends.
+// flush, or until the engine fails.
 //
 // Compactions pause only while commits arrive, see pacer. So Commit counts each batch that it hands
 // to Pebble, even if Pebble returns an error.
 func (e *Engine) Commit(b *engine.Batch) error {
-	if err := e.enter("commit"); err != nil {
-		return err
-	}
-	defer e.gate.Leave()
-
 	if b.ByteSize() > maxBatchBytes {
 		return fmt.Errorf("pebble: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
+	}
+	if err := e.enter("commit"); err != nil {
+		return err
 	}
 
 	// The retainer keeps obsolete files for programs that copy the directory, but fewer while
@@ -131,12 +130,28 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	e.retainer.AddWritten(b.DataSize())
 
 	batch := e.db.NewBatchWithSize(b.ByteSize())
-	err := fillBatch(batch, b.Ops())
-	if err == nil && !batch.Empty() {
-		err = batch.Commit(pebble.NoSync)
-		e.events.scheduler.commits.Add(1)
+	if err := fillBatch(batch, b.Ops()); err != nil || batch.Empty() {
+		defer e.gate.Leave()
+		return e.wrapError("commit", errors.Join(err, batch.Close()))
 	}
-	return e.wrapError("commit", errors.Join(err, batch.Close()))
+
+	// Nothing interrupts Pebble's write stall, which never ends if flushes fail (v2.1.7, db.go:
+	// maybeInduceWriteStall). So the commit runs on a separate goroutine. That goroutine stays
+	// inside the gate, so that Close does not close the database under it.
+	committed := make(chan error, 1)
+	go func() {
+		defer e.gate.Leave()
+		err := batch.Commit(pebble.NoSync)
+		e.events.scheduler.commits.Add(1)
+		committed <- errors.Join(err, batch.Close())
+	}()
+
+	select {
+	case err := <-committed:
+		return e.wrapError("commit", err)
+	case <-e.events.failure.Failed():
+		return fmt.Errorf("pebble: commit: the engine has stopped: %w", e.events.failure.Err())
+	}
 }
 
 // fillBatch adds operations to a batch of Pebble.

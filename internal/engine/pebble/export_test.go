@@ -34,4 +34,4 @@ func Stalls() (begin, end func(), stalls func() (int64, time.Duration)) {
 }
 
 // OrderedFS returns the file system that Pebble is given for one.
-func OrderedFS(fs vfs.FS) vfs.FS { return orderedFS{FS: fs} }
+func OrderedFS(fs vfs.FS) vfs.FS { return orderedFS{FS: fs, events: newEventHandler(nil, nil)} }

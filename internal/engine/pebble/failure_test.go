@@ -7,12 +7,18 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
+	"go.uber.org/zap/zapcore"
+	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/pebble"
@@ -345,4 +351,70 @@ func TestLockError(t *testing.T) {
 	_, err = pebble.Open("engine", opts)
 	require.ErrorContains(t, err, "in use")
 	require.NoError(t, e.Close())
+}
+
+// commitUntilError commits batches that each fill a memtable, and returns the first error.
+func commitUntilError(t *testing.T, e engine.Engine) error {
+	t.Helper()
+	ended := make(chan error, 1)
+	go func() {
+		var err error
+		for i := 0; i < 1000 && err == nil; i++ {
+			var b engine.Batch
+			b.Put([]byte("a"), make([]byte, memTableBytes))
+			b.Put([]byte("z"), nil)
+			err = e.Commit(&b)
+		}
+		ended <- err
+	}()
+	select {
+	case err := <-ended:
+		return err
+	case <-time.After(20 * time.Second):
+		require.FailNow(t, "a commit hangs")
+		return nil
+	}
+}
+
+// TestStalledCommitReturns fills the disk for the work that a commit already waits for.
+func TestStalledCommitReturns(t *testing.T) {
+	for name, failing := range map[string]vfs.DiskWriteCategory{
+		"flush": "pebble-memtable-flush", "compaction": "pebble-compaction",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			disk := &fullWhenStalled{FS: vfs.NewMem(), failing: failing, stalled: make(chan struct{})}
+			announce := sync.OnceFunc(func() { close(disk.stalled) })
+			core, _ := observer.New(zap.WarnLevel)
+			log := zap.New(core, zap.Hooks(func(entry zapcore.Entry) error {
+				if strings.HasPrefix(entry.Message, "commits wait") {
+					announce()
+				}
+				return nil
+			}))
+			e, err := pebble.Open("data", pebble.Options{
+				FS: disk, Options: engine.Options{MemTables: 3 * memTableBytes, Logger: log},
+			})
+			require.NoError(t, err)
+
+			require.ErrorIs(t, commitUntilError(t, e), syscall.ENOSPC)
+			require.ErrorIs(t, e.Close(), syscall.ENOSPC)
+		})
+	}
+}
+
+// fullWhenStalled holds back the tables of one kind of work until a commit waits, and then has no
+// room for them.
+type fullWhenStalled struct {
+	vfs.FS
+	failing vfs.DiskWriteCategory
+	stalled chan struct{}
+}
+
+func (d *fullWhenStalled) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+	if category != d.failing {
+		return d.FS.Create(name, category)
+	}
+	<-d.stalled
+	return nil, syscall.ENOSPC
 }

@@ -69,6 +69,10 @@ const markerPrefix = "marker."
 //   - It wraps a manifest, so that the file refuses all writes once a write or a sync has failed.
 //   - It wraps an sstable, so that small writes are buffered.
 func (o orderedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+	// The database of a stuck engine stays open after Close, while the caller may remove its files.
+	if failure := o.events.failure.Err(); failure != nil && o.events.isStuck() {
+		return nil, failure
+	}
 	if err := o.syncBeforeMarker(name); err != nil {
 		return nil, err
 	}

@@ -185,6 +185,7 @@ func (e *Engine) Close() error {
 		// After a failure, a call may block for ever, such as a commit that waits for a flush. The
 		// database must stay open for such a call.
 		if !e.callsEndWithin(failedCloseTimeout) {
+			e.events.markStuck()
 			return result
 		}
 	}

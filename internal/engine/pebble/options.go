@@ -188,6 +188,10 @@ type eventHandler struct {
 	log     *zap.Logger
 	failure *engine.Failure
 
+	// isUnattended is true for an engine without Options.Fatal, such as that of a restore. No
+	// running member reports its full disk to an operator, so it must not wait for free space.
+	isUnattended bool
+
 	// stuck is closed by markStuck if a goroutine of Pebble was ended in the middle of its work, or
 	// may wait for ever. The database is then not closed, because that could wait for this
 	// goroutine.
@@ -239,6 +243,8 @@ func newEventHandler(log *zap.Logger, fatal func(error)) *eventHandler {
 		failure:   engine.NewFailure(fatal),
 		stuck:     make(chan struct{}),
 		scheduler: newScheduler(),
+
+		isUnattended: fatal == nil,
 	}
 	v.mu.failing = make(chan struct{})
 	return v
@@ -281,6 +287,10 @@ func (h *eventHandler) newListener() pebble.EventListener {
 	}
 }
 
+// maxUnattendedStall is how long a commit of an unattended engine waits while compactions fail. A
+// shorter wait may be one for a flush, which can still succeed.
+const maxUnattendedStall = 2 * time.Second
+
 // backgroundError handles the error of a flush or a compaction. A failed compaction loses no data,
 // and Pebble retries it. A failed flush stops the engine: the disk does not accept data that must
 // be written, and Pebble would retry without a pause for as long as the process runs.
@@ -293,9 +303,10 @@ func (h *eventHandler) backgroundError(err error) {
 	}
 	if lastFlushErr != nil && errors.Is(err, lastFlushErr) {
 		err = fmt.Errorf("pebble: flush: %w", err)
-		if !h.failure.IsServing() {
-			// The engine is still opening. pebble.Open waits for this flush and would never return,
-			// so giveUp makes openDB stop waiting. giveUp does not return.
+		if !h.failure.IsServing() || h.isStuck() {
+			// If the engine is still opening, pebble.Open waits for this flush and would never
+			// return, so giveUp makes openDB stop waiting. If it is stuck, its database stays open,
+			// so giveUp ends the retries. giveUp does not return.
 			h.giveUp(err)
 		}
 		h.failure.RecordError(err)
@@ -309,6 +320,11 @@ func (h *eventHandler) backgroundError(err error) {
 	close(h.mu.failing)
 	h.mu.failing = make(chan struct{})
 	h.mu.Unlock()
+
+	began := h.stallBegan.Load()
+	if h.isUnattended && began > 0 && time.Since(time.Unix(0, began)) > maxUnattendedStall {
+		h.failure.RecordError(fmt.Errorf("pebble: commits wait for a compaction that fails: %w", err))
+	}
 
 	// Announce the retry only if the engine still runs. Damaged data, for example, has stopped it.
 	if h.failure.Err() == nil {
