@@ -7,9 +7,7 @@ import (
 	"io/fs"
 
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
-	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/units"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -105,10 +103,10 @@ func (d *Directory) inspectEtcd(ctx context.Context) (*EtcdDirectory, error) {
 	found.Members, found.ClusterVersion = database.MemberList, database.ClusterVersion
 
 	found.DatabaseBytes = database.Size
-	space, spaceErr := d.Space()
+	space, growth, spaceErr := d.spaceAfterTakeOver()
 	if _, free, err := d.Files.Space(d.memberDir); err == nil && spaceErr == nil {
 		// A compaction during the import can hold the data twice.
-		found.FreeBytes, found.NeededBytes = free, 2*database.Size+RoomToServe(space)
+		found.FreeBytes, found.NeededBytes = free, max(2*database.Size+space.Reserve+growth, 0)
 	}
 	if hasLeftovers := d.has(importDir) || d.has(convertedFile); !hasLeftovers { // a start frees their space
 		found.addProblem(d.checkRoomToServe())
@@ -136,24 +134,4 @@ func readLogOwner(dir string, opts wal.Options) (owner wal.Metadata, err error) 
 		return owner, nil
 	}
 	return owner, err
-}
-
-// RoomToServe returns the free space with which a member accepts writes after a takeover. Its log
-// may at once begin a segment and prepare the next one, which must leave the reserve free.
-func RoomToServe(space files.Space) int64 {
-	return space.Reserve + reservedSegments*space.FlushBytes
-}
-
-// checkRoomToServe returns files.ErrNoRoom if less than RoomToServe is free.
-func (o Options) checkRoomToServe() error {
-	if space, err := o.Space(); err == nil && space.Free < RoomToServe(space) {
-		return o.noRoomError(space)
-	}
-	return nil
-}
-
-func (o Options) noRoomError(space files.Space) error {
-	return fmt.Errorf("%w: the member in %s needs room for a copy of etcd's database, and %s more to accept writes; "+
-		"enlarge the volume, or compact and defragment etcd first", files.ErrNoRoom, o.DataDir,
-		units.FormatBytes(RoomToServe(space)))
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"path/filepath"
 
+	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/units"
 	"github.com/dolmen-io/dolmen/internal/wal"
@@ -60,7 +61,11 @@ func (o Options) readVolumes() (data, log volume, err error) {
 // Space returns the free disk space for the engine and the raft log, and the reserve that must stay
 // free. If the two are on different volumes, the result describes the volume that has less left
 // above its reserve. The error is errors.ErrUnsupported if neither volume reports its size.
-func (o Options) Space() (files.Space, error) {
+func (o Options) Space() (files.Space, error) { return o.spaceAfter(0) }
+
+// spaceAfter returns the result of Space after the raft log has grown by a number of bytes, which
+// may be negative.
+func (o Options) spaceAfter(logGrowth int64) (files.Space, error) {
 	dataDir, logDir := MemberDir(o.DataDir), WALDir(o.DataDir, o.WALDir)
 	dataVolume, logVolume, err := o.readVolumes()
 	if err != nil {
@@ -68,6 +73,16 @@ func (o Options) Space() (files.Space, error) {
 	}
 	dataSize, dataFree := dataVolume.size, dataVolume.free
 	logSize, logFree := logVolume.size, logVolume.free
+
+	// The directories count as one volume if they report the same size, and also the same free
+	// space or the same device. Each of these two tests can miss a shared volume: a write between
+	// the measurements changes the free space, and subvolumes of btrfs are different devices.
+	// Directories whose quotas give them different sizes count as two volumes.
+	oneVolume := dataSize == logSize && (dataFree == logFree || o.onSameDevice(dataDir, logDir))
+	logFree -= logGrowth
+	if oneVolume {
+		dataFree -= logGrowth
+	}
 
 	// Old segments of the log can be deleted only after a flush of the engine. So a flush is due
 	// each time the log has grown by one segment, as sized for the smaller volume.
@@ -94,11 +109,6 @@ func (o Options) Space() (files.Space, error) {
 		DataFull:   dataFull,
 	}
 
-	// The directories count as one volume if they report the same size, and also the same free
-	// space or the same device. Each of these two tests can miss a shared volume: a write between
-	// the measurements changes the free space, and subvolumes of btrfs are different devices.
-	// Directories whose quotas give them different sizes count as two volumes.
-	oneVolume := dataSize == logSize && (dataFree == logFree || o.onSameDevice(dataDir, logDir))
 	if oneVolume {
 		data.Free = min(dataFree, logFree)
 		data.Reserve += log.Reserve
@@ -165,4 +175,34 @@ func CheckRoom(fsys files.System, dir string, recordBytes int64) error {
 			units.FormatBytes(free), units.FormatBytes(need-free))
 	}
 	return nil
+}
+
+// LimitToRoom returns a view of an empty engine for filling it with a copy of the data. Before each
+// commit it calls checkRoom with the bytes that must still be written, and returns its error. So a
+// copy gives up before the volume is full, but needs only the space that it takes when compressed.
+func LimitToRoom(eng engine.Engine, checkRoom func(bytes int64) error) engine.Engine {
+	stable, ok := eng.(engine.StableScanner)
+	return &limitedEngine{Engine: eng, checkRoom: checkRoom, writesAtFlush: ok && stable.StableScan()}
+}
+
+// limitedEngine is the result of LimitToRoom.
+type limitedEngine struct {
+	engine.Engine
+	checkRoom func(bytes int64) error
+
+	// writesAtFlush is true if the engine keeps all batches in memory. unwritten is then their size.
+	writesAtFlush bool
+	unwritten     int64
+}
+
+// Commit implements engine.Engine.
+func (e *limitedEngine) Commit(b *engine.Batch) error {
+	bytes := e.unwritten + int64(b.DataSize())
+	if err := e.checkRoom(bytes); err != nil {
+		return err
+	}
+	if e.writesAtFlush {
+		e.unwritten = bytes
+	}
+	return e.Engine.Commit(b)
 }

@@ -200,7 +200,7 @@ func (d *Directory) renameEtcdFiles() (string, error) {
 }
 
 // importEtcd copies etcd's database into the new engine member/engine.import, and checks that the
-// raft log fits the data. It does not change etcd's files. If the database is empty, it creates no
+// raft log fits the data. It does not change etcd's data. If the database is empty, it creates no
 // engine: the member then begins with an empty one.
 func (d *Directory) importEtcd(ctx context.Context) (err error) {
 	start := time.Now()
@@ -230,6 +230,11 @@ func (d *Directory) importEtcd(ctx context.Context) (err error) {
 			err = errors.Join(err, d.Files.RemoveAll(target))
 		}
 	}()
+
+	// The open database shows that etcd has ended, so it no longer needs its spare segments.
+	if err := d.removeSpareSegments(); err != nil {
+		return err
+	}
 
 	// The list of members in a database of etcd 3.5 can be wrong, so the import replaces it. For
 	// later versions, members is nil.
@@ -327,15 +332,11 @@ func (d *Directory) copyInto(
 ) (*etcdfile.Contents, error) {
 	start := time.Now()
 	last := start
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
+	if d.DeferTakeOver {
+		eng = LimitToRoom(eng, d.checkRoomToImport)
+	}
 
-	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{Members: members, Progress: func(bytes int64) {
-		// Give up before the disk is full, because Pebble would then wait for ever. The limit is
-		// below RoomToServe, since compactions take space for a moment.
-		if space, err := d.Space(); err == nil && space.IsLow() && d.DeferTakeOver {
-			cancel(d.noRoomError(space))
-		}
+	return file.Import(ctx, eng, etcdfile.ImportOptions{Members: members, Progress: func(bytes int64) {
 		if time.Since(last) < ProgressLogInterval {
 			return
 		}
@@ -343,10 +344,6 @@ func (d *Directory) copyInto(
 		d.Logger.Info("reading etcd's database", zap.Int64("bytes", bytes), zap.Int64("of", file.Size()),
 			zap.Duration("took", last.Sub(start)))
 	}})
-	if cause := context.Cause(ctx); errors.Is(cause, files.ErrNoRoom) {
-		return nil, cause
-	}
-	return contents, err
 }
 
 // checkEtcdLog returns an error if the raft log does not fit etcd's database. After such an error

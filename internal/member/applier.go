@@ -57,9 +57,9 @@ type ApplierConfig struct {
 	InstallSnapshot func(b consensus.Batch) error
 	StateReplaced   func(v *state.View, now time.Time)
 
-	// InstallCopy replaces the engine in use by one of about this size, which fill brings to e.
+	// InstallCopy replaces the engine in use by a new one, which fill brings to e.
 	// SiteChanged is called at the start, and when readers can see another record of the site.
-	InstallCopy func(e *state.Entry, bytes int64, fill func(engine.Engine) error) error
+	InstallCopy func(e *state.Entry, fill func(engine.Engine) error) error
 	SiteChanged func(*site.Record)
 	// MarkAsSite is called before the first site.Entry is applied, and with each record.
 	MarkAsSite func() error

@@ -98,7 +98,7 @@ func (a *Applier) installCopy(b consensus.Batch, entries []state.Entry) (int, er
 	e := &entries[0]
 	install := func() error {
 		fill := func(into engine.Engine) error { return a.State.WriteCopy(into, e) }
-		return a.InstallCopy(e, a.State.CopyBytes(), fill)
+		return a.InstallCopy(e, fill)
 	}
 	return 1, a.replaceState(install, func() {
 		if len(entries) == 1 {

@@ -1,13 +1,13 @@
 package server
 
 import (
-	"fmt"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -96,12 +96,11 @@ func (o *observers) stateReplaced(v *state.View, now time.Time) {
 	o.users.applyChanges(nil, v.Auth, now)
 }
 
-func (o *observers) installCopy(e *state.Entry, bytes int64, fill func(engine.Engine) error) error {
-	if err := o.snapshotSource().CheckRoom(bytes); err != nil { // on a full disk, the engine would hang
-		return fmt.Errorf("install a copy of the source: %w", err)
-	}
+func (o *observers) installCopy(e *state.Entry, fill func(engine.Engine) error) error {
 	o.spooling.installed = *e
-	return o.network.receiver.InstallCopy(e.Index, fill)
+	return o.network.receiver.InstallCopy(e.Index, func(eng engine.Engine) error {
+		return fill(datadir.LimitToRoom(eng, o.snapshotSource().CheckRoom))
+	})
 }
 
 func (o *observers) markAsSite() error {

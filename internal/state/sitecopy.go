@@ -68,9 +68,6 @@ func (s *State) InstallsCopy(next *Entry) bool {
 	return err == nil && e.Kind == site.Install && e.Guard == s.site.Version && isWhole
 }
 
-// CopyBytes estimates the size of the copy that is not installed yet.
-func (s *State) CopyBytes() int64 { return int64(s.chunks) * site.ChunkBytes }
-
 // WriteCopy fills an empty engine with the state after an entry that installs a copy, and flushes
 // it. Members and alarms stay those of this cluster.
 func (s *State) WriteCopy(into engine.Engine, install *Entry) (err error) {

@@ -155,20 +155,6 @@ func TestProgramsAreThoseOfTheImages(t *testing.T) {
 	}
 }
 
-type fullDisk struct{ files.System }
-
-func (fullDisk) Space(string) (size, free int64, err error) { return 16 << 20, 0, nil }
-
-func TestPreallocatedSegmentCountsAsRoom(t *testing.T) {
-	o := datadir.Options{Files: fullDisk{files.OS()}, DataDir: t.TempDir(), WALDir: t.TempDir()}
-	servertest.WriteFile(t, o.WALDir, "0.wal", make([]byte, 2<<20))
-	require.False(t, mayHaveRoomAfterStop(o))
-	servertest.WriteFile(t, o.WALDir, "0.tmp", make([]byte, 2<<20))
-	require.False(t, mayHaveRoomAfterStop(o), "less than a start demands")
-	servertest.WriteFile(t, o.WALDir, "1.tmp", make([]byte, 6<<20))
-	require.True(t, mayHaveRoomAfterStop(o))
-}
-
 type forbiddenDisk struct{ files.System }
 
 func (forbiddenDisk) Stat(string) (fs.FileInfo, error) { return nil, fs.ErrPermission }

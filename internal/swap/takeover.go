@@ -11,7 +11,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
-	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/units"
@@ -36,12 +35,10 @@ func (r *Report) recordDirectoryError(err error) {
 
 // recordTakeOver sorts the findings of the start's own checks into the report.
 func (r *Report) recordTakeOver(cfg *config.Config, found *server.TakeOverCheck, now time.Time) {
-	dir := datadir.Options{Files: files.OS(), DataDir: cfg.DataDir, WALDir: cfg.WALDir}
 	hasCertificates := true
 	for _, problem := range found.Problems {
 		name, result := classifyProblem(problem), Failed
-		isForbidden := errors.Is(problem, fs.ErrPermission) // the member may run as another user
-		if isForbidden || isNoRoom(problem) && mayHaveRoomAfterStop(dir) {
+		if errors.Is(problem, fs.ErrPermission) { // the member may run as another user
 			result = Unchecked
 		}
 		r.record(name, result, "%v", explainAccess(problem))

@@ -5,6 +5,8 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"os/exec"
+	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -20,10 +22,10 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
-// putRandom writes 80 MB that do not compress, which is more than a segment of the log.
-func putRandom(t *testing.T, kv pb.KVClient) {
+// putRandom writes megabytes that do not compress. A segment of etcd's log has 64.
+func putRandom(t *testing.T, kv pb.KVClient, megabytes int) {
 	value := make([]byte, 100_000)
-	for i := range 800 {
+	for i := range 10 * megabytes {
 		rand.Read(value)
 		_, err := kv.Put(t.Context(), &pb.PutRequest{Key: fmt.Append(nil, i), Value: value})
 		assert.NoError(t, err)
@@ -38,7 +40,7 @@ func TestInspectBesideEtcd(t *testing.T) {
 		var writer sync.WaitGroup
 		writer.Go(func() {
 			defer finish()
-			putRandom(t, kv)
+			putRandom(t, kv, 80)
 		})
 
 		o := datadir.Options{Files: files.OS(), Logger: zap.NewNop(), DataDir: m.DataDir}
@@ -54,35 +56,74 @@ func TestInspectBesideEtcd(t *testing.T) {
 	}
 }
 
-// onSmallVolume runs Dolmen on a copy of its directory, on a volume with $FREE_MB left. If Dolmen
-// fails, $OLD_ETCD runs in its place. The first flag names the directory.
+// onSmallVolume runs Dolmen on a copy of its directory, on a volume of $SIZE_MIB with $FREE_MIB
+// left. If Dolmen fails, $OLD_ETCD runs in its place. The first flag names the directory.
 const onSmallVolume = `set -e
 [ "$1" != "$OLD_ETCD" ] || exec "$@"
 dir=${2#--data-dir=}
 cd "$dir"
-mount -t tmpfs -o size=700m small "$dir"
-tar -c --exclude='*.tmp' member | tar -x -C "$dir"
-fallocate -l $(($(df -B1 --output=avail "$dir" | tail -1) - FREE_MB * 1000000)) "$dir/fill"
+mount -t tmpfs -o size=${SIZE_MIB}m small "$dir"
+tar -c member | tar -x -C "$dir"
+fallocate -l $(($(df -B1 --output=avail "$dir" | tail -1) - FREE_MIB * 1048576)) "$dir/fill"
 "$@" || { shift; exec "$OLD_ETCD" "$@"; }`
 
 func TestFullDisk(t *testing.T) {
-	for freeMB, fits := range map[int]bool{70: false, 235: false, 290: false, 425: true} {
-		t.Run(fmt.Sprint(freeMB), func(t *testing.T) {
+	kill, stop := (*harness.Server).Kill, (*harness.Server).Stop
+	for name, v := range map[string]struct {
+		end                      func(*harness.Server)
+		dataMB, sizeMiB, freeMiB int
+		fits                     bool
+	}{
+		"no room to serve":          {stop, 80, 700, 70, false},
+		"no room for the import":    {stop, 130, 700, 180, false},
+		"no room after the import":  {stop, 80, 700, 225, false},
+		"ample room":                {stop, 80, 700, 405, true},
+		"etcd's spare segment":      {kill, 20, 2048, 220, true},
+		"one spare segment":         {stop, 20, 512, 170, true},
+		"no room for the first cut": {stop, 55, 512, 192, false},
+		"room for the first cut":    {stop, 55, 512, 215, true},
+	} {
+		t.Run(name, func(t *testing.T) {
 			opts := with(t, harness.Etcd35Path, "--snapshot-count=100")
-			opts.Env = []string{fmt.Sprint("FREE_MB=", freeMB), "OLD_ETCD=" + opts.EtcdProgram}
+			opts.Env = []string{
+				fmt.Sprint("SIZE_MIB=", v.sizeMiB), fmt.Sprint("FREE_MIB=", v.freeMiB), "OLD_ETCD=" + opts.EtcdProgram,
+			}
 			opts.Launcher = func(int) []string {
 				return site.OwnProcesses.Wrap("sh", "-c", onSmallVolume, "sh")
 			}
 			c := startEtcd(t, 1, opts)
 			m := c.Members[0]
-			putRandom(t, pb.NewKVClient(m.Dial()))
-			m.Kill()
+			putRandom(t, pb.NewKVClient(m.Dial()), v.dataMB)
+			v.end(m)
 
 			startAs(c, harness.Dolmen, 0)
 			c.AwaitReady(0)
 			_, err := pb.NewKVClient(m.Dial()).Put(t.Context(), &pb.PutRequest{Key: []byte("after")})
 			require.NoError(t, err)
-			require.Equal(t, !fits, strings.Contains(m.Log(), "enlarge the volume"))
+			require.Equal(t, !v.fits, strings.Contains(m.Log(), "enlarge the volume"))
+			require.NotContains(t, m.Log(), "no space left")
 		})
+	}
+}
+
+// TestRestoreOnFullDisk repeats the restore, because a commit waits for the failing flush only
+// sometimes.
+func TestRestoreOnFullDisk(t *testing.T) {
+	m := startEtcd(t, 1, with(t, harness.Etcd36Path)).Members[0]
+	putRandom(t, pb.NewKVClient(m.Dial()), 80)
+	file, volume := filepath.Join(t.TempDir(), "snapshot.db"), t.TempDir()
+	run(t, harness.DolmenPath, "ctl", "--endpoints", m.URL(), "snapshot", "save", file)
+	program, err := harness.DolmenPath()
+	require.NoError(t, err)
+
+	const restore = `mount -t tmpfs -o size=30m small "$2"
+timeout -s KILL 20 "$0" snapshot restore "$1" --data-dir "$2/data"
+echo "status $?, left: [$(find "$2" -type f)]"`
+	for range 6 {
+		args := site.OwnProcesses.Wrap("sh", "-c", restore, program, file, volume)
+		out, err := exec.Command(args[0], args[1:]...).CombinedOutput()
+		require.NoError(t, err, "%s", out)
+		require.Contains(t, string(out), "status 1, left: []")
+		require.Contains(t, string(out), "no space left")
 	}
 }

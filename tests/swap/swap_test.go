@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -27,6 +28,16 @@ func with(t *testing.T, etcd func() (string, error), args ...string) harness.Clu
 	path, err := etcd()
 	require.NoError(t, err)
 	return harness.ClusterOptions{Options: harness.Options{EtcdProgram: path, Args: args}}
+}
+
+// run runs a program that must succeed, and returns its output.
+func run(t *testing.T, program func() (string, error), args ...string) string {
+	t.Helper()
+	path, err := program()
+	require.NoError(t, err)
+	out, err := exec.Command(path, args...).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	return string(out)
 }
 
 // startEtcd starts a cluster of etcd that has decided its version and has the key "k".
