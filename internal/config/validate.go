@@ -351,6 +351,10 @@ func (c *Config) CompactionRetention() (time.Duration, error) {
 	return d, nil
 }
 
+// MinLeaseTTL returns the smallest time to live of a lease, in seconds. It is one and a half
+// election timeouts, so that a lease survives a change of leader.
+func (c *Config) MinLeaseTTL() int64 { return int64(math.Ceil(1.5 * c.ElectionTimeout.Seconds())) }
+
 // checkGates checks the feature gates and the settings of tracing.
 func (c *Config) checkGates() error {
 	if c.Tracing.Enabled && c.Tracing.SamplingRate < 0 {

@@ -22,6 +22,7 @@ import (
 //	<data-dir>/member/FIRSTRUN   the member began without data, and the cluster has not confirmed yet that it never ran: see FirstRun
 //	<data-dir>/member/FOUNDING   what the member knew of its cluster before it had a raft log: see start.Candidate
 //	<data-dir>/member/RESTORED   a restore has made the directory: see RestoreRecord
+//	<data-dir>/member/SETTINGS   the settings with which the log is applied: see LogSettings
 //	<data-dir>/member/AUDIT      the last line of the audit log: see audit.Saved
 //	<data-dir>/member/PASSWORD   a command waits for a new password of root: see PasswordRequest
 //	<data-dir>/member/TIMES      which revision was current at which time: see package history
@@ -51,6 +52,9 @@ const (
 
 	// restoredFile holds a [RestoreRecord].
 	restoredFile = "RESTORED"
+
+	// settingsFile holds [LogSettings].
+	settingsFile = "SETTINGS"
 
 	// MovedFile is written by package start. A member can do without it.
 	MovedFile = "MOVED"

@@ -213,7 +213,7 @@ func (d *Directory) finishConversion() error {
 		_, isKeyIndex := engineOfKeyIndex(e.Name())
 		isOurs := slices.Contains([]string{
 			engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
-			WritersFile, restoredFile, AuditFile, foundingFile, passwordFile, MovedFile, StandbysFile,
+			WritersFile, restoredFile, AuditFile, foundingFile, passwordFile, MovedFile, StandbysFile, settingsFile,
 		}, e.Name())
 		if isStagedEngine || isKeyIndex || isOurs {
 			if err := d.Files.RemoveAll(d.memberPath(e.Name())); err != nil {

@@ -3,7 +3,6 @@ package member
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -12,7 +11,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/engine"
@@ -206,12 +204,20 @@ func (a *Applier) applyBatch(b consensus.Batch) error {
 		return err
 	}
 
-	for rest := entries; len(rest) > 0; {
-		n, err := a.applyTurn(b, rest)
-		if err != nil {
-			return err
-		}
-		rest = rest[n:]
+	var turn turnStart
+	err = a.State.ApplyLog(entries, state.LogSteps{
+		BeginTurn: func(remaining int) int {
+			turn = turnStart{at: time.Now(), readsPrevValues: a.Hub.WantsPrevValues()}
+			if turn.readsPrevValues {
+				return min(remaining, maxReadingTurn)
+			}
+			return remaining
+		},
+		EndTurn:     func(rest []state.Entry, r *state.ApplyResult) error { return a.endTurn(b, rest, turn, r) },
+		InstallCopy: func(rest []state.Entry) error { return a.installCopy(b, rest) },
+	})
+	if err != nil {
+		return err
 	}
 
 	a.Flusher.noteApplied(len(entries), size)
@@ -226,28 +232,19 @@ const (
 	maxReadingTime = 100 * time.Millisecond
 )
 
-// applyTurn applies as many of the entries as fit in one turn, and returns their number. entries is
-// the part of the batch that earlier turns have not applied. Once the new state is readable,
-// applyTurn informs the parts of the member that depend on it. It then answers the applied
-// requests. After an error the member must stop, and the number is of no use.
-func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, error) {
-	if a.State.InstallsCopy(&entries[0]) {
-		return a.installCopy(b, entries)
-	}
+// turnStart has what the applier notes before a turn.
+type turnStart struct {
+	at              time.Time
+	readsPrevValues bool
+}
 
-	start, offered := time.Now(), entries
-	readsPrevValues := a.Hub.WantsPrevValues()
-	if readsPrevValues {
-		offered = entries[:min(len(entries), maxReadingTurn)]
-	}
-	turn, err := a.State.Apply(offered)
-	if err != nil {
-		return 0, err
-	}
-
+// endTurn informs the parts of the member that depend on the state after a turn. It then answers
+// the applied requests. entries is the part of the batch that earlier turns have not applied. After
+// an error the member must stop.
+func (a *Applier) endTurn(b consensus.Batch, entries []state.Entry, start turnStart, turn *state.ApplyResult) error {
 	now, index := time.Now(), turn.View.Applied.Index
-	took := now.Sub(start)
-	a.Proposer.applyStarted.Record(index, start)
+	took := now.Sub(start.at)
+	a.Proposer.applyStarted.Record(index, start.at)
 	a.Proposer.applyFinished.Record(index, now)
 
 	// TurnApplied needs the entries as raft has logged them. entries is the tail of the batch, so
@@ -261,12 +258,12 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 		a.Expiry.ApplyChanges(turn.LeaseChanges, now)
 	}
 	if err := a.updateSite(turn.View.Site); err != nil {
-		return 0, err
+		return err
 	}
 
-	if readsPrevValues {
+	if start.readsPrevValues {
 		if err := a.Hub.LoadPrevValues(turn.Events, now.Add(maxReadingTime)); err != nil {
-			return 0, err
+			return err
 		}
 	}
 
@@ -297,7 +294,7 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 			zap.Duration("expected-duration", slow),
 			zap.Int("entries", turn.AppliedEntries), zap.Uint64("index", index))
 	}
-	return turn.AppliedEntries, a.updateMembers(turn.View.Members)
+	return a.updateMembers(turn.View.Members)
 }
 
 // replaceState calls install to replace the engine, and resets everything that is derived from the
@@ -368,19 +365,10 @@ func (a *Applier) updateMembers(v *membership.View) error {
 func (a *Applier) decodeEntries(in []*raftpb.Entry) (out []state.Entry, size int, err error) {
 	out = slices.Grow(a.entries, len(in))[:len(in)]
 	for i, e := range in {
-		out[i] = state.Entry{Index: e.GetIndex(), Term: e.GetTerm(), Data: e.GetData()}
-		size += len(e.GetData())
-		switch {
-		case e.GetType() == raftpb.EntryConfChange:
-			cc := &raftpb.ConfChange{}
-			if err := proto.Unmarshal(e.GetData(), cc); err != nil {
-				return nil, 0, fmt.Errorf("entry %d is no membership change: %w", e.GetIndex(), err)
-			}
-			out[i].ConfChange = cc
-		case e.GetType() != raftpb.EntryNormal:
-			return nil, 0, fmt.Errorf("entry %d is of type %v, which no member of this kind writes",
-				e.GetIndex(), e.GetType())
+		if out[i], err = state.NewEntry(e.GetIndex(), e.GetTerm(), e.GetType(), e.GetData()); err != nil {
+			return nil, 0, err
 		}
+		size += len(e.GetData())
 	}
 
 	// Attach the requests that this member has proposed and still has in memory. The state then has

@@ -93,14 +93,14 @@ func (l *Lessor) delayAfterSwitch(ctx context.Context, err error) error {
 	return err
 }
 
-// installCopy is applyTurn if the first entry replaces all data by a copy of the standby's source.
-func (a *Applier) installCopy(b consensus.Batch, entries []state.Entry) (int, error) {
+// installCopy applies the first entry, which replaces all data by a copy of the standby's source.
+func (a *Applier) installCopy(b consensus.Batch, entries []state.Entry) error {
 	e := &entries[0]
 	install := func() error {
 		fill := func(into engine.Engine) error { return a.State.WriteCopy(into, e) }
 		return a.InstallCopy(e, fill)
 	}
-	return 1, a.replaceState(install, func() {
+	return a.replaceState(install, func() {
 		if len(entries) == 1 {
 			a.Consensus.BatchApplied(b, nil)
 		}

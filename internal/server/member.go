@@ -157,6 +157,7 @@ func (m *Member) startParts() {
 		m.life.startBackground("successors", successors.Run)
 	}
 
+	m.recordLogSettings()
 	m.life.startCore("consensus", m.cons.Run)
 	m.life.startCore("applier", func(context.Context) error { return m.applier.Run() })
 

@@ -370,7 +370,7 @@ func TestFront(t *testing.T) {
 
 func TestMinTTL(t *testing.T) {
 	for ms, want := range map[int]int64{1000: 2, 100: 1, 2000: 3, 667: 2} {
-		require.Equal(t, want, minTTL(durationMillis(ms)), "%d ms", ms)
+		require.Equal(t, want, (&config.Config{ElectionTimeout: durationMillis(ms)}).MinLeaseTTL(), "%d ms", ms)
 	}
 }
 

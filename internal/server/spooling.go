@@ -79,7 +79,7 @@ func (s *spooling) openSpool(logged []*raftpb.Entry, applied uint64) *writer.Spo
 		Clock:   s.clock,
 		LogTime: s.logTime,
 		Settings: writer.SpoolSettings{
-			MinTTL:      minTTL(s.cfg.ElectionTimeout),
+			MinTTL:      s.cfg.MinLeaseTTL(),
 			MaxLearners: s.cfg.MaxLearners,
 		},
 	}, logged, applied)

@@ -3,7 +3,7 @@ package server
 import (
 	"context"
 	"errors"
-	"math"
+	"path/filepath"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -116,7 +116,7 @@ func openState(c storageConfig, eng *engine.Swappable) (loaded *state.State, key
 	}
 
 	loaded, err = state.Open(eng, state.Config{
-		MinTTL:      minTTL(c.cfg.ElectionTimeout),
+		MinTTL:      c.cfg.MinLeaseTTL(),
 		MaxLearners: c.cfg.MaxLearners,
 		Quota:       func() int64 { return c.settings.live.Load().QuotaBytes },
 		LoadOptions: o,
@@ -124,10 +124,13 @@ func openState(c storageConfig, eng *engine.Swappable) (loaded *state.State, key
 	return loaded, keyIndexRevision, err
 }
 
-// minTTL returns the smallest time to live of a lease, in seconds. It is one and a half election
-// timeouts, so that a lease survives a change of leader.
-func minTTL(election time.Duration) int64 {
-	return int64(math.Ceil(1.5 * election.Seconds()))
+// recordLogSettings stores the settings with which the member applies its log, for a restore from
+// its directory. A member on a full disk must start without them.
+func (r *replica) recordLogSettings() {
+	s := datadir.LogSettings{MinTTL: r.cfg.MinLeaseTTL(), MaxLearners: r.cfg.MaxLearners}
+	if err := s.Write(r.disk.FileSystem(), filepath.Dir(r.disk.IndexFile())); err != nil {
+		r.lg.Warn("a restore from this data directory will not know the member's settings", zap.Error(err))
+	}
 }
 
 // databaseSizes returns the two sizes that etcd reports for its database, in bytes. inUse is the

@@ -438,7 +438,8 @@ type Entry struct {
 	// DecodeFrequent. Otherwise it is nil.
 	Request *pb.InternalRaftRequest
 
-	// ConfChange is set for a membership change, instead of Data and Request.
+	// ConfChange is set for a membership change, instead of Request. Data is then its encoding, or
+	// empty.
 	ConfChange *raftpb.ConfChange
 }
 

@@ -3,7 +3,6 @@ package archive
 import (
 	"bytes"
 	"encoding/binary"
-	"fmt"
 	"hash/crc32"
 	"time"
 
@@ -13,6 +12,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -30,22 +30,6 @@ type Entry struct {
 	// timeline. For an entry that is applied again after a crash, it can be the time at which the
 	// raft log was last written before the crash.
 	Time time.Time
-}
-
-// ConfChange returns the membership change of an entry, nil for a normal entry. The error is
-// ErrDamaged.
-func (e *Entry) ConfChange() (*raftpb.ConfChange, error) {
-	if e.Type == raftpb.EntryNormal {
-		return nil, nil
-	}
-	if e.Type != raftpb.EntryConfChange {
-		return nil, fmt.Errorf("%w: entry %d is of type %v, which no member writes", ErrDamaged, e.Index, e.Type)
-	}
-	change := &raftpb.ConfChange{}
-	if err := proto.Unmarshal(e.Data, change); err != nil {
-		return nil, fmt.Errorf("%w: entry %d is not a membership change: %w", ErrDamaged, e.Index, err)
-	}
-	return change, nil
 }
 
 // Fields of etcd's InternalRaftRequest that may hold secrets.
@@ -157,8 +141,8 @@ func EntryChecksum(e *Entry) uint32 {
 // the empty entry with which a leader begins its term, logins, which are archived without data, and
 // the membership changes with which a cluster begins.
 func (e *Entry) IsUnique() bool {
-	change, err := e.ConfChange()
-	return err == nil && len(e.Data) > 0 && (change == nil || change.GetId() != 0)
+	entry, err := state.NewEntry(e.Index, e.Term, e.Type, e.Data)
+	return err == nil && len(e.Data) > 0 && (entry.ConfChange == nil || entry.ConfChange.GetId() != 0)
 }
 
 // castagnoli is read only.

@@ -206,7 +206,6 @@ func (r *replayer) refuseHistory(s *segment) error {
 // the decoded request of the entry, or nil if it was not decoded. addEntry applies the turn at once
 // in these cases:
 //   - The turn is full.
-//   - The entry is a membership change, which must be the last entry of a turn.
 //   - A member has archived a checksum at this entry, or Options.Compare is a full snapshot at it.
 //     addEntry then compares the replayed data with these.
 //   - The entry may exceed the wanted revision. If it does, addEntry returns a passedError.
@@ -224,13 +223,12 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 		}
 	}
 
-	entry := state.Entry{Index: e.Index, Term: e.Term, Data: e.Data, Request: request}
-	change, err := e.ConfChange()
+	entry, err := state.NewEntry(e.Index, e.Term, e.Type, e.Data)
 	if err != nil {
-		return wrapObject(s.Name(), before, err)
+		return wrapObject(s.Name(), before, fmt.Errorf("%w: %w", archive.ErrDamaged, err))
 	}
-	if change != nil { // the state machine takes a membership change in place of a request
-		entry.Data, entry.Request, entry.ConfChange = nil, nil, change
+	if entry.ConfChange == nil {
+		entry.Request = request
 	}
 
 	r.turn, r.pendingBytes = append(r.turn, entry), r.pendingBytes+len(e.Data)
@@ -243,7 +241,7 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 	reachesSnapshot := r.Compare != nil && r.Compare.Index == e.Index
 	isCompared := reachesChecksum || reachesSnapshot
 	isTurnFull := len(r.turn) == turnEntries || r.pendingBytes >= turnBytes
-	if isTurnFull || entry.ConfChange != nil || isCompared || mayExceedRevision {
+	if isTurnFull || isCompared || mayExceedRevision {
 		if err := r.applyTurn(ctx); err != nil {
 			return err
 		}
@@ -265,12 +263,8 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 // revisions if the engine has grown much since their last removal. It fails if the disk is nearly
 // full.
 func (r *replayer) applyTurn(ctx context.Context) error {
-	for rest := r.turn; len(rest) > 0; { // Apply may take only the first entries of rest
-		t, err := r.state.Apply(rest)
-		if err != nil {
-			return err
-		}
-		rest = rest[t.AppliedEntries:]
+	if err := r.state.ApplyLog(r.turn, state.LogSteps{}); err != nil {
+		return err
 	}
 	clear(r.turn) // the reused slice must not keep the data of the entries in memory
 	r.turn, r.pendingBytes = r.turn[:0], 0

@@ -407,10 +407,12 @@ func (r *Report) readEngine(eng engine.Engine, name string) error {
 	return nil
 }
 
-// openState loads the state as a member does at its start, but keeps no values in memory.
+// noValues is the MaxValueBytes of a state that keeps no values in memory. 0 would mean no limit.
+const noValues = 1
+
+// openState loads the state for reading. It lacks the settings that applying entries needs.
 func openState(eng engine.Engine) (*state.State, error) {
-	// A MaxValueBytes of 0 would mean no limit.
-	return state.Open(eng, state.Config{MinTTL: 1, MaxLearners: 1, LoadOptions: mvcc.LoadOptions{MaxValueBytes: 1}})
+	return state.Open(eng, state.Config{LoadOptions: mvcc.LoadOptions{MaxValueBytes: noValues}})
 }
 
 // countRevisions returns the number of revisions that the engine stores, without those of a log

@@ -6,18 +6,16 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"path/filepath"
-	"slices"
-
-	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -39,7 +37,8 @@ func findMemberData(path string) (dir string, found bool) {
 //
 // After a crash, the last writes are only in the raft log. So exportMember recovers the member as a
 // start would. It does so on a copy in the directory scratch, which leaves the original unchanged.
-func exportMember(ctx context.Context, at datadir.Layout, scratch, file string) (err error) {
+// ownMinTTL is the shortest lease of the restored member.
+func exportMember(ctx context.Context, at datadir.Layout, scratch, file string, ownMinTTL int64) (err error) {
 	format, err := datadir.ReadFormat(files.OS(), at.Format)
 	if err != nil {
 		return err
@@ -53,6 +52,16 @@ func exportMember(ctx context.Context, at datadir.Layout, scratch, file string) 
 		return err
 	}
 	defer unlock()
+
+	settings, err := datadir.ReadLogSettings(files.OS(), at.Member)
+	if err != nil {
+		return err
+	}
+	if settings == (datadir.LogSettings{}) {
+		// Older versions record nothing. Members check the limit of learners before they propose
+		// one, so the log is applied without a limit.
+		settings = datadir.LogSettings{MinTTL: ownMinTTL, MaxLearners: math.MaxInt}
+	}
 
 	if err := os.RemoveAll(scratch); err != nil { // left by an interrupted restore
 		return err
@@ -70,10 +79,11 @@ func exportMember(ctx context.Context, at datadir.Layout, scratch, file string) 
 		return err
 	}
 	defer func() { err = errors.Join(err, d.Close()) }()
-	eng, err := d.OpenEngine(nil) // no callback for fatal errors; calls of the engine return them
+	opened, err := d.OpenEngine(nil) // no callback for fatal errors; calls of the engine return them
 	if err != nil {
 		return err
 	}
+	eng := engine.NewSwappable(opened, engine.NopObserver{})
 	defer func() { err = errors.Join(err, eng.Close()) }()
 
 	applied, err := state.DurableApplied(eng)
@@ -84,7 +94,16 @@ func exportMember(ctx context.Context, at datadir.Layout, scratch, file string) 
 	if err != nil {
 		return err
 	}
-	return applyAndExport(ctx, d, eng, unapplied, file)
+	if err := applyLog(ctx, d, eng, settings, unapplied); err != nil {
+		return err
+	}
+
+	sn, err := eng.Snapshot()
+	if err != nil {
+		return err
+	}
+	_, err = etcdfile.Export(ctx, sn, file)
+	return errors.Join(err, sn.Close())
 }
 
 // readUnapplied returns the entries of the raft log after an index. Like --force-new-cluster, it
@@ -105,61 +124,42 @@ func readUnapplied(d *datadir.Directory, applied uint64) ([]state.Entry, error) 
 		if e.GetIndex() <= applied {
 			continue
 		}
-		entry := state.Entry{Index: e.GetIndex(), Term: e.GetTerm(), Data: e.GetData()}
-		if e.GetType() == raftpb.EntryConfChange {
-			entry.Data, entry.ConfChange = nil, &raftpb.ConfChange{}
-			if err := proto.Unmarshal(e.GetData(), entry.ConfChange); err != nil {
-				return nil, fmt.Errorf("decode entry %d of the raft log: %w", e.GetIndex(), err)
-			}
+		entry, err := state.NewEntry(e.GetIndex(), e.GetTerm(), e.GetType(), e.GetData())
+		if err != nil {
+			return nil, fmt.Errorf("read the raft log: %w", err)
 		}
 		unapplied = append(unapplied, entry)
 	}
 	return unapplied, nil
 }
 
-// applyAndExport applies entries to an engine, and writes the result to a snapshot file.
-func applyAndExport(
-	ctx context.Context, d *datadir.Directory, eng engine.Engine, unapplied []state.Entry, file string,
+// applyLog applies entries to the engine of a member, as the member does with these settings.
+func applyLog(
+	ctx context.Context, d *datadir.Directory, eng *engine.Swappable, s datadir.LogSettings, entries []state.Entry,
 ) error {
-	st, err := openState(eng)
+	st, err := state.Open(eng, state.Config{
+		MinTTL: s.MinTTL, MaxLearners: s.MaxLearners, LoadOptions: mvcc.LoadOptions{MaxValueBytes: noValues},
+	})
 	if err != nil {
 		return err
 	}
 	defer st.Close()
 
-	for len(unapplied) > 0 && ctx.Err() == nil {
-		if next := &unapplied[0]; st.InstallsCopy(next) { // a standby goes on in a new engine
-			copied, err := d.OpenStaged(next.Index, nil)
+	return st.ApplyLog(entries, state.LogSteps{
+		EndTurn: func([]state.Entry, *state.ApplyResult) error { return ctx.Err() },
+		InstallCopy: func(rest []state.Entry) error {
+			copied, err := d.OpenStaged(rest[0].Index, nil)
 			if err != nil {
 				return err
 			}
-			if err = st.WriteCopy(copied, next); err == nil {
-				err = applyAndExport(ctx, d, copied, unapplied[1:], file)
+			if err := st.WriteCopy(copied, &rest[0]); err != nil {
+				return errors.Join(err, copied.Close())
 			}
-			return errors.Join(err, copied.Close())
-		}
-
-		// Apply accepts a membership change only as the last entry of a call.
-		end := len(unapplied)
-		if i := slices.IndexFunc(unapplied, func(e state.Entry) bool { return e.ConfChange != nil }); i >= 0 {
-			end = i + 1
-		}
-		result, err := st.Apply(unapplied[:end])
-		if err != nil {
+			eng.Replace(copied, func(error) {}) // the replaced engine is only a scratch copy
+			_, err = st.Reload()
 			return err
-		}
-		unapplied = unapplied[result.AppliedEntries:] // Apply stops early if its batch becomes too large
-	}
-	if err := ctx.Err(); err != nil {
-		return err
-	}
-
-	sn, err := eng.Snapshot()
-	if err != nil {
-		return err
-	}
-	_, err = etcdfile.Export(ctx, sn, file)
-	return errors.Join(err, sn.Close())
+		},
+	})
 }
 
 // copyTree copies a file or directory. It follows links, so that no change of the copy reaches the

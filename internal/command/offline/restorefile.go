@@ -193,7 +193,7 @@ func (f *restoreFlags) prepareFile(ctx context.Context, m newMember, from string
 	if err != nil {
 		return "", err
 	}
-	if err := exportMember(ctx, at, scratch, file); err != nil {
+	if err := exportMember(ctx, at, scratch, file, m.cfg.MinLeaseTTL()); err != nil {
 		return "", fmt.Errorf("read the member in %s: %w", dir, err)
 	}
 	return file, nil

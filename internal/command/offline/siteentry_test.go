@@ -41,7 +41,8 @@ func loseEngine(t *testing.T, dir string) {
 	entries, err := os.ReadDir(at.Member)
 	require.NoError(t, err)
 	for _, e := range entries {
-		if path := filepath.Join(at.Member, e.Name()); path != at.WAL && e.Name() != "PROGRESS" {
+		stays := e.Name() == "PROGRESS" || e.Name() == "SETTINGS"
+		if path := filepath.Join(at.Member, e.Name()); path != at.WAL && !stays {
 			require.NoError(t, os.RemoveAll(path))
 		}
 	}
