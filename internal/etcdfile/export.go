@@ -19,6 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // record is a key and its value in a bucket of etcd's file.
@@ -158,8 +159,22 @@ func (e *exporter) exportRecord(b bucket, key, value []byte, sorter *fileSorter)
 		return nil // the record is left out, because etcd does not know Dolmen's seal
 	case b.table == engine.TableCluster && isChunk(key):
 		return nil // only other members need an unfinished copy
+	case b.table == engine.TableCluster && string(key) == site.RecordKey && !isForArchive(e.sn):
+		return nil // etcd would carry the role into another cluster
 	}
 	return sorter.add(key, value)
+}
+
+// archiveView is the result of ForArchive.
+type archiveView struct{ engine.Snapshot }
+
+// ForArchive returns a view whose database file has the record of the site, which a replay of later
+// log entries needs. All other database files lack that record.
+func ForArchive(sn engine.Snapshot) engine.Snapshot { return archiveView{sn} }
+
+func isForArchive(sn engine.Snapshot) bool {
+	_, is := sn.(archiveView)
+	return is
 }
 
 // withFullTTL returns an encoded lease without its remaining time to live. By default etcd does not
@@ -275,8 +290,8 @@ func Hash(ctx context.Context, sn engine.Snapshot) (uint32, error) {
 }
 
 // HashTables returns a checksum over all buckets except "key" and "meta". It is equal to
-// Checksums.TablesHash of a file that is made from this view. Unlike Hash, it does not depend on
-// how much of a compaction is done.
+// Checksums.TablesHash of a file that is made from ForArchive(sn). Unlike Hash, it does not depend
+// on how much of a compaction is done.
 func HashTables(ctx context.Context, sn engine.Snapshot) (uint32, error) {
 	return hashBuckets(ctx, sn, slices.DeleteFunc(allBuckets(), func(b bucket) bool { return !isTable(b.name) }))
 }
@@ -287,7 +302,7 @@ func isTable(name string) bool { return name != bucketKey && name != bucketMeta 
 // hashBuckets returns a CRC-32C over the names and the records of some buckets. It leaves out the
 // position in the raft log and the storage version, which are not part of the state.
 func hashBuckets(ctx context.Context, sn engine.Snapshot, buckets []bucket) (uint32, error) {
-	e := &exporter{ctx: ctx, sn: sn}
+	e := &exporter{ctx: ctx, sn: ForArchive(sn)} // members and replays must agree on the site too
 	h := crc32.New(crc32.MakeTable(crc32.Castagnoli))
 	for _, b := range buckets {
 		_, _ = h.Write([]byte(b.name))

@@ -30,9 +30,9 @@ type ImportOptions struct {
 	// cluster.
 	NewCluster bool
 
-	// KeepSite keeps the role of a standby or another site, for an engine that continues the same
-	// raft log. Otherwise the data belongs to an ordinary cluster.
-	KeepSite bool
+	// FromArchive is true for a full snapshot of the continuous backup, on which later entries of
+	// the same raft log are replayed. See File.hasOwnRecords.
+	FromArchive bool
 
 	// Members, if set, replaces the members, the removed members and the cluster version of the
 	// file. It is for files of etcd 3.5, see DecodeMembers.
@@ -59,7 +59,7 @@ func (f *File) Import(ctx context.Context, eng engine.Engine, opts ImportOptions
 		return nil, wrapPath(f.path, err)
 	}
 
-	in := &importer{eng: eng, newCluster: opts.NewCluster, keepSite: opts.KeepSite, members: opts.Members}
+	in := &importer{eng: eng, newCluster: opts.NewCluster, keepsOwn: f.hasOwnRecords(opts), members: opts.Members}
 	contents, err := f.Scan(ctx, opts.Progress, in.add)
 	if err != nil {
 		return nil, err
@@ -75,6 +75,13 @@ func (f *File) Import(ctx context.Context, eng engine.Engine, opts ImportOptions
 		return nil, wrapPath(f.path, fmt.Errorf("flush the imported records: %w", err))
 	}
 	return contents, nil
+}
+
+// hasOwnRecords reports whether Dolmen's private records in the file, the seal and the role of a
+// site, belong to the cluster that imports it. Etcd keeps unknown records through a restore, so a
+// database file can have those of any cluster. A site is sealed, and so sends only packed files.
+func (f *File) hasOwnRecords(opts ImportOptions) bool {
+	return !opts.NewCluster && (f.isPacked() || opts.FromArchive)
 }
 
 // requireEmpty returns ErrNotEmpty if the engine holds any record.
@@ -105,7 +112,7 @@ type importer struct {
 	eng        engine.Engine
 	batch      engine.Batch
 	newCluster bool             // see ImportOptions.NewCluster
-	keepSite   bool             // see ImportOptions.KeepSite
+	keepsOwn   bool             // see File.hasOwnRecords
 	members    *membership.View // see ImportOptions.Members
 }
 
@@ -131,13 +138,10 @@ func (in *importer) skipsRecord(table byte, key, value []byte) bool {
 	case engine.TableMember, engine.TableMemberRemoved:
 		return in.newCluster || replacesMembers
 	case engine.TableCluster:
-		if string(key) == site.RecordKey || isChunk(key) {
-			return !in.keepSite
+		if string(key) == site.RecordKey || string(key) == sealKey || isChunk(key) {
+			return !in.keepsOwn
 		}
-		switch string(key) {
-		case sealKey: // the seal excludes members of etcd; a new cluster begins without it
-			return in.newCluster
-		case clusterVersionKey:
+		if string(key) == clusterVersionKey {
 			// A new cluster does not inherit a version with which this program could not start.
 			return replacesMembers || (in.newCluster && isNewer(string(value)))
 		}

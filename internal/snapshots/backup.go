@@ -122,9 +122,9 @@ func (b *Backup) Snapshot(ctx context.Context) (*DatabaseFile, error) {
 	}
 
 	begun := time.Now()
-	inspectNothing := func(engine.Snapshot) error { return nil }
+	unchanged := func(view engine.Snapshot) (engine.Snapshot, error) { return view, nil }
 	releaseSlot := func() { <-b.slots }
-	snapshot, err := b.openSnapshot(ctx, inspectNothing, releaseSlot)
+	snapshot, err := b.openSnapshot(ctx, unchanged, releaseSlot)
 	if err != nil {
 		releaseSlot()
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)
@@ -137,10 +137,10 @@ func (b *Backup) Snapshot(ctx context.Context) (*DatabaseFile, error) {
 }
 
 // openSnapshot returns the current data as a database file of etcd. The file is made from a view of
-// the engine. openSnapshot first calls inspect with this view, and fails if inspect does. Closing
+// the engine. prepare gets this view first, and returns the one to export. Closing
 // the returned snapshot calls onClose. If openSnapshot fails, onClose is never called.
 func (b *Backup) openSnapshot(
-	ctx context.Context, inspect func(engine.Snapshot) error, onClose func(),
+	ctx context.Context, prepare func(engine.Snapshot) (engine.Snapshot, error), onClose func(),
 ) (_ *DatabaseFile, err error) {
 	// At shutdown, Run waits for this lock before it aborts all transfers, so it does not miss this
 	// one.
@@ -164,7 +164,7 @@ func (b *Backup) openSnapshot(
 		}
 	}()
 
-	if err := inspect(view); err != nil {
+	if view, err = prepare(view); err != nil {
 		return nil, err
 	}
 	version, err := etcdfile.StorageVersion(view)
@@ -270,9 +270,11 @@ var errViewReplaced = errors.New("the state has changed")
 func (b *Backup) OpenPositioned(ctx context.Context) (*PositionedSnapshot, error) {
 	for {
 		s := &PositionedSnapshot{}
-		setPosition := func(view engine.Snapshot) error { return s.locate(b.State, view) }
+		prepare := func(view engine.Snapshot) (engine.Snapshot, error) {
+			return etcdfile.ForArchive(view), s.locate(b.State, view)
+		}
 		releaseNothing := func() {} // this snapshot holds no slot
-		data, err := b.openSnapshot(ctx, setPosition, releaseNothing)
+		data, err := b.openSnapshot(ctx, prepare, releaseNothing)
 		if errors.Is(err, errViewReplaced) && ctx.Err() == nil {
 			// The engine and the published state were at different log entries. The applier
 			// publishes the state soon after it has changed the engine, so try again until ctx

@@ -371,7 +371,6 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (e
 
 	lastLog := begun
 	contents, err := file.Import(r.ctx, eng, etcdfile.ImportOptions{
-		KeepSite: true,
 		Position: &state.Applied{Index: index, Term: meta.GetTerm(), ConfState: meta.GetConfState()},
 		Progress: func(bytes int64) {
 			if time.Since(lastLog) >= datadir.ProgressLogInterval {

@@ -81,8 +81,8 @@ func (o *Options) importFull(ctx context.Context, eng engine.Engine) (isNamed bo
 	}
 
 	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{
-		KeepSite: true,
-		Progress: func(done int64) { o.reportProgress("restoring", done, file.Size()) },
+		FromArchive: true,
+		Progress:    func(done int64) { o.reportProgress("restoring", done, file.Size()) },
 	})
 	if err != nil {
 		return false, wrapObject(full.Name(), archive.Position{}, err)
