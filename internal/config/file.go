@@ -154,6 +154,9 @@ func noteSeconds(o *option, raw json.RawMessage, notices *Notices) {
 		value = former.by
 	}
 	_, isDuration := value.(durationValue)
+	if keep, ok := value.(keepValue); ok {
+		isDuration = keep.p.KeepWithoutUnit == ""
+	}
 	n, err := strconv.ParseInt(string(raw), 10, 64)
 	if isDuration && err == nil && n != 0 && -minNanoseconds < n && n < minNanoseconds {
 		notices.warn(

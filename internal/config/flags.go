@@ -381,8 +381,8 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 		"Where to archive all changes: a directory that the members share, 'file:///mnt/backups/dolmen/prod', or 's3://bucket/prefix'. Dolmen only.").reloads()
 	t.duration(&b.FullEvery, "backup-full-every",
 		"Time between two full snapshots, while there are changes; many changes shorten it. Dolmen only.").reloads()
-	t.duration(&b.Keep, "backup-keep",
-		"How long every archived state stays restorable, as in 30d; older data is removed with later full snapshots, if the credentials allow deletes. 0 keeps all. Dolmen only.").
+	t.value(keepValue{b}, "backup-keep", formDuration,
+		"How long every archived state stays restorable, as in 30d; older data is removed with later full snapshots, if the credentials allow deletes. 0 keeps all, and so does a small number without a unit. Dolmen only.").
 		reloads()
 	t.duration(&b.VerifyEvery, "backup-verify-every",
 		"Time between two drills, which restore the archive and compare it with the members' data; at most about 24h after a failed one. 0 turns "+

@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -11,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -136,6 +138,32 @@ func (v durationValue) String() string {
 		return ""
 	}
 	return v.p.String()
+}
+
+// keepValue is the value of --backup-keep. Numbers without a unit mean days or hours in related
+// settings. So one that would keep less than a day keeps all, and the member asks for a unit.
+type keepValue struct{ p *live.Backup }
+
+// Set implements flag.Value.
+func (v keepValue) Set(text string) error {
+	d, err := parseDuration(text)
+	if err != nil {
+		return err
+	}
+	v.p.Keep, v.p.KeepWithoutUnit = d, ""
+
+	number := trimQuotes(text)
+	if _, err := strconv.ParseFloat(number, 64); err == nil && 0 < d && d < 24*time.Hour {
+		v.p.Keep, v.p.KeepWithoutUnit = 0, number
+	}
+	return nil
+}
+
+func (v keepValue) String() string {
+	if v.p == nil {
+		return ""
+	}
+	return cmp.Or(v.p.KeepWithoutUnit, v.p.Keep.String())
 }
 
 // pauseValue is a duration of which operators need very short values. A number without a unit is in

@@ -628,6 +628,11 @@ func backupProblems() []Problem {
 			"Otherwise set --backup-to to a share or a bucket",
 		found: isAbove("dolmen_backup_beside_data", 0),
 	}, {
+		Key: "backup-keep-unit", Severity: Note, Page: backupPage,
+		Sentence: "--backup-keep of {member} has no unit, so it removes nothing from the backup",
+		Advice:   "Give a unit, as in 30d, or 0 to keep all",
+		found:    isAbove("dolmen_backup_keep_without_unit", 0),
+	}, {
 		Key: "backup-gap", Severity: Warning, Alert: "DolmenBackupGap", Page: backupPage,
 		Sentence: "changes are missing in the backup",
 		Advice: "The backup was off, more changes waited than --backup-backlog or the disk allows, " +

@@ -22,7 +22,7 @@ import (
 func TestBackupHealth(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, target := configWithArchive(t, quietConfig(t, config.EngineMemory)), t.TempDir()
-		cfg.Backup.To = target
+		cfg.Backup.To, cfg.Backup.Keep, cfg.Backup.KeepWithoutUnit = target, 0, "30"
 		core, lines := observer.New(zap.WarnLevel)
 		m, err := openOn(t, cfg, zap.New(core), newCrashDisk(config.EngineMemory))
 		require.NoError(t, err)
@@ -44,6 +44,7 @@ func TestBackupHealth(t *testing.T) {
 			require.Equal(t, want == 1, m.archiving.status().Error != "")
 			require.Equal(t, diagnosis.Number(want), metrics.Value("dolmen_backup_failing"))
 			require.Equal(t, diagnosis.Number(1), metrics.Value("dolmen_backup_beside_data"))
+			require.Equal(t, diagnosis.Number(1), metrics.Value("dolmen_backup_keep_without_unit"))
 		}
 
 		requireFailing(0)
@@ -52,5 +53,6 @@ func TestBackupHealth(t *testing.T) {
 		require.NoError(t, os.Rename(target+".gone", target))
 		requireFailing(0)
 		require.Equal(t, 1, lines.FilterMessageSnippet("on the same file system as the data").Len())
+		require.Equal(t, 1, lines.FilterMessageSnippet("--backup-keep has no unit").Len())
 	})
 }

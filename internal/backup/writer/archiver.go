@@ -259,6 +259,8 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 
 	a.duty.wasLeader = a.Member.IsLeader() // ArchiveRest needs this when the member stops
 
+	a.reportKeep()
+
 	// Collect a finished upload even during the pause, so that TakeFull returns.
 	a.finishFull(now)
 	if now.Before(a.round.retryAt) {

@@ -22,6 +22,9 @@ type Status struct {
 	// would be lost together.
 	BesideData bool `json:"beside-data,omitempty"`
 
+	// KeepWithoutUnit is the value of --backup-keep if it lacks a unit, so that nothing expires.
+	KeepWithoutUnit string `json:"keep-without-unit,omitempty"`
+
 	// Writer says that this member has archived the last entry that it knows of, and that its last
 	// round of archiving has succeeded. It is normally true on one member of a cluster.
 	Writer bool   `json:"writer"`
@@ -37,7 +40,7 @@ type Status struct {
 
 	// Oldest is the oldest state of the timeline that can be restored: its first full snapshot.
 	// Gaps may follow it, and earlier timelines may have older states. It may have expired since
-	// this member has listed it.
+	// this member's last survey, a few seconds ago.
 	Oldest *Point `json:"oldest,omitempty"`
 
 	// UploadingFull says that the upload of a full snapshot is in progress.
@@ -236,6 +239,17 @@ func (a *Archiver) reportError(err error) {
 	}
 }
 
+// reportKeep records whether --backup-keep lacks a unit, and warns when that begins.
+func (a *Archiver) reportKeep() {
+	number := a.Settings().KeepWithoutUnit
+	var before string
+	a.status.change(func(s *Status) { before, s.KeepWithoutUnit = s.KeepWithoutUnit, number })
+	if number != "" && number != before {
+		a.Logger.Warn("--backup-keep has no unit, so nothing is removed from the backup; give one, as in 30d",
+			zap.String("backup-keep", number))
+	}
+}
+
 // reportSilence reports a target that does not answer, while the call is still in flight.
 func (a *Archiver) reportSilence() { a.reportError(storage.ErrSilent) }
 
@@ -306,6 +320,8 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 			func(s *Status) float64 { return flag(s.Errors != Errors{}) }),
 		gauge("beside_data", "Whether the target of the backup is on the same file system as this member's data.",
 			func(s *Status) float64 { return flag(s.BesideData) }),
+		gauge("keep_without_unit", "Whether --backup-keep lacks a unit on this member, so that nothing expires.",
+			func(s *Status) float64 { return flag(s.KeepWithoutUnit != "") }),
 		gauge("lag_seconds", "Age of the oldest change that is not in the backup yet.", func(s *Status) float64 {
 			return s.LagSeconds
 		}),

@@ -321,3 +321,23 @@ func TestOldestState(t *testing.T) {
 	c.pass(auditInterval + time.Minute)
 	require.Greater(t, check(), indexes[5])
 }
+
+// TestOldestStateAfterLateRemoval: objects can expire after members have seen the newest full
+// snapshot, as after "backup now" or "backup prune".
+func TestOldestStateAfterLateRemoval(t *testing.T) {
+	c := newCluster(t)
+	all := []*member{c.addMember(true), c.addMember(false)}
+	for _, m := range all {
+		m.settings.FullEvery = time.Minute
+	}
+	for range 2 {
+		c.write(5)
+		c.pass(90 * time.Second)
+	}
+
+	delete(c.target.Objects, c.catalog().Lines[0].Fulls[0].Name())
+	c.pass(surveyInterval + time.Second)
+	for _, m := range all {
+		require.Equal(t, newPoint(c.catalog().Lines[0].Fulls[0].Position), m.archiver.Status(c.now).Oldest)
+	}
+}

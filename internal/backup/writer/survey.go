@@ -147,17 +147,21 @@ type survey struct {
 	// orphan is the end of the newest timeline if a removed member of this cluster has written it.
 	orphan archive.PointID
 
-	// oldest is the oldest full snapshot of the timeline, and newestFull the value of
-	// progress.Full, when all full snapshots were last listed.
+	// oldest is the oldest full snapshot of the timeline, fulls their number, and newestFull the
+	// value of progress.Full, when all full snapshots were last listed.
 	oldest     archive.Full
+	fulls      int
 	newestFull uint64
 }
 
+// fullsPerListing is the number of names that one request to a bucket returns.
+const fullsPerListing = 1000
+
 // listsAllFulls reports whether a survey lists all full snapshots of the timeline, and not only the
-// new ones. It does so if the oldest one may have expired: members remove expired objects when they
-// upload a full snapshot, and operators do so at any time.
+// new ones. The oldest one can be removed at any time, by a member or by an operator. So a survey
+// lists all if that costs no further request, and otherwise after a new one and at an audit.
 func (a *Archiver) listsAllFulls(isAudit bool) bool {
-	return isAudit || a.known.Full != a.survey.newestFull
+	return a.survey.fulls < fullsPerListing || isAudit || a.known.Full != a.survey.newestFull
 }
 
 // oldestFull returns the oldest full snapshot of the timeline, which must have one.
@@ -294,7 +298,7 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	// has found one. Save a.known.Full with it, so that listsAllFulls notices a new full snapshot,
 	// after which the oldest one may have expired.
 	if a.listsAllFulls(isAudit) && found.full != nil {
-		a.survey.oldest, a.survey.newestFull = listed.Fulls[0], a.known.Full
+		a.survey.oldest, a.survey.fulls, a.survey.newestFull = listed.Fulls[0], len(listed.Fulls), a.known.Full
 	}
 
 	// Remember the newest segments of later timelines, so that the next listing skips their older

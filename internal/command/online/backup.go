@@ -164,6 +164,10 @@ func describeBackupStatus(s *writer.Status, address string) string {
 		line("full snapshot", "%s", point(s.LastFull))
 	}
 
+	if s.KeepWithoutUnit != "" {
+		line("removes nothing", "--backup-keep=%s has no unit; give one, as in 30d", s.KeepWithoutUnit)
+	}
+
 	// In a drill, a member restores the archive to test it.
 	verified := "never"
 	if v := s.Drill.Verified; v != nil {

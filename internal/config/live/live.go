@@ -50,6 +50,9 @@ type Backup struct {
 	// FullEvery is the time between two full snapshots while there are changes. Keep is the time
 	// for which every state can be restored; 0 keeps all states.
 	FullEvery, Keep time.Duration
+	// KeepWithoutUnit is the value of --backup-keep if that is ignored for lack of a unit. Keep is
+	// 0 then.
+	KeepWithoutUnit string
 	// VerifyEvery is the time between two drills, which restore the archive to check it. 0 means no
 	// drills.
 	VerifyEvery time.Duration
