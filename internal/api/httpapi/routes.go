@@ -239,6 +239,9 @@ type revisionResult struct {
 	Revision int64     `json:"revision,omitempty"`
 	Time     time.Time `json:"time,omitzero"`
 	Error    string    `json:"error,omitempty"` // why the revision or the time is missing
+
+	// Candidates are the revisions that a time in doubt may mean. Error is set then.
+	Candidates []int64 `json:"candidates,omitempty"`
 }
 
 // serveRevisions returns the handler of /revision. Each query parameter "at" is an RFC 3339 time,
@@ -312,6 +315,9 @@ func findRevision(f RevisionFinder, query revisionOrTime) revisionResult {
 	}
 	if err != nil {
 		result.Error = err.Error()
+	}
+	if doubt, ok := errors.AsType[*history.DoubtError](err); ok {
+		result.Candidates = doubt.Candidates
 	}
 	return result
 }

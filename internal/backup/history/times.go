@@ -11,12 +11,12 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"slices"
 	"sort"
 	"sync"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/machine"
 )
 
 const (
@@ -29,13 +29,8 @@ const (
 	// last 27 hours if every second has a write, and much more if writes pause.
 	maxSpans = 1 << 17
 
-	// resetAfter is the number of consecutive samples with times before the last one in the index
-	// after which the clock counts as corrected. The index rejects the samples until then.
-	// Afterwards it drops its own later times, because they were wrong.
-	resetAfter = 600
-
-	// maxStep is how far the clock may be set back without effect: a sample then gets the time a
-	// millisecond after the last one.
+	// maxStep is how far the clock may be set without a clockStep. If it was set back by less, a
+	// sample gets the time a millisecond after the last one.
 	maxStep = time.Second
 )
 
@@ -48,7 +43,7 @@ var (
 // timeSpan is a period in which the revision did not change, from the first sample with this
 // revision to the last one.
 type timeSpan struct {
-	from, to int64 // Unix milliseconds
+	from, to int64 // milliseconds on the axis, see clock.go
 	revision int64
 }
 
@@ -64,10 +59,13 @@ type TimeIndex struct {
 	// recorded.
 	latest timeSpan
 
-	// droppedInRow counts consecutive samples that Add has rejected because their times were at
-	// least maxStep before the last one. TimeFile.replay sets it to resetAfter, so that Add rejects
-	// no record of the file.
-	droppedInRow int
+	steps     []clockStep // oldest first
+	summaries []summary   // of the time before the spans, oldest first
+
+	// drift, which may be nil, tells how far the clock was set while this process ran. The steps
+	// include notedDrift of that.
+	drift      func(now time.Time) time.Duration
+	notedDrift time.Duration
 
 	// lastSpanEnded says that the last span must not be extended, because the member has restarted
 	// since, or spans of higher revisions were dropped. The same revision then does not prove that
@@ -79,19 +77,18 @@ type TimeIndex struct {
 // Add records a sample: revision is current at the time now. If Refresh has reported a higher
 // revision within the last MaxGap, Add records that revision instead.
 //
-// added is false if Add has rejected the sample, because the clock is behind the index.
 // needsRewrite tells a TimeFile that appending a record to its file is not enough, in three cases:
 //   - Add has dropped spans of higher revisions, because the store has returned to an earlier one.
-//     It does so even if it rejects the sample.
-//   - Add has dropped later times from the index, because the clock was set back for good.
+//   - The clock was set.
 //   - The sample begins a second span of a revision. Only a rewrite separates the two in the file.
-func (ti *TimeIndex) Add(now time.Time, revision int64) (added, needsRewrite bool) {
+func (ti *TimeIndex) Add(now time.Time, revision int64) (needsRewrite bool) {
 	ti.mu.Lock()
 	defer ti.mu.Unlock()
+	hasStep := ti.recordStep(now)
 
 	// The caller may have read its revision before a concurrent Refresh reported a newer one. So
 	// take the higher of the two. The sample then supersedes ti.latest.
-	at := now.UnixMilli()
+	at := now.UnixMilli() - ti.offset()
 	if isRefreshed := at-ti.latest.to <= MaxGap.Milliseconds(); isRefreshed {
 		revision = max(revision, ti.latest.revision)
 	}
@@ -99,28 +96,13 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, needsRewrite boo
 
 	hasDropped := ti.dropRevisionsAbove(revision)
 
-	// Times in the index must ascend, even if the clock was set back. A sample that is at the time
-	// of the last one, or less than maxStep before it, gets a time just after the last one.
-	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to {
-		lastAt := ti.spans[n-1].to
-		if isSmallStep := lastAt-at < maxStep.Milliseconds(); isSmallStep {
-			at = lastAt + 1
-		} else {
-			// The clock went back further, so reject the sample. If that happens resetAfter times
-			// in a row, the clock counts as corrected. Then accept the sample, and drop the later
-			// times from the index.
-			ti.droppedInRow++
-			if ti.droppedInRow < resetAfter {
-				return false, hasDropped
-			}
-			ti.dropTimesFrom(at)
-			hasDropped = true
-		}
+	// Times in the index must ascend, even if the clock was set back by less than maxStep.
+	if n := len(ti.spans); n > 0 {
+		at = max(at, ti.spans[n-1].to+1)
 	}
-	ti.droppedInRow = 0
 
 	isSecondSpan := ti.extendOrBegin(at, revision)
-	return true, hasDropped || isSecondSpan
+	return hasStep || hasDropped || isSecondSpan
 }
 
 // dropRevisionsAbove drops the spans of higher revisions, and reports whether there were any. They
@@ -128,6 +110,10 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, needsRewrite boo
 func (ti *TimeIndex) dropRevisionsAbove(revision int64) (dropped bool) {
 	for len(ti.spans) > 0 && ti.spans[len(ti.spans)-1].revision > revision {
 		ti.spans = ti.spans[:len(ti.spans)-1]
+		dropped = true
+	}
+	for len(ti.summaries) > 0 && ti.summaries[len(ti.summaries)-1].revision > revision {
+		ti.summaries = ti.summaries[:len(ti.summaries)-1]
 		dropped = true
 	}
 	if dropped {
@@ -152,15 +138,14 @@ func (ti *TimeIndex) extendOrBegin(at, revision int64) (isSecondSpan bool) {
 	}
 
 	if n >= maxSpans { // the index is full, so drop its oldest quarter
-		ti.spans = slices.Delete(ti.spans, 0, maxSpans/4)
+		ti.dropOldest(maxSpans / 4)
 	}
 	ti.spans = append(ti.spans, timeSpan{at, at, revision})
 	ti.lastSpanEnded = false
 	return hasSameRevision
 }
 
-// dropTimesFrom cuts the index off just before the time at, in Unix milliseconds. The caller holds
-// mu.
+// dropTimesFrom cuts the index off just before a point of the axis. The caller holds mu.
 func (ti *TimeIndex) dropTimesFrom(at int64) {
 	for len(ti.spans) > 0 && ti.spans[len(ti.spans)-1].from >= at {
 		ti.spans = ti.spans[:len(ti.spans)-1]
@@ -172,19 +157,20 @@ func (ti *TimeIndex) dropTimesFrom(at int64) {
 
 // Refresh tells the index that revision is current at the time now, so that lookups know it before
 // the next Add. It stores no sample and only updates ti.latest, so frequent calls do not make the
-// index grow. It ignores a revision below the newest known one, and a time that is maxStep or more
-// before the last sample.
+// index grow. It ignores a revision below the newest known one, and all calls between a step of
+// the clock and the next Add.
 func (ti *TimeIndex) Refresh(now time.Time, revision int64) {
 	ti.mu.Lock()
 	defer ti.mu.Unlock()
 
-	at := now.UnixMilli()
+	at := now.UnixMilli() - ti.offset()
+	if ti.hasUnrecordedStep(now) {
+		return
+	}
 	if n := len(ti.spans); n > 0 {
 		last := ti.spans[n-1]
-		if revision < last.revision || at <= last.to-maxStep.Milliseconds() {
-			// The store has returned to an earlier revision, or the clock was set back by at least
-			// maxStep. Only Add handles these cases, because it may have to remove spans.
-			return
+		if revision < last.revision {
+			return // only Add handles a return to an earlier revision, because it removes spans
 		}
 		at = max(at, last.to) // the clock may have been set back by less than maxStep
 	}
@@ -233,12 +219,23 @@ func (ti *TimeIndex) Last() (at time.Time, revision int64) {
 		return time.Time{}, 0
 	}
 	last := ti.spans[len(ti.spans)-1]
-	return time.UnixMilli(last.to), last.revision
+	return ti.wallTime(last.to), last.revision
+}
+
+// lastOnAxis is Last with the time that a file stores.
+func (ti *TimeIndex) lastOnAxis() (at, revision int64) {
+	ti.mu.Lock()
+	defer ti.mu.Unlock()
+	if len(ti.spans) == 0 {
+		return 0, 0
+	}
+	last := ti.spans[len(ti.spans)-1]
+	return last.to, last.revision
 }
 
 // RevisionAt returns the revision that was current at the time t, exact to the interval of the
-// samples. The error is ErrFuture if t is after now, and ErrUnknown if no sample from about that
-// time exists.
+// samples. The error is ErrFuture if t is after now, ErrUnknown if no sample from about that time
+// exists, and a DoubtError if the clock was set in a way that changes the answer.
 func (ti *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 	ti.mu.Lock()
 	defer ti.mu.Unlock()
@@ -246,16 +243,42 @@ func (ti *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 	if t.After(now) {
 		return 0, fmt.Errorf("%w: %s", ErrFuture, formatTime(t))
 	}
+	if ti.hasUnrecordedStep(now) {
+		return 0, fmt.Errorf("%w: its clock has just been set; try again", ErrUnknown)
+	}
 
-	// next is the first span that begins after t. If no span precedes it, t is before all samples.
-	at := t.UnixMilli()
+	at, nowAt := t.UnixMilli()-ti.offset(), now.UnixMilli()-ti.offset()
+	revision, err := ti.findRevision(at, nowAt, t.Location())
+
+	var candidates []int64
+	if err == nil {
+		candidates = append(candidates, revision)
+	}
+	isInDoubt := ti.hasEstimateAfter(at)
+	for _, reading := range ti.earlierReadings(at) {
+		other, err := ti.findRevision(reading, nowAt, t.Location())
+		if err == nil {
+			candidates = append(candidates, other)
+		}
+		isInDoubt = isInDoubt || other != revision
+	}
+	if isInDoubt && len(candidates) > 0 {
+		return 0, ti.newDoubtError(candidates, t.Location())
+	}
+	return revision, err
+}
+
+// findRevision returns the revision at a point of the axis, or 0 and ErrUnknown. The caller holds
+// mu.
+func (ti *TimeIndex) findRevision(at, now int64, zone *time.Location) (int64, error) {
+	// next is the first span that begins after at. If no span precedes it, at is before all samples.
 	next := sort.Search(ti.length(), func(i int) bool { return ti.span(i).from > at })
 	if next == 0 {
 		if ti.length() == 0 {
 			return 0, fmt.Errorf("%w: it has not been up to date since its start", ErrUnknown)
 		}
 		return 0, fmt.Errorf("%w: it knows the revisions since %s", ErrUnknown,
-			formatTime(time.UnixMilli(ti.span(0).from).In(t.Location())))
+			formatTime(ti.wallTime(ti.span(0).from).In(zone)))
 	}
 
 	// A time within a span has the revision of that span.
@@ -264,21 +287,21 @@ func (ti *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 		return s.revision, nil
 	}
 
-	// t lies in the gap after s, which lasts until the next span or until now. The revision of s
+	// at lies in the gap after s, which lasts until the next span or until now. The revision of s
 	// counts there too, unless the gap is so long that samples must be missing.
-	gapEnd := now.UnixMilli()
+	gapEnd := now
 	if next < ti.length() {
 		gapEnd = ti.span(next).from
 	}
 	if gapEnd-s.to > MaxGap.Milliseconds() {
 		return 0, fmt.Errorf("%w: it was not up to date between %s and %s", ErrUnknown,
-			formatTime(time.UnixMilli(s.to).In(t.Location())), formatTime(time.UnixMilli(gapEnd).In(t.Location())))
+			formatTime(ti.wallTime(s.to).In(zone)), formatTime(ti.wallTime(gapEnd).In(zone)))
 	}
 	return s.revision, nil
 }
 
 // TimeOf returns when a revision was written, exact to the interval of the samples. It returns an
-// error if the samples around that time are missing.
+// error if the samples around that time are missing, or if the clock was set since.
 func (ti *TimeIndex) TimeOf(revision int64) (time.Time, error) {
 	ti.mu.Lock()
 	defer ti.mu.Unlock()
@@ -289,16 +312,23 @@ func (ti *TimeIndex) TimeOf(revision int64) (time.Time, error) {
 	if i == 0 || i == ti.length() || ti.span(i).from-ti.span(i-1).to > MaxGap.Milliseconds() {
 		return time.Time{}, fmt.Errorf("this member does not know when revision %d was written", revision)
 	}
-	return time.UnixMilli(ti.span(i).from), nil
+	if ti.isTimeInDoubt(ti.span(i).from) {
+		return time.Time{}, fmt.Errorf("the clock of this member was set after revision %d was written", revision)
+	}
+	return ti.wallTime(ti.span(i).from), nil
 }
 
 func formatTime(t time.Time) string { return t.Format("2006-01-02 15:04:05 MST") }
 
-// A file begins with magic. Records of recordBytes follow: the time of a sample in Unix
-// milliseconds, the revision, and the CRC-32C of both, all big-endian. Later records replace
+// A file begins with magic. Records of recordBytes follow: the time of a sample on the
+// axis, the revision, and the CRC-32C of both, all big-endian. Later records replace
 // earlier ones with a higher revision or a later time. Reading ends at the first damaged record,
 // which a crash may leave. The file is cut there. A record that repeats the one before ends a span,
 // so that the next one begins another span even with the same revision.
+//
+// Steps of the clock and summaries precede the samples. The record of a step has a negative second
+// number, and that of a summary a negative first one. Older versions take them for damage, and so
+// give no answer instead of a wrong one.
 const (
 	magic       = "DOLTIME1"
 	recordBytes = 20
@@ -329,6 +359,7 @@ type TimeFile struct {
 // OpenTimes reads the file, or creates it if there is none.
 func OpenTimes(fsys files.System, path string) (*TimeFile, error) {
 	f := &TimeFile{fsys: fsys, path: path}
+	f.drift = machine.NewClockDrift()
 	file, err := fsys.OpenFile(path, os.O_RDWR|os.O_CREATE, files.FileMode)
 	if err != nil {
 		return nil, fmt.Errorf("open the times of revisions: %w", err)
@@ -363,12 +394,19 @@ func (f *TimeFile) load() error {
 	// Add the records to the index, up to the first damaged one. f.size counts the valid bytes.
 	f.size = int64(len(magic))
 	for rest := content[len(magic):]; len(rest) >= recordBytes; rest = rest[recordBytes:] {
-		s, ok := decodeRecord(rest)
+		first, second, ok := decodeRecord(rest)
 		if !ok {
 			break
 		}
 		f.size += recordBytes
-		f.replay(s)
+		switch {
+		case first < 0:
+			f.summaries = append(f.summaries, summary{observed: -1 - first, revision: second})
+		case second < 0:
+			f.steps = append(f.steps, decodeStep(first, second))
+		default:
+			f.replay(timeSpan{first, first, second})
+		}
 	}
 
 	if f.size == info.Size() {
@@ -384,17 +422,18 @@ func (f *TimeFile) load() error {
 }
 
 // maxFileBytes is an upper bound of the size of a file.
-const maxFileBytes = int64(len(magic)) + (2*maxSpans+spareRecords+2)*recordBytes
+const maxFileBytes = int64(len(magic)) + (2*maxSpans+maxSteps+maxSummaries+spareRecords+2)*recordBytes
 
-// replay adds a record of the file to the index. A record with an earlier time than the last one
-// was written after the clock had been corrected. So it replaces later ones at once.
+// replay adds a sample of the file to the index. It replaces samples with a higher revision or a
+// later time.
 func (f *TimeFile) replay(s timeSpan) {
 	if s == f.written {
 		f.lastSpanEnded = true
 		return
 	}
-	f.droppedInRow = resetAfter
-	f.TimeIndex.Add(time.UnixMilli(s.to), s.revision)
+	f.dropRevisionsAbove(s.revision)
+	f.dropTimesFrom(s.to)
+	f.extendOrBegin(s.to, s.revision)
 	f.written = s
 }
 
@@ -407,10 +446,10 @@ func encodeRecord(out []byte, at, revision int64) []byte {
 }
 
 // decodeRecord decodes the record at the beginning of in. ok is false if it is damaged.
-func decodeRecord(in []byte) (s timeSpan, ok bool) {
-	at := int64(binary.BigEndian.Uint64(in))
-	s = timeSpan{at, at, int64(binary.BigEndian.Uint64(in[8:]))}
-	return s, binary.BigEndian.Uint32(in[16:]) == crc32.Checksum(in[:16], castagnoli()) && at > 0 && s.revision > 0
+func decodeRecord(in []byte) (first, second int64, ok bool) {
+	first, second = int64(binary.BigEndian.Uint64(in)), int64(binary.BigEndian.Uint64(in[8:]))
+	isIntact := binary.BigEndian.Uint32(in[16:]) == crc32.Checksum(in[:16], castagnoli())
+	return first, second, isIntact && first != 0 && second != 0
 }
 
 // castagnoli returns the table for CRC-32C. It is cheap, because crc32 builds the table only once.
@@ -424,39 +463,38 @@ func castagnoli() *crc32.Table { return crc32.MakeTable(crc32.Castagnoli) }
 // (see TimeIndex.Add), if the file has grown too large, or if the last rewrite has failed.
 func (f *TimeFile) Add(now time.Time, revision int64) error {
 	// Remember the previous sample before the new one takes its place as the last.
-	previousAt, previousRevision := f.Last()
-	added, needsRewrite := f.TimeIndex.Add(now, revision)
+	previousAt, previousRevision := f.lastOnAxis()
+	needsRewrite := f.TimeIndex.Add(now, revision)
 	if needsRewrite || f.stale || f.size >= f.sizeLimit() {
 		return f.rewrite()
 	}
 
 	// Continue with the sample as the index has stored it, perhaps with a later time or a higher
 	// revision.
-	at, revision := f.Last()
+	at, revision := f.lastOnAxis()
 
-	// Write nothing if the index has rejected the sample. Nor if the file has a recent record of
-	// this revision: while the revision stays the same, one record per extendInterval is enough.
-	hasRecentRecord := revision == f.written.revision && at.UnixMilli()-f.written.to < extendInterval.Milliseconds()
-	if !added || hasRecentRecord {
+	// While the revision stays the same, one record per extendInterval is enough.
+	hasRecentRecord := revision == f.written.revision && at-f.written.to < extendInterval.Milliseconds()
+	if hasRecentRecord {
 		return nil
 	}
 
 	// If the revision has changed, the previous sample says how long the old one was current. Write
 	// that sample first, if the check above has skipped it in an earlier call.
 	hadSample := previousRevision != 0
-	isUnwritten := hadSample && previousAt.UnixMilli() > f.written.to
+	isUnwritten := hadSample && previousAt > f.written.to
 	if revision != previousRevision && isUnwritten {
-		if err := f.append(previousAt.UnixMilli(), previousRevision); err != nil {
+		if err := f.append(previousAt, previousRevision); err != nil {
 			return err
 		}
 	}
-	return f.append(at.UnixMilli(), revision)
+	return f.append(at, revision)
 }
 
 // Clear forgets all samples, because their revisions are those of another history.
 func (f *TimeFile) Clear() error {
 	f.mu.Lock()
-	f.spans, f.latest = nil, timeSpan{}
+	f.spans, f.steps, f.summaries, f.latest = nil, nil, nil, timeSpan{}
 	f.mu.Unlock()
 	f.written = timeSpan{}
 	return f.rewrite()
@@ -489,6 +527,12 @@ func (f *TimeFile) rewrite() error {
 
 	f.mu.Lock()
 	content := []byte(magic)
+	for _, s := range f.steps {
+		content = s.encode(content)
+	}
+	for _, s := range f.summaries {
+		content = encodeRecord(content, -1-s.observed, s.revision)
+	}
 	for i, s := range f.spans {
 		content = encodeRecord(content, s.from, s.revision)
 		if s.to > s.from {
@@ -536,8 +580,8 @@ func (f *TimeFile) Close() error {
 	var err error
 	if f.stale {
 		err = f.rewrite()
-	} else if at, revision := f.Last(); revision != 0 && at.UnixMilli() > f.written.to {
-		err = f.append(at.UnixMilli(), revision)
+	} else if at, revision := f.lastOnAxis(); revision != 0 && at > f.written.to {
+		err = f.append(at, revision)
 	}
 	return errors.Join(err, f.file.Close())
 }

@@ -118,25 +118,39 @@ func TestRefresh(t *testing.T) {
 	requireRevisions(t, &x, map[float64]int64{8: 0, 10: 201})
 }
 
-// TestClockGoesBack: times never run backwards, but a clock that was ahead does not stop the index
-// for ever.
-func TestClockGoesBack(t *testing.T) {
-	var x TimeIndex
-	x.Add(at(0), 1)
-	x.Add(at(1), 2)
-	x.Add(at(5000), 3) // the clock is wrong
-	x.Add(at(2), 4)
-	last, revision := x.Last()
-	require.True(t, last.Equal(at(5000)))
-	require.Equal(t, int64(3), revision)
-	for i := range resetAfter {
-		x.Add(at(3+float64(i)), 4)
+// TestClockCorrectedAtRestart: a member runs with a clock that is 40 seconds fast, and restarts
+// with the right time.
+func TestClockCorrectedAtRestart(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "TIMES")
+	run := func(from int, revisions ...int64) *TimeFile {
+		f, err := OpenTimes(files.OS(), path)
+		require.NoError(t, err)
+		for i, revision := range revisions {
+			for second := range 10 {
+				require.NoError(t, f.Add(at(float64(from+10*i+second)), revision))
+			}
+		}
+		return f
 	}
-	_, revision = x.Last()
-	require.Equal(t, int64(4), revision)
-	_, err := x.RevisionAt(at(5000), at(5000))
-	require.ErrorIs(t, err, ErrUnknown)
-	requireRevisions(t, &x, map[float64]int64{0: 1, 1: 2})
+	require.NoError(t, run(0, 2, 3, 4, 5, 6).Close()) // really from -40 to 9
+
+	check := func(f *TimeFile) {
+		const refusal = "its clock was set back by at least 39s at 2026-12-20 14:00:10 UTC, so the time may mean revision "
+		for second, candidates := range map[float64]string{15: "3 or 7;", 25: "4 or 8;", 2: "2 or 6;", -20: "4;"} {
+			_, err := f.RevisionAt(at(second), at(100))
+			require.ErrorContains(t, err, refusal+candidates, "second %v", second)
+		}
+		requireRevisions(t, &f.TimeIndex, map[float64]int64{55: 11, -100: 0})
+
+		_, err := f.TimeOf(4)
+		require.Error(t, err)
+		written, err := f.TimeOf(8)
+		require.NoError(t, err)
+		require.True(t, written.Equal(at(20)), "%v", written)
+		require.NoError(t, f.Close())
+	}
+	check(run(10, 7, 8, 9, 10, 11))
+	check(run(0)) // the doubt survives a restart
 }
 
 func TestBounded(t *testing.T) {

@@ -28,6 +28,9 @@ type RevisionTime struct {
 	Revision int64     `json:"revision"`
 	Time     time.Time `json:"time,omitzero"`
 	Error    string    `json:"error,omitempty"`
+
+	// Candidates is set beside Error if the time is in doubt, because the member's clock was set.
+	Candidates []int64 `json:"candidates,omitempty"`
 }
 
 func (r RevisionTime) String() string {
@@ -54,12 +57,13 @@ func (m Members) findRevisions(ctx context.Context, at []string) (found []Revisi
 		}
 
 		// The first answer is the base. Later answers replace the elements that are still unknown.
+		// A doubt stays unless the answer settles it, because it names revisions to choose from.
 		if found == nil {
 			found = answer
 		}
 		isComplete := true
 		for i := range found {
-			if found[i].Error != "" {
+			if found[i].Error != "" && (found[i].Candidates == nil || answer[i].Error == "") {
 				found[i] = answer[i]
 			}
 			isComplete = isComplete && found[i].Error == ""

@@ -193,12 +193,23 @@ func (c *Client) resolve(ctx context.Context, q Query) (RevisionTime, error) {
 	case q.IsCurrent:
 		return RevisionTime{Revision: c.Current, Time: time.Now()}, nil
 	}
-	found, err := c.Members.findRevisions(ctx, []string{q.When.Time.Format(time.RFC3339Nano)})
+	at := []string{q.When.Time.Format(time.RFC3339Nano)}
+	found, err := c.Members.findRevisions(ctx, at)
 	if err != nil {
 		return RevisionTime{}, unknownTimeError{
 			fmt.Errorf("--%s=%q: only members of Dolmen know the times of revisions; give a revision instead, "+
 				"which `dolmen history` lists: %w", q.Flag, q.Text, err),
 		}
+	}
+	if found[0].Candidates != nil {
+		others := c.Members
+		others.URLs = c.listOtherURLs(ctx, others.URLs)
+		settled, err := others.findRevisions(ctx, at)
+		if err != nil || settled == nil || settled[0].Error != "" {
+			// This is no unknownTimeError, because the same clock may have dated the archive.
+			return RevisionTime{}, fmt.Errorf("--%s=%q: %s", q.Flag, q.Text, found[0].Error)
+		}
+		found = settled
 	}
 	if found[0].Error != "" {
 		return RevisionTime{}, unknownTimeError{fmt.Errorf("--%s=%q: %s", q.Flag, q.Text, found[0].Error)}

@@ -62,8 +62,10 @@ func TestResolveTimes(t *testing.T) {
 	}
 	etcd, young := serve(""), serve(`[{"error":"too early"}]`)
 	known := serve(`[{"revision":12,"time":"2026-12-19T13:03:00Z"}]`)
+	var others []string // members that no endpoint names
 	resolve := func(urls ...string) (RevisionTime, error) {
-		c := Client{Config: Config{Members: newMembers(urls)}, Current: 20}
+		cluster := &revert.Client{Client: &clientv3.Client{Cluster: memberList{urls: others}}}
+		c := Client{Config: Config{Client: cluster, Members: newMembers(urls)}, Current: 20}
 		return c.resolve(t.Context(), Query{
 			Flag: "to", Text: "2026-12-19T13:03:00Z",
 			When: when.When{Time: time.Date(2026, 12, 19, 13, 3, 0, 0, time.UTC)},
@@ -77,6 +79,18 @@ func TestResolveTimes(t *testing.T) {
 		`--to="2026-12-19T13:03:00Z": only members of Dolmen know the times of revisions; give a revision instead`)
 	_, err = resolve(etcd, young)
 	require.EqualError(t, err, `--to="2026-12-19T13:03:00Z": too early`)
+
+	// A time in doubt is asked of all members. The refusal keeps the revisions to choose from.
+	doubts := serve(`[{"error":"3 or 7","candidates":[3,7]}]`)
+	for _, others = range [][]string{nil, {young, etcd}} {
+		_, err = resolve(doubts, young)
+		require.ErrorContains(t, err, "3 or 7")
+		require.False(t, IsMissing(err), "the archive is no way round the doubt")
+	}
+	others = []string{doubts, known}
+	got, err = resolve(doubts)
+	require.NoError(t, err)
+	require.EqualValues(t, 12, got.Revision)
 }
 
 // memberList is a cluster of members at some URLs.
