@@ -9,6 +9,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
@@ -17,6 +18,10 @@ type AutoCompactor struct {
 	Config
 	Role     *Role
 	Proposer *Proposer
+
+	// RevisionAged returns a revision that was current at least age ago, also before this member's
+	// start, or 0 if it knows none.
+	RevisionAged func(age time.Duration) int64
 }
 
 // Run compacts by the policy of --auto-compaction-* while this member leads, until ctx ends. It
@@ -39,10 +44,10 @@ func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
 	} else {
 		mode, kept = "periodic", zap.Duration("compact-period", retention)
 		current, _ := a.State.Revisions()
-		policy = newPeriodicCompaction(retention, time.Now(), current)
+		policy = newPeriodicCompaction(retention, time.Now(), current, a.RevisionAged)
 	}
 
-	Every(ctx, policy.Interval(), func(time.Time) {
+	check := func(time.Time) {
 		now := time.Now() // the tick may be old after a slow compaction
 		current, _ := a.State.Revisions()
 		// A standby repeats the compactions of its source, and a fenced site keeps its history.
@@ -61,7 +66,13 @@ func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
 		a.Logger.Info("completed auto "+mode+" compaction", zap.Int64("revision", revision), kept,
 			zap.Duration("took", time.Since(now)))
 		policy.CompactionDone(time.Now(), revision)
-	})
+	}
+
+	// A member that restarts more often than the interval must compact too.
+	if policy.Interval() > firstCheck && deadline.Sleep(ctx, firstCheck) {
+		check(time.Now())
+	}
+	Every(ctx, policy.Interval(), check)
 	return nil
 }
 
@@ -102,14 +113,17 @@ const (
 	// processor busy.
 	minInterval = time.Millisecond
 
+	// firstCheck is the longest time from the start to the first check. It allows for an election.
+	firstCheck = 10 * time.Second
+
 	// revisionInterval is the interval of revisionCompaction, as in etcd.
 	revisionInterval = 5 * time.Minute
 )
 
 // periodicCompaction keeps the revisions of the last period. It records the current revision ten
 // times per window, which is the period but at most an hour. Once per window it compacts to the
-// revision that was recorded one period ago. The first compaction comes after a whole period, since
-// nothing is known of the time before the start.
+// revision that was recorded one period ago. During the first period after the start, it takes that
+// revision from the stored times of revisions.
 type periodicCompaction struct {
 	period, interval time.Duration
 	maxSamples       int // number of samples to keep
@@ -117,22 +131,26 @@ type periodicCompaction struct {
 	// samples has the recorded revisions, oldest first. Invariant: 1 <= len(samples) <= maxSamples.
 	samples []int64
 
-	wait time.Duration // the time between last and the next compaction
-	last time.Time     // when the last compaction ended; initially the start
-	done int64         // the revision of that compaction
+	began time.Time
+	aged  func(time.Duration) int64 // see AutoCompactor.RevisionAged
+
+	last time.Time // when the last compaction ended; zero before the first one
+	done int64     // the revision of that compaction
 }
 
 // newPeriodicCompaction returns the policy for a period, which must be positive. now and current
 // are the time and the store's revision at the start.
-func newPeriodicCompaction(period time.Duration, now time.Time, current int64) *periodicCompaction {
+func newPeriodicCompaction(
+	period time.Duration, now time.Time, current int64, aged func(time.Duration) int64,
+) *periodicCompaction {
 	every := max(min(period, maxWindow)/samplesPerWindow, minInterval)
 	return &periodicCompaction{
 		period:     period,
 		interval:   every,
 		maxSamples: int(period/every) + 1,
 		samples:    []int64{current},
-		wait:       period,
-		last:       now,
+		began:      now,
+		aged:       aged,
 	}
 }
 
@@ -143,15 +161,15 @@ func (p *periodicCompaction) Interval() time.Duration { return p.interval }
 // revision to compact to.
 func (p *periodicCompaction) CompactionDue(now time.Time, current int64, isLeader bool) (revision int64, due bool) {
 	revision = p.samples[0]
-	due = isLeader && now.Sub(p.last) >= p.wait && revision != p.done
+	due = isLeader && now.Sub(p.last) >= min(p.period, maxWindow)
+	if due && now.Sub(p.began) < p.period { // no sample is old enough
+		revision = p.aged(p.period)
+	}
+	due = due && p.done < revision && revision <= current
 
 	p.samples = append(p.samples, current)
 	if len(p.samples) > p.maxSamples {
 		p.samples = p.samples[1:]
-	}
-
-	if due {
-		p.wait = min(p.period, maxWindow) // only the first compaction waits for a whole period
 	}
 	return revision, due
 }

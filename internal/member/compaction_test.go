@@ -89,7 +89,7 @@ func TestPeriodic(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			p := newPeriodicCompaction(tc.period, start, 1)
+			p := newPeriodicCompaction(tc.period, start, 1, noneAged)
 			require.Equal(t, tc.every, p.Interval())
 			require.Equal(t, tc.want, runPolicy(p, tc.total, tc.may, tc.fails))
 			require.LessOrEqual(t, len(p.samples), int(tc.period/tc.every)+1, "notes are bounded")
@@ -97,9 +97,11 @@ func TestPeriodic(t *testing.T) {
 	}
 }
 
+func noneAged(time.Duration) int64 { return 0 }
+
 // TestPeriodicIdle: without writes, a revision is compacted only once.
 func TestPeriodicIdle(t *testing.T) {
-	p := newPeriodicCompaction(time.Minute, time.Unix(0, 0), 7)
+	p := newPeriodicCompaction(time.Minute, time.Unix(0, 0), 7, noneAged)
 	var due []int64
 	for i := range 40 {
 		now := time.Unix(0, 0).Add(time.Duration(i+1) * p.Interval())
@@ -112,7 +114,7 @@ func TestPeriodicIdle(t *testing.T) {
 }
 
 func TestPeriodicOfNanoseconds(t *testing.T) {
-	p := newPeriodicCompaction(1, time.Unix(0, 0), 1)
+	p := newPeriodicCompaction(1, time.Unix(0, 0), 1, noneAged)
 	require.Equal(t, time.Millisecond, p.Interval())
 	_, due := p.CompactionDue(time.Unix(1, 0), 5, true)
 	require.True(t, due)

@@ -105,6 +105,11 @@ func (c *dataChecks) checkInitially(ctx context.Context) error {
 	return err
 }
 
+// firstDataCheck is the longest time from the start to the first periodic check, so that members
+// that restart more often than --corrupt-check-time are checked too. A rolling restart has usually
+// ended by then.
+const firstDataCheck = 15 * time.Minute
+
 // checkData compares the data of all members at intervals, until ctx ends. Flags enable two checks:
 // the periodic one computes checksums of the current data, and the other compares the checksums
 // that were computed at compactions. Only the leader runs the checks, so that a cluster runs each
@@ -114,11 +119,12 @@ func (c *dataChecks) checkData(ctx context.Context) error {
 	checker := c.newDataChecker()
 
 	var periodic, compactions <-chan time.Time // ticks for the two checks; nil if the check is disabled
+	resetPeriodic := func() {}
 	if every := c.cfg.CorruptCheckTime; every > 0 {
 		c.lg.Info("enabled corruption checking", zap.Duration("interval", every))
-		ticker := time.NewTicker(every)
+		ticker := time.NewTicker(min(every, firstDataCheck))
 		defer ticker.Stop()
-		periodic = ticker.C
+		periodic, resetPeriodic = ticker.C, func() { ticker.Reset(every) }
 	}
 	if c.cfg.FeatureGates.Enabled(config.GateCompactHashCheck) {
 		ticker := time.NewTicker(c.cfg.CompactHashCheckTime)
@@ -135,6 +141,7 @@ func (c *dataChecks) checkData(ctx context.Context) error {
 			check = checker.CompactHashCheck
 		case <-periodic:
 			check = checker.PeriodicCheck
+			resetPeriodic()
 		}
 
 		if !c.requests.role.IsLeader() {

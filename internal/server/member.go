@@ -209,7 +209,10 @@ func (m *Member) startParts() {
 	m.life.startBackground("lost passwords", resetter.answerPasswordRequests)
 	m.life.startBackground("compaction hash", m.applier.RunHasher)
 	m.life.startBackground("auto compaction", func(ctx context.Context) error {
-		c := member.AutoCompactor{Config: m.requests.config, Role: m.requests.role, Proposer: m.requests.proposer}
+		c := member.AutoCompactor{
+			Config: m.requests.config, Role: m.requests.role, Proposer: m.requests.proposer,
+			RevisionAged: m.history.revisionAged,
+		}
 		return c.Run(ctx, m.cfg)
 	})
 	m.life.startBackground("corruption checks", m.checks.checkData)

@@ -269,6 +269,16 @@ func (r *revisionHistory) TimeOf(revision int64) (time.Time, error) {
 	return time.Time{}, errNoRevisionTimes
 }
 
+// revisionAged is member.AutoCompactor.RevisionAged.
+func (r *revisionHistory) revisionAged(age time.Duration) int64 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.file == nil || r.lineage != r.storage.state.Site().Lineage {
+		return 0
+	}
+	return r.file.RevisionAged(age)
+}
+
 // WriterOf implements httpapi.RevisionFinder.
 func (r *revisionHistory) WriterOf(revision int64) *history.Writer {
 	return r.writers.Find(revision)
