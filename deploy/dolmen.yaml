@@ -455,7 +455,8 @@ peer-transport-security:
 #backup-full-every: 6h0m0s
 
 # How long every archived state stays restorable, as in 30d; older data is removed with later full snapshots,
-# if the credentials allow deletes. 0 keeps all. Dolmen only. Changes while running.
+# if the credentials allow deletes. 0 keeps all, and so does a small number without a unit. Dolmen only.
+# Changes while running.
 #backup-keep: 720h0m0s
 
 # Time between two drills, which restore the archive and compare it with the members' data; at most about 24h
