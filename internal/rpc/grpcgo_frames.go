@@ -19,6 +19,7 @@ import (
 
 const (
 	frameHeaderSize   = 9     // RFC 9113, 4.1
+	windowUpdateSize  = 4     // RFC 9113, 6.9
 	initialConnWindow = 65535 // RFC 9113, 6.9.2
 )
 
@@ -174,10 +175,12 @@ func (c *frameConn) clearWake() bool {
 // has reset. part is the next piece of the frame's payload.
 func (c *frameConn) onReceived(f *frameScanner, part []byte) {
 	switch {
-	case f.kind == http2.FrameWindowUpdate && f.stream == 0:
-		for i, b := range part { // the payload is the increment, in four bytes that may arrive in parts
-			c.window.Add(int64(b) << (8 * (3 - f.offset - i)))
-		}
+	case f.kind == http2.FrameWindowUpdate && f.stream == 0 && f.length == windowUpdateSize:
+		// The payload is the increment, which may arrive in parts. Its first bit is reserved. If
+		// the frame has another length, grpc-go ends the connection.
+		var increment [windowUpdateSize]byte
+		copy(increment[f.offset:], part)
+		c.window.Add(int64(binary.BigEndian.Uint32(increment[:]) & (1<<31 - 1)))
 	case f.kind == http2.FrameRSTStream:
 		c.forget(f.stream)
 	}
