@@ -650,3 +650,42 @@ func TestDialLoopback(t *testing.T) {
 	_, err = health.Check(ctx, &grpc_health_v1.HealthCheckRequest{})
 	require.Equal(t, codes.Unavailable, status.Code(err))
 }
+
+// TestClosedSocketIsNoFailure: a stream whose client closes its socket counts as canceled. etcd's
+// alert on failed requests counts the code Unknown.
+func TestClosedSocketIsNoFailure(t *testing.T) {
+	ends := map[string]func(grpc.ServerStream) error{
+		"receive": func(s grpc.ServerStream) error { return s.RecvMsg(&pb.WatchRequest{}) },
+		"send":    func(s grpc.ServerStream) error { return s.SendMsg(&pb.WatchResponse{}) },
+	}
+	for name, end := range ends {
+		t.Run(name, func(t *testing.T) {
+			finished := make(chan struct{})
+			f := startBoth(t, func(cfg *Config) {
+				cfg.GRPCGo = false
+				cfg.OnFinish = func(FinishedRequest) { close(finished) }
+				cfg.Stream = append(cfg.Stream,
+					func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+						_ = next(srv, s) // it returns when the socket is closed
+						return end(s)
+					})
+			})
+
+			socket, err := net.Dial("tcp", f.addr)
+			require.NoError(t, err)
+			conn, err := grpc.NewClient("passthrough:///"+f.addr,
+				grpc.WithTransportCredentials(insecure.NewCredentials()),
+				grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return socket, nil }))
+			require.NoError(t, err)
+			defer conn.Close()
+			w, err := pb.NewWatchClient(conn).Watch(t.Context())
+			require.NoError(t, err)
+			_, err = w.Recv()
+			require.NoError(t, err)
+
+			require.NoError(t, socket.Close())
+			<-finished
+			require.Equal(t, 1.0, f.metric(t, "grpc_server_handled_total", "grpc_method=Watch", "grpc_code=Canceled"))
+		})
+	}
+}

@@ -194,8 +194,8 @@ func (c *conn) resetAfterRead(id uint32) {
 }
 
 // errSlowReader ends a response whose client reads it too slowly. Clients see the reset or the
-// GOAWAY.
-var errSlowReader = errors.New("transport: the client reads the response too slowly")
+// GOAWAY. It has the code that they give to the reset.
+var errSlowReader = status.Error(codes.ResourceExhausted, "transport: the client reads the response too slowly")
 
 // slowReaderReason is the text of the GOAWAY that ends a stuck connection.
 const slowReaderReason = "responses are read too slowly"

@@ -263,7 +263,9 @@ func (c *conn) closeRemaining(all bool) {
 	}
 }
 
-var errConnectionEnded = errors.New("transport: the client's connection has ended")
+// errConnectionEnded has the code that grpc-go gives to the calls of such a connection. A handler
+// may return it, and alerts count the code Unknown as a failure of the server.
+var errConnectionEnded = status.Error(codes.Canceled, "transport: the client's connection has ended")
 
 // fail ends the connection. The writer sends the frames that are ready. For an HTTP/2 error, it
 // also sends a GOAWAY with the reason. Then the socket is closed. Only the first call has an
