@@ -263,9 +263,11 @@ func listAllows(list []string, value string) bool {
 //   - a request to the JSON gateway whose certificate names a user, which the gateway would ignore
 //   - a websocket from an origin that is not allowed
 func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	// /v3beta/ is the former path of the gateway.
-	if rest, found := strings.CutPrefix(r.URL.Path, "/v3beta/"); found {
-		r.URL.Path = "/v3/" + rest
+	// Some clients still call the former paths of the gateway.
+	for _, former := range [...]string{"/v3beta/", "/v3alpha/"} {
+		if rest, found := strings.CutPrefix(r.URL.Path, former); found {
+			r.URL.Path = "/v3/" + rest
+		}
 	}
 
 	if host := rpc.StripPort(r.Host); r.TLS == nil && !listAllows(a.cfg.HostWhitelist, host) {

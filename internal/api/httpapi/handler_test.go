@@ -377,8 +377,10 @@ func TestFormerGatewayName(t *testing.T) {
 	var path string
 	h := newAccessControl(Config{Logger: zap.NewNop()},
 		muxOf(func(_ http.ResponseWriter, r *http.Request) { path = r.URL.Path }))
-	do(h, "POST", "/v3beta/kv/put")
-	require.Equal(t, "/v3/kv/put", path)
+	for _, former := range []string{"/v3beta/kv/put", "/v3alpha/kv/put"} {
+		do(h, "POST", former)
+		require.Equal(t, "/v3/kv/put", path)
+	}
 }
 
 func TestNewRefuses(t *testing.T) {
