@@ -233,9 +233,10 @@ const ReplaceAdvice = "if the cluster has other members, move this directory awa
 // unnamer is implemented by a System that can make files without a name. A program that copies the
 // directory does not see such a file, and the file vanishes in a crash.
 type unnamer interface {
-	// CreateUnnamed makes an empty, locked file on the volume of a directory. The error is
-	// errors.ErrUnsupported if the file system cannot make files without a name.
-	CreateUnnamed(dir string) (File, error)
+	// CreateUnnamed makes an empty, locked file on the volume of the name temporary, which it may
+	// use for a moment. The error is errors.ErrUnsupported if the file system cannot make files
+	// without a name, or cannot name them later.
+	CreateUnnamed(temporary string) (File, error)
 	// Link gives an unnamed file a name, which no other file may have.
 	Link(f File, name string) error
 }
@@ -274,7 +275,7 @@ func newUnnamed(fsys System, temporary string) (*PendingFile, error) {
 	if !able {
 		return nil, errors.ErrUnsupported
 	}
-	f, err := u.CreateUnnamed(parentDir(temporary))
+	f, err := u.CreateUnnamed(temporary)
 	if err != nil {
 		return nil, err
 	}

@@ -191,8 +191,8 @@ func (f *forgetfulFile) Sync() error {
 	return f.File.Sync()
 }
 
-func (s *forgetful) CreateUnnamed(dir string) (files.File, error) {
-	f, err := s.OpenFile(filepath.Join(dir, "unnamed"), os.O_RDWR|os.O_CREATE, 0o600)
+func (s *forgetful) CreateUnnamed(temporary string) (files.File, error) {
+	f, err := s.OpenFile(temporary+".unnamed", os.O_RDWR|os.O_CREATE, 0o600)
 	s.last = &forgetfulFile{File: f}
 	return s.last, err
 }

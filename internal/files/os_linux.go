@@ -6,15 +6,44 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"sync"
 
 	"go.etcd.io/etcd/client/pkg/v3/fileutil"
 	"golang.org/x/sys/unix"
 )
 
-// CreateUnnamed implements unnamer. It creates an empty, locked file without a name on the volume
-// of dir. It returns errors.ErrUnsupported if the system cannot create such a file, or if /proc is
-// missing.
-func (osSystem) CreateUnnamed(dir string) (File, error) {
+// linkableDirs has as its keys the directories in which an unnamed file has got a name.
+var linkableDirs sync.Map
+
+// CreateUnnamed implements unnamer. Some FUSE file systems create unnamed files, but cannot link
+// them. The caller would learn that only after it has written the file. So the first call for a
+// directory tries it with an empty file.
+func (s osSystem) CreateUnnamed(temporary string) (File, error) {
+	dir := parentDir(temporary)
+	if _, isLinkable := linkableDirs.Load(dir); isLinkable {
+		return openUnnamed(dir)
+	}
+
+	trial, err := openUnnamed(dir)
+	if err != nil {
+		return nil, err
+	}
+	linkErr := s.Link(trial, temporary)
+	if err := trial.Close(); err != nil || linkErr != nil {
+		// Whatever the reason, a named file either works or fails with the error that matters.
+		return nil, errors.ErrUnsupported
+	}
+	if err := removeIfExists(s, temporary); err != nil {
+		return nil, err
+	}
+
+	linkableDirs.Store(dir, true)
+	return openUnnamed(dir)
+}
+
+// openUnnamed creates an empty, locked file without a name on the volume of dir. It returns
+// errors.ErrUnsupported if the system cannot create such a file, or if /proc is missing.
+func openUnnamed(dir string) (File, error) {
 	if _, err := os.Lstat(openFiles); err != nil { // without it, Link could not name the file later
 		return nil, errors.ErrUnsupported
 	}
