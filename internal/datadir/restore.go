@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -194,7 +195,8 @@ type restore struct {
 
 	createdDirs []string // the directories that this restore has created, each before its parent
 	committed   bool     // the member has its final name, so an error must not remove it
-	lock        files.File
+
+	lock files.File // nil while the build directory is not locked
 }
 
 // restoreNote is the content of the RESTORE file. Released versions have written only the path of
@@ -295,12 +297,8 @@ func (r *restore) prepareTarget() (err error) {
 		}
 	}
 
-	r.lock, err = r.Files.Lock(filepath.Join(r.buildDir(), lockFile), os.O_WRONLY|os.O_CREATE, files.FileMode)
-	if errors.Is(err, files.ErrLocked) {
-		return fmt.Errorf("another restore into %s is running; wait for it or stop it", r.DataDir)
-	}
-	if err != nil {
-		return fmt.Errorf("lock %s: %w", r.buildDir(), err)
+	if err := r.lockBuildDir(); err != nil {
+		return err
 	}
 
 	// The caller does not call finish after an error. So if a step below fails, remove the build
@@ -325,6 +323,29 @@ func (r *restore) prepareTarget() (err error) {
 	}
 
 	return files.WriteJSON(r.Files, filepath.Join(r.buildDir(), restoreFile), r.note)
+}
+
+// lockBuildDir keeps other restores out of the build directory.
+func (r *restore) lockBuildDir() error {
+	lock, err := r.Files.Lock(filepath.Join(r.buildDir(), lockFile), os.O_WRONLY|os.O_CREATE, files.FileMode)
+	if errors.Is(err, files.ErrLocked) {
+		return fmt.Errorf("another restore into %s is running; wait for it or stop it", r.DataDir)
+	}
+	if err != nil {
+		return fmt.Errorf("lock %s: %w", r.buildDir(), err)
+	}
+	r.lock = lock
+	return nil
+}
+
+// unlockBuildDir releases the lock, if this restore holds it.
+func (r *restore) unlockBuildDir() error {
+	lock := r.lock
+	if lock == nil {
+		return nil
+	}
+	r.lock = nil
+	return lock.Close()
 }
 
 // makeDir makes a directory and its missing parents. It records them in createdDirs, so that finish
@@ -610,12 +631,33 @@ func (r *restore) commit() error {
 		}
 	}
 
-	err := files.RenameDurably(r.Files, r.buildDir(), MemberDir(r.DataDir))
-	r.committed = files.Exists(r.Files, MemberDir(r.DataDir)) // also if only the sync has failed
-	if err != nil {
+	if err := r.placeMember(); err != nil {
 		return fmt.Errorf("move the member's data into place: %w", err)
 	}
 	return r.Files.Remove(filepath.Join(MemberDir(r.DataDir), restoreFile))
+}
+
+// placeMember gives the build directory its final name.
+func (r *restore) placeMember() error {
+	rename := func() error {
+		err := files.RenameDurably(r.Files, r.buildDir(), MemberDir(r.DataDir))
+		r.committed = files.Exists(r.Files, MemberDir(r.DataDir)) // also if only the sync has failed
+		return err
+	}
+	err := rename()
+	if r.committed || !errors.Is(err, fs.ErrPermission) && !errors.Is(err, syscall.EBUSY) {
+		return err
+	}
+
+	// SMB renames no directory with an open file in it, so the lock must go first. That is safe on
+	// such a file system: if another restore takes the lock meanwhile, the rename fails again.
+	if err := r.unlockBuildDir(); err != nil {
+		return err
+	}
+	if err = rename(); err != nil && !r.committed {
+		err = errors.Join(err, r.lockBuildDir()) // finish cleans up only under the lock
+	}
+	return err
 }
 
 // placeLog moves the files of the log from buildLogDir to their final directory, which is outside
@@ -651,22 +693,25 @@ func segmentPaths(segments []wal.SegmentFile) (all []string) {
 }
 
 // finish unlocks the build directory. After a failed restore it also removes the files, unless the
-// member is already complete.
+// member is already complete or another restore has taken the lock.
 func (r *restore) finish(failed bool) error {
 	var errs []error
-	if failed && !r.committed {
+	if failed && !r.committed && r.lock != nil {
 		// The note in the build directory may still be that of an earlier restore. It must outlast
 		// its log, or later restores would take that log for a member's.
 		if err := r.removeInterrupted(); err != nil {
 			errs = append(errs, fmt.Errorf("clean up (the next restore tries again): %w", err))
 		} else {
-			errs = append(errs, r.Files.RemoveAll(r.buildDir()))
+			// Network file systems remove no directory with an open file in it. Remove spares the
+			// files of another restore that begins once the lock is gone.
+			errs = append(errs, r.Files.RemoveAll(filepath.Join(r.buildDir(), lockFile)), r.unlockBuildDir(),
+				r.Files.Remove(r.buildDir()))
 		}
 		for _, dir := range r.createdDirs {
 			_ = r.Files.Remove(dir) // fails if another program has put files there
 		}
 	}
-	return errors.Join(append(errs, r.lock.Close())...)
+	return errors.Join(append(errs, r.unlockBuildDir())...)
 }
 
 // OfflineOptions returns the options for a data directory in which no member runs. An empty engine

@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"io/fs"
 	"path/filepath"
 	"syscall"
 	"testing"
@@ -40,4 +41,94 @@ func TestRestoreKeepsItsNote(t *testing.T) {
 	require.NoError(t, r.prepareTarget())
 	require.NoError(t, r.finish(failed))
 	require.NoDirExists(t, r.buildDir())
+}
+
+// shareFS is a file system that neither renames nor removes a directory with a locked file in it,
+// as SMB does with open files.
+type shareFS struct {
+	files.System
+	locked    map[string]bool
+	onRelease func() // is called once, after a lock is released; may be nil
+}
+
+type shareLock struct {
+	files.File
+	fsys *shareFS
+}
+
+func (s *shareFS) Lock(name string, flag int, perm fs.FileMode) (files.File, error) {
+	if s.locked[name] {
+		return nil, files.ErrLocked
+	}
+	f, err := s.System.Lock(name, flag, perm)
+	s.locked[name] = err == nil
+	return shareLock{f, s}, err
+}
+
+func (l shareLock) Close() error {
+	err := l.File.Close()
+	delete(l.fsys.locked, l.Name())
+	if onRelease := l.fsys.onRelease; onRelease != nil {
+		l.fsys.onRelease = nil
+		onRelease()
+	}
+	return err
+}
+
+func (s *shareFS) Rename(from, to string) error {
+	if s.locked[filepath.Join(from, lockFile)] {
+		return syscall.EACCES
+	}
+	return s.System.Rename(from, to)
+}
+
+func (s *shareFS) RemoveAll(dir string) error {
+	if s.locked[filepath.Join(dir, lockFile)] {
+		return syscall.ENOTEMPTY
+	}
+	return s.System.RemoveAll(dir)
+}
+
+func TestRestoreOnShare(t *testing.T) {
+	t.Parallel()
+	const failed = true
+	newShare := func(t *testing.T) (*shareFS, func() *restore) {
+		share, dir := &shareFS{System: files.OS(), locked: map[string]bool{}}, t.TempDir()
+		return share, func() *restore {
+			r, err := newRestore(Options{Files: share, DataDir: dir}, RestoreOptions{})
+			require.NoError(t, err)
+			require.NoError(t, r.prepareTarget())
+			return r
+		}
+	}
+
+	t.Run("success", func(t *testing.T) {
+		share, begin := newShare(t)
+		r := begin()
+		require.NoError(t, r.commit())
+		require.NoError(t, r.finish(!failed))
+		require.DirExists(t, MemberDir(r.DataDir))
+		require.Empty(t, share.locked)
+	})
+
+	t.Run("failure", func(t *testing.T) {
+		share, begin := newShare(t)
+		r := begin()
+		require.NoError(t, r.finish(failed))
+		require.NoDirExists(t, r.buildDir())
+		require.Empty(t, share.locked)
+	})
+
+	t.Run("another restore takes the lock", func(t *testing.T) {
+		share, begin := newShare(t)
+		first := begin()
+		var second *restore
+		share.onRelease = func() { second = begin() }
+		require.ErrorContains(t, first.commit(), "another restore")
+		require.NoError(t, first.finish(failed))
+		require.NoDirExists(t, MemberDir(first.DataDir))
+
+		require.NoError(t, second.commit(), "the first restore has left its files alone")
+		require.NoError(t, second.finish(!failed))
+	})
 }
