@@ -65,7 +65,7 @@ func (c *Client) FetchTop(ctx context.Context) (*telemetry.TopPage, error) {
 	var running sync.WaitGroup
 	for i, url := range c.URLs {
 		running.Go(func() {
-			page := &telemetry.TopPage{Report: &telemetry.Report{}}
+			page := &telemetry.TopPage{}
 			if errs[i] = c.GetJSON(ctx, url+"/debug/top", page); errs[i] == nil {
 				pages[i] = page
 				time.AfterFunc(slowestTimeout, cancel) // ends the requests that are still running then

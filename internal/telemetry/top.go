@@ -3,6 +3,7 @@ package telemetry
 import (
 	"bytes"
 	"cmp"
+	"encoding/json"
 	"slices"
 	"strconv"
 	"strings"
@@ -122,6 +123,14 @@ type TopPage struct {
 	// are set only in merged pages.
 	Members  []NameStats `json:"members,omitempty"`
 	NotShown []string    `json:"not_shown,omitempty"`
+}
+
+// UnmarshalJSON implements json.Unmarshaler. Report is not nil afterwards, even if the text has none
+// of its fields.
+func (p *TopPage) UnmarshalJSON(text []byte) error {
+	type fields TopPage // without this method
+	p.Report = &Report{}
+	return json.Unmarshal(text, (*fields)(p))
 }
 
 // Watches counts the present watches and their streams.
