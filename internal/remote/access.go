@@ -24,7 +24,9 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc"
 
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -43,6 +45,10 @@ type Access struct {
 	WithoutGRPC []string
 	// Browser carries all requests of the console of a member. It is nil for all other tools.
 	Browser Browser
+
+	// named has the operator's endpoints in the access of a Client, and is nil before. So a copy for
+	// a member's advertised URL protects the credentials as the original does.
+	named []string
 }
 
 // Browser carries the requests that the console of a member makes for one browser.
@@ -126,6 +132,12 @@ func (a *Access) ClientConfig() (cfg clientv3.Config, err error) {
 	}
 	if a.Token == "" { // a client that has a token needs no login
 		cfg.Username, cfg.Password, err = a.Credentials()
+	}
+
+	if a.demandsTLS() {
+		hasToken := a.Token != "" && a.Token != diagnosis.StatusMark // the mark is no secret
+		guard := callGuard{hasUser: hasToken || cfg.Username != ""}
+		cfg.DialOptions = append(cfg.DialOptions, grpc.WithPerRPCCredentials(guard))
 	}
 
 	// A console that a member serves reaches this member in memory, and the other members with this

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
@@ -30,27 +31,20 @@ func NewClient(a *Access) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Client{
-		Access: a,
-		HTTP: &http.Client{
-			Transport: &http.Transport{TLSClientConfig: cfg, IdleConnTimeout: time.Minute},
-			Timeout:   a.DialTimeout + a.Timeout,
-		},
-		Token: a.Token,
-	}
+	var transport http.RoundTripper = &http.Transport{TLSClientConfig: cfg, IdleConnTimeout: time.Minute}
 	if a.Browser != nil { // a console that a member serves has its own transport to the members
-		c.HTTP.Transport = a.Browser
+		transport = a.Browser
 	}
 
+	own := *a
+	own.named = slices.Clone(a.operatorEndpoints())
+	c := &Client{
+		Access: &own,
+		HTTP:   &http.Client{Transport: guardedTransport{transport, &own}, Timeout: a.DialTimeout + a.Timeout},
+		Token:  a.Token,
+	}
 	for _, endpoint := range a.Endpoints {
-		if !strings.Contains(endpoint, "://") {
-			scheme := "http://"
-			if a.usesTLS() {
-				scheme = "https://"
-			}
-			endpoint = scheme + endpoint
-		}
-		c.URLs = append(c.URLs, strings.TrimSuffix(endpoint, "/"))
+		c.URLs = append(c.URLs, a.completeURL(endpoint))
 	}
 	if len(c.URLs) == 0 {
 		return nil, errors.New("--endpoints is empty; give the client address of a member, as in 10.0.0.1:2379")

@@ -132,14 +132,16 @@ func (c *Client) Survey(ctx context.Context, o SurveyOptions) *Survey {
 // markForStatus returns a copy of a client whose connections have diagnosis.StatusMark. It returns
 // the client of a member's console unchanged, which has no network connections.
 func markForStatus(client *http.Client) *http.Client {
-	original, ok := client.Transport.(*http.Transport)
+	guard, _ := client.Transport.(guardedTransport)
+	original, ok := guard.next.(*http.Transport)
 	if !ok {
 		return client
 	}
 	transport := original.Clone()
 	transport.TLSClientConfig = cmp.Or(transport.TLSClientConfig, &tls.Config{})
 	transport.TLSClientConfig.NextProtos = []string{"http/1.1", diagnosis.StatusMark}
-	return &http.Client{Transport: statusTransport{transport}, Timeout: client.Timeout}
+	guard.next = statusTransport{transport}
+	return &http.Client{Transport: guard, Timeout: client.Timeout}
 }
 
 // statusTransport sends diagnosis.StatusMark as the user agent.
@@ -185,17 +187,6 @@ func (s *surveyor) fetchToken() string {
 	return client.Token
 }
 
-// mayGetCredentials reports whether the password or the token may be sent to a URL. If the operator
-// has named only endpoints with TLS, a member that lacks it must not reveal them. The same holds
-// for a browser that has reached the console of a member with TLS.
-func (s *surveyor) mayGetCredentials(url string) bool {
-	isPlain := func(url string) bool { return strings.HasPrefix(url, "http:") }
-	if b := s.client.Access.Browser; b != nil && b.HasTLS() { // its own member is asked in memory
-		return !isPlain(url) || slices.Contains(s.client.URLs, url)
-	}
-	return !isPlain(url) || slices.ContainsFunc(s.client.URLs, isPlain)
-}
-
 // ask asks the member at a URL about itself and its cluster, and tries a linearizable read there.
 // It also starts to ask the members that the answer lists. surveyCtx is the context of the
 // whole survey.
@@ -209,11 +200,11 @@ func (s *surveyor) ask(surveyCtx context.Context, url string) (a diagnosis.Answe
 
 	// Connect without a login: tryRead needs no token, and a member that lags would have to apply
 	// the login before it could answer. A console (s.PrefersToken) already has a token, and sends
-	// it so that the audit log names its user. It does not send the token to a URL without TLS if
-	// all endpoints have TLS.
+	// it so that the audit log names its user. It stays anonymous where the token would make the
+	// calls fail.
 	thisMember := s.client.Access.WithoutUser()
 	thisMember.Endpoints = []string{url}
-	if s.PrefersToken && s.mayGetCredentials(url) {
+	if s.PrefersToken && thisMember.mayGetCredentials(url) {
 		thisMember.Token = s.client.Token
 	}
 	client, err := thisMember.Connect()
@@ -359,7 +350,7 @@ func (s *surveyor) readStatusPage(ctx context.Context, a *diagnosis.Answer) erro
 // chooseAuthorization returns the Authorization header for the status page at a URL, or "" if the
 // request stays anonymous. It may log in.
 func (s *surveyor) chooseAuthorization(url string) string {
-	if !s.mayGetCredentials(url) {
+	if !s.client.Access.mayGetCredentials(url) { // a login would be in vain
 		return ""
 	}
 	if s.PrefersToken && s.client.Token != "" {
@@ -389,7 +380,7 @@ func (s *surveyor) askMemberList(ctx context.Context, conn *grpc.ClientConn, a *
 
 	// The user logs in only if the member has refused the request. After other errors, a login
 	// would not help.
-	if isRefusal(err) && s.mayGetCredentials(a.Address) {
+	if isRefusal(err) && s.client.Access.mayGetCredentials(a.Address) {
 		token = s.logIn()
 	}
 	if token != "" {

@@ -97,11 +97,17 @@ func (c *replacer) look(ctx context.Context) (*clusterView, error) {
 	// because a client certificate may be enough for the list.
 	needsToken := err != nil || c.Client.Token == ""
 	if c.Client.Access.User != "" && needsToken {
-		if err = c.logIn(v.contact.Address); err == nil {
+		if err = c.logIn(c.contactURL(v)); err == nil {
 			err = c.request(ctx, v, listMembers)
 		}
 	}
 	return v, err
+}
+
+// contactURL returns the URL for requests to the contact. The survey may have reached it at a URL
+// without TLS, which may not get the user's credentials.
+func (c *replacer) contactURL(v *clusterView) string {
+	return c.Client.Access.ChooseURL(append([]string{v.contact.Address}, v.contact.Listed.GetClientURLs()...))
 }
 
 // logIn gets a token from the member at a URL. The endpoints may include members of other clusters.
@@ -119,7 +125,7 @@ func (c *replacer) call(
 	// Connect to the contact only, with the token that c already has. The user is cleared, or the
 	// new client would log in again.
 	a := *c.Client.Access
-	a.Endpoints, a.User, a.Token = []string{v.contact.Address}, "", c.Client.Token
+	a.Endpoints, a.User, a.Token = []string{c.contactURL(v)}, "", c.Client.Token
 	client, err := a.Connect()
 	if err != nil {
 		return err

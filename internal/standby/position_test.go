@@ -43,3 +43,17 @@ func TestCheckSource(t *testing.T) {
 		}
 	}
 }
+
+// TestReachable: the login for the other site goes to no advertised URL without TLS if there is one
+// with it.
+func TestReachable(t *testing.T) {
+	plain, both := []string{"http://a:1"}, []string{"http://a:1", "https://a:2"}
+	choose := func(known, advertised []string, login string) []string {
+		r := &site.Record{Other: site.Address{Cluster: 1, Endpoints: known}}
+		return reachable(r, site.Address{Cluster: 1, Endpoints: advertised}, login).Endpoints
+	}
+	require.Equal(t, []string{"https://a:2"}, choose(nil, both, "root:secret"))
+	require.Equal(t, both, choose(nil, both, ""))
+	require.Equal(t, plain, choose(nil, plain, "root:secret"))
+	require.Equal(t, plain, choose(plain, both, "root:secret"), "the operator's")
+}

@@ -5,6 +5,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -150,7 +152,7 @@ func (s *Site) yield(ctx context.Context, c claim) (obstacle string, err error) 
 		if err := s.CheckMembers(ctx); err != nil {
 			return "", err
 		}
-		endpoints := reachable(r, c.From).Endpoints
+		endpoints := reachable(r, c.From, s.Flags.Standby.Login()).Endpoints
 		l, _, err := s.connect(ctx, endpoints, func(ctx context.Context, l *link) (*position, error) {
 			p, err := s.askDetails(ctx, l)
 			if err == nil && p.Record.ID != c.From.ID {
@@ -164,7 +166,7 @@ func (s *Site) yield(ctx context.Context, c claim) (obstacle string, err error) 
 
 	return "", s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
 		setRole(r, site.Standby)
-		r.Other, r.Epoch, r.Fork, r.Following.HasYielded = reachable(r, c.From), c.Epoch, 0, true
+		r.Other, r.Epoch, r.Fork, r.Following.HasYielded = reachable(r, c.From, s.Flags.Standby.Login()), c.Epoch, 0, true
 	})
 }
 
@@ -175,10 +177,17 @@ func (s *Site) isGuarding() bool {
 }
 
 // reachable returns the address of the other site. The operator's endpoints win over those that the
-// site advertises, which may be private.
-func reachable(r *site.Record, other site.Address) site.Address {
-	if r.Other.Cluster == other.Cluster && len(r.Other.Endpoints) > 0 {
+// site advertises, which may be private. This site sends its login to all endpoints, so it uses
+// only those with TLS if the other site advertises any.
+func reachable(r *site.Record, other site.Address, login string) site.Address {
+	secure := slices.DeleteFunc(slices.Clone(other.Endpoints), func(url string) bool {
+		return !strings.HasPrefix(url, "https:")
+	})
+	switch {
+	case r.Other.Cluster == other.Cluster && len(r.Other.Endpoints) > 0:
 		other.Endpoints = r.Other.Endpoints
+	case login != "" && len(secure) > 0:
+		other.Endpoints = secure
 	}
 	return other
 }
@@ -198,7 +207,7 @@ func (s *Site) supersede(ctx context.Context, c claim) (*site.Record, error) {
 
 	err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
 		setRole(r, site.Fenced)
-		r.Other, r.Epoch, r.Fork, r.OtherRevision = reachable(r, c.From), c.Epoch, c.Fork, c.Revision
+		r.Other, r.Epoch, r.Fork, r.OtherRevision = reachable(r, c.From, s.Flags.Standby.Login()), c.Epoch, c.Fork, c.Revision
 	})
 	if r = s.State.Site(); !r.IsWritable() { // each member of the other site sends the request
 		return r, nil

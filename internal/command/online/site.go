@@ -201,7 +201,7 @@ func (c *siteCall) tellAllMembers(
 		if m.GetIsLearner() || len(m.GetClientURLs()) == 0 || len(list.Members) == 1 {
 			continue
 		}
-		answer, err := c.callAt(ctx, client, m.GetClientURLs()[0])
+		answer, err := c.callAt(ctx, client, c.access.ChooseURL(m.GetClientURLs()))
 		if err != nil {
 			missed = append(missed, fmt.Errorf("run the command again when member %s answers: %w", m.GetName(), err))
 		} else if len(answer.Lines) > 0 {
