@@ -101,7 +101,7 @@ func (c *rangeCollector) add(f foundKey) error {
 		return nil
 	}
 	if c.o.sortsValues() {
-		c.memory += f.v.size() + keyOverhead // reader.sort loads all values into a map
+		c.memory += f.v.size() + keyOverhead // reader.sortByValue loads and lists all values
 	}
 
 	// If it is already certain that the key will be returned, count its part of the response. The
@@ -188,27 +188,60 @@ func (r reader) sort(list []foundKey, o *RangeOptions) error {
 	case SortByMod:
 		less = func(a, b *foundKey) bool { return cmp.Less(a.v.main, b.v.main) }
 	case SortByValue:
-		values := make(map[*item][]byte, len(list))
-		for i := range list {
-			b, err := r.loadKV(&list[i])
-			if err != nil {
-				return err
-			}
-			kv, err := DecodeKeyValue(b)
-			if err != nil {
-				return err
-			}
-			values[list[i].it] = kv.Value
-		}
-		less = func(a, b *foundKey) bool { return bytes.Compare(values[a.it], values[b.it]) < 0 }
+		return r.sortByValue(list, o)
 	default:
 		less = func(a, b *foundKey) bool { return bytes.Compare(a.it.key(), b.it.key()) < 0 }
 	}
 
-	var by sort.Interface = byTarget{list, less}
-	if o.Order == SortDescend {
+	sortInOrder(byTarget{list, less}, o.Order)
+	return nil
+}
+
+func sortInOrder(by sort.Interface, order SortOrder) {
+	if order == SortDescend {
 		by = sort.Reverse(by)
 	}
 	sort.Sort(by)
+}
+
+// byValue is byTarget for values. values[i] is the value of list[i].
+type byValue struct {
+	list   []foundKey
+	values [][]byte
+}
+
+func (t byValue) Len() int { return len(t.list) }
+
+func (t byValue) Swap(i, j int) {
+	t.list[i], t.list[j] = t.list[j], t.list[i]
+	t.values[i], t.values[j] = t.values[j], t.values[i]
+}
+
+func (t byValue) Less(i, j int) bool { return bytes.Compare(t.values[i], t.values[j]) < 0 }
+
+// sortByValue loads all values of list, and sorts it by them. A selection of the first o.Limit keys
+// would be faster, but would order equal values differently than etcd.
+func (r reader) sortByValue(list []foundKey, o *RangeOptions) error {
+	if err := r.scanColdValues(list, o); err != nil {
+		return err
+	}
+
+	values := make([][]byte, len(list))
+	for i := range list {
+		if o.canceled(i, valuesPerCancelCheck) {
+			return ErrCanceled
+		}
+		b, err := r.loadKV(&list[i])
+		if err != nil {
+			return err
+		}
+		kv, err := DecodeKeyValue(b)
+		if err != nil {
+			return err
+		}
+		values[i] = kv.Value
+	}
+
+	sortInOrder(byValue{list, values}, o.Order)
 	return nil
 }

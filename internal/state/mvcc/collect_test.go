@@ -224,3 +224,84 @@ func TestTooLong(t *testing.T) {
 	require.ErrorIs(t, err, errRefused)
 	require.Less(t, s.memory, int64(2*maxInitialKeys*keyOverhead))
 }
+
+// TestColdValuesAreScanned: a range does not look up neighboring cold values one by one, and
+// returns what single reads return.
+func TestColdValuesAreScanned(t *testing.T) {
+	const n = 2000
+	v, eng := overwrittenStore(t, n, 100, 5)
+	for name, o := range map[string]RangeOptions{
+		"all":              {},
+		"sorted by value":  {Target: SortByValue, Order: SortDescend, Limit: 10},
+		"in reverse order": {Order: SortDescend},
+	} {
+		t.Run(name, func(t *testing.T) {
+			o.Key, o.End, o.Revision = []byte("k"), []byte("l"), 2
+			before := eng.gets
+			res, err := v.Range(o)
+			require.NoError(t, err)
+			require.Less(t, eng.gets-before, n/100)
+
+			require.NotEmpty(t, res.KVs)
+			for _, kv := range res.KVs {
+				single, err := v.Range(RangeOptions{Key: keyFromKV(kv), Revision: 2})
+				require.NoError(t, err)
+				require.Equal(t, single.KVs[0], kv)
+			}
+		})
+	}
+}
+
+// TestScanAcrossOtherData: scans return the right values if other revisions lie between them, and
+// leave removed revisions to the lookup, which reports the compaction.
+func TestScanAcrossOtherData(t *testing.T) {
+	const n = 200
+	eng := &counting{Engine: openEngine(t)}
+	s, err := Load(eng, LoadOptions{})
+	require.NoError(t, err)
+	var batch engine.Batch
+	s.BeginTurn(&batch, 0)
+	for i := range n {
+		txn := s.BeginTxn()
+		_, err := txn.Put(fmt.Appendf(nil, "k%03d", i*7%n), fmt.Append(nil, i*7%n), 0)
+		require.NoError(t, err)
+		others, size := i%3, 1
+		switch i % 50 {
+		case 20:
+			others = 2 * seekCost
+		case 40:
+			others, size = 1, 2*maxSkippedBytes
+		}
+		for other := range others {
+			_, err := txn.Put(fmt.Append(nil, "other", other), make([]byte, size), 0)
+			require.NoError(t, err)
+		}
+		txn.End()
+	}
+	require.NoError(t, eng.Commit(&batch))
+	s, err = Load(eng, LoadOptions{MaxValueBytes: 1})
+	require.NoError(t, err)
+	v, all := s.Publish(), RangeOptions{Key: []byte("k"), End: []byte("l")}
+
+	before := eng.gets
+	res, err := v.Range(all)
+	require.NoError(t, err)
+	require.Less(t, eng.gets-before, n/10)
+	require.Len(t, res.KVs, n)
+	for i, encoded := range res.KVs {
+		kv, err := DecodeKeyValue(encoded)
+		require.NoError(t, err)
+		require.Equal(t, fmt.Sprintf("k%03d=%[1]d", i), fmt.Sprintf("%s=%s", kv.Key, kv.Value))
+	}
+
+	canceled := all
+	canceled.Target, canceled.Canceled = SortByValue, func() bool { return true }
+	_, err = v.Range(canceled)
+	require.ErrorIs(t, err, ErrCanceled)
+
+	batch = engine.Batch{}
+	batch.Delete(Revision{Main: 10}.EngineKey(false))
+	require.NoError(t, eng.Commit(&batch))
+	_, err = v.Range(all)
+	require.ErrorIs(t, err, ErrCompacted)
+}

@@ -201,7 +201,9 @@ func TestEngineErrors(t *testing.T) {
 		writeTurn(t, eng, s, i, rand.New(rand.NewPCG(1, 1)))
 	}
 	v := s.Publish()
+	v.eng = brokenEngine{eng, true}
 	for name, o := range map[string]RangeOptions{
+		"few":   {Key: []byte("k"), End: []byte{0}, Revision: 2, Limit: 2},
 		"span":  {Key: []byte("k"), End: []byte{0}, Revision: 2},
 		"value": {Key: []byte("k"), End: []byte{0}, Revision: 2, Target: SortByValue, KeysOnly: true},
 	} {
@@ -214,7 +216,6 @@ func TestEngineErrors(t *testing.T) {
 	require.NoError(t, err)
 	_, err = v.Range(RangeOptions{Key: kv.Key, Revision: 2})
 	require.ErrorIs(t, err, errDisk)
-	v.eng = brokenEngine{eng, true}
 	require.ErrorIs(t, v.ReadEvents(1, 4, []byte("k"), nil, nil), errDisk)
 	_, err = Load(brokenEngine{eng, true}, LoadOptions{})
 	require.ErrorIs(t, err, errDisk)

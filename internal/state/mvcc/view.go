@@ -332,9 +332,16 @@ func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult
 
 	// The memory for the values is reserved by now, so they can be loaded.
 	res.KVs = slices.Grow(o.Buffer[:0], len(list))[:len(list)]
+	mayScan := o.Cold == ColdLoad && !o.KeysOnly
 	for i := range list {
 		if o.canceled(i, valuesPerCancelCheck) {
 			return res, ErrCanceled
+		}
+		if mayScan && !list[i].isResident() { // a range without cold values never gets here
+			mayScan = false
+			if err := r.scanColdValues(list[i:], &o); err != nil {
+				return res, err
+			}
 		}
 		kv, err := r.encodeResult(&o, &list[i])
 		if err != nil {
@@ -429,7 +436,12 @@ func (r reader) loadKV(f *foundKey) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+	r.keepLoaded(f, kv)
+	return kv, nil
+}
 
+// keepLoaded stores in f the key-value that was read from the engine, and tells the value cache.
+func (r reader) keepLoaded(f *foundKey, kv []byte) {
 	// Clients such as kube-apiserver list all keys once, which must not fill the cache. So a range
 	// first only marks a value as read, and caches it if it finds that mark (View.EvictUnread
 	// clears the marks). A read of a single key caches the value at once.
@@ -439,7 +451,6 @@ func (r reader) loadKV(f *foundKey) ([]byte, error) {
 	} else {
 		r.v.values.makeResident(f.v, kv)
 	}
-	return kv, nil
 }
 
 // isResident reports whether the value can be returned without reading the engine.
