@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -202,6 +203,9 @@ type Defragmenter struct {
 	// running counts the goroutine that compacts the engine.
 	running sync.WaitGroup
 
+	// hasReclaimed is true if the last call of ReclaimWaste has started a compaction.
+	hasReclaimed atomic.Bool
+
 	mu struct {
 		sync.Mutex
 
@@ -245,14 +249,44 @@ const (
 	wasteBytes  = 128 << 20
 )
 
+// alertLiveBytes is the size of the live data above which etcd's alert for fragmentation fires, if
+// the files are more than twice as large.
+const alertLiveBytes = 100 << 20
+
+// isMostlyWaste reports whether an engine's files should be compacted.
+func isMostlyWaste(diskBytes, liveBytes int64) bool {
+	return diskBytes > wasteFactor*liveBytes+wasteBytes || liveBytes > alertLiveBytes && diskBytes > 2*liveBytes
+}
+
 // ReclaimWaste calls Start if the engine's files are mostly waste, unless the disk is known to have
-// no room for a flush and a copy of the live data.
+// no room for a flush and a copy of the live data. The caller calls it after each removal of
+// revisions.
 func (d *Defragmenter) ReclaimWaste(liveBytes int64, readSpace func() (files.Space, error)) {
-	if d.eng.Stats().DiskBytes <= wasteFactor*liveBytes+wasteBytes {
+	d.mu.Lock()
+	isBusy := d.mu.busy // that compaction may have begun before the removal
+	d.mu.Unlock()
+
+	d.hasReclaimed.Store(false)
+	if isBusy || !isMostlyWaste(d.eng.Stats().DiskBytes, liveBytes) {
 		return
 	}
 	if space, err := readSpace(); err != nil || !space.DataFull && space.FitsData(liveBytes) {
+		d.hasReclaimed.Store(true)
 		d.Start()
+	}
+}
+
+// wasteInterval is how often WatchWaste looks. etcd's alert fires after ten minutes.
+const wasteInterval = 30 * time.Second
+
+// WatchWaste repeats ReclaimWaste until ctx ends, because a later flush can enlarge the files, and a
+// restart can end a compaction. It starts at most one compaction for each removal of revisions, so
+// waste that the engine cannot free causes no endless work.
+func (d *Defragmenter) WatchWaste(ctx context.Context, liveBytes func() int64, readSpace func() (files.Space, error)) {
+	for deadline.Sleep(ctx, wasteInterval) {
+		if !d.hasReclaimed.Load() {
+			d.ReclaimWaste(liveBytes(), readSpace)
+		}
 	}
 }
 

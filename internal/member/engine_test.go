@@ -205,7 +205,8 @@ func TestReclaimWaste(t *testing.T) {
 	}{
 		"mostly waste":        {live: 290 << 20, space: files.Space{Free: 1 << 30}, want: 1},
 		"unknown space":       {live: 290 << 20, err: errors.ErrUnsupported, want: 1},
-		"enough live data":    {live: 300 << 20, space: files.Space{Free: 1 << 30}},
+		"etcd's alert":        {live: 511 << 20, space: files.Space{Free: 1 << 30}, want: 1},
+		"enough live data":    {live: 512 << 20, space: files.Space{Free: 1 << 30}},
 		"no room for a copy":  {live: 290 << 20, space: files.Space{Free: 280 << 20}},
 		"no room for a flush": {space: files.Space{DataFull: true}},
 	} {
@@ -215,6 +216,28 @@ func TestReclaimWaste(t *testing.T) {
 		d.Wait()
 		require.Equal(t, c.want, eng.compactions, name)
 	}
+}
+
+// TestWatchWaste: waste is found without a removal of revisions, as after a restart. Waste that a
+// compaction leaves causes no further one.
+func TestWatchWaste(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		eng := &wastefulEngine{}
+		d := NewDefragmenter(zap.NewNop(), eng)
+		space := func() (files.Space, error) { return files.Space{Free: 1 << 30}, nil }
+		watchForAnHour := func(live int64) int {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+			defer cancel()
+			d.WatchWaste(ctx, func() int64 { return live }, space)
+			d.Wait()
+			return eng.compactions
+		}
+
+		require.Zero(t, watchForAnHour(600<<20))
+		require.Equal(t, 1, watchForAnHour(500<<20))
+		d.ReclaimWaste(600<<20, space)
+		require.Equal(t, 2, watchForAnHour(500<<20))
+	})
 }
 
 // countedEngine implements only Stats.

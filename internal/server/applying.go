@@ -5,7 +5,6 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
@@ -58,12 +57,10 @@ func newApplier(q *requests, flusher *member.Flusher, lessor *member.Lessor, o *
 	})
 }
 
-// reclaimSpace frees the disk space after a compaction that has removed most of the data. Pebble
-// would do so only after many more flushes, which may never come.
+// reclaimSpace frees the disk space after a compaction that has removed most of the data. An engine
+// may do so only after many more flushes, which may never come.
 func (o *observers) reclaimSpace() {
-	if o.cfg.StorageEngine == config.EnginePebble {
-		o.storage.defragmenter.ReclaimWaste(o.storage.state.QuotaBytes(), o.disk.Space)
-	}
+	o.storage.defragmenter.ReclaimWaste(o.storage.state.QuotaBytes(), o.disk.Space)
 }
 
 // turnApplied passes the changes of a turn to the other parts of the member. A turn is a group of

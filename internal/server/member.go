@@ -169,6 +169,10 @@ func (m *Member) startParts() {
 	if m.keyIndex != nil {
 		m.life.startBackground("key index", m.keyIndex.Run)
 	}
+	m.life.startBackground("waste", func(ctx context.Context) error {
+		m.storage.defragmenter.WatchWaste(ctx, m.storage.state.QuotaBytes, m.disk.Space)
+		return nil
+	})
 	m.life.startBackground("cold values", member.NewEvictor(m.storage.state).Run)
 	m.life.startBackground("snapshots for clients", m.serving.backups.Run)
 	m.life.startBackground("settings of the backup", m.archiving.run)
