@@ -185,7 +185,7 @@ func (m *Member) startParts() {
 		m.life.startBackground("forced start", start.Starter{Config: m.cfg, Disk: m.disk}.AwaitForceRequest)
 	}
 	publisher := &publisher{
-		replica: m.replica, requests: m.requests, cons: m.cons, disks: m.disks,
+		replica: m.replica, requests: m.requests, cons: m.cons, peers: m.peering.peers, disks: m.disks,
 		passwords: m.users.passwords, audit: m.auditor.log, site: m.site, ready: m.life.ready,
 	}
 	m.life.startBackground("publish", publisher.publishAttributes)

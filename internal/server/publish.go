@@ -3,7 +3,9 @@ package server
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -21,6 +23,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // serverVersion is the version of etcd that this program implements.
@@ -31,6 +34,7 @@ type publisher struct {
 	*replica
 	requests  *requests
 	cons      *consensus.Node
+	peers     member.Peers
 	disks     *member.DiskMonitor
 	passwords *auth.Passwords
 	audit     *audit.Log
@@ -65,6 +69,9 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 	if !p.awaitMembership(ctx) {
 		return nil
 	}
+	if st := p.cons.Status(); st.Lead == 0 && len(st.Voters) > 1 {
+		p.lg.Info("waiting for a quorum", telemetry.WaitsFor(p.describeQuorum()))
+	}
 
 	// Published attributes tell the cluster that this member has run. A member that has started
 	// without data must first check that no earlier run has published them.
@@ -97,6 +104,9 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 	p.lg.Info("published local member to cluster through raft", zap.Stringer("local-member-id", types.ID(p.id.Member)),
 		zap.String("local-member-attributes", p.cfg.Name), zap.Strings("client-urls", urls),
 		zap.Duration("publish-timeout", p.settings.requestTimeout))
+	if p.site.AwaitsFirstCopy() {
+		p.lg.Info("waiting for the first copy of the source", telemetry.WaitsFor("the first copy of the source"))
+	}
 	if err := p.site.AwaitFirstCopy(ctx); err != nil || p.site.AwaitsFirstCopy() {
 		return err
 	}
@@ -160,9 +170,10 @@ func (p *publisher) awaitRetry(ctx context.Context, task string, err error) bool
 	case errors.Is(err, consensus.ErrDiskFull): // the disk monitor logs it
 	case p.cons.Status().Lead == 0:
 		p.lg.Warn("there is no leader yet: a majority of the members must run and reach one another; waiting to "+task,
-			zap.Int("voters", len(p.cons.Status().Voters)))
+			zap.Int("voters", len(p.cons.Status().Voters)), telemetry.WaitsFor(p.describeQuorum()))
 	default:
-		p.lg.Warn("failed to "+task+"; trying again", zap.Error(err))
+		p.lg.Warn("failed to "+task+"; trying again", zap.Error(err),
+			telemetry.WaitsFor("the leader, to "+task))
 	}
 
 	select {
@@ -171,6 +182,26 @@ func (p *publisher) awaitRetry(ctx context.Context, task string, err error) bool
 	case <-time.After(proposeRetryDelay):
 		return true
 	}
+}
+
+// describeQuorum returns what a member without a leader waits for.
+func (p *publisher) describeQuorum() string {
+	v := p.storage.state.AcquireView()
+	defer v.Release()
+
+	voters := p.cons.Status().Voters
+	var absent []string
+	for _, m := range v.Members.Members() {
+		if m.ID != p.id.Member && slices.Contains(voters, m.ID) && p.peers.ActiveSince(m.ID).IsZero() {
+			absent = append(absent, m.Label())
+		}
+	}
+
+	text := fmt.Sprintf("a quorum, %d of %d voters", len(voters)/2+1, len(voters))
+	if len(absent) > 0 {
+		text += "; no connection to " + strings.Join(absent, ", ")
+	}
+	return text
 }
 
 const (

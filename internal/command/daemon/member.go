@@ -183,9 +183,10 @@ func (p *program) openAndSupervise(
 
 	// Opening may take long, so a signal cancels it.
 	var m runningMember
+	status := &unitStatus{}
 	sig, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg, sig) },
 		func(ctx context.Context) (err error) {
-			m, err = p.open(ctx, cfg, lg)
+			m, err = p.open(ctx, cfg, status.watch(lg))
 			return err
 		})
 	switch wasSignaled := sig != 0; {
@@ -203,17 +204,20 @@ func (p *program) openAndSupervise(
 	defer stopTrimmer()
 	stopReloader := startReloader(&reloader{lg: log, member: m, running: asRead}, triggers)
 	defer stopReloader()
-	return p.superviseMember(m, cfg.ShutdownTimeout, lg)
+	return p.superviseMember(m, status, cfg.ShutdownTimeout, lg)
 }
 
 // superviseMember waits until an open member ends by itself or a signal arrives. After a signal it
 // stops the member, and waits at most stopTimeout for that.
-func (p *program) superviseMember(m runningMember, stopTimeout time.Duration, lg *zap.Logger) command.Outcome {
+func (p *program) superviseMember(
+	m runningMember, status *unitStatus, stopTimeout time.Duration, lg *zap.Logger,
+) command.Outcome {
 	ready := m.Ready()
 	for {
 		select {
 		case <-ready:
 			notifyReady(lg)
+			status.end()
 			ready = nil // so that the closed channel is not selected again
 		case sig := <-p.StopSignals():
 			logSignal(lg, sig)

@@ -395,7 +395,8 @@ func (g *gathering) logWait(why string, cause error) {
 		return
 	}
 	g.waits, g.logged = why, time.Now()
-	g.Logger.Info("this machine belongs to no cluster yet, and waits", zap.String("for", why), zap.Error(cause))
+	g.Logger.Info("this machine belongs to no cluster yet, and waits", zap.String("for", why), zap.Error(cause),
+		telemetry.WaitsFor(why))
 }
 
 // serve answers the requests of other machines on the peer listeners. The returned function stops

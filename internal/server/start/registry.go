@@ -141,7 +141,8 @@ func (j *registryJoiner) join(ctx context.Context) (string, error) {
 
 		j.lg.Info("waiting for peers from discovery service",
 			zap.Int("clusterSize", r.size), zap.Int("found-peers", len(r.members)),
-			zap.Strings("found", r.values()), zap.Duration("next-look-within", registryPoll))
+			zap.Strings("found", r.values()), zap.Duration("next-look-within", registryPoll),
+			telemetry.WaitsFor(fmt.Sprintf("%d more members in the discovery service", r.size-len(r.members))))
 		if err := j.awaitChange(ctx, r.revision); err != nil {
 			return "", err
 		}
