@@ -11,6 +11,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/remote"
@@ -51,6 +53,10 @@ func Remove(
 			continue
 		}
 		url, err := findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
+		if status.Code(err) == codes.PermissionDenied { // the member may be healthy, so it needs no replacement
+			return nil, fmt.Errorf("nothing was removed, because member %s cannot be asked: %s",
+				m.Name, remote.TrimRPCPrefix(err))
+		}
 		if err != nil {
 			return nil, fmt.Errorf(
 				"nothing was removed, because member %s does not answer; start or replace it first: %w", m.Name, err)

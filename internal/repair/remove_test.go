@@ -1,12 +1,18 @@
 package repair
 
 import (
+	"context"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 func TestChooseMembers(t *testing.T) {
@@ -55,4 +61,28 @@ func TestRemoveAfterOtherRemoval(t *testing.T) {
 		return removeMember(t.Context(), client, added.Member.ID, []membership.Member{{ID: 1, Name: "gone"}})
 	}), "member gone was removed meanwhile")
 	require.Equal(t, 1, attempts)
+}
+
+// advertisedMembers is a cluster of one voter that advertises a URL.
+type advertisedMembers struct {
+	clientv3.Cluster
+	url string
+}
+
+func (a advertisedMembers) MemberList(context.Context, ...clientv3.OpOption) (*clientv3.MemberListResponse, error) {
+	return &clientv3.MemberListResponse{Members: []*pb.Member{{ID: 1, Name: "a", ClientURLs: []string{a.url}}}}, nil
+}
+
+// TestRemoveSendsNoTokenInClearText: an operator with only TLS endpoints learns why a member cannot
+// be asked, and gets no advice to replace it.
+func TestRemoveSendsNoTokenInClearText(t *testing.T) {
+	access := &remote.Access{Endpoints: []string{"https://" + servertest.Address(t)}, Token: "secret"}
+	client, err := access.Connect()
+	require.NoError(t, err)
+	defer client.Close()
+	client.Cluster = advertisedMembers{url: embedtest.Start(t).Endpoints()[0]}
+
+	_, err = Remove(t.Context(), client, time.Minute, []string{"b"}, false)
+	require.ErrorContains(t, err, "member a cannot be asked")
+	require.ErrorContains(t, err, "has no TLS")
 }
