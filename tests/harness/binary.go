@@ -17,11 +17,13 @@ import (
 var (
 	dolmenBinary = buildOnce("DOLMEN_BINARY",
 		proc.Dolmen(strings.Join(engines.DescribeAll().BuildTags(), ","), raceEnabled))
-	etcdBinary    = buildEtcdOnce("etcd", "tests", proc.EtcdPackage)
-	etcd35Binary  = buildEtcdOnce("etcd35", "tests/etcd35", proc.EtcdPackage)
-	etcd36Binary  = buildEtcdOnce("etcd36", "tests/etcd36", proc.EtcdPackage)
-	etcdctlBinary = buildEtcdOnce("etcdctl", "tests", "go.etcd.io/etcd/etcdctl/v3")
-	etcdutlBinary = buildEtcdOnce("etcdutl", "tests", "go.etcd.io/etcd/etcdutl/v3")
+	etcdBinary      = buildEtcdOnce("etcd", "tests", proc.EtcdPackage)
+	etcd35Binary    = buildEtcdOnce("etcd35", "tests/etcd35", proc.EtcdPackage)
+	etcd36Binary    = buildEtcdOnce("etcd36", "tests/etcd36", proc.EtcdPackage)
+	etcd365Binary   = buildEtcdOnce("etcd365", "tests/etcd365", proc.EtcdPackage)
+	etcdutl35Binary = buildEtcdOnce("etcdutl35", "tests/etcd35", "go.etcd.io/etcd/etcdutl/v3")
+	etcdctlBinary   = buildEtcdOnce("etcdctl", "tests", "go.etcd.io/etcd/etcdctl/v3")
+	etcdutlBinary   = buildEtcdOnce("etcdutl", "tests", "go.etcd.io/etcd/etcdutl/v3")
 )
 
 // buildOnce returns a function that builds a program at its first call, unless an environment
@@ -43,6 +45,13 @@ func Etcd35Path() (string, error) { return etcd35Binary() }
 
 // Etcd36Path returns the path of the real etcd 3.6. Its first build takes minutes.
 func Etcd36Path() (string, error) { return etcd36Binary() }
+
+// Etcd365Path returns the path of the real etcd 3.6.5, which checks fewer permissions than later
+// releases. Its first build takes minutes.
+func Etcd365Path() (string, error) { return etcd365Binary() }
+
+// Etcdutl35Path returns the path of the official etcdutl 3.5.
+func Etcdutl35Path() (string, error) { return etcdutl35Binary() }
 
 // EtcdctlPath returns the path of the official etcdctl 3.7.5.
 func EtcdctlPath() (string, error) { return etcdctlBinary() }

@@ -23,6 +23,7 @@
 //	                     tag rocksdb, as our program then is too.
 //	DOLMEN_TEST_TRANSPORT
 //	                     "grpc-go" has our processes use that instead of our own transport.
-//	DOLMEN_BINARY, ETCD_BINARY, ETCD35_BINARY, ETCD36_BINARY, ETCDCTL_BINARY, ETCDUTL_BINARY
+//	DOLMEN_BINARY, ETCD_BINARY, ETCD35_BINARY, ETCD36_BINARY, ETCD365_BINARY, ETCDCTL_BINARY,
+//	ETCDUTL_BINARY, ETCDUTL35_BINARY
 //	                     a ready binary instead of one built from source.
 package harness
