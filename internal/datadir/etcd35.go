@@ -30,11 +30,11 @@ import (
 //
 // The error is etcdfile.ErrV2Keys if clients have stored data in the v2 store.
 func EtcdMembers(lg *zap.Logger, fsys files.System, layout Layout, file *etcdfile.File) (*membership.View, error) {
-	is36OrLater, err := file.HasVersion()
+	isOfEtcd35, err := file.IsOfEtcd35()
 	if err != nil {
 		return nil, err
 	}
-	if is36OrLater || !wal.Exist(fsys, layout.WAL) {
+	if !isOfEtcd35 || !wal.Exist(fsys, layout.WAL) {
 		return nil, nil
 	}
 

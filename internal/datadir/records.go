@@ -42,6 +42,9 @@ const (
 // cluster, and its new cluster is not complete.
 func (r ForceRecord) Interrupted() bool { return r == ForceBegun || r == ForceSuspended }
 
+// IsRefusal reports whether --force-new-cluster was refused before it changed anything.
+func (r ForceRecord) IsRefusal() bool { return r == ForceRefused || r == ForceBehind }
+
 // ForceRecordPath returns the path of the record in the directory of a member.
 func ForceRecordPath(dir string) string { return filepath.Join(dir, forcedFile) }
 

@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -10,10 +11,8 @@ import (
 	"path/filepath"
 	"slices"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/snap"
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
@@ -54,6 +53,10 @@ var errStaysSealed = fmt.Errorf(
 var errStaysSite = fmt.Errorf("%w: it is or was one of two sites, and etcd can neither read its log nor keep its role; "+
 	"save a snapshot of the cluster and restore it with etcdutl", ErrSealed)
 
+// errSpansVersions refuses a directory on which no version of etcd would start.
+var errSpansVersions = errors.New("the raft log has requests of etcd 3.5 that are not applied, and then needs etcd 3.7, " +
+	"which cannot apply them; start Dolmen on the directory, stop it with SIGTERM, and repeat this command")
+
 // ConvertOptions are the options of ConvertToEtcd.
 type ConvertOptions struct {
 	// Progress is called from time to time, and may be nil. done and total are in bytes; total is
@@ -69,6 +72,26 @@ type EtcdData struct {
 	// crash or because they were in flight when the member stopped. Etcd applies the committed ones
 	// when it starts.
 	Ahead int
+
+	// NeededVersion is the oldest version of etcd that starts on the directory, such as "3.7.0". It
+	// is the storage version, unless the raft log raises the cluster's version further. It is empty
+	// if etcd 3.5 suffices.
+	NeededVersion string
+
+	// NeededQuota is a --quota-backend-bytes with which etcd accepts writes.
+	NeededQuota int64
+}
+
+// newEtcdData describes a database and the entries of the raft log that follow it.
+func newEtcdData(database *etcdfile.Contents, ahead logAhead) *EtcdData {
+	data := &EtcdData{
+		Contents: database, Ahead: ahead.requests, NeededVersion: database.Version,
+		NeededQuota: etcdfile.QuotaFor(database.Size + ahead.bytes),
+	}
+	if ahead.version != "" && !membership.VersionsCompatible(database.Version, ahead.version) {
+		data.NeededVersion = ahead.version
+	}
+	return data
 }
 
 // ConvertToEtcd converts the data directory of a stopped member to one from which etcd starts, as
@@ -167,9 +190,8 @@ func (d *Directory) checkConvertible() error {
 }
 
 // resumeConversion completes a call of ConvertToEtcd that was interrupted after it had given the
-// directory to etcd. It removes Dolmen's remaining files, and then reads etcd's database to
-// describe it in the result. It does not read the raft log, so the field Ahead of the result is
-// always 0. The result is valid only if err is nil.
+// directory to etcd. It removes Dolmen's remaining files, and then reads etcd's database and
+// the raft log to describe them in the result. The result is valid only if err is nil.
 func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err error) {
 	if err := d.finishConversion(); err != nil {
 		return nil, err
@@ -185,7 +207,19 @@ func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err erro
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
 	contents, err := file.Scan(ctx, nil, nil)
-	return &EtcdData{Contents: contents}, err
+	if err != nil {
+		return nil, err
+	}
+
+	// Entries that a later leader has replaced count too, which can only overestimate the needs.
+	var ahead logAhead
+	_, err = wal.Scan(d.logDir, wal.Options{Files: d.Files}, func(r wal.Record) error {
+		if r.Entry.GetIndex() > contents.Index {
+			ahead.add(r.Entry)
+		}
+		return nil
+	})
+	return newEtcdData(contents, ahead), err
 }
 
 // finishConversion removes Dolmen's files from a directory that was given back to etcd (step 5 of
@@ -204,11 +238,21 @@ func (d *Directory) finishConversion() error {
 		return err
 	}
 
+	// A refusal of --force-new-cluster must outlast the pending takeover that it has ended.
+	// Otherwise a restart would obey the flag as soon as the other members cannot be reached.
+	force, err := ReadForceRecord(d.Files, d.memberDir)
+	if err != nil {
+		return err
+	}
+
 	entries, err := d.Files.ReadDir(d.memberDir)
 	if err != nil {
 		return err
 	}
 	for _, e := range entries {
+		if e.Name() == forcedFile && force.IsRefusal() {
+			continue
+		}
 		_, isStagedEngine := stagedIndex(e.Name())
 		_, isKeyIndex := engineOfKeyIndex(e.Name())
 		isOurs := slices.Contains([]string{
@@ -315,63 +359,85 @@ func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 		return nil, errStaysSealed
 	}
 
-	data = &EtcdData{}
-	if data.Ahead, err = e.markLog(); err != nil {
+	ahead, err := e.markLog()
+	if err != nil {
 		return nil, err
 	}
-	data.Contents, err = e.exportDatabase(ctx, sn, eng.Stats().DiskBytes)
-	return data, err
+	contents, err := e.exportDatabase(ctx, sn, eng.Stats().DiskBytes)
+	if err != nil {
+		return nil, err
+	}
+	return newEtcdData(contents, ahead), nil
 }
 
 // markLog writes a checkpoint to the raft log, for the last entry that etcd's database will
 // contain. Etcd calls this a snapshot record, and reads the log from there on. If no entry was ever
 // applied, etcd reads the log from its beginning and needs no checkpoint.
 //
-// ahead is the number of requests in the log that the database will not contain, and is valid only
-// if err is nil. If one of these requests seals the cluster, markLog writes no checkpoint and fails
-// with ErrSealed.
-func (e *etcdConversion) markLog() (ahead int, err error) {
+// ahead describes the requests in the log that the database will not contain, and is valid only if
+// err is nil. If etcd could not apply them, markLog writes no checkpoint and fails.
+func (e *etcdConversion) markLog() (ahead logAhead, err error) {
 	if !e.HasLog() {
-		return 0, fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the member had",
+		return ahead, fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the member had",
 			ErrMismatch, e.logDir)
 	}
 
 	// Open may change the log, by cutting off a torn record. So first check, without writing, that
 	// the log is readable and reaches the engine's applied index.
 	if err := wal.Verify(e.Files, e.logDir, e.at.Index); err != nil {
-		return 0, err
+		return ahead, err
 	}
 
 	log, restored, err := wal.Open(e.Logger, e.logDir, e.at.Index, e.logOptions())
 	if err != nil {
-		return 0, err
+		return ahead, err
 	}
-	ahead, sealed := requestsAfter(restored.Entries, e.at.Index)
+	for _, entry := range restored.Entries {
+		if entry.GetIndex() > e.at.Index {
+			ahead.add(entry)
+		}
+	}
 	switch {
 	case slices.ContainsFunc(restored.Entries, func(e *raftpb.Entry) bool { return site.IsEntry(e.GetData()) }):
 		err = errStaysSite
-	case sealed:
+	case ahead.seals:
 		err = errStaysSealed
+	case ahead.hasV2 && membership.VersionsCompatible(ahead.version, "3.7.0"):
+		err = errSpansVersions
 	case e.at.Index > 0:
 		err = log.Checkpoint(e.at.Index, e.at.Term, e.at.ConfState)
 	}
 	return ahead, errors.Join(err, log.Close())
 }
 
-// requestsAfter returns how many requests follow an index, and whether one of them seals the
-// cluster. Etcd could not apply that request.
-func requestsAfter(entries []*raftpb.Entry, index uint64) (n int, sealed bool) {
-	for _, e := range entries {
-		if e.GetIndex() <= index || len(e.GetData()) == 0 { // a new leader's first entry is empty
-			continue
-		}
-		n++
-		var req pb.InternalRaftRequest
-		if e.GetType() == raftpb.EntryNormal && proto.Unmarshal(e.GetData(), &req) == nil {
-			sealed = sealed || req.GetDowngradeInfoSet().GetVer() == membership.SealMark
-		}
+// logAhead describes the requests of the raft log that etcd's database lacks. It includes those
+// that are not known to be committed, because they may be.
+type logAhead struct {
+	requests int
+	bytes    int64
+	version  string // the highest cluster version above 3.5 that a request sets, or ""
+	seals    bool   // a request seals the cluster
+	hasV2    bool   // a request has the form of etcd 3.5's v2 store
+}
+
+func (a *logAhead) add(e *raftpb.Entry) {
+	if len(e.GetData()) == 0 { // a new leader's first entry
+		return
 	}
-	return n, sealed
+	a.requests++
+	a.bytes += int64(len(e.GetData()))
+	if e.GetType() != raftpb.EntryNormal {
+		return
+	}
+
+	if _, err := state.ParseV2Request(e.GetData()); err == nil {
+		a.hasV2 = true
+	}
+	req, _ := state.DecodeRequest(e.GetData()) // nil for requests that set nothing below
+	a.seals = a.seals || req.GetDowngradeInfoSet().GetVer() == membership.SealMark
+	if set := req.GetClusterVersionSet().GetVer(); membership.VersionsCompatible(set, cmp.Or(a.version, "3.6.0")) {
+		a.version = set
+	}
 }
 
 // exportDatabase writes etcd's database and membership file to buildDir, from a snapshot of the
@@ -478,7 +544,7 @@ func (e *etcdConversion) commit() error {
 	if err := files.RenameDurably(e.Files, e.memberPath(formatFile), e.memberPath(convertedFile)); err != nil {
 		return err
 	}
-	return e.finishConversion()
+	return errors.Join(e.Files.RemoveAll(e.memberPath(forcedFile)), e.finishConversion())
 }
 
 // placeFiles moves the files of buildFiles to member/snap (step 3).

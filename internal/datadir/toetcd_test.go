@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
 	etcdwal "go.etcd.io/etcd/server/v3/storage/wal"
 	"go.etcd.io/etcd/server/v3/storage/wal/walpb"
@@ -13,11 +14,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/wal"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 // TestSealInTheLog: a member that was killed has the seal in its log alone.
@@ -34,13 +34,12 @@ func TestSealInTheLog(t *testing.T) {
 		{Index: new(uint64(7)), Data: encoded(&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte("a")}})},
 		{Index: new(uint64(8))}, {Index: new(uint64(9)), Data: seal},
 	}
-	for index, want := range map[uint64]int{6: 2, 7: 1, 8: 1} {
-		n, sealed := requestsAfter(entries, index)
-		require.Equal(t, want, n)
-		require.True(t, sealed)
+	var ahead logAhead
+	for i, e := range entries {
+		ahead.add(e)
+		require.Equal(t, []int{1, 1, 2}[i], ahead.requests)
+		require.Equal(t, i == 2, ahead.seals)
 	}
-	_, sealed := requestsAfter(entries, 9)
-	require.False(t, sealed)
 }
 
 // TestGiveBackVoidEntries: the log holds entries that an installed snapshot has made void. etcd
@@ -67,4 +66,34 @@ func TestGiveBackVoidEntries(t *testing.T) {
 	_, _, read, err := etcds.ReadAll()
 	require.NoError(t, err)
 	require.Empty(t, read)
+}
+
+func TestNeedsOfEtcd(t *testing.T) {
+	for name, c := range map[string]struct {
+		stored string
+		logged []string
+		want   string
+	}{
+		"no rise":            {"", []string{"3.0.0", "3.5.0"}, ""},
+		"rise from 3.5":      {"", []string{"3.6.0", "3.7.0"}, "3.7.0"},
+		"rise and downgrade": {"3.6.0", []string{"3.7.0", "3.6.0"}, "3.7.0"},
+		"logged downgrade":   {"3.7.0", []string{"3.6.0"}, "3.7.0"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var ahead logAhead
+			for _, version := range c.logged {
+				data, err := proto.Marshal(&pb.InternalRaftRequest{
+					Header:            &pb.RequestHeader{ID: 1},
+					ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: version},
+				})
+				require.NoError(t, err)
+				ahead.add(&raftpb.Entry{Data: data})
+			}
+			require.False(t, ahead.hasV2)
+
+			data := newEtcdData(&etcdfile.Contents{Version: c.stored, Size: 100 * mib}, ahead)
+			require.Equal(t, c.want, data.NeededVersion)
+			require.Equal(t, int64(128*mib), data.NeededQuota)
+		})
+	}
 }

@@ -187,6 +187,12 @@ func (c *Contents) CheckClusterVersion() error {
 		ErrVersion, c.ClusterVersion, newestVersion.Major, newestVersion.Minor)
 }
 
+// IsOfEtcd35 reports whether etcd 3.5 may have run on the file, and so has a v2 store beside it.
+// That version writes no storage version, but keeps the one of a restored snapshot.
+func (c *Contents) IsOfEtcd35() bool {
+	return c.Version == "" || membership.WritesV2Requests("", c.ClusterVersion)
+}
+
 // SetMembers replaces the members, the removed members and the cluster version in the contents.
 func (c *Contents) SetMembers(v *membership.View) {
 	c.Members, c.Removed, c.RemovedIDs, c.ClusterVersion = 0, len(v.RemovedIDs()), v.RemovedIDs(), v.ClusterVersion()

@@ -310,21 +310,23 @@ func (f *File) Position() (index, term uint64, err error) {
 	return c.Index, c.Term, err
 }
 
-// HasVersion reports whether the database of an etcd member records its storage version. Databases
-// of etcd 3.5 do not.
-func (f *File) HasVersion() (bool, error) {
+// IsOfEtcd35 is Contents.IsOfEtcd35. It does not check the whole file.
+func (f *File) IsOfEtcd35() (bool, error) {
 	c, err := f.readMeta()
-	return c.Version != "", err
+	return c.IsOfEtcd35(), err
 }
 
-// readMeta returns Contents that have only the position in the raft log and the storage version. It
-// does not check the whole file. The result is empty for a packed file.
+// readMeta returns Contents that have only the position in the raft log and the versions. It does
+// not check the whole file. The result is empty for a packed file.
 func (f *File) readMeta() (c Contents, err error) {
 	if f.isPacked() {
 		return c, nil // a packed file is no member's database
 	}
 
 	err = f.viewUnchecked(func(tx *bbolt.Tx) error {
+		if cluster := tx.Bucket([]byte("cluster")); cluster != nil {
+			c.ClusterVersion = string(cluster.Get([]byte(clusterVersionKey)))
+		}
 		meta := tx.Bucket([]byte(bucketMeta))
 		if meta == nil {
 			return nil

@@ -57,20 +57,22 @@ func TestInspectBesideEtcd(t *testing.T) {
 }
 
 // onSmallVolume runs Dolmen on a copy of its directory, on a volume of $SIZE_MIB with $FREE_MIB
-// left. If Dolmen fails, $OLD_ETCD runs in its place. The first flag names the directory.
+// left. The copy lacks the files $REMOVED. If Dolmen fails, $OLD_ETCD runs in its place. The first
+// flag names the directory.
 const onSmallVolume = `set -e
 [ "$1" != "$OLD_ETCD" ] || exec "$@"
 dir=${2#--data-dir=}
 cd "$dir"
 mount -t tmpfs -o size=${SIZE_MIB}m small "$dir"
-tar -c member | tar -x -C "$dir"
+tar -c --exclude="$REMOVED" member | tar -x -C "$dir"
 fallocate -l $(($(df -B1 --output=avail "$dir" | tail -1) - FREE_MIB * 1048576)) "$dir/fill"
 "$@" || { shift; exec "$OLD_ETCD" "$@"; }`
 
 func TestFullDisk(t *testing.T) {
-	kill, stop := (*harness.Server).Kill, (*harness.Server).Stop
+	// The launcher passes no SIGTERM on, so a stop is a kill without etcd's spare segment.
+	const kill, stop = "nothing", "*.tmp"
 	for name, v := range map[string]struct {
-		end                      func(*harness.Server)
+		removed                  string
 		dataMB, sizeMiB, freeMiB int
 		fits                     bool
 	}{
@@ -87,6 +89,7 @@ func TestFullDisk(t *testing.T) {
 			opts := with(t, harness.Etcd35Path, "--snapshot-count=100")
 			opts.Env = []string{
 				fmt.Sprint("SIZE_MIB=", v.sizeMiB), fmt.Sprint("FREE_MIB=", v.freeMiB), "OLD_ETCD=" + opts.EtcdProgram,
+				"REMOVED=" + v.removed,
 			}
 			opts.Launcher = func(int) []string {
 				return site.OwnProcesses.Wrap("sh", "-c", onSmallVolume, "sh")
@@ -94,7 +97,7 @@ func TestFullDisk(t *testing.T) {
 			c := startEtcd(t, 1, opts)
 			m := c.Members[0]
 			putRandom(t, pb.NewKVClient(m.Dial()), v.dataMB)
-			v.end(m)
+			m.Kill()
 
 			startAs(c, harness.Dolmen, 0)
 			c.AwaitReady(0)

@@ -19,6 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
@@ -128,6 +129,33 @@ func TestForcedStartBeside35IsRefused(t *testing.T) {
 	startAs(c, harness.Dolmen, 0)
 	requireEnds(t, m, bothWays...)
 	require.Equal(t, before, hashFiles(t, m.DataDir))
+}
+
+func TestRefusedForceLeavesTheDirectoryToEtcd(t *testing.T) {
+	c := startEtcd(t, 3, with(t, harness.Etcd36Path, "--snapshot-count=3"))
+	m := c.Members[0]
+	force := func() {
+		m.SetArgs("--force-new-cluster")
+		startAs(c, harness.Dolmen, 0)
+		m.SetArgs()
+	}
+
+	m.Stop()
+	force()
+	requireEnds(t, m, "the member was not changed")
+	require.NoFileExists(t, filepath.Join(m.DataDir, "member", "FORMAT"))
+	serveAs(t, c, harness.Etcd, 0)
+
+	// The refusal holds although the other members are now down, until the operator lifts it.
+	killAll(c)
+	force()
+	awaitLog(t, m, "--force-new-cluster is ignored")
+	m.Kill()
+	require.NoError(t, os.Remove(datadir.ForceRecordPath(datadir.MemberDir(m.DataDir))))
+	force()
+	c.AwaitReady(0)
+	requireServes(t, m)
+	require.FileExists(t, filepath.Join(m.DataDir, "member", "FORMAT"))
 }
 
 func TestOneMemberOf35IsRefused(t *testing.T) {

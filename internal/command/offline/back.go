@@ -1,6 +1,7 @@
 package offline
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // ConvertToEtcd converts the data directory of a stopped Dolmen member to one from which etcd
@@ -36,14 +38,21 @@ func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, for
 		return err
 	}
 
-	converted := newContents(c.Contents)
+	converted := struct {
+		contents
+		NeededVersion string `json:"needs_etcd"`
+		NeededQuota   int64  `json:"needs_quota_backend_bytes"`
+	}{newContents(c.Contents), cmp.Or(version.Cluster(c.NeededVersion), "3.5"), c.NeededQuota}
 	converted.DataDir, converted.Ahead = at.data, c.Ahead
 	text := fmt.Sprintf("%s belongs to etcd again after %v: revision %d, %d keys, %d leases, %d users.\n",
 		at.data, time.Since(start).Round(time.Millisecond), c.Revision, c.Keys, c.Leases, c.Users)
 	if c.Ahead > 0 {
 		text += fmt.Sprintf("The raft log holds up to %d more requests, which etcd applies when it starts.\n", c.Ahead)
 	}
-	text += "Start etcd on it with the flags that it had.\n" + describeNeededEtcd(c.Version)
+	text += "Start etcd on it with the flags that it had.\n" + describeNeededEtcd(c.NeededVersion)
+	text += fmt.Sprintf("etcd counts its whole file of %s against the quota. Before you start it, make sure that it has "+
+		"--quota-backend-bytes=%d or more (the default is 2 GiB), or it may raise NOSPACE for the whole cluster.\n",
+		units.FormatBytes(c.Size), c.NeededQuota)
 	return form.Print(p.Stdout, converted, text)
 }
 
@@ -62,10 +71,10 @@ func ConvertToEtcdIfNeeded(ctx context.Context, p *command.Process, at DataDirFl
 	return form.Print(p.Stdout, record, at.data+" already belongs to etcd. Nothing was changed.\n")
 }
 
-// describeNeededEtcd says which etcd starts on a database with the given storage version. A cluster
+// describeNeededEtcd says which etcd starts on a directory that needs the given version. A cluster
 // raises its version when its last old member has left, so that may not be the etcd that it had.
-func describeNeededEtcd(storageVersion string) string {
-	switch needed := version.Cluster(storageVersion); needed {
+func describeNeededEtcd(neededVersion string) string {
+	switch needed := version.Cluster(neededVersion); needed {
 	case "":
 		return "It needs etcd 3.5 or 3.6.\n"
 	case "3.7":

@@ -150,8 +150,14 @@ func (s Starter) makeSole(eng engine.Engine, from *Result) (consensus.Config, er
 
 func (s Starter) memberDir() string { return datadir.MemberDir(s.Config.DataDir) }
 
-// recordForce durably records the outcome of --force-new-cluster.
+// recordForce durably records the outcome of --force-new-cluster. A refusal leaves the directory of
+// an etcd member to etcd. Any other outcome first commits its takeover, because the log changes.
 func (s Starter) recordForce(record datadir.ForceRecord) error {
+	if dir, ok := s.Disk.(*datadir.Directory); ok && !record.IsRefusal() {
+		if err := dir.CommitTakeOver(); err != nil {
+			return err
+		}
+	}
 	return record.Write(s.Disk.FileSystem(), s.memberDir())
 }
 
