@@ -7,6 +7,7 @@ import (
 	"io/fs"
 
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
@@ -23,6 +24,10 @@ var (
 type EtcdDirectory struct {
 	MemberID, ClusterID uint64
 	Members             []membership.Member
+	RemovedIDs          []uint64
+
+	// Accounts has the users and roles. It is set if MemberID is.
+	Accounts *auth.View
 
 	// ClusterVersion is a version such as "3.5.0". It is empty if it is unknown.
 	ClusterVersion string
@@ -80,7 +85,7 @@ func (d *Directory) inspectEtcd(ctx context.Context) (*EtcdDirectory, error) {
 	case !d.HasLog() && database.Index == 0:
 		return nil, fmt.Errorf("%s: %w", d.DataDir, ErrNoEtcdData)
 	case !d.HasLog():
-		found.addProblem(d.checkEtcdLog(database))
+		found.addProblem(d.checkEtcdLog(&database.Contents))
 		return found, nil
 	}
 
@@ -90,7 +95,7 @@ func (d *Directory) inspectEtcd(ctx context.Context) (*EtcdDirectory, error) {
 	if err != nil {
 		return nil, err
 	}
-	if database.Version == "" {
+	if database.IsOfEtcd35() {
 		layout := NewLayout(d.Files, d.DataDir, d.WALDir)
 		members, keys, err := replayV2Store(d.Logger, layout, database.Index, logOptions)
 		if err != nil {
@@ -101,6 +106,7 @@ func (d *Directory) inspectEtcd(ctx context.Context) (*EtcdDirectory, error) {
 	}
 	found.MemberID, found.ClusterID = owner.NodeID, owner.ClusterID
 	found.Members, found.ClusterVersion = database.MemberList, database.ClusterVersion
+	found.RemovedIDs, found.Accounts = database.RemovedIDs, database.Accounts
 
 	found.DatabaseBytes = database.Size
 	space, growth, spaceErr := d.spaceAfterTakeOver()

@@ -78,6 +78,8 @@ type Answer struct {
 	Page    *StatusPage        `json:"-"` // nil for members of etcd and of older versions
 	Metrics Metrics            `json:"-"`
 	Top     *telemetry.TopPage `json:"-"` // nil without the permission to see it
+	// LaterMetrics is a second reading of Metrics. It is nil unless SuspectsRevisions asks for it.
+	LaterMetrics Metrics `json:"-"`
 	// CertificateEnd is when the certificate of this address expires, zero without TLS.
 	CertificateEnd time.Time `json:"-"`
 }

@@ -377,6 +377,14 @@ func upgradeProblems() []Problem {
 		Command: "{ctl} member promote {id}",
 		found:   func(c *Cluster, m *Member) bool { return m.Role == "learner" && m.Lag < maxLag && !c.isReplacing() },
 	}, {
+		Key: "etcd-permissions", Severity: Warning, Page: "migration-reference.md#with-users", OfCluster: true,
+		Sentence: "an etcd member checks fewer permissions than Dolmen, so Dolmen may reject writes that it acknowledges",
+		Advice:   "Install a newer patch release on the etcd members, or swap them too",
+		found:    func(_ *Cluster, m *Member) bool { return m.Page != nil && m.Page.NeededEtcdPatch != "" },
+		refine: func(_ *Cluster, m *Member, p *Problem) {
+			p.reason = "it needs etcd " + m.Page.NeededEtcdPatch + " or later"
+		},
+	}, {
 		Key: "upgrade", Severity: Note, Page: "operations.md#upgrading", OfCluster: true,
 		Sentence: "an upgrade is under way: the members run different versions",
 		Advice:   "Install the newest version of Dolmen on the others, one at a time, the leader last",
@@ -462,6 +470,13 @@ func dataProblems() []Problem {
 		Advice:   "Stop it and move its directory away. Then allow writes again, and replace the member",
 		Command:  "{ctl} alarm disarm && " + replaceIt,
 		found:    func(_ *Cluster, m *Member) bool { return slices.Contains(m.Alarms, "CORRUPT") },
+	}, {
+		Key: "revisions-differ", Severity: Critical, Page: "troubleshooting.md#revisions-differ", OfCluster: true,
+		Sentence: "members have different revisions after the same entry of the raft log, so their data differs",
+		Advice:   "Compare them, and replace the member that lacks writes",
+		Command:  "{ctl} endpoint status --cluster -w table",
+		found:    func(c *Cluster, _ *Member) bool { return c.describeDifferentRevisions() != "" },
+		refine:   func(c *Cluster, _ *Member, p *Problem) { p.reason = c.describeDifferentRevisions() },
 	}, {
 		Key:       AnyAlarm,
 		Severity:  Critical,

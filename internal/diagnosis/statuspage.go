@@ -36,6 +36,9 @@ type StatusPage struct {
 	AuditBackupsNeeded int `json:"audit_backups_needed,omitempty"`
 	// Forwards says that the member has other members execute the requests of its clients.
 	Forwards bool `json:"forwards"`
+	// NeededEtcdPatch is "" unless authentication is on and an etcd member checks fewer permissions
+	// than Dolmen. It is then the patch release that the etcd member needs.
+	NeededEtcdPatch string `json:"needed_etcd_patch,omitempty"`
 	// Site is nil unless the cluster is a standby, has one, or was one of the two. While
 	// authentication is on, it is redacted for all but administrators.
 	Site *SitePage `json:"site,omitempty"`

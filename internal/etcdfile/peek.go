@@ -5,15 +5,25 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"io"
 	"os"
 	"slices"
+
+	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
+// Overview is the result of Peek. Its Contents have only the versions, the position in the raft log,
+// the members and Size.
+type Overview struct {
+	Contents
+	Accounts *auth.View
+}
+
 // Peek reads the database of an etcd member without taking its lock, so that member may be running.
-// The result has only the versions, the position in the raft log, the members and Size. The error
-// is ErrVersion if a member cannot start with this version of the database.
-func Peek(ctx context.Context, path string) (_ *Contents, err error) {
+// The error is ErrVersion if a member cannot start with this version of the database.
+func Peek(ctx context.Context, path string) (_ *Overview, err error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return nil, err
@@ -61,7 +71,7 @@ func readMetaPages(r io.ReaderAt) ([]byte, error) {
 }
 
 // peekOnce is one attempt of Peek. A concurrent write can make the file look damaged.
-func peekOnce(ctx context.Context, f *os.File, pageSize int64) (*Contents, error) {
+func peekOnce(ctx context.Context, f *os.File, pageSize int64) (*Overview, error) {
 	info, err := f.Stat()
 	if err != nil {
 		return nil, err
@@ -74,10 +84,18 @@ func peekOnce(ctx context.Context, f *os.File, pageSize int64) (*Contents, error
 	p.seen = make([]uint64, p.end/64+1)
 
 	s, all := newScanner(ctx, used), allBuckets()
+	var accounts engine.Batch
+	s.fn = func(table byte, key, value []byte) error {
+		if engineKey := engine.TableKey(table, key); auth.IsRecord(engineKey) {
+			accounts.Put(engineKey, bytes.Clone(value))
+		}
+		return nil
+	}
+	wanted := []string{bucketMeta, "cluster", "members", "members_removed", "auth", "authRoles", "authUsers"}
 	var kind bucket
 	p.visit = visitor{
 		bucket: func(name []byte) error {
-			if !slices.Contains([]string{bucketMeta, "cluster", "members"}, string(name)) {
+			if !slices.Contains(wanted, string(name)) {
 				return errSkipBucket
 			}
 			kind = all[slices.IndexFunc(all, func(b bucket) bool { return b.name == string(name) })]
@@ -94,5 +112,9 @@ func peekOnce(ctx context.Context, f *os.File, pageSize int64) (*Contents, error
 	if err := errors.Join(c.checkFormatVersion(), c.CheckClusterVersion()); err != nil {
 		return nil, err
 	}
-	return c, nil
+	users, err := auth.LoadRecords(accounts.Ops())
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
+	}
+	return &Overview{*c, users}, nil
 }

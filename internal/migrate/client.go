@@ -100,6 +100,20 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	return seen, nil
 }
 
+// ReadAuth sets seen.Auth if it matters, which is while a member checks fewer permissions than
+// Dolmen. ReadCluster leaves this out, because the request adds an entry to the raft log.
+func (c *Client) ReadAuth(ctx context.Context, seen *Cluster) {
+	if seen.findPatchRelease() == "" {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+
+	// Only root gets an answer while authentication is on. In doubt, a warning is better than none.
+	status, err := c.etcd.AuthStatus(ctx)
+	seen.Auth = err != nil || status.Enabled
+}
+
 // compareHashes compares the checksums of all voters that answer, at a revision that all of them
 // have. If voters are compacted to different revisions, it returns an error, and a later call may
 // succeed. Different checksums are a final *BlockedError.

@@ -1,6 +1,7 @@
 package migrate
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
@@ -8,6 +9,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // Cluster is the state of a cluster at one moment. It exists only if a majority has answered.
@@ -113,6 +115,15 @@ func (c *Cluster) leaderSize() int64 {
 		}
 	}
 	return 0
+}
+
+// findPatchRelease returns the release that a member needs to check permissions as Dolmen does, or
+// "" if no member needs one.
+func (c *Cluster) findPatchRelease() (release string) {
+	for i := range c.Members {
+		release = cmp.Or(release, membership.ReleaseWithSamePermissions(c.Members[i].Version))
+	}
+	return release
 }
 
 // highestIndex returns the highest log index that any member knows.

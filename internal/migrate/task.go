@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -159,6 +160,25 @@ func (t *Task) LastOfEtcd36(c *Cluster, steps []Step) (last string) {
 		return ""
 	}
 	return last
+}
+
+// Warnings returns the risks of the task that the operator can remove before it begins. c.Auth must
+// be known.
+func (t *Task) Warnings(c *Cluster) (warnings []string) {
+	if release := c.findPatchRelease(); release != "" && c.Auth && t.WantedKind == remote.Dolmen {
+		warnings = append(warnings, "Authentication is on, and the etcd members acknowledge some writes that Dolmen "+
+			"would reject. First install etcd "+release+" or a later patch release on them.")
+	}
+
+	// A page of etcd's file can be half empty.
+	largestFile := 2 * c.leaderSize()
+	exceedsQuota := func(m remote.MemberState) bool { return m.Quota > 0 && largestFile > m.Quota }
+	if t.WantedKind == remote.Etcd && slices.ContainsFunc(c.Members, exceedsQuota) {
+		warnings = append(warnings, fmt.Sprintf("etcd counts its whole file against the quota, and that can be twice as "+
+			"large as the data. Start the etcd members with --quota-backend-bytes=%d, or they may raise NOSPACE for "+
+			"the whole cluster.", etcdfile.QuotaFor(largestFile)))
+	}
+	return warnings
 }
 
 // isOlderThan reports whether the member has reported a version, and that version is too old for a

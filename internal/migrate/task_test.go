@@ -365,3 +365,26 @@ func TestAwait(t *testing.T) {
 	b2.Applied = 4500
 	require.Equal(t, Promote, next())
 }
+
+func TestWarnings(t *testing.T) {
+	for name, c := range map[string]struct {
+		wanted remote.Kind
+		auth   bool
+		status remote.MemberStatus
+		want   string
+	}{
+		"old release with users": {remote.Dolmen, true, remote.MemberStatus{Version: "3.6.5"}, "etcd 3.6.11"},
+		"without users":          {remote.Dolmen, false, remote.MemberStatus{Version: "3.6.5"}, ""},
+		"patched":                {remote.Dolmen, true, remote.MemberStatus{Version: "3.6.11"}, ""},
+		"near the quota":         {remote.Etcd, false, remote.MemberStatus{Size: 89, Quota: 100}, "--quota-backend-bytes="},
+		"far from the quota":     {remote.Etcd, false, remote.MemberStatus{Size: 40, Quota: 100}, ""},
+		"no quota":               {remote.Etcd, false, remote.MemberStatus{Size: 89, Quota: -1}, ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			cluster := &Cluster{Leader: 1, Auth: c.auth, Members: []remote.MemberState{{ID: 1, MemberStatus: c.status}}}
+			warnings := (&Task{WantedKind: c.wanted}).Warnings(cluster)
+			require.Equal(t, c.want == "", warnings == nil)
+			require.Contains(t, fmt.Sprint(warnings), c.want)
+		})
+	}
+}

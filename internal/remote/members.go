@@ -76,6 +76,7 @@ type MemberStatus struct {
 	Leader, Term   uint64 // Leader is 0 if the member knows none
 	Index, Applied uint64
 	Revision, Size int64
+	Quota          int64    // 0 if it is unknown, negative for none
 	Errors         []string // among them are the alarms of all members
 }
 
@@ -217,6 +218,7 @@ func (c *Client) queryMember(ctx context.Context, etcd *clientv3.Client, s *Memb
 			Applied:  status.RaftAppliedIndex,
 			Revision: status.Header.GetRevision(),
 			Size:     status.DbSize,
+			Quota:    status.DbSizeQuota,
 			Errors:   status.Errors,
 		}
 		s.Kind, s.Sealed = c.detectKind(ctx, u)

@@ -113,6 +113,9 @@ func (c *Client) Survey(ctx context.Context, o SurveyOptions) *Survey {
 	s.requests.Wait()
 
 	// All requests have ended, so s.mu needs no lock.
+	if diagnosis.SuspectsRevisions(s.mu.answers) {
+		s.rereadMetrics(ctx, s.mu.answers)
+	}
 	found := &Survey{
 		Cluster: diagnosis.NewCluster(s.mu.answers, time.Now()), LoginErr: s.mu.loginErr,
 		access: c.Access, timeout: o.Timeout,
@@ -127,6 +130,28 @@ func (c *Client) Survey(ctx context.Context, o SurveyOptions) *Survey {
 		found.LoginErr = fmt.Errorf("log in as %s: %w", c.Access.User, rpctypes.ErrGRPCAuthFailed)
 	}
 	return found
+}
+
+// rereadTimeout bounds the second reading of the metrics. With StatusTimeout, it stays below three
+// seconds.
+const rereadTimeout = 400 * time.Millisecond
+
+// rereadMetrics sets LaterMetrics in the answers of the members that send their metrics again.
+func (s *surveyor) rereadMetrics(ctx context.Context, answers []diagnosis.Answer) {
+	ctx, cancel := context.WithTimeout(ctx, rereadTimeout)
+	defer cancel()
+	for i := range answers {
+		if answers[i].Metrics == nil {
+			continue
+		}
+		s.requests.Go(func() {
+			var later diagnosis.Answer
+			if s.readMetrics(ctx, answers[i].Address, &later) == nil {
+				answers[i].LaterMetrics = later.Metrics
+			}
+		})
+	}
+	s.requests.Wait()
 }
 
 // markForStatus returns a copy of a client whose connections have diagnosis.StatusMark. It returns

@@ -66,7 +66,7 @@ func assemble(
 		return nil, asStartError(PartData, err)
 	}
 	undo.storage = store
-	if err := prepareTakeOver(cfg, disk, store.state.Users()); err != nil {
+	if err := checkPendingTakeOver(cfg, disk, store.state.Users()); err != nil {
 		return nil, err
 	}
 
@@ -173,6 +173,7 @@ func assemble(
 	pages := &statusPages{
 		replica: r, listeners: listeners, cons: cons, serving: serving, moving: moving, shared: shared,
 		audit: auditor.log, services: api.services, top: api.top, metrics: recorder, site: site, runID: rand.Text(),
+		network: peering.network,
 	}
 	handlers, err := newHandlers(handlersConfig{
 		replica: r, registry: listeners.registry, requests: requests, api: api, pages: pages,

@@ -146,6 +146,7 @@ func (m *Member) startParts() {
 		m.life.startBackground("versions of the members", func(ctx context.Context) error {
 			return m.peering.network.watchOldPeers(ctx, m.requests.role)
 		})
+		m.life.startBackground("permissions of etcd members", m.peering.network.watchLenientPeers)
 		m.life.startBackground("members that know sites", m.peering.network.siteGate.run)
 		m.life.startBackground("other site", m.site.Run)
 		m.life.startBackground("forwarding", m.serving.forwarder.Run)

@@ -24,6 +24,7 @@ import (
 type statusPages struct {
 	*replica
 	listeners *listeners
+	network   *network // nil in some tests
 	cons      *consensus.Node
 	serving   *serving
 	moving    *moving
@@ -61,6 +62,7 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 		AuditBackupsNeeded: s.audit.BackupsNeeded(),
 		Site:               s.site.Page(),
 		Forwards:           s.serving.forwarder.IsForwarding(),
+		NeededEtcdPatch:    s.network.neededEtcdPatch(),
 		WrongPassword:      standing == etcdapi.WrongPassword,
 	}
 

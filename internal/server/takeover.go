@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -13,6 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server/start"
@@ -27,24 +30,60 @@ type TakeOverCheck struct {
 
 	// Peers has the other members. It is empty if the certificates cannot be loaded.
 	Peers []start.PeerVersion
+
+	// Conflicts are the errors with which a start would end because its settings do not fit the data.
+	Conflicts []error
 }
 
 // CheckTakeOver checks whether a member with a completed configuration can take over the directory
 // of an etcd member: the versions of the data and of the other members, data of the API v2, disk
-// space and certificates. It changes nothing, and the etcd member may be running. The errors are
-// those of datadir.InspectEtcd.
+// space, certificates, and the settings that must fit the data. It changes nothing, and the etcd
+// member may be running. The errors are those of datadir.InspectEtcd.
 func CheckTakeOver(ctx context.Context, cfg *config.Config) (*TakeOverCheck, error) {
+	check, client, err := inspectTakeOver(ctx, cfg)
+	if client == nil || check.MemberID == 0 {
+		return check, err
+	}
+	defer client.CloseIdleConnections()
+
+	// A start makes these checks later, on the imported data and the whole raft log.
+	if locksRootOut(cfg, check.Accounts) {
+		check.Conflicts = append(check.Conflicts, errRootLacksPassword)
+	}
+	members, err := membership.NewTable(cfg.MaxLearners, check.Members, check.RemovedIDs, "")
+	if err == nil {
+		starter := start.Starter{
+			Config: cfg, Logger: zap.NewNop(), Disk: unopenedDisk{}, Client: client, Resolver: net.DefaultResolver,
+		}
+		self := start.Identity{Member: check.MemberID, Cluster: check.ClusterID}
+		err = starter.PredictRestart(ctx, self, members.CurrentView())
+	}
+	if err != nil {
+		check.Conflicts = append(check.Conflicts, err)
+	}
+	return check, nil
+}
+
+// unopenedDisk is the disk of a prediction, which only reads files.
+type unopenedDisk struct{ start.Disk }
+
+// FileSystem implements start.Disk.
+func (unopenedDisk) FileSystem() files.System { return files.OS() }
+
+// inspectTakeOver is CheckTakeOver without the Conflicts. It also returns the client with which it
+// has asked the other members, or nil if it has not come that far.
+func inspectTakeOver(ctx context.Context, cfg *config.Config) (*TakeOverCheck, *peers.Client, error) {
 	lg := zap.NewNop()
 	dir, err := datadir.InspectEtcd(ctx, dataDirOptions(cfg, lg))
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	check := &TakeOverCheck{EtcdDirectory: *dir}
 
 	l := &listeners{lg: lg, registry: prometheus.NewRegistry(), readOnly: true}
 	if err := l.LoadCertificates(cfg); err != nil {
 		check.Problems = append(check.Problems, asStartError(PartCertificates, err))
-		return check, nil
+		return check, nil, nil
 	}
 
 	client := peers.NewClient(lg, time.Second, l.PeerDialer)
@@ -54,13 +93,13 @@ func CheckTakeOver(ctx context.Context, cfg *config.Config) (*TakeOverCheck, err
 	if err := start.CheckPeerVersions(check.Peers); err != nil {
 		check.Problems = append(check.Problems, err)
 	}
-	return check, nil
+	return check, client, nil
 }
 
-// refuseTakeOver returns the problems that CheckTakeOver finds. If the directory cannot be read, it
-// leaves the error to the takeover, which holds the locks.
+// refuseTakeOver returns the problems that inspectTakeOver finds. If the directory cannot be read,
+// it leaves the error to the takeover, which holds the locks.
 func refuseTakeOver(ctx context.Context, cfg *config.Config) error {
-	check, _ := CheckTakeOver(ctx, cfg)
+	check, _, _ := inspectTakeOver(ctx, cfg)
 	if check == nil || len(check.Problems) == 0 {
 		return nil
 	}
@@ -80,19 +119,12 @@ func pendingTakeOver(d disk) *datadir.Directory {
 	return nil
 }
 
-// prepareTakeOver does the steps of a pending takeover that precede the opening of the raft log.
-// users are those in etcd's data.
-func prepareTakeOver(cfg *config.Config, d disk, users *auth.View) error {
-	dir := pendingTakeOver(d)
-	switch {
-	case dir == nil:
-		return nil
-	case locksRootOut(cfg, users):
-		// requireAuthentication would refuse this too, but only after etcd has lost its directory.
+// checkPendingTakeOver returns errRootLacksPassword while etcd can still start on the directory.
+// requireAuthentication would refuse the start too, but only after etcd has lost it. users are those
+// in etcd's data.
+func checkPendingTakeOver(cfg *config.Config, d disk, users *auth.View) error {
+	if pendingTakeOver(d) != nil && locksRootOut(cfg, users) {
 		return errRootLacksPassword
-	case cfg.ForceNewCluster:
-		// A forced start rewrites the log, and must keep its record even if it fails.
-		return asStartError(PartData, dir.CommitTakeOver())
 	}
 	return nil
 }
@@ -169,4 +201,45 @@ func (n *network) watchOldPeers(ctx context.Context, role *member.Role) error {
 		}
 	}
 	return nil
+}
+
+// lenientPeersInterval is the pause between two rounds of watchLenientPeers, and lenientWarnRounds
+// the number of rounds after which it repeats its warning: ten minutes.
+const (
+	lenientPeersInterval = 2 * time.Second
+	lenientWarnRounds    = 300
+)
+
+// watchLenientPeers warns while authentication is on and another member checks fewer permissions
+// than this one. It keeps n.neededPatch up to date until ctx ends.
+func (n *network) watchLenientPeers(ctx context.Context) error {
+	mayHaveLenientPeers := func() bool {
+		v := n.storage.state.AcquireView()
+		defer v.Release()
+		return v.Auth.Enabled() && !membership.VersionsCompatible(v.Members.ClusterVersion(), "3.7.0")
+	}
+
+	var warned string
+	for round := 0; ctx.Err() == nil; round++ {
+		var members, release string
+		if mayHaveLenientPeers() {
+			members, release = start.LenientMembers(start.AskVersions(ctx, n.Client, n.id, n.appliedMembers()))
+		}
+		n.neededPatch.Store(&release)
+		if members != "" && (members != warned || round%lenientWarnRounds == 0) {
+			n.lg.Warn("members of etcd check fewer permissions, so this member may reject writes that they acknowledge",
+				zap.String("members", members), zap.String("advice", "install etcd "+release+" or a later patch release there"))
+		}
+		warned = members
+		deadline.Sleep(ctx, lenientPeersInterval)
+	}
+	return nil
+}
+
+// neededEtcdPatch returns the release that watchLenientPeers asks for, or "". n may be nil.
+func (n *network) neededEtcdPatch() string {
+	if n == nil || n.neededPatch.Load() == nil {
+		return ""
+	}
+	return *n.neededPatch.Load()
 }

@@ -20,11 +20,13 @@ import (
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/swap/launch"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
@@ -84,6 +86,8 @@ func TestPlan(t *testing.T) {
 		{flags("--auth-token=jwt,sign-method=RS256,priv-key=" + conf + "/password"), Failed, "flags +failed"},
 		{flags("--wal-dir=" + t.TempDir()), Failed, "v2-data +unchecked"},
 		{flags("--peer-cert-file=missing", "--peer-key-file=missing"), Failed, "members +unchecked"},
+		{flags("--name=a", "--initial-advertise-peer-urls=http://127.0.0.1:1",
+			"--initial-cluster=a=http://127.0.0.1:1,b=http://127.0.0.1:2"), Failed, "flags +failed .*only this member"},
 		{validFor(time.Hour), OK, "have not expired"},
 		{validFor(-time.Minute), Failed, "certificates +failed .*renew it"},
 		{launch.Sources{ConfigFile: "missing"}, Unchecked, "no such file"},
@@ -127,7 +131,13 @@ func TestFindingsOfTheStartNeverPass(t *testing.T) {
 		"disk-space +unchecked +the":     func(c *check) { c.FreeBytes = -1 },
 		"disk-space +unchecked .*1000 B": func(c *check) { c.NeededBytes = 1000 },
 		"version +unchecked":             func(c *check) { c.ClusterVersion = "" },
-		"members +unchecked":             func(c *check) { c.Peers = []start.PeerVersion{{Err: errors.New("down")}, {}} },
+		"flags +failed +conflict":        func(c *check) { c.Conflicts = []error{errors.New("conflict")} },
+		"version +failed .*install etcd 3.6.11": func(c *check) {
+			enabled := engine.Op{Key: engine.TableKey(engine.TableAuth, []byte("authEnabled")), Value: []byte{1}}
+			c.Accounts, _ = auth.LoadRecords([]engine.Op{enabled})
+			c.Peers = []start.PeerVersion{{Server: "3.6.5", Cluster: "3.6.0"}}
+		},
+		"members +unchecked": func(c *check) { c.Peers = []start.PeerVersion{{Err: errors.New("down")}, {}} },
 	} {
 		found := &check{EtcdDirectory: datadir.EtcdDirectory{MemberID: 1, ClusterVersion: "3.6.0"}}
 		change(found)

@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"io/fs"
+	"slices"
 	"strings"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/units"
 )
 
@@ -56,6 +58,10 @@ func (r *Report) recordTakeOver(cfg *config.Config, found *server.TakeOverCheck,
 	r.recordSpace(&found.EtcdDirectory)
 	if hasCertificates { // without them, the other members were not asked
 		r.recordCluster(found)
+		r.recordPermissions(found)
+	}
+	for _, conflict := range found.Conflicts {
+		r.record(checkFlags, Failed, "%v", conflict)
 	}
 	if cfg.ForceNewCluster && len(found.Members) > 1 {
 		r.record(checkFlags, Failed, "--force-new-cluster asks the next start to drop the other members; remove it")
@@ -105,29 +111,63 @@ func (r *Report) checkValidity(cfg *config.Config, now time.Time) {
 }
 
 // recordCluster records the version of the cluster and the answers of its other members. A start
-// ignores a silent member, but the swap may then cost the cluster its majority.
+// ignores a silent member, but the swap may then cost the cluster its majority. A cluster of
+// etcd 3.5 is the exception: its members must be stopped.
 func (r *Report) recordCluster(found *server.TakeOverCheck) {
 	if found.ClusterVersion == "" {
 		r.record(checkVersion, Unchecked, "etcd has not stored the cluster's version yet; wait until it serves")
 	}
 	r.record(checkVersion, OK, "the cluster has version %s", strings.TrimSuffix(found.ClusterVersion, ".0"))
 
+	needsFullStop := membership.WritesV2Requests("", found.ClusterVersion)
 	var answers []string
 	otherVoters := 0
 	for _, p := range found.Peers {
 		name := cmp.Or(p.Member.Name, strings.Join(p.Member.PeerURLs, ","))
-		if p.Err != nil {
+		switch {
+		case p.Err == nil:
+			answers = append(answers, name+" answers as "+p.Server)
+		case needsFullStop && p.IsStopped():
+			answers = append(answers, name+" is stopped")
+		case needsFullStop:
+			r.record(checkVersion, Unchecked, "the version of %s is unknown", name)
+			r.record(checkMembers, Unchecked, "%s cannot be reached; make sure that its etcd is stopped (%v)", name, p.Err)
+		default:
 			r.record(checkVersion, Unchecked, "the version of %s is unknown", name)
 			r.record(checkMembers, Unchecked,
 				"%s does not answer, so the swap may cost the majority; start or remove it (%v)", name, p.Err)
 		}
-		answers = append(answers, name+" answers as "+p.Server)
 		if !p.Member.IsLearner {
 			otherVoters++
 		}
 	}
 	r.record(checkMembers, OK, "%s", cmp.Or(strings.Join(answers, ", "), "this is the only member"))
-	if otherVoters < 2 {
+	switch {
+	case needsFullStop && len(found.Peers) > 0:
+		r.Notes = append(r.Notes, "a cluster of etcd 3.5 serves again when Dolmen runs on most members; start etcd on none")
+	case otherVoters < 2:
 		r.Notes = append(r.Notes, "a cluster of one or two voters serves no clients while a voter is being swapped")
+	}
+}
+
+// recordPermissions looks for releases of etcd that apply requests of users which Dolmen rejects. A
+// start accepts them, but the members may then differ.
+func (r *Report) recordPermissions(found *server.TakeOverCheck) {
+	hasUsers := found.Accounts != nil && found.Accounts.Enabled()
+	if !hasUsers || membership.VersionsCompatible(found.ClusterVersion, "3.7.0") {
+		return
+	}
+	if members, release := start.LenientMembers(found.Peers); members != "" {
+		r.record(checkVersion, Failed, "authentication is on, and %s, which acknowledges some writes that Dolmen "+
+			"would reject; first install etcd %s or a later patch release on all members", members, release)
+		return
+	}
+
+	// The release of a stopped member is unknown. It matters only for the entries that this member
+	// has not applied yet.
+	if !slices.ContainsFunc(found.Peers, func(p start.PeerVersion) bool { return p.Err == nil }) {
+		r.Notes = append(r.Notes, "authentication is on: etcd before "+membership.FirstStrict35+" or "+
+			membership.FirstStrict36+" acknowledges some writes that Dolmen rejects when it finds them in the log; "+
+			"install such a patch release first, or stop the writers before you stop etcd with SIGTERM")
 	}
 }

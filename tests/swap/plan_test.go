@@ -185,6 +185,62 @@ func TestPlanWithWrongSettings(t *testing.T) {
 	}
 }
 
+func TestPlanForSoleMemberThatNamesOthers(t *testing.T) {
+	c := startForPlan(t, "3.6", 1, harness.ClusterOptions{})
+	m, silent := c.Members[0], harness.Addresses(t, 2)
+	stranger := startForPlan(t, "3.6", 1, harness.ClusterOptions{}).Members[0]
+	for _, listed := range []struct{ own, other, want string }{
+		{"http://" + silent[0], "http://" + silent[1], "failed flags"},
+		{m.PeerURL(), stranger.PeerURL(), "failed flags"},
+		{m.PeerURL(), "http://" + silent[1], "ok"},
+	} {
+		args := []string{
+			"--name=a", "--initial-advertise-peer-urls=" + listed.own,
+			"--initial-cluster=a=" + listed.own + ",b=" + listed.other,
+		}
+		verdict, out := runPlan(t, nil, append([]string{"--", "--data-dir", m.DataDir}, args...)...)
+		require.Equal(t, listed.want, verdict, out)
+		m.SetArgs(args...)
+		requireSwapAgrees(t, c, listed.want, "a cluster of only this member")
+		if m.SetArgs(); listed.want != "ok" {
+			serveAs(t, c, harness.Etcd, 0)
+		}
+	}
+}
+
+func TestPlanForRootWithoutPassword(t *testing.T) {
+	m := startForPlan(t, "3.5", 1, harness.ClusterOptions{}).Members[0]
+	run(t, harness.EtcdctlPath, "--endpoints", m.URL(), "user", "add", "root", "--no-password")
+	m.Stop()
+
+	environ := []string{"ETCD_ROOT_PASSWORD=secret"}
+	verdict, out := runPlan(t, environ, "--env", "--volume", m.DataDir+":/bitnami/etcd/data")
+	require.Equal(t, "failed flags", verdict, out)
+	require.Contains(t, out, "--no-password")
+}
+
+func TestPlanAfterFullStopOf35(t *testing.T) {
+	c := startForPlan(t, "3.5", 3, harness.ClusterOptions{})
+	requireVerdict := func(i int, want string) {
+		t.Helper()
+		verdict, out := runPlan(t, nil, "--", "--data-dir", c.Members[i].DataDir)
+		require.Equal(t, want, verdict, out)
+	}
+
+	c.Members[0].Stop()
+	c.Members[1].Stop()
+	requireVerdict(0, "failed version")
+	c.Pause(2)
+	requireVerdict(0, "unchecked version members")
+	c.Members[2].Kill()
+
+	requireVerdict(0, "ok")
+	startAs(c, harness.Dolmen, 0)
+	awaitLog(t, c.Members[0], campaigns)
+	requireVerdict(1, "ok")
+	serveAs(t, c, harness.Dolmen, 1)
+}
+
 func TestPlanWhileEtcdWrites(t *testing.T) {
 	for version := range plannedVersions {
 		t.Run(version, func(t *testing.T) {

@@ -121,7 +121,7 @@ Nothing is changed.`,
 					return f.draftPlan(ctx)
 				}
 				return f.withPlan(ctx, func(m *migration) error {
-					return f.printForecast(p.Stdout, m, f.newTask(m.plan, migrate.ToDolmen))
+					return f.printForecast(ctx, p.Stdout, m, f.newTask(m.plan, migrate.ToDolmen))
 				})
 			})
 		},
@@ -305,8 +305,13 @@ func (f *migrateFlags) newTask(p *migrate.Plan, direction migrate.Direction) *mi
 func (f *migrateFlags) runPlan(ctx context.Context, direction migrate.Direction) error {
 	return command.Failure(f.withPlan(ctx, func(m *migration) error {
 		task := f.newTask(m.plan, direction)
-		if !f.yes {
-			if err := f.printForecast(f.Stdout, m, task); err != nil {
+		if f.yes {
+			m.client.ReadAuth(ctx, m.cluster)
+			for _, warning := range task.Warnings(m.cluster) {
+				fmt.Fprintln(f.Stderr, "Warning:", warning)
+			}
+		} else {
+			if err := f.printForecast(ctx, f.Stdout, m, task); err != nil {
 				return err
 			}
 			if err := askConfirmation(f.format.Messages(f.Process), f.cmd.InOrStdin()); err != nil {
@@ -448,14 +453,17 @@ type forecast struct {
 	// LastOfEtcd36 is the last member of etcd 3.6, if the steps remove it. After that no member of
 	// etcd 3.6 can join any more.
 	LastOfEtcd36 string `json:"last_of_etcd_3_6,omitempty"`
+	// Warnings are risks that do not prevent a step.
+	Warnings []string `json:"warnings,omitempty"`
 	// Obstacle is the reason for which the steps end early.
 	Obstacle string `json:"in_the_way,omitempty"`
 }
 
 // printForecast prints the state of the cluster and the steps of the migration. If an obstacle
 // prevents one of the steps, it still prints the state, and returns the obstacle as the error.
-func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.Task) error {
+func (f *migrateFlags) printForecast(ctx context.Context, out io.Writer, m *migration, task *migrate.Task) error {
 	c := m.cluster
+	m.client.ReadAuth(ctx, c)
 	steps, obstacle := task.Forecast(c)
 	result := forecast{
 		Cluster:      strconv.FormatUint(c.ID, 16),
@@ -463,6 +471,7 @@ func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.
 		Members:      migrate.DescribeMembers(m.plan, c),
 		Steps:        []string{},
 		LastOfEtcd36: task.LastOfEtcd36(c, steps),
+		Warnings:     task.Warnings(c),
 	}
 	for _, step := range steps {
 		result.Steps = append(result.Steps, step.String())
@@ -482,6 +491,9 @@ func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.
 	}
 	if result.LastOfEtcd36 != "" && obstacle == nil {
 		text += fmt.Sprintf(lastEtcd36Warning, result.LastOfEtcd36)
+	}
+	for _, warning := range result.Warnings {
+		text += "\nWarning: " + warning + "\n"
 	}
 
 	// An error of the output takes precedence over the obstacle.

@@ -33,20 +33,42 @@ import (
 // the flags name. Their answers cause an error only if a first start without --join has founded
 // this member's cluster. Otherwise, as after a restore, they cause at most a warning.
 func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
-	initialClusterURLs := s.listedMembers()
-
-	// A conflict needs data from an earlier start, and flags that name other machines. A member
-	// with a FirstRun is not alone, because only clusters of several members have one.
-	mayBeAloneWithData := from.Reopened && from.FirstRun == nil
-	hasJoin := len(s.Config.Join) > 0
-	namesMachines := hasJoin || len(initialClusterURLs) >= 2
-	if !mayBeAloneWithData || !namesMachines {
+	// A conflict needs data from an earlier start. A member with a FirstRun is not alone, because
+	// only clusters of several members have one.
+	if !from.Reopened || from.FirstRun != nil || !s.namesMachines() {
 		return nil
 	}
 
-	self, alone, err := s.findLoneMember(eng, from)
-	if err != nil || !alone {
+	c := from.Consensus
+	replayed, err := loadMembership(eng, s.Config.MaxLearners, from.Member, c)
+	if err != nil {
 		return err
+	}
+	if err := replayed.replayRange(c.Entries, c.Applied, consensus.LastIndex(c.Entries)); err != nil {
+		return err
+	}
+	return s.checkLoneMember(ctx, from.Identity, replayed.table.CurrentView())
+}
+
+// PredictRestart returns the error of CheckRestartFlags or CheckAlone for a member that may still
+// run in another process. v has its cluster's members. s needs no PeerListeners, and of its Disk
+// only the file system. PredictRestart changes nothing.
+func (s Starter) PredictRestart(ctx context.Context, id Identity, v *membership.View) error {
+	if err := s.CheckRestartFlags(id.Member, v); err != nil || !s.namesMachines() {
+		return err
+	}
+	s.isPrediction = true
+	return s.checkLoneMember(ctx, id, v)
+}
+
+// namesMachines reports whether the flags may name other machines than this one.
+func (s Starter) namesMachines() bool { return len(s.Config.Join) > 0 || len(s.listedMembers()) >= 2 }
+
+// checkLoneMember is CheckAlone for flags that name machines. v has the cluster's members.
+func (s Starter) checkLoneMember(ctx context.Context, id Identity, v *membership.View) error {
+	self, found := v.Member(id.Member)
+	if hasBeenAlone := found && len(v.Members()) == 1 && len(v.RemovedIDs()) == 0; !hasBeenAlone {
+		return nil
 	}
 
 	origin, err := s.findOrigin()
@@ -56,6 +78,7 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 
 	// Find out whether --initial-cluster or --join lists this member. Its peer URL may have a host
 	// name or an IP address, so compare it with --join both as written and as resolved.
+	initialClusterURLs := s.listedMembers()
 	joinAddresses, _ := s.Config.JoinAddresses(ctx, s.Resolver)
 	flagURLs := slices.Concat(initialClusterURLs, joinAddresses, types.URLs(s.Config.Join).StringSlice())
 	lone := loneMember{
@@ -67,7 +90,7 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	if err := s.checkLoneFlags(lone); err != nil {
 		return err
 	}
-	return s.checkLoneAnswers(ctx, lone, from.Cluster, slices.Concat(joinAddresses, initialClusterURLs))
+	return s.checkLoneAnswers(ctx, lone, id.Cluster, slices.Concat(joinAddresses, initialClusterURLs))
 }
 
 // loneMember describes this member, whose cluster has never had another one.
@@ -156,22 +179,6 @@ func (s Starter) listedMembers() []string {
 	return slices.Concat(flags.Self.PeerURLs, otherURLs(flags))
 }
 
-// findLoneMember returns this member, and whether its cluster has never had another one.
-func (s Starter) findLoneMember(eng engine.Engine, from Result) (self membership.Member, alone bool, err error) {
-	c := from.Consensus
-	replayed, err := loadMembership(eng, s.Config.MaxLearners, from.Member, c)
-	if err != nil {
-		return self, false, err
-	}
-	if err := replayed.replayRange(c.Entries, c.Applied, consensus.LastIndex(c.Entries)); err != nil {
-		return self, false, err
-	}
-
-	view := replayed.table.CurrentView()
-	self, found := view.Member(from.Member)
-	return self, found && len(view.Members()) == 1 && len(view.RemovedIDs()) == 0, nil
-}
-
 // loneOrigin says how a cluster of one member has begun.
 type loneOrigin int
 
@@ -196,7 +203,9 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 		return otherOrigin, nil
 	}
 
-	checkpoints, err := wal.Checkpoints(datadir.WALDir(s.Config.DataDir, s.Config.WALDir), wal.Options{Files: fsys})
+	// The end of a log that is being written looks like that of a copy.
+	logOptions := wal.Options{Files: fsys, Copied: s.isPrediction}
+	checkpoints, err := wal.Checkpoints(datadir.WALDir(s.Config.DataDir, s.Config.WALDir), logOptions)
 	if err != nil {
 		return otherOrigin, err
 	}
@@ -242,7 +251,7 @@ func (s Starter) findOtherCluster(
 
 	for _, address := range slices.Sorted(maps.Keys(answers)) {
 		switch a := answers[address]; {
-		case a.ID == g.candidate.ID:
+		case a.ID == g.candidate.ID, s.isPrediction && a.Cluster == cluster:
 			foundSelf = true
 		case a.Cluster != 0: // 0 means that the machine belongs to no cluster
 			other = address

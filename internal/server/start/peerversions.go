@@ -1,11 +1,13 @@
 package start
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -32,6 +34,12 @@ type PeerVersion struct {
 // version. Members of Dolmen also report such a cluster for a while after a takeover.
 func (p PeerVersion) isOld() bool {
 	return membership.WritesV2Requests(p.Server, p.Cluster) && !membership.VersionsCompatible(p.Server, "3.7.0")
+}
+
+// IsStopped reports whether the member's machine can be reached, and no process listens at its peer
+// URL. Other kinds of silence may be due to the network.
+func (p PeerVersion) IsStopped() bool {
+	return errors.Is(p.Err, syscall.ECONNREFUSED) || errors.Is(p.Err, syscall.ENOENT)
 }
 
 // AskVersions asks all members except self for their versions, in parallel.
@@ -100,4 +108,17 @@ func CheckMajorityVersions(others []PeerVersion) error {
 		return nil
 	}
 	return CheckPeerVersions(others)
+}
+
+// LenientMembers describes the members that apply requests of users which Dolmen rejects, such as
+// "b runs etcd 3.6.5". release is the patch release that they need. Both are empty without such members.
+func LenientMembers(others []PeerVersion) (members, release string) {
+	var found []string
+	for _, p := range others {
+		if fixed := membership.ReleaseWithSamePermissions(p.Server); fixed != "" {
+			found = append(found, describeMember(p.Member)+" runs etcd "+p.Server)
+			release = cmp.Or(release, fixed)
+		}
+	}
+	return strings.Join(found, ", "), release
 }

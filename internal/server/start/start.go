@@ -111,6 +111,10 @@ type Starter struct {
 	// OpenBackup returns the target of the continuous backup. It is called only if the flags name
 	// one.
 	OpenBackup func() (archive.Target, error)
+
+	// isPrediction is true within PredictRestart. The member's own process may then write the log,
+	// and answer at its peer URLs.
+	isPrediction bool
 }
 
 // OpenLog opens the raft log. If there is none, it creates the log of a member that founds a

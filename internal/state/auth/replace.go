@@ -13,11 +13,12 @@ func IsRecord(key []byte) bool { return engine.TableAuth <= key[0] && key[0] <= 
 
 // CheckRecords returns the error that Replace would return.
 func CheckRecords(records []engine.Op) error {
-	_, err := loadRecords(records)
+	_, err := LoadRecords(records)
 	return err
 }
 
-func loadRecords(records []engine.Op) (*View, error) {
+// LoadRecords returns the users and roles in the records of an engine, which may have any order.
+func LoadRecords(records []engine.Op) (*View, error) {
 	for _, r := range records {
 		if !IsRecord(r.Key) {
 			return nil, fmt.Errorf("%w: key %x", ErrCorrupt, r.Key)
@@ -31,7 +32,7 @@ func loadRecords(records []engine.Op) (*View, error) {
 // Replace replaces all users, roles and settings by the records from another cluster's engine. The
 // tokens of users with unchanged passwords stay valid.
 func (t *Table) Replace(b *engine.Batch, records []engine.Op) error {
-	next, err := loadRecords(records)
+	next, err := LoadRecords(records)
 	if err != nil {
 		return err
 	}

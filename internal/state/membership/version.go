@@ -54,6 +54,30 @@ func WritesV2Requests(server, cluster string) bool {
 	return err == nil && cluster != MinVersion && c.LessThan(firstWithoutV2)
 }
 
+// The first releases of etcd that check the permissions of a transaction as Dolmen does. Earlier
+// ones ignore prev_kv and the lease of a put in it, and most also ignore nested transactions
+// (etcdserver: checkTxnReqsPermission).
+const (
+	FirstStrict35 = "3.5.30"
+	FirstStrict36 = "3.6.11"
+)
+
+// ReleaseWithSamePermissions returns the patch release that a member with a server version needs
+// before it shares a log with Dolmen while authentication is on. Without it, the member applies
+// entries that Dolmen rejects. The result is "" if the version suffices or is unknown.
+func ReleaseWithSamePermissions(server string) string {
+	v, err := semver.NewVersion(server)
+	if err != nil {
+		return ""
+	}
+	for _, release := range []string{FirstStrict35, FirstStrict36} {
+		if first := semver.New(release); v.Major == first.Major && v.Minor == first.Minor && v.LessThan(*first) {
+			return release
+		}
+	}
+	return ""
+}
+
 // previousMinor returns the version to which a cluster of version v may be downgraded.
 func previousMinor(v semver.Version) semver.Version {
 	return semver.Version{Major: v.Major, Minor: v.Minor - 1}

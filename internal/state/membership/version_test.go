@@ -89,3 +89,11 @@ func TestWritesV2Requests(t *testing.T) {
 		require.Equal(t, tc.want, WritesV2Requests(tc.server, tc.cluster), "%+v", tc)
 	}
 }
+
+func TestReleaseWithSamePermissions(t *testing.T) {
+	for server, want := range map[string]string{
+		"3.5.21": "3.5.30", "3.5.30": "", "3.6.5": "3.6.11", "3.6.10": "3.6.11", "3.6.11": "", "3.7.0": "", "": "",
+	} {
+		require.Equal(t, want, ReleaseWithSamePermissions(server), server)
+	}
+}
