@@ -85,7 +85,8 @@ type Opener struct {
 func (o Opener) Check(name string) error { return DescribeAll().CheckAvailable(name) }
 
 // Open opens or creates the engine in a directory. The engine calls fatal, from any goroutine, when
-// an error stops it.
+// an error stops it. fatal is nil for an import or an offline command. Such an engine retains no
+// obsolete files, because only the directory of a running member is copied.
 func (o Opener) Open(name, path string, fatal func(error)) (engine.Engine, error) {
 	return Open(name, path, o.engineOptions(false, fatal))
 }
@@ -126,6 +127,6 @@ func (o Opener) OpenCopy(name, path string, check func(engine.Engine) error, fat
 func (o Opener) engineOptions(copied bool, fatal func(error)) engine.Options {
 	return engine.Options{
 		Logger: o.Logger, BlockCache: o.BlockCache, MemTables: o.MemTables, Free: o.Free,
-		Fatal: fatal, Retain: true, Copies: o.Copies, Copied: copied,
+		Fatal: fatal, Retain: fatal != nil, Copies: o.Copies, Copied: copied,
 	}
 }
