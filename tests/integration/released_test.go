@@ -22,18 +22,32 @@ type restoreResult struct {
 	Point    string `json:"point_id"`
 }
 
-// unpackRelease returns a directory with what the program of 70828592 has written, and the result
+// firstWithStandbys is the first released commit that knows standbys.
+const firstWithStandbys = "4b83585c"
+
+// forEachRelease runs a test with the files of each released commit.
+func forEachRelease(t *testing.T, test func(t *testing.T, dir string, restored restoreResult)) {
+	for _, commit := range []string{"70828592", firstWithStandbys} {
+		t.Run(commit, func(t *testing.T) {
+			t.Parallel()
+			dir, restored := unpackRelease(t, commit)
+			test(t, dir, restored)
+		})
+	}
+}
+
+// unpackRelease returns a directory with what the program of a commit has written, and the result
 // of its restore. testdata/record-release describes the files.
-func unpackRelease(t *testing.T) (dir string, restored restoreResult) {
+func unpackRelease(t *testing.T, commit string) (dir string, restored restoreResult) {
 	t.Helper()
 	dir = t.TempDir()
-	out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "testdata/70828592.tar.gz", "-C", dir).CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "testdata/"+commit+".tar.gz", "-C", dir).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 
 	printed, err := os.ReadFile(filepath.Join(dir, "restored.json"))
 	require.NoError(t, err)
 	require.NoError(t, json.Unmarshal(printed, &restored))
-	require.Greater(t, restored.Revision, int64(1e15))
+	require.Greater(t, restored.Revision, int64(1e12), "the restore has raised the revisions")
 	return dir, restored
 }
 
@@ -54,7 +68,10 @@ func requireAppKeys(t *testing.T, s *harness.Server, names string, revision int6
 // Members continue on the directories and the audit log of killed members of a release.
 func TestDirectoriesOfRelease(t *testing.T) {
 	t.Parallel()
-	dir, restored := unpackRelease(t)
+	forEachRelease(t, checkDirectoriesOfRelease)
+}
+
+func checkDirectoriesOfRelease(t *testing.T, dir string, restored restoreResult) {
 	audit := filepath.Join(dir, "audit.log")
 	for name, tc := range map[string]struct {
 		engine, keys string
@@ -75,10 +92,37 @@ func TestDirectoriesOfRelease(t *testing.T) {
 	mustRunDolmen(t, "audit", "verify", "--from=1", audit)
 }
 
+// A killed standby of a release stays one and goes on following. Its directory can be restored as
+// an ordinary cluster.
+func TestStandbyOfRelease(t *testing.T) {
+	t.Parallel()
+	dir, _ := unpackRelease(t, firstWithStandbys)
+	start := func(name string, args ...string) *harness.Server {
+		return harness.Start(t, harness.Dolmen,
+			harness.Options{NoFsync: true, Engine: "pebble", DataDir: filepath.Join(dir, name), Args: args})
+	}
+	mustRunDolmen(t, "snapshot", "restore", filepath.Join(dir, "standby"), "--skip-hash-check",
+		"--data-dir="+filepath.Join(dir, "ordinary"))
+
+	source := start("source")
+	standby := start("standby", "--standby-of="+source.Endpoint())
+	_, err := clientOf(t, standby.Endpoint()).Put(testContext(t), "/app/y", "y")
+	require.ErrorContains(t, err, "read-only standby")
+	mustRunDolmen(t, "ctl", "put", "/app/z", "z", "--endpoints="+source.Endpoint())
+	requireAppKeys(t, standby, "a b z", 4)
+
+	ordinary := start("ordinary")
+	mustRunDolmen(t, "ctl", "put", "/app/y", "y", "--endpoints="+ordinary.Endpoint())
+	requireAppKeys(t, ordinary, "a b y", 4)
+}
+
 // A point ID of a release keeps its meaning, and its high revisions do not go down.
 func TestBackupsOfRelease(t *testing.T) {
 	t.Parallel()
-	dir, released := unpackRelease(t)
+	forEachRelease(t, checkBackupsOfRelease)
+}
+
+func checkBackupsOfRelease(t *testing.T, dir string, released restoreResult) {
 	restore := func(from string, args ...string) (r restoreResult) {
 		out, status := runTool(t, append([]string{
 			"snapshot", "restore", filepath.Join(dir, from), "--json", "--data-dir=" + t.TempDir(),

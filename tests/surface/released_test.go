@@ -18,7 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-var base = flag.String("base", "70828592", "the commit whose users must find everything again")
+var base = flag.String("base", "4b83585c", "the commit whose users must find everything again")
 
 // accepted has patterns of differences that are no loss, each with its reason.
 var accepted = map[string]string{

@@ -12,6 +12,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -30,6 +31,8 @@ var (
 	runningScript string
 	//go:embed testdata/stopped
 	stoppedScript string
+	//go:embed testdata/standby
+	standbyScript string
 	//go:embed testdata/print_flags.go
 	flagPrinter string
 )
@@ -122,7 +125,24 @@ func (v *version) observe(settings string) (failed []string) {
 		return measured && missed // members look at each other every few seconds
 	}, time.Minute, 100*time.Millisecond)
 	member.Stop()
-	return append(failed, v.play(stoppedScript)...)
+	return slices.Concat(failed, v.play(stoppedScript), v.observeStandby())
+}
+
+// observeStandby is observe for a standby, if the version knows standbys.
+func (v *version) observeStandby() (failed []string) {
+	v.t.Helper()
+	if !v.hasMemberFlag("--standby-of") {
+		return nil
+	}
+	options := harness.Options{Program: filepath.Join(v.dir, "bin", "dolmen")}
+	source := harness.Start(v.t, harness.Dolmen, options)
+	options.Args = []string{"--standby-of=" + source.Endpoint(), "--initial-cluster-token=standby"}
+	standby := harness.Start(v.t, harness.Dolmen, options)
+
+	delete(v.env, "ETCDCTL_ENDPOINTS") // it would conflict with --endpoints
+	v.env["SOURCE"], v.env["STANDBY"] = source.URL(), standby.URL()
+	v.scrape(standby)
+	return v.play(standbyScript)
 }
 
 func (v *version) hasMemberFlag(name string) bool {

@@ -24,7 +24,7 @@ ALL_KILLS ?= true
 REQUESTS ?= 100000
 
 # The released commit with which `make test-surface` compares.
-BASE    ?= 70828592
+BASE    ?= 4b83585c
 
 .PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-swap test-replace36 test-kubeadm
 .PHONY: test-clients test-surface test-packages test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes
