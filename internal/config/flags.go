@@ -13,7 +13,7 @@ import (
 const (
 	noBbolt     = "it tunes etcd's bbolt file, and this store has none"
 	noSnapshots = "it limits etcd's snapshot files, and this store writes none"
-	noWait      = "a single member leads at once, and members of a cluster wait as usual"
+	noWait      = "members elect a leader as soon as a majority of them has started"
 )
 
 // addMemberOptions adds the options of the member itself. As in all functions below, each option is

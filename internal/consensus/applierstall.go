@@ -122,12 +122,7 @@ func (l *loop) tickRaft() {
 	election := uint64(l.node.cfg.ElectionTicks)
 	isDelayed := l.applierStall.isStalled() && l.core.soft.RaftState != raft.StateLeader &&
 		l.succession.leaderlessFor(l.now) < campaignDelayElections*election
-	switch {
-	case !isDelayed:
+	if !isDelayed {
 		l.core.tick()
-	case l.succession.silentFor(l.now) >= election:
-		// raft votes for no other member while it knows a leader. It cannot notice the silence of
-		// that leader while its clock stands still.
-		_ = l.core.rn.ForgetLeader()
 	}
 }

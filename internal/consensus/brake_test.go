@@ -1,6 +1,7 @@
 package consensus
 
 import (
+	"fmt"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -118,8 +119,8 @@ func TestBrakeEndsWithoutRequests(t *testing.T) {
 	})
 }
 
-// TestBrakeLosesNoProposals: neither a small queue nor a new leader drops the proposals that the
-// brake holds.
+// TestBrakeLosesNoProposals: a small queue drops none of the proposals that the brake holds. After a
+// change of the leader, each is either applied or known to be lost.
 func TestBrakeLosesNoProposals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		lead, follower, _ := startBraked(t, true, 1000)
@@ -130,10 +131,21 @@ func TestBrakeLosesNoProposals(t *testing.T) {
 		}
 		time.Sleep(maxBrakeDelay)
 		proposeMany(t, lead, 1)
-		proposeMany(t, follower, 400)
+		held := make([]ProposalState, 400)
+		for i := range held {
+			require.NoError(t, follower.Propose(Proposal{Data: fmt.Append(nil, "held ", i), State: &held[i]}))
+		}
+		synctest.Wait()
 		require.Positive(t, lead.ProposalsPending())
 
 		lead.TransferLeader(follower.Status().ID)
+		synctest.Wait()
+		for i := range held {
+			if data := fmt.Sprint("held ", i); !follower.applier.has(data) {
+				require.Equal(t, Lost, follower.Outcome(&held[i]))
+				require.NoError(t, follower.ProposeAgain(Proposal{Data: []byte(data), State: &held[i]}))
+			}
+		}
 		synctest.Wait()
 		const entryOfNewLeader = 1
 		require.Equal(t, first+5*1300+401+entryOfNewLeader, follower.Status().Applied)

@@ -278,7 +278,11 @@ func (c *cluster) deliver() bool {
 			continue
 		}
 		require.NoError(c.t, validateMessage(msg))
-		to.step(msg)
+		if msg.GetType() != MsgBoundProp {
+			to.step(msg)
+		} else if to.leadsIn(msg.GetTerm()) {
+			to.proposeEntries(msg.GetEntries())
+		}
 	}
 	return len(msgs) > 0
 }

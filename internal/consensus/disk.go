@@ -201,15 +201,6 @@ func (c *core) hasEntry(index, term uint64) bool {
 	return index <= c.commit || err == nil && got == term
 }
 
-// forgetSilentLeader makes raft forget a leader that has sent nothing for an election timeout, if
-// the disk of this member is full. Otherwise this member would not vote for another leader: raft
-// notices a silent leader by its clock, which stands still on this member (see core.tick).
-func (l *loop) forgetSilentLeader() {
-	if l.core.disk.yields && !l.core.disk.stalled && l.succession.silentFor(l.now) >= uint64(l.node.cfg.ElectionTicks) {
-		_ = l.core.rn.ForgetLeader() // it does nothing on a leader
-	}
-}
-
 // handOver implements Node.HandOver. A voter that is not in StateReplicate lags behind, or its
 // position in the log is unknown, so it cannot take over.
 func (c *core) handOver(to []uint64) {

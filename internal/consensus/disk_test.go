@@ -351,7 +351,7 @@ func TestFullDiskOfAFollower(t *testing.T) {
 }
 
 // TestFullDiskOfTheLeader: it hands over. Its own proposals are refused, and those of other members
-// wait for the next leader.
+// are repeated for the next leader.
 func TestFullDiskOfTheLeader(t *testing.T) {
 	h := newSteppedCluster(t, 3, nil)
 	lead := h.leader()
@@ -367,12 +367,16 @@ func TestFullDiskOfTheLeader(t *testing.T) {
 	require.Equal(t, []error{ErrDiskFull}, dropped)
 
 	applied := n.Status().Applied
-	require.NoError(t, h.nodes[other].Propose(Proposal{Data: []byte("x")}))
+	forwarded := Proposal{Data: []byte("x"), State: &ProposalState{}}
+	require.NoError(t, h.nodes[other].Propose(forwarded))
 	h.pump()
 	require.Equal(t, applied, h.nodes[other].Status().Applied)
 	n.HandOver([]uint64{next})
 	h.tick(1)
 	require.Equal(t, next, h.leader())
+	require.Equal(t, Lost, h.nodes[other].Outcome(forwarded.State))
+	require.NoError(t, h.nodes[other].ProposeAgain(forwarded))
+	h.pump()
 	require.Equal(t, applied+2, h.nodes[other].Status().Applied,
 		"the first entry of the term, and the proposal that was forwarded")
 	require.Equal(t, applied+1, n.Status().Applied, "the first entry of the term, which has no data")

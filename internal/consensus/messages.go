@@ -32,7 +32,7 @@ func validateMessage(m *raftpb.Message) error {
 			return fmt.Errorf("a snapshot at index %d of term %d with %d voters", meta.GetIndex(), meta.GetTerm(),
 				len(meta.GetConfState().GetVoters()))
 		}
-	case raftpb.MsgProp:
+	case raftpb.MsgProp, MsgBoundProp:
 		return validateProposals(m.GetEntries())
 	case raftpb.MsgApp:
 		for i, e := range m.GetEntries() {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -195,19 +196,18 @@ func (a *applier) upTo(index uint64) (entries []*raftpb.Entry) {
 	return entries
 }
 
+// has reports whether a proposal with this data is applied.
+func (a *applier) has(data string) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return slices.ContainsFunc(a.mu.entries, func(e *raftpb.Entry) bool { return string(e.GetData()) == data })
+}
+
 // wait waits until a proposal with this data is applied.
 func (a *applier) wait(t testing.TB, data string) {
 	t.Helper()
 	deadline := time.After(10 * time.Second)
-	for {
-		a.mu.Lock()
-		for _, e := range a.mu.entries {
-			if string(e.GetData()) == data {
-				a.mu.Unlock()
-				return
-			}
-		}
-		a.mu.Unlock()
+	for !a.has(data) {
 		select {
 		case <-a.grown:
 		case <-deadline:

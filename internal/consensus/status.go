@@ -11,8 +11,12 @@ import (
 
 // Status is a member's view of the cluster at the end of a turn of the loop.
 type Status struct {
-	ID   uint64
-	Lead uint64 // 0 if unknown
+	ID uint64
+
+	// Lead is the leader, or 0 if none is known. A leader that this member suspects stays here until
+	// the next one is known, or until raft's longest election timeout has passed. So neither a false
+	// suspicion nor a quick election makes requests fail for lack of a leader.
+	Lead uint64
 
 	// LeaderSince is when this member learnt of the newest leader. It keeps its value while no
 	// leader is known, and is zero before the first leader.

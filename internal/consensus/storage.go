@@ -96,6 +96,14 @@ func encodedSize(e *raftpb.Entry) uint64 { return uint64(len(e.GetData())) + 30 
 
 func (s *raftStorage) lastIndex() uint64 { return s.prev.index + uint64(len(s.entries)) }
 
+// lastPosition returns the position of the last entry, or the position before an empty log.
+func (s *raftStorage) lastPosition() position {
+	if n := len(s.entries); n > 0 {
+		return position{index: s.lastIndex(), term: s.entries[n-1].GetTerm()}
+	}
+	return s.prev
+}
+
 // offsetOf returns the place in s.entries for the entry at index, which must be above s.prev.index.
 func (s *raftStorage) offsetOf(index uint64) uint64 { return index - s.prev.index - 1 }
 

@@ -89,17 +89,63 @@ func TestPending(t *testing.T) {
 	}
 }
 
-// TestRemoveLost: a call that is lost with its leader ends, unless it only wants to know.
-func TestRemoveLost(t *testing.T) {
-	p := newPendingCalls(func(*pb.InternalRaftRequest, bool, time.Duration) {})
-	signals := 0
-	ends, waits := &call{ctx: t.Context()}, &call{ctx: consensus.WithLostSignal(t.Context(), func() { signals++ })}
-	for i, c := range []*call{ends, waits, {inApplier: true}} {
-		addCall(t, p, uint64(i), c)
+// canceledReceiver is the receiver of a call whose client has given up.
+type canceledReceiver struct{ resultChan }
+
+func (canceledReceiver) IsCanceled() bool { return true }
+
+func TestSettleLost(t *testing.T) {
+	now, signals := time.Now(), 0
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	withSignal := consensus.WithLostSignal(t.Context(), func() { signals++ })
+	failure := request.ErrTimeoutLeaderFail
+
+	for name, tc := range map[string]struct {
+		call             *call
+		outcome          consensus.Outcome
+		refusal, want    error
+		repeats, signals int
+	}{
+		"pending":             {call: &call{ctx: t.Context()}, outcome: consensus.Pending},
+		"in the applier":      {call: &call{inApplier: true}, outcome: consensus.Lost},
+		"lost":                {call: &call{ctx: withSignal}, outcome: consensus.Lost, repeats: 1},
+		"lost, not blocking":  {call: &call{proposer: resultChan(nil)}, outcome: consensus.Lost, repeats: 1},
+		"its context is over": {call: &call{ctx: ended}, outcome: consensus.Lost, want: failure},
+		"its deadline is over": {
+			call: &call{proposer: resultChan(nil), deadline: now}, outcome: consensus.Lost, want: failure,
+		},
+		"it is canceled": {call: &call{proposer: canceledReceiver{}}, outcome: consensus.Lost, want: failure},
+		"the repetition is refused": {
+			call: &call{ctx: t.Context()}, outcome: consensus.Lost, repeats: 1,
+			refusal: consensus.ErrBusy, want: consensus.ErrBusy,
+		},
+		"in doubt":                {call: &call{ctx: t.Context()}, outcome: consensus.InDoubt, want: failure},
+		"in doubt, not blocking":  {call: &call{}, outcome: consensus.InDoubt, want: failure},
+		"in doubt, with a signal": {call: &call{ctx: withSignal}, outcome: consensus.InDoubt, signals: 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			p := newPendingCalls(func(*pb.InternalRaftRequest, bool, time.Duration) {})
+			addCall(t, p, 1, tc.call)
+			repeats := 0
+			signals = 0
+			failed := p.settleLost(now,
+				func(*consensus.ProposalState) consensus.Outcome { return tc.outcome },
+				func(uint64, *call) error {
+					repeats++
+					return tc.refusal
+				})
+
+			require.Equal(t, tc.repeats, repeats)
+			require.Equal(t, tc.signals, signals)
+			require.Equal(t, 1, p.size()+len(failed))
+			if tc.want != nil {
+				require.Equal(t, []failedCall{{tc.call, tc.want}}, failed)
+			} else {
+				require.Empty(t, failed)
+			}
+		})
 	}
-	require.Equal(t, []*call{ends}, p.removeLost(func(*consensus.ProposalState) bool { return true }))
-	require.Equal(t, 1, signals)
-	require.Equal(t, 2, p.size())
 }
 
 // TestEntryID reads the request ID of an entry, and 0 if the entry has none.

@@ -241,6 +241,9 @@ func (l *Lessor) sendForwards() {
 // LeaderPoll is the interval at which a request to the leader is repeated, as in etcd.
 const LeaderPoll = 50 * time.Millisecond
 
+// firstLeaderPoll is the first pause of withLeader, about the time for a commit.
+const firstLeaderPoll = 2 * time.Millisecond
+
 // leadership is a member for as long as it leads.
 type leadership struct {
 	membership.Member
@@ -268,8 +271,8 @@ func (l *Lessor) withLeader(
 	ctx, end := withLazyTimeout(ctx, l.RequestTimeout)
 	defer end()
 
-	var ticker *time.Ticker // created at the first retry
-	for {
+	// A new leader needs a moment until it keeps the times of leases, so the first pauses are short.
+	for pause := firstLeaderPoll; ; pause = min(2*pause, LeaderPoll) {
 		var err error // of this attempt; nil if there is no leader to ask
 
 		// Take the channel before reading the leader, so that no change of leader is missed.
@@ -290,13 +293,10 @@ func (l *Lessor) withLeader(
 			}
 		}
 
-		if ticker == nil {
-			ticker = time.NewTicker(LeaderPoll)
-			defer ticker.Stop()
-		}
 		select {
-		case <-ticker.C:
+		case <-time.After(pause):
 		case <-changed:
+			pause = firstLeaderPoll
 		case <-ctx.Done():
 			return l.leaderTimeoutError(ctx, err)
 		case <-l.Halted:

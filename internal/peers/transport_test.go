@@ -35,6 +35,7 @@ type peerMember struct {
 	snapshots chan []byte
 	wanted    chan *raftpb.Message
 	reports   chan bool
+	gone      chan uint64
 	refuse    error
 
 	mu      sync.Mutex
@@ -65,6 +66,13 @@ func (m *peerMember) Removed(id uint64) bool {
 
 func (m *peerMember) ReportUnreachable(uint64) {}
 
+func (m *peerMember) ReportGone(id uint64) {
+	select {
+	case m.gone <- id:
+	default:
+	}
+}
+
 func (m *peerMember) ReportSnapshot(_ uint64, failed bool) { m.reports <- failed }
 
 func newMember(t *testing.T, id, cluster uint64) *peerMember {
@@ -73,7 +81,8 @@ func newMember(t *testing.T, id, cluster uint64) *peerMember {
 
 func newLoggingMember(t *testing.T, id, cluster uint64, lg *zap.Logger) *peerMember {
 	m := &peerMember{t: t, messages: make(chan *raftpb.Message, 4096), snapshots: make(chan []byte, 8),
-		wanted: make(chan *raftpb.Message, 8), reports: make(chan bool, 8), removed: map[uint64]bool{}}
+		wanted: make(chan *raftpb.Message, 8), reports: make(chan bool, 8), gone: make(chan uint64, 1),
+		removed: map[uint64]bool{}}
 	m.server = httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		m.transport.Handler().ServeHTTP(w, r)
 	}))

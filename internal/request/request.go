@@ -77,6 +77,10 @@ type ResultReceiver interface {
 	// it does not read the request any more. batch, which may be nil, collects responses that are
 	// sent together.
 	Done(res Result, err error, batch *ResponseBatch)
+
+	// IsCanceled reports whether the client has given up. It is called only before Done, and must not
+	// block.
+	IsCanceled() bool
 }
 
 // Result is the result of a request that was applied, or of a transaction that only reads. The type

@@ -324,3 +324,5 @@ func TestRestartWithTwoFullDisks(t *testing.T) {
 type ignoredResult struct{}
 
 func (ignoredResult) Done(request.Result, error, *request.ResponseBatch) {}
+
+func (ignoredResult) IsCanceled() bool { return false }

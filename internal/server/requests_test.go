@@ -28,6 +28,8 @@ func (p proposer) Done(res request.Result, err error, _ *request.ResponseBatch) 
 	p <- answer{res, err}
 }
 
+func (proposer) IsCanceled() bool { return false }
+
 // TestTryPropose: a write is proposed on a connection's reader if it has nothing to wait for.
 func TestTryPropose(t *testing.T) {
 	cfg := quietConfig(t, config.EngineMemory)

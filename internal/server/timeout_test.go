@@ -111,31 +111,26 @@ func (f *fleet) otherID(m *Member) uint64 {
 }
 
 // TestTimeoutOfAFollowerWhoseLeaderIsLost names the connection while the lost leader is the newest
-// known, and its failure when there is the next.
+// known. A write that waits longer is served by the next leader.
 func TestTimeoutOfAFollowerWhoseLeaderIsLost(t *testing.T) {
-	f := newFleet(t, config.EngineMemory, 3)
+	f := newFleet(t, config.EngineMemory, 2)
 	f.put(0, "k", "v")
 	lead := f.leader()
 	old := f.members[lead].id.Member
-	m := f.members[(lead+1)%3]
+	m := f.members[1-lead]
 	f.crash(lead)
-	begun, pass := proposedTo(t, m, "lost")
-	_, passLate := proposedTo(t, m, "lost too")
-	ended := time.Now()
+	_, pass := proposedTo(t, m, "lost")
+	_, passLate := proposedTo(t, m, "late")
 	require.Eventually(t, func() bool { return m.peering.peers.ActiveSince(old).IsZero() },
 		fleetPatience, time.Millisecond)
 	if err := pass(); m.cons.Status().Lead == old {
 		require.ErrorIs(t, err, request.ErrTimeoutConnectionLost)
 	}
-	f.leader()
-	err := passLate()
-	switch elected := m.cons.Status().LeaderSince; {
-	case err == nil: // the leader was known to be lost before it was proposed, and it waited for the next
-	case begun.After(elected.Add(-2*m.cfg.ElectionTimeout)) && ended.Before(elected):
-		require.ErrorIs(t, err, request.ErrTimeoutLeaderFail)
-	default:
-		require.ErrorIs(t, err, request.ErrTimeout)
-	}
+
+	f.open(lead)
+	require.Eventually(t, func() bool { return m.requests.proposer.PendingRequests() == 0 },
+		fleetPatience, time.Millisecond)
+	require.NoError(t, passLate())
 }
 
 // TestOwnDeadlineWithoutALeader: a client that waits for ever is answered all the same.

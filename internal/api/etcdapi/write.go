@@ -316,6 +316,9 @@ func (w *earlyWrite) Done(res request.Result, err error, in *request.ResponseBat
 	w.end(c, w.setResponse(res, err), in)
 }
 
+// IsCanceled implements request.ResultReceiver.
+func (w *earlyWrite) IsCanceled() bool { return w.call.IsCanceled() }
+
 // end sends the response or the error, after the audit line if the write needs one.
 func (w *earlyWrite) end(c rpc.NonBlockingCall, err error, in *request.ResponseBatch) {
 	if w.line == nil {

@@ -95,6 +95,14 @@ func (*Call) Done() <-chan struct{} { return nil }
 // Err implements context.Context.
 func (*Call) Err() error { return nil }
 
+// IsCanceled reports whether the client has canceled a call that is not answered yet, or its
+// connection has ended.
+func (c *Call) IsCanceled() bool {
+	c.c.mu.Lock()
+	defer c.c.mu.Unlock()
+	return c.closed != nil
+}
+
 // Value implements context.Context. It returns the values of the connection's context.
 func (c *Call) Value(key any) any { return c.c.base.Value(key) }
 

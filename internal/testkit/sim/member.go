@@ -72,6 +72,9 @@ type life struct {
 	// connections has the connection to each other member. Only the disk monitor uses them.
 	connections map[uint64]*connection
 
+	// isLegacy is true if the process is a release that neither binds proposals nor accepts them.
+	isLegacy bool
+
 	turning, writing, applying, removing, flushing, stopping bool
 
 	// the write under way has messages that raft or another member waits for, not only a checkpoint
@@ -173,6 +176,7 @@ func (m *simMember) openAndRun() error {
 		pending: map[uint64]pendingRequest{},
 		streams: map[*watcher]bool{},
 	}
+	m.isLegacy = w.chance(w.scenario.legacy)
 	if err := m.openState(); err != nil {
 		return err
 	}
@@ -344,7 +348,6 @@ func (m *simMember) tick() {
 	m.monitorDisk()
 	m.findSuccessors()
 	m.checkStep(m.stepper.Tick())
-	m.endLostRequests()
 	m.afterFunc(time.Duration(float64(tickInterval)/m.speed), m.tick)
 }
 
@@ -355,6 +358,7 @@ func (m *simMember) checkStep(err error) {
 		return
 	}
 	m.observeTurn()
+	m.settleLostRequests()
 }
 
 // reportFailure reports an error of the member's code. A process that has ended meets any.

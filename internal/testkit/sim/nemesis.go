@@ -9,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
 )
@@ -50,6 +51,8 @@ func (w *world) injectFault() {
 		if m := w.leader(); m != nil {
 			w.flood(m)
 		}
+	case misreporting:
+		w.reportFalsely()
 	case lagging:
 		w.slowDownApply(w.pickVictim())
 	}
@@ -229,6 +232,9 @@ type network struct {
 	loss      int          // percent of messages that are lost
 	slow      int          // percent of messages that take long
 	duplicate int          // percent of messages that arrive twice
+
+	// distance is added to the delay of each raft message.
+	distance time.Duration
 }
 
 // messageDelay is how long a message takes.
@@ -271,11 +277,14 @@ func (t memberTransport) sendMessage(m *raftpb.Message) {
 		})
 		return
 	}
-	w.afterFunc(w.net.messageDelay(), func() { to.receiveMessage(m) })
+	if t.isLegacy {
+		m = asLegacy(m)
+	}
+	w.afterFunc(w.net.distance+w.net.messageDelay(), func() { to.receiveMessage(m) })
 	// A proposal that is forwarded is the one message that raft does not bear twice; a transport
 	// repeats none.
-	if w.chance(w.net.duplicate) && m.GetType() != raftpb.MsgProp {
-		w.afterFunc(w.net.messageDelay(), func() { to.receiveMessage(m) })
+	if w.chance(w.net.duplicate) && m.GetType() != raftpb.MsgProp && m.GetType() != consensus.MsgBoundProp {
+		w.afterFunc(w.net.distance+w.net.messageDelay(), func() { to.receiveMessage(m) })
 	}
 }
 
@@ -285,7 +294,7 @@ func (m *simMember) receiveMessage(msg *raftpb.Message) {
 		if m.isRemoved(msg.GetFrom()) {
 			return
 		}
-		if err := m.node.Step(context.Background(), msg); err != nil {
+		if err := m.node.Step(context.Background(), m.asReceived(msg)); err != nil {
 			m.reportFailure("step a message", err)
 		}
 	})

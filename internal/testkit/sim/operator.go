@@ -226,6 +226,9 @@ func (m *simMember) crashNow() {
 		m.volume = m.volume.Crash(w.rng, pick(w, []int{0, 50, 100}))
 	}
 	m.endLife()
+	if !c.power {
+		m.closeConnections()
+	}
 	w.tracef("%s crashes, with the machine: %v", m.name, c.power)
 	w.afterFunc(c.downtime, m.start)
 }
@@ -306,6 +309,7 @@ func (m *simMember) finishStop(away time.Duration) {
 		return
 	}
 	m.endLife()
+	m.closeConnections()
 	w.tracef("%s has stopped", m.name)
 	w.afterFunc(away, m.start)
 }

@@ -2,7 +2,6 @@ package sim
 
 import (
 	"errors"
-	"maps"
 	"slices"
 	"time"
 
@@ -58,7 +57,10 @@ func (m *simMember) proposeIn(term uint64, req *pb.InternalRaftRequest, done fun
 // proposeEntry proposes the entry of a request.
 func (m *simMember) proposeEntry(id uint64, p consensus.Proposal, done func(request.Result, error)) {
 	p.State = &consensus.ProposalState{}
-	p.Dropped = func(_ uint64, err error) { m.endRequest(id, request.Result{}, err) }
+	p.Dropped = func(_ uint64, err error) {
+		m.world.log.RecordFailed(id)
+		m.endRequest(id, request.Result{}, err)
+	}
 	m.pending[id] = pendingRequest{p, done}
 	if err := m.node.Propose(p); err != nil {
 		p.Dropped(id, err)
@@ -70,33 +72,6 @@ func (m *simMember) endRequest(id uint64, r request.Result, err error) {
 	if p, open := m.pending[id]; open {
 		delete(m.pending, id)
 		p.done(r, err)
-	}
-}
-
-// endLostRequests ends the requests that are lost with an earlier leader.
-func (m *simMember) endLostRequests() {
-	if m.world.options.bugs.resend {
-		m.resendRequests()
-		return
-	}
-	for _, id := range slices.Sorted(maps.Keys(m.pending)) {
-		if p, open := m.pending[id]; open && m.node.IsLost(p.State) {
-			m.world.result.Lost++
-			m.world.tracef("%s gives up request %d", m.name, id)
-			m.endRequest(id, request.Result{}, errLost)
-		}
-	}
-}
-
-// resendRequests proposes all requests again when another member leads.
-func (m *simMember) resendRequests() {
-	lead := m.node.Status().Lead
-	if lead == 0 || lead == m.followed {
-		return
-	}
-	m.followed = lead
-	for _, id := range slices.Sorted(maps.Keys(m.pending)) {
-		_ = m.node.Propose(consensus.Proposal{Type: m.pending[id].Type, Data: m.pending[id].Data}) // it may be stopping
 	}
 }
 

@@ -69,6 +69,7 @@ func (r *Result) add(s *Result) {
 	r.Operations += s.Operations
 	r.Unknown += s.Unknown
 	r.Lost += s.Lost
+	r.Repeated += s.Repeated
 	r.Leaders += s.Leaders
 	r.Installs += s.Installs
 	r.Crashes += s.Crashes
@@ -87,10 +88,10 @@ func (r *Result) add(s *Result) {
 
 func (r *Result) short() string {
 	return fmt.Sprintf(
-		"%d operations, %d of unknown outcome, %d lost with their leader, %d leaders, %d installs, %d crashes, %d membership changes, "+
+		"%d operations, %d of unknown outcome, %d lost with their leader, %d repeated, %d leaders, %d installs, %d crashes, %d membership changes, "+
 			"%d events watched, %d leases run out, %d hand-overs for a disk, %d members forced to be the only one, %d after an interruption, "+
 			"%d clusters shrunk to one member, %d members without their data, %d disks filled up, %v simulated",
-		r.Operations, r.Unknown, r.Lost, r.Leaders, r.Installs, r.Crashes, r.Changes, r.Watched, r.Expired,
+		r.Operations, r.Unknown, r.Lost, r.Repeated, r.Leaders, r.Installs, r.Crashes, r.Changes, r.Watched, r.Expired,
 		r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Filled, r.Time.Round(time.Second))
 }
 
@@ -218,12 +219,12 @@ var faults = map[string]broken{
 	},
 	"and nobody compares logs": {
 		bugs{log: Faults{LateSyncs: true}, without: []string{"entries", "log"}},
-		26,
+		32,
 		[]string{"revisions", "state"},
 	},
 	"nor revisions": {
 		bugs{log: Faults{LateSyncs: true}, without: []string{"entries", "log", "revisions", "state", "durability"}},
-		62,
+		74,
 		[]string{"lost write"},
 	},
 	"entries are applied out of order":      {bugs{reorder: true}, 1, []string{"revisions", "state", "answers"}},
@@ -233,43 +234,46 @@ var faults = map[string]broken{
 		1,
 		[]string{"linearizability"},
 	},
-	"a deposed leader renews leases":         {bugs{trustLeader: true}, 79, []string{"leases"}},
-	"a leader ignores its unapplied entries": {bugs{trustApplier: true}, 6, []string{"leases"}},
+	"a deposed leader renews leases":         {bugs{trustLeader: true}, 83, []string{"leases"}},
+	"a leader ignores its unapplied entries": {bugs{trustApplier: true}, 18, []string{"leases"}},
 	"a new leader loses the time of leases":  {bugs{forgetLeases: true}, 1, []string{"leases"}},
-	"lease work is forwarded to a leader":    {bugs{forwardLeases: true}, 53, []string{"leases"}},
+	"lease work is forwarded to a leader":    {bugs{forwardLeases: true}, 55, []string{"leases"}},
 	"watchers miss what they catch up with":  {bugs{shortHistory: true}, 12, []string{"watch"}},
 	"an engine changes by itself":            {bugs{bitRot: true}, 1, []string{"state"}},
-	"an installed snapshot is not recorded":  {bugs{log: Faults{ForgetInstalled: true}}, 21, []string{"start"}},
-	"replaced entries of the log come back":  {bugs{oldReader: true}, 51, []string{"entries"}},
+	"an installed snapshot is not recorded":  {bugs{log: Faults{ForgetInstalled: true}}, 23, []string{"start"}},
+	"replaced entries of the log come back":  {bugs{oldReader: true}, 83, []string{"entries"}},
 	"a turn is one batch, however large":     {bugs{largeBatches: true}, 28, []string{"failure"}},
 	"entries of a replaced snapshot stay": {
 		bugs{log: Faults{KeepFollowers: true}, without: []string{"log"}},
-		220,
+		232,
 		[]string{"failure"},
 	},
-	"a leader that stops ends leases":    {bugs{drainFirst: true}, 155, []string{"leases"}},
-	"nobody notices that a disk hangs":   {bugs{trustDisk: true}, 70, []string{"stall"}},
-	"requests are sent to two leaders":   {bugs{resend: true}, 1, []string{"log"}},
+	"a leader that stops ends leases":    {bugs{drainFirst: true}, 173, []string{"leases"}},
+	"nobody notices that a disk hangs":   {bugs{trustDisk: true}, 73, []string{"stall"}},
+	"requests are sent to two leaders":   {bugs{resend: true}, 1, []string{"twice"}},
+	"a bound proposal is passed on":      {bugs{ignoreTerm: true}, 1, []string{"twice"}},
+	"and its client is told it failed":   {bugs{ignoreTerm: true}, 5, []string{"certain failure"}},
+	"a request in doubt is repeated":     {bugs{repeatInDoubt: true}, 33, []string{"twice"}},
 	"a nearly full disk refuses writes":  {bugs{refuseWhenLow: true}, 10, []string{"space"}},
 	"a full disk goes on taking entries": {bugs{ignoreFull: true}, 90, []string{"space"}},
-	"a refused snapshot disconnects":     {bugs{trustRequests: true}, 70, []string{"connected"}},
+	"a refused snapshot disconnects":     {bugs{trustRequests: true}, 125, []string{"connected"}},
 	"a forced member keeps what it knows": {
 		bugs{forceKnown: true},
-		88,
+		158,
 		[]string{"log", "revisions", "state", "lost write", "real time", "answers"},
 	},
 	"a member without data trusts silence": {
 		bugs{trustSilence: true},
-		105,
+		21,
 		[]string{"log", "revisions", "state", "lost write"},
 	},
 	"each renewal takes a round of its own": {bugs{singleRenewal: true}, 3, []string{"leases"}},
 
-	"a repair begins while a voter is down":  {bugs{repair: beginsUnhealthy}, 63, []string{"repair: begin"}},
+	"a repair begins while a voter is down":  {bugs{repair: beginsUnhealthy}, 91, []string{"repair: begin"}},
 	"a repair removes a copy that is needed": {bugs{repair: removesNeeded}, 126, []string{"repair: majority"}},
-	"a repair removes before it has a copy":  {bugs{repair: removesEarly}, 14, []string{"repair: copy"}},
-	"a repair promotes before it removes":    {bugs{repair: promotesFirst}, 14, []string{"repair: voters"}},
-	"a repair makes two changes at a time":   {bugs{repair: overlapsChanges}, 14, []string{"repair: order"}},
+	"a repair removes before it has a copy":  {bugs{repair: removesEarly}, 28, []string{"repair: copy"}},
+	"a repair promotes before it removes":    {bugs{repair: promotesFirst}, 28, []string{"repair: voters"}},
+	"a repair makes two changes at a time":   {bugs{repair: overlapsChanges}, 28, []string{"repair: order"}},
 }
 
 // TestCheckersNotice breaks a member or its disk on purpose, each time in one way, and holds that a

@@ -1,7 +1,7 @@
 package sim
 
 import (
-	"errors"
+	"cmp"
 	"fmt"
 	"math"
 	"slices"
@@ -29,12 +29,25 @@ type askedRequest struct {
 	err          error
 }
 
-func newSuccession(t *testing.T) *succession {
-	w := newWorld(Options{Seed: 3}) // in which no member crashes at its start
+func newSuccession(t *testing.T) *succession { return newSeededSuccession(t, 3) }
+
+// newSeededSuccession returns a cluster whose members have all started, and whose clients have begun.
+func newSeededSuccession(t *testing.T, seed uint64) *succession {
+	w := newWorld(Options{Seed: seed})
 	require.NoError(t, w.start())
-	w.scenario.faults = []fault{-1}
+	w.scenario.faults, w.scenario.legacy, w.scenario.cancels = []fault{-1}, 0, 0
+	for _, m := range w.members {
+		m.isLegacy = false
+	}
 	w.net.loss, w.net.slow, w.net.duplicate = 0, 0, 0
-	w.runUntil(time.Minute, "a leader", func() bool { return w.leader() != nil })
+	w.era++                // the operator changes no members
+	w.scenario.keep = 5000 // as by default, so that no snapshot leaves a request in doubt
+
+	w.runUntil(time.Minute, "a leader", func() bool {
+		return w.now > time.Second && w.leader() != nil && !slices.ContainsFunc(w.members, func(m *simMember) bool {
+			return !m.up || m.crash != nil || m.node.Status().Lead != w.leader().id
+		})
+	})
 	return &succession{world: w, t: t}
 }
 
@@ -59,56 +72,91 @@ func (s *succession) ask(m *simMember) {
 	}
 }
 
-// awaitAnswers waits until all requests have ended, and then until the cluster is at rest.
-func (s *succession) awaitAnswers() {
+func (s *succession) awaitRequests() {
 	s.runUntil(10*electionTimeout, "an answer to each request", func() bool {
 		return !slices.ContainsFunc(s.asks, func(r *askedRequest) bool { return r.ended == 0 })
 	})
+}
+
+// awaitAnswers waits until all requests have ended, and then until the cluster is at rest.
+func (s *succession) awaitAnswers() {
+	s.awaitRequests()
 	s.quiesce()
 	s.runFinalChecks()
 	require.Nil(s.t, s.failure)
 }
 
-// TestSilentLeader has the leader stand still, or crash. Requests at the other members do not wait
-// for it: the next leader answers reads and writes, and only writes that the old one may have
-// received are given up.
-func TestSilentLeader(t *testing.T) {
-	t.Run("it stands still", func(t *testing.T) {
-		testSilentLeader(t, electionTimeout/2, func(m *simMember) { m.paused = m.world.now + 20*electionTimeout })
-	})
-	t.Run("it crashes", func(t *testing.T) { // at once after a lost message others are held back
-		testSilentLeader(t, 100*time.Millisecond, func(m *simMember) {
-			m.crash = &plannedCrash{downtime: 20 * electionTimeout}
-			m.crashNow()
-		})
-	})
+// TestLostLeader ends the leader in several ways. The next leader answers all reads and writes at the
+// other members, and is elected without a split vote.
+func TestLostLeader(t *testing.T) {
+	const away = 20 * electionTimeout
+	crash := func(m *simMember, power bool) {
+		m.crash = &plannedCrash{power: power, downtime: away}
+		m.crashNow()
+	}
+	for name, tc := range map[string]struct {
+		lose    func(*simMember)
+		noticed time.Duration
+	}{
+		"it stands still":       {func(m *simMember) { m.paused = m.world.now + away }, electionTimeout},
+		"its machine goes down": {func(m *simMember) { crash(m, true) }, electionTimeout},
+		"its process ends":      {func(m *simMember) { crash(m, false) }, 0},
+	} {
+		for _, distance := range []time.Duration{0, 100 * time.Millisecond} {
+			t.Run(fmt.Sprintf("%s, %v between the members", name, distance), func(t *testing.T) {
+				// The leader's last message has to arrive. Pre-vote, vote, the first entry and the write
+				// then take a round trip each. Clocks and disks need some time too.
+				for _, seed := range []uint64{1, 2, 6, 9} {
+					testLostLeader(t, seed, tc.lose, distance, tc.noticed+9*distance+tickInterval)
+				}
+			})
+		}
+	}
 }
 
-func testSilentLeader(t *testing.T, noticed time.Duration, silence func(*simMember)) {
+func testLostLeader(t *testing.T, seed uint64, lose func(*simMember), distance, pause time.Duration) {
+	defer replaceEntropy(seed)()
+	s := newSeededSuccession(t, seed)
+	s.net.distance = distance
+	was, lost := s.leader(), s.now
+	term := was.node.Status().Term
+	lose(was)
+	rest := slices.DeleteFunc(s.presentMembers(), func(m *simMember) bool { return m == was })
+	for _, m := range rest {
+		s.askFor(m, 2*electionTimeout)
+	}
+
+	s.runUntil(3*electionTimeout, "all requests", func() bool { return s.now > lost+2*electionTimeout })
+	s.awaitRequests()
+	require.Equal(t, term+1, rest[0].node.Status().Term, "seed %d", seed)
+	require.Less(t, slices.MinFunc(s.asks, byEnd).ended, lost+pause, "seed %d", seed)
+	for _, r := range s.asks {
+		require.NoError(t, r.err, "seed %d: %+v", seed, r)
+	}
+	s.awaitAnswers()
+}
+
+func byEnd(a, b *askedRequest) int { return cmp.Compare(a.ended, b.ended) }
+
+// TestRestartOfAFollower causes no election.
+func TestRestartOfAFollower(t *testing.T) {
 	defer replaceEntropy(1)()
 	s := newSuccession(t)
-	was, silent := s.leader(), s.now
-	silence(was)
-	for _, m := range s.members {
-		if m != was {
-			s.askFor(m, 3*electionTimeout)
-		}
-	}
-	s.runUntil(10*electionTimeout, "another leader", func() bool { return s.leader() != nil && s.leader() != was })
-	leads := s.now
-	s.runUntil(3*electionTimeout, "all requests", func() bool { return s.now > silent+3*electionTimeout })
-	s.awaitAnswers()
-	lost := 0
-	for _, r := range s.asks {
-		require.Less(t, r.ended, max(leads, r.asked)+electionTimeout/2, "%+v", r)
-		if errors.Is(r.err, errLost) {
-			lost++
-			require.True(t, r.write && r.asked <= silent+noticed, "%+v", r)
+	leader := s.leader()
+	term := leader.node.Status().Term
+	for i := range 20 {
+		m := s.members[i%len(s.members)]
+		if m == leader || !m.up {
 			continue
 		}
-		require.NoError(t, r.err, "%+v", r)
+		m.crash = &plannedCrash{downtime: s.randomDuration(time.Millisecond, 2*electionTimeout)}
+		m.crashNow()
+		s.runUntil(time.Minute, "its return", func() bool {
+			return m.up && m.crash == nil && m.node.Status().Lead == leader.id
+		})
 	}
-	require.Positive(t, lost)
+	require.Nil(t, s.failure)
+	require.Equal(t, term, leader.node.Status().Term)
 }
 
 // TestHandOvers transfers leadership again and again. No request at a member that does not lead is

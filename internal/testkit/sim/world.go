@@ -72,6 +72,8 @@ type bugs struct {
 	trustDisk     bool     // members do not detect that a disk hangs
 	singleRenewal bool     // a stream renews one lease after the other, and repeated keep-alives too
 	resend        bool     // a request that was passed to a leader is passed to the next one, too
+	ignoreTerm    bool     // a member treats a bound proposal like any other
+	repeatInDoubt bool     // a request is repeated although it may be in the log
 	refuseWhenLow bool     // members refuse writes while their own disk is nearly full
 	ignoreFull    bool     // members with a full disk go on taking entries
 	forceKnown    bool     // a forced member keeps only the entries that it knows to be committed, as etcd does
@@ -111,6 +113,7 @@ type Result struct {
 	Operations     int           // of clients, with a certain outcome
 	Unknown        int           // of clients, that timed out or lost their member
 	Lost           int           // requests that members have given up because another one leads
+	Repeated       int           // requests that members have proposed again, because they were certainly lost
 	Leaders        int           // terms that had a leader
 	Installs       int           // snapshots installed
 	Crashes        int
@@ -428,6 +431,8 @@ type scenario struct {
 	loses        bool          // members lose their data while others lag
 	fills        bool          // disks fill up
 	manyLeases   bool          // a client has many leases
+	legacy       int           // percent of the starts with a release that does not bind proposals
+	cancels      int           // percent of the lost requests whose client has given up
 }
 
 func (w *world) drawScenario() scenario {
@@ -441,6 +446,8 @@ func (w *world) drawScenario() scenario {
 		segments:     uint(1 + w.rng.IntN(3)),
 		ordered:      w.chance(50),
 		pace:         w.randomDuration(1500*time.Millisecond, 6*time.Second),
+		legacy:       pick(w, []int{0, 0, 40}),
+		cancels:      pick(w, []int{0, 30}),
 		// Not drawn, so that they change nothing in other seeds.
 		hangs:      w.seed%2 == 0,
 		forces:     w.seed%7 == 4,
@@ -475,6 +482,7 @@ const (
 	losing
 	lagging
 	flooding
+	misreporting
 )
 
 // faultWeights is how much more often than others each may be at most. A seed does without most of
@@ -490,4 +498,5 @@ var faultWeights = [...]int{
 	losing:       10,
 	lagging:      12,
 	flooding:     12,
+	misreporting: 10,
 }

@@ -32,6 +32,7 @@ type CommittedLog struct {
 	applied  map[uint64]time.Duration
 	removals map[uint64]bool
 	proposed map[uint64]proposal // that are bound to a term, by request
+	failed   map[uint64]bool     // requests whose failure was reported as certain
 	forced   map[uint64]bool     // terms in which a member has made itself the only one
 }
 
@@ -59,6 +60,7 @@ func NewCommittedLog(report Report) *CommittedLog {
 		applied:  map[uint64]time.Duration{},
 		removals: map[uint64]bool{},
 		proposed: map[uint64]proposal{},
+		failed:   map[uint64]bool{},
 		forced:   map[uint64]bool{},
 	}
 }
@@ -128,6 +130,14 @@ func (c *CommittedLog) RecordProposal(m *membership.Member, request, term uint64
 	c.proposed[request] = proposal{m.Name, term}
 }
 
+// RecordFailed records that a member has reported a request as certainly not carried out.
+func (c *CommittedLog) RecordFailed(request uint64) {
+	if _, applied := c.applied[request]; applied {
+		c.report("certain failure", "request %d is applied, and then reported as certainly failed", request)
+	}
+	c.failed[request] = true
+}
+
 // CheckApply checks an entry that a member is about to apply.
 func (c *CommittedLog) CheckApply(m *membership.Member, e *raftpb.Entry, now time.Duration) {
 	index := e.GetIndex()
@@ -145,11 +155,16 @@ func (c *CommittedLog) CheckApply(m *membership.Member, e *raftpb.Entry, now tim
 	}
 }
 
-// addRequest records the request in an entry. No request is proposed twice.
+// addRequest records the request in an entry. No request is applied twice, or after its certain
+// failure.
 func (c *CommittedLog) addRequest(e *raftpb.Entry, now time.Duration) {
-	if cc := (&raftpb.ConfChange{}); e.GetType() == raftpb.EntryConfChange && proto.Unmarshal(e.GetData(), cc) == nil &&
-		cc.GetType() == raftpb.ConfChangeRemoveNode {
-		c.removals[cc.GetNodeId()] = true
+	if cc := (&raftpb.ConfChange{}); e.GetType() == raftpb.EntryConfChange && proto.Unmarshal(e.GetData(), cc) == nil {
+		if cc.GetType() == raftpb.ConfChangeRemoveNode {
+			c.removals[cc.GetNodeId()] = true
+		}
+		if cc.GetId() != 0 { // the changes of a bootstrap and of a forced start are no requests
+			c.checkOnce(cc.GetId(), e, now)
+		}
 	}
 	if e.GetType() != raftpb.EntryNormal || len(e.GetData()) == 0 {
 		return
@@ -159,15 +174,22 @@ func (c *CommittedLog) addRequest(e *raftpb.Entry, now time.Duration) {
 		c.report("failure", "entry %d cannot be read: %v", e.GetIndex(), err)
 	}
 	id := state.RequestID(req)
-	if _, again := c.applied[id]; again {
-		c.report("log", "request %d is in the log again at index %d", id, e.GetIndex())
-	}
-	c.applied[id] = now
+	c.checkOnce(id, e, now)
 	// A member that makes itself the only one may repeat entries in its new term.
 	if p, bound := c.proposed[id]; bound && p.term != e.GetTerm() && !c.forced[e.GetTerm()] {
 		c.report(clientcheck.RuleLeases, "what %s said about leases as leader of term %d is in the log in term %d",
 			p.leader, p.term, e.GetTerm())
 	}
+}
+
+func (c *CommittedLog) checkOnce(request uint64, e *raftpb.Entry, now time.Duration) {
+	if _, again := c.applied[request]; again {
+		c.report("twice", "request %d is in the log again at index %d", request, e.GetIndex())
+	}
+	if c.failed[request] {
+		c.report("certain failure", "request %d has certainly failed, and is applied at index %d", request, e.GetIndex())
+	}
+	c.applied[request] = now
 }
 
 // RecordForced records that a member has made itself the only one in a new term. The leaders of
