@@ -39,7 +39,7 @@ size() {
 # mostly_waits tells whether a suite leaves most of the CPU time idle. Such a suite runs beside one of the others.
 mostly_waits() {
 	case ${1#test-} in
-	robustness | troubles | leases | locks | formation | operator | audit | backup | s3 | standby) ;;
+	robustness | troubles | failover | leases | locks | formation | operator | audit | backup | s3 | standby) ;;
 	compat-cluster | migrate | replace36 | swap | chart | kubeadm | runaway | undelete | console) ;;
 	*) return 1 ;;
 	esac

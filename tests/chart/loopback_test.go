@@ -1,4 +1,4 @@
-//go:build chart && (runaway || undelete)
+//go:build chart && (outages || runaway || undelete)
 
 package chart
 

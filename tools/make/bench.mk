@@ -10,7 +10,7 @@ BEFORE  ?=
 PARTS   ?= kubernetes burst variants requests memory targets ordinary steady large
 
 .PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
-.PHONY: bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
+.PHONY: bench-failover bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
 
 REQUESTS_BENCH = $(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd
 BEFORE_FLAG = $(if $(BEFORE),-before $(OUT)/bench-before)
@@ -52,6 +52,9 @@ bench-floods: ## whether a client that asks for far too much holds up others; ha
 
 bench-prefixes: ## the share of --prefix-limits in a put, and whether one of 1,000 tenants that floods holds up the others; 2 minutes
 	cd bench && $(GO) run ./prefixes $(ARGS)
+
+bench-failover: ## the pause and the failed writes when the leader is killed or frozen, in turns with etcd; 6 minutes; ARGS="-kills 9" takes fewer rounds
+	cd tests && $(GO) test -timeout 30m -run '^$$' -bench . -benchtime 1x ./failover -args $(ARGS)
 
 bench-standby: ## the lag of a standby 100 ms away, and whether a slow or frozen one holds up its source; needs root; 3 minutes; ARGS="-rounds 8" takes more rounds
 	cd tests && $(GO) test -v -tags outages -run '^$$' -bench . -benchtime 1x ./standby -args $(ARGS)

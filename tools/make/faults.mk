@@ -25,13 +25,18 @@ BACKUP_TIME ?= 4m
 REVISIONS ?= 200
 
 .PHONY: test-robustness test-troubles test-leases test-locks test-formation test-operator test-audit test-backup
-.PHONY: test-standby test-s3 versitygw
+.PHONY: test-failover test-standby test-s3 versitygw
 
 test-robustness: ## TIME of random faults, from SEED, on a cluster of MEMBERS processes under load, and whether all was right
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./robustness -run '^TestRandomFaults$$' -args -time $(TIME) -seed $(SEED) -members $(MEMBERS)
 
 test-troubles: ## nine troubles of one member of three, as leader and as follower, and that clients do not notice them; 2 minutes
 	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestTroubles$$'
+
+test-failover: ## killed and frozen leaders: in an upgrade from 4b83585c and back, beside etcd members, and below kube-apiserver; needs micromamba; 4 minutes
+	.ci/chart-programs helm
+	cd tests && $(GO) test -count=1 -v -timeout 30m -tags outages ./failover
+	cd tests && $(GO) test -count=1 -v -timeout 15m -tags chart,outages ./chart -run '^TestFailover$$'
 
 test-leases: ## LEASES leases of 10 s on ten clients, renewed through a follower for TIME, while the leader changes once a minute
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./leases -run '^TestManyLeases$$' -args -leases $(LEASES) -clients 10 -time $(TIME) -interval 1m

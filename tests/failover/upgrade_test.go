@@ -1,0 +1,80 @@
+//go:build outages
+
+package failover
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
+)
+
+// released is the commit of the last release that does not bind proposals to their term.
+const released = "4b83585c"
+
+// TestRollingUpgrade upgrades the members one by one, and downgrades them again. Leaders are killed
+// and frozen at each step.
+func TestRollingUpgrade(t *testing.T) {
+	t.Parallel()
+	old := harness.BuildDolmen(t, harness.CheckOut(t, released), "dolmen-"+released)
+	current, err := harness.DolmenPath()
+	require.NoError(t, err)
+	c := startCluster(t, harness.Dolmen, harness.Options{Program: old})
+
+	for _, program := range []string{current, old} {
+		for i, m := range c.Members {
+			// The member changes its program as a leader that is killed. So the next program can
+			// receive proposals that were meant for the previous one.
+			c.moveLeader(i)
+			m.SetProgram(program)
+			step := fmt.Sprintf("%d of 3 members upgraded", i+1)
+			if program == old {
+				step = fmt.Sprintf("%d of 3 members downgraded", i+1)
+			}
+			restart := fault{begin: func(c *cluster, leader int) {
+				c.Members[leader].Kill()
+				c.StartNoWait(leader)
+			}, end: (*cluster).AwaitReady}
+			c.loseLeader(restart, busyInterval, nil).requireOnce(t, step)
+
+			// Each member leads once.
+			for leader := range c.Members {
+				f := []fault{freeze, kill}[(i+leader)%2]
+				c.moveLeader(leader)
+				o := c.loseLeader(f, busyInterval, nil)
+				o.requireOnce(t, fmt.Sprintf("%s, %s of member %d", step, f.name, leader+1))
+				if program == current && i == len(c.Members)-1 {
+					require.Empty(t, o.failed)
+				}
+			}
+		}
+	}
+}
+
+// TestWithEtcd loses each member as the leader of a cluster that also has etcd members.
+func TestWithEtcd(t *testing.T) {
+	t.Parallel()
+	for _, etcds := range [][]harness.Kind{{harness.Etcd}, {harness.Etcd, harness.Etcd}} {
+		c := startCluster(t, harness.Dolmen, harness.Options{}, etcds...)
+		for leader, m := range c.Members {
+			for _, f := range []fault{kill, freeze} {
+				c.moveLeader(leader)
+				step := fmt.Sprintf("%d etcd members, %s of %s", len(etcds), f.name, m)
+				c.loseLeader(f, busyInterval, nil).requireOnce(t, step)
+			}
+		}
+		for _, m := range c.Members {
+			m.Kill()
+		}
+	}
+}
+
+func (c *cluster) moveLeader(to int) {
+	c.tb.Helper()
+	status, err := c.clients[to].Status(c.tb.Context(), c.Members[to].Endpoint())
+	require.NoError(c.tb, err)
+	_, err = c.clients[c.awaitLeader()].MoveLeader(c.tb.Context(), status.Header.MemberId)
+	require.NoError(c.tb, err)
+}
