@@ -24,7 +24,8 @@ func suspendedTime() time.Duration {
 	var least time.Duration
 	for i := range readings {
 		var awake, all unix.Timespec
-		if unix.ClockGettime(unix.CLOCK_MONOTONIC, &awake) != nil || unix.ClockGettime(unix.CLOCK_BOOTTIME, &all) != nil {
+		if unix.ClockGettime(unix.CLOCK_MONOTONIC, &awake) != nil ||
+			unix.ClockGettime(unix.CLOCK_BOOTTIME, &all) != nil {
 			return 0
 		}
 		if d := time.Duration(all.Nano() - awake.Nano()); i == 0 || d < least {
