@@ -190,7 +190,8 @@ type limitedEngine struct {
 	engine.Engine
 	checkRoom func(bytes int64) error
 
-	// writesAtFlush is true if the engine keeps all batches in memory. unwritten is then their size.
+	// writesAtFlush is true if the engine keeps all batches in memory. unwritten is then their
+	// size.
 	writesAtFlush bool
 	unwritten     int64
 }

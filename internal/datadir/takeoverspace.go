@@ -25,8 +25,9 @@ func (d *Directory) spaceAfterTakeOver() (space files.Space, logGrowth int64, er
 	return space, logGrowth, err
 }
 
-// measureFirstCut returns the bytes that the raft log gains if the first write begins a new segment,
-// and otherwise 0. That happens on a small volume, where etcd's segments are larger than Dolmen's.
+// measureFirstCut returns the bytes that the raft log gains if the first write begins a new
+// segment, and otherwise 0. That happens on a small volume, where etcd's segments are larger than
+// Dolmen's.
 func (d *Directory) measureFirstCut(segmentBytes int64) int64 {
 	if segmentBytes >= wal.DefaultSegmentBytes {
 		return 0

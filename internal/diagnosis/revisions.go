@@ -20,8 +20,8 @@ func (p position) contradicts(other position) bool {
 }
 
 // SuspectsRevisions reports whether the metrics in two answers show different revisions at the same
-// applied index. That is no proof, because a member may apply entries while it collects its metrics.
-// The caller should then set LaterMetrics.
+// applied index. That is no proof, because a member may apply entries while it collects its
+// metrics. The caller should then set LaterMetrics.
 func SuspectsRevisions(answers []Answer) bool {
 	return slices.ContainsFunc(answers, func(a Answer) bool {
 		return slices.ContainsFunc(answers, func(b Answer) bool {
@@ -30,8 +30,8 @@ func SuspectsRevisions(answers []Answer) bool {
 	})
 }
 
-// hasSettled reports whether the position in the member's metrics is exact: it has not changed until
-// the second reading, and the member had no further entry to apply.
+// hasSettled reports whether the position in the member's metrics is exact: it has not changed
+// until the second reading, and the member had no further entry to apply.
 func (m *Member) hasSettled() bool {
 	at := m.Metrics.position()
 	return at == m.LaterMetrics.position() && m.LaterMetrics.Value("etcd_server_proposals_committed_total") <= at.applied

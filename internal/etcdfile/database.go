@@ -62,9 +62,9 @@ func NewDatabase(ctx context.Context, view engine.Snapshot) (*Database, error) {
 // Size returns the size of the file in bytes.
 func (d *Database) Size() int64 { return int64(d.layout.pages) * pageBytes }
 
-// QuotaFor returns a --quota-backend-bytes for a database file of a size. etcd counts the whole file,
-// where Dolmen counts only the records. The result leaves a quarter more for new writes, in whole
-// steps of 16 MiB.
+// QuotaFor returns a --quota-backend-bytes for a database file of a size. etcd counts the whole
+// file, where Dolmen counts only the records. The result leaves a quarter more for new writes, in
+// whole steps of 16 MiB.
 func QuotaFor(fileBytes int64) int64 {
 	const step = 16 << 20
 	return ((fileBytes+fileBytes/4)/step + 1) * step

@@ -14,8 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
-// Overview is the result of Peek. Its Contents have only the versions, the position in the raft log,
-// the members and Size.
+// Overview is the result of Peek. Its Contents have only the versions, the position in the raft
+// log, the members and Size.
 type Overview struct {
 	Contents
 	Accounts *auth.View

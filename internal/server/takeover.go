@@ -31,7 +31,8 @@ type TakeOverCheck struct {
 	// Peers has the other members. It is empty if the certificates cannot be loaded.
 	Peers []start.PeerVersion
 
-	// Conflicts are the errors with which a start would end because its settings do not fit the data.
+	// Conflicts are the errors with which a start would end because its settings do not fit the
+	// data.
 	Conflicts []error
 }
 
@@ -120,8 +121,8 @@ func pendingTakeOver(d disk) *datadir.Directory {
 }
 
 // checkPendingTakeOver returns errRootLacksPassword while etcd can still start on the directory.
-// requireAuthentication would refuse the start too, but only after etcd has lost it. users are those
-// in etcd's data.
+// requireAuthentication would refuse the start too, but only after etcd has lost it. users are
+// those in etcd's data.
 func checkPendingTakeOver(cfg *config.Config, d disk, users *auth.View) error {
 	if pendingTakeOver(d) != nil && locksRootOut(cfg, users) {
 		return errRootLacksPassword

@@ -111,7 +111,8 @@ func CheckMajorityVersions(others []PeerVersion) error {
 }
 
 // LenientMembers describes the members that apply requests of users which Dolmen rejects, such as
-// "b runs etcd 3.6.5". release is the patch release that they need. Both are empty without such members.
+// "b runs etcd 3.6.5". release is the patch release that they need. Both are empty without such
+// members.
 func LenientMembers(others []PeerVersion) (members, release string) {
 	var found []string
 	for _, p := range others {
