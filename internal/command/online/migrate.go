@@ -121,7 +121,8 @@ Nothing is changed.`,
 					return f.draftPlan(ctx)
 				}
 				return f.withPlan(ctx, func(m *migration) error {
-					return f.printForecast(ctx, p.Stdout, m, f.newTask(m.plan, migrate.ToDolmen))
+					m.client.ReadAuth(ctx, m.cluster)
+					return f.printForecast(p.Stdout, m, f.newTask(m.plan, migrate.ToDolmen))
 				})
 			})
 		},
@@ -305,13 +306,13 @@ func (f *migrateFlags) newTask(p *migrate.Plan, direction migrate.Direction) *mi
 func (f *migrateFlags) runPlan(ctx context.Context, direction migrate.Direction) error {
 	return command.Failure(f.withPlan(ctx, func(m *migration) error {
 		task := f.newTask(m.plan, direction)
+		m.client.ReadAuth(ctx, m.cluster)
 		if f.yes {
-			m.client.ReadAuth(ctx, m.cluster)
 			for _, warning := range task.Warnings(m.cluster) {
 				fmt.Fprintln(f.Stderr, "Warning:", warning)
 			}
 		} else {
-			if err := f.printForecast(ctx, f.Stdout, m, task); err != nil {
+			if err := f.printForecast(f.Stdout, m, task); err != nil {
 				return err
 			}
 			if err := askConfirmation(f.format.Messages(f.Process), f.cmd.InOrStdin()); err != nil {
@@ -461,9 +462,8 @@ type forecast struct {
 
 // printForecast prints the state of the cluster and the steps of the migration. If an obstacle
 // prevents one of the steps, it still prints the state, and returns the obstacle as the error.
-func (f *migrateFlags) printForecast(ctx context.Context, out io.Writer, m *migration, task *migrate.Task) error {
+func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.Task) error {
 	c := m.cluster
-	m.client.ReadAuth(ctx, c)
 	steps, obstacle := task.Forecast(c)
 	result := forecast{
 		Cluster:      strconv.FormatUint(c.ID, 16),
