@@ -166,7 +166,8 @@ func (s *Site) yield(ctx context.Context, c claim) (obstacle string, err error) 
 
 	return "", s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
 		setRole(r, site.Standby)
-		r.Other, r.Epoch, r.Fork, r.Following.HasYielded = reachable(r, c.From, s.Flags.Standby.Login()), c.Epoch, 0, true
+		r.Other = reachable(r, c.From, s.Flags.Standby.Login())
+		r.Epoch, r.Fork, r.Following.HasYielded = c.Epoch, 0, true
 	})
 }
 
@@ -207,7 +208,8 @@ func (s *Site) supersede(ctx context.Context, c claim) (*site.Record, error) {
 
 	err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
 		setRole(r, site.Fenced)
-		r.Other, r.Epoch, r.Fork, r.OtherRevision = reachable(r, c.From, s.Flags.Standby.Login()), c.Epoch, c.Fork, c.Revision
+		r.Other = reachable(r, c.From, s.Flags.Standby.Login())
+		r.Epoch, r.Fork, r.OtherRevision = c.Epoch, c.Fork, c.Revision
 	})
 	if r = s.State.Site(); !r.IsWritable() { // each member of the other site sends the request
 		return r, nil

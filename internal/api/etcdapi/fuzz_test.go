@@ -12,7 +12,7 @@ import (
 // FuzzAdoptResponse: the response of another member is refused, or changes only in its header.
 func FuzzAdoptResponse(f *testing.F) {
 	for _, res := range []*pb.RangeResponse{
-		{Header: &pb.ResponseHeader{MemberId: 5, Revision: 9, RaftTerm: 2}, Kvs: []*mvccpb.KeyValue{{Key: []byte("k")}}},
+		{Header: &pb.ResponseHeader{MemberId: 5, Revision: 9}, Kvs: []*mvccpb.KeyValue{{Key: []byte("k")}}},
 		{Header: &pb.ResponseHeader{}, Count: 1},
 		{More: true},
 	} {

@@ -27,11 +27,12 @@ func FuzzAnswers(f *testing.F) {
 		asked := requests[int(kind)%len(requests)]
 		r := httptest.NewRequest(asked[0], "/bucket/object?"+asked[1], nil)
 		r.Header.Set("Authorization", "AWS4-HMAC-SHA256")
-		answer, err := checkedTransport{stallTimeout: time.Minute, RoundTripper: network(func(r *http.Request) *http.Response {
+		server := network(func(r *http.Request) *http.Response {
 			return &http.Response{
 				StatusCode: int(status), Header: http.Header{}, Request: r, Body: io.NopCloser(bytes.NewReader(body)),
 			}
-		})}.RoundTrip(r)
+		})
+		answer, err := checkedTransport{RoundTripper: server, stallTimeout: time.Minute}.RoundTrip(r)
 		if err != nil {
 			return
 		}
