@@ -34,7 +34,8 @@ func SuspectsRevisions(answers []Answer) bool {
 // until the second reading, and the member had no further entry to apply.
 func (m *Member) hasSettled() bool {
 	at := m.Metrics.position()
-	return at == m.LaterMetrics.position() && m.LaterMetrics.Value("etcd_server_proposals_committed_total") <= at.applied
+	committed := m.LaterMetrics.Value("etcd_server_proposals_committed_total")
+	return at == m.LaterMetrics.position() && committed <= at.applied
 }
 
 // describeDifferentRevisions lists the members whose revisions differ at the same applied index. It
