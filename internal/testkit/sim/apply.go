@@ -88,13 +88,9 @@ func (m *simMember) applyTurn(b consensus.Batch, entries []state.Entry) {
 func decodeEntries(in []*raftpb.Entry) ([]state.Entry, error) {
 	out := make([]state.Entry, len(in))
 	for i, e := range in {
-		out[i] = state.Entry{Index: e.GetIndex(), Term: e.GetTerm(), Data: e.GetData()}
-		if e.GetType() != raftpb.EntryConfChange {
-			continue
-		}
-		out[i].ConfChange = &raftpb.ConfChange{}
-		if err := proto.Unmarshal(e.GetData(), out[i].ConfChange); err != nil {
-			return nil, fmt.Errorf("entry %d is no membership change: %w", e.GetIndex(), err)
+		var err error
+		if out[i], err = state.NewEntry(e.GetIndex(), e.GetTerm(), e.GetType(), e.GetData()); err != nil {
+			return nil, err
 		}
 	}
 	return out, nil
