@@ -4,12 +4,15 @@ import (
 	"context"
 	"errors"
 	"io/fs"
+	"net/http"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 
 	"github.com/dolmen-io/dolmen/internal/deadline"
 )
@@ -34,9 +37,10 @@ type goneDetectorConfig struct {
 	report  func(id uint64)
 }
 
-// goneDetector reports peers whose process has ended: their streams and their link are closed, and
-// all their URLs refuse connections. A machine that has lost its power or its network refuses
-// nothing, and is not reported. A firewall or a proxy can cause a false report.
+// goneDetector reports peers whose process has ended: their link and the streams in both directions
+// are closed, and all their URLs refuse connections. A machine that has lost its power or its network
+// refuses nothing, and is not reported. A firewall or a proxy that carries both directions can cause
+// a false report.
 //
 // Any goroutine may call its methods.
 type goneDetector struct {
@@ -46,6 +50,7 @@ type goneDetector struct {
 	mu struct {
 		sync.Mutex
 		probing map[types.ID]context.CancelFunc // ends the latest series of probes of a peer
+		served  map[types.ID]int                // the open streams that a peer has requested
 		stopped bool
 	}
 }
@@ -53,7 +58,34 @@ type goneDetector struct {
 func newGoneDetector(cfg goneDetectorConfig) *goneDetector {
 	d := &goneDetector{cfg: cfg}
 	d.mu.probing = map[types.ID]context.CancelFunc{}
+	d.mu.served = map[types.ID]int{}
 	return d
+}
+
+// trackRequest counts a peer's request for a stream until the peer closes it or its handler returns.
+// It ignores other requests. Such a stream outlasts a restart of a proxy in front of the peer.
+func (d *goneDetector) trackRequest(r *http.Request) {
+	id, err := types.IDFromString(r.Header.Get(fromHeader))
+	if err != nil || !strings.HasPrefix(r.URL.Path, rafthttp.RaftStreamPrefix) {
+		return
+	}
+
+	count := func(change int) {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		if d.mu.served[id] += change; d.mu.served[id] == 0 {
+			delete(d.mu.served, id)
+		}
+	}
+	count(1)
+	context.AfterFunc(r.Context(), func() { count(-1) })
+}
+
+func (d *goneDetector) isConnected(id types.ID) bool {
+	d.mu.Lock()
+	isServed := d.mu.served[id] > 0
+	d.mu.Unlock()
+	return isServed || d.cfg.hasLink(id)
 }
 
 // check begins a series of probes of a peer, in place of an earlier one. It does not block.
@@ -82,7 +114,7 @@ func (d *goneDetector) probeRepeatedly(ctx context.Context, id types.ID) {
 		}
 
 		mayBeOpen := func(url string) bool { return !isRefusal(d.cfg.probe(ctx, url, probeTimeout)) }
-		if !d.cfg.hasLink(id) && !slices.ContainsFunc(urls, mayBeOpen) {
+		if !d.isConnected(id) && !slices.ContainsFunc(urls, mayBeOpen) {
 			d.cfg.report(uint64(id))
 		}
 		if pause > lastProbePause || !deadline.Sleep(ctx, pause) {

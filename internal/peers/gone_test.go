@@ -71,18 +71,28 @@ func TestRefusalOfRealAddresses(t *testing.T) {
 	}
 }
 
+// TestEndedPeerIsReported: a peer whose port is closed is gone only when its own connections are too.
 func TestEndedPeerIsReported(t *testing.T) {
 	a, b := pair(t)
 	awaitLink(t, a, 2, nil)
+	require.Eventually(t, func() bool {
+		presence := b.transport.pools.streams.presenceOf(1)
+		return presence.HasStream()
+	}, patience, time.Millisecond)
+
+	// As if a proxy in front of b had ended.
+	require.NoError(t, b.server.Listener.Close())
+	b.server.CloseClientConnections()
+	b.transport.links.stop()
+	require.Eventually(t, func() bool { return a.transport.ActiveSince(2).IsZero() && a.transport.links.find(2) == nil },
+		patience, time.Millisecond)
+	a.transport.gone.running.Wait()
 	require.Empty(t, a.gone)
 
-	require.NoError(t, b.server.Listener.Close())
 	b.transport.Stop()
-	b.server.CloseClientConnections()
-	select {
-	case id := <-a.gone:
-		require.Equal(t, uint64(2), id)
-	case <-time.After(patience):
-		t.Fatal("the peer was not reported")
-	}
+	require.Eventually(t, func() bool {
+		a.transport.gone.check(2)
+		a.transport.gone.running.Wait()
+		return len(a.gone) > 0
+	}, patience, time.Millisecond)
 }
