@@ -176,6 +176,29 @@ func TestSuspectedLeaderIsLost(t *testing.T) {
 	h.requireLeader(raft.None, 2, 2)
 }
 
+func TestSuspectedLeaderWinsAgain(t *testing.T) {
+	h := newSteppedCluster(t, 3, nil)
+	n := h.nodes[3]
+	changed := n.LeaderChanged()
+	h.reportGone(1, 3)
+	h.deliver(&raftpb.Message{
+		Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(1)), To: new(uint64(3)), Term: new(uint64(3)),
+	})
+	require.NotEqual(t, changed, n.LeaderChanged())
+	require.Equal(t, uint64(2), n.Counters().LeaderChanges.Load())
+}
+
+func TestHandedOver(t *testing.T) {
+	h := newSteppedCluster(t, 3, nil)
+	h.nodes[1].TransferLeader(2)
+	h.pump()
+	require.True(t, h.nodes[3].Status().HandedOver)
+
+	h.cut[2] = true
+	h.reportGone(2, 1, 3)
+	require.False(t, h.nodes[3].Status().HandedOver)
+}
+
 func TestNoEarlyElectionWithoutPreVote(t *testing.T) {
 	h := newSteppedCluster(t, 3, func(cfg *Config) { cfg.PreVote = false })
 	require.Zero(t, h.nodes[1].Status().Lead)

@@ -274,13 +274,13 @@ func startThreeAs(t *testing.T, change func(*Config)) (*network, map[uint64]*run
 func leader(t *testing.T, nodes map[uint64]*runningNode, not uint64) uint64 {
 	t.Helper()
 	for range 100 {
+		time.Sleep(time.Second) // a member that has missed the first messages needs a heartbeat
 		synctest.Wait()
 		for id, m := range nodes {
 			if id != not && m.Status().RaftState == raft.StateLeader {
 				return id
 			}
 		}
-		time.Sleep(time.Second)
 	}
 	t.Fatal("no leader")
 	return 0

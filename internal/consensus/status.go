@@ -44,6 +44,10 @@ type Status struct {
 	// LeaderSilent says that the leader, another member, has sent nothing for a while. Proposals
 	// wait for its next message or for the next leader.
 	LeaderSilent bool
+
+	// HandedOver is true if the previous leader was another member, and was alive when its leadership
+	// ended.
+	HandedOver bool
 }
 
 // equal reports whether nothing has changed between two statuses of a member. It compares only the
@@ -52,7 +56,7 @@ func (s *Status) equal(t *Status) bool {
 	return s.Lead == t.Lead && s.Term == t.Term && s.Commit == t.Commit && s.Applied == t.Applied &&
 		s.RaftState == t.RaftState && s.IsLearner == t.IsLearner && s.SoleMember == t.SoleMember &&
 		s.DiskStalled == t.DiskStalled && s.LeaderSilent == t.LeaderSilent &&
-		s.ApplierStalled == t.ApplierStalled &&
+		s.ApplierStalled == t.ApplierStalled && s.HandedOver == t.HandedOver &&
 		len(s.Voters) == len(t.Voters) && (len(s.Voters) == 0 || &s.Voters[0] == &t.Voters[0])
 }
 

@@ -114,12 +114,14 @@ func (o *Operator) Matches(ctx context.Context) (map[uint64]uint64, error) {
 	return nil, err
 }
 
-// Connected returns the state of the connection to another member.
+// Connected returns the state of the connection to another member. That to a silent leader is not
+// stable: a membership change would wait for the next leader, and must not count on this one.
 func (o *Operator) Connected(id uint64) membership.ConnectionState {
-	since := o.Peers.ActiveSince(id)
+	since, st := o.Peers.ActiveSince(id), o.Consensus.Status()
+	isSilentLeader := id == st.Lead && st.LeaderSilent
 	return membership.ConnectionState{
 		Connected: !since.IsZero(),
-		Stable:    !since.IsZero() && time.Since(since) > steadyAfter,
+		Stable:    !since.IsZero() && time.Since(since) > steadyAfter && !isSilentLeader,
 	}
 }
 

@@ -104,6 +104,8 @@ func TestSettleLost(t *testing.T) {
 	for name, tc := range map[string]struct {
 		call             *call
 		outcome          consensus.Outcome
+		age              time.Duration
+		handedOver       bool
 		refusal, want    error
 		repeats, signals int
 	}{
@@ -116,6 +118,19 @@ func TestSettleLost(t *testing.T) {
 			call: &call{proposer: resultChan(nil), deadline: now}, outcome: consensus.Lost, want: failure,
 		},
 		"it is canceled": {call: &call{proposer: canceledReceiver{}}, outcome: consensus.Lost, want: failure},
+		"this member has led": {
+			call: &call{ctx: t.Context(), isFromLeader: true}, outcome: consensus.Lost, want: failure,
+		},
+		"this member was away": {
+			call: &call{ctx: t.Context()}, outcome: consensus.Lost, age: 3 * time.Second, want: failure,
+		},
+		"a membership change after a crash": {
+			call: &call{ctx: t.Context(), entryType: raftpb.EntryConfChange}, outcome: consensus.Lost, want: failure,
+		},
+		"a membership change after a transfer": {
+			call: &call{ctx: t.Context(), entryType: raftpb.EntryConfChange}, outcome: consensus.Lost,
+			handedOver: true, repeats: 1,
+		},
 		"the repetition is refused": {
 			call: &call{ctx: t.Context()}, outcome: consensus.Lost, repeats: 1,
 			refusal: consensus.ErrBusy, want: consensus.ErrBusy,
@@ -129,7 +144,8 @@ func TestSettleLost(t *testing.T) {
 			addCall(t, p, 1, tc.call)
 			repeats := 0
 			signals = 0
-			failed := p.settleLost(now,
+			tc.call.begun = now.Add(-tc.age)
+			failed := p.settleLost(repeatRule{now: now, electionTimeout: time.Second, handedOver: tc.handedOver},
 				func(*consensus.ProposalState) consensus.Outcome { return tc.outcome },
 				func(uint64, *call) error {
 					repeats++
@@ -265,6 +281,7 @@ func TestHaltWithdrawsProposals(t *testing.T) {
 	}
 	proposer := &Proposer{
 		cfg:     Config{Consensus: node},
+		role:    NewRole(Config{Consensus: node}),
 		pending: newPendingCalls(func(*pb.InternalRaftRequest, bool, time.Duration) {}),
 	}
 	ended := make(resultChan, 1)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
@@ -46,6 +47,25 @@ func TestNoElectionTimeout(t *testing.T) {
 	c.StartNoWait(2)
 	c.Restart(1)
 	c.AwaitReady(2)
+}
+
+// TestRemovalDoesNotOutlastTheLeader: the removal of a follower is proposed while the leader counts
+// as alive. Without that leader it would cost the quorum.
+func TestRemovalDoesNotOutlastTheLeader(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, harness.Dolmen, harness.Options{
+		Args: []string{"--strict-reconfig-check=false", "--election-timeout=3000"},
+	})
+	leader := c.awaitLeader()
+	asked, removed := (leader+1)%len(c.clients), (leader+2)%len(c.clients)
+	status, err := c.clients[removed].Status(t.Context(), c.Members[removed].Endpoint())
+	require.NoError(t, err)
+
+	c.Pause(leader)
+	_, err = c.clients[asked].MemberRemove(t.Context(), status.Header.MemberId)
+	require.ErrorIs(t, err, rpctypes.ErrTimeoutDueToLeaderFail)
+	c.Members[leader].Kill()
+	c.awaitWrite(leader)
 }
 
 // TestAbandonedWriteDoesNotLandLater: the client of a follower gives up a put while the leader is

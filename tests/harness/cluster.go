@@ -1,8 +1,10 @@
 package harness
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -10,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
@@ -230,8 +233,28 @@ func (c *Cluster) MarkRemoved(i int) {
 	c.Members[i].place.removed = true
 }
 
-// Pause stops member i where it is, with SIGSTOP, until Resume.
-func (c *Cluster) Pause(i int) { c.Members[i].signal(syscall.SIGSTOP) }
+// Pause stops member i where it is, with SIGSTOP, until Resume. The signal takes a moment to reach
+// all threads. On Linux, Pause waits for that.
+func (c *Cluster) Pause(i int) {
+	m := c.Members[i]
+	m.signal(syscall.SIGSTOP)
+
+	// A thread that waits for a hanging disk stops only afterwards.
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	for hasActiveThread(m.Pid()) && deadline.Sleep(ctx, time.Millisecond) {
+	}
+}
+
+// hasActiveThread reports whether a process has a thread that has neither stopped nor ended.
+func hasActiveThread(pid int) bool {
+	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
+	return slices.ContainsFunc(threads, func(path string) bool {
+		status, err := os.ReadFile(path)
+		_, state, _ := strings.Cut(string(status), "State:\t")
+		return err == nil && strings.IndexAny(state, "TtZX") != 0
+	})
+}
 
 // Resume lets a member that Pause stopped go on.
 func (c *Cluster) Resume(i int) { c.Members[i].signal(syscall.SIGCONT) }
