@@ -5,7 +5,9 @@ import (
 	"net"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
+	"time"
 
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -31,6 +33,40 @@ type settingRule struct {
 	isAddress bool
 	// manual says how to correct a setting that has no flag, or whose value is secret.
 	manual string
+	// isDoubtful reports whether the value of m, one of members, may not be what the operator has
+	// meant. Such a value is never advised. It is nil for most settings.
+	isDoubtful func(m *Member, members []*Member) bool
+	// If all values are doubtful, a new member gets safeValue, and ifDoubtful is the advice.
+	safeValue, ifDoubtful string
+}
+
+// backupKeepRule keeps a number without a unit from spreading. 0s removes nothing.
+var backupKeepRule = settingRule{
+	flag: keepFlag, essence: func(value string) string { return value }, isDoubtful: hasDoubtfulKeep, safeValue: "0s",
+	ifDoubtful: "set --backup-keep with a unit, as in 30d (earlier versions take a bare number for seconds, " +
+		"and remove older backups)",
+}
+
+const keepFlag = "backup-keep"
+
+// hasDoubtfulKeep reports whether --backup-keep of m has no unit, or may have none. Earlier
+// versions report a bare number as seconds, so their short values are suspect. Whole hours are
+// suspect only if another member shows that the operator has left out the unit.
+func hasDoubtfulKeep(m *Member, members []*Member) bool {
+	lacksUnit := func(m *Member) bool {
+		_, err := strconv.ParseFloat(m.settings[keepFlag], 64)
+		return err == nil
+	}
+	if lacksUnit(m) {
+		return true
+	}
+
+	keep, err := time.ParseDuration(m.settings[keepFlag])
+	checksUnit := m.Metrics.Value("dolmen_backup_keep_without_unit").IsKnown()
+	if err != nil || checksUnit || keep <= 0 || keep >= 24*time.Hour {
+		return false
+	}
+	return keep%time.Hour != 0 || slices.ContainsFunc(members, lacksUnit)
 }
 
 // standbyUserRule is for a flag with a password. Members tell only whether it is set.
@@ -65,7 +101,8 @@ func settingRules() (rules []settingRule) {
 	add(settingRule{essence: whole},
 		"auto-tls", "peer-auto-tls", "peer-skip-client-san-verification", "quota-backend-bytes", "max-request-bytes",
 		"max-txn-ops", "auto-compaction-mode", "auto-compaction-retention", "replace-after",
-		"backup-keep", "backup-s3-endpoint", "prefix-limits")
+		"backup-s3-endpoint", "prefix-limits")
+	add(backupKeepRule, backupKeepRule.flag)
 	// These affect the state (see state.Config): the election timeout sets the shortest lease.
 	add(settingRule{essence: whole}, "max-learners", "election-timeout")
 	// Members must agree on the kind of tokens and their signing method, and on the signing key.
@@ -156,7 +193,7 @@ type Setting struct {
 	Variable string `json:"variable"`
 	// Value is empty for the default.
 	Value string `json:"value"`
-	// Manual says what to do if the setting has no flag.
+	// Manual says what to do if the setting has no flag, or if the operator must choose the value.
 	Manual string `json:"manual,omitempty"`
 }
 
@@ -178,8 +215,8 @@ func (s Setting) Line() string {
 // prevailing returns the value of the setting that the members should have: normally the most
 // frequent one. Values with the same essence count as equal. An empty essence means that the
 // setting is off or at its default. It loses a tie, and with rule.protects it loses against any
-// other essence. Remaining ties go to the first member. known is false if no member has told its
-// value.
+// other essence. Remaining ties go to the first member. Doubtful values get no vote. known is false
+// if no member has told its value.
 func (rule settingRule) prevailing(members []*Member) (value string, known bool) {
 	// Each member votes for the essence of its value: the part on which members must agree.
 	essence := rule.essence
@@ -190,12 +227,17 @@ func (rule settingRule) prevailing(members []*Member) (value string, known bool)
 	var values []string
 	votes := map[string]int{}
 	for _, m := range members {
-		if v, told := m.settings[rule.flag]; told {
+		v, told := m.settings[rule.flag]
+		known = known || told
+		if told && (rule.isDoubtful == nil || !rule.isDoubtful(m, members)) {
 			values = append(values, v)
 			votes[essence(v)]++
 		}
 	}
 	if len(values) == 0 {
+		if known {
+			return rule.safeValue, true
+		}
 		return "", false
 	}
 
@@ -208,6 +250,24 @@ func (rule settingRule) prevailing(members []*Member) (value string, known bool)
 		return cmp.Or(cmp.Compare(votes[a], votes[b]), compareBool(a != "", b != ""))
 	}
 	return slices.MaxFunc(values, byVotes), true
+}
+
+// areAllDoubtful reports whether no member has told a value that may be advised, and whether the
+// values differ in that case.
+func (rule settingRule) areAllDoubtful(members []*Member) (doubtful, differ bool) {
+	if rule.isDoubtful == nil {
+		return false, false
+	}
+	values := map[string]bool{}
+	for _, m := range members {
+		if v, told := m.settings[rule.flag]; told {
+			if !rule.isDoubtful(m, members) {
+				return false, false
+			}
+			values[v] = true
+		}
+	}
+	return true, len(values) > 1
 }
 
 // valueFor adapts value, which one of members has for this setting, to the member called name. Only
@@ -267,7 +327,10 @@ func (c *Cluster) Corrections(m *Member) (all []Setting) {
 		if mayDiffer || !told || rule.essence(own) == rule.essence(wanted) {
 			continue
 		}
-		switch {
+		switch doubtful, differ := rule.areAllDoubtful(running); {
+		case doubtful && !differ: // the members agree
+		case doubtful:
+			all = append(all, Setting{Flag: rule.flag, Manual: rule.ifDoubtful})
 		case rule.manual != "":
 			all = append(all, Setting{Flag: rule.flag, Manual: rule.manual})
 		case rule.isAddress:

@@ -1,6 +1,7 @@
 package diagnosis
 
 import (
+	"maps"
 	"strings"
 	"testing"
 
@@ -88,4 +89,44 @@ func TestSettingsWithoutFlag(t *testing.T) {
 	texts := c.SettingsWithoutFlag()
 	require.Len(t, texts, 1)
 	require.Contains(t, texts[0], "client-transport-security.allowed-cn")
+}
+
+// TestBackupKeepAdvice: no advice spreads a number without a unit, or the seconds that an earlier
+// version has made of one.
+func TestBackupKeepAdvice(t *testing.T) {
+	for name, test := range map[string]struct {
+		values      [3]string
+		upgraded    int // the first members
+		corrections string
+		successor   string
+	}{
+		"one upgraded":         {[3]string{"30", "30s", "30s"}, 1, "a:unit b:unit c:unit", "0s"},
+		"two upgraded":         {[3]string{"30", "30", "30s"}, 2, "a:unit b:unit c:unit", "0s"},
+		"all upgraded":         {[3]string{"30", "30", "30"}, 3, "", "0s"},
+		"whole hours":          {[3]string{"3600", "1h0m0s", "1h0m0s"}, 1, "a:unit b:unit c:unit", "0s"},
+		"one corrected":        {[3]string{"48h0m0s", "30s", "30s"}, 1, "b:48h0m0s c:48h0m0s", "48h0m0s"},
+		"two corrected":        {[3]string{"30", "0s", ""}, 3, "a:0s c:0s", "0s"},
+		"short with unit":      {[3]string{"30s", "30s", ""}, 3, "c:30s", "30s"},
+		"hours of old members": {[3]string{"", "12h0m0s", "12h0m0s"}, 1, "a:12h0m0s", "12h0m0s"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := clusterWith("backup-keep", test.values, func(answers []Answer) {
+				for _, a := range answers[:test.upgraded] {
+					maps.Copy(a.Metrics, series("dolmen_backup_keep_without_unit", 0))
+				}
+			})
+			var got []string
+			for _, m := range c.Members {
+				for _, s := range c.Corrections(m) {
+					if strings.Contains(s.Manual, "unit") {
+						s.Value = "unit"
+					}
+					got = append(got, m.Name+":"+s.Value)
+				}
+			}
+			require.Equal(t, test.corrections, strings.Join(got, " "))
+			settings, _ := c.SettingsFor("d", nil)
+			require.Equal(t, []Setting{NewSetting("backup-keep", test.successor)}, settings)
+		})
+	}
 }
