@@ -78,8 +78,6 @@ type Answer struct {
 	Page    *StatusPage        `json:"-"` // nil for members of etcd and of older versions
 	Metrics Metrics            `json:"-"`
 	Top     *telemetry.TopPage `json:"-"` // nil without the permission to see it
-	// LaterMetrics is a second reading of Metrics. It is nil unless SuspectsRevisions asks for it.
-	LaterMetrics Metrics `json:"-"`
 	// CertificateEnd is when the certificate of this address expires, zero without TLS.
 	CertificateEnd time.Time `json:"-"`
 }
@@ -109,6 +107,10 @@ type Member struct {
 	IsForeign bool `json:"foreign"`
 	// Probes is set only by "dolmen status --security".
 	Probes Probes `json:"-"`
+	// OwnAddress is a URL that the member advertises and has served a read at, "" if there is none.
+	OwnAddress string `json:"-"`
+	// StaleRead is set by a survey that has found the member to lack revisions.
+	StaleRead *StaleRead `json:"-"`
 	// isDisplaced says that a member of another cluster answers at the address of this one.
 	isDisplaced bool
 	// settings has what is known of the shared settings. Those of a lost member are its last ones.
@@ -315,6 +317,9 @@ func (c *Cluster) add(a Answer) {
 	m := c.Members[at]
 	if a.Error == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address) {
 		m.answersClients = true
+		if a.Serves {
+			m.OwnAddress = a.Address
+		}
 	}
 	m.identified = m.identified || a.ID != ""
 

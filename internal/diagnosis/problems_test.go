@@ -160,7 +160,6 @@ func TestDiagnose(t *testing.T) {
 			a[0].Serves, a[0].ReadError = false, "timeout"
 			a[0].Metrics["etcd_server_has_leader"] = NewMetrics(map[string]float64{"x": 0})["x"]
 		},
-		"a: revisions-differ": func(a []Answer, _ []*pb.Member) { setRevisions(a, 7, 7, 6) },
 		"a: etcd-permissions": func(a []Answer, _ []*pb.Member) {
 			a[0].Page = &StatusPage{Member: "1", NeededEtcdPatch: "3.6.11"}
 		},

@@ -7,46 +7,33 @@ import (
 	"strings"
 )
 
-// position is the last entry that a member has applied, and its revision after that entry.
-type position struct{ applied, revision Number }
-
-func (m Metrics) position() position {
-	return position{m.Value("etcd_server_proposals_applied_total"), m.Value("etcd_debugging_mvcc_current_revision")}
+// StaleRead proves that the data of two members differs. Member Ahead had reached a revision before
+// a linearizable read began at another member, and that member had a lower one after the read.
+type StaleRead struct {
+	Revision      int64
+	Ahead         *Member
+	AheadRevision int64
 }
 
-// contradicts reports whether two members that apply the same log cannot have these positions.
-func (p position) contradicts(other position) bool {
-	return p.applied == other.applied && p.applied > 0 && (p.revision < other.revision || p.revision > other.revision)
-}
-
-// SuspectsRevisions reports whether the metrics in two answers show different revisions at the same
-// applied index. That is no proof, because a member may apply entries while it collects its
-// metrics. The caller should then set LaterMetrics.
-func SuspectsRevisions(answers []Answer) bool {
-	return slices.ContainsFunc(answers, func(a Answer) bool {
-		return slices.ContainsFunc(answers, func(b Answer) bool {
-			return a.Metrics.position().contradicts(b.Metrics.position())
-		})
+// Comparable returns the members whose revisions can be compared: those that serve linearizable
+// reads themselves at their OwnAddress. An address that several members advertise may be that of a
+// load balancer, and is left out.
+func (c *Cluster) Comparable() []*Member {
+	return slices.DeleteFunc(c.own(), func(m *Member) bool {
+		advertises := func(other *Member) bool { return slices.Contains(other.Listed.GetClientURLs(), m.OwnAddress) }
+		isShared := slices.ContainsFunc(c.Members, func(other *Member) bool { return other != m && advertises(other) })
+		return !m.Serves || m.OwnAddress == "" || isShared
 	})
 }
 
-// hasSettled reports whether the position in the member's metrics is exact: it has not changed
-// until the second reading, and the member had no further entry to apply.
-func (m *Member) hasSettled() bool {
-	at := m.Metrics.position()
-	committed := m.LaterMetrics.Value("etcd_server_proposals_committed_total")
-	return at == m.LaterMetrics.position() && committed <= at.applied
-}
-
-// describeDifferentRevisions lists the members whose revisions differ at the same applied index. It
-// returns "" if there are none.
+// describeDifferentRevisions lists the members that have a StaleRead. It returns "" if there are
+// none.
 func (c *Cluster) describeDifferentRevisions() string {
-	settled := slices.DeleteFunc(c.own(), func(m *Member) bool { return !m.hasSettled() })
 	var found []string
-	for _, m := range settled {
-		at := m.Metrics.position()
-		if slices.ContainsFunc(settled, func(other *Member) bool { return at.contradicts(other.Metrics.position()) }) {
-			found = append(found, fmt.Sprintf("%s has revision %.0f", cmp.Or(m.Name, m.Address), at.revision))
+	for _, m := range c.Members {
+		if read := m.StaleRead; read != nil {
+			found = append(found, fmt.Sprintf("%s has revision %d where %s has %d", cmp.Or(m.Name, m.Address),
+				read.Revision, cmp.Or(read.Ahead.Name, read.Ahead.Address), read.AheadRevision))
 		}
 	}
 	return strings.Join(found, ", ")

@@ -1,44 +1,38 @@
 package diagnosis
 
 import (
-	"maps"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-const revisionMetric = "etcd_debugging_mvcc_current_revision"
-
-// setRevisions gives the members revisions, which are the same at the second reading.
-func setRevisions(answers []Answer, revisions ...float64) {
-	for i := range answers {
-		maps.Copy(answers[i].Metrics, series(revisionMetric, revisions[i]))
-		answers[i].LaterMetrics = maps.Clone(answers[i].Metrics)
-	}
+func TestDifferentRevisions(t *testing.T) {
+	c := testCluster(nil)
+	c.Members[2].StaleRead = &StaleRead{Revision: 6, Ahead: c.Members[1], AheadRevision: 7}
+	found := c.Diagnose()
+	require.Len(t, found, 1)
+	require.Equal(t, "revisions-differ", found[0].Key)
+	require.Equal(t, "c has revision 6 where b has 7", c.describeDifferentRevisions())
 }
 
-func TestDifferentRevisions(t *testing.T) {
-	const applied, committed = "etcd_server_proposals_applied_total", "etcd_server_proposals_committed_total"
-	for name, c := range map[string]struct {
-		change    func(a *Answer)
-		suspected bool
-		want      string
+func TestComparable(t *testing.T) {
+	for name, test := range map[string]struct {
+		change func([]Answer, []*pb.Member)
+		want   string
 	}{
-		"settled":           {func(*Answer) {}, true, "a has revision 7, b has revision 7, c has revision 6"},
-		"no second reading": {func(a *Answer) { a.LaterMetrics = nil }, true, ""},
-		"has moved on":      {func(a *Answer) { maps.Copy(a.LaterMetrics, series(revisionMetric, 7)) }, true, ""},
-		"applies an entry":  {func(a *Answer) { maps.Copy(a.LaterMetrics, series(committed, 11)) }, true, ""},
-		"behind":            {func(a *Answer) { maps.Copy(a.Metrics, series(applied, 9)) }, false, ""},
-		"no revision":       {func(a *Answer) { delete(a.Metrics, revisionMetric) }, false, ""},
+		"all":        {nil, "abc"},
+		"no read":    {func(a []Answer, _ []*pb.Member) { a[0].Serves = false }, "bc"},
+		"forwards":   {func(a []Answer, _ []*pb.Member) { a[1].Page = &StatusPage{Member: "2", Forwards: true} }, "ac"},
+		"other URL":  {func(a []Answer, _ []*pb.Member) { a[0].Address = "http://balancer" }, "bc"},
+		"shared URL": {func(_ []Answer, l []*pb.Member) { l[0].ClientURLs = []string{"http://a", "http://c"} }, "ab"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			cluster := testCluster(func(answers []Answer, _ []*pb.Member) {
-				setRevisions(answers, 7, 7, 6)
-				c.change(&answers[2])
-				require.Equal(t, c.suspected, SuspectsRevisions(answers))
-			})
-			require.Equal(t, c.want, cluster.describeDifferentRevisions())
+			got := ""
+			for _, m := range testCluster(test.change).Comparable() {
+				got += m.Name
+			}
+			require.Equal(t, test.want, got)
 		})
 	}
 }

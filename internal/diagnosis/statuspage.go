@@ -36,6 +36,8 @@ type StatusPage struct {
 	AuditBackupsNeeded int `json:"audit_backups_needed,omitempty"`
 	// Forwards says that the member has other members execute the requests of its clients.
 	Forwards bool `json:"forwards"`
+	// Revision is the member's current revision, as in its metrics. It is 0 for older versions.
+	Revision int64 `json:"revision,omitempty"`
 	// NeededEtcdPatch is "" unless authentication is on and an etcd member checks fewer permissions
 	// than Dolmen. It is then the patch release that the etcd member needs.
 	NeededEtcdPatch string `json:"needed_etcd_patch,omitempty"`

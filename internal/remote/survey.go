@@ -21,6 +21,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/client/pkg/v3/types"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -49,6 +50,8 @@ type SurveyOptions struct {
 	PrefersToken bool
 	// WithSamples also requests the samples for the console's charts.
 	WithSamples bool
+	// ComparesRevisions looks for members whose data differs. It costs further reads.
+	ComparesRevisions bool
 	// Skipped has the URLs that are not asked, each with the error that it would get.
 	Skipped map[string]string
 }
@@ -109,16 +112,19 @@ func (c *Client) Survey(ctx context.Context, o SurveyOptions) *Survey {
 	defer s.anonymous.Close()
 	s.mu.asked = map[string]bool{}
 	s.logIn = sync.OnceValue(s.fetchToken)
+	began := time.Now()
 	s.start(ctx, c.URLs)
 	s.requests.Wait()
 
 	// All requests have ended, so s.mu needs no lock.
-	if diagnosis.SuspectsRevisions(s.mu.answers) {
-		s.rereadMetrics(ctx, s.mu.answers)
-	}
 	found := &Survey{
 		Cluster: diagnosis.NewCluster(s.mu.answers, time.Now()), LoginErr: s.mu.loginErr,
 		access: c.Access, timeout: o.Timeout,
+	}
+	if o.ComparesRevisions {
+		ctx, cancel := context.WithTimeout(ctx, max(o.Timeout-time.Since(began), 0)+compareTime)
+		defer cancel()
+		s.compareRevisions(ctx, found.Comparable())
 	}
 
 	// A member that lags may refuse a password that was changed recently. So a refusal counts only
@@ -130,28 +136,6 @@ func (c *Client) Survey(ctx context.Context, o SurveyOptions) *Survey {
 		found.LoginErr = fmt.Errorf("log in as %s: %w", c.Access.User, rpctypes.ErrGRPCAuthFailed)
 	}
 	return found
-}
-
-// rereadTimeout bounds the second reading of the metrics. With StatusTimeout, it stays below three
-// seconds.
-const rereadTimeout = 400 * time.Millisecond
-
-// rereadMetrics sets LaterMetrics in the answers of the members that send their metrics again.
-func (s *surveyor) rereadMetrics(ctx context.Context, answers []diagnosis.Answer) {
-	ctx, cancel := context.WithTimeout(ctx, rereadTimeout)
-	defer cancel()
-	for i := range answers {
-		if answers[i].Metrics == nil {
-			continue
-		}
-		s.requests.Go(func() {
-			var later diagnosis.Answer
-			if s.readMetrics(ctx, answers[i].Address, &later) == nil {
-				answers[i].LaterMetrics = later.Metrics
-			}
-		})
-	}
-	s.requests.Wait()
 }
 
 // markForStatus returns a copy of a client whose connections have diagnosis.StatusMark. It returns
@@ -223,16 +207,7 @@ func (s *surveyor) ask(surveyCtx context.Context, url string) (a diagnosis.Answe
 		return a
 	}
 
-	// Connect without a login: tryRead needs no token, and a member that lags would have to apply
-	// the login before it could answer. A console (s.PrefersToken) already has a token, and sends
-	// it so that the audit log names its user. It stays anonymous where the token would make the
-	// calls fail.
-	thisMember := s.client.Access.WithoutUser()
-	thisMember.Endpoints = []string{url}
-	if s.PrefersToken && thisMember.mayGetCredentials(url) {
-		thisMember.Token = s.client.Token
-	}
-	client, err := thisMember.Connect()
+	client, err := s.connect(url)
 	if err != nil {
 		a.Error = err.Error()
 		return a
@@ -279,6 +254,19 @@ func (s *surveyor) ask(surveyCtx context.Context, url string) (a diagnosis.Answe
 		a.ReadError = explainReadError(err)
 	}
 	return a
+}
+
+// connect returns a client of the member at a URL, without a login: tryRead needs no token, and a
+// member that lags would have to apply the login before it could answer. A console
+// (s.PrefersToken) already has a token, and sends it so that the audit log names its user. It stays
+// anonymous where the token would make the calls fail.
+func (s *surveyor) connect(url string) (*clientv3.Client, error) {
+	thisMember := s.client.Access.WithoutUser()
+	thisMember.Endpoints = []string{url}
+	if s.PrefersToken && thisMember.mayGetCredentials(url) {
+		thisMember.Token = s.client.Token
+	}
+	return thisMember.Connect()
 }
 
 // awaitRead returns the result of a read. It prefers a result that is there to the end of ctx.

@@ -42,7 +42,7 @@ type statusPages struct {
 // statusPage returns the parts of the status page that the sender of a request may see.
 //
 // The sender's standing is one of these, and each includes the ones before it:
-//   - Any sender gets the IDs, the booleans that report problems, and a redacted SitePage.
+//   - Any sender gets the IDs, the revision, the booleans for problems, and a redacted SitePage.
 //   - An authenticated user also gets the members, and the identifier of the last line of the audit
 //     log. If the query asks for the samples of the console's charts, the user gets them too, with
 //     the name of the cluster. A user that is no administrator gets the usage of its own prefixes.
@@ -65,6 +65,10 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 		NeededEtcdPatch:    s.network.neededEtcdPatch(),
 		WrongPassword:      standing == etcdapi.WrongPassword,
 	}
+
+	view := s.storage.state.AcquireView()
+	page.Revision = view.KV.CurrentRevision()
+	view.Release()
 
 	if standing >= etcdapi.User {
 		head := s.audit.Head()

@@ -77,7 +77,7 @@ func TestUsersBesideEtcd365(t *testing.T) {
 
 	require.NoError(t, putWithPrevious(t, c.Members[1]))
 	t.Run("revisions", func(t *testing.T) {
-		awaitStatus(t, m, "different revisions", "--user=root:secret")
+		require.Contains(t, readStatus(t, m, "--user=root:secret"), "different revisions")
 	})
 
 	for i := 1; i < 3; i++ {

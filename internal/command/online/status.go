@@ -99,7 +99,7 @@ func (c *statusCall) execute(cmd *cobra.Command) error {
 	}
 
 	given := max(c.dialTimeout, 0) + max(c.commandTimeout, 0)
-	c.options.Timeout = cmp.Or(given, remote.StatusTimeout)
+	c.options.Timeout, c.options.ComparesRevisions = cmp.Or(given, remote.StatusTimeout), true
 	var err error
 	if c.client, c.flags, err = newSurveyClient(cmd, c.Process, given); err != nil {
 		return command.NewExitError(exitOnError, err)

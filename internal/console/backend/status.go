@@ -15,7 +15,7 @@ import (
 // readStatus asks the members for their status, and returns the table and the problems of "dolmen
 // status", adapted to the console and its user. flags are as in remote.Survey.Report.
 func readStatus(ctx context.Context, members *remote.Client, flags string, o remote.SurveyOptions) *console.Status {
-	o.Timeout = remote.QuickTimeout
+	o.Timeout, o.ComparesRevisions = remote.QuickTimeout, true
 	r := members.Survey(ctx, o).Report(flags)
 	if members.Access.Browser != nil {
 		r.AdaptToMember(isUntrusted)
