@@ -25,8 +25,11 @@ import (
 // with a password fails, and so does a gRPC call with a token.
 
 // clearTextRefusal is the error for such a request. Its argument is the address.
-const clearTextRefusal = "%s has no TLS, and would get the user's credentials in clear text; " +
-	"let the member advertise an https URL, or give an http URL in --endpoints"
+const clearTextRefusal = "%s " + clearTextReason +
+	"; let the member advertise an https URL, or give an http URL in --endpoints"
+
+// clearTextReason identifies that error, whose type gRPC does not keep.
+const clearTextReason = "has no TLS, and would get the user's credentials in clear text"
 
 // completeURL returns the URL of an endpoint, which may lack the scheme.
 func (a *Access) completeURL(endpoint string) string {
@@ -54,7 +57,13 @@ func (a *Access) demandsTLS() bool {
 	if a.Browser != nil && a.Browser.HasTLS() {
 		return true
 	}
-	return !slices.ContainsFunc(a.operatorEndpoints(), func(e string) bool { return isPlain(a.completeURL(e)) })
+
+	// A Unix socket without TLS says nothing about the network, so only the other endpoints count.
+	overNetwork := slices.DeleteFunc(slices.Clone(a.operatorEndpoints()), func(e string) bool {
+		return strings.HasPrefix(e, "unix:")
+	})
+	hasNoTLS := func(endpoint string) bool { return isPlain(a.completeURL(endpoint)) }
+	return len(overNetwork) > 0 && !slices.ContainsFunc(overNetwork, hasNoTLS)
 }
 
 // mayGetCredentials reports whether the password or the token may be sent to a URL.

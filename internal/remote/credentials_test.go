@@ -151,6 +151,7 @@ func TestCredentialsNeedTLS(t *testing.T) {
 				require.NoError(t, err)
 			} else {
 				require.ErrorContains(t, err, "has no TLS")
+				require.True(t, NeedsOtherLogin(err), "a retry is in vain")
 			}
 			require.NoError(t, status(t.Context(), c.Access.WithoutUser(), advertised.url), "without credentials")
 
@@ -171,4 +172,15 @@ func TestChooseURL(t *testing.T) {
 	a.User = "root"
 	require.Equal(t, both[1], a.ChooseURL(both))
 	require.Equal(t, both[0], a.ChooseURL(both[:1]), "the request then fails with the reason")
+}
+
+// TestCredentialsBesideUnixSocket: a Unix socket without TLS is no demand for TLS.
+func TestCredentialsBesideUnixSocket(t *testing.T) {
+	for endpoints, want := range map[string]bool{
+		"unix://a.sock:0": true, "unix:///run/a.sock": true,
+		"unixs://a.sock:0": false, "unix://a.sock:0,https://a:1": false,
+	} {
+		a := &Access{Endpoints: strings.Split(endpoints, ",")}
+		require.Equal(t, want, a.mayGetCredentials("http://b:1"), endpoints)
+	}
 }

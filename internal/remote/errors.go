@@ -19,6 +19,7 @@ import (
 )
 
 // NeedsOtherLogin reports whether a cluster has refused a request because of its user or password.
+// It is also true if the credentials were withheld from a URL without TLS.
 // A retry cannot help then.
 func NeedsOtherLogin(err error) bool {
 	refusals := []error{
@@ -26,7 +27,7 @@ func NeedsOtherLogin(err error) bool {
 	}
 	// Only the text is the same over gRPC, etcd's client and HTTP.
 	isMentioned := func(refusal error) bool { return strings.Contains(err.Error(), refusal.Error()) }
-	return err != nil && slices.ContainsFunc(refusals, isMentioned)
+	return err != nil && (slices.ContainsFunc(refusals, isMentioned) || strings.Contains(err.Error(), clearTextReason))
 }
 
 // isRefusal reports whether a member has refused a request because of its user.
