@@ -103,6 +103,8 @@ func TestStartCommand(t *testing.T) {
 			return text
 		}
 		require.Equal(t, want, line())
+		c.lost.ClientURLs = []string{"http://node3:4001", "http://10.0.0.3:4001", "unix://c:0", "https://node3:4002"}
+		require.Regexp(t, `--listen-client-urls=http://[\d.]+:4001,https://[\d.]+:4002$`, line())
 		c.lost.ClientURLs = nil
 		require.NotContains(t, line(), "client")
 	}

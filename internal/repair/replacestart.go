@@ -93,11 +93,15 @@ func (c *replacer) startSettings(v *clusterView) (all []diagnosis.Setting, isCom
 		all = append(all, diagnosis.NewSetting("listen-peer-urls", listenURL(*peerURL)))
 	}
 
-	// The client listener needs a flag only if its port or scheme differs from the default.
-	clientURL := c.successorClientURL(v, peerURL.Hostname(), clientScheme)
-	isDefaultClientURL := clientURL.Port() == "2379" && clientURL.Scheme == clientScheme
-	if !isDefaultClientURL {
-		all = append(all, diagnosis.NewSetting("listen-client-urls", listenURL(clientURL)))
+	// The client listeners need a flag only if a port or scheme differs from the default.
+	clientURLs := c.successorClientURLs(v, peerURL.Hostname(), clientScheme)
+	isDefault := len(clientURLs) == 1 && clientURLs[0].Port() == "2379" && clientURLs[0].Scheme == clientScheme
+	if !isDefault {
+		var listeners []string
+		for _, u := range clientURLs {
+			listeners = append(listeners, listenURL(u))
+		}
+		all = append(all, diagnosis.NewSetting("listen-client-urls", strings.Join(listeners, ",")))
 	}
 	return append(all, shared...), isComplete
 }
@@ -126,21 +130,31 @@ func joinAddresses(members []membership.Member, defaultScheme, port string) (add
 	return addresses, allHavePort
 }
 
-// successorClientURL returns the URL at which clients reach the new member on its host. The scheme
-// and the port are those of the lost member if they are known, and otherwise the defaults.
-func (c *replacer) successorClientURL(v *clusterView, hostname, defaultScheme string) neturl.URL {
-	scheme, port := defaultScheme, "2379"
-	if len(c.lost.ClientURLs) > 0 {
-		if old, err := neturl.Parse(c.lost.ClientURLs[0]); err == nil {
-			scheme, port = old.Scheme, old.Port()
+// successorClientURLs returns the URLs at which clients reach the new member on its host. The
+// schemes and ports are those of the lost member if they are known, and otherwise the defaults.
+func (c *replacer) successorClientURLs(v *clusterView, hostname, defaultScheme string) (urls []neturl.URL) {
+	for _, text := range c.lost.ClientURLs {
+		if old, err := neturl.Parse(text); err == nil && strings.HasPrefix(old.Scheme, "http") {
+			u := neturl.URL{Scheme: old.Scheme, Host: net.JoinHostPort(hostname, old.Port())}
+			if !slices.Contains(urls, u) {
+				urls = append(urls, u)
+			}
 		}
 	}
-	if v.ServesClientsWithTLS() {
-		// With an https URL, a new member that lacks certificates refuses to start. It does not
-		// serve clients without TLS by mistake.
-		scheme = "https"
+	if len(urls) == 0 {
+		urls = []neturl.URL{{Scheme: defaultScheme, Host: net.JoinHostPort(hostname, "2379")}}
 	}
-	return neturl.URL{Scheme: scheme, Host: net.JoinHostPort(hostname, port)}
+	if !v.ServesClientsWithTLS() {
+		return urls
+	}
+
+	// With only https URLs, a new member that lacks certificates refuses to start. It does not
+	// serve clients without TLS by mistake.
+	secure := slices.DeleteFunc(slices.Clone(urls), func(u neturl.URL) bool { return u.Scheme != "https" })
+	if len(secure) > 0 {
+		return secure
+	}
+	return []neturl.URL{{Scheme: "https", Host: urls[0].Host}}
 }
 
 // listenURL returns the URL at which a member listens that others reach at u. A member can listen
