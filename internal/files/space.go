@@ -47,10 +47,13 @@ func (s Space) IsFull() bool { return s.Free < s.Reserve/FullShare }
 
 // FitsData reports whether the given number of bytes can be written to the data directory without
 // filling a volume. It is false if the volume of the raft log is full already.
-func (s Space) FitsData(bytes int64) bool {
-	data := Space{Free: s.Free - bytes, Reserve: s.Reserve}
+func (s Space) FitsData(bytes int64) bool { return !s.IsFull() && bytes <= s.DataRoom() }
+
+// DataRoom returns the number of bytes after which the volume of the data directory is full. It is
+// negative if the volume is full already.
+func (s Space) DataRoom() int64 {
 	if s.DataReserve > 0 {
-		data = Space{Free: s.DataFree - bytes, Reserve: s.DataReserve}
+		return s.DataFree - s.DataReserve/FullShare
 	}
-	return !s.IsFull() && !data.IsFull()
+	return s.Free - s.Reserve/FullShare
 }

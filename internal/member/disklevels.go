@@ -2,6 +2,8 @@ package member
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -12,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // DiskLevel says how full the disk of a member is.
@@ -45,6 +48,8 @@ func levelOf(s files.Space) DiskLevel {
 type DiskReport struct {
 	Member uint64    `json:"member"`
 	Level  DiskLevel `json:"level"`
+	// Room is files.Space.DataRoom. It is 0 if that is unknown, as for older versions.
+	Room int64 `json:"room,omitempty"`
 }
 
 const (
@@ -254,7 +259,7 @@ func (m *DiskMonitor) RunReports(ctx context.Context) error {
 func (m *DiskMonitor) ownReport() DiskReport {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return DiskReport{m.cfg.MemberID, m.mu.levels.Own()}
+	return DiskReport{Member: m.cfg.MemberID, Level: m.mu.levels.Own(), Room: m.room.Load()}
 }
 
 // sendReports sends this member's report to all connected members in parallel. It waits for their
@@ -282,6 +287,29 @@ func (m *DiskMonitor) sendReports(ctx context.Context, own DiskReport) {
 		})
 	}
 	sending.Wait()
+}
+
+// CheckRoomOfOthers asks the other members whether the given number of bytes fits on their disks.
+// The error wraps files.ErrNoRoom, and names each member that lacks the room. Members that do not
+// tell their room pass. So do members with a full disk, because they take no entries.
+func (m *DiskMonitor) CheckRoomOfOthers(ctx context.Context, bytes int64) error {
+	own, members := m.ownReport(), m.cfg.Members()
+	errs := make([]error, len(members))
+	var asking sync.WaitGroup
+	for i, member := range members {
+		if member.ID == m.cfg.MemberID {
+			continue
+		}
+		asking.Go(func() {
+			r, err := m.cfg.SendReport(ctx, member, own)
+			if err == nil && r.Member == member.ID && r.Level != DiskFull && 0 < r.Room && r.Room < bytes {
+				errs[i] = fmt.Errorf("%w: member %s needs %s more; make room on its volume", files.ErrNoRoom,
+					member.Label(), units.FormatBytes(bytes-r.Room))
+			}
+		})
+	}
+	asking.Wait()
+	return errors.Join(errs...)
 }
 
 // Receive records the report of another member and returns this member's own.

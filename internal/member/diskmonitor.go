@@ -76,8 +76,8 @@ type DiskMonitor struct {
 	// replaces the channel when the member resumes.
 	halted atomic.Pointer[chan struct{}]
 
-	// free and reserve are from the last check, in bytes.
-	free, reserve atomic.Int64
+	// free, reserve and room (files.Space.DataRoom) are from the last check, in bytes.
+	free, reserve, room atomic.Int64
 
 	// nextHandOver is when leadership may be handed over again. Only update and its helpers use it.
 	nextHandOver time.Time
@@ -125,6 +125,7 @@ func (m *DiskMonitor) update(now time.Time) {
 		m.free.Store(space.Free)
 		m.reserve.Store(space.Reserve)
 	}
+	m.room.Store(space.DataRoom())
 
 	st := m.cfg.Consensus.Status()
 	m.mu.Lock()

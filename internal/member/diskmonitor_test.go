@@ -32,6 +32,7 @@ type fullDisks struct {
 	handedTo [][]uint64
 	sent     []DiskReport
 	answer   DiskLevel // of all others
+	room     int64     // of all others
 	lines    *observer.ObservedLogs
 }
 
@@ -88,7 +89,7 @@ func newFakeCluster() (*fullDisks, *DiskMonitor) {
 			c.Lock()
 			defer c.Unlock()
 			c.sent = append(c.sent, r)
-			return DiskReport{Member: m.ID, Level: c.answer}, nil
+			return DiskReport{Member: m.ID, Level: c.answer, Room: c.room}, nil
 		},
 	})
 }
@@ -117,7 +118,7 @@ func TestMonitor(t *testing.T) {
 		wait(5 * time.Second)
 		require.Equal(t, 1, c.flushes)
 		require.Equal(t, [][]uint64{{2, 3}}, c.handedTo, "it does not insist")
-		require.Equal(t, DiskReport{1, DiskLow}, c.sent[0])
+		requireReport(t, DiskLow, c.sent[0])
 		require.GreaterOrEqual(t, len(c.sent), 5)
 		require.False(t, m.RefusesData())
 		require.NoError(t, m.Check())
@@ -148,7 +149,7 @@ func TestMonitor(t *testing.T) {
 		require.False(t, c.halted)
 		require.False(t, m.IsHalted())
 		require.NoError(t, m.CheckLeftBehind())
-		require.Equal(t, DiskReport{1, DiskAmple}, c.sent[len(c.sent)-1])
+		requireReport(t, DiskAmple, c.sent[len(c.sent)-1])
 		n := len(c.sent)
 		wait(10 * time.Second)
 		require.Len(t, c.sent, n)
@@ -174,10 +175,10 @@ func TestUnknownSpace(t *testing.T) {
 
 func TestReceive(t *testing.T) {
 	_, m := newFakeCluster()
-	require.Equal(t, DiskReport{1, DiskAmple}, m.Receive(DiskReport{2, DiskFull}))
+	requireReport(t, DiskAmple, m.Receive(DiskReport{Member: 2, Level: DiskFull}))
 	require.True(t, m.IsFull(2))
-	m.Receive(DiskReport{7, DiskFull}) // there is no such member
-	m.Receive(DiskReport{1, DiskFull})
+	m.Receive(DiskReport{Member: 7, Level: DiskFull}) // there is no such member
+	m.Receive(DiskReport{Member: 1, Level: DiskFull})
 	require.False(t, m.IsFull(7))
 	require.False(t, m.IsFull(1))
 	require.EqualError(t, m.CheckAll(), "the disk of member b is full")
@@ -354,4 +355,25 @@ func TestDecideOfALearner(t *testing.T) {
 	connected := func(uint64) bool { return true }
 	require.Equal(t, DiskDecision{Halt: true, Successors: []uint64{1}},
 		l.Decide([]uint64{1}, connected, time.Unix(0, 0)))
+}
+
+func requireReport(t *testing.T, level DiskLevel, r DiskReport) {
+	t.Helper()
+	require.Equal(t, uint64(1), r.Member)
+	require.Equal(t, level, r.Level)
+}
+
+func TestCheckRoomOfOthers(t *testing.T) {
+	c, m := newFakeCluster()
+	require.NoError(t, m.CheckRoomOfOthers(t.Context(), 101), "older versions tell no room")
+	require.Equal(t, int64(reserve/2), c.sent[0].Room)
+
+	c.room = 100
+	require.NoError(t, m.CheckRoomOfOthers(t.Context(), 100))
+	err := m.CheckRoomOfOthers(t.Context(), 101)
+	require.ErrorIs(t, err, files.ErrNoRoom)
+	require.ErrorContains(t, err, "member b needs 1 B more")
+
+	c.answer = DiskFull
+	require.NoError(t, m.CheckRoomOfOthers(t.Context(), 101), "it takes no entries")
 }

@@ -141,7 +141,7 @@ func assemble(
 			return nil, err
 		}
 	}
-	site := newSite(r, requests, peering, serving, shared, auditor.log)
+	site := newSite(r, requests, peering, serving, shared, disks, auditor.log)
 	applier := newApplier(requests, flusher, lessor, &observers{
 		replica: r, network: peering.network, spooling: spooling, serving: serving, history: history,
 		auditor: auditor, users: users, versions: versions, metrics: recorder, site: site,

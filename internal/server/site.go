@@ -8,12 +8,15 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // newSite returns the part that follows another site, or answers a standby of this one.
-func newSite(r *replica, q *requests, p *peering, s *serving, shared *sharedSettings, log *audit.Log) *standby.Site {
+func newSite(
+	r *replica, q *requests, p *peering, s *serving, shared *sharedSettings, disks *member.DiskMonitor, log *audit.Log,
+) *standby.Site {
 	checkMembers := func(context.Context) error { return errors.New("this member has no network") }
 	if p.network != nil {
 		checkMembers = p.network.siteGate.checkMembers
@@ -21,7 +24,8 @@ func newSite(r *replica, q *requests, p *peering, s *serving, shared *sharedSett
 	return standby.New(standby.Config{
 		Config: q.config, Role: q.role, Proposer: q.proposer, Reader: q.reader,
 		Flags: r.cfg, Backup: s.backups, Audit: log, CheckMembers: checkMembers,
-		Limits: func() diagnosis.SiteLimits { return siteLimits(r, shared.own()) },
+		CheckRoomOfOthers: disks.CheckRoomOfOthers,
+		Limits:            func() diagnosis.SiteLimits { return siteLimits(r, shared.own()) },
 	})
 }
 

@@ -26,6 +26,8 @@ import (
 const (
 	// copiesOnDisk counts the snapshot file, the log, the chunks and the new engine.
 	copiesOnDisk = 4
+	// copiesAtFollower lacks the snapshot file, which only the leader has.
+	copiesAtFollower = copiesOnDisk - 1
 	// idleFactor keeps optional snapshots and checksums below 5% of the source's time.
 	idleFactor = 20
 	// minDownloadPause lets a series of changes to etcd's users share one snapshot.
@@ -49,9 +51,12 @@ func (s *session) fetchCopy(ctx context.Context, p *position) error {
 	defer later.discard()
 
 	var chunks uint64
-	err = s.withSnapshot(ctx, func(file *etcdfile.File) (err error) {
-		chunks, err = s.commitChunks(ctx, file, p)
-		return err
+	err = s.withSnapshot(ctx, copiesAtFollower, func(file *etcdfile.File) (err error) {
+		if chunks, err = s.commitChunks(ctx, file, p); err != nil {
+			return err
+		}
+		// A member that cannot build the new engine has to stop, so check its room once more.
+		return s.CheckRoomOfOthers(ctx, int64(chunks-1)*site.ChunkBytes)
 	})
 	if err == nil {
 		err = s.install(ctx, chunks, p)
@@ -107,8 +112,9 @@ func (s *Site) createScratch() (f *os.File, remove func(), err error) {
 	return f, func() { _, _ = f.Close(), os.Remove(f.Name()) }, err
 }
 
-// withSnapshot downloads a snapshot of the source, verifies it, and passes it to use.
-func (s *session) withSnapshot(ctx context.Context, use func(*etcdfile.File) error) error {
+// withSnapshot downloads a snapshot of the source, verifies it, and passes it to use. It fails
+// before the download unless the other members have room for followerCopies times its size.
+func (s *session) withSnapshot(ctx context.Context, followerCopies int64, use func(*etcdfile.File) error) error {
 	defer s.reportWork(func(w *work) { w.copying = "" })
 	f, remove, err := s.createScratch()
 	if err != nil {
@@ -121,7 +127,7 @@ func (s *session) withSnapshot(ctx context.Context, use func(*etcdfile.File) err
 		return err
 	}
 	began := time.Now()
-	err = s.download(ctx, f)
+	err = s.download(ctx, f, followerCopies)
 	s.nextDownload = time.Now().Add(max(idleFactor*time.Since(began), minDownloadPause))
 	if err != nil {
 		return fmt.Errorf("fetch a snapshot of the source: %w", err)
@@ -138,7 +144,7 @@ func (s *session) withSnapshot(ctx context.Context, use func(*etcdfile.File) err
 	return use(file)
 }
 
-func (s *session) download(ctx context.Context, to io.Writer) error {
+func (s *session) download(ctx context.Context, to io.Writer, followerCopies int64) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stream, err := pb.NewMaintenanceClient(s.data).Snapshot(ctx, &pb.SnapshotRequest{})
@@ -155,8 +161,14 @@ func (s *session) download(ctx context.Context, to io.Writer) error {
 			return err
 		}
 		if done == 0 {
-			if err := s.Backup.CheckRoom(copiesOnDisk * int64(part.GetRemainingBytes())); err != nil {
+			size := int64(part.GetRemainingBytes())
+			if err := s.Backup.CheckRoom(copiesOnDisk * size); err != nil {
 				return err
+			}
+			if followerCopies > 0 {
+				if err := s.CheckRoomOfOthers(ctx, followerCopies*size); err != nil {
+					return err
+				}
 			}
 		}
 

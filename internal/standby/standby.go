@@ -55,6 +55,8 @@ type Config struct {
 	Limits func() diagnosis.SiteLimits
 	// CheckMembers returns an error if a member of this cluster cannot apply a site.Entry.
 	CheckMembers func(context.Context) error
+	// CheckRoomOfOthers returns an error if another member's disk has no room for these bytes.
+	CheckRoomOfOthers func(ctx context.Context, bytes int64) error
 }
 
 // Site is a member's part in one of two sites. Any goroutine may call its methods.

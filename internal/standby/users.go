@@ -35,7 +35,7 @@ func (s *session) copyUsers(ctx context.Context, p *position, isUrgent bool) err
 	if !isUrgent && time.Now().Before(s.nextDownload) {
 		return nil
 	}
-	return s.withSnapshot(ctx, func(file *etcdfile.File) error {
+	return s.withSnapshot(ctx, 0, func(file *etcdfile.File) error {
 		var users []byte
 		if _, err := file.ScanData(ctx, func(key, value []byte) error {
 			if auth.IsRecord(key) {

@@ -6,6 +6,8 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -101,4 +103,46 @@ func TestObsoleteFilesAfterRestart(t *testing.T) {
 			require.Len(t, resp.Kvs, puts)
 		})
 	}
+}
+
+// TestStandbyFollowerWithSmallVolume: the leader begins no copy until each member has room for it.
+func TestStandbyFollowerWithSmallVolume(t *testing.T) {
+	dir, mounted := mountVolume(t, "tmpfs", "64m")
+	if !mounted {
+		return
+	}
+	source := harness.StartCluster(t, harness.Dolmen, 1, harness.ClusterOptions{})
+	kv := pb.NewKVClient(source.Members[0].Dial())
+	for i := range 60 {
+		_, err := kv.Put(t.Context(), newRandomPut(i, 500_000))
+		require.NoError(t, err)
+	}
+
+	// The members of a new standby are not ready before the copy, so they start without waiting.
+	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{Election: 2 * time.Second})
+	for _, m := range c.Members {
+		m.Kill()
+		m.DataDir = filepath.Join(t.TempDir(), "data")
+		m.SetArgs("--standby-of=" + source.Members[0].Endpoint())
+	}
+	small := c.Members[2]
+	small.DataDir = filepath.Join(dir, "data")
+	awaitLine := func(text string, members ...*harness.Server) {
+		hasLine := func(m *harness.Server) bool { return strings.Contains(m.Log(), text) }
+		require.Eventually(t, func() bool { return slices.ContainsFunc(members, hasLine) },
+			time.Minute, 100*time.Millisecond, text)
+	}
+
+	// The small member starts after the election, and before the copy.
+	source.Pause(0)
+	c.StartNoWait(0)
+	c.StartNoWait(1)
+	awaitLine("became leader", c.Members[:2]...)
+	c.StartNoWait(2)
+	awaitLine("peer became active", small)
+	source.Resume(0)
+
+	awaitLine("member m2 needs", c.Members[:2]...)
+	last, died := small.Died()
+	require.False(t, died, last)
 }
