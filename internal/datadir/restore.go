@@ -153,10 +153,20 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 	// failed restore.
 	restored, err := r.buildAndCommit(ctx, file)
 	failed := err != nil
-	if err = errors.Join(err, r.finish(failed)); err != nil {
+	if err = errors.Join(describeFullVolume(err), r.finish(failed)); err != nil {
 		return nil, err
 	}
 	return restored, nil
+}
+
+// describeFullVolume gives the error of a full volume the advice for a restore. Other errors stay
+// unchanged.
+func describeFullVolume(err error) error {
+	if !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
+		return err
+	}
+	return fmt.Errorf("%w; the disk is full, so nothing was restored: make room on it, or restore to another disk",
+		engine.WithoutAdvice(err))
 }
 
 // buildAndCommit builds the member and moves it to its final place, unless

@@ -1,6 +1,8 @@
 package datadir
 
 import (
+	"errors"
+	"fmt"
 	"io/fs"
 	"path/filepath"
 	"syscall"
@@ -8,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
@@ -131,4 +134,14 @@ func TestRestoreOnShare(t *testing.T) {
 		require.NoError(t, second.commit(), "the first restore has left its files alone")
 		require.NoError(t, second.finish(!failed))
 	})
+}
+
+// The engine advises a running member, in each call that fails.
+func TestRestoreOntoFullVolume(t *testing.T) {
+	t.Parallel()
+	failure := engine.WithAdvice(&fs.PathError{Op: "write", Path: "18.sst", Err: syscall.ENOSPC})
+	err := describeFullVolume(errors.Join(fmt.Errorf("commit: %w", failure), fmt.Errorf("close: %w", failure)))
+	require.ErrorIs(t, err, syscall.ENOSPC)
+	require.EqualError(t, err, "write 18.sst: no space left on device; "+
+		"the disk is full, so nothing was restored: make room on it, or restore to another disk")
 }

@@ -159,6 +159,16 @@ func WithAdvice(err error) error {
 	return err
 }
 
+// WithoutAdvice returns the first error in the tree of err to which WithAdvice has added advice,
+// or err if there is none. The advice is meant for a running member, and a restore has none.
+func WithoutAdvice(err error) error {
+	var advised advisedError
+	if errors.As(err, &advised) {
+		return errors.Unwrap(advised.error)
+	}
+	return err
+}
+
 // addAdvice wraps err with advice for the operator, or returns err unchanged if there is no advice
 // for its kind. Unlike WithAdvice, it does not check whether err has advice already.
 func addAdvice(err error) error {

@@ -399,7 +399,8 @@ func describeSpace(err error, dir string) error {
 	if errors.Is(err, errNoSpace) || !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
 		return err
 	}
-	return fmt.Errorf("%w: nothing was restored; make room in %s, or restore to another disk: %w", errNoSpace, dir, err)
+	return fmt.Errorf("%w: nothing was restored; make room in %s, or restore to another disk: %w", errNoSpace, dir,
+		engine.WithoutAdvice(err))
 }
 
 const (
