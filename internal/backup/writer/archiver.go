@@ -498,6 +498,9 @@ func (a *Archiver) isDue(now time.Time) bool {
 	if len(a.fulls.waiting) > 0 || a.round.lastFailed() || since >= surveyInterval || awaitsRecipients {
 		return true
 	}
+	if a.fulls.hasRemoved.Load() { // the status may name a removed state as the oldest
+		return true
+	}
 
 	// A member that writes also runs a round soon after new entries.
 	return now.Sub(a.round.lastOrdinary) >= segmentInterval && (a.wroteLast() || a.leads()) &&

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
@@ -40,7 +41,7 @@ type fullResult struct {
 }
 
 // fullSnapshots has the state of the archiver's full snapshots. Only one is uploaded at a time. The
-// goroutine of Archiver.Run owns it, and other goroutines only send to orders.
+// goroutine of Archiver.Run owns it. Other goroutines only send to orders and set hasRemoved.
 type fullSnapshots struct {
 	orders  chan chan<- fullResult // passes the calls of TakeFull to Run
 	waiting []chan<- fullResult    // the calls of TakeFull for which no upload has begun yet
@@ -50,6 +51,8 @@ type fullSnapshots struct {
 	// running counts the goroutines of uploads. One may outlive its job, because it does more work
 	// after it has sent the result, and because dropFull does not wait for it.
 	running sync.WaitGroup
+	// hasRemoved is true from a removal of expired objects until the next survey begins.
+	hasRemoved atomic.Bool
 
 	retryAt time.Time // after a failure, when the next upload may begin
 	err     error     // the error of the last upload, nil if it succeeded
@@ -251,7 +254,7 @@ func (a *Archiver) TakeFull(ctx context.Context) (archive.Full, error) {
 
 // uploader uploads a full snapshot and removes expired objects. It has copies of the archiver's
 // state, because rounds change that state meanwhile. Of the embedded Archiver it may use only
-// ArchiverConfig and status.
+// ArchiverConfig, status and fulls.hasRemoved.
 type uploader struct {
 	*Archiver
 
@@ -459,6 +462,7 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 	}
 
 	if len(names) > 0 {
+		u.fulls.hasRemoved.Store(true)
 		u.Logger.Info("removed expired objects from the backup", zap.Int("objects", len(names)),
 			zap.Duration("keep", u.keep))
 	}

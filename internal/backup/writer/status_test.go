@@ -341,3 +341,24 @@ func TestOldestStateAfterLateRemoval(t *testing.T) {
 		require.Equal(t, newPoint(c.catalog().Lines[0].Fulls[0].Position), m.archiver.Status(c.now).Oldest)
 	}
 }
+
+// TestOldestStateAfterOwnRemoval: a member that removes objects does not wait for its next survey.
+func TestOldestStateAfterOwnRemoval(t *testing.T) {
+	c := newCluster(t)
+	m := c.addMember(true)
+	m.settings.FullEvery = time.Minute
+	for range 4 {
+		c.write(5)
+		c.pass(90 * time.Second)
+	}
+	before := m.archiver.Status(c.now).Oldest
+
+	u := m.archiver.newUploader(m.archiver.target, m.archiver.line, c.now)
+	u.keep = time.Second
+	m.archiver.survey.at = c.now
+	require.NoError(t, u.removeExpired(t.Context()))
+	c.pass(time.Second)
+	oldest := m.archiver.Status(c.now).Oldest
+	require.NotEqual(t, before, oldest)
+	require.Equal(t, newPoint(c.catalog().Lines[0].Fulls[0].Position), oldest)
+}

@@ -253,6 +253,9 @@ func (a *Archiver) continuesKnownLine(listing *archive.Catalog) bool {
 // It may also write to the archive. If two timelines both claim to be the first of this cluster, it
 // stores a new origin that links the newer one to the older one.
 func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
+	if a.fulls.hasRemoved.Swap(false) {
+		a.survey.fulls = 0 // lets listsAllFulls find the oldest one
+	}
 	catalog, isAudit, err := a.listArchive(ctx, now)
 	if err != nil {
 		return err
