@@ -237,7 +237,7 @@ func (h handler) serveSettings(w http.ResponseWriter, _ *http.Request) {
 // its own report.
 const diskPath = "/dolmen/disk"
 
-// maxDiskReport is the largest report in bytes. It has two numbers.
+// maxDiskReport is the largest report in bytes. It has three numbers.
 const maxDiskReport = 4 << 10
 
 // ReportDisk sends the disk report of this member to another one, and returns the disk report of
