@@ -118,8 +118,11 @@ func TestSettleLost(t *testing.T) {
 			call: &call{proposer: resultChan(nil), deadline: now}, outcome: consensus.Lost, want: failure,
 		},
 		"it is canceled": {call: &call{proposer: canceledReceiver{}}, outcome: consensus.Lost, want: failure},
-		"this member has led": {
-			call: &call{ctx: t.Context(), isFromLeader: true}, outcome: consensus.Lost, want: failure,
+		"this member has led while it was away": {
+			call: &call{ctx: t.Context(), isFromLeader: true}, outcome: consensus.Lost, age: time.Second, want: failure,
+		},
+		"this leader has just thawed": {
+			call: &call{ctx: t.Context(), isFromLeader: true}, outcome: consensus.Lost, repeats: 1,
 		},
 		"this member was away": {
 			call: &call{ctx: t.Context()}, outcome: consensus.Lost, age: 3 * time.Second, want: failure,
