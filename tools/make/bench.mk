@@ -53,7 +53,7 @@ bench-floods: ## whether a client that asks for far too much holds up others; ha
 bench-prefixes: ## the share of --prefix-limits in a put, and whether one of 1,000 tenants that floods holds up the others; 2 minutes
 	cd bench && $(GO) run ./prefixes $(ARGS)
 
-bench-failover: ## the pause and the failed writes when the leader is killed or frozen, in turns with etcd; 6 minutes; ARGS="-kills 9" takes fewer rounds
+bench-failover: ## the pause and the failed writes when the leader is killed or frozen, in turns with etcd; 4 minutes; ARGS="-kills 9" takes fewer rounds
 	cd tests && $(GO) test -timeout 30m -run '^$$' -bench . -benchtime 1x ./failover -args $(ARGS)
 
 bench-standby: ## the lag of a standby 100 ms away, and whether a slow or frozen one holds up its source; needs root; 3 minutes; ARGS="-rounds 8" takes more rounds
