@@ -135,16 +135,15 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return e.wrapError("commit", errors.Join(err, batch.Close()))
 	}
 
+	if !e.events.mayStallForEver(b.ByteSize()) {
+		return e.wrapError("commit", e.commitAndLeave(batch))
+	}
+
 	// Nothing interrupts Pebble's write stall, which never ends if flushes fail (v2.1.7, db.go:
 	// maybeInduceWriteStall). So the commit runs on a separate goroutine. That goroutine stays
 	// inside the gate, so that Close does not close the database under it.
 	committed := make(chan error, 1)
-	go func() {
-		defer e.gate.Leave()
-		err := batch.Commit(pebble.NoSync)
-		e.events.scheduler.commits.Add(1)
-		committed <- errors.Join(err, batch.Close())
-	}()
+	go func() { committed <- e.commitAndLeave(batch) }()
 
 	select {
 	case err := <-committed:
@@ -152,6 +151,14 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	case <-e.events.failure.Failed():
 		return fmt.Errorf("pebble: commit: the engine has stopped: %w", e.events.failure.Err())
 	}
+}
+
+// commitAndLeave commits and closes a batch, and then leaves the gate.
+func (e *Engine) commitAndLeave(batch *pebble.Batch) error {
+	defer e.gate.Leave()
+	err := batch.Commit(pebble.NoSync)
+	e.events.scheduler.commits.Add(1)
+	return errors.Join(err, batch.Close())
 }
 
 // fillBatch adds operations to a batch of Pebble.

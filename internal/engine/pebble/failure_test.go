@@ -353,15 +353,15 @@ func TestLockError(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
-// commitUntilError commits batches that each fill a memtable, and returns the first error.
-func commitUntilError(t *testing.T, e engine.Engine) error {
+// commitUntilError commits batches with a value of a size, and returns the first error.
+func commitUntilError(t *testing.T, e engine.Engine, valueBytes int) error {
 	t.Helper()
 	ended := make(chan error, 1)
 	go func() {
 		var err error
 		for i := 0; i < 1000 && err == nil; i++ {
 			var b engine.Batch
-			b.Put([]byte("a"), make([]byte, memTableBytes))
+			b.Put([]byte("a"), make([]byte, valueBytes))
 			b.Put([]byte("z"), nil)
 			err = e.Commit(&b)
 		}
@@ -378,12 +378,19 @@ func commitUntilError(t *testing.T, e engine.Engine) error {
 
 // TestStalledCommitReturns fills the disk for the work that a commit already waits for.
 func TestStalledCommitReturns(t *testing.T) {
-	for name, failing := range map[string]vfs.DiskWriteCategory{
-		"flush": "pebble-memtable-flush", "compaction": "pebble-compaction",
+	for name, tc := range map[string]struct {
+		failing vfs.DiskWriteCategory
+		fatal   func(error)
+	}{
+		"flush":             {failing: "pebble-memtable-flush"},
+		"flush of a member": {failing: "pebble-memtable-flush", fatal: func(error) {}},
+		"compaction":        {failing: "pebble-compaction"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			disk := &fullWhenStalled{FS: vfs.NewMem(), failing: failing, stalled: make(chan struct{})}
+			disk := &fullWhenStalled{
+				FS: vfs.NewMem(), failing: tc.failing, held: make(chan struct{}, 1), stalled: make(chan struct{}),
+			}
 			announce := sync.OnceFunc(func() { close(disk.stalled) })
 			core, _ := observer.New(zap.WarnLevel)
 			log := zap.New(core, zap.Hooks(func(entry zapcore.Entry) error {
@@ -393,11 +400,19 @@ func TestStalledCommitReturns(t *testing.T) {
 				return nil
 			}))
 			e, err := pebble.Open("data", pebble.Options{
-				FS: disk, Options: engine.Options{MemTables: 3 * memTableBytes, Logger: log},
+				FS: disk, Options: engine.Options{MemTables: 3 * memTableBytes, Logger: log, Fatal: tc.fatal},
 			})
 			require.NoError(t, err)
 
-			require.ErrorIs(t, commitUntilError(t, e), syscall.ENOSPC)
+			valueBytes := memTableBytes
+			if tc.fatal != nil { // a member commits small batches while a flush runs
+				var b engine.Batch
+				b.Put([]byte("a"), make([]byte, memTableBytes))
+				require.NoError(t, e.Commit(&b))
+				<-disk.held
+				valueBytes /= 16
+			}
+			require.ErrorIs(t, commitUntilError(t, e, valueBytes), syscall.ENOSPC)
 			require.ErrorIs(t, e.Close(), syscall.ENOSPC)
 		})
 	}
@@ -408,12 +423,17 @@ func TestStalledCommitReturns(t *testing.T) {
 type fullWhenStalled struct {
 	vfs.FS
 	failing vfs.DiskWriteCategory
+	held    chan struct{} // has a value once a table is held back
 	stalled chan struct{}
 }
 
 func (d *fullWhenStalled) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	if category != d.failing {
 		return d.FS.Create(name, category)
+	}
+	select {
+	case d.held <- struct{}{}:
+	default:
 	}
 	<-d.stalled
 	return nil, syscall.ENOSPC

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"math"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -217,10 +218,30 @@ type eventHandler struct {
 	// flushes from those of compactions.
 	lastFlush atomic.Pointer[error]
 
+	// flushingUntil is math.MaxInt64 while a flush runs, and otherwise flushGap after the end of the
+	// last one, in Unix nanoseconds.
+	flushingUntil atomic.Int64
+
 	// stalls is the number of times that a commit had to wait for flushes or compactions, and
 	// stallNanos the total duration. stallBegan is the time at which the current wait began, 0 if
 	// no commit waits. Only one commit waits at a time.
 	stalls, stallNanos, stallBegan atomic.Int64
+}
+
+const (
+	// flushGap is more than the time between two flushes of a backlog.
+	flushGap = 50 * time.Millisecond
+
+	// smallCommitBytes is far less than a memtable, so such commits cannot fill all memtables before
+	// a flush begins.
+	smallCommitBytes = 64 << 10
+)
+
+// mayStallForEver reports whether a commit of a size may wait for a flush or a compaction whose
+// failure stops the engine. Other commits save the change to another goroutine, which adds a tenth to
+// the time of a single put.
+func (h *eventHandler) mayStallForEver(bytes int) bool {
+	return h.isUnattended || bytes > smallCommitBytes || time.Now().UnixNano() < h.flushingUntil.Load()
 }
 
 // stallStats returns how often commits have waited for flushes or compactions, and for how long,
@@ -258,7 +279,9 @@ func (h *eventHandler) newListener() pebble.EventListener {
 		DataCorruption: func(info pebble.DataCorruptionInfo) {
 			h.failure.RecordError(fmt.Errorf("pebble: %w: file %s: %w", engine.ErrCorrupt, info.Path, info.Details))
 		},
+		FlushBegin: func(pebble.FlushInfo) { h.flushingUntil.Store(math.MaxInt64) },
 		FlushEnd: func(info pebble.FlushInfo) {
+			h.flushingUntil.Store(time.Now().Add(flushGap).UnixNano())
 			h.lastFlush.Store(&info.Err) // backgroundError recognizes a failed flush by this error
 			h.log.Debug("flushed", zap.Stringer("flush", info))
 		},
