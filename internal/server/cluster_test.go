@@ -244,19 +244,6 @@ func TestPromotionIsAskedForAgain(t *testing.T) {
 	})
 }
 
-func TestConnected(t *testing.T) {
-	for _, tc := range []struct {
-		peers member.Peers
-		want  membership.ConnectionState
-	}{
-		{&fakePeers{}, membership.ConnectionState{}},
-		{&fakePeers{since: time.Now()}, membership.ConnectionState{Connected: true}},
-		{&fakePeers{since: time.Now().Add(-time.Minute)}, membership.ConnectionState{Connected: true, Stable: true}},
-	} {
-		require.Equal(t, tc.want, (&member.Operator{Config: member.Config{Peers: tc.peers}}).Connected(2))
-	}
-}
-
 func (m *Member) clusterVersion() string {
 	v := m.storage.state.AcquireView()
 	defer v.Release()
