@@ -48,7 +48,8 @@ func (l *kubectlLoad) run(ctx context.Context, t *testing.T, name string) {
 
 		for _, verb := range [][]string{{"create", "--validate=false"}, {"get"}, {"delete", "--wait=false"}} {
 			cmd := exec.CommandContext(t.Context(), l.path, append(verb, "--filename=-", "--output=name")...)
-			cmd.Stdin, cmd.Env = strings.NewReader(manifests.String()), []string{"HOME=" + l.dir, "KUBECONFIG=" + l.config}
+			cmd.Stdin = strings.NewReader(manifests.String())
+			cmd.Env = []string{"HOME=" + l.dir, "KUBECONFIG=" + l.config}
 			out, err := cmd.CombinedOutput()
 			l.record(string(out))
 			if err != nil {
