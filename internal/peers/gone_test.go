@@ -84,8 +84,9 @@ func TestEndedPeerIsReported(t *testing.T) {
 	require.NoError(t, b.server.Listener.Close())
 	b.server.CloseClientConnections()
 	b.transport.links.stop()
-	require.Eventually(t, func() bool { return a.transport.ActiveSince(2).IsZero() && a.transport.links.find(2) == nil },
-		patience, time.Millisecond)
+	require.Eventually(t, func() bool {
+		return a.transport.ActiveSince(2).IsZero() && a.transport.links.find(2) == nil
+	}, patience, time.Millisecond)
 	a.transport.gone.running.Wait()
 	require.Empty(t, a.gone)
 
