@@ -74,15 +74,20 @@ func (r *recordingReader) Range(o mvcc.RangeOptions) (mvcc.RangeResult, error) {
 	return res, err
 }
 
-// countingEngine counts the values that are read from it.
+// countingEngine counts the reads of values: lookups, and snapshots for scans.
 type countingEngine struct {
 	engine.Engine
-	gets int
+	reads int
 }
 
 func (e *countingEngine) Get(key []byte) ([]byte, error) {
-	e.gets++
+	e.reads++
 	return e.Engine.Get(key)
+}
+
+func (e *countingEngine) Snapshot() (engine.Snapshot, error) {
+	e.reads++
+	return e.Engine.Snapshot()
 }
 
 // TestCompareOfManyKeys: a compare looks at every key of its range and holds a part of them at a
@@ -116,7 +121,7 @@ func TestCompareOfManyKeys(t *testing.T) {
 	} {
 		t.Run(tc.compare[:min(60, len(tc.compare))], func(t *testing.T) {
 			c := parseRequest(t, `txn:{compare:{`+tc.compare+`}}`).Txn.GetCompare()[0]
-			eng.gets = 0
+			eng.reads = 0
 			w := &recordingReader{rangeReader: v.KV}
 			holds, err := compareHolds(w, c)
 			require.NoError(t, err)
@@ -124,9 +129,9 @@ func TestCompareOfManyKeys(t *testing.T) {
 			require.LessOrEqual(t, w.keys, comparePageKeys)
 			require.LessOrEqual(t, w.bytes, comparePageBytes)
 			if c.GetTarget() != pb.Compare_VALUE {
-				require.Zero(t, eng.gets, "values were read")
+				require.Zero(t, eng.reads, "values were read")
 			} else if !strings.Contains(tc.compare, `"m" range_end`) {
-				require.NotZero(t, eng.gets, "values are not in memory")
+				require.NotZero(t, eng.reads, "values are not in memory")
 			}
 		})
 	}
