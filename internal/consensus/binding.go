@@ -15,11 +15,11 @@ import (
 // the next one at any later time.
 //
 // No other agreement between members is needed. A leader may restart as etcd or as a release
-// without binding while a MsgBoundProp is on its way to it. Those programs pass the message to raft,
-// which ignores an unknown type.
+// without binding while a MsgBoundProp is on its way to it. Those programs pass the message to
+// raft, which ignores an unknown type.
 
-// MsgBoundProp is a MsgProp that its receiver appends only while it leads in the message's term, and
-// never passes on. The number is far from those of raft's own types.
+// MsgBoundProp is a MsgProp that its receiver appends only while it leads in the message's term,
+// and never passes on. The number is far from those of raft's own types.
 const MsgBoundProp raftpb.MessageType = 100
 
 // bindingMark is the RejectHint of a MsgApp or MsgHeartbeat whose sender accepts MsgBoundProp. raft
@@ -68,15 +68,16 @@ func (c *core) tryForwardBound(ents []*raftpb.Entry) bool {
 type Outcome int
 
 const (
-	// Pending means that the proposal still waits for raft, or that its entry may still be committed.
+	// Pending means that the proposal still waits for raft, or that its entry may still be
+	// committed.
 	Pending Outcome = iota
 
 	// Lost means that the proposal is not in the log and never will be; see Node.ProposeAgain.
 	Lost
 
 	// InDoubt means that the leader has changed, and that waiting for the entry is not worthwhile.
-	// The proposal may have taken effect in a snapshot that this member has installed. If it was not
-	// bound, the earlier leader may also come back and pass it on.
+	// The proposal may have taken effect in a snapshot that this member has installed. If it was
+	// not bound, the earlier leader may also come back and pass it on.
 	InDoubt
 )
 

@@ -109,7 +109,8 @@ func TestRaftIgnoresBoundProposals(t *testing.T) {
 	}
 }
 
-// TestSnapshotHidesTheOutcome: a snapshot may contain a proposal from before it, but none from after.
+// TestSnapshotHidesTheOutcome: a snapshot may contain a proposal from before it, but none from
+// after.
 func TestSnapshotHidesTheOutcome(t *testing.T) {
 	h := newSteppedCluster(t, 3, nil)
 	n := h.nodes[3]

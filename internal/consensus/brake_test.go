@@ -119,8 +119,8 @@ func TestBrakeEndsWithoutRequests(t *testing.T) {
 	})
 }
 
-// TestBrakeLosesNoProposals: a small queue drops none of the proposals that the brake holds. After a
-// change of the leader, each is either applied or known to be lost.
+// TestBrakeLosesNoProposals: a small queue drops none of the proposals that the brake holds. After
+// a change of the leader, each is either applied or known to be lost.
 func TestBrakeLosesNoProposals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		lead, follower, _ := startBraked(t, true, 1000)

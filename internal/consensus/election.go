@@ -8,10 +8,10 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// raft campaigns after a random time of one to two election timeouts. A voter does not wait for that
-// after its start, or when it suspects that the leader is gone. It asks for pre-votes at once. This
-// is safe even if it is wrong: voters that still hear the leader ignore the request, and a pre-vote
-// changes no term. So a majority has to suspect the leader.
+// raft campaigns after a random time of one to two election timeouts. A voter does not wait for
+// that after its start, or when it suspects that the leader is gone. It asks for pre-votes at once.
+// This is safe even if it is wrong: voters that still hear the leader ignore the request, and a
+// pre-vote changes no term. So a majority has to suspect the leader.
 //
 // The voters usually notice at the same moment. With equal logs they would grant each other's
 // pre-votes, and then split the vote. So pre-candidates rank each other, and support only the best
@@ -85,7 +85,8 @@ func (r *ranking) yields(now, self uint64) bool { return now < r.until && r.best
 
 // earlyElection is the state of an election that has not waited for raft's timeout.
 type earlyElection struct {
-	// awaitsReplay is true from the start until this member can ask for pre-votes for the first time.
+	// awaitsReplay is true from the start until this member can ask for pre-votes for the first
+	// time.
 	awaitsReplay bool
 
 	// Requests can be lost, so they are repeated at the ticks 1, 2, 4 and so on after begun, until

@@ -13,9 +13,9 @@ import (
 type Status struct {
 	ID uint64
 
-	// Lead is the leader, or 0 if none is known. A leader that this member suspects stays here until
-	// the next one is known, or until raft's longest election timeout has passed. So neither a false
-	// suspicion nor a quick election makes requests fail for lack of a leader.
+	// Lead is the leader, or 0 if none is known. A leader that this member suspects stays here
+	// until the next one is known, or until raft's longest election timeout has passed. So neither
+	// a false suspicion nor a quick election makes requests fail for lack of a leader.
 	Lead uint64
 
 	// LeaderSince is when this member learnt of the newest leader. It keeps its value while no
@@ -45,8 +45,8 @@ type Status struct {
 	// wait for its next message or for the next leader.
 	LeaderSilent bool
 
-	// HandedOver is true if the previous leader was another member, and was alive when its leadership
-	// ended.
+	// HandedOver is true if the previous leader was another member, and was alive when its
+	// leadership ended.
 	HandedOver bool
 }
 

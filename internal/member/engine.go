@@ -279,9 +279,9 @@ func (d *Defragmenter) ReclaimWaste(liveBytes int64, readSpace func() (files.Spa
 // wasteInterval is how often WatchWaste looks. etcd's alert fires after ten minutes.
 const wasteInterval = 30 * time.Second
 
-// WatchWaste repeats ReclaimWaste until ctx ends, because a later flush can enlarge the files, and a
-// restart can end a compaction. It starts at most one compaction for each removal of revisions, so
-// waste that the engine cannot free causes no endless work.
+// WatchWaste repeats ReclaimWaste until ctx ends, because a later flush can enlarge the files, and
+// a restart can end a compaction. It starts at most one compaction for each removal of revisions,
+// so waste that the engine cannot free causes no endless work.
 func (d *Defragmenter) WatchWaste(ctx context.Context, liveBytes func() int64, readSpace func() (files.Space, error)) {
 	for deadline.Sleep(ctx, wasteInterval) {
 		if !d.hasReclaimed.Load() {

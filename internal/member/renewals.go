@@ -271,7 +271,8 @@ func (l *Lessor) withLeader(
 	ctx, end := withLazyTimeout(ctx, l.RequestTimeout)
 	defer end()
 
-	// A new leader needs a moment until it keeps the times of leases, so the first pauses are short.
+	// A new leader needs a moment until it keeps the times of leases, so the first pauses are
+	// short.
 	for pause := firstLeaderPoll; ; pause = min(2*pause, LeaderPoll) {
 		var err error // of this attempt; nil if there is no leader to ask
 

@@ -38,9 +38,9 @@ type goneDetectorConfig struct {
 }
 
 // goneDetector reports peers whose process has ended: their link and the streams in both directions
-// are closed, and all their URLs refuse connections. A machine that has lost its power or its network
-// refuses nothing, and is not reported. A firewall or a proxy that carries both directions can cause
-// a false report.
+// are closed, and all their URLs refuse connections. A machine that has lost its power or its
+// network refuses nothing, and is not reported. A firewall or a proxy that carries both directions
+// can cause a false report.
 //
 // Any goroutine may call its methods.
 type goneDetector struct {
@@ -62,8 +62,9 @@ func newGoneDetector(cfg goneDetectorConfig) *goneDetector {
 	return d
 }
 
-// trackRequest counts a peer's request for a stream until the peer closes it or its handler returns.
-// It ignores other requests. Such a stream outlasts a restart of a proxy in front of the peer.
+// trackRequest counts a peer's request for a stream until the peer closes it or its handler
+// returns. It ignores other requests. Such a stream outlasts a restart of a proxy in front of the
+// peer.
 func (d *goneDetector) trackRequest(r *http.Request) {
 	id, err := types.IDFromString(r.Header.Get(fromHeader))
 	if err != nil || !strings.HasPrefix(r.URL.Path, rafthttp.RaftStreamPrefix) {

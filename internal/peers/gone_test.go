@@ -71,7 +71,8 @@ func TestRefusalOfRealAddresses(t *testing.T) {
 	}
 }
 
-// TestEndedPeerIsReported: a peer whose port is closed is gone only when its own connections are too.
+// TestEndedPeerIsReported: a peer whose port is closed is gone only when its own connections are
+// too.
 func TestEndedPeerIsReported(t *testing.T) {
 	a, b := pair(t)
 	awaitLink(t, a, 2, nil)

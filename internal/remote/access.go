@@ -46,8 +46,8 @@ type Access struct {
 	// Browser carries all requests of the console of a member. It is nil for all other tools.
 	Browser Browser
 
-	// named has the operator's endpoints in the access of a Client, and is nil before. So a copy for
-	// a member's advertised URL protects the credentials as the original does.
+	// named has the operator's endpoints in the access of a Client, and is nil before. So a copy
+	// for a member's advertised URL protects the credentials as the original does.
 	named []string
 }
 

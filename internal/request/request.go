@@ -78,8 +78,8 @@ type ResultReceiver interface {
 	// sent together.
 	Done(res Result, err error, batch *ResponseBatch)
 
-	// IsCanceled reports whether the client has given up. It is called only before Done, and must not
-	// block.
+	// IsCanceled reports whether the client has given up. It is called only before Done, and must
+	// not block.
 	IsCanceled() bool
 }
 

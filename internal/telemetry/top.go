@@ -125,8 +125,8 @@ type TopPage struct {
 	NotShown []string    `json:"not_shown,omitempty"`
 }
 
-// UnmarshalJSON implements json.Unmarshaler. Report is not nil afterwards, even if the text has none
-// of its fields.
+// UnmarshalJSON implements json.Unmarshaler. Report is not nil afterwards, even if the text has
+// none of its fields.
 func (p *TopPage) UnmarshalJSON(text []byte) error {
 	type fields TopPage // without this method
 	p.Report = &Report{}

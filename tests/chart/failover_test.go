@@ -35,8 +35,8 @@ type kubectlLoad struct {
 	}
 }
 
-// run creates, reads and deletes ConfigMaps until ctx ends. Each command makes many requests, so that
-// some are in flight at most times.
+// run creates, reads and deletes ConfigMaps until ctx ends. Each command makes many requests, so
+// that some are in flight at most times.
 func (l *kubectlLoad) run(ctx context.Context, t *testing.T, name string) {
 	const objects = 30
 	for round := 0; ctx.Err() == nil; round++ {
@@ -72,8 +72,8 @@ func (l *kubectlLoad) record(output string) {
 	}
 }
 
-// TestFailover kills the leader of a real kube-apiserver's store ten times. A request of kubectl may
-// fail only if its call was in flight at the killed member.
+// TestFailover kills the leader of a real kube-apiserver's store ten times. A request of kubectl
+// may fail only if its call was in flight at the killed member.
 func TestFailover(t *testing.T) {
 	store := harness.StartCluster(t, harness.Dolmen, 3,
 		harness.ClusterOptions{Heartbeat: 100 * time.Millisecond, Election: time.Second})

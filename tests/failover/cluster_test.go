@@ -29,7 +29,8 @@ type cluster struct {
 	clients []*clientv3.Client
 }
 
-// startCluster starts a cluster of a kind. first has the kinds of the first members, if they differ.
+// startCluster starts a cluster of a kind. first has the kinds of the first members, if they
+// differ.
 func startCluster(tb testing.TB, kind harness.Kind, opts harness.Options, first ...harness.Kind) *cluster {
 	opts.Env = append(opts.Env, "ETCD_VERIFY=") // its checks would slow down etcd's start
 	c := &cluster{tb: tb, Cluster: harness.StartCluster(tb, kind, 3, harness.ClusterOptions{

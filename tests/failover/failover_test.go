@@ -69,7 +69,8 @@ func TestRemovalDoesNotOutlastTheLeader(t *testing.T) {
 }
 
 // TestAbandonedWriteDoesNotLandLater: the client of a follower gives up a put while the leader is
-// frozen, and puts a newer value. Neither the follower nor the thawed leader brings the old one back.
+// frozen, and puts a newer value. Neither the follower nor the thawed leader brings the old one
+// back.
 func TestAbandonedWriteDoesNotLandLater(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, harness.Dolmen, harness.Options{})

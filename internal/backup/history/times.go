@@ -271,7 +271,8 @@ func (ti *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 // findRevision returns the revision at a point of the axis, or 0 and ErrUnknown. The caller holds
 // mu.
 func (ti *TimeIndex) findRevision(at, now int64, zone *time.Location) (int64, error) {
-	// next is the first span that begins after at. If no span precedes it, at is before all samples.
+	// next is the first span that begins after at. If no span precedes it, at is before all
+	// samples.
 	next := sort.Search(ti.length(), func(i int) bool { return ti.span(i).from > at })
 	if next == 0 {
 		if ti.length() == 0 {

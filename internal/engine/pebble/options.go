@@ -218,8 +218,8 @@ type eventHandler struct {
 	// flushes from those of compactions.
 	lastFlush atomic.Pointer[error]
 
-	// flushingUntil is math.MaxInt64 while a flush runs, and otherwise flushGap after the end of the
-	// last one, in Unix nanoseconds.
+	// flushingUntil is math.MaxInt64 while a flush runs, and otherwise flushGap after the end of
+	// the last one, in Unix nanoseconds.
 	flushingUntil atomic.Int64
 
 	// stalls is the number of times that a commit had to wait for flushes or compactions, and
@@ -232,14 +232,14 @@ const (
 	// flushGap is more than the time between two flushes of a backlog.
 	flushGap = 50 * time.Millisecond
 
-	// smallCommitBytes is far less than a memtable, so such commits cannot fill all memtables before
-	// a flush begins.
+	// smallCommitBytes is far less than a memtable, so such commits cannot fill all memtables
+	// before a flush begins.
 	smallCommitBytes = 64 << 10
 )
 
 // mayStallForEver reports whether a commit of a size may wait for a flush or a compaction whose
-// failure stops the engine. Other commits save the change to another goroutine, which adds a tenth to
-// the time of a single put.
+// failure stops the engine. Other commits save the change to another goroutine, which adds a tenth
+// to the time of a single put.
 func (h *eventHandler) mayStallForEver(bytes int) bool {
 	return h.isUnattended || bytes > smallCommitBytes || time.Now().UnixNano() < h.flushingUntil.Load()
 }

@@ -78,8 +78,8 @@ func (m *simMember) asReceived(msg *raftpb.Message) *raftpb.Message {
 	return msg
 }
 
-// settleLostRequests repeats or ends the requests that are lost with an earlier leader, if consensus
-// has signaled that there may be some.
+// settleLostRequests repeats or ends the requests that are lost with an earlier leader, if
+// consensus has signaled that there may be some.
 func (m *simMember) settleLostRequests() {
 	w := m.world
 	if w.options.bugs.resend {

@@ -31,7 +31,8 @@ type askedRequest struct {
 
 func newSuccession(t *testing.T) *succession { return newSeededSuccession(t, 3) }
 
-// newSeededSuccession returns a cluster whose members have all started, and whose clients have begun.
+// newSeededSuccession returns a cluster whose members have all started, and whose clients have
+// begun.
 func newSeededSuccession(t *testing.T, seed uint64) *succession {
 	w := newWorld(Options{Seed: seed})
 	require.NoError(t, w.start())
@@ -86,8 +87,8 @@ func (s *succession) awaitAnswers() {
 	require.Nil(s.t, s.failure)
 }
 
-// TestLostLeader ends the leader in several ways. The next leader answers all reads and writes at the
-// other members, and is elected without a split vote.
+// TestLostLeader ends the leader in several ways. The next leader answers all reads and writes at
+// the other members, and is elected without a split vote.
 func TestLostLeader(t *testing.T) {
 	const away = 20 * electionTimeout
 	crash := func(m *simMember, power bool) {
@@ -104,8 +105,8 @@ func TestLostLeader(t *testing.T) {
 	} {
 		for _, distance := range []time.Duration{0, 100 * time.Millisecond} {
 			t.Run(fmt.Sprintf("%s, %v between the members", name, distance), func(t *testing.T) {
-				// The leader's last message has to arrive. Pre-vote, vote, the first entry and the write
-				// then take a round trip each. Clocks and disks need some time too.
+				// The leader's last message has to arrive. Pre-vote, vote, the first entry and the
+				// write then take a round trip each. Clocks and disks need some time too.
 				for _, seed := range []uint64{1, 2, 6, 9} {
 					testLostLeader(t, seed, tc.lose, distance, tc.noticed+9*distance+tickInterval)
 				}
