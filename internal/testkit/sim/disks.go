@@ -46,6 +46,9 @@ type diskMonitor struct {
 type volumeSpace struct {
 	missing int64 // how much of diskReserve is not free
 	full    bool  // less than half has been free, and the whole reserve has not been since
+	// wasFull is true from when the disk is full until the member measures the whole reserve. A
+	// frozen member can miss that moment, and then rightly keeps taking its disk for full.
+	wasFull bool
 	// lackedUntil and fullUntil are when that ended last.
 	lackedUntil, fullUntil time.Duration
 }
@@ -54,12 +57,16 @@ func (v *volumeSpace) take(missing int64, now time.Duration) {
 	if v.missing > 0 {
 		v.lackedUntil = now
 	}
-	if v.full {
+	if v.seemsFull() {
 		v.fullUntil = now
 	}
 	v.missing = missing
 	v.full = missing > 0 && (v.full || missing > diskReserve/2)
+	v.wasFull = v.wasFull || v.full
 }
+
+// seemsFull reports whether the disk's own member may take it for full.
+func (v *volumeSpace) seemsFull() bool { return v.wasFull && v.missing > 0 }
 
 // lacksRoom reports whether other members may take the disk for nearly full, and isFull whether
 // they may take it for full.
@@ -68,7 +75,7 @@ func (v *volumeSpace) lacksRoom(now time.Duration) bool {
 }
 
 func (v *volumeSpace) isFull(now time.Duration) bool {
-	return v.full || v.fullUntil > 0 && now < v.fullUntil+refusalGrace
+	return v.seemsFull() || v.fullUntil > 0 && now < v.fullUntil+refusalGrace
 }
 
 // startFilling begins to fill disks, in the seeds that have that.
@@ -126,6 +133,7 @@ func (m *simMember) monitorDisk() {
 	}
 	m.updateStreams()
 	d.mayRefuse = m.mayRefuseWrites()
+	m.space.wasFull = m.space.seemsFull()
 	d.levels.Measure(files.Space{Free: diskReserve - m.space.missing, Reserve: diskReserve})
 	own, st, halted := d.levels.Own(), m.node.Status(), d.decision.Halt
 	d.decision = d.levels.Decide(st.Voters, m.isConnected, m.now())
