@@ -109,6 +109,7 @@ type mirror struct {
 
 	step       string
 	lag        feed.Lag
+	watchTerm  feed.Term
 	compared   int       // how many keys the present comparison has compared
 	lastHeard  time.Time // when the watch last sent something, or began
 	quietPolls int       // how many polls in a row found both clusters at the same revision
@@ -353,6 +354,7 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 		// compacted or the store was empty.
 		g = feed.Gatherer{Next: m.revision, MayMiss: true}
 	}
+	g.Term = &m.watchTerm
 	changes := watchChanges(ctx, m.from, g)
 
 	clock := time.NewTicker(pollInterval)
@@ -447,7 +449,8 @@ func (m *mirror) pollClusters(ctx context.Context) error {
 
 	// The old cluster is ahead, so the watch should be sending its changes.
 	m.quietPolls = 0
-	if time.Since(m.lastHeard) > watchTimeout {
+	if time.Since(m.lastHeard) > m.watchTerm.Scale(watchTimeout) {
+		m.watchTerm.Lengthen()
 		m.lastError = errSilent
 		return errSilent
 	}

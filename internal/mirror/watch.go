@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -15,10 +16,9 @@ import (
 )
 
 const (
-	// readAhead is how many responses of the watch are buffered while a transaction is in flight.
-	// Most have one revision, and none but the last of a revision more than 2 MiB. The rest waits
-	// in the old cluster.
-	readAhead = 64
+	// readAhead is how many batches are buffered while a transaction is in flight. Most have one
+	// revision, and each ends after batchBytes. The rest waits in the old cluster.
+	readAhead, batchBytes = 64, 2 << 20
 	// retryPause is the time between two attempts to reach a cluster.
 	retryPause = 500 * time.Millisecond
 )
@@ -70,19 +70,28 @@ func watchChanges(ctx context.Context, client *clientv3.Client, g feed.Gatherer)
 	return out
 }
 
+// countBatch returns how many of the revisions make the next batch.
+func countBatch(revisions []feed.Revision) (n int) {
+	for bytes := 0; n < len(revisions) && bytes < batchBytes; n++ {
+		bytes += revisions[n].Size()
+	}
+	return n
+}
+
 // readStream opens one watch stream and sends its revisions to out until the stream fails. It
 // returns the reason.
 func readStream(ctx context.Context, client *clientv3.Client, g *feed.Gatherer, out chan<- watchBatch) error {
 	err := g.Watch(ctx, client.ActiveConnection(), func(revisions []feed.Revision) error {
-		if len(revisions) == 0 {
-			return nil
+		for len(revisions) > 0 {
+			n := countBatch(revisions)
+			select {
+			case out <- watchBatch{revisions: slices.Clone(revisions[:n])}: // or it would retain the others
+				revisions = revisions[n:]
+			case <-ctx.Done():
+				return ctx.Err()
+			}
 		}
-		select {
-		case out <- watchBatch{revisions: revisions}:
-			return nil
-		case <-ctx.Done():
-			return ctx.Err()
-		}
+		return nil
 	})
 
 	canceled, isCanceled := errors.AsType[*feed.CanceledError](err)

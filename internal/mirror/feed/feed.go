@@ -3,15 +3,10 @@
 package feed
 
 import (
-	"context"
 	"errors"
 	"fmt"
-	"math"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -27,48 +22,6 @@ type CanceledError struct {
 // Error implements error.
 func (e *CanceledError) Error() string { return "the source ended the watch: " + e.Reason }
 
-// Watch watches all keys from revision g.Next on, until the stream or deliver fails. It calls
-// deliver after each response with the revisions that are complete, which may be none.
-//
-// It reads the gRPC stream itself, because etcd's client buffers without limit.
-func (g *Gatherer) Watch(ctx context.Context, conn grpc.ClientConnInterface, deliver func([]Revision) error) error {
-	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
-	defer cancel()
-	g.partial, g.bytes = Revision{}, 0 // the stream sends all events of an incomplete revision again
-
-	stream, err := pb.NewWatchClient(conn).Watch(ctx, grpc.MaxCallRecvMsgSize(math.MaxInt32))
-	if err != nil {
-		return err
-	}
-	// A key and a range end of one zero byte select all keys.
-	all := []byte{0}
-	if err := stream.Send(&pb.WatchRequest{
-		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
-			Key: all, RangeEnd: all, StartRevision: g.Next, Fragment: true}},
-	}); err != nil {
-		return err
-	}
-
-	for {
-		resp, err := stream.Recv()
-		if err != nil {
-			return err
-		}
-		if resp.GetCanceled() {
-			return &CanceledError{Reason: resp.GetCancelReason(), Compacted: resp.GetCompactRevision()}
-		}
-
-		// Even with an error, Add returns the revisions that were complete before.
-		revisions, addErr := g.Add(resp.GetEvents(), resp.GetFragment())
-		if err := deliver(revisions); err != nil {
-			return err
-		}
-		if addErr != nil {
-			return addErr
-		}
-	}
-}
-
 // maxRevisionBytes bounds the memory for the events of one revision. By default a member accepts
 // requests up to 1.5 MiB, but a small request can delete many keys, and the watch sends an event
 // for each.
@@ -80,6 +33,14 @@ type Revision struct {
 	Events []*mvccpb.Event
 }
 
+// Size returns the encoded size of the events.
+func (r Revision) Size() (bytes int) {
+	for _, e := range r.Events {
+		bytes += proto.Size(e)
+	}
+	return bytes
+}
+
 // Gatherer joins the events from a watch of all keys to complete revisions. The last revision of a
 // response may continue in the next response if the response is a fragment.
 type Gatherer struct {
@@ -89,6 +50,9 @@ type Gatherer struct {
 	// no events, because they were compacted or the store was empty. All later revisions have
 	// events, so the first event clears MayMiss.
 	MayMiss bool
+
+	// Term is that of the watches. If it is nil, each call of Watch begins with the shortest one.
+	Term *Term
 
 	partial Revision // the revision that is being gathered; it has no events between revisions
 	bytes   int      // the encoded size of the events in partial
