@@ -17,6 +17,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/units"
 )
@@ -33,6 +34,7 @@ type page struct {
 	Command           string // shows the same in a terminal
 	Parents           []link
 	IsStale           bool         // the cluster has not confirmed the keys on the page
+	SiteNotice        string       // says that the site accepts no writes, or only those of a drill
 	IsTenant          bool         // the user is known to be no administrator, so the page has no links for those
 	IsPosted          bool         // the page answers a form, so it may have a secret
 	Unsent            *editPage    // the text of a form that has failed, which the user would otherwise lose
@@ -108,7 +110,11 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 	var p page
 	switch isConnected := err == nil; {
 	case isConnected:
-		p, err = rd.readPage(ctx, name)
+		var role site.Role
+		if needsConnection(name) {
+			role = rd.cluster.ReadRole(ctx)
+		}
+		p, err = rd.readPageOfSite(ctx, name, role)
 		p.User, p.IsStale = rd.cluster.API().Username, rd.isStale
 	case name == firstPage:
 		// Connecting can fail because the cluster has no quorum, which a login needs. The overview
@@ -136,7 +142,7 @@ type reader struct {
 	separator   string     // of the folders in the names of keys
 	isRevealed  bool       // the user has asked for secret values
 	isPart      bool       // a script takes only a part of the page, which has no links to actions
-	isReadOnly  bool       // the console changes no values
+	isReadOnly  bool       // the console or the site changes no values
 	badNumber   error      // see number
 	isStale     bool       // see staleKV
 	outage      *outageMemory

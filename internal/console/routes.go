@@ -13,6 +13,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
@@ -44,6 +45,9 @@ type Cluster interface {
 	FindDeletion(ctx context.Context, s kubernetes.Selection) (kubernetes.Deletion, error)
 	// ReadStatus asks all members how they are, and if withSamples is set, for their samples.
 	ReadStatus(ctx context.Context, withSamples bool) (*Status, error)
+	// ReadRole returns the role of the site if it is not primary. It returns "" for other clusters,
+	// and if no member tells it soon.
+	ReadRole(ctx context.Context) site.Role
 	// ReadTop returns the data of "dolmen top". Its error may be ErrNotDolmen or
 	// ErrNotAdministrator.
 	ReadTop(ctx context.Context) (*telemetry.TopPage, error)

@@ -2,7 +2,9 @@ package console
 
 import (
 	"cmp"
+	"context"
 	"errors"
+	"net/http"
 	"strings"
 	"time"
 
@@ -76,6 +78,26 @@ func (l language) formatSeconds(seconds float64) string {
 		return l.say("%d ms", int(1000*seconds))
 	}
 	return l.formatAge(time.Duration(seconds) * time.Second)
+}
+
+// readPageOfSite is readPage for a site with a role. At a site that accepts no writes, pages say so
+// and offer none.
+func (r *reader) readPageOfSite(ctx context.Context, name string, role site.Role) (page, error) {
+	notice := map[site.Role]string{
+		site.Standby: r.say("This site is a read-only standby. Change keys at its source."),
+		site.Fenced:  r.say("This site is fenced and read-only. Change keys at the site that has taken over."),
+		site.Drill:   r.say("This site is in a drill. Its changes do not reach its source."),
+	}[role]
+	if !(&site.Record{Role: role}).IsWritable() {
+		if changesKeys(http.MethodGet, name) {
+			return page{}, refusal{http.StatusConflict, errors.New(notice)}
+		}
+		r.isReadOnly = true
+	}
+
+	p, err := r.readPage(ctx, name)
+	p.SiteNotice = notice
+	return p, err
 }
 
 // findSiteRefusal returns the sentence with which a standby or a fenced site has refused a request,

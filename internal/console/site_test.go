@@ -11,8 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
 
-// TestStandby: the overview has the role and the lag, a refused write names the source, and a
-// standby that has stopped following still shows its keys.
+// TestStandby: the overview has the role and the lag, key pages offer no changes, a refused write
+// names the source, and a standby that has stopped following still shows its keys.
 func TestStandby(t *testing.T) {
 	first, c := newCluster(t, "--initial-cluster-token=first")
 	put(t, c, "/a", "from afar")
@@ -24,6 +24,12 @@ func TestStandby(t *testing.T) {
 	page := b.awaitHealth("good", "Healthy")
 	require.Contains(t, page, "This site is read-only")
 	require.Regexp(t, `>Standby</p><p>Source: \w+</p><p>Lag: \d+ m?s \(revisions: 0\)</p><p>Last contact: `, page)
+	for _, address := range []string{"keys?prefix=/", "key?key=/a"} {
+		page = b.get(http.StatusOK, address)
+		require.Contains(t, page, "This site is a read-only standby")
+		require.NotRegexp(t, `(href|action)="(edit|delete|new|import)\b`, page)
+	}
+	require.Contains(t, b.get(http.StatusConflict, "edit?key=/a"), "Change keys at its source")
 	page = b.post(http.StatusConflict, "edit", "key", "/a", "value", "new", "revision", "2", "write", "yes")
 	require.Regexp(t, `>[Tt]his cluster is a read-only standby; write to its source, cluster \w+ at `+source, page)
 

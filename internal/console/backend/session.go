@@ -38,6 +38,7 @@ type session struct {
 	loggedIn   time.Time      // the time of the last successful login in openMembers
 
 	untrusted untrustedMembers
+	role      knownRole
 }
 
 // tokenLifetime is how long the console uses a token for the HTTP pages of members. A login costs a
