@@ -196,6 +196,7 @@ func (a *archiving) status() writer.Status {
 	if c := a.current.Load(); c != nil {
 		s := c.archiver.Status(time.Now())
 		s.Drill = c.driller.Status()
+		s.AddSourceLag(a.site.SourceLag())
 		return s
 	}
 	return writer.Status{}

@@ -121,6 +121,16 @@ func (e *Entry) IsChange() bool {
 	return len(e.Data) > 0 && !isMark
 }
 
+// Mark returns the position of a standby's source that the entry records, or zero.
+func (e *Entry) Mark() site.Mark {
+	if s := decodeSiteEntry(e.Data); s.Kind == site.SetRecord {
+		if r, err := site.DecodeRecord(s.Body); err == nil {
+			return r.Following.Mark
+		}
+	}
+	return site.Mark{}
+}
+
 // Position returns the position after the entry.
 func (e *Entry) Position() Position {
 	return Position{Index: e.Index, Term: e.Term, Revision: e.Revision, Time: e.Time}

@@ -114,6 +114,24 @@ func (l *Line) LastSiteNote() SiteNote {
 	return l.Sites[len(l.Sites)-1]
 }
 
+// StandbyUntil reports whether the timeline's site was a standby at a time. until is when it got
+// another role, or else the time of the last archived entry.
+func (l *Line) StandbyUntil(at time.Time) (until time.Time, wasStandby bool) {
+	if len(l.Segments) > 0 {
+		until = l.Segments[len(l.Segments)-1].Time
+	}
+	for _, n := range slices.Backward(l.Sites) {
+		isStandby := n.Role == site.Standby || n.Role == Detached
+		if !n.Since.After(at) {
+			return until, isStandby
+		}
+		if !isStandby {
+			until = n.Since
+		}
+	}
+	return until, false
+}
+
 // IsOfOtherSite reports whether the timeline is not that of the cluster whose record has the note
 // own. Two sites can have the same IDs in raft.
 func (l *Line) IsOfOtherSite(own SiteNote) bool {

@@ -70,6 +70,8 @@ type Point struct {
 	Cluster  *archive.Cluster
 	isLast   bool // the archive ends or has a gap after it, so later changes may be missing
 	isLatest bool // the user has asked for the newest state
+	// isBehind is true if the state is a standby's, whose source may have had a later one by then.
+	isBehind bool
 }
 
 // String returns the revision, the time and the zone.
@@ -86,6 +88,7 @@ func (a *Archive) FindState(ctx context.Context, h History, at when.When, scratc
 		fmt.Fprintf(a.Warnings, "Note: the last change in the archive is %s; a later one may be missing\n", point)
 	}
 	a.warnOfAbandonedSite(point)
+	a.warnOfBreak(ctx, point, at.Time)
 	return point, nil
 }
 

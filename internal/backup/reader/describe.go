@@ -93,6 +93,10 @@ func (a *Archive) ReadMembers(ctx context.Context, c *archive.Cluster) []string 
 // earlier one whose last changes are in no later timeline, so that this state lacks them.
 func (a *Archive) AnnounceState(p *Point) {
 	text := fmt.Sprintf("This is cluster %s at %s, its last change by then.", DescribeCluster(p.Cluster), p)
+	if p.isBehind {
+		text = fmt.Sprintf("This is cluster %s at %s, the last change that this standby had received by then.",
+			DescribeCluster(p.Cluster), p)
+	}
 
 	// Entries that change no key, such as those from the start of a member, do not raise the
 	// revision. They count as newer changes only if they are more than a second later than p.

@@ -47,7 +47,7 @@ type Status struct {
 	UploadingFull bool `json:"uploading-full"`
 
 	// LagSeconds is how long the oldest change that cannot be restored from the archive has been
-	// missing there.
+	// missing there. At a standby, that includes the changes that it may not have received.
 	LagSeconds float64 `json:"lag-seconds"`
 
 	// BacklogBytes is the size of the entries that this member keeps on its disk until they are
@@ -67,6 +67,15 @@ type Status struct {
 	Drill DrillStatus `json:"drill"`
 
 	Errors
+}
+
+// AddSourceLag accounts for the changes that a standby has not received from its source. err says
+// why it gets none, and may be nil.
+func (s *Status) AddSourceLag(lag time.Duration, err error) {
+	s.LagSeconds = max(s.LagSeconds, lag.Seconds())
+	if err != nil && s.Error == "" {
+		s.Error = err.Error()
+	}
 }
 
 // Counters are totals since the start of the member.
