@@ -3,9 +3,12 @@ package standby
 import (
 	"bufio"
 	"context"
+	"errors"
 	"io"
+	"math"
 	"os"
 	"sync"
+	"sync/atomic"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/encoding/protodelim"
@@ -17,7 +20,8 @@ import (
 // takes longer than the source keeps its history would need the next copy, for ever.
 type backlog struct {
 	file    *os.File
-	stop    func() // returns when the file is no longer written
+	size    atomic.Int64 // of the complete revisions in the file
+	stop    func()       // returns when the file is no longer written
 	discard func()
 }
 
@@ -31,40 +35,57 @@ func (s *session) recordBacklog(ctx context.Context, first int64) (*backlog, err
 
 	ctx, cancel := context.WithCancel(ctx)
 	var recording sync.WaitGroup
-	recording.Go(func() {
-		_ = (&feed.Gatherer{Next: first}).Watch(ctx, s.control, func(revisions []feed.Revision) error {
-			for _, r := range revisions {
-				if _, err := protodelim.MarshalTo(f, &pb.WatchResponse{Events: r.Events}); err != nil {
-					return err
-				}
-			}
-			return s.Backup.CheckSpace()
-		})
-	})
-
-	stop := func() {
+	b := &backlog{file: f}
+	b.stop = func() {
 		cancel()
 		recording.Wait()
 	}
-	return &backlog{file: f, stop: stop, discard: func() {
-		stop()
+	b.discard = func() {
+		b.stop()
 		remove()
-	}}, nil
-}
-
-// commitBacklog commits the revisions of a backlog that the installed copy lacks.
-func (s *session) commitBacklog(ctx context.Context, later *backlog) error {
-	later.stop()
-	if _, err := later.file.Seek(0, io.SeekStart); err != nil {
-		return err
 	}
 
-	in, installed, b := bufio.NewReader(later.file), s.revision(), &batch{}
+	record := func(_ context.Context, revisions []feed.Revision) error {
+		for _, r := range revisions {
+			n, err := protodelim.MarshalTo(f, &pb.WatchResponse{Events: r.Events})
+			if err != nil {
+				return err
+			}
+			b.size.Add(int64(n))
+		}
+		return s.Backup.CheckSpace()
+	}
+	recording.Go(func() { _ = s.watch(ctx, s.control, &feed.Gatherer{Next: first}, record) })
+	return b, nil
+}
+
+// commitBacklog commits the revisions of a backlog that the installed copy lacks. The recording goes
+// on while the rest shrinks, so that little is left for the next watch.
+func (s *session) commitBacklog(ctx context.Context, later *backlog) error {
+	for done, lastPart := int64(0), int64(math.MaxInt64); ; {
+		part := later.size.Load() - done
+		isLast := part < batchBytes/8 || part >= lastPart
+		if isLast {
+			later.stop()
+			part = later.size.Load() - done
+		}
+
+		isWhole, err := s.commitRecorded(ctx, io.NewSectionReader(later.file, done, part))
+		if err != nil || isLast || !isWhole {
+			return err
+		}
+		done, lastPart = done+part, part
+	}
+}
+
+// commitRecorded commits a part of a backlog. It stops early at a revision that it cannot read, and
+// leaves that to the next watch.
+func (s *session) commitRecorded(ctx context.Context, part io.Reader) (isWhole bool, err error) {
+	in, installed, b := bufio.NewReader(part), s.revision(), &batch{}
 	for {
 		var changes pb.WatchResponse
-		if (protodelim.UnmarshalOptions{MaxSize: maxEntryBytes}).UnmarshalFrom(in, &changes) != nil ||
-			len(changes.Events) == 0 {
-			return s.commitBatch(ctx, b) // the end of the file, or of its usable part
+		if err := (protodelim.UnmarshalOptions{MaxSize: maxEntryBytes}).UnmarshalFrom(in, &changes); err != nil {
+			return errors.Is(err, io.EOF), s.commitBatch(ctx, b)
 		}
 
 		r := feed.Revision{Number: changes.Events[0].GetKv().GetModRevision(), Events: changes.Events}
@@ -72,11 +93,11 @@ func (s *session) commitBacklog(ctx context.Context, later *backlog) error {
 			continue
 		}
 		if err := b.add(r); err != nil {
-			return err
+			return false, err
 		}
 		if b.isFull() {
 			if err := s.commitBatch(ctx, b); err != nil {
-				return err
+				return false, err
 			}
 			b = &batch{}
 		}

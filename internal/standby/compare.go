@@ -20,6 +20,8 @@ const (
 	compareInterval = time.Hour
 	// compareDelay is the time before the first comparison, and the least before a repetition.
 	compareDelay = 10 * time.Second
+	// idleFactor keeps optional snapshots and checksums below 5% of the source's time.
+	idleFactor = 20
 	// compareTimeout is enough for the checksum of 100 GB.
 	compareTimeout = 30 * time.Minute
 	// pageKeys and pageBytes keep a range short enough not to delay etcd's writes.

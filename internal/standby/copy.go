@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -23,36 +22,60 @@ import (
 	"github.com/dolmen-io/dolmen/internal/units"
 )
 
-const (
-	// copiesOnDisk counts the snapshot file, the log, the chunks and the new engine.
-	copiesOnDisk = 4
-	// copiesAtFollower lacks the snapshot file, which only the leader has.
-	copiesAtFollower = copiesOnDisk - 1
-	// idleFactor keeps optional snapshots and checksums below 5% of the source's time.
-	idleFactor = 20
-	// minDownloadPause lets a series of changes to etcd's users share one snapshot.
-	minDownloadPause = 10 * time.Second
-)
+// copiesOnDisk is how many times a copy needs the size of its data: for the chunks, for the new
+// engine, and for the raft log and the files that the engines are merging. The leader removes the
+// snapshot file before it builds the new engine.
+const copiesOnDisk = 3
 
 // fetchCopy replaces the data by a snapshot of the source, which has had the position p before.
 func (s *session) fetchCopy(ctx context.Context, p *position) error {
 	began := time.Now()
-	s.Logger.Info("fetching a full copy of the source", zap.String("endpoint", s.data.endpoint))
+	err := s.downloads.checkPause(began)
+	if err == nil {
+		err = s.replaceData(ctx, p)
+	}
+	if err != nil && !errors.As(err, new(*partedError)) { // a copy that always fails must not keep the source busy
+		s.downloads.lacksRoom = errors.Is(err, files.ErrNoRoom)
+		s.reportWork(func(w *work) { w.err = err })
+		deadline.Sleep(ctx, min(max(time.Since(began), requestTimeout), time.Minute))
+	}
+	return err
+}
+
+func (s *session) replaceData(ctx context.Context, p *position) error {
+	began := time.Now()
 	if r := s.State.Site(); r.Following.NeedsCopy && !r.Following.IsEmpty && r.Aside == "" {
 		if err := s.putAside(ctx); err != nil {
 			return err
 		}
 	}
 
-	later, err := s.recordBacklog(ctx, p.Revision+1)
+	first := p.Revision + 1
+	if s.gauge != nil {
+		// A copy that cannot succeed needs no watch.
+		u, _, err := s.planDownload(ctx)
+		if err == nil {
+			err = s.checkRoomForCopy(ctx, u.size, u.inUse)
+		}
+		if err != nil {
+			return fmt.Errorf("fetch a snapshot of the source: %w", err)
+		}
+		first = max(first, u.revision+1) // p may be old, and etcd would read all revisions since
+	}
+	later, err := s.recordBacklog(ctx, first)
 	if err != nil {
 		return err
 	}
 	defer later.discard()
 
+	s.Logger.Info("fetching a full copy of the source", zap.String("endpoint", s.data.endpoint))
 	var chunks uint64
-	err = s.withSnapshot(ctx, copiesAtFollower, func(file *etcdfile.File) (err error) {
-		if chunks, err = s.commitChunks(ctx, file, p); err != nil {
+	checkRoom := func(fileBytes, dataBytes int64) error { return s.checkRoomForCopy(ctx, fileBytes, dataBytes) }
+	err = s.withSnapshot(ctx, checkRoom, func(file *etcdfile.File) (err error) {
+		if p.isEtcd {
+			s.downloads.expectCatchUp(time.Now())
+		}
+		if chunks, err = s.commitChunks(ctx, file, first-1); err != nil {
 			return err
 		}
 		// A member that cannot build the new engine has to stop, so check its room once more.
@@ -62,17 +85,24 @@ func (s *session) fetchCopy(ctx context.Context, p *position) error {
 		err = s.install(ctx, chunks, p)
 	}
 	if err != nil {
-		if !errors.As(err, new(*partedError)) { // a copy that always fails must not keep the source busy
-			s.reportWork(func(w *work) { w.err = err })
-			deadline.Sleep(ctx, min(max(time.Since(began), requestTimeout), time.Minute))
-		}
 		return err
 	}
 
-	s.needsCopy, s.hasCopied = false, true
+	s.needsCopy = false
 	s.Logger.Info("installed a full copy of the source", zap.Int64("revision", s.revision()),
 		zap.Duration("took", time.Since(began)))
 	return s.commitBacklog(ctx, later)
+}
+
+// checkRoomForCopy returns an error unless all members have room for a copy. The snapshot file of
+// etcd has free pages besides its data.
+func (s *session) checkRoomForCopy(ctx context.Context, fileBytes, dataBytes int64) error {
+	need := copiesOnDisk * dataBytes
+	// CheckRoom adds a quarter for the pages of a snapshot file, which fileBytes includes.
+	if err := s.Backup.CheckRoom((need + fileBytes - dataBytes) * 4 / 5); err != nil {
+		return err
+	}
+	return s.CheckRoomOfOthers(ctx, need)
 }
 
 // putAside saves the data as a snapshot file.
@@ -112,81 +142,14 @@ func (s *Site) createScratch() (f *os.File, remove func(), err error) {
 	return f, func() { _, _ = f.Close(), os.Remove(f.Name()) }, err
 }
 
-// withSnapshot downloads a snapshot of the source, verifies it, and passes it to use. It fails
-// before the download unless the other members have room for followerCopies times its size.
-func (s *session) withSnapshot(ctx context.Context, followerCopies int64, use func(*etcdfile.File) error) error {
-	defer s.reportWork(func(w *work) { w.copying = "" })
-	f, remove, err := s.createScratch()
-	if err != nil {
-		return err
-	}
-	defer remove()
-
-	// The request renews the token, and the member has all acknowledged changes afterwards.
-	if _, err := s.ask(ctx, s.data, question{}); err != nil {
-		return err
-	}
-	began := time.Now()
-	err = s.download(ctx, f, followerCopies)
-	s.nextDownload = time.Now().Add(max(idleFactor*time.Since(began), minDownloadPause))
-	if err != nil {
-		return fmt.Errorf("fetch a snapshot of the source: %w", err)
-	}
-
-	file, err := etcdfile.Open(ctx, f.Name())
-	if err != nil {
-		return err
-	}
-	defer func() { _ = file.Close() }() // it is only read
-	if err := file.VerifyTrailer(ctx, nil); err != nil {
-		return err
-	}
-	return use(file)
-}
-
-func (s *session) download(ctx context.Context, to io.Writer, followerCopies int64) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	stream, err := pb.NewMaintenanceClient(s.data).Snapshot(ctx, &pb.SnapshotRequest{})
-	if err != nil {
-		return err
-	}
-
-	for done := int64(0); ; {
-		part, err := stream.Recv()
-		if errors.Is(err, io.EOF) {
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-		if done == 0 {
-			size := int64(part.GetRemainingBytes())
-			if err := s.Backup.CheckRoom(copiesOnDisk * size); err != nil {
-				return err
-			}
-			if followerCopies > 0 {
-				if err := s.CheckRoomOfOthers(ctx, followerCopies*size); err != nil {
-					return err
-				}
-			}
-		}
-
-		if _, err := to.Write(part.GetBlob()); err != nil {
-			return err
-		}
-		done += int64(len(part.GetBlob()))
-		s.reportCopy("fetched", done, done+int64(part.GetRemainingBytes()))
-	}
-}
-
 func (s *session) reportCopy(step string, done, total int64) {
 	text := fmt.Sprintf("%s %s of %s", step, units.FormatBytes(done), units.FormatBytes(max(done, total)))
 	s.reportWork(func(w *work) { w.copying, w.err = text, nil })
 }
 
-// commitChunks passes the data of a snapshot to all members, and returns the number of chunks.
-func (s *session) commitChunks(ctx context.Context, file *etcdfile.File, p *position) (chunks uint64, err error) {
+// commitChunks passes the data of a snapshot to all members, and returns the number of chunks. The
+// snapshot must have the revision least.
+func (s *session) commitChunks(ctx context.Context, file *etcdfile.File, least int64) (chunks uint64, err error) {
 	var body []byte
 	flush := func() error {
 		err := s.commit(ctx, site.Entry{Kind: site.Chunk, Sequence: chunks, Body: body})
@@ -211,7 +174,7 @@ func (s *session) commitChunks(ctx context.Context, file *etcdfile.File, p *posi
 	if err != nil {
 		return 0, err
 	}
-	if max(contents.Revision, contents.Scheduled, 1) < p.Revision {
+	if max(contents.Revision, contents.Scheduled, 1) < least {
 		return 0, errors.New("the snapshot of the source lacks its last revisions")
 	}
 	if shared.oldMismatch != 0 && contents.Finished >= shared.compacted {

@@ -3,6 +3,7 @@ package standby
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"math"
@@ -37,6 +38,10 @@ type link struct {
 	conn     *grpc.ClientConn
 	user     string // name:password, or empty
 
+	// host and tls are for requests over HTTP, see gateway. tls is nil without TLS.
+	host string
+	tls  *tls.Config
+
 	token  atomic.Pointer[string] // nil before the first login; empty if authentication is off
 	isEtcd atomic.Bool            // the member lacks the service for sites
 }
@@ -54,13 +59,14 @@ func newLink(ctx context.Context, flags *config.Config, endpoint string) (*link,
 		CertFile:      cmp.Or(given.CertFile, own.ClientCertFile, own.CertFile),
 		KeyFile:       cmp.Or(given.KeyFile, own.ClientKeyFile, own.KeyFile),
 	}
+	var secure *tls.Config
 	security := insecure.NewCredentials()
 	if scheme == "https" || !hasScheme && files.TrustedCAFile+files.CertFile != "" {
-		tls, err := files.ClientConfig()
-		if err != nil {
+		var err error
+		if secure, err = files.ClientConfig(); err != nil {
 			return nil, fmt.Errorf("use --standby-cacert, --standby-cert and --standby-key: %w", err)
 		}
-		security = credentials.NewTLS(tls)
+		security = credentials.NewTLS(secure)
 	}
 
 	// gRPC gets one connection. It would log each failure to make one, and behind a load balancer, the
@@ -86,7 +92,7 @@ func newLink(ctx context.Context, flags *config.Config, endpoint string) (*link,
 	if err != nil {
 		return nil, errors.Join(err, socket.Close())
 	}
-	return &link{endpoint: endpoint, socket: socket, conn: conn, user: given.Login()}, nil
+	return &link{endpoint: endpoint, socket: socket, conn: conn, user: given.Login(), host: host, tls: secure}, nil
 }
 
 // close may be called on nil.

@@ -14,6 +14,7 @@ import (
 type work struct {
 	copying  string
 	err      error
+	usersErr error // why the last snapshot for the users has failed
 	compared time.Time
 }
 
@@ -69,7 +70,8 @@ func (s *Site) Page() *diagnosis.SitePage {
 		NeedsCopy: f.NeedsCopy, Stopped: f.Stopped, IsRootOnly: f.IsRootOnly,
 		IsEmpty: f.IsEmpty, HasYielded: f.HasYielded,
 		IsSwitching: f.IsSwitching || f.HasYielded && c.role == site.Standby,
-		Copying:     s.mu.work.copying, Error: describe(s.mu.work.err), Compared: s.mu.work.compared,
+		Copying:     s.mu.work.copying, Compared: s.mu.work.compared,
+		Error: describe(cmp.Or(s.mu.work.err, s.mu.work.usersErr)),
 		Risks: diagnosis.TakeOverRisks(limits, *cmp.Or(c.limits, &limits), s.State.QuotaBytes()),
 	}
 	if errors.Is(c.err, errFencedByOther) {

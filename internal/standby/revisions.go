@@ -98,7 +98,8 @@ func (s *session) copyRevisions(ctx context.Context) error {
 // has, which shows whether the source has written another history since.
 func (s *session) watchSource(ctx context.Context, deliver func(context.Context, feed.Revision) error) error {
 	last := s.revision()
-	err := (&feed.Gatherer{Next: last, MayMiss: true}).Watch(ctx, s.data, func(revisions []feed.Revision) (err error) {
+	g := &feed.Gatherer{Next: last, MayMiss: true}
+	err := s.watch(ctx, s.data, g, func(ctx context.Context, revisions []feed.Revision) (err error) {
 		s.watchHeard.Store(time.Now().UnixNano())
 		for _, r := range revisions {
 			if r.Number == last {
@@ -112,7 +113,11 @@ func (s *session) watchSource(ctx context.Context, deliver func(context.Context,
 		}
 		return nil
 	})
+	return classifyWatchError(err)
+}
 
+// classifyWatchError wraps errNeedsCopy in the error of a watch if no other watch would succeed.
+func classifyWatchError(err error) error {
 	canceled, isCanceled := errors.AsType[*feed.CanceledError](err)
 	switch {
 	case isCanceled && canceled.Compacted != 0:

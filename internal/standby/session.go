@@ -13,6 +13,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -21,15 +22,13 @@ const (
 	upkeepInterval = time.Second
 	// markInterval is how often the leader records the position of the source.
 	markInterval = 10 * time.Second
-	// watchTimeout is how long the watch may be silent while the source is ahead.
+	// watchTimeout is how long the watch may be silent while the source is ahead. It grows with
+	// the watch's term.
 	watchTimeout = 20 * time.Second
 	// warnInterval is the least time between two warnings of a leader that cannot follow.
 	warnInterval = 30 * time.Second
 
-	// maxEtcdBacklog is the number of missing revisions above which a snapshot is kinder to etcd. For
-	// each 1,000 that its watch sends, it reads all the others, and applies no writes meanwhile.
-	maxEtcdBacklog = 20_000
-	// leaderHandicap lets a follower of etcd answer first, so that such stalls spare the leader.
+	// leaderHandicap lets a follower of etcd answer first, so that the leader is spared the reads.
 	leaderHandicap = 500 * time.Millisecond
 	// maxFinalRounds ends a switch from an etcd that keeps deleting keys behind its fence.
 	maxFinalRounds = 3
@@ -48,9 +47,10 @@ type leader struct {
 	tenure tenure
 
 	needsCopy bool
-	hasCopied bool // the last session has installed a copy
-	// nextDownload is the earliest time for another snapshot that no switch waits for.
-	nextDownload time.Time
+	watchTerm feed.Term
+	downloads downloads
+	// tooLarge is the last backlog that was too large for etcd's watch.
+	tooLarge backlogSize
 	// nextComparison and compareFrom belong to compareRegularly.
 	nextComparison time.Time
 	compareFrom    string
@@ -63,6 +63,9 @@ type session struct {
 	control, data *link
 	// watchHeard is when the watch last responded or had nothing to send, in Unix nanoseconds.
 	watchHeard atomic.Int64
+	// gauge and backlogLimit are set only if the source is etcd.
+	gauge        *gauge
+	backlogLimit int64
 }
 
 // lead does the work of the site's leader for one tenure.
@@ -163,11 +166,23 @@ func (l *leader) runSession(ctx context.Context) (err error) {
 		return err
 	}
 
-	isFarBehind := p.isEtcd && p.Revision-l.revision() > maxEtcdBacklog && !l.hasCopied
-	l.hasCopied = false
-	if l.needsCopy || isFarBehind || l.State.Site().Following.NeedsCopy {
+	if p.isEtcd {
+		stop, err := s.startGauge(ctx)
+		if err != nil {
+			return err
+		}
+		defer stop()
+	}
+	if l.needsCopy || l.State.Site().Following.NeedsCopy {
 		return s.fetchCopy(ctx, p)
 	}
+	switch fits, err := s.admitBacklog(ctx); {
+	case err != nil:
+		return err
+	case !fits:
+		return s.fetchCopy(ctx, p)
+	}
+
 	l.Logger.Info("following the source", zap.String("endpoint", s.control.endpoint),
 		zap.Int64("revision", l.revision()))
 	s.watchHeard.Store(time.Now().UnixNano())
@@ -272,9 +287,11 @@ func (s *session) copyTables(ctx context.Context, p *position, isFinal bool) err
 func (s *session) checkWatch(p *position) error {
 	if s.revision() >= p.Revision {
 		s.watchHeard.Store(time.Now().UnixNano())
+		s.downloads.caughtUp()
 	}
-	if time.Since(time.Unix(0, s.watchHeard.Load())) > watchTimeout {
-		return errors.New("the source has new revisions, but its watch is silent")
+	if time.Since(time.Unix(0, s.watchHeard.Load())) > s.watchTerm.Scale(watchTimeout) {
+		s.watchTerm.Lengthen()
+		return feed.ErrSilent
 	}
 	return nil
 }

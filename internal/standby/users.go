@@ -18,6 +18,7 @@ import (
 // due at once.
 func (s *session) copyUsers(ctx context.Context, p *position, isUrgent bool) error {
 	if own := s.State.Users(); p.Auth == (usersVersion{own.Revision(), own.Enabled()}) {
+		s.reportWork(func(w *work) { w.usersErr = nil })
 		return s.setRootOnly(ctx, false)
 	}
 
@@ -32,10 +33,20 @@ func (s *session) copyUsers(ctx context.Context, p *position, isUrgent bool) err
 	if err := s.setRootOnly(ctx, p.Auth.Enabled); err != nil {
 		return err
 	}
-	if !isUrgent && time.Now().Before(s.nextDownload) {
+	if !isUrgent && time.Now().Before(s.downloads.nextForUsers) {
 		return nil
 	}
-	return s.withSnapshot(ctx, 0, func(file *etcdfile.File) error {
+	err := s.downloadUsers(ctx)
+	if isUrgent || ctx.Err() != nil {
+		return err
+	}
+	s.reportWork(func(w *work) { w.usersErr = err }) // the keys need not wait for the users
+	return nil
+}
+
+func (s *session) downloadUsers(ctx context.Context) error {
+	checkRoom := func(fileBytes, _ int64) error { return s.Backup.CheckRoom(fileBytes) }
+	return s.withSnapshot(ctx, checkRoom, func(file *etcdfile.File) error {
 		var users []byte
 		if _, err := file.ScanData(ctx, func(key, value []byte) error {
 			if auth.IsRecord(key) {

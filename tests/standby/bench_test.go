@@ -13,17 +13,21 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
 var (
-	benchRounds = flag.Int("rounds", 4, "how often BenchmarkStandby measures each condition")
+	benchRounds = flag.Int("rounds", 2, "how often BenchmarkStandby measures each condition")
 	benchTime   = flag.Duration("time", 6*time.Second, "the time of each measurement")
 	benchRate   = flag.Int("rate", 500, "updates a second")
+
+	benchEtcdTime = flag.Duration("etcd-time", time.Minute, "the least time of each scenario of BenchmarkEtcdSource")
 )
 
 // The conditions of the standby.
@@ -67,6 +71,36 @@ func BenchmarkStandby(b *testing.B) {
 		b.Logf("%-9s median %8v %+4.0f%%, rounds %v", condition, median, 100*change, p99s[condition])
 	}
 	b.ReportMetric(0, "ns/op")
+}
+
+// BenchmarkEtcdSource measures what a standby costs etcd in each scenario. A twin of that etcd gets
+// the same requests at the same time, and has no standby. It fails if etcd refuses a write, or
+// exceeds a limit, or if the standby does not catch up.
+func BenchmarkEtcdSource(b *testing.B) {
+	const maxPut, maxHeapRatio = time.Second, 1.5
+	b.Log("| scenario | refused puts | p99 of a put, ms | slowest put, ms | peak of the heap, MB | CPU time, s |")
+	for _, s := range etcdScenarios {
+		b.Run(s.name, func(b *testing.B) {
+			trial := newEtcdTrial(b, harness.EtcdPath, s.flags...)
+			trial.loads = append(trial.loads, newEtcdLoad(newEtcdWorld(b, harness.EtcdPath, s.flags...)))
+			trial.run(s, *benchEtcdTime)
+
+			with, without := trial.loads[0], trial.loads[1]
+			both := func(format string, figure func(*etcdLoad) float64) string {
+				return fmt.Sprintf(format+" ("+format+")", figure(with), figure(without))
+			}
+			put := func(percent int) string {
+				return both("%.0f", func(l *etcdLoad) float64 { return 1000 * percentile(l.latencies, percent).Seconds() })
+			}
+			b.Logf("| %s | %d | %s | %s | %s | %s |", s.name, len(with.refusals), put(99), put(100),
+				both("%.0f", func(l *etcdLoad) float64 { return l.peakHeap / 1e6 }),
+				both("%.1f", func(l *etcdLoad) float64 { return l.cpuSeconds }))
+			b.ReportMetric(0, "ns/op")
+
+			assert.Less(b, percentile(with.latencies, 100), maxPut, "the slowest put")
+			assert.Less(b, with.peakHeap, maxHeapRatio*without.peakHeap, "the peak of the heap")
+		})
+	}
 }
 
 // measureCondition returns the latency of each update. If the standby follows, it also returns the

@@ -56,8 +56,8 @@ bench-prefixes: ## the share of --prefix-limits in a put, and whether one of 1,0
 bench-failover: ## the pause and the failed writes when the leader is killed or frozen, in turns with etcd; 4 minutes; ARGS="-kills 9" takes fewer rounds
 	cd tests && $(GO) test -timeout 30m -run '^$$' -bench . -benchtime 1x ./failover -args $(ARGS)
 
-bench-standby: ## the lag of a standby 100 ms away, and whether a slow or frozen one holds up its source; needs root; 3 minutes; ARGS="-rounds 8" takes more rounds
-	cd tests && $(GO) test -v -tags outages -run '^$$' -bench . -benchtime 1x ./standby -args $(ARGS)
+bench-standby: ## the lag of a standby 100 ms away, and what it costs a source of Dolmen or etcd; needs root; 8 minutes; SCENARIO=Etcd/deletion runs one
+	cd tests && $(GO) test -v -timeout 30m -tags outages -run '^$$' -bench '$(or $(SCENARIO),.)' -benchtime 1x ./standby -args $(ARGS)
 
 bench-growth: ## what ten times as much of everything costs, at a twentieth of the whole size; about 6 minutes
 	@$(MAKE) bench-store JSON=$(OUT)/bench-growth.json ARGS="-engines pebble -groups growth -rounds 1 -scale 0.05 -idle 2s"

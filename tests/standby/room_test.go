@@ -1,0 +1,43 @@
+//go:build outages
+
+package standby
+
+import (
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/tests/harness"
+)
+
+// A copy of data that does not compress fits into the room that the page asks for, and is refused
+// with much less.
+func TestRoomForCopy(t *testing.T) {
+	t.Parallel()
+	const copies, reserve = 3, 128 << 20
+	e := newEtcdTrial(t, harness.EtcdPath)
+	e.write("/data/", 2000, 1, 100_000)
+	size := int64(e.source().mustMetric("etcd_mvcc_db_total_size_in_bytes"))
+
+	e.b.add(dolmenProgram(t), 1, e.b.standbyFlags()...)
+	volume := e.b.members[0].dir
+	require.NoError(t, os.Mkdir(volume, 0o700))
+	require.NoError(t, unix.Mount("tmpfs", volume, "tmpfs", 0, fmt.Sprint("mode=700,size=", 2*size)))
+	t.Cleanup(func() { require.NoError(t, unix.Unmount(volume, unix.MNT_DETACH)) })
+	e.b.launch()
+	e.b.awaitPages("lacks room", func(p *diagnosis.SitePage) bool {
+		return p.Standby != nil && strings.Contains(p.Standby.Error, "make room")
+	})
+	require.Zero(t, e.source().mustMetric(closedSnapshotsMetric))
+
+	require.NoError(t, unix.Mount("", volume, "", unix.MS_REMOUNT, fmt.Sprint("size=", copies*size+reserve)))
+	e.b.start()
+	e.a.put("/later", "v")
+	e.b.awaitFollowing()
+	require.Equal(t, 1, e.b.countLogged(copyLine))
+}
