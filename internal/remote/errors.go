@@ -25,8 +25,12 @@ func NeedsOtherLogin(err error) bool {
 	refusals := []error{
 		rpctypes.ErrUserEmpty, rpctypes.ErrAuthFailed, rpctypes.ErrPermissionDenied, rpctypes.ErrUserNotFound,
 	}
-	// Only the text is the same over gRPC, etcd's client and HTTP.
-	isMentioned := func(refusal error) bool { return strings.Contains(err.Error(), refusal.Error()) }
+	// Only the text is the same over gRPC, etcd's client and HTTP. etcd 3.5 gives some of these
+	// errors another prefix.
+	isMentioned := func(refusal error) bool {
+		text := strings.TrimPrefix(refusal.Error(), "etcdserver: ")
+		return strings.Contains(err.Error(), refusal.Error()) || strings.Contains(err.Error(), "auth: "+text)
+	}
 	return err != nil && (slices.ContainsFunc(refusals, isMentioned) || strings.Contains(err.Error(), clearTextReason))
 }
 
