@@ -74,11 +74,22 @@ type Lessor struct {
 
 	// forwards queues the renewals that this member passes on to the leader.
 	forwards forwards
+
+	// Shared gets the expired leases while site.Record.SharesLeases is true. Its receiver asks the
+	// other site, and passes those that have ended there too to Revoke. Its capacity is 1.
+	Shared chan ExpiredLeases
+}
+
+// ExpiredLeases are leases that have expired while this member led in Term.
+type ExpiredLeases struct {
+	IDs  []int64
+	Term uint64
 }
 
 // NewLessor returns a lessor. Run starts it.
 func NewLessor(c LessorConfig) *Lessor {
 	l := &Lessor{LessorConfig: c, Expiry: lease.NewExpiry(lease.Options{RetryAfter: c.RequestTimeout}, time.Now())}
+	l.Shared = make(chan ExpiredLeases, 1)
 	l.Expiry.ApplyChanges(c.State.LoadedLeases(), time.Now())
 	l.Expiry.Suspend(!c.State.Site().IsWritable(), time.Now(), 0)
 	return l
@@ -247,10 +258,26 @@ func (g *RevocationGuard) Confirm(
 func (l *Lessor) revokeExpired(at time.Time, passed time.Duration, term uint64) {
 	period := max(l.CheckInterval, min(passed, maxRevokeCatchUp))
 	most := max(int(maxRevokeRate*period/time.Second), 1)
-	for _, id := range l.Expiry.ExpiredLeases(at, most) {
-		l.OnExpired()
-		l.Proposer.ProposeAsLeader(&pb.InternalRaftRequest{LeaseRevoke: &pb.LeaseRevokeRequest{ID: id}}, term, nil)
+	isShared := l.State.Site().SharesLeases()
+	if isShared && len(l.Shared) > 0 { // the leases stay renewable until the receiver is ready
+		return
 	}
+
+	ids := l.Expiry.ExpiredLeases(at, most)
+	if isShared && len(ids) > 0 {
+		l.Shared <- ExpiredLeases{ids, term}
+		return
+	}
+	for _, id := range ids {
+		l.Revoke(id, term)
+	}
+}
+
+// Revoke proposes to revoke an expired lease, provided that this member still leads in term. It
+// does not wait for the outcome.
+func (l *Lessor) Revoke(id int64, term uint64) {
+	l.OnExpired()
+	l.Proposer.ProposeAsLeader(&pb.InternalRaftRequest{LeaseRevoke: &pb.LeaseRevokeRequest{ID: id}}, term, nil)
 }
 
 // proposeCheckpoints proposes to record the remaining times of leases, up to checkpointBatch in an

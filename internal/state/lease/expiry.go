@@ -57,6 +57,10 @@ type Expiry struct {
 		primary   bool
 		suspended bool // see Suspend
 
+		// renewed has the leases that were renewed since TakeRenewed. It is nil if no caller wants
+		// them.
+		renewed map[int64]struct{}
+
 		// leases maps the ID of each lease to its item in arena.
 		leases map[int64]itemIndex
 		arena  itemArena
@@ -358,6 +362,9 @@ func (e *Expiry) Renew(id int64, now time.Time) (Renewal, error) {
 
 	// The expiry is extended even if the client must wait for a checkpoint to be cleared.
 	e.scheduleExpiry(index, saturatingAdd(e.itemTime(now), ttlDuration(it.TTL)))
+	if e.mu.renewed != nil {
+		e.mu.renewed[id] = struct{}{}
+	}
 	if it.clearing {
 		return Renewal{}, ErrClearing
 	}

@@ -27,7 +27,9 @@ const (
 	Drill   Role = "drill"   // was a standby, and accepts writes beside its source
 )
 
-// Record is the replicated state of a site. A published Record never changes.
+// Record is the replicated state of a site. A published Record never changes. Package standby has
+// the table of its transitions. Earlier releases store a Record with fields that they do not know,
+// but drop these when they change it.
 type Record struct {
 	// ID is random. Unlike the ID of a cluster, it does not survive a restore.
 	ID    string    `json:"id"`
@@ -42,11 +44,13 @@ type Record struct {
 
 	// Epoch counts the take-overs of both sites. Of two writable sites, the higher one wins.
 	Epoch uint64 `json:"epoch"`
+	// Canceled is the epoch of the last switch that this site has given up, or 0.
+	Canceled uint64 `json:"canceled,omitempty"`
 
 	// Lineage counts the copies that have replaced the data by another history.
 	Lineage uint64 `json:"lineage"`
 
-	// Fork is the last revision that both sites share, or 0 if they have not parted or it is
+	// Fork is the last revision that both sites share, or 0 if they have not diverged or it is
 	// unknown. JumpedTo is the revision at which this site went on after a disaster.
 	Fork     int64 `json:"fork,omitempty"`
 	JumpedTo int64 `json:"jumped_to,omitempty"`
@@ -60,7 +64,45 @@ type Record struct {
 	// Aside names the member and the file with the data that the last change of Lineage replaced.
 	Aside string `json:"aside,omitempty"`
 
+	// Siblings are the other sites that may take over from the source.
+	Siblings []Address `json:"siblings,omitempty"`
+
+	// BeforeDrill is set while the data has the writes of a drill, and the site is not primary.
+	BeforeDrill *SavedData `json:"before_drill,omitempty"`
+
+	// Promoted is the data with which a planned switch has made this site the primary.
+	Promoted *Fingerprint `json:"promoted,omitempty"`
+	// Deleted has the deletions of a fenced etcd after a planned switch.
+	Deleted Deletions `json:"deleted,omitzero"`
+
 	Following Following `json:"following,omitzero"`
+}
+
+// SavedData is a snapshot file in the data directory of one member.
+type SavedData struct {
+	Member   uint64    `json:"member,string"`
+	File     string    `json:"file"`
+	Place    string    `json:"place"` // the path and the member, for people
+	Revision int64     `json:"revision"`
+	Time     time.Time `json:"time"`
+	Stopped  string    `json:"stopped,omitempty"` // Following.Stopped at that time
+}
+
+// Fingerprint differs after each change of keys, leases or users.
+type Fingerprint struct {
+	Revision      int64  `json:"revision"`
+	Leases        uint64 `json:"leases,string"` // a hash of their IDs
+	UsersRevision uint64 `json:"users_revision"`
+	UsersEnabled  bool   `json:"users_enabled,omitempty"`
+}
+
+// Deletions counts the keys that a fenced etcd has deleted, and that the new site still had.
+type Deletions struct {
+	Through int64    `json:"through"` // the last revision of etcd that was read
+	Count   int      `json:"count,omitempty"`
+	Keys    [][]byte `json:"keys,omitempty"` // the first ones
+	// HasGap is true if etcd has compacted some revisions before they were read.
+	HasGap bool `json:"gap,omitempty"`
 }
 
 // Address identifies a site. Only Endpoints is known before the first contact.
@@ -94,6 +136,18 @@ type Following struct {
 	HasYielded  bool `json:"yielded,omitempty"`
 	IsSwitching bool `json:"switching,omitempty"`
 
+	// IsProbed asks the leader to show that it follows, before a switch begins.
+	IsProbed bool `json:"probed,omitempty"`
+	// Claimed is the epoch for which this site is about to stop the source's writes, or 0.
+	Claimed uint64 `json:"claimed,omitempty"`
+	// IsPaused is true while a new primary checks that it may still cancel its switch.
+	IsPaused bool `json:"paused,omitempty"`
+	// IsCanceled is true from when this site gives up a switch until the source accepts writes.
+	IsCanceled bool `json:"canceled,omitempty"`
+
+	// IsSourceFenced is true if another site has fenced the source, as far as is known.
+	IsSourceFenced bool `json:"source_fenced,omitempty"`
+
 	// Stopped is the reason why the standby waits for its operator, or empty.
 	Stopped string `json:"stopped,omitempty"`
 
@@ -118,6 +172,12 @@ func (r *Record) IsWritable() bool { return r.Role != Standby && r.Role != Fence
 // Follows reports whether the site has a copy of its source, and applies the source's changes.
 func (r *Record) Follows() bool {
 	return r.Role == Standby && !r.Following.NeedsCopy && r.Following.Stopped == ""
+}
+
+// SharesLeases reports whether the site has taken over from etcd in a planned switch. The fenced
+// etcd then has the same leases, and its clients can still renew them.
+func (r *Record) SharesLeases() bool {
+	return r.Role == Primary && len(r.Other.Endpoints) > 0 && r.Fork != 0 && r.JumpedTo <= r.Fork
 }
 
 // Refusal rejects a request because of the site's role. The request has had no effect.
