@@ -259,6 +259,13 @@ groups:
         annotations:
           summary: "the settings of the standby would make clients fail after a take-over"
           description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
+      - alert: DolmenDeletionsMissed
+        expr: max by (job) (dolmen_site_missed_deletions) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "clients have deleted keys at the fenced etcd, and this site still has them"
+          description: "{{ $labels.job }}"
       - alert: DolmenOldSiteSilent
         expr: |
           min by (job, site) (dolmen_site_silent_seconds and on (job, instance) dolmen_site_role{role="primary"} == 1) > 30

@@ -33,7 +33,8 @@ const (
 //     flag for a user if the cluster needs one and the caller has named none.
 //   - {access} is the endpoint of a member that answers with {flags} and {user}, and {ctl} is
 //     "dolmen ctl" with {access}.
-//   - {site} is like {access} for the site that has the problem, and {site-id} is its cluster ID.
+//   - {site} is like {access} for the site that has the problem. {site-id} is its cluster ID, and
+//     {site-endpoints} are its addresses.
 type Problem struct {
 	Key      string
 	Severity string

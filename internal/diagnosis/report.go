@@ -146,6 +146,7 @@ func (c *Caller) placeholders(
 		"{revision}", fmt.Sprintf("%.0f", contact.Metrics.Value("etcd_debugging_mvcc_current_revision")),
 		"{access}", access,
 		"{site}", siteAccess,
+		"{site-endpoints}", quote(strings.Join(f.site.Endpoints, ",")),
 		"{site-id}", quote(f.site.Cluster),
 		"{ctl}", "dolmen ctl "+access,
 		"{flags}", flags,

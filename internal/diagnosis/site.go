@@ -44,7 +44,16 @@ func (p *SitePage) Redacted() *SitePage {
 
 	shown := &SitePage{Role: p.Role, IsRedacted: true}
 	if o := p.Other; o != nil {
-		shown.Other = &OtherSite{Cluster: o.Cluster, Role: o.Role, SilentSeconds: o.SilentSeconds, Error: hide(o.Error)}
+		shown.Other = &OtherSite{
+			Cluster: o.Cluster, Role: o.Role, SilentSeconds: o.SilentSeconds, Error: hide(o.Error),
+			RefusesLogin: o.RefusesLogin,
+		}
+	}
+	if p.Successor != nil {
+		shown.Successor = &OtherSite{Cluster: p.Successor.Cluster}
+	}
+	if p.Missed != nil {
+		shown.Missed = &MissedDeletions{Count: p.Missed.Count, HasGap: p.Missed.HasGap}
 	}
 	if p.Standby != nil {
 		shown.Standby = new(p.Standby.redacted())
@@ -142,6 +151,9 @@ func (p *SitePage) Summary() (lines []string) {
 	for _, s := range p.Standbys {
 		say("Its standby is cluster %s: %s; last contact %s ago.", s.Cluster, s.progress(),
 			formatSeconds(s.SilentSeconds))
+	}
+	if len(p.Siblings) > 0 {
+		say("Other sites that may take over: cluster %s.", strings.Join(p.Siblings, ", cluster "))
 	}
 	if p.Aside != "" {
 		say("Its old data was saved as %s.", p.Aside)

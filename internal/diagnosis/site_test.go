@@ -54,6 +54,12 @@ func TestSiteProblems(t *testing.T) {
 	etcd.IsEtcd = true
 	lostAfterSwitch := sourceOf(60, StandbyState{Stopped: "outdated"})
 	lostAfterSwitch.Other = otherSite("")
+	refused := standbyOf("", StandbyState{IsRootOnly: true})
+	refused.Other.RefusesLogin = true
+	replaced, replacedEtcd := standbyOf("", StandbyState{}), standbyOf(site.Fenced, StandbyState{Error: "far"})
+	replaced.Successor, replacedEtcd.Successor = &OtherSite{Cluster: "c1", Endpoints: []string{"far3"}}, &OtherSite{}
+	missed := parted(site.Primary, etcd, 7)
+	missed.Missed = &MissedDeletions{Count: 2, Keys: []string{"/far\n"}, HasGap: true}
 
 	for _, test := range []struct {
 		page                 *SitePage
@@ -85,6 +91,12 @@ func TestSiteProblems(t *testing.T) {
 		{parted(site.Primary, &OtherSite{
 			Cluster: "9f3a", Endpoints: otherSite("").Endpoints, Role: site.Standby, Error: "it follows c1",
 		}, 7), "third-site", "follows c1", "status" + there},
+		{standbyOf(site.Fenced, StandbyState{IsSwitching: true, IsCanceled: true}), "switch-unfinished", "",
+			"cluster take-over --cancel" + here},
+		{refused, "source-refuses-login", "refuses", "status"},
+		{replaced, "source-replaced", "cluster c1", "cluster follow far3" + here},
+		{replacedEtcd, "source-replaced", "fence", "status"},
+		{missed, "deletions-missed", `2 or more, such as "/far\n"`, "cluster lost-writes --after=7" + there},
 		{lostAfterSwitch, "standby-lost", "far1", "cluster forget 9f3a" + here},
 	} {
 		t.Run(test.key, func(t *testing.T) {

@@ -25,6 +25,13 @@ type SitePage struct {
 	Other *OtherSite `json:"other,omitempty"`
 	// Standby is nil unless Role is site.Standby.
 	Standby *StandbyState `json:"standby,omitempty"`
+	// Siblings are the IDs of the source's other standbys. Only a source of Dolmen tells them.
+	Siblings []string `json:"siblings,omitempty"`
+	// Successor is another site that has taken over from the source of this standby. Its fields are
+	// empty if only the fence of etcd shows that.
+	Successor *OtherSite `json:"successor,omitempty"`
+	// Missed is nil unless the fenced etcd has deleted keys that this primary still has.
+	Missed *MissedDeletions `json:"missed_deletions,omitempty"`
 	// Standbys have reported to this member. Another member may have a newer report.
 	Standbys []KnownStandby `json:"standbys,omitempty"`
 }
@@ -39,6 +46,28 @@ type OtherSite struct {
 	// SilentSeconds is the time since the last contact, or since this site got its role.
 	SilentSeconds float64 `json:"silent_seconds"`
 	Error         string  `json:"error,omitempty"`
+	// RefusesLogin is true if the site runs, but does not accept the user of this one.
+	RefusesLogin bool `json:"refuses_login,omitempty"`
+}
+
+// MissedDeletions describes the keys that clients have deleted at etcd after a planned switch.
+type MissedDeletions struct {
+	Count int      `json:"count"`
+	Keys  []string `json:"keys,omitempty"` // the first ones
+	// HasGap is true if there may be more, because etcd has compacted a part of its history.
+	HasGap bool `json:"gap,omitempty"`
+}
+
+// String gives the number of the keys, and the first one.
+func (d *MissedDeletions) String() string {
+	text := strconv.Itoa(d.Count)
+	if d.HasGap {
+		text += " or more"
+	}
+	if len(d.Keys) > 0 {
+		text += fmt.Sprintf(", such as %.200q", d.Keys[0])
+	}
+	return text
 }
 
 // StandbyState says how well a standby follows its source.
@@ -63,6 +92,8 @@ type StandbyState struct {
 	// HasYielded is then true at the site that hands over its role.
 	IsSwitching bool `json:"switching,omitempty"`
 	HasYielded  bool `json:"yielded,omitempty"`
+	// IsCanceled is true if the site has given up the switch, and its source has not resumed yet.
+	IsCanceled bool `json:"canceled,omitempty"`
 	// Risks are from TakeOverRisks.
 	Risks []string `json:"risks,omitempty"`
 }

@@ -105,7 +105,7 @@ func roleRules() []siteRule {
 	}}, {Problem{
 		Key: "switch-unfinished", Severity: Critical, Alert: "DolmenSwitchUnfinished",
 		Sentence: "a switch between the sites is not finished, so neither accepts writes",
-		Advice:   "Finish it at the site that is to take over",
+		Advice:   "Finish it at the site that is to take over. If that fails, add --cancel to hand the role back",
 		Command:  "dolmen cluster take-over {site}",
 	}, func(s *SitePage, p *Problem) bool {
 		if s.Standby == nil || !s.Standby.IsSwitching {
@@ -114,6 +114,10 @@ func roleRules() []siteRule {
 		p.reason = s.Standby.Error
 		if s.Standby.HasYielded && s.Other != nil {
 			p.concern(s.Other, "it has not taken over yet")
+		}
+		if s.Standby.IsCanceled {
+			p.Advice = "This site has given it up. Hand the role back to the source"
+			p.Command = "dolmen cluster take-over --cancel {access}"
 		}
 		return true
 	}}, {Problem{
@@ -158,13 +162,41 @@ func sourceRules() []siteRule {
 		}
 		return true
 	}}, {Problem{
+		Key: "source-replaced", Severity: Critical,
+		Sentence: "another site has taken over from the source of this standby",
+		Advice:   "Do not take over here too. Follow the new primary",
+		Command:  "dolmen cluster follow {site-endpoints} {access}",
+	}, func(s *SitePage, p *Problem) bool {
+		switch {
+		case s.Successor == nil:
+		case s.Successor.Cluster == "":
+			p.reason, p.Command = "etcd has its fence", ""
+			p.Advice = "Do not take over here too. Run dolmen cluster follow with the addresses of the new primary. " +
+				"If no site has taken over, run dolmen cluster take-over --cancel at the one that has tried"
+		default:
+			p.concern(s.Successor, "")
+		}
+		return s.Successor != nil
+	}}, {Problem{
+		Key: "source-refuses-login", Severity: Critical,
+		Sentence: "the source refuses the login of this standby, which has stopped following",
+		Advice: "If the password of that user has changed, put the new one into DOLMEN_STANDBY_USER on all members, " +
+			"and restart them one at a time. The user needs the role root. Old passwords apply here until then",
+	}, func(s *SitePage, p *Problem) bool {
+		if !s.lacksSource() || s.AwaitsFirstCopy() || !s.Other.RefusesLogin {
+			return false
+		}
+		p.reason = s.Other.Error
+		return true
+	}}, {Problem{
 		Key: "source-silent", Severity: Critical, Alert: "DolmenSourceSilent",
 		Sentence: "this standby has no contact with its source",
 		Advice: "Check the source, the network and the --standby-* flags. The standby then catches up by itself. " +
-			"Only if the source is lost for good, make sure that it stays stopped, and take over",
+			"Only if the source is lost for good, make sure that it stays stopped and that no other standby has " +
+			"taken over, and then take over",
 		Command: "dolmen cluster take-over --accept-data-loss {access}",
 	}, func(s *SitePage, p *Problem) bool {
-		if !s.lacksSource() || s.AwaitsFirstCopy() {
+		if !s.lacksSource() || s.AwaitsFirstCopy() || s.Other.RefusesLogin || s.Successor != nil {
 			return false
 		}
 		p.reason = s.Other.Error
@@ -218,7 +250,7 @@ func standbyRules() []siteRule {
 // that follows it. It skips those that sourceRules or "standby-lost" explain.
 func anyStandby(check func(*StandbyState) (detail string, found bool)) func(*SitePage, *Problem) bool {
 	return func(s *SitePage, p *Problem) bool {
-		if s.Standby != nil && !s.lacksSource() && !s.AwaitsFirstCopy() {
+		if s.Standby != nil && !s.lacksSource() && !s.AwaitsFirstCopy() && s.Successor == nil {
 			if detail, found := check(s.Standby); found {
 				p.reason = detail
 				return true
@@ -240,6 +272,18 @@ func (s KnownStandby) IsLost() bool { return s.SilentSeconds > maxStandbySilence
 // oldSiteRules returns the problems of a site whose counterpart does not follow it.
 func oldSiteRules() []siteRule {
 	return []siteRule{{Problem{
+		Key: "deletions-missed", Severity: Critical, Alert: "DolmenDeletionsMissed",
+		Sentence: "clients have deleted keys at the fenced etcd, and this site still has them",
+		Advice: "Move all clients to this site. List the keys, and delete them here too. Then stop etcd, and run " +
+			"dolmen cluster forget with its ID here",
+	}, func(s *SitePage, p *Problem) bool {
+		if s.Missed == nil || s.Other == nil {
+			return false
+		}
+		p.concern(s.Other, s.Missed.String())
+		p.Command = fmt.Sprintf("dolmen cluster lost-writes --after=%d {site}", s.Fork)
+		return true
+	}}, {Problem{
 		Key: "old-site-fenced", Severity: Warning,
 		Sentence: "the old site is fenced, and does not follow this one",
 		Advice:   rejoinAdvice,
@@ -271,7 +315,7 @@ func oldSiteRules() []siteRule {
 }
 
 func detectFencedOldSite(s *SitePage, p *Problem) bool {
-	if !s.hasOldSite() || s.Other.Role != site.Fenced {
+	if !s.hasOldSite() || s.Other.Role != site.Fenced || s.Missed != nil {
 		return false
 	}
 
@@ -279,11 +323,11 @@ func detectFencedOldSite(s *SitePage, p *Problem) bool {
 	switch {
 	case !s.Other.IsEtcd:
 		adviseRejoin(s, p)
-	case s.Fork == 0: // as after a planned switch
+	case s.Fork == 0:
 		p.Advice, p.Command = "etcd cannot be a standby. Stop its members, and then forget it", forgetSite
 	default: // etcd has no record of the fork
-		p.Advice = "List the writes that only it has; --export saves them. Then stop its members, because etcd " +
-			"cannot be a standby, and run dolmen cluster forget {site-id} here"
+		p.Advice = "Move its clients, and list the changes that only it has; --export saves them. Then stop its " +
+			"members, because etcd cannot be a standby, and run dolmen cluster forget {site-id} here"
 		p.Command = fmt.Sprintf("dolmen cluster lost-writes --after=%d {site}", s.Fork)
 	}
 	return true

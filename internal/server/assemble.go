@@ -141,7 +141,8 @@ func assemble(
 			return nil, err
 		}
 	}
-	site := newSite(r, requests, peering, serving, shared, disks, auditor.log)
+	hasFounded := len(opened.Consensus.Bootstrap) > 0
+	site := newSite(r, requests, peering, serving, shared, disks, lessor, auditor.log, hasFounded)
 	applier := newApplier(requests, flusher, lessor, &observers{
 		replica: r, network: peering.network, spooling: spooling, serving: serving, history: history,
 		auditor: auditor, users: users, versions: versions, metrics: recorder, site: site,

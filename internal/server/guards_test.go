@@ -140,6 +140,8 @@ func guardedMethods(peerURL string) []guardedMethod {
 		{"dolmen.Site/Yield", administrators, toSite, "not for cluster"},
 		{"dolmen.Site/Supersede", administrators, toSite, "not for cluster"},
 		{"dolmen.Site/TakeOver", administrators, toSite, "no standby"},
+		{"dolmen.Site/Resume", administrators, toSite, "not for cluster"},
+		{"dolmen.Site/Cancel", administrators, toSite, "no switch"},
 		{"dolmen.Site/Follow", administrators, toSite, "no other site"},
 		{"dolmen.Site/Fence", administrators, toSite, "not taken over"},
 		{"dolmen.Site/Forget", administrators, toSite, ""},

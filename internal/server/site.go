@@ -5,28 +5,56 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"sync"
+	"time"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // newSite returns the part that follows another site, or answers a standby of this one.
 func newSite(
-	r *replica, q *requests, p *peering, s *serving, shared *sharedSettings, disks *member.DiskMonitor, log *audit.Log,
+	r *replica, q *requests, p *peering, s *serving, shared *sharedSettings, disks *member.DiskMonitor,
+	lessor *member.Lessor, log *audit.Log, hasFounded bool,
 ) *standby.Site {
 	checkMembers := func(context.Context) error { return errors.New("this member has no network") }
 	if p.network != nil {
 		checkMembers = p.network.siteGate.checkMembers
 	}
+	var founded time.Time
+	if hasFounded {
+		founded = time.Now()
+	}
 	return standby.New(standby.Config{
-		Config: q.config, Role: q.role, Proposer: q.proposer, Reader: q.reader,
-		Flags: r.cfg, Backup: s.backups, Audit: log, CheckMembers: checkMembers,
-		CheckRoomOfOthers: disks.CheckRoomOfOthers,
-		Limits:            func() diagnosis.SiteLimits { return siteLimits(r, shared.own()) },
+		Config: q.config, Role: q.role, Proposer: q.proposer, Reader: q.reader, Lessor: lessor,
+		Flags: r.cfg, Backup: s.backups, Audit: log, Founded: founded, CheckMembers: checkMembers,
+		CheckMembersCancel: func(ctx context.Context) error { return checkMembersCancel(ctx, r, p.client) },
+		CheckRoomOfOthers:  disks.CheckRoomOfOthers,
+		Limits:             func() diagnosis.SiteLimits { return siteLimits(r, shared.own()) },
 	})
+}
+
+// checkMembersCancel returns an error if a member answers that it does not know canceled switches.
+// A silent member is no obstacle, because it may be the reason for canceling. It could not finish
+// the switch either, because the site has taken the switch's epoch.
+func checkMembersCancel(ctx context.Context, r *replica, client *peers.Client) error {
+	others := r.otherMembers()
+	errs := make([]error, len(others))
+	var asking sync.WaitGroup
+	for i, m := range others {
+		asking.Go(func() {
+			level, err := client.WithTimeout(runsDolmenTimeout).SitesLevel(ctx, m)
+			if err == nil && level < peers.SitesLevelCancel {
+				errs[i] = fmt.Errorf("member %s runs an earlier release; upgrade it", m.Label())
+			}
+		})
+	}
+	asking.Wait()
+	return errors.Join(errs...)
 }
 
 func siteLimits(r *replica, own diagnosis.Settings) diagnosis.SiteLimits {

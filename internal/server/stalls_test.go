@@ -234,6 +234,7 @@ func callsOfAllMethods() []call {
 var shortResponses = []string{
 	"dolmen.Site/Position", "dolmen.Site/Attach", "dolmen.Site/Yield", "dolmen.Site/Supersede",
 	"dolmen.Site/TakeOver", "dolmen.Site/Follow", "dolmen.Site/Fence", "dolmen.Site/Forget",
+	"dolmen.Site/Resume", "dolmen.Site/Cancel",
 	"etcdserverpb.KV/Compact", "etcdserverpb.Lease/LeaseGrant", "etcdserverpb.Lease/LeaseRevoke",
 	"etcdserverpb.Lease/LeaseKeepAlive",
 	"etcdserverpb.Lease/LeaseLeases", "etcdserverpb.Cluster/MemberAdd", "etcdserverpb.Cluster/MemberRemove",

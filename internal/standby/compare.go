@@ -28,8 +28,9 @@ const (
 	pageKeys, pageBytes = 1000, 1 << 20
 )
 
-// compareRegularly compares the data of both sites, and returns a partedError if it differs. Other
-// failures, such as a compaction in between, lead to a repetition. keepUp reports a failing source.
+// compareRegularly compares the data of both sites, and returns a divergedError if it differs.
+// Other failures, such as a compaction in between, lead to a repetition. keepUp reports a failing
+// source.
 func (s *session) compareRegularly(ctx context.Context) error {
 	compare := s.compareChecksums
 	if s.control.isEtcd.Load() {
@@ -42,7 +43,7 @@ func (s *session) compareRegularly(ctx context.Context) error {
 		switch err := compare(ctx); {
 		case ctx.Err() != nil:
 			return ctx.Err()
-		case errors.As(err, new(*partedError)):
+		case errors.As(err, new(*divergedError)):
 			return err
 		case err != nil:
 			s.nextComparison = time.Now().Add(min(idleFactor*time.Since(began), compareInterval))
@@ -54,7 +55,7 @@ func (s *session) compareRegularly(ctx context.Context) error {
 }
 
 func (s *session) differsAt(revision int64) error {
-	return parted("the data differs from that of %s at revision %d", s.control.endpoint, revision)
+	return divergence("the data differs from that of %s at revision %d", s.control.endpoint, revision)
 }
 
 // compareChecksums compares the whole history with that of a member of Dolmen.

@@ -5,9 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
-	"path/filepath"
 	"time"
 
 	"go.uber.org/zap"
@@ -34,7 +32,7 @@ func (s *session) fetchCopy(ctx context.Context, p *position) error {
 	if err == nil {
 		err = s.replaceData(ctx, p)
 	}
-	if err != nil && !errors.As(err, new(*partedError)) { // a copy that always fails must not keep the source busy
+	if err != nil && !errors.As(err, new(*divergedError)) { // a copy that always fails must not keep the source busy
 		s.downloads.lacksRoom = errors.Is(err, files.ErrNoRoom)
 		s.reportWork(func(w *work) { w.err = err })
 		deadline.Sleep(ctx, min(max(time.Since(began), requestTimeout), time.Minute))
@@ -82,7 +80,7 @@ func (s *session) replaceData(ctx context.Context, p *position) error {
 		return s.CheckRoomOfOthers(ctx, int64(chunks-1)*site.ChunkBytes)
 	})
 	if err == nil {
-		err = s.install(ctx, chunks, p)
+		err = s.install(ctx, chunks, installCopy(p))
 	}
 	if err != nil {
 		return err
@@ -96,40 +94,13 @@ func (s *session) replaceData(ctx context.Context, p *position) error {
 
 // checkRoomForCopy returns an error unless all members have room for a copy. The snapshot file of
 // etcd has free pages besides its data.
-func (s *session) checkRoomForCopy(ctx context.Context, fileBytes, dataBytes int64) error {
+func (s *Site) checkRoomForCopy(ctx context.Context, fileBytes, dataBytes int64) error {
 	need := copiesOnDisk * dataBytes
 	// CheckRoom adds a quarter for the pages of a snapshot file, which fileBytes includes.
 	if err := s.Backup.CheckRoom((need + fileBytes - dataBytes) * 4 / 5); err != nil {
 		return err
 	}
 	return s.CheckRoomOfOthers(ctx, need)
-}
-
-// putAside saves the data as a snapshot file.
-func (s *session) putAside(ctx context.Context) error {
-	if err := s.Backup.CheckRoom(s.State.QuotaBytes()); err != nil {
-		return err
-	}
-	name := "before-follow-" + time.Now().UTC().Format("20060102T150405.000Z") + ".db"
-	path, err := filepath.Abs(filepath.Join(s.Flags.DataDir, name))
-	if err != nil {
-		return err
-	}
-
-	snapshot, err := s.Backup.OpenPositioned(ctx)
-	if err != nil {
-		return err
-	}
-	err = files.WriteAtomic(files.OS(), path, func(w io.Writer) error {
-		_, err := io.Copy(w, snapshot)
-		return err
-	}, nil)
-	if err = errors.Join(err, snapshot.Close()); err != nil {
-		return fmt.Errorf("save the old data of this site: %w", err)
-	}
-
-	s.Logger.Info("saved the old data of this site; remove the file when you no longer need it", zap.String("path", path))
-	return s.change(ctx, func(r *site.Record) { r.Aside = path + " on member " + s.Flags.Name })
 }
 
 // createScratch creates a file in the directory that each start empties.
@@ -201,7 +172,7 @@ type overlap struct {
 	oldMismatch int64
 }
 
-// add returns a partedError if a record of the snapshot contradicts the standby's history.
+// add returns a divergedError if a record of the snapshot contradicts the standby's history.
 func (o *overlap) add(key, value []byte) error {
 	if bytes.Compare(key, engine.RevisionsEnd) >= 0 {
 		return nil
@@ -225,19 +196,12 @@ func (o *overlap) add(key, value []byte) error {
 }
 
 // install makes all members replace their data by the chunks.
-func (s *session) install(ctx context.Context, chunks uint64, p *position) error {
+func (s *session) install(ctx context.Context, chunks uint64, step transition) error {
 	old, revision := s.State.Site(), s.revision()
 	if old.Tenure != s.tenure.number {
 		return site.ErrOutdated
 	}
-	e, err := recordEntry(site.Install, old, func(r *site.Record) {
-		adoptPosition(r, p)
-		if r.Following.NeedsCopy {
-			r.Lineage++
-			r.Fork, r.JumpedTo = 0, 0
-		}
-		r.Following.NeedsCopy, r.Following.IsEmpty = false, false
-	})
+	e, err := recordEntry(site.Install, old, step)
 	if err != nil {
 		return err
 	}

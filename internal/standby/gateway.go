@@ -35,14 +35,8 @@ type gateway struct {
 // newGateway returns a gateway with the link's current token. The caller must close it.
 func (l *link) newGateway() *gateway {
 	// With one connection, a load balancer passes all requests to the same member.
-	g := &gateway{url: "http://" + l.host, transport: &http.Transport{MaxConnsPerHost: 1, DisableCompression: true}}
-	if l.tls != nil {
-		g.url, g.transport.TLSClientConfig = "https://"+l.host, l.tls.Clone()
-	}
-	if token := l.token.Load(); token != nil {
-		g.token = *token
-	}
-	return g
+	transport := &http.Transport{TLSClientConfig: l.TLS.Clone(), MaxConnsPerHost: 1, DisableCompression: true}
+	return &gateway{url: l.URL, token: l.Token(), transport: transport}
 }
 
 func (g *gateway) close() { g.transport.CloseIdleConnections() }

@@ -11,6 +11,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 const mb = 1_000_000
@@ -139,7 +141,7 @@ func TestMeasureBacklog(t *testing.T) {
 // tests/standby uses the gateway of the real etcd.
 func TestGateway(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		assert.Equal(t, "token", r.Header.Get("Authorization"))
+		assert.True(t, r.URL.Path == "/metrics" || r.Header.Get("Authorization") == "token")
 		io.WriteString(w, map[string]string{
 			"/metrics":                 "other 1\netcd_server_quota_backend_bytes 1e+08\n",
 			"/v3/kv/range":             `{"header":{"cluster_id":"10"}}`,
@@ -147,9 +149,9 @@ func TestGateway(t *testing.T) {
 		}[r.URL.Path])
 	}))
 	defer server.Close()
-	l := &link{host: server.Listener.Addr().String()}
-	l.token.Store(new("token"))
+	l := &link{Connection: &remote.Connection{URL: server.URL}}
 	g := l.newGateway()
+	g.token = "token"
 	defer g.close()
 
 	require.NoError(t, g.check(t.Context(), 10))

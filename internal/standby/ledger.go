@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"sync"
 	"time"
 
@@ -120,6 +121,15 @@ func (l *ledger) save() {
 	if err := files.WriteJSON(files.OS(), l.path, all); err != nil {
 		l.warn(err)
 	}
+}
+
+// addresses returns those of all standbys, including the lost ones, which may have taken over.
+func (l *ledger) addresses() (all []site.Address) {
+	for _, standby := range l.list(time.Time{}) {
+		cluster, _ := strconv.ParseUint(standby.Cluster, 16, 64) // from clusterName
+		all = append(all, site.Address{Cluster: cluster, Endpoints: standby.Endpoints})
+	}
+	return all
 }
 
 func (l *ledger) list(now time.Time) (all []diagnosis.KnownStandby) {

@@ -23,6 +23,9 @@ const (
 	pollInterval = 500 * time.Millisecond
 	// detailsInterval is how often such a poll of a standby includes the settings.
 	detailsInterval = 10 * time.Second
+	// newClusterAge is how long after its founding a cluster at the old site's addresses is taken
+	// for that site without its disks. An older one may have clients of its own.
+	newClusterAge = 5 * time.Minute
 )
 
 // contact is what this member has heard from the other site in the current tenure.
@@ -51,7 +54,7 @@ func (s *Site) monitor(ctx context.Context, _ tenure) {
 	}
 
 	switch {
-	case r.Role == site.Standby:
+	case r.Role == site.Standby && !r.Following.IsPaused:
 		s.pollSource(ctx, r.Other.Endpoints)
 	case r.Role == site.Primary && len(r.Other.Endpoints) > 0:
 		s.guard(ctx, r)
@@ -59,9 +62,7 @@ func (s *Site) monitor(ctx context.Context, _ tenure) {
 }
 
 // keepAsking calls ask on the link l. If l is nil or fails, it looks for another one, which it returns.
-func (s *Site) keepAsking(
-	ctx context.Context, l *link, endpoints []string, ask func(context.Context, *link) (*position, error),
-) (*link, *position, error) {
+func (s *Site) keepAsking(ctx context.Context, l *link, endpoints []string, ask asker) (*link, *position, error) {
 	if l != nil {
 		if p, err := ask(ctx, l); err == nil {
 			return l, p, nil
@@ -71,8 +72,7 @@ func (s *Site) keepAsking(
 	return s.connect(ctx, endpoints, ask)
 }
 
-var errFencedByOther = errors.New("the source is fenced; if another copy has taken over, name it to " +
-	"`dolmen cluster follow`, and otherwise run `dolmen cluster take-over --yes`")
+var errFencedByOther = errors.New("the source is fenced, so another site has probably taken over")
 
 // pollSource asks the source for its revision regularly, and whenever a read waits.
 func (s *Site) pollSource(ctx context.Context, endpoints []string) {
@@ -94,7 +94,7 @@ func (s *Site) pollSource(ctx context.Context, endpoints []string) {
 		})
 		if current.err == nil {
 			current.revision = p.Revision
-			if p.HasEtcdFence && !s.State.Site().Following.IsSwitching {
+			if p.HasEtcdFence && !hasBegunSwitch(s.State.Site()) {
 				current.err = errFencedByOther
 			}
 		}
@@ -114,6 +114,12 @@ func (s *Site) pollSource(ctx context.Context, endpoints []string) {
 		case <-time.After(pollInterval - time.Since(began)):
 		}
 	}
+}
+
+// hasBegunSwitch reports whether a standby may be the reason why its source accepts no writes.
+func hasBegunSwitch(r *site.Record) bool {
+	f := &r.Following
+	return f.Claimed != 0 || f.IsSwitching || f.IsPaused || f.IsCanceled
 }
 
 // recordContact records the result of a poll. p is nil if the other site has not answered.
@@ -241,6 +247,9 @@ func (s *Site) settleConflict(ctx context.Context, l *link, own *site.Record, p 
 	switch {
 	case p.isEtcd:
 		return errors.New("etcd is fenced only by `dolmen cluster fence`")
+	case p.Cluster != own.Other.Cluster && p.IsNew && !p.Record.Exists() && !own.Other.IsEtcd:
+		// The old site has lost its disks. The next tenure fences it.
+		return s.update(ctx, tenure{number: own.Tenure}, anyRevision, adoptOldSite(p))
 	case p.Cluster != own.Other.Cluster:
 		return fmt.Errorf("another cluster, %x, now has the addresses of the old site", p.Cluster)
 	case p.Record.Epoch > own.Epoch && p.Record.Other.ID == own.ID:

@@ -7,10 +7,10 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -19,10 +19,23 @@ import (
 type Order struct {
 	IsConfirmed bool `json:"confirmed,omitempty"`
 
-	AcceptsLoss bool     `json:"accepts_loss,omitempty"` // for etcdapi.SiteTakeOver
-	IsDrill     bool     `json:"drill,omitempty"`        // for etcdapi.SiteTakeOver
-	Source      []string `json:"source,omitempty"`       // for etcdapi.SiteFollow; empty for the other site
-	Cluster     string   `json:"cluster,omitempty"`      // for etcdapi.SiteForget, in hexadecimal
+	AcceptsLoss bool `json:"accepts_loss,omitempty"` // for etcdapi.SiteTakeOver
+	IsDrill     bool `json:"drill,omitempty"`        // for etcdapi.SiteTakeOver
+	// DiscardsDrill is AcceptsLoss with the data from before a drill. AcceptsLoss must then be
+	// false, so that a member of an earlier release refuses the order.
+	DiscardsDrill bool     `json:"discards_drill,omitempty"`
+	Receipt       string   `json:"receipt,omitempty"` // for etcdapi.SiteCancel at the source
+	Source        []string `json:"source,omitempty"`  // for etcdapi.SiteFollow; empty for the other site
+	Cluster       string   `json:"cluster,omitempty"` // for etcdapi.SiteForget, in hexadecimal
+}
+
+// Timeout returns a time that is longer than a member works on the order. It is 0 if that depends
+// on the size of the data.
+func (o *Order) Timeout() time.Duration {
+	if o.IsConfirmed && (o.IsDrill || o.DiscardsDrill || o.AcceptsLoss) {
+		return 0
+	}
+	return 3 * switchTimeout
 }
 
 // Answer is the plan for an Order, or its result.
@@ -36,6 +49,11 @@ type Answer struct {
 	// confirm it too.
 	HasWarnings bool `json:"warns,omitempty"`
 	IsDangerous bool `json:"dangerous,omitempty"`
+
+	// HasDrill is true if the plan keeps the writes of a drill, and DiscardsDrill would drop them.
+	HasDrill bool `json:"drill,omitempty"`
+	// Member is not 0 if only the member with this ID can carry out the order.
+	Member uint64 `json:"member,omitempty,string"`
 }
 
 func (a *Answer) say(format string, args ...any) {
@@ -71,11 +89,10 @@ func (s *Site) follow(ctx context.Context, o Order) (*Answer, error) {
 			"the standby, or name the source, as in `dolmen cluster follow a1,a2,a3`")
 	}
 
-	l, p, err := s.connect(ctx, endpoints, s.askOtherCluster)
+	p, err := s.askAll(ctx, endpoints, s.askOtherCluster)
 	if err != nil {
 		return nil, refuse("cannot follow: %s", describe(err))
 	}
-	l.close()
 	source, t := p.address(endpoints), tenure{number: r.Tenure}
 
 	if r.Role == site.Standby && r.Following.Stopped == "" && checkSource(r, revision, p) == nil {
@@ -85,10 +102,7 @@ func (s *Site) follow(ctx context.Context, o Order) (*Answer, error) {
 		if !o.IsConfirmed {
 			return s.plan("This standby keeps its data, and uses other addresses of its source."), nil
 		}
-		err := s.update(ctx, t, anyRevision, func(r *site.Record) {
-			r.Other.Endpoints = endpoints
-			r.Tenure++
-		})
+		err := s.update(ctx, t, anyRevision, moveOther(endpoints, r.Flag))
 		return s.done("This site is now the standby of %v.", source), err
 	}
 
@@ -103,13 +117,7 @@ func (s *Site) follow(ctx context.Context, o Order) (*Answer, error) {
 	if !o.IsConfirmed {
 		return s.planFollow(r, source, p), nil
 	}
-	if err := s.update(ctx, t, anyRevision, func(r *site.Record) {
-		setRole(r, site.Standby)
-		r.Other, r.Aside, r.Following.NeedsCopy = source, "", true
-		if p.role() == site.Primary {
-			r.Epoch = p.Record.Epoch
-		}
-	}); err != nil {
+	if err := s.update(ctx, t, anyRevision, follow(source, p)); err != nil {
 		return nil, err
 	}
 	return s.done("This site is now the standby of %v, and fetches a copy. `dolmen status` shows the progress, "+
@@ -176,14 +184,8 @@ func (s *Site) fence(ctx context.Context, o Order) (*Answer, error) {
 	}
 
 	if p.isEtcd {
-		err = feed.SetFence(ctx, l, pb.AlarmRequest_ACTIVATE)
-	} else if err = s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
-		if r.Other.Cluster != p.Cluster {
-			r.Fork = 0
-		}
-		r.Other, r.Epoch = old, max(r.Epoch, p.Record.Epoch+1)
-		r.Tenure++
-	}); err == nil {
+		err = l.setFence(ctx, pb.AlarmRequest_ACTIVATE)
+	} else if err = s.update(ctx, tenure{number: r.Tenure}, anyRevision, adoptOldSite(p)); err == nil {
 		err = s.settleConflict(ctx, l, s.State.Site(), p)
 	}
 	if err != nil {
@@ -201,16 +203,17 @@ func (s *Site) forget(ctx context.Context, o Order) (*Answer, error) {
 	if isOther && !r.IsWritable() {
 		return nil, refuse("this site depends on cluster %s; first run `dolmen cluster take-over`", cluster)
 	}
+	missed := s.describeDeletions(r)
 	if isOther {
-		if err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
-			setRole(r, site.Primary)
-			r.Other, r.Fork, r.Aside = site.Address{}, 0, ""
-		}); err != nil {
+		if err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, forget()); err != nil {
 			return nil, err
 		}
 	}
 
 	answer := s.done("This site has forgotten cluster %s, and will neither report nor fence it.", cluster)
+	if isOther && missed != nil {
+		answer.say("Warning: keys that were deleted there since the switch stay here: %v.", missed)
+	}
 	if !s.standbys.forget(cluster) && !isOther {
 		answer.Lines = nil
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -16,6 +17,8 @@ type work struct {
 	err      error
 	usersErr error // why the last snapshot for the users has failed
 	compared time.Time
+	// successor is the sibling that has taken over from a silent source, or nil.
+	successor *site.Address
 }
 
 func (s *Site) reportWork(change func(*work)) {
@@ -37,13 +40,17 @@ func (s *Site) Page() *diagnosis.SitePage {
 	r, now := s.State.Site(), time.Now()
 	page := &diagnosis.SitePage{
 		Role: cmp.Or(r.Role, site.Primary), Since: r.Since, Fork: r.Fork, Aside: r.Aside,
-		Standbys: s.standbys.list(now),
+		Standbys: s.standbys.list(now), Missed: s.describeDeletions(r),
 	}
 	if !r.Exists() && len(page.Standbys) == 0 {
 		return nil
 	}
 	if len(r.Other.Endpoints) == 0 {
 		return page
+	}
+
+	for _, sibling := range r.Siblings {
+		page.Siblings = append(page.Siblings, clusterName(sibling.Cluster))
 	}
 
 	limits := s.Limits()
@@ -55,6 +62,7 @@ func (s *Site) Page() *diagnosis.SitePage {
 	page.Other = &diagnosis.OtherSite{
 		Cluster: clusterName(r.Other.Cluster), Endpoints: r.Other.Endpoints, IsEtcd: r.Other.IsEtcd,
 		Role: c.role, SilentSeconds: silence.Seconds(), Error: describe(c.err),
+		RefusesLogin: remote.NeedsOtherLogin(c.err),
 	}
 	if r.Role != site.Standby {
 		return page
@@ -69,13 +77,25 @@ func (s *Site) Page() *diagnosis.SitePage {
 		Behind: max(behind, f.Mark.Revision-s.revision()), LagSeconds: lag.Seconds(),
 		NeedsCopy: f.NeedsCopy, Stopped: f.Stopped, IsRootOnly: f.IsRootOnly,
 		IsEmpty: f.IsEmpty, HasYielded: f.HasYielded,
-		IsSwitching: f.IsSwitching || f.HasYielded && c.role == site.Standby,
-		Copying:     s.mu.work.copying, Compared: s.mu.work.compared,
+		IsSwitching: isUnfinished(r, c.role), IsCanceled: f.IsCanceled,
+		Copying: s.mu.work.copying, Compared: s.mu.work.compared,
 		Error: describe(cmp.Or(s.mu.work.err, s.mu.work.usersErr)),
 		Risks: diagnosis.TakeOverRisks(limits, *cmp.Or(c.limits, &limits), s.State.QuotaBytes()),
 	}
 	if errors.Is(c.err, errFencedByOther) {
 		page.Standby.Error = c.err.Error()
 	}
+	if successor := s.mu.work.successor; successor != nil && c.role == "" {
+		page.Successor = &diagnosis.OtherSite{Cluster: clusterName(successor.Cluster), Endpoints: successor.Endpoints}
+	} else if f.IsSourceFenced {
+		page.Successor = &diagnosis.OtherSite{}
+	}
 	return page
+}
+
+// isUnfinished reports whether a switch may keep both sites from accepting writes. other is the
+// role of the standby's source, or empty if that does not answer.
+func isUnfinished(r *site.Record, other site.Role) bool {
+	f := &r.Following
+	return f.IsSwitching || f.HasYielded && other == site.Standby || hasBegunSwitch(r) && other != site.Primary
 }

@@ -23,8 +23,9 @@ type question struct {
 	// Report is set if a standby asks its source.
 	Report *diagnosis.StandbyState `json:"report,omitempty"`
 
-	WantsDetails bool `json:"details,omitempty"`
-	WantsLeases  bool `json:"leases,omitempty"` // only Dolmen sends them
+	WantsDetails  bool `json:"details,omitempty"`
+	WantsLeases   bool `json:"leases,omitempty"`   // only Dolmen sends them
+	WantsStandbys bool `json:"standbys,omitempty"` // only Dolmen sends them
 }
 
 // position is the state of the other site after a linearizable read.
@@ -40,13 +41,16 @@ type position struct {
 	Limits diagnosis.SiteLimits `json:"limits,omitzero"`
 	// HasEtcdFence is true after feed.SetFence. Members of Dolmen have it beside members of etcd.
 	HasEtcdFence bool `json:"alarm,omitempty"`
+	// IsNew is true if the member has founded its cluster within newClusterAge.
+	IsNew bool `json:"new,omitempty"`
 
 	// Only Dolmen sends the following. Leases is from site.AppendLease. Users is from
 	// site.AppendPair, and only in the response to etcdapi.SiteAttach.
-	Compacted int64        `json:"compacted"`
-	Auth      usersVersion `json:"auth"`
-	Leases    []byte       `json:"leases,omitempty"`
-	Users     []byte       `json:"users,omitempty"`
+	Compacted int64          `json:"compacted"`
+	Auth      usersVersion   `json:"auth"`
+	Leases    []byte         `json:"leases,omitempty"`
+	Users     []byte         `json:"users,omitempty"`
+	Standbys  []site.Address `json:"standbys,omitempty"`
 
 	isEtcd, isEtcdLeader bool
 }
@@ -108,75 +112,69 @@ func (p *position) mark(now time.Time) site.Mark {
 	return site.Mark{Time: now.UTC(), Term: p.Term, Index: p.Index, Revision: p.Revision, Voters: p.Voters}
 }
 
-// isStandbyOf reports whether a site follows, or is to follow, the site with the ID.
-func isStandbyOf(r *site.Record, id string) bool {
-	return r.Role == site.Standby && id != "" && r.Other.ID == id
-}
+// canceledError says that the source has canceled the switch with the epoch, so that this standby
+// may resume.
+type canceledError struct{ epoch uint64 }
 
-// defersToThirdSite reports whether a site names a primary other than the site with the ID.
-func defersToThirdSite(r *site.Record, id string) bool {
-	return !r.IsWritable() && r.ID != id && r.Other.ID != id && r.Other.ID != ""
-}
+func (*canceledError) Error() string { return "the other site has canceled the switch" }
 
-// hasYielded reports whether from has handed over the right to write, and to has not taken it yet.
-func hasYielded(from, to *site.Record) bool {
-	return from.Following.HasYielded && isStandbyOf(from, to.ID) && to.Role == site.Standby && from.Epoch > to.Epoch
-}
-
-// partedError says that the source does not continue the history of the standby.
-type partedError struct {
+// divergedError says that the source does not continue the history of the standby.
+type divergedError struct {
 	reason string
 	fork   int64 // the last common revision, 0 if it is unknown
 	// isForeign is true for another cluster, which a single outdated address may lead to.
 	isForeign bool
 }
 
-func (e *partedError) Error() string { return e.reason }
+func (e *divergedError) Error() string { return e.reason }
 
-func parted(format string, args ...any) error {
-	return &partedError{reason: fmt.Sprintf(format, args...)}
+func divergence(format string, args ...any) error {
+	return &divergedError{reason: fmt.Sprintf(format, args...)}
 }
 
 // revisionTolerance covers the writes between the two requests that read etcd's revision and index.
 const revisionTolerance = 100_000
 
-// checkSource returns a partedError unless a position continues the data of the standby own. revision
-// is one that the standby had before it asked. A restored etcd can have its old ID, so its raft log
-// has to betray it.
+// checkSource returns a divergedError unless a position continues the data of the standby own.
+// revision is one that the standby had before it asked. A restored etcd can have its old ID, so its
+// raft log has to betray it.
 func checkSource(own *site.Record, revision int64, p *position) error {
 	mark, other := &own.Following.Mark, &p.Record
 	switch {
 	case other.Role == site.Fenced:
-		return parted("the source is fenced, because %v has taken over", other.Other)
+		return divergence("the source is fenced, because %v has taken over", other.Other)
 	case other.Role == site.Drill:
-		return parted("the source is in a drill")
+		return divergence("the source is in a drill")
 	case other.Following.NeedsCopy:
 		return fmt.Errorf("the source is itself fetching a copy of %v", other.Other)
 	case own.Following.IsEmpty:
 		return nil
 
 	case p.Cluster != own.Other.Cluster:
-		return &partedError{
+		return &divergedError{
 			reason:    fmt.Sprintf("the source is now cluster %x instead of %x", p.Cluster, own.Other.Cluster),
 			isForeign: true,
 		}
 	case own.Following.NeedsCopy, hasYielded(own, other):
 		return nil
-	case own.Other.ID != "" && other.ID != own.Other.ID, other.Epoch < own.Epoch:
-		return parted("the source was restored or founded anew")
+	case hasCanceled(other, own):
+		return &canceledError{own.Epoch}
+	// The source may never have got the request for an epoch that this site has canceled.
+	case own.Other.ID != "" && other.ID != own.Other.ID, other.Epoch < own.Epoch && own.Epoch != own.Canceled:
+		return divergence("the source was restored or founded anew")
 	case other.JumpedTo > revision:
-		return &partedError{reason: "the source has taken over after a disaster", fork: other.Fork}
+		return &divergedError{reason: "the source has taken over after a disaster", fork: other.Fork}
 	case p.Revision < revision:
-		return parted("the source went back from revision %d to %d, as after a restore", revision, p.Revision)
+		return divergence("the source went back from revision %d to %d, as after a restore", revision, p.Revision)
 	case p.Term < mark.Term, p.Index != 0 && p.Index < mark.Index:
-		return parted("the raft log of the source went back, as after a restore")
+		return divergence("the raft log of the source went back, as after a restore")
 
 	case p.Index == 0 || mark.Index == 0: // the other checks need details
 		return nil
 	case p.Revision-mark.Revision > int64(p.Index-mark.Index)+revisionTolerance: // an entry makes at most one
-		return parted("the revisions of the source jumped to %d, as after a restore", p.Revision)
+		return divergence("the revisions of the source jumped to %d, as after a restore", p.Revision)
 	case p.Term > mark.Term && hasLostMajority(mark.Voters, p.Voters):
-		return parted("the source lost most of its members at once, as after --force-new-cluster")
+		return divergence("the source lost most of its members at once, as after --force-new-cluster")
 	}
 	return nil
 }

@@ -2,6 +2,7 @@ package standby
 
 import (
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -23,6 +24,8 @@ func TestCheckSource(t *testing.T) {
 		{"jumped", func(_ *site.Record, p *position) { p.Revision += 1e9 }},
 		{"force-new-cluster", func(_ *site.Record, p *position) { p.Term, p.Voters = 6, []uint64{1} }},
 		{"founded anew", func(own *site.Record, _ *position) { own.Other.ID = "A" }},
+		{"founded anew", func(own *site.Record, _ *position) { own.Epoch = 1 }},
+		{"", func(own *site.Record, _ *position) { own.Epoch, own.Canceled = 1, 1 }},
 		{"drill", func(_ *site.Record, p *position) { p.Record.Role = site.Drill }},
 		{"disaster", func(_ *site.Record, p *position) { p.Record.JumpedTo = 1e9 }},
 		{"", func(own *site.Record, p *position) { // the other site catches up in a switch
@@ -32,14 +35,14 @@ func TestCheckSource(t *testing.T) {
 	} {
 		p := &position{Cluster: 10, Term: 5, Revision: 100, Index: 200, Voters: []uint64{1, 2, 3}}
 		own := &site.Record{ID: "B", Role: site.Standby}
-		adoptPosition(own, p)
+		adoptPosition(own, p, time.Now())
 		tc.change(own, p)
 
 		if err := checkSource(own, 100, p); tc.want == "" {
 			require.NoError(t, err)
 		} else {
 			require.ErrorContains(t, err, tc.want)
-			require.ErrorAs(t, err, new(*partedError))
+			require.ErrorAs(t, err, new(*divergedError))
 		}
 	}
 }

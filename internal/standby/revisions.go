@@ -128,7 +128,8 @@ func classifyWatchError(err error) error {
 	return err
 }
 
-// verifyRevision returns a partedError unless a revision has left its keys as the standby has them.
+// verifyRevision returns a divergedError unless a revision has left its keys as the standby has
+// them.
 func (s *session) verifyRevision(r feed.Revision) error {
 	v := s.State.AcquireView()
 	defer v.Release()
@@ -157,7 +158,7 @@ func (s *session) verifyRevision(r feed.Revision) error {
 }
 
 func otherRevision(revision int64) error {
-	return parted("revision %d of the source is not the one that this standby has", revision)
+	return divergence("revision %d of the source is not the one that this standby has", revision)
 }
 
 // commitBatch commits revisions after their leases, so that a take-over knows the TTL of each lock.
@@ -172,7 +173,7 @@ func (s *session) commitBatch(ctx context.Context, b *batch) error {
 	for some := range slices.Chunk(append(leaseEntries(ttls), b.entries...), s.maxProposals()) {
 		switch err := s.commit(ctx, some...); {
 		case errors.Is(err, site.ErrMismatch):
-			return parted("%v", err)
+			return divergence("%v", err)
 		case err != nil:
 			return err
 		}

@@ -1,10 +1,9 @@
 package standby
 
 import (
-	"cmp"
 	"context"
 	"errors"
-	"slices"
+	"reflect"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -14,6 +13,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/mirror/feed"
+	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -30,8 +30,6 @@ const (
 
 	// leaderHandicap lets a follower of etcd answer first, so that the leader is spared the reads.
 	leaderHandicap = 500 * time.Millisecond
-	// maxFinalRounds ends a switch from an etcd that keeps deleting keys behind its fence.
-	maxFinalRounds = 3
 )
 
 var (
@@ -73,17 +71,29 @@ func (s *Site) lead(ctx context.Context, t tenure) {
 	defer s.reportWork(func(w *work) { *w = work{} })
 	l := &leader{Site: s, tenure: t}
 
+	var siblings sync.WaitGroup
+	defer siblings.Wait()
+	if r := s.State.Site(); r.Role == site.Standby && !r.Following.IsPaused {
+		siblings.Go(func() { l.watchSiblings(ctx) })
+	}
+
 	var warned time.Time
 	for s.catchUp(ctx) {
 		var err error
 		switch r := s.State.Site(); {
+		case phaseOf(r) == paused: // the order that has paused the site needs only milliseconds
+			deadline.Sleep(ctx, requestTimeout)
+			err = l.update(ctx, t, anyRevision, unpause())
 		case s.flag() != "" && s.flag() != r.Flag && len(r.Other.Endpoints) > 0:
-			err = l.change(ctx, func(r *site.Record) {
-				r.Flag, r.Other.Endpoints = s.flag(), s.Flags.Standby.Endpoints()
-				r.Tenure++
-			})
-		case r.Role != site.Standby || r.Following.Stopped != "":
+			err = l.update(ctx, t, anyRevision, moveOther(s.Flags.Standby.Endpoints(), s.flag()))
+		case r.SharesLeases():
+			l.tendOldEtcd(ctx)
+		case r.Role != site.Standby || phaseOf(r) == diverged:
 			return
+		case phaseOf(r) == empty:
+			if _, err = l.askAll(ctx, r.Other.Endpoints, l.askDetails); err == nil {
+				err = l.runSession(ctx)
+			}
 		default:
 			err = l.runSession(ctx)
 		}
@@ -92,7 +102,9 @@ func (s *Site) lead(ctx context.Context, t tenure) {
 		}
 
 		s.reportWork(func(w *work) { w.err = err })
-		if time.Since(warned) > warnInterval && !isOneOf(err, errNotTaken, errNeedsCopy, site.ErrOutdated) {
+		isExpected := errors.Is(err, errNotTaken) || errors.Is(err, errNeedsCopy) || errors.Is(err, site.ErrOutdated) ||
+			errors.As(err, new(*canceledError))
+		if time.Since(warned) > warnInterval && !isExpected {
 			warned = time.Now()
 			s.Logger.Warn("this standby cannot follow its source", zap.String("error", describe(err)))
 		}
@@ -104,24 +116,25 @@ func (s *Site) lead(ctx context.Context, t tenure) {
 // recordFailure draws the consequences of a failed session. If that fails too, the next session runs
 // into the same error.
 func (l *leader) recordFailure(ctx context.Context, err error) {
-	following := l.State.Site().Following
-	end, hasParted := errors.AsType[*partedError](err)
+	r := l.State.Site()
+	end, hasDiverged := errors.AsType[*divergedError](err)
+	given, isCanceled := errors.AsType[*canceledError](err)
 	switch {
-	case following.IsEmpty: // there is no data to protect
-	case hasParted:
-		_ = l.change(ctx, func(r *site.Record) {
-			r.Following.Stopped, r.Following.IsSwitching, r.Fork = end.reason, false, end.fork
-			r.Tenure++
-		})
+	case phaseOf(r) == empty: // there is no data to protect
+	case hasDiverged:
+		_ = l.update(ctx, l.tenure, anyRevision, diverge(end.reason, end.fork))
+	case isCanceled:
+		_ = l.update(ctx, l.tenure, anyRevision, resume(r.Other.ID, given.epoch))
 	case errors.Is(err, errNeedsCopy):
 		l.needsCopy = true
-	case isLoginError(err): // the users of the source may have changed
+	case remote.NeedsOtherLogin(err): // the users of the source may have changed
 		_ = l.setRootOnly(ctx, true)
 	}
 }
 
+// change commits a note.
 func (l *leader) change(ctx context.Context, change func(*site.Record)) error {
-	return l.update(ctx, l.tenure, anyRevision, change)
+	return l.update(ctx, l.tenure, anyRevision, note(change))
 }
 
 // commit commits entries with data of the source.
@@ -156,12 +169,10 @@ func (l *leader) runSession(ctx context.Context) (err error) {
 	}
 
 	// Behind a load balancer, the second connection may lead to another member or cluster.
-	if s.data, err = newLink(ctx, l.Flags, s.control.endpoint); err != nil {
+	if s.data, err = s.control.dialAgain(ctx); err != nil {
 		return err
 	}
 	defer s.data.close()
-	s.data.token.Store(s.control.token.Load())
-	s.data.isEtcd.Store(p.isEtcd)
 	if _, err := s.ask(ctx, s.data, question{}); err != nil {
 		return err
 	}
@@ -189,12 +200,13 @@ func (l *leader) runSession(ctx context.Context) (err error) {
 	return runAll(ctx, s.copyRevisions, s.keepUp, s.compareRegularly)
 }
 
-// ask is askSource within a session. One member cannot prove that the source has parted: the next
-// session asks all.
+// ask is askSource within a session. If the source seems to have diverged, the next session asks
+// all its members.
 func (s *session) ask(ctx context.Context, l *link, q question) (*position, error) {
 	p, err := s.askSource(ctx, l, etcdapi.SitePosition, q)
-	if errors.As(err, new(*partedError)) {
-		err = errors.New(err.Error())
+	if errors.As(err, new(*divergedError)) {
+		// One member's answer is no proof, so hide the type.
+		err = errors.New("unconfirmed divergence: " + err.Error())
 	}
 	return p, err
 }
@@ -216,17 +228,20 @@ func runAll(ctx context.Context, jobs ...func(context.Context) error) error {
 // keepUp copies everything that the watch does not deliver. It returns nil after a planned switch.
 func (s *session) keepUp(ctx context.Context) error {
 	var leasesAt time.Time
-	var stoppedAt, finalRounds int64 // the first revision seen of a stopped source, and the rounds with it
-	for isFinal := false; ; {
+	var switchover switchover
+	for {
 		r, changed := s.watchRecord()
 		revision := s.revision()
-		isFinal = isFinal || r.Following.IsSwitching
+		isFinal := switchover.hasStopped() || r.Following.IsSwitching
 
 		p, err := s.ask(ctx, s.control, question{WantsDetails: true})
 		if err != nil {
 			return err
 		}
-		if err := s.copyTables(ctx, p, isFinal); err != nil {
+		if hasCanceled(r, &p.Record) { // the source may not be able to ask this site
+			return s.handBack(ctx, s.control, r.Canceled)
+		}
+		if err := s.copyTables(ctx, p, isFinal || r.Following.IsProbed); err != nil {
 			return err
 		}
 		if isFinal || time.Since(leasesAt) >= leaseInterval(s.State.Leases().Len()) {
@@ -239,20 +254,15 @@ func (s *session) keepUp(ctx context.Context) error {
 			return err
 		}
 
-		// The last round must begin after the source has stopped, and after its last revision.
-		hasStopped := hasYielded(&p.Record, r) || r.Following.IsSwitching && p.HasEtcdFence
-		if stoppedAt = cmp.Or(stoppedAt, p.Revision); !hasStopped {
-			stoppedAt, finalRounds = 0, 0
-		} else if isFinal && revision >= stoppedAt {
-			if finalRounds++; revision == p.Revision || finalRounds == maxFinalRounds {
-				return s.becomePrimary(ctx, p)
-			}
-		}
-		if isFinal = hasStopped; isFinal {
+		switch switchover.observe(hasStoppedFor(r, p), isFinal, p.Revision, revision) {
+		case caughtUp:
+			return s.update(ctx, s.tenure, anyRevision, promote(p, s.fingerprint()))
+		case catchingUp:
 			limited, cancel := context.WithTimeout(ctx, upkeepInterval)
 			_ = s.awaitRevision(limited, p.Revision) // the next round checks it
 			cancel()
 			continue
+		case sourceRuns:
 		}
 
 		if err := s.recordPosition(ctx, r, p); err != nil {
@@ -299,38 +309,17 @@ func (s *session) checkWatch(p *position) error {
 // recordPosition stores the position of a source that goes on, if that is due. asked is the record
 // from before the position.
 func (s *session) recordPosition(ctx context.Context, asked *site.Record, p *position) error {
-	f := &asked.Following
-	isSame := p.Term == f.Mark.Term && slices.Equal(p.Voters, f.Mark.Voters) && p.Record.ID == asked.Other.ID &&
-		p.Record.Epoch == asked.Epoch && !f.IsSwitching
-	if isSame && time.Since(f.Mark.Time).Abs() < markInterval {
+	step, now := observe(&asked.Following, p), time.Now()
+	next, err := step.apply(*asked, now)
+	if err != nil {
+		return err
+	}
+
+	// A mark that only goes on is stored less often.
+	was, is := &asked.Following.Mark, &next.Following.Mark
+	is.Time, is.Index, is.Revision = was.Time, was.Index, was.Revision
+	if reflect.DeepEqual(&next, asked) && !isMarkDue(*was, now) {
 		return nil
 	}
-
-	return s.change(ctx, func(r *site.Record) {
-		adoptPosition(r, p)
-		if f.IsSwitching { // the operator has lifted etcd's fence
-			r.Following.IsSwitching = false
-		}
-	})
-}
-
-// adoptPosition notes in a standby's record that its source has had a position.
-func adoptPosition(r *site.Record, p *position) {
-	if !hasYielded(&p.Record, r) {
-		r.Epoch = p.Record.Epoch
-	}
-	r.Other = p.address(r.Other.Endpoints)
-	r.Following.Mark, r.Following.HasYielded = p.mark(time.Now()), false
-}
-
-// becomePrimary completes a planned switch.
-func (s *session) becomePrimary(ctx context.Context, p *position) error {
-	return s.change(ctx, func(r *site.Record) {
-		r.Fork = 0
-		if !hasYielded(&p.Record, r) { // behind the alarm, it still deletes keys
-			r.Fork = s.revision()
-		}
-		setRole(r, site.Primary)
-		r.Other, r.Epoch = p.address(r.Other.Endpoints), max(p.Record.Epoch, r.Epoch+1)
-	})
+	return s.update(ctx, s.tenure, anyRevision, step)
 }

@@ -229,6 +229,8 @@ type line struct {
 	hidesSites bool
 	server     *grpc.Server
 	onCall     atomic.Pointer[func(method string)]
+	// failsCall, if set, returns an error for a call that the line is to drop.
+	failsCall atomic.Pointer[func(method string) error]
 }
 
 func newLine(to *cluster, hidesSites bool) *line {
@@ -258,6 +260,11 @@ func (l *line) forward(_ any, in grpc.ServerStream) error {
 	}
 	if onCall := l.onCall.Load(); onCall != nil {
 		(*onCall)(method)
+	}
+	if failsCall := l.failsCall.Load(); failsCall != nil {
+		if err := (*failsCall)(method); err != nil {
+			return err
+		}
 	}
 	md, _ := metadata.FromIncomingContext(in.Context())
 	out, err := l.to.NewStream(metadata.NewOutgoingContext(in.Context(), md),

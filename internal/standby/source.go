@@ -32,10 +32,14 @@ func (s *Site) Call(ctx context.Context, method etcdapi.SiteMethod, request []by
 		return serve(ctx, request, s.tellUsers)
 	case etcdapi.SiteYield:
 		return serve(ctx, request, s.yield)
+	case etcdapi.SiteResume:
+		return serve(ctx, request, s.resume)
 	case etcdapi.SiteSupersede:
 		return serve(ctx, request, s.supersede)
 	case etcdapi.SiteTakeOver:
 		return serve(ctx, request, s.takeOver)
+	case etcdapi.SiteCancel:
+		return serve(ctx, request, s.cancelSwitch)
 	case etcdapi.SiteFollow:
 		return serve(ctx, request, s.follow)
 	case etcdapi.SiteFence:
@@ -88,6 +92,10 @@ func (s *Site) tellPosition(ctx context.Context, q question) (*position, error) 
 	if q.WantsDetails {
 		p.Index, p.Voters, p.Limits = v.Applied.Index, v.Applied.ConfState.GetVoters(), s.Limits()
 		p.HasEtcdFence = v.Alarms.IsRaised(site.FenceID, alarm.NoSpace)
+		p.IsNew = !s.Founded.IsZero() && time.Since(s.Founded) < newClusterAge
+	}
+	if q.WantsStandbys {
+		p.Standbys = s.standbys.addresses()
 	}
 	if q.WantsLeases {
 		for _, l := range s.State.Leases().List() {
@@ -117,7 +125,7 @@ func (s *Site) tellUsers(ctx context.Context, q question) (*position, error) {
 	return p, errors.Join(err, sn.Close())
 }
 
-// claim asks the cluster To to give up its writes for the site From.
+// claim asks the cluster To to give up its writes for the site From, or to take them back.
 type claim struct {
 	From site.Address `json:"from"`
 	To   uint64       `json:"to,string"`
@@ -126,7 +134,7 @@ type claim struct {
 	Fork  int64  `json:"fork,omitempty"`
 	// Revision is the current one of From.
 	Revision int64 `json:"revision,omitempty"`
-	// IsTrial asks only whether the site could yield, and could follow afterwards.
+	// IsTrial asks only whether the site could do that. For a yield, it must be able to follow too.
 	IsTrial bool `json:"trial,omitempty"`
 }
 
@@ -141,7 +149,7 @@ func (s *Site) yield(ctx context.Context, c claim) (obstacle string, err error) 
 		return "", nil
 	case r.Exists() && r.Role != site.Primary:
 		return "", refuse("its role is %s", r.Role)
-	case r.Epoch+1 != c.Epoch:
+	case r.Epoch >= c.Epoch:
 		return "", refuse("the sites have switched meanwhile")
 	case r.Other.Cluster != c.From.Cluster && s.isGuarding():
 		return "", refuse("it still has to fence %v; if that is gone for good, run `dolmen cluster forget %x` at the source",
@@ -164,11 +172,8 @@ func (s *Site) yield(ctx context.Context, c claim) (obstacle string, err error) 
 		return describe(err), nil
 	}
 
-	return "", s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
-		setRole(r, site.Standby)
-		r.Other = reachable(r, c.From, s.Flags.Standby.Login())
-		r.Epoch, r.Fork, r.Following.HasYielded = c.Epoch, 0, true
-	})
+	to := reachable(r, c.From, s.Flags.Standby.Login())
+	return "", s.update(ctx, tenure{number: r.Tenure}, anyRevision, yield(to, c.Epoch))
 }
 
 // isGuarding reports whether the site that this one has replaced may still accept writes.
@@ -206,11 +211,8 @@ func (s *Site) supersede(ctx context.Context, c claim) (*site.Record, error) {
 		return nil, refuse("cluster %x has not been replaced by an earlier take-over", s.ClusterID)
 	}
 
-	err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, func(r *site.Record) {
-		setRole(r, site.Fenced)
-		r.Other = reachable(r, c.From, s.Flags.Standby.Login())
-		r.Epoch, r.Fork, r.OtherRevision = c.Epoch, c.Fork, c.Revision
-	})
+	by := reachable(r, c.From, s.Flags.Standby.Login())
+	err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, fenceSite(by, c))
 	if r = s.State.Site(); !r.IsWritable() { // each member of the other site sends the request
 		return r, nil
 	}

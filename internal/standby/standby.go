@@ -1,22 +1,3 @@
-// Package standby makes a cluster the read-only copy of another one, and moves the right to write
-// between the two sites.
-//
-// The standby is a client of its source. Its leader watches all keys there, and proposes each
-// revision as a site.Entry (session). Every member also asks the source for its revision, for
-// linearizable reads and to measure the lag (monitor). All decisions are in the replicated
-// site.Record, so a new leader or a restarted member continues from there.
-//
-// # A planned switch
-//
-// The source yields: one entry in its log makes it the standby of the other site, with the next
-// epoch. That site finds a source that has yielded to it, copies the rest, and becomes primary with
-// the same epoch. Only a primary yields, and each epoch is given once, so at most one site accepts
-// writes. The second step needs no command.
-//
-// # A disaster
-//
-// The standby raises the epoch itself, and its revisions jump. As primary, it keeps asking the old
-// site, and fences it if that accepts writes with a lower epoch.
 package standby
 
 import (
@@ -47,14 +28,19 @@ type Config struct {
 	Role     *member.Role
 	Proposer *member.Proposer
 	Reader   *member.Reader
+	Lessor   *member.Lessor
 	Flags    *config.Config
 	Backup   *snapshots.Backup
 	Audit    *audit.Log
+	// Founded is when this process has founded the cluster, or zero.
+	Founded time.Time
 
 	// Limits returns the current settings of this member.
 	Limits func() diagnosis.SiteLimits
 	// CheckMembers returns an error if a member of this cluster cannot apply a site.Entry.
 	CheckMembers func(context.Context) error
+	// CheckMembersCancel returns an error if a member does not know that a switch can be canceled.
+	CheckMembersCancel func(context.Context) error
 	// CheckRoomOfOthers returns an error if another member's disk has no room for these bytes.
 	CheckRoomOfOthers func(ctx context.Context, bytes int64) error
 }
@@ -146,6 +132,7 @@ func (s *Site) Run(ctx context.Context) error {
 	var running sync.WaitGroup
 	defer running.Wait()
 	running.Go(func() { s.runEachTenure(ctx, false, s.monitor) })
+	running.Go(func() { s.runEachTenure(ctx, false, s.removeDrillFiles) })
 	s.runEachTenure(ctx, true, s.lead)
 	return nil
 }
@@ -219,9 +206,9 @@ func (s *Site) awaitRevision(ctx context.Context, revision int64) error {
 // anyRevision is for updates of the record that do not depend on the data.
 const anyRevision = 0
 
-// update commits a change of the record. It fails with site.ErrOutdated if the tenure has ended, or
-// if the store is not at the revision. change may be called again if others update the record too.
-func (s *Site) update(ctx context.Context, t tenure, revision int64, change func(*site.Record)) error {
+// update commits a transition. It fails with site.ErrOutdated if the tenure has ended, if the
+// record does not allow the transition, or if the store is not at the revision.
+func (s *Site) update(ctx context.Context, t tenure, revision int64, step transition) error {
 	if t.term == 0 { // the entry may go to a leader that was not asked yet
 		if err := s.CheckMembers(ctx); err != nil {
 			return err
@@ -233,7 +220,7 @@ func (s *Site) update(ctx context.Context, t tenure, revision int64, change func
 		if old.Tenure != t.number {
 			return site.ErrOutdated
 		}
-		e, err := recordEntry(site.SetRecord, old, change)
+		e, err := recordEntry(site.SetRecord, old, step)
 		if err != nil {
 			return err
 		}
@@ -246,19 +233,15 @@ func (s *Site) update(ctx context.Context, t tenure, revision int64, change func
 	}
 }
 
-// recordEntry returns an entry that replaces the record old by a changed copy.
-func recordEntry(kind site.Kind, old *site.Record, change func(*site.Record)) (site.Entry, error) {
-	next := *old
+// recordEntry returns an entry that applies a transition to the record old.
+func recordEntry(kind site.Kind, old *site.Record, step transition) (site.Entry, error) {
+	next, err := step.apply(*old, time.Now())
+	if err != nil {
+		return site.Entry{}, err
+	}
 	next.ID, next.Version = cmp.Or(old.ID, rand.Text()), old.Version+1
-	change(&next)
 	body, err := json.Marshal(&next)
 	return site.Entry{Kind: kind, Guard: old.Version, Body: body}, err
-}
-
-// setRole begins a new tenure in a role.
-func setRole(r *site.Record, role site.Role) {
-	r.Role, r.Since, r.Following = role, time.Now().UTC(), site.Following{}
-	r.Tenure++
 }
 
 // flag returns the value of --standby-of.
@@ -298,11 +281,7 @@ func (s *Site) AwaitFirstCopy(ctx context.Context) error {
 
 func (s *Site) becomeStandby(ctx context.Context) {
 	const emptyRevision = 1
-	err := s.update(ctx, tenure{}, emptyRevision, func(r *site.Record) {
-		setRole(r, site.Standby)
-		r.Flag, r.Other.Endpoints = s.flag(), s.Flags.Standby.Endpoints()
-		r.Following.NeedsCopy, r.Following.IsEmpty = true, true
-	})
+	err := s.update(ctx, tenure{}, emptyRevision, found(s.Flags.Standby.Endpoints(), s.flag()))
 	if err != nil && !errors.Is(err, site.ErrOutdated) && ctx.Err() == nil {
 		s.Logger.Warn("could not make this cluster a standby; trying again", zap.Error(err))
 		deadline.Sleep(ctx, time.Second)

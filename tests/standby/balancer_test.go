@@ -101,6 +101,16 @@ func (b *balancer) restart() {
 	b.start()
 }
 
+// useChecksForEtcd replaces the health checks by those that the page gives for a source of etcd.
+func (b *balancer) useChecksForEtcd() {
+	config, err := os.ReadFile(b.config)
+	require.NoError(b.w.t, err)
+	checks := readClientsPage(b.w.t, "uri /health")
+	config = regexp.MustCompile(`(    http-check .*\n)+`).ReplaceAllLiteral(config, []byte(checks))
+	require.NoError(b.w.t, os.WriteFile(b.config, config, 0o600))
+	b.restart()
+}
+
 func (b *balancer) disableSiteA() { b.edit("/ disabled/") }
 func (b *balancer) enableSiteA()  { b.edit("/ disabled$/") }
 

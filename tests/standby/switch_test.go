@@ -90,7 +90,6 @@ func interruptSwitch(to *cluster, s step, v victim) (isHit bool) {
 	w, from := to.w, to.other()
 	sourceLeader, standbyLeader := from.leader(), to.leader()
 	isPrimary := func(p *diagnosis.SitePage) bool { return p.Role == sitestate.Primary }
-	isStandby := func(p *diagnosis.SitePage) bool { return p.Role == sitestate.Standby }
 	isUnaware := func(p *diagnosis.SitePage) bool { return isStandby(p) && !p.Standby.IsSwitching }
 
 	// The member that works on the command is the one that may die.

@@ -31,9 +31,11 @@ const (
 	SitePosition  SiteMethod = "Position"
 	SiteAttach    SiteMethod = "Attach"
 	SiteYield     SiteMethod = "Yield"
+	SiteResume    SiteMethod = "Resume"
 	SiteSupersede SiteMethod = "Supersede"
 
 	SiteTakeOver SiteMethod = "TakeOver"
+	SiteCancel   SiteMethod = "Cancel"
 	SiteFollow   SiteMethod = "Follow"
 	SiteFence    SiteMethod = "Fence"
 	SiteForget   SiteMethod = "Forget"
@@ -55,7 +57,8 @@ func isSiteEvent(path string) bool {
 func (s *Services) RegisterSite(r grpc.ServiceRegistrar) {
 	desc := &grpc.ServiceDesc{ServiceName: siteService, HandlerType: (*any)(nil)}
 	for _, method := range []SiteMethod{
-		SitePosition, SiteAttach, SiteYield, SiteSupersede, SiteTakeOver, SiteFollow, SiteFence, SiteForget,
+		SitePosition, SiteAttach, SiteYield, SiteResume, SiteSupersede,
+		SiteTakeOver, SiteCancel, SiteFollow, SiteFence, SiteForget,
 	} {
 		desc.Methods = append(desc.Methods, unaryMethod(desc, string(method),
 			func(s *Services, ctx context.Context, req *wrapperspb.BytesValue) (any, error) {

@@ -404,7 +404,7 @@ func serveDolmenVersion(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		v := ReadDolmenVersion()
 		v.Sealed = cfg.Versions().Sealed
-		w.Header().Set(peers.SitesHeader, "1")
+		w.Header().Set(peers.SitesHeader, strconv.Itoa(peers.SitesLevelCancel))
 		writeJSON(cfg, w, r, v)
 	}
 }

@@ -5,9 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -28,31 +30,12 @@ type siteCall struct {
 	order  standby.Order
 	form   command.Format
 	yes    bool
+	// asksAboutDrill is true if a person chooses whether the writes of a drill stay.
+	asksAboutDrill bool
 
 	// run sets the following.
 	in     io.Reader
 	access *remote.Access
-}
-
-func takeOverCommand(p *command.Process) *cobra.Command {
-	c := &siteCall{Process: p, method: etcdapi.SiteTakeOver}
-	cmd := c.addFlags(&cobra.Command{
-		Use:   "take-over",
-		Short: "Make a standby the site that accepts writes",
-		Long: `Run it at the standby. The source stops accepting writes, and the standby takes over when it has them all. A source
-of Dolmen becomes the standby, so the same command there switches back. If it is interrupted, run it again.
-
-If the source is lost, add --accept-data-loss. The command first says what may be lost.
-
-With --drill, the standby accepts writes of its own, and the source is not touched.`,
-		Example: "  dolmen cluster take-over\n  dolmen cluster take-over --accept-data-loss",
-		Args:    cobra.NoArgs,
-		RunE:    func(cmd *cobra.Command, _ []string) error { return c.run(cmd, c.planAndConfirm) },
-	})
-	cmd.Flags().BoolVar(&c.order.AcceptsLoss, "accept-data-loss", false, "take over although the source does not answer")
-	cmd.Flags().BoolVar(&c.order.IsDrill, "drill", false, "accept writes for a trial, beside the source")
-	cmd.MarkFlagsMutuallyExclusive("accept-data-loss", "drill")
-	return cmd
 }
 
 func followCommand(p *command.Process) *cobra.Command {
@@ -165,8 +148,15 @@ func (c *siteCall) readMembers(ctx context.Context, client *clientv3.Client) (*c
 }
 
 // planAndConfirm prints what the order would do, asks if that needs a decision, and carries it out.
-func (c *siteCall) planAndConfirm(ctx context.Context, client *clientv3.Client, _ *clientv3.MemberListResponse) error {
-	plan, err := c.call(ctx, client.ActiveConnection())
+func (c *siteCall) planAndConfirm(
+	ctx context.Context, client *clientv3.Client, members *clientv3.MemberListResponse,
+) error {
+	plan, err := c.callResponsible(ctx, client, members)
+	if err == nil && plan.HasDrill && c.asksAboutDrill {
+		if err = c.askAboutDrill(ctx); err == nil && c.order.DiscardsDrill {
+			plan, err = c.callResponsible(ctx, client, members)
+		}
+	}
 	if err != nil {
 		return err
 	}
@@ -180,11 +170,41 @@ func (c *siteCall) planAndConfirm(ctx context.Context, client *clientv3.Client, 
 	}
 
 	c.order.IsConfirmed = true
-	result, err := c.call(ctx, client.ActiveConnection())
+	result, err := c.callResponsible(ctx, client, members)
 	if err != nil {
 		return err
 	}
 	return c.print(result)
+}
+
+// callResponsible sends the order to any member, and then to the one that the answer names.
+func (c *siteCall) callResponsible(
+	ctx context.Context, client *clientv3.Client, list *clientv3.MemberListResponse,
+) (*standby.Answer, error) {
+	answer, err := c.call(ctx, client.ActiveConnection())
+	if err != nil || answer.Member == 0 {
+		return answer, err
+	}
+
+	reason := strings.Join(answer.Lines, " ")
+	i := slices.IndexFunc(list.Members, func(m *pb.Member) bool { return m.GetID() == answer.Member })
+	if i < 0 || len(list.Members[i].GetClientURLs()) == 0 {
+		return nil, fmt.Errorf("%s That member has left the cluster", reason)
+	}
+	url := c.access.ChooseURL(list.Members[i].GetClientURLs())
+	conn, err := client.Dial(url)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = conn.Close() }() // no request is in flight
+
+	if answer, err = c.call(ctx, conn); err == nil && answer.Member != 0 {
+		err = fmt.Errorf("%s leads to another member", url)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s Only that member can return to it: %w", reason, err)
+	}
+	return answer, nil
 }
 
 // tellAllMembers sends the order to each voter, because each has its own list of standbys.
@@ -228,8 +248,11 @@ func (c *siteCall) callAt(ctx context.Context, client *clientv3.Client, endpoint
 }
 
 func (c *siteCall) call(ctx context.Context, conn grpc.ClientConnInterface) (*standby.Answer, error) {
-	ctx, cancel := context.WithTimeout(ctx, standby.OrderTimeout)
-	defer cancel()
+	if timeout := c.order.Timeout(); timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, timeout)
+		defer cancel()
+	}
 
 	answer := &standby.Answer{}
 	err := standby.Call(ctx, conn, c.method, c.order, answer)

@@ -35,6 +35,15 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 				add(p.Other.SilentSeconds, p.Other.Cluster)
 			}
 		}, "site")
+	gauge("dolmen_site_missed_deletions",
+		"Keys that clients have deleted at the fenced etcd after a planned switch, and that this site still has.",
+		func(p *diagnosis.SitePage, add addSeries) {
+			count := 0
+			if p.Missed != nil {
+				count = max(p.Missed.Count, 1) // 0 after a gap in etcd's history
+			}
+			add(float64(count))
+		})
 
 	gauge("dolmen_standby_silent_seconds",
 		"Time since a standby last asked this member. It may ask others, so use the minimum over all members.",

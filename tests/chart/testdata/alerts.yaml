@@ -572,6 +572,18 @@
     0 dolmen_standby_lag_seconds{site="9f3a"}: "0+60x30"
     12 dolmen_standby_lag_seconds{site="9f3a"}: "0.04x30"
 
+- alert: DolmenDeletionsMissed
+  name: a client has stayed with etcd
+  fires: true
+  series:
+    012 dolmen_site_missed_deletions: "3x30"
+
+- alert: DolmenDeletionsMissed
+  name: the keys were deleted here too
+  fires: false
+  series:
+    012 dolmen_site_missed_deletions: "3x10 0x20"
+
 - alert: DolmenOldSiteSilent
   name: the old site is lost
   fires: true

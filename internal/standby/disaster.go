@@ -1,0 +1,162 @@
+package standby
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
+	"github.com/dolmen-io/dolmen/internal/state/site"
+	"github.com/dolmen-io/dolmen/internal/units"
+)
+
+// takeOverAlone takes over after a disaster.
+func (s *Site) takeOverAlone(ctx context.Context, r *site.Record, o Order) (*Answer, error) {
+	revision := s.revision()
+	rewinds := o.DiscardsDrill && (r.BeforeDrill != nil || r.Role == site.Drill)
+	switch {
+	case rewinds && r.BeforeDrill == nil:
+		return nil, refuse("this drill began without saving the data; to take back its writes, first run "+
+			"`dolmen undo --prefix '' --to %d`", r.Fork)
+	case rewinds && r.BeforeDrill.Member != s.MemberID:
+		redirect := s.plan("The data from before the drill is in %s.", r.BeforeDrill.Place)
+		redirect.Member = r.BeforeDrill.Member
+		return redirect, nil
+	}
+
+	if err := s.checkSourceIsGone(ctx, r); err != nil {
+		return nil, err
+	}
+	successor, silent := s.findSuccessor(ctx, r)
+	if successor != nil {
+		return nil, refuse("%v has taken over already; to follow it, run `dolmen cluster follow %s`", successor,
+			strings.Join(successor.Endpoints, ","))
+	}
+	if !o.IsConfirmed {
+		return s.planLoss(r, rewinds, silent), nil
+	}
+
+	kept := ""
+	switch {
+	case rewinds:
+		if err := s.rewindDrill(ctx, r); err != nil {
+			return nil, err
+		}
+		r, revision = s.State.Site(), s.revision()
+	case r.Role == site.Drill:
+		revision = anyRevision // its own clients may be writing
+		kept = s.keepHistory(ctx, r)
+	case r.BeforeDrill != nil:
+		kept = s.keepHistory(ctx, r)
+	}
+	return s.promoteAlone(ctx, r, revision, kept)
+}
+
+// promoteAlone makes this site the primary, provided that it is at the revision. kept is a line for
+// the answer, or empty.
+func (s *Site) promoteAlone(ctx context.Context, r *site.Record, revision int64, kept string) (*Answer, error) {
+	last := s.revision()
+	first := last + reader.ChooseFileBump(last, max(r.Following.Mark.Revision, r.OtherRevision), false, time.Now())
+	err := s.update(ctx, tenure{number: r.Tenure}, revision, forcePromote(last, first))
+	if errors.Is(err, site.ErrOutdated) {
+		return nil, refuse("this site has just received changes, so the source may still run; run the command again")
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	answer := s.done("This site is now the primary. Its revisions have jumped from %d to %d, so watchers list again.",
+		last, first)
+	if kept != "" {
+		answer.say("%s", kept)
+	}
+	answer.say("Point the clients to %s.", strings.Join(s.address().Endpoints, ","))
+	if r.Other.IsEtcd {
+		answer.say("Keep clients away from the old etcd. If it returns, fence it with `dolmen cluster fence`.")
+	} else {
+		answer.say("Keep clients away from the old site. It accepts writes until this site reaches and fences it.")
+	}
+	return answer, nil
+}
+
+// checkSourceIsGone refuses a take-over while the other site answers and accepts writes, or is
+// about to.
+func (s *Site) checkSourceIsGone(ctx context.Context, r *site.Record) error {
+	l, _, err := s.connect(ctx, r.Other.Endpoints, func(ctx context.Context, l *link) (*position, error) {
+		p, err := s.askDetails(ctx, l)
+		if err != nil || p.role() == site.Primary {
+			return p, err
+		}
+		isSwitching := hasYielded(r, &p.Record) && p.Record.Follows()
+		if !defersToThirdSite(&p.Record, r.ID) && !isSwitching {
+			return nil, errors.New("it accepts no writes")
+		}
+		return p, nil
+	})
+	defer l.close()
+
+	switch {
+	case err == nil && r.Follows():
+		return refuse("the source still works at %s; to switch without loss, leave out --accept-data-loss", l.endpoint)
+	case err == nil:
+		return refuse("the other site still works at %s; stop its members first", l.endpoint)
+	case needsOperator(err):
+		return refuse("the other site still answers; stop its members first, or let this site log in: %s",
+			describe(err))
+	}
+	return nil
+}
+
+// planLoss says what a take-over without the source may lose. rewinds is true if it discards the
+// writes of a drill. silent has the other standbys that do not answer.
+func (s *Site) planLoss(r *site.Record, rewinds bool, silent []site.Address) *Answer {
+	plan, page := s.plan("This site takes over without the help of %v.", r.Other), s.Page()
+	if r.Other.IsEtcd {
+		plan.say(noWayBackNote)
+	}
+	silence := time.Duration(page.Other.SilentSeconds * float64(time.Second))
+	heard := time.Now().Add(-silence).UTC().Format(time.RFC3339)
+
+	switch {
+	case r.Follows():
+		plan.caution("The source was last heard at %s, %s ago. Its changes after revision %d are lost: %d that are "+
+			"known, and all since then.", heard, units.FormatAge(silence), s.revision(), page.Standby.Behind)
+	case r.BeforeDrill != nil:
+		describeDrillLoss(plan, r.BeforeDrill, rewinds)
+	default:
+		plan.caution("This site has not followed it since %s or earlier. All its changes since then are lost, and "+
+			"this site's own changes stay.", r.Since.Format(time.RFC3339))
+	}
+	if page.Other.Error != "" {
+		plan.say("The last error was: %s.", page.Other.Error)
+	}
+
+	for _, sibling := range silent {
+		plan.caution("Warning: the other standby, %v, does not answer. Make sure that it has not taken over.", sibling)
+	}
+	if r.Following.IsSourceFenced {
+		plan.caution("Warning: another site has fenced the source, and has probably taken over.")
+	}
+
+	longest := ""
+	if ttl := s.longestTTL(); ttl > 0 {
+		longest = fmt.Sprintf(" The longest TTL that is known here is %d s.", ttl)
+	}
+	plan.say("A lock that was granted in the lost time is unknown here. Its holder may act for the TTL of its lease "+
+		"after the old site has stopped, and for as long as that site still runs.%s", longest)
+
+	if r.Following.IsRootOnly {
+		plan.say("Warning: the last changes of users and roles are lost too. Repeat them here.")
+	}
+	s.addRisks(plan)
+	return plan
+}
+
+func (s *Site) longestTTL() (ttl int64) {
+	for _, l := range s.State.Leases().List() {
+		ttl = max(ttl, l.TTL)
+	}
+	return ttl
+}

@@ -1,0 +1,285 @@
+package standby
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/mirror/feed"
+	"github.com/dolmen-io/dolmen/internal/state/site"
+)
+
+const (
+	// switchTimeout is how long the command waits for a planned switch, which goes on without it.
+	switchTimeout = time.Minute
+	// probeTimeout allows for a leader of an earlier release, which answers only with its next
+	// mark.
+	probeTimeout = markInterval + requestTimeout
+	// maxFinalRounds ends a switch from an etcd that keeps deleting keys behind its fence.
+	maxFinalRounds = 3
+)
+
+const (
+	// etcdFenceNote describes the only fence that etcd has.
+	etcdFenceNote = "etcd can only be fenced with the alarm NOSPACE. It then refuses puts and new leases, and its " +
+		"/health fails. It still accepts deletions and renewals and serves watches, so move its clients at once."
+	// noWayBackNote concerns each take-over from etcd.
+	noWayBackNote = "This cluster is sealed, so `dolmen migrate back` cannot return it to etcd. After its first " +
+		"write, the way back is to restore its snapshot with etcdutl, which needs an outage."
+)
+
+// takeOver makes this site accept writes.
+func (s *Site) takeOver(ctx context.Context, o Order) (*Answer, error) {
+	r := s.State.Site()
+	switch at := phaseOf(r); {
+	case at == none:
+		return nil, refuse("this cluster is no standby; run the command at the site that is to take over")
+	case at == primary:
+		return s.done("This site is the primary already."), nil
+	case o.IsDrill:
+		return s.beginDrill(ctx, r, o)
+	case o.AcceptsLoss || o.DiscardsDrill:
+		return s.takeOverAlone(ctx, r, o)
+	case at == empty || at == copying:
+		return nil, refuse("this standby is still fetching a copy of %v; `dolmen status` shows the progress", r.Other)
+	case !r.Follows():
+		return nil, refuse("this site does not follow %v; first run `dolmen cluster follow`, "+
+			"or add --accept-data-loss if that site is lost", r.Other)
+	}
+	return s.switchOver(ctx, r, o)
+}
+
+// addRisks adds the reasons for which clients would fail here.
+func (s *Site) addRisks(plan *Answer) {
+	if standby := s.Page().Standby; standby != nil {
+		for _, risk := range standby.Risks {
+			plan.caution("Warning: %s.", risk)
+		}
+	}
+	for _, a := range s.State.Alarms().Alarms {
+		plan.caution("Warning: this site has the alarm %v, which refuses writes.", a.Type)
+	}
+}
+
+// switchOver stops the writes of the source, and waits until the leader has completed the switch.
+func (s *Site) switchOver(ctx context.Context, r *site.Record, o Order) (*Answer, error) {
+	l, p, err := s.connect(ctx, r.Other.Endpoints, func(ctx context.Context, l *link) (*position, error) {
+		return s.askSource(ctx, l, etcdapi.SitePosition, question{WantsDetails: true})
+	})
+	defer l.close()
+	switch {
+	case s.State.Site().Role == site.Primary: // an earlier command has had its effect just now
+		return s.done("This site is the primary already."), nil
+	case err != nil:
+		return nil, refuse("a switch without loss needs the source: %s; if it is lost, add --accept-data-loss",
+			describe(err))
+	case hasYielded(r, &p.Record):
+		return nil, refuse("a switch to %v is under way; `dolmen cluster take-over` there finishes it, "+
+			"and with --cancel hands the role back", r.Other)
+	case r.Following.IsPaused || r.Following.IsCanceled && p.role() != site.Primary:
+		return nil, refuse("this site has given up its last switch; first run `dolmen cluster take-over --cancel`")
+	}
+
+	if !o.IsConfirmed {
+		return s.planSwitch(ctx, l, r, p)
+	}
+	t := tenure{number: r.Tenure}
+	if !hasYielded(&p.Record, r) && !p.HasEtcdFence {
+		if err := s.stopSource(ctx, t, l, p); err != nil {
+			return nil, err
+		}
+	}
+	if err := s.awaitPromotion(ctx, t); err != nil {
+		return nil, err
+	}
+
+	answer := s.done("This site is now the primary, and has all changes up to the switch.")
+	answer.say("Point the clients to %s.", strings.Join(s.address().Endpoints, ","))
+	if p.isEtcd {
+		answer.say("Until they have moved, their leases stay alive at both sites. Keys that they delete at etcd stay " +
+			"here, and `dolmen status` reports them. Then stop etcd.")
+	} else {
+		answer.say("Cluster %x is its standby; check that with `dolmen status`. The same command there switches back.",
+			p.Cluster)
+	}
+	return answer, nil
+}
+
+func (s *Site) planSwitch(ctx context.Context, l *link, r *site.Record, p *position) (*Answer, error) {
+	plan := s.plan("This site takes over from %v. Neither accepts writes in between.", r.Other)
+	switch {
+	case p.isEtcd:
+		plan.caution("%s Before that write, `dolmen cluster take-over --cancel` returns to etcd.", noWayBackNote)
+	case !p.Record.Exists():
+		plan.caution("The switch seals the source, as this site is sealed. `dolmen migrate back` can then return " +
+			"neither to etcd. The way back is to restore a snapshot with etcdutl, which needs an outage.")
+	}
+	s.recordContact(ctx, p, time.Now(), nil) // for the current settings
+	s.addRisks(plan)
+
+	switch {
+	case hasYielded(&p.Record, r):
+	case p.HasEtcdFence:
+		plan.caution("The source is fenced already. Make sure that no other copy has taken over from it.")
+		plan.IsDangerous = phaseOf(r) == following
+	case p.isEtcd:
+		plan.caution(etcdFenceNote)
+	default:
+		trial := s.claimFor(p)
+		trial.IsTrial = true
+		obstacle, err := l.sendClaim(ctx, etcdapi.SiteYield, trial)
+		if err != nil {
+			return nil, refuse("the source cannot hand over its role: %s", describe(err))
+		}
+		if obstacle != "" {
+			plan.caution("Warning: the source will not be able to follow this site, which then has no standby: %s.",
+				obstacle)
+			plan.IsDangerous = true
+		}
+	}
+	if r.Following.IsRootOnly && p.isEtcd {
+		plan.caution("Warning: the users of etcd have changed, so the switch waits for a snapshot of it.")
+	}
+	return plan, nil
+}
+
+// claimFor returns the claim for the next switch from the source at p.
+func (s *Site) claimFor(p *position) claim {
+	return claim{From: s.address(), To: p.Cluster, Epoch: max(p.Record.Epoch, s.State.Site().Epoch) + 1}
+}
+
+// sendClaim calls etcdapi.SiteYield or etcdapi.SiteResume.
+func (l *link) sendClaim(ctx context.Context, method etcdapi.SiteMethod, c claim) (obstacle string, err error) {
+	ctx, cancel := context.WithTimeout(ctx, 2*requestTimeout)
+	defer cancel()
+	return obstacle, Call(ctx, l, method, c, &obstacle)
+}
+
+// stopSource makes the source refuse writes, once this standby has shown that it can finish the
+// switch quickly.
+func (s *Site) stopSource(ctx context.Context, t tenure, l *link, p *position) error {
+	c := s.claimFor(p)
+	canCancel := p.isEtcd || l.checkResume(ctx, c) == nil
+
+	if err := s.probeLeader(ctx, t); err != nil {
+		return err
+	}
+	p, err := s.askSource(ctx, l, etcdapi.SitePosition, question{})
+	if err != nil {
+		return refuse("the switch has not begun: %s", describe(err))
+	}
+	waiting, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	if s.awaitRevision(waiting, p.Revision) != nil {
+		return refuse("this standby is %d revisions behind; run the command again when it has caught up",
+			p.Revision-s.revision())
+	}
+
+	if canCancel {
+		if err := s.update(ctx, t, anyRevision, claimEpoch(c.Epoch)); err != nil {
+			return refuse("the switch has not begun: %s", describe(err))
+		}
+	}
+	if p.isEtcd {
+		err = l.setFence(ctx, pb.AlarmRequest_ACTIVATE)
+	} else {
+		_, err = l.sendClaim(ctx, etcdapi.SiteYield, c)
+	}
+	if err != nil {
+		return fmt.Errorf("the source may have stopped its writes; run the command again, or add --cancel: %s",
+			describe(err))
+	}
+	return nil
+}
+
+func (l *link) setFence(ctx context.Context, action pb.AlarmRequest_AlarmAction) error {
+	ctx, cancel := context.WithTimeout(ctx, 2*requestTimeout)
+	defer cancel()
+	return feed.SetFence(ctx, l, action)
+}
+
+// probeLeader returns nil when the leader has asked the source after the call, and has its users.
+// Only the leader can finish a switch, and the order may have reached another member.
+func (s *Site) probeLeader(ctx context.Context, t tenure) error {
+	if err := s.update(ctx, t, anyRevision, note(func(r *site.Record) { r.Following.IsProbed = true })); err != nil {
+		return refuse("the switch has not begun: %s", describe(err))
+	}
+
+	timeout := probeTimeout
+	if s.State.Site().Following.IsRootOnly { // the leader first fetches a snapshot of etcd
+		timeout = switchTimeout
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if s.Reader.AwaitState(ctx, func() bool { return !s.State.Site().Following.IsProbed }) != nil {
+		return refuse("the switch has not begun, because the leader of this standby does not keep up with the " +
+			"source; `dolmen status` says why. Mend that, or move the leadership with `dolmen ctl move-leader`")
+	}
+	return nil
+}
+
+// awaitPromotion tells the leader that the source has stopped, and waits until it has finished the
+// switch.
+func (s *Site) awaitPromotion(ctx context.Context, t tenure) error {
+	ctx, cancel := context.WithTimeout(ctx, switchTimeout)
+	defer cancel()
+
+	err := s.update(ctx, t, anyRevision, beginSwitch())
+	if err == nil {
+		err = s.Reader.AwaitState(ctx, func() bool { return !s.State.Site().Following.IsSwitching })
+	}
+	switch r := s.State.Site(); {
+	case r.Role == site.Primary:
+		return nil
+	case r.Following.IsCanceled:
+		return errors.New("the switch was canceled")
+	}
+	return errors.New(strings.TrimSuffix("the switch is not complete, so perhaps no site accepts writes; look at "+
+		"`dolmen status`, and run the command again, or add --cancel to hand the role back: "+describe(err), ": "))
+}
+
+// switchover follows the rounds of a leader through a planned switch. The zero value is for a
+// source that accepts writes.
+type switchover struct {
+	stoppedAt   int64 // the first revision seen of the stopped source, or 0
+	finalRounds int
+}
+
+// roundResult is what a round has found.
+type roundResult int
+
+const (
+	sourceRuns roundResult = iota
+	catchingUp
+	caughtUp
+)
+
+// hasStopped reports whether an earlier round has seen the source stopped.
+func (sw *switchover) hasStopped() bool { return sw.stoppedAt != 0 }
+
+// observe takes the result of a round. isFinal is true if the round has copied all leases and
+// users, and own is the standby's revision before it. The last round must begin after the source
+// has stopped, and after its last revision.
+func (sw *switchover) observe(isStopped, isFinal bool, source, own int64) roundResult {
+	if !isStopped {
+		*sw = switchover{}
+		return sourceRuns
+	}
+	if !sw.hasStopped() {
+		sw.stoppedAt = source
+	}
+	if !isFinal || own < sw.stoppedAt {
+		return catchingUp
+	}
+
+	sw.finalRounds++
+	if own == source || sw.finalRounds >= maxFinalRounds {
+		return caughtUp
+	}
+	return catchingUp
+}
