@@ -60,7 +60,7 @@ func newApplier(q *requests, flusher *member.Flusher, lessor *member.Lessor, o *
 // reclaimSpace frees the disk space after a compaction that has removed most of the data. An engine
 // may do so only after many more flushes, which may never come.
 func (o *observers) reclaimSpace() {
-	o.storage.defragmenter.ReclaimWaste(o.storage.state.QuotaBytes(), o.disk.Space)
+	o.storage.defragmenter.ReclaimWaste(o.storage.state.LiveBytes(), o.disk.Space)
 }
 
 // turnApplied passes the changes of a turn to the other parts of the member. A turn is a group of

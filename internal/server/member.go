@@ -171,7 +171,7 @@ func (m *Member) startParts() {
 		m.life.startBackground("key index", m.keyIndex.Run)
 	}
 	m.life.startBackground("waste", func(ctx context.Context) error {
-		m.storage.defragmenter.WatchWaste(ctx, m.storage.state.QuotaBytes, m.disk.Space)
+		m.storage.defragmenter.WatchWaste(ctx, m.storage.state.LiveBytes, m.disk.Space)
 		return nil
 	})
 	m.life.startBackground("cold values", member.NewEvictor(m.storage.state).Run)

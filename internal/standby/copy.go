@@ -20,10 +20,13 @@ import (
 	"github.com/dolmen-io/dolmen/internal/units"
 )
 
-// copiesOnDisk is how many times a copy needs the size of its data: for the chunks, for the new
-// engine, and for the raft log and the files that the engines are merging. The leader removes the
-// snapshot file before it builds the new engine.
-const copiesOnDisk = 3
+// maxLogBytes is the most that the raft log keeps of a copy on a disk that is filling up.
+const maxLogBytes = 512 << 20
+
+// roomForCopy returns the disk space that a member needs for a copy of some data. It has the chunks,
+// and beside them first the snapshot file and then the new engine. Each engine takes a quarter more
+// while it merges files.
+func roomForCopy(dataBytes int64) int64 { return dataBytes*5/2 + min(dataBytes, maxLogBytes) }
 
 // fetchCopy replaces the data by a snapshot of the source, which has had the position p before.
 func (s *session) fetchCopy(ctx context.Context, p *position) error {
@@ -33,11 +36,21 @@ func (s *session) fetchCopy(ctx context.Context, p *position) error {
 		err = s.replaceData(ctx, p)
 	}
 	if err != nil && !errors.As(err, new(*divergedError)) { // a copy that always fails must not keep the source busy
-		s.downloads.lacksRoom = errors.Is(err, files.ErrNoRoom)
+		hadRoom := !s.downloads.lacksRoom
+		if s.downloads.lacksRoom = errors.Is(err, files.ErrNoRoom); s.downloads.lacksRoom && hadRoom {
+			s.discardChunks(ctx)
+		}
 		s.reportWork(func(w *work) { w.err = err })
 		deadline.Sleep(ctx, min(max(time.Since(began), requestTimeout), time.Minute))
 	}
 	return err
+}
+
+// discardChunks frees the room of an unfinished copy, by beginning an empty one. Unlike commit, it
+// also works on disks that are nearly full.
+func (s *session) discardChunks(ctx context.Context) {
+	e := site.Entry{Kind: site.Chunk, Guard: s.tenure.number}
+	_ = s.Proposer.CommitSiteEntries(ctx, s.tenure.term, e) // the next copy discards them too
 }
 
 func (s *session) replaceData(ctx context.Context, p *position) error {
@@ -95,7 +108,7 @@ func (s *session) replaceData(ctx context.Context, p *position) error {
 // checkRoomForCopy returns an error unless all members have room for a copy. The snapshot file of
 // etcd has free pages besides its data.
 func (s *Site) checkRoomForCopy(ctx context.Context, fileBytes, dataBytes int64) error {
-	need := copiesOnDisk * dataBytes
+	need := roomForCopy(dataBytes)
 	// CheckRoom adds a quarter for the pages of a snapshot file, which fileBytes includes.
 	if err := s.Backup.CheckRoom((need + fileBytes - dataBytes) * 4 / 5); err != nil {
 		return err

@@ -1,7 +1,6 @@
 package standby
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,6 +20,15 @@ type roomCheck func(fileBytes, dataBytes int64) error
 
 // snapshotStream returns the next part of a snapshot, or io.EOF.
 type snapshotStream func() (*pb.SnapshotResponse, error)
+
+// openSnapshot begins a snapshot over gRPC. The caller must cancel ctx in the end.
+func (l *link) openSnapshot(ctx context.Context) (snapshotStream, error) {
+	stream, err := pb.NewMaintenanceClient(l).Snapshot(ctx, &pb.SnapshotRequest{})
+	if err != nil {
+		return nil, err
+	}
+	return stream.Recv, nil
+}
 
 // withSnapshot downloads a snapshot of the source, verifies it, and passes it to use.
 func (s *session) withSnapshot(ctx context.Context, checkRoom roomCheck, use func(*etcdfile.File) error) error {
@@ -62,13 +70,13 @@ func (s *session) withSnapshot(ctx context.Context, checkRoom roomCheck, use fun
 func (s *session) downloadFromDolmen(ctx context.Context, to io.Writer, checkRoom roomCheck) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := pb.NewMaintenanceClient(s.data).Snapshot(ctx, &pb.SnapshotRequest{})
+	next, err := s.data.openSnapshot(ctx)
 	if err != nil {
 		return err
 	}
 
 	isChecked := false
-	return s.receive(to, stream.Recv, func(_, remaining int64) error {
+	return s.receive(to, next, func(_, remaining int64) error {
 		if isChecked {
 			return nil
 		}
@@ -112,31 +120,25 @@ func (s *session) planDownload(ctx context.Context) (u usage, limit time.Duratio
 
 // holdEtcd downloads a snapshot within the time that etcd can afford.
 func (s *session) holdEtcd(ctx context.Context, to io.Writer, cluster uint64) error {
-	gateway := s.data.newGateway()
-	defer gateway.close()
-	gatewayErr := gateway.check(ctx, cluster)
-	if ctx.Err() != nil || os.IsTimeout(gatewayErr) || errors.Is(gatewayErr, context.DeadlineExceeded) {
-		return cmp.Or(gatewayErr, ctx.Err()) // a broken link is no reason to do without the gateway
+	open := s.data.openSnapshot
+	if !enforcesDeadline(s.gauge.usage().version, s.data.TLS != nil) {
+		gateway := s.data.newGateway()
+		defer gateway.close()
+		switch err := gateway.check(ctx, cluster); {
+		case err == nil:
+			open = gateway.openSnapshot
+		case ctx.Err() != nil, os.IsTimeout(err), errors.Is(err, context.DeadlineExceeded):
+			return err // a broken link is no reason to do without the gateway
+		default:
+			s.Logger.Warn("etcd's JSON gateway is unusable, so etcd may keep its snapshot open if this member vanishes",
+				zap.Error(err))
+		}
 	}
 
 	before, limit, err := s.planDownload(ctx)
 	if err != nil {
 		return err
 	}
-
-	open := gateway.openSnapshot
-	if gatewayErr != nil {
-		s.Logger.Warn("etcd's JSON gateway is unusable, so etcd may keep its snapshot open if this member vanishes",
-			zap.Error(gatewayErr))
-		open = func(ctx context.Context) (snapshotStream, error) {
-			stream, err := pb.NewMaintenanceClient(s.data).Snapshot(ctx, &pb.SnapshotRequest{})
-			if err != nil {
-				return nil, err
-			}
-			return stream.Recv, nil
-		}
-	}
-
 	s.gauge.setHeld(true)
 	defer s.gauge.setHeld(false)
 	h := &hold{before: before, began: time.Now(), limit: limit}

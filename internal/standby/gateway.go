@@ -22,11 +22,18 @@ const (
 	maxPageBytes, maxTextBytes = 16 << 20, 4 << 10
 )
 
-// gateway asks an etcd member over HTTP.
-//
-// etcd's gRPC server does not end a snapshot at its deadline while it waits to send, if it shares a
-// port with HTTPS, or is of a release with gRPC 1.71 or earlier, such as 3.6.5. The JSON gateway is
-// a client within etcd's process, and cancels the call at the deadline in any case.
+// enforcesDeadline reports whether etcd ends a gRPC stream at its deadline even while it waits to
+// send. It does not if HTTPS may share the port, or in releases with gRPC 1.71 or earlier.
+func enforcesDeadline(version string, hasTLS bool) bool {
+	var minor, patch int
+	if _, err := fmt.Sscanf(version, "3.%d.%d", &minor, &patch); err != nil || hasTLS {
+		return false
+	}
+	return minor >= 7 || minor == 6 && patch >= 9 || minor == 5 && patch >= 30
+}
+
+// gateway asks an etcd member over HTTP. The JSON gateway is a gRPC client within etcd's process, and
+// so ends a call at its deadline in any case. It costs etcd several times the CPU time of gRPC.
 type gateway struct {
 	url, token string
 	transport  *http.Transport

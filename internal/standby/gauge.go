@@ -29,6 +29,7 @@ const (
 // usage is the state of an etcd member's file at one time.
 type usage struct {
 	at          time.Time
+	version     string
 	revision    int64
 	size, inUse int64
 	quota       int64 // negative if there is none
@@ -183,7 +184,7 @@ func (l *link) readUsage(ctx context.Context) (usage, error) {
 
 	status, err := pb.NewMaintenanceClient(l).Status(ctx, &pb.StatusRequest{})
 	return usage{
-		at: time.Now(), revision: status.GetHeader().GetRevision(),
+		at: time.Now(), version: status.GetVersion(), revision: status.GetHeader().GetRevision(),
 		size: status.GetDbSize(), inUse: status.GetDbSizeInUse(), quota: status.GetDbSizeQuota(),
 		refusesPuts: slices.ContainsFunc(status.GetErrors(), func(alarm string) bool {
 			return strings.Contains(alarm, pb.AlarmType_NOSPACE.String())

@@ -138,6 +138,15 @@ func TestMeasureBacklog(t *testing.T) {
 	}
 }
 
+func TestEnforcesDeadline(t *testing.T) {
+	for version, want := range map[string]bool{
+		"3.5.23": false, "3.5.30": true, "3.6.8": false, "3.6.9": true, "3.7.0-rc.1": true, "": false,
+	} {
+		require.Equal(t, want, enforcesDeadline(version, false), version)
+		require.False(t, enforcesDeadline(version, true), version)
+	}
+}
+
 // tests/standby uses the gateway of the real etcd.
 func TestGateway(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -107,6 +107,7 @@ func TestCopyIsInstalledOnlyWhole(t *testing.T) {
 	size := s.QuotaBytes()
 	require.NoError(t, applySite(t, s, chunk(0, "\x08")))
 	require.NoError(t, applySite(t, s, chunk(1, "\x09")))
+	require.Equal(t, s.QuotaBytes()+2*site.ChunkBytes, s.LiveBytes(), "chunks are no waste")
 	require.NoError(t, applySite(t, s, chunk(0, "\x05")), "a new leader begins again")
 	require.ErrorIs(t, applySite(t, s, chunk(2, "\x09")), site.ErrOutdated)
 	require.Equal(t, size, s.QuotaBytes())

@@ -37,6 +37,13 @@ func countChunks(sn engine.Snapshot) (n uint64, err error) {
 	return n, err
 }
 
+// LiveBytes returns QuotaBytes plus the size of the chunks. A defragmentation cannot free those, and
+// would take the room that the new engine needs.
+func (s *State) LiveBytes() int64 {
+	v := s.views.newest.Load()
+	return v.QuotaBytes + int64(v.chunks)*site.ChunkBytes
+}
+
 // storeChunk applies a site.Chunk. A state without clients never installs a copy, and so keeps none.
 func (s *State) storeChunk(e *site.Entry) error {
 	if e.Sequence == 0 {

@@ -168,6 +168,8 @@ type View struct {
 
 	// QuotaBytes is the size that counts towards the space quota.
 	QuotaBytes int64
+	// chunks is the number of chunks of a copy that is not installed yet.
+	chunks uint64
 
 	// CompactionHashes are the checksums of the last compactions that this process has carried out,
 	// by revision.
@@ -348,6 +350,7 @@ func (s *State) publishView() *View {
 		Auth:    s.users.CurrentView(),
 		Site:    s.site,
 		Applied: s.applied, QuotaBytes: s.quotaBytes(), CompactionHashes: s.compactionHashes,
+		chunks: s.chunks,
 	}
 	s.views.publish(v)
 	return v

@@ -15,12 +15,10 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// A copy of data that does not compress fits into the room that the page asks for, and is refused
-// with much less.
+// A copy of data that does not compress fits into the room that the standby asks for.
 func TestRoomForCopy(t *testing.T) {
 	t.Parallel()
-	const copies, reserve = 3, 128 << 20
-	e := newEtcdTrial(t, harness.EtcdPath)
+	e := newPlainEtcdTrial(t, harness.EtcdPath)
 	e.write("/data/", 2000, 1, 100_000)
 	size := int64(e.source().mustMetric("etcd_mvcc_db_total_size_in_bytes"))
 
@@ -30,12 +28,20 @@ func TestRoomForCopy(t *testing.T) {
 	require.NoError(t, unix.Mount("tmpfs", volume, "tmpfs", 0, fmt.Sprint("mode=700,size=", 2*size)))
 	t.Cleanup(func() { require.NoError(t, unix.Unmount(volume, unix.MNT_DETACH)) })
 	e.b.launch()
+	var missing int64
 	e.b.awaitPages("lacks room", func(p *diagnosis.SitePage) bool {
-		return p.Standby != nil && strings.Contains(p.Standby.Error, "make room")
+		if p.Standby != nil {
+			_, rest, _ := strings.Cut(p.Standby.Error, "the copy needs ")
+			fmt.Sscanf(rest, "%d MiB more", &missing)
+		}
+		return missing > 0
 	})
 	require.Zero(t, e.source().mustMetric(closedSnapshotsMetric))
 
-	require.NoError(t, unix.Mount("", volume, "", unix.MS_REMOUNT, fmt.Sprint("size=", copies*size+reserve)))
+	// The reserve grows with the volume.
+	enough := 2*size + (missing+32)<<20
+	require.Less(t, enough, size*5/2+600<<20, "the page's figure")
+	require.NoError(t, unix.Mount("", volume, "", unix.MS_REMOUNT, fmt.Sprint("size=", enough)))
 	e.b.start()
 	e.a.put("/later", "v")
 	e.b.awaitFollowing()
