@@ -58,7 +58,11 @@ func (d *Directory) startProgress(log *wal.Log) error {
 	}
 	d.condition = Condition{} // from now on, the directory is no longer treated as a copy
 
-	w := &progressWriter{fsys: d.Files, logger: d.Logger, path: d.memberPath(progressFile), committed: log.Committed}
+	d.lookout.log.Store(log)
+	w := &progressWriter{
+		fsys: d.Files, logger: d.Logger, path: d.memberPath(progressFile), committed: log.Committed,
+		lock: files.NewAnchor(d.Files, d.memberPath(lockFile)),
+	}
 	if d.WAL.UnsafeNoFsync {
 		// A crash of the machine may lose any part of the log, so PROGRESS promises no index.
 		w.committed = func() uint64 { return 0 }
@@ -374,6 +378,9 @@ type progressWriter struct {
 	logger *zap.Logger
 	path   string
 
+	// lock is gone if the directory was replaced, whose PROGRESS then describes other data.
+	lock files.Anchor
+
 	// committed returns the index up to which the log is committed and durable.
 	committed func() uint64
 
@@ -426,6 +433,10 @@ func (w *progressWriter) start(stampLog func() (keepsTimes bool, err error)) {
 func (w *progressWriter) writeCurrent() {
 	if w.history = append(w.history, w.committed()); len(w.history) > maxProgressHistory {
 		w.history = w.history[1:]
+	}
+
+	if w.lock.Check(w.fsys) != nil {
+		return
 	}
 
 	var stampErr error

@@ -107,6 +107,8 @@ type Directory struct {
 	// pending is true while a takeover is pending, see pending.go.
 	pending atomic.Bool
 
+	lookout lookout
+
 	// mu guards format.
 	mu sync.Mutex
 
@@ -176,6 +178,7 @@ func Open(ctx context.Context, o Options) (*Directory, error) {
 	if err := d.prepare(ctx); err != nil {
 		return nil, errors.Join(err, d.Close())
 	}
+	d.calibrate()
 	return d, nil
 }
 
@@ -393,6 +396,10 @@ func (d *Directory) openEngineIn(name string, fatal func(error)) (engine.Engine,
 	// An engine syncs its own files, but not the name of its directory.
 	if err := d.Files.SyncDir(d.memberDir); err != nil {
 		return nil, errors.Join(err, eng.Close())
+	}
+
+	if !d.WAL.Inline {
+		d.lookout.engines.Store(name, files.NewAnchor(d.Files, filepath.Join(d.memberPath(name), engineLock)))
 	}
 	return eng, nil
 }

@@ -79,14 +79,14 @@ func (d *Directory) checkRoomToServe() error {
 // checkRoomToImport returns files.ErrNoRoom if further bytes of the import would fill the volume.
 // It demands less than checkRoomToServe, because compactions take space for a moment.
 func (d *Directory) checkRoomToImport(bytes int64) error {
-	if space, err := d.Space(); err == nil && !space.FitsData(bytes) {
+	if space, err := d.Options.Space(); err == nil && !space.FitsData(bytes) {
 		return d.noRoomError()
 	}
 	return nil
 }
 
 func (d *Directory) noRoomError() error {
-	space, _ := d.Space() // the caller has just read it
+	space, _ := d.Options.Space() // the caller has just read it
 	return fmt.Errorf("%w: the member in %s needs room for a copy of etcd's database, and %s more to accept writes; "+
 		"enlarge the volume, or compact and defragment etcd first", files.ErrNoRoom, d.DataDir,
 		units.FormatBytes(space.Reserve+d.logOptions().SegmentBytes))

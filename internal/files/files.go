@@ -82,7 +82,7 @@ const ToEnd = 0
 // Exists reports whether a file exists. It also returns true if that cannot be determined.
 func Exists(fsys System, name string) bool {
 	_, err := fsys.Stat(name)
-	return !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, syscall.ENOTDIR) // ENOTDIR: a parent is a file
+	return !isAbsent(err)
 }
 
 // Open opens a file for reading.

@@ -35,15 +35,28 @@ type Space struct {
 	// FlushBytes is the size of a segment. The engine must be flushed each time the log has grown
 	// by this many bytes, because old segments can be deleted only after a flush.
 	FlushBytes int64
+
+	// FreeInodes is the number of files that the fuller volume can still hold, and InodeReserve the
+	// number that must stay free. Both are 0 if no volume has such a limit.
+	FreeInodes, InodeReserve int64
+
+	// Obstacle keeps the member from storing data, however much is free. It is nil, or wraps
+	// ErrGone or ErrUnwritable.
+	Obstacle error
 }
+
+// LacksInodes reports whether fewer inodes than their reserve are free.
+func (s Space) LacksInodes() bool { return s.FreeInodes < s.InodeReserve }
 
 // IsLow reports whether less than the reserve is free. Another member should then lead, because a
 // member stops if it cannot write its raft log.
-func (s Space) IsLow() bool { return s.Free+s.ExportBytes < s.Reserve || s.IsFull() }
+func (s Space) IsLow() bool { return s.Free+s.ExportBytes < s.Reserve || s.LacksInodes() || s.IsFull() }
 
 // IsFull reports whether the next segment of the raft log and a flush may not fit. The member then
 // accepts no more data.
-func (s Space) IsFull() bool { return s.Free < s.Reserve/FullShare }
+func (s Space) IsFull() bool {
+	return s.Free < s.Reserve/FullShare || s.FreeInodes < s.InodeReserve/FullShare || s.Obstacle != nil
+}
 
 // FitsData reports whether the given number of bytes can be written to the data directory without
 // filling a volume. It is false if the volume of the raft log is full already.

@@ -166,40 +166,42 @@ type memoryGroup struct {
 	memoryFiles
 }
 
-// memoryGroups returns the control groups that limit the memory of the process: its own group and
-// all visible groups above it. It searches all mounts, because cgroup v1 and v2 can be mounted at
-// the same time.
+// memoryGroups returns the control groups that limit the memory of the process.
 func memoryGroups(fsys fs.FS) (all []memoryGroup) {
-	groups := processCgroups(fsys)
-	for _, mount := range cgroupMounts(fsys) {
-		group, files, found := mount.findMemoryGroup(groups)
-		if !found {
-			continue
+	for dir, isVersion1 := range findGroups(fsys, "memory") {
+		files := memoryFiles2
+		if isVersion1 {
+			files = memoryFiles1
 		}
-
-		// Walk up from the group of the process to the top of the mount.
-		dir := path.Clean("/" + mount.relativePath(group))
-		for ; dir != "/"; dir = path.Dir(dir) {
-			all = append(all, memoryGroup{path.Join(mount.at, dir), files})
-		}
-		all = append(all, memoryGroup{mount.at, files})
+		all = append(all, memoryGroup{dir, files})
 	}
 	return all
 }
 
-// findMemoryGroup returns the group of the process in the mounted hierarchy, and the names of the
-// group's files. groups is the result of processCgroups. found is false if the hierarchy does not
-// limit the memory of the process.
-func (m cgroupMount) findMemoryGroup(groups map[string]string) (group string, files memoryFiles, found bool) {
-	// Version 1 has several hierarchies, and only that of the memory controller limits memory.
-	if m.kind == "cgroup" {
-		group, found = groups["memory"]
-		return group, memoryFiles1, found && m.hasController("memory")
-	}
+// findGroups returns the directories of the control groups in which a controller limits the
+// process: its own group and all visible groups above it. The values say whether a group is of
+// version 1. It searches all mounts, because both versions can be mounted at the same time.
+func findGroups(fsys fs.FS, controller string) map[string]bool {
+	groups, dirs := processCgroups(fsys), map[string]bool{}
+	for _, mount := range cgroupMounts(fsys) {
+		// Version 1 has a hierarchy for each controller. Version 2 has one, which processCgroups
+		// names "".
+		isVersion1 := mount.kind == "cgroup"
+		group, found := groups[""]
+		if isVersion1 {
+			group, found = groups[controller]
+		}
+		if !found || isVersion1 && !mount.hasController(controller) {
+			continue
+		}
 
-	// Version 2 has one hierarchy, which processCgroups names "".
-	group, found = groups[""]
-	return group, memoryFiles2, found
+		// Walk up from the group of the process to the top of the mount.
+		for dir := path.Clean("/" + mount.relativePath(group)); dir != "/"; dir = path.Dir(dir) {
+			dirs[path.Join(mount.at, dir)] = isVersion1
+		}
+		dirs[mount.at] = isVersion1
+	}
+	return dirs
 }
 
 // readLimit returns the lowest limit of the group, math.MaxInt64 if it has none.
@@ -208,31 +210,18 @@ func (g *memoryGroup) readLimit(root fs.FS) int64 {
 	for _, name := range g.limits {
 		// Without a limit, the file contains "max" in version 2, which readNumber returns as 0, and
 		// a number close to the largest int64 in version 1.
-		if n := g.readNumber(root, name); n > 0 {
+		if n := readNumber(root, path.Join(g.dir, name)); n > 0 {
 			lowest = min(lowest, n)
 		}
 	}
 	return lowest
 }
 
-// readNumber returns the number in a file of the group, or 0 if there is none.
-func (g *memoryGroup) readNumber(root fs.FS, name string) int64 {
-	content, err := fs.ReadFile(root, path.Join(g.dir, name))
-	if err != nil {
-		return 0
-	}
-	n, err := strconv.ParseInt(strings.TrimSpace(string(content)), 10, 64)
-	if err != nil {
-		return 0
-	}
-	return n
-}
-
 // readFree returns the difference between the group's limit and its memory in use, math.MaxInt64 if
 // one of them is not known. Cached files do not count as in use, because the system drops them when
 // it needs memory.
 func (g *memoryGroup) readFree(root fs.FS) int64 {
-	limit, usage := g.readLimit(root), g.readNumber(root, g.usage)
+	limit, usage := g.readLimit(root), readNumber(root, path.Join(g.dir, g.usage))
 	if limit == math.MaxInt64 || usage == 0 {
 		return math.MaxInt64
 	}

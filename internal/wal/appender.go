@@ -38,6 +38,7 @@ type appender struct {
 	segments []segment
 	files    []files.File
 
+	anchors  anchors
 	pipeline *segmentPipeline
 
 	// previousPath is the path of the segment that this process wrote before the last one, empty if
@@ -48,7 +49,7 @@ type appender struct {
 // newAppender returns an appender that has no segment yet. last is the index of the newest entry in
 // the log. The caller then calls beginSegment for a new log, or resume for an existing one.
 func newAppender(lg *zap.Logger, dir string, metadata []byte, last uint64, opts Options) *appender {
-	return &appender{
+	a := &appender{
 		lg:           lg,
 		fsys:         opts.Files,
 		dir:          dir,
@@ -59,6 +60,10 @@ func newAppender(lg *zap.Logger, dir string, metadata []byte, last uint64, opts 
 		encoder:      newEncoder(newPageWriter(newMetrics()), 0),
 		pipeline:     newSegmentPipeline(opts, dir),
 	}
+	if !opts.Inline {
+		a.anchors.fsys = opts.Files
+	}
+	return a
 }
 
 // resume prepares the appender to append to an existing log. It locks the segments that a restart
@@ -85,6 +90,9 @@ func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) 
 		a.files = append(a.files, f)
 	}
 	a.files = append(a.files, newest)
+	for _, s := range a.segments {
+		a.anchors.add(filepath.Join(a.dir, s.name))
+	}
 
 	// Continue writing after the last valid record.
 	a.encoder.file, a.encoder.path, a.encoder.size = newest, c.end.path, c.end.size
@@ -197,7 +205,9 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 	}
 
 	switch {
-	case a.encoder.offset >= a.segmentBytes:
+	// Without its directory, a new segment would fail and stop the member, which may have the last
+	// copy of the data. The old segment then grows instead.
+	case a.encoder.offset >= a.segmentBytes && !a.anchors.look():
 		return a.cut(a.last+1, nil) // cut also syncs
 	case mustSync:
 		if err := a.encoder.flush(); err != nil {
@@ -356,6 +366,7 @@ func (a *appender) beginSegment(seq, first uint64, s *walpb.Snapshot) error {
 	if err := file.Publish(a.encoder.path); err != nil {
 		return err
 	}
+	a.anchors.add(a.encoder.path)
 
 	// The new name is not durable until the directory is synced.
 	if !a.noSync {
@@ -400,6 +411,7 @@ func (a *appender) releaseSegments(index uint64) error {
 		err = errors.Join(err, f.Close())
 	}
 	a.segments, a.files = a.segments[n:], a.files[n:]
+	a.anchors.keepNewest(len(a.segments))
 	return err
 }
 
@@ -409,6 +421,7 @@ const withoutSync = false
 // close unlocks all segments. If write is set, it first writes and syncs the buffered data.
 func (a *appender) close(write bool) error {
 	a.pipeline.stop()
+	a.anchors.keepNewest(0)
 	var err error
 	if write {
 		err = a.sync()

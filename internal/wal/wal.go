@@ -150,7 +150,7 @@ func (r *Restored) Term(index uint64) (term uint64, found bool) {
 }
 
 // Log is an open raft log. It has no lock: its methods must be called one at a time, except
-// Committed.
+// Committed, CheckFiles and IsGone.
 type Log struct {
 	dir      string
 	appender *appender
@@ -315,6 +315,10 @@ func (l *Log) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 		}
 		if err := l.appender.appendEntries(hs, rest); err != nil {
 			return err
+		}
+
+		if len(ents) > 0 {
+			l.appender.anchors.lookIfDue()
 		}
 
 		if hs != nil {

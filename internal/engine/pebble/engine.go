@@ -39,6 +39,9 @@ type Engine struct {
 	// retainer removes files later; nil removes them at once.
 	retainer *files.Retainer
 
+	// anchored is nil unless the engine is that of a running member.
+	anchored *anchoredFS
+
 	events *eventHandler
 	gate   *engine.Gate
 

@@ -47,6 +47,10 @@ func Open(dir string, opts Options) (*Engine, error) {
 		return nil, errors.Join(e.wrapOpenError(err), lock.Close())
 	}
 
+	if opts.Retain && opts.FS == nil {
+		e.anchored = newAnchoredFS(e.ctx, fs, dir)
+		fs = e.anchored
+	}
 	if opts.Retain {
 		e.retainer = opts.NewRetainer(fs.Remove)
 	}
@@ -55,7 +59,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 	popts.Experimental.CompactionScheduler = compactions
 	if e.db, err = e.openDB(popts); err != nil {
 		e.cancel()
-		e.closeRetainer()
+		e.releaseFiles()
 		return nil, errors.Join(e.wrapOpenError(err), lock.Close())
 	}
 
@@ -89,7 +93,10 @@ func (o Options) prepareFiles(fs vfs.FS, dir string) error {
 	return o.removeObsoleteTables(fs, dir)
 }
 
-func (e *Engine) closeRetainer() {
+func (e *Engine) releaseFiles() {
+	if e.anchored != nil {
+		e.anchored.release()
+	}
 	if e.retainer != nil {
 		e.retainer.Close()
 	}
@@ -162,7 +169,7 @@ func (e *Engine) Close() error {
 	if !e.gate.Close() {
 		return fmt.Errorf("pebble: close: %w", engine.ErrClosed)
 	}
-	defer e.closeRetainer()
+	defer e.releaseFiles()
 
 	// e.cancel ends the waiting calls of Compact. Then wait for all running calls, unless the
 	// engine fails first.
