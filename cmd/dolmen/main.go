@@ -83,6 +83,7 @@ func exitProcess(o command.Outcome, signals chan os.Signal) {
 // run runs a member or a command. The name of the program and the first argument select which.
 func run(p *command.Process) command.Outcome {
 	takeProgramName(p)
+	moveClientFlags(p)
 	switch {
 	case p.Name == online.EtcdctlName:
 		return command.Outcome{Status: online.RunEtcdctl(p)}
@@ -108,6 +109,29 @@ func takeProgramName(p *command.Process) {
 	if name := filepath.Base(p.Args[0]); slices.Contains(programs, name) {
 		p.Name, p.Args = name, p.Args[1:]
 	}
+}
+
+// moveClientFlags makes "dolmen --endpoints=X status" the same as "dolmen status --endpoints=X".
+// Users of etcdctl put these flags first, and a member has none of them.
+func moveClientFlags(p *command.Process) {
+	if slices.Contains([]string{command.EtcdName, online.EtcdctlName, offline.EtcdutlName}, p.Name) {
+		return
+	}
+	flags, rest := online.CutClientFlags(p.Args)
+	if len(flags) == 0 || len(rest) == 0 {
+		return
+	}
+	root := newRootCommand(p)
+	if !isKnownCommand(root, rest[0]) {
+		return
+	}
+
+	// The words after "--" are no flags.
+	end := len(rest)
+	if at := slices.Index(rest, "--"); at >= 0 {
+		end = at
+	}
+	p.Args = slices.Concat(rest[:end], flags, rest[end:])
 }
 
 // newRootCommand returns the tree of all commands of dolmen, except those below "dolmen ctl".

@@ -348,3 +348,20 @@ func TestCtlFlagsWin(t *testing.T) {
 	require.Contains(t, out, `{"header":{`)
 	require.NotContains(t, errs, "stacktrace")
 }
+
+// TestClientFlagsFirst: etcdctl's global flags may precede a command, but those of a member may
+// not.
+func TestClientFlagsFirst(t *testing.T) {
+	for given, want := range map[string]string{
+		"--endpoints=x status --json":         "status --json --endpoints=x",
+		"--endpoints x --user u cluster help": "cluster help --endpoints x --user u",
+		"--endpoints=x ctl put -- k -1":       "ctl put --endpoints=x -- k -1",
+		"--endpoints=x get k":                 "--endpoints=x get k",
+		"--name status":                       "--name status",
+		"--help":                              "--help",
+	} {
+		c := commandtest.New(t, "dolmen", strings.Fields(given)...)
+		moveClientFlags(&c.Process)
+		require.Equal(t, want, strings.Join(c.Args, " "))
+	}
+}

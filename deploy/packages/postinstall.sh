@@ -29,7 +29,7 @@ names_others() {
 if [ -z "$running" ]; then
 	echo "dolmen: the member is not running. Edit /etc/dolmen/dolmen.env before its first start, and then run: systemctl enable --now dolmen"
 elif names_others; then
-	echo "dolmen: the member still runs the old version. Restart one member after the other, the leader last: systemctl restart dolmen"
+	echo "dolmen: the member still runs the old version. Restart one member after the other, the leader last: dolmen cluster may-stop --wait=5m && systemctl restart dolmen"
 else
 	# Debian's command respects the administrator's policy-rc.d.
 	"$(command -v deb-systemd-invoke || echo systemctl)" restart dolmen || true # systemctl has said why it failed

@@ -247,6 +247,14 @@ func (s *Store) trackExpiry(unit int, is *unitState) {
 	}
 }
 
+// HasExpired reports whether a certificate of this member has expired. It reads no file.
+func (s *Store) HasExpired() bool {
+	return slices.ContainsFunc(s.latest.Load().states, func(is *unitState) bool {
+		pair, _ := is.value.(*keyPair)
+		return pair != nil && s.cfg.Now().After(pair.chain[0].NotAfter)
+	})
+}
+
 // warnExpired logs once if a certificate expires soon, and once if it has expired. An expired
 // certificate stays in use, because this machine's clock may be wrong. If the clock is right, the
 // other side refuses the certificate.

@@ -305,11 +305,15 @@ var userFlag = regexp.MustCompile(`^--([a-z]+-)?user$`)
 // endpointList is a list of endpoints, separated by commas that may have spaces around them.
 type endpointList struct{ pflag.Value }
 
-// Set implements pflag.Value. It removes the spaces around endpoints, and empty endpoints.
+// Set implements pflag.Value. It removes the spaces around endpoints, empty endpoints, and a slash
+// at the end of an address, which gRPC would take for a part of the port.
 func (l endpointList) Set(text string) error {
 	var all []string
 	for one := range strings.SplitSeq(text, ",") {
-		if one = strings.TrimSpace(one); one != "" {
+		if one = strings.TrimSpace(one); !strings.HasPrefix(one, "unix") && !strings.HasSuffix(one, "//") {
+			one = strings.TrimSuffix(one, "/")
+		}
+		if one != "" {
 			all = append(all, one)
 		}
 	}

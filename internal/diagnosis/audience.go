@@ -83,6 +83,7 @@ func (r *Report) AdaptToTenant() {
 	})
 	for i := range r.Problems {
 		r.Problems[i].Advice, r.Problems[i].Command = "Tell an administrator of the cluster", ""
+		r.Problems[i].IfLostAdvice, r.Problems[i].IfLost = "", ""
 	}
 	for _, u := range r.Prefixes.Prefixes {
 		if u.Full || u.Share() >= PrefixWarningShare {

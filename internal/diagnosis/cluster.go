@@ -111,6 +111,8 @@ type Member struct {
 	OwnAddress string `json:"-"`
 	// StaleRead is set by a survey that has found the member to lack revisions.
 	StaleRead *StaleRead `json:"-"`
+	// HasEndpoint says that the operator has named an address of the member.
+	HasEndpoint bool `json:"-"`
 	// isDisplaced says that a member of another cluster answers at the address of this one.
 	isDisplaced bool
 	// settings has what is known of the shared settings. Those of a lost member are its last ones.
@@ -238,9 +240,10 @@ func (a *Answer) complete() {
 		a.ID = labelOf(series[0], "server_id")
 	}
 
-	// Dolmen reports its build on an HTTP page that etcd lacks. If reading the pages did not fail
-	// (Unread is empty) and there is still no build, the member therefore runs etcd.
-	if series := a.Metrics["etcd_server_version"].GetMetric(); a.Build == "" && a.Unread == "" && len(series) > 0 {
+	// Dolmen reports its build on an HTTP page that etcd lacks. If the member has answered, reading
+	// the pages did not fail (Unread is empty) and there is still no build, it therefore runs etcd.
+	lacksPage := a.Build == "" && a.Error == "" && a.Unread == ""
+	if series := a.Metrics["etcd_server_version"].GetMetric(); lacksPage && len(series) > 0 {
 		a.Build = "etcd " + labelOf(series[0], "server_version")
 	}
 }
@@ -321,6 +324,7 @@ func (c *Cluster) add(a Answer) {
 			m.OwnAddress = a.Address
 		}
 	}
+	m.HasEndpoint = m.HasEndpoint || a.IsEndpoint
 	m.identified = m.identified || a.ID != ""
 
 	a.ID = m.ID // a may replace m.Answer, and the member must keep its ID

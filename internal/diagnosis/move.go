@@ -3,6 +3,8 @@ package diagnosis
 import (
 	"slices"
 	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // Move describes a member that runs at another peer URL than its cluster has stored. While
@@ -38,6 +40,9 @@ func (c *Cluster) isStranded() bool {
 // followsFromMove reports whether a problem is only an effect of new addresses. Its advice would
 // mislead: members that seem lost may run elsewhere, and --force-new-cluster would not find them.
 func (c *Cluster) followsFromMove(key string, m *Member) bool {
+	if key == "unreachable" && c.isSwapped() && c.hasMoved(m) {
+		return true
+	}
 	return slices.Contains([]string{"quorum-lost", "member-down", "unreachable", NoLeader}, key) &&
 		(c.isStranded() || c.hasMoved(m) && !m.Serves)
 }
@@ -76,6 +81,74 @@ func (c *Cluster) NewPeerURLs() Setting {
 	return NewSetting("new-peer-urls", strings.Join(entries, ","))
 }
 
+// findOwner returns the other member for which the cluster has stored the new peer URL of m, or
+// nil.
+func (c *Cluster) findOwner(m *Member) *Member {
+	move, _ := m.Move()
+	for _, other := range c.own() {
+		if other != m && c.hasMoved(m) && slices.Contains(other.Listed.GetPeerURLs(), move.URL) {
+			return other
+		}
+	}
+	return nil
+}
+
+// isSwapped reports whether a member runs at the stored peer URL of another one, in a cluster that
+// has a leader.
+func (c *Cluster) isSwapped() bool {
+	return !c.isStranded() && slices.ContainsFunc(c.own(), func(m *Member) bool { return c.findOwner(m) != nil })
+}
+
+// describeUpdates returns the commands that store the new peer URLs of all members that have moved.
+// ctl begins each command. Two members cannot have the same URL, so the former owner of a URL first
+// gets one that leads nowhere.
+func (c *Cluster) describeUpdates(ctl string, quote func(string) string) string {
+	var commands []string
+	released := map[*Member]bool{}
+	update := func(m *Member, url string) {
+		released[m] = true
+		commands = append(commands, ctl+" member update "+quote(m.ID)+" --peer-urls="+quote(url))
+	}
+
+	for _, m := range c.own() {
+		if !c.hasMoved(m) {
+			continue
+		}
+		if owner := c.findOwner(m); owner != nil && !released[owner] {
+			update(owner, membership.ParkingURL(owner.Listed.GetID()))
+		}
+		move, _ := m.Move()
+		update(m, move.URL)
+	}
+	return strings.Join(commands, " && ")
+}
+
+// refineSwapped names the members. It removes the command if the owner of a URL is not known to run
+// elsewhere, because that member would lose its address.
+func refineSwapped(c *Cluster, _ *Member, p *Problem) {
+	var places []string
+	for _, m := range c.own() {
+		owner := c.findOwner(m)
+		if owner == nil {
+			continue
+		}
+		move, _ := m.Move()
+		places = append(places, "member "+m.ID+" runs at "+move.URL+", which is stored for "+owner.ID)
+		if !c.hasMoved(owner) {
+			p.Advice, p.Command = "Stop it, and give its machine its own data directory or volume again. "+
+				"Or start the member whose address it has, and add that member to --endpoints", ""
+		}
+	}
+	p.reason = strings.Join(places, "; ")
+}
+
+// isCutOff reports whether a member that serves says that it is not connected to m.
+func (c *Cluster) isCutOff(m *Member) bool {
+	return slices.ContainsFunc(c.own(), func(other *Member) bool {
+		return other != m && other.Serves && isCut(m, other)
+	})
+}
+
 // moveProblems returns the problems of members with new addresses.
 func moveProblems() []Problem {
 	const page = "addresses.md"
@@ -88,13 +161,22 @@ func moveProblems() []Problem {
 		found:   func(c *Cluster, m *Member) bool { return c.isStranded() && c.hasMoved(m) },
 		refine:  refineNewAddresses,
 	}, {
+		Key: "swapped", Severity: Warning, Page: page + "#volumes-are-swapped", OfCluster: true,
+		Sentence: "members run at each other's peer URLs, as after their volumes were swapped, " +
+			"so the loss of another member can stop writes",
+		Advice: "Store the addresses at which they run now, which keeps all data. " +
+			"Then restart these members, one at a time",
+		Command: "{updates}",
+		found:   func(c *Cluster, _ *Member) bool { return c.isSwapped() },
+		refine:  refineSwapped,
+	}, {
 		Key: "new-address", Severity: Warning, Page: page,
 		Sentence: "{member} has a new address, but the cluster has stored its old peer URL",
 		Advice:   "If it is a copy of a member that still exists, stop it. Otherwise, store the new URL and restart it",
 		Command:  "{ctl} member update {id} --peer-urls={new-peer}",
-		found:    func(c *Cluster, m *Member) bool { return !c.isStranded() && c.hasMoved(m) },
-		refine: func(_ *Cluster, m *Member, p *Problem) {
-			if m.Serves { // the stored URL may lead to it through NAT
+		found:    func(c *Cluster, m *Member) bool { return !c.isStranded() && !c.isSwapped() && c.hasMoved(m) },
+		refine: func(c *Cluster, m *Member, p *Problem) {
+			if m.Serves && !c.isCutOff(m) { // the stored URL may lead to it through NAT
 				p.Severity = Note
 			}
 			if move, _ := m.Move(); move.URL == "" {

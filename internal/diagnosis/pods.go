@@ -60,6 +60,7 @@ func refineForPods(c *Cluster, p *Problem) {
 	p.Page = "kubernetes.md#scaling"
 	restore := fmt.Sprintf("If replicas was reduced, set it back to %d: the volumes still have all data",
 		formerReplicas)
+	p.IfLostAdvice, p.IfLost = "", ""
 	if !c.HasQuorum() {
 		p.Advice = restore + ". Delete no volume. Otherwise, see why the pods do not run. " +
 			"Only if their volumes are lost, restore a backup"

@@ -5,6 +5,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -25,7 +26,8 @@ const (
 //   - {url} is where it answers, {advertised} where clients look for it, and {peer} its peer URLs.
 //   - {file} has its certificate, and {left} is the time until this expires.
 //   - {new-peer} and {obstacle} are the fields of its Move. {moves} describes the moves of all
-//     members, and {new-peer-urls} is the setting that completes them.
+//     members, and {new-peer-urls} is the setting that completes them. {updates} are the
+//     commands that store the new peer URLs while there is a leader.
 //   - {record} is the file with the outcome of its --force-new-cluster.
 //   - {client} is its busiest client, and {settings} says what to change in its settings.
 //   - {revision} is the current revision, and {missing} names the voters that do not answer.
@@ -42,6 +44,9 @@ type Problem struct {
 	// Advice says what to change, or what Command does. Without a Command, "dolmen status" shows
 	// whether the change has helped.
 	Advice, Command string
+	// IfLost is the command for the case that the member's data or machine is lost. IfLostAdvice
+	// introduces it.
+	IfLostAdvice, IfLost string
 	// Page is the section below docs that says more.
 	Page string
 	// Alert and Check name the alert and the health check that report the problem.
@@ -76,6 +81,9 @@ const (
 	AnyAlarm       = "alarm"
 	DiskFull       = "disk-full"
 	DiskLow        = "disk-low"
+	FilesGone      = "files-gone"
+	Unwritable     = "unwritable"
+	FewInodes      = "few-inodes"
 	DiskStalled    = "disk-stalled"
 	ApplyLag       = "apply-lag"
 	ApplyHang      = "apply-hang"
@@ -85,9 +93,9 @@ const (
 
 // Problems returns all problems. Those that an operator should solve first come first.
 func Problems() []Problem {
-	return slices.Concat(moveProblems(),
-		memberProblems(), diskProblems(), dataProblems(), siteProblems(), settingsProblems(), loadProblems(),
-		forceProblems(), prefixProblems(), certificateProblems(),
+	return slices.Concat(lostFileProblems(), moveProblems(),
+		memberProblems(), diskProblems(), dataProblems(), toleranceProblems(), siteProblems(), settingsProblems(),
+		loadProblems(), resourceProblems(), forceProblems(), prefixProblems(), certificateProblems(),
 		upgradeProblems(), backupProblems(), securityProblems())
 }
 
@@ -120,7 +128,7 @@ func (c *Cluster) Diagnose() (all []Finding) {
 			if p.OfCluster && m.Metrics == nil {
 				continue
 			}
-			if !p.found(c, m) || c.followsFromMove(p.Key, m) {
+			if !p.found(c, m) || c.followsFromMove(p.Key, m) || c.followsFromLostFiles(p.Key, m) {
 				continue
 			}
 
@@ -203,9 +211,11 @@ func memberProblems() []Problem {
 	}, {
 		Key: "member-down", Severity: Warning, Alert: "DolmenMemberDown", Page: replacePage,
 		Sentence: "{member} does not answer",
-		Advice: "Start it; the last lines of its log say why it stopped. If it runs, check the network and firewalls. " +
-			"Only if its data or its machine is lost, replace it",
-		Command: replaceIt,
+		Advice: "Start it on its machine; the last lines of its log say why it stopped. " +
+			"If it runs, check the network and firewalls",
+		Command:      "systemctl start dolmen",
+		IfLostAdvice: "Only if its data or its machine is lost, replace it",
+		IfLost:       replaceIt,
 		found: func(c *Cluster, m *Member) bool {
 			return c.hasRun(m) && !m.runs() && !m.isBeingReplaced()
 		},
@@ -317,17 +327,23 @@ func memberProblems() []Problem {
 	}}
 }
 
-// refineMemberDown adapts the advice for a member that cannot be replaced as usual.
+// refineMemberDown adapts the advice for a member that is not started or replaced as usual.
 func refineMemberDown(c *Cluster, m *Member, p *Problem) {
+	if podNumber(m) >= 0 {
+		p.Advice = "Kubernetes starts it again. If not, see why its pod does not run"
+		p.Command = "kubectl describe pod {name}"
+	}
+
 	switch {
 	case !c.HasQuorum():
-		p.Advice, p.Command = "Start it; the last lines of its log say why it stopped. If it runs, check the network and firewalls", ""
+		p.IfLostAdvice, p.IfLost = "", ""
 	case m.Listed.GetIsLearner():
-		p.Advice = "Start it, or check the network and firewalls. It has no vote. Only if its data or its machine is lost, remove it"
-		p.Command = "{ctl} member remove {id}"
+		p.IfLostAdvice = "It has no vote. Only if its data or its machine is lost, remove it"
+		p.IfLost = "{ctl} member remove {id}"
 	case m.isDisplaced:
-		p.Advice = "If its machine runs with the wrong data directory, correct that. If its data is lost, stop the member of the other " +
-			"cluster there, move that data directory away, and replace the member"
+		p.Advice, p.Command = "If its machine runs with the wrong data directory, correct that", ""
+		p.IfLostAdvice = "If its data is lost, stop the member of the other cluster there, " +
+			"move that data directory away, and replace the member"
 	}
 }
 
@@ -362,6 +378,11 @@ func upgradeProblems() []Problem {
 		Advice:   "Continue. The command says how to start the new member",
 		Command:  replaceIt,
 		found:    func(_ *Cluster, m *Member) bool { return m.isBeingReplaced() },
+		refine: func(_ *Cluster, m *Member, p *Problem) {
+			if m.Health() != membership.Down {
+				p.Advice = "The member runs again. This command takes the replacement back"
+			}
+		},
 	}, {
 		Key: "never-ran", Severity: Warning, Page: "cluster.md#one-more-member",
 		Sentence: "{member} was added, but has never run",
@@ -398,10 +419,27 @@ func diskProblems() []Problem {
 	const makeRoom = "Free some space there, or enlarge the volume. Delete nothing below member/"
 	hasLevel := func(level Number) func(*Cluster, *Member) bool {
 		return func(_ *Cluster, m *Member) bool {
-			return m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID) == level
+			return m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID) == level && m.diskFault() == ""
 		}
 	}
+	hasFault := func(key string) func(*Cluster, *Member) bool {
+		return func(_ *Cluster, m *Member) bool { return m.diskFault() == key }
+	}
 	return []Problem{{
+		Key: Unwritable, Severity: Critical, Alert: "DolmenCannotCreateFiles", Check: "disk_space",
+		Page:     "troubleshooting.md#what-can-run-out",
+		Sentence: "{member} cannot create files in its data directory",
+		Advice: "Its log names the directory. Correct its owner and permissions, or mount the volume for writing. " +
+			"The member then catches up by itself",
+		found: hasFault(Unwritable),
+	}, {
+		Key: FewInodes, Severity: Critical, Alert: "DolmenFewInodes", Check: "disks",
+		Page:     "troubleshooting.md#what-can-run-out",
+		Sentence: "the disk of {member} has few inodes left",
+		Advice: "Remove other files there, or enlarge the volume; df -i shows the inodes. " +
+			"Delete nothing below member/",
+		found: hasFault(FewInodes),
+	}, {
 		Key: DiskFull, Severity: Critical, Check: "disk_space", Page: "troubleshooting.md#a-disk-is-full",
 		Sentence: "the disk of {member} is full", Advice: makeRoom, found: hasLevel(diskLevelFull),
 	}, {

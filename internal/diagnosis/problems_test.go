@@ -46,6 +46,9 @@ func TestPages(t *testing.T) {
 			advice := strings.NewReplacer("{member}", "a member", "{file}", "the file", "{client}", "that client",
 				"{missing}", "the others", "{peer}", "its peer URL", "{settings}",
 				"give it the settings that `dolmen status` prints").Replace(p.Advice)
+			if p.IfLost != "" {
+				advice += ". " + p.IfLostAdvice
+			}
 			if page := strings.TrimPrefix(p.Page, "troubleshooting.md"); page != "" {
 				advice += fmt.Sprintf(". [More](%s)", page)
 			}

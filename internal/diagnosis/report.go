@@ -27,9 +27,11 @@ func UserFlag(name string) string { return " --user=" + telemetry.ShellLine(name
 
 // Report is what a Caller is told about a cluster.
 type Report struct {
-	Cluster  *Cluster
-	Problems []Reported  // those to solve first come first
-	Prefixes *PrefixPage // nil if members tell none
+	Cluster *Cluster
+	// Tolerance is the result of Cluster.Tolerance.
+	Tolerance *Tolerance
+	Problems  []Reported  // those to solve first come first
+	Prefixes  *PrefixPage // nil if members tell none
 	// IsTenant is true if AdaptToTenant has found that the user is no administrator.
 	IsTenant bool
 	// Unchecked has the members that run, but were not asked in full. AdaptToMember sets it.
@@ -45,6 +47,9 @@ type Reported struct {
 	Advice   string `json:"advice"`
 	Command  string `json:"command"`
 	Page     string `json:"page"`
+	// IfLostAdvice and IfLost are as in Problem.
+	IfLostAdvice string `json:"advice_if_lost,omitempty"`
+	IfLost       string `json:"command_if_lost,omitempty"`
 	// Settings are those that the member needs to agree with the others.
 	Settings []Setting `json:"settings,omitempty"`
 
@@ -75,6 +80,9 @@ func (c *Caller) Report(cluster *Cluster) *Report {
 			Advice:   inSentence.Replace(f.Advice),
 			Command:  cmp.Or(inCommand.Replace(f.Command), c.StatusCommand),
 
+			IfLostAdvice: f.IfLostAdvice,
+			IfLost:       inCommand.Replace(f.IfLost),
+
 			adviceAtMember: f.adviceAtMember,
 		}
 		if !f.OfCluster {
@@ -97,7 +105,7 @@ func (c *Caller) Report(cluster *Cluster) *Report {
 		}
 		all = append(all, r)
 	}
-	return &Report{Cluster: cluster, Problems: all, Prefixes: cluster.Prefixes()}
+	return &Report{Cluster: cluster, Tolerance: cluster.Tolerance(), Problems: all, Prefixes: cluster.Prefixes()}
 }
 
 // placeholders returns a replacer that fills in the placeholders of a finding.
@@ -140,6 +148,7 @@ func (c *Caller) placeholders(
 		"{obstacle}", quote(strings.ReplaceAll(move.Obstacle, "\n", "; ")),
 		"{moves}", quote(cluster.DescribeMoves()),
 		"{new-peer-urls}", quote(cluster.NewPeerURLs().Line()),
+		"{updates}", cluster.describeUpdates("dolmen ctl "+access, quote),
 		"{record}", quote(force.Record),
 		"{left}", countDays(m.CertificateDays),
 		"{client}", "client "+quote(busiestClient),

@@ -112,6 +112,8 @@ type SiteLimits struct {
 	QuotaBytes      int64 `json:"quota_bytes,omitempty"` // negative for none
 	MaxRequestBytes int   `json:"max_request_bytes,omitempty"`
 	MaxTxnOps       int   `json:"max_txn_ops,omitempty"`
+	// PrefixRules is --prefix-limits. Older versions tell only its checksum, PrefixLimits.
+	PrefixRules string `json:"prefix_rules,omitempty"`
 	// PrefixLimits and TokenKey are only compared.
 	PrefixLimits string `json:"prefix_limits,omitempty"`
 	TokenKey     string `json:"token_key,omitempty"`
@@ -142,10 +144,21 @@ func TakeOverRisks(standby, source SiteLimits, dataBytes int64) (risks []string)
 	}
 
 	if standby.PrefixLimits != source.PrefixLimits {
-		risks = append(risks, "--prefix-limits differs between the sites")
+		lower("prefix-limits", standby.describeRules(), source.describeRules())
 	}
 	if source.TokenKey != "" && standby.TokenKey != source.TokenKey {
 		risks = append(risks, "the standby lacks the source's keys of --auth-token, and so refuses its tokens")
 	}
 	return risks
+}
+
+// describeRules returns the value of --prefix-limits for a sentence.
+func (l SiteLimits) describeRules() string {
+	switch {
+	case l.PrefixLimits == "":
+		return "not set"
+	case l.PrefixRules == "":
+		return "set to a value that its version does not tell"
+	}
+	return strconv.Quote(l.PrefixRules)
 }

@@ -241,8 +241,10 @@ func standbyRules() []siteRule {
 	}, anyStandby(func(s *StandbyState) (string, bool) { return "", s.IsRootOnly && s.Stopped == "" })}, {Problem{
 		Key: "standby-settings", Severity: Warning, Alert: "DolmenStandbySettings",
 		Sentence: "the settings of the standby would make clients fail after a take-over",
-		Advice:   "Give all members of the standby the settings of the source",
-		Command:  showSite,
+		Advice: "On each member of the standby, set these flags to the values of the source (in " + EnvironmentFile +
+			", --max-txn-ops is DOLMEN_MAX_TXN_OPS), and restart the members one at a time. " +
+			"With a configuration file, the limits need no restart",
+		Command: showSite,
 	}, anyStandby(func(s *StandbyState) (string, bool) { return strings.Join(s.Risks, "; "), len(s.Risks) > 0 })}}
 }
 

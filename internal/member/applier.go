@@ -285,7 +285,7 @@ func (a *Applier) endTurn(b consensus.Batch, entries []state.Entry, start turnSt
 		a.Consensus.BatchApplied(b, turn.ConfChanges)
 	}
 
-	a.Proposer.pending.answerApplied(turn.Outcomes)
+	a.Proposer.pending.answerApplied(turn.Outcomes, a.checkKept())
 	a.State.RecycleOutcomes(turn)
 	a.Reader.applied.Advance(index)
 
@@ -375,4 +375,13 @@ func (a *Applier) decodeEntries(in []*raftpb.Entry) (out []state.Entry, size int
 	// to decode only the other entries.
 	a.Proposer.pending.fillRequests(out)
 	return out, size, nil
+}
+
+// checkKept returns an error if applied entries must not be acknowledged, because the member has
+// stored them in files that are gone.
+func (a *Applier) checkKept() error {
+	if a.Disks.mayLoseEntries() {
+		return request.ErrFilesGone
+	}
+	return nil
 }

@@ -50,6 +50,8 @@ type DiskReport struct {
 	Level  DiskLevel `json:"level"`
 	// Room is files.Space.DataRoom. It is 0 if that is unknown, as for older versions.
 	Room int64 `json:"room,omitempty"`
+	// Cause is the key of the diagnosis.Problem that explains Level, "" for too few free bytes.
+	Cause string `json:"cause,omitempty"`
 }
 
 const (
@@ -78,6 +80,7 @@ type DiskLevels struct {
 // heard is the last report of another member.
 type heard struct {
 	level DiskLevel
+	cause string
 	until time.Time // when the report expires
 }
 
@@ -109,7 +112,7 @@ func (l *DiskLevels) Record(r DiskReport, now time.Time) {
 	if r.Level == DiskAmple {
 		delete(l.others, r.Member)
 	} else if r.Member != l.self {
-		l.others[r.Member] = heard{r.Level, now.Add(reportLifetime)}
+		l.others[r.Member] = heard{r.Level, r.Cause, now.Add(reportLifetime)}
 	}
 }
 
@@ -225,9 +228,25 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 	return d
 }
 
-// describe says how full the disk of a member is.
-func (l DiskLevel) describe(member string) string {
-	if l == DiskFull {
+// causeOf returns the value of DiskReport.Cause for a disk.
+func causeOf(s files.Space) string {
+	switch {
+	case errors.Is(s.Obstacle, files.ErrGone):
+		return diagnosis.FilesGone
+	case s.Obstacle != nil:
+		return diagnosis.Unwritable
+	case s.LacksInodes():
+		return diagnosis.FewInodes
+	}
+	return ""
+}
+
+// describe says how full the disk of a member is. cause is that of its DiskReport.
+func (l DiskLevel) describe(member, cause string) string {
+	switch {
+	case cause == diagnosis.FilesGone, cause == diagnosis.Unwritable, cause == diagnosis.FewInodes:
+		return diagnosis.Describe(cause, member)
+	case l == DiskFull:
 		return diagnosis.Describe(diagnosis.DiskFull, member)
 	}
 	return diagnosis.Describe(diagnosis.DiskLow, member)
@@ -259,7 +278,9 @@ func (m *DiskMonitor) RunReports(ctx context.Context) error {
 func (m *DiskMonitor) ownReport() DiskReport {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return DiskReport{Member: m.cfg.MemberID, Level: m.mu.levels.Own(), Room: m.room.Load()}
+	return DiskReport{
+		Member: m.cfg.MemberID, Level: m.mu.levels.Own(), Room: m.room.Load(), Cause: causeOf(m.mu.space),
+	}
 }
 
 // sendReports sends this member's report to all connected members in parallel. It waits for their
@@ -331,7 +352,12 @@ func (m *DiskMonitor) record(from membership.Member, r DiskReport) {
 	m.mu.levels.Record(r, now)
 	m.mu.Unlock()
 
-	if r.Level > before {
+	switch {
+	case r.Level <= before:
+	case r.Cause != "":
+		m.cfg.Logger.Warn("another member is losing the use of its disk; run `dolmen status`",
+			zap.String("problem", r.Level.describe("member "+from.Label(), r.Cause)))
+	default:
 		m.cfg.Logger.Warn("the disk of another member is filling up; free some space on it",
 			zap.String("remote-member-name", from.Name),
 			zap.Stringer("remote-member-id", types.ID(from.ID)), zap.Bool("takes-writes", r.Level < DiskFull))

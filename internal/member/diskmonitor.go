@@ -13,7 +13,9 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/units"
 )
@@ -47,6 +49,10 @@ type DiskMonitorConfig struct {
 	// ReadSpace returns the free space of the disk.
 	ReadSpace func() (files.Space, error)
 
+	// IsLogGone reports without blocking whether the last entries went to a deleted file. It may be
+	// nil.
+	IsLogGone func() bool
+
 	// RequestFlush asks for a flush of the engine, after which the log is cut. It does not block.
 	RequestFlush func()
 
@@ -72,6 +78,9 @@ type DiskMonitor struct {
 	// fields.
 	refusesData, refusesAll, refusesUntilReconnect atomic.Bool
 
+	// filesGone says that the last check has found files.ErrGone.
+	filesGone atomic.Bool
+
 	// halted points to a channel that is closed while this member takes no more entries. setHalted
 	// replaces the channel when the member resumes.
 	halted atomic.Pointer[chan struct{}]
@@ -85,6 +94,7 @@ type DiskMonitor struct {
 	mu struct {
 		sync.Mutex
 		levels *DiskLevels
+		space  files.Space // of the last check
 
 		// After a snapshot was refused for lack of space, snapshotBytes is the space that it needs.
 		// The refusal expires at snapshotUntil. Both are zero without a refusal.
@@ -129,13 +139,25 @@ func (m *DiskMonitor) update(now time.Time) {
 
 	st := m.cfg.Consensus.Status()
 	m.mu.Lock()
-	before := m.mu.levels.Own()
+	before, causeBefore := m.mu.levels.Own(), causeOf(m.mu.space)
+	m.mu.space = space
 	m.mu.levels.Measure(space)
 	m.mu.levels.lacksSnapshot = m.snapshotLacksSpaceLocked(space, now)
 	after := m.mu.levels.Own()
 	d := m.mu.levels.Decide(st.Voters, m.cfg.IsConnected, now)
 	m.mu.Unlock()
 
+	// The only voter of a cluster takes deletes on a full disk, because they make room. They remove
+	// no obstacle.
+	if space.Obstacle != nil && !d.Halt {
+		d.Halt, d.RefuseAll = true, true
+	}
+
+	cause := causeOf(space)
+	m.filesGone.Store(cause == diagnosis.FilesGone)
+	if cause != causeBefore {
+		m.logCause(cause, space)
+	}
 	if after != before {
 		m.reportChange(before, after, spaceKnown)
 	}
@@ -169,9 +191,51 @@ func (m *DiskMonitor) handOverIfDue(d DiskDecision, now time.Time) {
 	}
 	m.nextHandOver = now.Add(time.Duration(pause) * m.cfg.ElectionTimeout)
 
-	m.cfg.Logger.Warn("transferring leadership because the disk is nearly full",
-		zap.Int64("free-bytes", m.free.Load()), zap.Int64("reserve-bytes", m.reserve.Load()))
+	if m.lacksBytes() {
+		m.cfg.Logger.Warn("transferring leadership because the disk is nearly full",
+			zap.Int64("free-bytes", m.free.Load()), zap.Int64("reserve-bytes", m.reserve.Load()))
+	}
 	m.cfg.Consensus.HandOver(d.Successors)
+}
+
+// lacksBytes reports whether a level other than DiskAmple is due to the free bytes. logCause has
+// the log lines for all other causes.
+func (m *DiskMonitor) lacksBytes() bool { return m.ownReport().Cause == "" }
+
+// logCause logs a new value of DiskReport.Cause.
+func (m *DiskMonitor) logCause(cause string, space files.Space) {
+	switch cause {
+	case diagnosis.FilesGone:
+		m.cfg.Logger.Error(
+			"the files of this member are gone, so it stores no more writes; save a snapshot now, do not restart: "+
+				"this process may have the last copy of the data; `dolmen status` says what to do next",
+			zap.Error(space.Obstacle))
+	case diagnosis.Unwritable:
+		m.cfg.Logger.Error(
+			"this member cannot create files, so it stores no more writes; correct the owner, the permissions or the "+
+				"mount, and it catches up by itself", zap.Error(space.Obstacle))
+	case diagnosis.FewInodes:
+		m.cfg.Logger.Warn(
+			"the disk has few inodes left; remove other files from it: "+
+				"without inodes, this member takes no more writes",
+			zap.Int64("free-inodes", space.FreeInodes), zap.Int64("reserve-inodes", space.InodeReserve))
+	}
+}
+
+// Obstacle returns the files.Space.Obstacle of the last check.
+func (m *DiskMonitor) Obstacle() error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.mu.space.Obstacle
+}
+
+// AreFilesGone reports whether the last check has found files of this member deleted or replaced.
+func (m *DiskMonitor) AreFilesGone() bool { return m.filesGone.Load() }
+
+// mayLoseEntries reports whether a restart may lack the entries that were just stored. The raft log
+// notices that before the next check does.
+func (m *DiskMonitor) mayLoseEntries() bool {
+	return m.AreFilesGone() || m.cfg.IsLogGone != nil && m.cfg.IsLogGone()
 }
 
 // reportChange reacts to a change of this member's disk level from before to after. It wakes
@@ -186,7 +250,7 @@ func (m *DiskMonitor) reportChange(before, after DiskLevel, spaceKnown bool) {
 	switch {
 	case after > before: // the disk has become fuller
 		m.cfg.RequestFlush()
-		if before == DiskAmple {
+		if before == DiskAmple && m.lacksBytes() {
 			m.cfg.Logger.Warn(
 				"the disk is nearly full; free some space on it: when it is full, this member takes no more writes",
 				free, reserve)
@@ -208,9 +272,11 @@ func (m *DiskMonitor) setHalted(halt bool) {
 	if halt {
 		m.nextHandOver = time.Time{} // hand over leadership at once, without the pause after the last attempt
 		close(*m.halted.Load())
-		m.cfg.Logger.Warn(
-			"the disk is full: this member takes no more writes and sends clients to other members; free some space on it, "+
-				"and this member catches up by itself", free, reserve)
+		if m.lacksBytes() {
+			m.cfg.Logger.Warn(
+				"the disk is full: this member takes no more writes and sends clients to other members; "+
+					"free some space on it, and this member catches up by itself", free, reserve)
+		}
 		return
 	}
 
@@ -220,6 +286,9 @@ func (m *DiskMonitor) setHalted(halt bool) {
 }
 
 func (m *DiskMonitor) logRefusal(refused bool) {
+	if refused && m.Obstacle() != nil {
+		return // free space would not help, and logCause has said what does
+	}
 	if refused {
 		m.cfg.Logger.Warn(
 			"writes are refused because a majority of the members has no room on their disks; free some space there; "+
@@ -262,6 +331,9 @@ func (m *DiskMonitor) level(id uint64) DiskLevel {
 type DiskUsage struct {
 	Free, Reserve int64
 
+	// Cause is that of this member's DiskReport.
+	Cause string
+
 	// Low says that less than Reserve is free.
 	Low bool
 }
@@ -271,7 +343,8 @@ func (u DiskUsage) IsKnown() bool { return u.Reserve > 0 }
 
 // Usage returns the result of the last check.
 func (m *DiskMonitor) Usage() DiskUsage {
-	return DiskUsage{Free: m.free.Load(), Reserve: m.reserve.Load(), Low: m.level(m.cfg.MemberID) != DiskAmple}
+	own := m.ownReport()
+	return DiskUsage{Free: m.free.Load(), Reserve: m.reserve.Load(), Cause: own.Cause, Low: own.Level != DiskAmple}
 }
 
 // IsLeftBehind reports whether the other members continue without this one because its disk is
@@ -282,13 +355,18 @@ func (m *DiskMonitor) IsLeftBehind() bool { return m.IsHalted() && !m.RefusesAll
 func (m *DiskMonitor) Check() error {
 	u := m.Usage()
 	var problem string
-	switch {
-	case m.IsLeftBehind():
-		problem = DiskFull.describe("this member") + ", so it takes no writes"
+	switch obstacle := m.Obstacle(); {
+	case errors.Is(obstacle, files.ErrGone): // the page is public, so it names no path
+		return request.ErrFilesGone
+	case m.IsLeftBehind(), obstacle != nil:
+		problem = DiskFull.describe("this member", u.Cause) + ", so it takes no writes"
 	case u.Low && m.RefusesData():
-		problem = DiskLow.describe("this member") + ", so writes are refused"
+		problem = DiskLow.describe("this member", u.Cause) + ", so writes are refused"
 	default:
 		return nil
+	}
+	if u.Cause != "" {
+		return errors.New(problem)
 	}
 	return fmt.Errorf("%s: %s are free, and %s must stay free", problem, units.FormatBytes(u.Free),
 		units.FormatBytes(u.Reserve))
@@ -319,10 +397,20 @@ func (m *DiskMonitor) Problems() (all []string) {
 			name = types.ID(member.ID).String()
 		}
 		if level != DiskAmple {
-			all = append(all, level.describe("member "+name))
+			all = append(all, level.describe("member "+name, m.cause(member.ID)))
 		}
 	})
 	return all
+}
+
+// cause returns the DiskReport.Cause of a member whose level is not DiskAmple.
+func (m *DiskMonitor) cause(id uint64) string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if id == m.cfg.MemberID {
+		return causeOf(m.mu.space)
+	}
+	return m.mu.levels.others[id].cause
 }
 
 // EachLevel calls fn with the level of each member's disk.

@@ -48,6 +48,9 @@ type Progress struct {
 
 	// Refusal is set if the member is sound, but accepts no calls from the asking member.
 	Refusal request.Refusal `json:"refusal,omitempty"`
+
+	// Standing is nil for older versions.
+	Standing *Standing `json:"standing,omitempty"`
 }
 
 // ForwarderConfig configures a Forwarder.
@@ -59,6 +62,10 @@ type ForwarderConfig struct {
 
 	// Slots is the result of ForwardingSlots.
 	Slots int
+
+	// HasExpiredCertificate reports whether other members would refuse a new connection with this
+	// one. It may be nil.
+	HasExpiredCertificate func() bool
 
 	// OtherMembers returns the members besides this one.
 	OtherMembers func() []membership.Member
@@ -83,6 +90,9 @@ type Forwarder struct {
 
 	// view is the result of the last round of Run. Only Run replaces it.
 	view atomic.Pointer[forwardingView]
+
+	// answers has the answers of the last round by member ID. A stored map never changes.
+	answers atomic.Pointer[map[uint64]Progress]
 
 	// shown is the index of the newest log entry whose effect a client may have seen in a forwarded
 	// response. It only grows.
@@ -242,13 +252,13 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 	defer cancel()
 
 	members := f.cfg.OtherMembers()
-	targets := make([]target, len(members))
+	targets, hasAnswered := make([]target, len(members)), make([]bool, len(members))
 	var asking sync.WaitGroup
 	for i, m := range members {
 		asking.Go(func() {
 			progress, err := f.cfg.AskProgress(ctx, m)
 			if err == nil {
-				targets[i] = target{member: m, progress: progress}
+				targets[i], hasAnswered[i] = target{member: m, progress: progress}, true
 				return
 			}
 
@@ -261,6 +271,14 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 		})
 	}
 	asking.Wait()
+
+	answers := map[uint64]Progress{}
+	for i, t := range targets {
+		if hasAnswered[i] {
+			answers[t.member.ID] = t.progress
+		}
+	}
+	f.answers.Store(&answers)
 	return rankTargets(targets)
 }
 
@@ -356,6 +374,7 @@ func (f *Forwarder) Progress() Progress {
 	return Progress{
 		Member: st.ID, Applied: f.cfg.State.AppliedIndex(), KnowsLeader: st.Lead != 0,
 		CanServe: !f.isTroubled(f.view.Load()) && !st.IsLearner && !IsClosed(f.cfg.Stopping),
+		Standing: f.standing(&st),
 	}
 }
 

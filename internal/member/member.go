@@ -33,6 +33,10 @@
 // A member with a full disk still votes, and accepts a new leader's empty entry. The only voter of
 // a cluster also accepts deletes and compactions.
 //
+// Too few inodes, a directory that permits no new files, and files that were deleted or replaced
+// count like a full disk. With the last two, even the only voter takes no entries. Without its
+// files, a member acknowledges no write, but keeps running: it may have the last copy of the data.
+//
 // # The quota
 //
 // A write is checked before its proposal. Once it is committed, it is applied even if it exceeds

@@ -61,7 +61,7 @@ func TestPending(t *testing.T) {
 			p.answerApplied([]state.Outcome{
 				{ID: uint64(i), Result: request.Result{Revision: int64(i) + 1}},
 				{ID: n + 1},
-			})
+			}, nil)
 		}
 	})
 	sides.Go(func() {
@@ -210,7 +210,7 @@ func TestFillRequests(t *testing.T) {
 		require.Nil(t, e.Request)
 	}
 	other := state.Outcome{ID: 7, Request: &pb.InternalRaftRequest{}}
-	p.answerApplied([]state.Outcome{other})
+	p.answerApplied([]state.Outcome{other}, nil)
 	require.Empty(t, ended, "that was another member's")
 
 	entries = []state.Entry{{Data: sameID}, {Data: own}, {Data: own}}
@@ -218,9 +218,9 @@ func TestFillRequests(t *testing.T) {
 	require.Nil(t, entries[0].Request)
 	require.Same(t, req, entries[1].Request)
 	require.Nil(t, entries[2].Request, "the proposer may use the memory again before this entry is applied")
-	p.answerApplied([]state.Outcome{other})
+	p.answerApplied([]state.Outcome{other}, nil)
 	require.Empty(t, ended, "the next turn of the applier still reads the request")
-	p.answerApplied([]state.Outcome{{ID: 7, Request: req}})
+	p.answerApplied([]state.Outcome{{ID: 7, Request: req}}, nil)
 	require.Len(t, ended, 1)
 
 	conf := &raftpb.ConfChange{Id: new(uint64(9))}
@@ -228,7 +228,7 @@ func TestFillRequests(t *testing.T) {
 	require.NoError(t, err)
 	addCall(t, p, 9, &call{data: change, proposer: ended})
 	p.fillRequests([]state.Entry{{Data: change, ConfChange: conf}})
-	p.answerApplied([]state.Outcome{{ID: 9}})
+	p.answerApplied([]state.Outcome{{ID: 9}}, nil)
 	require.Len(t, ended, 2, "a membership change")
 }
 

@@ -81,6 +81,8 @@ const ampleQuota = 256 << 20
 // the caller must call Admit again with a context that may block.
 func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 	switch {
+	case q.Disks.AreFilesGone():
+		return request.ErrFilesGone
 	case q.Disks.RefusesUntilReconnect():
 		return request.ErrNoLeader // unlike ErrNoSpace, it tells clients that the trouble may pass
 	case q.Disks.RefusesAll():

@@ -105,7 +105,7 @@ func (a *Applier) installCopy(b consensus.Batch, entries []state.Entry) error {
 			a.Consensus.BatchApplied(b, nil)
 		}
 		outcome := state.Outcome{ID: state.EntryID(e.Data), Result: request.Result{Index: e.Index}}
-		a.Proposer.pending.answerApplied([]state.Outcome{outcome})
+		a.Proposer.pending.answerApplied([]state.Outcome{outcome}, a.checkKept())
 	})
 }
 

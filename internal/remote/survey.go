@@ -424,8 +424,8 @@ func (s *surveyor) askTop(ctx context.Context, token string, a *diagnosis.Answer
 }
 
 // readMetrics adds the metrics of a member to its answer, and the time at which its certificate
-// expires. It records that time also if the certificate is invalid. If the page cannot be parsed,
-// readMetrics returns an error, and a.Metrics may have the metrics that were parsed until then.
+// expires. It records that time also if the certificate is invalid. A page that is cut off or
+// cannot be parsed adds no metrics.
 func (s *surveyor) readMetrics(ctx context.Context, url string, a *diagnosis.Answer) (err error) {
 	// expfmt panics on some damaged pages. The console of a member runs this code too, so an
 	// uncaught panic could crash that member.
@@ -449,7 +449,10 @@ func (s *surveyor) readMetrics(ctx context.Context, url string, a *diagnosis.Ans
 	}
 
 	parser := expfmt.NewTextParser(model.UTF8Validation)
-	a.Metrics, err = parser.TextToMetricFamilies(resp.Body)
+	metrics, err := parser.TextToMetricFamilies(resp.Body)
+	if err == nil {
+		a.Metrics = metrics
+	}
 	return err
 }
 

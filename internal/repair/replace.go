@@ -1,5 +1,6 @@
-// Package repair replaces and removes members of a running cluster, as a client of it. It stores no
-// progress: each step follows from the member list, so a second call continues an interrupted one.
+// Package repair replaces and removes members of a running cluster, as a client of it, and answers
+// whether one may be stopped. It stores no progress: each step follows from the member list, so a
+// second call continues an interrupted one.
 package repair
 
 import (
@@ -35,8 +36,9 @@ type ReplaceOptions struct {
 	Flags   string // the TLS and user flags for suggested commands, quoted for a shell
 	Address string // the peer address of the new member; by default that of the lost one
 
-	// MayDisplace allows the removal of a learner at another address without a confirmation.
-	MayDisplace bool
+	// IsConfirmed allows the replacement, and the removal of a learner at another address, without
+	// a question.
+	IsConfirmed bool
 	// Confirm shows a warning to the operator, and returns nil after a yes. It is nil if there is
 	// no operator to ask.
 	Confirm func(ctx context.Context, warning string) error
@@ -58,6 +60,8 @@ type replacer struct {
 	chosen          bool   // choose has succeeded
 	begun           bool   // this call or an earlier one has changed the cluster
 	told            string // the last message
+	isLost          bool   // the operator has confirmed that the member is lost
+	wasBack         bool   // the member of an earlier call's replacement ran again when this call began
 
 	// voters is the number of voters that the cluster has before and after the replacement.
 	voters int
@@ -82,7 +86,7 @@ func Replace(ctx context.Context, name string, o ReplaceOptions) error {
 		err := c.advance(ctx, name)
 		var final finalError
 		switch {
-		case errors.Is(err, membership.ErrReplaced):
+		case errors.Is(err, membership.ErrReplaced), errors.Is(err, errTakenBack):
 			return nil
 		case errors.As(err, &final):
 			return final
@@ -128,6 +132,9 @@ func (c *replacer) advance(ctx context.Context, name string) error {
 		if err != nil {
 			return c.explain(ctx, v, err)
 		}
+		if err := c.confirmLoss(ctx); err != nil {
+			return err
+		}
 		if err := c.confirmDisplacement(ctx, v); err != nil {
 			return err
 		}
@@ -142,9 +149,25 @@ func (c *replacer) advance(ctx context.Context, name string) error {
 	}
 }
 
+// confirmLoss asks the operator, if there is one, before a replacement begins. It returns
+// errLookAgain after a yes.
+func (c *replacer) confirmLoss(ctx context.Context) error {
+	if c.begun || c.isLost || c.IsConfirmed || c.Confirm == nil {
+		return nil
+	}
+	warning := "This replaces member " + describeMember(c.lost) + " by a new one without data. " +
+		"If the member has only stopped and still has its data, start it instead."
+	if err := c.Confirm(ctx, warning); err != nil {
+		return cmp.Or[error](ctx.Err(), finalError{err})
+	}
+	c.isLost = true
+	return errLookAgain
+}
+
 // Event is a message about a replacement.
 type Event struct {
-	// Step is start (the operator has to start the new member), wait, remove or done.
+	// Step is start (the operator has to start the new member), wait, remove, done, or kept (the
+	// member is back, and an earlier replacement was taken back).
 	Step string `json:"step"`
 	Text string `json:"text"`
 	// Lost and New are the IDs of the members. They are empty as long as they are unknown.
@@ -217,12 +240,18 @@ func (c *replacer) explain(ctx context.Context, v *clusterView, err error) error
 	return err
 }
 
+// errTakenBack says that a call has only had to undo the replacement that an earlier one has begun.
+var errTakenBack = errors.New("the replacement was taken back")
+
 // explainNotLost returns the error for the case that the member to replace runs.
 func (c *replacer) explainNotLost(v *clusterView) error {
 	lost := c.lost.Label()
 	switch {
 	case slices.ContainsFunc(v.members, membership.Member.IsBeingReplaced):
 		return fmt.Errorf("member %s runs again, and so does the new member at its address; stop one of them", lost)
+	case c.wasBack:
+		c.tell(Event{Step: "kept", Text: fmt.Sprintf("Member %s runs again, and keeps its place.", lost)})
+		return errTakenBack
 	case c.begun:
 		return finalError{fmt.Errorf("member %s runs again, and keeps its place", lost)}
 	}
@@ -284,6 +313,7 @@ func (c *replacer) choose(v *clusterView, name string) error {
 	// If an earlier call has begun to replace m, this call continues that. A new replacement must
 	// not begin while another one is under way, or while m still answers.
 	c.begun = m.IsBeingReplaced()
+	c.wasBack = c.begun && v.health(m.ID) != membership.Down
 	if at := slices.IndexFunc(v.members, membership.Member.IsBeingReplaced); at >= 0 && !c.begun {
 		unfinished := v.members[at].Label()
 		return fmt.Errorf("members are replaced one at a time; first complete the replacement of %s with `%s`",

@@ -148,6 +148,8 @@ func TestExplainReplacement(t *testing.T) {
 	require.ErrorContains(t, c.explain(t.Context(), v, membership.ErrNotLost), "stop it first")
 	c.begun = true
 	require.ErrorContains(t, c.explain(t.Context(), v, membership.ErrNotLost), "keeps its place")
+	c.wasBack = true
+	require.ErrorIs(t, c.explain(t.Context(), v, membership.ErrNotLost), errTakenBack)
 }
 
 // TestReplace replaces one of three members by one at another address. Tests with processes are in
@@ -193,6 +195,11 @@ func TestReplace(t *testing.T) {
 	require.ErrorContains(t, Replace(ctx, "m2", o), "member m2 runs")
 
 	require.NoError(t, members[2].Close(ctx))
+	o.Confirm = func(context.Context, string) error { return io.EOF }
+	require.ErrorContains(t, Replace(ctx, "m2", o), io.EOF.Error(), "the operator has not agreed")
+	require.Empty(t, steps)
+
+	o.Confirm = func(context.Context, string) error { return nil }
 	require.NoError(t, Replace(ctx, "m2", o))
 	require.Equal(t, []string{"start", "remove", "done"}, steps)
 	require.Positive(t, applied)

@@ -70,7 +70,7 @@ func (c *replacer) newConflictError(v *clusterView, change string) error {
 // and returns errLookAgain after a yes.
 func (c *replacer) confirmDisplacement(ctx context.Context, v *clusterView) error {
 	learner, found := c.target.FindDisplaced(v.members, v.health)
-	if !found || c.MayDisplace || c.dispensable == learner.ID {
+	if !found || c.IsConfirmed || c.dispensable == learner.ID {
 		return nil
 	}
 

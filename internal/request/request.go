@@ -29,6 +29,9 @@ var (
 	ErrTooLarge = errors.New("request is too large")
 	// ErrCanceled says that the client canceled a write, which may still be applied.
 	ErrCanceled = errors.New("request canceled")
+	// ErrFilesGone says that the member's files were deleted or replaced. A write with this error
+	// may still have been applied.
+	ErrFilesGone = errors.New("the files of this member are gone; save a snapshot now, do not restart")
 	// ErrNoLeader says that the cluster has no leader.
 	ErrNoLeader = errors.New("no leader")
 	// ErrApplyTimeout says that this member did not apply committed entries in time.
@@ -141,6 +144,9 @@ type MemberStatus struct {
 
 	// DiskProblems names the members whose disks are nearly full.
 	DiskProblems []string
+
+	// FilesGone says that files of this member were deleted or replaced.
+	FilesGone bool
 }
 
 // Stages holds the time that a request spent in each stage. A request passes the stages in this

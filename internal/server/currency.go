@@ -82,7 +82,9 @@ func (b currentBackup) askCommitted(ctx context.Context) (index uint64, isConfir
 // leader is the leader's ID.
 func (b currentBackup) describeLag(missing, leader uint64) string {
 	cause, source := "", "another member"
-	if b.disks.IsHalted() {
+	if b.disks.AreFilesGone() {
+		cause = " because its files are gone"
+	} else if b.disks.IsHalted() {
 		cause = " because its disk is full"
 	}
 	for _, other := range b.otherMembers() {

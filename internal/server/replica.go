@@ -127,6 +127,9 @@ func (r *replica) snapshotSource() snapshots.Source {
 			return nil
 		},
 		CheckRoom: func(recordBytes int64) error {
+			if err := r.checkFiles(); err != nil {
+				return err
+			}
 			return datadir.CheckRoom(files.OS(), memberDirectory(r.cfg), recordBytes)
 		},
 	}

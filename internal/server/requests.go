@@ -143,6 +143,7 @@ func (s *servedMember) Status() request.MemberStatus {
 		DowngradeEnabled: down.Enabled,
 		DowngradeTarget:  down.TargetVersion,
 		DiskProblems:     s.requests.config.Disks.Problems(),
+		FilesGone:        s.requests.config.Disks.AreFilesGone(),
 	}
 }
 

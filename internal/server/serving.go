@@ -6,6 +6,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -35,7 +36,10 @@ type serving struct {
 }
 
 // newServing creates the parts for clients. It starts no goroutines.
-func newServing(r *replica, q *requests, client *peers.Client, stopping <-chan struct{}) *serving {
+// peerTLS may be nil.
+func newServing(
+	r *replica, q *requests, client *peers.Client, peerTLS *certs.Store, stopping <-chan struct{},
+) *serving {
 	budget := request.NewBudget(r.settings.memory.Responses)
 	return &serving{
 		responseBudget: budget,
@@ -64,6 +68,8 @@ func newServing(r *replica, q *requests, client *peers.Client, stopping <-chan s
 			Slots:        member.ForwardingSlots(machine.OpenFileLimit()),
 			AskProgress:  client.Progress,
 			Send:         client.Forward,
+
+			HasExpiredCertificate: func() bool { return peerTLS != nil && peerTLS.HasExpired() },
 		}),
 	}
 }

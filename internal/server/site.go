@@ -64,6 +64,7 @@ func siteLimits(r *replica, own diagnosis.Settings) diagnosis.SiteLimits {
 		TokenKey: own[diagnosis.TokenKey],
 	}
 	if rules := own["prefix-limits"]; rules != "" {
+		limits.PrefixRules = rules
 		limits.PrefixLimits = fmt.Sprintf("%x", sha256.Sum256([]byte(rules)))
 	}
 	return limits

@@ -89,7 +89,7 @@ func (s *spooling) openSpool(logged []*raftpb.Entry, applied uint64) *writer.Spo
 // 0: the backup then has a gap, but the spool does not fill the disk, which would make the member
 // refuse writes.
 func (s *spooling) spoolLimit() int64 {
-	if space, err := s.disk.Space(); err == nil && space.Free < 2*space.Reserve {
+	if space, err := s.disk.Space(); err == nil && (space.Free < 2*space.Reserve || space.LacksInodes()) {
 		return 0
 	}
 	return s.settings.backup().Backlog

@@ -88,6 +88,16 @@ func (m *Member) drainClients(timeout time.Duration) {
 // stopPartsAndSave stops the goroutines of a member that has not failed, and writes everything that
 // is only in memory.
 func (m *Member) stopPartsAndSave() {
+	// The directory may belong to other data by now, so a member without its files writes nothing.
+	// A flush that waits for them ends only when the engine closes.
+	if err := m.checkFiles(); err != nil {
+		m.life.fail(err)
+		m.life.background.stopWithin(failedStopTimeout)
+		m.life.core.stop()
+		m.archiving.archiveRest()
+		return
+	}
+
 	m.life.background.stop()
 	if err := m.flusher.Flush(); err != nil {
 		m.life.fail(err)

@@ -133,6 +133,14 @@ func (r *replica) recordLogSettings() {
 	}
 }
 
+// checkFiles returns files.ErrGone if files of the member were deleted or replaced.
+func (r *replica) checkFiles() error {
+	if space, _ := r.disk.Space(); errors.Is(space.Obstacle, files.ErrGone) { // an error has no obstacle
+		return space.Obstacle
+	}
+	return nil
+}
+
 // databaseSizes returns the two sizes that etcd reports for its database, in bytes. inUse is the
 // size that the space quota limits. total is the size of the engine's files, but at least inUse:
 // the files can be smaller, because they are compressed and lack the newest writes. So an operator
@@ -233,12 +241,17 @@ func newDiskMonitor(r *replica, p *peering, cons *consensus.Node, flusher *membe
 	if p.network != nil {
 		report = p.network.WithTimeout(diskReportTimeout).ReportDisk
 	}
+	var isLogGone func() bool
+	if dir, ok := r.disk.(interface{ IsLogGone() bool }); ok { // some disks of tests are no directories
+		isLogGone = dir.IsLogGone
+	}
 	return member.NewDiskMonitor(member.DiskMonitorConfig{
 		Logger:          r.lg,
 		MemberID:        r.id.Member,
 		Consensus:       cons,
 		ElectionTimeout: r.cfg.ElectionTimeout,
 		ReadSpace:       r.disk.Space,
+		IsLogGone:       isLogGone,
 		RequestFlush:    flusher.RequestFlush,
 		Members:         r.appliedMembers,
 		IsConnected:     func(id uint64) bool { return !p.peers.ActiveSince(id).IsZero() },

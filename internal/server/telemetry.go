@@ -144,6 +144,7 @@ func (m *Member) metricSources() metrics.Sources {
 		Role:          m.requests.role,
 		Proposer:      m.requests.proposer,
 		Quota:         m.requests.quota,
+		Forwarder:     m.serving.forwarder,
 		Applier:       m.applier,
 		Engine:        m.storage.eng,
 		DatabaseSizes: m.storage.databaseSizes,

@@ -16,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
 )
@@ -198,13 +199,14 @@ func (b *Backup) openSnapshot(
 // as a slow client reads.
 func (b *Backup) databaseFile(ctx context.Context, view engine.Snapshot) (*snapshotFile, error) {
 	if b.InMemory {
-		if err := b.checkRoomForCopy(); err != nil {
+		switch err := b.checkRoomForCopy(); {
+		case err == nil:
+			// The name includes the time, because other Backups may use the same directory.
+			name := fmt.Sprintf("client-%d-%d.db", time.Now().UnixNano(), b.lastFile.Add(1))
+			return b.writeFile(ctx, view, name, etcdfile.Export)
+		case !errors.Is(err, files.ErrGone): // a member without files takes no writes, so a view retains nothing
 			return nil, err
 		}
-
-		// The name includes the time, because other Backups may use the same directory.
-		name := fmt.Sprintf("client-%d-%d.db", time.Now().UnixNano(), b.lastFile.Add(1))
-		return b.writeFile(ctx, view, name, etcdfile.Export)
 	}
 
 	d, err := etcdfile.NewDatabase(ctx, view)

@@ -72,7 +72,8 @@ func TestReplace(t *testing.T) {
 	c.Restart(2) // its disk was only not mounted
 	second := o.replace(replace + o.flags)
 	second.await("remove")
-	require.Error(t, second.Wait(), "the lost member keeps its place")
+	second.await("kept")
+	require.NoError(t, second.Wait())
 	o.awaitProblems(o.flags)
 
 	lost.Kill()

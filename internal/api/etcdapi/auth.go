@@ -30,6 +30,10 @@ const loginAttempts = 10
 // users, writes the login to the raft log without the password, and returns a token. If users or
 // roles change meanwhile, it tries again, up to loginAttempts times in all.
 func (s authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
+	if s.member.Status().FilesGone {
+		return s.authenticateLocally(ctx, r)
+	}
+
 	// The read is linearizable, so that it has all users and passwords that were set before the
 	// login. The users stay valid after the view is released.
 	v, err := s.member.Read(ctx, linearizableRead)
@@ -58,6 +62,38 @@ func (s authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest)
 		users = s.member.Users()
 	}
 	return nil, toStatus(auth.ErrOldRevision)
+}
+
+// authenticateLocally is Authenticate without the log and without a leader, for a member whose
+// files are gone and that cannot forward the call. An administrator needs a token to save the last
+// copy of the data. Other members do not know a simple token of this login.
+func (s authServer) authenticateLocally(
+	ctx context.Context, r *pb.AuthenticateRequest,
+) (*pb.AuthenticateResponse, error) {
+	v, err := s.member.Read(ctx, localRead)
+	if err != nil {
+		return nil, toStatus(err)
+	}
+	users, applied, revision := v.Auth, v.Applied.Index, v.KV.CurrentRevision()
+	v.Release()
+
+	if err := s.checkLogin(ctx, users, r.GetName(), r.GetPassword()); err != nil {
+		return nil, toStatus(err)
+	}
+	tokens, now := s.credentials.Tokens, time.Now()
+	prefix, err := tokens.NewPrefix()
+	if err != nil {
+		return nil, toStatus(err)
+	}
+
+	// The token must not outlive a change of the password during its verification.
+	login := auth.Login{User: r.GetName(), Revision: users.Revision(), Prefix: prefix, Index: applied + 1}
+	if s.member.Users().Revision() != login.Revision {
+		return nil, toStatus(auth.ErrOldRevision)
+	}
+	tokens.ApplyChanges([]auth.Change{{Kind: auth.Authenticated, Login: login}}, now)
+	token, err := tokens.Issue(login, now)
+	return &pb.AuthenticateResponse{Header: s.responseHeader(revision), Token: token}, toStatus(err)
 }
 
 // login verifies the password in r against users, and then writes the login to the log. The

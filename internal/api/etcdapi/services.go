@@ -383,6 +383,7 @@ var statuses = []struct{ err, status error }{
 	// Clients try another member after an error of this code.
 	{consensus.ErrDiskFull,
 		status.Error(codes.Unavailable, "dolmen: the disk of this member is full; use another member")},
+	{request.ErrFilesGone, status.Error(codes.Unavailable, "dolmen: "+request.ErrFilesGone.Error())},
 	// These two must precede ErrTimeout, which they wrap.
 	{request.ErrTimeoutLeaderFail, rpctypes.ErrGRPCTimeoutDueToLeaderFail},
 	{request.ErrTimeoutConnectionLost, rpctypes.ErrGRPCTimeoutDueToConnectionLost},

@@ -22,6 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server"
@@ -239,7 +240,11 @@ func (p *program) superviseMember(
 func stopMember(m runningMember, sig syscall.Signal, stopTimeout time.Duration, lg *zap.Logger) command.Outcome {
 	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
-	if err := m.Stop(ctx); err != nil {
+	switch err := m.Stop(ctx); {
+	case errors.Is(err, files.ErrGone):
+		lg.Error("member has stopped without its files; replace it, or restore a snapshot if no majority has the data",
+			zap.Error(err))
+	case err != nil:
 		lg.Warn("member did not stop cleanly; all acknowledged writes are in its raft log", zap.Error(err))
 	}
 	return command.Outcome{Signal: sig}

@@ -42,6 +42,23 @@ func addAccessFlags(flags *pflag.FlagSet, names ...string) {
 	command.SetSection(flags, command.ConnectionFlags, names...)
 }
 
+// CutClientFlags splits arguments after the global flags of etcdctl with which they begin.
+func CutClientFlags(args []string) (flags, rest []string) {
+	etcdctl := &cobra.Command{}
+	addCtlFlags(etcdctl)
+	known := etcdctl.PersistentFlags()
+	known.SetInterspersed(false)
+	known.SetOutput(io.Discard)
+	known.Usage = func() {}
+
+	// The values are not needed, and the command reports those that are wrong.
+	if err := known.ParseAll(args, func(*pflag.Flag, string) error { return nil }); err != nil {
+		return nil, args
+	}
+	end := len(args) - known.NArg()
+	return args[:end], args[end:]
+}
+
 // noVariableAnnotation marks a flag that readAccess does not read from the environment.
 const noVariableAnnotation = "no-variable"
 

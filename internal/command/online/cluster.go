@@ -17,14 +17,14 @@ import (
 func ClusterCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "cluster COMMAND",
-		Short:   "Replace or remove members, or switch between two sites",
+		Short:   "Replace or remove members, ask whether one may stop, or switch between two sites",
 		Example: "  dolmen cluster replace c\n  dolmen cluster remove d e\n  dolmen cluster take-over",
 		Args:    cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			return errors.New("a command is missing, such as replace, remove or take-over")
 		},
 	}
-	cmd.AddCommand(replaceCommand(p), removeCommand(p))
+	cmd.AddCommand(replaceCommand(p), removeCommand(p), mayStopCommand(p))
 	cmd.AddCommand(takeOverCommand(p), followCommand(p), fenceCommand(p), forgetCommand(p), lostWritesCommand(p))
 	return cmd
 }
@@ -47,7 +47,8 @@ func replaceCommand(p *command.Process) *cobra.Command {
 until that has all data. Then the new member gets the vote of the lost one.
 
 MEMBER is the name, the ID or an address of the lost member. A majority of the members must be healthy. Until the new
-one has all data, the lost one keeps its place if it comes back.
+one has all data, the lost one keeps its place if it comes back. A member that has only stopped needs no replacement:
+start it. In a terminal, the command asks before it begins.
 
 You can interrupt the command and run it again to continue. It fails if others remove the new member
 meanwhile. If a learner at another --address has not started yet, the command asks before it removes that learner.`,
@@ -59,8 +60,8 @@ meanwhile. If a learner at another --address has not started yet, the command as
 	addAccessFlags(cmd.Flags(), accessFlagsWithoutTimeouts()...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().StringVar(&c.options.Address, "address", "", "peer address of the new member, if it differs")
-	cmd.Flags().BoolVarP(&c.options.MayDisplace, "yes", "y", false,
-		"do not ask before a learner at another address is removed")
+	cmd.Flags().BoolVarP(&c.options.IsConfirmed, "yes", "y", false,
+		"do not ask before the replacement begins, or before a learner at another address is removed")
 	return cmd
 }
 

@@ -2,6 +2,7 @@ package online
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -55,4 +56,23 @@ func TestRemoveIfNeeded(t *testing.T) {
 	require.Regexp(t, "127.0.0.2 may be a member.*no member answers at", errs)
 	_, errs = run(t, m.Endpoints()[0], command.StatusFailed, append(args, "--cacert=absent")...)
 	require.Regexp(t, "127.0.0.2 may be a member.*use --cacert", errs)
+}
+
+func TestMayStopOnlyMember(t *testing.T) {
+	m, _ := startMember(t)
+	out, _ := run(t, m.Endpoints()[0], statusOutage, "cluster", "may-stop", "--wait=1h")
+	require.Contains(t, out, "Outage: writes stop until member ")
+	out, _ = run(t, m.Endpoints()[0], command.StatusOK, "status")
+	require.Contains(t, out, "\nFailure tolerance: 0 of 1 voter may fail. May be stopped now: none.\n")
+
+	out, _ = run(t, servertest.Address(t), command.StatusFailed, "cluster", "may-stop")
+	require.Contains(t, out, "(connection refused)")
+}
+
+func TestEndpointWithSlash(t *testing.T) {
+	m, client := startMember(t)
+	_, err := client.Put(t.Context(), "k", "v")
+	require.NoError(t, err)
+	_, address, _ := strings.Cut(m.Endpoints()[0], "://")
+	run(t, address+"/", command.StatusOK, "history", "k")
 }

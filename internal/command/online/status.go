@@ -44,8 +44,8 @@ func StatusCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show the members of a running cluster, what is wrong, and what to do",
-		Long: "Shows each member on one line. Below it shows what is wrong, and the command that solves it or " +
-			"checks your solution.\n" +
+		Long: "Shows each member on one line. Below it shows how many members may fail, what is wrong, and the " +
+			"command that solves it\nor checks your solution.\n" +
 			"It tries a linearizable read at each member, and changes nothing.\n" +
 			"Any member is enough as the endpoint. Members of etcd can be among them; a dash stands for what " +
 			"is not known.\n" +
@@ -56,7 +56,8 @@ func StatusCommand(p *command.Process) *cobra.Command {
 			"expires, CLOCK how far the\n" +
 			"clock is ahead of the others, and BACKUP the age of the oldest change that is not in the backup yet.\n\n" +
 			"The exit status is 1 if something is wrong or could not be checked. Notes, such as an upgrade " +
-			"that is under way, do not count.\n\n" +
+			"that is under way, do not count.\n" +
+			"Neither does a failure tolerance of 0 in a cluster of one or two members.\n\n" +
 			"With --security it shows instead what is open to attackers, and the settings that close it. This " +
 			"needs an administrator.\n" +
 			"The exit status is then 1 if something is open, otherwise 3 if something could not be checked, " +
@@ -170,9 +171,9 @@ func (c *statusCall) surveyOnce(ctx context.Context) (*remote.Survey, error) {
 func (c *statusCall) run(ctx context.Context) (exit int, err error) {
 	if window := command.WindowOf(c.Stdout); window != nil && c.watch && c.form != command.FormatJSON {
 		return command.StatusOK, refreshWindow(ctx, window, statusInterval,
-			func(ctx context.Context, _, _ int) (string, error) {
+			func(ctx context.Context, width, _ int) (string, error) {
 				survey := c.client.Survey(ctx, c.options)
-				return describeStatus(survey.Report(c.flags), withoutAdvice), survey.CheckPassword()
+				return describeStatus(survey.Report(c.flags), withoutAdvice, width), survey.CheckPassword()
 			})
 	}
 
@@ -188,22 +189,38 @@ func (c *statusCall) run(ctx context.Context) (exit int, err error) {
 	}
 	return exit, c.form.Print(c.Stdout, struct {
 		*diagnosis.Cluster
-		Problems []diagnosis.Reported `json:"problems"`
-	}{report.Cluster, report.Problems}, describeStatus(report, withAdvice))
+		Tolerance *diagnosis.Tolerance `json:"failure_tolerance"`
+		Problems  []diagnosis.Reported `json:"problems"`
+	}{report.Cluster, report.Tolerance, report.Problems}, describeStatus(report, withAdvice, widthOf(c.Stdout)))
+}
+
+// widthOf returns statusWidth, or the width of a narrower terminal.
+func widthOf(out io.Writer) int {
+	if window := command.WindowOf(out); window != nil {
+		width, _ := window.Size()
+		return min(width, statusWidth)
+	}
+	return statusWidth
 }
 
 // The values of the argument advise of describeStatus.
 const withAdvice, withoutAdvice = true, false
 
-// describeStatus returns the table of the members and the problems. If advise is set, each problem
-// has its advice and its command.
-func describeStatus(r *diagnosis.Report, advise bool) string {
+// describeStatus returns the table of the members, the failure tolerance and the problems. If
+// advise is set, each problem has its advice and its command. Only commands are longer than width,
+// so that they can be copied.
+func describeStatus(r *diagnosis.Report, advise bool, width int) string {
+	width = min(width, statusWidth)
 	var text strings.Builder
-	writeMembers(&text, r.Cluster.Members)
+	writeMembers(&text, r.Cluster.Members, width)
+	fmt.Fprintf(&text, "\n%s\n", wrapText("", r.Tolerance.String(), width))
 	if site := r.Cluster.Site; site != nil {
 		text.WriteString("\n")
 		for _, line := range site.Summary() {
-			fmt.Fprintln(&text, telemetry.ReplaceUnprintable(line))
+			if line = telemetry.ReplaceUnprintable(line); width < statusWidth {
+				line = wrapText("", line, width)
+			}
+			fmt.Fprintln(&text, line)
 		}
 	}
 
@@ -211,7 +228,7 @@ func describeStatus(r *diagnosis.Report, advise bool) string {
 		text.WriteString("\nNothing is wrong.\n")
 	}
 	for _, p := range r.Problems {
-		fmt.Fprintf(&text, "\n%s\n", wrapText("", p.Headline()+"."))
+		fmt.Fprintf(&text, "\n%s\n", wrapText("", p.Headline()+".", width))
 		if !advise { // the window of --watch would cut off long commands
 			continue
 		}
@@ -221,57 +238,80 @@ func describeStatus(r *diagnosis.Report, advise bool) string {
 		if strings.HasPrefix(p.Command, "dolmen status ") {
 			check = " Then check:"
 		}
-		fmt.Fprintf(&text, "%s\n    %s\n", wrapText("  ", p.Advice+"."+check), p.Command)
+		fmt.Fprintf(&text, "%s\n    %s\n", wrapText("  ", p.Advice+"."+check, width), p.Command)
+		if p.IfLost != "" {
+			fmt.Fprintf(&text, "%s\n    %s\n", wrapText("  ", p.IfLostAdvice+":", width), p.IfLost)
+		}
 	}
 
 	if !advise && len(r.Problems) > 0 {
-		text.WriteString("\nWithout --watch, the command also shows what to do.\n")
+		fmt.Fprintf(&text, "\n%s\n", wrapText("", "Without --watch, the command also shows what to do.", width))
 	}
 	return text.String()
 }
 
 // wrapText breaks and indents a text.
-func wrapText(indent, text string) string {
+func wrapText(indent, text string, width int) string {
 	var lines []string
 	line := indent
 	for _, word := range strings.Fields(text) {
-		if line != indent && len(line)+len(word) > statusWidth {
+		if line != indent && len(line)+len(word) > width {
 			lines = append(lines, line[:len(line)-1])
 			line = indent
 		}
 		line += word + " "
 	}
-	return strings.Join(append(lines, line[:len(line)-1]), "\n")
+	return strings.Join(append(lines, strings.TrimSuffix(line, " ")), "\n")
 }
 
-// statusWidth is the width of the table and of the texts below it.
+// statusWidth is the greatest width of the table and of the texts below it.
 const statusWidth = 120
 
-// writeMembers writes a table with a line for each member.
-func writeMembers(out io.Writer, members []*diagnosis.Member) {
-	rows := diagnosis.Tabulate(members)
+// columnGap is the number of spaces between two columns.
+const columnGap = 2
 
-	// Each column is as wide as its widest cell, and two spaces follow it. Only the address is cut
-	// to fit the table into statusWidth, but not below minName characters.
-	const address = 1 // the index of that column
-	const gap = 2
-	widths := make([]int, len(rows[0]))
-	otherColumnsWidth := 0
+// writeMembers writes a table with a line for each member. If it is wider than width, the columns
+// that do not fit follow in further tables, each with the names again.
+func writeMembers(out io.Writer, members []*diagnosis.Member, width int) {
+	const name, address = 0, 1 // the indexes of these columns
+	rows := diagnosis.Tabulate(members)
+	widths, total := make([]int, len(rows[0])), 0
 	for column := range widths {
 		for _, row := range rows {
 			widths[column] = max(widths[column], utf8.RuneCountInString(row[column]))
 		}
-		if column != address {
-			otherColumnsWidth += widths[column] + gap
-		}
+		total += widths[column] + columnGap
 	}
-	widths[address] = min(widths[address], max(statusWidth-otherColumnsWidth-gap, minName))
 
+	// Only the address is cut, but not below minName characters. In a narrow terminal, it needs to
+	// fit only beside the name.
+	room := width - widths[name] - columnGap
+	if width >= statusWidth {
+		room = width - (total - widths[address])
+	}
+	widths[address] = min(widths[address], max(room, minName))
 	for _, row := range rows {
 		row[address] = telemetry.CutText(row[address], widths[address])
+	}
+
+	columns, used := []int{name}, widths[name]
+	for column := address; column < len(widths); column++ {
+		if width < statusWidth && len(columns) > 1 && used+columnGap+widths[column] > width {
+			writeColumns(out, rows, columns, widths)
+			fmt.Fprintln(out)
+			columns, used = []int{name}, widths[name]
+		}
+		columns, used = append(columns, column), used+columnGap+widths[column]
+	}
+	writeColumns(out, rows, columns, widths)
+}
+
+// writeColumns writes some columns of a table.
+func writeColumns(out io.Writer, rows [][]string, columns, widths []int) {
+	for _, row := range rows {
 		line := ""
-		for column, cell := range row {
-			line += fmt.Sprintf("%-*s", widths[column], cell) + strings.Repeat(" ", gap)
+		for _, column := range columns {
+			line += fmt.Sprintf("%-*s", widths[column]+columnGap, row[column])
 		}
 		fmt.Fprintln(out, strings.TrimRight(line, " "))
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
@@ -136,4 +137,16 @@ func TestStatusDamagedMetrics(t *testing.T) {
 	c := commandtest.New(t, "dolmen", "status", "--endpoints="+damaged.URL)
 	require.Equal(t, command.StatusFailed, c.Run(StatusCommand(&c.Process)).Status)
 	require.Contains(t, c.Out.String(), "No member answers at "+damaged.URL)
+}
+
+// TestNarrowStatus: in a narrow terminal, no column is lost, and only commands are too long.
+func TestNarrowStatus(t *testing.T) {
+	cluster := diagnosis.NewCluster([]diagnosis.Answer{{Address: "http://10.0.0.1:2379", Error: "refused"}}, time.Now())
+	out := describeStatus(new(diagnosis.Caller).Report(cluster), withAdvice, 40)
+	for line := range strings.Lines(out) {
+		require.LessOrEqual(t, len(line), 40+1, line)
+	}
+	for _, head := range diagnosis.Tabulate(nil)[0] {
+		require.Contains(t, out, head)
+	}
 }

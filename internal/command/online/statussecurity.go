@@ -80,7 +80,7 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 	case diagnosis.Unknown:
 		exit = statusUnchecked
 	}
-	return exit, c.form.Print(c.Stdout, report, report.describe())
+	return exit, c.form.Print(c.Stdout, report, report.describe(widthOf(c.Stdout)))
 }
 
 // newSecurityReport evaluates all security checks for a cluster. accepted has the keys of the
@@ -119,7 +119,7 @@ func newSecurityReport(cluster *diagnosis.Cluster, accepted []string) *securityR
 
 // describe returns the report as text. It begins with a table of all checks. Then come advice for
 // each open check that is not accepted, and the reason for each member that was not fully checked.
-func (r *securityReport) describe() string {
+func (r *securityReport) describe(width int) string {
 	names := func(labels []string) string {
 		if len(labels) == 0 {
 			return "-"
@@ -141,13 +141,13 @@ func (r *securityReport) describe() string {
 
 	for _, check := range r.Checks {
 		if check.State == diagnosis.Open && !check.Accepted {
-			fmt.Fprintf(&text, "\n%s: %s.\n%s\n", check.Key, check.Sentence, wrapText("  ", check.Advice+"."))
+			fmt.Fprintf(&text, "\n%s: %s.\n%s\n", check.Key, check.Sentence, wrapText("  ", check.Advice+".", width))
 			text.WriteString(describeIgnored(check.Ignored))
 		}
 	}
 	for _, m := range r.Unchecked {
 		sentence := fmt.Sprintf("Member %s was not fully checked: %s.", m.Member, m.Reason)
-		fmt.Fprintf(&text, "\n%s\n", wrapText("", telemetry.ReplaceUnprintable(sentence)))
+		fmt.Fprintf(&text, "\n%s\n", wrapText("", telemetry.ReplaceUnprintable(sentence), width))
 	}
 
 	if r.State == diagnosis.Closed {

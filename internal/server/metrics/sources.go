@@ -35,6 +35,7 @@ type Sources struct {
 	Role         *member.Role
 	Proposer     *member.Proposer
 	Quota        *member.Quota
+	Forwarder    *member.Forwarder
 	Applier      *member.Applier
 	Engine       *engine.Swappable
 	// DatabaseSizes returns the two sizes that etcd reports for its database, in bytes.
@@ -63,6 +64,7 @@ func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 	set.addOperations(s.State.Metrics())
 	set.addEtcdOnly()
 	set.addDisk(&s)
+	set.addTolerance(&s)
 	set.addLimits(s.Clients)
 	set.addResponseBudget(s.Responses)
 	set.addMemoryBudget(s.Memory)

@@ -96,7 +96,7 @@ func (move Move) Next(members []membership.Member) (membership.Change, bool) {
 		// former owner first gets one that leads nowhere.
 		for _, u := range urls {
 			if owner, found := memberAt(members, u); found && owner.ID != m.ID {
-				return update(owner.ID, "unix://moved-"+types.ID(owner.ID).String()+":0"), true
+				return update(owner.ID, membership.ParkingURL(owner.ID)), true
 			}
 		}
 		return update(m.ID, urls...), true

@@ -94,6 +94,10 @@ var (
 // Because each URL belongs to only one member, the cluster refuses to replace two members at once.
 const nowhere = "http://127.0.0.1:0"
 
+// ParkingURL returns a peer URL that leads nowhere. A member gets it for a moment, so that another
+// one can take its URL.
+func ParkingURL(id uint64) string { return fmt.Sprintf("unix://moved-%x:0", id) }
+
 // IsBeingReplaced reports whether the replacement of the member has begun.
 func (m Member) IsBeingReplaced() bool { return slices.Contains(m.PeerURLs, nowhere) }
 

@@ -611,3 +611,79 @@
   series:
     01 dolmen_standby_silent_seconds{site="9f3a"}: "0+60x30"
     2 dolmen_standby_silent_seconds{site="9f3a"}: "0x30"
+
+- alert: DolmenToleranceReduced
+  name: two followers are not connected
+  fires: true
+  series:
+    012 dolmen_failure_tolerance: "1x10 0x19"
+    012 dolmen_failure_tolerance_possible: "1x30"
+
+- alert: DolmenToleranceReduced
+  name: a rolling restart
+  fires: false
+  series:
+    012 dolmen_failure_tolerance: "1x26 0x3"
+    012 dolmen_failure_tolerance_possible: "1x30"
+
+- alert: DolmenToleranceReduced
+  name: a single member
+  fires: false
+  series:
+    0 dolmen_failure_tolerance: "0x30"
+    0 dolmen_failure_tolerance_possible: "0x30"
+
+- alert: DolmenDiskFills
+  name: the files are gone, which has its own alert
+  fires: false
+  series:
+    0 dolmen_disk_full: "1x30"
+    0 dolmen_disk_fault{fault="files-gone"}: "1x30"
+
+- alert: DolmenFilesGone
+  name: the member has the fault
+  fires: true
+  series:
+    0 dolmen_disk_fault{fault="files-gone"}: "0x20 1x9"
+
+- alert: DolmenFilesGone
+  name: the fault has ended
+  fires: false
+  series:
+    0 dolmen_disk_fault{fault="files-gone"}: "1x20 0x9"
+
+- alert: DolmenCannotCreateFiles
+  name: the member has the fault
+  fires: true
+  series:
+    0 dolmen_disk_fault{fault="unwritable"}: "0x20 1x9"
+
+- alert: DolmenCannotCreateFiles
+  name: the fault has ended
+  fires: false
+  series:
+    0 dolmen_disk_fault{fault="unwritable"}: "1x20 0x9"
+
+- alert: DolmenFewInodes
+  name: the member has the fault
+  fires: true
+  series:
+    0 dolmen_disk_fault{fault="few-inodes"}: "0x20 1x9"
+
+- alert: DolmenFewInodes
+  name: the fault has ended
+  fires: false
+  series:
+    0 dolmen_disk_fault{fault="few-inodes"}: "1x20 0x9"
+
+- alert: DolmenResourceLow
+  name: few threads are left
+  fires: true
+  series:
+    0 dolmen_resource_used_ratio{resource="threads"}: "0.95x30"
+
+- alert: DolmenResourceLow
+  name: a short peak
+  fires: false
+  series:
+    0 dolmen_resource_used_ratio{resource="memory"}: "0.5x27 0.95x2"

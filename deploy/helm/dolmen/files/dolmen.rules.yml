@@ -36,6 +36,14 @@ groups:
         annotations:
           summary: "too few members answer, so the cluster takes no writes"
           description: "{{ $value }} members of {{ $labels.job }} answer"
+      - alert: DolmenToleranceReduced
+        # A member counts only the voters that it reaches, so the best view is the closest to the truth.
+        expr: max by (job) (dolmen_failure_tolerance) < min by (job) (dolmen_failure_tolerance_possible)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster survives fewer failures than its size permits"
+          description: "{{ $value }} members of {{ $labels.job }} may fail"
       - alert: DolmenNoLeader
         expr: etcd_server_has_leader == 0
         for: 1m
@@ -75,11 +83,36 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.instance }} does not complete a write"
       - alert: DolmenDiskFills
-        expr: dolmen_disk_full == 1
+        expr: dolmen_disk_full == 1 unless ignoring (fault) dolmen_disk_fault == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "the disk of {{ $labels.instance }} is nearly full"
+      - alert: DolmenFilesGone
+        expr: dolmen_disk_fault{fault="files-gone"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "the files of {{ $labels.instance }} were deleted or replaced"
+          description: "save a snapshot now, do not restart; dolmen status says what to do next"
+      - alert: DolmenCannotCreateFiles
+        expr: dolmen_disk_fault{fault="unwritable"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot create files in its data directory"
+      - alert: DolmenFewInodes
+        expr: dolmen_disk_fault{fault="few-inodes"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} has few inodes left"
+      - alert: DolmenResourceLow
+        expr: dolmen_resource_used_ratio > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is near a limit of its machine or its process"
+          description: "{{ $value | humanizePercentage }} of {{ $labels.resource }} are used"
       - alert: DolmenSlowFsync
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.5
         for: 10m

@@ -1,0 +1,186 @@
+package diagnosis
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// Tolerance says whether a cluster survives the next failure. A member or a link whose state is
+// unknown counts as failed.
+type Tolerance struct {
+	// Failures is how many voters may fail, whichever they are, while writes go on.
+	Failures int `json:"failures"`
+	// Possible is the value of Failures for a healthy cluster of as many Voters.
+	Possible int `json:"possible"`
+	Voters   int `json:"voters"`
+	// IsCertain is false if Failures or MayStop may be too small, because something is unknown.
+	IsCertain bool `json:"certain"`
+	// MayStop has the names of the running members of which any one may be stopped now.
+	MayStop []string `json:"may_stop"`
+	// Limits describes the voters and links that do not count.
+	Limits []string `json:"limits"`
+}
+
+// String returns the tolerance as one line.
+func (t *Tolerance) String() string {
+	if t.Voters == 0 {
+		return "Failure tolerance: unknown, because no member has listed the voters."
+	}
+
+	count, voters := fmt.Sprint(t.Failures), fmt.Sprint(t.Voters, " voters")
+	if !t.IsCertain && t.Failures < t.Possible {
+		count = "at least " + count
+	}
+	if t.Voters == 1 {
+		voters = "1 voter"
+	}
+	text := "Failure tolerance: " + count + " of " + voters + " may fail"
+	if len(t.Limits) > 0 {
+		text += " (" + strings.Join(t.Limits, "; ") + ")"
+	}
+
+	stoppable := "none"
+	if len(t.MayStop) > 0 {
+		stoppable = strings.Join(t.MayStop, " or ")
+	}
+	return telemetry.ReplaceUnprintable(text + ". May be stopped now: " + stoppable + ".")
+}
+
+// Tolerance returns the failure tolerance of the cluster.
+func (c *Cluster) Tolerance() *Tolerance {
+	voters, limits, isCertain := c.judgeVoters()
+	t := &Tolerance{
+		Failures: voters.Tolerance(), Possible: voters.Possible(), Voters: voters.Count, IsCertain: isCertain,
+		MayStop: []string{}, Limits: limits,
+	}
+	for _, m := range c.own() {
+		if m.Listed != nil && m.runs() && voters.TakesWritesWithout(m.ID) {
+			t.MayStop = append(t.MayStop, m.Label())
+		}
+	}
+	return t
+}
+
+// MayStop reports whether writes are known to go on without a member.
+func (c *Cluster) MayStop(m *Member) bool {
+	voters, _, _ := c.judgeVoters()
+	return voters.TakesWritesWithout(m.ID)
+}
+
+// judgeVoters returns the voters and links that are known to work. limits describes the others, and
+// isCertain says that all of those are known to be faulty.
+func (c *Cluster) judgeVoters() (v Voters, limits []string, isCertain bool) {
+	all := c.Voters()
+	limits, isCertain = []string{}, len(all) > 0
+
+	var sound []*Member
+	for _, m := range all {
+		if fault, isKnown := m.findFault(); fault != "" {
+			limits, isCertain = append(limits, m.Label()+" "+fault), isCertain && isKnown
+			continue
+		}
+		sound, v.Sound = append(sound, m), append(v.Sound, m.ID)
+	}
+
+	linked := map[[2]string]bool{}
+	for i, a := range sound {
+		for _, b := range sound[i+1:] {
+			switch {
+			case isCut(a, b):
+				limits = append(limits, a.Label()+" and "+b.Label()+" are not connected")
+			case isLinked(a, b):
+				linked[[2]string{a.ID, b.ID}], linked[[2]string{b.ID, a.ID}] = true, true
+			default:
+				limits, isCertain = append(limits, "the link between "+a.Label()+" and "+b.Label()+" is unknown"), false
+			}
+		}
+	}
+	v.Count, v.AreLinked = len(all), func(a, b string) bool { return linked[[2]string{a, b}] }
+	return v, limits, isCertain
+}
+
+// findFault returns why the cluster cannot rely on a voter, as the end of a sentence, or "".
+// isKnown is false if the voter could not be checked.
+func (m *Member) findFault() (fault string, isKnown bool) {
+	switch {
+	case !m.runs(), m.Hangs:
+		return "does not answer", true
+	case m.CertificateDays < 0:
+		return "has an expired certificate", true
+	case m.Metrics == nil || m.Unread != "":
+		return "was not checked", false
+	case m.diskFault() == FilesGone:
+		return "has lost its files", true
+	case m.diskFault() == Unwritable:
+		return "cannot create files", true
+	case m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID) > diskLevelRoomy:
+		return "is short of disk space", true
+	case m.Metrics.Value("dolmen_disk_stalled") > 0:
+		return "has a stalled disk", true
+	case slices.Contains(m.Alarms, "CORRUPT"):
+		return "has other data", true
+	case m.isBeingReplaced():
+		return "is being replaced", true
+	case m.Serves: // the read has proved that the member has all committed entries
+		return "", true
+	case m.ReadError == "":
+		return "was not checked", false
+	case m.Metrics.Value("etcd_server_has_leader") == 0:
+		return "knows no leader", true
+	}
+	return "lags", true
+}
+
+// connectionsTo returns the number of connections that m reports to another member.
+func (m *Member) connectionsTo(other *Member) Number {
+	return m.Metrics.Value("etcd_network_active_peers", "Remote", other.ID)
+}
+
+// isCut reports whether one of two members says that it is not connected to the other.
+func isCut(a, b *Member) bool { return a.connectionsTo(b) == 0 || b.connectionsTo(a) == 0 }
+
+// isLinked reports whether two members that serve reads are known to be connected. Members without
+// a status page can count a connection that has ended, so two of them prove nothing, unless one is
+// the leader, which has confirmed the other's read.
+func isLinked(a, b *Member) bool {
+	isProved := a.Page != nil || b.Page != nil || a.Role == "leader" || b.Role == "leader"
+	return isProved && a.connectionsTo(b) > 0 && b.connectionsTo(a) > 0
+}
+
+// describeCuts names the pairs of voters that serve, but are not connected, or returns "". The
+// other members have problems of their own, and so have those that have moved.
+func (c *Cluster) describeCuts() string {
+	serving := slices.DeleteFunc(c.Voters(), func(m *Member) bool {
+		return !m.Serves || c.hasMoved(m) || m.isBeingReplaced()
+	})
+
+	var pairs []string
+	for i, a := range serving {
+		for _, b := range serving[i+1:] {
+			if isCut(a, b) {
+				pairs = append(pairs, a.Label()+" and "+b.Label())
+			}
+		}
+	}
+	return strings.Join(pairs, "; ")
+}
+
+// toleranceProblems returns the problems of a cluster that serves, but may not after a failure.
+func toleranceProblems() []Problem {
+	const page = "troubleshooting.md#failure-tolerance"
+	return []Problem{{
+		Key: "link-cut", Severity: Warning, Page: page, OfCluster: true,
+		Sentence: "members are not connected to each other, which matters when the leader stops",
+		Advice: "Check the network and firewalls between them, in both directions: " +
+			"each member must reach the peer URL of every other one. Their logs have the error",
+		found:  func(c *Cluster, _ *Member) bool { return c.describeCuts() != "" },
+		refine: func(c *Cluster, _ *Member, p *Problem) { p.reason = c.describeCuts() },
+	}, {
+		Key: "tolerance", Severity: Warning, Alert: "DolmenToleranceReduced", Page: page,
+		Sentence: "the cluster survives fewer failures than its size permits",
+		Advice:   "Run `dolmen status`, which names the members and links that do not count",
+	}}
+}

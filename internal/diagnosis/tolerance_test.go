@@ -1,0 +1,160 @@
+package diagnosis
+
+import (
+	"fmt"
+	"math/bits"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	dto "github.com/prometheus/client_model/go"
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/machine"
+)
+
+// linkedCluster is testCluster with status pages, and with links between all members except the
+// pair cut, such as "23".
+func linkedCluster(cut string, change func(a []Answer, list []*pb.Member)) *Cluster {
+	return testCluster(func(a []Answer, list []*pb.Member) {
+		for i := range a {
+			peers := &dto.MetricFamily{}
+			for j := range a {
+				value := 1.0
+				if pair := fmt.Sprint(min(i, j)+1, "", max(i, j)+1); pair == cut {
+					value = 0
+				}
+				peers.Metric = append(peers.Metric, series("x", value, "Remote", a[j].ID)["x"].Metric...)
+			}
+			a[i].Page, a[i].Metrics["etcd_network_active_peers"] = &StatusPage{Member: a[i].ID}, peers
+			list[i].PeerURLs = []string{"http://peer" + a[i].ID}
+		}
+		a[0].Metrics["etcd_server_is_leader"] = series("x", 1)["x"]
+		if change != nil {
+			change(a, list)
+		}
+	})
+}
+
+func loseFiles(a *Answer) {
+	a.Metrics["dolmen_disk_fault"] = series("x", 1, "fault", FilesGone)["x"]
+	a.Metrics["dolmen_member_disk_level"] = series("x", diskLevelFull, "server_id", a.ID)["x"]
+}
+
+func TestTolerance(t *testing.T) {
+	set := func(name string, value float64, labels ...string) func([]Answer, []*pb.Member) {
+		return func(a []Answer, _ []*pb.Member) { a[2].Metrics[name] = series("x", value, labels...)["x"] }
+	}
+	onlyC := func(fault string) string { return "0 of 3 voters may fail (c " + fault + "). May be stopped now: c." }
+	for _, test := range []struct {
+		name, cut string
+		change    func(a []Answer, list []*pb.Member)
+		want      string
+		problems  []string
+	}{
+		{"healthy", "", nil, "1 of 3 voters may fail. May be stopped now: a or b or c.", nil},
+		{"followers apart", "23", nil,
+			"0 of 3 voters may fail (b and c are not connected). May be stopped now: b or c.", []string{"link-cut"}},
+		{"disk", "", set("dolmen_member_disk_level", 1, "server_id", "3"), onlyC("is short of disk space"),
+			[]string{DiskLow}},
+		{"stall", "", set("dolmen_disk_stalled", 1), onlyC("has a stalled disk"), []string{DiskStalled}},
+		{"certificate", "", set("dolmen_tls_certificate_expiry_seconds", -1), onlyC("has an expired certificate"),
+			[]string{"certificate-expired"}},
+		{"lag", "", func(a []Answer, _ []*pb.Member) { a[2].Page.Forwards = true }, onlyC("lags"), []string{NoReads}},
+		{"files", "", func(a []Answer, _ []*pb.Member) { loseFiles(&a[2]) }, onlyC("has lost its files"),
+			[]string{FilesGone}},
+		{"files of a majority", "", func(a []Answer, _ []*pb.Member) { loseFiles(&a[1]); loseFiles(&a[2]) },
+			"0 of 3 voters may fail (b has lost its files; c has lost its files). May be stopped now: none.",
+			[]string{"last-copy"}},
+		{"unchecked", "", func(a []Answer, _ []*pb.Member) { a[2].Unread = "EOF" },
+			"at least " + onlyC("was not checked"), []string{NoMetrics}},
+		{"followers of etcd", "", func(a []Answer, _ []*pb.Member) { a[1].Page, a[2].Page = nil, nil },
+			"at least 0 of 3 voters may fail (the link between b and c is unknown). May be stopped now: b or c.", nil},
+		{"learner", "", func(_ []Answer, list []*pb.Member) { list[2].IsLearner = true },
+			"0 of 2 voters may fail. May be stopped now: c.", []string{"learner"}},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			c := linkedCluster(test.cut, test.change)
+			require.Equal(t, "Failure tolerance: "+test.want, c.Tolerance().String())
+			var problems []string
+			for _, f := range c.Diagnose() {
+				problems = append(problems, f.Key)
+			}
+			require.Equal(t, test.problems, problems)
+		})
+	}
+}
+
+// TestToleranceOfRandomLinks compares Voters.Tolerance with a trial of all sets of failures.
+func TestToleranceOfRandomLinks(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	for range 500 {
+		cut := map[string]bool{}
+		v := Voters{Count: 1 + random.IntN(7), AreLinked: func(a, b string) bool { return !cut[a+b] && !cut[b+a] }}
+		for i := range v.Count {
+			if random.IntN(8) > 0 {
+				v.Sound = append(v.Sound, fmt.Sprint(i))
+			}
+			cut[fmt.Sprint(i, "", random.IntN(12))] = true
+		}
+
+		fatal := v.Count // the fewest failures that stop writes
+		for set := range uint(1) << v.Count {
+			failed := slices.DeleteFunc(slices.Clone(v.Sound), func(id string) bool { return set>>(id[0]-'0')&1 == 0 })
+			if !v.TakesWritesWithout(failed...) {
+				fatal = min(fatal, bits.OnesCount(set))
+			}
+		}
+		require.Equal(t, max(fatal-1, 0), v.Tolerance(), "%v of %d without %v", v.Sound, v.Count, cut)
+	}
+}
+
+func TestSwappedVolumes(t *testing.T) {
+	report := func(movedTo ...string) []Reported {
+		return new(Caller).Report(linkedCluster("23", func(a []Answer, _ []*pb.Member) {
+			for i, url := range movedTo {
+				a[i+1].Page.Move = &Move{URL: url}
+			}
+		})).Problems
+	}
+
+	const update = "dolmen ctl --endpoints=http://a member update "
+	found := report("http://peer3", "http://peer2")
+	require.Len(t, found, 1)
+	require.Equal(t, Warning, found[0].Severity)
+	require.Equal(t, update+"3 --peer-urls=unix://moved-3:0 && "+update+"2 --peer-urls=http://peer3 && "+
+		update+"3 --peer-urls=http://peer2", found[0].Command)
+
+	require.NotContains(t, report("http://peer3")[0].Command, "update", "member 3 would lose its address")
+	require.Equal(t, Warning, report("http://new")[0].Severity, "the others cannot reach it")
+}
+
+func TestLowResources(t *testing.T) {
+	for _, name := range []string{
+		machine.SystemMemory, machine.AddressSpace, machine.Threads, machine.SystemFiles,
+		machine.FileSize, machine.CPUTime,
+	} {
+		c := testCluster(func(a []Answer, _ []*pb.Member) {
+			a[0].Metrics["dolmen_resource_used_ratio"] = series("x", 0.85, "resource", name)["x"]
+			a[1].Metrics["dolmen_resource_used_ratio"] = series("x", 0.95, "resource", name)["x"]
+		})
+		require.Len(t, c.Diagnose(), 1)
+		require.Contains(t, commandsOf(c), "low-"+name)
+	}
+}
+
+// TestBuildAfterTimeout: a member whose metrics were cut off is not taken for etcd.
+func TestBuildAfterTimeout(t *testing.T) {
+	c := testCluster(func(a []Answer, _ []*pb.Member) {
+		a[2].Build, a[2].Error, a[2].Hangs = "", NoResponse, true
+		a[2].Metrics["etcd_server_version"] = series("x", 1, "server_version", "3.7.5")["x"]
+	})
+	require.Empty(t, c.Members[2].Build)
+	require.NotContains(t, commandsOf(c), "upgrade")
+}
+
+func TestDifferentRulesAtStandby(t *testing.T) {
+	require.Equal(t, []string{`--prefix-limits is not set at the standby, and "/a/=1M" at its source`},
+		TakeOverRisks(SiteLimits{}, SiteLimits{PrefixLimits: "sum", PrefixRules: "/a/=1M"}, 0))
+}

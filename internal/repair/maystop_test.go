@@ -1,0 +1,81 @@
+package repair
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/common/expfmt"
+	"github.com/prometheus/common/model"
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+)
+
+// surveyed returns a cluster of the members m1 to mN, with m1 at the endpoint. The last one lags if
+// lags is set.
+func surveyed(t *testing.T, n int, lags bool) *diagnosis.Cluster {
+	var list []*pb.Member
+	page := "# TYPE etcd_network_active_peers gauge\n"
+	for id := 1; id <= n; id++ {
+		list = append(list, &pb.Member{ID: uint64(id), Name: fmt.Sprint("m", id)})
+		page += fmt.Sprintf("etcd_network_active_peers{Remote=\"%d\"} 1\n", id)
+	}
+	parser := expfmt.NewTextParser(model.UTF8Validation)
+	metrics, err := parser.TextToMetricFamilies(strings.NewReader(page))
+	require.NoError(t, err)
+
+	var answers []diagnosis.Answer
+	for id := 1; id <= n; id++ {
+		answers = append(answers, diagnosis.Answer{
+			List: list, Metrics: metrics, Serves: true, IsEndpoint: id == 1,
+			Page: &diagnosis.StatusPage{Member: fmt.Sprint(id), Forwards: lags && id == n},
+		})
+	}
+	return diagnosis.NewCluster(answers, time.Now())
+}
+
+func TestAwaitMayStop(t *testing.T) {
+	const second, never = time.Second, time.Hour
+	for _, test := range []struct {
+		name, member    string
+		members         int
+		lagsFrom, until time.Duration
+		wait            time.Duration
+		want            string
+		after           time.Duration
+	}{
+		{"healthy", "", 3, never, never, 0, StopYes, steadyTime},
+		{"another member lags", "", 3, 0, never, 0, StopNo, 0},
+		{"the member itself lags", "m3", 3, 0, never, 0, StopYes, steadyTime},
+		{"a fault shows late", "m1", 3, 5 * second, never, 0, StopNo, 5 * second},
+		{"the fault passes", "", 3, 2 * second, 10 * second, time.Minute, StopYes, 10*second + steadyTime},
+		{"the fault stays", "", 3, 0, never, time.Minute, StopNo, time.Minute},
+		{"one member", "", 1, never, never, time.Minute, StopOutage, 0},
+		{"two members", "m2", 2, never, never, time.Minute, StopOutage, 0},
+		{"no answer", "", 0, never, never, 0, StopNo, 0},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				began := time.Now()
+				verdict, err := AwaitMayStop(t.Context(), StopQuestion{
+					Member: test.member, Wait: test.wait, OnWait: func(StopVerdict) {},
+					Survey: func(context.Context) (*diagnosis.Cluster, error) {
+						at := time.Since(began)
+						return surveyed(t, test.members, test.lagsFrom <= at && at < test.until), nil
+					},
+				})
+				require.NoError(t, err)
+				require.Equal(t, test.want, verdict.Answer, verdict.Text)
+				require.Equal(t, test.after, time.Since(began))
+			})
+		})
+	}
+
+	_, err := judgeStop(surveyed(t, 3, false), "m4")
+	require.ErrorContains(t, err, `no member is called "m4"`)
+}
