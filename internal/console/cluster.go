@@ -18,10 +18,11 @@ import (
 
 // Status is the output of "dolmen status".
 type Status struct {
-	Rows     [][]string // the table of the members. The first row has the heads of the columns
-	Problems []Problem  // those to solve first come first
-	Cluster  *diagnosis.Cluster
-	Command  string // prints the status
+	Rows      [][]string // the table of the members. The first row has the heads of the columns
+	Problems  []Problem  // those to solve first come first
+	Cluster   *diagnosis.Cluster
+	Command   string               // prints the status
+	Tolerance *diagnosis.Tolerance // may be nil
 	// IsTenant says that the user is known to be no administrator. Prefixes then has only its own.
 	IsTenant bool
 	Prefixes *diagnosis.PrefixPage // nil if members tell none
@@ -34,13 +35,75 @@ type Problem struct {
 	Key, Severity             string // as in diagnosis.Problem
 	Member                    string // its name or ID, empty if the whole cluster has the problem
 	Sentence, Advice, Command string // Command may be empty
+	IfLostAdvice, IfLost      string // as in diagnosis.Problem
+}
+
+// membersPage is the body of the page with the table of the members.
+type membersPage struct {
+	*Status
+	Heads     []string
+	Members   []memberRow
+	Tolerance *toleranceLine
+}
+
+// memberRow is a row of that table. State replaces most cells of a member that does not answer.
+type memberRow struct {
+	Level, State, Name string
+	Cells              []string // without the name
+}
+
+// toleranceLine says whether the cluster survives the next failure.
+type toleranceLine struct {
+	Level, Text string
+	Limits      string // in English
 }
 
 func (r *reader) readCluster(ctx context.Context) (page, error) {
 	p := page{Title: "Members", Section: "cluster", Command: r.cluster.Command("status")}
 	found, err := r.cluster.ReadStatus(ctx, false)
-	p.Body, p.IsTenant = found, err == nil && found.IsTenant
-	return p, err
+	if err != nil {
+		return p, err
+	}
+
+	body := membersPage{Status: found, Tolerance: r.describeTolerance(found.Tolerance)}
+	isNote := func(p Problem) bool { return p.Severity == diagnosis.Note }
+	problems := slices.DeleteFunc(slices.Clone(found.Problems), isNote)
+	for i, cells := range found.Rows {
+		if i == 0 {
+			body.Heads = cells
+			continue
+		}
+		m := found.Cluster.Members[i-1]
+		card := r.describeMember(m, problems, slices.Contains(found.Unchecked, m))
+		row := memberRow{Level: card.Level, Name: cells[0], Cells: cells[1:]}
+		if m.Error != "" { // the other cells have nothing to say
+			row.State, row.Cells = card.State, cells[1:2]
+		}
+		body.Members = append(body.Members, row)
+	}
+	p.Body, p.IsTenant = body, found.IsTenant
+	return p, nil
+}
+
+// describeTolerance returns nil if the voters are unknown.
+func (l language) describeTolerance(t *diagnosis.Tolerance) *toleranceLine {
+	if t == nil || t.Voters == 0 {
+		return nil
+	}
+
+	line := &toleranceLine{Limits: telemetry.ReplaceUnprintable(strings.Join(t.Limits, "; "))}
+	switch {
+	case t.Failures < t.Possible && !t.IsCertain:
+		line.Text = l.say("Voters that may fail: at least %d of %d.", t.Failures, t.Voters)
+	case t.Failures < t.Possible:
+		line.Level = levelWarning
+		fallthrough
+	default:
+		line.Text = l.say("Voters that may fail: %d of %d.", t.Failures, t.Voters)
+	}
+	stoppable := telemetry.ReplaceUnprintable(strings.Join(t.MayStop, " / "))
+	line.Text += " " + l.say("May be stopped now: %s.", cmp.Or(stoppable, l.say("none")))
+	return line
 }
 
 // loadPage is the body of the page with the requests of the last minute.

@@ -29,6 +29,8 @@ type ConnectFunc func(b *host.Browser, name, password string) (Cluster, error)
 // Config says which cluster a console shows, and to which browsers.
 type Config struct {
 	Connect ConnectFunc
+	// ClusterName tells a browser that has not signed in which cluster asks for its password.
+	ClusterName string
 	// Member is the member that serves the console. If it is nil, the console is a program of its
 	// own, and each browser needs a one-time key.
 	Member *host.Member

@@ -101,7 +101,7 @@ func rememberLanguage(w http.ResponseWriter, r *http.Request) {
 
 // linkOther returns the link to the requested page in the other language.
 func (l language) linkOther(r *http.Request) link {
-	other, name := chinese, "中文"
+	other, name := chinese, "Chinese 中文" // readable without a Chinese font
 	if l == chinese {
 		other, name = english, "English"
 	}

@@ -35,19 +35,20 @@ const warningPercent = 85
 // overviewPage is the body of the first page. It only presents the findings of "dolmen status",
 // and has no rules for problems itself.
 type overviewPage struct {
-	Name     string // of the cluster, empty if no member answers
-	Health   health
-	ReadAt   time.Time
-	Problems []Problem // without Notes
-	Notes    []Problem
-	Members  []memberCard
-	Data     *dataCard // nil if no member tells its size
-	Backup   backupCard
-	Site     *siteCard // nil without a second site
-	Prefixes []prefixRow
-	Charts   []chart
-	Minutes  int // how much time the charts cover
-	Sampled  int // how many members have samples
+	Name      string // of the cluster, empty if no member answers
+	Health    health
+	ReadAt    time.Time
+	Problems  []Problem // without Notes
+	Notes     []Problem
+	Members   []memberCard
+	Tolerance *toleranceLine // nil if the voters are unknown
+	Data      *dataCard      // nil if no member tells its size
+	Backup    backupCard
+	Site      *siteCard // nil without a second site
+	Prefixes  []prefixRow
+	Charts    []chart
+	Minutes   int // how much time the charts cover
+	Sampled   int // how many members have samples
 }
 
 // health is the state of a cluster in a few words.
@@ -126,6 +127,7 @@ func (r *reader) newOverview(status *Status, now time.Time) page {
 		}
 	}
 	body.Health = r.describeHealth(status)
+	body.Tolerance = r.describeTolerance(status.Tolerance)
 	body.Site = r.describeSite(status.Cluster.Site, body.Problems)
 
 	// All members are listed, but only those of this cluster count for the charts and the size.
@@ -188,6 +190,9 @@ func (r *reader) describeHealth(status *Status) health {
 		stillServes = serves
 	}
 
+	// The problems follow directly, so the headline does not repeat their sentences.
+	toSolve := r.say("Problems to solve: %d.", len(find(diagnosis.Critical))+len(find(diagnosis.Warning)))
+
 	switch {
 	case c.Contact() == nil:
 		return health{levelLost, r.say("No member answers"), r.say("The state of the cluster is unknown.")}
@@ -198,11 +203,11 @@ func (r *reader) describeHealth(status *Status) health {
 	case len(find(noSpace)) > 0:
 		return health{levelFull, r.say("Quota is full"), r.say("Writes that add data are refused. Reads work.")}
 	case len(find(diagnosis.Critical)) > 0:
-		return health{levelCritical, r.say("Act now"), find(diagnosis.Critical)[0].Sentence + "."}
+		return health{levelCritical, r.say("Act now"), toSolve}
 	case len(find(memberDown)) > 0:
 		return health{levelWarning, r.say("%d of %d members down", len(find(memberDown)), len(c.Members)), stillServes}
 	case len(find(diagnosis.Warning)) > 0:
-		return health{levelWarning, r.say("Needs attention"), find(diagnosis.Warning)[0].Sentence + "."}
+		return health{levelWarning, r.say("Needs attention"), toSolve}
 	}
 	return health{levelGood, r.say("Healthy"), serves}
 }

@@ -125,7 +125,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 
 	switch {
 	case needsSignIn(err):
-		writePage(w, r, http.StatusForbidden, "sign-in", page{Title: "Sign in", Body: ownAddress(r)})
+		s.writeSignIn(w, r, http.StatusForbidden, ownAddress(r), "")
 	case err != nil:
 		p.Title = "This page cannot be shown"
 		writeFailure(w, r, p, err)

@@ -313,7 +313,7 @@ func TestLanguages(t *testing.T) {
 	put(t, c, "/Keys", "Keys")
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
-	page := b.follow(b.get(http.StatusOK, "key?key=/Keys"), "中文")
+	page := b.follow(b.get(http.StatusOK, "key?key=/Keys"), "Chinese 中文")
 	require.Contains(t, page, "\nKeys</pre>", "stored text is not translated")
 	for _, name := range strings.Fields(
 		"keys search size live key versions edit cluster load backup leases lease users") {

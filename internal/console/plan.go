@@ -403,7 +403,7 @@ func (s *Server) serveForm(
 
 	switch {
 	case needsSignIn(err):
-		writePage(w, r, http.StatusForbidden, "sign-in", page{Title: "Sign in", Body: ownAddress(r)})
+		s.writeSignIn(w, r, http.StatusForbidden, ownAddress(r), "")
 	case err != nil:
 		p := rd.newKeyPage(rd.selectKeys().Name, "")
 		p.Title, p.User, p.CanSignIn, p.Separator = "The request has failed", user, !signedIn, rd.separator

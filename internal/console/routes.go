@@ -96,8 +96,8 @@ var assetNames = []string{"style.css", "script.js"}
 // otherPages has the handlers of GET and HEAD for the names that are no pageReaders.
 var otherPages = map[string]handler{
 	"": func(_ *Server, w http.ResponseWriter, _ *http.Request, _ *session, _ string) { redirect(w, firstPage) },
-	"sign-in": func(_ *Server, w http.ResponseWriter, r *http.Request, _ *session, name string) {
-		writePage(w, r, http.StatusOK, name, page{Title: "Sign in", Body: "keys"})
+	"sign-in": func(s *Server, w http.ResponseWriter, r *http.Request, _ *session, _ string) {
+		s.writeSignIn(w, r, http.StatusOK, "keys", "")
 	},
 	"events": func(s *Server, w http.ResponseWriter, r *http.Request, current *session, _ string) {
 		s.serveEvents(w, r, current)

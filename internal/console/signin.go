@@ -150,7 +150,7 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 		next = to
 	}
 	refuse := func(status int, reason error) {
-		writePage(w, r, status, "sign-in", page{Title: "Sign in", Error: explain(reason), Body: next})
+		s.writeSignIn(w, r, status, next, explain(reason))
 	}
 
 	// The attempt counts as a failure of this client, until attempts.succeed takes that back.
@@ -184,6 +184,11 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 	}
 	s.openSession(w, r, opened)
 	redirect(w, next)
+}
+
+// writeSignIn writes the form to sign in, which leads to the page next. failure may be empty.
+func (s *Server) writeSignIn(w http.ResponseWriter, r *http.Request, status int, next, failure string) {
+	writePage(w, r, status, "sign-in", page{Title: "Sign in", Name: s.ClusterName, Error: failure, Body: next})
 }
 
 // logIn has the cluster verify a user's password, and returns a connection with that user's rights.

@@ -3,6 +3,7 @@ package server
 import (
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"net/http"
 	"net/url"
 	"slices"
@@ -35,6 +36,7 @@ func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 	}
 
 	m := &host.Member{
+		ClusterName:      fmt.Sprintf("%x (%s)", f.replica.id.Cluster, cfg.Name),
 		Hosts:            slices.Clone(cfg.HostWhitelist),
 		IsReadOnly:       cfg.Console != config.ConsoleWrite,
 		CertificateNames: cfg.ClientTLS.ClientCertAuth,

@@ -81,6 +81,9 @@ func (w *walk) visitAll() {
 	w.t = user
 	w.press("Sign out")
 	w.see("h1", "Sign in")
+	w.see(".dialog", "Dolmen")
+	w.see(".dialog .note", "Cluster ")
+	w.shoot("sign-in")
 }
 
 // addUsers turns authentication on, and returns a client of root. The user alice may read /prod/.
@@ -504,6 +507,7 @@ func (w *walk) readCluster() {
 		w.see(".views [aria-current]", page.name)
 		w.see(page.selector, page.text)
 		w.shoot(strings.ToLower(page.name))
+		w.seeOnPhone(strings.ToLower(page.name))
 	}
 	w.press("Leases")
 	w.see("td", "left of 1h0m0s")
@@ -564,7 +568,7 @@ func (w *walk) changeLook() {
 		w.await(`getComputedStyle(document.body).backgroundColor === %q`, scheme[1])
 	}
 	w.shoot("dark")
-	w.press("中文")
+	w.press("Chinese 中文")
 	w.press("历史版本")
 	w.see("h2", "修订版本")
 	w.shoot("chinese")

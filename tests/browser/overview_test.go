@@ -52,6 +52,12 @@ func TestOverview(t *testing.T) {
 
 	cluster.Members[2].Kill()
 	w.seeHealth("member-down", "1 of 3 members down")
+	w.open("cluster")
+	w.see(".member.critical", "no answer")
+	w.see(".tolerance.warning", "Voters that may fail: 0 of 3")
+	w.shoot("cluster-member-down")
+	w.seeOnPhone("cluster-member-down")
+	w.open("overview")
 
 	// The page is older than the outage, and loads a folder in place.
 	w.open("keys?prefix=/")
@@ -122,4 +128,28 @@ func (w *walk) seeHealth(name, headline string) {
 			w.shoot(name + "-" + size.name + "-" + scheme)
 		}
 	}
+}
+
+// seeOnPhone checks that the page fits the width of a phone.
+func (w *walk) seeOnPhone(name string) {
+	w.t.Helper()
+	w.do(chromedp.EmulateViewport(390, 844))
+	w.await(`document.documentElement.scrollWidth <= innerWidth`)
+	w.shoot(name + "-phone")
+	w.do(chromedp.EmulateViewport(1060, 620))
+}
+
+// TestOverviewOfStandby: the four cards of a site leave none alone in its row.
+func TestOverviewOfStandby(t *testing.T) {
+	source := harness.StartCluster(t, harness.Dolmen, 1, harness.ClusterOptions{
+		Options: harness.Options{Args: []string{"--prefix-limits=/orders/=8MiB"}},
+	})
+	standby := harness.StartCluster(t, harness.Dolmen, 1, harness.ClusterOptions{
+		Options: harness.Options{Args: []string{"--standby-of=" + source.Endpoints()[0]}},
+	})
+	w := &walk{browser: startBrowser(t, harness.StartConsole(t, standby.Members[0].Endpoint()))}
+	w.see(".findings", "--prefix-limits is not set at the standby")
+	w.seeHealth("standby", "Needs attention")
+	w.await(`document.body.innerText.split('would make clients fail').length === 2`)
+	w.await(`new Set([...document.querySelectorAll('.four > .card')].slice(2).map(c => c.offsetTop)).size === 1`)
 }

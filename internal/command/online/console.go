@@ -100,7 +100,8 @@ func (c *consoleCall) serve(ctx context.Context) error {
 	}
 	handler := console.New(console.Config{
 		Connect: c.cluster.Connect, Survey: c.cluster.Survey, PrintKey: printKey,
-		Hosts: []string{address.Hostname()}, HasTLS: address.Scheme == "https", IsReadOnly: c.isReadOnly,
+		ClusterName: strings.Join(c.cluster.Access.Endpoints, ", "),
+		Hosts:       []string{address.Hostname()}, HasTLS: address.Scheme == "https", IsReadOnly: c.isReadOnly,
 	})
 	defer handler.Close()
 	removeBrowserFile := c.leadToConsole(address, firstLink)

@@ -34,5 +34,7 @@ func NewMemberConsole(m *host.Member) host.Console {
 		}
 		return &session{Connection: client}, nil
 	}
-	return console.New(console.Config{Connect: connect, Member: m, Hosts: m.Hosts, IsReadOnly: m.IsReadOnly})
+	return console.New(console.Config{
+		Connect: connect, ClusterName: m.ClusterName, Member: m, Hosts: m.Hosts, IsReadOnly: m.IsReadOnly,
+	})
 }

@@ -25,11 +25,13 @@ func readStatus(ctx context.Context, members *remote.Client, flags string, o rem
 	found := &console.Status{
 		Cluster: r.Cluster, Rows: diagnosis.Tabulate(r.Cluster.Members), Unchecked: r.Unchecked,
 		IsTenant: r.IsTenant, Prefixes: r.Prefixes, Command: members.Access.CommandLine("status", flags),
+		Tolerance: r.Tolerance,
 	}
 	for _, p := range r.Problems {
 		found.Problems = append(found.Problems, console.Problem{
 			Key: p.Problem, Severity: p.Severity, Member: p.Member,
 			Sentence: p.Headline(), Advice: p.Advice, Command: p.Command,
+			IfLostAdvice: p.IfLostAdvice, IfLost: p.IfLost,
 		})
 	}
 	return found

@@ -46,6 +46,8 @@ type NewConsole func(*Member) Console
 
 // Member is a member that serves a console.
 type Member struct {
+	// ClusterName names the cluster and the member. All clients may know it.
+	ClusterName string
 	// URLs are its advertised client URLs. There is at least one.
 	URLs []string
 	// Hosts are the names under which browsers without TLS may reach it.
