@@ -30,13 +30,15 @@ const statusPatience = 15 * time.Second
 type problem struct {
 	Problem, Severity, Member string
 	Sentence, Advice, Command string
+	IfLost                    string `json:"command_if_lost"`
 }
 
 // report is the result of `dolmen status`.
 type report struct {
 	// problems has no notes.
 	problems []problem
-	failed   bool // the exit status was not 0
+	mayStop  []string // the names of members
+	failed   bool     // the exit status was not 0
 	output   string
 }
 
@@ -101,8 +103,14 @@ func (o *operator) status() report {
 
 func parseReport(job *site.Job) report {
 	r := report{failed: job.Wait() != nil, output: job.Output()}
-	var page struct{ Problems []problem }
+	var page struct {
+		Problems  []problem
+		Tolerance struct {
+			MayStop []string `json:"may_stop"`
+		} `json:"failure_tolerance"`
+	}
 	if json.Unmarshal([]byte(job.Stdout()), &page) == nil {
+		r.mayStop = page.Tolerance.MayStop
 		r.problems = slices.DeleteFunc(page.Problems, func(p problem) bool { return p.Severity == "note" })
 	}
 	return r
@@ -180,6 +188,8 @@ func (o *operator) awaitSilentStatus() {
 	o.await(trueStatus, func() error {
 		if r := o.status(); r.failed || len(r.problems) > 0 {
 			return fmt.Errorf("all is repaired, but status says: %v", r)
+		} else if len(o.members) >= 3 && len(r.mayStop) < len(o.members) && !*oldFlag {
+			return fmt.Errorf("all is repaired, but status lets only %v stop: %s", r.mayStop, r.output)
 		}
 		return nil
 	})

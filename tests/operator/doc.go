@@ -11,7 +11,8 @@
 //  2. No acknowledged write is missing, and no revision is handed out twice, unless a command said
 //     so before it acted.
 //  3. `dolmen status` names each voter at which a linearizable get or a put fails. It is silent
-//     once all is repaired, and it never writes.
+//     once all is repaired, and it never writes. Writes go on without a member that it lets
+//     stop (tolerance_test.go).
 //  4. Each printed command succeeds, and the advice leads to a healthy cluster in a bounded number
 //     of steps.
 //  5. No member serves with less TLS or authentication than the others, unless `dolmen status`

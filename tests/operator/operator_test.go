@@ -155,7 +155,8 @@ func play(t *testing.T, seed uint64, p plan) {
 		stepGrow: o.grow, stepShrink: o.shrink, stepReplace: o.moveMember, stepRenew: o.renewCertificates,
 		stepUpgrade: o.upgrade, stepUndo: o.undo, stepRestore: o.restoreEarlierState,
 		stepUnmounted: o.unmountShare, stepLostPassword: o.losePassword, stepTwoOperators: o.workAtOnce,
-		stepSecondSite: o.runSecondSite,
+		stepSecondSite: o.runSecondSite, stepCutLink: o.cutLink, stepSwapped: o.swapVolumes,
+		stepDeleted: o.deleteDirectory,
 	}
 	o.runStep("install", o.install)
 	for _, name := range p.steps {

@@ -77,6 +77,9 @@ const (
 	stepUnmounted     step = "unmounted-share"
 	stepLostPassword  step = "lost-password"
 	stepTwoOperators  step = "two-operators"
+	stepCutLink       step = "cut-link"
+	stepSwapped       step = "swapped-volumes"
+	stepDeleted       step = "deleted-directory"
 
 	stepGrow    step = "grow"
 	stepShrink  step = "shrink"
@@ -98,7 +101,7 @@ func (s setup) possibleSteps() []step {
 		stepSupervisor, stepNewAddresses,
 		stepKill, stepWipe, stepFullDisk, stepFirewall, stepLostMajority, stepAllLost, stepStaleCopy,
 		stepOtherSettings, stepFullQuota, stepFullPrefix, stepGrow, stepShrink, stepReplace, stepUpgrade,
-		stepUndo, stepRestore, stepTwoOperators,
+		stepUndo, stepRestore, stepTwoOperators, stepCutLink, stepSwapped, stepDeleted,
 	}
 	if s.users {
 		steps = append(steps, stepLostPassword)

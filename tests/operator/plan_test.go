@@ -19,9 +19,9 @@ func TestCoveringSeeds(t *testing.T) {
 		}
 	}
 
-	// 19 choices and 23 steps, but no certificates to renew without TLS, no share without a backup,
+	// 19 choices and 26 steps, but no certificates to renew without TLS, no share without a backup,
 	// and no password without users.
-	require.Len(t, covered, 19*23-3)
+	require.Len(t, covered, 19*26-3)
 	require.NotContains(t, covered, pair{"tls=false", stepRenew})
-	require.LessOrEqual(t, len(seeds), 15, "the run would take too long")
+	require.LessOrEqual(t, len(seeds), 16, "the run would take too long")
 }

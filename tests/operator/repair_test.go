@@ -3,6 +3,7 @@
 package operator
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"regexp"
@@ -29,6 +30,7 @@ type trouble struct {
 // be cured comes first, because a replacement needs the other members.
 func (o *operator) repair() {
 	o.checkDamaged()
+	o.checkMayStop()
 
 	for _, lost := range []bool{false, true} {
 		for _, m := range slices.Clone(o.members) {
@@ -118,9 +120,8 @@ func (o *operator) awaitReplaceAdvice(lost *machine) (command string) {
 	o.await(goodAdvice, func() error {
 		r := o.status()
 		for _, p := range r.about(lost) {
-			if strings.Contains(p.Command, "cluster replace") {
+			if command = cmp.Or(p.IfLost, p.Command); strings.Contains(command, "cluster replace") {
 				o.site.Note("status says: %s. %s", p.Sentence, p.Advice)
-				command = p.Command
 				return nil
 			}
 		}

@@ -85,8 +85,12 @@ func (o *operator) readSerialNumber(m *machine) (string, error) {
 func (o *operator) upgrade() {
 	o.site.Must("add_program previous " + site.Quote(*previousFlag))
 	for _, version := range []string{"previous", "current"} {
-		for _, m := range o.members {
+		leader := o.findLeader()
+		for _, m := range append(without(o.members, leader), leader) {
 			o.site.Must("install_program " + m.Name + " " + version)
+			if version == "current" && !*oldFlag {
+				o.askMayStop(m)
+			}
 			o.start(m)
 			o.await(goodAdvice, func() error {
 				if job := m.Peek("dolmen ctl endpoint health --cluster"); job.Wait() != nil {
@@ -98,6 +102,15 @@ func (o *operator) upgrade() {
 		}
 		o.checkData()
 	}
+}
+
+// askMayStop waits until a member may be stopped, or accepts the outage of a single member.
+func (o *operator) askMayStop(m *machine) {
+	command := "dolmen cluster may-stop --wait=1m"
+	if len(o.members) == 1 {
+		command += "; [ $? = 3 ]"
+	}
+	o.must(m, command)
 }
 
 // undo deletes keys by mistake, and brings them back with the command of undo.md.
