@@ -16,8 +16,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 )
 
-// backlog is a file with the revisions that the source writes during a copy. Without it, a copy that
-// takes longer than the source keeps its history would need the next copy, for ever.
+// backlog is a file with the revisions that the source writes during a copy. Without it, a copy
+// that takes longer than the source keeps its history would need the next copy, for ever.
 type backlog struct {
 	file    *os.File
 	size    atomic.Int64 // of the complete revisions in the file
@@ -59,8 +59,8 @@ func (s *session) recordBacklog(ctx context.Context, first int64) (*backlog, err
 	return b, nil
 }
 
-// commitBacklog commits the revisions of a backlog that the installed copy lacks. The recording goes
-// on while the rest shrinks, so that little is left for the next watch.
+// commitBacklog commits the revisions of a backlog that the installed copy lacks. The recording
+// goes on while the rest shrinks, so that little is left for the next watch.
 func (s *session) commitBacklog(ctx context.Context, later *backlog) error {
 	for done, lastPart := int64(0), int64(math.MaxInt64); ; {
 		part := later.size.Load() - done

@@ -32,8 +32,8 @@ func enforcesDeadline(version string, hasTLS bool) bool {
 	return minor >= 7 || minor == 6 && patch >= 9 || minor == 5 && patch >= 30
 }
 
-// gateway asks an etcd member over HTTP. The JSON gateway is a gRPC client within etcd's process, and
-// so ends a call at its deadline in any case. It costs etcd several times the CPU time of gRPC.
+// gateway asks an etcd member over HTTP. The JSON gateway is a gRPC client within etcd's process,
+// and so ends a call at its deadline in any case. It costs etcd several times the CPU time of gRPC.
 type gateway struct {
 	url, token string
 	transport  *http.Transport

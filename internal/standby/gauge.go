@@ -51,8 +51,8 @@ type step struct {
 	growth           int64 // of the file, if a snapshot is open
 }
 
-// gauge estimates from etcd's status what a watch and a snapshot cost it. Any goroutine may call its
-// methods.
+// gauge estimates from etcd's status what a watch and a snapshot cost it. Any goroutine may call
+// its methods.
 type gauge struct {
 	mu               sync.Mutex
 	last             usage

@@ -29,8 +29,8 @@ const (
 	minDownloadPause = 10 * time.Second
 	// minTrust is how long the rate of a download rules out another attempt, at least.
 	minTrust = time.Minute
-	// One copy that was in vain is repeated at once. Each further one adds copyPause to the wait, up
-	// to maxCopyPause.
+	// One copy that was in vain is repeated at once. Each further one adds copyPause to the wait,
+	// up to maxCopyPause.
 	copyPause, maxCopyPause = time.Minute, 10 * time.Minute
 )
 
@@ -39,8 +39,8 @@ var errHoldTooShort = errors.New("the download would take longer than etcd can a
 
 // downloads is what the leader remembers of its snapshots.
 type downloads struct {
-	// rate and growth are bytes a second in the last hold: of the download, and of etcd's file. They
-	// are 0 if unknown. After trustedUntil, another attempt has to measure them again.
+	// rate and growth are bytes a second in the last hold: of the download, and of etcd's file.
+	// They are 0 if unknown. After trustedUntil, another attempt has to measure them again.
 	rate, growth float64
 	trustedUntil time.Time
 
@@ -147,8 +147,8 @@ func (h *hold) rate() float64 {
 	return float64(h.last.bytes-from.bytes) / (h.last.after - from.after).Seconds()
 }
 
-// advance records the progress. It returns errHoldTooShort as soon as the rest is unlikely to arrive
-// in time, so that a hopeless download does not hold etcd until its deadline.
+// advance records the progress. It returns errHoldTooShort as soon as the rest is unlikely to
+// arrive in time, so that a hopeless download does not hold etcd until its deadline.
 func (h *hold) advance(now time.Time, done, remaining int64) error {
 	h.last, h.isComplete = progress{now.Sub(h.began), done}, remaining == 0
 	if h.last.after <= warmUp {

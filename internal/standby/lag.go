@@ -10,8 +10,8 @@ import (
 // answers.
 const maxLag = time.Minute
 
-// SourceLag returns for how long this member may have lacked changes of its source, or 0 if the site
-// is no standby. The error says that it gets none at present. Any client may see its text.
+// SourceLag returns for how long this member may have lacked changes of its source, or 0 if the
+// site is no standby. The error says that it gets none at present. Any client may see its text.
 func (s *Site) SourceLag() (time.Duration, error) {
 	page := s.Page()
 	if page == nil || page.Standby == nil || page.Standby.IsEmpty {

@@ -10,8 +10,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/units"
 )
 
-// For each 1,000 revisions that etcd sends to a watch that is behind, it copies all missing ones into
-// its heap, and applies no writes meanwhile. This file keeps that backlog within a limit in bytes.
+// For each 1,000 revisions that etcd sends to a watch that is behind, it copies all missing ones
+// into its heap, and applies no writes meanwhile. This file keeps that backlog within a limit in
+// bytes.
 
 const (
 	// The backlog may be the part 1/backlogShare of etcd's data, within these bounds. etcd reads
@@ -28,8 +29,8 @@ const (
 // backlogSize says that the revisions after one take at least some bytes.
 type backlogSize struct{ after, bytes int64 }
 
-// chooseBacklogLimit returns how many bytes a watch of etcd may be behind. A standby without room for
-// a copy gets the most.
+// chooseBacklogLimit returns how many bytes a watch of etcd may be behind. A standby without room
+// for a copy gets the most.
 func chooseBacklogLimit(u usage, lacksRoom bool) int64 {
 	if lacksRoom {
 		return maxBacklogBytes
@@ -91,8 +92,8 @@ func (s *session) admitBacklog(ctx context.Context) (fits bool, err error) {
 	return true, nil
 }
 
-// measureBacklog returns the memory that etcd needs for its revisions after own. It stops early with
-// a result above limit.
+// measureBacklog returns the memory that etcd needs for its revisions after own. It stops early
+// with a result above limit.
 //
 // etcd tells the size of revisions only by sending them, and reads all later ones for that. So
 // measure gets growing parts, from the last revision backwards. The first part of the backlog needs

@@ -37,8 +37,8 @@ func countChunks(sn engine.Snapshot) (n uint64, err error) {
 	return n, err
 }
 
-// LiveBytes returns QuotaBytes plus the size of the chunks. A defragmentation cannot free those, and
-// would take the room that the new engine needs.
+// LiveBytes returns QuotaBytes plus the size of the chunks. A defragmentation cannot free those,
+// and would take the room that the new engine needs.
 func (s *State) LiveBytes() int64 {
 	v := s.views.newest.Load()
 	return v.QuotaBytes + int64(v.chunks)*site.ChunkBytes

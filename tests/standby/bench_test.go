@@ -75,10 +75,9 @@ func BenchmarkStandby(b *testing.B) {
 
 // BenchmarkEtcdSource measures what a standby costs etcd in each scenario. A twin of that etcd gets
 // the same requests at the same time, and has no standby. It fails if etcd refuses a write, or
-// exceeds a limit, or if the standby does not catch up.
+// exceeds a limit, or if the standby does not catch up. It prints the rows for docs/standby-etcd.md.
 func BenchmarkEtcdSource(b *testing.B) {
 	const maxPut, maxHeapRatio = time.Second, 1.5
-	b.Log("| scenario | refused puts | p99 of a put, ms | slowest put, ms | peak of the heap, MB | CPU time, s |")
 	for _, s := range etcdScenarios {
 		b.Run(s.name, func(b *testing.B) {
 			trial := newEtcdTrial(b, harness.EtcdPath, s.flags...)
@@ -90,9 +89,11 @@ func BenchmarkEtcdSource(b *testing.B) {
 				return fmt.Sprintf(format+" ("+format+")", figure(with), figure(without))
 			}
 			put := func(percent int) string {
-				return both("%.0f", func(l *etcdLoad) float64 { return 1000 * percentile(l.latencies, percent).Seconds() })
+				return both("%.0f", func(l *etcdLoad) float64 {
+					return 1000 * percentile(l.latencies, percent).Seconds()
+				})
 			}
-			b.Logf("| %s | %d | %s | %s | %s | %s |", s.name, len(with.refusals), put(99), put(100),
+			fmt.Printf("\n| %s | %d | %s | %s | %s | %s |\n", s.name, len(with.refusals), put(99), put(100),
 				both("%.0f", func(l *etcdLoad) float64 { return l.peakHeap / 1e6 }),
 				both("%.1f", func(l *etcdLoad) float64 { return l.cpuSeconds }))
 			b.ReportMetric(0, "ns/op")

@@ -52,7 +52,7 @@ test-formation: ## machines that find their cluster by --join: 20,000 simulated 
 test-operator: ## an operator installs, damages and repairs clusters by what status, logs and pages say, from OPERATOR_SEEDS; needs root; ARGS=-help lists its flags
 	cd tests && $(GO) test -count=1 -v -timeout 60m -parallel $(OPERATOR_SITES) -tags outages ./operator -args -seeds $(OPERATOR_SEEDS) $(ARGS)
 
-test-standby: ## standbys of Dolmen and of etcd at a second site, through broken links, switches and disasters; needs root and micromamba; 6 minutes; ARGS="-run TestLua" runs some
+test-standby: ## standbys of Dolmen and of etcd at a second site, through broken links, switches and disasters; needs root and micromamba; 15 minutes; ARGS="-run TestLua" runs some
 	.ci/deps haproxy patroni
 	.ci/chart-programs helm
 	cd tests && $(GO) test -count=1 -v -timeout 45m -parallel 5 -tags outages ./standby $(ARGS)

@@ -10,8 +10,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
-// A standby marks the revision of its source every 10 seconds. A longer time than maxMarkGap without
-// a mark that it had reached is a break of the link, or a lag.
+// A standby marks the revision of its source every 10 seconds. A longer time than maxMarkGap
+// without a mark that it had reached is a break of the link, or a lag.
 const maxMarkGap = 15 * time.Second
 
 // contact decides from a standby's marks whether its source may have been ahead of a state.

@@ -63,8 +63,8 @@ func (g *Gatherer) Watch(ctx context.Context, conn grpc.ClientConnInterface, del
 	}
 }
 
-// relay reads a series of watches. Each successor begins at the source's current revision, and takes
-// over when its predecessor has got that far. So the source reads no history for it, and a
+// relay reads a series of watches. Each successor begins at the source's current revision, and
+// takes over when its predecessor has got that far. So the source reads no history for it, and a
 // compaction cannot come in between.
 func (g *Gatherer) relay(
 	ctx context.Context, conn grpc.ClientConnInterface, wantsFragments bool, deliver func([]Revision) error,
