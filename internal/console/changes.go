@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/when"
@@ -85,19 +86,14 @@ func (r *reader) parseSince() (w when.When, exact string, err error) {
 	return w, w.String(), nil
 }
 
-// newUndo returns the undo that brings the selected keys from their state at the revision preview
-// to the state target. If preview is 0, it uses the current revision. The caller must close the
-// undo.
-func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, preview int64) (*revert.Undo, error) {
-	c := r.bulkClient()
-	header, err := c.ReadHeader(ctx, s.keys(), preview)
-	if err != nil {
-		return nil, err
+// newUndo returns an undo of keys, with the options for leases that the user has chosen. The caller
+// must close it.
+func (r *reader) newUndo(ctx context.Context, request past.UndoRequest) (past.Undo, error) {
+	if r.badNumber != nil { // a number in the address is malformed
+		return past.Undo{}, r.badNumber
 	}
-	return &revert.Undo{
-		Client: c, Keys: s.keys(), Preview: cmp.Or(preview, header.Revision), Target: target,
-		Leased: r.isOn("leased"), WithoutLease: r.isOn("unleased"),
-	}, r.badNumber
+	request.Leased, request.WithoutLease = r.isOn("leased"), r.isOn("unleased")
+	return r.cluster.NewUndo(ctx, request)
 }
 
 // newRestore returns the undo for the page "What changed?". It brings the selected keys from their
@@ -105,32 +101,12 @@ func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, 
 //
 // With the parameter "only" in the page's address, the undo restores only deleted keys. With
 // "until", it takes back only the changes up to that revision.
-//
-// newRestore fails if a number that was read from the address is malformed. After an error, the
-// caller ignores the undo, which has nothing to close yet.
-func (r *reader) newRestore(
-	ctx context.Context, s selection, target revert.State, preview int64,
-) (*revert.Undo, error) {
-	u, err := r.newUndo(ctx, s, target, preview)
-	if err != nil {
-		return nil, err
-	}
-
-	u.DeletedOnly = r.isOn("only")
+func (r *reader) newRestore(ctx context.Context, s selection, target revert.State, preview int64) (past.Undo, error) {
+	request := past.UndoRequest{Keys: s.keys(), Target: target, Preview: preview, DeletedOnly: r.isOn("only")}
 	if until := r.number("until"); until > 0 {
-		// The undo must skip keys that have changed after the revision until. A key that exists
-		// neither at until nor at the preview may have been created and deleted in between.
-		// listDeleted finds such keys in the history, and fails if a part of it is compacted.
-		listDeleted := func(ctx context.Context, fn func(key []byte)) error {
-			compactedAt, err := u.Client.ListDeleted(ctx, u.Keys, until, u.Preview, fn)
-			if lacksHistory := compactedAt > 0; err == nil && lacksHistory {
-				return &revert.CompactedError{Revision: until, First: compactedAt}
-			}
-			return err
-		}
-		u.Window = &revert.Window{End: revert.State{Revision: until}, ListDeleted: listDeleted}
+		request.End = new(past.At(when.When{Revision: until}))
 	}
-	return u, r.badNumber // set if a number in the address is malformed
+	return r.newUndo(ctx, request)
 }
 
 // discard closes the owner of a temporary file. An error does not matter, because the file has no
@@ -340,7 +316,7 @@ func (r *reader) restore(ctx context.Context) (string, error) {
 }
 
 // writeUndo writes the steps of an undo, and closes it.
-func (r *reader) writeUndo(ctx context.Context, s selection, u *revert.Undo) (string, error) {
+func (r *reader) writeUndo(ctx context.Context, s selection, u past.Undo) (string, error) {
 	defer discard(u)
 	if err := u.Steps(ctx, new(plan).count); err != nil {
 		return "", err
@@ -367,7 +343,7 @@ func (r *reader) readDelete(ctx context.Context) (page, error) {
 	}
 
 	// A deletion is an undo to the state without keys.
-	u, err := r.newUndo(ctx, s, withoutKeys(), latestRevision)
+	u, err := r.newUndo(ctx, past.UndoRequest{Keys: s.keys(), Target: withoutKeys()})
 	if err != nil {
 		return p, err
 	}
@@ -405,7 +381,7 @@ func (r *reader) delete(ctx context.Context) (string, error) {
 		return "", err
 	}
 
-	u, err := r.newUndo(ctx, s, withoutKeys(), preview)
+	u, err := r.newUndo(ctx, past.UndoRequest{Keys: s.keys(), Target: withoutKeys(), Preview: preview})
 	if err != nil {
 		return "", err
 	}

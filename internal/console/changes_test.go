@@ -151,6 +151,35 @@ func TestChangedInArchive(t *testing.T) {
 	require.Contains(t, b.get(http.StatusOK, "key?key=/app/lost"), "treasure")
 }
 
+// TestWindowInArchive: like the command, the console reads the end of a window, and the deletions
+// after it, from the archive.
+func TestWindowInArchive(t *testing.T) {
+	target := "file://" + t.TempDir()
+	endpoint, c := newCluster(t, "--backup-to="+target)
+	put(t, c, "/app/lost", "treasure")
+	put(t, c, "/app/again", "treasure") // revision 3
+	archiveNow(t, endpoint)
+	remove(t, c, "/app/lost")
+	remove(t, c, "/app/again") // revision 5
+	put(t, c, "/app/again", "")
+	remove(t, c, "/app/again")
+	put(t, c, "/later", "")
+	_, err := c.Compact(t.Context(), 8)
+	require.NoError(t, err)
+
+	b := startConsole(t, "--endpoints="+endpoint, "--backup="+target)
+	b.open("")
+	const address = "changed?prefix=/app/&since=3&until=5"
+	require.Eventually(t, func() bool { // the member archives within seconds
+		res, err := b.Get(b.base + address)
+		return err == nil && res.Body.Close() == nil && res.StatusCode == http.StatusOK
+	}, time.Minute, 200*time.Millisecond)
+	page := b.get(http.StatusOK, address)
+	require.Contains(t, page, "it has changed again since")
+	b.confirm(page)
+	require.Equal(t, map[string]string{"/app/lost": "treasure", "/later": ""}, readAll(t, c))
+}
+
 // TestDelete deletes a key and a folder after a preview, and brings them back.
 func TestDelete(t *testing.T) {
 	endpoint, c := newCluster(t)

@@ -11,8 +11,9 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
-	"github.com/dolmen-io/dolmen/internal/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/keyspace/undelete"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/when"
@@ -40,9 +41,13 @@ type Cluster interface {
 	// FindState returns the state of keys at a time or a revision, if the user may read them. Its
 	// error may be a MissingStateError.
 	FindState(ctx context.Context, keys revert.Keys, at when.When) (*State, error)
-	// FindDeletion returns the last deletion of objects of Kubernetes, if the user may read all
-	// keys of Kubernetes. Its error may be a MissingStateError or an undelete.NotFoundError.
-	FindDeletion(ctx context.Context, s kubernetes.Selection) (kubernetes.Deletion, error)
+	// NewUndo is like the method of past.Client, if the user may read the keys.
+	NewUndo(ctx context.Context, r past.UndoRequest) (past.Undo, error)
+	// PrepareUndelete is undelete.Prepare, if the user may read all keys of Kubernetes.
+	PrepareUndelete(ctx context.Context, r undelete.Request) (*undelete.Undo, error)
+	// ArchiveFlags returns the flags with which a command reads the console's archive, quoted for a
+	// shell. They are empty if it has none.
+	ArchiveFlags() string
 	// ReadStatus asks all members how they are, and if withSamples is set, for their samples.
 	ReadStatus(ctx context.Context, withSamples bool) (*Status, error)
 	// ReadRole returns the role of the site if it is not primary. It returns "" for other clusters,

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -13,9 +14,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/undelete"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
-	"github.com/dolmen-io/dolmen/internal/when"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // objectQuery is the form in which a user names objects of Kubernetes. Its fields are as the user
@@ -23,17 +25,32 @@ import (
 type objectQuery struct {
 	Namespace, Kind, Object, Registry string
 	Since                             string // empty means just before the last deletion
+	Exclude                           string // separated by commas
+	Unreadable                        string // not empty to write what the API server may be unable to read
+
+	// Instead is what the history has, if it lacks the objects. The page shows it below the form.
+	Instead *alternatives
+}
+
+// alternatives is an undelete.NotFoundError for a page.
+type alternatives struct {
+	*undelete.NotFoundError
+	Advice []writtenAdvice
 }
 
 func (r *reader) readObjectQuery() objectQuery {
 	field := func(name string) string { return strings.TrimSpace(r.query.Get(name)) }
-	return objectQuery{field("namespace"), field("kind"), field("object"), field("registry"), field("since")}
+	return objectQuery{
+		Namespace: field("namespace"), Kind: field("kind"), Object: field("object"), Registry: field("registry"),
+		Since: field("since"), Exclude: field("exclude"), Unreadable: field("unreadable"),
+	}
 }
 
 // undeleteAddress returns the address of the preview for q, with further parameters.
 func (r *reader) undeleteAddress(q objectQuery, pairs ...string) string {
 	return r.address("undelete", append(pairs,
-		"namespace", q.Namespace, "kind", q.Kind, "object", q.Object, "registry", q.Registry, "since", q.Since)...)
+		"namespace", q.Namespace, "kind", q.Kind, "object", q.Object, "registry", q.Registry, "since", q.Since,
+		"exclude", q.Exclude, "unreadable", q.Unreadable)...)
 }
 
 // suggestUndelete returns the address of the page "undelete" for selected keys, or "" if
@@ -73,71 +90,139 @@ func (r *reader) undeleteCommand(q objectQuery, flags string) string {
 	command := "undo --dry-run"
 	for _, f := range []struct{ name, value string }{
 		{"namespace", q.Namespace}, {"kind", q.Kind}, {"object", q.Object},
-		{"etcd-prefix", q.Registry}, {"to", q.Since},
+		{"etcd-prefix", q.Registry}, {"to", q.Since}, {"exclude", q.Exclude},
 	} {
 		if f.value != "" {
 			command += " --" + f.name + "=" + r.cluster.Quote(f.value)
 		}
+	}
+	if q.Unreadable != "" {
+		command += " --include-unreadable"
 	}
 	return r.cluster.Command(command + flags)
 }
 
 // deletedObjects is what an objectQuery has found.
 type deletedObjects struct {
-	Selection kubernetes.Selection
-	State     *State // from which the objects are; it is closed
-	Plan      *kubernetes.Plan
-	undo      *undelete.Undo
+	*undelete.Undo
+	Plan  *kubernetes.Plan
+	flags string // with which a command reads the same state
 }
 
 // findDeletedObjects reads the objects that q names, and plans their return. It makes q.Since
 // exact, so that it means the same later.
 func (r *reader) findDeletedObjects(ctx context.Context, q *objectQuery) (*deletedObjects, error) {
-	s, at, err := r.resolveObjectQuery(ctx, q)
+	request, err := r.parseObjectQuery(q)
 	if err != nil {
 		return nil, err
 	}
-	found := &deletedObjects{Selection: s}
-	if found.State, err = r.cluster.FindState(ctx, undelete.NeededKeys(s), at); err != nil {
-		return nil, err
-	}
-	defer discard(found.State)
 
-	found.undo, err = undelete.Prepare(ctx, r.bulkClient(), s, found.State.State, maxPlanBytes)
+	found := &deletedObjects{}
+	found.Undo, err = r.cluster.PrepareUndelete(ctx, request)
+	if missing, ok := errors.AsType[*undelete.NotFoundError](err); ok {
+		q.Instead = &alternatives{missing, r.writeAdvice(missing.Recent)}
+		if !missing.IsAmbiguous {
+			return nil, errNoSuchDeletion
+		}
+	}
 	if errors.Is(err, kubernetes.ErrTooLarge) {
 		return nil, errPlanTooLarge
 	}
 	if err != nil {
 		return nil, blameSelection(err)
 	}
-	if found.Plan, err = found.undo.Preview(ctx); err != nil {
-		return nil, err
+	if found.State.Saved != nil {
+		found.flags = r.cluster.ArchiveFlags()
 	}
 
+	if found.Plan, err = found.Preview(ctx); err != nil {
+		return nil, err
+	}
 	if len(found.Plan.Objects()) > maxPlanKeys {
 		return nil, errPlanTooLarge
 	}
 	return found, nil
 }
 
-// resolveObjectQuery returns the objects and the state that q names, and makes q.Since exact.
-func (r *reader) resolveObjectQuery(
-	ctx context.Context, q *objectQuery,
-) (s kubernetes.Selection, at when.When, err error) {
-	if s, err = kubernetes.ParseSelection(q.Registry, q.Namespace, q.Kind, q.Object); err != nil {
-		return s, at, refusal{http.StatusBadRequest, err}
+var errNoSuchDeletion = refusal{http.StatusNotFound, errors.New(
+	"the history has no such deletion; check the name, or give a time if only a part was deleted")}
+
+// parseObjectQuery returns the request that q stands for, and makes q.Since exact.
+func (r *reader) parseObjectQuery(q *objectQuery) (request undelete.Request, err error) {
+	request = undelete.Request{MaxBytes: maxPlanBytes, IncludesUnreadable: q.Unreadable != ""}
+	if request.Selection, err = kubernetes.ParseSelection(q.Registry, q.Namespace, q.Kind, q.Object); err == nil {
+		excluded := strings.Fields(strings.ReplaceAll(q.Exclude, ",", " "))
+		request.Excluded, err = request.Selection.ParseExclusions(excluded)
+		q.Exclude = strings.Join(excluded, ",")
 	}
-	if q.Since != "" {
-		at, q.Since, err = r.parseSince()
-		return s, at, err
+	if err != nil {
+		return request, refusal{http.StatusBadRequest, err}
 	}
 
-	deletion, err := r.cluster.FindDeletion(ctx, s)
-	if errors.As(err, new(*undelete.NotFoundError)) {
-		return s, at, refusal{http.StatusNotFound, errors.New(
-			"the history has no such deletion; check the name, or give a time if only a part was deleted")}
+	if q.Since != "" {
+		at, exact, err := r.parseSince()
+		if err != nil {
+			return request, err
+		}
+		request.To, q.Since = new(past.At(at)), exact
 	}
-	return deletion.Selection, when.When{Revision: deletion.Before}, blameSelection(err)
+	return request, nil
+}
+
+// writtenAdvice is advice whose commands can be copied into a shell.
+type writtenAdvice struct {
+	kubernetes.Remark
+	Commands []string
+	Preview  string // the address of the page that stands for the only command, if there is one
+}
+
+// writeAdvice returns the first planRows of some advice.
+func (r *reader) writeAdvice(all []kubernetes.Advice) (written []writtenAdvice) {
+	for _, a := range all[:min(len(all), planRows)] {
+		w := writtenAdvice{Remark: a.Remark}
+		for _, c := range a.Commands[:min(len(a.Commands), planRows)] {
+			line := telemetry.ShellLine(c...)
+			if c[0] == "undo" {
+				line += r.cluster.ArchiveFlags()
+			}
+			if c.NeedsCluster() {
+				line = r.cluster.Command(line)
+			}
+			w.Commands = append(w.Commands, line)
+		}
+		if len(a.Commands) == 1 {
+			w.Preview = r.findPreview(a.Commands[0])
+		}
+		written = append(written, w)
+	}
+	return written
+}
+
+// findPreview returns the address of the page that does what a command does, or "".
+func (r *reader) findPreview(c kubernetes.Command) string {
+	if c[0] != "undo" {
+		return ""
+	}
+	flags := map[string]string{}
+	var excluded []string
+	for _, word := range c[1:] {
+		name, value, _ := strings.Cut(word, "=")
+		if flags[name] = cmp.Or(value, "yes"); name == "--exclude" {
+			excluded = append(excluded, value)
+		}
+	}
+
+	if _, err := strconv.ParseInt(flags["--to"], 10, 64); err != nil { // pages refuse point IDs
+		return ""
+	}
+	if key := c[1]; !strings.HasPrefix(key, "--") {
+		return r.address("changed", "key", key, "since", flags["--to"])
+	}
+	return r.undeleteAddress(objectQuery{
+		Namespace: flags["--namespace"], Kind: flags["--kind"], Object: flags["--object"],
+		Registry: flags["--etcd-prefix"], Since: flags["--to"], Exclude: strings.Join(excluded, ","),
+		Unreadable: flags["--include-unreadable"],
+	})
 }
 
 // blameSelection turns an error into a refusal, unless a request to the cluster has failed. The
@@ -173,10 +258,10 @@ func (r *reader) readUndelete(ctx context.Context) (page, error) {
 	}
 
 	found, err := r.findDeletedObjects(ctx, &q)
-	if missing, ok := errors.AsType[*MissingStateError](err); ok {
-		body.Missing = &missingState{
-			Command: r.undeleteCommand(q, r.backupFlag(missing)), IsKnown: missing.Archive != "",
-		}
+	p.Objects.Instead = q.Instead
+	if e := q.Instead; e != nil && !e.IsAmbiguous && !e.HasReadArchive && (e.Oldest.Revision > 0 || q.Since != "") {
+		flag := r.backupFlag(&MissingStateError{Archive: e.Backup})
+		body.Missing = &missingState{Command: r.undeleteCommand(q, flag), IsKnown: e.Backup != ""}
 		return p, nil
 	}
 	if err != nil {
@@ -184,10 +269,11 @@ func (r *reader) readUndelete(ctx context.Context) (page, error) {
 		return p, err
 	}
 
-	p.Command = r.undeleteCommand(q, found.State.Flags)
+	p.Command = r.undeleteCommand(q, found.flags)
 	body.Found = found
 	body.objectReport = newObjectReport(found.Plan.Objects(), found.Plan.Skipped, found.Plan.Notes)
-	body.Holds = newRemarkList(found.Plan.Holds)
+	body.Holds, body.Apart = newRemarkList(found.Plan.Holds), newRemarkList(found.Plan.Apart)
+	body.Advice = r.writeAdvice(found.Plan.Advice)
 	if first := found.State.Revision + 1; q.Since == "" {
 		body.Deleted = r.cluster.FindTimes(ctx, []int64{first})[first]
 	}
@@ -217,8 +303,8 @@ func (r *reader) undelete(ctx context.Context) (string, error) {
 
 	id, err := r.undeletions.start(&undeletion{
 		owner: r.owner, selection: found.Selection, revision: previewed,
-		Preview: r.undeleteAddress(q), command: r.undeleteCommand(q, found.State.Flags),
-	}, found.undo.Write)
+		Preview: r.undeleteAddress(q), command: r.undeleteCommand(q, found.flags),
+	}, found.Write)
 	return r.address("undeleted", "id", id), err
 }
 
@@ -233,15 +319,17 @@ func (r *reader) readUndeleted(context.Context) (page, error) {
 			"the console no longer has this result; a new preview shows what is still missing")}
 	}
 	p.Title, p.Name, p.Command = "Bring back deleted objects", u.selection.String(), u.command
+	u.Advice = r.writeAdvice(u.advice)
 	p.Body, p.IsReloading = u, !u.HasEnded
 	return p, nil
 }
 
 // objectReport is what a preview or a result says about objects. It has no values.
 type objectReport struct {
-	Objects               int
-	Selected, Outside     []kubernetes.KindCount // Outside went with the selected objects
-	Skipped, Notes, Holds remarkList
+	Objects                      int
+	Selected, Outside            []kubernetes.KindCount // Outside went with the selected objects
+	Skipped, Apart, Notes, Holds remarkList
+	Advice                       []writtenAdvice
 }
 
 func newObjectReport(objects []kubernetes.Put, skipped, notes []kubernetes.Remark) objectReport {

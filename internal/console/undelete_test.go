@@ -85,7 +85,7 @@ func TestUndelete(t *testing.T) {
 	require.Regexp(t, `(?s)Objects brought back: 3\..*Cannot come back.*Service shop/web`, page)
 	require.NotRegexp(t, `hunter|<i>|refresh|held by`, page)
 	require.Equal(t, want, readAll(t, c))
-	require.Contains(t, b.follow(page, "Open the preview again"), "There is nothing to write.")
+	require.Contains(t, b.follow(page, "Open the preview again"), "To bring back: 0")
 }
 
 // TestFindUndelete: the pages of Kubernetes' keys lead to the form, which stays after a mistake.
@@ -108,6 +108,12 @@ func TestFindUndelete(t *testing.T) {
 	require.Contains(t, b.follow(b.get(http.StatusOK, "key?key="+key), "Bring it back with what it owned"),
 		"Bring back objects: 1")
 	require.Contains(t, b.get(http.StatusOK, "undelete?kind=cm&since=4"), "Bring back objects: 1")
+
+	// A dead end lists what the history has.
+	page := b.get(http.StatusNotFound, "undelete?namespace=shpo")
+	require.Regexp(t, `(?s)Similar names:.*Namespace shop.*ConfigMap shop/a.*undo --object=configmap/a`, page)
+	require.Contains(t, b.follow(page, "Show"), "Bring back objects: 1")
+	require.Contains(t, b.get(http.StatusOK, "undelete?namespace=shop&since=4&exclude=cm/a"), "To bring back: 0")
 
 	for query, status := range map[string]int{
 		"object=<i>": http.StatusBadRequest, "namespace=shop&since=soon": http.StatusBadRequest,

@@ -33,6 +33,7 @@ type undeletion struct {
 
 	// undeletions.mu guards the following fields. Before the end, the report has only its Holds.
 	objectReport
+	advice   []kubernetes.Advice
 	HasEnded bool
 	Error    string // in English
 }
@@ -56,7 +57,8 @@ func (all *undeletions) start(
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	for _, other := range all.running {
-		if other.owner == u.owner && other.selection == u.selection && other.revision == u.revision {
+		if other.owner == u.owner && other.selection == u.selection && other.revision == u.revision &&
+			other.command == u.command {
 			return other.id, nil
 		}
 	}
@@ -94,7 +96,7 @@ func (all *undeletions) finish(u *undeletion, result undelete.Result, err error)
 
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	u.objectReport, u.HasEnded = report, true
+	u.objectReport, u.advice, u.HasEnded = report, result.Advice, true
 	if err != nil {
 		u.Error = explain(err)
 	}

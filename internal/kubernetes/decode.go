@@ -84,8 +84,8 @@ var errDamaged = errors.New("the object is damaged")
 func Decode(value []byte) ([]byte, error) {
 	o, message := openEnvelope(value)
 	if o == nil {
-		// The value is not in Kubernetes' protobuf format. If it is an object, it is JSON already.
-		if Identify(value) == nil {
+		// The value is not in Kubernetes' protobuf format. If it is an object, it is JSON or CBOR.
+		if value = convertCBOR(value); Identify(value) == nil {
 			return nil, errors.New("the value is no object of Kubernetes")
 		}
 		return value, nil

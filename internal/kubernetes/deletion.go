@@ -1,12 +1,11 @@
 package kubernetes
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
-	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
@@ -33,15 +32,7 @@ var ErrNeedsTime = errors.New("give a time")
 // marks an object as terminating, then deletes what it contains, and then removes it.
 type DeletionSearch struct {
 	selection Selection
-	versions  map[objectName][]version
-}
-
-// version is a put or the removal of a key.
-type version struct {
-	revision  int64
-	isRemoval bool
-	isUpdate  bool // the key existed before
-	objectMeta
+	versions  versionTable
 }
 
 // NewDeletionSearch returns a search without versions. It fails if no single deletion can remove
@@ -51,7 +42,7 @@ func NewDeletionSearch(s Selection) (*DeletionSearch, error) {
 	if isKind && (s.namespace != "" || loadBuiltIns().folders[s.kind] != "") {
 		return nil, fmt.Errorf("the objects of %v are deleted one by one; name one of them, or %w", s, ErrNeedsTime)
 	}
-	return &DeletionSearch{s, map[objectName][]version{}}, nil
+	return &DeletionSearch{s, versionTable{}}, nil
 }
 
 // Prefix returns a prefix of the keys whose versions the search needs. It widens if the versions
@@ -73,13 +64,8 @@ func (d *DeletionSearch) Prefix() string {
 // Matches reports whether the search needs the versions of a key.
 func (d *DeletionSearch) Matches(key []byte) bool {
 	n, ok := parseKey(d.selection.registry, key)
-	return ok && (d.selection.isHead(n) || d.selection.kind == "" && n == defaultAccount(d.selection.namespace))
-}
-
-// defaultAccount returns the service account that Kubernetes keeps in each namespace until it
-// terminates. So the account shows the deletion of a namespace whose object is encrypted.
-func defaultAccount(namespace string) objectName {
-	return objectName{serviceAccounts, namespace, "default"}
+	s := d.selection
+	return ok && (s.isHead(n) || s.kind == "" && n.namespace == s.namespace && isWitness(n))
 }
 
 // Add adds a version. Versions may come in any order and more than once, but without gaps.
@@ -87,47 +73,43 @@ func (d *DeletionSearch) Add(e *mvccpb.Event) {
 	if !d.Matches(e.Kv.Key) {
 		return
 	}
-	v := version{revision: e.Kv.ModRevision, isRemoval: e.Type == mvccpb.Event_DELETE, isUpdate: e.Kv.Version > 1}
-	if !v.isRemoval {
-		v.objectMeta = readMeta(e.Kv.Value)
+	if n, _ := parseKey(d.selection.registry, e.Kv.Key); d.selection.isHead(n) {
+		d.versions[n] = append(d.versions[n], newVersion(e.Kv, e.Type == mvccpb.Event_DELETE))
+	} else {
+		d.versions.addWitness(n, e)
 	}
-	n, _ := parseKey(d.selection.registry, e.Kv.Key)
-	d.versions[n] = append(d.versions[n], v)
 }
 
-// MarkDelay is the time in which the deletion of an encrypted namespace shows in the keys. The
-// namespace controller begins after 5 seconds.
-const MarkDelay = 12 * time.Second
-
-// MayHaveJustBegun reports whether the newest version is an update of an encrypted namespace. Only
-// the versions of the next MarkDelay tell whether that update has marked it.
+// MayHaveJustBegun reports whether the last update of an encrypted namespace may have marked it.
+// Only the versions of the next MarkDelay tell.
 func (d *DeletionSearch) MayHaveJustBegun() bool {
-	var newest version
-	var name objectName
-	for n, versions := range d.versions {
-		for _, v := range versions {
-			if v.revision > newest.revision {
-				newest, name = v, n
-			}
+	return d.selection.kind == "" && d.versions.mayHaveJustBegun(d.selection.namespace)
+}
+
+// AdviseOnChange returns advice if the one selected object was not deleted, but changed. The mark
+// of an encrypted object also looks like that.
+func (d *DeletionSearch) AdviseOnChange() (found []Advice) {
+	for n := range d.versions {
+		versions := d.versions.list(n)
+		last := versions[len(versions)-1]
+		if d.selection.name != "" && len(d.versions) == 1 && len(versions) > 1 && last.isUpdate {
+			command := d.selection.narrow(n).undoCommand(strconv.FormatInt(last.revision-1, 10))
+			found = append(found, Advice{newRemark(n, OnlyChanged, ""), []Command{command}})
 		}
 	}
-	return name.resource == namespaces && newest.isOpaque && newest.isUpdate
+	return found
 }
 
 // Find returns the last deletion that the versions show, or ErrNoDeletion.
 func (d *DeletionSearch) Find() (found Deletion, err error) {
-	for n, versions := range d.versions {
-		slices.SortFunc(versions, func(a, b version) int { return cmp.Compare(a.revision, b.revision) })
-		d.versions[n] = slices.CompactFunc(versions, func(a, b version) bool { return a.revision == b.revision })
-	}
-
 	var deleted []string
-	for n, versions := range d.versions {
+	for n := range d.versions {
 		if !d.selection.isHead(n) {
 			continue
 		}
+		versions := d.versions.list(n)
 		if n.resource == namespaces {
-			versions = guessMarks(versions, d.versions[defaultAccount(n.name)])
+			versions = d.versions.listNamespace(n.name)
 		}
 		first := findLastDeletion(versions)
 		if first < 0 {
@@ -167,26 +149,4 @@ func findLastDeletion(versions []version) int {
 		i--
 	}
 	return i
-}
-
-// guessMarks returns the versions of a namespace, and marks the encrypted ones that were
-// terminating. account has the versions of its defaultAccount.
-//
-// The namespace controller deletes the account in its first pass, and writes the namespace only
-// after that pass. So a version is marked if the account was gone when the version was replaced.
-func guessMarks(versions, account []version) []version {
-	versions = slices.Clone(versions)
-	seen := 0 // the versions of the account before the next one of the namespace
-	for i := range versions {
-		isLast := i == len(versions)-1
-		for seen < len(account) && (isLast || account[seen].revision < versions[i+1].revision) {
-			seen++
-		}
-
-		isCreation := i > 0 && versions[i-1].isRemoval // the account follows a moment later
-		if versions[i].isOpaque && !isCreation {
-			versions[i].isTerminating = seen == 0 || account[seen-1].isRemoval
-		}
-	}
-	return versions
 }

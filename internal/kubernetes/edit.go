@@ -22,11 +22,12 @@ func setField[T string | []byte | time.Time](value T, path ...string) fieldEdit 
 // removeField removes a field, or an entry of a map.
 func removeField(path ...string) fieldEdit { return fieldEdit{path: path} }
 
-// editObject returns a stored object with changed fields, in the same encoding. It keeps all other
-// fields, also those that fieldTable lacks.
+// editObject returns a stored object with changed fields, in protobuf if it was, and else in JSON.
+// It keeps all other fields, also those that fieldTable lacks.
 func editObject(value []byte, edits ...fieldEdit) (_ []byte, err error) {
 	o, message := openEnvelope(value)
 	if o == nil {
+		value = convertCBOR(value) // the API server reads both
 		for _, e := range edits {
 			if value, err = e.applyToJSON(value); err != nil {
 				return nil, err

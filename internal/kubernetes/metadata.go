@@ -33,7 +33,7 @@ func readMeta(value []byte) objectMeta {
 			OwnerReferences        []ownerReference
 		}
 	}
-	if json.Unmarshal(value, &o) != nil || o.Kind == "" {
+	if json.Unmarshal(convertCBOR(value), &o) != nil || o.Kind == "" {
 		return objectMeta{isOpaque: true}
 	}
 	return objectMeta{

@@ -1,6 +1,7 @@
 package kubernetes
 
 import (
+	"fmt"
 	"strings"
 	"sync"
 
@@ -15,22 +16,28 @@ const DefaultNamespaces = DefaultRegistry + namespaces + "/"
 
 // The folders of the resources that have rules of their own.
 const (
-	namespaces      = "namespaces"
-	definitions     = "apiextensions.k8s.io/customresourcedefinitions"
-	events          = "events"
-	nodes           = "minions"
-	pods            = "pods"
-	services        = "services/specs"
-	endpoints       = "services/endpoints"
-	endpointSlices  = "endpointslices"
-	addresses       = "ipaddresses"
-	ranges          = "ranges"
-	claims          = "persistentvolumeclaims"
-	volumes         = "persistentvolumes"
-	deviceClaims    = "resourceclaims"
-	leases          = "leases"
-	serverLeases    = "masterleases"
-	serviceAccounts = "serviceaccounts"
+	namespaces          = "namespaces"
+	definitions         = "apiextensions.k8s.io/customresourcedefinitions"
+	events              = "events"
+	nodes               = "minions"
+	pods                = "pods"
+	services            = "services/specs"
+	endpoints           = "services/endpoints"
+	endpointSlices      = "endpointslices"
+	addresses           = "ipaddresses"
+	ranges              = "ranges"
+	claims              = "persistentvolumeclaims"
+	volumes             = "persistentvolumes"
+	deviceClaims        = "resourceclaims"
+	leases              = "leases"
+	serverLeases        = "masterleases"
+	serviceAccounts     = "serviceaccounts"
+	secrets             = "secrets"
+	configMaps          = "configmaps"
+	jobs                = "jobs"
+	cronJobs            = "cronjobs"
+	replicaSets         = "replicasets"
+	controllerRevisions = "controllerrevisions"
 )
 
 // objectName is what a key tells about its object. So it is known also if the value is encrypted.
@@ -78,6 +85,26 @@ func (n objectName) qualified() string {
 // String returns "Pod kube-system/coredns".
 func (n objectName) String() string {
 	return telemetry.QuoteUnprintable(describeResource(n.resource) + " " + n.qualified())
+}
+
+// typed returns the name as users give it to kubectl: "pod/coredns".
+func (n objectName) typed() string {
+	return strings.ToLower(describeResource(n.resource)) + "/" + n.name
+}
+
+// maxNamed is how many objects one remark names.
+const maxNamed = 12
+
+// describeObjects returns the first names of some objects, and their number if there are more.
+func describeObjects(all []objectName) string {
+	var names []string
+	for _, n := range all[:min(len(all), maxNamed)] {
+		names = append(names, n.String())
+	}
+	if len(all) > maxNamed {
+		names = append(names, fmt.Sprintf("... (%d)", len(all)))
+	}
+	return strings.Join(names, ", ")
 }
 
 // containers returns the objects whose deletion deletes n: its namespace, and the definition of a

@@ -1,6 +1,7 @@
 // Package kubernetes knows how the API server of Kubernetes stores its objects: under which keys,
-// and built-in kinds as protobuf and custom resources as JSON. It also decides how deleted objects
-// can be written again without breaking what Kubernetes assumes (Recovery). It does no I/O.
+// and built-in kinds as protobuf and custom resources as JSON or CBOR. It also finds deletions in a
+// history (DeletionSearch, Journal), and decides how deleted objects can be written again without
+// breaking what Kubernetes assumes (Recovery). It does no I/O.
 //
 // It decodes protobuf with a table of fields, which tests/kubernetes generates from the Go types of
 // Kubernetes. Those types would make each member larger and its start slower; docs/dependencies.md
@@ -37,7 +38,7 @@ func (o *Object) String() string {
 }
 
 // Identify returns the API version, kind, namespace and name of the Kubernetes object that value
-// encodes, in protobuf or JSON. It returns nil if value is not such an object.
+// encodes, in protobuf, JSON or CBOR. It returns nil if value is not such an object.
 func Identify(value []byte) *Object {
 	if o, message := openEnvelope(value); o != nil {
 		// The metadata is field 1 of an object. In it, field 1 is the name and field 3 the
@@ -47,7 +48,8 @@ func Identify(value []byte) *Object {
 		return o
 	}
 
-	// Custom resources are JSON.
+	// Custom resources are JSON or CBOR.
+	value = convertCBOR(value)
 	if !bytes.HasPrefix(bytes.TrimLeft(value, " \t\r\n"), []byte("{")) {
 		return nil
 	}

@@ -57,7 +57,7 @@ func compareAge(a, b *oldObject) int {
 // rank orders objects that do not own each other. What workloads use comes first. A token's Secret
 // is deleted if its account is missing.
 func (o *oldObject) rank() int {
-	first := []string{definitions, serviceAccounts, "secrets", "configmaps", volumes, claims, services}
+	first := []string{definitions, serviceAccounts, secrets, configMaps, volumes, claims, services}
 	if i := slices.Index(first, o.resource); i >= 0 {
 		return i
 	}
@@ -84,14 +84,14 @@ func (r *Recovery) sortWanted() {
 		case o.resource == namespaces || s.isLate[o] || o.isDerived:
 		case o.isOpaque && len(o.dependents)+len(o.contents) == 0:
 			encrypted = append(encrypted, o)
-		case o.resource != "replicasets" && o.resource != "controllerrevisions": // these own only pods
+		case o.resource != replicaSets && o.resource != controllerRevisions: // these own only pods
 			lastWave = max(lastWave, s.findPlace(o).delay+s.pauseAfter(o))
 		}
 	}
 	slices.SortFunc(encrypted, compareAge)
 	for i, o := range encrypted {
 		o.place = place{delay: lastWave, family: len(r.wanted) + i}
-		if o.resource == "secrets" { // operators also adopt older ones
+		if o.resource == secrets { // operators also adopt older ones
 			o.place.family += len(encrypted)
 		}
 	}

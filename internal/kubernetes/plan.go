@@ -1,7 +1,8 @@
 package kubernetes
 
 import (
-	"bytes"
+	"cmp"
+	"maps"
 	"slices"
 	"time"
 
@@ -12,15 +13,28 @@ import (
 
 // Plan is what remains to be done for a Recovery. It treats a terminating object as gone.
 type Plan struct {
-	// Safeguards protect volumes. They are written first, even while there are Holds.
+	// Safeguards protect volumes, and cancel or end deletions that would wait forever. They are
+	// written first, even while there are Holds.
 	Safeguards []Write
 	// Holds tell why the deletion has not ended yet. Writes must not begin while there are any.
 	Holds []Remark
 	// Writes are in the order of writing.
 	Writes []Write
 
+	// Settle is how long after the last write Kubernetes may still delete the objects again.
+	Settle time.Duration
+
+	// IsBlocked is true if old objects would get mixed with new ones. Skipped then says why, and
+	// there are no Writes.
+	IsBlocked bool
+	// HasNewNamespace is true if the selected namespace has been created anew.
+	HasNewNamespace bool
+
 	Skipped  []Remark // the objects that cannot come back
+	Apart    []Remark // the objects to write that were deleted at another time than the rest
 	Notes    []Remark
+	Vanished []string // the keys that the undo has written, but that have not stayed
+	Advice   []Advice
 	Existing int // the number of objects that are there
 	Derived  int // the number of objects that are left to their controllers
 }
@@ -28,6 +42,7 @@ type Plan struct {
 // Write is a change that must be in one transaction.
 type Write struct {
 	Puts         []Put
+	Removals     []string // keys
 	Reservations []Reservation
 	// Conditions has the revision at which each of some keys must have been written last, 0 for a
 	// key that must not exist. If one fails, the plan is outdated.
@@ -51,9 +66,15 @@ type Put struct {
 // IsDone reports whether there is nothing to write.
 func (p *Plan) IsDone() bool { return len(p.Writes)+len(p.Safeguards) == 0 }
 
+// IsAsBefore reports whether no selected object is missing or differs.
+func (p *Plan) IsAsBefore() bool {
+	return p.IsDone() && len(p.Skipped) == 0 &&
+		!slices.ContainsFunc(p.Notes, func(r Remark) bool { return r.Reason == Differs || r.Reason == MayDiffer })
+}
+
 // Objects returns the puts that bring an object back.
 func (p *Plan) Objects() (found []Put) {
-	for _, w := range p.Writes {
+	for _, w := range slices.Concat(p.Safeguards, p.Writes) {
 		found = append(found, w.Puts...)
 	}
 	return slices.DeleteFunc(found, func(put Put) bool { return put.Object == "" })
@@ -78,6 +99,11 @@ type Progress struct {
 	// IsCollectorIdle is true if HeldByCollector has not changed for long. The plan then stops
 	// waiting.
 	IsCollectorIdle bool
+	// HeldFor is the time for which the Holds have been one and the same remark.
+	HeldFor time.Duration
+	// RefusesNewNamespace is true if the preview had no new namespace. One that appears meanwhile
+	// is about to be filled.
+	RefusesNewNamespace bool
 }
 
 // maxRewrites is how often one object is brought back. The garbage collector may still have it in
@@ -91,11 +117,13 @@ type planner struct {
 	present map[objectName]presentObject
 	holders map[allocation][]objectName // the Services that have each port and address now
 
-	plan    Plan
-	doomed  map[objectName]bool
-	fates   map[*oldObject]fate
-	writes  map[*oldObject]*Write
-	awaited []objectName // the terminating objects whose keys the plan writes
+	plan      Plan
+	doomed    map[objectName]bool
+	fates     map[*oldObject]fate
+	writes    map[*oldObject]*Write
+	awaited   []objectName // the terminating objects whose keys the plan writes
+	cancelled map[objectName]bool
+	doubts    map[Remark][]objectName // the unreadable objects, by a remark without an object
 }
 
 // presentObject is an object that the cluster has now. It is zero for one that does not exist.
@@ -106,17 +134,32 @@ type presentObject struct {
 
 func (o presentObject) exists() bool { return o.KeyValue != nil }
 
-// Plan decides what to write. present has the keys that Needs names, all at one revision. After its
-// writes, the next plan is done, unless Kubernetes has deleted something again.
+func indexObjects(registry string, kvs []*mvccpb.KeyValue) map[objectName]presentObject {
+	present := map[objectName]presentObject{}
+	for _, kv := range kvs {
+		if n, ok := parseKey(registry, kv.Key); ok {
+			present[n] = presentObject{kv, readMeta(kv.Value)}
+		}
+	}
+	return present
+}
+
+// listPresent returns the names of the present objects, in the order of their keys.
+func (p *planner) listPresent() []objectName {
+	return slices.SortedFunc(maps.Keys(p.present), func(a, b objectName) int {
+		return cmp.Or(cmp.Compare(a.resource, b.resource), cmp.Compare(a.namespace, b.namespace),
+			cmp.Compare(a.name, b.name))
+	})
+}
+
+// Plan decides what to write. present has the keys that Needs and NeedsMore name, all at one
+// revision. After its writes, the next plan is done, unless Kubernetes has deleted something again.
 func (r *Recovery) Plan(present []*mvccpb.KeyValue, progress Progress) *Plan {
 	p := &planner{
 		Recovery: r, Progress: progress, doomed: map[objectName]bool{},
-		present: map[objectName]presentObject{}, fates: map[*oldObject]fate{}, writes: map[*oldObject]*Write{},
-	}
-	for _, kv := range present {
-		if n, ok := parseKey(r.selection.registry, kv.Key); ok {
-			p.present[n] = presentObject{kv, readMeta(kv.Value)}
-		}
+		present: indexObjects(r.selection.registry, present), plan: Plan{Settle: CollectionDelay},
+		fates: map[*oldObject]fate{}, writes: map[*oldObject]*Write{},
+		cancelled: map[objectName]bool{}, doubts: map[Remark][]objectName{},
 	}
 	p.holders = findHolders(p.present)
 
@@ -130,9 +173,26 @@ func (r *Recovery) Plan(present []*mvccpb.KeyValue, progress Progress) *Plan {
 		}
 	}
 
+	for _, o := range r.leaving {
+		if !p.present[o.objectName].exists() || p.isDoomed(o.objectName) || p.isNew(o.objectName) {
+			p.protectVolume(o, staysAway)
+		}
+	}
+
+	p.checkReleases()
+	p.checkNewNamespace()
+	if p.plan.IsBlocked {
+		p.dropWrites()
+		return &p.plan
+	}
+
 	p.wakeControllers(previous.delay)
+	p.endStuckDeletions()
 	p.explainHolds()
 	p.addGeneralNotes()
+	p.adviseOnUnreadable()
+	p.adviseOnOtherStore()
+	p.adviseOnOtherDeletions()
 	return &p.plan
 }
 
@@ -146,24 +206,33 @@ func (p *planner) findFate(o *oldObject) fate {
 	f := p.compareWithPresent(o)
 	switch {
 	case !o.isWanted:
+	case o.isDerived && f == staysAway && p.isNamed(o):
+		p.skip(o, LeftToOwner, "")
 	case o.isDerived:
 		p.plan.Derived++
 	case f == staysAway:
 		f = p.bringBack(o)
-	case f == replaced:
-		p.note(o.objectName, Replaced, "")
+	case p.isNew(o.objectName):
+		p.checkReplaced(o)
+	case p.present[o.objectName].isTerminating: // but not doomed
+		p.cancelDeletion(o.objectName)
 	default:
 		p.plan.Existing++
 		if f == isBack && o.resource == services {
 			p.mendAllocations(o)
 		}
-		isForeign := p.Written[p.key(o.objectName)] == 0 && !bytes.Equal(p.present[o.objectName].Value, o.value)
-		if f == isBack && o.isOpaque && isForeign {
-			p.note(o.objectName, Replaced, "")
+		if f == untouched {
+			p.checkChanged(o)
+		}
+		if f == isBack && o.isOpaque && o.resource == namespaces { // the value may have had a mark
+			p.plan.Settle = 2 * MarkDelay
 		}
 	}
-	if o.isWanted && o.resource == claims && f != isBack && f != untouched {
+	if o.isWanted && o.resource == claims && (f != isBack && f != untouched || p.isNew(o.objectName)) {
 		p.protectVolume(o, f)
+	}
+	if key := p.key(o.objectName); p.Written[key] > 0 && (f == staysAway || f == replaced) {
+		p.plan.Vanished = append(p.plan.Vanished, key)
 	}
 	p.fates[o] = f
 	return f
@@ -174,7 +243,7 @@ func (p *planner) compareWithPresent(o *oldObject) fate {
 	switch now := p.present[o.objectName]; {
 	case !now.exists() || p.isDoomed(o.objectName):
 		return staysAway
-	case now.uid != o.uid && !now.isOpaque && !o.isOpaque:
+	case isOtherUID(o, now):
 		return replaced
 	case now.CreateRevision == o.created:
 		return untouched
@@ -184,6 +253,14 @@ func (p *planner) compareWithPresent(o *oldObject) fate {
 
 // bringBack plans the write of a deleted object, if it can come back.
 func (p *planner) bringBack(o *oldObject) fate {
+	if p.isExpired(o) {
+		p.note(o.objectName, Expired, "")
+		return staysAway
+	}
+	if !p.checkReadable(o) {
+		return staysAway
+	}
+
 	w := &Write{Conditions: map[string]int64{}}
 	for _, container := range p.findContainers(o) {
 		switch f := p.findFate(container); {
@@ -224,11 +301,14 @@ func (p *planner) checkOwners(o *oldObject) bool {
 		}
 	}
 
-	if isLeftToOwner {
+	switch {
+	case isLeftToOwner && p.isNamed(o):
+		p.skip(o, LeftToOwner, "")
+	case isLeftToOwner:
 		p.plan.Derived++
-	} else if p.selection.isHead(o.objectName) {
+	case p.selection.isHead(o.objectName):
 		p.skip(o, OwnerMissing, o.knownOwners[0].String())
-	} else {
+	default:
 		p.note(o.objectName, OwnerMissing, o.knownOwners[0].String())
 	}
 	return false
@@ -246,6 +326,10 @@ func (p *planner) adapt(o *oldObject, w *Write) (edits []fieldEdit, ok bool) {
 		return p.adaptVolume(o)
 	case pods:
 		return p.adaptPod(o), true
+	case nodes:
+		return p.adaptNode(o)
+	case jobs, cronJobs:
+		p.noteRuns(o)
 	case deviceClaims: // its devices may have been given away
 		return []fieldEdit{removeField("status")}, true
 	}
@@ -272,11 +356,16 @@ func (p *planner) restore(w *Write, o *oldObject, edits ...fieldEdit) bool {
 		p.awaited = append(p.awaited, o.objectName)
 	}
 	p.require(w, o.objectName)
-	w.Puts = append(w.Puts, Put{
-		Key: p.key(o.objectName), Value: value, IsOutside: !p.selection.includes(o.objectName),
-		Kind: telemetry.QuoteUnprintable(describeResource(o.resource)), Object: o.String(),
-	})
+	w.Puts = append(w.Puts, p.newPut(o.objectName, value))
 	return true
+}
+
+// newPut returns a put that brings an object back.
+func (p *planner) newPut(n objectName, value []byte) Put {
+	return Put{
+		Key: p.key(n), Value: value, IsOutside: !p.selection.includes(n),
+		Kind: telemetry.QuoteUnprintable(describeResource(n.resource)), Object: n.String(),
+	}
 }
 
 // newUpdate returns a write that changes an existing object.
@@ -299,12 +388,16 @@ func (p *planner) note(n objectName, reason Reason, detail string) {
 	p.plan.Notes = append(p.plan.Notes, newRemark(n, reason, detail))
 }
 
+func (p *planner) advise(n objectName, reason Reason, detail string, commands ...Command) {
+	p.plan.Advice = append(p.plan.Advice, Advice{newRemark(n, reason, detail), commands})
+}
+
 // wakeControllers writes those objects again, unchanged, that are back without their namespace.
 // Their controllers have failed since then. After an interrupted undo, they may have given up.
 func (p *planner) wakeControllers(lastWave time.Duration) {
 	for _, o := range p.wanted {
 		namespace := p.old[objectName{resource: namespaces, name: o.namespace}]
-		isOnlyData := o.resource == "secrets" || o.resource == "configmaps"
+		isOnlyData := o.resource == secrets || o.resource == configMaps
 		if p.fates[o] == isBack && p.writes[namespace] != nil && !isOnlyData {
 			w := p.newUpdate(o.objectName, p.present[o.objectName].Value)
 			w.Delay, w.Follows = lastWave, true
@@ -320,7 +413,7 @@ func (p *planner) addGeneralNotes() {
 		if p.fates[o] != returns {
 			continue
 		}
-		if o.isOpaque && p.selection.name != "" && p.selection.isHead(o.objectName) {
+		if o.isOpaque && p.isNamed(o) {
 			p.note(o.objectName, MarkUnknown, "")
 		}
 		for _, finalizer := range o.finalizers {

@@ -63,7 +63,7 @@ func newTrial(t *testing.T, selected string, old, now store) *trial {
 		}
 		return nil
 	}
-	r, err := NewRecovery(selection(t, selected), 1<<20, read)
+	r, err := NewRecovery(selection(t, selected), RecoveryOptions{MaxBytes: 1 << 20, StateName: "7"}, read)
 	require.NoError(t, err)
 	return &trial{t, r, now.with(nil), Progress{Now: time.Unix(60, 0), Written: map[string]int{}}}
 }
@@ -71,14 +71,21 @@ func newTrial(t *testing.T, selected string, old, now store) *trial {
 func (tr *trial) plan() *Plan {
 	keys, prefixes := tr.recovery.Needs()
 	var present []*mvccpb.KeyValue
-	for path, value := range tr.now {
-		key := DefaultRegistry + path
-		hasPrefix := slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(key, p) })
-		if hasPrefix || slices.Contains(keys, key) {
-			created := int64(tr.progress.Written[key])
-			present = append(present, &mvccpb.KeyValue{Key: []byte(key), Value: []byte(value), CreateRevision: created})
+	read := func(isNeeded func(key []byte) bool) {
+		for path, value := range tr.now {
+			if key := DefaultRegistry + path; isNeeded != nil && isNeeded([]byte(key)) {
+				present = append(present, &mvccpb.KeyValue{
+					Key: []byte(key), Value: []byte(value),
+					CreateRevision: int64(tr.progress.Written[key]), ModRevision: 9,
+				})
+			}
 		}
 	}
+	read(func(key []byte) bool {
+		return slices.Contains(keys, string(key)) ||
+			slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(string(key), p) })
+	})
+	read(tr.recovery.NeedsMore(present))
 	return tr.recovery.Plan(present, tr.progress)
 }
 
@@ -242,7 +249,7 @@ func TestPlan(t *testing.T) {
 		},
 		"a new claim": {
 			selected: "n", old: withPolicy("Delete"), now: withPolicy("Delete").with(store{claimPath: plain("new")}),
-			writes: volumePath, reasons: []Reason{Replaced, VolumeLeft, Protected},
+			writes: volumePath, reasons: []Reason{NewClaim, VolumeLeft, Protected},
 		},
 		"a volume alone": {
 			selected: "||pv/v", old: withPolicy("Delete"), writes: volumePath,

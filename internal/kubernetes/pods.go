@@ -3,9 +3,14 @@ package kubernetes
 import "slices"
 
 type pod struct {
-	Spec   struct{ NodeName string }
+	Spec struct {
+		NodeName string
+		Volumes  []podVolume
+	}
 	Status struct{ Phase, QOSClass string }
 }
+
+type podVolume struct{ PersistentVolumeClaim struct{ ClaimName string } }
 
 // findNode returns the node of a pod. Its name is empty if the pod has none.
 func findNode(value []byte) objectName {

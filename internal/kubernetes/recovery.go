@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
@@ -17,6 +18,7 @@ type ReadState func(isWanted func(key []byte) bool, fn func(*mvccpb.KeyValue) er
 // present.
 type Recovery struct {
 	selection Selection
+	RecoveryOptions
 	// old has the objects of the earlier state that the selected ones can refer to.
 	old map[objectName]*oldObject
 	// wanted has the objects to bring back, in the order of writing.
@@ -25,14 +27,50 @@ type Recovery struct {
 	unclear []*oldObject
 	// volumeOf has the volume of each bound claim.
 	volumeOf map[objectName]objectName
+	// leaving has the selected claims that do not come back: they were terminating, or are
+	// excluded.
+	leaving []*oldObject
+	// foreignKinds has the kinds that another store may have.
+	foreignKinds []string
+	// keys is the result of Survey. It lacks the keys that are in use.
+	keys map[keyUse]keyStatus
+
+	hindsight
+}
+
+// hindsight is what a Recovery learns from a Journal.
+type hindsight struct {
+	journal *Journal
+	// apart has the wanted objects that were deleted at another time than the rest. nearby has the
+	// other objects that were deleted at the time of the rest.
+	apart, nearby []departure
+	// markedLives tells by the revision of its creation whether an encrypted namespace is marked.
+	markedLives map[int64]bool
+	headRemoved time.Time // see HasSeenEnough
+}
+
+// RecoveryOptions describe the earlier state, and what the user has chosen beside the selection.
+type RecoveryOptions struct {
+	Revision int64
+	Time     time.Time // zero if it is unknown
+	// StateName is the value of --to that names the state again.
+	StateName string
+	// IsJustBefore is true if the state is the last one before the deletion of the selection.
+	IsJustBefore bool
+
+	// MaxBytes is about the memory that the objects may take.
+	MaxBytes int
+	Excluded []Selection
+	// IncludesUnreadable also writes the objects that the API server may be unable to read.
+	IncludesUnreadable bool
 }
 
 // oldObject is an object of the earlier state.
 type oldObject struct {
 	objectName
 	objectMeta
-	created int64  // the revision
-	value   []byte // only of wanted objects, volumes and allocations
+	created, modified int64  // revisions
+	value             []byte // only of wanted objects and their containers, and of volumes and allocations
 
 	knownOwners []*oldObject // the owners that the state has
 	dependents  []*oldObject // the objects that it owns
@@ -46,21 +84,34 @@ type oldObject struct {
 // ErrTooLarge means that a recovery needs more memory than its caller allows.
 var ErrTooLarge = errors.New("the objects need too much memory")
 
+// ErrNotThere means that the earlier state does not have the selected objects.
+var ErrNotThere = errors.New("at that time")
+
 // oldObjectBytes is about the memory of an oldObject without its value.
 const oldObjectBytes = 600
 
-// NewRecovery reads a selection from an earlier state, into about maxBytes of memory.
-func NewRecovery(s Selection, maxBytes int, read ReadState) (*Recovery, error) {
-	r := &Recovery{selection: s, old: map[objectName]*oldObject{}, volumeOf: map[objectName]objectName{}}
+// NewRecovery reads a selection from an earlier state. The caller should then call Learn and
+// Survey.
+func NewRecovery(s Selection, o RecoveryOptions, read ReadState) (*Recovery, error) {
+	r := &Recovery{
+		selection: s, RecoveryOptions: o, old: map[objectName]*oldObject{}, volumeOf: map[objectName]objectName{},
+		keys: map[keyUse]keyStatus{}, hindsight: hindsight{markedLives: map[int64]bool{}},
+	}
 	use := func(bytes int) error {
-		if maxBytes -= bytes; maxBytes < 0 {
+		if o.MaxBytes -= bytes; o.MaxBytes < 0 {
 			return ErrTooLarge
 		}
 		return nil
 	}
 
 	// Any object may have a selected owner. So the first pass reads many, and keeps few values.
-	if err := read(r.mayMatter, func(kv *mvccpb.KeyValue) error { return use(r.addOld(kv)) }); err != nil {
+	folders := map[string]bool{}
+	mayMatter := func(key []byte) bool {
+		n, ok := parseKey(s.registry, key)
+		folders[n.resource] = true
+		return ok && n.resource != events && s.isInScope(n)
+	}
+	if err := read(mayMatter, func(kv *mvccpb.KeyValue) error { return use(r.addOld(kv)) }); err != nil {
 		return nil, err
 	}
 	r.linkObjects()
@@ -68,15 +119,20 @@ func NewRecovery(s Selection, maxBytes int, read ReadState) (*Recovery, error) {
 		return nil, err
 	}
 
-	lacksValue := func(key []byte) bool {
-		o := r.findOld(key)
-		return o != nil && o.isWanted && o.value == nil
+	lacking := map[*oldObject]bool{}
+	for _, o := range r.wanted {
+		for _, needed := range append(r.findContainers(o), o) {
+			if needed.value == nil {
+				lacking[needed] = true
+			}
+		}
 	}
+	lacksValue := func(key []byte) bool { return lacking[r.findOld(key)] }
 	addValue := func(kv *mvccpb.KeyValue) error {
 		r.findOld(kv.Key).value = kv.Value
 		return use(len(kv.Value))
 	}
-	if slices.ContainsFunc(r.wanted, func(o *oldObject) bool { return o.value == nil }) {
+	if len(lacking) > 0 {
 		if err := read(lacksValue, addValue); err != nil {
 			return nil, err
 		}
@@ -87,13 +143,9 @@ func NewRecovery(s Selection, maxBytes int, read ReadState) (*Recovery, error) {
 	}
 	r.findVolumes()
 	r.findUnclear()
+	r.findForeignKinds(folders)
 	r.sortWanted()
 	return r, nil
-}
-
-func (r *Recovery) mayMatter(key []byte) bool {
-	n, ok := parseKey(r.selection.registry, key)
-	return ok && n.resource != events && r.selection.isInScope(n)
 }
 
 func (r *Recovery) findOld(key []byte) *oldObject {
@@ -109,7 +161,7 @@ func (r *Recovery) addOld(kv *mvccpb.KeyValue) (bytes int) {
 		return 0
 	}
 	n, _ := parseKey(r.selection.registry, kv.Key)
-	o := &oldObject{objectName: n, objectMeta: readMeta(kv.Value), created: kv.CreateRevision}
+	o := &oldObject{objectName: n, objectMeta: readMeta(kv.Value), created: kv.CreateRevision, modified: kv.ModRevision}
 	if r.selection.includes(n) || slices.Contains([]string{volumes, addresses, ranges}, n.resource) {
 		o.value = kv.Value
 	}
@@ -168,28 +220,50 @@ func (r *Recovery) chooseObjects() error {
 	var next []*oldObject
 	for n, o := range r.old {
 		if r.selection.isHead(n) && o.isTerminating {
-			return fmt.Errorf("%v was already terminating at that time; give an earlier one, or none", n)
+			return newTerminatingError(n)
 		}
 		if r.selection.includes(n) {
 			next = append(next, o)
 		}
 	}
 	if len(next) == 0 {
-		return fmt.Errorf("there was no %v below %q at that time", r.selection, r.selection.registry)
+		return fmt.Errorf("there was no %v below %q %w", r.selection, r.selection.registry, ErrNotThere)
 	}
 
 	for i := 0; i < len(next); i++ {
 		o := next[i]
 		isAllocation := o.resource == addresses || o.resource == ranges // they come with their Services
 		isUnread := o.resource == namespaces && !r.selection.isInScope(defaultAccount(o.name))
-		if o.isWanted || o.isTerminating || isAllocation || isUnread {
+		if o.isWanted || isAllocation || isUnread {
+			continue
+		}
+		if o.isTerminating || r.isExcluded(o.objectName) {
+			if o.resource == claims && !slices.Contains(r.leaving, o) {
+				r.leaving = append(r.leaving, o)
+			}
 			continue
 		}
 		o.isWanted = true
 		r.wanted = append(r.wanted, o)
 		next = append(append(next, o.dependents...), o.contents...)
 	}
+	slices.SortFunc(r.leaving, compareAge)
+
+	// A typo must not bring back what the user wanted to keep away.
+	for _, s := range r.Excluded {
+		if !slices.ContainsFunc(next, func(o *oldObject) bool { return s.includes(o.objectName) }) {
+			return fmt.Errorf("cannot exclude %v, which was not among the objects of %v", s, r.selection)
+		}
+	}
 	return nil
+}
+
+func (r *Recovery) isExcluded(n objectName) bool {
+	return slices.ContainsFunc(r.Excluded, func(s Selection) bool { return s.includes(n) })
+}
+
+func newTerminatingError(n objectName) error {
+	return fmt.Errorf("%v was already terminating %w; give an earlier one, or none", n, ErrNotThere)
 }
 
 // findUnclear fills r.unclear.
@@ -208,7 +282,7 @@ func (r *Recovery) findUnclear() {
 
 // Needs returns what Plan must know of the present: some keys, and all keys with some prefixes.
 func (r *Recovery) Needs() (keys, prefixes []string) {
-	needed := map[string]bool{}
+	needed, folders := map[string]bool{}, map[string]bool{}
 	add := func(names ...objectName) {
 		for _, n := range names {
 			needed[r.key(n)] = true
@@ -218,7 +292,10 @@ func (r *Recovery) Needs() (keys, prefixes []string) {
 	for _, o := range r.unclear {
 		add(o.objectName)
 	}
-	for _, o := range r.wanted {
+	for _, d := range r.nearby {
+		add(d.objectName)
+	}
+	for _, o := range slices.Concat(r.wanted, r.leaving) {
 		for _, related := range slices.Concat([]*oldObject{o}, o.knownOwners, r.findContainers(o)) {
 			add(related.objectName)
 			if related.resource == namespaces {
@@ -232,11 +309,33 @@ func (r *Recovery) Needs() (keys, prefixes []string) {
 			add(findNode(o.value))
 		}
 		if o.resource == services {
-			prefixes = []string{r.selection.registry + services + "/", r.selection.registry + ranges + "/"}
+			folders[services+"/"], folders[ranges+"/"] = true, true
 			add(listAddressObjects(o.value)...)
 		}
+		if o.resource == nodes {
+			folders[nodes+"/"] = true
+		}
+		if findRelease(o.objectName) != "" {
+			folders[objectName{secrets, o.namespace, recordPrefix}.path()] = true
+		}
+	}
+
+	for _, folder := range slices.Sorted(maps.Keys(folders)) {
+		prefixes = append(prefixes, r.selection.registry+folder)
 	}
 	return slices.Sorted(maps.Keys(needed)), prefixes
 }
 
 func (r *Recovery) key(n objectName) string { return r.selection.registry + n.path() }
+
+// repeatCommand returns the command for the same undo, from the same state.
+func (r *Recovery) repeatCommand() Command {
+	c := r.selection.undoCommand(r.StateName)
+	for _, s := range r.Excluded {
+		c = append(c, "--exclude="+s.typed())
+	}
+	if r.IncludesUnreadable {
+		c = append(c, "--include-unreadable")
+	}
+	return slices.Clip(c)
+}

@@ -17,6 +17,7 @@ const (
 	Heartbeats  Hazard = "this rewinds heartbeats of nodes or API servers (keys: %d). Kubernetes may take nodes for dead, and evict their pods."
 	Elections   Hazard = "this rewinds leader elections (keys: %d). Controllers may restart, or have two leaders for a moment."
 	Allocations Hazard = "this rewinds Services or their allocations (keys: %d). A node port or an address may then be given out twice."
+	OldKeys     Hazard = "this writes values with an encryption key that no object of their kind has any more (keys: %d). If kube-apiserver lacks it, it cannot list the kind, and stays unready after a restart."
 )
 
 // WouldReclaim is the reason for which a RewindGuard refuses a change.
@@ -37,6 +38,8 @@ type RewindGuard struct {
 	// vital has, for each registry, the UIDs of the direct and indirect owners of the claims whose
 	// volumes are not retained.
 	vital map[string]map[string]bool
+	// cipherKeys has the keys with which the objects in a folder are encrypted now.
+	cipherKeys map[string]map[string]bool
 }
 
 // ReadValues returns the present value of a key, or those of all keys in a folder if key ends with
@@ -64,10 +67,19 @@ func (g *RewindGuard) Allows(now, target *mvccpb.KeyValue, readValues ReadValues
 		}
 	}
 
+	if err := g.checkCipherKey(registry+n.resource+"/", now, target, readValues); err != nil {
+		return false, err
+	}
+
 	switch n.resource {
 	case namespaces, definitions: // a terminating version would delete the contents once more
 		return !readMeta(target.GetValue()).isTerminating, nil
 	case claims:
+		// An earlier version of the same claim is terminating only if the present one is.
+		if now != nil && target != nil && now.CreateRevision > 0 && now.CreateRevision == target.CreateRevision &&
+			target.ModRevision < now.ModRevision && readMeta(now.Value).isOpaque {
+			return true, nil
+		}
 		return g.allowsClaim(n, now.GetValue(), target.GetValue(), read)
 	case volumes:
 		return g.allowsVolume(now.GetValue(), target.GetValue(), read)
@@ -113,6 +125,32 @@ func (g *RewindGuard) addHazard(h Hazard) {
 	} else {
 		g.Warnings = append(g.Warnings, Warning{h, 1})
 	}
+}
+
+// checkCipherKey warns of a change to an encryption that the folder no longer has.
+func (g *RewindGuard) checkCipherKey(folder string, now, target *mvccpb.KeyValue, readValues ReadValues) error {
+	key := findCipherKey(target.GetValue())
+	if target == nil || key == findCipherKey(now.GetValue()) {
+		return nil
+	}
+
+	if g.cipherKeys[folder] == nil {
+		values, err := readValues(folder)
+		if err != nil {
+			return err
+		}
+		if g.cipherKeys == nil {
+			g.cipherKeys = map[string]map[string]bool{}
+		}
+		g.cipherKeys[folder] = map[string]bool{}
+		for _, value := range values {
+			g.cipherKeys[folder][findCipherKey(value)] = true
+		}
+	}
+	if inUse := g.cipherKeys[folder]; len(inUse) > 0 && !inUse[key] {
+		g.addHazard(OldKeys)
+	}
+	return nil
 }
 
 // findVital fills g.vital for a registry, once.

@@ -123,3 +123,102 @@ func (s Selection) isHead(n objectName) bool {
 	plural, group, _ := strings.Cut(n.name, ".")
 	return s.namespace == "" && n.resource == definitions && hasKind(group+"/"+plural, s.kind)
 }
+
+// NamePrefix returns a prefix of the keys among which a misspelt name may be found.
+func (s Selection) NamePrefix() string {
+	switch {
+	case s.kind == "":
+		return s.registry + namespaces + "/"
+	case s.name == "":
+		return s.registry + definitions + "/"
+	}
+	return s.Prefix()
+}
+
+// resembles reports whether the user may have meant an object.
+func (s Selection) resembles(n objectName) bool {
+	switch {
+	case s.kind == "":
+		return n.resource == namespaces && isSimilar(s.namespace, n.name)
+	case s.name == "":
+		return n.resource == definitions && isSimilar(s.kind, n.name)
+	}
+	return n.name == s.name || hasKind(n.resource, s.kind) && isSimilar(s.name, n.name)
+}
+
+// isSimilar reports whether a typed name is the beginning of a name, or has a few typos.
+func isSimilar(typed, name string) bool {
+	const minBeginning, maxLength = 3, 253
+	if name == "" || len(typed) > maxLength {
+		return false
+	}
+	if len(typed) >= minBeginning && strings.HasPrefix(name, typed) {
+		return true
+	}
+
+	// row has the edit distances between the part of typed so far and each beginning of name.
+	row := make([]int, len(name)+1)
+	for j := range row {
+		row[j] = j
+	}
+	for i := range len(typed) {
+		diagonal := row[0]
+		row[0] = i + 1
+		for j := range len(name) {
+			replaced := diagonal
+			if typed[i] != name[j] {
+				replaced++
+			}
+			diagonal, row[j+1] = row[j+1], min(replaced, row[j]+1, row[j+1]+1)
+		}
+	}
+	return row[len(name)] <= min(2, (len(typed)+1)/2)
+}
+
+// ParseExclusions parses the objects that a user leaves out of s. Each is KIND/NAME or KIND.
+func (s Selection) ParseExclusions(texts []string) (all []Selection, _ error) {
+	for _, text := range texts {
+		kind, object := text, ""
+		if strings.Contains(text, "/") {
+			kind, object = "", text
+		}
+		excluded, err := ParseSelection(s.registry, "", kind, object)
+		if err != nil {
+			return nil, fmt.Errorf("cannot exclude %q: %w", text, err)
+		}
+		all = append(all, excluded)
+	}
+	return all, nil
+}
+
+// typed returns the text that ParseExclusions has parsed.
+func (s Selection) typed() string {
+	switch {
+	case s.kind == "":
+		return "namespace/" + s.namespace
+	case s.name == "":
+		return s.kind
+	}
+	return s.kind + "/" + s.name
+}
+
+// undoCommand returns the command that brings the selection back from a state, or from before its
+// last deletion if to is empty.
+func (s Selection) undoCommand(to string) Command {
+	c := Command{"undo"}
+	if s.name != "" {
+		c = append(c, "--object="+s.typed())
+	} else if s.kind != "" {
+		c = append(c, "--kind="+s.kind)
+	}
+	if s.namespace != "" {
+		c = append(c, "--namespace="+s.namespace)
+	}
+	if s.registry != DefaultRegistry {
+		c = append(c, "--etcd-prefix="+s.registry)
+	}
+	if to != "" {
+		c = append(c, "--to="+to)
+	}
+	return c
+}

@@ -28,6 +28,12 @@ func (v volume) isFor(n objectName, uid string) bool {
 // isRetained reports whether the data outlasts the claim.
 func (v volume) isRetained() bool { return v.Spec.Policy == retainPolicy }
 
+// isReclaimed reports whether Kubernetes deletes a volume because its claim is gone.
+func isReclaimed(value []byte) bool {
+	v, isReadable := readFields[volume](value)
+	return isReadable && v.Status.Phase == "Released" && !v.isRetained()
+}
+
 func retainVolume() fieldEdit { return setField(retainPolicy, "spec", "persistentVolumeReclaimPolicy") }
 
 // findVolumes fills r.volumeOf. It reads both sides of a binding, because one may be encrypted.
@@ -63,6 +69,13 @@ func (p *planner) adaptClaim(o *oldObject, w *Write) (edits []fieldEdit, ok bool
 	}
 	if now.exists() && !now.isTerminating {
 		p.require(w, n)
+
+		// A bound claim counts as lost if its volume names it without a UID.
+		if v.claimName() == o.objectName && v.Spec.ClaimRef.UID == "" && !o.isOpaque {
+			if value, err := editObject(now.Value, setField(o.uid, "spec", "claimRef", "uid")); err == nil {
+				w.Puts = append(w.Puts, Put{Key: p.key(n), Value: value})
+			}
+		}
 		return nil, true
 	}
 
@@ -94,7 +107,7 @@ func (p *planner) protectVolume(claim *oldObject, f fate) {
 	if !isReadable || now.isTerminating || !isOwn || claim.isDerived {
 		return
 	}
-	if f != returns {
+	if f != returns && v.Spec.ClaimRef.UID != "" {
 		p.note(n, VolumeLeft, claim.qualified())
 	}
 

@@ -56,7 +56,7 @@ With --namespace, --kind or --object, the default of --from is the moment before
 			return f.runPast(cmd, keys, func(c *pastClient) error {
 				return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
 					if before == nil {
-						if _, before, err = c.findDeletion(ctx, *selection, "from"); err != nil {
+						if before, err = f.findDeletion(ctx, cmd, c, *selection); err != nil {
 							return err
 						}
 					}

@@ -88,7 +88,11 @@ func makeProgressEndable(opened *reader.Archive, erase func()) (end func()) {
 // suggestArchive returns advice for history that the cluster has compacted: to repeat the command
 // with the target of the continuous backup.
 func (c *pastClient) suggestArchive(ctx context.Context) string {
-	target := c.BackupStatus(ctx).Target
+	return c.describeArchive(c.BackupStatus(ctx).Target)
+}
+
+// describeArchive is suggestArchive for a target, which is empty if it is unknown.
+func (c *pastClient) describeArchive(target string) string {
 	if target == "" {
 		return "If the cluster has a continuous backup, add its target, as in --backup s3://bucket/prefix"
 	}

@@ -28,6 +28,8 @@ type undoFlags struct {
 	withoutLease bool
 	leased       bool
 	deletedOnly  bool
+	excluded     []string
+	unreadable   bool
 }
 
 // UndoCommand returns the command "undo".
@@ -41,7 +43,8 @@ that were created since are deleted, unless --deleted-only is given. A time is a
 "10m" (ago). Clusters of etcd know only revisions.
 
 Below Kubernetes, --namespace, --kind and --object bring back deleted objects, with their ports, addresses and volumes.
-They need no time: the command finds the last deletion.
+They need no time: the command finds the last deletion, or lists the recent ones. It overwrites nothing, and exits with
+0 only if the objects are back and have stayed.
 
 --changed-between reverts only the changes between two times or revisions. Keys that changed again later are
 listed and left alone.
@@ -65,6 +68,9 @@ others. If the command is interrupted, run it again with the revision that it ha
 			if selection != nil {
 				return f.runForObjects(cmd, *selection)
 			}
+			if len(f.excluded) > 0 || f.unreadable {
+				return errors.New("--exclude and --include-unreadable are for --namespace, --kind and --object")
+			}
 			states, err := f.parseStates()
 			if err != nil {
 				return err
@@ -84,6 +90,10 @@ others. If the command is interrupted, run it again with the revision that it ha
 		"restore keys whose lease has ended without a lease, so that they stay")
 	cmd.Flags().BoolVar(&f.leased, "include-leased", false,
 		"also write and delete keys with a live lease; a lock can then have two holders")
+	cmd.Flags().StringSliceVar(&f.excluded, "exclude", nil,
+		"objects of Kubernetes to leave out, as in rolebinding/admin, or a kind")
+	cmd.Flags().BoolVar(&f.unreadable, "include-unreadable", false,
+		"also write objects of Kubernetes that its API server may be unable to read")
 	return cmd
 }
 
@@ -109,16 +119,6 @@ const dryRunNote = "Nothing was written, because of --dry-run."
 // are taken back.
 type undoGoal struct{ to, end *past.State }
 
-// findGoal finds the states that parseStates has returned. The caller must close the goal.
-func (c *pastClient) findGoal(ctx context.Context, states []past.Query, k revert.Keys) (g undoGoal, err error) {
-	if g.to, err = c.Find(ctx, states[0], k); err == nil && len(states) > 1 {
-		if g.end, err = c.Find(ctx, states[1], k); err != nil {
-			err = errors.Join(err, g.to.Close())
-		}
-	}
-	return g, err
-}
-
 func (g undoGoal) String() string {
 	if g.end == nil {
 		return fmt.Sprintf("Back to %v", g.to)
@@ -132,13 +132,6 @@ func (g undoGoal) flag() string {
 		return "--to " + g.to.ExactName()
 	}
 	return "--changed-between " + g.to.ExactName() + "," + g.end.ExactName()
-}
-
-func (g undoGoal) close() error {
-	if g.end == nil {
-		return g.to.Close()
-	}
-	return errors.Join(g.to.Close(), g.end.Close())
 }
 
 // requireOwnCluster requires that a state from an archive belongs to the running cluster. The
@@ -156,31 +149,25 @@ func (c *pastClient) requireOwnCluster(to *past.Query) {
 // ends the process at once.
 func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, states []past.Query) (err error) {
 	c.requireOwnCluster(&states[0])
-	goal, err := c.findGoal(cmd.Context(), states, k)
+	to, err := c.Find(cmd.Context(), states[0], k)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, goal.close()) }()
+	defer func() { err = errors.Join(err, to.Close()) }()
 
-	u := &revert.Undo{
-		Client:       c.conn.Client,
-		Keys:         k,
-		Preview:      c.Current,
-		Target:       goal.to.State,
-		DeletedOnly:  f.deletedOnly,
-		WithoutLease: f.withoutLease,
-		Leased:       f.leased,
-		Dir:          f.archive.scratch,
+	request := past.UndoRequest{
+		Keys: k, Target: to.State, Dir: f.archive.scratch,
+		DeletedOnly: f.deletedOnly, WithoutLease: f.withoutLease, Leased: f.leased,
 	}
-	if goal.end != nil { // --changed-between
-		u.Window = &revert.Window{
-			End: goal.end.State,
-			ListDeleted: func(ctx context.Context, fn func(key []byte)) error {
-				return c.ListDeletedSince(ctx, k, goal.end, fn)
-			},
-		}
+	if len(states) > 1 { // --changed-between
+		request.End = &states[1]
 	}
-	defer func() { err = errors.Join(err, u.Close()) }()
+	undo, err := c.NewUndo(cmd.Context(), request)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, undo.Close()) }()
+	u, goal := undo.Undo, undoGoal{to, undo.End}
 
 	messages := f.format.Messages(f.Process)
 	list, err := f.preview(cmd.Context(), messages, u, goal)

@@ -7,15 +7,19 @@ import (
 	"io"
 	"math"
 	"slices"
+	"strings"
 	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/undelete"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -34,84 +38,81 @@ func (f *undoFlags) runForObjects(cmd *cobra.Command, s kubernetes.Selection) er
 		return err
 	}
 
+	excluded, err := s.ParseExclusions(f.excluded)
+	if err != nil {
+		return err
+	}
+
 	return f.runPast(cmd, undelete.NeededKeys(s), func(c *pastClient) error {
 		c.requireOwnCluster(to)
-		u, err := f.prepareObjects(cmd.Context(), c, s, to)
+		advisor := newAdvisor(cmd, c)
+		u, err := undelete.Prepare(cmd.Context(), c.Client, undelete.Request{
+			Selection: s, To: to, MaxBytes: math.MaxInt, Excluded: excluded, IncludesUnreadable: f.unreadable,
+		})
 		if err != nil {
-			return err
+			return advisor.explainNotFound(err)
 		}
-		return f.undoObjects(cmd, u)
+
+		remark := ""
+		if to == nil {
+			f.noteEarlierDeletion(u.Deletion, "to")
+			remark = fmt.Sprintf(", just before %v was deleted", u.Selection)
+		}
+		fmt.Fprintf(f.format.Messages(f.Process), "Back to %v%s:\n", u.State, remark)
+		return f.undoObjects(cmd, u, advisor)
 	})
 }
 
-// prepareObjects reads the objects to bring back, and prints from which state they are.
-func (f *undoFlags) prepareObjects(
-	ctx context.Context, c *pastClient, s kubernetes.Selection, to *past.Query,
-) (_ *undelete.Undo, err error) {
-	remark := ""
-	if to == nil {
-		if s, to, err = c.findDeletion(ctx, s, "to"); err != nil {
-			return nil, err
-		}
-		remark = fmt.Sprintf(", just before %v was deleted", s)
-	}
-
-	state, err := c.Find(ctx, *to, undelete.NeededKeys(s))
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, state.Close()) }()
-	if state.Time.IsZero() && state.Saved == nil {
-		state.Time = c.Members.FindTimes(ctx, []int64{state.Revision})[state.Revision]
-	}
-
-	fmt.Fprintf(f.format.Messages(f.Process), "Back to %v%s:\n", state, remark)
-	return undelete.Prepare(ctx, c.Client.Client, s, state.State, math.MaxInt)
-}
-
-// findDeletion returns what exactly was deleted, and the state just before that. flag is the one
-// with which the user can name a state instead.
-func (c *pastClient) findDeletion(
-	ctx context.Context, s kubernetes.Selection, flag string,
-) (kubernetes.Selection, *past.Query, error) {
+// findDeletion returns the state just before the last deletion of a selection, for "diff".
+func (f *pastFlags) findDeletion(
+	ctx context.Context, cmd *cobra.Command, c *pastClient, s kubernetes.Selection,
+) (*past.Query, error) {
 	d, err := undelete.FindDeletion(ctx, c.Client, s)
-	if missing, ok := errors.AsType[*undelete.NotFoundError](err); ok && missing.Compacted > 0 && c.Archive == nil {
-		err = fmt.Errorf("%w\n%s", err, c.suggestArchive(ctx))
-	} else if errors.Is(err, kubernetes.ErrNeedsTime) {
-		err = fmt.Errorf("%w, as in --%s 10m", err, flag)
-	}
 	if err != nil {
-		return s, nil, err
+		return nil, newAdvisor(cmd, c).explainNotFound(err)
 	}
-
-	if d.Earlier > 0 {
-		fmt.Fprintf(c.archive.process.Stderr, "Note: %v was also deleted earlier. For that deletion, add --%s %d\n",
-			d.Selection, flag, d.Earlier)
-	}
+	f.noteEarlierDeletion(d, "from")
 
 	before := past.At(when.When{Revision: d.Before})
-	before.Flag = flag
-	return d.Selection, &before, nil
+	before.Flag = "from"
+	return &before, nil
+}
+
+// noteEarlierDeletion tells of a deletion before d. flag is the one that names a state.
+func (f *pastFlags) noteEarlierDeletion(d kubernetes.Deletion, flag string) {
+	if d.Earlier > 0 {
+		fmt.Fprintf(f.Stderr, "Note: %v was also deleted earlier. For that deletion, add --%s %d\n",
+			d.Selection, flag, d.Earlier)
+	}
 }
 
 // undoObjects shows the objects, asks for confirmation, and brings them back.
-func (f *undoFlags) undoObjects(cmd *cobra.Command, u *undelete.Undo) error {
+func (f *undoFlags) undoObjects(cmd *cobra.Command, u *undelete.Undo, a advisor) error {
 	out := f.format.Messages(f.Process)
 	plan, err := u.Preview(cmd.Context())
 	if err != nil {
 		return err
 	}
 	printObjectPlan(out, plan)
+	a.print(out, adviceTitle, plan.Advice)
 
-	result := undelete.Result{Restored: plan.Objects(), Skipped: plan.Skipped, Notes: plan.Notes}
+	result := undelete.Result{
+		Restored: plan.Objects(), Skipped: plan.Skipped, Notes: plan.Notes, Advice: plan.Advice,
+		IsBlocked: plan.IsBlocked,
+	}
 	switch {
 	case plan.IsDone():
-		fmt.Fprintln(out, "There is nothing to write.")
-		return f.finishObjects(result)
+		if plan.IsAsBefore() {
+			fmt.Fprintln(out, "There is nothing to write.")
+		}
+		return f.finishObjects(result, plan.Apart, a)
 	case f.dryRun:
 		fmt.Fprintln(out, dryRunNote)
-		return f.finishObjects(result)
+		return f.finishObjects(result, plan.Apart, a)
 	case !f.yes:
+		if len(plan.Objects()) == 0 && plan.IsBlocked {
+			fmt.Fprintln(out, "The undo would now only protect the old volumes.")
+		}
 		if err := askConfirmation(out, cmd.InOrStdin()); err != nil {
 			return err
 		}
@@ -123,6 +124,9 @@ func (f *undoFlags) undoObjects(cmd *cobra.Command, u *undelete.Undo) error {
 	})
 	printRemarks(out, "Cannot come back after all:", withoutRemarks(result.Skipped, plan.Skipped))
 	printRemarks(out, "Since the preview:", withoutRemarks(result.Notes, plan.Notes))
+	a.print(out, adviceTitle, slices.DeleteFunc(slices.Clone(result.Advice), func(later kubernetes.Advice) bool {
+		return slices.ContainsFunc(plan.Advice, func(a kubernetes.Advice) bool { return a.Remark == later.Remark })
+	}))
 	if err != nil && !command.IsInterruption(err) {
 		return fmt.Errorf("after %s: %w\nTo bring back the rest, run the same command again",
 			countObjects(len(result.Restored)), err)
@@ -130,13 +134,13 @@ func (f *undoFlags) undoObjects(cmd *cobra.Command, u *undelete.Undo) error {
 	if err != nil {
 		return err
 	}
-	return f.finishObjects(result)
+	return f.finishObjects(result, plan.Apart, a)
 }
 
 // finishObjects prints the result. It fails if objects could not come back.
-func (f *undoFlags) finishObjects(r undelete.Result) error {
+func (f *undoFlags) finishObjects(r undelete.Result, apart []kubernetes.Remark, a advisor) error {
 	text := ""
-	if r.Revision > 0 {
+	if r.Revision > 0 && len(r.Restored) > 0 {
 		text = fmt.Sprintf("Restored %s, the last at revision %d.\n", countObjects(len(r.Restored)), r.Revision)
 	}
 	err := f.format.Print(f.Stdout, struct {
@@ -145,17 +149,130 @@ func (f *undoFlags) finishObjects(r undelete.Result) error {
 		Skipped  int                    `json:"skipped"`
 		Reasons  []kubernetes.Remark    `json:"reasons,omitempty"`
 		Notes    []kubernetes.Remark    `json:"notes,omitempty"`
+		Apart    []kubernetes.Remark    `json:"apart,omitempty"`
+		Advice   []writtenAdvice        `json:"advice,omitempty"`
 		Revision int64                  `json:"revision,omitempty"`
 		DryRun   bool                   `json:"dry_run,omitempty"`
 	}{
-		len(r.Restored), kubernetes.CountKinds(r.Restored, 0), len(r.Skipped), r.Skipped, r.Notes, r.Revision, f.dryRun,
+		len(r.Restored), kubernetes.CountKinds(r.Restored, 0), len(r.Skipped), r.Skipped, r.Notes, apart,
+		a.write(r.Advice), r.Revision, f.dryRun,
 	}, text)
 
-	if err == nil && len(r.Skipped) > 0 && !f.dryRun {
-		return fmt.Errorf("%s could not come back; remove the cause, and run the same command again",
-			countObjects(len(r.Skipped)))
+	switch {
+	case err != nil || len(r.Skipped) == 0 || f.dryRun:
+		return err
+	case r.IsBlocked:
+		return fmt.Errorf("the old objects are not back, because %s is new", r.Skipped[0].Object)
+	case r.Skipped[0].Reason == kubernetes.Differs || r.Skipped[0].Reason == kubernetes.MayDiffer:
+		return fmt.Errorf("%s is not as it was, and nothing was written", r.Skipped[0].Object)
 	}
-	return err
+	return fmt.Errorf("%s could not come back; remove the cause, and run the same command again",
+		countObjects(len(r.Skipped)))
+}
+
+const adviceTitle = "What you can do:"
+
+// advisor writes advice with commands that reach the cluster and the archive as the running one
+// does.
+type advisor struct {
+	client *pastClient
+	// accessFlags and archiveFlags are those that the user has given, quoted for a shell.
+	accessFlags, archiveFlags string
+}
+
+func newAdvisor(cmd *cobra.Command, c *pastClient) advisor {
+	a := advisor{client: c, accessFlags: repeatTLSFlags(cmd.Flags())}
+	if cmd.Flags().Changed("user") {
+		a.accessFlags += diagnosis.UserFlag(c.Username)
+	}
+
+	archive := pflag.NewFlagSet("", pflag.ContinueOnError)
+	new(pastArchive).addFlags(archive, nil, nil)
+	cmd.Flags().Visit(func(f *pflag.Flag) {
+		if archive.Lookup(f.Name) != nil {
+			a.archiveFlags += " " + command.ShellQuote([]string{"--" + f.Name + "=" + f.Value.String()})
+		}
+	})
+	return a
+}
+
+// writtenAdvice is advice whose commands can be copied into a shell.
+type writtenAdvice struct {
+	Text     string   `json:"text"`
+	Commands []string `json:"commands,omitempty"`
+}
+
+func (a advisor) write(all []kubernetes.Advice) (written []writtenAdvice) {
+	for _, advice := range all {
+		w := writtenAdvice{Text: advice.String()}
+		for _, c := range advice.Commands {
+			line, access := telemetry.ShellLine(c...), *a.client.conn.Access
+			switch {
+			case !c.NeedsCluster():
+			case c[0] == "ctl": // it speaks only gRPC
+				access.Endpoints = access.GRPCEndpoints()
+				line = access.CommandLine(line, a.accessFlags)
+			default:
+				line = access.CommandLine(line+a.archiveFlags, a.accessFlags)
+			}
+			w.Commands = append(w.Commands, line)
+		}
+		written = append(written, w)
+	}
+	return written
+}
+
+func (a advisor) print(out io.Writer, title string, all []kubernetes.Advice) {
+	const maxShown = 40
+	if len(all) > 0 {
+		fmt.Fprintln(out, title)
+	}
+	for _, w := range a.write(all[:min(len(all), maxShown)]) {
+		fmt.Fprintf(out, "  %s\n", w.Text)
+		for _, line := range w.Commands {
+			fmt.Fprintf(out, "    %s\n", line)
+		}
+	}
+	if len(all) > maxShown {
+		fmt.Fprintf(out, "  and %d more, which --json lists\n", len(all)-maxShown)
+	}
+}
+
+// explainNotFound adds to an undelete.NotFoundError what the history has instead. It returns other
+// errors unchanged.
+func (a advisor) explainNotFound(err error) error {
+	e, ok := errors.AsType[*undelete.NotFoundError](err)
+	if !ok {
+		return err
+	}
+
+	var b strings.Builder
+	if e.Exists {
+		fmt.Fprintln(&b, "It exists now.")
+	}
+	if len(e.Similar) > 0 {
+		fmt.Fprintf(&b, "Did you mean %s?\n", strings.Join(e.Similar, " or "))
+	}
+	a.print(&b, "The history has these, each with its command:", e.Recent)
+
+	if e.Oldest.Revision == 0 {
+		fmt.Fprint(&b, "The cluster has its whole history.")
+	} else {
+		fmt.Fprintf(&b, "The cluster's history reaches back to %v; what came before is compacted.", e.Oldest)
+	}
+	if !e.BackupBegins.IsZero() {
+		fmt.Fprintf(&b, "\nIts continuous backup reaches back to %s.",
+			e.BackupBegins.Local().Format("2006-01-02 15:04:05 MST"))
+	}
+	switch {
+	case e.HasReadArchive:
+	case e.LacksBackup:
+		fmt.Fprint(&b, "\nThis cluster has no continuous backup. With --backup-to on its members, "+
+			"an undo would reach back for days.")
+	case e.Oldest.Revision > 0 || past.IsMissing(e.Cause):
+		fmt.Fprint(&b, "\n", a.client.describeArchive(e.Backup))
+	}
+	return fmt.Errorf("%w\n%s", err, b.String())
 }
 
 // reportWaiting returns the options with which an undo tells why it takes time.
@@ -207,9 +324,12 @@ func printObjectPlan(out io.Writer, plan *kubernetes.Plan) {
 		fmt.Fprintln(out, "Deleted with them:")
 		printKinds(out, outside)
 	}
-	fmt.Fprintf(out, "%s to bring back, %d already there, %d left to their controllers\n",
-		countObjects(len(plan.Objects())), plan.Existing, plan.Derived)
+	if !plan.IsBlocked {
+		fmt.Fprintf(out, "%s to bring back, %d already there, %d left to their controllers\n",
+			countObjects(len(plan.Objects())), plan.Existing, plan.Derived)
+	}
 
+	printRemarks(out, "Among them, deleted at another time than the rest:", plan.Apart)
 	printRemarks(out, "Cannot come back:", plan.Skipped)
 	printRemarks(out, "Note:", plan.Notes)
 	if len(plan.Holds) > 0 {

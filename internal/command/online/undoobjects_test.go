@@ -51,7 +51,12 @@ func TestUndoOfNamespace(t *testing.T) {
 	expect(command.StatusOK, "undo secret s -n other --dry-run --json", `"kinds":[{"kind":"Secret","count":1}]`)
 	expect(command.StatusOK, "diff -n shop", "0 created, 0 changed, 3 deleted")
 	expect(command.StatusOK, "undo --prefix /registry/ --to 6 --dry-run", "Warning: this rewinds heartbeats")
-	expect(command.StatusFailed, "undo --kind secrets", "as in --to 10m")
+	expect(command.StatusFailed, "undo --kind secrets", "one by one",
+		"Secret other/s: deleted at", "dolmen undo --object=secret/s --namespace=other --to=9 --endpoints=")
+	expect(command.StatusFailed, "undo -n shpo", "Did you mean Namespace shop?", "undo --namespace=shop --to=6 ")
+	expect(command.StatusOK, "undo -n shop --exclude svc --dry-run", "2 objects to bring back")
+	expect(command.StatusFailed, "undo -n shop --exclude svc/typo", "cannot exclude svc/typo")
+	expect(command.StatusUsage, "undo --prefix /a --to 2 --exclude svc", "are for --namespace")
 	expect(command.StatusFailed, "undo -n shop --to 7", "was already terminating")
 	expect(command.StatusFailed, "undo -n shop --etcd-prefix k8s", `no keys below "/k8s/"`)
 	expect(command.StatusUsage, "undo --kind secrets --namespace=", "--namespace is empty")
@@ -66,7 +71,8 @@ func TestUndoOfNamespace(t *testing.T) {
 		r.ArchiveFull()
 	}
 	archive := " --line " + commandtest.Line + " --backup " + dir
-	expect(command.StatusFailed, "undo -n shop", "is compacted", "--backup")
+	expect(command.StatusFailed, "undo -n shop", "reaches back to revision 14", "no continuous backup")
+	expect(command.StatusFailed, "undo -n other"+archive, "undo --object=secret/s --namespace=other --to=9 --backup=")
 	require.NotContains(t, expect(command.StatusOK, "history -n shop --since 2"+archive, "secrets/shop/s"), "other")
 	expect(command.StatusFailed, "undo -n shop --yes"+archive, "Restored 2 objects", "1 object could not come back")
 	expect(command.StatusOK, "diff --prefix /registry/ --from 14", "+ /registry/secrets/shop/s", "2 created, 0 changed")

@@ -3,7 +3,7 @@ package backend
 import (
 	"cmp"
 	"context"
-	"errors"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
@@ -11,7 +11,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/keyspace/undelete"
-	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -47,17 +46,51 @@ func (c *session) FindState(ctx context.Context, k revert.Keys, at when.When) (*
 	return state, nil
 }
 
-// FindDeletion implements console.Cluster.
-func (c *session) FindDeletion(ctx context.Context, s kubernetes.Selection) (kubernetes.Deletion, error) {
-	client, err := c.openPast(ctx, undelete.NeededKeys(s))
+// NewUndo implements console.Cluster.
+func (c *session) NewUndo(ctx context.Context, r past.UndoRequest) (past.Undo, error) {
+	client, err := c.openForUndo(ctx, r.Keys, r.End)
+	if err == nil && r.Preview > 0 { // it may be compacted, or still to come
+		_, err = client.ReadHeader(ctx, r.Keys, r.Preview)
+	}
 	if err != nil {
-		return kubernetes.Deletion{}, err
+		return past.Undo{}, err
 	}
-	found, err := undelete.FindDeletion(ctx, client, s)
-	if missing, ok := errors.AsType[*undelete.NotFoundError](err); ok && missing.Compacted > 0 {
-		err = &console.MissingStateError{Archive: client.BackupStatus(ctx).Target}
+	return client.NewUndo(ctx, r)
+}
+
+// PrepareUndelete implements console.Cluster.
+func (c *session) PrepareUndelete(ctx context.Context, r undelete.Request) (*undelete.Undo, error) {
+	client, err := c.openForUndo(ctx, undelete.NeededKeys(r.Selection), r.To)
+	if err != nil {
+		return nil, err
 	}
-	return found, err
+	u, err := undelete.Prepare(ctx, client, r)
+	if err != nil {
+		if _, failed := client.LogIn(); failed != nil { // as in FindState
+			return nil, failed
+		}
+		return nil, cmp.Or(ctx.Err(), err)
+	}
+	return u, nil
+}
+
+// ArchiveFlags implements console.Cluster.
+func (c *session) ArchiveFlags() string { return c.archiveFlags }
+
+// undoTimeout bounds each request of an undo. These requests may have many keys.
+const undoTimeout = 10 * time.Second
+
+// openForUndo is openPast for an undo that needs the state q, which may be nil.
+func (c *session) openForUndo(ctx context.Context, k revert.Keys, q *past.Query) (*past.Client, error) {
+	client, err := c.openPast(ctx, k)
+	if err != nil {
+		return nil, err
+	}
+	if q != nil && q.When.Revision > client.Current {
+		return nil, rpctypes.ErrFutureRev
+	}
+	client.Client = &revert.Client{Client: c.API(), Timeout: undoTimeout}
+	return client, nil
 }
 
 // openPast returns a client for one page, if the user may read the keys k.

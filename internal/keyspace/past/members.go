@@ -176,6 +176,15 @@ func (c *Client) BackupStatus(ctx context.Context) writer.Status {
 	return best
 }
 
+// LacksBackup reports whether a member says that it has no target for the continuous backup.
+func (c *Client) LacksBackup(ctx context.Context) bool {
+	m, err := c.LogIn()
+	return err == nil && slices.ContainsFunc(m.URLs, func(url string) bool {
+		var s writer.Status
+		return m.GetJSON(ctx, url+httpapi.BackupStatusPath, &s) == nil && !s.Enabled
+	})
+}
+
 // improveBackupStatus asks the members at urls in turn for their backup status, and returns the
 // first status that names the timeline. Members that do not answer are skipped.
 //

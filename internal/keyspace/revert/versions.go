@@ -65,6 +65,27 @@ func (c *Client) ListVersions(
 	return compacted, c.readRest(ctx, k, o, compacted, last, fn)
 }
 
+// ListEvents calls fn for each put and deletion of the keys k that the cluster has, with the
+// version before it. It returns the revision of the compaction, 0 if there was none. If a
+// compaction overtakes it, it goes on from there, so fn may get an event twice.
+func (c *Client) ListEvents(ctx context.Context, k Keys, fn func(*mvccpb.Event) error) (compacted int64, err error) {
+	now, err := c.ReadHeader(ctx, k, 0)
+	if err != nil {
+		return 0, err
+	}
+	for compacted < now.Revision {
+		newer, err := c.readEvents(ctx, k, compacted+1, now.Revision, true, fn)
+		if errors.Is(err, errCompactedMeanwhile) {
+			continue // the next stream tells the revision of the compaction
+		}
+		if err != nil || newer == 0 {
+			return compacted, err
+		}
+		compacted = newer
+	}
+	return compacted, nil
+}
+
 // listKept calls fn for the versions that keys had at the revision compacted. A compaction does not
 // remove these versions. If k is a range without a filter, listKept lists nothing.
 func (c *Client) listKept(ctx context.Context, k Keys, compacted int64, fn func(*mvccpb.Event) error) error {

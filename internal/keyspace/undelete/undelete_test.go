@@ -2,6 +2,7 @@ package undelete
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"testing"
 	"time"
@@ -45,18 +46,22 @@ func (r registry) remove(prefixes ...string) {
 	}
 }
 
-func (r registry) find(object string) (kubernetes.Deletion, error) {
+func (r registry) tryPrepare(object string, maxBytes int) (*Undo, error) {
 	s, err := kubernetes.ParseSelection("", "n", "", object)
 	require.NoError(r.t, err)
-	return FindDeletion(r.t.Context(), &past.Client{Config: past.Config{Client: r.Client}}, s)
+	c, err := past.Open(r.t.Context(), past.Config{
+		Client: r.Client, LogIn: func() (past.Members, error) { return past.Members{}, errors.New("no login") },
+	}, NeededKeys(s))
+	require.NoError(r.t, err)
+	return Prepare(r.t.Context(), c, Request{Selection: s, MaxBytes: maxBytes})
 }
 
 func (r registry) prepare(object string) *Undo {
-	d, err := r.find(object)
-	require.NoError(r.t, err)
-	_, err = Prepare(r.t.Context(), r.Client, d.Selection, revert.State{Revision: d.Before}, 1000)
+	_, err := r.tryPrepare(object, 1000)
 	require.ErrorIs(r.t, err, kubernetes.ErrTooLarge)
-	u, err := Prepare(r.t.Context(), r.Client, d.Selection, revert.State{Revision: d.Before}, 1<<20)
+	u, err := r.tryPrepare(object, 1<<20)
+	require.NoError(r.t, err)
+	_, err = u.Preview(r.t.Context())
 	require.NoError(r.t, err)
 	return u
 }
@@ -75,8 +80,10 @@ func instead(fn func()) func(context.Context, time.Duration) error {
 
 func TestWaitsThroughCompaction(t *testing.T) {
 	r := newRegistry(t, "--max-txn-ops=16")
-	_, err := r.find("")
-	require.ErrorIs(t, err, kubernetes.ErrNeedsTime)
+	_, err := r.tryPrepare("", 1<<20)
+	var missing *NotFoundError
+	require.ErrorAs(t, err, &missing)
+	require.True(t, missing.Exists)
 	for i := range 120 {
 		r.put(fmt.Sprint("configmaps/n/", i), "", "")
 	}
@@ -87,8 +94,9 @@ func TestWaitsThroughCompaction(t *testing.T) {
 
 	u := r.prepare("")
 	r.compact()
-	_, err = r.find("")
-	require.ErrorContains(t, err, "the history before it is compacted")
+	_, err = r.tryPrepare("", 1<<20)
+	require.ErrorAs(t, err, &missing)
+	require.Positive(t, missing.Oldest.Revision)
 
 	var pauses []time.Duration
 	result, err := u.Write(t.Context(), Options{
@@ -112,6 +120,41 @@ func TestObjectThatIsDeletedAgain(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, 3, deletions)
 	require.Equal(t, []kubernetes.Remark{{Object: "Job n/expired", Reason: kubernetes.DeletedAgain}}, result.Skipped)
+	require.Len(t, result.Restored, 1, "only the namespace has stayed")
+}
+
+// TestNamespaceThatWaitsForItsOwnServer: the undo ends the deletion itself.
+func TestNamespaceThatWaitsForItsOwnServer(t *testing.T) {
+	r := newRegistry(t)
+	r.put("configmaps/n/c", "", "")
+	r.put("namespaces/n", `,"deletionTimestamp":"now"`,
+		`,"status":{"conditions":[{"type":"NamespaceDeletionDiscoveryFailure","status":"True"}]}`)
+
+	result, err := r.prepare("").Write(t.Context(), Options{
+		OnWait: func(holds []kubernetes.Remark) {
+			if len(holds) > 0 {
+				r.remove("configmaps")
+			}
+		},
+		Sleep: instead(func() {}),
+	})
+	require.NoError(t, err)
+	require.Len(t, result.Restored, 2)
+	require.Equal(t, kubernetes.Stuck, result.Notes[0].Reason)
+}
+
+// TestNamespaceThatAppearsMeanwhile: GitOps creates it while the user reads the preview.
+func TestNamespaceThatAppearsMeanwhile(t *testing.T) {
+	r := newRegistry(t)
+	r.put("configmaps/n/c", "", "")
+	r.remove("namespaces", "configmaps")
+	u := r.prepare("")
+	r.put("namespaces/n", `,"uid":"new"`, "")
+
+	result, err := u.Write(t.Context(), Options{Sleep: instead(func() {})})
+	require.NoError(t, err)
+	require.True(t, result.IsBlocked)
+	require.Zero(t, result.Revision)
 }
 
 func TestIdleGarbageCollector(t *testing.T) {

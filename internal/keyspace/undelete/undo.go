@@ -8,6 +8,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
@@ -16,84 +17,96 @@ import (
 // progress, because each step follows from the present state. So another Undo finishes an
 // interrupted one.
 type Undo struct {
+	// Deletion has only its Selection if the request has named a state.
+	kubernetes.Deletion
+	State *past.State // it is closed
+
 	client   *revert.Client
-	registry revert.Keys
-	state    revert.State // only for messages
 	recovery *kubernetes.Recovery
-}
-
-type filterFunc func(key []byte) bool
-
-func (f filterFunc) Matches(key []byte) bool { return f(key) }
-
-// Prepare reads the selected objects from a state with the NeededKeys. Afterwards the state may be
-// closed or compacted. The error is kubernetes.ErrTooLarge if they need more than maxBytes of
-// memory.
-func Prepare(
-	ctx context.Context, c *revert.Client, s kubernetes.Selection, state revert.State, maxBytes int,
-) (*Undo, error) {
-	read := func(isWanted func([]byte) bool, fn func(*mvccpb.KeyValue) error) error {
-		return c.ReadState(ctx, filterKeys(s.Registry(), filterFunc(isWanted)), state, fn)
-	}
-	r, err := kubernetes.NewRecovery(s, maxBytes, read)
-	if err != nil {
-		return nil, err
-	}
-	return &Undo{c, NeededKeys(s), state, r}, nil
+	// refusesNewNamespace is set by Preview; see kubernetes.Progress.
+	refusesNewNamespace bool
 }
 
 // Preview returns what Write would do now.
 func (u *Undo) Preview(ctx context.Context) (*kubernetes.Plan, error) {
-	return u.plan(ctx, kubernetes.Progress{})
+	plan, err := u.plan(ctx, kubernetes.Progress{})
+	u.refusesNewNamespace = err == nil && !plan.HasNewNamespace
+	return plan, err
 }
 
-func (u *Undo) plan(ctx context.Context, progress kubernetes.Progress) (*kubernetes.Plan, error) {
-	for attempt := 1; ; attempt++ {
-		present, err := u.readPresent(ctx)
+func (u *Undo) plan(ctx context.Context, progress kubernetes.Progress) (plan *kubernetes.Plan, _ error) {
+	err := u.readNow(ctx, func(revision int64) error {
+		present, err := u.readPresent(ctx, revision)
 		if err == nil {
 			progress.Now = time.Now()
-			return u.recovery.Plan(present, progress), nil
+			plan = u.recovery.Plan(present, progress)
+		}
+		return err
+	})
+	return plan, err
+}
+
+// readNow calls read with the current revision, and again if that is compacted meanwhile.
+func (u *Undo) readNow(ctx context.Context, read func(revision int64) error) error {
+	for attempt := 1; ; attempt++ {
+		now, err := u.client.ReadHeader(ctx, NeededKeys(u.Selection), 0)
+		if err == nil {
+			err = read(now.Revision)
 		}
 		if !errors.As(err, new(*revert.CompactedError)) || attempt == maxAttempts {
-			return nil, err
+			return err
 		}
 	}
 }
 
-// readPresent reads the keys that a plan needs, at the current revision.
-func (u *Undo) readPresent(ctx context.Context) (present []*mvccpb.KeyValue, err error) {
-	now, err := u.client.ReadHeader(ctx, u.registry, 0)
+// readPresent reads the keys that a plan needs.
+func (u *Undo) readPresent(ctx context.Context, revision int64) ([]*mvccpb.KeyValue, error) {
+	keys, prefixes := u.recovery.Needs()
+	present, err := readKeys(ctx, u.client, revision, keys)
 	if err != nil {
 		return nil, err
 	}
 	add := func(kv *mvccpb.KeyValue) error {
-		if kv != nil {
-			present = append(present, kv)
-		}
+		present = append(present, kv)
 		return nil
 	}
 
-	keys, prefixes := u.recovery.Needs()
 	for _, prefix := range prefixes {
-		if err := u.client.ReadAll(ctx, revert.WithPrefix(prefix), now.Revision, add); err != nil {
+		if err := u.client.ReadAll(ctx, revert.WithPrefix(prefix), revision, add); err != nil {
 			return nil, err
 		}
 	}
+	if isNeeded := u.recovery.NeedsMore(present); isNeeded != nil {
+		err = u.client.ReadAll(ctx, filterKeys(u.Selection.Registry(), filterFunc(isNeeded)), revision, add)
+	}
+	return present, err
+}
 
+// readKeys returns those of some keys that exist at a revision, 0 for the current one.
+func readKeys(
+	ctx context.Context, c *revert.Client, revision int64, keys []string,
+) (found []*mvccpb.KeyValue, _ error) {
 	wanted := make([]*mvccpb.KeyValue, len(keys))
 	for i, key := range keys {
 		wanted[i] = &mvccpb.KeyValue{Key: []byte(key)}
 	}
-	err = u.client.CompareEach(ctx, now.Revision, wanted, func(c revert.Change) error { return add(c.Before) })
-	return present, err
+	err := c.CompareEach(ctx, revision, wanted, func(change revert.Change) error {
+		if change.Before != nil {
+			found = append(found, change.Before)
+		}
+		return nil
+	})
+	return found, err
 }
 
 // Result tells what Write has done.
 type Result struct {
-	Restored []kubernetes.Put // each object once
+	Restored []kubernetes.Put // each object once, if it has stayed
 	Revision int64            // of the last transaction, 0 if there was none
-	// Skipped and Notes are as in a plan. They may differ from those of the preview.
+	// The other fields are as in a plan. They may differ from those of the preview.
 	Skipped, Notes []kubernetes.Remark
+	Advice         []kubernetes.Advice
+	IsBlocked      bool
 }
 
 // Options say how Write waits. Each may be nil.
@@ -125,19 +138,27 @@ const (
 	collectorPatience = 30 * time.Second
 )
 
-// Write waits until the deletion has ended, and brings the objects back. It returns when they have
-// stayed for some seconds. The result also holds after an error.
+// Write waits until the deletion has ended, and brings the objects back. It returns when it has
+// read them back after the controllers have had their turn. The result also holds after an error.
 func (u *Undo) Write(ctx context.Context, o Options) (Result, error) {
 	if o.Sleep == nil {
 		o.Sleep = Sleep
 	}
 	r := &run{Options: o, writer: newWriter(u.client)}
 	for {
-		plan, err := u.plan(ctx, kubernetes.Progress{Written: r.written, IsCollectorIdle: r.isCollectorIdle})
+		progress := kubernetes.Progress{
+			Written: r.written, IsCollectorIdle: r.isCollectorIdle, RefusesNewNamespace: u.refusesNewNamespace,
+		}
+		if len(r.holds) == 1 {
+			progress.HeldFor = r.heldFor
+		}
+		plan, err := u.plan(ctx, progress)
 		if err != nil {
 			return r.result, err
 		}
-		if r.addRemarks(plan); plan.IsDone() {
+		r.addRemarks(plan)
+		if plan.IsDone() && (len(r.written) == 0 || r.quietFor >= plan.Settle) {
+			r.dropVanished(plan)
 			return r.result, nil
 		}
 
@@ -146,10 +167,10 @@ func (u *Undo) Write(ctx context.Context, o Options) (Result, error) {
 			continue
 		}
 		if err == nil && pause > 0 {
-			err = o.Sleep(ctx, pause)
+			err, r.quietFor = o.Sleep(ctx, pause), r.quietFor+pause
 		}
 		if err != nil {
-			return r.result, revert.ExplainNoRoom(err, u.state)
+			return r.result, revert.ExplainNoRoom(err, u.State.State)
 		}
 	}
 }
@@ -168,7 +189,13 @@ type run struct {
 
 // step does the first thing that a plan asks for. It returns the pause before the next plan.
 func (r *run) step(ctx context.Context, plan *kubernetes.Plan) (pause time.Duration, err error) {
-	if len(plan.Safeguards) > 0 {
+	switch {
+	case plan.IsDone():
+		return plan.Settle - r.quietFor, nil
+	case slices.ContainsFunc(plan.Safeguards, func(w kubernetes.Write) bool { return len(w.Removals) > 0 }):
+		// The namespace controller may be in the middle of a pass.
+		return kubernetes.CollectionDelay, r.write(ctx, plan.Safeguards)
+	case len(plan.Safeguards) > 0:
 		return kubernetes.WatchDelay, r.write(ctx, plan.Safeguards)
 	}
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"slices"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -27,6 +28,7 @@ type writer struct {
 	isNoted map[kubernetes.Remark]bool
 	// conflicts counts the plans that were outdated since the last transaction.
 	conflicts int
+	quietFor  time.Duration // the pauses since the last transaction
 }
 
 func newWriter(c *revert.Client) *writer {
@@ -36,13 +38,26 @@ func newWriter(c *revert.Client) *writer {
 // addRemarks records what a plan tells the user. A later plan lacks the notes on objects that are
 // back.
 func (w *writer) addRemarks(plan *kubernetes.Plan) {
-	w.result.Skipped = plan.Skipped
+	w.result.Skipped, w.result.IsBlocked = plan.Skipped, plan.IsBlocked
+	for _, a := range plan.Advice {
+		if !w.isNoted[a.Remark] {
+			w.isNoted[a.Remark] = true
+			w.result.Advice = append(w.result.Advice, a)
+		}
+	}
 	for _, note := range plan.Notes {
 		if !w.isNoted[note] {
 			w.isNoted[note] = true
 			w.result.Notes = append(w.result.Notes, note)
 		}
 	}
+}
+
+// dropVanished takes the objects out of the result that the last plan has not found.
+func (w *writer) dropVanished(last *kubernetes.Plan) {
+	w.result.Restored = slices.DeleteFunc(w.result.Restored, func(put kubernetes.Put) bool {
+		return slices.Contains(last.Vanished, put.Key)
+	})
 }
 
 // write commits writes in their order. It stops with errOutdated if a new plan is needed.
@@ -106,6 +121,9 @@ func (w *writer) commit(ctx context.Context, writes []kubernetes.Write) error {
 			for _, put := range write.Puts {
 				operations = append(operations, clientv3.OpPut(put.Key, string(put.Value)))
 			}
+			for _, key := range write.Removals {
+				operations = append(operations, clientv3.OpDelete(key))
+			}
 		}
 		if maps.Equal(conditions, failed) {
 			break
@@ -164,7 +182,7 @@ func (w *writer) mergeBitmaps(
 }
 
 func (w *writer) count(writes []kubernetes.Write, revision int64) {
-	w.result.Revision = revision
+	w.result.Revision, w.quietFor = revision, 0
 	for _, write := range writes {
 		for _, put := range write.Puts {
 			if put.Object == "" {
