@@ -16,11 +16,13 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc"
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
@@ -40,6 +42,13 @@ type controlPlane struct {
 	authority *servertest.Authority
 	client    *http.Client
 	url       string // of kube-apiserver
+	apiServer *restartable
+}
+
+// restartable is a process that can be started again, until the test that first started it ends.
+type restartable struct {
+	*proc.Process
+	start func() *proc.Process
 }
 
 // newControlPlane returns a control plane whose programs are not started yet.
@@ -86,11 +95,17 @@ func startControlPlane(t *testing.T, dolmen string) *controlPlane {
 // ready. The flags name its store, and make it listen at c.url.
 func (c *controlPlane) startAPIServer(cert, key string, flags ...string) {
 	tokens := servertest.WriteFile(c.t, c.t.TempDir(), "tokens", []byte(adminToken+",admin,1,system:masters\n"))
-	c.start(program(c.t, "kubernetes/bin/kube-apiserver"), append(flags, "--advertise-address="+hostAddress,
+	flags = append(flags, "--advertise-address="+hostAddress,
 		"--tls-cert-file="+cert, "--tls-private-key-file="+key, "--token-auth-file="+tokens,
 		"--service-account-issuer="+c.url, "--service-account-key-file="+cert,
 		"--service-account-signing-key-file="+key, "--service-cluster-ip-range=10.96.0.0/16",
-		"--enable-priority-and-fairness=false")...)
+		"--enable-priority-and-fairness=false")
+	start := func() *proc.Process { return c.start(program(c.t, "kubernetes/bin/kube-apiserver"), flags...) }
+	c.apiServer = &restartable{start(), start}
+	c.awaitAPIServer()
+}
+
+func (c *controlPlane) awaitAPIServer() {
 	await(c.t, "kube-apiserver", func() error { return c.call(http.MethodGet, "/readyz", nil, nil) })
 }
 
@@ -101,10 +116,10 @@ func (c *controlPlane) startControllers(name string, flags ...string) {
 }
 
 // start runs a program until the test ends.
-func (c *controlPlane) start(path string, args ...string) {
+func (c *controlPlane) start(path string, args ...string) *proc.Process {
 	cmd := exec.CommandContext(c.t.Context(), path, args...)
 	cmd.Env = []string{"GOGC=300"}
-	harness.StartProcess(c.t, cmd)
+	return harness.StartProcess(c.t, cmd)
 }
 
 // writeConfig writes the configuration of an administrator into a directory, and returns its path.
@@ -174,11 +189,11 @@ func pathOf(namespace, resource, name string) string {
 }
 
 // watch calls handle for each change of a resource in all namespaces, until the test ends. It must
-// be called before the objects of interest are created.
+// be called before the objects of interest are created. After a restart of kube-apiserver, it calls
+// handle for each object again.
 func watch[T any](c *controlPlane, resource string, handle func(o *T, isGone bool)) {
-	events, err := c.send(c.t.Context(), http.MethodGet, "/api/v1/"+resource+"?watch=true&timeoutSeconds=7200", nil)
-	require.NoError(c.t, err)
-	go func() {
+	ctx, path := c.t.Context(), "/api/v1/"+resource+"?watch=true&timeoutSeconds=7200"
+	read := func(events io.ReadCloser) {
 		defer events.Close()
 		for decoder := json.NewDecoder(events); ; {
 			var event struct {
@@ -189,6 +204,16 @@ func watch[T any](c *controlPlane, resource string, handle func(o *T, isGone boo
 				return
 			}
 			handle(&event.Object, event.Type == "DELETED")
+		}
+	}
+
+	events, err := c.send(ctx, http.MethodGet, path, nil)
+	require.NoError(c.t, err)
+	go func() {
+		for read(events); ctx.Err() == nil; pause(ctx, time.Second) {
+			if events, err := c.send(ctx, http.MethodGet, path, nil); err == nil {
+				read(events)
+			}
 		}
 	}()
 }

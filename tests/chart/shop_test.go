@@ -64,6 +64,10 @@ func (s *shop) path(what string) string {
 		return namespacesPath + "/" + s.namespace
 	case "deployments", "replicasets", "statefulsets", "controllerrevisions":
 		return groupPath("apps", s.namespace, what)
+	case "jobs", "cronjobs":
+		return groupPath("batch", s.namespace, what)
+	case "rolebindings":
+		return groupPath("rbac.authorization.k8s.io", s.namespace, what)
 	case "endpointslices":
 		return groupPath("discovery.k8s.io", s.namespace, what)
 	case "widgets":
@@ -252,7 +256,7 @@ func (s *shop) requireWhole() {
 // requireAllocated asks each kube-apiserver for the address and the node port of each Service.
 func (s *shop) requireAllocated() {
 	for _, service := range itemsOf[essence](s, "services") {
-		if service.Spec["clusterIP"] == core.ClusterIPNone {
+		if address := service.Spec["clusterIP"]; address == nil || address == core.ClusterIPNone {
 			continue
 		}
 		for _, server := range s.servers {

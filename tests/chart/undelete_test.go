@@ -8,7 +8,6 @@ import (
 	"net/http"
 	"os"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -32,7 +31,7 @@ const (
 // TestUndelete deletes objects in a real control plane, and brings them back with "dolmen undo".
 // Each scenario has a namespace with its name.
 func TestUndelete(t *testing.T) {
-	c := startUndeleteCluster(t)
+	c := startUndeleteCluster(t, undeleteOptions{hasTwoServers: true})
 	checkNeighbor := startNeighbor(newShop(t, c, "shop-next-door"))
 
 	scenarios := map[string]func(*shop){
@@ -45,14 +44,10 @@ func TestUndelete(t *testing.T) {
 		scenarios[fmt.Sprint("race-", i)] = raceForAddresses
 	}
 
-	// The scenarios mostly wait, so all run at once, whatever -parallel says.
-	var running sync.WaitGroup
-	for name, scenario := range scenarios {
-		running.Go(func() { t.Run(name, func(t *testing.T) { scenario(newShop(t, c, name)) }) })
-	}
-	t.Run("archive", func(t *testing.T) { undoFromArchive(newShop(t, c, "archive")) })
+	wait := c.startScenarios(t, scenarios)
+	c.runScenario(t, "archive", undoFromArchive)
 	c.markCompacted() // that scenario may have failed, or not be selected
-	running.Wait()
+	wait()
 	checkNeighbor()
 }
 

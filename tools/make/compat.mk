@@ -95,9 +95,9 @@ test-runaway: ## custom resources and namespaces run away in a real kube-apiserv
 	.ci/chart-programs helm
 	cd tests && $(GO) test -tags chart,runaway -count=1 -v -timeout 15m ./chart -run '^TestRunaway'
 
-test-undelete: ## dolmen undo brings back namespaces, kinds and objects in a real control plane; needs micromamba and Chromium; about 5 minutes
+test-undelete: ## dolmen undo brings back namespaces, kinds and objects in a real control plane; needs micromamba and Chromium; about 15 minutes
 	.ci/chart-programs helm
-	cd tests && $(GO) test -tags chart,undelete -count=1 -v -timeout 25m ./chart -run '^TestUndelete$$'
+	cd tests && $(GO) test -tags chart,undelete -count=1 -v -timeout 45m ./chart -run '^TestUndelete'
 
 test-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; needs Chromium, certutil and a font for Chinese
 	cd tests && $(GO) test -tags browser -count=1 -v -timeout 25m ./browser -args -shots "$(abspath $(OUT))/console"
