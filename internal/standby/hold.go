@@ -37,6 +37,9 @@ const (
 // errHoldTooShort is the error of a download that was slower, or cost etcd more, than planned.
 var errHoldTooShort = errors.New("the download would take longer than etcd can afford")
 
+// errNoHeadroom is the error of a download that was not begun.
+var errNoHeadroom = errors.New("etcd could run out of space meanwhile")
+
 // downloads is what the leader remembers of its snapshots.
 type downloads struct {
 	// rate and growth are bytes a second in the last hold: of the download, and of etcd's file.
@@ -97,8 +100,8 @@ func (d *downloads) planHold(u usage, growth float64) (time.Duration, error) {
 	expected += warmUp.Seconds()
 	quota := u.quota - u.headroom() + int64(1.5*expected*growth/headroomShare)
 	const megabyte = 1_000_000
-	return 0, fmt.Errorf("etcd could run out of space meanwhile: its %s take about %v, in which its file grows by %s, "+
-		"and its quota is %s; give etcd --quota-backend-bytes=%d or more, or compact and defragment it",
+	return 0, fmt.Errorf("%w: its %s take about %v, in which its file grows by %s, and its quota is %s; "+
+		"give etcd --quota-backend-bytes=%d or more, or compact and defragment it", errNoHeadroom,
 		units.FormatBytes(u.size), seconds(expected).Round(time.Second), units.FormatBytes(int64(expected*growth)),
 		units.FormatBytes(u.quota), (quota/megabyte+1)*megabyte)
 }

@@ -45,6 +45,7 @@ type leader struct {
 	tenure tenure
 
 	needsCopy bool
+	wasProbed bool // in the last round
 	watchTerm feed.Term
 	downloads downloads
 	// tooLarge is the last backlog that was too large for etcd's watch.
@@ -241,7 +242,11 @@ func (s *session) keepUp(ctx context.Context) error {
 		if hasCanceled(r, &p.Record) { // the source may not be able to ask this site
 			return s.handBack(ctx, s.control, r.Canceled)
 		}
-		if err := s.copyTables(ctx, p, isFinal || r.Following.IsProbed); err != nil {
+		if r.Following.IsProbed && !s.wasProbed { // changed users should not prolong the outage
+			s.downloads.nextForUsers = time.Time{}
+		}
+		s.wasProbed = r.Following.IsProbed
+		if err := s.copyTables(ctx, p, isFinal); err != nil {
 			return err
 		}
 		if isFinal || time.Since(leasesAt) >= leaseInterval(s.State.Leases().Len()) {
@@ -309,7 +314,9 @@ func (s *session) checkWatch(p *position) error {
 // recordPosition stores the position of a source that goes on, if that is due. asked is the record
 // from before the position.
 func (s *session) recordPosition(ctx context.Context, asked *site.Record, p *position) error {
-	step, now := observe(&asked.Following, p), time.Now()
+	answered := asked.Following
+	answered.IsProbed = answered.IsProbed && s.canFetchUsers()
+	step, now := observe(&answered, p), time.Now()
 	next, err := step.apply(*asked, now)
 	if err != nil {
 		return err

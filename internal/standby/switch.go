@@ -211,12 +211,14 @@ func (s *Site) probeLeader(ctx context.Context, t tenure) error {
 	}
 
 	timeout := probeTimeout
-	if s.State.Site().Following.IsRootOnly { // the leader first fetches a snapshot of etcd
+	if r := s.State.Site(); r.Following.IsRootOnly && r.Other.IsEtcd { // the leader first fetches a snapshot
 		timeout = switchTimeout
 	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	waiting, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	if s.Reader.AwaitState(ctx, func() bool { return !s.State.Site().Following.IsProbed }) != nil {
+	if s.Reader.AwaitState(waiting, func() bool { return !s.State.Site().Following.IsProbed }) != nil {
+		// The next probe must differ from this one. If that fails, it only waits longer for the users.
+		_ = s.update(ctx, t, anyRevision, note(func(r *site.Record) { r.Following.IsProbed = false }))
 		return refuse("the switch has not begun, because the leader of this standby does not keep up with the " +
 			"source; `dolmen status` says why. Mend that, or move the leadership with `dolmen ctl move-leader`")
 	}

@@ -75,3 +75,12 @@ func (l *leader) setRootOnly(ctx context.Context, isRootOnly bool) error {
 	}
 	return l.change(ctx, func(r *site.Record) { r.Following.IsRootOnly = isRootOnly })
 }
+
+// canFetchUsers reports whether a switch would get the source's users. Behind its fence, etcd needs
+// no headroom for a snapshot.
+func (s *Site) canFetchUsers() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	err := s.mu.work.usersErr
+	return err == nil || errors.Is(err, errNoHeadroom) || errors.Is(err, errHoldTooShort)
+}
