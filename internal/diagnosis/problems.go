@@ -472,7 +472,10 @@ func diskProblems() []Problem {
 }
 
 func hasFence(c *Cluster, _ *Member) bool {
-	return slices.Contains(c.alarms, alarmOf{strconv.FormatUint(site.FenceID, 16), "NOSPACE"})
+	return slices.ContainsFunc(c.alarms, func(a alarmOf) bool {
+		member, err := strconv.ParseUint(a.member, 16, 64)
+		return err == nil && site.IsFence(member)
+	})
 }
 
 // dataProblems returns the problems with alarms and with the quota.

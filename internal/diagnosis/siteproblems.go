@@ -130,8 +130,9 @@ func roleRules() []siteRule {
 	}}, {Problem{
 		Key: "site-drill", Severity: Warning, Alert: "DolmenLongDrill",
 		Sentence: "this site is in a drill, so its source has no standby",
-		Advice:   "End the drill when you are done. A copy of the source then replaces the data",
-		Command:  followThere,
+		Advice: "End the drill when you are done. A copy of the source then replaces the data. If the source is " +
+			"lost, run dolmen cluster take-over --accept-data-loss instead",
+		Command: followThere,
 	}, func(s *SitePage, _ *Problem) bool { return s.Role == site.Drill }}}
 }
 
@@ -210,7 +211,8 @@ func standbyRules() []siteRule {
 		Key: "standby-stopped", Severity: Critical, Alert: "DolmenStandbyStopped",
 		Sentence: "the standby keeps its data, and has stopped following",
 		Advice: "If the source has the data that you want, follow it again. The standby first saves its own data " +
-			"as a snapshot",
+			"as a snapshot. If the source lacks that data or accepts no writes, stop it, and run dolmen cluster " +
+			"take-over --accept-data-loss at the standby instead",
 		Command: followThere,
 	}, anyStandby(func(s *StandbyState) (string, bool) { return s.Stopped, s.Stopped != "" })}, {Problem{
 		Key: "standby-fails", Severity: Warning, Alert: "DolmenStandbyFails",

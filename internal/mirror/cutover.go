@@ -134,7 +134,7 @@ type fence struct {
 func (f *fence) set(ctx context.Context, action pb.AlarmRequest_AlarmAction) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	return feed.SetFence(ctx, f.cluster.ActiveConnection(), action)
+	return feed.SetFence(ctx, f.cluster.ActiveConnection(), site.FenceID, action)
 }
 
 // ensureAbsent returns errFenced if another mirror has fenced the old cluster for a cut-over. It is

@@ -1,6 +1,7 @@
 package standby
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -33,7 +34,8 @@ func (s *Site) cancelSwitch(ctx context.Context, o Order) (*Answer, error) {
 	case at == paused:
 		return nil, refuse("another command is canceling the switch; run this one again in a few seconds")
 	case r.Role != site.Standby && r.Promoted == nil:
-		return nil, refuse("there is no switch to this site that can be canceled")
+		return nil, refuse("there is no switch to this site that can be canceled; that needs a planned one, " +
+			"and no earlier release among the members")
 	}
 
 	l, p, linkErr := s.connect(ctx, r.Other.Endpoints, s.askOtherSite)
@@ -62,6 +64,10 @@ func (s *Site) cancelSwitch(ctx context.Context, o Order) (*Answer, error) {
 	}
 	if linkErr == nil {
 		linkErr = s.handBack(ctx, l, epoch)
+	}
+	if errors.Is(linkErr, errFencedByOther) {
+		return s.done("This site has given up the switch. The source stays fenced by another site, which has " +
+			"probably taken over; follow that one."), nil
 	}
 	if linkErr != nil {
 		return nil, s.explainUnfinishedCancel(r, epoch, linkErr)
@@ -92,10 +98,12 @@ func (s *Site) checkCancel(
 		epoch = p.Record.Epoch
 	case f.Claimed != 0:
 		epoch = f.Claimed
-	case f.IsSwitching && r.Other.IsEtcd:
+	case f.IsSwitching && r.Other.IsEtcd, linkErr == nil && p.hasFenceOf(r, r.Epoch+1):
 		epoch = r.Epoch + 1
 	case linkErr != nil:
 		err = refuse("this site knows of no switch that it can cancel without the source: %s", describe(linkErr))
+	case p.hasRivalFence(r):
+		err = refuse("this site has not fenced the source; run the command at the one that has")
 	case p.HasEtcdFence:
 		err = refuse("this site has not fenced the source. If no other site has taken over either, run " +
 			"`etcdctl alarm disarm` at the source")
@@ -235,14 +243,18 @@ func (s *Site) giveUp(ctx context.Context, r *site.Record, data site.Fingerprint
 // handBack makes the source accept writes, and returns nil only if it does. This site must have
 // canceled the epoch.
 func (s *Site) handBack(ctx context.Context, l *link, epoch uint64) error {
+	r := s.State.Site()
+	own := site.SignedFenceID(r.ID, epoch)
 	p, err := s.askOtherSite(ctx, l)
 	switch {
 	case err != nil || p.role() == site.Primary:
 		return err
+	case p.hasRivalFence(r):
+		return cmp.Or(l.setFences(ctx, pb.AlarmRequest_DEACTIVATE, own), errFencedByOther)
 	case p.HasEtcdFence:
 		// A holder that has renewed its lease here must not lose its lock there any earlier.
 		if _, err = l.renewLeases(ctx, slices.Collect(maps.Keys(s.leaseTTLs()))); err == nil {
-			err = l.setFence(ctx, pb.AlarmRequest_DEACTIVATE)
+			err = l.setFences(ctx, pb.AlarmRequest_DEACTIVATE, site.FenceID, own)
 		}
 	default:
 		_, err = l.sendClaim(ctx, etcdapi.SiteResume, claim{From: s.address(), To: p.Cluster, Epoch: epoch})

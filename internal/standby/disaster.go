@@ -19,7 +19,7 @@ func (s *Site) takeOverAlone(ctx context.Context, r *site.Record, o Order) (*Ans
 	switch {
 	case rewinds && r.BeforeDrill == nil:
 		return nil, refuse("this drill began without saving the data; to take back its writes, first run "+
-			"`dolmen undo --prefix '' --to %d`", r.Fork)
+			"`dolmen undo --prefix '' --to %d`, and then leave out --drill-writes", r.Fork)
 	case rewinds && r.BeforeDrill.Member != s.MemberID:
 		redirect := s.plan("The data from before the drill is in %s.", r.BeforeDrill.Place)
 		redirect.Member = r.BeforeDrill.Member
@@ -84,7 +84,7 @@ func (s *Site) promoteAlone(ctx context.Context, r *site.Record, revision int64,
 // checkSourceIsGone refuses a take-over while the other site answers and accepts writes, or is
 // about to.
 func (s *Site) checkSourceIsGone(ctx context.Context, r *site.Record) error {
-	l, _, err := s.connect(ctx, r.Other.Endpoints, func(ctx context.Context, l *link) (*position, error) {
+	l, p, err := s.connect(ctx, r.Other.Endpoints, func(ctx context.Context, l *link) (*position, error) {
 		p, err := s.askDetails(ctx, l)
 		if err != nil || p.role() == site.Primary {
 			return p, err
@@ -98,6 +98,9 @@ func (s *Site) checkSourceIsGone(ctx context.Context, r *site.Record) error {
 	defer l.close()
 
 	switch {
+	case err == nil && p.Record.Following.Stopped != "":
+		return refuse("the source at %s is a standby that has stopped following, and keeps its data; if no site "+
+			"accepts writes, run this command there", l.endpoint)
 	case err == nil && r.Follows():
 		return refuse("the source still works at %s; to switch without loss, leave out --accept-data-loss", l.endpoint)
 	case err == nil:

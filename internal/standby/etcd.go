@@ -4,14 +4,11 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strconv"
-	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/mirror/feed"
-	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // This file finds out by etcd's API what a member of Dolmen tells in one position.
@@ -40,9 +37,9 @@ func (l *link) readEtcdPosition(ctx context.Context, wantsDetails bool) (*positi
 	}
 	p.Index, p.Limits.QuotaBytes = status.GetRaftIndex(), status.GetDbSizeQuota()
 	p.isEtcdLeader = status.GetLeader() == h.GetMemberId()
-	p.HasEtcdFence = slices.ContainsFunc(status.GetErrors(), func(alarm string) bool {
-		return strings.Contains(alarm, strconv.FormatUint(site.FenceID, 10))
-	})
+	for _, alarm := range status.GetErrors() {
+		p.addFence(parseAlarmMember(alarm))
+	}
 
 	members, err := pb.NewClusterClient(l).MemberList(ctx, &pb.MemberListRequest{})
 	for _, m := range members.GetMembers() {

@@ -126,6 +126,9 @@ func (l *ledger) save() {
 // addresses returns those of all standbys, including the lost ones, which may have taken over.
 func (l *ledger) addresses() (all []site.Address) {
 	for _, standby := range l.list(time.Time{}) {
+		if standby.IsEmpty { // it cannot take over
+			continue
+		}
 		cluster, _ := strconv.ParseUint(standby.Cluster, 16, 64) // from clusterName
 		all = append(all, site.Address{Cluster: cluster, Endpoints: standby.Endpoints})
 	}

@@ -72,8 +72,6 @@ func (s *Site) keepAsking(ctx context.Context, l *link, endpoints []string, ask 
 	return s.connect(ctx, endpoints, ask)
 }
 
-var errFencedByOther = errors.New("the source is fenced, so another site has probably taken over")
-
 // pollSource asks the source for its revision regularly, and whenever a read waits.
 func (s *Site) pollSource(ctx context.Context, endpoints []string) {
 	var l *link
@@ -87,14 +85,16 @@ func (s *Site) pollSource(ctx context.Context, endpoints []string) {
 		s.mu.Unlock()
 
 		began := time.Now()
-		q := question{Report: s.Page().Standby, WantsDetails: began.Sub(detailsAt) > detailsInterval}
+		// Only the details show a fence.
+		wantsDetails := began.Sub(detailsAt) > detailsInterval || hasBegunSwitch(s.State.Site())
+		q := question{Report: s.Page().Standby, WantsDetails: wantsDetails}
 		var p *position
 		l, p, current.err = s.keepAsking(ctx, l, endpoints, func(ctx context.Context, l *link) (*position, error) {
 			return s.askSource(ctx, l, etcdapi.SitePosition, q)
 		})
 		if current.err == nil {
 			current.revision = p.Revision
-			if p.HasEtcdFence && !hasBegunSwitch(s.State.Site()) {
+			if p.isFencedByOther(s.State.Site()) {
 				current.err = errFencedByOther
 			}
 		}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -36,7 +37,65 @@ const (
 
 // tendOldEtcd does the leader's work while site.Record.SharesLeases is true.
 func (l *leader) tendOldEtcd(ctx context.Context) {
+	defer l.disinheritLeases()
 	_ = runAll(ctx, (&sharedLeases{leader: l, began: time.Now()}).run, l.recordDeletions) // both run until ctx ends
+}
+
+// inheritedLeases has the leases that no client has renewed here since the switch. Only the leader
+// that has made the switch knows them.
+type inheritedLeases struct {
+	sync.Mutex
+	term      uint64 // of that leader, or 0
+	unrenewed map[int64]int64
+}
+
+// inheritLeases must precede the promotion, so that no renewal is missed.
+func (s *Site) inheritLeases(term uint64) {
+	s.inherited.Lock()
+	defer s.inherited.Unlock()
+	s.inherited.term, s.inherited.unrenewed = term, s.leaseTTLs()
+	s.Lessor.Expiry.TakeRenewed(true)
+}
+
+func (s *Site) disinheritLeases() {
+	s.inherited.Lock()
+	defer s.inherited.Unlock()
+	s.inherited.term, s.inherited.unrenewed = 0, nil
+	s.Lessor.Expiry.TakeRenewed(false)
+}
+
+// takeRenewed returns the leases that clients have renewed here since the last call.
+func (s *Site) takeRenewed() map[int64]struct{} {
+	s.inherited.Lock()
+	defer s.inherited.Unlock()
+	renewed := s.Lessor.Expiry.TakeRenewed(true)
+	for id := range renewed {
+		delete(s.inherited.unrenewed, id)
+	}
+	return renewed
+}
+
+// endWithEtcd ends a lease that has ended at etcd, unless its holder has moved here. It returns
+// false if this leader cannot know that.
+func (l *leader) endWithEtcd(id int64) (isKnown bool) {
+	l.inherited.Lock()
+	defer l.inherited.Unlock()
+	if l.inherited.term != l.tenure.term {
+		return false
+	}
+	if _, isUnrenewed := l.inherited.unrenewed[id]; isUnrenewed {
+		l.Lessor.Expiry.Shorten(id, time.Now())
+	}
+	return true
+}
+
+// askOldEtcd is askOtherSite, but also fails for a site of Dolmen with etcd's addresses and ID.
+func (s *Site) askOldEtcd(ctx context.Context, l *link) (*position, error) {
+	p, err := s.askOtherSite(ctx, l)
+	if err == nil && p.Record.Exists() {
+		return nil, errors.New("another site has the addresses of etcd")
+	}
+	return p, err
 }
 
 // hearsOtherSite reports whether the last poll has not failed. heard is zero before the first
@@ -48,23 +107,31 @@ func (s *Site) hearsOtherSite() (hears bool, heard time.Time) {
 	return c.role != "" || c.err == nil, c.heard
 }
 
+// mayReachEtcd reports whether the guard's last poll leaves it possible that etcd answers.
+func (s *Site) mayReachEtcd() bool {
+	hears, _ := s.hearsOtherSite()
+	return hears && !s.isOldSiteStandby()
+}
+
 // sharedLeases keeps the leases alive that both this site and the fenced etcd have.
 type sharedLeases struct {
 	*leader
 	began time.Time
 	etcd  *link // nil without a connection
+	// failingSince is zero if the last request has succeeded. The guard's contact does not tell,
+	// because another cluster may answer at etcd's addresses.
+	failingSince time.Time
 	// ids has the leases that etcd may still have. It is nil until etcd has listed them.
 	ids map[int64]struct{}
 }
 
 func (s *sharedLeases) run(ctx context.Context) error {
 	defer func() { s.etcd.close() }()
-	defer s.Lessor.Expiry.TakeRenewed(false)
 	ticker := time.NewTicker(pollInterval)
 	defer ticker.Stop()
 
 	for renewed := map[int64]struct{}{}; ; {
-		maps.Copy(renewed, s.Lessor.Expiry.TakeRenewed(true))
+		maps.Copy(renewed, s.takeRenewed())
 		if s.connectEtcd(ctx) {
 			s.renewAtEtcd(ctx, renewed)
 		}
@@ -83,13 +150,13 @@ func (s *sharedLeases) run(ctx context.Context) error {
 // connectEtcd reports whether etcd and its list of leases are at hand. It does not try an etcd that
 // is known to be silent, because expired leases wait meanwhile.
 func (s *sharedLeases) connectEtcd(ctx context.Context) bool {
-	if hears, _ := s.hearsOtherSite(); !hears {
-		return false
+	if !s.mayReachEtcd() {
+		return s.keepLinkUnless(errors.New("etcd is silent"))
 	}
 
 	var err error
 	if s.etcd == nil {
-		s.etcd, _, err = s.connect(ctx, s.State.Site().Other.Endpoints, s.askOtherSite)
+		s.etcd, _, err = s.connect(ctx, s.State.Site().Other.Endpoints, s.askOldEtcd)
 	}
 	if err == nil && s.ids == nil {
 		s.ids, err = s.etcd.listLeaseIDs(ctx)
@@ -99,11 +166,13 @@ func (s *sharedLeases) connectEtcd(ctx context.Context) bool {
 
 // keepLinkUnless drops the connection after an error, and reports whether err is nil.
 func (s *sharedLeases) keepLinkUnless(err error) bool {
-	if err != nil {
-		s.etcd.close()
-		s.etcd = nil
+	if err == nil {
+		s.failingSince = time.Time{}
+		return true
 	}
-	return err == nil
+	s.etcd.close()
+	s.etcd, s.failingSince = nil, cmp.Or(s.failingSince, time.Now())
+	return false
 }
 
 func (s *sharedLeases) isShared(id int64) bool {
@@ -136,7 +205,7 @@ func (s *sharedLeases) settle(ctx context.Context, expired member.ExpiredLeases)
 	}
 
 	_, heard := s.hearsOtherSite()
-	silence := time.Since(cmp.Or(heard, s.began))
+	silence := max(time.Since(cmp.Or(heard, s.began)), time.Since(cmp.Or(s.failingSince, time.Now())))
 	for _, id := range expired.IDs {
 		var extra time.Duration
 		if lease, exists := s.State.Leases().Get(id); exists && s.isShared(id) {
@@ -164,7 +233,7 @@ func timeAtEtcd(found *pb.LeaseTimeToLiveResponse, hasAnswered bool, ttl int64, 
 func (l *leader) recordDeletions(ctx context.Context) error {
 	for ctx.Err() == nil {
 		var err error
-		if hears, _ := l.hearsOtherSite(); hears {
+		if l.mayReachEtcd() {
 			err = l.watchDeletions(ctx)
 		}
 		if gap, ok := errors.AsType[*feed.CanceledError](err); ok && gap.Compacted != 0 {
@@ -177,7 +246,7 @@ func (l *leader) recordDeletions(ctx context.Context) error {
 
 func (l *leader) watchDeletions(ctx context.Context) error {
 	r := l.State.Site()
-	etcd, _, err := l.connect(ctx, r.Other.Endpoints, l.askOtherSite)
+	etcd, _, err := l.connect(ctx, r.Other.Endpoints, l.askOldEtcd)
 	if err != nil {
 		return err
 	}
@@ -203,7 +272,8 @@ func (l *leader) watchDeletions(ctx context.Context) error {
 }
 
 // findKeptKeys returns the keys that etcd's revisions delete, and that this site has as at the
-// fork. It leaves out those whose leases have ended at etcd, because they end here too.
+// fork. If their leases have ended at etcd, it passes these to endWithEtcd instead, where that is
+// possible.
 func (l *leader) findKeptKeys(
 	ctx context.Context, etcd *link, revisions []feed.Revision, fork int64,
 ) ([][]byte, error) {
@@ -219,13 +289,16 @@ func (l *leader) findKeptKeys(
 	delete(leases, 0)
 
 	alive, err := etcd.lookUpLeases(ctx, slices.Collect(maps.Keys(leases)))
+	if err != nil {
+		return nil, err
+	}
 	var keys [][]byte
 	for _, kv := range kept {
-		if kv.Lease == 0 || alive[kv.Lease] != nil {
+		if kv.Lease == 0 || alive[kv.Lease] != nil || !l.endWithEtcd(kv.Lease) {
 			keys = append(keys, kv.Key)
 		}
 	}
-	return keys, err
+	return keys, nil
 }
 
 // findUnchanged returns a key and its lease, or nil unless it exists and has not changed after

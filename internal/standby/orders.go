@@ -18,6 +18,8 @@ import (
 // answers with a plan.
 type Order struct {
 	IsConfirmed bool `json:"confirmed,omitempty"`
+	// WasPlanSafe is true if the confirmed plan was not dangerous. It may have become so since.
+	WasPlanSafe bool `json:"safe_plan,omitempty"`
 
 	AcceptsLoss bool `json:"accepts_loss,omitempty"` // for etcdapi.SiteTakeOver
 	IsDrill     bool `json:"drill,omitempty"`        // for etcdapi.SiteTakeOver
@@ -111,8 +113,8 @@ func (s *Site) follow(ctx context.Context, o Order) (*Answer, error) {
 			strings.Join(p.Record.Other.Endpoints, ","))
 	}
 	if p.role() != site.Primary && !hasYielded(&p.Record, r) {
-		return nil, refuse("the role of %v is %s; run the command at the site that is to become the standby",
-			source, p.role())
+		return nil, refuse("the role of %v is %s; run the command at the site that is to become the standby. "+
+			"If neither site accepts writes, first take over at the one with the data", source, p.role())
 	}
 	if !o.IsConfirmed {
 		return s.planFollow(r, source, p), nil
@@ -184,7 +186,7 @@ func (s *Site) fence(ctx context.Context, o Order) (*Answer, error) {
 	}
 
 	if p.isEtcd {
-		err = l.setFence(ctx, pb.AlarmRequest_ACTIVATE)
+		err = l.setFences(ctx, pb.AlarmRequest_ACTIVATE, site.SignedFenceID(r.ID, r.Epoch), site.FenceID)
 	} else if err = s.update(ctx, tenure{number: r.Tenure}, anyRevision, adoptOldSite(p)); err == nil {
 		err = s.settleConflict(ctx, l, s.State.Site(), p)
 	}

@@ -151,14 +151,17 @@ func observe(asked *site.Following, p *position) transition {
 		f := &r.Following
 		f.IsProbed = f.IsProbed && !asked.IsProbed
 		f.IsSwitching = f.IsSwitching && !asked.IsSwitching // the operator has lifted etcd's fence
-		f.IsSourceFenced = p.HasEtcdFence && !f.IsSwitching && !f.IsCanceled && f.Claimed == 0
-		if p.role() != site.Primary {
+		f.IsSourceFenced = p.isFencedByOther(r)
+		if p.hasFenceOf(r, r.Epoch+1) { // it may arrive after its claim was dropped
+			f.Claimed = r.Epoch + 1
+		}
+		if p.role() != site.Primary && !f.IsSourceFenced {
 			return
 		}
 
-		f.IsCanceled = false
+		f.IsCanceled = f.IsCanceled && p.hasFenceOf(r, r.Canceled)
 		// A claim follows a mark at once, and the request for it ends before the next one is due.
-		if f.Claimed == asked.Claimed && !asked.IsProbed && isMarkDue(asked.Mark, now) {
+		if f.Claimed == asked.Claimed && !p.hasFenceOf(r, f.Claimed) && !asked.IsProbed && isMarkDue(asked.Mark, now) {
 			f.Claimed = 0
 		}
 	}}

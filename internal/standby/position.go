@@ -40,7 +40,8 @@ type position struct {
 	Voters []uint64             `json:"voters,omitempty"`
 	Limits diagnosis.SiteLimits `json:"limits,omitzero"`
 	// HasEtcdFence is true after feed.SetFence. Members of Dolmen have it beside members of etcd.
-	HasEtcdFence bool `json:"alarm,omitempty"`
+	HasEtcdFence bool     `json:"alarm,omitempty"`
+	Fences       []uint64 `json:"fences,omitempty"` // the member IDs of these alarms
 	// IsNew is true if the member has founded its cluster within newClusterAge.
 	IsNew bool `json:"new,omitempty"`
 

@@ -104,7 +104,7 @@ func (s *Site) lead(ctx context.Context, t tenure) {
 
 		s.reportWork(func(w *work) { w.err = err })
 		isExpected := errors.Is(err, errNotTaken) || errors.Is(err, errNeedsCopy) || errors.Is(err, site.ErrOutdated) ||
-			errors.As(err, new(*canceledError))
+			errors.Is(err, errFencedByOther) || errors.As(err, new(*canceledError))
 		if time.Since(warned) > warnInterval && !isExpected {
 			warned = time.Now()
 			s.Logger.Warn("this standby cannot follow its source", zap.String("error", describe(err)))
@@ -239,8 +239,8 @@ func (s *session) keepUp(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if hasCanceled(r, &p.Record) { // the source may not be able to ask this site
-			return s.handBack(ctx, s.control, r.Canceled)
+		if hasCanceled(r, &p.Record) || r.Canceled != 0 && p.hasFenceOf(r, r.Canceled) {
+			return s.handBack(ctx, s.control, r.Canceled) // the source may not be able to ask this site
 		}
 		if r.Following.IsProbed && !s.wasProbed { // changed users should not prolong the outage
 			s.downloads.nextForUsers = time.Time{}
@@ -261,6 +261,9 @@ func (s *session) keepUp(ctx context.Context) error {
 
 		switch switchover.observe(hasStoppedFor(r, p), isFinal, p.Revision, revision) {
 		case caughtUp:
+			if p.HasEtcdFence {
+				s.inheritLeases(s.tenure.term)
+			}
 			return s.update(ctx, s.tenure, anyRevision, promote(p, s.fingerprint()))
 		case catchingUp:
 			limited, cancel := context.WithTimeout(ctx, upkeepInterval)

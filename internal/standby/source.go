@@ -15,7 +15,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
-	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -91,7 +90,9 @@ func (s *Site) tellPosition(ctx context.Context, q question) (*position, error) 
 	}
 	if q.WantsDetails {
 		p.Index, p.Voters, p.Limits = v.Applied.Index, v.Applied.ConfState.GetVoters(), s.Limits()
-		p.HasEtcdFence = v.Alarms.IsRaised(site.FenceID, alarm.NoSpace)
+		for _, a := range v.Alarms.Alarms {
+			p.addFence(a.Member)
+		}
 		p.IsNew = !s.Founded.IsZero() && time.Since(s.Founded) < newClusterAge
 	}
 	if q.WantsStandbys {
@@ -151,6 +152,9 @@ func (s *Site) yield(ctx context.Context, c claim) (obstacle string, err error) 
 		return "", refuse("its role is %s", r.Role)
 	case r.Epoch >= c.Epoch:
 		return "", refuse("the sites have switched meanwhile")
+	case r.SharesLeases() && !s.isOldSiteStandby():
+		return "", refuse("clients of %v may still hold its locks; move them, stop that etcd, and run "+
+			"`dolmen cluster forget %x` at the source", r.Other, r.Other.Cluster)
 	case r.Other.Cluster != c.From.Cluster && s.isGuarding():
 		return "", refuse("it still has to fence %v; if that is gone for good, run `dolmen cluster forget %x` at the source",
 			r.Other, r.Other.Cluster)
@@ -174,6 +178,11 @@ func (s *Site) yield(ctx context.Context, c claim) (obstacle string, err error) 
 
 	to := reachable(r, c.From, s.Flags.Standby.Login())
 	return "", s.update(ctx, tenure{number: r.Tenure}, anyRevision, yield(to, c.Epoch))
+}
+
+func (s *Site) isOldSiteStandby() bool {
+	page := s.Page()
+	return page != nil && page.Other != nil && page.Other.Role == site.Standby
 }
 
 // isGuarding reports whether the site that this one has replaced may still accept writes.

@@ -48,8 +48,9 @@ type Config struct {
 // Site is a member's part in one of two sites. Any goroutine may call its methods.
 type Site struct {
 	Config
-	standbys *ledger
-	asked    chan struct{} // wakes the monitor for AwaitSource; capacity 1
+	standbys  *ledger
+	inherited inheritedLeases
+	asked     chan struct{} // wakes the monitor for AwaitSource; capacity 1
 
 	mu struct {
 		sync.Mutex

@@ -3,14 +3,10 @@ package standby
 import (
 	"context"
 	"errors"
-	"fmt"
 	"strings"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
-	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -83,13 +79,15 @@ func (s *Site) switchOver(ctx context.Context, r *site.Record, o Order) (*Answer
 			"and with --cancel hands the role back", r.Other)
 	case r.Following.IsPaused || r.Following.IsCanceled && p.role() != site.Primary:
 		return nil, refuse("this site has given up its last switch; first run `dolmen cluster take-over --cancel`")
+	case p.isFencedByOther(r) && o.WasPlanSafe:
+		return nil, refuse("another site has fenced the source meanwhile, and has probably taken over")
 	}
 
 	if !o.IsConfirmed {
 		return s.planSwitch(ctx, l, r, p)
 	}
 	t := tenure{number: r.Tenure}
-	if !hasYielded(&p.Record, r) && !p.HasEtcdFence {
+	if !hasYielded(&p.Record, r) && (!p.HasEtcdFence || !r.Following.IsSwitching) {
 		if err := s.stopSource(ctx, t, l, p); err != nil {
 			return nil, err
 		}
@@ -126,7 +124,7 @@ func (s *Site) planSwitch(ctx context.Context, l *link, r *site.Record, p *posit
 	case hasYielded(&p.Record, r):
 	case p.HasEtcdFence:
 		plan.caution("The source is fenced already. Make sure that no other copy has taken over from it.")
-		plan.IsDangerous = phaseOf(r) == following
+		plan.IsDangerous = p.isFencedByOther(r)
 	case p.isEtcd:
 		plan.caution(etcdFenceNote)
 	default:
@@ -164,20 +162,21 @@ func (l *link) sendClaim(ctx context.Context, method etcdapi.SiteMethod, c claim
 // switch quickly.
 func (s *Site) stopSource(ctx context.Context, t tenure, l *link, p *position) error {
 	c := s.claimFor(p)
-	canCancel := p.isEtcd || l.checkResume(ctx, c) == nil
+	usesFence := p.isEtcd || p.HasEtcdFence
+	canCancel := usesFence || l.checkResume(ctx, c) == nil
 
 	if err := s.probeLeader(ctx, t); err != nil {
 		return err
 	}
-	p, err := s.askSource(ctx, l, etcdapi.SitePosition, question{})
+	now, err := s.askSource(ctx, l, etcdapi.SitePosition, question{})
 	if err != nil {
 		return refuse("the switch has not begun: %s", describe(err))
 	}
 	waiting, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	if s.awaitRevision(waiting, p.Revision) != nil {
+	if s.awaitRevision(waiting, now.Revision) != nil {
 		return refuse("this standby is %d revisions behind; run the command again when it has caught up",
-			p.Revision-s.revision())
+			now.Revision-s.revision())
 	}
 
 	if canCancel {
@@ -185,22 +184,11 @@ func (s *Site) stopSource(ctx context.Context, t tenure, l *link, p *position) e
 			return refuse("the switch has not begun: %s", describe(err))
 		}
 	}
-	if p.isEtcd {
-		err = l.setFence(ctx, pb.AlarmRequest_ACTIVATE)
-	} else {
-		_, err = l.sendClaim(ctx, etcdapi.SiteYield, c)
+	if usesFence {
+		return s.fenceEtcd(ctx, t, l, p, c.Epoch)
 	}
-	if err != nil {
-		return fmt.Errorf("the source may have stopped its writes; run the command again, or add --cancel: %s",
-			describe(err))
-	}
-	return nil
-}
-
-func (l *link) setFence(ctx context.Context, action pb.AlarmRequest_AlarmAction) error {
-	ctx, cancel := context.WithTimeout(ctx, 2*requestTimeout)
-	defer cancel()
-	return feed.SetFence(ctx, l, action)
+	_, err = l.sendClaim(ctx, etcdapi.SiteYield, c)
+	return explainUncertainStop(err)
 }
 
 // probeLeader returns nil when the leader has asked the source after the call, and has its users.
@@ -217,7 +205,8 @@ func (s *Site) probeLeader(ctx context.Context, t tenure) error {
 	waiting, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if s.Reader.AwaitState(waiting, func() bool { return !s.State.Site().Following.IsProbed }) != nil {
-		// The next probe must differ from this one. If that fails, it only waits longer for the users.
+		// The next probe must differ from this one. If that fails, it only waits longer for the
+		// users.
 		_ = s.update(ctx, t, anyRevision, note(func(r *site.Record) { r.Following.IsProbed = false }))
 		return refuse("the switch has not begun, because the leader of this standby does not keep up with the " +
 			"source; `dolmen status` says why. Mend that, or move the leadership with `dolmen ctl move-leader`")

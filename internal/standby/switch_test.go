@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 
@@ -150,8 +151,7 @@ func TestCancelSwitchFromEtcd(t *testing.T) {
 	c.stop()
 	b.refuses(etcdapi.SiteCancel, plain, "etcdctl alarm disarm")
 	wire.passCalls()
-	b.refuses(etcdapi.SiteTakeOver, plain, "first run")
-	b.obeys(etcdapi.SiteCancel, plain, "is canceled")
+	a.awaitWritable() // the standby's leader lifts its own fence
 
 	// The end of a lease at both sites is no write.
 	a.put("short", "", clientv3.WithLease(must(a.Grant(a.ctx(), 4)).ID))
@@ -165,6 +165,64 @@ func TestCancelSwitchFromEtcd(t *testing.T) {
 	must(b.Delete(b.ctx(), "k"))
 	b.refuses(etcdapi.SiteCancel, plain, "has accepted writes")
 	a.refusesPuts("space exceeded")
+}
+
+func (c *cluster) awaitWritable() {
+	c.t.Helper()
+	c.eventually(func(t *assert.CollectT) {
+		_, err := c.Put(c.ctx(), "k", "")
+		require.NoError(t, err)
+	})
+}
+
+// etcd's fence has an owner, so only one of its standbys takes over.
+func TestTwoStandbysOfEtcd(t *testing.T) {
+	t.Parallel()
+	a := startCluster(t, 1)
+	wire := newLine(a, true)
+	b, c := startCluster(t, 1, newLine(a, true).asSource()), startCluster(t, 1, wire.asSource())
+
+	// The first standby takes over while the second one's alarm is on its way.
+	var once sync.Once
+	wire.onCall.Store(new(func(method string) {
+		if strings.HasSuffix(method, "/Alarm") {
+			once.Do(func() {
+				_, err := b.order(etcdapi.SiteTakeOver, plain)
+				assert.NoError(t, err)
+			})
+		}
+	}))
+	c.refuses(etcdapi.SiteTakeOver, plain, "at the same time")
+	c.awaitPage(`"successor"`)
+	c.eventually(func(t *assert.CollectT) { require.False(t, c.page().Standby.IsSwitching) })
+
+	// The question may have been open for a while.
+	late := standby.Order{IsConfirmed: true, WasPlanSafe: true}
+	require.ErrorContains(t, standby.Call(c.ctx(), c.ActiveConnection(), etcdapi.SiteTakeOver, late, nil), "meanwhile")
+	c.refuses(etcdapi.SiteCancel, plain, "has not fenced the source")
+	a.refusesPuts("space exceeded")
+	c.refusesPuts("standby")
+
+	// etcd's clients may hold locks, which a third site would not keep alive.
+	d := startCluster(t, 1, b.asSource())
+	d.refuses(etcdapi.SiteTakeOver, plain, "may still hold its locks")
+}
+
+// Another cluster at etcd's addresses keeps no lease alive.
+func TestEtcdIsReplaced(t *testing.T) {
+	t.Parallel()
+	a := startCluster(t, 1)
+	b := startCluster(t, 1, newLine(a, true).asSource())
+	b.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
+	b.stop()
+	a.stop()
+	require.NoError(t, os.RemoveAll(a.configs[0].DataDir))
+	a.configs[0].Flags = append(a.configs[0].Flags, "--initial-cluster-token=anew")
+	a.start()
+	b.start()
+
+	b.put("short", "", clientv3.WithLease(must(b.Grant(b.ctx(), 2)).ID))
+	b.awaitKeys("short", 0)
 }
 
 func (c *cluster) awaitKeys(key string, count int) {
@@ -186,18 +244,22 @@ func TestClientsStayWithEtcd(t *testing.T) {
 	must(a.KeepAlive(a.ctx(), staying))
 	a.put("staying", "", clientv3.WithLease(staying))
 	a.put("moving", "", clientv3.WithLease(moving))
-	a.put("abandoned", "", clientv3.WithLease(must(a.Grant(a.ctx(), 3*ttl)).ID))
+	revoked := must(a.Grant(a.ctx(), 3600)).ID
+	a.put("revoked", "", clientv3.WithLease(revoked))
 	a.put("deleted", "")
 	a.put("written", "")
 
 	b.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
 	must(b.KeepAlive(b.ctx(), moving))
+	b.put("clock", "", clientv3.WithLease(must(b.Grant(b.ctx(), 3*ttl+1)).ID))
 	b.put("written", "again")
 	must(a.Delete(a.ctx(), "written"))
 	must(a.Delete(a.ctx(), "deleted"))
+	must(a.Revoke(a.ctx(), revoked))
+	b.awaitKeys("revoked", 0)
 
-	// The abandoned lease shows that the other two would have ended by now.
-	b.awaitKeys("abandoned", 0)
+	// Without their renewals, the other two leases would have ended by now.
+	b.awaitKeys("clock", 0)
 	for _, site := range []*cluster{a, b} {
 		require.Len(t, must(site.Get(site.ctx(), "staying")).Kvs, 1)
 		require.Len(t, must(site.Get(site.ctx(), "moving")).Kvs, 1)

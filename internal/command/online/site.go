@@ -169,7 +169,7 @@ func (c *siteCall) planAndConfirm(
 		}
 	}
 
-	c.order.IsConfirmed = true
+	c.order.IsConfirmed, c.order.WasPlanSafe = true, !plan.IsDangerous
 	result, err := c.callResponsible(ctx, client, members)
 	if err != nil {
 		return err
@@ -202,7 +202,7 @@ func (c *siteCall) callResponsible(
 		err = fmt.Errorf("%s leads to another member", url)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%s Only that member can return to it: %w", reason, err)
+		return nil, fmt.Errorf("%s That member must run; otherwise only --drill-writes=keep works: %w", reason, err)
 	}
 	return answer, nil
 }

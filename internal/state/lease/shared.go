@@ -18,6 +18,17 @@ func (e *Expiry) TakeRenewed(keepCollecting bool) map[int64]struct{} {
 	return renewed
 }
 
+// Shorten makes a lease expire now, unless TakeRenewed would return it.
+func (e *Expiry) Shorten(id int64, now time.Time) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+
+	_, isRenewed := e.mu.renewed[id]
+	if index, it := e.findLease(id); e.mu.primary && it != nil && !isRenewed && !it.isBeingRevoked() {
+		e.scheduleExpiry(index, min(it.expiry, e.itemTime(now)))
+	}
+}
+
 // Reconsider decides about a lease that ExpiredLeases has returned, and whose revocation the caller
 // has not proposed yet. If extra is positive, the lease lives that much longer and can be renewed
 // again. Otherwise Reconsider reports whether the lease is still to be revoked.

@@ -22,11 +22,14 @@ func TestSharedLeases(t *testing.T) {
 	require.Empty(t, e.TakeRenewed(true))
 	_, err := e.Renew(1, at(12))
 	require.NoError(t, err)
+	e.Shorten(1, at(12))
+	require.Empty(t, e.ExpiredLeases(at(12), 9))
 	require.Contains(t, e.TakeRenewed(false), int64(1))
 
 	_, err = e.Renew(1, at(12))
 	require.NoError(t, err)
 	require.Empty(t, e.TakeRenewed(false))
-	require.Equal(t, []int64{1}, e.ExpiredLeases(at(22), 9))
-	require.True(t, e.Reconsider(1, at(22), 0))
+	e.Shorten(1, at(13))
+	require.Equal(t, []int64{1}, e.ExpiredLeases(at(13), 9))
+	require.True(t, e.Reconsider(1, at(13), 0))
 }

@@ -10,6 +10,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"strings"
 	"time"
 
@@ -212,6 +213,18 @@ func (r *Record) CheckCurrent() error {
 // FenceID is the member ID under which an alarm fences etcd. No member has this ID, so
 // lifting the fence clears no member's own alarm.
 const FenceID = 0x6d6972726f72
+
+// signedFenceTag is the upper half of each SignedFenceID.
+const signedFenceTag = 0x646f6c6d
+
+// SignedFenceID returns the member ID of a second alarm, which tells which site has fenced etcd for
+// which epoch. id is that of the site's Record. The last byte is from the epoch.
+func SignedFenceID(id string, epoch uint64) uint64 {
+	return signedFenceTag<<32 | uint64(crc32.ChecksumIEEE([]byte(id))<<8) | epoch&0xff
+}
+
+// IsFence reports whether an alarm with the member ID is a fence.
+func IsFence(member uint64) bool { return member == FenceID || member>>32 == signedFenceTag }
 
 // Keys in engine.TableCluster. Keys with ChunkPrefix hold a copy that is not installed yet.
 const (
