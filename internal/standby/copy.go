@@ -24,9 +24,9 @@ import (
 const maxLogBytes = 512 << 20
 
 // roomForCopy returns the disk space that a member needs for a copy of some data. It has the
-// chunks, and beside them first the snapshot file and then the new engine. Each engine takes a
-// quarter more while it merges files.
-func roomForCopy(dataBytes int64) int64 { return dataBytes*5/2 + min(dataBytes, maxLogBytes) }
+// chunks, and beside them first the snapshot file and then the new engine. Each engine can have its
+// data twice while it merges files.
+func roomForCopy(dataBytes int64) int64 { return 4*dataBytes + min(dataBytes, maxLogBytes) }
 
 // fetchCopy replaces the data by a snapshot of the source, which has had the position p before.
 func (s *session) fetchCopy(ctx context.Context, p *position) error {

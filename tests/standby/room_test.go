@@ -39,8 +39,8 @@ func TestRoomForCopy(t *testing.T) {
 	require.Zero(t, e.source().mustMetric(closedSnapshotsMetric))
 
 	// The reserve grows with the volume.
-	enough := 2*size + (missing+32)<<20
-	require.Less(t, enough, size*5/2+600<<20, "the page's figure")
+	enough := 2*size + (missing+64)<<20
+	require.Less(t, enough, 4*size+600<<20, "the page's figure")
 	require.NoError(t, unix.Mount("", volume, "", unix.MS_REMOUNT, fmt.Sprint("size=", enough)))
 	e.b.start()
 	e.a.put("/later", "v")
