@@ -112,6 +112,9 @@ func preparePrograms(t *testing.T, upgrades bool) {
 	}
 }
 
+// isOld reports whether the released program is tested, which knows no failure tolerance.
+func isOld() bool { return *programFlag == *previousFlag }
+
 // operator runs one cluster through the steps of a plan.
 type operator struct {
 	setup
