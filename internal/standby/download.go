@@ -121,6 +121,7 @@ func (s *session) planDownload(ctx context.Context) (u usage, limit time.Duratio
 // holdEtcd downloads a snapshot within the time that etcd can afford.
 func (s *session) holdEtcd(ctx context.Context, to io.Writer, cluster uint64) error {
 	open := s.data.openSnapshot
+	var gatewayErr error
 	if !enforcesDeadline(s.gauge.usage().version, s.data.TLS != nil) {
 		gateway := s.data.newGateway()
 		defer gateway.close()
@@ -130,8 +131,7 @@ func (s *session) holdEtcd(ctx context.Context, to io.Writer, cluster uint64) er
 		case ctx.Err() != nil, os.IsTimeout(err), errors.Is(err, context.DeadlineExceeded):
 			return err // a broken link is no reason to do without the gateway
 		default:
-			s.Logger.Warn("etcd's JSON gateway is unusable, so etcd may keep its snapshot open if this member vanishes",
-				zap.Error(err))
+			gatewayErr = err
 		}
 	}
 
@@ -139,6 +139,15 @@ func (s *session) holdEtcd(ctx context.Context, to io.Writer, cluster uint64) er
 	if err != nil {
 		return err
 	}
+	if gatewayErr != nil {
+		growth, _ := s.gauge.growth() // the plan has waited for it
+		if err := checkHoldWithoutDeadline(before, growth); err != nil {
+			return fmt.Errorf("%w; the gateway's error is: %s", err, gatewayErr.Error())
+		}
+		s.Logger.Warn("etcd's JSON gateway is unusable, so etcd may keep its snapshot open if this member vanishes",
+			zap.Error(gatewayErr))
+	}
+
 	s.gauge.setHeld(true)
 	defer s.gauge.setHeld(false)
 	h := &hold{before: before, began: time.Now(), limit: limit}

@@ -22,6 +22,8 @@ const (
 	usualRate, bestRate = 10e6, 100e6
 	// holdSlack is for TCP's slow start and for short stalls.
 	holdSlack = 10 * time.Second
+	// tcpTimeout is how long Linux repeats unacknowledged data by default, rounded up.
+	tcpTimeout = 16 * time.Minute
 	// The rate of a download is measured from warmUp on, and judged after trialTime.
 	warmUp, trialTime = time.Second, 4 * time.Second
 
@@ -96,14 +98,30 @@ func (d *downloads) planHold(u usage, growth float64) (time.Duration, error) {
 		return seconds(min(limit, affordable)), nil
 	}
 
-	// The named quota has a margin, because the rates vary.
 	expected += warmUp.Seconds()
-	quota := u.quota - u.headroom() + int64(1.5*expected*growth/headroomShare)
-	const megabyte = 1_000_000
 	return 0, fmt.Errorf("%w: its %s take about %v, in which its file grows by %s, and its quota is %s; "+
 		"give etcd --quota-backend-bytes=%d or more, or compact and defragment it", errNoHeadroom,
 		units.FormatBytes(u.size), seconds(expected).Round(time.Second), units.FormatBytes(int64(expected*growth)),
-		units.FormatBytes(u.quota), (quota/megabyte+1)*megabyte)
+		units.FormatBytes(u.quota), u.quotaFor(expected*growth))
+}
+
+// quotaFor returns a quota with which a hold may make the file grow by some bytes. It has a margin,
+// because the rates vary.
+func (u usage) quotaFor(bytes float64) int64 {
+	const megabyte = 1_000_000
+	quota := u.quota - u.headroom() + int64(1.5*bytes/headroomShare)
+	return (quota/megabyte + 1) * megabyte
+}
+
+// checkHoldWithoutDeadline returns an error unless etcd can afford a hold that only TCP ends.
+func checkHoldWithoutDeadline(u usage, growth float64) error {
+	bytes := tcpTimeout.Seconds() * growth
+	if !u.isBounded() || bytes <= headroomShare*float64(u.headroom()) {
+		return nil
+	}
+	return fmt.Errorf("%w: without its JSON gateway, it would keep the snapshot of a vanished standby open for %v; "+
+		"turn on --enable-grpc-gateway, and let the standby log in with a password and a certificate without a "+
+		"common name, or give etcd --quota-backend-bytes=%d or more", errNoHeadroom, tcpTimeout, u.quotaFor(bytes))
 }
 
 func seconds(s float64) time.Duration {

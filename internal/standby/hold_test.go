@@ -177,3 +177,13 @@ func TestGateway(t *testing.T) {
 	server.Close()
 	require.EqualValues(t, 2*defaultQuota, l.readQuota(t.Context(), defaultQuota))
 }
+
+func TestHoldWithoutDeadline(t *testing.T) {
+	u := usage{size: 47 * mb, inUse: 47 * mb, quota: 100 * mb}
+	require.NoError(t, checkHoldWithoutDeadline(u, commitBytes))
+	require.ErrorIs(t, checkHoldWithoutDeadline(u, mb), errNoHeadroom)
+
+	u.quota = u.quotaFor(tcpTimeout.Seconds() * mb)
+	require.NoError(t, checkHoldWithoutDeadline(u, mb))
+	require.NoError(t, checkHoldWithoutDeadline(usage{quota: 1, refusesPuts: true}, mb))
+}
