@@ -61,6 +61,7 @@ func (s *session) watch(
 		last := received.Load()
 		missing := s.gauge.usage().revision - last
 		if bytes := s.gauge.bytesAfter(last) + missing*eventBytes; bytes > limit && missing > queuedRevisions {
+			s.tooLarge = backlogSize{last, bytes} // measuring it would make etcd read it once more
 			return fmt.Errorf("the standby is %s behind, which would burden etcd; its link or disk is too slow for "+
 				"etcd's writes", units.FormatBytes(bytes))
 		}
@@ -74,7 +75,7 @@ func (s *session) admitBacklog(ctx context.Context) (fits bool, err error) {
 		return true, nil
 	}
 	own, last, limit := s.revision(), s.gauge.usage().revision, s.backlogLimit
-	if s.tooLarge.after == own && s.tooLarge.bytes > limit {
+	if s.tooLarge.after >= own && s.tooLarge.bytes > limit {
 		return false, nil
 	}
 
