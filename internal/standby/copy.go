@@ -36,12 +36,16 @@ func (s *session) fetchCopy(ctx context.Context, p *position) error {
 		err = s.replaceData(ctx, p)
 	}
 	if err != nil && !errors.As(err, new(*divergedError)) { // a copy that always fails must not keep the source busy
+		s.downloads.lacksHeadroom = errors.Is(err, errNoHeadroom) || errors.Is(err, errHoldTooShort)
 		hadRoom := !s.downloads.lacksRoom
 		if s.downloads.lacksRoom = errors.Is(err, files.ErrNoRoom); s.downloads.lacksRoom && hadRoom {
 			s.discardChunks(ctx)
 		}
 		s.reportWork(func(w *work) { w.err = err })
-		deadline.Sleep(ctx, min(max(time.Since(began), requestTimeout), time.Minute))
+		if !s.downloads.lacksHeadroom || s.backlogLimit == maxBacklogBytes || s.needsCopy ||
+			s.State.Site().Following.NeedsCopy { // otherwise a watch with the larger limit should not wait
+			deadline.Sleep(ctx, min(max(time.Since(began), requestTimeout), time.Minute))
+		}
 	}
 	return err
 }

@@ -128,6 +128,7 @@ func (s *session) holdEtcd(ctx context.Context, to io.Writer, cluster uint64) er
 		switch err := gateway.check(ctx, cluster); {
 		case err == nil:
 			open = gateway.openSnapshot
+		case errors.Is(err, errOnlyGRPC) && enforcesDeadline(s.gauge.usage().version, false): // gRPC has its own server
 		case ctx.Err() != nil, os.IsTimeout(err), errors.Is(err, context.DeadlineExceeded):
 			return err // a broken link is no reason to do without the gateway
 		default:

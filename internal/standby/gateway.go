@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -18,6 +19,8 @@ import (
 const (
 	// defaultQuota is that of etcd without --quota-backend-bytes.
 	defaultQuota = 2 << 30
+	// minGuessedRoom lets the copy of a small and quiet etcd succeed without its quota.
+	minGuessedRoom = 4 << 20
 	// maxPageBytes limits etcd's metrics, and maxTextBytes the other answers except a snapshot.
 	maxPageBytes, maxTextBytes = 16 << 20, 4 << 10
 )
@@ -31,6 +34,9 @@ func enforcesDeadline(version string, hasTLS bool) bool {
 	}
 	return minor >= 7 || minor == 6 && patch >= 9 || minor == 5 && patch >= 30
 }
+
+// errOnlyGRPC is the error for a port that closes a connection without HTTP/2.
+var errOnlyGRPC = errors.New("the port serves no HTTP, as with --listen-client-http-urls")
 
 // gateway asks an etcd member over HTTP. The JSON gateway is a gRPC client within etcd's process,
 // and so ends a call at its deadline in any case. It costs etcd several times the CPU time of gRPC.
@@ -62,6 +68,9 @@ func (g *gateway) send(ctx context.Context, method, path, body string) (io.ReadC
 	}
 
 	resp, err := g.transport.RoundTrip(req)
+	if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) {
+		return nil, fmt.Errorf("%w: %w", errOnlyGRPC, err)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -126,9 +135,8 @@ func (g *gateway) openSnapshot(ctx context.Context) (snapshotStream, error) {
 	}, nil
 }
 
-// readQuota returns the quota from the metrics of an etcd whose status lacks it. Without them, it
-// assumes the least multiple of the default above the size of the file.
-func (l *link) readQuota(ctx context.Context, size int64) int64 {
+// readQuota returns the quota from the metrics of an etcd whose status lacks it, or 0.
+func (l *link) readQuota(ctx context.Context) int64 {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	g := l.newGateway()
@@ -143,5 +151,20 @@ func (l *link) readQuota(ctx context.Context, size int64) int64 {
 			}
 		}
 	}
-	return (size/defaultQuota + 1) * defaultQuota
+	return 0
+}
+
+// assumeQuota returns u with a quota, for an etcd that reveals none. own is the standby's flag,
+// which the operator sets to etcd's value. Without that, the file may grow only a little beyond its
+// data. Its size is no base for that, because each download would raise it.
+func assumeQuota(u usage, own int64) usage {
+	switch {
+	case !strings.HasPrefix(u.version, "3.5."): // early releases of 3.6 hide only the default
+		u.quota = defaultQuota
+	case own != 0:
+		u.quota = own
+	default:
+		u.quota, u.isGuessed = max(u.size, u.inUse+max(u.inUse/4, minGuessedRoom)), true
+	}
+	return u
 }

@@ -33,6 +33,7 @@ type usage struct {
 	revision    int64
 	size, inUse int64
 	quota       int64 // negative if there is none
+	isGuessed   bool  // the quota is only a cautious guess
 	refusesPuts bool  // because of the alarm NOSPACE, which includes the fence
 }
 
@@ -144,9 +145,12 @@ func (s *session) startGauge(ctx context.Context) (stop func(), err error) {
 		return nil, err
 	}
 	if first.quota == 0 {
-		first.quota = s.control.readQuota(ctx, first.size)
+		first.quota = s.control.readQuota(ctx)
 	}
-	s.gauge, s.backlogLimit = &gauge{last: first}, chooseBacklogLimit(first, s.downloads.lacksRoom)
+	if first.quota == 0 {
+		first = assumeQuota(first, s.Flags.QuotaBackendBytes)
+	}
+	s.gauge, s.backlogLimit = &gauge{last: first}, chooseBacklogLimit(first, &s.downloads)
 
 	ctx, cancel := context.WithCancel(ctx)
 	var polling sync.WaitGroup
@@ -154,7 +158,7 @@ func (s *session) startGauge(ctx context.Context) (stop func(), err error) {
 		for deadline.Sleep(ctx, gaugeInterval) {
 			// If etcd does not answer, the deadlines of watch and snapshot still protect it.
 			if u, err := s.control.readUsage(ctx); err == nil {
-				u.quota = first.quota
+				u.quota, u.isGuessed = first.quota, first.isGuessed
 				s.gauge.add(u)
 			}
 		}

@@ -42,6 +42,9 @@ var errHoldTooShort = errors.New("the download would take longer than etcd can a
 // errNoHeadroom is the error of a download that was not begun.
 var errNoHeadroom = errors.New("etcd could run out of space meanwhile")
 
+var errUnknownQuota = fmt.Errorf("%w: its quota is unknown, because it serves no /metrics at this address; start "+
+	"the standby's members with etcd's --quota-backend-bytes, whose default is %d", errNoHeadroom, defaultQuota)
+
 // downloads is what the leader remembers of its snapshots.
 type downloads struct {
 	// rate and growth are bytes a second in the last hold: of the download, and of etcd's file.
@@ -53,9 +56,10 @@ type downloads struct {
 	nextForUsers time.Time
 
 	// The following are zero if the standby has caught up since its last copy.
-	copies    int       // that were downloaded from etcd
-	nextCopy  time.Time // the earliest time for another one
-	lacksRoom bool      // the last one did not fit on the disks
+	copies        int       // that were downloaded from etcd
+	nextCopy      time.Time // the earliest time for another one
+	lacksRoom     bool      // the last one did not fit on the disks
+	lacksHeadroom bool      // etcd could not afford the last one
 }
 
 // pause records the end of an attempt to download.
@@ -69,7 +73,9 @@ func (d *downloads) expectCatchUp(now time.Time) {
 	d.copies++
 }
 
-func (d *downloads) caughtUp() { d.copies, d.nextCopy, d.lacksRoom = 0, time.Time{}, false }
+func (d *downloads) caughtUp() {
+	d.copies, d.nextCopy, d.lacksRoom, d.lacksHeadroom = 0, time.Time{}, false, false
+}
 
 // checkPause returns an error while the next copy has to wait.
 func (d *downloads) checkPause(now time.Time) error {
@@ -98,6 +104,9 @@ func (d *downloads) planHold(u usage, growth float64) (time.Duration, error) {
 		return seconds(min(limit, affordable)), nil
 	}
 
+	if u.isGuessed {
+		return 0, errUnknownQuota
+	}
 	expected += warmUp.Seconds()
 	return 0, fmt.Errorf("%w: its %s take about %v, in which its file grows by %s, and its quota is %s; "+
 		"give etcd --quota-backend-bytes=%d or more, or compact and defragment it", errNoHeadroom,
@@ -119,9 +128,12 @@ func checkHoldWithoutDeadline(u usage, growth float64) error {
 	if !u.isBounded() || bytes <= headroomShare*float64(u.headroom()) {
 		return nil
 	}
+	if u.isGuessed {
+		return errUnknownQuota
+	}
 	return fmt.Errorf("%w: without its JSON gateway, it would keep the snapshot of a vanished standby open for %v; "+
-		"turn on --enable-grpc-gateway, and let the standby log in with a password and a certificate without a "+
-		"common name, or give etcd --quota-backend-bytes=%d or more", errNoHeadroom, tcpTimeout, u.quotaFor(bytes))
+		"give etcd --quota-backend-bytes=%d or more, or see docs/standby-etcd.md for other ways",
+		errNoHeadroom, tcpTimeout, u.quotaFor(bytes))
 }
 
 func seconds(s float64) time.Duration {

@@ -114,6 +114,7 @@ func TestMeasureBacklog(t *testing.T) {
 		"large revisions":        {history: []run{{10_000, 50_000}}, maxRead: 2 * limit},
 		"medium revisions":       {history: []run{{19_000, 5000}}, maxRead: limit / 4},
 		"small after large ones": {history: []run{{10_000, 50_000}, {3000, 250}}, maxRead: 53 * mb},
+		"a bulk load first":      {history: []run{{342, 100_000}, {300, 250}}, maxRead: 2 * limit},
 		"one large at the end":   {history: []run{{21_000, 250}, {1, mb / 2}}, fits: true, maxRead: limit},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -173,9 +174,23 @@ func TestGateway(t *testing.T) {
 	_, err = next()
 	require.EqualError(t, err, "late")
 
-	require.EqualValues(t, 100*mb, l.readQuota(t.Context(), mb))
+	require.EqualValues(t, 100*mb, l.readQuota(t.Context()))
 	server.Close()
-	require.EqualValues(t, 2*defaultQuota, l.readQuota(t.Context(), defaultQuota))
+	require.Zero(t, l.readQuota(t.Context()))
+}
+
+func TestAssumeQuota(t *testing.T) {
+	u := usage{version: "3.5.37", size: 40 * mb, inUse: 40 * mb}
+	require.EqualValues(t, 90*mb, assumeQuota(u, 90*mb).quota)
+	require.EqualValues(t, defaultQuota, assumeQuota(usage{version: "3.6.0"}, 90*mb).quota)
+
+	guess := assumeQuota(u, 0)
+	require.EqualValues(t, 50*mb, guess.quota)
+	_, err := new(downloads).planHold(guess, 10*mb)
+	require.ErrorIs(t, err, errUnknownQuota)
+
+	u.size = guess.quota
+	require.Equal(t, guess.quota, assumeQuota(u, 0).quota, "a download must not raise it")
 }
 
 func TestHoldWithoutDeadline(t *testing.T) {

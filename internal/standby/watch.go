@@ -24,15 +24,18 @@ const (
 	queuedRevisions = 128
 	// A backlog is measured in parts, from minPart revisions up to one response of etcd.
 	minPart, maxPart = 16, 1000
+	// minParts keeps the unmeasured beginning of a backlog small. It may have the largest
+	// revisions.
+	minParts = 8
 )
 
 // backlogSize says that the revisions after one take at least some bytes.
 type backlogSize struct{ after, bytes int64 }
 
-// chooseBacklogLimit returns how many bytes a watch of etcd may be behind. A standby without room
-// for a copy gets the most.
-func chooseBacklogLimit(u usage, lacksRoom bool) int64 {
-	if lacksRoom {
+// chooseBacklogLimit returns how many bytes a watch of etcd may be behind. A standby that cannot
+// get a copy gets the most.
+func chooseBacklogLimit(u usage, d *downloads) int64 {
+	if d.lacksRoom || d.lacksHeadroom {
 		return maxBacklogBytes
 	}
 	return min(max(u.inUse/backlogShare, minBacklogBytes), maxBacklogBytes)
@@ -106,7 +109,8 @@ func measureBacklog(own, last, limit int64, measure func(first, last int64) (int
 	}
 
 	var bytes, measured int64
-	for part := int64(minPart); measured+part < missing; part = min(3*measured, maxPart) {
+	largest := min(max(missing/minParts, minPart), maxPart)
+	for part := int64(minPart); measured+part < missing; part = min(3*measured, largest) {
 		more, err := measure(last-measured-part+1, last-measured)
 		if err != nil {
 			return 0, err

@@ -43,6 +43,9 @@ func (c *contact) isBehind() bool {
 
 // warnOfBreak warns if p is the state of a standby at a time at which it was not up to date.
 func (a *Archive) warnOfBreak(ctx context.Context, p *Point, at time.Time) {
+	if p.isLatest { // the newest marks may still be on their way to the archive
+		at = time.Now().Add(-maxMarkGap)
+	}
 	line := a.findTimeline(p.ID.Line)
 	until, wasStandby := line.StandbyUntil(at)
 	if at.IsZero() || !wasStandby {
