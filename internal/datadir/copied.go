@@ -58,10 +58,12 @@ func (d *Directory) startProgress(log *wal.Log) error {
 	}
 	d.condition = Condition{} // from now on, the directory is no longer treated as a copy
 
+	d.lookout.own = files.NewNeeded(d.Files)
+	d.lookout.own.Hold(d.memberDir)
 	d.lookout.log.Store(log)
 	w := &progressWriter{
 		fsys: d.Files, logger: d.Logger, path: d.memberPath(progressFile), committed: log.Committed,
-		lock: files.NewAnchor(d.Files, d.memberPath(lockFile)),
+		checkFiles: d.CheckFiles,
 	}
 	if d.WAL.UnsafeNoFsync {
 		// A crash of the machine may lose any part of the log, so PROGRESS promises no index.
@@ -73,6 +75,7 @@ func (d *Directory) startProgress(log *wal.Log) error {
 	id := d.format.Log
 	w.start(func() (bool, error) { return d.stampLogID(id) })
 	d.progress = w
+	d.lookout.own.Add(filepath.Join(d.logDir, idFile))
 	d.watchCopies()
 
 	// Record in FORMAT that the directory has PROGRESS, but only if that file was really written:
@@ -378,8 +381,8 @@ type progressWriter struct {
 	logger *zap.Logger
 	path   string
 
-	// lock is gone if the directory was replaced, whose PROGRESS then describes other data.
-	lock files.Anchor
+	// checkFiles, if not nil, fails if files are gone. PROGRESS may then describe other data.
+	checkFiles func() error
 
 	// committed returns the index up to which the log is committed and durable.
 	committed func() uint64
@@ -435,7 +438,7 @@ func (w *progressWriter) writeCurrent() {
 		w.history = w.history[1:]
 	}
 
-	if w.lock.Check(w.fsys) != nil {
+	if w.checkFiles != nil && w.checkFiles() != nil {
 		return
 	}
 

@@ -208,6 +208,7 @@ func (d *Directory) Close() error {
 	if d.progress != nil {
 		d.progress.stop()
 	}
+	d.lookout.close()
 
 	return errors.Join(d.cancelTakeOver(), d.lock.Close())
 }
@@ -398,8 +399,8 @@ func (d *Directory) openEngineIn(name string, fatal func(error)) (engine.Engine,
 		return nil, errors.Join(err, eng.Close())
 	}
 
-	if !d.WAL.Inline {
-		d.lookout.engines.Store(name, files.NewAnchor(d.Files, filepath.Join(d.memberPath(name), engineLock)))
+	if d.lock != nil && !d.WAL.Inline { // as in startProgress
+		d.watchEngine(name, eng)
 	}
 	return eng, nil
 }

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
@@ -19,19 +20,53 @@ const (
 	// flushInodes is more than the files that a flush of the engine creates.
 	flushInodes = 20
 
-	// engineLock is the file that each engine keeps open in its directory.
-	engineLock = "LOCK"
+	// engineMarker is a file that RocksDB always has. That engine does not tell which files it
+	// needs, so only this one reveals that its directory was emptied.
+	engineMarker = "CURRENT"
 )
 
 // lookout has what a running member needs to find out whether it can still store data. Any
 // goroutine may use it.
 type lookout struct {
 	log     atomic.Pointer[wal.Log] // nil until the log is open
-	engines sync.Map                // a files.Anchor for the name of each engine that was opened
+	engines sync.Map                // an engineFiles for the name of each engine that was opened
+
+	// own has the member's directory and the log's ID. It is set before log.
+	own *files.Needed
 
 	// inodes and access are nil if the file system cannot predict that a new file would fail. They
 	// do not change after Open.
 	inodes, access files.Inspector
+}
+
+// engineFiles has what a restart needs of an engine. The engine closes content, which may be nil.
+type engineFiles struct{ dir, content *files.Needed }
+
+// watchEngine makes CheckFiles look at the files of an engine while that is the current one.
+func (d *Directory) watchEngine(name string, eng engine.Engine) {
+	watched := engineFiles{dir: files.NewNeeded(d.Files)}
+	watched.dir.Hold(d.memberPath(name))
+	watched.dir.Add(filepath.Join(d.memberPath(name), engineMarker))
+	if teller, ok := eng.(interface{ NeededFiles() *files.Needed }); ok {
+		watched.content = teller.NeededFiles()
+	}
+
+	current := d.engineDirName()
+	for other, old := range d.lookout.engines.Range {
+		if dir := old.(engineFiles).dir; other == name || other != current && dir.Check() != nil {
+			d.lookout.engines.Delete(other)
+			dir.Close()
+		}
+	}
+	d.lookout.engines.Store(name, watched)
+}
+
+// close releases the directories that the lookout holds open.
+func (l *lookout) close() {
+	l.own.Close()
+	for _, watched := range l.engines.Range {
+		watched.(engineFiles).dir.Close()
+	}
 }
 
 // calibrate decides which predictions of the file system to believe. Some network file systems
@@ -66,22 +101,23 @@ func (d *Directory) calibrate() {
 }
 
 // CheckFiles returns files.ErrGone if files that a restart needs were deleted, moved away or
-// replaced since the raft log was opened. It looks at the log's segments, at the engine's directory
-// and at FORMAT. The error ends if the same files return.
+// replaced since the raft log was opened. It looks at the log's segments and ID, at the engine's
+// files and at FORMAT, but at no lock. The error ends if the same files return.
 func (d *Directory) CheckFiles() error {
 	log := d.lookout.log.Load()
 	if log == nil {
 		return nil
 	}
-	if err := log.CheckFiles(); err != nil {
+	if err := cmp.Or(log.CheckFiles(), d.lookout.own.Check()); err != nil {
 		return err
 	}
 
 	// A snapshot of another member may have replaced the engine meanwhile.
 	name := d.engineDirName()
-	if anchor, found := d.lookout.engines.Load(name); found {
-		if err := anchor.(files.Anchor).Check(d.Files); err != nil && name == d.engineDirName() {
-			return fmt.Errorf("%s %w", d.memberPath(name), files.ErrGone)
+	if value, found := d.lookout.engines.Load(name); found {
+		watched := value.(engineFiles)
+		if err := cmp.Or(watched.dir.Check(), watched.content.Check()); err != nil && name == d.engineDirName() {
+			return err
 		}
 	}
 

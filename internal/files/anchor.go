@@ -17,6 +17,9 @@ var ErrGone = errors.New("was deleted or replaced")
 type Anchor struct {
 	path string
 	info fs.FileInfo // nil if the file could not be looked at
+
+	// acceptsCopy says that only the absence of a file counts. The file may then be closed.
+	acceptsCopy bool
 }
 
 // NewAnchor returns the anchor of the file that is at a path now.
@@ -25,7 +28,7 @@ func NewAnchor(fsys System, path string) Anchor {
 	if err != nil {
 		return Anchor{}
 	}
-	return Anchor{path, info}
+	return Anchor{path: path, info: info}
 }
 
 // Check returns ErrGone if the path leads to no file, or to another one. A failure to look, such as
@@ -36,7 +39,7 @@ func (a Anchor) Check(fsys System) error {
 	}
 	info, err := fsys.Stat(a.path)
 	_, hasIdentity := a.info.Sys().(*syscall.Stat_t)
-	if isAbsent(err) || err == nil && hasIdentity && !os.SameFile(a.info, info) {
+	if isAbsent(err) || err == nil && hasIdentity && !a.acceptsCopy && !os.SameFile(a.info, info) {
 		return fmt.Errorf("%s %w", a.path, ErrGone)
 	}
 	return nil

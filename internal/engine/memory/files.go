@@ -111,6 +111,14 @@ func (c *chain) needsFullCheckpoint(v *version) bool {
 		v.size < c.contentBytes/changedShare
 }
 
+func (e *Engine) checkpointPath(f checkpointFile) string {
+	return filepath.Join(e.dir.path, checkpointName(f.number))
+}
+
+// NeededFiles returns the files that a restart needs, or nil if the engine is not that of a running
+// member.
+func (e *Engine) NeededFiles() *files.Needed { return e.dir.needed }
+
 // progressInterval is the time between two log lines about the progress of a long operation.
 const progressInterval = 5 * time.Second
 
@@ -131,6 +139,10 @@ func (e *Engine) loadAndClean() (*version, error) {
 
 	if err := e.removeObsolete(); err != nil {
 		return nil, err
+	}
+
+	for _, f := range e.chain.files {
+		e.dir.needed.Add(e.checkpointPath(f))
 	}
 
 	// If the directory was a copy, it is now cleaned up and needs no more special treatment.
@@ -394,6 +406,9 @@ type directory struct {
 	// retained holds the names that were passed to the retainer. List drops those of files that are
 	// gone.
 	retained map[string]bool
+
+	// needed has the files of the chain. It is nil unless the engine is that of a running member.
+	needed *files.Needed
 }
 
 // openDirectory creates the directory if it does not exist, and locks it.
@@ -414,6 +429,7 @@ func openDirectory(path string, opts Options) (*directory, error) {
 	d := &directory{fsys: fsys, path: path, lock: lock}
 	if opts.Retain {
 		d.retainer, d.retained = opts.NewRetainer(fsys.Remove), map[string]bool{}
+		d.needed = files.NewNeeded(fsys)
 	}
 	return d, nil
 }
@@ -481,6 +497,7 @@ func (d *directory) Sync() error { return d.fsys.SyncDir(d.path) }
 
 // Close unlocks the directory.
 func (d *directory) Close() error {
+	d.needed.Close()
 	if d.retainer != nil {
 		d.retainer.Close()
 	}

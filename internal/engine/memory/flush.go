@@ -117,7 +117,12 @@ func (e *Engine) writeCheckpoint(v *version, full bool) error {
 	// The file and its name are durable, so GetDurable may return v and older files may be removed.
 	e.durable.Store(v)
 
+	e.dir.needed.Add(e.checkpointPath(f))
 	if full {
+		for _, old := range e.chain.files {
+			e.dir.needed.Forget(e.checkpointPath(old))
+		}
+
 		// The old files count as extraBytes until removeObsolete has removed them.
 		e.extraBytes.Add(e.chain.totalBytes())
 		e.chain = chain{files: []checkpointFile{f}, contentBytes: v.size}

@@ -24,12 +24,14 @@ const (
 // replaced. The process may then have the last copy.
 //
 // Pebble opens a new table only for its first read, and stops if the file is missing. So anchoredFS
-// opens it at once, and hands that descriptor over later. While the directory is gone, a flush
+// opens it at once, and hands that descriptor over later. While needed files are gone, a flush
 // waits instead of failing, and no file is removed, because it would be one of other data.
 type anchoredFS struct {
 	vfs.FS
-	ctx  context.Context // ends when the engine begins to close
-	lock files.Anchor
+	ctx context.Context // ends when the engine begins to close
+
+	// needed has the directory, the tables, the markers and the current manifest.
+	needed *files.Needed
 
 	mu   sync.Mutex
 	held map[string]vfs.File // by name
@@ -38,14 +40,54 @@ type anchoredFS struct {
 // newAnchoredFS returns the file system for the engine in dir, which must be locked. fs must be
 // that of the operating system.
 func newAnchoredFS(ctx context.Context, fs vfs.FS, dir string) *anchoredFS {
-	lock := files.NewAnchor(files.OS(), fs.PathJoin(dir, "LOCK"))
-	return &anchoredFS{FS: fs, ctx: ctx, lock: lock, held: map[string]vfs.File{}}
+	a := &anchoredFS{FS: fs, ctx: ctx, needed: files.NewNeeded(files.OS()), held: map[string]vfs.File{}}
+	a.needed.Hold(dir)
+	names, _ := fs.List(dir) // Pebble lists the directory too, and reports the error
+	for _, name := range names {
+		a.need(fs.PathJoin(dir, name))
+	}
+	return a
+}
+
+// NeededFiles returns the files that a restart needs, or nil if the engine is not that of a running
+// member.
+func (e *Engine) NeededFiles() *files.Needed {
+	if e.anchored == nil {
+		return nil
+	}
+	return e.anchored.needed
+}
+
+// findManifest returns the path of the manifest that a marker names, or "" for other files.
+func (a *anchoredFS) findManifest(name string) string {
+	base := a.PathBase(name)
+	if !strings.HasPrefix(base, markerPrefix+"manifest.") {
+		return ""
+	}
+	return a.PathJoin(a.PathDir(name), base[strings.LastIndex(base, ".")+1:])
+}
+
+// need records a file if it is of a kind that a restart needs. A manifest counts while its marker
+// does. Pebble appends to it, so a copy cannot replace it.
+func (a *anchoredFS) need(name string) {
+	if strings.HasSuffix(name, ".sst") || strings.HasPrefix(a.PathBase(name), markerPrefix) {
+		a.needed.Add(name)
+	}
+	if manifest := a.findManifest(name); manifest != "" {
+		a.needed.Hold(manifest)
+	}
+}
+
+// forget undoes need for a file that Pebble has given up. The file may stay for a while.
+func (a *anchoredFS) forget(name string) {
+	a.needed.Forget(name)
+	a.needed.Forget(a.findManifest(name))
 }
 
 // Create implements vfs.FS.
 func (a *anchoredFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	for {
-		err := a.lock.Check(files.OS())
+		err := a.needed.Check()
 		if err == nil {
 			break
 		}
@@ -55,10 +97,14 @@ func (a *anchoredFS) Create(name string, category vfs.DiskWriteCategory) (vfs.Fi
 	}
 
 	f, err := a.FS.Create(name, category)
-	if err == nil && strings.HasSuffix(name, ".sst") {
+	if err != nil {
+		return nil, err
+	}
+	a.need(name)
+	if strings.HasSuffix(name, ".sst") {
 		a.hold(name)
 	}
-	return f, err
+	return f, nil
 }
 
 // hold opens a table for a later Open. After a failure, Open opens the table itself.
@@ -103,7 +149,7 @@ func (a *anchoredFS) Remove(name string) error {
 	if f := a.take(name); f != nil {
 		_ = f.Close() // nothing was written to it
 	}
-	if isGone := a.lock.Check(files.OS()) != nil; isGone {
+	if isGone := a.needed.Check() != nil; isGone {
 		return nil
 	}
 	return a.FS.Remove(name)
@@ -114,6 +160,7 @@ func (a *anchoredFS) Unwrap() vfs.FS { return a.FS }
 
 // release closes the held tables, and holds no further ones.
 func (a *anchoredFS) release() {
+	a.needed.Close()
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, f := range a.held {

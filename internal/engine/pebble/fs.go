@@ -169,6 +169,7 @@ func (d stoppingDir) Sync() error {
 // With a retainer, the file is removed only after some time. Pebble does not use a name twice, and
 // its next start removes files that are left.
 func (o orderedFS) Remove(name string) error {
+	o.forget(name)
 	if err := o.syncBeforeMarker(name); err != nil {
 		return err
 	}
@@ -177,6 +178,13 @@ func (o orderedFS) Remove(name string) error {
 	}
 	files.DropCache(name, 0, files.ToEnd)
 	return o.retainFile(name)
+}
+
+// forget says that a restart no longer needs a file.
+func (o orderedFS) forget(name string) {
+	if anchored, ok := o.FS.(*anchoredFS); ok {
+		anchored.forget(name)
+	}
 }
 
 // retainFile passes a file to the retainer, which removes it later.
@@ -193,6 +201,7 @@ func (o orderedFS) retainFile(name string) error {
 // use. With a retainer, a file keeps its old name as well for some time, because a program that
 // copies the directory may have listed it.
 func (o orderedFS) Rename(from, to string) error {
+	o.forget(from)
 	if o.retainer == nil || o.FS.Link(from, to) != nil {
 		return o.FS.Rename(from, to)
 	}

@@ -94,11 +94,12 @@ func (o Options) prepareFiles(fs vfs.FS, dir string) error {
 }
 
 func (e *Engine) releaseFiles() {
-	if e.anchored != nil {
-		e.anchored.release()
-	}
+	// The retainer ends first. A released anchoredFS would let it remove files of other data.
 	if e.retainer != nil {
 		e.retainer.Close()
+	}
+	if e.anchored != nil {
+		e.anchored.release()
 	}
 }
 
