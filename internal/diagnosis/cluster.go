@@ -113,6 +113,8 @@ type Member struct {
 	StaleRead *StaleRead `json:"-"`
 	// HasEndpoint says that the operator has named an address of the member.
 	HasEndpoint bool `json:"-"`
+	// hasNamesake says that another listed member has the same name, as after a swap of volumes.
+	hasNamesake bool
 	// isDisplaced says that a member of another cluster answers at the address of this one.
 	isDisplaced bool
 	// settings has what is known of the shared settings. Those of a lost member are its last ones.
@@ -216,6 +218,12 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 		}
 		m.settings = c.settingsOf(m)
 		m.describe(c, highestCommit, now)
+	}
+	for _, m := range c.Members {
+		// A member that is being replaced shares its name with its successor on purpose.
+		m.hasNamesake = m.Listed != nil && !c.isReplacing() && slices.ContainsFunc(c.Members, func(o *Member) bool {
+			return o != m && o.Listed != nil && o.Name == m.Name
+		})
 	}
 	c.Site = mergeSites(c.Members)
 

@@ -43,6 +43,11 @@ func (c *Cluster) followsFromMove(key string, m *Member) bool {
 	if key == "unreachable" && c.isSwapped() && c.hasMoved(m) {
 		return true
 	}
+	// m was looked for where another member runs. It may well run at the address of that one.
+	hasItsURL := func(other *Member) bool { return c.findOwner(other) == m }
+	if key == "member-down" && slices.ContainsFunc(c.own(), hasItsURL) {
+		return true
+	}
 	return slices.Contains([]string{"quorum-lost", "member-down", "unreachable", NoLeader}, key) &&
 		(c.isStranded() || c.hasMoved(m) && !m.Serves)
 }
@@ -135,8 +140,9 @@ func refineSwapped(c *Cluster, _ *Member, p *Problem) {
 		move, _ := m.Move()
 		places = append(places, "member "+m.ID+" runs at "+move.URL+", which is stored for "+owner.ID)
 		if !c.hasMoved(owner) {
-			p.Advice, p.Command = "Stop it, and give its machine its own data directory or volume again. "+
-				"Or start the member whose address it has, and add that member to --endpoints", ""
+			p.Advice, p.Command = "Run `dolmen status` with the addresses of all machines as --endpoints, "+
+				"because the other member may run elsewhere. If it runs nowhere, stop the member at its address, "+
+				"and give that machine its own data directory or volume again", ""
 		}
 	}
 	p.reason = strings.Join(places, "; ")

@@ -335,7 +335,7 @@ func refineMemberDown(c *Cluster, m *Member, p *Problem) {
 	}
 
 	switch {
-	case !c.HasQuorum():
+	case !c.HasQuorum(), c.NeedsRescue():
 		p.IfLostAdvice, p.IfLost = "", ""
 	case m.Listed.GetIsLearner():
 		p.IfLostAdvice = "It has no vote. Only if its data or its machine is lost, remove it"

@@ -9,6 +9,8 @@ type Voters struct {
 	Count int
 	// Sound has the IDs of the voters that follow a leader and can store new data.
 	Sound []string
+	// Leader is the ID of the sound voter that leads, or "" if that is unknown.
+	Leader string
 	// AreLinked reports whether two different sound voters are connected in both directions.
 	AreLinked func(a, b string) bool
 }
@@ -18,48 +20,54 @@ func (v Voters) majority() int { return v.Count/2 + 1 }
 // Possible returns the failure tolerance that the number of voters permits.
 func (v Voters) Possible() int { return max(v.Count-v.majority(), 0) }
 
-// TakesWritesWithout reports whether the cluster takes writes after some voters have failed. It
-// needs a sound voter as its leader that is connected to a majority of sound voters.
+// TakesWritesWithout reports whether the cluster takes writes after some voters have failed.
+//
+// A leader that stays needs only its own links to a majority. An election needs a majority of sound
+// voters that are all linked to each other, because any of them may have the longest log.
 func (v Voters) TakesWritesWithout(failed ...string) bool {
 	rest := slices.DeleteFunc(slices.Clone(v.Sound), func(id string) bool { return slices.Contains(failed, id) })
-	return slices.ContainsFunc(rest, func(leader string) bool { return v.countReached(leader, rest) >= v.majority() })
-}
-
-// countReached returns how many of some voters are the leader, or are connected to it.
-func (v Voters) countReached(leader string, among []string) (n int) {
-	for _, id := range among {
-		if id == leader || v.AreLinked(leader, id) {
-			n++
+	if slices.Contains(rest, v.Leader) {
+		reached := slices.DeleteFunc(slices.Clone(rest), func(id string) bool {
+			return id != v.Leader && !v.AreLinked(v.Leader, id)
+		})
+		if len(reached) >= v.majority() {
+			return true
 		}
 	}
-	return n
+	return v.countSpare(rest) >= 0
 }
 
 // Tolerance returns how many voters may fail, whichever they are, before writes stop. It is 0 if
 // they have stopped already.
-func (v Voters) Tolerance() int {
-	// Each failure costs any leader at most one vote, so the worst connected voter gives a lower
-	// bound. With all links intact that is the result, and no combination needs to be tried.
-	most := len(v.Sound) - v.majority()
-	tolerance := most
-	for _, id := range v.Sound {
-		tolerance = min(tolerance, v.countReached(id, v.Sound)-v.majority())
-	}
+//
+// Only the size of the largest linked group matters. If that is a majority, all groups of this size
+// have a voter in common (Hajnal's lemma), so each failure can cost all of them a vote.
+func (v Voters) Tolerance() int { return max(v.countSpare(v.Sound), 0) }
 
-	for tolerance = max(tolerance, 0); tolerance < most && v.survivesAny(tolerance+1, nil, v.Sound); {
-		tolerance++
+// maxLeftOut bounds the search for a linked group, whose cost doubles with each voter that it
+// leaves out. The result is exact for up to 18 voters, and never too high for more.
+const maxLeftOut = 8
+
+// countSpare returns by how many voters the largest group among some, in which all are linked to
+// each other, exceeds a majority. It returns -1 if no group is a majority.
+func (v Voters) countSpare(among []string) int {
+	spare := len(among) - v.majority()
+	for n := 0; n <= min(spare, maxLeftOut); n++ {
+		if v.areLinkedExcept(n, among) {
+			return spare - n
+		}
 	}
-	return tolerance
+	return -1
 }
 
-// survivesAny reports whether writes go on without the failed voters and any n of the candidates.
-func (v Voters) survivesAny(n int, failed, candidates []string) bool {
-	if n == 0 {
-		return v.TakesWritesWithout(failed...)
-	}
-	for i, id := range candidates {
-		if !v.survivesAny(n-1, append(slices.Clip(failed), id), candidates[i+1:]) {
-			return false
+// areLinkedExcept reports whether some voters are all linked to each other without n of them.
+func (v Voters) areLinkedExcept(n int, among []string) bool {
+	without := func(i int) []string { return slices.Delete(slices.Clone(among), i, i+1) }
+	for i, a := range among {
+		for j, b := range among[:i] {
+			if !v.AreLinked(a, b) {
+				return n > 0 && (v.areLinkedExcept(n-1, without(i)) || v.areLinkedExcept(n-1, without(j)))
+			}
 		}
 	}
 	return true

@@ -134,7 +134,7 @@ func (c *Caller) placeholders(
 	force, _ := m.UsedForce()
 
 	return strings.NewReplacer(
-		"{member}", "member "+quote(cmp.Or(m.Name, m.ID, m.Address)),
+		"{member}", "member "+quote(m.Label()),
 		"{name}", quote(cmp.Or(m.Name, m.ID)),
 		"{id}", quote(m.ID),
 		"{url}", quote(m.Address),

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/dolmen-io/dolmen/internal/machine"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // DiskFaults returns the keys of the problems, other than too few free bytes, that count like a
@@ -25,30 +26,58 @@ func (c *Cluster) withoutFiles() []*Member {
 	return slices.DeleteFunc(c.own(), func(m *Member) bool { return m.diskFault() != FilesGone })
 }
 
-// findLastCopy returns the member from which a snapshot must be saved: the most current one without
-// files. It returns nil if there is none, or if a majority of the voters is known to have its
-// files.
-func (c *Cluster) findLastCopy() (best *Member) {
+// IsChecked reports whether the member has told whether it has its files.
+func (m *Member) IsChecked() bool { return m.Metrics != nil && m.Unread == "" }
+
+// MayHaveLostFiles reports whether a member runs, and is not known to have its files.
+func (m *Member) MayHaveLostFiles() bool {
+	return m.runs() && !m.IsChecked() || m.diskFault() == FilesGone
+}
+
+// NeedsRescue reports whether members run without their files, and no majority of the voters is
+// known to have its own.
+func (c *Cluster) NeedsRescue() bool {
 	voters := c.Voters()
 	withFiles := slices.DeleteFunc(slices.Clone(voters), func(m *Member) bool {
-		return m.Metrics == nil || m.Unread != "" || m.diskFault() == FilesGone
+		return !m.IsChecked() || m.diskFault() == FilesGone
 	})
-	if len(withFiles) > len(voters)/2 {
+	return len(c.withoutFiles()) > 0 && len(withFiles) <= len(voters)/2
+}
+
+// findLastCopy returns the member from which a snapshot must be saved: the most current one that
+// answers, with or without files. It returns nil unless the cluster NeedsRescue.
+func (c *Cluster) findLastCopy() *Member {
+	if !c.NeedsRescue() {
 		return nil
 	}
-	for _, m := range c.withoutFiles() {
-		if best == nil || m.Lag < best.Lag {
+	best := c.withoutFiles()[0]
+	for _, m := range c.own() {
+		if m.Lag < best.Lag {
 			best = m
 		}
 	}
 	return best
 }
 
+// refineLastCopy names the members without files. It holds back the restore while a voter has not
+// been heard, because that one may have its files and later writes.
+func refineLastCopy(c *Cluster, _ *Member, p *Problem) {
+	p.reason = NameMembers(c.withoutFiles())
+	if unheard := slices.DeleteFunc(c.Voters(), (*Member).IsChecked); len(unheard) > 0 {
+		p.Advice = saveNow + "Do not restore the snapshot yet: it can lack writes that others have. First start " +
+			telemetry.ReplaceUnprintable(NameMembers(unheard)) + ", or find out why there is no answer, " +
+			"and run `dolmen status` again. Restore only if that data is gone for good"
+	}
+}
+
+const saveNow = "Save a snapshot now, do not restart. If the files were only moved or hidden by a mount, " +
+	"put them back. "
+
 // followsFromLostFiles reports whether a problem is only an effect of files that are gone. Its
 // advice could make the operator restart the member with the last copy.
 func (c *Cluster) followsFromLostFiles(key string, m *Member) bool {
 	isAboutWrites := slices.Contains([]string{"quorum-lost", "no-writes", FilesGone}, key)
-	return isAboutWrites && c.findLastCopy() != nil || key == NoLeader && m.diskFault() == FilesGone
+	return isAboutWrites && c.NeedsRescue() || key == NoLeader && m.diskFault() == FilesGone
 }
 
 // lostFileProblems returns the problems of members that run without their files.
@@ -58,12 +87,11 @@ func lostFileProblems() []Problem {
 		Key: "last-copy", Severity: Critical, Page: page, OfCluster: true,
 		Sentence: "the files of running members were deleted or replaced, " +
 			"so their memory may have the last copy of the data",
-		Advice: "Save a snapshot now, do not restart. If the files were only moved or hidden by a mount, " +
-			"put them back. Otherwise, restore the cluster from that snapshot, " +
+		Advice: saveNow + "Otherwise, restore the cluster from that snapshot, " +
 			"unless a majority of the members still has its files",
 		Command: "dolmen ctl --endpoints={url}{flags}{user} snapshot save rescued-" + timestamp + ".db",
 		found:   func(c *Cluster, m *Member) bool { return m == c.findLastCopy() },
-		refine:  func(c *Cluster, _ *Member, p *Problem) { p.reason = NameMembers(c.withoutFiles()) },
+		refine:  refineLastCopy,
 	}, {
 		Key: FilesGone, Severity: Critical, Alert: "DolmenFilesGone", Check: "disk_space", Page: page,
 		Sentence: "the files of {member} were deleted or replaced",

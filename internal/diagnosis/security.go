@@ -292,7 +292,13 @@ type SecurityResult struct {
 }
 
 // Label returns the name of the member, or else its ID or its address.
-func (m *Member) Label() string { return cmp.Or(m.Name, m.ID, m.Address) }
+// If members share a name, it returns the ID.
+func (m *Member) Label() string {
+	if m.hasNamesake {
+		return m.ID
+	}
+	return cmp.Or(m.Name, m.ID, m.Address)
+}
 
 // CheckSecurity runs each check on each member, and returns one result for each check. A check is
 // Open if it is open on any member. It is Closed if it is closed on all members and the list of

@@ -46,8 +46,12 @@ func Tabulate(members []*Member) [][]string {
 		if m.CertificateDays < 0 {
 			certificate = "expired " + units.FormatAge(time.Duration(-m.CertificateSeconds)*time.Second) + " ago"
 		}
+		name := m.Name
+		if m.hasNamesake {
+			name = m.ID
+		}
 		rows = append(rows, []string{
-			telemetry.CutText(m.Name, maxStatusName), address, build, m.Role, count(m.Lag, ""),
+			telemetry.CutText(name, maxStatusName), address, build, m.Role, count(m.Lag, ""),
 			size(m.DiskFree), size(m.Memory), strings.Join(m.Alarms, ","),
 			certificate, count(m.Clock, "s"), count(m.BackupLag, "s"),
 		})

@@ -83,6 +83,9 @@ func (c *Cluster) judgeVoters() (v Voters, limits []string, isCertain bool) {
 			continue
 		}
 		sound, v.Sound = append(sound, m), append(v.Sound, m.ID)
+		if m.Role == "leader" {
+			v.Leader = m.ID
+		}
 	}
 
 	linked := map[[2]string]bool{}

@@ -158,3 +158,50 @@ func TestDifferentRulesAtStandby(t *testing.T) {
 	require.Equal(t, []string{`--prefix-limits is not set at the standby, and "/a/=1M" at its source`},
 		TakeOverRisks(SiteLimits{}, SiteLimits{PrefixLimits: "sum", PrefixRules: "/a/=1M"}, 0))
 }
+
+// TestElectionNeedsLinkedMajority: the only voter that reaches a majority may have too short a log.
+func TestElectionNeedsLinkedMajority(t *testing.T) {
+	v := Voters{Count: 5, Sound: []string{"L", "a", "b", "c", "d"}, Leader: "L", AreLinked: func(a, b string) bool {
+		return a == "L" || b == "L" || slices.Contains([]string{"ab", "ad"}, min(a, b)+max(a, b))
+	}}
+	require.False(t, v.TakesWritesWithout("L"))
+	require.True(t, v.TakesWritesWithout("a"), "the leader stays")
+	require.Zero(t, v.Tolerance())
+
+	many := Voters{Count: 101, AreLinked: func(_, _ string) bool { return false }}
+	for i := range many.Count {
+		many.Sound = append(many.Sound, fmt.Sprint(i))
+	}
+	require.Zero(t, many.Tolerance())
+}
+
+// TestLastCopy: b has lost its files and lags, and a does not answer.
+func TestLastCopy(t *testing.T) {
+	found := new(Caller).Report(linkedCluster("", func(a []Answer, _ []*pb.Member) {
+		a[0] = Answer{Address: a[0].Address, Error: "connection refused"}
+		loseFiles(&a[1])
+		for i, applied := range map[int]float64{1: 10, 2: 60} {
+			a[i].Metrics["etcd_server_proposals_applied_total"] = series("x", applied)["x"]
+			a[i].Metrics["etcd_server_proposals_committed_total"] = series("x", applied)["x"]
+		}
+	})).Problems
+	require.Contains(t, found[0].Command, "--endpoints=http://c snapshot save")
+	require.Contains(t, found[0].Advice, "Do not restore the snapshot yet")
+	require.Contains(t, found[0].Advice, "First start member a,")
+	for _, p := range found {
+		require.Empty(t, p.IfLost)
+	}
+}
+
+// TestSwappedLeader: member 2 runs at the addresses of member 3 and has taken its name.
+func TestSwappedLeader(t *testing.T) {
+	c := linkedCluster("", func(a []Answer, list []*pb.Member) {
+		a[1].Page.Move = &Move{URL: "http://peer3"}
+		a[2], list[1].Name = a[1], "c"
+		a[0].Metrics["etcd_network_active_peers"] = series("x", 1, "Remote", "2")["x"]
+		a[1].Metrics["etcd_network_active_peers"] = series("x", 1, "Remote", "1")["x"]
+	})
+	require.Equal(t, []string{"3 does not answer"}, c.Tolerance().Limits)
+	require.NotContains(t, commandsOf(c), "member-down")
+	require.Contains(t, c.Diagnose()[0].Advice, "all machines")
+}

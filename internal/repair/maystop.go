@@ -37,6 +37,9 @@ type StopVerdict struct {
 	Text   string `json:"text"`
 
 	Tolerance *diagnosis.Tolerance `json:"failure_tolerance"`
+
+	// isUrgent says that the operator must act, so that waiting would be wrong.
+	isUrgent bool
 }
 
 // StopQuestion has the arguments of AwaitMayStop.
@@ -53,7 +56,7 @@ type StopQuestion struct {
 }
 
 // AwaitMayStop answers whether writes go on without a member. It returns StopYes only after that
-// has been so for steadyTime, and StopOutage at once.
+// has been so for steadyTime, and StopOutage or a call for a snapshot at once.
 func AwaitMayStop(ctx context.Context, q StopQuestion) (StopVerdict, error) {
 	giveUp := time.Now().Add(q.Wait)
 	var yesSince time.Time
@@ -67,7 +70,8 @@ func AwaitMayStop(ctx context.Context, q StopQuestion) (StopVerdict, error) {
 		verdict, err := judgeStop(cluster, q.Member)
 
 		switch {
-		case err != nil, verdict.Answer == StopOutage, verdict.Answer == StopNo && !time.Now().Before(giveUp):
+		case err != nil, verdict.isUrgent, verdict.Answer == StopOutage,
+			verdict.Answer == StopNo && !time.Now().Before(giveUp):
 			return verdict, err
 		case verdict.Answer == StopNo:
 			if yesSince = (time.Time{}); verdict.Text != told {
@@ -103,12 +107,22 @@ func judgeStop(c *diagnosis.Cluster, name string) (StopVerdict, error) {
 	switch {
 	case c.MayStop(m):
 		v.Answer, v.Text = StopYes, "Yes: writes go on without member "+v.Member
+	case c.NeedsRescue(), m.IsChecked() && m.MayHaveLostFiles():
+		v.isUrgent = c.NeedsRescue()
+		v.Text = "No: save a snapshot now, do not restart. A running member without its files may have the last " +
+			"copy of the data (" + strings.Join(t.Limits, "; ") + ")"
+	case t.Possible == 0 && m.MayHaveLostFiles():
+		v.Text = "No: member " + v.Member + " was not checked, so it may have lost its files. Save a snapshot " +
+			"before you stop it. Writes then stop until it runs again"
+		if c.NeedsUser() {
+			v.Text += ". Name a user with --user"
+		}
 	case t.Possible == 0 && m.Role != "learner":
 		v.Answer = StopOutage
 		v.Text = fmt.Sprintf("Outage: writes stop until member %s runs again, because a cluster needs three voters "+
 			"to survive the loss of one, and this one has %d", v.Member, t.Voters)
 	case t.IsCertain:
-		v.Text = "No: writes would stop without member " + v.Member + " (" + strings.Join(t.Limits, "; ") + ")"
+		v.Text = "No: writes can stop without member " + v.Member + " (" + strings.Join(t.Limits, "; ") + ")"
 	default:
 		v.Text = "No: writes may stop without member " + v.Member + " (" + strings.Join(t.Limits, "; ") + ")"
 		if c.NeedsUser() {

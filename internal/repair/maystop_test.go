@@ -3,6 +3,7 @@ package repair
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -18,19 +19,23 @@ import (
 
 // surveyed returns a cluster of the members m1 to mN, with m1 at the endpoint. The last one lags if
 // lags is set.
-func surveyed(t *testing.T, n int, lags bool) *diagnosis.Cluster {
+func surveyed(t *testing.T, n int, lags bool, withoutFiles ...int) *diagnosis.Cluster {
 	var list []*pb.Member
 	page := "# TYPE etcd_network_active_peers gauge\n"
 	for id := 1; id <= n; id++ {
 		list = append(list, &pb.Member{ID: uint64(id), Name: fmt.Sprint("m", id)})
 		page += fmt.Sprintf("etcd_network_active_peers{Remote=\"%d\"} 1\n", id)
 	}
-	parser := expfmt.NewTextParser(model.UTF8Validation)
-	metrics, err := parser.TextToMetricFamilies(strings.NewReader(page))
-	require.NoError(t, err)
 
 	var answers []diagnosis.Answer
 	for id := 1; id <= n; id++ {
+		fault := ""
+		if slices.Contains(withoutFiles, id) {
+			fault = "# TYPE dolmen_disk_fault gauge\ndolmen_disk_fault{fault=\"" + diagnosis.FilesGone + "\"} 1\n"
+		}
+		parser := expfmt.NewTextParser(model.UTF8Validation)
+		metrics, err := parser.TextToMetricFamilies(strings.NewReader(page + fault))
+		require.NoError(t, err)
 		answers = append(answers, diagnosis.Answer{
 			List: list, Metrics: metrics, Serves: true, IsEndpoint: id == 1,
 			Page: &diagnosis.StatusPage{Member: fmt.Sprint(id), Forwards: lags && id == n},
@@ -78,4 +83,27 @@ func TestAwaitMayStop(t *testing.T) {
 
 	_, err := judgeStop(surveyed(t, 3, false), "m4")
 	require.ErrorContains(t, err, `no member is called "m4"`)
+}
+
+func TestStopOfLastCopy(t *testing.T) {
+	unchecked := surveyed(t, 1, false)
+	unchecked.Members[0].Unread = "EOF"
+	const rescue = "No: save a snapshot now, do not restart"
+	for _, test := range []struct {
+		cluster      *diagnosis.Cluster
+		answer, text string
+	}{
+		{surveyed(t, 1, false, 1), StopNo, rescue},
+		{surveyed(t, 2, false, 1), StopNo, rescue},
+		{surveyed(t, 2, false, 2), StopNo, rescue},
+		{surveyed(t, 3, false, 1, 2), StopNo, rescue},
+		{surveyed(t, 3, true, 1), StopNo, rescue},
+		{surveyed(t, 3, false, 1), StopYes, "Yes"},
+		{unchecked, StopNo, "may have lost its files"},
+	} {
+		verdict, err := judgeStop(test.cluster, "m1")
+		require.NoError(t, err)
+		require.Equal(t, test.answer, verdict.Answer)
+		require.Contains(t, verdict.Text, test.text)
+	}
 }

@@ -62,6 +62,7 @@ func TestMayStopOnlyMember(t *testing.T) {
 	m, _ := startMember(t)
 	out, _ := run(t, m.Endpoints()[0], statusOutage, "cluster", "may-stop", "--wait=1h")
 	require.Contains(t, out, "Outage: writes stop until member ")
+	run(t, m.Endpoints()[0], command.StatusUsage, "cluster", "may-stop", "")
 	out, _ = run(t, m.Endpoints()[0], command.StatusOK, "status")
 	require.Contains(t, out, "\nFailure tolerance: 0 of 1 voter may fail. May be stopped now: none.\n")
 

@@ -38,10 +38,15 @@ reserves nothing: stop one member at a time.
 MEMBER is a name, an ID or an address. By default it is the member at the endpoint.
 
 The exit status is 0 for yes, which takes six seconds to confirm, and 1 for no. It is 3 at once if the cluster has only
-one or two voters, so that each stop is an outage.`,
+one or two voters, so that each stop is an outage. A stop that may destroy the last copy of the data always gets a no.`,
 		Example: "  dolmen cluster may-stop --wait=5m && systemctl restart dolmen\n  dolmen cluster may-stop c --json",
 		Args:    cobra.MaximumNArgs(1),
-		RunE:    func(cmd *cobra.Command, args []string) error { return c.run(cmd, cmp.Or(args...)) },
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(args) > 0 && args[0] == "" { // as from a shell variable that is not set
+				return command.NewExitError(command.StatusUsage, errors.New("MEMBER must not be empty"))
+			}
+			return c.run(cmd, cmp.Or(args...))
+		},
 	}
 	addAccessFlags(cmd.Flags(), accessFlagsWithoutTimeouts()...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
