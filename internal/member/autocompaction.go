@@ -52,7 +52,7 @@ func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
 		current, _ := a.State.Revisions()
 		// A standby repeats the compactions of its source, and a fenced site keeps its history.
 		revision, due := policy.CompactionDue(now, current, a.Role.IsLeader() && a.State.Site().IsWritable())
-		if !due {
+		if !due || a.Disks != nil && a.Disks.AreFilesGone() { // the disk monitor logs that loss
 			return
 		}
 

@@ -232,6 +232,14 @@ func (m *DiskMonitor) Obstacle() error {
 // AreFilesGone reports whether the last check has found files of this member deleted or replaced.
 func (m *DiskMonitor) AreFilesGone() bool { return m.filesGone.Load() }
 
+// haltError returns why a member that has halted takes no more entries.
+func (m *DiskMonitor) haltError() error {
+	if m.AreFilesGone() {
+		return request.ErrFilesGone
+	}
+	return consensus.ErrDiskFull
+}
+
 // mayLoseEntries reports whether a restart may lack the entries that were just stored. The raft log
 // notices that before the next check does.
 func (m *DiskMonitor) mayLoseEntries() bool {

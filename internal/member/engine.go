@@ -57,6 +57,9 @@ type FlushPolicy struct {
 	// HasRoom reports whether a flush fits the disk. Run delays a flush until it fits, because an
 	// engine cannot continue after a failed flush. nil means that there is always room.
 	HasRoom func() bool
+
+	// AreFilesGone reports whether HasRoom is false because of lost files. It may be nil.
+	AreFilesGone func() bool
 }
 
 // NewFlusher returns a flusher. Run starts it.
@@ -149,7 +152,9 @@ func (f *Flusher) awaitRoom(ctx context.Context) bool {
 		return true
 	}
 
-	f.lg.Warn("the disk has no room for a flush of the engine, which waits until there is some; free some space")
+	if f.policy.AreFilesGone == nil || !f.policy.AreFilesGone() { // the disk monitor logs that loss
+		f.lg.Warn("the disk has no room for a flush of the engine, which waits until there is some; free some space")
+	}
 	ticker := time.NewTicker(roomPoll)
 	defer ticker.Stop()
 	for !f.hasRoom() {

@@ -28,7 +28,7 @@ func NewReader(c Config) *Reader {
 	applied := newWatermark(c.State.AppliedIndex())
 	return &Reader{
 		cfg:     c,
-		queue:   newReadQueue(applied, c.RequestTimeout, c.Disks.Halted),
+		queue:   newReadQueue(applied, c.RequestTimeout, c.Disks.Halted, c.Disks.haltError),
 		applied: applied,
 		removed: newWatermark(removedUpTo(c.State.FinishedCompaction())),
 	}
@@ -154,7 +154,7 @@ func (r *Reader) awaitIndex(ctx context.Context, index uint64) error {
 	case <-ctx.Done():
 		return readContextError(ctx)
 	case <-r.cfg.Disks.Halted(): // the disk is full, so this member takes no more entries
-		return consensus.ErrDiskFull
+		return r.cfg.Disks.haltError()
 	case <-r.cfg.Halted:
 		return consensus.ErrStopped
 	}
@@ -215,6 +215,7 @@ type readQueue struct {
 	applied        *watermark
 	requestTimeout time.Duration
 	diskFull       func() <-chan struct{} // DiskMonitor.Halted
+	haltError      func() error           // called after diskFull has fired
 	wake           chan struct{}          // signalled when ready gets a read; capacity 1
 
 	mu struct {
@@ -250,8 +251,13 @@ type queuedRead struct {
 	at   int // index in readQueue.mu.open
 }
 
-func newReadQueue(applied *watermark, patience time.Duration, diskFull func() <-chan struct{}) *readQueue {
-	return &readQueue{applied: applied, requestTimeout: patience, diskFull: diskFull, wake: make(chan struct{}, 1)}
+func newReadQueue(
+	applied *watermark, patience time.Duration, diskFull func() <-chan struct{}, haltError func() error,
+) *readQueue {
+	return &readQueue{
+		applied: applied, requestTimeout: patience, diskFull: diskFull, haltError: haltError,
+		wake: make(chan struct{}, 1),
+	}
 }
 
 // admit registers a read, for which the caller must arrange a call of setIndex. It returns nil if
@@ -409,7 +415,7 @@ func (r *readQueue) awaitIndex(ctx context.Context, read *queuedRead, answers *r
 	case <-reached:
 		return nil
 	case <-r.diskFull():
-		return consensus.ErrDiskFull
+		return r.haltError()
 	case <-timer.C:
 		return request.ErrTimeout
 	case <-ctx.Done():

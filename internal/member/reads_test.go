@@ -48,7 +48,7 @@ func neverHalted() <-chan struct{} { return nil }
 func TestReadQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		applied, said := newWatermark(5), &notes{}
-		r := newReadQueue(applied, time.Second, neverHalted)
+		r := newReadQueue(applied, time.Second, neverHalted, nil)
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
 		go func() { done <- r.run(ctx) }()
@@ -104,7 +104,7 @@ func TestReadQueue(t *testing.T) {
 
 // TestReadQueueIsBounded: admit refuses further reads when too many are waiting.
 func TestReadQueueIsBounded(t *testing.T) {
-	r := newReadQueue(newWatermark(0), time.Second, neverHalted)
+	r := newReadQueue(newWatermark(0), time.Second, neverHalted, nil)
 	var read *queuedRead
 	for range maxQueuedReads {
 		read = r.admit(recordedRead{})

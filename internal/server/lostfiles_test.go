@@ -33,6 +33,11 @@ func TestDeletedDirectory(t *testing.T) {
 			defer conn.Close()
 			users := pb.NewAuthClient(conn)
 
+			for _, lock := range []string{"LOCK", "engine/LOCK"} {
+				require.NoError(t, os.Remove(filepath.Join(memberDirectory(m.cfg), lock)))
+			}
+			require.NoError(t, m.checkFiles(), "a restart needs no lock")
+
 			propose(t, m, "flushed", "v")
 			require.NoError(t, m.storage.eng.Flush())
 			propose(t, m, "only in the log", "v")
@@ -53,6 +58,9 @@ func TestDeletedDirectory(t *testing.T) {
 			require.ErrorIs(t, err, rpctypes.ErrGRPCAuthFailed)
 			login, err := users.Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "secret"})
 			require.NoError(t, err)
+			asRoot := metadata.AppendToOutgoingContext(t.Context(), rpctypes.TokenFieldNameGRPC, login.GetToken())
+			_, err = pb.NewMaintenanceClient(conn).Defragment(asRoot, &pb.DefragmentRequest{})
+			require.ErrorContains(t, err, request.ErrFilesGone.Error())
 			require.Equal(t, 2, countSavedKeys(t, conn, login.GetToken()))
 
 			require.ErrorIs(t, m.Stop(t.Context()), files.ErrGone)
@@ -99,8 +107,12 @@ func TestMovedFiles(t *testing.T) {
 	awaitTolerance(1)
 
 	m := f.members[0]
-	for _, part := range []string{"wal", "engine", "FORMAT"} {
-		path := filepath.Join(memberDirectory(m.cfg), part)
+	f.put(0, "flushed", "v")
+	require.NoError(t, m.storage.eng.Flush())
+	for _, part := range []string{"wal", "engine", "FORMAT", "wal/ID", "engine/MANIFEST-*"} {
+		paths, err := filepath.Glob(filepath.Join(memberDirectory(m.cfg), part))
+		require.NoError(t, err)
+		path := paths[len(paths)-1]
 		require.NoError(t, os.Rename(path, path+".moved"))
 		require.Eventually(t, m.disks.AreFilesGone, fleetPatience, time.Millisecond, part)
 		if part == "wal" {

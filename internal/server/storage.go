@@ -273,6 +273,7 @@ func newFlusher(r *replica, s *spooling, cons *consensus.Node) *member.Flusher {
 		Bytes:          flushThreshold(r.disk),
 		CatchUpEntries: r.cfg.SnapshotCatchUpEntries,
 		HasRoom:        hasRoom,
+		AreFilesGone:   func() bool { return r.checkFiles() != nil },
 	})
 }
 

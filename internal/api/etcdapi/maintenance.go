@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -203,6 +204,9 @@ func (s maintenanceServer) MoveLeader(ctx context.Context, r *pb.MoveLeaderReque
 func (s maintenanceServer) Defragment(ctx context.Context, _ *pb.DefragmentRequest) (*pb.DefragmentResponse, error) {
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
+	}
+	if s.member.Status().FilesGone {
+		return nil, toStatus(request.ErrFilesGone)
 	}
 	s.operator.Defragment()
 	return &pb.DefragmentResponse{}, nil
