@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -65,9 +64,7 @@ func (l *link) completeEtcdPosition(ctx context.Context, p *position, compacted 
 
 	// Only a refused watch names the revision of a compaction. An accepted one would send history.
 	oldest := max(compacted, 1)
-	_, err = pb.NewKVClient(l).Range(ctx, probe(oldest))
-	// etcd's grpc-proxy changes the code of the error.
-	if err == nil || !strings.HasSuffix(err.Error(), rpctypes.ErrCompacted.Error()) {
+	if _, err := pb.NewKVClient(l).Range(ctx, probe(oldest)); !errors.Is(err, rpctypes.ErrGRPCCompacted) {
 		return err
 	}
 	err = (&feed.Gatherer{Next: oldest}).Watch(ctx, l, func([]feed.Revision) error { return nil })
