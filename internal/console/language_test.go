@@ -103,7 +103,7 @@ func TestTranslations(t *testing.T) {
 	texts = append(texts, regexp.MustCompile(`[A-Z]+`).FindAllString(heads, -1)...)
 
 	// Package kubernetes has the texts about its objects.
-	texts = append(texts, kubernetes.WouldReclaim)
+	texts = append(texts, kubernetes.WouldReclaim, kubernetes.WouldDropVersion)
 	for _, source := range readSources(t, "../kubernetes/*.go") {
 		for _, found := range regexp.MustCompile(`(?:Reason|Hazard) += "(.*)"`).FindAllStringSubmatch(source, -1) {
 			texts = append(texts, found[1])

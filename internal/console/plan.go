@@ -224,12 +224,13 @@ func (r *reader) describeStep(row *planRow, from, to *mvccpb.KeyValue) {
 // describeSkip translates a reason for which a key is left alone.
 func (r *reader) describeSkip(reason string) string {
 	return cmp.Or(map[string]string{
-		revert.Leased:           r.say("it belongs to the owner of its lease"),
-		revert.LeaseEnded:       r.say("its lease has ended"),
-		transfer.Exists:         r.say("it exists with another value"),
-		revert.ChangedAgain:     r.say("it has changed again since"),
-		notAnObject:             r.say("Kubernetes could not decode this value"),
-		kubernetes.WouldReclaim: r.say(kubernetes.WouldReclaim),
+		revert.Leased:               r.say("it belongs to the owner of its lease"),
+		revert.LeaseEnded:           r.say("its lease has ended"),
+		transfer.Exists:             r.say("it exists with another value"),
+		revert.ChangedAgain:         r.say("it has changed again since"),
+		notAnObject:                 r.say("Kubernetes could not decode this value"),
+		kubernetes.WouldReclaim:     r.say(kubernetes.WouldReclaim),
+		kubernetes.WouldDropVersion: r.say(kubernetes.WouldDropVersion),
 	}[reason], reason)
 }
 

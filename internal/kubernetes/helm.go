@@ -56,16 +56,16 @@ const maxUninstallTime = 5 * time.Minute
 // sets the newest record to "uninstalling", then runs hooks, deletes the objects, and last deletes
 // or updates the records. A state in between has a release that Helm can no longer upgrade.
 func (j *Journal) backdateUninstalls(all []departure) {
-	began := map[int]int64{} // by the index in all
+	began := map[int]recordUpdate{} // by the index in all
 	for _, namespace := range slices.Sorted(maps.Keys(j.records)) {
 		for _, u := range j.records[namespace] {
 			for _, i := range j.findUninstalled(all, u) {
-				began[i] = u.revision
+				began[i] = u
 			}
 		}
 	}
-	for i, revision := range began {
-		all[i].revision = revision
+	for i, u := range began {
+		all[i].revision, all[i].record = u.revision, u.objectName
 	}
 }
 
@@ -123,13 +123,47 @@ func (p *planner) checkReleases() {
 		return
 	}
 
+	isFirst := true
 	for _, n := range p.listPresent() {
 		name, revision := parseRecord(n)
 		if name == "" || revision > newest[findRelease(n)] || p.isDoomed(n) || !p.isNew(n) {
 			continue
 		}
 		delete(newest, findRelease(n))
+		if isFirst { // the other remarks are about parts of this conflict
+			p.plan.Skipped, p.plan.Advice, isFirst = nil, nil, false
+		}
 		p.block(newRemark(n, NewRelease, name))
+		p.adviseRetainAll(n.namespace)
 		p.advise(n, ReplaceRelease, name, Command{"helm", "uninstall", name, "-n", n.namespace}, p.repeatCommand())
+	}
+}
+
+// adviseOnRecord leads back to a record that has changed. If there is a newer one, a rewind would
+// leave two revisions deployed.
+func (p *planner) adviseOnRecord(o *oldObject, rewind Command) {
+	name, revision := parseRecord(o.objectName)
+	isNewer := func(n objectName) bool {
+		_, other := parseRecord(n)
+		return findRelease(n) == findRelease(o.objectName) && other > revision
+	}
+	if !slices.ContainsFunc(p.listPresent(), isNewer) {
+		p.advise(o.objectName, RewindRecord, name, rewind)
+		return
+	}
+	p.adviseRetainAll(o.namespace)
+	p.advise(o.objectName, RollBack, name, Command{"helm", "rollback", name, strconv.Itoa(revision), "-n", o.namespace})
+}
+
+// adviseOnUninstalls names, once, each release of which only some objects come back.
+func (p *planner) adviseOnUninstalls() {
+	isNamed := map[objectName]bool{}
+	for _, d := range p.uninstalled {
+		if p.fates[p.old[d.objectName]] == returns && !isNamed[d.record] {
+			isNamed[d.record] = true
+			name, _ := parseRecord(d.record)
+			whole := Selection{registry: p.selection.registry, namespace: d.record.namespace}
+			p.advise(d.objectName, Uninstalled, name, whole.undoCommand(strconv.FormatInt(d.revision-1, 10)))
+		}
 	}
 }

@@ -71,7 +71,9 @@ func (j *Journal) findIncidents(all []departure) (found []incident) {
 	}
 	for s, group := range groups {
 		for _, run := range j.splitByTime(group) {
-			if s.namespace != "" && len(run) > 1 || len(run) > maxSingles && run[0].resource != namespaces {
+			isRelease := run[0].record != objectName{} // its record must come back too
+			if s.namespace != "" && (len(run) > 1 || isRelease) ||
+				len(run) > maxSingles && run[0].resource != namespaces {
 				found = append(found, incident{run, s})
 				continue
 			}
@@ -196,6 +198,17 @@ func (r *Recovery) HasSeenEnough(e *mvccpb.Event, written time.Time) bool {
 	return !r.headRemoved.IsZero() && written.Sub(r.headRemoved) > nearbyTime
 }
 
+// ListHeads returns the key of the selected namespace or definition if the user has named no state.
+// If it exists, Learn needs the whole history, whatever HasSeenEnough says.
+func (r *Recovery) ListHeads() (keys []string) {
+	for _, o := range r.wanted {
+		if r.IsJustBefore && r.selection.name == "" && r.selection.isHead(o.objectName) {
+			keys = append(keys, r.key(o.objectName))
+		}
+	}
+	return keys
+}
+
 // Learn takes from a journal what has happened around the earlier state, and since.
 func (r *Recovery) Learn(j *Journal) error {
 	r.journal = j
@@ -218,14 +231,33 @@ func (r *Recovery) Learn(j *Journal) error {
 		if d.revision > r.Revision && first[d.objectName] == 0 {
 			first[d.objectName] = d.revision
 		}
-		switch o := r.old[d.objectName]; {
-		case r.isExcluded(d.objectName):
-		case o == nil || !o.isWanted:
-			others = append(others, d)
-		case first[d.objectName] == d.revision:
+		if r.isExcluded(d.objectName) {
+			continue
+		}
+		if d.revision <= r.Revision && d.volume != "" {
+			r.earlierVolumes[d.objectName] = append(r.earlierVolumes[d.objectName], d.volume)
+		}
+		isLater := r.IsJustBefore && d.revision > r.Revision && r.selection.includes(d.objectName) &&
+			!r.selection.isHead(d.objectName)
+		if isLater {
+			r.later = append(r.later, d)
+		}
+
+		o := r.old[d.objectName]
+		if o == nil || !o.isWanted {
+			if !isLater {
+				others = append(others, d)
+			}
+			continue
+		}
+		if first[d.objectName] == d.revision {
 			own = append(own, d)
 		}
+		if d.record != (objectName{}) && d.last.created == o.created && !r.selection.includes(d.record) {
+			r.uninstalled = append(r.uninstalled, d)
+		}
 	}
+	r.later = r.later[max(len(r.later)-maxLookups, 0):]
 	for n, versions := range j.followed {
 		r.old[n].takeLastState(versions, first[objectName{resource: namespaces, name: n.namespace}], r.IsJustBefore)
 	}
@@ -266,6 +298,31 @@ func (r *Recovery) findNearby(others []departure, from, to int64) {
 // isPrelude reports whether an object of the selected namespace was deleted before the state.
 func (r *Recovery) isPrelude(d departure) bool {
 	return r.selection.kind == "" && d.namespace == r.selection.namespace && d.revision <= r.Revision
+}
+
+// checkLaterDeletions names what has been deleted in a namespace or a kind since it exists again. A
+// user who has named no state more likely means that than the old deletion.
+func (p *planner) checkLaterDeletions() {
+	missing := slices.DeleteFunc(slices.Clone(p.later), func(d departure) bool {
+		o := p.old[d.objectName]
+		return o != nil && o.isWanted && !p.plan.IsBlocked || d.isUndone(p.present[d.objectName])
+	})
+	if len(missing) == 0 {
+		return
+	}
+
+	if p.plan.IsBlocked { // the steps would delete what is in use
+		p.plan.Advice = []Advice{
+			{Remark{Object: p.selection.String(), Reason: OlderDeletion}, []Command{p.repeatCommand()}},
+		}
+	}
+	var skipped []Remark
+	var advice []Advice
+	for _, i := range p.journal.findIncidents(missing) {
+		skipped = append(skipped, p.journal.advise(i, DeletedLater).Remark)
+		advice = append(advice, p.journal.advise(i, BringBack))
+	}
+	p.plan.Skipped, p.plan.Advice = append(skipped, p.plan.Skipped...), append(advice, p.plan.Advice...)
 }
 
 // adviseOnOtherDeletions sets apart the objects that were deleted at another time than the rest,

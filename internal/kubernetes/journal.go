@@ -36,7 +36,9 @@ type departureID struct {
 // departure is the beginning of a deletion: the mark of an object, or its removal without one.
 type departure struct {
 	departureID
-	last version // the one before
+	last   version    // the one before
+	volume string     // of a claim
+	record objectName // of the release, if the deletion is a part of "helm uninstall"
 }
 
 // NewJournal returns an empty journal for the registry of a selection.
@@ -113,7 +115,12 @@ func (j *Journal) Add(e *mvccpb.Event, written time.Time) {
 	case n.resource == volumes && isReclaimed(e.PrevKv.Value):
 	default:
 		id := departureID{n, v.revision}
-		j.departures[id] = departure{id, last}
+		d := departure{departureID: id, last: last}
+		if n.resource == claims {
+			c, _ := readFields[claim](e.PrevKv.Value)
+			d.volume = c.Spec.VolumeName
+		}
+		j.departures[id] = d
 		date()
 	}
 }
@@ -143,7 +150,7 @@ func (j *Journal) listDepartures() []departure {
 		for i := 1; i < len(versions); i++ {
 			v, last := versions[i], versions[i-1]
 			if (v.isTerminating || v.isRemoval) && !last.isTerminating && !last.isRemoval {
-				all = append(all, departure{departureID{n, v.revision}, last})
+				all = append(all, departure{departureID: departureID{n, v.revision}, last: last})
 			}
 		}
 	}

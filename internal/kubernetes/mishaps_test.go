@@ -126,7 +126,7 @@ func TestMishaps(t *testing.T) {
 			selected: "n||pvc/c", old: database, now: database.with(newClaim),
 			skipped: []Reason{NewClaim}, notes: []Reason{VolumeLeft},
 			commands: []string{
-				"patch persistentvolume/w", `"uid":null`, "delete persistentvolumeclaim/c", delPod, "--to=7",
+				"patch persistentvolume/w", `"uid":null`, "delete persistentvolumeclaim/c", delPod, "--to=7", "wait",
 			},
 		},
 		"a new claim on the old volume": {
@@ -134,7 +134,7 @@ func TestMishaps(t *testing.T) {
 				claimPath:  stored("new", "", `,"spec":{"volumeName":"v"}`),
 				volumePath: storedVolume("Retain", "Bound", "new"),
 			}),
-			notes: []Reason{Replaced},
+			notes: []Reason{Attached},
 		},
 		"a volume that waits for its claim": {
 			old: database, now: namespace.with(store{volumePath: storedVolume("Retain", "Available", "")}),
@@ -180,6 +180,47 @@ func TestMishaps(t *testing.T) {
 			old: settings("c", "red"), now: settings("new", "blue"),
 			skipped: []Reason{Replaced}, commands: []string{"delete configmap/c", "--object=configmap/c"},
 		},
+		"a replaced owner": {
+			old: store{"statefulsets/n/s": plain("s")}, now: store{"statefulsets/n/s": stored("new", "", `,"spec":1`)},
+			skipped: []Reason{Replaced}, commands: []string{"delete statefulset/s -n n --cascade=orphan", "--to=7"},
+		},
+		"a replaced resource of an operator": {
+			old: store{"a.io/ws/n/w": widget}, now: newClaim.with(store{"a.io/ws/n/w": stored("new", "", `,"spec":1`)}),
+			skipped: []Reason{Replaced}, commands: []string{"patch persistentvolume/w", "--cascade=orphan", "--to=7"},
+		},
+		"a rewind that deletes claims": {
+			old: store{"statefulsets/n/s": stored("s", "",
+				`,"spec":{"persistentVolumeClaimRetentionPolicy":{"whenScaled":"Delete"}}`)},
+			now:   newClaim.with(store{"statefulsets/n/s": plain("s")}),
+			notes: []Reason{Differs}, commands: []string{"patch persistentvolume/w", "undo /registry/statefulsets/n/s"},
+		},
+		"no rewind that drops a stored version": {
+			selected: "|ws", old: onlyV2, now: store{definitionPath: crd(`"versions":[{"name":"v1"},{"name":"v2"}]`)},
+			notes: []Reason{Differs, VersionInUse},
+		},
+		"no rewind to a port of another Service": {
+			old: store{servicePath: portService}, now: store{servicePath: plain("s"), services + "/x/s": portService},
+			notes: []Reason{Differs, AddressTaken},
+		},
+		"an unbound new claim": {
+			selected: "n||pvc/c", old: database, now: database.with(newClaim).with(store{claimPath: plain("new")}),
+			skipped: []Reason{NewClaim}, notes: []Reason{VolumeLeft},
+			commands: []string{`"uid":null`, "wait persistentvolumeclaim/c", "--to=7"},
+		},
+		"a second life with an injected object": {
+			old:    namespace.with(settings("c", "red")).with(store{"roles/n/r": plain("r")}),
+			now:    settings("new", "red").with(store{"namespaces/n": plain("new")}),
+			writes: "roles/n/r", notes: []Reason{Replaced, Replaced},
+		},
+		"an upgraded release": {
+			old: store{record + "1": encrypted}, now: store{record + "1": encrypted + "x", record + "2": encrypted},
+			notes: []Reason{MayDiffer}, commands: []string{"helm rollback app 1 -n n"},
+		},
+		"a reinstalled release has one way back": {
+			old:     settings("c", "red").with(store{record + "5": plain("5")}),
+			now:     settings("new", "blue").with(newClaim).with(store{record + "1": plain("1")}),
+			skipped: []Reason{NewRelease}, commands: []string{"patch persistentvolume/w", "helm uninstall", undo},
+		},
 		"a pod of a controller": {
 			selected: "n||pod/p", old: deployment, now: namespace, skipped: []Reason{LeftToOwner},
 		},
@@ -222,6 +263,81 @@ func TestMishaps(t *testing.T) {
 			require.Equal(t, c.writes, tr.write(slices.Concat(p.Safeguards, p.Writes)))
 			require.True(t, tr.plan().IsDone())
 		})
+	}
+}
+
+// TestCreatedAgain has objects whose keys were created after the earlier state.
+func TestCreatedAgain(t *testing.T) {
+	const secret, settings = "secrets/n/s", "configmaps/n/c"
+	for name, c := range map[string]struct {
+		selected, path, old, now string
+		skipped, notes           []Reason
+		command                  string
+	}{
+		"restored": {"n||cm/c", settings, plain("c"), plain("c"), nil, nil, ""},
+		"restored and patched": {
+			"n||cm/c", settings, plain("c"), stored("c", "", `,"data":1`), []Reason{Differs}, nil, settings,
+		},
+		"adapted by the undo": {"n||pvc/c", claimPath, boundClaim, plain("c"), nil, nil, ""},
+		"a restored Secret":   {"n|secrets", secret, encrypted, encrypted, nil, nil, ""},
+		"of the kind":         {"n|secrets", secret, encrypted, encrypted + "x", []Reason{MayBeReplaced}, nil, "delete"},
+		"in a namespace":      {"n", secret, encrypted, encrypted + "x", nil, []Reason{MayBeReplaced}, "delete"},
+	} {
+		tr := newTrial(t, c.selected, store{c.path: c.old}, nil)
+		p := tr.recovery.Plan([]*mvccpb.KeyValue{
+			{Key: []byte(DefaultRegistry + c.path), Value: []byte(c.now), CreateRevision: 8, ModRevision: 9},
+		}, tr.progress)
+		require.Equal(t, c.skipped, listReasons(p.Skipped), name)
+		require.Equal(t, c.notes, listReasons(p.Notes), name)
+		require.Equal(t, c.command == "", p.IsAsBefore(), name)
+		require.Contains(t, listCommands(p.Advice), c.command, name)
+	}
+}
+
+// TestLastDeletionIsNotMeant: the user has named no state, and the history has gone on.
+func TestLastDeletionIsNotMeant(t *testing.T) {
+	const head, late = "namespaces/n", "configmaps/n/late"
+	life := func(uid string) []event {
+		return []event{
+			{0, head, stored("n", terminating, "")}, {5, "roles/n/r", ""}, {5, head, ""}, {60, head, plain(uid)},
+			{60, "roles/n/r", stored("r"+uid[1:], "", `,"rules":"`+uid+`"`)}, {70, late, plain("l")}, {99, late, ""},
+		}
+	}
+	role := namespace.with(store{"roles/n/r": stored("r", "", `,"rules":"n"`)})
+	onVolume := func(uid, name string) string { return stored(uid, "", `,"spec":{"volumeName":"`+name+`"}`) }
+	const undoLate = "undo --object=configmap/late --namespace=n --to=15"
+
+	for name, c := range map[string]struct {
+		selected string
+		before   store
+		history  []event
+		past     int // the events before the state
+		reasons  []Reason
+		commands string
+	}{
+		"a restored namespace": {"n", role, life("n"), 0, []Reason{DeletedLater}, undoLate},
+		"nothing since":        {"n", role, life("n")[:6], 0, nil, ""},
+		"a new namespace": {
+			"n", role, life("new"), 0, []Reason{DeletedLater, NewNamespace}, undoLate + "\nundo --namespace=n --to=7",
+		},
+		"a claim has its first volume again": {
+			"n||pvc/c", store{claimPath: onVolume("a", "first"), volumePath: storedVolume("Retain", "Released", "c")},
+			[]event{
+				{0, claimPath, ""}, {1, claimPath, boundClaim}, {60, claimPath, ""},
+				{61, claimPath, onVolume("b", "first")},
+			},
+			2, []Reason{AttachedEarlier}, "",
+		},
+	} {
+		tr := newTrial(t, c.selected, play(c.before, c.history[:c.past], func(*mvccpb.Event, time.Time) {}), nil)
+		tr.recovery.Revision, tr.recovery.IsJustBefore = int64(9+c.past), true
+		j := tr.recovery.NewJournal()
+		tr.now = play(c.before, c.history, j.Add)
+		require.NoError(t, tr.recovery.Learn(j))
+
+		p := tr.plan()
+		require.Equal(t, c.reasons, listReasons(p.Skipped, p.Notes), name)
+		require.Equal(t, c.commands, listCommands(p.Advice), name)
 	}
 }
 
@@ -318,17 +434,25 @@ func TestHindsight(t *testing.T) {
 		uninstalling := stored("h", `,"labels":{"status":"uninstalling"}`, "")
 		for name, c := range map[string]struct {
 			history []event
-			to      string
+			command string
 		}{
-			"a slow hook":    {[]event{{0, record, uninstalling}, {60, "configmaps/n/c", ""}, {61, record, ""}}, "9"},
-			"--keep-history": {[]event{{0, record, encrypted}, {1, "configmaps/n/c", ""}, {2, record, encrypted}}, "9"},
-			"an upgrade":     {[]event{{0, record, encrypted}, {1, "configmaps/n/c", ""}}, "10"},
+			"a slow hook": {
+				[]event{{0, record, uninstalling}, {60, "configmaps/n/c", ""}, {61, record, ""}}, "--namespace=n --to=9",
+			},
+			"--keep-history": {
+				[]event{{0, record, encrypted}, {1, "configmaps/n/c", ""}, {2, record, encrypted}},
+				"--namespace=n --to=9",
+			},
+			"an upgrade": {
+				[]event{{0, record, encrypted}, {1, "configmaps/n/c", ""}},
+				"--object=configmap/c --namespace=n --to=10",
+			},
 		} {
 			j := NewJournal(selection(t, "n"))
 			play(before, c.history, j.Add)
 			recent, err := j.ListRecent(selection(t, "n"), 3, readNothing)
 			require.NoError(t, err)
-			require.Regexp(t, "^undo .*--namespace=n --to="+c.to+"$", listCommands(recent), name)
+			require.Equal(t, "undo "+c.command, listCommands(recent), name)
 		}
 	})
 
@@ -380,7 +504,7 @@ func TestOrderedDeletion(t *testing.T) {
 func TestRewindToOldKey(t *testing.T) {
 	for present, want := range map[string][]Warning{encrypted: nil, "k8s:enc:aescbc:v1:new:": {{OldKeys, 1}}} {
 		var g RewindGuard
-		_, err := g.Allows(nil, &mvccpb.KeyValue{Key: []byte("/registry/secrets/n/s"), Value: []byte(encrypted)},
+		_, err := g.Check(nil, &mvccpb.KeyValue{Key: []byte("/registry/secrets/n/s"), Value: []byte(encrypted)},
 			func(string) ([][]byte, error) { return [][]byte{[]byte(present)}, nil })
 		require.NoError(t, err)
 		require.Equal(t, want, g.Warnings)

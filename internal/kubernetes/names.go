@@ -36,6 +36,7 @@ const (
 	configMaps          = "configmaps"
 	jobs                = "jobs"
 	cronJobs            = "cronjobs"
+	statefulSets        = "statefulsets"
 	replicaSets         = "replicasets"
 	controllerRevisions = "controllerrevisions"
 )

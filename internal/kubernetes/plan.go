@@ -69,7 +69,7 @@ func (p *Plan) IsDone() bool { return len(p.Writes)+len(p.Safeguards) == 0 }
 // IsAsBefore reports whether no selected object is missing or differs.
 func (p *Plan) IsAsBefore() bool {
 	return p.IsDone() && len(p.Skipped) == 0 &&
-		!slices.ContainsFunc(p.Notes, func(r Remark) bool { return r.Reason == Differs || r.Reason == MayDiffer })
+		!slices.ContainsFunc(p.Notes, Remark.IsDifference)
 }
 
 // Objects returns the puts that bring an object back.
@@ -181,6 +181,7 @@ func (r *Recovery) Plan(present []*mvccpb.KeyValue, progress Progress) *Plan {
 
 	p.checkReleases()
 	p.checkNewNamespace()
+	p.checkLaterDeletions()
 	if p.plan.IsBlocked {
 		p.dropWrites()
 		return &p.plan
@@ -193,6 +194,7 @@ func (r *Recovery) Plan(present []*mvccpb.KeyValue, progress Progress) *Plan {
 	p.adviseOnUnreadable()
 	p.adviseOnOtherStore()
 	p.adviseOnOtherDeletions()
+	p.adviseOnUninstalls()
 	return &p.plan
 }
 
@@ -221,9 +223,7 @@ func (p *planner) findFate(o *oldObject) fate {
 		if f == isBack && o.resource == services {
 			p.mendAllocations(o)
 		}
-		if f == untouched {
-			p.checkChanged(o)
-		}
+		p.checkChanged(o, f)
 		if f == isBack && o.isOpaque && o.resource == namespaces { // the value may have had a mark
 			p.plan.Settle = 2 * MarkDelay
 		}
@@ -397,8 +397,7 @@ func (p *planner) advise(n objectName, reason Reason, detail string, commands ..
 func (p *planner) wakeControllers(lastWave time.Duration) {
 	for _, o := range p.wanted {
 		namespace := p.old[objectName{resource: namespaces, name: o.namespace}]
-		isOnlyData := o.resource == secrets || o.resource == configMaps
-		if p.fates[o] == isBack && p.writes[namespace] != nil && !isOnlyData {
+		if p.fates[o] == isBack && p.writes[namespace] != nil && !isOnlyData(o.resource) {
 			w := p.newUpdate(o.objectName, p.present[o.objectName].Value)
 			w.Delay, w.Follows = lastWave, true
 			p.plan.Writes = append(p.plan.Writes, w)

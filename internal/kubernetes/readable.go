@@ -44,8 +44,13 @@ const (
 type ScanFolder func(prefix string, fn func(*mvccpb.KeyValue) (more bool)) error
 
 // Survey finds out whether the API server still uses the keys with which the wanted objects are
-// encrypted. It normally reads only the first objects of each kind.
+// encrypted. It normally reads only the first objects of each kind. It fails for an exclusion that
+// matches no object.
 func (r *Recovery) Survey(scan ScanFolder) error {
+	if err := r.checkExclusions(scan); err != nil {
+		return err
+	}
+
 	lastUse := map[string]map[string]int64{} // the revision, by folder and key
 	for _, o := range r.wanted {
 		if o.isDerived {
@@ -121,6 +126,19 @@ type definition struct {
 		Versions []struct{ Name string }
 	}
 	Status struct{ StoredVersions []string }
+}
+
+// findDroppedVersion returns a version in which the objects of a definition may be stored, and
+// which another value of the definition lacks. It returns "" if there is none.
+func findDroppedVersion(now, target []byte) string {
+	present, _ := readFields[definition](now)
+	other, isReadable := readFields[definition](target)
+	for _, v := range present.Status.StoredVersions {
+		if isReadable && !slices.Contains(other.Spec.Versions, struct{ Name string }{v}) {
+			return v
+		}
+	}
+	return ""
 }
 
 // findDoubt returns why the API server may be unable to read the old value of an object. The reason

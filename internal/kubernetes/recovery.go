@@ -30,6 +30,8 @@ type Recovery struct {
 	// leaving has the selected claims that do not come back: they were terminating, or are
 	// excluded.
 	leaving []*oldObject
+	// unmatched has the exclusions that match no old object.
+	unmatched []Selection
 	// foreignKinds has the kinds that another store may have.
 	foreignKinds []string
 	// keys is the result of Survey. It lacks the keys that are in use.
@@ -44,6 +46,12 @@ type hindsight struct {
 	// apart has the wanted objects that were deleted at another time than the rest. nearby has the
 	// other objects that were deleted at the time of the rest.
 	apart, nearby []departure
+	// later has the deletions in the selection since its own last deletion.
+	later []departure
+	// uninstalled has the wanted objects that went with a release which is not wanted.
+	uninstalled []departure
+	// earlierVolumes has the volumes that the predecessors of each claim had.
+	earlierVolumes map[objectName][]string
 	// markedLives tells by the revision of its creation whether an encrypted namespace is marked.
 	markedLives map[int64]bool
 	headRemoved time.Time // see HasSeenEnough
@@ -95,7 +103,8 @@ const oldObjectBytes = 600
 func NewRecovery(s Selection, o RecoveryOptions, read ReadState) (*Recovery, error) {
 	r := &Recovery{
 		selection: s, RecoveryOptions: o, old: map[objectName]*oldObject{}, volumeOf: map[objectName]objectName{},
-		keys: map[keyUse]keyStatus{}, hindsight: hindsight{markedLives: map[int64]bool{}},
+		keys:      map[keyUse]keyStatus{},
+		hindsight: hindsight{markedLives: map[int64]bool{}, earlierVolumes: map[objectName][]string{}},
 	}
 	use := func(bytes int) error {
 		if o.MaxBytes -= bytes; o.MaxBytes < 0 {
@@ -249,9 +258,28 @@ func (r *Recovery) chooseObjects() error {
 	}
 	slices.SortFunc(r.leaving, compareAge)
 
-	// A typo must not bring back what the user wanted to keep away.
-	for _, s := range r.Excluded {
-		if !slices.ContainsFunc(next, func(o *oldObject) bool { return s.includes(o.objectName) }) {
+	if len(r.wanted) == 0 && len(r.Excluded) > 0 {
+		return fmt.Errorf("the exclusions leave nothing of %v", r.selection)
+	}
+	r.unmatched = slices.DeleteFunc(slices.Clone(r.Excluded), func(s Selection) bool {
+		return slices.ContainsFunc(next, func(o *oldObject) bool { return s.includes(o.objectName) })
+	})
+	return nil
+}
+
+// checkExclusions fails for an exclusion that matches neither an old object nor a new one. A typo
+// must not bring back what the user wanted to keep away.
+func (r *Recovery) checkExclusions(scan ScanFolder) error {
+	for _, s := range r.unmatched {
+		isFound := false
+		err := scan(s.Prefix(), func(kv *mvccpb.KeyValue) bool {
+			isFound = s.Matches(kv.Key) && r.selection.Matches(kv.Key)
+			return !isFound
+		})
+		if err != nil {
+			return err
+		}
+		if !isFound {
 			return fmt.Errorf("cannot exclude %v, which was not among the objects of %v", s, r.selection)
 		}
 	}
@@ -292,7 +320,7 @@ func (r *Recovery) Needs() (keys, prefixes []string) {
 	for _, o := range r.unclear {
 		add(o.objectName)
 	}
-	for _, d := range r.nearby {
+	for _, d := range slices.Concat(r.nearby, r.later) {
 		add(d.objectName)
 	}
 	for _, o := range slices.Concat(r.wanted, r.leaving) {

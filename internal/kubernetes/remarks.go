@@ -31,6 +31,11 @@ func (r Remark) AwaitsOperator() bool {
 	})
 }
 
+// IsDifference reports whether r says that an object exists, but may not be as it was.
+func (r Remark) IsDifference() bool {
+	return r.Reason == Differs || r.Reason == MayDiffer || r.Reason == MayBeReplaced
+}
+
 // MarshalText implements encoding.TextMarshaler.
 func (r Remark) MarshalText() ([]byte, error) { return []byte(r.String()), nil }
 
@@ -70,6 +75,8 @@ const (
 	Unreadable       Reason = "it is encrypted or of an unknown version, and is not safe to write unchanged"
 	RangeUnknown     Reason = "nodes are encrypted, and the newer node %s may have its pod CIDR. Restart its kubelet, which registers it again"
 	LeftToOwner      Reason = "it is left to its controller, which makes a new one if it needs one"
+	Reclaimed        Reason = "its volume %s was reclaimed, and the data cannot come back. The claim will get an empty volume"
+	DeletedLater     Reason = "deleted later, at %s, and not part of this undo"
 
 	KeyRetired        Reason = "it is encrypted with the key %s, which no object of its kind has any more. The API server may be unable to read it"
 	KeyUnproven       Reason = "it is encrypted with the key %s, which no other object has, and kube-apiserver has restarted since. It may be unable to read it"
@@ -84,32 +91,36 @@ const (
 
 // The reasons in Plan.Skipped if the user lacks the object, and otherwise in Plan.Notes.
 const (
-	Replaced  Reason = "it has been created anew, and stays as it is now"
-	Differs   Reason = "it was not deleted, but differs from that time. An undo of objects overwrites nothing"
-	MayDiffer Reason = "it is encrypted, and has been written since, so it may differ or be terminating. An undo of objects overwrites nothing"
+	Replaced      Reason = "it has been created anew, and stays as it is now"
+	Differs       Reason = "it exists, but differs from that time. An undo of objects overwrites nothing"
+	MayDiffer     Reason = "it is encrypted, and has been written since, so it may differ or be terminating. An undo of objects overwrites nothing"
+	MayBeReplaced Reason = "it is encrypted, and has been created anew or written since, so it may differ. It stays as it is now"
 )
 
 // The reasons in Plan.Notes.
 const (
-	OwnerMissing   Reason = "it stays away, because its owner %s is gone or has been replaced"
-	OwnerUnknown   Reason = "it was deleted too, but it is encrypted, so its owner is unknown; name it to bring it back"
-	MarkUnknown    Reason = "it is encrypted. If it had finalizers, give a time before its deletion, or it comes back terminating"
-	Reclaimed      Reason = "its volume %s was reclaimed, and the data cannot come back. The claim will get an empty volume"
-	Protected      Reason = "its reclaim policy changes from %s to Retain, which protects the data. Change it back when all is well"
-	MayBeReclaimed Reason = "Kubernetes may have begun to reclaim it; check its data"
-	VolumeLeft     Reason = "it has the data of the old claim %s, which does not come back"
-	VolumeRemoved  Reason = "only its object comes back; check that its disk still exists"
-	BalancerLost   Reason = "its load balancer cannot come back. The cloud makes a new one, which may have another address"
-	FinalizerRan   Reason = "what the finalizer %s has removed outside Kubernetes cannot come back"
-	VolumeGone     Reason = "its old volume %s is gone, and the data cannot come back"
-	Cancelled      Reason = "it is only marked for deletion, and the undo removes the mark. Do not restart its pods until then"
-	Stuck          Reason = "it is empty, but Kubernetes cannot finish its deletion, as when an APIService does not answer. The undo finishes it"
-	RangeTaken     Reason = "its pod CIDR %s has been given away. Kubernetes assigns another one; restart the node and its pods"
-	Expired        Reason = "it has finished, and its time to live is over, so it stays away"
-	HistoryGap     Reason = "a part of the later history cannot be read, so Jobs may run again, and other deletions are not named: %s"
-	RunsAnew       Reason = "it had not finished, and starts anew"
-	MayRun         Reason = "it is encrypted. If it had not finished, it starts anew"
-	MissedRun      Reason = "if it has missed a run meanwhile, it starts that run at once"
+	Attached        Reason = "it has been created anew, and has its old volume %s"
+	Attaching       Reason = "it has been created anew, and is not yet bound. Its old volume %s waits for it"
+	AttachedEarlier Reason = "it has the volume %s again, which it had before an earlier deletion, and stays as it is now"
+	VersionInUse    Reason = "it cannot be rewound, because objects may be stored in the version %s, which it did not have then"
+	OwnerMissing    Reason = "it stays away, because its owner %s is gone or has been replaced"
+	OwnerUnknown    Reason = "it was deleted too, but it is encrypted, so its owner is unknown; name it to bring it back"
+	MarkUnknown     Reason = "it is encrypted. If it had finalizers, give a time before its deletion, or it comes back terminating"
+	Protected       Reason = "its reclaim policy changes from %s to Retain, which protects the data. Change it back when all is well"
+	MayBeReclaimed  Reason = "Kubernetes may have begun to reclaim it; check its data"
+	VolumeLeft      Reason = "it has the data of the old claim %s, which does not come back"
+	VolumeRemoved   Reason = "only its object comes back; check that its disk still exists"
+	BalancerLost    Reason = "its load balancer cannot come back. The cloud makes a new one, which may have another address"
+	FinalizerRan    Reason = "what the finalizer %s has removed outside Kubernetes cannot come back"
+	VolumeGone      Reason = "its old volume %s is gone, and the data cannot come back"
+	Cancelled       Reason = "it is only marked for deletion, and the undo removes the mark. Do not restart its pods until then"
+	Stuck           Reason = "it is empty, but Kubernetes cannot finish its deletion, as when an APIService does not answer. The undo finishes it"
+	RangeTaken      Reason = "its pod CIDR %s has been given away. Kubernetes assigns another one; restart the node and its pods"
+	Expired         Reason = "it has finished, and its time to live is over, so it stays away"
+	HistoryGap      Reason = "a part of the later history cannot be read, so Jobs may run again, and other deletions are not named: %s"
+	RunsAnew        Reason = "it had not finished, and starts anew"
+	MayRun          Reason = "it is encrypted. If it had not finished, it starts anew"
+	MissedRun       Reason = "if it has missed a run meanwhile, it starts that run at once"
 )
 
 // The reasons in Plan.Holds.
@@ -137,6 +148,14 @@ const (
 	RetainNew       Reason = "deleting the new claim destroys the data in its volume %s. To keep that data, first run"
 	DeleteNamespace Reason = "to get the old one back, pause GitOps or whatever has created it, and delete it again. Run the undo at once, before the history is compacted"
 	AttachOld       Reason = "to attach its old volume %s, pause GitOps if you use it, and run these. They restart the pods that use the claim"
+	BindOld         Reason = "it has no volume yet. To attach its old volume %s, run these"
+	RetainFirst     Reason = "the commands below may destroy the data in the volume %s. To keep that data, first run"
+	DeleteOperated  Reason = "to get the old one back, pause whatever has created the new one, and delete that. Its operator may then destroy what it manages, also outside Kubernetes"
+	RollBack        Reason = "Helm has upgraded the release %s since. This rolls it back, and deletes the objects that it has gained"
+	RewindRecord    Reason = "Helm may no longer show the release %s as deployed, as after helm uninstall --keep-history. This rewinds its record"
+	Uninstalled     Reason = "helm uninstall has deleted it. This leads back to the whole release %s"
+	OlderDeletion   Reason = "its own deletion is older. If you mean that one, this shows the steps"
+	BringBack       Reason = "deleted later, at %s. This brings it back"
 	KeepNew         Reason = "to keep the new one, and bring back only the other objects"
 	DeleteNew       Reason = "to get the old one back, pause whatever has created the new one, and delete that. Its content is then lost"
 	ReplaceRelease  Reason = "to get the old release %s back, pause GitOps, and uninstall the new one. That destroys its objects, so first set the volumes of its claims to Retain"

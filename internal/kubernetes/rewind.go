@@ -20,8 +20,11 @@ const (
 	OldKeys     Hazard = "this writes values with an encryption key that no object of their kind has any more (keys: %d). If kube-apiserver lacks it, it cannot list the kind, and stays unready after a restart."
 )
 
-// WouldReclaim is the reason for which a RewindGuard refuses a change.
-const WouldReclaim = "Kubernetes could then reclaim a volume, and destroy its data"
+// The reasons for which a RewindGuard refuses a change.
+const (
+	WouldReclaim     = "Kubernetes could then reclaim a volume, and destroy its data"
+	WouldDropVersion = "the definition would lose a stored version, whose objects Kubernetes could then not read"
+)
 
 // Warning is a hazard, and the number of keys that have it.
 type Warning struct {
@@ -32,6 +35,10 @@ type Warning struct {
 // RewindGuard examines the changes of an undo that selects keys instead of objects. It ignores
 // values that are not Kubernetes'. The zero value is ready for use.
 type RewindGuard struct {
+	// MayDropVersions, if not nil, reports whether the definition of the objects in a folder may
+	// lose their versions, as when the undo rewinds them too.
+	MayDropVersions func(folder string) bool
+
 	Warnings []Warning
 	// claims has the UID of each claim that the undo writes, and "" for one that it deletes.
 	claims map[objectName]string
@@ -49,13 +56,30 @@ type ReadValues func(key string) ([][]byte, error)
 // readObject returns the present value of an object, nil if it does not exist.
 type readObject func(objectName) ([]byte, error)
 
-// Allows reports whether a key may change from now to target, either of which may be nil. It adds
-// the hazard of an allowed change to g.Warnings. Calls must come in the order of writing.
-func (g *RewindGuard) Allows(now, target *mvccpb.KeyValue, readValues ReadValues) (isSafe bool, err error) {
+// Check returns why a key must not change from now to target, either of which may be nil, or "". It
+// adds the hazard of an allowed change to g.Warnings. Calls must come in the order of writing.
+func (g *RewindGuard) Check(now, target *mvccpb.KeyValue, readValues ReadValues) (refusal string, _ error) {
 	registry, n, ok := locateKey(cmp.Or(now, target))
 	if !ok {
-		return true, nil
+		return "", nil
 	}
+	if n.resource == definitions && findDroppedVersion(now.GetValue(), target.GetValue()) != "" {
+		plural, group, _ := strings.Cut(n.name, ".")
+		if g.MayDropVersions == nil || !g.MayDropVersions(registry+group+"/"+plural+"/") {
+			return WouldDropVersion, nil
+		}
+	}
+	isSafe, err := g.sparesVolumes(registry, n, now, target, readValues)
+	if !isSafe {
+		refusal = WouldReclaim
+	}
+	return refusal, err
+}
+
+// sparesVolumes reports whether a change lets Kubernetes reclaim no volume. It adds the hazards.
+func (g *RewindGuard) sparesVolumes(
+	registry string, n objectName, now, target *mvccpb.KeyValue, readValues ReadValues,
+) (bool, error) {
 	read := func(n objectName) ([]byte, error) {
 		values, err := readValues(registry + n.path())
 		return slices.Concat(values...), err

@@ -33,9 +33,9 @@ func rewind(t *testing.T, now, target store) (refused []string, _ []Warning) {
 		if now[path] == target[path] {
 			continue
 		}
-		isSafe, err := g.Allows(find(now, path), find(target, path), read)
+		refusal, err := g.Check(find(now, path), find(target, path), read)
 		require.NoError(t, err)
-		if !isSafe {
+		if refusal != "" {
 			refused = append(refused, path)
 		}
 	}
@@ -76,5 +76,23 @@ func TestRewindReclaimsNothing(t *testing.T) {
 	} {
 		refused, _ := rewind(t, c.now, c.target)
 		require.Equal(t, c.refused, refused, name)
+	}
+}
+
+func TestRewindKeepsStoredVersions(t *testing.T) {
+	crd := func(versions, storedVersions string) *mvccpb.KeyValue {
+		return &mvccpb.KeyValue{Key: []byte(DefaultRegistry + definitionPath), Value: []byte(stored("crd", "",
+			`,"spec":{"versions":[`+versions+`]},"status":{"storedVersions":[`+storedVersions+`]}`))}
+	}
+	const one, both = `{"name":"v1"}`, `{"name":"v1"},{"name":"v2"}`
+	for name, c := range map[string]struct{ stored, rewound, want string }{
+		"a stored version":        {`"v1","v2"`, "", WouldDropVersion},
+		"an unused version":       {`"v1"`, "", ""},
+		"the objects are rewound": {`"v1","v2"`, "/registry/a.io/ws/", ""},
+	} {
+		g := RewindGuard{MayDropVersions: func(folder string) bool { return folder == c.rewound }}
+		refusal, err := g.Check(crd(both, c.stored), crd(one, `"v1"`), nil)
+		require.NoError(t, err)
+		require.Equal(t, c.want, refusal, name)
 	}
 }

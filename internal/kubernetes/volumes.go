@@ -85,7 +85,7 @@ func (p *planner) adaptClaim(o *oldObject, w *Write) (edits []fieldEdit, ok bool
 		p.note(n, VolumeRemoved, "")
 		return nil, p.restore(w, old)
 	}
-	p.note(o.objectName, Reclaimed, n.name)
+	p.skip(o, Reclaimed, n.name)
 	return []fieldEdit{
 		removeField("spec", "volumeName"),
 		removeField("metadata", "annotations", "pv.kubernetes.io/bind-completed"),
@@ -104,7 +104,7 @@ func (p *planner) protectVolume(claim *oldObject, f fate) {
 	now := p.present[n]
 	v, isReadable := readFields[volume](now.GetValue())
 	isOwn := v.isFor(claim.objectName, claim.uid) || f == returns
-	if !isReadable || now.isTerminating || !isOwn || claim.isDerived {
+	if !isReadable || now.isTerminating || !isOwn || claim.isDerived || p.hasEarlierVolume(claim) {
 		return
 	}
 	if f != returns && v.Spec.ClaimRef.UID != "" {

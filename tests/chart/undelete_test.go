@@ -347,7 +347,7 @@ func undoAfterReclaim(s *shop) {
 	s.remove(s.path(""))
 	s.awaitGone(volumesPath + "/" + lost.Name)
 
-	require.Regexp(s.t, lost.Name+".*reclaimed", s.dolmen(s.undoNamespace()...))
+	require.Regexp(s.t, lost.Name+".*reclaimed", s.fail(s.undoNamespace()...))
 	s.requireWhole()
 	require.NotEqual(s.t, lost.UID, s.volume().UID)
 	s.requireVolume(s.volume())

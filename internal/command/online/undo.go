@@ -68,8 +68,8 @@ others. If the command is interrupted, run it again with the revision that it ha
 			if selection != nil {
 				return f.runForObjects(cmd, *selection)
 			}
-			if len(f.excluded) > 0 || f.unreadable {
-				return errors.New("--exclude and --include-unreadable are for --namespace, --kind and --object")
+			if len(f.excluded) > 0 {
+				return errors.New("--exclude is for --namespace, --kind and --object")
 			}
 			states, err := f.parseStates()
 			if err != nil {
@@ -157,7 +157,7 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 
 	request := past.UndoRequest{
 		Keys: k, Target: to.State, Dir: f.archive.scratch,
-		DeletedOnly: f.deletedOnly, WithoutLease: f.withoutLease, Leased: f.leased,
+		DeletedOnly: f.deletedOnly, WithoutLease: f.withoutLease, Leased: f.leased, Unreadable: f.unreadable,
 	}
 	if len(states) > 1 { // --changed-between
 		request.End = &states[1]
@@ -257,6 +257,9 @@ func (f *undoFlags) preview(ctx context.Context, out io.Writer, u *revert.Undo, 
 	}
 	if len(u.Warnings())+left[kubernetes.WouldReclaim] > 0 {
 		fmt.Fprintln(out, "To bring back deleted objects of Kubernetes safely, give --namespace, --kind or --object instead.")
+	}
+	if left[kubernetes.WouldDropVersion] > 0 {
+		fmt.Fprintln(out, "Change such a definition with kubectl. To write it all the same, add --include-unreadable.")
 	}
 	if n := left[revert.ChangedAgain]; n > 0 {
 		fmt.Fprintf(out,

@@ -94,7 +94,7 @@ func (f *undoFlags) undoObjects(cmd *cobra.Command, u *undelete.Undo, a advisor)
 		return err
 	}
 	printObjectPlan(out, plan)
-	a.print(out, adviceTitle, plan.Advice)
+	a.print(out, "What you can do:", plan.Advice)
 
 	result := undelete.Result{
 		Restored: plan.Objects(), Skipped: plan.Skipped, Notes: plan.Notes, Advice: plan.Advice,
@@ -124,9 +124,10 @@ func (f *undoFlags) undoObjects(cmd *cobra.Command, u *undelete.Undo, a advisor)
 	})
 	printRemarks(out, "Cannot come back after all:", withoutRemarks(result.Skipped, plan.Skipped))
 	printRemarks(out, "Since the preview:", withoutRemarks(result.Notes, plan.Notes))
-	a.print(out, adviceTitle, slices.DeleteFunc(slices.Clone(result.Advice), func(later kubernetes.Advice) bool {
+	added := slices.DeleteFunc(slices.Clone(result.Advice), func(later kubernetes.Advice) bool {
 		return slices.ContainsFunc(plan.Advice, func(a kubernetes.Advice) bool { return a.Remark == later.Remark })
-	}))
+	})
+	a.print(out, "Since the preview, you can also do this:", added)
 	if err != nil && !command.IsInterruption(err) {
 		return fmt.Errorf("after %s: %w\nTo bring back the rest, run the same command again",
 			countObjects(len(result.Restored)), err)
@@ -161,16 +162,19 @@ func (f *undoFlags) finishObjects(r undelete.Result, apart []kubernetes.Remark, 
 	switch {
 	case err != nil || len(r.Skipped) == 0 || f.dryRun:
 		return err
+	case r.Skipped[0].Reason == kubernetes.DeletedLater:
+		return fmt.Errorf("later deletions are not undone, such as that of %s; their commands are above",
+			r.Skipped[0].Object)
 	case r.IsBlocked:
 		return fmt.Errorf("the old objects are not back, because %s is new", r.Skipped[0].Object)
-	case r.Skipped[0].Reason == kubernetes.Differs || r.Skipped[0].Reason == kubernetes.MayDiffer:
-		return fmt.Errorf("%s is not as it was, and nothing was written", r.Skipped[0].Object)
+	case r.Skipped[0].IsDifference():
+		return fmt.Errorf("%s may not be as it was, and was not overwritten", r.Skipped[0].Object)
+	case !slices.ContainsFunc(r.Skipped, func(s kubernetes.Remark) bool { return s.Reason != kubernetes.Reclaimed }):
+		return fmt.Errorf("%s is back without its data, because its volume was reclaimed", r.Skipped[0].Object)
 	}
 	return fmt.Errorf("%s could not come back; remove the cause, and run the same command again",
 		countObjects(len(r.Skipped)))
 }
-
-const adviceTitle = "What you can do:"
 
 // advisor writes advice with commands that reach the cluster and the archive as the running one
 // does.

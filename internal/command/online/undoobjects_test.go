@@ -56,7 +56,7 @@ func TestUndoOfNamespace(t *testing.T) {
 	expect(command.StatusFailed, "undo -n shpo", "Did you mean Namespace shop?", "undo --namespace=shop --to=6 ")
 	expect(command.StatusOK, "undo -n shop --exclude svc --dry-run", "2 objects to bring back")
 	expect(command.StatusFailed, "undo -n shop --exclude svc/typo", "cannot exclude svc/typo")
-	expect(command.StatusUsage, "undo --prefix /a --to 2 --exclude svc", "are for --namespace")
+	expect(command.StatusUsage, "undo --prefix /a --to 2 --exclude svc", "is for --namespace")
 	expect(command.StatusFailed, "undo -n shop --to 7", "was already terminating")
 	expect(command.StatusFailed, "undo -n shop --etcd-prefix k8s", `no keys below "/k8s/"`)
 	expect(command.StatusUsage, "undo --kind secrets --namespace=", "--namespace is empty")

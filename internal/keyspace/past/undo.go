@@ -18,8 +18,8 @@ type UndoRequest struct {
 	// Preview is the revision whose keys are replaced. 0 means the current one.
 	Preview int64
 
-	DeletedOnly, WithoutLease, Leased bool
-	Dir                               string
+	DeletedOnly, WithoutLease, Leased, Unreadable bool
+	Dir                                           string
 }
 
 // Undo is an undo of keys, with the end of its window. The caller must close it.
@@ -41,7 +41,7 @@ func (c *Client) NewUndo(ctx context.Context, r UndoRequest) (u Undo, err error)
 	atPreview.Current = cmp.Or(r.Preview, c.Current)
 	u.Undo = &revert.Undo{
 		Client: c.Client, Keys: r.Keys, Preview: atPreview.Current, Target: r.Target,
-		DeletedOnly: r.DeletedOnly, WithoutLease: r.WithoutLease, Leased: r.Leased, Dir: r.Dir,
+		DeletedOnly: r.DeletedOnly, WithoutLease: r.WithoutLease, Leased: r.Leased, Unreadable: r.Unreadable, Dir: r.Dir,
 	}
 	if end := u.End; end != nil {
 		u.Window = &revert.Window{End: end.State, ListDeleted: func(ctx context.Context, fn func(key []byte)) error {

@@ -32,6 +32,8 @@ type Undo struct {
 	// they are skipped: such a key can be a lock, and only its owner knows whether it holds the
 	// lock.
 	Leased bool
+	// Unreadable also writes a definition of Kubernetes that lacks a version of its objects.
+	Unreadable bool
 	// Dir is the directory for a temporary file, which is made only for many changes. If it is
 	// empty, the system's directory is used.
 	Dir string
@@ -48,7 +50,11 @@ type Undo struct {
 // also none for a key that differs only by an ended lease.
 func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	u.plan = Plan{Client: u.Client, WithoutLease: u.WithoutLease, Leased: u.Leased, Dir: u.Dir}
-	u.guard = kubernetes.RewindGuard{}
+	u.guard = kubernetes.RewindGuard{MayDropVersions: func(folder string) bool {
+		all, k := WithPrefix(folder), u.Keys
+		isRewound := u.Window == nil && k.Filter == nil && k.Start <= all.Start && (k.End == "\x00" || k.End >= all.End)
+		return u.Unreadable || isRewound
+	}}
 	var window *windowReader
 	if u.Window != nil {
 		window = u.Client.newWindowReader(u.Keys, u.Window)
@@ -77,8 +83,8 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	})
 }
 
-// checkKubernetes skips a step after which Kubernetes could reclaim a volume, and records the
-// warning for one that rewinds its heartbeats, elections or allocations.
+// checkKubernetes skips a step after which Kubernetes could reclaim a volume or not read a kind. It
+// records the warning for one that rewinds its heartbeats, elections or allocations.
 func (u *Undo) checkKubernetes(ctx context.Context, s *Step) error {
 	isDeletion := u.Target.Revision == 0 && u.Target.Saved != nil // the target is no earlier state
 	hasLease := s.Before.GetLease() != 0 || s.After.GetLease() != 0
@@ -86,7 +92,7 @@ func (u *Undo) checkKubernetes(ctx context.Context, s *Step) error {
 		return nil
 	}
 
-	isSafe, err := u.guard.Allows(s.Before, s.After, func(key string) (values [][]byte, _ error) {
+	refusal, err := u.guard.Check(s.Before, s.After, func(key string) (values [][]byte, _ error) {
 		k := Keys{Start: key}
 		if strings.HasSuffix(key, "/") {
 			k = WithPrefix(key)
@@ -100,9 +106,7 @@ func (u *Undo) checkKubernetes(ctx context.Context, s *Step) error {
 		}
 		return values, err
 	})
-	if !isSafe {
-		s.Skipped = kubernetes.WouldReclaim
-	}
+	s.Skipped = refusal
 	return err
 }
 

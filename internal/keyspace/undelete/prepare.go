@@ -104,9 +104,13 @@ func (u *Undo) readArchivedJournal(ctx context.Context, c *past.Client, j *kuber
 		Keys: filterKeys(u.Selection.Registry(), j), Since: when.When{Revision: u.State.Revision}, Until: until,
 		Previous: true,
 	}
+	heads, err := readKeys(ctx, c.Client, 0, u.recovery.ListHeads())
+	if err != nil {
+		return err
+	}
 	hasEnough := false
-	_, err := c.ReadArchivedVersions(ctx, wanted, func(v replay.Version) error {
-		if hasEnough = u.recovery.HasSeenEnough(v.Event, v.Written); hasEnough {
+	_, err = c.ReadArchivedVersions(ctx, wanted, func(v replay.Version) error {
+		if hasEnough = len(heads) == 0 && u.recovery.HasSeenEnough(v.Event, v.Written); hasEnough {
 			return errEnough
 		}
 		j.Add(v.Event, v.Written)

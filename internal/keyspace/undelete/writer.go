@@ -36,9 +36,12 @@ func newWriter(c *revert.Client) *writer {
 }
 
 // addRemarks records what a plan tells the user. A later plan lacks the notes on objects that are
-// back.
+// back, and does not know that a claim is back without its data.
 func (w *writer) addRemarks(plan *kubernetes.Plan) {
-	w.result.Skipped, w.result.IsBlocked = plan.Skipped, plan.IsBlocked
+	lost := slices.DeleteFunc(w.result.Skipped, func(r kubernetes.Remark) bool {
+		return r.Reason != kubernetes.Reclaimed || slices.Contains(plan.Skipped, r)
+	})
+	w.result.Skipped, w.result.IsBlocked = slices.Concat(plan.Skipped, lost), plan.IsBlocked
 	for _, a := range plan.Advice {
 		if !w.isNoted[a.Remark] {
 			w.isNoted[a.Remark] = true
