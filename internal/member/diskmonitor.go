@@ -240,6 +240,17 @@ func (m *DiskMonitor) haltError() error {
 	return consensus.ErrDiskFull
 }
 
+// AreWritesStoppedByLostFiles reports whether no majority can commit, and a member's files are
+// gone. A snapshot is urgent then, so its login must work without the log.
+func (m *DiskMonitor) AreWritesStoppedByLostFiles() (isSo bool) {
+	if m.RefusesAll() {
+		m.EachLevel(func(member membership.Member, level DiskLevel) {
+			isSo = isSo || level == DiskFull && m.cause(member.ID) == diagnosis.FilesGone
+		})
+	}
+	return isSo
+}
+
 // mayLoseEntries reports whether a restart may lack the entries that were just stored. The raft log
 // notices that before the next check does.
 func (m *DiskMonitor) mayLoseEntries() bool {

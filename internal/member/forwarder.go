@@ -373,7 +373,8 @@ func (f *Forwarder) Progress() Progress {
 	st := f.cfg.Consensus.Status()
 	return Progress{
 		Member: st.ID, Applied: f.cfg.State.AppliedIndex(), KnowsLeader: st.Lead != 0,
-		CanServe: !f.isTroubled(f.view.Load()) && !st.IsLearner && !IsClosed(f.cfg.Stopping),
+		CanServe: !f.isTroubled(f.view.Load()) && !st.IsLearner && !IsClosed(f.cfg.Stopping) &&
+			!f.cfg.Disks.AreWritesStoppedByLostFiles(), // a token of this member would be valid only here
 		Standing: f.standing(&st),
 	}
 }

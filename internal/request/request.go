@@ -147,6 +147,9 @@ type MemberStatus struct {
 
 	// FilesGone says that files of this member were deleted or replaced.
 	FilesGone bool
+	// IsQuorumLostWithFiles says that no majority can commit, and that some member's files are
+	// gone.
+	IsQuorumLostWithFiles bool
 }
 
 // Stages holds the time that a request spent in each stage. A request passes the stages in this

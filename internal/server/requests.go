@@ -144,6 +144,8 @@ func (s *servedMember) Status() request.MemberStatus {
 		DowngradeTarget:  down.TargetVersion,
 		DiskProblems:     s.requests.config.Disks.Problems(),
 		FilesGone:        s.requests.config.Disks.AreFilesGone(),
+
+		IsQuorumLostWithFiles: s.requests.config.Disks.AreWritesStoppedByLostFiles(),
 	}
 }
 

@@ -30,7 +30,7 @@ const loginAttempts = 10
 // users, writes the login to the raft log without the password, and returns a token. If users or
 // roles change meanwhile, it tries again, up to loginAttempts times in all.
 func (s authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
-	if s.member.Status().FilesGone {
+	if st := s.member.Status(); st.FilesGone || st.IsQuorumLostWithFiles {
 		return s.authenticateLocally(ctx, r)
 	}
 
@@ -64,9 +64,9 @@ func (s authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest)
 	return nil, toStatus(auth.ErrOldRevision)
 }
 
-// authenticateLocally is Authenticate without the log and without a leader, for a member whose
-// files are gone and that cannot forward the call. An administrator needs a token to save the last
-// copy of the data. Other members do not know a simple token of this login.
+// authenticateLocally is Authenticate without the log and without a leader, for a member that
+// cannot commit or forward it because of lost files. An administrator needs a token to save the
+// last copy of the data. Other members do not know a simple token of this login.
 func (s authServer) authenticateLocally(
 	ctx context.Context, r *pb.AuthenticateRequest,
 ) (*pb.AuthenticateResponse, error) {
