@@ -183,7 +183,8 @@ func (p *planner) checkReplaced(o *oldObject) {
 		p.checkNewClaim(o)
 		return
 	case isOpaque && isOwn && isOnlyData(o.resource) && findRelease(o.objectName) == "":
-		// Its owner is unknown, so it may be a controller's. It is missed if the user has asked for it.
+		// Its owner is unknown, so it may be a controller's. It is missed if the user has asked for
+		// it.
 		if p.selection.kind != "" && p.selection.includes(o.objectName) {
 			p.skip(o, MayBeReplaced, "")
 		} else {

@@ -264,11 +264,12 @@ func TestCreateLeavesWhatIsNotOurs(t *testing.T) {
 // back. A later write would be in a segment that has no name.
 func TestNothingIsWrittenAfterAFailure(t *testing.T) {
 	smallSegments(t, 4<<10)
-	l, dir := create(t, Options{})
+	l, dir := create(t, Options{Inline: true}) // such a log does not look for its files first
 	require.NoError(t, l.Append(hardState(1, 7, 0), entries(1, 1, 1)))
 	require.NoError(t, os.Rename(dir, dir+".away"))
 	next, err := uint64(2), error(nil)
 	for ; err == nil; next++ {
+		require.Less(t, next, uint64(10_000), "no segment was begun")
 		err = l.Append(nil, entries(1, next, next))
 	}
 	require.NoError(t, os.Rename(dir+".away", dir))

@@ -215,6 +215,7 @@ func undoInConsole(s *shop) {
 	defer closeTab()
 	require.NoError(s.t, chromedp.Do(ctx,
 		chromedp.Navigate(login.String()),
+		chromedp.WaitVisible(chromedp.CSS("#content")), // the first page leads on by itself
 		chromedp.Navigate(page.String()),
 		chromedp.SendKeys(chromedp.CSS("input[name=namespace]"), s.namespace+"\r"),
 		chromedp.Click(chromedp.CSS("#bring-back")),

@@ -41,7 +41,8 @@ func (c *Client) NewUndo(ctx context.Context, r UndoRequest) (u Undo, err error)
 	atPreview.Current = cmp.Or(r.Preview, c.Current)
 	u.Undo = &revert.Undo{
 		Client: c.Client, Keys: r.Keys, Preview: atPreview.Current, Target: r.Target,
-		DeletedOnly: r.DeletedOnly, WithoutLease: r.WithoutLease, Leased: r.Leased, Unreadable: r.Unreadable, Dir: r.Dir,
+		DeletedOnly: r.DeletedOnly, WithoutLease: r.WithoutLease, Leased: r.Leased,
+		Unreadable: r.Unreadable, Dir: r.Dir,
 	}
 	if end := u.End; end != nil {
 		u.Window = &revert.Window{End: end.State, ListDeleted: func(ctx context.Context, fn func(key []byte)) error {
