@@ -31,15 +31,22 @@ func TestListDetails(t *testing.T) {
 	endpoint, c := newCluster(t)
 	lease, err := c.Grant(t.Context(), 1000)
 	require.NoError(t, err)
-	put(t, c, "/a", "one\n<two>", clientv3.WithLease(lease.ID))
 	put(t, c, "/long", strings.Repeat("x", 500))
 	put(t, c, "/secret", newObject("Secret", "hunter2"))
 	put(t, c, "/secrets/text", "hunter2")
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
 
+	// A member does not know the time of a write in its first moments.
+	require.EventuallyWithT(t, func(check *assert.CollectT) {
+		_, err := c.Put(t.Context(), "/a", "one\n<two>", clientv3.WithLease(lease.ID))
+		require.NoError(check, err)
+		_, page := b.request(http.MethodGet, "keys", "")
+		require.Regexp(check, `>a</a>.* s ago<`, page)
+	}, 20*time.Second, 10*time.Millisecond)
+
 	page := b.awaitPage("keys", `<details open>`,
-		`>a</a>.*>lease</span> one &lt;two&gt;<.*>9 B<.*revision 2">\d+ s ago<`, `>x{100}…<.*>500 B<`, `Secret web/front`)
+		`>a</a>.*>lease</span> one &lt;two&gt;<.*>9 B<.*revision \d+">\d+ s ago<`, `>x{100}…<.*>500 B<`, `Secret web/front`)
 	require.Equal(t, []string{"/", "a", "long", "secret", "secrets/"}, entries(page))
 	require.NotRegexp(t, "hunter|aHVudGVy", page+b.awaitPage("keys?prefix=/secrets/", ">text</a>"))
 	require.Contains(t, b.follow(page, "a"), `data-folder="keys?prefix=%2F"`, "the tree stays beside the value")
