@@ -122,7 +122,8 @@ func (d *Directory) CheckFiles() error {
 	}
 
 	// A takeover renames the first file to the second, so this order cannot miss both.
-	if !(d.IsTakeOverPending() && d.has(convertedFile)) && !d.has(formatFile) {
+	isConverted := d.IsTakeOverPending() && d.has(convertedFile)
+	if !isConverted && !d.has(formatFile) {
 		return fmt.Errorf("%s %w", d.memberPath(formatFile), files.ErrGone)
 	}
 	return nil

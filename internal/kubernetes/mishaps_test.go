@@ -437,7 +437,8 @@ func TestHindsight(t *testing.T) {
 			command string
 		}{
 			"a slow hook": {
-				[]event{{0, record, uninstalling}, {60, "configmaps/n/c", ""}, {61, record, ""}}, "--namespace=n --to=9",
+				[]event{{0, record, uninstalling}, {60, "configmaps/n/c", ""}, {61, record, ""}},
+				"--namespace=n --to=9",
 			},
 			"--keep-history": {
 				[]event{{0, record, encrypted}, {1, "configmaps/n/c", ""}, {2, record, encrypted}},
