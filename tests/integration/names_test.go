@@ -33,6 +33,8 @@ func knownFlags(t *testing.T) map[string]bool {
 		"now": true, "no-block": true, "no-hooks": true, "atomic": true, "rollback-on-failure": true, "wait": true,
 		// Flags of kubeadm, RKE2 and the etcdutl of etcd.
 		"etcd-upgrade": true, "cluster-reset-restore-path": true, "target-version": true, "force": true,
+		// Flags of kube-apiserver and kubectl.
+		"etcd-servers-overrides": true, "cascade": true,
 	}
 	texts := config.Help(engines.DescribeAll())
 	for _, command := range []string{
