@@ -164,9 +164,9 @@ func (c *conn) startRun(closed bool) {
 	c.flush()
 }
 
-// sendDue makes n requests that were due at a time. Requests for which no caller is free are sent
-// when one is, or shed.
-func (c *conn) sendDue(when time.Time, n int) {
+// queueDue makes n requests that were due at a time, without writing them. Requests for which no
+// caller is free are sent when one is, or shed.
+func (c *conn) queueDue(when time.Time, n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for range n {
@@ -178,6 +178,12 @@ func (c *conn) sendDue(when time.Time, n int) {
 			c.mu.due = append(c.mu.due, when)
 		}
 	}
+}
+
+// sendQueued writes the requests of queueDue.
+func (c *conn) sendQueued() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	c.flush()
 }
 

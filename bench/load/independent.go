@@ -19,9 +19,9 @@ const slot = 100 * time.Microsecond
 // independentRequests returns requests that are due at random times on random connections, as those
 // of independent clients are: the intervals have an exponential distribution. Equal arguments give
 // equal requests.
-func independentRequests(long time.Duration, rate float64, connections int) iter.Seq[dueRequest] {
+func independentRequests(long time.Duration, rate float64, connections int, seed uint64) iter.Seq[dueRequest] {
 	return func(yield func(dueRequest) bool) {
-		random := rand.New(rand.NewPCG(1, 1))
+		random := rand.New(rand.NewPCG(1, 1+seed))
 		mean := float64(time.Second) / rate / float64(slot) // in slots
 		for exact := 0.; ; {
 			exact += random.ExpFloat64() * mean

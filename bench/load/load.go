@@ -79,6 +79,9 @@ type Config struct {
 	// Independent is set if requests are due at random times and on random connections, as those of
 	// independent clients are. Then every run needs a rate.
 	Independent bool
+	// Seed selects those times. Loads that run together need different seeds, or their requests
+	// would coincide.
+	Seed uint64
 	// Refusable, unless it is nil, is the method for which the error "too many requests" does not
 	// end a run. Such a request is not counted, and its caller makes the next one at once.
 	Refusable *Method
@@ -89,6 +92,7 @@ type Config struct {
 // Load is a set of connections with their callers.
 type Load struct {
 	conns  []*conn
+	seed   uint64
 	poller *poller // for independent clients; otherwise each connection has a goroutine that reads
 	// ctx is cancelled when a connection fails, with the reason as its cause.
 	ctx  context.Context
@@ -120,7 +124,7 @@ var errClosed = errors.New("the load is closed")
 
 // Dial connects to the servers. It sends no requests yet.
 func Dial(ctx context.Context, config Config) (l *Load, err error) {
-	l = &Load{}
+	l = &Load{seed: config.Seed}
 	l.ctx, l.fail = context.WithCancelCause(ctx)
 	if config.Independent {
 		if l.poller, err = newPoller(); err != nil {
@@ -215,7 +219,7 @@ func (l *Load) Run(long time.Duration, rate float64) (r Result, err error) {
 	}
 	switch {
 	case l.poller != nil:
-		err = l.poller.run(l.ctx, independentRequests(long, rate, len(l.conns)), &r.Late)
+		err = l.poller.run(l.ctx, independentRequests(long, rate, len(l.conns), l.seed), &r.Late)
 	case rate > 0:
 		err = paceRequests(l.ctx, long, rate, l.sendDue)
 	default:
@@ -246,7 +250,11 @@ func (l *Load) Run(long time.Duration, rate float64) (r Result, err error) {
 }
 
 // sendDue makes n requests on one of the connections, which take turns.
-func (l *Load) sendDue(turn int, when time.Time, n int) { l.conns[turn%len(l.conns)].sendDue(when, n) }
+func (l *Load) sendDue(turn int, when time.Time, n int) {
+	c := l.conns[turn%len(l.conns)]
+	c.queueDue(when, n)
+	c.sendQueued()
+}
 
 // errBusy is returned if requests are still in flight at the end of a time limit.
 var errBusy = errors.New("requests were not answered in time")

@@ -307,8 +307,8 @@ func TestServerStops(t *testing.T) {
 
 // Requests of independent clients are due at random times, which are the same in every run.
 func TestIndependentRequests(t *testing.T) {
-	all := slices.Collect(independentRequests(time.Second, 10_000, 64))
-	require.Equal(t, all, slices.Collect(independentRequests(time.Second, 10_000, 64)))
+	all := slices.Collect(independentRequests(time.Second, 10_000, 64, 0))
+	require.Equal(t, all, slices.Collect(independentRequests(time.Second, 10_000, 64, 0)))
 	require.InDelta(t, 10_000, len(all), 400)
 	alone, perConnection := 0, map[int]int{}
 	for i, r := range all[1:] {
@@ -348,7 +348,7 @@ func TestTransports(t *testing.T) {
 			}
 			test.config.Independent = true
 			l = dial(t, test.config, 8, 4, func() Caller { return newEcho(t, 20_000, unlimited) })
-			want := len(slices.Collect(independentRequests(100*time.Millisecond, 2000, 8)))
+			want := len(slices.Collect(independentRequests(100*time.Millisecond, 2000, 8, 0)))
 			for range 2 {
 				s.puts.Store(0)
 				r, err = l.Run(100*time.Millisecond, 2000)

@@ -10,6 +10,7 @@ import (
 	"net"
 	"os"
 	"runtime"
+	"slices"
 	"syscall"
 	"time"
 
@@ -22,20 +23,20 @@ import (
 // wakes up only to send requests, and reads what has arrived until then: the kernel knows when that
 // was.
 //
-// Measured once beside Dolmen, on a virtual machine with two processors: a request takes 27 us of
-// this process's time at 15,000 puts a second, and 10 us at 80,000 gets. Half of the requests are
-// sent at most 25 us late, and 99% at most 5 ms and 1.4 ms. With a goroutine for each connection a
-// put took 37 us, because every response woke up the process.
+// Requests that are due together share a write on each connection. The thread has normal priority,
+// because a higher one starves the server on a small machine.
 type poller struct {
 	epoll  int
 	conns  []*conn
+	queued []*conn // have requests that are not written yet
 	events [256]unix.EpollEvent
 	// delay is how long after its time a sleep usually ends. Sleeps are shortened by it.
 	delay time.Duration
 }
 
-// highPriority is the nice value of the poller's thread.
-const highPriority = -19
+// longSleep is the time from which on the poller reads again after a sleep. The kernel keeps only
+// the newest time of arrival, so a response must be read before the next request is answered.
+const longSleep = time.Millisecond
 
 func newPoller() (*poller, error) {
 	epoll, err := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
@@ -63,35 +64,55 @@ func (p *poller) run(ctx context.Context, requests iter.Seq[dueRequest], late *m
 	if err := unix.Prctl(unix.PR_SET_TIMERSLACK, 1, 0, 0, 0); err != nil { // otherwise sleeps last 50 us longer
 		return fmt.Errorf("set the timer slack: %w", err)
 	}
-	// A server that this thread starts later would inherit its timer slack and its priority.
+	// A server that this thread starts later would inherit its timer slack.
 	defer func() { _ = unix.Prctl(unix.PR_SET_TIMERSLACK, 0, 0, 0, 0) }()
-	priority, err := unix.Getpriority(unix.PRIO_PROCESS, unix.Gettid()) // 20 minus the nice value
-	if err != nil {
-		return fmt.Errorf("get the priority: %w", err)
-	}
-	defer func() { _ = unix.Setpriority(unix.PRIO_PROCESS, unix.Gettid(), 20-priority) }()
 
-	// Clients on other machines do not wait for the server's processors. Without the permission for
-	// this, half of the requests are more than 1 ms late at 80,000 a second.
-	_ = unix.Setpriority(unix.PRIO_PROCESS, unix.Gettid(), highPriority)
+	defer p.flush()
 	began, reached := time.Now(), time.Duration(0)
 	for r := range requests {
+		due := began.Add(r.at)
 		if r.at > reached {
-			reached = r.at
-			if err := p.receive(0); err != nil {
+			p.flush()
+			if err := p.receiveUntil(ctx, due); err != nil {
 				return err
 			}
-			if ctx.Err() != nil {
-				return context.Cause(ctx)
-			}
-			p.sleepUntil(began.Add(r.at))
+			reached = max(r.at, time.Since(began))
 		}
-		now, due := time.Now(), began.Add(r.at)
+
+		now := time.Now()
 		late.Add(now.Sub(due))
 		if now.Before(due) {
 			due = now
 		}
-		p.conns[r.connection].sendDue(due, 1)
+		c := p.conns[r.connection]
+		c.queueDue(due, 1)
+		if !slices.Contains(p.queued, c) {
+			p.queued = append(p.queued, c)
+		}
+	}
+	return nil
+}
+
+// flush writes the queued requests.
+func (p *poller) flush() {
+	for _, c := range p.queued {
+		c.sendQueued()
+	}
+	p.queued = p.queued[:0]
+}
+
+// receiveUntil processes the responses that have arrived, and returns at about the given time.
+func (p *poller) receiveUntil(ctx context.Context, end time.Time) error {
+	if err := p.receive(0); err != nil {
+		return err
+	}
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	isLong := time.Until(end) >= longSleep
+	p.sleepUntil(end)
+	if isLong {
+		return p.receive(0)
 	}
 	return nil
 }
@@ -103,8 +124,8 @@ func (p *poller) sleepUntil(end time.Time) {
 		return
 	}
 	long := unix.NsecToTimespec(left.Nanoseconds())
-	if unix.Nanosleep(&long, nil) != nil {
-		return // a signal of the Go runtime
+	for errors.Is(unix.Nanosleep(&long, &long), unix.EINTR) { // a signal of the Go runtime
+		continue
 	}
 	// The median is found by equal steps, since single sleeps can be very late.
 	if time.Now().Before(end) {

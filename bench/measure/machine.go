@@ -72,6 +72,29 @@ func processorTicks() (idle, all float64) {
 	return idle, all
 }
 
+// StolenTime returns how long the hypervisor has withheld processors since the machine started, as
+// the sum over all of them. It is 0 on systems without /proc/stat.
+func StolenTime() time.Duration {
+	const steal = 8 // its place in the first line
+	text, _ := os.ReadFile("/proc/stat")
+	fields := strings.Fields(string(text))
+	if len(fields) <= steal {
+		return 0
+	}
+	ticks, _ := strconv.ParseInt(fields[steal], 10, 64)
+	return time.Duration(ticks) * (time.Second / ticksPerSecond)
+}
+
+// WakeUps returns how often the present threads of a process have gone to sleep, and so were woken.
+func WakeUps(pid int) (sum float64) {
+	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid)) // the pattern is valid
+	for _, path := range threads {
+		n, _ := strconv.ParseFloat(procField(path, "voluntary_ctxt_switches"), 64) // 0 if it has ended
+		sum += n
+	}
+	return sum
+}
+
 // ThisMachine describes the current machine, as far as /proc has the data.
 func ThisMachine() Machine {
 	m := Machine{CPU: runtime.GOARCH, Cores: runtime.NumCPU(), System: runtime.GOOS, Go: runtime.Version()}

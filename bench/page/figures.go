@@ -3,6 +3,8 @@ package main
 import (
 	"fmt"
 	"slices"
+
+	"github.com/dolmen-io/dolmen/bench/goals"
 )
 
 type language int
@@ -19,7 +21,7 @@ type text [2]string
 type figure struct {
 	group, name string // in the report
 	label       text
-	// ofGenerator is set if the figure describes the load generator, and not the servers.
+	// ofGenerator is set if the figure describes the load generator or the machine, not the servers.
 	ofGenerator bool
 	// withBackup is set if Dolmen's value is that with a continuous backup.
 	withBackup bool
@@ -41,6 +43,8 @@ func tables() []table {
 		{"steady", text{"Kubernetes, 500 updates/s, ", "Kubernetes，每秒 500 次更新，"}, steadyFigures()},
 		{"burst", text{"Kubernetes, a burst: ", "Kubernetes，突发写入："}, burstFigures()},
 		{"ordinary", text{"Kubernetes, 30 nodes: ", "Kubernetes，30 个节点："}, ordinaryFigures()},
+		{"ordinary-latency", text{"Kubernetes, 30 nodes: ", "Kubernetes，30 个节点："}, ordinaryLatencyFigures()},
+		{"wear", text{"Wear of the disk, ", "磁盘磨损，"}, wearFigures()},
 		{"variants", kubernetes, variantFigures()},
 		{"ladder", kubernetes, ladderFigures()},
 		{"waiting", text{"Three members: ", "三个成员："}, waitingFigures()},
@@ -79,10 +83,19 @@ func groupFigures(group string, prefix text, quantities ...quantity) (all []figu
 func updateFigures(rate string) []figure {
 	group := "Kubernetes, " + rate + " updates a second"
 	prefix := text{rate + " updates/s: ", "每秒 " + rate + " 次更新："}
-	return append(groupFigures(group, prefix, updateCPU, updateP50, updateP99, eventP99, peak), figure{
+	all := append(groupFigures(group, prefix, updateCPU, updateP50, updateP99, eventP99, peak), figure{
 		group: group, name: "CPU time of the load generator for an update", ofGenerator: true,
 		label: text{prefix[english] + "the load generator's CPU time for an update"},
 	})
+	return append(all, controlFigures(group, prefix[english])...)
+}
+
+// controlFigures returns the controls of a group's latencies.
+func controlFigures(group, prefix string) (all []figure) {
+	for _, name := range []string{goals.NullP99, goals.Lateness, goals.Stolen} {
+		all = append(all, figure{group: group, name: name, label: text{prefix + name}, ofGenerator: true})
+	}
+	return all
 }
 
 func variantFigures() []figure {
@@ -90,18 +103,23 @@ func variantFigures() []figure {
 	return slices.Concat(
 		groupFigures(group+"no compactions", text{"no compactions: ", "不压缩历史版本："},
 			updateCPU, updateP99, eventP99, peak),
+		controlFigures(group+"no compactions", "no compactions: "),
 		groupFigures(group+"lists and progress requests", text{"with reads: ", "同时读取："}, updateP99,
 			quantity{name: "p99 of a progress answer", label: text{"p99 of a progress answer", "进度响应延迟的 p99"}},
-			quantity{name: "median of a list", label: text{"p50 of a list", "列表耗时的 p50"}}))
+			quantity{name: "median of a list", label: text{"p50 of a list", "列表耗时的 p50"}}),
+		controlFigures(group+"lists and progress requests", "with reads: "))
 }
 
 func steadyFigures() []figure {
-	return groupFigures("Kubernetes, 500 updates a second, steady state",
-		text{"steady state: ", "稳态："}, updateCPU, updateP50, updateP99, eventP99, peak)
+	const group = "Kubernetes, 500 updates a second, steady state"
+	prefix := text{"steady state: ", "稳态："}
+	return append(groupFigures(group, prefix, updateCPU, updateP50, updateP99, eventP99, peak),
+		controlFigures(group, prefix[english])...)
 }
 
 func burstFigures() []figure {
-	return groupFigures("Kubernetes, a burst", text{},
+	const group = "Kubernetes, a burst"
+	all := groupFigures(group, text{},
 		quantity{"writes", text{"updates", "更新"}},
 		quantity{"failed writes", text{"failed updates", "失败的更新"}},
 		quantity{"p50 of an event's delay", text{"p50 of an event", "事件延迟的 p50"}},
@@ -112,20 +130,47 @@ func burstFigures() []figure {
 		quantity{"p99 of a linearizable get", text{"p99 of a linearizable get", "线性一致性读延迟的 p99"}},
 		quantity{"p99 of a lease's renewal", text{"p99 of a lease's renewal", "租约续期延迟的 p99"}},
 		quantity{"failed gets, renewals and compactions", text{"other failed requests", "其他失败的请求"}})
+	return append(all, controlFigures(group, "")...)
+}
+
+// backupFigures returns figures of one group, with the values of Dolmen with a backup.
+func backupFigures(group string, quantities ...quantity) []figure {
+	all := groupFigures(group, text{"Dolmen with a backup: ", "Dolmen 启用备份："}, quantities...)
+	for i := range all {
+		all[i].withBackup = true
+	}
+	return all
 }
 
 func ordinaryFigures() []figure {
-	const group = "Kubernetes, an ordinary cluster"
-	cpu := quantity{"CPU time of all members in a second", text{"CPU time in a second", "每秒的 CPU 时间"}}
+	cpu := quantity{goals.ClusterCPU, text{"CPU time in a second", "每秒的 CPU 时间"}}
+	wakeUps := quantity{goals.WakeUps, text{"wake-ups of a member's threads", "单个成员的线程唤醒次数"}}
 	memory := quantity{"memory of a member at the end", text{"memory of a member", "单个成员的内存"}}
-	getP50 := quantity{"p50 of a linearizable get", text{"p50 of a get", "读延迟的 p50"}}
+	anonymous := quantity{goals.Anonymous, text{"anonymous memory of a member", "单个成员的匿名内存"}}
+	pages := quantity{goals.FilePages, text{"pages of the program and other files", "程序及其他文件的内存页"}}
+	return slices.Concat(
+		groupFigures(goals.Ordinary, text{}, cpu, wakeUps, memory, anonymous, pages),
+		backupFigures(goals.Ordinary, cpu, memory, anonymous),
+		groupFigures(goals.Idle, text{"no clients: ", "无客户端："}, cpu, wakeUps, anonymous))
+}
 
-	archived := groupFigures(group, text{"Dolmen with a backup: ", "Dolmen 启用备份："},
-		cpu, memory, updateP50, updateP99)
-	for i := range archived {
-		archived[i].withBackup = true
+func ordinaryLatencyFigures() []figure {
+	getP50 := quantity{"p50 of a linearizable get", text{"p50 of a get", "读延迟的 p50"}}
+	return slices.Concat(
+		groupFigures(goals.OrdinaryLatency, text{}, updateP50, updateP99, getP50),
+		backupFigures(goals.OrdinaryLatency, updateP50, updateP99),
+		controlFigures(goals.OrdinaryLatency, ""))
+}
+
+func wearFigures() []figure {
+	var all []quantity
+	for _, age := range []text{{goals.NewMember, "新成员："}, {goals.OldMember, "写满多个日志段后："}} {
+		for _, what := range []text{{goals.Written, "每次写入的磁盘写入量"}, {goals.Flushes, "每次写入的刷盘次数"}} {
+			name := age[english] + what[english]
+			all = append(all, quantity{name, text{name, age[chinese] + what[chinese]}})
+		}
 	}
-	return slices.Concat(groupFigures(group, text{}, cpu, memory, updateP50, updateP99, getP50), archived)
+	return append(groupFigures(goals.Wear, text{}, all...), backupFigures(goals.Wear, all...)...)
 }
 
 func waitingFigures() []figure {

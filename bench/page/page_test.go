@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
@@ -49,11 +50,12 @@ func sampleReport() *measure.Report {
 		r.Add("requests", ours, measure.Figure{Name: name, Value: value})
 	}
 	r.Add("Kubernetes, rising rates", ours, measure.Figure{Name: "p99 at 8000 updates a second", Unit: "ms", Value: 9})
-	r.Add("p99", ours, measure.Figure{Name: "15,000 puts a second", Unit: "us", Value: 7100})
+	r.Add(goals.Gets, ours, measure.Figure{Name: goals.P99, Unit: "ms", Value: 7.1})
+	r.Add(goals.Gets, goals.Null, measure.Figure{Name: goals.P99, Value: 1})
+	r.Add(goals.Wear, ours, measure.Figure{Name: goals.NewMember + goals.Flushes, Value: 2.1234})
 	r.Add("requests", ours, measure.Figure{Name: "checks of permissions", Unit: "/s", HigherIsBetter: true, Value: 2e5})
 	for subject, value := range map[string]float64{measure.Reference: 6, ours: 2, "dolmen-backup": 3} {
-		r.Add("Kubernetes, an ordinary cluster", subject,
-			measure.Figure{Name: updateP50.name, Unit: "ms", Value: value})
+		r.Add(goals.OrdinaryLatency, subject, measure.Figure{Name: updateP50.name, Unit: "ms", Value: value})
 	}
 	return r
 }
@@ -69,12 +71,15 @@ func TestInsertFigures(t *testing.T) {
 			"* Full load, transactions that update a key: 900/s (etcd: 1,000/s)\n",
 		"ladder": "| one round | etcd | Dolmen | ratio |\n" + alignments +
 			"| p99 at 8,000 updates/s | - | 9.00 ms | - |\n",
-		"ordinary": "| one round | etcd | Dolmen | ratio |\n" + alignments +
+		"ordinary-latency": "| one round | etcd | Dolmen | ratio |\n" + alignments +
 			"| p50 of an update | 6.00 ms | 2.00 ms | 3.0 |\n" +
 			"| Dolmen with a backup: p50 of an update | 6.00 ms | 3.00 ms | 2.0 |\n",
 		"targets": "| | etcd | Dolmen | target |\n" + alignments +
-			"| p99 at 15,000 puts/s | - | 7,100 us | 7,000 us: **not met** |\n" +
 			"| checks of permissions at full load | - | 200,000/s | 150,000/s: met |\n",
+		"latencies": "| | null server | Dolmen |\n|---|--:|--:|\n| 80,000 gets a second: p99 | 1.00 ms | 7.10 ms |\n",
+		"wear": "| one round | etcd | Dolmen | ratio |\n" + alignments +
+			"| new member: flushes for a put | - | 2.12 | - |\n" +
+			"| Dolmen with a backup: new member: flushes for a put | - | - | - |\n",
 		"large": "`make bench-pages` measures these figures.\n",
 	} {
 		before, after := "# Title\n"+beginMark+name+markEnd, endMark+"Text.\n"

@@ -6,16 +6,17 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
 // ours is the name of Dolmen among the subjects.
-const ours = "dolmen"
+const ours = goals.Dolmen
 
 // subject returns the subject whose values stand in Dolmen's column.
 func (f figure) subject() string {
 	if f.withBackup {
-		return ours + "-backup"
+		return goals.WithBackup
 	}
 	return ours
 }
@@ -24,13 +25,13 @@ func (f figure) subject() string {
 type reports []*measure.Report
 
 // findRow returns the row of a figure, nil if it was not measured.
-func (all reports) findRow(f figure) (*measure.Row, *measure.Report) {
+func (all reports) findRow(f figure) *measure.Row {
 	for _, r := range all {
 		if row := r.FindRow(f.group, f.name); row != nil {
-			return row, r
+			return row
 		}
 	}
-	return nil, nil
+	return nil
 }
 
 // render returns the text for the mark with a name.
@@ -40,6 +41,10 @@ func (all reports) render(name string, lang language) (string, error) {
 		return describeSetup(all[0]), nil
 	case "targets":
 		return all.renderTargets(), nil
+	case "goals":
+		return all.renderGoals(), nil
+	case "latencies":
+		return all.renderLatencies(), nil
 	case "summary":
 		return all.renderSummary(lang), nil
 	}
@@ -67,9 +72,9 @@ func (all reports) renderTable(t table) string {
 	var rows string
 	var rounds int
 	for _, f := range t.figures {
-		if row, r := all.findRow(f); row != nil {
+		if row := all.findRow(f); row != nil {
 			rows += formatRow(f, row)
-			rounds = r.Rounds
+			rounds = max(rounds, len(row.Values[f.subject()]))
 		}
 	}
 	switch rounds {
@@ -96,7 +101,7 @@ func formatMedian(row *measure.Row, subject string) string {
 	switch {
 	case !ok:
 		return "-"
-	case row.Unit == "" && median < 100: // a count needs no decimal zeros
+	case row.Unit == "" && median < 100 && math.Mod(median, 0.5) == 0: // a count needs no decimal zeros
 		return fmt.Sprint(median)
 	}
 	return formatDigits(median, 3) + formatUnit(row.Unit)

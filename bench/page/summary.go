@@ -24,7 +24,7 @@ func (all reports) listComparisons(lang language) (list []comparison) {
 	commas := strings.NewReplacer(": ", ", ", "：", "，")
 	for _, t := range tables() {
 		for _, f := range t.figures {
-			row, _ := all.findRow(f)
+			row := all.findRow(f)
 			if row == nil || f.ofGenerator {
 				continue
 			}

@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
@@ -14,8 +15,6 @@ type target struct {
 }
 
 var targets = []target{
-	{"p99", "15,000 puts a second", "p99 at 15,000 puts/s", 7000},
-	{"p99", "80,000 gets a second", "p99 at 80,000 linearizable gets/s", 7000},
 	{"requests", "checks of permissions", "checks of permissions at full load", 150_000},
 	{"p99", "checks of permissions", "p99 at 150,000 checks/s", 0},
 }
@@ -24,7 +23,7 @@ var targets = []target{
 func (all reports) renderTargets() string {
 	var rows string
 	for _, t := range targets {
-		if row, _ := all.findRow(figure{group: t.group, name: t.name}); row != nil {
+		if row := all.findRow(figure{group: t.group, name: t.name}); row != nil {
 			rows += fmt.Sprintf("| %s | %s | %s | %s |\n", t.label, formatMedian(row, measure.Reference),
 				formatMedian(row, ours), t.judge(row))
 		}
@@ -33,6 +32,30 @@ func (all reports) renderTargets() string {
 		return notMeasured
 	}
 	return "| | etcd | Dolmen | target |\n" + alignments + rows
+}
+
+// renderGoals returns the table of the goals for latency and for small clusters.
+func (all reports) renderGoals() string {
+	return goals.Render(func(group, name string) *measure.Row {
+		return all.findRow(figure{group: group, name: name})
+	})
+}
+
+// renderLatencies returns the latencies at high rates, with their controls and the memory.
+func (all reports) renderLatencies() string {
+	var rows string
+	for _, group := range []string{goals.PutsOnTmpfs, goals.PutsOnDisk, goals.Gets} {
+		for _, name := range []string{goals.P99, goals.Lateness, goals.Stolen, goals.Anonymous, goals.AnonymousAtRest} {
+			if row := all.findRow(figure{group: group, name: name}); row != nil {
+				rows += fmt.Sprintf("| %s: %s | %s | %s |\n", group, name,
+					formatMedian(row, goals.Null), formatMedian(row, ours))
+			}
+		}
+	}
+	if rows == "" {
+		return notMeasured
+	}
+	return "| | null server | Dolmen |\n|---|--:|--:|\n" + rows
 }
 
 // judge returns the limit, and whether Dolmen meets it.

@@ -12,12 +12,13 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
 // archived is the name of Dolmen with a continuous backup among the subjects. The backup is a
 // directory on the disk of the data.
-const archived = "dolmen-backup"
+const archived = goals.WithBackup
 
 const (
 	// lagGroup has how far the backup was behind at most, and backupGroup how a scenario with a

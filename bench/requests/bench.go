@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
 	"github.com/dolmen-io/dolmen/bench/server"
 )
@@ -20,6 +21,7 @@ import (
 type bench struct {
 	options
 	programs    server.Programs
+	self        string // this program
 	certificate *server.Certificate
 	began       time.Time
 	report      *measure.Report
@@ -49,6 +51,9 @@ func (b *bench) run(ctx context.Context) error {
 			return err
 		}
 		var err error
+		if b.self, err = os.Executable(); err != nil {
+			return err
+		}
 		if b.certificate, err = server.NewCertificate(filepath.Join(b.dir, "certificate")); err != nil {
 			return err
 		}
@@ -58,6 +63,7 @@ func (b *bench) run(ctx context.Context) error {
 			kubernetesServers,
 			burstServers,
 			ordinaryServers,
+			{onTmpfs: true},
 			{},
 			{audit: "drop"},
 			{audit: "block"},
@@ -65,9 +71,11 @@ func (b *bench) run(ctx context.Context) error {
 			{members: 3, alone: true},
 			{members: 3},
 			{onSlowDisk: true},
+			{onLoopDisk: true},
 		} {
 			chosen := slices.DeleteFunc(scenarios(), func(s scenario) bool {
-				return s.servers != kind || !slices.Contains(b.scenarios, s.name)
+				return s.servers != kind || !slices.Contains(b.scenarios, s.name) ||
+					b.goals != nil && s.goal.once && round > 0
 			})
 			if len(chosen) > 0 && ctx.Err() == nil {
 				b.recordOutcome(b.runRound(ctx, round, kind, chosen))
@@ -97,6 +105,9 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 		b.runKubernetes(ctx, round, chosen)
 		return nil
 	}
+	if kind.onLoopDisk {
+		return b.runWear(ctx, &chosen[0], b.selectSubjects(round, chosen))
+	}
 
 	var targets []*target
 	defer func() {
@@ -104,7 +115,7 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 			err = errors.Join(err, t.killServers())
 		}
 	}()
-	for _, subject := range subjectOrder(b.subjects, round) {
+	for _, subject := range b.selectSubjects(round, chosen) {
 		b.logProgress("round %d of %d: start %s with %d keys", round+1, b.rounds, subject, b.keys)
 		t := &target{
 			dataset:     b.dataset,
@@ -113,17 +124,24 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 			certificate: b.certificate,
 			created:     map[space]int{},
 		}
+		if kind.onTmpfs {
+			t.parent = b.tmpfs
+		}
 		targets = append(targets, t)
 		if err := b.startServers(ctx, t, kind); err != nil {
 			return fmt.Errorf("%s: %w", subject, err)
 		}
-		if err := errors.Join(t.makeKeys(ctx, pods, b.keys), t.pause()); err != nil {
+		if subject != goals.Null {
+			err = t.makeKeys(ctx, pods, b.keys)
+		}
+		if err := errors.Join(err, t.pause()); err != nil {
 			return fmt.Errorf("%s: %w", subject, err)
 		}
 	}
 	for _, s := range chosen {
 		b.logProgress("round %d of %d: %s", round+1, b.rounds, s.title)
-		err := b.measureScenario(ctx, round, &s, targets)
+		measured := slices.DeleteFunc(slices.Clone(targets), func(t *target) bool { return !b.measures(&s, t.subject) })
+		err := b.measureScenario(ctx, round, &s, measured)
 		if err != nil {
 			err = fmt.Errorf("%s: %w", s.name, err)
 		}
@@ -132,6 +150,25 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 		}
 	}
 	return nil
+}
+
+// measures reports whether the run measures a subject in a scenario.
+func (o *options) measures(s *scenario, subject string) bool {
+	if o.goals != nil {
+		return subject == measure.Before || slices.Contains(s.goal.subjects, subject)
+	}
+	return subject != goals.Null || s.rate > 0 && !s.tls
+}
+
+// selectSubjects returns the subjects that any of the scenarios measures, in the order of a round.
+func (o *options) selectSubjects(round int, chosen []scenario) []string {
+	subjects := slices.DeleteFunc(slices.Clone(o.subjects), func(subject string) bool {
+		return !slices.ContainsFunc(chosen, func(s scenario) bool { return o.measures(&s, subject) })
+	})
+	if len(subjects) == 0 {
+		return nil
+	}
+	return subjectOrder(subjects, round)
 }
 
 // subjectOrder returns the subjects in the order in which a round starts and measures them. Two
@@ -148,6 +185,9 @@ func subjectOrder(subjects []string, round int) []string {
 
 // serverCommand returns the program of a target and its flags, except those for addresses.
 func (b *bench) serverCommand(t *target, kind serverKind) (binary string, args []string) {
+	if t.subject == goals.Null {
+		return b.self, []string{fmt.Sprint(nullFlag, "=", b.valueSize)}
+	}
 	args = slices.Concat(strings.Fields(serverFlags), strings.Fields(kind.flag), strings.Fields(b.args))
 	if b.profile != "" {
 		args = append(args, "--enable-pprof")
@@ -172,7 +212,7 @@ func (b *bench) serverCommand(t *target, kind serverKind) (binary string, args [
 // startServers starts the servers of a target, unless the flag -address names a running one.
 func (b *bench) startServers(ctx context.Context, t *target, kind serverKind) (err error) {
 	if b.address == "" {
-		if t.dir, err = os.MkdirTemp(b.dir, t.subject+"-"); err != nil {
+		if t.dir, err = os.MkdirTemp(cmp.Or(t.parent, b.dir), t.subject+"-"); err != nil {
 			return err
 		}
 		binary, args := b.serverCommand(t, kind)

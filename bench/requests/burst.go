@@ -85,7 +85,19 @@ func (b *bench) measureBurst(ctx context.Context, round int, s *scenario, c *con
 		return err
 	}
 	profiled := b.startProfile(ctx, s, round, t, b.trafficTime)
-	r, err := c.runBurst(ctx, b.trafficTime, b.burstRate)
+	before, err := t.cpuUsed()
+	if err != nil {
+		return err
+	}
+	var r *burstResult
+	controlled, err := c.control.runBeside(b.trafficTime, func() (err error) {
+		r, err = c.runBurst(ctx, b.trafficTime, b.burstRate)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	after, err := t.cpuUsed()
 	if err != nil {
 		return err
 	}
@@ -108,8 +120,9 @@ func (b *bench) measureBurst(ctx context.Context, round int, s *scenario, c *con
 		measure.Figure{Name: pollP99, Unit: "ms", Value: seen.PollP99},
 		milliseconds(getP99, &r.gets.Latencies, 0.99),
 		milliseconds(renewalP99, &r.renewals.Latencies, 0.99),
-		measure.Figure{Name: failedProbes, Value: float64(r.failedProbes.Load())})
-	return <-profiled
+		measure.Figure{Name: failedProbes, Value: float64(r.failedProbes.Load())},
+		controlled, stolenTime(before, after))
+	return profiled()
 }
 
 // connectBurst replaces the clients and their watches by the writers of a burst.

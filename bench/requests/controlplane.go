@@ -38,6 +38,7 @@ type controlPlane struct {
 	caches  []*watchCache
 	lists   *listLoad
 	client  *clientv3.Client // compacts
+	control *control
 	// compacted is the revision of the last compaction.
 	compacted int64
 	// listed is a revision at or before that of the list in progress, 0 if there is none.
@@ -47,7 +48,8 @@ type controlPlane struct {
 // trafficResult has the latencies of a run. All count from the time when a request was due; those
 // of events from the time when their update was due.
 type trafficResult struct {
-	updates, events, progress, lists measure.Histogram
+	updates                 load.Result
+	events, progress, lists measure.Histogram
 	// answered is the number of updates that were answered before the run ended.
 	answered float64
 }
@@ -125,6 +127,7 @@ func (c *controlPlane) createObjects(ctx context.Context) error {
 	return errors.Join(err, l.Close())
 }
 
+// close closes the clients. It may be called again.
 func (c *controlPlane) close() (err error) {
 	if c.updates != nil {
 		err = c.updates.Close()
@@ -135,6 +138,7 @@ func (c *controlPlane) close() (err error) {
 	if c.client != nil {
 		err = errors.Join(err, c.client.Close())
 	}
+	c.updates, c.lists, c.client = nil, nil, nil
 	return err
 }
 
@@ -178,7 +182,7 @@ func (c *controlPlane) run(ctx context.Context, long time.Duration, t traffic) (
 		return nil, err
 	}
 
-	r.updates, r.answered = updates.Latencies, updates.Rate*long.Seconds()
+	r.updates, r.answered = updates, updates.Rate*long.Seconds()
 	for _, cache := range c.caches {
 		cache.collectDelays(r)
 	}

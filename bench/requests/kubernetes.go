@@ -6,8 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"slices"
 	"time"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
@@ -30,11 +32,11 @@ var kubernetesServers = serverKind{members: 3, kubernetes: true}
 func kubernetesScenarios() []scenario {
 	all := []scenario{
 		{
-			name: "kubernetes-500", title: "Kubernetes, 500 updates a second",
+			name: "kubernetes-500", title: goals.Kubernetes500, goal: goalRun{subjects: againstEtcd, once: true},
 			traffic: traffic{rate: 500, compacts: true}, cpuTarget: 1.5,
 		},
 		{
-			name: "kubernetes-1500", title: "Kubernetes, 1,500 updates a second",
+			name: "kubernetes-1500", title: goals.Kubernetes1500, goal: goalRun{subjects: againstEtcd, once: true},
 			traffic: traffic{rate: 1500, compacts: true}, cpuTarget: 1.5,
 		},
 		{
@@ -62,8 +64,17 @@ func kubernetesScenarios() []scenario {
 		{name: "kubernetes-ladder", title: "Kubernetes, rising rates", measure: (*bench).climbLadder},
 		{name: "kubernetes-burst", title: "Kubernetes, a burst", servers: burstServers, measure: (*bench).measureBurst},
 		{
-			name: "kubernetes-ordinary", title: "Kubernetes, an ordinary cluster",
+			name: "kubernetes-ordinary", title: goals.Ordinary, goal: goalRun{subjects: withBackup, once: true},
 			servers: ordinaryServers, measure: (*bench).measureOrdinary,
+		},
+		{
+			name: "kubernetes-latency", title: goals.OrdinaryLatency, goal: goalRun{subjects: withBackup},
+			servers: ordinaryServers, measure: (*bench).measureOrdinaryLatency,
+		},
+		// It comes last on its servers, because it closes their clients.
+		{
+			name: "kubernetes-idle", title: goals.Idle, goal: goalRun{subjects: againstEtcd, once: true},
+			servers: ordinaryServers, measure: (*bench).measureIdle, optional: true,
 		},
 	}
 	for i := range all {
@@ -78,9 +89,9 @@ func kubernetesScenarios() []scenario {
 
 // The figures of a scenario with traffic. Its title is their group.
 const (
-	updateCPU    = "CPU time of all members for an update"
-	updateP50    = "p50 of an update"
-	updateP99    = "p99 of an update"
+	updateCPU    = goals.UpdateCPU
+	updateP50    = goals.UpdateP50
+	updateP99    = goals.UpdateP99
 	eventP99     = "p99 of an event's delay"
 	progressP99  = "p99 of a progress answer"
 	listMedian   = "median of a list"
@@ -100,8 +111,9 @@ const givesUp = time.Second
 // start to its end, because a suspended cluster would begin with an election.
 // After a failure, the remaining scenarios get new servers.
 func (b *bench) runKubernetes(ctx context.Context, round int, chosen []scenario) {
-	for _, subject := range subjectOrder(b.subjects, round) {
-		for left := chosen; len(left) > 0 && ctx.Err() == nil; {
+	for _, subject := range b.selectSubjects(round, chosen) {
+		left := slices.DeleteFunc(slices.Clone(chosen), func(s scenario) bool { return !b.measures(&s, subject) })
+		for len(left) > 0 && ctx.Err() == nil {
 			b.logProgress("round %d of %d: start and fill %s", round+1, b.rounds, subject)
 			t := &target{subject: subject, certificate: b.certificate}
 			done, err := b.measureCluster(ctx, round, t, left)
@@ -127,6 +139,10 @@ func (b *bench) measureCluster(ctx context.Context, round int, t *target, chosen
 		return 0, err
 	}
 	defer func() { b.recordOutcome(c.close()) }()
+	if c.control, err = b.startControl(ctx); err != nil {
+		return 0, err
+	}
+	defer func() { b.recordOutcome(c.control.close()) }()
 	if err := t.awaitQuiet(ctx, b.trafficTime/2); err != nil {
 		return 0, err
 	}
@@ -158,7 +174,11 @@ func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *c
 	if err != nil {
 		return err
 	}
-	result, err := c.run(ctx, long, s.traffic)
+	var result *trafficResult
+	controlled, err := c.control.runBeside(long, func() (err error) {
+		result, err = c.run(ctx, long, s.traffic)
+		return err
+	})
 	if err != nil {
 		return err
 	}
@@ -171,7 +191,7 @@ func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *c
 		return err
 	}
 
-	updates := float64(result.updates.Count())
+	updates := float64(result.updates.Latencies.Count())
 	if updates == 0 {
 		return errors.New("no update was answered")
 	}
@@ -180,8 +200,8 @@ func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *c
 			Name: updateCPU, Unit: "us", Target: s.cpuTarget,
 			Value: float64((after.server - before.server).Microseconds()) / updates,
 		},
-		milliseconds(updateP50, &result.updates, 0.5),
-		milliseconds(updateP99, &result.updates, 0.99),
+		milliseconds(updateP50, &result.updates.Latencies, 0.5),
+		milliseconds(updateP99, &result.updates.Latencies, 0.99),
 		milliseconds(eventP99, &result.events, 0.99),
 		{Name: peakMemory, Unit: "MiB", Value: peak / (1 << 20)},
 		{Name: generatorCPU, Unit: "us", Value: float64((after.client - before.client).Microseconds()) / updates},
@@ -190,8 +210,9 @@ func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *c
 		figures = append(figures, milliseconds(progressP99, &result.progress, 0.99),
 			milliseconds(listMedian, &result.lists, 0.5))
 	}
+	figures = append(append(figures, controlled), describeRun(&result.updates, long, before, after)...)
 	b.addFigures(s.title, t.subject, figures...)
-	return <-profiled
+	return profiled()
 }
 
 // addFigures logs the figures of a subject, and adds them to a group of the report.
@@ -221,13 +242,14 @@ func (b *bench) climbLadder(ctx context.Context, _ int, s *scenario, c *controlP
 			break
 		}
 
-		p99 := milliseconds(fmt.Sprintf("p99 at %.0f updates a second", rate), &result.updates, 0.99)
+		p99 := milliseconds(fmt.Sprintf("p99 at %.0f updates a second", rate), &result.updates.Latencies, 0.99)
 		share = 100 * (measure.SelfCPU() - used).Seconds() / time.Since(began).Seconds() / float64(runtime.NumCPU())
 		b.logProgress("  %s: %s: %.1f ms; the load generator used %.0f%% of the CPUs", subject, p99.Name, p99.Value, share)
 		b.report.Add(s.title, subject, p99)
 
 		// A short step ends before a small excess of requests has become a long queue.
-		if p99.Value > float64(givesUp.Milliseconds()) || result.answered < keepsUp*float64(result.updates.Count()) {
+		due := float64(result.updates.Latencies.Count())
+		if p99.Value > float64(givesUp.Milliseconds()) || result.answered < keepsUp*due {
 			break
 		}
 		highest = rate

@@ -10,6 +10,7 @@
 // A scenario with a rate of its own has only one run, with the requests of independent clients.
 // That includes the first ones, which have the traffic of Kubernetes.
 //
+//	bench-requests -goals all -subjects etcd,dolmen,dolmen-backup,null -rounds 5 -time 15s
 //	bench-requests -scenarios kubernetes-500,kubernetes-1500 -rounds 4
 //	bench-requests -scenarios put,get -subjects dolmen -rounds 1 -profile profiles
 //	bench-requests -scenarios put,get -subjects dolmen -rounds 6 -before dolmen-of-yesterday
@@ -30,35 +31,41 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowdisk"
 )
 
 // ours is the name of Dolmen among the subjects.
-const ours = "dolmen"
+const ours = goals.Dolmen
 
 // options holds the flags of a run.
 type options struct {
 	scenarios, subjects  measure.List
+	goals                measure.List
 	rounds               int
 	warm, time, openTime time.Duration
 	rate                 float64
 	connections, streams int
 	dataset
-	unusedKeys            int
-	unusedFor             time.Duration
-	memoryPuts            int
-	pods                  int
-	trafficTime, stepTime time.Duration
-	steadyTime            time.Duration
-	burstRate             float64
-	slowReaders           int
-	serverArgs, args      string
-	address               string
-	dir                   string
-	json                  string
-	profile, parts, pgo   string
-	dolmen, before, etcd  string
+	unusedKeys             int
+	unusedFor              time.Duration
+	memoryPuts             int
+	pods                   int
+	trafficTime, stepTime  time.Duration
+	steadyTime             time.Duration
+	ordinaryTime, restTime time.Duration
+	ordinaryRate           float64
+	wearTime               time.Duration
+	wearPuts               int
+	burstRate              float64
+	slowReaders            int
+	serverArgs, args       string
+	address                string
+	dir, tmpfs             string
+	json                   string
+	profile, parts, pgo    string
+	dolmen, before, etcd   string
 }
 
 func defaultOptions() options {
@@ -69,9 +76,11 @@ func defaultOptions() options {
 		unusedKeys: 300_000, unusedFor: 30 * time.Second, memoryPuts: 1_000_000,
 		pods: 20_000, trafficTime: 2 * compactionInterval, stepTime: 3 * time.Second,
 		steadyTime: 300 * time.Second, burstRate: 8000, slowReaders: 3,
+		ordinaryTime: 15 * time.Second, ordinaryRate: 75, restTime: 30 * time.Second,
+		wearTime: 40 * time.Second, wearPuts: 100_000, tmpfs: "/dev/shm",
 	}
 	for _, s := range scenarios() {
-		if !s.servers.onSlowDisk && !s.traffic.steady {
+		if !s.servers.onSlowDisk && !s.traffic.steady && !s.optional {
 			o.scenarios = append(o.scenarios, s.name)
 		}
 	}
@@ -81,7 +90,9 @@ func defaultOptions() options {
 func (o *options) registerFlags(f *flag.FlagSet) {
 	f.Var(&o.scenarios, "scenarios", "what to measure, with commas between them")
 	f.Var(&o.subjects, "subjects",
-		"which servers to measure, with a comma between them; dolmen-backup is ours with a continuous backup")
+		"which servers to measure, with commas; dolmen-backup is ours with a continuous backup, and null the control")
+	f.Var(&o.goals, "goals",
+		"scenarios with goals, or all, instead of -scenarios; each gets only the subjects and rounds that it needs")
 	f.StringVar(&o.before, "before", o.before,
 		"a program of an earlier version of ours, which is measured too, as the subject before")
 	f.IntVar(&o.rounds, "rounds", o.rounds, "how often everything is measured; the medians count")
@@ -104,6 +115,13 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.DurationVar(&o.stepTime, "ladder-time", o.stepTime, "how long each rate of kubernetes-ladder is measured")
 	f.DurationVar(&o.steadyTime, "steady-time", o.steadyTime,
 		"how long kubernetes-steady is measured, which runs only if -scenarios names it")
+	f.DurationVar(&o.ordinaryTime, "ordinary-time", o.ordinaryTime, "how long kubernetes-latency is measured")
+	f.Float64Var(&o.ordinaryRate, "ordinary-rate", o.ordinaryRate, "updates a second in kubernetes-latency")
+	f.DurationVar(&o.restTime, "rest", o.restTime,
+		"how long servers have no requests before kubernetes-idle, and with -goals before their memory at rest is read")
+	f.DurationVar(&o.wearTime, "wear-time", o.wearTime, "how long each age of the scenario wear is measured")
+	f.IntVar(&o.wearPuts, "wear-puts", o.wearPuts, "puts of 2 KB between these ages")
+	f.StringVar(&o.tmpfs, "tmpfs", o.tmpfs, "a directory in memory, for the data of put-15k-tmpfs")
 	f.Float64Var(&o.burstRate, "burst-rate", o.burstRate, "updates a second that kubernetes-burst offers")
 	f.IntVar(&o.slowReaders, "slow-readers", o.slowReaders, "clients that read their watch slowly in kubernetes-burst")
 	f.StringVar(&o.serverArgs, "server-args", o.serverArgs, "further flags of our server, with spaces between them")
@@ -113,7 +131,7 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.StringVar(&o.dir, "dir", o.dir, "where the data is made and removed again; a temporary directory if empty")
 	f.StringVar(&o.json, "json", o.json, "the file that the report is written to, besides the table on standard output")
 	f.StringVar(&o.profile, "profile", o.profile,
-		"a directory for CPU profiles of the servers; they cost some time")
+		"a directory for profiles of the CPU time and the allocations of the servers; they cost some time")
 	f.StringVar(&o.parts, "parts", o.parts,
 		"the file that gets a table of how the time of our server divides, by its profiles; not of three members")
 	f.StringVar(&o.pgo, "pgo", o.pgo, "the file that gets all profiles of our server, merged for the compiler")
@@ -124,6 +142,7 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 func main() {
 	slowdisk.ExecLaunched()
 	runIfObserver()
+	runIfNullServer()
 	o := defaultOptions()
 	o.registerFlags(flag.CommandLine)
 	flag.Parse()
@@ -144,7 +163,7 @@ func run(ctx context.Context, o options) (err error) {
 		return err
 	}
 	b := newBench(o)
-	if err = errors.Join(b.run(ctx), os.RemoveAll(o.dir), b.report.Print(os.Stdout)); err != nil {
+	if err = errors.Join(b.run(ctx), os.RemoveAll(o.dir), b.printReport()); err != nil {
 		return err
 	}
 	if o.parts != "" {
@@ -161,14 +180,14 @@ func run(ctx context.Context, o options) (err error) {
 }
 
 func (o *options) validate() error {
-	if err := errors.Join(o.validateScenarios(), o.validateSubjects()); err != nil {
+	if err := errors.Join(o.selectGoals(), o.validateScenarios(), o.validateSubjects()); err != nil {
 		return err
 	}
 	if o.rounds < 1 || o.connections < 1 || o.streams < 1 || o.keys < 1 || o.unusedKeys < 1 || o.memoryPuts < 1 {
 		return errors.New("rounds, connections, streams, keys, cold keys and puts have to be at least 1")
 	}
-	if o.burstRate <= 0 {
-		return errors.New("the rate of the burst has to be above 0")
+	if o.burstRate <= 0 || o.ordinaryRate <= 0 {
+		return errors.New("the rates of the burst and of the ordinary cluster have to be above 0")
 	}
 	if least := podsPerNode * kubernetesServers.members; o.pods < least {
 		return fmt.Errorf("pods have to be at least %d", least)
@@ -184,11 +203,33 @@ func (o *options) validate() error {
 	return err
 }
 
+// selectGoals replaces the scenarios by those of the flag -goals, if that is set.
+func (o *options) selectGoals() error {
+	if o.goals == nil {
+		return nil
+	}
+	var known measure.List
+	for _, s := range scenarios() {
+		if s.goal.subjects != nil {
+			known = append(known, s.name)
+		}
+	}
+	if o.scenarios = o.goals; slices.Equal(o.goals, measure.List{"all"}) {
+		o.scenarios = known
+	}
+	for _, name := range o.scenarios {
+		if !slices.Contains(known, name) {
+			return fmt.Errorf("there is no goal %q; they are %s", name, known.String())
+		}
+	}
+	return nil
+}
+
 func (o *options) validateScenarios() error {
 	var known, own []string // own are those that a running server cannot have
 	for _, s := range scenarios() {
 		known = append(known, s.name)
-		if s.tls || s.servers.kubernetes || s.servers.alone || s.servers.onSlowDisk || s.servers.audit != "" {
+		if s.tls || s.servers != (serverKind{members: s.servers.members}) {
 			own = append(own, s.name)
 		}
 	}
@@ -208,7 +249,7 @@ func (o *options) validateScenarios() error {
 
 // validateSubjects also adds the subject of the flag -before, which need not be among them.
 func (o *options) validateSubjects() error {
-	known := append(defaultOptions().subjects, archived)
+	known := append(defaultOptions().subjects, archived, goals.Null)
 	if o.before != "" {
 		if _, err := os.Stat(o.before); err != nil {
 			return err

@@ -5,9 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/load"
 	"github.com/dolmen-io/dolmen/bench/measure"
 	"github.com/dolmen-io/dolmen/bench/objects"
@@ -32,14 +34,100 @@ var ordinaryServers = serverKind{
 
 // The figures that only the ordinary cluster has.
 const (
-	clusterCPU  = "CPU time of all members in a second"
 	finalMemory = "memory of a member at the end"
 	getP50      = "p50 of a linearizable get"
 )
 
-// measureOrdinary measures a cluster that is idle most of the time.
-func (b *bench) measureOrdinary(ctx context.Context, round int, s *scenario, c *controlPlane) (err error) {
-	t := c.target
+// measureOrdinary measures the cost of a cluster that is idle most of the time.
+func (b *bench) measureOrdinary(ctx context.Context, round int, s *scenario, c *controlPlane) error {
+	return c.withOrdinaryClients(ctx, func(reads *load.Load) error {
+		sleep(ctx, b.warm)
+		return b.measureUpkeep(ctx, round, s, c.target, func() error {
+			_, _, err := c.runOrdinary(ctx, reads, b.trafficTime, ordinaryUpdates)
+			return err
+		})
+	})
+}
+
+// measureIdle measures the cost of the same cluster without any client.
+func (b *bench) measureIdle(ctx context.Context, round int, s *scenario, c *controlPlane) error {
+	if err := c.close(); err != nil {
+		return err
+	}
+	sleep(ctx, b.restTime)
+	return b.measureUpkeep(ctx, round, s, c.target, func() error {
+		sleep(ctx, b.trafficTime)
+		return context.Cause(ctx)
+	})
+}
+
+// measureUpkeep measures the CPU time and the wake-ups during run, and the memory after it.
+func (b *bench) measureUpkeep(ctx context.Context, round int, s *scenario, t *target, run func() error) error {
+	profiled := b.startProfile(ctx, s, round, t, b.trafficTime)
+	before, err := t.cpuUsed()
+	if err != nil {
+		return err
+	}
+	woken := t.wakeUps()
+	if err := run(); err != nil {
+		return err
+	}
+	after, err := t.cpuUsed()
+	if err != nil {
+		return err
+	}
+	anon, file, err := t.memberMemory()
+	if err != nil {
+		return err
+	}
+
+	seconds := after.at.Sub(before.at).Seconds()
+	cpu := (after.server - before.server).Seconds()
+	b.addFigures(s.title, t.subject,
+		measure.Figure{Name: goals.ClusterCPU, Unit: "ms", Value: 1000 * cpu / seconds},
+		measure.Figure{Name: goals.WakeUps, Unit: "/s", Value: (t.wakeUps() - woken) / seconds},
+		measure.Figure{Name: finalMemory, Unit: "MiB", Value: anon + file},
+		measure.Figure{Name: goals.Anonymous, Unit: "MiB", Value: anon},
+		measure.Figure{Name: goals.FilePages, Unit: "MiB", Value: file})
+	return profiled()
+}
+
+// measureOrdinaryLatency measures the latencies of the ordinary cluster. It raises the rate,
+// because a p99 needs 1,000 requests. Most of them still find the cluster idle.
+func (b *bench) measureOrdinaryLatency(ctx context.Context, round int, s *scenario, c *controlPlane) error {
+	return c.withOrdinaryClients(ctx, func(reads *load.Load) error {
+		t, long := c.target, b.ordinaryTime
+		if _, _, err := c.runOrdinary(ctx, reads, b.warm, b.ordinaryRate); err != nil {
+			return err
+		}
+
+		profiled := b.startProfile(ctx, s, round, t, long)
+		before, err := t.cpuUsed()
+		if err != nil {
+			return err
+		}
+		var updates, gets load.Result
+		controlled, err := c.control.runBeside(long, func() (err error) {
+			updates, gets, err = c.runOrdinary(ctx, reads, long, b.ordinaryRate)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		after, err := t.cpuUsed()
+		if err != nil {
+			return err
+		}
+
+		b.addFigures(s.title, t.subject, milliseconds(updateP50, &updates.Latencies, 0.5),
+			milliseconds(updateP99, &updates.Latencies, 0.99), milliseconds(getP50, &gets.Latencies, 0.5), controlled)
+		b.addFigures(s.title, t.subject, describeRun(&updates, long, before, after)...)
+		return profiled()
+	})
+}
+
+// withOrdinaryClients connects the clients of the ordinary cluster, and calls do with its readers.
+func (c *controlPlane) withOrdinaryClients(ctx context.Context, do func(reads *load.Load) error) (err error) {
 	if err := c.replaceClients(ctx, c.configureClients(ordinaryCallers, c.objects.nextUpdate)); err != nil {
 		return err
 	}
@@ -48,44 +136,25 @@ func (b *bench) measureOrdinary(ctx context.Context, round int, s *scenario, c *
 		return err
 	}
 	defer func() { err = errors.Join(err, context.Cause(watches.Context()), watches.Close()) }()
-	reads, err := t.dialLeaseReaders(ctx)
+	reads, err := c.target.dialLeaseReaders(ctx)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, reads.Close()) }()
-	sleep(ctx, b.warm)
+	return do(reads)
+}
 
-	profiled := b.startProfile(ctx, s, round, t, b.trafficTime)
-	before, err := t.cpuUsed()
-	if err != nil {
-		return err
-	}
+// runOrdinary makes updates at a rate, and gets in proportion.
+func (c *controlPlane) runOrdinary(
+	ctx context.Context, reads *load.Load, long time.Duration, rate float64,
+) (updates, gets load.Result, err error) {
 	var running sync.WaitGroup
-	var updates, gets load.Result
 	var updateErr, getErr error
-	running.Go(func() { updates, updateErr = c.updates.Run(b.trafficTime, ordinaryUpdates) })
-	running.Go(func() { gets, getErr = reads.Run(b.trafficTime, ordinaryReads) })
-	sleep(ctx, b.trafficTime) // a run ends with its last response
+	running.Go(func() { updates, updateErr = c.updates.Run(long, rate) })
+	running.Go(func() { gets, getErr = reads.Run(long, rate*ordinaryReads/ordinaryUpdates) })
+	sleep(ctx, long) // a run ends with its last response
 	running.Wait()
-
-	// Right after a reset, the peak is the present memory of the largest member.
-	after, err := t.cpuUsed()
-	if err := errors.Join(err, updateErr, getErr, t.resetPeakMemory()); err != nil {
-		return err
-	}
-	memory, err := t.peakMemory()
-	if err != nil {
-		return err
-	}
-
-	share := (after.server - before.server).Seconds() / after.at.Sub(before.at).Seconds()
-	b.addFigures(s.title, t.subject,
-		measure.Figure{Name: clusterCPU, Unit: "ms", Value: 1000 * share},
-		measure.Figure{Name: finalMemory, Unit: "MiB", Value: memory / (1 << 20)},
-		milliseconds(updateP50, &updates.Latencies, 0.5),
-		milliseconds(updateP99, &updates.Latencies, 0.99),
-		milliseconds(getP50, &gets.Latencies, 0.5))
-	return <-profiled
+	return updates, gets, errors.Join(updateErr, getErr)
 }
 
 // watchResources opens the watch streams, each on its own connection. Each API server watches the
@@ -112,7 +181,7 @@ func (c *controlPlane) watchResources(ctx context.Context) (*load.Load, error) {
 
 // dialLeaseReaders connects independent readers to each member.
 func (t *target) dialLeaseReaders(ctx context.Context) (*load.Load, error) {
-	config := load.Config{Addresses: t.tlsAddresses, Roots: t.certificate.Roots, Independent: true}
+	config := load.Config{Addresses: t.tlsAddresses, Roots: t.certificate.Roots, Independent: true, Seed: 1}
 	for range t.servers {
 		readers := make([]load.Caller, ordinaryCallers)
 		for i := range readers {

@@ -7,48 +7,81 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/google/pprof/profile"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/parts"
 	"github.com/dolmen-io/dolmen/bench/server"
 )
 
-// startProfile records a CPU profile of each server of a target for some time. The channel receives
-// the outcome. Without a directory for profiles nothing is recorded.
-func (b *bench) startProfile(ctx context.Context, s *scenario, round int, t *target, long time.Duration) <-chan error {
-	done := make(chan error, 1)
-	if b.profile == "" {
-		done <- nil
-		return done
+// startProfile profiles the CPU time of a target's servers for some time, and their allocations
+// until finish is called. That writes both. Without a directory for profiles nothing is recorded.
+func (b *bench) startProfile(
+	ctx context.Context, s *scenario, round int, t *target, long time.Duration,
+) (finish func() error) {
+	if b.profile == "" || t.subject == goals.Null {
+		return func() error { return nil }
 	}
-	go func() { done <- recordProfiles(ctx, t, long, b.profilePath(s, t.subject, round)) }()
-	return done
+	earlier, err := t.sumProfiles(ctx, server.ReadAllocations)
+	if err != nil {
+		return func() error { return err }
+	}
+
+	path, done := b.profilePath(s, t.subject, round), make(chan error, 1)
+	go func() {
+		cpu, err := t.sumProfiles(ctx, func(ctx context.Context, address string) (*profile.Profile, error) {
+			return server.RecordProfile(ctx, address, long)
+		})
+		if err == nil {
+			err = writeProfile(cpu, path)
+		}
+		done <- err
+	}()
+	return func() error {
+		if err := <-done; err != nil {
+			return err
+		}
+		return t.writeAllocations(ctx, earlier, strings.TrimSuffix(path, "cpu")+"allocs")
+	}
 }
 
-// recordProfiles writes the sum of the profiles of a target's servers to a file. Each sample
-// has the label "member".
-func recordProfiles(ctx context.Context, t *target, long time.Duration, path string) error {
+// writeAllocations writes the profile of the allocations since an earlier one.
+func (t *target) writeAllocations(ctx context.Context, earlier *profile.Profile, path string) error {
+	all, err := t.sumProfiles(ctx, server.ReadAllocations)
+	if err != nil {
+		return err
+	}
+	earlier.Scale(-1)
+	since, err := profile.Merge([]*profile.Profile{all, earlier})
+	if err != nil {
+		return fmt.Errorf("subtract the profiles: %w", err)
+	}
+	since.DefaultSampleType = "alloc_space"
+	return writeProfile(since, path)
+}
+
+// sumProfiles returns the sum of a profile of each server. Each sample has the label "member".
+func (t *target) sumProfiles(
+	ctx context.Context, get func(ctx context.Context, address string) (*profile.Profile, error),
+) (*profile.Profile, error) {
 	var all sync.WaitGroup
 	profiles, failures := make([]*profile.Profile, len(t.addresses)), make([]error, len(t.addresses))
 	for i, address := range t.addresses {
-		all.Go(func() { profiles[i], failures[i] = server.RecordProfile(ctx, address, long) })
+		all.Go(func() { profiles[i], failures[i] = get(ctx, address) })
 	}
 	all.Wait()
 	if err := errors.Join(failures...); err != nil {
-		return fmt.Errorf("get a profile of %s: %w", t.subject, err)
+		return nil, fmt.Errorf("get a profile of %s: %w", t.subject, err)
 	}
 
 	for i, p := range profiles {
 		p.SetLabel("member", []string{string(rune('a' + i))})
 	}
-	merged, err := profile.Merge(profiles)
-	if err != nil {
-		return fmt.Errorf("merge the profiles: %w", err)
-	}
-	return writeProfile(merged, path)
+	return profile.Merge(profiles)
 }
 
 func writeProfile(p *profile.Profile, path string) error {

@@ -2,9 +2,11 @@ package main
 
 import (
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
@@ -31,6 +33,18 @@ const (
 	// limits the requests per second.
 	busyClient = 40
 )
+
+// printReport prints the report. With goals, standard output gets only their table.
+func (b *bench) printReport() error {
+	if b.goals == nil {
+		return b.report.Print(os.Stdout)
+	}
+	if err := b.report.Print(os.Stderr); err != nil {
+		return err
+	}
+	_, err := fmt.Print("\n", goals.Render(b.report.FindRow))
+	return err
+}
 
 // setTargets selects, after all measurements, the figures to which the targets apply. If the load
 // generator used too much of the machine, that is the server's CPU time instead of the
@@ -116,7 +130,17 @@ func (o *options) describeConditions() []string {
 		{fmt.Sprintf("The burst offers %.0f updates a second, and has %d slow readers.", o.burstRate, o.slowReaders),
 			func(s *scenario) bool { return s.servers == burstServers }},
 		{fmt.Sprintf("The ordinary cluster is measured for %v.", o.trafficTime),
-			func(s *scenario) bool { return s.servers == ordinaryServers }},
+			func(s *scenario) bool { return s.title == goals.Ordinary }},
+		{fmt.Sprintf("Its latencies are measured for %v, at %.0f updates a second.", o.ordinaryTime, o.ordinaryRate),
+			func(s *scenario) bool { return s.title == goals.OrdinaryLatency }},
+		{fmt.Sprintf("Without clients, it rests for %v and is measured for %v.", o.restTime, o.trafficTime),
+			func(s *scenario) bool { return s.title == goals.Idle }},
+		{fmt.Sprintf("Wear is counted for %v, before and after %d puts of 2 KB.", o.wearTime, o.wearPuts),
+			func(s *scenario) bool { return s.servers.onLoopDisk }},
+		{fmt.Sprintf("Memory at rest is read %v after the last round.", o.restTime),
+			func(s *scenario) bool { return s.goal.rests && o.goals != nil }},
+		{fmt.Sprintf("The 80,000 gets a second share the writes of %d connections.", sharedConnections),
+			func(s *scenario) bool { return s.connections == sharedConnections }},
 		{"Checks of permissions are gets with a token. Their latencies are measured at 150,000 a second.",
 			func(s *scenario) bool { return s.name == "permissions" }},
 		{"In rows with \"one connection\", it has 64 concurrent requests.", func(s *scenario) bool {

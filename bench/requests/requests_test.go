@@ -21,6 +21,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
 	"github.com/dolmen-io/dolmen/bench/server"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowdisk"
@@ -33,6 +34,7 @@ func shortOptions(t *testing.T) options {
 	o.connections, o.streams, o.keys = 2, 4, 1000
 	o.unusedKeys, o.unusedFor, o.memoryPuts = 500, time.Millisecond, 1000
 	o.pods, o.trafficTime, o.stepTime = 600, 200*time.Millisecond, 20*time.Millisecond
+	o.ordinaryTime, o.restTime, o.tmpfs = o.trafficTime, time.Millisecond, t.TempDir()
 	o.dir, o.json = t.TempDir(), filepath.Join(t.TempDir(), "report.json")
 	return o
 }
@@ -40,13 +42,14 @@ func shortOptions(t *testing.T) options {
 func TestMain(m *testing.M) {
 	slowdisk.ExecLaunched()
 	runIfObserver()
+	runIfNullServer()
 	os.Exit(m.Run())
 }
 
 // A short run of everything writes a complete report and removes its files.
 func TestRun(t *testing.T) {
 	o := shortOptions(t)
-	o.scenarios, o.steadyTime = append(o.scenarios, "kubernetes-steady"), o.trafficTime
+	o.scenarios, o.steadyTime = append(o.scenarios, "kubernetes-steady", "kubernetes-idle"), o.trafficTime
 	if runtime.GOOS == "linux" {
 		o.scenarios = append(o.scenarios, "put-sync-1ms")
 	}
@@ -62,12 +65,14 @@ func TestRun(t *testing.T) {
 		}
 	}
 	for _, s := range kubernetesScenarios() {
-		names := []string{updateCPU, updateP99, eventP99, peakMemory, generatorCPU}
+		names := []string{updateCPU, updateP99, eventP99, peakMemory, generatorCPU, goals.NullP99, goals.Stolen}
 		switch {
 		case s.name == "kubernetes-burst":
 			names = []string{burstWrites, eventP50, eventP99, canceledWatches, peakMemory, getP99, renewalP99}
-		case s.name == "kubernetes-ordinary":
-			names = []string{clusterCPU, finalMemory, updateP50, getP50}
+		case s.name == "kubernetes-ordinary", s.name == "kubernetes-idle":
+			names = []string{goals.ClusterCPU, goals.WakeUps, finalMemory, goals.Anonymous, goals.FilePages}
+		case s.name == "kubernetes-latency":
+			names = []string{updateP50, updateP99, getP50, goals.NullP99, goals.Lateness, goals.Stolen}
 		case strings.HasPrefix(s.name, "waiting"):
 			names = []string{"puts, 1 in flight", "puts, 16 in flight"}
 		case s.traffic.rate == 0:
@@ -101,6 +106,32 @@ func TestRun(t *testing.T) {
 	require.Empty(t, left)
 }
 
+// A goal gets only the subjects and the rounds that it needs.
+func TestGoals(t *testing.T) {
+	o := shortOptions(t)
+	o.goals, o.rounds = measure.List{"put-15k-tmpfs", "get-80k", "kubernetes-idle"}, 2
+	o.subjects = measure.List{measure.Reference, ours, archived, goals.Null}
+	require.NoError(t, run(t.Context(), o))
+	r, err := measure.ReadReport(o.json)
+	require.NoError(t, err)
+
+	for row, want := range map[[2]string]map[string]int{
+		{goals.PutsOnTmpfs, goals.P99}:             {ours: 2, goals.Null: 2},
+		{goals.PutsOnTmpfs, goals.AnonymousAtRest}: {ours: 1},
+		{goals.Gets, goals.Lateness}:               {ours: 2, goals.Null: 2},
+		{goals.Idle, goals.ClusterCPU}:             {ours: 1, measure.Reference: 1},
+	} {
+		rounds := map[string]int{}
+		for subject, values := range r.FindRow(row[0], row[1]).Values {
+			rounds[subject] = len(values)
+		}
+		require.Equal(t, want, rounds, row)
+	}
+	left, err := os.ReadDir(o.tmpfs)
+	require.NoError(t, err)
+	require.Empty(t, left)
+}
+
 // A single server can be measured, at a fixed rate and with profiles.
 func TestOneServer(t *testing.T) {
 	o := shortOptions(t)
@@ -111,6 +142,12 @@ func TestOneServer(t *testing.T) {
 	for _, name := range []string{"put-dolmen-1.cpu", "get-dolmen-1.cpu"} {
 		require.FileExists(t, filepath.Join(o.profile, name))
 	}
+	text, err := os.ReadFile(filepath.Join(o.profile, "put-dolmen-1.allocs"))
+	require.NoError(t, err)
+	allocations, err := profile.ParseData(text)
+	require.NoError(t, err)
+	require.NotEmpty(t, allocations.Sample)
+
 	o.serverArgs = "--no-such-flag"
 	require.ErrorContains(t, run(t.Context(), o), "no-such-flag")
 }
@@ -285,6 +322,7 @@ func TestOptions(t *testing.T) {
 	for complaint, change := range map[string]func(*options){
 		`no scenario "a"`: func(o *options) { o.scenarios = measure.List{"a"} },
 		`no subject "a"`:  func(o *options) { o.subjects = measure.List{"a"} },
+		`no goal "put"`:   func(o *options) { o.goals = measure.List{"put"} },
 		"at least 1":      func(o *options) { o.rounds = 0 },
 		"which server":    func(o *options) { o.address = "localhost:1" },
 		"leave out -address": func(o *options) {

@@ -8,6 +8,7 @@ import (
 
 	"golang.org/x/net/http2/hpack"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/load"
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
@@ -48,7 +49,27 @@ type scenario struct {
 	// requests per second that Dolmen has to reach.
 	without string
 	least   float64
+	// optional is set if it runs only when it is named.
+	optional bool
+	goal     goalRun
 }
+
+// goalRun says what the flag -goals measures of a scenario.
+type goalRun struct {
+	// subjects are those that its goal compares; nil if it has no goal.
+	subjects []string
+	// once is set if one round suffices, because the goal is no latency.
+	once bool
+	// rests is set if the memory at rest is read after the last round.
+	rests bool
+}
+
+// The subjects of goals.
+var (
+	againstNull = []string{ours, goals.Null}
+	againstEtcd = []string{measure.Reference, ours}
+	withBackup  = []string{measure.Reference, ours, archived}
+)
 
 // serverKind says on which servers a scenario runs. Those of one kind share them.
 type serverKind struct {
@@ -63,6 +84,8 @@ type serverKind struct {
 	alone bool
 	// onSlowDisk: syncs take at least as long as the scenario says.
 	onSlowDisk bool
+	// onTmpfs: their data is in memory. onLoopDisk: it is on a device that counts the writes.
+	onTmpfs, onLoopDisk bool
 	// audit is the policy with which Dolmen records all writes in a file; "" means no audit log.
 	audit string
 }
@@ -89,7 +112,13 @@ type runner interface {
 	Close() error
 }
 
-func scenarios() []scenario { return append(kubernetesScenarios(), requestScenarios()...) }
+func scenarios() []scenario {
+	wear := scenario{
+		name: "wear", title: goals.Wear, servers: serverKind{onLoopDisk: true}, connections: 1, streams: 1,
+		optional: true, goal: goalRun{subjects: withBackup, once: true},
+	}
+	return append(append(kubernetesScenarios(), requestScenarios()...), wear)
+}
 
 // requestScenarios returns the scenarios with one or few kinds of small requests.
 func requestScenarios() []scenario {
@@ -120,24 +149,25 @@ func requestScenarios() []scenario {
 		{name: "mixed", title: "70% get, 20% put, 10% page of 50", caller: newMixer, rateTarget: 30},
 		{name: "put-tls", title: "put, TLS", caller: newPutter, tls: true},
 		{name: "get-tls", title: "linearizable get, TLS", caller: get, tls: true},
+		{
+			name: "get-80k", title: goals.Gets, caller: get, rate: 80_000, p99Limit: 7 * time.Millisecond,
+			connections: sharedConnections, streams: sharedStreams, goal: goalRun{subjects: againstNull, rests: true},
+		},
 		{name: "put-1k", title: "1,000 puts a second", caller: newPutter, rate: 1000},
 		{name: "put-5k", title: "5,000 puts a second", caller: newPutter, rate: 5000},
 		{
-			name:      "put-15k",
-			title:     "15,000 puts a second",
-			caller:    newPutter,
-			rate:      15_000,
-			cpuTarget: 2.2,
-			p99Limit:  7 * time.Millisecond,
+			name: "put-15k", title: goals.PutsOnDisk, caller: newPutter, rate: 15_000, cpuTarget: 2.2,
+			goal: goalRun{subjects: againstNull},
+		},
+		{
+			name: "put-15k-tmpfs", title: goals.PutsOnTmpfs, caller: newPutter, rate: 15_000,
+			servers: serverKind{onTmpfs: true}, p99Limit: 7 * time.Millisecond,
+			optional: true, goal: goalRun{subjects: againstNull, rests: true},
 		},
 		{name: "put-15k-tls", title: "15,000 puts a second, TLS", caller: newPutter, rate: 15_000, tls: true},
-		{name: "get-80k", title: "80,000 gets a second", caller: get, rate: 80_000, p99Limit: 7 * time.Millisecond},
 		{
-			name:     "put-15k-get-80k",
-			title:    "15,000 puts and 80,000 gets a second",
-			caller:   newPutGetMixer(15, 80),
-			rate:     95_000,
-			p99Limit: 7 * time.Millisecond,
+			name: "put-15k-get-80k", title: "15,000 puts and 80,000 gets a second", caller: newPutGetMixer(15, 80),
+			rate: 95_000, connections: sharedConnections, streams: sharedStreams, p99Limit: 7 * time.Millisecond,
 		},
 		{
 			name:        "put-8x1",
@@ -227,6 +257,10 @@ func (plainLoad) Prepare(time.Duration, float64) error { return nil }
 // A scenario with a rate has as many callers as the others by default, but on more connections.
 const independentConnections, independentStreams = 64, 8
 
+// At the highest rates, a write for each request would take the load generator a whole core. On few
+// connections, the requests share writes.
+const sharedConnections, sharedStreams = 3, 170
+
 // connectCallers connects the callers of a scenario to a target.
 func connectCallers(
 	ctx context.Context, s *scenario, o *options, t *target, caller func(dataset, callerState) load.Caller,
@@ -234,7 +268,7 @@ func connectCallers(
 ) (plainLoad, error) {
 	connections, streams := s.connections, s.streams
 	switch {
-	case s.rate > 0:
+	case connections == 0 && s.rate > 0:
 		connections, streams = independentConnections, independentStreams
 	case connections == 0:
 		connections, streams = o.connections, o.streams

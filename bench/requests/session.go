@@ -7,6 +7,7 @@ import (
 	"path"
 	"runtime"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/load"
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
@@ -46,6 +47,11 @@ func (s *session) connectLoad(ctx context.Context) (err error) {
 func (s *session) measureCost(ctx context.Context, round int) (float64, error) {
 	if err := s.Prepare(s.warm+s.time, s.scenario.rate); err != nil {
 		return 0, err
+	}
+	if s.scenario.rate > 0 {
+		if err := s.target.awaitQuiet(ctx, s.time/3); err != nil {
+			return 0, err
+		}
 	}
 	if _, err := s.Run(s.warm, s.scenario.rate); err != nil {
 		return 0, err
@@ -101,12 +107,31 @@ func (s *session) measureCost(ctx context.Context, round int) (float64, error) {
 		s.report.Add(f.group, s.target.subject, f.Figure)
 	}
 	if s.scenario.rate > 0 {
-		s.logProgress("  sent later than due: p50 %.0f us, p99 %.0f us", result.Late.Quantile(0.5),
-			result.Late.Quantile(0.99))
 		s.addLatencies(&result.Latencies, s.scenario.rate)
 		s.addMethodLatencies(result.MethodLatencies)
+		s.addFigures(s.scenario.title, s.target.subject, milliseconds(goals.P99, &result.Latencies, 0.99))
+		s.addFigures(s.scenario.title, s.target.subject, describeRun(&result, s.time, before, after)...)
+		err = s.measureAnonymous(ctx, round)
 	}
-	return result.Rate, <-profiled
+	return result.Rate, errors.Join(err, profiled())
+}
+
+// measureAnonymous reads the anonymous memory at the end of a load, and at rest if a goal needs it.
+func (s *session) measureAnonymous(ctx context.Context, round int) error {
+	t := s.target
+	add := func(name string) error {
+		anon, _, err := t.memberMemory()
+		if err == nil {
+			s.addFigures(s.scenario.title, t.subject, measure.Figure{Name: name, Unit: "MiB", Value: anon})
+		}
+		return err
+	}
+	rests := s.goals != nil && s.scenario.goal.rests && round == s.rounds-1 && s.restTime > 0
+	if err := add(goals.Anonymous); err != nil || !rests || t.subject == goals.Null {
+		return err
+	}
+	sleep(ctx, s.restTime)
+	return add(goals.AnonymousAtRest)
 }
 
 // measurePaced measures latencies at a fixed rate.

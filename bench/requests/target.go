@@ -23,6 +23,7 @@ type target struct {
 	addresses    []string
 	tlsAddresses []string
 	certificate  *server.Certificate // what the servers use at tlsAddresses
+	parent       string              // of dir; "" means the directory of the run
 	dir          string
 	created      map[space]int  // number of keys created in each space
 	disk         *slowdisk.Disk // nil if the servers' disk is as fast as it is
@@ -53,14 +54,15 @@ func (t *target) cpuTime() (sum time.Duration, err error) {
 	return sum, nil
 }
 
-// cpuTimes is the CPU time that the servers and this process have used up to a time.
+// cpuTimes is the CPU time that the servers and this process have used up to a time, and that the
+// hypervisor has withheld.
 type cpuTimes struct {
-	at             time.Time
-	server, client time.Duration
+	at                     time.Time
+	server, client, stolen time.Duration
 }
 
 func (t *target) cpuUsed() (u cpuTimes, err error) {
-	u.at, u.client = time.Now(), measure.SelfCPU()
+	u.at, u.client, u.stolen = time.Now(), measure.SelfCPU(), measure.StolenTime()
 	u.server, err = t.cpuTime()
 	return u, err
 }
@@ -113,6 +115,27 @@ func (t *target) residentMemory() (sum float64, err error) {
 		sum += anon + file
 	}
 	return sum, nil
+}
+
+// memberMemory returns the most anonymous memory of one server, and the most pages of files, in
+// MiB.
+func (t *target) memberMemory() (mostAnon, mostFile float64, err error) {
+	for _, s := range t.servers {
+		anon, file, err := measure.ResidentMemory(s.Pid())
+		if err != nil {
+			return 0, 0, err
+		}
+		mostAnon, mostFile = max(mostAnon, anon/(1<<20)), max(mostFile, file/(1<<20))
+	}
+	return mostAnon, mostFile, nil
+}
+
+// wakeUps returns the mean number of wake-ups that a server has had.
+func (t *target) wakeUps() (mean float64) {
+	for _, s := range t.servers {
+		mean += measure.WakeUps(s.Pid()) / float64(len(t.servers))
+	}
+	return mean
 }
 
 // checkRunning returns an error if a server has exited by itself.

@@ -12,8 +12,18 @@ import (
 
 // RecordProfile returns the CPU profile of the member at an address for the next period, which is
 // at least a second. The member needs --enable-pprof, and must not use TLS.
-func RecordProfile(ctx context.Context, address string, period time.Duration) (_ *profile.Profile, err error) {
-	url := fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%d", address, max(period/time.Second, 1))
+func RecordProfile(ctx context.Context, address string, period time.Duration) (*profile.Profile, error) {
+	return getProfile(ctx, address, fmt.Sprint("profile?seconds=", int(max(period/time.Second, 1))))
+}
+
+// ReadAllocations returns the profile of all allocations since the member's start. It makes the
+// member collect garbage, because a profile ends at the last collection.
+func ReadAllocations(ctx context.Context, address string) (*profile.Profile, error) {
+	return getProfile(ctx, address, "heap?gc=1")
+}
+
+func getProfile(ctx context.Context, address, query string) (_ *profile.Profile, err error) {
+	url := "http://" + address + "/debug/pprof/" + query
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return nil, err

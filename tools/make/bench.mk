@@ -6,11 +6,14 @@ JSON    ?=
 # A commit or a program that `make bench` measures too. So do `make bench-large` and most parts of `make bench-pages`.
 BEFORE  ?=
 
+# How long each run of `make bench-goals` lasts; empty is as long as its goal needs.
+DURATION ?=
+
 # The parts of `make bench-pages`, each with its file in docs/performance.
-PARTS   ?= kubernetes burst variants requests memory targets ordinary steady large
+PARTS   ?= kubernetes burst variants requests memory targets latency ordinary steady large
 
 .PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
-.PHONY: bench-failover bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
+.PHONY: bench-goals bench-failover bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
 
 REQUESTS_BENCH = $(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd
 BEFORE_FLAG = $(if $(BEFORE),-before $(OUT)/bench-before)
@@ -30,6 +33,16 @@ bench-before: ## most scenarios of `make bench` in turns with BEFORE, a commit o
 	@test -n "$(BEFORE)" || { echo "name a commit or a program, as in: make bench-before BEFORE=HEAD~1" >&2; exit 1; }
 	@$(MAKE) bench JSON=$(OUT)/bench-before.json ARGS="-subjects dolmen -rounds 4 -warm 200ms -time 1s -open 0 \
 		-scenarios waiting,waiting-500,waiting-1500,put,get-serializable,get,get-token,txn,page,count,mixed,put-15k,get-80k,put-1x1,get-1x1,put-1x64,get-1x64,put-clientv3,get-clientv3,watch,watch-10,watch-clientv3,delete,keep-alive,grant,put-compaction,put-3,get-3,put-sync-5ms $(ARGS)"
+
+# DOLMEN_BINARY is measured instead of a new build, and ETCD_BINARY likewise.
+GOALS_FLAGS = -subjects etcd,dolmen,dolmen-backup,null -rounds 5 -warm 1s -time 15s
+bench-goals: $(if $(DOLMEN_BINARY),,bench-programs) ## the goals for latency and for small clusters, as a table; needs root; about 22 minutes; SCENARIO=get-80k runs one
+	@mkdir -p $(OUT)
+	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-requests" ./requests
+	$(OUT)/bench-requests -dolmen "$(or $(DOLMEN_BINARY),$(OUT)/bench-dolmen)" \
+		-etcd "$(or $(ETCD_BINARY),$(if $(DOLMEN_BINARY),,$(OUT)/bench-etcd))" \
+		-goals $(or $(SCENARIO),all) $(GOALS_FLAGS) -json $(or $(JSON),$(OUT)/bench-goals.json) \
+		$(if $(DURATION),$(foreach flag,time kubernetes-time ordinary-time wear-time,-$(flag) $(DURATION))) $(ARGS)
 
 bench-store: ## storage of each engine against etcd's, as packages and as servers; ARGS="-help" lists its flags
 	@mkdir -p $(OUT)
@@ -80,13 +93,14 @@ PART_variants = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-uncompact
 PART_requests = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios put,get,txn,page,put-1x1,watch,put-3,get-3,put-sync-5ms -rounds 3 \
 	-warm 200ms -time 1s -open 0
 PART_memory = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios memory,memory-3 -rounds 2 -memory-puts 100000
-PART_targets = $(REQUESTS_BENCH) -scenarios permissions,put-15k,get-80k -rounds 1 -time 3s -open 3s
-PART_ordinary = $(REQUESTS_BENCH) -scenarios kubernetes-ordinary -subjects etcd,dolmen,dolmen-backup -rounds 1 -kubernetes-time 30s
+PART_targets = $(REQUESTS_BENCH) -scenarios permissions -rounds 1 -time 3s -open 3s
+PART_latency = $(REQUESTS_BENCH) -goals put-15k-tmpfs,put-15k,get-80k $(GOALS_FLAGS)
+PART_ordinary = $(REQUESTS_BENCH) -goals kubernetes-ordinary,kubernetes-latency,kubernetes-idle,wear $(GOALS_FLAGS)
 PART_steady = $(REQUESTS_BENCH) -scenarios kubernetes-steady -rounds 1
 PART_large = $(LARGE_BENCH) -parts compare
 
 # A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
-bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; about 45 minutes
+bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about an hour
 	$(if $(filter large,$(PARTS)),cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large)
 	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 5; \
 		$(PART_$(part)) -json docs/performance/$(part).json $(ARGS) || failed="$$failed $(part)";) \

@@ -1,0 +1,193 @@
+// Package goals judges measurements against Dolmen's goals for latency and for the cost of a small
+// cluster. `make bench-goals` and docs/performance.md show its table.
+package goals
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/dolmen-io/dolmen/bench/measure"
+)
+
+// The subjects besides measure.Reference.
+const (
+	Dolmen     = "dolmen"
+	WithBackup = "dolmen-backup"
+	Null       = "null"
+)
+
+// The groups of a report that have goals.
+const (
+	PutsOnTmpfs     = "15,000 puts a second, tmpfs"
+	PutsOnDisk      = "15,000 puts a second"
+	Gets            = "80,000 gets a second"
+	Ordinary        = "Kubernetes, an ordinary cluster"
+	OrdinaryLatency = "Kubernetes, latencies of an ordinary cluster"
+	Idle            = "Kubernetes, no clients"
+	Wear            = "wear of the disk"
+	Kubernetes500   = "Kubernetes, 500 updates a second"
+	Kubernetes1500  = "Kubernetes, 1,500 updates a second"
+)
+
+// The names of figures.
+const (
+	P99        = "p99"
+	UpdateP50  = "p50 of an update"
+	UpdateP99  = "p99 of an update"
+	UpdateCPU  = "CPU time of all members for an update"
+	ClusterCPU = "CPU time of all members in a second"
+	WakeUps    = "wake-ups of a member's threads"
+
+	Anonymous       = "anonymous memory of a member"
+	AnonymousAtRest = "anonymous memory at rest"
+	FilePages       = "pages of the program and other files"
+
+	// The controls of a latency.
+	Lateness = "p99 of the load generator's lateness"
+	Stolen   = "stolen time in a second"
+	NullP99  = "p99 of the null server meanwhile"
+	Requests = "requests in a run"
+	Duration = "duration of a run"
+
+	// A figure of Wear is the member's age, followed by the quantity.
+	NewMember = "new member: "
+	OldMember = "after several segments: "
+	Written   = "bytes written for a put"
+	Flushes   = "flushes for a put"
+)
+
+// A latency needs this many runs, each with this many seconds and requests.
+const leastRuns, leastSeconds, leastRequests = 5, 15, 1000
+
+// controlLimit is the p99 in milliseconds that a control must not exceed.
+const controlLimit = 2
+
+// kind says what the limits of a goal apply to.
+type kind int
+
+const (
+	betterThanEtcd kind = iota // etcd's value divided by Dolmen's, at least
+	nearNull                   // Dolmen's value divided by the null server's, at most
+	absolute                   // Dolmen's value, at most
+)
+
+// goal is a row of the table.
+type goal struct {
+	label, group, name, subject string
+	kind                        kind
+	wanted, aim                 float64
+	// control, unless it is empty, is a figure of the group that must stay within controlLimit for
+	// the subject controlled.
+	control, controlled string
+}
+
+func listGoals() []goal {
+	all := []goal{
+		{"p99 at 15,000 puts/s on tmpfs", PutsOnTmpfs, P99, Dolmen, absolute, 7, 3, P99, Null},
+		{"p99 at 15,000 puts/s on the disk", PutsOnDisk, P99, Dolmen, nearNull, 1.5, 1.2, "", ""},
+		{"p99 at 80,000 gets/s", Gets, P99, Dolmen, absolute, 7, 3, Lateness, Dolmen},
+	}
+	add := func(label, group, name string, wanted, aim float64) {
+		all = append(all, goal{label: label, group: group, name: name, subject: Dolmen, wanted: wanted, aim: aim})
+	}
+	addWithBackup := func(label, group, name string, wanted, aim float64) {
+		add(label, group, name, wanted, aim)
+		add("the same with a backup", group, name, wanted, aim)
+		all[len(all)-1].subject = WithBackup
+	}
+
+	addWithBackup("ordinary cluster: CPU time in a second", Ordinary, ClusterCPU, 1.5, 2.5)
+	add("no clients: CPU time in a second", Idle, ClusterCPU, 1.5, 3)
+	addWithBackup("ordinary cluster: p50 of an update", OrdinaryLatency, UpdateP50, 1, 1.5)
+	addWithBackup("ordinary cluster: p99 of an update", OrdinaryLatency, UpdateP99, 1, 1.5)
+	addWithBackup("ordinary cluster: anonymous memory", Ordinary, Anonymous, 1, 1.5)
+	for _, age := range []string{NewMember, OldMember} {
+		addWithBackup(age+Written, Wear, age+Written, 3, 6)
+		addWithBackup(age+Flushes, Wear, age+Flushes, 2, 4)
+	}
+	add("Kubernetes, 500 updates/s: CPU time of an update", Kubernetes500, UpdateCPU, 1.5, 2.5)
+	add("Kubernetes, 1,500 updates/s: CPU time of an update", Kubernetes1500, UpdateCPU, 1.5, 2.5)
+	return all
+}
+
+// Finder returns a row of a report, nil if there is none.
+type Finder func(group, name string) *measure.Row
+
+// median returns the median of a subject in a row, if it was measured.
+func (find Finder) median(group, name, subject string) (float64, bool) {
+	if row := find(group, name); row != nil {
+		return row.Median(subject)
+	}
+	return 0, false
+}
+
+// Render returns the table of the goals in Markdown. It omits those that were not measured.
+func Render(find Finder) string {
+	var table strings.Builder
+	table.WriteString("| | Dolmen | reference | result | wanted | aim | |\n|---|--:|--:|--:|--:|--:|---|\n")
+	for _, g := range listGoals() {
+		if _, ok := find.median(g.group, g.name, g.subject); ok {
+			fmt.Fprintf(&table, "| %s |\n", strings.Join(g.formatCells(find), " | "))
+		}
+	}
+	return table.String()
+}
+
+// formatCells returns the cells of a goal whose subject was measured.
+func (g goal) formatCells(find Finder) []string {
+	row := find(g.group, g.name)
+	format := func(v float64) string { return strings.TrimSpace(measure.FormatNumber(v) + " " + row.Unit) }
+	value, _ := row.Median(g.subject)
+	reference := Null
+	if g.kind == betterThanEtcd {
+		reference = measure.Reference
+	}
+	other, compared := row.Median(reference)
+
+	result, unit := value, " "+row.Unit
+	switch g.kind {
+	case betterThanEtcd:
+		result, unit = other/value, " times better"
+	case nearNull:
+		result, unit = value/other, " times"
+	case absolute:
+	}
+	limits := []string{fmt.Sprint(g.wanted, unit), fmt.Sprint(g.aim, unit)}
+	if g.kind == betterThanEtcd && g.wanted == 1 {
+		limits[0] = "no worse"
+	}
+	if !compared {
+		return slices.Concat([]string{g.label, format(value), "-", "-"}, limits, []string{"no reference"})
+	}
+	cells := []string{g.label, format(value), reference + ": " + format(other), measure.FormatNumber(result) + unit}
+	return slices.Concat(cells, limits, []string{g.judge(result) + g.describeDoubts(find)})
+}
+
+// judge returns whether a result meets the goal.
+func (g goal) judge(result float64) string {
+	meets := func(limit float64) bool { return result == limit || (result > limit) == (g.kind == betterThanEtcd) }
+	switch {
+	case meets(g.aim):
+		return "aim met"
+	case meets(g.wanted):
+		return "met"
+	}
+	return "**not met**"
+}
+
+// describeDoubts returns the conditions of a latency that its runs have not met, or "".
+func (g goal) describeDoubts(find Finder) (doubts string) {
+	if control, ok := find.median(g.group, g.control, g.controlled); ok && control > controlLimit {
+		doubts += "; void: the control has " + measure.FormatNumber(control) + " ms"
+	}
+	if !slices.Contains([]string{P99, UpdateP50, UpdateP99}, g.name) {
+		return doubts
+	}
+	seconds, _ := find.median(g.group, Duration, g.subject)
+	requests, _ := find.median(g.group, Requests, g.subject)
+	if len(find(g.group, g.name).Values[g.subject]) < leastRuns || seconds < leastSeconds || requests < leastRequests {
+		doubts += "; too few or too short runs"
+	}
+	return doubts
+}

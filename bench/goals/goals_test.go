@@ -1,0 +1,55 @@
+package goals
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/bench/measure"
+)
+
+func TestRender(t *testing.T) {
+	for name, test := range map[string]struct {
+		group, figure       string
+		ours, other, late   float64
+		runs                int
+		seconds, ofRequests float64
+		want                string
+	}{
+		"limit": {PutsOnTmpfs, P99, 7, 1, 0, 5, 15, 1000, "| 7.00 ms | null: 1.00 ms | 7.00 ms | 7 ms | 3 ms | met |"},
+		"aim":   {Gets, P99, 2, 1, 2, 5, 15, 1000, "| aim met |"},
+
+		"slow storage":   {PutsOnTmpfs, P99, 8, 3, 0, 5, 15, 1000, "| **not met**; void: the control has 3.00 ms |"},
+		"late generator": {Gets, P99, 6, 1, 4, 5, 15, 1000, "| met; void: the control has 4.00 ms |"},
+		"near null":      {PutsOnDisk, P99, 14, 10, 0, 5, 15, 1000, "| 1.40 times | 1.5 times | 1.2 times | met |"},
+		"far from null":  {PutsOnDisk, P99, 16, 10, 0, 5, 15, 1000, "| **not met** |"},
+		"worse":          {OrdinaryLatency, UpdateP99, 5, 4, 0, 5, 15, 1000, "| **not met** |"},
+		"few runs":       {OrdinaryLatency, UpdateP99, 4, 5, 0, 4, 15, 1000, "| met; too few or too short runs |"},
+		"short runs":     {OrdinaryLatency, UpdateP99, 4, 5, 0, 5, 14, 1000, "| met; too few or too short runs |"},
+		"few requests":   {OrdinaryLatency, UpdateP99, 4, 5, 0, 5, 15, 999, "| met; too few or too short runs |"},
+		"cost":           {Idle, ClusterCPU, 10, 40, 0, 1, 0, 0, "| 1.5 times better | 3 times better | aim met |"},
+		"alone":          {Idle, ClusterCPU, 10, 0, 0, 1, 0, 0, "| no reference |"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := measure.NewReport("", time.Now(), test.runs)
+			add := func(subject, name string, value float64) {
+				r.Add(test.group, subject, measure.Figure{Name: name, Unit: "ms", Value: value})
+			}
+			for range test.runs {
+				add(Dolmen, test.figure, test.ours)
+				add(Dolmen, Lateness, test.late)
+				add(Dolmen, Duration, test.seconds)
+				add(Dolmen, Requests, test.ofRequests)
+				if test.other > 0 {
+					add(Null, test.figure, test.other)
+					add(measure.Reference, test.figure, test.other)
+				}
+			}
+			table := Render(r.FindRow)
+			require.Equal(t, 3, strings.Count(table, "\n"), table)
+			require.Contains(t, table, test.want+"\n")
+		})
+	}
+}
