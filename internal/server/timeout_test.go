@@ -71,7 +71,7 @@ func TestTimeoutsOfAClusterThatHasLostItsQuorum(t *testing.T) {
 	for m.requests.role.IsLeader() {
 		_, pass := proposedTo(t, m, "taken")
 		require.Eventually(t, func() bool { // rafthttp notices at its next message
-			return m.peering.peers.ActiveSince(f.otherID(m)).IsZero()
+			return !isConnectedToAny(m)
 		}, fleetPatience, time.Millisecond)
 		leads := m.requests.role.IsLeader()
 		err := pass()
@@ -98,16 +98,16 @@ func TestTimeoutsOfAClusterThatHasLostItsQuorum(t *testing.T) {
 	v.Release()
 }
 
-// otherID is the ID of a member that does not run.
-func (f *fleet) otherID(m *Member) uint64 {
+// isConnectedToAny reports whether a member counts any other member as connected.
+func isConnectedToAny(m *Member) bool {
 	v := m.storage.state.AcquireView()
 	defer v.Release()
 	for _, other := range v.Members.Members() {
-		if other.ID != m.id.Member {
-			return other.ID
+		if other.ID != m.id.Member && !m.peering.peers.ActiveSince(other.ID).IsZero() {
+			return true
 		}
 	}
-	return 0
+	return false
 }
 
 // TestTimeoutOfAFollowerWhoseLeaderIsLost names the connection while the lost leader is the newest
