@@ -140,20 +140,17 @@ func (s *session) holdEtcd(ctx context.Context, to io.Writer, cluster uint64) er
 	if err != nil {
 		return err
 	}
+	h := &hold{before: before, began: time.Now(), limit: limit}
+	limited, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
 	if gatewayErr != nil {
-		growth, _ := s.gauge.growth() // the plan has waited for it
-		if err := checkHoldWithoutDeadline(before, growth); err != nil {
-			return fmt.Errorf("%w; the gateway's error is: %s", err, gatewayErr.Error())
+		if err := s.boundWithoutEtcd(limited, h, gatewayErr); err != nil {
+			return err
 		}
-		s.Logger.Warn("etcd's JSON gateway is unusable, so etcd may keep its snapshot open if this member vanishes",
-			zap.Error(gatewayErr))
 	}
 
 	s.gauge.setHeld(true)
 	defer s.gauge.setHeld(false)
-	h := &hold{before: before, began: time.Now(), limit: limit}
-	limited, cancel := context.WithTimeout(ctx, limit)
-	defer cancel()
 	err = runAll(limited, func(ctx context.Context) error {
 		next, err := open(ctx)
 		if err != nil {
@@ -167,6 +164,27 @@ func (s *session) holdEtcd(ctx context.Context, to io.Writer, cluster uint64) er
 		return errHoldTooShort
 	}
 	return err
+}
+
+// boundWithoutEtcd makes sure that a hold whose deadline etcd ignores ends before etcd runs out of
+// space. TCP ends it if this machine vanishes, and the kernel if this process is frozen. Otherwise
+// it ends with ctx.
+func (s *session) boundWithoutEtcd(ctx context.Context, h *hold, gatewayErr error) error {
+	growth, _ := s.gauge.growth() // the plan has waited for it
+	if err := checkHoldWithoutDeadline(h.before, growth, h.limit); err != nil {
+		return fmt.Errorf("%w; the gateway's error is: %s", err, gatewayErr.Error())
+	}
+
+	killAfter := h.limit + frozenTimeout
+	bound := zap.Duration("killed-if-frozen-for", killAfter.Round(time.Second))
+	if cancel, err := deadline.KillAfter(killAfter); err != nil {
+		bound = zap.NamedError("unbounded-if-frozen", err)
+	} else {
+		context.AfterFunc(ctx, cancel)
+	}
+	s.Logger.Warn("etcd's JSON gateway is unusable, so etcd may keep its snapshot open if this member vanishes",
+		zap.Error(gatewayErr), bound)
+	return nil
 }
 
 // receive writes a snapshot. It calls check with the bytes before and after each part.

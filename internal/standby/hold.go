@@ -24,6 +24,8 @@ const (
 	holdSlack = 10 * time.Second
 	// tcpTimeout is how long Linux repeats unacknowledged data by default, rounded up.
 	tcpTimeout = 16 * time.Minute
+	// frozenTimeout is how long after its deadline a hold may keep a frozen process alive.
+	frozenTimeout = time.Minute
 	// The rate of a download is measured from warmUp on, and judged after trialTime.
 	warmUp, trialTime = time.Second, 4 * time.Second
 
@@ -122,9 +124,10 @@ func (u usage) quotaFor(bytes float64) int64 {
 	return (quota/megabyte + 1) * megabyte
 }
 
-// checkHoldWithoutDeadline returns an error unless etcd can afford a hold that only TCP ends.
-func checkHoldWithoutDeadline(u usage, growth float64) error {
-	bytes := tcpTimeout.Seconds() * growth
+// checkHoldWithoutDeadline returns an error unless etcd can afford a hold that only TCP ends. The
+// standby may vanish as late as at limit.
+func checkHoldWithoutDeadline(u usage, growth float64, limit time.Duration) error {
+	bytes := (limit + tcpTimeout).Seconds() * growth
 	if !u.isBounded() || bytes <= headroomShare*float64(u.headroom()) {
 		return nil
 	}

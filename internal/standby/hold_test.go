@@ -195,10 +195,11 @@ func TestAssumeQuota(t *testing.T) {
 
 func TestHoldWithoutDeadline(t *testing.T) {
 	u := usage{size: 47 * mb, inUse: 47 * mb, quota: 100 * mb}
-	require.NoError(t, checkHoldWithoutDeadline(u, commitBytes))
-	require.ErrorIs(t, checkHoldWithoutDeadline(u, mb), errNoHeadroom)
+	require.NoError(t, checkHoldWithoutDeadline(u, commitBytes, time.Minute))
+	require.ErrorIs(t, checkHoldWithoutDeadline(u, commitBytes, time.Hour), errNoHeadroom)
+	require.ErrorIs(t, checkHoldWithoutDeadline(u, mb, time.Minute), errNoHeadroom)
 
-	u.quota = u.quotaFor(tcpTimeout.Seconds() * mb)
-	require.NoError(t, checkHoldWithoutDeadline(u, mb))
-	require.NoError(t, checkHoldWithoutDeadline(usage{quota: 1, refusesPuts: true}, mb))
+	u.quota = u.quotaFor((time.Minute + tcpTimeout).Seconds() * mb)
+	require.NoError(t, checkHoldWithoutDeadline(u, mb, time.Minute))
+	require.NoError(t, checkHoldWithoutDeadline(usage{quota: 1, refusesPuts: true}, mb, time.Minute))
 }

@@ -218,6 +218,33 @@ func TestVanishWithoutTLS(t *testing.T) {
 	})
 }
 
+// With TLS and without its gateway, etcd ignores the deadline. The snapshot of a frozen standby
+// ends all the same, and etcd can be defragmented.
+func TestFrozenInCopyWithoutGateway(t *testing.T) {
+	t.Parallel()
+	forEachEtcd(t, currentEtcds, func(t *testing.T, etcd func() (string, error)) {
+		e := newEtcdTrial(t, etcd, "--enable-grpc-gateway=false")
+		e.write("/steady/", 2*steadyKeys, 1, steadyBytes)
+		closed := e.source().mustMetric(closedSnapshotsMetric)
+		e.b.add(dolmenProgram(t), 1, e.b.standbyFlags()...)
+		e.link.Throttle(4 << 20)
+		e.b.launch()
+		e.b.awaitCopyStep("fetched")
+		require.NoError(t, e.b.members[0].process().Signal(syscall.SIGSTOP))
+		require.Equal(t, closed, e.source().mustMetric(closedSnapshotsMetric))
+
+		ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute)
+		defer cancel()
+		_, err := e.source().client.Defragment(ctx, e.a.members[0].url())
+		require.NoError(t, err)
+
+		e.b.kill()
+		e.link.Heal()
+		e.b.start()
+		e.b.awaitEqual()
+	})
+}
+
 // Many small revisions need no copy, and the watch of a frozen standby ends.
 func TestSmallBacklog(t *testing.T) {
 	t.Parallel()
