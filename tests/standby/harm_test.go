@@ -230,7 +230,8 @@ func TestFrozenInCopyWithoutGateway(t *testing.T) {
 		e.link.Throttle(4 << 20)
 		e.b.launch()
 		e.b.awaitCopyStep("fetched")
-		require.NoError(t, e.b.members[0].process().Signal(syscall.SIGSTOP))
+		standby := e.b.members[0]
+		require.NoError(t, standby.process().Signal(syscall.SIGSTOP))
 		require.Equal(t, closed, e.source().mustMetric(closedSnapshotsMetric))
 
 		ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute)
@@ -238,7 +239,8 @@ func TestFrozenInCopyWithoutGateway(t *testing.T) {
 		_, err := e.source().client.Defragment(ctx, e.a.members[0].url())
 		require.NoError(t, err)
 
-		e.b.kill()
+		require.ErrorContains(t, standby.process().Wait(), "signal: killed")
+		standby.isRunning = false
 		e.link.Heal()
 		e.b.start()
 		e.b.awaitEqual()
