@@ -40,6 +40,7 @@ type appender struct {
 
 	anchors  anchors
 	pipeline *segmentPipeline
+	pace     zeroPace
 
 	// previousPath is the path of the segment that this process wrote before the last one, empty if
 	// there is none.
@@ -59,6 +60,7 @@ func newAppender(lg *zap.Logger, dir string, metadata []byte, last uint64, opts 
 		last:         last,
 		encoder:      newEncoder(newPageWriter(newMetrics()), 0),
 		pipeline:     newSegmentPipeline(opts, dir),
+		pace:         newZeroPace(opts),
 	}
 	if !opts.Inline {
 		a.anchors.fsys = opts.Files
@@ -217,8 +219,9 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 		// Later syncs are faster if their records overwrite zeros. So have the pipeline write zeros
 		// to the next segment, and write some after the end of this segment's records.
 		if !a.noSync {
-			a.pipeline.noteGrowth(begin, a.encoder.offset, a.previousPath)
-			if err := a.encoder.writeZerosAhead(begin); err != nil {
+			portion := a.pace.grow(a.encoder.offset - begin)
+			a.pipeline.noteGrowth(begin, a.encoder.offset, portion, a.previousPath)
+			if err := a.encoder.writeZerosAhead(begin, portion); err != nil {
 				return err
 			}
 		}

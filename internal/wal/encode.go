@@ -128,10 +128,6 @@ const (
 	// pageBytes is the size of a page, as in etcd. It is a multiple of the sectors that disks
 	// write.
 	pageBytes = 8 * sectorSize
-
-	// zeroBytes is the number of zeros that writeZerosAhead writes at a time. A sync that includes
-	// them takes a few milliseconds.
-	zeroBytes = 1 << 20
 )
 
 // pageWriter writes to a segment through a buffer.
@@ -199,22 +195,19 @@ func (p *pageWriter) writeBuffered(n int) error {
 	return nil
 }
 
-// zeros is the source of all zero fills. It is shared, and must never be modified.
-var zeros [zeroBytes]byte
-
 // writeZerosAhead makes later syncs faster: it writes zeros after the last record, and the next
 // records overwrite them. It does nothing as long as earlier zeros are left.
 //
 // The file is allocated in advance. But when a part of it is written for the first time, ext4 and
 // XFS change their metadata. Each sync then waits for the file system's journal, and for changes of
-// other files in it. With zeros written ahead, only one sync for each MiB waits for the journal.
+// other files in it. With zeros written ahead, only one sync for each portion waits for it.
 //
-// from is the offset at which the last append began. No zeros follow an append of zeroBytes or
+// from is the offset at which the last append began. No zeros follow an append of a portion or
 // more, because appends of that size gain nothing from them. On file systems that never write in
 // place, the zeros are written but have no benefit.
-func (p *pageWriter) writeZerosAhead(from int64) error {
+func (p *pageWriter) writeZerosAhead(from, portion int64) error {
 	hasZerosLeft := p.offset <= p.zeroed
-	isLargeAppend := p.offset-from >= zeroBytes
+	isLargeAppend := p.offset-from >= portion
 	if hasZerosLeft || isLargeAppend {
 		return nil
 	}
@@ -222,7 +215,7 @@ func (p *pageWriter) writeZerosAhead(from int64) error {
 	// The zeros begin at the next page boundary, and end within the allocated file. They take no
 	// more bytes than precede them in the file, so that a segment with few records gets few zeros.
 	at := (p.offset + pageBytes - 1) / pageBytes * pageBytes
-	n := min(zeroBytes, at, p.size-at)
+	n := min(portion, at, p.size-at)
 	if n <= 0 { // the records have reached the end of the allocated file
 		return nil
 	}

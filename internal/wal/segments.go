@@ -175,9 +175,15 @@ type segmentPipeline struct {
 	taken int
 
 	made    chan spareSegment // unbuffered, so there is only one spare segment; nil with Options.Inline
-	grown   chan string       // gets the previous segment's path, or "", per zeroBytes of growth
+	grown   chan growth
 	cancel  context.CancelFunc
 	running sync.WaitGroup
+}
+
+// growth asks the pipeline for a portion of zeros.
+type growth struct {
+	portion  int64
+	previous string // the path of the segment before the one in use, empty if there is none
 }
 
 // spareSegment is an empty locked file for the next segment, or the error that prevented its
@@ -199,7 +205,7 @@ func newSegmentPipeline(opts Options, dir string) *segmentPipeline {
 
 	ctx, cancel := context.WithCancel(context.Background())
 	// The pipeline may be up to 8 portions of zeros behind. noteGrowth drops further ones.
-	s.made, s.grown, s.cancel = make(chan spareSegment), make(chan string, 8), cancel
+	s.made, s.grown, s.cancel = make(chan spareSegment), make(chan growth, 8), cancel
 	s.running.Go(func() { s.run(ctx) })
 	return s
 }
@@ -232,11 +238,11 @@ func (s *segmentPipeline) offerSegment(ctx context.Context, spare spareSegment) 
 		select {
 		case s.made <- spare:
 			return true
-		case previous := <-s.grown: // the log has grown, so the spare segment gets more zeros
-			// Evict as many bytes from the page cache as the zeros will add. They are taken from
-			// previous, the segment before the one in use. If there is none, "" evicts nothing.
-			files.DropCache(previous, spare.zeroed, zeroBytes)
-			if err := spare.writeZeros(s.bytes); err != nil {
+		case g := <-s.grown: // the log has grown, so the spare segment gets more zeros
+			// Evict as many bytes from the page cache as the zeros will add. Without a previous
+			// segment, this evicts nothing.
+			files.DropCache(g.previous, spare.zeroed, g.portion)
+			if err := spare.writeZeros(s.bytes, g.portion); err != nil {
 				// A failed write makes the segment unusable, so another one replaces it. The error
 				// is dropped, because zeros are only an optimization. If the replacement fails too,
 				// spare carries that error to nextSegment.
@@ -253,12 +259,12 @@ func (s *segmentPipeline) offerSegment(ctx context.Context, spare spareSegment) 
 
 // writeZeros fills the next part of the segment with zeros. After an error the segment must not be
 // used: on some file systems it then has old content of the disk, which may look like records.
-func (s *spareSegment) writeZeros(size int64) error {
+func (s *spareSegment) writeZeros(size, portion int64) error {
 	if s.err != nil || s.zeroed >= size {
 		return nil
 	}
 
-	part := zeros[:min(zeroBytes, size-s.zeroed)]
+	part := zeros[:min(portion, size-s.zeroed)]
 	if _, err := s.file.WriteAt(part, s.zeroed); err != nil {
 		return err
 	}
@@ -275,13 +281,18 @@ func (s *segmentPipeline) replaceSegment(old spareSegment) spareSegment {
 }
 
 // noteGrowth tells the pipeline that the segment in use has grown from one size to another. For
-// each zeroBytes of growth, the pipeline writes as many zeros to the next segment. Growth at the
-// end of a segment is ignored, so that the pipeline is not busy when the next segment is needed.
-// previous is the path of the segment before the one in use, empty if there is none.
-func (s *segmentPipeline) noteGrowth(from, to int64, previous string) {
-	for range min(to, s.bytes-2*zeroBytes)/zeroBytes - from/zeroBytes {
+// each portion of growth, the pipeline writes as many zeros to the next segment. Growth at the end
+// of a segment is ignored, so that the pipeline is not busy when the next segment is needed.
+// previous is as in growth.
+func (s *segmentPipeline) noteGrowth(from, to, portion int64, previous string) {
+	// The appends of a slow log bring their own zeros, which saves the pipeline's syncs.
+	if portion == minZeroBytes {
+		return
+	}
+
+	for range min(to, s.bytes-2*maxZeroBytes)/portion - from/portion {
 		select {
-		case s.grown <- previous:
+		case s.grown <- growth{portion, previous}:
 		default: // the pipeline is behind, or there is none (Options.Inline)
 		}
 	}

@@ -14,18 +14,19 @@ import (
 // TestPreviousSegmentLeavesCache fills one segment and most of the next. The first leaves the page
 // cache, stays locked, and can be read.
 func TestPreviousSegmentLeavesCache(t *testing.T) {
-	const segment = 8 * zeroBytes
+	const segment = 8 * maxZeroBytes
 	smallSegments(t, segment)
 	l, dir := create(t, Options{})
+	l.appender.pace = zeroPace{portion: maxZeroBytes}
 	last := uint64(0)
-	for len(l.appender.segments) == 1 || l.appender.encoder.offset < segment-2*zeroBytes {
+	for len(l.appender.segments) == 1 || l.appender.encoder.offset < segment-2*maxZeroBytes {
 		last++
 		require.NoError(t, l.Append(hardState(1, 1, last-1),
-			[]*raftpb.Entry{{Index: new(last), Term: new(uint64(1)), Data: make([]byte, zeroBytes/4)}}))
+			[]*raftpb.Entry{{Index: new(last), Term: new(uint64(1)), Data: make([]byte, maxZeroBytes/4)}}))
 	}
 	first := filepath.Join(dir, l.appender.segments[0].name)
 	keepsAll := pagecache.KeepsAll(t)
-	for offset := int64(0); offset < segment/2; offset += zeroBytes {
+	for offset := int64(0); offset < segment/2; offset += maxZeroBytes {
 		require.Eventually(t, func() bool { return keepsAll || !pagecache.Has(t, first, offset) }, time.Minute,
 			time.Millisecond, "at %d", offset)
 	}

@@ -205,6 +205,7 @@ func TestZerosAhead(t *testing.T) {
 	const segment = 3<<20 + 12345
 	smallSegments(t, segment)
 	l, dir := create(t, Options{})
+	l.appender.pace = zeroPace{portion: maxZeroBytes}
 	recorder := &zeroRecorder{File: l.appender.encoder.file}
 	l.appender.encoder.file = recorder
 	last, over := uint64(0), 0
@@ -227,7 +228,7 @@ func TestZerosAhead(t *testing.T) {
 
 	next := &spareSegment{file: newSpare(t, segment)}
 	for range 5 {
-		require.NoError(t, next.writeZeros(segment))
+		require.NoError(t, next.writeZeros(segment, maxZeroBytes))
 	}
 	require.Equal(t, int64(segment), next.zeroed)
 	info, err := next.file.Stat()

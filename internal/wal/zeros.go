@@ -1,0 +1,52 @@
+package wal
+
+import "time"
+
+const (
+	// Zeros are written in portions, whose size is a power of two between these limits. A portion
+	// delays the syncs beside it by its size, and each portion costs a commit of the file system's
+	// journal. So a slow log needs small portions, and a fast one large ones.
+	minZeroBytes, maxZeroBytes = 64 << 10, 1 << 20
+
+	// zeroInterval is the least time that a portion should last.
+	zeroInterval = 30 * time.Millisecond
+)
+
+// zeros is the source of all zero fills. It is shared, and must never be modified.
+var zeros [maxZeroBytes]byte
+
+// zeroPace fits the portion of zeros to the rate at which the log grows.
+type zeroPace struct {
+	portion int64
+	now     func() time.Time // nil keeps the portion as it is
+
+	// The log has grown by this many bytes since the portion was chosen.
+	grown int64
+	since time.Time
+}
+
+// newZeroPace returns a pace that reads no clock if Options.Inline is set.
+func newZeroPace(opts Options) zeroPace {
+	if opts.Inline {
+		return zeroPace{portion: maxZeroBytes}
+	}
+	return zeroPace{portion: minZeroBytes, now: time.Now, since: time.Now()}
+}
+
+// grow records that the log has grown, and returns the portion.
+func (z *zeroPace) grow(bytes int64) int64 {
+	if z.now == nil {
+		return z.portion
+	}
+
+	z.grown += bytes
+	now := z.now()
+	if passed := now.Sub(z.since); passed >= zeroInterval {
+		needed := z.grown * int64(zeroInterval) / int64(passed)
+		z.portion, z.grown, z.since = minZeroBytes, 0, now
+		for z.portion < min(needed, maxZeroBytes) {
+			z.portion *= 2
+		}
+	}
+	return z.portion
+}
