@@ -37,10 +37,13 @@ func ReadHeap() Heap {
 // limited to maxScanShare times the memory with pointers, which depends on the number of keys and
 // not on the size of their values. Above high bytes, the factor is largeScanShare.
 //
+// A collection delays requests while it runs. So under load, the garbage rises up to peak bytes,
+// until collections take only a hundredth of the time.
+//
 // The setting holds until stop is called. It changes the whole process, so only the program's main
 // function and its commands should call SetMinGarbage.
-func SetMinGarbage(low, high int64) (stop func()) {
-	g := &gcTuner{low: uint64(low), high: uint64(high)}
+func SetMinGarbage(low, high, peak int64) (stop func()) {
+	g := &gcTuner{low: uint64(low), high: uint64(high), peak: uint64(peak)}
 	g.adjustPercent()
 	return func() {
 		g.mu.Lock()
@@ -61,19 +64,39 @@ const (
 	maxScanShare = 2
 	// largeScanShare matters for many large values, whose cached checksums have pointers too.
 	largeScanShare = 1.5
+	// collectionsShare is the part of the available CPU time that collections may take under load.
+	// It keeps them out of the 99th percentile of latencies.
+	collectionsShare = 0.008
 )
 
 // gcTuner adjusts the garbage collector's percentage (GOGC) to the live memory after each
 // collection.
 type gcTuner struct {
-	low, high uint64 // the arguments of SetMinGarbage
+	low, high, peak uint64 // the arguments of SetMinGarbage
 
 	// mu is held while the percentage is set, so that no adjustment follows the stop.
 	mu struct {
 		sync.Mutex
 		percent int // the percentage that was set last, or 0 before the first
 		stopped bool
+		last    gcTotals // at the previous collection
 	}
+}
+
+// gcTotals are sums since the start of the process.
+type gcTotals struct {
+	allocated            uint64
+	collecting, capacity float64 // CPU seconds: used by collections, and available
+}
+
+// garbageForShare returns the garbage with which collections would take collectionsShare of the CPU
+// time, if the process went on as it did between two collections.
+func garbageForShare(before, after gcTotals) uint64 {
+	if after.capacity <= before.capacity || before.capacity == 0 {
+		return 0
+	}
+	share := (after.collecting - before.collecting) / (after.capacity - before.capacity)
+	return uint64(float64(after.allocated-before.allocated) * max(share, 0) / collectionsShare)
 }
 
 // gcSentinel is an unreferenced object. The next collection frees it, and the Go runtime then calls
@@ -93,10 +116,19 @@ func (g *gcTuner) adjustPercent() {
 	// The next collection frees the unreferenced sentinel, and the runtime then calls its cleanup.
 	runtime.AddCleanup(&gcSentinel{}, (*gcTuner).adjustPercent, g)
 
-	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"}}
+	sample := []metrics.Sample{
+		{Name: "/gc/heap/live:bytes"},
+		{Name: "/gc/scan/heap:bytes"},
+		{Name: "/gc/heap/allocs:bytes"},
+		{Name: "/cpu/classes/gc/total:cpu-seconds"},
+		{Name: "/cpu/classes/total:cpu-seconds"},
+	}
 	metrics.Read(sample)
 	live, scanned := sample[0].Value.Uint64(), sample[1].Value.Uint64()
-	percent := gcPercentFor(g.low, g.high, live, scanned)
+	totals := gcTotals{sample[2].Value.Uint64(), sample[3].Value.Float64(), sample[4].Value.Float64()}
+	forLoad := min(garbageForShare(g.mu.last, totals), g.peak)
+	g.mu.last = totals
+	percent := max(gcPercentFor(g.low, g.high, live, scanned), int(100*forLoad/max(live, minLiveHeap)))
 
 	// Setting the percentage stops the program for a moment, so small changes are skipped.
 	if change := percent - g.mu.percent; max(change, -change) > g.mu.percent/minChangeShare {

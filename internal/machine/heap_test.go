@@ -37,10 +37,23 @@ func TestGCPercentFor(t *testing.T) {
 	require.Equal(t, 16, gcPercentFor(40<<20, 64<<20, 400<<20, 0), "the high minimum")
 }
 
+func TestGarbageForShare(t *testing.T) {
+	const mib = 1 << 20
+	before := gcTotals{allocated: 1000 * mib, collecting: 5, capacity: 100}
+	after := func(allocated uint64, collecting, capacity float64) gcTotals {
+		return gcTotals{before.allocated + allocated, before.collecting + collecting, before.capacity + capacity}
+	}
+	require.InDelta(t, 200*mib, garbageForShare(before, after(40*mib, 0.08, 2)), mib, "under load")
+	require.InDelta(t, 200*mib, garbageForShare(before, after(200*mib, 0.08, 10)), mib, "the result is stable")
+	require.Less(t, garbageForShare(before, after(20*mib, 0.08, 240)), uint64(mib), "at rest")
+	require.Zero(t, garbageForShare(before, before))
+	require.Zero(t, garbageForShare(gcTotals{}, before), "the start is no load")
+}
+
 // TestSetMinGarbage: the size of the live memory after a collection decides how much garbage the
 // next collection waits for.
 func TestSetMinGarbage(t *testing.T) {
-	stop := SetMinGarbage(1<<30, 1<<30)
+	stop := SetMinGarbage(1<<30, 1<<30, 0)
 	defer stop()
 	percent := func() int {
 		p := debug.SetGCPercent(100)
@@ -56,7 +69,7 @@ func TestSetMinGarbage(t *testing.T) {
 	}, time.Minute, time.Millisecond)
 	runtime.KeepAlive(used)
 	stop()
-	stop = SetMinGarbage(1, 1)
+	stop = SetMinGarbage(1, 1, 0)
 	values := make([]byte, 256<<20)
 	require.Eventually(t, func() bool {
 		runtime.GC()

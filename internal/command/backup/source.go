@@ -292,7 +292,7 @@ func (s *Source) OpenForRestore(
 	}
 	availableBytes := machine.ReadMemory(os.DirFS("/")).Available()
 	garbage := min(availableBytes/garbageShare, maxGarbage)
-	resetCollector := machine.SetMinGarbage(garbage, garbage)
+	resetCollector := machine.SetMinGarbage(garbage, garbage, 0)
 	return a, func() {
 		bar.Clear()
 		resetCollector()

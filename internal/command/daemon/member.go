@@ -309,7 +309,7 @@ func tuneMemory(cfg *config.Config, has machine.Memory, environ []string, lg *za
 	// GOGC is the operator's own setting for the collector, and has priority.
 	if command.Getenv(environ, "GOGC") == "" {
 		share := shares.Total / garbageShare
-		machine.SetMinGarbage(min(share, lowGarbage), min(share, highGarbage))
+		machine.SetMinGarbage(min(share, lowGarbage), min(share, highGarbage), min(share, peakGarbage))
 	}
 	limit := memoryLimit(shares, cfg.StorageEngine, has, environ)
 	if limit == 0 {
@@ -341,12 +341,13 @@ const (
 	// collector would run all the time.
 	minMemoryLimit = 64 << 20
 	// garbageShare is the part of the memory budget that may always be garbage: an eighth, but at
-	// most lowGarbage bytes with a small heap. With 100,000 keys the collector then runs once in
-	// 37,000 puts. A larger heap gets up to highGarbage bytes. With more, a member would need more
-	// memory than etcd under the traffic of Kubernetes.
+	// most lowGarbage bytes with a small heap. A larger heap gets up to highGarbage bytes. With
+	// more, a member would need more memory than etcd under the traffic of Kubernetes. peakGarbage
+	// is for a high rate of allocation, such as that of 15,000 puts a second.
 	garbageShare = 8
 	lowGarbage   = 40 << 20
 	highGarbage  = 128 << 20
+	peakGarbage  = 192 << 20
 )
 
 // memoryLimit returns the limit for Go's heap in bytes: the memory of the process without the part
