@@ -105,6 +105,9 @@ func (c *cluster) run(d *datadriven.TestData) {
 		c.deliver()
 	case "stabilize":
 		c.stabilize()
+	case "drop-common":
+		m.dropCommonEntries()
+		c.printf("in memory: after %d, up to %d\n", m.storage.prev.index, m.storage.lastIndex())
 	case "crash":
 		m.down = true
 	case "status":

@@ -571,7 +571,8 @@ func TestStepper(t *testing.T) {
 func TestCommitIndexOfAQuietLog(t *testing.T) {
 	log := &fakeLog{}
 	n, h := openStepped(t, Config{
-		Log: log,
+		Log:           log,
+		ElectionTicks: 2 * quietTicks,
 		Restored: Restored{
 			HardState: &raftpb.HardState{Term: new(uint64(5)), Vote: new(uint64(2)), Commit: new(uint64(0))},
 			Entries:   newEntries(5, 1, 2),

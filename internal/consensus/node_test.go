@@ -1,6 +1,7 @@
 package consensus
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -228,7 +229,8 @@ type runningNode struct {
 // open opens a node with a configuration in which only what matters to the test is set.
 func open(t testing.TB, cfg Config) *Node {
 	t.Helper()
-	cfg.ID, cfg.TickInterval, cfg.ElectionTicks, cfg.HeartbeatTicks = 1, time.Second, 10, 1
+	cfg.ID, cfg.TickInterval, cfg.HeartbeatTicks = 1, time.Second, 1
+	cfg.ElectionTicks = cmp.Or(cfg.ElectionTicks, 10)
 	if cfg.Log == nil {
 		cfg.Log = &fakeLog{}
 	}

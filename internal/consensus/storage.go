@@ -22,10 +22,10 @@ const entryOverhead = 160
 //
 // Compaction bounds the memory. The entries kept below a checkpoint are bounded by the number that
 // the caller asks for and by maxCatchUpBytes. Those above it are bounded by how often the caller
-// makes a checkpoint. If checkpoints stop, Propose refuses when the entries' data exceeds
-// Config.MaxUnflushedBytes. Proposals that were queued before are still appended, at most
-// QueuedBytes and maxUncommittedBytes. So are the entries of another leader, which the bound of
-// that leader limits.
+// makes a checkpoint, and go earlier if all members have them (common.go). If checkpoints stop,
+// Propose refuses when the entries' data exceeds Config.MaxUnflushedBytes. Proposals that were
+// queued before are still appended, at most QueuedBytes and maxUncommittedBytes. So are the entries
+// of another leader, which the bound of that leader limits.
 type raftStorage struct {
 	// hardState and conf are the state at the start, for InitialState. They are not updated.
 	hardState *raftpb.HardState
@@ -35,10 +35,14 @@ type raftStorage struct {
 	entries []*raftpb.Entry
 	bytes   uint64 // of entries, as entrySize counts
 
-	// The engine is durable up to flushed. Invariant: prev.index <= flushed <= lastIndex().
+	// The entries up to flushed are durable in the engine, or counted in dropped. Invariant:
+	// prev.index <= flushed <= lastIndex().
 	flushed uint64
 
-	// unflushed is the size of the data in the entries above flushed.
+	// dropped has the runs of entries that dropCommon has dropped before their flush, oldest first.
+	dropped []droppedRun
+
+	// unflushed is the size of the data in dropped, and in the entries above flushed.
 	unflushed uint64
 
 	// sendsSnapshots says that this member has a transport.
@@ -53,9 +57,12 @@ type raftStorage struct {
 	// kept for it. The entries after the snapshot must still be in memory when it has arrived.
 	retained map[uint64]uint64
 
-	// maxRetained is Config.MaxRetainedBytes.
-	maxRetained uint64
+	// maxRetained is Config.MaxRetainedBytes, and minDrop Config.MinDropBytes.
+	maxRetained, minDrop uint64
 }
+
+// droppedRun is the last index and the size of the data of consecutive entries.
+type droppedRun struct{ last, bytes uint64 }
 
 // position names an entry of the log.
 type position struct{ index, term uint64 }
@@ -82,9 +89,19 @@ func newRaftStorage(hs *raftpb.HardState, cs *raftpb.ConfState, prev position, e
 
 // markFlushed records that the engine is durable up to index.
 func (s *raftStorage) markFlushed(index uint64) {
-	for index = min(index, s.lastIndex()); s.flushed < index; s.flushed++ {
-		s.unflushed -= uint64(len(s.entries[s.flushed-s.prev.index].GetData()))
+	for len(s.dropped) > 0 && s.dropped[0].last <= index {
+		s.unflushed -= s.dropped[0].bytes
+		s.dropped = s.dropped[1:]
 	}
+	s.unflushed -= s.advanceFlushed(index)
+}
+
+// advanceFlushed raises s.flushed to index, and returns the size of the data in between.
+func (s *raftStorage) advanceFlushed(index uint64) (bytes uint64) {
+	for index = min(index, s.lastIndex()); s.flushed < index; s.flushed++ {
+		bytes += uint64(len(s.entries[s.flushed-s.prev.index].GetData()))
+	}
+	return bytes
 }
 
 func entrySize(e *raftpb.Entry) uint64 { return uint64(len(e.GetData())) + entryOverhead }
@@ -159,7 +176,7 @@ func (s *raftStorage) setSnapshotMeta(applied uint64, conf *raftpb.ConfState) {
 // snapshot's position.
 func (s *raftStorage) resetAfter(snapshot position) {
 	s.prev, s.entries, s.bytes = snapshot, nil, 0
-	s.flushed, s.unflushed = snapshot.index, 0
+	s.flushed, s.dropped, s.unflushed = snapshot.index, nil, 0
 }
 
 // retainFor keeps the entries above index for a member until releaseFor.
@@ -212,6 +229,20 @@ func (s *raftStorage) compact(index, keep uint64) {
 	if lastDropped > s.prev.index {
 		s.dropUpTo(lastDropped)
 	}
+}
+
+// dropCommon drops the entries up to index, which all members have and this one has applied. It
+// waits until they are at least half of the entries, because the others have to be copied.
+func (s *raftStorage) dropCommon(index uint64) {
+	index = min(index, s.lastIndex())
+	if s.bytes < s.minDrop || index <= s.prev.index || index-s.prev.index < s.lastIndex()-index {
+		return
+	}
+
+	if bytes := s.advanceFlushed(index); bytes > 0 {
+		s.dropped = append(s.dropped, droppedRun{index, bytes})
+	}
+	s.dropUpTo(index)
 }
 
 // dropUpTo drops the entry at index, which must be in s.entries, and all earlier ones.

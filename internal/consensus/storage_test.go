@@ -23,6 +23,31 @@ func newEntries(term, from, to uint64) []*raftpb.Entry {
 	return ents
 }
 
+// Dropped entries count as unflushed until the flush, because the engine still has their data in
+// memory.
+func TestDropCommon(t *testing.T) {
+	s := newRaftStorage(nil, nil, position{}, newEntries(1, 1, 10))
+	s.minDrop = s.bytes + 1
+	s.dropCommon(10)
+	require.Zero(t, s.prev.index, "the log is small")
+
+	s.minDrop = 0
+	s.dropCommon(4)
+	require.Zero(t, s.prev.index, "most entries would have to be copied")
+	s.markFlushed(2)
+	s.dropCommon(6)
+	s.dropCommon(9)
+	require.Equal(t, position{9, 1}, s.prev)
+	require.Equal(t, uint64(80), s.unflushed)
+
+	s.markFlushed(7)
+	s.compact(7, 0)
+	require.Equal(t, position{9, 1}, s.prev)
+	require.Equal(t, uint64(40), s.unflushed, "a run counts until its last entry is flushed")
+	s.markFlushed(10)
+	require.Zero(t, s.unflushed)
+}
+
 func TestRaftStorage(t *testing.T) {
 	first := newEntries(1, 11, 20)
 	tail := newRaftStorage(nil, nil, position{10, 1}, first)

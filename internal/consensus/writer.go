@@ -118,13 +118,14 @@ type logWriter struct {
 }
 
 // quietTicks is the number of ticks without a new hard state after which the commit index is made
-// durable. This costs one fsync each time the log falls silent, and none while it is busy.
-const quietTicks = 2
+// durable. This costs one fsync each time the log falls silent. The few writes a second of a small
+// cluster do not count as silence, or each of them would cost two.
+const quietTicks = 10
 
 // tick is called at each tick. If no new hard state has come for quietTicks, it makes the writer
 // sync the newest commit index. Otherwise the log would not record that the last entries are
-// committed until further entries come. A member needs that record when it is started as a new
-// cluster after all members have crashed.
+// committed until further entries come. After a crash of all members, a member without a quorum
+// and the offline tools apply entries only up to that index.
 func (w *logWriter) tick() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -198,6 +198,7 @@ func (m *simMember) openAndRun() error {
 	}
 	cfg.TickInterval, cfg.ElectionTicks, cfg.HeartbeatTicks = tickInterval, electionTicks, 1
 	cfg.PreVote, cfg.StallTicks = true, w.stallTicks()
+	cfg.MinDropBytes = m.id % 2 // some members drop entries at once, and the others only at checkpoints
 	cfg.Transport, cfg.Logger = memberTransport{m}, zap.NewNop()
 	m.unapplied = &member.UnappliedLeases{}
 	cfg.OnLeaderAppend = m.unapplied.Record
