@@ -407,7 +407,7 @@ func undoByPrefix(s *shop) {
 	}
 
 	claims := "/registry/persistentvolumeclaims/" + s.namespace + "/"
-	require.Contains(s.t, s.dolmen("undo", "--prefix", claims, "--to", before), "reclaim")
+	require.Contains(s.t, s.fail("undo", "--prefix", claims, "--to", before), "reclaim")
 	s.requireWhole()
 	s.requireVolume(volume)
 }

@@ -179,7 +179,7 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 			now := past.LiveState(c.Current)
 			fmt.Fprint(messages, c.explainAbsence(cmd.Context(), k, goal.to, now))
 		}
-		return f.printResult(revert.Result{Skipped: list.skipped})
+		return errors.Join(f.printResult(revert.Result{Skipped: list.skipped}), f.explainRefusals(u))
 	}
 
 	if f.dryRun {
@@ -193,11 +193,24 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 		}
 	}
 	err = f.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return f.write(ctx, u, goal) })
-	return f.adviseOnNoRoom(err, cmd, c, u)
+	if err != nil {
+		return f.adviseOnNoRoom(err, cmd, c, u)
+	}
+	return f.explainRefusals(u)
+}
+
+// explainRefusals returns an error if an undo has left keys alone to protect Kubernetes, because
+// they are then not as the user asked. A dry run does not fail.
+func (f *undoFlags) explainRefusals(u *revert.Undo) error {
+	if u.Refusals() == 0 || f.dryRun {
+		return nil
+	}
+	return fmt.Errorf("the undo has left %s alone to protect Kubernetes; the list above says why",
+		countKeys(u.Refusals()))
 }
 
 // adviseOnNoRoom adds advice to the error of an undo that has exceeded the quota or the limit of a
-// prefix. It returns other errors, and nil, unchanged.
+// prefix. It returns other errors unchanged.
 //
 // The usual remedy for a lack of room is a compaction, but that would remove the values to restore.
 // So the advice is to export them first. Values that were read from an archive are not at risk.

@@ -77,3 +77,38 @@ func TestUndoOfNamespace(t *testing.T) {
 	expect(command.StatusFailed, "undo -n shop --yes"+archive, "Restored 2 objects", "1 object could not come back")
 	expect(command.StatusOK, "diff --prefix /registry/ --from 14", "+ /registry/secrets/shop/s", "2 created, 0 changed")
 }
+
+// TestRewindThatSkipsAnObject: the command fails if it leaves an object alone to protect
+// Kubernetes.
+func TestRewindThatSkipsAnObject(t *testing.T) {
+	m, client := startMember(t)
+	put := func(key, fields string) int64 {
+		res, err := client.Put(t.Context(), key, `{"apiVersion":"v1","kind":"K",`+fields+`}`)
+		require.NoError(t, err)
+		return res.Header.Revision
+	}
+	const folder = "/registry/apiextensions.k8s.io/customresourcedefinitions/"
+	const definition, volume = folder + "ws.a.io", "/registry/persistentvolumes/v"
+	put(definition, `"spec":{"versions":[{"name":"v1"}]}`)
+	put(folder+"xs.a.io", `"spec":{}`)
+	before := put(volume, `"spec":{"persistentVolumeReclaimPolicy":"Delete","claimRef":{"uid":"c"}}`)
+	put(definition, `"spec":{"versions":[{"name":"v2"}]},"status":{"storedVersions":["v2"]}`)
+	put(folder+"xs.a.io", `"spec":{"scope":"Cluster"}`)
+	put(volume, `"spec":{"persistentVolumeReclaimPolicy":"Retain"}`)
+
+	for _, c := range []struct {
+		args   string
+		status int
+		output string
+	}{
+		{definition + " --dry-run", command.StatusOK, "would lose a stored version"},
+		{definition, command.StatusFailed, "left 1 key alone"},
+		{volume, command.StatusFailed, "left 1 key alone"},
+		{"--prefix " + folder, command.StatusFailed, "Restored 1"},
+		{definition + " --include-unreadable", command.StatusOK, "Restored 1"},
+	} {
+		args := strings.Fields(fmt.Sprintf("undo %s --yes --to %d", c.args, before))
+		out, errs := run(t, m.Endpoints()[0], c.status, args...)
+		require.Contains(t, out+errs, c.output, c.args)
+	}
+}

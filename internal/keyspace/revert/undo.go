@@ -38,8 +38,9 @@ type Undo struct {
 	// empty, the system's directory is used.
 	Dir string
 
-	plan  Plan
-	guard kubernetes.RewindGuard
+	plan     Plan
+	guard    kubernetes.RewindGuard
+	refusals int
 }
 
 // Steps plans the undo without changing any key. It calls fn, in key order, with a step for each
@@ -50,6 +51,7 @@ type Undo struct {
 // also none for a key that differs only by an ended lease.
 func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	u.plan = Plan{Client: u.Client, WithoutLease: u.WithoutLease, Leased: u.Leased, Dir: u.Dir}
+	u.refusals = 0
 	u.guard = kubernetes.RewindGuard{MayDropVersions: func(folder string) bool {
 		all, k := WithPrefix(folder), u.Keys
 		isRewound := u.Window == nil && k.Filter == nil && k.Start <= all.Start && (k.End == "\x00" || k.End >= all.End)
@@ -106,12 +108,18 @@ func (u *Undo) checkKubernetes(ctx context.Context, s *Step) error {
 		}
 		return values, err
 	})
-	s.Skipped = refusal
+	if refusal != "" {
+		s.Skipped = refusal
+		u.refusals++
+	}
 	return err
 }
 
 // Warnings returns how the changes that Steps has found can harm Kubernetes.
 func (u *Undo) Warnings() []kubernetes.Warning { return u.guard.Warnings }
+
+// Refusals returns the number of keys that Steps has skipped to protect Kubernetes.
+func (u *Undo) Refusals() int { return u.refusals }
 
 // Write changes the keys as Steps has found; see Plan.Write. After an error, another Undo writes
 // the rest. The error is a NoRoomError if the values exceed the bytes of a prefix.
