@@ -105,6 +105,7 @@ func TestTranslations(t *testing.T) {
 	// Package kubernetes has the texts about its objects.
 	texts = append(texts, kubernetes.WouldReclaim, kubernetes.WouldDropVersion)
 	for _, source := range readSources(t, "../kubernetes/*.go") {
+		source = regexp.MustCompile(`" \+\n\s*"`).ReplaceAllString(source, "") // join wrapped texts
 		for _, found := range regexp.MustCompile(`(?:Reason|Hazard) += "(.*)"`).FindAllStringSubmatch(source, -1) {
 			texts = append(texts, found[1])
 		}

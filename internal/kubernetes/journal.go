@@ -22,6 +22,7 @@ type Journal struct {
 	removals   map[objectName][]int64 // the revisions, only of namespaces and definitions
 	encrypted  versionTable           // of encrypted namespaces, and of their witnesses
 	times      map[int64]time.Time    // by revision
+	lastWrites map[keyUse]int64       // revisions
 	// records has the updates of Helm's records, by namespace.
 	records map[string][]recordUpdate
 	// followed has all versions of some objects. Only the keys that it begins with are filled.
@@ -46,7 +47,7 @@ func NewJournal(s Selection) *Journal {
 	return &Journal{
 		registry: s.registry, departures: map[departureID]departure{}, removals: map[objectName][]int64{},
 		encrypted: versionTable{}, times: map[int64]time.Time{}, followed: map[objectName][]*mvccpb.KeyValue{},
-		records: map[string][]recordUpdate{},
+		records: map[string][]recordUpdate{}, lastWrites: map[keyUse]int64{},
 	}
 }
 
@@ -78,6 +79,10 @@ func (j *Journal) Add(e *mvccpb.Event, written time.Time) {
 	}
 	n, _ := parseKey(j.registry, e.Kv.Key)
 	isRemoval := e.Type == mvccpb.Event_DELETE
+	if !isRemoval {
+		use := keyUse{n.resource, findCipherKey(e.Kv.Value)}
+		j.lastWrites[use] = max(j.lastWrites[use], e.Kv.ModRevision)
+	}
 	if versions, isFollowed := j.followed[n]; isFollowed && !isRemoval {
 		j.followed[n] = append(versions, e.Kv)
 	}

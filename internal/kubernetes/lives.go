@@ -227,7 +227,8 @@ func (p *planner) checkNewClaim(o *oldObject) {
 	case wasBound && current == n.name:
 		p.note(o.objectName, Attached, n.name)
 		return
-	case wasBound && current == "" && v.Status.Phase != "Released" && v.isFor(o.objectName, p.present[o.objectName].uid):
+	case wasBound && current == "" && v.Status.Phase != "Released" &&
+		v.isFor(o.objectName, p.present[o.objectName].uid):
 		p.note(o.objectName, Attaching, n.name)
 		return
 	case p.hasEarlierVolume(o):

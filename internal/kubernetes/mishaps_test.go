@@ -18,12 +18,18 @@ func (tr *trial) survey() {
 			kv := &mvccpb.KeyValue{
 				Key: []byte(DefaultRegistry + path), Value: []byte(tr.now[path]), CreateRevision: 9, ModRevision: 9,
 			}
+			if tr.old[path] != "" {
+				kv.CreateRevision = 0
+			}
+			if tr.old[path] == tr.now[path] {
+				kv.ModRevision = 0
+			}
 			if strings.HasPrefix(string(kv.Key), prefix) && !fn(kv) {
 				break
 			}
 		}
 		return nil
-	}))
+	}, tr.old.read))
 }
 
 // listCommands returns the commands of some advice, one in each line.
@@ -82,15 +88,21 @@ func TestMishaps(t *testing.T) {
 			writes: "secrets/n/s", commands: []string{"ctl del /registry/secrets/n/s"},
 		},
 		"a key during its rotation": {
-			old: store{"secrets/n/s": encrypted}, now: store{"secrets/x/a": newKey, "secrets/x/b": encrypted},
-			writes: "secrets/n/s",
+			old: store{"secrets/n/s": encrypted, "secrets/x/b": encrypted},
+			now: store{"secrets/x/a": newKey, "secrets/x/b": encrypted}, writes: "secrets/n/s",
 		},
 		"a key that another kind has retired": {
 			old: store{"secrets/n/s": encrypted, "configmaps/n/c": encrypted}, now: store{"configmaps/x/c": newKey},
 			skipped: []Reason{KeyRetired, KeyRetired}, commands: []string{undo},
 		},
 		"a key of which nothing is known": {
-			old: store{"secrets/n/s": encrypted}, writes: "secrets/n/s", commands: []string{"ctl del"},
+			old: store{"secrets/n/s": encrypted}, writes: "secrets/n/s",
+			commands: []string{"kubectl get secret/s -n n", "ctl del"},
+		},
+		"a new secret under the old name": {
+			old:     store{"secrets/n/s": encrypted, "secrets/x/s": encrypted},
+			now:     store{"secrets/x/s": encrypted + "x", serverLeases + "/10.0.0.1": plain("")},
+			skipped: []Reason{KeyReplaced}, commands: []string{undo + " --include-unreadable"},
 		},
 		"an unknown key after a restart": {
 			old: store{"secrets/n/s": encrypted}, now: store{serverLeases + "/10.0.0.1": plain("")},
@@ -280,8 +292,10 @@ func TestCreatedAgain(t *testing.T) {
 		},
 		"adapted by the undo": {"n||pvc/c", claimPath, boundClaim, plain("c"), nil, nil, ""},
 		"a restored Secret":   {"n|secrets", secret, encrypted, encrypted, nil, nil, ""},
-		"of the kind":         {"n|secrets", secret, encrypted, encrypted + "x", []Reason{MayBeReplaced}, nil, "delete"},
-		"in a namespace":      {"n", secret, encrypted, encrypted + "x", nil, []Reason{MayBeReplaced}, "delete"},
+		"of the kind": {
+			"n|secrets", secret, encrypted, encrypted + "x", []Reason{MayBeReplaced}, nil, "delete",
+		},
+		"in a namespace": {"n", secret, encrypted, encrypted + "x", nil, []Reason{MayBeReplaced}, "delete"},
 	} {
 		tr := newTrial(t, c.selected, store{c.path: c.old}, nil)
 		p := tr.recovery.Plan([]*mvccpb.KeyValue{

@@ -46,26 +46,30 @@ func (s store) with(more store) store {
 	return all
 }
 
+// read is a ReadState.
+func (s store) read(isWanted func([]byte) bool, fn func(*mvccpb.KeyValue) error) error {
+	for path, value := range s {
+		if key := []byte(DefaultRegistry + path); isWanted(key) {
+			if err := fn(&mvccpb.KeyValue{Key: key, Value: []byte(value)}); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
 // trial runs the plans of a recovery on a store.
 type trial struct {
 	t        *testing.T
 	recovery *Recovery
-	now      store
+	old, now store
 	progress Progress
 }
 
 func newTrial(t *testing.T, selected string, old, now store) *trial {
-	read := func(isWanted func([]byte) bool, fn func(*mvccpb.KeyValue) error) error {
-		for path, value := range old {
-			if key := []byte(DefaultRegistry + path); isWanted(key) {
-				require.NoError(t, fn(&mvccpb.KeyValue{Key: key, Value: []byte(value)}))
-			}
-		}
-		return nil
-	}
-	r, err := NewRecovery(selection(t, selected), RecoveryOptions{MaxBytes: 1 << 20, StateName: "7"}, read)
+	r, err := NewRecovery(selection(t, selected), RecoveryOptions{MaxBytes: 1 << 20, StateName: "7"}, old.read)
 	require.NoError(t, err)
-	return &trial{t, r, now.with(nil), Progress{Now: time.Unix(60, 0), Written: map[string]int{}}}
+	return &trial{t, r, old, now.with(nil), Progress{Now: time.Unix(60, 0), Written: map[string]int{}}}
 }
 
 func (tr *trial) plan() *Plan {

@@ -6,117 +6,11 @@ import (
 	"maps"
 	"slices"
 	"strings"
-
-	"go.etcd.io/etcd/api/v3/mvccpb"
-
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // One object that the API server cannot read breaks all lists of its kind, and keeps a restarted
 // server from becoming ready. The store does not have the server's configuration. So this file
-// concludes from the objects that the server has written since.
-
-// findCipherKey names the key with which a value is encrypted. It returns "" for a plain value.
-func findCipherKey(value []byte) string {
-	label := FindEncryption(value)
-	if envelope, isKMS := bytes.CutPrefix(value, []byte("k8s:enc:"+label+":")); isKMS &&
-		strings.HasPrefix(label, "kms:v2:") {
-		const keyID = 2 // the field of EncryptedObject
-		return label + ":" + telemetry.QuoteUnprintable(string(findBytes(envelope, keyID)))
-	}
-	return label
-}
-
-// keyUse is a key, or no encryption, in one folder.
-type keyUse struct{ resource, cipherKey string }
-
-// keyStatus is what the present objects say about a keyUse.
-type keyStatus int
-
-const (
-	keyInUse    keyStatus = iota // an object has the key
-	keyRetired                   // no object has it, and another one was used after it
-	keyUnknown                   // no object tells
-	keyUnproven                  // no object tells, and an API server has restarted, as for a rotation
-)
-
-// ScanFolder calls fn for the present keys with a prefix, until fn returns false.
-type ScanFolder func(prefix string, fn func(*mvccpb.KeyValue) (more bool)) error
-
-// Survey finds out whether the API server still uses the keys with which the wanted objects are
-// encrypted. It normally reads only the first objects of each kind. It fails for an exclusion that
-// matches no object.
-func (r *Recovery) Survey(scan ScanFolder) error {
-	if err := r.checkExclusions(scan); err != nil {
-		return err
-	}
-
-	lastUse := map[string]map[string]int64{} // the revision, by folder and key
-	for _, o := range r.wanted {
-		if o.isDerived {
-			continue
-		}
-		if lastUse[o.resource] == nil {
-			lastUse[o.resource] = map[string]int64{}
-		}
-		key := findCipherKey(o.value)
-		lastUse[o.resource][key] = max(lastUse[o.resource][key], o.modified)
-	}
-
-	anywhere := map[string]keyStatus{}
-	for resource, unseen := range lastUse {
-		var newest int64
-		err := scan(r.selection.registry+resource+"/", func(kv *mvccpb.KeyValue) bool {
-			// A copy that an undo has written proves nothing.
-			if o := r.findOld(kv.Key); o == nil || o.modified == kv.ModRevision || !bytes.Equal(o.value, kv.Value) {
-				key := findCipherKey(kv.Value)
-				anywhere[key], newest = keyInUse, max(newest, kv.ModRevision)
-				delete(unseen, key)
-			}
-			return len(unseen) > 0
-		})
-		if err != nil {
-			return err
-		}
-
-		for key, revision := range unseen {
-			if newest > revision {
-				r.keys[keyUse{resource, key}] = keyRetired
-			} else if key != "" {
-				r.keys[keyUse{resource, key}] = keyUnknown
-			}
-		}
-	}
-
-	// Kinds usually share their keys, so the others speak for a kind without newer objects.
-	for use, status := range r.keys {
-		if _, isKnown := anywhere[use.cipherKey]; !isKnown && status == keyRetired {
-			anywhere[use.cipherKey] = keyRetired
-		}
-	}
-	for use, status := range r.keys {
-		if other, isKnown := anywhere[use.cipherKey]; isKnown && status == keyUnknown {
-			r.keys[use] = other
-		}
-	}
-	return r.surveyRestarts(scan)
-}
-
-// surveyRestarts doubts the unknown keys if an API server has started since the earlier state. Each
-// server deletes its entry in serverLeases when it starts, and creates it again.
-func (r *Recovery) surveyRestarts(scan ScanFolder) error {
-	if !slices.Contains(slices.Collect(maps.Values(r.keys)), keyUnknown) {
-		return nil
-	}
-	return scan(r.selection.registry+serverLeases+"/", func(kv *mvccpb.KeyValue) bool {
-		for use, status := range r.keys {
-			if status == keyUnknown && kv.CreateRevision > r.Revision {
-				r.keys[use] = keyUnproven
-			}
-		}
-		return true
-	})
-}
+// concludes from the definitions, and from the Survey of the encryption keys.
 
 // definition has the fields of a CustomResourceDefinition that decide what it can read.
 type definition struct {
@@ -145,13 +39,15 @@ func findDroppedVersion(now, target []byte) string {
 // is empty if there is no such sign.
 func (p *planner) findDoubt(o *oldObject) (_ Reason, detail string) {
 	key := findCipherKey(o.value)
-	switch status := p.keys[keyUse{o.resource, key}]; {
+	switch status := p.judgeKey(o); {
 	case status == keyRetired && key == "":
 		return NotEncrypted, ""
 	case status == keyRetired:
 		return KeyRetired, key
 	case status == keyUnproven:
 		return KeyUnproven, key
+	case status == keyReplaced:
+		return KeyReplaced, key
 	}
 
 	n := objectName{resource: definitions, name: describeResource(o.resource)}
@@ -197,8 +93,8 @@ func (p *planner) checkReadable(o *oldObject) bool {
 	return false
 }
 
-// adviseOnUnreadable says how the skipped objects become readable, and how to remove the doubtful
-// ones that the plan writes.
+// adviseOnUnreadable says how the skipped objects become readable, and how to check and remove
+// the doubtful ones that the plan writes.
 func (p *planner) adviseOnUnreadable() {
 	overruled := append(p.repeatCommand(), "--include-unreadable")
 	for _, doubt := range slices.SortedFunc(maps.Keys(p.doubts), func(a, b Remark) int {
@@ -208,6 +104,8 @@ func (p *planner) adviseOnUnreadable() {
 		switch doubt.Reason {
 		case KeyRetired, KeyUnproven:
 			a.Reason = AddKey
+		case KeyReplaced:
+			a.Reason = AddOldSecret
 		case NotEncrypted:
 			a.Reason, a.Detail = AddKey, "identity"
 		case VersionMissing:
@@ -216,22 +114,32 @@ func (p *planner) adviseOnUnreadable() {
 		p.plan.Advice = append(p.plan.Advice, a)
 	}
 
-	byReason := map[Reason][]objectName{}
+	var doubtful, unknown []*oldObject
 	for _, o := range p.wanted {
 		if p.fates[o] != returns {
 			continue
 		}
 		if reason, _ := p.findDoubt(o); reason != "" {
-			byReason[TakeBack] = append(byReason[TakeBack], o.objectName)
-		} else if p.keys[keyUse{o.resource, findCipherKey(o.value)}] == keyUnknown {
-			byReason[KeyUnknown] = append(byReason[KeyUnknown], o.objectName)
+			doubtful = append(doubtful, o)
+		} else if p.judgeKey(o) == keyUnknown {
+			unknown = append(unknown, o)
 		}
 	}
-	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
-		a := Advice{Remark: Remark{Object: describeObjects(byReason[reason]), Reason: reason}}
-		for _, n := range byReason[reason] {
-			a.Commands = append(a.Commands, Command{"ctl", "del", p.key(n)})
-		}
-		p.plan.Advice = append(p.plan.Advice, a)
+
+	remove := func(n objectName) Command { return Command{"ctl", "del", p.key(n)} }
+	p.adviseOnEach(doubtful, TakeBack, remove)
+	p.adviseOnEach(unknown, KeyUnknown, func(n objectName) Command { return kubectl(n, "get") })
+	p.adviseOnEach(unknown, TakeBackUnread, remove)
+}
+
+// adviseOnEach adds one piece of advice with a command for each object, if there are any.
+func (p *planner) adviseOnEach(objects []*oldObject, reason Reason, newCommand func(objectName) Command) {
+	var names []objectName
+	var commands []Command
+	for _, o := range objects {
+		names, commands = append(names, o.objectName), append(commands, newCommand(o.objectName))
+	}
+	if len(names) > 0 {
+		p.plan.Advice = append(p.plan.Advice, Advice{Remark{Object: describeObjects(names), Reason: reason}, commands})
 	}
 }

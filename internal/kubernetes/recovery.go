@@ -34,8 +34,8 @@ type Recovery struct {
 	unmatched []Selection
 	// foreignKinds has the kinds that another store may have.
 	foreignKinds []string
-	// keys is the result of Survey. It lacks the keys that are in use.
-	keys map[keyUse]keyStatus
+	// keys is the result of Survey.
+	keys map[keyUse]*keyEvidence
 
 	hindsight
 }
@@ -103,7 +103,6 @@ const oldObjectBytes = 600
 func NewRecovery(s Selection, o RecoveryOptions, read ReadState) (*Recovery, error) {
 	r := &Recovery{
 		selection: s, RecoveryOptions: o, old: map[objectName]*oldObject{}, volumeOf: map[objectName]objectName{},
-		keys:      map[keyUse]keyStatus{},
 		hindsight: hindsight{markedLives: map[int64]bool{}, earlierVolumes: map[objectName][]string{}},
 	}
 	use := func(bytes int) error {

@@ -14,10 +14,14 @@ type Hazard string
 
 // The hazards of an undo by prefix.
 const (
-	Heartbeats  Hazard = "this rewinds heartbeats of nodes or API servers (keys: %d). Kubernetes may take nodes for dead, and evict their pods."
-	Elections   Hazard = "this rewinds leader elections (keys: %d). Controllers may restart, or have two leaders for a moment."
-	Allocations Hazard = "this rewinds Services or their allocations (keys: %d). A node port or an address may then be given out twice."
-	OldKeys     Hazard = "this writes values with an encryption key that no object of their kind has any more (keys: %d). If kube-apiserver lacks it, it cannot list the kind, and stays unready after a restart."
+	Heartbeats Hazard = "this rewinds heartbeats of nodes or API servers (keys: %d). " +
+		"Kubernetes may take nodes for dead, and evict their pods."
+	Elections Hazard = "this rewinds leader elections (keys: %d). Controllers may restart, " +
+		"or have two leaders for a moment."
+	Allocations Hazard = "this rewinds Services or their allocations (keys: %d). A node port or an address may then " +
+		"be given out twice."
+	OldKeys Hazard = "this writes values with an encryption key that no object of their kind has any more (keys: " +
+		"%d). If kube-apiserver lacks it, it cannot list the kind, and stays unready after a restart."
 )
 
 // The reasons for which a RewindGuard refuses a change.

@@ -38,6 +38,14 @@ func TestUndeleteMishaps(t *testing.T) {
 	c.runScenario(t, "only-secret", undoOnlySecret)
 }
 
+// TestUndeleteReusedKeyName gives the name of the encryption key a new secret, in several ways.
+// Each scenario begins with the key that the previous one has left.
+func TestUndeleteReusedKeyName(t *testing.T) {
+	c := startUndeleteCluster(t, undeleteOptions{})
+	c.runScenario(t, "rotated-back", undoAfterRotationBack)
+	c.runScenario(t, "in-place", undoAfterNewSecret)
+}
+
 // TestUndeleteEncrypted encrypts all kinds, and keeps ConfigMaps in another store.
 func TestUndeleteEncrypted(t *testing.T) {
 	c := startUndeleteCluster(t, undeleteOptions{encrypted: "*.*", otherStore: "configmaps"})
@@ -423,12 +431,62 @@ func undoOnlySecret(s *shop) {
 	s.add("secrets/password", object{})
 	s.remove(s.path(""))
 	s.setKeys(s.t, "fourth")
+	s.restartWithLease()
+
+	require.Regexp(s.t, "Secret only-secret/password: .*has restarted since", s.fail(s.undoNamespace()...))
+}
+
+// restartWithLease restarts kube-apiserver, and waits until the store shows that.
+func (s *shop) restartWithLease() {
 	s.restartAPIServer()
 	await(s.t, "the lease of kube-apiserver", func() error {
 		return expect(s.readKey("/registry/masterleases/"+hostAddress).Count > 0, "it is missing")
 	})
+}
 
-	require.Regexp(s.t, "Secret only-secret/password: .*has restarted since", s.fail(s.undoNamespace()...))
+// undoAfterRotationBack: two rotations after the deletion, the old name has a new secret.
+func undoAfterRotationBack(s *shop) {
+	s.add("secrets/password", object{"stringData": object{"password": "sesame"}})
+	s.record()
+	s.remove(s.path(""))
+	s.rotateKey(s.controlPlane, "second", "third")
+	s.rotateKey(s.controlPlane, "third", "second/2")
+
+	out := s.fail(s.undoNamespace()...)
+	require.Regexp(s.t, "Secret rotated-back/password: .*key aesgcm:v1:second.*new secret", out)
+	require.NoError(s.t, s.call(http.MethodGet, "/api/v1/secrets", nil, nil))
+
+	s.rotateKey(s.controlPlane, "second/2", "third")
+	s.setKeys(s.t, "third", "second")
+	s.restartAPIServer()
+	s.follow(out, "with the secret of that time")
+	s.requireObjects()
+}
+
+// undoAfterNewSecret: the operator replaces the secret in place, and makes the other Secrets anew.
+func undoAfterNewSecret(s *shop) {
+	s.add("secrets/password", object{})
+	undo := []string{"undo", "--object", "secret/password", "-n", s.namespace}
+	replaceSecret := func(id string) {
+		s.shell("kubectl delete secrets --all --all-namespaces")
+		s.setKeys(s.t, id)
+		s.restartWithLease()
+		s.shell("kubectl create secret generic a -n default")
+	}
+	s.remove(s.path("secrets/password"))
+	replaceSecret("third/2")
+	require.Regexp(s.t, "Secret in-place/password: .*new secret", s.fail(undo...))
+
+	// The only Secret leaves no evidence. The printed check finds the harm, and the next command
+	// mends it.
+	s.shell("kubectl delete secret a -n default")
+	s.add("secrets/password", object{})
+	replaceSecret("third/3")
+	out := s.dolmen(undo...)
+	check := s.findCommands(out, "Check that right after the undo")[0]
+	require.Contains(s.t, s.shell("! "+check), "Internal error")
+	s.follow(out, "this takes it back")
+	await(s.t, "the list of Secrets", func() error { return s.call(http.MethodGet, "/api/v1/secrets", nil, nil) })
 }
 
 // undoEncrypted: the namespace controller writes the encrypted namespace while it waits for a pod,

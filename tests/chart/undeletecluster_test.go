@@ -139,10 +139,12 @@ func startUndeleteCluster(t *testing.T, o undeleteOptions) *undeleteCluster {
 }
 
 // setKeys writes the keys that a kube-apiserver has after its next start. It writes with the first.
-func (c *undeleteCluster) setKeys(t *testing.T, names ...string) {
+// The keys "a" and "a/2" have the same name and different secrets.
+func (c *undeleteCluster) setKeys(t *testing.T, ids ...string) {
 	var keys []object
-	for _, name := range names {
-		keys = append(keys, object{"name": name, "secret": fmt.Appendf(nil, "%16s", name)})
+	for _, id := range ids {
+		name, _, _ := strings.Cut(id, "/")
+		keys = append(keys, object{"name": name, "secret": fmt.Appendf(nil, "%16s", id)})
 	}
 	text, err := json.Marshal(object{
 		"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration",
@@ -208,8 +210,13 @@ func (c *undeleteCluster) startScenarios(t *testing.T, scenarios map[string]func
 	return running.Wait
 }
 
-// checkRestart checks that a kube-apiserver that starts now becomes ready, and lists every kind. It
-// is a further one, so that other scenarios can go on. Callers that wait together share one start.
+// checkRestart checks that a kube-apiserver that starts now becomes ready, and lists every kind.
+// Callers that wait together share one start.
+//
+// It starts a further server, so that other scenarios can go on. That equals a restart: the server
+// gets the same serverFlags, and reads the same keyFile as it is now. Only its address and its keys
+// for TLS and tokens differ. It is a new process, and kube-apiserver keeps no cache on disk, so it
+// reads and decrypts every object from the store.
 func (c *undeleteCluster) checkRestart(t *testing.T) {
 	asked := time.Now()
 	c.restarting.Lock()

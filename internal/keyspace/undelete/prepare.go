@@ -64,7 +64,7 @@ func Prepare(ctx context.Context, c *past.Client, r Request) (_ *Undo, err error
 	if err != nil {
 		return nil, explainDeadEnd(ctx, c, s, kubernetes.NewJournal(s), err)
 	}
-	if err := u.survey(ctx); err != nil {
+	if err := u.survey(ctx, read); err != nil {
 		return nil, err
 	}
 	return u, nil
@@ -144,7 +144,7 @@ func dateJournal(ctx context.Context, c *past.Client, j *kubernetes.Journal) {
 }
 
 // survey lets the recovery look at the present objects of its kinds.
-func (u *Undo) survey(ctx context.Context) error {
+func (u *Undo) survey(ctx context.Context, read kubernetes.ReadState) error {
 	return u.readNow(ctx, func(revision int64) error {
 		return u.recovery.Survey(func(prefix string, fn func(*mvccpb.KeyValue) bool) error {
 			err := u.client.ReadAll(ctx, revert.WithPrefix(prefix), revision, func(kv *mvccpb.KeyValue) error {
@@ -157,6 +157,6 @@ func (u *Undo) survey(ctx context.Context) error {
 				return nil
 			}
 			return err
-		})
+		}, read)
 	})
 }

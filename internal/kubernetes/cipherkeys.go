@@ -1,0 +1,247 @@
+package kubernetes
+
+import (
+	"bytes"
+	"math"
+	"strings"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// A value has only the name of its encryption key, and operators reuse names. But they cannot give
+// a name a new secret without rewriting or removing every object that has it. So an object that has
+// not been written since vouches for the key. If there is no such object, a sign of a rotation is
+// reason for doubt.
+
+const kmsV2 = "kms:v2:"
+
+// findCipherKey names the key with which a value is encrypted. It returns "" for a plain value.
+func findCipherKey(value []byte) string {
+	label := FindEncryption(value)
+	if envelope, isKMS := bytes.CutPrefix(value, []byte("k8s:enc:"+label+":")); isKMS &&
+		strings.HasPrefix(label, kmsV2) {
+		const keyID = 2 // the field of EncryptedObject
+		return label + ":" + telemetry.QuoteUnprintable(string(findBytes(envelope, keyID)))
+	}
+	return label
+}
+
+// isReusable reports whether the result of findCipherKey can stand for several secrets. A KMS must
+// not reuse the ID of a key.
+func isReusable(cipherKey string) bool {
+	return cipherKey != "" && !strings.HasPrefix(cipherKey, kmsV2)
+}
+
+// keyUse is a key, or no encryption, in one folder.
+type keyUse struct{ resource, cipherKey string }
+
+// keyStatus is what the store says about the key of an old value.
+type keyStatus int
+
+const (
+	keyInUse    keyStatus = iota // an object proves the key
+	keyUnknown                   // there is neither proof nor doubt
+	keyRetired                   // no object has its name, and another key was used after it
+	keyUnproven                  // no object has its name, and an API server has restarted
+	keyReplaced                  // only later objects have its name, and there are signs of a rotation
+)
+
+// never is the revision of an object that does not exist.
+const never = math.MaxInt64
+
+// minRewritten is the number of objects from which it is no accident that all were rewritten.
+const minRewritten = 3
+
+// keyEvidence is what Survey has found for a keyUse. "Since" refers to the earlier state.
+type keyEvidence struct {
+	keyUse
+	firstUse, lastUse int64 // the revisions of the wanted values
+
+	// The revisions of the oldest present objects with the key's name: in the folder, and in all
+	// folders. The second is only searched if the first was written since.
+	oldest, oldestAnywhere int64
+	newestOther            int64 // the revision of the newest object in the folder with another key
+	rewritten              int   // the objects with the name that were updated since
+
+	isRetiredElsewhere bool
+	hadOtherKey        bool // the folder has been written with another key since
+	hadOtherObjects    bool // the earlier state had objects with the name beside the wanted ones
+	hasRestarted       bool // an API server has started since
+}
+
+func (e *keyEvidence) isRetired() bool { return e.oldest == never && e.newestOther > e.lastUse }
+
+// proves reports whether a present object of one revision proves the key of a value of another.
+func (e *keyEvidence) proves(present, value int64) bool {
+	return present <= value || present != never && !isReusable(e.cipherKey)
+}
+
+// judge returns the status of the key for a value. Both arguments are revisions.
+func (e *keyEvidence) judge(value, state int64) keyStatus {
+	isNameGone := min(e.oldest, e.oldestAnywhere) == never
+	looksRotated := isReusable(e.cipherKey) && e.oldest > state &&
+		(e.hadOtherKey || e.rewritten >= minRewritten || e.hasRestarted && e.hadOtherObjects)
+
+	// Kinds usually share their keys, so the others speak for a kind whose objects tell nothing.
+	switch {
+	case e.isRetired():
+		return keyRetired
+	case e.cipherKey == "", e.proves(e.oldest, value), e.proves(e.oldestAnywhere, value) && !looksRotated:
+		return keyInUse
+	case isNameGone && e.isRetiredElsewhere:
+		return keyRetired
+	case isNameGone && e.hasRestarted:
+		return keyUnproven
+	case looksRotated && e.oldestAnywhere > state:
+		return keyReplaced
+	}
+	return keyUnknown
+}
+
+// judgeKey returns the status of the key of a wanted object.
+func (r *Recovery) judgeKey(o *oldObject) keyStatus {
+	if e := r.keys[keyUse{o.resource, findCipherKey(o.value)}]; e != nil {
+		return e.judge(o.modified, r.Revision)
+	}
+	return keyInUse
+}
+
+// ScanFolder calls fn for the present keys with a prefix, until fn returns false.
+type ScanFolder func(prefix string, fn func(*mvccpb.KeyValue) (more bool)) error
+
+// Survey finds out whether the API server still has the keys with which the wanted objects are
+// encrypted. It normally reads only the first objects of each kind. read is as for NewRecovery. It
+// fails for an exclusion that matches no object.
+func (r *Recovery) Survey(scan ScanFolder, read ReadState) error {
+	if err := r.checkExclusions(scan); err != nil {
+		return err
+	}
+
+	r.keys = map[keyUse]*keyEvidence{}
+	byFolder := map[string][]*keyEvidence{}
+	for _, o := range r.wanted {
+		if o.isDerived {
+			continue
+		}
+		use := keyUse{o.resource, findCipherKey(o.value)}
+		e := r.keys[use]
+		if e == nil {
+			e = &keyEvidence{keyUse: use, firstUse: never, oldest: never, oldestAnywhere: never}
+			r.keys[use], byFolder[o.resource] = e, append(byFolder[o.resource], e)
+		}
+		e.firstUse, e.lastUse = min(e.firstUse, o.modified), max(e.lastUse, o.modified)
+	}
+	for resource, keys := range byFolder {
+		if err := r.surveyFolder(scan, resource, keys); err != nil {
+			return err
+		}
+	}
+
+	var open []*keyEvidence
+	for _, e := range r.keys {
+		if e.cipherKey != "" && !e.isRetired() && !e.proves(e.oldest, r.Revision) {
+			open = append(open, e)
+		}
+	}
+	if len(open) == 0 {
+		return nil
+	}
+	if err := r.surveyRegistry(scan, open); err != nil {
+		return err
+	}
+	return r.surveyRotation(scan, read, open)
+}
+
+// isCopy reports whether an undo has written a present value. Such a value proves nothing.
+func (r *Recovery) isCopy(kv *mvccpb.KeyValue) bool {
+	o := r.findOld(kv.Key)
+	return o != nil && o.modified != kv.ModRevision && bytes.Equal(o.value, kv.Value)
+}
+
+// surveyFolder reads the present objects of a folder, until they prove its keys.
+func (r *Recovery) surveyFolder(scan ScanFolder, resource string, keys []*keyEvidence) error {
+	return scan(r.selection.registry+resource+"/", func(kv *mvccpb.KeyValue) (more bool) {
+		if r.isCopy(kv) {
+			return true
+		}
+		key := findCipherKey(kv.Value)
+		for _, e := range keys {
+			if key != e.cipherKey {
+				e.newestOther = max(e.newestOther, kv.ModRevision)
+			} else {
+				e.oldest = min(e.oldest, kv.ModRevision)
+				if kv.CreateRevision <= r.Revision && r.Revision < kv.ModRevision {
+					e.rewritten++
+				}
+			}
+			more = more || !e.proves(e.oldest, e.firstUse)
+		}
+		return more
+	})
+}
+
+// surveyRegistry reads the present objects of all kinds, until they prove some keys.
+func (r *Recovery) surveyRegistry(scan ScanFolder, keys []*keyEvidence) error {
+	return scan(r.selection.registry, func(kv *mvccpb.KeyValue) (more bool) {
+		key := findCipherKey(kv.Value)
+		for _, e := range keys {
+			if key == e.cipherKey && !r.isCopy(kv) {
+				e.oldestAnywhere = min(e.oldestAnywhere, kv.ModRevision)
+			}
+			more = more || !e.proves(e.oldestAnywhere, e.firstUse)
+		}
+		return more
+	})
+}
+
+// surveyRotation looks for the signs that some keys were rotated.
+func (r *Recovery) surveyRotation(scan ScanFolder, read ReadState, keys []*keyEvidence) error {
+	// Each server deletes its entry in serverLeases when it starts, and creates it again.
+	hasRestarted := false
+	err := scan(r.selection.registry+serverLeases+"/", func(kv *mvccpb.KeyValue) bool {
+		hasRestarted = kv.CreateRevision > r.Revision
+		return !hasRestarted
+	})
+	if err != nil {
+		return err
+	}
+
+	undecided := map[string]bool{} // folders
+	for _, e := range keys {
+		e.hasRestarted, e.hadOtherObjects = hasRestarted, e.rewritten > 0
+		e.hadOtherKey = e.newestOther > r.Revision || r.journal != nil && r.journal.hasOtherKey(e.keyUse, r.Revision)
+		for _, other := range r.keys {
+			e.isRetiredElsewhere = e.isRetiredElsewhere || other.cipherKey == e.cipherKey && other.isRetired()
+		}
+		if hasRestarted && !e.hadOtherObjects && !e.hadOtherKey {
+			undecided[e.resource] = true
+		}
+	}
+	if len(undecided) == 0 {
+		return nil
+	}
+
+	isOtherObject := func(key []byte) bool {
+		n, ok := parseKey(r.selection.registry, key)
+		return ok && undecided[n.resource] && (r.old[n] == nil || !r.old[n].isWanted)
+	}
+	return read(isOtherObject, func(kv *mvccpb.KeyValue) error {
+		n, _ := parseKey(r.selection.registry, kv.Key)
+		if e := r.keys[keyUse{n.resource, findCipherKey(kv.Value)}]; e != nil {
+			e.hadOtherObjects = true
+		}
+		return nil
+	})
+}
+
+// hasOtherKey reports whether a folder was written with another key after a revision.
+func (j *Journal) hasOtherKey(use keyUse, revision int64) bool {
+	for other, last := range j.lastWrites {
+		if other.resource == use.resource && other != use && last > revision {
+			return true
+		}
+	}
+	return false
+}
