@@ -36,7 +36,7 @@ bench-before: ## most scenarios of `make bench` in turns with BEFORE, a commit o
 
 # DOLMEN_BINARY is measured instead of a new build, and ETCD_BINARY likewise.
 GOALS_FLAGS = -subjects etcd,dolmen,dolmen-backup,null -rounds 5 -warm 1s -time 15s
-bench-goals: $(if $(DOLMEN_BINARY),,bench-programs) ## the goals for latency and for small clusters, as a table; needs root; about 22 minutes; SCENARIO=get-80k runs one
+bench-goals: $(if $(DOLMEN_BINARY),,bench-programs) ## the goals for latency and for small clusters, as a table; needs root; about 22 minutes; SCENARIO=get-80k runs one, DOLMEN_BINARY measures a built program
 	@mkdir -p $(OUT)
 	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-requests" ./requests
 	$(OUT)/bench-requests -dolmen "$(or $(DOLMEN_BINARY),$(OUT)/bench-dolmen)" \
