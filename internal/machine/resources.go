@@ -41,10 +41,11 @@ func ReadUsedShares(root fs.FS, largestFile int64) map[string]float64 {
 	status, limits := readLines(root, "proc/self/status"), readLines(root, "proc/self/limits")
 	add(AddressSpace, findNumber(status, "VmSize:", 0)<<10, findNumber(limits, "Max address space", 0))
 	add(FileSize, largestFile, findNumber(limits, "Max file size", 0))
-	add(CPUTime, readCPUSeconds(root), findNumber(limits, "Max cpu time", 1)) // Go ignores the soft limit's signal
+	add(CPUTime, readCPUTicks(root), findNumber(limits, "Max cpu time", 1)*ticksPerSecond) // Go ignores the soft limit
 
-	// The user's other processes count towards "Max processes" too, but are not known here.
-	add(Threads, findNumber(status, "Threads:", 0), findNumber(limits, "Max processes", 0))
+	if limit := findNumber(limits, "Max processes", 0); limit > 0 && !isMachineRoot(root, status) {
+		add(Threads, countUserThreads(root, status, limit), limit)
+	}
 	for dir := range findGroups(root, "pids") {
 		add(Threads, readNumber(root, path.Join(dir, "pids.current")), readNumber(root, path.Join(dir, "pids.max")))
 	}
@@ -52,6 +53,36 @@ func ReadUsedShares(root fs.FS, largestFile int64) map[string]float64 {
 	files := readLines(root, "proc/sys/fs/file-nr") // open, unused, maximum
 	add(SystemFiles, findNumber(files, "", 0), findNumber(files, "", 2))
 	return shares
+}
+
+// isMachineRoot reports whether the process runs as the root user of the machine, to whom the limit
+// of processes does not apply. The root of a user namespace is another user outside of it.
+func isMachineRoot(root fs.FS, status []string) bool {
+	const outside = 1 // the field of uid_map
+	return findNumber(status, "Uid:", 0) == 0 && findNumber(readLines(root, "proc/self/uid_map"), "", outside) == 0
+}
+
+// countUserThreads returns the threads of all visible processes of the user, which share one limit.
+// That takes a read for each process. So it counts only those of this process while the whole
+// machine has at most half of the limit.
+func countUserThreads(root fs.FS, status []string, limit int64) int64 {
+	own := findNumber(status, "Threads:", 0)
+	_, all, _ := strings.Cut(strings.Join(readLines(root, "proc/loadavg"), " "), "/") // running/all
+	if findNumber([]string{all}, "", 0) <= limit/2 {
+		return own
+	}
+
+	user, count := findNumber(status, "Uid:", 0), int64(0)
+	entries, _ := fs.ReadDir(root, "proc") // after an error, only this process counts
+	for _, entry := range entries {
+		if _, err := strconv.Atoi(entry.Name()); err != nil {
+			continue
+		}
+		if other := readLines(root, path.Join("proc", entry.Name(), "status")); findNumber(other, "Uid:", 0) == user {
+			count += findNumber(other, "Threads:", 0)
+		}
+	}
+	return max(count, own)
 }
 
 // findNumber returns a field after the prefix in the first line that has it, or 0 if that is no
@@ -72,11 +103,11 @@ func findNumber(lines []string, prefix string, field int) int64 {
 // readNumber returns the number with which a file begins, or 0.
 func readNumber(root fs.FS, name string) int64 { return findNumber(readLines(root, name), "", 0) }
 
-// readCPUSeconds returns the CPU time of the process, or 0 if it is unknown.
-func readCPUSeconds(root fs.FS) int64 {
+// readCPUTicks returns the CPU time of the process, or 0 if it is unknown.
+func readCPUTicks(root fs.FS) int64 {
 	// The name of the program, in parentheses, may have spaces.
 	text := strings.Join(readLines(root, "proc/self/stat"), " ")
 	fields := []string{text[strings.LastIndex(text, ")")+1:]}
 	const user, system = 11, 12
-	return (findNumber(fields, "", user) + findNumber(fields, "", system)) / ticksPerSecond
+	return findNumber(fields, "", user) + findNumber(fields, "", system)
 }
