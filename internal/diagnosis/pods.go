@@ -69,4 +69,5 @@ func refineForPods(c *Cluster, p *Problem) {
 	p.Advice = restore + ". Otherwise, see why the pod does not run. " +
 		"To keep the cluster smaller, remove the members of the missing pods"
 	p.Command = "dolmen cluster remove " + strings.Join(ids, " ") + " {access}"
+	p.isFirstTry = false
 }

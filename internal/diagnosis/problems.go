@@ -55,6 +55,8 @@ type Problem struct {
 	// whose metrics could be read.
 	OfCluster bool
 
+	// isFirstTry is true if Command only tries to bring a stopped member back.
+	isFirstTry bool
 	// adviceAtMember replaces an Advice that names flags of "dolmen status" in the console of a
 	// member, which has no such flags.
 	adviceAtMember string
@@ -216,6 +218,7 @@ func memberProblems() []Problem {
 		Command:      "systemctl start dolmen",
 		IfLostAdvice: "Only if its data or its machine is lost, replace it",
 		IfLost:       replaceIt,
+		isFirstTry:   true,
 		found: func(c *Cluster, m *Member) bool {
 			return c.hasRun(m) && !m.runs() && !m.isBeingReplaced()
 		},
@@ -342,6 +345,7 @@ func refineMemberDown(c *Cluster, m *Member, p *Problem) {
 		p.IfLost = "{ctl} member remove {id}"
 	case m.isDisplaced:
 		p.Advice, p.Command = "If its machine runs with the wrong data directory, correct that", ""
+		p.isFirstTry = false
 		p.IfLostAdvice = "If its data is lost, stop the member of the other cluster there, " +
 			"move that data directory away, and replace the member"
 	}

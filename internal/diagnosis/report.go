@@ -36,6 +36,8 @@ type Report struct {
 	IsTenant bool
 	// Unchecked has the members that run, but were not asked in full. AdaptToMember sets it.
 	Unchecked []*Member
+
+	statusCommand string // as in Caller
 }
 
 // Reported is a problem of the cluster whose placeholders are filled in.
@@ -50,10 +52,30 @@ type Reported struct {
 	// IfLostAdvice and IfLost are as in Problem.
 	IfLostAdvice string `json:"advice_if_lost,omitempty"`
 	IfLost       string `json:"command_if_lost,omitempty"`
+	// FirstCommand is set only by ForScripts.
+	FirstCommand string `json:"first_command,omitempty"`
 	// Settings are those that the member needs to agree with the others.
 	Settings []Setting `json:"settings,omitempty"`
 
 	adviceAtMember string // as in Problem
+	isFirstTry     bool   // as in Problem
+}
+
+// ForScripts returns the problems for the output in JSON. People see first how to start a stopped
+// member. Scripts rely on Command to replace it, or to be "dolmen status" if that is impossible. So
+// the start moves to FirstCommand.
+func (r *Report) ForScripts() []Reported {
+	all := slices.Clone(r.Problems)
+	for i := range all {
+		p := &all[i]
+		if p.isFirstTry {
+			p.FirstCommand, p.Command = p.Command, r.statusCommand
+		}
+		if p.IfLost != "" {
+			p.Advice, p.Command = p.Advice+". "+p.IfLostAdvice, p.IfLost
+		}
+	}
+	return all
 }
 
 // Headline returns the sentence with a capital letter.
@@ -84,6 +106,7 @@ func (c *Caller) Report(cluster *Cluster) *Report {
 			IfLost:       inCommand.Replace(f.IfLost),
 
 			adviceAtMember: f.adviceAtMember,
+			isFirstTry:     f.isFirstTry,
 		}
 		if !f.OfCluster {
 			r.Member = cmp.Or(m.Name, m.ID)
@@ -105,7 +128,10 @@ func (c *Caller) Report(cluster *Cluster) *Report {
 		}
 		all = append(all, r)
 	}
-	return &Report{Cluster: cluster, Tolerance: cluster.Tolerance(), Problems: all, Prefixes: cluster.Prefixes()}
+	return &Report{
+		Cluster: cluster, Tolerance: cluster.Tolerance(), Problems: all, Prefixes: cluster.Prefixes(),
+		statusCommand: c.StatusCommand,
+	}
 }
 
 // placeholders returns a replacer that fills in the placeholders of a finding.

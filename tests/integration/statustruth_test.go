@@ -29,7 +29,7 @@ import (
 // problem is a problem in the JSON of dolmen status.
 type problem struct {
 	Problem, Severity, Member, Advice, Command string
-	IfLost                                     string `json:"command_if_lost"`
+	FirstCommand                               string `json:"first_command"`
 	Settings                                   []struct{ Flag, Value string }
 }
 
@@ -174,8 +174,8 @@ func TestStatusWithUsers(t *testing.T) {
 
 	c.Members[2].Kill()
 	down := o.awaitProblems(one, "m2: member-down", "m1: unchecked")[0]
-	require.Equal(t, "systemctl start dolmen", down.Command)
-	require.Regexp(t, `^dolmen cluster replace m2 .* --user=root$`, down.IfLost)
+	require.Equal(t, "systemctl start dolmen", down.FirstCommand)
+	require.Regexp(t, `^dolmen cluster replace m2 .* --user=root$`, down.Command)
 
 	c.Members[1].Kill()
 	for _, flags := range []string{one, one + root} {
@@ -183,7 +183,7 @@ func TestStatusWithUsers(t *testing.T) {
 		require.Contains(t, found[0].Advice, "members m1, m2")
 		for _, p := range found {
 			require.LessOrEqual(t, strings.Count(p.Command, "--user"), 1)
-			require.NotContains(t, p.Command+p.IfLost, "replace")
+			require.NotContains(t, p.Command+p.FirstCommand, "replace")
 		}
 	}
 }
@@ -212,8 +212,8 @@ func TestStatusBesideSecondCluster(t *testing.T) {
 
 	o := newOperator(t, "--endpoints="+strings.Join(c.Endpoints(), ","))
 	found := o.awaitProblems(o.flags, ": several-clusters", "m0: other-cluster", "m0: member-down")
-	require.Contains(t, found[2].IfLost, "dolmen cluster replace m0 ")
-	require.NotContains(t, found[2].IfLost, c.Endpoints()[0])
+	require.Contains(t, found[2].Command, "dolmen cluster replace m0 ")
+	require.NotContains(t, found[2].Command, c.Endpoints()[0])
 	require.NotContains(t, o.advice("The cluster has no continuous backup"), c.Endpoints()[0])
 }
 

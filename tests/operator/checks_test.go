@@ -30,7 +30,6 @@ const statusPatience = 15 * time.Second
 type problem struct {
 	Problem, Severity, Member string
 	Sentence, Advice, Command string
-	IfLost                    string `json:"command_if_lost"`
 }
 
 // report is the result of `dolmen status`.

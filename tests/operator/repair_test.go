@@ -3,7 +3,6 @@
 package operator
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"regexp"
@@ -120,7 +119,7 @@ func (o *operator) awaitReplaceAdvice(lost *machine) (command string) {
 	o.await(goodAdvice, func() error {
 		r := o.status()
 		for _, p := range r.about(lost) {
-			if command = cmp.Or(p.IfLost, p.Command); strings.Contains(command, "cluster replace") {
+			if command = p.Command; strings.Contains(command, "cluster replace") {
 				o.site.Note("status says: %s. %s", p.Sentence, p.Advice)
 				return nil
 			}

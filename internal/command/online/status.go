@@ -58,6 +58,7 @@ func StatusCommand(p *command.Process) *cobra.Command {
 			"The exit status is 1 if something is wrong or could not be checked. Notes, such as an upgrade " +
 			"that is under way, do not count.\n" +
 			"Neither does a failure tolerance of 0 in a cluster of one or two members.\n\n" +
+			"With --json, the command of a member that does not answer replaces it, and first_command starts it.\n\n" +
 			"With --security it shows instead what is open to attackers, and the settings that close it. This " +
 			"needs an administrator.\n" +
 			"The exit status is then 1 if something is open, otherwise 3 if something could not be checked, " +
@@ -191,7 +192,7 @@ func (c *statusCall) run(ctx context.Context) (exit int, err error) {
 		*diagnosis.Cluster
 		Tolerance *diagnosis.Tolerance `json:"failure_tolerance"`
 		Problems  []diagnosis.Reported `json:"problems"`
-	}{report.Cluster, report.Tolerance, report.Problems}, describeStatus(report, withAdvice, widthOf(c.Stdout)))
+	}{report.Cluster, report.Tolerance, report.ForScripts()}, describeStatus(report, withAdvice, widthOf(c.Stdout)))
 }
 
 // widthOf returns statusWidth, or the width of a narrower terminal.
