@@ -1,0 +1,67 @@
+package diagnosis
+
+import "slices"
+
+// backupProblems returns the problems with the continuous backup.
+func backupProblems() []Problem {
+	return []Problem{{
+		Key: "no-backup", Severity: Note, Page: backupPage, OfCluster: true,
+		Sentence: "the cluster has no continuous backup",
+		Advice:   "Set --backup-to on all members. Until then, save snapshots",
+		Command:  "{ctl} snapshot save backup-" + timestamp + ".db",
+		found: func(c *Cluster, m *Member) bool {
+			// m reports that its backup is off, and no member reports that its backup is on. For
+			// members of etcd the metric is NaN, not 0, so a pure etcd cluster is not reported.
+			return m.Metrics.Value("dolmen_backup_enabled") == 0 &&
+				!slices.ContainsFunc(c.own(), func(other *Member) bool {
+					return other.Metrics.Value("dolmen_backup_enabled") > 0
+				})
+		},
+	}, {
+		Key: "backup-lags", Severity: Warning, Alert: "DolmenBackupLags", Page: backupPage,
+		Sentence: "the backup lacks the last changes of {member}",
+		Advice:   "See why",
+		Command:  showBackup,
+		found:    func(_ *Cluster, m *Member) bool { return m.BackupLag > 60 },
+	}, {
+		Key: "backup-fails", Severity: Warning, Alert: "DolmenBackupFails", Page: backupPage,
+		Sentence: "{member} cannot write the backup",
+		Advice: "Often the target is full or not mounted, refuses the credentials, " +
+			"or is behind a proxy that refuses large files. See why",
+		Command: showBackup,
+		found:   isAbove("dolmen_backup_failing", 0),
+	}, {
+		// It is only a note, because another program may copy the archive to a safe place.
+		Key: "backup-beside-data", Severity: Note, Page: "backup.md#a-directory",
+		Sentence: "the backup target of {member} is on the same file system as its data",
+		Advice: "One failed disk loses both. If the target should be on a share, mount that. " +
+			"Otherwise set --backup-to to a share or a bucket",
+		found: isAbove("dolmen_backup_beside_data", 0),
+	}, {
+		Key: "backup-keep-unit", Severity: Note, Page: backupPage,
+		Sentence: "--backup-keep of {member} has no unit, so it removes nothing from the backup",
+		Advice:   "Give a unit, as in 30d, or 0 to keep all",
+		found:    isAbove("dolmen_backup_keep_without_unit", 0),
+	}, {
+		Key: "backup-gap", Severity: Warning, Alert: "DolmenBackupGap", Page: backupPage,
+		Sentence: "changes are missing in the backup",
+		Advice: "The backup was off, more changes waited than --backup-backlog or the disk allows, " +
+			"a member's disk lost them, or objects were removed. " +
+			"You cannot restore states from that time, only from the next full snapshot on",
+	}, {
+		Key:       "backup-unsound",
+		Severity:  Critical,
+		Alert:     "DolmenBackupUnsound",
+		Page:      "backup.md#drills",
+		OfCluster: true,
+		Sentence:  "a test restore of the backup has failed",
+		Advice:    "Write a new full snapshot. Then find out what changed the files",
+		Command:   "dolmen backup now --endpoints={url}{flags}{user}",
+		found:     isAbove("dolmen_backup_drill_failed", 0),
+	}, {
+		Key: "backup-unverified", Severity: Warning, Alert: "DolmenBackupNotVerified", Page: "backup.md#drills",
+		Sentence: "{member} cannot test whether the backup can be restored",
+		Advice:   "See why. If no member can, run dolmen backup verify elsewhere and set --backup-verify-every=0",
+		Command:  showBackup,
+	}}
+}

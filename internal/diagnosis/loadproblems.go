@@ -1,0 +1,75 @@
+package diagnosis
+
+import "github.com/dolmen-io/dolmen/internal/telemetry"
+
+const (
+	// maxLag is the number of entries from which on a member lags: etcd refuses requests then.
+	maxLag = 5000
+	// floodRate is the number of requests per second from which on a client is worth a look.
+	floodRate = 2000
+)
+
+// loadProblems returns the problems of members that are overloaded or whose requests fail.
+func loadProblems() []Problem {
+	return []Problem{{
+		Key:      ApplyLag,
+		Severity: Warning,
+		Alert:    "DolmenSlowApply",
+		Check:    "apply_lag",
+		Page:     "troubleshooting.md#slow-requests",
+		Sentence: "{member} applies writes late",
+		Advice:   "Look for a busy processor, a slow disk or very large requests",
+		Command:  showTop,
+		found: func(_ *Cluster, m *Member) bool {
+			return m.Metrics.Value("etcd_server_proposals_committed_total")-
+				m.Metrics.Value("etcd_server_proposals_applied_total") > maxLag
+		},
+	}, {
+		Key: ApplyHang, Severity: Critical, Check: "apply_hang",
+		Sentence: "{member} has stopped applying writes", Advice: "Restart it",
+	}, {
+		Key: "memory", Severity: Warning, Page: "limits.md#the-memory-budget",
+		Sentence: "{member} uses nearly all memory that it may have, and may be killed",
+		Advice:   "Give it more memory, raise a GOMEMLIMIT that you have set, or lower --memory-budget. See which requests are large",
+		Command:  showTop,
+		found: func(_ *Cluster, m *Member) bool {
+			// Go's soft limit and the engine's memory outside Go's heap add up to about nine
+			// tenths of the available memory. A process that uses more has little left.
+			threshold := m.Metrics.Value("go_gc_gomemlimit_bytes") + m.Metrics.Value("dolmen_engine_memory_bytes")
+			return m.Memory > threshold
+		},
+	}, {
+		Key: "flood", Severity: Note, Page: "limits.md#limits-that-you-set",
+		Sentence: "one client sends most of the requests to {member}",
+		Advice:   "If that is not intended, stop {client}, or set max-client-requests on all members. See what it does",
+		Command:  showTop,
+		found:    func(_ *Cluster, m *Member) bool { return floods(m.Top) },
+	}, {
+		Key: "requests-fail", Severity: Warning, Alert: "DolmenRequestsFail", Page: "troubleshooting.md#client-errors",
+		Sentence: "many requests fail",
+		Advice:   "See their method and grpc_code on the dashboard",
+	}, {
+		Key: "panics", Severity: Warning, Alert: "DolmenPanics",
+		Sentence: "requests to {member} fail because of a bug in Dolmen",
+		Advice:   "Report it, with the stack from the log",
+	}, {
+		Key: "files", Severity: Warning, Alert: "DolmenFewFilesLeft",
+		Sentence: "{member} has opened nearly all files and connections that it may have",
+		Advice:   "Raise LimitNOFILE or ulimit -n, or find the clients that open so many connections",
+		found: func(_ *Cluster, m *Member) bool {
+			return m.Metrics.Value("os_fd_used")/m.Metrics.Value("os_fd_limit") > 0.8
+		},
+	}}
+}
+
+// floods reports whether one client sends most requests, and many.
+func floods(p *telemetry.TopPage) bool {
+	if p == nil || p.Report == nil || len(p.Clients) == 0 {
+		return false
+	}
+	all := int64(0)
+	for _, method := range p.Methods {
+		all += method.Requests
+	}
+	return p.Clients[0].Requests > floodRate*max(p.Seconds, 1) && p.Clients[0].Requests > all/2
+}
