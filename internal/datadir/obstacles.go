@@ -19,10 +19,6 @@ const (
 
 	// flushInodes is more than the files that a flush of the engine creates.
 	flushInodes = 20
-
-	// engineMarker is a file that RocksDB always has. That engine does not tell which files it
-	// needs, so only this one reveals that its directory was emptied.
-	engineMarker = "CURRENT"
 )
 
 // lookout has what a running member needs to find out whether it can still store data. Any
@@ -46,7 +42,6 @@ type engineFiles struct{ dir, content *files.Needed }
 func (d *Directory) watchEngine(name string, eng engine.Engine) {
 	watched := engineFiles{dir: files.NewNeeded(d.Files)}
 	watched.dir.Hold(d.memberPath(name))
-	watched.dir.Add(filepath.Join(d.memberPath(name), engineMarker))
 	if teller, ok := eng.(interface{ NeededFiles() *files.Needed }); ok {
 		watched.content = teller.NeededFiles()
 	}

@@ -16,7 +16,7 @@ var ErrGone = errors.New("was deleted or replaced")
 // some file systems renumber closed files. The zero value is never gone.
 type Anchor struct {
 	path string
-	info fs.FileInfo // nil if the file could not be looked at
+	info fs.FileInfo // may be nil with acceptsCopy
 
 	// acceptsCopy says that only the absence of a file counts. The file may then be closed.
 	acceptsCopy bool
@@ -34,15 +34,20 @@ func NewAnchor(fsys System, path string) Anchor {
 // Check returns ErrGone if the path leads to no file, or to another one. A failure to look, such as
 // an I/O error, proves neither, and gives nil.
 func (a Anchor) Check(fsys System) error {
-	if a.info == nil {
+	if a.path == "" {
 		return nil
 	}
 	info, err := fsys.Stat(a.path)
-	_, hasIdentity := a.info.Sys().(*syscall.Stat_t)
-	if isAbsent(err) || err == nil && hasIdentity && !a.acceptsCopy && !os.SameFile(a.info, info) {
+	if isAbsent(err) || err == nil && !a.acceptsCopy && a.differsFrom(info) {
 		return fmt.Errorf("%s %w", a.path, ErrGone)
 	}
 	return nil
+}
+
+// differsFrom reports whether info is known to describe another file.
+func (a Anchor) differsFrom(info fs.FileInfo) bool {
+	_, hasIdentity := a.info.Sys().(*syscall.Stat_t)
+	return hasIdentity && !os.SameFile(a.info, info)
 }
 
 // isAbsent reports whether the error of Stat proves that there is no file. ENOTDIR says that a

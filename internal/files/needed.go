@@ -14,6 +14,10 @@ const looksPerCheck = 32
 //
 // Any goroutine may use it. A nil Needed has no files and accepts none.
 type Needed struct {
+	// Update, if it is not nil, runs before each check. It serves an owner that has to ask which
+	// files were created. It must be set before other goroutines use the set.
+	Update func()
+
 	fsys System
 
 	mu    sync.Mutex
@@ -34,7 +38,14 @@ func NewNeeded(fsys System) *Needed { return &Needed{fsys: fsys, files: map[stri
 // Add adds a file that a copy may replace. It ignores a file that does not exist.
 func (n *Needed) Add(path string) {
 	if n != nil {
-		n.store(path, nil)
+		n.store(path, NewAnchor(n.fsys, path), nil)
+	}
+}
+
+// Expect is Add for a file that is known to have existed. If it is missing already, it is gone.
+func (n *Needed) Expect(path string) {
+	if n != nil {
+		n.store(path, Anchor{path: path}, nil)
 	}
 }
 
@@ -48,11 +59,11 @@ func (n *Needed) Hold(path string) {
 	if err != nil {
 		f = nil // its absence can still be noticed
 	}
-	n.store(path, f)
+	n.store(path, NewAnchor(n.fsys, path), f)
 }
 
-func (n *Needed) store(path string, open File) {
-	f := &neededFile{NewAnchor(n.fsys, path), open}
+func (n *Needed) store(path string, anchor Anchor, open File) {
+	f := &neededFile{anchor, open}
 	f.acceptsCopy = open == nil
 
 	n.mu.Lock()
@@ -110,6 +121,10 @@ func (n *Needed) Check() error {
 	if n == nil {
 		return nil
 	}
+	if n.Update != nil {
+		n.Update()
+	}
+
 	turn, lost := n.nextTurn()
 	if lost != nil {
 		if err := n.look(lost); err != nil {

@@ -17,9 +17,11 @@ import (
 // TestNeededFiles: an engine misses the files that a restart needs, but neither its lock nor files
 // that it has given up.
 func TestNeededFiles(t *testing.T) {
-	for name, patterns := range map[string][]string{
-		"pebble": {"*.sst", "MANIFEST-*", "marker.manifest.*"}, "memory": {"checkpoint-*"},
-	} {
+	kinds := map[string][]string{"pebble": {"*.sst", "MANIFEST-*", "marker.manifest.*"}, "memory": {"checkpoint-*"}}
+	if engines.DescribeAll().CheckAvailable("rocksdb") == nil {
+		kinds["rocksdb"] = []string{"*.sst", "MANIFEST-*", "CURRENT"}
+	}
+	for name, patterns := range kinds {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
 			for round := range 4 {

@@ -34,6 +34,7 @@ func systemErrors() map[string]syscall.Errno {
 	return map[string]syscall.Errno{
 		"Permission denied":       syscall.EACCES,
 		"No space left on device": syscall.ENOSPC,
+		"Disk quota exceeded":     syscall.EDQUOT,
 		"Input/output error":      syscall.EIO,
 		"Too many open files":     syscall.EMFILE,
 		"Read-only file system":   syscall.EROFS,

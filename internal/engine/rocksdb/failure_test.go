@@ -219,6 +219,7 @@ func TestFlushFails(t *testing.T) {
 		{"write the table", ".sst", callWrite, syscall.EIO},
 		{"sync the table", ".sst", callSync, syscall.EIO},
 		{"no room for the table", ".sst", callWrite, syscall.ENOSPC},
+		{"no quota for the table", ".sst", callWrite, syscall.EDQUOT},
 		{"write the manifest", "MANIFEST-", callWrite, syscall.EIO},
 		{"sync the manifest", "MANIFEST-", callSync, syscall.EIO},
 		{"no room for the manifest", "MANIFEST-", callWrite, syscall.ENOSPC},
@@ -274,6 +275,11 @@ func TestBackgroundFailure(t *testing.T) {
 // TestCompactionWithoutRoom checks that a compaction without enough disk space is retried, and that
 // the engine goes on.
 func TestCompactionWithoutRoom(t *testing.T) {
+	t.Run("disk", func(t *testing.T) { compactWithoutRoom(t, syscall.ENOSPC) })
+	t.Run("quota", func(t *testing.T) { compactWithoutRoom(t, syscall.EDQUOT) })
+}
+
+func compactWithoutRoom(t *testing.T, errno syscall.Errno) {
 	core, logged := observer.New(zap.ErrorLevel)
 	arrived := make(chan struct{}, 1)
 	log := zap.New(core, zap.Hooks(func(zapcore.Entry) error {
@@ -283,14 +289,14 @@ func TestCompactionWithoutRoom(t *testing.T) {
 		}
 		return nil
 	}))
-	e, err := newDisk().open(rocksdb.Options{Logger: log, Fatal: func(err error) { t.Error(err) }})
+	e, err := newDisk().open(rocksdb.Options{Retain: true, Logger: log, Fatal: func(err error) { t.Error(err) }})
 	require.NoError(t, err)
 	for i := range 3 {
 		enginetest.Put(t, e, "a", fmt.Sprint(i))
 		enginetest.Put(t, e, "z", fmt.Sprint(i))
 		require.NoError(t, e.Flush())
 	}
-	e.place.inject(failOn(".sst", syscall.ENOSPC, callWrite))
+	e.place.inject(failOn(".sst", errno, callWrite))
 	require.NoError(t, e.Compact())
 	<-arrived
 	require.Contains(t, logged.All()[0].Message, "retried")

@@ -36,7 +36,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 
 	var retained *retainedFiles
 	if opts.Retain {
-		retained = newRetainedFiles(opts)
+		retained = newRetainedFiles(dir, opts)
 	}
 	db, err := openUntorn(dir, opts, retained)
 	if err != nil {

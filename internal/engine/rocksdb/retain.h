@@ -20,6 +20,10 @@ void dolmen_files_use(dolmen_files *files, rocksdb_options_t *options);
 // The caller frees the path with free.
 char *dolmen_files_removed(dolmen_files *files);
 
+// dolmen_files_changed is like dolmen_files_removed for the files that RocksDB has created or
+// removed. The path follows a '+' or a '-'.
+char *dolmen_files_changed(dolmen_files *files);
+
 void dolmen_files_free(dolmen_files *files);
 
 #ifdef __cplusplus

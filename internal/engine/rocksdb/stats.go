@@ -139,11 +139,15 @@ func (e *Engine) floatProperty(name string) float64 {
 type retainedFiles struct {
 	removed  *C.dolmen_files
 	retainer *files.Retainer
+	needed   *neededFiles
 }
 
 // newRetainedFiles returns a file system for a database that is about to open, see attachTo.
-func newRetainedFiles(opts Options) *retainedFiles {
-	return &retainedFiles{removed: C.dolmen_files_new(), retainer: opts.NewRetainer(os.Remove)}
+func newRetainedFiles(dir string, opts Options) *retainedFiles {
+	f := &retainedFiles{removed: C.dolmen_files_new()}
+	f.needed = newNeededFiles(dir, f.removed)
+	f.retainer = opts.NewRetainer(f.needed.remove)
+	return f
 }
 
 func (f *retainedFiles) attachTo(options *C.rocksdb_options_t) {
@@ -186,6 +190,7 @@ func (f *retainedFiles) bytes() int64 {
 func (f *retainedFiles) close() {
 	if f != nil {
 		f.retainer.Close()
+		f.needed.close()
 		C.dolmen_files_free(f.removed)
 	}
 }
