@@ -1,6 +1,7 @@
 package command
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -34,10 +35,11 @@ const defaultWidth, defaultHeight = 80, 24
 // Size returns the window's width and height in characters. It may change at any time.
 func (w *Window) Size() (width, height int) {
 	width, height, err := term.GetSize(int(w.Fd()))
-	if err != nil || width <= 0 || height <= 0 {
+	if err != nil {
 		return defaultWidth, defaultHeight
 	}
-	return width, height
+	// A terminal may know only one of the two, as after "stty cols 50".
+	return cmp.Or(width, defaultWidth), cmp.Or(height, defaultHeight)
 }
 
 const (

@@ -30,3 +30,9 @@ func TestWindow(t *testing.T) {
 	<-ctx.Done()
 	restore()
 }
+
+// TestWindowWithoutHeight: the width counts even if the terminal does not know its height.
+func TestWindowWithoutHeight(t *testing.T) {
+	width, height := command.WindowOf(commandtest.OpenTerminal(t, 50, 0).TTY).Size()
+	require.Equal(t, []int{50, 24}, []int{width, height})
+}
