@@ -76,6 +76,7 @@ func (s *StandbyState) redacted() StandbyState {
 	shown := StandbyState{
 		Behind: s.Behind, LagSeconds: s.LagSeconds, NeedsCopy: s.NeedsCopy, IsRootOnly: s.IsRootOnly,
 		IsSwitching: s.IsSwitching, Error: hide(s.Error), Stopped: hide(s.Stopped),
+		GatewayError: hide(s.GatewayError),
 	}
 	if len(s.Risks) > 0 {
 		shown.Risks = []string{hiddenText}

@@ -74,6 +74,7 @@ func TestSiteProblems(t *testing.T) {
 		{sourceOf(0, StandbyState{NeedsCopy: true, LagSeconds: 60}), "standby-copies", "9f3a", "status" + there},
 		{sourceOf(0, StandbyState{Behind: 1, LagSeconds: 60}), "standby-behind", "1 revision and", "status" + there},
 		{standbyOf(site.Primary, StandbyState{IsRootOnly: true}), "standby-root-only", "", "status" + here},
+		{sourceOf(0, StandbyState{GatewayError: "far: 404"}), "standby-without-deadline", "404", "status" + there},
 		{sourceOf(0, StandbyState{Risks: []string{"far", "b"}}), "standby-settings", "far; b", "status" + there},
 		{standbyOf(site.Standby, StandbyState{IsSwitching: true}), "switch-unfinished", "", "cluster take-over" + here},
 		{standbyOf(site.Standby, StandbyState{IsSwitching: true, HasYielded: true}), "switch-unfinished", "9f3a",

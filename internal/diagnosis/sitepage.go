@@ -94,6 +94,8 @@ type StandbyState struct {
 	HasYielded  bool `json:"yielded,omitempty"`
 	// IsCanceled is true if the site has given up the switch, and its source has not resumed yet.
 	IsCanceled bool `json:"canceled,omitempty"`
+	// GatewayError is set if the source is an etcd that would ignore the deadline of a snapshot.
+	GatewayError string `json:"gateway_error,omitempty"`
 	// Risks are from TakeOverRisks.
 	Risks []string `json:"risks,omitempty"`
 }

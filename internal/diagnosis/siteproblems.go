@@ -182,7 +182,7 @@ func sourceRules() []siteRule {
 		Key: "source-refuses-login", Severity: Critical,
 		Sentence: "the source refuses the login of this standby, which has stopped following",
 		Advice: "If the password of that user has changed, put the new one into DOLMEN_STANDBY_USER on all members, " +
-			"and restart them one at a time. The user needs the role root. Old passwords apply here until then",
+			"and restart them one at a time. The user needs the role root. Until then, the standby serves only root, with its old password",
 	}, func(s *SitePage, p *Problem) bool {
 		if !s.lacksSource() || s.AwaitsFirstCopy() || !s.Other.RefusesLogin {
 			return false
@@ -238,8 +238,9 @@ func standbyRules() []siteRule {
 	})}, {Problem{
 		Key: "standby-root-only", Severity: Warning, Alert: "DolmenStandbyRootOnly",
 		Sentence: "the standby serves only root, because the users of its source have changed",
-		Advice:   "Wait for its next snapshot of the source. etcd reveals passwords in no other way",
-		Command:  showSite,
+		Advice: "It needs a snapshot of the source, because etcd reveals passwords in no other way. " +
+			"Wait for that, unless the standby reports a failure",
+		Command: showSite,
 	}, anyStandby(func(s *StandbyState) (string, bool) { return "", s.IsRootOnly && s.Stopped == "" })}, {Problem{
 		Key: "standby-settings", Severity: Warning, Alert: "DolmenStandbySettings",
 		Sentence: "the settings of the standby would make clients fail after a take-over",
@@ -247,7 +248,14 @@ func standbyRules() []siteRule {
 			", --max-txn-ops is DOLMEN_MAX_TXN_OPS), and restart the members one at a time. " +
 			"With a configuration file, the limits need no restart",
 		Command: showSite,
-	}, anyStandby(func(s *StandbyState) (string, bool) { return strings.Join(s.Risks, "; "), len(s.Risks) > 0 })}}
+	}, anyStandby(func(s *StandbyState) (string, bool) { return strings.Join(s.Risks, "; "), len(s.Risks) > 0 })}, {Problem{
+		Key: "standby-without-deadline", Severity: Note,
+		Sentence: "etcd ignores the deadline of the standby's snapshots, because its JSON gateway is unusable",
+		Advice: "If the standby vanishes during a download, do not defragment etcd for 16 minutes. To avoid that, " +
+			"leave --enable-grpc-gateway on, and give the standby --standby-user and a certificate without a " +
+			"common name",
+		Command: showSite,
+	}, anyStandby(func(s *StandbyState) (string, bool) { return s.GatewayError, s.GatewayError != "" })}}
 }
 
 // anyStandby returns a siteRule.detect that finds the first standby with a fault: this site, or one

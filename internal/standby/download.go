@@ -9,7 +9,6 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
@@ -120,33 +119,25 @@ func (s *session) planDownload(ctx context.Context) (u usage, limit time.Duratio
 
 // holdEtcd downloads a snapshot within the time that etcd can afford.
 func (s *session) holdEtcd(ctx context.Context, to io.Writer, cluster uint64) error {
+	r, err := s.chooseRoute(ctx, cluster)
+	if err != nil {
+		return err
+	}
+	defer r.close()
 	open := s.data.openSnapshot
-	var gatewayErr error
-	if !enforcesDeadline(s.gauge.usage().version, s.data.TLS != nil) {
-		gateway := s.data.newGateway()
-		defer gateway.close()
-		switch err := gateway.check(ctx, cluster); {
-		case err == nil:
-			open = gateway.openSnapshot
-		case errors.Is(err, errOnlyGRPC) && enforcesDeadline(s.gauge.usage().version, false): // gRPC has its own server
-		case ctx.Err() != nil, os.IsTimeout(err), errors.Is(err, context.DeadlineExceeded):
-			return err // a broken link is no reason to do without the gateway
-		default:
-			gatewayErr = err
-		}
+	if r.gateway != nil {
+		open = r.gateway.openSnapshot
 	}
 
-	before, limit, err := s.planDownload(ctx)
+	before, limit, err := s.planDownloadBy(ctx, r)
 	if err != nil {
 		return err
 	}
 	h := &hold{before: before, began: time.Now(), limit: limit}
 	limited, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	if gatewayErr != nil {
-		if err := s.boundWithoutEtcd(limited, h, gatewayErr); err != nil {
-			return err
-		}
+	if r.gatewayErr != nil {
+		s.killIfFrozen(limited, limit+frozenTimeout, r.gatewayErr)
 	}
 
 	s.gauge.setHeld(true)
@@ -164,27 +155,6 @@ func (s *session) holdEtcd(ctx context.Context, to io.Writer, cluster uint64) er
 		return errHoldTooShort
 	}
 	return err
-}
-
-// boundWithoutEtcd makes sure that a hold whose deadline etcd ignores ends before etcd runs out of
-// space. TCP ends it if this machine vanishes, and the kernel if this process is frozen. Otherwise
-// it ends with ctx.
-func (s *session) boundWithoutEtcd(ctx context.Context, h *hold, gatewayErr error) error {
-	growth, _ := s.gauge.growth() // the plan has waited for it
-	if err := checkHoldWithoutDeadline(h.before, growth, h.limit); err != nil {
-		return fmt.Errorf("%w; the gateway's error is: %s", err, gatewayErr.Error())
-	}
-
-	killAfter := h.limit + frozenTimeout
-	bound := zap.Duration("killed-if-frozen-for", killAfter.Round(time.Second))
-	if cancel, err := deadline.KillAfter(killAfter); err != nil {
-		bound = zap.NamedError("unbounded-if-frozen", err)
-	} else {
-		context.AfterFunc(ctx, cancel)
-	}
-	s.Logger.Warn("etcd's JSON gateway is unusable, so etcd may keep its snapshot open if this member vanishes",
-		zap.Error(gatewayErr), bound)
-	return nil
 }
 
 // receive writes a snapshot. It calls check with the bytes before and after each part.

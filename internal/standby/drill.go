@@ -15,7 +15,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
-// beginDrill makes a standby writable, and sends nothing to its source. It first saves the data,
+// beginDrill makes a standby writable, and changes nothing at its source. It first saves the data,
 // which is the only good copy if the source is lost during the drill. The history would not do,
 // because the drill's clients may compact it, and it lacks leases and users.
 func (s *Site) beginDrill(ctx context.Context, r *site.Record, o Order) (*Answer, error) {
@@ -36,6 +36,15 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o Order) (*Answer
 		if noRoom != nil {
 			plan.say("Warning: the present data cannot be saved, for the case that the source is lost meanwhile: %v.",
 				noRoom)
+		}
+		if r.Following.IsRootOnly {
+			plan.say("Warning: the users have changed at the source. This site still has the old ones, with their " +
+				"old passwords, and serves them in the drill.")
+		}
+		if r.Other.IsEtcd {
+			if err := s.checkHeadroom(ctx, r.Other.Endpoints); err != nil {
+				plan.say("Warning: the end of the drill needs a new copy, which would not begin now: %v.", err)
+			}
 		}
 		return plan, nil
 	}

@@ -117,7 +117,13 @@ func (s *Site) follow(ctx context.Context, o Order) (*Answer, error) {
 			"If neither site accepts writes, first take over at the one with the data", source, p.role())
 	}
 	if !o.IsConfirmed {
-		return s.planFollow(r, source, p), nil
+		plan := s.planFollow(r, source, p)
+		if p.isEtcd {
+			if err := s.checkHeadroom(ctx, endpoints); err != nil {
+				plan.say("Warning: this site serves no keys until it has the copy, which would not begin now: %v.", err)
+			}
+		}
+		return plan, nil
 	}
 	if err := s.update(ctx, t, anyRevision, follow(source, p)); err != nil {
 		return nil, err

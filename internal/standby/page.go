@@ -17,6 +17,8 @@ type work struct {
 	err      error
 	usersErr error // why the last snapshot for the users has failed
 	compared time.Time
+	// gatewayErr is that of the route to etcd.
+	gatewayErr error
 	// successor is the sibling that has taken over from a silent source, or nil.
 	successor *site.Address
 }
@@ -79,8 +81,9 @@ func (s *Site) Page() *diagnosis.SitePage {
 		IsEmpty: f.IsEmpty, HasYielded: f.HasYielded,
 		IsSwitching: isUnfinished(r, c.role), IsCanceled: f.IsCanceled,
 		Copying: s.mu.work.copying, Compared: s.mu.work.compared,
-		Error: describe(cmp.Or(s.mu.work.err, s.mu.work.usersErr)),
-		Risks: diagnosis.TakeOverRisks(limits, *cmp.Or(c.limits, &limits), s.State.QuotaBytes()),
+		Error:        describe(cmp.Or(s.mu.work.err, s.mu.work.usersErr)),
+		GatewayError: describe(s.mu.work.gatewayErr),
+		Risks:        diagnosis.TakeOverRisks(limits, *cmp.Or(c.limits, &limits), s.State.QuotaBytes()),
 	}
 	if errors.Is(c.err, errFencedByOther) {
 		page.Standby.Error = c.err.Error()

@@ -184,6 +184,7 @@ func (l *leader) runSession(ctx context.Context) (err error) {
 			return err
 		}
 		defer stop()
+		s.reportRoute(ctx, p.Cluster)
 	}
 	if l.needsCopy || l.State.Site().Following.NeedsCopy {
 		return s.fetchCopy(ctx, p)

@@ -244,7 +244,26 @@ func TestFrozenInCopyWithoutGateway(t *testing.T) {
 		e.link.Heal()
 		e.b.start()
 		e.b.awaitEqual()
+		e.b.awaitPages("names the gateway", func(p *diagnosis.SitePage) bool {
+			return p.Standby != nil && p.Standby.GatewayError != ""
+		})
 	})
+}
+
+// A drill ends with a new copy, so its beginning and its end warn if etcd cannot afford one.
+func TestDrillWithoutHeadroom(t *testing.T) {
+	t.Parallel()
+	const noGateway, warning = "--enable-grpc-gateway=false", "which would not begin now"
+	e := newEtcdTrial(t, harness.EtcdPath, noGateway)
+	e.a.put("/data", "v")
+	e.b.foundStandby(1)
+	e.b.awaitEqual()
+
+	e.a.kill()
+	e.a.members[0].flags = []string{noGateway, "--quota-backend-bytes=10000000"}
+	e.a.start()
+	require.Contains(t, e.b.dolmen("cluster", "take-over", "--drill", "--yes"), warning)
+	require.Contains(t, e.b.dolmen("cluster", "follow", "--yes"), warning)
 }
 
 // Many small revisions need no copy, and the watch of a frozen standby ends.
