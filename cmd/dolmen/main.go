@@ -26,6 +26,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command/online"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/console/backend"
+	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/machine"
 )
 
 // signalTimeout is how long exitProcess waits until the process is ended by the signal that it
@@ -33,6 +35,8 @@ import (
 const signalTimeout = time.Second
 
 func main() {
+	deadline.AlignTickers(machine.NewExactTimer)
+
 	signals := make(chan os.Signal, 1)
 	p := &command.Process{
 		Name:     filepath.Base(os.Args[0]),

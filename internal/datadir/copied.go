@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -418,7 +419,7 @@ func (w *progressWriter) start(stampLog func() (keepsTimes bool, err error)) {
 	ctx, cancel := context.WithCancel(context.Background())
 	w.cancel = cancel
 	w.loop.Go(func() {
-		ticker := time.NewTicker(progressWriteInterval)
+		ticker := deadline.NewTicker(progressWriteInterval)
 		defer ticker.Stop()
 		for {
 			select {

@@ -1,5 +1,6 @@
 // Package deadline ends reads and writes on connections that have gone silent, pauses whose
-// context has ended, and a process that is frozen for too long.
+// context has ended, and a process that is frozen for too long. Its tickers let periodic work
+// share the wake-ups of the process.
 //
 // TCP does not notice that a proxy or a tunnel has stopped forwarding, because the proxy itself
 // still answers TCP's keep-alive probes. Without a deadline, a read or write then blocks forever.

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/deadline"
 )
 
 const (
@@ -169,7 +171,7 @@ func (r *Retainer) Close() {
 
 // run calls removeDue regularly until ctx ends.
 func (r *Retainer) run(ctx context.Context) {
-	look := time.NewTicker(retainPoll)
+	look := deadline.NewTicker(retainPoll)
 	defer look.Stop()
 	for {
 		select {

@@ -7,6 +7,8 @@ import (
 	"runtime/metrics"
 	"sync"
 	"time"
+
+	"github.com/dolmen-io/dolmen/internal/deadline"
 )
 
 // Heap is the state of Go's heap after the last garbage collection. Sizes are in bytes.
@@ -193,7 +195,7 @@ func NewTrimmer() *Trimmer { return &Trimmer{readHeap: readHeapUse, freeMemory: 
 
 // Run returns unused memory whenever the process has become idle, until done is closed.
 func (t *Trimmer) Run(done <-chan struct{}) {
-	tick := time.NewTicker(checkInterval)
+	tick := deadline.NewTicker(checkInterval)
 	defer tick.Stop()
 	for {
 		select {

@@ -3,6 +3,7 @@ package machine
 import (
 	"os"
 	"time"
+	"unsafe"
 
 	"golang.org/x/sys/unix"
 )
@@ -30,10 +31,20 @@ type kernelTimer struct {
 // run calls f each time the timer expires, until the timer is closed.
 func (t *kernelTimer) run(f func()) {
 	defer close(t.ended)
-	for count := make([]byte, 8); ; f() {
-		if _, err := t.file.Read(count); err != nil {
-			return
-		}
+	raw, err := t.file.SyscallConn()
+	if err != nil { // the timer is closed already
+		return
+	}
+
+	// File.Read would announce its system call to the scheduler, which wakes the runtime's monitor
+	// thread; see package socket. The file is non-blocking, so the call is short.
+	var count uint64
+	hasExpired := func(fd uintptr) bool {
+		_, _, errno := unix.RawSyscall(unix.SYS_READ, fd, uintptr(unsafe.Pointer(&count)), unsafe.Sizeof(count))
+		return errno == 0
+	}
+	for raw.Read(hasExpired) == nil {
+		f()
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -134,7 +135,7 @@ const dropRootsInterval = 5 * time.Second
 //  2. The remover deletes these revisions in small steps, with pauses in between.
 //  3. When all are deleted and the checksum has arrived, a last step completes the compaction.
 func (a *Applier) Run() error {
-	dropRoots := time.NewTicker(dropRootsInterval)
+	dropRoots := deadline.NewTicker(dropRootsInterval)
 	defer dropRoots.Stop()
 	timer := time.NewTimer(0)
 	defer timer.Stop()

@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -256,7 +257,7 @@ func (l DiskLevel) describe(member, cause string) string {
 // level is not DiskAmple, and once more when the level returns to DiskAmple. So a cluster with room
 // exchanges no reports.
 func (m *DiskMonitor) RunReports(ctx context.Context) error {
-	ticker := time.NewTicker(ReportInterval)
+	ticker := deadline.NewTicker(ReportInterval)
 	defer ticker.Stop()
 	previous := DiskAmple // the level at the previous iteration
 	for {

@@ -112,7 +112,7 @@ func (f *Flusher) RequestFlush() {
 // idleAfter, if at least idleBytes were applied since the last flush. Each flush waits until the
 // disk has room for it. Run returns when ctx ends or a flush fails.
 func (f *Flusher) Run(ctx context.Context) error {
-	idle := time.NewTicker(idleAfter)
+	idle := deadline.NewTicker(idleAfter)
 	defer idle.Stop()
 
 	// These are the values of appliedBytes at the last tick and at the last flush.

@@ -9,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 )
@@ -105,7 +106,7 @@ func (l *Lessor) AllDolmen() bool { return l.allDolmen.Load() }
 // checkpoints, which store the remaining times of long leases for the next leader. It does neither
 // once the member has begun to stop. It returns when ctx ends.
 func (l *Lessor) Run(ctx context.Context) error {
-	ticker := time.NewTicker(l.CheckInterval)
+	ticker := deadline.NewTicker(l.CheckInterval)
 	defer ticker.Stop()
 
 	var guard RevocationGuard
@@ -129,8 +130,11 @@ func (l *Lessor) Run(ctx context.Context) error {
 			}
 
 			// Leases are revoked only after a quorum has confirmed that this member still leads.
-			// Request that confirmation, unless one is pending. The next case receives the result.
-			if guard.Check(now) {
+			// Request that confirmation if a lease ends soon, unless one is pending. The next case
+			// receives the result.
+			if !guard.IsNeeded(now, l.ElectionTimeout, l.Expiry.IsAnyDue) {
+				lastRevoked = now
+			} else if guard.Check(now) {
 				l.Consensus.ReadIndex(func(_ uint64, err error) { confirmed <- err })
 			}
 
@@ -198,7 +202,19 @@ type RevocationGuard struct {
 	postponedSince, postponedUntil time.Time
 }
 
-// Check must be called at each check of the leases. If it returns true, the caller must request a
+// IsNeeded must be called at each check of the leases. It reports whether a lease ends so soon that
+// confirmations are needed. They begin early, because the guard has to see each loss of the quorum
+// that can postpone a revocation. Also the longest postponement (see Confirm) can then pass before
+// the expiry. isAnyDue is lease.Expiry.IsAnyDue.
+func (g *RevocationGuard) IsNeeded(now time.Time, electionTimeout time.Duration, isAnyDue func(time.Time) bool) bool {
+	if isAnyDue(now.Add(2*electionTimeout + 2*renewalRetry)) {
+		return true
+	}
+	g.took = 0 // it would be outdated at the next confirmation
+	return false
+}
+
+// Check must be called whenever IsNeeded is true. If it returns true, the caller must request a
 // read index, which confirms that this member still leads, and call Confirm with the result.
 func (g *RevocationGuard) Check(now time.Time) (request bool) {
 	if request = g.requested.IsZero(); request {

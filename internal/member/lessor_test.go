@@ -136,6 +136,29 @@ func TestRevocationGuard(t *testing.T) {
 }
 
 // TestUnappliedLeases: only an entry that contradicts the result of a renewal withholds it.
+func TestConfirmationsAreNeeded(t *testing.T) {
+	now := time.Unix(1000, 0)
+	dueIn := func(d time.Duration) func(time.Time) bool {
+		return func(at time.Time) bool { return !at.Before(now.Add(d)) }
+	}
+
+	var g RevocationGuard
+	require.True(t, g.IsNeeded(now, time.Second, dueIn(0)))
+	require.True(t, g.IsNeeded(now, time.Second, dueIn(6*time.Second)))
+	require.False(t, g.IsNeeded(now, time.Second, dueIn(7*time.Second)))
+	require.True(t, g.IsNeeded(now, 5*time.Second, dueIn(14*time.Second)))
+
+	// A slow confirmation before a pause does not excuse a slow one after it.
+	confirmSlowly := func(at time.Time) bool {
+		require.True(t, g.Check(at))
+		_, mayRevoke := g.Confirm(at.Add(time.Second), time.Second, nil)
+		return mayRevoke
+	}
+	require.False(t, confirmSlowly(now))
+	require.False(t, g.IsNeeded(now, time.Second, dueIn(time.Hour)))
+	require.False(t, confirmSlowly(now.Add(time.Hour)))
+}
+
 func TestUnappliedLeases(t *testing.T) {
 	const later = lease.RenewLater
 	var u UnappliedLeases

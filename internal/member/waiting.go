@@ -5,11 +5,13 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/dolmen-io/dolmen/internal/deadline"
 )
 
 // Every calls do at an interval until ctx ends.
 func Every(ctx context.Context, interval time.Duration, do func(now time.Time)) {
-	ticker := time.NewTicker(interval)
+	ticker := deadline.NewTicker(interval)
 	defer ticker.Stop()
 	for {
 		select {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/rpc/transport"
 )
 
@@ -327,7 +328,7 @@ func (s *streamSet) endLeaderless(keepsRenewals bool) {
 // without one. Streams that renew leases end only if their renewals could not be forwarded to
 // another member for that long either. watchLeader runs until the server stops.
 func (s *Server) watchLeader() {
-	ticker := time.NewTicker(s.cfg.ElectionTimeout)
+	ticker := deadline.NewTicker(s.cfg.ElectionTimeout)
 	defer ticker.Stop()
 
 	// Both count successive ticks. ticksWithoutRenewals counts those at which there was no leader,

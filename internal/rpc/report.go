@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config/limit"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc/transport"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -304,7 +305,7 @@ func (q *reportQueue) enqueue(r *report) {
 // were not logged, and which limits on clients have refused requests.
 func (s *Server) writeReports() {
 	defer close(s.reports.drained)
-	ticker := time.NewTicker(summaryInterval)
+	ticker := deadline.NewTicker(summaryInterval)
 	defer ticker.Stop()
 
 	var loggedRefusals [limit.NumKinds]int64 // the numbers of refused requests that were logged so far

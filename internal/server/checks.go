@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
@@ -219,7 +220,7 @@ func newClocks(c clocksConfig) *clocks {
 
 // run compares the clocks at the start and then at intervals, until ctx ends.
 func (c *clocks) run(ctx context.Context) error {
-	ticker := time.NewTicker(clockStep)
+	ticker := deadline.NewTicker(clockStep)
 	defer ticker.Stop()
 
 	var lastCompared time.Time

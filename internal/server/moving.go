@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -108,14 +109,16 @@ func (v *moving) describe(isUser bool) *diagnosis.Move {
 	return &move
 }
 
-// awaitRound waits for moveInterval, and until the member has applied its log. It returns the
+// awaitRound waits for up to moveInterval, and until the member has applied its log. It returns the
 // members, or nil when ctx ends.
 func (v *moving) awaitRound(ctx context.Context) []membership.Member {
+	ticker := deadline.NewTicker(moveInterval)
+	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(moveInterval):
+		case <-ticker.C:
 		}
 		if members, known := v.knownMembers(); known && len(members) > 0 {
 			return members

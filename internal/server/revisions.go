@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
 )
@@ -106,9 +107,9 @@ func (r *revisionHistory) saveWriters() {
 // current revision with its time, every second, or every two seconds while there are no writes.
 // Every writersInterval it saves which users wrote the revisions.
 func (r *revisionHistory) run(ctx context.Context) error {
-	ticker := time.NewTicker(revisionTimeInterval)
+	ticker := deadline.NewTicker(revisionTimeInterval)
 	defer ticker.Stop()
-	save := time.NewTicker(writersInterval)
+	save := deadline.NewTicker(writersInterval)
 	defer save.Stop()
 
 	// The time of a write is known only if a sample shortly precedes it. So take the first sample

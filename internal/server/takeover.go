@@ -172,7 +172,7 @@ func (l takeOverLog) Release(index uint64) error {
 	return l.Log.Release(index)
 }
 
-// oldPeersInterval is the pause between two rounds of watchOldPeers.
+// oldPeersInterval is the time between two rounds of watchOldPeers.
 const oldPeersInterval = 500 * time.Millisecond
 
 // watchOldPeers fails if members that were silent at the start prove to run etcd 3.5, so that this
@@ -220,6 +220,9 @@ func (n *network) watchLenientPeers(ctx context.Context) error {
 		return v.Auth.Enabled() && !membership.VersionsCompatible(v.Members.ClusterVersion(), "3.7.0")
 	}
 
+	ticker := deadline.NewTicker(lenientPeersInterval)
+	defer ticker.Stop()
+
 	var warned string
 	for round := 0; ctx.Err() == nil; round++ {
 		var members, release string
@@ -232,7 +235,11 @@ func (n *network) watchLenientPeers(ctx context.Context) error {
 				zap.String("members", members), zap.String("advice", "install etcd "+release+" or a later patch release there"))
 		}
 		warned = members
-		deadline.Sleep(ctx, lenientPeersInterval)
+
+		select {
+		case <-ctx.Done():
+		case <-ticker.C:
+		}
 	}
 	return nil
 }

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -145,7 +146,7 @@ func (s *Sender) takeExpired(now time.Time) (members []uint64) {
 // intervals it also aborts stale transfers, and releases the log entries that were retained for
 // finished ones.
 func (s *Sender) Run(ctx context.Context) error {
-	ticker := time.NewTicker(checkInterval)
+	ticker := deadline.NewTicker(checkInterval)
 	defer ticker.Stop()
 	for {
 		select {

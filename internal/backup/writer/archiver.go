@@ -44,6 +44,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
@@ -217,7 +218,7 @@ func (a *Archiver) Run(ctx context.Context) error {
 	defer close(a.ended)
 	defer a.fulls.running.Wait()
 
-	ticker := time.NewTicker(stepInterval)
+	ticker := deadline.NewTicker(stepInterval)
 	defer ticker.Stop()
 
 	for {

@@ -14,6 +14,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
@@ -186,7 +187,7 @@ func (s *Spool) Run(ctx context.Context) error {
 	defer s.Sync() // also ends the wait of CallWhenDurable's callers
 	defer s.setRunning(false)
 
-	ticker, retire := time.NewTicker(syncInterval), time.NewTicker(retireInterval)
+	ticker, retire := deadline.NewTicker(syncInterval), deadline.NewTicker(retireInterval)
 	defer ticker.Stop()
 	defer retire.Stop()
 

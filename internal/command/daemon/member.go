@@ -21,6 +21,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/console/host"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/machine"
@@ -49,7 +50,7 @@ func RunMember(process *command.Process, suggest func() string, newConsole host.
 	p := &program{
 		Process: process, suggest: suggest, open: followPodRules(newOpener(newConsole), process.Environ),
 		newTriggers: func() reloadTriggers {
-			return reloadTriggers{hangups: notifyHangups(), clock: time.Tick(pollInterval)}
+			return reloadTriggers{hangups: notifyHangups(), clock: deadline.NewTicker(pollInterval).C}
 		},
 	}
 	return p.run()

@@ -15,6 +15,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/files"
 )
@@ -120,7 +121,7 @@ const watchInterval = time.Second
 //   - It logs the beginning and the end of a write stall.
 func (e *Engine) watchFailures() {
 	defer close(e.watchEnded)
-	ticker := time.NewTicker(watchInterval)
+	ticker := deadline.NewTicker(watchInterval)
 	defer ticker.Stop()
 
 	// These are the results of the previous check.

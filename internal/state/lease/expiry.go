@@ -423,6 +423,14 @@ func (e *Expiry) ExpiredLeases(now time.Time, limit int) []int64 {
 	return ids
 }
 
+// IsAnyDue reports whether ExpiredLeases would return a lease at a time, unless it is renewed.
+func (e *Expiry) IsAnyDue(at time.Time) bool {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	q := &e.mu.expire
+	return !e.mu.suspended && len(q.items) > 0 && e.mu.arena.itemAt(q.items[0]).dueAt[expiryQueue] <= e.itemTime(at)
+}
+
 // Checkpoint is the remaining time of a lease, in whole seconds rounded up.
 type Checkpoint struct {
 	ID           int64

@@ -97,7 +97,11 @@ func TestExpiryAgainstModel(t *testing.T) {
 				}
 			default:
 				limit := rnd.IntN(10)
+				isDue := e.IsAnyDue(now)
 				got, want := e.ExpiredLeases(now, limit), m.expired(now, limit, opts.RetryAfter)
+				if limit > 0 && isDue != (len(want) > 0) {
+					t.Fatalf("seed %d step %d: IsAnyDue is %v, and expired are %v", seed, step, isDue, want)
+				}
 				if !slices.Equal(got, want) {
 					t.Fatalf("seed %d step %d: expired: got %v, want %v", seed, step, got, want)
 				}
