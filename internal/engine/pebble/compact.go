@@ -162,7 +162,8 @@ const (
 )
 
 // pollInterval is the interval at which the scheduler asks the database how many compactions it
-// allows, because the database does not report every change. It is that of Pebble's own scheduler.
+// allows, while one may be waiting. The database does not report every change. The interval is that
+// of Pebble's own scheduler.
 const pollInterval = 100 * time.Millisecond
 
 func newScheduler() *scheduler {
@@ -183,15 +184,18 @@ func (s *scheduler) allowCompactions() {
 // run starts compactions when the database may need some, until the database is closed.
 func (s *scheduler) run() {
 	defer close(s.done)
-	ticker := time.NewTicker(pollInterval)
-	defer ticker.Stop()
 	for {
-		s.grantCompactions()
+		// A compaction begins to wait only when TrySchedule refuses it, which wakes this goroutine.
+		var poll <-chan time.Time
+		if mayWait := s.grantCompactions(); mayWait {
+			poll = time.After(pollInterval)
+		}
+
 		select {
 		case <-s.closed:
 			return
 		case <-s.wake:
-		case <-ticker.C:
+		case <-poll:
 		}
 	}
 }
@@ -207,16 +211,18 @@ func (s *scheduler) stopCompactions() {
 	s.granting.Unlock() //nolint:staticcheck // this waits until grantCompactions, if it was running, has returned
 }
 
-// grantCompactions starts waiting compactions, as many as the database allows at a time.
-func (s *scheduler) grantCompactions() {
+// grantCompactions starts waiting compactions, as many as the database allows at a time. It
+// reports whether one may still be waiting.
+func (s *scheduler) grantCompactions() (mayWait bool) {
 	s.granting.Lock()
 	defer s.granting.Unlock()
 	for s.acquireSlot() {
 		if waiting, _ := s.db.GetWaitingCompaction(); !waiting || !s.db.Schedule(&pacer{scheduler: s}) {
 			s.releaseSlot()
-			return
+			return waiting
 		}
 	}
+	return true
 }
 
 // acquireSlot takes a slot for a compaction, if one is free.
@@ -271,8 +277,13 @@ func (s *scheduler) TrySchedule() (bool, pebble.CompactionGrantHandle) {
 	case <-s.closed:
 		return false, nil
 	default:
-		return s.acquireSlot(), &pacer{scheduler: s}
 	}
+
+	isGranted := s.acquireSlot()
+	if !isGranted {
+		s.UpdateGetAllowedWithoutPermission()
+	}
+	return isGranted, &pacer{scheduler: s}
 }
 
 // UpdateGetAllowedWithoutPermission implements pebble.CompactionScheduler.

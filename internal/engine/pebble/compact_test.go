@@ -207,3 +207,44 @@ func TestPauseAfterFailedCompaction(t *testing.T) {
 		require.False(t, may())
 	})
 }
+
+// queued is a database with at most one waiting compaction. It counts the scheduler's questions.
+type queued struct {
+	pebble.DBForCompaction
+	allowed, asked atomic.Int64
+	isWaiting      atomic.Bool
+}
+
+func (q *queued) GetAllowedWithoutPermission() int {
+	q.asked.Add(1)
+	return int(q.allowed.Load())
+}
+
+func (q *queued) GetWaitingCompaction() (bool, pebble.WaitingCompaction) {
+	return q.isWaiting.Load(), pebble.WaitingCompaction{}
+}
+
+func (q *queued) Schedule(pebble.CompactionGrantHandle) bool { return q.isWaiting.Swap(false) }
+
+func TestSchedulerPollsOnlyForWaitingCompactions(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, db := newScheduler(), &queued{}
+		db.allowed.Store(1)
+		s.Register(1, db)
+		s.allowCompactions()
+		defer s.Unregister()
+		time.Sleep(time.Minute)
+		require.EqualValues(t, 1, db.asked.Load())
+
+		db.allowed.Store(0)
+		db.isWaiting.Store(true)
+		isGranted, _ := s.TrySchedule()
+		require.False(t, isGranted)
+		time.Sleep(time.Minute)
+
+		db.allowed.Store(1) // the database does not report this
+		time.Sleep(pollInterval)
+		synctest.Wait()
+		require.False(t, db.isWaiting.Load())
+	})
+}
