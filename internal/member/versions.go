@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -15,6 +17,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -34,6 +37,10 @@ type VersionConfig struct {
 	Reader        *Reader
 	Lessor        *Lessor
 	Flusher       *Flusher
+
+	// LinkedSince returns when the present link to a member was opened, or zero if there is none. A
+	// link ends with the process at its other end.
+	LinkedSince func(id uint64) time.Time
 
 	// DowngradeCheckInterval is how often the leader checks whether a downgrade is complete; 0
 	// means never.
@@ -118,16 +125,17 @@ func (vm *VersionMonitor) checkDowngrade(cluster string) error {
 // While this member leads, Run also proposes the cluster version that fits the members' versions,
 // checks whether all members run Dolmen, and ends a downgrade that is complete.
 func (vm *VersionMonitor) Run(ctx context.Context) error {
-	ticker := time.NewTicker(VersionInterval)
+	ticker := deadline.NewTicker(VersionInterval)
 	defer ticker.Stop()
 
 	var downgrade <-chan time.Time // nil, and so never ready, if downgrades are not checked
 	if vm.DowngradeCheckInterval > 0 {
-		downgradeTicker := time.NewTicker(vm.DowngradeCheckInterval)
+		downgradeTicker := deadline.NewTicker(vm.DowngradeCheckInterval)
 		defer downgradeTicker.Stop()
 		downgrade = downgradeTicker.C
 	}
 
+	settled := "" // the basis of the last decision that has left nothing to do
 	for {
 		// Get the channel before the role is checked, so that no change of the leader is missed.
 		leaderChanged := vm.Consensus.LeaderChanged()
@@ -136,8 +144,14 @@ func (vm *VersionMonitor) Run(ctx context.Context) error {
 		}
 
 		if vm.Role.IsLeader() {
-			vm.proposeClusterVersion(ctx)
-			vm.Lessor.UpdateAllDolmen(ctx, VersionInterval)
+			if basis := vm.readBasis(); basis == "" || basis != settled {
+				isRight := vm.proposeClusterVersion(ctx)
+				vm.Lessor.UpdateAllDolmen(ctx, VersionInterval)
+				settled = ""
+				if isRight && vm.Lessor.AllDolmen() {
+					settled = basis
+				}
+			}
 		}
 
 		select {
@@ -147,11 +161,50 @@ func (vm *VersionMonitor) Run(ctx context.Context) error {
 		case <-ticker.C:
 		case <-vm.membersChanged:
 		case <-downgrade:
-			if vm.Role.IsLeader() {
+			if vm.Role.IsLeader() && vm.isDowngrading() {
 				vm.endDowngrade(ctx)
 			}
 		}
 	}
+}
+
+// readBasis returns the result of versionBasis for the present state.
+func (vm *VersionMonitor) readBasis() string {
+	v := vm.State.AcquireView()
+	defer v.Release()
+
+	links := map[uint64]time.Time{}
+	for _, m := range v.Members.Members() {
+		if m.ID != vm.MemberID {
+			links[m.ID] = vm.LinkedSince(m.ID)
+		}
+	}
+	return versionBasis(vm.Role.LeadingTerm(), v.Members.ClusterVersion(), v.Members.Downgrade().Enabled, links)
+}
+
+// versionBasis describes everything on which the leader's decision about the cluster version
+// depends. links has the result of LinkedSince for each other member. A program changes only with
+// its process, so the members need not be asked again while the basis stays the same. The result is
+// "" if they must be asked in any case.
+func versionBasis(term uint64, clusterVersion string, isDowngrading bool, links map[uint64]time.Time) string {
+	if isDowngrading {
+		return ""
+	}
+	basis := fmt.Appendf(nil, "%d %s", term, clusterVersion)
+	for _, id := range slices.Sorted(maps.Keys(links)) {
+		if links[id].IsZero() {
+			return ""
+		}
+		basis = fmt.Appendf(basis, " %x@%d", id, links[id].UnixNano())
+	}
+	return string(basis)
+}
+
+// isDowngrading reports whether a downgrade is under way in the applied state.
+func (vm *VersionMonitor) isDowngrading() bool {
+	v := vm.State.AcquireView()
+	defer v.Release()
+	return v.Members.Downgrade().Enabled
 }
 
 // applyClusterVersion brings the monitor's cluster version, its metric and the reported storage
@@ -239,21 +292,23 @@ func (vm *VersionMonitor) setClusterVersion(from, to string) {
 
 // proposeClusterVersion asks all members for their versions, and proposes a new cluster version if
 // one is due. That is usually the version of the oldest member, or the target of a downgrade. After
-// a failure, Run calls it again at the next tick.
-func (vm *VersionMonitor) proposeClusterVersion(ctx context.Context) {
+// a failure, Run calls it again at the next tick. isRight is true if all members have answered, and
+// no other version is due.
+func (vm *VersionMonitor) proposeClusterVersion(ctx context.Context) (isRight bool) {
 	members, err := vm.readMembers(ctx)
 	if err != nil {
-		return
+		return false
 	}
 
-	next, err := members.NextVersion(vm.serverVersions(ctx, members))
+	versions := vm.serverVersions(ctx, members)
+	next, err := members.NextVersion(versions)
 	if err != nil {
 		vm.Logger.Error("Failed to monitor cluster version", zap.Error(err))
 	}
 
 	// next is empty after an error, and if the version is to stay.
 	if next == "" {
-		return
+		return err == nil && !slices.Contains(versions, "")
 	}
 
 	if from := members.ClusterVersion(); from == "" {
@@ -267,6 +322,7 @@ func (vm *VersionMonitor) proposeClusterVersion(ctx context.Context) {
 	vm.propose(ctx, "failed to update cluster version", &pb.InternalRaftRequest{
 		ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: next},
 	})
+	return false
 }
 
 // readMembers returns the current members. The read is linearizable, because a new leader may not

@@ -32,6 +32,9 @@ type Client struct {
 	// is called for responses of other clusters.
 	clusterID         uint64
 	onClusterMismatch func(url, cluster string)
+
+	// polls is nil unless the client is bound to a cluster. Other clients are short-lived.
+	polls *polls
 }
 
 // NewClient returns a client whose requests to one URL have the given timeout. It accepts responses
@@ -65,15 +68,21 @@ func (c *Client) WithTimeout(timeout time.Duration) *Client {
 
 // InCluster returns a copy of the client that accepts only responses of the cluster id. It calls
 // onMismatch for each response of another cluster, with the URL and the ID of that cluster. Both
-// clients share their connections.
+// clients share their connections, except those of polls.
 func (c *Client) InCluster(id uint64, onMismatch func(url, cluster string)) *Client {
 	other := *c
 	other.clusterID, other.onClusterMismatch = id, onMismatch
+	other.polls = newPolls()
 	return &other
 }
 
 // CloseIdleConnections closes the connections that no request is using.
-func (c *Client) CloseIdleConnections() { c.http.CloseIdleConnections() }
+func (c *Client) CloseIdleConnections() {
+	c.http.CloseIdleConnections()
+	if c.polls != nil {
+		c.polls.closeIf(func(pollTarget, *pollConn) bool { return true })
+	}
+}
 
 // peerRequest is a request to another member.
 type peerRequest struct {
@@ -101,6 +110,9 @@ type response struct {
 	status int
 	header http.Header
 	body   []byte
+
+	// upgraded is the connection, if the member has agreed to an upgrade.
+	upgraded io.ReadWriteCloser
 }
 
 // statusError returns the error for a response whose status is not the expected one.
@@ -126,11 +138,23 @@ func (c *Client) ask(ctx context.Context, urls []string, q peerRequest) (r respo
 // If the client is bound to a cluster (see InCluster) and the response names another one, askURL
 // returns member.ErrOtherCluster. The response then comes with the error, but must not be used.
 func (c *Client) askURL(ctx context.Context, url string, q peerRequest) (response, error) {
-	target := encodeSocketPath(url) + q.path
-	shownURL := url + q.path // for errors and the log, with a socket's path still readable
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 
+	send := c.sendRequest
+	if c.polls != nil && isPoll(q.method, q.path) {
+		send = c.poll
+	}
+	r, err := send(ctx, url, q)
+	if err != nil {
+		return response{}, err
+	}
+	return r, c.checkCluster(url+q.path, r)
+}
+
+// sendRequest sends a request to one URL of a member through HTTP.
+func (c *Client) sendRequest(ctx context.Context, url string, q peerRequest) (response, error) {
+	target := encodeSocketPath(url) + q.path
 	req, err := http.NewRequestWithContext(ctx, q.method, target, bytes.NewReader(q.body))
 	if err != nil {
 		return response{}, fmt.Errorf("ask another member: %w", err)
@@ -143,14 +167,16 @@ func (c *Client) askURL(ctx context.Context, url string, q peerRequest) (respons
 	if err != nil {
 		return response{}, fmt.Errorf("ask another member: %w", err)
 	}
+	if conn, ok := res.Body.(io.ReadWriteCloser); ok && q.header.Get("Upgrade") != "" {
+		return response{status: res.StatusCode, upgraded: conn}, nil
+	}
 	defer func() { _ = res.Body.Close() }()
 
 	text, err := io.ReadAll(io.LimitReader(res.Body, q.limit))
 	if err != nil {
-		return response{}, fmt.Errorf("read the answer of %s: %w", shownURL, err)
+		return response{}, fmt.Errorf("read the answer of %s: %w", url+q.path, err)
 	}
-	r := response{status: res.StatusCode, header: res.Header, body: text}
-	return r, c.checkCluster(shownURL, r)
+	return response{status: res.StatusCode, header: res.Header, body: text}, nil
 }
 
 // checkCluster returns an error if a response names another cluster than that of the client. It

@@ -31,7 +31,7 @@ const (
 	// linkReadBytes is the size of the buffer from which frames are read.
 	linkReadBytes = 64 << 10
 
-	// For backlogTime after a message had to queue, data may still wait in the kernel or in a
+	// For backlogTime after a sign of a backlog, data may still wait in the kernel or in a
 	// proxy. In that time, rafthttp carries a copy of one heartbeat in each heartbeatCopyPause.
 	backlogTime        = 30 * time.Second
 	heartbeatCopyPause = 50 * time.Millisecond
@@ -50,6 +50,7 @@ type link struct {
 	frames  frameReader  // only greet and then run use it
 	limits  deadline.Limits
 	metrics linkMetrics
+	opened  time.Time
 
 	wake chan struct{} // of capacity 1: a token makes the writer look at the queue and the socket
 
@@ -63,10 +64,43 @@ type link struct {
 		queue []*raftpb.Message
 		err   error // the first reason for the end
 
-		// queued is when send last could not write directly, and so queued or dropped its messages.
-		// copied is when pickHeartbeat last returned a heartbeat.
-		queued, copied time.Time
+		backlog backlog
 	}
+}
+
+// backlog estimates whether data of a link waits in the kernel or in a proxy.
+type backlog struct {
+	// bytes is the entry data that was sent in the second that began at counted.
+	bytes   int
+	counted time.Time
+
+	suspected time.Time // the last sign of a backlog
+	copied    time.Time // the last copy of a heartbeat
+}
+
+// addEntries records that n bytes of entries are being sent.
+func (b *backlog) addEntries(now time.Time, n int) {
+	if now.Sub(b.counted) >= time.Second {
+		b.bytes, b.counted = 0, now
+	}
+	b.bytes += n
+}
+
+// noteQueued records that messages had to queue. With little traffic and room in the socket, that
+// is no sign of a backlog: two goroutines have only sent at the same moment.
+func (b *backlog) noteQueued(now time.Time, isSocketFull bool) {
+	if isSocketFull || b.bytes > maxDirectBytes && now.Sub(b.counted) < time.Second {
+		b.suspected = now
+	}
+}
+
+// takeCopy reports whether a heartbeat needs a copy now, and then records that copy.
+func (b *backlog) takeCopy(now time.Time) bool {
+	if now.Sub(b.suspected) > backlogTime || now.Sub(b.copied) < heartbeatCopyPause {
+		return false
+	}
+	b.copied = now
+	return true
 }
 
 // newLink returns a link on a connection whose handshake is complete. in reads from conn, with the
@@ -80,6 +114,7 @@ func newLink(conn net.Conn, raw *socket.Conn, in io.Reader, limits deadline.Limi
 		frames:  frameReader{from: in},
 		limits:  limits,
 		metrics: metrics,
+		opened:  time.Now(),
 		wake:    make(chan struct{}, 1),
 	}
 }
@@ -116,10 +151,13 @@ func (l *link) greet(hasDialed bool) error {
 // send sends messages without blocking, and does not keep the slice. It returns false if it has
 // dropped them because the queue is full even without its superseded messages.
 func (l *link) send(msgs []*raftpb.Message) bool {
+	size, now := entryBytes(msgs), time.Now()
+	l.mu.Lock()
+	l.mu.backlog.addEntries(now, size)
+
 	// Write on the caller's goroutine if no queued message must go first, if the messages are
 	// small, and if no other goroutine is writing.
-	l.mu.Lock()
-	mayBypassQueue := len(l.mu.queue) == 0 && entryBytes(msgs) <= maxDirectBytes
+	mayBypassQueue := len(l.mu.queue) == 0 && size <= maxDirectBytes
 	if mayBypassQueue && l.writing.TryLock() {
 		l.mu.Unlock() // a failed write closes the link, which takes l.mu
 		isWritten := l.writeDirectly(msgs)
@@ -132,7 +170,7 @@ func (l *link) send(msgs []*raftpb.Message) bool {
 	defer l.mu.Unlock()
 
 	// Queue the messages for the writer goroutine. Both paths to this point hold l.mu.
-	l.mu.queued = time.Now() // tells pickHeartbeat that the link may have a backlog
+	l.mu.backlog.noteQueued(now, l.socket.IsFull())
 	if len(l.mu.queue) >= maxQueuedMessages {
 		if l.mu.queue = consensus.DropSuperseded(l.mu.queue); len(l.mu.queue) >= maxQueuedMessages {
 			return false
@@ -157,16 +195,9 @@ func (l *link) pickHeartbeat(msgs []*raftpb.Message) *raftpb.Message {
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	now := time.Now()
-
-	// The link can have a backlog only if a message had to queue recently. Even then, one copy in
-	// each heartbeatCopyPause is enough.
-	mayHaveBacklog := now.Sub(l.mu.queued) <= backlogTime
-	wasJustCopied := now.Sub(l.mu.copied) < heartbeatCopyPause
-	if !mayHaveBacklog || wasJustCopied {
+	if !l.mu.backlog.takeCopy(time.Now()) {
 		return nil
 	}
-	l.mu.copied = now
 	return msgs[at]
 }
 
@@ -270,10 +301,11 @@ func (l *link) readFrames(receive func(*raftpb.Message)) error {
 // runWriter writes the queue until ended is closed or a write fails. It also sends empty frames,
 // because the other member closes a link that is silent for longer than its read timeout.
 func (l *link) runWriter(ended <-chan struct{}) error {
-	// Send three empty frames per read timeout, so that one may be late. The other member's timeout
-	// is unknown here, so assume the default, which is the least that --raft-read-timeout allows.
-	// If this link was given an even shorter timeout, as in a test, assume that one.
-	emptyFrames := time.NewTicker(min(l.limits.Read, rafthttp.DefaultConnReadTimeout) / 3)
+	// Send at least three empty frames per read timeout, so that one may be late. The other
+	// member's timeout is unknown here, so assume the default, which is the least that
+	// --raft-read-timeout allows. A fifth of it is a second, at which the process wakes anyway. If
+	// this link was given an even shorter timeout, as in a test, assume that one.
+	emptyFrames := deadline.NewTicker(min(l.limits.Read/3, rafthttp.DefaultConnReadTimeout/5))
 	defer emptyFrames.Stop()
 
 	for {

@@ -31,8 +31,8 @@ func TestRefusingPeerStaysConnected(t *testing.T) {
 	require.NoError(t, a.transport.SetPeers(members))
 	require.NoError(t, b.transport.SetPeers(members))
 
-	// A stream that opens after the refusal would hide it. There are two in each direction.
-	require.Eventually(t, func() bool { return lines.FilterMessageSnippet("established TCP streaming").Len() >= 4 },
+	// A stream that opens after the refusal would hide it. There is one in each direction.
+	require.Eventually(t, func() bool { return lines.FilterMessageSnippet("established TCP streaming").Len() >= 2 },
 		patience, time.Millisecond)
 	first, beforeRefusal := awaitLink(t, a, 2, nil), time.Now()
 

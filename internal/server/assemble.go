@@ -124,6 +124,7 @@ func assemble(
 	versions, err := member.NewVersionMonitor(member.VersionConfig{
 		Config: requests.config, Role: requests.role, Proposer: requests.proposer, Reader: requests.reader,
 		ServerVersion: serverVersion, Lessor: lessor, Flusher: flusher, DowngradeCheckInterval: cfg.DowngradeCheckTime,
+		LinkedSince: peering.linkedSince,
 	})
 	if err != nil {
 		return nil, err

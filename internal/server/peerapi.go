@@ -83,7 +83,7 @@ func (a *peerAPI) handler(mux *httpapi.Mux) http.Handler {
 	raft := peers.WhenRunning(a.life.started.Load, a.limitSnapshots(a.peering.network.transport.Handler()))
 	mux.Handle("/raft", raft)
 	mux.Handle("/raft/", raft)
-	return a.peering.network.transport.CheckClusterID(mux)
+	return a.peering.network.transport.CheckClusterID(peers.ServePolls(mux, a.life.stopping))
 }
 
 // limitSnapshots returns a handler that refuses a snapshot of another member if the disk is full,

@@ -2,6 +2,7 @@ package server
 
 import (
 	"sync/atomic"
+	"time"
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -46,6 +47,14 @@ func openPeering(
 		return nil, err
 	}
 	return &peering{peers: n, client: n.Client, network: n, resolver: env.resolver}, nil
+}
+
+// linkedSince is peers.Transport.LinkedSince.
+func (p *peering) linkedSince(id uint64) time.Time {
+	if p.network == nil {
+		return time.Time{}
+	}
+	return p.network.transport.LinkedSince(id)
 }
 
 // stopTransport ends the exchange of raft messages.

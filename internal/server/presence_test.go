@@ -17,10 +17,10 @@ func (f *sizedFleet) sendRefusedSnapshot(from, to int) {
 	f.t.Helper()
 	sender, id := f.members[from], f.members[to].id.Member
 
-	// A stream that opens after the refusal would hide it. There are two in each direction.
+	// A stream that opens after the refusal would hide it. There is one in each direction.
 	require.Eventually(f.t, func() bool {
 		return f.lines[from].FilterMessageSnippet("established TCP streaming").
-			FilterField(zap.String("remote-peer-id", types.ID(id).String())).Len() >= 4
+			FilterField(zap.String("remote-peer-id", types.ID(id).String())).Len() >= 2
 	}, fleetPatience, time.Millisecond)
 
 	m := &raftpb.Message{Type: raftpb.MsgSnap.Enum(), From: &sender.id.Member, To: &id, Snapshot: &raftpb.Snapshot{}}
