@@ -21,7 +21,7 @@ type text [2]string
 type figure struct {
 	group, name string // in the report
 	label       text
-	// ofGenerator is set if the figure describes the load generator or the machine, not the servers.
+	// ofGenerator is set if the figure describes the load generator or the machine.
 	ofGenerator bool
 	// withBackup is set if Dolmen's value is that with a continuous backup.
 	withBackup bool

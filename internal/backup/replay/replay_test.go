@@ -374,7 +374,7 @@ func TestLateErrors(t *testing.T) {
 // BenchmarkReplay restores an archive of puts of 256 bytes, with a compaction every now and then.
 func BenchmarkReplay(b *testing.B) {
 	const puts = 1_000_000
-	defer machine.SetMinGarbage(512<<20, 512<<20)() // as the commands do
+	defer machine.SetMinGarbage(512<<20, 512<<20, 0)() // as the commands do
 	r := newRecorder(b, 1)
 	plan, last := putLoad{puts: puts, keys: 200_000, valueBytes: 256, segmentPuts: 25_000,
 		compactEvery: 300_000}.record(r)

@@ -126,7 +126,7 @@ func (m *simMember) manageLeases() {
 	if m.stopping && !m.world.options.bugs.drainFirst {
 		return // clients renew with the next leader
 	}
-	if m.guard.Check(m.now()) {
+	if m.guard.IsNeeded(m.now(), electionTimeout, m.expiry.IsAnyDue) && m.guard.Check(m.now()) {
 		m.node.ReadIndex(m.revokeExpired)
 	}
 	m.proposeCheckpoints(m.expiry.DueCheckpoints(m.now(), checkpointBatch), func() {})
