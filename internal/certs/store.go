@@ -247,11 +247,29 @@ func (s *Store) trackExpiry(unit int, is *unitState) {
 	}
 }
 
-// HasExpired reports whether a certificate of this member has expired. It reads no file.
+// Epoch returns a text that changes whenever the contents in use change, or the validity of one of
+// their certificates begins or ends. It reads no file.
+func (s *Store) Epoch() string {
+	current, now, passed := s.latest.Load(), s.cfg.Now(), 0
+	for _, is := range current.states {
+		for _, cert := range sortByExpiry(is.value) {
+			if !now.Before(cert.NotBefore) {
+				passed++
+			}
+			if now.After(cert.NotAfter) {
+				passed++
+			}
+		}
+	}
+	return fmt.Sprintf("%d.%d", current.generation, passed)
+}
+
+// HasExpired reports whether a certificate in the metrics has expired, also that of an authority.
+// It reads no file. It is false for a nil Store.
 func (s *Store) HasExpired() bool {
-	return slices.ContainsFunc(s.latest.Load().states, func(is *unitState) bool {
-		pair, _ := is.value.(*keyPair)
-		return pair != nil && s.cfg.Now().After(pair.chain[0].NotAfter)
+	return s != nil && slices.ContainsFunc(s.latest.Load().states, func(is *unitState) bool {
+		all := sortByExpiry(is.value)
+		return len(all) > 0 && s.cfg.Now().After(all[0].NotAfter)
 	})
 }
 

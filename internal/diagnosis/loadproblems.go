@@ -30,8 +30,9 @@ func loadProblems() []Problem {
 	}, {
 		Key: "memory", Severity: Warning, Page: "limits.md#the-memory-budget",
 		Sentence: "{member} uses nearly all memory that it may have, and may be killed",
-		Advice:   "Give it more memory, raise a GOMEMLIMIT that you have set, or lower --memory-budget. See which requests are large",
-		Command:  showTop,
+		Advice: "Give it more memory, raise a GOMEMLIMIT that you have set, or lower " +
+			"--memory-budget. See which requests are large",
+		Command: showTop,
 		found: func(_ *Cluster, m *Member) bool {
 			// Go's soft limit and the engine's memory outside Go's heap add up to about nine
 			// tenths of the available memory. A process that uses more has little left.

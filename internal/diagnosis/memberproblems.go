@@ -21,7 +21,8 @@ func memberProblems() []Problem {
 	}, {
 		Key: "other-cluster", Severity: Warning, Page: "troubleshooting.md#several-clusters",
 		Sentence: "{member} at {url} belongs to another cluster",
-		Advice: "Correct --endpoints. If the machine should be in this cluster, stop its member, move its data directory away " +
+		Advice: "Correct --endpoints. If the machine should be in this cluster, stop its " +
+			"member, move its data directory away " +
 			"and keep it, and start the member as a new one",
 		adviceAtMember: "If the machine should be in this cluster, stop its member, move its data directory away " +
 			"and keep it, and start the member as a new one",
@@ -34,7 +35,8 @@ func memberProblems() []Problem {
 		Page:      "cluster.md#when-the-majority-is-lost",
 		OfCluster: true,
 		Sentence:  "too few members answer, so the cluster takes no writes",
-		Advice: "Start {missing}, or repair the network between the members. Only if their data is gone for good, make sure that they " +
+		Advice: "Start {missing}, or repair the network between the members. Only if their data " +
+			"is gone for good, make sure that they " +
 			"stay stopped, stop {member}, and start it once with --force-new-cluster (in /etc/dolmen/dolmen.env: " +
 			"DOLMEN_FORCE_NEW_CLUSTER=true), which can lose the last writes",
 		Command: "dolmen status --endpoints={url}{flags}",
@@ -71,7 +73,8 @@ func memberProblems() []Problem {
 	}, {
 		Key: "hangs", Severity: Warning,
 		Sentence: "{member} accepts connections, but does not answer",
-		Advice: "If its log says that it waits, do what that says. Otherwise, check that the others reach its peer URL, " +
+		Advice: "If its log says that it waits, do what that says. Otherwise, check that the " +
+			"others reach its peer URL, " +
 			"look for a busy processor or disk, and restart the member",
 		found: func(_ *Cluster, m *Member) bool { return m.Listed != nil && m.Hangs },
 	}, {
@@ -98,7 +101,8 @@ func memberProblems() []Problem {
 			isExplained := c.isListHidden || m.Hangs || m.CertificateDays < 0
 			return c.hasRun(m) && m.runs() && !m.answersClients && !isExplained
 		},
-		refine: func(_ *Cluster, m *Member, p *Problem) {
+		refine: func(c *Cluster, m *Member, p *Problem) {
+			refineForOtherAuthority(c, m, p)
 			if m.Error == "" { // the member has answered at another address
 				p.Severity = Note
 			}
@@ -116,8 +120,9 @@ func memberProblems() []Problem {
 		},
 	}, {
 		Key: NoMetrics, Severity: Warning,
-		Sentence:       "the metrics of {member} cannot be read, so some of its problems are not shown",
-		Advice:         "If it has --listen-client-http-urls, add such a URL to --endpoints. If it is only slow, try again",
+		Sentence: "the metrics of {member} cannot be read, so some of its problems are not shown",
+		Advice: "If it has --listen-client-http-urls, add such a URL to --endpoints. If " +
+			"it is only slow, try again",
 		adviceAtMember: "The member may be slow. Open its own console",
 		found:          func(_ *Cluster, m *Member) bool { return m.Unread != "" },
 		refine: func(_ *Cluster, m *Member, p *Problem) {
@@ -221,9 +226,10 @@ func upgradeProblems() []Problem {
 		found:   func(c *Cluster, m *Member) bool { return m.Role == "learner" && m.Lag < maxLag && !c.isReplacing() },
 	}, {
 		Key: "etcd-permissions", Severity: Warning, Page: "migration-reference.md#with-users", OfCluster: true,
-		Sentence: "an etcd member checks fewer permissions than Dolmen, so Dolmen may reject writes that it acknowledges",
-		Advice:   "Install a newer patch release on the etcd members, or swap them too",
-		found:    func(_ *Cluster, m *Member) bool { return m.Page != nil && m.Page.NeededEtcdPatch != "" },
+		Sentence: "an etcd member checks fewer permissions than Dolmen, so Dolmen may reject " +
+			"writes that it acknowledges",
+		Advice: "Install a newer patch release on the etcd members, or swap them too",
+		found:  func(_ *Cluster, m *Member) bool { return m.Page != nil && m.Page.NeededEtcdPatch != "" },
 		refine: func(_ *Cluster, m *Member, p *Problem) {
 			p.reason = "it needs etcd " + m.Page.NeededEtcdPatch + " or later"
 		},

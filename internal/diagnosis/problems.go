@@ -90,7 +90,7 @@ const (
 
 // Problems returns all problems. Those that an operator should solve first come first.
 func Problems() []Problem {
-	return slices.Concat(lostFileProblems(), moveProblems(),
+	return slices.Concat(lostFileProblems(), moveProblems(), refusalProblems(),
 		memberProblems(), diskProblems(), dataProblems(), toleranceProblems(), siteProblems(), settingsProblems(),
 		loadProblems(), resourceProblems(), forceProblems(), prefixProblems(), certificateProblems(),
 		upgradeProblems(), backupProblems(), securityProblems())
@@ -133,6 +133,7 @@ func (c *Cluster) Diagnose() (all []Finding) {
 			if p.refine != nil {
 				p.refine(c, m, &f.Problem)
 			}
+			refineForRefusals(c, m, &f.Problem)
 			refineForPods(c, &f.Problem)
 			all = append(all, f)
 			if p.OfCluster {

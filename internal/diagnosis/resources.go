@@ -70,14 +70,16 @@ func refineLastCopy(c *Cluster, _ *Member, p *Problem) {
 	}
 }
 
-const saveNow = "Save a snapshot now, do not restart. If the files were only moved or hidden by a mount, " +
-	"put them back. "
+const saveNow = "Save a snapshot now, do not restart. With authentication, that needs an administrator: " +
+	"give the certificate or the --user of one with the role root. " +
+	"If the files were only moved or hidden by a mount, put them back. "
 
 // followsFromLostFiles reports whether a problem is only an effect of files that are gone. Its
 // advice could make the operator restart the member with the last copy.
 func (c *Cluster) followsFromLostFiles(key string, m *Member) bool {
 	isAboutWrites := slices.Contains([]string{"quorum-lost", "no-writes", FilesGone}, key)
-	return isAboutWrites && c.NeedsRescue() || key == NoLeader && m.diskFault() == FilesGone
+	isAboutMember := key == NoLeader || key == "backup-fails"
+	return isAboutWrites && c.NeedsRescue() || isAboutMember && m.diskFault() == FilesGone
 }
 
 // lostFileProblems returns the problems of members that run without their files.

@@ -182,7 +182,8 @@ func sourceRules() []siteRule {
 		Key: "source-refuses-login", Severity: Critical,
 		Sentence: "the source refuses the login of this standby, which has stopped following",
 		Advice: "If the password of that user has changed, put the new one into DOLMEN_STANDBY_USER on all members, " +
-			"and restart them one at a time. The user needs the role root. Until then, the standby serves only root, with its old password",
+			"and restart them one at a time. The user needs the role root. Until then, the standby " +
+			"serves only root, with its old password",
 	}, func(s *SitePage, p *Problem) bool {
 		if !s.lacksSource() || s.AwaitsFirstCopy() || !s.Other.RefusesLogin {
 			return false
@@ -248,7 +249,9 @@ func standbyRules() []siteRule {
 			", --max-txn-ops is DOLMEN_MAX_TXN_OPS), and restart the members one at a time. " +
 			"With a configuration file, the limits need no restart",
 		Command: showSite,
-	}, anyStandby(func(s *StandbyState) (string, bool) { return strings.Join(s.Risks, "; "), len(s.Risks) > 0 })}, {Problem{
+	}, anyStandby(func(s *StandbyState) (string, bool) {
+		return strings.Join(s.Risks, "; "), len(s.Risks) > 0
+	})}, {Problem{
 		Key: "standby-without-deadline", Severity: Note,
 		Sentence: "etcd ignores the deadline of the standby's snapshots, because its JSON gateway is unusable",
 		Advice: "If the standby vanishes during a download, do not defragment etcd for 16 minutes. To avoid that, " +

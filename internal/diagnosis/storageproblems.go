@@ -89,7 +89,8 @@ func dataProblems() []Problem {
 	}, {
 		Key: "nospace", Severity: Critical, Page: "troubleshooting.md#nospace-the-quota-is-used-up", OfCluster: true,
 		Sentence: "the quota is used up (NOSPACE), so writes that add data are refused",
-		Advice: "Save a snapshot, remove old revisions, and allow writes again. If the alarm returns, delete keys, or raise --quota-backend-bytes on all " +
+		Advice: "Save a snapshot, remove old revisions, and allow writes again. If the alarm " +
+			"returns, delete keys, or raise --quota-backend-bytes on all " +
 			"members",
 		// "compact" fails if the cluster has meanwhile been compacted to this revision or beyond.
 		// The alarm must be disarmed then too, so ";" follows "compact" instead of "&&".
@@ -100,7 +101,8 @@ func dataProblems() []Problem {
 			metric := c.Contact().Metrics.Value
 			// If the cluster is compacted up to its current revision, a compaction frees nothing.
 			if metric("etcd_debugging_mvcc_compact_revision") >= metric("etcd_debugging_mvcc_current_revision") {
-				p.Advice = "Old revisions are already removed. Allow writes again. If the alarm returns, delete keys, " +
+				p.Advice = "Old revisions are already removed. Allow writes again. If the alarm " +
+					"returns, delete keys, " +
 					"or raise --quota-backend-bytes on all members"
 				p.Command = "{ctl} alarm disarm"
 			}
@@ -108,10 +110,11 @@ func dataProblems() []Problem {
 		},
 	}, {
 		Key: "corrupt", Severity: Critical, Page: "troubleshooting.md#corrupt-members-differ",
-		Sentence: "the data of {member} differs from that of the others (CORRUPT), so changes of keys and leases are refused",
-		Advice:   "Stop it and move its directory away. Then allow writes again, and replace the member",
-		Command:  "{ctl} alarm disarm && " + replaceIt,
-		found:    func(_ *Cluster, m *Member) bool { return slices.Contains(m.Alarms, "CORRUPT") },
+		Sentence: "the data of {member} differs from that of the others (CORRUPT), so changes " +
+			"of keys and leases are refused",
+		Advice:  "Stop it and move its directory away. Then allow writes again, and replace the member",
+		Command: "{ctl} alarm disarm && " + replaceIt,
+		found:   func(_ *Cluster, m *Member) bool { return slices.Contains(m.Alarms, "CORRUPT") },
 	}, {
 		Key: "revisions-differ", Severity: Critical, Page: "troubleshooting.md#revisions-differ", OfCluster: true,
 		Sentence: "members have different revisions after the same entry of the raft log, so their data differs",

@@ -92,6 +92,8 @@ func (c *Cluster) judgeVoters() (v Voters, limits []string, isCertain bool) {
 	for i, a := range sound {
 		for _, b := range sound[i+1:] {
 			switch {
+			case isRefused(a, b):
+				limits = append(limits, "TLS refuses new connections between "+a.Label()+" and "+b.Label())
 			case isCut(a, b):
 				limits = append(limits, a.Label()+" and "+b.Label()+" are not connected")
 			case isLinked(a, b):
@@ -154,7 +156,8 @@ func isLinked(a, b *Member) bool {
 }
 
 // describeCuts names the pairs of voters that serve, but are not connected, or returns "". The
-// other members have problems of their own, and so have those that have moved.
+// other members have problems of their own, and so have those that have moved or whose
+// certificates are refused.
 func (c *Cluster) describeCuts() string {
 	serving := slices.DeleteFunc(c.Voters(), func(m *Member) bool {
 		return !m.Serves || c.hasMoved(m) || m.isBeingReplaced()
@@ -163,7 +166,7 @@ func (c *Cluster) describeCuts() string {
 	var pairs []string
 	for i, a := range serving {
 		for _, b := range serving[i+1:] {
-			if isCut(a, b) {
+			if isCut(a, b) && !isRefused(a, b) {
 				pairs = append(pairs, a.Label()+" and "+b.Label())
 			}
 		}

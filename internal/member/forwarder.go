@@ -63,9 +63,8 @@ type ForwarderConfig struct {
 	// Slots is the result of ForwardingSlots.
 	Slots int
 
-	// HasExpiredCertificate reports whether other members would refuse a new connection with this
-	// one. It may be nil.
-	HasExpiredCertificate func() bool
+	// Certificates returns the state of this member's certificates. It may be nil.
+	Certificates func() CertificateState
 
 	// OtherMembers returns the members besides this one.
 	OtherMembers func() []membership.Member

@@ -14,19 +14,45 @@ type Standing struct {
 	// IsSound says that the member follows a leader and can store new data.
 	IsSound bool `json:"sound"`
 
-	// Connected has the other voters to which the member is connected.
+	// Connected has the other voters to which the member is connected, and could connect again.
 	Connected []uint64 `json:"connected,omitempty"`
+
+	// TLSEpoch is CertificateState.Epoch. Older versions send none.
+	TLSEpoch string `json:"tls_epoch,omitempty"`
+}
+
+// CertificateState says whether new connections with a member can be made.
+type CertificateState struct {
+	// HasExpired says that its certificate for clients or for members has expired.
+	HasExpired bool
+	// Epoch changes whenever the others must try a new handshake with the member.
+	Epoch string
+	// Refusals has the members to which TLS refuses a new connection, by ID.
+	Refusals map[uint64]diagnosis.Refusal
+}
+
+// TLSEpochOf returns the TLSEpoch of another member in the last round of Run, "" if it has none.
+func (f *Forwarder) TLSEpochOf(id uint64) string {
+	if answers := f.answers.Load(); answers != nil && (*answers)[id].Standing != nil {
+		return (*answers)[id].Standing.TLSEpoch
+	}
+	return ""
 }
 
 // standing returns the standing of this member.
 func (f *Forwarder) standing(st *consensus.Status) *Standing {
-	hasExpired := f.cfg.HasExpiredCertificate != nil && f.cfg.HasExpiredCertificate()
+	var certificates CertificateState
+	if f.cfg.Certificates != nil {
+		certificates = f.cfg.Certificates()
+	}
 	s := &Standing{
-		IsSound: st.Lead != 0 && !f.isTroubled(f.view.Load()) && !f.cfg.Disks.Usage().Low && !hasExpired &&
-			!IsClosed(f.cfg.Stopping),
+		IsSound: st.Lead != 0 && !f.isTroubled(f.view.Load()) && !f.cfg.Disks.Usage().Low &&
+			!certificates.HasExpired && !IsClosed(f.cfg.Stopping),
+		TLSEpoch: certificates.Epoch,
 	}
 	for _, id := range st.Voters {
-		if id != st.ID && !f.cfg.Peers.ActiveSince(id).IsZero() {
+		_, isRefused := certificates.Refusals[id]
+		if id != st.ID && !isRefused && !f.cfg.Peers.ActiveSince(id).IsZero() {
 			s.Connected = append(s.Connected, id)
 		}
 	}

@@ -74,7 +74,7 @@ func explainSilence(err error) string {
 	case errors.Is(err, http.ErrSchemeMismatch):
 		return "it has no TLS: write http://"
 	case errors.As(err, &authority):
-		return "its certificate is signed by an unknown authority: give --cacert"
+		return diagnosis.UnknownAuthority
 	case strings.HasSuffix(err.Error(), "tls: certificate required"):
 		// crypto/tls does not export the type of a received alert
 		return "it requires a client certificate: give --cert and --key"

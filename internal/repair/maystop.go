@@ -107,6 +107,7 @@ func judgeStop(c *diagnosis.Cluster, name string) (StopVerdict, error) {
 	switch {
 	case c.MayStop(m):
 		v.Answer, v.Text = StopYes, "Yes: writes go on without member "+v.Member
+		v.Text += warnOfReturn(c, m)
 	case c.NeedsRescue(), m.IsChecked() && m.MayHaveLostFiles():
 		v.isUrgent = c.NeedsRescue()
 		v.Text = "No: save a snapshot now, do not restart. A running member without its files may have the last " +
@@ -121,6 +122,7 @@ func judgeStop(c *diagnosis.Cluster, name string) (StopVerdict, error) {
 		v.Answer = StopOutage
 		v.Text = fmt.Sprintf("Outage: writes stop until member %s runs again, because a cluster needs three voters "+
 			"to survive the loss of one, and this one has %d", v.Member, t.Voters)
+		v.Text += warnOfReturn(c, m)
 	case t.IsCertain:
 		v.Text = "No: writes can stop without member " + v.Member + " (" + strings.Join(t.Limits, "; ") + ")"
 	default:
@@ -130,6 +132,14 @@ func judgeStop(c *diagnosis.Cluster, name string) (StopVerdict, error) {
 		}
 	}
 	return v, nil
+}
+
+// warnOfReturn returns sentences to append if a member may not come back after a stop, or "".
+func warnOfReturn(c *diagnosis.Cluster, m *diagnosis.Member) string {
+	if obstacle := c.ObstacleToReturn(m); obstacle != "" {
+		return ". But it may not come back, because " + obstacle
+	}
+	return ""
 }
 
 // findToStop returns the member that a question is about. It returns nil without an error if the

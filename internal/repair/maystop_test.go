@@ -107,3 +107,20 @@ func TestStopOfLastCopy(t *testing.T) {
 		require.Contains(t, verdict.Text, test.text)
 	}
 }
+
+func TestStopWithoutReturn(t *testing.T) {
+	for want, change := range map[string]func(*diagnosis.Member){
+		"an expired certificate. Renew that first": func(m *diagnosis.Member) { m.CertificateDays = -1 },
+		"Renew or correct the peer certificates first": func(m *diagnosis.Member) {
+			m.Page.Refusals = map[string]diagnosis.Refusal{"1": {IsOwn: true}, "2": {IsOwn: true}}
+		},
+	} {
+		c := surveyed(t, 3, false)
+		change(c.Members[2])
+		verdict, err := judgeStop(c, "m3")
+		require.NoError(t, err)
+		require.Equal(t, StopYes, verdict.Answer)
+		require.Contains(t, verdict.Text, "may not come back")
+		require.Contains(t, verdict.Text, want)
+	}
+}

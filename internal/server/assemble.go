@@ -114,7 +114,7 @@ func assemble(
 	flusher := newFlusher(r, spooling, cons)
 	disks := newDiskMonitor(r, peering, cons, flusher)
 	requests := newRequests(r, cons, peering.peers, disks, recorder)
-	serving := newServing(r, requests, peering.client, listeners.PeerTLS, life.stopping)
+	serving := newServing(r, requests, peering.client, listeners, life.stopping)
 	history := newRevisionHistory(r, requests.reader)
 	lessor := member.NewLessor(member.LessorConfig{
 		Config: requests.config, Role: requests.role, Proposer: requests.proposer, Reader: requests.reader,

@@ -207,7 +207,7 @@ func (m *Member) startParts() {
 		m.life.startBackground("promotion", p.requestPromotion)
 	}
 
-	m.life.startBackground("revoked certificates", m.frontend.closeDistrusted)
+	m.life.startBackground("certificates", m.checkCertificates)
 	m.life.startBackground("revoked watches", m.frontend.endRevokedWatches)
 	m.life.startBackground("tokens", m.users.maintainTokens)
 	resetter := &passwordResetter{replica: m.replica, requests: m.requests, audit: m.auditor.log}

@@ -13,12 +13,14 @@ import (
 // revocationInterval is how often open watch streams are compared with the users and roles.
 const revocationInterval = time.Second
 
-// closeDistrusted closes the connections of clients and members whose certificates are no longer
-// accepted, until ctx ends.
-func (f *frontend) closeDistrusted(ctx context.Context) error {
+// checkCertificates closes the connections of clients and members whose certificates are no longer
+// accepted, and tries new ones with the members after a change, until ctx ends.
+func (m *Member) checkCertificates(ctx context.Context) error {
+	defer m.serving.handshakes.Wait()
 	member.Every(ctx, certs.CheckInterval, func(time.Time) {
-		f.PeerTLS.CloseDistrusted()
-		f.ClientTLS.CloseDistrusted()
+		m.frontend.PeerTLS.CloseDistrusted()
+		m.frontend.ClientTLS.CloseDistrusted()
+		m.serving.handshakes.Check(ctx, m.otherMembers, m.serving.forwarder.TLSEpochOf)
 	})
 	return nil
 }

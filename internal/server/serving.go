@@ -6,7 +6,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
-	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -31,17 +30,21 @@ type serving struct {
 	// forwarder forwards the calls of clients while this member cannot serve them.
 	forwarder *member.Forwarder
 
+	// handshakes finds the members to which no new connection can be made.
+	handshakes *peers.Handshakes
+
 	// stopping is closed when the member begins to stop.
 	stopping <-chan struct{}
 }
 
 // newServing creates the parts for clients. It starts no goroutines.
-// peerTLS may be nil.
 func newServing(
-	r *replica, q *requests, client *peers.Client, peerTLS *certs.Store, stopping <-chan struct{},
+	r *replica, q *requests, client *peers.Client, ports *listeners, stopping <-chan struct{},
 ) *serving {
 	budget := request.NewBudget(r.settings.memory.Responses)
+	handshakes := peers.NewHandshakes(ports.PeerDialer)
 	return &serving{
+		handshakes:     handshakes,
 		responseBudget: budget,
 		stopping:       stopping,
 		hub: watch.New(r.storage.state, watch.Options{
@@ -69,7 +72,13 @@ func newServing(
 			AskProgress:  client.Progress,
 			Send:         client.Forward,
 
-			HasExpiredCertificate: func() bool { return peerTLS != nil && peerTLS.HasExpired() },
+			Certificates: func() member.CertificateState {
+				return member.CertificateState{
+					HasExpired: ports.PeerTLS.HasExpired() || ports.ClientTLS.HasExpired(),
+					Epoch:      handshakes.Epoch(),
+					Refusals:   handshakes.Refusals(),
+				}
+			},
 		}),
 	}
 }

@@ -64,6 +64,7 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 		Forwards:           s.serving.forwarder.IsForwarding(),
 		NeededEtcdPatch:    s.network.neededEtcdPatch(),
 		WrongPassword:      standing == etcdapi.WrongPassword,
+		Refusals:           s.describeRefusals(standing >= etcdapi.User),
 	}
 
 	view := s.storage.state.AcquireView()
@@ -129,6 +130,19 @@ func (s *statusPages) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 		HTTPURLs:        types.URLs(s.cfg.ListenClientHTTPURLs).StringSlice(),
 		MetricsURLs:     types.URLs(s.cfg.ListenMetricsURLs).StringSlice(),
 	}
+}
+
+// describeRefusals returns StatusPage.Refusals. Their errors can have names and addresses, which
+// only users may see.
+func (s *statusPages) describeRefusals(isUser bool) map[string]diagnosis.Refusal {
+	all := map[string]diagnosis.Refusal{}
+	for id, refusal := range s.serving.handshakes.Refusals() {
+		if !isUser {
+			refusal.Error = ""
+		}
+		all[types.ID(id).String()] = refusal
+	}
+	return all
 }
 
 // describeForce returns the state of --force-new-cluster for the status page, nil without the flag.

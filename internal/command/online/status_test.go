@@ -118,7 +118,8 @@ func TestStatusExplainsSilence(t *testing.T) {
 	for url, reason := range map[string]string{
 		closing.URL: "it may need TLS: write https:// and give --cacert",
 		strings.Replace(plain.URL, "http:", "https:", 1): "it has no TLS: write http://",
-		secure.URL:   "its certificate is signed by an unknown authority: give --cacert",
+		secure.URL: "its certificate is signed by an unknown authority: give --cacert, " +
+			"or correct the member's --cert-file",
 		refusing.URL: "connection refused",
 	} {
 		c := commandtest.New(t, "dolmen", "status", "--endpoints="+url)
