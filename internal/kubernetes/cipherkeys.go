@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"math"
 	"strings"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
@@ -12,8 +13,8 @@ import (
 
 // A value has only the name of its encryption key, and operators reuse names. But they cannot give
 // a name a new secret without rewriting or removing every object that has it. So an object that has
-// not been written since vouches for the key. If there is no such object, a sign of a rotation is
-// reason for doubt.
+// not been written since a value was encrypted vouches for its key. Without such an object or a
+// Keyring, a value is written only shortly after its deletion, and if nothing hints at a rotation.
 
 const kmsV2 = "kms:v2:"
 
@@ -41,12 +42,15 @@ type keyUse struct{ resource, cipherKey string }
 type keyStatus int
 
 const (
-	keyInUse    keyStatus = iota // an object proves the key
-	keyUnknown                   // there is neither proof nor doubt
+	keyInUse    keyStatus = iota // an object or the Keyring proves the key
+	keyAssumed                   // there is no proof, but the deletion is recent, and nothing hints at a rotation
 	keyRetired                   // no object has its name, and another key was used after it
-	keyUnproven                  // no object has its name, and an API server has restarted
-	keyReplaced                  // only later objects have its name, and there are signs of a rotation
+	keyUnproven                  // the name may be gone, or have a new secret
+	keyRefuted                   // the Keyring cannot read the value
 )
+
+// maxAssumedAge is how long after a state its keys are assumed without proof.
+const maxAssumedAge = time.Hour
 
 // never is the revision of an object that does not exist.
 const never = math.MaxInt64
@@ -57,18 +61,17 @@ const minRewritten = 3
 // keyEvidence is what Survey has found for a keyUse. "Since" refers to the earlier state.
 type keyEvidence struct {
 	keyUse
-	firstUse, lastUse int64 // the revisions of the wanted values
+	firstUse, lastUse int64 // the revisions at which the wanted values were encrypted
 
 	// The revisions of the oldest present objects with the key's name: in the folder, and in all
 	// folders. The second is only searched if the first was written since.
 	oldest, oldestAnywhere int64
 	newestOther            int64 // the revision of the newest object in the folder with another key
-	rewritten              int   // the objects with the name that were updated since
+	rewritten              int   // the objects with the name that were there with a wanted value, and updated later
 
 	isRetiredElsewhere bool
 	hadOtherKey        bool // the folder has been written with another key since
-	hadOtherObjects    bool // the earlier state had objects with the name beside the wanted ones
-	hasRestarted       bool // an API server has started since
+	hasRestarted       bool // an API server may have started since
 }
 
 func (e *keyEvidence) isRetired() bool { return e.oldest == never && e.newestOther > e.lastUse }
@@ -78,32 +81,40 @@ func (e *keyEvidence) proves(present, value int64) bool {
 	return present <= value || present != never && !isReusable(e.cipherKey)
 }
 
-// judge returns the status of the key for a value. Both arguments are revisions.
-func (e *keyEvidence) judge(value, state int64) keyStatus {
-	isNameGone := min(e.oldest, e.oldestAnywhere) == never
-	looksRotated := isReusable(e.cipherKey) && e.oldest > state &&
-		(e.hadOtherKey || e.rewritten >= minRewritten || e.hasRestarted && e.hadOtherObjects)
+// judge returns the status of the key for a value of a state.
+func (e *keyEvidence) judge(value origin, state RecoveryOptions) keyStatus {
+	looksRotated := isReusable(e.cipherKey) && (e.hadOtherKey || e.rewritten >= minRewritten)
 
 	// Kinds usually share their keys, so the others speak for a kind whose objects tell nothing.
 	switch {
 	case e.isRetired():
 		return keyRetired
-	case e.cipherKey == "", e.proves(e.oldest, value), e.proves(e.oldestAnywhere, value) && !looksRotated:
+	case e.cipherKey == "", e.proves(e.oldest, value.revision),
+		e.proves(e.oldestAnywhere, value.revision) && !looksRotated:
 		return keyInUse
-	case isNameGone && e.isRetiredElsewhere:
+	case min(e.oldest, e.oldestAnywhere) == never && e.isRetiredElsewhere:
 		return keyRetired
-	case isNameGone && e.hasRestarted:
+	case looksRotated, e.hasRestarted, value.isDoubtful, state.Age > maxAssumedAge:
 		return keyUnproven
-	case looksRotated && e.oldestAnywhere > state:
-		return keyReplaced
 	}
-	return keyUnknown
+	return keyAssumed
 }
 
 // judgeKey returns the status of the key of a wanted object.
 func (r *Recovery) judgeKey(o *oldObject) keyStatus {
+	switch isReadable, isKnown := r.Keyring.reads(o.resource, r.key(o.objectName), o.value); {
+	case isReadable:
+		return keyInUse
+	case isKnown:
+		return keyRefuted
+	}
+	return r.inferKey(o)
+}
+
+// inferKey is judgeKey without the Keyring.
+func (r *Recovery) inferKey(o *oldObject) keyStatus {
 	if e := r.keys[keyUse{o.resource, findCipherKey(o.value)}]; e != nil {
-		return e.judge(o.modified, r.Revision)
+		return e.judge(r.findOrigin(o), r.RecoveryOptions)
 	}
 	return keyInUse
 }
@@ -112,10 +123,14 @@ func (r *Recovery) judgeKey(o *oldObject) keyStatus {
 type ScanFolder func(prefix string, fn func(*mvccpb.KeyValue) (more bool)) error
 
 // Survey finds out whether the API server still has the keys with which the wanted objects are
-// encrypted. It normally reads only the first objects of each kind. read is as for NewRecovery. It
-// fails for an exclusion that matches no object.
-func (r *Recovery) Survey(scan ScanFolder, read ReadState) error {
+// encrypted. It normally reads only the first objects of each kind. It fails for an exclusion that
+// matches no object.
+func (r *Recovery) Survey(scan ScanFolder) error {
 	if err := r.checkExclusions(scan); err != nil {
+		return err
+	}
+
+	if err := r.readOrigins(scan); err != nil {
 		return err
 	}
 
@@ -131,7 +146,8 @@ func (r *Recovery) Survey(scan ScanFolder, read ReadState) error {
 			e = &keyEvidence{keyUse: use, firstUse: never, oldest: never, oldestAnywhere: never}
 			r.keys[use], byFolder[o.resource] = e, append(byFolder[o.resource], e)
 		}
-		e.firstUse, e.lastUse = min(e.firstUse, o.modified), max(e.lastUse, o.modified)
+		at := r.findOrigin(o).revision
+		e.firstUse, e.lastUse = min(e.firstUse, at), max(e.lastUse, at)
 	}
 	for resource, keys := range byFolder {
 		if err := r.surveyFolder(scan, resource, keys); err != nil {
@@ -141,7 +157,7 @@ func (r *Recovery) Survey(scan ScanFolder, read ReadState) error {
 
 	var open []*keyEvidence
 	for _, e := range r.keys {
-		if e.cipherKey != "" && !e.isRetired() && !e.proves(e.oldest, r.Revision) {
+		if e.cipherKey != "" && !e.isRetired() && !e.proves(e.oldest, e.firstUse) {
 			open = append(open, e)
 		}
 	}
@@ -151,7 +167,7 @@ func (r *Recovery) Survey(scan ScanFolder, read ReadState) error {
 	if err := r.surveyRegistry(scan, open); err != nil {
 		return err
 	}
-	return r.surveyRotation(scan, read, open)
+	return r.surveyRotation(scan, open)
 }
 
 // isCopy reports whether an undo has written a present value. Such a value proves nothing.
@@ -172,7 +188,8 @@ func (r *Recovery) surveyFolder(scan ScanFolder, resource string, keys []*keyEvi
 				e.newestOther = max(e.newestOther, kv.ModRevision)
 			} else {
 				e.oldest = min(e.oldest, kv.ModRevision)
-				if kv.CreateRevision <= r.Revision && r.Revision < kv.ModRevision {
+				spans := func(at int64) bool { return kv.CreateRevision <= at && at < kv.ModRevision }
+				if spans(e.firstUse) || spans(r.Revision) {
 					e.rewritten++
 				}
 			}
@@ -197,43 +214,33 @@ func (r *Recovery) surveyRegistry(scan ScanFolder, keys []*keyEvidence) error {
 }
 
 // surveyRotation looks for the signs that some keys were rotated.
-func (r *Recovery) surveyRotation(scan ScanFolder, read ReadState, keys []*keyEvidence) error {
-	// Each server deletes its entry in serverLeases when it starts, and creates it again.
-	hasRestarted := false
-	err := scan(r.selection.registry+serverLeases+"/", func(kv *mvccpb.KeyValue) bool {
-		hasRestarted = kv.CreateRevision > r.Revision
-		return !hasRestarted
-	})
-	if err != nil {
-		return err
-	}
-
-	undecided := map[string]bool{} // folders
+func (r *Recovery) surveyRotation(scan ScanFolder, keys []*keyEvidence) error {
+	hasRestarted, err := r.findRestart(scan)
 	for _, e := range keys {
-		e.hasRestarted, e.hadOtherObjects = hasRestarted, e.rewritten > 0
+		e.hasRestarted = hasRestarted
 		e.hadOtherKey = e.newestOther > r.Revision || r.journal != nil && r.journal.hasOtherKey(e.keyUse, r.Revision)
 		for _, other := range r.keys {
 			e.isRetiredElsewhere = e.isRetiredElsewhere || other.cipherKey == e.cipherKey && other.isRetired()
 		}
-		if hasRestarted && !e.hadOtherObjects && !e.hadOtherKey {
-			undecided[e.resource] = true
-		}
 	}
-	if len(undecided) == 0 {
-		return nil
-	}
+	return err
+}
 
-	isOtherObject := func(key []byte) bool {
-		n, ok := parseKey(r.selection.registry, key)
-		return ok && undecided[n.resource] && (r.old[n] == nil || !r.old[n].isWanted)
-	}
-	return read(isOtherObject, func(kv *mvccpb.KeyValue) error {
-		n, _ := parseKey(r.selection.registry, kv.Key)
-		if e := r.keys[keyUse{n.resource, findCipherKey(kv.Value)}]; e != nil {
-			e.hadOtherObjects = true
-		}
-		return nil
+// findRestart reports whether an API server may have started since the state. It then creates its
+// entry in serverLeases anew. A server that has a Lease but no such entry hides its restarts.
+func (r *Recovery) findRestart(scan ScanFolder) (found bool, _ error) {
+	hasEntry := false
+	err := scan(r.selection.registry+serverLeases+"/", func(kv *mvccpb.KeyValue) bool {
+		hasEntry, found = true, kv.CreateRevision > r.Revision
+		return !found
 	})
+	if err == nil && !hasEntry {
+		err = scan(r.key(objectName{leases, "kube-system", "apiserver-"}), func(*mvccpb.KeyValue) bool {
+			found = true
+			return false
+		})
+	}
+	return found, err
 }
 
 // hasOtherKey reports whether a folder was written with another key after a revision.

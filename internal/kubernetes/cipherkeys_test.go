@@ -28,41 +28,56 @@ func TestKeyUnderOldName(t *testing.T) {
 	}
 	one, three := secrets("a", same, 10, 10), secrets("abc", same, 10, 10)
 	restart := objects{{Key: []byte(DefaultRegistry + serverLeases + "/a"), CreateRevision: 35, ModRevision: 50}}
+	server := objects{{Key: []byte(DefaultRegistry + "leases/kube-system/apiserver-a")}}
+	running := objects{{Key: restart[0].Key, CreateRevision: 5, ModRevision: 50}}
 
 	for name, c := range map[string]struct {
 		key               string
 		old, history, now objects
 		hasRestarted      bool
+		age               time.Duration
+		recorded          string
 		want              keyStatus
 	}{
 		"an older Secret":          {old: one, now: one, hasRestarted: true, want: keyInUse},
-		"the oldest Secret":        {now: secrets("a", same, 25, 25), hasRestarted: true, want: keyUnknown},
-		"the only Secret":          {want: keyUnknown},
-		"only later Secrets":       {now: secrets("abc", same, 40, 40), hasRestarted: true, want: keyUnknown},
-		"the other one is renewed": {old: one, now: secrets("a", same, 10, 40), want: keyUnknown},
-		"all were deleted at once": {old: three, now: secrets("abc", same, 40, 40), want: keyUnknown},
+		"the oldest Secret":        {now: secrets("a", same, 25, 25), want: keyAssumed},
+		"the only Secret":          {want: keyAssumed},
+		"only later Secrets":       {now: secrets("abc", same, 40, 40), want: keyAssumed},
+		"the other one is renewed": {old: one, now: secrets("a", same, 10, 40), want: keyAssumed},
+		"all were deleted at once": {old: three, now: secrets("abc", same, 40, 40), want: keyAssumed},
 		"one is not rewritten": {
 			old: three, now: slices.Concat(secrets("abc", same, 10, 40), secrets("d", same, 10, 10)),
 			history: secrets("a", other, 10, 36), hasRestarted: true, want: keyInUse,
 		},
 		"another kind is not rewritten": {
 			old: three, now: slices.Concat(secrets("abc", same, 10, 40), object("configmaps/x/a", same, 10, 10)),
-			want: keyUnknown,
+			want: keyUnproven,
 		},
 		"only another kind": {now: object("configmaps/x/a", same, 10, 10), hasRestarted: true, want: keyInUse},
 		"the ID of a KMS":   {key: kms, now: secrets("abc", kms, 10, 40), hasRestarted: true, want: keyInUse},
 
-		"restart, rewritten": {old: one, now: secrets("a", same, 10, 40), hasRestarted: true, want: keyReplaced},
-		"restart, made anew": {old: one, now: secrets("b", same, 40, 40), hasRestarted: true, want: keyReplaced},
-		"many rewritten":     {old: three, now: secrets("abc", same, 10, 40), want: keyReplaced},
+		"long ago":               {age: 2 * time.Hour, want: keyUnproven},
+		"long ago, with proof":   {age: 2 * time.Hour, now: one, want: keyInUse},
+		"an overruled copy":      {recorded: "0", now: one, want: keyUnproven},
+		"a copy with proof":      {recorded: "12", now: one, hasRestarted: true, want: keyInUse},
+		"a copy of an older one": {recorded: "5", now: one, hasRestarted: true, want: keyUnproven},
+		"a copy by another tool": {history: object("secrets/n/s", same, 5, 5), now: one, want: keyUnproven},
+		"in a rotation, restart": {now: secrets("a", same, 10, 25), hasRestarted: true, want: keyUnproven},
+		"in a rotation, reload":  {now: secrets("abc", same, 10, 25), want: keyUnproven},
+		"no restart":             {now: slices.Concat(server, running), want: keyAssumed},
+		"hidden restarts":        {now: server, want: keyUnproven},
+
+		"restart, rewritten": {old: one, now: secrets("a", same, 10, 40), hasRestarted: true, want: keyUnproven},
+		"restart, made anew": {old: one, now: secrets("b", same, 40, 40), hasRestarted: true, want: keyUnproven},
+		"many rewritten":     {old: three, now: secrets("abc", same, 10, 40), want: keyUnproven},
 		"another key in the history": {
-			old: one, history: secrets("a", other, 10, 36), now: secrets("a", same, 10, 40), want: keyReplaced,
+			old: one, history: secrets("a", other, 10, 36), now: secrets("a", same, 10, 40), want: keyUnproven,
 		},
 		"another key in the history before": {
-			old: one, history: secrets("a", other, 5, 5), now: secrets("a", same, 5, 40), want: keyUnknown,
+			old: one, history: secrets("a", other, 5, 5), now: secrets("a", same, 5, 40), want: keyAssumed,
 		},
 		"another key is left": {
-			old: one, now: slices.Concat(secrets("a", other, 10, 36), secrets("b", same, 40, 40)), want: keyReplaced,
+			old: one, now: slices.Concat(secrets("a", other, 10, 36), secrets("b", same, 40, 40)), want: keyUnproven,
 		},
 	} {
 		if c.key == "" {
@@ -90,12 +105,15 @@ func TestKeyUnderOldName(t *testing.T) {
 
 		r, err := NewRecovery(selection(t, "n"), RecoveryOptions{Revision: 30, MaxBytes: 1 << 20}, read)
 		require.NoError(t, err)
+		if r.Age = c.age; c.recorded != "" {
+			c.now = append(objects{{Key: []byte(r.originKey(r.wanted[0])), Value: []byte(c.recorded)}}, c.now...)
+		}
 		j := r.NewJournal()
 		for _, kv := range c.history {
 			j.Add(&mvccpb.Event{Kv: kv}, time.Time{})
 		}
 		require.NoError(t, r.Learn(j))
-		require.NoError(t, r.Survey(scan, read))
+		require.NoError(t, r.Survey(scan))
 		require.Equal(t, c.want, r.judgeKey(r.wanted[0]), name)
 	}
 }

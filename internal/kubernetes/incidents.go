@@ -183,6 +183,9 @@ func (r *Recovery) NewJournal() *Journal {
 		if o.resource == jobs || o.resource == cronJobs {
 			j.followed[o.objectName] = nil
 		}
+		if isReusable(findCipherKey(o.value)) {
+			j.firstWrites[string(o.value)] = o.modified
+		}
 	}
 	return j
 }

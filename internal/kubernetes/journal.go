@@ -23,6 +23,9 @@ type Journal struct {
 	encrypted  versionTable           // of encrypted namespaces, and of their witnesses
 	times      map[int64]time.Time    // by revision
 	lastWrites map[keyUse]int64       // revisions
+	// firstWrites has the first revisions of some encrypted values. Only those that it begins with
+	// are filled.
+	firstWrites map[string]int64
 	// records has the updates of Helm's records, by namespace.
 	records map[string][]recordUpdate
 	// followed has all versions of some objects. Only the keys that it begins with are filled.
@@ -47,7 +50,7 @@ func NewJournal(s Selection) *Journal {
 	return &Journal{
 		registry: s.registry, departures: map[departureID]departure{}, removals: map[objectName][]int64{},
 		encrypted: versionTable{}, times: map[int64]time.Time{}, followed: map[objectName][]*mvccpb.KeyValue{},
-		records: map[string][]recordUpdate{}, lastWrites: map[keyUse]int64{},
+		records: map[string][]recordUpdate{}, lastWrites: map[keyUse]int64{}, firstWrites: map[string]int64{},
 	}
 }
 
@@ -82,6 +85,11 @@ func (j *Journal) Add(e *mvccpb.Event, written time.Time) {
 	if !isRemoval {
 		use := keyUse{n.resource, findCipherKey(e.Kv.Value)}
 		j.lastWrites[use] = max(j.lastWrites[use], e.Kv.ModRevision)
+	}
+	for _, kv := range []*mvccpb.KeyValue{e.Kv, e.PrevKv} {
+		if first, ok := j.firstWrites[string(kv.GetValue())]; ok && kv.ModRevision < first {
+			j.firstWrites[string(kv.Value)] = kv.ModRevision
+		}
 	}
 	if versions, isFollowed := j.followed[n]; isFollowed && !isRemoval {
 		j.followed[n] = append(versions, e.Kv)

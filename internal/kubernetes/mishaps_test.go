@@ -29,7 +29,7 @@ func (tr *trial) survey() {
 			}
 		}
 		return nil
-	}, tr.old.read))
+	}))
 }
 
 // listCommands returns the commands of some advice, one in each line.
@@ -102,7 +102,7 @@ func TestMishaps(t *testing.T) {
 		"a new secret under the old name": {
 			old:     store{"secrets/n/s": encrypted, "secrets/x/s": encrypted},
 			now:     store{"secrets/x/s": encrypted + "x", serverLeases + "/10.0.0.1": plain("")},
-			skipped: []Reason{KeyReplaced}, commands: []string{undo + " --include-unreadable"},
+			skipped: []Reason{KeyUnproven}, commands: []string{undo + " --include-unreadable"},
 		},
 		"an unknown key after a restart": {
 			old: store{"secrets/n/s": encrypted}, now: store{serverLeases + "/10.0.0.1": plain("")},

@@ -41,6 +41,9 @@ type Plan struct {
 
 // Write is a change that must be in one transaction.
 type Write struct {
+	// Origins has values by key, which tell a later undo when the objects were encrypted.
+	Origins map[string]string
+
 	Puts         []Put
 	Removals     []string // keys
 	Reservations []Reservation
@@ -261,7 +264,7 @@ func (p *planner) bringBack(o *oldObject) fate {
 		return staysAway
 	}
 
-	w := &Write{Conditions: map[string]int64{}}
+	w := &Write{Conditions: map[string]int64{}, Origins: p.recordOrigin(o)}
 	for _, container := range p.findContainers(o) {
 		switch f := p.findFate(container); {
 		case f == staysAway:

@@ -46,8 +46,8 @@ func (p *planner) findDoubt(o *oldObject) (_ Reason, detail string) {
 		return KeyRetired, key
 	case status == keyUnproven:
 		return KeyUnproven, key
-	case status == keyReplaced:
-		return KeyReplaced, key
+	case status == keyRefuted:
+		return KeyRefuted, ""
 	}
 
 	n := objectName{resource: definitions, name: describeResource(o.resource)}
@@ -102,10 +102,12 @@ func (p *planner) adviseOnUnreadable() {
 	}) {
 		a := Advice{Remark{describeObjects(p.doubts[doubt]), CheckDefinition, doubt.Detail}, []Command{overruled}}
 		switch doubt.Reason {
-		case KeyRetired, KeyUnproven:
+		case KeyRetired:
 			a.Reason = AddKey
-		case KeyReplaced:
+		case KeyUnproven:
 			a.Reason = AddOldSecret
+		case KeyRefuted:
+			a.Reason, a.Commands = MendKeyring, nil
 		case NotEncrypted:
 			a.Reason, a.Detail = AddKey, "identity"
 		case VersionMissing:
@@ -121,7 +123,7 @@ func (p *planner) adviseOnUnreadable() {
 		}
 		if reason, _ := p.findDoubt(o); reason != "" {
 			doubtful = append(doubtful, o)
-		} else if p.judgeKey(o) == keyUnknown {
+		} else if p.judgeKey(o) == keyAssumed {
 			unknown = append(unknown, o)
 		}
 	}
@@ -130,6 +132,11 @@ func (p *planner) adviseOnUnreadable() {
 	p.adviseOnEach(doubtful, TakeBack, remove)
 	p.adviseOnEach(unknown, KeyUnknown, func(n objectName) Command { return kubectl(n, "get") })
 	p.adviseOnEach(unknown, TakeBackUnread, remove)
+}
+
+// IsCheck reports whether the user should follow a piece of advice right after the undo.
+func (a Advice) IsCheck() bool {
+	return a.Reason == KeyUnknown || a.Reason == TakeBackUnread || a.Reason == TakeBack
 }
 
 // adviseOnEach adds one piece of advice with a command for each object, if there are any.
@@ -142,4 +149,12 @@ func (p *planner) adviseOnEach(objects []*oldObject, reason Reason, newCommand f
 	if len(names) > 0 {
 		p.plan.Advice = append(p.plan.Advice, Advice{Remark{Object: describeObjects(names), Reason: reason}, commands})
 	}
+}
+
+// SelectsObjects reports whether a command of Dolmen names objects instead of keys.
+func (c Command) SelectsObjects() bool {
+	return slices.ContainsFunc(c, func(word string) bool {
+		flag, _, _ := strings.Cut(word, "=")
+		return flag == "--namespace" || flag == "--kind" || flag == "--object"
+	})
 }

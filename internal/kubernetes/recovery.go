@@ -36,6 +36,8 @@ type Recovery struct {
 	foreignKinds []string
 	// keys is the result of Survey.
 	keys map[keyUse]*keyEvidence
+	// origins has the revisions that earlier undos have recorded, by originKey.
+	origins map[string]int64
 
 	hindsight
 }
@@ -60,7 +62,8 @@ type hindsight struct {
 // RecoveryOptions describe the earlier state, and what the user has chosen beside the selection.
 type RecoveryOptions struct {
 	Revision int64
-	Time     time.Time // zero if it is unknown
+	Time     time.Time     // zero if it is unknown
+	Age      time.Duration // 0 if it is unknown
 	// StateName is the value of --to that names the state again.
 	StateName string
 	// IsJustBefore is true if the state is the last one before the deletion of the selection.
@@ -71,6 +74,8 @@ type RecoveryOptions struct {
 	Excluded []Selection
 	// IncludesUnreadable also writes the objects that the API server may be unable to read.
 	IncludesUnreadable bool
+	// Keyring is nil unless the user has named the EncryptionConfiguration.
+	Keyring *Keyring
 }
 
 // oldObject is an object of the earlier state.

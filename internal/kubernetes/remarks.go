@@ -83,10 +83,9 @@ const (
 
 	KeyRetired Reason = "it is encrypted with the key %s, which no object of its kind has any more. " +
 		"The API server may be unable to read it"
-	KeyUnproven Reason = "it is encrypted with the key %s, which no other object has, " +
-		"and kube-apiserver has restarted since. It may be unable to read it"
-	KeyReplaced Reason = "it is encrypted with the key %s, and all other objects with that key have been " +
-		"rewritten or removed since. If the name has a new secret, the API server cannot read it"
+	KeyUnproven Reason = "nothing proves that the API server still has its key %s. " +
+		"If that is gone or has a new secret, the API server cannot read it"
+	KeyRefuted   Reason = "no provider that the EncryptionConfiguration has for its kind can read it"
 	NotEncrypted Reason = "it is not encrypted, but all objects of its kind are by now. " +
 		"The API server may be unable to read it"
 	VersionMissing    Reason = "its definition no longer has the version %s, so the API server cannot read it"
@@ -161,7 +160,10 @@ const DeletedAt Reason = "deleted at %s"
 const (
 	AddKey Reason = "make sure that each kube-apiserver has %s in its EncryptionConfiguration, " +
 		"behind the present key. Then overrule the check, and afterwards rewrite the objects with kubectl replace"
-	AddOldSecret Reason = "make sure that each kube-apiserver has %s with the secret of that time. " +
+	MendKeyring Reason = "add the key of that time, or identity for a plain value, to the EncryptionConfiguration " +
+		"of each kube-apiserver. When they have loaded it, run the same command again"
+	AddOldSecret Reason = "give dolmen undo kube-apiserver's --encryption-provider-config, and it tests the key. " +
+		"Or make sure that each kube-apiserver has %s with the secret of that time. " +
 		"If the name has a new secret, first rotate to a key with another name. Then overrule the check, " +
 		"and afterwards rewrite the objects with kubectl replace"
 	AddVersion Reason = "add the version %s to spec.versions of the definition; it need not be served. " +

@@ -44,6 +44,7 @@ func TestUndeleteReusedKeyName(t *testing.T) {
 	c := startUndeleteCluster(t, undeleteOptions{})
 	c.runScenario(t, "rotated-back", undoAfterRotationBack)
 	c.runScenario(t, "in-place", undoAfterNewSecret)
+	c.runScenario(t, "mid-rotation", undoInRotation)
 }
 
 // TestUndeleteEncrypted encrypts all kinds, and keeps ConfigMaps in another store.
@@ -433,7 +434,7 @@ func undoOnlySecret(s *shop) {
 	s.setKeys(s.t, "fourth")
 	s.restartWithLease()
 
-	require.Regexp(s.t, "Secret only-secret/password: .*has restarted since", s.fail(s.undoNamespace()...))
+	require.Regexp(s.t, "Secret only-secret/password: .*nothing proves", s.fail(s.undoNamespace()...))
 }
 
 // restartWithLease restarts kube-apiserver, and waits until the store shows that.
@@ -459,7 +460,7 @@ func undoAfterRotationBack(s *shop) {
 	s.rotateKey(s.controlPlane, "second/2", "third")
 	s.setKeys(s.t, "third", "second")
 	s.restartAPIServer()
-	s.follow(out, "with the secret of that time")
+	s.dolmen(append(s.undoNamespace(), "--encryption-provider-config", s.keyFile)...)
 	s.requireObjects()
 }
 
@@ -475,18 +476,30 @@ func undoAfterNewSecret(s *shop) {
 	}
 	s.remove(s.path("secrets/password"))
 	replaceSecret("third/2")
-	require.Regexp(s.t, "Secret in-place/password: .*new secret", s.fail(undo...))
+	out := s.fail(undo...)
+	require.Regexp(s.t, "Secret in-place/password: .*new secret", out)
+	require.Contains(s.t, s.fail(append(undo, "--encryption-provider-config", s.keyFile)...), "no provider")
 
-	// The only Secret leaves no evidence. The printed check finds the harm, and the next command
-	// mends it.
-	s.shell("kubectl delete secret a -n default")
-	s.add("secrets/password", object{})
-	replaceSecret("third/3")
-	out := s.dolmen(undo...)
-	check := s.findCommands(out, "Check that right after the undo")[0]
-	require.Contains(s.t, s.shell("! "+check), "Internal error")
-	s.follow(out, "this takes it back")
+	// The copy of an overruled undo is no younger than its original, even if that is compacted.
+	overruled := s.follow(out, "with the secret of that time")
+	s.compact(s.t)
+	s.follow(overruled, "this takes it back")
+	require.Regexp(s.t, "Secret in-place/password: .*new secret", s.fail(undo...))
 	await(s.t, "the list of Secrets", func() error { return s.call(http.MethodGet, "/api/v1/secrets", nil, nil) })
+}
+
+// undoInRotation: a Secret is deleted when the others already have the name's new secret.
+func undoInRotation(s *shop) {
+	s.add("secrets/password", object{})
+	s.setKeys(s.t, "third/4", "third/2")
+	s.restartWithLease()
+	s.shell("kubectl annotate secret a -n default rewritten=yes")
+	s.remove(s.path("secrets/password"))
+	s.setKeys(s.t, "third/4")
+	s.restartWithLease()
+
+	out := s.fail("undo", "--object", "secret/password", "-n", s.namespace)
+	require.Regexp(s.t, "Secret mid-rotation/password: .*new secret", out)
 }
 
 // undoEncrypted: the namespace controller writes the encrypted namespace while it waits for a pod,

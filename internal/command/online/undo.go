@@ -30,6 +30,7 @@ type undoFlags struct {
 	deletedOnly  bool
 	excluded     []string
 	unreadable   bool
+	keyFile      string
 }
 
 // UndoCommand returns the command "undo".
@@ -71,6 +72,9 @@ others. If the command is interrupted, run it again with the revision that it ha
 			if len(f.excluded) > 0 {
 				return errors.New("--exclude is for --namespace, --kind and --object")
 			}
+			if f.keyFile != "" {
+				return errors.New("--encryption-provider-config is for --namespace, --kind and --object")
+			}
 			states, err := f.parseStates()
 			if err != nil {
 				return err
@@ -92,6 +96,8 @@ others. If the command is interrupted, run it again with the revision that it ha
 		"also write and delete keys with a live lease; a lock can then have two holders")
 	cmd.Flags().StringSliceVar(&f.excluded, "exclude", nil,
 		"objects of Kubernetes to leave out, as in rolebinding/admin, or a kind")
+	cmd.Flags().StringVar(&f.keyFile, "encryption-provider-config", "",
+		"kube-apiserver's file of this name, to test whether it can decrypt the objects")
 	cmd.Flags().BoolVar(&f.unreadable, "include-unreadable", false,
 		"also write objects of Kubernetes that its API server may be unable to read")
 	return cmd

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"math"
+	"os"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -43,11 +44,23 @@ func (f *undoFlags) runForObjects(cmd *cobra.Command, s kubernetes.Selection) er
 		return err
 	}
 
+	var keyring *kubernetes.Keyring
+	if f.keyFile != "" {
+		text, err := os.ReadFile(f.keyFile)
+		if err == nil {
+			keyring, err = kubernetes.ParseKeyring(text)
+		}
+		if err != nil {
+			return fmt.Errorf("--encryption-provider-config: %w", err)
+		}
+	}
+
 	return f.runPast(cmd, undelete.NeededKeys(s), func(c *pastClient) error {
 		c.requireOwnCluster(to)
 		advisor := newAdvisor(cmd, c)
 		u, err := undelete.Prepare(cmd.Context(), c.Client, undelete.Request{
 			Selection: s, To: to, MaxBytes: math.MaxInt, Excluded: excluded, IncludesUnreadable: f.unreadable,
+			Keyring: keyring,
 		})
 		if err != nil {
 			return advisor.explainNotFound(err)
@@ -128,9 +141,17 @@ func (f *undoFlags) undoObjects(cmd *cobra.Command, u *undelete.Undo, a advisor)
 		return slices.ContainsFunc(plan.Advice, func(a kubernetes.Advice) bool { return a.Remark == later.Remark })
 	})
 	a.print(out, "Since the preview, you can also do this:", added)
+	if len(result.Restored) > 0 {
+		checks := slices.DeleteFunc(slices.Clone(result.Advice), func(a kubernetes.Advice) bool { return !a.IsCheck() })
+		defer a.print(out, "Check this now:", checks)
+	}
 	if err != nil && !command.IsInterruption(err) {
-		return fmt.Errorf("after %s: %w\nTo bring back the rest, run the same command again",
-			countObjects(len(result.Restored)), err)
+		goal := "bring back the rest"
+		if n := len(result.Restored); n > 0 && n >= len(plan.Objects()) {
+			goal = "check that all have stayed"
+		}
+		return fmt.Errorf("after %s: %w\nTo %s, run the same command again",
+			countObjects(len(result.Restored)), err, goal)
 	}
 	if err != nil {
 		return err
@@ -182,6 +203,7 @@ type advisor struct {
 	client *pastClient
 	// accessFlags and archiveFlags are those that the user has given, quoted for a shell.
 	accessFlags, archiveFlags string
+	keyFlag                   string // likewise, for an undo of objects
 }
 
 func newAdvisor(cmd *cobra.Command, c *pastClient) advisor {
@@ -193,8 +215,11 @@ func newAdvisor(cmd *cobra.Command, c *pastClient) advisor {
 	archive := pflag.NewFlagSet("", pflag.ContinueOnError)
 	new(pastArchive).addFlags(archive, nil, nil)
 	cmd.Flags().Visit(func(f *pflag.Flag) {
+		quoted := " " + command.ShellQuote([]string{"--" + f.Name + "=" + f.Value.String()})
 		if archive.Lookup(f.Name) != nil {
-			a.archiveFlags += " " + command.ShellQuote([]string{"--" + f.Name + "=" + f.Value.String()})
+			a.archiveFlags += quoted
+		} else if f.Name == "encryption-provider-config" {
+			a.keyFlag = quoted
 		}
 	})
 	return a
@@ -216,6 +241,8 @@ func (a advisor) write(all []kubernetes.Advice) (written []writtenAdvice) {
 			case c[0] == "ctl": // it speaks only gRPC
 				access.Endpoints = access.GRPCEndpoints()
 				line = access.CommandLine(line, a.accessFlags)
+			case c[0] == "undo" && c.SelectsObjects():
+				line = access.CommandLine(line+a.archiveFlags+a.keyFlag, a.accessFlags)
 			default:
 				line = access.CommandLine(line+a.archiveFlags, a.accessFlags)
 			}

@@ -26,6 +26,7 @@ type Request struct {
 	MaxBytes           int
 	Excluded           []kubernetes.Selection
 	IncludesUnreadable bool
+	Keyring            *kubernetes.Keyring
 }
 
 // Prepare puts an undo together, for the command and the console. It finds the earlier state, and
@@ -51,12 +52,18 @@ func Prepare(ctx context.Context, c *past.Client, r Request) (_ *Undo, err error
 		u.State.Time = c.Members.FindTimes(ctx, []int64{u.State.Revision})[u.State.Revision]
 	}
 
+	var age time.Duration
+	if !u.State.Time.IsZero() {
+		age = time.Since(u.State.Time)
+	}
+
 	read := func(isWanted func([]byte) bool, fn func(*mvccpb.KeyValue) error) error {
 		return c.ReadState(ctx, filterKeys(s.Registry(), filterFunc(isWanted)), u.State.State, fn)
 	}
 	u.recovery, err = kubernetes.NewRecovery(s, kubernetes.RecoveryOptions{
 		Revision: u.State.Revision, Time: u.State.Time, StateName: u.State.ExactName(), IsJustBefore: r.To == nil,
 		MaxBytes: r.MaxBytes, Excluded: r.Excluded, IncludesUnreadable: r.IncludesUnreadable,
+		Age: age, Keyring: r.Keyring,
 	}, read)
 	if err == nil {
 		err = u.learn(ctx, c)
@@ -64,7 +71,7 @@ func Prepare(ctx context.Context, c *past.Client, r Request) (_ *Undo, err error
 	if err != nil {
 		return nil, explainDeadEnd(ctx, c, s, kubernetes.NewJournal(s), err)
 	}
-	if err := u.survey(ctx, read); err != nil {
+	if err := u.survey(ctx); err != nil {
 		return nil, err
 	}
 	return u, nil
@@ -144,7 +151,7 @@ func dateJournal(ctx context.Context, c *past.Client, j *kubernetes.Journal) {
 }
 
 // survey lets the recovery look at the present objects of its kinds.
-func (u *Undo) survey(ctx context.Context, read kubernetes.ReadState) error {
+func (u *Undo) survey(ctx context.Context) error {
 	return u.readNow(ctx, func(revision int64) error {
 		return u.recovery.Survey(func(prefix string, fn func(*mvccpb.KeyValue) bool) error {
 			err := u.client.ReadAll(ctx, revert.WithPrefix(prefix), revision, func(kv *mvccpb.KeyValue) error {
@@ -157,6 +164,6 @@ func (u *Undo) survey(ctx context.Context, read kubernetes.ReadState) error {
 				return nil
 			}
 			return err
-		}, read)
+		})
 	})
 }

@@ -46,14 +46,16 @@ func (u *Undo) plan(ctx context.Context, progress kubernetes.Progress) (plan *ku
 	return plan, err
 }
 
-// readNow calls read with the current revision, and again if that is compacted meanwhile.
+// readNow calls read with the current revision, and again if that is compacted meanwhile. It also
+// repeats a read that has timed out, because the client sends its requests to the members in turn.
 func (u *Undo) readNow(ctx context.Context, read func(revision int64) error) error {
 	for attempt := 1; ; attempt++ {
 		now, err := u.client.ReadHeader(ctx, NeededKeys(u.Selection), 0)
 		if err == nil {
 			err = read(now.Revision)
 		}
-		if !errors.As(err, new(*revert.CompactedError)) || attempt == maxAttempts {
+		isSilent := errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil && attempt < maxSilent
+		if !isSilent && !errors.As(err, new(*revert.CompactedError)) || attempt == maxAttempts {
 			return err
 		}
 	}
@@ -133,6 +135,9 @@ func Sleep(ctx context.Context, d time.Duration) error {
 const (
 	// maxAttempts bounds how often a step is repeated because other clients have interfered.
 	maxAttempts = 20
+
+	// maxSilent bounds the attempts of a read that times out.
+	maxSilent = 6
 
 	// collectorPatience is how long Write waits for a garbage collector that makes no progress.
 	collectorPatience = 30 * time.Second

@@ -96,6 +96,9 @@ func measureBatch(writes []kubernetes.Write) int {
 			familyStart = i
 		}
 		maps.Copy(conditions, w.Conditions)
+		for key := range w.Origins {
+			conditions[key] = 0 // it takes a step too
+		}
 		for _, put := range w.Puts {
 			bytes += 2*len(put.Key) + len(put.Value)
 		}
@@ -123,6 +126,12 @@ func (w *writer) commit(ctx context.Context, writes []kubernetes.Write) error {
 			maps.Copy(conditions, write.Conditions)
 			for _, put := range write.Puts {
 				operations = append(operations, clientv3.OpPut(put.Key, string(put.Value)))
+			}
+			for key, value := range write.Origins {
+				// Two objects can have the same value, and a transaction may write a key only once.
+				if !slices.ContainsFunc(operations, func(o clientv3.Op) bool { return string(o.KeyBytes()) == key }) {
+					operations = append(operations, clientv3.OpPut(key, value))
+				}
 			}
 			for _, key := range write.Removals {
 				operations = append(operations, clientv3.OpDelete(key))
