@@ -184,7 +184,7 @@ func (r *Recovery) NewJournal() *Journal {
 			j.followed[o.objectName] = nil
 		}
 		if isReusable(findCipherKey(o.value)) {
-			j.firstWrites[string(o.value)] = o.modified
+			j.firstWrites[r.key(o.objectName)+string(o.value)] = o.modified
 		}
 	}
 	return j

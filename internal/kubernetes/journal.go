@@ -23,8 +23,8 @@ type Journal struct {
 	encrypted  versionTable           // of encrypted namespaces, and of their witnesses
 	times      map[int64]time.Time    // by revision
 	lastWrites map[keyUse]int64       // revisions
-	// firstWrites has the first revisions of some encrypted values. Only those that it begins with
-	// are filled.
+	// firstWrites has the first revisions of encrypted values, by key and value. Only those that
+	// it begins with are filled.
 	firstWrites map[string]int64
 	// records has the updates of Helm's records, by namespace.
 	records map[string][]recordUpdate
@@ -87,8 +87,9 @@ func (j *Journal) Add(e *mvccpb.Event, written time.Time) {
 		j.lastWrites[use] = max(j.lastWrites[use], e.Kv.ModRevision)
 	}
 	for _, kv := range []*mvccpb.KeyValue{e.Kv, e.PrevKv} {
-		if first, ok := j.firstWrites[string(kv.GetValue())]; ok && kv.ModRevision < first {
-			j.firstWrites[string(kv.Value)] = kv.ModRevision
+		id := string(e.Kv.Key) + string(kv.GetValue())
+		if first, ok := j.firstWrites[id]; ok && kv.ModRevision < first {
+			j.firstWrites[id] = kv.ModRevision
 		}
 	}
 	if versions, isFollowed := j.followed[n]; isFollowed && !isRemoval {

@@ -65,7 +65,7 @@ func (k *Keyring) reads(resource, key string, value []byte) (isReadable, isKnown
 				if ok && decrypts(kind, c.Secret, data, key) {
 					return true, true
 				}
-				// aescbc has no checksum. A wrong secret that yields a valid padding ends the search.
+				// aescbc has no checksum, so any valid padding ends the search.
 				if ok && kind == "aescbc" && openCBC(c.Secret, data) != nil {
 					return false, true
 				}

@@ -43,7 +43,7 @@ func (r *Recovery) findOrigin(o *oldObject) origin {
 		return origin{min(revision, o.modified), revision == 0}
 	}
 	if r.journal != nil {
-		if first, ok := r.journal.firstWrites[string(o.value)]; ok && first < o.modified {
+		if first, ok := r.journal.firstWrites[r.key(o.objectName)+string(o.value)]; ok && first < o.modified {
 			return origin{first, true} // another tool has copied it
 		}
 	}
