@@ -90,7 +90,7 @@ func (e *keyEvidence) judge(value origin, state RecoveryOptions) keyStatus {
 	case e.isRetired():
 		return keyRetired
 	case e.cipherKey == "", e.proves(e.oldest, value.revision),
-		e.proves(e.oldestAnywhere, value.revision) && !looksRotated:
+		e.proves(e.oldestAnywhere, value.revision) && (!looksRotated || e.oldest <= state.Revision):
 		return keyInUse
 	case min(e.oldest, e.oldestAnywhere) == never && e.isRetiredElsewhere:
 		return keyRetired
@@ -182,14 +182,15 @@ func (r *Recovery) surveyFolder(scan ScanFolder, resource string, keys []*keyEvi
 		if r.isCopy(kv) {
 			return true
 		}
-		key := findCipherKey(kv.Value)
+		key, old := findCipherKey(kv.Value), r.findOld(kv.Key)
+		isWanted := old != nil && old.isWanted // its deletion may have rewritten it
 		for _, e := range keys {
 			if key != e.cipherKey {
 				e.newestOther = max(e.newestOther, kv.ModRevision)
 			} else {
 				e.oldest = min(e.oldest, kv.ModRevision)
 				spans := func(at int64) bool { return kv.CreateRevision <= at && at < kv.ModRevision }
-				if spans(e.firstUse) || spans(r.Revision) {
+				if !isWanted && (spans(e.firstUse) || spans(r.Revision)) {
 					e.rewritten++
 				}
 			}

@@ -53,6 +53,14 @@ func TestKeyUnderOldName(t *testing.T) {
 			old: three, now: slices.Concat(secrets("abc", same, 10, 40), object("configmaps/x/a", same, 10, 10)),
 			want: keyUnproven,
 		},
+		"another kind, and earlier updates": {
+			old: three, now: slices.Concat(secrets("abc", same, 10, 25), object("configmaps/x/a", same, 10, 10)),
+			want: keyInUse,
+		},
+		"its deletion has begun": {
+			now:  slices.Concat(secrets("ab", same, 10, 40), object("secrets/n/s", same, 20, 31)),
+			want: keyAssumed,
+		},
 		"only another kind": {now: object("configmaps/x/a", same, 10, 10), hasRestarted: true, want: keyInUse},
 		"the ID of a KMS":   {key: kms, now: secrets("abc", kms, 10, 40), hasRestarted: true, want: keyInUse},
 

@@ -179,6 +179,7 @@ func missPuts(e *etcdTrial, puts, size int) {
 // fallBehind makes the link slower than etcd's writes, until the standby gives up its watch.
 func fallBehind(e *etcdTrial) {
 	e.b.foundStandby(1)
+	e.b.members[0].awaitLog("following the source") // the watch is open only then
 	e.b.awaitFollowing()
 	e.link.Throttle(256 << 10)
 	e.b.members[0].awaitLog("which would burden etcd")
