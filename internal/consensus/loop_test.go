@@ -589,12 +589,18 @@ func TestCommitIndexOfAQuietLog(t *testing.T) {
 	_, err := h.RunTurn()
 	require.NoError(t, err)
 	require.False(t, h.LogWritePending(), "entries that come at once take it along")
-	for range quietTicks {
-		require.False(t, h.LogWritePending())
-		require.NoError(t, h.Tick())
+	writeAfter := func(ticks int) {
+		for range ticks {
+			require.False(t, h.LogWritePending())
+			require.NoError(t, h.Tick())
+		}
+		require.True(t, h.LogWritePending())
+		require.NoError(t, h.WriteLog())
 	}
-	require.True(t, h.LogWritePending())
-	require.NoError(t, h.WriteLog())
+	writeAfter(pauseTicks)
+	require.Equal(t, uint64(2), log.mu.hs.GetCommit())
+	require.Zero(t, log.mu.synced.GetCommit())
+	writeAfter(quietTicks - pauseTicks)
 	require.Equal(t, uint64(2), log.mu.synced.GetCommit())
 	for range 5 {
 		require.NoError(t, h.Tick())

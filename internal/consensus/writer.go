@@ -117,20 +117,20 @@ type logWriter struct {
 	}
 }
 
-// quietTicks is the number of ticks without a new hard state after which the commit index is made
-// durable. This costs one fsync each time the log falls silent. The few writes a second of a small
-// cluster do not count as silence, or each of them would cost two.
-const quietTicks = 10
+// A new commit index is written after pauseTicks ticks without a further hard state, and then
+// survives a crash of the process. It is synced after quietTicks. The few writes a second of a
+// small cluster come sooner, or each of them would cost two syncs.
+const pauseTicks, quietTicks = 2, 10
 
-// tick is called at each tick. If no new hard state has come for quietTicks, it makes the writer
-// sync the newest commit index. Otherwise the log would not record that the last entries are
-// committed until further entries come. After a crash of all members, a member without a quorum
-// and the offline tools apply entries only up to that index.
+// tick is called at each tick. It makes the writer record the newest commit index when the log has
+// fallen silent. Otherwise the log would not say that the last entries are committed until further
+// entries come. After a crash of all members, the offline tools and etcd's --force-new-cluster use
+// the entries only up to that index.
 func (w *logWriter) tick() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.mu.quiet > 0 && w.mu.quiet <= quietTicks {
-		if w.mu.quiet++; w.mu.quiet > quietTicks {
+		if w.mu.quiet++; w.mu.quiet > quietTicks || w.mu.quiet == pauseTicks+1 && len(w.mu.msgs) > 0 {
 			w.wakeWriter()
 		}
 	}

@@ -179,8 +179,8 @@ func (a *appender) copyTorn(e logEnd) error {
 }
 
 // appendEntries writes entries and a hard state, which may be nil or empty, and syncs them. If only
-// the commit index has changed, it does not sync but leaves the hard state in the buffer until the
-// next append. If the segment has reached its full size, appendEntries begins another one.
+// the commit index has changed, it writes the hard state but does not sync it.
+// If the segment has reached its full size, appendEntries begins another one.
 func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 	hasState := hs.GetTerm() != 0 || hs.GetVote() != 0 || hs.GetCommit() != 0
 	if !hasState && len(ents) == 0 {
@@ -227,7 +227,7 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 		}
 		return a.sync()
 	}
-	return nil // only the commit index has changed
+	return a.encoder.flush() // only the commit index has changed
 }
 
 // writeCheckpoint writes and syncs a checkpoint, which etcd's format stores as the snapshot record

@@ -48,6 +48,8 @@ func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, for
 		at.data, time.Since(start).Round(time.Millisecond), c.Revision, c.Keys, c.Leases, c.Users)
 	if c.Ahead > 0 {
 		text += fmt.Sprintf("The raft log holds up to %d more requests, which etcd applies when it starts.\n", c.Ahead)
+		text += "etcd's --force-new-cluster could drop the last ones, even if they were acknowledged. " +
+			"If you need that flag, first start Dolmen with it, and convert again.\n"
 	}
 	text += "Start etcd on it with the flags that it had.\n" + describeNeededEtcd(c.NeededVersion)
 	text += fmt.Sprintf("etcd counts its whole file of %s against the quota. Before you start it, make sure that it has "+
