@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"math"
 	"strings"
-	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
@@ -14,7 +13,7 @@ import (
 // A value has only the name of its encryption key, and operators reuse names. But they cannot give
 // a name a new secret without rewriting or removing every object that has it. So an object that has
 // not been written since a value was encrypted vouches for its key. Without such an object or a
-// Keyring, a value is written only shortly after its deletion, and if nothing hints at a rotation.
+// Keyring, a value is written only if nothing hints at a rotation.
 
 const kmsV2 = "kms:v2:"
 
@@ -43,14 +42,11 @@ type keyStatus int
 
 const (
 	keyInUse    keyStatus = iota // an object or the Keyring proves the key
-	keyAssumed                   // there is no proof, but the deletion is recent, and nothing hints at a rotation
+	keyAssumed                   // there is no proof, but nothing hints at a rotation
 	keyRetired                   // no object has its name, and another key was used after it
 	keyUnproven                  // the name may be gone, or have a new secret
 	keyRefuted                   // the Keyring cannot read the value
 )
-
-// maxAssumedAge is how long after a state its keys are assumed without proof.
-const maxAssumedAge = time.Hour
 
 // never is the revision of an object that does not exist.
 const never = math.MaxInt64
@@ -81,8 +77,8 @@ func (e *keyEvidence) proves(present, value int64) bool {
 	return present <= value || present != never && !isReusable(e.cipherKey)
 }
 
-// judge returns the status of the key for a value of a state.
-func (e *keyEvidence) judge(value origin, state RecoveryOptions) keyStatus {
+// judge returns the status of the key for a value of the state at a revision.
+func (e *keyEvidence) judge(value origin, state int64) keyStatus {
 	looksRotated := isReusable(e.cipherKey) && (e.hadOtherKey || e.rewritten >= minRewritten)
 
 	// Kinds usually share their keys, so the others speak for a kind whose objects tell nothing.
@@ -90,11 +86,11 @@ func (e *keyEvidence) judge(value origin, state RecoveryOptions) keyStatus {
 	case e.isRetired():
 		return keyRetired
 	case e.cipherKey == "", e.proves(e.oldest, value.revision),
-		e.proves(e.oldestAnywhere, value.revision) && (!looksRotated || e.oldest <= state.Revision):
+		e.proves(e.oldestAnywhere, value.revision) && (!looksRotated || e.oldest <= state):
 		return keyInUse
 	case min(e.oldest, e.oldestAnywhere) == never && e.isRetiredElsewhere:
 		return keyRetired
-	case looksRotated, e.hasRestarted, value.isDoubtful, state.Age > maxAssumedAge:
+	case looksRotated, e.hasRestarted, value.isDoubtful:
 		return keyUnproven
 	}
 	return keyAssumed
@@ -114,7 +110,7 @@ func (r *Recovery) judgeKey(o *oldObject) keyStatus {
 // inferKey is judgeKey without the Keyring.
 func (r *Recovery) inferKey(o *oldObject) keyStatus {
 	if e := r.keys[keyUse{o.resource, findCipherKey(o.value)}]; e != nil {
-		return e.judge(r.findOrigin(o), r.RecoveryOptions)
+		return e.judge(r.findOrigin(o), r.Revision)
 	}
 	return keyInUse
 }

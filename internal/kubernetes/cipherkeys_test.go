@@ -35,7 +35,6 @@ func TestKeyUnderOldName(t *testing.T) {
 		key               string
 		old, history, now objects
 		hasRestarted      bool
-		age               time.Duration
 		recorded          string
 		want              keyStatus
 	}{
@@ -64,8 +63,6 @@ func TestKeyUnderOldName(t *testing.T) {
 		"only another kind": {now: object("configmaps/x/a", same, 10, 10), hasRestarted: true, want: keyInUse},
 		"the ID of a KMS":   {key: kms, now: secrets("abc", kms, 10, 40), hasRestarted: true, want: keyInUse},
 
-		"long ago":               {age: 2 * time.Hour, want: keyUnproven},
-		"long ago, with proof":   {age: 2 * time.Hour, now: one, want: keyInUse},
 		"an overruled copy":      {recorded: "0", now: one, want: keyUnproven},
 		"a copy with proof":      {recorded: "12", now: one, hasRestarted: true, want: keyInUse},
 		"a copy of an older one": {recorded: "5", now: one, hasRestarted: true, want: keyUnproven},
@@ -113,7 +110,7 @@ func TestKeyUnderOldName(t *testing.T) {
 
 		r, err := NewRecovery(selection(t, "n"), RecoveryOptions{Revision: 30, MaxBytes: 1 << 20}, read)
 		require.NoError(t, err)
-		if r.Age = c.age; c.recorded != "" {
+		if c.recorded != "" {
 			c.now = append(objects{{Key: []byte(r.originKey(r.wanted[0])), Value: []byte(c.recorded)}}, c.now...)
 		}
 		j := r.NewJournal()

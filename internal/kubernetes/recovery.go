@@ -62,8 +62,7 @@ type hindsight struct {
 // RecoveryOptions describe the earlier state, and what the user has chosen beside the selection.
 type RecoveryOptions struct {
 	Revision int64
-	Time     time.Time     // zero if it is unknown
-	Age      time.Duration // 0 if it is unknown
+	Time     time.Time // zero if it is unknown
 	// StateName is the value of --to that names the state again.
 	StateName string
 	// IsJustBefore is true if the state is the last one before the deletion of the selection.

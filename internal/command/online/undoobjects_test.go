@@ -74,9 +74,7 @@ func TestUndoOfNamespace(t *testing.T) {
 	expect(command.StatusFailed, "undo -n shop", "reaches back to revision 14", "no continuous backup")
 	expect(command.StatusFailed, "undo -n other"+archive, "undo --object=secret/s --namespace=other --to=9 --backup=")
 	require.NotContains(t, expect(command.StatusOK, "history -n shop --since 2"+archive, "secrets/shop/s"), "other")
-	expect(command.StatusOK, "undo -n shop --dry-run"+archive, "Secret shop/s: nothing proves") // it is years old
-	expect(command.StatusFailed, "undo -n shop --yes --include-unreadable"+archive,
-		"Restored 2 objects", "Check this now:", "1 object could not come back")
+	expect(command.StatusFailed, "undo -n shop --yes"+archive, "Restored 2 objects", "1 object could not come back")
 	expect(command.StatusOK, "diff --prefix /registry/ --from 14", "+ /registry/secrets/shop/s", "3 created, 0 changed")
 }
 

@@ -52,18 +52,13 @@ func Prepare(ctx context.Context, c *past.Client, r Request) (_ *Undo, err error
 		u.State.Time = c.Members.FindTimes(ctx, []int64{u.State.Revision})[u.State.Revision]
 	}
 
-	var age time.Duration
-	if !u.State.Time.IsZero() {
-		age = time.Since(u.State.Time)
-	}
-
 	read := func(isWanted func([]byte) bool, fn func(*mvccpb.KeyValue) error) error {
 		return c.ReadState(ctx, filterKeys(s.Registry(), filterFunc(isWanted)), u.State.State, fn)
 	}
 	u.recovery, err = kubernetes.NewRecovery(s, kubernetes.RecoveryOptions{
 		Revision: u.State.Revision, Time: u.State.Time, StateName: u.State.ExactName(), IsJustBefore: r.To == nil,
 		MaxBytes: r.MaxBytes, Excluded: r.Excluded, IncludesUnreadable: r.IncludesUnreadable,
-		Age: age, Keyring: r.Keyring,
+		Keyring: r.Keyring,
 	}, read)
 	if err == nil {
 		err = u.learn(ctx, c)
