@@ -124,7 +124,8 @@ func TestStatusExplainsSilence(t *testing.T) {
 	} {
 		c := commandtest.New(t, "dolmen", "status", "--endpoints="+url)
 		require.Equal(t, command.StatusFailed, c.Run(StatusCommand(&c.Process)).Status)
-		require.Contains(t, c.Out.String(), "\nNo member answers at "+url+" ("+reason+").\n")
+		unwrapped := strings.Join(strings.Fields(c.Out.String()), " ")
+		require.Contains(t, unwrapped, "No member answers at "+url+" ("+reason+").")
 	}
 }
 
