@@ -273,7 +273,12 @@ func testWrongClock(t *testing.T) {
 				r.Header.Del("Content-Length")
 				return err
 			}
-			server := httptest.NewServer(proxy)
+			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if r.URL.Path == "/raft/probing" {
+					r.Header.Del("Upgrade") // the proxy could not change the answers after an upgrade
+				}
+				proxy.ServeHTTP(w, r)
+			}))
 			t.Cleanup(server.CloseClientConnections)
 			return server.Listener.Addr().String()
 		}})
