@@ -8,7 +8,7 @@ import (
 	"os"
 	"strings"
 
-	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
 // Saved is what a member keeps about its audit log in its data directory. With it the chain goes on

@@ -13,8 +13,8 @@ import (
 	"github.com/cheggaaa/pb/v3"
 	"golang.org/x/term"
 
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // Window is a terminal on which a command redraws its output.

@@ -12,8 +12,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/config/live"
-	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // Flags accept every form of a value that has only one meaning. These errors are for all other

@@ -7,7 +7,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"github.com/dolmen-io/dolmen/internal/machine"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 )
 
 // Log is the durable raft log as the log writer needs it. Only the log writer calls it, one call at

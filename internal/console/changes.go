@@ -10,10 +10,10 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
-	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // State is an earlier state of some keys. The receiver must close it.

@@ -3,9 +3,9 @@ package console
 import (
 	"math"
 
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // largestPrefixes is how many prefixes the overview lists, besides those that near their limits.

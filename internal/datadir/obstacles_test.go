@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
-	"github.com/dolmen-io/dolmen/internal/files"
 )
 
 // inspected is a file system that predicts what a test says.

@@ -5,7 +5,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
 // stopOlderEtcd makes sure that etcd 3.5 and 3.6 do not start on a directory that was taken over.

@@ -9,8 +9,8 @@ import (
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // AdaptToMember adapts a report to the console of a member, which has no flags for endpoints and

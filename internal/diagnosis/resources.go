@@ -3,7 +3,7 @@ package diagnosis
 import (
 	"slices"
 
-	"github.com/dolmen-io/dolmen/internal/machine"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 

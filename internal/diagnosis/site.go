@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/state/site"
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // Site returns the member's view of the sites, nil if it has told none.

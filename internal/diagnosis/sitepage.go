@@ -5,8 +5,8 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/state/site"
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // SitePage is what a member knows about its site and the other one. Cluster IDs are hexadecimal.

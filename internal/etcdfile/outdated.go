@@ -8,7 +8,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
 // The database that a takeover leaves behind is valid, but lacks all later writes. It gets a mark

@@ -5,7 +5,7 @@ import (
 	"math"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/machine"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 

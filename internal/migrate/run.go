@@ -12,7 +12,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/remote"
 )
 

@@ -16,9 +16,9 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/socket"
 	"github.com/dolmen-io/dolmen/internal/certs"
-	"github.com/dolmen-io/dolmen/internal/deadline"
-	"github.com/dolmen-io/dolmen/internal/socket"
 )
 
 // handshakeTimeout limits a TLS handshake with another member, as in etcd.

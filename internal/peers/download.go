@@ -7,7 +7,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 const (

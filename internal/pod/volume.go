@@ -8,9 +8,9 @@ import (
 	"strings"
 
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 

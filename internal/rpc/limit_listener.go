@@ -7,7 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/dolmen-io/dolmen/internal/socket"
+	"github.com/dolmen-io/dolmen/internal/base/socket"
 )
 
 const (

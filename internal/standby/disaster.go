@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/state/site"
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // takeOverAlone takes over after a disaster.

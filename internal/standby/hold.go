@@ -7,7 +7,7 @@ import (
 	"math"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/units"
+	"github.com/dolmen-io/dolmen/internal/base/units"
 )
 
 // While etcd sends a snapshot, it holds a read transaction. Its file then grows with each write

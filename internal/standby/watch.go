@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"sync/atomic"
 
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/mirror/feed"
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // For each 1,000 revisions that etcd sends to a watch that is behind, it copies all missing ones

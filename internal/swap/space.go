@@ -4,9 +4,9 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/files"
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 func isNoRoom(err error) bool { return errors.Is(err, files.ErrNoRoom) }

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/when"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 )
 
 // AmbiguousError says that several histories have the wanted state, or that a time may mean several

@@ -15,7 +15,7 @@ import (
 	"github.com/cockroachdb/datadriven"
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/when"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 )
 
 // listing is a Target that has names only.

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/when"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 )
 
 // Plan says what to read to restore a state: the full snapshot, and then the entries of the

@@ -15,8 +15,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/files"
-	"github.com/dolmen-io/dolmen/internal/machine"
+	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 	"sort"
 	"sync"
 
-	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/state/site"
-	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // A standby marks the revision of its source every 10 seconds. A longer time than maxMarkGap

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/when"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 )
 
 // DescribeState returns a revision and its time in the local zone, as text for users.

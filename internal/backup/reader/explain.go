@@ -9,7 +9,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
-	"github.com/dolmen-io/dolmen/internal/when"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 )
 
 // Call is the command that reads an archive. Errors suggest to repeat it with other flags.

@@ -17,10 +17,10 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
+	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
-	"github.com/dolmen-io/dolmen/internal/files"
-	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // sharedArchive is an archive of two clusters. Their raft logs have the same indexes, terms and

@@ -15,9 +15,9 @@ import (
 	"syscall"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/engine"
-	"github.com/dolmen-io/dolmen/internal/files"
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // Options configures a restore.

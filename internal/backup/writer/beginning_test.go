@@ -13,9 +13,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
-	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // interruptedTarget calls a function before it stores the first segment.

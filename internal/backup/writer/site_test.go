@@ -9,8 +9,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/state/site"
-	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 func (m *member) Site() *site.Record    { return &m.site }

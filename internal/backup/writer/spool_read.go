@@ -11,7 +11,7 @@ import (
 	"sort"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
 // mark says where the record of an entry begins in its file. Marks make it possible to read a few

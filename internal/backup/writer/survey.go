@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
 // progressFile is in ArchiverConfig.Dir.

@@ -15,11 +15,11 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/live"
-	"github.com/dolmen-io/dolmen/internal/machine"
-	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // Source has the flags that say how to reach an archive, and which state in it is meant.

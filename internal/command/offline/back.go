@@ -9,9 +9,9 @@ import (
 
 	"go.etcd.io/etcd/api/v3/version"
 
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // ConvertToEtcd converts the data directory of a stopped Dolmen member to one from which etcd

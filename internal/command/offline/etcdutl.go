@@ -18,11 +18,11 @@ import (
 	"go.etcd.io/etcd/api/v3/version"
 	etcdctl "go.etcd.io/etcd/etcdctl/v3/ctlv3/command"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
-	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 

@@ -3,9 +3,9 @@ package offline
 import (
 	"fmt"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/files"
 )
 
 // warnIfOutdated warns if path is the database that a takeover has left behind. Commands still

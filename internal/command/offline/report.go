@@ -6,7 +6,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/dolmen-io/dolmen/internal/units"
+	"github.com/dolmen-io/dolmen/internal/base/units"
 )
 
 // Report is the result of Check. Parts of the directory that could not be read are nil.

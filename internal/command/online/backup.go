@@ -16,10 +16,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/remote"
-	"github.com/dolmen-io/dolmen/internal/units"
-	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // BackupCommands returns the subcommands of "backup" that ask a running member.

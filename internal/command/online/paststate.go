@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
-	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // parseState parses the value of a flag like "--to 14:03". It also records the exact value, for

@@ -7,11 +7,11 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/console"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/keyspace/undelete"
-	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // FindState implements console.Cluster. It returns the keys k as they were at a time or a revision.

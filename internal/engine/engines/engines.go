@@ -9,11 +9,11 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
 	"github.com/dolmen-io/dolmen/internal/engine/pebble"
 	"github.com/dolmen-io/dolmen/internal/engine/rocksdb"
-	"github.com/dolmen-io/dolmen/internal/files"
 )
 
 // drivers returns all engines, the default first. To add an engine, add an entry here. Flags, help

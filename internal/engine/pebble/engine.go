@@ -26,8 +26,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine"
-	"github.com/dolmen-io/dolmen/internal/files"
 )
 
 // Engine is an engine.Engine on Pebble.

@@ -16,9 +16,9 @@ import (
 
 	library "github.com/cockroachdb/pebble/v2"
 
+	system "github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/pebble"
-	system "github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
 	"github.com/dolmen-io/dolmen/internal/testkit/enginetest"
 )

@@ -13,7 +13,7 @@ import (
 	"sync"
 	"unsafe"
 
-	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
 // neededFiles follows the files that a restart needs: the directory, CURRENT, the manifest and the

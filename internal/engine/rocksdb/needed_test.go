@@ -11,8 +11,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	dolmenfiles "github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine/rocksdb"
-	dolmenfiles "github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/testkit/enginetest"
 )
 

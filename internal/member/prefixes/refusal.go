@@ -3,12 +3,12 @@ package prefixes
 import (
 	"fmt"
 
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/refusal"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
-	"github.com/dolmen-io/dolmen/internal/units"
 )
 
 // kind is the reason of a refusal.

@@ -21,7 +21,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	sockets "github.com/dolmen-io/dolmen/internal/socket"
+	sockets "github.com/dolmen-io/dolmen/internal/base/socket"
 )
 
 const (

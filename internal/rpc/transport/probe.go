@@ -5,7 +5,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	sockets "github.com/dolmen-io/dolmen/internal/socket"
+	sockets "github.com/dolmen-io/dolmen/internal/base/socket"
 )
 
 // ClientProbe returns a function that reports whether the data of a streaming call waits for its

@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
-	sockets "github.com/dolmen-io/dolmen/internal/socket"
+	sockets "github.com/dolmen-io/dolmen/internal/base/socket"
 )
 
 // TestClientProbe: a stream waits for its client if either window is closed, or the socket is full.

@@ -11,7 +11,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
 func pathError(op Op, name string, err error) error {

@@ -11,7 +11,7 @@ import (
 	"math/rand/v2"
 	"sync"
 
-	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
 // Options configures a file system.

@@ -19,7 +19,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 // maxCallBytes is the most data in one system call. The scheduler cannot interrupt the call, so it

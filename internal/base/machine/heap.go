@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 // Heap is the state of Go's heap after the last garbage collection. Sizes are in bytes.
