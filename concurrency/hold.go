@@ -7,7 +7,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/lockqueue"
+	"github.com/dolmen-io/dolmen/internal/client/lockqueue"
 )
 
 // Hold represents something that is held: a lock, a slot of a semaphore, or a barrier that is up.

@@ -8,7 +8,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/lockqueue"
+	"github.com/dolmen-io/dolmen/internal/client/lockqueue"
 )
 
 const (

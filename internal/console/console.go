@@ -16,8 +16,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/server/host"
 )
 
 // ConnectFunc connects to the cluster as a user. Without a name, the connection has the rights of

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/console/host"
+	"github.com/dolmen-io/dolmen/internal/server/host"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/console/host"
+	"github.com/dolmen-io/dolmen/internal/server/host"
 )
 
 // closingCluster is a connection that only knows whether it was closed.

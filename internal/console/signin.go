@@ -8,7 +8,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/console/host"
+	"github.com/dolmen-io/dolmen/internal/server/host"
 )
 
 // admit returns the session of a request for the page of that name. If it returns nil, it has

@@ -18,7 +18,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/console/host"
+	"github.com/dolmen-io/dolmen/internal/server/host"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 )
 

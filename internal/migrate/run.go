@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 )
 
 // pollInterval is the time between two calls of ReadCluster while the run waits for a change.

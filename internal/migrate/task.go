@@ -6,8 +6,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
-	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/backoff"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/lockqueue"
+	"github.com/dolmen-io/dolmen/internal/client/lockqueue"
 )
 
 // reconnectSoon returns cfg with short pauses between attempts to connect. By default gRPC waits up

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/mirror/feed"
+	"github.com/dolmen-io/dolmen/internal/client/feed"
 )
 
 const (

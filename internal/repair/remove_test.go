@@ -9,7 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"

@@ -11,8 +11,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 

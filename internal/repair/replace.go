@@ -15,7 +15,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )

@@ -12,8 +12,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/embed"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"

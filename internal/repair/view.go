@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/config/limit"
-	"github.com/dolmen-io/dolmen/internal/refusal"
+	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 )
 
 // LimitError returns the error of a request that a limit refuses. The text names the limit, for

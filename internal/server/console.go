@@ -11,8 +11,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/server/host"
 )
 
 // consolePath is the path of the console on client URLs.

@@ -11,7 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
-	"github.com/dolmen-io/dolmen/internal/mirror/feed"
+	"github.com/dolmen-io/dolmen/internal/client/feed"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 

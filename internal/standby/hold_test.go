@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 )
 
 const mb = 1_000_000

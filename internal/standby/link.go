@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 )
 
 // requestTimeout limits a request to the other site, including the connection and the login. It

@@ -12,9 +12,9 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/client/feed"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
-	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 

@@ -14,9 +14,9 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/client/feed"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
-	"github.com/dolmen-io/dolmen/internal/mirror/feed"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )

@@ -11,7 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/dolmen-io/dolmen/internal/mirror/feed"
+	"github.com/dolmen-io/dolmen/internal/client/feed"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )

@@ -12,8 +12,8 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/mirror/feed"
-	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/client/feed"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 

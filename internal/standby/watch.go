@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
-	"github.com/dolmen-io/dolmen/internal/mirror/feed"
+	"github.com/dolmen-io/dolmen/internal/client/feed"
 )
 
 // For each 1,000 revisions that etcd sends to a watch that is behind, it copies all missing ones

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
-	"github.com/dolmen-io/dolmen/internal/refusal"
+	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 )
 
 // auditAt gives the fixture an audit log that discards its lines.

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"github.com/dolmen-io/dolmen/internal/refusal"
+	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"

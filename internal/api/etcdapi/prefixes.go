@@ -14,7 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member/prefixes"
-	"github.com/dolmen-io/dolmen/internal/refusal"
+	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )

@@ -26,7 +26,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
-	"github.com/dolmen-io/dolmen/internal/refusal"
+	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )

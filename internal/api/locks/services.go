@@ -24,7 +24,7 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
-	"github.com/dolmen-io/dolmen/internal/lockqueue"
+	"github.com/dolmen-io/dolmen/internal/client/lockqueue"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 

@@ -9,8 +9,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/client/v3/concurrency"
 
+	"github.com/dolmen-io/dolmen/internal/client/lockqueue"
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/lockqueue"
 	"github.com/dolmen-io/dolmen/internal/request"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"

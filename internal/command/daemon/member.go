@@ -23,10 +23,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server"
+	"github.com/dolmen-io/dolmen/internal/server/host"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )

@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/pflag"
 	envflags "go.etcd.io/etcd/pkg/v3/flags"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // accessFlags returns the names of etcdctl's global flags for the access to a cluster.

@@ -18,8 +18,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/base/when"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // BackupCommands returns the subcommands of "backup" that ask a running member.

@@ -11,11 +11,11 @@ import (
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/keyspace/transfer"
-	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 

@@ -13,9 +13,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/embed"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/migrate"
-	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // TestMigrate looks at a cluster of one member, which is in the place of another already, and does

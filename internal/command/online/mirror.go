@@ -14,9 +14,9 @@ import (
 	"github.com/spf13/pflag"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/mirror"
-	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // clusterFlags are the flags for the access to one of the two clusters. Without endpoints, the old

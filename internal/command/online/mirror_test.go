@@ -9,9 +9,9 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/mirror"
-	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // TestMirrorLine: a terminal has one line, a log one for each step, and what goes wrong is told

@@ -9,12 +9,12 @@ import (
 	"github.com/spf13/cobra"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/keyspace/undelete"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
-	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // pastFlags are the flags that "history", "diff" and "undo" share.

@@ -17,10 +17,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
-	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
 

@@ -16,9 +16,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/standby"
 )
 

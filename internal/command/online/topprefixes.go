@@ -11,10 +11,10 @@ import (
 	"text/tabwriter"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
-	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 

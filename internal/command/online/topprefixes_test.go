@@ -10,9 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
-	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // TestTopPrefixes: the page comes from the first member that has one.

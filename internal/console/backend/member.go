@@ -3,10 +3,10 @@ package backend
 import (
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/console"
-	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
-	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/server/host"
 )
 
 // memberDialTimeout and memberRequestTimeout are the timeouts of a member's console. They equal the

@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 

@@ -18,11 +18,11 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/console"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
-	"github.com/dolmen-io/dolmen/internal/remote"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 

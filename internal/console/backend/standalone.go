@@ -7,11 +7,11 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/console"
-	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/keyspace/past"
-	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/server/host"
 )
 
 // Standalone is the back end of a console that is a program of its own.

@@ -6,10 +6,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/console"
-	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/remote"
+	"github.com/dolmen-io/dolmen/internal/server/host"
 )
 
 // readStatus asks the members for their status, and returns the table and the problems of "dolmen

@@ -4,8 +4,8 @@ import (
 	"cmp"
 	"math"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
-	"github.com/dolmen-io/dolmen/internal/remote"
 )
 
 // Connection is a connection to a cluster, over gRPC and to the HTTP pages of its members.

@@ -6,7 +6,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
-	"github.com/dolmen-io/dolmen/internal/refusal"
+	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )

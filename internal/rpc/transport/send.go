@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/refusal"
+	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 )
 
 // queueData adds bytes to the data that the stream has to send, and queues the stream. Called with

@@ -22,7 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/embed"
-	"github.com/dolmen-io/dolmen/internal/lockqueue"
+	"github.com/dolmen-io/dolmen/internal/client/lockqueue"
 )
 
 // start returns a client of a member, and a context that bounds the test.
