@@ -221,5 +221,5 @@ func TestNoConsole(t *testing.T) {
 	linked, err := exec.Command("go", "list", "-deps", ".").Output()
 	require.NoError(t, err)
 	require.Contains(t, string(linked), "/internal/server\n")
-	require.NotRegexp(t, `(?m)^k8s\.io/|/etcdctl/|/internal/console$|/internal/command`, string(linked))
+	require.NotRegexp(t, `(?m)^k8s\.io/|/etcdctl/|/internal/tools/console$|/internal/tools/command`, string(linked))
 }

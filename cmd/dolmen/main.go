@@ -21,13 +21,13 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
-	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/backup"
-	"github.com/dolmen-io/dolmen/internal/command/daemon"
-	"github.com/dolmen-io/dolmen/internal/command/offline"
-	"github.com/dolmen-io/dolmen/internal/command/online"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/console/backend"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+	"github.com/dolmen-io/dolmen/internal/tools/command/backup"
+	"github.com/dolmen-io/dolmen/internal/tools/command/daemon"
+	"github.com/dolmen-io/dolmen/internal/tools/command/offline"
+	"github.com/dolmen-io/dolmen/internal/tools/command/online"
+	"github.com/dolmen-io/dolmen/internal/tools/console/backend"
 )
 
 // signalTimeout is how long exitProcess waits until the process is ended by the signal that it

@@ -19,10 +19,10 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/online"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+	"github.com/dolmen-io/dolmen/internal/tools/command/online"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 

@@ -118,7 +118,7 @@ func TestPlanWithEachKindOfSettings(t *testing.T) {
 }
 
 func TestPlanWithManifestOfKubeadm(t *testing.T) {
-	text, err := os.ReadFile("../../internal/swap/launch/testdata/kubeadm.yaml")
+	text, err := os.ReadFile("../../internal/tools/migration/inplace/launch/testdata/kubeadm.yaml")
 	require.NoError(t, err)
 	pki, authority := t.TempDir(), servertest.NewAuthority(t, "etcd-ca")
 	opts := harness.ClusterOptions{PeerTLS: true}

@@ -32,7 +32,7 @@ COMMAND_COVERS = $(shell echo $(COMMAND_PACKAGES) | tr ' ' ,)
 SIM_COVERS := ./internal/testkit/sim,./internal/testkit/sim/check
 
 # What differs with the build tag rocksdb.
-ROCKSDB_PACKAGES := ./internal/engine/rocksdb ./internal/config ./internal/command/offline ./embed
+ROCKSDB_PACKAGES := ./internal/engine/rocksdb ./internal/config ./internal/tools/command/offline ./embed
 
 # What goroutines of a member share, and what compiles soon for the race detector.
 SHARED_PACKAGES := ./internal/audit ./internal/state/auth ./internal/consensus ./internal/engine ./internal/state/lease ./internal/config/limit ./internal/config/live \

@@ -43,7 +43,7 @@ func listDependencies(t *testing.T, name string) []string {
 // TestOfflineToolsRunNoMember: the commands on the files of a stopped member, and what they use,
 // have no part that runs one.
 func TestOfflineToolsRunNoMember(t *testing.T) {
-	linked := listDependencies(t, "./internal/command/offline")
+	linked := listDependencies(t, "./internal/tools/command/offline")
 	for _, used := range []string{"datadir", "etcdfile"} {
 		require.Contains(t, linked, module+"/internal/"+used)
 	}

@@ -1,0 +1,264 @@
+// Package backup has the commands that read the archive of a continuous backup, and the code that
+// "dolmen snapshot restore" shares with them. They need the target and its credentials, and no
+// running member.
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
+	"github.com/dolmen-io/dolmen/internal/backup/replay"
+	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+)
+
+// NewCommand returns the command "backup". Its subcommands are those that read an archive. The
+// caller passes the others, which ask running members, as online.
+func NewCommand(p *command.Process, online ...*cobra.Command) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "backup COMMAND",
+		Short: "Inspect and verify a continuous backup, and export states from it",
+		Long: "Works on the archive that members with --backup-to write. TARGET is the same address: s3://bucket/prefix,\n" +
+			"file:///directory, or a directory. Only \"now\" and \"status\" ask a running member; the others need the\n" +
+			"target and its credentials.\n\n" +
+			"To create a member from a state in the archive, use: dolmen snapshot restore TARGET --at WHEN",
+		Example: "  dolmen backup status\n  dolmen backup list s3://bucket/prod\n" +
+			"  dolmen backup fetch s3://bucket/prod --at \"2026-12-19 14:03\" -o point.db",
+		Args: cobra.NoArgs,
+		RunE: func(*cobra.Command, []string) error {
+			return errors.New("a command is missing: fetch, label, list, now, prune, status or verify")
+		},
+	}
+	cmd.AddCommand(listCommand(p), labelCommand(p), verifyCommand(p), fetchCommand(p), pruneCommand(p))
+	cmd.AddCommand(online...)
+	return cmd
+}
+
+// pointRecord is the result of a restore as JSON.
+type pointRecord struct {
+	File      string    `json:"file,omitempty"`
+	Point     string    `json:"point_id"`
+	Revision  int64     `json:"revision"`
+	Time      time.Time `json:"time"`
+	Compacted int64     `json:"compacted"`
+	Index     uint64    `json:"raft_index"`
+	Term      uint64    `json:"raft_term"`
+	Keys      int64     `json:"keys"`
+	Cluster   string    `json:"cluster"`
+	Label     string    `json:"label,omitempty"`
+
+	// Only "verify" sets the following fields. Checksums is how many checksums of members were
+	// compared, and Compared names the full snapshot with which the state was compared. Gaps lists
+	// the gaps in the timelines of the cluster.
+	Checksums *int        `json:"checksums,omitempty"`
+	Compared  string      `json:"compared_with,omitempty"`
+	Gaps      []gapRecord `json:"gaps,omitempty"`
+}
+
+func newPointRecord(p *reader.Point, r *replay.Point) pointRecord {
+	return pointRecord{
+		Point:     p.ID.String(),
+		Revision:  r.Revision,
+		Time:      p.Time.Local(),
+		Compacted: r.Compacted,
+		Index:     r.Index,
+		Term:      r.Term,
+		Keys:      r.Keys, Cluster: p.Cluster.ID, Label: p.Cluster.Label,
+	}
+}
+
+// fetchCommand returns the command "backup fetch".
+func fetchCommand(p *command.Process) *cobra.Command {
+	var (
+		source   Source
+		form     command.Format
+		out      string
+		skipHash bool
+	)
+
+	cmd := &cobra.Command{
+		Use:   "fetch TARGET",
+		Short: "Write a state of the archive as a snapshot file, which etcd reads too",
+		Long: "Restores a state of the archive and writes it to a snapshot file, as \"dolmen ctl snapshot save\" would have\n" +
+			"done at that moment. If --at is a time, the file has all changes up to that time. If it is a revision, the\n" +
+			"file also has what changed before the next revision, such as leases and users.\n\n" +
+			"\"dolmen snapshot restore\" and \"etcdutl snapshot restore\" make members from the file.",
+		Example: "  dolmen backup fetch s3://bucket/prod --at 14:03 -o point.db\n" +
+			"  dolmen backup fetch /mnt/backups/dolmen/prod --at 48211 -o point.db",
+		Args: command.OneArgument("target"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if out == "" {
+				return fmt.Errorf("the file to write is missing; type:\n  dolmen %s -o point.db",
+					command.ShellQuote(source.writeExactTime(p.Args, time.Now())))
+			}
+
+			const interrupted = "Interrupted. No file was written. Run the same command again."
+			return p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) error {
+				if _, err := os.Lstat(out); err == nil {
+					return fmt.Errorf("%s already exists; choose another name with -o", out)
+				}
+
+				start := time.Now()
+				a, end, err := source.OpenForRestore(ctx, p, args[0], form)
+				if err != nil {
+					return err
+				}
+				defer end()
+
+				a.AcceptsDifferences = skipHash
+				point, restored, err := source.fetch(ctx, a, out)
+				if err != nil {
+					return err
+				}
+
+				end() // erases the progress bar
+				record := newPointRecord(point, restored)
+				record.File = out
+				return form.Print(p.Stdout, record,
+					fmt.Sprintf(
+						"Wrote %s in %v: %s.\nPoint ID: %s\nMake a member from it with: dolmen snapshot restore %s --data-dir new.etcd\n",
+						out, time.Since(start).Round(time.Millisecond), point, point.ID,
+						command.Quote(out)))
+			})
+		},
+	}
+
+	source.AddFlags(cmd.Flags())
+	source.AddPointFlags(cmd.Flags(), "latest")
+	cmd.Flags().StringVarP(&out, "output", "o", "", "the file to write; it must not exist")
+	cmd.Flags().BoolVar(&skipHash, "skip-hash-check", false, "accept data whose checksum differs from that of a member")
+	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	return cmd
+}
+
+// fetch writes the state that the flags name to the new snapshot file out. Temporary files are in a
+// directory beside it.
+func (s *Source) fetch(ctx context.Context, a *reader.Archive, out string) (*reader.Point, *replay.Point, error) {
+	scratch := out + ".restoring"
+	point, err := s.Find(ctx, a, scratch)
+	if err != nil {
+		return nil, nil, err
+	}
+	a.AnnounceState(point)
+	restored, err := a.Restore(ctx, point, scratch, out)
+	return point, restored, err
+}
+
+// verifyCommand returns the command "backup verify".
+func verifyCommand(p *command.Process) *cobra.Command {
+	var (
+		source  Source
+		form    command.Format
+		scratch string
+	)
+
+	cmd := &cobra.Command{
+		Use:   "verify TARGET",
+		Short: "Restore a state of the archive, compare it with the members' data, and discard it",
+		Long: "Replays the archive from one full snapshot past the next, if there are two, up to a state. " +
+			"Checksums of the\n" +
+			"keys must match those that members computed while they ran, and leases, users, roles and members " +
+			"must equal\n" +
+			"those of the next full snapshot. It needs disk space for two and a half copies of the data,\n" +
+			"plus half a GiB. At the end it says which state can be restored, and where the archive has gaps. " +
+			"The exit status\n" +
+			"is 1 if the state cannot be restored, or if something is damaged or different.",
+		Example: "  dolmen backup verify s3://bucket/prod\n  dolmen backup verify /mnt/backups/dolmen/prod --at 14:03 --scratch-dir /var/tmp",
+		Args:    command.OneArgument("target"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+				dir, err := os.MkdirTemp(scratch, "dolmen-verify-")
+				if err != nil {
+					return fmt.Errorf("--scratch-dir: %w", err)
+				}
+				point, restored, comparedFull, err := source.verify(ctx, p, args[0], form, dir)
+				if err = errors.Join(err, os.RemoveAll(dir)); err != nil {
+					return markForDrill(p, err)
+				}
+
+				record := newPointRecord(point, restored)
+				record.Checksums = &restored.Checksums
+				if restored.Compared {
+					record.Compared = comparedFull.Name()
+				}
+				for _, l := range point.Cluster.Lines {
+					record.Gaps = append(record.Gaps, listGaps(l)...)
+				}
+				text := describeVerified(source.repeatTarget(args[0]), point, restored, comparedFull, record.Gaps)
+				return form.Print(p.Stdout, record, text)
+			})
+		},
+	}
+
+	source.AddFlags(cmd.Flags())
+	source.AddPointFlags(cmd.Flags(), "latest")
+	cmd.Flags().StringVar(&scratch, "scratch-dir", "", "directory for temporary files (default: the system's)")
+	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	return cmd
+}
+
+// markForDrill gives the error of "backup verify" its own exit status if a member's drill runs the
+// command and the target is not available. The drill then does not report the archive as damaged.
+func markForDrill(p *command.Process, err error) error {
+	if command.Getenv(p.Environ, writer.DrillVariable) != "" && errors.Is(err, archive.ErrUnavailable) {
+		return command.NewExitError(writer.StatusUnavailable, err)
+	}
+	return err
+}
+
+// describeVerified describes a state that was restored on trial, for people. comparedFull is the
+// full snapshot with which it was compared, if restored.Compared is set. target has the arguments
+// that name the archive, for the command line that the text suggests.
+func describeVerified(
+	target string, point *reader.Point, restored *replay.Point, comparedFull *archive.Full, gaps []gapRecord,
+) string {
+	text := fmt.Sprintf("The archive is sound up to %s.\n", point)
+	if len(gaps) > 0 {
+		text = fmt.Sprintf("The archive has gaps, but %s can be restored.\n", point)
+		for _, g := range gaps {
+			text += g.String() + "\n"
+		}
+	}
+
+	text += fmt.Sprintf("Cluster: %s, with %d keys then.\n", reader.DescribeCluster(point.Cluster), restored.Keys)
+	switch {
+	case restored.Compared:
+		text += fmt.Sprintf("Compared: %d checksums of members, and the full snapshot at revision %d.\n",
+			restored.Checksums, comparedFull.Revision)
+	case restored.Checksums > 0:
+		text += fmt.Sprintf("Compared: %d checksums of members.\n", restored.Checksums)
+	default:
+		text += "Compared: nothing, because the archive has no member checksum before this state.\n"
+	}
+
+	return text +
+		fmt.Sprintf(
+			"Point ID: %s\nThis state can be restored. Make a member from it with: dolmen snapshot restore %s --at=%s --data-dir new.etcd\n",
+			point.ID, target, point.ID)
+}
+
+// verify checks that the state which the flags select can be restored from the archive at url. The
+// results besides its point are those of reader.Archive.Verify.
+func (s *Source) verify(ctx context.Context, p *command.Process, url string, form command.Format, scratch string) (
+	point *reader.Point, restored *replay.Point, comparedFull *archive.Full, err error,
+) {
+	a, end, err := s.OpenForRestore(ctx, p, url, form)
+	if err != nil {
+		return nil, nil, nil, err
+	}
+	defer end()
+
+	point, err = s.Find(ctx, a, scratch)
+	if err != nil {
+		return nil, nil, nil, err
+	}
+	restored, comparedFull, err = a.Verify(ctx, point, scratch)
+	return point, restored, comparedFull, err
+}

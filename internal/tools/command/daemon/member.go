@@ -1,0 +1,394 @@
+// Package daemon runs the processes that serve clients until a signal stops them: members and
+// proxies.
+package daemon
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"runtime"
+	"runtime/debug"
+	"syscall"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/version"
+	"go.etcd.io/etcd/pkg/v3/netutil"
+	"go.uber.org/zap"
+	"go.uber.org/zap/zapcore"
+
+	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/server"
+	"github.com/dolmen-io/dolmen/internal/server/host"
+	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+)
+
+// program is a process that runs a member.
+type program struct {
+	*command.Process
+	// suggest returns a hint to append to the error for an unknown flag, or "" if there is none.
+	suggest func() string
+
+	// newTriggers returns the channels that trigger a look at the configuration file. Until it is
+	// called, SIGHUP ends the process.
+	newTriggers func() reloadTriggers
+	open        opener
+}
+
+// RunMember runs a member until it ends. The flags, the environment and the configuration file
+// describe the member. suggest returns a hint to append to the error for an unknown flag, or "" if
+// there is none. newConsole creates the console, if the flags ask for one.
+func RunMember(process *command.Process, suggest func() string, newConsole host.NewConsole) command.Outcome {
+	p := &program{
+		Process: process, suggest: suggest, open: followPodRules(newOpener(newConsole), process.Environ),
+		newTriggers: func() reloadTriggers {
+			return reloadTriggers{hangups: notifyHangups(), clock: deadline.NewTicker(pollInterval).C}
+		},
+	}
+	return p.run()
+}
+
+// opener starts a member. The context ends the opening, not the member.
+type opener func(context.Context, *config.Config, *zap.Logger) (runningMember, error)
+
+// runningMember is a member that runs.
+type runningMember interface {
+	// Ready is closed when the member serves clients.
+	Ready() <-chan struct{}
+	// Done is closed when the member has stopped for any reason.
+	Done() <-chan struct{}
+	// Err is why the member stopped by itself; nil if it was asked to or was removed. Valid after
+	// Done.
+	Err() error
+	// Reload takes from a configuration what may change while the member runs. After an error
+	// nothing has changed.
+	Reload(*config.Config) error
+	// Stop stops the member gracefully, in the time that the context allows.
+	Stop(context.Context) error
+}
+
+// run reads the settings, opens the log and runs the member. It reports most errors in the settings
+// to the log, because operators look there first. handleParseError prints the others directly.
+func (p *program) run() command.Outcome {
+	// The first call installs the signal handler. From now on, SIGINT and SIGTERM wait in a channel
+	// instead of ending the process.
+	p.StopSignals()
+
+	// Even after an error, cfg has the settings that were read so far, so the log can be opened.
+	cfg, notices, settingsErr := config.Parse(p.Args, p.Environ, engines.DescribeAll())
+	if status, done := p.handleParseError(cfg, settingsErr); done {
+		return command.Outcome{Status: status}
+	}
+
+	lg, logErr := openLog(p.Process, cfg)
+	if logErr != nil {
+		// Open a log with the default settings instead, to which runMember reports one error. An
+		// error of Parse has priority over that of the log.
+		if settingsErr == nil {
+			settingsErr = &logError{logErr}
+		}
+		if lg, logErr = openLog(p.Process, config.Default()); logErr != nil {
+			fmt.Fprintln(p.Stderr, logErr)
+			return command.Outcome{Status: command.StatusFailed}
+		}
+	}
+
+	outcome := p.runMember(cfg, notices, settingsErr, lg)
+	if err := lg.Close(); err != nil {
+		fmt.Fprintln(p.Stderr, "closing the log:", err)
+	}
+	return outcome
+}
+
+// handleParseError prints those results of config.Parse that do not belong in the log: a wrong
+// usage, a malformed URL in the configuration file, and --help and --version, which Parse also
+// returns as errors. done is then true, and the process should exit with status. For nil and all
+// other errors it does nothing.
+func (p *program) handleParseError(cfg *config.Config, err error) (status int, done bool) {
+	var (
+		usage   *config.UsageError
+		fileURL *config.FileURLError
+	)
+	switch {
+	case errors.Is(err, config.ErrHelp):
+		// The usage goes to standard output, unlike etcd's, so that a pager shows it.
+		fmt.Fprintf(p.Stdout, "%s\n%s", config.Usage(p.Name), config.Help(engines.DescribeAll()))
+		return command.StatusOK, true
+	case errors.Is(err, config.ErrVersion):
+		fmt.Fprint(p.Stdout, ReadVersions())
+		return command.StatusOK, true
+	case errors.As(err, &usage):
+		fmt.Fprintln(p.Stderr, start.AddWayBack(cfg, errors.New(usage.Error()+p.suggest())))
+		return p.permanentFailureStatus(command.StatusUsage), true
+	case errors.As(err, &fileURL):
+		fmt.Fprintln(p.Stderr, fileURL)
+		return p.permanentFailureStatus(command.StatusFailed), true
+	}
+	return 0, false
+}
+
+// runMember completes the configuration, checks the data directory, opens a member and runs it
+// until it ends. settingsErr is the error of reading the settings or of opening the log with them.
+// If it is not nil, runMember logs it and opens no member.
+func (p *program) runMember(
+	cfg *config.Config, notices config.Notices, settingsErr error, log *telemetry.Logger,
+) command.Outcome {
+	lg := log.Logger
+	restoreGlobalLogs := redirectGlobalLogs(cfg, lg, p.Environ)
+	defer restoreGlobalLogs()
+	notices.Log(lg)
+	lg.Info("Running: ", zap.Strings("args", append([]string{p.Name}, config.HidePasswords(p.Args)...)))
+
+	if settingsErr != nil {
+		logConfigError(lg, start.AddWayBack(cfg, settingsErr))
+		return command.Outcome{Status: p.setupFailureStatus(settingsErr)}
+	}
+
+	// cfg.Complete below adds defaults to cfg. The reloader and checkDefaultDataDir need the
+	// settings as they were read, without these defaults.
+	asRead := *cfg
+
+	// SIGHUP usually causes a reload: newTriggers installs its handler. A member on a terminal and
+	// without a configuration file gets no handler, so that closing the terminal ends it, as it
+	// ends etcd.
+	var triggers reloadTriggers // the zero value never fires
+	endsOnHangup := cfg.File.Path == "" && p.Terminal
+	if !endsOnHangup {
+		triggers = p.newTriggers()
+	}
+
+	completionNotices := cfg.Complete(netutil.GetDefaultHost)
+	completionNotices.Log(lg)
+	warnOfBitnamiData(cfg.DataDir, lg)
+	if err := errors.Join(checkDefaultDataDir(&asRead, cfg.DataDir), inspectDataDir(cfg.DataDir, lg)); err != nil {
+		logFatal(lg, dataDirUnusable, zap.String("data-dir", cfg.DataDir), zap.Error(err))
+		return command.Outcome{Status: p.setupFailureStatus(err)}
+	}
+	return p.openAndSupervise(cfg, &asRead, triggers, log)
+}
+
+// openAndSupervise opens a member with cfg, and runs it until it ends. Whenever one of the triggers
+// fires meanwhile, it applies changes of the configuration file to the member. It finds the changes
+// by comparing the file with asRead, which is cfg without the defaults that Config.Complete adds.
+func (p *program) openAndSupervise(
+	cfg, asRead *config.Config, triggers reloadTriggers, log *telemetry.Logger,
+) command.Outcome {
+	lg := log.Logger
+
+	// Opening may take long, so a signal cancels it.
+	var m runningMember
+	status := &unitStatus{}
+	sig, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg, sig) },
+		func(ctx context.Context) (err error) {
+			m, err = p.open(ctx, cfg, status.watch(lg))
+			return err
+		})
+	switch wasSignaled := sig != 0; {
+	case wasSignaled && err != nil:
+		lg.Info("stopped before the member was open", zap.Error(err))
+		return command.Outcome{Signal: sig}
+	case wasSignaled: // the signal came too late to keep the member from opening
+		return stopMember(m, sig, cfg.ShutdownTimeout, lg)
+	case err != nil:
+		p.logStartError(lg, cfg, err)
+		return command.Outcome{Status: p.openFailureStatus(err)}
+	}
+
+	stopTrimmer := startTrimmer() // it returns unused memory to the operating system
+	defer stopTrimmer()
+	stopReloader := startReloader(&reloader{lg: log, member: m, running: asRead}, triggers)
+	defer stopReloader()
+	return p.superviseMember(m, status, cfg.ShutdownTimeout, lg)
+}
+
+// superviseMember waits until an open member ends by itself or a signal arrives. After a signal it
+// stops the member, and waits at most stopTimeout for that.
+func (p *program) superviseMember(
+	m runningMember, status *unitStatus, stopTimeout time.Duration, lg *zap.Logger,
+) command.Outcome {
+	ready := m.Ready()
+	for {
+		select {
+		case <-ready:
+			notifyReady(lg)
+			status.end()
+			ready = nil // so that the closed channel is not selected again
+		case sig := <-p.StopSignals():
+			logSignal(lg, sig)
+			return stopMember(m, sig.(syscall.Signal), stopTimeout, lg)
+		case <-m.Done():
+			if err := m.Err(); err != nil {
+				if !errors.Is(err, start.ErrForceRequested) { // no fault, but the supervisor must restart
+					logFatal(lg, "member failed", zap.Error(err))
+				}
+				return command.Outcome{Status: p.memberFailureStatus(err)}
+			}
+			return command.Outcome{Status: command.StatusOK}
+		}
+	}
+}
+
+// stopMember stops a member after a signal, and waits at most stopTimeout. The process is then to
+// end by the same signal.
+func stopMember(m runningMember, sig syscall.Signal, stopTimeout time.Duration, lg *zap.Logger) command.Outcome {
+	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
+	defer cancel()
+	switch err := m.Stop(ctx); {
+	case errors.Is(err, files.ErrGone):
+		lg.Error("member has stopped without its files; replace it, or restore a snapshot if no majority has the data",
+			zap.Error(err))
+	case err != nil:
+		lg.Warn("member did not stop cleanly; all acknowledged writes are in its raft log", zap.Error(err))
+	}
+	return command.Outcome{Signal: sig}
+}
+
+// logFatal writes a line at fatal level and returns, so that the caller still closes what it has
+// opened. zap's own Fatal exits instead. The line has no stack trace, which would hide the message:
+// the errors logged here are not faults of the program.
+func logFatal(lg *zap.Logger, message string, fields ...zap.Field) {
+	ce := lg.WithOptions(zap.AddCallerSkip(1), zap.AddStacktrace(zapcore.InvalidLevel),
+		zap.WithFatalHook(noExitHook{})).Check(zapcore.FatalLevel, message)
+	if ce != nil {
+		ce.Write(fields...)
+	}
+}
+
+type noExitHook struct{}
+
+// OnWrite does nothing. zap's default hook exits after a fatal line.
+func (noExitHook) OnWrite(*zapcore.CheckedEntry, []zapcore.Field) {}
+
+// newOpener returns the opener of a real member.
+func newOpener(newConsole host.NewConsole) opener {
+	return func(ctx context.Context, cfg *config.Config, lg *zap.Logger) (runningMember, error) {
+		return openMember(ctx, cfg, lg, newConsole)
+	}
+}
+
+// openMember starts the member that the configuration describes. It first adapts the whole process:
+// the number of threads that run Go code, the memory settings and the timeouts of peer connections.
+func openMember(
+	ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole,
+) (runningMember, error) {
+	machine.RaiseGOMAXPROCS()
+	tuneMemory(cfg, machine.ReadMemory(os.DirFS("/")), os.Environ(), lg)
+	if cfg.MemoryMlock {
+		if err := machine.LockMemory(); err != nil {
+			return nil, err
+		}
+	}
+
+	// The member tests its backup by running this program. If the program's path is unknown, the
+	// member skips that test.
+	if path, err := os.Executable(); err == nil {
+		cfg.Program = path
+	}
+
+	peers.SetTimeouts(cfg.RaftReadTimeout, cfg.RaftWriteTimeout)
+	m, err := server.OpenWithConsole(ctx, cfg, lg, newConsole)
+	if err != nil {
+		return nil, err // not m: a nil *Member in an interface is not nil
+	}
+	return m, nil
+}
+
+// tuneMemory sets the garbage collector's target and memory limit to suit the memory of the
+// machine. It belongs to the program and not to the member, because it affects the whole process,
+// and a program that embeds a member needs memory for other things.
+func tuneMemory(cfg *config.Config, has machine.Memory, environ []string, lg *zap.Logger) {
+	machine.TuneMalloc()
+	shares := machine.DivideMemory(cfg.MemoryBudget, has)
+	// GOGC is the operator's own setting for the collector, and has priority.
+	if command.Getenv(environ, "GOGC") == "" {
+		share := shares.Total / garbageShare
+		machine.SetMinGarbage(min(share, lowGarbage), min(share, highGarbage), min(share, peakGarbage))
+	}
+	limit := memoryLimit(shares, cfg.StorageEngine, has, environ)
+	if limit == 0 {
+		return // GOMEMLIMIT is set, or the size of the memory is unknown
+	}
+	debug.SetMemoryLimit(limit)
+	lg.Info("soft limit of Go's memory, in bytes", zap.Int64("limit", limit))
+}
+
+// startTrimmer starts a goroutine that returns unused memory to the operating system whenever the
+// process is idle. The returned function ends it.
+func startTrimmer() (end func()) {
+	done, ended := make(chan struct{}), make(chan struct{})
+	go func() {
+		defer close(ended)
+		machine.NewTrimmer().Run(done)
+	}()
+	return func() {
+		close(done)
+		<-ended
+	}
+}
+
+const (
+	// nonHeapShare reserves a tenth of the memory for uses outside Go's heap and outside every
+	// budget: thread stacks, pages of the program, and pages of files that are being written.
+	nonHeapShare = 10
+	// minMemoryLimit is the lowest limit, in bytes. With a limit that the heap cannot meet, the
+	// collector would run all the time.
+	minMemoryLimit = 64 << 20
+	// garbageShare is the part of the memory budget that may always be garbage: an eighth, but at
+	// most lowGarbage bytes with a small heap. A larger heap gets up to highGarbage bytes. With
+	// more, a member would need more memory than etcd under the traffic of Kubernetes. peakGarbage
+	// is for a high rate of allocation, such as that of 15,000 puts a second.
+	garbageShare = 8
+	lowGarbage   = 40 << 20
+	highGarbage  = 128 << 20
+	peakGarbage  = 192 << 20
+)
+
+// memoryLimit returns the limit for Go's heap in bytes: the memory of the process without the part
+// that the engine uses outside the heap. It is 0 if GOMEMLIMIT is set, or if the size of the memory
+// is unknown.
+func memoryLimit(shares machine.Budget, engine string, has machine.Memory, environ []string) int64 {
+	if command.Getenv(environ, "GOMEMLIMIT") != "" {
+		return 0
+	}
+	available := has.Available()
+	if available <= 0 {
+		return 0
+	}
+	limit := available - available/nonHeapShare
+	if !engines.IsInMemory(engine) {
+		limit -= shares.BlockCache + shares.MemTables
+	}
+	return max(limit, minMemoryLimit)
+}
+
+// Versions is the output of "dolmen version".
+type Versions struct {
+	Etcd   string `json:"etcd"` // the version of etcd that this program is compatible with
+	GitSHA string `json:"git_sha"`
+	Go     string `json:"go"`
+	OS     string `json:"os"`
+	Arch   string `json:"arch"`
+	Dolmen string `json:"dolmen"`
+}
+
+// ReadVersions returns the versions of this program.
+func ReadVersions() Versions {
+	return Versions{
+		version.Version, httpapi.ReadCommit(), runtime.Version(), runtime.GOOS, runtime.GOARCH,
+		httpapi.ReadDolmenVersion().Dolmen,
+	}
+}
+
+// String returns etcd's four lines, which tools parse, and then Dolmen's own.
+func (v Versions) String() string {
+	return fmt.Sprintf("etcd Version: %s\nGit SHA: %s\nGo Version: %s\nGo OS/Arch: %s/%s\nDolmen Version: %s\n", v.Etcd,
+		v.GitSHA, v.Go, v.OS, v.Arch, v.Dolmen)
+}

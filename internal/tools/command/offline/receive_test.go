@@ -1,0 +1,54 @@
+package offline
+
+import (
+	"bytes"
+	"encoding/json"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
+	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
+	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+)
+
+// TestSnapshotReceive: receive accepts the ID that verify prints, and explains usual mistakes.
+func TestSnapshotReceive(t *testing.T) {
+	file := snapshotFile(t)
+	data, err := os.ReadFile(file)
+	require.NoError(t, err)
+	_, id, _ := strings.Cut(call(t, command.StatusOK, "snapshot", "verify", file).Out.String(), "Point ID:")
+
+	for _, tc := range []struct {
+		id, volume string
+		input      []byte
+		status     int
+		want       string
+	}{
+		{id, ".", data, command.StatusOK, "restore.point=" + strings.TrimSpace(id)},
+		{id, ".", nil, command.StatusFailed, "the flag -i"},
+		{id, ".", data[:len(data)-1], command.StatusFailed, "the whole, uncompressed file"},
+		{id, "missing", data, command.StatusFailed, "run this command in a pod"},
+		{"file-00000000.4.1", ".", data, command.StatusFailed, "a different snapshot"},
+		{"backup.db", ".", data, command.StatusUsage, "is not the point ID"},
+	} {
+		c := commandtest.New(t, "dolmen", "snapshot", "receive", tc.id, "--volume", tc.volume)
+		cmd := SnapshotCommand(&c.Process)
+		cmd.SetIn(bytes.NewReader(tc.input))
+		require.Equal(t, tc.status, c.Run(cmd).Status, c.Errs.String())
+		require.Contains(t, c.Out.String()+c.Errs.String(), tc.want)
+	}
+}
+
+func TestVerifyPrintsHighPoint(t *testing.T) {
+	c := call(t, command.StatusOK, "snapshot", "verify", snapshotFile(t), "--high-revisions", "--json")
+	var record struct {
+		Point string `json:"point_id"`
+	}
+	require.NoError(t, json.Unmarshal(c.Out.Bytes(), &record))
+	point, _ := snapfile.ParsePointID(record.Point)
+	require.True(t, reader.IsHigh(point.FirstRevision()), record.Point)
+}

@@ -1,0 +1,435 @@
+package offline
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/datadir/seed"
+	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/state/alarm"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+	"github.com/dolmen-io/dolmen/internal/tools/command/backup"
+)
+
+// restoreFlags are the flags of "snapshot restore".
+type restoreFlags struct {
+	name, cluster, token, peerURLs string
+	dataDir, walDir, engine        string
+	skipHash, compacted            bool
+	bump, mmap                     uint64
+	format                         command.Format
+
+	// source and keep are for a restore from an archive. keep says that the new cluster has the
+	// revisions of the archive, and does not raise them.
+	source backup.Source
+	keep   bool
+
+	// asMember, join and expect make the restore read the member's settings, see usesSettings.
+	asMember     bool
+	join, expect string
+
+	// emptyCluster says that --initial-cluster was given with an empty value. The restore then also
+	// reads the member's settings if they may name other members, see usesSettings.
+	emptyCluster bool
+
+	// wroteScratch says that the temporary snapshot file in the data directory belongs to this
+	// restore.
+	wroteScratch bool
+
+	// scaleWarning is the warning about the size of the new revisions, see warnOfScale.
+	scaleWarning string
+}
+
+// forgetDefaults keeps the defaults of flags such as --name from overriding the member's settings
+// in the environment. If the restore may read these settings, each such flag that the operator has
+// not given is set to "". forgetDefaults also sets f.emptyCluster.
+func (f *restoreFlags) forgetDefaults(flags *pflag.FlagSet) {
+	f.emptyCluster = flags.Changed("initial-cluster") && f.cluster == ""
+	mayUseSettings := f.asMember || f.join != "" || f.expect != "" || f.emptyCluster
+	if !mayUseSettings {
+		return
+	}
+
+	for name, value := range map[string]*string{
+		"name": &f.name, "initial-cluster": &f.cluster, "initial-cluster-token": &f.token,
+		"initial-advertise-peer-urls": &f.peerURLs, "storage-engine": &f.engine,
+	} {
+		if !flags.Changed(name) {
+			*value = ""
+		}
+	}
+}
+
+// run restores a member. from is the path of a snapshot file or of a member's data, or the URL of
+// an archive.
+func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string) error {
+	switch {
+	case (f.bump > 0) != f.compacted:
+		return errors.New("--bump-revision and --mark-compacted must be used together")
+	case f.bump > math.MaxInt64:
+		return fmt.Errorf("--bump-revision %d is larger than the highest possible revision", f.bump)
+	}
+	cfg, err := f.config(p.Environ)
+	if err != nil {
+		return err
+	}
+
+	const interrupted = "The restore was interrupted, and its files were removed. Run it again."
+	return p.RunOrExplain(ctx, interrupted, func(ctx context.Context) error {
+		return f.restoreMember(ctx, p, cfg, from)
+	})
+}
+
+// restoreMember creates the data directory of the member that cfg describes. from names the source:
+// a snapshot file, the data of a member, or an archive. Only founders, the initial members of the
+// new cluster, are restored. Other machines get the data when they join.
+func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cfg *config.Config, from string) error {
+	m, err := planMember(ctx, cfg)
+	if err != nil {
+		return err
+	}
+
+	// If neither the flags nor the settings list the members, this one becomes a cluster of its
+	// own. With --as-member, m.restore refuses that if the backup had several members.
+	areMembersListed := f.cluster != "" || !cfg.InitialClusterOmitted || len(cfg.Join) > 0
+	m.lacksSettings = f.asMember && !areMembersListed
+
+	// A machine that is no founder is skipped, unless --at is a value such as "latest", which may
+	// mean another state on each machine. The restore then goes on only to find that state, and
+	// fails with an error that names its point ID, to be used on all machines.
+	isFounder, mustResolveAt := m.noFounder == nil, f.choosesPoint(from)
+	if !isFounder && !mustResolveAt {
+		return f.skipMember(p, m)
+	}
+
+	if f.cluster == "" && !f.usesSettings(p.Environ) {
+		fmt.Fprintln(p.Stderr, "Warning: --initial-cluster is empty, so this member becomes a cluster of its own. "+
+			"If the cluster has several members, restore each with the same --initial-cluster, or the same "+
+			"--join and --expect.")
+	}
+	return f.restoreAndClean(ctx, p, m, from)
+}
+
+// restoreAndClean restores a member from an archive or a file. Afterwards it removes the temporary
+// snapshot file that the restore may have written into the data directory. After an error it also
+// removes the data directory, if the restore has created it and it is empty.
+func (f *restoreFlags) restoreAndClean(ctx context.Context, p *command.Process, m newMember, from string) (err error) {
+	isNewDir := !fileExists(m.cfg.DataDir)
+	defer func() {
+		file := datadir.RestoreScratchPath(m.cfg.DataDir) + datadir.SnapshotSuffix
+		if f.wroteScratch && fileExists(file) {
+			err = errors.Join(err, os.Remove(file))
+		}
+		if err != nil && isNewDir {
+			_ = os.Remove(m.cfg.DataDir) // this fails if the directory is not empty, which is intended
+		}
+	}()
+
+	if isArchive := f.source.HasPoint() && !isFile(from); isArchive {
+		return f.restorePoint(ctx, p, m, from)
+	}
+	return f.restoreFile(ctx, p, m, from)
+}
+
+// choosesPoint reports whether the restore still has to resolve --at to a point ID.
+func (f *restoreFlags) choosesPoint(from string) bool {
+	if !f.source.HasPoint() || f.source.IsPointID() {
+		return false
+	}
+	// IsPointID knows only the IDs of archives. For a file, --at is either "latest" or an ID.
+	return !isFile(from) || isLatest(f.source.At())
+}
+
+// isFile reports whether from is a snapshot file or the data of a member, and so no archive.
+func isFile(from string) bool {
+	info, err := os.Stat(from)
+	_, isMember := findMemberData(from)
+	return isMember || err == nil && !info.IsDir()
+}
+
+// prepareScratch is seed.PrepareScratch, and records that the temporary file belongs to this call.
+func (f *restoreFlags) prepareScratch(m newMember) (dir, file string, err error) {
+	if dir, file, err = seed.PrepareScratch(m.cfg); err == nil {
+		f.wroteScratch = true
+	}
+	return dir, file, err
+}
+
+// skipMember tells the operator that nothing is restored on this machine: it is no founder, and
+// gets its data by joining the restored cluster. It returns an error instead if the machine cannot
+// find itself in --join, or if the data directory is not empty.
+func (f *restoreFlags) skipMember(p *command.Process, m newMember) error {
+	// A machine that does not find its address in --join may be a founder nevertheless, for example
+	// behind NAT. If it were skipped, it would start without data.
+	if errors.Is(m.noFounder, config.ErrNotInJoin) {
+		return m.noFounder
+	}
+
+	// The directory must be empty, or the member would start with its old data instead of joining.
+	if err := seed.CheckTarget(m.cfg); err != nil {
+		return err
+	}
+
+	record := struct {
+		DataDir string `json:"data_dir"`
+		Joins   bool   `json:"joins"`
+	}{m.cfg.DataDir, true}
+	return f.format.Print(p.Stdout, record, fmt.Sprintf("Nothing was restored here: %v.\n"+
+		"Restore the founders, and start this member with its empty directory: it gets the data from them.\n"+
+		"If no machine is a founder, first give all of them the same --join with their addresses, and --expect "+
+		"with their number.\n",
+		m.noFounder))
+}
+
+// needsPointID reports whether --at must be a point ID, because other machines need the same state.
+// The settings of one member do not show whether others have joined it.
+func (f *restoreFlags) needsPointID(m newMember) bool {
+	return f.asMember || len(m.cluster.Members) != 1
+}
+
+// demandPointID returns the error that names the point ID with which all machines are restored.
+func demandPointID(p *command.Process, state string, id fmt.Stringer) error {
+	return fmt.Errorf("all members must begin with the same state, but this --at may mean another state on "+
+		"each machine. On this machine it means %s. "+
+		"Restore every member, also those on other machines, with --at=%s; for this one type:\n  dolmen %s",
+		state, id, command.ShellQuote(backup.SetFlag(p.Args, "at", id.String())))
+}
+
+// othersAt says how the other members are restored from a point.
+func othersAt(id fmt.Stringer) string {
+	return fmt.Sprintf("with --at=%s, which must print the same cluster ID", id)
+}
+
+// restoreCommand returns the command "snapshot restore".
+func restoreCommand(p *command.Process) *cobra.Command {
+	var f restoreFlags
+	def := config.Default()
+	cmd := &cobra.Command{
+		Use:   "restore FILE|TARGET",
+		Short: "Create a data directory for a new cluster from a snapshot or a continuous backup",
+		Long: `Creates the data directory for a member of a new cluster, with the data of a snapshot. Keys, their
+history, leases, users, roles and alarms are kept; the members are those of --initial-cluster. Each member of
+the new cluster is restored from the same file, with the same --initial-cluster and its own --name, and then
+started on its directory.
+
+--as-member takes the settings from the variables with which the member starts, such as DOLMEN_JOIN and
+DOLMEN_EXPECT. With --join, the machines that would found a new cluster are restored, and the others join them.
+
+With --at the data comes from the archive that members with --backup-to write, as of a time or a revision. A
+file has only the state "latest". Revisions are raised, so that no client sees one twice. The other members of
+the new cluster need the same state: restore them with the point ID that is printed.
+
+With --skip-hash-check, FILE can be the data directory of a stopped member, or its member/snap/db.`,
+		Example: `  dolmen snapshot restore backup.db --data-dir default.etcd
+  dolmen snapshot restore s3://bucket/prod --at 14:03 --data-dir default.etcd
+  dolmen --data-dir default.etcd`,
+		Args: command.OneArgument("file"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			f.forgetDefaults(cmd.Flags())
+			if err := f.checkPointFlags(args[0]); err != nil {
+				return err
+			}
+			return f.run(cmd.Context(), p, args[0])
+		},
+	}
+
+	flags := cmd.Flags()
+	flags.StringVar(&f.dataDir, "data-dir", "",
+		"directory to create, which must be empty or not exist (default <name>.etcd)")
+	flags.StringVar(&f.walDir, "wal-dir", "",
+		"directory for the raft log, which must be empty or not exist (default in --data-dir)")
+	flags.StringVar(&f.cluster, "initial-cluster", def.InitialCluster,
+		"members of the new cluster, as name=url,name=url")
+	flags.StringVar(&f.token, "initial-cluster-token", def.InitialClusterToken,
+		"token that distinguishes this cluster from others")
+	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", def.AdvertisePeerURLs[0].String(),
+		"peer URLs of this member, as in --initial-cluster")
+	flags.StringVar(&f.name, "name", def.Name, "name of this member")
+	flags.BoolVar(&f.asMember, "as-member", false,
+		"read the other settings from the member's variables or configuration file; --at must then be "+
+			"a point ID")
+	flags.StringVar(&f.join, "join", "",
+		"instead of --initial-cluster: the member's --join; write https:// before the addresses if members use TLS")
+	flags.StringVar(&f.expect, "expect", "", "with --join: the member's --expect")
+	flags.StringVar(&f.engine, "storage-engine", def.StorageEngine,
+		"storage engine of the member: "+command.JoinWithOr(engines.DescribeAll().Names()))
+	flags.BoolVar(&f.skipHash, "skip-hash-check", false, "accept data without a checksum: a member's directory, or "+
+		"an etcd member's own file; with --at: accept data whose checksum differs from that of a member")
+	flags.Uint64Var(&f.bump, "bump-revision", 0,
+		"increase the revision by this number, so that no client sees an older one than before; needs --mark-compacted")
+	flags.BoolVar(&f.compacted, "mark-compacted", false,
+		"compact all revisions before the bumped one; needs --bump-revision")
+
+	f.source.AddFlags(flags)
+	f.source.AddPointFlags(flags, "")
+	flags.BoolVar(&f.keep, "keep-revisions", false,
+		"with --at: do not raise the revisions; running clients must be restarted")
+	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0, "no effect; accepted for compatibility with etcdutl")
+	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	must(flags.MarkHidden("initial-memory-map-size"), cmd.MarkFlagDirname("data-dir"), cmd.MarkFlagDirname("wal-dir"))
+	return cmd
+}
+
+// describeAlarms says how to clear the alarms of a restored cluster.
+func describeAlarms(names []string) (text string) {
+	for _, name := range names {
+		refused := "requests"
+		if name == alarm.NoSpace.String() {
+			refused = "writes that add data"
+		}
+		text += fmt.Sprintf(
+			"The alarm %s is still raised: the cluster refuses %s until you type: dolmen ctl alarm disarm\n",
+			name, refused)
+	}
+	return text
+}
+
+// oldTokensText warns after a restore that has not raised the revisions. The caller appends how to
+// raise them.
+const oldTokensText = "Revisions go back to those of the backup, and so do the fencing tokens of locks: a resource that has seen later tokens refuses the " +
+	"new holders until its record is reset. To avoid that, "
+
+// RestoreSnapshot makes the data directory of a member of a new cluster. cfg names the member, the
+// initial cluster and the directories.
+func RestoreSnapshot(ctx context.Context, cfg *config.Config, o datadir.RestoreOptions) (*datadir.Restored, error) {
+	members, err := config.InitialClusterForRestore(ctx, cfg, zap.NewNop())
+	if err != nil {
+		return nil, err
+	}
+	return newMember{cfg: cfg, cluster: members}.restore(ctx, o)
+}
+
+// checkPointFlags returns an error if flags contradict each other, or do not suit the source from,
+// which is a file or an archive. Most checks concern --at, which names the point (the state) to
+// restore.
+func (f *restoreFlags) checkPointFlags(from string) error {
+	hasPoint := f.source.HasPoint() // --at is given
+	switch {
+	case f.join != "" && f.cluster != "":
+		return errors.New("--join and --initial-cluster both name the members; give the one that the member runs with")
+	case hasPoint && (f.bump > 0 || f.compacted):
+		return errors.New("--bump-revision and --mark-compacted are for snapshot files without --at; " +
+			"with --at the revisions are raised as far as needed")
+	case f.source.WantsHigh() && (!hasPoint || f.keep):
+		return fmt.Errorf("--%s needs --at, as in --at=latest, and cannot be used with --keep-revisions",
+			reader.HighFlag)
+	case hasPoint && !isFile(from): // a restore from an archive, which may use all remaining flags
+		return nil
+	case !isFile(from) && (strings.Contains(from, "://") || fileExists(from)):
+		// A URL or a directory is probably an archive, but --at is missing.
+		return fmt.Errorf(
+			"%s is not a snapshot file; if it is the target of a continuous backup, say which state to restore, as in --at=latest", from)
+	case f.keep:
+		return errors.New("--keep-revisions needs --at and a continuous backup; " +
+			"the revisions of a snapshot file stay unless --bump-revision or --at is given")
+	}
+
+	// The source is a file, so refuse the flags that only an archive needs.
+	if name := f.source.FindGivenFlag(); name != "" {
+		return fmt.Errorf(
+			"--%s needs --at, for a restore from a continuous backup; a snapshot file needs no such flag", name)
+	}
+	return nil
+}
+
+// restorePoint restores a member from the point (the archived state) that --at names in the archive
+// at a URL. It writes the state to a temporary snapshot file in the data directory, and restores
+// the member from that file.
+//
+// If other machines may need the same state, --at must be a point ID. For any other value,
+// restorePoint restores nothing, and returns an error that names the point ID to use.
+func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m newMember, url string) error {
+	scratch, file, err := f.prepareScratch(m)
+	if err != nil {
+		return err
+	}
+
+	if err := f.source.UseSettings(m.cfg.Backup.S3); err != nil {
+		return err
+	}
+	a, endProgress, err := f.source.OpenForRestore(ctx, p, url, f.format)
+	if err != nil {
+		return err
+	}
+	defer endProgress() // for errors; a second call is harmless
+
+	a.AcceptsDifferences = f.skipHash // accept data whose checksum differs from that of a member
+
+	start := time.Now()
+	point, err := f.source.Find(ctx, a, scratch)
+	if err != nil {
+		return err
+	}
+	if f.keep {
+		point.ID.Bump = 0 // do not raise the revisions
+	}
+	a.AnnounceState(point)
+	f.warnOfScale(a.Warnings, m, point.Revision+point.ID.Bump)
+	if f.needsPointID(m) && !f.source.IsPointID() {
+		return demandPointID(p, point.String(), point.ID)
+	}
+	a.WarnOfUsedRevisions(point, f.source.IsPointID(), time.Now())
+
+	replayed, err := a.Restore(ctx, point, scratch, file)
+	if err != nil {
+		return err
+	}
+	fmt.Fprintf(a.Notes, "It has %d keys, which %s gets now.\n", replayed.Keys, m.cfg.DataDir)
+	restored, err := m.restore(ctx, seed.PointOptions(a, point, file))
+	if err != nil {
+		return err
+	}
+
+	endProgress() // erase the progress bar before the result is printed
+	return f.writeRestoredPoint(p, url, m, point, restored, time.Since(start))
+}
+
+// restoredPoint is the result of a restore from an archive as JSON.
+type restoredPoint struct {
+	contents
+	Point    string `json:"point_id"`
+	Warning  string `json:"warning"`
+	Archived struct {
+		Revision int64     `json:"revision"`
+		Time     time.Time `json:"time"`
+		Cluster  string    `json:"cluster"`
+		Label    string    `json:"label,omitempty"`
+	} `json:"archived"`
+}
+
+// writeRestoredPoint prints the result of a restore from an archive, and how to restore the other
+// members from the same state.
+func (f *restoreFlags) writeRestoredPoint(
+	p *command.Process, url string, m newMember, point *reader.Point, r *datadir.Restored, took time.Duration,
+) error {
+	dir := m.cfg.DataDir
+	record := restoredPoint{
+		contents: newRestoredContents(url, dir, r), Point: point.ID.String(), Warning: f.scaleWarning,
+	}
+	record.Archived.Revision, record.Archived.Time = point.Revision, point.Time.Local()
+	record.Archived.Cluster, record.Archived.Label = point.Cluster.ID, point.Cluster.Label
+	text := fmt.Sprintf("Restored %s to %s in %v: %d keys, %d leases, %d users.\n", point, dir,
+		took.Round(time.Millisecond), r.Keys, r.Leases, r.Users)
+
+	if point.ID.Bump > 0 {
+		text += fmt.Sprintf("Revisions are raised by %d, to %d: clients must read their keys again.\n", point.ID.Bump,
+			r.Revision)
+	}
+	text += fmt.Sprintf("Point ID: %s\n", point.ID) + m.describeCluster(r, othersAt(point.ID))
+	if f.keep {
+		text += oldTokensText + "restore without --keep-revisions.\n"
+	}
+	return f.format.Print(p.Stdout, record, text)
+}

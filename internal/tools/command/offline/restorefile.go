@@ -1,0 +1,200 @@
+package offline
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
+	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
+	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/etcdfile"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+)
+
+// isLatest reports whether the value of --at asks for a new point ID of a file.
+func isLatest(at string) bool { return strings.EqualFold(at, "latest") || strings.EqualFold(at, "now") }
+
+// newFilePoint returns a fresh point ID for a snapshot file. The other arguments are as for
+// reader.ChooseFileBump.
+func newFilePoint(c *etcdfile.Contents, archived int64, high bool, now time.Time) snapfile.PointID {
+	point := snapfile.PointOf(c)
+	point.Bump = reader.ChooseFileBump(point.Revision, archived, high, now)
+	return point
+}
+
+// chooseFilePoint returns the point ID for restoring a snapshot file with the contents c. at is the
+// value of --at. For "latest" or "now", it makes a new ID, whose bump (the amount by which the
+// restore raises the revision) depends on the time now. Any other value must be a point ID that was
+// made for the same data. archived and high are as for reader.ChooseFileBump. After an error the
+// caller must not use the returned ID.
+func chooseFilePoint(
+	c *etcdfile.Contents, at string, archived int64, high bool, now time.Time,
+) (snapfile.PointID, error) {
+	ofFile := newFilePoint(c, archived, high, now)
+	if isLatest(at) {
+		return ofFile, nil
+	}
+
+	given, ok := snapfile.ParsePointID(at)
+	switch {
+	case !ok:
+		return given, fmt.Errorf("--at=%s is not the point ID of a snapshot file, which has only one state; "+
+			"give --at=latest, or the whole ID that an earlier run printed", at)
+	case !given.HasSameData(ofFile):
+		return given, fmt.Errorf("--at=%s is the ID of other data, at revision %d, and this file has revision %d; "+
+			"copy the same file to all machines", at, given.Revision, ofFile.Revision)
+	case high && !reader.IsHigh(given.FirstRevision()):
+		return given, reader.RefuseLowID(ofFile)
+	}
+	return given, nil
+}
+
+// restoreFile makes the data directory of a member from a snapshot file, or from the data directory
+// of a stopped member. It prints what the member has, and how to restore the others.
+func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m newMember, from string) error {
+	start := time.Now()
+	file, err := f.prepareFile(ctx, m, from)
+	if err != nil {
+		return err
+	}
+
+	o := datadir.RestoreOptions{Snapshot: file, SkipHashCheck: f.skipHash, BumpRevision: int64(f.bump)}
+
+	// describeCluster prints this as the end of the sentence "restore each other member ...".
+	howToRestoreOthers := "from the same file in the same way, which must print the same ID"
+
+	// With --at, the point ID of the file decides by how much the revisions are raised. Without it,
+	// --bump-revision does.
+	if f.source.HasPoint() {
+		id, err := f.findFilePoint(ctx, p, m, file)
+		if err != nil {
+			return err
+		}
+		o.BumpRevision, o.Point, howToRestoreOthers = id.Bump, id.String(), othersAt(id)
+	} else {
+		warnIfOutdated(p, file) // findFilePoint does that in the other case
+		f.noteFileRevisions(p)
+	}
+
+	bar := p.ProgressBar()
+	o.Progress = bar.ProgressFunc()
+	restored, err := m.restore(ctx, o)
+	bar.Clear()
+	if err != nil {
+		return err
+	}
+
+	text := fmt.Sprintf("Restored %s to %s in %v: revision %d, %d keys, %d leases, %d users.\n",
+		from, m.cfg.DataDir, time.Since(start).Round(time.Millisecond),
+		restored.Revision, restored.Keys, restored.Leases, restored.Users)
+	if o.Point != "" {
+		text += fmt.Sprintf("Point ID: %s\n", o.Point)
+	} else {
+		f.warnOfBumpedScale(p.Stderr, restored.Revision, time.Now())
+	}
+	text += m.describeCluster(restored, howToRestoreOthers)
+	if o.BumpRevision == 0 { // warn that fencing tokens go back with the revisions
+		text += oldTokensText + "restore with --bump-revision and --mark-compacted.\n"
+	}
+	record := struct {
+		contents
+		Point   string `json:"point_id,omitempty"`
+		Warning string `json:"warning"`
+	}{newRestoredContents(from, m.cfg.DataDir, restored), o.Point, f.scaleWarning}
+	return f.format.Print(p.Stdout, record, text)
+}
+
+// findFilePoint returns the point that --at names in a snapshot file. It reads the whole file, and
+// warns on standard error if the restored cluster may repeat revisions. If other machines need the
+// same point, it refuses --at=latest with an error that names the point ID to use. After an
+// error the caller must not use the returned point.
+func (f *restoreFlags) findFilePoint(
+	ctx context.Context, p *command.Process, m newMember, file string,
+) (snapfile.PointID, error) {
+	const verifyChecksum = false // the restore itself verifies it, unless --skip-hash-check is set
+	c, err := scanSnapshot(ctx, p, file, verifyChecksum)
+	if err != nil {
+		return snapfile.PointID{}, err
+	}
+
+	archived := f.readArchivedRevision(ctx, p, m)
+	now := time.Now()
+	id, err := chooseFilePoint(c, f.source.At(), archived, f.source.WantsHigh(), now)
+	if err != nil {
+		return id, err
+	}
+	f.warnOfScale(p.Stderr, m, id.FirstRevision())
+
+	// With "latest", the clock decides how far the revision is raised. That would differ between
+	// machines.
+	if isLatest(f.source.At()) && f.needsPointID(m) {
+		return id, demandPointID(p, fmt.Sprintf("revision %d", id.Revision), id)
+	}
+
+	// Nothing records earlier restores of a file. Only the clock keeps two restores from using the
+	// same revisions: the restored cluster begins at id.FirstRevision(), which is higher the later
+	// the point ID was chosen. Warn where the clock does not guarantee unused revisions.
+	switch {
+	case reader.IsAheadOfClock(id.Revision, now):
+		fmt.Fprintf(p.Stderr,
+			"Warning: the revision of this file is too close to the time to tell two restores apart. "+
+				"If the file was restored before, or its cluster wrote more than %d revisions after it, "+
+				"this restore %s.\n", id.Bump, reader.RepeatsRevisions)
+	case !reader.IsFresh(id.FirstRevision(), now): // the point ID was chosen long ago
+		fmt.Fprintf(p.Stderr, "Warning: if a cluster has already run from this ID or a later one, this restore %s. "+
+			"For a new restore, get a fresh ID with --at=latest.\n", reader.RepeatsRevisions)
+	case !isLatest(f.source.At()): // the operator has given a point ID that was chosen recently
+		fmt.Fprintln(p.Stderr, reader.UseOnceNote)
+	}
+	return id, nil
+}
+
+// noteFileRevisions says which revisions a restore without a point ID repeats. Nothing records
+// whether a file was restored before.
+func (f *restoreFlags) noteFileRevisions(p *command.Process) {
+	condition := "if the cluster kept running after the file was saved"
+	if f.bump > 0 {
+		condition = "if a cluster has already run from a restore with --at, or with this --bump-revision or a higher one"
+	}
+	fmt.Fprintf(p.Stderr,
+		"Note: %s, this restore %s. \"dolmen snapshot restore --at=latest\" chooses unused revisions.\n",
+		condition, reader.RepeatsRevisions)
+}
+
+// prepareFile returns the path of the snapshot file to restore. from is the path that the user has
+// given:
+//
+//   - If from is not the data of a member, it is taken to be a snapshot file and returned
+//     unchanged.
+//   - For the data of an etcd member, the result is the member's database.
+//   - The data of a Dolmen member is exported to a temporary file in the data directory of m.
+//     restoreAndClean removes that file.
+//
+// A member's data has no checksum, so it is refused without --skip-hash-check.
+func (f *restoreFlags) prepareFile(ctx context.Context, m newMember, from string) (string, error) {
+	dir, isMember := findMemberData(from)
+	if !isMember {
+		return from, nil
+	}
+	if !f.skipHash {
+		return "", fmt.Errorf("%s is the data of a member, which has no checksum and may lack the last writes of "+
+			"its cluster; to restore it anyway, add --skip-hash-check", from)
+	}
+
+	at := datadir.NewLayout(files.OS(), dir, "")
+	if !fileExists(at.Format) { // a member of etcd
+		return at.EtcdDatabase, nil
+	}
+
+	scratch, file, err := f.prepareScratch(m)
+	if err != nil {
+		return "", err
+	}
+	if err := exportMember(ctx, at, scratch, file, m.cfg.MinLeaseTTL()); err != nil {
+		return "", fmt.Errorf("read the member in %s: %w", dir, err)
+	}
+	return file, nil
+}

@@ -1,0 +1,75 @@
+package offline
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+)
+
+// A restore stays below 10^14, and prints the flags that keep the scale of earlier versions.
+func TestRestoreScales(t *testing.T) {
+	restore := func(args ...string) (r restoredPoint) {
+		c := restoreWith(t, command.StatusOK, nil, append(args, "--json")...)
+		require.NoError(t, json.Unmarshal(c.Out.Bytes(), &r))
+		return r
+	}
+	seen := time.Now().Add(-time.Second).UnixMicro()
+	dir, _ := recordArchive(t)
+	file := snapshotFile(t)
+
+	for _, from := range []string{dir, file} {
+		low := restore(from, "--at=latest")
+		require.Less(t, low.Revision, int64(1e14))
+		require.Contains(t, low.Warning, "--high-revisions")
+		require.Contains(t, restoreWith(t, command.StatusFailed, nil, from, "--at=latest", "--as-member").Errs.String(),
+			low.Warning)
+
+		id := printedID(t, restoreWith(t, command.StatusFailed, nil, from, "--at="+low.Point, "--high-revisions"))
+		for _, at := range []string{"latest", id} {
+			high := restore(from, "--at="+at, "--high-revisions")
+			require.Greater(t, high.Revision, seen)
+			require.Contains(t, high.Warning, "APISIX")
+		}
+	}
+
+	for _, args := range [][]string{{file}, {file, "--bump-revision=1000000000", "--mark-compacted"}} {
+		warning := restoreWith(t, command.StatusOK, nil, args...).Errs.String()
+		flags := regexp.MustCompile(`--bump-revision=\d+ --mark-compacted`).FindString(warning)
+		require.Greater(t, restore(append(args, strings.Fields(flags)...)...).Revision, seen)
+	}
+	restoreWith(t, command.StatusUsage, nil, file, "--high-revisions")
+}
+
+// The restore of an old file stays above the restores that the member's archive has seen.
+func TestFileStaysAboveArchive(t *testing.T) {
+	file := snapshotFile(t)
+	choose := func(target string) (id snapfile.PointID, errs string) {
+		environ := []string{"DOLMEN_BACKUP_TO=" + target}
+		c := restoreWith(t, command.StatusFailed, environ, file, "--at=latest", "--as-member")
+		id, ok := snapfile.ParsePointID(printedID(t, c))
+		require.True(t, ok)
+		return id, c.Errs.String()
+	}
+
+	for _, seen := range []int64{9e13, 1.7e15} { // ahead of the clock, and on the high scale
+		dir, at := t.TempDir(), archive.Position{Index: 1, Revision: seen, Time: time.Now()}
+		name := filepath.Join(dir, archive.Full{Line: "20261219t090012z-9f3a1c02", Position: at}.Name())
+		require.NoError(t, os.MkdirAll(filepath.Dir(name), 0o700))
+		require.NoError(t, os.WriteFile(name, nil, 0o600))
+		id, _ := choose(dir)
+		require.Greater(t, id.FirstRevision(), seen)
+	}
+
+	_, errs := choose(filepath.Join(file, "no", "directory"))
+	require.Contains(t, errs, "cannot read the archive")
+}

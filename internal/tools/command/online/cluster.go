@@ -1,0 +1,196 @@
+package online
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+	"github.com/dolmen-io/dolmen/internal/tools/repair"
+)
+
+// ClusterCommand returns the command "cluster".
+func ClusterCommand(p *command.Process) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "cluster COMMAND",
+		Short:   "Replace or remove members, ask whether one may stop, or switch between two sites",
+		Example: "  dolmen cluster replace c\n  dolmen cluster remove d e\n  dolmen cluster take-over",
+		Args:    cobra.NoArgs,
+		RunE: func(*cobra.Command, []string) error {
+			return errors.New("a command is missing, such as replace, remove or take-over")
+		},
+	}
+	cmd.AddCommand(replaceCommand(p), removeCommand(p), mayStopCommand(p))
+	cmd.AddCommand(takeOverCommand(p), followCommand(p), fenceCommand(p), forgetCommand(p), lostWritesCommand(p))
+	return cmd
+}
+
+// replaceCall is a call of "cluster replace".
+type replaceCall struct {
+	*command.Process
+	options repair.ReplaceOptions
+	form    command.Format
+	bar     *command.ProgressBar
+}
+
+// replaceCommand returns the command "cluster replace".
+func replaceCommand(p *command.Process) *cobra.Command {
+	c := &replaceCall{Process: p, bar: p.ProgressBar()}
+	cmd := &cobra.Command{
+		Use:   "replace MEMBER",
+		Short: "Replace a member whose data or machine is lost",
+		Long: `Replaces a member that has lost its data or its machine. It prints the command that starts the new member, and waits
+until that has all data. Then the new member gets the vote of the lost one.
+
+MEMBER is the name, the ID or an address of the lost member. A majority of the members must be healthy. Until the new
+one has all data, the lost one keeps its place if it comes back. A member that has only stopped needs no replacement:
+start it. In a terminal, the command asks before it begins.
+
+You can interrupt the command and run it again to continue. It fails if others remove the new member
+meanwhile. If a learner at another --address has not started yet, the command asks before it removes that learner.`,
+		Example: "  dolmen cluster replace c\n  dolmen cluster replace c --address 10.0.0.9      the new member is on another machine",
+		Args:    command.OneArgument("member"),
+		RunE:    func(cmd *cobra.Command, args []string) error { return c.run(cmd, args[0]) },
+	}
+	// The flags for timeouts are left out, because the command has its own.
+	addAccessFlags(cmd.Flags(), accessFlagsWithoutTimeouts()...)
+	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	cmd.Flags().StringVar(&c.options.Address, "address", "", "peer address of the new member, if it differs")
+	cmd.Flags().BoolVarP(&c.options.IsConfirmed, "yes", "y", false,
+		"do not ask before the replacement begins, or before a learner at another address is removed")
+	return cmd
+}
+
+// run replaces the named member.
+func (c *replaceCall) run(cmd *cobra.Command, name string) (err error) {
+	o := c.options
+	if o.Client, o.Flags, err = newSurveyClient(cmd, c.Process, 0); err != nil {
+		return command.Failure(err)
+	}
+	o.OnEvent = c.printEvent
+	if show := c.bar.ProgressFunc(); show != nil {
+		o.OnProgress = func(done, total int64, inEntries bool) {
+			c.bar.Entries = inEntries
+			show("new member", done, total)
+		}
+	}
+	if in := cmd.InOrStdin(); command.IsTerminal(in) {
+		o.Confirm = func(ctx context.Context, warning string) error { return c.confirm(ctx, in, warning) }
+	}
+
+	defer c.bar.Clear()
+	return c.RunOrExplain(cmd.Context(), command.InterruptedHalfway, func(ctx context.Context) error {
+		return repair.Replace(ctx, name, o)
+	})
+}
+
+// printEvent prints a message. In JSON, each is an object on a line of its own.
+func (c *replaceCall) printEvent(e repair.Event) {
+	c.bar.Clear()
+	_ = c.form.Print(c.Stdout, e, e.String()) // a closed output must not end the replacement
+}
+
+// confirm prints a warning, and returns an error unless the operator answers yes before ctx ends.
+func (c *replaceCall) confirm(ctx context.Context, in io.Reader, warning string) error {
+	fmt.Fprintln(c.Stderr, command.PrintableLines(warning))
+	return awaitConfirmation(ctx, c.Stderr, in)
+}
+
+// awaitConfirmation is askConfirmation, but gives up when ctx ends.
+func awaitConfirmation(ctx context.Context, out io.Writer, in io.Reader) error {
+	answer := make(chan error, 1)
+	go func() { answer <- askConfirmation(out, in) }() // abandoned after a signal
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case err := <-answer:
+		return err
+	}
+}
+
+// ifNeededVariable stands for the flag --if-needed. The Helm chart sets it instead of the flag,
+// because older programs ignore a variable.
+const ifNeededVariable = "ETCDCTL_IF_NEEDED"
+
+// removeCommand returns the command "cluster remove".
+func removeCommand(p *command.Process) *cobra.Command {
+	var form command.Format
+	var ifNeeded bool
+	cmd := &cobra.Command{
+		Use:   "remove MEMBER...",
+		Short: "Remove members, provided that all others respond",
+		Long: `Removes members, one after the other. If one of the other members does not answer, nothing is removed,
+because the cluster would then survive fewer losses or none.
+
+MEMBER is the name, the ID or an address of a member. You can repeat the command: it ignores members that do not exist.
+If a MEMBER matches several members, nothing is removed, and the command lists their IDs.
+
+With --if-needed or ETCDCTL_IF_NEEDED=true, the command needs a healthy cluster and a user only if there is a member to
+remove. It also succeeds if no member answers, but only if each MEMBER is a URL whose host name does not exist. During a
+replacement, a peer URL then stands for both the lost member and the new one at this URL.`,
+		Example: "  dolmen cluster remove d e\n  dolmen cluster remove 10.0.0.4",
+		Args:    cobra.MinimumNArgs(1),
+		RunE: func(cmd *cobra.Command, names []string) error {
+			const noSuchMember = "There is no such member\n"
+
+			// With --if-needed, first find out whether there is a member to remove. Unlike the
+			// login below, that works without a healthy cluster.
+			ifNeeded = ifNeeded || command.Getenv(p.Environ, ifNeededVariable) == "true"
+			if ifNeeded {
+				needed, err := needsRemoval(cmd, p, names)
+				if err != nil {
+					return command.Failure(err)
+				}
+				if !needed {
+					return form.Print(p.Stdout, map[string][]string{"removed": {}}, noSuchMember)
+				}
+			}
+
+			a, err := readLogin(cmd, p)
+			if err != nil {
+				return err
+			}
+			client, err := a.Connect()
+			if err != nil {
+				return command.Failure(a.ExplainFailure(cmd.Context(), err))
+			}
+			defer func() { _ = client.Close() }() // no request is in flight
+
+			var removed []string
+			const interrupted = "Interrupted. A member may have been removed. Run the same command again to continue."
+			err = p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) (err error) {
+				removed, err = repair.Remove(ctx, client, a.Timeout, names, ifNeeded)
+				return a.ExplainFailure(ctx, err)
+			})
+
+			text := noSuchMember
+			if len(removed) > 0 {
+				text = "Removed " + strings.Join(removed, ", ") + "\n"
+			}
+			// After an error, the result is printed only if some members were removed before it.
+			if err != nil && len(removed) == 0 {
+				return err
+			}
+			list := append([]string{}, removed...) // in JSON, an empty list instead of null
+			return errors.Join(err, form.Print(p.Stdout, map[string][]string{"removed": list}, text))
+		},
+	}
+	addAccessFlags(cmd.Flags(), accessFlags()...)
+	cmd.Flags().BoolVar(&ifNeeded, "if-needed", false, "first check whether the member exists, as status does")
+	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	return cmd
+}
+
+// needsRemoval reports whether one of the names may be that of a member. Flags that are unusable
+// matter only if it may.
+func needsRemoval(cmd *cobra.Command, p *command.Process, names []string) (bool, error) {
+	client, _, err := newSurveyClient(cmd, p, 0)
+	if err != nil {
+		return false, repair.CheckAbsent(cmd.Context(), names, func() error { return err })
+	}
+	return repair.NeedsRemoval(cmd.Context(), client, names)
+}

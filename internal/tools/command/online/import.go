@@ -1,0 +1,260 @@
+package online
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/transfer"
+)
+
+// importCall is a call of "import".
+type importCall struct {
+	*command.Process
+	transfer.Import
+	format              command.Format
+	toPrefix            string
+	yes, dryRun, values bool
+
+	access *remote.Access
+	flags  string // for the access, but not the endpoints, and quoted for a shell
+}
+
+// ImportCommand returns the command "import".
+func ImportCommand(p *command.Process) *cobra.Command {
+	c := &importCall{Process: p}
+	cmd := &cobra.Command{
+		Use:   "import FILE",
+		Short: "Write the keys of a file to a cluster, after a preview",
+		Long: `Reads a file from "dolmen export", "etcdctl get -w json" or "consul kv export". It shows which keys it would
+create or change, asks, and writes them. It deletes no keys, and writes nothing if the file has a mistake. The
+file - is standard input.
+
+A key that exists with another value is left alone unless --overwrite is given. So is a key that changes while you
+read the list. Keys with a lease, in the file or in the cluster, are written only with --include-leased or
+--without-lease.
+
+More than 100 keys or 1 MiB take several transactions, so that clients may see some keys before the others. If the
+command is interrupted, run it again to write the rest. Works with clusters of etcd too.`,
+		Example: "  dolmen import app.json\n  dolmen import app.json --overwrite --values --dry-run\n" +
+			"  dolmen import all.json --prefix /app/ --yes\n" +
+			"  dolmen import all.json --prefix /staging/ --to-prefix /production/",
+		Args: command.OneArgument("file"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if args[0] == standardStream && !c.yes && !c.dryRun {
+				return errors.New("standard input has the file, so the command cannot ask; add --yes or --dry-run")
+			}
+			if cmd.Flags().Changed("to-prefix") {
+				c.NewPrefix = &c.toPrefix
+			}
+			return newFailure(c.run(cmd, args[0]))
+		},
+	}
+	flags := cmd.Flags()
+	addAccessFlags(flags, accessFlags()...)
+	c.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	flags.StringVar(&c.Prefix, "prefix", "", "only the keys of the file that begin with this")
+	flags.StringVar(&c.toPrefix, "to-prefix", "", "replace --prefix by this in each key; without --prefix, prepend it")
+	flags.BoolVar(&c.Overwrite, "overwrite", false, "also write keys that exist with another value")
+	flags.BoolVar(&c.Leased, "include-leased", false,
+		"also write keys with a live lease; a lock can then have two holders")
+	flags.BoolVar(&c.WithoutLease, "without-lease", false,
+		"write keys whose lease the cluster does not have without a lease, so that they stay")
+	flags.BoolVar(&c.values, "values", false, "show how values change")
+	flags.BoolVar(&c.dryRun, "dry-run", false, "show the changes, and write nothing")
+	flags.BoolVarP(&c.yes, "yes", "y", false, "do not ask before the keys are written")
+	flags.StringVar(&c.Dir, "scratch-dir", "", "directory for temporary files (default: the system's)")
+	return cmd
+}
+
+// run imports the file with the given name. It prints a preview of the changes, asks for
+// confirmation, and writes the keys.
+func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
+	file := cmd.InOrStdin()
+	if name == standardStream {
+		name = "standard input"
+	} else {
+		opened, err := os.Open(name)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = opened.Close() }() // it is only read
+		file = opened
+	}
+
+	if c.access, err = readLogin(cmd, c.Process); err != nil {
+		return err
+	}
+	client, err := past.Connect(c.access)
+	if err != nil {
+		return c.access.ExplainFailure(cmd.Context(), err)
+	}
+
+	// Close and Client are those of the embedded transfer.Import.
+	defer func() { err = errors.Join(err, c.Close(), client.Close()) }()
+	c.Client = client.Client
+
+	// printResult needs these flags for the command that takes the import back.
+	c.flags = repeatTLSFlags(cmd.Flags())
+	if cmd.Flags().Changed("user") {
+		c.flags += diagnosis.UserFlag(client.Username)
+	}
+
+	messages := c.format.Messages(c.Process)
+	preview, err := c.printPreview(cmd.Context(), messages, file)
+	switch {
+	case errors.As(err, new(*transfer.FileError)):
+		return fmt.Errorf("%s, %w\nNothing was written", name, err)
+	case errors.As(err, new(*transfer.DeniedError)):
+		return fmt.Errorf("%s, %w\nNothing was written. Choose your keys with --prefix, move them with --to-prefix, "+
+			"or name another user with --user", name, err)
+	case err != nil:
+		return c.access.ExplainFailure(cmd.Context(), err)
+	case preview.Created+preview.Changed == 0:
+		fmt.Fprintln(messages, "There is nothing to write.")
+		return c.printResult(preview, revert.Result{Skipped: preview.Skipped})
+	case c.dryRun:
+		fmt.Fprintln(messages, dryRunNote)
+		// Result.Restored counts the keys that get a value, in an import as in an undo.
+		planned := revert.Result{Restored: preview.Created + preview.Changed, Skipped: preview.Skipped}
+		return c.printResult(preview, planned)
+	case !c.yes:
+		if err := askConfirmation(messages, cmd.InOrStdin()); err != nil {
+			return err
+		}
+	}
+	return c.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+		return c.write(ctx, messages, preview)
+	})
+}
+
+// printPreview prints the changes that the import would make, and hints on how to write the keys
+// that it would skip. It returns the counts of the keys, which must not be used after an error.
+func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file io.Reader) (transfer.Preview, error) {
+	list := &changeList{out: messages, values: c.values}
+
+	// skipped counts the skipped keys by the reason. The other keys are counted under the empty
+	// reason, which no hint uses.
+	skipped := map[string]int{}
+	preview, err := c.Steps(ctx, file, func(s revert.Step) error {
+		skipped[s.Skipped]++
+		if s.Skipped == revert.LeaseEnded {
+			// "Its lease has ended" would mislead: the file may come from another cluster, in which
+			// the lease is still alive.
+			s.Skipped = "the cluster does not have its lease"
+		}
+		return list.printStep(s)
+	})
+	if err != nil {
+		return preview, err
+	}
+
+	fmt.Fprintf(messages, "%d created, %d changed, %d unchanged, %d skipped\n", preview.Created, preview.Changed,
+		preview.Same, preview.Skipped)
+	for _, hint := range []struct {
+		keys int
+		text string
+	}{
+		{preview.Outside, "Left out because they do not begin with the prefix: %d.\n"},
+		{preview.Flagged, "Keys whose Consul flags are not imported: %d.\n"},
+		{skipped[transfer.Exists], "Left alone because they exist: %d. To replace their values, add --overwrite.\n"},
+		{skipped[revert.Leased], "Left alone because they have a live lease: %d. Such keys can be locks, which would " +
+			"get two holders. To write them too, add --include-leased.\n"},
+		{skipped[revert.LeaseEnded], "Left out because the cluster does not have their lease: %d. To write them as " +
+			"keys that never expire, add --without-lease.\n"},
+	} {
+		if hint.keys > 0 {
+			fmt.Fprintf(messages, hint.text, hint.keys)
+		}
+	}
+
+	// From /staging/ to /production, the key /staging/a becomes /productiona.
+	if c.Prefix != "" && c.toPrefix != "" && strings.HasSuffix(c.Prefix, "/") != strings.HasSuffix(c.toPrefix, "/") {
+		fmt.Fprintln(messages, "Only one of --prefix and --to-prefix ends with a slash. Check the new names above.")
+	}
+	return preview, nil
+}
+
+// write writes the keys that the preview has listed as created or changed. It prints the result
+// even if the writing stops halfway. It also prints each key that must be skipped after all. If
+// the reason is a change since the preview, an ended lease or the key's size, write returns an
+// error with advice.
+func (c *importCall) write(ctx context.Context, messages io.Writer, preview transfer.Preview) error {
+	skipped := map[string]int{} // counts the keys that Write leaves alone after all, by the reason
+	result, err := c.Write(ctx, func(s revert.Step) {
+		skipped[s.Skipped]++
+		fmt.Fprintf(messages, "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
+	})
+	progress := fmt.Sprintf("after %d of %s", result.Restored, countKeys(preview.Created+preview.Changed))
+	if err != nil && ctx.Err() != nil {
+		err = command.Interruption(fmt.Sprintf("The import was interrupted %s.\n%s.", progress, adviseOnRest(err)))
+	} else if err != nil {
+		err = fmt.Errorf("the import has stopped %s: %w\n%s", progress, c.access.ExplainFailure(ctx, err),
+			adviseOnRest(err))
+	}
+	if n := skipped[revert.LeaseEndedLate]; n > 0 {
+		err = errors.Join(err, fmt.Errorf("%d keys were left out because their lease has ended since the preview; "+
+			"to write them as keys that never expire, add --without-lease", n))
+	}
+
+	const repeatWith = "" // a repeated import needs no further flags
+	return errors.Join(err, c.printResult(preview, result), explainLeft(skipped, repeatWith))
+}
+
+// importRecord is the result of an import, in JSON.
+type importRecord struct {
+	Written      int   `json:"written"`
+	Unchanged    int   `json:"unchanged"`
+	Skipped      int   `json:"skipped"`
+	Transactions int   `json:"transactions"`
+	Revision     int64 `json:"revision,omitempty"`
+	Previous     int64 `json:"previous_revision,omitempty"`
+	DryRun       bool  `json:"dry_run,omitempty"`
+}
+
+// printResult prints the result r of an import. As JSON, it always prints the counts; in a dry run,
+// r has those of the planned writes. As text, it prints the number of written keys and the command
+// that takes the import back, or nothing if no transaction was written.
+func (c *importCall) printResult(preview transfer.Preview, r revert.Result) error {
+	text := ""
+	if r.Transactions > 0 {
+		prefix := prefixAsArgument(preview.Prefix)
+		undo := fmt.Sprintf("undo --prefix=%s --changed-between=%d,%d", command.Quote(prefix), r.Previous, r.Revision)
+		if c.Leased {
+			undo += " --include-leased"
+		}
+		text = fmt.Sprintf("Wrote %s, the last at revision %d. To take that back, type:\n  %s\n",
+			countKeys(r.Restored), r.Revision, c.access.CommandLine(undo, c.flags))
+		// Each transaction of the import has raised the revision by one. Any further revisions
+		// since r.Previous, the one before the import, are from other clients.
+		if r.Revision-r.Previous > int64(r.Transactions) {
+			text += "Other clients have written between these revisions. That command also takes back their changes " +
+				"below the prefix, so read its list.\n"
+		}
+	}
+	return c.format.Print(c.Stdout, importRecord{
+		Written: r.Restored, Unchanged: preview.Same, Skipped: r.Skipped, Transactions: r.Transactions,
+		Revision: r.Revision, Previous: r.Previous, DryRun: c.dryRun,
+	}, text)
+}
+
+// prefixAsArgument shortens the common prefix of keys, so that it can be typed on a command line.
+func prefixAsArgument(prefix string) string {
+	prefix, _, _ = strings.Cut(prefix, "\x00") // no argument can have a zero byte
+	if !utf8.ValidString(prefix) {
+		// The keys may share only the first bytes of a character. Cut after the last slash.
+		return prefix[:strings.LastIndexByte(prefix, '/')+1]
+	}
+	return prefix
+}

@@ -1,0 +1,147 @@
+package online
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/transfer"
+)
+
+// TestExportAndImport copies a prefix to another cluster, and takes that back with the printed
+// command.
+func TestExportAndImport(t *testing.T) {
+	const prefix = "/it's\tstorage-secret-name/"
+	a, from := startMember(t)
+	b, to := startMember(t)
+	source, target := a.Endpoints()[0], b.Endpoints()[0]
+	put := func(c *clientv3.Client, key, value string, options ...clientv3.OpOption) {
+		_, err := c.Put(t.Context(), prefix+key, value, options...)
+		require.NoError(t, err)
+	}
+	lease, err := from.Grant(t.Context(), 1000)
+	require.NoError(t, err)
+	put(from, "a", `{"limit":1}`)
+	put(from, "b", "\xff")
+	put(from, "lock", "", clientv3.WithLease(lease.ID))
+	put(to, "a", `{"limit":2}`)
+	file := filepath.Join(t.TempDir(), "keys.json")
+
+	_, errs := run(t, source, command.StatusFailed, "export", prefix)
+	require.Contains(t, errs, "perhaps you meant --prefix")
+	_, errs = run(t, source, command.StatusFailed, "export", "--prefix", prefix, "--rev=99")
+	require.Contains(t, errs, "the cluster is only at revision 4")
+	_, errs = run(t, source, command.StatusOK, "export", "--prefix=other")
+	require.Contains(t, errs, "There is no such key")
+	out, _ := run(t, source, command.StatusOK, "export", prefix, "--prefix", "-o", file, "--dry-run")
+	require.Regexp(t, `^Would export 2 keys .*\nLeft out because they have a lease: 1`, out)
+	require.NoFileExists(t, file)
+	out, errs = run(t, source, command.StatusOK, "export", "--prefix", prefix, "--rev=2")
+	require.Equal(t, 3, strings.Count(out, "\n"))
+	require.Contains(t, errs, "Exported 1 key with")
+	run(t, source, command.StatusOK, "export", "--prefix", prefix, "-o", file, "--include-leased")
+	_, errs = run(t, source, command.StatusFailed, "export", "--prefix", prefix, "-o", file)
+	require.Contains(t, errs, "keys.json exists")
+
+	out, _ = run(t, target, command.StatusOK, "import", file, "--dry-run", "--values")
+	require.Regexp(t, `(?s)-limit: 2\n +\+limit: 1\n.*1 created, 0 changed, 0 unchanged, 2 skipped\n.*--overwrite.*--without-lease`, out)
+	_, errs = run(t, target, command.StatusFailed, "import", file)
+	require.Contains(t, errs, "nothing was changed")
+	run(t, target, command.StatusUsage, "import", "-")
+	out, _ = run(t, target, command.StatusOK, "import", file, "--yes", "--overwrite", "--without-lease")
+	require.Contains(t, out, "Wrote 3 keys, the last at revision 3.")
+	again, _ := run(t, target, command.StatusOK, "import", file, "--json")
+	require.JSONEq(t, `{"written":0,"unchanged":3,"skipped":0,"transactions":0}`, again)
+
+	_, line, _ := strings.Cut(out, "type:\n  dolmen ")
+	words, err := exec.Command("bash", "-c", `printf '%s\0' `+line).Output()
+	require.NoError(t, err)
+	undo := strings.Split(strings.TrimSuffix(string(words), "\x00"), "\x00")
+	require.Equal(t, "--prefix="+prefix, undo[1])
+	out, _ = run(t, "", command.StatusOK, append(undo, "--dry-run", "--yes", "--json")...)
+	require.JSONEq(t, `{"restored":1,"deleted":2,"skipped":0,"transactions":0,"dry_run":true}`, out)
+	out, _ = run(t, "", command.StatusOK, append(undo, "--yes")...)
+	require.Contains(t, out, "Restored 1 and deleted 2 keys")
+
+	// Without the flag, undo would leave a key with a lease alone.
+	_, err = from.Delete(t.Context(), prefix+"lock")
+	require.NoError(t, err)
+	out, _ = run(t, source, command.StatusOK, "import", file, "--yes", "--include-leased")
+	require.Regexp(t, `dolmen undo .* --include-leased `, out)
+
+	require.NoError(t, os.WriteFile(file, []byte(`{"key":"new","value":""}`+"\r\n{"), 0o600))
+	_, errs = run(t, target, command.StatusFailed, "import", file, "--yes")
+	require.Contains(t, errs, "keys.json, line 2: the file ends too early")
+	res, err := to.Get(t.Context(), "new")
+	require.NoError(t, err)
+	require.Empty(t, res.Kvs)
+}
+
+// TestImportWarnsOfOtherWriters: the command that takes an import back can reach further.
+func TestImportWarnsOfOtherWriters(t *testing.T) {
+	t.Parallel()
+	for revision, warns := range map[int64]bool{12: false, 13: true} {
+		var out strings.Builder
+		c := importCall{Process: &command.Process{Stdout: &out}, access: &remote.Access{}}
+		result := revert.Result{Transactions: 2, Previous: 10, Revision: revision}
+		require.NoError(t, c.printResult(transfer.Preview{}, result))
+		require.Equal(t, warns, strings.Contains(out.String(), "Other clients have written"))
+	}
+}
+
+// TestStatusIgnoresTimeoutVariables: a long timeout for etcdctl does not delay a monitor.
+func TestStatusIgnoresTimeoutVariables(t *testing.T) {
+	t.Parallel()
+	p := &command.Process{Environ: []string{"ETCDCTL_COMMAND_TIMEOUT=60s", "ETCDCTL_DIAL_TIMEOUT=5"}}
+	a, err := readAccess(StatusCommand(p).Flags(), p.Environ)
+	require.NoError(t, err)
+	require.Zero(t, a.DialTimeout+a.Timeout)
+}
+
+// TestObjectsAreDecoded: all commands that show differences name the field of an object.
+func TestObjectsAreDecoded(t *testing.T) {
+	m, client := startMember(t)
+	for _, namespace := range []string{"blue", "green"} {
+		_, err := client.Put(t.Context(), "/pods/a", pod(namespace, "front"))
+		require.NoError(t, err)
+	}
+	for _, line := range []string{
+		"history /pods/ --prefix --diff -w table", "diff /pods/ --prefix --from 2 --values",
+		"undo /pods/ --prefix --to 2 --values --dry-run",
+	} {
+		out, _ := run(t, m.Endpoints()[0], command.StatusOK, strings.Fields(line)...)
+		require.Regexp(t, `@ .metadata\n +-namespace: "(blue|green)"\n +\+namespace: "(blue|green)"\n`, out, line)
+	}
+}
+
+// TestDeadEndpoint: commands give the same message if no member answers.
+func TestDeadEndpoint(t *testing.T) {
+	down := "http://" + servertest.Address(t)
+	file := filepath.Join(t.TempDir(), "keys.json")
+	require.NoError(t, os.WriteFile(file, []byte(`{"key":"a","value":""}`), 0o600))
+	for _, line := range []string{
+		"history a", "history a --user=a:b", "diff a --from 1", "undo a --to 1", "export a", "import " + file,
+		"top --watch", "top --user=a:b", "backup status", "backup now", "audit head", "cluster remove a",
+	} {
+		args := append(strings.Fields(line), "--dial-timeout=50ms", "--command-timeout=50ms")
+		_, errs := run(t, down, command.StatusFailed, args...)
+		// On a busy machine, these timeouts can pass before the connection is refused.
+		require.Regexp(t, `^Error: no member answers at `+regexp.QuoteMeta(down)+` \((connection refused|`+
+			regexp.QuoteMeta(diagnosis.NoResponse)+`)\); correct --endpoints, or start the member\n$`, errs, line)
+	}
+	_, errs := run(t, down, command.StatusFailed, "cluster", "remove", "a", "--if-needed")
+	require.Contains(t, errs, "no member answers at "+down+" (connection refused)")
+	out, _ := run(t, down, command.StatusFailed, "status", "-w", "table", "--dial-timeout=10s")
+	require.Contains(t, out, "No member answers at "+down+" (connection refused)")
+}

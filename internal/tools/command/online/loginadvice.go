@@ -1,0 +1,56 @@
+package online
+
+import (
+	"fmt"
+	"io"
+	"net/url"
+	"strings"
+	"sync"
+
+	"github.com/spf13/pflag"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/etcd/client/pkg/v3/logutil"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+)
+
+// adviseOnCtlLogin makes the command of etcdctl that this process runs print advice if it lacks a
+// user, or if its login fails. These commands exit instead of returning their errors. So the errors
+// are taken from the log of etcd's client, whose configuration is global.
+func adviseOnCtlLogin(flags *pflag.FlagSet, out io.Writer) {
+	const scheme = "login-advice"
+	adviser := &loginAdviser{flags: flags, out: out}
+	if zap.RegisterSink(scheme, func(*url.URL) (zap.Sink, error) { return adviser, nil }) == nil { // only once
+		cfg := &logutil.DefaultZapLoggerConfig
+		cfg.OutputPaths = append(cfg.OutputPaths, scheme+":")
+	}
+}
+
+// loginAdviser is a zap.Sink that prints advice for the first line about a missing or failed login.
+type loginAdviser struct {
+	flags *pflag.FlagSet
+	out   io.Writer
+	once  sync.Once
+}
+
+func (a *loginAdviser) Write(line []byte) (int, error) {
+	// Other refusals need not be failures. "endpoint health" expects to be denied, and a client
+	// with a user logs in when a member asks for one.
+	failure := rpctypes.ErrAuthFailed.Error()
+	if user, _ := a.flags.GetString("user"); user == "" {
+		failure = rpctypes.ErrUserEmpty.Error()
+	}
+	if strings.Contains(string(line), failure) {
+		a.once.Do(func() {
+			if advice := command.AdviseOnLogin(a.flags, failure); advice != "" {
+				fmt.Fprintln(a.out, "Advice:", advice)
+			}
+		})
+	}
+	return len(line), nil
+}
+
+func (*loginAdviser) Sync() error { return nil }
+
+func (*loginAdviser) Close() error { return nil }

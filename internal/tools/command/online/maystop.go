@@ -1,0 +1,95 @@
+package online
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+	"github.com/dolmen-io/dolmen/internal/tools/repair"
+)
+
+// statusOutage is the exit status of "cluster may-stop" for repair.StopOutage.
+const statusOutage = 3
+
+// mayStopCall is a call of "cluster may-stop".
+type mayStopCall struct {
+	*command.Process
+	form command.Format
+	wait time.Duration
+}
+
+// mayStopCommand returns the command "cluster may-stop".
+func mayStopCommand(p *command.Process) *cobra.Command {
+	c := &mayStopCall{Process: p}
+	cmd := &cobra.Command{
+		Use:   "may-stop [MEMBER]",
+		Short: "Ask whether writes go on if a member is stopped now",
+		Long: `Asks whether the other members take writes without MEMBER. It counts their lag, disks and
+certificates, and the links between them. What cannot be checked counts as failed. The command changes nothing, and
+reserves nothing: stop one member at a time.
+
+MEMBER is a name, an ID or an address. By default it is the member at the endpoint.
+
+The exit status is 0 for yes, which takes six seconds to confirm, and 1 for no. It is 3 at once if the cluster has only
+one or two voters, so that each stop is an outage. A stop that may destroy the last copy of the data always gets a no.`,
+		Example: "  dolmen cluster may-stop --wait=5m && systemctl restart dolmen\n  dolmen cluster may-stop c --json",
+		Args:    cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(args) > 0 && args[0] == "" { // as from a shell variable that is not set
+				return command.NewExitError(command.StatusUsage, errors.New("MEMBER must not be empty"))
+			}
+			return c.run(cmd, cmp.Or(args...))
+		},
+	}
+	addAccessFlags(cmd.Flags(), accessFlagsWithoutTimeouts()...)
+	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	cmd.Flags().DurationVar(&c.wait, "wait", 0, "how long to wait for a yes, as in 5m")
+	return cmd
+}
+
+// run asks about the named member, and prints the answer.
+func (c *mayStopCall) run(cmd *cobra.Command, name string) error {
+	if c.wait < 0 {
+		return command.NewExitError(command.StatusUsage, errors.New("--wait must not be negative"))
+	}
+	client, flags, err := newSurveyClient(cmd, c.Process, 0)
+	if err != nil {
+		return command.Failure(err)
+	}
+
+	question := repair.StopQuestion{
+		Member: name, Wait: c.wait,
+		Survey: func(ctx context.Context) (*diagnosis.Cluster, error) {
+			survey := client.Survey(ctx, remote.SurveyOptions{Timeout: remote.StatusTimeout})
+			return survey.Cluster, cmp.Or(ctx.Err(), survey.CheckPassword())
+		},
+		OnWait: func(v repair.StopVerdict) { fmt.Fprintln(c.Stderr, command.PrintableLines(v.Text+". Waiting.")) },
+	}
+	var verdict repair.StopVerdict
+	if err := c.RunInterruptible(cmd.Context(), func(ctx context.Context) (err error) {
+		verdict, err = repair.AwaitMayStop(ctx, question)
+		return err
+	}); err != nil {
+		return command.NewExitError(command.StatusFailed, err)
+	}
+
+	text, exit := command.PrintableLines(verdict.Text)+".\n", command.StatusOK
+	switch verdict.Answer {
+	case repair.StopNo:
+		text += "See what to do:\n    " + client.Access.CommandLine("status", flags) + "\n"
+		exit = command.StatusFailed
+	case repair.StopOutage:
+		exit = statusOutage
+	}
+	if err := c.form.Print(c.Stdout, verdict, text); err != nil || exit == command.StatusOK {
+		return command.Failure(err)
+	}
+	return command.NewExitError(exit, nil)
+}

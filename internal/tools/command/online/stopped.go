@@ -1,0 +1,28 @@
+package online
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/dustin/go-humanize/english"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
+)
+
+// countKeys returns a number of keys for a sentence, as in "1 key".
+func countKeys(n int) string { return fmt.Sprint(n, " ", english.PluralWord(n, "key", "")) }
+
+// adviseOnRest says how to go on after err has stopped an undo or an import. It ends with the words
+// "repeat the command".
+func adviseOnRest(err error) string {
+	const unknown = "The keys of one more transaction may have been written. "
+	const removeCause = "To write the rest, first remove the cause, and then repeat the command"
+	switch {
+	case revert.IsRefused(err):
+		return "The other keys were not written. " + removeCause
+	case errors.Is(err, rpctypes.ErrNoSpace):
+		return unknown + removeCause
+	}
+	return unknown + "To write the rest, repeat the command"
+}

@@ -1,0 +1,109 @@
+package online
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+)
+
+// takeOverCall is a call of "cluster take-over".
+type takeOverCall struct {
+	siteCall
+	cancels     bool
+	drillWrites string
+}
+
+func takeOverCommand(p *command.Process) *cobra.Command {
+	c := &takeOverCall{siteCall: siteCall{Process: p, method: etcdapi.SiteTakeOver}}
+	cmd := c.addFlags(&cobra.Command{
+		Use:   "take-over",
+		Short: "Make a standby the site that accepts writes",
+		Long: `Run it at the standby. The source stops its writes, and the standby takes over when it has them all.
+A source of Dolmen becomes the standby, so the same command there switches back. If it is interrupted, run it again.
+
+--cancel hands the role back to the source, also to etcd, until this site has accepted its first write.
+
+If the source is lost, add --accept-data-loss. The command first says what may be lost.
+
+With --drill, the standby accepts writes of its own, and the source is not touched.`,
+		Example: "  dolmen cluster take-over\n  dolmen cluster take-over --accept-data-loss",
+		Args:    cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := c.completeOrder(command.IsTerminal(cmd.InOrStdin())); err != nil {
+				return err
+			}
+			return c.run(cmd, c.planAndConfirm)
+		},
+	})
+
+	flags := cmd.Flags()
+	flags.BoolVar(&c.order.AcceptsLoss, "accept-data-loss", false, "take over although the source does not answer")
+	flags.StringVar(&c.drillWrites, "drill-writes", "",
+		"with --accept-data-loss during a drill: keep or discard its writes (default: ask, or keep in a script)")
+	flags.BoolVar(&c.order.IsDrill, "drill", false, "accept writes for a trial, beside the source")
+	flags.BoolVar(&c.cancels, "cancel", false, "give up the switch, and let the source accept writes again")
+	flags.StringVar(&c.order.Receipt, "receipt", "",
+		"with --cancel at the source: the proof that --cancel has printed at the standby")
+	cmd.MarkFlagsMutuallyExclusive("accept-data-loss", "drill", "cancel")
+	return cmd
+}
+
+// completeOrder checks the flags, and puts them into the order.
+func (c *takeOverCall) completeOrder(isTerminal bool) error {
+	switch {
+	case c.order.Receipt != "" && !c.cancels:
+		return errors.New("--receipt needs --cancel")
+	case c.cancels && c.drillWrites == "":
+		c.method = etcdapi.SiteCancel
+	case c.drillWrites == "":
+		c.asksAboutDrill = isTerminal && !c.yes
+	case !c.order.AcceptsLoss:
+		return errors.New("--drill-writes needs --accept-data-loss")
+	case !c.chooseDrillWrites(c.drillWrites):
+		return fmt.Errorf("--drill-writes is %q; write keep or discard", c.drillWrites)
+	}
+	return nil
+}
+
+// chooseDrillWrites puts "keep" or "discard" into the order, and returns false for any other word.
+func (c *siteCall) chooseDrillWrites(word string) bool {
+	switch strings.ToLower(strings.TrimSpace(word)) {
+	case "keep":
+	case "discard":
+		c.order.AcceptsLoss, c.order.DiscardsDrill = false, true
+	default:
+		return false
+	}
+	return true
+}
+
+// askAboutDrill has no default, because either answer drops data.
+func (c *siteCall) askAboutDrill(ctx context.Context) error {
+	fmt.Fprint(c.Stderr, `This site has the writes of a drill. With which data shall it take over?
+  discard   the source's data from before the drill
+  keep      the present data, with the drill's writes and deletions
+Type discard or keep: `)
+
+	lines := bufio.NewReader(c.in)
+	answer := make(chan string, 1)
+	go func() { // abandoned after a signal
+		word, _ := lines.ReadString('\n') // the end of the input is no valid answer
+		answer <- word
+	}()
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case word := <-answer:
+		if !c.chooseDrillWrites(word) {
+			return errors.New("nothing was changed; answer discard or keep, or add --drill-writes")
+		}
+	}
+	return nil
+}

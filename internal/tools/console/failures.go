@@ -1,0 +1,160 @@
+package console
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"strings"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
+)
+
+// refusal is an error that the request has caused, and not the cluster.
+type refusal struct {
+	status int // of HTTP, 4xx
+	error
+}
+
+var (
+	// errWriteDenied tells a denied write from a denied read, for which the cluster has the same
+	// error.
+	errWriteDenied = refusal{
+		http.StatusForbidden, errors.New("permission denied: your roles do not let you write this key"),
+	}
+	errIncompleteForm  = refusal{http.StatusBadRequest, errors.New("the form is incomplete")}
+	errOutdatedPreview = refusal{http.StatusConflict, errors.New("the preview is outdated; open it again")}
+	// errUndoConflict is the error of an undo after another write.
+	errUndoConflict = refusal{http.StatusConflict, errors.New("the key has changed meanwhile, so nothing was undone")}
+)
+
+// ErrLoginTimeout is the error of a ConnectFunc whose login gets no answer.
+var ErrLoginTimeout = errors.New(
+	"the login got no answer in time; check that a majority of the members runs, and try again")
+
+// EndpointError says that the flags of the console do not lead to a cluster.
+type EndpointError struct {
+	Endpoints   string // each with the cause, unless RefusedUser is set
+	RefusedUser string // the user of the flags, if the cluster has refused the password
+}
+
+// Error implements error.
+func (e *EndpointError) Error() string { return e.describe(english) }
+
+func (e *EndpointError) describe(l language) string {
+	if e.RefusedUser != "" {
+		return l.say(
+			"the cluster at %s refuses the user %s, because the name or the password is wrong; correct --user or --password", e.Endpoints, e.RefusedUser)
+	}
+	return l.say("no member answers at %s; correct the flags of dolmen console, or start the member", e.Endpoints)
+}
+
+func isDenied(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrPermissionDenied) }
+
+// isUnknownUser reports whether an error says that a certificate names no user. An unknown name
+// with a password fails like a wrong password.
+func isUnknownUser(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrUserNotFound) }
+
+// needsSignIn reports whether an error says that the cluster wants to know the user. The password
+// of a session fails once it has been changed.
+func needsSignIn(err error) bool {
+	known := rpctypes.Error(err)
+	return errors.Is(known, rpctypes.ErrUserEmpty) || errors.Is(known, rpctypes.ErrInvalidAuthToken) ||
+		errors.Is(known, rpctypes.ErrAuthOldRevision) ||
+		errors.Is(known, rpctypes.ErrAuthFailed)
+}
+
+// findRefusal returns the HTTP status and the text for an error that the request has caused, such
+// as a wrong password or a compacted revision. ok is false for all other errors, which count as
+// failures of the cluster or of the connection to it.
+func findRefusal(err error) (found refusal, ok bool) {
+	switch known := rpctypes.Error(err); {
+	case errors.As(err, &found): // err is a refusal already
+	case findSiteRefusal(err) != "":
+		found = refusal{http.StatusConflict, errors.New(findSiteRefusal(err))}
+	case errors.Is(known, rpctypes.ErrAuthFailed):
+		found = refusal{
+			http.StatusForbidden,
+			errors.New("the name or the password is wrong; try again, or ask an administrator for a new password"),
+		}
+	case isUnknownUser(err):
+		found = refusal{
+			http.StatusForbidden,
+			errors.New(
+				"the certificate names no user of the cluster; sign in, or ask an administrator to add a user with its common name"),
+		}
+	case isDenied(err) || needsSignIn(err):
+		found = refusal{http.StatusForbidden, known}
+	case errors.Is(known, rpctypes.ErrEmptyKey):
+		found = refusal{http.StatusBadRequest, errors.New("the address names no key; add key=NAME")}
+	case errors.Is(known, rpctypes.ErrFutureRev):
+		found = refusal{
+			http.StatusNotFound, errors.New("the cluster has not reached this revision; choose an earlier one"),
+		}
+	case errors.Is(known, rpctypes.ErrCompacted) || errors.As(err, new(*revert.CompactedError)) ||
+		errors.As(err, new(*MissingStateError)):
+		found = refusal{
+			http.StatusGone, errors.New("the required revision has been compacted, so the cluster no longer has it"),
+		}
+	case errors.Is(known, rpctypes.ErrRequestTooLarge) || strings.Contains(err.Error(), "message larger than max"):
+		// gRPC has no sentinel for its limit
+		found = refusal{
+			http.StatusRequestEntityTooLarge,
+			errors.New("the request is too large for the cluster; shorten the key or the value"),
+		}
+	}
+	return found, found.error != nil
+}
+
+// explain returns the text of an error without the prefixes of gRPC.
+func explain(err error) string {
+	if found, ok := findRefusal(err); ok {
+		return found.Error()
+	}
+	if errors.Is(err, context.DeadlineExceeded) {
+		return "the cluster does not answer in time"
+	}
+	return rpctypes.ErrorDesc(err)
+}
+
+// chooseStatus returns the HTTP status for an error.
+func chooseStatus(err error) int {
+	if found, ok := findRefusal(err); ok {
+		return found.status
+	}
+	return http.StatusBadGateway
+}
+
+// failedPage is the body of the page with an error.
+type failedPage struct {
+	IsReadDenied   bool // the user may not read the requested keys
+	IsClusterFault bool // the cluster has failed, so the page links to the overview
+	NeedsSignIn    bool // the session has ended, or the cluster wants to know the user
+}
+
+// writeFailure answers with the page "failed", which explains err. p is the page that could not be
+// read or written. Its body is replaced.
+func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error) {
+	isAboutKeys := p.Parents != nil // only newKeyPage sets Parents
+	body := failedPage{IsReadDenied: isDenied(err) && isAboutKeys}
+	body.NeedsSignIn = needsSignIn(err) || errors.Is(err, errSessionEnded)
+
+	// An error that the request has not caused (StatusBadGateway) is blamed on the cluster, and the
+	// page then links to the overview. The section "cluster" needs no such link, because its pages
+	// are about the state of the cluster already.
+	body.IsClusterFault = chooseStatus(err) == http.StatusBadGateway && p.Section != "cluster"
+
+	// Begin with the general text for err, and replace it where a more precise one is known.
+	p.Body, p.Error = body, explain(err)
+	var endpoints *EndpointError
+	switch {
+	case body.IsReadDenied:
+		p.Error = "permission denied: your roles do not let you read these keys"
+	case body.NeedsSignIn && p.Unsent != nil: // the user has tried to save a value
+		p.Error = "the session has ended, so nothing was written"
+	case errors.As(err, &endpoints):
+		p.Error = endpoints.describe(chooseLanguage(r))
+	}
+	writePage(w, r, chooseStatus(err), "failed", p)
+}

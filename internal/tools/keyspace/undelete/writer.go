@@ -1,0 +1,208 @@
+package undelete
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
+)
+
+var errOutdated = errors.New("other clients keep changing the objects")
+
+// maxPlanAge is how long a plan is followed. Its addresses have the time of the plan, and
+// Kubernetes spares them for one minute.
+const maxPlanAge = 20 * time.Second
+
+// writer writes plans in transactions.
+type writer struct {
+	client *revert.Client
+
+	result  Result
+	written map[string]int // how often each object was brought back, by key
+	isNoted map[kubernetes.Remark]bool
+	// conflicts counts the plans that were outdated since the last transaction.
+	conflicts int
+	quietFor  time.Duration // the pauses since the last transaction
+}
+
+func newWriter(c *revert.Client) *writer {
+	return &writer{client: c, written: map[string]int{}, isNoted: map[kubernetes.Remark]bool{}}
+}
+
+// addRemarks records what a plan tells the user. A later plan lacks the notes on objects that are
+// back, and does not know that a claim is back without its data.
+func (w *writer) addRemarks(plan *kubernetes.Plan) {
+	lost := slices.DeleteFunc(w.result.Skipped, func(r kubernetes.Remark) bool {
+		return r.Reason != kubernetes.Reclaimed || slices.Contains(plan.Skipped, r)
+	})
+	w.result.Skipped, w.result.IsBlocked = slices.Concat(plan.Skipped, lost), plan.IsBlocked
+	for _, a := range plan.Advice {
+		if !w.isNoted[a.Remark] {
+			w.isNoted[a.Remark] = true
+			w.result.Advice = append(w.result.Advice, a)
+		}
+	}
+	for _, note := range plan.Notes {
+		if !w.isNoted[note] {
+			w.isNoted[note] = true
+			w.result.Notes = append(w.result.Notes, note)
+		}
+	}
+}
+
+// dropVanished takes the objects out of the result that the last plan has not found.
+func (w *writer) dropVanished(last *kubernetes.Plan) {
+	w.result.Restored = slices.DeleteFunc(w.result.Restored, func(put kubernetes.Put) bool {
+		return slices.Contains(last.Vanished, put.Key)
+	})
+}
+
+// write commits writes in their order. It stops with errOutdated if a new plan is needed.
+func (w *writer) write(ctx context.Context, writes []kubernetes.Write) error {
+	began := time.Now()
+	for len(writes) > 0 {
+		if time.Since(began) > maxPlanAge {
+			return errOutdated
+		}
+
+		n := measureBatch(writes)
+		err := w.commit(ctx, writes[:n])
+		for n > 1 && revert.IsTooLarge(err) { // the cluster has lower limits than the default ones
+			n /= 2
+			err = w.commit(ctx, writes[:n])
+		}
+		if err != nil {
+			w.conflicts++
+			return err
+		}
+		writes, w.conflicts = writes[n:], 0
+	}
+	return nil
+}
+
+// measureBatch returns how many of the first writes go into one transaction. It splits a family of
+// writes only if that is too large by itself.
+func measureBatch(writes []kubernetes.Write) int {
+	conditions := map[string]int64{} // each put has one
+	bytes, familyStart := 0, 0
+	for i, w := range writes {
+		if !w.Follows {
+			familyStart = i
+		}
+		maps.Copy(conditions, w.Conditions)
+		for key := range w.Origins {
+			conditions[key] = 0 // it takes a step too
+		}
+		for _, put := range w.Puts {
+			bytes += 2*len(put.Key) + len(put.Value)
+		}
+
+		switch isFull := len(conditions) > revert.MaxSteps || bytes > revert.MaxStepBytes; {
+		case i == 0:
+		case isFull && familyStart == 0:
+			return i
+		case isFull:
+			return familyStart
+		}
+	}
+	return len(writes)
+}
+
+// commit writes one transaction. If only a bitmap has changed meanwhile, it merges that anew.
+func (w *writer) commit(ctx context.Context, writes []kubernetes.Write) error {
+	var failed map[string]int64
+	for range maxAttempts {
+		conditions, operations, err := w.mergeBitmaps(ctx, writes)
+		if err != nil {
+			return err
+		}
+		for _, write := range writes {
+			maps.Copy(conditions, write.Conditions)
+			for _, put := range write.Puts {
+				operations = append(operations, clientv3.OpPut(put.Key, string(put.Value)))
+			}
+			for key, value := range write.Origins {
+				// Two objects can have the same value, and a transaction may write a key only once.
+				if !slices.ContainsFunc(operations, func(o clientv3.Op) bool { return string(o.KeyBytes()) == key }) {
+					operations = append(operations, clientv3.OpPut(key, value))
+				}
+			}
+			for _, key := range write.Removals {
+				operations = append(operations, clientv3.OpDelete(key))
+			}
+		}
+		if maps.Equal(conditions, failed) {
+			break
+		}
+
+		var compares []clientv3.Cmp
+		for key, revision := range conditions {
+			compares = append(compares, clientv3.Compare(clientv3.ModRevision(key), "=", revision))
+		}
+		res, err := w.client.Send(ctx, clientv3.OpTxn(compares, operations, nil))
+		if err != nil {
+			return err
+		}
+		if res.Txn().Succeeded {
+			w.count(writes, res.Txn().Header.Revision)
+			return nil
+		}
+		failed = conditions
+	}
+	return errOutdated
+}
+
+// mergeBitmaps reads the bitmaps in which writes reserve something. It returns their revisions, and
+// the puts of their new values.
+func (w *writer) mergeBitmaps(
+	ctx context.Context, writes []kubernetes.Write,
+) (revisions map[string]int64, puts []clientv3.Op, err error) {
+	byKey := map[string][]kubernetes.Reservation{}
+	for _, write := range writes {
+		for _, r := range write.Reservations {
+			byKey[r.Key] = append(byKey[r.Key], r)
+		}
+	}
+
+	revisions = map[string]int64{}
+	for key, reservations := range byKey {
+		res, err := w.client.Send(ctx, clientv3.OpGet(key))
+		if err != nil {
+			return nil, nil, err
+		}
+		if len(res.Get().Kvs) == 0 {
+			return nil, nil, errOutdated
+		}
+
+		bitmap := res.Get().Kvs[0]
+		for _, r := range reservations {
+			var isFree bool
+			if bitmap.Value, isFree = r.Apply(bitmap.Value); !isFree {
+				return nil, nil, errOutdated
+			}
+		}
+		revisions[key] = bitmap.ModRevision
+		puts = append(puts, clientv3.OpPut(key, string(bitmap.Value)))
+	}
+	return revisions, puts, nil
+}
+
+func (w *writer) count(writes []kubernetes.Write, revision int64) {
+	w.result.Revision, w.quietFor = revision, 0
+	for _, write := range writes {
+		for _, put := range write.Puts {
+			if put.Object == "" {
+				continue
+			}
+			if w.written[put.Key]++; w.written[put.Key] == 1 {
+				w.result.Restored = append(w.result.Restored, put)
+			}
+		}
+	}
+}
