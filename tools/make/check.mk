@@ -7,8 +7,8 @@ COVER   ?=
 COVERAGE ?= 75
 
 # Backups, the console and the commands for operators. Most of their tests link and start whole members, which is too slow for `make test`.
-TOOL_PACKAGES := $(addprefix ./internal/,backup/... command/backup command/offline command/online console console/backend \
-	datadir/seed etcdfile keyspace/... migrate mirror/... proxy remote repair standby state/site)
+TOOL_PACKAGES := $(addprefix ./internal/,backup/... tools/command/backup tools/command/offline tools/command/online tools/console tools/console/backend \
+	datadir/seed etcdfile tools/keyspace/... tools/migration/rolling tools/migration/mirror client/feed tools/proxy client/remote tools/repair standby state/site)
 
 # The packages of `make test-rest` and of `make test`. The tests of pemfile need openssl, and those of testkit test other tests.
 OTHER_PACKAGES = $(shell $(GO) list $(TOOL_PACKAGES) ./internal/certs/pemfile ./internal/testkit/... | grep -v -e /lint$$ -e /sim$$)
@@ -24,8 +24,8 @@ coverage = $(if $(COVER),-coverprofile=$(OUT)/cover-$1.out $(if $2,-coverpkg=$2)
 NODE_COVERS := ./internal/server,./internal/datadir,./internal/member,./internal/server/start,./internal/server/metrics,./internal/peers,./internal/snapshots
 
 # Commands, the console, and the packages that are mostly tested through them. The tests of each measure all of these.
-COMMAND_PACKAGES = $(shell $(GO) list $(addprefix ./internal/,command/backup command/offline command/online console \
-	backup/reader console/backend datadir/seed diagnosis keyspace/past migrate mirror/feed remote repair standby state/site))
+COMMAND_PACKAGES = $(shell $(GO) list $(addprefix ./internal/,tools/command/backup tools/command/offline tools/command/online tools/console \
+	backup/reader tools/console/backend datadir/seed diagnosis tools/keyspace/past tools/migration/rolling client/feed client/remote tools/repair standby state/site))
 COMMAND_COVERS = $(shell echo $(COMMAND_PACKAGES) | tr ' ' ,)
 
 # What the tests of internal/testkit/sim measure: a checker is tested with members that are broken on purpose.

@@ -12,9 +12,8 @@ import (
 // order has the folders of the program from top to bottom. A package imports packages of its own
 // folder and of later ones.
 var order = strings.Fields(
-	`cmd testkit command pod swap embed server console proxy migrate repair standby mirror keyspace remote api rpc
-	snapshots peers member consensus datadir backup etcdfile wal config audit diagnosis kubernetes telemetry machine
-	when prefix state engine certs files socket deadline watch request concurrency lockqueue refusal units`)
+	`cmd testkit tools embed server standby api concurrency client rpc snapshots peers member consensus datadir backup
+	etcdfile wal config audit protocol diagnosis kubernetes telemetry prefix state engine certs watch request base`)
 
 func TestImportsFollowTheOrder(t *testing.T) {
 	files, err := Load(filepath.Join("..", "..", ".."))

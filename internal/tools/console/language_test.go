@@ -99,12 +99,12 @@ func TestTranslations(t *testing.T) {
 		}
 	}
 	heads := regexp.MustCompile(`{"NAME", .*"}`).
-		FindString(readSources(t, "../diagnosis/table.go")["../diagnosis/table.go"])
+		FindString(readSources(t, "../../diagnosis/table.go")["../../diagnosis/table.go"])
 	texts = append(texts, regexp.MustCompile(`[A-Z]+`).FindAllString(heads, -1)...)
 
 	// Package kubernetes has the texts about its objects.
 	texts = append(texts, kubernetes.WouldReclaim, kubernetes.WouldDropVersion)
-	for _, source := range readSources(t, "../kubernetes/*.go") {
+	for _, source := range readSources(t, "../../kubernetes/*.go") {
 		source = regexp.MustCompile(`" \+\n\s*"`).ReplaceAllString(source, "") // join wrapped texts
 		for _, found := range regexp.MustCompile(`(?:Reason|Hazard) += "(.*)"`).FindAllStringSubmatch(source, -1) {
 			texts = append(texts, found[1])

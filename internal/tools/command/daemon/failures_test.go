@@ -23,7 +23,7 @@ import (
 
 // TestUnitKnowsHopeless: the unit asks for the status after which it does not start a member again.
 func TestUnitKnowsHopeless(t *testing.T) {
-	unit, err := os.ReadFile(filepath.Join("..", "..", "..", "deploy", "dolmen.service"))
+	unit, err := os.ReadFile(filepath.Join("..", "..", "..", "..", "deploy", "dolmen.service"))
 	require.NoError(t, err)
 	require.Contains(t, string(unit), "\nEnvironment="+restartPreventEnv+"\n")
 	require.Contains(t, string(unit), fmt.Sprintf("\nRestartPreventExitStatus=%d\n", statusConfigError))

@@ -416,7 +416,8 @@ sound
 func TestCheckEtcd35(t *testing.T) {
 	dir := t.TempDir()
 	for _, name := range []string{"etcd-3.5.19", "etcd-v2"} {
-		out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "../../server/testdata/released/"+name+".tar.gz",
+		out, err := exec.CommandContext(t.Context(), "tar", "-xzf",
+			"../../../server/testdata/released/"+name+".tar.gz",
 			"-C", dir).CombinedOutput()
 		require.NoError(t, err, "%s", out)
 	}

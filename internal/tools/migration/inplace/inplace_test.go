@@ -154,7 +154,8 @@ func TestProgramsAreThoseOfTheImages(t *testing.T) {
 	program := servertest.WriteFile(t, t.TempDir(), "program", nil)
 	roots := map[string]string{imageEtcd: t.TempDir(), imageBitnami: t.TempDir()}
 	for image, root := range roots {
-		out, err := exec.Command("../../tools/layout.sh", strings.TrimPrefix(image, "dolmen-"), program, root).Output()
+		out, err := exec.Command("../../../../tools/layout.sh",
+			strings.TrimPrefix(image, "dolmen-"), program, root).Output()
 		require.NoError(t, err, "%s", out)
 		require.NoError(t, filepath.Walk(root, func(path string, info fs.FileInfo, err error) error {
 			if err == nil && !info.IsDir() && hasProgram(image, path[len(root):]) != (info.Mode()&0o100 != 0) {

@@ -1,5 +1,5 @@
-// Package inplace predicts whether Dolmen can take the place of a running etcd member. It applies the
-// parser and the rules of a member's start to etcd's settings, and changes nothing.
+// Package inplace predicts whether Dolmen can take the place of a running etcd member. It applies
+// the parser and the rules of a member's start to etcd's settings, and changes nothing.
 package inplace
 
 import (
