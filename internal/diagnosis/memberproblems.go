@@ -225,7 +225,7 @@ func upgradeProblems() []Problem {
 		Command: "{ctl} member promote {id}",
 		found:   func(c *Cluster, m *Member) bool { return m.Role == "learner" && m.Lag < maxLag && !c.isReplacing() },
 	}, {
-		Key: "etcd-permissions", Severity: Warning, Page: "migration-reference.md#with-users", OfCluster: true,
+		Key: "etcd-permissions", Severity: Warning, Page: "migration.md#with-users", OfCluster: true,
 		Sentence: "an etcd member checks fewer permissions than Dolmen, so Dolmen may reject " +
 			"writes that it acknowledges",
 		Advice: "Install a newer patch release on the etcd members, or swap them too",
