@@ -18,10 +18,10 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
-// readClientsPage returns the only block of code in standby-clients.md that contains a text.
-func readClientsPage(t testing.TB, text string) string {
+// readPageBlock returns the only block of code in standby.md that contains a text.
+func readPageBlock(t testing.TB, text string) string {
 	t.Helper()
-	page, err := os.ReadFile("../../docs/standby-clients.md")
+	page, err := os.ReadFile("../../docs/standby.md")
 	require.NoError(t, err)
 
 	var blocks []string
@@ -40,7 +40,7 @@ func (w *world) foundForBalancers(members int) {
 	w.b.add(dolmenProgram(w.t), members, w.b.standbyFlags()...)
 
 	for _, c := range []*cluster{w.a, w.b} {
-		for setting := range strings.FieldsSeq(readClientsPage(w.t, "DOLMEN_LISTEN_METRICS_URLS")) {
+		for setting := range strings.FieldsSeq(readPageBlock(w.t, "DOLMEN_LISTEN_METRICS_URLS")) {
 			name, value, _ := strings.Cut(strings.TrimPrefix(setting, "DOLMEN_"), "=")
 			flag := "--" + strings.ToLower(strings.ReplaceAll(name, "_", "-")) + "=" + value
 			for _, m := range c.members { // they share a network
@@ -53,7 +53,7 @@ func (w *world) foundForBalancers(members int) {
 
 // typeFromPage runs the commands of Dolmen in the block that contains a text.
 func (c *cluster) typeFromPage(text string) (output string) {
-	block := strings.Replace(readClientsPage(c.w.t, text), "--export ", "--export "+c.w.t.TempDir()+"/", 1)
+	block := strings.Replace(readPageBlock(c.w.t, text), "--export ", "--export "+c.w.t.TempDir()+"/", 1)
 	for line := range strings.Lines(block) {
 		output += c.dolmen(strings.Fields(line)[1:]...)
 	}
@@ -72,7 +72,7 @@ func (c *cluster) checkSaysFenced(context.Context) error {
 // rejoinByPage makes an old site the standby, and returns the output with the lost writes.
 func (c *cluster) rejoinByPage() (output string) {
 	c.w.await(c.name+" is fenced", c.checkSaysFenced)
-	return c.typeFromPage("cluster follow")
+	return c.typeFromPage("cluster lost-writes")
 }
 
 // balancer is HAProxy with the configuration of the page.
@@ -85,7 +85,7 @@ type balancer struct {
 
 func startBalancer(w *world, network site.Network) *balancer {
 	subnets := strings.NewReplacer("10.0.1.", w.a.subnet, "10.0.2.", w.b.subnet)
-	config := subnets.Replace(readClientsPage(w.t, "listen dolmen"))
+	config := subnets.Replace(readPageBlock(w.t, "listen dolmen"))
 	b := &balancer{w: w, network: network}
 	b.config = servertest.WriteFile(w.t, w.t.TempDir(), "haproxy.cfg", []byte(config))
 	b.start()
@@ -105,7 +105,7 @@ func (b *balancer) restart() {
 func (b *balancer) useChecksForEtcd() {
 	config, err := os.ReadFile(b.config)
 	require.NoError(b.w.t, err)
-	checks := readClientsPage(b.w.t, "uri /health")
+	checks := readPageBlock(b.w.t, "uri /health")
 	config = regexp.MustCompile(`(    http-check .*\n)+`).ReplaceAllLiteral(config, []byte(checks))
 	require.NoError(b.w.t, os.WriteFile(b.config, config, 0o600))
 	b.restart()
@@ -116,7 +116,7 @@ func (b *balancer) enableSiteA()  { b.edit("/ disabled$/") }
 
 // edit changes the configuration with the block of the page that contains a text.
 func (b *balancer) edit(text string) {
-	command, restarts := strings.CutSuffix(readClientsPage(b.w.t, text),
+	command, restarts := strings.CutSuffix(readPageBlock(b.w.t, text),
 		"/etc/haproxy/haproxy.cfg\nsystemctl restart haproxy\n")
 	require.True(b.w.t, restarts, command)
 	b.w.shell(b.network, "%s %s", command, site.Quote(b.config))

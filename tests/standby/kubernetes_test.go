@@ -120,7 +120,7 @@ func startAPIServer(w *world) *apiServer {
 	cert, key := authority.Issue("apiserver", []string{"127.0.0.1"}).WriteFiles(dir, "apiserver")
 	tokens := servertest.WriteFile(t, dir, "tokens", []byte("secret,admin,1,system:masters\n"))
 
-	words := strings.Fields("../../bin/programs/kubernetes/bin/" + readClientsPage(t, "kube-apiserver"))
+	words := strings.Fields("../../bin/programs/kubernetes/bin/" + readPageBlock(t, "kube-apiserver"))
 	words = append(words, "--advertise-address="+outsideAddress, "--service-cluster-ip-range=10.96.0.0/16",
 		"--tls-cert-file="+cert, "--tls-private-key-file="+key, "--token-auth-file="+tokens,
 		"--service-account-issuer="+apiURL, "--service-account-key-file="+cert,

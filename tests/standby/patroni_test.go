@@ -148,7 +148,7 @@ func newDatabase(c *cluster) *database {
 	d := &database{c: c, programs: filepath.Dir(servers[0]), dir: dir}
 
 	values := strings.NewReplacer("ADDRESS", c.address(1), "PROGRAMS", d.programs, "DIR", dir, "NAME", c.name)
-	servertest.WriteFile(t, dir, "patroni.yml", []byte(readClientsPage(t, "etcd3:")+values.Replace(patroniConfig)))
+	servertest.WriteFile(t, dir, "patroni.yml", []byte(readPageBlock(t, "etcd3:")+values.Replace(patroniConfig)))
 	c.w.shell(c.network, "chown -R postgres: %s", site.Quote(dir))
 	return d
 }
