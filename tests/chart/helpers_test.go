@@ -73,7 +73,7 @@ func await(t *testing.T, what string, check func() error) {
 // The pages whose commands the tests run.
 const (
 	chartPage = "docs/kubernetes.md"
-	storePage = "docs/below-kubernetes.md"
+	storePage = "docs/kubernetes-datastore.md"
 )
 
 // readCommand returns the words of a section's nth block of commands in storePage.

@@ -26,7 +26,7 @@ func followPage(r *release) {
 		r.requireHealthy()
 	}
 
-	require.Contains(r.t, r.run(next("Dolmen in Kubernetes")), "dolmen-2")
+	require.Contains(r.t, r.run(next("Install")), "dolmen-2")
 	requireMembers(r, "3")
 	r.run(next("Scaling"))
 	requireMembers(r, "5")

@@ -45,7 +45,7 @@ restore:
   # For an encrypted backup: a secret with the key file as key.txt.
   identitySecret: ""
 
-# A second site, see docs/chart.md. A source needs only the secrets, with which it follows after a switch.
+# A second site, see docs/kubernetes.md. A source needs only the secrets, with which it follows after a switch.
 standby:
   # Client addresses of the source, such as ["https://a1:2379", "https://a2:2379"]. A new release becomes its read-only standby.
   of: []
