@@ -10,7 +10,7 @@ flags: {}
 # Limits by key prefix, such as ["/*/=512MiB:500/s"]. A change restarts the members. See docs/prefixes.md.
 prefixLimits: []
 
-# See docs/hardware.md. The memory is for ten million keys.
+# See docs/production.md. The memory is for ten million keys.
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 4Gi}
