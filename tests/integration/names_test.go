@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 )
 
@@ -113,6 +114,21 @@ func TestPagesNameWhatExists(t *testing.T) {
 			}
 		}
 		checkNames(t, known, file, kept.String())
+	}
+}
+
+// TestProblemsNameWhatExists: the flags in the advice of dolmen status exist, and so do its pages.
+func TestProblemsNameWhatExists(t *testing.T) {
+	known := knownFlags(t)
+	for _, p := range diagnosis.Problems() {
+		checkNames(t, known, p.Key, p.Sentence+" "+p.Advice+" "+p.IfLostAdvice)
+		if p.Page == "" {
+			continue
+		}
+		file, anchor, _ := strings.Cut(p.Page, "#")
+		if text := readText(t, docs+file); anchor != "" && !anchors(text)[anchor] {
+			t.Errorf("%s: %s has no such heading", p.Key, p.Page)
+		}
 	}
 }
 
