@@ -132,6 +132,22 @@ func TestProblemsNameWhatExists(t *testing.T) {
 	}
 }
 
+// TestGoPageShowsExamples: the code in go.md is that of examples, which their packages' tests run.
+func TestGoPageShowsExamples(t *testing.T) {
+	t.Parallel()
+	examples := readText(t, "../../embed/example_test.go") + readText(t, "../../concurrency/example_test.go")
+	examples = strings.ReplaceAll(examples, "\n\t", "\n")
+
+	blocks := 0
+	for _, block := range fence.FindAllStringSubmatch(readText(t, docs+"go.md"), -1) {
+		if block[2] == "go" {
+			blocks++
+			require.Contains(t, examples, block[3])
+		}
+	}
+	require.NotZero(t, blocks)
+}
+
 func checkNames(t *testing.T, known map[string]bool, where, text string) {
 	t.Helper()
 	for _, match := range flagWord.FindAllStringSubmatch(text, -1) {
