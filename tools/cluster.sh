@@ -3,8 +3,8 @@
 #
 #   cluster.sh PROGRAM DIRECTORY [FLAG...]
 #
-# Their data and what they log goes below DIRECTORY, where a later run goes on with it. FLAGs are given to each. A member
-# that ends by itself, or is killed, is told of; the others go on. MEMBERS is name:client-port:peer-port of each.
+# Their data, logs and process IDs go below DIRECTORY, where a later run goes on with the data. FLAGs are given to each.
+# If a member ends by itself, or is killed, the others go on. MEMBERS is name:client-port:peer-port of each.
 set -u
 
 program=$1 directory=$2
@@ -23,6 +23,7 @@ stop() {
 	echo "stopping"
 	for pid in $pids; do kill "$pid" 2>/dev/null; done
 	wait
+	rm -f "$directory"/*.pid
 	echo "all members have stopped; their data is in $directory"
 	exit "$1"
 }
@@ -37,6 +38,7 @@ for member in $members; do
 		--listen-peer-urls "$peer" --initial-advertise-peer-urls "$peer" \
 		--initial-cluster "$cluster" "$@" >"$directory/$name.log" 2>&1 &
 	pids="$pids $!"
+	echo $! >"$directory/$name.pid"
 	echo "member $name: started with process ID $!, log in $directory/$name.log"
 done
 

@@ -57,7 +57,9 @@ const shared = "/mnt/backups/dolmen"
 
 // clientReady has the commands that are no members and go on all the same, and what they print when
 // the page continues. A page stops them by these names.
-var clientReady = map[string]string{"mirror": "", "cluster": "with an empty data directory", "console": "/?key="}
+var clientReady = map[string]string{
+	"mirror": "", "cluster": "with an empty data directory", "console": "/?key=", "make": "the cluster runs",
+}
 
 // memberPatience is how long a member may take until it serves.
 const memberPatience = 90 * time.Second
@@ -186,6 +188,22 @@ func (r *reader) start(line string) (name string) {
 	}
 	r.startProcess(name, program, args)
 	return name
+}
+
+// makeCluster runs the script of "make cluster" with the program under test.
+func (r *reader) makeCluster() (name string) {
+	r.t.Helper()
+	script, err := filepath.Abs("../../tools/cluster.sh")
+	require.NoError(r.t, err)
+	members := r.address("a:localhost:2379:localhost:2380 b:localhost:12379:localhost:12380 " +
+		"c:localhost:22379:localhost:22380")
+
+	cmd := r.command(context.Background(), script, "bin/dolmen", "cluster.etcd")
+	cmd.Env = append(cmd.Env, "MEMBERS="+strings.ReplaceAll(members, "localhost:", ""))
+	process := harness.StartProcess(r.t, cmd)
+	r.t.Cleanup(func() { _ = process.Stop(memberPatience) }) // a kill would leave its members
+	r.members["make"] = process
+	return "make"
 }
 
 // startProcess starts what goes on until the page says that it is stopped.
@@ -327,6 +345,10 @@ func (r *reader) run(block string) (printed string) {
 		}
 		if startMember.MatchString(line) || clientStart.MatchString(line) && !strings.Contains(line, "--cut-over") {
 			started = append(started, r.start(line))
+			continue
+		}
+		if line == "make cluster" {
+			started = append(started, r.makeCluster())
 			continue
 		}
 		if verb, found := strings.CutPrefix(line, "systemctl "); found {
