@@ -271,7 +271,7 @@ func (t *optionTable) addSecurityOptions(c *Config) {
 		"Host names allowed in HTTP requests to client URLs without TLS; empty or * allows all, except for the console.")
 	t.bool(&c.StrictSecurity, "strict-security",
 		"Refuse empty passwords and certificates that name no user, serve debug paths only to administrators, and "+
-			"end connections and watches that have lost their certificate, authority or permission. Dolmen only.")
+			"end connections and watches that have lost their certificate, CA or permission. Dolmen only.")
 }
 
 // fileOnlyOptions returns the options that can be set only in a configuration file, as in etcd.
@@ -385,7 +385,7 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 		"How long every archived state stays restorable, as in 30d; older data is removed with later full snapshots, if the credentials allow deletes. 0 keeps all, and so does a small number without a unit. Dolmen only.").
 		reloads()
 	t.duration(&b.VerifyEvery, "backup-verify-every",
-		"Time between two drills, which restore the archive and compare it with the members' data; at most about 24h after a failed one. 0 turns "+
+		"Time between two test restores, which compare the archive with the members' data; at most about 24h after a failed one. 0 turns "+
 			"them off. Dolmen only.").reloads()
 	t.value(sizeValue{&b.Backlog}, "backup-backlog", formBytes,
 		"Maximum size of the backlog on a member's disk while the archive cannot be written, in bytes or "+

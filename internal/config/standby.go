@@ -56,7 +56,7 @@ func (t *optionTable) addStandbyOptions(s *Standby) {
 		"Client addresses of a cluster of Dolmen or etcd, as in 'a1:2379,a2:2379'; a new cluster becomes its read-only standby. Dolmen only.")
 	t.text(&s.User, "standby-user",
 		"'name:password' of a user with the role root at the other site; best given as DOLMEN_STANDBY_USER. Dolmen only.")
-	t.text(&s.CAFile, "standby-cacert", "Authorities of the other site's certificates. Dolmen only.").
+	t.text(&s.CAFile, "standby-cacert", "CAs of the other site's certificates. Dolmen only.").
 		withHelpDefault("--trusted-ca-file")
 	t.text(&s.CertFile, "standby-cert", "Client certificate for the other site. Dolmen only.").
 		withHelpDefault("--cert-file")

@@ -126,7 +126,7 @@ func portChecks() []SecurityCheck {
 		},
 	}, {
 		Key: "peer-certificates", Page: "tls.md#the-peer-port",
-		Sentence: "the peer port, which gives all data, needs no certificate of your authority",
+		Sentence: "the peer port, which gives all data, needs no certificate of your CA",
 		Advice:   "Set --peer-trusted-ca-file, --peer-cert-file and --peer-key-file, and only https URLs in --listen-peer-urls",
 		told: bySettings(func(s Settings) bool {
 			// The authority counts only together with --peer-cert-file. Without that file, the
@@ -141,7 +141,7 @@ func portChecks() []SecurityCheck {
 	}, {
 		Key: "shared-authority", Page: "tls.md#the-peer-port",
 		Sentence: "a client's certificate can be used at the peer port, which gives all data",
-		Advice: "Set --peer-trusted-ca-file to an authority that signs only the certificates of members, " +
+		Advice: "Set --peer-trusted-ca-file to a CA that signs only the certificates of members, " +
 			"or --peer-cert-allowed-cn to common names that members have and no user has",
 		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure { return openIf(f.SharedAuthority) },
 		seen: func(m *Member) Exposure { return seenOpenIf(m.Probes.PeersAcceptClient) },

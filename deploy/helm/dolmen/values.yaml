@@ -20,7 +20,7 @@ storage:
   size: 20Gi
   class: ""
 
-# TLS between members and for clients, which then need a certificate from the same authority. It cannot be switched on or off later.
+# TLS between members and for clients, which then need a certificate from the same CA. It cannot be switched on or off later.
 tls:
   # A secret with tls.crt, tls.key and ca.crt. See docs/kubernetes.md for the names in the certificate.
   secret: ""

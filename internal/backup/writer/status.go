@@ -347,7 +347,7 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 				return float64(s.LastFull.Time.Unix())
 			}),
 		gauge("last_verified_timestamp_seconds",
-			"Unix time of the last drill whose restored data matched the members' data, 0 if there was none.",
+			"Unix time of the last test restore whose restored data matched the members' data, 0 if there was none.",
 			func(s *Status) float64 {
 				if s.Drill.Verified == nil {
 					return 0
@@ -355,10 +355,10 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 				return float64(s.Drill.Verified.At.Unix())
 			}),
 		gauge("drill_failed",
-			"Whether the last drill failed to restore the backup, or restored data that differs from the "+
+			"Whether the last test restore of the backup failed, or restored data that differs from the "+
 				"members' data.",
 			func(s *Status) float64 { return flag(s.Drill.Failure != "") }),
-		gauge("drill_skipped", "Whether a drill is due but cannot run. /backup/status says why.",
+		gauge("drill_skipped", "Whether a test restore is due but cannot run. /backup/status says why.",
 			func(s *Status) float64 { return flag(s.Drill.Skipped != "") }),
 		counter("uploaded_bytes_total", "Bytes written to the backup.", func(s *Status) int64 {
 			return s.UploadedBytes

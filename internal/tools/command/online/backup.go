@@ -80,7 +80,7 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 		Short: "Show the progress of a running cluster's continuous backup",
 		Long: "Shows the target of the backup, the last archived change, how far the archive is behind, when a " +
 			"member last\n" +
-			"restored it in a drill, and what went wrong. The first endpoint that runs Dolmen is asked. " +
+			"restored it as a test, and what went wrong. The first endpoint that runs Dolmen is asked. " +
 			"Flags and\n" +
 			"environment are etcdctl's.\n\n" +
 			"The exit status is 1 if nothing is archived at present, or if the last full snapshot or restore " +

@@ -43,7 +43,7 @@ func UndoCommand(p *command.Process) *cobra.Command {
 that were created since are deleted, unless --deleted-only is given. A time is as in "2026-12-19 14:03", "14:03" or
 "10m" (ago). Clusters of etcd know only revisions.
 
-Below Kubernetes, --namespace, --kind and --object bring back deleted objects, with their ports, addresses and volumes.
+For Kubernetes, --namespace, --kind and --object bring back deleted objects, with their ports, addresses and volumes.
 They need no time: the command finds the last deletion, or lists the recent ones. It overwrites nothing, and exits with
 0 only if the objects are back and have stayed.
 
@@ -95,11 +95,11 @@ others. If the command is interrupted, run it again with the revision that it ha
 	cmd.Flags().BoolVar(&f.leased, "include-leased", false,
 		"also write and delete keys with a live lease; a lock can then have two holders")
 	cmd.Flags().StringSliceVar(&f.excluded, "exclude", nil,
-		"objects of Kubernetes to leave out, as in rolebinding/admin, or a kind")
+		"Kubernetes objects to leave out, as in rolebinding/admin, or a kind")
 	cmd.Flags().StringVar(&f.keyFile, "encryption-provider-config", "",
 		"kube-apiserver's file of this name, to test whether it can decrypt the objects")
 	cmd.Flags().BoolVar(&f.unreadable, "include-unreadable", false,
-		"also write objects of Kubernetes that its API server may be unable to read")
+		"also write Kubernetes objects that the API server may be unable to read")
 	return cmd
 }
 
