@@ -320,7 +320,7 @@ client-transport-security:
 #host-whitelist: '*'
 
 # Refuse empty passwords and certificates that name no user, serve debug paths only to administrators, and end
-# connections and watches that have lost their certificate, authority or permission. Dolmen only.
+# connections and watches that have lost their certificate, CA or permission. Dolmen only.
 #strict-security: false
 
 peer-transport-security:
@@ -459,8 +459,8 @@ peer-transport-security:
 # Changes while running.
 #backup-keep: 720h0m0s
 
-# Time between two drills, which restore the archive and compare it with the members' data; at most about 24h
-# after a failed one. 0 turns them off. Dolmen only. Changes while running.
+# Time between two test restores, which compare the archive with the members' data; at most about 24h after a
+# failed one. 0 turns them off. Dolmen only. Changes while running.
 #backup-verify-every: 168h0m0s
 
 # Maximum size of the backlog on a member's disk while the archive cannot be written, in bytes or with a unit
@@ -500,7 +500,7 @@ peer-transport-security:
 # only.
 #standby-user: ""
 
-# Authorities of the other site's certificates. Dolmen only. The default is --trusted-ca-file.
+# CAs of the other site's certificates. Dolmen only. The default is --trusted-ca-file.
 #standby-cacert: ""
 
 # Client certificate for the other site. Dolmen only. The default is --cert-file.
