@@ -3,7 +3,6 @@ package main
 import (
 	"fmt"
 	"html"
-	"slices"
 	"strings"
 
 	"github.com/dolmen-io/dolmen/bench/measure"
@@ -11,16 +10,6 @@ import (
 
 // chartFiles are the paths of the READMEs' chart in the repository.
 var chartFiles = text{"docs/performance/chart.svg", "docs/performance/chart.zh-CN.svg"}
-
-// headlines are the figures of the chart, each as the group and the name of its row.
-var headlines = [][2]string{
-	{"Kubernetes, 500 updates a second, steady state", updateP99.name},
-	{"Kubernetes, rising rates", "highest rate"},
-	{"requests", put3.name},
-	{"6 GB that no client reads", "peak disk space"},
-	{"6 GB that no client reads", "start after a kill"},
-	{"Kubernetes, an ordinary cluster", "memory of a member at the end"},
-}
 
 // The layout of the chart, in pixels.
 const (
@@ -47,17 +36,13 @@ const chartStyle = `<style>
 </style>
 `
 
-// drawChart returns an SVG image that has a panel for each headline that was measured.
+// drawChart returns an SVG image that has a panel for each headline that may be shown.
 func (all reports) drawChart(lang language) string {
 	var panels strings.Builder
 	top := chartMargin
-	comparisons := all.listComparisons(lang)
-	for _, headline := range headlines {
-		i := slices.IndexFunc(comparisons, func(c comparison) bool {
-			return [2]string{c.group, c.name} == headline && !c.withBackup
-		})
-		if i >= 0 {
-			fmt.Fprintf(&panels, "<g transform=\"translate(0 %d)\">\n%s</g>\n", top, drawPanel(comparisons[i], lang))
+	for _, h := range headlines() {
+		if row := all.findHeadline(h); row != nil {
+			fmt.Fprintf(&panels, "<g transform=\"translate(0 %d)\">\n%s</g>\n", top, drawPanel(h, row, lang))
 			top += panelHeight
 		}
 	}
@@ -69,23 +54,23 @@ func (all reports) drawChart(lang language) string {
 	return fmt.Sprintf(image, chartWidth, top, chartStyle, chartWidth-1, top-1, panels.String())
 }
 
-// drawPanel returns the title and the bars of a comparison. Both bars begin at 0, and the longer
+// drawPanel returns the title and the bars of a headline. Both bars begin at 0, and the longer
 // one fills the panel.
-func drawPanel(c comparison, lang language) string {
+func drawPanel(h headline, row *measure.Row, lang language) string {
 	better := text{"less is better", "越小越好"}
-	if c.row.HigherIsBetter {
+	if row.HigherIsBetter {
 		better = text{"more is better", "越大越好"}
 	}
 	var panel strings.Builder
-	fmt.Fprintf(&panel, `<text class="title" x="%d" y="11">%s</text>`+"\n", chartMargin, html.EscapeString(c.title))
+	fmt.Fprintf(&panel, `<text class="title" x="%d" y="11">%s</text>`+"\n", chartMargin, html.EscapeString(h.title[lang]))
 	fmt.Fprintf(&panel, `<text class="faint" x="%d" y="11" text-anchor="end">%s</text>`+"\n",
 		chartWidth-chartMargin, better[lang])
 
-	etcd, _ := c.row.Median(measure.Reference)
-	dolmen, _ := c.row.Median(c.subject())
+	etcd, _ := row.Median(measure.Reference)
+	dolmen, _ := row.Median(ours)
 	scale := longestBar / max(etcd, dolmen)
-	panel.WriteString(drawBar("etcd", 20, etcd*scale, formatMedian(c.row, measure.Reference)))
-	panel.WriteString(drawBar("Dolmen", 24+barHeight, dolmen*scale, formatMedian(c.row, c.subject())))
+	panel.WriteString(drawBar("etcd", 20, etcd*scale, formatMedian(row, measure.Reference)))
+	panel.WriteString(drawBar("Dolmen", 24+barHeight, dolmen*scale, formatMedian(row, ours)))
 	return panel.String()
 }
 

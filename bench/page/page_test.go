@@ -26,19 +26,14 @@ func TestPagesAreOfTheirReports(t *testing.T) {
 	}
 }
 
-// Any figure can appear in the READMEs, which must have the same numbers.
+// The charts of both READMEs must have the same numbers.
 func TestTranslations(t *testing.T) {
 	t.Parallel()
 	number := regexp.MustCompile(`[0-9]+`)
-	for _, table := range tables() {
-		for _, f := range table.figures {
-			if f.ofGenerator {
-				continue
-			}
-			require.NotEmpty(t, f.label[chinese], f.name)
-			require.ElementsMatch(t, number.FindAllString(table.subject[english]+f.label[english], -1),
-				number.FindAllString(table.subject[chinese]+f.label[chinese], -1), f.name)
-		}
+	for _, h := range headlines() {
+		require.NotEmpty(t, h.title[chinese], h.name)
+		require.ElementsMatch(t, number.FindAllString(h.title[english], -1),
+			number.FindAllString(h.title[chinese], -1), h.name)
 	}
 }
 
@@ -63,12 +58,9 @@ func sampleReport() *measure.Report {
 func TestInsertFigures(t *testing.T) {
 	t.Parallel()
 	for name, want := range map[string]string{
-		// It lists only the row in which etcd is better.
 		"summary": "etcd 3.7.0 and Dolmen did the same work on one machine with 4 cores, " +
-			"which also ran the load generator.\n\n" +
-			"![Bars that compare Dolmen with etcd](docs/performance/chart.svg)\n\n" +
-			"Dolmen is worse, or about the same, in these measurements:\n\n" +
-			"* Full load, transactions that update a key: 900/s (etcd: 1,000/s)\n",
+			"which also ran the load generator.\nEach bar is the median of 3 rounds or more.\n\n" +
+			"![Bars that compare Dolmen with etcd](docs/performance/chart.svg)\n",
 		"ladder": "| one round | etcd | Dolmen | ratio |\n" + alignments +
 			"| p99 at 8,000 updates/s | - | 9.00 ms | - |\n",
 		"ordinary-latency": "| one round | etcd | Dolmen | ratio |\n" + alignments +
@@ -109,11 +101,25 @@ func TestChart(t *testing.T) {
 			Bars  []bar    `xml:"rect"`
 		} `xml:"g"`
 	}
-	require.NoError(t, xml.Unmarshal([]byte(reports{sampleReport()}.drawChart(english)), &chart))
+	draw := func(r *measure.Report) {
+		require.NoError(t, xml.Unmarshal([]byte(reports{r}.drawChart(english)), &chart))
+	}
+	r := sampleReport()
+	addRound := func(subject string, value float64) {
+		r.Add("requests", subject, measure.Figure{Name: put3.name, Value: value})
+	}
 
+	addRound(measure.Reference, 10)
+	addRound(ours, 9000)
+	addRound(ours, 3000)
+	draw(r)
+	require.Empty(t, chart.Panels, "etcd has only two rounds")
+
+	addRound(measure.Reference, 1100)
+	draw(r)
 	require.Len(t, chart.Panels, 1, "the report has one headline")
-	require.Equal(t,
-		[]string{"Full load, puts, three members", "more is better", "etcd", "1,000/s", "Dolmen", "4,000/s"},
+	const title = "Three members, full load for a second, no TLS: puts of 256 bytes"
+	require.Equal(t, []string{title, "more is better", "etcd", "1,000/s", "Dolmen", "4,000/s"},
 		chart.Panels[0].Texts)
 	require.Equal(t, []bar{{"etcd", longestBar / 4}, {"dolmen", longestBar}}, chart.Panels[0].Bars)
 }
@@ -127,7 +133,9 @@ func TestHeadlinesAreFigures(t *testing.T) {
 			rows = append(rows, [2]string{f.group, f.name})
 		}
 	}
-	require.Subset(t, rows, headlines)
+	for _, h := range headlines() {
+		require.Contains(t, rows, [2]string{h.group, h.name})
+	}
 }
 
 func TestRun(t *testing.T) {
@@ -145,7 +153,7 @@ func TestRun(t *testing.T) {
 	require.NoError(t, run(root))
 	readme, err := os.ReadFile(filepath.Join(root, "README.zh-CN.md"))
 	require.NoError(t, err)
-	require.Contains(t, string(readme), "* 满负载，更新单个键的事务：900/s（etcd：1,000/s）\n")
+	require.Contains(t, string(readme), "同一台 4 核机器")
 	require.FileExists(t, filepath.Join(root, chartFiles[chinese]))
 
 	r.Etcd = "3.7.1"

@@ -88,7 +88,7 @@ func (all reports) renderTable(t table) string {
 
 // formatRow returns a line of a table.
 func formatRow(f figure, row *measure.Row) string {
-	cells := []string{f.label[english], formatMedian(row, measure.Reference), formatMedian(row, f.subject()), "-"}
+	cells := []string{f.label, formatMedian(row, measure.Reference), formatMedian(row, f.subject()), "-"}
 	if ratio, ok := row.Ratio(f.subject()); ok && !f.ofGenerator {
 		cells[3] = formatDigits(ratio, 2)
 	}

@@ -75,7 +75,7 @@ func (b *bench) run(ctx context.Context) error {
 		} {
 			chosen := slices.DeleteFunc(scenarios(), func(s scenario) bool {
 				return s.servers != kind || !slices.Contains(b.scenarios, s.name) ||
-					b.goals != nil && s.goal.once && round > 0
+					b.goals != nil && s.goal.rounds > 0 && round >= s.goal.rounds
 			})
 			if len(chosen) > 0 && ctx.Err() == nil {
 				b.recordOutcome(b.runRound(ctx, round, kind, chosen))

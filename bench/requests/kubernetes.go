@@ -32,11 +32,11 @@ var kubernetesServers = serverKind{members: 3, kubernetes: true}
 func kubernetesScenarios() []scenario {
 	all := []scenario{
 		{
-			name: "kubernetes-500", title: goals.Kubernetes500, goal: goalRun{subjects: againstEtcd, once: true},
+			name: "kubernetes-500", title: goals.Kubernetes500, goal: goalRun{subjects: againstEtcd, rounds: 1},
 			traffic: traffic{rate: 500, compacts: true}, cpuTarget: 1.5,
 		},
 		{
-			name: "kubernetes-1500", title: goals.Kubernetes1500, goal: goalRun{subjects: againstEtcd, once: true},
+			name: "kubernetes-1500", title: goals.Kubernetes1500, goal: goalRun{subjects: againstEtcd, rounds: 1},
 			traffic: traffic{rate: 1500, compacts: true}, cpuTarget: 1.5,
 		},
 		{
@@ -64,7 +64,7 @@ func kubernetesScenarios() []scenario {
 		{name: "kubernetes-ladder", title: "Kubernetes, rising rates", measure: (*bench).climbLadder},
 		{name: "kubernetes-burst", title: "Kubernetes, a burst", servers: burstServers, measure: (*bench).measureBurst},
 		{
-			name: "kubernetes-ordinary", title: goals.Ordinary, goal: goalRun{subjects: withBackup, once: true},
+			name: "kubernetes-ordinary", title: goals.Ordinary, goal: goalRun{subjects: withBackup, rounds: 3},
 			servers: ordinaryServers, measure: (*bench).measureOrdinary,
 		},
 		{
@@ -73,7 +73,7 @@ func kubernetesScenarios() []scenario {
 		},
 		// It comes last on its servers, because it closes their clients.
 		{
-			name: "kubernetes-idle", title: goals.Idle, goal: goalRun{subjects: againstEtcd, once: true},
+			name: "kubernetes-idle", title: goals.Idle, goal: goalRun{subjects: againstEtcd, rounds: 1},
 			servers: ordinaryServers, measure: (*bench).measureIdle, optional: true,
 		},
 	}

@@ -58,8 +58,9 @@ type scenario struct {
 type goalRun struct {
 	// subjects are those that its goal compares; nil if it has no goal.
 	subjects []string
-	// once is set if one round suffices, because the goal is no latency.
-	once bool
+	// rounds limits the rounds of a goal that is no latency; 0 means no limit. One round suffices
+	// for a goal, but a headline of the READMEs needs three.
+	rounds int
 	// rests is set if the memory at rest is read after the last round.
 	rests bool
 }
@@ -115,7 +116,7 @@ type runner interface {
 func scenarios() []scenario {
 	wear := scenario{
 		name: "wear", title: goals.Wear, servers: serverKind{onLoopDisk: true}, connections: 1, streams: 1,
-		optional: true, goal: goalRun{subjects: withBackup, once: true},
+		optional: true, goal: goalRun{subjects: withBackup, rounds: 3},
 	}
 	return append(append(kubernetesScenarios(), requestScenarios()...), wear)
 }
