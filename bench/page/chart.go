@@ -62,7 +62,8 @@ func drawPanel(h headline, row *measure.Row, lang language) string {
 		better = text{"more is better", "越大越好"}
 	}
 	var panel strings.Builder
-	fmt.Fprintf(&panel, `<text class="title" x="%d" y="11">%s</text>`+"\n", chartMargin, html.EscapeString(h.title[lang]))
+	fmt.Fprintf(&panel, `<text class="title" x="%d" y="11">%s</text>`+"\n",
+		chartMargin, html.EscapeString(h.title[lang]))
 	fmt.Fprintf(&panel, `<text class="faint" x="%d" y="11" text-anchor="end">%s</text>`+"\n",
 		chartWidth-chartMargin, better[lang])
 

@@ -385,8 +385,8 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 		"How long every archived state stays restorable, as in 30d; older data is removed with later full snapshots, if the credentials allow deletes. 0 keeps all, and so does a small number without a unit. Dolmen only.").
 		reloads()
 	t.duration(&b.VerifyEvery, "backup-verify-every",
-		"Time between two test restores, which compare the archive with the members' data; at most about 24h after a failed one. 0 turns "+
-			"them off. Dolmen only.").reloads()
+		"Time between two test restores, which compare the archive with the members' data; "+
+			"at most about 24h after a failed one. 0 turns them off. Dolmen only.").reloads()
 	t.value(sizeValue{&b.Backlog}, "backup-backlog", formBytes,
 		"Maximum size of the backlog on a member's disk while the archive cannot be written, in bytes or "+
 			"with a unit (1G). Dolmen only.").

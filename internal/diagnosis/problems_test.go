@@ -33,7 +33,7 @@ func requireText(t *testing.T, path string, change func(text string) string) {
 	require.Equal(t, want, string(text), "make docs writes %s anew", path)
 }
 
-// TestPages: docs/troubleshooting.md has all alerts and health checks, and docs/security.md all checks.
+// TestPages: docs/troubleshooting.md has all alerts, and docs/security.md all checks.
 func TestPages(t *testing.T) {
 	requireText(t, "../../docs/security.md", withSecurityChecks)
 	requireText(t, "../../docs/troubleshooting.md", func(text string) string {
