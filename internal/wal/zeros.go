@@ -8,8 +8,9 @@ const (
 	// journal. So a slow log needs small portions, and a fast one large ones.
 	minZeroBytes, maxZeroBytes = 64 << 10, 1 << 20
 
-	// zeroInterval is the least time that a portion should last.
-	zeroInterval = 30 * time.Millisecond
+	// zeroInterval is the least time that a portion should last. With 30 ms, many small entries,
+	// such as deletions, waited so often for the journal that their rate fell by an eighth.
+	zeroInterval = 200 * time.Millisecond
 )
 
 // zeros is the source of all zero fills. It is shared, and must never be modified.

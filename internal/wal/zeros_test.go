@@ -18,8 +18,8 @@ func TestZeroPaceFollowsTheRate(t *testing.T) {
 		want    int64
 	}{
 		{"an ordinary cluster", 10, 2000, 200 * time.Millisecond, minZeroBytes},
-		{"5 MB a second", 100, 5000, time.Millisecond, 256 << 10},
-		{"full load", 100, 100_000, time.Millisecond, maxZeroBytes},
+		{"1 MB a second", 500, 1000, time.Millisecond, 256 << 10},
+		{"many deletions, 5 MB a second", 500, 5000, time.Millisecond, maxZeroBytes},
 		{"the first append after a pause", 1, 2000, time.Minute, minZeroBytes},
 	} {
 		var got int64
