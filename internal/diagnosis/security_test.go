@@ -12,14 +12,13 @@ import (
 
 // withSecurityChecks returns the text of docs/security.md with the present table of checks.
 func withSecurityChecks(text string) string {
-	const head = "| check | open if | to close it |\n|---|---|---|\n"
+	const head = "| check | open if |\n|---|---|\n"
 	before, rest, _ := strings.Cut(text, head)
 	_, after, _ := strings.Cut(rest, "\n## ")
 
 	var rows strings.Builder
 	for _, c := range SecurityChecks() {
-		fmt.Fprintf(&rows, "| `%s` | %s | %s. [More](%s) |\n", c.Key, c.Sentence, c.Advice,
-			strings.TrimPrefix(c.Page, "security.md"))
+		fmt.Fprintf(&rows, "| [`%s`](%s) | %s |\n", c.Key, strings.TrimPrefix(c.Page, "security.md"), c.Sentence)
 	}
 	return before + head + rows.String() + "\n## " + after
 }
