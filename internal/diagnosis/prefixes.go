@@ -7,10 +7,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/prefix"
 )
 
-// PrefixesPath is the path of a member's PrefixPage on its client URLs. It is for administrators
-// only.
-const PrefixesPath = "/debug/prefixes"
-
 // The metrics about prefixes that other packages know.
 const (
 	PrefixRulesMetric = "dolmen_prefix_rules"

@@ -2,17 +2,6 @@ package diagnosis
 
 import "github.com/dolmen-io/dolmen/internal/telemetry"
 
-// StatusPath is the path of a member's StatusPage on its client URLs.
-const StatusPath = "/dolmen/status"
-
-// SamplesParameter in the query of StatusPath asks for the parts that only the console shows.
-const SamplesParameter = "samples"
-
-// StatusMark is in the first bytes that "dolmen status" sends on a connection: as its user agent,
-// or among the application protocols of TLS. A member that serves no clients yet answers only such
-// connections.
-const StatusMark = "dolmen-status"
-
 // StatusPage is what a member tells "dolmen status" besides its metrics. The member answers from
 // its own state, so the page needs no majority and adds nothing to the raft log. IDs are
 // hexadecimal.

@@ -72,7 +72,7 @@ func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
 	if policy.Interval() > firstCheck && deadline.Sleep(ctx, firstCheck) {
 		check(time.Now())
 	}
-	Every(ctx, policy.Interval(), check)
+	deadline.Every(ctx, policy.Interval(), check)
 	return nil
 }
 

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/consensus"
@@ -116,7 +117,7 @@ func NewDiskMonitor(c DiskMonitorConfig) *DiskMonitor {
 
 // Run checks the free space every pollInterval until ctx ends.
 func (m *DiskMonitor) Run(ctx context.Context) error {
-	Every(ctx, pollInterval, m.update)
+	deadline.Every(ctx, pollInterval, m.update)
 	return nil
 }
 

@@ -389,7 +389,7 @@ const (
 
 // Run renews the file when that would shorten the next start enough, until ctx ends.
 func (k *KeyIndexWriter) Run(ctx context.Context) error {
-	Every(ctx, indexCheckInterval, k.writeIfDue)
+	deadline.Every(ctx, indexCheckInterval, k.writeIfDue)
 	return nil
 }
 

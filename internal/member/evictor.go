@@ -5,6 +5,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/state"
 )
@@ -69,7 +70,7 @@ func NewEvictor(s *state.State) *Evictor {
 
 // Run evicts values until ctx ends.
 func (e *Evictor) Run(ctx context.Context) error {
-	Every(ctx, evictInterval, func(time.Time) { e.advance() })
+	deadline.Every(ctx, evictInterval, func(time.Time) { e.advance() })
 	return nil
 }
 

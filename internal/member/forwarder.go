@@ -11,6 +11,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -175,7 +176,7 @@ func (f *Forwarder) Run(ctx context.Context) error {
 	}
 
 	round(time.Now())
-	Every(ctx, progressInterval, round)
+	deadline.Every(ctx, progressInterval, round)
 	return nil
 }
 

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -21,7 +22,7 @@ type SuccessorFinder struct {
 // Run asks the other voters twice in each election timeout while this member leads and its applier
 // is stalled. It returns when ctx ends.
 func (f *SuccessorFinder) Run(ctx context.Context) error {
-	Every(ctx, f.ElectionTimeout/2, func(time.Time) { f.askVoters(ctx) })
+	deadline.Every(ctx, f.ElectionTimeout/2, func(time.Time) { f.askVoters(ctx) })
 	return nil
 }
 

@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -59,7 +60,7 @@ type Replacer struct {
 
 // Run replaces lost voters until ctx ends.
 func (r *Replacer) Run(ctx context.Context) error {
-	Every(ctx, replaceCheckInterval, func(time.Time) {
+	deadline.Every(ctx, replaceCheckInterval, func(time.Time) {
 		// Followers call findBegun too, because it keeps r.lost and r.successor current.
 		begun := r.findBegun(r.appliedMembers())
 		if !r.Role.IsLeader() {

@@ -5,23 +5,7 @@ import (
 	"context"
 	"sync"
 	"time"
-
-	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
-
-// Every calls do at an interval until ctx ends.
-func Every(ctx context.Context, interval time.Duration, do func(now time.Time)) {
-	ticker := deadline.NewTicker(interval)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case now := <-ticker.C:
-			do(now)
-		}
-	}
-}
 
 // IsClosed reports whether a channel is closed. No values may be sent on the channel.
 func IsClosed(ch <-chan struct{}) bool {

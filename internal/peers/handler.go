@@ -14,23 +14,11 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
-
-// JoinProgressPath is the path at which a joining member reports on its peer URLs how much of the
-// cluster's data it has received. It serves no clients before it has all data.
-const JoinProgressPath = "/dolmen/joining"
-
-// JoinProgress is the JSON response at JoinProgressPath.
-type JoinProgress struct {
-	// Received is the number of bytes received of a snapshot that is not installed yet.
-	Received int64 `json:"received"`
-
-	// Applied is the index of the last applied entry.
-	Applied uint64 `json:"applied"`
-}
 
 // HandlerConfig has the functions of this member that the handlers call. They are called from many
 // goroutines.
@@ -70,7 +58,7 @@ type HandlerConfig struct {
 	// Downgrading reports whether the cluster is being downgraded.
 	Downgrading func(ctx context.Context) (bool, error)
 
-	JoinProgress func() (JoinProgress, error)
+	JoinProgress func() (protocol.JoinProgress, error)
 
 	// Candidate is the start.Candidate of this member. It must encode as JSON.
 	Candidate any
@@ -114,8 +102,8 @@ func RegisterHandlers(handle func(pattern string, h http.Handler), c HandlerConf
 	handle(timeToLivePath, h.whenRunning(allowMethod(http.MethodPost, h.leaseHandler(h.leaseTimeToLive))))
 	handle(promotePath, h.whenRunning(allowMethod(http.MethodPost, h.servePromotion)))
 	handle(downgradePath, allowMethod(http.MethodGet, h.serveDowngrading))
-	handle("GET "+JoinProgressPath, http.HandlerFunc(h.serveJoinProgress))
-	handle("GET "+CandidatePath, http.HandlerFunc(h.serveCandidate))
+	handle("GET "+protocol.JoinProgressPath, http.HandlerFunc(h.serveJoinProgress))
+	handle("GET "+protocol.CandidatePath, http.HandlerFunc(h.serveCandidate))
 	handle("POST "+joinPath, h.whenRunning(&joinHandler{handler: h}))
 	handle("GET "+backupPath, http.HandlerFunc(h.serveBackupReport))
 	handle("GET "+settingsPath, http.HandlerFunc(h.serveSettings))

@@ -17,6 +17,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/certs"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 const (
@@ -92,7 +93,7 @@ func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL strin
 
 	// With the cluster ID 0, the client accepts a response from any cluster or none. A response
 	// from a member of a cluster is refused further below.
-	q := get(CandidatePath)
+	q := get(protocol.CandidatePath)
 	q.limit = maxCandidateBytes
 	r, err := c.WithTimeout(callBackTimeout).InCluster(0, nil).askURL(ctx, peerURL, q)
 	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {

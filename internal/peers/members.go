@@ -15,14 +15,11 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
-
-// DolmenVersionPath is the path at which a member reports its version of Dolmen, on client and peer
-// URLs. A member of etcd responds with 404, so the path also tells the two programs apart.
-const DolmenVersionPath = "/dolmen/version"
 
 const (
 	membersPath = "/members"
@@ -74,7 +71,7 @@ func (c *Client) ServerVersion(ctx context.Context, m membership.Member) (string
 
 // RunsDolmen reports whether a member runs Dolmen, not etcd.
 func (c *Client) RunsDolmen(ctx context.Context, m membership.Member) (bool, error) {
-	r, err := c.ask(ctx, m.PeerURLs, get(DolmenVersionPath))
+	r, err := c.ask(ctx, m.PeerURLs, get(protocol.DolmenVersionPath))
 	if err != nil {
 		return false, err
 	}
@@ -99,7 +96,7 @@ func (c *Client) KnowsSites(ctx context.Context, m membership.Member) (bool, err
 
 // SitesLevel returns the level of a member, or 0.
 func (c *Client) SitesLevel(ctx context.Context, m membership.Member) (int, error) {
-	r, err := c.ask(ctx, m.OriginalPeerURLs(), get(DolmenVersionPath))
+	r, err := c.ask(ctx, m.OriginalPeerURLs(), get(protocol.DolmenVersionPath))
 	if err == nil && r.status != http.StatusOK && r.status != http.StatusNotFound {
 		err = r.statusError()
 	}
@@ -172,16 +169,12 @@ func (r response) clusterID() (uint64, error) {
 	return uint64(id), nil
 }
 
-// CandidatePath is the path at which a machine reports its start.Candidate, while it looks for its
-// cluster and later.
-const CandidatePath = "/dolmen/candidate"
-
 // Candidate asks the machine at a peer URL for its start.Candidate, and decodes it from JSON into
 // candidate. cluster is the ID of the cluster to which the machine belongs, 0 if it is still
 // looking for one. For members of etcd and of older versions, Candidate returns only the cluster
 // and leaves candidate unchanged.
 func (c *Client) Candidate(ctx context.Context, url string, candidate any) (cluster uint64, err error) {
-	r, err := c.askURL(ctx, url, get(CandidatePath))
+	r, err := c.askURL(ctx, url, get(protocol.CandidatePath))
 	if err != nil {
 		return 0, err
 	}
@@ -208,7 +201,7 @@ func (c *Client) Candidate(ctx context.Context, url string, candidate any) (clus
 // cluster. Only a machine that looks for its cluster acts on it. Often no machine is there, so
 // Announce reports no error.
 func (c *Client) Announce(ctx context.Context, url string, cluster uint64, own []string) {
-	q := get(CandidatePath)
+	q := get(protocol.CandidatePath)
 	q.header = http.Header{}
 	q.header.Set(AnnounceHeader, types.ID(cluster).String())
 	q.header.Set(URLsHeader, strings.Join(own, ","))

@@ -3,9 +3,7 @@ package rpc
 import (
 	"context"
 	"errors"
-	"fmt"
 	"net/http"
-	"runtime/debug"
 	"sync"
 	"time"
 	"unicode/utf8"
@@ -17,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/panics"
 	"github.com/dolmen-io/dolmen/internal/rpc/transport"
 )
 
@@ -28,10 +27,6 @@ const (
 	methodHealth    = "/grpc.health.v1.Health/Watch"
 	methodKeepAlive = "/etcdserverpb.Lease/LeaseKeepAlive"
 )
-
-// LiveViewField is in the metadata of the watch stream of a console's live view. Its responses may
-// be delayed briefly.
-const LiveViewField = "dolmen-console-view"
 
 // unknownVersion is the metrics label of clients that do not send the version of the API.
 const unknownVersion = "unknown"
@@ -360,45 +355,9 @@ func (s *Server) watchLeader() {
 	}
 }
 
-// PanicError is the error that carries a panic from a helper goroutine to the request's handler.
-type PanicError struct {
-	Value any
-	Stack []byte // of the goroutine that panicked
-}
-
-// Error implements error.
-func (p *PanicError) Error() string { return fmt.Sprintf("panic: %v", p.Value) }
-
-// CatchPanic recovers a panic and stores it in err as a *PanicError. Every goroutine that works for
-// a handler must defer it: the transport recovers panics of the handler's goroutine only, and any
-// other panic ends the process.
-func CatchPanic(err *error) {
-	if p := recover(); p != nil {
-		*err = &PanicError{Value: p, Stack: debug.Stack()}
-	}
-}
-
-// Repanic panics again if err contains a *PanicError from CatchPanic. The handler calls it, so that
-// the request fails as if the handler itself had panicked.
-func Repanic(err error) {
-	var p *PanicError
-	if errors.As(err, &p) {
-		panic(p)
-	}
-}
-
-// UnwrapPanic returns the value of a recovered panic and the stack to log. For a *PanicError these
-// are the original value and stack.
-func UnwrapPanic(recovered any) (value any, stack []byte) {
-	if p, ok := recovered.(*PanicError); ok {
-		return p.Value, p.Stack
-	}
-	return recovered, debug.Stack()
-}
-
 func (s *Server) reportPanic(what string, p any) {
 	s.metrics.panics.Inc()
-	value, stack := UnwrapPanic(p)
+	value, stack := panics.Unwrap(p)
 	s.cfg.Logger.Error("a request failed because its handler panicked; the member continues, please report this",
 		zap.String("method", what), zap.Any("panic", value), zap.ByteString("stack", stack))
 }

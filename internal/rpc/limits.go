@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/base/socket"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 )
@@ -81,7 +82,7 @@ func isLoopback(p *peer.Peer) bool { return p.Addr.Network() == LoopbackNetwork 
 // hostOrSubnet returns the part of an address that clients cannot choose freely: for IPv6 the /64
 // network, otherwise the host without its port.
 func hostOrSubnet(address string) string {
-	name := StripPort(address)
+	name := socket.StripPort(address)
 	ip, err := netip.ParseAddr(name)
 	if err != nil || ip.Unmap().Is4() {
 		return name
@@ -91,16 +92,6 @@ func hostOrSubnet(address string) string {
 		return name
 	}
 	return network.String()
-}
-
-// StripPort returns the host of an address. An address without a port, such as that of a unix
-// socket, is returned unchanged.
-func StripPort(address string) string {
-	host, _, err := net.SplitHostPort(address)
-	if err != nil {
-		return address
-	}
-	return host
 }
 
 // countConnection counts a connection towards the limits of all connections and of those from one

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/socket"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc/transport"
@@ -171,7 +172,7 @@ func (s *Server) writeReport(r *report) {
 		key, end := keysOf(req)
 		s.cfg.Top.Add(time.Now(), telemetry.TopRequest{
 			Method: r.method[strings.LastIndexByte(r.method, '/')+1:],
-			Client: StripPort(remote),
+			Client: socket.StripPort(remote),
 			User:   s.cfg.User(r.CallMetadata),
 			Key:    key,
 			End:    end,

@@ -30,6 +30,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/base/panics"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 )
 
@@ -606,12 +607,12 @@ func TestPanicOverHTTP(t *testing.T) {
 				}
 				var err error
 				func() {
-					defer CatchPanic(&err)
+					defer panics.Catch(&err)
 					panic("of a goroutine")
 				}()
 				require.EqualError(t, err, "panic: of a goroutine")
-				Repanic(nil)
-				Repanic(err)
+				panics.Resume(nil)
+				panics.Resume(err)
 			}),
 		})
 	})

@@ -23,6 +23,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
@@ -192,14 +193,14 @@ func (a *archiving) archiveRest() {
 }
 
 // status returns the content of /backup/status. It is empty without a target.
-func (a *archiving) status() writer.Status {
+func (a *archiving) status() protocol.BackupStatus {
 	if c := a.current.Load(); c != nil {
 		s := c.archiver.Status(time.Now())
 		s.Drill = c.driller.Status()
 		s.AddSourceLag(a.site.SourceLag())
 		return s
 	}
-	return writer.Status{}
+	return protocol.BackupStatus{}
 }
 
 // errNoBackup is the error of takeFull if there is no target.

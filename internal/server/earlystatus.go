@@ -10,8 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
@@ -38,7 +37,7 @@ func (f *frontend) answerStatusUntilReady(l *listener) net.Listener {
 	// The lobby passes the connections that have the mark of `dolmen status` to the HTTP server
 	// below, and holds all others until the member is ready. The TLS configuration is for the
 	// marked connections.
-	lobby := rpc.NewLobby(ln, diagnosis.StatusMark, l.Plain, f.ClientTLSConfig(l, anyClientAddress, protocolHTTP1))
+	lobby := rpc.NewLobby(ln, protocol.StatusMark, l.Plain, f.ClientTLSConfig(l, anyClientAddress, protocolHTTP1))
 
 	server := &http.Server{
 		Handler:      f.earlyHandler(f.handlers.Client),
@@ -74,7 +73,7 @@ func (f *frontend) answerStatusUntilReady(l *listener) net.Listener {
 // member knows them if it has started with data and has applied its log. Any other request waits
 // until the member is ready, and is aborted after earlyTimeout.
 func (f *frontend) earlyHandler(next http.Handler) http.Handler {
-	pages := []string{"/metrics", peers.DolmenVersionPath, diagnosis.StatusPath}
+	pages := []string{"/metrics", protocol.DolmenVersionPath, protocol.StatusPath}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, hasApplied := f.replica.knownMembers()
 		startedWithData := f.replica.origin.firstRun == nil || f.replica.storage.state.Site().Following.IsEmpty

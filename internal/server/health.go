@@ -13,6 +13,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -137,7 +138,7 @@ func (s *servingStatus) recordCheck(faulty bool) (changed bool) {
 
 // run calls checkOnce once a second until ctx ends.
 func (m *healthMonitor) run(ctx context.Context) error {
-	member.Every(ctx, checkInterval, func(time.Time) { m.checkOnce() })
+	deadline.Every(ctx, checkInterval, func(time.Time) { m.checkOnce() })
 	return nil
 }
 

@@ -12,9 +12,9 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
@@ -36,7 +36,7 @@ func (p *passwordResetter) answerPasswordRequests(ctx context.Context) error {
 		answer   datadir.PasswordAnswer
 		logged   string // the last error
 	)
-	member.Every(ctx, passwordPoll, func(time.Time) {
+	deadline.Every(ctx, passwordPoll, func(time.Time) {
 		r, err := datadir.OpenPasswordRequest(p.disk.FileSystem(), memberDirectory(p.cfg))
 		if r != nil {
 			// A request comes again if its answer could not be written.

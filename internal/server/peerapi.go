@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -144,7 +145,7 @@ func (a *peerAPI) isDowngrading(ctx context.Context) (bool, error) {
 
 // joinProgress returns how much of the cluster's data this member has received. It is of use while
 // the member joins and serves no clients yet.
-func (a *peerAPI) joinProgress() (j peers.JoinProgress, err error) {
+func (a *peerAPI) joinProgress() (j protocol.JoinProgress, err error) {
 	j.Received, err = dirSize(filepath.Join(memberDirectory(a.cfg), datadir.ReceivedDir))
 	j.Applied = a.storage.state.AppliedIndex()
 	return j, err

@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
@@ -281,6 +282,6 @@ func (r *revisionHistory) revisionAged(age time.Duration) int64 {
 }
 
 // WriterOf implements httpapi.RevisionFinder.
-func (r *revisionHistory) WriterOf(revision int64) *history.Writer {
+func (r *revisionHistory) WriterOf(revision int64) *protocol.Writer {
 	return r.writers.Find(revision)
 }

@@ -6,8 +6,8 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/certs"
-	"github.com/dolmen-io/dolmen/internal/member"
 )
 
 // revocationInterval is how often open watch streams are compared with the users and roles.
@@ -17,7 +17,7 @@ const revocationInterval = time.Second
 // accepted, and tries new ones with the members after a change, until ctx ends.
 func (m *Member) checkCertificates(ctx context.Context) error {
 	defer m.serving.handshakes.Wait()
-	member.Every(ctx, certs.CheckInterval, func(time.Time) {
+	deadline.Every(ctx, certs.CheckInterval, func(time.Time) {
 		m.frontend.PeerTLS.CloseDistrusted()
 		m.frontend.ClientTLS.CloseDistrusted()
 		m.serving.handshakes.Check(ctx, m.otherMembers, m.serving.forwarder.TLSEpochOf)
@@ -27,7 +27,7 @@ func (m *Member) checkCertificates(ctx context.Context) error {
 
 // endRevokedWatches ends the watch streams of users that have lost access, until ctx ends.
 func (f *frontend) endRevokedWatches(ctx context.Context) error {
-	member.Every(ctx, revocationInterval, func(time.Time) {
+	deadline.Every(ctx, revocationInterval, func(time.Time) {
 		for user, streams := range f.services.EndRevokedWatches() {
 			f.lg.Info("ended the watch streams of a user that was deleted or has lost a permission",
 				zap.String("user", user), zap.Int("streams", streams))

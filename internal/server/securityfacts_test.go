@@ -10,12 +10,13 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 // reportsSharedAuthority returns what the status page tells a client about the peer port.
 func (s *secureMember) reportsSharedAuthority(t *testing.T, client *tls.Config) bool {
-	_, body, err := s.get(t, client, true, s.ClientURLs()[0]+diagnosis.StatusPath)
+	_, body, err := s.get(t, client, true, s.ClientURLs()[0]+protocol.StatusPath)
 	require.NoError(t, err)
 
 	var page diagnosis.StatusPage

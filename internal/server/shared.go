@@ -13,10 +13,10 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -121,7 +121,7 @@ func (s *sharedSettings) differ() bool {
 // run compares the settings at intervals until ctx ends.
 func (s *sharedSettings) run(ctx context.Context) error {
 	s.compare(ctx)
-	member.Every(ctx, compareInterval, func(time.Time) { s.compare(ctx) })
+	deadline.Every(ctx, compareInterval, func(time.Time) { s.compare(ctx) })
 	return nil
 }
 

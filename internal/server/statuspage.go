@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/standby"
@@ -88,7 +89,7 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 		}
 	}
 
-	if standing >= etcdapi.User && r.URL.Query().Has(diagnosis.SamplesParameter) {
+	if standing >= etcdapi.User && r.URL.Query().Has(protocol.SamplesParameter) {
 		page.Samples = s.metrics.Sampler.Samples()
 		// --initial-cluster-token serves as the name of the cluster, unless it is the default.
 		if s.cfg.InitialClusterToken != config.Default().InitialClusterToken {

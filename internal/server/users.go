@@ -9,8 +9,8 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
@@ -93,7 +93,7 @@ func (u *users) applyChanges(changes []auth.Change, table *auth.View, now time.T
 
 // maintainTokens removes expired tokens and reloads changed key files at intervals, until ctx ends.
 func (u *users) maintainTokens(ctx context.Context) error {
-	member.Every(ctx, u.interval, func(now time.Time) {
+	deadline.Every(ctx, u.interval, func(now time.Time) {
 		reloaded, err := u.tokens.Maintain(now)
 		if err != nil {
 			u.lg.Warn("cannot use the changed key files of --auth-token", zap.Error(err))

@@ -13,11 +13,11 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
@@ -81,7 +81,7 @@ func NewBackup(s Source, stopping <-chan struct{}) *Backup {
 // Run aborts the transfers that make the engine retain data for too long. When ctx ends, it aborts
 // all transfers, so that the engine can be closed.
 func (b *Backup) Run(ctx context.Context) error {
-	member.Every(ctx, checkInterval, func(now time.Time) {
+	deadline.Every(ctx, checkInterval, func(now time.Time) {
 		b.abortStale(&b.transfers, now, idleTimeout)
 		b.makeRoom(now)
 	})

@@ -13,11 +13,11 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
@@ -111,7 +111,7 @@ const discardInterval = time.Second
 // Run removes staged engines that can no longer be installed, because the member has applied later
 // log entries. It returns when ctx ends.
 func (r *Receiver) Run(ctx context.Context) error {
-	member.Every(ctx, discardInterval, func(time.Time) { r.discardStale(r.State.AppliedIndex()) })
+	deadline.Every(ctx, discardInterval, func(time.Time) { r.discardStale(r.State.AppliedIndex()) })
 	return nil
 }
 

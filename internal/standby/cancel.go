@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/watch"
@@ -23,7 +23,7 @@ import (
 
 // cancelSwitch gives up a switch to this site, and then lets the source accept writes again. A
 // repeated order continues with the second step.
-func (s *Site) cancelSwitch(ctx context.Context, o Order) (*Answer, error) {
+func (s *Site) cancelSwitch(ctx context.Context, o protocol.SiteOrder) (*protocol.SiteAnswer, error) {
 	r := s.State.Site()
 	switch at := phaseOf(r); {
 	case o.Receipt != "":
@@ -129,7 +129,7 @@ func (s *Site) checkCancel(
 // claim.
 func (l *link) checkResume(ctx context.Context, c claim) error {
 	c.IsTrial = true
-	_, err := l.sendClaim(ctx, etcdapi.SiteResume, c)
+	_, err := l.sendClaim(ctx, protocol.SiteResume, c)
 	if status.Code(err) == codes.Unimplemented {
 		return errors.New("it runs an earlier release; upgrade its members")
 	}
@@ -201,17 +201,17 @@ func (s *Site) hasOnlyEndedLeases(after int64) bool {
 	return err == nil && isExpiry
 }
 
-func (s *Site) planCancel(r *site.Record, data site.Fingerprint) *Answer {
+func (s *Site) planCancel(r *site.Record, data site.Fingerprint) *protocol.SiteAnswer {
 	plan := s.plan("This site gives up the switch, and %v accepts writes again.", r.Other)
 	if r.Role == site.Primary {
-		plan.caution("This site has accepted no write since the switch. It becomes the standby again, and its " +
+		plan.Caution("This site has accepted no write since the switch. It becomes the standby again, and its " +
 			"clients will fail.")
 		if data.Revision != r.Promoted.Revision {
-			plan.say("It has ended leases since, and so fetches a new copy. Restart its clients.")
+			plan.Say("It has ended leases since, and so fetches a new copy. Restart its clients.")
 		}
 	}
 	if r.Other.IsEtcd && phaseOf(r) != switching && r.Role != site.Primary {
-		plan.caution("This lifts the fence of etcd. Make sure that no other copy has taken over from it.")
+		plan.Caution("This lifts the fence of etcd. Make sure that no other copy has taken over from it.")
 	}
 	return plan
 }
@@ -257,7 +257,7 @@ func (s *Site) handBack(ctx context.Context, l *link, epoch uint64) error {
 			err = l.setFences(ctx, pb.AlarmRequest_DEACTIVATE, site.FenceID, own)
 		}
 	default:
-		_, err = l.sendClaim(ctx, etcdapi.SiteResume, claim{From: s.address(), To: p.Cluster, Epoch: epoch})
+		_, err = l.sendClaim(ctx, protocol.SiteResume, claim{From: s.address(), To: p.Cluster, Epoch: epoch})
 	}
 	if err != nil {
 		return err
@@ -286,7 +286,7 @@ func receipt(id string, source, epoch uint64) string {
 }
 
 // redeemReceipt makes this site the primary again, without contact with the site that has canceled.
-func (s *Site) redeemReceipt(ctx context.Context, r *site.Record, o Order) (*Answer, error) {
+func (s *Site) redeemReceipt(ctx context.Context, r *site.Record, o protocol.SiteOrder) (*protocol.SiteAnswer, error) {
 	matches := strings.EqualFold(strings.TrimSpace(o.Receipt), receipt(r.Other.ID, s.ClusterID, r.Epoch))
 	switch {
 	case r.Role == site.Primary || !r.Exists():

@@ -9,11 +9,12 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // takeOverAlone takes over after a disaster.
-func (s *Site) takeOverAlone(ctx context.Context, r *site.Record, o Order) (*Answer, error) {
+func (s *Site) takeOverAlone(ctx context.Context, r *site.Record, o protocol.SiteOrder) (*protocol.SiteAnswer, error) {
 	revision := s.revision()
 	rewinds := o.DiscardsDrill && (r.BeforeDrill != nil || r.Role == site.Drill)
 	switch {
@@ -56,7 +57,9 @@ func (s *Site) takeOverAlone(ctx context.Context, r *site.Record, o Order) (*Ans
 
 // promoteAlone makes this site the primary, provided that it is at the revision. kept is a line for
 // the answer, or empty.
-func (s *Site) promoteAlone(ctx context.Context, r *site.Record, revision int64, kept string) (*Answer, error) {
+func (s *Site) promoteAlone(
+	ctx context.Context, r *site.Record, revision int64, kept string,
+) (*protocol.SiteAnswer, error) {
 	last := s.revision()
 	first := last + reader.ChooseFileBump(last, max(r.Following.Mark.Revision, r.OtherRevision), false, time.Now())
 	err := s.update(ctx, tenure{number: r.Tenure}, revision, forcePromote(last, first))
@@ -70,13 +73,13 @@ func (s *Site) promoteAlone(ctx context.Context, r *site.Record, revision int64,
 	answer := s.done("This site is now the primary. Its revisions have jumped from %d to %d, so watchers list again.",
 		last, first)
 	if kept != "" {
-		answer.say("%s", kept)
+		answer.Say("%s", kept)
 	}
-	answer.say("Point the clients to %s.", strings.Join(s.address().Endpoints, ","))
+	answer.Say("Point the clients to %s.", strings.Join(s.address().Endpoints, ","))
 	if r.Other.IsEtcd {
-		answer.say("Keep clients away from the old etcd. If it returns, fence it with `dolmen cluster fence`.")
+		answer.Say("Keep clients away from the old etcd. If it returns, fence it with `dolmen cluster fence`.")
 	} else {
-		answer.say("Keep clients away from the old site. It accepts writes until this site reaches and fences it.")
+		answer.Say("Keep clients away from the old site. It accepts writes until this site reaches and fences it.")
 	}
 	return answer, nil
 }
@@ -114,44 +117,44 @@ func (s *Site) checkSourceIsGone(ctx context.Context, r *site.Record) error {
 
 // planLoss says what a take-over without the source may lose. rewinds is true if it discards the
 // writes of a drill. silent has the other standbys that do not answer.
-func (s *Site) planLoss(r *site.Record, rewinds bool, silent []site.Address) *Answer {
+func (s *Site) planLoss(r *site.Record, rewinds bool, silent []site.Address) *protocol.SiteAnswer {
 	plan, page := s.plan("This site takes over without the help of %v.", r.Other), s.Page()
 	if r.Other.IsEtcd {
-		plan.say(noWayBackNote)
+		plan.Say(noWayBackNote)
 	}
 	silence := time.Duration(page.Other.SilentSeconds * float64(time.Second))
 	heard := time.Now().Add(-silence).UTC().Format(time.RFC3339)
 
 	switch {
 	case r.Follows():
-		plan.caution("The source was last heard at %s, %s ago. Its changes after revision %d are lost: %d that are "+
+		plan.Caution("The source was last heard at %s, %s ago. Its changes after revision %d are lost: %d that are "+
 			"known, and all since then.", heard, units.FormatAge(silence), s.revision(), page.Standby.Behind)
 	case r.BeforeDrill != nil:
 		describeDrillLoss(plan, r.BeforeDrill, rewinds)
 	default:
-		plan.caution("This site has not followed it since %s or earlier. All its changes since then are lost, and "+
+		plan.Caution("This site has not followed it since %s or earlier. All its changes since then are lost, and "+
 			"this site's own changes stay.", r.Since.Format(time.RFC3339))
 	}
 	if page.Other.Error != "" {
-		plan.say("The last error was: %s.", page.Other.Error)
+		plan.Say("The last error was: %s.", page.Other.Error)
 	}
 
 	for _, sibling := range silent {
-		plan.caution("Warning: the other standby, %v, does not answer. Make sure that it has not taken over.", sibling)
+		plan.Caution("Warning: the other standby, %v, does not answer. Make sure that it has not taken over.", sibling)
 	}
 	if r.Following.IsSourceFenced {
-		plan.caution("Warning: another site has fenced the source, and has probably taken over.")
+		plan.Caution("Warning: another site has fenced the source, and has probably taken over.")
 	}
 
 	longest := ""
 	if ttl := s.longestTTL(); ttl > 0 {
 		longest = fmt.Sprintf(" The longest TTL that is known here is %d s.", ttl)
 	}
-	plan.say("A lock that was granted in the lost time is unknown here. Its holder may act for the TTL of its lease "+
+	plan.Say("A lock that was granted in the lost time is unknown here. Its holder may act for the TTL of its lease "+
 		"after the old site has stopped, and for as long as that site still runs.%s", longest)
 
 	if r.Following.IsRootOnly {
-		plan.say("Warning: the last changes of users and roles are lost too. Repeat them here.")
+		plan.Say("Warning: the last changes of users and roles are lost too. Repeat them here.")
 	}
 	s.addRisks(plan)
 	return plan

@@ -12,13 +12,14 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // beginDrill makes a standby writable, and changes nothing at its source. It first saves the data,
 // which is the only good copy if the source is lost during the drill. The history would not do,
 // because the drill's clients may compact it, and it lacks leases and users.
-func (s *Site) beginDrill(ctx context.Context, r *site.Record, o Order) (*Answer, error) {
+func (s *Site) beginDrill(ctx context.Context, r *site.Record, o protocol.SiteOrder) (*protocol.SiteAnswer, error) {
 	switch at := phaseOf(r); {
 	case at == drill:
 		return s.done("This site is in a drill already."), nil
@@ -31,19 +32,19 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o Order) (*Answer
 	noRoom := s.Backup.CheckRoom(s.State.QuotaBytes())
 	if !o.IsConfirmed {
 		plan := s.plan("This site stops following %v, and accepts writes of its own.", r.Other)
-		plan.caution("The source goes on unchanged, but has no standby meanwhile. " +
+		plan.Caution("The source goes on unchanged, but has no standby meanwhile. " +
 			"Keep its clients away from this site.")
 		if noRoom != nil {
-			plan.say("Warning: the present data cannot be saved, for the case that the source is lost meanwhile: %v.",
+			plan.Say("Warning: the present data cannot be saved, for the case that the source is lost meanwhile: %v.",
 				noRoom)
 		}
 		if r.Following.IsRootOnly {
-			plan.say("Warning: the users have changed at the source. This site still has the old ones, with their " +
+			plan.Say("Warning: the users have changed at the source. This site still has the old ones, with their " +
 				"old passwords, and serves them in the drill.")
 		}
 		if r.Other.IsEtcd {
 			if err := s.checkHeadroom(ctx, r.Other.Endpoints); err != nil {
-				plan.say("Warning: the end of the drill needs a new copy, which would not begin now: %v.", err)
+				plan.Say("Warning: the end of the drill needs a new copy, which would not begin now: %v.", err)
 			}
 		}
 		return plan, nil
@@ -67,19 +68,19 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o Order) (*Answer
 
 	answer := s.done("This site is now in a drill. `dolmen cluster follow` ends it, and drops its writes.")
 	if saved != nil {
-		answer.say("Until then, keep %s. A take-over after a disaster can return to it.", saved.Place)
+		answer.Say("Until then, keep %s. A take-over after a disaster can return to it.", saved.Place)
 	}
 	return answer, nil
 }
 
-func describeDrillLoss(plan *Answer, before *site.SavedData, rewinds bool) {
+func describeDrillLoss(plan *protocol.SiteAnswer, before *site.SavedData, rewinds bool) {
 	began := fmt.Sprintf("A drill began at %s, at revision %d. All changes of the source since then are lost.",
 		before.Time.Format(time.RFC3339), before.Revision)
 	if rewinds {
-		plan.caution("%s This site returns to its data from before the drill, and drops the drill's writes.", began)
+		plan.Caution("%s This site returns to its data from before the drill, and drops the drill's writes.", began)
 		return
 	}
-	plan.caution("%s The drill's writes and deletions stay, unless you add --drill-writes=discard.", began)
+	plan.Caution("%s The drill's writes and deletions stay, unless you add --drill-writes=discard.", began)
 	plan.HasDrill = true
 }
 

@@ -10,8 +10,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/client/feed"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -76,7 +76,7 @@ func (s *Site) fenceEtcd(ctx context.Context, t tenure, l *link, before *positio
 	var p *position
 	err := l.setFences(ctx, pb.AlarmRequest_ACTIVATE, site.SignedFenceID(r.ID, epoch))
 	if err == nil {
-		p, err = l.readPosition(ctx, etcdapi.SitePosition, question{From: s.address(), WantsDetails: true})
+		p, err = l.readPosition(ctx, protocol.SitePosition, question{From: s.address(), WantsDetails: true})
 	}
 	if err != nil {
 		return explainUncertainStop(err)

@@ -10,11 +10,12 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/feed"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -90,7 +91,7 @@ func (s *Site) pollSource(ctx context.Context, endpoints []string) {
 		q := question{Report: s.Page().Standby, WantsDetails: wantsDetails}
 		var p *position
 		l, p, current.err = s.keepAsking(ctx, l, endpoints, func(ctx context.Context, l *link) (*position, error) {
-			return s.askSource(ctx, l, etcdapi.SitePosition, q)
+			return s.askSource(ctx, l, protocol.SitePosition, q)
 		})
 		if current.err == nil {
 			current.revision = p.Revision
@@ -236,7 +237,7 @@ func (s *Site) guard(ctx context.Context, own *site.Record) {
 
 // askDetails returns the position of any cluster.
 func (s *Site) askDetails(ctx context.Context, l *link) (*position, error) {
-	return l.readPosition(ctx, etcdapi.SitePosition, question{From: s.address(), WantsDetails: true})
+	return l.readPosition(ctx, protocol.SitePosition, question{From: s.address(), WantsDetails: true})
 }
 
 // settleConflict fences the older of two primaries, and updates p.
@@ -260,5 +261,5 @@ func (s *Site) settleConflict(ctx context.Context, l *link, own *site.Record, p 
 	}
 
 	c := claim{From: s.address(), To: p.Cluster, Epoch: own.Epoch, Fork: own.Fork, Revision: s.revision()}
-	return Call(ctx, l, etcdapi.SiteSupersede, c, &p.Record)
+	return remote.CallSite(ctx, l, protocol.SiteSupersede, c, &p.Record)
 }

@@ -7,80 +7,27 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
-// Order is the request of an operator. The member changes nothing unless IsConfirmed is set, and
-// answers with a plan.
-type Order struct {
-	IsConfirmed bool `json:"confirmed,omitempty"`
-	// WasPlanSafe is true if the confirmed plan was not dangerous. It may have become so since.
-	WasPlanSafe bool `json:"safe_plan,omitempty"`
-
-	AcceptsLoss bool `json:"accepts_loss,omitempty"` // for etcdapi.SiteTakeOver
-	IsDrill     bool `json:"drill,omitempty"`        // for etcdapi.SiteTakeOver
-	// DiscardsDrill is AcceptsLoss with the data from before a drill. AcceptsLoss must then be
-	// false, so that a member of an earlier release refuses the order.
-	DiscardsDrill bool     `json:"discards_drill,omitempty"`
-	Receipt       string   `json:"receipt,omitempty"` // for etcdapi.SiteCancel at the source
-	Source        []string `json:"source,omitempty"`  // for etcdapi.SiteFollow; empty for the other site
-	Cluster       string   `json:"cluster,omitempty"` // for etcdapi.SiteForget, in hexadecimal
-}
-
-// Timeout returns a time that is longer than a member works on the order. It is 0 if that depends
-// on the size of the data.
-func (o *Order) Timeout() time.Duration {
-	if o.IsConfirmed && (o.IsDrill || o.DiscardsDrill || o.AcceptsLoss) {
-		return 0
-	}
-	return 3 * switchTimeout
-}
-
-// Answer is the plan for an Order, or its result.
-type Answer struct {
-	Lines    []string  `json:"says"`
-	IsDone   bool      `json:"done"`
-	Role     site.Role `json:"role"`
-	Revision int64     `json:"revision"`
-
-	// HasWarnings is true if a person should confirm the plan. IsDangerous is true if a script must
-	// confirm it too.
-	HasWarnings bool `json:"warns,omitempty"`
-	IsDangerous bool `json:"dangerous,omitempty"`
-
-	// HasDrill is true if the plan keeps the writes of a drill, and DiscardsDrill would drop them.
-	HasDrill bool `json:"drill,omitempty"`
-	// Member is not 0 if only the member with this ID can carry out the order.
-	Member uint64 `json:"member,omitempty,string"`
-}
-
-func (a *Answer) say(format string, args ...any) {
-	a.Lines = append(a.Lines, fmt.Sprintf(format, args...))
-}
-
-func (a *Answer) caution(format string, args ...any) {
-	a.say(format, args...)
-	a.HasWarnings = true
-}
-
-func (s *Site) plan(format string, args ...any) *Answer {
-	a := &Answer{Role: cmp.Or(s.State.Site().Role, site.Primary), Revision: s.revision()}
-	a.say(format, args...)
+func (s *Site) plan(format string, args ...any) *protocol.SiteAnswer {
+	a := &protocol.SiteAnswer{Role: cmp.Or(s.State.Site().Role, site.Primary), Revision: s.revision()}
+	a.Say(format, args...)
 	return a
 }
 
-func (s *Site) done(format string, args ...any) *Answer {
+func (s *Site) done(format string, args ...any) *protocol.SiteAnswer {
 	a := s.plan(format, args...)
 	a.IsDone = true
 	return a
 }
 
 // follow makes this site a standby. It keeps the data if the source continues it.
-func (s *Site) follow(ctx context.Context, o Order) (*Answer, error) {
+func (s *Site) follow(ctx context.Context, o protocol.SiteOrder) (*protocol.SiteAnswer, error) {
 	r, revision := s.State.Site(), s.revision()
 	endpoints := o.Source
 	if len(endpoints) == 0 {
@@ -120,7 +67,7 @@ func (s *Site) follow(ctx context.Context, o Order) (*Answer, error) {
 		plan := s.planFollow(r, source, p)
 		if p.isEtcd {
 			if err := s.checkHeadroom(ctx, endpoints); err != nil {
-				plan.say("Warning: this site serves no keys until it has the copy, which would not begin now: %v.", err)
+				plan.Say("Warning: this site serves no keys until it has the copy, which would not begin now: %v.", err)
 			}
 		}
 		return plan, nil
@@ -149,25 +96,26 @@ func (s *Site) askOtherCluster(ctx context.Context, l *link) (*position, error) 
 	return p, nil
 }
 
-func (s *Site) planFollow(r *site.Record, source site.Address, p *position) *Answer {
+func (s *Site) planFollow(r *site.Record, source site.Address, p *position) *protocol.SiteAnswer {
 	plan := s.plan("This site becomes the standby of %v, which is at revision %d.", source, p.Revision)
-	plan.caution("A copy of that site replaces all keys, leases and users here, at revision %d. The leader first saves "+
-		"them as a snapshot in its data directory.", s.revision())
+	plan.Caution("A copy of that site replaces all keys, leases and users here, at revision %d. The leader first "+
+		"saves them as a snapshot in its data directory.", s.revision())
 	if p.Record.JumpedTo <= s.revision() {
-		plan.say("Restart the clients of this site afterwards, because the source may use its revisions for other changes.")
+		plan.Say(
+			"Restart the clients of this site afterwards, because the source may use its revisions for other changes.")
 	}
 	if plan.Role == site.Primary {
 		plan.IsDangerous = true
-		plan.say("Warning: this cluster accepts writes now. Its clients will fail.")
+		plan.Say("Warning: this cluster accepts writes now. Its clients will fail.")
 	} else if r.Fork != 0 && r.Fork < s.revision() {
-		plan.say("Until then, `dolmen cluster lost-writes` lists the changes that only this site has.")
+		plan.Say("Until then, `dolmen cluster lost-writes` lists the changes that only this site has.")
 	}
 	return plan
 }
 
 // fence fences the former source of this primary. The guard does that by itself only for the same
 // cluster of Dolmen.
-func (s *Site) fence(ctx context.Context, o Order) (*Answer, error) {
+func (s *Site) fence(ctx context.Context, o protocol.SiteOrder) (*protocol.SiteAnswer, error) {
 	r := s.State.Site()
 	if r.Role != site.Primary || len(r.Other.Endpoints) == 0 {
 		return nil, refuse("this cluster has not taken over from another one; run the command at the new site")
@@ -186,7 +134,7 @@ func (s *Site) fence(ctx context.Context, o Order) (*Answer, error) {
 		plan := s.plan("This site fences %v, which accepts writes too.", old)
 		plan.HasWarnings = true
 		if p.isEtcd {
-			plan.say(etcdFenceNote)
+			plan.Say(etcdFenceNote)
 		}
 		return plan, nil
 	}
@@ -204,7 +152,7 @@ func (s *Site) fence(ctx context.Context, o Order) (*Answer, error) {
 
 // forget makes this member forget a standby, and a writable site its former source. It needs no plan.
 // The answer has no lines if the cluster was not known.
-func (s *Site) forget(ctx context.Context, o Order) (*Answer, error) {
+func (s *Site) forget(ctx context.Context, o protocol.SiteOrder) (*protocol.SiteAnswer, error) {
 	r := s.State.Site()
 	cluster := strings.TrimLeft(strings.TrimPrefix(strings.ToLower(strings.TrimSpace(o.Cluster)), "0x"), "0")
 	isOther := cluster != "" && cluster == clusterName(r.Other.Cluster)
@@ -220,7 +168,7 @@ func (s *Site) forget(ctx context.Context, o Order) (*Answer, error) {
 
 	answer := s.done("This site has forgotten cluster %s, and will neither report nor fence it.", cluster)
 	if isOther && missed != nil {
-		answer.say("Warning: keys that were deleted there since the switch stay here: %v.", missed)
+		answer.Say("Warning: keys that were deleted there since the switch stay here: %v.", missed)
 	}
 	if !s.standbys.forget(cluster) && !isOther {
 		answer.Lines = nil

@@ -2,18 +2,16 @@ package standby
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"slices"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -46,7 +44,7 @@ type position struct {
 	IsNew bool `json:"new,omitempty"`
 
 	// Only Dolmen sends the following. Leases is from site.AppendLease. Users is from
-	// site.AppendPair, and only in the response to etcdapi.SiteAttach.
+	// site.AppendPair, and only in the response to protocol.SiteAttach.
 	Compacted int64          `json:"compacted"`
 	Auth      usersVersion   `json:"auth"`
 	Leases    []byte         `json:"leases,omitempty"`
@@ -62,21 +60,8 @@ type usersVersion struct {
 	Enabled  bool   `json:"enabled"`
 }
 
-// Call calls a method of the service for sites.
-func Call(ctx context.Context, conn grpc.ClientConnInterface, method etcdapi.SiteMethod, req, resp any) error {
-	body, err := json.Marshal(req)
-	if err != nil {
-		return err
-	}
-	var answer wrapperspb.BytesValue
-	if err := conn.Invoke(ctx, method.Path(), wrapperspb.Bytes(body), &answer); err != nil {
-		return err
-	}
-	return json.Unmarshal(answer.GetValue(), resp)
-}
-
 // readPosition asks a member of Dolmen or etcd. method is SitePosition or SiteAttach.
-func (l *link) readPosition(ctx context.Context, method etcdapi.SiteMethod, q question) (*position, error) {
+func (l *link) readPosition(ctx context.Context, method protocol.SiteMethod, q question) (*position, error) {
 	timeout := requestTimeout
 	if q.WantsLeases {
 		timeout = listTimeout
@@ -86,7 +71,7 @@ func (l *link) readPosition(ctx context.Context, method etcdapi.SiteMethod, q qu
 
 	if !l.isEtcd.Load() {
 		p := &position{}
-		if err := Call(ctx, l, method, q, p); status.Code(err) != codes.Unimplemented {
+		if err := remote.CallSite(ctx, l, method, q, p); status.Code(err) != codes.Unimplemented {
 			return p, err
 		}
 		l.isEtcd.Store(true)
@@ -188,7 +173,7 @@ func hasLostMajority(before, now []uint64) bool {
 }
 
 // askSource returns the position of the source, provided that it continues this standby's data.
-func (s *Site) askSource(ctx context.Context, l *link, method etcdapi.SiteMethod, q question) (*position, error) {
+func (s *Site) askSource(ctx context.Context, l *link, method protocol.SiteMethod, q question) (*position, error) {
 	v := s.State.AcquireView()
 	record, revision := v.Site, v.KV.CurrentRevision()
 	v.Release()

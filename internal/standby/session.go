@@ -10,10 +10,10 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/feed"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -155,7 +155,7 @@ func (l *leader) runSession(ctx context.Context) (err error) {
 	var p *position
 	endpoints := l.State.Site().Other.Endpoints
 	s.control, p, err = l.connect(ctx, endpoints, func(ctx context.Context, to *link) (*position, error) {
-		p, err := l.askSource(ctx, to, etcdapi.SiteAttach, question{WantsDetails: true})
+		p, err := l.askSource(ctx, to, protocol.SiteAttach, question{WantsDetails: true})
 		if err == nil && p.isEtcdLeader && len(endpoints) > 1 {
 			deadline.Sleep(ctx, leaderHandicap)
 		}
@@ -205,7 +205,7 @@ func (l *leader) runSession(ctx context.Context) (err error) {
 // ask is askSource within a session. If the source seems to have diverged, the next session asks
 // all its members.
 func (s *session) ask(ctx context.Context, l *link, q question) (*position, error) {
-	p, err := s.askSource(ctx, l, etcdapi.SitePosition, q)
+	p, err := s.askSource(ctx, l, protocol.SitePosition, q)
 	if errors.As(err, new(*divergedError)) {
 		// One member's answer is no proof, so hide the type.
 		err = errors.New("unconfirmed divergence: " + err.Error())

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -50,7 +50,7 @@ func (l *leader) watchSiblings(ctx context.Context) {
 // needed. Known siblings stay unless all endpoints answer.
 func (l *leader) listSiblings(ctx context.Context, r *site.Record, links []*link) []site.Address {
 	ask := func(ctx context.Context, to *link) (*position, error) {
-		return l.askSource(ctx, to, etcdapi.SitePosition, question{WantsStandbys: true})
+		return l.askSource(ctx, to, protocol.SitePosition, question{WantsStandbys: true})
 	}
 	answers := make([]*position, len(links))
 	var asking sync.WaitGroup

@@ -27,9 +27,9 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/dolmen-io/dolmen/embed"
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/standby"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
@@ -146,30 +146,30 @@ func (c *cluster) enableUsers() {
 }
 
 // order carries out an order as the command does, and returns all that the member has said.
-func (c *cluster) order(method etcdapi.SiteMethod, o standby.Order) (string, error) {
-	var plan, result standby.Answer
-	err := standby.Call(c.ctx(), c.ActiveConnection(), method, o, &plan)
+func (c *cluster) order(method protocol.SiteMethod, o protocol.SiteOrder) (string, error) {
+	var plan, result protocol.SiteAnswer
+	err := remote.CallSite(c.ctx(), c.ActiveConnection(), method, o, &plan)
 	if o.IsConfirmed = true; err == nil && !plan.IsDone {
-		err = standby.Call(c.ctx(), c.ActiveConnection(), method, o, &result)
+		err = remote.CallSite(c.ctx(), c.ActiveConnection(), method, o, &result)
 	}
 	return strings.Join(append(plan.Lines, result.Lines...), "\n"), err
 }
 
-func (c *cluster) obeys(method etcdapi.SiteMethod, o standby.Order, text string) {
+func (c *cluster) obeys(method protocol.SiteMethod, o protocol.SiteOrder, text string) {
 	c.t.Helper()
 	said, err := c.order(method, o)
 	require.NoError(c.t, err)
 	require.Contains(c.t, said, text)
 }
 
-func (c *cluster) refuses(method etcdapi.SiteMethod, o standby.Order, text string) {
+func (c *cluster) refuses(method protocol.SiteMethod, o protocol.SiteOrder, text string) {
 	c.t.Helper()
 	_, err := c.order(method, o)
 	require.ErrorContains(c.t, err, text)
 }
 
 func (c *cluster) page() *diagnosis.SitePage {
-	req := must(http.NewRequest(http.MethodGet, c.endpoints[0]+diagnosis.StatusPath, nil))
+	req := must(http.NewRequest(http.MethodGet, c.endpoints[0]+protocol.StatusPath, nil))
 	req.SetBasicAuth("root", "pw")
 	req.Close = true
 	res, err := http.DefaultClient.Do(req)

@@ -12,38 +12,38 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // Call answers a request of the other site or of the operator.
-func (s *Site) Call(ctx context.Context, method etcdapi.SiteMethod, request []byte) ([]byte, error) {
+func (s *Site) Call(ctx context.Context, method protocol.SiteMethod, request []byte) ([]byte, error) {
 	if err := s.Reader.ReadIndex(ctx); err != nil {
 		return nil, err
 	}
 
 	switch method {
-	case etcdapi.SitePosition:
+	case protocol.SitePosition:
 		return serve(ctx, request, s.tellPosition)
-	case etcdapi.SiteAttach:
+	case protocol.SiteAttach:
 		return serve(ctx, request, s.tellUsers)
-	case etcdapi.SiteYield:
+	case protocol.SiteYield:
 		return serve(ctx, request, s.yield)
-	case etcdapi.SiteResume:
+	case protocol.SiteResume:
 		return serve(ctx, request, s.resume)
-	case etcdapi.SiteSupersede:
+	case protocol.SiteSupersede:
 		return serve(ctx, request, s.supersede)
-	case etcdapi.SiteTakeOver:
+	case protocol.SiteTakeOver:
 		return serve(ctx, request, s.takeOver)
-	case etcdapi.SiteCancel:
+	case protocol.SiteCancel:
 		return serve(ctx, request, s.cancelSwitch)
-	case etcdapi.SiteFollow:
+	case protocol.SiteFollow:
 		return serve(ctx, request, s.follow)
-	case etcdapi.SiteFence:
+	case protocol.SiteFence:
 		return serve(ctx, request, s.fence)
-	case etcdapi.SiteForget:
+	case protocol.SiteForget:
 		return serve(ctx, request, s.forget)
 	}
 	return nil, status.Errorf(codes.Unimplemented, "dolmen: unknown method %s", method)

@@ -15,14 +15,13 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/embed"
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
-	"github.com/dolmen-io/dolmen/internal/standby"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 var (
-	plain    = standby.Order{}
-	withLoss = standby.Order{AcceptsLoss: true}
+	plain    = protocol.SiteOrder{}
+	withLoss = protocol.SiteOrder{AcceptsLoss: true}
 )
 
 func TestFollowing(t *testing.T) {
@@ -87,7 +86,7 @@ func TestFollowing(t *testing.T) {
 	a.stop()
 	a.start()
 	typed := " 0x" + strings.ToUpper(a.page().Standbys[0].Cluster)
-	a.obeys(etcdapi.SiteForget, standby.Order{Cluster: typed}, "forgotten")
+	a.obeys(protocol.SiteForget, protocol.SiteOrder{Cluster: typed}, "forgotten")
 	require.Nil(t, a.page())
 }
 
@@ -130,15 +129,15 @@ func TestSwitchAndBack(t *testing.T) {
 	revision := a.put("lock", "", clientv3.WithLease(lease))
 	watch := a.Watch(a.ctx(), "k", clientv3.WithRev(revision))
 
-	a.refuses(etcdapi.SiteTakeOver, plain, "no standby")
-	b.refuses(etcdapi.SiteTakeOver, withLoss, "still works")
-	a.refuses(etcdapi.SiteFollow, standby.Order{Source: a.endpoints}, "this cluster itself")
-	a.refuses(etcdapi.SiteFollow, standby.Order{Source: b.endpoints}, "is standby")
+	a.refuses(protocol.SiteTakeOver, plain, "no standby")
+	b.refuses(protocol.SiteTakeOver, withLoss, "still works")
+	a.refuses(protocol.SiteFollow, protocol.SiteOrder{Source: a.endpoints}, "this cluster itself")
+	a.refuses(protocol.SiteFollow, protocol.SiteOrder{Source: b.endpoints}, "is standby")
 
 	for i, from, to := 0, a, b; i < 3; i, from, to = i+1, to, from {
 		keyless := must(from.Grant(a.ctx(), 200)).ID
 		began := time.Now()
-		to.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
+		to.obeys(protocol.SiteTakeOver, plain, "now the primary")
 		from.refusesPuts(to.endpoints[0])
 		if i == 0 {
 			_, err := from.KeepAliveOnce(a.ctx(), lease)
@@ -159,8 +158,8 @@ func TestSwitchAndBack(t *testing.T) {
 	b.stop()
 	a.start()
 	b.start()
-	b.obeys(etcdapi.SiteTakeOver, plain, "primary already")
-	a.obeys(etcdapi.SiteFollow, plain, "already")
+	b.obeys(protocol.SiteTakeOver, plain, "primary already")
+	a.obeys(protocol.SiteFollow, plain, "already")
 	revision = b.put("short", "", clientv3.WithLease(must(b.Grant(b.ctx(), 2)).ID))
 	expiry := <-a.Watch(a.ctx(), "short", clientv3.WithRev(revision+1))
 	require.Equal(t, clientv3.EventTypeDelete, expiry.Events[0].Type)
@@ -178,8 +177,8 @@ func TestDisasterAndReturn(t *testing.T) {
 
 	wire.cut()
 	lost := a.put("lost", "")
-	b.refuses(etcdapi.SiteTakeOver, plain, "--accept-data-loss")
-	b.obeys(etcdapi.SiteTakeOver, withLoss, "known here is 300 s")
+	b.refuses(protocol.SiteTakeOver, plain, "--accept-data-loss")
+	b.obeys(protocol.SiteTakeOver, withLoss, "known here is 300 s")
 	require.ErrorIs(t, new(<-newWatch).Err(), rpctypes.ErrCompacted)
 	b.stop()
 	b.start()
@@ -193,9 +192,9 @@ func TestDisasterAndReturn(t *testing.T) {
 	_, err := a.Get(a.ctx(), "lost")
 	require.ErrorContains(t, err, "fenced")
 	require.Equal(t, fork, a.page().Fork)
-	a.refuses(etcdapi.SiteTakeOver, withLoss, "stop its members first")
+	a.refuses(protocol.SiteTakeOver, withLoss, "stop its members first")
 
-	a.obeys(etcdapi.SiteFollow, plain, "lost-writes")
+	a.obeys(protocol.SiteFollow, plain, "lost-writes")
 	a.awaitEqual(b)
 	aside := must(etcdfile.Open(a.ctx(), strings.TrimSuffix(a.page().Aside, " on member m0")))
 	defer aside.Close()
@@ -205,7 +204,7 @@ func TestDisasterAndReturn(t *testing.T) {
 	// The second disaster goes the other way.
 	last := b.put("k", "")
 	b.stop()
-	a.obeys(etcdapi.SiteTakeOver, withLoss, "jumped")
+	a.obeys(protocol.SiteTakeOver, withLoss, "jumped")
 	require.Greater(t, a.put("k", ""), last)
 	b.start()
 	b.awaitPage(`{"role":"fenced"`)
@@ -218,11 +217,11 @@ func TestDrill(t *testing.T) {
 	b := startCluster(t, 1, a.asSource())
 	index := must(a.Status(a.ctx(), a.endpoints[0])).RaftIndex
 
-	b.obeys(etcdapi.SiteTakeOver, standby.Order{IsDrill: true}, "now in a drill")
+	b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "now in a drill")
 	for range 5 {
 		b.put("k", "drill")
 	}
-	b.obeys(etcdapi.SiteFollow, plain, "fetches a copy")
+	b.obeys(protocol.SiteFollow, plain, "fetches a copy")
 	b.awaitEqual(a)
 	require.Equal(t, index, must(a.Status(a.ctx(), a.endpoints[0])).RaftIndex)
 
@@ -231,7 +230,7 @@ func TestDrill(t *testing.T) {
 	a.put("k", "source")
 	require.Equal(t, "source", string((<-watch).Events[0].Kv.Value))
 
-	b.obeys(etcdapi.SiteFollow, standby.Order{Source: []string{newLine(a, false).address}}, "keeps its data")
+	b.obeys(protocol.SiteFollow, protocol.SiteOrder{Source: []string{newLine(a, false).address}}, "keeps its data")
 	a.put("k", "")
 	b.awaitEqual(a)
 }
@@ -259,7 +258,7 @@ func TestSourceFoundedAnew(t *testing.T) {
 		b.awaitPage(`"stopped":"revision 2 of the source`)
 		require.Equal(t, "old", string(must(b.Get(b.ctx(), "k", clientv3.WithSerializable())).Kvs[0].Value))
 		require.ErrorContains(t, new(<-b.Watch(b.ctx(), "k")).Err(), "stopped following")
-		b.obeys(etcdapi.SiteFollow, plain, "fetches a copy")
+		b.obeys(protocol.SiteFollow, plain, "fetches a copy")
 		b.awaitEqual(a)
 	}
 }
@@ -299,16 +298,16 @@ func TestSourceWithoutSites(t *testing.T) {
 
 	a.addUser("late")
 	revision := a.put("k", "last")
-	b.obeys(etcdapi.SiteTakeOver, plain, "NOSPACE")
+	b.obeys(protocol.SiteTakeOver, plain, "NOSPACE")
 	a.refusesPuts("space exceeded")
 	require.Equal(t, revision+1, b.put("k", ""))
 	must(b.logIn("late").Get(b.ctx(), "k"))
 
 	must(a.AlarmDisarm(a.ctx(), &clientv3.AlarmMember{}))
 	b.awaitPage("dolmen cluster fence")
-	b.obeys(etcdapi.SiteFence, plain, "is fenced")
+	b.obeys(protocol.SiteFence, plain, "is fenced")
 	a.refusesPuts("space exceeded")
-	b.obeys(etcdapi.SiteForget, standby.Order{Cluster: b.page().Other.Cluster}, "forgotten")
+	b.obeys(protocol.SiteForget, protocol.SiteOrder{Cluster: b.page().Other.Cluster}, "forgotten")
 	require.Nil(t, b.page().Other)
 }
 
@@ -316,13 +315,13 @@ func TestMemberMissesEndOfDrill(t *testing.T) {
 	t.Parallel()
 	a := startCluster(t, 1)
 	b := startCluster(t, 3, a.asSource())
-	b.obeys(etcdapi.SiteTakeOver, standby.Order{IsDrill: true}, "now in a drill")
+	b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "now in a drill")
 	a.put("k", "source")
 	b.put("k", "drill")
 	b.awaitEqual(b)
 
 	b.stopMember(2)
-	b.obeys(etcdapi.SiteFollow, plain, "fetches a copy")
+	b.obeys(protocol.SiteFollow, plain, "fetches a copy")
 	b.awaitEqual(a)
 	b.start()
 	b.awaitEqual(a)
@@ -345,7 +344,7 @@ func TestSwitchWhileSourceDeletes(t *testing.T) {
 			a.Delete(t.Context(), fmt.Sprint(deleted.Add(1)))
 		}
 	}))
-	b.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
+	b.obeys(protocol.SiteTakeOver, plain, "now the primary")
 	require.Less(t, deleted.Load(), int64(keys))
 }
 
@@ -354,14 +353,14 @@ func TestThirdSite(t *testing.T) {
 	a := startCluster(t, 1)
 	b, c := startCluster(t, 1, a.asSource()), startCluster(t, 1, a.asSource())
 	a.stop()
-	b.obeys(etcdapi.SiteTakeOver, withLoss, "jumped")
+	b.obeys(protocol.SiteTakeOver, withLoss, "jumped")
 	d := startCluster(t, 1, b.asSource())
-	d.refuses(etcdapi.SiteTakeOver, plain, "still has to fence")
+	d.refuses(protocol.SiteTakeOver, plain, "still has to fence")
 
 	a.start()
 	c.awaitPage(`"stopped"`)
-	c.refuses(etcdapi.SiteTakeOver, withLoss, "still works")
-	c.refuses(etcdapi.SiteFollow, plain, "follow "+b.endpoints[0])
+	c.refuses(protocol.SiteTakeOver, withLoss, "still works")
+	c.refuses(protocol.SiteFollow, plain, "follow "+b.endpoints[0])
 }
 
 func TestSourceCannotFollow(t *testing.T) {
@@ -369,7 +368,7 @@ func TestSourceCannotFollow(t *testing.T) {
 	a := startCluster(t, 1, "--standby-user=")
 	a.enableUsers()
 	b := startCluster(t, 1, a.asSource())
-	b.obeys(etcdapi.SiteTakeOver, plain, "will not be able to follow")
+	b.obeys(protocol.SiteTakeOver, plain, "will not be able to follow")
 	a.awaitPage("--standby-user")
 	b.eventually(func(t *assert.CollectT) {
 		standbys := b.page().Standbys

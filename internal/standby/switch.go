@@ -6,13 +6,12 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 const (
-	// switchTimeout is how long the command waits for a planned switch, which goes on without it.
-	switchTimeout = time.Minute
 	// probeTimeout allows for a leader of an earlier release, which answers only with its next
 	// mark.
 	probeTimeout = markInterval + requestTimeout
@@ -30,7 +29,7 @@ const (
 )
 
 // takeOver makes this site accept writes.
-func (s *Site) takeOver(ctx context.Context, o Order) (*Answer, error) {
+func (s *Site) takeOver(ctx context.Context, o protocol.SiteOrder) (*protocol.SiteAnswer, error) {
 	r := s.State.Site()
 	switch at := phaseOf(r); {
 	case at == none:
@@ -51,21 +50,21 @@ func (s *Site) takeOver(ctx context.Context, o Order) (*Answer, error) {
 }
 
 // addRisks adds the reasons for which clients would fail here.
-func (s *Site) addRisks(plan *Answer) {
+func (s *Site) addRisks(plan *protocol.SiteAnswer) {
 	if standby := s.Page().Standby; standby != nil {
 		for _, risk := range standby.Risks {
-			plan.caution("Warning: %s.", risk)
+			plan.Caution("Warning: %s.", risk)
 		}
 	}
 	for _, a := range s.State.Alarms().Alarms {
-		plan.caution("Warning: this site has the alarm %v, which refuses writes.", a.Type)
+		plan.Caution("Warning: this site has the alarm %v, which refuses writes.", a.Type)
 	}
 }
 
 // switchOver stops the writes of the source, and waits until the leader has completed the switch.
-func (s *Site) switchOver(ctx context.Context, r *site.Record, o Order) (*Answer, error) {
+func (s *Site) switchOver(ctx context.Context, r *site.Record, o protocol.SiteOrder) (*protocol.SiteAnswer, error) {
 	l, p, err := s.connect(ctx, r.Other.Endpoints, func(ctx context.Context, l *link) (*position, error) {
-		return s.askSource(ctx, l, etcdapi.SitePosition, question{WantsDetails: true})
+		return s.askSource(ctx, l, protocol.SitePosition, question{WantsDetails: true})
 	})
 	defer l.close()
 	switch {
@@ -97,24 +96,24 @@ func (s *Site) switchOver(ctx context.Context, r *site.Record, o Order) (*Answer
 	}
 
 	answer := s.done("This site is now the primary, and has all changes up to the switch.")
-	answer.say("Point the clients to %s.", strings.Join(s.address().Endpoints, ","))
+	answer.Say("Point the clients to %s.", strings.Join(s.address().Endpoints, ","))
 	if p.isEtcd {
-		answer.say("Until they have moved, their leases stay alive at both sites. Keys that they delete at etcd stay " +
+		answer.Say("Until they have moved, their leases stay alive at both sites. Keys that they delete at etcd stay " +
 			"here, and `dolmen status` reports them. Then stop etcd.")
 	} else {
-		answer.say("Cluster %x is its standby; check that with `dolmen status`. The same command there switches back.",
+		answer.Say("Cluster %x is its standby; check that with `dolmen status`. The same command there switches back.",
 			p.Cluster)
 	}
 	return answer, nil
 }
 
-func (s *Site) planSwitch(ctx context.Context, l *link, r *site.Record, p *position) (*Answer, error) {
+func (s *Site) planSwitch(ctx context.Context, l *link, r *site.Record, p *position) (*protocol.SiteAnswer, error) {
 	plan := s.plan("This site takes over from %v. Neither accepts writes in between.", r.Other)
 	switch {
 	case p.isEtcd:
-		plan.caution("%s Before that write, `dolmen cluster take-over --cancel` returns to etcd.", noWayBackNote)
+		plan.Caution("%s Before that write, `dolmen cluster take-over --cancel` returns to etcd.", noWayBackNote)
 	case !p.Record.Exists():
-		plan.caution("The switch seals the source, as this site is sealed. `dolmen migrate back` can then return " +
+		plan.Caution("The switch seals the source, as this site is sealed. `dolmen migrate back` can then return " +
 			"neither to etcd. The way back is to restore a snapshot with etcdutl, which needs an outage.")
 	}
 	s.recordContact(ctx, p, time.Now(), nil) // for the current settings
@@ -123,25 +122,25 @@ func (s *Site) planSwitch(ctx context.Context, l *link, r *site.Record, p *posit
 	switch {
 	case hasYielded(&p.Record, r):
 	case p.HasEtcdFence:
-		plan.caution("The source is fenced already. Make sure that no other copy has taken over from it.")
+		plan.Caution("The source is fenced already. Make sure that no other copy has taken over from it.")
 		plan.IsDangerous = p.isFencedByOther(r)
 	case p.isEtcd:
-		plan.caution(etcdFenceNote)
+		plan.Caution(etcdFenceNote)
 	default:
 		trial := s.claimFor(p)
 		trial.IsTrial = true
-		obstacle, err := l.sendClaim(ctx, etcdapi.SiteYield, trial)
+		obstacle, err := l.sendClaim(ctx, protocol.SiteYield, trial)
 		if err != nil {
 			return nil, refuse("the source cannot hand over its role: %s", describe(err))
 		}
 		if obstacle != "" {
-			plan.caution("Warning: the source will not be able to follow this site, which then has no standby: %s.",
+			plan.Caution("Warning: the source will not be able to follow this site, which then has no standby: %s.",
 				obstacle)
 			plan.IsDangerous = true
 		}
 	}
 	if r.Following.IsRootOnly && p.isEtcd {
-		plan.caution("Warning: the users of etcd have changed, so the switch waits for a snapshot of it.")
+		plan.Caution("Warning: the users of etcd have changed, so the switch waits for a snapshot of it.")
 	}
 	return plan, nil
 }
@@ -151,11 +150,11 @@ func (s *Site) claimFor(p *position) claim {
 	return claim{From: s.address(), To: p.Cluster, Epoch: max(p.Record.Epoch, s.State.Site().Epoch) + 1}
 }
 
-// sendClaim calls etcdapi.SiteYield or etcdapi.SiteResume.
-func (l *link) sendClaim(ctx context.Context, method etcdapi.SiteMethod, c claim) (obstacle string, err error) {
+// sendClaim calls protocol.SiteYield or protocol.SiteResume.
+func (l *link) sendClaim(ctx context.Context, method protocol.SiteMethod, c claim) (obstacle string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*requestTimeout)
 	defer cancel()
-	return obstacle, Call(ctx, l, method, c, &obstacle)
+	return obstacle, remote.CallSite(ctx, l, method, c, &obstacle)
 }
 
 // stopSource makes the source refuse writes, once this standby has shown that it can finish the
@@ -168,7 +167,7 @@ func (s *Site) stopSource(ctx context.Context, t tenure, l *link, p *position) e
 	if err := s.probeLeader(ctx, t); err != nil {
 		return err
 	}
-	now, err := s.askSource(ctx, l, etcdapi.SitePosition, question{})
+	now, err := s.askSource(ctx, l, protocol.SitePosition, question{})
 	if err != nil {
 		return refuse("the switch has not begun: %s", describe(err))
 	}
@@ -187,7 +186,7 @@ func (s *Site) stopSource(ctx context.Context, t tenure, l *link, p *position) e
 	if usesFence {
 		return s.fenceEtcd(ctx, t, l, p, c.Epoch)
 	}
-	_, err = l.sendClaim(ctx, etcdapi.SiteYield, c)
+	_, err = l.sendClaim(ctx, protocol.SiteYield, c)
 	return explainUncertainStop(err)
 }
 
@@ -200,7 +199,7 @@ func (s *Site) probeLeader(ctx context.Context, t tenure) error {
 
 	timeout := probeTimeout
 	if r := s.State.Site(); r.Following.IsRootOnly && r.Other.IsEtcd { // the leader first fetches a snapshot
-		timeout = switchTimeout
+		timeout = protocol.SwitchTimeout
 	}
 	waiting, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -217,7 +216,7 @@ func (s *Site) probeLeader(ctx context.Context, t tenure) error {
 // awaitPromotion tells the leader that the source has stopped, and waits until it has finished the
 // switch.
 func (s *Site) awaitPromotion(ctx context.Context, t tenure) error {
-	ctx, cancel := context.WithTimeout(ctx, switchTimeout)
+	ctx, cancel := context.WithTimeout(ctx, protocol.SwitchTimeout)
 	defer cancel()
 
 	err := s.update(ctx, t, anyRevision, beginSwitch())

@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
-	"github.com/dolmen-io/dolmen/internal/standby"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // failCalls makes the line drop the calls for which fails is true.
@@ -41,8 +41,8 @@ func beginSwitch(from, to *cluster, wire *line, stopMethod string) (ended <-chan
 
 	result := make(chan error, 1)
 	go func() {
-		result <- standby.Call(to.ctx(), to.ActiveConnection(), etcdapi.SiteTakeOver, standby.Order{IsConfirmed: true},
-			new(standby.Answer))
+		result <- remote.CallSite(to.ctx(), to.ActiveConnection(), protocol.SiteTakeOver,
+			protocol.SiteOrder{IsConfirmed: true}, new(protocol.SiteAnswer))
 	}()
 	from.eventually(func(t *assert.CollectT) {
 		_, err := from.Put(from.ctx(), "last", "")
@@ -58,7 +58,7 @@ func TestCancelSwitch(t *testing.T) {
 	a.enableUsers()
 	wire := newLine(a, false)
 	b := startCluster(t, 1, wire.asSource())
-	b.obeys(etcdapi.SiteCancel, plain, "No switch is under way")
+	b.obeys(protocol.SiteCancel, plain, "No switch is under way")
 	requireAsBefore := func() {
 		t.Helper()
 		a.put("k", "")
@@ -68,30 +68,31 @@ func TestCancelSwitch(t *testing.T) {
 
 	// The request to yield is lost, so the standby cannot know what the source does.
 	wire.failCalls(func(method string) bool { return strings.HasSuffix(method, "/Yield") })
-	err := standby.Call(b.ctx(), b.ActiveConnection(), etcdapi.SiteTakeOver, standby.Order{IsConfirmed: true}, nil)
+	err := remote.CallSite(b.ctx(), b.ActiveConnection(), protocol.SiteTakeOver,
+		protocol.SiteOrder{IsConfirmed: true}, nil)
 	require.ErrorContains(t, err, "add --cancel")
-	b.obeys(etcdapi.SiteCancel, plain, "is canceled")
+	b.obeys(protocol.SiteCancel, plain, "is canceled")
 	requireAsBefore()
 
 	// The line breaks after the source has yielded. Only the receipt gets there.
 	ended := beginSwitch(a, b, wire, "/Yield")
-	a.refuses(etcdapi.SiteCancel, plain, "only the site that was to take over")
-	_, err = b.order(etcdapi.SiteCancel, plain)
+	a.refuses(protocol.SiteCancel, plain, "only the site that was to take over")
+	_, err = b.order(protocol.SiteCancel, plain)
 	require.ErrorContains(t, err, "could not tell the source")
 	require.ErrorContains(t, <-ended, "canceled")
 	a.refusesPuts("standby")
 
 	printed := regexp.MustCompile(`--receipt=(\w+)`).FindStringSubmatch(err.Error())[1]
-	receipt := standby.Order{Receipt: strings.ToUpper(printed)}
-	b.refuses(etcdapi.SiteCancel, receipt, "receipt is not for")
-	a.obeys(etcdapi.SiteCancel, receipt, "accepts writes again")
+	receipt := protocol.SiteOrder{Receipt: strings.ToUpper(printed)}
+	b.refuses(protocol.SiteCancel, receipt, "receipt is not for")
+	a.obeys(protocol.SiteCancel, receipt, "accepts writes again")
 	wire.passCalls()
 	requireAsBefore()
 
 	// An old receipt proves nothing. The standby's leader tells the source when the line is back.
 	beginSwitch(a, b, wire, "/Yield")
-	a.refuses(etcdapi.SiteCancel, receipt, "receipt is not for")
-	b.refuses(etcdapi.SiteCancel, plain, "could not tell the source")
+	a.refuses(protocol.SiteCancel, receipt, "receipt is not for")
+	b.refuses(protocol.SiteCancel, plain, "could not tell the source")
 	b.stop()
 	wire.passCalls()
 	b.start()
@@ -99,12 +100,12 @@ func TestCancelSwitch(t *testing.T) {
 	requireAsBefore()
 
 	// A complete switch can be canceled until the first write of any kind.
-	b.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
-	b.obeys(etcdapi.SiteCancel, plain, "is canceled")
+	b.obeys(protocol.SiteTakeOver, plain, "now the primary")
+	b.obeys(protocol.SiteCancel, plain, "is canceled")
 	requireAsBefore()
-	b.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
+	b.obeys(protocol.SiteTakeOver, plain, "now the primary")
 	must(b.Grant(b.ctx(), 100))
-	b.refuses(etcdapi.SiteCancel, plain, "has accepted writes")
+	b.refuses(protocol.SiteCancel, plain, "has accepted writes")
 	b.put("k", "")
 	a.refusesPuts("standby")
 }
@@ -115,12 +116,12 @@ func TestSourceResumes(t *testing.T) {
 	a := startCluster(t, 1)
 	wire := newLine(a, false)
 	b := startCluster(t, 1, wire.asSource())
-	plan := standby.Answer{}
-	require.NoError(t, standby.Call(b.ctx(), b.ActiveConnection(), etcdapi.SiteTakeOver, plain, &plan))
+	plan := protocol.SiteAnswer{}
+	require.NoError(t, remote.CallSite(b.ctx(), b.ActiveConnection(), protocol.SiteTakeOver, plain, &plan))
 	require.Contains(t, plan.Lines[1], "seals the source")
 
 	beginSwitch(a, b, wire, "/Yield")
-	b.refuses(etcdapi.SiteCancel, plain, "could not tell the source")
+	b.refuses(protocol.SiteCancel, plain, "could not tell the source")
 	a.awaitPage(`{"role":"primary"`)
 	a.put("k", "")
 }
@@ -135,7 +136,7 @@ func TestSwitchChecksTheLeader(t *testing.T) {
 	wire.cut()
 	wire.heal()
 
-	b.refuses(etcdapi.SiteTakeOver, plain, "has not begun")
+	b.refuses(protocol.SiteTakeOver, plain, "has not begun")
 	a.put("k", "")
 }
 
@@ -147,23 +148,23 @@ func TestCancelSwitchFromEtcd(t *testing.T) {
 
 	beginSwitch(a, b, wire, "/Alarm")
 	c.awaitPage(`"successor"`)
-	c.refuses(etcdapi.SiteCancel, plain, "has not fenced the source")
+	c.refuses(protocol.SiteCancel, plain, "has not fenced the source")
 	c.stop()
-	b.refuses(etcdapi.SiteCancel, plain, "etcdctl alarm disarm")
+	b.refuses(protocol.SiteCancel, plain, "etcdctl alarm disarm")
 	wire.passCalls()
 	a.awaitWritable() // the standby's leader lifts its own fence
 
 	// The end of a lease at both sites is no write.
 	a.put("short", "", clientv3.WithLease(must(a.Grant(a.ctx(), 4)).ID))
-	b.obeys(etcdapi.SiteTakeOver, plain, "`dolmen migrate back` cannot")
+	b.obeys(protocol.SiteTakeOver, plain, "`dolmen migrate back` cannot")
 	b.awaitKeys("short", 0)
-	b.obeys(etcdapi.SiteCancel, plain, "is canceled")
+	b.obeys(protocol.SiteCancel, plain, "is canceled")
 	a.put("k", "")
 	b.awaitEqual(a)
 
-	b.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
+	b.obeys(protocol.SiteTakeOver, plain, "now the primary")
 	must(b.Delete(b.ctx(), "k"))
-	b.refuses(etcdapi.SiteCancel, plain, "has accepted writes")
+	b.refuses(protocol.SiteCancel, plain, "has accepted writes")
 	a.refusesPuts("space exceeded")
 }
 
@@ -187,25 +188,26 @@ func TestTwoStandbysOfEtcd(t *testing.T) {
 	wire.onCall.Store(new(func(method string) {
 		if strings.HasSuffix(method, "/Alarm") {
 			once.Do(func() {
-				_, err := b.order(etcdapi.SiteTakeOver, plain)
+				_, err := b.order(protocol.SiteTakeOver, plain)
 				assert.NoError(t, err)
 			})
 		}
 	}))
-	c.refuses(etcdapi.SiteTakeOver, plain, "at the same time")
+	c.refuses(protocol.SiteTakeOver, plain, "at the same time")
 	c.awaitPage(`"successor"`)
 	c.eventually(func(t *assert.CollectT) { require.False(t, c.page().Standby.IsSwitching) })
 
 	// The question may have been open for a while.
-	late := standby.Order{IsConfirmed: true, WasPlanSafe: true}
-	require.ErrorContains(t, standby.Call(c.ctx(), c.ActiveConnection(), etcdapi.SiteTakeOver, late, nil), "meanwhile")
-	c.refuses(etcdapi.SiteCancel, plain, "has not fenced the source")
+	late := protocol.SiteOrder{IsConfirmed: true, WasPlanSafe: true}
+	require.ErrorContains(t, remote.CallSite(c.ctx(), c.ActiveConnection(), protocol.SiteTakeOver, late, nil),
+		"meanwhile")
+	c.refuses(protocol.SiteCancel, plain, "has not fenced the source")
 	a.refusesPuts("space exceeded")
 	c.refusesPuts("standby")
 
 	// etcd's clients may hold locks, which a third site would not keep alive.
 	d := startCluster(t, 1, b.asSource())
-	d.refuses(etcdapi.SiteTakeOver, plain, "may still hold its locks")
+	d.refuses(protocol.SiteTakeOver, plain, "may still hold its locks")
 }
 
 // Another cluster at etcd's addresses keeps no lease alive.
@@ -213,7 +215,7 @@ func TestEtcdIsReplaced(t *testing.T) {
 	t.Parallel()
 	a := startCluster(t, 1)
 	b := startCluster(t, 1, newLine(a, true).asSource())
-	b.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
+	b.obeys(protocol.SiteTakeOver, plain, "now the primary")
 	b.stop()
 	a.stop()
 	require.NoError(t, os.RemoveAll(a.configs[0].DataDir))
@@ -249,7 +251,7 @@ func TestClientsStayWithEtcd(t *testing.T) {
 	a.put("deleted", "")
 	a.put("written", "")
 
-	b.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
+	b.obeys(protocol.SiteTakeOver, plain, "now the primary")
 	must(b.KeepAlive(b.ctx(), moving))
 	b.put("clock", "", clientv3.WithLease(must(b.Grant(b.ctx(), 3*ttl+1)).ID))
 	b.put("written", "again")
@@ -282,13 +284,13 @@ func TestDisasterDuringDrill(t *testing.T) {
 		return must(filepath.Glob(filepath.Join(of.configs[0].DataDir, "before-drill-*")))
 	}
 	for _, site := range []*cluster{b, c} {
-		site.obeys(etcdapi.SiteTakeOver, standby.Order{IsDrill: true}, "before-drill")
+		site.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "before-drill")
 		must(site.Revoke(site.ctx(), lease))
 		must(site.Compact(site.ctx(), site.put("drill", "")))
 	}
 	a.stop()
 
-	b.obeys(etcdapi.SiteTakeOver, standby.Order{DiscardsDrill: true}, "now the primary")
+	b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{DiscardsDrill: true}, "now the primary")
 	kvs := must(b.Get(b.ctx(), "", clientv3.WithPrefix())).Kvs
 	require.Len(t, kvs, 1)
 	require.Equal(t, []any{"good", revision}, []any{string(kvs[0].Value), kvs[0].ModRevision})
@@ -298,7 +300,7 @@ func TestDisasterDuringDrill(t *testing.T) {
 	b.stop()
 
 	// Without the choice, the writes stay, and so does the file.
-	c.obeys(etcdapi.SiteTakeOver, withLoss, "writes have stayed")
+	c.obeys(protocol.SiteTakeOver, withLoss, "writes have stayed")
 	c.awaitKeys("drill", 1)
 	require.Equal(t, savedFiles(c)[0]+" on member m0", c.page().Aside)
 }
@@ -308,7 +310,7 @@ func TestOldSiteLosesItsDisks(t *testing.T) {
 	a := startCluster(t, 1)
 	b := startCluster(t, 1, a.asSource())
 	a.put("k", "")
-	b.obeys(etcdapi.SiteTakeOver, plain, "now the primary")
+	b.obeys(protocol.SiteTakeOver, plain, "now the primary")
 
 	// As with --join, the new cluster has another ID.
 	a.stop()
@@ -316,7 +318,7 @@ func TestOldSiteLosesItsDisks(t *testing.T) {
 	a.configs[0].Flags = append(a.configs[0].Flags, "--initial-cluster-token=anew")
 	a.start()
 	a.awaitPage(`{"role":"fenced"`)
-	a.obeys(etcdapi.SiteFollow, plain, "fetches a copy")
+	a.obeys(protocol.SiteFollow, plain, "fetches a copy")
 	a.awaitEqual(b)
 }
 
@@ -328,14 +330,15 @@ func TestSecondStandby(t *testing.T) {
 	c := startCluster(t, 1, a.asSource())
 	c.awaitPage(`"siblings":[`)
 	a.stop()
-	b.obeys(etcdapi.SiteTakeOver, withLoss, "jumped")
+	b.obeys(protocol.SiteTakeOver, withLoss, "jumped")
 	c.awaitPage(`"successor":{"cluster":`)
-	c.refuses(etcdapi.SiteTakeOver, withLoss, "follow "+b.endpoints[0])
+	c.refuses(protocol.SiteTakeOver, withLoss, "follow "+b.endpoints[0])
 }
 
 func TestSourceOfTwoClusters(t *testing.T) {
 	t.Parallel()
 	a, b := startCluster(t, 1), startCluster(t, 1)
 	c := startCluster(t, 1, a.asSource())
-	c.refuses(etcdapi.SiteFollow, standby.Order{Source: append(a.endpoints, b.endpoints...)}, "different clusters")
+	c.refuses(protocol.SiteFollow, protocol.SiteOrder{Source: append(a.endpoints, b.endpoints...)},
+		"different clusters")
 }

@@ -6,9 +6,9 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
@@ -23,7 +23,7 @@ func (s *session) copyUsers(ctx context.Context, p *position, isUrgent bool) err
 	}
 
 	if !p.isEtcd {
-		attached, err := s.askSource(ctx, s.control, etcdapi.SiteAttach, question{})
+		attached, err := s.askSource(ctx, s.control, protocol.SiteAttach, question{})
 		if err != nil {
 			return err
 		}

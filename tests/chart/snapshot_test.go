@@ -15,7 +15,7 @@ import (
 	"go.uber.org/zap"
 	core "k8s.io/api/core/v1"
 
-	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
@@ -154,7 +154,7 @@ func (r *release) requireEtcdKeys(pods int, flags string) {
 func (r *release) requireStandbyClosed(name string) {
 	var p core.Pod
 	require.NoError(r.t, r.get("pods", name, &p))
-	url := "https://" + p.Status.PodIP + ":2380" + peers.CandidatePath
+	url := "https://" + p.Status.PodIP + ":2380" + protocol.CandidatePath
 	require.NoError(r.t, r.getAs(url, "*.dolmen-peers."+r.namespace+".svc"))
 	require.Error(r.t, r.getAs(url, "client"))
 }

@@ -21,6 +21,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	sitestate "github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/tests/harness"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
@@ -300,11 +301,11 @@ func (m *member) client() *clientv3.Client {
 
 // checkPage returns an error unless a member of Dolmen has a page for which a condition holds.
 func (m *member) checkPage(ctx context.Context, holds func(*diagnosis.SitePage) bool) error {
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+diagnosis.StatusPath, nil)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+protocol.StatusPath, nil)
 	if err != nil {
 		return err
 	}
-	request.Header.Set("User-Agent", diagnosis.StatusMark)
+	request.Header.Set("User-Agent", protocol.StatusMark)
 	if m.c.w.tls != nil {
 		request.SetBasicAuth("root", rootPassword)
 	}

@@ -21,7 +21,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 const (
@@ -36,7 +36,7 @@ func newEtcdWorld(t testing.TB, etcd func() (string, error), flags ...string) *w
 	w := newWorld(t)
 	w.secure()
 	// A standby without a copy answers only connections with this mark.
-	w.http.Transport.(*http.Transport).TLSClientConfig.NextProtos = []string{diagnosis.StatusMark, "http/1.1"}
+	w.http.Transport.(*http.Transport).TLSClientConfig.NextProtos = []string{protocol.StatusMark, "http/1.1"}
 	// With this flag and users, etcd's gateway would refuse the certificate of the tests.
 	w.serverFlags = slices.DeleteFunc(w.serverFlags, func(flag string) bool { return flag == "--client-cert-auth" })
 	w.a.found(program(t, etcd), 1, flags...)

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -160,13 +161,10 @@ type auditLine struct {
 	isOnlyExport bool
 }
 
-// BackupNowPath is the HTTP path that exports all data to the continuous backup.
-const BackupNowPath = "/backup/now"
-
 // selectLine returns the audit line for a request, without its user. It returns nil if no rule
 // selects the request. It does not block.
 func (s *Services) selectLine(ctx context.Context, method string, req any) *auditLine {
-	if method == BackupNowPath {
+	if method == protocol.BackupNowPath {
 		req = &pb.SnapshotRequest{} // a backup exports all data, so it is audited like a snapshot
 	}
 	line := s.auditLines.Acquire()

@@ -10,9 +10,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/base/panics"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/request"
-	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
@@ -32,7 +32,7 @@ func (s leaseServer) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) error 
 
 	select {
 	case err := <-ended:
-		rpc.Repanic(err) // a panic in one of the goroutines becomes a panic of this handler
+		panics.Resume(err) // a panic in one of the goroutines becomes a panic of this handler
 		return toStatus(err)
 	case <-stream.Context().Done():
 		return toStatus(context.Cause(stream.Context()))
@@ -90,9 +90,9 @@ func (k *keepAliveStream) receive() {
 	}
 }
 
-// receiveOne reads the next keep-alive into req. It returns a panic as an *rpc.PanicError.
+// receiveOne reads the next keep-alive into req. It returns a panic as an *panics.Error.
 func (k *keepAliveStream) receiveOne(req *pb.LeaseKeepAliveRequest) (err error) {
-	defer rpc.CatchPanic(&err)
+	defer panics.Catch(&err)
 	return k.stream.RecvMsg(req)
 }
 
@@ -122,7 +122,7 @@ func (k *keepAliveStream) answerAll() error {
 
 	// outcome is the error for the audit log. It omits the details of a panic.
 	outcome := err
-	if _, isPanic := errors.AsType[*rpc.PanicError](err); isPanic {
+	if _, isPanic := errors.AsType[*panics.Error](err); isPanic {
 		outcome = errAuditedFailed
 	}
 
@@ -145,7 +145,7 @@ func (k *keepAliveStream) answerAll() error {
 // answerUntilEnd renews leases and sends the answers until the stream ends or fails. It never
 // returns nil: if the client has ended the stream, the error is io.EOF.
 func (k *keepAliveStream) answerUntilEnd() (err error) {
-	defer rpc.CatchPanic(&err)
+	defer panics.Catch(&err)
 	ctx := k.stream.Context()
 
 	// Each iteration hands the results of the previous one to takeDue, which records them in the

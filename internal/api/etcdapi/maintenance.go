@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
@@ -237,7 +238,7 @@ func (s maintenanceServer) Downgrade(ctx context.Context, r *pb.DowngradeRequest
 	case pb.DowngradeRequest_CANCEL:
 		// As in etcd, the client gets no error if this fails.
 		_ = s.cancelDowngrade(ctx)
-	case SealAction: // Dolmen's own action, which excludes members of etcd for good
+	case protocol.SealAction: // Dolmen's own action, which excludes members of etcd for good
 		err = s.sealCluster(ctx)
 	default:
 		err = unknownMethod
@@ -291,12 +292,6 @@ func (s maintenanceServer) setDowngrade(ctx context.Context, r *membershippb.Dow
 	_, err := s.propose(ctx, &pb.InternalRaftRequest{DowngradeInfoSet: r})
 	return err
 }
-
-// SealAction is an action of a DowngradeRequest that only Dolmen has. It seals the cluster: from
-// then on no member can run etcd, and the members may send each other messages that etcd cannot
-// read. This cannot be undone. The request fails with FailedPrecondition while a member runs etcd
-// or does not answer.
-const SealAction pb.DowngradeRequest_DowngradeAction = 100
 
 // sealCluster seals the cluster, unless it is sealed already. It returns an error if a member runs
 // etcd or does not answer.

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -259,7 +260,8 @@ func TestSeal(t *testing.T) {
 	f := newFixture(t)
 	f.bootstrap("self")
 	seal := func() error {
-		return errorOf(pb.NewMaintenanceClient(f.conn).Downgrade(f.ctx, &pb.DowngradeRequest{Action: SealAction}))
+		return errorOf(pb.NewMaintenanceClient(f.conn).Downgrade(f.ctx,
+			&pb.DowngradeRequest{Action: protocol.SealAction}))
 	}
 	refused := func(err error, text string) {
 		t.Helper()

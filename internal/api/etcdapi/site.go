@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/site"
@@ -17,48 +18,24 @@ import (
 
 // Site is the member's part in one of two sites. *standby.Site implements and documents it.
 type Site interface {
-	Call(ctx context.Context, method SiteMethod, request []byte) ([]byte, error)
+	Call(ctx context.Context, method protocol.SiteMethod, request []byte) ([]byte, error)
 	AwaitSource(ctx context.Context) error
 	Watches() context.Context
 }
 
-// SiteMethod is a method of Dolmen's own service for sites. Each needs an administrator. Requests
-// and responses are JSON in a google.protobuf.BytesValue.
-type SiteMethod string
-
-// The other site calls the first group of methods, and the operator the second.
-const (
-	SitePosition  SiteMethod = "Position"
-	SiteAttach    SiteMethod = "Attach"
-	SiteYield     SiteMethod = "Yield"
-	SiteResume    SiteMethod = "Resume"
-	SiteSupersede SiteMethod = "Supersede"
-
-	SiteTakeOver SiteMethod = "TakeOver"
-	SiteCancel   SiteMethod = "Cancel"
-	SiteFollow   SiteMethod = "Follow"
-	SiteFence    SiteMethod = "Fence"
-	SiteForget   SiteMethod = "Forget"
-)
-
-const siteService = "dolmen.Site"
-
-// Path returns the full name of the method in gRPC.
-func (m SiteMethod) Path() string { return "/" + siteService + "/" + string(m) }
-
 // isSiteEvent reports whether a method of the service for sites is audited at every level. Only the
 // polls count as reads.
 func isSiteEvent(path string) bool {
-	method, found := strings.CutPrefix(path, "/"+siteService+"/")
-	return found && SiteMethod(method) != SitePosition
+	method, found := strings.CutPrefix(path, "/"+protocol.SiteService+"/")
+	return found && protocol.SiteMethod(method) != protocol.SitePosition
 }
 
 // RegisterSite adds the service for sites to a server.
 func (s *Services) RegisterSite(r grpc.ServiceRegistrar) {
-	desc := &grpc.ServiceDesc{ServiceName: siteService, HandlerType: (*any)(nil)}
-	for _, method := range []SiteMethod{
-		SitePosition, SiteAttach, SiteYield, SiteResume, SiteSupersede,
-		SiteTakeOver, SiteCancel, SiteFollow, SiteFence, SiteForget,
+	desc := &grpc.ServiceDesc{ServiceName: protocol.SiteService, HandlerType: (*any)(nil)}
+	for _, method := range []protocol.SiteMethod{
+		protocol.SitePosition, protocol.SiteAttach, protocol.SiteYield, protocol.SiteResume, protocol.SiteSupersede,
+		protocol.SiteTakeOver, protocol.SiteCancel, protocol.SiteFollow, protocol.SiteFence, protocol.SiteForget,
 	} {
 		desc.Methods = append(desc.Methods, unaryMethod(desc, string(method),
 			func(s *Services, ctx context.Context, req *wrapperspb.BytesValue) (any, error) {

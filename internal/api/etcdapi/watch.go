@@ -12,7 +12,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/dolmen-io/dolmen/internal/base/panics"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/rpc/transport"
@@ -74,7 +76,7 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	// receiveRequests is the real cause, and replaces it.
 	select {
 	case err = <-receiveFailed:
-		rpc.Repanic(err)
+		panics.Resume(err)
 	default:
 	}
 
@@ -119,7 +121,7 @@ func watchEndError(ctx context.Context, call pb.Watch_WatchServer, err error, st
 // receiveRequests handles the requests of a stream. It returns nil when the client has closed its
 // side, and an error if the stream must end. After nil, the client still gets events.
 func (s watchServer) receiveRequests(ctx context.Context, call pb.Watch_WatchServer, guard *watchGuard) (err error) {
-	defer rpc.CatchPanic(&err)
+	defer panics.Catch(&err)
 	for {
 		req, err := call.Recv()
 		if errors.Is(err, io.EOF) {
@@ -330,7 +332,7 @@ func (s watchServer) chooseDelivery(
 ) {
 	// A live view of the console needs no event at once, so its events are collected and sent
 	// together.
-	isConsoleLiveView := len(metadata.ValueFromIncomingContext(ctx, rpc.LiveViewField)) > 0
+	isConsoleLiveView := len(metadata.ValueFromIncomingContext(ctx, protocol.LiveViewField)) > 0
 	if isConsoleLiveView {
 		stream.DelayEvents(liveViewPause)
 		return

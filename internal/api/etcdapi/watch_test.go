@@ -19,7 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config/live"
-	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
@@ -343,7 +343,7 @@ func TestFragmentSendFails(t *testing.T) {
 // responses than there were writes.
 func TestLiveViewGetsFewResponses(t *testing.T) {
 	f := newFixture(t)
-	s, err := f.watch.Watch(metadata.AppendToOutgoingContext(f.ctx, rpc.LiveViewField, "1"))
+	s, err := f.watch.Watch(metadata.AppendToOutgoingContext(f.ctx, protocol.LiveViewField, "1"))
 	require.NoError(t, err)
 	sendAll(t, s, `create_request:{key:"a"}`)
 	expectWatch(t, s, &pb.WatchResponse{Header: f.header(1), Created: true})

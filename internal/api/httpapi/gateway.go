@@ -26,6 +26,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/base/panics"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
@@ -286,7 +287,7 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 		var err error
 		defer func() { receiverPanic <- err }()
 		defer cancel() // receiveMessages returns when the connection is closed, which ends the stream
-		defer rpc.CatchPanic(&err)
+		defer panics.Catch(&err)
 		receiveMessages(ctx, conn, bodyWriter)
 	}()
 
@@ -295,7 +296,7 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 	defer func() {
 		_ = bodyWriter.CloseWithError(io.EOF)
 		_ = conn.CloseNow()
-		rpc.Repanic(<-receiverPanic)
+		panics.Resume(<-receiverPanic)
 	}()
 
 	g.serveSocketStream(ctx, conn, r, body) // blocks until the stream ends

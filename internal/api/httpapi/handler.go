@@ -16,9 +16,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/peers"
-	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/base/socket"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // Versions is the response of /version.
@@ -52,7 +51,7 @@ type Config struct {
 	// Top returns the response of /debug/top, which is encoded as JSON. If Top is nil, the path is
 	// not served.
 	Top func() any
-	// Status returns the response to a request for diagnosis.StatusPath, which is encoded as JSON.
+	// Status returns the response to a request for protocol.StatusPath, which is encoded as JSON.
 	// It checks the permissions itself. If Status is nil, the path is not served.
 	Status func(*http.Request) any
 	// AuthorizeAdmin returns an error if the token of a request for a path does not belong to an
@@ -122,7 +121,7 @@ func New(cfg Config) (*Handlers, error) {
 
 	peer := &Mux{}
 	peer.Handle("/version", onlyGET(serveVersion(cfg)))
-	peer.Handle(peers.DolmenVersionPath, onlyGET(serveDolmenVersion(cfg)))
+	peer.Handle(protocol.DolmenVersionPath, onlyGET(serveDolmenVersion(cfg)))
 	return &Handlers{Client: newAccessControl(cfg, client), Metrics: metricsURLs, Peer: peer}, nil
 }
 
@@ -139,13 +138,13 @@ func newClientMux(cfg Config, healthChecks *health, gatherer mergedGatherer, met
 	}
 	healthChecks.installHandlers(client)
 	client.Handle("/version", onlyGET(serveVersion(cfg)))
-	client.Handle(peers.DolmenVersionPath, onlyGET(serveDolmenVersion(cfg)))
+	client.Handle(protocol.DolmenVersionPath, onlyGET(serveDolmenVersion(cfg)))
 	installDebugPaths(client, cfg)
 	if cfg.Top != nil {
-		client.Handle("/debug/top", onlyGET(serveTop(cfg)))
+		client.Handle(protocol.TopPath, onlyGET(serveTop(cfg)))
 	}
 	if cfg.Status != nil {
-		client.Handle(diagnosis.StatusPath, onlyGET(func(w http.ResponseWriter, r *http.Request) {
+		client.Handle(protocol.StatusPath, onlyGET(func(w http.ResponseWriter, r *http.Request) {
 			writeJSON(cfg, w, r, cfg.Status(r))
 		}))
 	}
@@ -154,7 +153,7 @@ func newClientMux(cfg Config, healthChecks *health, gatherer mergedGatherer, met
 	}
 	if cfg.Revisions != nil {
 		client.Handle("/revision", onlyGET(serveRevisions(cfg)))
-		client.Handle(WritersPath, onlyGET(onlyAdministrators(cfg, serveWriters(cfg))))
+		client.Handle(protocol.WritersPath, onlyGET(onlyAdministrators(cfg, serveWriters(cfg))))
 	}
 	if cfg.Gateway != nil {
 		client.Handle("/v3/", cfg.Gateway)
@@ -270,7 +269,7 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 
-	if host := rpc.StripPort(r.Host); r.TLS == nil && !listAllows(a.cfg.HostWhitelist, host) {
+	if host := socket.StripPort(r.Host); r.TLS == nil && !listAllows(a.cfg.HostWhitelist, host) {
 		a.cfg.Logger.Warn("rejecting HTTP request to prevent DNS rebinding attacks", zap.String("host", host))
 		http.Error(w, unknownHostText(host), http.StatusMisdirectedRequest)
 		return

@@ -9,11 +9,12 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // Prefixes serves the usage of key prefixes.
 type Prefixes struct {
-	// Page returns the response of diagnosis.PrefixesPath, which is encoded as JSON.
+	// Page returns the response of protocol.PrefixesPath, which is encoded as JSON.
 	Page func() any
 	// AreSecret reports whether authentication is on. The metrics on client URLs then name no
 	// prefixes, because all users can read them.
@@ -22,7 +23,7 @@ type Prefixes struct {
 
 // installHandlers registers the page, and the metrics of a client URL.
 func (p *Prefixes) installHandlers(mux *Mux, cfg Config, metrics prometheus.Gatherer) {
-	mux.Handle(diagnosis.PrefixesPath, onlyGET(onlyAdministrators(cfg, func(w http.ResponseWriter, r *http.Request) {
+	mux.Handle(protocol.PrefixesPath, onlyGET(onlyAdministrators(cfg, func(w http.ResponseWriter, r *http.Request) {
 		writeJSON(cfg, w, r, p.Page())
 	})))
 

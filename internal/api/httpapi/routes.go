@@ -23,9 +23,9 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // newMetricsHandler returns the handler of /metrics.
@@ -129,15 +129,6 @@ type remoteAddr string
 func (remoteAddr) Network() string  { return "tcp" }
 func (a remoteAddr) String() string { return string(a) }
 
-// Paths of the continuous backup on client URLs. They are for administrators only.
-const (
-	// BackupStatusPath answers GET with the status of the backup.
-	BackupStatusPath = "/backup/status"
-	// BackupNowPath answers POST with the position of a full snapshot, as soon as the snapshot is
-	// archived. The upload continues if the client leaves before.
-	BackupNowPath = etcdapi.BackupNowPath
-)
-
 // Backup has the functions of a member's continuous backup. Their results are encoded as JSON.
 type Backup struct {
 	// Status returns the response of BackupStatusPath.
@@ -148,10 +139,10 @@ type Backup struct {
 
 // installHandlers registers the paths of the continuous backup.
 func (b *Backup) installHandlers(mux *Mux, cfg Config) {
-	mux.Handle(BackupStatusPath, onlyGET(onlyAdministrators(cfg, func(w http.ResponseWriter, r *http.Request) {
+	mux.Handle(protocol.BackupStatusPath, onlyGET(onlyAdministrators(cfg, func(w http.ResponseWriter, r *http.Request) {
 		writeJSON(cfg, w, r, b.Status())
 	})))
-	mux.Handle(BackupNowPath,
+	mux.Handle(protocol.BackupNowPath,
 		onlyMethod(http.MethodPost, onlyAdministrators(cfg, func(w http.ResponseWriter, r *http.Request) {
 			snapshot, err := b.Now(r.Context())
 			if err != nil {
@@ -187,18 +178,7 @@ type RevisionFinder interface {
 	// TimeOf returns the time at which a revision was written.
 	TimeOf(revision int64) (time.Time, error)
 	// WriterOf returns the writer of a revision, nil if the writer is unknown.
-	WriterOf(revision int64) *history.Writer
-}
-
-// WritersPath answers GET with the users that have written the given revisions, as in
-// /revision/writers?of=1377. It is for administrators only.
-const WritersPath = "/revision/writers"
-
-// RevisionWriter is a result of WritersPath.
-type RevisionWriter struct {
-	Revision int64 `json:"revision"`
-	Unknown  bool  `json:"unknown,omitempty"`
-	history.Writer
+	WriterOf(revision int64) *protocol.Writer
 }
 
 // serveWriters returns the handler that tells which users have written the given revisions. Each
@@ -214,13 +194,13 @@ func serveWriters(cfg Config) http.HandlerFunc {
 		}
 		isTime := func(q revisionOrTime) bool { return q.revision == 0 }
 		if slices.ContainsFunc(queries, isTime) {
-			http.Error(w, "give revisions, as in "+WritersPath+"?of=1377", http.StatusBadRequest)
+			http.Error(w, "give revisions, as in "+protocol.WritersPath+"?of=1377", http.StatusBadRequest)
 			return
 		}
 
-		results := make([]RevisionWriter, len(queries))
+		results := make([]protocol.RevisionWriter, len(queries))
 		for i, q := range queries {
-			results[i] = RevisionWriter{Revision: q.revision}
+			results[i] = protocol.RevisionWriter{Revision: q.revision}
 			if writer := cfg.Revisions.WriterOf(q.revision); writer != nil {
 				results[i].Writer = *writer
 			} else {
@@ -322,14 +302,6 @@ func findRevision(f RevisionFinder, query revisionOrTime) revisionResult {
 	return result
 }
 
-// DolmenVersion is the response of peers.DolmenVersionPath. Like /version, it needs no permission.
-type DolmenVersion struct {
-	// Dolmen is this program's version, "v1.2.3", or "devel" if it was not built from a release.
-	Dolmen string `json:"dolmen"`
-	// Sealed says that the cluster is sealed: it no longer accepts members of etcd.
-	Sealed bool `json:"sealed"`
-}
-
 // modulePath is the path of this Go module. A program that embeds a member has this module among
 // its dependencies.
 const modulePath = "github.com/dolmen-io/dolmen"
@@ -345,16 +317,16 @@ func readBuildInfo() *debug.BuildInfo {
 }
 
 // ReadDolmenVersion returns the version of this module that the running program was built with.
-func ReadDolmenVersion() DolmenVersion { return versionFromBuild(readBuildInfo()) }
+func ReadDolmenVersion() protocol.DolmenVersion { return versionFromBuild(readBuildInfo()) }
 
 // versionFromBuild returns the version of this module in a program's build information.
-func versionFromBuild(info *debug.BuildInfo) DolmenVersion {
+func versionFromBuild(info *debug.BuildInfo) protocol.DolmenVersion {
 	for _, m := range append(info.Deps, &info.Main) {
 		if m.Path == modulePath && m.Version != "" && m.Version != "(devel)" {
-			return DolmenVersion{Dolmen: m.Version}
+			return protocol.DolmenVersion{Dolmen: m.Version}
 		}
 	}
-	return DolmenVersion{Dolmen: "devel"}
+	return protocol.DolmenVersion{Dolmen: "devel"}
 }
 
 // gitSHANotSet is the value of etcd's GitSHA if the linker did not set the commit.

@@ -13,8 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/backup/history"
-	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 func TestBackupPaths(t *testing.T) {
@@ -32,13 +31,13 @@ func TestBackupPaths(t *testing.T) {
 		status           int
 		body             string
 	}{
-		{"GET", BackupStatusPath, nil, nil, 200, `{"enabled":true}`},
-		{"POST", BackupNowPath, nil, nil, 200, `{"index":7}`},
-		{"GET", BackupNowPath, nil, nil, 405, "Method Not Allowed"},
-		{"POST", BackupStatusPath, nil, nil, 405, "Method Not Allowed"},
-		{"GET", BackupStatusPath, errors.New("permission denied"), nil, 403, "permission denied"},
-		{"POST", BackupNowPath, errors.New("permission denied"), nil, 403, "permission denied"},
-		{"POST", BackupNowPath, nil, errors.New("no target"), 503, "no target"},
+		{"GET", protocol.BackupStatusPath, nil, nil, 200, `{"enabled":true}`},
+		{"POST", protocol.BackupNowPath, nil, nil, 200, `{"index":7}`},
+		{"GET", protocol.BackupNowPath, nil, nil, 405, "Method Not Allowed"},
+		{"POST", protocol.BackupStatusPath, nil, nil, 405, "Method Not Allowed"},
+		{"GET", protocol.BackupStatusPath, errors.New("permission denied"), nil, 403, "permission denied"},
+		{"POST", protocol.BackupNowPath, errors.New("permission denied"), nil, 403, "permission denied"},
+		{"POST", protocol.BackupNowPath, nil, errors.New("no target"), 503, "no target"},
 	} {
 		refusal, failure = c.refusal, c.failure
 		w := do(f.Client, c.method, c.path)
@@ -68,11 +67,11 @@ func (f *fixedRevisions) TimeOf(revision int64) (time.Time, error) {
 	return secondSeven, nil
 }
 
-func (f *fixedRevisions) WriterOf(revision int64) *history.Writer {
+func (f *fixedRevisions) WriterOf(revision int64) *protocol.Writer {
 	if revision != 7 {
 		return nil
 	}
-	return &history.Writer{User: "alice"}
+	return &protocol.Writer{User: "alice"}
 }
 
 // goneWriter is the response to a client that has gone.
@@ -83,7 +82,7 @@ func (goneWriter) Write([]byte) (int, error) { return 0, errors.New("broken pipe
 // TestClientsThatLeave: the log says which request was not answered.
 func TestClientsThatLeave(t *testing.T) {
 	f := newFixture(t, &member{}, func(cfg *Config) { cfg.Revisions = &fixedRevisions{} })
-	for _, path := range []string{"/revision", peers.DolmenVersionPath} {
+	for _, path := range []string{"/revision", protocol.DolmenVersionPath} {
 		f.Client.ServeHTTP(goneWriter{httptest.NewRecorder()}, httptest.NewRequest(http.MethodGet, path+"?at=7", nil))
 		lines := f.logs.FilterMessage("could not send a response").FilterField(zap.String("path", path)).All()
 		require.Len(t, lines, 1, path)
@@ -133,7 +132,7 @@ func TestWriters(t *testing.T) {
 		"of=now":    "give revisions, as in /revision/writers?of=1377",
 	} {
 		w := httptest.NewRecorder()
-		h(w, httptest.NewRequest(http.MethodGet, WritersPath+"?"+query, nil))
+		h(w, httptest.NewRequest(http.MethodGet, protocol.WritersPath+"?"+query, nil))
 		require.Contains(t, w.Body.String(), want, query)
 	}
 }
@@ -141,23 +140,23 @@ func TestWriters(t *testing.T) {
 func TestDolmenVersion(t *testing.T) {
 	f := newFixture(t, &member{}, nil)
 	for name, h := range map[string]http.Handler{"client": f.Client, "peer": f.Peer} {
-		answer := do(h, "GET", peers.DolmenVersionPath)
+		answer := do(h, "GET", protocol.DolmenVersionPath)
 		require.Equal(t, 200, answer.Code, name)
 		require.Equal(t, "application/json", answer.Header().Get("Content-Type"))
-		var v DolmenVersion
+		var v protocol.DolmenVersion
 		require.NoError(t, json.Unmarshal(answer.Body.Bytes(), &v))
 		require.NotEmpty(t, v.Dolmen)
-		require.Equal(t, 405, do(h, "POST", peers.DolmenVersionPath).Code)
+		require.Equal(t, 405, do(h, "POST", protocol.DolmenVersionPath).Code)
 	}
 
 	own, other := debug.Module{Path: modulePath, Version: "v1.2.3"}, debug.Module{
 		Path:    "example.com/program",
 		Version: "v7.0.0",
 	}
-	require.Equal(t, DolmenVersion{Dolmen: "v1.2.3"}, versionFromBuild(&debug.BuildInfo{Main: own}))
-	require.Equal(t, DolmenVersion{Dolmen: "v1.2.3"},
+	require.Equal(t, protocol.DolmenVersion{Dolmen: "v1.2.3"}, versionFromBuild(&debug.BuildInfo{Main: own}))
+	require.Equal(t, protocol.DolmenVersion{Dolmen: "v1.2.3"},
 		versionFromBuild(&debug.BuildInfo{Main: other, Deps: []*debug.Module{&own}}), "embedded")
-	require.Equal(t, DolmenVersion{Dolmen: "devel"},
+	require.Equal(t, protocol.DolmenVersion{Dolmen: "devel"},
 		versionFromBuild(&debug.BuildInfo{Main: debug.Module{Path: modulePath, Version: "(devel)"}}))
 }
 

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/base/panics"
 	"github.com/dolmen-io/dolmen/internal/client/lockqueue"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
@@ -165,7 +166,7 @@ func (c *localConn) NewStream(
 func (m *methodTable) recoverPanics(method string, call func() error) (err error) {
 	defer func() {
 		if r := recover(); r != nil {
-			value, stack := rpc.UnwrapPanic(r)
+			value, stack := panics.Unwrap(r)
 			m.lg.Error(
 				"a request of a lock or an election failed because its handler panicked; the member continues, please report this",
 				zap.String("method", method), zap.Any("panic", value), zap.ByteString("stack", stack))

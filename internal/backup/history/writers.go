@@ -8,25 +8,16 @@ import (
 	"sort"
 	"sync"
 
-	"github.com/dolmen-io/dolmen/internal/base/files"
-	"github.com/dolmen-io/dolmen/internal/state/auth"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
-// Writer names the cause of a revision: a user, or the end of a lease.
-type Writer struct {
-	// User is the name of the auth user, empty if authentication was off.
-	User string `json:"user,omitempty"`
-
-	// LeaseEnded says that the revision deleted the keys of a lease. User is then empty, unless a
-	// user other than root has revoked the lease.
-	LeaseEnded bool `json:"lease_ended,omitempty"`
-}
-
 // WriterOf returns the writer of the revision that a request has produced.
-func WriterOf(r *pb.InternalRaftRequest) Writer {
-	w := Writer{User: r.GetHeader().GetUsername(), LeaseEnded: r.LeaseRevoke != nil}
+func WriterOf(r *pb.InternalRaftRequest) protocol.Writer {
+	w := protocol.Writer{User: r.GetHeader().GetUsername(), LeaseEnded: r.LeaseRevoke != nil}
 	if w.LeaseEnded && w.User == auth.RootUser {
 		w.User = "" // the leader revokes expired leases as root
 	}
@@ -55,14 +46,14 @@ type WriterIndex struct {
 // span is a run of revisions with the same writer. It ends where the next one begins. The writer is
 // nil if it is unknown.
 type span struct {
-	First  int64   `json:"first"`
-	Writer *Writer `json:"writer,omitempty"`
+	First  int64            `json:"first"`
+	Writer *protocol.Writer `json:"writer,omitempty"`
 }
 
 // Add records the writer of a revision. If revisions between the last one and this one were not
 // added, their writers are unknown. If the revision is not after the last one, Add first drops it
 // and all later ones: after a crash, a member applies entries again.
-func (wi *WriterIndex) Add(revision int64, w Writer) {
+func (wi *WriterIndex) Add(revision int64, w protocol.Writer) {
 	wi.mu.Lock()
 	defer wi.mu.Unlock()
 
@@ -139,7 +130,7 @@ func (wi *WriterIndex) find(revision int64) int {
 }
 
 // Find returns the writer of a revision, nil if it is unknown.
-func (wi *WriterIndex) Find(revision int64) *Writer {
+func (wi *WriterIndex) Find(revision int64) *protocol.Writer {
 	wi.mu.Lock()
 	defer wi.mu.Unlock()
 	if i := wi.find(revision); i >= 0 && revision <= wi.last {

@@ -8,18 +8,18 @@ import (
 	"sort"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/state/site"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 // Range is a range of keys as in etcd's API: a single key if End is empty, and all keys from Key on
@@ -84,8 +84,8 @@ func ReadKeys(ctx context.Context, o Options, r Range, fn func(*mvccpb.KeyValue)
 // Version is a version or a deletion of a key.
 type Version struct {
 	*mvccpb.Event
-	Written time.Time       // zero if it is unknown
-	Writer  *history.Writer // nil if it is unknown
+	Written time.Time        // zero if it is unknown
+	Writer  *protocol.Writer // nil if it is unknown
 }
 
 // ReadVersions replays a plan and calls fn for each version and each deletion of the keys of a

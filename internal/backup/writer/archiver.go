@@ -46,6 +46,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
@@ -408,13 +409,13 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	a.status.change(func(s *Status) { s.Target = t.String() })
+	a.status.change(func(s *protocol.BackupStatus) { s.Target = t.String() })
 
 	saved, err := readProgress(a.Files, a.Dir, t.String())
 	if err != nil {
 		return err
 	}
-	a.status.change(func(s *Status) { s.Cluster = saved.Cluster }) // the first round adds the timeline
+	a.status.change(func(s *protocol.BackupStatus) { s.Cluster = saved.Cluster }) // the first round adds the timeline
 
 	// saved.Last is the newest segment that this member has seen in the target. If there is one, a
 	// missing directory may be a share that is not mounted, and must not be created.
@@ -470,7 +471,7 @@ func (a *Archiver) locateTarget(ctx context.Context) error {
 		return err
 	}
 
-	a.status.change(func(s *Status) { wasBeside, s.BesideData = s.BesideData, isBeside })
+	a.status.change(func(s *protocol.BackupStatus) { wasBeside, s.BesideData = s.BesideData, isBeside })
 	if isBeside && !wasBeside {
 		a.Logger.Warn("the backup target is on the same file system as the data; if it should be on a share, mount that",
 			zap.Stringer("target", a.target))

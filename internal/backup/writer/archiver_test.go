@@ -20,6 +20,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
@@ -533,7 +534,7 @@ func TestRun(t *testing.T) {
 		require.ErrorIs(t, err, errEnded)
 
 		r := prometheus.NewRegistry()
-		for _, metric := range NewMetrics(func() Status { return m.archiver.Status(time.Now()) }) {
+		for _, metric := range NewMetrics(func() protocol.BackupStatus { return m.archiver.Status(time.Now()) }) {
 			require.NoError(t, r.Register(metric))
 		}
 		families, err := r.Gather()

@@ -14,6 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // DrillConfig configures a Driller.
@@ -62,24 +63,12 @@ type DrillReport struct {
 	Target string `json:"target,omitempty"`
 	Newest string `json:"newest,omitempty"`
 
-	Drill DrillStatus `json:"drill"`
+	Drill protocol.DrillStatus `json:"drill"`
 
 	// Member is the ID of the member, and Leads says whether it is the leader. The member that
 	// receives the report sets them.
 	Member uint64 `json:"-"`
 	Leads  bool   `json:"-"`
-}
-
-// DrillStatus describes the drills in a cluster, as one member knows them.
-type DrillStatus struct {
-	DrillResult
-
-	// Running says that this member restores the archive at present.
-	Running bool `json:"running"`
-
-	// Skipped says why no drill takes place although one is due. It is empty if there is no
-	// obstacle.
-	Skipped string `json:"skipped,omitempty"`
 }
 
 // Driller runs drills: it restores the archive when a drill is due and no other member has to run
@@ -96,7 +85,7 @@ type Driller struct {
 
 	// mu guards status.
 	mu     sync.Mutex
-	status DrillStatus
+	status protocol.DrillStatus
 }
 
 // NewDriller returns a Driller. It reads the last result from its file, so that the next drill does
@@ -220,13 +209,13 @@ func (d *Driller) dueAt(every time.Duration) time.Time {
 // and then asks the other members whether one of them is running. So if two members begin at the
 // same moment, at least one of them sees the other and gives up.
 func (d *Driller) claim(ctx context.Context) bool {
-	d.change(func(s *DrillStatus) { s.Running = true })
+	d.change(func(s *protocol.DrillStatus) { s.Running = true })
 	others, err := d.AskMembers(ctx)
 	if err == nil && !slices.ContainsFunc(others, func(r DrillReport) bool { return r.Drill.Running }) {
 		return true
 	}
 
-	d.change(func(s *DrillStatus) { s.Running = false })
+	d.change(func(s *protocol.DrillStatus) { s.Running = false })
 	return false
 }
 
@@ -239,7 +228,7 @@ func (d *Driller) claim(ctx context.Context) bool {
 //
 // The caller must have set the status to running with claim. try clears that when it returns.
 func (d *Driller) try(ctx context.Context, target, pointID string, began time.Time) {
-	defer d.change(func(s *DrillStatus) { s.Running = false })
+	defer d.change(func(s *protocol.DrillStatus) { s.Running = false })
 
 	// Postpone the next drill on disk before the restore begins. Otherwise a drill that gets the
 	// member killed would begin again after each restart.
@@ -251,7 +240,7 @@ func (d *Driller) try(ctx context.Context, target, pointID string, began time.Ti
 	took := time.Since(restoreBegan)
 	d.pause = pause{} // the member has survived the drill
 
-	result := DrillResult{Target: target, Ended: began.Add(took), Verified: restored}
+	result := protocol.DrillResult{Target: target, Ended: began.Add(took), Verified: restored}
 	var skipped skipError
 	switch {
 	case ctx.Err() != nil: // canceled: the member stops, or the backup was turned off
@@ -275,14 +264,14 @@ func (d *Driller) try(ctx context.Context, target, pointID string, began time.Ti
 }
 
 // Status returns this member's view of the drills in its cluster.
-func (d *Driller) Status() DrillStatus {
+func (d *Driller) Status() protocol.DrillStatus {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.status
 }
 
 // change calls f, which may change the status, with the lock held.
-func (d *Driller) change(f func(*DrillStatus)) {
+func (d *Driller) change(f func(*protocol.DrillStatus)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	f(&d.status)
@@ -294,30 +283,7 @@ func (d *Driller) setObstacle(reason string) {
 	if reason != "" && reason != d.Status().Skipped {
 		d.Logger.Warn("the drill of the backup is skipped", zap.String("reason", reason))
 	}
-	d.change(func(s *DrillStatus) { s.Skipped = reason })
-}
-
-// DrillResult is the result of the newest drill in a cluster.
-type DrillResult struct {
-	// Target is the URL of the archive, without secrets.
-	Target string `json:"target,omitempty"`
-
-	// Ended is zero if there was no drill.
-	Ended time.Time `json:"ended,omitzero"`
-
-	// Failure says why the archive could not be restored, or how it differed. It is empty after a
-	// success.
-	Failure string `json:"failure,omitempty"`
-
-	// Verified is the newest state that was restored and compared, nil if there is none.
-	Verified *Restored `json:"verified,omitempty"`
-}
-
-// Restored is a state that a drill has restored.
-type Restored struct {
-	At       time.Time `json:"at"` // when it was restored
-	Revision int64     `json:"revision"`
-	Time     time.Time `json:"time"` // of the revision
+	d.change(func(s *protocol.DrillStatus) { s.Skipped = reason })
 }
 
 // pause postpones the next drill after one that could not be completed. It is also stored in a
@@ -330,7 +296,7 @@ type pause struct {
 
 // record is the content of the file for the last result.
 type record struct {
-	DrillResult
+	protocol.DrillResult
 	pause
 }
 
@@ -338,8 +304,8 @@ type record struct {
 const resultFile = "verified.json"
 
 // saveResult sets the result in the status, and writes it to the file together with the pause.
-func (d *Driller) saveResult(r DrillResult) {
-	d.change(func(s *DrillStatus) { s.DrillResult = r })
+func (d *Driller) saveResult(r protocol.DrillResult) {
+	d.change(func(s *protocol.DrillStatus) { s.DrillResult = r })
 	if err := files.WriteJSON(d.Files, filepath.Join(d.Dir, resultFile), record{r, d.pause}); err != nil {
 		d.Logger.Warn(
 			"could not save the result of a backup drill; after a restart the next drill runs earlier",
@@ -354,7 +320,7 @@ func (d *Driller) saveResult(r DrillResult) {
 func (d *Driller) adoptResults(target string, others []DrillReport) {
 	newest := d.Status().DrillResult
 	if newest.Target != target {
-		newest = DrillResult{Target: target}
+		newest = protocol.DrillResult{Target: target}
 		d.pause = pause{} // the pause followed a drill of the other archive
 	}
 

@@ -20,20 +20,11 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // scratchDir is the directory in DrillConfig.Dir for the temporary files of a restore.
 const scratchDir = "restoring"
-
-const (
-	// DrillVariable is set in the environment of the command "backup verify" that a drill runs. It
-	// is no flag, because an older program, which may have replaced this one, would refuse it.
-	DrillVariable = "DOLMEN_IN_DRILL"
-
-	// StatusUnavailable is the exit status of that command if the target is not available. It is
-	// EX_TEMPFAIL of sysexits.h. Without DrillVariable, the status is 1 as for any failure.
-	StatusUnavailable = 75
-)
 
 // RemoveScratch removes the temporary files of a restore. They are left behind if the member was
 // killed during a drill.
@@ -101,7 +92,7 @@ func (d *Driller) findObstacle() string {
 // The command "backup verify" does the work in a temporary directory. It loads the second newest
 // full snapshot and replays the entries after it. When the replay reaches the newest full snapshot,
 // the command compares the data with that snapshot.
-func (d *Driller) restore(ctx context.Context, target, point string) (*Restored, error) {
+func (d *Driller) restore(ctx context.Context, target, point string) (*protocol.DrillState, error) {
 	scratch := filepath.Join(d.Dir, scratchDir)
 	if err := errors.Join(RemoveScratch(d.Files, d.Dir), d.Files.MkdirAll(scratch, files.DirMode)); err != nil {
 		return nil, skipError(fmt.Sprintf("create a directory for the restore: %v", err))
@@ -133,7 +124,7 @@ func (d *Driller) restore(ctx context.Context, target, point string) (*Restored,
 	if result.Compared == "" { // the command has compared the data with no full snapshot
 		return nil, skipError("the backup has a gap before its newest full snapshot, so that no other one leads to it")
 	}
-	return &Restored{Revision: result.Revision, Time: result.Time}, nil
+	return &protocol.DrillState{Revision: result.Revision, Time: result.Time}, nil
 }
 
 // makeArgs returns the arguments for the command "backup verify". They include all settings for S3,
@@ -184,7 +175,7 @@ func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error)
 	cmd.Args[0] = "dolmen"
 
 	// The restore shares the machine with the member, so it gets one processor and a limited heap.
-	cmd.Env = append(os.Environ(), DrillVariable+"=1", "GOMAXPROCS=1",
+	cmd.Env = append(os.Environ(), protocol.DrillVariable+"=1", "GOMAXPROCS=1",
 		"GOMEMLIMIT="+strconv.FormatInt(d.MemoryBytes/100*heapShare, 10))
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay, cmd.SysProcAttr = out, errs, leaveTimeout, newAttributes()
 
@@ -271,7 +262,7 @@ func explainExit(err error, printed string) error {
 	switch {
 	case printed == "":
 		return err
-	case exit.ExitCode() == StatusUnavailable:
+	case exit.ExitCode() == protocol.DrillUnavailable:
 		return skipError(printed)
 	}
 	return errors.New(printed)

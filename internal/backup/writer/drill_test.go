@@ -16,6 +16,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 const week = 7 * 24 * time.Hour
@@ -197,7 +198,8 @@ func TestObstacles(t *testing.T) {
 		},
 		"no route to the target": func(m *drilledMember) {
 			require.NoError(t, os.WriteFile(m.Program,
-				[]byte("#!/bin/sh\necho 'Error: no route to the target' >&2; exit ${"+DrillVariable+":+75}"), 0o700))
+				[]byte("#!/bin/sh\necho 'Error: no route to the target' >&2; exit ${"+protocol.DrillVariable+":+75}"),
+				0o700))
 		},
 		"the process of the last drill hangs": func(m *drilledMember) { m.leftover = make(chan struct{}) },
 	} {

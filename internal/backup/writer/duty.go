@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 const (
@@ -63,7 +64,7 @@ type duty struct {
 	unfitReason string // why this member must not write with its recipients, "" if it may
 	standsIn    bool   // this member writes in place of a leader that lacks the recipients
 
-	waiting *Wait // why this member leaves writing to others for a while, nil if it does not
+	waiting *protocol.BackupWait // why this member leaves writing to others for a while, nil if it does not
 }
 
 // errYields is the answer to a request for a full snapshot at a member that lacks entries.
@@ -116,7 +117,7 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 
 	switch {
 	case a.duty.unfitReason != "": // checkRecipients has found that this member must not write
-		a.duty.waiting = &Wait{Reason: a.duty.unfitReason}
+		a.duty.waiting = &protocol.BackupWait{Reason: a.duty.unfitReason}
 		// A request for a full snapshot fails if this member has the wrong recipients. If this
 		// member does not know the recipients of the others yet, the request keeps waiting.
 		if isRequested && a.duty.unfitReason == reasonOtherRecipients {
@@ -187,7 +188,7 @@ func (a *Archiver) replacesLeader(ctx context.Context, now time.Time) bool {
 	after, isIdle := decideBeginning(a.Header.Member, a.target.String(), others)
 	until := a.duty.leaderIdle.update(isIdle, now).Add(after)
 	if isIdle && now.Before(until) {
-		a.duty.waiting = &Wait{
+		a.duty.waiting = &protocol.BackupWait{
 			Until:  until.UTC(),
 			Reason: "the leader archives nothing, because it runs etcd or has no target, and another member may begin",
 		}
@@ -215,7 +216,7 @@ func (a *Archiver) mustYield(now time.Time) bool {
 		return false
 	}
 
-	a.duty.waiting = &Wait{
+	a.duty.waiting = &protocol.BackupWait{
 		Until:  until.UTC(),
 		Reason: "this member lacks changes that come next in the backup, and another one may have them",
 	}

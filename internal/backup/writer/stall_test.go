@@ -49,7 +49,7 @@ func TestStalledFull(t *testing.T) {
 
 		time.Sleep(5 * time.Minute)
 		status = m.archiver.Status(time.Now())
-		require.Empty(t, status.Errors)
+		require.Empty(t, status.BackupErrors)
 		require.NotNil(t, status.LastFull)
 	})
 }
@@ -70,7 +70,7 @@ func TestFailedRequestIsRepeated(t *testing.T) {
 
 		c.target.refuse = ""
 		c.pass(fullPause + surveyInterval)
-		require.Empty(t, m.archiver.Status(c.now).Errors)
+		require.Empty(t, m.archiver.Status(c.now).BackupErrors)
 		c.requireArchived(1, 1+changes)
 	}
 }

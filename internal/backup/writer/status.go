@@ -9,136 +9,23 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
-// Status describes the continuous backup as one member sees it. It is the response of
-// /backup/status.
-type Status struct {
-	// Enabled says that the member has a target.
-	Enabled bool   `json:"enabled"`
-	Target  string `json:"target,omitempty"` // without secrets
-
-	// BesideData is true if the target is on the file system of this member's data, so that both
-	// would be lost together.
-	BesideData bool `json:"beside-data,omitempty"`
-
-	// KeepWithoutUnit is the value of --backup-keep if it lacks a unit, so that nothing expires.
-	KeepWithoutUnit string `json:"keep-without-unit,omitempty"`
-
-	// Writer says that this member has archived the last entry that it knows of, and that its last
-	// round of archiving has succeeded. It is normally true on one member of a cluster.
-	Writer bool   `json:"writer"`
-	Line   string `json:"line,omitempty"` // the ID of the timeline
-
-	// Cluster is the ID of this cluster in the archive.
-	Cluster string `json:"cluster,omitempty"`
-
-	// Archived is the last archived entry that this member knows of, and LastFull its newest full
-	// snapshot.
-	Archived *Point `json:"archived,omitempty"`
-	LastFull *Point `json:"last-full,omitempty"`
-
-	// Oldest is the oldest state of the timeline that can be restored: its first full snapshot.
-	// Gaps may follow it, and earlier timelines may have older states. It may have expired since
-	// this member's last survey, a few seconds ago.
-	Oldest *Point `json:"oldest,omitempty"`
-
-	// UploadingFull says that the upload of a full snapshot is in progress.
-	UploadingFull bool `json:"uploading-full"`
-
-	// LagSeconds is how long the oldest change that cannot be restored from the archive has been
-	// missing there. At a standby, that includes the changes that it may not have received.
-	LagSeconds float64 `json:"lag-seconds"`
-
-	// BacklogBytes is the size of the entries that this member keeps on its disk until they are
-	// archived.
-	BacklogBytes int64 `json:"backlog-bytes"`
-
-	Counters
-
-	// Clock compares the clock of this member with the time of the archive.
-	Clock *ClockStatus `json:"clock,omitempty"`
-
-	// Waiting says why this member leaves writing to others for a while. It is nil if it has no
-	// such reason.
-	Waiting *Wait `json:"waiting,omitempty"`
-
-	// Drill has the results of drills, in which members restore the archive to test it.
-	Drill DrillStatus `json:"drill"`
-
-	Errors
+func newPoint(p archive.Position) *protocol.ArchivePoint {
+	return &protocol.ArchivePoint{Index: p.Index, Revision: p.Revision, Time: p.Time.UTC()}
 }
 
-// AddSourceLag accounts for the changes that a standby has not received from its source. err says
-// why it gets none, and may be nil.
-func (s *Status) AddSourceLag(lag time.Duration, err error) {
-	s.LagSeconds = max(s.LagSeconds, lag.Seconds())
-	if err != nil && s.Error == "" {
-		s.Error = err.Error()
-	}
-}
-
-// Counters are totals since the start of the member.
-type Counters struct {
-	UploadedBytes int64 `json:"uploaded-bytes"`
-	Gaps          int64 `json:"gaps"`
-	Failures      int64 `json:"failures"`
-}
-
-// Errors describes the current failures.
-type Errors struct {
-	// Error says why nothing is archived.
-	Error string `json:"error,omitempty"`
-
-	// FullError says why the last full snapshot has failed, or that its upload stands still.
-	// Changes may be archived nevertheless.
-	FullError string `json:"full-error,omitempty"`
-}
-
-// ClockStatus compares the clock of a member with the time of the archive, on which most clocks
-// agree.
-type ClockStatus struct {
-	AheadSeconds float64 `json:"ahead-seconds"`
-
-	// Disputed says that no majority of clocks agrees. Then the times in the archive may be wrong,
-	// and nothing expires.
-	Disputed bool `json:"disputed"`
-}
-
-// Wait is a time for which a member leaves the archive to others.
-type Wait struct {
-	Until  time.Time `json:"until,omitzero"` // zero if only a change of settings ends the wait
-	Reason string    `json:"reason"`
-}
-
-// Point is a position in the archive.
-type Point struct {
-	Index    uint64    `json:"index"`
-	Revision int64     `json:"revision,omitempty"`
-	Time     time.Time `json:"time"`
-}
-
-func newPoint(p archive.Position) *Point {
-	return &Point{Index: p.Index, Revision: p.Revision, Time: p.Time.UTC()}
-}
-
-// TakenFull is a full snapshot in the archive. It is the response of /backup/now.
-type TakenFull struct {
-	Line string `json:"line"`
-	Point
-	Object string `json:"object"`
-}
-
-// DescribeFull returns the response of /backup/now for a full snapshot.
-func DescribeFull(f archive.Full) TakenFull {
-	return TakenFull{Line: f.Line, Point: *newPoint(f.Position), Object: f.Name()}
+// DescribeFull returns the response of protocol.BackupNowPath for a full snapshot.
+func DescribeFull(f archive.Full) protocol.TakenFull {
+	return protocol.TakenFull{Line: f.Line, ArchivePoint: *newPoint(f.Position), Object: f.Name()}
 }
 
 // statusBoard has the status, which the archiver's goroutines update and any goroutine may read.
 type statusBoard struct {
 	// mu guards all fields. Only rounds write missingSince, so they may read it without mu.
 	mu           sync.Mutex
-	current      Status
+	current      protocol.BackupStatus
 	lastSegment  string    // the name of the newest segment that this member has seen
 	drillPoint   string    // the point ID of the state that a drill restores, see Replayable
 	missingSince time.Time // when the oldest change that cannot be restored was applied, zero if there is none
@@ -146,15 +33,17 @@ type statusBoard struct {
 }
 
 // change calls f, which may change the status, with the lock held.
-func (b *statusBoard) change(f func(*Status)) {
+func (b *statusBoard) change(f func(*protocol.BackupStatus)) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	f(&b.current)
 }
 
-func (b *statusBoard) addGap()              { b.change(func(s *Status) { s.Gaps++ }) }
-func (b *statusBoard) addFailure()          { b.change(func(s *Status) { s.Failures++ }) }
-func (b *statusBoard) addUpload(size int64) { b.change(func(s *Status) { s.UploadedBytes += size }) }
+func (b *statusBoard) addGap()     { b.change(func(s *protocol.BackupStatus) { s.Gaps++ }) }
+func (b *statusBoard) addFailure() { b.change(func(s *protocol.BackupStatus) { s.Failures++ }) }
+func (b *statusBoard) addUpload(size int64) {
+	b.change(func(s *protocol.BackupStatus) { s.UploadedBytes += size })
+}
 
 // recordMissing records since when changes are missing in the archive. since is when the oldest
 // change that is not archived was applied, zero if there is none.
@@ -170,7 +59,7 @@ func (a *Archiver) recordMissing(since, now time.Time) {
 			since = now
 		}
 	}
-	a.status.change(func(*Status) { a.status.missingSince = since })
+	a.status.change(func(*protocol.BackupStatus) { a.status.missingSince = since })
 }
 
 // recordCaughtUp records that no change waits to be archived. recordMissing describes why changes
@@ -179,7 +68,7 @@ func (a *Archiver) recordCaughtUp(now time.Time) { a.recordMissing(time.Time{}, 
 
 // setFull records the result of an upload of a full snapshot.
 func (b *statusBoard) setFull(r fullResult) {
-	b.change(func(s *Status) {
+	b.change(func(s *protocol.BackupStatus) {
 		if r.err != nil {
 			s.Failures++
 			return
@@ -192,8 +81,8 @@ func (b *statusBoard) setFull(r fullResult) {
 // is the error of the round, nil if it succeeded. updateStatus logs when rounds begin to fail and
 // when they succeed again.
 func (a *Archiver) updateStatus(err error) {
-	a.status.change(func(s *Status) {
-		s.Errors = Errors{} // the errors that persist are set again below and in reportError
+	a.status.change(func(s *protocol.BackupStatus) {
+		s.BackupErrors = protocol.BackupErrors{} // the errors that persist are set again below and in reportError
 		s.Waiting = a.duty.waiting
 		s.Writer = a.wroteLast() && err == nil
 		s.UploadingFull = a.fulls.job != nil
@@ -230,10 +119,10 @@ func (a *Archiver) updateStatus(err error) {
 
 // reportError records err in the status as the reason why nothing is archived. It logs a warning
 // for the first of several errors in a row. A nil err ends such a series, which is logged too. It
-// does not clear Status.Error; updateStatus does that.
+// does not clear BackupStatus.Error; updateStatus does that.
 func (a *Archiver) reportError(err error) {
 	var wasFailing bool
-	a.status.change(func(s *Status) {
+	a.status.change(func(s *protocol.BackupStatus) {
 		if err != nil {
 			s.Error = err.Error()
 		}
@@ -252,7 +141,7 @@ func (a *Archiver) reportError(err error) {
 func (a *Archiver) reportKeep() {
 	number := a.Settings().KeepWithoutUnit
 	var before string
-	a.status.change(func(s *Status) { before, s.KeepWithoutUnit = s.KeepWithoutUnit, number })
+	a.status.change(func(s *protocol.BackupStatus) { before, s.KeepWithoutUnit = s.KeepWithoutUnit, number })
 	if number != "" && number != before {
 		a.Logger.Warn("--backup-keep has no unit, so nothing is removed from the backup; give one, as in 30d",
 			zap.String("backup-keep", number))
@@ -264,7 +153,7 @@ func (a *Archiver) reportSilence() { a.reportError(storage.ErrSilent) }
 
 // Status returns the status that the archiver has last recorded. It adds the present backlog, and
 // the lag and the clock's offset at the time now. Any goroutine may call it.
-func (a *Archiver) Status(now time.Time) Status {
+func (a *Archiver) Status(now time.Time) protocol.BackupStatus {
 	backlog := a.Spool.Extent().Bytes
 
 	a.status.mu.Lock()
@@ -272,7 +161,7 @@ func (a *Archiver) Status(now time.Time) Status {
 	s := a.status.current
 	s.Enabled, s.BacklogBytes = true, backlog
 	if a.Clock.IsKnown() {
-		s.Clock = &ClockStatus{AheadSeconds: a.Clock.Ahead(now).Seconds(), Disputed: a.Clock.IsDisputed()}
+		s.Clock = &protocol.ClockStatus{AheadSeconds: a.Clock.Ahead(now).Seconds(), Disputed: a.Clock.IsDisputed()}
 	}
 	if !a.status.missingSince.IsZero() {
 		s.LagSeconds = max(now.Sub(a.status.missingSince).Seconds(), 0)
@@ -298,16 +187,16 @@ func (a *Archiver) Replayable() (target, point string) {
 }
 
 // NewMetrics returns the metrics of the backup. Each of them calls status when it is read.
-func NewMetrics(status func() Status) []prometheus.Collector {
-	read := func(value func(*Status) float64) func() float64 {
+func NewMetrics(status func() protocol.BackupStatus) []prometheus.Collector {
+	read := func(value func(*protocol.BackupStatus) float64) func() float64 {
 		return func() float64 { s := status(); return value(&s) }
 	}
-	gauge := func(name, help string, value func(*Status) float64) prometheus.Collector {
+	gauge := func(name, help string, value func(*protocol.BackupStatus) float64) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "dolmen_backup_" + name, Help: help}, read(value))
 	}
-	counter := func(name, help string, value func(*Status) int64) prometheus.Collector {
+	counter := func(name, help string, value func(*protocol.BackupStatus) int64) prometheus.Collector {
 		return prometheus.NewCounterFunc(prometheus.CounterOpts{Name: "dolmen_backup_" + name, Help: help},
-			read(func(s *Status) float64 { return float64(value(s)) }))
+			read(func(s *protocol.BackupStatus) float64 { return float64(value(s)) }))
 	}
 
 	flag := func(on bool) float64 {
@@ -318,29 +207,27 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 	}
 
 	return []prometheus.Collector{
-		gauge("enabled", "Whether this member has a target for its backup (--backup-to).", func(s *Status) float64 {
-			return flag(s.Enabled)
-		}),
-		// The newest part of the backup is the last archived entry, see Status.Writer.
+		gauge("enabled", "Whether this member has a target for its backup (--backup-to).",
+			func(s *protocol.BackupStatus) float64 { return flag(s.Enabled) }),
+		// The newest part of the backup is the last archived entry, see BackupStatus.Writer.
 		gauge("writer",
 			"Whether this member wrote the newest part of the backup, and archiving does not fail on it.",
-			func(s *Status) float64 { return flag(s.Writer) }),
+			func(s *protocol.BackupStatus) float64 { return flag(s.Writer) }),
 		gauge("failing", "Whether archiving or the last full snapshot fails on this member. /backup/status says why.",
-			func(s *Status) float64 { return flag(s.Errors != Errors{}) }),
+			func(s *protocol.BackupStatus) float64 { return flag(s.BackupErrors != protocol.BackupErrors{}) }),
 		gauge("beside_data", "Whether the target of the backup is on the same file system as this member's data.",
-			func(s *Status) float64 { return flag(s.BesideData) }),
+			func(s *protocol.BackupStatus) float64 { return flag(s.BesideData) }),
 		gauge("keep_without_unit", "Whether --backup-keep lacks a unit on this member, so that nothing expires.",
-			func(s *Status) float64 { return flag(s.KeepWithoutUnit != "") }),
-		gauge("lag_seconds", "Age of the oldest change that is not in the backup yet.", func(s *Status) float64 {
-			return s.LagSeconds
-		}),
+			func(s *protocol.BackupStatus) float64 { return flag(s.KeepWithoutUnit != "") }),
+		gauge("lag_seconds", "Age of the oldest change that is not in the backup yet.",
+			func(s *protocol.BackupStatus) float64 { return s.LagSeconds }),
 		gauge("backlog_bytes", "Bytes of local files with entries that are waiting to be archived.",
-			func(s *Status) float64 {
+			func(s *protocol.BackupStatus) float64 {
 				return float64(s.BacklogBytes)
 			}),
 		gauge("last_full_timestamp_seconds",
 			"Unix time of the newest full snapshot in the backup, 0 if none is known.",
-			func(s *Status) float64 {
+			func(s *protocol.BackupStatus) float64 {
 				if s.LastFull == nil {
 					return 0
 				}
@@ -348,7 +235,7 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 			}),
 		gauge("last_verified_timestamp_seconds",
 			"Unix time of the last test restore whose restored data matched the members' data, 0 if there was none.",
-			func(s *Status) float64 {
+			func(s *protocol.BackupStatus) float64 {
 				if s.Drill.Verified == nil {
 					return 0
 				}
@@ -357,16 +244,16 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 		gauge("drill_failed",
 			"Whether the last test restore of the backup failed, or restored data that differs from the "+
 				"members' data.",
-			func(s *Status) float64 { return flag(s.Drill.Failure != "") }),
+			func(s *protocol.BackupStatus) float64 { return flag(s.Drill.Failure != "") }),
 		gauge("drill_skipped", "Whether a test restore is due but cannot run. /backup/status says why.",
-			func(s *Status) float64 { return flag(s.Drill.Skipped != "") }),
-		counter("uploaded_bytes_total", "Bytes written to the backup.", func(s *Status) int64 {
+			func(s *protocol.BackupStatus) float64 { return flag(s.Drill.Skipped != "") }),
+		counter("uploaded_bytes_total", "Bytes written to the backup.", func(s *protocol.BackupStatus) int64 {
 			return s.UploadedBytes
 		}),
-		counter("gaps_total", "Gaps in the backup, where entries are missing.", func(s *Status) int64 {
+		counter("gaps_total", "Gaps in the backup, where entries are missing.", func(s *protocol.BackupStatus) int64 {
 			return s.Gaps
 		}),
-		counter("failures_total", "Failed attempts to write the backup.", func(s *Status) int64 {
+		counter("failures_total", "Failed attempts to write the backup.", func(s *protocol.BackupStatus) int64 {
 			return s.Failures
 		}),
 	}

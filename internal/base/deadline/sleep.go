@@ -16,3 +16,17 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 		return false
 	}
 }
+
+// Every calls do at an interval until ctx ends.
+func Every(ctx context.Context, interval time.Duration, do func(now time.Time)) {
+	ticker := NewTicker(interval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case now := <-ticker.C:
+			do(now)
+		}
+	}
+}

@@ -26,7 +26,7 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -135,7 +135,7 @@ func (a *Access) ClientConfig() (cfg clientv3.Config, err error) {
 	}
 
 	if a.demandsTLS() {
-		hasToken := a.Token != "" && a.Token != diagnosis.StatusMark // the mark is no secret
+		hasToken := a.Token != "" && a.Token != protocol.StatusMark // the mark is no secret
 		guard := callGuard{hasUser: hasToken || cfg.Username != ""}
 		cfg.DialOptions = append(cfg.DialOptions, grpc.WithPerRPCCredentials(guard))
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // fixedPages answers each request with the page of its path.
@@ -38,7 +39,7 @@ func FuzzMemberPages(f *testing.F) {
 	f.Fuzz(func(t *testing.T, metrics, page string) {
 		access := &Access{Endpoints: []string{"http://a:1"}}
 		client := &Client{Access: access, HTTP: &http.Client{
-			Transport: fixedPages{"/metrics": metrics, diagnosis.StatusPath: page},
+			Transport: fixedPages{"/metrics": metrics, protocol.StatusPath: page},
 		}}
 		s := &surveyor{client: client, anonymous: client, logIn: func() string { return "" }}
 		a := diagnosis.Answer{Address: access.Endpoints[0], IsEndpoint: true, Serves: true}

@@ -11,27 +11,21 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// version is what a member of Dolmen tells about its program.
-type version struct {
-	Dolmen string // the build
-	Sealed bool   // the cluster no longer accepts members of etcd
-}
-
 // fetchVersion asks the member at a client URL for its version. For a member of etcd, the error is
 // ErrNoPage.
-func (c *Client) fetchVersion(ctx context.Context, url string) (v version, err error) {
-	err = c.getShortJSON(ctx, url, peers.DolmenVersionPath, &v)
+func (c *Client) fetchVersion(ctx context.Context, url string) (v protocol.DolmenVersion, err error) {
+	err = c.getShortJSON(ctx, url, protocol.DolmenVersionPath, &v)
 	return v, err
 }
 
 // FetchJoinProgress asks a member that does not serve clients yet how much data it has. It fails if
 // the member runs etcd, or if its peer port refuses a client's certificate.
-func (c *Client) FetchJoinProgress(ctx context.Context, peerURL string) (p peers.JoinProgress, err error) {
-	err = c.getShortJSON(ctx, peerURL, peers.JoinProgressPath, &p)
+func (c *Client) FetchJoinProgress(ctx context.Context, peerURL string) (p protocol.JoinProgress, err error) {
+	err = c.getShortJSON(ctx, peerURL, protocol.JoinProgressPath, &p)
 	return p, err
 }
 
@@ -66,7 +60,7 @@ func (c *Client) FetchTop(ctx context.Context) (*telemetry.TopPage, error) {
 	for i, url := range c.URLs {
 		running.Go(func() {
 			page := &telemetry.TopPage{}
-			if errs[i] = c.GetJSON(ctx, url+"/debug/top", page); errs[i] == nil {
+			if errs[i] = c.GetJSON(ctx, url+protocol.TopPath, page); errs[i] == nil {
 				pages[i] = page
 				time.AfterFunc(slowestTimeout, cancel) // ends the requests that are still running then
 			}
@@ -93,6 +87,6 @@ func (c *Client) FetchTop(ctx context.Context) (*telemetry.TopPage, error) {
 // so their pages are not added.
 func (c *Client) FetchPrefixes(ctx context.Context) (*diagnosis.PrefixPage, error) {
 	page := &diagnosis.PrefixPage{}
-	err := c.RequestJSON(ctx, http.MethodGet, diagnosis.PrefixesPath, nil, page)
+	err := c.RequestJSON(ctx, http.MethodGet, protocol.PrefixesPath, nil, page)
 	return page, err
 }

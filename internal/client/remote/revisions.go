@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // A linearizable read waits until the member has applied all entries that were committed when the
@@ -111,7 +112,7 @@ func (s *surveyor) readRevision(ctx context.Context, conn *grpc.ClientConn, m *d
 
 	if m.Page != nil {
 		var page diagnosis.StatusPage
-		switch err := s.anonymous.GetJSON(ctx, m.OwnAddress+diagnosis.StatusPath, &page); {
+		switch err := s.anonymous.GetJSON(ctx, m.OwnAddress+protocol.StatusPath, &page); {
 		case err != nil:
 			return 0, err
 		case page.Forwards: // another member may have refused the read

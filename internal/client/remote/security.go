@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // ProbeSecurity probes from outside those members that do not report their security settings, and
@@ -60,7 +61,7 @@ func (s *Survey) probe(ctx context.Context, m *diagnosis.Member) (p diagnosis.Pr
 func (s *Survey) probeAuthentication(ctx context.Context, url string) diagnosis.Exposure {
 	withBadToken := s.access.WithoutUser()
 	withBadToken.Endpoints = []string{url}
-	withBadToken.Token = diagnosis.StatusMark // a fixed text that is no valid token
+	withBadToken.Token = protocol.StatusMark // a fixed text that is no valid token
 	client, err := withBadToken.Connect()
 	if err != nil {
 		return diagnosis.Unknown

@@ -27,8 +27,9 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/base/panics"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -138,7 +139,7 @@ func (c *Client) Survey(ctx context.Context, o SurveyOptions) *Survey {
 	return found
 }
 
-// markForStatus returns a copy of a client whose connections have diagnosis.StatusMark. It returns
+// markForStatus returns a copy of a client whose connections have protocol.StatusMark. It returns
 // the client of a member's console unchanged, which has no network connections.
 func markForStatus(client *http.Client) *http.Client {
 	guard, _ := client.Transport.(guardedTransport)
@@ -148,18 +149,18 @@ func markForStatus(client *http.Client) *http.Client {
 	}
 	transport := original.Clone()
 	transport.TLSClientConfig = cmp.Or(transport.TLSClientConfig, &tls.Config{})
-	transport.TLSClientConfig.NextProtos = []string{"http/1.1", diagnosis.StatusMark}
+	transport.TLSClientConfig.NextProtos = []string{"http/1.1", protocol.StatusMark}
 	guard.next = statusTransport{transport}
 	return &http.Client{Transport: guard, Timeout: client.Timeout}
 }
 
-// statusTransport sends diagnosis.StatusMark as the user agent.
+// statusTransport sends protocol.StatusMark as the user agent.
 type statusTransport struct{ *http.Transport }
 
 // RoundTrip implements http.RoundTripper.
 func (t statusTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	r = r.Clone(r.Context())
-	r.Header.Set("User-Agent", diagnosis.StatusMark)
+	r.Header.Set("User-Agent", protocol.StatusMark)
 	return t.Transport.RoundTrip(r)
 }
 
@@ -344,9 +345,9 @@ func (s *surveyor) readStatusPage(ctx context.Context, a *diagnosis.Answer) erro
 	client := *s.anonymous
 	client.Token = s.chooseAuthorization(a.Address)
 
-	url := a.Address + diagnosis.StatusPath
+	url := a.Address + protocol.StatusPath
 	if s.WithSamples {
-		url += "?" + diagnosis.SamplesParameter
+		url += "?" + protocol.SamplesParameter
 	}
 	page := &diagnosis.StatusPage{}
 	if err := client.GetJSON(ctx, url, page); err != nil {
@@ -418,7 +419,7 @@ func attachToken(ctx context.Context, token string) context.Context {
 func (s *surveyor) askTop(ctx context.Context, token string, a *diagnosis.Answer) {
 	top := &telemetry.TopPage{}
 	withToken := &Client{HTTP: s.client.HTTP, Token: token}
-	if withToken.GetJSON(ctx, a.Address+"/debug/top", top) == nil {
+	if withToken.GetJSON(ctx, a.Address+protocol.TopPath, top) == nil {
 		a.Top = top
 	}
 }
@@ -429,7 +430,7 @@ func (s *surveyor) askTop(ctx context.Context, token string, a *diagnosis.Answer
 func (s *surveyor) readMetrics(ctx context.Context, url string, a *diagnosis.Answer) (err error) {
 	// expfmt panics on some damaged pages. The console of a member runs this code too, so an
 	// uncaught panic could crash that member.
-	defer rpc.CatchPanic(&err)
+	defer panics.Catch(&err)
 
 	resp, err := s.anonymous.send(ctx, http.MethodGet, url+"/metrics", nil)
 	var invalid x509.CertificateInvalidError

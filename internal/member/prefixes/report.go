@@ -8,8 +8,8 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 )
 
@@ -50,7 +50,7 @@ func (t *table) resetMarks(now time.Duration) {
 
 // Run sets the marks and logs refusals until ctx ends.
 func (t *Tracker) Run(ctx context.Context) error {
-	member.Every(ctx, markInterval, func(time.Time) { t.mark() })
+	deadline.Every(ctx, markInterval, func(time.Time) { t.mark() })
 	return nil
 }
 

@@ -31,6 +31,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/base/panics"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
@@ -204,7 +205,7 @@ func (b *Browser) askOtherMember(r *http.Request) (*http.Response, error) {
 func (b *Browser) askOwnMember(r *http.Request, path string) (_ *http.Response, err error) {
 	// The caller may run outside the goroutine of the browser's request, where no server recovers a
 	// panic of the handler. Such a panic would end the member.
-	defer rpc.CatchPanic(&err)
+	defer panics.Catch(&err)
 
 	// The values of r's context belong to the browser's request for a page, and the handler must
 	// not take a token or a peer from them. So the handler gets a new context without values, which

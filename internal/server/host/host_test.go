@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
+	"github.com/dolmen-io/dolmen/internal/base/panics"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
@@ -80,7 +81,7 @@ func TestRoundTrip(t *testing.T) {
 	_, err := client.Post(ownURL+"/backup/now", "", nil) //nolint:bodyclose // there is no response
 	require.ErrorContains(t, err, "sends no POST requests")
 	_, err = client.Get(ownURL + "/panic") //nolint:bodyclose // there is no response
-	require.ErrorAs(t, err, new(*rpc.PanicError))
+	require.ErrorAs(t, err, new(*panics.Error))
 }
 
 // describingKV answers a range with the metadata and the address of the request.

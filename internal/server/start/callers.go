@@ -12,7 +12,7 @@ import (
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -134,7 +134,7 @@ func (s Starter) CallAbsent(ctx context.Context, cluster uint64, members func() 
 	defer client.CloseIdleConnections()
 	own := types.URLs(s.Config.AdvertisePeerURLs).StringSlice()
 
-	member.Every(ctx, absentCallInterval, func(time.Time) {
+	deadline.Every(ctx, absentCallInterval, func(time.Time) {
 		addresses, _ := s.Config.JoinAddresses(ctx, s.Resolver)
 		var calls sync.WaitGroup
 		for _, address := range addresses {

@@ -26,6 +26,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -437,7 +438,7 @@ func (g *gathering) serve() (stop func() error) {
 // try again later.
 func (g *gathering) answer(w http.ResponseWriter, r *http.Request) {
 	g.calls.record(r)
-	if r.URL.Path != peers.CandidatePath {
+	if r.URL.Path != protocol.CandidatePath {
 		http.Error(w, "this machine looks for its cluster; try again", http.StatusServiceUnavailable)
 		return
 	}

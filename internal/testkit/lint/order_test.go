@@ -6,14 +6,15 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 )
 
 // order has the folders of the program from top to bottom. A package imports packages of its own
 // folder and of later ones.
 var order = strings.Fields(
-	`cmd testkit tools embed server standby api concurrency client rpc snapshots peers member consensus datadir backup
-	etcdfile wal config audit protocol diagnosis kubernetes telemetry prefix state engine certs watch request base`)
+	`cmd testkit tools embed server standby api rpc snapshots peers member consensus datadir backup etcdfile wal config
+	audit concurrency client protocol diagnosis kubernetes telemetry prefix state engine certs watch request base`)
 
 func TestImportsFollowTheOrder(t *testing.T) {
 	files, err := Load(filepath.Join("..", "..", ".."))
@@ -31,5 +32,49 @@ func TestImportsFollowTheOrder(t *testing.T) {
 				t.Errorf("%s imports %s, which is above it: hand the value over, or move the code", f.Path, path)
 			}
 		}
+	}
+}
+
+// memberParts are the folders that make up a running member. Tools reach a member through the
+// packages below client and protocol instead.
+var memberParts = strings.Fields("server standby api rpc snapshots peers member consensus backup/writer")
+
+// hosts has the tools that run a member or a server themselves, each with the parts that it needs.
+var hosts = map[string]string{
+	// It runs a member, and explains why one does not start.
+	"command/daemon": "server server/start server/host api/httpapi peers member consensus",
+	// It runs the checks of a member's start on etcd's files.
+	"migration/inplace": "server server/start",
+	// It serves the ports of a member that has not started yet, and calls those of the other pods.
+	"pod": "server server/start peers",
+	// It is a gRPC server with the limits of a member.
+	"proxy": "rpc",
+	// A member serves the console.
+	"console":         "server/host",
+	"console/backend": "server/host",
+}
+
+func TestToolsAreClients(t *testing.T) {
+	files, err := Load(filepath.Join("..", "..", ".."))
+	require.NoError(t, err)
+
+	imports := map[string][]string{}
+	for _, f := range files {
+		tool, isTool := strings.CutPrefix(f.Package, "internal/tools/")
+		if !isTool || f.IsTest() {
+			continue
+		}
+		for _, imported := range f.Imports() {
+			path := strings.TrimPrefix(imported, module+"/internal/")
+			isBelow := func(part string) bool { return strings.HasPrefix(path+"/", part+"/") }
+			if slices.ContainsFunc(memberParts, isBelow) {
+				imports[tool] = append(imports[tool], path)
+				assert.Contains(t, strings.Fields(hosts[tool]), path,
+					"%s imports a part of the member: move what both need to protocol, client or base", f.Path)
+			}
+		}
+	}
+	for tool, parts := range hosts {
+		assert.Subset(t, imports[tool], strings.Fields(parts), "%s no longer needs all its parts in hosts", tool)
 	}
 }

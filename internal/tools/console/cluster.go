@@ -11,8 +11,8 @@ import (
 
 	"go.etcd.io/etcd/api/v3/authpb"
 
-	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -198,7 +198,7 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 
 // Backup is the state of the continuous backup.
 type Backup struct {
-	writer.Status
+	protocol.BackupStatus
 	// List is the command that lists all states of the archive, and Fetch the one that writes the
 	// newest state to a file.
 	List, Fetch string

@@ -16,7 +16,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/base/socket"
 	"github.com/dolmen-io/dolmen/internal/server/host"
 )
 
@@ -167,7 +167,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // browser's help. That needs a name, so IP addresses are always accepted. With TLS, the browser has
 // compared the name with the member's certificate.
 func (s *Server) isKnownHost(r *http.Request) bool {
-	name := rpc.StripPort(r.Host)
+	name := socket.StripPort(r.Host)
 	return r.TLS != nil || net.ParseIP(strings.Trim(name, "[]")) != nil ||
 		slices.ContainsFunc(append([]string{"localhost"}, s.Hosts...), func(known string) bool {
 			return strings.EqualFold(known, name)

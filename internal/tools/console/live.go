@@ -18,7 +18,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/metadata"
 
-	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // livePage is the body of a page that shows events as they happen.
@@ -153,7 +153,7 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	// token with which it was opened, which may have expired by now. A random field in the metadata
 	// gives this view a new gRPC stream.
 	ctx, cancel := context.WithCancelCause(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(r.Context()),
-		rpc.LiveViewField, rand.Text()))
+		protocol.LiveViewField, rand.Text()))
 	defer cancel(nil)
 	view, err := s.liveViews.open(current.owner, func() { cancel(errViewEvicted) })
 	if err != nil {

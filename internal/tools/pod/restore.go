@@ -21,6 +21,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -45,7 +46,7 @@ type restore struct {
 	hasStaged atomic.Bool
 }
 
-// stagedAnswer is what a pod answers at peers.CandidatePath during a restore.
+// stagedAnswer is what a pod answers at protocol.CandidatePath during a restore.
 type stagedAnswer struct {
 	Point string `json:"staged,omitempty"`
 	// File is the point ID whose snapshot file the pod serves at filePath.
@@ -248,7 +249,7 @@ func (r *restore) answerPeer(w http.ResponseWriter, request *http.Request) {
 	hasFile := isFile && r.volume.inbox().Has(id)
 
 	switch path := request.URL.Path; {
-	case path == peers.CandidatePath:
+	case path == protocol.CandidatePath:
 		var answer stagedAnswer
 		if r.hasStaged.Load() {
 			answer.Point = r.point

@@ -21,7 +21,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/base/panics"
 )
 
 // forwardedServices returns the services that the proxy forwards.
@@ -211,7 +211,7 @@ func (f *forwarder) streamHandler(method string, clientStreams bool, rw *rewrite
 		err = rw.sendResponses(member, client)
 		// sendRequests returns its panic as an error, which then is the cause of ctx. Raise it
 		// again in this goroutine, so that it fails the call like a panic of any handler.
-		rpc.Repanic(context.Cause(ctx))
+		panics.Resume(context.Cause(ctx))
 		return err
 	}
 }
@@ -219,7 +219,7 @@ func (f *forwarder) streamHandler(method string, clientStreams bool, rw *rewrite
 // sendRequests forwards the requests of a stream until the client closes its side or either stream
 // ends.
 func (r *rewrite) sendRequests(client grpc.ServerStream, member grpc.ClientStream) (err error) {
-	defer rpc.CatchPanic(&err)
+	defer panics.Catch(&err)
 	for {
 		switch err := r.forwardRequest(client, member); {
 		case errors.Is(err, io.EOF):

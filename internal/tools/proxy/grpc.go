@@ -35,9 +35,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config/live"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
@@ -199,7 +199,7 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	}
 	if cfg.Certificates != nil {
 		p.background.Go(func() {
-			member.Every(ctx, certs.CheckInterval, func(time.Time) { cfg.Certificates.CloseDistrusted() })
+			deadline.Every(ctx, certs.CheckInterval, func(time.Time) { cfg.Certificates.CloseDistrusted() })
 		})
 	}
 	if cfg.SyncInterval > 0 {

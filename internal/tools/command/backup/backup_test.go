@@ -16,9 +16,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
-	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -222,9 +222,9 @@ func TestVerifyInDrill(t *testing.T) {
 	missing := filepath.Join(empty, "not mounted")
 	refuse(t, command.StatusFailed, "verify", missing)
 
-	for target, status := range map[string]int{missing: writer.StatusUnavailable, empty: command.StatusFailed} {
+	for target, status := range map[string]int{missing: protocol.DrillUnavailable, empty: command.StatusFailed} {
 		c := commandtest.New(t, "dolmen", "backup", "verify", target)
-		c.Environ = []string{writer.DrillVariable + "=1"}
+		c.Environ = []string{protocol.DrillVariable + "=1"}
 		require.Equal(t, command.Outcome{Status: status}, c.Run(NewCommand(&c.Process)), c.Errs.String())
 	}
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
-	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -207,8 +207,8 @@ func verifyCommand(p *command.Process) *cobra.Command {
 // markForDrill gives the error of "backup verify" its own exit status if a member's drill runs the
 // command and the target is not available. The drill then does not report the archive as damaged.
 func markForDrill(p *command.Process, err error) error {
-	if command.Getenv(p.Environ, writer.DrillVariable) != "" && errors.Is(err, archive.ErrUnavailable) {
-		return command.NewExitError(writer.StatusUnavailable, err)
+	if command.Getenv(p.Environ, protocol.DrillVariable) != "" && errors.Is(err, archive.ErrUnavailable) {
+		return command.NewExitError(protocol.DrillUnavailable, err)
 	}
 	return err
 }

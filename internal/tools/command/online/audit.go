@@ -16,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -87,7 +88,7 @@ func fetchHeads(p *command.Process, cmd *cobra.Command) (heads []memberHead, err
 
 	for _, url := range client.URLs {
 		var page diagnosis.StatusPage
-		if err := client.GetJSON(context.Background(), url+diagnosis.StatusPath, &page); err != nil {
+		if err := client.GetJSON(context.Background(), url+protocol.StatusPath, &page); err != nil {
 			return nil, a.ExplainFailure(cmd.Context(), fmt.Errorf("ask for the head of the audit log: %w", err))
 		}
 		// While authentication is on, only users get the member list and the head. So a page that

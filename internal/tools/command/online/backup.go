@@ -12,13 +12,12 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
-	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -89,8 +88,8 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 		Args:    refuseArguments,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.run(cmd, func(ctx context.Context, m *remote.Client) error {
-				var s writer.Status
-				if err := m.RequestJSON(ctx, http.MethodGet, httpapi.BackupStatusPath, nil, &s); err != nil {
+				var s protocol.BackupStatus
+				if err := m.RequestJSON(ctx, http.MethodGet, protocol.BackupStatusPath, nil, &s); err != nil {
 					return err
 				}
 				text := ""
@@ -122,12 +121,12 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 
 // describeBackupStatus returns the text of "backup status". s is the response of the member at
 // address.
-func describeBackupStatus(s *writer.Status, address string) string {
+func describeBackupStatus(s *protocol.BackupStatus, address string) string {
 	var text strings.Builder
 	line := func(name, format string, args ...any) {
 		fmt.Fprintf(&text, "%-16s"+format+"\n", append([]any{name}, args...)...)
 	}
-	point := func(p *writer.Point) string {
+	point := func(p *protocol.ArchivePoint) string {
 		if p == nil {
 			return "none"
 		}
@@ -223,8 +222,8 @@ func backupNowCommand(p *command.Process) *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.run(cmd, func(ctx context.Context, m *remote.Client) error {
 				m.HTTP.Timeout = 0 // no limit, because the request lasts as long as the upload
-				var full writer.TakenFull
-				if err := m.RequestJSON(ctx, http.MethodPost, httpapi.BackupNowPath, nil, &full); err != nil {
+				var full protocol.TakenFull
+				if err := m.RequestJSON(ctx, http.MethodPost, protocol.BackupNowPath, nil, &full); err != nil {
 					return err
 				}
 				return c.form.Print(p.Stdout, archivedFull{full.Line, full.Revision, full.Time.Local(), full.Index},

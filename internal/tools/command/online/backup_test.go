@@ -11,20 +11,20 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
 func TestBackup(t *testing.T) {
 	at := time.Date(2026, 12, 20, 14, 3, 5, 0, time.UTC)
-	var status writer.Status
+	var status protocol.BackupStatus
 	mux := http.NewServeMux()
-	mux.HandleFunc("GET "+httpapi.BackupStatusPath, func(w http.ResponseWriter, _ *http.Request) {
+	mux.HandleFunc("GET "+protocol.BackupStatusPath, func(w http.ResponseWriter, _ *http.Request) {
 		require.NoError(t, json.NewEncoder(w).Encode(status))
 	})
-	mux.HandleFunc("POST "+httpapi.BackupNowPath, func(w http.ResponseWriter, _ *http.Request) {
+	mux.HandleFunc("POST "+protocol.BackupNowPath, func(w http.ResponseWriter, _ *http.Request) {
 		if status.Error != "" {
 			http.Error(w, status.Error, http.StatusServiceUnavailable)
 			return
@@ -47,20 +47,20 @@ func TestBackup(t *testing.T) {
 	require.Empty(t, out)
 	require.Contains(t, errs, "start it with --backup-to")
 
-	status = writer.Status{Enabled: true, Target: "s3://bucket/prod"}
+	status = protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod"}
 	out, _ = run(command.StatusOK, "status")
 	require.Regexp(t, `^member +`+server.URL+
 		`\ntarget +s3://bucket/prod\narchived up to +not yet known to this member; another one may be archiving\nverified `, out)
 
-	point := &writer.Point{Index: 9, Revision: 7, Time: at}
-	status = writer.Status{
-		Enabled:      true,
-		Target:       "s3://bucket/\x1b[2J",
-		Line:         "l",
-		Archived:     point,
-		LagSeconds:   2.25,
-		BacklogBytes: 1500,
-		Counters:     writer.Counters{Gaps: 1},
+	point := &protocol.ArchivePoint{Index: 9, Revision: 7, Time: at}
+	status = protocol.BackupStatus{
+		Enabled:        true,
+		Target:         "s3://bucket/\x1b[2J",
+		Line:           "l",
+		Archived:       point,
+		LagSeconds:     2.25,
+		BacklogBytes:   1500,
+		BackupCounters: protocol.BackupCounters{Gaps: 1},
 	}
 	out, _ = run(command.StatusOK, "status")
 	require.Regexp(t, `target +s3://bucket/�\[2J\n`, out)
@@ -69,9 +69,9 @@ func TestBackup(t *testing.T) {
 	require.Contains(t, out, "1 gaps, 0 failures")
 	require.Regexp(t, `verified +never\n`, out)
 	require.NotContains(t, out, "oldest state", "an older member does not tell it")
-	status.Oldest = &writer.Point{Index: 4, Revision: 2, Time: at}
-	status.Waiting = &writer.Wait{Until: at.Add(time.Minute), Reason: "another member may have them"}
-	status.Drill.Skipped, status.Drill.Verified = "no room", &writer.Restored{
+	status.Oldest = &protocol.ArchivePoint{Index: 4, Revision: 2, Time: at}
+	status.Waiting = &protocol.BackupWait{Until: at.Add(time.Minute), Reason: "another member may have them"}
+	status.Drill.Skipped, status.Drill.Verified = "no room", &protocol.DrillState{
 		At:       at.Add(time.Hour),
 		Revision: 5,
 		Time:     at,
@@ -118,7 +118,7 @@ func TestBackupInMixedCluster(t *testing.T) {
 	etcd := httptest.NewServer(http.NotFoundHandler())
 	defer etcd.Close()
 	member := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		require.NoError(t, json.NewEncoder(w).Encode(writer.Status{Enabled: true, Target: "/archive"}))
+		require.NoError(t, json.NewEncoder(w).Encode(protocol.BackupStatus{Enabled: true, Target: "/archive"}))
 	}))
 	defer member.Close()
 

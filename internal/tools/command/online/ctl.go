@@ -18,8 +18,8 @@ import (
 	envflags "go.etcd.io/etcd/pkg/v3/flags"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/command/offline"
 )
@@ -334,7 +334,7 @@ func sealCluster(p *command.Process, cmd *cobra.Command) error {
 	ctx, cancel := context.WithTimeout(context.Background(), a.Timeout)
 	defer cancel()
 	_, err = pb.NewMaintenanceClient(client.ActiveConnection()).
-		Downgrade(ctx, &pb.DowngradeRequest{Action: etcdapi.SealAction})
+		Downgrade(ctx, &pb.DowngradeRequest{Action: protocol.SealAction})
 	// etcd answers "unknown method" to an action that it does not know.
 	if err != nil && strings.HasSuffix(status.Convert(err).Message(), "unknown method") {
 		err = errors.New("the member at this endpoint runs etcd, which cannot be sealed")

@@ -14,11 +14,11 @@ import (
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
@@ -94,17 +94,17 @@ func (f *pastFlags) parseSince(text string) (when.When, error) {
 
 // versionRecord is a version of a key, in JSON.
 type versionRecord struct {
-	Key            []byte             `json:"key"`
-	Revision       int64              `json:"revision"`
-	Time           time.Time          `json:"time,omitzero"`
-	history.Writer                    // set by "history" only
-	Deleted        bool               `json:"deleted,omitempty"`
-	CreateRevision int64              `json:"create_revision,omitempty"`
-	Version        int64              `json:"version,omitempty"`
-	Lease          int64              `json:"lease,omitempty"`
-	Size           int                `json:"size"`
-	Object         *kubernetes.Object `json:"object,omitempty"`
-	Value          []byte             `json:"value,omitempty"` // with --values
+	Key             []byte             `json:"key"`
+	Revision        int64              `json:"revision"`
+	Time            time.Time          `json:"time,omitzero"`
+	protocol.Writer                    // set by "history" only
+	Deleted         bool               `json:"deleted,omitempty"`
+	CreateRevision  int64              `json:"create_revision,omitempty"`
+	Version         int64              `json:"version,omitempty"`
+	Lease           int64              `json:"lease,omitempty"`
+	Size            int                `json:"size"`
+	Object          *kubernetes.Object `json:"object,omitempty"`
+	Value           []byte             `json:"value,omitempty"` // with --values
 }
 
 // newVersionRecord describes a version of a key. It returns nil if kv is nil, because the key does
@@ -295,7 +295,7 @@ func (l *versionList) complete(ctx context.Context) {
 }
 
 // findWriters returns the users that wrote revisions, or nil if the login fails.
-func (l *versionList) findWriters(ctx context.Context, revisions []int64) map[int64]*history.Writer {
+func (l *versionList) findWriters(ctx context.Context, revisions []int64) map[int64]*protocol.Writer {
 	if l.writers == nil {
 		members, err := l.client.LogIn()
 		if err != nil {
@@ -326,7 +326,7 @@ func (l *versionList) revisionWidth() int {
 }
 
 // describeWriter returns the user of a version. A lease that ends deletes its keys without a user.
-func describeWriter(w history.Writer) string {
+func describeWriter(w protocol.Writer) string {
 	switch {
 	case w.User != "":
 		return quoteKey([]byte(w.User))

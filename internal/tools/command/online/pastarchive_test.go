@@ -14,10 +14,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
@@ -234,9 +233,9 @@ func (l memberList) MemberList(context.Context, ...clientv3.OpOption) (*clientv3
 
 // TestSuggestArchive: the hint is the command to type, with the target that a member tells.
 func TestSuggestArchive(t *testing.T) {
-	status := writer.Status{Enabled: true, Target: "s3://bucket/prod"}
+	status := protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod"}
 	mux := http.NewServeMux()
-	mux.HandleFunc("GET "+httpapi.BackupStatusPath, func(w http.ResponseWriter, _ *http.Request) {
+	mux.HandleFunc("GET "+protocol.BackupStatusPath, func(w http.ResponseWriter, _ *http.Request) {
 		require.NoError(t, json.NewEncoder(w).Encode(status))
 	})
 	server := httptest.NewServer(mux)
@@ -264,7 +263,7 @@ func TestSuggestArchive(t *testing.T) {
 	c.archive.process.Args, c.archive.typed = []string{"diff", "--backup", "", "--prefix", "/app/"}, nil
 	require.Equal(t, "The continuous backup may have it; type:\n  dolmen diff --backup s3://bucket/prod --prefix /app/",
 		c.suggestArchive(t.Context()))
-	status = writer.Status{}
+	status = protocol.BackupStatus{}
 	require.Equal(t, "If the cluster has a continuous backup, add its target, as in --backup s3://bucket/prefix",
 		c.suggestArchive(t.Context()))
 }

@@ -15,10 +15,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/standby"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -26,8 +25,8 @@ import (
 // need access to the other site, and the command does not.
 type siteCall struct {
 	*command.Process
-	method etcdapi.SiteMethod
-	order  standby.Order
+	method protocol.SiteMethod
+	order  protocol.SiteOrder
 	form   command.Format
 	yes    bool
 	// asksAboutDrill is true if a person chooses whether the writes of a drill stay.
@@ -39,7 +38,7 @@ type siteCall struct {
 }
 
 func followCommand(p *command.Process) *cobra.Command {
-	c := &siteCall{Process: p, method: etcdapi.SiteFollow}
+	c := &siteCall{Process: p, method: protocol.SiteFollow}
 	return c.addFlags(&cobra.Command{
 		Use:   "follow [SOURCE]",
 		Short: "Make this site the standby of the other one",
@@ -59,7 +58,7 @@ keeps its data.`,
 }
 
 func fenceCommand(p *command.Process) *cobra.Command {
-	c := &siteCall{Process: p, method: etcdapi.SiteFence}
+	c := &siteCall{Process: p, method: protocol.SiteFence}
 	return c.addFlags(&cobra.Command{
 		Use:   "fence",
 		Short: "Stop the writes of an old site that has come back",
@@ -72,7 +71,7 @@ usually fenced without it. etcd gets the alarm NOSPACE, and no member is stopped
 }
 
 func forgetCommand(p *command.Process) *cobra.Command {
-	c := &siteCall{Process: p, method: etcdapi.SiteForget}
+	c := &siteCall{Process: p, method: protocol.SiteForget}
 	return c.addFlags(&cobra.Command{
 		Use:   "forget CLUSTER",
 		Short: "Stop reporting another site that is gone for good",
@@ -90,7 +89,7 @@ comes back is no longer fenced. A site in a drill becomes an independent cluster
 func (c *siteCall) addFlags(cmd *cobra.Command) *cobra.Command {
 	addAccessFlags(cmd.Flags(), accessFlags()...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
-	if c.method != etcdapi.SiteForget {
+	if c.method != protocol.SiteForget {
 		cmd.Flags().BoolVarP(&c.yes, "yes", "y", false, "do not ask; scripts need it only for a plan with an unusual risk")
 	}
 	return cmd
@@ -180,7 +179,7 @@ func (c *siteCall) planAndConfirm(
 // callResponsible sends the order to any member, and then to the one that the answer names.
 func (c *siteCall) callResponsible(
 	ctx context.Context, client *clientv3.Client, list *clientv3.MemberListResponse,
-) (*standby.Answer, error) {
+) (*protocol.SiteAnswer, error) {
 	answer, err := c.call(ctx, client.ActiveConnection())
 	if err != nil || answer.Member == 0 {
 		return answer, err
@@ -235,7 +234,7 @@ func (c *siteCall) tellAllMembers(
 	return errors.Join(append(missed, c.print(result))...)
 }
 
-func (c *siteCall) callAt(ctx context.Context, client *clientv3.Client, endpoint string) (*standby.Answer, error) {
+func (c *siteCall) callAt(ctx context.Context, client *clientv3.Client, endpoint string) (*protocol.SiteAnswer, error) {
 	conn, err := client.Dial(endpoint)
 	if err != nil {
 		return nil, err
@@ -247,15 +246,15 @@ func (c *siteCall) callAt(ctx context.Context, client *clientv3.Client, endpoint
 	return c.call(ctx, conn)
 }
 
-func (c *siteCall) call(ctx context.Context, conn grpc.ClientConnInterface) (*standby.Answer, error) {
+func (c *siteCall) call(ctx context.Context, conn grpc.ClientConnInterface) (*protocol.SiteAnswer, error) {
 	if timeout := c.order.Timeout(); timeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, timeout)
 		defer cancel()
 	}
 
-	answer := &standby.Answer{}
-	err := standby.Call(ctx, conn, c.method, c.order, answer)
+	answer := &protocol.SiteAnswer{}
+	err := remote.CallSite(ctx, conn, c.method, c.order, answer)
 	text := strings.TrimPrefix(status.Convert(err).Message(), "dolmen: ")
 	switch status.Code(err) {
 	case codes.OK:
@@ -270,6 +269,6 @@ func (c *siteCall) call(ctx context.Context, conn grpc.ClientConnInterface) (*st
 	return nil, errors.New(text)
 }
 
-func (c *siteCall) print(a *standby.Answer) error {
+func (c *siteCall) print(a *protocol.SiteAnswer) error {
 	return c.form.Print(c.Stdout, a, strings.Join(a.Lines, "\n")+"\n")
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -19,7 +19,7 @@ func (s *loneSite) archiveNow() string {
 	s.t.Helper()
 	s.run(command.StatusOK, "backup now")
 	s.run(command.StatusOK, "backup now") // the first round may have missed the last entries
-	var status writer.Status
+	var status protocol.BackupStatus
 	require.NoError(s.t, json.Unmarshal([]byte(s.run(command.StatusOK, "backup status --json")), &status))
 	return status.Line
 }

@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -21,7 +21,7 @@ type takeOverCall struct {
 }
 
 func takeOverCommand(p *command.Process) *cobra.Command {
-	c := &takeOverCall{siteCall: siteCall{Process: p, method: etcdapi.SiteTakeOver}}
+	c := &takeOverCall{siteCall: siteCall{Process: p, method: protocol.SiteTakeOver}}
 	cmd := c.addFlags(&cobra.Command{
 		Use:   "take-over",
 		Short: "Make a standby the site that accepts writes",
@@ -61,7 +61,7 @@ func (c *takeOverCall) completeOrder(isTerminal bool) error {
 	case c.order.Receipt != "" && !c.cancels:
 		return errors.New("--receipt needs --cancel")
 	case c.cancels && c.drillWrites == "":
-		c.method = etcdapi.SiteCancel
+		c.method = protocol.SiteCancel
 	case c.drillWrites == "":
 		c.asksAboutDrill = isTerminal && !c.yes
 	case !c.order.AcceptsLoss:

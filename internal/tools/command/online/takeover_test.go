@@ -7,15 +7,14 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
-	"github.com/dolmen-io/dolmen/internal/standby"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
 func TestTakeOverFlags(t *testing.T) {
-	withLoss := siteCall{order: standby.Order{AcceptsLoss: true}}
+	withLoss := siteCall{order: protocol.SiteOrder{AcceptsLoss: true}}
 	for want, c := range map[string]takeOverCall{
-		"needs --cancel":           {siteCall: siteCall{order: standby.Order{Receipt: "1"}}},
+		"needs --cancel":           {siteCall: siteCall{order: protocol.SiteOrder{Receipt: "1"}}},
 		"needs --accept-data-loss": {cancels: true, drillWrites: "keep"},
 		"write keep or discard":    {siteCall: withLoss, drillWrites: "drop"},
 	} {
@@ -24,12 +23,12 @@ func TestTakeOverFlags(t *testing.T) {
 
 	c := takeOverCall{cancels: true}
 	require.NoError(t, c.completeOrder(true))
-	require.Equal(t, etcdapi.SiteCancel, c.method)
+	require.Equal(t, protocol.SiteCancel, c.method)
 
 	// A member of an earlier release would keep the drill's writes if the order accepted a loss.
 	c = takeOverCall{siteCall: withLoss, drillWrites: " Discard"}
 	require.NoError(t, c.completeOrder(true))
-	require.Equal(t, standby.Order{DiscardsDrill: true}, c.order)
+	require.Equal(t, protocol.SiteOrder{DiscardsDrill: true}, c.order)
 	require.False(t, c.asksAboutDrill)
 
 	for _, isTerminal := range []bool{false, true} {

@@ -16,11 +16,10 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/api/httpapi"
-	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/console"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
@@ -160,7 +159,7 @@ func (c *session) FindOrigins(ctx context.Context, revisions []int64) map[int64]
 // member has refused because the user is no administrator. If the login fails, found is nil.
 func (c *session) findWriters(
 	ctx context.Context, revisions []int64,
-) (found map[int64]*history.Writer, isWithheld bool) {
+) (found map[int64]*protocol.Writer, isWithheld bool) {
 	m, err := c.openMembers()
 	if err != nil {
 		return nil, false
@@ -201,7 +200,7 @@ func (c *session) ReadBackup(ctx context.Context) (*console.Backup, error) {
 		return nil, err
 	}
 	found := &console.Backup{}
-	if err := m.RequestJSON(ctx, http.MethodGet, httpapi.BackupStatusPath, nil, &found.Status); err != nil {
+	if err := m.RequestJSON(ctx, http.MethodGet, protocol.BackupStatusPath, nil, &found.BackupStatus); err != nil {
 		return nil, classifyRefusal(err)
 	}
 

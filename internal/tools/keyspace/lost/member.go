@@ -10,6 +10,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
@@ -102,7 +103,7 @@ func readSitePage(ctx context.Context, a *remote.Access) (diagnosis.SitePage, er
 	defer c.Close()
 
 	var page diagnosis.StatusPage
-	if err := c.GetJSON(ctx, c.URLs[0]+diagnosis.StatusPath, &page); err != nil || page.Site == nil {
+	if err := c.GetJSON(ctx, c.URLs[0]+protocol.StatusPath, &page); err != nil || page.Site == nil {
 		return diagnosis.SitePage{}, err
 	}
 	return *page.Site, nil

@@ -10,9 +10,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/api/httpapi"
-	"github.com/dolmen-io/dolmen/internal/backup/history"
-	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // Members requests the HTTP pages of members, which tell what etcd's API does not.
@@ -127,16 +125,16 @@ func (w *Writers) Err() error { return errors.Join(slices.Collect(maps.Values(w.
 
 // Find returns which user wrote each of the revisions. It asks one member after the other for the
 // revisions that are still unknown. The result lacks those for which no member has named a writer.
-func (w *Writers) Find(ctx context.Context, revisions []int64) map[int64]*history.Writer {
-	found := map[int64]*history.Writer{}
+func (w *Writers) Find(ctx context.Context, revisions []int64) map[int64]*protocol.Writer {
+	found := map[int64]*protocol.Writer{}
 	remaining := revisions // those whose writers are still unknown
 	for _, member := range w.members.URLs {
 		if len(remaining) == 0 || w.failed[member] != nil {
 			continue
 		}
-		var answer []httpapi.RevisionWriter
+		var answer []protocol.RevisionWriter
 		query := url.Values{"of": formatRevisions(remaining)}.Encode()
-		if err := w.members.GetJSON(ctx, member+httpapi.WritersPath+"?"+query, &answer); err != nil {
+		if err := w.members.GetJSON(ctx, member+protocol.WritersPath+"?"+query, &answer); err != nil {
 			// The member may be down, or run etcd or an older version. Or the user is no
 			// administrator.
 			w.failed[member] = err
@@ -164,12 +162,12 @@ func (w *Writers) Find(ctx context.Context, revisions []int64) map[int64]*histor
 // cluster writes. So BackupStatus asks the members at the endpoints, and then all others, until one
 // of them knows the timeline. If none does, it returns the first status that has the target and the
 // ID of the cluster, or else the first one with the target.
-func (c *Client) BackupStatus(ctx context.Context) writer.Status {
+func (c *Client) BackupStatus(ctx context.Context) protocol.BackupStatus {
 	m, err := c.LogIn()
 	if err != nil {
-		return writer.Status{}
+		return protocol.BackupStatus{}
 	}
-	best := m.improveBackupStatus(ctx, m.URLs, writer.Status{})
+	best := m.improveBackupStatus(ctx, m.URLs, protocol.BackupStatus{})
 	if best.Line == "" { // no member at the endpoints knows the timeline
 		best = m.improveBackupStatus(ctx, c.listOtherURLs(ctx, m.URLs), best)
 	}
@@ -180,8 +178,8 @@ func (c *Client) BackupStatus(ctx context.Context) writer.Status {
 func (c *Client) LacksBackup(ctx context.Context) bool {
 	m, err := c.LogIn()
 	return err == nil && slices.ContainsFunc(m.URLs, func(url string) bool {
-		var s writer.Status
-		return m.GetJSON(ctx, url+httpapi.BackupStatusPath, &s) == nil && !s.Enabled
+		var s protocol.BackupStatus
+		return m.GetJSON(ctx, url+protocol.BackupStatusPath, &s) == nil && !s.Enabled
 	})
 }
 
@@ -191,10 +189,12 @@ func (c *Client) LacksBackup(ctx context.Context) bool {
 // best is the most complete status that the caller has so far. If no member knows the timeline, the
 // result is best or an answer that has replaced it. An answer replaces best if best has no target,
 // or if only the answer has a cluster ID.
-func (m Members) improveBackupStatus(ctx context.Context, urls []string, best writer.Status) writer.Status {
+func (m Members) improveBackupStatus(
+	ctx context.Context, urls []string, best protocol.BackupStatus,
+) protocol.BackupStatus {
 	for _, url := range urls {
-		var s writer.Status
-		if err := m.GetJSON(ctx, url+httpapi.BackupStatusPath, &s); err != nil {
+		var s protocol.BackupStatus
+		if err := m.GetJSON(ctx, url+protocol.BackupStatusPath, &s); err != nil {
 			continue
 		}
 		if s.Line != "" { // the member knows the timeline

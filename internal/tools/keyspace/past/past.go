@@ -11,8 +11,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
-	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/base/when"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 )
 
@@ -39,8 +39,8 @@ type Client struct {
 	// from the archive.
 	Current int64
 
-	clusterID uint64         // the ID that raft uses for the cluster
-	backup    *writer.Status // nil until chooseHistory has asked for it
+	clusterID uint64                 // the ID that raft uses for the cluster
+	backup    *protocol.BackupStatus // nil until chooseHistory has asked for it
 }
 
 // currentRevision is the revision that stands for the current one in a read.

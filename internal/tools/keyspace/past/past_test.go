@@ -17,8 +17,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
-	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/base/when"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
@@ -106,17 +106,17 @@ func (l memberList) MemberList(context.Context, ...clientv3.OpOption) (*clientv3
 // TestOwnHistoryAfterRestart: some members do not know yet which line of the archive they continue.
 // Others are asked, also those that no endpoint names.
 func TestOwnHistoryAfterRestart(t *testing.T) {
-	serve := func(s writer.Status) string {
+	serve := func(s protocol.BackupStatus) string {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			require.NoError(t, json.NewEncoder(w).Encode(s))
 		}))
 		t.Cleanup(server.Close)
 		return server.URL
 	}
-	off := serve(writer.Status{})
-	started := serve(writer.Status{Enabled: true, Target: "s3://bucket/prod"})
-	remembers := serve(writer.Status{Enabled: true, Target: "s3://bucket/prod", Cluster: "prod"})
-	knows := serve(writer.Status{Enabled: true, Target: "s3://bucket/prod", Cluster: "prod", Line: "line"})
+	off := serve(protocol.BackupStatus{})
+	started := serve(protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod"})
+	remembers := serve(protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod", Cluster: "prod"})
+	knows := serve(protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod", Cluster: "prod", Line: "line"})
 	for _, tc := range []struct {
 		endpoints, others []string
 		cluster, line     string
@@ -132,7 +132,8 @@ func TestOwnHistoryAfterRestart(t *testing.T) {
 			LogIn:  func() (Members, error) { return newMembers(tc.endpoints), nil },
 		}}
 		status := c.BackupStatus(t.Context())
-		require.Equal(t, writer.Status{Enabled: true, Target: "s3://bucket/prod", Cluster: tc.cluster, Line: tc.line},
+		require.Equal(t,
+			protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod", Cluster: tc.cluster, Line: tc.line},
 			status)
 	}
 }

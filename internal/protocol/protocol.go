@@ -1,0 +1,19 @@
+// Package protocol has what members and tools say to each other beyond etcd's API: HTTP paths, gRPC
+// methods and metadata, and the JSON types of requests and responses. Members and tools of
+// different releases run together, so the values and the JSON names must not change.
+//
+// The package does no I/O. Pages that come with rules have their types beside these rules, in the
+// packages diagnosis and telemetry. What only members say to each other is in the package peers.
+package protocol
+
+import pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+// LiveViewField is in the metadata of the watch stream of a console's live view. Its responses may
+// be delayed briefly.
+const LiveViewField = "dolmen-console-view"
+
+// SealAction is an action of a DowngradeRequest that only Dolmen has. It seals the cluster: from
+// then on no member can run etcd, and the members may send each other messages that etcd cannot
+// read. This cannot be undone. The request fails with FailedPrecondition while a member runs etcd
+// or does not answer.
+const SealAction pb.DowngradeRequest_DowngradeAction = 100
