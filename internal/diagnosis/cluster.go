@@ -157,6 +157,9 @@ func (m *Member) Health() membership.Health {
 	return membership.Lagging
 }
 
+// keepsUp reports whether the member is known to follow the others.
+func (m *Member) keepsUp() bool { return m.Lag.IsKnown() && membership.KeepsUp(uint64(max(m.Lag, 0))) }
+
 // isBeingReplaced reports whether the replacement of the member has begun.
 func (m *Member) isBeingReplaced() bool {
 	return membership.Member{PeerURLs: m.Listed.GetPeerURLs()}.IsBeingReplaced()

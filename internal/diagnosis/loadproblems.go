@@ -3,8 +3,9 @@ package diagnosis
 import "github.com/dolmen-io/dolmen/internal/telemetry"
 
 const (
-	// maxLag is the number of entries from which on a member lags: etcd refuses requests then.
-	maxLag = 5000
+	// maxUnapplied is how many committed entries a member may have left to apply: etcd refuses
+	// requests beyond that. Its distance from other members is judged by membership.KeepsUp.
+	maxUnapplied = 5000
 	// floodRate is the number of requests per second from which on a client is worth a look.
 	floodRate = 2000
 )
@@ -22,7 +23,7 @@ func loadProblems() []Problem {
 		Command:  showTop,
 		found: func(_ *Cluster, m *Member) bool {
 			return m.Metrics.Value("etcd_server_proposals_committed_total")-
-				m.Metrics.Value("etcd_server_proposals_applied_total") > maxLag
+				m.Metrics.Value("etcd_server_proposals_applied_total") > maxUnapplied
 		},
 	}, {
 		Key: ApplyHang, Severity: Critical, Check: "apply_hang",

@@ -223,7 +223,7 @@ func upgradeProblems() []Problem {
 		Advice: "If it was started with --join, it gets one when another machine joins, " +
 			"unless its log asks for an administrator. Otherwise, give it one",
 		Command: "{ctl} member promote {id}",
-		found:   func(c *Cluster, m *Member) bool { return m.Role == "learner" && m.Lag < maxLag && !c.isReplacing() },
+		found:   func(c *Cluster, m *Member) bool { return m.Role == "learner" && m.keepsUp() && !c.isReplacing() },
 	}, {
 		Key: "etcd-permissions", Severity: Warning, Page: "migration.md#with-users", OfCluster: true,
 		Sentence: "an etcd member checks fewer permissions than Dolmen, so Dolmen may reject " +

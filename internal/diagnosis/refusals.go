@@ -7,8 +7,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// Refusal says why TLS refuses a new connection from a member to another one.
-type Refusal struct {
+// HandshakeFailure says why TLS refuses a new connection from a member to another one.
+type HandshakeFailure struct {
 	// Error is that of the handshake. While authentication is on, only users get it.
 	Error string `json:"error,omitempty"`
 	// IsOwn says that the certificate of the connecting member was refused, not that of the other.
@@ -20,7 +20,7 @@ const UnknownAuthority = "its certificate is signed by an unknown authority: giv
 	"or correct the member's --cert-file"
 
 // refusalTo returns why m cannot make a new connection to another member.
-func (m *Member) refusalTo(other *Member) (r Refusal, isRefused bool) {
+func (m *Member) refusalTo(other *Member) (r HandshakeFailure, isRefused bool) {
 	if m.Page != nil {
 		r, isRefused = m.Page.Refusals[other.ID]
 	}

@@ -10,8 +10,8 @@ import (
 func TestRefusedPeerCertificate(t *testing.T) {
 	const unknownAuthority = "x509: certificate signed by unknown authority"
 	refuse := func(a []Answer, _ []*pb.Member) {
-		a[0].Page.Refusals = map[string]Refusal{"3": {Error: unknownAuthority}}
-		a[2].Page.Refusals = map[string]Refusal{"1": {"bad certificate", true}, "2": {"bad certificate", true}}
+		a[0].Page.Refusals = map[string]HandshakeFailure{"3": {Error: unknownAuthority}}
+		a[2].Page.Refusals = map[string]HandshakeFailure{"1": {"bad certificate", true}, "2": {"bad certificate", true}}
 	}
 	c := linkedCluster("", refuse)
 	require.Zero(t, c.Tolerance().Failures)

@@ -26,7 +26,7 @@ type StatusPage struct {
 	// Forwards says that the member has other members execute the requests of its clients.
 	Forwards bool `json:"forwards"`
 	// Refusals has the members to which TLS refuses a new connection from this one, by ID.
-	Refusals map[string]Refusal `json:"refusals,omitempty"`
+	Refusals map[string]HandshakeFailure `json:"refusals,omitempty"`
 	// Revision is the member's current revision, as in its metrics. It is 0 for older versions.
 	Revision int64 `json:"revision,omitempty"`
 	// NeededEtcdPatch is "" unless authentication is on and an etcd member checks fewer permissions

@@ -48,7 +48,7 @@ type Progress struct {
 	KnowsLeader bool   `json:"knowsLeader"`
 
 	// Refusal is set if the member is sound, but accepts no calls from the asking member.
-	Refusal request.Refusal `json:"refusal,omitempty"`
+	Refusal request.SettingError `json:"refusal,omitempty"`
 
 	// Standing is nil for older versions.
 	Standing *Standing `json:"standing,omitempty"`
@@ -109,7 +109,7 @@ type Forwarder struct {
 		sync.Mutex
 
 		// logged has the refusals that were logged, at most maxRefusals.
-		logged []request.Refusal
+		logged []request.SettingError
 	}
 }
 
@@ -233,7 +233,7 @@ func (f *Forwarder) logChange(forwards bool) {
 }
 
 // logRefusal logs each reason once.
-func (f *Forwarder) logRefusal(m membership.Member, reason request.Refusal) {
+func (f *Forwarder) logRefusal(m membership.Member, reason request.SettingError) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if len(f.mu.logged) >= maxRefusals || slices.Contains(f.mu.logged, reason) {
@@ -412,7 +412,7 @@ func (f *Forwarder) Forward(
 
 	for _, t := range f.view.Load().targets {
 		res, err := f.cfg.Send(ctx, t.member, call, reserve)
-		if refusal, ok := errors.AsType[request.Refusal](err); ok {
+		if refusal, ok := errors.AsType[request.SettingError](err); ok {
 			f.logRefusal(t.member, refusal)
 		}
 		if errors.Is(err, request.ErrNotForwarded) {

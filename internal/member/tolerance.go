@@ -28,7 +28,7 @@ type CertificateState struct {
 	// Epoch changes whenever the others must try a new handshake with the member.
 	Epoch string
 	// Refusals has the members to which TLS refuses a new connection, by ID.
-	Refusals map[uint64]diagnosis.Refusal
+	Refusals map[uint64]diagnosis.HandshakeFailure
 }
 
 // TLSEpochOf returns the TLSEpoch of another member in the last round of Run, "" if it has none.

@@ -36,11 +36,11 @@ const (
 	// statusNotBegun is the HTTP status for a call that the member has not begun to execute.
 	statusNotBegun = http.StatusMisdirectedRequest
 
-	// statusRefused is statusNotBegun for a request.Refusal, which is in the body.
+	// statusRefused is statusNotBegun for a request.SettingError, which is in the body.
 	statusRefused = http.StatusForbidden
 )
 
-const errClearText request.Refusal = "a password that has arrived with TLS is not forwarded without it; " +
+const errClearText request.SettingError = "a password that has arrived with TLS is not forwarded without it; " +
 	"give the members https peer URLs"
 
 // Progress asks another member whether it can execute forwarded calls. The result is zero for
@@ -60,7 +60,8 @@ func (c *Client) Forward(
 	ctx context.Context, m membership.Member, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (request.ForwardedResult, error) {
 	// Try the next URL only if the call has not begun. notBegun is the error to return if no URL
-	// accepts the call. A request.Refusal replaces the general error, because it names the reason.
+	// accepts the call. A request.SettingError replaces the general error, because it names the
+	// reason.
 	notBegun := request.ErrNotForwarded
 	for _, url := range m.PeerURLs {
 		isConfidential := strings.HasPrefix(url, "https:") || strings.HasPrefix(url, "unix")
@@ -73,7 +74,7 @@ func (c *Client) Forward(
 		if !errors.Is(err, request.ErrNotForwarded) {
 			return res, err
 		}
-		if refusal, ok := errors.AsType[request.Refusal](err); ok {
+		if refusal, ok := errors.AsType[request.SettingError](err); ok {
 			notBegun = refusal
 		}
 		c.lg.Debug("could not forward a request", zap.String("url", url), zap.Error(err))
@@ -83,7 +84,7 @@ func (c *Client) Forward(
 
 // forwardToURL sends a call to one peer URL of a member, and returns its result. It calls reserve
 // with the size of the response before it reads it. The error matches request.ErrNotForwarded only
-// if the call has certainly not begun. Every request.Refusal matches that error.
+// if the call has certainly not begun. Every request.SettingError matches that error.
 func (c *Client) forwardToURL(
 	ctx context.Context, url string, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (result request.ForwardedResult, err error) {
@@ -146,7 +147,7 @@ func notBegunError(res *http.Response) error {
 	switch res.StatusCode {
 	case statusRefused:
 		reason, _ := io.ReadAll(io.LimitReader(res.Body, maxReasonBytes))
-		return request.Refusal(bytes.TrimSpace(reason))
+		return request.SettingError(bytes.TrimSpace(reason))
 	case statusNotBegun, http.StatusNotFound, http.StatusPreconditionFailed:
 		// 404 comes from a member that lacks forwardPath, and 412 from a member of another cluster.
 		reason, _ := io.ReadAll(io.LimitReader(res.Body, maxReasonBytes))
@@ -240,7 +241,7 @@ func (c ForwardingConfig) serveCall(w http.ResponseWriter, r *http.Request) {
 // refuseCall tells the sender that its call has not begun, and why.
 func refuseCall(w http.ResponseWriter, reason error) {
 	status := statusNotBegun
-	if _, lasts := errors.AsType[request.Refusal](reason); lasts {
+	if _, lasts := errors.AsType[request.SettingError](reason); lasts {
 		status = statusRefused
 	}
 	// The length lets the sender read the whole response while it still sends heartbeats.

@@ -134,7 +134,7 @@ func TestForwardWaitingCall(t *testing.T) {
 	waiting := request.ForwardedCall{MayWait: true}
 
 	t.Run("is refused", func(t *testing.T) {
-		const refusal request.Refusal = "change a setting"
+		const refusal request.SettingError = "change a setting"
 		address := serveCalls(t, "tcp", "127.0.0.1:0", func(context.Context) error { return refusal })
 		require.ErrorIs(t, forwardTo(t, "http://"+address, waiting), refusal)
 	})

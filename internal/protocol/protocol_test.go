@@ -27,8 +27,10 @@ func TestJSON(t *testing.T) {
 			Enabled: true, BackupCounters: BackupCounters{Gaps: 1}, BackupErrors: BackupErrors{Error: "b"},
 			Drill: DrillStatus{DrillResult: DrillResult{Failure: "a"}},
 		},
-		`{"confirmed":true,"accepts_loss":true}`:                          SiteOrder{IsConfirmed: true, AcceptsLoss: true},
-		`{"says":["a"],"done":false,"role":"","revision":0,"member":"5"}`: SiteAnswer{Lines: []string{"a"}, Member: 5},
+		`{"confirmed":true,"accepts_loss":true}`: SiteOrder{IsConfirmed: true, AcceptsLoss: true},
+		`{"says":["a"],"done":false,"role":"","revision":0,"member":"5"}`: SiteAnswer{
+			Lines: []string{"a"}, Member: 5,
+		},
 	} {
 		got, err := json.Marshal(value)
 		require.NoError(t, err)

@@ -9,15 +9,15 @@ var ErrNotForwarded = errors.New("no other member has accepted the request")
 // ErrNoSlot says that a call was not forwarded in time, because too many others were in flight.
 var ErrNoSlot = errors.New("too many forwarded requests are in flight")
 
-// Refusal is an ErrNotForwarded that lasts until an operator changes a setting. Its text names the
-// setting, and is the same for all calls.
-type Refusal string
+// SettingError is an ErrNotForwarded that lasts until an operator changes a setting. Its text names
+// the setting, and is the same for all calls.
+type SettingError string
 
 // Error implements error.
-func (r Refusal) Error() string { return string(r) }
+func (r SettingError) Error() string { return string(r) }
 
 // Unwrap returns ErrNotForwarded.
-func (Refusal) Unwrap() error { return ErrNotForwarded }
+func (SettingError) Unwrap() error { return ErrNotForwarded }
 
 // ForwardedCall is a call of a client that one member passes on to another.
 type ForwardedCall struct {

@@ -135,8 +135,8 @@ func (s *statusPages) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 
 // describeRefusals returns StatusPage.Refusals. Their errors can have names and addresses, which
 // only users may see.
-func (s *statusPages) describeRefusals(isUser bool) map[string]diagnosis.Refusal {
-	all := map[string]diagnosis.Refusal{}
+func (s *statusPages) describeRefusals(isUser bool) map[string]diagnosis.HandshakeFailure {
+	all := map[string]diagnosis.HandshakeFailure{}
 	for id, refusal := range s.serving.handshakes.Refusals() {
 		if !isUser {
 			refusal.Error = ""

@@ -64,7 +64,7 @@ func serve[Req, Resp any](
 }
 
 // refuse returns the error for a request that has changed nothing.
-func refuse(format string, args ...any) error { return site.Refusal(fmt.Sprintf(format, args...)) }
+func refuse(format string, args ...any) error { return site.RoleError(fmt.Sprintf(format, args...)) }
 
 // tellPosition answers a question.
 func (s *Site) tellPosition(ctx context.Context, q question) (*position, error) {

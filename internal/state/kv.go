@@ -3,10 +3,10 @@ package state
 import (
 	"errors"
 	"fmt"
-	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
@@ -30,7 +30,7 @@ var rejections = []error{
 
 // classifyError returns rejections unchanged, and marks all other errors as fatal.
 func classifyError(err error) error {
-	if err == nil || slices.ContainsFunc(rejections, func(r error) bool { return errors.Is(err, r) }) {
+	if err == nil || errs.IsAny(err, rejections...) {
 		return err
 	}
 	return fatalError{err}

@@ -28,9 +28,9 @@ import (
 const identifyMethod = "/dolmen.Forwarding/Identify"
 
 const (
-	errUnverified request.Refusal = "clients have certificates, so members need them too; " +
+	errUnverified request.SettingError = "clients have certificates, so members need them too; " +
 		"give all members https peer URLs and --peer-trusted-ca-file"
-	errNotAudited request.Refusal = "the audit log of the other member would omit a request; " +
+	errNotAudited request.SettingError = "the audit log of the other member would omit a request; " +
 		"give all members the same audit settings"
 )
 
@@ -85,7 +85,7 @@ func NewExecutor(s *Services, needsCertificate bool, appliedIndex func() uint64,
 
 // Refusal returns the reason for which all calls of a sender are refused, "" if there is none.
 // isVerified is as for Execute.
-func (e *Executor) Refusal(isVerified bool) request.Refusal {
+func (e *Executor) Refusal(isVerified bool) request.SettingError {
 	if e.needsCertificate && !isVerified {
 		return errUnverified
 	}

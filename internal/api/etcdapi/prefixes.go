@@ -35,7 +35,7 @@ func (w *write) checkPrefixLimits(ctx context.Context, who auth.Identity, users 
 		return nil
 	}
 
-	if refused, ok := errors.AsType[*prefixes.Refusal](err); ok {
+	if refused, ok := errors.AsType[*prefixes.LimitError](err); ok {
 		err = refused.Unwrap()
 	}
 	if !request.MayBlock(ctx) && w.waitsForRate(err) {

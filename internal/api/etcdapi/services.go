@@ -406,7 +406,7 @@ var (
 // decides:
 //
 //   - An error in the table statuses becomes the error that etcd's clients recognize.
-//   - A site.Refusal gets the code FailedPrecondition.
+//   - A site.RoleError gets the code FailedPrecondition.
 //   - An error of a context gets the code Canceled or DeadlineExceeded.
 //   - An error that has a gRPC status keeps it.
 //   - Any other error gets the code Unknown.
@@ -420,7 +420,7 @@ func toStatus(err error) error {
 		}
 	}
 
-	if refused, ok := errors.AsType[site.Refusal](err); ok {
+	if refused, ok := errors.AsType[site.RoleError](err); ok {
 		return status.Error(codes.FailedPrecondition, refused.Error())
 	}
 

@@ -89,7 +89,8 @@ func (s *Services) checkStandbyReader(ctx context.Context, v *state.View) error 
 	if err != nil || v.Auth.IsAdmin(who.User) {
 		return err
 	}
-	return site.Refusal(fmt.Sprintf("this standby serves only root until it has the current users of %v", v.Site.Other))
+	return site.RoleError(
+		fmt.Sprintf("this standby serves only root until it has the current users of %v", v.Site.Other))
 }
 
 // admitStandbyReader is checkStandbyReader for a request that needs no view.

@@ -40,9 +40,10 @@ func (p *limitedPut) comparePrefix(other *limitedPut) int {
 	return cmp.Or(cmp.Compare(p.rule, other.rule), bytes.Compare(p.key[:p.prefixLen], other.key[:other.prefixLen]))
 }
 
-// Admit checks the puts of a request against the limits of their prefixes. It returns a *Refusal if
-// they exceed one. It judges a transaction by the puts of all its branches, because this member may
-// lag, and so cannot tell which branch will run. If the Flight is not nil, the caller must end it.
+// Admit checks the puts of a request against the limits of their prefixes. It returns a *LimitError
+// if they exceed one. It judges a transaction by the puts of all its branches, because this member
+// may lag, and so cannot tell which branch will run. If the Flight is not nil, the caller must end
+// it.
 //
 // The check needs counts that are nearly up to date. So Admit first waits until the keys are
 // counted, and until the prefixes have room for another write in flight. It then has the errors of
@@ -121,7 +122,7 @@ func isCertainlyDenied(puts []limitedPut, who auth.Identity, users *auth.View) b
 }
 
 // recordRefusal counts a refusal, and returns it as the user may see it.
-func (t *Tracker) recordRefusal(r *Refusal, who auth.Identity, users *auth.View) *Refusal {
+func (t *Tracker) recordRefusal(r *LimitError, who auth.Identity, users *auth.View) *LimitError {
 	t.refusals[r.kind].Add(1)
 	t.lastRefusal.Store(r)
 	if !users.Enabled() || r.isVisibleTo(who, users) {
@@ -204,7 +205,7 @@ func sortPuts(puts []limitedPut) {
 // judge checks the sorted puts of a request against the limits of their prefixes, and returns nil
 // if they pass. It checks the rates last, so that a request that is refused for its size uses up no
 // rate.
-func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
+func (t *Tracker) judge(tab *table, puts []limitedPut) *LimitError {
 	for from := 0; from < len(puts); {
 		to := prefixEnd(puts, from)
 		if r := t.judgeSize(tab, puts[from:to]); r != nil {

@@ -30,8 +30,8 @@ func (k kind) reason() refusal.Reason {
 	return [numKinds]refusal.Reason{refusal.PrefixBytes, refusal.PrefixBytes, refusal.PrefixKeys, refusal.Rate}[k]
 }
 
-// Refusal is the error for a request that exceeds a limit.
-type Refusal struct {
+// LimitError is the error for a request that exceeds a limit.
+type LimitError struct {
 	kind kind
 	rule prefix.Rule
 
@@ -55,14 +55,14 @@ type Refusal struct {
 }
 
 // refuse returns the refusal of a put, and counts it for its group.
-func (t *table) refuse(p *limitedPut, k kind, has, added int64) *Refusal {
+func (t *table) refuse(p *limitedPut, k kind, has, added int64) *LimitError {
 	if g := p.group; g != nil {
 		g.refused.Add(1)
 		if k == kindBytes {
 			g.wanted.Store(added)
 		}
 	}
-	return &Refusal{kind: k, rule: t.rules.List()[p.rule], name: string(p.key[:p.prefixLen]), has: has, added: added}
+	return &LimitError{kind: k, rule: t.rules.List()[p.rule], name: string(p.key[:p.prefixLen]), has: has, added: added}
 }
 
 // isCompactionEnough reports whether a compaction alone is the right advice for new keys of a size.
@@ -74,7 +74,7 @@ func isCompactionEnough(limit *prefix.Limit, has mvcc.Usage, added int64) bool {
 }
 
 // isVisibleTo reports whether a user may read or write all keys that the usage is about.
-func (r *Refusal) isVisibleTo(who auth.Identity, users *auth.View) bool {
+func (r *LimitError) isVisibleTo(who auth.Identity, users *auth.View) bool {
 	if r.name == "" {
 		return users.CheckAdmin(who) == nil
 	}
@@ -85,17 +85,17 @@ func (r *Refusal) isVisibleTo(who auth.Identity, users *auth.View) bool {
 }
 
 // Error implements error.
-func (r *Refusal) Error() string { return refusal.Message(r.explain()) }
+func (r *LimitError) Error() string { return refusal.Message(r.explain()) }
 
 // Unwrap returns the error for the client, which has the reason.
-func (r *Refusal) Unwrap() error {
+func (r *LimitError) Unwrap() error {
 	cause, advice := r.explain()
 	return refusal.New(r.kind.reason(), cause, advice)
 }
 
 // explain returns the cause of the refusal, and advice for the user. Neither text may resemble
 // etcd's "database space exceeded": operators would then defragment, which does not help here.
-func (r *Refusal) explain() (cause, advice string) {
+func (r *LimitError) explain() (cause, advice string) {
 	subject := "prefix " + prefix.Escape(r.name)
 	if r.name == "" { // the limit is shared by the rule's prefixes that have no group of their own
 		subject = "the group of further prefixes " + r.rule.Pattern

@@ -28,7 +28,7 @@ const (
 //   - New keys must fit into the limit together with all revisions.
 //   - Larger values must fit into it together with the current data, except for small growth.
 //   - All puts are refused while the old revisions alone exceed it.
-func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
+func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *LimitError {
 	first := &puts[0]
 	limit := tab.ruleRoots[first.rule].limit
 	var has mvcc.Usage // zero if the prefix has no data yet

@@ -56,7 +56,7 @@ type Tracker struct {
 	flights *flights
 
 	refusals    [numKinds]atomic.Int64
-	lastRefusal atomic.Pointer[Refusal]
+	lastRefusal atomic.Pointer[LimitError]
 
 	// mu also guards the marks of the current table and of its groups. The applier never takes it.
 	mu struct {

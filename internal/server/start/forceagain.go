@@ -8,6 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -31,7 +32,7 @@ func (s Starter) ForceRecordPath() string { return absolute(datadir.ForceRecordP
 // and nil when ctx ends. The member must have started with that flag.
 func (s Starter) AwaitForceRequest(ctx context.Context) error {
 	fsys := s.Disk.FileSystem()
-	for sleep(ctx, forceRecordInterval) == nil {
+	for deadline.Sleep(ctx, forceRecordInterval) {
 		if _, err := fsys.Stat(datadir.ForceRecordPath(s.memberDir())); !errors.Is(err, fs.ErrNotExist) {
 			continue
 		}

@@ -22,6 +22,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -170,8 +171,8 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			g.logWait(wait, cause)
 		}
 
-		if err := sleep(ctx, interval); err != nil {
-			return config.InitialCluster{}, err
+		if !deadline.Sleep(ctx, interval) {
+			return config.InitialCluster{}, ctx.Err()
 		}
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/etcd/pkg/v3/netutil"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -91,7 +92,7 @@ func (s Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 			noAnswer, flags)
 	}
 
-	deadline := time.Now().Add(startingTimeout)
+	giveUp := time.Now().Add(startingTimeout)
 	for {
 		running, reasons, starting := s.askAny(ctx, urls)
 		switch {
@@ -103,7 +104,7 @@ func (s Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 				noAnswer, flags, errors.Join(reasons...))
 		}
 
-		if err := sleep(ctx, askInterval); err != nil || time.Now().After(deadline) {
+		if !deadline.Sleep(ctx, askInterval) || time.Now().After(giveUp) {
 			return runningCluster{}, fmt.Errorf(
 				"failed to get raft cluster member(s) from the given URLs: the other members are starting, and none "+
 					"of them has read its raft log yet; try again: %w", errors.Join(reasons...))

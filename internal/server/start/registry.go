@@ -15,6 +15,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -97,18 +98,6 @@ func (r Registry) Join(ctx context.Context, lg *zap.Logger, self config.InitialC
 	}
 	lg.Info("discovery joined cluster successfully", zap.String("cluster", cluster))
 	return cluster, nil
-}
-
-// sleep returns after the duration d, or with an error when ctx ends.
-func sleep(ctx context.Context, d time.Duration) error {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }
 
 // join registers this member, and waits until the registry has all members of the new cluster. It
@@ -203,8 +192,8 @@ func (j *registryJoiner) retry(ctx context.Context, what string, do func(context
 
 		j.lg.Warn("retry connecting to discovery service", zap.String("reason", what),
 			zap.Duration("backoff", j.backoff), zap.Error(err))
-		if err := sleep(ctx, j.backoff); err != nil {
-			return err
+		if !deadline.Sleep(ctx, j.backoff) {
+			return ctx.Err()
 		}
 		j.backoff = min(2*j.backoff, maxBackoff)
 	}

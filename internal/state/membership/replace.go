@@ -54,10 +54,15 @@ const (
 // entries that are written while the caller queries the members.
 const maxHealthyLag = 1000
 
-// HasCaughtUp reports whether a member that has the log up to an index is healthy. last is the
-// index of the last entry. As in etcd, a member that lacks a tenth of the log has not caught up.
+// KeepsUp reports whether a member that lacks lag entries of the log follows the others.
+func KeepsUp(lag uint64) bool { return lag < maxHealthyLag }
+
+// HasCaughtUp reports whether a membership change may rely on a member that has the log up to an
+// index. last is the index of the last entry. The member must keep up, and lack at most a tenth of
+// the log, because leaders refuse to promote it otherwise. In a short log, a few entries in flight
+// exceed that tenth. So use this only to wait, and KeepsUp to report on a member.
 func HasCaughtUp(index, last uint64) bool {
-	return index >= last || last-index < maxHealthyLag && 10*(last-index) <= last
+	return index >= last || KeepsUp(last-index) && 10*(last-index) <= last
 }
 
 // MayLackVote reports whether a replacement may have ended between its last two changes: there is

@@ -181,31 +181,32 @@ func (r *Record) SharesLeases() bool {
 	return r.Role == Primary && len(r.Other.Endpoints) > 0 && r.Fork != 0 && r.JumpedTo <= r.Fork
 }
 
-// Refusal rejects a request because of the site's role. The request has had no effect.
-type Refusal string
+// RoleError rejects a request because of the site's role. The request has had no effect.
+type RoleError string
 
 // Error implements error.
-func (r Refusal) Error() string { return "dolmen: " + string(r) }
+func (r RoleError) Error() string { return "dolmen: " + string(r) }
 
-// CheckWritable returns a Refusal unless the site accepts writes and renewals.
+// CheckWritable returns a RoleError unless the site accepts writes and renewals.
 func (r *Record) CheckWritable() error {
 	switch r.Role {
 	case Standby:
-		return Refusal(fmt.Sprintf("this cluster is a read-only standby; write to its source, %v", r.Other))
+		return RoleError(fmt.Sprintf("this cluster is a read-only standby; write to its source, %v", r.Other))
 	case Fenced:
-		return Refusal(fmt.Sprintf("this cluster is fenced, because %v has taken over; use that one", r.Other))
+		return RoleError(fmt.Sprintf("this cluster is fenced, because %v has taken over; use that one", r.Other))
 	}
 	return nil
 }
 
-// CheckCurrent returns a Refusal if the site gets no more changes, and so serves neither watches nor
-// linearizable reads.
+// CheckCurrent returns a RoleError if the site gets no more changes, and so serves neither watches
+// nor linearizable reads.
 func (r *Record) CheckCurrent() error {
 	switch {
 	case r.Role == Fenced:
 		return r.CheckWritable()
 	case r.Following.Stopped != "":
-		return Refusal("this standby has stopped following, and serves only serializable reads: " + r.Following.Stopped)
+		return RoleError("this standby has stopped following, and serves only serializable reads: " +
+			r.Following.Stopped)
 	}
 	return nil
 }

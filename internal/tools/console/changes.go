@@ -76,10 +76,11 @@ func (r *reader) parseSince() (w when.When, exact string, err error) {
 	// The name of a point in an archive is refused, because the point may be of another cluster.
 	switch {
 	case err != nil || w == when.When{} || w.Point != "":
-		return w, "", refusal{http.StatusBadRequest, errors.New(
+		return w, "", requestError{http.StatusBadRequest, errors.New(
 			"the time is not understood; write it as in 10m, 14:03 or 2026-12-19 14:03, or give a revision")}
 	case w.Time.After(time.Now()):
-		return w, "", refusal{http.StatusBadRequest, errors.New("this time is still to come; choose an earlier one")}
+		return w, "", requestError{http.StatusBadRequest, errors.New(
+			"this time is still to come; choose an earlier one")}
 	case w.Revision > 0:
 		return w, formatNumber(w.Revision), nil
 	}
@@ -328,7 +329,7 @@ func (r *reader) writeUndo(ctx context.Context, s selection, u past.Undo) (strin
 func withoutKeys() revert.State { return revert.State{Saved: revert.NewSavedKeys("")} }
 
 // errDeleteAll is the error for a deletion without a key or prefix.
-var errDeleteAll = refusal{
+var errDeleteAll = requestError{
 	http.StatusBadRequest, errors.New("the console does not delete all keys; choose a key or a folder"),
 }
 

@@ -31,7 +31,7 @@ func (r *reader) readNew(ctx context.Context) (page, error) {
 
 // errRegistry is the error for a new key among the objects of Kubernetes. Its API server cannot
 // list a kind of objects if one of them is plain text.
-var errRegistry = refusal{
+var errRegistry = requestError{
 	http.StatusUnprocessableEntity,
 	errors.New("the console creates no keys among the objects of Kubernetes; use kubectl, or restore a deleted object from its versions"),
 }

@@ -140,7 +140,7 @@ func (r *reader) readEditVersions(
 			return nil, nil, err
 		}
 		if existed := shown.ModRevision != 0; !existed {
-			return nil, nil, refusal{http.StatusNotFound, errors.New("the key did not exist at this revision")}
+			return nil, nil, requestError{http.StatusNotFound, errors.New("the key did not exist at this revision")}
 		}
 	}
 

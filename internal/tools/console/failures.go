@@ -11,8 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 )
 
-// refusal is an error that the request has caused, and not the cluster.
-type refusal struct {
+// requestError is an error that the request has caused, and not the cluster.
+type requestError struct {
 	status int // of HTTP, 4xx
 	error
 }
@@ -20,13 +20,15 @@ type refusal struct {
 var (
 	// errWriteDenied tells a denied write from a denied read, for which the cluster has the same
 	// error.
-	errWriteDenied = refusal{
+	errWriteDenied = requestError{
 		http.StatusForbidden, errors.New("permission denied: your roles do not let you write this key"),
 	}
-	errIncompleteForm  = refusal{http.StatusBadRequest, errors.New("the form is incomplete")}
-	errOutdatedPreview = refusal{http.StatusConflict, errors.New("the preview is outdated; open it again")}
+	errIncompleteForm  = requestError{http.StatusBadRequest, errors.New("the form is incomplete")}
+	errOutdatedPreview = requestError{http.StatusConflict, errors.New("the preview is outdated; open it again")}
 	// errUndoConflict is the error of an undo after another write.
-	errUndoConflict = refusal{http.StatusConflict, errors.New("the key has changed meanwhile, so nothing was undone")}
+	errUndoConflict = requestError{
+		http.StatusConflict, errors.New("the key has changed meanwhile, so nothing was undone"),
+	}
 )
 
 // ErrLoginTimeout is the error of a ConnectFunc whose login gets no answer.
@@ -68,38 +70,38 @@ func needsSignIn(err error) bool {
 // findRefusal returns the HTTP status and the text for an error that the request has caused, such
 // as a wrong password or a compacted revision. ok is false for all other errors, which count as
 // failures of the cluster or of the connection to it.
-func findRefusal(err error) (found refusal, ok bool) {
+func findRefusal(err error) (found requestError, ok bool) {
 	switch known := rpctypes.Error(err); {
-	case errors.As(err, &found): // err is a refusal already
+	case errors.As(err, &found): // err is a requestError already
 	case findSiteRefusal(err) != "":
-		found = refusal{http.StatusConflict, errors.New(findSiteRefusal(err))}
+		found = requestError{http.StatusConflict, errors.New(findSiteRefusal(err))}
 	case errors.Is(known, rpctypes.ErrAuthFailed):
-		found = refusal{
+		found = requestError{
 			http.StatusForbidden,
 			errors.New("the name or the password is wrong; try again, or ask an administrator for a new password"),
 		}
 	case isUnknownUser(err):
-		found = refusal{
+		found = requestError{
 			http.StatusForbidden,
 			errors.New(
 				"the certificate names no user of the cluster; sign in, or ask an administrator to add a user with its common name"),
 		}
 	case isDenied(err) || needsSignIn(err):
-		found = refusal{http.StatusForbidden, known}
+		found = requestError{http.StatusForbidden, known}
 	case errors.Is(known, rpctypes.ErrEmptyKey):
-		found = refusal{http.StatusBadRequest, errors.New("the address names no key; add key=NAME")}
+		found = requestError{http.StatusBadRequest, errors.New("the address names no key; add key=NAME")}
 	case errors.Is(known, rpctypes.ErrFutureRev):
-		found = refusal{
+		found = requestError{
 			http.StatusNotFound, errors.New("the cluster has not reached this revision; choose an earlier one"),
 		}
 	case errors.Is(known, rpctypes.ErrCompacted) || errors.As(err, new(*revert.CompactedError)) ||
 		errors.As(err, new(*MissingStateError)):
-		found = refusal{
+		found = requestError{
 			http.StatusGone, errors.New("the required revision has been compacted, so the cluster no longer has it"),
 		}
 	case errors.Is(known, rpctypes.ErrRequestTooLarge) || strings.Contains(err.Error(), "message larger than max"):
 		// gRPC has no sentinel for its limit
-		found = refusal{
+		found = requestError{
 			http.StatusRequestEntityTooLarge,
 			errors.New("the request is too large for the cluster; shorten the key or the value"),
 		}

@@ -40,7 +40,7 @@ const (
 	maxWaiting = 64
 )
 
-var errManyWaiting = refusal{
+var errManyWaiting = requestError{
 	http.StatusTooManyRequests, errors.New("too many of your requests are waiting; try again in a minute"),
 }
 

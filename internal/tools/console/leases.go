@@ -89,7 +89,7 @@ func (r *reader) readLeases(ctx context.Context) (page, error) {
 func (r *reader) readLease(ctx context.Context) (page, error) {
 	id, err := strconv.ParseInt(r.query.Get("id"), 16, 64)
 	if err != nil {
-		return page{}, refusal{
+		return page{}, requestError{
 			http.StatusBadRequest,
 			errors.New("the address has no ID of a lease; add id= with up to 16 hexadecimal digits"),
 		}
@@ -107,7 +107,7 @@ func (r *reader) readLease(ctx context.Context) (page, error) {
 			return p, err
 		}
 		if own[id] == nil && !body.IsCut {
-			return p, refusal{
+			return p, requestError{
 				http.StatusForbidden,
 				errors.New("permission denied: this lease has keys that your roles do not let you read"),
 			}

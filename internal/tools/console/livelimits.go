@@ -22,7 +22,7 @@ const (
 )
 
 var (
-	errManyLiveViews = refusal{
+	errManyLiveViews = requestError{
 		http.StatusTooManyRequests, errors.New("the console has too many live views; close one, or try again later"),
 	}
 	errViewEvicted = errors.New("this live view was closed to make room for another user; you had the most of them")

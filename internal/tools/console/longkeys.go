@@ -73,7 +73,7 @@ func (r *reader) expandKey(ctx context.Context) error {
 			return nil
 		}
 	}
-	return refusal{
+	return requestError{
 		http.StatusNotFound, errors.New("this long key was deleted, or too many keys have the same beginning"),
 	}
 }

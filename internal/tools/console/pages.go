@@ -182,9 +182,9 @@ func (r *reader) readPage(ctx context.Context, name string) (page, error) {
 func parseForm(r *http.Request) error {
 	switch err := r.ParseForm(); {
 	case errors.As(err, new(*http.MaxBytesError)):
-		return refusal{http.StatusRequestEntityTooLarge, errors.New("the form is too large")}
+		return requestError{http.StatusRequestEntityTooLarge, errors.New("the form is too large")}
 	case err != nil:
-		return refusal{
+		return requestError{
 			http.StatusBadRequest, errors.New(chooseLanguage(r).say("the address or the form is malformed: %v", err)),
 		}
 	}
@@ -213,7 +213,7 @@ func newReader(c Cluster, query url.Values, l language) *reader {
 func (r *reader) number(name string) int64 {
 	n, err := strconv.ParseInt(cmp.Or(r.query.Get(name), "0"), 10, 64)
 	if err != nil || n < 0 {
-		r.badNumber = refusal{
+		r.badNumber = requestError{
 			http.StatusBadRequest, errors.New(r.say("the parameter %s must be a whole number from 0 to 2^63-1", name)),
 		}
 		return 0

@@ -26,7 +26,7 @@ const (
 )
 
 // errPlanTooLarge is the error for more changes than a page makes.
-var errPlanTooLarge = refusal{
+var errPlanTooLarge = requestError{
 	http.StatusRequestEntityTooLarge,
 	errors.New("these are more than 100,000 keys or 256 MiB; choose a smaller folder, or use the command below"),
 }

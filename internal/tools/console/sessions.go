@@ -21,7 +21,7 @@ const (
 )
 
 // errSessionEnded is the error of a request whose session has ended while it was served.
-var errSessionEnded = refusal{http.StatusForbidden, errors.New("the session has ended; load the page again")}
+var errSessionEnded = requestError{http.StatusForbidden, errors.New("the session has ended; load the page again")}
 
 // sessionKey identifies a session.
 type sessionKey struct {

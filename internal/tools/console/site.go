@@ -90,7 +90,7 @@ func (r *reader) readPageOfSite(ctx context.Context, name string, role site.Role
 	}[role]
 	if !(&site.Record{Role: role}).IsWritable() {
 		if changesKeys(http.MethodGet, name) {
-			return page{}, refusal{http.StatusConflict, errors.New(notice)}
+			return page{}, requestError{http.StatusConflict, errors.New(notice)}
 		}
 		r.isReadOnly = true
 	}
@@ -107,7 +107,7 @@ func findSiteRefusal(err error) string {
 	if !errors.As(err, &remote) || remote.GRPCStatus().Code() != codes.FailedPrecondition {
 		return ""
 	}
-	if sentence, isOwn := strings.CutPrefix(remote.GRPCStatus().Message(), site.Refusal("").Error()); isOwn {
+	if sentence, isOwn := strings.CutPrefix(remote.GRPCStatus().Message(), site.RoleError("").Error()); isOwn {
 		return sentence
 	}
 	return ""

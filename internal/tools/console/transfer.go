@@ -145,7 +145,7 @@ type uploads struct {
 // turn.
 func (us *uploads) receive(w http.ResponseWriter, r *http.Request, owner string) (*upload, error) {
 	if !us.receiving.tryAcquire(owner) {
-		return nil, refusal{
+		return nil, requestError{
 			http.StatusTooManyRequests, errors.New("the console is receiving other files; try again in a minute"),
 		}
 	}
@@ -157,7 +157,7 @@ func (us *uploads) receive(w http.ResponseWriter, r *http.Request, owner string)
 	u, err := readUpload(r)
 	switch {
 	case errors.As(err, new(*http.MaxBytesError)):
-		return nil, refusal{
+		return nil, requestError{
 			http.StatusRequestEntityTooLarge, errors.New("the file is larger than 16 MiB; use dolmen import"),
 		}
 	case err != nil:
@@ -197,7 +197,7 @@ func (us *uploads) find(c Cluster, id string) (*upload, error) {
 			return u, nil
 		}
 	}
-	return nil, refusal{http.StatusGone, errors.New("the console no longer has the file; choose it again")}
+	return nil, requestError{http.StatusGone, errors.New("the console no longer has the file; choose it again")}
 }
 
 // serveUpload receives a file to import and keeps it in memory. It redirects the browser to the
@@ -272,7 +272,7 @@ func (r *reader) explainDenial(err error) error {
 	if denied.IsWrite {
 		text = r.say("you may not write the key %s in line %d of the file", key, denied.Line)
 	}
-	return refusal{http.StatusForbidden, errors.New(text)}
+	return requestError{http.StatusForbidden, errors.New(text)}
 }
 
 // importWriter is an import whose Write names a denied key in the language of the page.
@@ -309,7 +309,7 @@ func (r *reader) planImport(
 
 	found, err := i.Steps(ctx, bytes.NewReader(file.data), fn)
 	if malformed := new(transfer.FileError); errors.As(err, &malformed) {
-		err = refusal{http.StatusBadRequest, errors.New(r.say("the file cannot be read: %v", malformed))}
+		err = requestError{http.StatusBadRequest, errors.New(r.say("the file cannot be read: %v", malformed))}
 	}
 	return i, found, cmp.Or(r.explainDenial(err), guard.err)
 }

@@ -144,7 +144,7 @@ func (r *reader) findDeletedObjects(ctx context.Context, q *objectQuery) (*delet
 	return found, nil
 }
 
-var errNoSuchDeletion = refusal{http.StatusNotFound, errors.New(
+var errNoSuchDeletion = requestError{http.StatusNotFound, errors.New(
 	"the history has no such deletion; check the name, or give a time if only a part was deleted")}
 
 // parseObjectQuery returns the request that q stands for, and makes q.Since exact.
@@ -156,7 +156,7 @@ func (r *reader) parseObjectQuery(q *objectQuery) (request undelete.Request, err
 		q.Exclude = strings.Join(excluded, ",")
 	}
 	if err != nil {
-		return request, refusal{http.StatusBadRequest, err}
+		return request, requestError{http.StatusBadRequest, err}
 	}
 
 	if q.Since != "" {
@@ -235,7 +235,7 @@ func blameSelection(err error) error {
 		errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
 		return err
 	}
-	return refusal{http.StatusUnprocessableEntity, err}
+	return requestError{http.StatusUnprocessableEntity, err}
 }
 
 // undeletePage is the body of the page that finds deleted objects.
@@ -315,7 +315,7 @@ func (r *reader) readUndeleted(context.Context) (page, error) {
 	u, ok := r.undeletions.find(r.owner, r.query.Get("id"))
 	if !ok {
 		p.Objects = &objectQuery{}
-		return p, refusal{http.StatusGone, errors.New(
+		return p, requestError{http.StatusGone, errors.New(
 			"the console no longer has this result; a new preview shows what is still missing")}
 	}
 	p.Title, p.Name, p.Command = "Bring back deleted objects", u.selection.String(), u.command

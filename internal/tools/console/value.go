@@ -66,13 +66,13 @@ func (v storedValue) checkEditable() error {
 	const status = http.StatusUnprocessableEntity
 	switch {
 	case v.isOfKubernetes():
-		return refusal{status, errors.New("the console does not change objects of Kubernetes; use kubectl")}
+		return requestError{status, errors.New("the console does not change objects of Kubernetes; use kubectl")}
 	case len(v.bytes) > maxEdit:
-		return refusal{status, errors.New("the console changes no value above 256 KiB")}
+		return requestError{status, errors.New("the console changes no value above 256 KiB")}
 	case !telemetry.IsText(v.bytes):
-		return refusal{status, errors.New("the console does not change this value, because it is no plain text")}
+		return requestError{status, errors.New("the console does not change this value, because it is no plain text")}
 	case hasMixedLineEnds(v.bytes):
-		return refusal{
+		return requestError{
 			status,
 			errors.New(
 				"the console does not change this value, because it has a carriage return, but not all its lines end in CR LF"),

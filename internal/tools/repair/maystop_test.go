@@ -112,7 +112,7 @@ func TestStopWithoutReturn(t *testing.T) {
 	for want, change := range map[string]func(*diagnosis.Member){
 		"an expired certificate. Renew that first": func(m *diagnosis.Member) { m.CertificateDays = -1 },
 		"Renew or correct the peer certificates first": func(m *diagnosis.Member) {
-			m.Page.Refusals = map[string]diagnosis.Refusal{"1": {IsOwn: true}, "2": {IsOwn: true}}
+			m.Page.Refusals = map[string]diagnosis.HandshakeFailure{"1": {IsOwn: true}, "2": {IsOwn: true}}
 		},
 	} {
 		c := surveyed(t, 3, false)

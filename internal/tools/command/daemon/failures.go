@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 
+	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
@@ -72,7 +73,7 @@ func (p *program) setupFailureStatus(err error) int {
 // errors below are permanent failures. All others may pass with time, such as a port that is in
 // use, a name that is not resolved or a full disk.
 func (p *program) openFailureStatus(err error) int {
-	refused := isAny(err, config.ErrNameNotListed, datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission,
+	refused := errs.IsAny(err, config.ErrNameNotListed, datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission,
 		start.ErrRegistryFull, start.ErrBehindBackup, start.ErrForceInterrupted, server.ErrNotSocket, wal.ErrOccupied,
 		etcdfile.ErrDamaged, etcdfile.ErrVersion)
 	if refused || isUnusableCertificate(err) {
@@ -85,7 +86,7 @@ func (p *program) openFailureStatus(err error) int {
 // if its data is damaged, outdated, or too new for this program.
 func (p *program) memberFailureStatus(err error) int {
 	_, logMisfits := errors.AsType[*consensus.ConfigError](err)
-	unusable := logMisfits || isAny(err, wal.ErrCorrupt, wal.ErrNoCheckpoint, engine.ErrCorrupt, mvcc.ErrCorrupt,
+	unusable := logMisfits || errs.IsAny(err, wal.ErrCorrupt, wal.ErrNoCheckpoint, engine.ErrCorrupt, mvcc.ErrCorrupt,
 		consensus.ErrLostEntries, state.ErrUnknownRequest, member.ErrDowngrade)
 
 	// Data that the disk has failed to read may be intact.
@@ -101,11 +102,6 @@ func isUnusableCertificate(err error) bool {
 	failed, found := errors.AsType[*server.StartError](err)
 	_, ofSystem := errors.AsType[syscall.Errno](err)
 	return found && failed.Part == server.PartCertificates && !ofSystem && !errors.Is(err, certs.ErrEmptyFile)
-}
-
-// isAny reports whether err wraps one of the targets.
-func isAny(err error, targets ...error) bool {
-	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
 }
 
 // logConfigError logs why the configuration is refused. The log lines are etcd's, because tools

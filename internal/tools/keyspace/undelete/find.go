@@ -13,6 +13,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
@@ -159,8 +160,8 @@ func searchHistory(
 		}
 
 		if !hasWaited && search.MayHaveJustBegun() {
-			if err := Sleep(ctx, kubernetes.MarkDelay); err != nil {
-				return found, err
+			if !deadline.Sleep(ctx, kubernetes.MarkDelay) {
+				return found, ctx.Err()
 			}
 			until, hasWaited = 0, true
 			continue

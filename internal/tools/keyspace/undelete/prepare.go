@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
@@ -77,9 +78,10 @@ func (u *Undo) learn(ctx context.Context, c *past.Client) error {
 	j := u.recovery.NewJournal()
 	compacted, err := readJournal(ctx, c, u.Selection, j)
 	if err == nil && j.MayHaveJustBegun(u.Selection) {
-		if err = Sleep(ctx, kubernetes.MarkDelay); err == nil {
-			_, err = readJournal(ctx, c, u.Selection, j)
+		if !deadline.Sleep(ctx, kubernetes.MarkDelay) {
+			return ctx.Err()
 		}
+		_, err = readJournal(ctx, c, u.Selection, j)
 	}
 	if err != nil {
 		return err

@@ -74,8 +74,8 @@ func (r registry) compact() {
 func ownedBy(path string) string { return `,"ownerReferences":[{"uid":"` + path + `"}]` }
 
 // instead returns a Sleep that calls fn and does not wait.
-func instead(fn func()) func(context.Context, time.Duration) error {
-	return func(context.Context, time.Duration) error { fn(); return nil }
+func instead(fn func()) func(context.Context, time.Duration) bool {
+	return func(context.Context, time.Duration) bool { fn(); return true }
 }
 
 func TestWaitsThroughCompaction(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
@@ -118,18 +119,8 @@ type Options struct {
 	OnWait func(holds []kubernetes.Remark)
 	// OnPause is called before a pause between two waves of objects.
 	OnPause func(time.Duration)
-	// Sleep replaces the function Sleep.
-	Sleep func(context.Context, time.Duration) error
-}
-
-// Sleep waits for a time, or until ctx ends.
-func Sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-time.After(d):
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
+	// Sleep replaces deadline.Sleep.
+	Sleep func(context.Context, time.Duration) bool
 }
 
 const (
@@ -147,7 +138,7 @@ const (
 // read them back after the controllers have had their turn. The result also holds after an error.
 func (u *Undo) Write(ctx context.Context, o Options) (Result, error) {
 	if o.Sleep == nil {
-		o.Sleep = Sleep
+		o.Sleep = deadline.Sleep
 	}
 	r := &run{Options: o, writer: newWriter(u.client)}
 	for {
@@ -172,7 +163,10 @@ func (u *Undo) Write(ctx context.Context, o Options) (Result, error) {
 			continue
 		}
 		if err == nil && pause > 0 {
-			err, r.quietFor = o.Sleep(ctx, pause), r.quietFor+pause
+			if !o.Sleep(ctx, pause) {
+				return r.result, ctx.Err()
+			}
+			r.quietFor += pause
 		}
 		if err != nil {
 			return r.result, revert.ExplainNoRoom(err, u.State.State)

@@ -10,13 +10,13 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"slices"
 	"strings"
 	"time"
 
 	"go.etcd.io/etcd/pkg/v3/netutil"
 	"go.uber.org/zap/zapcore"
 
+	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/server"
@@ -104,7 +104,7 @@ func (r *Report) recordSettingsError(err error) {
 		err = fmt.Errorf("%s differs from its flag; remove one of them", shadowed.Variable)
 	}
 	result := Failed
-	if isAny(err, fs.ErrNotExist, fs.ErrPermission, launch.ErrUnknownPath) {
+	if errs.IsAny(err, fs.ErrNotExist, fs.ErrPermission, launch.ErrUnknownPath) {
 		result = Unchecked
 	}
 	r.record(checkFlags, result, "%v", explainAccess(err))
@@ -117,10 +117,6 @@ func explainAccess(err error) error {
 		return fmt.Errorf("%w; run this command as etcd's user, or with sudo", err)
 	}
 	return err
-}
-
-func isAny(err error, targets ...error) bool {
-	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
 }
 
 // addNotices notes the warnings that the member would log about its settings.

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -74,7 +75,7 @@ func classifyProblem(problem error) string {
 	switch {
 	case hasPart && startErr.Part == server.PartCertificates:
 		return checkCertificates
-	case isAny(problem, etcdfile.ErrVersion, start.ErrOldPeer):
+	case errs.IsAny(problem, etcdfile.ErrVersion, start.ErrOldPeer):
 		return checkVersion
 	case errors.Is(problem, etcdfile.ErrV2Keys):
 		return checkV2
