@@ -8,6 +8,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/lockqueue"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // Hold represents something that is held: a lock, a slot of a semaphore, or a barrier that is up.
@@ -76,7 +77,7 @@ func (t *ticket) release(ctx context.Context) error {
 			// The failed attempt may have deleted the key, so a missing key counts as released.
 			found = true
 		}
-		mayHaveDeleted = mayHaveDeleted || err != nil && !lockqueue.IsRefused(err)
+		mayHaveDeleted = mayHaveDeleted || err != nil && !rpcerr.IsRefused(err)
 		return found, err
 	})
 

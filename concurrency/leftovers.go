@@ -9,6 +9,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/lockqueue"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 const (
@@ -84,11 +85,11 @@ func (s *Session) createKey(
 	done()
 
 	switch {
-	case lockqueue.IsRefused(err): // the key was certainly not created
+	case rpcerr.IsRefused(err): // the key was certainly not created
 		return resp, err
 	case err != nil: // the request may have created the key in spite of the error
 		late := noLateKey
-		if !lockqueue.IsFinal(err) {
+		if !rpcerr.IsDecided(err) {
 			late = key // the servers may still apply the request
 		}
 		s.removeKey(ctx, late, remove)
@@ -235,7 +236,7 @@ func (s *Session) removeDue(due []*leftover) (answered bool) {
 
 		ctx, cancel := context.WithTimeout(s.ctx, removalTimeout)
 		found, err := l.remove(ctx)
-		isUnanswered := err != nil && (lockqueue.IsTemporary(err) || ctx.Err() != nil)
+		isUnanswered := err != nil && (rpcerr.IsTemporary(err) || ctx.Err() != nil)
 		cancel()
 		if isUnanswered {
 			return false
@@ -252,7 +253,7 @@ func (s *Session) attachedKeys() (keys map[string]bool, answered bool) {
 	defer cancel()
 	resp, err := s.client.TimeToLive(ctx, s.Lease(), clientv3.WithAttachedKeys())
 	if err != nil {
-		return nil, !lockqueue.IsTemporary(err) && ctx.Err() == nil
+		return nil, !rpcerr.IsTemporary(err) && ctx.Err() == nil
 	}
 
 	keys = make(map[string]bool, len(resp.Keys))

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // requestTimeout limits a request to the other site, including the connection and the login. It
@@ -77,7 +78,7 @@ func describe(err error) string {
 	if err == nil {
 		return ""
 	}
-	text := remote.TrimRPCPrefix(err)
+	text := rpcerr.Text(err)
 	switch {
 	case remote.NeedsOtherLogin(err):
 		text += "; set --standby-user or --standby-cert to a user with the role root"

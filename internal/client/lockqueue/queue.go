@@ -11,12 +11,10 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // ErrGone says that the key of a waiter or holder is no longer in its queue.
@@ -112,23 +110,17 @@ const (
 	maxBackoff = time.Second
 )
 
-// raftDropped is the text of the error with which a server refuses a write while its leader steps
-// down. This error has no code of its own.
-const raftDropped = "raft proposal dropped"
-
 // Retry calls f until it succeeds, fails with an error that is not temporary, or ctx ends. It
 // returns the last result of f. A call of f may have taken effect even if it failed.
 func Retry[T any](ctx context.Context, f func() (T, error)) (T, error) {
-	return retryWhile(ctx, IsTemporary, f)
+	return retryWhile(ctx, rpcerr.IsTemporary, f)
 }
 
 // RetryAtRate is like Retry, but retries only while a limit on the rate refuses the request. Such a
 // request has had no effect, so any write may be repeated.
 func RetryAtRate[T any](ctx context.Context, f func() (T, error)) (T, error) {
-	return retryWhile(ctx, exceedsRate, f)
+	return retryWhile(ctx, rpcerr.ExceedsRate, f)
 }
-
-func exceedsRate(err error) bool { return refusal.ReasonOf(err) == refusal.Rate }
 
 func retryWhile[T any](ctx context.Context, mayPass func(error) bool, f func() (T, error)) (T, error) {
 	for pause := minBackoff; ; pause = min(2*pause, maxBackoff) {
@@ -136,70 +128,11 @@ func retryWhile[T any](ctx context.Context, mayPass func(error) bool, f func() (
 		if err == nil || !mayPass(err) {
 			return result, err
 		}
-		if sleep(ctx, pause) != nil {
+		if !deadline.Sleep(ctx, jitter(pause)) {
 			return result, err
 		}
 	}
 }
 
-// sleep waits for a random time between half of pause and all of it. If ctx ends first, sleep
-// returns its error.
-func sleep(ctx context.Context, pause time.Duration) error {
-	timer := time.NewTimer(pause/2 + rand.N(pause/2))
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-timer.C:
-		return nil
-	}
-}
-
-// IsTemporary reports whether an error is temporary: the server is down or too busy, the cluster
-// has no leader, or the request exceeds a rate. The same request may succeed later.
-func IsTemporary(err error) bool {
-	switch grpcCode(err) {
-	case codes.Unavailable, codes.DeadlineExceeded:
-		return true
-	case codes.ResourceExhausted:
-		return errors.Is(err, rpctypes.ErrTooManyRequests) || exceedsRate(err)
-	case codes.Unknown:
-		return rpctypes.ErrorDesc(err) == raftDropped
-	}
-	return false
-}
-
-// IsRefused reports whether an error says that a write was not applied and will not be applied
-// later.
-func IsRefused(err error) bool {
-	switch grpcCode(err) {
-	case codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.Unauthenticated, codes.FailedPrecondition:
-		return true
-	}
-	return exceedsRate(err)
-}
-
-// IsFinal reports whether the outcome of a write is final: it was applied or refused, and will not
-// be applied later. A server that runs out of space may return an error for a write that it has
-// applied.
-func IsFinal(err error) bool {
-	if err == nil || IsRefused(err) {
-		return true
-	}
-	code := grpcCode(err)
-	return code == codes.ResourceExhausted || code == codes.DataLoss
-}
-
-// grpcCode returns the gRPC code of an error. It returns OK for errors that come neither from a
-// server nor from a connection, such as the error of a context.
-func grpcCode(err error) codes.Code {
-	var known rpctypes.EtcdError
-	if errors.As(err, &known) {
-		return known.Code()
-	}
-	var other interface{ GRPCStatus() *status.Status }
-	if errors.As(err, &other) {
-		return other.GRPCStatus().Code()
-	}
-	return codes.OK
-}
+// jitter returns a random time between half of d and all of it.
+func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d/2) }

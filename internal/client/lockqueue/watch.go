@@ -6,14 +6,15 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
-	"strings"
 	"sync"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/metadata"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // Etcd's client sends the watches of contexts with equal metadata over one gRPC stream. A stream
@@ -156,7 +157,7 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	// A stream of etcd's client can stop delivering events without an error. So the timer now ends
 	// the open watch, which makes the caller read its keys again. The random delay spreads out the
 	// reads of many waiters.
-	timer.Reset(rereadInterval/2 + rand.N(rereadInterval/2))
+	timer.Reset(jitter(rereadInterval))
 	return watch, nil
 }
 
@@ -169,7 +170,9 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 // A compacted revision also abandons the stream, although the stream works: Watch.Check reports it
 // with the same ErrReread as a timeout.
 func (w *Watches) handleOpenError(ctx context.Context, watchStream *stream, err error) error {
-	refused := tokenRefused(err)
+	// The client does not keep the error code. A stream that was opened while authentication was
+	// off has no token at all.
+	refused := rpcerr.NeedsLogin(rpcerr.Mentioned(err.Error()))
 	if !refused && !errors.Is(err, ErrReread) {
 		return err // for example, ctx has ended or the cluster has no leader
 	}
@@ -181,7 +184,7 @@ func (w *Watches) handleOpenError(ctx context.Context, watchStream *stream, err 
 	w.failures++
 	if refused {
 		// Back off before the caller tries again. If ctx ends meanwhile, the caller's read fails.
-		_ = sleep(ctx, min(minBackoff<<min(w.failures, maxDoublings), maxBackoff))
+		deadline.Sleep(ctx, jitter(min(minBackoff<<min(w.failures, maxDoublings), maxBackoff)))
 	}
 	return ErrReread
 }
@@ -238,15 +241,4 @@ func (w *Watches) awaitEvent(ctx context.Context, key string, revision int64, op
 			return err
 		}
 	}
-}
-
-// tokenRefused reports whether a watch was refused because of its token, or for lack of one on a
-// stream that was opened while authentication was off. It compares texts, because the client does
-// not keep the error code.
-func tokenRefused(err error) bool {
-	return slices.ContainsFunc([]error{
-		rpctypes.ErrInvalidAuthToken, rpctypes.ErrAuthOldRevision, rpctypes.ErrUserEmpty,
-	}, func(known error) bool {
-		return strings.Contains(err.Error(), known.Error())
-	})
 }

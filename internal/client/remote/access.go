@@ -2,9 +2,10 @@
 // or etcd. An [Access] says how to reach the cluster. A [Client] finds its members, requests their
 // pages, and collects their state.
 //
-// [Client.Survey] collects all that a diagnosis needs, and works without a majority.
-// [Client.FindMembers] and [Client.ReadMembers] need a majority. They return the agreed member list
-// and exact positions in the log, and are cheap enough for polling.
+// [Client.FindMembers] and [Client.ReadMembers] need a majority. They return each [Member] of the
+// agreed list with its exact position in the log, and are cheap enough for polling.
+// [Client.Survey] works without a majority, and so without an agreed list. It only collects what
+// each address says, and the package diagnosis concludes which members there are.
 package remote
 
 import (

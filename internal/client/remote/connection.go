@@ -18,6 +18,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
+
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // Connection is a gRPC connection to one member, which logs in as needed. Unlike etcd's client, it
@@ -99,7 +101,7 @@ func (c *Connection) Token() string {
 func (c *Connection) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
 	if c.access.User == "" || c.token.Load() != nil {
 		err := c.conn.Invoke(c.withToken(ctx), method, req, resp, opts...)
-		if c.access.User == "" || !isRefusal(err) && !NeedsOtherLogin(err) {
+		if c.access.User == "" || !rpcerr.IsAboutUser(err) && !NeedsOtherLogin(err) {
 			return err
 		}
 	}

@@ -29,6 +29,8 @@ func (e *UnreachableError) Error() string {
 // ExplainFailure replaces the error of a request that got no response, if no member answers at any
 // endpoint. All commands then report the same causes as "status". Other errors stay unchanged.
 func (a *Access) ExplainFailure(ctx context.Context, err error) error {
+	// Unlike rpcerr.IsUnavailable, this leaves out the errors that etcd's client has recognized,
+	// such as "no leader": a member has sent them.
 	var unsent *neturl.Error
 	if code := status.Code(err); code != codes.Unavailable && code != codes.DeadlineExceeded &&
 		!errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &unsent) {

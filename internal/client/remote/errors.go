@@ -7,39 +7,24 @@ import (
 	"net/http"
 	neturl "net/url"
 	"os"
-	"regexp"
 	"slices"
 	"strings"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
-// NeedsOtherLogin reports whether a cluster has refused a request because of its user or password.
-// It is also true if the credentials were withheld from a URL without TLS.
-// A retry cannot help then.
+// NeedsOtherLogin is rpcerr.NeedsOtherUser for the errors of this package. It goes by their texts,
+// which alone are the same over gRPC, etcd's client and HTTP. It is also true if the credentials
+// were withheld from a URL without TLS.
 func NeedsOtherLogin(err error) bool {
-	refusals := []error{
-		rpctypes.ErrUserEmpty, rpctypes.ErrAuthFailed, rpctypes.ErrPermissionDenied, rpctypes.ErrUserNotFound,
+	if err == nil {
+		return false
 	}
-	// Only the text is the same over gRPC, etcd's client and HTTP. etcd 3.5 gives some of these
-	// errors another prefix.
-	isMentioned := func(refusal error) bool {
-		text := strings.TrimPrefix(refusal.Error(), "etcdserver: ")
-		return strings.Contains(err.Error(), refusal.Error()) || strings.Contains(err.Error(), "auth: "+text)
-	}
-	return err != nil && (slices.ContainsFunc(refusals, isMentioned) || strings.Contains(err.Error(), clearTextReason))
-}
-
-// isRefusal reports whether a member has refused a request because of its user.
-func isRefusal(err error) bool {
-	refusals := []error{
-		rpctypes.ErrUserEmpty, rpctypes.ErrPermissionDenied, rpctypes.ErrInvalidAuthToken, rpctypes.ErrAuthOldRevision,
-	}
-	return err != nil && slices.ContainsFunc(refusals, func(r error) bool { return errors.Is(rpctypes.Error(err), r) })
+	return rpcerr.NeedsOtherUser(rpcerr.Mentioned(err.Error())) || strings.Contains(err.Error(), clearTextReason)
 }
 
 // lacksGRPC reports whether a call has failed because its address speaks HTTP, but not gRPC. gRPC
@@ -54,7 +39,7 @@ func explainReadError(err error) string {
 	if status.Code(err) == codes.DeadlineExceeded {
 		return diagnosis.NoResponse
 	}
-	return status.Convert(err).Message()
+	return rpcerr.Text(err)
 }
 
 // explainSilence describes why an HTTP request to a member has failed, in a short text for the
@@ -84,9 +69,4 @@ func explainSilence(err error) string {
 		return call.Err.Error()
 	}
 	return request.Err.Error()
-}
-
-// TrimRPCPrefix returns the text of an error without the prefix that gRPC adds.
-func TrimRPCPrefix(err error) string {
-	return regexp.MustCompile(`rpc error: code = \w+ desc = `).ReplaceAllString(err.Error(), "")
 }

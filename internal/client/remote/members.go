@@ -13,6 +13,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 const (
@@ -37,12 +39,9 @@ const (
 	Unknown Kind = "unknown"
 )
 
-// MemberState is the state of a member, as reported by the cluster and by the member itself.
-type MemberState struct {
-	ID                   uint64
-	Name                 string // "" until it has served for the first time
-	PeerURLs, ClientURLs []string
-	Learner              bool
+// Member is an entry of the member list, with the state that the member itself reports.
+type Member struct {
+	membership.Member
 
 	// Listens says that the member's peer address is open, and Answers that it serves clients.
 	// OtherMemberAnswers says that another member answers at its client URLs, for example because
@@ -78,6 +77,42 @@ type MemberStatus struct {
 	Revision, Size int64
 	Quota          int64    // 0 if it is unknown, negative for none
 	Errors         []string // among them are the alarms of all members
+}
+
+// Members has all members of a cluster at one moment.
+type Members []Member
+
+// Leader returns the leader that the members in the newest term follow, or 0. A member that is cut
+// off stays in its old term or knows no leader.
+func (all Members) Leader() (leader uint64) {
+	term := uint64(0)
+	for i := range all {
+		if m := &all[i]; m.Leader != 0 && m.Term >= term {
+			term, leader = m.Term, m.Leader
+		}
+	}
+	return leader
+}
+
+// HighestIndex returns the highest log index that any member knows.
+func (all Members) HighestIndex() (index uint64) {
+	for i := range all {
+		index = max(index, all[i].Index)
+	}
+	return index
+}
+
+// Lag returns how many entries a member has not applied yet.
+func (all Members) Lag(m *Member) uint64 { return max(all.HighestIndex(), m.Applied) - m.Applied }
+
+// ConvertMembers returns the members of a response in the form that the rules on membership take.
+func ConvertMembers(list []*pb.Member) (members []membership.Member) {
+	for _, m := range list {
+		members = append(members, membership.Member{
+			ID: m.ID, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs, IsLearner: m.IsLearner,
+		})
+	}
+	return members
 }
 
 // FindMembers returns the member list from the first endpoint that answers, and a connection to
@@ -159,7 +194,7 @@ func listMembers(ctx context.Context, etcd *clientv3.Client) (*clientv3.MemberLi
 
 // ReadMembers asks each member of a list for its own state. etcd is the connection that FindMembers
 // has returned.
-func (c *Client) ReadMembers(ctx context.Context, etcd *clientv3.Client, list []*pb.Member) ([]MemberState, error) {
+func (c *Client) ReadMembers(ctx context.Context, etcd *clientv3.Client, list []*pb.Member) (Members, error) {
 	// A member's lag is measured against the highest log index of all members. But the log grows
 	// while the members are asked one after the other, so those asked first would seem to lag.
 	// So read one member's log index first, and cap the others at it: later entries do not count.
@@ -168,16 +203,9 @@ func (c *Client) ReadMembers(ctx context.Context, etcd *clientv3.Client, list []
 		return nil, fmt.Errorf("get the status of %s: %w", etcd.Endpoints()[0], err)
 	}
 
-	var all []MemberState
-	for _, m := range list {
-		s := MemberState{
-			ID:         m.GetID(),
-			Name:       m.GetName(),
-			PeerURLs:   m.GetPeerURLs(),
-			ClientURLs: m.GetClientURLs(),
-			Learner:    m.GetIsLearner(),
-			Kind:       Unknown,
-		}
+	var all Members
+	for _, m := range ConvertMembers(list) {
+		s := Member{Member: m, Kind: Unknown}
 		c.queryMember(ctx, etcd, &s)
 		s.Index = min(s.Index, first.RaftIndex)
 		all = append(all, s)
@@ -191,7 +219,7 @@ func (c *Client) ReadMembers(ctx context.Context, etcd *clientv3.Client, list []
 //
 // s.StatusError gets the error of the last status request that failed. It stays set if the member
 // then answers at another URL, so it matters only if s.Answers is false.
-func (c *Client) queryMember(ctx context.Context, etcd *clientv3.Client, s *MemberState) {
+func (c *Client) queryMember(ctx context.Context, etcd *clientv3.Client, s *Member) {
 	s.Listens, s.ConnRefused = probeURLs(ctx, s.PeerURLs)
 
 	for _, u := range s.ClientURLs {

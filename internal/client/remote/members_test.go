@@ -50,3 +50,31 @@ func TestDetectKind(t *testing.T) {
 	unknown, _ := c.detectKind(t.Context(), "http://"+servertest.Address(t))
 	require.Equal(t, Unknown, unknown)
 }
+
+func TestPositionsOfMembers(t *testing.T) {
+	for name, tc := range map[string]struct {
+		statuses []MemberStatus
+		leader   uint64
+		lags     []uint64
+	}{
+		"no members": {},
+		"the newest term counts": {
+			[]MemberStatus{{Term: 3, Leader: 1}, {Term: 4, Leader: 2}, {Term: 3, Leader: 1}}, 2, []uint64{0, 0, 0},
+		},
+		"one knows no leader": {[]MemberStatus{{Term: 3, Leader: 1}, {Term: 3}}, 1, []uint64{0, 0}},
+		"none knows a leader": {[]MemberStatus{{Term: 3}, {}}, 0, []uint64{0, 0}},
+		"one lacks entries":   {[]MemberStatus{{Index: 9, Applied: 8}, {Index: 4, Applied: 4}}, 0, []uint64{1, 5}},
+		"one was asked later": {[]MemberStatus{{Index: 9, Applied: 9}, {Index: 9, Applied: 12}}, 0, []uint64{0, 0}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var all Members
+			for _, status := range tc.statuses {
+				all = append(all, Member{MemberStatus: status})
+			}
+			require.Equal(t, tc.leader, all.Leader())
+			for i := range all {
+				require.Equal(t, tc.lags[i], all.Lag(&all[i]))
+			}
+		})
+	}
+}

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 const (
@@ -40,7 +41,7 @@ func probeMembers(ctx context.Context, conn *grpc.ClientConn) error {
 func tryRead(ctx context.Context, conn *grpc.ClientConn, read probe) error {
 	for {
 		err := read(ctx, conn)
-		if err == nil || isRefusal(err) {
+		if err == nil || rpcerr.IsAboutUser(err) {
 			return nil
 		}
 		if !errors.Is(rpctypes.Error(err), rpctypes.ErrLeaderChanged) || !deadline.Sleep(ctx, readRetryDelay) {
@@ -69,7 +70,7 @@ func (a *Access) CheckCurrent() error {
 		Serializable: true,
 	})
 	// The client has not logged in, so a refusal for lack of permissions counts as an answer too.
-	answers := err == nil || isRefusal(err)
+	answers := err == nil || rpcerr.IsAboutUser(err)
 	if !answers {
 		return nil
 	}

@@ -3,7 +3,6 @@ package remote
 import (
 	"bufio"
 	"context"
-	"errors"
 	"fmt"
 	"net/http"
 	"strconv"
@@ -11,9 +10,9 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
@@ -105,8 +104,7 @@ func findStaleReads(
 // refused. That needs no login.
 func (s *surveyor) readRevision(ctx context.Context, conn *grpc.ClientConn, m *diagnosis.Member) (int64, error) {
 	answer, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte(probeKey), CountOnly: true})
-	refusal := rpctypes.Error(err)
-	if !errors.Is(refusal, rpctypes.ErrUserEmpty) && !errors.Is(refusal, rpctypes.ErrPermissionDenied) {
+	if !rpcerr.IsDenied(err) {
 		return answer.GetHeader().GetRevision(), err
 	}
 

@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
@@ -77,7 +78,7 @@ func (s *Survey) probeAuthentication(ctx context.Context, url string) diagnosis.
 	switch {
 	case err == nil:
 		return diagnosis.Open
-	case isRefusal(err):
+	case rpcerr.IsAboutUser(err):
 		return diagnosis.Closed
 	}
 	return diagnosis.Unknown

@@ -28,6 +28,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/base/panics"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -307,7 +308,7 @@ func (s *surveyor) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *dia
 	// The member may still answer over gRPC. A refusal of the user counts as an answer.
 	reason := explainSilence(failure)
 	token := s.askMemberList(ctx, conn, a)
-	if err := readStatus(attachToken(ctx, token), conn, a); err == nil || isRefusal(err) {
+	if err := readStatus(attachToken(ctx, token), conn, a); err == nil || rpcerr.IsAboutUser(err) {
 		a.Unread = reason // the member answers, but this URL serves gRPC without HTTP pages
 		return false
 	}
@@ -394,7 +395,7 @@ func (s *surveyor) askMemberList(ctx context.Context, conn *grpc.ClientConn, a *
 
 	// The user logs in only if the member has refused the request. After other errors, a login
 	// would not help.
-	if isRefusal(err) && s.client.Access.mayGetCredentials(a.Address) {
+	if rpcerr.IsAboutUser(err) && s.client.Access.mayGetCredentials(a.Address) {
 		token = s.logIn()
 	}
 	if token != "" {

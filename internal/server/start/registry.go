@@ -10,12 +10,12 @@ import (
 	"strings"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -142,7 +142,7 @@ func (j *registryJoiner) join(ctx context.Context) (string, error) {
 func (j *registryJoiner) connect(ctx context.Context) error {
 	cfg, err := clientv3.NewClientConfig(&j.cfg.Client, j.lg)
 	if err != nil {
-		return permanentError{fmt.Errorf("read the certificates of --discovery-*: %w", err)}
+		return rpcerr.Final(fmt.Errorf("read the certificates of --discovery-*: %w", err))
 	}
 
 	cfg.Context, cfg.Logger, cfg.MaxCallRecvMsgSize =
@@ -151,31 +151,7 @@ func (j *registryJoiner) connect(ctx context.Context) error {
 	return err
 }
 
-// permanentError marks an error after which retry gives up.
-type permanentError struct{ error }
-
-func (p permanentError) Unwrap() error { return p.error }
-
-// isPermanent reports whether a retry after err is useless, because only an operator can remove its
-// cause.
-func isPermanent(err error) bool {
-	var p permanentError
-	if errors.As(err, &p) {
-		return true
-	}
-
-	for _, known := range []error{
-		rpctypes.ErrAuthFailed, rpctypes.ErrPermissionDenied, rpctypes.ErrUserEmpty, rpctypes.ErrUserNotFound,
-		clientv3.ErrNoAvailableEndpoints,
-	} {
-		if errors.Is(rpctypes.Error(err), known) {
-			return true
-		}
-	}
-	return false
-}
-
-// retry calls do until it succeeds, ctx ends, or the error is permanent. It waits longer after each
+// retry calls do until it succeeds, ctx ends, or the error is final. It waits longer after each
 // failure. what names the task for log lines.
 func (j *registryJoiner) retry(ctx context.Context, what string, do func(context.Context) error) error {
 	for {
@@ -186,7 +162,7 @@ func (j *registryJoiner) retry(ctx context.Context, what string, do func(context
 			return nil
 		case ctx.Err() != nil:
 			return errors.Join(ctx.Err(), err)
-		case isPermanent(err):
+		case rpcerr.IsFinal(err), errors.Is(err, clientv3.ErrNoAvailableEndpoints): // the flags name none
 			return fmt.Errorf("%s: %w", what, err)
 		}
 

@@ -78,3 +78,20 @@ func TestToolsAreClients(t *testing.T) {
 		assert.Subset(t, imports[tool], strings.Fields(parts), "%s no longer needs all its parts in hosts", tool)
 	}
 }
+
+// TestConcurrencyStaysSmall: a program that only takes locks links nothing of the store.
+func TestConcurrencyStaysSmall(t *testing.T) {
+	files, err := Load(filepath.Join("..", "..", ".."))
+	require.NoError(t, err)
+
+	linked := strings.Fields(`concurrency internal/client/lockqueue internal/client/rpcerr internal/protocol/refusal
+		internal/base/deadline internal/base/errs`)
+	for _, f := range files {
+		for _, imported := range f.Imports() {
+			path, ours := strings.CutPrefix(imported, module+"/")
+			if ours && !f.IsTest() && slices.Contains(linked, f.Package) {
+				assert.Contains(t, linked, path, "%s adds a package to the programs that use concurrency", f.Path)
+			}
+		}
+	}
+}

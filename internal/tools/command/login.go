@@ -1,6 +1,7 @@
 package command
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -10,6 +11,9 @@ import (
 	"github.com/spf13/pflag"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/term"
+
+	"github.com/dolmen-io/dolmen/internal/base/errs"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // IsTerminal reports whether a command's input is a terminal.
@@ -24,12 +28,6 @@ func AskPassword(in io.Reader, out io.Writer, prompt string) (string, error) {
 	password, err := term.ReadPassword(int(in.(*os.File).Fd()))
 	fmt.Fprintln(out)
 	return string(password), err
-}
-
-// mentions reports whether a message has the text of one of the errors. Only the text is the same
-// over gRPC, etcd's client and HTTP.
-func mentions(message string, errs ...error) bool {
-	return slices.ContainsFunc(errs, func(err error) bool { return strings.Contains(message, err.Error()) })
 }
 
 // AdviseOnLogin returns the advice for an error message that is about the user or the password of a
@@ -47,15 +45,16 @@ func AdviseOnLogin(flags *pflag.FlagSet, message string) string {
 	})
 	mayBeRoot := len(users) == 0 || slices.Contains(users, "root") // a plan can name the user too
 
+	failure := rpcerr.Mentioned(message)
 	switch {
 	case len(names) == 0:
 	case strings.Contains(message, "--standby-user"): // the other site has refused a member, not this user
-	case mentions(message, rpctypes.ErrAuthFailed) && mayBeRoot:
+	case errors.Is(failure, rpctypes.ErrAuthFailed) && mayBeRoot:
 		return "if the password of root is lost, run `dolmen reset-password` on the machine of a member"
 	case slices.ContainsFunc(names, func(name string) bool { return strings.Contains(message, name) }):
-	case mentions(message, rpctypes.ErrUserEmpty):
+	case errors.Is(failure, rpctypes.ErrUserEmpty):
 		return "name a user with " + strings.Join(names, " or ")
-	case mentions(message, rpctypes.ErrPermissionDenied, rpctypes.ErrUserNotFound):
+	case errs.IsAny(failure, rpctypes.ErrPermissionDenied, rpctypes.ErrUserNotFound):
 		return "name a user that has the permission with " + strings.Join(names, " or ")
 	}
 	return ""

@@ -8,6 +8,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 )
 
@@ -59,12 +60,9 @@ func isDenied(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.E
 func isUnknownUser(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrUserNotFound) }
 
 // needsSignIn reports whether an error says that the cluster wants to know the user. The password
-// of a session fails once it has been changed.
+// of a session fails once it has been changed, and a person can then give the new one.
 func needsSignIn(err error) bool {
-	known := rpctypes.Error(err)
-	return errors.Is(known, rpctypes.ErrUserEmpty) || errors.Is(known, rpctypes.ErrInvalidAuthToken) ||
-		errors.Is(known, rpctypes.ErrAuthOldRevision) ||
-		errors.Is(known, rpctypes.ErrAuthFailed)
+	return rpcerr.NeedsLogin(err) || errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed)
 }
 
 // findRefusal returns the HTTP status and the text for an error that the request has caused, such
@@ -117,7 +115,7 @@ func explain(err error) string {
 	if errors.Is(err, context.DeadlineExceeded) {
 		return "the cluster does not answer in time"
 	}
-	return rpctypes.ErrorDesc(err)
+	return rpcerr.Text(err)
 }
 
 // chooseStatus returns the HTTP status for an error.

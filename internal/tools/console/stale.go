@@ -2,15 +2,14 @@ package console
 
 import (
 	"context"
-	"errors"
 	"sync"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/authpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 const (
@@ -79,23 +78,14 @@ func (kv staleKV) Get(ctx context.Context, key string, options ...clientv3.OpOpt
 
 		// A timeout, an unavailable member and a site that does not follow count as an outage. Any
 		// other error, such as a denied permission, is an answer, and the read is not repeated.
-		r.isStale = err != nil && (linearizableCtx.Err() != nil || isUnavailable(err) || findSiteRefusal(err) != "")
+		r.isStale = err != nil && (linearizableCtx.Err() != nil || rpcerr.IsUnavailable(err) ||
+			findSiteRefusal(err) != "")
 		r.outage.record(!r.isStale)
 		if !r.isStale {
 			return res, err
 		}
 	}
 	return kv.KV.Get(ctx, key, append([]clientv3.OpOption{clientv3.WithSerializable()}, options...)...)
-}
-
-// isUnavailable reports whether a member has given up a request, as it does without a leader. A
-// member may notice the request's deadline before the client does.
-func isUnavailable(err error) bool {
-	code := status.Code(err)
-	if known := (rpctypes.EtcdError{}); errors.As(err, &known) {
-		code = known.Code()
-	}
-	return code == codes.Unavailable || code == codes.DeadlineExceeded
 }
 
 // findReadable returns the key ranges that the user may read, and remembers them for an outage.

@@ -14,6 +14,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/pkg/v3/debugutil"
+
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 const (
@@ -76,7 +78,7 @@ func (g *GRPCProxy) checkReadable(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, healthTimeout)
 	defer cancel()
 	_, err := g.client.Get(ctx, healthKey)
-	if err == nil || errors.Is(err, rpctypes.ErrPermissionDenied) || errors.Is(err, rpctypes.ErrUserEmpty) {
+	if err == nil || rpcerr.IsDenied(err) {
 		return nil
 	}
 	return fmt.Errorf("GET ERROR:%w", err)

@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
@@ -163,7 +164,7 @@ func findToStop(c *diagnosis.Cluster, name string) (*diagnosis.Member, error) {
 	for _, m := range listed {
 		list = append(list, m.Listed)
 	}
-	found, err := findMember(convertMembers(list), name)
+	found, err := findMember(remote.ConvertMembers(list), name)
 	if err != nil {
 		return nil, err
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -40,7 +41,7 @@ func Remove(
 		return nil, fmt.Errorf("list the members: %w", err)
 	}
 
-	members := convertMembers(list.Members)
+	members := remote.ConvertMembers(list.Members)
 	leaving, err := chooseMembers(members, names, ifNeeded)
 	if err != nil {
 		return nil, fmt.Errorf("nothing was removed, because %w", err)
@@ -55,7 +56,7 @@ func Remove(
 		url, err := findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
 		if status.Code(err) == codes.PermissionDenied { // the member may be healthy, so it needs no replacement
 			return nil, fmt.Errorf("nothing was removed, because member %s cannot be asked: %s",
-				m.Name, remote.TrimRPCPrefix(err))
+				m.Name, rpcerr.Text(err))
 		}
 		if err != nil {
 			return nil, fmt.Errorf(
@@ -112,7 +113,7 @@ func findAnsweringURL(
 }
 
 // removeMember makes one attempt to remove a member, and returns nil if the cluster's own list then
-// lacks it. It returns a finalError if one of the voters that should stay is no member any more.
+// lacks it. It returns a final error if one of the voters that should stay is no member any more.
 func removeMember(ctx context.Context, cluster clientv3.Cluster, id uint64, staying []membership.Member) error {
 	list, err := cluster.MemberList(ctx)
 	if err != nil {
@@ -126,8 +127,8 @@ func removeMember(ctx context.Context, cluster clientv3.Cluster, id uint64, stay
 	}
 	for _, m := range staying {
 		if !isListed(m.ID) {
-			return finalError{fmt.Errorf("member %s was removed meanwhile, perhaps by another operator; "+
-				"repeat the command if you still want to remove a member", m.Label())}
+			return rpcerr.Final(fmt.Errorf("member %s was removed meanwhile, perhaps by another operator; "+
+				"repeat the command if you still want to remove a member", m.Label()))
 		}
 	}
 
@@ -142,7 +143,7 @@ func retryRemoval(ctx context.Context, remove func() error) error {
 	err := remove()
 	began := time.Now()
 	for err != nil && time.Since(began) < removePatience {
-		if errors.As(err, new(finalError)) || remote.NeedsOtherLogin(err) || !deadline.Sleep(ctx, time.Second) {
+		if rpcerr.IsFinal(err) || remote.NeedsOtherLogin(err) || !deadline.Sleep(ctx, time.Second) {
 			break
 		}
 		err = remove()

@@ -16,6 +16,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -69,11 +70,8 @@ type replacer struct {
 	dispensable uint64
 }
 
-// finalError is an error that ends a replacement or a removal at once.
-type finalError struct{ error }
-
-// Replace replaces the named member, and retries until the replacement is complete. A finalError, a
-// refused user or the end of ctx ends it at once. Other errors are retried silently for
+// Replace replaces the named member, and retries until the replacement is complete. A final error,
+// a refused user or the end of ctx ends it at once. Other errors are retried silently for
 // replacePatience. After that, Replace gives up if the cluster is still unchanged. If the
 // replacement has begun, it reports the error as an Event and keeps trying.
 func Replace(ctx context.Context, name string, o ReplaceOptions) error {
@@ -84,13 +82,10 @@ func Replace(ctx context.Context, name string, o ReplaceOptions) error {
 	patientSince := time.Now()
 	for {
 		err := c.advance(ctx, name)
-		var final finalError
 		switch {
 		case errors.Is(err, membership.ErrReplaced), errors.Is(err, errTakenBack):
 			return nil
-		case errors.As(err, &final):
-			return final
-		case remote.NeedsOtherLogin(err):
+		case rpcerr.IsFinal(err), remote.NeedsOtherLogin(err):
 			return err
 		case ctx.Err() != nil:
 			return ctx.Err()
@@ -116,7 +111,7 @@ func (c *replacer) advance(ctx context.Context, name string) error {
 
 	if !c.chosen {
 		if err := c.choose(v, name); err != nil {
-			return finalError{err}
+			return rpcerr.Final(err)
 		}
 		c.chosen = true
 		if err := c.checkAdministrator(ctx, v); remote.NeedsOtherLogin(err) {
@@ -158,7 +153,7 @@ func (c *replacer) confirmLoss(ctx context.Context) error {
 	warning := "This replaces member " + describeMember(c.lost) + " by a new one without data. " +
 		"If the member has only stopped and still has its data, start it instead."
 	if err := c.Confirm(ctx, warning); err != nil {
-		return cmp.Or[error](ctx.Err(), finalError{err})
+		return cmp.Or(ctx.Err(), rpcerr.Final(err))
 	}
 	c.isLost = true
 	return errLookAgain
@@ -209,8 +204,8 @@ func (c *replacer) tell(e Event) {
 //
 // If the replacement is complete, or waits for the new member to start or catch up, explain reports
 // that and returns err. For a fault that the operator can correct, it returns a new error with
-// advice. That is a finalError if the command cannot succeed by waiting; otherwise Replace retries.
-// explain returns other errors unchanged.
+// advice. That is a final error if the command cannot succeed by waiting; otherwise Replace
+// retries. explain returns other errors unchanged.
 func (c *replacer) explain(ctx context.Context, v *clusterView, err error) error {
 	switch {
 	case errors.Is(err, membership.ErrReplaced):
@@ -253,7 +248,7 @@ func (c *replacer) explainNotLost(v *clusterView) error {
 		c.tell(Event{Step: "kept", Text: fmt.Sprintf("Member %s runs again, and keeps its place.", lost)})
 		return errTakenBack
 	case c.begun:
-		return finalError{fmt.Errorf("member %s runs again, and keeps its place", lost)}
+		return rpcerr.Final(fmt.Errorf("member %s runs again, and keeps its place", lost))
 	}
 	return fmt.Errorf("other members are connected to member %s; stop it first", lost)
 }

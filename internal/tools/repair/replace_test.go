@@ -207,6 +207,6 @@ func TestReplace(t *testing.T) {
 	etcd, list, err := client.FindMembers(ctx, nil)
 	require.NoError(t, err)
 	defer etcd.Close()
-	after := &clusterView{members: convertMembers(list.Members)}
+	after := &clusterView{members: remote.ConvertMembers(list.Members)}
 	require.ElementsMatch(t, []string{"m0", "m1", "m3"}, after.voterLabels())
 }

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -20,8 +21,8 @@ import (
 // changed.
 var errLookAgain = errors.New("the view of the cluster is outdated")
 
-// trackSuccessor updates c.successor and c.target from the members in v. It returns a finalError if
-// changes of others have made the replacement impossible or needless. Otherwise
+// trackSuccessor updates c.successor and c.target from the members in v. It returns a final error
+// if changes of others have made the replacement impossible or needless. Otherwise
 // membership.ErrReplaced means that c.successor is a voter in v.
 func (c *replacer) trackSuccessor(v *clusterView) error {
 	_, hasLost := v.member(c.lost.ID)
@@ -37,9 +38,9 @@ func (c *replacer) trackSuccessor(v *clusterView) error {
 	if c.target.Successor == 0 {
 		found, err := c.target.FindSuccessor(v.members)
 		if err != nil {
-			return finalError{
+			return rpcerr.Final(
 				errors.New("there are several learners; name the address of the new member with --address"),
-			}
+			)
 		}
 		c.target.Successor = found.ID
 	}
@@ -60,9 +61,9 @@ func (c *replacer) trackSuccessor(v *clusterView) error {
 
 // newConflictError returns the error for a change of the members that this call has not made.
 func (c *replacer) newConflictError(v *clusterView, change string) error {
-	return finalError{fmt.Errorf(
+	return rpcerr.Final(fmt.Errorf(
 		"this replacement has failed, because %s meanwhile, perhaps by another operator; the voters are now %s; see `%s`",
-		change, strings.Join(v.voterLabels(), ", "), c.Client.Access.CommandLine("status", c.Flags))}
+		change, strings.Join(v.voterLabels(), ", "), c.Client.Access.CommandLine("status", c.Flags)))
 }
 
 // confirmDisplacement returns nil unless the replacement would remove a learner without the
@@ -81,12 +82,12 @@ func (c *replacer) confirmDisplacement(ctx context.Context, v *clusterView) erro
 		}
 		words := "cluster replace " + telemetry.ShellLine(c.lost.Label()) +
 			" --address=" + telemetry.ShellLine(c.Address)
-		return finalError{fmt.Errorf("%s; to use it, leave out --address; to remove it, run `%s`",
-			obstacle, c.Client.Access.CommandLine(words+" --yes", c.Flags))}
+		return rpcerr.Final(fmt.Errorf("%s; to use it, leave out --address; to remove it, run `%s`",
+			obstacle, c.Client.Access.CommandLine(words+" --yes", c.Flags)))
 	}
 
 	if err := c.Confirm(ctx, "This replacement removes a member: "+obstacle+"."); err != nil {
-		return cmp.Or[error](ctx.Err(), finalError{err})
+		return cmp.Or(ctx.Err(), rpcerr.Final(err))
 	}
 	c.dispensable = learner.ID
 	return errLookAgain

@@ -10,9 +10,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -70,7 +70,7 @@ func (c *replacer) look(ctx context.Context) (*clusterView, error) {
 	survey := c.Client.Survey(ctx, remote.SurveyOptions{Timeout: remote.StatusTimeout})
 	v := &clusterView{Cluster: survey.Cluster}
 	if err := survey.CheckPassword(); err != nil {
-		return nil, finalError{err}
+		return nil, rpcerr.Final(err)
 	}
 	if !v.HasQuorum() {
 		return nil, fmt.Errorf(
@@ -136,7 +136,7 @@ func (c *replacer) call(
 	defer cancel()
 	if err := send(ctx, client.ActiveConnection()); err != nil {
 		// The operator reads this error, so gRPC's prefix with the status code is left out.
-		return errors.New(status.Convert(err).Message())
+		return errors.New(rpcerr.Text(err))
 	}
 	return nil
 }
@@ -163,18 +163,8 @@ func (c *replacer) request(
 		return err
 	}
 
-	v.members = convertMembers(list)
+	v.members = remote.ConvertMembers(list)
 	return nil
-}
-
-// convertMembers returns the members of a response.
-func convertMembers(list []*pb.Member) (members []membership.Member) {
-	for _, m := range list {
-		members = append(members, membership.Member{
-			ID: m.ID, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs, IsLearner: m.IsLearner,
-		})
-	}
-	return members
 }
 
 // change makes a membership change, and updates the members in v from the response.

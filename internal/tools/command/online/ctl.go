@@ -18,7 +18,7 @@ import (
 	envflags "go.etcd.io/etcd/pkg/v3/flags"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/command/offline"
@@ -340,7 +340,7 @@ func sealCluster(p *command.Process, cmd *cobra.Command) error {
 		err = errors.New("the member at this endpoint runs etcd, which cannot be sealed")
 	}
 	if err = errors.Join(a.ExplainFailure(cmd.Context(), err), client.Close()); err != nil {
-		return errors.New(remote.TrimRPCPrefix(err))
+		return errors.New(rpcerr.Text(err))
 	}
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/migration/rolling"
 )
@@ -94,8 +95,9 @@ func TestForecastOfEtcd36(t *testing.T) {
 	}
 	p := &rolling.Plan{Members: []rolling.Replacement{{PlannedMember: old, Successor: joins}}}
 	for version, told := range map[string]bool{"3.6.5": true, "3.7.5": false} {
-		c := &rolling.Cluster{Leader: 1, Members: []remote.MemberState{{
-			ID: 1, Name: "a", PeerURLs: old.PeerURLs, ClientURLs: old.ClientURLs, Answers: true, Kind: remote.Etcd,
+		c := &rolling.Cluster{Leader: 1, Members: remote.Members{{
+			Member:  membership.Member{ID: 1, Name: "a", PeerURLs: old.PeerURLs, ClientURLs: old.ClientURLs},
+			Answers: true, Kind: remote.Etcd,
 			MemberStatus: remote.MemberStatus{Leader: 1, Version: version},
 		}}}
 		var out bytes.Buffer

@@ -15,6 +15,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/migration/mirror"
 )
@@ -203,7 +204,7 @@ func runMirror(ctx context.Context, p *command.Process, o mirror.Options, form c
 	err := mirror.Run(ctx, o)
 	line.clearLine()
 	if err != nil {
-		return errors.New(remote.TrimRPCPrefix(err))
+		return errors.New(rpcerr.Text(err))
 	}
 	if !o.CutOver && form != command.FormatJSON {
 		_, err = fmt.Fprintln(p.Stdout,
@@ -233,7 +234,7 @@ const logInterval = 5 * time.Second
 func (l *progressLine) showProgress(p mirror.Progress) {
 	if p.Err != nil && time.Since(l.lastTrouble) >= logInterval {
 		l.lastTrouble = time.Now()
-		l.printLine("trying again: " + remote.TrimRPCPrefix(p.Err))
+		l.printLine("trying again: " + rpcerr.Text(p.Err))
 	}
 	text := fmt.Sprintf("%s: revision %d, %d behind (%v), %d leases", p.Step, p.Revision, p.Behind,
 		p.Lag.Round(100*time.Millisecond), p.Leases)

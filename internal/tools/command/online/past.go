@@ -10,6 +10,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
@@ -115,7 +116,7 @@ func newFailure(err error) error {
 	if err == nil || command.IsInterruption(err) {
 		return command.Failure(err)
 	}
-	return command.NewExitError(command.StatusOf(err), errors.New(remote.TrimRPCPrefix(err)))
+	return command.NewExitError(command.StatusOf(err), errors.New(rpcerr.Text(err)))
 }
 
 // suggestPrefix returns a line that suggests --prefix if k is a single key that does not exist,

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
@@ -255,15 +256,17 @@ func (c *siteCall) call(ctx context.Context, conn grpc.ClientConnInterface) (*pr
 
 	answer := &protocol.SiteAnswer{}
 	err := remote.CallSite(ctx, conn, c.method, c.order, answer)
-	text := strings.TrimPrefix(status.Convert(err).Message(), "dolmen: ")
-	switch status.Code(err) {
-	case codes.OK:
+	if err == nil {
 		return answer, nil
-	case codes.Unimplemented:
+	}
+
+	text := strings.TrimPrefix(rpcerr.Text(err), "dolmen: ")
+	switch code := status.Code(err); {
+	case code == codes.Unimplemented:
 		return nil, errors.New("the member is etcd or older than this program; run the command at the site of Dolmen")
-	case codes.PermissionDenied, codes.InvalidArgument:
+	case code == codes.PermissionDenied, code == codes.InvalidArgument:
 		return nil, fmt.Errorf("%s; %w", text, remote.ErrNoAdministrator)
-	case codes.Unavailable, codes.DeadlineExceeded:
+	case rpcerr.IsUnavailable(err):
 		return nil, fmt.Errorf("%s; run the command again to continue", text)
 	}
 	return nil, errors.New(text)

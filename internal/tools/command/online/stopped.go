@@ -7,6 +7,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 )
 
@@ -19,7 +20,7 @@ func adviseOnRest(err error) string {
 	const unknown = "The keys of one more transaction may have been written. "
 	const removeCause = "To write the rest, first remove the cause, and then repeat the command"
 	switch {
-	case revert.IsRefused(err):
+	case rpcerr.IsRefused(err), errors.As(err, new(*revert.NoRoomError)):
 		return "The other keys were not written. " + removeCause
 	case errors.Is(err, rpctypes.ErrNoSpace):
 		return unknown + removeCause

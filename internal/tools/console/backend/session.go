@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/protocol"
@@ -57,7 +58,7 @@ func explainLogin(err error) error {
 	if errors.Is(err, context.DeadlineExceeded) || status.Code(err) == codes.DeadlineExceeded {
 		return console.ErrLoginTimeout
 	}
-	return errors.New(remote.TrimRPCPrefix(err))
+	return errors.New(rpcerr.Text(err))
 }
 
 // explainEndpoints returns the error of the console for endpoints at which no member answers. It

@@ -7,16 +7,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // Client is a client of a cluster.
@@ -61,20 +59,6 @@ func (e *CompactedError) Error() string {
 		e.Revision, e.First)
 }
 
-// IsTooLarge reports whether a request or its response was larger than one side accepts, or than
-// the member has memory for.
-func IsTooLarge(err error) bool {
-	known := rpctypes.Error(err)
-	return errors.Is(known, rpctypes.ErrRequestTooLarge) || errors.Is(known, rpctypes.ErrTooManyOps) ||
-		refusal.ReasonOf(err) == refusal.ResponseSize || exceedsMessageSize(err)
-}
-
-// exceedsMessageSize reports whether gRPC has refused a message because of its size. gRPC says so
-// only in the text of its error.
-func exceedsMessageSize(err error) bool {
-	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "larger than max")
-}
-
 // ratePause is the time after which a request is repeated that has exceeded a rate.
 const ratePause = 200 * time.Millisecond
 
@@ -95,12 +79,7 @@ func (c *Client) repeatAtRate(ctx context.Context, request func(context.Context)
 	defer cancel()
 	for {
 		err := request(ctx)
-		if refusal.ReasonOf(err) != refusal.Rate {
-			return err
-		}
-		select {
-		case <-time.After(ratePause):
-		case <-ctx.Done():
+		if !rpcerr.ExceedsRate(err) || !deadline.Sleep(ctx, ratePause) {
 			return err
 		}
 	}

@@ -15,6 +15,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // Change is a key that differs between two revisions. Before or After is nil if the key does not
@@ -204,7 +206,7 @@ func (l *valueLoader) readPending(ctx context.Context) (total int, err error) {
 	for len(reads) > 0 {
 		n := min(len(reads), l.maxReads)
 		size, err := l.read(ctx, reads[:n])
-		if IsTooLarge(err) && n > 1 {
+		if rpcerr.IsTooLarge(err) && n > 1 {
 			l.maxReads = n / 2 // the values are large, or the cluster has low limits
 			continue
 		}

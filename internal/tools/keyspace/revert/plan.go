@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 )
 
@@ -273,7 +274,7 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 		return nil
 	}
 	revision, written, err := w.writeTogether(ctx, steps)
-	if len(steps) == 1 && IsTooLarge(err) {
+	if len(steps) == 1 && rpcerr.IsTooLarge(err) {
 		revision, written, err = w.writeAlone(ctx, steps[0])
 	}
 	if written {
@@ -284,7 +285,7 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 	// Nothing was written. Only these three causes can be traced to single steps.
 	keyChanged := err == nil // the condition on one of the keys did not hold
 	leaseEnded := errors.Is(err, rpctypes.ErrLeaseNotFound)
-	if !keyChanged && !leaseEnded && !IsTooLarge(err) {
+	if !keyChanged && !leaseEnded && !rpcerr.IsTooLarge(err) {
 		return err
 	}
 

@@ -1,32 +1,10 @@
 package revert
 
 import (
-	"errors"
 	"fmt"
-	"slices"
-
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 )
-
-// IsRefused reports whether the cluster has certainly not applied the request that failed with err.
-// The error of the quota is not such an error, because etcd can return it for an applied write.
-func IsRefused(err error) bool {
-	if status.Code(err) == codes.FailedPrecondition { // as at a standby
-		return true
-	}
-	switch refusal.ReasonOf(err) {
-	case refusal.Rate, refusal.PrefixBytes, refusal.PrefixKeys:
-		return true
-	default:
-		return errors.As(err, new(*NoRoomError)) || slices.ContainsFunc([]error{
-			rpctypes.ErrPermissionDenied, rpctypes.ErrUserEmpty, rpctypes.ErrAuthFailed, rpctypes.ErrTooManyRequests,
-		}, func(known error) bool { return errors.Is(err, known) })
-	}
-}
 
 // NoRoomError says that the values of an Undo exceed the bytes of a prefix. It replaces the
 // member's advice to compact, which would destroy these values.

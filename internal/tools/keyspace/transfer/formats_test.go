@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/transfer"
 )
@@ -171,7 +172,7 @@ func TestDeniedKeys(t *testing.T) {
 			require.Equal(t, folder == "read", verb == "write")
 			require.ErrorContains(t, err, fmt.Sprintf(`line %d: you may not %s the key "/%s/%[1]d"`, line, verb,
 				folder))
-			require.True(t, revert.IsRefused(err))
+			require.True(t, rpcerr.IsRefused(err))
 			require.NoError(t, i.Close())
 		}
 	}

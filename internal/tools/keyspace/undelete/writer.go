@@ -9,6 +9,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 )
@@ -73,7 +74,7 @@ func (w *writer) write(ctx context.Context, writes []kubernetes.Write) error {
 
 		n := measureBatch(writes)
 		err := w.commit(ctx, writes[:n])
-		for n > 1 && revert.IsTooLarge(err) { // the cluster has lower limits than the default ones
+		for n > 1 && rpcerr.IsTooLarge(err) { // the cluster has lower limits than the default ones
 			n /= 2
 			err = w.commit(ctx, writes[:n])
 		}

@@ -18,7 +18,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 const (
@@ -118,8 +118,8 @@ func (m *mirror) readPage(
 
 		switch {
 		case errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted):
-			return nil, finalError{fmt.Errorf("%w: revision %d", ErrCompacted, revision)}
-		case err != nil && revert.IsTooLarge(err) && *pageKeys != 1:
+			return nil, rpcerr.Final(fmt.Errorf("%w: revision %d", ErrCompacted, revision))
+		case err != nil && rpcerr.IsTooLarge(err) && *pageKeys != 1:
 			*pageKeys /= 2 // try again with a smaller page
 		default:
 			return res, err

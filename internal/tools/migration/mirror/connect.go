@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/backoff"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/client/lockqueue"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // reconnectSoon returns cfg with short pauses between attempts to connect. By default gRPC waits up
@@ -36,7 +36,7 @@ func connect(ctx context.Context, cfg clientv3.Config, name string, report func(
 			return client, nil
 		}
 		// Only a timeout or a temporary error is worth a retry.
-		if !errors.Is(err, context.DeadlineExceeded) && !lockqueue.IsTemporary(err) {
+		if !errors.Is(err, context.DeadlineExceeded) && !rpcerr.IsTemporary(err) {
 			return nil, fmt.Errorf("%s: %w", name, err)
 		}
 

@@ -16,6 +16,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/feed"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 const (
@@ -493,7 +494,7 @@ func (m *mirror) grantLeasesFor(ctx context.Context, r feed.Revision) error {
 		case errors.Is(err, errFenced):
 			// Another mirror has cut over. The next case would blame the new cluster for that.
 			return err
-		case isFinal(err) || isRefused(err):
+		case isFinal(err) || rpcerr.IsLasting(err):
 			return m.explainRefusal(r, err)
 		default:
 			// The error is temporary. Pause here, because writeRevision retries at once.

@@ -23,12 +23,12 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/client/feed"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 const (
@@ -163,7 +163,7 @@ func Run(ctx context.Context, o Options) error {
 	case o.CutOver: // the cut-over has succeeded, which included a renewal of the leases
 		o.OnWarning(fmt.Sprintf(
 			"the leases of the new cluster could not be renewed a last time, so switch the clients now: %s",
-			status.Convert(renewErr).Message()))
+			rpcerr.Text(renewErr)))
 		return nil
 	}
 	return fmt.Errorf("renew the leases of the new cluster for the last time: %w", renewErr)
@@ -512,10 +512,10 @@ var (
 
 // errFenced says that an earlier cut-over has fenced the old cluster, which the new one must not
 // follow any more.
-var errFenced = finalError{
+var errFenced = rpcerr.Final(
 	errors.New("the old cluster is fenced, as after a cut-over: its clients have switched to the new one; " +
 		"if they have not, as after a cut-over that was killed, open it with `dolmen ctl alarm disarm` there and start the mirror again"),
-}
+)
 
 // restartAdvice tells the operator what to do when the new cluster cannot follow any more. A mirror
 // cannot know whether clients have gone over: the old cluster may have been opened again since, or
@@ -524,11 +524,11 @@ const restartAdvice = "if clients use the new cluster already, keep it and do no
 	"otherwise start over: save a new snapshot of the old cluster, restore it for each member of the new one, and start the mirror at once"
 
 func divergedError(format string, args ...any) error {
-	return finalError{fmt.Errorf("%w: %s", ErrDiverged, fmt.Sprintf(format, args...))}
+	return rpcerr.Final(fmt.Errorf("%w: %s", ErrDiverged, fmt.Sprintf(format, args...)))
 }
 
 func compactedError(need, has int64) error {
-	return finalError{fmt.Errorf("%w: revision %d is needed, and it keeps those from %d on", ErrCompacted, need, has)}
+	return rpcerr.Final(fmt.Errorf("%w: revision %d is needed, and it keeps those from %d on", ErrCompacted, need, has))
 }
 
 // addAdvice adds to an error what the operator should do, if the new cluster cannot follow the old
@@ -544,23 +544,6 @@ func (m *mirror) addAdvice(ctx context.Context, err error) error {
 	return fmt.Errorf("%w; %s", err, restartAdvice)
 }
 
-// finalError wraps an error that ends the mirror: no request is retried after it.
-type finalError struct{ error }
-
-func (f finalError) Unwrap() error { return f.error }
-
-// isFinal reports whether a retry would fail with the same error.
-func isFinal(err error) bool {
-	var f finalError
-	if errors.As(err, &f) {
-		return true
-	}
-	for _, known := range []error{
-		rpctypes.ErrPermissionDenied, rpctypes.ErrAuthFailed, rpctypes.ErrUserEmpty, rpctypes.ErrRootRoleNotExist,
-	} {
-		if errors.Is(rpctypes.Error(err), known) {
-			return true
-		}
-	}
-	return status.Code(err) == codes.Unimplemented
-}
+// isFinal reports whether a retry would fail with the same error. An address without etcd's API is
+// a mistake too, which a mirror would otherwise retry without end.
+func isFinal(err error) bool { return rpcerr.IsFinal(err) || status.Code(err) == codes.Unimplemented }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -13,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/feed"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 const (
@@ -97,13 +97,13 @@ func readStream(ctx context.Context, client *clientv3.Client, g *feed.Gatherer, 
 	canceled, isCanceled := errors.AsType[*feed.CanceledError](err)
 	switch {
 	case errors.Is(err, feed.ErrUnusable):
-		return finalError{fmt.Errorf("%w; restore a snapshot that was saved after it", err)}
+		return rpcerr.Final(fmt.Errorf("%w; restore a snapshot that was saved after it", err))
 	case !isCanceled:
 		return err
 	case canceled.Compacted != 0:
 		return compactedError(g.Next, canceled.Compacted)
-	case strings.Contains(canceled.Reason, rpctypes.ErrorDesc(rpctypes.ErrGRPCPermissionDenied)):
-		return finalError{errors.Join(err, errors.New("--from-user needs the role root"))}
+	case errors.Is(rpcerr.Mentioned(canceled.Reason), rpctypes.ErrPermissionDenied):
+		return rpcerr.Final(errors.Join(err, errors.New("--from-user needs the role root")))
 	}
 	return err
 }

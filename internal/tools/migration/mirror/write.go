@@ -17,7 +17,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/feed"
-	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 const (
@@ -64,9 +64,9 @@ func (m *mirror) writeRevision(ctx context.Context, r feed.Revision) error {
 			if err := m.grantLeasesFor(ctx, r); err != nil {
 				return err
 			}
-		case revert.IsTooLarge(err) && len(forms) > 1:
+		case rpcerr.IsTooLarge(err) && len(forms) > 1:
 			forms = forms[1:]
-		case isFinal(err) || isRefused(err):
+		case isFinal(err) || rpcerr.IsLasting(err):
 			return m.explainRefusal(r, err)
 		default:
 			// The request may have been applied, or may still be in flight.
@@ -118,15 +118,6 @@ func (m *mirror) pauseAfter(ctx context.Context, err error) {
 	m.lastError = err
 	m.reportProgress()
 	deadline.Sleep(ctx, retryPause)
-}
-
-// isRefused reports whether the new cluster would refuse the same request again.
-func isRefused(err error) bool {
-	known := rpctypes.Error(err)
-	return revert.IsTooLarge(err) ||
-		slices.ContainsFunc([]error{
-			rpctypes.ErrNoSpace, rpctypes.ErrDuplicateKey, rpctypes.ErrEmptyKey, rpctypes.ErrCorrupt,
-		}, func(e error) bool { return errors.Is(known, e) })
 }
 
 func revisionError(at, due int64) error {
@@ -195,7 +186,7 @@ func (m *mirror) explainRefusal(r feed.Revision, err error) error {
 	case errors.Is(known, rpctypes.ErrTooManyOps):
 		return fmt.Errorf(
 			"revision %d has %d changes (%w): restart the new cluster's members with --max-txn-ops=128 or more, and start the mirror again", r.Number, len(r.Events), err)
-	case revert.IsTooLarge(err):
+	case rpcerr.IsTooLarge(err):
 		// The suggested limit is the size in whole MiB, with at least 1 MiB to spare.
 		const mib = 1 << 20
 		return fmt.Errorf(
@@ -218,7 +209,7 @@ func (m *mirror) awaitOutcome(ctx context.Context, r feed.Revision) (applied boo
 		deadline.Sleep(ctx, retryPause)
 		clusterRevision, err := m.readSettledRevision(ctx)
 		switch {
-		case err != nil && isRefused(err):
+		case err != nil && rpcerr.IsLasting(err):
 			return false, m.explainRefusal(r, err)
 		case err != nil && isFinal(err):
 			return false, err

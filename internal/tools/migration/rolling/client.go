@@ -82,7 +82,7 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	for _, m := range seen.Members {
 		seen.noteAlarms(m.Errors)
 	}
-	seen.Leader = leaderOf(seen.Members)
+	seen.Leader = seen.Members.Leader()
 
 	// Record the planned members that are not in the cluster, although a server already listens at
 	// their peer URLs. Task.addStep refuses to add them.
@@ -118,9 +118,9 @@ func (c *Client) ReadAuth(ctx context.Context, seen *Cluster) {
 // have. If voters are compacted to different revisions, it returns an error, and a later call may
 // succeed. Different checksums are a final *BlockedError.
 func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
-	var voters []*remote.MemberState // those that answer
+	var voters []*remote.Member // those that answer
 	for i := range seen.Members {
-		if m := &seen.Members[i]; m.Answers && !m.Learner {
+		if m := &seen.Members[i]; m.Answers && !m.IsLearner {
 			voters = append(voters, m)
 		}
 	}

@@ -19,7 +19,7 @@ type Cluster struct {
 	Leader  uint64 // 0 if no member knows a leader
 	Alarms  []string
 	Auth    bool
-	Members []remote.MemberState
+	Members remote.Members
 
 	// StrayServers are names from the plan that are not members of the cluster, although a server
 	// listens at their peer URLs.
@@ -39,7 +39,7 @@ func (c *Cluster) noteAlarms(errors []string) {
 
 // findMember returns the cluster's entry for a member of the plan, or nil. It compares peer URLs,
 // because a member has no name before its first start.
-func (c *Cluster) findMember(m *PlannedMember) *remote.MemberState {
+func (c *Cluster) findMember(m *PlannedMember) *remote.Member {
 	for i := range c.Members {
 		if m.isAt(c.Members[i].PeerURLs) {
 			return &c.Members[i]
@@ -49,7 +49,7 @@ func (c *Cluster) findMember(m *PlannedMember) *remote.MemberState {
 }
 
 // describeSilence describes how a member fails to answer.
-func describeSilence(m *remote.MemberState) string {
+func describeSilence(m *remote.Member) string {
 	text := "does not answer at " + strings.Join(m.ClientURLs, " ")
 	if m.StatusError != "" {
 		text += ": " + m.StatusError
@@ -57,33 +57,21 @@ func describeSilence(m *remote.MemberState) string {
 	return text
 }
 
-// leaderOf returns the leader that the members in the newest term follow. A member that is cut off
-// stays in its old term or knows no leader.
-func leaderOf(members []remote.MemberState) (leader uint64) {
-	term := uint64(0)
-	for i := range members {
-		if m := &members[i]; m.Leader != 0 && m.Term >= term {
-			term, leader = m.Term, m.Leader
-		}
-	}
-	return leader
-}
-
 // describeLag describes why a member that answers does not follow the others. It returns "" if the
 // member follows. A member that lags, because its disk hangs or it is cut off, counts as down.
-func (c *Cluster) describeLag(m *remote.MemberState) string {
-	switch index := c.highestIndex(); {
+func (c *Cluster) describeLag(m *remote.Member) string {
+	switch lag := c.Members.Lag(m); {
 	case m.Leader == 0:
 		return "answers but knows no leader"
-	case m.Applied+maxPromotionLag < index:
-		return fmt.Sprintf("answers but is %d entries behind", index-m.Applied)
+	case !membership.KeepsUp(lag):
+		return fmt.Sprintf("answers but is %d entries behind", lag)
 	}
 	return ""
 }
 
 // describeStall describes the state of a member that was started and has made no progress for the
 // time lasts.
-func describeStall(m *remote.MemberState, lasts time.Duration) string {
+func describeStall(m *remote.Member, lasts time.Duration) string {
 	peers := strings.Join(m.PeerURLs, " ")
 	switch {
 	case m.Listens && m.Answers:
@@ -99,7 +87,7 @@ func describeStall(m *remote.MemberState, lasts time.Duration) string {
 // countVoters returns the number of voters, whether they answer or not.
 func (c *Cluster) countVoters() (n int) {
 	for i := range c.Members {
-		if !c.Members[i].Learner {
+		if !c.Members[i].IsLearner {
 			n++
 		}
 	}
@@ -126,20 +114,12 @@ func (c *Cluster) findPatchRelease() (release string) {
 	return release
 }
 
-// highestIndex returns the highest log index that any member knows.
-func (c *Cluster) highestIndex() (index uint64) {
-	for i := range c.Members {
-		index = max(index, c.Members[i].Index)
-	}
-	return index
-}
-
 // SpareVoters returns how many voters may still fail before the cluster loses its majority. It is
 // negative if the majority is lost already.
 func (c *Cluster) SpareVoters() int {
 	following := 0
 	for i := range c.Members {
-		if m := &c.Members[i]; !m.Learner && m.Answers && c.describeLag(m) == "" {
+		if m := &c.Members[i]; !m.IsLearner && m.Answers && c.describeLag(m) == "" {
 			following++
 		}
 	}
@@ -154,19 +134,19 @@ func (c *Cluster) afterStep(s Step) *Cluster {
 	m := next.findMember(&s.Member) // nil only for Add and Stop, whose member is not in the cluster
 	switch s.Action {
 	case Add:
-		next.Members = append(next.Members, remote.MemberState{
-			ID: next.freeID(), PeerURLs: s.Member.PeerURLs, ClientURLs: s.Member.ClientURLs, Learner: true,
-		})
+		next.Members = append(next.Members, remote.Member{Member: membership.Member{
+			ID: next.freeID(), PeerURLs: s.Member.PeerURLs, ClientURLs: s.Member.ClientURLs, IsLearner: true,
+		}})
 	case Start, Await: // the member runs and has caught up
 		m.Name, m.Listens, m.Answers = s.Member.Name, true, true
-		m.Leader, m.Applied = next.Leader, next.highestIndex()
+		m.Leader, m.Applied = next.Leader, next.Members.HighestIndex()
 	case Promote:
-		m.Learner = false
+		m.IsLearner = false
 	case HandOver:
 		next.Leader = m.ID
 	case Remove:
 		removed := m.ID
-		next.Members = slices.DeleteFunc(next.Members, func(o remote.MemberState) bool { return o.ID == removed })
+		next.Members = slices.DeleteFunc(next.Members, func(o remote.Member) bool { return o.ID == removed })
 	}
 	return &next
 }
@@ -175,7 +155,7 @@ func (c *Cluster) afterStep(s Step) *Cluster {
 // yet.
 func (c *Cluster) freeID() uint64 {
 	id := uint64(1)
-	for slices.ContainsFunc(c.Members, func(m remote.MemberState) bool { return m.ID == id }) {
+	for slices.ContainsFunc(c.Members, func(m remote.Member) bool { return m.ID == id }) {
 		id++
 	}
 	return id
@@ -213,7 +193,7 @@ func DescribeMembers(p *Plan, c *Cluster) []Row {
 
 // newRow returns the table row for the named member. m is nil if that member is not in the cluster.
 // state says what the plan does with the member.
-func (c *Cluster) newRow(name string, m *remote.MemberState, state string) Row {
+func (c *Cluster) newRow(name string, m *remote.Member, state string) Row {
 	if m == nil {
 		return Row{Name: name, State: state}
 	}
@@ -229,13 +209,13 @@ func (c *Cluster) newRow(name string, m *remote.MemberState, state string) Row {
 	}
 
 	switch {
-	case m.Learner:
+	case m.IsLearner:
 		r.Role = "learner"
 	case m.ID == c.Leader:
 		r.Role = "leader"
 	}
-	if index := c.highestIndex(); m.Answers && m.Applied < index {
-		r.Behind = index - m.Applied
+	if m.Answers {
+		r.Behind = c.Members.Lag(m)
 	}
 
 	// A member that does not answer reports no size. If it is still joining, the bytes that it has
@@ -249,15 +229,15 @@ func (c *Cluster) newRow(name string, m *remote.MemberState, state string) Row {
 
 // oldState describes what happens to a member that the plan replaces by successor, whose name is
 // by. Either member is nil if it is not in the cluster.
-func oldState(old, successor *remote.MemberState, by string) string {
+func oldState(old, successor *remote.Member, by string) string {
 	switch {
 	case old == nil && successor == nil:
 		return "removed; " + by + " is to take its place"
 	case old == nil:
 		return "replaced by " + by
-	case old.Learner:
+	case old.IsLearner:
 		return "comes back"
-	case successor != nil && !successor.Learner:
+	case successor != nil && !successor.IsLearner:
 		return "to be removed: " + by + " has its vote"
 	}
 	return "to be replaced by " + by
@@ -265,11 +245,11 @@ func oldState(old, successor *remote.MemberState, by string) string {
 
 // newState describes what happens to successor, the member that replaces the member with the name
 // old. successor is nil if it is not in the cluster.
-func newState(successor *remote.MemberState, old string) string {
+func newState(successor *remote.Member, old string) string {
 	switch {
 	case successor == nil:
 		return "is to replace " + old
-	case successor.Learner:
+	case successor.IsLearner:
 		return "gets its data"
 	}
 	return "in place"

@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // TestDoneOnlyWithResult: whatever others have done to the members, a task is done only if the old
@@ -26,9 +27,11 @@ func TestDoneOnlyWithResult(t *testing.T) {
 		var states [4]int
 		for i, m := range task.plannedMembers() {
 			if states[i] = bits >> (2 * i) & 3; states[i] != absent {
-				c.Members = append(c.Members, remote.MemberState{
-					ID: uint64(i + 1), PeerURLs: m.PeerURLs, MemberStatus: remote.MemberStatus{Leader: 1},
-					Learner: states[i] == learner, Answers: states[i] != silent,
+				c.Members = append(c.Members, remote.Member{
+					Member: membership.Member{
+						ID: uint64(i + 1), PeerURLs: m.PeerURLs, IsLearner: states[i] == learner,
+					},
+					MemberStatus: remote.MemberStatus{Leader: 1}, Answers: states[i] != silent,
 				})
 			}
 		}

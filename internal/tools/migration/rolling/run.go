@@ -27,11 +27,11 @@ type Progress struct {
 	Bytes       bool
 }
 
-func progressOf(seen *Cluster, name string, m *remote.MemberState) Progress {
+func progressOf(seen *Cluster, name string, m *remote.Member) Progress {
 	if m.Received > 0 {
 		return Progress{name, m.Received, seen.leaderSize(), true}
 	}
-	return Progress{Name: name, Done: int64(m.Applied), Total: int64(seen.highestIndex())}
+	return Progress{Name: name, Done: int64(m.Applied), Total: int64(seen.Members.HighestIndex())}
 }
 
 // Runner executes the steps of a task.
@@ -156,8 +156,8 @@ func (r *Runner) runStep(ctx context.Context) (Step, error) {
 
 // hasUncomparedVoter reports whether a voter answers whose data was not compared yet.
 func (r *Runner) hasUncomparedVoter(seen *Cluster) bool {
-	return slices.ContainsFunc(seen.Members, func(m remote.MemberState) bool {
-		return !m.Learner && m.Answers && !r.compared[m.ID]
+	return slices.ContainsFunc(seen.Members, func(m remote.Member) bool {
+		return !m.IsLearner && m.Answers && !r.compared[m.ID]
 	})
 }
 
@@ -173,7 +173,7 @@ func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) error {
 	// compareHashes has covered exactly the voters that answer. A voter that was compared earlier
 	// and is silent now has to be compared again when it is back.
 	for _, m := range seen.Members {
-		r.compared[m.ID] = !m.Learner && m.Answers
+		r.compared[m.ID] = !m.IsLearner && m.Answers
 	}
 	return nil
 }

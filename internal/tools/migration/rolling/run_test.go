@@ -20,6 +20,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
@@ -112,7 +113,8 @@ func newSite(t *testing.T) (*testSite, *Plan) {
 		require.Empty(t, m.validate("", map[string]string{}, map[string]string{}))
 	}
 	p.Endpoints = a.ClientURLs
-	alone := (&Client{plan: p}).joinEnvironment(a, &Cluster{Members: []remote.MemberState{{PeerURLs: a.PeerURLs}}})
+	only := remote.Members{{Member: membership.Member{PeerURLs: a.PeerURLs}}}
+	alone := (&Client{plan: p}).joinEnvironment(a, &Cluster{Members: only})
 	require.NoError(t, s.start(t.Context(), "a", strings.ReplaceAll(strings.Join(alone, "\n"), "existing", "new")))
 	s.first = s.members["a"]
 	ctx, stop := context.WithCancel(context.Background())
@@ -229,9 +231,10 @@ func TestLookAtBusyCluster(t *testing.T) {
 // TestKnock: an address where no server listens is distinguished from one that cannot be reached.
 func TestKnock(t *testing.T) {
 	require.Equal(t, "nothing listens at x",
-		describeStall(&remote.MemberState{PeerURLs: []string{"x"}, ConnRefused: true}, time.Minute))
+		describeStall(&remote.Member{Member: membership.Member{PeerURLs: []string{"x"}}, ConnRefused: true},
+			time.Minute))
 	require.Equal(t, "no answer from x, which this machine must reach to see the member start",
-		describeStall(&remote.MemberState{PeerURLs: []string{"x"}}, time.Minute))
+		describeStall(&remote.Member{Member: membership.Member{PeerURLs: []string{"x"}}}, time.Minute))
 }
 
 // hookedHashKV calls do before it returns the first checksum.
@@ -310,7 +313,7 @@ func TestRunEnds(t *testing.T) {
 // TestCompare finds members whose data differ: here of two clusters. Both advertise the first one's
 // URL before their own, as members do that advertise 127.0.0.1.
 func TestCompare(t *testing.T) {
-	var seen []remote.MemberState
+	var seen remote.Members
 	var client *Client
 	for _, value := range []string{"one", "other"} {
 		s, p := newSite(t)

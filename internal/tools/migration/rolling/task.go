@@ -172,7 +172,7 @@ func (t *Task) Warnings(c *Cluster) (warnings []string) {
 
 	// A page of etcd's file can be half empty.
 	largestFile := 2 * c.leaderSize()
-	exceedsQuota := func(m remote.MemberState) bool { return m.Quota > 0 && largestFile > m.Quota }
+	exceedsQuota := func(m remote.Member) bool { return m.Quota > 0 && largestFile > m.Quota }
 	if t.WantedKind == remote.Etcd && slices.ContainsFunc(c.Members, exceedsQuota) {
 		warnings = append(warnings, fmt.Sprintf("etcd counts its whole file against the quota, and that can be twice as "+
 			"large as the data. Start the etcd members with --quota-backend-bytes=%d, or they may raise NOSPACE for "+
@@ -183,7 +183,7 @@ func (t *Task) Warnings(c *Cluster) (warnings []string) {
 
 // isOlderThan reports whether the member has reported a version, and that version is too old for a
 // cluster with the given version.
-func isOlderThan(m *remote.MemberState, version string) bool {
+func isOlderThan(m *remote.Member, version string) bool {
 	return m.Version != "" && !membership.VersionsCompatible(m.Version, version)
 }
 
@@ -210,7 +210,7 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 		if leaves == nil && !t.needsNoStop(m.Leaves.Name) { // the member was removed, but may still run
 			return Step{Action: Stop, Member: m.Leaves}, nil
 		}
-		if leaves != nil && leaves.Learner {
+		if leaves != nil && leaves.IsLearner {
 			// An unfinished run in the opposite direction has added this learner. Undo that.
 			return Step{Action: Remove, Member: m.Leaves, ID: leaves.ID}, nil
 		}
@@ -220,8 +220,8 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 
 		// Bring the replacement into service. A learner has to wait until an extra voter has left.
 		// A voter that does not answer may have to be started again.
-		isDueForVote := joins.Learner && !hasExtraVoter
-		isSilentVoter := !joins.Learner && !joins.Answers
+		isDueForVote := joins.IsLearner && !hasExtraVoter
+		isSilentVoter := !joins.IsLearner && !joins.Answers
 		if isDueForVote || isSilentVoter {
 			return t.promotionStep(c, &m.Joins, joins)
 		}
@@ -248,7 +248,7 @@ func (t *Task) plannedMembers() (all []*PlannedMember) {
 }
 
 // unplannedMembers returns the members that the plan does not name.
-func (t *Task) unplannedMembers(c *Cluster) (all []*remote.MemberState) {
+func (t *Task) unplannedMembers(c *Cluster) (all []*remote.Member) {
 	for i := range c.Members {
 		if findMemberAt(t.plannedMembers(), c.Members[i].PeerURLs) == nil {
 			all = append(all, &c.Members[i])
@@ -302,12 +302,12 @@ func (t *Task) checkCluster(c *Cluster) error {
 }
 
 // checkMember returns an error if the state of one member does not allow a change of the cluster.
-func (t *Task) checkMember(c *Cluster, m *remote.MemberState) error {
+func (t *Task) checkMember(c *Cluster, m *remote.Member) error {
 	planned := findMemberAt(t.plannedMembers(), m.PeerURLs) // nil if the plan does not name m
 	isJoining := planned != nil && !t.isLeaving(planned.Name)
-	isLaggingVoter := m.Answers && !m.Learner && c.describeLag(m) != ""
+	isLaggingVoter := m.Answers && !m.IsLearner && c.describeLag(m) != ""
 	switch {
-	case planned == nil && m.Learner:
+	case planned == nil && m.IsLearner:
 		return blockedf("promote it or remove it with `dolmen ctl member`",
 			"member %x %s is a learner that the plan does not name, and most clusters allow one", m.ID, m.Name)
 	case m.OtherMemberAnswers && isJoining:
@@ -336,12 +336,12 @@ func (t *Task) checkMember(c *Cluster, m *remote.MemberState) error {
 // checkSilentMember returns an error if a member that does not answer blocks the task. planned is
 // nil if the plan does not name the member. A joining member does not block the task, because a
 // later step starts it. Nor does a leaving learner, because a later step removes it.
-func (t *Task) checkSilentMember(m *remote.MemberState, planned *PlannedMember) error {
+func (t *Task) checkSilentMember(m *remote.Member, planned *PlannedMember) error {
 	switch {
 	case planned == nil:
 		return blockedf("start it, or remove it with `dolmen ctl member remove`", "member %x %s %s", m.ID, m.Name,
 			describeSilence(m))
-	case !m.Learner && t.isLeaving(planned.Name):
+	case !m.IsLearner && t.isLeaving(planned.Name):
 		return blockedf(
 			fmt.Sprintf("start it again; if it is lost for good, run `%s --lost %s`, which replaces it first",
 				t.Command, planned.Name),
@@ -352,7 +352,7 @@ func (t *Task) checkSilentMember(m *remote.MemberState, planned *PlannedMember) 
 
 // lagError returns the error for a voter that answers but does not follow the others. planned is
 // nil if the plan does not name it.
-func (t *Task) lagError(c *Cluster, m *remote.MemberState, planned *PlannedMember) error {
+func (t *Task) lagError(c *Cluster, m *remote.Member, planned *PlannedMember) error {
 	const remedy = "check its log, its disk and its network connection to the others"
 	if planned == nil {
 		return blockedf(remedy+", or remove it with `dolmen ctl member remove`", "member %x %s %s", m.ID, m.Name,
@@ -400,18 +400,13 @@ func (t *Task) isLeaving(name string) bool {
 	return slices.ContainsFunc(t.Moves, func(m Move) bool { return m.Leaves.Name == name })
 }
 
-// maxPromotionLag is how many entries a learner may lack when it becomes a voter. It receives them
-// afterwards. The leader makes its own check. A voter that lacks more entries does not count
-// towards the majority.
-const maxPromotionLag = 1000
-
 // promotionStep returns the next step that makes a joining member a working voter: Start, Await or
 // Promote. m is the member in the plan, and seen is its state in the cluster: a learner, or a voter
 // that does not answer. Such a voter gets only Start or Await.
 //
 // It is an error if the member reports another program than t.WantedKind, and the step then has no
 // action. A member that does not report its program is accepted.
-func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *remote.MemberState) (Step, error) {
+func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *remote.Member) (Step, error) {
 	s := Step{Member: *m, ID: seen.ID}
 	isDown := !seen.Answers && !seen.Listens
 	isKindKnown := seen.Kind == remote.Etcd || seen.Kind == remote.Dolmen
@@ -425,7 +420,7 @@ func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *remote.MemberSt
 			"correct its start command, stop it, move its data directory away, and run `%s --lost %s`",
 			t.Command, m.Name),
 			"%s runs %s instead of %s", m.Name, seen.Kind, t.WantedKind)
-	case seen.Applied+maxPromotionLag < c.highestIndex(): // the learner has not caught up yet
+	case !membership.HasCaughtUp(seen.Applied, c.Members.HighestIndex()):
 		s.Action = Await
 	default:
 		s.Action = Promote

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // role is the state of a member of the plan in a cluster.
@@ -41,14 +42,13 @@ func moves(n int) (all []Move) {
 	return all
 }
 
-func newMemberState(m PlannedMember, id uint64, r role) remote.MemberState {
-	s := remote.MemberState{
-		ID:           id,
-		Name:         m.Name,
-		PeerURLs:     m.PeerURLs,
-		ClientURLs:   m.ClientURLs,
+func newMemberState(m PlannedMember, id uint64, r role) remote.Member {
+	s := remote.Member{
+		Member: membership.Member{
+			ID: id, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs,
+			IsLearner: r == fresh || r == stoppedHalf || r == ready,
+		},
 		MemberStatus: remote.MemberStatus{Version: "3.7.3", Index: 5000, Applied: 5000},
-		Learner:      r == fresh || r == stoppedHalf || r == ready,
 		Answers:      r == ready || r == voter,
 	}
 	s.Listens = s.Answers
@@ -88,7 +88,7 @@ func eachState(f func(name string, c *Cluster, down []string)) {
 			s := newMemberState(m, uint64(i+1), r)
 			c.Members = append(c.Members, s)
 			switch {
-			case s.Learner:
+			case s.IsLearner:
 				learners++
 			case s.Answers:
 				leaders = append(leaders, s.ID)
@@ -157,7 +157,7 @@ func runTask(t *testing.T, name string, c *Cluster, task *Task) (steps []string)
 
 func allReplaced(c *Cluster, task *Task) bool {
 	for _, m := range task.Moves {
-		if joined := c.findMember(&m.Joins); joined == nil || !joined.Answers || joined.Learner {
+		if joined := c.findMember(&m.Joins); joined == nil || !joined.Answers || joined.IsLearner {
 			return false
 		}
 	}
@@ -255,7 +255,7 @@ func TestDoubts(t *testing.T) {
 			"the cluster is sealed"},
 		{func(c *Cluster, _ *Task) { c.StrayServers = []string{"b2"} }, "something listens at the peer URL of b2"},
 		{func(c *Cluster, _ *Task) { c.Members[1].OtherMemberAnswers = true }, "another member answers"},
-		{func(c *Cluster, _ *Task) { c.Members = append(c.Members, other); c.Members[3].Learner = true },
+		{func(c *Cluster, _ *Task) { c.Members = append(c.Members, other); c.Members[3].IsLearner = true },
 			"a learner that the plan does not name"},
 		{func(c *Cluster, _ *Task) { c.Members = append(c.Members, other); c.Members[3].Answers = false },
 			"member 9 x does not answer at http://x:2379; start it, or remove it"},
@@ -302,25 +302,6 @@ func TestLastOfEtcd36(t *testing.T) {
 	}
 }
 
-// TestLeader: the leader is that of the newest term, and members that know no leader are ignored.
-func TestLeader(t *testing.T) {
-	for _, tc := range []struct {
-		members []remote.MemberStatus
-		leader  uint64
-	}{
-		{nil, 0},
-		{[]remote.MemberStatus{{Term: 3, Leader: 1}, {Term: 4, Leader: 2}, {Term: 3, Leader: 1}}, 2},
-		{[]remote.MemberStatus{{Term: 3, Leader: 1}, {Term: 3}}, 1},
-		{[]remote.MemberStatus{{Term: 3}, {}}, 0},
-	} {
-		members := make([]remote.MemberState, len(tc.members))
-		for i, status := range tc.members {
-			members[i].MemberStatus = status
-		}
-		require.Equal(t, tc.leader, leaderOf(members))
-	}
-}
-
 // TestSpare: a voter that answers but does not follow the leader does not count.
 func TestSpare(t *testing.T) {
 	c := healthyCluster(false, 1)
@@ -362,6 +343,8 @@ func TestAwait(t *testing.T) {
 		"whoever resumes does not start what runs")
 	b2.Answers, b2.Applied = true, 100
 	require.Equal(t, Await, next())
+	b2.Applied = 4499
+	require.Equal(t, Await, next(), "the leader would refuse the promotion")
 	b2.Applied = 4500
 	require.Equal(t, Promote, next())
 }
@@ -381,7 +364,8 @@ func TestWarnings(t *testing.T) {
 		"no quota":               {remote.Etcd, false, remote.MemberStatus{Size: 89, Quota: -1}, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
-			cluster := &Cluster{Leader: 1, Auth: c.auth, Members: []remote.MemberState{{ID: 1, MemberStatus: c.status}}}
+			leader := remote.Member{Member: membership.Member{ID: 1}, MemberStatus: c.status}
+			cluster := &Cluster{Leader: 1, Auth: c.auth, Members: remote.Members{leader}}
 			warnings := (&Task{WantedKind: c.wanted}).Warnings(cluster)
 			require.Equal(t, c.want == "", warnings == nil)
 			require.Contains(t, fmt.Sprint(warnings), c.want)
