@@ -6,16 +6,9 @@ COVER   ?=
 # The least statement coverage of a package, in percent.
 COVERAGE ?= 75
 
-# Backups, the console and the commands for operators. Most of their tests link and start whole members, which is too slow for `make test`.
-TOOL_PACKAGES := $(addprefix ./internal/,backup/... tools/command/backup tools/command/offline tools/command/online tools/console tools/console/backend \
-	datadir/seed etcdfile tools/keyspace/... tools/migration/rolling tools/migration/mirror client/feed tools/proxy client/remote tools/repair standby state/site)
-
-# The packages of `make test-rest` and of `make test`. The tests of pemfile need openssl, and those of testkit test other tests.
-OTHER_PACKAGES = $(shell $(GO) list $(TOOL_PACKAGES) ./internal/certs/pemfile ./internal/testkit/... | grep -v -e /lint$$ -e /sim$$)
-QUICK_PACKAGES = $(filter-out $(OTHER_PACKAGES) %/internal/server %/internal/testkit/sim,$(shell $(GO) list ./...))
-
-# The tests of whole members that `make test` runs: one or two for each subject.
+# The tests of whole members and of simulated clusters that `make test` runs: one or two for each subject. `make test-rest` runs the others.
 QUICK_NODE := '^Test(Archiving|AutoCompaction|Crash|GiveBack|Guards|JoinFounds|Learner|LeaseOfReplacedLeader|LeasesOnFollowers|OneDiskFills|Quota|ReleasedDirectories|Restore|SecureClients|SnapshotForALaggingMember|StopUnderLoad|TakeOver|ThreeMembers|WritesWhileLeadershipMoves)$$'
+QUICK_SIM  := '^Test(ASeedReplays|RestartOfAFollower)$$'
 
 # coverage,NAME,PACKAGES gives the flags that write a profile of coverage, if COVER is set.
 coverage = $(if $(COVER),-coverprofile=$(OUT)/cover-$1.out $(if $2,-coverpkg=$2))
@@ -27,6 +20,9 @@ NODE_COVERS := ./internal/server,./internal/datadir,./internal/member,./internal
 COMMAND_PACKAGES = $(shell $(GO) list $(addprefix ./internal/,tools/command/backup tools/command/offline tools/command/online tools/console \
 	backup/reader tools/console/backend datadir/seed diagnosis tools/keyspace/past tools/migration/rolling client/feed client/remote tools/repair standby state/site))
 COMMAND_COVERS = $(shell echo $(COMMAND_PACKAGES) | tr ' ' ,)
+
+# The packages whose tests measure only their own package.
+PLAIN_PACKAGES = $(filter-out $(COMMAND_PACKAGES) %/internal/server %/internal/testkit/sim,$(shell $(GO) list ./...))
 
 # What the tests of internal/testkit/sim measure: a checker is tested with members that are broken on purpose.
 SIM_COVERS := ./internal/testkit/sim,./internal/testkit/sim/check
@@ -44,20 +40,19 @@ PROCESS_PACKAGES := ./integration ./compat ./backup ./conformance ./e2e ./failov
 .PHONY: test test-rest cover vet lint docs
 
 # Tests wait much, so more packages run at a time than there are processors.
-test: ## the short tests of the server and its libraries; needs only Go
+test: ## the short tests of every package; needs only Go
 	@mkdir -p $(OUT)
-	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,quick) $(QUICK_PACKAGES)
-	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node-quick,$(NODE_COVERS)) ./internal/server -run $(QUICK_NODE)
-	@echo "Left out: backups, the console, the commands for operators, most tests of whole members, RocksDB,"
-	@echo "the race detector, and the comparisons with etcd."
-	@echo "make test-rest runs those, and make help lists the long suites."
-
-test-rest: ## the other short tests: of backups, console and commands, of whole members, of processes, with etcd, RocksDB and the race detector; about 20 minutes
-	@mkdir -p $(OUT)
-	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,rest) $(filter-out $(COMMAND_PACKAGES),$(OTHER_PACKAGES))
+	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,plain) $(PLAIN_PACKAGES)
 	$(GO) test -short -vet=off -p 4 -parallel 4 -timeout 15m $(call coverage,commands,$(COMMAND_COVERS)) $(COMMAND_PACKAGES)
+	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node-quick,$(NODE_COVERS)) ./internal/server -run $(QUICK_NODE)
+	$(GO) test -short -vet=off -timeout 15m $(call coverage,sim-quick,$(SIM_COVERS)) ./internal/testkit/sim -run $(QUICK_SIM)
+	@echo "Left out: most tests of whole members and of simulated clusters, RocksDB, the race detector,"
+	@echo "and the comparisons with etcd. make test-rest runs those, and make help lists the long suites."
+
+test-rest: ## the other short tests: of whole members, of processes, with etcd, RocksDB and the race detector; about 20 minutes
+	@mkdir -p $(OUT)
 	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node,$(NODE_COVERS)) ./internal/server -skip $(QUICK_NODE)
-	$(GO) test -short -vet=off -timeout 15m $(call coverage,sim,$(SIM_COVERS)) ./internal/testkit/sim
+	$(GO) test -short -vet=off -timeout 15m $(call coverage,sim,$(SIM_COVERS)) ./internal/testkit/sim -skip $(QUICK_SIM)
 	DOLMEN_TEST_TRANSPORT=grpc-go $(GO) test -vet=off -count=1 ./internal/rpc
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
 		$(GO) test -short -vet=off -tags $$tags -timeout 15m $(call coverage,rocksdb) $(ROCKSDB_PACKAGES); }
@@ -67,7 +62,7 @@ test-rest: ## the other short tests: of backups, console and commands, of whole 
 	cd bench && $(GO) test -vet=off -p 4 -timeout 15m ./...
 
 cover: ## the statement coverage of each package after `make test test-rest COVER=1`; fails below COVERAGE
-	@test -f $(OUT)/cover-rest.out || { echo "run make test test-rest COVER=1 first: it measures the coverage" >&2; exit 1; }
+	@test -f $(OUT)/cover-node.out || { echo "run make test test-rest COVER=1 first: it measures the coverage" >&2; exit 1; }
 	@awk -v least=$(COVERAGE) -f .ci/coverage.awk $(OUT)/cover-*.out
 
 vet: ## go vet and the formatting of all modules
