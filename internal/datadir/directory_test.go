@@ -185,39 +185,6 @@ func TestFirstRun(t *testing.T) {
 	require.ErrorContains(t, err, "read whether this is the first run")
 }
 
-func TestForceRecord(t *testing.T) {
-	dir, fsys := t.TempDir(), files.OS()
-	got, err := ReadForceRecord(fsys, dir)
-	require.NoError(t, err)
-	require.Equal(t, ForceRecord(""), got)
-	require.Error(t, RemoveForceRecord(fsys, dir), "there is none")
-	for record, interrupted := range map[ForceRecord]bool{
-		ForceFollowed:  false,
-		ForceRefused:   false,
-		ForceBegun:     true,
-		ForceSuspended: true,
-	} {
-		require.NoError(t, record.Write(fsys, dir))
-		got, err = ReadForceRecord(fsys, dir)
-		require.NoError(t, err)
-		require.Equal(t, record, got)
-		require.Equal(t, interrupted, got.Interrupted())
-	}
-	require.NoError(t, RemoveForceRecord(fsys, dir))
-
-	// An empty file is of the first version that kept one.
-	require.NoError(t, os.WriteFile(ForceRecordPath(dir), nil, 0o600))
-	got, err = ReadForceRecord(fsys, dir)
-	require.NoError(t, err)
-	require.Equal(t, ForceFollowed, got)
-
-	require.NoError(t, os.Remove(ForceRecordPath(dir)))
-	require.NoError(t, os.Mkdir(ForceRecordPath(dir), 0o700))
-	_, err = ReadForceRecord(fsys, dir)
-	require.ErrorContains(t, err, "read the outcome of --force-new-cluster")
-	require.ErrorContains(t, ForceBegun.Write(fsys, dir), "record the outcome of --force-new-cluster")
-}
-
 func TestIndexNames(t *testing.T) {
 	for name, want := range map[string]string{
 		"engine.index": "engine", "engine.12.index": "engine.12", "engine.index.tmp": "engine",

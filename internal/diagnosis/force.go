@@ -60,6 +60,6 @@ func addForceCommand(m *Member, p *Problem) {
 		return
 	}
 	p.Advice += ". Then run this command on the machine of {member}. The member exits, and forces the cluster when " +
-		"you or its supervisor start it again with the flag"
+		"you or its supervisor start it again with the flag. Without a shell, start it once without the flag instead"
 	p.Command = "rm {record}"
 }

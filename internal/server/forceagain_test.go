@@ -49,14 +49,20 @@ func TestRefusedForceUnderSupervisor(t *testing.T) {
 	f.require("k", "v")
 }
 
-func TestSuspendedForceUnderSupervisor(t *testing.T) {
+// TestSuspendedForceWithoutShell follows the advice as in the image, which has only this program.
+func TestSuspendedForceWithoutShell(t *testing.T) {
 	t.Parallel()
 	cfg, hash := survivor(t)
 	require.NoError(t, datadir.ForceSuspended.Write(files.OS(), memberDirectory(cfg)))
 	cfg.ForceNewCluster = true
 	_, err := Open(t.Context(), cfg, zap.NewNop())
 	require.ErrorIs(t, err, start.ErrForceInterrupted)
+	require.ErrorContains(t, err, "start this one once without the flag and then with it")
+	require.NotContains(t, err.Error(), "`", "a command")
 
-	runAdvice(t, err.Error())
+	cfg.ForceNewCluster = false
+	_, err = Open(t.Context(), cfg, zap.NewNop())
+	require.ErrorIs(t, err, start.ErrForceInterrupted)
+	require.ErrorContains(t, err, "start this one with --force-new-cluster")
 	requireForced(t, cfg, hash)
 }

@@ -52,25 +52,29 @@ func (s Starter) ForceOnce(
 		return false, err
 	}
 
-	if !s.Config.ForceNewCluster {
-		if s.Config.AcceptDataLoss {
-			s.Logger.Warn("--accept-data-loss is meant for one start with --force-new-cluster; remove it, or a " +
-				"later forced start drops writes that the backup has")
-		}
-		return false, s.resetForce(record)
+	if s.Config.AcceptDataLoss && !s.Config.ForceNewCluster {
+		s.Logger.Warn("--accept-data-loss is meant for one start with --force-new-cluster; remove it, or a " +
+			"later forced start drops writes that the backup has")
 	}
 
-	switch {
-	case record == datadir.ForceSuspended:
-		// An earlier start has tried to finish an interrupted one, but has found that another
-		// member may run. A flag that merely stays set must not cause another attempt.
-		return false, fmt.Errorf(
-			"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
-			ErrForceInterrupted, s.adviseForceAgain(record))
-	case record == datadir.ForceBehind: // requireNotBehind decides again
-	case record != "" && !record.Interrupted(): // an earlier start has obeyed or refused the flag
+	action, next := decideForce(s.Config.ForceNewCluster, record)
+	if next != record {
+		if err := s.recordForce(next); err != nil {
+			return false, err
+		}
+	}
+	switch action {
+	case startAsUsual:
+		return false, nil
+	case ignoreFlag:
 		s.warnForceIgnored(record)
 		return false, nil
+	case demandFlag:
+		return false, fmt.Errorf("%w; %s", ErrForceInterrupted, finishForceAdvice)
+	case refuseFlag:
+		return false, fmt.Errorf(
+			"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
+			ErrForceInterrupted, forceAgainAdvice)
 	}
 
 	// A member whose log is new has no old cluster to leave.
@@ -80,27 +84,6 @@ func (s Starter) ForceOnce(
 		}
 	}
 	return true, s.recordForce(datadir.ForceFollowed)
-}
-
-// resetForce runs at a start without --force-new-cluster, and makes sure that the next start with
-// the flag obeys it. record is the outcome of an earlier start with the flag, "" if there was none.
-//
-// If a crash has interrupted that start, resetForce returns ErrForceInterrupted. The member then
-// cannot run until a start with the flag has finished the work.
-func (s Starter) resetForce(record datadir.ForceRecord) error {
-	if record == "" {
-		return nil
-	}
-	if !record.Interrupted() {
-		return datadir.RemoveForceRecord(s.Disk.FileSystem(), s.memberDir())
-	}
-
-	// The record is ForceBegun or ForceSuspended. ForceOnce refuses the flag while the record is
-	// ForceSuspended, so set it back to ForceBegun.
-	if err := s.recordForce(datadir.ForceBegun); err != nil {
-		return err
-	}
-	return fmt.Errorf("%w; %s", ErrForceInterrupted, finishForceAdvice)
 }
 
 // leaveOldCluster checks that the member may be forced, makes it the only one of its cluster, and
@@ -150,11 +133,15 @@ func (s Starter) makeSole(eng engine.Engine, from *Result) (consensus.Config, er
 
 func (s Starter) memberDir() string { return datadir.MemberDir(s.Config.DataDir) }
 
-// recordForce durably records the outcome of --force-new-cluster. A refusal leaves the directory of
-// an etcd member to etcd. Any other outcome first commits its takeover, because the log changes.
+// recordForce durably records the outcome of --force-new-cluster, or removes the record if it is
+// empty. A refusal leaves the directory of an etcd member to etcd. Any other outcome first commits
+// its takeover, because the log changes.
 func (s Starter) recordForce(record datadir.ForceRecord) error {
-	if dir, ok := s.Disk.(*datadir.Directory); ok && !record.IsRefusal() {
-		if err := dir.CommitTakeOver(); err != nil {
+	if record == "" {
+		return datadir.RemoveForceRecord(s.Disk.FileSystem(), s.memberDir())
+	}
+	if !record.IsRefusal() {
+		if err := s.Disk.CommitTakeOver(); err != nil {
 			return err
 		}
 	}
@@ -189,12 +176,12 @@ func (s Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from 
 			// in its old cluster. After an interrupted attempt it cannot, because its log may
 			// already have forced entries.
 			record := datadir.ForceRefused
-			outcome := "the member was not changed, and later starts ignore the flag"
+			outcome := "the member was not changed, and later starts ignore the flag; " + s.adviseForceAgain()
 			if interrupted {
-				record, outcome = datadir.ForceSuspended, ErrForceInterrupted.Error()
+				record, outcome = datadir.ForceSuspended, ErrForceInterrupted.Error()+"; "+forceAgainAdvice
 			}
-			advice := "the flag is refused: " + outcome + "; " + s.adviseForceAgain(record)
-			return errors.Join(fmt.Errorf("--force-new-cluster: %s %w; %s", describeMember(other), err, advice),
+			return errors.Join(
+				fmt.Errorf("--force-new-cluster: %s %w; the flag is refused: %s", describeMember(other), err, outcome),
 				s.recordForce(record))
 		}
 	}

@@ -330,6 +330,8 @@ func TestForceRequiresThatOthersAreDown(t *testing.T) {
 // filesOnly is a disk without a log.
 type filesOnly struct{ Disk }
 
+func (filesOnly) CommitTakeOver() error { return nil }
+
 func (filesOnly) FileSystem() files.System { return files.OS() }
 
 // TestForceAsksMemberThatIsBeingReplaced: such a member may have come back at its original URL.

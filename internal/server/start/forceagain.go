@@ -13,10 +13,46 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// A supervisor restarts a member with the same flags, so a start with --force-new-cluster does not
-// show that an operator wants it now. The removal of the datadir.ForceRecord does. A running member
-// then ends, so that the same command works under every supervisor, and the flag does not stay
-// armed until a later restart.
+// forceAction is what a start does about --force-new-cluster.
+type forceAction int
+
+const (
+	startAsUsual forceAction = iota
+	obeyFlag                 // unless another member may run, or the backup has more
+	ignoreFlag               // start as usual, with a warning
+	demandFlag               // fail, because only a start with the flag can finish an interrupted one
+	refuseFlag               // fail, because the member can neither be forced nor rejoin its cluster
+)
+
+// decideForce returns what a start does, and the record that it stores first. record is the outcome
+// of earlier starts.
+//
+// A supervisor restarts a member with the same flags, so the flag alone does not show that an
+// operator wants it now. In every state, a start without the flag makes the next one obey it:
+//
+//	record      with the flag   without the flag
+//	none        obey            start
+//	followed    ignore          start, and remove the record
+//	refused     ignore          start, and remove the record
+//	behind      obey            start, and remove the record
+//	begun       obey            fail
+//	suspended   fail            fail, and record begun
+//
+// A start that obeys records begun, and then followed. If another member may run, it records
+// refused instead, or suspended after begun. If the backup has more, it records behind.
+func decideForce(hasFlag bool, record datadir.ForceRecord) (forceAction, datadir.ForceRecord) {
+	switch {
+	case !hasFlag && record.Interrupted():
+		return demandFlag, datadir.ForceBegun
+	case !hasFlag:
+		return startAsUsual, ""
+	case record == datadir.ForceSuspended:
+		return refuseFlag, record
+	case record == datadir.ForceFollowed, record == datadir.ForceRefused:
+		return ignoreFlag, record
+	}
+	return obeyFlag, record
+}
 
 // ErrForceRequested ends a member whose operator has asked to obey --force-new-cluster again.
 var ErrForceRequested = errors.New("the record of --force-new-cluster was removed, so the next start obeys the flag; " +
@@ -29,7 +65,9 @@ const forceRecordInterval = time.Second
 func (s Starter) ForceRecordPath() string { return absolute(datadir.ForceRecordPath(s.memberDir())) }
 
 // AwaitForceRequest returns ErrForceRequested when the record of --force-new-cluster is removed,
-// and nil when ctx ends. The member must have started with that flag.
+// and nil when ctx ends. The member must have started with that flag. It ends after the removal, so
+// that the same command works under every supervisor, and the flag does not stay armed until a
+// later restart.
 func (s Starter) AwaitForceRequest(ctx context.Context) error {
 	fsys := s.Disk.FileSystem()
 	for deadline.Sleep(ctx, forceRecordInterval) {
@@ -43,21 +81,21 @@ func (s Starter) AwaitForceRequest(ctx context.Context) error {
 	return nil
 }
 
-// adviseForceAgain says how to make the member obey --force-new-cluster in spite of its record.
-func (s Starter) adviseForceAgain(record datadir.ForceRecord) string {
-	command := telemetry.ShellLine("rm", s.ForceRecordPath())
-	if record == datadir.ForceSuspended {
-		// The record must stay, because the member may not rejoin its old cluster. sed turns it
-		// into ForceBegun atomically.
-		command = telemetry.ShellLine("sed", "-i", "s/ and was then refused//", s.ForceRecordPath())
-	}
-	return "if the majority is lost for good, stop the other members and run `" + command +
-		"`; the member then exits if it runs, and its next start with the flag forces the cluster"
+// forceAgainAdvice says how to make a member obey --force-new-cluster in spite of its record. It
+// holds for every record, and needs no program that the images lack.
+const forceAgainAdvice = "if the majority is lost for good, stop the other members, and start this one " +
+	"once without the flag and then with it"
+
+// adviseForceAgain adds a way that changes no settings to forceAgainAdvice. It is not for an
+// interrupted member, whose record keeps it out of its old cluster.
+func (s Starter) adviseForceAgain() string {
+	return forceAgainAdvice + "; with a shell, you can run `" + telemetry.ShellLine("rm", s.ForceRecordPath()) +
+		"` instead: the member then exits if it runs, and its next start with the flag forces the cluster"
 }
 
 // warnForceIgnored logs why this start ignores --force-new-cluster.
 func (s Starter) warnForceIgnored(record datadir.ForceRecord) {
-	lg := s.Logger.With(zap.String("path", s.ForceRecordPath()), zap.String("advice", s.adviseForceAgain(record)))
+	lg := s.Logger.With(zap.String("path", s.ForceRecordPath()), zap.String("advice", s.adviseForceAgain()))
 	if record == datadir.ForceRefused {
 		lg.Warn("--force-new-cluster is ignored, because it was refused at an earlier start, when another member " +
 			"may have run; this member is still in its old cluster")
