@@ -17,7 +17,7 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/embed"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 )
 
 // patience is the timeout for everything that must happen at once.
@@ -43,7 +43,7 @@ func client(t *testing.T, m *embed.Member) *clientv3.Client {
 }
 
 func TestMember(t *testing.T) {
-	for _, engine := range engines.DescribeAll().BuiltNames() {
+	for _, engine := range linked.Engines() {
 		t.Run(engine, func(t *testing.T) {
 			ctx := testContext(t)
 			cfg := newConfig(t, engine)

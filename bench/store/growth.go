@@ -16,7 +16,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/bench/measure"
 	"github.com/dolmen-io/dolmen/bench/server"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 )
 
 // growthLoad is a kind of work that a server gets in two amounts: number pieces at the whole size,
@@ -51,7 +51,7 @@ var errTooSlow = errors.New("the server cannot follow")
 func (b *bench) measureGrowth() error {
 	ctx := context.Background()
 	programs := server.Programs{Dolmen: b.dolmen, Etcd: b.etcd}
-	if err := programs.Build(ctx, strings.Join(engines.DescribeAll().BuildTags(), ",")); err != nil {
+	if err := programs.Build(ctx, strings.Join(linked.BuildTags(), ",")); err != nil {
 		return err
 	}
 	for round := range b.rounds {

@@ -21,6 +21,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/bench/measure"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 )
 
 // options holds the flags of a run.
@@ -62,7 +63,7 @@ func defaultOptions() options {
 	return options{
 		keys: 1_000_000, readKeys: 100_000, compactKeys: 100_000, overwrites: 10, serverKeys: 1_000_000, valueSize: 256,
 		rounds:  3,
-		engines: engines.DescribeAll().BuiltNames(),
+		engines: linked.Engines(),
 		groups:  measure.List{groupWhole, groupReads, groupCompaction, groupServers},
 		idle:    time.Minute, quiet: 5 * time.Second, call: 100 * time.Millisecond, scale: 1,
 	}

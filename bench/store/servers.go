@@ -12,7 +12,7 @@ import (
 	"github.com/dolmen-io/dolmen/bench/measure"
 	"github.com/dolmen-io/dolmen/bench/server"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 )
 
 // loadedServer is a server with keys. The channel memory receives its resident memory after an idle
@@ -35,7 +35,7 @@ func (b *bench) measureServers() error {
 	b.logProgress("build the servers")
 	ctx := context.Background()
 	programs := server.Programs{Dolmen: b.dolmen, Etcd: b.etcd}
-	if err := programs.Build(ctx, strings.Join(engines.DescribeAll().BuildTags(), ",")); err != nil {
+	if err := programs.Build(ctx, strings.Join(linked.BuildTags(), ",")); err != nil {
 		return err
 	}
 	for round := range b.rounds {

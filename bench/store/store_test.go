@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/bench/measure"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 )
 
 // The test binary also serves as the worker process.
@@ -26,7 +26,7 @@ func TestMain(m *testing.M) {
 
 // subjects returns all subjects that this binary can measure.
 func subjects() []string {
-	return append([]string{measure.Reference}, engines.DescribeAll().BuiltNames()...)
+	return append([]string{measure.Reference}, linked.Engines()...)
 }
 
 // shortOptions returns options for a run of everything within seconds.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 )
 
 func TestHidePasswords(t *testing.T) {
@@ -113,7 +114,7 @@ func TestSeparators(t *testing.T) {
 
 func TestEngines(t *testing.T) {
 	require.Equal(t, Default().StorageEngine, engines.DescribeAll().Names()[0])
-	for _, name := range engines.DescribeAll().BuiltNames() {
+	for _, name := range linked.Engines() {
 		cfg, _, err := Parse([]string{"--storage-engine=" + name}, nil, engines.DescribeAll())
 		require.NoError(t, err)
 		require.Equal(t, name, cfg.StorageEngine)

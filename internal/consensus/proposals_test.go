@@ -329,3 +329,10 @@ func TestForwardedProposalsHaveRoomToo(t *testing.T) {
 	require.Equal(t, retry, v)
 	require.Zero(t, logs.Len())
 }
+
+// ProposalsPending returns the number of proposals that wait to enter the log.
+func (n *Node) ProposalsPending() int {
+	n.inbox.mu.Lock()
+	defer n.inbox.mu.Unlock()
+	return n.inbox.mu.queued
+}

@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -139,7 +139,7 @@ func (r *running) openCopy() (applied, first, last uint64) {
 }
 
 func eachEngine(t *testing.T, test func(t *testing.T, engineName string)) {
-	for _, name := range engines.DescribeAll().BuiltNames() {
+	for _, name := range linked.Engines() {
 		t.Run(name, func(t *testing.T) { test(t, name) })
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -58,7 +59,7 @@ func TestInterruptedInstall(t *testing.T) {
 		{"adopted, and a newer one is recorded", []uint64{20, 30}, 30, 20, 30, false},
 		{"recorded, and received again", []uint64{20}, 20, 0, 5, true},
 	}
-	for _, engineName := range engines.DescribeAll().BuiltNames() {
+	for _, engineName := range linked.Engines() {
 		for _, tt := range tests {
 			t.Run(engineName+"/"+tt.name, func(t *testing.T) {
 				o := testOptions(t, engineName)

@@ -114,22 +114,6 @@ func (d Descriptions) Names() []string {
 	return names
 }
 
-// BuiltNames returns the names of the engines that are part of this program.
-func (d Descriptions) BuiltNames() []string {
-	return slices.DeleteFunc(d.Names(), func(name string) bool { return d.CheckAvailable(name) != nil })
-}
-
-// BuildTags returns the build tags of the engines that are part of this program.
-func (d Descriptions) BuildTags() []string {
-	var tags []string
-	for _, e := range d {
-		if e.Missing == nil && e.BuildTag != "" {
-			tags = append(tags, e.BuildTag)
-		}
-	}
-	return tags
-}
-
 // CheckAvailable returns an error if the engine is unknown or is not part of this program.
 func (d Descriptions) CheckAvailable(name string) error {
 	i := slices.Index(d.Names(), name)

@@ -41,7 +41,7 @@ type Client struct {
 // of any cluster, and follows no redirects. If dialer is nil, the client has no certificates.
 func NewClient(lg *zap.Logger, timeout time.Duration, dialer *Dialer) *Client {
 	if dialer == nil {
-		dialer = NewDialer(lg, nil, netip.Addr{})
+		dialer = NewDialer(lg, SystemNetwork, nil, netip.Addr{})
 	}
 	return &Client{dialer: dialer, lg: lg, timeout: timeout, http: &http.Client{
 		Transport:     newPool(dialer, poolConfig{dialTimeout: max(timeout, minDialTimeout)}),

@@ -68,13 +68,15 @@ func TestQuestionsOverSockets(t *testing.T) {
 	serveVersion(t, "localhost:2", store.ServerConfig(false))
 
 	for _, certificates := range []*certs.Store{nil, store} {
-		c := NewClient(zap.NewNop(), testPatience, NewDialer(zap.NewNop(), certificates, netip.Addr{}))
+		c := NewClient(zap.NewNop(), testPatience,
+			NewDialer(zap.NewNop(), SystemNetwork, certificates, netip.Addr{}))
 		server, cluster, err := c.Versions(t.Context(), []string{"unix://localhost:3", "unix://localhost:1"})
 		require.NoError(t, err)
 		require.Equal(t, "/version", server)
 		require.Equal(t, "3.7.0", cluster)
 	}
-	c := NewClient(zap.NewNop(), testPatience, NewDialer(zap.NewNop(), store, netip.Addr{}))
+	c := NewClient(zap.NewNop(), testPatience,
+		NewDialer(zap.NewNop(), SystemNetwork, store, netip.Addr{}))
 	_, cluster, err := c.Versions(t.Context(), []string{"unixs://localhost:2"})
 	require.NoError(t, err)
 	require.Equal(t, "3.7.0", cluster)
@@ -112,7 +114,8 @@ func TestInWhoseNameAMemberAsks(t *testing.T) {
 		leader := membership.Member{PeerURLs: []string{scheme + server.Listener.Addr().String()}}
 		for _, by := range []auth.ForwardedCaller{{User: "Jürgen\n"}, {Token: "t.1"}, {}} {
 			_, err = NewClient(zap.NewNop(), testPatience,
-				NewDialer(zap.NewNop(), certificates, netip.Addr{})).Promote(t.Context(), leader, 7, by)
+				NewDialer(zap.NewNop(), SystemNetwork, certificates, netip.Addr{}),
+			).Promote(t.Context(), leader, 7, by)
 			require.Equal(t, rpctypes.ErrGRPCUserEmpty, err)
 			if certificates == nil {
 				by.User = ""

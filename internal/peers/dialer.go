@@ -30,13 +30,22 @@ type Dialer struct {
 	lg           *zap.Logger
 	certificates *certs.Store // nil without the --peer-* certificates
 	source       netip.Addr
+	dial         Network
 	warnSource   sync.Once
+}
+
+// Network opens a connection with the settings of d. SystemNetwork is that of the machine.
+type Network func(ctx context.Context, d *net.Dialer, network, address string) (net.Conn, error)
+
+// SystemNetwork implements Network.
+func SystemNetwork(ctx context.Context, d *net.Dialer, network, address string) (net.Conn, error) {
+	return d.DialContext(ctx, network, address)
 }
 
 // NewDialer returns a dialer. certificates has the files of the --peer-* flags, and is nil without
 // them. Connections come from the address source. If it is zero, the system chooses the address.
-func NewDialer(lg *zap.Logger, certificates *certs.Store, source netip.Addr) *Dialer {
-	return &Dialer{lg: lg, certificates: certificates, source: source}
+func NewDialer(lg *zap.Logger, network Network, certificates *certs.Store, source netip.Addr) *Dialer {
+	return &Dialer{lg: lg, dial: network, certificates: certificates, source: source}
 }
 
 // connect opens a connection without TLS. For the network "tcp", address is a host and a port. For
@@ -50,15 +59,15 @@ func (d *Dialer) connect(ctx context.Context, network, address string, timeout t
 		if path, ok := decodeSocketPath(address); ok {
 			address = path
 		}
-		return dialer.DialContext(ctx, network, address)
+		return d.dial(ctx, &dialer, network, address)
 	}
 	if !d.source.IsValid() {
-		return dialer.DialContext(ctx, network, address)
+		return d.dial(ctx, &dialer, network, address)
 	}
 
 	bound := dialer
 	bound.LocalAddr = net.TCPAddrFromAddrPort(netip.AddrPortFrom(d.source, 0))
-	conn, err := bound.DialContext(ctx, network, address)
+	conn, err := d.dial(ctx, &bound, network, address)
 	if !isUnusableSource(err) {
 		return conn, err
 	}
@@ -70,7 +79,7 @@ func (d *Dialer) connect(ctx context.Context, network, address string, timeout t
 			zap.Stringer("local-address", d.source), zap.Error(err),
 			zap.String("advice", "advertise an address of this machine, or turn off SetMemberLocalAddr"))
 	})
-	return dialer.DialContext(ctx, network, address)
+	return d.dial(ctx, &dialer, network, address)
 }
 
 // isUnusableSource reports whether a connection attempt has failed because of its local address.

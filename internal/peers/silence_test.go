@@ -112,7 +112,8 @@ func TestUnusableSourceAddress(t *testing.T) {
 	defer server.Close()
 	for _, source := range []string{"192.0.2.1", "::1"} { // not of this machine, and of another family
 		core, lines := observer.New(zap.WarnLevel)
-		c := NewClient(zap.NewNop(), testPatience, NewDialer(zap.New(core), nil, netip.MustParseAddr(source)))
+		c := NewClient(zap.NewNop(), testPatience,
+			NewDialer(zap.New(core), SystemNetwork, nil, netip.MustParseAddr(source)))
 		require.NoError(t, c.Probe(t.Context(), server.URL))
 		require.NoError(t, c.Probe(t.Context(), server.URL))
 		require.Equal(t, 1, lines.Len(), source)
@@ -130,4 +131,4 @@ func TestProbeOfSocketPath(t *testing.T) {
 	}
 }
 
-func plainDialer() *Dialer { return NewDialer(zap.NewNop(), nil, netip.Addr{}) }
+func plainDialer() *Dialer { return NewDialer(zap.NewNop(), SystemNetwork, nil, netip.Addr{}) }

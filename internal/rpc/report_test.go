@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	sdk "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
@@ -25,7 +26,7 @@ import (
 func TestReports(t *testing.T) {
 	spans, table := tracetest.NewInMemoryExporter(), &telemetry.TopTable{}
 	f := startBoth(t, func(c *Config) {
-		c.Tracer, c.Top = telemetry.NewTracerTo(spans, telemetry.TraceOptions{}), table
+		c.Tracer, c.Top = telemetry.NewTracerWith(telemetry.TraceOptions{}, sdk.WithSyncer(spans)), table
 		c.User = func(caller CallMetadata) string { user, _ := caller.Field("user"); return user }
 	})
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "traceparent",
@@ -110,8 +111,9 @@ func (noMetadata) Peer() *peer.Peer { return nil }
 
 // BenchmarkSelectTargets measures the cost, for every request, of deciding where it is reported.
 func BenchmarkSelectTargets(b *testing.B) {
-	tracer := telemetry.NewTracerTo(tracetest.NewNoopExporter(),
-		telemetry.TraceOptions{Sampling: telemetry.Sampling{PerMillion: 1000}})
+	tracer := telemetry.NewTracerWith(
+		telemetry.TraceOptions{Sampling: telemetry.Sampling{PerMillion: 1000}},
+		sdk.WithSyncer(tracetest.NewNoopExporter()))
 	table := &telemetry.TopTable{}
 	for range 100 {
 		table.Add(time.Now(), telemetry.TopRequest{Took: time.Hour, Bytes: 1 << 40})

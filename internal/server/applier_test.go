@@ -3,7 +3,6 @@ package server
 import (
 	"bytes"
 	"context"
-	"net"
 	"net/http"
 	"slices"
 	"testing"
@@ -17,7 +16,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 )
@@ -25,7 +23,7 @@ import (
 // hangingEngineDisk is a data directory whose engine does not return from a commit while its gate
 // hangs.
 type hangingEngineDisk struct {
-	*datadir.Directory
+	directory
 	gate *gate
 }
 
@@ -56,13 +54,8 @@ func newFleetWithHangingEngines(t *testing.T) (*fleet, []*gate) {
 	for i, g := range gates {
 		f.cfgs[i].InitialCluster = f.cluster()
 		t.Cleanup(g.release)
-		open := func(ctx context.Context, cfg *config.Config, lg *zap.Logger) (disk, error) {
-			d, err := datadir.Open(ctx, dataDirOptions(cfg, lg))
-			return hangingEngineDisk{d, g}, err
-		}
 		core, lines := observer.New(zapcore.InfoLevel)
-		m, err := openWith(t.Context(), f.cfgs[i], zap.New(core),
-			environment{disk: open, resolver: net.DefaultResolver})
+		m, err := openConnected(t, f.cfgs[i], zap.New(core), hangingEngineDisk{directoryOf(t, f.cfgs[i]), g})
 		require.NoError(t, err)
 		f.members[i], f.lines[i] = m, lines
 	}

@@ -20,7 +20,7 @@ import (
 // observers are the parts that the applier tells of changes to the state.
 type observers struct {
 	*replica
-	network  *network // nil in tests that have other peers
+	network  *network
 	spooling *spooling
 	serving  *serving
 	history  *revisionHistory
@@ -49,7 +49,7 @@ func newApplier(q *requests, flusher *member.Flusher, lessor *member.Lessor, o *
 		StateReplaced:   o.stateReplaced,
 		InstallCopy:     o.installCopy,
 		SiteChanged:     o.site.Observe,
-		MarkAsSite:      o.markAsSite,
+		MarkAsSite:      o.disk.MarkAsSite,
 		Compacted:       o.reclaimSpace,
 		UpdateMembers:   o.updateMembers,
 		CountDue:        o.serving.prefixes.Due(),
@@ -100,20 +100,10 @@ func (o *observers) installCopy(e *state.Entry, fill func(engine.Engine) error) 
 	})
 }
 
-func (o *observers) markAsSite() error {
-	if dir, ok := o.disk.(interface{ MarkAsSite() error }); ok { // some disks of tests have no format
-		return dir.MarkAsSite()
-	}
-	return nil
-}
-
 // updateMembers passes the current members to the parts that depend on them. The applier calls it
 // at the start and after each change.
 func (o *observers) updateMembers(v *membership.View) error {
 	o.versions.MembersChanged()
-	if o.network == nil {
-		return nil
-	}
 	return o.network.updatePeers(v)
 }
 

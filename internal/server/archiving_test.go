@@ -302,6 +302,7 @@ func TestArchivedTimeAfterCrash(t *testing.T) {
 func TestDrillWithoutProgram(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, disk := configWithArchive(t, quietConfig(t, config.EngineMemory)), newCrashDisk(config.EngineMemory)
+		cfg.HeartbeatInterval, cfg.ElectionTimeout = time.Second, 10*time.Second // fewer ticks in two hours
 		m, err := openOn(t, cfg, zaptest.NewLogger(t), disk)
 		require.NoError(t, err)
 		<-m.Ready()

@@ -56,7 +56,7 @@ func assemble(
 		return nil, asStartError(PartData, err)
 	}
 	undo.disk = disk
-	if err := listeners.LoadCertificates(cfg); err != nil {
+	if err := listeners.LoadCertificates(cfg, env.network); err != nil {
 		return nil, asStartError(PartCertificates, err)
 	}
 	store, err := openStorage(storageConfig{
@@ -95,16 +95,15 @@ func assemble(
 	r := &replica{lg: lg, cfg: cfg, settings: settings, disk: disk, storage: store, id: opened.Identity, origin: origin}
 
 	// The spool of the backup, the transport and consensus all begin from the log's entries.
-	hasNetwork := env.peers == nil // some tests replace the network by their own peers
-	spooling := openSpooling(r, opened.Consensus.Entries, logTime, hasNetwork)
+	spooling := openSpooling(r, opened.Consensus.Entries, logTime, env.clock)
 	undo.spooling = spooling
-	peering, err := openPeering(r, env, listeners.PeerDialer, client, opened)
+	network, err := openNetwork(r, listeners.PeerDialer, client, opened)
 	if err != nil {
 		return nil, err
 	}
-	undo.peering = peering
+	undo.network = network
 	unapplied := new(member.UnappliedLeases) // consensus writes it, and the lessor reads it
-	cons, err := openConsensus(r, env, opened.Consensus, peering.network, unapplied)
+	cons, err := openConsensus(r, opened.Consensus, network, unapplied)
 	if err != nil {
 		return nil, err
 	}
@@ -112,9 +111,9 @@ func assemble(
 
 	// The parts that propose and read.
 	flusher := newFlusher(r, spooling, cons)
-	disks := newDiskMonitor(r, peering, cons, flusher)
-	requests := newRequests(r, cons, peering.peers, disks, recorder)
-	serving := newServing(r, requests, peering.client, listeners, life.stopping)
+	disks := newDiskMonitor(r, network, cons, flusher)
+	requests := newRequests(r, cons, network, disks, recorder)
+	serving := newServing(r, requests, network.Client, listeners, life.stopping)
 	history := newRevisionHistory(r, requests.reader)
 	lessor := member.NewLessor(member.LessorConfig{
 		Config: requests.config, Role: requests.role, Proposer: requests.proposer, Reader: requests.reader,
@@ -124,43 +123,39 @@ func assemble(
 	versions, err := member.NewVersionMonitor(member.VersionConfig{
 		Config: requests.config, Role: requests.role, Proposer: requests.proposer, Reader: requests.reader,
 		ServerVersion: serverVersion, Lessor: lessor, Flusher: flusher, DowngradeCheckInterval: cfg.DowngradeCheckTime,
-		LinkedSince: peering.linkedSince,
+		LinkedSince: network.transport.LinkedSince,
 	})
 	if err != nil {
 		return nil, err
 	}
 
 	// The audit log, and the parts that change the state, which record events in it.
-	shared := newSharedSettings(r, users.tokens, peering, cons)
+	shared := newSharedSettings(r, users.tokens, network.Client, cons)
 	auditor, err := openAudit(r, shared)
 	if err != nil {
 		return nil, err
 	}
 	undo.auditor = auditor
-	if hasNetwork {
-		if err := peering.network.deliverTo(cons, disks, auditor, life.fail); err != nil {
-			return nil, err
-		}
-	}
+	network.deliverTo(cons, disks, auditor, life.fail)
 	hasFounded := len(opened.Consensus.Bootstrap) > 0
-	site := newSite(r, requests, peering, serving, shared, disks, lessor, auditor.log, hasFounded)
+	site := newSite(r, requests, network, serving, shared, disks, lessor, auditor.log, hasFounded)
 	applier := newApplier(requests, flusher, lessor, &observers{
-		replica: r, network: peering.network, spooling: spooling, serving: serving, history: history,
+		replica: r, network: network, spooling: spooling, serving: serving, history: history,
 		auditor: auditor, users: users, versions: versions, metrics: recorder, site: site,
 	})
 
 	// Background jobs.
 	keyIndex := newKeyIndexWriter(r, applier)
 	archiving := newArchiving(archivingConfig{
-		replica: r, life: life, spooling: spooling, requests: requests, client: peering.client,
+		replica: r, life: life, spooling: spooling, requests: requests, client: network.Client,
 		backups: serving.backups, shared: shared, site: site,
 	})
-	moving := newMoving(r, place, peering.network, serving.operator, life.ready)
+	moving := newMoving(r, place, network, serving.operator, life.ready)
 	clocks := newClocks(clocksConfig{
-		Logger: lg, OtherMembers: r.otherMembers, Difference: peering.client.ClockDifference,
+		Logger: lg, OtherMembers: r.otherMembers, Difference: network.ClockDifference,
 		Backup: spooling.clock, ReadTarget: archiving.readTargetClock, HasLeader: requests.role.KnowsLeader,
 	})
-	checks := &dataChecks{replica: r, requests: requests, client: peering.client}
+	checks := &dataChecks{replica: r, requests: requests, client: network.Client}
 
 	// The services and pages for clients.
 	api, err := openClientAPI(clientAPIConfig{
@@ -175,7 +170,7 @@ func assemble(
 	pages := &statusPages{
 		replica: r, listeners: listeners, cons: cons, serving: serving, moving: moving, shared: shared,
 		audit: auditor.log, services: api.services, top: api.top, metrics: recorder, site: site, runID: rand.Text(),
-		network: peering.network,
+		network: network,
 	}
 	handlers, err := newHandlers(handlersConfig{
 		replica: r, registry: listeners.registry, requests: requests, api: api, pages: pages,
@@ -187,7 +182,7 @@ func assemble(
 
 	// The routes for other members, and the servers of all listeners.
 	forPeers := &peerAPI{
-		replica: r, life: life, peering: peering, requests: requests, disks: disks, lessor: lessor,
+		replica: r, life: life, network: network, requests: requests, disks: disks, lessor: lessor,
 		forwarder: serving.forwarder, archiving: archiving, shared: shared,
 		services: api.services, executor: api.executor, identity: place.locator.Own,
 	}
@@ -197,8 +192,8 @@ func assemble(
 	}
 
 	return &Member{
-		replica: r, life: life, metrics: recorder, users: users,
-		peering: peering, cons: cons, flusher: flusher, disks: disks, requests: requests, serving: serving,
+		replica: r, life: life, metrics: recorder, users: users, resolver: env.resolver,
+		network: network, cons: cons, flusher: flusher, disks: disks, requests: requests, serving: serving,
 		history: history, lessor: lessor, versions: versions,
 		shared: shared, auditor: auditor, applier: applier, keyIndex: keyIndex, site: site,
 		archiving: archiving, moving: moving, clocks: clocks, checks: checks, health: health, frontend: frontend,
@@ -208,18 +203,10 @@ func assemble(
 // openConsensus opens consensus with the state from which the member starts, c, and with the
 // settings of the flags. startParts runs it.
 func openConsensus(
-	r *replica, env environment, c consensus.Config, n *network, leases *member.UnappliedLeases,
+	r *replica, c consensus.Config, n *network, leases *member.UnappliedLeases,
 ) (*consensus.Node, error) {
-	if n != nil {
-		c.Transport = n.siteGate
-	}
-	if dir := pendingTakeOver(r.disk); dir != nil {
-		c.Log = takeOverLog{c.Log, dir}
-	}
-	if env.wrapLog != nil { // only in tests
-		c.Log = env.wrapLog(c.Log)
-	}
-
+	c.Transport = n.siteGate
+	c.Log = r.disk.WrapLog(c.Log)
 	c.TickInterval = r.cfg.HeartbeatInterval
 	c.ElectionTicks = r.cfg.ElectionTicks()
 	c.HeartbeatTicks = 1

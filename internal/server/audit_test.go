@@ -19,7 +19,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/tools/command/offline"
 )
 
 func addAuditLog(t *testing.T, cfg *config.Config) {
@@ -123,7 +122,7 @@ func TestAuditOfRestore(t *testing.T) {
 	require.NoError(t, m.Stop(context.Background()))
 
 	cfg.DataDir = t.TempDir()
-	_, err = offline.RestoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
+	_, err = restoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
 	require.NoError(t, err)
 	for range 2 {
 		m = serve(t, cfg)

@@ -209,7 +209,7 @@ func TestPeerHashes(t *testing.T) {
 		require.EqualValues(t, 5, peers[0].ID)
 		return peers[0]
 	}
-	got := ask(m.peering.client, 10, serve("busy", 503), self)
+	got := ask(m.network.Client, 10, serve("busy", 503), self)
 	require.NoError(t, got.Err)
 	v := m.storage.state.AcquireView()
 	h, err := v.HashKV(10)
@@ -217,8 +217,8 @@ func TestPeerHashes(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, member.DataHash{Hash: h, CurrentRevision: 10}, got.DataHash)
 
-	require.ErrorIs(t, ask(m.peering.client, 99, self).Err, mvcc.ErrFuture)
-	require.ErrorIs(t, ask(m.peering.client, 3, self).Err, mvcc.ErrCompacted)
+	require.ErrorIs(t, ask(m.network.Client, 99, self).Err, mvcc.ErrFuture)
+	require.ErrorIs(t, ask(m.network.Client, 3, self).Err, mvcc.ErrCompacted)
 	require.ErrorIs(t, ask(peers.NewClient(zap.NewNop(), time.Minute, nil).InCluster(1, func(string, string) {}), 10,
 		self).Err, member.ErrOtherCluster)
 	for want, urls := range map[string][]string{
@@ -229,11 +229,11 @@ func TestPeerHashes(t *testing.T) {
 		"ask for a checksum":     {"http://127.0.0.1:1"},
 		"invalid control":        {"http://\x7f"},
 	} {
-		require.ErrorContains(t, ask(m.peering.client, 10, urls...).Err, want)
+		require.ErrorContains(t, ask(m.network.Client, 10, urls...).Err, want)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	stopped := m.peering.client.Hashes(ctx, []membership.Member{{ID: 5, PeerURLs: []string{self}}}, 10)
+	stopped := m.network.Hashes(ctx, []membership.Member{{ID: 5, PeerURLs: []string{self}}}, 10)
 	require.ErrorIs(t, stopped[0].Err, context.Canceled)
 }
 
@@ -241,8 +241,8 @@ func TestPeerHashes(t *testing.T) {
 func TestPeerHashesOverTLS(t *testing.T) {
 	s := startSecure(t, nil)
 	members := []membership.Member{{ID: 5, PeerURLs: []string{"https://" + s.frontend.Peer[0].Addr().String()}}}
-	defer s.peering.client.CloseIdleConnections()
-	got := s.peering.client.Hashes(t.Context(), members, 0)
+	defer s.network.CloseIdleConnections()
+	got := s.network.Hashes(t.Context(), members, 0)
 	require.NoError(t, got[0].Err)
 	require.EqualValues(t, -1, got[0].Compacted)
 	without := peers.NewClient(zap.NewNop(), time.Minute, nil).InCluster(s.id.Cluster, func(string, string) {})

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -23,68 +22,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
-	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
-
-var errNoPeers = errors.New("there are no other members")
-
-// fakePeers implements member.Peers with answers that the test sets.
-type fakePeers struct {
-	mu struct {
-		sync.Mutex
-		version string // of each of them
-	}
-	since    time.Time
-	refusals []error // of Promote, one after the other; then it agrees
-}
-
-func (p *fakePeers) ActiveSince(uint64) time.Time { return p.since }
-
-func (p *fakePeers) ServerVersion(context.Context, membership.Member) (string, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.mu.version == "" {
-		return "", errNoPeers
-	}
-	return p.mu.version, nil
-}
-
-// RunsDolmen returns true until the test gives the peers a version: then they are members of etcd.
-func (p *fakePeers) RunsDolmen(_ context.Context, m membership.Member) (bool, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.mu.version == "", nil
-}
-
-func (p *fakePeers) setVersion(version string) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.mu.version = version
-}
-
-func (p *fakePeers) Promote(
-	_ context.Context, leader membership.Member, _ uint64, _ auth.ForwardedCaller,
-) ([]membership.Member, error) {
-	if len(p.refusals) > 0 {
-		err := p.refusals[0]
-		p.refusals = p.refusals[1:]
-		return nil, err
-	}
-	return []membership.Member{leader}, nil
-}
-
-func (*fakePeers) ReportDisk(context.Context, membership.Member, member.DiskReport) (member.DiskReport, error) {
-	return member.DiskReport{}, errNoPeers
-}
-
-func (p *fakePeers) Renew(context.Context, membership.Member, []int64) ([]int64, error) {
-	return nil, errNoPeers
-}
-
-func (p *fakePeers) TimeToLive(context.Context, membership.Member, int64) (lease.TimeToLive, error) {
-	return lease.TimeToLive{}, errNoPeers
-}
 
 func addition(kind membership.ChangeKind, id uint64, url string) membership.Change {
 	return membership.Change{Kind: kind, ID: id, Member: membership.Member{
@@ -94,7 +33,7 @@ func addition(kind membership.ChangeKind, id uint64, url string) membership.Chan
 
 // startWithPeers starts a member on a disk in a bubble, among peers and with a log to look into.
 func startWithPeers(
-	t *testing.T, cfg *config.Config, d *crashDisk, others member.Peers,
+	t *testing.T, cfg *config.Config, d *crashDisk, others *fakePeers,
 ) (*Member, *observer.ObservedLogs) {
 	t.Helper()
 	watched, lines := observer.New(zapcore.InfoLevel)
@@ -196,13 +135,32 @@ func TestWhatALeaderTookMayHappen(t *testing.T) {
 	})
 }
 
+// promotingLeader answers requests for a promotion in the place of the leader.
+type promotingLeader struct {
+	member.Peers
+	refusals []error // one after the other; then it agrees
+}
+
+func (p *promotingLeader) Promote(
+	_ context.Context, leader membership.Member, _ uint64, _ auth.ForwardedCaller,
+) ([]membership.Member, error) {
+	if len(p.refusals) > 0 {
+		err := p.refusals[0]
+		p.refusals = p.refusals[1:]
+		return nil, err
+	}
+	return []membership.Member{leader}, nil
+}
+
 func TestMoveLeaderToItself(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
 		m, lines := startWithPeers(t, cfg, d, &fakePeers{})
 		require.NoError(t, m.serving.operator.MoveLeader(t.Context(), m.id.Member))
 		require.Equal(t, 1, lines.FilterMessage("leadership transfer finished").Len())
-		members, err := m.serving.operator.PromoteByLeader(t.Context(), 7, auth.ForwardedCaller{})
+		o := *m.serving.operator
+		o.Peers = &promotingLeader{Peers: o.Peers}
+		members, err := o.PromoteByLeader(t.Context(), 7, auth.ForwardedCaller{})
 		require.NoError(t, err)
 		require.Equal(t, m.id.Member, members[0].ID, "the leader is asked")
 		require.NoError(t, m.Stop(context.Background()))
@@ -214,9 +172,10 @@ func TestMoveLeaderToItself(t *testing.T) {
 func TestPromotionIsAskedForAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
-		c := &fakePeers{}
-		m, _ := startWithPeers(t, cfg, d, c)
-		o := m.serving.operator
+		m, _ := startWithPeers(t, cfg, d, &fakePeers{})
+		o := *m.serving.operator
+		c := &promotingLeader{Peers: o.Peers}
+		o.Peers = c
 		unknown := errors.New("member promote: unknown error(whatever)")
 		c.refusals = []error{unknown, unknown}
 		begun := time.Now()

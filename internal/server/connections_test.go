@@ -92,7 +92,7 @@ func TestOpenConnectionsAndChangedCertificates(t *testing.T) {
 				cfg.PeerTLS.CRLFile = servertest.WriteFile(t, t.TempDir(), "crl", other.RevocationList())
 			})
 			connectedSince := func(from, to int) time.Time {
-				return f.members[from].peering.network.ActiveSince(f.members[to].id.Member)
+				return f.members[from].network.ActiveSince(f.members[to].id.Member)
 			}
 			f.put(0, "k", "before")
 			f.require("k", "before")

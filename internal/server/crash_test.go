@@ -404,11 +404,25 @@ func (d *crashDisk) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 	return wal.Open(zap.NewNop(), logDir, applied, d.opts)
 }
 
-func (d *crashDisk) wrapLog(log consensus.Log) consensus.Log { return &keptLog{log, d} }
+func (d *crashDisk) WrapLog(log consensus.Log) consensus.Log { return &keptLog{log, d} }
 func (d *crashDisk) IndexFile() string                       { return logDir + indexSuffix }
 func (d *crashDisk) FileSystem() files.System                { return d.files }
 func (d *crashDisk) Space() (files.Space, error)             { return files.Space{}, errors.ErrUnsupported }
 func (d *crashDisk) Close() error                            { return nil }
+
+// A crashDisk was never etcd's, has no format, and takes no snapshots of other members.
+
+func (d *crashDisk) IsTakeOverPending() bool                     { return false }
+func (d *crashDisk) CommitTakeOver() error                       { return nil }
+func (d *crashDisk) IsLogGone() bool                             { return false }
+func (d *crashDisk) MarkAsSite() error                           { return nil }
+func (d *crashDisk) SyncStaged(uint64) error                     { return errors.ErrUnsupported }
+func (d *crashDisk) RemoveStaged(uint64) error                   { return errors.ErrUnsupported }
+func (d *crashDisk) SwitchToStaged(uint64) (func() error, error) { return nil, errors.ErrUnsupported }
+
+func (d *crashDisk) OpenStaged(uint64, func(error)) (engine.Engine, error) {
+	return nil, errors.ErrUnsupported
+}
 
 // crash returns what a power cut at this moment would leave. Bytes and names that were not synced
 // survive with a probability of percent. The member may go on meanwhile. The engine is cut first,

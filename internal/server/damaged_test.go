@@ -17,11 +17,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 )
 
 // The kinds of bbolt's pages, and the offset of the kind in a page.
@@ -90,7 +90,7 @@ func newLagging(t *testing.T, engineName string) *lagging {
 // contentOf returns the snapshot that a member sends to others.
 func contentOf(t *testing.T, m *Member) (message *raftpb.Snapshot, data []byte) {
 	t.Helper()
-	content, err := m.peering.network.sender.OpenSnapshot(t.Context(), true)
+	content, err := m.network.sender.OpenSnapshot(t.Context(), true)
 	require.NoError(t, err)
 	data, err = io.ReadAll(content)
 	require.NoError(t, err)
@@ -111,7 +111,7 @@ func (f *fleet) awaitReplay(i int) {
 func (l *lagging) receive(m *raftpb.Message, file []byte) error {
 	path := filepath.Join(l.t.TempDir(), "received.db")
 	require.NoError(l.t, os.WriteFile(path, file, 0o600))
-	return l.m.peering.network.ReceiveSnapshot(context.Background(), m, path)
+	return l.m.network.ReceiveSnapshot(context.Background(), m, path)
 }
 
 // value is what a serializable read finds.
@@ -137,7 +137,7 @@ func asEtcd(m *raftpb.Message) *raftpb.Message {
 // TestDamagedSnapshots: a member refuses each damaged snapshot, keeps its data and serves it.
 // Afterwards it accepts an intact snapshot.
 func TestDamagedSnapshots(t *testing.T) {
-	for _, engineName := range engines.DescribeAll().BuiltNames() {
+	for _, engineName := range linked.Engines() {
 		t.Run(engineName, func(t *testing.T) {
 			l := newLagging(t, engineName)
 			v := l.m.storage.state.AcquireView()
@@ -274,7 +274,7 @@ func lies(m *raftpb.Message) map[string]lie {
 func TestBadSnapshotsAreRefused(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 1)
 	f.put(0, "k", "v")
-	n := f.members[0].peering.network
+	n := f.members[0].network
 	path := filepath.Join(t.TempDir(), "db")
 	snapshot, content := contentOf(t, f.members[0])
 	require.NoError(t, os.WriteFile(path, content, 0o600))

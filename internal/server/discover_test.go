@@ -35,7 +35,7 @@ func (f *fleet) openTogether(resolver config.SRVResolver) {
 		core, lines := observer.New(zapcore.InfoLevel)
 		f.lines[i], results[i] = lines, make(chan opened, 1)
 		go func() {
-			m, err := openWith(f.t.Context(), cfg, zap.New(core), environment{disk: openDirectory, resolver: resolver})
+			m, err := openWith(f.t.Context(), cfg, zap.New(core), withResolver(resolver))
 			results[i] <- opened{m, err}
 		}()
 	}
@@ -158,7 +158,7 @@ func TestSRV(t *testing.T) {
 
 	stray := f.configure(config.EngineMemory)
 	stray.InitialCluster, stray.Discovery = "", f.cfgs[0].Discovery
-	_, err := openWith(t.Context(), stray, zap.NewNop(), environment{disk: openDirectory, resolver: names})
+	_, err := openWith(t.Context(), stray, zap.NewNop(), withResolver(names))
 	require.ErrorIs(t, err, start.ErrNotListed)
 }
 

@@ -15,10 +15,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -42,7 +42,7 @@ func (f *fleet) stopClean(i int) {
 // TestForceNewCluster: two of three members are gone for good, and the third goes on by itself.
 func TestForceNewCluster(t *testing.T) {
 	t.Parallel()
-	for _, engineName := range engines.DescribeAll().BuiltNames() {
+	for _, engineName := range linked.Engines() {
 		t.Run(engineName, func(t *testing.T) {
 			f := newFleet(t, engineName, 3)
 			for i := range 120 {
@@ -357,8 +357,8 @@ func TestForcedMemberIgnoresTheOthers(t *testing.T) {
 	f.crash(0)
 	f.cfgs[0].ForceNewCluster = false
 	f.open(0)
-	require.Contains(t, f.members[0].peering.network.removed, dropped) // as of the opening: the applier runs by now
-	require.True(t, f.members[0].peering.network.Removed(dropped))
+	require.Contains(t, f.members[0].network.removed, dropped) // as of the opening: the applier runs by now
+	require.True(t, f.members[0].network.Removed(dropped))
 	f.awaitReady(0)
 	f.require("k", "alone")
 }

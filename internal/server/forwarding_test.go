@@ -194,7 +194,7 @@ func TestForwardedRights(t *testing.T) {
 	leader := membership.Member{PeerURLs: []string{f.cfgs[lead].AdvertisePeerURLs[0].String()}}
 	send := func(call request.ForwardedCall) (request.ForwardedResult, error) {
 		call.Message, call.Certificate = message, "root"
-		return f.members[full].peering.client.Forward(ctx, leader, &call, func(int64) error { return nil })
+		return f.members[full].network.Forward(ctx, leader, &call, func(int64) error { return nil })
 	}
 	_, err = send(request.ForwardedCall{Method: pb.KV_Range_FullMethodName, CertificateIsUser: true})
 	require.ErrorIs(t, err, request.ErrNotForwarded)

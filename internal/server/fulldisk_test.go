@@ -21,14 +21,13 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
 // sizedDisk is a directory on a volume that has as much free space as a test says.
 type sizedDisk struct {
-	*datadir.Directory
+	directory
 	left *atomic.Int64
 }
 
@@ -73,7 +72,7 @@ func newSizedFleet(t *testing.T, n int, changes ...func(*config.Config)) *sizedF
 func (f *sizedFleet) open(i int) {
 	f.t.Helper()
 	core, lines := observer.New(zapcore.InfoLevel)
-	m, err := openAmong(f.t, f.cfgs[i], zap.New(core), sizedDisk{directoryOf(f.t, f.cfgs[i]), f.left[i]}, nil)
+	m, err := openConnected(f.t, f.cfgs[i], zap.New(core), sizedDisk{directoryOf(f.t, f.cfgs[i]), f.left[i]})
 	require.NoError(f.t, err)
 	f.members[i], f.lines[i] = m, lines
 }

@@ -165,14 +165,12 @@ func TestMayVote(t *testing.T) {
 		}
 		return append(members, membership.Member{IsLearner: true})
 	}
-	m := &promoter{peering: &peering{peers: &fakePeers{since: time.Now()}}}
-	require.True(t, m.mayVote(voters(2)))
-	require.False(t, m.mayVote(voters(3)))
-	require.True(t, m.mayVote(append(voters(3), membership.Member{IsLearner: true})), "another one joins")
-	m.peering.lastJoinRequest.Store(time.Now().UnixNano())
-	require.True(t, m.mayVote(voters(3)), "another one asks to join")
-	m.peering.peers = &fakePeers{}
-	require.False(t, m.mayVote(voters(2)), "voters are not connected")
+	all, none := func(uint64) bool { return true }, func(uint64) bool { return false }
+	require.True(t, mayVote(voters(2), all, false))
+	require.False(t, mayVote(voters(3), all, false))
+	require.True(t, mayVote(append(voters(3), membership.Member{IsLearner: true}), all, false), "another one joins")
+	require.True(t, mayVote(voters(3), all, true), "another one asks to join")
+	require.False(t, mayVote(voters(2), none, true), "voters are not connected")
 }
 
 // TestJoinWithUsers: with users, only administrators may add and promote members. A machine with a

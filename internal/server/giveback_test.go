@@ -16,9 +16,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -69,7 +69,7 @@ func requireServes(t *testing.T, cfg *config.Config) {
 }
 
 func TestGiveBack(t *testing.T) {
-	for _, engine := range engines.DescribeAll().BuiltNames() {
+	for _, engine := range linked.Engines() {
 		t.Run(engine, func(t *testing.T) {
 			cfg := quietConfig(t, engine)
 			cfg.WALDir = filepath.Join(t.TempDir(), "wal")

@@ -3,7 +3,6 @@ package server
 import (
 	"context"
 	"errors"
-	"net"
 	"sync"
 	"testing"
 	"time"
@@ -55,7 +54,13 @@ func (g *gate) pass() {
 	<-passed
 }
 
-func (g *gate) wrapLog(log consensus.Log) consensus.Log { return hangingLog{log, g} }
+// hangingLogDisk is a data directory with a hangingLog.
+type hangingLogDisk struct {
+	directory
+	gate *gate
+}
+
+func (d hangingLogDisk) WrapLog(log consensus.Log) consensus.Log { return hangingLog{log, d.gate} }
 
 // hangingLog is a raft log that does not come back from a write while it hangs.
 type hangingLog struct {
@@ -83,8 +88,7 @@ func newHangingFleet(t *testing.T, n int) (*fleet, []*gate) {
 		gates = append(gates, g)
 		t.Cleanup(g.release)
 		core, lines := observer.New(zapcore.InfoLevel)
-		m, err := openWith(t.Context(), f.cfgs[i], zap.New(core),
-			environment{disk: openDirectory, wrapLog: g.wrapLog, resolver: net.DefaultResolver})
+		m, err := openConnected(t, f.cfgs[i], zap.New(core), hangingLogDisk{directoryOf(t, f.cfgs[i]), g})
 		require.NoError(t, err)
 		f.members[i], f.lines[i] = m, lines
 	}

@@ -17,39 +17,59 @@ import (
 	"go.uber.org/zap/zapcore"
 	"go.uber.org/zap/zaptest/observer"
 
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/member"
+	seeding "github.com/dolmen-io/dolmen/internal/datadir/seed"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// openOn opens a member on a disk, without connections to others.
+// openOn opens a member on a disk, in a fake network.
 func openOn(t testing.TB, cfg *config.Config, lg *zap.Logger, d disk) (*Member, error) {
 	return openAmong(t, cfg, lg, d, &fakePeers{})
 }
 
-// openAmong opens a member on a disk, with other members. If others is nil, it connects to them
-// over the network.
-func openAmong(t testing.TB, cfg *config.Config, lg *zap.Logger, d disk, others member.Peers) (*Member, error) {
-	in := environment{
-		disk:  func(context.Context, *config.Config, *zap.Logger) (disk, error) { return d, nil },
-		peers: others, resolver: net.DefaultResolver,
-	}
-	if w, ok := d.(interface {
-		wrapLog(consensus.Log) consensus.Log
-	}); ok {
-		in.wrapLog = w.wrapLog
-	}
-	return openWith(t.Context(), cfg, lg, in)
+// openAmong opens a member on a disk, in the fake network of others. The member knows the time from
+// the start, because in a bubble the clock of a backup's target would contradict its own.
+func openAmong(t testing.TB, cfg *config.Config, lg *zap.Logger, d disk, others *fakePeers) (*Member, error) {
+	return openWith(t.Context(), cfg, lg,
+		environment{disk: openerOf(d), network: others.dial, resolver: noNames{}, clock: archive.NewLocalClock()})
+}
+
+// openConnected opens a member on a disk, in the network of this machine.
+func openConnected(t testing.TB, cfg *config.Config, lg *zap.Logger, d disk) (*Member, error) {
+	env := withResolver(net.DefaultResolver)
+	env.disk = openerOf(d)
+	return openWith(t.Context(), cfg, lg, env)
+}
+
+// withResolver returns the environment of this machine, with a resolver and without its memory.
+func withResolver(r config.SRVResolver) environment {
+	env := systemEnvironment()
+	env.resolver, env.memory = r, machine.Memory{}
+	return env
+}
+
+func openerOf(d disk) diskOpener {
+	return func(context.Context, *config.Config, *zap.Logger) (disk, error) { return d, nil }
 }
 
 // directoryOf opens the data directory of a member.
-func directoryOf(t testing.TB, cfg *config.Config) *datadir.Directory {
+func directoryOf(t testing.TB, cfg *config.Config) directory {
 	t.Helper()
 	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, zap.NewNop()))
 	require.NoError(t, err)
-	return d
+	return directory{d}
+}
+
+// restoreSnapshot makes the data directory of a member of the new cluster that cfg names.
+func restoreSnapshot(ctx context.Context, cfg *config.Config, o datadir.RestoreOptions) (*datadir.Restored, error) {
+	members, err := config.InitialClusterForRestore(ctx, cfg, zap.NewNop())
+	if err != nil {
+		return nil, err
+	}
+	return seeding.Restore(ctx, cfg, members, o)
 }
 
 // serve starts a member that must be well, and waits until it serves.

@@ -225,8 +225,8 @@ const (
 
 // LoadCertificates loads the certificates of the listeners with TLS, or generates them if the flags
 // say so. It writes generated certificates to the data directory, so the member must have locked
-// the directory before. It also creates PeerDialer, with or without certificates.
-func (l *listeners) LoadCertificates(cfg *config.Config) (err error) {
+// the directory before. It also creates PeerDialer on network, with or without certificates.
+func (l *listeners) LoadCertificates(cfg *config.Config, network peers.Network) (err error) {
 	if cfg.ServesTLS() {
 		hosts := hostsOf(cfg.ListenClientURLs, cfg.ListenClientHTTPURLs)
 		if l.ClientTLS, err = l.openCertificates(cfg, "client", cfg.ClientTLS, hosts); err != nil {
@@ -241,7 +241,7 @@ func (l *listeners) LoadCertificates(cfg *config.Config) (err error) {
 			return err
 		}
 	}
-	l.PeerDialer = peers.NewDialer(l.lg, l.PeerTLS, cfg.PeerSourceAddress())
+	l.PeerDialer = peers.NewDialer(l.lg, network, l.PeerTLS, cfg.PeerSourceAddress())
 	return nil
 }
 

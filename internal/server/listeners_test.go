@@ -322,13 +322,13 @@ func TestMembersOfOtherClusters(t *testing.T) {
 
 	a := newOtherMember(t)
 	a.cluster, a.members = 7, []membership.Member{{ID: 1}}
-	_, err := m.peering.network.Members(t.Context(), a.URL)
+	_, err := m.network.Members(t.Context(), a.URL)
 	require.ErrorIs(t, err, member.ErrOtherCluster)
 	require.ErrorContains(t, err, a.URL+"/members is of cluster 7, this member of ")
 	require.Equal(t, 1, f.lines[0].FilterMessage("refused a response from another cluster").Len())
 	require.Equal(t, map[string]float64{"received": 3, "sent": 1}, clusterMismatches(t, m))
 
 	a.cluster = m.id.Cluster
-	_, err = m.peering.network.Members(t.Context(), a.URL)
+	_, err = m.network.Members(t.Context(), a.URL)
 	require.NoError(t, err)
 }

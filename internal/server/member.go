@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
@@ -31,11 +32,12 @@ import (
 // fields never change.
 type Member struct {
 	*replica
-	life    *lifecycle
-	metrics *metrics.Recorder
-	users   *users
+	life     *lifecycle
+	metrics  *metrics.Recorder
+	users    *users
+	resolver config.SRVResolver
 
-	peering  *peering
+	network  *network
 	cons     *consensus.Node
 	flusher  *member.Flusher
 	disks    *member.DiskMonitor
@@ -71,31 +73,35 @@ func Open(ctx context.Context, cfg *config.Config, lg *zap.Logger) (*Member, err
 func OpenWithConsole(
 	ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole,
 ) (*Member, error) {
-	m, err := openWith(ctx, cfg, lg, environment{
-		disk:       openDirectory,
-		resolver:   net.DefaultResolver,
-		memory:     machine.ReadMemory(os.DirFS("/")),
-		newConsole: newConsole,
-	})
+	env := systemEnvironment()
+	env.newConsole = newConsole
+	m, err := openWith(ctx, cfg, lg, env)
 	return m, start.AddWayBack(cfg, err)
 }
 
-// environment has the disk, the network and the memory that a member uses. Tests replace them.
+// environment has the disk, the network, the memory and the clock that a member uses.
 type environment struct {
-	disk diskOpener
-
-	// wrapLog wraps the raft log of the disk, for tests that watch or delay its writes. It is nil
-	// otherwise.
-	wrapLog func(consensus.Log) consensus.Log
-
-	// peers are the other members. If it is nil, the member connects to them over the network.
-	peers member.Peers
-
+	disk     diskOpener
+	network  peers.Network
 	resolver config.SRVResolver
 	memory   machine.Memory
 
+	// clock tells the time for the backup.
+	clock *archive.TrustedClock
+
 	// newConsole is nil if the program has no console.
 	newConsole host.NewConsole
+}
+
+// systemEnvironment returns the environment of this machine, without a console.
+func systemEnvironment() environment {
+	return environment{
+		disk:     openDirectory,
+		network:  peers.SystemNetwork,
+		resolver: net.DefaultResolver,
+		memory:   machine.ReadMemory(os.DirFS("/")),
+		clock:    new(archive.TrustedClock),
+	}
 }
 
 // openWith is Open in a given environment. It opens the parts one after the other, and closes them
@@ -137,26 +143,24 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, env envir
 // and serves clients as soon as it is ready.
 func (m *Member) startParts() {
 	m.life.started.Store(true)
-	if m.peering.network != nil {
-		m.life.startBackground("removal", func(ctx context.Context) error {
-			return m.peering.network.watchRemoval(ctx, m.requests.halt, m.life.beginStop)
-		})
-		m.life.startBackground("snapshots for members", m.peering.network.sender.Run)
-		m.life.startBackground("snapshots of members", m.peering.network.receiver.Run)
-		m.life.startBackground("versions of the members", func(ctx context.Context) error {
-			return m.peering.network.watchOldPeers(ctx, m.requests.role)
-		})
-		m.life.startBackground("permissions of etcd members", m.peering.network.watchLenientPeers)
-		m.life.startBackground("members that know sites", m.peering.network.siteGate.run)
-		m.life.startBackground("other site", m.site.Run)
-		m.life.startBackground("forwarding", m.serving.forwarder.Run)
-		m.life.startBackground("own address", m.moving.watchAddress)
-		m.life.startBackground("new peer URLs", m.moving.run)
-		m.life.startBackground("clocks", m.compareClocks)
-		m.life.startBackground("settings of the members", m.shared.run)
-		successors := &member.SuccessorFinder{Config: m.requests.config, AwaitCaughtUp: m.peering.client.AwaitCaughtUp}
-		m.life.startBackground("successors", successors.Run)
-	}
+	m.life.startBackground("removal", func(ctx context.Context) error {
+		return m.network.watchRemoval(ctx, m.requests.halt, m.life.beginStop)
+	})
+	m.life.startBackground("snapshots for members", m.network.sender.Run)
+	m.life.startBackground("snapshots of members", m.network.receiver.Run)
+	m.life.startBackground("versions of the members", func(ctx context.Context) error {
+		return m.network.watchOldPeers(ctx, m.requests.role)
+	})
+	m.life.startBackground("permissions of etcd members", m.network.watchLenientPeers)
+	m.life.startBackground("members that know sites", m.network.siteGate.run)
+	m.life.startBackground("other site", m.site.Run)
+	m.life.startBackground("forwarding", m.serving.forwarder.Run)
+	m.life.startBackground("own address", m.moving.watchAddress)
+	m.life.startBackground("new peer URLs", m.moving.run)
+	m.life.startBackground("clocks", m.compareClocks)
+	m.life.startBackground("settings of the members", m.shared.run)
+	successors := &member.SuccessorFinder{Config: m.requests.config, AwaitCaughtUp: m.network.AwaitCaughtUp}
+	m.life.startBackground("successors", successors.Run)
 
 	m.recordLogSettings()
 	m.life.startCore("consensus", m.cons.Run)
@@ -186,16 +190,15 @@ func (m *Member) startParts() {
 		m.life.startBackground("forced start", start.Starter{Config: m.cfg, Disk: m.disk}.AwaitForceRequest)
 	}
 	publisher := &publisher{
-		replica: m.replica, requests: m.requests, cons: m.cons, peers: m.peering.peers, disks: m.disks,
+		replica: m.replica, requests: m.requests, cons: m.cons, peers: m.network, disks: m.disks,
 		passwords: m.users.passwords, audit: m.auditor.log, site: m.site, ready: m.life.ready,
 	}
 	m.life.startBackground("publish", publisher.publishAttributes)
 	if m.cfg.ReplaceAfter > 0 {
-		// The network is nil only in tests that replace it, and these do not set ReplaceAfter.
 		r := &member.Replacer{
 			Operator:      m.serving.operator,
 			After:         m.cfg.ReplaceAfter,
-			NeedsSnapshot: m.peering.network.sender.NeedsSnapshot,
+			NeedsSnapshot: m.network.sender.NeedsSnapshot,
 		}
 		m.life.startBackground("replacement", r.Run)
 	}
@@ -203,7 +206,7 @@ func (m *Member) startParts() {
 		m.life.startBackground("calls to absent machines", m.callAbsent)
 	}
 	if m.origin.candidate.Joins {
-		p := &promoter{replica: m.replica, peering: m.peering, operator: m.serving.operator, ready: m.life.ready}
+		p := &promoter{replica: m.replica, network: m.network, operator: m.serving.operator, ready: m.life.ready}
 		m.life.startBackground("promotion", p.requestPromotion)
 	}
 
@@ -237,7 +240,7 @@ func (m *Member) startParts() {
 
 // compareClocks compares the clocks of the members until ctx ends.
 func (m *Member) compareClocks(ctx context.Context) error {
-	defer m.peering.client.CloseIdleConnections()
+	defer m.network.CloseIdleConnections()
 	return m.clocks.run(ctx)
 }
 
@@ -245,7 +248,7 @@ func (m *Member) compareClocks(ctx context.Context) error {
 func (m *Member) callAbsent(ctx context.Context) error {
 	// A separate client does not count the responses of other clusters as mismatches.
 	client := peers.NewClient(m.lg, m.settings.requestTimeout, m.frontend.PeerDialer)
-	starter := start.Starter{Config: m.cfg, Client: client, Resolver: m.peering.resolver}
+	starter := start.Starter{Config: m.cfg, Client: client, Resolver: m.resolver}
 	starter.CallAbsent(ctx, m.id.Cluster, m.appliedMembers)
 	return nil
 }

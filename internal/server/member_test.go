@@ -24,9 +24,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/engine"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -57,7 +57,7 @@ func (d *brokenDisk) CreateLog(md wal.Metadata) (*wal.Log, error) {
 	return d.crashDisk.CreateLog(md)
 }
 
-func (d *brokenDisk) wrapLog(log consensus.Log) consensus.Log { return brokenLog{log, d} }
+func (d *brokenDisk) WrapLog(log consensus.Log) consensus.Log { return brokenLog{log, d} }
 
 // errPanic makes a brokenDisk panic instead of returning an error.
 var errPanic = errors.New("by the test")
@@ -171,7 +171,7 @@ func TestFailuresToOpen(t *testing.T) {
 // TestStopUnderLoad stops a member that is written to and read from: every request ends, with its
 // result or with ErrStopped, and what was acknowledged is there afterwards.
 func TestStopUnderLoad(t *testing.T) {
-	for _, engineName := range engines.DescribeAll().BuiltNames() {
+	for _, engineName := range linked.Engines() {
 		t.Run(engineName, func(t *testing.T) {
 			cfg := crashConfig(t, engineName)
 			m := serve(t, cfg)

@@ -20,9 +20,9 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/tools/console/backend"
 )
@@ -217,7 +217,7 @@ func (f *fleet) requireEqual() {
 
 func TestThreeMembers(t *testing.T) {
 	t.Parallel()
-	for _, engineName := range engines.DescribeAll().BuiltNames() {
+	for _, engineName := range linked.Engines() {
 		t.Run(engineName, func(t *testing.T) {
 			f := newFleet(t, engineName, 3)
 			for i := range 3 {
@@ -385,7 +385,7 @@ func TestLeaderRemovesItself(t *testing.T) {
 // TestSnapshotForALaggingMember: a member that was away past the end of the log gets the whole
 // state, and keeps it over a restart.
 func TestSnapshotForALaggingMember(t *testing.T) {
-	for _, engineName := range engines.DescribeAll().BuiltNames() {
+	for _, engineName := range linked.Engines() {
 		t.Run(engineName, func(t *testing.T) {
 			f := newFleet(t, engineName, 3)
 			at := (f.leader() + 1) % 3
@@ -449,7 +449,7 @@ func TestNoConnectionOutlivesAMember(t *testing.T) {
 	cfg.InitialCluster = f.cluster() + ",other=" + other.URL
 	m, err := Open(t.Context(), cfg, zap.NewNop())
 	require.NoError(t, err)
-	version, err := m.peering.peers.ServerVersion(t.Context(), membership.Member{PeerURLs: []string{other.URL}})
+	version, err := m.network.ServerVersion(t.Context(), membership.Member{PeerURLs: []string{other.URL}})
 	require.NoError(t, err)
 	require.Equal(t, "3.7.0", version)
 	require.NotZero(t, count())

@@ -12,7 +12,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/tools/command/offline"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -41,7 +40,7 @@ func TestOldLogDoesNotUndoRestore(t *testing.T) {
 			restored, wrong := *cfg, *cfg
 			restored.DataDir, restored.WALDir = filepath.Join(t.TempDir(), "new"), walDir
 			wrong.DataDir = restored.DataDir
-			_, err := offline.RestoreSnapshot(t.Context(), &restored, datadir.RestoreOptions{Snapshot: snapshot})
+			_, err := restoreSnapshot(t.Context(), &restored, datadir.RestoreOptions{Snapshot: snapshot})
 			require.NoError(t, err)
 			for range 2 { // before it has run, and after
 				before := filesIn(t, restored.DataDir)
@@ -211,10 +210,10 @@ func TestRestoreRemovesOnlyItsOwn(t *testing.T) {
 		other := *cfg
 		other.DataDir = filepath.Join(t.TempDir(), "other")
 		require.ErrorIs(t, restoreOn(t, &killedFiles{System: files.OS(), left: 2}, cfg, snapshot), errCutOff)
-		_, err := offline.RestoreSnapshot(t.Context(), &other, datadir.RestoreOptions{Snapshot: snapshot})
+		_, err := restoreSnapshot(t.Context(), &other, datadir.RestoreOptions{Snapshot: snapshot})
 		require.NoError(t, err)
 		before := filesIn(t, cfg.WALDir)
-		_, err = offline.RestoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: snapshot})
+		_, err = restoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: snapshot})
 		require.ErrorContains(t, err, "wal-dir")
 		require.Subset(t, before, filesIn(t, cfg.WALDir))
 		m := serve(t, &other)
@@ -227,7 +226,7 @@ func TestRestoreRemovesOnlyItsOwn(t *testing.T) {
 		require.ErrorIs(t, restoreOn(t, &killedFiles{System: files.OS(), left: 2}, cfg, snapshot), errCutOff)
 		t.Chdir(t.TempDir())
 		write(t, "precious", "wal", "file")
-		_, err := offline.RestoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: snapshot})
+		_, err := restoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: snapshot})
 		require.ErrorContains(t, err, "wal-dir")
 		require.FileExists(t, filepath.Join("wal", "file"))
 	})

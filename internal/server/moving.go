@@ -90,9 +90,6 @@ func newMoving(r *replica, w whereabouts, n *network, operator *member.Operator,
 
 // checkNoCopy returns an error if the member already runs elsewhere. The peer URLs must be served.
 func (v *moving) checkNoCopy(ctx context.Context) error {
-	if v.network == nil { // a test has replaced the network
-		return nil
-	}
 	defer v.locator.Client.CloseIdleConnections()
 	return asDataError(v.locator.CheckNoCopy(ctx, v.atStart))
 }

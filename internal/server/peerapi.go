@@ -23,7 +23,7 @@ import (
 type peerAPI struct {
 	*replica
 	life      *lifecycle
-	peering   *peering
+	network   *network
 	requests  *requests
 	disks     *member.DiskMonitor
 	lessor    *member.Lessor
@@ -58,13 +58,13 @@ func (a *peerAPI) handler(mux *httpapi.Mux) http.Handler {
 		ErrorText:         etcdapi.ErrorText,
 		Settings:          func() any { return a.shared.own() },
 		Join: func(ctx context.Context, isVerified bool, peerURL string) error {
-			if err := a.peering.client.CheckJoiner(ctx, isVerified, peerURL); err != nil {
+			if err := a.network.CheckJoiner(ctx, isVerified, peerURL); err != nil {
 				return err
 			}
 
 			// Record that a machine waits to join, even if its request is refused below. mayVote
 			// uses this to decide whether a learner should get its vote.
-			a.peering.lastJoinRequest.Store(time.Now().UnixNano())
+			a.network.lastJoinRequest.Store(time.Now().UnixNano())
 
 			// services.Join proposes to add the machine as a learner. Check --max-learners first:
 			// a waiting machine asks every second, and each rejected proposal would add an entry
@@ -78,13 +78,10 @@ func (a *peerAPI) handler(mux *httpapi.Mux) http.Handler {
 	a.registerForwarding(mux)
 	mux.Handle("GET "+peers.IdentityPath, a.identity)
 
-	if a.peering.network == nil { // a test has replaced the network
-		return mux
-	}
-	raft := peers.WhenRunning(a.life.started.Load, a.limitSnapshots(a.peering.network.transport.Handler()))
+	raft := peers.WhenRunning(a.life.started.Load, a.limitSnapshots(a.network.transport.Handler()))
 	mux.Handle("/raft", raft)
 	mux.Handle("/raft/", raft)
-	return a.peering.network.transport.CheckClusterID(peers.ServePolls(mux, a.life.stopping))
+	return a.network.transport.CheckClusterID(peers.ServePolls(mux, a.life.stopping))
 }
 
 // limitSnapshots returns a handler that refuses a snapshot of another member if the disk is full,

@@ -37,7 +37,7 @@ func OpenPlaceholder(cfg *config.Config, lg *zap.Logger, peer, metrics http.Hand
 	if err != nil {
 		return nil, err
 	}
-	if err := l.LoadCertificates(&withoutClients); err != nil {
+	if err := l.LoadCertificates(&withoutClients, peers.SystemNetwork); err != nil {
 		return nil, errors.Join(err, l.Close())
 	}
 

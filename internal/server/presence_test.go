@@ -25,7 +25,7 @@ func (f *sizedFleet) sendRefusedSnapshot(from, to int) {
 
 	m := &raftpb.Message{Type: raftpb.MsgSnap.Enum(), From: &sender.id.Member, To: &id, Snapshot: &raftpb.Snapshot{}}
 	sent := make(chan bool)
-	sender.peering.network.transport.SendSnapshot(m, io.NopCloser(strings.NewReader("data")), 4,
+	sender.network.transport.SendSnapshot(m, io.NopCloser(strings.NewReader("data")), 4,
 		func(ok bool) { sent <- ok })
 	require.False(f.t, <-sent)
 	require.Positive(f.t, f.lines[to].FilterMessageSnippet("refused a snapshot").Len())

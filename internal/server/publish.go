@@ -216,7 +216,7 @@ const (
 // promoter gets a vote for a member that has joined as a learner.
 type promoter struct {
 	*replica
-	peering  *peering
+	network  *network
 	operator *member.Operator
 	ready    <-chan struct{} // closed when the member serves clients
 }
@@ -244,7 +244,7 @@ func (p *promoter) requestPromotion(ctx context.Context) error {
 		}
 
 		isReady := member.IsClosed(p.ready)
-		if isReady && p.mayVote(members) {
+		if isReady && mayVote(members, p.isConnected, p.isAnotherJoining()) {
 			// The request is made in the name of root. While authentication is on, a leader that
 			// runs Dolmen accepts this name only if this member has a peer certificate.
 			_, err := p.operator.PromoteByLeader(ctx, p.id.Member, auth.ForwardedCaller{User: auth.RootUser})
@@ -277,12 +277,19 @@ func (p *promoter) logRefusedVote(err error, members []membership.Member) {
 		zap.String("advice", "run "+promote))
 }
 
-// mayVote reports whether the cluster benefits if this learner gets a vote now. All voters must be
+func (p *promoter) isConnected(id uint64) bool { return !p.network.ActiveSince(id).IsZero() }
+
+// isAnotherJoining reports whether a machine has recently asked to join.
+func (p *promoter) isAnotherJoining() bool {
+	return time.Since(time.Unix(0, p.network.lastJoinRequest.Load())) < joinRequestAge
+}
+
+// mayVote reports whether the cluster benefits if a learner gets a vote now. All voters must be
 // connected. An even number of voters tolerates no more failures than one voter fewer, so a learner
 // that would make the number even waits for another machine to join.
-func (p *promoter) mayVote(members []membership.Member) bool {
+func mayVote(members []membership.Member, isConnected func(id uint64) bool, isAnotherJoining bool) bool {
 	for _, other := range members {
-		if !other.IsLearner && p.peering.peers.ActiveSince(other.ID).IsZero() {
+		if !other.IsLearner && !isConnected(other.ID) {
 			return false
 		}
 	}
@@ -290,8 +297,7 @@ func (p *promoter) mayVote(members []membership.Member) bool {
 	// If the voters are even now, this vote makes them odd. Otherwise a second machine must be able
 	// to follow: another learner, or a machine that has recently asked to join.
 	learners := countLearners(members)
-	another := learners > 1 || time.Since(time.Unix(0, p.peering.lastJoinRequest.Load())) < joinRequestAge
-	return (len(members)-learners)%2 == 0 || another
+	return (len(members)-learners)%2 == 0 || learners > 1 || isAnotherJoining
 }
 
 func countLearners(members []membership.Member) (n int) {

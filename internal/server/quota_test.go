@@ -20,10 +20,10 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 )
 
 // admitted does what a service does with a request that writes.
@@ -53,7 +53,7 @@ func disarm(t *testing.T, m *Member) {
 // TestQuota fills a member from several clients: they all hear of it, one alarm is raised, what
 // makes room is admitted, and with room and without the alarm writes are taken again.
 func TestQuota(t *testing.T) {
-	for _, engineName := range engines.DescribeAll().BuiltNames() {
+	for _, engineName := range linked.Engines() {
 		t.Run(engineName, func(t *testing.T) {
 			cfg := quietConfig(t, engineName)
 			cfg.QuotaBackendBytes = 64 << 10

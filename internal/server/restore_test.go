@@ -17,12 +17,11 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/tools/command/offline"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -63,7 +62,7 @@ func saveFrom(t *testing.T, m *Member) string {
 func TestRestore(t *testing.T) {
 	t.Parallel()
 	file := saved(t)
-	for _, engine := range engines.DescribeAll().BuiltNames() {
+	for _, engine := range linked.Engines() {
 		for _, elsewhere := range []bool{false, true} {
 			cfg := quietConfig(t, engine)
 			cfg.DataDir = filepath.Join(cfg.DataDir, "new", "one")
@@ -71,7 +70,7 @@ func TestRestore(t *testing.T) {
 				cfg.WALDir = filepath.Join(t.TempDir(), "wal")
 			}
 			steps := map[string]bool{}
-			c, err := offline.RestoreSnapshot(t.Context(), cfg,
+			c, err := restoreSnapshot(t.Context(), cfg,
 				datadir.RestoreOptions{Snapshot: file, Progress: func(step string, _, total int64) {
 					steps[step] = true
 					require.Positive(t, total)
@@ -91,7 +90,7 @@ func TestRestore(t *testing.T) {
 			require.Len(t, names, 1, "only the member")
 			require.NoFileExists(t, filepath.Join(memberDirectory(cfg), restoreFile))
 			before := filesIn(t, cfg.DataDir)
-			_, err = offline.RestoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
+			_, err = restoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
 			require.ErrorContains(t, err, "not empty or could not be read: it holds member")
 			require.Equal(t, before, filesIn(t, cfg.DataDir))
 		}
@@ -106,7 +105,7 @@ func TestRestoreCluster(t *testing.T) {
 	cfg.Name = "b"
 	cfg.InitialCluster = "a=http://a:1,b=http://b:1,c=http://c:1"
 	cfg.AdvertisePeerURLs = []url.URL{{Scheme: "http", Host: "b:1"}}
-	_, err := offline.RestoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file, BumpRevision: 100})
+	_, err := restoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file, BumpRevision: 100})
 	require.NoError(t, err)
 	told, err := config.ReadInitialCluster(cfg)
 	require.NoError(t, err)
@@ -215,7 +214,7 @@ func TestFailedRestoresLeaveNothing(t *testing.T) {
 			if tc.ctx == nil {
 				tc.ctx = t.Context()
 			}
-			_, err := offline.RestoreSnapshot(tc.ctx, cfg,
+			_, err := restoreSnapshot(tc.ctx, cfg,
 				datadir.RestoreOptions{Snapshot: tc.file, SkipHashCheck: tc.skip})
 			require.Error(t, err)
 			require.ErrorContains(t, err, tc.want)
@@ -255,7 +254,7 @@ func TestRestoreAfterInterruption(t *testing.T) {
 			dir := filepath.Join(cfg.DataDir, restoringDir)
 			require.NoError(t, os.MkdirAll(dir, 0o700))
 			left(t, cfg, dir)
-			_, err := offline.RestoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
+			_, err := restoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
 			require.NoError(t, err)
 			m := serve(t, cfg)
 			require.Equal(t, int64(2), versionOf(t, m, "a"))
@@ -304,7 +303,7 @@ func TestRestoreSparesOthers(t *testing.T) {
 	cfg := quietConfig(t, config.EngineMemory)
 	cfg.WALDir = filepath.Join(t.TempDir(), "wal")
 	write(t, "precious", cfg.WALDir, "0000000000000000-0000000000000000.wal")
-	_, err := offline.RestoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
+	_, err := restoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
 	require.ErrorContains(t, err, `wal-dir "`+cfg.WALDir+`" not empty`)
 	require.FileExists(t, filepath.Join(cfg.WALDir, "0000000000000000-0000000000000000.wal"))
 	names, err := os.ReadDir(cfg.DataDir)
@@ -316,7 +315,7 @@ func TestRestoreSparesOthers(t *testing.T) {
 	require.NoError(t, os.MkdirAll(dir, 0o700))
 	lock, err := fileutil.TryLockFile(filepath.Join(dir, lockFile), os.O_WRONLY|os.O_CREATE, 0o600)
 	require.NoError(t, err)
-	_, err = offline.RestoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
+	_, err = restoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
 	require.ErrorContains(t, err, "another restore into")
 	require.NoError(t, lock.Close())
 	require.DirExists(t, dir)
@@ -327,11 +326,11 @@ func TestRestoreSparesOthers(t *testing.T) {
 func TestRestoredDataIsInNoLog(t *testing.T) {
 	t.Parallel()
 	file := saved(t)
-	for _, engine := range engines.DescribeAll().BuiltNames() {
+	for _, engine := range linked.Engines() {
 		t.Run(engine, func(t *testing.T) {
 			cfg := quietConfig(t, engine)
 			cfg.DataDir = filepath.Join(cfg.DataDir, "new")
-			_, err := offline.RestoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
+			_, err := restoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file})
 			require.NoError(t, err)
 			elsewhere := *cfg
 			elsewhere.WALDir = filepath.Join(t.TempDir(), "wal")

@@ -243,7 +243,7 @@ func TestDeletedUserLosesAccess(t *testing.T) {
 		forwarded := make(chan request.ForwardedResult, 1)
 		go func() {
 			lock, _ := proto.Marshal(&v3lockpb.LockRequest{Name: []byte("a/first")})
-			res, _ := r.peering.client.Forward(r.ctx, r.appliedMembers()[0], &request.ForwardedCall{
+			res, _ := r.network.Forward(r.ctx, r.appliedMembers()[0], &request.ForwardedCall{
 				Method: v3lockpb.Lock_Lock_FullMethodName, Message: lock, MayWait: true, Token: []byte(token),
 			}, func(int64) error { return nil })
 			forwarded <- res

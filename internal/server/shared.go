@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -31,9 +32,9 @@ const (
 // sharedSettings compares the settings that must be equal on all members.
 type sharedSettings struct {
 	*replica
-	tokens  auth.Tokens
-	peering *peering
-	cons    *consensus.Node
+	tokens auth.Tokens
+	client *peers.Client
+	cons   *consensus.Node
 
 	// flags holds the settings of this member. reload replaces the map, and a stored map never
 	// changes.
@@ -57,8 +58,8 @@ type reportedSettings struct {
 	logged []string
 }
 
-func newSharedSettings(r *replica, tokens auth.Tokens, p *peering, cons *consensus.Node) *sharedSettings {
-	s := &sharedSettings{replica: r, tokens: tokens, peering: p, cons: cons}
+func newSharedSettings(r *replica, tokens auth.Tokens, c *peers.Client, cons *consensus.Node) *sharedSettings {
+	s := &sharedSettings{replica: r, tokens: tokens, client: c, cons: cons}
 	s.reload(r.cfg)
 	return s
 }
@@ -152,7 +153,7 @@ func (s *sharedSettings) compare(ctx context.Context) {
 // settings changes.
 func (s *sharedSettings) ask(ctx context.Context, other membership.Member, before reportedSettings) reportedSettings {
 	report := reportedSettings{answers: true}
-	if err := s.peering.client.Settings(ctx, other, &report.settings); err != nil {
+	if err := s.client.Settings(ctx, other, &report.settings); err != nil {
 		before.answers = false
 		return before
 	}
@@ -178,11 +179,7 @@ func (s *sharedSettings) recipients() (others []writer.Recipients, isComplete bo
 
 	for _, other := range s.otherMembers() {
 		report, wasAsked := reports[other.ID]
-
-		// A test may run without a network. No member is asked then, so the result would never be
-		// complete. The other members count as silent there, because their report is zero.
-		hasNetwork := s.peering.network != nil
-		if !wasAsked && hasNetwork {
+		if !wasAsked {
 			return nil, false
 		}
 

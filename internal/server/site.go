@@ -18,21 +18,17 @@ import (
 
 // newSite returns the part that follows another site, or answers a standby of this one.
 func newSite(
-	r *replica, q *requests, p *peering, s *serving, shared *sharedSettings, disks *member.DiskMonitor,
+	r *replica, q *requests, n *network, s *serving, shared *sharedSettings, disks *member.DiskMonitor,
 	lessor *member.Lessor, log *audit.Log, hasFounded bool,
 ) *standby.Site {
-	checkMembers := func(context.Context) error { return errors.New("this member has no network") }
-	if p.network != nil {
-		checkMembers = p.network.siteGate.checkMembers
-	}
 	var founded time.Time
 	if hasFounded {
 		founded = time.Now()
 	}
 	return standby.New(standby.Config{
 		Config: q.config, Role: q.role, Proposer: q.proposer, Reader: q.reader, Lessor: lessor,
-		Flags: r.cfg, Backup: s.backups, Audit: log, Founded: founded, CheckMembers: checkMembers,
-		CheckMembersCancel: func(ctx context.Context) error { return checkMembersCancel(ctx, r, p.client) },
+		Flags: r.cfg, Backup: s.backups, Audit: log, Founded: founded, CheckMembers: n.siteGate.checkMembers,
+		CheckMembersCancel: func(ctx context.Context) error { return checkMembersCancel(ctx, r, n.Client) },
 		CheckRoomOfOthers:  disks.CheckRoomOfOthers,
 		Limits:             func() diagnosis.SiteLimits { return siteLimits(r, shared.own()) },
 	})

@@ -240,7 +240,7 @@ func TestSnapshotOfAnOlderTerm(t *testing.T) {
 	m := f.members[f.leader()]
 	term := m.requests.role.LeadingTerm()
 	require.NotZero(t, term)
-	m.peering.network.SendSnapshot(
+	m.network.SendSnapshot(
 		&raftpb.Message{Type: raftpb.MsgSnap.Enum(), To: new(uint64(7)), Term: new(term - 1)})
 	require.Eventually(t, func() bool {
 		said := f.lines[0].FilterMessageSnippet("could not make a snapshot for another member").All()

@@ -40,13 +40,9 @@ type spooling struct {
 // the spool of an earlier run. In both cases it removes the files left by a drill, which is a test
 // restore of the archive.
 //
-// logged has the entries of the raft log, and logTime is when the log was last written. hasNetwork
-// is false only in tests.
-func openSpooling(r *replica, logged []*raftpb.Entry, logTime time.Time, hasNetwork bool) *spooling {
-	s := &spooling{replica: r, logTime: logTime, clock: &archive.TrustedClock{}}
-	if !hasNetwork {
-		s.clock = archive.NewLocalClock() // tests without a network compare no clocks
-	}
+// logged has the entries of the raft log, and logTime is when the log was last written.
+func openSpooling(r *replica, logged []*raftpb.Entry, logTime time.Time, clock *archive.TrustedClock) *spooling {
+	s := &spooling{replica: r, logTime: logTime, clock: clock}
 
 	fsys, dir := r.disk.FileSystem(), datadir.BackupDir(r.cfg.DataDir)
 	if !files.Exists(fsys, dir) && !s.settings.hasBackupTarget() {

@@ -25,7 +25,7 @@ import (
 type statusPages struct {
 	*replica
 	listeners *listeners
-	network   *network // nil in some tests
+	network   *network
 	cons      *consensus.Node
 	serving   *serving
 	moving    *moving

@@ -127,9 +127,9 @@ func (m *Member) closeLate() {
 // disconnectPeers closes all connections with other members, and the engines of snapshots that were
 // received but not installed.
 func (m *Member) disconnectPeers() {
-	m.peering.stopTransport()
+	m.network.transport.Stop()
 	m.frontend.shutdownPeers()
-	if err := m.peering.close(); err != nil {
+	if err := m.network.close(); err != nil {
 		m.lg.Warn("could not close a snapshot that was received", zap.Error(err))
 	}
 }
@@ -157,15 +157,15 @@ type rollback struct {
 	storage   *storageParts
 	log       consensus.Log // once consensus runs, it closes the log itself
 	spooling  *spooling
-	peering   *peering
+	network   *network
 	auditor   *auditor
 	api       *clientAPI
 }
 
 // run closes everything that is recorded. The files come last, because the other parts use them.
 func (r *rollback) run() error {
-	if r.peering != nil {
-		r.peering.stopTransport()
+	if r.network != nil {
+		r.network.transport.Stop()
 	}
 	if r.auditor != nil {
 		r.auditor.close(true)

@@ -22,6 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/wal"
@@ -165,8 +166,7 @@ func runParallel(tasks []func()) {
 	workers.Wait()
 }
 
-// disk stores the engine and the raft log of one member. It is a *datadir.Directory. Tests also use
-// disks that lose unsynced writes.
+// disk stores the engine and the raft log of one member. directory implements it.
 //
 // OpenEngine must be called first, then CreateLog or OpenLog. Close must be called after the engine
 // and the log are closed.
@@ -176,6 +176,15 @@ type disk interface {
 	OpenEngine(fatal func(error)) (engine.Engine, error)
 
 	start.Disk
+	snapshots.Disk
+
+	// WrapLog returns the log to which consensus writes, given the open log of this disk.
+	WrapLog(consensus.Log) consensus.Log
+
+	// These are as in datadir.Directory.
+	IsTakeOverPending() bool
+	IsLogGone() bool
+	MarkAsSite() error
 
 	// IndexFile returns the path of the key index of the engine in use, on FileSystem. Any
 	// goroutine may call it.
@@ -191,15 +200,26 @@ type disk interface {
 // process to release it.
 type diskOpener func(ctx context.Context, cfg *config.Config, lg *zap.Logger) (disk, error)
 
-// openDirectory is the diskOpener of members that are not in a test. It opens the data directory.
+// directory is the disk in a data directory.
+type directory struct{ *datadir.Directory }
+
+// WrapLog implements disk.
+func (d directory) WrapLog(log consensus.Log) consensus.Log {
+	if d.IsTakeOverPending() {
+		return takeOverLog{log, d.Directory}
+	}
+	return log
+}
+
+// openDirectory is the diskOpener for the data directory.
 func openDirectory(ctx context.Context, cfg *config.Config, lg *zap.Logger) (disk, error) {
 	o := dataDirOptions(cfg, lg)
 	o.DeferTakeOver = true
 	d, err := datadir.Open(ctx, o)
 	if err != nil {
-		return nil, err // without d, because an interface with a nil *datadir.Directory is not nil
+		return nil, err
 	}
-	return d, nil
+	return directory{d}, nil
 }
 
 // dataDirOptions returns the settings of a configuration that a data directory needs.
@@ -235,27 +255,18 @@ func walDirectory(cfg *config.Config) string    { return datadir.WALDir(cfg.Data
 const diskReportTimeout = time.Second
 
 // newDiskMonitor returns the monitor of the free disk space of all members.
-func newDiskMonitor(r *replica, p *peering, cons *consensus.Node, flusher *member.Flusher) *member.DiskMonitor {
-	// Reports over the network get a short timeout. Only tests have peers without a network.
-	report := p.peers.ReportDisk
-	if p.network != nil {
-		report = p.network.WithTimeout(diskReportTimeout).ReportDisk
-	}
-	var isLogGone func() bool
-	if dir, ok := r.disk.(interface{ IsLogGone() bool }); ok { // some disks of tests are no directories
-		isLogGone = dir.IsLogGone
-	}
+func newDiskMonitor(r *replica, n *network, cons *consensus.Node, flusher *member.Flusher) *member.DiskMonitor {
 	return member.NewDiskMonitor(member.DiskMonitorConfig{
 		Logger:          r.lg,
 		MemberID:        r.id.Member,
 		Consensus:       cons,
 		ElectionTimeout: r.cfg.ElectionTimeout,
 		ReadSpace:       r.disk.Space,
-		IsLogGone:       isLogGone,
+		IsLogGone:       r.disk.IsLogGone,
 		RequestFlush:    flusher.RequestFlush,
 		Members:         r.appliedMembers,
-		IsConnected:     func(id uint64) bool { return !p.peers.ActiveSince(id).IsZero() },
-		SendReport:      report,
+		IsConnected:     func(id uint64) bool { return !n.ActiveSince(id).IsZero() },
+		SendReport:      n.WithTimeout(diskReportTimeout).ReportDisk,
 	})
 }
 

@@ -82,7 +82,7 @@ func inspectTakeOver(ctx context.Context, cfg *config.Config) (*TakeOverCheck, *
 	check := &TakeOverCheck{EtcdDirectory: *dir}
 
 	l := &listeners{lg: lg, registry: prometheus.NewRegistry(), readOnly: true}
-	if err := l.LoadCertificates(cfg); err != nil {
+	if err := l.LoadCertificates(cfg, peers.SystemNetwork); err != nil {
 		check.Problems = append(check.Problems, asStartError(PartCertificates, err))
 		return check, nil, nil
 	}
@@ -112,19 +112,11 @@ func refuseTakeOver(ctx context.Context, cfg *config.Config) error {
 	return asStartError(PartData, err)
 }
 
-// pendingTakeOver returns the directory of a disk if its takeover is pending, and otherwise nil.
-func pendingTakeOver(d disk) *datadir.Directory {
-	if dir, ok := d.(*datadir.Directory); ok && dir.IsTakeOverPending() {
-		return dir
-	}
-	return nil
-}
-
 // checkPendingTakeOver returns errRootLacksPassword while etcd can still start on the directory.
 // requireAuthentication would refuse the start too, but only after etcd has lost it. users are
 // those in etcd's data.
 func checkPendingTakeOver(cfg *config.Config, d disk, users *auth.View) error {
-	if pendingTakeOver(d) != nil && locksRootOut(cfg, users) {
+	if d.IsTakeOverPending() && locksRootOut(cfg, users) {
 		return errRootLacksPassword
 	}
 	return nil
@@ -178,14 +170,13 @@ const oldPeersInterval = 500 * time.Millisecond
 // watchOldPeers fails if members that were silent at the start prove to run etcd 3.5, so that this
 // member does not wait for them for ever. It ends when the cluster has left that version.
 func (n *network) watchOldPeers(ctx context.Context, role *member.Role) error {
-	isPending := func() bool { return pendingTakeOver(n.disk) != nil }
 	isOldCluster := func() bool {
 		v := n.storage.state.AcquireView()
 		defer v.Release()
 		return membership.WritesV2Requests("", v.Members.ClusterVersion())
 	}
 
-	for isPending() || isOldCluster() {
+	for n.disk.IsTakeOverPending() || isOldCluster() {
 		select {
 		case <-ctx.Done():
 			return nil
@@ -194,7 +185,7 @@ func (n *network) watchOldPeers(ctx context.Context, role *member.Role) error {
 
 		others := start.AskVersions(ctx, n.Client, n.id, n.appliedMembers())
 		check := start.CheckMajorityVersions
-		if isPending() {
+		if n.disk.IsTakeOverPending() {
 			check = start.CheckPeerVersions
 		}
 		if err := check(others); err != nil && !role.HasLeader() {
@@ -244,9 +235,9 @@ func (n *network) watchLenientPeers(ctx context.Context) error {
 	return nil
 }
 
-// neededEtcdPatch returns the release that watchLenientPeers asks for, or "". n may be nil.
+// neededEtcdPatch returns the release that watchLenientPeers asks for, or "".
 func (n *network) neededEtcdPatch() string {
-	if n == nil || n.neededPatch.Load() == nil {
+	if n.neededPatch.Load() == nil {
 		return ""
 	}
 	return *n.neededPatch.Load()

@@ -24,9 +24,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -76,7 +76,7 @@ func requireTakenOver(t *testing.T, cfg *config.Config, lg *zap.Logger) {
 }
 
 func TestTakeOver(t *testing.T) {
-	for _, engine := range engines.DescribeAll().BuiltNames() {
+	for _, engine := range linked.Engines() {
 		t.Run(engine, func(t *testing.T) {
 			cfg := quietConfig(t, engine)
 			etcdDirectory(t, cfg)

@@ -137,22 +137,24 @@ func logMemory(lg *zap.Logger, b machine.Budget, has machine.Memory) {
 
 // metricSources returns the parts of the member from which metrics are read.
 func (m *Member) metricSources() metrics.Sources {
-	s := metrics.Sources{
-		Config:        m.serving.operator.Config,
-		FeatureGates:  &m.cfg.FeatureGates,
-		Memory:        m.settings.memory,
-		Role:          m.requests.role,
-		Proposer:      m.requests.proposer,
-		Quota:         m.requests.quota,
-		Forwarder:     m.serving.forwarder,
-		Applier:       m.applier,
-		Engine:        m.storage.eng,
-		DatabaseSizes: m.storage.databaseSizes,
-		Hub:           m.serving.hub,
-		Clients:       m.serving.clients,
-		Responses:     m.serving.responseBudget,
-		Audit:         m.auditor.log,
-		Site:          m.site.Page,
+	return metrics.Sources{
+		Config:           m.serving.operator.Config,
+		FeatureGates:     &m.cfg.FeatureGates,
+		Memory:           m.settings.memory,
+		Role:             m.requests.role,
+		Proposer:         m.requests.proposer,
+		Quota:            m.requests.quota,
+		Forwarder:        m.serving.forwarder,
+		Applier:          m.applier,
+		Engine:           m.storage.eng,
+		DatabaseSizes:    m.storage.databaseSizes,
+		Transport:        m.network.transport,
+		SnapshotReceiver: m.network.receiver,
+		Hub:              m.serving.hub,
+		Clients:          m.serving.clients,
+		Responses:        m.serving.responseBudget,
+		Audit:            m.auditor.log,
+		Site:             m.site.Page,
 		Collectors: slices.Concat(
 			m.frontend.services.Collectors(),
 			m.serving.prefixes.Collectors(),
@@ -160,8 +162,4 @@ func (m *Member) metricSources() metrics.Sources {
 			writer.NewMetrics(m.archiving.status),
 		),
 	}
-	if m.peering.network != nil { // it is nil only in tests
-		s.Transport, s.SnapshotReceiver = m.peering.network.transport, m.peering.network.receiver
-	}
-	return s
 }

@@ -103,7 +103,7 @@ func isConnectedToAny(m *Member) bool {
 	v := m.storage.state.AcquireView()
 	defer v.Release()
 	for _, other := range v.Members.Members() {
-		if other.ID != m.id.Member && !m.peering.peers.ActiveSince(other.ID).IsZero() {
+		if other.ID != m.id.Member && !m.network.ActiveSince(other.ID).IsZero() {
 			return true
 		}
 	}
@@ -121,7 +121,7 @@ func TestTimeoutOfAFollowerWhoseLeaderIsLost(t *testing.T) {
 	f.crash(lead)
 	_, pass := proposedTo(t, m, "lost")
 	_, passLate := proposedTo(t, m, "late")
-	require.Eventually(t, func() bool { return m.peering.peers.ActiveSince(old).IsZero() },
+	require.Eventually(t, func() bool { return m.network.ActiveSince(old).IsZero() },
 		fleetPatience, time.Millisecond)
 	if err := pass(); m.cons.Status().Lead == old {
 		require.ErrorIs(t, err, request.ErrTimeoutConnectionLost)

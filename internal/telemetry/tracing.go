@@ -42,16 +42,11 @@ func NewTracer(ctx context.Context, o TraceOptions) (*Tracer, error) {
 	if err != nil {
 		return nil, fmt.Errorf("export traces to %s: %w", o.Address, err)
 	}
-	return newTracer(o, sdk.WithBatcher(exporter)), nil
+	return NewTracerWith(o, sdk.WithBatcher(exporter)), nil
 }
 
-// NewTracerTo returns a Tracer that passes each span to the exporter as soon as it ends.
-func NewTracerTo(exporter sdk.SpanExporter, o TraceOptions) *Tracer {
-	return newTracer(o, sdk.WithSyncer(exporter))
-}
-
-// newTracer returns a Tracer that passes its spans to export.
-func newTracer(o TraceOptions, export sdk.TracerProviderOption) *Tracer {
+// NewTracerWith returns a Tracer that passes its spans to export.
+func NewTracerWith(o TraceOptions, export sdk.TracerProviderOption) *Tracer {
 	member := []attribute.KeyValue{semconv.ServiceName(o.Service)}
 	if o.Instance != "" {
 		member = append(member, semconv.ServiceInstanceID(o.Instance))

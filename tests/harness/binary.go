@@ -10,13 +10,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 var (
 	dolmenBinary = buildOnce("DOLMEN_BINARY",
-		proc.Dolmen(strings.Join(engines.DescribeAll().BuildTags(), ","), raceEnabled))
+		proc.Dolmen(strings.Join(linked.BuildTags(), ","), raceEnabled))
 	etcdBinary      = buildEtcdOnce("etcd", "tests", proc.EtcdPackage)
 	etcd35Binary    = buildEtcdOnce("etcd35", "tests/etcd35", proc.EtcdPackage)
 	etcd36Binary    = buildEtcdOnce("etcd36", "tests/etcd36", proc.EtcdPackage)
@@ -72,7 +72,7 @@ func EtcdutlPath() (string, error) { return etcdutlBinary() }
 func RaceDetectorOn() bool { return raceEnabled }
 
 // Engines returns the engines that our program is built with: those that the tests themselves are.
-func Engines() []string { return engines.DescribeAll().BuiltNames() }
+func Engines() []string { return linked.Engines() }
 
 // BuildDolmen builds our program from a source directory, such as that of CheckOut, with flags of
 // go build. It returns the absolute form of path, see proc.Program.

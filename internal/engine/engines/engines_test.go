@@ -3,6 +3,7 @@ package engines
 import (
 	"errors"
 	"path/filepath"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -11,7 +12,7 @@ import (
 )
 
 func TestOpen(t *testing.T) {
-	for _, name := range DescribeAll().BuiltNames() {
+	for _, name := range builtNames() {
 		path := filepath.Join(t.TempDir(), name)
 		require.NoError(t, Opener{}.Check(name))
 		eng, err := Opener{}.Open(name, path, nil)
@@ -42,7 +43,7 @@ func TestOpen(t *testing.T) {
 // TestOpenCopy: what a copy holds is looked at before anything is changed.
 func TestOpenCopy(t *testing.T) {
 	errOld := errors.New("it is too old")
-	for _, name := range DescribeAll().BuiltNames() {
+	for _, name := range builtNames() {
 		path := filepath.Join(t.TempDir(), name)
 		eng, err := Opener{}.OpenCopy(name, path, func(eng engine.Engine) error {
 			require.Nil(t, eng)
@@ -69,4 +70,9 @@ func TestOpenCopy(t *testing.T) {
 		require.NoError(t, holds(eng))
 		require.NoError(t, eng.Close())
 	}
+}
+
+func builtNames() []string {
+	all := DescribeAll()
+	return slices.DeleteFunc(all.Names(), func(name string) bool { return all.CheckAvailable(name) != nil })
 }

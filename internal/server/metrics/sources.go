@@ -46,7 +46,6 @@ type Sources struct {
 	Audit         *audit.Log
 	Site          func() *diagnosis.SitePage
 
-	// Transport and SnapshotReceiver are nil for a member without a network.
 	Transport        *peers.Transport
 	SnapshotReceiver *snapshots.Receiver
 	// Collectors are metrics that other parts provide themselves.
@@ -82,10 +81,8 @@ func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 		"Requests beyond a quota, which the audit log counted instead of logging each one.",
 		func() float64 { return float64(s.Audit.Summarized()) })
 
-	if s.Transport != nil {
-		set.addNetwork(s.Transport, s.SnapshotReceiver)
-		set.add(activePeers(&s))
-	}
+	set.addNetwork(s.Transport, s.SnapshotReceiver)
+	set.add(activePeers(&s))
 
 	set.addInfoMetric("etcd_server_version", "server_version", version.Version)
 	set.addInfoMetric("etcd_server_go_version", "server_go_version", runtime.Version())

@@ -346,7 +346,7 @@ type PeerListener struct {
 
 // mayBeCalled reports whether members of an existing cluster may know an address of this member,
 // which is about to found a cluster of one member. If they cannot know it, checkCallers does not
-// have to wait for them. This saves time in tests that start many members.
+// have to wait for them.
 //
 // The result is false in three cases:
 //   - The member listens only at the default address, localhost:2380, which other machines cannot

@@ -23,13 +23,13 @@ import (
 
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/testkit/enginetest"
+	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/internal/tools/command/offline"
 )
 
-var built = engines.DescribeAll().BuiltNames()
+var built = linked.Engines()
 
 func startMember(t *testing.T, dir, engine string) *embed.Member {
 	t.Helper()

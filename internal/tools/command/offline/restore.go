@@ -11,7 +11,6 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/config"
@@ -300,16 +299,6 @@ func describeAlarms(names []string) (text string) {
 // raise them.
 const oldTokensText = "Revisions go back to those of the backup, and so do the fencing tokens of locks: a resource that has seen later tokens refuses the " +
 	"new holders until its record is reset. To avoid that, "
-
-// RestoreSnapshot makes the data directory of a member of a new cluster. cfg names the member, the
-// initial cluster and the directories.
-func RestoreSnapshot(ctx context.Context, cfg *config.Config, o datadir.RestoreOptions) (*datadir.Restored, error) {
-	members, err := config.InitialClusterForRestore(ctx, cfg, zap.NewNop())
-	if err != nil {
-		return nil, err
-	}
-	return newMember{cfg: cfg, cluster: members}.restore(ctx, o)
-}
 
 // checkPointFlags returns an error if flags contradict each other, or do not suit the source from,
 // which is a file or an archive. Most checks concern --at, which names the point (the state) to
