@@ -344,7 +344,7 @@ func TestTransports(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, 2*5*20, r.Latencies.Count())
 			if runtime.GOOS != "linux" {
-				return
+				t.Skip("the rest needs independent callers, which only Linux has")
 			}
 			test.config.Independent = true
 			l = dial(t, test.config, 8, 4, func() Caller { return newEcho(t, 20_000, unlimited) })

@@ -41,10 +41,7 @@ func TestCompletionInShells(t *testing.T) {
 		require.Contains(t, script, shell.has)
 		require.NotRegexp(t, `\b_init_completion|_get_comp_words_by_ref|\b_filedir`, script,
 			"of a package that may be missing")
-		path, err := exec.LookPath(shell.name)
-		if err != nil {
-			continue
-		}
+		path, missing := exec.LookPath(shell.name)
 		for typed, want := range map[string]string{
 			"dolmen vers\t":   "Dolmen Version: ",
 			"dolmen --vers\t": "Dolmen Version: ",
@@ -53,6 +50,9 @@ func TestCompletionInShells(t *testing.T) {
 			"dolmen --version --data-dir only-direc\t": "only-directory",
 		} {
 			t.Run(shell.name+" "+typed, func(t *testing.T) {
+				if missing != nil {
+					t.Skip(missing)
+				}
 				home := t.TempDir()
 				require.NoError(t, os.WriteFile(filepath.Join(home, shell.file), []byte(shell.settings), 0o600))
 				require.NoError(t, os.Mkdir(filepath.Join(home, "only-directory"), 0o700))

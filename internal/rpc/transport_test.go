@@ -108,7 +108,7 @@ func (r rangeOf) Stages(time.Time) request.Stages { return request.Stages{Raft: 
 // and log as others.
 func TestNonBlockingCall(t *testing.T) {
 	if testsGRPCGo {
-		return // it has no such methods
+		t.Skip("grpc-go has no non-blocking methods")
 	}
 	taken := 0
 	var failed atomic.Int64

@@ -102,6 +102,9 @@ const (
 // without the flag in each role.
 func compareMembers(t *testing.T, isSlow bool, opts harness.Options, scenario func(*Recorder)) {
 	t.Helper()
+	if isSlow && testing.Short() {
+		t.Skip("too slow for -short")
+	}
 	t.Parallel()
 	chosen := chosenRole(t)
 	some := roles
@@ -109,7 +112,7 @@ func compareMembers(t *testing.T, isSlow bool, opts harness.Options, scenario fu
 		some = []role{chosen}
 	}
 	for _, where := range some {
-		if chosen != alone && chosen != where || isSlow && testing.Short() {
+		if chosen != alone && chosen != where {
 			continue
 		}
 		t.Run(string(where), func(t *testing.T) {

@@ -201,7 +201,7 @@ func TestNoExportWithoutAuditLine(t *testing.T) {
 	t.Parallel()
 	disk := newAuditDisk(t)
 	if !disk.canFill {
-		return
+		t.Skip(noMounts)
 	}
 	s := harness.Start(t, harness.Dolmen, harness.Options{
 		Args: []string{"--audit-level=all", "--audit-policy=block", "--audit-log=" + disk.path()},

@@ -266,13 +266,15 @@ func run(t *testing.T, s *harness.Server, send func(context.Context, []string) (
 // TestJSONPage runs the commands of docs/json.md as curl would, and against etcd too: what the page
 // says is the protocol's.
 func TestJSONPage(t *testing.T) {
-	senders := map[string]func(context.Context, []string) (io.ReadCloser, error){"as curl": sendLikeCurl}
-	if _, err := exec.LookPath("curl"); err == nil {
-		senders["with curl"] = runCurl
+	senders := map[string]func(context.Context, []string) (io.ReadCloser, error){
+		"as curl": sendLikeCurl, "with curl": runCurl,
 	}
 	for _, kind := range []harness.Kind{harness.Dolmen, harness.Etcd} {
 		for name, send := range senders {
 			t.Run(fmt.Sprintf("%s %s", kind, name), func(t *testing.T) {
+				if _, err := exec.LookPath("curl"); err != nil && name == "with curl" {
+					t.Skip(err)
+				}
 				t.Parallel()
 				run(t, harness.Start(t, kind, harness.Options{NoFsync: true, Args: []string{"--bcrypt-cost=4"}}), send)
 			})

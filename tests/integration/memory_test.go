@@ -24,7 +24,7 @@ import (
 // With enough memory it always sends the response.
 func TestScarceMemory(t *testing.T) {
 	if harness.RaceDetectorOn() || os.Getenv("DOLMEN_TEST_ENGINE") == "memory" {
-		return // the race detector takes several times the memory, and that engine has all data in memory
+		t.Skip("the race detector takes several times the memory, and the memory engine has all data in memory")
 	}
 	const (
 		values = 96 // of a MiB

@@ -15,7 +15,7 @@ import (
 // backup, and the other one continues it.
 func TestBackupBesideEtcd(t *testing.T) {
 	if testing.Short() {
-		return // members wait for each other
+		t.Skip("too slow for -short: members wait for each other")
 	}
 	t.Parallel()
 	c := harness.StartCluster(t, harness.Etcd, 1, harness.ClusterOptions{Options: harness.Options{NoFsync: true}})

@@ -46,7 +46,7 @@ func TestLimitsOfProcess(t *testing.T) {
 func TestNoNewFiles(t *testing.T) {
 	site.WithOwnMounts(t, func(canMount bool) {
 		if !canMount {
-			return
+			t.Skip(noMounts)
 		}
 		dir := t.TempDir()
 		require.NoError(t, unix.Mount("none", dir, "tmpfs", 0, "size=64m,nr_inodes=400"))

@@ -138,10 +138,10 @@ func TestStatus(t *testing.T) {
 }
 
 // smallDisk returns a launcher that gives a member a small file system at dir/data, which is full
-// as long as the file dir/full exists. The launcher is nil if the system does not allow that.
+// as long as the file dir/full exists. It skips the test if the system forbids that.
 func smallDisk(t *testing.T) (launcher []string, dir string) {
 	if !site.CanMount(t) {
-		return nil, ""
+		t.Skip(noMounts)
 	}
 	dir = t.TempDir()
 	fill := `mount -t tmpfs -o size=64m none "$0/data"
@@ -153,9 +153,6 @@ func smallDisk(t *testing.T) (launcher []string, dir string) {
 
 func testFullDisk(t *testing.T) {
 	launcher, dir := smallDisk(t)
-	if launcher == nil {
-		return
-	}
 	_, o := startAlone(t, harness.ClusterOptions{
 		Options:  harness.Options{Args: []string{"--data-dir=" + filepath.Join(dir, "data")}},
 		Launcher: func(int) []string { return launcher },

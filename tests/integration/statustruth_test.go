@@ -244,9 +244,6 @@ func TestNoSpaceAfterCompaction(t *testing.T) {
 func TestSnapshotOfMemberBehind(t *testing.T) {
 	t.Parallel()
 	launcher, dir := smallDisk(t)
-	if launcher == nil {
-		return
-	}
 	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{Launcher: func(i int) []string {
 		if i < 2 {
 			return nil

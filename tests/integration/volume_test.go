@@ -19,6 +19,9 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
+// noMounts is the reason for skipping a test that needs a volume of its own.
+const noMounts = "this system gives a process no mounts of its own"
+
 // mountVolume returns a file system in memory that lasts until the test ends. If the system gives a
 // process no mounts of its own, it returns an ordinary directory and false.
 func mountVolume(t *testing.T, kind, size string) (dir string, mounted bool) {
@@ -69,7 +72,7 @@ func TestObsoleteFilesAfterRestart(t *testing.T) {
 			const volumeBytes, puts = 64 << 20, 100 // a segment has 4 MiB
 			dir, mounted := mountVolume(t, "tmpfs", fmt.Sprint(volumeBytes))
 			if !mounted {
-				return
+				t.Skip(noMounts)
 			}
 			server := harness.Start(t, harness.Dolmen, harness.Options{
 				Engine: engine, DataDir: filepath.Join(dir, "data"),
@@ -109,7 +112,7 @@ func TestObsoleteFilesAfterRestart(t *testing.T) {
 func TestStandbyFollowerWithSmallVolume(t *testing.T) {
 	dir, mounted := mountVolume(t, "tmpfs", "64m")
 	if !mounted {
-		return
+		t.Skip(noMounts)
 	}
 	source := harness.StartCluster(t, harness.Dolmen, 1, harness.ClusterOptions{})
 	kv := pb.NewKVClient(source.Members[0].Dial())

@@ -228,7 +228,7 @@ func TestThereAndBack(t *testing.T) {
 // ends. Then it is started again, and the next command continues.
 func TestEveryStep(t *testing.T) {
 	if !*all {
-		return // make test-migrate
+		t.Skip("needs -all, which `make test-migrate` gives")
 	}
 	s := newSite(t)
 	back := false

@@ -97,14 +97,19 @@ func TestTroubles(t *testing.T) {
 		defer rows.Wait()
 		running := make(chan struct{}, troublesAtOnce)
 		for _, row := range troubles() {
-			if row.needsOwnDisk && size == 0 || testing.Short() && !row.short {
+			if testing.Short() && !row.short {
 				continue
 			}
 			for _, role := range []string{"leader", "follower"} {
 				running <- struct{}{}
 				rows.Go(func() {
 					defer func() { <-running }()
-					t.Run(row.name+" of the "+role, func(t *testing.T) { testTrouble(t, row, role == "leader") })
+					t.Run(row.name+" of the "+role, func(t *testing.T) {
+						if row.needsOwnDisk && size == 0 {
+							t.Skip("this system gives a process no mounts of its own")
+						}
+						testTrouble(t, row, role == "leader")
+					})
 				})
 			}
 		}

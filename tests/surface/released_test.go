@@ -30,7 +30,7 @@ var accepted = map[string]string{
 // TestReleased finds everything again that users of an earlier version depend on.
 func TestReleased(t *testing.T) {
 	if testing.Short() {
-		return // it compiles two versions
+		t.Skip("too slow for -short: it compiles two versions")
 	}
 	source, err := filepath.Abs(filepath.Join("..", ".."))
 	require.NoError(t, err)

@@ -271,7 +271,7 @@ func TestLimits(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if c.name == "memory" && privateBytes(os.Getpid()) == 0 {
-				return // the system does not tell
+				t.Skip("this system does not report the private memory of a process")
 			}
 			m := newMember(t, endless)
 			c.limit(m)

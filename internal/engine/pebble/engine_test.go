@@ -106,7 +106,7 @@ func TestEngine(t *testing.T) { enginetest.Run(t, harness) }
 // failed.
 func TestFaults(t *testing.T) {
 	if raceEnabled && testing.Short() {
-		return // `make test` runs it without the race detector
+		t.Skip("too slow with the race detector; `make test` runs it without")
 	}
 	enginetest.RunFaults(t, func() enginetest.FailingDisk {
 		d := newDisk(vfs.NewCrashableMem())

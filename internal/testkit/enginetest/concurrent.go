@@ -84,7 +84,7 @@ func testCompact(t *testing.T, h Harness) {
 	e := open(t, h.NewDisk())
 	c, ok := e.(engine.Compactor)
 	if !ok {
-		return // not every engine has to
+		t.Skip("this engine does not compact on request")
 	}
 	require.NoError(t, c.Compact(), "empty")
 	value := bytes.Repeat([]byte("v"), 1000)

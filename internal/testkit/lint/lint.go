@@ -1,5 +1,5 @@
 // Package lint checks the rules of this code base that no general tool knows: the order of the
-// folders, that packages are documented, and that tests neither sleep nor skip.
+// folders, that packages are documented, and that tests do not sleep, or skip without a reason.
 //
 // It reads source only and resolves no types, so that it runs in a second and on code that does not
 // compile yet. Its own tests run it on small bad sources, and TestModule on this module.
@@ -149,13 +149,12 @@ func Check(files []*File) []Finding {
 	return all
 }
 
-// exceptions are the functions ("path:Function") that may sleep or skip in a test, each with the
-// reason. Paths are relative to the module.
+// exceptions are the functions ("path:Function") that may sleep in a test, each with the reason.
+// Paths are relative to the module.
 func exceptions() map[string]string {
 	return map[string]string{
 		"internal/watch/model_test.go:client.churn":                    "paces the load; nothing waits for it",
 		"internal/watch/model_test.go:client.read":                     "paces the load; nothing waits for it",
-		"internal/testkit/enginetest/enginetest.go:testCompact":        "compaction on request is an optional interface",
 		"browser/overview_test.go:TestOverview":                        "lets the charts fill for the screenshots",
 		"browser/overview_test.go:useCluster":                          "paces the load; nothing waits for it",
 		"load/load_test.go:TestSlowRequests":                           "imitates a slow server",
@@ -170,7 +169,6 @@ func exceptions() map[string]string {
 		"operator/operator_test.go:poll":                               "polls a condition",
 		"recovery/flags_test.go:TestNewClusterInPlace":                 "staggers the starts of members",
 		"recovery/lostdata_test.go:TestLostDataWhileAnotherMemberLags": "staggers the starts of members",
-		"robustness/fulldisk_test.go:TestFullDisk":                     "needs file systems of its own, which not every sandbox lets it mount",
 	}
 }
 
@@ -220,7 +218,7 @@ func functionName(function *ast.FuncDecl) string {
 	}
 }
 
-// checkForbidden reports init functions, and code that makes tests flaky or skips them.
+// checkForbidden reports init functions, and code that makes tests flaky or skips them silently.
 func checkForbidden(files []*File) []Finding {
 	var all []Finding
 	for _, f := range files {
@@ -274,22 +272,33 @@ func forbiddenIn(f *File, decl ast.Decl) []Finding {
 			}
 		}
 
-		selector, ok := n.(*ast.SelectorExpr)
-		if !ok {
-			return true
-		}
-		of, _ := selector.X.(*ast.Ident)
-		switch name := selector.Sel.Name; {
-		case of == nil:
-		case of.Name == "time" && name == "Sleep" && !simulated:
-			all = append(all, f.newFinding(n.Pos(), noSleep))
-		case of.Name != "t" && of.Name != "b" && of.Name != "tb":
-		case name == "Skip" || name == "Skipf" || name == "SkipNow":
-			all = append(all, f.newFinding(n.Pos(), "no skipped tests: a test that cannot run here belongs elsewhere"))
+		switch n := n.(type) {
+		case *ast.SelectorExpr:
+			if types.ExprString(n) == "time.Sleep" && !simulated {
+				all = append(all, f.newFinding(n.Pos(), noSleep))
+			}
+		case *ast.CallExpr:
+			if skipsWithoutReason(n) {
+				all = append(all, f.newFinding(n.Pos(), "a skipped test must say why it cannot run here"))
+			}
 		}
 		return true
 	})
 	return all
+}
+
+// skipsWithoutReason reports whether a call skips a test and gives no text. It recognizes the test
+// by its name, which may also be that of a field.
+func skipsWithoutReason(call *ast.CallExpr) bool {
+	method, ok := call.Fun.(*ast.SelectorExpr)
+	if !ok || !slices.Contains([]string{"Skip", "Skipf", "SkipNow"}, method.Sel.Name) {
+		return false
+	}
+	receiver := types.ExprString(method.X)
+	if !slices.Contains([]string{"t", "b", "f", "tb"}, receiver[strings.LastIndex(receiver, ".")+1:]) {
+		return false
+	}
+	return len(call.Args) == 0 || strings.Trim(types.ExprString(call.Args[0]), "\"` ") == ""
 }
 
 // statementsOf returns the statements of a block or of a case. The condition of a case is not among

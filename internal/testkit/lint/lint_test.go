@@ -126,13 +126,15 @@ func TestForbidden(t *testing.T) {
 	require.Equal(t, []string{"internal/state/mvcc/a.go:3: no init functions: what a package needs is handed to it"},
 		check(t, source{"internal/state/mvcc/a.go", mvccDoc + "func init() {}\nfunc (t T) init() {}\n"}))
 
-	bad := mvccDoc + "func f() {\n t.Skip()\n time.Sleep(1)\n tb.Skipf(\"\")\n b.SkipNow()\n}\n"
+	bad := mvccDoc + "func f() {\n t.Skip()\n time.Sleep(1)\n tb.Skipf(\"\")\n w.b.SkipNow()\n}\n"
 	require.Equal(t, []string{
-		"internal/state/mvcc/a_test.go:4: no skipped tests: a test that cannot run here belongs elsewhere",
+		"internal/state/mvcc/a_test.go:4: a skipped test must say why it cannot run here",
 		"internal/state/mvcc/a_test.go:5: no time.Sleep in a test: wait for the condition, or use testing/synctest",
-		"internal/state/mvcc/a_test.go:6: no skipped tests: a test that cannot run here belongs elsewhere",
-		"internal/state/mvcc/a_test.go:7: no skipped tests: a test that cannot run here belongs elsewhere",
+		"internal/state/mvcc/a_test.go:6: a skipped test must say why it cannot run here",
+		"internal/state/mvcc/a_test.go:7: a skipped test must say why it cannot run here",
 	}, check(t, source{"internal/state/mvcc/a_test.go", bad}))
+	good := mvccDoc + "func f() {\n t.Skip(\"needs root\")\n w.tb.Skipf(\"%v\", err)\n t.Skip(err)\n reader.Skip()\n}\n"
+	require.Empty(t, check(t, source{"internal/state/mvcc/a_test.go", good}))
 	require.Empty(t, check(t, source{"internal/state/mvcc/a_test.go",
 		mvccDoc + "import \"testing/synctest\"\nfunc f() { time.Sleep(1) }\n"}))
 }
