@@ -490,6 +490,9 @@ func TestLoginOfAnotherMember(t *testing.T) {
 				{Authenticate: &pb.InternalAuthenticateRequest{Name: "late", SimpleToken: "abcdefghijklmnop"}},
 			}
 			reads := len(s.member.reads)
+			if name == "watch" {
+				reads++ // the stream is admitted by the role of the site, before any user is known
+			}
 			s.member.catchUp = func() {
 				s.member.catchUp = nil
 				assert.Len(t, s.member.reads, reads) // on the handler's goroutine

@@ -158,7 +158,7 @@ type Options struct {
 	// on.
 	Forwarder Forwarder
 
-	// Site is nil only in tests.
+	// Site answers the calls that concern two sites.
 	Site Site
 
 	// HasClientTLS says that clients can connect with TLS.

@@ -314,6 +314,7 @@ func newFixture(t *testing.T, opts ...grpc.ServerOption) *fixture {
 	f.services = New(m, f.clock, f.operator, f.copies, m.hub, Options{
 		Live:           live.New(live.Settings{MaxRequestBytes: 1 << 20, MaxTxnOps: 128}),
 		StrictReconfig: true,
+		Site:           onlySite{},
 	}, m.credentials, nil)
 	server := grpc.NewServer(append(opts, grpc.ForceServerCodecV2(rawCodec{encoding.GetCodecV2(grpcproto.Name)}))...)
 	f.services.Register(server)
@@ -527,3 +528,8 @@ func TestStatuses(t *testing.T) {
 	}
 	require.NoError(t, toStatus(nil))
 }
+
+// onlySite is the Site of a cluster that never has a second one.
+type onlySite struct{ Site }
+
+func (onlySite) Watches() context.Context { return context.Background() }

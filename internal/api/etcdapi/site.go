@@ -95,9 +95,6 @@ func (s *Services) checkStandbyReader(ctx context.Context, v *state.View) error 
 
 // admitStandbyReader is checkStandbyReader for a request that needs no view.
 func (s *Services) admitStandbyReader(ctx context.Context) error {
-	if s.options.Site == nil {
-		return nil
-	}
 	v, err := s.member.Read(ctx, localRead)
 	if err != nil {
 		return err
@@ -112,10 +109,6 @@ var errSiteChanged = status.Error(codes.Unavailable, "dolmen: the role or the da
 // admitWatchStream refuses a stream that this site must not serve. Otherwise it arranges for
 // endStream to be called if that may have changed. The caller must call stop.
 func (s *Services) admitWatchStream(ctx context.Context, endStream func(error)) (stop func() bool, err error) {
-	if s.options.Site == nil {
-		return func() bool { return true }, nil
-	}
-
 	watches := s.options.Site.Watches() // before the check, so that no change is missed
 	v, err := s.member.Read(ctx, localRead)
 	if err != nil {
