@@ -154,7 +154,7 @@ func TestVersion(t *testing.T) {
 		v := commandtest.New(t, "dolmen", arg)
 		require.Equal(t, command.Outcome{}, run(&v.Process))
 		require.Regexp(t,
-			`^etcd Version: 3\.7\.5\nGit SHA: \S+\nGo Version: go\S+\nGo OS/Arch: \w+/\w+\nDolmen Version: \S+\n$`,
+			`^etcd Version: 3\.7\.5\nGit SHA: \S+\nGo Version: go\S+\nGo OS/Arch: \w+/\w+\nDolmen Version: [1-9]\S+\n$`,
 			v.Out.String())
 	}
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // In a table, names and builds are cut to this many characters.
-const maxStatusName, maxBuild = 16, 12
+const maxStatusName, maxBuild = 16, 24
 
 // Tabulate returns the cells of a table with a row for each member, below the heads of the columns.
 // A dash stands for an empty cell.
@@ -36,8 +36,8 @@ func Tabulate(members []*Member) [][]string {
 	for _, m := range members {
 		build := m.Build
 		if len(build) > maxBuild {
-			// Show only the commit, which ends the name of a build that is no release. The commit
-			// is cut to seven characters, as Git does.
+			// Show only the commit, which ends the name of a build before 1.0. The commit is cut
+			// to seven characters, as Git does.
 			build = build[strings.LastIndex(build, "-")+1:]
 			build = build[:min(len(build), 7)]
 		}

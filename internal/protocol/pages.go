@@ -6,7 +6,7 @@ const DolmenVersionPath = "/dolmen/version"
 
 // DolmenVersion is the response of DolmenVersionPath. Like /version, it needs no permission.
 type DolmenVersion struct {
-	// Dolmen is this program's version, "v1.2.3", or "devel" if it was not built from a release.
+	// Dolmen is this program's version, see release.Version.
 	Dolmen string `json:"dolmen"`
 	// Sealed says that the cluster is sealed: it no longer accepts members of etcd.
 	Sealed bool `json:"sealed"`

@@ -13,11 +13,11 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
+	"github.com/dolmen-io/dolmen/internal/base/release"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -94,7 +94,7 @@ func (a *archiving) open(spool *writer.Spool) {
 		Header: archive.SegmentHeader{
 			Cluster: a.id.Cluster,
 			Member:  a.id.Member,
-			Program: httpapi.ReadDolmenVersion().Dolmen,
+			Program: release.Version(),
 		},
 	})
 	a.current.Store(&activeArchive{spool, archiver, a.newDriller(archiver)})

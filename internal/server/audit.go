@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/base/release"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -115,7 +116,7 @@ func (a *auditor) startEvent() *audit.Record {
 	settings["audit-level"], settings["audit-policy"] = a.cfg.Audit.Level, a.cfg.Audit.Policy
 
 	details := a.positionDetails()
-	details["name"], details["version"] = a.cfg.Name, httpapi.ReadDolmenVersion().Dolmen
+	details["name"], details["version"] = a.cfg.Name, release.Version()
 	details["settings"] = settings
 	return audit.NewEvent(audit.Started, details)
 }

@@ -11,9 +11,9 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
+	"github.com/dolmen-io/dolmen/internal/base/release"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -64,7 +64,7 @@ func logStart(r *replica) {
 	cfg, applied := r.cfg, r.storage.state.Applied()
 	r.lg.Info("starting an etcd server",
 		zap.String("etcd-version", serverVersion),
-		zap.String("git-sha", httpapi.ReadCommit()),
+		zap.String("git-sha", release.Commit()),
 		zap.String("go-version", runtime.Version()),
 		zap.String("go-os", runtime.GOOS),
 		zap.String("go-arch", runtime.GOARCH),

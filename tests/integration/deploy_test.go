@@ -16,6 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/base/release"
 	"github.com/dolmen-io/dolmen/tests/harness"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
@@ -46,6 +47,14 @@ func TestChartFiles(t *testing.T) {
 		require.True(t, info.Mode().IsRegular(), "%s is a link", copied)
 		require.Equal(t, text, readText(t, copied), "make docs copies %s", original)
 	}
+
+	const chart = deploy + "helm/dolmen/Chart.yaml"
+	text := regexp.MustCompile(`(?m)^(version|appVersion): .*`).
+		ReplaceAllString(readText(t, chart), "$1: "+release.Number)
+	if *updateDocs {
+		require.NoError(t, os.WriteFile(chart, []byte(text), 0o644))
+	}
+	require.Equal(t, text, readText(t, chart), "make docs copies the version")
 }
 
 // directives are the settings of a unit. One that is given several times keeps the last, but

@@ -298,9 +298,10 @@ func testUpgrade(t *testing.T) {
 	require.NoError(t, err)
 	text, err := os.ReadFile(program)
 	require.NoError(t, err)
-	version := regexp.MustCompile(`(mod\tgithub.com/dolmen-io/dolmen\t).{7}`)
+	// The first setting of the build becomes a commit. The text keeps its length.
+	text = bytes.ReplaceAll(text, []byte("build\t-buildmode=exe\n"), []byte("build\tvcs.revision=9\n"))
 	next := filepath.Join(t.TempDir(), "dolmen")
-	require.NoError(t, os.WriteFile(next, version.ReplaceAll(text, []byte("${1}v9.9.90")), 0o755))
+	require.NoError(t, os.WriteFile(next, text, 0o755))
 	c := harness.StartCluster(t, harness.Dolmen, 2, harness.ClusterOptions{})
 	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
 	upgrade := func(i int) {

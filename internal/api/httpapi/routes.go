@@ -8,8 +8,6 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
-	"regexp"
-	"runtime/debug"
 	"slices"
 	"strconv"
 	"strings"
@@ -18,12 +16,12 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	dto "github.com/prometheus/client_model/go"
-	etcdversion "go.etcd.io/etcd/api/v3/version"
 	"go.uber.org/zap"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 
 	"github.com/dolmen-io/dolmen/internal/backup/history"
+	"github.com/dolmen-io/dolmen/internal/base/release"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
@@ -302,80 +300,9 @@ func findRevision(f RevisionFinder, query revisionOrTime) revisionResult {
 	return result
 }
 
-// modulePath is the path of this Go module. A program that embeds a member has this module among
-// its dependencies.
-const modulePath = "github.com/dolmen-io/dolmen"
-
-// readBuildInfo returns the build information of the running program. It is empty if the program
-// was built without modules.
-func readBuildInfo() *debug.BuildInfo {
-	info, ok := debug.ReadBuildInfo()
-	if !ok {
-		return &debug.BuildInfo{}
-	}
-	return info
-}
-
-// ReadDolmenVersion returns the version of this module that the running program was built with.
-func ReadDolmenVersion() protocol.DolmenVersion { return versionFromBuild(readBuildInfo()) }
-
-// versionFromBuild returns the version of this module in a program's build information.
-func versionFromBuild(info *debug.BuildInfo) protocol.DolmenVersion {
-	for _, m := range append(info.Deps, &info.Main) {
-		if m.Path == modulePath && m.Version != "" && m.Version != "(devel)" {
-			return protocol.DolmenVersion{Dolmen: m.Version}
-		}
-	}
-	return protocol.DolmenVersion{Dolmen: "devel"}
-}
-
-// gitSHANotSet is the value of etcd's GitSHA if the linker did not set the commit.
-const gitSHANotSet = "Not provided (use ./build instead of go build)"
-
-// ReadCommit returns the commit of this module from which the running program was built. A build
-// script can set it with the linker, in etcd's variable GitSHA. Otherwise it comes from the build
-// information of the Go tool. If neither has it, the result is "unknown".
-func ReadCommit() string {
-	if etcdversion.GitSHA != gitSHANotSet {
-		return etcdversion.GitSHA
-	}
-	return commitFromBuild(readBuildInfo())
-}
-
-// pseudoVersion matches the end of a Go pseudo-version, which names a commit without a tag.
-var pseudoVersion = regexp.MustCompile(`[-.]\d{14}-([0-9a-f]{12})(\+dirty)?$`)
-
-// commitFromBuild returns the abbreviated commit of this module in a program's build information.
-// If only a release is known, it returns the tag of the release, and without either, "unknown".
-func commitFromBuild(info *debug.BuildInfo) string {
-	const commitDigits = 7 // as many as etcd prints
-
-	// vcs.revision is the commit of the main module. That is another repository if the program only
-	// embeds a member.
-	if info.Main.Path == modulePath {
-		for _, setting := range info.Settings {
-			if setting.Key == "vcs.revision" {
-				return setting.Value[:min(commitDigits, len(setting.Value))]
-			}
-		}
-	}
-
-	// Otherwise the commit comes from the version of the module.
-	version := versionFromBuild(info).Dolmen
-	if match := pseudoVersion.FindStringSubmatch(version); match != nil {
-		commit := match[1]
-		return commit[:commitDigits]
-	}
-	if version == "devel" {
-		return "unknown"
-	}
-	return version // the tag of a release, which git accepts instead of a commit
-}
-
 func serveDolmenVersion(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		v := ReadDolmenVersion()
-		v.Sealed = cfg.Versions().Sealed
+		v := protocol.DolmenVersion{Dolmen: release.Version(), Sealed: cfg.Versions().Sealed}
 		w.Header().Set(peers.SitesHeader, strconv.Itoa(peers.SitesLevelCancel))
 		writeJSON(cfg, w, r, v)
 	}

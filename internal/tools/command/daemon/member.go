@@ -17,10 +17,10 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 
-	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
+	"github.com/dolmen-io/dolmen/internal/base/release"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -382,8 +382,8 @@ type Versions struct {
 // ReadVersions returns the versions of this program.
 func ReadVersions() Versions {
 	return Versions{
-		version.Version, httpapi.ReadCommit(), runtime.Version(), runtime.GOOS, runtime.GOARCH,
-		httpapi.ReadDolmenVersion().Dolmen,
+		version.Version, release.Commit(), runtime.Version(), runtime.GOOS, runtime.GOARCH,
+		release.Version(),
 	}
 }
 
