@@ -8,9 +8,11 @@ set -eu
 
 program=$1
 shift
+own=v$("$(dirname "$0")/version.sh")
 {
-	go version -m "$program" | awk '
-		$1 == "mod" || $1 == "dep" { print "golang/", $2, $3 }
+	go version -m "$program" | awk -v own="$own" '
+		$1 == "mod" { print "golang/", $2, own }
+		$1 == "dep" { print "golang/", $2, $3 }
 		NR == 1 { print "golang/", "stdlib", substr($NF, 3) }'
 	for package; do
 		echo "deb/debian/ ${package%%=*} ${package#*=}"

@@ -13,22 +13,24 @@ rocksdb=$(! command -v dpkg >/dev/null || .ci/rocksdb) # other distributions hav
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
 export SOURCE_DATE_EPOCH
 
-# archive DIRECTORY TARGET [PACKAGE=VERSION...] writes the archive of the program that was built last, and the list of its parts. It sets version
-# and name.
+# Files and images have the version in their names. Packages also have the time of the commit, so that a later one upgrades them, and the commit.
+version=$(tools/version.sh)
+package_version=$version+$(TZ=UTC git log -1 --abbrev=7 --date=format-local:%Y%m%d%H%M%S --format=%cd.%h)
+if [ -n "$(git status --porcelain)" ]; then
+	version=$version+dirty package_version=$package_version.dirty
+fi
+
+# archive DIRECTORY TARGET [PACKAGE=VERSION...] writes the archive of the program that was built last, and the list of its parts. It sets name.
 archive() {
 	if grep -qF "$PWD" "$out/static/dolmen"; then
 		echo "the program for $2 names the directory that it was built in" >&2
 		exit 1
 	fi
-	version=$(go version -m "$out/static/dolmen" | awk '$1 == "mod" { print $3 }')
-	case $version in
-	v*) ;;
-	*)
-		echo "Go finds no version for the program: run this in a clone of the repository, not in a copy or a linked worktree" >&2
+	if ! go version -m "$out/static/dolmen" | grep -q vcs.revision; then
+		echo "Go finds no commit for the program: run this in a clone of the repository, not in a copy or a linked worktree" >&2
 		exit 1
-		;;
-	esac
-	name=$1/dolmen-$version-linux-$2
+	fi
+	name=$1/dolmen-$version-$2
 	tools/layout.sh archive "$out/static/dolmen" "$name"
 	tar -C "$1" --format=ustar --sort=name --owner=0 --group=0 --numeric-owner --mode=u=rwX,go=rX \
 		--mtime="@$SOURCE_DATE_EPOCH" -cf "$name.tar" "${name##*/}"
@@ -50,15 +52,19 @@ artifacts() { # DIRECTORY
 	rm -rf "$1"
 	mkdir -p "$1"
 	for arch in amd64 arm64; do
+		# The programs for macOS are for development. No test runs them.
+		make -s static OUT="$out" GOARCH=$arch STATIC_OS=darwin
+		archive "$1" darwin-$arch
+
 		make -s static OUT="$out" GOARCH=$arch
-		archive "$1" $arch
-		tools/packages.sh "$out/static/dolmen" $arch "$version" "$name"
+		archive "$1" linux-$arch
+		tools/packages.sh "$out/static/dolmen" $arch "$package_version" "$name"
 		tools/images.sh "$out/static/dolmen" $arch "$version" "$name"
 	done
 	if [ -n "$rocksdb" ]; then
 		make -s static-rocksdb OUT="$out"
 		# shellcheck disable=SC2046 # a word for each library
-		archive "$1" "$(go env GOARCH)-rocksdb" $(libraries)
+		archive "$1" "linux-$(go env GOARCH)-rocksdb" $(libraries)
 	fi
 	(cd "$1" && sha256sum -- dolmen-* >SHA256SUMS)
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/base/release"
 	"github.com/dolmen-io/dolmen/tests/harness"
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
@@ -66,11 +67,11 @@ func (m *machineCopy) takeCalls() string {
 	return calls
 }
 
-// makePackages returns a directory with packages of two versions, whose program is a script.
-func makePackages(t *testing.T) string {
+// makePackages returns a directory with packages whose program is a script that prints the version.
+func makePackages(t *testing.T, versions ...string) string {
 	t.Helper()
 	dir := t.TempDir()
-	for _, version := range []string{"v1.0.0", "v1.1.0"} {
+	for _, version := range versions {
 		program := filepath.Join(dir, "program")
 		require.NoError(t, os.WriteFile(program, []byte("#!/bin/sh\necho "+version+"\n"), 0o755))
 		out, err := exec.CommandContext(t.Context(), repository+"/tools/packages.sh", program, "amd64", version,
@@ -86,7 +87,7 @@ func TestPackages(t *testing.T) {
 	if !*withPackages {
 		return
 	}
-	packages := makePackages(t)
+	packages := makePackages(t, "v1.0.0", "v1.1.0")
 	for format, command := range map[string]struct{ install, remove string }{
 		"deb": {"dpkg --install", "dpkg --remove"},
 		"rpm": {"rpm --upgrade --oldpackage --nodeps", "rpm --erase"}, // Debian's rpm knows no installed package
@@ -137,6 +138,27 @@ func TestPackages(t *testing.T) {
 	}
 }
 
+// TestPackageOrder: dpkg and rpm take each version, as tools/release.sh forms them, for an upgrade
+// of the one before. The first is that of a build before 1.0.
+func TestPackageOrder(t *testing.T) {
+	if !*withPackages {
+		return
+	}
+	versions := []string{
+		"v0.0.0-20261230024604-4b83585caabb", "1.0.0+20261230190000.fedcba9", "1.0.0+20261231080000.0123456.dirty",
+		"1.0.1+20270101080000.0000000",
+	}
+	packages := makePackages(t, versions...)
+	for format, upgrade := range map[string]string{
+		"deb": "dpkg --refuse-downgrade --install", "rpm": "rpm --upgrade --nodeps",
+	} {
+		m := newMachineCopy(t)
+		for _, version := range versions {
+			m.run(packages, fmt.Sprintf(`%s /mnt/%s.%s; test "$(/usr/bin/dolmen)" = %[2]s`, upgrade, version, format))
+		}
+	}
+}
+
 // TestParts: the list of a program's parts has its modules, Go's library and C libraries.
 func TestParts(t *testing.T) {
 	if !*withPackages {
@@ -153,6 +175,7 @@ func TestParts(t *testing.T) {
 	}
 	require.NoError(t, json.Unmarshal(out, &list))
 	require.Equal(t, "application", list.Metadata.Component.Type)
+	require.Equal(t, "v"+release.Number, list.Metadata.Component.Version)
 	require.Contains(t, list.Components,
 		part{"library", "zlib1g-dev", "1:1.2+b1", "pkg:deb/debian/zlib1g-dev@1:1.2%2Bb1"})
 	goVersion := strings.TrimPrefix(runtime.Version(), "go")

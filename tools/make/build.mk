@@ -9,10 +9,12 @@ DATA    ?= default.etcd
 # Where `make cluster` keeps the data of its members; ARGS are flags of each.
 CLUSTER ?= cluster.etcd
 
-# The processor that `make static` builds for, as Go names it.
+# The processor and the system (linux or darwin) that `make static` builds for, as Go names them.
 GOARCH  ?= $(shell $(GO) env GOARCH)
+STATIC_OS ?= linux
 
-STATIC_LDFLAGS = -s -w -buildid= -X go.etcd.io/etcd/api/v3/version.GitSHA=$$(git rev-parse --short=7 HEAD 2>/dev/null || echo unknown)
+# For macOS the build ID stays: the linker derives LC_UUID from it, without which newer versions of macOS refuse a program.
+STATIC_LDFLAGS = -s -w $(if $(filter linux,$(STATIC_OS)),-buildid=) -X go.etcd.io/etcd/api/v3/version.GitSHA=$$(git rev-parse --short=7 HEAD 2>/dev/null || echo unknown)
 
 .PHONY: build run cluster static static-rocksdb release etcdctl clean help deps
 
@@ -29,7 +31,7 @@ cluster: build ## three members on localhost, at ports 2379, 12379 and 22379, un
 # What is not the same for every machine stays out of the file: paths, the linker's identity, the C library. Time zones are in it, for images
 # that have no files of them. The etcd package's variable is what the line of a start shows as git-sha.
 static: ## bin/static/dolmen for Linux on GOARCH, without the C library: the same bytes from the same commit
-	CGO_ENABLED=0 GOOS=linux GOARCH=$(GOARCH) $(GO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata \
+	CGO_ENABLED=0 GOOS=$(STATIC_OS) GOARCH=$(GOARCH) $(GO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata \
 		-ldflags "$(STATIC_LDFLAGS)" -o $(OUT)/static/dolmen ./cmd/dolmen
 
 # RocksDB and the C library are linked into the program, so that it runs on every distribution. Pebble brings zstd.
@@ -37,7 +39,7 @@ static-rocksdb: ## bin/static/dolmen with the rocksdb engine, for this machine's
 	CGO_ENABLED=1 $(GO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata,netgo,osusergo,rocksdb \
 		-ldflags "$(STATIC_LDFLAGS) -linkmode=external -extldflags '-static -lsnappy -lz -lbz2 -llz4'" -o $(OUT)/static/dolmen ./cmd/dolmen
 
-release: ## bin/release: archives, packages and images for Linux on amd64 and arm64 with checksums and lists of their parts, made twice and compared
+release: ## bin/release: archives, packages and images for Linux on amd64 and arm64, and archives for macOS, with checksums and lists of their parts, made twice and compared
 	@OUT=$(OUT) tools/release.sh $(OUT)/release
 
 etcdctl: ## bin/etcdctl, etcd's own client at the version that the tests use, in the place of the link
@@ -51,4 +53,4 @@ help: ## this list
 	@awk -F ':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  %-22s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 deps: ## installs the Debian packages that the longer suites need; run it as root
-	.ci/deps compiler network lua rocksdb rpm images browser clients ceph haproxy patroni
+	.ci/deps compiler network lua rocksdb rpm images browser clients ceph haproxy patroni qemu

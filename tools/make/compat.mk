@@ -27,7 +27,7 @@ REQUESTS ?= 100000
 BASE    ?= 4b83585c
 
 .PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-swap test-replace36 test-kubeadm
-.PHONY: test-clients test-surface test-packages test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes
+.PHONY: test-clients test-surface test-packages test-arm64 test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes
 
 test-compat: ## the long comparison with a real etcd, on each engine
 	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
@@ -73,7 +73,12 @@ test-surface: ## whether the Go API, flags, commands, JSON, exit statuses, HTTP 
 	cd tests && $(GO) test -count=1 -v -timeout 30m ./surface -args -base $(BASE)
 
 test-packages: ## install, upgrade and remove the packages in a copy of this machine's files; needs root on Debian, and rpm
-	cd tests && $(GO) test -count=1 -v -timeout 10m ./integration -run '^Test(Packages|Parts)$$' -args -packages
+	cd tests && $(GO) test -count=1 -v -timeout 10m ./integration -run '^Test(Packages|PackageOrder|Parts)$$' -args -packages
+
+test-arm64: ## the program for arm64, under qemu-user, takes turns with this machine's on the same data and backups; needs make deps
+	$(MAKE) static GOARCH=arm64 OUT=$(OUT)/arm64
+	cd tests && $(GO) test -count=1 -v -timeout 20m ./interchange -run '^TestOtherProcessor$$' \
+		-args -emulated 'qemu-aarch64 $(abspath $(OUT))/arm64/static/dolmen'
 
 test-images: static ## unpack the images from their OCI archives, and run them as compose files do; needs root, skopeo, umoci and curl; 2 minutes
 	cd tests && $(GO) test -tags images -count=1 -v -timeout 20m -exec 'unshare --pid --fork --kill-child --mount-proc' \
