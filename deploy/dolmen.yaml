@@ -401,7 +401,8 @@ peer-transport-security:
 # Minimum level to log: debug, info, warn, error, panic, fatal. Changes while running.
 #log-level: info
 
-# json, console, or auto: console on a terminal and json elsewhere (always json if the program is named etcd).
+# json, console, or auto: console without the routine lines of a start on a terminal, and json elsewhere
+# (always json if the program is named etcd).
 #log-format: auto
 
 # Rotate the log file; --log-outputs must name exactly one file.

@@ -99,7 +99,10 @@ func run(p *command.Process) command.Outcome {
 	case isCommand(p):
 		return runCommand(p)
 	}
-	return daemon.RunMember(p, func() string { return suggestCtlCommand(p) }, backend.NewMemberConsole)
+	return daemon.RunMember(p, daemon.Tools{
+		List:    func() string { return command.ListCommands(newRootCommand(p)) },
+		Suggest: func() string { return suggestCtlCommand(p) },
+	}, backend.NewMemberConsole)
 }
 
 // takeProgramName makes "dolmen etcd --name=a" the same as "etcd --name=a", and so for the other

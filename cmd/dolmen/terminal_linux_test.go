@@ -75,6 +75,23 @@ func TestCompletionInShells(t *testing.T) {
 	}
 }
 
+// TestStartOnTerminal: the start of a real member shows no log line but the unusual ones, which a
+// slow machine may cause.
+func TestStartOnTerminal(t *testing.T) {
+	term := commandtest.OpenTerminal(t, 200, 50)
+	cmd := exec.Command(os.Args[0], "--listen-peer-urls=http://127.0.0.1:0",
+		"--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://localhost:2379")
+	cmd.Dir, cmd.Env = t.TempDir(), append(os.Environ(), programVariable+"=1", "GORACE=atexit_sleep_ms=0")
+	term.Start(cmd)
+	screen := term.WaitFor("ctl put greeting hello")
+	require.NoError(t, cmd.Process.Kill())
+	require.Error(t, cmd.Wait())
+
+	require.Contains(t, screen, " is ready. In another terminal, type: ")
+	require.NotContains(t, screen, "production")
+	require.Less(t, strings.Count(screen, "\tinfo\t"), 5, screen)
+}
+
 // TestTopInWindow: a page stays within a small window, and q ends the program and gives the
 // terminal back.
 func TestTopInWindow(t *testing.T) {

@@ -234,14 +234,16 @@ func TestComplete(t *testing.T) {
 }
 
 func TestHelpNamesEveryFlag(t *testing.T) {
-	help := Help(engines.DescribeAll())
-	for _, o := range newOptionTable(Default()).options {
-		require.Equal(t, !o.hidden, strings.Contains(help, "  --"+o.Name+" '"), o.Name)
+	for _, help := range []string{Help(engines.DescribeAll()), HelpCommonFirst(engines.DescribeAll())} {
+		for _, o := range newOptionTable(Default()).options {
+			require.Equal(t, !o.hidden, strings.Count(help, "  --"+o.Name+" '") == 1, o.Name)
+		}
+		for _, gate := range KnownGates() {
+			require.Contains(t, help, gate.Name+"=true|false")
+		}
 	}
-	for _, gate := range KnownGates() {
-		require.Contains(t, help, gate.Name+"=true|false")
-	}
-	require.Contains(t, Usage("etcd"), "\n  etcd [flags]\n")
+	require.Contains(t, EtcdUsage(), "\n  etcd [flags]\n")
+	require.Contains(t, Usage("dolmen", "\nCommands\n"), "\n  dolmen [flags]\n\nCommands\n")
 }
 
 func TestNoticesLog(t *testing.T) {

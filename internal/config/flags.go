@@ -345,8 +345,8 @@ func (t *optionTable) addLogOptions(c *Config) {
 		"Comma-separated list of stderr, stdout, systemd/journal or file paths; 'default' means stderr.")
 	t.text(&l.Level, "log-level", "Minimum level to log: debug, info, warn, error, panic, fatal.").reloads()
 	t.text(&l.Format, "log-format",
-		"json, console, or auto: console on a terminal and json elsewhere (always json if the program is "+
-			"named etcd).")
+		"json, console, or auto: console without the routine lines of a start on a terminal, and json elsewhere "+
+			"(always json if the program is named etcd).")
 	t.bool(&l.Rotate, "enable-log-rotation", "Rotate the log file; --log-outputs must name exactly one file.")
 	t.text(&l.RotationJSON, "log-rotation-config-json",
 		"When to rotate: maxsize in MB, maxage in days, maxbackups, localtime, compress.")

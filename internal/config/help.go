@@ -3,18 +3,28 @@ package config
 import (
 	"flag"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// Usage returns the short help of the program. name is the name under which it was started.
-func Usage(name string) string {
-	client, tools := name+" ctl", "\n  "+name+" help\n    List the tools: a client, backups, checks and more.\n"
-	if name == "etcd" { // started under this name, the program has no tools
-		client, tools = "etcdctl", ""
-	}
-	return strings.NewReplacer("$TOOLS", tools, "$CLIENT", client, "$NAME", name).Replace(`Usage:
+// Usage returns the beginning of the program's help. name is the name under which it was started,
+// and commands is the list of its commands.
+func Usage(name, commands string) string {
+	return strings.NewReplacer("$COMMANDS", commands, "$CLIENT", name+" ctl", "$NAME", name).Replace(`Usage:
+  $NAME COMMAND
+  $NAME [flags]
+$COMMANDS
+Without a command, $NAME runs a member. Without flags, that is a cluster of one, with
+clients on http://localhost:2379 and data in ./default.etcd.
+
+` + usageEnd)
+}
+
+// EtcdUsage is Usage for the name etcd, under which the program has no tools.
+func EtcdUsage() string {
+	return strings.NewReplacer("$CLIENT", "etcdctl", "$NAME", "etcd").Replace(`Usage:
 
   $NAME [flags]
     Run a member. Without flags: a cluster of one, clients on http://localhost:2379,
@@ -25,8 +35,11 @@ func Usage(name string) string {
 
   $NAME --version
   $NAME --help
-$TOOLS
-A flag may also be given as an environment variable: --listen-client-urls is
+
+` + usageEnd)
+}
+
+const usageEnd = `A flag may also be given as an environment variable: --listen-client-urls is
 DOLMEN_LISTEN_CLIENT_URLS or ETCD_LISTEN_CLIENT_URLS.
 
 First steps, the second and third in another terminal:
@@ -34,15 +47,39 @@ First steps, the second and third in another terminal:
   $NAME
   $CLIENT put greeting hello
   $CLIENT get greeting
-`)
+`
+
+// commonFlags returns the flags that most users need: for a member, a cluster, TLS and its data.
+func commonFlags() []string {
+	return strings.Fields(`name data-dir config-file listen-client-urls advertise-client-urls
+		listen-peer-urls initial-advertise-peer-urls join expect initial-cluster
+		cert-file key-file trusted-ca-file client-cert-auth peer-cert-file peer-key-file peer-trusted-ca-file
+		backup-to auto-compaction-retention quota-backend-bytes log-level version`)
+}
+
+// HelpCommonFirst is Help with a first group of the flags that most users need.
+func HelpCommonFirst(engines engine.Descriptions) string {
+	t := newOptionTable(defaultWith(engines))
+	var common []*option
+	for _, name := range commonFlags() {
+		o := t.find(name)
+		o.group, common = "Common flags", append(common, o)
+	}
+	others := slices.DeleteFunc(t.options, func(o *option) bool { return slices.Contains(common, o) })
+	return formatHelp(append(common, others...))
 }
 
 // Help returns the list of all flags with their defaults, in groups. engines are the storage
 // engines that the program contains.
 func Help(engines engine.Descriptions) string {
+	return formatHelp(newOptionTable(defaultWith(engines)).options)
+}
+
+// formatHelp lists options under the titles of their groups, and then the feature gates.
+func formatHelp(options []*option) string {
 	var b strings.Builder
 	group := ""
-	for _, o := range newOptionTable(defaultWith(engines)).options {
+	for _, o := range options {
 		if o.hidden {
 			continue
 		}

@@ -52,6 +52,13 @@ func printUsage(cmd *cobra.Command) error {
 	return err
 }
 
+// ListCommands returns the part of the help that lists the commands of root.
+func ListCommands(root *cobra.Command) string {
+	var text strings.Builder
+	writeCommands(&text, root)
+	return text.String()
+}
+
 // writeCommands lists the subcommands of parent, group by group. Those without a group come last.
 func writeCommands(out io.Writer, parent *cobra.Command) {
 	others := &cobra.Group{Title: "Commands"} // its empty ID matches the commands without a group

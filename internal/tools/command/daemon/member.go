@@ -34,8 +34,11 @@ import (
 // program is a process that runs a member.
 type program struct {
 	*command.Process
-	// suggest returns a hint to append to the error for an unknown flag, or "" if there is none.
-	suggest func() string
+	tools Tools
+	// path is the program as the user has typed it.
+	path string
+	// terminal is nil unless a person reads the log, see newTerminal.
+	terminal *terminal
 
 	// newTriggers returns the channels that trigger a look at the configuration file. Until it is
 	// called, SIGHUP ends the process.
@@ -43,12 +46,20 @@ type program struct {
 	open        opener
 }
 
+// Tools has the texts with which a member refers to the commands of the program.
+type Tools struct {
+	// List returns the commands, for the help.
+	List func() string
+	// Suggest returns a hint to append to the error for an unknown flag, or "" if there is none.
+	Suggest func() string
+}
+
 // RunMember runs a member until it ends. The flags, the environment and the configuration file
-// describe the member. suggest returns a hint to append to the error for an unknown flag, or "" if
-// there is none. newConsole creates the console, if the flags ask for one.
-func RunMember(process *command.Process, suggest func() string, newConsole host.NewConsole) command.Outcome {
+// describe the member. newConsole creates the console, if the flags ask for one.
+func RunMember(process *command.Process, tools Tools, newConsole host.NewConsole) command.Outcome {
 	p := &program{
-		Process: process, suggest: suggest, open: followPodRules(newOpener(newConsole), process.Environ),
+		Process: process, tools: tools, path: os.Args[0],
+		open: followPodRules(newOpener(newConsole), process.Environ),
 		newTriggers: func() reloadTriggers {
 			return reloadTriggers{hangups: notifyHangups(), clock: deadline.NewTicker(pollInterval).C}
 		},
@@ -101,6 +112,10 @@ func (p *program) run() command.Outcome {
 		}
 	}
 
+	if p.terminal = newTerminal(p.Process, cfg); p.terminal != nil {
+		lg.Logger = p.terminal.filter(lg.Logger)
+	}
+
 	outcome := p.runMember(cfg, notices, settingsErr, lg)
 	if err := lg.Close(); err != nil {
 		fmt.Fprintln(p.Stderr, "closing the log:", err)
@@ -120,19 +135,28 @@ func (p *program) handleParseError(cfg *config.Config, err error) (status int, d
 	switch {
 	case errors.Is(err, config.ErrHelp):
 		// The usage goes to standard output, unlike etcd's, so that a pager shows it.
-		fmt.Fprintf(p.Stdout, "%s\n%s", config.Usage(p.Name), config.Help(engines.DescribeAll()))
+		fmt.Fprint(p.Stdout, p.help())
 		return command.StatusOK, true
 	case errors.Is(err, config.ErrVersion):
 		fmt.Fprint(p.Stdout, ReadVersions())
 		return command.StatusOK, true
 	case errors.As(err, &usage):
-		fmt.Fprintln(p.Stderr, start.AddWayBack(cfg, errors.New(usage.Error()+p.suggest())))
+		fmt.Fprintln(p.Stderr, start.AddWayBack(cfg, errors.New(usage.Error()+p.tools.Suggest())))
 		return p.permanentFailureStatus(command.StatusUsage), true
 	case errors.As(err, &fileURL):
 		fmt.Fprintln(p.Stderr, fileURL)
 		return p.permanentFailureStatus(command.StatusFailed), true
 	}
 	return 0, false
+}
+
+// help returns the text of --help. Under the name etcd it has no commands, and keeps each flag in
+// its group, because scripts search it.
+func (p *program) help() string {
+	if p.Name == command.EtcdName {
+		return config.EtcdUsage() + "\n" + config.Help(engines.DescribeAll())
+	}
+	return config.Usage(p.Name, p.tools.List()) + config.HelpCommonFirst(engines.DescribeAll())
 }
 
 // runMember completes the configuration, checks the data directory, opens a member and runs it
@@ -206,13 +230,13 @@ func (p *program) openAndSupervise(
 	defer stopTrimmer()
 	stopReloader := startReloader(&reloader{lg: log, member: m, running: asRead}, triggers)
 	defer stopReloader()
-	return p.superviseMember(m, status, cfg.ShutdownTimeout, lg)
+	return p.superviseMember(m, status, cfg, lg)
 }
 
 // superviseMember waits until an open member ends by itself or a signal arrives. After a signal it
-// stops the member, and waits at most stopTimeout for that.
+// stops the member, and waits at most cfg.ShutdownTimeout for that.
 func (p *program) superviseMember(
-	m runningMember, status *unitStatus, stopTimeout time.Duration, lg *zap.Logger,
+	m runningMember, status *unitStatus, cfg *config.Config, lg *zap.Logger,
 ) command.Outcome {
 	ready := m.Ready()
 	for {
@@ -220,10 +244,13 @@ func (p *program) superviseMember(
 		case <-ready:
 			notifyReady(lg)
 			status.end()
+			if p.terminal != nil {
+				p.terminal.announce(p.path, cfg)
+			}
 			ready = nil // so that the closed channel is not selected again
 		case sig := <-p.StopSignals():
 			logSignal(lg, sig)
-			return stopMember(m, sig.(syscall.Signal), stopTimeout, lg)
+			return stopMember(m, sig.(syscall.Signal), cfg.ShutdownTimeout, lg)
 		case <-m.Done():
 			if err := m.Err(); err != nil {
 				if !errors.Is(err, start.ErrForceRequested) { // no fault, but the supervisor must restart
@@ -382,8 +409,7 @@ type Versions struct {
 // ReadVersions returns the versions of this program.
 func ReadVersions() Versions {
 	return Versions{
-		version.Version, release.Commit(), runtime.Version(), runtime.GOOS, runtime.GOARCH,
-		release.Version(),
+		version.Version, release.Commit(), runtime.Version(), runtime.GOOS, runtime.GOARCH, release.Version(),
 	}
 }
 

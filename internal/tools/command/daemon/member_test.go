@@ -71,7 +71,8 @@ func invoke(t *testing.T, name string, args ...string) *invocation {
 	c := commandtest.New(t, name, args...)
 	return &invocation{out: &c.Out, errs: &c.Errs, program: program{
 		Process:     &c.Process,
-		suggest:     func() string { return "" },
+		tools:       Tools{List: func() string { return "\nthe commands\n" }, Suggest: func() string { return "" }},
+		path:        "bin/" + name,
 		newTriggers: func() reloadTriggers { return reloadTriggers{} },
 		open:        opens(nil, errors.New("must not be opened")),
 	}}
@@ -102,16 +103,14 @@ func (i *invocation) messages(t *testing.T) []string {
 func TestHelp(t *testing.T) {
 	v := invoke(t, "dolmen", "--help")
 	require.Equal(t, command.Outcome{}, v.run())
-	for _, part := range []string{
-		"dolmen [flags]", "  dolmen help\n", "  dolmen ctl put greeting hello\n", "  --name 'default'\n",
-	} {
-		require.Contains(t, v.out.String(), part)
-	}
+	require.Regexp(t, `(?s)^Usage:\n  dolmen COMMAND\n  dolmen \[flags]\n\nthe commands\n.*ctl put greeting hello\n.*`+
+		`\nCommon flags:\n  --name 'default'\n.*  --backup-to .*\nMember:\n  --wal-dir `, v.out.String())
 	require.Empty(t, v.errs.String(), "all of it goes through a pipe")
 	v = invoke(t, "etcd", "--help")
 	require.Equal(t, command.Outcome{}, v.run())
 	require.Contains(t, v.out.String(), "  etcdctl put greeting hello\n")
-	require.NotContains(t, v.out.String(), "etcd help")
+	require.Contains(t, v.out.String(), "\nMember:\n  --name 'default'\n")
+	require.NotContains(t, v.out.String(), "the commands")
 }
 
 func TestRefusals(t *testing.T) {
