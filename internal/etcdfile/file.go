@@ -53,7 +53,7 @@ var (
 	ErrVersion = errors.New("the file is from a version of etcd that cannot be read")
 
 	// errPacked refuses a packed file where only a database of etcd is accepted.
-	errPacked = fmt.Errorf("%w: it is a packed snapshot, which only members of Dolmen exchange", ErrVersion)
+	errPacked = fmt.Errorf("%w: it is a packed snapshot, which only Dolmen members exchange", ErrVersion)
 )
 
 // File is an opened database file of etcd. It is the database of a member, or a snapshot, which has

@@ -86,7 +86,7 @@ func Decode(value []byte) ([]byte, error) {
 	if o == nil {
 		// The value is not in Kubernetes' protobuf format. If it is an object, it is JSON or CBOR.
 		if value = convertCBOR(value); Identify(value) == nil {
-			return nil, errors.New("the value is no object of Kubernetes")
+			return nil, errors.New("the value is not a Kubernetes object")
 		}
 		return value, nil
 	}

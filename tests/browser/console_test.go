@@ -400,7 +400,7 @@ func (w *walk) readVersions() {
 	w.see(".place", "containers[web]")
 	w.count(".facts strong", map[bool]int{true: 3}[w.isRoot && w.isDolmen])
 	if !w.isDolmen {
-		w.see(".origins", "members of etcd do not")
+		w.see(".origins", "etcd members do not")
 	}
 	w.shoot("versions")
 	w.open("versions?key=" + secretKey)

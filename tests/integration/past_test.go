@@ -83,7 +83,7 @@ func TestPastTools(t *testing.T) {
 			out, errs, status = run("diff", "--prefix", "app/", "--from", from)
 			if kind == harness.Etcd {
 				require.Equal(t, 1, status)
-				require.Contains(t, errs, "only members of Dolmen know the times of revisions; give a revision instead")
+				require.Contains(t, errs, "only Dolmen members know the times of revisions; give a revision instead")
 				from = fmt.Sprint(want.Header.Revision)
 				out, errs, status = run("diff", "--prefix", "app/", "--from", from)
 			}

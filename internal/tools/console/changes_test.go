@@ -251,7 +251,7 @@ func TestDeletedObject(t *testing.T) {
 	require.Contains(t, b.get(http.StatusOK, "key?key=/services/registry/b"), "Create it")
 
 	page = b.follow(b.follow(b.follow(page, "See its earlier versions"), searchDeleted), "Restore")
-	require.Contains(t, page, "Objects of Kubernetes are among these keys")
+	require.Contains(t, page, "Kubernetes objects are among these keys")
 	b.confirm(page)
 	require.Equal(t, newObject("ConfigMap", "red"), readAll(t, c)[key])
 }

@@ -33,7 +33,7 @@ func (r *reader) readNew(ctx context.Context) (page, error) {
 // list a kind of objects if one of them is plain text.
 var errRegistry = requestError{
 	http.StatusUnprocessableEntity,
-	errors.New("the console creates no keys among the objects of Kubernetes; use kubectl, or restore a deleted object from its versions"),
+	errors.New("the console creates no keys among Kubernetes objects; use kubectl, or restore a deleted object from its versions"),
 }
 
 // checkCreatable returns errRegistry if name, a key or a prefix, is in a folder where Kubernetes

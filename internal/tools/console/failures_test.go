@@ -126,7 +126,7 @@ func TestWrongInput(t *testing.T) {
 		{"edit?key=/a", "undo=4", http.StatusGone, compacted},
 
 		{"edit?key=/binary", "", http.StatusUnprocessableEntity, "no plain text"},
-		{"edit?key=/a", "revision=4&value=k8s:enc:", http.StatusUnprocessableEntity, "objects of Kubernetes"},
+		{"edit?key=/a", "revision=4&value=k8s:enc:", http.StatusUnprocessableEntity, "Kubernetes objects"},
 		{"edit?key=/a", "revision=4&value=" + strings.Repeat("a", 300<<10), http.StatusUnprocessableEntity,
 			"above 256 KiB"},
 		{"edit?key=/a", "revision=4&write=yes&value=" + strings.Repeat("a", 200<<10), http.StatusRequestEntityTooLarge,

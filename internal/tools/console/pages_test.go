@@ -302,7 +302,7 @@ func TestBackup(t *testing.T) {
 	b = startConsole(t, "--endpoints="+etcd.URL)
 	b.open("")
 	for _, address := range []string{"load", "backup"} {
-		require.Contains(t, b.get(http.StatusOK, address), "members of etcd cannot tell this")
+		require.Contains(t, b.get(http.StatusOK, address), "etcd members cannot tell this")
 	}
 }
 

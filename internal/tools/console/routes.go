@@ -76,7 +76,7 @@ type Cluster interface {
 
 // The errors of a Cluster for pages that it cannot fill.
 var (
-	ErrNotDolmen        = errors.New("members of etcd cannot tell this; members of Dolmen can")
+	ErrNotDolmen        = errors.New("etcd members cannot tell this; Dolmen members can")
 	ErrNotAdministrator = errors.New("members tell this only to administrators")
 )
 

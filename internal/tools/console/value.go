@@ -66,7 +66,7 @@ func (v storedValue) checkEditable() error {
 	const status = http.StatusUnprocessableEntity
 	switch {
 	case v.isOfKubernetes():
-		return requestError{status, errors.New("the console does not change objects of Kubernetes; use kubectl")}
+		return requestError{status, errors.New("the console does not change Kubernetes objects; use kubectl")}
 	case len(v.bytes) > maxEdit:
 		return requestError{status, errors.New("the console changes no value above 256 KiB")}
 	case !telemetry.IsText(v.bytes):

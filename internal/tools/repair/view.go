@@ -82,7 +82,7 @@ func (c *replacer) look(ctx context.Context) (*clusterView, error) {
 	isEtcd := func(m *diagnosis.Member) bool { return strings.HasPrefix(m.Build, "etcd ") }
 	v.contact = diagnosis.ChooseContact(slices.DeleteFunc(v.Voters(), isEtcd))
 	if v.contact == nil || !v.contact.Serves {
-		return nil, fmt.Errorf("no member of Dolmen serves requests; check --endpoints, and see `%s`",
+		return nil, fmt.Errorf("no Dolmen member serves requests; check --endpoints, and see `%s`",
 			c.Client.Access.CommandLine("status", c.Flags))
 	}
 

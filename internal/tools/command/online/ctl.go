@@ -284,7 +284,7 @@ func sealCommand(p *command.Process) *cobra.Command {
 	var yes bool
 	seal := &cobra.Command{
 		Use:   "seal",
-		Short: "Excludes members of etcd permanently, so that Dolmen can use features that etcd lacks",
+		Short: "Excludes etcd members permanently, so that Dolmen can use features that etcd lacks",
 		Long: `Declares that the cluster will never have an etcd member again. This cannot be undone. From then on
 members send each other their data compressed, and "dolmen migrate back" refuses to work. Backups still restore to
 etcd.
@@ -313,7 +313,7 @@ The command fails if any member runs etcd or does not respond.`,
 				return command.ExplainLogin(cmd.Flags(), err)
 			}
 			return form.Print(p.Stdout, map[string]bool{"sealed": true},
-				"The cluster is sealed: members of etcd can no longer join\n")
+				"The cluster is sealed: etcd members can no longer join\n")
 		},
 	}
 	seal.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask")

@@ -100,7 +100,7 @@ func TestSeal(t *testing.T) {
 	require.ErrorContains(t, err, "nothing was changed")
 	out, err := seal("y\n")
 	require.NoError(t, err)
-	require.True(t, strings.HasSuffix(out, "The cluster is sealed: members of etcd can no longer join\n"), out)
+	require.True(t, strings.HasSuffix(out, "The cluster is sealed: etcd members can no longer join\n"), out)
 	out, err = seal("", "--yes", "--json")
 	require.NoError(t, err)
 	require.Equal(t, "{\"sealed\":true}\n", out)

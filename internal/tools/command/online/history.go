@@ -35,7 +35,7 @@ func HistoryCommand(p *command.Process) *cobra.Command {
 		Use:   "history KEY",
 		Short: "List the versions of a key: revision, time, size and lease",
 		Long: `Lists each version of a key and each deletion, oldest first, as far as the history has not been compacted. Times
-and users are known only to members of Dolmen, and users are shown only to administrators. Works with clusters of
+and users are known only to Dolmen members, and users are shown only to administrators. Works with clusters of
 etcd too.
 
 --backup names the target of the continuous backup. Versions that the cluster has compacted are read from there,

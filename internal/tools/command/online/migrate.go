@@ -332,7 +332,7 @@ func (f *migrateFlags) runPlan(ctx context.Context, direction rolling.Direction)
 
 // askConfirmation asks the operator whether to begin. It returns an error unless the answer is yes.
 func askConfirmation(out io.Writer, in io.Reader) error {
-	fmt.Fprint(out, "\nBegin? [y/N] ")
+	fmt.Fprint(out, "\nApply these changes? [y/N] ")
 	answer, err := bufio.NewReader(in).ReadString('\n')
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err
@@ -440,7 +440,7 @@ func planOrDirectory(cmd *cobra.Command, args []string) error {
 
 // lastEtcd36Warning is shown before the last member of etcd 3.6 is removed.
 const lastEtcd36Warning = `
-%s is the last member of etcd 3.6. When it is removed, the version of the cluster rises, and no etcd 3.6 joins it any
+%s is the last etcd 3.6 member. When it is removed, the version of the cluster rises, and no etcd 3.6 joins it any
 more: "dolmen migrate back -f" brings back etcd 3.7 only. The way back to etcd 3.6 is in place from then on:
 "dolmen ctl downgrade enable 3.6", then "dolmen migrate back --data-dir" for each member.
 `

@@ -61,7 +61,7 @@ func TestMigrate(t *testing.T) {
 	require.True(t, strings.HasSuffix(out, "\nSteps:\n  stop a\n"), out)
 
 	out, errs := run(command.StatusFailed, "run", "-f", file)
-	require.Contains(t, out, "\nBegin? [y/N] ")
+	require.Contains(t, out, "\nApply these changes? [y/N] ")
 	require.Equal(t, "Error: nothing was changed; answer y, or add --yes\n", errs)
 	require.NoFileExists(t, stopped)
 	out, _ = run(command.StatusOK, "run", "-f", file, "--yes")
@@ -103,7 +103,7 @@ func TestForecastOfEtcd36(t *testing.T) {
 		var out bytes.Buffer
 		var f migrateFlags
 		require.NoError(t, f.printForecast(&out, &migration{plan: p, cluster: c}, f.newTask(p, rolling.ToDolmen)))
-		require.Equal(t, told, strings.Contains(out.String(), "\na is the last member of etcd 3.6."), out.String())
+		require.Equal(t, told, strings.Contains(out.String(), "\na is the last etcd 3.6 member."), out.String())
 	}
 }
 

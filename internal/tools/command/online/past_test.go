@@ -151,7 +151,7 @@ func TestPast(t *testing.T) {
 	out, errs = run("", command.StatusFailed, "undo", "--prefix", "app/", "--to", "6")
 	require.Equal(t, "Error: nothing was changed; answer y, or add --yes\n", errs)
 	require.Contains(t, out, "Back to revision 6:\n+ \"app/\\x1b[2J\"  4 B\n")
-	require.Contains(t, out, "4 created, 0 changed, 0 deleted\n\nBegin? [y/N] ")
+	require.Contains(t, out, "4 created, 0 changed, 0 deleted\n\nApply these changes? [y/N] ")
 	out, _ = run("y\n", command.StatusOK, "undo", "--prefix", "app/", "--to", "6")
 	require.Contains(t, out,
 		"Restored 4 and deleted 0 keys at revision 8.\nTo take that back, repeat the command with --changed-between 7,8 instead of --to.\n")

@@ -16,7 +16,7 @@ import (
 type selectionFlags struct{ registry, namespace, kind, object string }
 
 func (f *selectionFlags) addFlags(flags *pflag.FlagSet) {
-	flags.StringVarP(&f.namespace, "namespace", "n", "", "instead of keys: a namespace of Kubernetes")
+	flags.StringVarP(&f.namespace, "namespace", "n", "", "instead of keys: a Kubernetes namespace")
 	flags.StringVar(&f.kind, "kind", "", "instead of keys: a kind with its definition, as in widgets.example.com")
 	flags.StringVar(&f.object, "object", "", "instead of keys: one object, as in deployment/web")
 	flags.StringVar(&f.registry, "etcd-prefix", kubernetes.DefaultRegistry, "kube-apiserver's flag of this name")
@@ -30,7 +30,7 @@ func (f *selectionFlags) parse(cmd *cobra.Command, args []string) (*kubernetes.S
 		return nil, nil
 	}
 	if flags.Changed("prefix") || len(args) > 2 || len(args) > 0 && f.object != "" {
-		return nil, errors.New("give either keys, or one namespace, kind or object of Kubernetes")
+		return nil, errors.New("give either keys, or one Kubernetes namespace, kind or object")
 	}
 
 	// An empty variable in a script must not widen the selection.

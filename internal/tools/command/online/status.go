@@ -47,7 +47,7 @@ func StatusCommand(p *command.Process) *cobra.Command {
 		Long: "Shows each member on one line. Below it shows how many members may fail, what is wrong, and the " +
 			"command that solves it\nor checks your solution.\n" +
 			"It tries a linearizable read at each member, and changes nothing.\n" +
-			"Any member is enough as the endpoint. Members of etcd can be among them; a dash stands for what " +
+			"Any member is enough as the endpoint. etcd members can be among them; a dash stands for what " +
 			"is not known.\n" +
 			"While authentication is on, only users see all members, and only administrators see their " +
 			"settings and busy clients.\n" +

@@ -275,7 +275,8 @@ func (f *undoFlags) preview(ctx context.Context, out io.Writer, u *revert.Undo, 
 		fmt.Fprintf(out, "Warning: "+string(w.Hazard)+"\n", w.Keys)
 	}
 	if len(u.Warnings())+left[kubernetes.WouldReclaim] > 0 {
-		fmt.Fprintln(out, "To bring back deleted objects of Kubernetes safely, give --namespace, --kind or --object instead.")
+		fmt.Fprintln(out,
+			"To bring back deleted Kubernetes objects safely, give --namespace, --kind or --object instead.")
 	}
 	if left[kubernetes.WouldDropVersion] > 0 {
 		fmt.Fprintln(out, "Change such a definition with kubectl. To write it all the same, add --include-unreadable.")

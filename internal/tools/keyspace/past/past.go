@@ -197,7 +197,7 @@ func (c *Client) resolve(ctx context.Context, q Query) (RevisionTime, error) {
 	found, err := c.Members.findRevisions(ctx, at)
 	if err != nil {
 		return RevisionTime{}, unknownTimeError{
-			fmt.Errorf("--%s=%q: only members of Dolmen know the times of revisions; give a revision instead, "+
+			fmt.Errorf("--%s=%q: only Dolmen members know the times of revisions; give a revision instead, "+
 				"which `dolmen history` lists: %w", q.Flag, q.Text, err),
 		}
 	}

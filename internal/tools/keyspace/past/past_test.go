@@ -76,7 +76,7 @@ func TestResolveTimes(t *testing.T) {
 	require.Equal(t, RevisionTime{Revision: 12, Time: time.Date(2026, 12, 19, 13, 3, 0, 0, time.UTC)}, got)
 	_, err = resolve(etcd)
 	require.ErrorContains(t, err,
-		`--to="2026-12-19T13:03:00Z": only members of Dolmen know the times of revisions; give a revision instead`)
+		`--to="2026-12-19T13:03:00Z": only Dolmen members know the times of revisions; give a revision instead`)
 	_, err = resolve(etcd, young)
 	require.EqualError(t, err, `--to="2026-12-19T13:03:00Z": too early`)
 

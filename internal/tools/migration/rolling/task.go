@@ -321,7 +321,7 @@ func (t *Task) checkMember(c *Cluster, m *remote.Member) error {
 			strings.Join(m.ClientURLs, " "))
 	case m.Sealed && t.WantedKind == remote.Etcd:
 		return blockedf("restore a snapshot with `etcdutl snapshot restore` instead",
-			"the cluster is sealed, and sends its data to no member of etcd")
+			"the cluster is sealed, and sends its data to no etcd member")
 	case m.Answers && t.WantedKind == remote.Dolmen && isOlderThan(m, oldestVersion):
 		return blockedf("bring all members to etcd 3.6 first, or copy the data with `dolmen mirror`",
 			"%s runs etcd %s", m.Name, m.Version)
