@@ -65,7 +65,7 @@ func (o *operator) withKey(commands string) string {
 // Patterns for what restore.md and the restore print.
 var (
 	examplePoint = regexp.MustCompile(`--at \S+\.\d+`)
-	printedPoint = `--at[= ]([\w-]+\.\d+\.\d+)`
+	printedPoint = `Point ID: (\S+)`
 )
 
 // restoreAll restores all members by the four steps of restore.md.
@@ -88,20 +88,15 @@ func (o *operator) restoreAll(point backupPoint) {
 		}
 	}
 
-	// Step 2 fails if it only prints the ID. Otherwise it has restored the first machine.
-	todo := o.members
-	choose = strings.Replace(choose, "--at latest", "--at "+point.at, 1)
-	job := todo[0].Run(choose)
-	output := job.Output()
+	// Step 2.
+	output := o.must(o.members[0], strings.Replace(choose, "--at latest", "--at "+point.at, 1))
 	id := lastMatch(printedPoint, output)
-	if job.Wait() == nil {
-		todo, restore = todo[1:], choose
-	} else if id == "" {
+	if id == "" {
 		o.violate(goodAdvice, "step 2 has printed no ID:\n%s", output)
 	}
 
 	// Step 3.
-	for _, m := range todo {
+	for _, m := range o.members {
 		output += o.must(m, examplePoint.ReplaceAllLiteralString(restore, "--at "+id))
 	}
 	o.acceptRestoredState(point, output)

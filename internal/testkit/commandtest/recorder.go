@@ -58,6 +58,8 @@ type Recorder struct {
 	Line string
 	// Origin says which cluster that line is of. It is only written if a test sets it.
 	Origin archive.Origin
+	// Program is the version in the headers of segments.
+	Program string
 
 	t     testing.TB
 	rng   *rand.Rand
@@ -192,6 +194,7 @@ func (r *Recorder) WriteSegment(entries []archive.Entry) archive.Segment {
 	last := entries[len(entries)-1]
 	h := archive.SegmentHeader{
 		Line:        r.Line,
+		Program:     r.Program,
 		First:       entries[0].Index,
 		Last:        last.Index,
 		MinTTL:      r.cfg.MinTTL,

@@ -59,10 +59,13 @@ func (r *fileRestore) stage(ctx context.Context, client *peers.Client, others []
 	}
 
 	remedy := `restore again with an ID from "dolmen snapshot verify --` + reader.HighFlag + `"`
-	r.lg.Info("restoring the snapshot file", zap.Stringer("point-id", r.id),
-		zap.String("note", reader.ExplainScale(r.id.FirstRevision(), remedy)))
+	file, note := r.volume.inbox().Path(r.id), zap.Skip()
+	if warning := reader.ExplainScale(r.id.FirstRevision(), reader.FileMayHideHighScale(file), remedy); warning != "" {
+		note = zap.String("note", warning)
+	}
+	r.lg.Info("restoring the snapshot file", zap.Stringer("point-id", r.id), note)
 	_, err = seed.Restore(ctx, r.stagedConfig(), r.founders, datadir.RestoreOptions{
-		Snapshot: r.volume.inbox().Path(r.id), BumpRevision: r.id.Bump, Point: r.id.String(),
+		Snapshot: file, BumpRevision: r.id.Bump, Point: r.id.String(),
 		SkipHashCheck: true, // obtain has verified the file
 	})
 	return err

@@ -73,7 +73,9 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 	}
 
 	remedy := `restore again with an ID from "dolmen backup verify --` + reader.HighFlag + `"`
-	fmt.Fprintln(from.Warnings, "Warning:", reader.ExplainScale(firstRevision, remedy))
+	if warning := reader.ExplainScale(firstRevision, from.MayHideHighScale(ctx, point), remedy); warning != "" {
+		fmt.Fprintln(from.Warnings, "Warning:", warning)
+	}
 
 	r.lg.Info("reading the point from the backup", zap.Stringer("point-id", id), zap.Stringer("state", point))
 	scratch, file, err := seed.PrepareScratch(stagedCfg)

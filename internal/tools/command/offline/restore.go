@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -26,7 +27,7 @@ import (
 type restoreFlags struct {
 	name, cluster, token, peerURLs string
 	dataDir, walDir, engine        string
-	skipHash, compacted            bool
+	skipHash, compacted, dryRun    bool
 	bump, mmap                     uint64
 	format                         command.Format
 
@@ -107,7 +108,7 @@ func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cf
 
 	// A machine that is no founder is skipped, unless --at is a value such as "latest", which may
 	// mean another state on each machine. The restore then goes on only to find that state, and
-	// fails with an error that names its point ID, to be used on all machines.
+	// names its point ID, to be used on all machines.
 	isFounder, mustResolveAt := m.noFounder == nil, f.choosesPoint(from)
 	if !isFounder && !mustResolveAt {
 		return f.skipMember(p, m)
@@ -122,8 +123,8 @@ func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cf
 }
 
 // restoreAndClean restores a member from an archive or a file. Afterwards it removes the temporary
-// snapshot file that the restore may have written into the data directory. After an error it also
-// removes the data directory, if the restore has created it and it is empty.
+// snapshot file that the restore may have written into the data directory. After an error or a dry
+// run it also removes the data directory, if the restore has created it and it is empty.
 func (f *restoreFlags) restoreAndClean(ctx context.Context, p *command.Process, m newMember, from string) (err error) {
 	isNewDir := !fileExists(m.cfg.DataDir)
 	defer func() {
@@ -131,7 +132,7 @@ func (f *restoreFlags) restoreAndClean(ctx context.Context, p *command.Process, 
 		if f.wroteScratch && fileExists(file) {
 			err = errors.Join(err, os.Remove(file))
 		}
-		if err != nil && isNewDir {
+		if (err != nil || f.dryRun) && isNewDir {
 			_ = os.Remove(m.cfg.DataDir) // this fails if the directory is not empty, which is intended
 		}
 	}()
@@ -201,9 +202,27 @@ func (f *restoreFlags) needsPointID(m newMember) bool {
 // demandPointID returns the error that names the point ID with which all machines are restored.
 func demandPointID(p *command.Process, state string, id fmt.Stringer) error {
 	return fmt.Errorf("all members must begin with the same state, but this --at may mean another state on "+
-		"each machine. On this machine it means %s. "+
-		"Restore every member, also those on other machines, with --at=%s; for this one type:\n  dolmen %s",
-		state, id, command.ShellQuote(backup.SetFlag(p.Args, "at", id.String())))
+		"each machine. On this machine it means %s. %s", state, explainPointID(p, id))
+}
+
+// explainPointID says how to restore all machines with a point ID.
+func explainPointID(p *command.Process, id fmt.Stringer) string {
+	args := slices.DeleteFunc(backup.SetFlag(p.Args, "at", id.String()), func(arg string) bool {
+		return arg == "--dry-run" || strings.HasPrefix(arg, "--dry-run=")
+	})
+	return fmt.Sprintf("Restore every member, also those on other machines, with --at=%s; for this one type:\n"+
+		"  dolmen %s", id, command.ShellQuote(args))
+}
+
+// writePointID prints the result of --dry-run. state describes the point for people.
+func (f *restoreFlags) writePointID(p *command.Process, state string, revision int64, id fmt.Stringer) error {
+	record := struct {
+		Point    string `json:"point_id"`
+		Revision int64  `json:"revision"`
+		Warning  string `json:"warning"`
+	}{id.String(), revision, f.scaleWarning}
+	return f.format.Print(p.Stdout, record,
+		fmt.Sprintf("Nothing is restored yet. The state is %s.\nPoint ID: %s\n%s\n", state, id, explainPointID(p, id)))
 }
 
 // othersAt says how the other members are restored from a point.
@@ -228,7 +247,7 @@ DOLMEN_EXPECT. With --join, the machines that would found a new cluster are rest
 
 With --at the data comes from the archive that members with --backup-to write, as of a time or a revision. A
 file has only the state "latest". Revisions are raised, so that no client sees one twice. The other members of
-the new cluster need the same state: restore them with the point ID that is printed.
+the new cluster need the same state: restore all with the point ID that --dry-run prints.
 
 With --skip-hash-check, FILE can be the data directory of a stopped member, or its member/snap/db.`,
 		Example: `  dolmen snapshot restore backup.db --data-dir default.etcd
@@ -275,6 +294,7 @@ With --skip-hash-check, FILE can be the data directory of a stopped member, or i
 	f.source.AddPointFlags(flags, "")
 	flags.BoolVar(&f.keep, "keep-revisions", false,
 		"with --at: do not raise the revisions; running clients must be restarted")
+	flags.BoolVar(&f.dryRun, "dry-run", false, "with --at: print the point ID for all members, and restore nothing")
 	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0, "no effect; accepted for compatibility with etcdutl")
 	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	must(flags.MarkHidden("initial-memory-map-size"), cmd.MarkFlagDirname("data-dir"), cmd.MarkFlagDirname("wal-dir"))
@@ -308,6 +328,8 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 	switch {
 	case f.join != "" && f.cluster != "":
 		return errors.New("--join and --initial-cluster both name the members; give the one that the member runs with")
+	case f.dryRun && !hasPoint:
+		return errors.New("--dry-run prints the point ID of --at; add --at=latest")
 	case hasPoint && (f.bump > 0 || f.compacted):
 		return errors.New("--bump-revision and --mark-compacted are for snapshot files without --at; " +
 			"with --at the revisions are raised as far as needed")
@@ -365,11 +387,15 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 		point.ID.Bump = 0 // do not raise the revisions
 	}
 	a.AnnounceState(point)
-	f.warnOfScale(a.Warnings, m, point.Revision+point.ID.Bump)
-	if f.needsPointID(m) && !f.source.IsPointID() {
+	f.warnOfScale(a.Warnings, m, point.Revision+point.ID.Bump, a.MayHideHighScale(ctx, point))
+	if f.needsPointID(m) && !f.source.IsPointID() && !f.dryRun {
 		return demandPointID(p, point.String(), point.ID)
 	}
 	a.WarnOfUsedRevisions(point, f.source.IsPointID(), time.Now())
+	if f.dryRun {
+		endProgress()
+		return f.writePointID(p, point.String(), point.Revision, point.ID)
+	}
 
 	replayed, err := a.Restore(ctx, point, scratch, file)
 	if err != nil {

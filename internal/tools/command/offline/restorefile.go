@@ -73,6 +73,9 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 		if err != nil {
 			return err
 		}
+		if f.dryRun {
+			return f.writePointID(p, fmt.Sprintf("revision %d", id.Revision), id.Revision, id)
+		}
 		o.BumpRevision, o.Point, howToRestoreOthers = id.Bump, id.String(), othersAt(id)
 	} else {
 		warnIfOutdated(p, file) // findFilePoint does that in the other case
@@ -93,7 +96,7 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	if o.Point != "" {
 		text += fmt.Sprintf("Point ID: %s\n", o.Point)
 	} else {
-		f.warnOfBumpedScale(p.Stderr, restored.Revision, time.Now())
+		f.warnOfBumpedScale(p.Stderr, restored.Revision, reader.FileMayHideHighScale(file), time.Now())
 	}
 	text += m.describeCluster(restored, howToRestoreOthers)
 	if o.BumpRevision == 0 { // warn that fencing tokens go back with the revisions
@@ -126,11 +129,11 @@ func (f *restoreFlags) findFilePoint(
 	if err != nil {
 		return id, err
 	}
-	f.warnOfScale(p.Stderr, m, id.FirstRevision())
+	f.warnOfScale(p.Stderr, m, id.FirstRevision(), reader.FileMayHideHighScale(file))
 
 	// With "latest", the clock decides how far the revision is raised. That would differ between
 	// machines.
-	if isLatest(f.source.At()) && f.needsPointID(m) {
+	if isLatest(f.source.At()) && f.needsPointID(m) && !f.dryRun {
 		return id, demandPointID(p, fmt.Sprintf("revision %d", id.Revision), id)
 	}
 

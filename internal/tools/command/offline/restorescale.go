@@ -37,31 +37,33 @@ func (f *restoreFlags) readArchivedRevision(ctx context.Context, p *command.Proc
 }
 
 // warnOfScale warns of the scale of the revisions of a point ID, and keeps the warning for a result
-// in JSON. first is the revision at which the new cluster begins.
-func (f *restoreFlags) warnOfScale(w io.Writer, m newMember, first int64) {
+// in JSON. first and mayHideHigh are as for reader.ExplainScale.
+func (f *restoreFlags) warnOfScale(w io.Writer, m newMember, first int64, mayHideHigh bool) {
 	remedy := "restore with --" + reader.HighFlag
 	if f.keep {
 		remedy += " instead of --keep-revisions"
 	}
-	f.scaleWarning = reader.ExplainScale(first, remedy)
+	f.scaleWarning = reader.ExplainScale(first, mayHideHigh, remedy)
 
 	// Scripts that restore a single member parse both streams as JSON.
-	if f.format != command.FormatJSON || f.needsPointID(m) {
+	if f.scaleWarning != "" && (f.format != command.FormatJSON || f.needsPointID(m)) {
 		fmt.Fprintln(w, "Warning:", f.scaleWarning)
 	}
 }
 
 // warnOfBumpedScale is warnOfScale for a finished restore without a point ID. It names only flags
 // that etcdutl has too.
-func (f *restoreFlags) warnOfBumpedScale(w io.Writer, first int64, now time.Time) {
+func (f *restoreFlags) warnOfBumpedScale(w io.Writer, first int64, mayHideHigh bool, now time.Time) {
 	const high = true
 	remedy := fmt.Sprintf("restore all members into empty directories with --bump-revision=%d --mark-compacted",
 		reader.ChooseFileBump(first-int64(f.bump), 0, high, now))
 
-	f.scaleWarning = reader.ExplainScale(first, remedy)
+	f.scaleWarning = reader.ExplainScale(first, mayHideHigh, remedy)
 	if reader.IsHigh(first) && !reader.IsFresh(first, now) {
 		f.scaleWarning += " If the cluster was restored since this file was saved, clients have seen higher " +
 			"revisions: " + remedy
 	}
-	fmt.Fprintln(w, "Warning:", f.scaleWarning)
+	if f.scaleWarning != "" {
+		fmt.Fprintln(w, "Warning:", f.scaleWarning)
+	}
 }

@@ -10,9 +10,15 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/snapshot"
+	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
+	"github.com/dolmen-io/dolmen/internal/base/release"
+	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
+	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -48,6 +54,54 @@ func TestRestoreScales(t *testing.T) {
 		require.Greater(t, restore(append(args, strings.Fields(flags)...)...).Revision, seen)
 	}
 	restoreWith(t, command.StatusUsage, nil, file, "--high-revisions")
+}
+
+// A backup of 1.0 rules out that an older build has restored the cluster on the high scale.
+func TestNoWarningForNumberedVersion(t *testing.T) {
+	record := func(program string) string {
+		dir := t.TempDir()
+		r := commandtest.NewDirRecorder(t, dir, 1)
+		r.Program = program
+		r.Record(20)
+		return dir
+	}
+	saved := filepath.Join(t.TempDir(), "saved.db")
+	client := clientv3.Config{Endpoints: embedtest.Start(t).Endpoints()}
+	_, err := snapshot.SaveWithVersion(t.Context(), zap.NewNop(), client, saved)
+	require.NoError(t, err)
+
+	for from, warns := range map[string]bool{
+		record(release.Version()): false, saved: false, record("devel"): true, snapshotFile(t): true,
+	} {
+		calls := [][]string{{from, "--at=latest"}, {from, "--at=latest", "--as-member", "--dry-run"}}
+		if isFile(from) {
+			calls = append(calls, []string{from})
+		}
+		for _, args := range calls {
+			errs := restoreWith(t, command.StatusOK, nil, args...).Errs.String()
+			require.Equal(t, warns, strings.Contains(errs, "16 digits"), "%v: %s", args, errs)
+			require.NotContains(t, errs, "Warning: \n")
+		}
+	}
+}
+
+// A dry run prints the command that restores a member of a cluster, and leaves no files.
+func TestDryRunPrintsPointID(t *testing.T) {
+	dir, _ := recordArchive(t)
+	environ := []string{"DOLMEN_INITIAL_CLUSTER=default=http://localhost:2380,b=http://localhost:2381"}
+	for _, from := range []string{dir, snapshotFile(t)} {
+		restoreWith(t, command.StatusFailed, environ, from, "--as-member", "--at=latest")
+
+		out := restoreWith(t, command.StatusOK, environ, from, "--as-member", "--dry-run", "--at=latest").Out.String()
+		require.NoDirExists(t, "data")
+		_, typed, _ := strings.Cut(out, "type:\n  dolmen snapshot restore --data-dir=data ")
+		id := regexp.MustCompile(`\nPoint ID: \S+\n`).FindString(out)
+		require.NotEmpty(t, id, out)
+
+		require.Contains(t, restoreWith(t, command.StatusOK, environ, strings.Fields(typed)...).Out.String(), id)
+		require.DirExists(t, "data/member")
+	}
+	restoreWith(t, command.StatusUsage, nil, snapshotFile(t), "--dry-run")
 }
 
 // The restore of an old file stays above the restores that the member's archive has seen.
