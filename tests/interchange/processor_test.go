@@ -14,10 +14,10 @@ import (
 var emulated = flag.String("emulated", "", "shell command that runs the program of another processor")
 
 // TestOtherProcessor starts the program of another processor on the files that this machine's has
-// written, and the other way round. `make test-arm64` runs it.
+// written, and the other way round.
 func TestOtherProcessor(t *testing.T) {
 	if *emulated == "" {
-		return
+		t.Skip("needs the program of another processor; make test-arm64 builds it")
 	}
 	native, other := binary(t, harness.DolmenPath), filepath.Join(t.TempDir(), "dolmen")
 	must(t, os.WriteFile(other, []byte("#!/bin/sh\nexec "+*emulated+` "$@"`), 0o755))
