@@ -86,6 +86,12 @@ func TestTolerance(t *testing.T) {
 	}
 }
 
+func TestKeepsUp(t *testing.T) {
+	require.True(t, (&Member{Lag: 999}).keepsUp())
+	require.False(t, (&Member{Lag: 1000}).keepsUp())
+	require.False(t, (&Member{Lag: unknown}).keepsUp())
+}
+
 // TestToleranceOfRandomLinks compares Voters.Tolerance with a trial of all sets of failures.
 func TestToleranceOfRandomLinks(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))

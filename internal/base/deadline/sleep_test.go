@@ -19,3 +19,13 @@ func TestSleepEndsWithContext(t *testing.T) {
 		require.Equal(t, 3*time.Second, time.Since(began))
 	})
 }
+
+func TestEveryEndsWithContext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 3500*time.Millisecond)
+		defer cancel()
+		calls := 0
+		Every(ctx, time.Second, func(time.Time) { calls++ })
+		require.Equal(t, 3, calls)
+	})
+}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"strings"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
@@ -97,8 +96,7 @@ func findRefusal(err error) (found requestError, ok bool) {
 		found = requestError{
 			http.StatusGone, errors.New("the required revision has been compacted, so the cluster no longer has it"),
 		}
-	case errors.Is(known, rpctypes.ErrRequestTooLarge) || strings.Contains(err.Error(), "message larger than max"):
-		// gRPC has no sentinel for its limit
+	case errors.Is(known, rpctypes.ErrRequestTooLarge) || rpcerr.ExceedsMessageSize(err):
 		found = requestError{
 			http.StatusRequestEntityTooLarge,
 			errors.New("the request is too large for the cluster; shorten the key or the value"),
