@@ -1,10 +1,10 @@
 // Package rpcerr tells a client of a cluster what an error of etcd's API means. It answers three
 // independent questions:
 //
-//	question                    answers
-//	Is it about the user?       NeedsLogin, NeedsOtherUser, IsAboutUser, IsDenied
-//	Can a retry succeed?        IsTemporary, IsUnavailable, ExceedsRate, IsTooLarge, IsLasting, IsFinal
-//	Was the write applied?      IsRefused, IsDecided
+//	question               answers
+//	Is it about the user?  NeedsLogin, NeedsOtherUser, IsAboutUser, IsDenied
+//	Can a retry succeed?   IsTemporary, IsUnavailable, ExceedsRate, IsTooLarge, IsLasting, IsFinal
+//	Was the write applied? IsRefused, IsDecided
 //
 // A temporary error does not make a retry safe. Unless IsRefused is true, a write may have been
 // applied, and only a write whose conditions prevent a second effect may be sent again.
