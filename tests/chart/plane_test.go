@@ -20,6 +20,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
@@ -79,8 +80,10 @@ func startControlPlane(t *testing.T, dolmen string) *controlPlane {
 
 	// One member has the three addresses of the page.
 	urls := "https://10.0.0.1:2379,https://10.0.0.2:2379,https://10.0.0.3:2379"
-	c.start(dolmen, "--data-dir=/var/lib/store", "--listen-client-urls="+urls, "--advertise-client-urls="+urls,
-		"--cert-file="+cert, "--key-file="+key, "--trusted-ca-file="+ca)
+	store := exec.Command(dolmen, "--data-dir=/var/lib/store", "--listen-client-urls="+urls,
+		"--advertise-client-urls="+urls, "--cert-file="+cert, "--key-file="+key, "--trusted-ca-file="+ca)
+	store.Env = []string{"GOGC=300"}
+	harness.NewMember(t, "store").Launch(store)
 
 	c.startAPIServer(cert, key, append(readCommand(t, "Set it up", 0)[1:],
 		"--bind-address="+hostAddress, "--secure-port="+apiPort, "--authorization-mode=RBAC",
@@ -210,7 +213,7 @@ func watch[T any](c *controlPlane, resource string, handle func(o *T, isGone boo
 	events, err := c.send(ctx, http.MethodGet, path, nil)
 	require.NoError(c.t, err)
 	go func() {
-		for read(events); ctx.Err() == nil; pause(ctx, time.Second) {
+		for read(events); ctx.Err() == nil; deadline.Sleep(ctx, time.Second) {
 			if events, err := c.send(ctx, http.MethodGet, path, nil); err == nil {
 				read(events)
 			}

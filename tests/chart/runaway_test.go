@@ -172,7 +172,7 @@ func startRunawayCluster(t *testing.T) *runawayCluster {
 	c.settings = fmt.Sprintf("data-dir: %s/data\nlisten-client-urls: %s\nadvertise-client-urls: %[2]s\n"+
 		"listen-peer-urls: %s\nquota-backend-bytes: %d\n", c.dir, c.storeURL, peer, runawayQuota)
 	file := servertest.WriteFile(t, c.dir, "dolmen.yaml", []byte(c.settings))
-	harness.StartProcess(t, exec.Command(c.dolmen, "--config-file="+file))
+	harness.NewMember(t, "store").Launch(exec.Command(c.dolmen, "--config-file="+file))
 	c.store, err = grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
 	t.Cleanup(func() { c.store.Close() })

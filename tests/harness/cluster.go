@@ -129,12 +129,11 @@ func (c *Cluster) newMember(state string) *Server {
 	if i < len(c.opts.Kinds) {
 		kind = c.opts.Kinds[i]
 	}
-	s := &Server{Kind: kind, DataDir: filepath.Join(c.tb.TempDir(), p.name), tb: c.tb, opts: c.opts.Options, place: p,
-		endpoint: p.client, peerURL: p.peerScheme + p.peer}
+	s := newServer(c.tb, kind, filepath.Join(c.tb.TempDir(), p.name), c.opts.Options)
+	s.place, s.endpoint, s.peerURL = p, p.client, p.peerScheme+p.peer
 	if c.opts.MemberArgs != nil {
 		s.opts.Args = slices.Concat(s.opts.Args, c.opts.MemberArgs(client))
 	}
-	c.tb.Cleanup(s.cleanup)
 	c.Members = append(c.Members, s)
 	return s
 }
@@ -165,15 +164,12 @@ func (c *Cluster) initialCluster() string {
 // none of them runs.
 func (c *Cluster) startMembers(members ...*Server) error {
 	for _, m := range members {
-		if err := m.startProcess(); err != nil {
-			killAll(members)
-			return fmt.Errorf("member %s: %w", m.place.name, err)
-		}
+		m.startProcess()
 	}
 	for _, m := range members {
-		if err := m.awaitReady(); err != nil {
+		if err := m.Await(); err != nil {
 			killAll(members)
-			return fmt.Errorf("member %s: %w\n%s", m.place.name, err, m.process.Output.Tail(shownLines))
+			return fmt.Errorf("member %s: %w\n%s", m.place.name, err, m.Process().Output.Tail(shownLines))
 		}
 	}
 	return nil
@@ -189,21 +185,15 @@ func killAll(members []*Server) {
 // may have no majority.
 func (c *Cluster) StartNoWait(i int) {
 	c.tb.Helper()
-	m := c.Members[i]
-	if m.running {
-		c.tb.Fatalf("start member %s: it still runs; Kill or Stop it first", m.place.name)
-	}
-	if err := m.startProcess(); err != nil {
-		c.tb.Fatalf("start member %s: %v", m.place.name, err)
-	}
+	c.Members[i].startProcess()
 }
 
 // AwaitReady waits until member i, which StartNoWait started, is ready.
 func (c *Cluster) AwaitReady(i int) {
 	c.tb.Helper()
 	m := c.Members[i]
-	if err := m.awaitReady(); err != nil {
-		c.tb.Fatalf("member %s: %v\n%s", m.place.name, err, m.process.Output.Tail(shownLines))
+	if err := m.Await(); err != nil {
+		c.tb.Fatalf("member %s: %v\n%s", m.place.name, err, m.Process().Output.Tail(shownLines))
 	}
 }
 

@@ -1,10 +1,12 @@
 // Package harness runs real server processes for tests: ours and etcd 3.7.5.
 //
-// A Server is one member started from a binary on free loopback ports with a data directory of its
-// own. It can be killed with SIGKILL, started again on the same data, and stopped cleanly. Every
-// server advertises the same peer and client URLs whatever port it listens on, so that cluster and
-// member ids, which etcd derives from those URLs, are equal on all of them and answers can be
-// compared literally.
+// A Member runs the processes of one member. It can be killed with SIGKILL, started again, and
+// stopped cleanly.
+//
+// A Server is a Member on free loopback ports with a data directory of its own. Every server
+// advertises the same peer and client URLs whatever port it listens on, so that cluster and member
+// ids, which etcd derives from those URLs, are equal on all of them and answers can be compared
+// literally.
 //
 // A Cluster is several such members that know each other. They keep their addresses over their
 // starts, can be paused, and more of them can join.
@@ -13,7 +15,7 @@
 // a test only runs to its end needs no more than os/exec.
 //
 // Package proc builds all programs and runs all processes, also for the benchmarks. Package site
-// makes namespaces, containers and networks of machines.
+// makes namespaces, containers and networks of machines. Package kubelet runs pods.
 //
 // Environment:
 //

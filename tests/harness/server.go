@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"crypto/tls"
 	"errors"
-	"fmt"
 	"net/http"
 	"os"
 	"os/exec"
@@ -15,12 +14,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
-	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // Kind is the implementation that a Server runs.
@@ -80,45 +79,33 @@ const (
 	AdvertisedPeer = "http://127.0.0.1:2380"
 )
 
-const (
-	startDeadline = 60 * time.Second // a race-enabled binary on two busy cores
-	stopDeadline  = 30 * time.Second
-	bindAttempts  = 10 // another process may take a port between our picking it and the server's listening
-)
+// bindAttempts allows for another process taking a port before the server listens at it.
+const bindAttempts = 10
 
-const (
-	// ReadyLine is what a member of either kind logs when it serves clients.
-	ReadyLine = "ready to serve client requests"
-
-	raceLine = "WARNING: DATA RACE"
-	bindLine = "address already in use"
-)
-
-// Server is one member as a process. Its methods are called from the test's goroutine only.
+// Server is a Member on free loopback ports, whose command line the harness writes from Options.
 type Server struct {
+	*Member
 	Kind    Kind
 	DataDir string
 
-	tb       testing.TB
 	opts     Options
 	place    *memberPlace // of a member of a Cluster; nil for a server that stands alone
 	endpoint string       // host:port of the client listener; changes with each start of a server that stands alone
 	peerURL  string
-	process  *proc.Process // of the current or last run; nil before the first
-	running  bool          // whether the test expects the process to run
-	history  []*proc.Process
+}
+
+func newServer(tb testing.TB, kind Kind, dataDir string, opts Options) *Server {
+	s := &Server{Member: NewMember(tb, kind.String()), Kind: kind, DataDir: dataDir, opts: opts}
+	s.Timeout = opts.Timeout
+	return s
 }
 
 // Start starts a server, with an empty data directory unless opts names one, and returns when it is
 // ready. The server is killed when the test ends; its log is shown if the test failed.
 func Start(tb testing.TB, kind Kind, opts Options) *Server {
 	tb.Helper()
-	s := &Server{Kind: kind, DataDir: filepath.Join(tb.TempDir(), kind.String()), tb: tb, opts: opts}
-	if opts.DataDir != "" {
-		s.DataDir = opts.DataDir
-	}
-	tb.Cleanup(s.cleanup)
-	s.startWithRetries()
+	s := newServer(tb, kind, cmp.Or(opts.DataDir, filepath.Join(tb.TempDir(), kind.String())), opts)
+	s.Restart()
 	return s
 }
 
@@ -126,21 +113,16 @@ func Start(tb testing.TB, kind Kind, opts Options) *Server {
 // ready.
 func (s *Server) Restart() {
 	s.tb.Helper()
-	if s.running {
-		s.tb.Fatalf("restart %s: it still runs; Kill or Stop it first", s.Kind)
+	var err error
+	for range bindAttempts {
+		s.startProcess()
+		if err = s.Await(); !errors.Is(err, errPortTaken) {
+			break
+		}
 	}
-	s.startWithRetries()
-}
-
-// Kill sends SIGKILL and waits until the process is gone.
-func (s *Server) Kill() {
-	s.tb.Helper()
-	if !s.running {
-		return
+	if err != nil {
+		s.tb.Fatalf("start %s: %v\n%s", s.Kind, err, s.Log())
 	}
-	s.process.Kill()
-	s.running = false
-	s.checkRaces()
 }
 
 // SetArgs replaces the further flags of the server, from its next start on. A flag that the harness
@@ -153,28 +135,12 @@ func (s *Server) SetProgram(path string) { s.opts.Program = path }
 // SetEtcdProgram replaces Options.EtcdProgram, from the next start on.
 func (s *Server) SetEtcdProgram(path string) { s.opts.EtcdProgram = path }
 
-// Await waits until the server, which StartNoWait started, is ready or ends by itself. It returns
-// why it has ended, nil if it is ready.
-func (s *Server) Await() error {
-	s.tb.Helper()
-	err := s.awaitReady()
-	if err != nil {
-		s.checkRaces()
-	}
-	return err
-}
-
 // KillAtLine starts a stopped server and kills it as soon as it has printed n lines or is ready. So
 // the kill interrupts its recovery.
 func (s *Server) KillAtLine(n int) {
 	s.tb.Helper()
-	if s.running {
-		s.tb.Fatalf("start %s to kill it: it still runs", s.Kind)
-	}
-	if err := s.startProcess(); err != nil {
-		s.tb.Fatalf("start %s to kill it: %v", s.Kind, err)
-	}
-	_, err := s.process.AwaitLine(cmp.Or(s.opts.Timeout, startDeadline), func(line string) bool {
+	s.startProcess()
+	_, err := s.Process().AwaitLine(cmp.Or(s.Timeout, startDeadline), func(line string) bool {
 		n--
 		return n == 0 || strings.Contains(line, ReadyLine)
 	})
@@ -184,24 +150,11 @@ func (s *Server) KillAtLine(n int) {
 	s.Kill()
 }
 
-// Stop asks the server to end with SIGTERM and fails the test if it does not end by itself.
-func (s *Server) Stop() {
-	s.tb.Helper()
-	if !s.running {
-		return
-	}
-	if err := s.process.Stop(cmp.Or(s.opts.Timeout, stopDeadline)); err != nil {
-		s.tb.Errorf("%s %v", s.Kind, err)
-	}
-	s.running = false
-	s.checkRaces()
-}
-
 // Discard kills the server, removes its data and forgets its logs: for tests that start hundreds.
 func (s *Server) Discard() {
 	s.tb.Helper()
 	s.Kill()
-	s.history = nil
+	s.runs = nil
 	if err := os.RemoveAll(s.DataDir); err != nil {
 		s.tb.Errorf("remove the data of %s: %v", s.Kind, err)
 	}
@@ -227,17 +180,6 @@ func (s *Server) scheme() string {
 	}
 	return "http"
 }
-
-// Log returns what the current (or last) run printed.
-func (s *Server) Log() string {
-	if s.process == nil {
-		return ""
-	}
-	return s.process.Output.String()
-}
-
-// Pid returns the process id of the running server.
-func (s *Server) Pid() int { return s.process.Pid() }
 
 // Dial opens a gRPC connection without retries, so that a test sees what the server sent. It is
 // closed with the test.
@@ -274,44 +216,12 @@ func (s *Server) HTTPClient() *http.Client {
 	return &http.Client{Transport: transport}
 }
 
-func (s *Server) startWithRetries() {
-	s.tb.Helper()
-	var err error
-	for range bindAttempts {
-		if err = s.startProcess(); err == nil {
-			err = s.awaitReady()
-		}
-		if !errors.Is(err, errPortTaken) {
-			break
-		}
-	}
-	if err != nil {
-		s.tb.Fatalf("start %s: %v\n%s", s.Kind, err, s.Log())
-	}
-}
-
-var errPortTaken = errors.New("a picked port was taken by another process")
-
-// awaitReady waits until the process that was begun is ready. When it returns an error, the process
-// is gone.
-func (s *Server) awaitReady() error {
-	_, err := s.process.AwaitText(cmp.Or(s.opts.Timeout, startDeadline), ReadyLine)
-	if err == nil {
-		return nil
-	}
-	s.running = false
-	if !errors.Is(err, os.ErrDeadlineExceeded) && strings.Contains(s.Log(), bindLine) {
-		return errPortTaken
-	}
-	return err
-}
-
 // startProcess starts the process, on new ports if it stands alone, and does not wait for it.
-func (s *Server) startProcess() error {
+func (s *Server) startProcess() {
+	s.tb.Helper()
 	path, err := s.binary()
-	if err != nil {
-		return err
-	}
+	require.NoError(s.tb, err)
+
 	var launcher []string
 	if s.place == nil {
 		s.endpoint, s.peerURL = servertest.Address(s.tb), "http://"+servertest.Address(s.tb)
@@ -321,16 +231,9 @@ func (s *Server) startProcess() error {
 
 	command := slices.Concat(launcher, []string{path}, s.args())
 	cmd := exec.Command(command[0], command[1:]...)
-	// A race is fatal at once, where the log still shows what led to it. ETCD_VERIFY turns on
-	// etcd's own checks.
-	cmd.Env = append(proc.PlainEnvironment(), "GORACE=halt_on_error=1", "ETCD_VERIFY=all")
-	cmd.Env = append(cmd.Env, s.opts.Env...)
-	p, err := proc.Start(cmd)
-	if err != nil {
-		return err
-	}
-	s.process, s.running, s.history = p, true, append(s.history, p)
-	return nil
+	cmd.Env = append([]string{"ETCD_VERIFY=all"}, s.opts.Env...) // it turns on etcd's own checks
+	s.Name = s.String()                                          // the kind may have changed
+	s.Launch(cmd)
 }
 
 func (s *Server) binary() (string, error) {
@@ -382,39 +285,10 @@ func (s *Server) args() []string {
 }
 
 func (s *Server) signal(sig syscall.Signal) {
-	if err := s.process.Signal(sig); err != nil && !errors.Is(err, os.ErrProcessDone) {
+	if err := s.Process().Signal(sig); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		s.tb.Errorf("signal %s with %v: %v", s.Kind, sig, err)
 	}
 }
 
 // PeerURL returns where the server listens for other members; it changes with each start.
 func (s *Server) PeerURL() string { return s.peerURL }
-
-// Died reports whether the process ended without being told to, and the last lines it printed.
-func (s *Server) Died() (last string, died bool) {
-	if !s.running || !s.process.HasEnded() {
-		return "", false
-	}
-	return s.process.Output.Tail(shownLines), true
-}
-
-func (s *Server) cleanup() {
-	if last, died := s.Died(); died {
-		s.tb.Errorf("%s ended by itself; its last lines:\n%s", s.Kind, last)
-	}
-	s.Kill()
-	if !s.tb.Failed() {
-		return
-	}
-	for i, p := range s.history {
-		keepLog(s.tb, fmt.Sprintf("%s-%d", s, i+1), p)
-	}
-}
-
-// checkRaces fails the test if the server reported a data race.
-func (s *Server) checkRaces() {
-	s.tb.Helper()
-	if text := s.Log(); strings.Contains(text, raceLine) {
-		s.tb.Errorf("%s has a data race:\n%s", s.Kind, text[strings.Index(text, raceLine):])
-	}
-}

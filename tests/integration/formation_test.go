@@ -3,10 +3,8 @@ package integration
 import (
 	"context"
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
-	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -15,7 +13,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
-	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 func clientOf(t *testing.T, endpoints ...string) *clientv3.Client {
@@ -94,31 +91,29 @@ func TestDiscoveryThrough(t *testing.T) {
 			require.NoError(t, err)
 			dir := t.TempDir()
 			var endpoints []string
-			start := func(name string) *proc.Process {
+			start := func(name string) *harness.Member {
 				client, peer := servertest.Address(t), servertest.Address(t)
 				endpoints = append(endpoints, client)
-				cmd := exec.Command(program, "--name="+name, "--data-dir="+filepath.Join(dir, name),
-					"--log-format=json",
-					"--listen-client-urls=http://"+client, "--advertise-client-urls=http://"+client,
-					"--listen-peer-urls=http://"+peer, "--initial-advertise-peer-urls=http://"+peer,
+				m := harness.NewMember(t, name)
+				m.Launch(exec.Command(program, append(harness.URLFlags("http://"+client, "http://"+peer),
+					"--name="+name, "--data-dir="+filepath.Join(dir, name),
 					"--heartbeat-interval=50", "--election-timeout=500",
-					"--discovery-token=t", "--discovery-endpoints=http://"+service.Endpoint())
-				cmd.Env = append(os.Environ(), harness.QuickExit)
-				return harness.StartProcess(t, cmd)
+					"--discovery-token=t", "--discovery-endpoints=http://"+service.Endpoint())...))
+				return m
 			}
 			// The first is stopped by a signal while it waits, and comes back.
 			first := start("m0")
-			awaitText(t, first, "waiting for peers from discovery service")
-			require.NoError(t, first.Signal(syscall.SIGTERM))
+			require.NoError(t, first.AwaitLog("waiting for peers from discovery service"))
+			first.Stop()
 			require.Error(t, first.Wait(), "a signal ends it")
-			require.Contains(t, first.Output.String(), "stopped before the member was open")
+			require.Contains(t, first.Log(), "stopped before the member was open")
 			endpoints = nil
 			// its address is another one now
 			_, err = c.Delete(testContext(t), "/_etcd/registry/t/members/", clientv3.WithPrefix())
 			require.NoError(t, err)
 
-			for _, member := range []*proc.Process{start("m0"), start("m1"), start("m2")} {
-				awaitText(t, member, readyLine)
+			for _, member := range []*harness.Member{start("m0"), start("m1"), start("m2")} {
+				require.NoError(t, member.Await())
 			}
 			members, err := clientOf(t, endpoints...).MemberList(testContext(t))
 			require.NoError(t, err)
@@ -126,9 +121,9 @@ func TestDiscoveryThrough(t *testing.T) {
 
 			late := start("late")
 			require.Error(t, late.Wait())
-			require.Equal(t, 1, late.ExitStatus())
-			require.Contains(t, late.Output.String(), "discovery: cluster is full")
-			require.Contains(t, late.Output.String(),
+			require.Equal(t, 1, late.Process().ExitStatus())
+			require.Contains(t, late.Log(), "discovery: cluster is full")
+			require.Contains(t, late.Log(),
 				"do not reuse discovery token; generate a new one to bootstrap a cluster")
 		})
 	}

@@ -2,7 +2,6 @@ package integration
 
 import (
 	"bytes"
-	"context"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -11,8 +10,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
+	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
@@ -107,17 +106,8 @@ func checkDataDir(t *testing.T, name, dir string, puts int) {
 // says why.
 func TestLockedMemory(t *testing.T) {
 	if !mayLockMemory(t) {
-		program, err := harness.DolmenPath()
-		must(t, err)
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-		const anyPort = "http://127.0.0.1:0"
-		out, err := exec.CommandContext(ctx, program, "--memory-mlock", "--data-dir", t.TempDir(),
-			"--listen-client-urls", anyPort,
-			"--advertise-client-urls", anyPort, "--listen-peer-urls", anyPort).CombinedOutput()
-		if err == nil || !strings.Contains(string(out), "the process may not lock all that it will need") {
-			t.Errorf("it ended with %v and said\n%s", err, out)
-		}
+		out, _ := runRefused(t, t.TempDir(), nil, "--memory-mlock")
+		require.Contains(t, out, "the process may not lock all that it will need")
 		return
 	}
 	member := harness.Start(t, harness.Dolmen, harness.Options{Args: []string{"--memory-mlock"}})

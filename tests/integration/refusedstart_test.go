@@ -1,12 +1,11 @@
 package integration
 
 import (
-	"context"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -15,21 +14,18 @@ import (
 )
 
 // runRefused runs a member in dir that is expected not to start, and returns its output and status.
-func runRefused(t *testing.T, dir, variable string, args ...string) (string, int) {
+func runRefused(t *testing.T, dir string, env []string, args ...string) (string, int) {
 	program, err := harness.DolmenPath()
 	require.NoError(t, err)
-	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
-	defer cancel()
 
-	const free = "=http://127.0.0.1:0"
-	cmd := exec.CommandContext(ctx, program, append([]string{
-		"--data-dir=data", "--listen-client-urls" + free, "--advertise-client-urls" + free,
-		"--listen-peer-urls" + free, "--initial-advertise-peer-urls" + free,
-	}, args...)...)
-	cmd.Dir, cmd.Env = dir, append(os.Environ(), harness.QuickExit, variable)
-	output, err := cmd.CombinedOutput()
-	require.Error(t, err)
-	return string(output), cmd.ProcessState.ExitCode()
+	const free = "http://127.0.0.1:0"
+	cmd := exec.Command(program, slices.Concat([]string{"--data-dir=data"}, harness.URLFlags(free, free), args)...)
+	cmd.Dir, cmd.Env = dir, env
+	m := harness.NewMember(t, "refused")
+	m.Launch(cmd)
+	require.Error(t, m.Await(), "the member is ready")
+	require.Error(t, m.Wait())
+	return m.Log(), m.Process().ExitStatus()
 }
 
 // TestStatusForTheUnit: the packaged unit restarts a member only if waiting can help. Scripts and
@@ -62,7 +58,7 @@ func TestStatusForTheUnit(t *testing.T) {
 			require.NoError(t, cmd.Run())
 
 			for asked, want := range map[string]int{"": 1, "78": tc.status} {
-				output, status := runRefused(t, cmd.Dir, "RESTART_PREVENT_EXIT_STATUS="+asked, tc.args...)
+				output, status := runRefused(t, cmd.Dir, []string{"RESTART_PREVENT_EXIT_STATUS=" + asked}, tc.args...)
 				require.Contains(t, output, tc.says)
 				require.Equal(t, want, status, output)
 			}
@@ -75,7 +71,8 @@ func TestFileAtSocketPath(t *testing.T) {
 	dir := t.TempDir()
 	path := filepath.Join(dir, "notes:0")
 	require.NoError(t, os.WriteFile(path, []byte("content"), 0o600))
-	output, status := runRefused(t, dir, "RESTART_PREVENT_EXIT_STATUS=78", "--listen-client-urls=unix://notes:0")
+	output, status := runRefused(t, dir, []string{"RESTART_PREVENT_EXIT_STATUS=78"},
+		"--listen-client-urls=unix://notes:0")
 
 	content, err := os.ReadFile(path)
 	require.NoError(t, err)

@@ -84,7 +84,7 @@ func TestReplace(t *testing.T) {
 	require.Contains(t, start, "dolmen --name=m2 ")
 	c.Members[1].Kill() // which may lead
 	c.Restart(1)
-	successor := o.startProcess(start)
+	successor := o.startMember(start)
 	third.await("done")
 	require.NoError(t, third.Wait())
 
@@ -103,7 +103,7 @@ func TestReplace(t *testing.T) {
 		require.Len(t, got.GetKvs(), 1)
 	}
 
-	require.NoError(t, successor.Signal(syscall.SIGKILL))
+	require.NoError(t, successor.Process().Signal(syscall.SIGKILL))
 	require.Error(t, successor.Wait())
 	require.NoError(t, os.Rename(old, lost.DataDir))
 	c.StartNoWait(2)
@@ -121,10 +121,10 @@ func TestReplaceBesideEtcd(t *testing.T) {
 	start, _ := r.await("start")
 	c.Members[0].Stop()
 	c.Restart(0) // it reads the unusual URLs from its disk
-	successor := o.startProcess(start)
+	successor := o.startMember(start)
 	r.await("done")
 	require.NoError(t, r.Wait())
-	require.NoError(t, successor.Signal(syscall.SIGKILL))
+	require.NoError(t, successor.Process().Signal(syscall.SIGKILL))
 	require.Error(t, successor.Wait())
 	_, err := pb.NewKVClient(c.Members[0].Dial()).Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 	require.NoError(t, err, "two of three members are a majority")

@@ -1,11 +1,11 @@
 package integration
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -15,7 +15,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
-	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
 // joined is a cluster that was formed with --join. Its members are called m0, m1 and so on.
@@ -23,7 +22,7 @@ type joined struct {
 	*operator
 	peers, clients []string
 	scheme         string
-	members        []*proc.Process
+	members        []*harness.Member
 }
 
 // newJoined reserves the addresses of n members.
@@ -34,7 +33,11 @@ func newJoined(t *testing.T, n int, scheme string) *joined {
 		peers:    addresses[:n],
 		clients:  addresses[n:],
 		scheme:   scheme,
-		members:  make([]*proc.Process, n),
+	}
+	for i := range n {
+		m := harness.NewMember(t, fmt.Sprint("m", i))
+		m.MayEnd = true // after its removal
+		j.members = append(j.members, m)
 	}
 	j.flags = "--endpoints=" + scheme + "://" + j.clients[0]
 	return j
@@ -50,27 +53,18 @@ func (j *joined) start(i int, flags string) {
 
 // startCommand starts member i with a command line.
 func (j *joined) startCommand(i int, line string) {
-	logFile := filepath.Join(j.dir, fmt.Sprintf("m%d.log", i))
-	p := j.startProcess(line + " >>" + logFile + " 2>&1")
-	j.members[i] = p
-	j.Cleanup(func() {
-		if j.members[i] != p {
-			return
-		}
-		if text, _ := os.ReadFile(logFile); j.Failed() {
-			j.Logf("the log of m%d ends with:\n%s", i, text[max(0, len(text)-1500):])
-		}
-	})
+	j.members[i].Launch(j.shell(context.Background(), "exec "+line))
 }
 
-// end ends member i with a signal.
-func (j *joined) end(i int, signal syscall.Signal) {
-	_ = j.members[i].End(signal) // a removed member has ended by itself
+// awaitLog waits until the current run of member i has logged a text.
+func (j *joined) awaitLog(i int, text string) {
+	j.Helper()
+	require.NoError(j, j.members[i].AwaitLog(text), "m%d has not logged %q", i, text)
 }
 
 // wipe kills member i and removes its data.
 func (j *joined) wipe(i int) {
-	j.end(i, syscall.SIGKILL)
+	j.members[i].Kill()
 	require.NoError(j, os.RemoveAll(filepath.Join(j.dir, fmt.Sprintf("m%d.etcd", i))))
 }
 
@@ -111,7 +105,7 @@ func TestReplaceKeepsSettings(t *testing.T) {
 
 	// After a renewed certificate, the member must not count its connection to a lost member twice.
 	issue(0)
-	j.eventually("cat m0.log", "reloaded a TLS file")
+	j.awaitLog(0, "reloaded a TLS file")
 	j.eventually("dolmen ctl endpoint health --cluster "+j.flags, "is healthy")
 
 	j.wipe(2)
@@ -132,11 +126,11 @@ func TestReplaceKeepsSettings(t *testing.T) {
 
 	// Another key for tokens, and no certificates from clients.
 	servertest.WriteFile(t, j.dir, "other.key", []byte("another secret"))
-	j.end(1, syscall.SIGTERM)
+	j.members[1].Stop()
 	j.start(1, flags(1)+" --client-cert-auth=false --auth-token=jwt,priv-key=other.key,sign-method=HS256")
 	j.eventually("dolmen status "+j.flags+" | tr -s ' \\n' ' '",
 		"set DOLMEN_CLIENT_CERT_AUTH=true in its /etc/dolmen/dolmen.env (or the flags of these names), give it the key files")
-	j.eventually("cat m0.log", "another member has other settings than this one")
+	j.awaitLog(0, "another member has other settings than this one")
 }
 
 // TestRecipientsDiffer: a leader without the recipients writes nothing in clear text, and a change
@@ -168,7 +162,7 @@ func TestRecipientsDiffer(t *testing.T) {
 	j.eventually("dolmen backup verify "+archive+" --identity=old.txt", "")
 
 	for i := range 3 {
-		j.end(i, syscall.SIGTERM)
+		j.members[i].Stop()
 		j.start(i, flags("new"))
 		j.eventually(fmt.Sprintf("dolmen ctl put key%d value --endpoints=%s", i, j.clients[i]), "OK")
 	}

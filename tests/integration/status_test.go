@@ -27,7 +27,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowdisk"
 	"github.com/dolmen-io/dolmen/tests/harness"
-	"github.com/dolmen-io/dolmen/tests/harness/proc"
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
@@ -65,9 +64,11 @@ func (o *operator) shell(ctx context.Context, line string) *exec.Cmd {
 	return cmd
 }
 
-// startProcess starts one command, and does not wait for it.
-func (o *operator) startProcess(command string) *proc.Process {
-	return harness.StartProcess(o.T, o.shell(o.Context(), "exec "+command))
+// startMember starts a member with a printed command, and does not wait for it.
+func (o *operator) startMember(command string) *harness.Member {
+	m := harness.NewMember(o.T, "successor")
+	m.Launch(o.shell(context.Background(), "exec "+command))
+	return m
 }
 
 // findAdvice matches a sentence of dolmen status and the command below it.

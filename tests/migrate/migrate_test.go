@@ -146,7 +146,7 @@ func counterpart(_ *site, _ *writer, name string) string {
 func leader(s *site, w *writer, _ string) string {
 	for end := time.Now().Add(testTimeout); time.Now().Before(end); {
 		for _, candidate := range s.names {
-			if s.machine[candidate].running == nil {
+			if !s.machine[candidate].IsRunning() {
 				continue
 			}
 			ctx, cancel := context.WithTimeout(s.t.Context(), time.Second)

@@ -38,10 +38,10 @@ type site struct {
 
 // machine holds the addresses, the settings and the process of one member.
 type machine struct {
+	*harness.Member
 	program      string
 	client, peer string // URLs
 	settings     []string
-	running      *proc.Process
 }
 
 // newSite starts a cluster of three etcd members, a, b and c, which are to be replaced by a2, b2
@@ -57,6 +57,8 @@ func newSite(t *testing.T) *site {
 	addresses := harness.Addresses(t, 12)
 	for i, name := range []string{"a", "a2", "b", "b2", "c", "c2"} {
 		m := &machine{program: etcd, client: "http://" + addresses[2*i], peer: "http://" + addresses[2*i+1]}
+		m.Member = harness.NewMember(t, name)
+		m.MayEnd, m.Timeout = true, testTimeout
 		if strings.HasSuffix(name, "2") {
 			m.program = s.program
 		}
@@ -65,14 +67,6 @@ func newSite(t *testing.T) *site {
 	require.NoError(t, syscall.Mkfifo(s.pipe(), 0o600))
 	s.writePlan(s.names...)
 	s.runRequests()
-	t.Cleanup(func() {
-		for _, name := range s.names {
-			s.kill(name)
-			if text, err := os.ReadFile(s.log(name)); t.Failed() && err == nil {
-				t.Logf("%s:\n%s", name, text[max(0, len(text)-4000):])
-			}
-		}
-	})
 	for _, name := range []string{"a", "b", "c"} {
 		m := s.machine[name]
 		cluster := fmt.Sprintf("a=%s,b=%s,c=%s", s.machine["a"].peer, s.machine["b"].peer, s.machine["c"].peer)
@@ -85,8 +79,7 @@ func newSite(t *testing.T) *site {
 	return s
 }
 
-func (s *site) pipe() string           { return filepath.Join(s.dir, "wishes") }
-func (s *site) log(name string) string { return filepath.Join(s.dir, name+".log") }
+func (s *site) pipe() string { return filepath.Join(s.dir, "wishes") }
 
 // writePlan writes a plan for the named members. Each name is followed by the name of its
 // replacement.
@@ -134,35 +127,27 @@ func (s *site) start(name string, settings []string) {
 	s.t.Helper()
 	m := s.machine[name]
 	if settings != nil {
-		s.kill(name) // a removed member may still run
+		m.Kill() // a removed member may still run
 		m.settings = settings
-	} else if m == nil || m.running != nil || m.settings == nil {
+	} else if m == nil || m.IsRunning() || m.settings == nil {
 		return
 	}
 	// With the check, changes of members are refused during the first 5 seconds of a connection.
 	cmd := exec.Command(m.program, "--data-dir="+filepath.Join(s.dir, name+".etcd"),
 		"--strict-reconfig-check="+strict(),
 		"--unsafe-no-fsync", "--heartbeat-interval=50", "--election-timeout=500")
-	cmd.Env = append(os.Environ(), append([]string{harness.QuickExit}, m.settings...)...)
-	var err error
-	m.running, err = proc.StartLogged(cmd, s.log(name))
-	require.NoError(s.t, err)
-}
-
-func (s *site) end(name string, sig syscall.Signal) {
-	m := s.machine[name]
-	if m.running == nil {
-		return
-	}
-	_ = m.running.End(sig) // the error is that a signal has ended the process
-	m.running = nil
+	cmd.Env = m.settings
+	m.Launch(cmd)
 }
 
 // kill kills a member and reports whether it was running.
 func (s *site) kill(name string) bool {
-	process := s.machine[name].running
-	s.end(name, syscall.SIGKILL)
-	return process != nil && process.ExitStatus() == proc.Killed
+	m := s.machine[name]
+	if !m.IsRunning() {
+		return false
+	}
+	m.Kill()
+	return m.Process().ExitStatus() == proc.Killed
 }
 
 // awaitJoining waits until a member that was started listens for the other members. It then begins
@@ -206,7 +191,7 @@ func (s *site) migrate(direction string, see func(line string) bool, flags ...st
 					_ = p.Signal(syscall.SIGKILL)
 				}
 			} else {
-				s.end(wish[1], syscall.SIGTERM)
+				s.machine[wish[1]].Stop()
 			}
 		case line, more := <-steps:
 			if !more {

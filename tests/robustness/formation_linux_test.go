@@ -51,7 +51,7 @@ func (s *formationSite) requireFounded(t *testing.T, want int) {
 	t.Helper()
 	tokens := map[string]bool{}
 	for _, m := range s.machines {
-		for _, match := range foundingLine.FindAllStringSubmatch(m.log(), -1) {
+		for _, match := range foundingLine.FindAllStringSubmatch(m.member.AllLogs(), -1) {
 			tokens[match[1]] = true
 		}
 	}
@@ -68,7 +68,7 @@ func (s *formationSite) testDisturbed(t *testing.T) {
 			three := s.machines[:3]
 			join := addresses(three)
 			for at, i := range rng.Perm(3) {
-				s.start(t, join, []string{"--expect=3"}, three[i])
+				s.start(join, []string{"--expect=3"}, three[i])
 				if at < 2 && rng.IntN(2) == 0 {
 					three[i].awaitLine(t, 0, "this machine belongs to no cluster yet")
 				}
@@ -96,10 +96,10 @@ func (s *formationSite) testDisturbed(t *testing.T) {
 				}
 			case "killed":
 				for _, m := range victims {
-					m.kill()
+					m.member.Kill()
 				}
 				sleepContext(t.Context(), pause)
-				s.start(t, join, []string{"--expect=3"}, victims...)
+				s.start(join, []string{"--expect=3"}, victims...)
 			default: // only of the first victim, because the cluster could otherwise have lost its majority
 				s.replaceVolume(t, three, victims[0])
 				awaitVoters(t, three)
@@ -115,12 +115,12 @@ func (s *formationSite) testDisturbed(t *testing.T) {
 // also removes that member, as an operator does.
 func (s *formationSite) replaceVolume(t *testing.T, machines []*machine, lost *machine) {
 	t.Helper()
-	skip := len(lost.log())
+	skip := len(lost.member.AllLogs())
 	lost.loseVolume(t)
-	s.start(t, addresses(machines), []string{"--expect=3"}, lost)
+	s.start(addresses(machines), []string{"--expect=3"}, lost)
 	wasMember := false
 	eventually(t, lost.Name+" has a cluster or knows that it has lost its data", func(context.Context) error {
-		log := lost.log()[skip:]
+		log := lost.member.AllLogs()[skip:]
 		wasMember = strings.Contains(log, "had data at")
 		if !wasMember && !strings.Contains(log, "ready to serve client requests") {
 			return errors.New("it has not")
@@ -222,40 +222,40 @@ func (s *formationSite) testUnderLoad(t *testing.T) {
 	s.renew(t)
 	three, args := s.machines[:3], append([]string{"--expect=3"}, flags...)
 	join := addresses(three)
-	s.start(t, join, args, three...)
+	s.start(join, args, three...)
 	l := startFormationLoad(t, three)
 	for _, killed := range [][]*machine{three[:1], three[1:], three} {
 		l.awaitWrites(t, 50)
 		for _, m := range killed {
-			m.kill()
+			m.member.Kill()
 		}
-		s.start(t, join, args, killed...)
+		s.start(join, args, killed...)
 	}
 	l.awaitWrites(t, 50)
 
 	t.Log("the log is cut past the state of a machine")
 	back := three[2]
-	skip := len(back.log())
-	back.kill()
+	skip := len(back.member.AllLogs())
+	back.member.Kill()
 	l.awaitWrites(t, 1200)
-	s.start(t, join, args, back)
+	s.start(join, args, back)
 	back.awaitLine(t, skip, "applied snapshot")
 	awaitVoters(t, three)
 
 	t.Log("a volume is lost")
 	lost := three[0]
-	skip = len(lost.log())
+	skip = len(lost.member.AllLogs())
 	lost.loseVolume(t)
-	s.start(t, join, args, lost)
+	s.start(join, args, lost)
 	lost.awaitLine(t, skip, "dolmen cluster replace")
 	l.awaitWrites(t, 50)
 	removeMember(t, l.etcd, lost)
 	awaitVoters(t, three)
 
 	t.Log("a machine is replaced by one with another address")
-	three[1].kill()
+	three[1].member.Kill()
 	now := []*machine{three[0], three[2], s.machines[3]}
-	s.start(t, addresses(now), args, s.machines[3])
+	s.start(addresses(now), args, s.machines[3])
 	s.machines[3].awaitLine(t, 0, "dolmen cluster replace")
 	l.awaitWrites(t, 50)
 	removeMember(t, l.etcd, three[1])
@@ -269,7 +269,7 @@ func (s *formationSite) testUnderLoad(t *testing.T) {
 func (s *formationSite) testSurplus(t *testing.T) {
 	s.renew(t)
 	five := s.machines[:5]
-	s.start(t, addresses(five), []string{"--expect=3"}, five...)
+	s.start(addresses(five), []string{"--expect=3"}, five...)
 	awaitVoters(t, five)
 	s.requireFounded(t, 1)
 }
@@ -281,7 +281,7 @@ func (s *formationSite) testAllLost(t *testing.T) {
 	three := s.machines[:3]
 	join, archive := addresses(three), t.TempDir()
 	backup := []string{"--expect=3", "--backup-to=" + archive}
-	s.start(t, join, backup, three...)
+	s.start(join, backup, three...)
 	awaitVoters(t, three)
 	l := startFormationLoad(t, three)
 	_, err := l.etcd.Put(t.Context(), "kept", ownValue)
@@ -304,14 +304,14 @@ func (s *formationSite) testAllLost(t *testing.T) {
 	for _, m := range three {
 		m.loseVolume(t)
 	}
-	s.start(t, join, backup, three...)
+	s.start(join, backup, three...)
 	for _, m := range three {
 		m.awaitLine(t, 0, "dolmen snapshot restore")
 	}
 	point := "latest"
 	for _, m := range three {
 		m.loseVolume(t)
-		command := regexp.MustCompile(`dolmen snapshot restore [^;]*`).FindString(m.log())
+		command := regexp.MustCompile(`dolmen snapshot restore [^;]*`).FindString(m.member.AllLogs())
 		if point == "latest" {
 			out, err := s.restore(t.Context(), command)
 			require.ErrorContains(t, err, "Restore every member")
@@ -320,7 +320,7 @@ func (s *formationSite) testAllLost(t *testing.T) {
 		_, err = s.restore(t.Context(), strings.Replace(command, "latest", point, 1))
 		require.NoError(t, err)
 	}
-	s.start(t, join, backup, three...)
+	s.start(join, backup, three...)
 	awaitVoters(t, three)
 	found, err := l.etcd.Get(t.Context(), "kept")
 	require.NoError(t, err)
@@ -330,7 +330,7 @@ func (s *formationSite) testAllLost(t *testing.T) {
 	for _, m := range three {
 		m.loseVolume(t)
 	}
-	s.start(t, join, []string{"--expect=3"}, three...)
+	s.start(join, []string{"--expect=3"}, three...)
 	awaitVoters(t, three)
 	s.requireFounded(t, 2)
 }

@@ -20,7 +20,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/tests/harness"
-	"github.com/dolmen-io/dolmen/tests/harness/proc"
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
@@ -33,8 +32,8 @@ type formationSite struct {
 // machine is one machine of a site. Its address is 192.0.2.1, 192.0.2.2 and so on.
 type machine struct {
 	*site.Machine
-	dir     string // with the data, and the log of all starts
-	process *proc.Process
+	dataDir string
+	member  *harness.Member
 }
 
 func runIP(t *testing.T, args string) {
@@ -57,50 +56,26 @@ func newFormationSite(t *testing.T) *formationSite {
 // renew gives all machines empty disks for a test, and ends their processes after it.
 func (s *formationSite) renew(t *testing.T) {
 	for _, m := range s.machines {
-		m.dir = filepath.Join(t.TempDir(), m.Name)
-		require.NoError(t, os.Mkdir(m.dir, 0o700))
-		t.Cleanup(func() {
-			m.kill()
-			if t.Failed() {
-				log := m.log()
-				t.Logf("the log of %s ends with\n%s", m.Name, log[max(0, len(log)-6000):])
-			}
-		})
+		m.dataDir = filepath.Join(t.TempDir(), "data")
+		m.member = harness.NewMember(t, m.Name)
+		m.member.MayEnd = true
 	}
 }
 
 // start starts machines with the same command, as docs/cluster.md says.
-func (s *formationSite) start(t *testing.T, join string, args []string, machines ...*machine) {
-	t.Helper()
+func (s *formationSite) start(join string, args []string, machines ...*machine) {
 	for _, m := range machines {
-		cmd := m.Command(context.Background(), append([]string{
-			s.program, "--join=" + join, "--data-dir=" + m.dataDir(), "--insecure", "--heartbeat-interval=50",
+		m.member.Launch(m.Command(context.Background(), append([]string{
+			s.program, "--join=" + join, "--data-dir=" + m.dataDir, "--insecure", "--heartbeat-interval=50",
 			"--election-timeout=500",
-		}, args...)...)
-		cmd.Env = []string{"PATH=" + os.Getenv("PATH"), harness.QuickExit}
-		var err error
-		m.process, err = proc.StartLogged(cmd, filepath.Join(m.dir, "log"))
-		require.NoError(t, err)
-	}
-}
-
-func (m *machine) dataDir() string { return filepath.Join(m.dir, "data") }
-
-func (m *machine) kill() {
-	if m.process != nil {
-		m.process.Kill()
+		}, args...)...))
 	}
 }
 
 func (m *machine) loseVolume(t *testing.T) {
 	t.Helper()
-	m.kill()
-	require.NoError(t, os.RemoveAll(m.dataDir()))
-}
-
-func (m *machine) log() string {
-	text, _ := os.ReadFile(filepath.Join(m.dir, "log")) // without a start there is none
-	return string(text)
+	m.member.Kill()
+	require.NoError(t, os.RemoveAll(m.dataDir))
 }
 
 // connect connects or disconnects the machine and the network.
@@ -118,7 +93,7 @@ func eventually(t *testing.T, what string, f func(context.Context) error) {
 func (m *machine) awaitLine(t *testing.T, skip int, text string) {
 	t.Helper()
 	eventually(t, m.Name+" logs "+text, func(context.Context) error {
-		if !strings.Contains(m.log()[skip:], text) {
+		if !strings.Contains(m.member.AllLogs()[skip:], text) {
 			return errors.New("it has not")
 		}
 		return nil
@@ -167,7 +142,7 @@ func (m *machine) record() (r struct {
 	Proposal  *struct{ Token string }
 	Committed bool
 }) {
-	text, err := os.ReadFile(datadir.FoundingPath(filepath.Join(m.dataDir(), "member")))
+	text, err := os.ReadFile(datadir.FoundingPath(filepath.Join(m.dataDir, "member")))
 	if err == nil {
 		_ = json.Unmarshal(text, &r) // it is replaced as a whole
 	}

@@ -120,8 +120,8 @@ func measureCondition(w *world, load *traffic, condition string) (latencies, lag
 		w.link.Throttle(128 << 10) // a tenth of the traffic
 		defer w.link.Heal()
 	case frozen:
-		require.NoError(w.t, standby.process().Signal(syscall.SIGSTOP))
-		defer standby.process().Signal(syscall.SIGCONT)
+		require.NoError(w.t, standby.Process().Signal(syscall.SIGSTOP))
+		defer standby.Process().Signal(syscall.SIGCONT)
 	case following:
 		responses := standby.client().Watch(ctx, objectPrefix, clientv3.WithPrefix())
 		go func() {

@@ -39,14 +39,13 @@ type cluster struct {
 
 // member is a member of Dolmen or etcd. A test may change program, flags and dir between starts.
 type member struct {
-	c             *cluster
-	name, address string
-	program, dir  string
-	flags         []string
+	*harness.Member
+	c            *cluster
+	address      string
+	program, dir string
+	flags        []string
 
-	runs      []*proc.Process
-	isRunning bool             // as far as the test has caused it
-	direct    *clientv3.Client // nil before the first call of client
+	direct *clientv3.Client // nil before the first call of client
 }
 
 // address returns the site's address with the last number n. Programs can listen at any of them.
@@ -63,10 +62,13 @@ func (c *cluster) other() *cluster {
 func (c *cluster) add(program string, n int, flags ...string) {
 	for range n {
 		number := len(c.members) + 1
-		c.members = append(c.members, &member{
-			c: c, name: fmt.Sprint(c.name, number), address: c.address(number),
+		m := &member{
+			c: c, address: c.address(number),
 			program: program, dir: filepath.Join(c.w.t.TempDir(), "data"), flags: slices.Clone(flags),
-		})
+		}
+		m.Member = harness.NewMember(c.w.t, fmt.Sprint(c.name, number))
+		m.Timeout = patience
+		c.members = append(c.members, m)
 	}
 }
 
@@ -94,7 +96,7 @@ func (c *cluster) standbyFlags() []string {
 // launch starts the members that do not run.
 func (c *cluster) launch() {
 	for _, m := range c.members {
-		if !m.isRunning {
+		if !m.IsRunning() {
 			m.launch()
 		}
 	}
@@ -116,7 +118,7 @@ func (c *cluster) kill() {
 }
 
 func (c *cluster) running() []*member {
-	return slices.DeleteFunc(slices.Clone(c.members), func(m *member) bool { return !m.isRunning })
+	return slices.DeleteFunc(slices.Clone(c.members), func(m *member) bool { return !m.IsRunning() })
 }
 
 func (c *cluster) urls() (urls []string) {
@@ -179,7 +181,7 @@ func (c *cluster) dolmen(args ...string) (output string) {
 func (c *cluster) awaitPages(what string, holds func(*diagnosis.SitePage) bool) {
 	c.w.t.Helper()
 	for _, m := range c.running() {
-		c.w.await(m.name+" "+what, func(ctx context.Context) error { return m.checkPage(ctx, holds) })
+		c.w.await(m.Name+" "+what, func(ctx context.Context) error { return m.checkPage(ctx, holds) })
 	}
 }
 
@@ -223,7 +225,7 @@ func (c *cluster) awaitFollowing() {
 		return p.Standby != nil && !p.Standby.NeedsCopy && p.Standby.Stopped == "" && p.Other.Role == sitestate.Primary
 	})
 	for _, m := range c.running() {
-		c.w.await(m.name+" has caught up", func(ctx context.Context) error {
+		c.w.await(m.Name+" has caught up", func(ctx context.Context) error {
 			_, err := m.client().Get(ctx, "any")
 			return err
 		})
@@ -233,9 +235,7 @@ func (c *cluster) awaitFollowing() {
 // countLogged returns how often a text occurs in the logs of all runs of all members.
 func (c *cluster) countLogged(text string) (n int) {
 	for _, m := range c.members {
-		for _, run := range m.runs {
-			n += strings.Count(run.Output.String(), text)
-		}
+		n += strings.Count(m.AllLogs(), text)
 	}
 	return n
 }
@@ -253,42 +253,31 @@ func (m *member) peerURL() string { return "http://" + m.address + ":2380" }
 func (m *member) identityFlags() []string {
 	var peers []string
 	for _, peer := range m.c.members {
-		peers = append(peers, peer.name+"="+peer.peerURL())
+		peers = append(peers, peer.Name+"="+peer.peerURL())
 	}
-	return []string{"--name=" + m.name, "--data-dir=" + m.dir, "--initial-advertise-peer-urls=" + m.peerURL(),
+	return []string{"--name=" + m.Name, "--data-dir=" + m.dir, "--initial-advertise-peer-urls=" + m.peerURL(),
 		"--initial-cluster=" + strings.Join(peers, ",")}
 }
 
 // launch starts the member without waiting. The test fails if the member ends by itself.
 func (m *member) launch() {
-	words := []string{m.program, "--listen-client-urls=" + m.url(), "--advertise-client-urls=" + m.url(),
-		"--listen-peer-urls=" + m.peerURL()}
-	words = slices.Concat(words, m.identityFlags(), m.c.w.serverFlags, m.flags)
-	cmd := m.c.network.Command(context.Background(), words...)
-	cmd.Env = proc.PlainEnvironment()
-	m.runs, m.isRunning = append(m.runs, harness.StartProcess(m.c.w.t, cmd)), true
-	m.c.w.t.Cleanup(m.kill)
+	words := slices.Concat([]string{m.program}, harness.URLFlags(m.url(), m.peerURL()), m.identityFlags(),
+		m.c.w.serverFlags, m.flags)
+	m.Launch(m.c.network.Command(context.Background(), words...))
+	m.c.w.t.Cleanup(m.kill) // before the clean-up of what the test has prepared for this start
 }
-
-// process returns the current or last run.
-func (m *member) process() *proc.Process { return m.runs[len(m.runs)-1] }
 
 // awaitLog waits until the current run has logged a text.
 func (m *member) awaitLog(text string) {
 	m.c.w.t.Helper()
-	_, err := m.process().AwaitText(patience, text)
-	require.NoError(m.c.w.t, err, "%s has not logged %q", m.name, text)
+	require.NoError(m.c.w.t, m.AwaitLog(text), "%s has not logged %q", m.Name, text)
 }
 
 func (m *member) kill() {
-	if !m.isRunning {
-		return
+	if last, died := m.Died(); died {
+		m.c.w.t.Errorf("%s has ended by itself:\n%s", m.Name, last)
 	}
-	if m.process().HasEnded() {
-		m.c.w.t.Errorf("%s has ended by itself", m.name)
-	}
-	m.process().Kill()
-	m.isRunning = false
+	m.Kill()
 }
 
 // client returns a client of only this member.
@@ -321,7 +310,7 @@ func (m *member) checkPage(ctx context.Context, holds func(*diagnosis.SitePage) 
 	}
 	if page.Site == nil || !holds(page.Site) {
 		text, _ := json.Marshal(page.Site)
-		return fmt.Errorf("the page of %s is %s", m.name, text)
+		return fmt.Errorf("the page of %s is %s", m.Name, text)
 	}
 	return nil
 }

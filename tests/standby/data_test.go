@@ -72,7 +72,7 @@ func (m *member) readContents(ctx context.Context) (*contents, error) {
 func (c *cluster) contents() (data *contents) {
 	c.w.t.Helper()
 	leader := c.leader()
-	c.w.await(leader.name+" tells its data", func(ctx context.Context) (err error) {
+	c.w.await(leader.Name+" tells its data", func(ctx context.Context) (err error) {
 		data, err = leader.readContents(ctx)
 		return err
 	})
@@ -85,14 +85,14 @@ func (c *cluster) awaitEqual() {
 	c.awaitFollowing()
 	source := c.other().leader()
 	for _, m := range c.running() {
-		c.w.await(m.name+" equals its source", func(ctx context.Context) error {
+		c.w.await(m.Name+" equals its source", func(ctx context.Context) error {
 			want, err := source.readContents(ctx)
 			if err != nil {
 				return err
 			}
 			got, err := m.readContents(ctx)
 			if err == nil && !reflect.DeepEqual(want, got) {
-				err = fmt.Errorf("\n%s has %+v\n%s has %+v", source.name, want, m.name, got)
+				err = fmt.Errorf("\n%s has %+v\n%s has %+v", source.Name, want, m.Name, got)
 			}
 			return err
 		})
@@ -186,7 +186,7 @@ func (c *cluster) requireRefusal(text string) {
 	c.w.t.Helper()
 	for _, m := range c.running() {
 		_, err := m.client().Put(c.w.t.Context(), "refused", "v")
-		require.ErrorContains(c.w.t, err, text, m.name)
+		require.ErrorContains(c.w.t, err, text, m.Name)
 	}
 }
 

@@ -92,7 +92,7 @@ func (m *member) metric(name string) (float64, error) {
 	page, err := io.ReadAll(response.Body)
 	found := regexp.MustCompile(`\n` + name + ` (\S+)`).FindSubmatch(page)
 	if err != nil || found == nil {
-		return 0, errors.Join(fmt.Errorf("%s does not tell %s", m.name, name), err)
+		return 0, errors.Join(fmt.Errorf("%s does not tell %s", m.Name, name), err)
 	}
 	return strconv.ParseFloat(string(found[1]), 64)
 }

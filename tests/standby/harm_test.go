@@ -232,7 +232,7 @@ func TestFrozenInCopyWithoutGateway(t *testing.T) {
 		e.b.launch()
 		e.b.awaitCopyStep("fetched")
 		standby := e.b.members[0]
-		require.NoError(t, standby.process().Signal(syscall.SIGSTOP))
+		require.NoError(t, standby.Process().Signal(syscall.SIGSTOP))
 		require.Equal(t, closed, e.source().mustMetric(closedSnapshotsMetric))
 
 		ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute)
@@ -240,8 +240,7 @@ func TestFrozenInCopyWithoutGateway(t *testing.T) {
 		_, err := e.source().client.Defragment(ctx, e.a.members[0].url())
 		require.NoError(t, err)
 
-		require.ErrorContains(t, standby.process().Wait(), "signal: killed")
-		standby.isRunning = false
+		require.ErrorContains(t, standby.Wait(), "signal: killed")
 		e.link.Heal()
 		e.b.start()
 		e.b.awaitEqual()
@@ -276,7 +275,7 @@ func TestSmallBacklog(t *testing.T) {
 		e.b.awaitFollowing()
 		e.source().awaitMetric(watchesMetric, 1)
 
-		standby := e.b.members[0].process()
+		standby := e.b.members[0].Process()
 		require.NoError(t, standby.Signal(syscall.SIGSTOP))
 		e.source().awaitMetric(watchesMetric, 0)
 		e.write("/small/", 21_000, 1, 10)

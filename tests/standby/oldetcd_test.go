@@ -89,7 +89,7 @@ func TestBalancerMovesClientsOfEtcd(t *testing.T) {
 			awaitSite := func(c *cluster) {
 				w.await("the client is at "+c.name, func(ctx context.Context) error {
 					members, err := client.MemberList(ctx)
-					if err == nil && members.Members[0].Name != c.members[0].name {
+					if err == nil && members.Members[0].Name != c.members[0].Name {
 						err = errors.New("it is at the other site")
 					}
 					return err

@@ -65,16 +65,13 @@ func takeOverInPartition(c *cluster) {
 // starts that member again.
 func requireRefusedDirectory(c *cluster, program string) {
 	// After a kill, the program could also fail because it has to apply an entry of the site.
-	require.NoError(c.w.t, c.members[0].process().Stop(patience))
-	c.members[0].isRunning = false
+	c.members[0].Stop()
 
 	old := *c.members[0]
-	old.program, old.flags, old.runs = program, nil, nil
+	old.Member, old.program, old.flags = harness.NewMember(c.w.t, old.Name), program, nil
 	old.launch()
-	old.isRunning = false
-	_, err := old.process().AwaitText(patience, harness.ReadyLine)
-	require.ErrorContains(c.w.t, err, "exit status 1")
-	require.Contains(c.w.t, old.process().Output.String(), "format 3")
+	require.ErrorContains(c.w.t, old.Await(), "exit status 1")
+	require.Contains(c.w.t, old.Log(), "format 3")
 	c.start()
 }
 
@@ -91,7 +88,7 @@ func checkMixedSource(t *testing.T, older string) {
 	const obstacle = "without standbys"
 	_, err := w.b.tryDolmen("cluster", "take-over", "--yes")
 	require.ErrorContains(t, err, obstacle)
-	require.ErrorContains(t, err, w.a.members[0].name)
+	require.ErrorContains(t, err, w.a.members[0].Name)
 	w.a.churn()
 	w.b.awaitEqual()
 
