@@ -10,6 +10,8 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 const (
@@ -32,16 +34,6 @@ func connect(user string, endpoints ...string) (*clientv3.Client, error) {
 		DialKeepAliveTime:    time.Second,
 		DialKeepAliveTimeout: 2 * time.Second,
 	})
-}
-
-// pause waits for a while, or until ctx ends.
-func pause(ctx context.Context, d time.Duration) {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-	case <-timer.C:
-	}
 }
 
 // load changes the data of a cluster in all ways. A seed chooses its requests, and their timing
@@ -75,7 +67,7 @@ func (l *load) run(ctx context.Context, seed uint64) {
 				call, cancel := context.WithTimeout(ctx, requestTimeout)
 				_ = step(call, rng) // members are killed meanwhile
 				cancel()
-				pause(ctx, rand.N(longest))
+				deadline.Sleep(ctx, rand.N(longest))
 			}
 		})
 	}

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 // change is one change of a key. A deletion has only the key and the revision.
@@ -70,7 +72,7 @@ func newRecorder(client *clientv3.Client) *recorder {
 func (r *recorder) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		r.watch(ctx)
-		pause(ctx, 50*time.Millisecond)
+		deadline.Sleep(ctx, 50*time.Millisecond)
 	}
 }
 

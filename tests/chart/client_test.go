@@ -15,6 +15,8 @@ import (
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 // writeInterval is the time between two writes of the client.
@@ -45,7 +47,7 @@ func startClient(t *testing.T, namespace string, secure *tls.Config) *client {
 func (c *client) write(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; {
 		conn, err := clientv3.New(c.config)
-		for ; err == nil; pause(ctx, writeInterval) {
+		for ; err == nil; deadline.Sleep(ctx, writeInterval) {
 			n++
 			err = c.put(ctx, conn, fmt.Sprintf("/keys/%06d", n))
 		}

@@ -3,7 +3,6 @@
 package chart
 
 import (
-	"context"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -13,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
@@ -48,18 +48,10 @@ func readText(t *testing.T, path string) string {
 	return string(text)
 }
 
-// pause waits for a time, or until ctx ends.
-func pause(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
-}
-
 // await calls check until it succeeds.
 func await(t *testing.T, what string, check func() error) {
 	t.Helper()
-	for began := time.Now(); ; pause(t.Context(), 300*time.Millisecond) {
+	for began := time.Now(); ; deadline.Sleep(t.Context(), 300*time.Millisecond) {
 		err := check()
 		if err == nil {
 			return

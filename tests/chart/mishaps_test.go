@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 	core "k8s.io/api/core/v1"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
@@ -356,7 +357,7 @@ func undoFromBackup(s *shop) {
 	s.compact(s.t)
 	s.restartMember()
 	s.compact(s.t)
-	pause(s.t.Context(), 5*time.Second) // the member archives within seconds
+	deadline.Sleep(s.t.Context(), 5*time.Second) // the member archives within seconds
 
 	s.follow(s.fail(s.undoNamespace()...), "backup may have it")
 	s.requireObjects()
@@ -534,7 +535,7 @@ func undoEncrypted(s *shop, isLate bool) {
 		s.finish(undo, 0)
 	}
 
-	pause(s.t.Context(), 30*time.Second)
+	deadline.Sleep(s.t.Context(), 30*time.Second)
 	objects := s.readObjects()
 	delete(objects, s.path("configmaps/kube-root-ca.crt"))
 	require.Equal(s.t, s.expected, objects)
@@ -544,7 +545,7 @@ func undoEncrypted(s *shop, isLate bool) {
 // undoInOtherStore: the undo names the kind that its store lacks.
 func undoInOtherStore(s *shop) {
 	s.add("configmaps/settings", object{"data": object{"color": "red"}})
-	pause(s.t.Context(), 5*time.Second) // stores agree on times only to within seconds
+	deadline.Sleep(s.t.Context(), 5*time.Second) // stores agree on times only to within seconds
 	s.remove(s.path(""))
 
 	line := s.findCommands(s.dolmen(s.undoNamespace()...), "ConfigMap.*: this store has no object")[0]

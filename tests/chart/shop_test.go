@@ -16,6 +16,8 @@ import (
 	discovery "k8s.io/api/discovery/v1"
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/types"
+
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 const (
@@ -187,7 +189,7 @@ func (s *shop) checkReady() error {
 	pods := itemsOf[core.Pod](s, "pods")
 	isDown := func(p core.Pod) bool { return p.Status.Phase != core.PodRunning || p.DeletionTimestamp != nil }
 	if len(pods) != s.pods || slices.ContainsFunc(pods, isDown) {
-		pause(s.t.Context(), time.Second) // many shops wait at once
+		deadline.Sleep(s.t.Context(), time.Second) // many shops wait at once
 		return expect(false, "%d of %d pods run", len(slices.DeleteFunc(pods, isDown)), s.pods)
 	}
 
@@ -235,7 +237,7 @@ func (s *shop) awaitGone(path string) {
 // before a repair loop can hide a fault, and checks everything a minute later.
 func (s *shop) requireWhole() {
 	s.requireAllocated()
-	pause(s.t.Context(), leakAge)
+	deadline.Sleep(s.t.Context(), leakAge)
 
 	objects := s.readObjects()
 	require.ElementsMatch(s.t, slices.Collect(maps.Keys(s.expected)), slices.Collect(maps.Keys(objects)))

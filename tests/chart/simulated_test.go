@@ -13,6 +13,8 @@ import (
 
 	core "k8s.io/api/core/v1"
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 // This file simulates what surrounds a control plane: nodes, a provider of volumes, and an
@@ -91,7 +93,7 @@ func (c *controlPlane) insist(objectPath, method, path string, body any) {
 		if errors.Is(c.call(http.MethodGet, objectPath, nil, nil), errNotFound) {
 			return
 		}
-		pause(c.t.Context(), time.Second)
+		deadline.Sleep(c.t.Context(), time.Second)
 	}
 }
 

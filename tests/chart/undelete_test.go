@@ -18,6 +18,7 @@ import (
 	core "k8s.io/api/core/v1"
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/tests/harness"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
@@ -188,7 +189,7 @@ func undoAfterKill(s *shop) {
 	s.finish(undo, proc.Killed)
 	require.ErrorIs(s.t, s.call(http.MethodGet, s.path(""), nil, nil), errNotFound, "the kill came too late")
 
-	pause(s.t.Context(), 10*time.Second) // the controllers work on half a namespace
+	deadline.Sleep(s.t.Context(), 10*time.Second) // the controllers work on half a namespace
 	s.dolmen(s.undoNamespace()...)
 	s.requireWhole()
 	s.requireVolume(volume)
@@ -259,7 +260,7 @@ func undoKind(s *shop) {
 	s.remove(definitionsPath + "/widgets." + s.group)
 	s.awaitCollected()
 	s.remove(s.path("configmaps/unwanted"))
-	pause(s.t.Context(), 35*time.Second) // the garbage collector stops watching the kind within 30 s
+	deadline.Sleep(s.t.Context(), 35*time.Second) // the garbage collector stops watching the kind within 30 s
 
 	for _, command := range []string{"diff", "history"} {
 		out := s.dolmen(command, "--kind", "widgets."+s.group)
@@ -302,7 +303,7 @@ func raceForAddresses(s *shop) {
 	for i := range 3 {
 		s.add(fmt.Sprint("services/web-", i), object{"spec": s.newService()})
 	}
-	pause(s.t.Context(), leakAge)
+	deadline.Sleep(s.t.Context(), leakAge)
 	s.settle()
 	s.remove(s.path(""))
 

@@ -4,14 +4,11 @@ package kubeadm
 
 import (
 	"context"
-	"fmt"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
 	"slices"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
@@ -19,6 +16,8 @@ import (
 	core "k8s.io/api/core/v1"
 	"sigs.k8s.io/yaml"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/tests/harness/kubelet"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
@@ -65,50 +64,48 @@ func (n *node) runKubelet() {
 		go func() {
 			defer terminate()
 			for ctx.Err() == nil && n.read(manifestPath) == p.manifest {
-				pause(ctx, poll)
+				deadline.Sleep(ctx, poll)
 			}
 		}()
-		for _, c := range slices.Concat(p.Spec.InitContainers, p.Spec.Containers) {
-			n.runContainer(ctx, p, c)
+		if p.manifest != "" {
+			n.runPod(ctx, p)
 		}
 		<-ctx.Done()
 	}
 }
 
-// runContainer restarts a container until ctx ends, or until an init container succeeds.
-func (n *node) runContainer(ctx context.Context, p *pod, c core.Container) {
+// runPod runs the containers of a pod until ctx ends. The test fails if one is stopped because of a
+// probe.
+func (n *node) runPod(ctx context.Context, p *pod) {
 	log, err := os.OpenFile(n.disk+"/log", os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	if !assert.NoError(n.t, err) {
 		return
 	}
 	defer log.Close()
 
-	for ; ctx.Err() == nil; pause(ctx, restartDelay) {
-		cmd := n.command(ctx, p, c)
+	start := func(c core.Container) (*proc.Process, error) {
+		cmd := n.command(p, c)
 		cmd.Stdout, cmd.Stderr = log, log
-		process, err := proc.Start(cmd)
-		if err != nil {
-			fmt.Fprintln(log, "kubelet:", err)
-			continue
-		}
-		p.process.Store(process)
-
-		isInit := c.Name != p.Spec.Containers[0].Name
-		if !isInit {
-			n.supervise(process.WhileRunning(context.Background()), p, c)
-		}
-		status := process.ExitStatus()
-
-		fmt.Fprintf(log, "kubelet: %s of %s has ended: exit status %d\n", c.Name, c.Image, status)
-		if ctx.Err() != nil || isInit && status == 0 {
-			return
-		}
-		p.failures.Add(1)
+		return proc.Start(cmd)
 	}
+	report := func(s kubelet.Status) {
+		p.process.Store(s.Process)
+		p.isReady.Store(s.Container.Ready)
+		if s.IsRestarting() {
+			p.failures.Add(1)
+		}
+		if s.FailedProbe != nil {
+			n.t.Errorf("%s fails the probe %s", n.Name, s.FailedProbe.HTTPGet.Path)
+		}
+	}
+	client := &http.Client{Transport: &http.Transport{DialContext: n.Network().Dial, DisableKeepAlives: true}}
+	(&kubelet.Pod{
+		Spec: p.Spec, Client: client, RestartDelay: restartDelay, Log: log, Start: start, Report: report,
+	}).Run(ctx)
 }
 
 // command returns the command for a container, which sees only its image and its volumes.
-func (n *node) command(ctx context.Context, p *pod, c core.Container) *exec.Cmd {
+func (n *node) command(p *pod, c core.Container) *exec.Cmd {
 	var volumes []string
 	for _, dir := range []string{"/lib", "/lib64"} { // the programs of the tests are not linked statically
 		if _, err := os.Stat(dir); err == nil {
@@ -120,48 +117,8 @@ func (n *node) command(ctx context.Context, p *pod, c core.Container) *exec.Cmd 
 		volumes = append(volumes, n.disk+p.Spec.Volumes[i].HostPath.Path+":"+mount.MountPath)
 	}
 
-	cmd := site.Container{
+	return site.Container{
 		Network: n.Network(), Image: imageRoot(c.Image), Scratch: scratch, Volumes: volumes,
 		Env: []string{"PATH=/usr/local/bin"},
-	}.Command(ctx, slices.Concat(c.Command, c.Args)...)
-	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
-	cmd.WaitDelay = core.DefaultTerminationGracePeriodSeconds * time.Second
-	return cmd
-}
-
-// supervise probes a container until ctx ends. The test fails if the kubelet would kill it.
-func (n *node) supervise(ctx context.Context, p *pod, c core.Container) {
-	defer p.isReady.Store(false)
-	for vital, lived := c.StartupProbe, time.Now(); ctx.Err() == nil; pause(ctx, poll) {
-		isAlive := n.probe(ctx, c, vital)
-		if isAlive {
-			vital, lived = c.LivenessProbe, time.Now()
-		} else if time.Since(lived) > time.Duration(vital.PeriodSeconds*vital.FailureThreshold)*time.Second {
-			n.t.Errorf("%s fails the probe %s", n.Name, vital.HTTPGet.Path)
-			return
-		}
-		p.isReady.Store(isAlive && n.probe(ctx, c, c.ReadinessProbe))
-	}
-}
-
-// probe reports whether a probe succeeds.
-func (n *node) probe(ctx context.Context, c core.Container, probe *core.Probe) bool {
-	get := probe.HTTPGet
-	i := slices.IndexFunc(c.Ports, func(p core.ContainerPort) bool { return p.Name == get.Port.StrVal })
-	url := fmt.Sprintf("http://%s%s", net.JoinHostPort(get.Host, fmt.Sprint(c.Ports[i].ContainerPort)), get.Path)
-
-	client := http.Client{
-		Transport: &http.Transport{DialContext: n.Network().Dial, DisableKeepAlives: true},
-		Timeout:   time.Duration(probe.TimeoutSeconds) * time.Second,
-	}
-	request, _ := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
-	response, err := client.Do(request)
-	return err == nil && response.Body.Close() == nil && response.StatusCode < http.StatusBadRequest
-}
-
-func pause(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
+	}.Command(context.Background(), slices.Concat(c.Command, c.Args)...)
 }

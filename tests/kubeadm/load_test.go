@@ -13,6 +13,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 const (
@@ -43,9 +45,9 @@ func (c *cluster) age() {
 
 // write writes new keys at a member until the test ends. Writes fail while members are down.
 func (c *cluster) write(n *node) {
-	for ; c.t.Context().Err() == nil; pause(c.t.Context(), writeInterval) {
+	for ; c.t.Context().Err() == nil; deadline.Sleep(c.t.Context(), writeInterval) {
 		_ = n.use(func(ctx context.Context, client *clientv3.Client) (err error) {
-			for ; err == nil; pause(ctx, writeInterval) {
+			for ; err == nil; deadline.Sleep(ctx, writeInterval) {
 				err = c.put(ctx, client)
 			}
 			return err
