@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.etcd.io/etcd/client/v3/leasing"
@@ -24,19 +25,24 @@ import (
 
 const testDeadline = time.Minute
 
+func clientOf(t *testing.T, endpoints ...string) *clientv3.Client {
+	t.Helper()
+	c, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: testDeadline, Logger: zap.NewNop()})
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = c.Close() }) // the member may be gone
+	return c
+}
+
+func testContext(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), testDeadline)
+	t.Cleanup(cancel)
+	return ctx
+}
+
 // newClient returns a client of the server and a context that bounds the test.
 func newClient(t *testing.T, endpoint string) (*clientv3.Client, context.Context) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), testDeadline)
-	t.Cleanup(cancel)
-	c, err := clientv3.New(clientv3.Config{
-		Endpoints:   []string{endpoint},
-		DialTimeout: 5 * time.Second,
-		Logger:      zap.NewNop(),
-	})
-	must(t, err)
-	t.Cleanup(func() { c.Close() })
-	return c, ctx
+	return clientOf(t, endpoint), testContext(t)
 }
 
 // start starts a server and returns its endpoint: ours inside this process, where the race detector

@@ -1,82 +1,16 @@
 package integration
 
 import (
-	"context"
-	"fmt"
 	"os/exec"
 	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
-
-func clientOf(t *testing.T, endpoints ...string) *clientv3.Client {
-	t.Helper()
-	c, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: testDeadline, Logger: zap.NewNop()})
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = c.Close() }) // the member may be gone
-	return c
-}
-
-func testContext(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(t.Context(), testDeadline)
-	t.Cleanup(cancel)
-	return ctx
-}
-
-// TestForceNewClusterOfEtcd: of three members of etcd's one is left, which becomes one of ours and
-// the only one of its cluster. It holds what etcd held, and stays alone.
-func TestForceNewClusterOfEtcd(t *testing.T) {
-	theirs := harness.StartCluster(t, harness.Etcd, 3, harness.ClusterOptions{Options: harness.Options{NoFsync: true}})
-	c := clientOf(t, theirs.Endpoints()...)
-	for i := range 50 {
-		_, err := c.Put(testContext(t), fmt.Sprintf("k%d", i%20), fmt.Sprint(i))
-		require.NoError(t, err)
-	}
-	lease, err := c.Grant(testContext(t), 600)
-	require.NoError(t, err)
-	_, err = c.Put(testContext(t), "leased", "v", clientv3.WithLease(lease.ID))
-	require.NoError(t, err)
-	survivor := theirs.Members[0]
-	// A linearizable read there waits until it has all of it.
-	_, err = clientOf(t, survivor.Endpoint()).Get(testContext(t), "leased")
-	require.NoError(t, err)
-	want, err := c.HashKV(testContext(t), survivor.Endpoint(), 0)
-	require.NoError(t, err)
-	theirs.Members[1].Kill()
-	theirs.Members[2].Kill()
-	// Stopped well, for a member that is killed may not know of its last entries that they are
-	// committed.
-	survivor.Stop()
-
-	ours := harness.Start(t, harness.Dolmen,
-		harness.Options{NoFsync: true, DataDir: survivor.DataDir, Args: []string{"--force-new-cluster"}})
-	check := func(endpoint string) {
-		t.Helper()
-		c := clientOf(t, endpoint)
-		got, err := c.HashKV(testContext(t), endpoint, want.HashRevision)
-		require.NoError(t, err)
-		require.Equal(t, []any{want.Hash, want.HashRevision, want.CompactRevision},
-			[]any{got.Hash, got.HashRevision, got.CompactRevision})
-		members, err := c.MemberList(testContext(t))
-		require.NoError(t, err)
-		require.Len(t, members.Members, 1)
-		left, err := c.TimeToLive(testContext(t), lease.ID, clientv3.WithAttachedKeys())
-		require.NoError(t, err)
-		require.Equal(t, [][]byte{[]byte("leased")}, left.Keys)
-		_, err = c.Put(testContext(t), "alone", "v")
-		require.NoError(t, err)
-	}
-	check(ours.Endpoint())
-	ours.Stop()
-	again := harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true, DataDir: survivor.DataDir})
-	check(again.Endpoint())
-}
 
 // TestDiscoveryThrough: three members find each other through a member of each kind, and one more
 // is too late.

@@ -35,6 +35,16 @@ func runTool(t *testing.T, args ...string) (string, int) {
 	return out.String(), cmd.ProcessState.ExitCode()
 }
 
+// mustRunDolmen runs a command that has to succeed, and returns both of its outputs.
+func mustRunDolmen(t *testing.T, args ...string) string {
+	t.Helper()
+	program, err := harness.DolmenPath()
+	require.NoError(t, err)
+	out, err := exec.CommandContext(t.Context(), program, args...).CombinedOutput()
+	require.NoError(t, err, "%v: %s", args, out)
+	return string(out)
+}
+
 // TestToolsOnData looks at the data of etcd and of ours, on each engine: while the member runs,
 // after it was stopped, and after it was killed.
 func TestToolsOnData(t *testing.T) {

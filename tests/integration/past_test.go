@@ -11,10 +11,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-
-	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/client/v3/concurrency"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
@@ -154,4 +154,42 @@ func TestPastTools(t *testing.T) {
 					"the cluster has its history from revision %d on\nIf the cluster has a continuous backup, add its target", got.Header.Revision))
 		})
 	}
+}
+
+// An undo neither revives a released lock nor deletes a held one.
+func TestUndoLeavesLocks(t *testing.T) {
+	t.Parallel()
+	m := harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true})
+	client := clientOf(t, m.Endpoint())
+	lock := func() *concurrency.Mutex {
+		session, err := concurrency.NewSession(client)
+		require.NoError(t, err)
+		t.Cleanup(session.Orphan)
+		mutex := concurrency.NewMutex(session, "/app/lock")
+		require.NoError(t, mutex.Lock(testContext(t)))
+		return mutex
+	}
+
+	first := lock()
+	released := first.Key()
+	good, err := client.Put(testContext(t), "/app/color", "red")
+	require.NoError(t, err)
+	require.NoError(t, first.Unlock(testContext(t)))
+	held := lock().Key()
+	_, err = client.Put(testContext(t), "/app/color", "blue")
+	require.NoError(t, err)
+
+	undo := []string{"undo", "--endpoints=" + m.Endpoint(), "--prefix=/app/",
+		fmt.Sprint("--to=", good.Header.Revision), "--yes"}
+	out := mustRunDolmen(t, undo...)
+	locks, err := client.Get(testContext(t), "/app/lock", clientv3.WithPrefix())
+	require.NoError(t, err)
+	require.Len(t, locks.Kvs, 1)
+	require.Equal(t, held, string(locks.Kvs[0].Key))
+	require.Equal(t, 2, strings.Count(out, "skipped: it belongs to the owner of its lease"), out)
+	require.Contains(t, out, "Restored 1 and deleted 0 keys")
+
+	out = mustRunDolmen(t, append(undo, "--include-leased")...)
+	require.Contains(t, out, "+ "+released+"  0 B  with lease ")
+	require.Contains(t, out, "- "+held+"  0 B  taken from the owner of lease ")
 }

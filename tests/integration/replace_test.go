@@ -129,3 +129,25 @@ func TestReplaceBesideEtcd(t *testing.T) {
 	_, err := pb.NewKVClient(c.Members[0].Dial()).Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 	require.NoError(t, err, "two of three members are a majority")
 }
+
+// TestPromoteAndRemove: a typing error gives no learner a vote. A removal of two members goes on
+// although its only endpoint is the one that is removed first.
+func TestPromoteAndRemove(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, harness.Dolmen, 2, harness.ClusterOptions{})
+	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
+	i, peer := c.PrepareMember()
+	o.eventually("dolmen ctl member add m2 --learner --peer-urls="+peer+" "+o.flags, "added")
+	c.Restart(i)
+
+	out, err := o.run("dolmen cluster replace nosuchname " + o.flags)
+	require.Error(t, err, out)
+	require.Contains(t, out, `no member is called "nosuchname"`)
+	require.Contains(t, o.must("dolmen ctl member list "+o.flags), ", true\n")
+	require.Contains(t, o.must("dolmen cluster replace m2 "+o.flags), "has the vote")
+
+	require.Contains(t, o.must("dolmen cluster remove m1 m2 --endpoints="+c.Endpoints()[1]), "Removed m1, m2")
+	c.MarkRemoved(1)
+	c.MarkRemoved(2)
+	o.awaitProblems(o.flags)
+}

@@ -275,33 +275,6 @@ func TestSnapshotOfMemberBehind(t *testing.T) {
 	o.must(etcdctl + save(2))
 }
 
-// TestReplaceUnknownName: a typing error gives no learner a vote.
-func TestReplaceUnknownName(t *testing.T) {
-	t.Parallel()
-	c := harness.StartCluster(t, harness.Dolmen, 2, harness.ClusterOptions{})
-	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
-	i, peer := c.PrepareMember()
-	o.eventually("dolmen ctl member add m2 --learner --peer-urls="+peer+" "+o.flags, "added")
-	c.Restart(i)
-
-	out, err := o.run("dolmen cluster replace nosuchname " + o.flags)
-	require.Error(t, err, out)
-	require.Contains(t, out, `no member is called "nosuchname"`)
-	require.Contains(t, o.must("dolmen ctl member list "+o.flags), ", true\n")
-	require.Contains(t, o.must("dolmen cluster replace m2 "+o.flags), "has the vote")
-}
-
-// TestRemoveThroughRemovedMember: the only endpoint is the member that is removed first.
-func TestRemoveThroughRemovedMember(t *testing.T) {
-	t.Parallel()
-	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{})
-	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
-	require.Contains(t, o.must("dolmen cluster remove m1 m2 --endpoints="+c.Endpoints()[1]), "Removed m1, m2")
-	c.MarkRemoved(1)
-	c.MarkRemoved(2)
-	o.awaitProblems(o.flags)
-}
-
 // TestStatusWithHTTPURLs: a member that serves gRPC and HTTP at separate URLs is healthy at each.
 func TestStatusWithHTTPURLs(t *testing.T) {
 	t.Parallel()

@@ -6,9 +6,12 @@ ROCKSDB_NODE := '^Test(ThreeMembers|StopUnderLoad|Quota|TakeOver)$$/rocksdb'
 INTEGRATION_PART := '^Test(STM|Leasing|ClientWatchResumes|UsersAtOnce)$$'
 COMPAT_PART := '^Test(Random|HashKV|Compact|Defragment|WatchCompacted)$$'
 
-# What `make test-race` runs in each of the three modules: packages, and flags of go test.
+# The slow tests that stop, force and restore members, as flags of go test.
+RECOVERY_TESTS := -tags "outages,$$(../.ci/rocksdb)" ./integration -run '^TestRecovery'
+
+# What `make test-race` runs in each of the three modules, besides RECOVERY_TESTS: packages, and flags of go test.
 RACE_PRODUCT ?= ./...
-RACE_PROCESSES ?= ./integration ./interchange ./recovery ./robustness
+RACE_PROCESSES ?= ./integration ./interchange ./robustness
 RACE_BENCH ?= ./...
 
 # Fuzzing time for each fuzz test.
@@ -44,7 +47,8 @@ test-long: ## other engines, moves from etcd and back, killed and stalled member
 		$(GO) test -tags $$tags -timeout 15m ./internal/testkit/metamorphic -run '^TestSeeds$$' -args -seeds 5; }
 	$(GO) test -timeout 5m ./internal/server -run '^TestStalledReaders$$'
 	$(GO) test -timeout 5m ./internal/server -run '^TestGreedyTenant$$' -args -tenant-seed=2 -tenant-rounds=40
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -timeout 15m ./interchange ./migrate ./recovery ./robustness ./bigdata
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -timeout 15m ./interchange ./migrate ./robustness ./bigdata
+	cd tests && $(GO) test -timeout 15m $(RECOVERY_TESTS)
 	@set -e; tags=$$(.ci/rocksdb); for engine in $(filter-out pebble,$(ENGINES)) $$tags; do \
 		echo "a part of the integration and comparing tests, our engine is $$engine; the first on grpc-go"; cd tests; \
 		DOLMEN_TEST_TRANSPORT=grpc-go DOLMEN_TEST_ENGINE=$$engine \
@@ -54,7 +58,8 @@ test-long: ## other engines, moves from etcd and back, killed and stalled member
 
 test-race: ## the short tests of the product and those with clients and clusters of processes under the race detector; about an hour
 	$(GO) test -race -tags overwrite -short -p 3 -timeout 30m $(RACE_PRODUCT)
-	cd tests && $(GO) test -race -short -tags "$$(../.ci/rocksdb)" -timeout 30m $(RACE_PROCESSES)
+	$(if $(RACE_PROCESSES),cd tests && $(GO) test -race -short -tags "$$(../.ci/rocksdb)" -timeout 30m $(RACE_PROCESSES))
+	cd tests && $(GO) test -race -short -timeout 30m $(RECOVERY_TESTS)
 	cd bench && $(GO) test -race -timeout 15m $(RACE_BENCH)
 
 test-asan: ## the rocksdb engine under the address sanitizer, which also finds what is never freed

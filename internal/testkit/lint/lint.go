@@ -167,8 +167,8 @@ func exceptions() map[string]string {
 		"compat/target.go:target.agreeOnLeader":                        "polls a condition",
 		"leases/leases_test.go:TestManyLeases":                         "paces the changes of the leader",
 		"operator/operator_test.go:poll":                               "polls a condition",
-		"recovery/flags_test.go:TestNewClusterInPlace":                 "staggers the starts of members",
-		"recovery/lostdata_test.go:TestLostDataWhileAnotherMemberLags": "staggers the starts of members",
+		"integration/recovery_flags_test.go:TestRecoveryWithEmptyDisk": "staggers the starts of members",
+		"integration/recovery_lostdata_test.go:TestRecoveryOfLostData": "staggers the starts of members",
 	}
 }
 

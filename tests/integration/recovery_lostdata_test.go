@@ -1,4 +1,6 @@
-package recovery
+//go:build outages
+
+package integration
 
 import (
 	"encoding/json"
@@ -13,11 +15,11 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestLostDataWhileAnotherMemberLags loses the data of one of three members. Another one lacks the
+// TestRecoveryOfLostData loses the data of one of three members. Another one lacks the
 // last writes, and the third, which has them, restarts. The member without data is started with its
 // old flags, so that it is the majority together with the one that lags. etcd loses the writes in
 // some rounds, so it does not run beside ours.
-func TestLostDataWhileAnotherMemberLags(t *testing.T) {
+func TestRecoveryOfLostData(t *testing.T) {
 	rounds := 20
 	if testing.Short() {
 		rounds = 2
@@ -25,11 +27,11 @@ func TestLostDataWhileAnotherMemberLags(t *testing.T) {
 	for round := range rounds {
 		t.Run(fmt.Sprint(round), func(t *testing.T) {
 			c := harness.StartCluster(t, harness.SubjectKind(), 3, harness.ClusterOptions{})
-			writeKeys(t, connect(t, c.Endpoints()...), "before", 3)
+			writeKeys(t, clientOf(t, c.Endpoints()...), "before", 3)
 			lags, lost, keeps := round%3, (round+1)%3, (round+2)%3
 			c.Members[lags].Kill()
 			awaitLeader(t, c, lost, keeps)
-			writeKeys(t, connect(t, c.Members[keeps].Endpoint()), "k", 3)
+			writeKeys(t, clientOf(t, c.Members[keeps].Endpoint()), "k", 3)
 			c.Members[lost].Kill()
 			c.Members[keeps].Kill()
 			require.NoError(t, os.RemoveAll(c.Members[lost].DataDir))
@@ -50,19 +52,19 @@ func TestLostDataWhileAnotherMemberLags(t *testing.T) {
 			require.Contains(t, c.Members[lost].Log(), "has already been bootstrapped")
 			for _, m := range []int{lags, keeps} {
 				c.AwaitReady(m)
-				requireKeys(t, connect(t, c.Members[m].Endpoint()), "k", 3)
+				requireKeys(t, clientOf(t, c.Members[m].Endpoint()), "k", 3)
 			}
 		})
 	}
 }
 
-// TestFirstAnswerAfterAKill kills a member and asks for its members from before its next start on.
-// The first answer must have all of them, and show that they have run: a member that has lost its
-// data goes by it.
-func TestFirstAnswerAfterAKill(t *testing.T) {
+// TestRecoveryFirstAnswerAfterAKill kills a member and asks for its members from before its next
+// start on. The first answer must have all of them, and show that they have run: a member that has
+// lost its data goes by it.
+func TestRecoveryFirstAnswerAfterAKill(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		c := harness.StartCluster(t, kind, 2, harness.ClusterOptions{})
-		writeKeys(t, connect(t, c.Endpoints()...), "k", 1000)
+		writeKeys(t, clientOf(t, c.Endpoints()...), "k", 1000)
 		client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
 		m := c.Members[0]
 		for range 5 {
@@ -78,7 +80,7 @@ func TestFirstAnswerAfterAKill(t *testing.T) {
 				}
 				defer res.Body.Close()
 				return res.StatusCode == http.StatusOK && json.NewDecoder(res.Body).Decode(&members) == nil
-			}, testTimeout, time.Millisecond)
+			}, testDeadline, time.Millisecond)
 			require.Len(t, members, 2)
 			for _, member := range members {
 				require.NotEmpty(t, member.ClientURLs)

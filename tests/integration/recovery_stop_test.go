@@ -1,4 +1,6 @@
-package recovery
+//go:build outages
+
+package integration
 
 import (
 	"context"
@@ -14,11 +16,11 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// TestLeasesOverAStopOfTheLeader stops the leader while a client that has frozen in the middle of a
-// request keeps it from ending. Leases whose clients renew them through the other members must not
-// end, although the cluster is busy. The test does not also run on etcd, which can lose such leases
-// on a busy machine.
-func TestLeasesOverAStopOfTheLeader(t *testing.T) {
+// TestRecoveryLeasesOverAStopOfTheLeader stops the leader while a client that has frozen in the
+// middle of a request keeps it from ending. Leases whose clients renew them through the other
+// members must not end, although the cluster is busy. The test does not also run on etcd, which can
+// lose such leases on a busy machine.
+func TestRecoveryLeasesOverAStopOfTheLeader(t *testing.T) {
 	t.Parallel()
 	c := harness.StartCluster(t, harness.SubjectKind(), 3, harness.ClusterOptions{})
 	leader := awaitLeader(t, c, 0, 1, 2)
@@ -28,7 +30,7 @@ func TestLeasesOverAStopOfTheLeader(t *testing.T) {
 			others = append(others, m.Endpoint())
 		}
 	}
-	clients := []*clientv3.Client{connect(t, others[0]), connect(t, others[1])}
+	clients := []*clientv3.Client{clientOf(t, others[0]), clientOf(t, others[1])}
 	var leases []clientv3.LeaseID
 	var renewals []<-chan *clientv3.LeaseKeepAliveResponse
 	for i := range 50 {
@@ -57,13 +59,13 @@ func TestLeasesOverAStopOfTheLeader(t *testing.T) {
 	}
 }
 
-// TestLeasesOverAStopOfTheOnlyMember: clients cannot renew leases while the only member stops, so
-// no lease expires then, however long a frozen client delays the stop. etcd goes on revoking
-// leases.
-func TestLeasesOverAStopOfTheOnlyMember(t *testing.T) {
+// TestRecoveryLeasesOverAStopOfTheOnlyMember: clients cannot renew leases while the only member
+// stops, so no lease expires then, however long a frozen client delays the stop. etcd goes on
+// revoking leases.
+func TestRecoveryLeasesOverAStopOfTheOnlyMember(t *testing.T) {
 	t.Parallel()
 	m := harness.Start(t, harness.Dolmen, harness.Options{})
-	c := connect(t, m.Endpoint())
+	c := clientOf(t, m.Endpoint())
 	lease, err := c.Grant(testContext(t), 3)
 	require.NoError(t, err)
 	_, err = c.Put(testContext(t), "leased", "v", clientv3.WithLease(lease.ID))
@@ -71,7 +73,7 @@ func TestLeasesOverAStopOfTheOnlyMember(t *testing.T) {
 	stallRequest(t, m)
 	m.Stop()
 	m.Restart()
-	renewed, err := connect(t, m.Endpoint()).KeepAliveOnce(testContext(t), lease.ID)
+	renewed, err := clientOf(t, m.Endpoint()).KeepAliveOnce(testContext(t), lease.ID)
 	require.NoError(t, err)
 	require.EqualValues(t, 3, renewed.TTL)
 }

@@ -5,9 +5,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"strings"
 	"testing"
 	"time"
 
@@ -15,21 +13,10 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.etcd.io/etcd/client/v3/concurrency"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
-
-// mustRunDolmen runs a command that has to succeed, and returns both of its outputs.
-func mustRunDolmen(t *testing.T, args ...string) string {
-	t.Helper()
-	program, err := harness.DolmenPath()
-	require.NoError(t, err)
-	out, err := exec.CommandContext(t.Context(), program, args...).CombinedOutput()
-	require.NoError(t, err, "%v: %s", args, out)
-	return string(out)
-}
 
 // The majority is lost, and the remaining member lacks writes that the encrypted archive has.
 func TestForceStaleMember(t *testing.T) {
@@ -127,40 +114,51 @@ func TestForceWithoutBackup(t *testing.T) {
 	m.Kill()
 }
 
-// An undo neither revives a released lock nor deletes a held one.
-func TestUndoLeavesLocks(t *testing.T) {
-	t.Parallel()
-	m := harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true})
-	client := clientOf(t, m.Endpoint())
-	lock := func() *concurrency.Mutex {
-		session, err := concurrency.NewSession(client)
+// TestForceNewClusterOfEtcd: of three members of etcd's one is left, which becomes one of ours and
+// the only one of its cluster. It holds what etcd held, and stays alone.
+func TestForceNewClusterOfEtcd(t *testing.T) {
+	theirs := harness.StartCluster(t, harness.Etcd, 3, harness.ClusterOptions{Options: harness.Options{NoFsync: true}})
+	c := clientOf(t, theirs.Endpoints()...)
+	for i := range 50 {
+		_, err := c.Put(testContext(t), fmt.Sprintf("k%d", i%20), fmt.Sprint(i))
 		require.NoError(t, err)
-		t.Cleanup(session.Orphan)
-		mutex := concurrency.NewMutex(session, "/app/lock")
-		require.NoError(t, mutex.Lock(testContext(t)))
-		return mutex
 	}
-
-	first := lock()
-	released := first.Key()
-	good, err := client.Put(testContext(t), "/app/color", "red")
+	lease, err := c.Grant(testContext(t), 600)
 	require.NoError(t, err)
-	require.NoError(t, first.Unlock(testContext(t)))
-	held := lock().Key()
-	_, err = client.Put(testContext(t), "/app/color", "blue")
+	_, err = c.Put(testContext(t), "leased", "v", clientv3.WithLease(lease.ID))
 	require.NoError(t, err)
-
-	undo := []string{"undo", "--endpoints=" + m.Endpoint(), "--prefix=/app/",
-		fmt.Sprint("--to=", good.Header.Revision), "--yes"}
-	out := mustRunDolmen(t, undo...)
-	locks, err := client.Get(testContext(t), "/app/lock", clientv3.WithPrefix())
+	survivor := theirs.Members[0]
+	// A linearizable read there waits until it has all of it.
+	_, err = clientOf(t, survivor.Endpoint()).Get(testContext(t), "leased")
 	require.NoError(t, err)
-	require.Len(t, locks.Kvs, 1)
-	require.Equal(t, held, string(locks.Kvs[0].Key))
-	require.Equal(t, 2, strings.Count(out, "skipped: it belongs to the owner of its lease"), out)
-	require.Contains(t, out, "Restored 1 and deleted 0 keys")
+	want, err := c.HashKV(testContext(t), survivor.Endpoint(), 0)
+	require.NoError(t, err)
+	theirs.Members[1].Kill()
+	theirs.Members[2].Kill()
+	// Stopped well, for a member that is killed may not know of its last entries that they are
+	// committed.
+	survivor.Stop()
 
-	out = mustRunDolmen(t, append(undo, "--include-leased")...)
-	require.Contains(t, out, "+ "+released+"  0 B  with lease ")
-	require.Contains(t, out, "- "+held+"  0 B  taken from the owner of lease ")
+	ours := harness.Start(t, harness.Dolmen,
+		harness.Options{NoFsync: true, DataDir: survivor.DataDir, Args: []string{"--force-new-cluster"}})
+	check := func(endpoint string) {
+		t.Helper()
+		c := clientOf(t, endpoint)
+		got, err := c.HashKV(testContext(t), endpoint, want.HashRevision)
+		require.NoError(t, err)
+		require.Equal(t, []any{want.Hash, want.HashRevision, want.CompactRevision},
+			[]any{got.Hash, got.HashRevision, got.CompactRevision})
+		members, err := c.MemberList(testContext(t))
+		require.NoError(t, err)
+		require.Len(t, members.Members, 1)
+		left, err := c.TimeToLive(testContext(t), lease.ID, clientv3.WithAttachedKeys())
+		require.NoError(t, err)
+		require.Equal(t, [][]byte{[]byte("leased")}, left.Keys)
+		_, err = c.Put(testContext(t), "alone", "v")
+		require.NoError(t, err)
+	}
+	check(ours.Endpoint())
+	ours.Stop()
+	again := harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true, DataDir: survivor.DataDir})
+	check(again.Endpoint())
 }

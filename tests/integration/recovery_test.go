@@ -1,4 +1,6 @@
-package recovery
+//go:build outages
+
+package integration
 
 import (
 	"context"
@@ -8,13 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
-
-// testTimeout bounds everything that a test waits for, on a busy machine.
-const testTimeout = 2 * time.Minute
 
 // onEach runs a test on etcd and on ours, at the same time.
 func onEach(t *testing.T, test func(t *testing.T, kind harness.Kind)) {
@@ -31,21 +29,6 @@ func onEach(t *testing.T, test func(t *testing.T, kind harness.Kind)) {
 	}
 }
 
-func testContext(t *testing.T) context.Context {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
-	t.Cleanup(cancel)
-	return ctx
-}
-
-func connect(t *testing.T, endpoints ...string) *clientv3.Client {
-	t.Helper()
-	c, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: testTimeout, Logger: zap.NewNop()})
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = c.Close() }) // its member may be gone
-	return c
-}
-
 // awaitLeader returns which member leads, when all of the given members agree on it.
 func awaitLeader(t *testing.T, c *harness.Cluster, members ...int) (leader int) {
 	t.Helper()
@@ -53,7 +36,7 @@ func awaitLeader(t *testing.T, c *harness.Cluster, members ...int) (leader int) 
 		leaders, at := map[uint64]bool{}, -1
 		for _, i := range members {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-			status, err := connect(t, c.Members[i].Endpoint()).Status(ctx, c.Members[i].Endpoint())
+			status, err := clientOf(t, c.Members[i].Endpoint()).Status(ctx, c.Members[i].Endpoint())
 			cancel()
 			if err != nil || status.Leader == 0 {
 				return false
@@ -65,7 +48,7 @@ func awaitLeader(t *testing.T, c *harness.Cluster, members ...int) (leader int) 
 		}
 		leader = at
 		return len(leaders) == 1 && at >= 0
-	}, testTimeout, 20*time.Millisecond)
+	}, testDeadline, 20*time.Millisecond)
 	return leader
 }
 

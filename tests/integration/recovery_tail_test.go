@@ -1,4 +1,6 @@
-package recovery
+//go:build outages
+
+package integration
 
 import (
 	"context"
@@ -24,7 +26,7 @@ func strandEntries(t *testing.T, c *harness.Cluster) (stranded, second, third in
 	t.Helper()
 	stranded = awaitLeader(t, c, 0, 1, 2)
 	second, third = (stranded+1)%3, (stranded+2)%3
-	at := connect(t, c.Members[stranded].Endpoint())
+	at := clientOf(t, c.Members[stranded].Endpoint())
 	_, err := at.Put(testContext(t), "before", "")
 	require.NoError(t, err)
 	c.Members[second].Kill()
@@ -41,7 +43,7 @@ func strandEntries(t *testing.T, c *harness.Cluster) (stranded, second, third in
 	require.Eventually(t, func() bool {
 		status, err := at.Status(testContext(t), c.Members[stranded].Endpoint())
 		return err == nil && status.Leader == 0
-	}, testTimeout, 10*time.Millisecond)
+	}, testDeadline, 10*time.Millisecond)
 	c.Members[stranded].Kill()
 	cancel()
 	writing.Wait()
@@ -55,10 +57,10 @@ func replaceEntries(t *testing.T, c *harness.Cluster, stranded, second, third in
 	c.StartNoWait(third)
 	c.AwaitReady(second)
 	c.AwaitReady(third)
-	_, err := connect(t, c.Members[second].Endpoint()).Put(testContext(t), "without", "")
+	_, err := clientOf(t, c.Members[second].Endpoint()).Put(testContext(t), "without", "")
 	require.NoError(t, err)
 	c.Restart(stranded)
-	got, err := connect(t, c.Members[stranded].Endpoint()).Get(testContext(t), "without")
+	got, err := clientOf(t, c.Members[stranded].Endpoint()).Get(testContext(t), "without")
 	require.NoError(t, err)
 	require.Len(t, got.Kvs, 1)
 }
@@ -71,16 +73,16 @@ func requireColor(t *testing.T, c *clientv3.Client, want string) {
 	require.Equal(t, want, string(got.Kvs[0].Value))
 }
 
-// TestReplacedEntriesOfAFollower: a follower that was stopped well brings what it has acknowledged
+// TestRecoveryTailOfAFollower: a follower that was stopped well brings what it has acknowledged
 // to a member that was away.
-func TestReplacedEntriesOfAFollower(t *testing.T) {
+func TestRecoveryTailOfAFollower(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		c := harness.StartCluster(t, kind, 3, harness.ClusterOptions{})
 		a, b, away := strandEntries(t, c)
 		replaceEntries(t, c, a, b, away)
 		moveLeader(t, c, b)
 		c.Members[away].Stop()
-		writeKeys(t, connect(t, c.Members[b].Endpoint()), "k", 5)
+		writeKeys(t, clientOf(t, c.Members[b].Endpoint()), "k", 5)
 		c.Members[a].Stop()
 		c.Members[b].Kill()
 		c.StartNoWait(a)
@@ -88,35 +90,35 @@ func TestReplacedEntriesOfAFollower(t *testing.T) {
 		c.AwaitReady(a)
 		c.AwaitReady(away)
 		for _, i := range []int{a, away} {
-			requireKeys(t, connect(t, c.Members[i].Endpoint()), "k", 5)
+			requireKeys(t, clientOf(t, c.Members[i].Endpoint()), "k", 5)
 		}
 	})
 }
 
-// TestReplacedEntriesOfAForcedMember makes the stranded member the whole cluster.
-func TestReplacedEntriesOfAForcedMember(t *testing.T) {
+// TestRecoveryTailOfAForcedMember makes the stranded member the whole cluster.
+func TestRecoveryTailOfAForcedMember(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		c := harness.StartCluster(t, kind, 3, harness.ClusterOptions{})
 		a, _, _ := strandEntries(t, c)
 		data := c.Members[a].DataDir
 		forced := harness.Start(t, kind, harness.Options{DataDir: data, Args: []string{"--force-new-cluster"}})
-		_, err := connect(t, forced.Endpoint()).Put(testContext(t), "color", "green")
+		_, err := clientOf(t, forced.Endpoint()).Put(testContext(t), "color", "green")
 		require.NoError(t, err)
 		forced.Stop()
 		again := harness.Start(t, kind, harness.Options{DataDir: data})
-		requireColor(t, connect(t, again.Endpoint()), "green")
+		requireColor(t, clientOf(t, again.Endpoint()), "green")
 	})
 }
 
-// TestReplacedEntriesOfTheLastMember takes the other members out of the cluster. A member that is
+// TestRecoveryTailOfTheLastMember takes the other members out of the cluster. A member that is
 // alone commits all of its log.
-func TestReplacedEntriesOfTheLastMember(t *testing.T) {
+func TestRecoveryTailOfTheLastMember(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		c := harness.StartCluster(t, kind, 3, harness.ClusterOptions{})
 		a, b, third := strandEntries(t, c)
 		replaceEntries(t, c, a, b, third)
 		moveLeader(t, c, a)
-		last := connect(t, c.Members[a].Endpoint())
+		last := clientOf(t, c.Members[a].Endpoint())
 		for _, i := range []int{b, third} {
 			removeMember(t, last, fmt.Sprintf("m%d", i))
 			c.MarkRemoved(i)
@@ -125,7 +127,7 @@ func TestReplacedEntriesOfTheLastMember(t *testing.T) {
 		require.NoError(t, err)
 		c.Members[a].Stop()
 		c.Restart(a)
-		requireColor(t, connect(t, c.Members[a].Endpoint()), "green")
+		requireColor(t, clientOf(t, c.Members[a].Endpoint()), "green")
 	})
 }
 
@@ -140,7 +142,7 @@ func removeMember(t *testing.T, c *clientv3.Client, name string) {
 			require.Eventually(t, func() bool {
 				_, err = c.MemberRemove(testContext(t), m.ID)
 				return err == nil
-			}, testTimeout, 100*time.Millisecond, "%v", err)
+			}, testDeadline, 100*time.Millisecond, "%v", err)
 		}
 	}
 }
@@ -150,12 +152,12 @@ func moveLeader(t *testing.T, c *harness.Cluster, to int) {
 	t.Helper()
 	endpoint := c.Members[to].Endpoint()
 	require.Eventually(t, func() bool {
-		status, err := connect(t, endpoint).Status(testContext(t), endpoint)
+		status, err := clientOf(t, endpoint).Status(testContext(t), endpoint)
 		if err != nil || status.Leader == status.Header.MemberId {
 			return err == nil
 		}
 		leader := c.Members[awaitLeader(t, c, 0, 1, 2)]
-		_, err = connect(t, leader.Endpoint()).MoveLeader(testContext(t), status.Header.MemberId)
+		_, err = clientOf(t, leader.Endpoint()).MoveLeader(testContext(t), status.Header.MemberId)
 		return err == nil
-	}, testTimeout, 100*time.Millisecond)
+	}, testDeadline, 100*time.Millisecond)
 }
