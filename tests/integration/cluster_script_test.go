@@ -17,6 +17,7 @@ import (
 
 // TestClusterScript starts and stops what "make cluster" does, twice on the same data.
 func TestClusterScript(t *testing.T) {
+	t.Parallel()
 	program, err := harness.DolmenPath()
 	require.NoError(t, err)
 	dir := filepath.Join(t.TempDir(), "cluster")

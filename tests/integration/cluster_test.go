@@ -14,6 +14,7 @@ import (
 // TestThreeProcesses: a cluster of processes goes on when one is killed, brings it up to date by a
 // snapshot, and is restarted member by member.
 func TestThreeProcesses(t *testing.T) {
+	t.Parallel()
 	members := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{Options: harness.Options{
 		Args: []string{"--snapshot-count=50", "--snapshot-catchup-entries=10"}}})
 	endpoints := members.Endpoints()

@@ -44,6 +44,7 @@ func putKey(t *testing.T, member *harness.Server) {
 // TestElectionOptions: a single member leads long before an election timeout has passed, and asks
 // for no votes before its term if it is told so.
 func TestElectionOptions(t *testing.T) {
+	t.Parallel()
 	compareEffects(t, []string{
 		"--initial-election-tick-advance=false", "--pre-vote=false", "--heartbeat-interval=200",
 		"--election-timeout=1000",
@@ -64,6 +65,7 @@ func TestElectionOptions(t *testing.T) {
 
 // TestSlowOptions: what takes longer than the limits is logged, and nothing else is.
 func TestSlowOptions(t *testing.T) {
+	t.Parallel()
 	for limit, logged := range map[string]bool{"1ns": true, "1h": false} {
 		compareEffects(t, []string{"--warning-apply-duration=" + limit, "--warning-unary-request-duration=" + limit},
 			func(t *testing.T, member *harness.Server) {
@@ -79,6 +81,7 @@ func TestSlowOptions(t *testing.T) {
 // TestMonitoringOptions asks for profiles and for histograms, over a generated certificate of the
 // given age.
 func TestMonitoringOptions(t *testing.T) {
+	t.Parallel()
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Dolmen} {
 		for _, on := range []bool{true, false} {
 			args, years := []string{"--auto-tls"}, 1
@@ -107,6 +110,7 @@ func TestMonitoringOptions(t *testing.T) {
 
 // TestKeepAliveOptions: a client that answers no ping loses its connection.
 func TestKeepAliveOptions(t *testing.T) {
+	t.Parallel()
 	compareEffects(t, []string{"--grpc-keepalive-interval=1s", "--grpc-keepalive-timeout=1s"},
 		func(t *testing.T, member *harness.Server) {
 			conn, err := net.Dial("tcp", member.Endpoint())
@@ -162,6 +166,7 @@ func (c *collector) take(_ any, stream grpc.ServerStream) error {
 
 // TestTracingOptions: a collector gets the spans of a member, under the names that it was given.
 func TestTracingOptions(t *testing.T) {
+	t.Parallel()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	c := &collector{}
@@ -186,6 +191,7 @@ func TestTracingOptions(t *testing.T) {
 
 // TestStartLines: the lines of a start that tools for etcd wait for.
 func TestStartLines(t *testing.T) {
+	t.Parallel()
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Dolmen} {
 		log := harness.Start(t, kind,
 			harness.Options{NoFsync: true, Args: []string{"--bootstrap-defrag-threshold-megabytes=1000"}}).Log()

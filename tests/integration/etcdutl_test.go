@@ -112,6 +112,7 @@ func copyDirectory(t *testing.T, dir string) string {
 // TestEtcdutlOnSnapshots: what is printed of a snapshot of either program is etcdutl's, in every
 // format, and so is how wrong calls end.
 func TestEtcdutlOnSnapshots(t *testing.T) {
+	t.Parallel()
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Dolmen} {
 		t.Run(kind.String(), func(t *testing.T) {
 			t.Parallel()

@@ -117,6 +117,7 @@ func TestForceWithoutBackup(t *testing.T) {
 // TestForceNewClusterOfEtcd: of three members of etcd's one is left, which becomes one of ours and
 // the only one of its cluster. It holds what etcd held, and stays alone.
 func TestForceNewClusterOfEtcd(t *testing.T) {
+	t.Parallel()
 	theirs := harness.StartCluster(t, harness.Etcd, 3, harness.ClusterOptions{Options: harness.Options{NoFsync: true}})
 	c := clientOf(t, theirs.Endpoints()...)
 	for i := range 50 {

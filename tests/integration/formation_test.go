@@ -15,6 +15,7 @@ import (
 // TestDiscoveryThrough: three members find each other through a member of each kind, and one more
 // is too late.
 func TestDiscoveryThrough(t *testing.T) {
+	t.Parallel()
 	program, err := harness.DolmenPath()
 	require.NoError(t, err)
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Dolmen} {

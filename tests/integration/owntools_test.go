@@ -48,6 +48,7 @@ func mustRunDolmen(t *testing.T, args ...string) string {
 // TestToolsOnData looks at the data of etcd and of ours, on each engine: while the member runs,
 // after it was stopped, and after it was killed.
 func TestToolsOnData(t *testing.T) {
+	t.Parallel()
 	for _, name := range append(harness.Engines(), "etcd") {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -31,6 +31,7 @@ func runRefused(t *testing.T, dir string, env []string, args ...string) (string,
 // TestStatusForTheUnit: the packaged unit restarts a member only if waiting can help. Scripts and
 // other units always see status 1.
 func TestStatusForTheUnit(t *testing.T) {
+	t.Parallel()
 	source := t.TempDir()
 	data := filepath.Join(source, "data")
 	server := harness.Start(t, harness.Dolmen, harness.Options{Engine: "pebble", DataDir: data})
@@ -68,6 +69,7 @@ func TestStatusForTheUnit(t *testing.T) {
 
 // TestFileAtSocketPath: a mistyped socket URL does not cost a file.
 func TestFileAtSocketPath(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	path := filepath.Join(dir, "notes:0")
 	require.NoError(t, os.WriteFile(path, []byte("content"), 0o600))

@@ -37,6 +37,7 @@ func mountVolume(t *testing.T, kind, size string) (dir string, mounted bool) {
 
 // TestVolumeWithoutSize: a member and its tools work on a volume that reports no size.
 func TestVolumeWithoutSize(t *testing.T) {
+	t.Parallel()
 	for _, kind := range []string{"ramfs", "tmpfs"} {
 		t.Run(kind, func(t *testing.T) {
 			dir, mounted := mountVolume(t, kind, "0")
