@@ -73,7 +73,7 @@ func TestDecode(t *testing.T) {
 	_, err := Decode(envelope("v1", "Pod", message(2, "\x0a\x7f")))
 	require.ErrorIs(t, err, errDamaged)
 	_, err = Decode([]byte(`{"kind":"A"}`))
-	require.ErrorContains(t, err, "no object")
+	require.ErrorContains(t, err, "not a Kubernetes object")
 }
 
 func TestIdentify(t *testing.T) {
