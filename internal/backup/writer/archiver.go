@@ -16,8 +16,8 @@
 // The spool keeps applied raft entries until they are archived, so that any member can continue the
 // archive. The applier queues its turns, the groups of entries that it applies together, without
 // waiting. The newest entries are in memory. After one to two seconds they are written to files,
-// unless they are archived by then. The raft log keeps entries until they are in a synced
-// file or archived.
+// unless they are archived by then. The raft log keeps entries until they are in a file or
+// archived.
 //
 // The spool grows up to --backup-backlog, and only while its disk has room.
 //

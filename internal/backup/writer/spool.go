@@ -19,19 +19,13 @@ import (
 )
 
 const (
-	// writeInterval is how often entries are written to files. An entry is written only if it was
+	// syncInterval is how often entries are written to files. An entry is written only if it was
 	// already in memory at the previous interval, because many are archived sooner. Until then the
 	// raft log keeps it.
-	writeInterval = time.Second
-
-	// writesPerSync is how many writes share a sync, unless the raft log waits for it. A sync of a
-	// growing file also commits the file system's journal, which wears a disk more than the entries
-	// of a small cluster do. A power cut loses only the times and revisions of unsynced entries,
-	// because the raft log still has the entries.
-	writesPerSync = 5
+	syncInterval = time.Second
 
 	// wakeBytes is the size of the queue at which Run takes the queued turns before the next
-	// writeInterval. 10,000 puts of 256 bytes have about this size.
+	// syncInterval. 10,000 puts of 256 bytes have about this size.
 	wakeBytes = 4 << 20
 
 	// maxQueuedBytes limits the memory of the queue if the disk is too slow. The fastest disks
@@ -193,11 +187,11 @@ func (s *Spool) Run(ctx context.Context) error {
 	defer s.Sync() // also ends the wait of CallWhenDurable's callers
 	defer s.setRunning(false)
 
-	ticker, retire := deadline.NewTicker(writeInterval), deadline.NewTicker(retireInterval)
+	ticker, retire := deadline.NewTicker(syncInterval), deadline.NewTicker(retireInterval)
 	defer ticker.Stop()
 	defer retire.Stop()
 
-	for writes := 0; ; {
+	for {
 		select {
 		case <-ctx.Done():
 			return nil
@@ -209,13 +203,8 @@ func (s *Spool) Run(ctx context.Context) error {
 			// The store stamps entries with the trusted time when it takes them from the queue. So
 			// leave them queued while that time is unknown. Only a queue that reaches wakeBytes is
 			// emptied regardless, by the case above.
-			if !s.store.Clock.IsKnown() {
-				continue
-			}
-			if writes++; writes%writesPerSync == 0 {
+			if s.store.Clock.IsKnown() {
 				s.write(agedEntries)
-			} else {
-				s.write(agedUnsynced)
 			}
 		}
 	}
@@ -238,9 +227,6 @@ func (s *Spool) write(selected selection) {
 	s.queue.turns, s.queue.bytes = nil, 0
 	s.queue.Unlock()
 
-	if selected == agedUnsynced && len(s.waiting) > 0 {
-		selected = agedEntries
-	}
 	s.store.write(turns, selected)
 	s.publishExtent()
 	s.callWaiting()
@@ -281,7 +267,7 @@ func (s *Spool) callWaiting() {
 }
 
 // CallWhenDurable calls fn when all entries up to an index are in files, archived or lost. The raft
-// log may then drop them. fn is called at once, or within two writeIntervals, and must not block.
+// log may then drop them. fn is called at once, or within two syncIntervals, and must not block.
 //
 // CallWhenDurable causes no write of its own while Run is running, because under load the raft log
 // is truncated several times a second. If several functions are due at the same time, only the last

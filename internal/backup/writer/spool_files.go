@@ -1,7 +1,6 @@
 package writer
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -47,9 +46,9 @@ type store struct {
 
 	written int64 // the size of all entries since the start
 
-	file         files.File // the newest file, open for writing; nil if the next entry begins a new file
-	unsyncedFrom uint64     // the first entry in file that is not durable, 0 if all are
-	dirUnsynced  bool       // a file was created or removed, and this is not durable
+	file        files.File // the newest file, open for writing; nil if the next entry begins a new file
+	unsynced    bool       // file has bytes that are not durable
+	dirUnsynced bool       // a file was created or removed, and this is not durable
 
 	// failed says that a loss of entries was logged, and that no entry has reached the disk since.
 	// The cause can be a failed write, a damaged file, a gap, or another history of the log.
@@ -205,15 +204,14 @@ func decodeAll(b []byte, first uint64) (entries []archive.Entry) {
 type selection int
 
 const (
-	noEntries    selection = iota
-	agedEntries            // the entries that were already in memory the last time, see recent.age
-	agedUnsynced           // the same entries, but the file is not synced
+	noEntries   selection = iota
+	agedEntries           // the entries that were already in memory the last time, see recent.age
 	allEntries
 )
 
-// write adds the entries of turns to the store, and writes the selected entries to files. It then
-// drops the oldest files if the store exceeds its size limit. If writing fails, it logs the loss
-// and empties the store.
+// write adds the entries of turns to the store, writes the selected entries to files, and makes
+// them durable. It then drops the oldest files if the store exceeds its size limit. If writing
+// fails, it logs the loss and empties the store.
 func (s *store) write(turns []Turn, selected selection) {
 	if err := s.appendTurns(turns); err != nil {
 		s.discard(err)
@@ -231,13 +229,13 @@ func (s *store) write(turns []Turn, selected selection) {
 	var err error
 	switch selected {
 	case noEntries: // all entries stay in memory
-	case agedEntries, agedUnsynced:
-		err = s.writeChunks(s.recent.countAged(), selected == agedEntries)
+	case agedEntries:
+		err = s.writeChunks(s.recent.countAged())
 		// The entries that stay in memory are written the next time. After an error, marking them
 		// does no harm, because discard drops them below.
 		s.recent.age()
 	case allEntries:
-		err = s.writeChunks(len(s.recent.chunks), true)
+		err = s.writeChunks(len(s.recent.chunks))
 	}
 
 	if err != nil {
@@ -339,7 +337,7 @@ func (s *store) append(e *archive.Entry) error {
 	s.written += int64(s.recent.append(e))
 	s.last = e.Position()
 	if s.recent.bytes >= maxRecentFiles*int(s.fileBytes) {
-		return s.writeChunks(len(s.recent.chunks), true)
+		return s.writeChunks(len(s.recent.chunks))
 	}
 	return nil
 }
@@ -348,23 +346,24 @@ func (s *store) append(e *archive.Entry) error {
 // empty store has no gap, because it can begin at any index.
 func (s *store) hasGapBefore(index uint64) bool { return s.last.Index != 0 && index > s.last.Index+1 }
 
-// writeChunks moves the count oldest chunks of entries from memory to files. If durably is set, it
-// makes all files durable.
-func (s *store) writeChunks(count int, durably bool) error {
+// writeChunks moves the count oldest chunks of entries from memory to files, and makes all files
+// durable.
+func (s *store) writeChunks(count int) error {
 	for i := range count {
 		if err := s.writeChunk(&s.recent.chunks[i]); err != nil {
 			return err
 		}
 	}
-	if durably {
-		if err := s.sync(); err != nil {
-			return err
-		}
-		if count > 0 {
-			s.failed = false // entries have reached the disk, so it works again
-		}
+	if err := s.sync(); err != nil {
+		return err
 	}
 
+	if count > 0 {
+		s.failed = false // entries have reached the disk, so it works again
+	}
+
+	// Drop the chunks only after the sync, because isSafe takes an entry for durable as soon as it
+	// has left memory. The raft log may then drop that entry.
 	s.recent.drop(count)
 	return nil
 }
@@ -388,7 +387,6 @@ func (s *store) writeChunk(c *chunk) error {
 			}
 		}
 
-		s.unsyncedFrom = cmp.Or(s.unsyncedFrom, index)
 		newest := &s.segments[len(s.segments)-1]
 		newest.addMark(index)
 		_, size := archive.SplitRecord(c.records[end:])
@@ -419,17 +417,18 @@ func (s *store) writeRecords(records []byte) error {
 	if len(records) == 0 {
 		return nil
 	}
+	s.unsynced = true
 	_, err := s.file.Write(records)
 	return err
 }
 
 // sync makes all files and their names durable.
 func (s *store) sync() error {
-	if s.unsyncedFrom != 0 {
+	if s.unsynced {
 		if err := s.file.SyncData(); err != nil {
 			return err
 		}
-		s.unsyncedFrom = 0
+		s.unsynced = false
 	}
 	if s.dirUnsynced {
 		if err := s.Files.SyncDir(s.Dir); err != nil {
@@ -441,11 +440,8 @@ func (s *store) sync() error {
 }
 
 // isSafe reports whether the raft log may drop the entries up to an index. It must keep those that
-// the store has only in memory or in an unsynced file, because a crash can lose them.
+// the store has only in memory, because a crash loses them.
 func (s *store) isSafe(index uint64) bool {
-	if s.unsyncedFrom != 0 {
-		return index < s.unsyncedFrom
-	}
 	return index <= s.last.Index && (len(s.recent.chunks) == 0 || index < s.recent.chunks[0].first)
 }
 
@@ -498,7 +494,7 @@ func (s *store) clear() {
 	s.removeRetired() // removes the recent ones, which the first call has made old
 
 	s.recent.drop(len(s.recent.chunks))
-	s.segments, s.last, s.unsyncedFrom = nil, archive.Position{}, 0
+	s.segments, s.last, s.unsynced = nil, archive.Position{}, false
 }
 
 // remove removes a file. It only logs an error.
@@ -575,7 +571,7 @@ type retiredFiles struct {
 func (s *store) retireFiles(count int) {
 	if retiresAll := count >= len(s.segments); retiresAll {
 		_ = s.closeFile() // the bytes that it may fail to write are not needed
-		s.unsyncedFrom = 0
+		s.unsynced = false
 	}
 
 	for i, g := range s.segments[:count] {

@@ -43,7 +43,7 @@ func TestCrashes(t *testing.T) {
 		for step := range 150 {
 			switch rng.IntN(12) {
 			case 0, 1:
-				s.write([]selection{noEntries, agedEntries, agedUnsynced, agedUnsynced, allEntries}[rng.IntN(5)])
+				s.write([]selection{noEntries, agedEntries, agedEntries, allEntries}[rng.IntN(4)])
 			case 2:
 				flushed = applied - min(applied-flushed, rng.Uint64N(3))
 				index := flushed
@@ -68,7 +68,7 @@ func TestCrashes(t *testing.T) {
 				logged = max(logged, applied+rng.Uint64N(3))
 				before := released
 				cut := fsys.CrashAt(rng.IntN(8), rng, func() { before = released })
-				s.write([]selection{noEntries, agedEntries, agedUnsynced, allEntries}[rng.IntN(4)])
+				s.write([]selection{noEntries, agedEntries, allEntries}[rng.IntN(3)])
 				s.Trim(archived)
 				if after := cut(); after != nil {
 					fsys, released = after, before

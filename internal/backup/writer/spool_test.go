@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -294,7 +293,7 @@ func TestSpoolRun(t *testing.T) {
 		s.Add(makeTurn(1, 1, 0))
 		synctest.Wait()
 		require.True(t, s.Extent().IsEmpty())
-		time.Sleep(writeInterval)
+		time.Sleep(syncInterval)
 		synctest.Wait()
 		require.Equal(t, archive.Position{Index: 1, Term: 1, Revision: 1001, Time: noon.Add(time.Second)},
 			s.Extent().Last)
@@ -318,11 +317,11 @@ func TestUnknownTime(t *testing.T) {
 		turn := makeTurn(1, 1, 0)
 		turn.Time = time.Now()
 		s.Add(turn)
-		time.Sleep(3 * writeInterval)
+		time.Sleep(3 * syncInterval)
 		require.True(t, s.Extent().IsEmpty())
 		// The clocks of two other members are an hour ahead.
 		o.Clock.Update(time.Now(), []archive.ClockReading{{}, {Ahead: time.Hour}, {Ahead: time.Hour}}, 3, nil)
-		time.Sleep(2 * writeInterval)
+		time.Sleep(2 * syncInterval)
 		require.WithinDuration(t, turn.Time.Add(time.Hour), s.Extent().Last.Time, time.Millisecond)
 		cancel()
 		require.NoError(t, <-ended)
@@ -376,7 +375,7 @@ func TestCallWhenDurable(t *testing.T) {
 			cutAt(s.Extent().Last.Index)
 			requireCuts(7, 3)
 		}
-		time.Sleep(2*writeInterval + time.Millisecond)
+		time.Sleep(2*syncInterval + time.Millisecond)
 		synctest.Wait()
 		requireCuts(7, 3, 8) // only the last one is of use
 		require.Equal(t, 2, syncs)
@@ -391,49 +390,6 @@ func TestCallWhenDurable(t *testing.T) {
 		s.Clear()
 		cutAt(12)
 		require.Equal(t, uint64(12), cuts[len(cuts)-1], "it has nothing")
-	})
-}
-
-// TestWritesShareASync: a member that is killed keeps the times of its entries, although a quiet
-// spool seldom syncs. The raft log keeps the entries until the sync.
-func TestWritesShareASync(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		fsys := crashfs.New(crashfs.Options{})
-		var writes, syncs atomic.Int32
-		fsys.InjectFaults(func(op crashfs.Op, name string) error {
-			if isSpool := strings.HasSuffix(name, fileSuffix); isSpool && op == crashfs.OpSync {
-				syncs.Add(1)
-			} else if isSpool && op == crashfs.OpWrite {
-				writes.Add(1)
-			}
-			return nil
-		})
-		s := OpenSpool(options(fsys), nil, 0)
-		ctx, stop := context.WithCancel(t.Context())
-		ended := make(chan error, 1)
-		go func() { ended <- s.Run(ctx) }()
-		synctest.Wait()
-		passInterval := func() {
-			time.Sleep(writeInterval)
-			synctest.Wait()
-		}
-
-		for index := range uint64(writesPerSync + 2) {
-			s.Add(makeTurn(index+1, 1, 0))
-			passInterval()
-		}
-		require.EqualValues(t, writesPerSync+1, writes.Load())
-		require.EqualValues(t, 1, syncs.Load())
-
-		var isCut atomic.Bool
-		s.CallWhenDurable(writesPerSync+1, func() { isCut.Store(true) })
-		require.False(t, isCut.Load(), "the entry is written, but not synced")
-		passInterval()
-		require.True(t, isCut.Load())
-		require.EqualValues(t, 2, syncs.Load())
-
-		stop()
-		require.NoError(t, <-ended)
 	})
 }
 
