@@ -72,6 +72,8 @@ type Point struct {
 	isLatest bool // the user has asked for the newest state
 	// isBehind is true if the state is a standby's, whose source may have had a later one by then.
 	isBehind bool
+	// isEstimate is true if estimated times have decided which state a time means.
+	isEstimate bool
 }
 
 // String returns the revision, the time and the zone.
@@ -86,6 +88,10 @@ func (a *Archive) FindState(ctx context.Context, h History, at when.When, scratc
 	}
 	if point.isLast {
 		fmt.Fprintf(a.Warnings, "Note: the last change in the archive is %s; a later one may be missing\n", point)
+	}
+	if point.isEstimate {
+		fmt.Fprintln(a.Warnings, "Warning: a member crashed before it had saved the times of the changes around "+
+			"this state, so the state may be earlier or later than the time. Check it, or give a revision instead.")
 	}
 	a.warnOfAbandonedSite(point)
 	a.warnOfBreak(ctx, point, at.Time)
@@ -108,7 +114,11 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 		point.Cluster, point.ID.Line = plan.Cluster, plan.Line
 		// plan.End is set only if changes after this state may be missing in the archive.
 		point.isLast = plan.End != archive.Position{}
-		point.Position, err = replay.Locate(ctx, a.replayOptions(plan, scratch))
+		o := a.replayOptions(plan, scratch)
+		if point.Position, err = replay.Locate(ctx, o); err != nil {
+			return err
+		}
+		point.isEstimate, err = replay.EndsAtEstimate(ctx, o)
 		return err
 	})
 	if err != nil {

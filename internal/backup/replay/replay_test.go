@@ -129,7 +129,7 @@ func TestRestoreEnds(t *testing.T) {
 		p := r.plan(0, archive.Until{Revision: revision})
 		end, err := Locate(t.Context(), r.options(p))
 		require.NoError(t, err)
-		require.Equal(t, want.Index, end.Index, "revision %d", revision)
+		require.Equal(t, want.Position, end, "revision %d", revision)
 		point, all, _ := r.restore(p)
 		require.Equal(t, want.Position, point.Position)
 		require.Equal(t, want.Hash, all)
@@ -142,6 +142,28 @@ func TestRestoreEnds(t *testing.T) {
 	point, all, _ := r.restore(r.plan(0, archive.Until{}))
 	require.Equal(t, last.Position, point.Position)
 	require.Equal(t, last.Hash, all)
+}
+
+func TestEndsAtEstimate(t *testing.T) {
+	r := newRecorder(t, 2)
+	r.Record(20)
+	r.ArchiveSegment()
+	first := len(r.Entries)
+	for range 7 {
+		r.Apply(`put:{key:"a"}`)
+	}
+	r.Entries[first+2].Revision, r.Entries[first+3].Revision = 0, 0 // as after a crash
+	r.ArchiveSegment()
+
+	for i, want := range []bool{false, true, true, true, false, false, false} {
+		got, err := EndsAtEstimate(t.Context(), r.options(r.plan(0, archive.Until{Time: r.Entries[first+i].Time})))
+		require.NoError(t, err)
+		require.Equal(t, want, got, "entry %d", i)
+	}
+
+	got, err := EndsAtEstimate(t.Context(), r.options(r.plan(0, archive.Until{Index: r.Entries[first+2].Index})))
+	require.NoError(t, err)
+	require.False(t, got, "an index is exact")
 }
 
 // TestVerify: a replay from one full snapshot past the next reproduces its checksum, and equals it.

@@ -249,9 +249,11 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 
 	if mayExceedRevision {
 		// The entry was applied above, so the state has the revision after it.
-		if revision, _ := r.state.Revisions(); revision > r.Plan.Until.Revision {
+		revision, _ := r.state.Revisions()
+		if revision > r.Plan.Until.Revision {
 			return &passedError{before}
 		}
+		r.last.Revision = revision // the archive may not know it
 	}
 	if isCompared {
 		return r.compareHere(ctx)
