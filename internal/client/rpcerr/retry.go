@@ -32,6 +32,12 @@ func IsUnavailable(err error) bool {
 // effect, so any write may be repeated.
 func ExceedsRate(err error) bool { return refusal.ReasonOf(err) == refusal.Rate }
 
+// ExceedsPrefixSize reports whether a limit on the keys or bytes of a prefix has refused a write.
+func ExceedsPrefixSize(err error) bool {
+	reason := refusal.ReasonOf(err)
+	return reason == refusal.PrefixBytes || reason == refusal.PrefixKeys
+}
+
 // IsTooLarge reports whether a request or its response was larger than one side accepts, or than
 // the member has memory for.
 func IsTooLarge(err error) bool {
@@ -45,10 +51,10 @@ func ExceedsMessageSize(err error) bool {
 	return codeOf(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "larger than max")
 }
 
-// IsLasting reports whether the same write would fail again because of its content or an alarm.
-// Unlike after a final error, other requests may succeed.
+// IsLasting reports whether the same write would fail again because of its content, a full prefix
+// or an alarm. Unlike after a final error, other requests may succeed.
 func IsLasting(err error) bool {
-	return IsTooLarge(err) ||
+	return IsTooLarge(err) || ExceedsPrefixSize(err) ||
 		is(err, rpctypes.ErrNoSpace, rpctypes.ErrDuplicateKey, rpctypes.ErrEmptyKey, rpctypes.ErrCorrupt)
 }
 
@@ -70,12 +76,7 @@ func IsRefused(err error) bool {
 	case codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.Unauthenticated, codes.FailedPrecondition:
 		return true
 	}
-	switch refusal.ReasonOf(err) {
-	case refusal.Rate, refusal.PrefixBytes, refusal.PrefixKeys:
-		return true
-	default:
-		return errors.Is(err, rpctypes.ErrTooManyRequests)
-	}
+	return ExceedsRate(err) || ExceedsPrefixSize(err) || errors.Is(err, rpctypes.ErrTooManyRequests)
 }
 
 // IsDecided reports whether a write will not be applied later, so that a read shows its outcome. A

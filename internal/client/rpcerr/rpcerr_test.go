@@ -89,8 +89,8 @@ func TestOtherErrors(t *testing.T) {
 		{status.Error(codes.FailedPrecondition, "dolmen: this cluster is a read-only standby"), "refused decided"},
 
 		{refusal.New(refusal.Rate, "cause", "advice"), "temporary rate refused decided"},
-		{refusal.New(refusal.PrefixBytes, "cause", "advice"), "refused decided"},
-		{refusal.New(refusal.PrefixKeys, "cause", "advice"), "refused decided"},
+		{refusal.New(refusal.PrefixBytes, "cause", "advice"), "lasting refused decided"},
+		{refusal.New(refusal.PrefixKeys, "cause", "advice"), "lasting refused decided"},
 
 		// These can be about the response to a write that was applied.
 		{refusal.New(refusal.ResponseSize, "cause", "advice"), "large lasting decided"},

@@ -186,6 +186,10 @@ func (m *mirror) explainRefusal(r feed.Revision, err error) error {
 	case errors.Is(known, rpctypes.ErrTooManyOps):
 		return fmt.Errorf(
 			"revision %d has %d changes (%w): restart the new cluster's members with --max-txn-ops=128 or more, and start the mirror again", r.Number, len(r.Events), err)
+	case rpcerr.ExceedsPrefixSize(err):
+		return fmt.Errorf(
+			"the new cluster refuses revision %d (%w): raise its --prefix-limits, and start the mirror again",
+			r.Number, err)
 	case rpcerr.IsTooLarge(err):
 		// The suggested limit is the size in whole MiB, with at least 1 MiB to spare.
 		const mib = 1 << 20
