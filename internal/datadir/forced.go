@@ -1,7 +1,6 @@
 package datadir
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -47,13 +46,11 @@ func (r ForceRecord) Interrupted() bool { return r == ForceBegun || r == ForceSu
 // IsRefusal reports whether --force-new-cluster was refused before it changed anything.
 func (r ForceRecord) IsRefusal() bool { return r == ForceRefused || r == ForceBehind }
 
-// forceJSON is the content of the file.
-type forceJSON struct {
-	Outcome ForceRecord `json:"outcome"`
-}
-
-// forceSentences returns the content of the file in earlier releases. It must never change.
-func forceSentences() map[ForceRecord]string {
+// forceContents returns the content of the file for each record. The lines are fixed tokens: nobody
+// reads or edits them, and earlier releases recognize only these bytes. With any other content, a
+// rollback would let an interrupted member rejoin its old cluster with a conflicting log, and would
+// take a refusal for a success.
+func forceContents() map[ForceRecord]string {
 	return map[ForceRecord]string{
 		ForceFollowed:  "--force-new-cluster was followed\n",
 		ForceRefused:   "--force-new-cluster was refused\n",
@@ -66,25 +63,12 @@ func forceSentences() map[ForceRecord]string {
 // decodeForceRecord returns the record in the content of a file. As in all earlier releases,
 // unknown content counts as ForceFollowed, with which no start forces a cluster.
 func decodeForceRecord(content []byte) ForceRecord {
-	var stored forceJSON
-	_ = json.Unmarshal(content, &stored) // content may be a sentence
-	for record, sentence := range forceSentences() {
-		if stored.Outcome == record || string(content) == sentence {
+	for record, known := range forceContents() {
+		if string(content) == known {
 			return record
 		}
 	}
 	return ForceFollowed
-}
-
-// encode returns the content of the file.
-func (r ForceRecord) encode() []byte {
-	// After a rollback, an earlier release reads JSON as ForceFollowed. It would then let an
-	// interrupted member rejoin its old cluster with a conflicting log.
-	if r.Interrupted() {
-		return []byte(forceSentences()[r])
-	}
-	content, _ := json.Marshal(forceJSON{Outcome: r}) // a string always has an encoding
-	return append(content, '\n')
 }
 
 // ForceRecordPath returns the path of the record in the directory of a member.
@@ -105,7 +89,7 @@ func ReadForceRecord(fsys files.System, dir string) (ForceRecord, error) {
 // Write makes the record durable.
 func (r ForceRecord) Write(fsys files.System, dir string) error {
 	err := files.WriteAtomic(fsys, ForceRecordPath(dir), func(w io.Writer) error {
-		_, err := w.Write(r.encode())
+		_, err := io.WriteString(w, forceContents()[r])
 		return err
 	}, nil)
 	if err != nil {

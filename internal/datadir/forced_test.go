@@ -64,21 +64,18 @@ func TestReleasedForceRecords(t *testing.T) {
 }
 
 func TestUnknownForceRecordForcesNothing(t *testing.T) {
-	for _, content := range []string{"\n", "begun", "{}", `{"outcome":"later"}`, `{"outcome":"begun"`} {
+	for _, content := range []string{"\n", "begun", "--force-new-cluster has"} {
 		require.Equal(t, ForceFollowed, decodeForceRecord([]byte(content)), content)
 	}
 }
 
-// TestForceRecordAfterRollback: earlier releases recognize an interrupted start only by their own
-// bytes. With any other content they ignore the flag.
+// TestForceRecordAfterRollback: earlier releases recognize a record only by their own bytes.
 func TestForceRecordAfterRollback(t *testing.T) {
-	for record, want := range map[ForceRecord]string{
-		ForceFollowed:  `{"outcome":"followed"}` + "\n",
-		ForceRefused:   `{"outcome":"refused"}` + "\n",
-		ForceBehind:    `{"outcome":"behind"}` + "\n",
-		ForceBegun:     string(releasedForceFile(t, "begun")),
-		ForceSuspended: string(releasedForceFile(t, "suspended")),
-	} {
-		require.Equal(t, want, string(record.encode()))
+	for _, record := range []ForceRecord{ForceFollowed, ForceRefused, ForceBehind, ForceBegun, ForceSuspended} {
+		dir := t.TempDir()
+		require.NoError(t, record.Write(files.OS(), dir))
+		content, err := os.ReadFile(ForceRecordPath(dir))
+		require.NoError(t, err)
+		require.Equal(t, releasedForceFile(t, string(record)), content)
 	}
 }
