@@ -114,11 +114,8 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 		point.Cluster, point.ID.Line = plan.Cluster, plan.Line
 		// plan.End is set only if changes after this state may be missing in the archive.
 		point.isLast = plan.End != archive.Position{}
-		o := a.replayOptions(plan, scratch)
-		if point.Position, err = replay.Locate(ctx, o); err != nil {
-			return err
-		}
-		point.isEstimate, err = replay.EndsAtEstimate(ctx, o)
+		end, err := replay.Locate(ctx, a.replayOptions(plan, scratch))
+		point.Position, point.isEstimate = end.Position, end.IsEstimate
 		return err
 	})
 	if err != nil {

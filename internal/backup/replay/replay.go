@@ -149,10 +149,11 @@ func (o *Options) run(ctx context.Context, use func(context.Context, engine.Engi
 		}
 	}()
 
-	end, exact, err := o.locateEnd(ctx)
+	located, exact, err := o.locateEnd(ctx)
 	if err != nil {
 		return nil, err
 	}
+	end := located.Position
 	if !exact {
 		// The archive lacks the revisions of the entries near the end. A first replay finds the
 		// entry that exceeds the wanted revision, but cannot undo it. The second replay, below,
@@ -242,9 +243,19 @@ func (o *Options) reportProgress(step string, done, total int64) {
 // errFound is returned by a callback to end the reading of a segment early.
 var errFound = errors.New("the end was found")
 
+// End is the last entry of a plan.
+type End struct {
+	archive.Position
+
+	// IsEstimate is true if the plan ends at a time, and this entry or the next has only an
+	// estimated time. After a crash, a member recovers entries from its raft log, which has neither
+	// times nor revisions, and archives them with the revision 0.
+	IsEstimate bool
+}
+
 // Locate returns the position of the last entry of a plan. If the archive does not tell which entry
 // this is, Locate replays the plan. After an error, the caller must ignore end.
-func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
+func Locate(ctx context.Context, o Options) (end End, err error) {
 	// locateEnd trusts the position in the name of the full snapshot. So check first that the
 	// snapshot was not written under another name. Snapshots of early versions do not contain
 	// their name, and pass this check.
@@ -263,7 +274,7 @@ func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
 	if err != nil {
 		return end, err
 	}
-	end, err = o.findEnd(ctx)
+	end.Position, err = o.findEnd(ctx)
 	return end, errors.Join(err, release())
 }
 
@@ -285,9 +296,11 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 
 		// The ignored result, exact, is always true here. It can be false only for a plan that ends
 		// at a revision, and a candidate's plan ends at a time or at an index.
-		if c.Last, _, err = o.locateEnd(ctx); err != nil {
+		end, _, err := o.locateEnd(ctx)
+		if err != nil {
 			return nil, err
 		}
+		c.Last = end.Position
 	}
 
 	// One of the two candidates is missing if its clock puts the time before the beginning of the
@@ -311,10 +324,11 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 // Entries that were recovered from a raft log have no revision in the archive. If the plan ends at
 // a revision, locateEnd stops at the first such entry that it reads. exact is then false, and end
 // is only a lower bound.
-func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bool, err error) {
-	end, exact = o.Plan.Full.Position, true
+func (o *Options) locateEnd(ctx context.Context) (end End, exact bool, err error) {
+	end, exact = End{Position: o.Plan.Full.Position}, true
 	until := o.Plan.Until
 	isByRevision := until.Revision != 0
+	isEstimate := func(at archive.Position) bool { return !until.Time.IsZero() && at.Revision == 0 }
 	for _, s := range o.Plan.Segments {
 		// A segment's name has the position of its last entry. If the plan includes this position,
 		// it includes the whole segment. The name cannot show that if the plan ends at a revision
@@ -322,7 +336,7 @@ func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bo
 		lacksNeededRevision := isByRevision && s.Revision == 0
 		isWhollyIncluded := !lacksNeededRevision && !until.IsBefore(s.Position)
 		if isWhollyIncluded {
-			end = end.Extend(s.Position)
+			end = End{end.Extend(s.Position), isEstimate(s.Position)}
 			continue
 		}
 
@@ -337,16 +351,17 @@ func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bo
 				exact = false
 				return errFound
 			case until.IsBefore(at):
+				end.IsEstimate = end.IsEstimate || isEstimate(at)
 				return errFound
 			}
-			end = end.Extend(at)
+			end = End{end.Extend(at), isEstimate(at)}
 			return nil
 		})
 		if errors.Is(err, errFound) {
 			return end, exact, nil
 		}
 		if err != nil {
-			return end, false, wrapObject(s.Name(), end, err)
+			return end, false, wrapObject(s.Name(), end.Position, err)
 		}
 	}
 	return end, exact, nil

@@ -129,7 +129,7 @@ func TestRestoreEnds(t *testing.T) {
 		p := r.plan(0, archive.Until{Revision: revision})
 		end, err := Locate(t.Context(), r.options(p))
 		require.NoError(t, err)
-		require.Equal(t, want.Position, end, "revision %d", revision)
+		require.Equal(t, want.Position, end.Position, "revision %d", revision)
 		point, all, _ := r.restore(p)
 		require.Equal(t, want.Position, point.Position)
 		require.Equal(t, want.Hash, all)
@@ -156,14 +156,14 @@ func TestEndsAtEstimate(t *testing.T) {
 	r.ArchiveSegment()
 
 	for i, want := range []bool{false, true, true, true, false, false, false} {
-		got, err := EndsAtEstimate(t.Context(), r.options(r.plan(0, archive.Until{Time: r.Entries[first+i].Time})))
+		got, err := Locate(t.Context(), r.options(r.plan(0, archive.Until{Time: r.Entries[first+i].Time})))
 		require.NoError(t, err)
-		require.Equal(t, want, got, "entry %d", i)
+		require.Equal(t, want, got.IsEstimate, "entry %d", i)
 	}
 
-	got, err := EndsAtEstimate(t.Context(), r.options(r.plan(0, archive.Until{Index: r.Entries[first+2].Index})))
+	got, err := Locate(t.Context(), r.options(r.plan(0, archive.Until{Index: r.Entries[first+2].Index})))
 	require.NoError(t, err)
-	require.False(t, got, "an index is exact")
+	require.False(t, got.IsEstimate, "an index is exact")
 }
 
 // TestVerify: a replay from one full snapshot past the next reproduces its checksum, and equals it.

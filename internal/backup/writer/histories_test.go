@@ -266,7 +266,7 @@ func (h *histories) restoreTo(of int, at time.Time) (*archive.Plan, archive.Posi
 		owner := h.ownerOf(s)
 		if owner.isLost && owner.isUnsure(at) {
 			h.counts[lost]++
-			return plan, end
+			return plan, end.Position
 		}
 		isRight := slices.Contains(possible, owner) && owner.holdsAt(at, int(end.Index)) &&
 			(plan.End != (archive.Position{}) || owner.runsAt(at, owner.tolerance(at)))
@@ -274,7 +274,7 @@ func (h *histories) restoreTo(of int, at time.Time) (*archive.Plan, archive.Posi
 			slices.Index(h.lives[of], owner), plan.End)
 	}
 	h.counts[right]++
-	return plan, end
+	return plan, end.Position
 }
 
 // checkClocks checks that a question about clocks was needed, and that the state at a time is
