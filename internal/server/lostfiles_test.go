@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -116,8 +117,11 @@ func TestMovedFiles(t *testing.T) {
 		require.NoError(t, os.Rename(path, path+".moved"))
 		require.Eventually(t, m.disks.AreFilesGone, fleetPatience, time.Millisecond, part)
 		if part == "wal" {
+			// The tolerance alone is no sign of the report: it is also 0 while the leader changes.
+			require.EventuallyWithT(t, func(t *assert.CollectT) {
+				require.ErrorContains(t, f.members[1].disks.CheckAll(), "were deleted or replaced")
+			}, fleetPatience, 10*time.Millisecond)
 			awaitTolerance(0)
-			require.ErrorContains(t, f.members[1].disks.CheckAll(), "were deleted or replaced")
 			f.put(1, "meanwhile", "v")
 		}
 		require.NoError(t, os.Rename(path+".moved", path))
