@@ -1,6 +1,7 @@
 package standby_test
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -132,9 +133,20 @@ func TestSwitchChecksTheLeader(t *testing.T) {
 	a := startCluster(t, 1)
 	wire := newLine(a, false)
 	b := startCluster(t, 1, wire.asSource())
-	wire.failCalls(func(method string) bool { return strings.HasSuffix(method, "/Attach") }) // only the leader calls it
+	a.put("k", "")
+	b.awaitEqual(a) // a session that has no watch yet would survive the cut
+
+	var isDetached atomic.Bool
+	wire.failCalls(func(method string) bool {
+		isAttach := strings.HasSuffix(method, "/Attach") // only the leader calls it
+		if isAttach {
+			isDetached.Store(true)
+		}
+		return isAttach
+	})
 	wire.cut()
 	wire.heal()
+	b.eventually(func(t *assert.CollectT) { require.True(t, isDetached.Load()) })
 
 	b.refuses(protocol.SiteTakeOver, plain, "has not begun")
 	a.put("k", "")
@@ -244,6 +256,9 @@ func TestClientsStayWithEtcd(t *testing.T) {
 	const ttl = 4
 	staying, moving := must(a.Grant(a.ctx(), ttl)).ID, must(a.Grant(a.ctx(), 3*ttl)).ID
 	must(a.KeepAlive(a.ctx(), staying))
+	beforeMove, move := context.WithCancel(a.ctx())
+	defer move()
+	must(a.KeepAlive(beforeMove, moving))
 	a.put("staying", "", clientv3.WithLease(staying))
 	a.put("moving", "", clientv3.WithLease(moving))
 	revoked := must(a.Grant(a.ctx(), 3600)).ID
@@ -252,6 +267,7 @@ func TestClientsStayWithEtcd(t *testing.T) {
 	a.put("written", "")
 
 	b.obeys(protocol.SiteTakeOver, plain, "now the primary")
+	move()
 	must(b.KeepAlive(b.ctx(), moving))
 	b.put("clock", "", clientv3.WithLease(must(b.Grant(b.ctx(), 3*ttl+1)).ID))
 	b.put("written", "again")

@@ -120,14 +120,18 @@ func TestForceNewClusterOfEtcd(t *testing.T) {
 	t.Parallel()
 	theirs := harness.StartCluster(t, harness.Etcd, 3, harness.ClusterOptions{Options: harness.Options{NoFsync: true}})
 	c := clientOf(t, theirs.Endpoints()...)
+	put := func(key, value string, opts ...clientv3.OpOption) { // it fails if etcd's leader changes
+		require.EventuallyWithT(t, func(check *assert.CollectT) {
+			_, err := c.Put(t.Context(), key, value, opts...)
+			require.NoError(check, err)
+		}, testDeadline, 100*time.Millisecond)
+	}
 	for i := range 50 {
-		_, err := c.Put(testContext(t), fmt.Sprintf("k%d", i%20), fmt.Sprint(i))
-		require.NoError(t, err)
+		put(fmt.Sprintf("k%d", i%20), fmt.Sprint(i))
 	}
 	lease, err := c.Grant(testContext(t), 600)
 	require.NoError(t, err)
-	_, err = c.Put(testContext(t), "leased", "v", clientv3.WithLease(lease.ID))
-	require.NoError(t, err)
+	put("leased", "v", clientv3.WithLease(lease.ID))
 	survivor := theirs.Members[0]
 	// A linearizable read there waits until it has all of it.
 	_, err = clientOf(t, survivor.Endpoint()).Get(testContext(t), "leased")

@@ -39,7 +39,8 @@ import (
 //	<!-- settings of the machines -->   the ini block that follows is added to the dolmen.env of those that "on" has named
 //	<!-- on a b -->                     the commands that follow are typed on these machines
 //	<!-- machines are gone -->          with all members; the commands that follow are typed on one machine again
-//	<!-- until it prints this -->       the next block shows a state that takes a moment
+//	<!-- until it prints this -->       the next block shows a state that takes a moment, as each of "dolmen status" does.
+//	                                    A "run" just before is repeated with it
 //	<!-- in the background -->          the members of the next block are not awaited: they need those that start later
 //	<!-- fails -->                      the last command of the next block is refused, and what is shown is the refusal
 //	<!-- not run -->                    the next block is for other machines; TestPagesNameWhatExists looks at it
@@ -85,9 +86,10 @@ type reader struct {
 	exports []string // variables that the page has exported
 	whose   string   // name of the member that ID on the page stands for
 	fails   bool
-	goesOn  bool // the members of the next block are not awaited
-	repeats bool // the next block is repeated until it prints what the page shows
-	joins   bool // the machines form their cluster with --join and --expect
+	goesOn  bool   // the members of the next block are not awaited
+	repeats bool   // the next block is repeated until it prints what the page shows
+	setUp   string // the commands of a "run" just before that block
+	joins   bool   // the machines form their cluster with --join and --expect
 	// machines are those on which commands are typed; the page has only one if its name is empty.
 	// shells has for each what was typed there and still counts.
 	machines []string
@@ -391,7 +393,7 @@ func (r *reader) awaitMoment() (now time.Time) {
 }
 
 // followNote does what a comment of the page says.
-func (r *reader) followNote(note string) {
+func (r *reader) followNote(note, previous string) {
 	r.t.Helper()
 	words := strings.Fields(note)
 	switch {
@@ -414,6 +416,9 @@ func (r *reader) followNote(note string) {
 		r.removeMachines()
 	case note == "until it prints this":
 		r.repeats = true
+		if commands, isRun := strings.CutPrefix(previous, "run"); isRun {
+			r.setUp = commands
+		}
 	case words[0] == "machines":
 		r.addMachines(words[1:])
 	case words[0] == "on":
@@ -502,7 +507,7 @@ func followPage(t *testing.T, text string, joins bool) {
 	r.joins = joins
 
 	skipsNext := map[string]bool{notRunNote: true, "only with --join": !joins, "only without --join": joins}
-	blocks, skip, skipSection := 0, false, false
+	blocks, skip, skipSection, previous := 0, false, false, ""
 	for _, step := range pageStep.FindAllStringSubmatch(pageINI.ReplaceAllString(text, "<!-- settings $1-->"), -1) {
 		note, commands, want := step[1], step[2], step[3]
 		if note == "" {
@@ -518,19 +523,24 @@ func followPage(t *testing.T, text string, joins bool) {
 		case skip:
 			skip = false
 		case note != "":
-			r.followNote(note)
+			r.followNote(note, previous)
 		default:
+			fails := r.fails
+			r.repeats = r.repeats || want != "" && commands == "dolmen status\n"
 			got := r.run(commands)
 			want = r.onMachine(r.machines[0], r.address(want))
 			for until := time.Now().Add(memberPatience); r.repeats && !printedAs(want, got) &&
 				time.Now().Before(until); {
+				r.run(r.setUp) // a leader that it has chosen may have changed since
+				r.fails = fails
 				got = r.run(commands)
 			}
-			r.repeats = false
+			r.repeats, r.setUp = false, ""
 			if want != "" && !printedAs(want, got) {
 				t.Errorf("%s\nis said to print\n%s\nand printed\n%s", commands, want, got)
 			}
 		}
+		previous = note
 	}
 	require.Equal(t, strings.Count(text, "```sh\n"), blocks)
 }

@@ -5,7 +5,9 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sys/unix"
@@ -18,7 +20,8 @@ import (
 // of each.
 func TestLimitsOfProcess(t *testing.T) {
 	t.Parallel()
-	c, o := startAlone(t, harness.ClusterOptions{})
+	// Otherwise glibc reserves 64 MiB for each new thread, and the member could exceed its limit.
+	c, o := startAlone(t, harness.ClusterOptions{Options: harness.Options{Env: []string{"MALLOC_ARENA_MAX=1"}}})
 	pid := c.Members[0].Pid()
 	statm, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", pid))
 	require.NoError(t, err)
@@ -31,8 +34,8 @@ func TestLimitsOfProcess(t *testing.T) {
 		value    uint64
 		sentence string
 	}{
-		{unix.RLIMIT_FSIZE, 100 << 20, "The files of member m0 may outgrow"},
 		{unix.RLIMIT_AS, pages * uint64(os.Getpagesize()) / 100 * 109, "Member m0 uses nearly all address space"},
+		{unix.RLIMIT_FSIZE, 100 << 20, "The files of member m0 may outgrow"},
 	} {
 		var before unix.Rlimit
 		require.NoError(t, unix.Prlimit(pid, limit.resource, nil, &before))
@@ -57,6 +60,10 @@ func TestNoNewFiles(t *testing.T) {
 			_, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 			return err
 		}
+		// A member publishes the state of its disk a moment before it acts on it.
+		await := func(check func(*assert.CollectT)) {
+			require.EventuallyWithT(t, check, memberPatience, 100*time.Millisecond)
+		}
 
 		others := filepath.Join(dir, "others")
 		require.NoError(t, os.Mkdir(others, 0o700))
@@ -64,19 +71,19 @@ func TestNoNewFiles(t *testing.T) {
 			i++
 		}
 		o.solve("The disk of member m0 has few inodes left", func() {
-			require.ErrorContains(t, put(), "space exceeded")
+			await(func(t *assert.CollectT) { require.ErrorContains(t, put(), "space exceeded") })
 			require.NoError(t, os.RemoveAll(others))
 		})
-		require.NoError(t, put())
+		await(func(t *assert.CollectT) { require.NoError(t, put()) })
 
 		// A read-only mount above the engine's directory leaves its open files as they are.
 		engine := filepath.Join(dir, "member", "engine")
 		require.NoError(t, unix.Mount(engine, engine, "", unix.MS_BIND, ""))
 		require.NoError(t, unix.Mount("", engine, "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, ""))
 		o.solve("Member m0 cannot create files", func() {
-			require.Error(t, put())
+			await(func(t *assert.CollectT) { require.Error(t, put()) })
 			require.NoError(t, unix.Unmount(engine, unix.MNT_DETACH))
 		})
-		require.NoError(t, put())
+		await(func(t *assert.CollectT) { require.NoError(t, put()) })
 	})
 }

@@ -68,14 +68,16 @@ func (j *joined) wipe(i int) {
 	require.NoError(j, os.RemoveAll(filepath.Join(j.dir, fmt.Sprintf("m%d.etcd", i))))
 }
 
-// eventually repeats a command until it succeeds and prints a text.
-func (o *operator) eventually(command, text string) {
+// eventually repeats a command until it succeeds and prints a text. It returns that output.
+func (o *operator) eventually(command, text string) (out string) {
 	o.Helper()
 	require.EventuallyWithT(o, func(t *assert.CollectT) {
-		out, err := o.run(command)
+		var err error
+		out, err = o.run(command)
 		require.NoError(t, err, out)
 		require.Contains(t, out, text)
 	}, memberPatience, 200*time.Millisecond, command)
+	return out
 }
 
 // TestReplaceKeepsSettings replaces a member of a cluster with TLS, users, signed tokens, a quota

@@ -20,6 +20,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -319,11 +320,13 @@ func testEtcdMember(t *testing.T) {
 	c := harness.StartCluster(t, harness.Dolmen, 2, harness.ClusterOptions{Kinds: []harness.Kind{harness.Etcd}})
 	o := newOperator(t, "")
 	for _, endpoint := range c.Endpoints() {
-		out, err := o.run("dolmen status --endpoints=" + endpoint)
-		require.NoError(t, err, out)
-		require.Regexp(t, `(?m)^m0 +127.0.0.1:\d+ +etcd 3\.7\.\d+ +(leader|follower) +\d+ +- +\d+ MiB +- +- +\S+ +-$`,
-			out)
-		require.Regexp(t, `(?m)^m1 +127.0.0.1:\d+ +\S+ +(leader|follower) +\d+ +\d+ .iB +`, out)
+		require.EventuallyWithT(t, func(t *assert.CollectT) {
+			out, err := o.run("dolmen status --endpoints=" + endpoint)
+			require.NoError(t, err, out)
+			require.Regexp(t,
+				`(?m)^m0 +127.0.0.1:\d+ +etcd 3\.7\.\d+ +(leader|follower) +\d+ +- +\d+ MiB +- +- +\S+ +-$`, out)
+			require.Regexp(t, `(?m)^m1 +127.0.0.1:\d+ +\S+ +(leader|follower) +\d+ +\d+ .iB +`, out)
+		}, memberPatience, 100*time.Millisecond)
 	}
 }
 

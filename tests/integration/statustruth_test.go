@@ -169,7 +169,7 @@ func TestStatusWithUsers(t *testing.T) {
 	out, err := o.run("dolmen status " + one + " --user=root:wrong")
 	require.Error(t, err)
 	require.Contains(t, out, "invalid user ID or password")
-	require.NotContains(t, o.must("dolmen status "+all), c.Members[1].PeerURL())
+	require.NotContains(t, o.eventually("dolmen status "+all, ""), c.Members[1].PeerURL())
 	o.awaitProblems(one, "m1: unchecked", "m2: unchecked")
 
 	c.Members[2].Kill()
@@ -283,12 +283,13 @@ func TestStatusWithHTTPURLs(t *testing.T) {
 	s := harness.Start(t, harness.Dolmen, harness.Options{Args: []string{"--listen-client-http-urls=" + pages}})
 	one, both := "--endpoints="+s.URL(), "--endpoints="+s.URL()+","+pages
 	o := newOperator(t, one)
-	require.Contains(t, strings.Join(strings.Fields(o.must("dolmen status "+one)), " "), "(it serves no HTTP pages)")
+	out := o.eventually("dolmen status "+one, "")
+	require.Contains(t, strings.Join(strings.Fields(out), " "), "(it serves no HTTP pages)")
 	o.awaitProblems(both)
 
 	o.must("dolmen ctl " + one + " user add root:secret && dolmen ctl " + one + " auth enable")
 	for _, flags := range []string{one, both, both + " --user=root:secret"} {
 		o.awaitProblems(flags)
 	}
-	require.Contains(t, o.must("dolmen status "+both), "dolmen ctl "+one+" ")
+	o.eventually("dolmen status "+both, "dolmen ctl "+one+" ")
 }

@@ -202,17 +202,20 @@ func (o *operator) changeSettings() {
 // makeLeader moves the leadership to a member.
 func (o *operator) makeLeader(m *machine) {
 	o.site.Note("%s becomes the leader.", m.Name)
-	o.await(goodAdvice, func() error {
-		status, err := m.client.status()
-		if err != nil || status.Leader == status.Header.MemberId {
-			return err
-		}
-		for _, leader := range o.members { // all but one refuse it
-			_, _ = pb.NewMaintenanceClient(leader.client).MoveLeader(context.Background(),
-				&pb.MoveLeaderRequest{TargetID: status.Header.MemberId})
-		}
-		return errors.New(m.Name + " does not become the leader")
-	})
+	o.await(goodAdvice, func() error { return o.askToLead(m) })
+}
+
+// askToLead returns nil if a member leads. Otherwise it asks the leader to hand over to it.
+func (o *operator) askToLead(m *machine) error {
+	status, err := m.client.status()
+	if err != nil || status.Leader == status.Header.MemberId {
+		return err
+	}
+	for _, leader := range o.members { // all but one refuse it
+		_, _ = pb.NewMaintenanceClient(leader.client).MoveLeader(context.Background(),
+			&pb.MoveLeaderRequest{TargetID: status.Header.MemberId})
+	}
+	return errors.New(m.Name + " does not become the leader")
 }
 
 // fillQuota overwrites a large value until the quota is used up.

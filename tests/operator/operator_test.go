@@ -129,6 +129,8 @@ type operator struct {
 	standby           []*machine // the members of the other site, if there is one
 	ledger            *ledger
 	audited           auditState
+	// wantedLeader, if set, gets the leadership back during each wait.
+	wantedLeader *machine
 	// recipient is the public key of an encrypted backup.
 	recipient string
 	// names counts the names that the operator has made up, such as those of files.
@@ -245,7 +247,15 @@ func poll(timeout time.Duration, look func() error) error {
 // await calls look until it returns nil. The check fails if that takes longer than patience.
 func (o *operator) await(check string, look func() error) {
 	o.t.Helper()
-	if err := poll(patience, look); err != nil {
+	err := poll(patience, func() error {
+		if o.wantedLeader != nil {
+			if err := o.askToLead(o.wantedLeader); err != nil {
+				return err
+			}
+		}
+		return look()
+	})
+	if err != nil {
 		o.violate(check, "after %v: %v", patience, err)
 	}
 }

@@ -87,6 +87,10 @@ func (o *operator) cutLink() {
 	}
 	o.must(first, rules("add"))
 
+	// If an election made one of the two the leader, the other one would not serve.
+	o.wantedLeader = leader
+	defer func() { o.wantedLeader = nil }()
+
 	found := o.awaitProblem("link-cut", "")
 	o.requireAdvice("status", found.Sentence, first.memberName())
 	o.requireAdvice("status", found.Sentence, second.memberName())

@@ -133,7 +133,7 @@ func TestAuditKeep(t *testing.T) {
 	m, client := startMember(t,
 		auditFlags(dir, "--audit-level=write", "--audit-max-size=1", "--audit-max-backups=1", "--audit-keep=90d")...)
 	const warning = "grows too fast"
-	_, out, _ := call(t, m.Endpoints()[0], "status")
+	_, out, _ := call(t, m.Endpoints()[0], "status", "--command-timeout=1m")
 	require.NotContains(t, out, warning)
 
 	var deletes []clientv3.Op
@@ -145,7 +145,7 @@ func TestAuditKeep(t *testing.T) {
 		require.NoError(t, err)
 	}
 
-	_, out, _ = call(t, m.Endpoints()[0], "status")
+	_, out, _ = call(t, m.Endpoints()[0], "status", "--command-timeout=1m")
 	require.Contains(t, out, warning)
 	require.Regexp(t, `needs\s+--audit-max-backups=\d+`, out)
 

@@ -4,7 +4,9 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
@@ -63,8 +65,11 @@ func TestMayStopOnlyMember(t *testing.T) {
 	out, _ := run(t, m.Endpoints()[0], statusOutage, "cluster", "may-stop", "--wait=1h")
 	require.Contains(t, out, "Outage: writes stop until member ")
 	run(t, m.Endpoints()[0], command.StatusUsage, "cluster", "may-stop", "")
-	out, _ = run(t, m.Endpoints()[0], command.StatusOK, "status")
-	require.Contains(t, out, "\nFailure tolerance: 0 of 1 voter may fail. May be stopped now: none.\n")
+	require.EventuallyWithT(t, func(c *assert.CollectT) { // one slow write is a warning for some seconds
+		status, out, _ := call(t, m.Endpoints()[0], "status")
+		require.Equal(c, command.StatusOK, status, out)
+		require.Contains(c, out, "\nFailure tolerance: 0 of 1 voter may fail. May be stopped now: none.\n")
+	}, time.Minute, 200*time.Millisecond)
 
 	out, _ = run(t, servertest.Address(t), command.StatusFailed, "cluster", "may-stop")
 	require.Contains(t, out, "(connection refused)")

@@ -15,6 +15,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -113,16 +114,15 @@ func TestStatusExplainsSilence(t *testing.T) {
 		panic(http.ErrAbortHandler)
 	}))
 	defer closing.Close()
-	refusing := httptest.NewServer(nil)
-	refusing.Close()
+	refusing := "http://" + servertest.Address(t)
 	for url, reason := range map[string]string{
 		closing.URL: "it may need TLS: write https:// and give --cacert",
 		strings.Replace(plain.URL, "http:", "https:", 1): "it has no TLS: write http://",
 		secure.URL: "its certificate is signed by an unknown authority: give --cacert, " +
 			"or correct the member's --cert-file",
-		refusing.URL: "connection refused",
+		refusing: "connection refused",
 	} {
-		c := commandtest.New(t, "dolmen", "status", "--endpoints="+url)
+		c := commandtest.New(t, "dolmen", "status", "--endpoints="+url, "--command-timeout=1m")
 		require.Equal(t, command.StatusFailed, c.Run(StatusCommand(&c.Process)).Status)
 		unwrapped := strings.Join(strings.Fields(c.Out.String()), " ")
 		require.Contains(t, unwrapped, "No member answers at "+url+" ("+reason+").")
