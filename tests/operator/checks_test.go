@@ -187,7 +187,7 @@ func (o *operator) awaitSilentStatus() {
 	o.await(trueStatus, func() error {
 		if r := o.status(); r.failed || len(r.problems) > 0 {
 			return fmt.Errorf("all is repaired, but status says: %v", r)
-		} else if len(o.members) >= 3 && len(r.mayStop) < len(o.members) && !isOld() {
+		} else if len(o.members) >= 3 && len(r.mayStop) < len(o.members) {
 			return fmt.Errorf("all is repaired, but status lets only %v stop: %s", r.mayStop, r.output)
 		}
 		return nil

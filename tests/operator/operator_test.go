@@ -28,11 +28,9 @@ var (
 	seedsFlag = flag.String("seeds", "covering", "the seeds, separated by commas; 'covering' is a set in which "+
 		"each pair of a choice and a step occurs, and 'fresh' as many random seeds")
 	stepsFlag = flag.String("steps", "", "the steps, separated by commas, instead of those of the seed")
-	oldFlag   = flag.Bool("old", false, "test the program and the pages of "+released+", to see what the test finds")
 
 	programFlag  = flag.String("program", "", "the program to test, instead of one built from this tree")
 	previousFlag = flag.String("previous", "", "the program of "+released+", instead of one built from that commit")
-	docsFlag     = flag.String("docs", "../../docs", "the directory of the pages")
 )
 
 // TestOperator plays the plans of seeds. Each seed has its own process and site, and -parallel says
@@ -55,7 +53,7 @@ func TestOperator(t *testing.T) {
 			t.Parallel()
 			out, err := site.Reenter(t, "-test.run=^TestOperator$", "-test.v", "-test.timeout=30m",
 				fmt.Sprint("-seeds=", seed), "-steps="+*stepsFlag,
-				"-program="+*programFlag, "-previous="+*previousFlag, "-docs="+*docsFlag).CombinedOutput()
+				"-program="+*programFlag, "-previous="+*previousFlag).CombinedOutput()
 			t.Logf("%v\n%s", planOf(seed, setups), out)
 			require.NoError(t, err, "repeat it with: make test-operator OPERATOR_SEEDS=%d", seed)
 		})
@@ -94,15 +92,9 @@ func planOf(seed uint64, setups []setup) plan {
 
 // preparePrograms builds the programs that the flags do not name, and sets the flags.
 func preparePrograms(t *testing.T, upgrades bool) {
-	if *oldFlag || upgrades && *previousFlag == "" {
-		source := harness.CheckOut(t, released)
-		if *previousFlag == "" {
-			// The scripts of failures name this file, so it outlasts the test.
-			*previousFlag = harness.BuildDolmen(t, source, "dolmen-"+released)
-		}
-		if *oldFlag {
-			*programFlag, *docsFlag = *previousFlag, filepath.Join(source, "docs")
-		}
+	if upgrades && *previousFlag == "" {
+		// The scripts of failures name this file, so it outlasts the test.
+		*previousFlag = harness.BuildDolmen(t, harness.CheckOut(t, released), "dolmen-"+released)
 	}
 
 	if *programFlag == "" {
@@ -111,9 +103,6 @@ func preparePrograms(t *testing.T, upgrades bool) {
 		require.NoError(t, err)
 	}
 }
-
-// isOld reports whether the released program is tested, which knows no failure tolerance.
-func isOld() bool { return *programFlag == *previousFlag }
 
 // operator runs one cluster through the steps of a plan.
 type operator struct {
@@ -144,7 +133,7 @@ func play(t *testing.T, seed uint64, p plan) {
 		pages: map[string]string{}, audited: newAuditState(),
 	}
 	for _, name := range []string{"restore.md", "undo.md", "backup.md", "tls.md"} {
-		text, err := os.ReadFile(filepath.Join(*docsFlag, name))
+		text, err := os.ReadFile(filepath.Join("../../docs", name))
 		require.NoError(t, err)
 		o.pages[name] = string(text)
 	}

@@ -88,7 +88,7 @@ func (o *operator) upgrade() {
 		leader := o.findLeader()
 		for _, m := range append(without(o.members, leader), leader) {
 			o.site.Must("install_program " + m.Name + " " + version)
-			if version == "current" && !isOld() {
+			if version == "current" {
 				o.askMayStop(m)
 			}
 			o.start(m)
