@@ -18,7 +18,7 @@ const largeFileBytes = 128 << 20
 func (m *metricSet) addTolerance(s *Sources) {
 	m.addGaugeFunc("dolmen_failure_tolerance",
 		"Voters that may fail before writes stop, given the lag, disks, certificates and links of the voters "+
-			"that this member reaches. NaN while a voter runs etcd or an older version.",
+			"that this member reaches. NaN while a voter runs etcd, or a build before 1.0 without this metric.",
 		func() float64 {
 			if voters, isKnown := s.Forwarder.Voters(); isKnown {
 				return float64(voters.Tolerance())
