@@ -251,10 +251,14 @@ type End struct {
 	// estimated time. After a crash, a member recovers entries from its raft log, which has neither
 	// times nor revisions, and archives them with the revision 0.
 	IsEstimate bool
+
+	// lacksRevision is true if the archive lacks the revision of this entry, so that Revision is
+	// only that of an earlier one.
+	lacksRevision bool
 }
 
 // Locate returns the position of the last entry of a plan. If the archive does not tell which entry
-// this is, Locate replays the plan. After an error, the caller must ignore end.
+// this is, or its revision, Locate replays the plan. After an error, the caller must ignore end.
 func Locate(ctx context.Context, o Options) (end End, err error) {
 	// locateEnd trusts the position in the name of the full snapshot. So check first that the
 	// snapshot was not written under another name. Snapshots of early versions do not contain
@@ -264,18 +268,29 @@ func Locate(ctx context.Context, o Options) (end End, err error) {
 	}
 
 	end, exact, err := o.locateEnd(ctx)
-	if err != nil || exact {
+	if err != nil || exact && !end.lacksRevision {
 		return end, err
 	}
 
-	// The archive lacks the revisions of the entries near the end, so only a replay can find the
-	// last entry.
 	release, err := lockScratch(o.Files, o.Dir)
 	if err != nil {
 		return end, err
 	}
-	end.Position, err = o.findEnd(ctx)
+	if exact {
+		end.Revision, err = o.findRevision(ctx, end.Position)
+	} else {
+		end.Position, err = o.findEnd(ctx)
+	}
 	return end, errors.Join(err, release())
+}
+
+// findRevision returns the revision after an entry, by a replay up to it.
+func (o *Options) findRevision(ctx context.Context, at archive.Position) (int64, error) {
+	point, err := o.runOnce(ctx, at, func(context.Context, engine.Engine) error { return nil })
+	if err != nil {
+		return 0, err
+	}
+	return point.Revision, nil
 }
 
 // LocateCandidates checks whether an ambiguous restore time leads to one state after all. A time is
@@ -329,6 +344,7 @@ func (o *Options) locateEnd(ctx context.Context) (end End, exact bool, err error
 	until := o.Plan.Until
 	isByRevision := until.Revision != 0
 	isEstimate := func(at archive.Position) bool { return !until.Time.IsZero() && at.Revision == 0 }
+	advance := func(to archive.Position) { end = End{end.Extend(to), isEstimate(to), to.Revision == 0} }
 	for _, s := range o.Plan.Segments {
 		// A segment's name has the position of its last entry. If the plan includes this position,
 		// it includes the whole segment. The name cannot show that if the plan ends at a revision
@@ -336,7 +352,7 @@ func (o *Options) locateEnd(ctx context.Context) (end End, exact bool, err error
 		lacksNeededRevision := isByRevision && s.Revision == 0
 		isWhollyIncluded := !lacksNeededRevision && !until.IsBefore(s.Position)
 		if isWhollyIncluded {
-			end = End{end.Extend(s.Position), isEstimate(s.Position)}
+			advance(s.Position)
 			continue
 		}
 
@@ -354,7 +370,7 @@ func (o *Options) locateEnd(ctx context.Context) (end End, exact bool, err error
 				end.IsEstimate = end.IsEstimate || isEstimate(at)
 				return errFound
 			}
-			end = End{end.Extend(at), isEstimate(at)}
+			advance(at)
 			return nil
 		})
 		if errors.Is(err, errFound) {

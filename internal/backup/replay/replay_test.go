@@ -135,7 +135,13 @@ func TestRestoreEnds(t *testing.T) {
 		require.Equal(t, want.Hash, all)
 	}
 	for _, want := range r.Truths[len(r.Truths)-15:] {
-		point, all, _ := r.restore(r.plan(0, archive.Until{Time: want.Time.Add(999_000_000)}))
+		byTime := r.plan(0, archive.Until{Time: want.Time.Add(999_000_000)})
+		for _, p := range []*archive.Plan{byTime, r.plan(0, archive.Until{Index: want.Index})} {
+			end, err := Locate(t.Context(), r.options(p))
+			require.NoError(t, err)
+			require.Equal(t, want.Position, end.Position, "until %+v", p.Until)
+		}
+		point, all, _ := r.restore(byTime)
 		require.Equal(t, want.Position, point.Position)
 		require.Equal(t, want.Hash, all)
 	}
