@@ -48,3 +48,19 @@ func connect(ctx context.Context, cfg clientv3.Config, name string, report func(
 		}
 	}
 }
+
+// nameRefusingCluster adds to an error about the user which of the clusters refuses its user now.
+func (m *mirror) nameRefusingCluster(ctx context.Context, err error) error {
+	refuses := func(client *clientv3.Client) bool {
+		_, err := revisionOf(ctx, client)
+		return rpcerr.NeedsOtherUser(err)
+	}
+	switch {
+	case !rpcerr.NeedsOtherUser(err):
+	case refuses(m.from):
+		return fmt.Errorf("the old cluster: %w", err)
+	case refuses(m.to):
+		return fmt.Errorf("the new cluster: %w", err)
+	}
+	return err
+}

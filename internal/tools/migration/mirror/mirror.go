@@ -206,11 +206,11 @@ func (m *mirror) run(ctx context.Context) error {
 	switch {
 	case err != nil: // handled below, like the errors of the other cases
 	case m.CutOver:
-		err = m.runCutOver(ctx)
+		err = m.nameRefusingCluster(ctx, m.runCutOver(ctx))
 	default:
 		m.step = "following"
 		neverEnough := func() bool { return false }
-		err = m.followChanges(ctx, neverEnough)
+		err = m.nameRefusingCluster(ctx, m.followChanges(ctx, neverEnough))
 	}
 	return m.addAdvice(context.WithoutCancel(ctx), m.unlessStopped(ctx, err))
 }

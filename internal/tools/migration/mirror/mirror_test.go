@@ -544,6 +544,42 @@ func TestFailedCutOver(t *testing.T) {
 	from.put("a", "")
 }
 
+// TestRefusedLogin: the error names the cluster that refuses the user, both while the mirror runs
+// and at its start.
+func TestRefusedLogin(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"old", "new"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			ctx := testContext(t)
+			from, to := startCluster(t), startCluster(t)
+			c := map[string]*cluster{"old": from, "new": to}[name]
+			_, err := c.UserAdd(ctx, "root", "secret")
+			require.NoError(t, err)
+			_, err = c.UserGrantRole(ctx, "root", "root")
+			require.NoError(t, err)
+			requireRefusal := func(m *running, want error) {
+				t.Helper()
+				_, err := m.end()
+				require.ErrorContains(t, err, want.Error())
+				require.Regexp(t, "^the "+name+" cluster: ", err.Error())
+			}
+
+			c.cfg.Username, c.cfg.Password = "root", "wrong"
+			m := mirrorOf(t, from, to)
+			from.put("a", "1")
+			awaitCopy(t, from, to)
+			_, err = c.AuthEnable(ctx)
+			require.NoError(t, err)
+			requireRefusal(m, rpctypes.ErrAuthFailed)
+
+			requireRefusal(mirrorOf(t, from, to), rpctypes.ErrAuthFailed)
+			c.cfg.Username, c.cfg.Password = "", ""
+			requireRefusal(mirrorOf(t, from, to), rpctypes.ErrUserEmpty)
+		})
+	}
+}
+
 // TestUsers mirrors between clusters with authentication, and expects a warning for each user or
 // role that differs.
 func TestUsers(t *testing.T) {
