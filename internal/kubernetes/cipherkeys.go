@@ -3,6 +3,7 @@ package kubernetes
 import (
 	"bytes"
 	"math"
+	"slices"
 	"strings"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -13,7 +14,8 @@ import (
 // A value has only the name of its encryption key, and operators reuse names. But they cannot give
 // a name a new secret without rewriting or removing every object that has it. So an object that has
 // not been written since a value was encrypted vouches for its key. Without such an object or a
-// Keyring, a value is written only if nothing hints at a rotation.
+// Keyring, a value is written only if nothing hints at a rotation, and if the caller can test that
+// the API servers read it: see Put.IsAssumed.
 
 const kmsV2 = "kms:v2:"
 
@@ -46,6 +48,7 @@ const (
 	keyRetired                   // no object has its name, and another key was used after it
 	keyUnproven                  // the name may be gone, or have a new secret
 	keyRefuted                   // the Keyring cannot read the value
+	keyFailed                    // it was assumed, and an API server stopped watching at the value
 )
 
 // never is the revision of an object that does not exist.
@@ -109,11 +112,29 @@ func (r *Recovery) judgeKey(o *oldObject) keyStatus {
 
 // inferKey is judgeKey without the Keyring.
 func (r *Recovery) inferKey(o *oldObject) keyStatus {
-	if e := r.keys[keyUse{o.resource, findCipherKey(o.value)}]; e != nil {
-		return e.judge(r.findOrigin(o), r.Revision)
+	e := r.keys[keyUse{o.resource, findCipherKey(o.value)}]
+	if e == nil {
+		return keyInUse
 	}
-	return keyInUse
+	status := e.judge(r.findOrigin(o), r.Revision)
+	if status == keyAssumed {
+		return r.assumed
+	}
+	return status
 }
+
+// AssumesKeys reports whether a plan can have a put with IsAssumed.
+func (r *Recovery) AssumesKeys() bool {
+	return slices.ContainsFunc(r.wanted, func(o *oldObject) bool { return !o.isDerived && r.judgeKey(o) == keyAssumed })
+}
+
+// DoubtAssumedKeys makes later plans skip the values with an assumed key, because the caller cannot
+// test them.
+func (r *Recovery) DoubtAssumedKeys() { r.assumed = keyUnproven }
+
+// RefuteAssumedKeys makes later plans skip the values with an assumed key, because their test has
+// failed.
+func (r *Recovery) RefuteAssumedKeys() { r.assumed = keyFailed }
 
 // ScanFolder calls fn for the present keys with a prefix, until fn returns false.
 type ScanFolder func(prefix string, fn func(*mvccpb.KeyValue) (more bool)) error
@@ -128,6 +149,12 @@ func (r *Recovery) Survey(scan ScanFolder) error {
 
 	if err := r.readOrigins(scan); err != nil {
 		return err
+	}
+
+	// The watches of a kind that returns would hide the end of others, and do not exist before.
+	r.assumed = keyAssumed
+	if slices.ContainsFunc(r.wanted, func(o *oldObject) bool { return o.resource == definitions }) {
+		r.DoubtAssumedKeys()
 	}
 
 	r.keys = map[keyUse]*keyEvidence{}

@@ -111,7 +111,7 @@ func TestKeyUnderOldName(t *testing.T) {
 		r, err := NewRecovery(selection(t, "n"), RecoveryOptions{Revision: 30, MaxBytes: 1 << 20}, read)
 		require.NoError(t, err)
 		if c.recorded != "" {
-			c.now = append(objects{{Key: []byte(r.originKey(r.wanted[0])), Value: []byte(c.recorded)}}, c.now...)
+			c.now = append(objects{{Key: []byte(r.originKey(r.wanted[0].value)), Value: []byte(c.recorded)}}, c.now...)
 		}
 		j := r.NewJournal()
 		for _, kv := range c.history {

@@ -21,8 +21,8 @@ type origin struct {
 	isDoubtful bool
 }
 
-func (r *Recovery) originKey(o *oldObject) string {
-	sum := sha256.Sum256(o.value)
+func (r *Recovery) originKey(value []byte) string {
+	sum := sha256.Sum256(value)
 	return fmt.Sprintf("%s%s%x", r.selection.registry, originPrefix, sum[:16])
 }
 
@@ -36,13 +36,13 @@ func (r *Recovery) readOrigins(scan ScanFolder) error {
 
 // findOrigin returns the origin of a wanted object's value.
 func (r *Recovery) findOrigin(o *oldObject) origin {
-	if !isReusable(findCipherKey(o.value)) {
+	if findCipherKey(o.value) == "" {
 		return origin{revision: o.modified}
 	}
-	if revision, isRecorded := r.origins[r.originKey(o)]; isRecorded {
+	if revision, isRecorded := r.origins[r.originKey(o.value)]; isRecorded {
 		return origin{min(revision, o.modified), revision == 0}
 	}
-	if r.journal != nil {
+	if r.journal != nil && isReusable(findCipherKey(o.value)) {
 		if first, ok := r.journal.firstWrites[r.key(o.objectName)+string(o.value)]; ok && first < o.modified {
 			return origin{first, true} // another tool has copied it
 		}
@@ -59,5 +59,8 @@ func (r *Recovery) recordOrigin(o *oldObject) map[string]string {
 	if status := r.inferKey(o); (status == keyInUse || status == keyAssumed) && r.judgeKey(o) != keyRefuted {
 		revision = r.findOrigin(o).revision
 	}
-	return map[string]string{r.originKey(o): strconv.FormatInt(revision, 10)}
+	return map[string]string{r.originKey(o.value): strconv.FormatInt(revision, 10)}
 }
+
+// DoubtOrigin returns the key and the value that keep later undos from assuming the key of a put.
+func (r *Recovery) DoubtOrigin(put Put) (key, value string) { return r.originKey(put.Value), "0" }

@@ -64,6 +64,9 @@ type Put struct {
 	Kind, Object string
 	// IsOutside is true for an object that is not selected, but went with the selected ones.
 	IsOutside bool
+	// IsAssumed is true if nothing proves the encryption key of the value. The caller must test
+	// that the API servers go on watching after the put, and remove the value otherwise.
+	IsAssumed bool
 }
 
 // IsDone reports whether there is nothing to write.
@@ -359,7 +362,9 @@ func (p *planner) restore(w *Write, o *oldObject, edits ...fieldEdit) bool {
 		p.awaited = append(p.awaited, o.objectName)
 	}
 	p.require(w, o.objectName)
-	w.Puts = append(w.Puts, p.newPut(o.objectName, value))
+	put := p.newPut(o.objectName, value)
+	put.IsAssumed = !p.IncludesUnreadable && p.judgeKey(o) == keyAssumed
+	w.Puts = append(w.Puts, put)
 	return true
 }
 

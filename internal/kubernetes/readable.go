@@ -46,6 +46,8 @@ func (p *planner) findDoubt(o *oldObject) (_ Reason, detail string) {
 		return KeyRetired, key
 	case status == keyUnproven:
 		return KeyUnproven, key
+	case status == keyFailed:
+		return KeyFailed, key
 	case status == keyRefuted:
 		return KeyRefuted, ""
 	}
@@ -104,7 +106,7 @@ func (p *planner) adviseOnUnreadable() {
 		switch doubt.Reason {
 		case KeyRetired:
 			a.Reason = AddKey
-		case KeyUnproven:
+		case KeyUnproven, KeyFailed:
 			a.Reason = AddOldSecret
 		case KeyRefuted:
 			a.Reason, a.Commands = MendKeyring, nil
@@ -135,9 +137,10 @@ func (p *planner) adviseOnUnreadable() {
 }
 
 // IsCheck reports whether the user should follow a piece of advice right after the undo.
-func (a Advice) IsCheck() bool {
-	return a.Reason == KeyUnknown || a.Reason == TakeBackUnread || a.Reason == TakeBack
-}
+func (a Advice) IsCheck() bool { return a.IsForAssumedKey() || a.Reason == TakeBack }
+
+// IsForAssumedKey reports whether a piece of advice concerns the puts with IsAssumed.
+func (a Advice) IsForAssumedKey() bool { return a.Reason == KeyUnknown || a.Reason == TakeBackUnread }
 
 // adviseOnEach adds one piece of advice with a command for each object, if there are any.
 func (p *planner) adviseOnEach(objects []*oldObject, reason Reason, newCommand func(objectName) Command) {

@@ -36,6 +36,8 @@ type Recovery struct {
 	foreignKinds []string
 	// keys is the result of Survey.
 	keys map[keyUse]*keyEvidence
+	// assumed is the status of the keys for and against which the store has no evidence.
+	assumed keyStatus
 	// origins has the revisions that earlier undos have recorded, by originKey.
 	origins map[string]int64
 

@@ -85,6 +85,8 @@ const (
 		"The API server may be unable to read it"
 	KeyUnproven Reason = "nothing proves that the API server still has its key %s. " +
 		"If that is gone or has a new secret, the API server cannot read it"
+	KeyFailed Reason = "the undo wrote it and took it back, because an API server then stopped watching. " +
+		"Its key %s is probably gone or has a new secret"
 	KeyRefuted   Reason = "no provider that the EncryptionConfiguration has for its kind can read it"
 	NotEncrypted Reason = "it is not encrypted, but all objects of its kind are by now. " +
 		"The API server may be unable to read it"
@@ -173,7 +175,7 @@ const (
 	TakeBack Reason = "written although the API server may be unable to read it. " +
 		"If kubectl can then no longer list the kind, this takes it back"
 	KeyUnknown Reason = "no other object proves that the API server still has the encryption key of that time. " +
-		"Check that right after the undo"
+		"The undo takes it back if a server stops watching. To be sure, check it right after the undo"
 	TakeBackUnread Reason = "if that check fails with an internal error, kubectl can no longer list the kind. " +
 		"Then this takes it back"
 

@@ -48,6 +48,12 @@ func TestUndeleteReusedKeyName(t *testing.T) {
 	c.runScenario(t, "mid-rotation", undoInRotation)
 }
 
+// TestUndeleteReloadedKey: kube-apiserver loads a new secret under the old name without a restart.
+func TestUndeleteReloadedKey(t *testing.T) {
+	c := startUndeleteCluster(t, undeleteOptions{flags: []string{"--encryption-provider-config-automatic-reload"}})
+	c.runScenario(t, "reloaded", undoAfterReload)
+}
+
 // TestUndeleteEncrypted encrypts all kinds, and keeps ConfigMaps in another store.
 func TestUndeleteEncrypted(t *testing.T) {
 	c := startUndeleteCluster(t, undeleteOptions{encrypted: "*.*", otherStore: "configmaps"})
@@ -487,6 +493,29 @@ func undoAfterNewSecret(s *shop) {
 	s.follow(overruled, "this takes it back")
 	require.Regexp(s.t, "Secret in-place/password: .*new secret", s.fail(undo...))
 	await(s.t, "the list of Secrets", func() error { return s.call(http.MethodGet, "/api/v1/secrets", nil, nil) })
+}
+
+// undoAfterReload: the store has no sign of the rotation, and no other Secret proves the key.
+func undoAfterReload(s *shop) {
+	s.setKeys(s.t, "second")
+	s.restartWithLease()
+	s.shell("kubectl delete secrets --all --all-namespaces")
+	s.add("secrets/password", object{})
+	undo := []string{"undo", "--object", "secret/password", "-n", s.namespace}
+	s.remove(s.path("secrets/password"))
+	s.dolmen(undo...)
+	s.remove(s.path("secrets/password"))
+
+	readReloads := func() string {
+		return s.shell("kubectl get --raw /metrics | { /bin/grep 'automatic_reloads_total.*success' || :; }")
+	}
+	before := readReloads()
+	s.setKeys(s.t, "second/2")
+	await(s.t, "the reload", func() error { return expect(readReloads() != before, "it has not happened") })
+
+	require.Regexp(s.t, "Secret reloaded/password: the undo wrote it and took it back", s.fail(undo...))
+	await(s.t, "the list of Secrets", func() error { return s.call(http.MethodGet, "/api/v1/secrets", nil, nil) })
+	require.Regexp(s.t, "Secret reloaded/password: nothing proves", s.fail(undo...))
 }
 
 // undoInRotation: a Secret is deleted when the others already have the name's new secret.

@@ -300,7 +300,7 @@ func (s *surveyor) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *dia
 		},
 		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }, // also without a new connection
 	})
-	failure := s.readMetrics(traced, a.Address, a)
+	failure := s.anonymous.readMetrics(traced, a.Address, a)
 	if failure == nil {
 		return true
 	}
@@ -428,12 +428,12 @@ func (s *surveyor) askTop(ctx context.Context, token string, a *diagnosis.Answer
 // readMetrics adds the metrics of a member to its answer, and the time at which its certificate
 // expires. It records that time also if the certificate is invalid. A page that is cut off or
 // cannot be parsed adds no metrics.
-func (s *surveyor) readMetrics(ctx context.Context, url string, a *diagnosis.Answer) (err error) {
+func (c *Client) readMetrics(ctx context.Context, url string, a *diagnosis.Answer) (err error) {
 	// expfmt panics on some damaged pages. The console of a member runs this code too, so an
 	// uncaught panic could crash that member.
 	defer panics.Catch(&err)
 
-	resp, err := s.anonymous.send(ctx, http.MethodGet, url+"/metrics", nil)
+	resp, err := c.send(ctx, http.MethodGet, url+"/metrics", nil)
 	var invalid x509.CertificateInvalidError
 	if errors.As(err, &invalid) {
 		a.CertificateEnd = invalid.Cert.NotAfter

@@ -35,7 +35,7 @@ type Request struct {
 //
 // The error may be a *NotFoundError, or kubernetes.ErrTooLarge.
 func Prepare(ctx context.Context, c *past.Client, r Request) (_ *Undo, err error) {
-	u := &Undo{client: c.Client, Deletion: kubernetes.Deletion{Selection: r.Selection}}
+	u := &Undo{client: c.Client, members: c.Members, Deletion: kubernetes.Deletion{Selection: r.Selection}}
 	to := r.To
 	if to == nil {
 		if u.Deletion, err = FindDeletion(ctx, c, r.Selection); err != nil {
@@ -69,6 +69,11 @@ func Prepare(ctx context.Context, c *past.Client, r Request) (_ *Undo, err error
 	}
 	if err := u.survey(ctx); err != nil {
 		return nil, err
+	}
+	if u.recovery.AssumesKeys() {
+		if _, err := u.countWatches(ctx); err != nil {
+			u.recovery.DoubtAssumedKeys()
+		}
 	}
 	return u, nil
 }

@@ -23,6 +23,7 @@ type Undo struct {
 	State *past.State // it is closed
 
 	client   *revert.Client
+	members  past.Members
 	recovery *kubernetes.Recovery
 	// refusesNewNamespace is set by Preview; see kubernetes.Progress.
 	refusesNewNamespace bool
@@ -140,8 +141,12 @@ func (u *Undo) Write(ctx context.Context, o Options) (Result, error) {
 	if o.Sleep == nil {
 		o.Sleep = deadline.Sleep
 	}
-	r := &run{Options: o, writer: newWriter(u.client)}
+	r := &run{Options: o, writer: newWriter(u.client), witness: witness{count: u.countWatches, sleep: o.Sleep}}
 	for {
+		if err := u.takeBack(ctx, r); err != nil {
+			return r.result, err
+		}
+
 		progress := kubernetes.Progress{
 			Written: r.written, IsCollectorIdle: r.isCollectorIdle, RefusesNewNamespace: u.refusesNewNamespace,
 		}
@@ -178,6 +183,7 @@ func (u *Undo) Write(ctx context.Context, o Options) (Result, error) {
 type run struct {
 	Options
 	*writer
+	witness witness
 
 	holds           []kubernetes.Remark // of the previous plan
 	heldFor         time.Duration       // since they have changed
@@ -211,10 +217,15 @@ func (r *run) step(ctx context.Context, plan *kubernetes.Plan) (pause time.Durat
 		}
 		return pause, nil
 	}
-	if next := slices.IndexFunc(plan.Writes, func(w kubernetes.Write) bool { return w.Delay > r.wave }); next > 0 {
-		return 0, r.write(ctx, plan.Writes[:next])
+
+	wave, pause := plan.Writes, kubernetes.CollectionDelay
+	if next := slices.IndexFunc(wave, func(w kubernetes.Write) bool { return w.Delay > r.wave }); next > 0 {
+		wave, pause = wave[:next], 0
 	}
-	return kubernetes.CollectionDelay, r.write(ctx, plan.Writes)
+	if err := r.witness.expect(ctx, wave); err != nil {
+		return 0, err
+	}
+	return pause, r.write(ctx, wave)
 }
 
 func (r *run) observeHolds(holds []kubernetes.Remark) {
