@@ -15,7 +15,7 @@ import (
 // a name a new secret without rewriting or removing every object that has it. So an object that has
 // not been written since a value was encrypted vouches for its key. Without such an object or a
 // Keyring, a value is written only if nothing hints at a rotation, and if the caller can test that
-// the API servers read it: see Put.IsAssumed.
+// the API servers read it: see Put.TestKey.
 
 const kmsV2 = "kms:v2:"
 
@@ -43,12 +43,13 @@ type keyUse struct{ resource, cipherKey string }
 type keyStatus int
 
 const (
-	keyInUse    keyStatus = iota // an object or the Keyring proves the key
-	keyAssumed                   // there is no proof, but nothing hints at a rotation
-	keyRetired                   // no object has its name, and another key was used after it
-	keyUnproven                  // the name may be gone, or have a new secret
-	keyRefuted                   // the Keyring cannot read the value
-	keyFailed                    // it was assumed, and an API server stopped watching at the value
+	keyInUse      keyStatus = iota // an object or the Keyring proves the key
+	keyAssumed                     // there is no proof, but nothing hints at a rotation
+	keyRetired                     // no object has its name, and another key was used after it
+	keyUnproven                    // the name may be gone, or have a new secret
+	keyRefuted                     // the Keyring cannot read the value
+	keyUntestable                  // it would be assumed, but the caller cannot test it
+	keyFailed                      // it was assumed, and a watch ended after the write
 )
 
 // never is the revision of an object that does not exist.
@@ -116,21 +117,23 @@ func (r *Recovery) inferKey(o *oldObject) keyStatus {
 	if e == nil {
 		return keyInUse
 	}
-	status := e.judge(r.findOrigin(o), r.Revision)
-	if status == keyAssumed {
-		return r.assumed
+	switch status := e.judge(r.findOrigin(o), r.Revision); {
+	case status != keyAssumed:
+		return status
+	case r.origins[r.testKey(o)] != nil: // the API servers may still be recovering from that test
+		return keyUnproven
 	}
-	return status
+	return r.assumed
 }
 
-// AssumesKeys reports whether a plan can have a put with IsAssumed.
+// AssumesKeys reports whether a plan can have a put with a TestKey.
 func (r *Recovery) AssumesKeys() bool {
 	return slices.ContainsFunc(r.wanted, func(o *oldObject) bool { return !o.isDerived && r.judgeKey(o) == keyAssumed })
 }
 
 // DoubtAssumedKeys makes later plans skip the values with an assumed key, because the caller cannot
 // test them.
-func (r *Recovery) DoubtAssumedKeys() { r.assumed = keyUnproven }
+func (r *Recovery) DoubtAssumedKeys() { r.assumed = keyUntestable }
 
 // RefuteAssumedKeys makes later plans skip the values with an assumed key, because their test has
 // failed.
@@ -151,10 +154,10 @@ func (r *Recovery) Survey(scan ScanFolder) error {
 		return err
 	}
 
-	// The watches of a kind that returns would hide the end of others, and do not exist before.
+	// A kind that returns has no watches yet, which could test a key.
 	r.assumed = keyAssumed
 	if slices.ContainsFunc(r.wanted, func(o *oldObject) bool { return o.resource == definitions }) {
-		r.DoubtAssumedKeys()
+		r.assumed = keyUnproven
 	}
 
 	r.keys = map[keyUse]*keyEvidence{}

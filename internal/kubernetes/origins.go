@@ -11,6 +11,9 @@ import (
 // The revision of a copy does not tell when its value was encrypted, and a compaction removes the
 // original. So an undo records that revision with each encrypted value that it writes, in a key
 // that is no object of Kubernetes. It records 0 if the store did not speak for the value's key.
+//
+// A key of the same form marks the test of an assumed encryption key. It is written with each value
+// under test, and stays if the test fails or the undo is killed.
 
 const originPrefix = "dolmen-origin-"
 
@@ -26,23 +29,27 @@ func (r *Recovery) originKey(value []byte) string {
 	return fmt.Sprintf("%s%s%x", r.selection.registry, originPrefix, sum[:16])
 }
 
+// testKey returns the key that marks the test of an object's encryption key.
+func (r *Recovery) testKey(o *oldObject) string { return r.originKey([]byte(findCipherKey(o.value))) }
+
 func (r *Recovery) readOrigins(scan ScanFolder) error {
-	r.origins = map[string]int64{}
+	r.origins = map[string]*mvccpb.KeyValue{}
 	return scan(r.selection.registry+originPrefix, func(kv *mvccpb.KeyValue) bool {
-		r.origins[string(kv.Key)], _ = strconv.ParseInt(string(kv.Value), 10, 64) // a damaged one proves nothing
+		r.origins[string(kv.Key)] = kv
 		return true
 	})
 }
 
 // findOrigin returns the origin of a wanted object's value.
 func (r *Recovery) findOrigin(o *oldObject) origin {
-	if findCipherKey(o.value) == "" {
+	if !isReusable(findCipherKey(o.value)) {
 		return origin{revision: o.modified}
 	}
-	if revision, isRecorded := r.origins[r.originKey(o.value)]; isRecorded {
+	if record := r.origins[r.originKey(o.value)]; record != nil {
+		revision, _ := strconv.ParseInt(string(record.Value), 10, 64) // a damaged one proves nothing
 		return origin{min(revision, o.modified), revision == 0}
 	}
-	if r.journal != nil && isReusable(findCipherKey(o.value)) {
+	if r.journal != nil {
 		if first, ok := r.journal.firstWrites[r.key(o.objectName)+string(o.value)]; ok && first < o.modified {
 			return origin{first, true} // another tool has copied it
 		}
@@ -53,7 +60,7 @@ func (r *Recovery) findOrigin(o *oldObject) origin {
 // recordOrigin returns the Origins of the write of an object.
 func (r *Recovery) recordOrigin(o *oldObject) map[string]string {
 	if !isReusable(findCipherKey(o.value)) {
-		return nil
+		return map[string]string{}
 	}
 	var revision int64
 	if status := r.inferKey(o); (status == keyInUse || status == keyAssumed) && r.judgeKey(o) != keyRefuted {
@@ -61,6 +68,3 @@ func (r *Recovery) recordOrigin(o *oldObject) map[string]string {
 	}
 	return map[string]string{r.originKey(o.value): strconv.FormatInt(revision, 10)}
 }
-
-// DoubtOrigin returns the key and the value that keep later undos from assuming the key of a put.
-func (r *Recovery) DoubtOrigin(put Put) (key, value string) { return r.originKey(put.Value), "0" }

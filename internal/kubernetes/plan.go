@@ -64,9 +64,10 @@ type Put struct {
 	Kind, Object string
 	// IsOutside is true for an object that is not selected, but went with the selected ones.
 	IsOutside bool
-	// IsAssumed is true if nothing proves the encryption key of the value. The caller must test
-	// that the API servers go on watching after the put, and remove the value otherwise.
-	IsAssumed bool
+	// TestKey is set if nothing proves the encryption key of the value. It is the key of a mark in
+	// the Origins of the write. The caller must test that the API servers go on watching after the
+	// put. It then removes the mark, and otherwise the value.
+	TestKey string
 }
 
 // IsDone reports whether there is nothing to write.
@@ -230,6 +231,7 @@ func (p *planner) findFate(o *oldObject) fate {
 			p.mendAllocations(o)
 		}
 		p.checkChanged(o, f)
+		p.checkTested(o)
 		if f == isBack && o.isOpaque && o.resource == namespaces { // the value may have had a mark
 			p.plan.Settle = 2 * MarkDelay
 		}
@@ -363,7 +365,10 @@ func (p *planner) restore(w *Write, o *oldObject, edits ...fieldEdit) bool {
 	}
 	p.require(w, o.objectName)
 	put := p.newPut(o.objectName, value)
-	put.IsAssumed = !p.IncludesUnreadable && p.judgeKey(o) == keyAssumed
+	if !p.IncludesUnreadable && p.judgeKey(o) == keyAssumed {
+		put.TestKey = p.testKey(o)
+		w.Origins[put.TestKey] = ""
+	}
 	w.Puts = append(w.Puts, put)
 	return true
 }

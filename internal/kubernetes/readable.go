@@ -46,6 +46,8 @@ func (p *planner) findDoubt(o *oldObject) (_ Reason, detail string) {
 		return KeyRetired, key
 	case status == keyUnproven:
 		return KeyUnproven, key
+	case status == keyUntestable:
+		return KeyUntestable, key
 	case status == keyFailed:
 		return KeyFailed, key
 	case status == keyRefuted:
@@ -95,6 +97,24 @@ func (p *planner) checkReadable(o *oldObject) bool {
 	return false
 }
 
+// checkTested reports a present object that an earlier undo has written for a test of its key, if
+// that undo was killed before the result.
+func (p *planner) checkTested(o *oldObject) {
+	if len(p.origins) == 0 {
+		return
+	}
+	mark, now := p.origins[p.testKey(o)], p.present[o.objectName]
+	if mark == nil || now.ModRevision < mark.CreateRevision || now.ModRevision > mark.ModRevision ||
+		!bytes.Equal(now.Value, o.value) {
+		return
+	}
+	if isReadable, _ := p.Keyring.reads(o.resource, p.key(o.objectName), o.value); !isReadable {
+		p.skip(o, KeyTestAborted, "")
+		p.advise(o.objectName, CheckAborted, "", kubectl(o.objectName, "get"))
+		p.advise(o.objectName, TakeBackUnread, "", Command{"ctl", "del", p.key(o.objectName)})
+	}
+}
+
 // adviseOnUnreadable says how the skipped objects become readable, and how to check and remove
 // the doubtful ones that the plan writes.
 func (p *planner) adviseOnUnreadable() {
@@ -106,7 +126,7 @@ func (p *planner) adviseOnUnreadable() {
 		switch doubt.Reason {
 		case KeyRetired:
 			a.Reason = AddKey
-		case KeyUnproven, KeyFailed:
+		case KeyUnproven, KeyUntestable, KeyFailed:
 			a.Reason = AddOldSecret
 		case KeyRefuted:
 			a.Reason, a.Commands = MendKeyring, nil
@@ -139,7 +159,7 @@ func (p *planner) adviseOnUnreadable() {
 // IsCheck reports whether the user should follow a piece of advice right after the undo.
 func (a Advice) IsCheck() bool { return a.IsForAssumedKey() || a.Reason == TakeBack }
 
-// IsForAssumedKey reports whether a piece of advice concerns the puts with IsAssumed.
+// IsForAssumedKey reports whether a piece of advice concerns the puts with a TestKey.
 func (a Advice) IsForAssumedKey() bool { return a.Reason == KeyUnknown || a.Reason == TakeBackUnread }
 
 // adviseOnEach adds one piece of advice with a command for each object, if there are any.

@@ -38,8 +38,8 @@ type Recovery struct {
 	keys map[keyUse]*keyEvidence
 	// assumed is the status of the keys for and against which the store has no evidence.
 	assumed keyStatus
-	// origins has the revisions that earlier undos have recorded, by originKey.
-	origins map[string]int64
+	// origins has the records and marks of earlier undos, by originKey.
+	origins map[string]*mvccpb.KeyValue
 
 	hindsight
 }

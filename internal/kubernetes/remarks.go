@@ -85,10 +85,13 @@ const (
 		"The API server may be unable to read it"
 	KeyUnproven Reason = "nothing proves that the API server still has its key %s. " +
 		"If that is gone or has a new secret, the API server cannot read it"
-	KeyFailed Reason = "the undo wrote it and took it back, because an API server then stopped watching. " +
-		"Its key %s is probably gone or has a new secret"
-	KeyRefuted   Reason = "no provider that the EncryptionConfiguration has for its kind can read it"
-	NotEncrypted Reason = "it is not encrypted, but all objects of its kind are by now. " +
+	KeyUntestable Reason = "nothing proves that the API server still has its key %s. The undo can test that " +
+		"only if every member runs Dolmen 1.0 or later and answers at /metrics"
+	KeyFailed Reason = "the undo wrote it and took it back, because a watch then ended. " +
+		"Either its key %s is gone or has a new secret, or another client has closed a watch by chance"
+	KeyTestAborted Reason = "an earlier undo wrote it, and ended before it knew whether the API server can read it"
+	KeyRefuted     Reason = "no provider that the EncryptionConfiguration has for its kind can read it"
+	NotEncrypted   Reason = "it is not encrypted, but all objects of its kind are by now. " +
 		"The API server may be unable to read it"
 	VersionMissing    Reason = "its definition no longer has the version %s, so the API server cannot read it"
 	DefinitionChanged Reason = "its definition has changed since. The API server may be unable to read it"
@@ -176,6 +179,7 @@ const (
 		"If kubectl can then no longer list the kind, this takes it back"
 	KeyUnknown Reason = "no other object proves that the API server still has the encryption key of that time. " +
 		"The undo takes it back if a server stops watching. To be sure, check it right after the undo"
+	CheckAborted   Reason = "check that the API server can read it"
 	TakeBackUnread Reason = "if that check fails with an internal error, kubectl can no longer list the kind. " +
 		"Then this takes it back"
 

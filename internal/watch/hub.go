@@ -539,15 +539,23 @@ func selectEvents(g *revisionEvents, matched []int32, f filter) eventBatch {
 type counters struct {
 	streams    atomic.Int64
 	watchers   atomic.Int64
+	ended      atomic.Int64
 	catchingUp atomic.Int64
 	events     atomic.Int64
 	pending    atomic.Int64
+}
+
+// countEnd counts the end of an open watch.
+func (c *counters) countEnd() {
+	c.watchers.Add(-1)
+	c.ended.Add(1)
 }
 
 // Stats holds the counts of a hub.
 type Stats struct {
 	Streams  int64 // open streams
 	Watchers int64 // open watches, without those that a compaction has ended
+	Ended    int64 // total number of watches that were open and have ended
 	Slow     int64 // watches that are catching up
 	Events   int64 // total number of events returned to streams' readers
 	Pending  int64 // events queued on streams
@@ -561,6 +569,7 @@ func (h *Hub) Stats() Stats {
 		Behind:   max(current-h.dispatchedTo(), 0),
 		Streams:  h.stats.streams.Load(),
 		Watchers: h.stats.watchers.Load(),
+		Ended:    h.stats.ended.Load(),
 		Slow:     h.stats.catchingUp.Load(),
 		Events:   h.stats.events.Load(),
 		Pending:  h.stats.pending.Load(),

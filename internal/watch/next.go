@@ -449,7 +449,7 @@ func (s *Stream) endCompacted(w *watcher, rev int64) (r Response, ok bool) {
 	// progress requests until the client cancels the watch.
 	s.mu.laggards = s.mu.laggards[1:] // w is the first laggard
 	s.hub.stats.catchingUp.Add(-1)
-	s.hub.stats.watchers.Add(-1)
+	s.hub.stats.countEnd()
 	s.hub.prev.remove(w)
 	w.state = compacted
 	return Response{WatchID: w.id, Canceled: true, CompactRevision: rev}, true

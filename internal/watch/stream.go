@@ -466,7 +466,7 @@ func (s *Stream) removeWatcher(w *watcher) {
 	switch w.state {
 	case live:
 		s.hub.mu.index.remove(w)
-		s.hub.stats.watchers.Add(-1)
+		s.hub.stats.countEnd()
 	case lagging:
 		// The watcher stays in the list of laggards, which saves a search. nextLaggard drops it
 		// when it reaches the front. A client cannot fill the list with canceled watchers: Cancel
@@ -474,7 +474,7 @@ func (s *Stream) removeWatcher(w *watcher) {
 		// a response from the queue.
 		s.mu.unsynced--
 		s.hub.stats.catchingUp.Add(-1)
-		s.hub.stats.watchers.Add(-1)
+		s.hub.stats.countEnd()
 	case compacted: // endCompacted has already updated the hub's counts
 		s.mu.unsynced--
 	}
@@ -577,7 +577,7 @@ func (s *Stream) startCatchUp(w *watcher, next int64) {
 		// here. Close still calls removeWatcher for it, and the state gone keeps that call from
 		// removing it from the index and the counts a second time.
 		w.state = gone
-		s.hub.stats.watchers.Add(-1)
+		s.hub.stats.countEnd()
 		return
 	}
 

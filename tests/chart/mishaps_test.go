@@ -504,7 +504,9 @@ func undoAfterReload(s *shop) {
 	undo := []string{"undo", "--object", "secret/password", "-n", s.namespace}
 	s.remove(s.path("secrets/password"))
 	s.dolmen(undo...)
+	s.add("secrets/other", object{})
 	s.remove(s.path("secrets/password"))
+	s.remove(s.path("secrets/other"))
 
 	readReloads := func() string {
 		return s.shell("kubectl get --raw /metrics | { /bin/grep 'automatic_reloads_total.*success' || :; }")
@@ -514,6 +516,7 @@ func undoAfterReload(s *shop) {
 	await(s.t, "the reload", func() error { return expect(readReloads() != before, "it has not happened") })
 
 	require.Regexp(s.t, "Secret reloaded/password: the undo wrote it and took it back", s.fail(undo...))
+	require.Contains(s.t, s.fail("undo", "--object", "secret/other", "-n", s.namespace), "nothing proves")
 	await(s.t, "the list of Secrets", func() error { return s.call(http.MethodGet, "/api/v1/secrets", nil, nil) })
 	require.Regexp(s.t, "Secret reloaded/password: nothing proves", s.fail(undo...))
 }

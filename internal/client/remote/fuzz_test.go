@@ -43,7 +43,7 @@ func FuzzMemberPages(f *testing.F) {
 		}}
 		s := &surveyor{client: client, anonymous: client, logIn: func() string { return "" }}
 		a := diagnosis.Answer{Address: access.Endpoints[0], IsEndpoint: true, Serves: true}
-		if s.readMetrics(t.Context(), a.Address, &a) != nil || s.readStatusPage(t.Context(), &a) != nil {
+		if client.readMetrics(t.Context(), a.Address, &a) != nil || s.readStatusPage(t.Context(), &a) != nil {
 			return
 		}
 

@@ -11,18 +11,12 @@ import (
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
-// Watches are the numbers of watches of some members.
-type Watches struct {
-	Open    int
-	Streams int // that clients have opened since the members started
-}
-
-// CountWatches adds up the watches of a cluster. It fails unless the metrics of each started member
-// can be read, at an endpoint or at one of the member's client URLs.
-func (c *Client) CountWatches(ctx context.Context, members []*pb.Member) (total Watches, _ error) {
+// CountEndedWatches returns how many watches have ended in a cluster since its members started. It
+// fails unless each started member tells that, at an endpoint or at one of its client URLs.
+func (c *Client) CountEndedWatches(ctx context.Context, members []*pb.Member) (total int64, _ error) {
 	// An endpoint may be a load balancer, and an advertised URL may lead to another member. So each
 	// page counts for the member that it names.
-	counts := map[string]Watches{}
+	counts := map[string]int64{}
 	for _, m := range members {
 		if len(m.ClientURLs) == 0 {
 			continue
@@ -33,36 +27,21 @@ func (c *Client) CountWatches(ctx context.Context, members []*pb.Member) (total 
 			if _, isCounted := counts[id]; isCounted {
 				break
 			}
-			if member, count, ok := c.readWatches(ctx, url); ok {
-				counts[member] = count
+			var a diagnosis.Answer
+			if c.readMetrics(ctx, url, &a) != nil {
+				continue
+			}
+			names, ended := a.Metrics["etcd_server_id"].GetMetric(), a.Metrics.Value("dolmen_watches_ended_total")
+			if len(names) > 0 && len(names[0].GetLabel()) > 0 && ended.IsKnown() {
+				counts[names[0].GetLabel()[0].GetValue()] = int64(ended)
 			}
 		}
 
 		count, isCounted := counts[id]
 		if !isCounted {
-			return Watches{}, fmt.Errorf("the metrics of member %s cannot be read", id)
+			return 0, fmt.Errorf("member %s does not tell how many watches have ended", id)
 		}
-		total.Open += count.Open
-		total.Streams += count.Streams
+		total += count
 	}
 	return total, nil
-}
-
-// readWatches returns the ID of the member at a URL, and its watches.
-func (c *Client) readWatches(ctx context.Context, url string) (id string, count Watches, ok bool) {
-	var a diagnosis.Answer
-	if c.readMetrics(ctx, url, &a) != nil {
-		return "", count, false
-	}
-
-	names, open := a.Metrics["etcd_server_id"].GetMetric(), a.Metrics.Value("etcd_debugging_mvcc_watcher_total")
-	if len(names) == 0 || len(names[0].GetLabel()) == 0 || !open.IsKnown() {
-		return "", count, false
-	}
-
-	count.Open = int(open)
-	if streams := a.Metrics.Value("grpc_server_started_total", "grpc_method", "Watch"); streams.IsKnown() {
-		count.Streams = int(streams)
-	}
-	return names[0].GetLabel()[0].GetValue(), count, true
 }

@@ -245,6 +245,8 @@ func (m *metricSet) addWatches(hub *watch.Hub) {
 		func() float64 { return float64(hub.Stats().Streams) })
 	m.addGaugeFunc("etcd_debugging_mvcc_watcher_total", "Open watches.",
 		func() float64 { return float64(hub.Stats().Watchers) })
+	m.addCounterFunc("dolmen_watches_ended_total", "Watches that have ended, for any reason.",
+		func() float64 { return float64(hub.Stats().Ended) })
 	m.addGaugeFunc("etcd_debugging_mvcc_slow_watcher_total", "Watches that are behind and catching up.",
 		func() float64 { return float64(hub.Stats().Slow) })
 	m.addGaugeFunc("dolmen_watch_behind_revisions", "Revisions that have not been dispatched to watches yet.",

@@ -12,7 +12,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
@@ -21,8 +20,8 @@ type Members struct {
 	URLs []string // of the members to ask, in this order
 	// GetJSON requests a URL of one member and decodes the response.
 	GetJSON func(ctx context.Context, url string, answer any) error
-	// CountWatches is remote.Client.CountWatches.
-	CountWatches func(context.Context, []*pb.Member) (remote.Watches, error)
+	// CountEndedWatches is remote.Client.CountEndedWatches.
+	CountEndedWatches func(context.Context, []*pb.Member) (int64, error)
 }
 
 // RevisionTime is a revision and a time at which it was current, as /revision of a member returns

@@ -71,7 +71,7 @@ func Prepare(ctx context.Context, c *past.Client, r Request) (_ *Undo, err error
 		return nil, err
 	}
 	if u.recovery.AssumesKeys() {
-		if _, err := u.countWatches(ctx); err != nil {
+		if _, err := u.countEndedWatches(ctx); err != nil {
 			u.recovery.DoubtAssumedKeys()
 		}
 	}

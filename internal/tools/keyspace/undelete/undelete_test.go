@@ -4,15 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
@@ -211,86 +208,6 @@ func TestRaceForPorts(t *testing.T) {
 		require.NoError(t, err)
 		require.Contains(t, string(res.Kvs[0].Value), c.want, name)
 	}
-}
-
-// TestAssumedKey: nothing proves the key of the only Secret, so the cluster's watches decide.
-func TestAssumedKey(t *testing.T) {
-	const key = "/registry/secrets/n/s"
-	errSilent := errors.New("no metrics")
-	for name, c := range map[string]struct {
-		before, with []int  // the counts without and with the Secret; the last one lasts, and -1 fails
-		streams      [2]int // the new ones at each count, without and with the Secret
-		want         kubernetes.Reason
-	}{
-		"readable":                {before: []int{9}, with: []int{9}},
-		"another watch has ended": {before: []int{10, 10, 9}, with: []int{9}},
-		"a watch is renewed":      {before: []int{9}, with: []int{8, 8, 9}},
-		"unreadable":              {before: []int{9}, with: []int{8}, want: kubernetes.KeyFailed},
-		"a busy cluster":          {before: []int{9}, with: []int{9}, streams: [2]int{30, 40}},
-		"a watch is retried":      {before: []int{9}, with: []int{9}, streams: [2]int{3, 400}, want: kubernetes.KeyFailed},
-		"silent after the write":  {before: []int{9}, with: []int{-1}, want: kubernetes.KeyFailed},
-		"silent":                  {before: []int{-1}, want: kubernetes.KeyUnproven},
-	} {
-		t.Run(name, func(t *testing.T) {
-			r := newRegistry(t)
-			exists := func() bool {
-				res, err := r.Get(t.Context(), key)
-				require.NoError(t, err)
-				return res.Count > 0
-			}
-			var now remote.Watches
-			r.members.CountWatches = func(context.Context, []*pb.Member) (remote.Watches, error) {
-				counts, streams := &c.before, c.streams[0]
-				if exists() {
-					counts, streams = &c.with, c.streams[1]
-				}
-				now = remote.Watches{Open: (*counts)[0], Streams: now.Streams + streams}
-				*counts = (*counts)[min(1, len(*counts)-1):]
-				if now.Open < 0 {
-					return remote.Watches{}, errSilent
-				}
-				return now, nil
-			}
-			_, err := r.Put(t.Context(), key, "k8s:enc:aesgcm:v1:key1:secret")
-			require.NoError(t, err)
-			r.remove("namespaces", "secrets")
-
-			result, err := r.prepare("").Write(t.Context(), Options{Sleep: instead(func() {})})
-			require.NoError(t, err)
-			require.Equal(t, c.want == "", exists())
-			if c.want == "" {
-				require.Len(t, result.Restored, 2)
-				return
-			}
-			require.Len(t, result.Restored, 1)
-			require.Equal(t, []kubernetes.Remark{{Object: "Secret n/s", Reason: c.want, Detail: "aesgcm:v1:key1"}},
-				result.Skipped)
-			require.False(t, slices.ContainsFunc(result.Advice, kubernetes.Advice.IsCheck))
-
-			again, err := r.prepare("").Preview(t.Context())
-			require.NoError(t, err)
-			require.True(t, again.IsDone(), "a second undo does not try it again")
-		})
-	}
-}
-
-func TestCountWatches(t *testing.T) {
-	r := newRegistry(t)
-	c, err := remote.NewClient(&remote.Access{Endpoints: r.Endpoints(), Timeout: time.Minute})
-	require.NoError(t, err)
-	defer c.Close()
-	for range 2 {
-		require.True(t, (<-r.Watch(t.Context(), "a", clientv3.WithCreatedNotify())).Created)
-	}
-
-	u := Undo{client: r.Client, members: past.MembersOf(c)}
-	require.Eventually(t, func() bool {
-		n, err := u.countWatches(t.Context())
-		return err == nil && n == remote.Watches{Open: 2, Streams: 1}
-	}, time.Minute, 10*time.Millisecond)
-
-	_, err = c.CountWatches(t.Context(), []*pb.Member{{ID: 0xabc, ClientURLs: c.URLs}})
-	require.ErrorContains(t, err, "member abc", "another member answers at its URL")
 }
 
 func TestFamilySharesTransaction(t *testing.T) {

@@ -141,12 +141,8 @@ func (u *Undo) Write(ctx context.Context, o Options) (Result, error) {
 	if o.Sleep == nil {
 		o.Sleep = deadline.Sleep
 	}
-	r := &run{Options: o, writer: newWriter(u.client), witness: witness{count: u.countWatches, sleep: o.Sleep}}
+	r := &run{Options: o, writer: newWriter(u.client), undo: u}
 	for {
-		if err := u.takeBack(ctx, r); err != nil {
-			return r.result, err
-		}
-
 		progress := kubernetes.Progress{
 			Written: r.written, IsCollectorIdle: r.isCollectorIdle, RefusesNewNamespace: u.refusesNewNamespace,
 		}
@@ -183,7 +179,7 @@ func (u *Undo) Write(ctx context.Context, o Options) (Result, error) {
 type run struct {
 	Options
 	*writer
-	witness witness
+	undo *Undo
 
 	holds           []kubernetes.Remark // of the previous plan
 	heldFor         time.Duration       // since they have changed
@@ -217,15 +213,10 @@ func (r *run) step(ctx context.Context, plan *kubernetes.Plan) (pause time.Durat
 		}
 		return pause, nil
 	}
-
-	wave, pause := plan.Writes, kubernetes.CollectionDelay
-	if next := slices.IndexFunc(wave, func(w kubernetes.Write) bool { return w.Delay > r.wave }); next > 0 {
-		wave, pause = wave[:next], 0
+	if next := slices.IndexFunc(plan.Writes, func(w kubernetes.Write) bool { return w.Delay > r.wave }); next > 0 {
+		return 0, r.writeAndTest(ctx, plan.Writes[:next])
 	}
-	if err := r.witness.expect(ctx, wave); err != nil {
-		return 0, err
-	}
-	return pause, r.write(ctx, wave)
+	return kubernetes.CollectionDelay, r.writeAndTest(ctx, plan.Writes)
 }
 
 func (r *run) observeHolds(holds []kubernetes.Remark) {

@@ -1,0 +1,136 @@
+package undelete
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
+)
+
+const secretKey = "/registry/secrets/n/s"
+
+// loseOnlySecret returns a registry whose namespace and only Secret were deleted, so that nothing
+// proves the key. Its members count the ended watches with count.
+func loseOnlySecret(t *testing.T, count func(hasSecret bool) (int64, error)) registry {
+	r := newRegistry(t)
+	r.members.CountEndedWatches = func(context.Context, []*pb.Member) (int64, error) { return count(r.hasSecret()) }
+	_, err := r.Put(t.Context(), secretKey, "k8s:enc:aesgcm:v1:key1:secret")
+	require.NoError(t, err)
+	r.remove("namespaces", "secrets")
+	return r
+}
+
+func (r registry) hasSecret() bool {
+	res, err := r.Get(r.t.Context(), secretKey)
+	require.NoError(r.t, err)
+	return res.Count > 0
+}
+
+func noSleep(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }
+
+func TestAssumedKey(t *testing.T) {
+	const silent = -1
+	for name, c := range map[string]struct {
+		without, with int64 // the ended watches without and with the Secret
+		want          kubernetes.Reason
+	}{
+		"readable":               {9, 9, ""},
+		"unreadable":             {9, 10, kubernetes.KeyFailed},
+		"a member restarts":      {9, 0, kubernetes.KeyFailed},
+		"silent after the write": {9, silent, kubernetes.KeyFailed},
+		"silent":                 {silent, silent, kubernetes.KeyUntestable},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := loseOnlySecret(t, func(hasSecret bool) (int64, error) {
+				n := c.without
+				if hasSecret {
+					n = c.with
+				}
+				if n == silent {
+					return 0, errors.New("no metrics")
+				}
+				return n, nil
+			})
+
+			result, err := r.prepare("").Write(t.Context(), Options{Sleep: noSleep})
+			require.NoError(t, err)
+			again, err := r.prepare("").Preview(t.Context())
+			require.NoError(t, err)
+			require.True(t, again.IsDone(), "a second undo does not try it again")
+			require.Equal(t, c.want == "", r.hasSecret())
+			if c.want == "" {
+				require.Len(t, result.Restored, 2)
+				require.Empty(t, again.Skipped)
+				return
+			}
+
+			require.Len(t, result.Restored, 1)
+			require.Equal(t, []kubernetes.Remark{{Object: "Secret n/s", Reason: c.want, Detail: "aesgcm:v1:key1"}},
+				result.Skipped)
+			require.False(t, slices.ContainsFunc(result.Advice, kubernetes.Advice.IsCheck))
+		})
+	}
+}
+
+func TestKeyTestOutlastsInterruption(t *testing.T) {
+	ctx, interrupt := context.WithCancel(t.Context())
+	defer interrupt()
+	r := loseOnlySecret(t, func(hasSecret bool) (int64, error) {
+		if hasSecret {
+			interrupt()
+			return 1, nil
+		}
+		return 0, nil
+	})
+
+	result, err := r.prepare("").Write(ctx, Options{Sleep: noSleep})
+	require.ErrorIs(t, err, context.Canceled)
+	require.False(t, r.hasSecret())
+	require.Len(t, result.Restored, 1)
+}
+
+// TestKilledKeyTest: the next undo does not take the value for restored.
+func TestKilledKeyTest(t *testing.T) {
+	const killed = "killed"
+	r := loseOnlySecret(t, func(hasSecret bool) (int64, error) {
+		if hasSecret {
+			panic(killed)
+		}
+		return 0, nil
+	})
+	require.PanicsWithValue(t, killed, func() { _, _ = r.prepare("").Write(t.Context(), Options{Sleep: noSleep}) })
+
+	again, err := r.prepare("").Preview(t.Context())
+	require.NoError(t, err)
+	require.Equal(t, []kubernetes.Remark{{Object: "Secret n/s", Reason: kubernetes.KeyTestAborted}}, again.Skipped)
+}
+
+func TestCountEndedWatches(t *testing.T) {
+	r := newRegistry(t)
+	c, err := remote.NewClient(&remote.Access{Endpoints: r.Endpoints(), Timeout: time.Minute})
+	require.NoError(t, err)
+	defer c.Close()
+	ending, end := context.WithCancel(t.Context())
+	for _, ctx := range []context.Context{t.Context(), ending, ending} {
+		require.True(t, (<-r.Watch(ctx, "a", clientv3.WithCreatedNotify())).Created)
+	}
+	end()
+
+	u := Undo{client: r.Client, members: past.MembersOf(c)}
+	require.Eventually(t, func() bool {
+		n, err := u.countEndedWatches(t.Context())
+		return err == nil && n == 2
+	}, time.Minute, 10*time.Millisecond)
+
+	_, err = c.CountEndedWatches(t.Context(), []*pb.Member{{ID: 0xabc, ClientURLs: c.URLs}})
+	require.ErrorContains(t, err, "member abc", "another member answers at its URL")
+}
