@@ -20,12 +20,13 @@ func TestMemberListAndStatus(t *testing.T) {
 	})
 }
 
-// awaitStorageVersion waits until the member has published its name and client URLs and the storage
-// version that it writes. Both implementations do so in the background after they are ready.
+// awaitStorageVersion waits until each member has published its name, its client URLs and the
+// storage version that it writes. Both implementations do so in the background when they are ready.
 func (r *Recorder) awaitStorageVersion() {
+	isBehind := func(st *pb.StatusResponse) bool { return st.StorageVersion != "3.7.0" }
 	r.awaitCondition("the storage version is known", func() bool {
 		resp, err := pb.NewMaintenanceClient(r.conn).Status(r.ctx, &pb.StatusRequest{})
-		if err != nil || resp.StorageVersion != "3.7.0" {
+		if err != nil || isBehind(resp) || slices.ContainsFunc(r.statusesAs(r.ctx), isBehind) {
 			return false
 		}
 		members, err := pb.NewClusterClient(r.conn).MemberList(r.ctx, &pb.MemberListRequest{})
