@@ -253,11 +253,14 @@ func (r *Recovery) surveyRotation(scan ScanFolder, keys []*keyEvidence) error {
 	return err
 }
 
+// ServerEntries returns the prefix of the keys that each running API server writes again and again.
+func (r *Recovery) ServerEntries() string { return r.selection.registry + serverLeases + "/" }
+
 // findRestart reports whether an API server may have started since the state. It then creates its
 // entry in serverLeases anew. A server that has a Lease but no such entry hides its restarts.
 func (r *Recovery) findRestart(scan ScanFolder) (found bool, _ error) {
 	hasEntry := false
-	err := scan(r.selection.registry+serverLeases+"/", func(kv *mvccpb.KeyValue) bool {
+	err := scan(r.ServerEntries(), func(kv *mvccpb.KeyValue) bool {
 		hasEntry, found = true, kv.CreateRevision > r.Revision
 		return !found
 	})

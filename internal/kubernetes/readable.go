@@ -110,7 +110,7 @@ func (p *planner) checkTested(o *oldObject) {
 	}
 	if isReadable, _ := p.Keyring.reads(o.resource, p.key(o.objectName), o.value); !isReadable {
 		p.skip(o, KeyTestAborted, "")
-		p.advise(o.objectName, CheckAborted, "", kubectl(o.objectName, "get"))
+		p.advise(o.objectName, CheckAborted, "", kubectl(o.objectName, "get"), Command{"ctl", "del", p.testKey(o)})
 		p.advise(o.objectName, TakeBackUnread, "", Command{"ctl", "del", p.key(o.objectName)})
 	}
 }

@@ -86,7 +86,7 @@ const (
 	KeyUnproven Reason = "nothing proves that the API server still has its key %s. " +
 		"If that is gone or has a new secret, the API server cannot read it"
 	KeyUntestable Reason = "nothing proves that the API server still has its key %s. The undo can test that " +
-		"only if every member runs Dolmen 1.0 or later and answers at /metrics"
+		"only if every kube-apiserver is at work, and every member runs Dolmen 1.0 or later and answers at /metrics"
 	KeyFailed Reason = "the undo wrote it and took it back, because a watch then ended. " +
 		"Either its key %s is gone or has a new secret, or another client has closed a watch by chance"
 	KeyTestAborted Reason = "an earlier undo wrote it, and ended before it knew whether the API server can read it"
@@ -179,7 +179,7 @@ const (
 		"If kubectl can then no longer list the kind, this takes it back"
 	KeyUnknown Reason = "no other object proves that the API server still has the encryption key of that time. " +
 		"The undo takes it back if a server stops watching. To be sure, check it right after the undo"
-	CheckAborted   Reason = "check that the API server can read it"
+	CheckAborted   Reason = "check that the API server can read it. If it can, the second command ends that test"
 	TakeBackUnread Reason = "if that check fails with an internal error, kubectl can no longer list the kind. " +
 		"Then this takes it back"
 

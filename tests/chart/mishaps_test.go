@@ -135,7 +135,7 @@ func undoClaimInUse(s *shop) {
 
 	require.Contains(s.t, s.dolmen("undo", "--object", "pvc/data-db-0", "-n", s.namespace), "Restored 2 objects")
 	await(s.t, "the second pod", s.checkReady)
-	s.shell("kubectl delete pod reader db-0")
+	s.shell("kubectl delete pod reader db-0 --wait=false") // kubectl could wait for the next db-0
 	s.pods--
 	s.requireObjects()
 	s.requireVolume(volume)
@@ -147,7 +147,7 @@ func undoReplacedClaim(s *shop) {
 	s.addDatabase("retain")
 	s.record()
 	volume := s.volume()
-	s.shell("kubectl delete pvc data-db-0 --wait=false && kubectl delete pod db-0")
+	s.shell("kubectl delete pvc data-db-0 --wait=false && kubectl delete pod db-0 --wait=false")
 	s.record()
 	require.NotEqual(s.t, volume.UID, s.volume().UID)
 

@@ -338,6 +338,7 @@ func (s *shop) shell(line string) string {
 	dir := s.t.TempDir()
 	require.NoError(s.t, os.Symlink(s.dolmenPath(), filepath.Join(dir, "dolmen")))
 	cmd := exec.Command("/bin/sh", "-c", line)
+	cmd.WaitDelay = time.Minute // a command of a killed shell keeps the output open
 	cmd.Stdin, cmd.Env = strings.NewReader("y\n"), []string{
 		"HOME=" + dir, "KUBECONFIG=" + s.writeConfig(dir, s.namespace),
 		"PATH=" + dir + ":" + filepath.Dir(program(s.t, kubectl)),

@@ -3,6 +3,7 @@ package undelete
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"time"
 
@@ -12,13 +13,26 @@ import (
 )
 
 // An API server that cannot read a value ends its watch of that kind. So an encryption key that
-// nothing in the store proves is good if no watch of the cluster ends after the write. The members
-// do not tell whose watch has ended, so another client can make the test fail, but not pass.
+// nothing in the store proves is good if no watch of the cluster ends after the write, although each
+// API server is at work. The members do not tell whose watch has ended, so another client can make
+// the test fail, but not pass.
 
 const (
 	countInterval = 250 * time.Millisecond
 	countTimeout  = 15 * time.Second
+
+	// maxRenewalWait is how long the test waits for the API servers to renew their entries, which
+	// they do every ten seconds.
+	maxRenewalWait = 20 * time.Second
 )
+
+// Why a key has not passed its test.
+var (
+	errWatchEnded   = errors.New("a watch has ended")
+	errServerSilent = errors.New("an API server has not renewed its entry")
+)
+
+var errTestOpen = errors.New("the test of an encryption key has not ended; run the same command again")
 
 // countEndedWatches returns how many watches have ended at all members.
 func (u *Undo) countEndedWatches(ctx context.Context) (int64, error) {
@@ -46,39 +60,71 @@ func (r *run) writeAndTest(ctx context.Context, wave []kubernetes.Write) error {
 		return r.write(ctx, wave)
 	}
 
-	before, err := r.undo.countEndedWatches(ctx)
-	if err != nil {
+	ended, countErr := r.undo.countEndedWatches(ctx)
+	servers, err := r.readServers(ctx)
+	if countErr != nil || err != nil {
 		r.dropKeyChecks()
 		r.undo.recovery.DoubtAssumedKeys()
 		return errOutdated
 	}
 
 	// Neither an error nor an interruption may leave a value untested.
-	err = r.write(ctx, wave)
+	writeErr := r.write(ctx, wave)
 	ctx = context.WithoutCancel(ctx)
-	var testErr error
-	if r.doWatchesLast(ctx, before) {
-		testErr = r.closeTests(ctx, assumed)
-	} else {
-		testErr = r.takeBack(ctx, assumed)
+	switch verdict := r.observeServers(ctx, servers, ended); {
+	case verdict == nil:
+		err = r.closeTests(ctx, assumed)
+	case errors.Is(verdict, errWatchEnded):
+		r.undo.recovery.RefuteAssumedKeys()
+		err = r.takeBack(ctx, assumed)
+	default:
+		r.undo.recovery.DoubtAssumedKeys()
+		err = r.takeBack(ctx, assumed)
 	}
-	if testErr != nil {
-		return errors.Join(errUntested, testErr)
+	if err != nil {
+		return errors.Join(errTestOpen, err)
 	}
-	return err
+	return writeErr
 }
 
-var errUntested = errors.New("the test of an encryption key has not ended; run the same command again")
-
-// doWatchesLast reports whether no watch ends in the time in which the API servers see a write.
-func (r *run) doWatchesLast(ctx context.Context, endedBefore int64) bool {
-	for range kubernetes.CollectionDelay / countInterval {
-		r.Sleep(ctx, countInterval)
-		if ended, err := r.undo.countEndedWatches(ctx); err != nil || ended != endedBefore {
-			return false
-		}
+// readServers returns the revisions at which the API servers have last renewed their entries.
+func (r *run) readServers(ctx context.Context) (map[string]int64, error) {
+	res, err := r.client.Send(ctx, clientv3.OpGet(r.undo.recovery.ServerEntries(), clientv3.WithPrefix()))
+	if err != nil {
+		return nil, err
 	}
-	return true
+	renewed := map[string]int64{}
+	for _, kv := range res.Get().Kvs {
+		renewed[string(kv.Key)] = kv.ModRevision
+	}
+	return renewed, nil
+}
+
+// observeServers returns nil if no watch ends until each of some API servers has renewed its entry
+// after the last write, and has had the time to see that write.
+func (r *run) observeServers(ctx context.Context, silent map[string]int64, endedBefore int64) error {
+	for waited, end := time.Duration(0), kubernetes.CollectionDelay; waited < end; waited += countInterval {
+		r.Sleep(ctx, countInterval)
+		ended, err := r.undo.countEndedWatches(ctx)
+		switch {
+		case err != nil:
+			return err
+		case ended != endedBefore:
+			return errWatchEnded
+		case len(silent) == 0:
+			continue
+		case waited >= maxRenewalWait:
+			return errServerSilent
+		}
+
+		renewed, err := r.readServers(ctx)
+		if err != nil {
+			return err
+		}
+		maps.DeleteFunc(silent, func(key string, _ int64) bool { return renewed[key] > r.result.Revision })
+		end = max(end, waited+kubernetes.WatchDelay)
+	}
+	return nil
 }
 
 // closeTests removes the marks of tests that have passed.
@@ -112,7 +158,6 @@ func (r *run) takeBack(ctx context.Context, puts []kubernetes.Put) error {
 	}
 
 	r.dropKeyChecks()
-	r.undo.recovery.RefuteAssumedKeys()
 	return nil
 }
 

@@ -20,13 +20,22 @@ const secretKey = "/registry/secrets/n/s"
 
 // loseOnlySecret returns a registry whose namespace and only Secret were deleted, so that nothing
 // proves the key. Its members count the ended watches with count.
-func loseOnlySecret(t *testing.T, count func(hasSecret bool) (int64, error)) registry {
+func loseOnlySecret(t *testing.T, count func(hasSecret bool) (int64, error), servers ...string) registry {
 	r := newRegistry(t)
+	for _, server := range servers {
+		r.renew(server)
+	}
 	r.members.CountEndedWatches = func(context.Context, []*pb.Member) (int64, error) { return count(r.hasSecret()) }
 	_, err := r.Put(t.Context(), secretKey, "k8s:enc:aesgcm:v1:key1:secret")
 	require.NoError(t, err)
 	r.remove("namespaces", "secrets")
 	return r
+}
+
+// renew writes the entry of an API server.
+func (r registry) renew(server string) {
+	_, err := r.Put(r.t.Context(), "/registry/masterleases/"+server, "")
+	require.NoError(r.t, err)
 }
 
 func (r registry) hasSecret() bool {
@@ -46,7 +55,7 @@ func TestAssumedKey(t *testing.T) {
 		"readable":               {9, 9, ""},
 		"unreadable":             {9, 10, kubernetes.KeyFailed},
 		"a member restarts":      {9, 0, kubernetes.KeyFailed},
-		"silent after the write": {9, silent, kubernetes.KeyFailed},
+		"silent after the write": {9, silent, kubernetes.KeyUntestable},
 		"silent":                 {silent, silent, kubernetes.KeyUntestable},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -78,6 +87,22 @@ func TestAssumedKey(t *testing.T) {
 				result.Skipped)
 			require.False(t, slices.ContainsFunc(result.Advice, kubernetes.Advice.IsCheck))
 		})
+	}
+}
+
+// TestKeyTestNeedsEachServer: a stalled API server ends no watch, whatever it can read.
+func TestKeyTestNeedsEachServer(t *testing.T) {
+	for _, working := range [][]string{{"a"}, {"a", "b"}} {
+		r := loseOnlySecret(t, func(bool) (int64, error) { return 0, nil }, "a", "b")
+		result, err := r.prepare("").Write(t.Context(), Options{Sleep: func(context.Context, time.Duration) bool {
+			for _, server := range working {
+				r.renew(server)
+			}
+			return true
+		}})
+		require.NoError(t, err)
+		require.Equal(t, len(working) == 2, r.hasSecret())
+		require.Len(t, result.Skipped, 2-len(working))
 	}
 }
 
