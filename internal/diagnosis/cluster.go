@@ -247,9 +247,7 @@ func (a *Answer) complete() {
 			a.Serves, a.ReadError = false, "it forwards them to another member"
 		}
 	}
-	if series := a.Metrics["etcd_server_id"].GetMetric(); a.ID == "" && len(series) > 0 {
-		a.ID = labelOf(series[0], "server_id")
-	}
+	a.ID = cmp.Or(a.ID, a.Metrics.MemberID())
 
 	// Dolmen reports its build on an HTTP page that etcd lacks. If the member has answered, reading
 	// the pages did not fail (Unread is empty) and there is still no build, it therefore runs etcd.

@@ -36,6 +36,10 @@ func isReusable(cipherKey string) bool {
 	return cipherKey != "" && !strings.HasPrefix(cipherKey, kmsV2)
 }
 
+// isUnderTest reports whether an undo has written a value whose key has not passed its test yet.
+// Kubernetes itself gives leases only to kinds that no undo brings back.
+func isUnderTest(kv *mvccpb.KeyValue) bool { return kv.Lease != 0 && FindEncryption(kv.Value) != "" }
+
 // keyUse is a key, or no encryption, in one folder.
 type keyUse struct{ resource, cipherKey string }
 
@@ -120,7 +124,7 @@ func (r *Recovery) inferKey(o *oldObject) keyStatus {
 	switch status := e.judge(r.findOrigin(o), r.Revision); {
 	case status != keyAssumed:
 		return status
-	case r.origins[r.testKey(o)] != nil: // the API servers may still be recovering from that test
+	case r.origins[r.testKey(o)] != nil: // the key has failed a test
 		return keyUnproven
 	}
 	return r.assumed
@@ -131,9 +135,9 @@ func (r *Recovery) AssumesKeys() bool {
 	return slices.ContainsFunc(r.wanted, func(o *oldObject) bool { return !o.isDerived && r.judgeKey(o) == keyAssumed })
 }
 
-// DoubtAssumedKeys makes later plans skip the values with an assumed key, because the caller cannot
-// test them.
-func (r *Recovery) DoubtAssumedKeys() { r.assumed = keyUntestable }
+// MarkKeysUntestable makes later plans skip the values with an assumed key, because the caller
+// cannot test them.
+func (r *Recovery) MarkKeysUntestable() { r.assumed = keyUntestable }
 
 // RefuteAssumedKeys makes later plans skip the values with an assumed key, because their test has
 // failed.

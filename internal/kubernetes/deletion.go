@@ -91,8 +91,10 @@ func (d *DeletionSearch) MayHaveJustBegun() bool {
 func (d *DeletionSearch) AdviseOnChange() (found []Advice) {
 	for n := range d.versions {
 		versions := d.versions.list(n)
-		last := versions[len(versions)-1]
-		if d.selection.name != "" && len(d.versions) == 1 && len(versions) > 1 && last.isUpdate {
+		if len(versions) < 2 {
+			continue
+		}
+		if last := versions[len(versions)-1]; d.selection.name != "" && len(d.versions) == 1 && last.isUpdate {
 			command := d.selection.narrow(n).undoCommand(strconv.FormatInt(last.revision-1, 10))
 			found = append(found, Advice{newRemark(n, OnlyChanged, ""), []Command{command}})
 		}

@@ -11,7 +11,7 @@ import (
 func (p *planner) isDoomed(n objectName) bool {
 	if _, isKnown := p.doomed[n]; !isKnown && p.present[n].exists() {
 		p.doomed[n] = false // for a cycle of owners
-		p.doomed[n] = p.isTerminating(n) && !p.isCancellable(n) ||
+		p.doomed[n] = p.isTerminating(n) && !p.isCancellable(n) || isUnderTest(p.present[n].KeyValue) ||
 			slices.ContainsFunc(n.containers(), p.isDoomed) || p.isGarbage(n)
 	}
 	return p.doomed[n]
@@ -163,7 +163,10 @@ func (p *planner) explainHolds() {
 	}
 
 	for _, n := range p.awaited {
-		if p.isTerminating(n) || p.present[n].isOpaque { // its finalizers are unknown
+		switch {
+		case isUnderTest(p.present[n].KeyValue):
+			hold(n, HeldByTest, "")
+		case p.isTerminating(n) || p.present[n].isOpaque: // its finalizers are unknown
 			hold(n, Terminating, "")
 		}
 	}

@@ -12,8 +12,7 @@ import (
 // original. So an undo records that revision with each encrypted value that it writes, in a key
 // that is no object of Kubernetes. It records 0 if the store did not speak for the value's key.
 //
-// A key of the same form marks the test of an assumed encryption key. It is written with each value
-// under test, and stays if the test fails or the undo is killed.
+// A key of the same form marks an encryption key that has failed its test.
 
 const originPrefix = "dolmen-origin-"
 
@@ -29,7 +28,7 @@ func (r *Recovery) originKey(value []byte) string {
 	return fmt.Sprintf("%s%s%x", r.selection.registry, originPrefix, sum[:16])
 }
 
-// testKey returns the key that marks the test of an object's encryption key.
+// testKey returns the key that marks a failed test of an object's encryption key.
 func (r *Recovery) testKey(o *oldObject) string { return r.originKey([]byte(findCipherKey(o.value))) }
 
 func (r *Recovery) readOrigins(scan ScanFolder) error {

@@ -64,9 +64,9 @@ type Put struct {
 	Kind, Object string
 	// IsOutside is true for an object that is not selected, but went with the selected ones.
 	IsOutside bool
-	// TestKey is set if nothing proves the encryption key of the value. It is the key of a mark in
-	// the Origins of the write. The caller must test that the API servers go on watching after the
-	// put. It then removes the mark, and otherwise the value.
+	// TestKey is set if nothing proves the encryption key of the value. The caller must give the
+	// value a lease until it has seen that the API servers go on watching. If they do not, it
+	// revokes the lease and writes TestKey, which marks the failure for later undos.
 	TestKey string
 }
 
@@ -231,7 +231,6 @@ func (p *planner) findFate(o *oldObject) fate {
 			p.mendAllocations(o)
 		}
 		p.checkChanged(o, f)
-		p.checkTested(o)
 		if f == isBack && o.isOpaque && o.resource == namespaces { // the value may have had a mark
 			p.plan.Settle = 2 * MarkDelay
 		}
@@ -367,7 +366,6 @@ func (p *planner) restore(w *Write, o *oldObject, edits ...fieldEdit) bool {
 	put := p.newPut(o.objectName, value)
 	if !p.IncludesUnreadable && p.judgeKey(o) == keyAssumed {
 		put.TestKey = p.testKey(o)
-		w.Origins[put.TestKey] = ""
 	}
 	w.Puts = append(w.Puts, put)
 	return true

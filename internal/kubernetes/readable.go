@@ -97,24 +97,6 @@ func (p *planner) checkReadable(o *oldObject) bool {
 	return false
 }
 
-// checkTested reports a present object that an earlier undo has written for a test of its key, if
-// that undo was killed before the result.
-func (p *planner) checkTested(o *oldObject) {
-	if len(p.origins) == 0 {
-		return
-	}
-	mark, now := p.origins[p.testKey(o)], p.present[o.objectName]
-	if mark == nil || now.ModRevision < mark.CreateRevision || now.ModRevision > mark.ModRevision ||
-		!bytes.Equal(now.Value, o.value) {
-		return
-	}
-	if isReadable, _ := p.Keyring.reads(o.resource, p.key(o.objectName), o.value); !isReadable {
-		p.skip(o, KeyTestAborted, "")
-		p.advise(o.objectName, CheckAborted, "", kubectl(o.objectName, "get"), Command{"ctl", "del", p.testKey(o)})
-		p.advise(o.objectName, TakeBackUnread, "", Command{"ctl", "del", p.key(o.objectName)})
-	}
-}
-
 // adviseOnUnreadable says how the skipped objects become readable, and how to check and remove
 // the doubtful ones that the plan writes.
 func (p *planner) adviseOnUnreadable() {

@@ -86,12 +86,12 @@ const (
 	KeyUnproven Reason = "nothing proves that the API server still has its key %s. " +
 		"If that is gone or has a new secret, the API server cannot read it"
 	KeyUntestable Reason = "nothing proves that the API server still has its key %s. The undo can test that " +
-		"only if every kube-apiserver is at work, and every member runs Dolmen 1.0 or later and answers at /metrics"
+		"only if every kube-apiserver is at work, every running member answers at /metrics, " +
+		"and no client keeps closing watches"
 	KeyFailed Reason = "the undo wrote it and took it back, because a watch then ended. " +
 		"Either its key %s is gone or has a new secret, or another client has closed a watch by chance"
-	KeyTestAborted Reason = "an earlier undo wrote it, and ended before it knew whether the API server can read it"
-	KeyRefuted     Reason = "no provider that the EncryptionConfiguration has for its kind can read it"
-	NotEncrypted   Reason = "it is not encrypted, but all objects of its kind are by now. " +
+	KeyRefuted   Reason = "no provider that the EncryptionConfiguration has for its kind can read it"
+	NotEncrypted Reason = "it is not encrypted, but all objects of its kind are by now. " +
 		"The API server may be unable to read it"
 	VersionMissing    Reason = "its definition no longer has the version %s, so the API server cannot read it"
 	DefinitionChanged Reason = "its definition has changed since. The API server may be unable to read it"
@@ -155,6 +155,7 @@ const (
 	HeldByCollector Reason = "the garbage collector is about to delete it (objects left: %s)"
 	HeldByNode      Reason = "it waits until the node %s has stopped it"
 	HeldByCondition Reason = "Kubernetes reports: %s"
+	HeldByTest      Reason = "another undo is testing its encryption key. If that undo has ended, the value expires"
 	HeldByPod       Reason = "it is held until no pod uses it. If a pod keeps running, delete that pod"
 )
 
@@ -178,8 +179,8 @@ const (
 	TakeBack Reason = "written although the API server may be unable to read it. " +
 		"If kubectl can then no longer list the kind, this takes it back"
 	KeyUnknown Reason = "no other object proves that the API server still has the encryption key of that time. " +
-		"The undo takes it back if a server stops watching. To be sure, check it right after the undo"
-	CheckAborted   Reason = "check that the API server can read it. If it can, the second command ends that test"
+		"If it does not, the undo takes it back, but lists of this kind can fail for half a minute. " +
+		"--encryption-provider-config avoids that risk. Otherwise check it right after the undo"
 	TakeBackUnread Reason = "if that check fails with an internal error, kubectl can no longer list the kind. " +
 		"Then this takes it back"
 

@@ -14,6 +14,7 @@ type version struct {
 	created   int64 // the revision
 	isRemoval bool
 	isUpdate  bool // the key existed before
+	isTested  bool // see isUnderTest
 	size      int
 	cipherKey string // see findCipherKey
 	objectMeta
@@ -24,7 +25,7 @@ func newVersion(kv *mvccpb.KeyValue, isRemoval bool) version {
 		return version{revision: kv.ModRevision, isRemoval: true}
 	}
 	return version{
-		revision: kv.ModRevision, created: kv.CreateRevision, isUpdate: kv.Version > 1,
+		revision: kv.ModRevision, created: kv.CreateRevision, isUpdate: kv.Version > 1, isTested: isUnderTest(kv),
 		size: len(kv.Value), cipherKey: findCipherKey(kv.Value), objectMeta: readMeta(kv.Value),
 	}
 }
@@ -33,11 +34,22 @@ func newVersion(kv *mvccpb.KeyValue, isRemoval bool) version {
 // once.
 type versionTable map[objectName][]version
 
-// list returns the versions of an object, the oldest first.
+// list returns the versions of an object, the oldest first. It leaves out the values that were
+// written for a test and taken back.
 func (t versionTable) list(n objectName) []version {
 	versions := slices.Clone(t[n])
 	slices.SortFunc(versions, func(a, b version) int { return cmp.Compare(a.revision, b.revision) })
-	return slices.CompactFunc(versions, func(a, b version) bool { return a.revision == b.revision })
+	versions = slices.CompactFunc(versions, func(a, b version) bool { return a.revision == b.revision })
+
+	kept := versions[:0]
+	for _, v := range versions {
+		if last := len(kept) - 1; v.isRemoval && last >= 0 && kept[last].isTested {
+			kept = kept[:last]
+		} else {
+			kept = append(kept, v)
+		}
+	}
+	return kept
 }
 
 // defaultAccount returns the service account that Kubernetes keeps in each namespace until it

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
@@ -16,6 +18,8 @@ import (
 // nothing in the store proves is good if no watch of the cluster ends after the write, although each
 // API server is at work. The members do not tell whose watch has ended, so another client can make
 // the test fail, but not pass.
+//
+// A value has a lease until it passes, so the store takes it back if the undo is killed.
 
 const (
 	countInterval = 250 * time.Millisecond
@@ -24,6 +28,16 @@ const (
 	// maxRenewalWait is how long the test waits for the API servers to renew their entries, which
 	// they do every ten seconds.
 	maxRenewalWait = 20 * time.Second
+
+	// testTTL is the time to live of a value under test, in seconds. It outlasts an election.
+	testTTL = 10
+
+	// maxQuietWait is how long the test waits until watches stop ending. An API server retries its
+	// watch for 30 seconds after a value that it could not read.
+	maxQuietWait = 40 * time.Second
+
+	// maxKeyTests is how often an undo tests its keys if watches may have ended by chance.
+	maxKeyTests = 3
 )
 
 // Why a key has not passed its test.
@@ -32,21 +46,70 @@ var (
 	errServerSilent = errors.New("an API server has not renewed its entry")
 )
 
-var errTestOpen = errors.New("the test of an encryption key has not ended; run the same command again")
+var errTestOpen = errors.New("the test of an encryption key has not ended, so its values expire")
 
-// countEndedWatches returns how many watches have ended at all members.
-func (u *Undo) countEndedWatches(ctx context.Context) (int64, error) {
+// keyTest is the state of the cluster before a test.
+type keyTest struct {
+	members []*pb.Member
+	ended   int64            // watches
+	servers map[string]int64 // see readServers
+}
+
+// newKeyTest fails if the cluster does not allow a test.
+func (u *Undo) newKeyTest(ctx context.Context) (t keyTest, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, countTimeout)
 	defer cancel()
 	list, err := u.client.MemberList(ctx)
 	if err != nil {
-		return 0, err
+		return t, err
 	}
-	return u.members.CountEndedWatches(ctx, list.Members)
+	t.members = list.Members
+	if t.ended, err = u.members.CountEndedWatches(ctx, t.members); err != nil {
+		return t, err
+	}
+	t.servers, err = u.readServers(ctx)
+	return t, err
+}
+
+// readServers returns the revisions at which the API servers have last renewed their entries.
+func (u *Undo) readServers(ctx context.Context) (map[string]int64, error) {
+	res, err := u.client.Send(ctx, clientv3.OpGet(u.recovery.ServerEntries(), clientv3.WithPrefix()))
+	if err != nil {
+		return nil, err
+	}
+	renewed := map[string]int64{}
+	for _, kv := range res.Get().Kvs {
+		renewed[string(kv.Key)] = kv.ModRevision
+	}
+	return renewed, nil
+}
+
+// checkWatches pauses, and returns errWatchEnded if a watch has ended since a test began.
+func (r *run) checkWatches(ctx context.Context, t keyTest, pause time.Duration) error {
+	if !r.Sleep(ctx, pause) {
+		return ctx.Err()
+	}
+	ctx, cancel := context.WithTimeout(ctx, countTimeout)
+	defer cancel()
+	ended, err := r.undo.members.CountEndedWatches(ctx, t.members)
+	if err == nil && ended != t.ended {
+		return errWatchEnded
+	}
+	return err
+}
+
+// beginKeyTest returns errWatchEnded unless the watches are stable. An API server that has just
+// lost its watch lists the kind a second later, and would not show that this fails.
+func (r *run) beginKeyTest(ctx context.Context) (keyTest, error) {
+	t, err := r.undo.newKeyTest(ctx)
+	if err != nil {
+		return t, err
+	}
+	return t, r.checkWatches(ctx, t, kubernetes.WatchDelay)
 }
 
 // writeAndTest writes a wave. It removes the values with an assumed key again, unless the API
-// servers can read them. Later plans then skip these.
+// servers can read them.
 func (r *run) writeAndTest(ctx context.Context, wave []kubernetes.Write) error {
 	var assumed []kubernetes.Put
 	for _, write := range wave {
@@ -60,64 +123,63 @@ func (r *run) writeAndTest(ctx context.Context, wave []kubernetes.Write) error {
 		return r.write(ctx, wave)
 	}
 
-	ended, countErr := r.undo.countEndedWatches(ctx)
-	servers, err := r.readServers(ctx)
-	if countErr != nil || err != nil {
-		r.dropKeyChecks()
-		r.undo.recovery.DoubtAssumedKeys()
+	// An interruption lets the test finish, so that readable values stay.
+	testing, end := context.WithCancel(context.WithoutCancel(ctx))
+	defer end()
+	t, err := r.beginKeyTest(ctx)
+	if err == nil {
+		r.testLease, err = r.holdLease(testing)
+	}
+	if errors.Is(err, errWatchEnded) && r.unquietFor < maxQuietWait {
+		r.unquietFor += kubernetes.WatchDelay
+		return errOutdated
+	}
+	if err != nil {
+		r.stopTesting(r.undo.recovery.MarkKeysUntestable)
 		return errOutdated
 	}
 
-	// Neither an error nor an interruption may leave a value untested.
 	writeErr := r.write(ctx, wave)
-	ctx = context.WithoutCancel(ctx)
-	switch verdict := r.observeServers(ctx, servers, ended); {
-	case verdict == nil:
-		err = r.closeTests(ctx, assumed)
-	case errors.Is(verdict, errWatchEnded):
-		r.undo.recovery.RefuteAssumedKeys()
-		err = r.takeBack(ctx, assumed)
-	default:
-		r.undo.recovery.DoubtAssumedKeys()
-		err = r.takeBack(ctx, assumed)
-	}
-	if err != nil {
+	verdict := r.observeServers(testing, t)
+	if err := r.endKeyTest(testing, assumed, verdict == nil); err != nil {
 		return errors.Join(errTestOpen, err)
+	}
+	switch {
+	case errors.Is(verdict, errWatchEnded):
+		return errors.Join(writeErr, r.judgeEndedWatch(testing, assumed))
+	case verdict != nil:
+		r.stopTesting(r.undo.recovery.MarkKeysUntestable)
 	}
 	return writeErr
 }
 
-// readServers returns the revisions at which the API servers have last renewed their entries.
-func (r *run) readServers(ctx context.Context) (map[string]int64, error) {
-	res, err := r.client.Send(ctx, clientv3.OpGet(r.undo.recovery.ServerEntries(), clientv3.WithPrefix()))
+// holdLease grants a lease, and renews it until ctx ends.
+func (r *run) holdLease(ctx context.Context) (clientv3.LeaseID, error) {
+	granting, cancel := context.WithTimeout(ctx, r.client.Timeout)
+	defer cancel()
+	lease, err := r.client.Grant(granting, testTTL)
 	if err != nil {
-		return nil, err
+		return 0, err
 	}
-	renewed := map[string]int64{}
-	for _, kv := range res.Get().Kvs {
-		renewed[string(kv.Key)] = kv.ModRevision
-	}
-	return renewed, nil
+	_, err = r.client.KeepAlive(ctx, lease.ID) // the client drops responses that are not read
+	return lease.ID, err
 }
 
-// observeServers returns nil if no watch ends until each of some API servers has renewed its entry
-// after the last write, and has had the time to see that write.
-func (r *run) observeServers(ctx context.Context, silent map[string]int64, endedBefore int64) error {
+// observeServers returns nil if no watch ends until each API server has renewed its entry after the
+// last write, and has had the time to see that write.
+func (r *run) observeServers(ctx context.Context, t keyTest) error {
+	silent := maps.Clone(t.servers)
 	for waited, end := time.Duration(0), kubernetes.CollectionDelay; waited < end; waited += countInterval {
-		r.Sleep(ctx, countInterval)
-		ended, err := r.undo.countEndedWatches(ctx)
-		switch {
+		switch err := r.checkWatches(ctx, t, countInterval); {
 		case err != nil:
 			return err
-		case ended != endedBefore:
-			return errWatchEnded
 		case len(silent) == 0:
 			continue
 		case waited >= maxRenewalWait:
 			return errServerSilent
 		}
 
-		renewed, err := r.readServers(ctx)
+		renewed, err := r.undo.readServers(ctx)
 		if err != nil {
 			return err
 		}
@@ -127,41 +189,74 @@ func (r *run) observeServers(ctx context.Context, silent map[string]int64, ended
 	return nil
 }
 
-// closeTests removes the marks of tests that have passed.
-func (r *run) closeTests(ctx context.Context, puts []kubernetes.Put) error {
-	isClosed := map[string]bool{}
+// endKeyTest revokes the lease of a test, after detaching the values if they have passed. An API
+// server that has changed an object could read it, and has detached it already.
+func (r *run) endKeyTest(ctx context.Context, puts []kubernetes.Put, hasPassed bool) error {
+	isGone := map[string]bool{}
 	for _, put := range puts {
-		if !isClosed[put.TestKey] {
-			if _, err := r.client.Send(ctx, clientv3.OpDelete(put.TestKey)); err != nil {
-				return err
-			}
-			isClosed[put.TestKey] = true
+		isGone[put.Key] = true
+	}
+	defer func() { r.dropRestored(maps.Keys(isGone)) }()
+
+	if hasPassed {
+		if err := r.detach(ctx, puts); err != nil {
+			return err
 		}
 	}
-	return nil
+	revoking, cancel := context.WithTimeout(ctx, r.client.Timeout)
+	defer cancel()
+	if _, err := r.client.Revoke(revoking, r.testLease); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
+		return err
+	}
+
+	stayed, err := readKeys(ctx, r.client, 0, slices.Sorted(maps.Keys(isGone)))
+	for _, kv := range stayed {
+		delete(isGone, string(kv.Key))
+	}
+	return err
 }
 
-// takeBack removes the values of a failed test. Its mark stays, so that no undo repeats it.
-func (r *run) takeBack(ctx context.Context, puts []kubernetes.Put) error {
+// detach writes the values of a test again without their lease.
+func (r *run) detach(ctx context.Context, puts []kubernetes.Put) error {
 	for _, put := range puts {
-		// An API server that has changed the object could read it.
-		isUnchanged := []clientv3.Cmp{clientv3.Compare(clientv3.Value(put.Key), "=", string(put.Value))}
-		res, err := r.client.Send(ctx, clientv3.OpTxn(isUnchanged, []clientv3.Op{clientv3.OpDelete(put.Key)}, nil))
+		res, err := r.client.Send(ctx, clientv3.OpTxn(
+			[]clientv3.Cmp{clientv3.Compare(clientv3.LeaseValue(put.Key), "=", r.testLease)},
+			[]clientv3.Op{clientv3.OpPut(put.Key, "", clientv3.WithIgnoreValue())}, nil))
 		if err != nil {
 			return err
 		}
 		if res.Txn().Succeeded {
 			r.result.Revision = res.Txn().Header.Revision
-			r.result.Restored = slices.DeleteFunc(r.result.Restored,
-				func(restored kubernetes.Put) bool { return restored.Key == put.Key })
 		}
 	}
-
-	r.dropKeyChecks()
 	return nil
 }
 
-// dropKeyChecks removes the advice to check values that are not written after all.
-func (r *run) dropKeyChecks() {
+// judgeEndedWatch decides whether a failed test is repeated. An API server goes on retrying its
+// watch after the value is gone, so a watch that has ended alone was probably another client's.
+// Otherwise the keys get a mark, and no undo tests them again.
+func (r *run) judgeEndedWatch(ctx context.Context, puts []kubernetes.Put) error {
+	r.failedTests++
+	if _, err := r.beginKeyTest(ctx); err == nil && r.failedTests < maxKeyTests {
+		return nil
+	}
+
+	r.stopTesting(r.undo.recovery.RefuteAssumedKeys)
+	marks := map[string]bool{}
+	for _, put := range puts {
+		marks[put.TestKey] = true
+	}
+	for mark := range marks {
+		if _, err := r.client.Send(ctx, clientv3.OpPut(mark, "")); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// stopTesting makes later plans skip the values with an assumed key, for the reason that skip
+// records. It removes the advice to check them.
+func (r *run) stopTesting(skip func()) {
+	skip()
 	r.result.Advice = slices.DeleteFunc(r.result.Advice, kubernetes.Advice.IsForAssumedKey)
 }

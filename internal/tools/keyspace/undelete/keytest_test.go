@@ -13,7 +13,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
-	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 )
 
 const secretKey = "/registry/secrets/n/s"
@@ -42,6 +41,14 @@ func (r registry) hasSecret() bool {
 	res, err := r.Get(r.t.Context(), secretKey)
 	require.NoError(r.t, err)
 	return res.Count > 0
+}
+
+// findLease returns the lease of the Secret, which must exist.
+func (r registry) findLease() clientv3.LeaseID {
+	res, err := r.Get(r.t.Context(), secretKey)
+	require.NoError(r.t, err)
+	require.Len(r.t, res.Kvs, 1)
+	return clientv3.LeaseID(res.Kvs[0].Lease)
 }
 
 func noSleep(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }
@@ -74,11 +81,13 @@ func TestAssumedKey(t *testing.T) {
 			require.NoError(t, err)
 			again, err := r.prepare("").Preview(t.Context())
 			require.NoError(t, err)
-			require.True(t, again.IsDone(), "a second undo does not try it again")
+			isUndecided := c.without != silent && c.with == silent
+			require.Equal(t, isUndecided, !again.IsDone(), "a second undo repeats only a test without a result")
 			require.Equal(t, c.want == "", r.hasSecret())
 			if c.want == "" {
 				require.Len(t, result.Restored, 2)
 				require.Empty(t, again.Skipped)
+				require.Zero(t, r.findLease())
 				return
 			}
 
@@ -123,11 +132,52 @@ func TestKeyTestOutlastsInterruption(t *testing.T) {
 	require.Len(t, result.Restored, 1)
 }
 
-// TestKilledKeyTest: the next undo does not take the value for restored.
+func TestEndingWatches(t *testing.T) {
+	for name, c := range map[string]struct {
+		ends   func(counts, writes int) bool // whether a watch ends before a count
+		writes int
+		want   kubernetes.Reason
+	}{
+		"before the test":   {func(counts, _ int) bool { return counts < 9 }, 1, ""},
+		"once in the test":  {func(counts, _ int) bool { return counts == 9 }, 2, ""},
+		"from the write on": {func(_, writes int) bool { return writes > 0 }, 1, kubernetes.KeyFailed},
+		"all the time":      {func(int, int) bool { return true }, 0, kubernetes.KeyUntestable},
+	} {
+		t.Run(name, func(t *testing.T) {
+			counts, writes, ended, hadSecret := 0, 0, int64(0), false
+			r := loseOnlySecret(t, func(hasSecret bool) (int64, error) {
+				if hasSecret && !hadSecret {
+					writes++
+				}
+				counts, hadSecret = counts+1, hasSecret
+				if c.ends(counts, writes) {
+					ended++
+				}
+				return ended, nil
+			})
+
+			result, err := r.prepare("").Write(t.Context(), Options{Sleep: noSleep})
+			require.NoError(t, err)
+			require.Equal(t, c.writes, writes)
+			require.Equal(t, c.want == "", r.hasSecret())
+			if c.want == "" {
+				require.Len(t, result.Restored, 2)
+				require.Empty(t, result.Skipped)
+				return
+			}
+			require.Len(t, result.Skipped, 1)
+			require.Equal(t, c.want, result.Skipped[0].Reason)
+		})
+	}
+}
+
+// TestKilledKeyTest: the value expires, and the next undo waits for that and tests it again.
 func TestKilledKeyTest(t *testing.T) {
 	const killed = "killed"
+	isFirst := true
 	r := loseOnlySecret(t, func(hasSecret bool) (int64, error) {
-		if hasSecret {
+		if hasSecret && isFirst {
+			isFirst = false
 			panic(killed)
 		}
 		return 0, nil
@@ -136,7 +186,17 @@ func TestKilledKeyTest(t *testing.T) {
 
 	again, err := r.prepare("").Preview(t.Context())
 	require.NoError(t, err)
-	require.Equal(t, []kubernetes.Remark{{Object: "Secret n/s", Reason: kubernetes.KeyTestAborted}}, again.Skipped)
+	require.Equal(t, []kubernetes.Remark{{Object: "Secret n/s", Reason: kubernetes.HeldByTest}}, again.Holds)
+
+	_, err = r.Revoke(t.Context(), r.findLease())
+	require.NoError(t, err)
+	require.False(t, r.hasSecret())
+	search, err := r.tryPrepare("secret/s", 1<<20)
+	require.NoError(t, err)
+	result, err := search.Write(t.Context(), Options{Sleep: noSleep})
+	require.NoError(t, err)
+	require.Len(t, result.Restored, 1, "the expiry is not the last deletion")
+	require.Zero(t, r.findLease())
 }
 
 func TestCountEndedWatches(t *testing.T) {
@@ -150,9 +210,10 @@ func TestCountEndedWatches(t *testing.T) {
 	}
 	end()
 
-	u := Undo{client: r.Client, members: past.MembersOf(c)}
+	list, err := r.MemberList(t.Context())
+	require.NoError(t, err)
 	require.Eventually(t, func() bool {
-		n, err := u.countEndedWatches(t.Context())
+		n, err := c.CountEndedWatches(t.Context(), list.Members)
 		return err == nil && n == 2
 	}, time.Minute, 10*time.Millisecond)
 

@@ -71,8 +71,8 @@ func Prepare(ctx context.Context, c *past.Client, r Request) (_ *Undo, err error
 		return nil, err
 	}
 	if u.recovery.AssumesKeys() {
-		if _, err := u.countEndedWatches(ctx); err != nil {
-			u.recovery.DoubtAssumedKeys()
+		if _, err := u.newKeyTest(ctx); err != nil {
+			u.recovery.MarkKeysUntestable()
 		}
 	}
 	return u, nil

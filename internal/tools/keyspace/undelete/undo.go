@@ -155,7 +155,7 @@ func (u *Undo) Write(ctx context.Context, o Options) (Result, error) {
 		}
 		r.addRemarks(plan)
 		if plan.IsDone() && (len(r.written) == 0 || r.quietFor >= plan.Settle) {
-			r.dropVanished(plan)
+			r.dropRestored(slices.Values(plan.Vanished))
 			return r.result, nil
 		}
 
@@ -186,6 +186,9 @@ type run struct {
 	isCollectorIdle bool
 
 	wave time.Duration // the delay of the last wave that may be written
+
+	unquietFor  time.Duration // how long ending watches have delayed the tests of keys
+	failedTests int
 }
 
 // step does the first thing that a plan asks for. It returns the pause before the next plan.

@@ -3,6 +3,7 @@ package undelete
 import (
 	"context"
 	"errors"
+	"iter"
 	"maps"
 	"slices"
 	"time"
@@ -22,18 +23,22 @@ const maxPlanAge = 20 * time.Second
 
 // writer writes plans in transactions.
 type writer struct {
-	client *revert.Client
+	client    *revert.Client
+	testLease clientv3.LeaseID // for the puts with a TestKey
 
-	result  Result
-	written map[string]int // how often each object was brought back, by key
-	isNoted map[kubernetes.Remark]bool
+	result     Result
+	written    map[string]int  // how often each object was brought back, by key
+	isRestored map[string]bool // the keys in result.Restored
+	isNoted    map[kubernetes.Remark]bool
 	// conflicts counts the plans that were outdated since the last transaction.
 	conflicts int
 	quietFor  time.Duration // the pauses since the last transaction
 }
 
 func newWriter(c *revert.Client) *writer {
-	return &writer{client: c, written: map[string]int{}, isNoted: map[kubernetes.Remark]bool{}}
+	return &writer{
+		client: c, written: map[string]int{}, isRestored: map[string]bool{}, isNoted: map[kubernetes.Remark]bool{},
+	}
 }
 
 // addRemarks records what a plan tells the user. A later plan lacks the notes on objects that are
@@ -57,10 +62,13 @@ func (w *writer) addRemarks(plan *kubernetes.Plan) {
 	}
 }
 
-// dropVanished takes the objects out of the result that the last plan has not found.
-func (w *writer) dropVanished(last *kubernetes.Plan) {
+// dropRestored takes objects that have not stayed out of the result.
+func (w *writer) dropRestored(keys iter.Seq[string]) {
+	for key := range keys {
+		delete(w.isRestored, key)
+	}
 	w.result.Restored = slices.DeleteFunc(w.result.Restored, func(put kubernetes.Put) bool {
-		return slices.Contains(last.Vanished, put.Key)
+		return !w.isRestored[put.Key]
 	})
 }
 
@@ -126,7 +134,11 @@ func (w *writer) commit(ctx context.Context, writes []kubernetes.Write) error {
 		for _, write := range writes {
 			maps.Copy(conditions, write.Conditions)
 			for _, put := range write.Puts {
-				operations = append(operations, clientv3.OpPut(put.Key, string(put.Value)))
+				lease := clientv3.NoLease
+				if put.TestKey != "" {
+					lease = w.testLease
+				}
+				operations = append(operations, clientv3.OpPut(put.Key, string(put.Value), clientv3.WithLease(lease)))
 			}
 			for key, value := range write.Origins {
 				// Two objects can have the same value, and a transaction may write a key only once.
@@ -201,7 +213,9 @@ func (w *writer) count(writes []kubernetes.Write, revision int64) {
 			if put.Object == "" {
 				continue
 			}
-			if w.written[put.Key]++; w.written[put.Key] == 1 {
+			w.written[put.Key]++
+			if !w.isRestored[put.Key] {
+				w.isRestored[put.Key] = true
 				w.result.Restored = append(w.result.Restored, put)
 			}
 		}
