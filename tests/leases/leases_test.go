@@ -4,6 +4,7 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -112,6 +113,9 @@ type holder struct {
 	etcd  *clientv3.Client
 	kept  []<-chan *clientv3.LeaseKeepAliveResponse
 	ended atomic.Int64 // leases that the client has given up
+
+	// longestGap is the most seconds that a lease has been without a response since the last reset.
+	longestGap atomic.Int64
 }
 
 // grant grants leases and keeps them alive from then on.
@@ -147,11 +151,16 @@ func (h *holder) grant(ctx context.Context, n int) error {
 func (h *holder) watch(ctx context.Context) {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
+	answered := slices.Repeat([]time.Time{time.Now()}, len(h.kept))
 	for {
+		now := time.Now()
 		for i, kept := range h.kept {
 			for more := kept != nil; more; {
 				select {
 				case _, open := <-kept:
+					gap := int64(now.Sub(answered[i]).Round(time.Second).Seconds())
+					answered[i] = now
+					h.longestGap.Store(max(h.longestGap.Load(), gap))
 					if !open {
 						h.ended.Add(1)
 						h.kept[i], more = nil, false
@@ -187,10 +196,12 @@ func TestManyLeases(t *testing.T) {
 	t.Logf("granted %d leases in %v", *count, time.Since(begun))
 	check := func(when string) {
 		t.Helper()
-		ended := int64(0)
+		var ended, gap int64
 		for _, h := range holders {
 			ended += h.ended.Load()
+			gap = max(gap, h.longestGap.Swap(0))
 		}
+		t.Logf("%s; leases were renewed within %d s", when, gap)
 		all, err := c.members[0].Leases(ctx)
 		require.NoError(t, err)
 		require.Equal(t, fmt.Sprintf("0 ended, %d left", *count),
@@ -207,7 +218,6 @@ func TestManyLeases(t *testing.T) {
 		what := fmt.Sprintf("after %v: a leader %s, and another one leads",
 			time.Since(begun).Round(time.Second), way.what)
 		check(what)
-		t.Log(what)
 		at = next
 	}
 }
