@@ -13,6 +13,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // VersionOptions say which versions to list.
@@ -182,6 +184,10 @@ type eventReader struct {
 	passed int
 }
 
+// maxLogins bounds the streams that fail for their token. etcd's client logs in for each stream,
+// and an etcd member refuses the token if it has not applied that login yet.
+const maxLogins = 10
+
 // errStream marks errors of a stream, after which another one may continue.
 var errStream = errors.New("the watch was interrupted")
 
@@ -243,7 +249,7 @@ func (c *Client) readDeletions(
 // new events, another stream continues. If the events are compacted, read returns the revision of
 // the compaction, or errCompactedMeanwhile if r.fn has already got some of them.
 func (r *eventReader) read(ctx context.Context) (compacted int64, err error) {
-	for {
+	for logins := 1; ; {
 		nextBefore, passedBefore := r.next, r.passed
 		compacted, err := r.readStream(ctx)
 		hasAdvanced := r.next != nextBefore || r.passed != passedBefore
@@ -252,6 +258,8 @@ func (r *eventReader) read(ctx context.Context) (compacted int64, err error) {
 			return 0, ctx.Err()
 		case errors.Is(err, errStream) && hasAdvanced:
 			continue // with a new stream, which may reach another member
+		case err != nil && rpcerr.NeedsLogin(rpcerr.Mentioned(err.Error())) && logins < maxLogins:
+			logins++
 		case compacted != 0 && r.passed > 0: // fn has got some events, and the rest is compacted
 			return 0, errCompactedMeanwhile
 		default:
