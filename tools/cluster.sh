@@ -18,6 +18,14 @@ for member in $members; do
 	endpoints=$endpoints${endpoints:+,}127.0.0.1:${ports%:*}
 done
 
+# A second run would overwrite the logs and process IDs of the first. The ID in a stale file may belong to another program by now.
+for file in "$directory"/*.pid; do
+	if [ -f "$file" ] && ps -ww -o args= -p "$(cat "$file")" 2>/dev/null | grep -q -e --initial-cluster; then
+		echo "the cluster in $directory runs already; stop it with Ctrl-C in its terminal" >&2
+		exit 1
+	fi
+done
+
 stop() {
 	trap '' INT TERM
 	echo "stopping"
