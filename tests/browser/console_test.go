@@ -502,7 +502,7 @@ func (w *walk) readCluster() {
 			continue
 		}
 		if w.press(page.name); !w.isDolmen {
-			page.selector, page.text = ".untold", "of etcd cannot tell this"
+			page.selector, page.text = ".untold", "etcd members cannot tell this"
 		}
 		w.see(".views [aria-current]", page.name)
 		w.see(page.selector, page.text)

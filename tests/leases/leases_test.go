@@ -120,6 +120,9 @@ type holder struct {
 
 // grant grants leases and keeps them alive from then on.
 func (h *holder) grant(ctx context.Context, n int) error {
+	ctx, cancel := context.WithTimeout(ctx, testTimeout)
+	defer cancel()
+
 	const parallel = 50
 	var mu sync.Mutex
 	failures := make(chan error, parallel)
