@@ -124,15 +124,10 @@ func (r *Recovery) inferKey(o *oldObject) keyStatus {
 	switch status := e.judge(r.findOrigin(o), r.Revision); {
 	case status != keyAssumed:
 		return status
-	case r.origins[r.testKey(o)] != nil: // the key has failed a test
+	case r.origins[r.testKey(o)].GetModRevision() > r.findOrigin(o).revision: // the key has failed a test since
 		return keyUnproven
 	}
 	return r.assumed
-}
-
-// AssumesKeys reports whether a plan can have a put with a TestKey.
-func (r *Recovery) AssumesKeys() bool {
-	return slices.ContainsFunc(r.wanted, func(o *oldObject) bool { return !o.isDerived && r.judgeKey(o) == keyAssumed })
 }
 
 // MarkKeysUntestable makes later plans skip the values with an assumed key, because the caller
@@ -246,7 +241,7 @@ func (r *Recovery) surveyRegistry(scan ScanFolder, keys []*keyEvidence) error {
 
 // surveyRotation looks for the signs that some keys were rotated.
 func (r *Recovery) surveyRotation(scan ScanFolder, keys []*keyEvidence) error {
-	hasRestarted, err := r.findRestart(scan)
+	hasRestarted, err := r.FindRestart(scan)
 	for _, e := range keys {
 		e.hasRestarted = hasRestarted
 		e.hadOtherKey = e.newestOther > r.Revision || r.journal != nil && r.journal.hasOtherKey(e.keyUse, r.Revision)
@@ -260,19 +255,22 @@ func (r *Recovery) surveyRotation(scan ScanFolder, keys []*keyEvidence) error {
 // ServerEntries returns the prefix of the keys that each running API server writes again and again.
 func (r *Recovery) ServerEntries() string { return r.selection.registry + serverLeases + "/" }
 
-// findRestart reports whether an API server may have started since the state. It then creates its
-// entry in serverLeases anew. A server that has a Lease but no such entry hides its restarts.
-func (r *Recovery) findRestart(scan ScanFolder) (found bool, _ error) {
+// FindRestart reports whether an API server may have started since the state. It then creates its
+// entry in serverLeases anew. A server that has made its Lease or Service but has no such entry is
+// stopped, or hides its restarts.
+func (r *Recovery) FindRestart(scan ScanFolder) (found bool, _ error) {
 	hasEntry := false
 	err := scan(r.ServerEntries(), func(kv *mvccpb.KeyValue) bool {
 		hasEntry, found = true, kv.CreateRevision > r.Revision
 		return !found
 	})
-	if err == nil && !hasEntry {
-		err = scan(r.key(objectName{leases, "kube-system", "apiserver-"}), func(*mvccpb.KeyValue) bool {
-			found = true
-			return false
-		})
+	for _, trace := range []objectName{{leases, "kube-system", "apiserver-"}, {services, "default", "kubernetes"}} {
+		if err == nil && !hasEntry {
+			err = scan(r.key(trace), func(*mvccpb.KeyValue) bool {
+				found = true
+				return false
+			})
+		}
 	}
 	return found, err
 }

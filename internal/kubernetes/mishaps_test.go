@@ -97,7 +97,10 @@ func TestMishaps(t *testing.T) {
 		},
 		"a key of which nothing is known": {
 			old: store{"secrets/n/s": encrypted}, writes: "secrets/n/s",
-			commands: []string{"kubectl get secret/s -n n", "ctl del"},
+		},
+		"the same without its test": {
+			old: store{"secrets/n/s": encrypted}, isOverruled: true, writes: "secrets/n/s",
+			commands: []string{"ctl del"},
 		},
 		"a new secret under the old name": {
 			old:     store{"secrets/n/s": encrypted, "secrets/x/s": encrypted},

@@ -97,8 +97,8 @@ func (p *planner) checkReadable(o *oldObject) bool {
 	return false
 }
 
-// adviseOnUnreadable says how the skipped objects become readable, and how to check and remove
-// the doubtful ones that the plan writes.
+// adviseOnUnreadable says how the skipped objects become readable, and how to remove the
+// doubtful ones that the plan writes.
 func (p *planner) adviseOnUnreadable() {
 	overruled := append(p.repeatCommand(), "--include-unreadable")
 	for _, doubt := range slices.SortedFunc(maps.Keys(p.doubts), func(a, b Remark) int {
@@ -120,41 +120,31 @@ func (p *planner) adviseOnUnreadable() {
 		p.plan.Advice = append(p.plan.Advice, a)
 	}
 
-	var doubtful, unknown []*oldObject
+	var doubtful, unknown []objectName
+	var removals []Command
 	for _, o := range p.wanted {
 		if p.fates[o] != returns {
 			continue
 		}
-		if reason, _ := p.findDoubt(o); reason != "" {
-			doubtful = append(doubtful, o)
-		} else if p.judgeKey(o) == keyAssumed {
-			unknown = append(unknown, o)
+		isAssumed := p.judgeKey(o) == keyAssumed
+		if reason, _ := p.findDoubt(o); reason != "" || isAssumed && p.IncludesUnreadable {
+			doubtful = append(doubtful, o.objectName)
+			removals = append(removals, Command{"ctl", "del", p.key(o.objectName)})
+		} else if isAssumed {
+			unknown = append(unknown, o.objectName)
 		}
 	}
 
-	remove := func(n objectName) Command { return Command{"ctl", "del", p.key(n)} }
-	p.adviseOnEach(doubtful, TakeBack, remove)
-	p.adviseOnEach(unknown, KeyUnknown, func(n objectName) Command { return kubectl(n, "get") })
-	p.adviseOnEach(unknown, TakeBackUnread, remove)
+	if len(doubtful) > 0 {
+		p.plan.Advice = append(p.plan.Advice, Advice{Remark{describeObjects(doubtful), TakeBack, ""}, removals})
+	}
+	if len(unknown) > 0 {
+		p.plan.Advice = append(p.plan.Advice, Advice{Remark: Remark{describeObjects(unknown), KeyUnknown, ""}})
+	}
 }
 
 // IsCheck reports whether the user should follow a piece of advice right after the undo.
-func (a Advice) IsCheck() bool { return a.IsForAssumedKey() || a.Reason == TakeBack }
-
-// IsForAssumedKey reports whether a piece of advice concerns the puts with a TestKey.
-func (a Advice) IsForAssumedKey() bool { return a.Reason == KeyUnknown || a.Reason == TakeBackUnread }
-
-// adviseOnEach adds one piece of advice with a command for each object, if there are any.
-func (p *planner) adviseOnEach(objects []*oldObject, reason Reason, newCommand func(objectName) Command) {
-	var names []objectName
-	var commands []Command
-	for _, o := range objects {
-		names, commands = append(names, o.objectName), append(commands, newCommand(o.objectName))
-	}
-	if len(names) > 0 {
-		p.plan.Advice = append(p.plan.Advice, Advice{Remark{Object: describeObjects(names), Reason: reason}, commands})
-	}
-}
+func (a Advice) IsCheck() bool { return a.Reason == TakeBack }
 
 // SelectsObjects reports whether a command of Dolmen names objects instead of keys.
 func (c Command) SelectsObjects() bool {

@@ -179,10 +179,8 @@ const (
 	TakeBack Reason = "written although the API server may be unable to read it. " +
 		"If kubectl can then no longer list the kind, this takes it back"
 	KeyUnknown Reason = "no other object proves that the API server still has the encryption key of that time. " +
-		"If it does not, the undo takes it back, but lists of this kind can fail for half a minute. " +
-		"--encryption-provider-config avoids that risk. Otherwise check it right after the undo"
-	TakeBackUnread Reason = "if that check fails with an internal error, kubectl can no longer list the kind. " +
-		"Then this takes it back"
+		"The undo tests that. If the test fails, lists of this kind are slow for half a minute. " +
+		"--encryption-provider-config avoids the test"
 
 	Destroyed       Reason = "new, and destroyed if you delete the namespace again"
 	RetainNew       Reason = "deleting the new claim destroys the data in its volume %s. To keep that data, first run"

@@ -23,7 +23,7 @@ import (
 
 const (
 	countInterval = 250 * time.Millisecond
-	countTimeout  = 15 * time.Second
+	countTimeout  = 5 * time.Second
 
 	// maxRenewalWait is how long the test waits for the API servers to renew their entries, which
 	// they do every ten seconds.
@@ -32,9 +32,10 @@ const (
 	// testTTL is the time to live of a value under test, in seconds. It outlasts an election.
 	testTTL = 10
 
-	// maxQuietWait is how long the test waits until watches stop ending. An API server retries its
-	// watch for 30 seconds after a value that it could not read.
-	maxQuietWait = 40 * time.Second
+	// maxTestStarts is how often an undo tries to begin a test, with a WatchDelay between. An API
+	// server retries its watch for 30 seconds after a value that it could not read, and the members
+	// need some seconds to notice that one of them is frozen.
+	maxTestStarts = 20
 
 	// maxKeyTests is how often an undo tests its keys if watches may have ended by chance.
 	maxKeyTests = 3
@@ -44,6 +45,7 @@ const (
 var (
 	errWatchEnded   = errors.New("a watch has ended")
 	errServerSilent = errors.New("an API server has not renewed its entry")
+	errServerGone   = errors.New("an API server has stopped or restarted")
 )
 
 var errTestOpen = errors.New("the test of an encryption key has not ended, so its values expire")
@@ -67,8 +69,22 @@ func (u *Undo) newKeyTest(ctx context.Context) (t keyTest, _ error) {
 	if t.ended, err = u.members.CountEndedWatches(ctx, t.members); err != nil {
 		return t, err
 	}
-	t.servers, err = u.readServers(ctx)
-	return t, err
+	if t.servers, err = u.readServers(ctx); err != nil {
+		return t, err
+	}
+	return t, u.checkServers(ctx)
+}
+
+// checkServers returns errServerGone if the API servers are stopped, or if one has started since
+// the earlier state. Such a server ends no watch: it fails before it has one.
+func (u *Undo) checkServers(ctx context.Context) error {
+	return u.scanNow(ctx, func(scan kubernetes.ScanFolder) error {
+		found, err := u.recovery.FindRestart(scan)
+		if found {
+			return errServerGone
+		}
+		return err
+	})
 }
 
 // readServers returns the revisions at which the API servers have last renewed their entries.
@@ -103,6 +119,7 @@ func (r *run) checkWatches(ctx context.Context, t keyTest, pause time.Duration) 
 func (r *run) beginKeyTest(ctx context.Context) (keyTest, error) {
 	t, err := r.undo.newKeyTest(ctx)
 	if err != nil {
+		r.Sleep(ctx, kubernetes.WatchDelay) // before the next attempt
 		return t, err
 	}
 	return t, r.checkWatches(ctx, t, kubernetes.WatchDelay)
@@ -130,12 +147,11 @@ func (r *run) writeAndTest(ctx context.Context, wave []kubernetes.Write) error {
 	if err == nil {
 		r.testLease, err = r.holdLease(testing)
 	}
-	if errors.Is(err, errWatchEnded) && r.unquietFor < maxQuietWait {
-		r.unquietFor += kubernetes.WatchDelay
-		return errOutdated
-	}
 	if err != nil {
-		r.stopTesting(r.undo.recovery.MarkKeysUntestable)
+		r.failedStarts++
+		if r.failedStarts >= maxTestStarts || errors.Is(err, errServerGone) {
+			r.undo.recovery.MarkKeysUntestable()
+		}
 		return errOutdated
 	}
 
@@ -148,7 +164,7 @@ func (r *run) writeAndTest(ctx context.Context, wave []kubernetes.Write) error {
 	case errors.Is(verdict, errWatchEnded):
 		return errors.Join(writeErr, r.judgeEndedWatch(testing, assumed))
 	case verdict != nil:
-		r.stopTesting(r.undo.recovery.MarkKeysUntestable)
+		r.undo.recovery.MarkKeysUntestable()
 	}
 	return writeErr
 }
@@ -186,7 +202,7 @@ func (r *run) observeServers(ctx context.Context, t keyTest) error {
 		maps.DeleteFunc(silent, func(key string, _ int64) bool { return renewed[key] > r.result.Revision })
 		end = max(end, waited+kubernetes.WatchDelay)
 	}
-	return nil
+	return r.undo.checkServers(ctx)
 }
 
 // endKeyTest revokes the lease of a test, after detaching the values if they have passed. An API
@@ -241,7 +257,7 @@ func (r *run) judgeEndedWatch(ctx context.Context, puts []kubernetes.Put) error 
 		return nil
 	}
 
-	r.stopTesting(r.undo.recovery.RefuteAssumedKeys)
+	r.undo.recovery.RefuteAssumedKeys()
 	marks := map[string]bool{}
 	for _, put := range puts {
 		marks[put.TestKey] = true
@@ -252,11 +268,4 @@ func (r *run) judgeEndedWatch(ctx context.Context, puts []kubernetes.Put) error 
 		}
 	}
 	return nil
-}
-
-// stopTesting makes later plans skip the values with an assumed key, for the reason that skip
-// records. It removes the advice to check them.
-func (r *run) stopTesting(skip func()) {
-	skip()
-	r.result.Advice = slices.DeleteFunc(r.result.Advice, kubernetes.Advice.IsForAssumedKey)
 }

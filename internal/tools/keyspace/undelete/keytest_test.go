@@ -81,7 +81,7 @@ func TestAssumedKey(t *testing.T) {
 			require.NoError(t, err)
 			again, err := r.prepare("").Preview(t.Context())
 			require.NoError(t, err)
-			isUndecided := c.without != silent && c.with == silent
+			isUndecided := c.with == silent
 			require.Equal(t, isUndecided, !again.IsDone(), "a second undo repeats only a test without a result")
 			require.Equal(t, c.want == "", r.hasSecret())
 			if c.want == "" {
@@ -94,7 +94,8 @@ func TestAssumedKey(t *testing.T) {
 			require.Len(t, result.Restored, 1)
 			require.Equal(t, []kubernetes.Remark{{Object: "Secret n/s", Reason: c.want, Detail: "aesgcm:v1:key1"}},
 				result.Skipped)
-			require.False(t, slices.ContainsFunc(result.Advice, kubernetes.Advice.IsCheck))
+			require.False(t, slices.ContainsFunc(result.Advice,
+				func(a kubernetes.Advice) bool { return a.Reason == kubernetes.KeyUnknown }))
 		})
 	}
 }
@@ -112,6 +113,29 @@ func TestKeyTestNeedsEachServer(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, len(working) == 2, r.hasSecret())
 		require.Len(t, result.Skipped, 2-len(working))
+	}
+}
+
+// TestKeyTestWithoutServer: the API server stops after the preview, or restarts during the test.
+func TestKeyTestWithoutServer(t *testing.T) {
+	for name, restarts := range map[string]bool{"stopped": false, "restarted": true} {
+		t.Run(name, func(t *testing.T) {
+			r := loseOnlySecret(t, func(bool) (int64, error) { return 0, nil }, "a")
+			r.put("services/specs/default/kubernetes", "", "")
+			u := r.prepare("")
+			if !restarts {
+				r.remove("masterleases")
+			}
+			result, err := u.Write(t.Context(), Options{Sleep: instead(func() {
+				if restarts && r.hasSecret() {
+					r.remove("masterleases")
+					r.renew("a")
+				}
+			})})
+			require.NoError(t, err)
+			require.False(t, r.hasSecret())
+			require.Len(t, result.Skipped, 1)
+		})
 	}
 }
 

@@ -67,13 +67,8 @@ func Prepare(ctx context.Context, c *past.Client, r Request) (_ *Undo, err error
 	if err != nil {
 		return nil, explainDeadEnd(ctx, c, s, kubernetes.NewJournal(s), err)
 	}
-	if err := u.survey(ctx); err != nil {
+	if err := u.scanNow(ctx, u.recovery.Survey); err != nil {
 		return nil, err
-	}
-	if u.recovery.AssumesKeys() {
-		if _, err := u.newKeyTest(ctx); err != nil {
-			u.recovery.MarkKeysUntestable()
-		}
 	}
 	return u, nil
 }
@@ -152,10 +147,10 @@ func dateJournal(ctx context.Context, c *past.Client, j *kubernetes.Journal) {
 	}
 }
 
-// survey lets the recovery look at the present objects of its kinds.
-func (u *Undo) survey(ctx context.Context) error {
+// scanNow lets a function look at the present objects.
+func (u *Undo) scanNow(ctx context.Context, look func(kubernetes.ScanFolder) error) error {
 	return u.readNow(ctx, func(revision int64) error {
-		return u.recovery.Survey(func(prefix string, fn func(*mvccpb.KeyValue) bool) error {
+		return look(func(prefix string, fn func(*mvccpb.KeyValue) bool) error {
 			err := u.client.ReadAll(ctx, revert.WithPrefix(prefix), revision, func(kv *mvccpb.KeyValue) error {
 				if fn(kv) {
 					return nil

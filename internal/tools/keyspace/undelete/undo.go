@@ -187,8 +187,7 @@ type run struct {
 
 	wave time.Duration // the delay of the last wave that may be written
 
-	unquietFor  time.Duration // how long ending watches have delayed the tests of keys
-	failedTests int
+	failedStarts, failedTests int // of the tests of keys
 }
 
 // step does the first thing that a plan asks for. It returns the pause before the next plan.

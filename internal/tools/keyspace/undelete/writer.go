@@ -49,7 +49,7 @@ func (w *writer) addRemarks(plan *kubernetes.Plan) {
 	})
 	w.result.Skipped, w.result.IsBlocked = slices.Concat(plan.Skipped, lost), plan.IsBlocked
 	for _, a := range plan.Advice {
-		if !w.isNoted[a.Remark] {
+		if !w.isNoted[a.Remark] && a.Reason != kubernetes.KeyUnknown { // that concerns only a preview
 			w.isNoted[a.Remark] = true
 			w.result.Advice = append(w.result.Advice, a)
 		}
