@@ -97,7 +97,7 @@ PART_targets = $(REQUESTS_BENCH) -scenarios permissions -rounds 1 -time 3s -open
 PART_latency = $(REQUESTS_BENCH) -goals put-15k-tmpfs,put-15k,get-80k $(GOALS_FLAGS)
 PART_ordinary = $(REQUESTS_BENCH) -goals kubernetes-ordinary,kubernetes-latency,kubernetes-idle,wear $(GOALS_FLAGS)
 PART_steady = $(REQUESTS_BENCH) -scenarios kubernetes-steady -rounds 1
-PART_large = $(LARGE_BENCH) -parts compare
+PART_large = $(LARGE_BENCH) -parts compare -rounds 1
 
 # A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
 bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about an hour
