@@ -6,16 +6,25 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+)
+
+// Any URL may be that of a load balancer. So while a member is missing, a URL that answers is asked
+// again after repeatPause, up to asksPerMember times for each member.
+const (
+	repeatPause   = 50 * time.Millisecond
+	asksPerMember = 8
 )
 
 // CountEndedWatches returns how many watches have ended in a cluster since its members started. It
 // fails unless each member tells that, at an endpoint or at one of its client URLs. A member to
 // which the leader has no connection gets no events, and is left out.
-func (c *Client) CountEndedWatches(ctx context.Context, members []*pb.Member) (total int64, err error) {
+func (c *Client) CountEndedWatches(ctx context.Context, members []*pb.Member) (int64, error) {
 	urls := slices.Clone(c.URLs)
 	for _, m := range members {
 		urls = append(urls, m.ClientURLs...)
@@ -23,31 +32,42 @@ func (c *Client) CountEndedWatches(ctx context.Context, members []*pb.Member) (t
 	slices.Sort(urls)
 	urls = slices.Compact(urls)
 
-	// All are asked at once, because a lost machine never answers.
-	var reading sync.WaitGroup
-	defer reading.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	answers := make(chan diagnosis.Metrics, len(urls))
-	for _, url := range urls {
-		reading.Go(func() {
-			var a diagnosis.Answer
-			_ = c.readMetrics(ctx, url, &a) // its member then lacks a page
-			answers <- a.Metrics
-		})
-	}
-
-	// An endpoint may be a load balancer, and an advertised URL may lead to another member. So each
-	// page counts for the member that it names.
+	// All are asked at once, because a lost machine never answers. Each page counts for the member
+	// that it names.
+	ctx, finish := context.WithCancel(ctx)
+	defer finish()
+	var mu sync.Mutex
 	pages := map[string]diagnosis.Metrics{}
-	for range urls {
-		page := <-answers
+	add := func(page diagnosis.Metrics) {
+		mu.Lock()
+		defer mu.Unlock()
 		pages[page.MemberID()] = page
-		if total, err = sumEndedWatches(members, pages); err == nil {
-			break
+		if _, err := sumEndedWatches(members, pages); err == nil {
+			finish()
 		}
 	}
-	return total, err
+
+	var reading sync.WaitGroup
+	for _, url := range urls {
+		reading.Go(func() { c.repeatMetrics(ctx, url, asksPerMember*len(members), add) })
+	}
+	reading.Wait()
+	return sumEndedWatches(members, pages)
+}
+
+// repeatMetrics passes the metrics at a URL to fn several times. It ends at the first failure.
+func (c *Client) repeatMetrics(ctx context.Context, url string, times int, fn func(diagnosis.Metrics)) {
+	for range times {
+		var a diagnosis.Answer
+		if c.readMetrics(ctx, url, &a) != nil {
+			return
+		}
+		fn(a.Metrics)
+		if !deadline.Sleep(ctx, repeatPause) {
+			return
+		}
+		c.HTTP.CloseIdleConnections() // a balancer of TCP chooses a member for each connection
+	}
 }
 
 // sumEndedWatches is CountEndedWatches for the metrics of some members, by their IDs.

@@ -1,8 +1,14 @@
 package remote
 
 import (
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/prometheus/common/expfmt"
 	"github.com/prometheus/common/model"
@@ -55,4 +61,28 @@ grpc_server_handled_total{grpc_method="Put",grpc_code="OK"} 400
 			require.Equal(t, c.want, total)
 		})
 	}
+}
+
+// TestCountBehindBalancer: each connection to the only URL reaches the next member.
+func TestCountBehindBalancer(t *testing.T) {
+	var connections atomic.Int64
+	balancer := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		id := connections.Load()%3 + 1
+		fmt.Fprintf(w, "etcd_server_id{server_id=\"%d\"} 1\ndolmen_watches_ended_total %d\n", id, 10*id)
+	}))
+	balancer.Config.ConnState = func(_ net.Conn, state http.ConnState) {
+		if state == http.StateNew {
+			connections.Add(1)
+		}
+	}
+	balancer.Start()
+	defer balancer.Close()
+
+	c, err := NewClient(&Access{Endpoints: []string{balancer.URL}, Timeout: time.Minute})
+	require.NoError(t, err)
+	defer c.Close()
+	total, err := c.CountEndedWatches(t.Context(),
+		[]*pb.Member{{ID: 1, ClientURLs: c.URLs}, {ID: 2, ClientURLs: c.URLs}, {ID: 3, ClientURLs: c.URLs}})
+	require.NoError(t, err)
+	require.EqualValues(t, 60, total)
 }

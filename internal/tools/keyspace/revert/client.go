@@ -71,6 +71,24 @@ func (c *Client) Send(ctx context.Context, op clientv3.Op) (res clientv3.OpRespo
 	return res, recordDenied(err, op)
 }
 
+// Grant is clientv3.Lease.Grant with the timeout and the retries of Send.
+func (c *Client) Grant(ctx context.Context, ttl int64) (res *clientv3.LeaseGrantResponse, err error) {
+	err = c.repeatAtRate(ctx, func(ctx context.Context) (err error) {
+		res, err = c.Client.Grant(ctx, ttl)
+		return err
+	})
+	return res, err
+}
+
+// Revoke is clientv3.Lease.Revoke with the timeout and the retries of Send.
+func (c *Client) Revoke(ctx context.Context, id clientv3.LeaseID) (res *clientv3.LeaseRevokeResponse, err error) {
+	err = c.repeatAtRate(ctx, func(ctx context.Context) (err error) {
+		res, err = c.Client.Revoke(ctx, id)
+		return err
+	})
+	return res, err
+}
+
 // repeatAtRate calls request, and retries while a member refuses it because of a rate limit. A
 // retry is safe for writes too, because the member refuses a write before it proposes it. All
 // attempts together have c.Timeout. If the time ends during a pause, the error is the last refusal.

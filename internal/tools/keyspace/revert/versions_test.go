@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -125,25 +126,59 @@ func (hastyMember) Watch(stream pb.Watch_WatchServer) error {
 	}
 }
 
-// TestHastyProgress: events are not missed if a member says too early that it has sent them all.
-func TestHastyProgress(t *testing.T) {
+// lateMember refuses the token of its first streams, as etcd does until it has applied a login.
+type lateMember struct {
+	hastyMember
+	refusals atomic.Int64
+}
+
+func (m *lateMember) Watch(stream pb.Watch_WatchServer) error {
+	if m.refusals.Add(-1) < 0 {
+		return m.hastyMember.Watch(stream)
+	}
+	err := stream.Send(&pb.WatchResponse{Canceled: true, CancelReason: rpctypes.ErrGRPCInvalidAuthToken.Error()})
+	<-stream.Context().Done()
+	return err
+}
+
+func TestUnknownToken(t *testing.T) {
+	m := &lateMember{}
+	c := &Client{Client: serveWatches(t, m), Timeout: time.Minute}
+	deleted := 0
+	list := func(refusals int64) error {
+		m.refusals.Store(refusals)
+		_, err := c.ListDeleted(t.Context(), Keys{Start: "a"}, 1, 5, func([]byte) { deleted++ })
+		return err
+	}
+	require.NoError(t, list(maxLogins-1))
+	require.ErrorContains(t, list(maxLogins), "invalid auth token")
+	require.Equal(t, 1, deleted)
+}
+
+// serveWatches returns a client of a member that serves only watches.
+func serveWatches(t *testing.T, member pb.WatchServer) *clientv3.Client {
 	ln, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	server := grpc.NewServer()
-	pb.RegisterWatchServer(server, hastyMember{})
+	pb.RegisterWatchServer(server, member)
 	served := make(chan error, 1)
 	go func() { served <- server.Serve(ln) }()
 	client, err := clientv3.New(clientv3.Config{Endpoints: []string{ln.Addr().String()}})
 	require.NoError(t, err)
-	defer func() {
+	t.Cleanup(func() {
 		require.NoError(t, client.Close())
 		server.Stop()
 		require.NoError(t, <-served)
-	}()
+	})
+	return client
+}
+
+// TestHastyProgress: events are not missed if a member says too early that it has sent them all.
+func TestHastyProgress(t *testing.T) {
 	waits := 0
-	c := &Client{Client: client, Timeout: time.Minute, OnSlowProgress: func() { waits++ }}
+	c := &Client{Client: serveWatches(t, hastyMember{}), Timeout: time.Minute, OnSlowProgress: func() { waits++ }}
 	var deleted []string
-	_, err = c.ListDeleted(t.Context(), Keys{Start: "a"}, 1, 5, func(key []byte) {
+	_, err := c.ListDeleted(t.Context(), Keys{Start: "a"}, 1, 5, func(key []byte) {
 		deleted = append(deleted, string(key))
 	})
 	require.NoError(t, err)

@@ -171,9 +171,7 @@ func (r *run) writeAndTest(ctx context.Context, wave []kubernetes.Write) error {
 
 // holdLease grants a lease, and renews it until ctx ends.
 func (r *run) holdLease(ctx context.Context) (clientv3.LeaseID, error) {
-	granting, cancel := context.WithTimeout(ctx, r.client.Timeout)
-	defer cancel()
-	lease, err := r.client.Grant(granting, testTTL)
+	lease, err := r.client.Grant(ctx, testTTL)
 	if err != nil {
 		return 0, err
 	}
@@ -219,9 +217,7 @@ func (r *run) endKeyTest(ctx context.Context, puts []kubernetes.Put, hasPassed b
 			return err
 		}
 	}
-	revoking, cancel := context.WithTimeout(ctx, r.client.Timeout)
-	defer cancel()
-	if _, err := r.client.Revoke(revoking, r.testLease); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
+	if _, err := r.client.Revoke(ctx, r.testLease); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		return err
 	}
 
