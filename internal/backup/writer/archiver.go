@@ -264,7 +264,8 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 	a.reportKeep()
 
 	// Collect a finished upload even during the pause, so that TakeFull returns.
-	a.finishFull(now)
+	answer := a.finishFull(now)
+	defer answer()
 	if now.Before(a.round.retryAt) {
 		return
 	}
@@ -367,7 +368,7 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	}
 
 	a.startFull(ctx, now)
-	return errors.Join(renewalErr, a.writeEndIfDue(ctx, now))
+	return errors.Join(renewalErr, a.reachFull(ctx, now), a.writeEndIfDue(ctx, now))
 }
 
 // connection is the target that the settings name. Four activities use it concurrently: opening it,
@@ -498,6 +499,9 @@ func (a *Archiver) isDue(now time.Time) bool {
 	since := now.Sub(a.survey.at)
 	awaitsRecipients := a.duty.unfitReason == reasonUnknownRecipients
 	if len(a.fulls.waiting) > 0 || a.round.lastFailed() || since >= surveyInterval || awaitsRecipients {
+		return true
+	}
+	if a.isBehindFull() {
 		return true
 	}
 	if a.fulls.hasRemoved.Load() { // the status may name a removed state as the oldest

@@ -127,6 +127,31 @@ func (m *member) requestFull() <-chan fullResult {
 	return answer
 }
 
+// TestNoGapBeforeFull: when a requested snapshot is reported, the segments have reached it.
+func TestNoGapBeforeFull(t *testing.T) {
+	for name, write := range map[string]func(*cluster){
+		"a login": (*cluster).writeEmpty,
+		"a write in the spool's queue": func(c *cluster) {
+			c.padding = "x"
+			c.write(1)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newCluster(t)
+			m := c.addMember(true)
+			c.write(5)
+			c.pass(time.Minute)
+
+			write(c)
+			answer := m.requestFull()
+			c.pass(2 * time.Second)
+			require.Len(t, answer, 1)
+			require.NoError(t, (<-answer).err)
+			require.Empty(t, c.requireArchived(1, 2).Gaps())
+		})
+	}
+}
+
 // TestFullWithoutLeader: the last member of a cluster gets a request for the first full snapshot.
 // It begins the archive, and cannot append an entry for that.
 func TestFullWithoutLeader(t *testing.T) {

@@ -48,6 +48,9 @@ type fullSnapshots struct {
 
 	job *fullJob // the upload in progress, nil if there is none
 
+	// hasEnded is true during the step that collects a successful upload. See reachFull.
+	hasEnded bool
+
 	// running counts the goroutines of uploads. One may outlive its job, because it does more work
 	// after it has sent the result, and because dropFull does not wait for it.
 	running sync.WaitGroup
@@ -159,19 +162,20 @@ func (a *Archiver) makeRoom(ctx context.Context, l *line, now time.Time) {
 	u.logFailure(ctx, u.removeExpired)
 }
 
-// finishFull checks whether the upload of a full snapshot has ended. If so, it records the result,
-// and passes it to the waiting calls of TakeFull.
-func (a *Archiver) finishFull(now time.Time) {
-	if a.fulls.job == nil {
-		return
+// finishFull checks whether the upload of a full snapshot has ended. If so, it records the result.
+// The caller must call answer at the end of its step, which passes the result to TakeFull.
+func (a *Archiver) finishFull(now time.Time) (answer func()) {
+	job := a.fulls.job
+	if job == nil {
+		return func() {}
 	}
 
 	var r fullResult
 	select {
-	case r = <-a.fulls.job.done:
+	case r = <-job.done:
 	default:
-		a.watchFull(a.fulls.job)
-		return // the upload is still in progress
+		a.watchFull(job)
+		return func() {} // the upload is still in progress
 	}
 
 	a.fulls.err = r.err
@@ -180,7 +184,8 @@ func (a *Archiver) finishFull(now time.Time) {
 		a.Logger.Warn("could not upload a full snapshot to the backup", zap.Error(r.err))
 	} else if isSameTimeline := a.line != nil && a.line.end.Line == r.full.Line; isSameTimeline {
 		// The member still writes the timeline for which it began the upload.
-		a.adoptFull(&r.full, a.fulls.job.size)
+		a.adoptFull(&r.full, job.size)
+		a.fulls.hasEnded = true
 
 		// The snapshot has archived the changes up to its index, so the backup counts as up to
 		// date. If newer changes are missing, the next round records that.
@@ -188,8 +193,27 @@ func (a *Archiver) finishFull(now time.Time) {
 	}
 
 	a.status.setFull(r)
-	answerAll(a.fulls.job.waiting, r)
 	a.fulls.job = nil
+	return func() {
+		a.fulls.hasEnded = false
+		answerAll(job.waiting, r)
+	}
+}
+
+// isBehindFull reports whether the snapshot that has just been uploaded has entries that the
+// segments lack. Readers of the archive take these for a gap.
+func (a *Archiver) isBehindFull() bool {
+	return a.fulls.hasEnded && a.line != nil && a.line.full != nil && a.line.full.Index > a.line.end.Index
+}
+
+// reachFull archives the entries before a new snapshot that writeSegments has left, because they
+// change nothing, such as logins. A segment should end with a unique entry, so it appends one.
+// Without a quorum, the gap stays until the next change.
+func (a *Archiver) reachFull(ctx context.Context, now time.Time) error {
+	if a.isBehindFull() && a.appendEntry(ctx) == nil {
+		return a.writeSegments(ctx, now)
+	}
+	return nil
 }
 
 // watchFull records whether an upload in progress stands still. It logs and counts the beginning of
