@@ -121,6 +121,25 @@ func TestRevisionTimes(t *testing.T) {
 	})
 }
 
+func TestTimeOfWriteBeforeStop(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cfg, d := quietConfig(t, config.EngineMemory), newCrashDisk(config.EngineMemory)
+		m := startMember(t, cfg, d)
+		synctest.Wait()
+		propose(t, m, "a", "1")
+		written := time.Now()
+		stop(t, m)
+
+		time.Sleep(time.Hour)
+		m = startMember(t, cfg, d)
+		defer stop(t, m)
+		synctest.Wait()
+		found, err := m.history.TimeOf(2)
+		require.NoError(t, err)
+		require.WithinDuration(t, written, found, time.Second)
+	})
+}
+
 // TestRevisionsDuringSample: requests do not wait for a sample, know the newest revision, and
 // record nothing.
 func TestRevisionsDuringSample(t *testing.T) {

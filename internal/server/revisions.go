@@ -253,6 +253,17 @@ func (r *revisionHistory) RefreshRevisions(ctx context.Context) {
 	}
 }
 
+// refreshBeforeStop gives a time to the writes since the last sample, which close then saves. It
+// hardly delays a member without a quorum.
+func (r *revisionHistory) refreshBeforeStop() {
+	const timeout = 100 * time.Millisecond
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	defer cancel()
+	if r.times.Load() != nil {
+		r.RefreshRevisions(ctx)
+	}
+}
+
 var errNoRevisionTimes = errors.New("this member does not record the times of revisions; its log says why")
 
 // RevisionAt implements httpapi.RevisionFinder.

@@ -49,6 +49,8 @@ func (m *Member) shutdown(failed bool) {
 // stopInOrder ends the requests and the goroutines of a member that has not failed, and writes
 // everything that is only in memory.
 func (m *Member) stopInOrder() {
+	m.history.refreshBeforeStop()
+
 	// Record the remaining times of the leases and transfer leadership first. Clients that do not
 	// end their requests would otherwise leave the cluster with a leader that is stopping.
 	m.lessor.CheckpointAll()

@@ -55,8 +55,8 @@ type TimeIndex struct {
 	spans []timeSpan // by ascending times; revisions never decrease
 
 	// latest is the newest revision that Refresh has reported since the last Add, zero if there is
-	// none. Its revision is not lower than that of the last span. Lookups use it, but it is not
-	// recorded.
+	// none. Its revision is not lower than that of the last span. Lookups use it, but only
+	// TimeFile.Close records it.
 	latest timeSpan
 
 	steps     []clockStep // oldest first
@@ -576,13 +576,22 @@ func (f *TimeFile) rewrite() error {
 	return old.Close()
 }
 
-// Close writes the last sample if it is not in the file yet, and closes the file.
+// Close writes the last sample if it is not in the file yet, and a later revision from Refresh.
+// Then it closes the file.
 func (f *TimeFile) Close() error {
 	var err error
+	at, revision := f.lastOnAxis()
 	if f.stale {
 		err = f.rewrite()
-	} else if at, revision := f.lastOnAxis(); revision != 0 && at > f.written.to {
+	} else if revision != 0 && at > f.written.to {
 		err = f.append(at, revision)
+	}
+
+	f.mu.Lock()
+	latest := f.latest
+	f.mu.Unlock()
+	if err == nil && latest.revision > revision {
+		err = f.append(max(latest.from, at+1), latest.revision)
 	}
 	return errors.Join(err, f.file.Close())
 }
