@@ -10,6 +10,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"net/url"
 	"os"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -270,6 +271,10 @@ func (m *Member) Stop(ctx context.Context) error { return m.life.stop(ctx) }
 
 // ClientURLs returns the URLs on which clients are served. A port 0 is replaced by the bound one.
 func (m *Member) ClientURLs() []string { return m.frontend.ClientURLs() }
+
+// AdvertisedURLs returns the client URLs that the member publishes, with the address that --join
+// has found. The caller must not change them.
+func (m *Member) AdvertisedURLs() []url.URL { return m.cfg.AdvertiseClientURLs }
 
 // Registry returns the metrics of this member.
 func (m *Member) Registry() prometheus.Gatherer { return m.frontend.registry }

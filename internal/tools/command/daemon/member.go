@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/url"
 	"os"
 	"runtime"
 	"runtime/debug"
@@ -79,6 +80,8 @@ type runningMember interface {
 	// Err is why the member stopped by itself; nil if it was asked to or was removed. Valid after
 	// Done.
 	Err() error
+	// AdvertisedURLs returns the client URLs that the member publishes.
+	AdvertisedURLs() []url.URL
 	// Reload takes from a configuration what may change while the member runs. After an error
 	// nothing has changed.
 	Reload(*config.Config) error
@@ -245,7 +248,7 @@ func (p *program) superviseMember(
 			notifyReady(lg)
 			status.end()
 			if p.terminal != nil {
-				p.terminal.announce(p.path, cfg)
+				p.terminal.announce(p.path, cfg, m.AdvertisedURLs())
 			}
 			ready = nil // so that the closed channel is not selected again
 		case sig := <-p.StopSignals():

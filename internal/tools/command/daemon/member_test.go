@@ -7,6 +7,7 @@ import (
 	"errors"
 	"io"
 	"math"
+	"net/url"
 	"os"
 	"path/filepath"
 	"runtime/debug"
@@ -34,6 +35,7 @@ type fakeMember struct {
 	stopErr     error
 	reloaded    *config.Config
 	reloadErr   error
+	advertised  []url.URL
 }
 
 func newFakeMember() *fakeMember {
@@ -43,6 +45,8 @@ func newFakeMember() *fakeMember {
 func (m *fakeMember) Ready() <-chan struct{} { return m.ready }
 func (m *fakeMember) Done() <-chan struct{}  { return m.done }
 func (m *fakeMember) Err() error             { return m.err }
+
+func (m *fakeMember) AdvertisedURLs() []url.URL { return m.advertised }
 
 func (m *fakeMember) Reload(cfg *config.Config) error {
 	if m.reloadErr == nil {

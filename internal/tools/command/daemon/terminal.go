@@ -89,20 +89,21 @@ func (t *terminal) filter(lg *zap.Logger) *zap.Logger {
 }
 
 // announce says that the member is ready, and what to type. program is the path of this program.
-func (t *terminal) announce(program string, cfg *config.Config) {
+func (t *terminal) announce(program string, cfg *config.Config, advertised []url.URL) {
 	t.isReady.Store(true)
+	typed := append([]string{program}, firstCommand(cfg, advertised)...)
 	fmt.Fprintf(t.out, "The data is in %s. Ctrl-C stops the member, and --log-format=console shows its whole log.\n"+
 		"Dolmen %s is ready. In another terminal, type: %s\n",
-		cfg.DataDir, release.Version(), command.ShellQuote(append([]string{program}, firstCommand(cfg)...)))
+		cfg.DataDir, release.Version(), command.ShellQuote(typed))
 }
 
 // firstCommand returns the arguments of a command to try. It is a write only for a member that is
 // meant for trying. Otherwise it is "status", which also tells how to log in.
-func firstCommand(cfg *config.Config) []string {
-	if len(cfg.AdvertiseClientURLs) == 0 {
+func firstCommand(cfg *config.Config, advertised []url.URL) []string {
+	if len(advertised) == 0 {
 		return []string{"status"}
 	}
-	endpoint := cfg.AdvertiseClientURLs[0]
+	endpoint := advertised[0]
 
 	args := []string{"status"}
 	if listensOnLoopback(cfg) && endpoint.Scheme == "http" && len(cfg.Standby.Of) == 0 {

@@ -3,6 +3,7 @@ package daemon
 import (
 	"context"
 	"io"
+	"net/url"
 	"strings"
 	"testing"
 
@@ -30,13 +31,17 @@ func (m *readyOnce) Done() <-chan struct{} {
 func showStart(t *testing.T, name string, isTerminal bool, args ...string) string {
 	v := invoke(t, name, args...)
 	v.Terminal, v.Stdout = isTerminal, io.Discard
-	v.open = func(_ context.Context, _ *config.Config, lg *zap.Logger) (runningMember, error) {
+	v.open = func(_ context.Context, cfg *config.Config, lg *zap.Logger) (runningMember, error) {
 		lg.Named("raft").Info("became leader")
 		lg.Named("raft").Warn("raft's warning")
 		lg.With(zap.Int("n", 1)).Info("starting local member")
 		lg.Info("taking over a directory")
 		lg.Warn("the disk is slow")
 		m := &readyOnce{fakeMember: newFakeMember()}
+		m.advertised = cfg.AdvertiseClientURLs
+		if len(cfg.Join) > 0 {
+			m.advertised = []url.URL{{Scheme: "http", Host: "127.0.0.9:2379"}}
+		}
 		close(m.ready)
 		return m, nil
 	}
@@ -57,6 +62,7 @@ func TestTerminalHidesRoutine(t *testing.T) {
 		},
 		{"--standby-of=127.0.0.1:7", "status", false},
 		{"--listen-peer-urls=http://0.0.0.0:2380", "status", true},
+		{"--join=127.0.0.9", "status --endpoints=http://127.0.0.9:2379", true},
 	} {
 		shown := showStart(t, "dolmen", true, strings.Fields(tc.args)...)
 		require.Regexp(t, `(?s)raft's warning.*taking over a directory.*the disk is slow.*`+
