@@ -45,9 +45,11 @@ mostly_waits() {
 	esac
 }
 
-# run runs suites one after the other. It leaves the result and the seconds of each in a file SUITE.result.
+# run runs suites one after the other, except those that another call has begun. It leaves the result and the seconds of each in a file
+# SUITE.result.
 run() {
 	for suite; do
+		(set -o noclobber && echo "FAILED -" >"$logs/$suite.result") 2>/dev/null || continue
 		size "$suite"
 		echo "make $suite ${variables[*]}"
 
@@ -73,7 +75,7 @@ for suite in "${suites[@]}"; do
 done
 
 # Unlike a job in the background, both sides of a pipe end at Ctrl-C.
-{ run "${waiting[@]}" >&3 | run "${computing[@]}"; } 3>&1
+{ run "${waiting[@]}" >&3 | run "${computing[@]}" "${waiting[@]}"; } 3>&1
 
 row='%-21s %-7s %7s  %s\n'
 table=()
