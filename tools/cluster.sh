@@ -82,7 +82,7 @@ while [ -n "$pids" ]; do
 		if kill -0 "$pid" 2>/dev/null; then
 			left="$left $pid"
 		else
-			echo "the member with process ID $pid has ended"
+			echo "member $(basename "$(grep -lx "$pid" "$directory"/*.pid)" .pid) has ended"
 		fi
 	done
 	pids=$left

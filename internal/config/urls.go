@@ -424,7 +424,7 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 			notices.warn("ignoring " + side.role + " auto TLS since certs given")
 		case side.tls.AutoTLS && side.tls.restrictsClients():
 			notices.warn(
-				"a generated certificate serves everybody: ignoring authorities, allowed names and revocations of "+
+				"a generated certificate serves everybody: ignoring CAs, allowed names and revocations of "+
 					side.role+" TLS; to demand certificates give the member its own", zap.String("role", side.role))
 		}
 

@@ -135,6 +135,8 @@ func (m *Member) findFault() (fault string, isKnown bool) {
 		return "was not checked", false
 	case m.Metrics.Value("etcd_server_has_leader") == 0:
 		return "knows no leader", true
+	case m.Lag == 0 && (m.Page == nil || !m.Page.Forwards):
+		return "serves no reads", true
 	}
 	return "lags", true
 }

@@ -218,7 +218,7 @@ func (vm *VersionMonitor) applyClusterVersion() error {
 	// means that the cluster is sealed. That may have happened before this member started.
 	if sealed := v.Members.Sealed(); sealed != vm.sealed {
 		vm.sealed = sealed
-		vm.Logger.Info("the cluster is sealed: members of etcd can no longer join")
+		vm.Logger.Info("the cluster is sealed: etcd members can no longer join")
 	}
 
 	from, to := vm.clusterVersion, v.Members.ClusterVersion()

@@ -50,7 +50,7 @@ func openSpooling(r *replica, logged []*raftpb.Entry, logTime time.Time, clock *
 	}
 
 	if err := writer.RemoveScratch(fsys, dir); err != nil {
-		r.lg.Warn("could not remove the files left by a backup drill; remove them by hand", zap.String("path", dir),
+		r.lg.Warn("could not remove the files left by a test restore; remove them by hand", zap.String("path", dir),
 			zap.Error(err))
 	}
 

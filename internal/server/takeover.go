@@ -222,7 +222,7 @@ func (n *network) watchLenientPeers(ctx context.Context) error {
 		}
 		n.neededPatch.Store(&release)
 		if members != "" && (members != warned || round%lenientWarnRounds == 0) {
-			n.lg.Warn("members of etcd check fewer permissions, so this member may reject writes that they acknowledge",
+			n.lg.Warn("etcd members check fewer permissions, so this member may reject writes that they acknowledge",
 				zap.String("members", members), zap.String("advice", "install etcd "+release+" or a later patch release there"))
 		}
 		warned = members

@@ -97,7 +97,7 @@ func TestDrill(t *testing.T) {
 		})
 		require.Empty(t, status.Drill.Failure+status.Drill.Skipped)
 		require.GreaterOrEqual(t, status.Drill.Verified.Revision, full.Revision)
-		drills += strings.Count(m.Log(), "a drill has restored the backup")
+		drills += strings.Count(m.Log(), "a test restore of the backup matches")
 	}
 	require.Equal(t, 1, drills)
 }

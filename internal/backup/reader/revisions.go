@@ -133,7 +133,7 @@ func explainUsedRevisions(p *Point, now time.Time) string {
 	// An earlier restore has left no timeline if its cluster had no backup. The only hint is then
 	// the ID's age. firstRevision shows that age, because chooseBump derives it from the clock.
 	if !IsFresh(firstRevision, now) {
-		return "this point ID is old, and may have been restored before"
+		return "this point ID lacks its last digits, or is old and may have been restored before"
 	}
 	return ""
 }

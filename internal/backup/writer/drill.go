@@ -95,7 +95,7 @@ func NewDriller(c DrillConfig) *Driller {
 	path := filepath.Join(c.Dir, resultFile)
 	last, err := files.ReadJSON[record](c.Files, path)
 	if err != nil {
-		c.Logger.Warn("could not read the result of the last drill of the backup; the next one comes earlier",
+		c.Logger.Warn("could not read the result of the last test restore of the backup; the next one comes earlier",
 			zap.Error(fmt.Errorf("read %s: %w", path, err)))
 	}
 	d.status.DrillResult, d.pause = last.DrillResult, last.pause
@@ -256,7 +256,7 @@ func (d *Driller) try(ctx context.Context, target, pointID string, began time.Ti
 			zap.String("target", target), zap.Error(err))
 	default:
 		result.Verified.At = result.Ended
-		d.Logger.Info("a drill has restored the backup, and it matches the members' data", zap.String("target", target),
+		d.Logger.Info("a test restore of the backup matches the members' data", zap.String("target", target),
 			zap.Int64("revision", restored.Revision), zap.Duration("took", took))
 	}
 
@@ -281,7 +281,7 @@ func (d *Driller) change(f func(*protocol.DrillStatus)) {
 // empty reason means that there is no obstacle.
 func (d *Driller) setObstacle(reason string) {
 	if reason != "" && reason != d.Status().Skipped {
-		d.Logger.Warn("the drill of the backup is skipped", zap.String("reason", reason))
+		d.Logger.Warn("the test restore of the backup is skipped", zap.String("reason", reason))
 	}
 	d.change(func(s *protocol.DrillStatus) { s.Skipped = reason })
 }
@@ -308,7 +308,7 @@ func (d *Driller) saveResult(r protocol.DrillResult) {
 	d.change(func(s *protocol.DrillStatus) { s.DrillResult = r })
 	if err := files.WriteJSON(d.Files, filepath.Join(d.Dir, resultFile), record{r, d.pause}); err != nil {
 		d.Logger.Warn(
-			"could not save the result of a backup drill; after a restart the next drill runs earlier",
+			"could not save the result of a test restore; after a restart the next one runs earlier",
 			zap.Error(err))
 	}
 }

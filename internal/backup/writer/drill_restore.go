@@ -100,7 +100,7 @@ func (d *Driller) restore(ctx context.Context, target, point string) (*protocol.
 	defer func() {
 		if err := RemoveScratch(d.Files, d.Dir); err != nil {
 			d.Logger.Warn(
-				"could not remove the temporary files of a drill of the backup; the next one or a restart does",
+				"could not remove the temporary files of a test restore of the backup; the next one or a restart does",
 				zap.Error(err))
 		}
 	}()

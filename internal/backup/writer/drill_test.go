@@ -210,7 +210,7 @@ func TestObstacles(t *testing.T) {
 				m.step(t.Context(), time.Now())
 				require.Contains(t, m.Status().Skipped, reason)
 			}
-			require.Len(t, m.logs.FilterMessage("the drill of the backup is skipped").All(), 1)
+			require.Len(t, m.logs.FilterMessage("the test restore of the backup is skipped").All(), 1)
 			require.Zero(t, m.Status().DrillResult.Ended)
 		})
 	}

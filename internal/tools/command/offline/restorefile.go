@@ -147,7 +147,8 @@ func (f *restoreFlags) findFilePoint(
 				"If the file was restored before, or its cluster wrote more than %d revisions after it, "+
 				"this restore %s.\n", id.Bump, reader.RepeatsRevisions)
 	case !reader.IsFresh(id.FirstRevision(), now): // the point ID was chosen long ago
-		fmt.Fprintf(p.Stderr, "Warning: if a cluster has already run from this ID or a later one, this restore %s. "+
+		fmt.Fprintf(p.Stderr, "Warning: this point ID is old, or lacks its last digits. "+
+			"If a cluster has already run from this ID or a later one, this restore %s. "+
 			"For a new restore, get a fresh ID with --at=latest.\n", reader.RepeatsRevisions)
 	case !isLatest(f.source.At()): // the operator has given a point ID that was chosen recently
 		fmt.Fprintln(p.Stderr, reader.UseOnceNote)
