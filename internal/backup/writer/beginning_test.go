@@ -138,16 +138,17 @@ func TestNoGapBeforeFull(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newCluster(t)
-			m := c.addMember(true)
+			leader, follower := c.addMember(true), c.addMember(false)
 			c.write(5)
-			c.pass(time.Minute)
-
-			write(c)
-			answer := m.requestFull()
-			c.pass(2 * time.Second)
-			require.Len(t, answer, 1)
-			require.NoError(t, (<-answer).err)
-			require.Empty(t, c.requireArchived(1, 2).Gaps())
+			for i, m := range []*member{leader, follower} {
+				c.pass(time.Minute)
+				write(c)
+				answer := m.requestFull()
+				c.pass(2 * time.Second)
+				require.Len(t, answer, 1)
+				require.NoError(t, (<-answer).err)
+				require.Empty(t, c.requireArchived(1, 2+i).Gaps())
+			}
 		})
 	}
 }

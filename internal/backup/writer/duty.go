@@ -130,7 +130,7 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 		}
 		return false, nil
 	case a.line != nil: // there is a timeline to continue
-		return isRequested || mayWrite(leads, a.wroteLast(), missing), nil
+		return isRequested || a.isBehindFull() || mayWrite(leads, a.wroteLast(), missing), nil
 	case leads || a.replacesLeader(ctx, now): // this member begins the timeline
 		return true, nil
 	}
