@@ -295,8 +295,8 @@ func (ti *TimeIndex) findRevision(at, now int64, zone *time.Location) (int64, er
 		gapEnd = ti.span(next).from
 	}
 	if gapEnd-s.to > MaxGap.Milliseconds() {
-		return 0, fmt.Errorf("%w: it was not up to date between %s and %s", ErrUnknown,
-			formatTime(ti.wallTime(s.to).In(zone)), formatTime(ti.wallTime(gapEnd).In(zone)))
+		return 0, fmt.Errorf("%w: it was not up to date between %s and %s, after revision %d", ErrUnknown,
+			formatTime(ti.wallTime(s.to).In(zone)), formatTime(ti.wallTime(gapEnd).In(zone)), s.revision)
 	}
 	return s.revision, nil
 }

@@ -58,7 +58,7 @@ func TestTimeIndex(t *testing.T) {
 	})
 	_, err = x.RevisionAt(at(1500), at(3000))
 	require.EqualError(t, err,
-		"this member does not know the revision at that time: it was not up to date between 2026-12-20 14:16:40 UTC and 2026-12-20 14:33:20 UTC")
+		"this member does not know the revision at that time: it was not up to date between 2026-12-20 14:16:40 UTC and 2026-12-20 14:33:20 UTC, after revision 9")
 	_, err = x.RevisionAt(at(3001), at(3000))
 	require.ErrorIs(t, err, ErrFuture)
 	for revision, second := range map[int64]float64{5: -1, 6: 2, 7: 3, 9: 3, 10: -1, 12: -1, 13: 2001, 14: -1} {
