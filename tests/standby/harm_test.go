@@ -150,6 +150,7 @@ func vanishInCopy(e *etcdTrial) {
 func deleteManyKeys(e *etcdTrial) {
 	e.write("/many/of/these/keys/", 600, 100, 10)
 	e.b.foundStandby(1)
+	e.b.members[0].awaitLog("following the source") // the deletion must arrive by the watch
 	e.b.awaitFollowing()
 
 	copies, cpu := e.b.countLogged(copyLine), e.source().mustMetric(cpuMetric)
