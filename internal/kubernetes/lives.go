@@ -259,7 +259,13 @@ func (p *planner) checkNewClaim(o *oldObject) {
 		p.adviseRetain(o.objectName)
 		commands := []Command{offer, kubectl(o.objectName, "delete", "--wait=false")}
 		for _, user := range p.listUsers(o.objectName) {
-			commands = append(commands, kubectl(user, "delete"))
+			// kubectl can miss the deletion, and wait for ever for a StatefulSet's next pod. So the
+			// undo waits instead, if it can see that the claim terminates.
+			removal := kubectl(user, "delete")
+			if !p.present[o.objectName].isOpaque {
+				removal = append(removal, "--wait=false")
+			}
+			commands = append(commands, removal)
 		}
 		p.advise(o.objectName, AttachOld, n.name, append(commands, p.repeatCommand(), confirm)...)
 	}

@@ -54,7 +54,7 @@ func TestMishaps(t *testing.T) {
 		newKey, kms  = "k8s:enc:aescbc:v1:new:\x01", "k8s:enc:kms:v2:cloud:\x12\x01"
 		widget       = `{"apiVersion":"a.io/v1","kind":"W","metadata":{"uid":"w"}}`
 		record       = "secrets/n/" + recordPrefix + "app.v"
-		undo, delPod = "undo --namespace=n --to=7", "kubectl delete pod/p -n n"
+		undo, delPod = "undo --namespace=n --to=7", "kubectl delete pod/p -n n --wait=false"
 	)
 	crd := func(spec string) string {
 		return stored("crd", "", `,"spec":{`+spec+`},"status":{"storedVersions":["v1"]}`)
