@@ -76,7 +76,7 @@ type Cluster interface {
 
 // The errors of a Cluster for pages that it cannot fill.
 var (
-	ErrNotDolmen        = errors.New("etcd members cannot tell this; Dolmen members can")
+	ErrNotDolmen        = errors.New("unlike Dolmen members, etcd members cannot tell this")
 	ErrNotAdministrator = errors.New("members tell this only to administrators")
 )
 
