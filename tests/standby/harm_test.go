@@ -159,8 +159,7 @@ func deleteManyKeys(e *etcdTrial) {
 		return err
 	})
 	e.b.awaitFollowing()
-	// Fragments would cost etcd 30 s. The steady load counts too, with up to 11 s on a busy machine.
-	require.Less(e.t, e.source().mustMetric(cpuMetric)-cpu, 15.0)
+	require.Less(e.t, e.source().mustMetric(cpuMetric)-cpu, 10.0)
 	require.Equal(e.t, copies, e.b.countLogged(copyLine))
 }
 
