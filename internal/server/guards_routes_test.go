@@ -8,6 +8,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/cookiejar"
+	"regexp"
 	"runtime/pprof"
 	"slices"
 	"strings"
@@ -30,8 +31,8 @@ type guardedRoute struct {
 	request string
 	// status is that of a permitted request, 200 if it is 0.
 	status int
-	// shows, if it is not empty, is in the response exactly if the request is permitted. Otherwise
-	// the status of a refusal is 403.
+	// shows, if it is not empty, is a regular expression that matches the response exactly if the
+	// request is permitted. Otherwise the status of a refusal is 403.
 	shows string
 	// line is the method in the request's audit line, empty if it has none.
 	line string
@@ -185,7 +186,7 @@ func consoleRoutes() []guardedRoute {
 			route: "POST import", needs: keyOwner, request: "POST import?prefix=a/&preview={now}&file=none",
 			status: http.StatusGone, line: txn,
 		},
-		{route: "GET leases", needs: keyOwner, shows: "lease?id=7", line: "/etcdserverpb.Lease/LeaseLeases"},
+		{route: "GET leases", needs: keyOwner, shows: `lease\?id=7`, line: "/etcdserverpb.Lease/LeaseLeases"},
 		{
 			route:   "GET lease",
 			needs:   keyOwner,
@@ -194,7 +195,7 @@ func consoleRoutes() []guardedRoute {
 			line:    "/etcdserverpb.Lease/LeaseTimeToLive",
 		},
 		{route: "GET cluster", needs: signedIn, shows: "m0</td><td>127.0.0.1:", line: "/dolmen/status"},
-		{route: "GET overview", needs: signedIn, shows: "leader", line: "/dolmen/status"},
+		{route: "GET overview", needs: signedIn, shows: `<b>m0</b>.*127\.0\.0\.1:`, line: "/dolmen/status"},
 		{route: "GET load", needs: administrators, shows: "Busiest users", line: "/debug/top"},
 		{route: "GET backup", needs: administrators, shows: "--backup-to", line: "/backup/status"},
 		{route: "GET users", needs: administrators, shows: "bystander", line: "/etcdserverpb.Auth/UserList"},
@@ -294,7 +295,7 @@ func (g *guarded) checkAnswer(t *testing.T, member int, c *webClient, v visitor,
 
 	isPermitted := v.rights >= r.needs
 	if r.shows != "" {
-		assert.Equal(t, isPermitted, strings.Contains(body, r.shows), "%s: %s", log.request, body)
+		assert.Equal(t, isPermitted, regexp.MustCompile(r.shows).MatchString(body), "%s: %s", log.request, body)
 	}
 	switch {
 	case isPermitted:
