@@ -205,7 +205,10 @@ func hasZeroSector(data []byte, offset int64) bool {
 	return false
 }
 
-// isZero reports whether all bytes are zero.
+// isZero reports whether all bytes are zero. The race detector would make it 200 times slower,
+// which is seconds for the unused part of a segment. Only the reader's goroutine uses the bytes.
+//
+//go:norace
 func isZero(b []byte) bool {
 	for ; len(b) >= 8; b = b[8:] {
 		if binary.LittleEndian.Uint64(b) != 0 {
