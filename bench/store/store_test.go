@@ -75,7 +75,7 @@ func TestGrowth(t *testing.T) {
 		"5 connections":                   pieceCPUGroup,
 		"50 watches of distinct keys":     pieceCPUGroup,
 		"5000 keys":                       pieceCPUGroup,
-		"500 leases that expire together": pieceGrowthGroup,
+		"500 leases that expire together": pieceCPUGroup,
 		"at scale 5e-05":                  grownRestartGroup,
 	} {
 		row := r.FindRow(group, name)
@@ -83,6 +83,22 @@ func TestGrowth(t *testing.T) {
 		require.Len(t, row.Values["pebble"], 1, name)
 		require.Len(t, row.Values[measure.Reference], 1, name)
 	}
+
+	// The kernel reports CPU time in steps of 10 ms. If the smaller load gets none, it has no ratio.
+	ratios := 0
+	for smaller, larger := range map[string]string{
+		"500 keys":                       "5000 keys",
+		"50 leases that expire together": "500 leases that expire together",
+	} {
+		for subject, tenth := range r.FindRow(pieceCPUGroup, smaller).Values {
+			if tenth[0] > 0 {
+				whole := r.FindRow(pieceCPUGroup, larger).Values[subject][0]
+				require.InDelta(t, whole/tenth[0], r.FindRow(pieceGrowthGroup, larger).Values[subject][0], 0.01, larger)
+				ratios++
+			}
+		}
+	}
+	require.Positive(t, ratios)
 	require.ErrorIs(t, repeat(t.Context(), 3, func(context.Context, int) error { return errTooSlow }), errTooSlow)
 }
 
