@@ -194,7 +194,7 @@ func consoleRoutes() []guardedRoute {
 			shows:   "treasure",
 			line:    "/etcdserverpb.Lease/LeaseTimeToLive",
 		},
-		{route: "GET cluster", needs: signedIn, shows: "m0</td><td>127.0.0.1:", line: "/dolmen/status"},
+		{route: "GET cluster", needs: signedIn, shows: `m0</td><td>127\.0\.0\.1:`, line: "/dolmen/status"},
 		{route: "GET overview", needs: signedIn, shows: `<b>m0</b>.*127\.0\.0\.1:`, line: "/dolmen/status"},
 		{route: "GET load", needs: administrators, shows: "Busiest users", line: "/debug/top"},
 		{route: "GET backup", needs: administrators, shows: "--backup-to", line: "/backup/status"},
