@@ -174,6 +174,7 @@ func assemble(
 	}
 	handlers, err := newHandlers(handlersConfig{
 		replica: r, registry: listeners.registry, requests: requests, api: api, pages: pages,
+		probe:  readProbe{requests: requests, site: site, ready: life.ready},
 		checks: healthChecks(health, requests, auditor.log, site), archiving: archiving, history: history,
 	})
 	if err != nil {

@@ -195,6 +195,7 @@ type handlersConfig struct {
 	registry  *prometheus.Registry
 	requests  *requests
 	api       *clientAPI
+	probe     readProbe
 	checks    httpapi.Checks
 	pages     *statusPages
 	archiving *archiving
@@ -211,7 +212,7 @@ func newHandlers(c handlersConfig) (*httpapi.Handlers, error) {
 			Alarms:       c.alarms,
 			HasLeader:    c.requests.role.KnowsLeader,
 			IsLearner:    c.requests.role.IsLearner,
-			Probe:        c.requests.probe,
+			Probe:        c.probe.read,
 			ProbeTimeout: c.settings.requestTimeout,
 			Checks:       c.checks,
 		},

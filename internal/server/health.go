@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
@@ -211,6 +212,33 @@ func (m *healthMonitor) checkApplyHang() error {
 			time.Duration(p.stalledChecks)*checkInterval)
 	}
 	return nil
+}
+
+// readProbe makes the reads of /livez, /readyz and /health.
+type readProbe struct {
+	requests *requests
+	site     *standby.Site
+	ready    <-chan struct{} // closed when the member serves clients
+}
+
+// read checks whether a read would succeed now. serializable has the same meaning as in a Range
+// request.
+//
+// A starting member can read seconds before it serves clients, for example if the proposal of its
+// attributes gets lost. The linearizable read fails until then, so that rollouts and load balancers
+// wait. The serializable one does not, because liveness probes use it.
+func (p readProbe) read(ctx context.Context, serializable bool) error {
+	v, err := p.requests.reader.Read(ctx, !serializable)
+	if err != nil {
+		return errors.New(etcdapi.ErrorText(err))
+	}
+	v.Release()
+
+	// The wait for the first copy has a check of its own, which a probe may exclude.
+	if serializable || member.IsClosed(p.ready) || p.site.AwaitsFirstCopy() {
+		return nil
+	}
+	return errors.New("this member is starting, and serves no clients yet")
 }
 
 // healthChecks returns the checks of /livez, /readyz and /health that etcd does not have:

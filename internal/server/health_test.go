@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -15,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 )
 
@@ -51,6 +53,27 @@ func TestHealthPaths(t *testing.T) {
 	awaitRefusal(t, m, true)
 	require.ErrorContains(t, m.disks.Check(), "writes are refused")
 	require.Contains(t, ask("/readyz"), "[-]disk_space failed: the disk of this member is nearly full")
+}
+
+// TestHealthyOnlyWhenServing: a starting member can read before it serves clients. Here, it hashes
+// root's password in between.
+func TestHealthyOnlyWhenServing(t *testing.T) {
+	for _, path := range []string{"/readyz", "/health"} {
+		t.Run(path[1:], func(t *testing.T) {
+			cfg := quietConfig(t, config.EngineMemory)
+			cfg.RootPassword.Initial, cfg.Auth.BcryptCost = "secret", 9
+			m, err := openOn(t, cfg, zap.NewNop(), newCrashDisk(config.EngineMemory))
+			require.NoError(t, err)
+			defer stop(t, m)
+
+			require.Eventually(t, func() bool {
+				w := httptest.NewRecorder()
+				m.frontend.handlers.Metrics.ServeHTTP(w, httptest.NewRequest(http.MethodGet, path, nil))
+				return w.Code == http.StatusOK
+			}, time.Minute, time.Millisecond)
+			require.True(t, member.IsClosed(m.Ready()), "the member serves no clients yet")
+		})
+	}
 }
 
 // testMonitor is a monitor of a member whose status is set by the test.

@@ -2,13 +2,11 @@ package server
 
 import (
 	"context"
-	"errors"
 	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -69,17 +67,6 @@ func (r *requests) halt() {
 		r.proposer.Stop()
 		r.reader.Stop()
 	})
-}
-
-// probe checks for the health pages whether a read of a client would succeed now. serializable has
-// the same meaning as in a Range request.
-func (r *requests) probe(ctx context.Context, serializable bool) error {
-	v, err := r.reader.Read(ctx, !serializable)
-	if err != nil {
-		return errors.New(etcdapi.ErrorText(err))
-	}
-	v.Release()
-	return nil
 }
 
 // servedMember implements etcdapi.Member. It passes each call to the part that has its subject.
