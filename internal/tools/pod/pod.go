@@ -4,8 +4,9 @@
 //
 //   - A member that serves records that its cluster exists. Pods without data read this record, and
 //     found no second cluster.
-//   - A removed member joins again without its data, but only in a new pod. Its old pod is usually
-//     about to be deleted, and would leave a voter behind that does not answer.
+//   - A removed member joins again without its data, but only after a pause, and not in the pod in
+//     which it has served. Its pod is usually about to be deleted, and would leave a voter behind
+//     that does not answer.
 //   - A pod restores a point once, and never after the restored cluster has run.
 //   - A pod refuses a volume that was written with the other setting for TLS, or that has a cluster
 //     which another one has replaced.
@@ -19,14 +20,20 @@ import (
 	"net/url"
 	"path/filepath"
 	"strings"
+	"time"
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 )
+
+// rejoinPause is how long a pod stays out of the cluster after its member has learned of its
+// removal. A scale-down needs this time to remove the other members and to delete their pods.
+const rejoinPause = time.Minute
 
 // Pod is the pod in which this process runs a member.
 type Pod struct {
@@ -50,8 +57,9 @@ type Member interface {
 }
 
 // Prepare makes the pod's volume ready for the member that cfg describes:
-//   - If the volume has the data of a removed member, Prepare moves it away, or fails if --wal-dir
-//     is set. But if that member has served in this same pod, Prepare blocks until ctx ends.
+//   - If the volume has the data of a removed member, Prepare moves it away after rejoinPause, or
+//     fails if --wal-dir is set. But if that member has served in this same pod, Prepare blocks
+//     until ctx ends.
 //   - If cfg names a point of a backup or a snapshot file, Prepare restores it once. It also sets
 //     cfg.InitialClusterState to existing.
 //   - If the data belongs to another cluster, or TLS was switched on or off since it was written,
@@ -137,7 +145,8 @@ func (p *Pod) checkCluster() error {
 //
 // If the removed member has served in this same pod, leaveRemovedMember blocks until ctx ends
 // instead. Such a pod is usually about to be deleted. If it joined again, it would leave a voter
-// behind that does not answer.
+// behind that does not answer. Any other pod cannot tell whether a scale-up has created it or a
+// scale-down is about to delete it, so it waits for the rest of rejoinPause.
 func (p *Pod) leaveRemovedMember(ctx context.Context) error {
 	switch note := p.volume.note; {
 	case !note.Removed:
@@ -149,6 +158,15 @@ func (p *Pod) leaveRemovedMember(ctx context.Context) error {
 		return ctx.Err()
 	case p.cfg.WALDir != "": // moveRemoved would not move a log outside the data directory
 		return fmt.Errorf("the volume %s has the data of a removed member; delete the volume and the pod", p.claim())
+	}
+
+	// The volume may come from a node whose clock is ahead.
+	if pause := min(rejoinPause, time.Until(p.volume.note.RemovedAt.Add(rejoinPause))); pause > 0 {
+		p.lg.Info("the member of this pod was removed from the cluster; waiting before it joins again, "+
+			"in case a scale-down deletes the pod", zap.Duration("pause", pause.Round(time.Second)))
+		if !deadline.Sleep(ctx, pause) {
+			return ctx.Err()
+		}
 	}
 
 	p.lg.Info("moving the data of a removed member away, to join the cluster as a new member",
@@ -226,5 +244,5 @@ func (p *Pod) Attend(ctx context.Context, m Member) error {
 	if !wasRemoved {
 		return nil
 	}
-	return p.volume.update(func(n *note) { n.Removed = true })
+	return p.volume.update(func(n *note) { n.Removed, n.RemovedAt = true, time.Now() })
 }

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -299,9 +300,42 @@ func TestRemovedMember(t *testing.T) {
 	require.FileExists(t, cfg.DataDir+"/old")
 
 	cfg.Pod.UID = "second"
+	prepareUntilLog(t, cfg, "waiting before it joins again", func() {})
+	require.FileExists(t, cfg.DataDir+"/old")
+
+	require.NoError(t, p.volume.update(func(n *note) { n.RemovedAt = time.Time{} })) // as older versions write it
 	prepare(t, cfg)
 	require.NoDirExists(t, cfg.DataDir)
 	require.FileExists(t, cfg.DataDir+".removed/old")
+}
+
+// TestRejoinPause: a member that is removed before it serves does not join again at once. Its pod
+// would get a vote just before a scale-down deletes it.
+func TestRejoinPause(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct{ sinceRemoval, want time.Duration }{
+		"restart at once":   {0, time.Minute},
+		"restart meanwhile": {20 * time.Second, 40 * time.Second},
+		"later scale-up":    {time.Hour, 0},
+		"clock behind":      {-time.Hour, time.Minute},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			cfg := testPods(t, 1)[0]
+			addFile(t, cfg, "old")
+			synctest.Test(t, func(t *testing.T) {
+				p, m := prepare(t, cfg), newEndingMember()
+				close(m.done)
+				require.NoError(t, p.Attend(t.Context(), m))
+				require.NoError(t, p.volume.update(func(n *note) { n.RemovedAt = n.RemovedAt.Add(-c.sinceRemoval) }))
+
+				restart := time.Now()
+				prepare(t, cfg)
+				require.Equal(t, c.want, time.Since(restart))
+				require.FileExists(t, cfg.DataDir+".removed/old")
+			})
+		})
+	}
 }
 
 // TestRecordRetries: a member that serves writes the record, also if Kubernetes refuses at first.

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/base/files"
@@ -48,6 +49,9 @@ type note struct {
 
 	// Removed says that the data directory belongs to a member that its cluster has removed.
 	Removed bool `json:"removed,omitempty"`
+
+	// RemovedAt is when the member has learned of that removal. Older versions do not write it.
+	RemovedAt time.Time `json:"removed_at,omitzero"`
 }
 
 // openVolume returns the pod's volume with its note, the file in which the pod keeps its own state.
@@ -144,7 +148,7 @@ func (v *volume) moveRemoved() error {
 			return err
 		}
 	}
-	return v.update(func(n *note) { n.Removed, n.ServedIn = false, "" })
+	return v.update(func(n *note) { n.Removed, n.RemovedAt, n.ServedIn = false, time.Time{}, "" })
 }
 
 // settle carries out the pod's decision about a restore point: it keeps the data directory, or
