@@ -24,23 +24,52 @@ import (
 // members have been connected for five seconds.
 const removePatience = 15 * time.Second
 
+// silenceTimeout is how long a leaving voter has to answer. It decides only the order of removal.
+const silenceTimeout = time.Second
+
 // Remove removes the members that names stand for, one after the other. Each element of
 // names is a name, an ID or an address. It returns the names of the removed members, also together
 // with an error.
 //
 // It removes none unless all other voters answer. The cluster itself refuses a removal that would
 // cost it the majority. Each request has the given timeout. With ifNeeded, a peer URL may stand for
-// both a lost member and its successor; see chooseMembers.
+// both a lost member and its successor; see chooseMembers. Remove then also removes a named member
+// that joins meanwhile, because the Helm chart deletes its pod next.
 func Remove(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string, ifNeeded bool,
 ) (removed []string, err error) {
-	listCtx, cancel := context.WithTimeout(ctx, timeout)
-	list, err := client.MemberList(listCtx)
-	cancel()
-	if err != nil {
+	var list *clientv3.MemberListResponse
+	readList := func() (err error) {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		list, err = client.MemberList(ctx)
+		return err
+	}
+	if err := readList(); err != nil {
 		return nil, fmt.Errorf("list the members: %w", err)
 	}
 
+	for {
+		more, err := removeListed(ctx, client, timeout, list, names, ifNeeded)
+		removed = append(removed, more...)
+		if err != nil || !ifNeeded {
+			return removed, err
+		}
+
+		if err := retryRemoval(ctx, readList); err != nil { // the leader may have been removed
+			return removed, fmt.Errorf("list the remaining members: %w", err)
+		}
+		if left, err := chooseMembers(remote.ConvertMembers(list.Members), names, ifNeeded); len(left) == 0 {
+			return removed, err
+		}
+	}
+}
+
+// removeListed does the work of Remove for the members in list.
+func removeListed(
+	ctx context.Context, client *clientv3.Client, timeout time.Duration, list *clientv3.MemberListResponse,
+	names []string, ifNeeded bool,
+) (removed []string, err error) {
 	members := remote.ConvertMembers(list.Members)
 	leaving, err := chooseMembers(members, names, ifNeeded)
 	if err != nil {
@@ -68,6 +97,11 @@ func Remove(
 		return nil, errors.New("a cluster needs at least one voter, so leave out one of the members")
 	}
 
+	leaving = putSilentVotersFirst(leaving, members, func(m membership.Member) bool {
+		_, err := findAnsweringURL(ctx, client, silenceTimeout, list.Header.GetClusterId(), m)
+		return err == nil
+	})
+
 	// The requests go to the voters that stay. The present endpoints may all belong to members that
 	// leave, and a removed member stops.
 	client.SetEndpoints(preferTLS(urls)...)
@@ -84,6 +118,27 @@ func Remove(
 		removed = append(removed, r.name)
 	}
 	return removed, nil
+}
+
+// putSilentVotersFirst returns leaving with the voters that do not answer at the front. While they
+// count for the majority, the cluster may refuse to remove a voter that runs.
+func putSilentVotersFirst(
+	leaving []removal, members []membership.Member, answers func(membership.Member) bool,
+) []removal {
+	if len(leaving) == 1 {
+		return leaving
+	}
+
+	var silent, others []removal
+	for _, r := range leaving {
+		isSilentVoter := func(m membership.Member) bool { return m.ID == r.id && !m.IsLearner && !answers(m) }
+		if slices.ContainsFunc(members, isSilentVoter) {
+			silent = append(silent, r)
+		} else {
+			others = append(others, r)
+		}
+	}
+	return append(silent, others...)
 }
 
 // findAnsweringURL returns the first client URL at which m answers. Each attempt has the given

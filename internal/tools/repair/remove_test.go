@@ -63,6 +63,45 @@ func TestRemoveAfterOtherRemoval(t *testing.T) {
 	require.Equal(t, 1, attempts)
 }
 
+func TestPutSilentVotersFirst(t *testing.T) {
+	t.Parallel()
+	members := []membership.Member{{ID: 1}, {ID: 2}, {ID: 3}, {ID: 4, IsLearner: true}}
+	answers := func(m membership.Member) bool { return m.ID == 3 }
+	require.Equal(t, []removal{{id: 2}, {id: 4}, {id: 3}},
+		putSilentVotersFirst([]removal{{id: 4}, {id: 3}, {id: 2}}, members, answers))
+}
+
+// lateJoiner is a cluster to which a learner is added just after the first removal.
+type lateJoiner struct {
+	clientv3.Cluster
+	urls []string
+}
+
+func (l *lateJoiner) MemberRemove(ctx context.Context, id uint64) (*clientv3.MemberRemoveResponse, error) {
+	response, err := l.Cluster.MemberRemove(ctx, id)
+	if err == nil && l.urls != nil {
+		_, err = l.MemberAddAsLearner(ctx, l.urls)
+		l.urls = nil
+	}
+	return response, err
+}
+
+// TestRemoveLateJoiner: the chart's job also removes a member that joins while it runs.
+func TestRemoveLateJoiner(t *testing.T) {
+	access := &remote.Access{Endpoints: embedtest.Start(t, "--strict-reconfig-check=false").Endpoints()}
+	client, err := access.Connect()
+	require.NoError(t, err)
+	defer client.Close()
+	urls := []string{"http://127.0.0.2:0", "http://127.0.0.3:0"}
+	_, err = client.MemberAddAsLearner(t.Context(), urls[:1])
+	require.NoError(t, err)
+	client.Cluster = &lateJoiner{Cluster: client.Cluster, urls: urls[1:]}
+
+	removed, err := Remove(t.Context(), client, time.Minute, urls, true)
+	require.NoError(t, err)
+	require.Equal(t, urls, removed)
+}
+
 // advertisedMembers is a cluster of one voter that advertises a URL.
 type advertisedMembers struct {
 	clientv3.Cluster
