@@ -3,7 +3,13 @@ package config
 import (
 	"errors"
 	"strings"
+	"time"
 )
+
+// ScaleDownTime is the time that a scale-down has between the removal of members and the end of
+// their pods. A pod cannot tell whether it runs in that interval, so it waits this long before a
+// step that could leave a member behind.
+const ScaleDownTime = 30 * time.Second
 
 // Pod has the settings of a member in a pod of the Helm chart. All are Dolmen's own. Only the
 // program uses them, and not a member that is embedded.

@@ -173,6 +173,39 @@ func TestMayVote(t *testing.T) {
 	require.False(t, mayVote(voters(2), none, true), "voters are not connected")
 }
 
+// TestMayBeScaledAway: only a new pod that enlarges the cluster waits for its vote.
+func TestMayBeScaledAway(t *testing.T) {
+	pod := config.Pod{UID: "first"}
+	oneVoter := []membership.Member{{}, {IsLearner: true}}
+	twoVoters := []membership.Member{{}, {}, {IsLearner: true}}
+	require.True(t, mayBeScaledAway(pod, oneVoter, config.ScaleDownTime-1))
+	require.False(t, mayBeScaledAway(pod, oneVoter, config.ScaleDownTime))
+	require.False(t, mayBeScaledAway(pod, twoVoters, 0))
+	require.False(t, mayBeScaledAway(config.Pod{}, oneVoter, 0))
+}
+
+// TestJoinInPods: pods that join a single member wait for their votes, and so can be deleted
+// without an outage.
+func TestJoinInPods(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	f := newFounders(t, 1)
+	for range 2 {
+		cfg := f.configure(config.EngineMemory)
+		cfg.InitialCluster, cfg.Join, cfg.Pod.UID = "", f.cfgs[0].Join, cfg.Name
+	}
+	for i, cfg := range f.cfgs {
+		cfg.MaxLearners = 2
+		f.open(i)
+		f.awaitReady(i)
+	}
+
+	waits := func() bool { return f.lines[2].FilterMessageSnippet("waits before it asks for a vote").Len() > 0 }
+	require.Eventually(t, waits, fleetPatience, 10*time.Millisecond)
+	f.crash(1)
+	f.crash(2)
+	f.put(0, "k", "v")
+}
+
 // TestJoinWithUsers: with users, only administrators may add and promote members. A machine with a
 // certificate of the cluster's authority may join anyway.
 func TestJoinWithUsers(t *testing.T) {

@@ -17,6 +17,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/server/start"
@@ -223,11 +224,17 @@ type promoter struct {
 
 // requestPromotion repeatedly asks the leader to promote this member from learner to voter. It asks
 // only once the member serves clients, and only while the cluster would benefit from another voter
-// (see mayVote). It returns when the member is a voter or ctx ends. It runs on members that have
-// joined the cluster by --join.
+// (see mayVote and mayBeScaledAway). It returns when the member is a voter or ctx ends. It runs on
+// members that have joined the cluster by --join.
 func (p *promoter) requestPromotion(ctx context.Context) error {
 	ticker := time.NewTicker(voteInterval)
 	defer ticker.Stop()
+
+	started := time.Now()
+	logPause := sync.OnceFunc(func() {
+		p.lg.Info("this learner waits before it asks for a vote, in case a scale-down deletes its pod",
+			zap.Time("until", started.Add(config.ScaleDownTime)))
+	})
 
 	lastRefusal := "" // a repeated refusal is not logged again
 	for {
@@ -244,7 +251,9 @@ func (p *promoter) requestPromotion(ctx context.Context) error {
 		}
 
 		isReady := member.IsClosed(p.ready)
-		if isReady && mayVote(members, p.isConnected, p.isAnotherJoining()) {
+		if isReady && mayBeScaledAway(p.cfg.Pod, members, time.Since(started)) {
+			logPause()
+		} else if isReady && mayVote(members, p.isConnected, p.isAnotherJoining()) {
 			// The request is made in the name of root. While authentication is on, a leader that
 			// runs Dolmen accepts this name only if this member has a peer certificate.
 			_, err := p.operator.PromoteByLeader(ctx, p.id.Member, auth.ForwardedCaller{User: auth.RootUser})
@@ -298,6 +307,17 @@ func mayVote(members []membership.Member, isConnected func(id uint64) bool, isAn
 	// to follow: another learner, or a machine that has recently asked to join.
 	learners := countLearners(members)
 	return (len(members)-learners)%2 == 0 || learners > 1 || isAnotherJoining
+}
+
+// mayBeScaledAway reports whether a learner that has run for the given time may have joined after a
+// scale-down has removed its last member. Its pod is then about to be deleted, and its vote could
+// cost the cluster the quorum.
+//
+// A scale-down leaves an odd number of voters. So a learner that completes an even number, as the
+// successor of a lost member does, need not wait.
+func mayBeScaledAway(pod config.Pod, members []membership.Member, uptime time.Duration) bool {
+	voters := len(members) - countLearners(members)
+	return pod.UID != "" && voters%2 == 1 && uptime < config.ScaleDownTime
 }
 
 func countLearners(members []membership.Member) (n int) {

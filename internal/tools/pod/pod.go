@@ -31,10 +31,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/start"
 )
 
-// rejoinPause is how long a pod stays out of the cluster after its member has learned of its
-// removal. A scale-down needs this time to remove the other members and to delete their pods.
-const rejoinPause = time.Minute
-
 // Pod is the pod in which this process runs a member.
 type Pod struct {
 	cfg    *config.Config
@@ -57,7 +53,7 @@ type Member interface {
 }
 
 // Prepare makes the pod's volume ready for the member that cfg describes:
-//   - If the volume has the data of a removed member, Prepare moves it away after rejoinPause, or
+//   - If the volume has the data of a removed member, Prepare moves it away after a pause, or
 //     fails if --wal-dir is set. But if that member has served in this same pod, Prepare blocks
 //     until ctx ends.
 //   - If cfg names a point of a backup or a snapshot file, Prepare restores it once. It also sets
@@ -146,7 +142,7 @@ func (p *Pod) checkCluster() error {
 // If the removed member has served in this same pod, leaveRemovedMember blocks until ctx ends
 // instead. Such a pod is usually about to be deleted. If it joined again, it would leave a voter
 // behind that does not answer. Any other pod cannot tell whether a scale-up has created it or a
-// scale-down is about to delete it, so it waits for the rest of rejoinPause.
+// scale-down is about to delete it, so it waits for the rest of config.ScaleDownTime.
 func (p *Pod) leaveRemovedMember(ctx context.Context) error {
 	switch note := p.volume.note; {
 	case !note.Removed:
@@ -160,8 +156,8 @@ func (p *Pod) leaveRemovedMember(ctx context.Context) error {
 		return fmt.Errorf("the volume %s has the data of a removed member; delete the volume and the pod", p.claim())
 	}
 
-	// The volume may come from a node whose clock is ahead.
-	if pause := min(rejoinPause, time.Until(p.volume.note.RemovedAt.Add(rejoinPause))); pause > 0 {
+	sinceRemoval := max(0, time.Since(p.volume.note.RemovedAt)) // the clock of another node may be ahead
+	if pause := config.ScaleDownTime - sinceRemoval; pause > 0 {
 		p.lg.Info("the member of this pod was removed from the cluster; waiting before it joins again, "+
 			"in case a scale-down deletes the pod", zap.Duration("pause", pause.Round(time.Second)))
 		if !deadline.Sleep(ctx, pause) {

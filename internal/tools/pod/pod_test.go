@@ -314,10 +314,10 @@ func TestRemovedMember(t *testing.T) {
 func TestRejoinPause(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct{ sinceRemoval, want time.Duration }{
-		"restart at once":   {0, time.Minute},
-		"restart meanwhile": {20 * time.Second, 40 * time.Second},
+		"restart at once":   {0, 30 * time.Second},
+		"restart meanwhile": {20 * time.Second, 10 * time.Second},
 		"later scale-up":    {time.Hour, 0},
-		"clock behind":      {-time.Hour, time.Minute},
+		"clock behind":      {-time.Hour, 30 * time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
