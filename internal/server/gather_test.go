@@ -204,6 +204,10 @@ func TestJoinInPods(t *testing.T) {
 	f.crash(1)
 	f.crash(2)
 	f.put(0, "k", "v")
+
+	// A learner that has lost its data says how to remove the member.
+	f.cfgs[2].DataDir = t.TempDir()
+	f.seek(2).awaitReason("`dolmen cluster remove ")
 }
 
 // TestJoinWithUsers: with users, only administrators may add and promote members. A machine with a

@@ -84,7 +84,7 @@ test-images: static ## unpack the images from their OCI archives, and run them a
 	cd tests && $(GO) test -tags images -count=1 -v -timeout 20m -exec 'unshare --pid --fork --kill-child --mount-proc' \
 		./images -args -program $(abspath $(OUT))/static/dolmen
 
-test-chart: ## the life of the Helm chart in a real control plane, with Helm 3, Helm 4 and kubectl apply; needs root and micromamba; about 7 minutes
+test-chart: ## the life of the Helm chart in a real control plane, with Helm 3, Helm 4 and kubectl apply; needs root and micromamba; about 10 minutes
 	.ci/chart-programs
 	cd tests && $(GO) test -tags chart,operators -count=1 -v -parallel 6 -timeout 60m ./chart
 

@@ -169,6 +169,11 @@ func (g *gathering) explainLostMember(
 // replaceCommand returns the command that replaces a lost member by this machine, which has the
 // peer URL own. It connects to another member, because this machine serves no clients yet.
 func (g *gathering) replaceCommand(running runningCluster, lost membership.Member, own string) string {
+	// Only voters can be replaced. Once a lost learner is removed, this machine joins by itself.
+	if lost.IsLearner && !membership.MayLackVote(running.members) {
+		return running.contact(lost.ID).Command(g.Config, "cluster", "remove", types.ID(lost.ID).String())
+	}
+
 	words := []string{"cluster", "replace", cmp.Or(lost.Name, types.ID(lost.ID).String())}
 	if !slices.Contains(lost.PeerURLs, own) {
 		words = append(words, "--address="+own)

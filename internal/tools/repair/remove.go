@@ -31,10 +31,12 @@ const silenceTimeout = time.Second
 // names is a name, an ID or an address. It returns the names of the removed members, also together
 // with an error.
 //
-// It removes none unless all other voters answer. The cluster itself refuses a removal that would
-// cost it the majority. Each request has the given timeout. With ifNeeded, a peer URL may stand for
-// both a lost member and its successor; see chooseMembers. Remove then also removes a named member
-// that joins meanwhile, because the Helm chart deletes its pod next.
+// It removes no voter unless all other voters answer. The cluster itself refuses a removal that
+// would cost it the majority. Each request has the given timeout.
+//
+// With ifNeeded, a peer URL may stand for both a lost member and its successor; see chooseMembers.
+// Remove then also removes a named member that joins meanwhile, because the Helm chart deletes its
+// pod next.
 func Remove(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string, ifNeeded bool,
 ) (removed []string, err error) {
@@ -76,25 +78,12 @@ func removeListed(
 		return nil, fmt.Errorf("nothing was removed, because %w", err)
 	}
 
-	var staying []membership.Member // the voters that stay
-	var urls []string               // a client URL of each
-	for _, m := range members {
-		if m.IsLearner || slices.ContainsFunc(leaving, func(r removal) bool { return r.id == m.ID }) {
-			continue
-		}
-		url, err := findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
-		if status.Code(err) == codes.PermissionDenied { // the member may be healthy, so it needs no replacement
-			return nil, fmt.Errorf("nothing was removed, because member %s cannot be asked: %s",
-				m.Name, rpcerr.Text(err))
-		}
-		if err != nil {
-			return nil, fmt.Errorf(
-				"nothing was removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
-		}
-		staying, urls = append(staying, m), append(urls, url)
+	ask := func(m membership.Member) (string, error) {
+		return findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
 	}
-	if len(staying) == 0 {
-		return nil, errors.New("a cluster needs at least one voter, so leave out one of the members")
+	staying, urls, err := findStayingVoters(members, leaving, ask)
+	if err != nil {
+		return nil, err
 	}
 
 	leaving = putSilentVotersFirst(leaving, members, func(m membership.Member) bool {
@@ -118,6 +107,43 @@ func removeListed(
 		removed = append(removed, r.name)
 	}
 	return removed, nil
+}
+
+// findStayingVoters returns the voters that stay and answer, and the URL that ask has returned for
+// each. All of them must answer, unless only learners leave: that changes no majority, and a lost
+// learner can be in the way of a lost voter's replacement.
+func findStayingVoters(
+	members []membership.Member, leaving []removal, ask func(membership.Member) (string, error),
+) (staying []membership.Member, urls []string, err error) {
+	leaves := func(m membership.Member) bool {
+		return slices.ContainsFunc(leaving, func(r removal) bool { return r.id == m.ID })
+	}
+	isLeavingVoter := func(m membership.Member) bool { return !m.IsLearner && leaves(m) }
+	onlyLearnersLeave := len(leaving) > 0 && !slices.ContainsFunc(members, isLeavingVoter)
+
+	refusal := errors.New("a cluster needs at least one voter, so leave out one of the members")
+	for _, m := range members {
+		if m.IsLearner || leaves(m) {
+			continue
+		}
+		switch url, err := ask(m); {
+		case err == nil:
+			staying, urls = append(staying, m), append(urls, url)
+		case status.Code(err) == codes.PermissionDenied: // the member may be healthy, so it needs no replacement
+			return nil, nil, fmt.Errorf("nothing was removed, because member %s cannot be asked: %s",
+				m.Name, rpcerr.Text(err))
+		default:
+			refusal = fmt.Errorf(
+				"nothing was removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
+			if !onlyLearnersLeave {
+				return nil, nil, refusal
+			}
+		}
+	}
+	if len(staying) == 0 {
+		return nil, nil, refusal
+	}
+	return staying, urls, nil
 }
 
 // putSilentVotersFirst returns leaving with the voters that do not answer at the front. While they

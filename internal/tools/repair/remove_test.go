@@ -71,6 +71,27 @@ func TestPutSilentVotersFirst(t *testing.T) {
 		putSilentVotersFirst([]removal{{id: 4}, {id: 3}, {id: 2}}, members, answers))
 }
 
+// TestRemoveBesideLostVoter: while a voter is down, a learner can be removed, but no other voter.
+func TestRemoveBesideLostVoter(t *testing.T) {
+	t.Parallel()
+	members := []membership.Member{
+		{ID: 1, Name: "lost"}, {ID: 2, Name: "b"}, {ID: 3, Name: "c"}, {ID: 4, IsLearner: true},
+	}
+	ask := func(m membership.Member) (string, error) {
+		if m.Name == "lost" {
+			return "", context.DeadlineExceeded
+		}
+		return m.Name, nil
+	}
+
+	_, urls, err := findStayingVoters(members, []removal{{id: 4}}, ask)
+	require.NoError(t, err)
+	require.Equal(t, []string{"b", "c"}, urls)
+
+	_, _, err = findStayingVoters(members, []removal{{id: 4}, {id: 3}}, ask)
+	require.ErrorContains(t, err, "member lost does not answer")
+}
+
 // lateJoiner is a cluster to which a learner is added just after the first removal.
 type lateJoiner struct {
 	clientv3.Cluster
