@@ -313,7 +313,7 @@ func mayVote(members []membership.Member, isConnected func(id uint64) bool, isAn
 // scale-down has removed its last member. Its pod is then about to be deleted, and its vote could
 // cost the cluster the quorum.
 //
-// A scale-down leaves an odd number of voters. So a learner that completes an even number, as the
+// A scale-down leaves an odd number of voters. So a learner that finds an even number, as the
 // successor of a lost member does, need not wait.
 func mayBeScaledAway(pod config.Pod, members []membership.Member, uptime time.Duration) bool {
 	voters := len(members) - countLearners(members)

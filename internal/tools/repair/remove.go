@@ -217,7 +217,7 @@ func removeMember(ctx context.Context, cluster clientv3.Cluster, id uint64, stay
 	return err
 }
 
-// retryRemoval calls remove, which asks the cluster to remove a member. The cluster may refuse at
+// retryRemoval calls remove, which makes one step of a removal. The cluster may refuse at
 // first, so a failed call is repeated each second if that can help, until removePatience is over or
 // ctx ends.
 func retryRemoval(ctx context.Context, remove func() error) error {
@@ -238,7 +238,7 @@ type removal struct {
 	name string
 }
 
-// chooseMembers returns the members that names stand for, each once and in the order of removal. It
+// chooseMembers returns the members that names stand for, each once and in the order of names. It
 // ignores a name that fits no member, and returns an error for a name that fits several.
 //
 // ifNeeded (--if-needed) makes one exception: a peer URL chooses all members that share it, such as
