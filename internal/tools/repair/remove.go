@@ -52,7 +52,15 @@ func Remove(
 	}
 
 	for {
-		more, err := removeListed(ctx, client, timeout, list, names, ifNeeded)
+		plan, err := planRemoval(ctx, client, timeout, list, names, ifNeeded)
+		if err != nil && len(removed) == 0 {
+			return nil, fmt.Errorf("nothing was removed, because %w", err)
+		}
+		if err != nil {
+			return removed, fmt.Errorf("no further member was removed, because %w", err)
+		}
+
+		more, err := plan.execute(ctx, client, timeout)
 		removed = append(removed, more...)
 		if err != nil || !ifNeeded {
 			return removed, err
@@ -67,15 +75,22 @@ func Remove(
 	}
 }
 
-// removeListed does the work of Remove for the members in list.
-func removeListed(
+// removalPlan is one pass of Remove.
+type removalPlan struct {
+	leaving []removal           // in the order of removal
+	staying []membership.Member // the voters that stay and answer
+	urls    []string            // the client URLs of these voters
+}
+
+// planRemoval returns the plan for the members in list, or the reason to remove none of them.
+func planRemoval(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration, list *clientv3.MemberListResponse,
 	names []string, ifNeeded bool,
-) (removed []string, err error) {
+) (removalPlan, error) {
 	members := remote.ConvertMembers(list.Members)
 	leaving, err := chooseMembers(members, names, ifNeeded)
 	if err != nil {
-		return nil, fmt.Errorf("nothing was removed, because %w", err)
+		return removalPlan{}, err
 	}
 
 	ask := func(m membership.Member) (string, error) {
@@ -83,23 +98,30 @@ func removeListed(
 	}
 	staying, urls, err := findStayingVoters(members, leaving, ask)
 	if err != nil {
-		return nil, err
+		return removalPlan{}, err
 	}
 
 	leaving = putSilentVotersFirst(leaving, members, func(m membership.Member) bool {
 		_, err := findAnsweringURL(ctx, client, silenceTimeout, list.Header.GetClusterId(), m)
 		return err == nil
 	})
+	return removalPlan{leaving: leaving, staying: staying, urls: urls}, nil
+}
 
+// execute removes the leaving members. It returns the names of those that are removed, also together
+// with an error.
+func (p removalPlan) execute(
+	ctx context.Context, client *clientv3.Client, timeout time.Duration,
+) (removed []string, err error) {
 	// The requests go to the voters that stay. The present endpoints may all belong to members that
 	// leave, and a removed member stops.
-	client.SetEndpoints(preferTLS(urls)...)
+	client.SetEndpoints(preferTLS(p.urls)...)
 
-	for _, r := range leaving {
+	for _, r := range p.leaving {
 		remove := func() error {
 			ctx, cancel := context.WithTimeout(ctx, timeout)
 			defer cancel()
-			return removeMember(ctx, client, r.id, staying)
+			return removeMember(ctx, client, r.id, p.staying)
 		}
 		if err := retryRemoval(ctx, remove); err != nil {
 			return removed, fmt.Errorf("remove member %s: %w", r.name, err)
@@ -130,11 +152,9 @@ func findStayingVoters(
 		case err == nil:
 			staying, urls = append(staying, m), append(urls, url)
 		case status.Code(err) == codes.PermissionDenied: // the member may be healthy, so it needs no replacement
-			return nil, nil, fmt.Errorf("nothing was removed, because member %s cannot be asked: %s",
-				m.Name, rpcerr.Text(err))
+			return nil, nil, fmt.Errorf("member %s cannot be asked: %s", m.Name, rpcerr.Text(err))
 		default:
-			refusal = fmt.Errorf(
-				"nothing was removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
+			refusal = fmt.Errorf("member %s does not answer; start or replace it first: %w", m.Name, err)
 			if !onlyLearnersLeave {
 				return nil, nil, refusal
 			}
