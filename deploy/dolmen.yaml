@@ -513,12 +513,12 @@ peer-transport-security:
 
 # ---- Pods of the Helm chart ----
 
-# UID of this member's pod. A removed member joins again without its data, but only in another pod. Dolmen
-# only.
+# UID of this member's pod. A removed member joins again without its data, but not in a pod in which it has
+# served. Dolmen only.
 #pod-uid: ""
 
 # Name of the Helm release. Once a member serves clients, it records in the ConfigMap NAME-founded that its
-# cluster exists. Dolmen only.
+# cluster exists. Before it stops, it removes the members of pods that a scale-down deletes. Dolmen only.
 #pod-release: ""
 
 # Point ID of a state that all pods restore, once. Dolmen only.

@@ -26,6 +26,8 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [configmaps], resourceNames: [dolmen-founded], verbs: [create, patch, delete]}
   - {apiGroups: [""], resources: [services], resourceNames: [dolmen-peers], verbs: [get]}
+  # A pod that stops looks up whether the release is being scaled down.
+  - {apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [dolmen], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

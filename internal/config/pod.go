@@ -31,11 +31,12 @@ type Pod struct {
 func (t *optionTable) addPodOptions(p *Pod) {
 	t.group = "Pods of the Helm chart"
 	t.text(&p.UID, "pod-uid",
-		"UID of this member's pod. A removed member joins again without its data, but only in another pod. "+
-			"Dolmen only.")
+		"UID of this member's pod. A removed member joins again without its data, but not in a pod in which it "+
+			"has served. Dolmen only.")
 	t.text(&p.Release, "pod-release",
 		"Name of the Helm release. Once a member serves clients, it records in the ConfigMap NAME-founded "+
-			"that its cluster exists. Dolmen only.")
+			"that its cluster exists. Before it stops, it removes the members of pods that a scale-down deletes. "+
+			"Dolmen only.")
 	t.text(&p.RestorePoint, "pod-restore-point", "Point ID of a state that all pods restore, once. Dolmen only.")
 	t.text(&p.RestoreFrom, "pod-restore-from", "Archive that contains --pod-restore-point. Dolmen only.")
 	t.text(&p.RestoreIdentity, "pod-restore-identity", "File with the age key of that archive. Dolmen only.")

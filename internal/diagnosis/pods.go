@@ -10,17 +10,24 @@ import (
 
 // podURL matches the peer URL of a member in a pod of the Helm chart. Its groups are the release,
 // the number of the pod, and the release again.
-var podURL = regexp.MustCompile(`^https?://([a-z0-9-]+)-([0-6])\.([a-z0-9-]+)-peers:2380$`)
+var podURL = regexp.MustCompile(`^https?://([a-z0-9-]+)-([0-9]{1,3})\.([a-z0-9-]+)-peers:2380$`)
+
+// FindPod returns the Helm release and the number of the pod that has one of the peer URLs. The
+// number is -1 if none of them belongs to a pod.
+func FindPod(peerURLs []string) (release string, number int) {
+	for _, url := range peerURLs {
+		if parts := podURL.FindStringSubmatch(url); parts != nil && parts[1] == parts[3] {
+			number, _ = strconv.Atoi(parts[2]) // it has only digits
+			return parts[1], number
+		}
+	}
+	return "", -1
+}
 
 // podNumber returns the number of a member's pod, or -1 if it is not known to run in one.
 func podNumber(m *Member) int {
-	for _, url := range m.Listed.GetPeerURLs() {
-		if parts := podURL.FindStringSubmatch(url); parts != nil && parts[1] == parts[3] {
-			number, _ := strconv.Atoi(parts[2]) // it is a digit
-			return number
-		}
-	}
-	return -1
+	_, number := FindPod(m.Listed.GetPeerURLs())
+	return number
 }
 
 // refineForPods changes the advice of p if members seem to be down because the operator has reduced

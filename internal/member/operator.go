@@ -216,6 +216,13 @@ func (o *Operator) members(ctx context.Context) ([]membership.Member, error) {
 	return v.Members.Members(), nil
 }
 
+// appliedMembers returns the members as this member knows them.
+func (o *Operator) appliedMembers() *membership.View {
+	v := o.State.AcquireView()
+	defer v.Release()
+	return v.Members
+}
+
 // CheckAllDolmen returns nil if all members run Dolmen. Otherwise the error names the members that
 // run etcd or do not answer.
 func (c *Config) CheckAllDolmen(ctx context.Context, members []membership.Member) error {

@@ -203,13 +203,6 @@ func (r *Replacer) checkNoEtcd(ctx context.Context, members []membership.Member,
 	return r.CheckAllDolmen(ctx, asked)
 }
 
-// appliedMembers returns the members as this member knows them.
-func (r *Replacer) appliedMembers() *membership.View {
-	v := r.State.AcquireView()
-	defer v.Release()
-	return v.Members
-}
-
 // findBegun returns the replacement that is in progress, or the zero value if there is none. A
 // learner alone is no sign of a replacement, because an operator may add one for another purpose.
 //

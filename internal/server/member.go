@@ -12,6 +12,7 @@ import (
 	"net"
 	"net/url"
 	"os"
+	"slices"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
@@ -27,6 +28,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/standby"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // Member is a running member. It starts, reloads and stops its parts, and no part refers to it. Its
@@ -268,6 +270,25 @@ func (m *Member) Err() error { return start.AddWayBack(m.cfg, m.life.err) }
 // makes all data durable. If ctx ends first, Stop returns its error and the member continues to
 // stop.
 func (m *Member) Stop(ctx context.Context) error { return m.life.stop(ctx) }
+
+// Shrink removes the members that leaves selects from the cluster, and retries until ctx ends. It
+// needs no user. If this member is among them, Shrink returns only when it has stopped by itself,
+// because the others may still need its messages to learn of the removal.
+func (m *Member) Shrink(ctx context.Context, leaves func(membership.Member) bool) error {
+	isLeavingSelf := func(other membership.Member) bool { return other.ID == m.id.Member && leaves(other) }
+	selfLeaves := slices.ContainsFunc(m.appliedMembers(), isLeavingSelf)
+
+	err := m.serving.operator.Shrink(ctx, leaves)
+	if !selfLeaves {
+		return err
+	}
+	select {
+	case <-m.Done():
+		return nil // the removal of this member may have interrupted the last attempt
+	case <-ctx.Done():
+		return err
+	}
+}
 
 // ClientURLs returns the URLs on which clients are served. A port 0 is replaced by the bound one.
 func (m *Member) ClientURLs() []string { return m.frontend.ClientURLs() }

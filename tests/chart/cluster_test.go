@@ -65,6 +65,7 @@ func TestCluster(t *testing.T) {
 	run("missed-restore", way{helm: helm4}, missRestore)
 	run("snapshot-page", way{helm: helm4}, startFromSnapshot)
 	run("snapshot-users-tls", way{helm: helm4, tls: true}, restoreSnapshotWithUsers)
+	run("no-job-helm4-tls", way{helm: helm4, tls: true}, scaleDownWithoutJob)
 	run("refusals", way{helm: helm3}, refuseUnsafeChanges)
 }
 

@@ -71,8 +71,7 @@ func live(r *release) {
 	r.change("replicas=3")
 	if r.applies {
 		loseMajorityByScaling(r)
-		r.run("kubectl exec dolmen-0 -- dolmen cluster remove dolmen-2.dolmen-peers dolmen-1.dolmen-peers")
-		r.change("replicas=1")
+		r.change("replicas=1") // the job races with the end of the pods
 	} else {
 		r.rollBack()
 	}
@@ -111,34 +110,23 @@ func live(r *release) {
 	r.change()
 }
 
-// loseMajorityByScaling goes from three pods to one with kubectl, which stops the pods at once. It
-// ends with three members.
+// loseMajorityByScaling goes from three pods to one, and no member is removed. It ends with three
+// members.
 func loseMajorityByScaling(r *release) {
-	// With TLS, the job races with the end of the pods. Without, there is no job.
-	flags := " --no-hooks"
-	if r.tls {
-		flags = ""
-	}
-	r.run(r.deployCommand(r.values("replicas=1"), flags))
-	r.awaitPods(1)
-
+	scaleWithoutRole(r, 1)
 	await(r.t, "the advice", func() error {
 		output, _ := r.try("kubectl exec dolmen-0 -- dolmen status")
 		output = strings.Join(strings.Fields(output), " ")
-		if r.tls && r.client.checkVoters(1) == nil { // the job has won
-			return nil
-		}
 		advises := strings.Contains(output, "takes no writes. If replicas was reduced, set it back to 3")
 		return expect(advises && !strings.Contains(output, "force-new-cluster"), "status says: %s", output)
 	})
 	r.change()
 }
 
-// shrinkAsStatusSays goes from five pods to three without the job.
+// shrinkAsStatusSays goes from five pods to three, and removes the members afterwards.
 func shrinkAsStatusSays(r *release) {
 	r.history = append(r.history, r.values("replicas=3"))
-	r.run(r.deployCommand(r.values(), " --no-hooks"))
-	r.awaitPods(3)
+	scaleWithoutRole(r, 3)
 
 	var remove string
 	await(r.t, "the advice", func() error {

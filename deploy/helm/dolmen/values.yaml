@@ -64,7 +64,7 @@ monitoring:
 # A secret with ETCDCTL_USER=root:password. You need it to reduce replicas while authentication is on.
 userSecret: ""
 
-# A role with which members record that the cluster exists. Without it, create and delete this record yourself, see docs/kubernetes.md.
+# A role with which members record that the cluster exists, and notice a scale-down. Without it, see docs/kubernetes.md.
 rbac: true
 
 # These fields of the pods: imagePullSecrets, initContainers, nodeSelector, priorityClassName, securityContext,

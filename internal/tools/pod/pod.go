@@ -7,6 +7,7 @@
 //   - A removed member joins again without its data, but only after a pause, and not in the pod in
 //     which it has served. Its pod is usually about to be deleted, and would leave a voter behind
 //     that does not answer.
+//   - Before a pod stops, it removes the members of the pods that a scale-down deletes.
 //   - A pod restores a point once, and never after the restored cluster has run.
 //   - A pod refuses a volume that was written with the other setting for TLS, or that has a cluster
 //     which another one has replaced.
@@ -29,6 +30,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // Pod is the pod in which this process runs a member.
@@ -50,6 +52,8 @@ type Member interface {
 	Done() <-chan struct{}
 	// Err is nil if the member was asked to stop, or was removed from its cluster.
 	Err() error
+	// Shrink removes the members that leaves selects, which may include this one.
+	Shrink(ctx context.Context, leaves func(membership.Member) bool) error
 }
 
 // Prepare makes the pod's volume ready for the member that cfg describes:

@@ -22,6 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
@@ -280,6 +281,8 @@ func (m endingMember) Ready() <-chan struct{} { return m.ready }
 func (m endingMember) Done() <-chan struct{}  { return m.done }
 func (m endingMember) Err() error             { return nil }
 
+func (m endingMember) Shrink(context.Context, func(membership.Member) bool) error { return nil }
+
 // TestRemovedMember: the data is moved away only in a pod in which the member has not served.
 func TestRemovedMember(t *testing.T) {
 	t.Parallel()
@@ -338,13 +341,27 @@ func TestRejoinPause(t *testing.T) {
 	}
 }
 
+// serveAPI gives a pod a service account in the namespace "space", and handler as its API server.
+func serveAPI(t *testing.T, p *Pod, handler http.HandlerFunc) {
+	api := httptest.NewTLSServer(handler)
+	t.Cleanup(api.Close)
+
+	p.apiServer = api.Listener.Addr().String()
+	p.accountDir = filepath.Dir(servertest.WriteFile(t, t.TempDir(), "token", []byte("secret\n")))
+	servertest.WriteFile(t, p.accountDir, "namespace", []byte("space"))
+	servertest.WriteFile(t, p.accountDir, "ca.crt",
+		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: api.Certificate().Raw}))
+}
+
 // TestRecordRetries: a member that serves writes the record, also if Kubernetes refuses at first.
 // tests/chart has the real server.
 func TestRecordRetries(t *testing.T) {
 	t.Parallel()
 	m, patches := newEndingMember(), make(chan string, 3)
 	var refusal sync.Once
-	api := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	flags, point := testArchive(t)
+	p := prepare(t, testPods(t, 1, append(flags, "--pod-release=store", "--pod-restored=1.2.3")...)[0])
+	serveAPI(t, p, func(w http.ResponseWriter, r *http.Request) {
 		refusal.Do(func() { w.WriteHeader(http.StatusForbidden) })
 		io.WriteString(w, `{"metadata": {"uid": "of-service"}, "message": "no role yet"}`)
 		if body, _ := io.ReadAll(r.Body); r.Method == http.MethodPatch {
@@ -353,16 +370,7 @@ func TestRecordRetries(t *testing.T) {
 				close(m.done)
 			}
 		}
-	}))
-	defer api.Close()
-
-	flags, point := testArchive(t)
-	p := prepare(t, testPods(t, 1, append(flags, "--pod-release=store", "--pod-restored=1.2.3")...)[0])
-	p.apiServer = api.Listener.Addr().String()
-	p.accountDir = filepath.Dir(servertest.WriteFile(t, t.TempDir(), "token", []byte("secret\n")))
-	servertest.WriteFile(t, p.accountDir, "namespace", []byte("space"))
-	servertest.WriteFile(t, p.accountDir, "ca.crt",
-		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: api.Certificate().Raw}))
+	})
 
 	close(m.ready)
 	require.NoError(t, p.Attend(t.Context(), m))

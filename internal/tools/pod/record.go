@@ -1,16 +1,9 @@
 package pod
 
 import (
-	"bytes"
 	"context"
-	"crypto/tls"
-	"crypto/x509"
-	"encoding/json"
 	"fmt"
-	"io"
 	"net/http"
-	"os"
-	"path/filepath"
 	"strings"
 	"time"
 
@@ -23,17 +16,9 @@ import (
 // needs the API of Kubernetes only to write it, and its member starts and serves without the API.
 // The headless service owns the record, which therefore ends with the release.
 
-const (
-	// accountDir is where Kubernetes mounts the files of the pod's service account.
-	accountDir = "/var/run/secrets/kubernetes.io/serviceaccount"
-	// apiTimeout limits a request to Kubernetes.
-	apiTimeout = 5 * time.Second
-	// The time between two attempts doubles up to maxRecordDelay. The first ones come soon, because
-	// a new role may be all that is missing.
-	minRecordDelay, maxRecordDelay = 250 * time.Millisecond, time.Minute
-	// maxResponseBytes limits how much of a response is read.
-	maxResponseBytes = 1 << 20
-)
+// The time between two attempts doubles up to maxRecordDelay. The first ones come soon, because a
+// new role may be all that is missing.
+const minRecordDelay, maxRecordDelay = 250 * time.Millisecond, time.Minute
 
 // recordName returns the name of a release's record.
 func recordName(release string) string { return release + "-founded" }
@@ -72,9 +57,6 @@ func (p *Pod) keepRecord(ctx context.Context, done <-chan struct{}) {
 	}
 }
 
-// object is a JSON object.
-type object = map[string]any
-
 // writeRecord writes to the release's ConfigMap that the cluster of the member exists, and which
 // one it is. The ConfigMap also lists the backup points that must not be restored again.
 // writeRecord adds those that only this volume knows.
@@ -100,7 +82,7 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 	// The headless service owns the record, so that Kubernetes deletes both together.
 	name, owner := recordName(p.cfg.Pod.Release), p.cfg.Pod.Release+"-peers"
 	var service struct{ Metadata struct{ UID string } }
-	if err := api.call(ctx, http.MethodGet, "services/"+owner, nil, &service); err != nil {
+	if err := api.call(ctx, http.MethodGet, api.locate(coreAPI, "services/"+owner), nil, &service); err != nil {
 		return err
 	}
 	owners := []object{{"apiVersion": "v1", "kind": "Service", "name": owner, "uid": service.Metadata.UID}}
@@ -125,70 +107,10 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 			"apiVersion": "v1", "kind": "ConfigMap", "data": object{entry.key: entry.value},
 			"metadata": object{"name": name, "ownerReferences": owners},
 		}
-		path := "configmaps/" + name + "?force=true&fieldManager=" + entry.manager
-		if err := api.call(ctx, http.MethodPatch, path, record, &struct{}{}); err != nil {
+		url := api.locate(coreAPI, "configmaps/"+name+"?force=true&fieldManager="+entry.manager)
+		if err := api.call(ctx, http.MethodPatch, url, record, &struct{}{}); err != nil {
 			return err
 		}
 	}
 	return nil
-}
-
-// apiClient sends requests about the objects in the pod's namespace.
-type apiClient struct {
-	client      *http.Client
-	base, token string
-}
-
-// connect returns a client with the pod's service account. Kubernetes renews its token, so a client
-// must not be kept for long.
-func (p *Pod) connect() (*apiClient, error) {
-	account := map[string]string{}
-	for _, name := range []string{"ca.crt", "token", "namespace"} {
-		text, err := os.ReadFile(filepath.Join(p.accountDir, name))
-		if err != nil {
-			return nil, fmt.Errorf("read the service account: %w", err)
-		}
-		account[name] = strings.TrimSpace(string(text))
-	}
-
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM([]byte(account["ca.crt"])) // without any, the handshake reports an unknown authority
-	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}
-	return &apiClient{
-		client: &http.Client{Timeout: apiTimeout, Transport: transport},
-		base:   "https://" + p.apiServer + "/api/v1/namespaces/" + account["namespace"] + "/",
-		token:  account["token"],
-	}, nil
-}
-
-// call sends a request, and decodes the response into result. patch is the object for a server-side
-// apply, or nil for a request without a body.
-func (c *apiClient) call(ctx context.Context, method, path string, patch object, result any) (err error) {
-	var body []byte
-	if patch != nil {
-		if body, err = json.Marshal(patch); err != nil {
-			return err
-		}
-	}
-	request, err := http.NewRequestWithContext(ctx, method, c.base+path, bytes.NewReader(body))
-	if err != nil {
-		return err
-	}
-	request.Header.Set("Authorization", "Bearer "+c.token)
-	// This type selects a server-side apply. The body is JSON, which is also valid YAML.
-	request.Header.Set("Content-Type", "application/apply-patch+yaml")
-
-	response, err := c.client.Do(request)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = response.Body.Close() }() // it was only read
-	decoder := json.NewDecoder(io.LimitReader(response.Body, maxResponseBytes))
-	if isSuccess := response.StatusCode < http.StatusMultipleChoices; isSuccess {
-		return decoder.Decode(result)
-	}
-
-	var status struct{ Message string }
-	_ = decoder.Decode(&status) // a proxy may answer in another form
-	return fmt.Errorf("%s %s: %s: %s", method, request.URL.Path, response.Status, status.Message)
 }

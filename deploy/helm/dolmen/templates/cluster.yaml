@@ -56,6 +56,8 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-founded], verbs: [create, patch, delete]}
   - {apiGroups: [""], resources: [services], resourceNames: [{{ $name }}-peers], verbs: [get]}
+  # A pod that stops looks up whether the release is being scaled down.
+  - {apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [{{ $name }}], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

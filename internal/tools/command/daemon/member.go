@@ -28,6 +28,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/server/host"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -85,6 +86,8 @@ type runningMember interface {
 	// Reload takes from a configuration what may change while the member runs. After an error
 	// nothing has changed.
 	Reload(*config.Config) error
+	// Shrink removes the members that leaves selects, which may include this one.
+	Shrink(ctx context.Context, leaves func(membership.Member) bool) error
 	// Stop stops the member gracefully, in the time that the context allows.
 	Stop(context.Context) error
 }

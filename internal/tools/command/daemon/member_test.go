@@ -23,6 +23,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -54,6 +55,8 @@ func (m *fakeMember) Reload(cfg *config.Config) error {
 	}
 	return m.reloadErr
 }
+
+func (m *fakeMember) Shrink(context.Context, func(membership.Member) bool) error { return nil }
 
 func (m *fakeMember) Stop(context.Context) error {
 	m.stopped++

@@ -7,6 +7,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/pod"
 )
@@ -32,7 +33,7 @@ func followPodRules(open opener, environ []string) opener {
 
 		// ctx ends only the opening, and Attend has to run as long as the member.
 		attending, cancel := context.WithCancel(context.Background())
-		attended := &podMember{runningMember: m, cancel: cancel, done: make(chan struct{})}
+		attended := &podMember{runningMember: m, pod: p, cancel: cancel, done: make(chan struct{})}
 		go func() {
 			defer close(attended.done)
 			if err := p.Attend(attending, m); err != nil {
@@ -46,6 +47,7 @@ func followPodRules(open opener, environ []string) opener {
 // podMember is a member in a pod. It is done when the pod has noted why it has stopped.
 type podMember struct {
 	runningMember
+	pod    *pod.Pod
 	cancel context.CancelFunc
 	done   chan struct{}
 }
@@ -55,6 +57,16 @@ func (m *podMember) Done() <-chan struct{} { return m.done }
 
 // Stop implements runningMember.
 func (m *podMember) Stop(ctx context.Context) error {
+	m.pod.FinishScaleDown(ctx, m.runningMember)
+
+	// If that has removed this member, the pod has to note it before the process ends.
+	if member.IsClosed(m.runningMember.Done()) {
+		select {
+		case <-m.done:
+		case <-ctx.Done():
+		}
+	}
+
 	m.cancel()
 	return m.runningMember.Stop(ctx)
 }
