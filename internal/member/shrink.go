@@ -2,62 +2,81 @@ package member
 
 import (
 	"context"
-	"errors"
+	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 const (
-	// shrinkStepTimeout limits one removal. It is short, because raft silently drops a membership
-	// change while that of another member is in flight.
-	shrinkStepTimeout = 2 * time.Second
+	// shrinkProposalTimeout limits each proposal of a Shrinker. It is short, because raft silently
+	// drops a membership change while that of another member is in flight.
+	shrinkProposalTimeout = 2 * time.Second
 
-	// shrinkRetryDelay is the pause after a removal has failed.
-	shrinkRetryDelay = 100 * time.Millisecond
+	// shrinkAnswerTimeout is how long a member has to prove that it works.
+	shrinkAnswerTimeout = time.Second
 )
 
-// Shrink removes the members that leaves selects; see membership.Shrink. It retries until none is
-// left. If ctx ends first or this member stops, it returns the error of the last attempt.
-func (o *Operator) Shrink(ctx context.Context, leaves func(membership.Member) bool) error {
-	// If there is nothing to remove, no quorum is needed.
-	for slices.ContainsFunc(o.appliedMembers().Members(), leaves) {
-		err := o.removeNext(ctx, leaves)
-		if err == nil || errors.Is(err, membership.ErrShrunk) {
-			continue
-		}
-		if IsClosed(o.Halted) || !deadline.Sleep(ctx, shrinkRetryDelay) {
-			return err
-		}
-	}
-	return nil
+// Shrinker removes members without an operator; see membership.Shrink.
+type Shrinker struct {
+	*Operator
+
+	// AwaitCaughtUp returns nil when another member has applied all entries that were committed
+	// before the call.
+	AwaitCaughtUp func(ctx context.Context, m membership.Member) error
 }
 
-// removeNext makes one attempt to remove the next of the members that leaves selects.
-func (o *Operator) removeNext(ctx context.Context, leaves func(membership.Member) bool) error {
-	ctx, cancel := context.WithTimeout(ctx, shrinkStepTimeout)
+// RemoveNext makes one attempt to remove one of the members that leaves selects. If there is none,
+// it returns membership.ErrShrunk, and needs no quorum for that.
+func (s *Shrinker) RemoveNext(ctx context.Context, leaves func(membership.Member) bool) error {
+	if !slices.ContainsFunc(s.appliedMembers().Members(), leaves) {
+		return membership.ErrShrunk
+	}
+
+	// In an idle cluster, only a new entry reveals a member that cannot write its log.
+	writing, cancel := context.WithTimeout(ctx, shrinkProposalTimeout)
+	defer cancel()
+	if err := s.Proposer.ProposeBarrier(writing); err != nil {
+		return fmt.Errorf("write to the cluster: %w", err)
+	}
+
+	working := s.findWorking(ctx)
+	shrink := membership.Shrink{Leaves: leaves, Self: s.MemberID, Leader: s.Consensus.Status().Lead, Working: working}
+	next, err := shrink.Next(s.appliedMembers().Members())
+	if err != nil {
+		return err
+	}
+
+	s.Logger.Info("removing a member to shrink the cluster", zap.Stringer("removed-member-id", types.ID(next.ID)),
+		zap.Strings("peer-urls", next.OriginalPeerURLs()))
+	removing, cancel := context.WithTimeout(ctx, shrinkProposalTimeout)
+	defer cancel()
+	_, err = s.Reconfigure(removing, membership.Change{Kind: membership.RemoveNode, ID: next.ID})
+	return err
+}
+
+// findWorking returns the IDs of this member, and of the others that soon apply all committed
+// entries.
+func (s *Shrinker) findWorking(ctx context.Context) map[uint64]bool {
+	ctx, cancel := context.WithTimeout(ctx, shrinkAnswerTimeout)
 	defer cancel()
 
-	v, err := o.Reader.Read(ctx, true)
-	if err != nil {
-		return err
+	working := map[uint64]bool{}
+	var mu sync.Mutex
+	var asking sync.WaitGroup
+	for _, m := range s.appliedMembers().Members() {
+		asking.Go(func() {
+			works := m.ID == s.MemberID || s.AwaitCaughtUp(ctx, m) == nil
+			mu.Lock()
+			defer mu.Unlock()
+			working[m.ID] = works
+		})
 	}
-	shrink := membership.Shrink{
-		Leaves: leaves, Self: o.MemberID, Leader: o.Consensus.Status().Lead, Connection: o.Connected,
-	}
-	next, err := shrink.Next(v.Members)
-	v.Release()
-	if err != nil {
-		return err
-	}
-
-	o.Logger.Info("removing a member to shrink the cluster", zap.Stringer("removed-member-id", types.ID(next.ID)),
-		zap.Strings("peer-urls", next.OriginalPeerURLs()))
-	_, err = o.Reconfigure(ctx, membership.Change{Kind: membership.RemoveNode, ID: next.ID})
-	return err
+	asking.Wait()
+	return working
 }

@@ -12,7 +12,6 @@ import (
 	"net"
 	"net/url"
 	"os"
-	"slices"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
@@ -271,23 +270,21 @@ func (m *Member) Err() error { return start.AddWayBack(m.cfg, m.life.err) }
 // stop.
 func (m *Member) Stop(ctx context.Context) error { return m.life.stop(ctx) }
 
-// Shrink removes the members that leaves selects from the cluster, and retries until ctx ends. It
-// needs no user. If this member is among them, Shrink returns only when it has stopped by itself,
-// because the others may still need its messages to learn of the removal.
-func (m *Member) Shrink(ctx context.Context, leaves func(membership.Member) bool) error {
-	isLeavingSelf := func(other membership.Member) bool { return other.ID == m.id.Member && leaves(other) }
-	selfLeaves := slices.ContainsFunc(m.appliedMembers(), isLeavingSelf)
-
-	err := m.serving.operator.Shrink(ctx, leaves)
-	if !selfLeaves {
+// RemoveNext is member.Shrinker.RemoveNext, which needs no user. Once this member is removed, it
+// returns membership.ErrShrunk, but only when the member has stopped by itself. The others may
+// still need its messages to learn of the removal.
+func (m *Member) RemoveNext(ctx context.Context, leaves func(membership.Member) bool) error {
+	shrinker := member.Shrinker{Operator: m.serving.operator, AwaitCaughtUp: m.network.AwaitCaughtUp}
+	err := shrinker.RemoveNext(ctx, leaves)
+	if isEnding := m.wasRemoved(m.id.Member) || member.IsClosed(m.requests.halted); !isEnding {
 		return err
 	}
+
 	select {
 	case <-m.Done():
-		return nil // the removal of this member may have interrupted the last attempt
 	case <-ctx.Done():
-		return err
 	}
+	return membership.ErrShrunk
 }
 
 // ClientURLs returns the URLs on which clients are served. A port 0 is replaced by the bound one.

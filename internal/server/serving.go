@@ -3,8 +3,6 @@ package server
 import (
 	"context"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
@@ -83,13 +81,9 @@ func newServing(
 	}
 }
 
-// settleWrites frees the room of limited writes whose outcome is unknown, until ctx ends. Its
-// barrier is an empty transaction, which members of etcd apply too.
+// settleWrites frees the room of limited writes whose outcome is unknown, until ctx ends.
 func (s *serving) settleWrites(ctx context.Context) error {
-	return s.prefixes.RunSettler(ctx, func(ctx context.Context) error {
-		_, err := s.operator.Proposer.Propose(ctx, &pb.InternalRaftRequest{Txn: &pb.TxnRequest{}})
-		return err // a rejected entry has passed through the log too
-	})
+	return s.prefixes.RunSettler(ctx, s.operator.Proposer.ProposeBarrier)
 }
 
 // endSlowResponses ends responses that clients read too slowly, if other requests wait for memory.

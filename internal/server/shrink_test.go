@@ -2,9 +2,11 @@ package server
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -13,6 +15,19 @@ import (
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
+
+// shrink lets a member remove those that leaves selects, until it has nothing more to do.
+func shrink(ctx context.Context, m *Member, leaves func(membership.Member) bool) error {
+	for {
+		err := m.RemoveNext(ctx, leaves)
+		if errors.Is(err, membership.ErrShrunk) {
+			return nil
+		}
+		if ctx.Err() != nil {
+			return err
+		}
+	}
+}
 
 // TestShrink: members that shrink their cluster side by side leave one that takes writes.
 func TestShrink(t *testing.T) {
@@ -43,7 +58,7 @@ func TestShrink(t *testing.T) {
 			for _, i := range c.shrinking {
 				calls.Go(func() {
 					m := f.members[at(i)]
-					assert.NoError(t, m.Shrink(ctx, leaves))
+					assert.NoError(t, shrink(ctx, m, leaves))
 					assert.Equal(t, at(i) != survivor, member.IsClosed(m.Done()), "member %d has stopped", i)
 				})
 			}
@@ -54,4 +69,22 @@ func TestShrink(t *testing.T) {
 			require.Equal(t, int64(1), versionOf(t, f.members[survivor], "before"))
 		})
 	}
+}
+
+// TestShrinkToHangingMember: a member that is connected but cannot write must not become the only
+// voter, nor one of two.
+func TestShrinkToHangingMember(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	f, gates := newHangingFleet(t, 3)
+	f.put(0, "k", "v")
+	f.require("k", "v")
+	leader := f.leader()
+	hanging := (leader + 1) % 3
+	leaves := func(m membership.Member) bool { return m.Name != f.cfgs[hanging].Name }
+
+	gates[hanging].hang()
+	require.Eventually(t, func() bool {
+		return errors.Is(f.members[leader].RemoveNext(t.Context(), leaves), membership.ErrUnhealthy)
+	}, fleetPatience, time.Millisecond)
+	require.Len(t, f.members[leader].appliedMembers(), 3)
 }

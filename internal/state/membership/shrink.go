@@ -18,46 +18,48 @@ type Shrink struct {
 	// Self is the member that proposes the removals, and Leader is the leader or 0.
 	Self, Leader uint64
 
-	// Connection returns the state of the connection from Self to another member.
-	Connection func(id uint64) ConnectionState
+	// Working has the IDs of the members that have just applied a new entry. A connection is no
+	// such proof: it outlasts a cut link by seconds, and a hanging disk for ever.
+	Working map[uint64]bool
 }
 
-// Next returns the member to remove next. Members that are down go first, because they count
+// Next returns the member to remove next. Members that do not work go first, because they count
 // against the quorum. The leader goes late to avoid elections, and Self goes last.
 //
-// Errors: ErrShrunk, ErrUnhealthy if the voters that stay would lack a quorum, and those of
-// View.CheckRemove.
-func (s Shrink) Next(v *View) (Member, error) {
-	var leaving []Member
-	stayingVoters, connected := 0, 0
-	for _, m := range v.members {
-		switch {
-		case s.Leaves(m):
-			leaving = append(leaving, m)
-		case !m.IsLearner:
-			stayingVoters++
-			if s.isConnected(m) {
-				connected++
-			}
-		}
-	}
+// Errors: ErrShrunk, and ErrUnhealthy if the cluster would lack a quorum after this removal or
+// after the last one.
+func (s Shrink) Next(members []Member) (Member, error) {
+	leaving := slices.DeleteFunc(slices.Clone(members), func(m Member) bool { return !s.Leaves(m) })
 	if len(leaving) == 0 {
 		return Member{}, ErrShrunk
 	}
-	if connected < quorum(stayingVoters) {
-		return Member{}, ErrUnhealthy
-	}
 
 	next := slices.MinFunc(leaving, func(a, b Member) int { return cmp.Compare(s.rank(a), s.rank(b)) })
-	return next, v.CheckRemove(next.ID, s.Self, s.Connection)
+	if !s.hasQuorumWithout(members, next.hasSameID) || !s.hasQuorumWithout(members, s.Leaves) {
+		return Member{}, ErrUnhealthy
+	}
+	return next, nil
 }
 
-func (s Shrink) isConnected(m Member) bool { return m.ID == s.Self || s.Connection(m.ID).Connected }
+// hasQuorumWithout reports whether most of the voters that isGone does not select are working.
+func (s Shrink) hasQuorumWithout(members []Member, isGone func(Member) bool) bool {
+	voters, working := 0, 0
+	for _, m := range members {
+		if m.IsLearner || isGone(m) {
+			continue
+		}
+		voters++
+		if s.Working[m.ID] {
+			working++
+		}
+	}
+	return working >= quorum(voters)
+}
 
 // rank returns the position of a member in the order of removal.
 func (s Shrink) rank(m Member) int {
 	switch {
-	case !s.isConnected(m):
+	case !s.Working[m.ID]:
 		return 0
 	case m.ID == s.Self:
 		return 3

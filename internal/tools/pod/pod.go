@@ -52,8 +52,9 @@ type Member interface {
 	Done() <-chan struct{}
 	// Err is nil if the member was asked to stop, or was removed from its cluster.
 	Err() error
-	// Shrink removes the members that leaves selects, which may include this one.
-	Shrink(ctx context.Context, leaves func(membership.Member) bool) error
+	// RemoveNext tries to remove one of the members that leaves selects, which may be this one. It
+	// returns membership.ErrShrunk if this member has nothing more to do.
+	RemoveNext(ctx context.Context, leaves func(membership.Member) bool) error
 }
 
 // Prepare makes the pod's volume ready for the member that cfg describes:

@@ -281,7 +281,9 @@ func (m endingMember) Ready() <-chan struct{} { return m.ready }
 func (m endingMember) Done() <-chan struct{}  { return m.done }
 func (m endingMember) Err() error             { return nil }
 
-func (m endingMember) Shrink(context.Context, func(membership.Member) bool) error { return nil }
+func (m endingMember) RemoveNext(context.Context, func(membership.Member) bool) error {
+	return membership.ErrShrunk
+}
 
 // TestRemovedMember: the data is moved away only in a pod in which the member has not served.
 func TestRemovedMember(t *testing.T) {

@@ -2,13 +2,19 @@ package pod
 
 import (
 	"context"
+	"errors"
 	"net/http"
+	"time"
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
+
+// removalRetryDelay is the pause after a removal has failed. Each attempt also asks Kubernetes.
+const removalRetryDelay = 250 * time.Millisecond
 
 // FinishScaleDown removes the members of the pods that the StatefulSet no longer has. The caller
 // must stop m only afterwards, because the removals need a quorum of the larger cluster.
@@ -32,19 +38,30 @@ func (p *Pod) FinishScaleDown(ctx context.Context, m Member) {
 		return
 	}
 
+	err = p.removeNext(ctx, m, replicas)
+	for !errors.Is(err, membership.ErrShrunk) {
+		if err != nil && !deadline.Sleep(ctx, removalRetryDelay) {
+			p.lg.Warn("failed to remove the members of the pods that a scale-down deletes", zap.Error(err))
+			return
+		}
+
+		// The operator may have set the number back meanwhile.
+		if replicas, err = p.readReplicas(ctx); err == nil {
+			err = p.removeNext(ctx, m, replicas)
+		}
+	}
+}
+
+// removeNext is Member.RemoveNext for the members of the pods above replicas.
+func (p *Pod) removeNext(ctx context.Context, m Member, replicas int) error {
 	// The chart allows only odd numbers. Any other, such as 0, stops pods for a while.
 	if replicas%2 == 0 {
-		return
+		return membership.ErrShrunk
 	}
-
-	isScaledAway := func(other membership.Member) bool {
+	return m.RemoveNext(ctx, func(other membership.Member) bool {
 		release, number := diagnosis.FindPod(other.OriginalPeerURLs())
 		return release == p.cfg.Pod.Release && number >= replicas
-	}
-	if err := m.Shrink(ctx, isScaledAway); err != nil {
-		p.lg.Warn("failed to remove the members of the pods that a scale-down deletes",
-			zap.Int("replicas", replicas), zap.Error(err))
-	}
+	})
 }
 
 // readReplicas returns the number of pods that the release's StatefulSet is to have.

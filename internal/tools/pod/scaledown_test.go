@@ -2,8 +2,11 @@ package pod
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net/http"
+	"slices"
+	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -12,19 +15,26 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// shrinkingMember records which of the peer URLs a call of Shrink selects.
+// shrinkingMember is a member of a cluster with the given peer URLs.
 type shrinkingMember struct {
 	endingMember
 	urls, removed []string
+	refusals      int // how many attempts fail at first
 }
 
-func (m *shrinkingMember) Shrink(_ context.Context, leaves func(membership.Member) bool) error {
+func (m *shrinkingMember) RemoveNext(_ context.Context, leaves func(membership.Member) bool) error {
 	for _, url := range m.urls {
-		if leaves(membership.Member{PeerURLs: []string{url}}) {
-			m.removed = append(m.removed, url)
+		if slices.Contains(m.removed, url) || !leaves(membership.Member{PeerURLs: []string{url}}) {
+			continue
 		}
+		if m.refusals > 0 {
+			m.refusals--
+			return membership.ErrUnhealthy
+		}
+		m.removed = append(m.removed, url)
+		return nil
 	}
-	return nil
+	return membership.ErrShrunk
 }
 
 // TestFinishScaleDown: only a size that the chart allows removes members, and only those of the
@@ -57,9 +67,25 @@ func TestFinishScaleDown(t *testing.T) {
 				io.WriteString(w, c.scale)
 			})
 
-			m := &shrinkingMember{urls: urls}
+			m := &shrinkingMember{urls: urls, refusals: 1}
 			p.FinishScaleDown(t.Context(), m)
 			require.Equal(t, c.removed, m.removed)
 		})
 	}
+}
+
+// TestScaleDownTakenBack: a pod that waits for a removal gives it up when replicas is set back.
+func TestScaleDownTakenBack(t *testing.T) {
+	t.Parallel()
+	p := prepare(t, testPods(t, 1, "--pod-release=store")[0])
+	var replicas atomic.Int32
+	replicas.Store(1)
+	serveAPI(t, p, func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprintf(w, `{"spec": {"replicas": %d}}`, replicas.Swap(3))
+	})
+
+	m := &shrinkingMember{urls: []string{"http://store-2.store-peers:2380"}, refusals: 1}
+	p.FinishScaleDown(t.Context(), m)
+	require.Zero(t, m.refusals)
+	require.Empty(t, m.removed)
 }

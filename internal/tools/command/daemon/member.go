@@ -86,8 +86,9 @@ type runningMember interface {
 	// Reload takes from a configuration what may change while the member runs. After an error
 	// nothing has changed.
 	Reload(*config.Config) error
-	// Shrink removes the members that leaves selects, which may include this one.
-	Shrink(ctx context.Context, leaves func(membership.Member) bool) error
+	// RemoveNext tries to remove one of the members that leaves selects, which may be this one. It
+	// returns membership.ErrShrunk if this member has nothing more to do.
+	RemoveNext(ctx context.Context, leaves func(membership.Member) bool) error
 	// Stop stops the member gracefully, in the time that the context allows.
 	Stop(context.Context) error
 }

@@ -56,7 +56,9 @@ func (m *fakeMember) Reload(cfg *config.Config) error {
 	return m.reloadErr
 }
 
-func (m *fakeMember) Shrink(context.Context, func(membership.Member) bool) error { return nil }
+func (m *fakeMember) RemoveNext(context.Context, func(membership.Member) bool) error {
+	return membership.ErrShrunk
+}
 
 func (m *fakeMember) Stop(context.Context) error {
 	m.stopped++
