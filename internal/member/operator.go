@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -221,6 +222,15 @@ func (o *Operator) appliedMembers() *membership.View {
 	v := o.State.AcquireView()
 	defer v.Release()
 	return v.Members
+}
+
+// isCorrupt reports whether a CORRUPT alarm names the member id, or names no member. In the first
+// case, the member's data differs from that of the majority. In the second, no majority has equal
+// data, and the copy of a lost member may be the correct one.
+func (o *Operator) isCorrupt(id uint64) bool {
+	v := o.State.AcquireView()
+	defer v.Release()
+	return v.Alarms.IsRaised(id, alarm.Corrupt) || v.Alarms.IsRaised(unknownMember, alarm.Corrupt)
 }
 
 // CheckAllDolmen returns nil if all members run Dolmen. Otherwise the error names the members that

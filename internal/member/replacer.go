@@ -11,7 +11,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -289,13 +288,4 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 		return membership.Healthy
 	}
 	return membership.Lagging
-}
-
-// isCorrupt reports whether a CORRUPT alarm names the member id, or names no member. In the first
-// case, the member's data differs from that of the majority. In the second, no majority has equal
-// data, and the copy of a lost member may be the correct one.
-func (r *Replacer) isCorrupt(id uint64) bool {
-	v := r.State.AcquireView()
-	defer v.Release()
-	return v.Alarms.IsRaised(id, alarm.Corrupt) || v.Alarms.IsRaised(unknownMember, alarm.Corrupt)
 }

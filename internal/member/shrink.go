@@ -61,7 +61,7 @@ func (s *Shrinker) RemoveNext(ctx context.Context, leaves func(membership.Member
 }
 
 // findWorking returns the IDs of this member, and of the others that soon apply all committed
-// entries.
+// entries. A corrupt member does not count, because the sound copies of the data must stay.
 func (s *Shrinker) findWorking(ctx context.Context) map[uint64]bool {
 	ctx, cancel := context.WithTimeout(ctx, shrinkAnswerTimeout)
 	defer cancel()
@@ -71,10 +71,10 @@ func (s *Shrinker) findWorking(ctx context.Context) map[uint64]bool {
 	var asking sync.WaitGroup
 	for _, m := range s.appliedMembers().Members() {
 		asking.Go(func() {
-			works := m.ID == s.MemberID || s.AwaitCaughtUp(ctx, m) == nil
+			isCaughtUp := m.ID == s.MemberID || s.AwaitCaughtUp(ctx, m) == nil
 			mu.Lock()
 			defer mu.Unlock()
-			working[m.ID] = works
+			working[m.ID] = isCaughtUp && !s.isCorrupt(m.ID)
 		})
 	}
 	asking.Wait()

@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -84,7 +85,23 @@ func TestShrinkToHangingMember(t *testing.T) {
 
 	gates[hanging].hang()
 	require.Eventually(t, func() bool {
-		return errors.Is(f.members[leader].RemoveNext(t.Context(), leaves), membership.ErrUnhealthy)
+		return errors.Is(f.members[leader].RemoveNext(t.Context(), leaves), membership.ErrTooFewWork)
 	}, fleetPatience, time.Millisecond)
 	require.Len(t, f.members[leader].appliedMembers(), 3)
+}
+
+// TestShrinkToCorruptMember: the sound members stay if only a corrupt one would remain.
+func TestShrinkToCorruptMember(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, config.EngineMemory, 3)
+	corrupt := f.members[0].id.Member
+	require.NoError(t, f.members[1].requests.proposer.Commit(t.Context(), &pb.InternalRaftRequest{
+		Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: corrupt, Alarm: pb.AlarmType_CORRUPT},
+	}))
+
+	leaves := func(m membership.Member) bool { return m.ID != corrupt }
+	require.Eventually(t, func() bool {
+		return errors.Is(f.members[1].RemoveNext(t.Context(), leaves), membership.ErrTooFewWork)
+	}, fleetPatience, time.Millisecond)
+	require.Len(t, f.members[1].appliedMembers(), 3)
 }

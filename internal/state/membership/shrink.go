@@ -6,8 +6,13 @@ import (
 	"slices"
 )
 
-// ErrShrunk says that a Shrink has no member left to remove.
-var ErrShrunk = errors.New("membership: no member is left to remove")
+var (
+	// ErrShrunk says that a Shrink has no member left to remove.
+	ErrShrunk = errors.New("membership: no member is left to remove")
+
+	// ErrTooFewWork says that a Shrink would leave a cluster without a quorum of working voters.
+	ErrTooFewWork = errors.New("membership: too many of the remaining voters are down, stalled or corrupt")
+)
 
 // Shrink removes several members of a cluster, one at a time. Several members may carry out the
 // same Shrink at once, because each step depends only on the present members.
@@ -18,15 +23,15 @@ type Shrink struct {
 	// Self is the member that proposes the removals, and Leader is the leader or 0.
 	Self, Leader uint64
 
-	// Working has the IDs of the members that have just applied a new entry. A connection is no
-	// such proof: it outlasts a cut link by seconds, and a hanging disk for ever.
+	// Working has the IDs of the members that have sound data, and have just applied a new entry. A
+	// connection is no such proof: it outlasts a cut link by seconds, and a hanging disk for ever.
 	Working map[uint64]bool
 }
 
 // Next returns the member to remove next. Members that do not work go first, because they count
 // against the quorum. The leader goes late to avoid elections, and Self goes last.
 //
-// Errors: ErrShrunk, and ErrUnhealthy if the cluster would lack a quorum after this removal or
+// Errors: ErrShrunk, and ErrTooFewWork if the cluster would lack a quorum after this removal or
 // after the last one.
 func (s Shrink) Next(members []Member) (Member, error) {
 	leaving := slices.DeleteFunc(slices.Clone(members), func(m Member) bool { return !s.Leaves(m) })
@@ -36,7 +41,7 @@ func (s Shrink) Next(members []Member) (Member, error) {
 
 	next := slices.MinFunc(leaving, func(a, b Member) int { return cmp.Compare(s.rank(a), s.rank(b)) })
 	if !s.hasQuorumWithout(members, next.hasSameID) || !s.hasQuorumWithout(members, s.Leaves) {
-		return Member{}, ErrUnhealthy
+		return Member{}, ErrTooFewWork
 	}
 	return next, nil
 }

@@ -20,10 +20,10 @@ func TestShrink(t *testing.T) {
 		"only self":            {members: "ss", works: "++", size: 1, self: 2, leader: 2, want: 2},
 		"learner":              {members: "sl", works: "+-", size: 1, self: 1, want: 2},
 		"one that stays down":  {members: "sssss", works: "-++++", size: 3, self: 5, want: 4},
-		"two that stay down":   {members: "sssss", works: "--+++", size: 3, self: 5, wantErr: ErrUnhealthy},
-		"last one down":        {members: "sss", works: "-++", size: 1, self: 2, wantErr: ErrUnhealthy},
-		"only a learner stays": {members: "lss", works: "+++", size: 1, self: 2, wantErr: ErrUnhealthy},
-		"no quorum on the way": {members: "sssss", works: "++---", size: 1, self: 2, wantErr: ErrUnhealthy},
+		"two that stay down":   {members: "sssss", works: "--+++", size: 3, self: 5, wantErr: ErrTooFewWork},
+		"last one down":        {members: "sss", works: "-++", size: 1, self: 2, wantErr: ErrTooFewWork},
+		"only a learner stays": {members: "lss", works: "+++", size: 1, self: 2, wantErr: ErrTooFewWork},
+		"no quorum on the way": {members: "sssss", works: "++---", size: 1, self: 2, wantErr: ErrTooFewWork},
 	} {
 		t.Run(name, func(t *testing.T) {
 			shrink := Shrink{

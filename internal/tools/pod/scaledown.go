@@ -1,6 +1,7 @@
 package pod
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
@@ -38,10 +39,15 @@ func (p *Pod) FinishScaleDown(ctx context.Context, m Member) {
 		return
 	}
 
+	var cause error // the last failure that the end of ctx has not caused
 	err = p.removeNext(ctx, m, replicas)
 	for !errors.Is(err, membership.ErrShrunk) {
+		if ctx.Err() == nil {
+			cause = err
+		}
 		if err != nil && !deadline.Sleep(ctx, removalRetryDelay) {
-			p.lg.Warn("failed to remove the members of the pods that a scale-down deletes", zap.Error(err))
+			p.lg.Warn("failed to remove the members of the pods that a scale-down deletes",
+				zap.Error(cmp.Or(cause, err)))
 			return
 		}
 

@@ -29,7 +29,7 @@ func (m *shrinkingMember) RemoveNext(_ context.Context, leaves func(membership.M
 		}
 		if m.refusals > 0 {
 			m.refusals--
-			return membership.ErrUnhealthy
+			return membership.ErrTooFewWork
 		}
 		m.removed = append(m.removed, url)
 		return nil

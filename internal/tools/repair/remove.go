@@ -31,8 +31,9 @@ const silenceTimeout = time.Second
 // names is a name, an ID or an address. It returns the names of the removed members, also together
 // with an error.
 //
-// It removes no voter unless all other voters answer. The cluster itself refuses a removal that
-// would cost it the majority. Each request has the given timeout.
+// It removes no voter unless all other voters answer, and no sound one while a corrupt one stays.
+// The cluster itself refuses a removal that would cost it the majority. Each request has the given
+// timeout.
 //
 // With ifNeeded, a peer URL may stand for both a lost member and its successor; see chooseMembers.
 // Remove then also removes a named member that joins meanwhile, because the Helm chart deletes its
@@ -79,10 +80,10 @@ func Remove(
 type removalPlan struct {
 	leaving []removal           // in the order of removal
 	staying []membership.Member // the voters that stay and answer
-	urls    []string            // the client URLs of these voters
 }
 
-// planRemoval returns the plan for the members in list, or the reason to remove none of them.
+// planRemoval returns the plan for the members in list, or the reason to remove none of them. It
+// directs client to the voters that stay.
 func planRemoval(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration, list *clientv3.MemberListResponse,
 	names []string, ifNeeded bool,
@@ -100,23 +101,39 @@ func planRemoval(
 	if err != nil {
 		return removalPlan{}, err
 	}
+	if len(leaving) == 0 {
+		return removalPlan{}, nil
+	}
+
+	// The requests go to the voters that stay. The present endpoints may all belong to members that
+	// leave, and a removed member stops.
+	client.SetEndpoints(preferTLS(urls)...)
+
+	var alarms *clientv3.AlarmResponse
+	if err := retryRemoval(ctx, func() (err error) {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		alarms, err = client.AlarmList(ctx)
+		return err
+	}); err != nil {
+		return removalPlan{}, fmt.Errorf("the alarms cannot be listed: %w", err)
+	}
+	if err := checkCorruption(members, leaving, alarms.Alarms); err != nil {
+		return removalPlan{}, err
+	}
 
 	leaving = putSilentVotersFirst(leaving, members, func(m membership.Member) bool {
 		_, err := findAnsweringURL(ctx, client, silenceTimeout, list.Header.GetClusterId(), m)
 		return err == nil
 	})
-	return removalPlan{leaving: leaving, staying: staying, urls: urls}, nil
+	return removalPlan{leaving: leaving, staying: staying}, nil
 }
 
-// execute removes the leaving members. It returns the names of those that are removed, also together
-// with an error.
+// execute removes the leaving members. It returns the names of those that are removed, also
+// together with an error.
 func (p removalPlan) execute(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration,
 ) (removed []string, err error) {
-	// The requests go to the voters that stay. The present endpoints may all belong to members that
-	// leave, and a removed member stops.
-	client.SetEndpoints(preferTLS(p.urls)...)
-
 	for _, r := range p.leaving {
 		remove := func() error {
 			ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -137,15 +154,12 @@ func (p removalPlan) execute(
 func findStayingVoters(
 	members []membership.Member, leaving []removal, ask func(membership.Member) (string, error),
 ) (staying []membership.Member, urls []string, err error) {
-	leaves := func(m membership.Member) bool {
-		return slices.ContainsFunc(leaving, func(r removal) bool { return r.id == m.ID })
-	}
-	isLeavingVoter := func(m membership.Member) bool { return !m.IsLearner && leaves(m) }
+	isLeavingVoter := func(m membership.Member) bool { return !m.IsLearner && isLeaving(leaving, m.ID) }
 	onlyLearnersLeave := len(leaving) > 0 && !slices.ContainsFunc(members, isLeavingVoter)
 
 	refusal := errors.New("a cluster needs at least one voter, so leave out one of the members")
 	for _, m := range members {
-		if m.IsLearner || leaves(m) {
+		if m.IsLearner || isLeaving(leaving, m.ID) {
 			continue
 		}
 		switch url, err := ask(m); {
@@ -164,6 +178,29 @@ func findStayingVoters(
 		return nil, nil, refusal
 	}
 	return staying, urls, nil
+}
+
+// checkCorruption returns an error if a sound voter would leave while a corrupt one stays. The
+// corrupt data could then become that of the majority, or the only copy.
+func checkCorruption(members []membership.Member, leaving []removal, alarms []*pb.AlarmMember) error {
+	var staysCorrupt string
+	soundVoterLeaves := false
+	for _, m := range members {
+		isCorrupt := slices.ContainsFunc(alarms, func(a *pb.AlarmMember) bool {
+			return a.Alarm == pb.AlarmType_CORRUPT && a.MemberID == m.ID
+		})
+		switch leaves := isLeaving(leaving, m.ID); {
+		case m.IsLearner:
+		case isCorrupt && !leaves:
+			staysCorrupt = m.Label()
+		case !isCorrupt && leaves:
+			soundVoterLeaves = true
+		}
+	}
+	if soundVoterLeaves && staysCorrupt != "" {
+		return fmt.Errorf("member %s has a CORRUPT alarm; replace it first, as `dolmen status` says", staysCorrupt)
+	}
+	return nil
 }
 
 // putSilentVotersFirst returns leaving with the voters that do not answer at the front. While they
@@ -258,6 +295,10 @@ type removal struct {
 	name string
 }
 
+func isLeaving(leaving []removal, id uint64) bool {
+	return slices.ContainsFunc(leaving, func(r removal) bool { return r.id == id })
+}
+
 // chooseMembers returns the members that names stand for, each once and in the order of names. It
 // ignores a name that fits no member, and returns an error for a name that fits several.
 //
@@ -279,7 +320,7 @@ func chooseMembers(members []membership.Member, names []string, ifNeeded bool) (
 			found[0], found[lost] = found[lost], found[0]
 		}
 		for _, m := range found {
-			if !slices.ContainsFunc(chosen, func(r removal) bool { return r.id == m.ID }) {
+			if !isLeaving(chosen, m.ID) {
 				chosen = append(chosen, removal{id: m.ID, name: cmp.Or(m.Name, text)})
 			}
 		}

@@ -92,6 +92,19 @@ func TestRemoveBesideLostVoter(t *testing.T) {
 	require.ErrorContains(t, err, "member lost does not answer")
 }
 
+// TestRemoveBesideCorruptVoter: the sound copies of the data stay as long as a corrupt one does.
+func TestRemoveBesideCorruptVoter(t *testing.T) {
+	t.Parallel()
+	members := []membership.Member{{ID: 1, Name: "a"}, {ID: 2}, {ID: 3}, {ID: 4}, {ID: 5, IsLearner: true}}
+	alarms := []*pb.AlarmMember{
+		{MemberID: 1, Alarm: pb.AlarmType_CORRUPT}, {MemberID: 2, Alarm: pb.AlarmType_CORRUPT},
+		{MemberID: 3, Alarm: pb.AlarmType_NOSPACE},
+	}
+	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}, {id: 3}}, alarms), "member a has a CORRUPT")
+	require.NoError(t, checkCorruption(members, []removal{{id: 2}, {id: 5}}, alarms))
+	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}, {id: 4}}, alarms))
+}
+
 // lateJoiner is a cluster to which a learner is added just after the first removal.
 type lateJoiner struct {
 	clientv3.Cluster

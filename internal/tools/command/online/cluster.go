@@ -124,7 +124,8 @@ func removeCommand(p *command.Process) *cobra.Command {
 		Use:   "remove MEMBER...",
 		Short: "Remove members, provided that all others respond",
 		Long: `Removes members, one after the other. If one of the other members does not answer, nothing is removed,
-because the cluster would then survive fewer losses or none. To remove only learners, a majority is enough.
+because the cluster would then survive fewer losses or none. To remove only learners, a majority is enough. A sound
+voter is not removed while a voter with a CORRUPT alarm stays.
 
 MEMBER is the name, the ID or an address of a member. You can repeat the command: it ignores members that do not exist.
 If a MEMBER matches several members, nothing is removed, and the command lists their IDs.
