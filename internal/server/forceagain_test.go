@@ -14,10 +14,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/start"
 )
 
-// runAdvice runs the command that a text has between backticks.
+// runAdvice runs the first command that a text has between backticks.
+//
+// The test must not be parallel. A child holds all listeners of this process until it runs its own
+// program, so a member that another test restarts would find its port in use.
 func runAdvice(t *testing.T, text string) {
 	t.Helper()
-	parts := strings.Split(text, "`")
+	t.Chdir(t.TempDir()) // panics in a parallel test
+
+	parts := strings.SplitN(text, "`", 3)
 	require.Len(t, parts, 3, text)
 	out, err := exec.CommandContext(t.Context(), "sh", "-c", parts[1]).CombinedOutput()
 	require.NoError(t, err, "%s", out)
@@ -25,7 +30,6 @@ func runAdvice(t *testing.T, text string) {
 
 // TestRefusedForceUnderSupervisor: all starts after the refusal have the same flags.
 func TestRefusedForceUnderSupervisor(t *testing.T) {
-	t.Parallel()
 	f := newFleetWith(t, config.EngineMemory, 3, func(cfg *config.Config) { cfg.DataDir += "/it's here" })
 	f.put(0, "k", "v")
 	f.stopClean(0)

@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 	"net/url"
-	"os/exec"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -227,15 +225,6 @@ func TestIgnoreCluster(t *testing.T) {
 	require.NotEqual(t, old.id.Cluster, f.members[1].id.Cluster)
 }
 
-// runPrinted runs the first command between backticks in a text.
-func runPrinted(t *testing.T, text string) {
-	t.Helper()
-	command := regexp.MustCompile("`(.*?)`").FindStringSubmatch(text)
-	require.NotNil(t, command, text)
-	out, err := exec.CommandContext(t.Context(), "sh", "-c", command[1]).CombinedOutput()
-	require.NoError(t, err, "%s", out)
-}
-
 // runAlone starts and stops member i as a cluster of its own, with the default peer URL.
 func (f *fleet) runAlone(i int) {
 	cfg := *f.cfgs[i]
@@ -259,7 +248,6 @@ func (f *fleet) requireRefusal(i int, text string) string {
 // TestRanAloneBefore: machines that once ran without settings do not serve three clusters when they
 // get the flags for one. They found it after the command that they print.
 func TestRanAloneBefore(t *testing.T) {
-	t.Parallel() // it waits most of the time
 	for _, flag := range []string{"--expect=3", "--initial-cluster"} {
 		t.Run(flag, func(t *testing.T) {
 			f := newFounders(t, 3)
@@ -274,7 +262,7 @@ func TestRanAloneBefore(t *testing.T) {
 			for i := range 3 {
 				f.cfgs[i].DataDir += "/it's here"
 				f.runAlone(i)
-				runPrinted(t, f.requireRefusal(i, flag))
+				runAdvice(t, f.requireRefusal(i, flag))
 			}
 			f.openTogether(nil)
 			f.awaitVoters(0, 3)

@@ -60,15 +60,16 @@ func (p *portPool) take() (string, error) {
 			}
 		}
 
-		l, err := listen(p.unused[0])
+		port := p.unused[0]
 		p.unused = p.unused[1:]
+		err := checkPort(port)
 		if errors.Is(err, syscall.EADDRINUSE) {
 			continue
 		}
 		if err != nil {
 			return "", err
 		}
-		return l.Addr().String(), l.Close()
+		return loopbackAddress(port), nil
 	}
 }
 
@@ -97,6 +98,25 @@ func (p *portPool) claimBlockLocked() error {
 	return errors.New("other tests own all blocks of ports")
 }
 
-func listen(port int) (net.Listener, error) {
-	return net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
+// checkPort returns the error that a listener would get for a port.
+//
+// No child process may start meanwhile, because its copy of the socket would keep the port in use.
+// checkPort avoids package net, which takes ForkLock itself on some systems.
+func checkPort(port int) error {
+	syscall.ForkLock.RLock()
+	defer syscall.ForkLock.RUnlock()
+
+	fd, err := syscall.Socket(syscall.AF_INET, syscall.SOCK_STREAM, 0)
+	if err != nil {
+		return err
+	}
+	return errors.Join(
+		syscall.SetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1),
+		syscall.Bind(fd, &syscall.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}, Port: port}),
+		syscall.Close(fd),
+	)
 }
+
+func listen(port int) (net.Listener, error) { return net.Listen("tcp", loopbackAddress(port)) }
+
+func loopbackAddress(port int) string { return fmt.Sprintf("127.0.0.1:%d", port) }

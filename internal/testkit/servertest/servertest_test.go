@@ -4,6 +4,9 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
+	"net"
+	"os/exec"
+	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -61,4 +64,21 @@ func TestAddressInUse(t *testing.T) {
 	address, err := pool.take()
 	require.NoError(t, err)
 	require.NotEqual(t, fmt.Sprintf("127.0.0.1:%d", next), address)
+}
+
+// TestAddressWhileChildrenStart: the check of a port leaves no listener behind in a child process.
+func TestAddressWhileChildrenStart(t *testing.T) {
+	var running sync.WaitGroup
+	t.Cleanup(running.Wait)
+	running.Go(func() {
+		for t.Context().Err() == nil {
+			_ = exec.CommandContext(t.Context(), "true").Run() // the end of the test may kill it
+		}
+	})
+
+	for range 50 * blockSize {
+		l, err := net.Listen("tcp", Address(t))
+		require.NoError(t, err)
+		require.NoError(t, l.Close())
+	}
 }
