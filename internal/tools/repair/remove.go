@@ -76,6 +76,28 @@ func Remove(
 	}
 }
 
+// HasAlarm reports whether the cluster is known to have an alarm. An alarm outlasts the removal of
+// its member.
+func HasAlarm(ctx context.Context, client *clientv3.Client, timeout time.Duration) bool {
+	alarms, err := listAlarms(ctx, client, timeout)
+	return err == nil && len(alarms) > 0
+}
+
+// listAlarms returns the raised alarms. It retries, because the leader may just have been removed.
+func listAlarms(ctx context.Context, client *clientv3.Client, timeout time.Duration) ([]*pb.AlarmMember, error) {
+	var list *clientv3.AlarmResponse
+	err := retryRemoval(ctx, func() (err error) {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		list, err = client.AlarmList(ctx)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return list.Alarms, nil
+}
+
 // removalPlan is one pass of Remove.
 type removalPlan struct {
 	leaving []removal           // in the order of removal
@@ -109,16 +131,11 @@ func planRemoval(
 	// leave, and a removed member stops.
 	client.SetEndpoints(preferTLS(urls)...)
 
-	var alarms *clientv3.AlarmResponse
-	if err := retryRemoval(ctx, func() (err error) {
-		ctx, cancel := context.WithTimeout(ctx, timeout)
-		defer cancel()
-		alarms, err = client.AlarmList(ctx)
-		return err
-	}); err != nil {
+	alarms, err := listAlarms(ctx, client, timeout)
+	if err != nil {
 		return removalPlan{}, fmt.Errorf("the alarms cannot be listed: %w", err)
 	}
-	if err := checkCorruption(members, leaving, alarms.Alarms); err != nil {
+	if err := checkCorruption(members, leaving, alarms); err != nil {
 		return removalPlan{}, err
 	}
 
@@ -181,16 +198,24 @@ func findStayingVoters(
 }
 
 // checkCorruption returns an error if a sound voter would leave while a corrupt one stays. The
-// corrupt data could then become that of the majority, or the only copy.
+// corrupt data could then become that of the majority, or the only copy. If the alarm names no
+// member, any voter may be the sound one.
 func checkCorruption(members []membership.Member, leaving []removal, alarms []*pb.AlarmMember) error {
+	hasAlarm := func(id uint64) bool {
+		return slices.ContainsFunc(alarms, func(a *pb.AlarmMember) bool {
+			return a.Alarm == pb.AlarmType_CORRUPT && a.MemberID == id
+		})
+	}
+
 	var staysCorrupt string
 	soundVoterLeaves := false
 	for _, m := range members {
-		isCorrupt := slices.ContainsFunc(alarms, func(a *pb.AlarmMember) bool {
-			return a.Alarm == pb.AlarmType_CORRUPT && a.MemberID == m.ID
-		})
+		isCorrupt := hasAlarm(m.ID)
 		switch leaves := isLeaving(leaving, m.ID); {
 		case m.IsLearner:
+		case leaves && hasAlarm(0):
+			return fmt.Errorf("no majority has equal data (CORRUPT), so member %s may have the only sound copy; "+
+				"run `dolmen status`", m.Label())
 		case isCorrupt && !leaves:
 			staysCorrupt = m.Label()
 		case !isCorrupt && leaves:
@@ -198,7 +223,7 @@ func checkCorruption(members []membership.Member, leaving []removal, alarms []*p
 		}
 	}
 	if soundVoterLeaves && staysCorrupt != "" {
-		return fmt.Errorf("member %s has a CORRUPT alarm; replace it first, as `dolmen status` says", staysCorrupt)
+		return fmt.Errorf("member %s has a CORRUPT alarm; `dolmen status` says what to do first", staysCorrupt)
 	}
 	return nil
 }

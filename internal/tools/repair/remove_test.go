@@ -103,6 +103,10 @@ func TestRemoveBesideCorruptVoter(t *testing.T) {
 	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}, {id: 3}}, alarms), "member a has a CORRUPT")
 	require.NoError(t, checkCorruption(members, []removal{{id: 2}, {id: 5}}, alarms))
 	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}, {id: 4}}, alarms))
+
+	ofNoMember := []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}
+	require.ErrorContains(t, checkCorruption(members, []removal{{id: 1}}, ofNoMember), "a may have the only sound copy")
+	require.NoError(t, checkCorruption(members, []removal{{id: 5}}, ofNoMember))
 }
 
 // lateJoiner is a cluster to which a learner is added just after the first removal.

@@ -125,7 +125,7 @@ func removeCommand(p *command.Process) *cobra.Command {
 		Short: "Remove members, provided that all others respond",
 		Long: `Removes members, one after the other. If one of the other members does not answer, nothing is removed,
 because the cluster would then survive fewer losses or none. To remove only learners, a majority is enough. A sound
-voter is not removed while a voter with a CORRUPT alarm stays.
+voter is not removed while a voter with a CORRUPT alarm stays, and no voter if that alarm names member 0.
 
 MEMBER is the name, the ID or an address of a member. You can repeat the command: it ignores members that do not exist.
 If a MEMBER matches several members, nothing is removed, and the command lists their IDs.
@@ -165,6 +165,9 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 			const interrupted = "Interrupted. A member may have been removed. Run the same command again to continue."
 			err = p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) (err error) {
 				removed, err = repair.Remove(ctx, client, a.Timeout, names, ifNeeded)
+				if err == nil && len(removed) > 0 && repair.HasAlarm(ctx, client, a.Timeout) {
+					fmt.Fprintln(p.Stderr, "An alarm still refuses writes. `dolmen status` says how to end it.")
+				}
 				return a.ExplainFailure(ctx, err)
 			})
 
