@@ -71,6 +71,8 @@ type Answer struct {
 	ReadError string `json:"-"`
 	// IsEndpoint says that the operator has named the address.
 	IsEndpoint bool `json:"-"`
+	// wasRemoved is true if another answer shows that the member's cluster has removed it.
+	wasRemoved bool
 
 	// List has the members of the cluster, as this member knows them. It is nil if they are
 	// unknown.
@@ -604,7 +606,7 @@ func (c *Cluster) lacksWriters() bool {
 func (c *Cluster) Contact() *Member { return ChooseContact(c.own()) }
 
 // ChooseContact returns the member that is best for requests, nil if none answers. It prefers
-// members that serve, then those with TLS, and then the leader.
+// members that serve, then those with TLS, then those with sound data, and then the leader.
 func ChooseContact(members []*Member) *Member {
 	answering := slices.DeleteFunc(slices.Clone(members), func(m *Member) bool { return m.Metrics == nil })
 	if len(answering) == 0 {
@@ -612,14 +614,18 @@ func ChooseContact(members []*Member) *Member {
 	}
 	return slices.MaxFunc(answering, func(a, b *Member) int {
 		return cmp.Or(compareBool(a.Serves, b.Serves), cmp.Compare(encryptionOf(a.Address), encryptionOf(b.Address)),
-			compareBool(a.Role == "leader", b.Role == "leader"))
+			compareBool(!a.corrupt, !b.corrupt), compareBool(a.Role == "leader", b.Role == "leader"))
 	})
 }
 
-// mostCurrent returns the answering member that has applied most, nil if none answers.
+// mostCurrent returns the answering member that has applied most, nil if none answers. It prefers
+// any sound member to a corrupt one.
 func (c *Cluster) mostCurrent() (best *Member) {
 	for _, m := range c.own() {
-		if m.Metrics != nil && (best == nil || m.Lag < best.Lag) {
+		if m.Metrics == nil {
+			continue
+		}
+		if best == nil || best.corrupt && !m.corrupt || best.corrupt == m.corrupt && m.Lag < best.Lag {
 			best = m
 		}
 	}

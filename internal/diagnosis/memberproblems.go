@@ -28,6 +28,14 @@ func memberProblems() []Problem {
 			"and keep it, and start the member as a new one",
 		ofForeign: true,
 		found:     func(*Cluster, *Member) bool { return true },
+		refine: func(_ *Cluster, m *Member, p *Problem) {
+			if m.wasRemoved {
+				p.Sentence = "{member} at {url} was removed from the cluster"
+				p.Advice = "It stops by itself when it reaches another member. If the removal was not intended, " +
+					"keep its data directory"
+				p.adviceAtMember, p.Page = "", "troubleshooting.md#a-member-was-removed"
+			}
+		},
 	}, {
 		Key:       "quorum-lost",
 		Severity:  Critical,
@@ -189,6 +197,11 @@ func refineMemberDown(c *Cluster, m *Member, p *Problem) {
 		p.isFirstTry = false
 		p.IfLostAdvice = "If its data is lost, stop the member of the other cluster there, " +
 			"move that data directory away, and replace the member"
+	case m.isNamedCorrupt():
+		p.Advice, p.Command = "Do not start it with its present data, but replace it", disarmAndReplace
+		p.IfLostAdvice, p.IfLost, p.isFirstTry = "", "", false
+	case c.hasCorruptVoter():
+		p.IfLostAdvice, p.IfLost = "", ""
 	}
 }
 

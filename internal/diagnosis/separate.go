@@ -18,18 +18,26 @@ func separateClusters(answers []Answer) (own, foreign []Answer) {
 		return cmp.Or(compareBool(b.Serves, a.Serves), cmp.Compare(b.Metrics.Value(applied), a.Metrics.Value(applied)),
 			cmp.Compare(a.Address, b.Address))
 	})
+	for i := range answers {
+		answers[i].wasRemoved = slices.ContainsFunc(answers, answers[i].isDroppedBy)
+	}
 	clusters, silent := groupByCluster(answers)
 	if len(clusters) == 0 {
 		return silent, nil // there is no cluster to choose, so keep all answers
 	}
 
 	// The operator means a cluster that answers at one of the named endpoints. Among several, the
-	// cluster with the most answering members is chosen.
+	// cluster with the most answering members is chosen. Removed members answer for a moment longer,
+	// and must not be taken for the cluster that they have left.
+	hasMember := func(cluster []Answer) bool {
+		return slices.ContainsFunc(cluster, func(a Answer) bool { return !a.wasRemoved })
+	}
 	hasEndpoint := func(cluster []Answer) bool {
 		return slices.ContainsFunc(cluster, func(a Answer) bool { return a.IsEndpoint })
 	}
 	slices.SortStableFunc(clusters, func(a, b []Answer) int {
-		return cmp.Or(compareBool(hasEndpoint(b), hasEndpoint(a)), cmp.Compare(countMembers(b), countMembers(a)))
+		return cmp.Or(compareBool(hasMember(b), hasMember(a)), compareBool(hasEndpoint(b), hasEndpoint(a)),
+			cmp.Compare(countMembers(b), countMembers(a)))
 	})
 	own, foreign = clusters[0], slices.Concat(clusters[1:]...)
 
@@ -100,6 +108,12 @@ func (a *Answer) contradicts(b *Answer) bool {
 	// The list of a member that serves no linearizable reads may be outdated.
 	aLacks, bLacks := a.lacks(b.ID), b.lacks(a.ID)
 	return aLacks && (a.Serves || bLacks) || bLacks && b.Serves
+}
+
+// isDroppedBy reports whether a still lists b, while only b serves and no longer lists a.
+func (a *Answer) isDroppedBy(b Answer) bool {
+	isSameCluster := a.Cluster != "" && a.Cluster == b.Cluster
+	return isSameCluster && !a.Serves && b.Serves && b.lacks(a.ID) && !a.lacks(b.ID)
 }
 
 // isSameProcess reports whether one running member may have given both answers.

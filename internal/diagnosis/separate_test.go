@@ -74,3 +74,27 @@ func TestSeparateClusters(t *testing.T) {
 		require.Equal(t, test.foreign, strings.Join(foreign, " "), name)
 	}
 }
+
+// TestRemovedMembersStillAnswer: b and c have not stopped yet. They are not taken for the cluster,
+// although they are more, and even if the operator has named only them.
+func TestRemovedMembersStillAnswer(t *testing.T) {
+	for name, isEndpoint := range map[string]bool{"all endpoints": true, "only those of removed members": false} {
+		t.Run(name, func(t *testing.T) {
+			c := testCluster(func(a []Answer, list []*pb.Member) {
+				for i := range a {
+					a[i].Cluster, a[i].Serves = "7", i == 0
+				}
+				a[0].List, a[0].IsEndpoint = list[:1], isEndpoint
+			})
+
+			var sentences []string
+			for _, p := range (&Caller{}).Report(c).Problems {
+				sentences = append(sentences, p.Sentence)
+			}
+			require.Equal(t, []string{
+				"member b at http://b was removed from the cluster",
+				"member c at http://c was removed from the cluster",
+			}, sentences)
+		})
+	}
+}

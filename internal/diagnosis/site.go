@@ -157,7 +157,7 @@ func (p *SitePage) Summary() (lines []string) {
 		say("Other sites that may take over: cluster %s.", strings.Join(p.Siblings, ", cluster "))
 	}
 	if p.Aside != "" {
-		say("Its old data was saved as %s.", p.Aside)
+		say("This site's earlier data was saved as %s.", p.Aside)
 	}
 	return lines
 }

@@ -151,7 +151,7 @@ func TestSiteSummary(t *testing.T) {
 	require.Empty(t, reportSite(page))
 	require.Equal(t, []string{
 		"This site is the standby of cluster 9f3a: 12 revisions and 40 ms behind; last contact 200 ms ago.",
-		"Its old data was saved as /old.db on member a.",
+		"This site's earlier data was saved as /old.db on member a.",
 	}, page.Summary())
 
 	page = &SitePage{Role: site.Primary, Other: otherSite("")}

@@ -104,7 +104,7 @@ func dataProblems() []Problem {
 				p.Advice = "Old revisions are already removed. Allow writes again. If the alarm " +
 					"returns, delete keys, " +
 					"or raise --quota-backend-bytes on all members"
-				p.Command = "{ctl} alarm disarm"
+				p.Command = disarm
 			}
 			c.adviseOnGrowth(m, p)
 		},
@@ -113,8 +113,9 @@ func dataProblems() []Problem {
 		Sentence: "the data of {member} differs from that of the others (CORRUPT), so changes " +
 			"of keys and leases are refused",
 		Advice:  "Stop it and move its directory away. Then allow writes again, and replace the member",
-		Command: "{ctl} alarm disarm && " + replaceIt,
-		found:   func(_ *Cluster, m *Member) bool { return slices.Contains(m.Alarms, "CORRUPT") },
+		Command: disarmAndReplace,
+		found:   func(_ *Cluster, m *Member) bool { return m.isNamedCorrupt() },
+		refine:  refineCorrupt,
 	}, {
 		Key: "revisions-differ", Severity: Critical, Page: "troubleshooting.md#revisions-differ", OfCluster: true,
 		Sentence: "members have different revisions after the same entry of the raft log, so their data differs",
@@ -132,14 +133,8 @@ func dataProblems() []Problem {
 		Sentence:  "an alarm is raised, so writes are refused",
 		Advice:    "See which alarm it is. Member 0 means that no majority has equal data",
 		Command:   "{ctl} alarm list",
-		found: func(c *Cluster, _ *Member) bool {
-			return slices.ContainsFunc(c.alarms, func(a alarmOf) bool {
-				// The two problems above report NOSPACE, and CORRUPT for a single member. This
-				// problem is for all other alarms, such as CORRUPT for member 0.
-				isOneMemberCorrupt := a.kind == "CORRUPT" && a.member != "0"
-				return a.kind != "NOSPACE" && !isOneMemberCorrupt
-			})
-		},
+		found:     hasOtherAlarm,
+		refine:    refineOtherAlarm,
 	}, {
 		Key: "quota", Severity: Warning, Alert: "DolmenQuotaSoonFull", Page: "storage.md#space", OfCluster: true,
 		Sentence: "more than 85% of the quota is used",

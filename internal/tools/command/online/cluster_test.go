@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
@@ -42,6 +43,20 @@ func TestRemoveAsksOwnCluster(t *testing.T) {
 
 	_, errs := run(t, m.Endpoints()[0], command.StatusFailed, "cluster", "remove", "127.0.0.2")
 	require.Contains(t, errs, "a member of another cluster answers")
+}
+
+func TestRemoveMentionsRemainingAlarm(t *testing.T) {
+	m, client := startMember(t, "--strict-reconfig-check=false")
+	added, err := client.MemberAddAsLearner(t.Context(), []string{"http://127.0.0.2:0"})
+	require.NoError(t, err)
+	_, err = pb.NewMaintenanceClient(client.ActiveConnection()).Alarm(t.Context(),
+		&pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: added.Member.ID, Alarm: pb.AlarmType_CORRUPT})
+	require.NoError(t, err)
+
+	_, errs := run(t, m.Endpoints()[0], command.StatusOK, "cluster", "remove", "127.0.0.2")
+	require.Contains(t, errs, "An alarm still refuses writes")
+	out, _ := run(t, m.Endpoints()[0], command.StatusFailed, "status")
+	require.Contains(t, out, " alarm disarm\n")
 }
 
 func TestRemoveIfNeeded(t *testing.T) {

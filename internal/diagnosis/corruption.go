@@ -1,0 +1,79 @@
+package diagnosis
+
+import (
+	"slices"
+	"strings"
+)
+
+const (
+	disarm           = "{ctl} alarm disarm"
+	disarmAndReplace = disarm + " && " + replaceIt
+)
+
+// isNamedCorrupt reports whether a CORRUPT alarm names the member.
+func (m *Member) isNamedCorrupt() bool { return slices.Contains(m.Alarms, "CORRUPT") }
+
+// hasCorruptVoter reports whether a running voter may have wrong data. No other member can be
+// replaced then.
+func (c *Cluster) hasCorruptVoter() bool {
+	return slices.ContainsFunc(c.Voters(), func(m *Member) bool { return m.corrupt && m.runs() })
+}
+
+// hasOtherAlarm reports whether an alarm is raised that is neither NOSPACE, nor CORRUPT for one of
+// the members. Those two are problems of their own.
+func hasOtherAlarm(c *Cluster, _ *Member) bool {
+	return slices.ContainsFunc(c.alarms, func(a alarmOf) bool {
+		return a.kind != "NOSPACE" && (a.kind != "CORRUPT" || !c.hasMember(a.member))
+	})
+}
+
+// hasMember reports whether a member of the cluster has an ID.
+func (c *Cluster) hasMember(id string) bool {
+	return slices.ContainsFunc(c.own(), func(m *Member) bool { return m.ID == id })
+}
+
+// refineOtherAlarm advises to disarm the CORRUPT alarms of removed members, which stay as in etcd.
+// The command ends all alarms, so there must be no other.
+func refineOtherAlarm(c *Cluster, _ *Member, p *Problem) {
+	isNeeded := func(a alarmOf) bool { return a.kind != "CORRUPT" || a.member == "0" || c.hasMember(a.member) }
+	if c.isListed() && !slices.ContainsFunc(c.alarms, isNeeded) {
+		p.Advice = "The member whose data differed (CORRUPT) has left the cluster. Allow writes again"
+		p.Command = disarm
+	}
+}
+
+// refineCorrupt adapts the advice for a corrupt voter without which the cluster has no quorum.
+// Such a voter must run until it is removed, or until the missing ones are back.
+func refineCorrupt(c *Cluster, m *Member, p *Problem) {
+	voters, missing := c.Voters(), c.Missing()
+	var leaving []string
+	othersRunning := 0
+	for _, v := range voters {
+		isMissing := slices.Contains(missing, v)
+		if isMissing || v.corrupt {
+			leaving = append(leaving, v.ID)
+		}
+		if !isMissing && v != m {
+			othersRunning++
+		}
+	}
+	if !slices.Contains(voters, m) || othersRunning > len(voters)/2 {
+		return
+	}
+
+	const isNeeded = "The cluster needs its vote, so keep the member and its directory for now. "
+	remove := "dolmen cluster remove " + strings.Join(leaving, " ") + " {access} && " + disarm
+	canRemove := c.HasQuorum() && len(leaving) < len(voters)
+	switch {
+	case len(missing) > 0:
+		p.Advice, p.Command = isNeeded+"First start {missing}", ""
+		if canRemove {
+			p.IfLostAdvice = "Only if that is impossible, keep only the sound members that run, and then add new ones"
+			p.IfLost = remove
+		}
+	case canRemove:
+		p.Advice, p.Command = isNeeded+"Remove it while it runs, and then add a new member", remove
+	default:
+		p.Advice, p.Command = "No voter is known to have sound data. Keep the directory, and restore a backup", ""
+	}
+}

@@ -1,0 +1,80 @@
+package diagnosis
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+// TestAdviceOnCorruption: a is the leader. No advice may cost the quorum or revive corrupt data.
+func TestAdviceOnCorruption(t *testing.T) {
+	const (
+		atB     = " --endpoints=http://b"
+		disarm  = "dolmen ctl" + atB + " alarm disarm"
+		replace = disarm + " && dolmen cluster replace a" + atB
+		status  = "dolmen status"
+	)
+	for name, test := range map[string]struct {
+		alarm string // the ID that the alarm names
+		down  []int
+
+		problem, advice, command, ifLost string
+	}{
+		"the leader":       {alarm: "1", problem: "corrupt", advice: "Stop it", command: replace},
+		"a stopped member": {alarm: "1", down: []int{0}, problem: "member-down", advice: "not start", command: replace},
+		"a removed member": {alarm: "9", problem: AnyAlarm, advice: "has left the cluster", command: "alarm disarm"},
+		"no member":        {alarm: "0", problem: AnyAlarm, advice: "no majority", command: "alarm list"},
+		"a needed voter": {
+			alarm: "1", down: []int{2}, problem: "corrupt", advice: "First start member c", command: status,
+			ifLost: "dolmen cluster remove 1 3" + atB + " && " + disarm,
+		},
+		"a needed voter that was stopped": {
+			alarm: "1", down: []int{0, 2}, problem: "corrupt", advice: "First start members a, c", command: status,
+		},
+		"another member cannot be replaced": {
+			alarm: "1", down: []int{2}, problem: "member-down", advice: "Start it", command: "systemctl start",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := testCluster(func(a []Answer, _ []*pb.Member) {
+				alarm := series("x", 1, "server_id", test.alarm, "alarm_type", "CORRUPT")["x"]
+				a[0].Metrics["etcd_server_is_leader"] = series("x", 1)["x"]
+				a[1].Metrics["etcd_debugging_server_alarms"] = alarm
+				a[1].Serves = len(test.down) < 2
+				for _, i := range test.down {
+					a[i] = Answer{Address: a[i].Address, Error: "refused"}
+				}
+			})
+
+			all := (&Caller{StatusCommand: status}).Report(c).Problems
+			at := slices.IndexFunc(all, func(p Reported) bool { return p.Problem == test.problem })
+			require.NotEqual(t, -1, at, all)
+			require.Contains(t, all[at].Advice, test.advice)
+			require.Contains(t, all[at].Command, test.command)
+			require.Equal(t, test.ifLost, all[at].IfLost)
+		})
+	}
+}
+
+// TestCorruptMemberOfTwo: the member must still run for its own removal.
+func TestCorruptMemberOfTwo(t *testing.T) {
+	c := testCluster(func(a []Answer, list []*pb.Member) {
+		list[2].IsLearner = true
+		a[0].Metrics["etcd_debugging_server_alarms"] = series("x", 1, "server_id", "1", "alarm_type", "CORRUPT")["x"]
+	})
+	p := (&Caller{}).Report(c).Problems[0]
+	require.Contains(t, p.Advice, "while it runs")
+	require.Contains(t, p.Command, "dolmen cluster remove 1 --endpoints=http://b &&")
+}
+
+// TestCorruptMemberIsNotForced: a new cluster gets the data of a sound member, even if that lags.
+func TestCorruptMemberIsNotForced(t *testing.T) {
+	c := testCluster(func(a []Answer, _ []*pb.Member) {
+		a[0].Metrics["etcd_debugging_server_alarms"] = series("x", 1, "server_id", "1", "alarm_type", "CORRUPT")["x"]
+		a[1].Metrics["etcd_server_proposals_applied_total"] = series("x", 8)["x"]
+		a[2].Metrics["etcd_server_proposals_applied_total"] = series("x", 9)["x"]
+	})
+	require.Equal(t, "c", c.mostCurrent().Name)
+}
