@@ -614,7 +614,7 @@ func ChooseContact(members []*Member) *Member {
 	}
 	return slices.MaxFunc(answering, func(a, b *Member) int {
 		return cmp.Or(compareBool(a.Serves, b.Serves), cmp.Compare(encryptionOf(a.Address), encryptionOf(b.Address)),
-			compareBool(!a.corrupt, !b.corrupt), compareBool(a.Role == "leader", b.Role == "leader"))
+			compareSoundness(a, b), compareBool(a.Role == "leader", b.Role == "leader"))
 	})
 }
 
@@ -622,10 +622,9 @@ func ChooseContact(members []*Member) *Member {
 // any sound member to a corrupt one.
 func (c *Cluster) mostCurrent() (best *Member) {
 	for _, m := range c.own() {
-		if m.Metrics == nil {
-			continue
-		}
-		if best == nil || best.corrupt && !m.corrupt || best.corrupt == m.corrupt && m.Lag < best.Lag {
+		switch {
+		case m.Metrics == nil:
+		case best == nil, compareSoundness(m, best) > 0, compareSoundness(m, best) == 0 && m.Lag < best.Lag:
 			best = m
 		}
 	}

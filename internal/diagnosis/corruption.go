@@ -8,10 +8,17 @@ import (
 const (
 	disarm           = "{ctl} alarm disarm"
 	disarmAndReplace = disarm + " && " + replaceIt
+	compareHashes    = "{ctl} endpoint hashkv --cluster"
+
+	keepSoundData = "restore a backup. Or, if you know which member is right, stop all, start that one once with " +
+		"--force-new-cluster, and disarm the alarm. Both can lose the last writes"
 )
 
 // isNamedCorrupt reports whether a CORRUPT alarm names the member.
 func (m *Member) isNamedCorrupt() bool { return slices.Contains(m.Alarms, "CORRUPT") }
+
+// compareSoundness orders a member that a CORRUPT alarm names before one that none names.
+func compareSoundness(a, b *Member) int { return compareBool(!a.isNamedCorrupt(), !b.isNamedCorrupt()) }
 
 // hasCorruptVoter reports whether a running voter may have wrong data. No other member can be
 // replaced then.
@@ -32,11 +39,17 @@ func (c *Cluster) hasMember(id string) bool {
 	return slices.ContainsFunc(c.own(), func(m *Member) bool { return m.ID == id })
 }
 
-// refineOtherAlarm advises to disarm the CORRUPT alarms of removed members, which stay as in etcd.
-// The command ends all alarms, so there must be no other.
+// refineOtherAlarm has the advice for a CORRUPT alarm that names member 0 or a removed member. As
+// in etcd, a removal ends no alarm.
 func refineOtherAlarm(c *Cluster, _ *Member, p *Problem) {
-	isNeeded := func(a alarmOf) bool { return a.kind != "CORRUPT" || a.member == "0" || c.hasMember(a.member) }
-	if c.isListed() && !slices.ContainsFunc(c.alarms, isNeeded) {
+	isNeeded := func(a alarmOf) bool { return a.kind != "CORRUPT" || c.hasMember(a.member) }
+	switch {
+	case slices.Contains(c.alarms, alarmOf{"0", "CORRUPT"}):
+		p.Advice = "A check found no majority with equal data (CORRUPT for member 0). Start any member that is " +
+			"down, and compare the hashes. If most are equal, stop any that differ, disarm the alarm, and replace " +
+			"them. Otherwise, " + keepSoundData
+		p.Command = compareHashes
+	case c.isListed() && !slices.ContainsFunc(c.alarms, isNeeded): // the command ends all alarms
 		p.Advice = "The member whose data differed (CORRUPT) has left the cluster. Allow writes again"
 		p.Command = disarm
 	}
@@ -74,6 +87,6 @@ func refineCorrupt(c *Cluster, m *Member, p *Problem) {
 	case canRemove:
 		p.Advice, p.Command = isNeeded+"Remove it while it runs, and then add a new member", remove
 	default:
-		p.Advice, p.Command = "No voter is known to have sound data. Keep the directory, and restore a backup", ""
+		p.Advice, p.Command = "No voter is known to have sound data, so "+keepSoundData, compareHashes
 	}
 }

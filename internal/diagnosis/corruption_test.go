@@ -25,13 +25,16 @@ func TestAdviceOnCorruption(t *testing.T) {
 		"the leader":       {alarm: "1", problem: "corrupt", advice: "Stop it", command: replace},
 		"a stopped member": {alarm: "1", down: []int{0}, problem: "member-down", advice: "not start", command: replace},
 		"a removed member": {alarm: "9", problem: AnyAlarm, advice: "has left the cluster", command: "alarm disarm"},
-		"no member":        {alarm: "0", problem: AnyAlarm, advice: "no majority", command: "alarm list"},
+		"no member":        {alarm: "0", problem: AnyAlarm, advice: "no majority", command: "hashkv"},
 		"a needed voter": {
 			alarm: "1", down: []int{2}, problem: "corrupt", advice: "First start member c", command: status,
 			ifLost: "dolmen cluster remove 1 3" + atB + " && " + disarm,
 		},
 		"a needed voter that was stopped": {
 			alarm: "1", down: []int{0, 2}, problem: "corrupt", advice: "First start members a, c", command: status,
+		},
+		"the only survivor": {
+			alarm: "2", down: []int{0, 2}, problem: "quorum-lost", advice: "restore a backup", command: status,
 		},
 		"another member cannot be replaced": {
 			alarm: "1", down: []int{2}, problem: "member-down", advice: "Start it", command: "systemctl start",
@@ -69,12 +72,16 @@ func TestCorruptMemberOfTwo(t *testing.T) {
 	require.Contains(t, p.Command, "dolmen cluster remove 1 --endpoints=http://b &&")
 }
 
-// TestCorruptMemberIsNotForced: a new cluster gets the data of a sound member, even if that lags.
-func TestCorruptMemberIsNotForced(t *testing.T) {
+// TestCorruptMemberIsAvoided: it gets no commands and founds no new cluster, even if the others
+// lag, and a later check has found no majority.
+func TestCorruptMemberIsAvoided(t *testing.T) {
 	c := testCluster(func(a []Answer, _ []*pb.Member) {
-		a[0].Metrics["etcd_debugging_server_alarms"] = series("x", 1, "server_id", "1", "alarm_type", "CORRUPT")["x"]
+		alarms := series("x", 1, "server_id", "1", "alarm_type", "CORRUPT")["x"]
+		alarms.Metric = append(alarms.Metric, series("x", 1, "server_id", "0", "alarm_type", "CORRUPT")["x"].Metric...)
+		a[0].Metrics["etcd_debugging_server_alarms"] = alarms
 		a[1].Metrics["etcd_server_proposals_applied_total"] = series("x", 8)["x"]
 		a[2].Metrics["etcd_server_proposals_applied_total"] = series("x", 9)["x"]
 	})
 	require.Equal(t, "c", c.mostCurrent().Name)
+	require.Equal(t, "b", c.Contact().Name)
 }

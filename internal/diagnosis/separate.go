@@ -100,7 +100,7 @@ func countMembers(answers []Answer) int {
 // that they are: machines with the same flags, or restored from the same backup, get the same IDs.
 func (a *Answer) contradicts(b *Answer) bool {
 	switch {
-	case a.Cluster != "" && b.Cluster != "" && a.Cluster != b.Cluster:
+	case a.namesOtherCluster(b):
 		return true
 	case a.ID == b.ID:
 		return !a.isSameProcess(b)
@@ -112,8 +112,13 @@ func (a *Answer) contradicts(b *Answer) bool {
 
 // isDroppedBy reports whether a still lists b, while only b serves and no longer lists a.
 func (a *Answer) isDroppedBy(b Answer) bool {
-	isSameCluster := a.Cluster != "" && a.Cluster == b.Cluster
-	return isSameCluster && !a.Serves && b.Serves && b.lacks(a.ID) && !a.lacks(b.ID)
+	return a.ID != "" && !a.namesOtherCluster(&b) && !a.Serves && b.Serves && b.lacks(a.ID) && !a.lacks(b.ID)
+}
+
+// namesOtherCluster reports whether two answers have different cluster IDs. A member that stops
+// between two requests may have told none.
+func (a *Answer) namesOtherCluster(b *Answer) bool {
+	return a.Cluster != "" && b.Cluster != "" && a.Cluster != b.Cluster
 }
 
 // isSameProcess reports whether one running member may have given both answers.

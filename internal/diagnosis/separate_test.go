@@ -85,6 +85,7 @@ func TestRemovedMembersStillAnswer(t *testing.T) {
 					a[i].Cluster, a[i].Serves = "7", i == 0
 				}
 				a[0].List, a[0].IsEndpoint = list[:1], isEndpoint
+				a[2].Cluster = "" // it has stopped after its metrics
 			})
 
 			var sentences []string

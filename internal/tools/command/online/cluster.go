@@ -162,12 +162,11 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 			defer func() { _ = client.Close() }() // no request is in flight
 
 			var removed []string
+			var hasAlarm bool
 			const interrupted = "Interrupted. A member may have been removed. Run the same command again to continue."
 			err = p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) (err error) {
 				removed, err = repair.Remove(ctx, client, a.Timeout, names, ifNeeded)
-				if err == nil && len(removed) > 0 && repair.HasAlarm(ctx, client, a.Timeout) {
-					fmt.Fprintln(p.Stderr, "An alarm still refuses writes. `dolmen status` says how to end it.")
-				}
+				hasAlarm = err == nil && len(removed) > 0 && repair.HasAlarm(ctx, client, a.Timeout)
 				return a.ExplainFailure(ctx, err)
 			})
 
@@ -180,7 +179,11 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 				return err
 			}
 			list := append([]string{}, removed...) // in JSON, an empty list instead of null
-			return errors.Join(err, form.Print(p.Stdout, map[string][]string{"removed": list}, text))
+			err = errors.Join(err, form.Print(p.Stdout, map[string][]string{"removed": list}, text))
+			if hasAlarm {
+				fmt.Fprintln(p.Stderr, "An alarm still refuses writes. `dolmen status` says how to end it.")
+			}
+			return err
 		},
 	}
 	addAccessFlags(cmd.Flags(), accessFlags()...)
