@@ -24,7 +24,9 @@ const (
 	snapshotSection = "From a snapshot file"
 	// etcdKeys is the number of keys in etcd's snapshot. Each has a MiB, the limit of a Secret.
 	etcdKeys = 24
-	asRoot   = " --user=root:secret"
+
+	// A login hashes the password, which can take seconds while many members share few processors.
+	asRoot = " --user=root:secret --dial-timeout=30s --command-timeout=30s"
 )
 
 // filePointID matches the point ID of a snapshot file.
