@@ -42,7 +42,9 @@ func TestRefusedForceUnderSupervisor(t *testing.T) {
 	f.open(0)
 	lines := f.lines[0].FilterMessageSnippet("it was refused").All()
 	require.Len(t, lines, 1)
-	runAdvice(t, lines[0].ContextMap()["advice"].(string))
+	advice := lines[0].ContextMap()["advice"].(string)
+	require.Equal(t, 2, strings.Count(advice, "`"), "not exactly one command: %s", advice)
+	runAdvice(t, advice)
 	<-f.members[0].Done()
 	require.ErrorIs(t, f.members[0].Err(), start.ErrForceRequested)
 
