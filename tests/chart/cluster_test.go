@@ -66,6 +66,7 @@ func TestCluster(t *testing.T) {
 	run("snapshot-page", way{helm: helm4}, startFromSnapshot)
 	run("snapshot-users-tls", way{helm: helm4, tls: true}, restoreSnapshotWithUsers)
 	run("no-job-helm4-tls", way{helm: helm4, tls: true}, scaleDownWithoutJob)
+	run("slow-hook", way{helm: helm4}, scaleDownBehindSlowHook)
 	run("refusals", way{helm: helm3}, refuseUnsafeChanges)
 }
 

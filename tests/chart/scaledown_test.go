@@ -7,6 +7,8 @@ import (
 	"strings"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 // scaleDownWithoutJob deletes pods whose members are voters. That is also the state after pods have
@@ -42,6 +44,44 @@ func scaleDownWithoutJob(r *release) {
 	r.run("kubectl exec dolmen-0 -- dolmen ctl auth disable" + asRoot)
 	r.client.writing.Unlock()
 	r.change("replicas=3")
+}
+
+// slowHook stands for a hook of another chart in the release. It ends only after it is resumed.
+const slowHook = `
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: migration
+  annotations: {helm.sh/hook: pre-upgrade, helm.sh/hook-weight: "100"}
+spec:
+  suspend: true
+  template:
+    spec:
+      restartPolicy: Never
+      enableServiceLinks: false
+      securityContext: {{- include "dolmen.podSecurity" . | nindent 8 }}
+      containers:
+        - name: dolmen
+          image: dolmen
+          args: [version]
+          securityContext: {{- include "dolmen.containerSecurity" . | nindent 12 }}`
+
+// scaleDownBehindSlowHook replaces two pods while another hook delays a scale-down. The new pods
+// are voters, and have no role with which they could see the scale-down. So the cluster keeps its
+// quorum only if the chart's job comes after that hook.
+func scaleDownBehindSlowHook(r *release) {
+	r.change("rbac=false")
+	servertest.WriteFile(r.t, r.dir, "deploy/helm/dolmen/templates/migration.yaml", []byte(slowHook))
+
+	r.history = append(r.history, r.values("replicas=1"))
+	r.run(r.deployCommand(r.values(), "") + ` &
+		kubectl wait --for=create --timeout=5m job/migration
+		kubectl delete pod dolmen-1 dolmen-2 --wait=false
+		while kubectl get pods --output=yaml | grep deletionTimestamp; do sleep 1; done
+		kubectl rollout status statefulset/dolmen
+		kubectl patch job/migration --patch '{"spec": {"suspend": false}}'
+		wait $!`)
+	r.requireHealthy()
 }
 
 // scaleWithoutRole deletes the last pods while they cannot see that the release is scaled down. The

@@ -65,6 +65,8 @@ metadata:
   labels: {app: {{ .Release.Name }}}
   annotations:
     helm.sh/hook: pre-upgrade,pre-rollback
+    # This is the release's last hook. During a later one, pods could join again, or the upgrade could fail with the members gone.
+    helm.sh/hook-weight: "1000000"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
 spec:
