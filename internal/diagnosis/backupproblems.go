@@ -29,8 +29,8 @@ func backupProblems() []Problem {
 		Advice: "Often the target is full or not mounted, refuses the credentials, " +
 			"or is behind a proxy that refuses large files. See why",
 		Command: showBackup,
-		found: func(c *Cluster, m *Member) bool { // a silent source has a problem of its own
-			return isAbove("dolmen_backup_failing", 0)(c, m) && !m.Site().lacksSource()
+		found: func(c *Cluster, m *Member) bool { // a silent source and wrong data are problems of their own
+			return isAbove("dolmen_backup_failing", 0)(c, m) && !m.Site().lacksSource() && !m.isNamedCorrupt()
 		},
 	}, {
 		// It is only a note, because another program may copy the archive to a safe place.

@@ -46,8 +46,8 @@ func refineOtherAlarm(c *Cluster, _ *Member, p *Problem) {
 	switch {
 	case slices.Contains(c.alarms, alarmOf{"0", "CORRUPT"}):
 		p.Advice = "A check found no majority with equal data (CORRUPT for member 0). Start any member that is " +
-			"down, and compare the hashes. If most are equal, stop any that differ, disarm the alarm, and replace " +
-			"them. Otherwise, " + keepSoundData
+			"down, and compare the hashes. If a majority of all voters has the same, stop any that differ, disarm the " +
+			"alarm, and replace them. Otherwise, " + keepSoundData
 		p.Command = compareHashes
 	case c.isListed() && !slices.ContainsFunc(c.alarms, isNeeded): // the command ends all alarms
 		p.Advice = "The member whose data differed (CORRUPT) has left the cluster. Allow writes again"

@@ -73,8 +73,12 @@ func refineForPods(c *Cluster, p *Problem) {
 			"Only if their volumes are lost, restore a backup"
 		return
 	}
-	p.Advice = restore + ". Otherwise, see why the pod does not run. " +
-		"To keep the cluster smaller, remove the members of the missing pods"
+	p.Advice = restore + ". Otherwise, see why the pod does not run"
+	if c.hasCorruptVoter() { // the removal would be refused
+		p.Command, p.isFirstTry = "", false
+		return
+	}
+	p.Advice += ". To keep the cluster smaller, remove the members of the missing pods"
 	p.Command = "dolmen cluster remove " + strings.Join(ids, " ") + " {access}"
 	p.isFirstTry = false
 }

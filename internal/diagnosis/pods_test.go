@@ -39,3 +39,19 @@ func TestAdviceForPods(t *testing.T) {
 		}
 	}
 }
+
+// TestNoRemovalBesideCorruptPod: the cluster would refuse it.
+func TestNoRemovalBesideCorruptPod(t *testing.T) {
+	for _, kind := range []string{"NOSPACE", "CORRUPT"} {
+		c := testCluster(func(a []Answer, list []*pb.Member) {
+			for i, m := range list {
+				m.PeerURLs = []string{fmt.Sprintf("http://dolmen-%d.dolmen-peers:2380", i+1)}
+			}
+			a[0].Metrics["etcd_debugging_server_alarms"] = series("x", 1, "server_id", "1", "alarm_type", kind)["x"]
+			a[2] = Answer{Address: a[2].Address, Error: "no such host"}
+		})
+		p := Problem{Key: "member-down"}
+		refineForPods(c, &p)
+		require.Equal(t, kind != "CORRUPT", strings.Contains(p.Command, "cluster remove"), kind)
+	}
+}
