@@ -48,6 +48,9 @@ var (
 	// succeed.
 	ErrUnavailable = errors.New("the backup target is not available")
 
+	// ErrOtherKey says that an object is encrypted for another key than the given ones.
+	ErrOtherKey = errors.New("the backup is not encrypted for any key in the given file")
+
 	// ErrUnsorted says that a listing has skipped objects, because the server does not sort them.
 	// The target sorts further listings itself.
 	ErrUnsorted = fmt.Errorf("%w: the server does not list objects in the order of their names", ErrUnavailable)

@@ -21,6 +21,8 @@ type Line struct {
 	Clocks   []ClockNote
 	Sites    []SiteNote // oldest first
 
+	Suspicions []Suspicion // oldest first
+
 	// Origin is nil if the archive has none, because an early version began the timeline.
 	Origin *Origin
 
@@ -149,6 +151,8 @@ func (l *Line) add(name string, size int64) (ok bool) {
 		return appendParsed(&l.Clocks, parseClockNote, l.ID, text)
 	case siteDir:
 		return appendParsed(&l.Sites, parseSiteNote, l.ID, text)
+	case suspectDir:
+		return appendParsed(&l.Suspicions, parseSuspicion, l.ID, text)
 	case originDir:
 		var o Origin
 

@@ -555,6 +555,9 @@ func (l *Line) appendAllNames(names []string) []string {
 	for _, n := range l.Sites {
 		names = append(names, n.Name())
 	}
+	for _, s := range l.Suspicions {
+		names = append(names, s.Name())
+	}
 	if l.Origin != nil {
 		names = append(names, l.Origin.Name())
 	}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"hash/crc32"
+	"slices"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -32,8 +33,9 @@ type Entry struct {
 	Time time.Time
 }
 
-// Fields of etcd's InternalRaftRequest that may hold secrets.
+// Fields of etcd's InternalRaftRequest.
 const (
+	fieldAlarm          = 10
 	fieldAuthenticate   = 1012
 	fieldUserAdd        = 1100
 	fieldChangePassword = 1103
@@ -48,7 +50,7 @@ func Scrub(data []byte) []byte {
 	if site.IsEntry(data) && decodeSiteEntry(data).Kind == site.Chunk {
 		return nil
 	}
-	if !mayHoldSecret(data) {
+	if !hasField(data, fieldAuthenticate, fieldUserAdd, fieldChangePassword) {
 		return data
 	}
 
@@ -78,17 +80,16 @@ func Scrub(data []byte) []byte {
 	return scrubbed
 }
 
-// mayHoldSecret reports whether an encoded request is a login, adds a user or changes a password.
+// hasField reports whether an encoded request has one of the given fields.
 // It reads only the field numbers, so that the frequent writes of keys need not be decoded. It
 // returns false if it meets malformed data before it finds one of these fields.
-func mayHoldSecret(data []byte) bool {
+func hasField(data []byte, fields ...protowire.Number) bool {
 	for len(data) > 0 {
 		number, kind, tagBytes := protowire.ConsumeTag(data)
 		if tagBytes < 0 {
 			return false
 		}
-		switch number {
-		case fieldAuthenticate, fieldUserAdd, fieldChangePassword:
+		if slices.Contains(fields, number) {
 			return true
 		}
 

@@ -24,6 +24,13 @@ type Plan struct {
 	// timeline. Snapshots of early versions do not contain their name.
 	IsOwn bool
 
+	// IsSuspect says that the full snapshot may have wrong data, see Suspicion. A plan has such a
+	// snapshot only if no other one leads to the state.
+	IsSuspect bool
+
+	// Avoided is the index of a newer full snapshot that is suspect, 0 if there is none.
+	Avoided uint64
+
 	Segments []Segment
 	Checks   []Check // checksums to compare the data with during the replay
 	Until    Until
@@ -479,8 +486,8 @@ func (f *finding) selectLatest() {
 	f.fitting = append(f.fitting, last)
 }
 
-// plan returns the objects to read for a state in a span: the last full snapshot that is not after
-// the state, and the segments from there.
+// plan returns the objects to read for a state in a span: a full snapshot that is not after the
+// state, and the segments from there.
 func (f *finding) plan(s *span, until Until) *Plan {
 	p := &Plan{Cluster: f.Cluster, Line: s.ID, Until: until}
 
@@ -489,7 +496,8 @@ func (f *finding) plan(s *span, until Until) *Plan {
 		p.End = s.To
 	}
 
-	p.Full = s.selectFull(until)
+	p.Full, p.Avoided = s.selectFull(until)
+	p.IsSuspect = s.isSuspect(p.Full.Member, p.Full.Index)
 	p.IsOwn = s.isOwnFull(p.Full)
 
 	var lastIndex uint64
@@ -497,7 +505,8 @@ func (f *finding) plan(s *span, until Until) *Plan {
 
 	// Take the checksums of the entries from the snapshot to the end of the segments.
 	for _, check := range s.Checks {
-		if p.Full.Index <= check.Index && check.Index <= lastIndex {
+		isLessTrusted := !p.IsSuspect && s.isSuspect(check.Member, check.Index)
+		if p.Full.Index <= check.Index && check.Index <= lastIndex && !isLessTrusted {
 			p.Checks = append(p.Checks, check)
 		}
 	}
@@ -514,15 +523,22 @@ func (s *span) mayLackChanges(until Until) bool {
 	return isAfterKnownEnd || isAtCut
 }
 
-// selectFull returns the last full snapshot of the span that is not after the wanted state.
-func (s *span) selectFull(until Until) (selected Full) {
+// selectFull returns the last full snapshot of the span that is not after the wanted state. If that
+// one is suspect and an earlier one is not, it returns the earlier one, and the index of the last.
+func (s *span) selectFull(until Until) (selected Full, avoided uint64) {
+	hasTrusted := false
 	for _, full := range s.Fulls {
 		isInSpan := s.From.Index <= full.Index && full.Index <= s.To.Index
-		if isInSpan && !until.IsBefore(s.positionOf(full)) {
-			selected = full
+		if !isInSpan || until.IsBefore(s.positionOf(full)) {
+			continue
+		}
+		if isTrusted := !s.isSuspect(full.Member, full.Index); isTrusted || !hasTrusted {
+			selected, avoided, hasTrusted = full, 0, isTrusted
+		} else {
+			avoided = full.Index
 		}
 	}
-	return selected
+	return selected, avoided
 }
 
 // isOwnFull reports whether a full snapshot is known to belong to the timeline, and was not copied

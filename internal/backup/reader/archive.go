@@ -35,6 +35,10 @@ type Archive struct {
 	// AcceptsDifferences lets a restore continue if the data differs from what a member had.
 	AcceptsDifferences bool
 
+	// RefusesSuspect turns the warning about suspect data into an error, for a user who sees no
+	// warnings.
+	RefusesSuspect bool
+
 	// Progress may be nil.
 	Progress func(step string, done, total int64)
 
@@ -74,6 +78,9 @@ type Point struct {
 	isBehind bool
 	// isEstimate is true if estimated times have decided which state a time means.
 	isEstimate bool
+
+	// IsSuspect is set by a replay that had to begin at a full snapshot which may have wrong data.
+	IsSuspect bool
 }
 
 // String returns the revision, the time and the zone.
@@ -146,7 +153,9 @@ func (a *Archive) replayPoint(
 	ctx context.Context, p *Point, run func(*archive.Plan) (*replay.Point, error),
 ) (restored *replay.Point, err error) {
 	err = a.replayState(ctx, when.When{Point: p.ID.String()}, archive.Choice{}, func(plan *archive.Plan) (err error) {
-		restored, err = run(plan)
+		if err = a.reportSuspect(p, plan); err == nil {
+			restored, err = run(plan)
+		}
 		return err
 	})
 	if err != nil {
@@ -193,7 +202,12 @@ func (a *Archive) replayState(
 			return nil
 		}
 
-		// Another attempt can help only if the damaged object is a full snapshot.
+		if needsAvoided(plan, err) && a.dropFulls(plan.Line, 0, plan.Avoided-1) {
+			fmt.Fprintf(a.Warnings, "Warning: %v; trying a later full snapshot\n", err)
+			continue
+		}
+
+		// Otherwise, another attempt can help only if the damaged object is a full snapshot.
 		var damaged *replay.ObjectError
 		if !errors.As(err, &damaged) || !damaged.Full {
 			return a.explainDamage(plan.Line, err)
@@ -235,6 +249,14 @@ func (a *Archive) dropFull(timeline, name string) bool {
 	l := a.findTimeline(timeline)
 	before := len(l.Fulls)
 	l.Fulls = slices.DeleteFunc(l.Fulls, func(f archive.Full) bool { return f.Name() == name })
+	return len(l.Fulls) < before
+}
+
+// dropFulls is dropFull for the snapshots with the indexes from first to last.
+func (a *Archive) dropFulls(timeline string, first, last uint64) bool {
+	l := a.findTimeline(timeline)
+	before := len(l.Fulls)
+	l.Fulls = slices.DeleteFunc(l.Fulls, func(f archive.Full) bool { return first <= f.Index && f.Index <= last })
 	return len(l.Fulls) < before
 }
 
@@ -317,7 +339,7 @@ func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 	timeline := a.findTimeline(plan.Line)
 	for timeline.MayFollow(plan.Full, since) {
 		fulls := slices.Clone(timeline.Fulls)
-		a.dropFull(timeline.ID, plan.Full.Name())
+		a.dropFulls(timeline.ID, plan.Full.Index, p.ID.Index)
 		if plan, err = a.Catalog.Plan(at, archive.Choice{}); err != nil {
 			timeline.Fulls = fulls // undo the last removal
 

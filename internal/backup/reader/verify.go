@@ -44,6 +44,11 @@ func (a *Archive) Verify(
 	if isFullDamaged && usesTwoFulls {
 		return nil, nil, explainReplaced(point, err)
 	}
+	var difference *replay.DifferenceError
+	hasTwoWriters := usesTwoFulls && comparedFull.Member != plan.Full.Member
+	if hasTwoWriters && errors.As(err, &difference) && difference.Revision == comparedFull.Revision {
+		return nil, nil, a.explainWriters(point, &plan.Full, comparedFull, difference)
+	}
 	if err != nil {
 		return nil, nil, a.explainDamage(plan.Line, err)
 	}
@@ -54,12 +59,15 @@ func (a *Archive) Verify(
 
 // planVerification plans a replay up to p that also checks a full snapshot: the one at which a
 // normal restore of p would begin. It returns a plan that begins at an older snapshot, and the
-// snapshot to compare the replayed data with. If no older snapshot leads to p, it returns the
-// normal plan and a nil snapshot.
+// snapshot to compare the replayed data with. If no older snapshot leads to p, or only a less
+// trusted one, it returns the normal plan and a nil snapshot. It reports a suspect normal plan.
 func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, error) {
 	at := when.When{Point: p.ID.String()}
 	normalPlan, err := a.Catalog.Plan(at, archive.Choice{})
 	if err != nil {
+		return nil, nil, err
+	}
+	if err := a.reportSuspect(p, normalPlan); err != nil {
 		return nil, nil, err
 	}
 
@@ -69,7 +77,7 @@ func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, erro
 	a.dropFull(normalPlan.Line, normalPlan.Full.Name())
 	olderPlan, err := a.Catalog.Plan(at, archive.Choice{})
 	timeline.Fulls = allFulls
-	if err != nil {
+	if err != nil || olderPlan.IsSuspect && !normalPlan.IsSuspect {
 		return normalPlan, nil, nil //nolint:nilerr // no older snapshot leads to the point
 	}
 	return olderPlan, &normalPlan.Full, nil

@@ -259,7 +259,7 @@ func (s *sealed) decrypt(stored io.ReadCloser) (io.ReadCloser, error) {
 	case source.Err != nil:
 		return nil, source.Err
 	case errors.As(err, &other):
-		return nil, errors.New("the backup is not encrypted for any key in the given file")
+		return nil, archive.ErrOtherKey
 	case err != nil:
 		return nil, fmt.Errorf("%w: %w", archive.ErrDamaged, err)
 	}

@@ -160,6 +160,11 @@ func (m *member) start() {
 
 // write appends entries to the log, which all running members apply.
 func (c *cluster) write(count int) {
+	c.writeData(count, func(index uint64) []byte { return fmt.Appendf(nil, "%d at %p%s", index, c, c.padding) })
+}
+
+// writeData is write with the data that a function returns for each index.
+func (c *cluster) writeData(count int, data func(index uint64) []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for range count {
@@ -168,7 +173,7 @@ func (c *cluster) write(count int) {
 			Index: &index,
 			Term:  new(uint64(1)),
 			Type:  raftpb.EntryNormal.Enum(),
-			Data:  fmt.Appendf(nil, "%d at %p%s", index, c, c.padding),
+			Data:  data(index),
 		})
 	}
 	for _, m := range c.members {

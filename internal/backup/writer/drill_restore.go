@@ -114,15 +114,20 @@ func (d *Driller) restore(ctx context.Context, target, point string) (*protocol.
 	}
 
 	var result struct {
-		Revision int64     `json:"revision"`
-		Time     time.Time `json:"time"`
-		Compared string    `json:"compared_with"`
+		Revision  int64     `json:"revision"`
+		Time      time.Time `json:"time"`
+		Compared  string    `json:"compared_with"`
+		IsSuspect bool      `json:"suspect"`
 	}
 	if err := json.Unmarshal(out, &result); err != nil {
 		return nil, fmt.Errorf("read the result of 'backup verify': %w", err)
 	}
+	if result.IsSuspect {
+		return nil, skipError("a CORRUPT alarm has put the newest full snapshot in doubt")
+	}
 	if result.Compared == "" { // the command has compared the data with no full snapshot
-		return nil, skipError("the backup has a gap before its newest full snapshot, so that no other one leads to it")
+		return nil, skipError(
+			"the backup has a CORRUPT alarm or a gap before its newest full snapshot, so that no other one leads to it")
 	}
 	return &protocol.DrillState{Revision: result.Revision, Time: result.Time}, nil
 }

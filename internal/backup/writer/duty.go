@@ -337,6 +337,7 @@ const (
 	dueByTime    fullReason = "the last one is old"
 	dueByReplay  fullReason = "a restore would take too long to replay what follows the last one"
 	dueByKeys    fullReason = "the recipients have changed"
+	dueByDoubt   fullReason = "the writer of the last one was removed, or may have had wrong data"
 	dueOnRequest fullReason = "an administrator has asked for it"
 	dueAsRetry   fullReason = "the last attempt has failed"
 )

@@ -104,6 +104,8 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 		// ones. A restore with only the new keys needs a full snapshot above that index, so the
 		// upload is due once the timeline has passed it.
 		reason = dueByKeys
+	case reason == notDue && a.doubtsFull():
+		reason = dueByDoubt
 	case reason == notDue && a.fulls.err != nil:
 		// The status reports the failure until an upload succeeds, which could take hours.
 		reason = dueAsRetry

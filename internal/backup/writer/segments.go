@@ -327,6 +327,9 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		last = &run.Entries[len(run.Entries)-1]
 	}
 
+	if err := a.storeSuspicions(ctx, run.Entries); err != nil {
+		return err
+	}
 	timesChanged, err := a.dateEntries(ctx, run.Entries, now)
 	if err != nil {
 		return err

@@ -97,7 +97,8 @@ type line struct {
 	isReplayable bool            // there is an older full snapshot, from which a drill can replay to the newest one
 	later        []string        // the names of the newest segments of later timelines, which belong to other clusters
 
-	site archive.SiteNote // the newest one, zero if there is none
+	site       archive.SiteNote // the newest one, zero if there is none
+	suspicions []archive.Suspicion
 }
 
 // last returns the name of the newest segment, empty if there is none yet.
@@ -538,7 +539,7 @@ func nameLaterEnds(c *archive.Catalog, line string) (names []string) {
 // timeline's listing in c. It may lack older objects, but must have at least one segment.
 func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	last := l.Segments[len(l.Segments)-1]
-	found := &line{end: last, site: l.LastSiteNote()}
+	found := &line{end: last, site: l.LastSiteNote(), suspicions: l.Suspicions}
 	switch before := a.line; {
 	case l.Origin != nil:
 		found.origin, found.hasOrigin = *l.Origin, true

@@ -60,6 +60,8 @@ type Recorder struct {
 	Origin archive.Origin
 	// Program is the version in the headers of segments.
 	Program string
+	// Member is the writer in the names of objects.
+	Member uint64
 
 	t     testing.TB
 	rng   *rand.Rand
@@ -80,7 +82,7 @@ func NewRecorder(t testing.TB, target archive.Target, seed uint64) *Recorder {
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, eng.Close()) })
 	r := &Recorder{t: t, rng: rand.New(rand.NewPCG(seed, 1)), eng: eng, cfg: state.Config{MinTTL: 2, MaxLearners: 1},
-		Target: target, Truths: make([]Truth, 1), Unarchived: 1, Line: Line}
+		Target: target, Truths: make([]Truth, 1), Unarchived: 1, Line: Line, Member: 1}
 	r.state, err = state.Open(eng, r.cfg)
 	require.NoError(t, err)
 	return r
@@ -157,7 +159,7 @@ func (r *Recorder) Snapshot() []byte {
 // ArchiveFull stores a full snapshot of the present state, and a checksum of it.
 func (r *Recorder) ArchiveFull() {
 	_, compacted := r.state.Revisions()
-	full := archive.Full{Line: r.Line, Position: r.Now().Position, Compacted: max(0, compacted), Member: 1}
+	full := archive.Full{Line: r.Line, Position: r.Now().Position, Compacted: max(0, compacted), Member: r.Member}
 	if n := len(r.Entries); n > 0 {
 		full.Checksum = archive.EntryChecksum(&r.Entries[n-1])
 	}
@@ -172,7 +174,7 @@ func (r *Recorder) ArchiveFull() {
 		Revision:  full.Revision,
 		Compacted: full.Compacted,
 		Hash:      r.Now().HashKV,
-		Member:    1,
+		Member:    r.Member,
 	}
 	require.NoError(r.t, r.Target.Create(r.t.Context(), check.Name(), bytes.NewReader(nil)))
 	r.Checks = append(r.Checks, check)
@@ -212,7 +214,7 @@ func (r *Recorder) WriteSegment(entries []archive.Entry) archive.Segment {
 		Line:     r.Line,
 		First:    h.First,
 		Checksum: archive.EntryChecksum(&last),
-		Member:   1,
+		Member:   r.Member,
 		Size:     int64(compressed.Len()),
 		Position: last.Position(),
 	}

@@ -53,6 +53,7 @@ type pointRecord struct {
 	Keys      int64     `json:"keys"`
 	Cluster   string    `json:"cluster"`
 	Label     string    `json:"label,omitempty"`
+	IsSuspect bool      `json:"suspect,omitempty"`
 
 	// Only "verify" sets the following fields. Checksums is how many checksums of members were
 	// compared, and Compared names the full snapshot with which the state was compared. Gaps lists
@@ -70,6 +71,7 @@ func newPointRecord(p *reader.Point, r *replay.Point) pointRecord {
 		Compacted: r.Compacted,
 		Index:     r.Index,
 		Term:      r.Term,
+		IsSuspect: p.IsSuspect,
 		Keys:      r.Keys, Cluster: p.Cluster.ID, Label: p.Cluster.Label,
 	}
 }
@@ -220,11 +222,14 @@ func describeVerified(
 	target string, point *reader.Point, restored *replay.Point, comparedFull *archive.Full, gaps []gapRecord,
 ) string {
 	text := fmt.Sprintf("The archive is sound up to %s.\n", point)
-	if len(gaps) > 0 {
+	switch {
+	case point.IsSuspect:
+		text = fmt.Sprintf("The archive can be read up to %s, but that state may have wrong data.\n", point)
+	case len(gaps) > 0:
 		text = fmt.Sprintf("The archive has gaps, but %s can be restored.\n", point)
-		for _, g := range gaps {
-			text += g.String() + "\n"
-		}
+	}
+	for _, g := range gaps {
+		text += g.String() + "\n"
 	}
 
 	text += fmt.Sprintf("Cluster: %s, with %d keys then.\n", reader.DescribeCluster(point.Cluster), restored.Keys)

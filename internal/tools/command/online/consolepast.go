@@ -49,6 +49,7 @@ func (a *consoleArchive) newArchive() *past.Archive {
 		if err != nil {
 			return err
 		}
+		opened.RefusesSuspect = true
 		return read(ctx, opened, func() {})
 	}, a.source.History(), a.scratch)
 }

@@ -1,0 +1,46 @@
+package reader
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/replay"
+)
+
+// reportSuspect records in p whether its replay begins at a suspect full snapshot, and warns of
+// that. Such data may well be right, and may be all that is left, so it is refused only on request.
+func (a *Archive) reportSuspect(p *Point, plan *archive.Plan) error {
+	if p.IsSuspect = plan.IsSuspect; !p.IsSuspect {
+		return nil
+	}
+	doubt := fmt.Sprintf("this state may have wrong data: it builds on the full snapshot of member %x at revision %d, "+
+		"and a CORRUPT alarm has put that member's data in doubt", plan.Full.Member, plan.Full.Revision)
+	if a.RefusesSuspect {
+		return errors.New(doubt + "; to read it anyway, use the command line")
+	}
+	fmt.Fprintf(a.Warnings, "Warning: %s. No other snapshot leads to this state, so check the keys.\n", doubt)
+	return nil
+}
+
+// needsAvoided reports whether a plan has failed with err at an object that a replay from the newer,
+// suspect full snapshot may do without.
+func needsAvoided(plan *archive.Plan, err error) bool {
+	if plan.Avoided == 0 {
+		return false
+	}
+	var damaged *replay.ObjectError
+	if errors.As(err, &damaged) {
+		return !damaged.Full && damaged.Before.Index < plan.Avoided
+	}
+	return errors.Is(err, archive.ErrOtherKey)
+}
+
+// explainWriters completes the error for a replay from one member's full snapshot that differs from
+// another member's newer one. The archive does not tell which of the two was right.
+func (a *Archive) explainWriters(p *Point, older, newer *archive.Full, err error) error {
+	return fmt.Errorf("%w\nThe full snapshots of two members disagree, so one of them probably had wrong data.\n"+
+		"If that was member %x, the states from revision %d on are not affected: restore this one with --at=%s\n"+
+		"If it was member %x, replace it and run \"dolmen backup now\". Its snapshot is not needed for %s",
+		err, older.Member, newer.Revision, p.ID, newer.Member, a.describeRestorable(older.Line, older.Position))
+}

@@ -1,0 +1,107 @@
+package backup
+
+import (
+	"fmt"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+)
+
+// diverged is an archive of two members with different data. Member 1 is sound, and member 2 is not.
+type diverged struct {
+	t            *testing.T
+	dir          string
+	sound, wrong *commandtest.Recorder
+}
+
+func newDiverged(t *testing.T) *diverged {
+	d := &diverged{t: t, dir: t.TempDir()}
+	d.sound, d.wrong = commandtest.NewDirRecorder(t, d.dir, 1), commandtest.NewDirRecorder(t, d.dir, 1)
+	d.wrong.Member = 2
+	d.apply("member add 1")
+	d.sound.Apply(`put:{key:"k" value:"sound"}`)
+	d.wrong.Apply(`put:{key:"k" value:"wrong"}`)
+	return d
+}
+
+func (d *diverged) apply(request string) {
+	d.sound.Apply(request)
+	d.wrong.Apply(request)
+	d.sound.ArchiveSegment()
+}
+
+// archiveFulls archives a change and a full snapshot for each of the writers.
+func (d *diverged) archiveFulls(writers ...*commandtest.Recorder) {
+	for _, r := range writers {
+		d.apply(`put:{key:"other"}`)
+		r.ArchiveFull()
+	}
+}
+
+func (d *diverged) archiveAlarm(action string, named uint64) {
+	d.apply(fmt.Sprintf("alarm:{action:%s memberID:%d alarm:CORRUPT}", action, named))
+	s, ok := archive.FindSuspicion(commandtest.Line, &d.sound.Entries[len(d.sound.Entries)-1])
+	require.True(d.t, ok)
+	require.NoError(d.t, d.sound.Target.Create(d.t.Context(), s.Name(), strings.NewReader("")))
+}
+
+// fetch requires that a restore up to the entry of want has its data, and returns the warnings.
+func (d *diverged) fetch(want commandtest.Truth) string {
+	d.t.Helper()
+	out, at := filepath.Join(d.t.TempDir(), "point.db"), archive.PointID{Line: commandtest.Line, Index: want.Index}
+	c := call(d.t, command.StatusOK, "fetch", d.dir, "--at", at.String(), "-o", out)
+	require.Equal(d.t, want.Hash, hashOf(d.t, out))
+	return c.Errs.String()
+}
+
+const doubt = "may have wrong data"
+
+func TestSuspectFullIsAvoided(t *testing.T) {
+	d := newDiverged(t)
+	d.archiveFulls(d.sound, d.wrong, d.wrong)
+	beforeAlarm := d.sound.Now()
+	for _, action := range []string{"ACTIVATE", "DEACTIVATE"} {
+		d.archiveAlarm(action, 2)
+		require.NotContains(t, d.fetch(beforeAlarm)+d.fetch(d.sound.Now()), doubt)
+		require.Contains(t, run(t, "verify", d.dir), "The archive is sound")
+	}
+
+	// If the way from the sound snapshot is damaged, the suspect one is better than nothing.
+	name := d.sound.Segments[2].Name()
+	require.NoError(t, d.sound.Target.Remove(t.Context(), name))
+	require.NoError(t, d.sound.Target.Create(t.Context(), name, strings.NewReader("damaged")))
+	require.Contains(t, d.fetch(d.wrong.Now()), doubt)
+}
+
+func TestOnlySuspectFulls(t *testing.T) {
+	for _, named := range []uint64{2, 0} {
+		d := newDiverged(t)
+		d.archiveFulls(d.wrong)
+		d.archiveAlarm("ACTIVATE", named)
+		d.archiveFulls(d.wrong)
+		duringAlarm := d.wrong.Now()
+		require.Contains(t, run(t, "verify", d.dir), doubt)
+		require.Regexp(t, `"suspect": ?true`, run(t, "verify", d.dir, "--json"))
+
+		d.archiveAlarm("DEACTIVATE", named)
+		d.archiveFulls(d.sound)
+		require.Contains(t, run(t, "verify", d.dir), "The archive is sound")
+		require.NotContains(t, d.fetch(d.sound.Now()), doubt)
+		require.Contains(t, d.fetch(duringAlarm), doubt)
+	}
+}
+
+// TestWritersDisagree: without an alarm, the advice takes the side of neither member.
+func TestWritersDisagree(t *testing.T) {
+	d := newDiverged(t)
+	d.archiveFulls(d.wrong, d.sound)
+	text := refuse(t, command.StatusFailed, "verify", d.dir)
+	require.Regexp(t, fmt.Sprintf(`If that was member 2, .* --at=%s\.%d\.`, commandtest.Line, d.sound.Now().Index), text)
+	require.Regexp(t, fmt.Sprintf(`If it was member 1, .* --at=%s\.%d\.`, commandtest.Line, d.wrong.Fulls[0].Index), text)
+}
