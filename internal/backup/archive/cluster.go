@@ -520,15 +520,12 @@ func findNewestRestorable(lines []*Line) (newest time.Time) {
 // states after limit. dated is l with its times corrected for clocks that disagreed (see datedBy).
 // It supplies the times to compare with limit, and l supplies the names.
 func (l *Line) appendExpired(names []string, dated *Line, limit time.Time) []string {
-	// Restoring the states after the limit needs the newest full snapshot from before the limit,
-	// but no older objects.
-	for _, f := range slices.Backward(dated.Fulls) {
-		if !dated.positionOf(f).Time.After(limit) {
-			// The newest segment always stays, because members recognise their archive by it.
-			allButNewest := l.Segments[:max(len(l.Segments)-1, 0)]
-			names = l.appendSuperfluous(names, allButNewest, f.Index)
-			break
-		}
+	// Restoring the states after the limit needs the newest trusted full snapshot from before the
+	// limit, but no older objects.
+	if f, last := dated.selectTrusted(func(f Full) bool { return !dated.positionOf(f).Time.After(limit) }); last > 0 {
+		// The newest segment always stays, because members recognise their archive by it.
+		allButNewest := l.Segments[:max(len(l.Segments)-1, 0)]
+		names = l.appendSuperfluous(names, allButNewest, f.Index)
 	}
 
 	// An End records how far the timeline has reached. Those from before the limit expire, except

@@ -24,9 +24,7 @@ type Plan struct {
 	// timeline. Snapshots of early versions do not contain their name.
 	IsOwn bool
 
-	// IsSuspect says that the full snapshot may have wrong data, see Suspicion. A plan has such a
-	// snapshot only if no other one leads to the state.
-	IsSuspect bool
+	doubt doubt // of the full snapshot
 
 	// Avoided is the index of a newer full snapshot that is suspect, 0 if there is none.
 	Avoided uint64
@@ -40,6 +38,13 @@ type Plan struct {
 	// than the wanted one. Otherwise it is zero.
 	End Position
 }
+
+// IsSuspect reports whether the full snapshot may have wrong data, see Suspicion. A plan has such a
+// snapshot only if no better one leads to the state.
+func (p *Plan) IsSuspect() bool { return p.doubt != noDoubt }
+
+// IsLessTrusted reports whether the full snapshot is more likely wrong than that of another plan.
+func (p *Plan) IsLessTrusted(other *Plan) bool { return p.doubt > other.doubt }
 
 // Until says where a replay ends: after the entry Index, before the first entry with a higher
 // revision than Revision, or before the first entry after Time. At most one of them is set. The
@@ -497,7 +502,7 @@ func (f *finding) plan(s *span, until Until) *Plan {
 	}
 
 	p.Full, p.Avoided = s.selectFull(until)
-	p.IsSuspect = s.isSuspect(p.Full.Member, p.Full.Index)
+	p.doubt = s.findDoubt(p.Full.Member, p.Full.Index)
 	p.IsOwn = s.isOwnFull(p.Full)
 
 	var lastIndex uint64
@@ -505,7 +510,7 @@ func (f *finding) plan(s *span, until Until) *Plan {
 
 	// Take the checksums of the entries from the snapshot to the end of the segments.
 	for _, check := range s.Checks {
-		isLessTrusted := !p.IsSuspect && s.isSuspect(check.Member, check.Index)
+		isLessTrusted := s.findDoubt(check.Member, check.Index) > p.doubt
 		if p.Full.Index <= check.Index && check.Index <= lastIndex && !isLessTrusted {
 			p.Checks = append(p.Checks, check)
 		}
@@ -523,22 +528,17 @@ func (s *span) mayLackChanges(until Until) bool {
 	return isAfterKnownEnd || isAtCut
 }
 
-// selectFull returns the last full snapshot of the span that is not after the wanted state. If that
-// one is suspect and an earlier one is not, it returns the earlier one, and the index of the last.
+// selectFull returns the last full snapshot of the span that is not after the wanted state. If an
+// earlier one is less doubtful, it returns that one, and the index of the last.
 func (s *span) selectFull(until Until) (selected Full, avoided uint64) {
-	hasTrusted := false
-	for _, full := range s.Fulls {
+	selected, last := s.selectTrusted(func(full Full) bool {
 		isInSpan := s.From.Index <= full.Index && full.Index <= s.To.Index
-		if !isInSpan || until.IsBefore(s.positionOf(full)) {
-			continue
-		}
-		if isTrusted := !s.isSuspect(full.Member, full.Index); isTrusted || !hasTrusted {
-			selected, avoided, hasTrusted = full, 0, isTrusted
-		} else {
-			avoided = full.Index
-		}
+		return isInSpan && !until.IsBefore(s.positionOf(full))
+	})
+	if last == selected.Index {
+		return selected, 0
 	}
-	return selected, avoided
+	return selected, last
 }
 
 // isOwnFull reports whether a full snapshot is known to belong to the timeline, and was not copied

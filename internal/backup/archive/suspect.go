@@ -1,8 +1,6 @@
 package archive
 
 import (
-	"slices"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
@@ -11,7 +9,8 @@ import (
 // suspectDir sorts after segmentDir, so that ReadEnds lists it.
 const suspectDir = "suspect"
 
-// Suspicion says that an entry has raised or ended a CORRUPT alarm. It is an object without content.
+// Suspicion says that an entry has raised or ended a CORRUPT alarm. The later removal of a member
+// that the alarm concerns counts as the end of an alarm for it. It is an object without content.
 //
 // Nobody knows since when the member's data was wrong. So all its full snapshots and checksums
 // before the end of the alarm are suspect. Its segments are not, because they have the raft log.
@@ -55,20 +54,59 @@ func FindSuspicion(line string, e *Entry) (s Suspicion, ok bool) {
 	return Suspicion{Line: line, Index: e.Index, Member: alarm.GetMemberID(), HasEnded: hasEnded}, true
 }
 
-// Covers reports whether the alarm puts in doubt the data that a member had at an index.
-func (s Suspicion) Covers(member, index uint64) bool {
-	return (s.Member == member || s.Member == 0) && (index < s.Index || !s.HasEnded)
+// FindRemoved returns the ID of the member whose removal the entry proposes, or 0.
+func FindRemoved(e *Entry) uint64 {
+	if e.Type != raftpb.EntryConfChange {
+		return 0
+	}
+	var change raftpb.ConfChange
+	if proto.Unmarshal(e.Data, &change) != nil || change.GetType() != raftpb.ConfChangeRemoveNode {
+		return 0
+	}
+	return change.GetNodeId()
 }
 
-// isSuspect reports whether the data that a member had at an index may have been wrong. Of each
-// alarm, only the newest object counts.
-func (l *Line) isSuspect(member, index uint64) bool {
-	return slices.ContainsFunc([]uint64{member, 0}, func(named uint64) bool {
-		for _, s := range slices.Backward(l.Suspicions) {
-			if s.Member == named {
-				return s.Covers(member, index)
-			}
+// Concerns reports whether the alarm names a member, or all members.
+func (s Suspicion) Concerns(member uint64) bool { return s.Member == member || s.Member == 0 }
+
+// doubt says how likely data is wrong. Less is better.
+type doubt int
+
+const (
+	noDoubt       doubt = iota
+	doubtOfAll          // no majority had equal data
+	doubtOfMember       // an alarm has named the member, or it was removed after one
+)
+
+// findDoubt judges the data that a member had at an index.
+func (l *Line) findDoubt(member, index uint64) doubt {
+	found := noDoubt
+	for _, s := range l.Suspicions {
+		switch {
+		case s.Member == member && index < s.Index:
+			return doubtOfMember
+		case s.Member != 0:
+		case index < s.Index || !s.HasEnded: // members write snapshots during this alarm too
+			found = doubtOfAll
+		default:
+			found = noDoubt
 		}
-		return false
-	})
+	}
+	return found
+}
+
+// selectTrusted returns the last one of the least doubtful full snapshots among those that fit, and
+// the index of the last one that fits. Both are zero if none does.
+func (l *Line) selectTrusted(fits func(Full) bool) (selected Full, last uint64) {
+	least := doubtOfMember
+	for _, f := range l.Fulls {
+		if !fits(f) {
+			continue
+		}
+		if d := l.findDoubt(f.Member, f.Index); d <= least {
+			selected, least = f, d
+		}
+		last = f.Index
+	}
+	return selected, last
 }

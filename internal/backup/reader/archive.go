@@ -202,8 +202,7 @@ func (a *Archive) replayState(
 			return nil
 		}
 
-		if needsAvoided(plan, err) && a.dropFulls(plan.Line, 0, plan.Avoided-1) {
-			fmt.Fprintf(a.Warnings, "Warning: %v; trying a later full snapshot\n", err)
+		if a.fallBackOnAvoided(plan, err) {
 			continue
 		}
 

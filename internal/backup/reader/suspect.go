@@ -11,7 +11,7 @@ import (
 // reportSuspect records in p whether its replay begins at a suspect full snapshot, and warns of
 // that. Such data may well be right, and may be all that is left, so it is refused only on request.
 func (a *Archive) reportSuspect(p *Point, plan *archive.Plan) error {
-	if p.IsSuspect = plan.IsSuspect; !p.IsSuspect {
+	if p.IsSuspect = plan.IsSuspect(); !p.IsSuspect {
 		return nil
 	}
 	doubt := fmt.Sprintf("this state may have wrong data: it builds on the full snapshot of member %x at revision %d, "+
@@ -19,28 +19,29 @@ func (a *Archive) reportSuspect(p *Point, plan *archive.Plan) error {
 	if a.RefusesSuspect {
 		return errors.New(doubt + "; to read it anyway, use the command line")
 	}
-	fmt.Fprintf(a.Warnings, "Warning: %s. No other snapshot leads to this state, so check the keys.\n", doubt)
+	fmt.Fprintf(a.Warnings, "Warning: %s. No trusted snapshot leads to this state, so check the keys.\n", doubt)
 	return nil
 }
 
-// needsAvoided reports whether a plan has failed with err at an object that a replay from the newer,
-// suspect full snapshot may do without.
-func needsAvoided(plan *archive.Plan, err error) bool {
-	if plan.Avoided == 0 {
+// fallBackOnAvoided reports whether a plan has failed with err at an object that a replay from the
+// newer, suspect full snapshot may do without. If so, later plans begin no earlier than that one.
+func (a *Archive) fallBackOnAvoided(plan *archive.Plan, err error) bool {
+	var damaged *replay.ObjectError
+	lacksSegment := errors.As(err, &damaged) && !damaged.Full && damaged.Before.Index < plan.Avoided
+	if plan.Avoided == 0 || !lacksSegment && !errors.Is(err, archive.ErrOtherKey) {
 		return false
 	}
-	var damaged *replay.ObjectError
-	if errors.As(err, &damaged) {
-		return !damaged.Full && damaged.Before.Index < plan.Avoided
-	}
-	return errors.Is(err, archive.ErrOtherKey)
+	fmt.Fprintf(a.Warnings, "Warning: %v; trying a later full snapshot\n", err)
+	return a.dropFulls(plan.Line, 0, plan.Avoided-1)
 }
 
 // explainWriters completes the error for a replay from one member's full snapshot that differs from
 // another member's newer one. The archive does not tell which of the two was right.
-func (a *Archive) explainWriters(p *Point, older, newer *archive.Full, err error) error {
+func explainWriters(p *Point, older, newer *archive.Full, err error) error {
+	before := p.ID
+	before.Index = newer.Index - 1
 	return fmt.Errorf("%w\nThe full snapshots of two members disagree, so one of them probably had wrong data.\n"+
 		"If that was member %x, the states from revision %d on are not affected: restore this one with --at=%s\n"+
-		"If it was member %x, replace it and run \"dolmen backup now\". Its snapshot is not needed for %s",
-		err, older.Member, newer.Revision, p.ID, newer.Member, a.describeRestorable(older.Line, older.Position))
+		"If it was member %x, replace it and run \"dolmen backup now\". The last state before its snapshot is --at=%s",
+		err, older.Member, newer.Revision, p.ID, newer.Member, before)
 }

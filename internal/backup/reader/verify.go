@@ -31,6 +31,9 @@ func (a *Archive) Verify(
 	o := a.replayOptions(plan, scratch)
 	o.Compare = comparedFull
 	restored, err = replay.Verify(ctx, o)
+	if errors.Is(err, archive.ErrOtherKey) && a.fallBackOnAvoided(plan, err) {
+		return a.Verify(ctx, point, scratch)
+	}
 
 	// If the first checksum that the replay compares differs (ErrDiffers), the replay suspects
 	// plan.Full and returns an ObjectError for it. That snapshot was readable, so the error is
@@ -47,7 +50,7 @@ func (a *Archive) Verify(
 	var difference *replay.DifferenceError
 	hasTwoWriters := usesTwoFulls && comparedFull.Member != plan.Full.Member
 	if hasTwoWriters && errors.As(err, &difference) && difference.Revision == comparedFull.Revision {
-		return nil, nil, a.explainWriters(point, &plan.Full, comparedFull, difference)
+		return nil, nil, explainWriters(point, &plan.Full, comparedFull, difference)
 	}
 	if err != nil {
 		return nil, nil, a.explainDamage(plan.Line, err)
@@ -77,7 +80,7 @@ func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, erro
 	a.dropFull(normalPlan.Line, normalPlan.Full.Name())
 	olderPlan, err := a.Catalog.Plan(at, archive.Choice{})
 	timeline.Fulls = allFulls
-	if err != nil || olderPlan.IsSuspect && !normalPlan.IsSuspect {
+	if err != nil || olderPlan.IsLessTrusted(normalPlan) {
 		return normalPlan, nil, nil //nolint:nilerr // no older snapshot leads to the point
 	}
 	return olderPlan, &normalPlan.Full, nil

@@ -294,18 +294,11 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 	a.duty.fullRequested = condition{}
 }
 
-// errCorrupt is the error of a member whose data may be wrong. It must not archive that data.
-var errCorrupt = errors.New(
-	"the alarm CORRUPT is raised for this member, which therefore archives nothing; see docs/troubleshooting.md")
-
 // archive runs a round if one is due. It lists the new objects of the archive, and decides whether
 // this member has to write. If so, it archives the missing entries, and starts a full snapshot if
 // one is due. Even a member that archives no entries may write an archive.End, which tells a
 // restore how far the archive reaches.
 func (a *Archiver) archive(ctx context.Context, now time.Time) error {
-	if a.Member.IsCorrupt() {
-		return errCorrupt
-	}
 	if err := a.openTarget(ctx); err != nil {
 		_, missingErr := a.findMissing(now) // the status shows how long changes are missing
 		return errors.Join(err, missingErr)

@@ -160,11 +160,13 @@ func (m *member) start() {
 
 // write appends entries to the log, which all running members apply.
 func (c *cluster) write(count int) {
-	c.writeData(count, func(index uint64) []byte { return fmt.Appendf(nil, "%d at %p%s", index, c, c.padding) })
+	c.writeData(count, raftpb.EntryNormal, func(index uint64) []byte {
+		return fmt.Appendf(nil, "%d at %p%s", index, c, c.padding)
+	})
 }
 
 // writeData is write with the data that a function returns for each index.
-func (c *cluster) writeData(count int, data func(index uint64) []byte) {
+func (c *cluster) writeData(count int, kind raftpb.EntryType, data func(index uint64) []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for range count {
@@ -172,7 +174,7 @@ func (c *cluster) writeData(count int, data func(index uint64) []byte) {
 		c.log = append(c.log, &raftpb.Entry{
 			Index: &index,
 			Term:  new(uint64(1)),
-			Type:  raftpb.EntryNormal.Enum(),
+			Type:  kind.Enum(),
 			Data:  data(index),
 		})
 	}
@@ -494,17 +496,6 @@ func TestLeaderWithoutEntries(t *testing.T) {
 		require.Len(t, l.Ranges(), 1)
 		require.Equal(t, leader.id, l.Segments[len(l.Segments)-1].Member)
 	}
-}
-
-// TestCorruptMember: it archives nothing.
-func TestCorruptMember(t *testing.T) {
-	c := newCluster(t)
-	m := c.addMember(true)
-	m.corrupt = true
-	c.write(20)
-	c.pass(time.Minute)
-	require.Empty(t, c.target.Objects)
-	require.Contains(t, m.archiver.Status(c.now).Error, "CORRUPT")
 }
 
 // TestNotShared: a member that sees nothing of what the leader archives does not begin another

@@ -327,6 +327,9 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 	}
 	defer func() { err = errors.Join(err, data.Close()) }()
 
+	if u.Member.IsCorrupt() {
+		return full, errCorrupt
+	}
 	if u.Member.Site().Lineage != u.lineage {
 		return full, errCopied
 	}
@@ -437,6 +440,9 @@ func (u *uploader) uploadCheck(ctx context.Context) error {
 	check, err := u.Member.HashKV(ctx)
 	if err != nil {
 		return fmt.Errorf("compute the checksum of the data: %w", err)
+	}
+	if u.Member.IsCorrupt() {
+		return errCorrupt
 	}
 	check.Line, check.Member = u.end.Line, u.Header.Member
 	return createNote(ctx, u.target, check.Name(), "")

@@ -140,7 +140,7 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 //
 // ArchiveRest does nothing unless this member is the archive's writer: it was the leader in the
 // last step, or it wrote the last segment. It also does nothing if the last round was unable to
-// write, if the spool is empty, or if the member is corrupt.
+// write, or if the spool is empty.
 func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	spooled := a.Spool.Extent()
 	isWriter := a.duty.wasLeader || a.wroteLast()
@@ -148,7 +148,7 @@ func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	// isUsable says that the last round was able to write: it had a timeline and the trusted time,
 	// it succeeded, and it did not leave writing to other members.
 	isUsable := a.line != nil && a.Clock.IsKnown() && !a.round.lastFailed() && a.duty.waiting == nil
-	if !isWriter || !isUsable || spooled.IsEmpty() || a.Member.IsCorrupt() {
+	if !isWriter || !isUsable || spooled.IsEmpty() {
 		return nil
 	}
 

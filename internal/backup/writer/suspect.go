@@ -2,15 +2,21 @@ package writer
 
 import (
 	"context"
+	"errors"
 	"slices"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 )
 
+// errCorrupt is the error of a member whose data may be wrong. It must not archive that data. It
+// still archives the raft log, from which restores learn of the alarm.
+var errCorrupt = errors.New(
+	"the alarm CORRUPT is raised for this member, which therefore does not archive its data; see docs/troubleshooting.md")
+
 // storeSuspicions notes the CORRUPT alarms that the entries of the next segment raise or end.
 func (a *Archiver) storeSuspicions(ctx context.Context, entries []archive.Entry) error {
 	for i := range entries {
-		s, ok := archive.FindSuspicion(a.line.end.Line, &entries[i])
+		s, ok := a.findSuspicion(&entries[i])
 		if !ok {
 			continue
 		}
@@ -20,6 +26,18 @@ func (a *Archiver) storeSuspicions(ctx context.Context, entries []archive.Entry)
 		a.line.suspicions = append(a.line.suspicions, s)
 	}
 	return nil
+}
+
+// findSuspicion returns the note that an entry needs. An operator may end an alarm while the wrong
+// member still runs, so its removal puts its last snapshots in doubt too.
+func (a *Archiver) findSuspicion(e *archive.Entry) (archive.Suspicion, bool) {
+	removed := archive.FindRemoved(e)
+	if removed == 0 {
+		return archive.FindSuspicion(a.line.end.Line, e)
+	}
+	hadAlarm := slices.ContainsFunc(a.line.suspicions, func(s archive.Suspicion) bool { return s.Concerns(removed) })
+	note := archive.Suspicion{Line: a.line.end.Line, Index: e.Index, Member: removed, HasEnded: true}
+	return note, hadAlarm && a.WasRemoved(removed)
 }
 
 // doubtsFull reports whether this member should follow the newest full snapshot with one of its
@@ -33,6 +51,6 @@ func (a *Archiver) doubtsFull() bool {
 		return false
 	}
 	return a.WasRemoved(full.Member) || slices.ContainsFunc(a.line.suspicions, func(s archive.Suspicion) bool {
-		return s.HasEnded && s.Member != self && s.Covers(full.Member, full.Index)
+		return s.HasEnded && s.Member != self && s.Concerns(full.Member) && full.Index < s.Index
 	})
 }

@@ -6,11 +6,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 )
 
 func (c *cluster) writeAlarm(action pb.AlarmRequest_AlarmAction, kind pb.AlarmType, named uint64) {
-	c.writeData(1, func(index uint64) []byte {
+	c.writeData(1, raftpb.EntryNormal, func(index uint64) []byte {
 		data, err := proto.Marshal(&pb.InternalRaftRequest{
 			Header: &pb.RequestHeader{ID: index}, Alarm: &pb.AlarmRequest{Action: action, Alarm: kind, MemberID: named},
 		})
@@ -73,5 +74,35 @@ func TestFullAfterRemoval(t *testing.T) {
 		c.write(1)
 		c.pass(time.Minute)
 		require.EqualValues(t, 2, c.requireArchived(1, 2).Fulls[1].Member)
+	}
+}
+
+// TestCorruptMember: it archives the alarm, but none of its data.
+func TestCorruptMember(t *testing.T) {
+	c := startTwo(t)
+	m := c.members[0]
+	m.corrupt = true
+	c.writeAlarm(pb.AlarmRequest_ACTIVATE, pb.AlarmType_CORRUPT, m.id)
+	c.pass(7 * time.Hour)
+	l := c.requireArchived(1, 1)
+	require.Len(t, l.Suspicions, 1)
+	require.Len(t, l.Checks, 1)
+	require.Equal(t, m.id, l.Segments[len(l.Segments)-1].Member)
+	require.Contains(t, m.archiver.Status(c.now).FullError, "CORRUPT")
+}
+
+// TestRemovalAfterAlarm: a removal is noted only if an alarm has concerned that member.
+func TestRemovalAfterAlarm(t *testing.T) {
+	removal, err := proto.Marshal(&raftpb.ConfChange{
+		Id: new(uint64(1)), Type: raftpb.ConfChangeRemoveNode.Enum(), NodeId: new(uint64(2)),
+	})
+	require.NoError(t, err)
+	for named, want := range map[uint64]int{0: 2, 2: 2, 3: 1} {
+		c := startTwo(t)
+		c.writeAlarm(pb.AlarmRequest_DEACTIVATE, pb.AlarmType_CORRUPT, named)
+		c.removed = 2
+		c.writeData(1, raftpb.EntryConfChange, func(uint64) []byte { return removal })
+		c.pass(time.Minute)
+		require.Len(t, c.catalog().Lines[0].Suspicions, want, "alarm for %d", named)
 	}
 }

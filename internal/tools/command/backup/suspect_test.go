@@ -72,6 +72,9 @@ func TestSuspectFullIsAvoided(t *testing.T) {
 		require.Contains(t, run(t, "verify", d.dir), "The archive is sound")
 	}
 
+	run(t, "prune", d.dir, "--keep=1s", "--yes")
+	require.NotContains(t, d.fetch(d.sound.Now()), doubt)
+
 	// If the way from the sound snapshot is damaged, the suspect one is better than nothing.
 	name := d.sound.Segments[2].Name()
 	require.NoError(t, d.sound.Target.Remove(t.Context(), name))
@@ -84,7 +87,9 @@ func TestOnlySuspectFulls(t *testing.T) {
 		d := newDiverged(t)
 		d.archiveFulls(d.wrong)
 		d.archiveAlarm("ACTIVATE", named)
-		d.archiveFulls(d.wrong)
+		if named == 0 { // a named member writes no snapshot
+			d.archiveFulls(d.wrong)
+		}
 		duringAlarm := d.wrong.Now()
 		require.Contains(t, run(t, "verify", d.dir), doubt)
 		require.Regexp(t, `"suspect": ?true`, run(t, "verify", d.dir, "--json"))
@@ -95,6 +100,16 @@ func TestOnlySuspectFulls(t *testing.T) {
 		require.NotContains(t, d.fetch(d.sound.Now()), doubt)
 		require.Contains(t, d.fetch(duringAlarm), doubt)
 	}
+}
+
+// TestLeastSuspectFull: if all members are suspect, a named one is still the last choice.
+func TestLeastSuspectFull(t *testing.T) {
+	d := newDiverged(t)
+	d.archiveFulls(d.sound, d.wrong)
+	d.archiveAlarm("ACTIVATE", 2)
+	d.archiveAlarm("ACTIVATE", 0)
+	require.Contains(t, d.fetch(d.sound.Now()), doubt)
+	require.Contains(t, run(t, "verify", d.dir), doubt)
 }
 
 // TestWritersDisagree: without an alarm, the advice takes the side of neither member.
