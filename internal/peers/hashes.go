@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
@@ -43,6 +44,11 @@ func (c *Client) Hashes(ctx context.Context, members []membership.Member, revisi
 	}
 	requests.Wait()
 	return peers
+}
+
+// Hash is Hashes for one member, which gets scanTime in addition to the client's timeout.
+func (c *Client) Hash(ctx context.Context, m membership.Member, revision int64, scanTime time.Duration) member.PeerHash {
+	return c.WithTimeout(c.timeout+scanTime).hashOf(ctx, m, revision)
 }
 
 // hashOf requests the checksum from one member. It tries the URLs of the member one after the other

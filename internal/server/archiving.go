@@ -231,6 +231,30 @@ func (a *archiving) IsCorrupt() bool {
 	return a.storage.state.Alarms().IsRaised(a.id.Member, alarm.Corrupt)
 }
 
+// IsOutvoted implements writer.Member.
+func (a *archiving) IsOutvoted(ctx context.Context) (bool, error) {
+	defer a.client.CloseIdleConnections()
+	return member.MajorityCheck{
+		MemberID:  a.id.Member,
+		Members:   a.appliedMembers(),
+		FetchHash: a.client.Hash,
+		LocalHash: func(ctx context.Context) (member.DataHash, error) {
+			v := a.storage.state.AcquireView()
+			defer v.Release()
+			h, err := v.KV.HashCurrent(ctx)
+			return member.DataHash{Hash: h, Lineage: v.Site.Lineage}, err
+		},
+		ReadRevision: func(ctx context.Context) (int64, error) {
+			ctx, cancel := context.WithTimeout(ctx, a.settings.requestTimeout)
+			defer cancel()
+			err := a.AwaitCommitted(ctx)
+			v := a.storage.state.AcquireView()
+			defer v.Release()
+			return v.KV.CurrentRevision(), err
+		},
+	}.IsOutvoted(ctx)
+}
+
 // Site implements writer.Member.
 func (a *archiving) Site() *site.Record { return a.storage.state.Site() }
 

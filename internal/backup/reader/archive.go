@@ -242,20 +242,17 @@ func (a *Archive) findTimeline(id string) *archive.Line {
 	return a.Catalog.Lines[slices.IndexFunc(a.Catalog.Lines, func(l *archive.Line) bool { return l.ID == id })]
 }
 
-// dropFull removes a full snapshot from the catalog, but not from the archive, so that later plans
-// do without it. It reports whether the snapshot was there.
+// dropFull is dropFulls for the snapshot with a name.
 func (a *Archive) dropFull(timeline, name string) bool {
-	l := a.findTimeline(timeline)
-	before := len(l.Fulls)
-	l.Fulls = slices.DeleteFunc(l.Fulls, func(f archive.Full) bool { return f.Name() == name })
-	return len(l.Fulls) < before
+	return a.dropFulls(timeline, func(f archive.Full) bool { return f.Name() == name })
 }
 
-// dropFulls is dropFull for the snapshots with the indexes from first to last.
-func (a *Archive) dropFulls(timeline string, first, last uint64) bool {
+// dropFulls removes full snapshots from the catalog, but not from the archive, so that later plans
+// do without them. It reports whether any matched.
+func (a *Archive) dropFulls(timeline string, matches func(archive.Full) bool) bool {
 	l := a.findTimeline(timeline)
 	before := len(l.Fulls)
-	l.Fulls = slices.DeleteFunc(l.Fulls, func(f archive.Full) bool { return first <= f.Index && f.Index <= last })
+	l.Fulls = slices.DeleteFunc(l.Fulls, matches)
 	return len(l.Fulls) < before
 }
 
@@ -338,7 +335,7 @@ func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 	timeline := a.findTimeline(plan.Line)
 	for timeline.MayFollow(plan.Full, since) {
 		fulls := slices.Clone(timeline.Fulls)
-		a.dropFulls(timeline.ID, plan.Full.Index, p.ID.Index)
+		a.dropFulls(timeline.ID, func(f archive.Full) bool { return plan.Full.Index <= f.Index && f.Index <= p.ID.Index })
 		if plan, err = a.Catalog.Plan(at, archive.Choice{}); err != nil {
 			timeline.Fulls = fulls // undo the last removal
 

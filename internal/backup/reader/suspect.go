@@ -32,7 +32,7 @@ func (a *Archive) fallBackOnAvoided(plan *archive.Plan, err error) bool {
 		return false
 	}
 	fmt.Fprintf(a.Warnings, "Warning: %v; trying a later full snapshot\n", err)
-	return a.dropFulls(plan.Line, 0, plan.Avoided-1)
+	return a.dropFulls(plan.Line, func(f archive.Full) bool { return f.Index < plan.Avoided })
 }
 
 // explainWriters completes the error for a replay from one member's full snapshot that differs from

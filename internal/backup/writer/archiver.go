@@ -63,6 +63,10 @@ type Member interface {
 	// others.
 	IsCorrupt() bool
 
+	// IsOutvoted compares the member's data with that of other voters, and reports whether a majority
+	// has other data.
+	IsOutvoted(ctx context.Context) (bool, error)
+
 	// Site returns the record of the member's site, which is zero in most clusters.
 	Site() *site.Record
 

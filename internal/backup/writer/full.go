@@ -321,13 +321,16 @@ func (u *uploader) recoverPanic(f func() error) (err error) {
 // uploadFull uploads a full snapshot of the member's data, and returns its description. After an
 // error, the description may be incomplete and must not be used.
 func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error) {
+	if err := u.checkData(ctx); err != nil {
+		return full, err
+	}
 	data, err := u.Member.Snapshot(ctx)
 	if err != nil {
 		return full, err
 	}
 	defer func() { err = errors.Join(err, data.Close()) }()
 
-	if u.Member.IsCorrupt() {
+	if u.Member.IsCorrupt() { // the alarm may have come during the comparison
 		return full, errCorrupt
 	}
 	if u.Member.Site().Lineage != u.lineage {

@@ -3,6 +3,7 @@ package writer
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
@@ -12,6 +13,26 @@ import (
 // still archives the raft log, from which restores learn of the alarm.
 var errCorrupt = errors.New(
 	"the alarm CORRUPT is raised for this member, which therefore does not archive its data; see docs/troubleshooting.md")
+
+// errOutvoted is errCorrupt for a difference that has raised no alarm. By default, only a compaction
+// leads to one.
+var errOutvoted = errors.New("the data of this member differs from that of the majority, so it is not archived; " +
+	`confirm that with "dolmen ctl endpoint hashkv --cluster", and replace this member`)
+
+// checkData returns an error if the member's data must not become a full snapshot.
+func (u *uploader) checkData(ctx context.Context) error {
+	if u.Member.IsCorrupt() {
+		return errCorrupt
+	}
+	isOutvoted, err := u.Member.IsOutvoted(ctx)
+	if err != nil {
+		return fmt.Errorf("compare the data with that of other members: %w", err)
+	}
+	if isOutvoted {
+		return errOutvoted
+	}
+	return nil
+}
 
 // storeSuspicions notes the CORRUPT alarms that the entries of the next segment raise or end.
 func (a *Archiver) storeSuspicions(ctx context.Context, entries []archive.Entry) error {

@@ -106,3 +106,19 @@ func TestRemovalAfterAlarm(t *testing.T) {
 		require.Len(t, c.catalog().Lines[0].Suspicions, want, "alarm for %d", named)
 	}
 }
+
+// TestOutvotedMember: without an alarm too, it archives the log but not its data, and says why.
+func TestOutvotedMember(t *testing.T) {
+	c := startTwo(t)
+	m := c.members[0]
+	m.isOutvoted = true
+	c.write(1)
+	c.pass(7 * time.Hour)
+	require.Len(t, c.requireArchived(1, 1).Checks, 1)
+	require.Equal(t, errOutvoted.Error(), m.archiver.Status(c.now).FullError)
+
+	m.isOutvoted = false
+	c.pass(2 * fullPause)
+	c.requireArchived(1, 2)
+	require.Empty(t, m.archiver.Status(c.now).FullError)
+}
