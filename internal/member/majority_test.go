@@ -49,9 +49,9 @@ func TestIsOutvoted(t *testing.T) {
 				check := MajorityCheck{
 					LocalHash:    func(context.Context) (DataHash, error) { return own, nil },
 					ReadRevision: func(context.Context) (int64, error) { return committed, nil },
-					FetchHash: func(_ context.Context, m membership.Member, revision int64, _ time.Duration) (p PeerHash) {
+					FetchHash: func(_ context.Context, m membership.Member, at int64, _ time.Duration) (p PeerHash) {
 						require.NotZero(t, m.ID)
-						require.Equal(t, own.Revision, revision)
+						require.Equal(t, own.Revision, at)
 						require.NotEmpty(t, left)
 						p, left = left[0], left[1:]
 						return p

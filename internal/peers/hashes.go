@@ -47,7 +47,9 @@ func (c *Client) Hashes(ctx context.Context, members []membership.Member, revisi
 }
 
 // Hash is Hashes for one member, which gets scanTime in addition to the client's timeout.
-func (c *Client) Hash(ctx context.Context, m membership.Member, revision int64, scanTime time.Duration) member.PeerHash {
+func (c *Client) Hash(
+	ctx context.Context, m membership.Member, revision int64, scanTime time.Duration,
+) member.PeerHash {
 	return c.WithTimeout(c.timeout+scanTime).hashOf(ctx, m, revision)
 }
 

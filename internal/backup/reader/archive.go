@@ -335,7 +335,9 @@ func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 	timeline := a.findTimeline(plan.Line)
 	for timeline.MayFollow(plan.Full, since) {
 		fulls := slices.Clone(timeline.Fulls)
-		a.dropFulls(timeline.ID, func(f archive.Full) bool { return plan.Full.Index <= f.Index && f.Index <= p.ID.Index })
+		a.dropFulls(timeline.ID, func(f archive.Full) bool {
+			return plan.Full.Index <= f.Index && f.Index <= p.ID.Index
+		})
 		if plan, err = a.Catalog.Plan(at, archive.Choice{}); err != nil {
 			timeline.Fulls = fulls // undo the last removal
 

@@ -193,6 +193,10 @@ func TestObstacles(t *testing.T) {
 		"a gap before its newest full snapshot": func(m *drilledMember) {
 			require.NoError(t, os.WriteFile(m.Program, []byte("#!/bin/sh\necho '{}'"), 0o700))
 		},
+		"has put the newest full snapshot in doubt": func(m *drilledMember) {
+			script := "#!/bin/sh\n" + `echo '{"compared_with":"lines/l/full/1","suspect":true}'`
+			require.NoError(t, os.WriteFile(m.Program, []byte(script), 0o700))
+		},
 		"by a signal (signal: killed), perhaps": func(m *drilledMember) {
 			require.NoError(t, os.WriteFile(m.Program, []byte("#!/bin/sh\nkill -9 $$"), 0o700))
 		},

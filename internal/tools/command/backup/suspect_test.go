@@ -2,13 +2,19 @@ package backup
 
 import (
 	"fmt"
+	"io"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
+	"github.com/dolmen-io/dolmen/internal/backup/replay"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -100,6 +106,23 @@ func TestOnlySuspectFulls(t *testing.T) {
 		require.NotContains(t, d.fetch(d.sound.Now()), doubt)
 		require.Contains(t, d.fetch(duringAlarm), doubt)
 	}
+}
+
+// TestSuspectIsRefused: a reader whose user sees no warnings, as in the console, gets no suspect key.
+func TestSuspectIsRefused(t *testing.T) {
+	d := newDiverged(t)
+	d.archiveFulls(d.wrong)
+	d.archiveAlarm("ACTIVATE", 2)
+
+	a, err := reader.Open(t.Context(), d.dir, storage.Options{}, io.Discard, Args(nil))
+	require.NoError(t, err)
+	a.RefusesSuspect = true
+	point, err := a.FindState(t.Context(), reader.History{}, when.When{}, t.TempDir())
+	require.NoError(t, err)
+	err = a.ReadKeys(t.Context(), point, replay.Range{Key: []byte("k")}, t.TempDir(), func(kv *mvccpb.KeyValue) error {
+		return fmt.Errorf("got the value %s", kv.Value)
+	})
+	require.ErrorContains(t, err, doubt)
 }
 
 // TestLeastSuspectFull: if all members are suspect, a named one is still the last choice.

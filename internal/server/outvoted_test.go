@@ -1,0 +1,48 @@
+package server
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+)
+
+// saveValues returns a snapshot file in which a key has had the values.
+func saveValues(t *testing.T, values ...string) string {
+	t.Helper()
+	m := serve(t, quietConfig(t, config.EngineMemory))
+	defer stop(t, m)
+	for _, value := range values {
+		propose(t, m, "k", value)
+	}
+	return saveFrom(t, m)
+}
+
+// TestOutvoted restores the first of three members from another snapshot than the others.
+func TestOutvoted(t *testing.T) {
+	for name, wrong := range map[string][]string{"other value": {"1", "x"}, "last write is missing": {"1"}} {
+		t.Run(name, func(t *testing.T) {
+			sound := saveValues(t, "1", "2")
+			snapshots := []string{saveValues(t, wrong...), sound, sound}
+			f := newEmptyFleet(t)
+			for range snapshots {
+				require.NoError(t, f.configure(config.EngineMemory).FeatureGates.Set("InitialCorruptCheck=false"))
+			}
+			for i, path := range snapshots {
+				f.cfgs[i].InitialCluster = f.cluster()
+				_, err := restoreSnapshot(t.Context(), f.cfgs[i], datadir.RestoreOptions{Snapshot: path})
+				require.NoError(t, err)
+				f.open(i)
+			}
+			f.running(func(i int, _ *Member) { f.awaitReady(i) })
+
+			f.running(func(i int, m *Member) {
+				isOutvoted, err := m.archiving.IsOutvoted(t.Context())
+				require.NoError(t, err)
+				require.Equal(t, i == 0, isOutvoted, "member %d", i)
+			})
+		})
+	}
+}
