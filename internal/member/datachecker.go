@@ -43,6 +43,9 @@ type DataHash struct {
 
 	// Lineage is that of the site's record. Checksums of different lineages cannot be compared.
 	Lineage uint64
+
+	// Applied is the index of the member's last applied entry, or 0 if it is not known, as for etcd.
+	Applied uint64
 }
 
 // PeerHash is the checksum of another member, or the error if that member did not answer.

@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
@@ -35,18 +36,41 @@ type MajorityCheck struct {
 	// requests, by scanTime.
 	FetchHash func(ctx context.Context, m membership.Member, revision int64, scanTime time.Duration) PeerHash
 
-	// ReadRevision returns this member's revision after all entries that were committed before the
+	// ReadRevisions returns this member's revisions after all entries that were committed before the
 	// call.
-	ReadRevision func(context.Context) (int64, error)
+	ReadRevisions func(context.Context) (current, compacted int64, err error)
 }
 
-// IsOutvoted reports whether a majority of the voters agrees on other data than this member's. Voters
-// without a comparable checksum abstain, so false does not prove that the data is right.
+// vote is what the answer of another member says about this member's data.
+type vote int
+
+const (
+	abstains vote = iota
+	agrees
+	differs
+)
+
+// IsOutvoted reports whether a majority of the voters agrees on other data than this member's.
+// Voters without a comparable checksum abstain. Only a majority changes the result of the previous
+// check, wasOutvoted.
 //
 // Each checksum costs a scan. So it asks one voter at a time, and stops when the result is certain.
-func (c MajorityCheck) IsOutvoted(ctx context.Context) (bool, error) {
-	others, quorum := c.listOtherVoters()
-	if len(others) < quorum {
+func (c MajorityCheck) IsOutvoted(ctx context.Context, wasOutvoted bool) (bool, error) {
+	others, needed := c.listOtherVoters()
+	if !wasOutvoted {
+		return c.collect(ctx, others, needed, differs)
+	}
+
+	if slices.ContainsFunc(c.Members, func(m membership.Member) bool { return m.ID == c.MemberID && !m.IsLearner }) {
+		needed-- // its own vote
+	}
+	isCleared, err := c.collect(ctx, others, needed, agrees)
+	return !isCleared, err
+}
+
+// collect reports whether enough members give a vote, all with the same checksum.
+func (c MajorityCheck) collect(ctx context.Context, others []membership.Member, needed int, want vote) (bool, error) {
+	if len(others) < needed {
 		return false, nil
 	}
 
@@ -57,14 +81,14 @@ func (c MajorityCheck) IsOutvoted(ctx context.Context) (bool, error) {
 	}
 	scanTime := hashPatience * time.Since(began)
 
-	votes, most := map[uint32]int{}, 0 // against this member, by checksum
-	for ; most < quorum && most+len(others) >= quorum; others = others[1:] {
-		if p := c.awaitHash(ctx, others[0], own.Revision, scanTime); c.contradicts(ctx, p, own) {
+	votes, most := map[uint32]int{}, 0 // by checksum
+	for ; most < needed && most+len(others) >= needed; others = others[1:] {
+		if p := c.awaitHash(ctx, others[0], own, scanTime); c.judge(ctx, p, own) == want {
 			votes[p.Sum]++
 			most = max(most, votes[p.Sum])
 		}
 	}
-	return most >= quorum, ctx.Err()
+	return most >= needed, ctx.Err()
 }
 
 // listOtherVoters leaves learners out, because a new one has a copy of the leader's data.
@@ -81,33 +105,46 @@ func (c MajorityCheck) listOtherVoters() (others []membership.Member, quorum int
 	return others, voters/2 + 1
 }
 
-// awaitHash returns the checksum of a member that may not have the revision yet.
+// awaitHash returns the checksum of a member that may not have reached the state of own yet.
 func (c MajorityCheck) awaitHash(
-	ctx context.Context, m membership.Member, revision int64, scanTime time.Duration,
+	ctx context.Context, m membership.Member, own DataHash, scanTime time.Duration,
 ) (p PeerHash) {
+	// For a compacted revision, members answer with the checksum of the data before that compaction.
+	revision := own.Revision
+	if revision == own.Compacted {
+		revision = atCurrentRevision
+	}
+
 	for range catchUpAttempts {
 		if !deadline.Sleep(ctx, catchUpPause) {
 			return PeerHash{Err: ctx.Err()}
 		}
-		if p = c.FetchHash(ctx, m, revision, scanTime); !errors.Is(p.Err, mvcc.ErrFuture) {
+		p = c.FetchHash(ctx, m, revision, scanTime)
+		if lags := errors.Is(p.Err, mvcc.ErrFuture) && p.Applied < own.Applied; !lags {
 			break
 		}
 	}
 	return p
 }
 
-// contradicts reports whether an answer shows that its member has other data than this one.
-func (c MajorityCheck) contradicts(ctx context.Context, p PeerHash, own DataHash) bool {
+// judge compares the answer of another member with this member's checksum.
+func (c MajorityCheck) judge(ctx context.Context, p PeerHash, own DataHash) vote {
 	switch {
-	case p.Err != nil || p.Compacted != own.Compacted || p.Lineage != own.Lineage:
-		return false
-	case p.Sum != own.Sum:
-		return true
-	case p.CurrentRevision <= own.Revision:
-		return false
+	case p.Lineage != own.Lineage:
+		return abstains
+	case errors.Is(p.Err, mvcc.ErrFuture) && p.Applied >= own.Applied:
+		return differs // the same entries have led to a lower revision
+	case p.Err != nil || p.Compacted != own.Compacted || p.Revision != own.Revision:
+		return abstains
+	case p.Sum == own.Sum && p.CurrentRevision == own.Revision:
+		return agrees
 	}
 
-	// The checksums are equal too if this member lacks only the last writes.
-	revision, err := c.ReadRevision(ctx)
-	return err == nil && revision < p.CurrentRevision
+	switch current, compacted, err := c.ReadRevisions(ctx); {
+	case err != nil || compacted != own.Compacted:
+		return abstains // p may be the checksum of that compaction, which follows other rules
+	case p.Sum != own.Sum, current < p.CurrentRevision: // this member may lack only the last writes
+		return differs
+	}
+	return agrees
 }

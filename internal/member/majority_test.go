@@ -16,17 +16,21 @@ import (
 // TestIsOutvoted: each case must take exactly its answers, so that no member scans needlessly.
 func TestIsOutvoted(t *testing.T) {
 	own := answer(7, 3, 10)
+	own.Applied = 20
 	const committed = 11
+	sameAt := func(current int64) PeerHash { return peer(0, DataHash{Hash: own.Hash, CurrentRevision: current}) }
 	var (
 		same, other, third = peer(0, own), peer(0, answer(8, 3, 10)), peer(0, answer(9, 3, 10))
-		faster, further    = peer(0, answer(7, 3, committed)), peer(0, answer(7, 3, committed+1))
+		faster, further    = sameAt(committed), sameAt(committed + 1)
+		lower              = PeerHash{Err: mvcc.ErrFuture, DataHash: DataHash{Applied: own.Applied}}
 		compacted, copied  = peer(0, answer(8, 4, 10)), peer(0, DataHash{Hash: other.Hash, Lineage: 1})
 		down, lags         = PeerHash{Err: errors.New("refused")}, PeerHash{Err: mvcc.ErrFuture}
 	)
 	for name, test := range map[string]struct {
 		voters, learners uint64
 		answers          []PeerHash
-		want             bool
+		compactions      int64
+		was, want        bool
 	}{
 		"alone":                {voters: 1, learners: 2},
 		"two voters":           {voters: 2},
@@ -42,13 +46,20 @@ func TestIsOutvoted(t *testing.T) {
 		"lacks the last write": {voters: 3, answers: []PeerHash{further, further}, want: true},
 		"equal among five":     {voters: 5, answers: []PeerHash{same, same}},
 		"wrong among five":     {voters: 5, answers: []PeerHash{other, down, other, other}, want: true},
+		"has an extra write":   {voters: 3, answers: []PeerHash{lower, lower}, want: true},
+		"stored checksum":      {voters: 3, answers: []PeerHash{other}, compactions: 1},
+		"not cleared":          {voters: 3, answers: []PeerHash{down, other}, was: true, want: true},
+		"cleared":              {voters: 3, answers: []PeerHash{down, faster}, was: true},
+		"cleared alone":        {voters: 1, was: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				left := test.answers
 				check := MajorityCheck{
-					LocalHash:    func(context.Context) (DataHash, error) { return own, nil },
-					ReadRevision: func(context.Context) (int64, error) { return committed, nil },
+					LocalHash: func(context.Context) (DataHash, error) { return own, nil },
+					ReadRevisions: func(context.Context) (int64, int64, error) {
+						return committed, own.Compacted + test.compactions, nil
+					},
 					FetchHash: func(_ context.Context, m membership.Member, at int64, _ time.Duration) (p PeerHash) {
 						require.NotZero(t, m.ID)
 						require.Equal(t, own.Revision, at)
@@ -61,7 +72,7 @@ func TestIsOutvoted(t *testing.T) {
 					check.Members = append(check.Members, membership.Member{ID: id, IsLearner: id >= test.voters})
 				}
 
-				got, err := check.IsOutvoted(t.Context())
+				got, err := check.IsOutvoted(t.Context(), test.was)
 				require.NoError(t, err)
 				require.Equal(t, test.want, got)
 				require.Empty(t, left)

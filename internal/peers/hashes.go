@@ -26,8 +26,12 @@ import (
 // refuses requests of other clusters itself.
 const hashPath = "/members/hashkv"
 
-// lineageHeader has member.DataHash.Lineage, unless that is 0.
-const lineageHeader = "X-Dolmen-Lineage"
+// These headers have fields of member.DataHash, also if the revision is refused. A missing one
+// means 0.
+const (
+	lineageHeader = "X-Dolmen-Lineage"
+	appliedHeader = "X-Dolmen-Applied-Index"
+)
 
 // maxHashResponseBytes limits how much of a response is read. The response has four numbers or a
 // line of text.
@@ -88,6 +92,8 @@ func (c *Client) hashAt(ctx context.Context, url string, revision int64) (hash m
 	if err != nil {
 		return hash, fmt.Errorf("ask for a checksum: %w", err)
 	}
+	hash.Lineage, _ = strconv.ParseUint(r.header.Get(lineageHeader), 10, 64)
+	hash.Applied, _ = strconv.ParseUint(r.header.Get(appliedHeader), 10, 64)
 	if r.status != http.StatusOK {
 		return hash, hashError(r)
 	}
@@ -102,7 +108,6 @@ func (c *Client) hashAt(ctx context.Context, url string, revision int64) (hash m
 		Revision:  answer.GetHashRevision(),
 	}
 	hash.CurrentRevision = answer.GetHeader().GetRevision()
-	hash.Lineage, _ = strconv.ParseUint(r.header.Get(lineageHeader), 10, 64) // 0 without the header
 	return hash, nil
 }
 
@@ -166,6 +171,10 @@ func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
 	}
 
 	hash, err := h.HashKV(req.GetRevision())
+	if hash.Lineage != 0 {
+		w.Header().Set(lineageHeader, strconv.FormatUint(hash.Lineage, 10))
+	}
+	w.Header().Set(appliedHeader, strconv.FormatUint(hash.Applied, 10))
 	if err != nil {
 		h.Logger.Warn("failed to get hashKV", zap.Int64("requested-revision", req.GetRevision()), zap.Error(err))
 		refuseHash(w, err)
@@ -181,9 +190,6 @@ func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return
-	}
-	if hash.Lineage != 0 {
-		w.Header().Set(lineageHeader, strconv.FormatUint(hash.Lineage, 10))
 	}
 	w.Header().Set(ClusterHeader, cluster)
 	w.Header().Set("Content-Type", "application/json")

@@ -54,6 +54,8 @@ type archiving struct {
 
 	// reloaded signals that the settings have changed. It buffers one signal.
 	reloaded chan struct{}
+
+	wasOutvoted atomic.Bool // the last result of IsOutvoted
 }
 
 // activeArchive has the parts that exist only while there is a target.
@@ -234,7 +236,7 @@ func (a *archiving) IsCorrupt() bool {
 // IsOutvoted implements writer.Member.
 func (a *archiving) IsOutvoted(ctx context.Context) (bool, error) {
 	defer a.client.CloseIdleConnections()
-	return member.MajorityCheck{
+	check := member.MajorityCheck{
 		MemberID:  a.id.Member,
 		Members:   a.appliedMembers(),
 		FetchHash: a.client.Hash,
@@ -242,17 +244,20 @@ func (a *archiving) IsOutvoted(ctx context.Context) (bool, error) {
 			v := a.storage.state.AcquireView()
 			defer v.Release()
 			h, err := v.KV.HashCurrent(ctx)
-			return member.DataHash{Hash: h, Lineage: v.Site.Lineage}, err
+			return member.DataHash{Hash: h, Lineage: v.Site.Lineage, Applied: v.Applied.Index}, err
 		},
-		ReadRevision: func(ctx context.Context) (int64, error) {
+		ReadRevisions: func(ctx context.Context) (current, compacted int64, err error) {
 			ctx, cancel := context.WithTimeout(ctx, a.settings.requestTimeout)
 			defer cancel()
-			err := a.AwaitCommitted(ctx)
+			err = a.AwaitCommitted(ctx)
 			v := a.storage.state.AcquireView()
 			defer v.Release()
-			return v.KV.CurrentRevision(), err
+			return v.KV.CurrentRevision(), v.KV.CompactedRevision(), err
 		},
-	}.IsOutvoted(ctx)
+	}
+	isOutvoted, err := check.IsOutvoted(ctx, a.wasOutvoted.Load())
+	a.wasOutvoted.Store(isOutvoted)
+	return isOutvoted, err
 }
 
 // Site implements writer.Member.

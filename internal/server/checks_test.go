@@ -215,7 +215,8 @@ func TestPeerHashes(t *testing.T) {
 	h, err := v.HashKV(10)
 	v.Release()
 	require.NoError(t, err)
-	require.Equal(t, member.DataHash{Hash: h, CurrentRevision: 10}, got.DataHash)
+	require.Equal(t, member.DataHash{Hash: h, CurrentRevision: 10, Applied: got.Applied}, got.DataHash)
+	require.Greater(t, got.Applied, uint64(10))
 
 	require.ErrorIs(t, ask(m.network.Client, 99, self).Err, mvcc.ErrFuture)
 	require.ErrorIs(t, ask(m.network.Client, 3, self).Err, mvcc.ErrCompacted)

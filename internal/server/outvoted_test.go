@@ -22,10 +22,18 @@ func saveValues(t *testing.T, values ...string) string {
 
 // TestOutvoted restores the first of three members from another snapshot than the others.
 func TestOutvoted(t *testing.T) {
-	for name, wrong := range map[string][]string{"other value": {"1", "x"}, "last write is missing": {"1"}} {
+	for name, test := range map[string]struct {
+		values      []string
+		isCompacted bool
+	}{
+		"other value":   {values: []string{"1", "x"}},
+		"compacted":     {values: []string{"1", "x"}, isCompacted: true},
+		"missing write": {values: []string{"1"}},
+		"extra write":   {values: []string{"1", "2", "3"}},
+	} {
 		t.Run(name, func(t *testing.T) {
 			sound := saveValues(t, "1", "2")
-			snapshots := []string{saveValues(t, wrong...), sound, sound}
+			snapshots := []string{saveValues(t, test.values...), sound, sound}
 			f := newEmptyFleet(t)
 			for range snapshots {
 				require.NoError(t, f.configure(config.EngineMemory).FeatureGates.Set("InitialCorruptCheck=false"))
@@ -37,12 +45,23 @@ func TestOutvoted(t *testing.T) {
 				f.open(i)
 			}
 			f.running(func(i int, _ *Member) { f.awaitReady(i) })
+			if test.isCompacted {
+				require.NoError(t, f.members[f.leader()].requests.proposer.Compact(t.Context(), 3))
+				f.running(func(_ int, m *Member) {
+					require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), 3))
+				})
+			}
 
 			f.running(func(i int, m *Member) {
 				isOutvoted, err := m.archiving.IsOutvoted(t.Context())
 				require.NoError(t, err)
 				require.Equal(t, i == 0, isOutvoted, "member %d", i)
 			})
+
+			f.crash(2)
+			isOutvoted, err := f.members[0].archiving.IsOutvoted(t.Context())
+			require.NoError(t, err)
+			require.True(t, isOutvoted, "the end of the majority does not clear it")
 		})
 	}
 }

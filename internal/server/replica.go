@@ -107,7 +107,9 @@ func (r *replica) hashKV(revision int64) (member.DataHash, error) {
 	v := r.storage.state.AcquireView()
 	defer v.Release()
 	h, err := v.HashKV(revision)
-	return member.DataHash{Hash: h, CurrentRevision: v.KV.CurrentRevision(), Lineage: v.Site.Lineage}, err
+	return member.DataHash{
+		Hash: h, CurrentRevision: v.KV.CurrentRevision(), Lineage: v.Site.Lineage, Applied: v.Applied.Index,
+	}, err
 }
 
 // snapshotSource returns everything needed to make a snapshot of this member: its state and engine,

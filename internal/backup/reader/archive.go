@@ -78,8 +78,11 @@ type Point struct {
 	isBehind bool
 	// isEstimate is true if estimated times have decided which state a time means.
 	isEstimate bool
+	// isByRevision is true if the state was named by a revision.
+	isByRevision bool
 
-	// IsSuspect is set by a replay that had to begin at a full snapshot which may have wrong data.
+	// IsSuspect is set by a replay that had to begin at a full snapshot which may have wrong data, or
+	// that has missed the named revision.
 	IsSuspect bool
 }
 
@@ -117,6 +120,7 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 	}
 
 	point := &Point{isLatest: at == when.When{}} // the zero value means the newest state
+	point.isByRevision = at.Revision != 0
 	err := a.replayState(ctx, at, choice, func(plan *archive.Plan) (err error) {
 		point.Cluster, point.ID.Line = plan.Cluster, plan.Line
 		// plan.End is set only if changes after this state may be missing in the archive.
@@ -159,6 +163,9 @@ func (a *Archive) replayPoint(
 		return err
 	})
 	if err != nil {
+		return nil, err
+	}
+	if err := a.reportOtherRevision(p, restored); err != nil {
 		return nil, err
 	}
 

@@ -16,10 +16,27 @@ func (a *Archive) reportSuspect(p *Point, plan *archive.Plan) error {
 	}
 	doubt := fmt.Sprintf("this state may have wrong data: it builds on the full snapshot of member %x at revision %d, "+
 		"and a CORRUPT alarm has put that member's data in doubt", plan.Full.Member, plan.Full.Revision)
+	return a.reportDoubt(doubt, "No trusted snapshot leads to this state, so check the keys.")
+}
+
+// reportOtherRevision is reportSuspect for a replay that has not ended at the named revision. Segments
+// have the revisions of their writer, which are wrong if it lacked a write.
+func (a *Archive) reportOtherRevision(p *Point, restored *replay.Point) error {
+	if !p.isByRevision || restored.Revision == p.Revision {
+		return nil
+	}
+	p.IsSuspect = true
+	doubt := fmt.Sprintf("this state has revision %d instead of %d, because the members that wrote the archive "+
+		"had different revisions", restored.Revision, p.Revision)
+	return a.reportDoubt(doubt, "Check the keys, or give a time instead.")
+}
+
+// reportDoubt prints a warning, or returns an error if the user would not see that.
+func (a *Archive) reportDoubt(doubt, advice string) error {
 	if a.RefusesSuspect {
 		return errors.New(doubt + "; to read it anyway, use the command line")
 	}
-	fmt.Fprintf(a.Warnings, "Warning: %s. No trusted snapshot leads to this state, so check the keys.\n", doubt)
+	fmt.Fprintf(a.Warnings, "Warning: %s. %s\n", doubt, advice)
 	return nil
 }
 

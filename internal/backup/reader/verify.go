@@ -55,6 +55,9 @@ func (a *Archive) Verify(
 	if err != nil {
 		return nil, nil, a.explainDamage(plan.Line, err)
 	}
+	if err := a.reportOtherRevision(point, restored); err != nil {
+		return nil, nil, err
+	}
 
 	point.setReplayed(restored.Position)
 	return restored, comparedFull, nil

@@ -347,8 +347,10 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	}
 	if !writes {
 		// Another member uploads the full snapshots now. So remove the error of this member's last
-		// upload from the status.
-		a.fulls.err = nil
+		// upload from the status, unless it is about the member's data.
+		if !errors.Is(a.fulls.err, errOutvoted) {
+			a.fulls.err = nil
+		}
 		return a.writeEndIfDue(ctx, now)
 	}
 

@@ -17,7 +17,7 @@ var errCorrupt = errors.New(
 // errOutvoted is errCorrupt for a difference that has raised no alarm. By default, only a compaction
 // leads to one.
 var errOutvoted = errors.New("the data of this member differs from that of the majority, so it is not archived; " +
-	`confirm that with "dolmen ctl endpoint hashkv --cluster", and replace this member`)
+	"see docs/troubleshooting.md#members-differ-without-an-alarm")
 
 // checkData returns an error if the member's data must not become a full snapshot.
 func (u *uploader) checkData(ctx context.Context) error {

@@ -117,8 +117,13 @@ func TestOutvotedMember(t *testing.T) {
 	require.Len(t, c.requireArchived(1, 1).Checks, 1)
 	require.Equal(t, errOutvoted.Error(), m.archiver.Status(c.now).FullError)
 
-	m.isOutvoted = false
+	c.elect(1)
 	c.pass(2 * fullPause)
-	c.requireArchived(1, 2)
+	require.EqualValues(t, 2, c.requireArchived(1, 2).Fulls[1].Member)
+	require.Equal(t, errOutvoted.Error(), m.archiver.Status(c.now).FullError)
+
+	m.isOutvoted = false
+	c.elect(0)
+	c.pass(2 * fullPause)
 	require.Empty(t, m.archiver.Status(c.now).FullError)
 }

@@ -125,6 +125,23 @@ func TestSuspectIsRefused(t *testing.T) {
 	require.ErrorContains(t, err, doubt)
 }
 
+// TestLogWithOtherRevisions: the writer of the segments has missed a write.
+func TestLogWithOtherRevisions(t *testing.T) {
+	d := newDiverged(t)
+	d.archiveFulls(d.sound)
+	require.Contains(t, run(t, "verify", d.dir, "--at=3"), "The archive is sound")
+	for range 3 {
+		d.sound.Apply(`put:{key:"k"}`)
+		d.sound.Entries[len(d.sound.Entries)-1].Revision--
+	}
+	d.sound.ArchiveSegment()
+
+	c := call(t, command.StatusOK, "fetch", d.dir, "--at=4", "-o", filepath.Join(t.TempDir(), "point.db"))
+	require.Contains(t, c.Errs.String(), "revision 5 instead of 4")
+	require.Contains(t, run(t, "verify", d.dir, "--at=4"), doubt)
+	require.Contains(t, run(t, "verify", d.dir), "The archive is sound")
+}
+
 // TestLeastSuspectFull: if all members are suspect, a named one is still the last choice.
 func TestLeastSuspectFull(t *testing.T) {
 	d := newDiverged(t)
