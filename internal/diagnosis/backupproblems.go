@@ -30,7 +30,7 @@ func backupProblems() []Problem {
 			"or is behind a proxy that refuses large files. See why",
 		Command: showBackup,
 		found: func(c *Cluster, m *Member) bool { // a silent source and wrong data are problems of their own
-			return isAbove("dolmen_backup_failing", 0)(c, m) && !m.Site().lacksSource() && !m.isNamedCorrupt()
+			return isAbove("dolmen_backup_failing", 0)(c, m) && !m.Site().lacksSource() && !m.hasOtherData()
 		},
 	}, {
 		// It is only a note, because another program may copy the archive to a safe place.

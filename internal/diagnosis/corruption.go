@@ -17,8 +17,13 @@ const (
 // isNamedCorrupt reports whether a CORRUPT alarm names the member.
 func (m *Member) isNamedCorrupt() bool { return slices.Contains(m.Alarms, "CORRUPT") }
 
-// compareSoundness orders a member that a CORRUPT alarm names before one that none names.
-func compareSoundness(a, b *Member) int { return compareBool(!a.isNamedCorrupt(), !b.isNamedCorrupt()) }
+// hasOtherData reports whether an alarm or the member's backup has found that its data differs.
+func (m *Member) hasOtherData() bool {
+	return m.isNamedCorrupt() || m.Metrics.Value("dolmen_backup_outvoted") > 0
+}
+
+// compareSoundness orders a member with other data before a sound one.
+func compareSoundness(a, b *Member) int { return compareBool(!a.hasOtherData(), !b.hasOtherData()) }
 
 // hasCorruptVoter reports whether a running voter may have wrong data. No other member can be
 // replaced then.

@@ -61,6 +61,19 @@ func TestAdviceOnCorruption(t *testing.T) {
 	}
 }
 
+// TestOutvotedMember: the target gets no blame, and the cluster does not rely on the member.
+func TestOutvotedMember(t *testing.T) {
+	c := testCluster(func(a []Answer, _ []*pb.Member) {
+		a[0].Metrics["dolmen_backup_outvoted"] = series("x", 1)["x"]
+		a[0].Metrics["dolmen_backup_failing"] = series("x", 1)["x"]
+	})
+	all := (&Caller{}).Report(c).Problems
+	require.Equal(t, "outvoted", all[0].Problem)
+	require.False(t, slices.ContainsFunc(all, func(p Reported) bool { return p.Problem == "backup-fails" }))
+	fault, _ := c.Voters()[0].findFault()
+	require.Equal(t, "has other data", fault)
+}
+
 // TestCorruptMemberOfTwo: the member must still run for its own removal.
 func TestCorruptMemberOfTwo(t *testing.T) {
 	c := testCluster(func(a []Answer, list []*pb.Member) {

@@ -45,7 +45,7 @@ func forceProblems() []Problem {
 // refineQuorumLost adapts the advice if the member is corrupt, or if its restart would ignore
 // --force-new-cluster.
 func refineQuorumLost(_ *Cluster, m *Member, p *Problem) {
-	if m.isNamedCorrupt() {
+	if m.hasOtherData() {
 		p.Advice = "Start {missing}, or repair the network between the members. Only if their data is gone for good, " +
 			"restore a backup, because the data of {member} is corrupt"
 		return

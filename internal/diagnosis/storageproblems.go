@@ -117,9 +117,16 @@ func dataProblems() []Problem {
 		found:   func(_ *Cluster, m *Member) bool { return m.isNamedCorrupt() },
 		refine:  refineCorrupt,
 	}, {
+		Key: "outvoted", Severity: Critical, Page: "troubleshooting.md#members-differ-without-an-alarm",
+		Sentence: "the data of {member} differs from that of the majority, so it writes no full snapshot",
+		Advice: "Restart or replace no other member now. Compare the hashes of the same revision, " +
+			"and replace this member unless you need its data",
+		Command: compareHashes,
+		found:   func(_ *Cluster, m *Member) bool { return m.hasOtherData() && !m.isNamedCorrupt() },
+	}, {
 		Key: "revisions-differ", Severity: Critical, Page: "troubleshooting.md#revisions-differ", OfCluster: true,
 		Sentence: "members have different revisions after the same entry of the raft log, so their data differs",
-		Advice:   "Compare them, and replace the member that lacks writes",
+		Advice:   "Compare them, and decide which data stays. Remove all members with other data before you add one",
 		Command:  "{ctl} endpoint status --cluster -w table",
 		found:    func(c *Cluster, _ *Member) bool { return c.describeDifferentRevisions() != "" },
 		refine:   func(c *Cluster, _ *Member, p *Problem) { p.reason = c.describeDifferentRevisions() },

@@ -125,7 +125,7 @@ func (m *Member) findFault() (fault string, isKnown bool) {
 		return "is short of disk space", true
 	case m.Metrics.Value("dolmen_disk_stalled") > 0:
 		return "has a stalled disk", true
-	case m.isNamedCorrupt():
+	case m.hasOtherData():
 		return "has other data", true
 	case m.isBeingReplaced():
 		return "is being replaced", true

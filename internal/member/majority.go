@@ -91,7 +91,7 @@ func (c MajorityCheck) collect(ctx context.Context, others []membership.Member, 
 	return most >= needed, ctx.Err()
 }
 
-// listOtherVoters leaves learners out, because a new one has a copy of the leader's data.
+// listOtherVoters leaves learners out, because a new one has only a copy of a voter's data.
 func (c MajorityCheck) listOtherVoters() (others []membership.Member, quorum int) {
 	voters := 0
 	for _, m := range c.Members {

@@ -66,6 +66,9 @@ type BackupStatus struct {
 	// Drill has the results of drills, in which members restore the archive to test it.
 	Drill DrillStatus `json:"drill"`
 
+	// IsOutvoted says that the last full snapshot was refused because most voters have other data.
+	IsOutvoted bool `json:"outvoted,omitempty"`
+
 	BackupErrors
 }
 

@@ -1,6 +1,7 @@
 package writer
 
 import (
+	"errors"
 	"sync"
 	"time"
 
@@ -86,6 +87,7 @@ func (a *Archiver) updateStatus(err error) {
 		s.Waiting = a.duty.waiting
 		s.Writer = a.wroteLast() && err == nil
 		s.UploadingFull = a.fulls.job != nil
+		s.IsOutvoted = errors.Is(a.fulls.err, errOutvoted)
 		a.status.lastSegment = a.known.Last
 		a.status.drillPoint = "" // no drill is possible, unless a point is set below
 
@@ -215,6 +217,8 @@ func NewMetrics(status func() protocol.BackupStatus) []prometheus.Collector {
 			func(s *protocol.BackupStatus) float64 { return flag(s.Writer) }),
 		gauge("failing", "Whether archiving or the last full snapshot fails on this member. /backup/status says why.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.BackupErrors != protocol.BackupErrors{}) }),
+		gauge("outvoted", "Whether this member writes no full snapshot because most voters have other data.",
+			func(s *protocol.BackupStatus) float64 { return flag(s.IsOutvoted) }),
 		gauge("beside_data", "Whether the target of the backup is on the same file system as this member's data.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.BesideData) }),
 		gauge("keep_without_unit", "Whether --backup-keep lacks a unit on this member, so that nothing expires.",
