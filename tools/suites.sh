@@ -39,7 +39,7 @@ size() {
 # mostly_waits tells whether a suite leaves most of the CPU time idle. Such a suite runs beside one of the others.
 mostly_waits() {
 	case ${1#test-} in
-	robustness | troubles | failover | leases | locks | formation | operator | audit | backup | s3 | standby) ;;
+	robustness | troubles | failover | locks | formation | operator | audit | backup | s3 | standby) ;;
 	compat-cluster | migrate | replace36 | swap | chart | kubeadm | runaway | undelete | console) ;;
 	*) return 1 ;;
 	esac
@@ -68,14 +68,21 @@ if [ $# = 0 ]; then
 fi
 
 mkdir -p "$logs"
-waiting=() computing=()
+waiting=() computing=() alone=()
 for suite in "${suites[@]}"; do
 	rm -f "$logs/$suite.result"
-	if mostly_waits "$suite"; then waiting+=("$suite"); else computing+=("$suite"); fi
+	if [ "$suite" = test-leases ]; then
+		alone+=("$suite") # It renews 30,000 leases a second, which expire if another suite takes the CPU time.
+	elif mostly_waits "$suite"; then
+		waiting+=("$suite")
+	else
+		computing+=("$suite")
+	fi
 done
 
 # Unlike a job in the background, both sides of a pipe end at Ctrl-C.
 { run "${waiting[@]}" >&3 | run "${computing[@]}" "${waiting[@]}"; } 3>&1
+run "${alone[@]}"
 
 row='%-21s %-7s %7s  %s\n'
 table=()
