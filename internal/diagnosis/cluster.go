@@ -490,10 +490,8 @@ func (m *Member) describe(c *Cluster, highestCommit Number, now time.Time) {
 		if a.member == m.ID {
 			m.Alarms = append(m.Alarms, a.kind)
 		}
-		if a.kind == "CORRUPT" && (a.member == m.ID || a.member == "0") {
-			m.corrupt = true
-		}
 	}
+	m.corrupt = m.hasOtherData() || slices.Contains(c.alarms, alarmOf{"0", "CORRUPT"})
 
 	// Find the certificate that expires first: the one seen at the address, or one in the metrics.
 	expiry := unknown

@@ -17,10 +17,11 @@ const (
 // isNamedCorrupt reports whether a CORRUPT alarm names the member.
 func (m *Member) isNamedCorrupt() bool { return slices.Contains(m.Alarms, "CORRUPT") }
 
+// IsOutvoted reports whether the member's backup has found that most voters have other data.
+func (m *Member) IsOutvoted() bool { return m.Metrics.Value("dolmen_backup_outvoted") > 0 }
+
 // hasOtherData reports whether an alarm or the member's backup has found that its data differs.
-func (m *Member) hasOtherData() bool {
-	return m.isNamedCorrupt() || m.Metrics.Value("dolmen_backup_outvoted") > 0
-}
+func (m *Member) hasOtherData() bool { return m.isNamedCorrupt() || m.IsOutvoted() }
 
 // compareSoundness orders a member with other data before a sound one.
 func compareSoundness(a, b *Member) int { return compareBool(!a.hasOtherData(), !b.hasOtherData()) }
@@ -60,6 +61,15 @@ func refineOtherAlarm(c *Cluster, _ *Member, p *Problem) {
 	}
 }
 
+// refineOutvoted is refineCorrupt while voters are missing. Otherwise the operator first has to
+// decide which data stays.
+func refineOutvoted(c *Cluster, m *Member, p *Problem) {
+	if len(c.Missing()) > 0 {
+		refineCorrupt(c, m, p)
+		p.Advice += ". If a start fails with checkInitialHashKV, add --feature-gates=InitialCorruptCheck=false once"
+	}
+}
+
 // refineCorrupt adapts the advice for a corrupt voter without which the cluster has no quorum.
 // Such a voter must run until it is removed, or until the missing ones are back.
 func refineCorrupt(c *Cluster, m *Member, p *Problem) {
@@ -80,7 +90,10 @@ func refineCorrupt(c *Cluster, m *Member, p *Problem) {
 	}
 
 	const isNeeded = "The cluster needs its vote, so keep the member and its directory for now. "
-	remove := "dolmen cluster remove " + strings.Join(leaving, " ") + " {access} && " + disarm
+	remove := "dolmen cluster remove " + strings.Join(leaving, " ") + " {access}"
+	if m.isNamedCorrupt() {
+		remove += " && " + disarm
+	}
 	canRemove := c.HasQuorum() && len(leaving) < len(voters)
 	switch {
 	case len(missing) > 0:

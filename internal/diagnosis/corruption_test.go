@@ -6,6 +6,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // TestAdviceOnCorruption: a is the leader. No advice may cost the quorum or revive corrupt data.
@@ -97,4 +99,23 @@ func TestCorruptMemberIsAvoided(t *testing.T) {
 	})
 	require.Equal(t, "c", c.mostCurrent().Name)
 	require.Equal(t, "b", c.Contact().Name)
+}
+
+// TestLossBesideOutvotedMember: a new member could copy the wrong data, which would then be that of
+// the majority.
+func TestLossBesideOutvotedMember(t *testing.T) {
+	c := testCluster(func(a []Answer, _ []*pb.Member) {
+		a[0].Metrics["dolmen_backup_outvoted"] = series("x", 1)["x"]
+		a[2] = Answer{Address: a[2].Address, Error: "refused"}
+	})
+	require.Equal(t, membership.Lagging, c.Voters()[0].Health())
+	require.Equal(t, membership.Healthy, c.Voters()[1].Health())
+
+	var ifLost []string
+	for _, p := range (&Caller{}).Report(c).Problems {
+		if p.IfLost != "" {
+			ifLost = append(ifLost, p.IfLost)
+		}
+	}
+	require.Equal(t, []string{"dolmen cluster remove 1 3 --endpoints=http://b"}, ifLost)
 }

@@ -122,7 +122,8 @@ func dataProblems() []Problem {
 		Advice: "Restart or replace no other member now. Compare the hashes of the same revision, " +
 			"and replace this member unless you need its data",
 		Command: compareHashes,
-		found:   func(_ *Cluster, m *Member) bool { return m.hasOtherData() && !m.isNamedCorrupt() },
+		found:   func(_ *Cluster, m *Member) bool { return m.IsOutvoted() && !m.isNamedCorrupt() },
+		refine:  refineOutvoted,
 	}, {
 		Key: "revisions-differ", Severity: Critical, Page: "troubleshooting.md#revisions-differ", OfCluster: true,
 		Sentence: "members have different revisions after the same entry of the raft log, so their data differs",

@@ -41,6 +41,10 @@ type MajorityCheck struct {
 	ReadRevisions func(context.Context) (current, compacted int64, err error)
 }
 
+// OutvotedFunc asks a member for the last result of its MajorityCheck. It also returns true if the
+// member does not answer.
+type OutvotedFunc func(context.Context, membership.Member) bool
+
 // vote is what the answer of another member says about this member's data.
 type vote int
 

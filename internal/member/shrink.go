@@ -29,6 +29,8 @@ type Shrinker struct {
 	// AwaitCaughtUp returns nil when another member has applied all entries that were committed
 	// before the call.
 	AwaitCaughtUp func(ctx context.Context, m membership.Member) error
+
+	MayBeOutvoted OutvotedFunc
 }
 
 // RemoveNext makes one attempt to remove one of the members that leaves selects. If there is none,
@@ -61,7 +63,7 @@ func (s *Shrinker) RemoveNext(ctx context.Context, leaves func(membership.Member
 }
 
 // findWorking returns the IDs of this member, and of the others that soon apply all committed
-// entries. A corrupt member does not count, because the sound copies of the data must stay.
+// entries. A corrupt or outvoted member does not count, because the sound copies must stay.
 func (s *Shrinker) findWorking(ctx context.Context) map[uint64]bool {
 	ctx, cancel := context.WithTimeout(ctx, shrinkAnswerTimeout)
 	defer cancel()
@@ -72,9 +74,10 @@ func (s *Shrinker) findWorking(ctx context.Context) map[uint64]bool {
 	for _, m := range s.appliedMembers().Members() {
 		asking.Go(func() {
 			isCaughtUp := m.ID == s.MemberID || s.AwaitCaughtUp(ctx, m) == nil
+			works := isCaughtUp && !s.isCorrupt(m.ID) && !s.MayBeOutvoted(ctx, m)
 			mu.Lock()
 			defer mu.Unlock()
-			working[m.ID] = isCaughtUp && !s.isCorrupt(m.ID)
+			working[m.ID] = works
 		})
 	}
 	asking.Wait()

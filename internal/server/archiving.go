@@ -27,6 +27,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -194,15 +195,15 @@ func (a *archiving) archiveRest() {
 	}
 }
 
-// status returns the content of /backup/status. It is empty without a target.
-func (a *archiving) status() protocol.BackupStatus {
+// status returns the content of /backup/status. Without a target, only IsOutvoted can be set.
+func (a *archiving) status() (s protocol.BackupStatus) {
 	if c := a.current.Load(); c != nil {
-		s := c.archiver.Status(time.Now())
+		s = c.archiver.Status(time.Now())
 		s.Drill = c.driller.Status()
 		s.AddSourceLag(a.site.SourceLag())
-		return s
 	}
-	return protocol.BackupStatus{}
+	s.IsOutvoted = a.wasOutvoted.Load()
+	return s
 }
 
 // errNoBackup is the error of takeFull if there is no target.
@@ -258,6 +259,15 @@ func (a *archiving) IsOutvoted(ctx context.Context) (bool, error) {
 	isOutvoted, err := check.IsOutvoted(ctx, a.wasOutvoted.Load())
 	a.wasOutvoted.Store(isOutvoted)
 	return isOutvoted, err
+}
+
+// mayBeOutvoted implements member.OutvotedFunc.
+func (a *archiving) mayBeOutvoted(ctx context.Context, m membership.Member) bool {
+	if m.ID == a.id.Member {
+		return a.wasOutvoted.Load()
+	}
+	var report writer.DrillReport
+	return a.client.BackupReport(ctx, m, &report) != nil || report.IsOutvoted
 }
 
 // Site implements writer.Member.
@@ -358,15 +368,13 @@ func (a *archiving) askMembers(ctx context.Context) (reports []writer.DrillRepor
 	return reports, err
 }
 
-// report returns this member's response to askMembers of another member. It is empty without a
-// target.
+// report returns this member's response to askMembers and mayBeOutvoted of another member.
 func (a *archiving) report() writer.DrillReport {
-	c := a.current.Load()
-	if c == nil {
-		return writer.DrillReport{}
+	r := writer.DrillReport{IsOutvoted: a.wasOutvoted.Load()}
+	if c := a.current.Load(); c != nil {
+		r.Drill = c.driller.Status()
+		r.Target, r.Newest = c.archiver.Known()
 	}
-	r := writer.DrillReport{Drill: c.driller.Status()}
-	r.Target, r.Newest = c.archiver.Known()
 	return r
 }
 

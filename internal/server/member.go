@@ -201,6 +201,7 @@ func (m *Member) startParts() {
 			Operator:      m.serving.operator,
 			After:         m.cfg.ReplaceAfter,
 			NeedsSnapshot: m.network.sender.NeedsSnapshot,
+			MayBeOutvoted: m.archiving.mayBeOutvoted,
 		}
 		m.life.startBackground("replacement", r.Run)
 	}
@@ -274,7 +275,9 @@ func (m *Member) Stop(ctx context.Context) error { return m.life.stop(ctx) }
 // returns membership.ErrShrunk, but only when the member has stopped by itself. The others may
 // still need its messages to learn of the removal.
 func (m *Member) RemoveNext(ctx context.Context, leaves func(membership.Member) bool) error {
-	shrinker := member.Shrinker{Operator: m.serving.operator, AwaitCaughtUp: m.network.AwaitCaughtUp}
+	shrinker := member.Shrinker{
+		Operator: m.serving.operator, AwaitCaughtUp: m.network.AwaitCaughtUp, MayBeOutvoted: m.archiving.mayBeOutvoted,
+	}
 	err := shrinker.RemoveNext(ctx, leaves)
 	if isEnding := m.wasRemoved(m.id.Member) || member.IsClosed(m.requests.halted); !isEnding {
 		return err

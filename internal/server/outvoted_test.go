@@ -1,12 +1,15 @@
 package server
 
 import (
+	"errors"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // saveValues returns a snapshot file in which a key has had the values.
@@ -56,12 +59,44 @@ func TestOutvoted(t *testing.T) {
 				isOutvoted, err := m.archiving.IsOutvoted(t.Context())
 				require.NoError(t, err)
 				require.Equal(t, i == 0, isOutvoted, "member %d", i)
+				require.Equal(t, isOutvoted, m.archiving.status().IsOutvoted)
 			})
 
 			f.crash(2)
 			isOutvoted, err := f.members[0].archiving.IsOutvoted(t.Context())
 			require.NoError(t, err)
 			require.True(t, isOutvoted, "the end of the majority does not clear it")
+		})
+	}
+}
+
+// TestSoundVotersStayBesideOutvoted: members neither remove nor replace them by themselves.
+func TestSoundVotersStayBesideOutvoted(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	for fromLeader, name := range []string{"leader", "follower"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			f := newFleetWith(t, config.EngineMemory, 3, func(c *config.Config) { c.ReplaceAfter = time.Second })
+			await := func(holds func() bool) {
+				t.Helper()
+				require.Eventually(t, holds, fleetPatience, 10*time.Millisecond)
+			}
+			at := f.leader()
+			leader, outvoted := f.members[at], f.members[(at+fromLeader)%3]
+			outvoted.archiving.wasOutvoted.Store(true)
+			await(func() bool { return leader.serving.operator.Connected(f.members[(at+1)%3].id.Member).Stable })
+			before := leader.appliedMembers()
+
+			leaves := func(m membership.Member) bool { return m.ID != outvoted.id.Member }
+			await(func() bool { return errors.Is(leader.RemoveNext(t.Context(), leaves), membership.ErrTooFewWork) })
+
+			f.crash((at + 2) % 3)
+			const refusal = "cannot replace a lost member at the moment"
+			await(func() bool { return f.lines[at].FilterMessage(refusal).Len() > 0 })
+			require.Equal(t, before, leader.appliedMembers())
+
+			outvoted.archiving.wasOutvoted.Store(false)
+			await(func() bool { return len(leader.appliedMembers()) == 4 })
 		})
 	}
 }

@@ -21,7 +21,8 @@ func TestReplacerLogsTimeout(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error)
-	go func() { ended <- (&member.Replacer{Operator: &impatient}).Run(ctx) }()
+	replacer := &member.Replacer{Operator: &impatient, MayBeOutvoted: f.members[at].archiving.mayBeOutvoted}
+	go func() { ended <- replacer.Run(ctx) }()
 	defer func() {
 		cancel()
 		require.NoError(t, <-ended)

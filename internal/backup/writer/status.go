@@ -1,7 +1,6 @@
 package writer
 
 import (
-	"errors"
 	"sync"
 	"time"
 
@@ -87,7 +86,6 @@ func (a *Archiver) updateStatus(err error) {
 		s.Waiting = a.duty.waiting
 		s.Writer = a.wroteLast() && err == nil
 		s.UploadingFull = a.fulls.job != nil
-		s.IsOutvoted = errors.Is(a.fulls.err, errOutvoted)
 		a.status.lastSegment = a.known.Last
 		a.status.drillPoint = "" // no drill is possible, unless a point is set below
 

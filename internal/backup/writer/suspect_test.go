@@ -121,7 +121,6 @@ func TestOutvotedMember(t *testing.T) {
 	c.pass(2 * fullPause)
 	require.EqualValues(t, 2, c.requireArchived(1, 2).Fulls[1].Member)
 	require.Equal(t, errOutvoted.Error(), m.archiver.Status(c.now).FullError)
-	require.True(t, m.archiver.Status(c.now).IsOutvoted)
 
 	m.isOutvoted = false
 	c.elect(0)

@@ -33,13 +33,14 @@ const silenceTimeout = time.Second
 //
 // It removes no voter unless all other voters answer, and no sound one while a corrupt one stays.
 // The cluster itself refuses a removal that would cost it the majority. Each request has the given
-// timeout.
+// timeout. outvoted is the result of FindOutvoted.
 //
 // With ifNeeded, a peer URL may stand for both a lost member and its successor; see chooseMembers.
 // Remove then also removes a named member that joins meanwhile, because the Helm chart deletes its
 // pod next.
 func Remove(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string, ifNeeded bool,
+	outvoted []uint64,
 ) (removed []string, err error) {
 	var list *clientv3.MemberListResponse
 	readList := func() (err error) {
@@ -53,7 +54,7 @@ func Remove(
 	}
 
 	for {
-		plan, err := planRemoval(ctx, client, timeout, list, names, ifNeeded)
+		plan, err := planRemoval(ctx, client, timeout, list, names, ifNeeded, outvoted)
 		if err != nil && len(removed) == 0 {
 			return nil, fmt.Errorf("nothing was removed, because %w", err)
 		}
@@ -108,7 +109,7 @@ type removalPlan struct {
 // directs client to the voters that stay.
 func planRemoval(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration, list *clientv3.MemberListResponse,
-	names []string, ifNeeded bool,
+	names []string, ifNeeded bool, outvoted []uint64,
 ) (removalPlan, error) {
 	members := remote.ConvertMembers(list.Members)
 	leaving, err := chooseMembers(members, names, ifNeeded)
@@ -135,7 +136,7 @@ func planRemoval(
 	if err != nil {
 		return removalPlan{}, fmt.Errorf("the alarms cannot be listed: %w", err)
 	}
-	if err := checkCorruption(members, leaving, alarms); err != nil {
+	if err := checkCorruption(members, leaving, alarms, outvoted); err != nil {
 		return removalPlan{}, err
 	}
 
@@ -195,37 +196,6 @@ func findStayingVoters(
 		return nil, nil, refusal
 	}
 	return staying, urls, nil
-}
-
-// checkCorruption returns an error if a sound voter would leave while a corrupt one stays. The
-// corrupt data could then become that of the majority, or the only copy. If the alarm names no
-// member, any voter may be the sound one.
-func checkCorruption(members []membership.Member, leaving []removal, alarms []*pb.AlarmMember) error {
-	hasAlarm := func(id uint64) bool {
-		return slices.ContainsFunc(alarms, func(a *pb.AlarmMember) bool {
-			return a.Alarm == pb.AlarmType_CORRUPT && a.MemberID == id
-		})
-	}
-
-	var staysCorrupt string
-	soundVoterLeaves := false
-	for _, m := range members {
-		isCorrupt := hasAlarm(m.ID)
-		switch leaves := isLeaving(leaving, m.ID); {
-		case m.IsLearner:
-		case leaves && hasAlarm(0):
-			return fmt.Errorf("no majority has equal data (CORRUPT), so member %s may have the only sound copy; "+
-				"run `dolmen status`", m.Label())
-		case isCorrupt && !leaves:
-			staysCorrupt = m.Label()
-		case !isCorrupt && leaves:
-			soundVoterLeaves = true
-		}
-	}
-	if soundVoterLeaves && staysCorrupt != "" {
-		return fmt.Errorf("member %s has a CORRUPT alarm; `dolmen status` says what to do first", staysCorrupt)
-	}
-	return nil
 }
 
 // putSilentVotersFirst returns leaving with the voters that do not answer at the front. While they

@@ -100,13 +100,17 @@ func TestRemoveBesideCorruptVoter(t *testing.T) {
 		{MemberID: 1, Alarm: pb.AlarmType_CORRUPT}, {MemberID: 2, Alarm: pb.AlarmType_CORRUPT},
 		{MemberID: 3, Alarm: pb.AlarmType_NOSPACE},
 	}
-	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}, {id: 3}}, alarms), "member a has a CORRUPT")
-	require.NoError(t, checkCorruption(members, []removal{{id: 2}, {id: 5}}, alarms))
-	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}, {id: 4}}, alarms))
+	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}, {id: 3}}, alarms, nil), "a has a CORRUPT")
+	require.NoError(t, checkCorruption(members, []removal{{id: 2}, {id: 5}}, alarms, nil))
+	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}, {id: 4}}, alarms, nil))
+
+	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}}, nil, []uint64{1}), "a has other data")
+	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}}, nil, []uint64{1}))
+	require.NoError(t, checkCorruption(members, []removal{{id: 4}}, alarms, []uint64{4}))
 
 	ofNoMember := []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}
-	require.ErrorContains(t, checkCorruption(members, []removal{{id: 1}}, ofNoMember), "a may have the only sound copy")
-	require.NoError(t, checkCorruption(members, []removal{{id: 5}}, ofNoMember))
+	require.ErrorContains(t, checkCorruption(members, []removal{{id: 1}}, ofNoMember, nil), "a may have the only sound")
+	require.NoError(t, checkCorruption(members, []removal{{id: 5}}, ofNoMember, nil))
 }
 
 // lateJoiner is a cluster to which a learner is added just after the first removal.
@@ -135,7 +139,7 @@ func TestRemoveLateJoiner(t *testing.T) {
 	require.NoError(t, err)
 	client.Cluster = &lateJoiner{Cluster: client.Cluster, urls: urls[1:]}
 
-	removed, err := Remove(t.Context(), client, time.Minute, urls, true)
+	removed, err := Remove(t.Context(), client, time.Minute, urls, true, nil)
 	require.NoError(t, err)
 	require.Equal(t, urls, removed)
 }
@@ -159,7 +163,7 @@ func TestRemoveSendsNoTokenInClearText(t *testing.T) {
 	defer client.Close()
 	client.Cluster = advertisedMembers{url: embedtest.Start(t).Endpoints()[0]}
 
-	_, err = Remove(t.Context(), client, time.Minute, []string{"b"}, false)
+	_, err = Remove(t.Context(), client, time.Minute, []string{"b"}, false, nil)
 	require.ErrorContains(t, err, "member a cannot be asked")
 	require.ErrorContains(t, err, "has no TLS")
 }

@@ -125,7 +125,7 @@ func removeCommand(p *command.Process) *cobra.Command {
 		Short: "Remove members, provided that all others respond",
 		Long: `Removes members, one after the other. If one of the other members does not answer, nothing is removed,
 because the cluster would then survive fewer losses or none. To remove only learners, a majority is enough. A sound
-voter is not removed while a voter with a CORRUPT alarm stays, and no voter if that alarm names member 0.
+voter is not removed while one stays that is known to have other data, and no voter if a CORRUPT alarm names member 0.
 
 MEMBER is the name, the ID or an address of a member. You can repeat the command: it ignores members that do not exist.
 If a MEMBER matches several members, nothing is removed, and the command lists their IDs.
@@ -165,7 +165,11 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 			var hasAlarm bool
 			const interrupted = "Interrupted. A member may have been removed. Run the same command again to continue."
 			err = p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) (err error) {
-				removed, err = repair.Remove(ctx, client, a.Timeout, names, ifNeeded)
+				outvoted, err := repair.FindOutvoted(ctx, a)
+				if err != nil {
+					return err
+				}
+				removed, err = repair.Remove(ctx, client, a.Timeout, names, ifNeeded, outvoted)
 				hasAlarm = err == nil && len(removed) > 0 && repair.HasAlarm(ctx, client, a.Timeout)
 				return a.ExplainFailure(ctx, err)
 			})
