@@ -18,10 +18,10 @@ const (
 func (m *Member) isNamedCorrupt() bool { return slices.Contains(m.Alarms, "CORRUPT") }
 
 // IsOutvoted reports whether the member's backup has found that most voters have other data.
-func (m *Member) IsOutvoted() bool { return m.Metrics.Value("dolmen_backup_outvoted") > 0 }
+func (m Metrics) IsOutvoted() bool { return m.Value("dolmen_backup_outvoted") > 0 }
 
 // hasOtherData reports whether an alarm or the member's backup has found that its data differs.
-func (m *Member) hasOtherData() bool { return m.isNamedCorrupt() || m.IsOutvoted() }
+func (m *Member) hasOtherData() bool { return m.isNamedCorrupt() || m.Metrics.IsOutvoted() }
 
 // compareSoundness orders a member with other data before a sound one.
 func compareSoundness(a, b *Member) int { return compareBool(!a.hasOtherData(), !b.hasOtherData()) }

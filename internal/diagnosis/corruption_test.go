@@ -74,6 +74,7 @@ func TestOutvotedMember(t *testing.T) {
 	require.False(t, slices.ContainsFunc(all, func(p Reported) bool { return p.Problem == "backup-fails" }))
 	fault, _ := c.Voters()[0].findFault()
 	require.Equal(t, "has other data", fault)
+	require.Contains(t, c.ObstacleToReturn(c.Members[1]), "different data")
 }
 
 // TestCorruptMemberOfTwo: the member must still run for its own removal.

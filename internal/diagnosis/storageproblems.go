@@ -119,15 +119,15 @@ func dataProblems() []Problem {
 	}, {
 		Key: "outvoted", Severity: Critical, Page: "troubleshooting.md#members-differ-without-an-alarm",
 		Sentence: "the data of {member} differs from that of the majority, so it writes no full snapshot",
-		Advice: "Restart or replace no other member now. Compare the hashes of the same revision, " +
+		Advice: "Add, restart or replace no other member now. Compare the hashes of the same revision, " +
 			"and replace this member unless you need its data",
 		Command: compareHashes,
-		found:   func(_ *Cluster, m *Member) bool { return m.IsOutvoted() && !m.isNamedCorrupt() },
+		found:   func(_ *Cluster, m *Member) bool { return m.Metrics.IsOutvoted() && !m.isNamedCorrupt() },
 		refine:  refineOutvoted,
 	}, {
 		Key: "revisions-differ", Severity: Critical, Page: "troubleshooting.md#revisions-differ", OfCluster: true,
 		Sentence: "members have different revisions after the same entry of the raft log, so their data differs",
-		Advice:   "Compare them, and decide which data stays. Remove all members with other data before you add one",
+		Advice:   "Compare them, and decide which data stays. Follow the page before you add or remove a member",
 		Command:  "{ctl} endpoint status --cluster -w table",
 		found:    func(c *Cluster, _ *Member) bool { return c.describeDifferentRevisions() != "" },
 		refine:   func(c *Cluster, _ *Member, p *Problem) { p.reason = c.describeDifferentRevisions() },

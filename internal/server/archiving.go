@@ -26,7 +26,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/standby"
-	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
@@ -55,8 +54,6 @@ type archiving struct {
 
 	// reloaded signals that the settings have changed. It buffers one signal.
 	reloaded chan struct{}
-
-	wasOutvoted atomic.Bool // the last result of IsOutvoted
 }
 
 // activeArchive has the parts that exist only while there is a target.
@@ -202,7 +199,7 @@ func (a *archiving) status() (s protocol.BackupStatus) {
 		s.Drill = c.driller.Status()
 		s.AddSourceLag(a.site.SourceLag())
 	}
-	s.IsOutvoted = a.wasOutvoted.Load()
+	s.IsOutvoted = a.isOutvoted()
 	return s
 }
 
@@ -230,9 +227,7 @@ func (a *archiving) IsLeader() bool { return a.requests.role.IsLeader() }
 func (a *archiving) IsAlone() bool { return len(a.otherMembers()) == 0 }
 
 // IsCorrupt implements writer.Member.
-func (a *archiving) IsCorrupt() bool {
-	return a.storage.state.Alarms().IsRaised(a.id.Member, alarm.Corrupt)
-}
+func (a *archiving) IsCorrupt() bool { return a.isCorrupt() }
 
 // IsOutvoted implements writer.Member.
 func (a *archiving) IsOutvoted(ctx context.Context) (bool, error) {
@@ -256,7 +251,7 @@ func (a *archiving) IsOutvoted(ctx context.Context) (bool, error) {
 			return v.KV.CurrentRevision(), v.KV.CompactedRevision(), err
 		},
 	}
-	isOutvoted, err := check.IsOutvoted(ctx, a.wasOutvoted.Load())
+	isOutvoted, err := check.IsOutvoted(ctx, a.isOutvoted())
 	a.wasOutvoted.Store(isOutvoted)
 	return isOutvoted, err
 }
@@ -264,7 +259,7 @@ func (a *archiving) IsOutvoted(ctx context.Context) (bool, error) {
 // mayBeOutvoted implements member.OutvotedFunc.
 func (a *archiving) mayBeOutvoted(ctx context.Context, m membership.Member) bool {
 	if m.ID == a.id.Member {
-		return a.wasOutvoted.Load()
+		return a.isOutvoted()
 	}
 	var report writer.DrillReport
 	return a.client.BackupReport(ctx, m, &report) != nil || report.IsOutvoted
@@ -370,7 +365,7 @@ func (a *archiving) askMembers(ctx context.Context) (reports []writer.DrillRepor
 
 // report returns this member's response to askMembers and mayBeOutvoted of another member.
 func (a *archiving) report() writer.DrillReport {
-	r := writer.DrillReport{IsOutvoted: a.wasOutvoted.Load()}
+	r := writer.DrillReport{IsOutvoted: a.isOutvoted()}
 	if c := a.current.Load(); c != nil {
 		r.Drill = c.driller.Status()
 		r.Target, r.Newest = c.archiver.Known()

@@ -83,7 +83,7 @@ func TestSoundVotersStayBesideOutvoted(t *testing.T) {
 			}
 			at := f.leader()
 			leader, outvoted := f.members[at], f.members[(at+fromLeader)%3]
-			outvoted.archiving.wasOutvoted.Store(true)
+			outvoted.wasOutvoted.Store(true)
 			await(func() bool { return leader.serving.operator.Connected(f.members[(at+1)%3].id.Member).Stable })
 			before := leader.appliedMembers()
 
@@ -95,8 +95,37 @@ func TestSoundVotersStayBesideOutvoted(t *testing.T) {
 			await(func() bool { return f.lines[at].FilterMessage(refusal).Len() > 0 })
 			require.Equal(t, before, leader.appliedMembers())
 
-			outvoted.archiving.wasOutvoted.Store(false)
+			outvoted.wasOutvoted.Store(false)
 			await(func() bool { return len(leader.appliedMembers()) == 4 })
 		})
 	}
+}
+
+// TestOutvotedLeaderSendsNoSnapshot: a member that lags gets its data only from the next leader.
+func TestOutvotedLeaderSendsNoSnapshot(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	f := newFleet(t, config.EngineMemory, 3)
+	at := f.leader()
+	sound, lagging := (at+1)%3, (at+2)%3
+	f.members[at].wasOutvoted.Store(true)
+	f.crash(lagging)
+	for range 200 { // more than the log keeps
+		f.put(at, "k", "v")
+	}
+
+	f.open(lagging)
+	require.Eventually(t, func() bool {
+		return f.lines[at].FilterMessageSnippet("could not make a snapshot").Len() > 0
+	}, fleetPatience, 10*time.Millisecond)
+	require.NoError(t, f.members[at].serving.operator.MoveLeader(t.Context(), f.members[sound].id.Member))
+	f.awaitReady(lagging)
+	f.requireEqual()
+	require.Zero(t, f.lines[at].FilterMessageSnippet("sending a snapshot").Len())
+}
+
+// TestOnlyVoterIsNotOutvoted: new members can copy the data that the operator has kept.
+func TestOnlyVoterIsNotOutvoted(t *testing.T) {
+	m := newFleet(t, config.EngineMemory, 1).members[0]
+	m.wasOutvoted.Store(true)
+	require.False(t, m.archiving.status().IsOutvoted)
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
@@ -33,6 +34,8 @@ type replica struct {
 	storage  *storageParts
 	id       start.Identity
 	origin   origin
+
+	wasOutvoted atomic.Bool // the last result of archiving.IsOutvoted
 }
 
 // knownMembers returns the members by ascending ID. Other members request them to join, or to learn
@@ -101,6 +104,21 @@ func (r *replica) hasUsers() bool {
 
 // alarms returns the raised alarms.
 func (r *replica) alarms() []alarm.Alarm { return r.storage.state.Alarms().Alarms }
+
+// isCorrupt reports whether a CORRUPT alarm names this member.
+func (r *replica) isCorrupt() bool {
+	return r.storage.state.Alarms().IsRaised(r.id.Member, alarm.Corrupt)
+}
+
+// isOutvoted reports whether the backup's last comparison has found that most voters have other
+// data. It drops that result if no other voter is left, because the operator has kept this data.
+func (r *replica) isOutvoted() bool {
+	isVoter := func(m membership.Member) bool { return !m.IsLearner }
+	if r.wasOutvoted.Load() && !slices.ContainsFunc(r.otherMembers(), isVoter) {
+		r.wasOutvoted.Store(false)
+	}
+	return r.wasOutvoted.Load()
+}
 
 // hashKV returns the checksum of the history up to a revision, and the current revision.
 func (r *replica) hashKV(revision int64) (member.DataHash, error) {

@@ -43,6 +43,9 @@ type SenderConfig struct {
 	// IsDiskFull reports whether the disk of another member has no room for a snapshot.
 	IsDiskFull func(id uint64) bool
 
+	// HasOtherData reports whether this member's data is known to differ from the majority's.
+	HasOtherData func() bool
+
 	// RecordExport is called before a snapshot at a log index leaves for a member. After an error
 	// the snapshot is not sent. It may be nil.
 	RecordExport func(ctx context.Context, to membership.Member, index uint64) error
@@ -50,6 +53,10 @@ type SenderConfig struct {
 
 // errDiskFull says that the receiver has no room for a snapshot.
 var errDiskFull = errors.New("the disk of the member is full")
+
+// errOtherData refuses a snapshot that would spread wrong data, or overwrite a sound copy.
+var errOtherData = errors.New("the data of this member differs from that of the majority; " +
+	"replace it, or choose another leader with `dolmen ctl move-leader`")
 
 // Sender makes snapshots for members that lag behind the log, and sends them. It prepares one
 // snapshot at a time, but several can be in transfer, at most one to each member.
@@ -212,6 +219,9 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	}
 	if s.IsDiskFull(to) {
 		return errDiskFull
+	}
+	if s.HasOtherData() {
+		return errOtherData
 	}
 
 	v := s.State.AcquireView()

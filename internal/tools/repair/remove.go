@@ -33,14 +33,14 @@ const silenceTimeout = time.Second
 //
 // It removes no voter unless all other voters answer, and no sound one while a corrupt one stays.
 // The cluster itself refuses a removal that would cost it the majority. Each request has the given
-// timeout. outvoted is the result of FindOutvoted.
+// timeout. pages reads the metrics of the voters that stay.
 //
 // With ifNeeded, a peer URL may stand for both a lost member and its successor; see chooseMembers.
 // Remove then also removes a named member that joins meanwhile, because the Helm chart deletes its
 // pod next.
 func Remove(
-	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string, ifNeeded bool,
-	outvoted []uint64,
+	ctx context.Context, client *clientv3.Client, pages *remote.Client, timeout time.Duration,
+	names []string, ifNeeded bool,
 ) (removed []string, err error) {
 	var list *clientv3.MemberListResponse
 	readList := func() (err error) {
@@ -54,7 +54,7 @@ func Remove(
 	}
 
 	for {
-		plan, err := planRemoval(ctx, client, timeout, list, names, ifNeeded, outvoted)
+		plan, err := planRemoval(ctx, client, pages, timeout, list, names, ifNeeded)
 		if err != nil && len(removed) == 0 {
 			return nil, fmt.Errorf("nothing was removed, because %w", err)
 		}
@@ -108,8 +108,8 @@ type removalPlan struct {
 // planRemoval returns the plan for the members in list, or the reason to remove none of them. It
 // directs client to the voters that stay.
 func planRemoval(
-	ctx context.Context, client *clientv3.Client, timeout time.Duration, list *clientv3.MemberListResponse,
-	names []string, ifNeeded bool, outvoted []uint64,
+	ctx context.Context, client *clientv3.Client, pages *remote.Client, timeout time.Duration,
+	list *clientv3.MemberListResponse, names []string, ifNeeded bool,
 ) (removalPlan, error) {
 	members := remote.ConvertMembers(list.Members)
 	leaving, err := chooseMembers(members, names, ifNeeded)
@@ -117,8 +117,13 @@ func planRemoval(
 		return removalPlan{}, err
 	}
 
+	outvoted := map[uint64]bool{}
 	ask := func(m membership.Member) (string, error) {
-		return findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
+		url, err := findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
+		if err == nil {
+			outvoted[m.ID], err = pages.AskOutvoted(ctx, url)
+		}
+		return url, err
 	}
 	staying, urls, err := findStayingVoters(members, leaving, ask)
 	if err != nil {

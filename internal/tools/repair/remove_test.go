@@ -104,9 +104,9 @@ func TestRemoveBesideCorruptVoter(t *testing.T) {
 	require.NoError(t, checkCorruption(members, []removal{{id: 2}, {id: 5}}, alarms, nil))
 	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}, {id: 4}}, alarms, nil))
 
-	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}}, nil, []uint64{1}), "a has other data")
-	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}}, nil, []uint64{1}))
-	require.NoError(t, checkCorruption(members, []removal{{id: 4}}, alarms, []uint64{4}))
+	outvoted := map[uint64]bool{1: true}
+	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}}, nil, outvoted), "a has other data")
+	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}}, nil, outvoted))
 
 	ofNoMember := []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}
 	require.ErrorContains(t, checkCorruption(members, []removal{{id: 1}}, ofNoMember, nil), "a may have the only sound")
@@ -139,7 +139,9 @@ func TestRemoveLateJoiner(t *testing.T) {
 	require.NoError(t, err)
 	client.Cluster = &lateJoiner{Cluster: client.Cluster, urls: urls[1:]}
 
-	removed, err := Remove(t.Context(), client, time.Minute, urls, true, nil)
+	pages, err := remote.NewClient(access)
+	require.NoError(t, err)
+	removed, err := Remove(t.Context(), client, pages, time.Minute, urls, true)
 	require.NoError(t, err)
 	require.Equal(t, urls, removed)
 }
@@ -163,7 +165,7 @@ func TestRemoveSendsNoTokenInClearText(t *testing.T) {
 	defer client.Close()
 	client.Cluster = advertisedMembers{url: embedtest.Start(t).Endpoints()[0]}
 
-	_, err = Remove(t.Context(), client, time.Minute, []string{"b"}, false, nil)
+	_, err = Remove(t.Context(), client, nil, time.Minute, []string{"b"}, false)
 	require.ErrorContains(t, err, "member a cannot be asked")
 	require.ErrorContains(t, err, "has no TLS")
 }
