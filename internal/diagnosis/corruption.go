@@ -17,11 +17,10 @@ const (
 // isNamedCorrupt reports whether a CORRUPT alarm names the member.
 func (m *Member) isNamedCorrupt() bool { return slices.Contains(m.Alarms, "CORRUPT") }
 
-// IsOutvoted reports whether the member's backup has found that most voters have other data.
-func (m Metrics) IsOutvoted() bool { return m.Value("dolmen_backup_outvoted") > 0 }
-
 // hasOtherData reports whether an alarm or the member's backup has found that its data differs.
-func (m *Member) hasOtherData() bool { return m.isNamedCorrupt() || m.Metrics.IsOutvoted() }
+func (m *Member) hasOtherData() bool {
+	return m.isNamedCorrupt() || m.Metrics.Value("dolmen_backup_outvoted") > 0
+}
 
 // compareSoundness orders a member with other data before a sound one.
 func compareSoundness(a, b *Member) int { return compareBool(!a.hasOtherData(), !b.hasOtherData()) }
@@ -61,11 +60,34 @@ func refineOtherAlarm(c *Cluster, _ *Member, p *Problem) {
 	}
 }
 
-// refineOutvoted is refineCorrupt while voters are missing. Otherwise the operator first has to
-// decide which data stays.
+// mayWithholdSnapshot reports whether m is a leader with other data, for whose snapshot a running
+// voter may wait in vain.
+func (c *Cluster) mayWithholdSnapshot(m *Member) bool {
+	waits := func(v *Member) bool { return v != m && v.ReadError != "" }
+	return m.Role == "leader" && m.hasOtherData() && slices.ContainsFunc(c.Voters(), waits)
+}
+
+// adviseOnWithheldSnapshot sets the advice for such a leader.
+func adviseOnWithheldSnapshot(c *Cluster, p *Problem) {
+	const cause = "As the leader, it sends no snapshot to a member that lags. "
+	for _, v := range c.Voters() {
+		if v.Serves && !v.hasOtherData() {
+			p.Advice = cause + "First choose a sound leader, and then check again"
+			p.Command = "dolmen ctl --endpoints={advertised}{flags} move-leader " + v.ID
+			return
+		}
+	}
+	p.Advice, p.Command = cause+"Writes stop, because no sound voter is up to date. Do not restart this member, which "+
+		"could then overwrite the sound data. Start any voter that is down. If that is impossible, restore a backup", ""
+}
+
+// refineOutvoted is refineCorrupt while voters are missing or lag. Otherwise the operator first has
+// to decide which data stays.
 func refineOutvoted(c *Cluster, m *Member, p *Problem) {
-	if len(c.Missing()) > 0 {
+	if len(c.Missing()) > 0 || c.mayWithholdSnapshot(m) {
 		refineCorrupt(c, m, p)
+	}
+	if len(c.Missing()) > 0 {
 		p.Advice += ". If a start fails with checkInitialHashKV, add --feature-gates=InitialCorruptCheck=false once"
 	}
 }
@@ -73,6 +95,11 @@ func refineOutvoted(c *Cluster, m *Member, p *Problem) {
 // refineCorrupt adapts the advice for a corrupt voter without which the cluster has no quorum.
 // Such a voter must run until it is removed, or until the missing ones are back.
 func refineCorrupt(c *Cluster, m *Member, p *Problem) {
+	if c.mayWithholdSnapshot(m) {
+		adviseOnWithheldSnapshot(c, p)
+		return
+	}
+
 	voters, missing := c.Voters(), c.Missing()
 	var leaving []string
 	othersRunning := 0

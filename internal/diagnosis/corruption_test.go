@@ -120,3 +120,24 @@ func TestLossBesideOutvotedMember(t *testing.T) {
 	}
 	require.Equal(t, []string{"dolmen cluster remove 1 3 --endpoints=http://b"}, ifLost)
 }
+
+// TestWithheldSnapshot: c lags under the outvoted leader a. The network gets no blame.
+func TestWithheldSnapshot(t *testing.T) {
+	for isOtherLost, want := range map[bool]string{false: "=http://a move-leader 2", true: "restore a backup"} {
+		c := testCluster(func(a []Answer, _ []*pb.Member) {
+			a[0].Metrics["dolmen_backup_outvoted"] = series("x", 1)["x"]
+			a[0].Metrics["etcd_server_is_leader"] = series("x", 1)["x"]
+			a[2].Serves, a[2].ReadError = false, NoResponse
+			if isOtherLost {
+				a[0].Serves, a[1] = false, Answer{Address: a[1].Address, Error: "refused"}
+			}
+		})
+		advice := map[string]string{}
+		for _, p := range (&Caller{}).Report(c).Problems {
+			advice[p.Problem] = p.Advice + p.Command
+			require.Empty(t, p.IfLost)
+		}
+		require.Contains(t, advice["outvoted"], want)
+		require.Contains(t, advice[NoReads], "advice for the leader")
+	}
+}

@@ -97,6 +97,11 @@ func memberProblems() []Problem {
 				m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID) == diskLevelFull
 			return m.ReadError != "" && m.Role != "learner" && !isExplained
 		},
+		refine: func(c *Cluster, _ *Member, p *Problem) {
+			if slices.ContainsFunc(c.Voters(), c.mayWithholdSnapshot) {
+				p.Advice = "First follow the advice for the leader, whose data differs"
+			}
+		},
 	}, {
 		Key: "unreachable", Severity: Warning,
 		Sentence: "{member} runs, but does not answer at {advertised}, where clients look for it",

@@ -122,7 +122,7 @@ func dataProblems() []Problem {
 		Advice: "Add, restart or replace no other member now. Compare the hashes of the same revision, " +
 			"and replace this member unless you need its data",
 		Command: compareHashes,
-		found:   func(_ *Cluster, m *Member) bool { return m.Metrics.IsOutvoted() && !m.isNamedCorrupt() },
+		found:   func(_ *Cluster, m *Member) bool { return m.hasOtherData() && !m.isNamedCorrupt() },
 		refine:  refineOutvoted,
 	}, {
 		Key: "revisions-differ", Severity: Critical, Page: "troubleshooting.md#revisions-differ", OfCluster: true,

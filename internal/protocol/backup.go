@@ -11,6 +11,10 @@ const (
 	BackupNowPath = "/backup/now"
 )
 
+// OutvotedError is among the errors in the response of etcd's Status call while
+// BackupStatus.IsOutvoted is set. Tools compare it, so it must not change.
+const OutvotedError = "the data of this member differs from that of the majority"
+
 // BackupStatus describes the continuous backup as one member sees it. It is the response of
 // BackupStatusPath.
 type BackupStatus struct {

@@ -60,6 +60,7 @@ func TestOutvoted(t *testing.T) {
 				require.NoError(t, err)
 				require.Equal(t, i == 0, isOutvoted, "member %d", i)
 				require.Equal(t, isOutvoted, m.archiving.status().IsOutvoted)
+				require.Equal(t, isOutvoted, m.Status().IsOutvoted)
 			})
 
 			f.crash(2)

@@ -55,8 +55,7 @@ type SenderConfig struct {
 var errDiskFull = errors.New("the disk of the member is full")
 
 // errOtherData refuses a snapshot that would spread wrong data, or overwrite a sound copy.
-var errOtherData = errors.New("the data of this member differs from that of the majority; " +
-	"replace it, or choose another leader with `dolmen ctl move-leader`")
+var errOtherData = errors.New("the data of this member differs from that of the majority; run `dolmen status`")
 
 // Sender makes snapshots for members that lag behind the log, and sends them. It prepares one
 // snapshot at a time, but several can be in transfer, at most one to each member.

@@ -55,7 +55,10 @@ func TestStatusAndAlarms(t *testing.T) {
 		requireEqual(t, &pb.AlarmResponse{Header: f.header(2), Alarms: alarms}, res)
 	}
 	f.member.status.Leader, want.Leader = 0, 0
-	want.Errors = []string{"etcdserver: no leader", alarms[0].String()}
+	f.member.status.IsOutvoted = true
+	want.Errors = []string{
+		"etcdserver: no leader", alarms[0].String(), "the data of this member differs from that of the majority",
+	}
 	got, err = m.Status(f.ctx, &pb.StatusRequest{})
 	require.NoError(t, err)
 	requireEqual(t, want, got)

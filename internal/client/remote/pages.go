@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -28,20 +27,6 @@ func (c *Client) fetchVersion(ctx context.Context, url string) (v protocol.Dolme
 func (c *Client) FetchJoinProgress(ctx context.Context, peerURL string) (p protocol.JoinProgress, err error) {
 	err = c.getShortJSON(ctx, peerURL, protocol.JoinProgressPath, &p)
 	return p, err
-}
-
-// AskOutvoted reports whether the member at a client URL knows that most voters have other data.
-// Silence is an error. A URL that serves no metrics is not, because it may be only for gRPC.
-func (c *Client) AskOutvoted(ctx context.Context, url string) (bool, error) {
-	anonymous := &Client{HTTP: markForStatus(c.HTTP)}
-	defer anonymous.Close()
-
-	var answer diagnosis.Answer
-	err := anonymous.readMetrics(ctx, url, &answer)
-	if failure, ok := errors.AsType[net.Error](err); ok && failure.Timeout() {
-		return false, err
-	}
-	return answer.Metrics.IsOutvoted(), ctx.Err()
 }
 
 // maxShortPage limits the size of pages that are a few words long.

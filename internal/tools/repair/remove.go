@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -33,14 +34,13 @@ const silenceTimeout = time.Second
 //
 // It removes no voter unless all other voters answer, and no sound one while a corrupt one stays.
 // The cluster itself refuses a removal that would cost it the majority. Each request has the given
-// timeout. pages reads the metrics of the voters that stay.
+// timeout.
 //
 // With ifNeeded, a peer URL may stand for both a lost member and its successor; see chooseMembers.
 // Remove then also removes a named member that joins meanwhile, because the Helm chart deletes its
 // pod next.
 func Remove(
-	ctx context.Context, client *clientv3.Client, pages *remote.Client, timeout time.Duration,
-	names []string, ifNeeded bool,
+	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string, ifNeeded bool,
 ) (removed []string, err error) {
 	var list *clientv3.MemberListResponse
 	readList := func() (err error) {
@@ -54,7 +54,7 @@ func Remove(
 	}
 
 	for {
-		plan, err := planRemoval(ctx, client, pages, timeout, list, names, ifNeeded)
+		plan, err := planRemoval(ctx, client, timeout, list, names, ifNeeded)
 		if err != nil && len(removed) == 0 {
 			return nil, fmt.Errorf("nothing was removed, because %w", err)
 		}
@@ -108,8 +108,8 @@ type removalPlan struct {
 // planRemoval returns the plan for the members in list, or the reason to remove none of them. It
 // directs client to the voters that stay.
 func planRemoval(
-	ctx context.Context, client *clientv3.Client, pages *remote.Client, timeout time.Duration,
-	list *clientv3.MemberListResponse, names []string, ifNeeded bool,
+	ctx context.Context, client *clientv3.Client, timeout time.Duration, list *clientv3.MemberListResponse,
+	names []string, ifNeeded bool,
 ) (removalPlan, error) {
 	members := remote.ConvertMembers(list.Members)
 	leaving, err := chooseMembers(members, names, ifNeeded)
@@ -119,10 +119,8 @@ func planRemoval(
 
 	outvoted := map[uint64]bool{}
 	ask := func(m membership.Member) (string, error) {
-		url, err := findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
-		if err == nil {
-			outvoted[m.ID], err = pages.AskOutvoted(ctx, url)
-		}
+		url, problems, err := findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
+		outvoted[m.ID] = slices.Contains(problems, protocol.OutvotedError)
 		return url, err
 	}
 	staying, urls, err := findStayingVoters(members, leaving, ask)
@@ -146,7 +144,7 @@ func planRemoval(
 	}
 
 	leaving = putSilentVotersFirst(leaving, members, func(m membership.Member) bool {
-		_, err := findAnsweringURL(ctx, client, silenceTimeout, list.Header.GetClusterId(), m)
+		_, _, err := findAnsweringURL(ctx, client, silenceTimeout, list.Header.GetClusterId(), m)
 		return err == nil
 	})
 	return removalPlan{leaving: leaving, staying: staying}, nil
@@ -226,14 +224,13 @@ func putSilentVotersFirst(
 
 // findAnsweringURL returns the first client URL at which m answers. Each attempt has the given
 // timeout. If all fail, the error is that of the last URL. It also fails if m has no client URLs,
-// which a member publishes when it first runs.
+// which a member publishes when it first runs. problems are the errors that m reports.
 func findAnsweringURL(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration, clusterID uint64, m membership.Member,
-) (string, error) {
+) (url string, problems []string, err error) {
 	if len(m.ClientURLs) == 0 {
-		return "", errors.New("it has never run")
+		return "", nil, errors.New("it has never run")
 	}
-	var err error
 	for _, url := range m.ClientURLs {
 		attempt, cancel := context.WithTimeout(ctx, timeout)
 		var answer *clientv3.StatusResponse
@@ -244,10 +241,10 @@ func findAnsweringURL(
 			err = fmt.Errorf("a member of another cluster answers at %s", url)
 		}
 		if err == nil {
-			return url, nil
+			return url, answer.Errors, nil
 		}
 	}
-	return "", err
+	return "", nil, err
 }
 
 // removeMember makes one attempt to remove a member, and returns nil if the cluster's own list then

@@ -139,9 +139,7 @@ func TestRemoveLateJoiner(t *testing.T) {
 	require.NoError(t, err)
 	client.Cluster = &lateJoiner{Cluster: client.Cluster, urls: urls[1:]}
 
-	pages, err := remote.NewClient(access)
-	require.NoError(t, err)
-	removed, err := Remove(t.Context(), client, pages, time.Minute, urls, true)
+	removed, err := Remove(t.Context(), client, time.Minute, urls, true)
 	require.NoError(t, err)
 	require.Equal(t, urls, removed)
 }
@@ -165,7 +163,7 @@ func TestRemoveSendsNoTokenInClearText(t *testing.T) {
 	defer client.Close()
 	client.Cluster = advertisedMembers{url: embedtest.Start(t).Endpoints()[0]}
 
-	_, err = Remove(t.Context(), client, nil, time.Minute, []string{"b"}, false)
+	_, err = Remove(t.Context(), client, time.Minute, []string{"b"}, false)
 	require.ErrorContains(t, err, "member a cannot be asked")
 	require.ErrorContains(t, err, "has no TLS")
 }

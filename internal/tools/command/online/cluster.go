@@ -9,7 +9,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/repair"
 )
@@ -166,11 +165,7 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 			var hasAlarm bool
 			const interrupted = "Interrupted. A member may have been removed. Run the same command again to continue."
 			err = p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) (err error) {
-				pages, err := remote.NewClient(a)
-				if err != nil {
-					return err
-				}
-				removed, err = repair.Remove(ctx, client, pages, a.Timeout, names, ifNeeded)
+				removed, err = repair.Remove(ctx, client, a.Timeout, names, ifNeeded)
 				hasAlarm = err == nil && len(removed) > 0 && repair.HasAlarm(ctx, client, a.Timeout)
 				return a.ExplainFailure(ctx, err)
 			})
