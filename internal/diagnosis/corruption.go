@@ -61,9 +61,9 @@ func refineOtherAlarm(c *Cluster, _ *Member, p *Problem) {
 }
 
 // mayWithholdSnapshot reports whether m is a leader with other data, for whose snapshot a running
-// voter may wait in vain.
+// voter may wait in vain. After a restart, that voter hangs at a URL that is only for gRPC.
 func (c *Cluster) mayWithholdSnapshot(m *Member) bool {
-	waits := func(v *Member) bool { return v != m && v.ReadError != "" }
+	waits := func(v *Member) bool { return v != m && (v.ReadError != "" || v.Hangs) }
 	return m.Role == "leader" && m.hasOtherData() && slices.ContainsFunc(c.Voters(), waits)
 }
 

@@ -75,6 +75,7 @@ func TestOutvotedMember(t *testing.T) {
 	fault, _ := c.Voters()[0].findFault()
 	require.Equal(t, "has other data", fault)
 	require.Contains(t, c.ObstacleToReturn(c.Members[1]), "different data")
+	require.Contains(t, c.ObstacleToReturn(c.Members[0]), "do not restart it")
 }
 
 // TestCorruptMemberOfTwo: the member must still run for its own removal.
@@ -139,5 +140,9 @@ func TestWithheldSnapshot(t *testing.T) {
 		}
 		require.Contains(t, advice["outvoted"], want)
 		require.Contains(t, advice[NoReads], "advice for the leader")
+
+		waiting := c.Voters()[2]
+		waiting.ReadError, waiting.Hangs = "", true
+		require.True(t, c.mayWithholdSnapshot(c.Voters()[0]))
 	}
 }

@@ -73,7 +73,9 @@ func (c *Cluster) ObstacleToReturn(m *Member) string {
 			"Renew or correct the peer certificates first, as `dolmen status` says"
 	case m.Metrics.Value("dolmen_tls_file_outdated") > 0:
 		return "it cannot load one of its TLS files. Correct that first"
-	case c.hasCorruptVoter() && !m.hasOtherData():
+	case m.hasOtherData():
+		return "its data differs from that of the majority. Replace it, and do not restart it"
+	case c.hasCorruptVoter():
 		return "members have different data, which can fail a start. Resolve that first, as `dolmen status` says"
 	}
 	return ""
