@@ -140,7 +140,8 @@ func TestMessagesBothWays(t *testing.T) {
 	a, b := pair(t)
 	exchange(t, a, b, 3)
 	exchange(t, b, a, 4)
-	require.False(t, a.transport.ActiveSince(2).IsZero())
+	// Messages can arrive through the pipeline of rafthttp before the peer counts as connected.
+	require.Eventually(t, func() bool { return !a.transport.ActiveSince(2).IsZero() }, patience, time.Millisecond)
 	require.True(t, a.transport.ActiveSince(1).IsZero(), "a member is no peer of itself")
 	require.True(t, a.transport.ActiveSince(9).IsZero())
 }
