@@ -100,7 +100,8 @@ func TestRemoveBesideCorruptVoter(t *testing.T) {
 		{MemberID: 1, Alarm: pb.AlarmType_CORRUPT}, {MemberID: 2, Alarm: pb.AlarmType_CORRUPT},
 		{MemberID: 3, Alarm: pb.AlarmType_NOSPACE},
 	}
-	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}, {id: 3}}, alarms, nil), "a has a CORRUPT")
+	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}, {id: 3}}, alarms, nil),
+		"member a has a CORRUPT")
 	require.NoError(t, checkCorruption(members, []removal{{id: 2}, {id: 5}}, alarms, nil))
 	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}, {id: 4}}, alarms, nil))
 
@@ -109,7 +110,8 @@ func TestRemoveBesideCorruptVoter(t *testing.T) {
 	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}}, nil, outvoted))
 
 	ofNoMember := []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}
-	require.ErrorContains(t, checkCorruption(members, []removal{{id: 1}}, ofNoMember, nil), "a may have the only sound")
+	require.ErrorContains(t, checkCorruption(members, []removal{{id: 1}}, ofNoMember, nil),
+		"a may have the only sound copy")
 	require.NoError(t, checkCorruption(members, []removal{{id: 5}}, ofNoMember, nil))
 }
 
