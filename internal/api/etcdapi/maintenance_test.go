@@ -55,10 +55,7 @@ func TestStatusAndAlarms(t *testing.T) {
 		requireEqual(t, &pb.AlarmResponse{Header: f.header(2), Alarms: alarms}, res)
 	}
 	f.member.status.Leader, want.Leader = 0, 0
-	f.member.status.IsOutvoted = true
-	want.Errors = []string{
-		"etcdserver: no leader", alarms[0].String(), "the data of this member differs from that of the majority",
-	}
+	want.Errors = []string{"etcdserver: no leader", alarms[0].String()}
 	got, err = m.Status(f.ctx, &pb.StatusRequest{})
 	require.NoError(t, err)
 	requireEqual(t, want, got)
@@ -69,6 +66,16 @@ func TestStatusAndAlarms(t *testing.T) {
 	_, err = m.Alarm(f.ctx, &pb.AlarmRequest{Action: 3})
 	require.ErrorContains(t, err, "code = InvalidArgument desc = etcdserver: unknown alarm action")
 	require.Equal(t, proposed, f.member.proposed, "a request that no member understands went into the log")
+}
+
+// TestStatusOfOutvotedMember spells the text out, because the tools of other versions compare it.
+func TestStatusOfOutvotedMember(t *testing.T) {
+	f := newFixture(t)
+	f.member.status = request.MemberStatus{Leader: 22, IsOutvoted: true}
+
+	got, err := pb.NewMaintenanceClient(f.conn).Status(f.ctx, &pb.StatusRequest{})
+	require.NoError(t, err)
+	require.Equal(t, []string{"the data of this member differs from that of the majority"}, got.Errors)
 }
 
 // copies is a Backup that returns given bytes.

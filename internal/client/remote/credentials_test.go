@@ -29,6 +29,7 @@ type fakeMember struct {
 
 	mu       sync.Mutex
 	received strings.Builder
+	problems []string // the errors in its status
 }
 
 func startFakeMember(t *testing.T, hasTLS bool) *fakeMember {
@@ -80,8 +81,10 @@ func (m *fakeMember) Authenticate(_ context.Context, r *pb.AuthenticateRequest) 
 	return &pb.AuthenticateResponse{Token: secretToken}, nil
 }
 
-func (*fakeMember) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
-	return &pb.StatusResponse{}, nil
+func (m *fakeMember) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return &pb.StatusResponse{Errors: m.problems}, nil
 }
 
 // TestCredentialsNeedTLS: a member that advertises a URL without TLS gets neither token nor

@@ -10,6 +10,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
@@ -113,6 +114,40 @@ func TestRemoveBesideCorruptVoter(t *testing.T) {
 	require.ErrorContains(t, checkCorruption(members, []removal{{id: 1}}, ofNoMember, nil),
 		"a may have the only sound copy")
 	require.NoError(t, checkCorruption(members, []removal{{id: 5}}, ofNoMember, nil))
+}
+
+// reportedErrors is a cluster without alarms whose members all have the same errors in their status.
+type reportedErrors struct {
+	clientv3.Maintenance
+	texts []string
+}
+
+func (r reportedErrors) Status(context.Context, string) (*clientv3.StatusResponse, error) {
+	return &clientv3.StatusResponse{Errors: r.texts}, nil
+}
+
+func (reportedErrors) AlarmList(context.Context) (*clientv3.AlarmResponse, error) {
+	return &clientv3.AlarmResponse{}, nil
+}
+
+// TestRemoveAsksWhoIsOutvoted: of the errors of a voter that stays, only that one prevents a removal.
+func TestRemoveAsksWhoIsOutvoted(t *testing.T) {
+	access := &remote.Access{Endpoints: embedtest.Start(t).Endpoints()}
+	client, err := access.Connect()
+	require.NoError(t, err)
+	defer client.Close()
+	list := &clientv3.MemberListResponse{Members: []*pb.Member{
+		{ID: 1, Name: "a", ClientURLs: access.Endpoints}, {ID: 2, Name: "b"},
+	}}
+
+	client.Maintenance = reportedErrors{texts: []string{"another error"}}
+	plan, err := planRemoval(t.Context(), client, time.Minute, list, []string{"b"}, false)
+	require.NoError(t, err)
+	require.Equal(t, []removal{{2, "b"}}, plan.leaving)
+
+	client.Maintenance = reportedErrors{texts: []string{"another error", protocol.OutvotedError}}
+	_, err = planRemoval(t.Context(), client, time.Minute, list, []string{"b"}, false)
+	require.ErrorContains(t, err, "member a has other data than the majority")
 }
 
 // lateJoiner is a cluster to which a learner is added just after the first removal.
