@@ -62,6 +62,12 @@ func TestStatusAndAlarms(t *testing.T) {
 	_, err = f.kv.Put(f.ctx, &pb.PutRequest{Key: []byte("a")})
 	require.Equal(t, rpctypes.ErrGRPCNoSpace.Error(), fmt.Sprint(err))
 
+	f.member.status.IsOutvoted = true
+	want.Errors = append(want.Errors, "the data of this member differs from that of the majority")
+	got, err = m.Status(f.ctx, &pb.StatusRequest{})
+	require.NoError(t, err)
+	requireEqual(t, want, got)
+
 	proposed := f.member.proposed
 	_, err = m.Alarm(f.ctx, &pb.AlarmRequest{Action: 3})
 	require.ErrorContains(t, err, "code = InvalidArgument desc = etcdserver: unknown alarm action")

@@ -132,7 +132,7 @@ func (reportedErrors) AlarmList(context.Context) (*clientv3.AlarmResponse, error
 
 // TestRemoveAsksWhoIsOutvoted: of the errors of a voter that stays, only that one prevents a removal.
 func TestRemoveAsksWhoIsOutvoted(t *testing.T) {
-	access := &remote.Access{Endpoints: embedtest.Start(t).Endpoints()}
+	access := &remote.Access{Endpoints: []string{"http://" + servertest.Address(t)}}
 	client, err := access.Connect()
 	require.NoError(t, err)
 	defer client.Close()
