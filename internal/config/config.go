@@ -121,6 +121,8 @@ type Config struct {
 	// MaxWALs is the number of raft log files to keep; 0 keeps all. MaxSnapshots has no effect.
 	MaxWALs      uint
 	MaxSnapshots uint
+	// WALThread gives the syncs of the raft log a thread of their own.
+	WALThread bool
 	// UnsafeNoFsync loses acknowledged writes in a crash; for tests.
 	UnsafeNoFsync bool
 	// MemoryMlock keeps the process' pages in memory.
@@ -450,6 +452,7 @@ func Default() *Config {
 		SnapshotCatchUpEntries:     5000,
 		MaxSnapshots:               5,
 		MaxWALs:                    5,
+		WALThread:                  true,
 		MaxTxnOps:                  128,
 		MaxRequestBytes:            1.5 * 1024 * 1024,
 		MaxQueuedRequests:          16384,

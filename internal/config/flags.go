@@ -41,6 +41,8 @@ func (t *optionTable) addMemberOptions(c *Config) {
 	t.uint(&c.MaxSnapshots, "max-snapshots", "No effect: "+noSnapshots+". Deprecated.").noEffect(noSnapshots)
 	t.uint(&c.MaxWALs, "max-wals",
 		"Number of raft log files to keep, or more if a restart needs them; 0 keeps all. Surplus files stay for up to an hour, or longer after a restart.")
+	t.bool(&c.WALThread, "wal-thread",
+		"Write and sync the raft log on a thread of its own, which saves CPU time. Only on ext4 and XFS. Dolmen only.")
 	t.bool(&c.MemoryMlock, "memory-mlock", "Lock the memory of this process in RAM.")
 	t.text(&c.Backend.FreelistType, "backend-bbolt-freelist-type", "No effect: "+noBbolt+".").noEffect(noBbolt)
 	t.duration(&c.Backend.BatchInterval, "backend-batch-interval", "No effect: "+noBbolt+".").noEffect(noBbolt)

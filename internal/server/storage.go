@@ -231,7 +231,7 @@ func dataDirOptions(cfg *config.Config, lg *zap.Logger) datadir.Options {
 		WALDir:  cfg.WALDir,
 		Engine:  cfg.StorageEngine,
 		Copies:  new(files.CopyDetector),
-		WAL:     wal.Options{UnsafeNoFsync: cfg.UnsafeNoFsync, MaxWALs: cfg.MaxWALs},
+		WAL:     wal.Options{UnsafeNoFsync: cfg.UnsafeNoFsync, Thread: cfg.WALThread, MaxWALs: cfg.MaxWALs},
 	}
 
 	// DivideMemory needs the machine's memory only to choose a budget in place of 0. A starting

@@ -94,6 +94,10 @@ type Options struct {
 	// crash of the machine then loses acknowledged writes.
 	UnsafeNoFsync bool
 
+	// Thread leaves the writes that are synced to a thread of their own, where that is possible. It
+	// saves CPU time, and changes no system call on the files; see files.Syncer.
+	Thread bool
+
 	// MaxWALs is the number of segments to keep. If there are more, the log deletes released
 	// segments, oldest first. It never deletes segments that a restart needs. 0 keeps all segments.
 	MaxWALs uint
