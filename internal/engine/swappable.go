@@ -5,6 +5,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/dolmen-io/dolmen/internal/base/slots"
 )
 
 // Observer is notified of the operations on an engine, for metrics.
@@ -137,6 +139,7 @@ func (s *Swappable) Snapshot() (Snapshot, error) {
 // Snapshot implements engine.Engine. The snapshot is a further user of the engine. The caller must
 // be a user too, so that the engine is not closed meanwhile.
 func (c *refCounted) Snapshot() (Snapshot, error) {
+	slots.Widen() // snapshots are for scans: hashes, copies, old events and lists
 	sn, err := c.Engine.Snapshot()
 	if err != nil {
 		return nil, err

@@ -5,12 +5,17 @@ import (
 	"runtime"
 	"sync"
 	"sync/atomic"
+
+	"github.com/dolmen-io/dolmen/internal/base/slots"
 )
 
 const (
 	// SmallResponse is the size in bytes up to which a response is not counted, because the stack,
 	// stream and header of its request take more memory.
 	SmallResponse = 4 << 10
+	// slowResponse is the size in bytes from which building and encrypting a response takes
+	// milliseconds.
+	slowResponse = 1 << 20
 	// DefaultResponseBytes is the default limit of the memory for responses in progress.
 	DefaultResponseBytes = 256 << 20
 	// MinStreamChunk is the size in bytes that the next message of a stream may always have, even
@@ -116,6 +121,9 @@ type Reservation struct {
 func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 	if n <= s.Bytes() || n <= SmallResponse {
 		return s, nil
+	}
+	if n >= slowResponse {
+		slots.Widen()
 	}
 
 	// Modest responses are frequent, and take no lock. So each processor may exceed their share by

@@ -14,6 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
+	"github.com/dolmen-io/dolmen/internal/base/slots"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -92,6 +93,9 @@ func (s *storageParts) close() error {
 // keyIndexRevision is the revision of that file, 0 if it was not loaded. After an error the caller
 // must not use the other results.
 func openState(c storageConfig, eng *engine.Swappable) (loaded *state.State, keyIndexRevision int64, err error) {
+	release := slots.Hold()
+	defer release()
+
 	o := mvcc.LoadOptions{
 		Parts:         runtime.GOMAXPROCS(0),
 		Run:           runParallel,

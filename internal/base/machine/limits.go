@@ -3,28 +3,9 @@ package machine
 import (
 	"math"
 	"os"
-	"runtime"
 
 	"golang.org/x/sys/unix"
 )
-
-// RaiseGOMAXPROCS lets Go run one more goroutine at a time than there are processors. A goroutine
-// that returns from a long system call, such as the log writer from its sync, needs a free slot in
-// Go's scheduler to continue. Without a free slot it queues behind all runnable goroutines, and
-// every request that waits for the log waits too. With a spare slot the operating system divides
-// the processors, and prefers threads that have waited to threads that have just run.
-//
-// RaiseGOMAXPROCS does nothing if the operator has set GOMAXPROCS in the environment.
-//
-// RaiseGOMAXPROCS changes the whole process, so only the program's main function should call it.
-// Afterwards Go no longer follows changes of the control group's processor limit.
-func RaiseGOMAXPROCS() {
-	if os.Getenv("GOMAXPROCS") != "" {
-		return
-	}
-	runtime.SetDefaultGOMAXPROCS()
-	runtime.GOMAXPROCS(runtime.GOMAXPROCS(0) + 1)
-}
 
 // reservedFiles is the number of file descriptors that a member needs besides the connections of a
 // listener. As in etcd, 150 are for segments of the log, other listeners and peers. Up to 500 are

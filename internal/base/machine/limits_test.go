@@ -1,28 +1,10 @@
 package machine
 
 import (
-	"runtime"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 )
-
-func TestRaiseGOMAXPROCS(t *testing.T) {
-	t.Setenv("GOMAXPROCS", "")
-	t.Cleanup(runtime.SetDefaultGOMAXPROCS)
-	runtime.SetDefaultGOMAXPROCS()
-	plain := runtime.GOMAXPROCS(0)
-	for range 2 {
-		RaiseGOMAXPROCS()
-		if got := runtime.GOMAXPROCS(0); got != plain+1 {
-			t.Fatalf("%d goroutines may run at a time, want one more than %d", got, plain)
-		}
-	}
-	t.Setenv("GOMAXPROCS", "7")
-	runtime.GOMAXPROCS(7) // as Go does at the start
-	RaiseGOMAXPROCS()
-	require.Equal(t, 7, runtime.GOMAXPROCS(0), "the operator has set it")
-}
 
 // TestMaxConnections: the limit of connections leaves descriptors for the log and the engine.
 func TestMaxConnections(t *testing.T) {

@@ -20,6 +20,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/slots"
 )
 
 // maxCallBytes is the most data in one system call. The scheduler cannot interrupt the call, so it
@@ -131,6 +132,7 @@ func (c *Conn) Read(p []byte) (int, error) {
 	r.data, r.done, r.err = p, 0, nil
 	waitErr := c.raw.Read(r.try)
 	r.data = nil
+	slots.Observe()
 
 	// A successful read of 0 bytes means that the other side has closed the connection.
 	if waitErr == nil && r.err == nil && r.done == 0 {
@@ -163,6 +165,7 @@ func (t *transfer) tryRead(fd uintptr) bool {
 // Write implements net.Conn. After BufferWrites it never blocks: data that the kernel does not
 // accept stays in memory until Flush sends it.
 func (c *Conn) Write(p []byte) (int, error) {
+	slots.Observe()
 	c.writer.Lock()
 	defer c.writer.Unlock()
 	if c.held != nil || c.holdsWrites.Load() {

@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/slots"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
 	"github.com/dolmen-io/dolmen/internal/engine/pebble"
@@ -47,6 +48,9 @@ func Open(name, path string, o engine.Options) (engine.Engine, error) {
 	if err := DescribeAll().CheckAvailable(name); err != nil {
 		return nil, err
 	}
+
+	release := slots.Hold() // engines size their caches and workers by GOMAXPROCS
+	defer release()
 	return findDriver(name).Open(path, o)
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/slots"
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
@@ -108,6 +109,7 @@ func (e *Engine) writeCheckpoint(v *version, full bool) error {
 		old = nil // writeFile then writes all of v
 	}
 
+	slots.Widen()
 	e.number++
 	f, err := e.writeFile(v, old)
 	if err != nil {

@@ -13,6 +13,8 @@ import (
 	"sync"
 
 	"golang.org/x/crypto/bcrypt"
+
+	"github.com/dolmen-io/dolmen/internal/base/slots"
 )
 
 // ErrTooManyChecks says that too many requests are waiting for a password to be hashed.
@@ -181,6 +183,7 @@ func (p *Passwords) Hash(ctx context.Context, c Client, password string) ([]byte
 		return nil, err
 	}
 	defer p.turns.release()
+	slots.Widen()
 	return bcrypt.GenerateFromPassword([]byte(password), p.cost)
 }
 
@@ -256,6 +259,8 @@ func (p *Passwords) compare(ctx context.Context, id checkID, name string, stored
 	if p.has(&p.mu.verified, id.fingerprint) {
 		return nil
 	}
+
+	slots.Widen()
 
 	// bcrypt also fails if stored is not a valid hash. No password matches such a hash, so that
 	// counts as a wrong password too.
