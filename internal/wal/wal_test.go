@@ -3,6 +3,7 @@ package wal
 import (
 	"bytes"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"strings"
@@ -27,9 +28,10 @@ func smallSegments(t testing.TB, bytes int64) {
 	t.Cleanup(func() { wal.SegmentSizeBytes = old })
 }
 
-// sized is options with the segments that etcd's package makes.
+// sized is options with the segments that etcd's package makes, and with a member's thread. The
+// tests on crashfs have no thread.
 func sized(opts Options) Options {
-	opts.SegmentBytes = wal.SegmentSizeBytes
+	opts.SegmentBytes, opts.Thread = wal.SegmentSizeBytes, true
 	return opts
 }
 
@@ -87,6 +89,33 @@ func lastSegment(t testing.TB, dir string) string {
 	all, err := findSegments(files.OS(), dir)
 	require.NoError(t, err)
 	return filepath.Join(dir, all[len(all)-1].name)
+}
+
+// TestThreadChangesNoByte: the same calls leave the same segments, with a thread and without one.
+func TestThreadChangesNoByte(t *testing.T) {
+	write := func(thread bool) map[string][]byte {
+		dir := filepath.Join(t.TempDir(), "wal")
+		l, err := Create(zap.NewNop(), dir, testMetadata, Options{SegmentBytes: 2 * bufferBytes, Thread: thread})
+		require.NoError(t, err)
+		for i := uint64(1); i <= 40; i++ {
+			ents := entries(1, i, i)
+			ents[0].Data = bytes.Repeat([]byte{byte(i)}, 1<<(i%20))
+			require.NoError(t, l.Append(hardState(1, 1, i-1), ents))
+			require.NoError(t, l.Append(hardState(1, 1, i), nil))
+		}
+		require.NoError(t, l.Close())
+
+		all, err := findSegments(files.OS(), dir)
+		require.NoError(t, err)
+		require.Greater(t, len(all), 2)
+		contents := map[string][]byte{}
+		for _, s := range all {
+			contents[s.name], err = os.ReadFile(filepath.Join(dir, s.name))
+			require.NoError(t, err)
+		}
+		return contents
+	}
+	require.True(t, maps.EqualFunc(write(true), write(false), bytes.Equal))
 }
 
 func TestWritesAreReadBack(t *testing.T) {

@@ -12,15 +12,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// withoutLinks runs f on a thread on which linkat fails with errno.
-func withoutLinks(errno unix.Errno, f func() error) error {
+// withoutCall runs f on a thread on which a system call fails with errno.
+func withoutCall(number uint32, errno unix.Errno, f func() error) error {
 	result := make(chan error)
 	go func() {
 		runtime.LockOSThread() // never unlocked, so the thread and its filter end with the goroutine
 
 		filter := []unix.SockFilter{
 			{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS}, // the number of the call
-			{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: unix.SYS_LINKAT, Jf: 1},
+			{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: number, Jf: 1},
 			{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_ERRNO | uint32(errno)},
 			{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_ALLOW},
 		}
@@ -58,7 +58,7 @@ func TestUnnamedFileThatCannotBeLinked(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			for _, errno := range []unix.Errno{unix.ENOENT, unix.EPERM} {
 				path := filepath.Join(t.TempDir(), "file")
-				require.NoError(t, withoutLinks(errno, func() error { return write(path) }))
+				require.NoError(t, withoutCall(unix.SYS_LINKAT, errno, func() error { return write(path) }))
 				content, err := os.ReadFile(path)
 				require.NoError(t, err)
 				require.Equal(t, "1\n", string(content))

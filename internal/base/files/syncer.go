@@ -24,9 +24,6 @@ func NewSyncer(fsys System, dir string) Syncer {
 	return Syncer{thread: startSyncThread(dir)}
 }
 
-// HasThread reports whether the Syncer has a thread.
-func (s *Syncer) HasThread() bool { return s.thread != nil }
-
 // Close ends the thread. The Syncer then works like the zero value.
 func (s *Syncer) Close() {
 	if s.thread != nil {
