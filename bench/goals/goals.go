@@ -27,7 +27,10 @@ const (
 	Idle            = "Kubernetes, no clients"
 	Wear            = "wear of the disk"
 	Kubernetes500   = "Kubernetes, 500 updates a second"
-	Kubernetes1500  = "Kubernetes, 1,500 updates a second"
+	Uncompacted     = "Kubernetes, 500 updates a second, no compactions"
+	// Resident has the memory after a number of puts that is the same for all subjects. Elsewhere a
+	// faster one has made more.
+	Resident = "resident memory"
 )
 
 // The names of figures.
@@ -35,9 +38,19 @@ const (
 	P99        = "p99"
 	UpdateP50  = "p50 of an update"
 	UpdateP99  = "p99 of an update"
+	EventP50   = "p50 of an event's delay"
+	EventP99   = "p99 of an event's delay"
 	UpdateCPU  = "CPU time of all members for an update"
 	ClusterCPU = "CPU time of all members in a second"
 	WakeUps    = "wake-ups of a member's threads"
+
+	// The CPU time of the members and of the kernel's threads together.
+	UpdateTotalCPU  = "CPU time with the kernel's threads for an update"
+	ClusterTotalCPU = "CPU time with the kernel's threads in a second"
+
+	// These names contain their conditions, so a shortened run has no row among the goals.
+	SettledPeak = "peak memory of a member from 60 s after the fill"
+	AfterPuts   = "after 100000 puts"
 
 	Anonymous       = "anonymous memory of a member"
 	AnonymousAtRest = "anonymous memory at rest"
@@ -60,6 +73,10 @@ const (
 // A latency needs this many runs, each with this many seconds and requests.
 const leastRuns, leastSeconds, leastRequests = 5, 15, 1000
 
+// leastRunsWithBefore replaces leastRuns in a comparison with the earlier build, whose runs also
+// wait a minute for the memory.
+const leastRunsWithBefore = 3
+
 // controlLimit is the p99 in milliseconds that a control must not exceed.
 const controlLimit = 2
 
@@ -69,8 +86,22 @@ type kind int
 const (
 	betterThanEtcd kind = iota // etcd's value divided by Dolmen's, at least
 	nearNull                   // Dolmen's value divided by the null server's, at most
-	absolute                   // Dolmen's value, at most
+	nearBefore                 // Dolmen's value divided by the earlier build's, at most; the aim is to be below 1
+	latencyLimit               // Dolmen's value, at most; the null server's stands beside it
+	memoryLimit                // Dolmen's value, at most; etcd's stands beside it
 )
+
+// reference returns the subject whose value stands beside Dolmen's.
+func (k kind) reference() string {
+	switch k {
+	case nearNull, latencyLimit:
+		return Null
+	case nearBefore:
+		return measure.Before
+	case betterThanEtcd, memoryLimit:
+	}
+	return measure.Reference
+}
 
 // goal is a row of the table.
 type goal struct {
@@ -83,22 +114,24 @@ type goal struct {
 }
 
 func listGoals() []goal {
+	const labelWithBackup = "the same with a backup"
 	all := []goal{
-		{"p99 at 15,000 puts/s on tmpfs", PutsOnTmpfs, P99, Dolmen, absolute, 7, 3, P99, Null},
+		{"p99 at 15,000 puts/s on tmpfs", PutsOnTmpfs, P99, Dolmen, latencyLimit, 7, 3, P99, Null},
 		{"p99 at 15,000 puts/s on the disk", PutsOnDisk, P99, Dolmen, nearNull, 1.5, 1.2, "", ""},
-		{"p99 at 80,000 gets/s", Gets, P99, Dolmen, absolute, 7, 3, Lateness, Dolmen},
+		{"p99 at 80,000 gets/s", Gets, P99, Dolmen, latencyLimit, 7, 3, Lateness, Dolmen},
 	}
 	add := func(label, group, name string, wanted, aim float64) {
 		all = append(all, goal{label: label, group: group, name: name, subject: Dolmen, wanted: wanted, aim: aim})
 	}
 	addWithBackup := func(label, group, name string, wanted, aim float64) {
 		add(label, group, name, wanted, aim)
-		add("the same with a backup", group, name, wanted, aim)
+		add(labelWithBackup, group, name, wanted, aim)
 		all[len(all)-1].subject = WithBackup
 	}
 
-	addWithBackup("ordinary cluster: CPU time in a second", Ordinary, ClusterCPU, 1.5, 2.5)
-	add("no clients: CPU time in a second", Idle, ClusterCPU, 1.5, 3)
+	add("ordinary cluster: CPU time in a second", Ordinary, ClusterTotalCPU, 2, 3)
+	all = append(all, goal{labelWithBackup, Ordinary, ClusterTotalCPU, WithBackup, betterThanEtcd, 1.5, 2.5, "", ""})
+	add("no clients: the members' CPU time in a second", Idle, ClusterCPU, 1.5, 3)
 	addWithBackup("ordinary cluster: p50 of an update", OrdinaryLatency, UpdateP50, 1, 1.5)
 	addWithBackup("ordinary cluster: p99 of an update", OrdinaryLatency, UpdateP99, 1, 1.5)
 	addWithBackup("ordinary cluster: anonymous memory", Ordinary, Anonymous, 1, 1.5)
@@ -106,9 +139,17 @@ func listGoals() []goal {
 		addWithBackup(age+Written, Wear, age+Written, 3, 6)
 		addWithBackup(age+Flushes, Wear, age+Flushes, 2, 4)
 	}
-	add("Kubernetes, 500 updates/s: CPU time of an update", Kubernetes500, UpdateCPU, 1.5, 2.5)
-	add("Kubernetes, 1,500 updates/s: CPU time of an update", Kubernetes1500, UpdateCPU, 1.5, 2.5)
-	return all
+	add("Kubernetes, 500 updates/s: CPU time of an update", Kubernetes500, UpdateTotalCPU, 1.6, 2.5)
+	all = append(all, []goal{
+		{"the same: p50 of an update", Kubernetes500, UpdateP50, Dolmen, nearBefore, 1, 1, "", ""},
+		{"the same: p99 of an update", Kubernetes500, UpdateP99, Dolmen, nearBefore, 1.5, 1, "", ""},
+		{"the same: p50 of an event", Kubernetes500, EventP50, Dolmen, nearBefore, 1, 1, "", ""},
+		{"the same: p99 of an event", Kubernetes500, EventP99, Dolmen, nearBefore, 1.5, 1, "", ""},
+	}...)
+	add("the same: peak memory from a minute after the fill", Kubernetes500, SettledPeak, 1.7, 2.5)
+	add("the same without compactions: peak memory", Uncompacted, SettledPeak, 1, 1.5)
+	return append(all,
+		goal{"memory after 100,000 small puts", Resident, AfterPuts, Dolmen, memoryLimit, 145, 110, "", ""})
 }
 
 // Finder returns a row of a report, nil if there is none.
@@ -127,7 +168,9 @@ func Render(find Finder) string {
 	var table strings.Builder
 	table.WriteString("| | Dolmen | reference | result | wanted | aim | |\n|---|--:|--:|--:|--:|--:|---|\n")
 	for _, g := range listGoals() {
-		if _, ok := find.median(g.group, g.name, g.subject); ok {
+		_, measured := find.median(g.group, g.name, g.subject)
+		_, hasBefore := find.median(g.group, g.name, measure.Before)
+		if measured && (hasBefore || g.kind != nearBefore) {
 			fmt.Fprintf(&table, "| %s |\n", strings.Join(g.formatCells(find), " | "))
 		}
 	}
@@ -139,23 +182,23 @@ func (g goal) formatCells(find Finder) []string {
 	row := find(g.group, g.name)
 	format := func(v float64) string { return strings.TrimSpace(measure.FormatNumber(v) + " " + row.Unit) }
 	value, _ := row.Median(g.subject)
-	reference := Null
-	if g.kind == betterThanEtcd {
-		reference = measure.Reference
-	}
+	reference := g.kind.reference()
 	other, compared := row.Median(reference)
 
 	result, unit := value, " "+row.Unit
 	switch g.kind {
 	case betterThanEtcd:
 		result, unit = other/value, " times better"
-	case nearNull:
+	case nearNull, nearBefore:
 		result, unit = value/other, " times"
-	case absolute:
+	case latencyLimit, memoryLimit:
 	}
 	limits := []string{fmt.Sprint(g.wanted, unit), fmt.Sprint(g.aim, unit)}
-	if g.kind == betterThanEtcd && g.wanted == 1 {
+	if (g.kind == betterThanEtcd || g.kind == nearBefore) && g.wanted == 1 {
 		limits[0] = "no worse"
+	}
+	if g.kind == nearBefore {
+		limits[1] = "better"
 	}
 	if !compared {
 		return slices.Concat([]string{g.label, format(value), "-", "-"}, limits, []string{"no reference"})
@@ -168,7 +211,7 @@ func (g goal) formatCells(find Finder) []string {
 func (g goal) judge(result float64) string {
 	meets := func(limit float64) bool { return result == limit || (result > limit) == (g.kind == betterThanEtcd) }
 	switch {
-	case meets(g.aim):
+	case meets(g.aim) && (g.kind != nearBefore || result < g.aim):
 		return "aim met"
 	case meets(g.wanted):
 		return "met"
@@ -181,12 +224,17 @@ func (g goal) describeDoubts(find Finder) (doubts string) {
 	if control, ok := find.median(g.group, g.control, g.controlled); ok && control > controlLimit {
 		doubts += "; void: the control has " + measure.FormatNumber(control) + " ms"
 	}
-	if !slices.Contains([]string{P99, UpdateP50, UpdateP99}, g.name) {
+	if !slices.Contains([]string{P99, UpdateP50, UpdateP99, EventP50, EventP99}, g.name) {
 		return doubts
+	}
+
+	runs := leastRuns
+	if g.kind == nearBefore {
+		runs = leastRunsWithBefore
 	}
 	seconds, _ := find.median(g.group, Duration, g.subject)
 	requests, _ := find.median(g.group, Requests, g.subject)
-	if len(find(g.group, g.name).Values[g.subject]) < leastRuns || seconds < leastSeconds || requests < leastRequests {
+	if len(find(g.group, g.name).Values[g.subject]) < runs || seconds < leastSeconds || requests < leastRequests {
 		doubts += "; too few or too short runs"
 	}
 	return doubts

@@ -31,6 +31,13 @@ func TestRender(t *testing.T) {
 		"few requests":   {OrdinaryLatency, UpdateP99, 4, 5, 0, 5, 15, 999, "| met; too few or too short runs |"},
 		"cost":           {Idle, ClusterCPU, 10, 40, 0, 1, 0, 0, "| 1.5 times better | 3 times better | aim met |"},
 		"alone":          {Idle, ClusterCPU, 10, 0, 0, 1, 0, 0, "| no reference |"},
+
+		"as before":      {Kubernetes500, UpdateP50, 4, 4, 0, 3, 15, 1000, "| 1.00 times | no worse | better | met |"},
+		"slower":         {Kubernetes500, EventP50, 5, 4, 0, 3, 15, 1000, "| **not met** |"},
+		"longer tail":    {Kubernetes500, EventP99, 6, 4, 0, 3, 15, 1000, "| 1.5 times | better | met |"},
+		"shorter tail":   {Kubernetes500, UpdateP99, 3, 4, 0, 3, 15, 1000, "| aim met |"},
+		"two turns":      {Kubernetes500, EventP99, 3, 4, 0, 2, 15, 1000, "| aim met; too few or too short runs |"},
+		"limited memory": {Resident, AfterPuts, 146, 111, 0, 3, 0, 0, "| etcd: 111 ms | 146 ms | 145 ms | 110 ms | **not met** |"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := measure.NewReport("", time.Now(), test.runs)
@@ -45,6 +52,7 @@ func TestRender(t *testing.T) {
 				if test.other > 0 {
 					add(Null, test.figure, test.other)
 					add(measure.Reference, test.figure, test.other)
+					add(measure.Before, test.figure, test.other)
 				}
 			}
 			table := Render(r.FindRow)
@@ -52,4 +60,15 @@ func TestRender(t *testing.T) {
 			require.Contains(t, table, test.want+"\n")
 		})
 	}
+}
+
+// A comparison with the earlier build needs that build, and etcd does not replace it.
+func TestRenderWithoutBefore(t *testing.T) {
+	r := measure.NewReport("", time.Now(), 1)
+	r.Add(Kubernetes500, Dolmen, measure.Figure{Name: UpdateP50, Unit: "ms", Value: 3})
+	r.Add(Kubernetes500, measure.Reference, measure.Figure{Name: UpdateP50, Value: 24})
+	require.NotContains(t, Render(r.FindRow), UpdateP50)
+
+	r.Add(Kubernetes500, measure.Before, measure.Figure{Name: UpdateP50, Value: 6})
+	require.Contains(t, Render(r.FindRow), UpdateP50+" | 3.00 ms | before: 6.00 ms | 0.5 times |")
 }

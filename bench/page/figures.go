@@ -49,11 +49,13 @@ type quantity struct {
 }
 
 var (
-	updateCPU = quantity{"CPU time of all members for an update", "CPU time of an update"}
-	updateP50 = quantity{"p50 of an update", "p50 of an update"}
-	updateP99 = quantity{"p99 of an update", "p99 of an update"}
-	eventP99  = quantity{"p99 of an event's delay", "p99 of an event"}
-	peak      = quantity{"peak memory of a member", "peak memory of a member"}
+	totalCPU    = quantity{goals.UpdateTotalCPU, "CPU time of an update"}
+	updateCPU   = quantity{goals.UpdateCPU, "the members' CPU time for an update"}
+	updateP50   = quantity{"p50 of an update", "p50 of an update"}
+	updateP99   = quantity{"p99 of an update", "p99 of an update"}
+	eventP99    = quantity{"p99 of an event's delay", "p99 of an event"}
+	peak        = quantity{"peak memory of a member", "peak memory of a member"}
+	settledPeak = quantity{goals.SettledPeak, "peak memory from a minute after the fill"}
 )
 
 // groupFigures returns figures of one group. Their labels begin with a prefix.
@@ -67,7 +69,8 @@ func groupFigures(group, prefix string, quantities ...quantity) (all []figure) {
 func updateFigures(rate string) []figure {
 	group := "Kubernetes, " + rate + " updates a second"
 	prefix := rate + " updates/s: "
-	all := append(groupFigures(group, prefix, updateCPU, updateP50, updateP99, eventP99, peak), figure{
+	all := groupFigures(group, prefix, totalCPU, updateCPU, updateP50, updateP99, eventP99, peak, settledPeak)
+	all = append(all, figure{
 		group: group, name: "CPU time of the load generator for an update", ofGenerator: true,
 		label: prefix + "the load generator's CPU time for an update",
 	})
@@ -85,9 +88,9 @@ func controlFigures(group, prefix string) (all []figure) {
 func variantFigures() []figure {
 	const group = "Kubernetes, 500 updates a second, "
 	return slices.Concat(
-		groupFigures(group+"no compactions", "no compactions: ",
-			updateCPU, updateP99, eventP99, peak),
-		controlFigures(group+"no compactions", "no compactions: "),
+		groupFigures(goals.Uncompacted, "no compactions: ",
+			totalCPU, updateCPU, updateP99, eventP99, peak, settledPeak),
+		controlFigures(goals.Uncompacted, "no compactions: "),
 		groupFigures(group+"lists and progress requests", "with reads: ", updateP99,
 			quantity{name: "p99 of a progress answer", label: "p99 of a progress answer"},
 			quantity{name: "median of a list", label: "p50 of a list"}),
@@ -97,7 +100,7 @@ func variantFigures() []figure {
 func steadyFigures() []figure {
 	const group = "Kubernetes, 500 updates a second, steady state"
 	prefix := "steady state: "
-	return append(groupFigures(group, prefix, updateCPU, updateP50, updateP99, eventP99, peak),
+	return append(groupFigures(group, prefix, totalCPU, updateCPU, updateP50, updateP99, eventP99, peak),
 		controlFigures(group, prefix)...)
 }
 
@@ -127,14 +130,15 @@ func backupFigures(group string, quantities ...quantity) []figure {
 }
 
 func ordinaryFigures() []figure {
-	cpu := quantity{goals.ClusterCPU, "CPU time in a second"}
+	total := quantity{goals.ClusterTotalCPU, "CPU time in a second"}
+	cpu := quantity{goals.ClusterCPU, "the members' CPU time in a second"}
 	wakeUps := quantity{goals.WakeUps, "wake-ups of a member's threads"}
 	memory := quantity{"memory of a member at the end", "memory of a member"}
 	anonymous := quantity{goals.Anonymous, "anonymous memory of a member"}
 	pages := quantity{goals.FilePages, "pages of the program and other files"}
 	return slices.Concat(
-		groupFigures(goals.Ordinary, "", cpu, wakeUps, memory, anonymous, pages),
-		backupFigures(goals.Ordinary, cpu, memory, anonymous),
+		groupFigures(goals.Ordinary, "", total, cpu, wakeUps, memory, anonymous, pages),
+		backupFigures(goals.Ordinary, total, cpu, memory, anonymous),
 		groupFigures(goals.Idle, "no clients: ", cpu, wakeUps, anonymous))
 }
 
@@ -213,7 +217,7 @@ func costFigures() []figure {
 }
 
 func memoryFigures() []figure {
-	return groupFigures("resident memory", "memory after 100,000 puts",
-		quantity{name: "after 100000 puts"},
+	return groupFigures(goals.Resident, "memory after 100,000 puts",
+		quantity{name: goals.AfterPuts},
 		quantity{name: "after 100000 puts, 3 members", label: ", three members"})
 }

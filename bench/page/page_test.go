@@ -89,6 +89,23 @@ func TestInsertFigures(t *testing.T) {
 	}
 }
 
+// The rows of a table may come from several reports.
+func TestTableOfSeveralReports(t *testing.T) {
+	t.Parallel()
+	first, second := sampleReport(), sampleReport()
+	for _, value := range []float64{100, 120, 130} {
+		first.Add(goals.Resident, ours, measure.Figure{Name: goals.AfterPuts, Unit: "MiB", Value: value})
+	}
+	second.Add(goals.Resident, ours, measure.Figure{Name: goals.AfterPuts, Unit: "MiB", Value: 300})
+	second.Add(goals.Resident, ours, measure.Figure{Name: goals.AfterPuts + ", 3 members", Unit: "MiB", Value: 700})
+
+	got, err := reports{first, second}.render("memory", english)
+	require.NoError(t, err)
+	require.Equal(t, "| medians of 1 to 3 rounds | etcd | Dolmen | ratio |\n"+alignments+
+		"| memory after 100,000 puts | - | 120 MiB | - |\n"+
+		"| memory after 100,000 puts, three members | - | 700 MiB | - |\n", got)
+}
+
 func TestChart(t *testing.T) {
 	t.Parallel()
 	type bar struct {

@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -24,7 +25,8 @@ func (f figure) subject() string {
 // reports are the parts of one run.
 type reports []*measure.Report
 
-// findRow returns the row of a figure, nil if it was not measured.
+// findRow returns the row of a figure, nil if it was not measured. If several reports have it, the
+// first by file name counts.
 func (all reports) findRow(f figure) *measure.Row {
 	for _, r := range all {
 		if row := r.FindRow(f.group, f.name); row != nil {
@@ -70,20 +72,31 @@ const notMeasured = "`make bench-pages` measures these figures.\n"
 // renderTable returns a table of docs/performance.md.
 func (all reports) renderTable(t table) string {
 	var rows string
-	var rounds int
+	var rounds []int
 	for _, f := range t.figures {
 		if row := all.findRow(f); row != nil {
 			rows += formatRow(f, row)
-			rounds = max(rounds, len(row.Values[f.subject()]))
+			if n := len(row.Values[f.subject()]); n > 0 {
+				rounds = append(rounds, n)
+			}
 		}
 	}
-	switch rounds {
-	case 0:
+	if rounds == nil {
 		return notMeasured
-	case 1:
-		return "| one round | etcd | Dolmen | ratio |\n" + alignments + rows
 	}
-	return fmt.Sprintf("| medians of %d rounds | etcd | Dolmen | ratio |\n", rounds) + alignments + rows
+	return "| " + describeRounds(slices.Min(rounds), slices.Max(rounds)) + " | etcd | Dolmen | ratio |\n" +
+		alignments + rows
+}
+
+// describeRounds says how many rounds the rows of a table have.
+func describeRounds(least, most int) string {
+	switch most {
+	case 1:
+		return "one round"
+	case least:
+		return fmt.Sprintf("medians of %d rounds", most)
+	}
+	return fmt.Sprintf("medians of %d to %d rounds", least, most)
 }
 
 // formatRow returns a line of a table.

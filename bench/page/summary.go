@@ -40,11 +40,11 @@ func headlines() []headline {
 			"Kubernetes, 30 nodes, 75 updates a second: p99 of an update",
 			"Kubernetes，30 个节点，每秒 75 次更新：更新延迟的 p99",
 		}},
-		{goals.Ordinary, goals.ClusterCPU, text{
+		{goals.Ordinary, goals.ClusterTotalCPU, text{
 			"Kubernetes, 30 nodes, 5 updates a second, no backup: CPU time in a second",
 			"Kubernetes，30 个节点，每秒 5 次更新，未启用备份：每秒的 CPU 时间",
 		}},
-		{goals.Kubernetes500, goals.UpdateCPU, text{
+		{goals.Kubernetes500, goals.UpdateTotalCPU, text{
 			"Kubernetes, 500 updates a second, compacted every 10 s: CPU time of an update",
 			"Kubernetes，每秒 500 次更新，每 10 秒压缩一次：每次更新的 CPU 时间",
 		}},

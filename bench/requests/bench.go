@@ -61,6 +61,7 @@ func (b *bench) run(ctx context.Context) error {
 	for round := range b.rounds {
 		for _, kind := range []serverKind{
 			kubernetesServers,
+			uncompactedServers,
 			burstServers,
 			ordinaryServers,
 			{onTmpfs: true},
@@ -155,7 +156,7 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 // measures reports whether the run measures a subject in a scenario.
 func (o *options) measures(s *scenario, subject string) bool {
 	if o.goals != nil {
-		return subject == measure.Before || slices.Contains(s.goal.subjects, subject)
+		return slices.Contains(s.goal.subjects, subject)
 	}
 	return subject != goals.Null || s.rate > 0 && !s.tls
 }

@@ -42,7 +42,6 @@ const (
 	burstWrites     = "writes"
 	failedWrites    = "failed writes"
 	failedProbes    = "failed gets, renewals and compactions"
-	eventP50        = "p50 of an event's delay"
 	canceledWatches = "canceled watches of prompt readers"
 	pollP99         = "p99 of a serializable get"
 	getP99          = "p99 of a linearizable get"

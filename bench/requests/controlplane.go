@@ -39,6 +39,8 @@ type controlPlane struct {
 	lists   *listLoad
 	client  *clientv3.Client // compacts
 	control *control
+	// filled is the time when the last object was created.
+	filled time.Time
 	// compacted is the revision of the last compaction.
 	compacted int64
 	// listed is a revision at or before that of the list in progress, 0 if there is none.
@@ -65,6 +67,7 @@ func newControlPlane(ctx context.Context, t *target, pods int) (_ *controlPlane,
 	if err := c.createObjects(ctx); err != nil {
 		return nil, fmt.Errorf("create the objects: %w", err)
 	}
+	c.filled = time.Now()
 
 	// An update needs an object that no other update has.
 	config := c.configureClients(min(concurrentUpdates, len(c.objects.leases.all)/len(t.servers)), c.objects.nextUpdate)

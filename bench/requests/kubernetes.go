@@ -29,19 +29,22 @@ type traffic struct {
 // kubernetesServers are the servers that most scenarios with traffic share.
 var kubernetesServers = serverKind{members: 3, kubernetes: true}
 
+// uncompactedServers never see a compaction, after which etcd's whole file would stay resident.
+var uncompactedServers = serverKind{members: 3, kubernetes: true, uncompacted: true}
+
 func kubernetesScenarios() []scenario {
 	all := []scenario{
 		{
-			name: "kubernetes-500", title: goals.Kubernetes500, goal: goalRun{subjects: againstEtcd, rounds: 1},
-			traffic: traffic{rate: 500, compacts: true}, cpuTarget: 1.5,
+			name: "kubernetes-500", title: goals.Kubernetes500, traffic: traffic{rate: 500, compacts: true},
+			goal: goalRun{subjects: withBefore, rounds: 3},
 		},
 		{
-			name: "kubernetes-1500", title: goals.Kubernetes1500, goal: goalRun{subjects: againstEtcd, rounds: 1},
-			traffic: traffic{rate: 1500, compacts: true}, cpuTarget: 1.5,
+			name: "kubernetes-1500", title: "Kubernetes, 1,500 updates a second",
+			traffic: traffic{rate: 1500, compacts: true},
 		},
 		{
-			name: "kubernetes-uncompacted", title: "Kubernetes, 500 updates a second, no compactions",
-			traffic: traffic{rate: 500},
+			name: "kubernetes-uncompacted", title: goals.Uncompacted, traffic: traffic{rate: 500},
+			servers: uncompactedServers, goal: goalRun{subjects: againstEtcd, rounds: 3},
 		},
 		{
 			name: "kubernetes-reads", title: "Kubernetes, 500 updates a second, lists and progress requests",
@@ -92,7 +95,8 @@ const (
 	updateCPU    = goals.UpdateCPU
 	updateP50    = goals.UpdateP50
 	updateP99    = goals.UpdateP99
-	eventP99     = "p99 of an event's delay"
+	eventP50     = goals.EventP50
+	eventP99     = goals.EventP99
 	progressP99  = "p99 of a progress answer"
 	listMedian   = "median of a list"
 	peakMemory   = "peak memory of a member"
@@ -170,6 +174,7 @@ func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *c
 		return err
 	}
 	profiled := b.startProfile(ctx, s, round, t, long)
+	threads := readKernelThreads()
 	before, err := t.cpuUsed()
 	if err != nil {
 		return err
@@ -186,6 +191,7 @@ func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *c
 	if err != nil {
 		return err
 	}
+	kernel := readKernelThreads().Since(threads)
 	peak, err := t.peakMemory()
 	if err != nil {
 		return err
@@ -195,13 +201,13 @@ func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *c
 	if updates == 0 {
 		return errors.New("no update was answered")
 	}
+	members := after.server - before.server
 	figures := []measure.Figure{
-		{
-			Name: updateCPU, Unit: "us", Target: s.cpuTarget,
-			Value: float64((after.server - before.server).Microseconds()) / updates,
-		},
+		{Name: goals.UpdateTotalCPU, Unit: "us", Value: float64((members + kernel).Microseconds()) / updates},
+		{Name: updateCPU, Unit: "us", Value: float64(members.Microseconds()) / updates},
 		milliseconds(updateP50, &result.updates.Latencies, 0.5),
 		milliseconds(updateP99, &result.updates.Latencies, 0.99),
+		milliseconds(eventP50, &result.events, 0.5),
 		milliseconds(eventP99, &result.events, 0.99),
 		{Name: peakMemory, Unit: "MiB", Value: peak / (1 << 20)},
 		{Name: generatorCPU, Unit: "us", Value: float64((after.client - before.client).Microseconds()) / updates},
@@ -212,7 +218,44 @@ func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *c
 	}
 	figures = append(append(figures, controlled), describeRun(&result.updates, long, before, after)...)
 	b.addFigures(s.title, t.subject, figures...)
-	return profiled()
+	if err := profiled(); err != nil {
+		return err
+	}
+
+	// Only goals wait for the memory, and these compare it only with etcd's.
+	if b.goals == nil || b.settleTime == 0 || t.subject == measure.Before {
+		return nil
+	}
+	return b.measureSettledPeak(ctx, s, c)
+}
+
+// measureSettledPeak continues the traffic until settleTime after the fill. Then it measures the
+// peak memory for one interval between compactions.
+func (b *bench) measureSettledPeak(ctx context.Context, s *scenario, c *controlPlane) error {
+	t := c.target
+	if left := time.Until(c.filled.Add(b.settleTime)); left > 0 {
+		if _, err := c.run(ctx, left, s.traffic); err != nil {
+			return err
+		}
+	}
+
+	if err := t.resetPeakMemory(); err != nil {
+		return err
+	}
+	if _, err := c.run(ctx, min(b.trafficTime, compactionInterval), s.traffic); err != nil {
+		return err
+	}
+	peak, err := t.peakMemory()
+	if err != nil {
+		return err
+	}
+	b.addFigures(s.title, t.subject, measure.Figure{Name: b.settledPeakName(), Unit: "MiB", Value: peak / (1 << 20)})
+	return nil
+}
+
+// settledPeakName returns the name of the figure of measureSettledPeak.
+func (o *options) settledPeakName() string {
+	return fmt.Sprintf("%s from %g s after the fill", peakMemory, o.settleTime.Seconds())
 }
 
 // addFigures logs the figures of a subject, and adds them to a group of the report.

@@ -45,6 +45,7 @@ type options struct {
 	goals                measure.List
 	rounds               int
 	warm, time, openTime time.Duration
+	highLoadWarm         time.Duration
 	rate                 float64
 	connections, streams int
 	dataset
@@ -53,7 +54,7 @@ type options struct {
 	memoryPuts             int
 	pods                   int
 	trafficTime, stepTime  time.Duration
-	steadyTime             time.Duration
+	steadyTime, settleTime time.Duration
 	ordinaryTime, restTime time.Duration
 	ordinaryRate           float64
 	wearTime               time.Duration
@@ -72,10 +73,12 @@ func defaultOptions() options {
 	o := options{
 		subjects: measure.List{measure.Reference, ours}, rounds: 3,
 		warm: 500 * time.Millisecond, time: 2500 * time.Millisecond, openTime: 2500 * time.Millisecond,
-		connections: 8, streams: 64, dataset: dataset{keys: 100_000, valueSize: 256},
+		// Dolmen gives a high load more room for garbage once it has lasted for 10 seconds.
+		highLoadWarm: 11 * time.Second,
+		connections:  8, streams: 64, dataset: dataset{keys: 100_000, valueSize: 256},
 		unusedKeys: 300_000, unusedFor: 30 * time.Second, memoryPuts: 1_000_000,
 		pods: 20_000, trafficTime: 2 * compactionInterval, stepTime: 3 * time.Second,
-		steadyTime: 300 * time.Second, burstRate: 8000, slowReaders: 3,
+		steadyTime: 300 * time.Second, settleTime: time.Minute, burstRate: 8000, slowReaders: 3,
 		ordinaryTime: 15 * time.Second, ordinaryRate: 75, restTime: 30 * time.Second,
 		wearTime: 40 * time.Second, wearPuts: 100_000, tmpfs: "/dev/shm",
 	}
@@ -97,6 +100,8 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 		"a program of an earlier version of ours, which is measured too, as the subject before")
 	f.IntVar(&o.rounds, "rounds", o.rounds, "how often everything is measured; the medians count")
 	f.DurationVar(&o.warm, "warm", o.warm, "how long a load runs before it counts")
+	f.DurationVar(&o.highLoadWarm, "high-load-warm", o.highLoadWarm,
+		"replaces -warm for the goals put-15k-tmpfs, put-15k and get-80k")
 	f.DurationVar(&o.time, "time", o.time, "how long requests are made as fast as they are answered")
 	f.DurationVar(&o.openTime, "open", o.openTime, "how long requests are made at a rate, for latencies")
 	f.Float64Var(&o.rate, "rate", o.rate,
@@ -112,6 +117,8 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.IntVar(&o.pods, "pods", o.pods, "pods in the scenarios kubernetes-*; there are a tenth as many leases")
 	f.DurationVar(&o.trafficTime, "kubernetes-time", o.trafficTime,
 		"how long each of them is measured; a compaction runs once in every 10s, in the burst every 5s")
+	f.DurationVar(&o.settleTime, "settle", o.settleTime,
+		"with -goals, how long after the fill the peak memory of Kubernetes begins to count; 0 omits that figure")
 	f.DurationVar(&o.stepTime, "ladder-time", o.stepTime, "how long each rate of kubernetes-ladder is measured")
 	f.DurationVar(&o.steadyTime, "steady-time", o.steadyTime,
 		"how long kubernetes-steady is measured, which runs only if -scenarios names it")

@@ -6,13 +6,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/load"
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
-
-// residentGroup has the memory after a number of puts that is the same for all subjects. Elsewhere
-// a faster one has made more.
-const residentGroup = "resident memory"
 
 // limited is a caller of a load with a limited number of requests.
 type limited struct {
@@ -64,7 +61,7 @@ func (s *session) measureMemory() error {
 	if members := len(s.target.servers); members > 1 {
 		name += fmt.Sprintf(", %d members", members)
 	}
-	s.report.Add(residentGroup, s.target.subject,
+	s.report.Add(goals.Resident, s.target.subject,
 		measure.Figure{
 			Name:   name,
 			Unit:   "MiB",

@@ -64,6 +64,7 @@ func (b *bench) measureIdle(ctx context.Context, round int, s *scenario, c *cont
 // measureUpkeep measures the CPU time and the wake-ups during run, and the memory after it.
 func (b *bench) measureUpkeep(ctx context.Context, round int, s *scenario, t *target, run func() error) error {
 	profiled := b.startProfile(ctx, s, round, t, b.trafficTime)
+	threads := readKernelThreads()
 	before, err := t.cpuUsed()
 	if err != nil {
 		return err
@@ -76,6 +77,7 @@ func (b *bench) measureUpkeep(ctx context.Context, round int, s *scenario, t *ta
 	if err != nil {
 		return err
 	}
+	kernel := readKernelThreads().Since(threads)
 	anon, file, err := t.memberMemory()
 	if err != nil {
 		return err
@@ -84,6 +86,7 @@ func (b *bench) measureUpkeep(ctx context.Context, round int, s *scenario, t *ta
 	seconds := after.at.Sub(before.at).Seconds()
 	cpu := (after.server - before.server).Seconds()
 	b.addFigures(s.title, t.subject,
+		measure.Figure{Name: goals.ClusterTotalCPU, Unit: "ms", Value: 1000 * (cpu + kernel.Seconds()) / seconds},
 		measure.Figure{Name: goals.ClusterCPU, Unit: "ms", Value: 1000 * cpu / seconds},
 		measure.Figure{Name: goals.WakeUps, Unit: "/s", Value: (t.wakeUps() - woken) / seconds},
 		measure.Figure{Name: finalMemory, Unit: "MiB", Value: anon + file},

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"flag"
+	"maps"
 	"net"
 	"os"
 	"path/filepath"
@@ -35,6 +36,7 @@ func shortOptions(t *testing.T) options {
 	o.unusedKeys, o.unusedFor, o.memoryPuts = 500, time.Millisecond, 1000
 	o.pods, o.trafficTime, o.stepTime = 600, 200*time.Millisecond, 20*time.Millisecond
 	o.ordinaryTime, o.restTime, o.tmpfs = o.trafficTime, time.Millisecond, t.TempDir()
+	o.highLoadWarm, o.settleTime = o.warm, 3*o.trafficTime
 	o.dir, o.json = t.TempDir(), filepath.Join(t.TempDir(), "report.json")
 	return o
 }
@@ -58,8 +60,8 @@ func TestRun(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, r.ColumnRowNames(), len(o.scenarios)-2-len(kubernetesScenarios()))
 	for _, subject := range o.subjects {
-		require.Len(t, r.FindRow(residentGroup, "after 1000 puts").Values[subject], 1)
-		require.Len(t, r.FindRow(residentGroup, "after 1000 puts, 3 members").Values[subject], 1)
+		require.Len(t, r.FindRow(goals.Resident, "after 1000 puts").Values[subject], 1)
+		require.Len(t, r.FindRow(goals.Resident, "after 1000 puts, 3 members").Values[subject], 1)
 		for _, name := range []string{"p99 of Put", "p99 of Range"} {
 			require.Len(t, r.FindRow("15,000 puts and 80,000 gets a second", name).Values[subject], 1)
 		}
@@ -108,8 +110,11 @@ func TestRun(t *testing.T) {
 
 // A goal gets only the subjects and the rounds that it needs.
 func TestGoals(t *testing.T) {
+	var p server.Programs
+	require.NoError(t, p.Build(t.Context(), ""))
 	o := shortOptions(t)
-	o.goals, o.rounds = measure.List{"put-15k-tmpfs", "get-80k", "kubernetes-idle"}, 2
+	o.goals, o.rounds = measure.List{"put-15k-tmpfs", "get-80k", "kubernetes-idle", "memory"}, 2
+	o.before = p.Dolmen
 	o.subjects = measure.List{measure.Reference, ours, archived, goals.Null}
 	require.NoError(t, run(t.Context(), o))
 	r, err := measure.ReadReport(o.json)
@@ -120,6 +125,8 @@ func TestGoals(t *testing.T) {
 		{goals.PutsOnTmpfs, goals.AnonymousAtRest}: {ours: 1},
 		{goals.Gets, goals.Lateness}:               {ours: 2, goals.Null: 2},
 		{goals.Idle, goals.ClusterCPU}:             {ours: 1, measure.Reference: 1},
+		{goals.Idle, goals.ClusterTotalCPU}:        {ours: 1, measure.Reference: 1},
+		{goals.Resident, "after 1000 puts"}:        {ours: 2, measure.Reference: 2},
 	} {
 		rounds := map[string]int{}
 		for subject, values := range r.FindRow(row[0], row[1]).Values {
@@ -130,6 +137,29 @@ func TestGoals(t *testing.T) {
 	left, err := os.ReadDir(o.tmpfs)
 	require.NoError(t, err)
 	require.Empty(t, left)
+}
+
+// The earlier build runs only for the latencies, and does not wait for the peak memory.
+func TestKubernetesGoals(t *testing.T) {
+	var p server.Programs
+	require.NoError(t, p.Build(t.Context(), ""))
+	o := shortOptions(t)
+	o.goals, o.before = measure.List{"kubernetes-500", "kubernetes-uncompacted"}, p.Dolmen
+	require.NoError(t, run(t.Context(), o))
+	r, err := measure.ReadReport(o.json)
+	require.NoError(t, err)
+
+	for row, want := range map[[2]string][]string{
+		{goals.Kubernetes500, goals.UpdateTotalCPU}: withBefore,
+		{goals.Kubernetes500, goals.EventP50}:       withBefore,
+		{goals.Kubernetes500, o.settledPeakName()}:  againstEtcd,
+		{goals.Uncompacted, goals.UpdateP50}:        againstEtcd,
+		{goals.Uncompacted, o.settledPeakName()}:    againstEtcd,
+	} {
+		require.ElementsMatch(t, want, slices.Collect(maps.Keys(r.FindRow(row[0], row[1]).Values)), row)
+	}
+	defaults := defaultOptions()
+	require.Equal(t, goals.SettledPeak, defaults.settledPeakName(), "the table of the goals would lack the rows")
 }
 
 // A single server can be measured, at a fixed rate and with profiles.

@@ -19,7 +19,7 @@ type scenario struct {
 	title string // name in the report
 	// servers are those that it needs.
 	servers serverKind
-	// traffic is the load on kubernetesServers. Only measure and cpuTarget apply besides.
+	// traffic is the load on kubernetesServers. Only measure and goal apply besides.
 	traffic traffic
 	// measure runs a round of a scenario on the servers of Kubernetes.
 	measure func(*bench, context.Context, int, *scenario, *controlPlane) error
@@ -58,8 +58,7 @@ type scenario struct {
 type goalRun struct {
 	// subjects are those that its goal compares; nil if it has no goal.
 	subjects []string
-	// rounds limits the rounds of a goal that is no latency; 0 means no limit. One round suffices
-	// for a goal, but a headline of the READMEs needs three.
+	// rounds limits the rounds; 0 means no limit. A headline of the READMEs needs three.
 	rounds int
 	// rests is set if the memory at rest is read after the last round.
 	rests bool
@@ -70,6 +69,7 @@ var (
 	againstNull = []string{ours, goals.Null}
 	againstEtcd = []string{measure.Reference, ours}
 	withBackup  = []string{measure.Reference, ours, archived}
+	withBefore  = []string{measure.Reference, ours, measure.Before}
 )
 
 // serverKind says on which servers a scenario runs. Those of one kind share them.
@@ -77,6 +77,8 @@ type serverKind struct {
 	members int // of a cluster; 0 means a single server
 	// kubernetes: they have TLS between them, and the objects of Kubernetes.
 	kubernetes bool
+	// uncompacted: no scenario compacts them.
+	uncompacted bool
 	// pods is the number of their pods; 0 means that of the options.
 	pods int
 	// flag is a further flag of all subjects.
@@ -231,6 +233,7 @@ func requestScenarios() []scenario {
 			caller:  newPutter,
 			servers: serverKind{alone: true},
 			start:   startLimited,
+			goal:    goalRun{subjects: againstEtcd, rounds: 3},
 		},
 		{
 			name: "memory-3", title: "memory after puts, three members", caller: newPutter,

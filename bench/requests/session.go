@@ -45,7 +45,11 @@ func (s *session) connectLoad(ctx context.Context) (err error) {
 // measureCost measures the responses per second, which it returns, and the CPU time. That is
 // in a closed loop, or at the rate of the scenario; then it measures the latencies too.
 func (s *session) measureCost(ctx context.Context, round int) (float64, error) {
-	if err := s.Prepare(s.warm+s.time, s.scenario.rate); err != nil {
+	warm := s.warm
+	if s.goals != nil { // all goals that come here are at a high load
+		warm = s.highLoadWarm
+	}
+	if err := s.Prepare(warm+s.time, s.scenario.rate); err != nil {
 		return 0, err
 	}
 	if s.scenario.rate > 0 {
@@ -53,7 +57,7 @@ func (s *session) measureCost(ctx context.Context, round int) (float64, error) {
 			return 0, err
 		}
 	}
-	if _, err := s.Run(s.warm, s.scenario.rate); err != nil {
+	if _, err := s.Run(warm, s.scenario.rate); err != nil {
 		return 0, err
 	}
 	profiled := s.startProfile(ctx, s.scenario, round, s.target, s.time)

@@ -67,6 +67,10 @@ func (t *target) cpuUsed() (u cpuTimes, err error) {
 	return u, err
 }
 
+// readKernelThreads reads the CPU time of this machine's kernel threads. They complete and flush
+// the members' writes, which the members' own CPU time does not show.
+func readKernelThreads() measure.KernelThreads { return measure.ReadKernelThreads(os.DirFS("/proc")) }
+
 // awaitQuiet waits until the servers have finished their background work, but at most for limit.
 func (t *target) awaitQuiet(ctx context.Context, limit time.Duration) error {
 	const interval, quiet = 300 * time.Millisecond, 30 * time.Millisecond

@@ -6,17 +6,22 @@ JSON    ?=
 # A commit or a program that `make bench` measures too. So do `make bench-large` and most parts of `make bench-pages`.
 BEFORE  ?=
 
+# The commit with which the goals compare the latencies of Kubernetes. It is the BEFORE of `make bench-goals`, unless that gets one.
+GOALS_BEFORE = c6a21858
+
 # How long each run of `make bench-goals` lasts; empty is as long as its goal needs.
 DURATION ?=
 
 # The parts of `make bench-pages`, each with its file in docs/performance.
-PARTS   ?= kubernetes burst variants requests memory targets latency ordinary steady large
+PARTS   ?= costs kubernetes burst variants requests memory targets latency ordinary steady large
 
 .PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
 .PHONY: bench-goals bench-failover bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
 
 REQUESTS_BENCH = $(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd
 BEFORE_FLAG = $(if $(BEFORE),-before $(OUT)/bench-before)
+# Arguments: a commit or a program, and the name that it gets in OUT.
+build-before = GO="$(GO)" tools/build-before.sh "$(1)" "$(PGO)" "$(abspath $(OUT))/$(2)"
 LARGE_BENCH = $(OUT)/bench-large -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd $(BEFORE_FLAG)
 
 bench-programs: ## only builds what `make bench`, `make bench-before` and `make bench-pages` run
@@ -24,7 +29,7 @@ bench-programs: ## only builds what `make bench`, `make bench-before` and `make 
 	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-requests" ./requests
 	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-etcd" go.etcd.io/etcd/server/v3
 	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
-	$(if $(BEFORE),GO="$(GO)" tools/build-before.sh "$(BEFORE)" "$(PGO)" "$(abspath $(OUT))/bench-before")
+	$(if $(BEFORE),$(call build-before,$(BEFORE),bench-before))
 
 bench: bench-programs ## the traffic of Kubernetes and other requests to Dolmen and to etcd, in turns; about an hour; ARGS="-help" lists its flags
 	$(REQUESTS_BENCH) $(BEFORE_FLAG) -json $(or $(JSON),$(OUT)/bench-requests.json) $(ARGS)
@@ -34,12 +39,14 @@ bench-before: ## most scenarios of `make bench` in turns with BEFORE, a commit o
 	@$(MAKE) bench JSON=$(OUT)/bench-before.json ARGS="-subjects dolmen -rounds 4 -warm 200ms -time 1s -open 0 \
 		-scenarios waiting,waiting-500,waiting-1500,put,get-serializable,get,get-token,txn,page,count,mixed,put-15k,get-80k,put-1x1,get-1x1,put-1x64,get-1x64,put-clientv3,get-clientv3,watch,watch-10,watch-clientv3,delete,keep-alive,grant,put-compaction,put-3,get-3,put-sync-5ms $(ARGS)"
 
-# DOLMEN_BINARY is measured instead of a new build, and ETCD_BINARY likewise.
-GOALS_FLAGS = -subjects etcd,dolmen,dolmen-backup,null -rounds 5 -warm 1s -time 15s
-bench-goals: $(if $(DOLMEN_BINARY),,bench-programs) ## the goals for latency and for small clusters, as a table; needs root; about 22 minutes; SCENARIO=get-80k runs one, DOLMEN_BINARY measures a built program
+# DOLMEN_BINARY is measured instead of a new build, and ETCD_BINARY likewise. Only kubernetes-500 needs BEFORE.
+GOALS_FLAGS = -subjects etcd,dolmen,dolmen-backup,null -rounds 5 -warm 1s -time 15s -memory-puts 100000
+bench-goals: BEFORE := $(or $(BEFORE),$(if $(findstring kubernetes-500,$(or $(SCENARIO:all=),kubernetes-500)),$(GOALS_BEFORE)))
+bench-goals: $(if $(DOLMEN_BINARY),,bench-programs) ## the goals for latency and for small clusters, as a table; needs root; about 50 minutes; SCENARIO=get-80k runs one, DOLMEN_BINARY measures a built program
 	@mkdir -p $(OUT)
 	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-requests" ./requests
-	$(OUT)/bench-requests -dolmen "$(or $(DOLMEN_BINARY),$(OUT)/bench-dolmen)" \
+	$(if $(BEFORE),$(call build-before,$(BEFORE),bench-before))
+	$(OUT)/bench-requests $(BEFORE_FLAG) -dolmen "$(or $(DOLMEN_BINARY),$(OUT)/bench-dolmen)" \
 		-etcd "$(or $(ETCD_BINARY),$(if $(DOLMEN_BINARY),,$(OUT)/bench-etcd))" \
 		-goals $(or $(SCENARIO),all) $(GOALS_FLAGS) -json $(or $(JSON),$(OUT)/bench-goals.json) \
 		$(if $(DURATION),$(foreach flag,time kubernetes-time ordinary-time wear-time,-$(flag) $(DURATION))) $(ARGS)
@@ -85,22 +92,25 @@ bench-profiles: ## how our server's CPU time of a request divides among its part
 	@cat $(OUT)/parts.md
 
 # The commands of the parts of `make bench-pages`. docs/performance.md describes their durations.
-PART_kubernetes = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-500,kubernetes-1500,waiting,waiting-500 -rounds 3 \
+PART_costs = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before \
+	-goals kubernetes-500,kubernetes-uncompacted,kubernetes-ordinary,memory $(GOALS_FLAGS) -rounds 3
+PART_kubernetes = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-1500,waiting,waiting-500 -rounds 3 \
 	-kubernetes-time 10s -warm 200ms -time 700ms
 PART_burst = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-burst -rounds 3
-PART_variants = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-uncompacted,kubernetes-reads,kubernetes-ladder -rounds 1 \
+PART_variants = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-reads,kubernetes-ladder -rounds 1 \
 	-kubernetes-time 10s -ladder-time 2s
 PART_requests = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios put,get,txn,page,put-1x1,watch,put-3,get-3,put-sync-5ms -rounds 3 \
 	-warm 200ms -time 1s -open 0
-PART_memory = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios memory,memory-3 -rounds 2 -memory-puts 100000
+PART_memory = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios memory-3 -rounds 2 -memory-puts 100000
 PART_targets = $(REQUESTS_BENCH) -scenarios permissions -rounds 1 -time 3s -open 3s
 PART_latency = $(REQUESTS_BENCH) -goals put-15k-tmpfs,put-15k,get-80k $(GOALS_FLAGS)
-PART_ordinary = $(REQUESTS_BENCH) -goals kubernetes-ordinary,kubernetes-latency,kubernetes-idle,wear $(GOALS_FLAGS)
+PART_ordinary = $(REQUESTS_BENCH) -goals kubernetes-latency,kubernetes-idle,wear $(GOALS_FLAGS)
 PART_steady = $(REQUESTS_BENCH) -scenarios kubernetes-steady -rounds 1
 PART_large = $(LARGE_BENCH) -parts compare -rounds 1
 
 # A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
-bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about an hour
+bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about 90 minutes
+	$(if $(filter costs,$(PARTS)),$(call build-before,$(GOALS_BEFORE),bench-goals-before))
 	$(if $(filter large,$(PARTS)),cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large)
 	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 5; \
 		$(PART_$(part)) -json docs/performance/$(part).json $(ARGS) || failed="$$failed $(part)";) \
