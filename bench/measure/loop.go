@@ -1,21 +1,19 @@
 package measure
 
 import (
-	"bytes"
 	"errors"
-	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
+
+	"github.com/dolmen-io/dolmen/tests/harness/proc/loopdisk"
 )
 
 // LoopDisk is a new ext4 file system on a loop device, which counts all that reaches it. That
 // includes the file system's journal.
 type LoopDisk struct {
-	// Dir is where it is mounted.
-	Dir      string
+	*loopdisk.Disk
 	counters string // path of the device's statistics
 }
 
@@ -24,34 +22,20 @@ type Wear struct{ Bytes, Flushes float64 }
 
 // MountLoopDisk creates a sparse image in dir, and mounts it there. It needs Linux and root.
 func MountLoopDisk(dir string) (*LoopDisk, error) {
-	image, d := filepath.Join(dir, "image"), &LoopDisk{Dir: filepath.Join(dir, "mounted")}
-	for _, command := range [][]string{
-		{"mkdir", d.Dir},
-		// Otherwise the kernel initializes the file system during the measurement.
-		{"mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", image, "16G"},
-		{"mount", "-o", "loop", image, d.Dir},
-	} {
-		if _, err := runCommand(command...); err != nil {
-			return nil, fmt.Errorf("make a file system on a loop device, which needs root: %w", err)
-		}
-	}
-	device, err := runCommand("mountpoint", "--fs-devno", d.Dir)
+	disk, err := loopdisk.New(dir, loopdisk.Ext4)
 	if err != nil {
-		return nil, errors.Join(err, d.Unmount())
+		return nil, err
 	}
-	d.counters = "/sys/dev/block/" + device + "/stat"
-	return d, nil
-}
-
-// Unmount unmounts the file system, which also frees the loop device.
-func (d *LoopDisk) Unmount() error {
-	_, err := runCommand("umount", d.Dir)
-	return err
+	device, err := disk.SysfsDir()
+	if err != nil {
+		return nil, errors.Join(err, disk.Unmount())
+	}
+	return &LoopDisk{Disk: disk, counters: filepath.Join(device, "stat")}, nil
 }
 
 // ReadWear syncs the file system, and returns the wear so far.
 func (d *LoopDisk) ReadWear() (Wear, error) {
-	if _, err := runCommand("sync", "--file-system", d.Dir); err != nil {
+	if err := d.Sync(); err != nil {
 		return Wear{}, err
 	}
 	text, err := os.ReadFile(d.counters)
@@ -71,12 +55,4 @@ func parseWear(text string) (Wear, error) {
 	sectors, sectorsErr := strconv.ParseFloat(fields[writtenSectors], 64)
 	flushes, flushesErr := strconv.ParseFloat(fields[flushRequests], 64)
 	return Wear{sectors * sectorSize, flushes}, errors.Join(sectorsErr, flushesErr)
-}
-
-func runCommand(command ...string) (string, error) {
-	out, err := exec.Command(command[0], command[1:]...).CombinedOutput()
-	if out = bytes.TrimSpace(out); err != nil {
-		return "", fmt.Errorf("%s: %w: %s", command[0], err, out)
-	}
-	return string(out), nil
 }

@@ -27,6 +27,9 @@ type ClusterOptions struct {
 	// Kinds are the kinds of the first members. The others have the kind of the cluster.
 	Kinds []Kind
 
+	// DataDirs are the data directories of the first members. The others get new ones.
+	DataDirs []string
+
 	// PeerTLS makes the peer URLs https. Args must then name the files.
 	PeerTLS bool
 
@@ -129,7 +132,11 @@ func (c *Cluster) newMember(state string) *Server {
 	if i < len(c.opts.Kinds) {
 		kind = c.opts.Kinds[i]
 	}
-	s := newServer(c.tb, kind, filepath.Join(c.tb.TempDir(), p.name), c.opts.Options)
+	dataDir := filepath.Join(c.tb.TempDir(), p.name)
+	if i < len(c.opts.DataDirs) {
+		dataDir = c.opts.DataDirs[i]
+	}
+	s := newServer(c.tb, kind, dataDir, c.opts.Options)
 	s.place, s.endpoint, s.peerURL = p, p.client, p.peerScheme+p.peer
 	if c.opts.MemberArgs != nil {
 		s.opts.Args = slices.Concat(s.opts.Args, c.opts.MemberArgs(client))

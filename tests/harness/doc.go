@@ -15,7 +15,8 @@
 // a test only runs to its end needs no more than os/exec.
 //
 // Package proc builds all programs and runs all processes, also for the benchmarks. Package site
-// makes namespaces, containers and networks of machines. Package kubelet runs pods.
+// makes namespaces, containers and networks of machines. Package kubelet runs pods. Package
+// proc/loopdisk makes file systems that can lose power or freeze.
 //
 // Environment:
 //

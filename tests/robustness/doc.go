@@ -31,5 +31,6 @@
 //
 // TestFormation starts machines with --join in network namespaces, with the build tag outages.
 //
-// A killed process leaves the page cache behind, so these tests say nothing about a missing fsync.
+// A killed process leaves the page cache behind, so only TestPowerCuts finds a missing fsync. It
+// runs the rounds of a single server on ext4 and XFS, and shuts the file system down before a kill.
 package robustness

@@ -19,6 +19,11 @@ type write struct {
 
 func (w write) acknowledged() bool { return w.revision != 0 }
 
+// String shortens a large value.
+func (w write) String() string {
+	return fmt.Sprintf("{%v %.40s %d %d}", w.keys, w.value, w.lease, w.revision)
+}
+
 // history has the events of a store after a revision, grouped by revision.
 type history struct {
 	after     int64 // the revision before the first
@@ -74,7 +79,7 @@ func checkHistory(h history, writes []write) []string {
 		value := string(events[0].Kv.Value)
 		w, known := byValue[value]
 		if !known {
-			failf("revision %d holds %q, which nobody wrote", revision, value)
+			failf("revision %d holds %.40q, which nobody wrote", revision, value)
 			continue
 		}
 		if earlier, twice := seen[value]; twice {
@@ -101,7 +106,7 @@ func (w write) missingFrom(events []*mvccpb.Event) string {
 		case (e.Type == mvccpb.Event_DELETE) != (w.value == ""):
 			return fmt.Sprintf("event %d is a %v", i, e.Type)
 		case w.value != "" && (string(e.Kv.Value) != w.value || e.Kv.Lease != w.lease):
-			return fmt.Sprintf("event %d has value %q and lease %d", i, e.Kv.Value, e.Kv.Lease)
+			return fmt.Sprintf("event %d has value %.40q and lease %d", i, e.Kv.Value, e.Kv.Lease)
 		}
 	}
 	return ""
@@ -129,12 +134,12 @@ func (m model) diff(kvs []*mvccpb.KeyValue) []string {
 	left := maps.Clone(m)
 	for _, kv := range kvs {
 		if want := left[string(kv.Key)]; want.String() != kv.String() {
-			wrong = append(wrong, fmt.Sprintf("the store has %v, the history %v", kv, want))
+			wrong = append(wrong, fmt.Sprintf("the store has %.200v, the history %.200v", kv, want))
 		}
 		delete(left, string(kv.Key))
 	}
 	for _, key := range slices.Sorted(maps.Keys(left)) {
-		wrong = append(wrong, fmt.Sprintf("the store lost %v", left[key]))
+		wrong = append(wrong, fmt.Sprintf("the store lost %.200v", left[key]))
 	}
 	return wrong
 }

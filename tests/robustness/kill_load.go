@@ -4,7 +4,9 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -15,7 +17,19 @@ const (
 	writers       = 8
 	keysPerWriter = 20
 	leaseSeconds  = 100_000 // no lease ends by itself within a test
+	minWrites     = 50      // acknowledged before a kill
+
+	// A large value exceeds the log's buffer of 256 KiB. Three of them still fit into a request.
+	minLargeValue, maxLargeValue = 257 << 10, 400 << 10
+	valuesPerLargeValue          = 16
 )
+
+// roundLoad describes the writes of one round.
+type roundLoad struct {
+	maxWrites      int           // acknowledged before the kill
+	pause          time.Duration // the longest pause of a writer before a write
+	hasLargeValues bool
+}
 
 // roundJournal records the writes of one round.
 type roundJournal struct {
@@ -55,6 +69,7 @@ func (j *roundJournal) grant(id int64) {
 // writer writes until the server is killed. A write without a response may have been applied.
 type writer struct {
 	name    string // unique over rounds: part of every key and value
+	load    roundLoad
 	rng     *rand.Rand
 	kv      pb.KVClient
 	leases  pb.LeaseClient
@@ -63,16 +78,20 @@ type writer struct {
 	n       int
 }
 
-func newWriter(conn *grpc.ClientConn, seed uint64, round, i int) *writer {
+func newWriter(conn *grpc.ClientConn, seed uint64, round, i int, load roundLoad) *writer {
 	return &writer{
 		name: fmt.Sprintf("r%d-w%d", round, i), rng: rand.New(rand.NewPCG(seed, uint64(round*writers+i))),
-		kv: pb.NewKVClient(conn), leases: pb.NewLeaseClient(conn), present: map[string]bool{},
+		kv: pb.NewKVClient(conn), leases: pb.NewLeaseClient(conn), present: map[string]bool{}, load: load,
 	}
 }
 
 // run returns with the first error, which the kill causes.
 func (w *writer) run(ctx context.Context, j *roundJournal) error {
 	for {
+		if w.load.pause > 0 {
+			sleepContext(ctx, time.Duration(w.rng.Int64N(int64(w.load.pause))))
+		}
+
 		var err error
 		switch draw := w.rng.IntN(100); {
 		case w.lease == 0:
@@ -94,7 +113,12 @@ func (w *writer) key() string { return fmt.Sprintf("%s/%d", w.name, w.rng.IntN(k
 
 func (w *writer) value() string {
 	w.n++
-	return fmt.Sprintf("%s:%d", w.name, w.n)
+	value := fmt.Sprintf("%s:%d", w.name, w.n)
+	if w.load.hasLargeValues && w.rng.IntN(valuesPerLargeValue) == 0 {
+		size := minLargeValue + w.rng.IntN(maxLargeValue-minLargeValue)
+		return strings.Repeat(value+" ", size/(len(value)+1))
+	}
+	return value
 }
 
 func (w *writer) grant(ctx context.Context, j *roundJournal) error {

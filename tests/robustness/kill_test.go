@@ -33,16 +33,8 @@ func TestKillUnderLoad(t *testing.T) {
 	for _, engine := range engines {
 		t.Run(engine, func(t *testing.T) {
 			t.Parallel()
-			// Few entries between snapshots, so that rounds cross a cut of the log.
-			opts := harness.Options{Engine: engine, Args: []string{"--snapshot-count=500"}}
-			s := &killedServer{t: t, server: harness.Start(t, harness.SubjectKind(), opts), state: model{},
-				granted: map[int64]bool{}, revision: 1, rng: rand.New(rand.NewPCG(*seed, 7))}
-			for round := range *rounds {
-				s.round(round)
-				if t.Failed() {
-					t.Fatalf("seed %d, round %d", *seed, round)
-				}
-			}
+			s := startKilledServer(t, harness.SubjectKind(), harness.Options{Engine: engine})
+			s.runRounds(*rounds, roundLoad{maxWrites: 1500})
 		})
 	}
 }
@@ -55,11 +47,31 @@ type killedServer struct {
 	state    model
 	granted  map[int64]bool
 	revision int64 // up to which everything was checked
+
+	// cutPower replaces the kill under load, unless it is nil. It must also end the process.
+	cutPower func()
 }
 
-func (s *killedServer) round(n int) {
-	j := newRoundJournal(50 + s.rng.IntN(1500))
-	s.load(n, j)
+func startKilledServer(t *testing.T, kind harness.Kind, opts harness.Options) *killedServer {
+	// Few entries between snapshots, so that rounds cross a cut of the log.
+	opts.Args = append(opts.Args, "--snapshot-count=500")
+	return &killedServer{t: t, server: harness.Start(t, kind, opts), state: model{},
+		granted: map[int64]bool{}, revision: 1, rng: rand.New(rand.NewPCG(*seed, 7))}
+}
+
+// runRounds runs n rounds, in which the loads take turns. It ends the test after a failed round.
+func (s *killedServer) runRounds(n int, loads ...roundLoad) {
+	for round := range n {
+		s.round(round, loads[round%len(loads)])
+		if s.t.Failed() {
+			s.t.Fatalf("seed %d, round %d", *seed, round)
+		}
+	}
+}
+
+func (s *killedServer) round(n int, load roundLoad) {
+	j := newRoundJournal(minWrites + s.rng.IntN(load.maxWrites-minWrites))
+	s.load(n, load, j)
 	for s.rng.IntN(3) == 0 {
 		s.server.KillAtLine(1 + s.rng.IntN(40)) // within its recovery
 	}
@@ -99,14 +111,14 @@ func (s *killedServer) round(n int) {
 
 // load runs the writers until the journal says that it is time, kills the server, and waits for the
 // writers.
-func (s *killedServer) load(round int, j *roundJournal) {
+func (s *killedServer) load(round int, load roundLoad, j *roundJournal) {
 	ctx, cancel := context.WithTimeout(s.t.Context(), killDeadline)
 	defer cancel()
 	ended := make(chan error, writers)
 	for i := range writers {
 		conn := s.server.Dial()
 		defer conn.Close()
-		w := newWriter(conn, *seed, round, i)
+		w := newWriter(conn, *seed, round, i, load)
 		go func() { ended <- w.run(ctx, j) }()
 	}
 	remaining := writers
@@ -117,6 +129,14 @@ func (s *killedServer) load(round int, j *roundJournal) {
 		s.t.Errorf("round %d: a writer ended before the kill: %v", round, err)
 	case <-ctx.Done():
 		s.t.Errorf("round %d: %d writes were not acknowledged within %v", round, j.killAt, killDeadline)
+	}
+
+	if s.cutPower != nil {
+		s.cutPower()
+		for range remaining {
+			<-ended // the server may have reported the error of its disk
+		}
+		return
 	}
 	s.server.Kill()
 	for range remaining {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -15,6 +16,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc/loopdisk"
 )
 
 // clusterOptions are the options of a testCluster.
@@ -27,6 +29,8 @@ type clusterOptions struct {
 	diskSize int64    // size of a file system for each member; 0 = the members use the disk of the test
 	users    bool     // authentication is on
 	peerTLS  bool     // the members talk TLS to each other
+
+	loopDisks []*loopdisk.Disk // for the data of the first members
 }
 
 // testCluster is a cluster of processes behind proxies and on disks that can be slow, with its
@@ -81,9 +85,14 @@ func newTestCluster(tb testing.TB, options clusterOptions) *testCluster {
 		w.certificates = newPeerCertificates(tb)
 		args = append(args, w.certificates.args()...)
 	}
+	var dataDirs []string
+	for _, disk := range options.loopDisks {
+		dataDirs = append(dataDirs, filepath.Join(disk.Dir, "data"))
+	}
 	w.cluster = harness.StartCluster(tb, options.kind, options.members, harness.ClusterOptions{
 		Options:   harness.Options{Args: args},
 		Kinds:     options.kinds,
+		DataDirs:  dataDirs,
 		PeerTLS:   options.peerTLS,
 		Advertise: w.startProxy,
 		Launcher:  func(i int) []string { return w.disks.launchCommand(i, options.diskSize) },

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"strings"
 	"sync"
 	"syscall"
@@ -18,6 +19,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/testkit/slowdisk"
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/harness/proc/loopdisk"
 )
 
 // trouble is a row of the table in docs/replication.md. It lasts until the test ends.
@@ -25,7 +27,7 @@ type trouble struct {
 	name   string
 	strike func(w *testCluster, victim int)
 
-	needsOwnDisk, needsPeerTLS bool
+	needsOwnDisk, needsLoopDisk, needsPeerTLS bool
 	// lags says that the member falls behind. It then forwards, and serves a client with one
 	// endpoint.
 	lags bool
@@ -53,6 +55,11 @@ func troubles() []trouble {
 			w.fillDisk(v, 16<<20)
 		}},
 		{name: "hanging log", lags: true, short: true, strike: (*testCluster).stallDisk},
+		{name: "frozen file system", needsLoopDisk: true, lags: true, strike: func(w *testCluster, v int) {
+			thaw, err := w.options.loopDisks[v].Freeze()
+			require.NoError(w.tb, err)
+			w.tb.Cleanup(func() { assert.NoError(w.tb, thaw()) }) // it runs before the member is killed
+		}},
 		{name: "engine that cannot commit", lags: true, strike: func(w *testCluster, v int) {
 			w.disks.all[v].HoldSyncs(slowdisk.Tables)
 			w.putThrough((v+1)%3, 32, 1<<20) // more than the memtables take
@@ -118,10 +125,15 @@ func TestTroubles(t *testing.T) {
 
 func testTrouble(t *testing.T, row trouble, leads bool) {
 	options := clusterOptions{kind: harness.Dolmen, members: 3, peerTLS: row.needsPeerTLS, args: []string{
-		"--election-timeout=1000", "--heartbeat-interval=100", "--strict-reconfig-check=false",
+		"--election-timeout=1000", "--heartbeat-interval=100", "--strict-reconfig-check=false", "--enable-pprof",
 	}}
 	if row.needsOwnDisk {
 		options.diskSize = troubleDiskSize
+	}
+	if row.needsLoopDisk {
+		for range options.members {
+			options.loopDisks = append(options.loopDisks, mountLoopDisk(t, loopdisk.Ext4))
+		}
 	}
 	w := newTestCluster(t, options)
 	victim := w.awaitLeader()
@@ -129,7 +141,7 @@ func testTrouble(t *testing.T, row trouble, leads bool) {
 		victim = (victim + 1) % 3
 	}
 	sound := w.etcds[(victim+1)%3]
-	defer w.cluster.Members[victim].Kill() // it may have ended by itself, which is no failure here
+	t.Cleanup(w.cluster.Members[victim].Kill) // it may have ended by itself, which is no failure here
 
 	// The client learns of the other members only after it has opened its streams at the victim.
 	c, err := clientv3.New(clientv3.Config{
@@ -164,6 +176,9 @@ func testTrouble(t *testing.T, row trouble, leads bool) {
 		return
 	}
 	for _, column := range troubleColumns(lease.ID) {
+		if row.lags {
+			collectGarbage(ctx, t, w.cluster.Members[victim])
+		}
 		// Consecutive requests go to one member after the other.
 		for range 6 {
 			assert.NoError(t, withinTimeout(ctx, c, column.request), column.name)
@@ -176,6 +191,7 @@ func testTrouble(t *testing.T, row trouble, leads bool) {
 		status, err := w.etcds[victim].Status(ctx, w.cluster.Members[victim].Endpoint())
 		require.NoError(t, err, "the member still answers for itself")
 		require.Less(t, status.Header.Revision, last.Header.Revision, "the trouble has left the member behind")
+		require.NotEqual(t, status.Header.MemberId, status.Leader, "the member does not lead")
 	}
 
 	requireAllEvents(t, events, last.Kvs[0].Version)
@@ -183,6 +199,18 @@ func testTrouble(t *testing.T, row trouble, leads bool) {
 		<-renewals
 	}
 	require.NotNil(t, <-renewals, "the client has given the lease up")
+}
+
+// collectGarbage has a member complete a garbage collection. A collection stops all goroutines, so
+// the whole member hangs if one of them waits for the disk without the scheduler's knowledge.
+func collectGarbage(ctx context.Context, t *testing.T, member *harness.Server) {
+	t.Helper()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, member.URL()+"/debug/pprof/heap?gc=1", http.NoBody)
+	require.NoError(t, err)
+	res, err := member.HTTPClient().Do(req)
+	require.NoError(t, err, "the garbage collection does not end")
+	defer res.Body.Close()
+	require.Equal(t, http.StatusOK, res.StatusCode)
 }
 
 // troubleColumn is a column of the table.

@@ -30,7 +30,7 @@ REVISIONS ?= 200
 test-robustness: ## TIME of random faults, from SEED, on a cluster of MEMBERS processes under load, and whether all was right
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./robustness -run '^TestRandomFaults$$' -args -time $(TIME) -seed $(SEED) -members $(MEMBERS)
 
-test-troubles: ## nine troubles of one member of three, as leader and as follower, and that clients do not notice them; 2 minutes
+test-troubles: ## ten troubles of one member of three, as leader and as follower, and that clients do not notice them; 2 minutes
 	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestTroubles$$'
 
 test-failover: ## killed and frozen leaders: in an upgrade from 4b83585c and back, beside etcd members, and below kube-apiserver; needs micromamba; 4 minutes

@@ -72,10 +72,11 @@ test-sim: ## SEEDS simulated clusters, each from its seed; a failure prints its 
 	$(GO) test -c -o $(OUT)/sim.test ./internal/testkit/sim
 	@tools/sim.sh $(OUT)/sim.test $(FIRST_SEED) $(SEEDS) $(SIM_PROCESSES)
 
-test-crash: ## the long kill-and-restart and power-cut rounds, on each engine
+test-crash: ## the long kill-and-restart and power-cut rounds, on each engine; power cuts on ext4 and XFS need root
 	$(GO) test $(SHORT) -tags "$$(.ci/rocksdb)" -count=1 -timeout 60m ./internal/engine/...
 	$(GO) test -count=1 -v -timeout 60m ./internal/server -run Crash -args -rounds $(CRASH_ROUNDS)
 	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./robustness -run '^TestKillUnderLoad$$' -args -rounds $(CRASH_ROUNDS)
+	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestPowerCuts$$'
 
 test-metamorphic: ## METAMORPHIC_SEEDS scripts from FIRST_SEED on, each on all engines, options and restarts, with equal answers
 	$(GO) test -tags "$$(.ci/rocksdb)" -count=1 -v -timeout 0 ./internal/testkit/metamorphic -run '^TestSeeds$$' \

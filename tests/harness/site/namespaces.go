@@ -21,6 +21,8 @@ const (
 	// OwnMounts hides the file systems that a process mounts, and ends them with it. Many systems
 	// give it to every user, see CanMount.
 	OwnMounts Namespaces = "--map-root-user --mount"
+	// rootMounts is OwnMounts for root. Without a user namespace, it can also mount block devices.
+	rootMounts Namespaces = "--mount"
 	// OwnProcesses has its own mounts and processes, which all end with the first one.
 	OwnProcesses Namespaces = "--mount --pid --fork --mount-proc --kill-child"
 	// Isolated also has its own network. A site needs it.
@@ -64,23 +66,34 @@ func IsInside() bool { return Isolated.isInside() }
 // CanMount reports whether a process with OwnMounts can mount a file system. If not, it logs why.
 func CanMount(t *testing.T) bool {
 	t.Helper()
-	out, err := OwnMounts.Command(t.Context(), "mount", "-t", "tmpfs", "none", "/mnt").CombinedOutput()
+	out, err := OwnMounts.tryMount(t.Context())
 	if err != nil {
 		t.Logf("this system gives a process no mounts of its own, so the test does without: %v %s", err, out)
 	}
 	return err == nil
 }
 
-// WithOwnMounts runs the calling test again in a process with OwnMounts, and calls f there. If the
-// system does not allow that, it calls f here, with false.
+func (n Namespaces) tryMount(ctx context.Context) (output []byte, err error) {
+	return n.Command(ctx, "mount", "-t", "tmpfs", "none", "/mnt").CombinedOutput()
+}
+
+// HasRootMounts reports whether WithOwnMounts has started this process with the privileges of root.
+func HasRootMounts() bool { return rootMounts.isInside() }
+
+// WithOwnMounts runs the calling test again in a process with mounts of its own, and calls f there.
+// If the system does not allow that, it calls f here, with false.
 func WithOwnMounts(t *testing.T, f func(canMount bool)) {
 	t.Helper()
-	if inside := OwnMounts.isInside(); inside || !CanMount(t) {
+	if inside := HasRootMounts() || OwnMounts.isInside(); inside || !CanMount(t) {
 		f(inside)
 		return
 	}
 
-	cmd := OwnMounts.reenter(t, append(slices.Clone(os.Args), "-test.run=^"+t.Name()+"$", "-test.v"))
+	namespaces := OwnMounts
+	if _, err := rootMounts.tryMount(t.Context()); err == nil {
+		namespaces = rootMounts
+	}
+	cmd := namespaces.reenter(t, append(slices.Clone(os.Args), "-test.run=^"+t.Name()+"$", "-test.v"))
 	if testing.Verbose() {
 		cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr // a long run shows how it goes
 	}
