@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
+	"weak"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3"
@@ -475,6 +477,22 @@ func TestAppendTornBeforeItsHardState(t *testing.T) {
 	hs, err = cfg.validate()
 	require.NoError(t, err)
 	require.Equal(t, []uint64{4, 2, 1}, []uint64{hs.GetTerm(), hs.GetVote(), hs.GetCommit()})
+}
+
+// TestRestoredEntriesAreFreed: a node does not retain the entries of its start once its storage has
+// dropped them.
+func TestRestoredEntriesAreFreed(t *testing.T) {
+	entries := newEntries(1, 1, 10)
+	first := weak.Make(entries[0])
+	n := open(t, Config{Restored: Restored{
+		Entries: entries, Applied: 10, ConfState: &raftpb.ConfState{Voters: []uint64{1}},
+		HardState: &raftpb.HardState{Term: new(uint64(1)), Commit: new(uint64(10))},
+	}})
+
+	n.loop.core.storage.dropUpTo(10)
+	runtime.GC()
+	require.Nil(t, first.Value())
+	runtime.KeepAlive(n)
 }
 
 // TestMemberWithoutItsNewestEntries starts a member on an older copy of its log. The leader has its
