@@ -3,6 +3,7 @@ package watch
 import (
 	"context"
 	"fmt"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -64,6 +65,28 @@ func TestRingKeepsWhatIsNeeded(t *testing.T) {
 	stream.Close()
 	if kept := publish(1); kept != keptRevisions {
 		t.Errorf("%d revisions after the watcher has ended", kept)
+	}
+}
+
+// TestRingShrinks: large events leave the ring once they are dispatched, but not before.
+func TestRingShrinks(t *testing.T) {
+	past := newHistory()
+	hub := New(past, Options{})
+	for range 12 {
+		events := past.commit("k=" + strings.Repeat("v", keptBytes/8))
+		hub.Publish(events, past.current)
+	}
+	published := hub.ring.mu.bytes
+	hub.ring.shrink(hub.dispatchedTo()+1, keptRevisions, keptBytes)
+	if kept := hub.ring.mu.bytes; kept != published || kept <= keptBytes {
+		t.Errorf("%d of %d bytes before they are dispatched", kept, published)
+	}
+
+	if err := hub.dispatchPublished(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	if kept := hub.ring.mu.bytes; kept > keptBytes || kept < keptBytes/2 {
+		t.Errorf("%d bytes after they are dispatched", kept)
 	}
 }
 

@@ -114,12 +114,13 @@ func (r *ring) newest() int64 {
 	return r.mu.high
 }
 
-// dropBelow removes the revisions below rev.
-func (r *ring) dropBelow(rev int64) {
+// shrink removes the oldest revisions until at most the given numbers of revisions and bytes are
+// left. It keeps all revisions from needed on.
+func (r *ring) shrink(needed, revisions int64, bytes int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if n := min(rev, r.mu.high+1) - r.mu.low; n > 0 {
-		r.dropOldest(int(n))
+	for r.mu.low < min(needed, r.mu.high+1) && (r.mu.high-r.mu.low >= revisions || r.mu.bytes > bytes) {
+		r.dropOldest(1)
 	}
 }
 
