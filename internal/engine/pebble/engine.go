@@ -36,6 +36,9 @@ type Engine struct {
 	db   *pebble.DB
 	lock io.Closer
 
+	// blocks is fitted to the tables by Open and by each Flush.
+	blocks *blockCache
+
 	// retainer removes files later; nil removes them at once.
 	retainer *files.Retainer
 
@@ -262,7 +265,12 @@ func (e *Engine) Flush() error {
 		return err
 	}
 	defer e.gate.Leave()
-	return e.flushMemtables(nil)
+
+	if err := e.flushMemtables(nil); err != nil {
+		return err
+	}
+	e.blocks.fit(e.db)
+	return nil
 }
 
 // flushMemtables flushes all memtables and waits until they are durable. It returns an error as

@@ -57,11 +57,15 @@ func Open(dir string, opts Options) (*Engine, error) {
 	popts.FS, popts.Lock = orderedFS{fs, e.events, e.retainer}, lock
 	compactions := e.events.scheduler
 	popts.Experimental.CompactionScheduler = compactions
+	e.blocks = newBlockCache(popts)
+	popts.Cache = e.blocks.cache
+	defer popts.Cache.Unref() // the database has its own reference
 	if e.db, err = e.openDB(popts); err != nil {
 		e.cancel()
 		e.releaseFiles()
 		return nil, errors.Join(e.wrapOpenError(err), lock.Close())
 	}
+	e.blocks.fit(e.db)
 
 	e.events.failure.MarkServing()
 	// Compactions start only now. If pebble.Open fails while one runs, the process panics.

@@ -91,6 +91,31 @@ func TestTablesApart(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
+// TestCacheFollowsTables: reads fill only a part of the cache, which grows with the tables.
+func TestCacheFollowsTables(t *testing.T) {
+	const mib = 1 << 20
+	e, err := pebble.Open("data", pebble.ManualOnly(pebble.Options{
+		FS: vfs.NewMem(), Options: engine.Options{BlockCache: 64 * mib, MemTables: 3 * mib},
+	}))
+	require.NoError(t, err)
+	db := pebble.DB(e)
+	load(t, db, flushEvery, values(6400))
+
+	// The result includes the memtables, which Pebble charges to the cache.
+	fill := func() int64 {
+		for rev := 1; rev <= flushEvery; rev++ {
+			_, err := e.Get(revisionKey(rev))
+			require.NoError(t, err)
+		}
+		m := db.Metrics()
+		return m.BlockCache.Size + int64(m.MemTable.Size+m.MemTable.ZombieSize)
+	}
+	require.InDelta(t, 6*mib, fill(), mib/4, "the size for an empty engine")
+	require.NoError(t, e.Flush())
+	require.InDelta(t, 7*mib, fill(), mib/4, "the size for 64 MB of tables")
+	require.NoError(t, e.Close())
+}
+
 // TestL0FollowsFreeSpace: uncompressed tables wait longer only on a volume that has room for them.
 func TestL0FollowsFreeSpace(t *testing.T) {
 	for free, tables := range map[int64]int{200 << 20: 8, 2 << 30: 16} {
