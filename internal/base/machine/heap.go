@@ -1,11 +1,8 @@
 package machine
 
 import (
-	"math"
-	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
-	"sync"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
@@ -29,134 +26,6 @@ func ReadHeap() Heap {
 	return Heap{Collections: sample[0].Value.Uint64(), Live: sample[1].Value.Uint64(), Limit: sample[2].Value.Uint64()}
 }
 
-// SetMinGarbage makes Go's garbage collector wait for a minimum of garbage: the live memory minus
-// 1.5 times low, but between low and high bytes. By default the collector starts when there is as
-// much garbage as live memory. With a small store under load, it would then run many times a second
-// and take a third of the CPU time of a put. The soft limit of Go's memory still takes precedence.
-//
-// With a large store, the garbage is at most maxPercent of the live memory. The cost of a
-// collection depends on the memory with pointers, and values have none. So the garbage is also
-// limited to maxScanShare times the memory with pointers, which depends on the number of keys and
-// not on the size of their values. Above high bytes, the factor is largeScanShare.
-//
-// A collection delays requests while it runs. So under load, the garbage rises up to peak bytes,
-// until collections take only a hundredth of the time.
-//
-// The setting holds until stop is called. It changes the whole process, so only the program's main
-// function and its commands should call SetMinGarbage.
-func SetMinGarbage(low, high, peak int64) (stop func()) {
-	g := &gcTuner{low: uint64(low), high: uint64(high), peak: uint64(peak)}
-	g.adjustPercent()
-	return func() {
-		g.mu.Lock()
-		defer g.mu.Unlock()
-		g.mu.stopped = true
-		debug.SetGCPercent(defaultGCPercent)
-	}
-}
-
-const (
-	defaultGCPercent = 100 // Go's default
-	// minChangeShare limits how often the percentage is set, because setting it stops the program
-	// for a moment. It is set only if it changes by more than an eighth.
-	minChangeShare = 8
-	// maxPercent and maxScanShare: with a million keys, the collector runs about once in 100,000
-	// puts. That costs a microsecond per put. Most live memory of such a store is its key index.
-	maxPercent   = 100
-	maxScanShare = 2
-	// largeScanShare matters for many large values, whose cached checksums have pointers too.
-	largeScanShare = 1.5
-	// collectionsShare is the part of the available CPU time that collections may take under load.
-	// It keeps them out of the 99th percentile of latencies.
-	collectionsShare = 0.008
-)
-
-// gcTuner adjusts the garbage collector's percentage (GOGC) to the live memory after each
-// collection.
-type gcTuner struct {
-	low, high, peak uint64 // the arguments of SetMinGarbage
-
-	// mu is held while the percentage is set, so that no adjustment follows the stop.
-	mu struct {
-		sync.Mutex
-		percent int // the percentage that was set last, or 0 before the first
-		stopped bool
-		last    gcTotals // at the previous collection
-	}
-}
-
-// gcTotals are sums since the start of the process.
-type gcTotals struct {
-	allocated            uint64
-	collecting, capacity float64 // CPU seconds: used by collections, and available
-}
-
-// garbageForShare returns the garbage with which collections would take collectionsShare of the CPU
-// time, if the process went on as it did between two collections.
-func garbageForShare(before, after gcTotals) uint64 {
-	if after.capacity <= before.capacity || before.capacity == 0 {
-		return 0
-	}
-	share := (after.collecting - before.collecting) / (after.capacity - before.capacity)
-	return uint64(float64(after.allocated-before.allocated) * max(share, 0) / collectionsShare)
-}
-
-// gcSentinel is an unreferenced object. The next collection frees it, and the Go runtime then calls
-// its cleanup function. Its pointer field prevents Go from allocating it in one block with other
-// small objects.
-type gcSentinel struct{ _ *gcTuner }
-
-// adjustPercent computes the garbage collector's percentage (GOGC) for the current heap, and sets
-// it if it has changed enough. It arranges to be called again after the next collection.
-func (g *gcTuner) adjustPercent() {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.mu.stopped {
-		return
-	}
-
-	// The next collection frees the unreferenced sentinel, and the runtime then calls its cleanup.
-	runtime.AddCleanup(&gcSentinel{}, (*gcTuner).adjustPercent, g)
-
-	sample := []metrics.Sample{
-		{Name: "/gc/heap/live:bytes"},
-		{Name: "/gc/scan/heap:bytes"},
-		{Name: "/gc/heap/allocs:bytes"},
-		{Name: "/cpu/classes/gc/total:cpu-seconds"},
-		{Name: "/cpu/classes/total:cpu-seconds"},
-	}
-	metrics.Read(sample)
-	live, scanned := sample[0].Value.Uint64(), sample[1].Value.Uint64()
-	totals := gcTotals{sample[2].Value.Uint64(), sample[3].Value.Float64(), sample[4].Value.Float64()}
-	forLoad := min(garbageForShare(g.mu.last, totals), g.peak)
-	g.mu.last = totals
-	percent := max(gcPercentFor(g.low, g.high, live, scanned), int(100*forLoad/max(live, minLiveHeap)))
-
-	// Setting the percentage stops the program for a moment, so small changes are skipped.
-	if change := percent - g.mu.percent; max(change, -change) > g.mu.percent/minChangeShare {
-		g.mu.percent = percent
-		debug.SetGCPercent(percent)
-	}
-}
-
-// minLiveHeap is the smallest size of the live memory, in bytes, that the Go runtime assumes.
-// Before the first collection the runtime reports 0.
-const minLiveHeap = 4 << 20
-
-// gcPercentFor returns how much garbage there should be before the next collection, in percent of
-// the live memory. SetMinGarbage describes the rule. scanned is the size of the live memory that
-// has pointers.
-func gcPercentFor(low, high, live, scanned uint64) int {
-	live = max(live, minLiveHeap)
-
-	// Large values cause more garbage for each write than small ones, and they also take more live
-	// memory. So the minimum grows with the live memory.
-	least := min(max(live-min(live, low*3/2), low), high)
-	forPointers := max(min(maxScanShare*scanned, high), uint64(largeScanShare*float64(scanned)))
-	garbage := max(least, min(live/100*maxPercent, forPointers))
-	return int(min(max(100*garbage/live, 1), math.MaxInt32))
-}
-
 // Trimmer returns unused memory to the operating system once the process has become idle. Go does
 // so by itself only after the next collection, and an idle process has none for two minutes.
 //
@@ -175,6 +44,7 @@ type Trimmer struct {
 type heapUse struct {
 	allocated uint64 // all allocations since the start, including freed memory
 	live      uint64 // the live memory at the last collection
+	scanned   uint64 // the part of live that has pointers
 	resident  uint64 // the heap's memory that was not returned to the operating system
 }
 
@@ -237,11 +107,12 @@ func readHeapUse() heapUse {
 	sample := []metrics.Sample{
 		{Name: "/gc/heap/allocs:bytes"},
 		{Name: "/gc/heap/live:bytes"},
+		{Name: "/gc/scan/heap:bytes"},
 		{Name: "/memory/classes/heap/objects:bytes"},
 		{Name: "/memory/classes/heap/unused:bytes"},
 		{Name: "/memory/classes/heap/free:bytes"},
 	}
 	metrics.Read(sample)
 	n := func(i int) uint64 { return sample[i].Value.Uint64() }
-	return heapUse{allocated: n(0), live: n(1), resident: n(2) + n(3) + n(4)}
+	return heapUse{allocated: n(0), live: n(1), scanned: n(2), resident: n(3) + n(4) + n(5)}
 }
