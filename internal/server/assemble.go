@@ -51,7 +51,7 @@ func assemble(
 	if err := refuseTakeOver(ctx, cfg); err != nil {
 		return nil, err
 	}
-	disk, err := env.disk(ctx, cfg, lg)
+	disk, err := env.disk(ctx, cfg, settings.memory, lg)
 	if err != nil {
 		return nil, asStartError(PartData, err)
 	}

@@ -16,6 +16,7 @@ import (
 	"go.uber.org/zap/zapcore"
 	"go.uber.org/zap/zaptest/observer"
 
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -170,7 +171,7 @@ func TestTornFounderIsDiscoveredAgain(t *testing.T) {
 	f := &fleet{t: t}
 	cfg := f.configure(config.EngineMemory)
 	cfg.InitialCluster, cfg.Discovery.Token, cfg.Discovery.Endpoints = "", "t", service.members[0].ClientURLs()
-	d, err := openDirectory(t.Context(), cfg, zap.NewNop())
+	d, err := openDirectory(t.Context(), cfg, machine.Budget{}, zap.NewNop())
 	require.NoError(t, err)
 	from, err := start.Starter{Config: cfg, Logger: zap.NewNop(), Disk: d}.OpenLog(t.Context(), state.Applied{})
 	require.NoError(t, err)

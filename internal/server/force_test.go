@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/server/start"
@@ -141,7 +142,7 @@ func forceOnly(t *testing.T, cfg *config.Config) {
 	t.Helper()
 	forced := *cfg
 	forced.ForceNewCluster = true
-	d, err := openDirectory(t.Context(), &forced, zap.NewNop())
+	d, err := openDirectory(t.Context(), &forced, machine.Budget{}, zap.NewNop())
 	require.NoError(t, err)
 	defer func() { require.NoError(t, d.Close()) }()
 	eng, err := d.OpenEngine(nil)

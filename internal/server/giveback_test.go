@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
@@ -80,7 +81,7 @@ func TestGiveBack(t *testing.T) {
 					require.LessOrEqual(t, done, total)
 					steps[step] = true
 				}
-				given, err := datadir.ConvertToEtcd(t.Context(), dataDirOptions(cfg, zap.NewNop()),
+				given, err := datadir.ConvertToEtcd(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()),
 					datadir.ConvertOptions{Progress: progress})
 				require.NoError(t, err)
 				require.Equal(t, 1, given.Leases)
@@ -116,7 +117,7 @@ func TestGiveBackKilled(t *testing.T) {
 func TestGiveBackAfterCrash(t *testing.T) {
 	t.Parallel()
 	give := func(cfg *config.Config, fsys files.System) error {
-		o := dataDirOptions(cfg, zap.NewNop())
+		o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop())
 		o.Files = fsys
 		_, err := datadir.ConvertToEtcd(t.Context(), o, datadir.ConvertOptions{})
 		return err

@@ -52,13 +52,13 @@ func withResolver(r config.SRVResolver) environment {
 }
 
 func openerOf(d disk) diskOpener {
-	return func(context.Context, *config.Config, *zap.Logger) (disk, error) { return d, nil }
+	return func(context.Context, *config.Config, machine.Budget, *zap.Logger) (disk, error) { return d, nil }
 }
 
 // directoryOf opens the data directory of a member.
 func directoryOf(t testing.TB, cfg *config.Config) directory {
 	t.Helper()
-	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, zap.NewNop()))
+	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()))
 	require.NoError(t, err)
 	return directory{d}
 }

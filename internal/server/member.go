@@ -11,7 +11,6 @@ import (
 	"errors"
 	"net"
 	"net/url"
-	"os"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
@@ -101,7 +100,7 @@ func systemEnvironment() environment {
 		disk:     openDirectory,
 		network:  peers.SystemNetwork,
 		resolver: net.DefaultResolver,
-		memory:   machine.ReadMemory(os.DirFS("/")),
+		memory:   machine.ProcessMemory(),
 		clock:    new(archive.TrustedClock),
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/server/start"
@@ -79,7 +80,7 @@ func TestTakeOverBesidePeersOf35(t *testing.T) {
 	require.Equal(t, before, filesIn(t, cfg.DataDir), "a peer answers")
 
 	// Released versions convert the directory without asking.
-	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, zap.NewNop()))
+	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()))
 	require.NoError(t, err)
 	require.NoError(t, d.Close())
 	answerAs35(t, "d")

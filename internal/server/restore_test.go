@@ -15,6 +15,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
@@ -109,7 +110,7 @@ func TestRestoreCluster(t *testing.T) {
 	require.NoError(t, err)
 	told, err := config.ReadInitialCluster(cfg)
 	require.NoError(t, err)
-	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, zap.NewNop()))
+	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()))
 	require.NoError(t, err)
 	defer func() { require.NoError(t, d.Close()) }()
 	eng, err := d.OpenEngine(nil)
@@ -286,7 +287,7 @@ func TestRestoreKeepsWholeMember(t *testing.T) {
 	cfg.WALDir = filepath.Join(t.TempDir(), "wal")
 	told, err := config.ReadInitialCluster(cfg)
 	require.NoError(t, err)
-	o := dataDirOptions(cfg, zap.NewNop())
+	o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop())
 	o.Files = keptNote{o.Files}
 	_, err = datadir.Restore(t.Context(), o,
 		datadir.RestoreOptions{Snapshot: saved(t), Members: told.Members, Self: told.Self})

@@ -202,7 +202,7 @@ type disk interface {
 
 // diskOpener opens the disk that a configuration names. It may wait until ctx ends for another
 // process to release it.
-type diskOpener func(ctx context.Context, cfg *config.Config, lg *zap.Logger) (disk, error)
+type diskOpener func(ctx context.Context, cfg *config.Config, memory machine.Budget, lg *zap.Logger) (disk, error)
 
 // directory is the disk in a data directory.
 type directory struct{ *datadir.Directory }
@@ -216,8 +216,8 @@ func (d directory) WrapLog(log consensus.Log) consensus.Log {
 }
 
 // openDirectory is the diskOpener for the data directory.
-func openDirectory(ctx context.Context, cfg *config.Config, lg *zap.Logger) (disk, error) {
-	o := dataDirOptions(cfg, lg)
+func openDirectory(ctx context.Context, cfg *config.Config, memory machine.Budget, lg *zap.Logger) (disk, error) {
+	o := dataDirOptions(cfg, memory, lg)
 	o.DeferTakeOver = true
 	d, err := datadir.Open(ctx, o)
 	if err != nil {
@@ -226,8 +226,9 @@ func openDirectory(ctx context.Context, cfg *config.Config, lg *zap.Logger) (dis
 	return directory{d}, nil
 }
 
-// dataDirOptions returns the settings of a configuration that a data directory needs.
-func dataDirOptions(cfg *config.Config, lg *zap.Logger) datadir.Options {
+// dataDirOptions returns the settings of a configuration that a data directory needs. With a zero
+// budget, the engine uses its defaults.
+func dataDirOptions(cfg *config.Config, memory machine.Budget, lg *zap.Logger) datadir.Options {
 	o := datadir.Options{
 		Files:   files.OS(),
 		Logger:  lg,
@@ -238,9 +239,6 @@ func dataDirOptions(cfg *config.Config, lg *zap.Logger) datadir.Options {
 		WAL:     wal.Options{UnsafeNoFsync: cfg.UnsafeNoFsync, Thread: cfg.WALThread, MaxWALs: cfg.MaxWALs},
 	}
 
-	// DivideMemory needs the machine's memory only to choose a budget in place of 0. A starting
-	// member has already chosen one and stored it in cfg.MemoryBudget, so an empty Memory will do.
-	memory := machine.DivideMemory(cfg.MemoryBudget, machine.Memory{})
 	o.Engines = engines.Opener{
 		Logger:     lg,
 		BlockCache: memory.BlockCache,

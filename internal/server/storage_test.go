@@ -15,6 +15,7 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
@@ -260,7 +261,7 @@ const (
 func databaseOf(cfg *config.Config) string { return filepath.Join(memberDirectory(cfg), snapDir, "db") }
 
 func giveBack(t *testing.T, cfg *config.Config) (*datadir.EtcdData, error) {
-	return datadir.ConvertToEtcd(t.Context(), dataDirOptions(cfg, zap.NewNop()), datadir.ConvertOptions{})
+	return datadir.ConvertToEtcd(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()), datadir.ConvertOptions{})
 }
 
 var errCutOff = errors.New("the process was killed")
@@ -347,7 +348,7 @@ func restoreOn(t *testing.T, fsys files.System, cfg *config.Config, snapshot str
 	t.Helper()
 	told, err := config.ReadInitialCluster(cfg)
 	require.NoError(t, err)
-	o := dataDirOptions(cfg, zap.NewNop())
+	o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop())
 	o.Files = fsys
 	_, err = datadir.Restore(t.Context(), o,
 		datadir.RestoreOptions{Snapshot: snapshot, Members: told.Members, Self: told.Self})

@@ -13,6 +13,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -75,7 +76,7 @@ func (unopenedDisk) FileSystem() files.System { return files.OS() }
 // has asked the other members, or nil if it has not come that far.
 func inspectTakeOver(ctx context.Context, cfg *config.Config) (*TakeOverCheck, *peers.Client, error) {
 	lg := zap.NewNop()
-	dir, err := datadir.InspectEtcd(ctx, dataDirOptions(cfg, lg))
+	dir, err := datadir.InspectEtcd(ctx, dataDirOptions(cfg, machine.Budget{}, lg))
 	if err != nil {
 		return nil, nil, err
 	}

@@ -22,6 +22,7 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
@@ -129,7 +130,7 @@ func filesIn(t *testing.T, dir string) map[string]string {
 // TestTakeOverAfterCrash begins at each state that a crash in the middle of taking over leaves.
 func TestTakeOverAfterCrash(t *testing.T) {
 	killEach(t, config.EngineMemory, etcdDirectory, func(cfg *config.Config, fsys files.System) error {
-		o := dataDirOptions(cfg, zap.NewNop())
+		o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop())
 		o.Files, o.DeferTakeOver = fsys, true
 		d, err := datadir.Open(t.Context(), o)
 		if err != nil {
@@ -253,7 +254,7 @@ func TestTakeOverWaits(t *testing.T) {
 
 func requireTakenOverOnce(t *testing.T, cfg *config.Config) {
 	t.Helper()
-	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, zap.NewNop()))
+	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()))
 	require.NoError(t, err)
 	eng, err := d.OpenEngine(nil)
 	require.NoError(t, err)

@@ -128,6 +128,7 @@ func logStart(r *replica) {
 func logMemory(lg *zap.Logger, b machine.Budget, has machine.Memory) {
 	fields := []zap.Field{
 		zap.Int64("budget", b.Total), zap.Int64("machine", has.Total), zap.Int64("control-group-limit", has.Limit),
+		zap.Int64("gomemlimit", has.GoLimit),
 	}
 	for _, p := range b.Parts() {
 		fields = append(fields, zap.Int64(p.Name, p.Bytes))

@@ -71,6 +71,29 @@ func TestScarceMemory(t *testing.T) {
 	}
 }
 
+// TestCachesFollowGOMEMLIMIT: a member with a small GOMEMLIMIT does not keep all values that
+// clients read.
+func TestCachesFollowGOMEMLIMIT(t *testing.T) {
+	if harness.RaceDetectorOn() {
+		t.Skip("the race detector takes several times the memory")
+	}
+	const values, size = 1500, 100_000
+	member := harness.Start(t, harness.Dolmen,
+		harness.Options{Engine: "pebble", NoFsync: true, Env: []string{"GOMEMLIMIT=64MiB"}})
+	kv, value, random := pb.NewKVClient(member.Dial()), make([]byte, size), rand.NewChaCha8([32]byte{})
+	for i := range values {
+		_, _ = random.Read(value) // it never fails
+		_, err := kv.Put(t.Context(), &pb.PutRequest{Key: fmt.Append(nil, i), Value: value})
+		require.NoError(t, err)
+	}
+	for i := range values {
+		res, err := kv.Range(t.Context(), &pb.RangeRequest{Key: fmt.Append(nil, i)})
+		require.NoError(t, err)
+		require.Len(t, res.GetKvs(), 1)
+	}
+	require.Less(t, peakMemory(t, member.Pid()), int64(values*size))
+}
+
 // readAsJSON reads everything over the JSON gateway. It returns the message of an error, or an
 // empty text.
 func readAsJSON(t *testing.T, member *harness.Server, values int) string {

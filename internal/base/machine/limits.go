@@ -76,6 +76,9 @@ const (
 	machineShare = 4
 	// unknownMemory is the budget if the size of the memory is unknown, in bytes.
 	unknownMemory = 512 << 20
+	// minCacheBudget is the lowest budget from which the caches get their shares under GOMEMLIMIT.
+	// It leaves room for the values of the newest writes.
+	minCacheBudget = 32 << 20
 
 	// Values that clients read get half of the budget, because resident values make reads fast. The
 	// block cache is less useful: the system already caches the same files in compressed form, and
@@ -96,24 +99,36 @@ const (
 
 // DivideMemory divides a memory budget, in bytes, into its parts. If budget is 0, DivideMemory
 // chooses it according to the memory that the process has.
+//
+// GOMEMLIMIT lowers only the caches of such a default budget. The other parts decide which requests
+// are refused, and etcd refuses none because of that variable.
 func DivideMemory(budget int64, has Memory) Budget {
+	forCaches := budget
 	if budget == 0 {
-		switch {
-		case has.Limit > 0:
-			budget = has.Limit / limitShare
-		case has.Total > 0:
-			budget = has.Total / machineShare
-		default:
-			budget = unknownMemory
+		budget = defaultBudget(has)
+		forCaches = budget
+		if has.GoLimit > 0 {
+			forCaches = min(budget, max(has.GoLimit/limitShare, minCacheBudget))
 		}
-		budget = max(budget, MinBudget)
 	}
 	return Budget{
 		Total:      budget,
-		BlockCache: min(budget/blockCacheShare, maxBlockCache),
-		MemTables:  min(max(budget/memTablesShare, minMemTables), maxMemTables),
-		Values:     budget / valuesShare,
+		BlockCache: min(forCaches/blockCacheShare, maxBlockCache),
+		MemTables:  min(max(forCaches/memTablesShare, minMemTables), maxMemTables),
+		Values:     forCaches / valuesShare,
 		Responses:  budget / responsesShare,
+	}
+}
+
+// defaultBudget returns the budget of a member for which the operator has set none.
+func defaultBudget(has Memory) int64 {
+	switch {
+	case has.Limit > 0:
+		return max(has.Limit/limitShare, MinBudget)
+	case has.Total > 0:
+		return max(has.Total/machineShare, MinBudget)
+	default:
+		return unknownMemory
 	}
 }
 

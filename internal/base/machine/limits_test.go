@@ -26,6 +26,13 @@ func TestDivideMemory(t *testing.T) {
 		{"nobody knows", 0, Memory{}, Budget{512 * mib, 16 * mib, 24 * mib, 256 * mib, 64 * mib}},
 		{"a small group", 0, Memory{Limit: 64 * mib}, Budget{64 * mib, 8 * mib, 12 * mib, 32 * mib, 8 * mib}},
 		{"given", 256 * mib, Memory{Limit: 4 * gib}, Budget{256 * mib, 16 * mib, 16 * mib, 128 * mib, 32 * mib}},
+		{
+			"a small GOMEMLIMIT", 0, Memory{Total: 16 * gib, GoLimit: 64 * mib},
+			Budget{4 * gib, 4 * mib, 12 * mib, 16 * mib, 512 * mib},
+		},
+		{"a tiny GOMEMLIMIT", 0, Memory{GoLimit: 1}, Budget{512 * mib, 4 * mib, 12 * mib, 16 * mib, 64 * mib}},
+		{"a large GOMEMLIMIT", 0, Memory{GoLimit: 8 * gib}, Budget{512 * mib, 16 * mib, 24 * mib, 256 * mib, 64 * mib}},
+		{"given with GOMEMLIMIT", gib, Memory{GoLimit: 64 * mib}, Budget{gib, 16 * mib, 24 * mib, 512 * mib, 128 * mib}},
 		{"the least", MinBudget, Memory{}, Budget{64 * mib, 8 * mib, 12 * mib, 32 * mib, 8 * mib}},
 	} {
 		t.Run(test.name, func(t *testing.T) {

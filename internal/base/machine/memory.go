@@ -26,6 +26,21 @@ type Memory struct {
 	// Limit is the lowest limit of the control groups of the process. It is 0 if no limit is below
 	// Total.
 	Limit int64
+
+	// GoLimit is the value of GOMEMLIMIT. It is a soft limit, so Available ignores it.
+	GoLimit int64
+}
+
+// initialGoLimit is the soft limit of Go's memory before the program has changed it.
+var initialGoLimit = debug.SetMemoryLimit(-1)
+
+// ProcessMemory returns the memory of this process: that of ReadMemory, and GOMEMLIMIT.
+func ProcessMemory() Memory {
+	m := ReadMemory(os.DirFS("/"))
+	if initialGoLimit < math.MaxInt64 {
+		m.GoLimit = initialGoLimit
+	}
+	return m
 }
 
 // Available returns the memory that the process can use at most: the limit of its control groups,
