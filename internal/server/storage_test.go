@@ -261,7 +261,8 @@ const (
 func databaseOf(cfg *config.Config) string { return filepath.Join(memberDirectory(cfg), snapDir, "db") }
 
 func giveBack(t *testing.T, cfg *config.Config) (*datadir.EtcdData, error) {
-	return datadir.ConvertToEtcd(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()), datadir.ConvertOptions{})
+	o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop())
+	return datadir.ConvertToEtcd(t.Context(), o, datadir.ConvertOptions{})
 }
 
 var errCutOff = errors.New("the process was killed")

@@ -32,7 +32,10 @@ func TestDivideMemory(t *testing.T) {
 		},
 		{"a tiny GOMEMLIMIT", 0, Memory{GoLimit: 1}, Budget{512 * mib, 4 * mib, 12 * mib, 16 * mib, 64 * mib}},
 		{"a large GOMEMLIMIT", 0, Memory{GoLimit: 8 * gib}, Budget{512 * mib, 16 * mib, 24 * mib, 256 * mib, 64 * mib}},
-		{"given with GOMEMLIMIT", gib, Memory{GoLimit: 64 * mib}, Budget{gib, 16 * mib, 24 * mib, 512 * mib, 128 * mib}},
+		{
+			"given with GOMEMLIMIT", gib, Memory{GoLimit: 64 * mib},
+			Budget{gib, 16 * mib, 24 * mib, 512 * mib, 128 * mib},
+		},
 		{"the least", MinBudget, Memory{}, Budget{64 * mib, 8 * mib, 12 * mib, 32 * mib, 8 * mib}},
 	} {
 		t.Run(test.name, func(t *testing.T) {

@@ -94,12 +94,14 @@ func TestTablesApart(t *testing.T) {
 // TestCacheFollowsTables: reads fill only a part of the cache, which grows with the tables.
 func TestCacheFollowsTables(t *testing.T) {
 	const mib = 1 << 20
-	e, err := pebble.Open("data", pebble.ManualOnly(pebble.Options{
+	e, err := pebble.Open("data", pebble.Options{
 		FS: vfs.NewMem(), Options: engine.Options{BlockCache: 64 * mib, MemTables: 3 * mib},
-	}))
+	})
 	require.NoError(t, err)
 	db := pebble.DB(e)
-	load(t, db, flushEvery, values(6400))
+	value := make([]byte, 6400)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(value) // it never fails, and its bytes cannot be compressed
+	load(t, db, flushEvery, [][]byte{value})
 
 	// The result includes the memtables, which Pebble charges to the cache.
 	fill := func() int64 {
