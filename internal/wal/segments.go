@@ -264,11 +264,11 @@ func (s *spareSegment) writeZeros(size, portion int64) error {
 		return nil
 	}
 
-	part := zeros[:min(portion, size-s.zeroed)]
-	if _, err := s.file.WriteAt(part, s.zeroed); err != nil {
+	n := min(portion, size-s.zeroed)
+	if err := writeZeros(s.file, s.zeroed, n, portion); err != nil {
 		return err
 	}
-	s.zeroed += int64(len(part))
+	s.zeroed += n
 	return s.file.SyncData()
 }
 

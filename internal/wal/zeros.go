@@ -1,6 +1,10 @@
 package wal
 
-import "time"
+import (
+	"io"
+	"slices"
+	"time"
+)
 
 const (
 	// Zeros are written in portions, whose size is a power of two between these limits. A portion
@@ -15,6 +19,21 @@ const (
 
 // zeros is the source of all zero fills. It is shared, and must never be modified.
 var zeros [maxZeroBytes]byte
+
+// zeroWrites is the number of writes for a portion. The page cache keeps each write in one piece (a
+// large folio), and ext4 visits all its blocks for each append and each sync in it.
+const zeroWrites = 16
+
+// writeZeros writes size bytes of zeros, which are a portion or less, at an offset.
+func writeZeros(f io.WriterAt, at, size, portion int64) error {
+	for piece := range slices.Chunk(zeros[:size], int(portion/zeroWrites)) {
+		if _, err := f.WriteAt(piece, at); err != nil {
+			return err
+		}
+		at += int64(len(piece))
+	}
+	return nil
+}
 
 // zeroPace fits the portion of zeros to the rate at which the log grows.
 type zeroPace struct {

@@ -36,10 +36,6 @@ type syncThread struct {
 	endedFile *os.File // owns ended, and registers it with Go's poller
 	endedConn syscall.RawConn
 	stopped   chan struct{}
-
-	// anchorPath is the path of the last anchor, and anchorName the same for the kernel.
-	anchorPath string
-	anchorName *byte
 }
 
 // syncJob has the arguments and results of one write and sync. The thread writes no pointers.
@@ -107,12 +103,11 @@ func (t *syncThread) stop() {
 // writeAndSync has the thread make each call once. isComplete is false if the write was short, or a
 // call was interrupted. The caller must then write the rest, and sync.
 func (t *syncThread) writeAndSync(f osFile, p []byte, at int64, anchor Anchor) (r SyncResult, isComplete bool) {
-	if anchor.path != t.anchorPath {
-		t.anchorPath = anchor.path
-		t.anchorName, _ = unix.BytePtrFromString(anchor.path) // nil for an impossible path
-	}
 	j := &t.job
-	*j = syncJob{fd: f.Fd(), data: unsafe.SliceData(p), size: uintptr(len(p)), at: uintptr(at), path: t.anchorName}
+	*j = syncJob{fd: f.Fd(), data: unsafe.SliceData(p), size: uintptr(len(p)), at: uintptr(at)}
+	if anchor.info != nil {
+		j.path, _ = unix.BytePtrFromString(anchor.path) // nil for an impossible path
+	}
 
 	signalCounter(t.begun)
 	if err := t.endedConn.Read(takeCounter); err != nil {
@@ -146,9 +141,6 @@ func (t *syncThread) writeAndSync(f osFile, p []byte, at int64, anchor Anchor) (
 
 // isFile reports whether the anchor is known to remember the file with this device and inode.
 func (a Anchor) isFile(device, inode uint64) bool {
-	if a.info == nil {
-		return false
-	}
 	stat, hasIdentity := a.info.Sys().(*syscall.Stat_t)
 	return hasIdentity && stat.Dev == device && stat.Ino == inode
 }
