@@ -27,18 +27,19 @@ import (
 )
 
 const (
-	// interval is the time over which the load is measured before slots are given up. Its timer is
-	// Go's own, and not a deadline.Ticker: the runtime's monitor thread sleeps until the next such
-	// timer, and only that thread can interrupt a goroutine that keeps the single slot.
-	interval = 200 * time.Millisecond
-
-	// window is the time over which Observe measures the load. In a shorter one, requests that
-	// merely coincide would look like a high load.
-	window = 10 * time.Millisecond
+	// The intervals over which the load is measured, with a single slot and with all. The first is
+	// long, so that an idle process rarely wakes. Its timer is Go's own, and not a deadline.Ticker:
+	// the runtime's monitor thread sleeps until the next such timer, and only that thread can
+	// interrupt a goroutine that keeps the single slot. The second is about the time of a flush.
+	singleInterval, wideInterval = 200 * time.Millisecond, 50 * time.Millisecond
 
 	// The load is the CPU time of the process in a second. Requests queue for a single slot above
 	// highLoad. The same work costs a quarter more with all slots, so they stay down to lowLoad.
 	highLoad, lowLoad = 0.75, 0.5
+
+	// Observe looks for fullLoad within a window. With lower values, requests that merely coincide
+	// would look like a rising load.
+	window, fullLoad = 10 * time.Millisecond, 0.9
 )
 
 // isFixed reports whether the operator has chosen the number of slots.
@@ -158,8 +159,8 @@ func newGovernor(all int, setSlots func(int), cpuTime func() time.Duration) *gov
 
 // run sets the slots until done is closed, and leaves the process with all of them.
 func (g *governor) run(done <-chan struct{}) {
-	tick := time.NewTicker(interval)
-	defer tick.Stop()
+	timer := time.NewTimer(wideInterval)
+	defer timer.Stop()
 
 	load := newMeter(g.cpuTime)
 	for {
@@ -169,8 +170,15 @@ func (g *governor) run(done <-chan struct{}) {
 			return
 		case <-g.wake:
 			g.hold()()
-		case <-tick.C:
+			load.read() // begins a new interval
+		case <-timer.C:
 			g.endInterval(load.read())
+		}
+
+		if g.state.Load() == single {
+			timer.Reset(singleInterval)
+		} else {
+			timer.Reset(wideInterval)
 		}
 	}
 }
@@ -214,7 +222,7 @@ func (g *governor) observe() {
 	if g.state.Load() != single || !g.recent.TryLock() {
 		return
 	}
-	isBusy := time.Since(g.recent.since) >= window && g.recent.read() > highLoad
+	isBusy := time.Since(g.recent.since) >= window && g.recent.read() > fullLoad
 	g.recent.Unlock()
 
 	if isBusy {

@@ -62,7 +62,7 @@ func inCalmProcess(t *testing.T, name string, test func(t *testing.T, p *process
 			defer close(done)
 			go p.run(done)
 
-			p.work(2*interval, 0, func() {})
+			p.work(2*wideInterval, 0, func() {})
 			p.requireSlots(t, 1)
 			test(t, p)
 		})
@@ -87,7 +87,7 @@ func (p *process) requireSlots(t *testing.T, want int) {
 
 func TestGovernor(t *testing.T) {
 	inCalmProcess(t, "a moderate load keeps the single slot", func(t *testing.T, p *process) {
-		p.work(3*interval, 0.6, func() {
+		p.work(3*singleInterval, 0.6, func() {
 			p.observe()
 			p.requireSlots(t, 1)
 		})
@@ -99,24 +99,25 @@ func TestGovernor(t *testing.T) {
 	})
 
 	inCalmProcess(t, "unannounced work gets the slots after an interval", func(t *testing.T, p *process) {
-		p.work(interval, 1, func() {})
+		p.work(singleInterval, 1, func() {})
 		p.requireSlots(t, allSlots)
 	})
 
 	inCalmProcess(t, "announced work has the slots while it lasts", func(t *testing.T, p *process) {
-		p.work(interval-time.Millisecond, 0, func() {})
+		p.work(singleInterval-time.Millisecond, 0, func() {})
 		p.widen()
-		p.work(5*interval, 0.6, func() { p.requireSlots(t, allSlots) })
-		p.work(3*interval, 0.1, func() {})
+		p.requireSlots(t, allSlots)
+		p.work(5*singleInterval, 0.6, func() { p.requireSlots(t, allSlots) })
+		p.work(3*wideInterval, 0.1, func() {})
 		p.requireSlots(t, 1)
 	})
 
 	inCalmProcess(t, "a hold outlasts calm intervals", func(t *testing.T, p *process) {
 		release := p.hold()
 		require.EqualValues(t, allSlots, p.slots.Load(), "before hold returns")
-		p.work(5*interval, 0, func() { p.requireSlots(t, allSlots) })
+		p.work(5*singleInterval, 0, func() { p.requireSlots(t, allSlots) })
 		release()
-		p.work(2*interval, 0, func() {})
+		p.work(2*singleInterval, 0, func() {})
 		p.requireSlots(t, 1)
 	})
 }
