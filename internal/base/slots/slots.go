@@ -13,7 +13,7 @@
 // computes for more than a few milliseconds calls Widen first, and connections call Observe, which
 // notices a rising load. Other long work gets all slots at the end of the interval.
 //
-// Widen, Observe and Hold do nothing unless Follow runs. A member that is embedded in another
+// These functions do nothing unless Follow runs. A member that is embedded in another
 // program therefore leaves the scheduler alone.
 package slots
 
@@ -36,6 +36,11 @@ const (
 	// The load is the CPU time of the process in a second. Requests queue for a single slot above
 	// highLoad. The same work costs a quarter more with all slots, so they stay down to lowLoad.
 	highLoad, lowLoad = 0.75, 0.5
+
+	// minWriteCost is the least CPU time with which a write counts in an interval. So 1,000 writes a
+	// second are a high load. From that rate on they share their turns, and a single slot saves
+	// little. It would delay them on a busy machine, where the CPU time understates the load.
+	minWriteCost = 750 * time.Microsecond
 
 	// Observe looks for fullLoad within a window. With lower values, requests that merely coincide
 	// would look like a rising load.
@@ -92,6 +97,13 @@ func Observe() {
 	}
 }
 
+// CountWrites adds n writes to the load.
+func CountWrites(n int) {
+	if g := running.Load(); g != nil {
+		g.writes.Add(int64(n))
+	}
+}
+
 // Hold waits until the process has all slots, and keeps them until release is called. It is for
 // code that sizes itself by GOMAXPROCS, as libraries do.
 func Hold() (release func()) {
@@ -133,6 +145,7 @@ type governor struct {
 	all      int
 	setSlots func(int)
 	cpuTime  func() time.Duration
+	writes   atomic.Int64 // since the start
 
 	// state is changed by widen to needed, and otherwise only under mu. The slots follow it as soon
 	// as run has received from wake.
@@ -162,7 +175,10 @@ func (g *governor) run(done <-chan struct{}) {
 	timer := time.NewTimer(wideInterval)
 	defer timer.Stop()
 
-	load := newMeter(g.cpuTime)
+	cpu := newMeter(g.cpuTime)
+	writes := newMeter(func() time.Duration { return time.Duration(g.writes.Load()) * minWriteCost })
+	readLoad := func() float64 { return max(cpu.read(), writes.read()) }
+
 	for {
 		select {
 		case <-done:
@@ -170,9 +186,9 @@ func (g *governor) run(done <-chan struct{}) {
 			return
 		case <-g.wake:
 			g.hold()()
-			load.read() // begins a new interval
+			readLoad() // begins a new interval
 		case <-timer.C:
-			g.endInterval(load.read())
+			g.endInterval(readLoad())
 		}
 
 		if g.state.Load() == single {

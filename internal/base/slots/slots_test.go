@@ -103,6 +103,15 @@ func TestGovernor(t *testing.T) {
 		p.requireSlots(t, allSlots)
 	})
 
+	inCalmProcess(t, "many writes are a high load without CPU time", func(t *testing.T, p *process) {
+		write := func() { p.writes.Add(2) }
+		p.work(singleInterval, 0, write)
+		p.work(singleInterval, 0, func() {
+			p.requireSlots(t, allSlots)
+			write()
+		})
+	})
+
 	inCalmProcess(t, "announced work has the slots while it lasts", func(t *testing.T, p *process) {
 		p.work(singleInterval-time.Millisecond, 0, func() {})
 		p.widen()
