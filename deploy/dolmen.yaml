@@ -43,6 +43,9 @@
 # an hour, or longer after a restart.
 #max-wals: 5
 
+# Write and sync the raft log on a thread of its own, which saves CPU time. Only on ext4 and XFS. Dolmen only.
+#wal-thread: true
+
 # Lock the memory of this process in RAM.
 #memory-mlock: false
 
