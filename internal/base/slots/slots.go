@@ -9,17 +9,21 @@
 //	needed    all     needed          spare             needed
 //	spare     all     needed          single            needed
 //
+// An interval is busy if its load is high. With all slots, it is also busy if a goroutine is at work
+// at both of its ends: on a busy machine, long work gets too little CPU time to show as a load.
+//
 // With a single slot, everything waits for the goroutine that runs, heartbeats too. So code that
 // computes for more than a few milliseconds calls Widen first, and connections call Observe, which
 // notices a rising load. Other long work gets all slots at the end of the interval.
 //
-// These functions do nothing unless Follow runs. A member that is embedded in another
-// program therefore leaves the scheduler alone.
+// These functions do nothing unless Follow runs. A member that is embedded in another program
+// therefore leaves the scheduler alone.
 package slots
 
 import (
 	"os"
 	"runtime"
+	"runtime/metrics"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -75,7 +79,7 @@ func Follow(done <-chan struct{}) {
 	if isFixed() {
 		return
 	}
-	g := newGovernor(runtime.GOMAXPROCS(0), func(n int) { runtime.GOMAXPROCS(n) }, readCPUTime)
+	g := newGovernor(runtime.GOMAXPROCS(0), func(n int) { runtime.GOMAXPROCS(n) }, readCPUTime, isOtherAtWork)
 	running.Store(g)
 	defer running.Store(nil)
 	g.run(done)
@@ -120,6 +124,14 @@ func readCPUTime() time.Duration {
 	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }
 
+// isOtherAtWork reports whether a goroutine besides the caller has a slot, even if its thread is
+// waiting for a processor.
+func isOtherAtWork() bool {
+	sample := []metrics.Sample{{Name: "/sched/goroutines/running:goroutines"}}
+	metrics.Read(sample)
+	return sample[0].Value.Uint64() > 1
+}
+
 // The states of a governor. The package's comment has their transitions.
 const (
 	needed int32 = iota
@@ -145,6 +157,7 @@ type governor struct {
 	all      int
 	setSlots func(int)
 	cpuTime  func() time.Duration
+	isAtWork func() bool
 	writes   atomic.Int64 // since the start
 
 	// state is changed by widen to needed, and otherwise only under mu. The slots follow it as soon
@@ -164,8 +177,8 @@ type governor struct {
 	}
 }
 
-func newGovernor(all int, setSlots func(int), cpuTime func() time.Duration) *governor {
-	g := &governor{all: all, setSlots: setSlots, cpuTime: cpuTime, wake: make(chan struct{}, 1)}
+func newGovernor(all int, setSlots func(int), cpuTime func() time.Duration, isAtWork func() bool) *governor {
+	g := &governor{all: all, setSlots: setSlots, cpuTime: cpuTime, isAtWork: isAtWork, wake: make(chan struct{}, 1)}
 	g.recent.meter = newMeter(cpuTime)
 	return g
 }
@@ -178,6 +191,7 @@ func (g *governor) run(done <-chan struct{}) {
 	cpu := newMeter(g.cpuTime)
 	writes := newMeter(func() time.Duration { return time.Duration(g.writes.Load()) * minWriteCost })
 	readLoad := func() float64 { return max(cpu.read(), writes.read()) }
+	wasAtWork := false // at the beginning of the interval
 
 	for {
 		select {
@@ -187,8 +201,14 @@ func (g *governor) run(done <-chan struct{}) {
 		case <-g.wake:
 			g.hold()()
 			readLoad() // begins a new interval
+			wasAtWork = true
 		case <-timer.C:
-			g.endInterval(readLoad())
+			load, isAtWork := readLoad(), g.state.Load() != single && g.isAtWork()
+			if wasAtWork && isAtWork {
+				load = fullLoad
+			}
+			wasAtWork = isAtWork
+			g.endInterval(load)
 		}
 
 		if g.state.Load() == single {

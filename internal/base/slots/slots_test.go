@@ -48,6 +48,7 @@ const allSlots = 5
 type process struct {
 	*governor
 	slots, used atomic.Int64
+	isStarved   atomic.Bool // a goroutine is at work, whatever the CPU time says
 }
 
 // inCalmProcess runs a test in a process that has given up its slots.
@@ -57,7 +58,7 @@ func inCalmProcess(t *testing.T, name string, test func(t *testing.T, p *process
 			p := &process{}
 			p.slots.Store(allSlots)
 			p.governor = newGovernor(allSlots, func(n int) { p.slots.Store(int64(n)) },
-				func() time.Duration { return time.Duration(p.used.Load()) })
+				func() time.Duration { return time.Duration(p.used.Load()) }, p.isStarved.Load)
 			done := make(chan struct{})
 			defer close(done)
 			go p.run(done)
@@ -121,6 +122,15 @@ func TestGovernor(t *testing.T) {
 		p.requireSlots(t, 1)
 	})
 
+	inCalmProcess(t, "announced work keeps the slots on a busy machine", func(t *testing.T, p *process) {
+		p.isStarved.Store(true)
+		p.widen()
+		p.work(5*singleInterval, 0.1, func() { p.requireSlots(t, allSlots) })
+		p.isStarved.Store(false)
+		p.work(3*wideInterval, 0.1, func() {})
+		p.requireSlots(t, 1)
+	})
+
 	inCalmProcess(t, "a hold outlasts calm intervals", func(t *testing.T, p *process) {
 		release := p.hold()
 		require.EqualValues(t, allSlots, p.slots.Load(), "before hold returns")
@@ -129,6 +139,22 @@ func TestGovernor(t *testing.T) {
 		p.work(2*singleInterval, 0, func() {})
 		p.requireSlots(t, 1)
 	})
+}
+
+func TestIsOtherAtWork(t *testing.T) {
+	t.Cleanup(runtime.SetDefaultGOMAXPROCS)
+	runtime.GOMAXPROCS(allSlots)
+
+	var stop atomic.Bool
+	go func() {
+		for !stop.Load() {
+		}
+	}()
+	defer stop.Store(true)
+	require.Eventually(t, isOtherAtWork, time.Minute, time.Millisecond)
+
+	stop.Store(true)
+	require.Eventually(t, func() bool { return !isOtherAtWork() }, time.Minute, time.Millisecond)
 }
 
 // TestFollow uses Go's real scheduler.
