@@ -2,9 +2,11 @@ package transport
 
 import (
 	"context"
+	"io"
 	"net"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -233,4 +235,21 @@ func TestDrainBeforeServe(t *testing.T) {
 	require.Equal(t, http2.FrameSettings, f.Header().Type)
 	require.NoError(t, client.Close())
 	<-c.done
+}
+
+// TestLateWriterSendsFinalFrames: the client learns why its connection ends, although the writer
+// gets a processor only after the reader's deadline.
+func TestLateWriterSendsFinalFrames(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client, server := net.Pipe()
+		defer client.Close()
+		c := newConn(New(Config{}), server, nil, nil)
+		c.fail(&goAwayError{code: http2.ErrCodeProtocol})
+		require.NoError(t, server.SetWriteDeadline(time.Now().Add(-lingerTimeout)))
+		go c.writeFrames()
+
+		frame, err := http2.NewFramer(io.Discard, client).ReadFrame()
+		require.NoError(t, err)
+		require.Equal(t, http2.FrameGoAway, frame.Header().Type)
+	})
 }
