@@ -21,6 +21,7 @@ import (
 type backupStatus struct {
 	Line     string
 	Archived *struct{ Revision int64 }
+	LastFull *struct{ Revision int64 } `json:"last-full"`
 	Drill    struct {
 		Verified         *struct{ Revision int64 }
 		Failure, Skipped string
@@ -76,7 +77,8 @@ func TestDrill(t *testing.T) {
 		}
 		return err
 	})
-	awaitStatus(t, asked, func(s *backupStatus) bool { return s.Archived != nil })
+	// A drill needs two full snapshots, so the first one must not have the put.
+	awaitStatus(t, asked, func(s *backupStatus) bool { return s.LastFull != nil })
 	var put *pb.PutResponse
 	succeed(func() (err error) {
 		put, err = pb.NewKVClient(connection).Put(t.Context(),
