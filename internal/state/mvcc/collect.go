@@ -15,8 +15,7 @@ type Reserver interface {
 }
 
 const (
-	// keyOverhead is the memory that a range needs for each key besides its key-value, in bytes. 32
-	// of them are for a version that was overwritten.
+	// keyOverhead is the memory that a range needs for each key besides its key-value, in bytes.
 	keyOverhead = 96
 
 	// keysPerReserve is the number of keys whose sizes are reserved in one call, because a call for
@@ -174,7 +173,7 @@ func (t byTarget) Less(i, j int) bool { return t.less(&t.list[i], &t.list[j]) }
 
 // sort sorts list by the requested target and order. If the request names no order, the order is
 // ascending. Sorting by value loads all values, and only that can fail.
-func (r reader) sort(list []foundKey, o *RangeOptions) error {
+func (r *reader) sort(list []foundKey, o *RangeOptions) error {
 	if o.Target == SortByKey && o.Order != SortDescend {
 		return nil // the keys were collected in this order
 	}
@@ -186,7 +185,7 @@ func (r reader) sort(list []foundKey, o *RangeOptions) error {
 	case SortByCreate:
 		less = func(a, b *foundKey) bool { return cmp.Less(a.v.summary().create, b.v.summary().create) }
 	case SortByMod:
-		less = func(a, b *foundKey) bool { return cmp.Less(a.v.main, b.v.main) }
+		less = func(a, b *foundKey) bool { return cmp.Less(a.v.main(), b.v.main()) }
 	case SortByValue:
 		return r.sortByValue(list, o)
 	default:
@@ -221,7 +220,7 @@ func (t byValue) Less(i, j int) bool { return bytes.Compare(t.values[i], t.value
 
 // sortByValue loads all values of list, and sorts it by them. A selection of the first o.Limit keys
 // would be faster, but would order equal values differently than etcd.
-func (r reader) sortByValue(list []foundKey, o *RangeOptions) error {
+func (r *reader) sortByValue(list []foundKey, o *RangeOptions) error {
 	if err := r.scanColdValues(list, o); err != nil {
 		return err
 	}

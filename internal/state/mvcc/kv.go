@@ -164,6 +164,15 @@ func DecodeKeyValue(b []byte) (kv KeyValue, err error) {
 	return kv, nil
 }
 
+// keyFromKV returns the key of an encoded KeyValue that this package has encoded or checked.
+func keyFromKV(kv []byte) []byte {
+	if len(kv) == 0 || kv[0] != fieldKey<<3|2 {
+		return nil
+	}
+	n, width := binary.Uvarint(kv[1:])
+	return kv[1+width : 1+width+int(n)]
+}
+
 // intField returns the integer field with a field number of the protocol.
 func (kv *KeyValue) intField(num protowire.Number) *int64 {
 	switch num {

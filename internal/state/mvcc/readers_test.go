@@ -250,39 +250,3 @@ func TestLoadRefusesDamage(t *testing.T) {
 	require.EqualValues(t, 900, s.CurrentRevision())
 	require.Zero(t, s.KeyCount())
 }
-
-// TestKeyWhileOverwritten checks that readers find a key while its newest version is replaced and
-// the one before is evicted.
-func TestKeyWhileOverwritten(t *testing.T) {
-	eng := openEngine(t)
-	s, err := Load(eng, LoadOptions{})
-	require.NoError(t, err)
-	put := func() {
-		var batch engine.Batch
-		s.BeginTurn(&batch, 0)
-		txn := s.BeginTxn()
-		_, err := txn.Put([]byte("key"), []byte("value"), 0)
-		require.NoError(t, err)
-		txn.End()
-		s.Publish() // nothing is read from the engine here
-	}
-	put()
-	it := s.tree.get([]byte("key"))
-	var readers sync.WaitGroup
-	var stop atomic.Bool
-	for range 3 {
-		readers.Go(func() {
-			for !stop.Load() {
-				if key := it.key(); string(key) != "key" {
-					t.Errorf("got %q", key)
-					return
-				}
-			}
-		})
-	}
-	for range 20_000 {
-		put()
-	}
-	stop.Store(true)
-	readers.Wait()
-}

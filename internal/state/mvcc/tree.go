@@ -19,9 +19,8 @@ const (
 // generation in which it was created. A later generation copies the node before it changes it. So
 // all nodes below a published root are immutable.
 //
-// A key is three pointers away from its leaf: item, version, bytes. So a leaf stores a hint for
-// each key: the four bytes after the common prefix of the leaf. The hints almost always decide a
-// search.
+// Reading a key may be a cache miss. So a leaf stores a hint for each key: the four bytes after the
+// common prefix of the leaf. The hints almost always decide a search.
 type node struct {
 	// gen is the generation of the tree in which the node was created.
 	gen uint64
@@ -120,6 +119,18 @@ func (t *tree) recordReplaced(n *node) {
 	if n.gen <= t.retainedGen {
 		t.replaced = append(t.replaced, replacedMemory{n.gen, n.memorySize()})
 	}
+}
+
+// recordReplacedItem records that an item is no longer in the tree. Any retained root may still
+// refer to it.
+func (t *tree) recordReplacedItem(it *item) {
+	if hasRetainedRoots := t.retainedGen > 0; !hasRetainedRoots {
+		return
+	}
+	if n := len(t.replaced); n == 0 || t.replaced[n-1].gen != 0 {
+		t.replaced = append(t.replaced, replacedMemory{})
+	}
+	t.replaced[len(t.replaced)-1].bytes += it.memorySize()
 }
 
 // drainReplaced returns the memory that was replaced since the last call. The result is valid until
@@ -312,15 +323,27 @@ func (t *tree) setExists(key []byte, exists bool) {
 		delta = -1
 	}
 
-	// The number of existing keys changes in every node on the path to the leaf.
+	leaf, i := t.mutableLeaf(key, delta)
+	leaf.bits ^= 1 << i
+}
+
+// replace puts an item in the place of the one with the same key.
+func (t *tree) replace(it *item) {
+	leaf, i := t.mutableLeaf(it.key(), 0)
+	t.recordReplacedItem(leaf.items[i])
+	leaf.items[i] = it
+}
+
+// mutableLeaf returns the leaf and the position of a key that is in the tree. It makes each node on
+// the path mutable, and adds delta to its number of existing keys.
+func (t *tree) mutableLeaf(key []byte, delta int) (_ *node, position int) {
 	t.root = t.mutableNode(t.root)
 	n := t.root
 	for {
 		n.live += delta
 		if n.leaf() {
-			i, _ := n.find(key)
-			n.bits ^= 1 << i
-			return
+			position, _ = n.find(key)
+			return n, position
 		}
 		c := n.childIndex(key)
 		n.children[c] = t.mutableNode(n.children[c])
@@ -349,12 +372,7 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 		belowMask := uint64(1)<<i - 1
 		n.bits = (n.bits & belowMask) | ((n.bits >> 1) &^ belowMask)
 
-		// Roots that are retained for reads at older revisions may still refer to the item, so its
-		// memory counts for them. An item's age is unknown: gen 0 stands for any of these roots.
-		if hasRetainedRoots := t.retainedGen > 0; hasRetainedRoots {
-			t.replaced = append(t.replaced, replacedMemory{gen: 0, bytes: n.items[i].memorySize()})
-		}
-
+		t.recordReplacedItem(n.items[i])
 		n.items = slices.Delete(n.items, i, i+1)
 		n.hints = slices.Delete(n.hints, i, i+1)
 		return n
