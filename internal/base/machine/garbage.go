@@ -37,8 +37,8 @@ const (
 	// minChangeShare limits how often the percentage is set, because setting it stops the program
 	// for a moment. It is set only if it changes by more than an eighth.
 	minChangeShare = 8
-	// scanShare: with a million keys, the collector runs about once in 100,000 puts. That costs a
-	// microsecond per put. Most live memory of such a store is its key index.
+	// scanShare makes the room grow with the cost of a collection, so that the collector's share of
+	// the CPU time does not grow with the keys.
 	scanShare = 1.5
 	// minLiveHeap is the smallest size of the live memory, in bytes, that the Go runtime assumes.
 	// Before the first collection the runtime reports 0.

@@ -150,7 +150,7 @@ func (m *metricSet) addStore(s *Sources) {
 	m.addGaugeFunc("dolmen_mvcc_revisions", "Revisions of keys that are stored.",
 		view(func(v *state.View) float64 { return float64(v.KV.RevisionCount()) }))
 	m.addGaugeFunc("dolmen_mvcc_index_bytes",
-		"Memory of the key index without keys and values, estimated at 80 bytes per key and 15 per older "+
+		"Memory of the key index without keys and values, estimated at 55 bytes per key and 22 per older "+
 			"revision.",
 		view(func(v *state.View) float64 {
 			keys := v.KV.KeyCount()
@@ -170,8 +170,8 @@ func (m *metricSet) addStore(s *Sources) {
 // The key index needs about this many bytes for a key, as BenchmarkMemory of package mvcc has
 // measured, and for a revision that is not the newest.
 const (
-	indexBytesPerKey         = 80
-	indexBytesPerOldRevision = 15
+	indexBytesPerKey         = 55
+	indexBytesPerOldRevision = 22
 )
 
 // viewFunc returns a function for a metric whose value get reads from the newest view of the state.
