@@ -374,7 +374,7 @@ func TestMemoryLimit(t *testing.T) {
 
 // TestTrimmerEnds fails if the goroutine outlives the function that ends it.
 func TestTrimmerEnds(t *testing.T) {
-	synctest.Test(t, func(*testing.T) { startTrimmer()() })
+	synctest.Test(t, func(*testing.T) { runUntilEnded(machine.NewTrimmer().Run)() })
 }
 
 func TestSettleMemory(t *testing.T) {
