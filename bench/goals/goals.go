@@ -4,6 +4,7 @@ package goals
 
 import (
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
@@ -15,6 +16,8 @@ const (
 	Dolmen     = "dolmen"
 	WithBackup = "dolmen-backup"
 	Null       = "null"
+	// Uncollected is Dolmen with GOGC=off.
+	Uncollected = "dolmen-nogc"
 )
 
 // The groups of a report that have goals.
@@ -28,6 +31,8 @@ const (
 	Wear            = "wear of the disk"
 	Kubernetes500   = "Kubernetes, 500 updates a second"
 	Uncompacted     = "Kubernetes, 500 updates a second, no compactions"
+	SmallHeap       = "a heap of 100,000 keys"
+	LargeHeap       = "a heap of a million keys"
 	// Resident has the memory after a number of puts that is the same for all subjects. Elsewhere a
 	// faster one has made more.
 	Resident = "resident memory"
@@ -56,6 +61,10 @@ const (
 	AnonymousAtRest = "anonymous memory at rest"
 	FilePages       = "pages of the program and other files"
 
+	CollectionCPU   = "CPU time of a collection"
+	MemoryAtRest    = "memory at rest"
+	MemoryUnderPuts = "peak memory at 1,000 puts a second"
+
 	// The controls of a latency.
 	Lateness = "p99 of the load generator's lateness"
 	Stolen   = "stolen time in a second"
@@ -80,14 +89,19 @@ const leastRunsWithBefore = 3
 // controlLimit is the p99 in milliseconds that a control must not exceed.
 const controlLimit = 2
 
+// The machine has slow hours. If Uncollected has a p99 above slowControl milliseconds, the limit is
+// slowFactor times that. Above voidControl, a run shows nothing.
+const slowControl, slowFactor, voidControl = 4.5, 1.5, 8
+
 // kind says what the limits of a goal apply to.
 type kind int
 
 const (
 	betterThanEtcd kind = iota // etcd's value divided by Dolmen's, at least
 	nearNull                   // Dolmen's value divided by the null server's, at most
-	nearBefore                 // Dolmen's value divided by the earlier build's, at most; the aim is to be below 1
+	nearBefore                 // Dolmen's value divided by the earlier build's, at most; an aim of 1 means below 1
 	latencyLimit               // Dolmen's value, at most; the null server's stands beside it
+	collectorLimit             // Dolmen's value, at most; that of Uncollected can raise the limit
 	memoryLimit                // Dolmen's value, at most; etcd's stands beside it
 )
 
@@ -96,6 +110,8 @@ func (k kind) reference() string {
 	switch k {
 	case nearNull, latencyLimit:
 		return Null
+	case collectorLimit:
+		return Uncollected
 	case nearBefore:
 		return measure.Before
 	case betterThanEtcd, memoryLimit:
@@ -108,17 +124,16 @@ type goal struct {
 	label, group, name, subject string
 	kind                        kind
 	wanted, aim                 float64
-	// control, unless it is empty, is a figure of the group that must stay within controlLimit for
-	// the subject controlled.
-	control, controlled string
+	// control, unless it is empty, is a figure of the group that must stay within controlLimit.
+	control string
 }
 
 func listGoals() []goal {
 	const labelWithBackup = "the same with a backup"
 	all := []goal{
-		{"p99 at 15,000 puts/s on tmpfs", PutsOnTmpfs, P99, Dolmen, latencyLimit, 7, 3, P99, Null},
-		{"p99 at 15,000 puts/s on the disk", PutsOnDisk, P99, Dolmen, nearNull, 1.5, 1.2, "", ""},
-		{"p99 at 80,000 gets/s", Gets, P99, Dolmen, latencyLimit, 7, 3, Lateness, Dolmen},
+		{"p99 at 15,000 puts/s on tmpfs", PutsOnTmpfs, P99, Dolmen, collectorLimit, 7, 3, ""},
+		{"p99 at 15,000 puts/s on the disk", PutsOnDisk, P99, Dolmen, nearNull, 1.5, 1.2, ""},
+		{"p99 at 80,000 gets/s", Gets, P99, Dolmen, latencyLimit, 7, 3, Lateness},
 	}
 	add := func(label, group, name string, wanted, aim float64) {
 		all = append(all, goal{label: label, group: group, name: name, subject: Dolmen, wanted: wanted, aim: aim})
@@ -130,7 +145,7 @@ func listGoals() []goal {
 	}
 
 	add("ordinary cluster: CPU time in a second", Ordinary, ClusterTotalCPU, 2, 3)
-	all = append(all, goal{labelWithBackup, Ordinary, ClusterTotalCPU, WithBackup, betterThanEtcd, 1.5, 2.5, "", ""})
+	all = append(all, goal{labelWithBackup, Ordinary, ClusterTotalCPU, WithBackup, betterThanEtcd, 1.5, 2.5, ""})
 	add("no clients: the members' CPU time in a second", Idle, ClusterCPU, 1.5, 3)
 	addWithBackup("ordinary cluster: p50 of an update", OrdinaryLatency, UpdateP50, 1, 1.5)
 	addWithBackup("ordinary cluster: p99 of an update", OrdinaryLatency, UpdateP99, 1, 1.5)
@@ -141,15 +156,19 @@ func listGoals() []goal {
 	}
 	add("Kubernetes, 500 updates/s: CPU time of an update", Kubernetes500, UpdateTotalCPU, 1.6, 2.5)
 	all = append(all, []goal{
-		{"the same: p50 of an update", Kubernetes500, UpdateP50, Dolmen, nearBefore, 1, 1, "", ""},
-		{"the same: p99 of an update", Kubernetes500, UpdateP99, Dolmen, nearBefore, 1.5, 1, "", ""},
-		{"the same: p50 of an event", Kubernetes500, EventP50, Dolmen, nearBefore, 1, 1, "", ""},
-		{"the same: p99 of an event", Kubernetes500, EventP99, Dolmen, nearBefore, 1.5, 1, "", ""},
+		{"the same: p50 of an update", Kubernetes500, UpdateP50, Dolmen, nearBefore, 1, 1, ""},
+		{"the same: p99 of an update", Kubernetes500, UpdateP99, Dolmen, nearBefore, 1.5, 1, ""},
+		{"the same: p50 of an event", Kubernetes500, EventP50, Dolmen, nearBefore, 1, 1, ""},
+		{"the same: p99 of an event", Kubernetes500, EventP99, Dolmen, nearBefore, 1.5, 1, ""},
 	}...)
 	add("the same: peak memory from a minute after the fill", Kubernetes500, SettledPeak, 1.7, 2.5)
 	add("the same without compactions: peak memory", Uncompacted, SettledPeak, 1, 1.5)
 	return append(all,
-		goal{"memory after 100,000 small puts", Resident, AfterPuts, Dolmen, memoryLimit, 145, 110, "", ""})
+		goal{"memory after 100,000 small puts", Resident, AfterPuts, Dolmen, memoryLimit, 145, 110, ""},
+		goal{"CPU time of a collection, 100,000 keys", SmallHeap, CollectionCPU, Dolmen, nearBefore, 0.4, 0.2, ""},
+		goal{"the same with a million keys", LargeHeap, CollectionCPU, Dolmen, nearBefore, 0.2, 0.1, ""},
+		goal{"memory with a million keys, at rest", LargeHeap, MemoryAtRest, Dolmen, nearBefore, 1, 0.67, ""},
+		goal{"the same at 1,000 puts/s", LargeHeap, MemoryUnderPuts, Dolmen, nearBefore, 1, 0.67, ""})
 }
 
 // Finder returns a row of a report, nil if there is none.
@@ -191,19 +210,26 @@ func (g goal) formatCells(find Finder) []string {
 		result, unit = other/value, " times better"
 	case nearNull, nearBefore:
 		result, unit = value/other, " times"
+	case collectorLimit:
+		if other > slowControl {
+			g.wanted = math.Round(100*slowFactor*other) / 100
+		}
 	case latencyLimit, memoryLimit:
 	}
 	limits := []string{fmt.Sprint(g.wanted, unit), fmt.Sprint(g.aim, unit)}
 	if (g.kind == betterThanEtcd || g.kind == nearBefore) && g.wanted == 1 {
 		limits[0] = "no worse"
 	}
-	if g.kind == nearBefore {
+	if g.kind == nearBefore && g.aim == 1 {
 		limits[1] = "better"
 	}
 	if !compared {
 		return slices.Concat([]string{g.label, format(value), "-", "-"}, limits, []string{"no reference"})
 	}
 	cells := []string{g.label, format(value), reference + ": " + format(other), measure.FormatNumber(result) + unit}
+	if g.kind == collectorLimit && other > voidControl {
+		return slices.Concat(cells, limits, []string{"**void**: the control is too slow"})
+	}
 	return slices.Concat(cells, limits, []string{g.judge(result) + g.describeDoubts(find)})
 }
 
@@ -221,7 +247,7 @@ func (g goal) judge(result float64) string {
 
 // describeDoubts returns the conditions of a latency that its runs have not met, or "".
 func (g goal) describeDoubts(find Finder) (doubts string) {
-	if control, ok := find.median(g.group, g.control, g.controlled); ok && control > controlLimit {
+	if control, ok := find.median(g.group, g.control, g.subject); ok && control > controlLimit {
 		doubts += "; void: the control has " + measure.FormatNumber(control) + " ms"
 	}
 	if !slices.Contains([]string{P99, UpdateP50, UpdateP99, EventP50, EventP99}, g.name) {

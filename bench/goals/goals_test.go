@@ -18,10 +18,13 @@ func TestRender(t *testing.T) {
 		seconds, ofRequests float64
 		want                string
 	}{
-		"limit": {PutsOnTmpfs, P99, 7, 1, 0, 5, 15, 1000, "| 7.00 ms | null: 1.00 ms | 7.00 ms | 7 ms | 3 ms | met |"},
+		"limit": {PutsOnTmpfs, P99, 7, 1, 0, 5, 15, 1000, "| 7.00 ms | dolmen-nogc: 1.00 ms | 7.00 ms | 7 ms | 3 ms | met |"},
 		"aim":   {Gets, P99, 2, 1, 2, 5, 15, 1000, "| aim met |"},
 
-		"slow storage":   {PutsOnTmpfs, P99, 8, 3, 0, 5, 15, 1000, "| **not met**; void: the control has 3.00 ms |"},
+		"fast hour":      {PutsOnTmpfs, P99, 8, 4, 0, 5, 15, 1000, "| 7 ms | 3 ms | **not met** |"},
+		"slow hour":      {PutsOnTmpfs, P99, 8, 6, 0, 5, 15, 1000, "| 9 ms | 3 ms | met |"},
+		"void hour":      {PutsOnTmpfs, P99, 6, 9, 0, 5, 15, 1000, "| **void**: the control is too slow |"},
+		"collection":     {LargeHeap, CollectionCPU, 15, 100, 0, 3, 0, 0, "| 0.2 times | 0.1 times | met |"},
 		"late generator": {Gets, P99, 6, 1, 4, 5, 15, 1000, "| met; void: the control has 4.00 ms |"},
 		"near null":      {PutsOnDisk, P99, 14, 10, 0, 5, 15, 1000, "| 1.40 times | 1.5 times | 1.2 times | met |"},
 		"far from null":  {PutsOnDisk, P99, 16, 10, 0, 5, 15, 1000, "| **not met** |"},
@@ -50,6 +53,7 @@ func TestRender(t *testing.T) {
 				add(Dolmen, Duration, test.seconds)
 				add(Dolmen, Requests, test.ofRequests)
 				if test.other > 0 {
+					add(Uncollected, test.figure, test.other)
 					add(Null, test.figure, test.other)
 					add(measure.Reference, test.figure, test.other)
 					add(measure.Before, test.figure, test.other)

@@ -58,7 +58,7 @@ func compare(ctx context.Context, out io.Writer, o options) error {
 
 // measureFill fills a new member, kills it and starts it again.
 func measureFill(ctx context.Context, program string, o options) (_ []measure.Figure, err error) {
-	s, err := startStore(ctx, program, o.dir)
+	s, err := startStore(ctx, program, o.dir, valueBytes)
 	if err != nil {
 		return nil, err
 	}

@@ -86,7 +86,7 @@ func compareSteps(small, large step) (err error) {
 // measureLife fills a store to gb, updates and compacts it, kills it and starts it again. The fill
 // pauses at copyGB for a snapshot and a new member.
 func measureLife(ctx context.Context, o options, gb, copyGB float64) (_ []step, err error) {
-	s, err := startStore(ctx, o.programs.Dolmen, o.dir)
+	s, err := startStore(ctx, o.programs.Dolmen, o.dir, valueBytes)
 	if err != nil {
 		return nil, err
 	}

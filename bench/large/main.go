@@ -1,7 +1,8 @@
-// Command large measures a member with gigabytes of objects of 12 KB. It has two parts. "compare"
+// Command large measures a member with gigabytes of objects of 12 KB. It has three parts. "compare"
 // measures memory, disk space and the start after a kill, in turns with etcd. "growth" takes Dolmen
 // through the life of a large store and of one with a tenth of its size, and fails if time or
-// memory grow faster than the data.
+// memory grow faster than the data. "capacity" runs only if it is named: it measures one store
+// of up to 100 GB, with objects of 10 KB.
 //
 //	go run ./large -parts growth -gb 30
 package main
@@ -23,14 +24,16 @@ import (
 
 // The names of the parts in the flag -parts.
 const (
-	comparePart = "compare"
-	growthPart  = "growth"
+	comparePart  = "compare"
+	growthPart   = "growth"
+	capacityPart = "capacity"
 )
 
 // options are the flags. Sizes are in GB of values.
 type options struct {
 	parts, subjects             measure.List
 	compareGB, growthGB, copyGB float64
+	capacityGB                  float64
 	rounds                      int
 	programs                    server.Programs
 	before, dir, json           string
@@ -47,6 +50,7 @@ func main() {
 	flag.Float64Var(&o.growthGB, "gb", 30, "growth: the size of the data")
 	flag.Float64Var(&o.copyGB, "copy-gb", 0,
 		"growth: the size at which a snapshot is saved and a member joins; 0 is the largest that the disk allows")
+	flag.Float64Var(&o.capacityGB, "capacity-gb", 100, "capacity: the size of the data, if 20 GB of the disk stay free")
 	flag.StringVar(&o.dir, "dir", "", "the directory for the data; the system's temporary one if empty")
 	flag.StringVar(&o.programs.Dolmen, "dolmen", "", "our program; it is built if empty")
 	flag.StringVar(&o.programs.Etcd, "etcd", "", "etcd's program; it is built if empty")
@@ -64,8 +68,9 @@ func main() {
 // run runs the parts in a directory of their own, and removes it afterwards.
 func run(ctx context.Context, out io.Writer, o options) (err error) {
 	for _, part := range o.parts {
-		if part != comparePart && part != growthPart {
-			return fmt.Errorf("there is no part %q; they are %s and %s", part, comparePart, growthPart)
+		if part != comparePart && part != growthPart && part != capacityPart {
+			return fmt.Errorf("there is no part %q; they are %s, %s and %s",
+				part, comparePart, growthPart, capacityPart)
 		}
 	}
 	for _, subject := range o.subjects {
@@ -87,6 +92,11 @@ func run(ctx context.Context, out io.Writer, o options) (err error) {
 
 	if slices.Contains(o.parts, comparePart) {
 		if err := compare(ctx, out, o); err != nil {
+			return err
+		}
+	}
+	if slices.Contains(o.parts, capacityPart) {
+		if err := measureCapacity(ctx, out, o); err != nil {
 			return err
 		}
 	}

@@ -17,8 +17,8 @@ import (
 func TestRun(t *testing.T) {
 	t.Parallel()
 	o := options{
-		parts: measure.List{comparePart, growthPart}, subjects: measure.List{measure.Reference, ours},
-		compareGB: 0.005, growthGB: 0.02, copyGB: 0.02, rounds: 1,
+		parts: measure.List{comparePart, growthPart, capacityPart}, subjects: measure.List{measure.Reference, ours},
+		compareGB: 0.005, growthGB: 0.02, copyGB: 0.02, capacityGB: 0.01, rounds: 1,
 		dir: t.TempDir(), json: filepath.Join(t.TempDir(), "large.json"),
 	}
 	var out bytes.Buffer
@@ -26,6 +26,7 @@ func TestRun(t *testing.T) {
 		require.ErrorContains(t, err, "grows faster than the data")
 	}
 	require.Contains(t, out.String(), "| new member | 0.002 / 0.02 | ")
+	require.Contains(t, out.String(), "| start after a kill | 1000 | ")
 
 	r, err := measure.ReadReport(o.json)
 	require.NoError(t, err)

@@ -46,10 +46,10 @@ type store struct {
 }
 
 // startStore starts a member without data.
-func startStore(ctx context.Context, program, dir string) (s *store, err error) {
+func startStore(ctx context.Context, program, dir string, valueSize int) (s *store, err error) {
 	s = &store{}
 	for i := range distinctValues {
-		s.values = append(s.values, objects.AppendPods(nil, valueBytes, i, 0))
+		s.values = append(s.values, objects.AppendPods(nil, valueSize, i, 0))
 	}
 
 	if s.Server, err = server.New(program, dir, quota); err != nil {

@@ -69,6 +69,8 @@ func (b *bench) run(ctx context.Context) error {
 			{audit: "drop"},
 			{audit: "block"},
 			{alone: true},
+			smallHeapServers,
+			largeHeapServers,
 			{members: 3, alone: true},
 			{members: 3},
 			{onSlowDisk: true},
@@ -117,7 +119,6 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 		}
 	}()
 	for _, subject := range b.selectSubjects(round, chosen) {
-		b.logProgress("round %d of %d: start %s with %d keys", round+1, b.rounds, subject, b.keys)
 		t := &target{
 			dataset:     b.dataset,
 			subject:     subject,
@@ -125,6 +126,8 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 			certificate: b.certificate,
 			created:     map[space]int{},
 		}
+		t.keys *= max(kind.keyFactor, 1)
+		b.logProgress("round %d of %d: start %s with %d keys", round+1, b.rounds, subject, t.keys)
 		if kind.onTmpfs {
 			t.parent = b.tmpfs
 		}
@@ -133,7 +136,7 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 			return fmt.Errorf("%s: %w", subject, err)
 		}
 		if subject != goals.Null {
-			err = t.makeKeys(ctx, pods, b.keys)
+			err = t.makeKeys(ctx, pods, t.keys)
 		}
 		if err := errors.Join(err, t.pause()); err != nil {
 			return fmt.Errorf("%s: %w", subject, err)
@@ -231,6 +234,9 @@ func (b *bench) startServers(ctx context.Context, t *target, kind serverKind) (e
 		for i, s := range t.servers {
 			t.addresses, t.tlsAddresses = append(t.addresses, s.Address()), append(t.tlsAddresses, s.TLSAddress())
 			s.Certificate, s.PeerTLS = b.certificate, kind.kubernetes
+			if t.subject == goals.Uncollected {
+				s.Launcher = append([]string{"env", "GOGC=off"}, s.Launcher...)
+			}
 			all.Go(func() { _, failures[i] = s.Start(ctx) })
 		}
 		all.Wait()
@@ -268,6 +274,9 @@ func (b *bench) measureScenario(ctx context.Context, round int, s *scenario, tar
 		if err := r.withTarget(func() (err error) {
 			if s.servers.alone {
 				return r.measureMemory()
+			}
+			if s.servers.keyFactor > 0 {
+				return r.measureHeap(ctx)
 			}
 			answered, err = r.measureCost(ctx, round)
 			return err

@@ -10,7 +10,7 @@
 // A scenario with a rate of its own has only one run, with the requests of independent clients.
 // That includes the first ones, which have the traffic of Kubernetes.
 //
-//	bench-requests -goals all -subjects etcd,dolmen,dolmen-backup,null -rounds 5 -time 15s
+//	bench-requests -goals all -subjects etcd,dolmen,dolmen-backup,dolmen-nogc,null -rounds 5 -time 15s
 //	bench-requests -scenarios kubernetes-500,kubernetes-1500 -rounds 4
 //	bench-requests -scenarios put,get -subjects dolmen -rounds 1 -profile profiles
 //	bench-requests -scenarios put,get -subjects dolmen -rounds 6 -before dolmen-of-yesterday
@@ -93,7 +93,7 @@ func defaultOptions() options {
 func (o *options) registerFlags(f *flag.FlagSet) {
 	f.Var(&o.scenarios, "scenarios", "what to measure, with commas between them")
 	f.Var(&o.subjects, "subjects",
-		"which servers to measure, with commas; dolmen-backup is ours with a continuous backup, and null the control")
+		"which servers to measure, with commas; dolmen-backup is ours with a continuous backup, and null and dolmen-nogc are controls")
 	f.Var(&o.goals, "goals",
 		"scenarios with goals, or all, instead of -scenarios; each gets only the subjects and rounds that it needs")
 	f.StringVar(&o.before, "before", o.before,
@@ -256,7 +256,7 @@ func (o *options) validateScenarios() error {
 
 // validateSubjects also adds the subject of the flag -before, which need not be among them.
 func (o *options) validateSubjects() error {
-	known := append(defaultOptions().subjects, archived, goals.Null)
+	known := append(defaultOptions().subjects, archived, goals.Null, goals.Uncollected)
 	if o.before != "" {
 		if _, err := os.Stat(o.before); err != nil {
 			return err

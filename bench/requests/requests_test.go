@@ -113,15 +113,17 @@ func TestGoals(t *testing.T) {
 	var p server.Programs
 	require.NoError(t, p.Build(t.Context(), ""))
 	o := shortOptions(t)
-	o.goals, o.rounds = measure.List{"put-15k-tmpfs", "get-80k", "kubernetes-idle", "memory"}, 2
+	o.goals, o.rounds = measure.List{"put-15k-tmpfs", "get-80k", "kubernetes-idle", "memory", "collection-large"}, 2
 	o.before = p.Dolmen
-	o.subjects = measure.List{measure.Reference, ours, archived, goals.Null}
+	o.subjects = measure.List{measure.Reference, ours, archived, goals.Null, goals.Uncollected}
 	require.NoError(t, run(t.Context(), o))
 	r, err := measure.ReadReport(o.json)
 	require.NoError(t, err)
 
 	for row, want := range map[[2]string]map[string]int{
-		{goals.PutsOnTmpfs, goals.P99}:             {ours: 2, goals.Null: 2},
+		{goals.PutsOnTmpfs, goals.P99}:             {ours: 2, goals.Uncollected: 2},
+		{goals.LargeHeap, goals.CollectionCPU}:     {ours: 2, measure.Before: 2},
+		{goals.LargeHeap, goals.MemoryUnderPuts}:   {ours: 2, measure.Before: 2},
 		{goals.PutsOnTmpfs, goals.AnonymousAtRest}: {ours: 1},
 		{goals.Gets, goals.Lateness}:               {ours: 2, goals.Null: 2},
 		{goals.Idle, goals.ClusterCPU}:             {ours: 1, measure.Reference: 1},

@@ -81,6 +81,8 @@ type serverKind struct {
 	uncompacted bool
 	// pods is the number of their pods; 0 means that of the options.
 	pods int
+	// keyFactor multiplies the keys of the options. It is 0 unless their heap is measured.
+	keyFactor int
 	// flag is a further flag of all subjects.
 	flag string
 	// alone: no other scenario uses them.
@@ -165,7 +167,7 @@ func requestScenarios() []scenario {
 		{
 			name: "put-15k-tmpfs", title: goals.PutsOnTmpfs, caller: newPutter, rate: 15_000,
 			servers: serverKind{onTmpfs: true}, p99Limit: 7 * time.Millisecond,
-			optional: true, goal: goalRun{subjects: againstNull, rests: true},
+			optional: true, goal: goalRun{subjects: []string{ours, goals.Uncollected}, rests: true},
 		},
 		{name: "put-15k-tls", title: "15,000 puts a second, TLS", caller: newPutter, rate: 15_000, tls: true},
 		{
@@ -239,6 +241,8 @@ func requestScenarios() []scenario {
 			name: "memory-3", title: "memory after puts, three members", caller: newPutter,
 			servers: serverKind{members: 3, alone: true}, start: startLimited,
 		},
+		newCollectionScenario("collection", goals.SmallHeap, smallHeapServers),
+		newCollectionScenario("collection-large", goals.LargeHeap, largeHeapServers),
 		{name: "put-audit-drop", title: "put, audited with drop", caller: newPutter,
 			servers: serverKind{audit: "drop"}, without: "put", least: 0.7},
 		{name: "put-audit-block", title: "put, audited with block", caller: newPutter,

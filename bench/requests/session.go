@@ -131,7 +131,7 @@ func (s *session) measureAnonymous(ctx context.Context, round int) error {
 		return err
 	}
 	rests := s.goals != nil && s.scenario.goal.rests && round == s.rounds-1 && s.restTime > 0
-	if err := add(goals.Anonymous); err != nil || !rests || t.subject == goals.Null {
+	if err := add(goals.Anonymous); err != nil || !rests || t.subject != ours {
 		return err
 	}
 	sleep(ctx, s.restTime)

@@ -22,6 +22,16 @@ func ReadAllocations(ctx context.Context, address string) (*profile.Profile, err
 	return getProfile(ctx, address, "heap?gc=1")
 }
 
+// ProfileHeap makes a server write a heap profile, after a garbage collection if collects is true.
+func ProfileHeap(ctx context.Context, address string, collects bool) error {
+	query := "heap"
+	if collects {
+		query += "?gc=1"
+	}
+	_, err := getProfile(ctx, address, query)
+	return err
+}
+
 func getProfile(ctx context.Context, address, query string) (_ *profile.Profile, err error) {
 	url := "http://" + address + "/debug/pprof/" + query
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)

@@ -6,14 +6,14 @@ JSON    ?=
 # A commit or a program that `make bench` measures too. So do `make bench-large` and most parts of `make bench-pages`.
 BEFORE  ?=
 
-# The commit with which the goals compare the latencies of Kubernetes. It is the BEFORE of `make bench-goals`, unless that gets one.
+# The commit with which the goals compare the latencies of Kubernetes and the heap. It is the BEFORE of `make bench-goals`, unless that gets one.
 GOALS_BEFORE = c6a21858
 
 # How long each run of `make bench-goals` lasts; empty is as long as its goal needs.
 DURATION ?=
 
 # The parts of `make bench-pages`, each with its file in docs/performance.
-PARTS   ?= costs kubernetes burst variants requests memory targets latency ordinary steady large
+PARTS   ?= costs heap kubernetes burst variants requests memory targets latency ordinary steady large
 
 .PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
 .PHONY: bench-goals bench-failover bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
@@ -39,9 +39,9 @@ bench-before: ## most scenarios of `make bench` in turns with BEFORE, a commit o
 	@$(MAKE) bench JSON=$(OUT)/bench-before.json ARGS="-subjects dolmen -rounds 4 -warm 200ms -time 1s -open 0 \
 		-scenarios waiting,waiting-500,waiting-1500,put,get-serializable,get,get-token,txn,page,count,mixed,put-15k,get-80k,put-1x1,get-1x1,put-1x64,get-1x64,put-clientv3,get-clientv3,watch,watch-10,watch-clientv3,delete,keep-alive,grant,put-compaction,put-3,get-3,put-sync-5ms $(ARGS)"
 
-# DOLMEN_BINARY is measured instead of a new build, and ETCD_BINARY likewise. Only kubernetes-500 needs BEFORE.
-GOALS_FLAGS = -subjects etcd,dolmen,dolmen-backup,null -rounds 5 -warm 1s -time 15s -memory-puts 100000
-bench-goals: BEFORE := $(or $(BEFORE),$(if $(findstring kubernetes-500,$(or $(SCENARIO:all=),kubernetes-500)),$(GOALS_BEFORE)))
+# DOLMEN_BINARY is measured instead of a new build, and ETCD_BINARY likewise. Only kubernetes-500 and the collections need BEFORE.
+GOALS_FLAGS = -subjects etcd,dolmen,dolmen-backup,dolmen-nogc,null -rounds 5 -warm 1s -time 15s -memory-puts 100000
+bench-goals: BEFORE := $(or $(BEFORE),$(if $(findstring kubernetes-500,$(or $(SCENARIO:all=),kubernetes-500))$(findstring collection,$(SCENARIO)),$(GOALS_BEFORE)))
 bench-goals: $(if $(DOLMEN_BINARY),,bench-programs) ## the goals for latency and for small clusters, as a table; needs root; about 50 minutes; SCENARIO=get-80k runs one, DOLMEN_BINARY measures a built program
 	@mkdir -p $(OUT)
 	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-requests" ./requests
@@ -94,6 +94,7 @@ bench-profiles: ## how our server's CPU time of a request divides among its part
 # The commands of the parts of `make bench-pages`. docs/performance.md describes their durations.
 PART_costs = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before \
 	-goals kubernetes-500,kubernetes-uncompacted,kubernetes-ordinary,memory $(GOALS_FLAGS) -rounds 3
+PART_heap = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before -goals put-15k-tmpfs,collection,collection-large $(GOALS_FLAGS)
 PART_kubernetes = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-1500,waiting,waiting-500 -rounds 3 \
 	-kubernetes-time 10s -warm 200ms -time 700ms
 PART_burst = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-burst -rounds 3
@@ -103,14 +104,14 @@ PART_requests = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios put,get,txn,page,put
 	-warm 200ms -time 1s -open 0
 PART_memory = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios memory-3 -rounds 2 -memory-puts 100000
 PART_targets = $(REQUESTS_BENCH) -scenarios permissions -rounds 1 -time 3s -open 3s
-PART_latency = $(REQUESTS_BENCH) -goals put-15k-tmpfs,put-15k,get-80k $(GOALS_FLAGS)
+PART_latency = $(REQUESTS_BENCH) -goals put-15k,get-80k $(GOALS_FLAGS)
 PART_ordinary = $(REQUESTS_BENCH) -goals kubernetes-latency,kubernetes-idle,wear $(GOALS_FLAGS)
 PART_steady = $(REQUESTS_BENCH) -scenarios kubernetes-steady -rounds 1
 PART_large = $(LARGE_BENCH) -parts compare -rounds 1
 
 # A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
 bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about 90 minutes
-	$(if $(filter costs,$(PARTS)),$(call build-before,$(GOALS_BEFORE),bench-goals-before))
+	$(if $(filter costs heap,$(PARTS)),$(call build-before,$(GOALS_BEFORE),bench-goals-before))
 	$(if $(filter large,$(PARTS)),cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large)
 	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 5; \
 		$(PART_$(part)) -json docs/performance/$(part).json $(ARGS) || failed="$$failed $(part)";) \
