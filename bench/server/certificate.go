@@ -8,6 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/certs"
 )
 
@@ -22,7 +23,7 @@ type Certificate struct {
 func NewCertificate(dir string) (*Certificate, error) {
 	c := &Certificate{}
 	var err error
-	if c.File, c.KeyFile, err = certs.GenerateSelfSigned(dir, []string{"127.0.0.1"}, 1, time.Now(),
+	if c.File, c.KeyFile, err = certs.GenerateSelfSigned(files.OS(), dir, []string{"127.0.0.1"}, 1, time.Now(),
 		zap.NewNop()); err != nil {
 		return nil, err
 	}

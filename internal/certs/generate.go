@@ -36,7 +36,7 @@ const (
 //
 // If dir already has a usable pair that has not expired, it is kept, even if hosts have changed.
 func GenerateSelfSigned(
-	dir string, hosts []string, years uint, now time.Time, lg *zap.Logger,
+	fsys files.System, dir string, hosts []string, years uint, now time.Time, lg *zap.Logger,
 ) (certFile, keyFile string, err error) {
 	if years == 0 {
 		// The text is etcd's.
@@ -65,7 +65,7 @@ func GenerateSelfSigned(
 		kind, path string
 		content    []byte
 	}{{"key", keyFile, keyPEM}, {"cert", certFile, certPEM}} {
-		if err := files.WriteAtomic(files.OS(), file.path, func(w io.Writer) error {
+		if err := files.WriteAtomic(fsys, file.path, func(w io.Writer) error {
 			_, err := w.Write(file.content)
 			return err
 		}, nil); err != nil {

@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
@@ -383,7 +384,7 @@ func TestTwoRolesShareARegistry(t *testing.T) {
 func TestGenerate(t *testing.T) {
 	dir, now := filepath.Join(t.TempDir(), "fixtures", "client"), time.Now()
 	hosts := []string{"127.0.0.1:2379", "localhost:2379", "localhost", "[::1]:2379", ""}
-	certFile, keyFile, err := GenerateSelfSigned(dir, hosts, 2, now, zap.NewNop())
+	certFile, keyFile, err := GenerateSelfSigned(files.OS(), dir, hosts, 2, now, zap.NewNop())
 	require.NoError(t, err)
 	require.Equal(t, filepath.Join(dir, "cert.pem"), certFile)
 	first, err := parsePair(certFile, keyFile)
@@ -399,7 +400,7 @@ func TestGenerate(t *testing.T) {
 	require.Equal(t, os.FileMode(0o600), info.Mode().Perm())
 
 	again := func(at time.Time) *parsed {
-		_, _, err := GenerateSelfSigned(dir, hosts, 2, at, zap.NewNop())
+		_, _, err := GenerateSelfSigned(files.OS(), dir, hosts, 2, at, zap.NewNop())
 		require.NoError(t, err)
 		got, err := parsePair(certFile, keyFile)
 		require.NoError(t, err)
@@ -415,13 +416,13 @@ func TestGenerate(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, entries, 2)
 
-	_, _, err = GenerateSelfSigned(dir, hosts, 0, now, zap.NewNop())
+	_, _, err = GenerateSelfSigned(files.OS(), dir, hosts, 0, now, zap.NewNop())
 	require.EqualError(t, err, "selfSignedCertValidity is invalid,it should be greater than 0")
 	blocked := servertest.WriteFile(t, t.TempDir(), "file", nil)
-	_, _, err = GenerateSelfSigned(filepath.Join(blocked, "x"), hosts, 1, now, zap.NewNop())
+	_, _, err = GenerateSelfSigned(files.OS(), filepath.Join(blocked, "x"), hosts, 1, now, zap.NewNop())
 	require.ErrorContains(t, err, "generate a certificate")
 	require.NoError(t, os.MkdirAll(filepath.Join(dir, "taken", "key.pem", "x"), 0o700))
-	_, _, err = GenerateSelfSigned(filepath.Join(dir, "taken"), hosts, 1, now, zap.NewNop())
+	_, _, err = GenerateSelfSigned(files.OS(), filepath.Join(dir, "taken"), hosts, 1, now, zap.NewNop())
 	require.ErrorContains(t, err, "generate a certificate")
 }
 

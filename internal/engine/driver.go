@@ -52,7 +52,7 @@ type Options struct {
 	BlockCache, MemTables int64
 
 	// Files is the file system that holds the engine's directory; nil means that of the operating
-	// system. Pebble and RocksDB ignore this field.
+	// system. Pebble only omits its syncs for files.Unsynced, and RocksDB ignores this field.
 	Files files.System
 
 	// Fatal is called once, from any goroutine, if the engine must stop because of an error, such

@@ -265,7 +265,8 @@ func (l *listeners) openCertificates(
 		certFile, keyFile, found := certs.FindSelfSigned(dir, time.Now())
 		if !l.readOnly {
 			var err error
-			certFile, keyFile, err = certs.GenerateSelfSigned(dir, hosts, cfg.SelfSignedCertValidity, time.Now(), l.lg)
+			certFile, keyFile, err = certs.GenerateSelfSigned(
+				fileSystem(cfg), dir, hosts, cfg.SelfSignedCertValidity, time.Now(), l.lg)
 			if err != nil {
 				return nil, fmt.Errorf("failed to get %s self-signed certs: %w", role, err)
 			}

@@ -230,7 +230,7 @@ func openDirectory(ctx context.Context, cfg *config.Config, memory machine.Budge
 // budget, the engine uses its defaults.
 func dataDirOptions(cfg *config.Config, memory machine.Budget, lg *zap.Logger) datadir.Options {
 	o := datadir.Options{
-		Files:   files.OS(),
+		Files:   fileSystem(cfg),
 		Logger:  lg,
 		DataDir: cfg.DataDir,
 		WALDir:  cfg.WALDir,
@@ -243,10 +243,19 @@ func dataDirOptions(cfg *config.Config, memory machine.Budget, lg *zap.Logger) d
 		Logger:     lg,
 		BlockCache: memory.BlockCache,
 		MemTables:  memory.MemTables,
+		Files:      o.Files,
 		Free:       o.FreeBytes,
 		Copies:     o.Copies,
 	}
 	return o
+}
+
+// fileSystem returns the file system on which a member writes its data directory.
+func fileSystem(cfg *config.Config) files.System {
+	if cfg.UnsafeNoFsync {
+		return files.Unsynced()
+	}
+	return files.OS()
 }
 
 func memberDirectory(cfg *config.Config) string { return datadir.MemberDir(cfg.DataDir) }

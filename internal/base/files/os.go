@@ -20,14 +20,20 @@ import (
 // their directory: see InheritOwner.
 func OS() System { return osSystem{} }
 
-type osSystem struct{}
+// Unsynced is OS without syncs, for --unsafe-no-fsync. A crash of the machine may damage any file.
+func Unsynced() System { return osSystem{noSync: true} }
 
-type osFile struct{ *os.File }
+type osSystem struct{ noSync bool }
+
+type osFile struct {
+	*os.File
+	noSync bool
+}
 
 func parentDir(name string) string { return filepath.Dir(filepath.Clean(name)) }
 
 // OpenFile implements System.
-func (osSystem) OpenFile(name string, flag int, perm fs.FileMode) (File, error) {
+func (s osSystem) OpenFile(name string, flag int, perm fs.FileMode) (File, error) {
 	f, err := os.OpenFile(name, flag, perm)
 	if err != nil {
 		return nil, err // not f: a nil *os.File in an interface is not nil
@@ -35,7 +41,7 @@ func (osSystem) OpenFile(name string, flag int, perm fs.FileMode) (File, error) 
 	if flag&os.O_CREATE != 0 {
 		InheritOwner(name)
 	}
-	return osFile{f}, nil
+	return osFile{f, s.noSync}, nil
 }
 
 // lockTimeout is the time for which Lock retries. A file that this process has just closed may
@@ -44,7 +50,7 @@ func (osSystem) OpenFile(name string, flag int, perm fs.FileMode) (File, error) 
 const lockTimeout = time.Second
 
 // Lock implements System. It retries for lockTimeout before it returns ErrLocked.
-func (osSystem) Lock(name string, flag int, perm fs.FileMode) (File, error) {
+func (s osSystem) Lock(name string, flag int, perm fs.FileMode) (File, error) {
 	for deadline := time.Now().Add(lockTimeout); ; time.Sleep(time.Millisecond) {
 		f, err := fileutil.TryLockFile(name, flag, perm)
 		switch {
@@ -52,7 +58,7 @@ func (osSystem) Lock(name string, flag int, perm fs.FileMode) (File, error) {
 			if flag&os.O_CREATE != 0 {
 				InheritOwner(name)
 			}
-			return osFile{f.File}, nil
+			return osFile{f.File, s.noSync}, nil
 		case !errors.Is(err, fileutil.ErrLocked):
 			return nil, err
 		case time.Now().After(deadline):
@@ -89,12 +95,20 @@ func (osSystem) Remove(name string) error { return os.Remove(name) }
 func (osSystem) RemoveAll(name string) error { return os.RemoveAll(name) }
 
 // SyncDir implements System.
-func (osSystem) SyncDir(name string) error {
+func (s osSystem) SyncDir(name string) error {
 	d, err := os.Open(name)
 	if err != nil {
 		return err
 	}
-	return errors.Join(d.Sync(), d.Close())
+	return errors.Join(osFile{d, s.noSync}.Sync(), d.Close())
+}
+
+// Sync implements File.
+func (f osFile) Sync() error {
+	if f.noSync {
+		return nil
+	}
+	return f.File.Sync()
 }
 
 // SetModTime implements File.
@@ -112,6 +126,9 @@ func (f osFile) Preallocate(size int64) error { return fileutil.Preallocate(f.Fi
 // SyncData implements File. It repeats the call after EINTR, like os.File.Sync. Network and FUSE
 // file systems may return EINTR, which does not mean that writing has failed.
 func (f osFile) SyncData() error {
+	if f.noSync {
+		return nil
+	}
 	for {
 		if err := fileutil.Fdatasync(f.File); !errors.Is(err, syscall.EINTR) {
 			return err

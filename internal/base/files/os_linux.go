@@ -21,10 +21,10 @@ var linkableDirs sync.Map
 func (s osSystem) CreateUnnamed(temporary string) (File, error) {
 	dir := parentDir(temporary)
 	if _, isLinkable := linkableDirs.Load(dir); isLinkable {
-		return openUnnamed(dir)
+		return s.openUnnamed(dir)
 	}
 
-	trial, err := openUnnamed(dir)
+	trial, err := s.openUnnamed(dir)
 	if err != nil {
 		return nil, err
 	}
@@ -38,12 +38,12 @@ func (s osSystem) CreateUnnamed(temporary string) (File, error) {
 	}
 
 	linkableDirs.Store(dir, true)
-	return openUnnamed(dir)
+	return s.openUnnamed(dir)
 }
 
 // openUnnamed creates an empty, locked file without a name on the volume of dir. It returns
 // errors.ErrUnsupported if the system cannot create such a file, or if /proc is missing.
-func openUnnamed(dir string) (File, error) {
+func (s osSystem) openUnnamed(dir string) (File, error) {
 	if _, err := os.Lstat(openFiles); err != nil { // without it, Link could not name the file later
 		return nil, errors.ErrUnsupported
 	}
@@ -62,7 +62,7 @@ func openUnnamed(dir string) (File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return osFile{f.File}, nil
+	return osFile{f.File, s.noSync}, nil
 }
 
 // openFiles is a directory with a symbolic link to each open file of the process.
@@ -83,7 +83,10 @@ func (osSystem) Link(f File, name string) error {
 }
 
 // SyncVolume implements System.
-func (osSystem) SyncVolume(dir string) error {
+func (s osSystem) SyncVolume(dir string) error {
+	if s.noSync {
+		return nil
+	}
 	d, err := os.Open(dir)
 	if err != nil {
 		return err

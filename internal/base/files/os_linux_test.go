@@ -80,3 +80,15 @@ func TestPendingFileHasNoName(t *testing.T) {
 		require.NoError(t, f.Discard())
 	}
 }
+
+// TestUnsynced uses files whose syncs Linux refuses.
+func TestUnsynced(t *testing.T) {
+	for fsys, want := range map[System]error{OS(): unix.EINVAL, Unsynced(): nil} {
+		f, err := Open(fsys, os.DevNull)
+		require.NoError(t, err)
+		require.ErrorIs(t, f.Sync(), want)
+		require.ErrorIs(t, f.SyncData(), want)
+		require.ErrorIs(t, fsys.SyncDir("/proc"), want)
+		require.NoError(t, f.Close())
+	}
+}

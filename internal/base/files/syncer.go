@@ -18,7 +18,7 @@ type Syncer struct {
 // NewSyncer returns a Syncer for the files in dir. It has a thread only on Linux with ext4 or XFS,
 // on which power cuts are tested, and only if the system grants what the thread needs.
 func NewSyncer(fsys System, dir string) Syncer {
-	if _, isOS := fsys.(osSystem); !isOS {
+	if s, isOS := fsys.(osSystem); !isOS || s.noSync {
 		return Syncer{}
 	}
 	return Syncer{thread: startSyncThread(dir)}

@@ -81,6 +81,7 @@ func findDriver(name string) *engine.Driver {
 type Opener struct {
 	Logger                *zap.Logger
 	BlockCache, MemTables int64
+	Files                 files.System
 	Free                  func() (int64, error)
 	Copies                *files.CopyDetector
 }
@@ -130,7 +131,7 @@ func (o Opener) OpenCopy(name, path string, check func(engine.Engine) error, fat
 
 func (o Opener) engineOptions(copied bool, fatal func(error)) engine.Options {
 	return engine.Options{
-		Logger: o.Logger, BlockCache: o.BlockCache, MemTables: o.MemTables, Free: o.Free,
+		Logger: o.Logger, BlockCache: o.BlockCache, MemTables: o.MemTables, Files: o.Files, Free: o.Free,
 		Fatal: fatal, Retain: fatal != nil, Copies: o.Copies, Copied: copied,
 	}
 }

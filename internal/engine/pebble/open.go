@@ -13,6 +13,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
@@ -22,6 +23,9 @@ func Open(dir string, opts Options) (*Engine, error) {
 	fs := opts.FS
 	if fs == nil {
 		fs = privateFS{vfs.Default}
+	}
+	if opts.Files == files.Unsynced() {
+		fs = unsyncedFS{fs}
 	}
 	if err := makeDirectory(fs, dir); err != nil {
 		return nil, engine.WithAdvice(fmt.Errorf("pebble: create %s: %w", dir, err))

@@ -20,6 +20,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
@@ -380,7 +381,7 @@ func (t *clientTLSFlags) openCertificates(address string, lg *zap.Logger) (*cert
 			return nil, nil
 		}
 		var err error
-		c.CertFile, c.KeyFile, err = certs.GenerateSelfSigned(filepath.Join(t.dataDir, "fixtures", "proxy"),
+		c.CertFile, c.KeyFile, err = certs.GenerateSelfSigned(files.OS(), filepath.Join(t.dataDir, "fixtures", "proxy"),
 			[]string{trimScheme(address)}, t.selfSignedValidity, time.Now(), lg)
 		if err != nil {
 			return nil, fmt.Errorf("--auto-tls: %w", err)
