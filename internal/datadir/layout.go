@@ -281,3 +281,12 @@ func engineOfKeyIndex(name string) (engine string, ok bool) {
 	}
 	return "", false
 }
+
+// HoldsMember reports whether Dolmen or etcd has used a data directory.
+func HoldsMember(dir string) bool {
+	fsys := files.OS()
+	at := NewLayout(fsys, dir, "")
+	_, formatErr := fsys.Stat(at.Format)
+	_, databaseErr := fsys.Stat(at.EtcdDatabase)
+	return formatErr == nil || databaseErr == nil
+}

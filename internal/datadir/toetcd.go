@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 
+	"go.etcd.io/etcd/api/v3/version"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/snap"
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -57,6 +58,11 @@ var errStaysSite = fmt.Errorf("%w: it is or was one of two sites, and etcd can n
 var errSpansVersions = errors.New("the raft log has requests of etcd 3.5 that are not applied, and then needs etcd 3.7, " +
 	"which cannot apply them; start Dolmen on the directory, stop it with SIGTERM, and repeat this command")
 
+// errForceInterrupted refuses a member that has only begun to leave its cluster.
+var errForceInterrupted = errors.New(
+	"a start with --force-new-cluster was interrupted: etcd could rejoin the old cluster with a conflicting log; " +
+		"start the member with the flag again first, or replace it")
+
 // ConvertOptions are the options of ConvertToEtcd.
 type ConvertOptions struct {
 	// Progress is called from time to time, and may be nil. done and total are in bytes; total is
@@ -81,6 +87,9 @@ type EtcdData struct {
 	// NeededQuota is a --quota-backend-bytes with which etcd accepts writes.
 	NeededQuota int64
 }
+
+// OldestEtcd returns NeededVersion as a release, such as "3.7". It is never empty.
+func (d *EtcdData) OldestEtcd() string { return cmp.Or(version.Cluster(d.NeededVersion), "3.5") }
 
 // newEtcdData describes a database and the entries of the raft log that follow it.
 func newEtcdData(database *etcdfile.Contents, ahead logAhead) *EtcdData {
@@ -166,7 +175,15 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 // call of ConvertToEtcd was interrupted. It writes nothing, so that an unsuitable
 // directory is not changed.
 func (d *Directory) checkConvertible() error {
-	_, err := ReadFormat(d.Files, d.memberPath(formatFile))
+	forcedStart, err := ReadForceRecord(d.Files, d.memberDir)
+	if err != nil {
+		return err
+	}
+	if forcedStart.Interrupted() {
+		return errForceInterrupted
+	}
+
+	_, err = ReadFormat(d.Files, d.memberPath(formatFile))
 	switch {
 	case err == nil:
 		return nil

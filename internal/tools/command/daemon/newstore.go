@@ -6,7 +6,6 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 )
@@ -15,7 +14,7 @@ import (
 // directory, although its data is probably elsewhere. given has the settings as they were read, and
 // dir is the data directory that follows from them.
 func checkDefaultDataDir(given *config.Config, dir string) error {
-	if given.DataDir != "" || holdsMember(dir) {
+	if given.DataDir != "" || datadir.HoldsMember(dir) {
 		return nil
 	}
 
@@ -26,7 +25,7 @@ func checkDefaultDataDir(given *config.Config, dir string) error {
 	}
 
 	for _, other := range formerDataDirs(given) {
-		if holdsMember(other) {
+		if datadir.HoldsMember(other) {
 			return fmt.Errorf("the default data directory %[1]s is new, but %[2]s has the data of a member. "+
 				"To keep using that data, %[3]s%[2]s. To start without it, name %[1]s in the same way",
 				dir, other, howToSet)
@@ -79,12 +78,4 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 		}
 	}
 	return dirs
-}
-
-// holdsMember reports whether Dolmen or etcd has used a data directory.
-func holdsMember(dir string) bool {
-	at := datadir.NewLayout(files.OS(), dir, "")
-	_, formatErr := os.Stat(at.Format)
-	_, databaseErr := os.Stat(at.EtcdDatabase)
-	return formatErr == nil || databaseErr == nil
 }

@@ -1,7 +1,6 @@
 package offline
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,21 +14,10 @@ import (
 )
 
 // ConvertToEtcd converts the data directory of a stopped Dolmen member to one from which etcd
-// starts, and prints a description of the data. It refuses a member whose start with
-// --force-new-cluster was interrupted.
+// starts, and prints a description of the data.
 func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, form command.Format) error {
 	const existingEngine = ""
 	o := datadir.OfflineOptions(at.data, at.wal, existingEngine)
-	forcedStart, err := datadir.ReadForceRecord(o.Files, datadir.MemberDir(at.data))
-	if err != nil {
-		return err
-	}
-	if forcedStart.Interrupted() {
-		return errors.New(
-			"a start with --force-new-cluster was interrupted: etcd could rejoin the old cluster with a conflicting log; " +
-				"start the member with the flag again first, or replace it")
-	}
-
 	bar := p.ProgressBar()
 	start := time.Now()
 	c, err := datadir.ConvertToEtcd(ctx, o, datadir.ConvertOptions{Progress: bar.ProgressFunc()})
@@ -42,7 +30,7 @@ func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, for
 		contents
 		NeededVersion string `json:"needs_etcd"`
 		NeededQuota   int64  `json:"needs_quota_backend_bytes"`
-	}{newContents(c.Contents), cmp.Or(version.Cluster(c.NeededVersion), "3.5"), c.NeededQuota}
+	}{newContents(c.Contents), c.OldestEtcd(), c.NeededQuota}
 	converted.DataDir, converted.Ahead = at.data, c.Ahead
 	text := fmt.Sprintf("%s belongs to etcd again after %v: revision %d, %d keys, %d leases, %d users.\n",
 		at.data, time.Since(start).Round(time.Millisecond), c.Revision, c.Keys, c.Leases, c.Users)
