@@ -15,6 +15,8 @@
 // A program may run any number of members, each with its own data directory. The package has no
 // global state. It reads neither the command line of the program nor environment variables, handles
 // no signals, and never ends the process.
+//
+// Programs that were written for etcd's package embed use etcd/embed instead.
 package embed
 
 import (
@@ -29,6 +31,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/server"
 )
@@ -68,6 +71,9 @@ type Config struct {
 	// "--snapshot-count=1000". They take precedence over the fields above. Start refuses --console,
 	// because the console would make the program much larger. The command "dolmen console" works
 	// with an embedded member.
+	//
+	// A file of --config-file replaces the other flags and the fields above. DataDir still applies
+	// if the file has no data-dir.
 	Flags []string
 
 	// Logger receives the log of the member. If it is nil, nothing is logged. The error that stops
@@ -96,52 +102,50 @@ type Member struct{ node *server.Member }
 // have to wait until another process releases the data directory. After an error no part of the
 // member is left running. The error names an invalid setting, is the error of ctx, or says what is
 // wrong with the data directory.
+//
+// A member serves clients only with a quorum. Use Launch to start the members of one cluster.
 func Start(ctx context.Context, cfg *Config) (*Member, error) {
-	if cfg.DataDir == "" {
-		return nil, ErrNoDataDir
-	}
-
-	lg := cfg.Logger
-	if lg == nil {
-		lg = zap.NewNop()
-	}
-
-	// Parse gets no environment (nil), because this package reads no environment variables.
-	cfg = cfg.withDefaults()
-	settings, notices, err := config.Parse(cfg.args(), nil, engines.DescribeAll())
-	notices.Log(lg) // Parse may return notices with an error too
+	m, err := Launch(ctx, cfg)
 	if err != nil {
-		return nil, fmt.Errorf("embed: configuration: %w", err)
-	}
-
-	// cfg.args derives --initial-cluster from the fields, but Flags may have changed the name or
-	// the peer URLs. So the value is derived again, unless Flags have replaced it.
-	if settings.InitialCluster == cfg.soloCluster() {
-		settings.InitialCluster = settings.InitialClusterFromName()
-	}
-
-	// Complete fills in the defaults that depend on other settings, and returns notices about them.
-	settings.Complete(noHost).Log(lg)
-
-	m, err := server.Open(ctx, settings, lg)
-	if err != nil {
-		return nil, fmt.Errorf("embed: start: %w", err)
+		return nil, err
 	}
 
 	select {
 	case <-m.Ready():
-		return &Member{node: m}, nil
+		return m, nil
 	case <-m.Done():
 		return nil, fmt.Errorf("embed: start: %w", m.Err())
 	case <-ctx.Done():
 		// The member does not serve clients yet, so it can stop at once. Start must not return
 		// before it has stopped.
-		return nil, fmt.Errorf("embed: start: %w", errors.Join(ctx.Err(), m.Stop(context.WithoutCancel(ctx))))
+		return nil, fmt.Errorf("embed: start: %w", errors.Join(ctx.Err(), m.node.Stop(context.WithoutCancel(ctx))))
 	}
 }
 
-// noHost returns no host name. None is needed, because the advertised URLs are always set.
-func noHost() (string, error) { return "", nil }
+// Launch is Start without the wait for a quorum. The caller waits for Member.Ready or Member.Done.
+//
+// A new member must know its cluster before it can run. With --join or a discovery service instead
+// of --initial-cluster, Launch therefore blocks until it has found the other members.
+func Launch(ctx context.Context, cfg *Config) (*Member, error) {
+	if cfg.DataDir == "" {
+		return nil, ErrNoDataDir
+	}
+	lg := cmp.Or(cfg.Logger, zap.NewNop())
+
+	settings, err := cfg.withDefaults().parse(lg)
+	if err != nil {
+		return nil, fmt.Errorf("embed: configuration: %w", err)
+	}
+	node, err := server.OpenEmbedded(ctx, settings, lg)
+	if err != nil {
+		return nil, fmt.Errorf("embed: start: %w", err)
+	}
+	return &Member{node: node}, nil
+}
+
+// Ready returns a channel that is closed when the member serves clients. It stays open if the
+// member stops before that.
+func (m *Member) Ready() <-chan struct{} { return m.node.Ready() }
 
 // Endpoints returns the URLs at which clients on this machine reach the member.
 func (m *Member) Endpoints() []string {
@@ -155,8 +159,29 @@ func (m *Member) Endpoints() []string {
 // Client returns a new client of this member. The caller must close it. The client connects in the
 // background. Over TLS it accepts only this member's certificate, and presents the certificate of
 // --client-cert-file, or else that of --cert-file.
-func (m *Member) Client() (*clientv3.Client, error) {
-	cfg := clientv3.Config{Logger: zap.NewNop()}
+func (m *Member) Client() (*clientv3.Client, error) { return m.newClient(clientv3.Config{}) }
+
+// ClientAs is Client for a user. It logs in before it returns, and ctx limits only that.
+func (m *Member) ClientAs(ctx context.Context, user, password string) (*clientv3.Client, error) {
+	if user == "" || password == "" { // clientv3 would connect without a user
+		return nil, errors.New("embed: make a client: the user or the password is empty")
+	}
+
+	// clientv3 has one context for the login and for the life of the client.
+	life, cancel := context.WithCancel(context.Background())
+	detach := context.AfterFunc(ctx, cancel)
+	c, err := m.newClient(clientv3.Config{Context: life, Username: user, Password: password})
+	if detach() {
+		return c, err
+	}
+	if err == nil {
+		_ = c.Close() // its context has ended
+	}
+	return nil, fmt.Errorf("embed: log in as %s: %w", user, ctx.Err())
+}
+
+func (m *Member) newClient(cfg clientv3.Config) (*clientv3.Client, error) {
+	cfg.Logger = zap.NewNop()
 	// A client uses TLS with all of its endpoints or with none.
 	cfg.Endpoints = withoutTLS(m.Endpoints())
 	if len(cfg.Endpoints) == 0 {
@@ -210,6 +235,24 @@ func (c *Config) withDefaults() *Config {
 		full.AdvertisePeerURLs = full.ListenPeerURLs
 	}
 	return &full
+}
+
+// parse returns the settings of the member, and logs remarks about them. No field may be empty.
+func (c *Config) parse(lg *zap.Logger) (*config.Config, error) {
+	// Parse gets no environment (nil), because this package reads no environment variables.
+	settings, notices, err := config.Parse(c.args(), nil, engines.DescribeAll())
+	if err != nil {
+		notices.Log(lg)
+		return nil, err
+	}
+	settings.KeepDataDir(datadir.HoldsMember, notices).Log(lg)
+
+	// c.args derives --initial-cluster from the fields, but Flags may have changed the name or the
+	// peer URLs. So the value is derived again, unless Flags have replaced it.
+	if settings.InitialCluster == c.soloCluster() {
+		settings.InitialCluster = settings.InitialClusterFromName()
+	}
+	return settings, nil
 }
 
 // args returns the configuration as a command line, so that it passes the same checks as the flags

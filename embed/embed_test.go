@@ -2,8 +2,10 @@ package embed_test
 
 import (
 	"context"
+	"fmt"
 	"net"
 	"net/url"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -11,6 +13,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
@@ -18,6 +21,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/testkit/linked"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 // patience is the timeout for everything that must happen at once.
@@ -222,4 +226,116 @@ func TestNoConsole(t *testing.T) {
 	require.NoError(t, err)
 	require.Contains(t, string(linked), "/internal/server\n")
 	require.NotRegexp(t, `(?m)^k8s\.io/|/etcdctl/|/internal/tools/console$|/internal/tools/command`, string(linked))
+}
+
+func TestLaunch(t *testing.T) {
+	ctx := testContext(t)
+	var urls, initial []string
+	for i := range 3 {
+		urls = append(urls, "http://"+servertest.Address(t))
+		initial = append(initial, fmt.Sprintf("m%d=%s", i, urls[i]))
+	}
+
+	var members []*embed.Member
+	for i := range urls {
+		m, err := embed.Launch(ctx, &embed.Config{
+			Name: fmt.Sprint("m", i), DataDir: t.TempDir(), ListenPeerURLs: urls[i : i+1],
+			Flags: []string{"--initial-cluster=" + strings.Join(initial, ","), "--unsafe-no-fsync"},
+		})
+		require.NoError(t, err)
+		t.Cleanup(func() { require.NoError(t, m.Close(ctx)) })
+		members = append(members, m)
+	}
+
+	for _, m := range members {
+		got, err := client(t, m).MemberList(ctx, clientv3.WithSerializable())
+		require.NoError(t, err)
+		<-m.Ready()
+		require.Len(t, got.Members, 3)
+		require.Equal(t, got.Header.MemberId, m.Status().MemberID)
+		require.Equal(t, got.Header.ClusterId, members[0].Status().ClusterID)
+	}
+}
+
+func TestWithUsers(t *testing.T) {
+	ctx := testContext(t)
+	m, err := embed.Start(ctx, &embed.Config{DataDir: t.TempDir(), Flags: []string{"--bcrypt-cost=4"}})
+	require.NoError(t, err)
+	c := client(t, m)
+	_, err = c.UserAdd(ctx, "root", "secret")
+	require.NoError(t, err)
+	_, err = c.UserGrantRole(ctx, "root", "root")
+	require.NoError(t, err)
+	_, err = c.AuthEnable(ctx)
+	require.NoError(t, err)
+
+	_, err = m.ClientAs(ctx, "root", "wrong")
+	require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
+	_, err = m.ClientAs(ctx, "root", "")
+	require.ErrorContains(t, err, "is empty")
+	login, cancel := context.WithCancel(ctx)
+	root, err := m.ClientAs(login, "root", "secret")
+	cancel()
+	require.NoError(t, err)
+	defer root.Close()
+	require.NoError(t, root.Ctx().Err(), "the client outlives the context of its login")
+	_, err = root.Put(ctx, "k", "v")
+	require.NoError(t, err)
+
+	status := m.Status()
+	require.Equal(t, status.MemberID, status.LeaderID)
+	require.Positive(t, status.UsedBytes)
+	require.NoError(t, m.Close(ctx))
+
+	// A program may still be scraped after its member has stopped.
+	require.Equal(t, status.MemberID, m.Status().MemberID)
+	families, err := m.Metrics().Gather()
+	require.NoError(t, err)
+	counters := map[string]float64{}
+	for _, f := range families {
+		counters[f.GetName()] = f.GetMetric()[0].GetCounter().GetValue()
+	}
+	require.EqualValues(t, 1, counters["etcd_mvcc_put_total"])
+	require.Contains(t, counters, "etcd_disk_wal_fsync_duration_seconds")
+	_, err = m.ClientAs(login, "root", "secret")
+	require.ErrorIs(t, err, context.Canceled)
+}
+
+// warningsOf starts and stops a member.
+func warningsOf(t *testing.T, dataDir string, flags ...string) *observer.ObservedLogs {
+	core, lines := observer.New(zapcore.WarnLevel)
+	m, err := embed.Start(testContext(t), &embed.Config{DataDir: dataDir, Flags: flags, Logger: zap.New(core)})
+	require.NoError(t, err)
+	require.NoError(t, m.Close(testContext(t)))
+	return lines
+}
+
+func TestDataDirWithConfigFile(t *testing.T) {
+	t.Chdir(t.TempDir())
+	const settings = "name: a\nlisten-client-urls: http://127.0.0.1:0\nlisten-peer-urls: http://127.0.0.1:0\n"
+	require.NoError(t, os.WriteFile("plain.yaml", []byte(settings), 0o600))
+	require.NoError(t, os.WriteFile("named.yaml", []byte(settings+"data-dir: named"), 0o600))
+	ignoredFlag := zap.String("ignored", "--data-dir")
+
+	require.Zero(t, warningsOf(t, "data", "--config-file=plain.yaml").FilterField(ignoredFlag).Len())
+	require.NoDirExists(t, "a.etcd")
+
+	require.NoError(t, os.Rename("data", "a.etcd")) // where 1.0.0 has put it
+	require.Equal(t, 1, warningsOf(t, "data", "--config-file=plain.yaml").FilterMessageSnippet("DataDir").Len())
+	require.NoDirExists(t, "data")
+
+	require.Equal(t, 1, warningsOf(t, "data", "--config-file=named.yaml").FilterField(ignoredFlag).Len())
+	require.DirExists(t, "named")
+}
+
+func TestSettingsOfTheProcess(t *testing.T) {
+	ineffective := func(flags ...string) (names []any) {
+		for _, line := range warningsOf(t, t.TempDir(), flags...).FilterMessageSnippet("has no effect").All() {
+			names = append(names, line.ContextMap()["flag"])
+		}
+		return names
+	}
+	require.Empty(t, ineffective())
+	require.Equal(t, []any{"backup-verify-every", "memory-mlock", "raft-read-timeout"},
+		ineffective("--backup-to=file://"+t.TempDir(), "--memory-mlock", "--raft-read-timeout=9s"))
 }

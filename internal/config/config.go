@@ -9,7 +9,9 @@
 package config
 
 import (
+	"io"
 	"math"
+	"net/http"
 	"net/url"
 	"time"
 
@@ -18,6 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Config has all settings of a member. The zero value is not usable: start from [Default] or
@@ -228,6 +231,10 @@ type Config struct {
 	// Program is the path of the running program, if it has Dolmen's commands. It is not a setting;
 	// the program sets it.
 	Program string
+	// IsEmbedded is true if the member runs inside another program. ProgramRoutes has the HTTP
+	// handlers that this program adds to the client URLs, and may be nil.
+	IsEmbedded    bool
+	ProgramRoutes *http.ServeMux
 	// RootPassword comes from variables that have no flags.
 	RootPassword RootPassword
 	// Audit configures the audit log.
@@ -267,6 +274,12 @@ type TLS struct {
 	ClientCertAuth, AutoTLS       bool
 	AllowedCNs, AllowedHostnames  []string
 	SkipClientSANVerification     bool
+
+	// These fields are those of certs.Config. They have no flags: only a program that embeds a
+	// member sets them. CipherSuites replaces Config.CipherSuites.
+	ServerName     string
+	TrustAnyServer bool
+	CipherSuites   []uint16
 }
 
 // Auth configures tokens and passwords.
@@ -332,6 +345,17 @@ const (
 	logStdout  = "stdout"
 	logJournal = "systemd/journal"
 )
+
+// Options returns the options of a logger with these settings. FormatAuto counts as JSON.
+func (l *Log) Options(stdout, stderr io.Writer) (o telemetry.LogOptions, err error) {
+	o = telemetry.LogOptions{
+		Level: l.Level, Console: l.Format == FormatConsole, Outputs: l.Outputs, Stdout: stdout, Stderr: stderr,
+	}
+	if l.Rotate {
+		o.Rotation, err = telemetry.ParseRotation(l.RotationJSON)
+	}
+	return o, err
+}
 
 // CountFiles returns the number of outputs that are files.
 func (l *Log) CountFiles() (files int) {

@@ -17,10 +17,11 @@ var (
 var ErrAdvertiseClientURLs = errors.New(
 	"--advertise-client-urls is required when --listen-client-urls is set explicitly")
 
+// Validation errors that programs with an embedded member can compare.
 var (
-	errConflictBootstrap = errors.New(`multiple discovery or bootstrap flags are set. ` +
+	ErrConflictBootstrap = errors.New(`multiple discovery or bootstrap flags are set. ` +
 		`Choose one of "initial-cluster", "discovery-endpoints" or "discovery-srv"`)
-	errRotationOutput = errors.New(
+	ErrRotationOutput = errors.New(
 		"--log-outputs requires a single file path when --log-rotate-config-json is defined")
 )
 

@@ -105,7 +105,7 @@ func (l *Log) validate() error {
 
 	// Rotation needs exactly one output that is a file.
 	if l.CountFiles() != 1 {
-		return errRotationOutput
+		return ErrRotationOutput
 	}
 	_, err := telemetry.ParseRotation(l.RotationJSON)
 	return err
@@ -212,7 +212,7 @@ func (c *Config) checkBootstrap() error {
 		}
 	}
 	if ways > 1 {
-		return errConflictBootstrap
+		return ErrConflictBootstrap
 	}
 
 	hasToken, hasEndpoints := c.Discovery.Token != "", len(c.Discovery.Endpoints) > 0
@@ -248,7 +248,7 @@ func (c *Config) checkTiming() error {
 			maxElectionTimeout.Milliseconds())
 	case c.ReplaceAfter != 0 && c.ReplaceAfter < minReplaceAfter:
 		return fmt.Errorf("--replace-after must be at least %v, or 0 (set to %v)", minReplaceAfter, c.ReplaceAfter)
-	case len(c.ListenClientURLs) > 0 && len(c.AdvertiseClientURLs) == 0:
+	case len(c.ListenClientURLs) > 0 && c.AdvertiseClientURLs == nil: // a program may set an empty list
 		return ErrAdvertiseClientURLs
 	}
 	return nil

@@ -29,12 +29,12 @@ func (a LoopbackAddr) String() string { return string(a) }
 // may trust it.
 type Loopback struct {
 	*bufconn.Listener
-	client LoopbackAddr
+	client net.Addr
 }
 
 // ListenLoopback returns a listener whose connections come from client. bufferBytes is the capacity
 // of each direction of a connection.
-func ListenLoopback(client LoopbackAddr, bufferBytes int) *Loopback {
+func ListenLoopback(client net.Addr, bufferBytes int) *Loopback {
 	return &Loopback{Listener: bufconn.Listen(bufferBytes), client: client}
 }
 
@@ -58,7 +58,7 @@ func (l *Loopback) DialOptions() []grpc.DialOption {
 // loopbackConn is the server's end of an in-process connection.
 type loopbackConn struct {
 	net.Conn
-	client LoopbackAddr
+	client net.Addr
 }
 
 // RemoteAddr implements net.Conn.

@@ -240,6 +240,7 @@ func newHandlers(c handlersConfig) (*httpapi.Handlers, error) {
 		Pprof:          servesPprof,
 		Gateway:        c.api.gateway,
 
+		ProgramRoutes:    c.cfg.ProgramRoutes,
 		GuardsDebugPaths: c.cfg.StrictSecurity,
 	})
 }

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -282,6 +283,9 @@ func (l *listeners) openCertificates(
 	if err != nil {
 		return nil, err
 	}
+	if len(t.CipherSuites) > 0 {
+		suites = t.CipherSuites
+	}
 	lowest, highest, err := cfg.TLSVersions()
 	if err != nil {
 		return nil, err
@@ -312,8 +316,8 @@ func (l *listeners) openCertificates(
 		ClientCertAuth:    t.ClientCertAuth,
 		AllowedCNs:        t.AllowedCNs,
 		AllowedHostnames:  t.AllowedHostnames,
-		TrustAnyServer:    generated,
-		ServerName:        serverName(cfg, role),
+		TrustAnyServer:    generated || t.TrustAnyServer,
+		ServerName:        cmp.Or(serverName(cfg, role), t.ServerName),
 		EndsWithAuthority: role == "peer" || cfg.StrictSecurity,
 		EndsAtExpiry:      role == "client" && cfg.StrictSecurity,
 		CipherSuites:      suites,

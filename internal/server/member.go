@@ -297,7 +297,7 @@ func (m *Member) ClientURLs() []string { return m.frontend.ClientURLs() }
 func (m *Member) AdvertisedURLs() []url.URL { return m.cfg.AdvertiseClientURLs }
 
 // Registry returns the metrics of this member.
-func (m *Member) Registry() prometheus.Gatherer { return m.frontend.registry }
+func (m *Member) Registry() *prometheus.Registry { return m.frontend.registry }
 
 // Status returns the status of the member, for programs that embed it.
 func (m *Member) Status() request.MemberStatus { return m.frontend.served.Status() }

@@ -135,7 +135,8 @@ func TestProblemsNameWhatExists(t *testing.T) {
 // TestGoPageShowsExamples: the code in go.md is that of examples, which their packages' tests run.
 func TestGoPageShowsExamples(t *testing.T) {
 	t.Parallel()
-	examples := readText(t, "../../embed/example_test.go") + readText(t, "../../concurrency/example_test.go")
+	examples := readText(t, "../../embed/example_test.go") + readText(t, "../../concurrency/example_test.go") +
+		readText(t, "../../etcd/v3client/example_test.go")
 	examples = strings.ReplaceAll(examples, "\n\t", "\n")
 
 	blocks := 0

@@ -42,7 +42,10 @@ func TestReleased(t *testing.T) {
 	}
 	assert.Empty(t, now.observe(string(settings)))
 	losses := before.findLosses(now.surface)
-	for _, name := range []string{"embed", "concurrency"} {
+	for _, name := range []string{"embed", "concurrency", "etcd/embed", "etcd/v3client"} {
+		if _, err := os.Stat(filepath.Join(before.source, name)); os.IsNotExist(err) {
+			continue // the package is newer than the base
+		}
 		losses = append(losses, findAPILosses(before.loadPackage(name), now.loadPackage(name))...)
 	}
 	for _, loss := range losses {

@@ -15,7 +15,7 @@ DURATION ?=
 # The parts of `make bench-pages`, each with its file in docs/performance.
 PARTS   ?= costs heap kubernetes burst variants requests memory targets latency ordinary steady large
 
-.PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
+.PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles bench-embedding
 .PHONY: bench-goals bench-failover bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
 
 REQUESTS_BENCH = $(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd
@@ -69,6 +69,9 @@ bench-console: build ## the times of the console's pages with a million keys, an
 
 bench-floods: ## whether a client that asks for far too much holds up others; half a minute
 	cd bench && $(GO) run ./floods
+
+bench-embedding: ## the start and the stop of an embedded member, beside etcd's; 20 seconds
+	cd tests && $(GO) test -vet=off -run '^$$' -bench . -benchtime 11x ./embedding
 
 bench-prefixes: ## the share of --prefix-limits in a put, and whether one of 1,000 tenants that floods holds up the others; 2 minutes
 	cd bench && $(GO) run ./prefixes $(ARGS)

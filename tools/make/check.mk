@@ -35,7 +35,7 @@ SHARED_PACKAGES := ./internal/audit ./internal/state/auth ./internal/consensus .
 	./internal/peers ./internal/request ./internal/rpc/transport ./internal/telemetry ./internal/watch
 
 # The tests with processes that `make test-rest` runs, the longest first.
-PROCESS_PACKAGES := ./integration ./compat ./backup ./conformance ./e2e ./failover ./harness ./leases ./locks ./operator ./surface
+PROCESS_PACKAGES := ./integration ./compat ./backup ./conformance ./e2e ./embedding ./failover ./harness ./leases ./locks ./operator ./surface
 
 .PHONY: test test-rest cover vet lint docs
 

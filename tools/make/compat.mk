@@ -26,7 +26,7 @@ REQUESTS ?= 100000
 # The released commit with which `make test-surface` compares.
 BASE    ?= 4b83585c
 
-.PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-swap test-replace36 test-kubeadm
+.PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-swap test-replace36 test-kubeadm test-embedding
 .PHONY: test-clients test-surface test-packages test-arm64 test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes
 
 test-compat: ## the long comparison with a real etcd, on each engine
@@ -44,6 +44,9 @@ test-compat-cluster: ## the long comparison of three members with three of etcd:
 
 test-e2e: ## etcd's own common tests on ours, with the official etcdctl and etcdutl; E2E="-run TestKV" runs some, E2E=-mixed also with members of etcd
 	cd tests && $(GO) run ./e2e $(E2E)
+
+test-embedding: ## Kubernetes' storage tests, etcd's tests of embed, and a program, each with etcd's imports and with ours; about 5 minutes
+	cd tests && $(GO) test -count=1 -v -timeout 40m ./embedding -args -outside
 
 test-integration: ## the tests with clients and clusters of processes, on each engine
 	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \

@@ -69,6 +69,9 @@ type Config struct {
 	GuardsDebugPaths bool
 	// Gateway serves /v3/. If it is nil, the path is not served.
 	Gateway *Gateway
+	// ProgramRoutes has the handlers of a program that embeds the member, and may be nil. On the
+	// client URLs they take precedence over the member's own, as in etcd.
+	ProgramRoutes *http.ServeMux
 }
 
 // Handlers has one handler for each of the three kinds of URLs of a member.
@@ -79,6 +82,8 @@ type Handlers struct {
 	Metrics *Mux
 	// Peer serves the versions at the peer URLs. Package peers has the other routes.
 	Peer *Mux
+	// Gatherer has the metrics that the metrics URLs serve.
+	Gatherer prometheus.Gatherer
 }
 
 // Mux is an http.ServeMux that lists its routes, so that a test can check the permissions of each
@@ -122,7 +127,7 @@ func New(cfg Config) (*Handlers, error) {
 	peer := &Mux{}
 	peer.Handle("/version", onlyGET(serveVersion(cfg)))
 	peer.Handle(protocol.DolmenVersionPath, onlyGET(serveDolmenVersion(cfg)))
-	return &Handlers{Client: newAccessControl(cfg, client), Metrics: metricsURLs, Peer: peer}, nil
+	return &Handlers{Client: newAccessControl(cfg, client), Metrics: metricsURLs, Peer: peer, Gatherer: all}, nil
 }
 
 // newClientMux returns the routes of the client URLs. The caller must wrap them with
@@ -298,6 +303,12 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if r.Method == http.MethodOptions { // a browser asks for the CORS headers before the actual request
 		w.WriteHeader(http.StatusOK)
 		return
+	}
+	if routes := a.cfg.ProgramRoutes; routes != nil {
+		if _, pattern := routes.Handler(r); pattern != "" {
+			routes.ServeHTTP(w, r)
+			return
+		}
 	}
 	a.Mux.ServeHTTP(w, r)
 }

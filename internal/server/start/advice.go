@@ -98,6 +98,10 @@ func AddWayBack(cfg *config.Config, err error) error {
 	if err == nil || !datadir.WasTakenOver(files.OS(), cfg.DataDir) {
 		return err
 	}
+	if cfg.IsEmbedded {
+		return fmt.Errorf("%w; Dolmen has converted the data directory, so before you start etcd on it again, "+
+			"call MigrateBack of Dolmen's package etcd/embed", err)
+	}
 	command := []string{"dolmen", "migrate", "back", "--data-dir", absolute(cfg.DataDir)}
 	if cfg.WALDir != "" {
 		command = append(command, "--wal-dir", absolute(cfg.WALDir))

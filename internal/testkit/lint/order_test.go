@@ -13,8 +13,9 @@ import (
 // order has the folders of the program from top to bottom. A package imports packages of its own
 // folder and of later ones.
 var order = strings.Fields(
-	`cmd testkit tools embed server standby api rpc snapshots peers member consensus datadir backup etcdfile wal config
-	audit concurrency client protocol diagnosis kubernetes telemetry prefix state engine certs watch request base`)
+	`cmd testkit tools etcd embed server standby api rpc snapshots peers member consensus datadir backup etcdfile wal
+	config audit concurrency client protocol diagnosis kubernetes telemetry prefix state engine certs watch request
+	base`)
 
 func TestImportsFollowTheOrder(t *testing.T) {
 	files, err := Load(filepath.Join("..", "..", ".."))

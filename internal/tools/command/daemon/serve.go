@@ -49,22 +49,12 @@ func serve(p *command.Process, level string, run func(context.Context, *zap.Logg
 // is a terminal and no output of the log is a file. Otherwise it is JSON. If the program was
 // started under the name etcd, the automatic format is always JSON, as in etcd.
 func openLog(p *command.Process, cfg *config.Config) (*telemetry.Logger, error) {
-	o := telemetry.LogOptions{
-		Level:   cfg.Log.Level,
-		Console: cfg.Log.Format == config.FormatConsole,
-		Outputs: cfg.Log.Outputs,
-		Stdout:  p.Stdout,
-		Stderr:  p.Stderr,
+	o, err := cfg.Log.Options(p.Stdout, p.Stderr)
+	if err != nil {
+		return nil, err
 	}
 	if cfg.Log.Format == config.FormatAuto {
 		o.Console = p.Terminal && cfg.Log.CountFiles() == 0 && p.Name != command.EtcdName
-	}
-	if cfg.Log.Rotate {
-		rotation, err := telemetry.ParseRotation(cfg.Log.RotationJSON)
-		if err != nil {
-			return nil, err
-		}
-		o.Rotation = rotation
 	}
 	return telemetry.NewLogger(o)
 }

@@ -1,0 +1,68 @@
+package embed
+
+import (
+	"context"
+	"math"
+	"net"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/rpc"
+)
+
+const (
+	// inProcessName is the endpoint of an in-process client, and its address in logs and limits.
+	inProcessName = "embedded"
+
+	// inProcessBuffer is the capacity of each direction of its connection, like that of a socket.
+	inProcessBuffer = 256 << 10
+)
+
+// listenInProcess returns the listener for NewClient. Its address is no rpc.LoopbackAddr, because
+// the program is an ordinary client, and does not relay the requests of others.
+func listenInProcess() *rpc.Loopback {
+	return rpc.ListenLoopback(&net.UnixAddr{Net: "memory", Name: inProcessName}, inProcessBuffer)
+}
+
+// NewClient implements v3client.New, which has the name that etcd uses.
+func (s *EtcdServer) NewClient() *clientv3.Client {
+	c, err := clientv3.New(clientv3.Config{
+		Endpoints:   []string{inProcessName},
+		DialOptions: append(s.inProcess.DialOptions(), grpc.WithChainUnaryInterceptor(s.explainStop)),
+		Logger:      zap.NewNop(),
+
+		// Like a function call, a request has a single attempt, and only the member limits its size.
+		MaxUnaryRetries:    1,
+		MaxCallSendMsgSize: math.MaxInt32,
+	})
+	if err != nil {
+		panic(err) // the configuration is constant, and New does no I/O without a user
+	}
+
+	// The member never comes back, so calls must not wait for a new connection. This also frees
+	// the clients that a program does not close, which etcd tolerates.
+	go func() {
+		select {
+		case <-s.node.Done():
+			_ = c.ActiveConnection().Close() // fails only if the program has closed it too
+		case <-c.Ctx().Done():
+		}
+	}()
+	return c
+}
+
+// explainStop gives etcd's error to the calls that fail because the member has stopped.
+func (s *EtcdServer) explainStop(
+	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
+	options ...grpc.CallOption,
+) error {
+	err := invoke(ctx, method, req, reply, conn, options...)
+	if err != nil && member.IsClosed(s.node.Done()) {
+		return rpctypes.ErrGRPCStopped
+	}
+	return err
+}

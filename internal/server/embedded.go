@@ -1,0 +1,66 @@
+package server
+
+import (
+	"context"
+	"net"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/certs"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// OpenEmbedded is Open for a member inside another program. It completes cfg, which must be valid.
+// The packages embed and etcd/embed differ only in how they make cfg and present the member.
+func OpenEmbedded(ctx context.Context, cfg *config.Config, lg *zap.Logger) (*Member, error) {
+	cfg.CompleteEmbedded().Log(lg)
+	return Open(ctx, cfg, lg)
+}
+
+// Identity returns the IDs of the member and its cluster.
+func (m *Member) Identity() start.Identity { return m.id }
+
+// Leader returns the ID of the leader, 0 if the member knows none.
+func (m *Member) Leader() uint64 { return m.cons.Status().Lead }
+
+// Membership returns the members and the cluster version that this member has applied.
+func (m *Member) Membership() *membership.View {
+	v := m.storage.state.AcquireView()
+	defer v.Release()
+	return v.Members
+}
+
+// ServedMetrics returns the metrics of Registry together with those of the process.
+func (m *Member) ServedMetrics() prometheus.Gatherer { return m.frontend.handlers.Gatherer }
+
+// Listeners returns the listeners for clients and for other members. The member owns them.
+func (m *Member) Listeners() (clients, peers []net.Listener) {
+	for _, l := range slices.Concat(m.frontend.Client, m.frontend.ClientHTTP) {
+		clients = append(clients, l.Listener)
+	}
+	for _, l := range m.frontend.Peer {
+		peers = append(peers, l.Listener)
+	}
+	return clients, peers
+}
+
+// GeneratedCertificate returns the files that automatic TLS has made for a role, "client" or
+// "peer".
+func (m *Member) GeneratedCertificate(role string) (certFile, keyFile string, found bool) {
+	return certs.FindSelfSigned(filepath.Join(m.cfg.DataDir, generatedDir, role), time.Now())
+}
+
+// ServeInProcess serves gRPC on l until the member stops, and closes l. It does not wait until the
+// member is ready, so that the program can ask for its status without a quorum.
+func (m *Member) ServeInProcess(l *rpc.Loopback) {
+	if err := m.frontend.rpc.Serve(rpc.Endpoint{Listener: l, Plain: true, GRPC: true}); err != nil {
+		m.life.fail(err)
+	}
+}
