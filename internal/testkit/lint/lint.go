@@ -157,6 +157,7 @@ func exceptions() map[string]string {
 		"internal/watch/model_test.go:client.read":                     "paces the load; nothing waits for it",
 		"browser/overview_test.go:TestOverview":                        "lets the charts fill for the screenshots",
 		"browser/overview_test.go:useCluster":                          "paces the load; nothing waits for it",
+		"large/capacity.go:store.probeCompaction":                      "paces the load; nothing waits for it",
 		"load/load_test.go:TestSlowRequests":                           "imitates a slow server",
 		"load/load_test.go:TestRate":                                   "imitates a slow server",
 		"measure/machine.go:Report.WatchIdle":                          "measures the idle time of one second",
