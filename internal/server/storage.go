@@ -117,7 +117,10 @@ func openState(c storageConfig, eng *engine.Swappable) (loaded *state.State, key
 
 		// state.Open calls IndexRead if it has loaded the file, and IndexRefused if it cannot.
 		o.IndexFile, o.IndexRefused = index, warnUnusable
-		o.IndexRead = func(revision int64) { keyIndexRevision = revision }
+		o.IndexRead = func(revision int64) {
+			keyIndexRevision = revision
+			c.lg.Info("loaded the saved key index", zap.Int64("revision", revision))
+		}
 	}
 
 	loaded, err = state.Open(eng, state.Config{
