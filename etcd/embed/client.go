@@ -5,6 +5,7 @@ import (
 	"math"
 	"net"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
@@ -42,6 +43,9 @@ func (s *EtcdServer) NewClient() *clientv3.Client {
 	if err != nil {
 		panic(err) // the configuration is constant, and New does no I/O without a user
 	}
+
+	// Status and similar calls would otherwise dial a connection of their own.
+	c.Maintenance = clientv3.NewMaintenanceFromMaintenanceClient(pb.NewMaintenanceClient(c.ActiveConnection()), c)
 
 	// The member never comes back, so calls must not wait for a new connection. This also frees
 	// the clients that a program does not close, which etcd tolerates.

@@ -150,6 +150,14 @@ func TestErr(t *testing.T) {
 		e.Close()
 		require.NoError(t, <-e.Err())
 	})
+	t.Run("maintenance afterwards", func(t *testing.T) {
+		e, ctx := start(t, newConfig(t)), testContext(t)
+		client := v3client.New(e.Server)
+		e.Close()
+		_, err := client.Status(ctx, "")
+		require.ErrorIs(t, err, rpctypes.ErrStopped)
+		require.NoError(t, ctx.Err())
+	})
 	t.Run("before the member is ready", func(t *testing.T) {
 		cfg := newConfig(t)
 		cfg.InitialCluster += ",absent=http://" + servertest.Address(t)

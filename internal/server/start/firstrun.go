@@ -299,7 +299,10 @@ func (s Starter) warnOtherCluster(err error) {
 // warning about it, and adds it to in.strangers, which must not be nil here.
 func (s Starter) checkNewCluster(ctx context.Context, in intent) error {
 	if len(in.Members) == 1 {
-		if isForTest := s.Config.IsEmbedded && s.Config.UnsafeNoFsync; isForTest {
+		isReachable := slices.ContainsFunc(s.Config.ListenPeerURLs, func(u url.URL) bool {
+			return !config.IsLoopback(u.Hostname())
+		})
+		if isForTest := s.Config.IsEmbedded && s.Config.UnsafeNoFsync && !isReachable; isForTest {
 			return nil // a suite starts hundreds of members, and the wait would be most of each start
 		}
 		// There is no other member to ask. Instead, wait briefly for members of a running cluster
