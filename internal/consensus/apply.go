@@ -71,6 +71,10 @@ type applyQueue struct {
 	// batch can be made until it is acknowledged.
 	awaitingConf bool
 
+	// awaitedSyncs counts the msgSyncCommit that the log writer has not completed. No batch can be
+	// made meanwhile.
+	awaitedSyncs int
+
 	// conf is the configuration after the last acknowledged batch, and applied the index of the
 	// last entry of that batch.
 	conf        *raftpb.ConfState
@@ -125,7 +129,7 @@ const maxBatchEntries = 1024
 // waiting snapshot. After a conf change or a snapshot, there is no batch until the applier has
 // acknowledged it, because the next batch needs the resulting ConfState.
 func (q *applyQueue) nextBatch() (Batch, bool) {
-	if q.awaitingConf {
+	if q.awaitingConf || q.awaitedSyncs > 0 {
 		return Batch{}, false
 	}
 	if q.isSnapshotNext() {

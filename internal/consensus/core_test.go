@@ -194,7 +194,9 @@ func (c *cluster) ready(id uint64, print bool) bool {
 		c.network = append(c.network, s)
 	}
 	for _, w := range eff.write {
-		if print {
+		if print && isSyncRequest(w) {
+			c.printf("sync the commit index\n")
+		} else if print {
 			c.printf("write %d entries, %d responses\n", len(w.GetEntries()), len(w.GetResponses()))
 		}
 		m.writes = append(m.writes, w)

@@ -208,3 +208,23 @@ func TestNoEarlyElectionWithoutPreVote(t *testing.T) {
 	h.tick(3 * steppedElectionTicks)
 	h.requireLeader(leader, term, 1, 2, 3)
 }
+
+func TestDeposedEtcdMayStillLead(t *testing.T) {
+	for _, isEtcd := range []bool{false, true} {
+		h := newSteppedCluster(t, 3, func(cfg *Config) {
+			if cfg.ID == 1 && isEtcd {
+				cfg.Transport = unmarkedTransport{cfg.Transport}
+			}
+		})
+		h.tick(1)
+		h.cut[1] = true
+		h.reportGone(1, 2, 3)
+		h.requireLeader(2, 3, 2, 3)
+		for h.nodes[1].Status().RaftState == raft.StateLeader {
+			require.Equal(t, isEtcd, h.nodes[2].Status().EtcdMayLead)
+			h.tick(1)
+		}
+		h.tick(1)
+		require.False(t, h.nodes[2].Status().EtcdMayLead)
+	}
+}

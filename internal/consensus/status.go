@@ -48,6 +48,10 @@ type Status struct {
 	// HandedOver is true if the previous leader was another member, and was alive when its
 	// leadership ended.
 	HandedOver bool
+
+	// EtcdMayLead is true for two election timeouts after the heartbeat of a leader that may run etcd.
+	// A leader needs that long to notice that it has lost its quorum.
+	EtcdMayLead bool
 }
 
 // equal reports whether nothing has changed between two statuses of a member. It compares only the
@@ -57,6 +61,7 @@ func (s *Status) equal(t *Status) bool {
 		s.RaftState == t.RaftState && s.IsLearner == t.IsLearner && s.SoleMember == t.SoleMember &&
 		s.DiskStalled == t.DiskStalled && s.LeaderSilent == t.LeaderSilent &&
 		s.ApplierStalled == t.ApplierStalled && s.HandedOver == t.HandedOver &&
+		s.EtcdMayLead == t.EtcdMayLead &&
 		len(s.Voters) == len(t.Voters) && (len(s.Voters) == 0 || &s.Voters[0] == &t.Voters[0])
 }
 

@@ -283,3 +283,22 @@ func drained(wake chan struct{}) <-chan struct{} {
 type sentMessages struct{ n int }
 
 func (s *sentMessages) Send(msgs []*raftpb.Message) { s.n += len(msgs) }
+
+// TestConfChangeAwaitsDurableCommit: the last voter must know after a crash that it is alone.
+func TestConfChangeAwaitsDurableCommit(t *testing.T) {
+	h := newSteppedCluster(t, 2, nil)
+	n := h.nodes[1]
+	h.hangs[2] = true
+	removal := newConfChange(t, raftpb.ConfChangeRemoveNode, 2)
+	require.NoError(t, n.Propose(Proposal{Type: raftpb.EntryConfChange, Data: removal}))
+	h.pump()
+
+	h.hangs[1], h.hangs[2] = true, false
+	h.pump()
+	require.Equal(t, n.Status().Applied+1, n.Status().Commit)
+
+	h.hangs[1] = false
+	h.pump()
+	require.Equal(t, []uint64{1}, n.Status().Voters)
+	require.Equal(t, n.Status().Applied, n.cfg.Log.(*fakeLog).mu.synced.GetCommit())
+}

@@ -173,7 +173,11 @@ func (l *Lessor) followLeadership(ctx context.Context) {
 	// be up to date, so ReadIndex first waits until the entries of earlier terms are applied. If it
 	// fails or the term ends meanwhile, the next call decides again.
 	if l.Reader.ReadIndex(ctx) == nil && l.Role.LeadingTerm() == leadingTerm {
-		l.Expiry.Promote(time.Now(), l.ElectionTimeout)
+		extension := l.ElectionTimeout
+		if l.Consensus.Status().EtcdMayLead {
+			extension *= 2 // etcd renews leases without a quorum until it steps down
+		}
+		l.Expiry.Promote(time.Now(), extension)
 		l.primaryTerm.Store(leadingTerm)
 	}
 }

@@ -101,3 +101,21 @@ func TestAbandonedWriteDoesNotLandLater(t *testing.T) {
 		require.Equal(t, "new", string(stored.Kvs[0].Value), name)
 	}
 }
+
+// TestLastVoterRemembersRemoval: a single member moves to a new machine in this way.
+func TestLastVoterRemembersRemoval(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, harness.Dolmen, 2, harness.ClusterOptions{
+		Options:   harness.Options{Args: []string{"--strict-reconfig-check=false"}},
+		Heartbeat: heartbeat, Election: electionTimeout,
+	})
+	client := connect(t, c.Endpoints()[:1])
+	status, err := client.Status(t.Context(), c.Members[1].Endpoint())
+	require.NoError(t, err)
+	_, err = client.MemberRemove(t.Context(), status.Header.MemberId)
+	require.NoError(t, err)
+
+	c.Members[0].Kill()
+	c.Members[1].Kill()
+	c.Restart(0)
+}

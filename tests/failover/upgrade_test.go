@@ -78,3 +78,23 @@ func (c *cluster) moveLeader(to int) {
 	_, err = c.clients[c.awaitLeader()].MoveLeader(c.tb.Context(), status.Header.MemberId)
 	require.NoError(c.tb, err)
 }
+
+// TestLeaseOutlastsEtcdLeader: members cannot tell a dead etcd from one behind a firewall that resets
+// connections, which renews leases for two more election timeouts.
+func TestLeaseOutlastsEtcdLeader(t *testing.T) {
+	t.Parallel()
+	const ttl, electionSeconds = 60, 10
+	c := startCluster(t, harness.Dolmen, harness.Options{Args: []string{"--election-timeout=10000"}}, harness.Etcd)
+	c.moveLeader(0)
+	granted, err := c.clients[0].Grant(t.Context(), ttl)
+	require.NoError(t, err)
+	for _, client := range c.clients { // a read makes etcd send heartbeats
+		_, err = client.Get(t.Context(), "k")
+		require.NoError(t, err)
+	}
+
+	c.Members[0].Kill()
+	left, err := c.clients[1].TimeToLive(t.Context(), granted.ID)
+	require.NoError(t, err)
+	require.Greater(t, left.TTL, int64(ttl+electionSeconds))
+}

@@ -80,9 +80,9 @@ func (w *world) loseOthers(m *simMember) {
 	}
 }
 
-// forceLast makes the last of two members the only one if it does not know any more that the other
-// one was removed: a power cut may take the commit index, and the other one gives no vote to a
-// shorter log than its own. etcd has the same case.
+// forceLast makes the last of two members the only one if it has crashed before it applied the
+// removal of the other one, which gives no vote to a shorter log than its own. etcd has the same
+// case.
 func (w *world) forceLast(removed *simMember) {
 	if w.leaving != removed.id {
 		return
@@ -94,21 +94,6 @@ func (w *world) forceLast(removed *simMember) {
 		return
 	}
 	w.operatorAfterFunc(10*time.Second, func() { w.forceLast(removed) })
-}
-
-// rescueLast does so if the last member forgets it after the other one has gone.
-func (w *world) rescueLast() {
-	left := w.presentMembers()
-	if len(left) != 1 || w.quiescing {
-		return
-	}
-	if m := left[0]; m.up && len(w.recoverableMembers()) == 1 {
-		if st := m.node.Status(); st.Lead == 0 && len(st.Voters) > 1 {
-			w.loseOthers(m)
-			return
-		}
-	}
-	w.operatorAfterFunc(10*time.Second, w.rescueLast)
 }
 
 // recoverableMembers returns the members that may be made the only one without any loss: their logs

@@ -179,7 +179,6 @@ func (w *world) dismissMember(m *simMember, then func()) {
 			m.gone, w.leaving = true, 0
 			w.freed = append(w.freed, m.who)
 			w.tracef("%s goes", m.name)
-			w.operatorAfterFunc(30*time.Second, w.rescueLast)
 			then()
 		})
 	})
