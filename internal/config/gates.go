@@ -82,6 +82,11 @@ func (g *FeatureGates) Enabled(name string) bool {
 	return false
 }
 
+// IsRequested reports whether an alpha gate was turned on by its name or its stage, as etcd needs it.
+func (g *FeatureGates) IsRequested(name string) bool {
+	return g.Enabled(name) && (g.set[name] || g.set["AllAlpha"])
+}
+
 // StageGateName returns the name that stands for all gates of a stage.
 func StageGateName(stage string) string {
 	if stage == "BETA" {

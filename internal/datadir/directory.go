@@ -217,6 +217,10 @@ func (d *Directory) Close() error {
 // that a crash has interrupted, and takes over the directory of an etcd member. It writes FORMAT in
 // a new directory, and removes files that the member cannot use.
 func (d *Directory) prepare(ctx context.Context) error {
+	if err := CheckNotOutvoted(d.Files, d.memberDir); err != nil {
+		return err
+	}
+
 	// If a pending takeover or a conversion to etcd was interrupted, remove the rest of Dolmen's files.
 	if err := d.finishConversion(); err != nil {
 		return err

@@ -22,6 +22,7 @@ import (
 //	<data-dir>/member/FIRSTRUN   the member began without data, and the cluster has not confirmed yet that it never ran: see FirstRun
 //	<data-dir>/member/FOUNDING   what the member knew of its cluster before it had a raft log: see start.Candidate
 //	<data-dir>/member/RESTORED   a restore has made the directory: see RestoreRecord
+//	<data-dir>/member/OUTVOTED   a majority of the voters had other data: see RecordOutvoted
 //	<data-dir>/member/SETTINGS   the settings with which the log is applied: see LogSettings
 //	<data-dir>/member/AUDIT      the last line of the audit log: see audit.Saved
 //	<data-dir>/member/PASSWORD   a command waits for a new password of root: see PasswordRequest
@@ -49,6 +50,7 @@ const (
 	firstRunFile = "FIRSTRUN"
 
 	foundingFile = "FOUNDING"
+	outvotedFile = "OUTVOTED"
 
 	// restoredFile holds a [RestoreRecord].
 	restoredFile = "RESTORED"

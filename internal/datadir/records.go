@@ -72,3 +72,32 @@ func RemoveFirstRun(fsys files.System, dir string) error {
 	}
 	return nil
 }
+
+// ErrOutvoted says that a majority of the voters has other data than a member. The text begins with
+// etcd's.
+var ErrOutvoted = errors.New("found data inconsistency with peers: a majority of the voters has other data")
+
+// RecordOutvoted records durably that a majority contradicts the data in the directory of a member.
+// It returns ErrOutvoted, also if that fails.
+func RecordOutvoted(fsys files.System, dir string, now time.Time) error {
+	if err := files.WriteJSON(fsys, filepath.Join(dir, outvotedFile), map[string]time.Time{"time": now}); err != nil {
+		return fmt.Errorf("%w, so replace this member; record that: %w", ErrOutvoted, err)
+	}
+	return newOutvotedError(dir)
+}
+
+// CheckNotOutvoted returns ErrOutvoted after RecordOutvoted. Only an operator removes the record or
+// the data, because two wrong members can outvote the sound one.
+func CheckNotOutvoted(fsys files.System, dir string) error {
+	if files.Exists(fsys, filepath.Join(dir, outvotedFile)) {
+		return newOutvotedError(dir)
+	}
+	return nil
+}
+
+func newOutvotedError(dir string) error {
+	return fmt.Errorf("%w than %s; move the data directory away and keep it, and replace the member as "+
+		"`dolmen status` says. Only if this is the last copy, or the right one, remove the file %s; "+
+		"then restore from the directory, or stop all other members and start with --force-new-cluster",
+		ErrOutvoted, dir, filepath.Join(dir, outvotedFile))
+}

@@ -132,6 +132,8 @@ type Member struct {
 	// corrupt says that the data of the member differs from that of the majority, or that no
 	// majority has equal data.
 	corrupt bool
+	// hasLeft is true if the member has stopped because a majority has other data.
+	hasLeft bool
 }
 
 // runs reports whether the member is known to run. A member that hangs or whose certificate has
@@ -491,6 +493,9 @@ func (m *Member) describe(c *Cluster, highestCommit Number, now time.Time) {
 			m.Alarms = append(m.Alarms, a.kind)
 		}
 	}
+	m.hasLeft = m.Error != "" && slices.ContainsFunc(c.Members, func(other *Member) bool {
+		return other.Page != nil && slices.Contains(other.Page.Outvoted, m.ID)
+	})
 	m.corrupt = m.hasOtherData() || slices.Contains(c.alarms, alarmOf{"0", "CORRUPT"})
 
 	// Find the certificate that expires first: the one seen at the address, or one in the metrics.

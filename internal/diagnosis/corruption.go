@@ -8,6 +8,7 @@ import (
 const (
 	disarm           = "{ctl} alarm disarm"
 	disarmAndReplace = disarm + " && " + replaceIt
+	outvotedPage     = "troubleshooting.md#members-differ-without-an-alarm"
 	compareHashes    = "{ctl} endpoint hashkv --cluster"
 
 	keepSoundData = "restore a backup. Or, if you know which member is right, stop all, start that one once with " +
@@ -17,7 +18,8 @@ const (
 // isNamedCorrupt reports whether a CORRUPT alarm names the member.
 func (m *Member) isNamedCorrupt() bool { return slices.Contains(m.Alarms, "CORRUPT") }
 
-// hasOtherData reports whether an alarm or the member's backup has found that its data differs.
+// hasOtherData reports whether the member's data is known to differ. A member of version 1.0 keeps
+// running after its backup has found that.
 func (m *Member) hasOtherData() bool {
 	return m.isNamedCorrupt() || m.Metrics.Value("dolmen_backup_outvoted") > 0
 }
@@ -79,17 +81,6 @@ func adviseOnWithheldSnapshot(c *Cluster, p *Problem) {
 	}
 	p.Advice, p.Command = cause+"Writes stop, because no sound voter is up to date. Do not restart this member, which "+
 		"could then overwrite the sound data. Start any voter that is down. If that is impossible, restore a backup", ""
-}
-
-// refineOutvoted is refineCorrupt while voters are missing or lag. Otherwise the operator first has
-// to decide which data stays.
-func refineOutvoted(c *Cluster, m *Member, p *Problem) {
-	if len(c.Missing()) > 0 || c.mayWithholdSnapshot(m) {
-		refineCorrupt(c, m, p)
-	}
-	if len(c.Missing()) > 0 {
-		p.Advice += ". If a start fails with checkInitialHashKV, add --feature-gates=InitialCorruptCheck=false once"
-	}
 }
 
 // refineCorrupt adapts the advice for a corrupt voter without which the cluster has no quorum.

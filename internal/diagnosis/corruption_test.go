@@ -146,3 +146,15 @@ func TestWithheldSnapshot(t *testing.T) {
 		require.True(t, c.mayWithholdSnapshot(c.Voters()[0]))
 	}
 }
+
+// TestMemberHasLeft: another member knows why it is down, so the advice is not to start it.
+func TestMemberHasLeft(t *testing.T) {
+	c := testCluster(func(a []Answer, _ []*pb.Member) {
+		a[0].Page = &StatusPage{Member: "1", Cluster: a[0].Cluster, Outvoted: []string{"3"}}
+		a[2] = Answer{Address: a[2].Address, Error: "refused"}
+	})
+	p := (&Caller{}).Report(c).Problems[0]
+	require.Equal(t, "member-down", p.Problem)
+	require.Contains(t, p.Command, "dolmen cluster replace c")
+	require.Empty(t, p.IfLost)
+}

@@ -208,6 +208,13 @@ func refineMemberDown(c *Cluster, m *Member, p *Problem) {
 	case c.hasCorruptVoter():
 		p.IfLostAdvice, p.IfLost = "", ""
 	}
+
+	if m.hasLeft {
+		p.Sentence, p.Page = "{member} has stopped, because its data differs from that of the majority", outvotedPage
+		p.Advice = "It does not start with that data. Move its directory away and keep it. " +
+			"While the other voters are healthy, replace the member"
+		p.Command, p.IfLostAdvice, p.IfLost, p.isFirstTry = p.IfLost, "", "", false
+	}
 }
 
 // upgradeProblems returns what remains to be done after a member was added or upgraded.

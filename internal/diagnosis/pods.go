@@ -37,7 +37,7 @@ func podNumber(m *Member) int {
 func refineForPods(c *Cluster, p *Problem) {
 	missing := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Listed == nil || m.runs() })
 	isAboutMissing := p.Key == "quorum-lost" || p.Key == "member-down"
-	if len(missing) == 0 || !isAboutMissing {
+	if len(missing) == 0 || !isAboutMissing || p.Page == outvotedPage {
 		return
 	}
 

@@ -27,6 +27,8 @@ type StatusPage struct {
 	Forwards bool `json:"forwards"`
 	// Refusals has the members to which TLS refuses a new connection from this one, by ID.
 	Refusals map[string]HandshakeFailure `json:"refusals,omitempty"`
+	// Outvoted has the IDs of the members that this one has seen leave because their data differed.
+	Outvoted []string `json:"outvoted,omitempty"`
 	// Revision is the member's current revision, as in its metrics. It is 0 for older versions.
 	Revision int64 `json:"revision,omitempty"`
 	// NeededEtcdPatch is "" unless authentication is on and an etcd member checks fewer permissions

@@ -117,13 +117,12 @@ func dataProblems() []Problem {
 		found:   func(_ *Cluster, m *Member) bool { return m.isNamedCorrupt() },
 		refine:  refineCorrupt,
 	}, {
-		Key: "outvoted", Severity: Critical, Page: "troubleshooting.md#members-differ-without-an-alarm",
-		Sentence: "the data of {member} differs from that of the majority, so it writes no full snapshot",
-		Advice: "Add, restart or replace no other member now. Compare the hashes of the same revision, " +
-			"and replace this member unless you need its data",
-		Command: compareHashes,
-		found:   func(_ *Cluster, m *Member) bool { return m.hasOtherData() && !m.isNamedCorrupt() },
-		refine:  refineOutvoted,
+		Key: "outvoted", Severity: Critical, Page: outvotedPage,
+		Sentence: "the data of {member} differs from that of the majority",
+		Advice:   "Stop it, move its directory away and keep it, and replace the member",
+		Command:  replaceIt,
+		found:    func(_ *Cluster, m *Member) bool { return m.hasOtherData() && !m.isNamedCorrupt() },
+		refine:   refineCorrupt,
 	}, {
 		Key: "revisions-differ", Severity: Critical, Page: "troubleshooting.md#revisions-differ", OfCluster: true,
 		Sentence: "members have different revisions after the same entry of the raft log, so their data differs",

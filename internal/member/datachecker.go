@@ -4,27 +4,22 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"slices"
 	"strconv"
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-var (
-	// ErrInconsistent says that other members have different data at the same revision.
-	ErrInconsistent = errors.New("found data inconsistency with peers")
-
-	// ErrOtherCluster says that the member that was asked belongs to another cluster.
-	ErrOtherCluster = errors.New("cluster ID mismatch")
-)
+// ErrOtherCluster says that the member that was asked belongs to another cluster.
+var ErrOtherCluster = errors.New("cluster ID mismatch")
 
 const (
-	// atCurrentRevision makes LocalHash compute the checksum up to the current revision.
-	atCurrentRevision = 0
+	// AtCurrentRevision makes LocalHash compute the checksum up to the current revision.
+	AtCurrentRevision = 0
 
 	// unknownMember is the member ID in a CORRUPT alarm if the corrupt member cannot be identified.
 	unknownMember = 0
@@ -50,8 +45,8 @@ type DataHash struct {
 
 // PeerHash is the checksum of another member, or the error if that member did not answer.
 type PeerHash struct {
-	ID   uint64
-	URLs []string
+	ID        uint64
+	IsLearner bool
 	DataHash
 	Err error
 }
@@ -61,6 +56,10 @@ type PeerHash struct {
 type DataCheckerConfig struct {
 	Logger   *zap.Logger
 	MemberID uint64
+
+	// AwaitsLeaving gives members that a majority contradicts time to leave by themselves, before
+	// CompactHashCheck raises the alarm for them.
+	AwaitsLeaving bool
 
 	// PeerCount returns the number of other members.
 	PeerCount func() int
@@ -107,72 +106,11 @@ func NewDataChecker(c DataCheckerConfig) *DataChecker {
 // hexID formats a member's ID for log lines and errors.
 func hexID(id uint64) string { return strconv.FormatUint(id, 16) }
 
-// InitialCheck compares this member's data with the data of the others before this member serves
-// requests. It returns ErrInconsistent if another member has a different checksum for the same
-// revisions. It ignores members that do not answer, or that are compacted at another revision. The
-// only other error is a failure to compute this member's checksum.
-func (c *DataChecker) InitialCheck(ctx context.Context) error {
-	if c.PeerCount() == 0 {
-		return nil
-	}
-
-	self := zap.String("local-member-id", hexID(c.MemberID))
-	c.Logger.Info("starting initial corruption check", self)
-	own, err := c.LocalHash(atCurrentRevision)
-	if err != nil {
-		return fmt.Errorf("%s failed to fetch hash (%w)", hexID(c.MemberID), err)
-	}
-
-	different := false
-	for _, p := range c.FetchPeerHashes(ctx, own.Revision) {
-		fields := append(localFields(c.MemberID, own), zap.String("remote-peer-id", hexID(p.ID)),
-			zap.Strings("remote-peer-endpoints", p.URLs))
-		if p.Err != nil {
-			c.Logger.Warn(fetchErrorText(p.Err), append(fields, zap.Error(p.Err))...)
-			continue
-		}
-
-		if p.Sum == own.Sum {
-			continue
-		}
-
-		fields = append(fields, zap.Int64("remote-peer-revision", p.CurrentRevision),
-			zap.Int64("remote-peer-compact-revision", p.Compacted), zap.Uint32("remote-peer-hash", p.Sum))
-		if p.Compacted != own.Compacted { // the checksums cover different revisions
-			c.Logger.Warn("found different compact revision values from remote peer", fields...)
-			continue
-		}
-
-		c.Logger.Warn("found different hash values from remote peer", fields...)
-		different = true
-	}
-
-	if different {
-		return fmt.Errorf("%s %w", hexID(c.MemberID), ErrInconsistent)
-	}
-	c.Logger.Info("initial corruption checking passed; no corruption", self)
-	return nil
-}
-
 func localFields(self uint64, own DataHash) []zap.Field {
 	return []zap.Field{
 		zap.String("local-member-id", hexID(self)), zap.Int64("local-member-revision", own.Revision),
 		zap.Int64("local-member-compact-revision", own.Compacted), zap.Uint32("local-member-hash", own.Sum),
 	}
-}
-
-// fetchErrorText returns etcd's log message for a member whose checksum could not be fetched
-// because of err.
-func fetchErrorText(err error) string {
-	switch {
-	case errors.Is(err, mvcc.ErrFuture):
-		return "cannot fetch hash from slow remote peer"
-	case errors.Is(err, mvcc.ErrCompacted):
-		return "cannot fetch hash from remote peer; local member is behind"
-	case errors.Is(err, ErrOtherCluster):
-		return "cluster ID mismatch"
-	}
-	return "cannot fetch hash from remote peer"
 }
 
 // difference is one difference that PeriodicCheck has found. Two values are equal if they are of
@@ -216,7 +154,7 @@ func (c *DataChecker) PeriodicCheck(ctx context.Context) error {
 // findDifferences ignores followers that do not answer. If the leader was in the middle of a
 // compaction at either of its checksums, it compares nothing and returns no differences.
 func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, err error) {
-	before, err := c.LocalHash(atCurrentRevision)
+	before, err := c.LocalHash(AtCurrentRevision)
 	if err != nil {
 		return nil, err
 	}
@@ -227,7 +165,7 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 	if err := c.AwaitCommitted(ctx); err != nil {
 		return nil, err
 	}
-	after, err := c.LocalHash(atCurrentRevision)
+	after, err := c.LocalHash(AtCurrentRevision)
 	if err != nil {
 		return nil, err
 	}
@@ -286,8 +224,9 @@ func sortIDs(ids []uint64) []uint64 {
 
 // hashMismatch is a difference between the members' checksums of one compaction.
 type hashMismatch struct {
-	hash    mvcc.Hash           // the checksum of this member
-	members map[uint32][]uint64 // sorted member IDs by checksum
+	hash      mvcc.Hash           // the checksum of this member
+	members   map[uint32][]uint64 // sorted member IDs by checksum
+	sightings int                 // the checks in a row that have found it
 }
 
 func (m hashMismatch) equal(g hashMismatch) bool {
@@ -295,13 +234,21 @@ func (m hashMismatch) equal(g hashMismatch) bool {
 }
 
 // suspectIDs returns the members whose checksum differs from that of the majority. If no checksum
-// has a majority of the cluster's members, the corrupt ones cannot be identified. suspectIDs then
+// has a majority of the voters, the corrupt ones cannot be identified. suspectIDs then
 // returns only unknownMember.
-func (m hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
-	quorum := clusterSize/2 + 1
+func (m hashMismatch) suspectIDs(peers []PeerHash) (ids []uint64) {
+	learners := map[uint64]bool{}
+	for _, p := range peers {
+		if p.IsLearner {
+			learners[p.ID] = true
+		}
+	}
+
+	quorum := membership.Quorum(len(peers) + 1 - len(learners))
 	hasMajority := false
 	for _, group := range m.members {
-		if len(group) >= quorum {
+		voters := slices.DeleteFunc(slices.Clone(group), func(id uint64) bool { return learners[id] })
+		if len(voters) >= quorum {
 			hasMajority = true
 		} else {
 			ids = append(ids, group...)
@@ -315,7 +262,7 @@ func (m hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
 
 // CompactHashCheck compares the checksums that the members have stored at their compactions, and
 // computes no new ones. It raises the CORRUPT alarm if two calls in a row find the same difference
-// at the same compaction.
+// at the same compaction, or three with AwaitsLeaving.
 //
 // It goes from the newest compaction to older ones. It stops at one where all members have answered
 // and agree, or where it raises the alarm. Each comparison leaves out the members that have no
@@ -402,23 +349,29 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 	}
 
 	// An alarm stops all writes, so the first sighting of a mismatch is only recorded.
-	current := hashMismatch{hash: own, members: idsBySum}
-	previous, seenBefore := c.mismatches[own.Revision]
+	current := hashMismatch{hash: own, members: idsBySum, sightings: 1}
+	if previous := c.mismatches[own.Revision]; previous.equal(current) {
+		current.sightings += previous.sightings
+	}
 	c.mismatches[own.Revision] = current
-	if !seenBefore || !previous.equal(current) {
+
+	suspects, needed := current.suspectIDs(peers), 2
+	if c.AwaitsLeaving && suspects[0] != unknownMember {
+		needed++ // by then, each suspect has had a whole interval for its own check
+	}
+	if current.sightings < needed {
 		c.Logger.Warn("Detected compaction hash mismatch; it will be looked at again",
 			append(fields, zap.Any("members", formatMembers(current)))...)
 		return false, nil
 	}
 
-	clusterSize := len(peers) + 1
-	return true, c.raiseAlarms(ctx, current, clusterSize, fields)
+	return true, c.raiseAlarms(ctx, current, suspects, fields)
 }
 
 // raiseAlarms logs a mismatch and raises the CORRUPT alarm for each suspect member.
-func (c *DataChecker) raiseAlarms(ctx context.Context, f hashMismatch, clusterSize int, fields []zap.Field) error {
+func (c *DataChecker) raiseAlarms(ctx context.Context, f hashMismatch, suspects []uint64, fields []zap.Field) error {
 	var errs []error
-	for _, id := range f.suspectIDs(clusterSize) {
+	for _, id := range suspects {
 		if id == unknownMember {
 			c.Logger.Error("Detected compaction hash mismatch but cannot identify the corrupted members, "+
 				"so intentionally set the memberID as 0", append(fields, zap.Any("members", formatMembers(f)))...)

@@ -3,12 +3,11 @@ package member
 import (
 	"context"
 	"errors"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
-	"go.uber.org/zap/zapcore"
-	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
@@ -84,57 +83,6 @@ func always(peers ...PeerHash) func(int, int64) []PeerHash {
 }
 
 func peer(id uint64, a DataHash) PeerHash { return PeerHash{ID: id, DataHash: a} }
-
-func TestInitialCheck(t *testing.T) {
-	own := answer(7, 3, 10)
-	for name, tc := range map[string]struct {
-		peers []PeerHash
-		lines []string
-		fails bool
-	}{
-		"equal": {peers: []PeerHash{peer(2, own), peer(3, own)}},
-		"different": {
-			peers: []PeerHash{peer(2, own), peer(3, answer(8, 3, 10))},
-			fails: true,
-			lines: []string{"found different hash values from remote peer"},
-		},
-		"at another compaction": {peers: []PeerHash{peer(2, answer(8, 4, 10))},
-			lines: []string{"found different compact revision values from remote peer"}},
-		"no answers": {
-			peers: []PeerHash{
-				{ID: 2, Err: mvcc.ErrFuture},
-				{ID: 3, Err: mvcc.ErrCompacted},
-				{ID: 4, Err: ErrOtherCluster},
-				{ID: 5, Err: errors.New("refused")},
-			},
-			lines: []string{
-				"cannot fetch hash from slow remote peer", "cannot fetch hash from remote peer; local member is behind",
-				"cluster ID mismatch", "cannot fetch hash from remote peer",
-			},
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			core, logs := observer.New(zapcore.WarnLevel)
-			f := &fakeCluster{own: []DataHash{own}, peers: always(tc.peers...)}
-			err := f.checker(zap.New(core)).InitialCheck(t.Context())
-			require.Equal(t, tc.fails, errors.Is(err, ErrInconsistent))
-			if tc.fails {
-				require.EqualError(t, err, "1 found data inconsistency with peers")
-			}
-			var lines []string
-			for _, e := range logs.All() {
-				lines = append(lines, e.Message)
-			}
-			require.Equal(t, tc.lines, lines)
-			require.Equal(t, []int64{10}, f.asked)
-			require.Empty(t, f.suspect, "a start raises no alarm")
-		})
-	}
-	require.NoError(t, (&fakeCluster{}).checker(zap.NewNop()).InitialCheck(t.Context()), "alone, nothing is computed")
-	broken := errors.New("disk")
-	f := &fakeCluster{ownErr: broken, peers: always(peer(2, own))}
-	require.ErrorIs(t, f.checker(zap.NewNop()).InitialCheck(t.Context()), broken)
-}
 
 func TestPeriodicCheck(t *testing.T) {
 	own := answer(7, 3, 10)
@@ -246,6 +194,10 @@ func TestCompactionsNeedsTwoFindings(t *testing.T) {
 			suspect: []uint64{4, 5},
 		},
 		"no majority": {peers: []PeerHash{peer(2, at(8)), peer(3, at(9))}, suspect: []uint64{0}},
+		"a learner has no vote": {
+			peers:   []PeerHash{peer(2, at(8)), {ID: 3, IsLearner: true, DataHash: at(8)}},
+			suspect: []uint64{0},
+		},
 		"two members": {peers: []PeerHash{peer(2, at(8))}, suspect: []uint64{0}},
 		"silent members are no votes": {
 			peers:   []PeerHash{peer(2, at(8)), {ID: 3, Err: mvcc.ErrFuture}},
@@ -260,6 +212,16 @@ func TestCompactionsNeedsTwoFindings(t *testing.T) {
 			require.NoError(t, c.CompactHashCheck(t.Context()))
 			require.Empty(t, f.suspect, "one finding is not enough")
 			require.NoError(t, c.CompactHashCheck(t.Context()))
+			require.Equal(t, tc.suspect, f.suspect)
+
+			// By default, a member that the majority contradicts has one more interval to leave.
+			c, f.suspect = f.checker(zap.NewNop()), nil
+			c.AwaitsLeaving = true
+			require.NoError(t, errors.Join(c.CompactHashCheck(t.Context()), c.CompactHashCheck(t.Context())))
+			if !slices.Contains(tc.suspect, unknownMember) {
+				require.Empty(t, f.suspect)
+				require.NoError(t, c.CompactHashCheck(t.Context()))
+			}
 			require.Equal(t, tc.suspect, f.suspect)
 		})
 	}

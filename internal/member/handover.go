@@ -3,7 +3,6 @@ package member
 import (
 	"context"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
@@ -12,12 +11,7 @@ import (
 
 // SuccessorFinder looks for voters that can take over from this leader while its applier is
 // stalled. Consensus decides whether to transfer leadership, see consensus.Node.ReportCaughtUp.
-type SuccessorFinder struct {
-	Config
-	// AwaitCaughtUp returns nil when another member has applied all entries that were committed
-	// before the call.
-	AwaitCaughtUp func(ctx context.Context, m membership.Member) error
-}
+type SuccessorFinder struct{ Config }
 
 // Run asks the other voters twice in each election timeout while this member leads and its applier
 // is stalled. It returns when ctx ends.
@@ -41,18 +35,12 @@ func (f *SuccessorFinder) askVoters(ctx context.Context) {
 
 	ctx, cancel := context.WithTimeout(ctx, f.RequestTimeout)
 	defer cancel()
-	var asking sync.WaitGroup
-	for _, m := range members {
-		if m.ID == st.ID || !slices.Contains(st.Voters, m.ID) {
-			continue
-		}
-		asking.Go(func() {
-			if f.AwaitCaughtUp(ctx, m) == nil {
-				// st.Applied is the leader's own index from before the wait, not the voter's.
-				// Consensus ignores the report if the leader has applied more since.
-				f.Consensus.ReportCaughtUp(m.ID, st.Applied)
-			}
-		})
+	others := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool {
+		return m.ID == st.ID || !slices.Contains(st.Voters, m.ID)
+	})
+	for m := range f.Peers.CaughtUp(ctx, others) {
+		// st.Applied is the leader's own index from before the wait, not the voter's. Consensus
+		// ignores the report if the leader has applied more since.
+		f.Consensus.ReportCaughtUp(m.ID, st.Applied)
 	}
-	asking.Wait()
 }

@@ -66,6 +66,10 @@ type Lessor struct {
 	// Expiry holds the expiry times.
 	Expiry *lease.Expiry
 
+	// Paused is true while this member compares its data before it serves clients. After a restart of
+	// all members, no client can renew then. So no lease ends, and all times begin anew afterwards.
+	Paused atomic.Bool
+
 	// primaryTerm is the term for which Expiry keeps times, or 0. Only Run writes it. Invariant: if
 	// it is not 0, Expiry is promoted and has the changes of all earlier terms.
 	primaryTerm atomic.Uint64
@@ -110,6 +114,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 	defer ticker.Stop()
 
 	var guard RevocationGuard
+	wasPaused := false
 	confirmed := make(chan error, 1) // the result of the confirmation that guard has asked for
 	lastRevoked := time.Now()        // the last check that could revoke leases, or did not have to
 	for {
@@ -124,7 +129,12 @@ func (l *Lessor) Run(ctx context.Context) error {
 			return nil
 		case <-changed:
 		case now := <-ticker.C:
-			if !keepsExpiryTimes || l.isStopping() {
+			isPaused := l.Paused.Load()
+			if wasPaused && !isPaused && keepsExpiryTimes {
+				l.demote() // followLeadership promotes again
+			}
+			wasPaused = isPaused
+			if isPaused || !l.IsPrimary() || l.isStopping() {
 				lastRevoked = now
 				continue
 			}
@@ -160,8 +170,7 @@ func (l *Lessor) followLeadership(ctx context.Context) {
 	if l.IsPrimary() && l.primaryTerm.Load() != leadingTerm {
 		// The term has ended. Its expiry times are outdated even if this member leads again in a
 		// later term, because another leader may have renewed leases.
-		l.primaryTerm.Store(0)
-		l.Expiry.Demote()
+		l.demote()
 	}
 
 	isNewLeader := leadingTerm != 0 && !l.IsPrimary()
@@ -180,6 +189,11 @@ func (l *Lessor) followLeadership(ctx context.Context) {
 		l.Expiry.Promote(time.Now(), extension)
 		l.primaryTerm.Store(leadingTerm)
 	}
+}
+
+func (l *Lessor) demote() {
+	l.primaryTerm.Store(0)
+	l.Expiry.Demote()
 }
 
 // isStopping reports whether the member has begun to stop. From then on it revokes no lease: the

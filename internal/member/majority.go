@@ -3,34 +3,45 @@ package member
 import (
 	"context"
 	"errors"
-	"slices"
+	"iter"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
+// hashPatience is how many times longer than this member another one may need for a checksum.
+const hashPatience = 4
+
+// Verdict is what one voter, or all together, say about this member's data.
+type Verdict int
+
+// The verdict of all is Differs if a majority of the voters agrees on other data, and Agrees if so
+// many have this member's data that there can be no such majority.
 const (
-	// catchUpPause precedes each request for a checksum, so that the other member can apply the
-	// revision. Otherwise it would often refuse, and log a warning.
-	catchUpPause = 100 * time.Millisecond
-
-	// catchUpAttempts limits the requests to a member that lags.
-	catchUpAttempts = 10
-
-	// hashPatience is how many times longer than this member another one may need for a checksum.
-	hashPatience = 4
+	Abstains Verdict = iota
+	Agrees
+	Differs
 )
 
-// MajorityCheck finds out whether most voters have other data than this member. Unlike DataChecker,
-// it runs on any member and raises no alarm.
+// MajorityCheck finds out whether most voters have other data than this member, which must then
+// leave. So a voter abstains in any doubt: if it is silent, lags, runs etcd 3.5, or has a checksum
+// of another lineage, revision or compaction. Learners never vote, because a new one has only a copy
+// of a voter's data.
 type MajorityCheck struct {
+	Logger   *zap.Logger
 	MemberID uint64
-	Members  []membership.Member
+	Members  func() []membership.Member
 
-	// LocalHash computes this member's checksum up to its current revision.
-	LocalHash func(context.Context) (DataHash, error)
+	// LocalHash returns this member's checksum; see ReadHash.
+	LocalHash func(ctx context.Context, revision int64) (DataHash, error)
+
+	// CaughtUp yields each of the members once it has applied all entries that were committed before
+	// the call. It leaves out those that fail to.
+	CaughtUp func(context.Context, []membership.Member) iter.Seq[membership.Member]
 
 	// FetchHash asks a member for its checksum up to a revision. It waits longer than for other
 	// requests, by scanTime.
@@ -41,64 +52,83 @@ type MajorityCheck struct {
 	ReadRevisions func(context.Context) (current, compacted int64, err error)
 }
 
-// OutvotedFunc asks a member for the last result of its MajorityCheck. It also returns true if the
-// member does not answer.
-type OutvotedFunc func(context.Context, membership.Member) bool
-
-// vote is what the answer of another member says about this member's data.
-type vote int
-
-const (
-	abstains vote = iota
-	agrees
-	differs
-)
-
-// IsOutvoted reports whether a majority of the voters agrees on other data than this member's.
-// Voters without a comparable checksum abstain. Only a majority changes the result of the previous
-// check, wasOutvoted.
-//
-// Each checksum costs a scan. So it asks one voter at a time, and stops when the result is certain.
-func (c MajorityCheck) IsOutvoted(ctx context.Context, wasOutvoted bool) (bool, error) {
-	others, needed := c.listOtherVoters()
-	if !wasOutvoted {
-		return c.collect(ctx, others, needed, differs)
+// ReadHash returns the checksum of a state up to a revision, as state.View.HashKV does. The other
+// fields are set also after an error.
+func ReadHash(ctx context.Context, s *state.State, revision int64) (h DataHash, err error) {
+	v := s.AcquireView()
+	defer v.Release()
+	h = DataHash{
+		CurrentRevision: v.KV.CurrentRevision(), Lineage: v.Site.Lineage, Applied: v.Applied.Index,
+		CompactionFinished: v.KV.FinishedCompaction() == v.KV.CompactedRevision(),
 	}
-
-	if slices.ContainsFunc(c.Members, func(m membership.Member) bool { return m.ID == c.MemberID && !m.IsLearner }) {
-		needed-- // its own vote
+	if revision == AtCurrentRevision {
+		h.Hash, err = v.KV.HashCurrent(ctx)
+	} else {
+		h.Hash, err = v.HashKV(revision)
 	}
-	isCleared, err := c.collect(ctx, others, needed, agrees)
-	return !isCleared, err
+	return h, err
 }
 
-// collect reports whether enough members give a vote, all with the same checksum.
-func (c MajorityCheck) collect(ctx context.Context, others []membership.Member, needed int, want vote) (bool, error) {
+// Compare returns the voters' verdict on the checksum of the compaction at a revision, or on the
+// data AtCurrentRevision. It returns Differs only if a second comparison has confirmed that.
+func (c MajorityCheck) Compare(ctx context.Context, revision int64) (Verdict, error) {
+	if verdict, err := c.collectVotes(ctx, revision); verdict != Differs {
+		return verdict, err
+	}
+	return c.collectVotes(ctx, revision)
+}
+
+// collectVotes makes one comparison. A checksum can cost a scan, so it asks one voter at a time, and
+// stops when no majority can differ any more.
+func (c MajorityCheck) collectVotes(ctx context.Context, revision int64) (Verdict, error) {
+	others, needed := c.listOtherVoters()
 	if len(others) < needed {
-		return false, nil
+		return Agrees, nil
 	}
 
 	began := time.Now()
-	own, err := c.LocalHash(ctx)
+	own, err := c.LocalHash(ctx, revision)
 	if err != nil {
-		return false, err
+		return Abstains, err
 	}
 	scanTime := hashPatience * time.Since(began)
 
-	votes, most := map[uint32]int{}, 0 // by checksum
-	for ; most < needed && most+len(others) >= needed; others = others[1:] {
-		if p := c.awaitHash(ctx, others[0], own, scanTime); c.judge(ctx, p, own) == want {
+	// For a compacted revision, members answer with the checksum of the data before that compaction.
+	asked := own.Revision
+	if asked == own.Compacted {
+		asked = AtCurrentRevision
+	}
+
+	votes := map[uint32]int{} // for other checksums
+	most, agreeing, unasked := 0, 0, len(others)
+	for m := range c.CaughtUp(ctx, others) {
+		unasked--
+		p := c.FetchHash(ctx, m, asked, scanTime)
+		switch c.judge(ctx, p, own, revision != AtCurrentRevision) {
+		case Agrees:
+			agreeing++
+		case Differs:
+			c.Logger.Warn("found different hash values from remote peer", append(localFields(c.MemberID, own),
+				zap.String("remote-peer-id", hexID(m.ID)), zap.Uint32("remote-peer-hash", p.Sum))...)
 			votes[p.Sum]++
 			most = max(most, votes[p.Sum])
 		}
+
+		switch {
+		case most >= needed:
+			return Differs, nil
+		case len(others)-agreeing < needed:
+			return Agrees, nil
+		case most+unasked < needed:
+			return Abstains, ctx.Err()
+		}
 	}
-	return most >= needed, ctx.Err()
+	return Abstains, ctx.Err()
 }
 
-// listOtherVoters leaves learners out, because a new one has only a copy of a voter's data.
 func (c MajorityCheck) listOtherVoters() (others []membership.Member, quorum int) {
 	voters := 0
-	for _, m := range c.Members {
+	for _, m := range c.Members() {
 		if m.IsLearner {
 			continue
 		}
@@ -106,49 +136,29 @@ func (c MajorityCheck) listOtherVoters() (others []membership.Member, quorum int
 			others = append(others, m)
 		}
 	}
-	return others, voters/2 + 1
+	return others, membership.Quorum(voters)
 }
 
-// awaitHash returns the checksum of a member that may not have reached the state of own yet.
-func (c MajorityCheck) awaitHash(
-	ctx context.Context, m membership.Member, own DataHash, scanTime time.Duration,
-) (p PeerHash) {
-	// For a compacted revision, members answer with the checksum of the data before that compaction.
-	revision := own.Revision
-	if revision == own.Compacted {
-		revision = atCurrentRevision
-	}
-
-	for range catchUpAttempts {
-		if !deadline.Sleep(ctx, catchUpPause) {
-			return PeerHash{Err: ctx.Err()}
-		}
-		p = c.FetchHash(ctx, m, revision, scanTime)
-		if lags := errors.Is(p.Err, mvcc.ErrFuture) && p.Applied < own.Applied; !lags {
-			break
-		}
-	}
-	return p
-}
-
-// judge compares the answer of another member with this member's checksum.
-func (c MajorityCheck) judge(ctx context.Context, p PeerHash, own DataHash) vote {
+// judge compares the answer of a voter that has caught up with this member's checksum.
+func (c MajorityCheck) judge(ctx context.Context, p PeerHash, own DataHash, isOfCompaction bool) Verdict {
 	switch {
 	case p.Lineage != own.Lineage:
-		return abstains
+		return Abstains
 	case errors.Is(p.Err, mvcc.ErrFuture) && p.Applied >= own.Applied:
-		return differs // the same entries have led to a lower revision
+		return Differs // the same entries have led to a lower revision
 	case p.Err != nil || p.Compacted != own.Compacted || p.Revision != own.Revision:
-		return abstains
-	case p.Sum == own.Sum && p.CurrentRevision == own.Revision:
-		return agrees
+		return Abstains
+	case p.Sum == own.Sum && (isOfCompaction || p.CurrentRevision == own.Revision):
+		return Agrees
+	case isOfCompaction:
+		return Differs
 	}
 
 	switch current, compacted, err := c.ReadRevisions(ctx); {
 	case err != nil || compacted != own.Compacted:
-		return abstains // p may be the checksum of that compaction, which follows other rules
+		return Abstains // p may be the checksum of that compaction, which follows other rules
 	case p.Sum != own.Sum, current < p.CurrentRevision: // this member may lack only the last writes
-		return differs
+		return Differs
 	}
-	return agrees
+	return Agrees
 }

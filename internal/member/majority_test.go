@@ -3,18 +3,20 @@ package member
 import (
 	"context"
 	"errors"
+	"iter"
+	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// TestIsOutvoted: each case must take exactly its answers, so that no member scans needlessly.
-func TestIsOutvoted(t *testing.T) {
+// TestMajorityCheck: each case must take exactly its answers, so that no member scans needlessly.
+func TestMajorityCheck(t *testing.T) {
 	own := answer(7, 3, 10)
 	own.Applied = 20
 	const committed = 11
@@ -25,58 +27,68 @@ func TestIsOutvoted(t *testing.T) {
 		lower              = PeerHash{Err: mvcc.ErrFuture, DataHash: DataHash{Applied: own.Applied}}
 		compacted, copied  = peer(0, answer(8, 4, 10)), peer(0, DataHash{Hash: other.Hash, Lineage: 1})
 		down, lags         = PeerHash{Err: errors.New("refused")}, PeerHash{Err: mvcc.ErrFuture}
+		etcd35             = peer(0, answer(8, 3, 0))
 	)
+	twice := func(answers ...PeerHash) []PeerHash { return slices.Repeat(answers, 2) }
 	for name, test := range map[string]struct {
 		voters, learners uint64
+		behind           int // the voters that do not catch up
 		answers          []PeerHash
-		compactions      int64
-		was, want        bool
+		at, compactions  int64
+		want             Verdict
 	}{
-		"alone":                {voters: 1, learners: 2},
-		"two voters":           {voters: 2},
-		"equal":                {voters: 3, answers: []PeerHash{same}},
-		"another is wrong":     {voters: 3, answers: []PeerHash{other, same}},
+		"alone":                {voters: 1, learners: 2, want: Agrees},
+		"two voters":           {voters: 2, learners: 2, want: Agrees},
+		"equal":                {voters: 3, answers: []PeerHash{same}, want: Agrees},
+		"another is wrong":     {voters: 3, answers: []PeerHash{other, same}, want: Agrees},
 		"all differ":           {voters: 3, answers: []PeerHash{other, third}},
 		"one is down":          {voters: 3, answers: []PeerHash{other, down}},
+		"one is behind":        {voters: 3, behind: 1, answers: []PeerHash{other}},
+		"one has restarted":    {voters: 3, answers: []PeerHash{other, lags}},
 		"compacted meanwhile":  {voters: 3, answers: []PeerHash{compacted}},
 		"another copy":         {voters: 3, answers: []PeerHash{copied}},
-		"written meanwhile":    {voters: 3, answers: []PeerHash{faster}},
-		"wrong":                {voters: 3, learners: 1, answers: []PeerHash{other, other}, want: true},
-		"wrong, and one lags":  {voters: 3, answers: []PeerHash{lags, lags, other, other}, want: true},
-		"lacks the last write": {voters: 3, answers: []PeerHash{further, further}, want: true},
-		"equal among five":     {voters: 5, answers: []PeerHash{same, same}},
-		"wrong among five":     {voters: 5, answers: []PeerHash{other, down, other, other}, want: true},
-		"has an extra write":   {voters: 3, answers: []PeerHash{lower, lower}, want: true},
+		"etcd 3.5":             {voters: 3, answers: []PeerHash{etcd35}},
+		"written meanwhile":    {voters: 3, answers: []PeerHash{faster}, want: Agrees},
+		"wrong":                {voters: 3, learners: 1, answers: twice(other, other), want: Differs},
+		"not confirmed":        {voters: 3, answers: []PeerHash{other, other, same}, want: Agrees},
+		"lacks the last write": {voters: 3, answers: twice(further, further), want: Differs},
+		"equal among five":     {voters: 5, answers: []PeerHash{same, same}, want: Agrees},
+		"wrong among five":     {voters: 5, answers: twice(other, down, other, other), want: Differs},
+		"has an extra write":   {voters: 3, answers: twice(lower, lower), want: Differs},
 		"stored checksum":      {voters: 3, answers: []PeerHash{other}, compactions: 1},
-		"not cleared":          {voters: 3, answers: []PeerHash{down, other}, was: true, want: true},
-		"cleared":              {voters: 3, answers: []PeerHash{down, faster}, was: true},
-		"cleared alone":        {voters: 1, was: true},
+		"equal compaction":     {voters: 3, at: 10, answers: []PeerHash{further}, compactions: 1, want: Agrees},
+		"wrong compaction":     {voters: 3, at: 10, answers: twice(other, other), compactions: 1, want: Differs},
+		"still compacting":     {voters: 3, at: 10, answers: []PeerHash{other, compacted}, compactions: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				left := test.answers
-				check := MajorityCheck{
-					LocalHash: func(context.Context) (DataHash, error) { return own, nil },
-					ReadRevisions: func(context.Context) (int64, int64, error) {
-						return committed, own.Compacted + test.compactions, nil
-					},
-					FetchHash: func(_ context.Context, m membership.Member, at int64, _ time.Duration) (p PeerHash) {
-						require.NotZero(t, m.ID)
-						require.Equal(t, own.Revision, at)
-						require.NotEmpty(t, left)
-						p, left = left[0], left[1:]
-						return p
-					},
-				}
-				for id := range test.voters + test.learners {
-					check.Members = append(check.Members, membership.Member{ID: id, IsLearner: id >= test.voters})
-				}
+			var members []membership.Member
+			for id := range test.voters + test.learners {
+				members = append(members, membership.Member{ID: id, IsLearner: id >= test.voters})
+			}
+			left := test.answers
+			check := MajorityCheck{
+				Logger:    zap.NewNop(),
+				Members:   func() []membership.Member { return members },
+				LocalHash: func(context.Context, int64) (DataHash, error) { return own, nil },
+				CaughtUp: func(_ context.Context, asked []membership.Member) iter.Seq[membership.Member] {
+					return slices.Values(asked[test.behind:])
+				},
+				ReadRevisions: func(context.Context) (int64, int64, error) {
+					return committed, own.Compacted + test.compactions, nil
+				},
+				FetchHash: func(_ context.Context, m membership.Member, at int64, _ time.Duration) (p PeerHash) {
+					require.NotZero(t, m.ID)
+					require.Equal(t, own.Revision, at)
+					require.NotEmpty(t, left)
+					p, left = left[0], left[1:]
+					return p
+				},
+			}
 
-				got, err := check.IsOutvoted(t.Context(), test.was)
-				require.NoError(t, err)
-				require.Equal(t, test.want, got)
-				require.Empty(t, left)
-			})
+			got, err := check.Compare(t.Context(), test.at)
+			require.NoError(t, err)
+			require.Equal(t, test.want, got)
+			require.Empty(t, left)
 		})
 	}
 }

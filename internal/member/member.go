@@ -15,6 +15,7 @@
 //   - VersionMonitor maintains the cluster version, which limits the features in use to those that
 //     all members support. The leader decides the version, and every member follows it.
 //   - AutoCompactor compacts by the policies of etcd's automatic compaction.
+//   - MajorityCheck tells a member that most voters have other data. It then leaves.
 //   - DataChecker compares the data of the members, as etcd does, and finds out which member's data
 //     is suspect. It raises an alarm only when two checks have found the same difference, because a
 //     CORRUPT alarm stops all writes of a cluster.
@@ -68,6 +69,7 @@ package member
 
 import (
 	"context"
+	"iter"
 	"time"
 
 	"go.uber.org/zap"
@@ -102,6 +104,9 @@ type Peers interface {
 	// ActiveSince returns when the current connection to a member was made. It returns the zero
 	// time if there is no connection.
 	ActiveSince(id uint64) time.Time
+
+	// CaughtUp is MajorityCheck.CaughtUp.
+	CaughtUp(ctx context.Context, members []membership.Member) iter.Seq[membership.Member]
 
 	// ServerVersion asks a member for the version of its program, such as "3.7.3".
 	ServerVersion(ctx context.Context, m membership.Member) (string, error)

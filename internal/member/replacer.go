@@ -37,8 +37,6 @@ type Replacer struct {
 	// NeedsSnapshot reports whether a member runs, but lacks entries that the log no longer has.
 	NeedsSnapshot func(id uint64) bool
 
-	MayBeOutvoted OutvotedFunc
-
 	// lostSince has the time at which this leader first saw each voter disconnected.
 	lostSince map[uint64]time.Time
 
@@ -143,7 +141,7 @@ func (r *Replacer) changeMembers(
 	ctx context.Context, now time.Time, task membership.Replacement, members []membership.Member,
 ) error {
 	for {
-		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(ctx, members, id) })
+		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(members, id) })
 		if next.Kind != membership.AddLearnerNode {
 			// No learner can be added now: another step is due, or Next has failed and next is
 			// zero. In both cases, the wait for a joining machine (below) must later begin anew.
@@ -260,20 +258,19 @@ func (r *Replacer) findLost(now time.Time) (lost uint64) {
 //
 // A member is Down if this leader is not connected to it. It is Healthy if its connection is
 // stable, it has run, its log has caught up, and it is not corrupt. Otherwise it is Lagging, even
-// if its log is complete. It counts as corrupt if a CORRUPT alarm names it or names no member, or
-// if it may be outvoted.
+// if its log is complete. It counts as corrupt if a CORRUPT alarm names it or names no member.
 //
 // There are two exceptions. This leader is Healthy unless it is corrupt. A member that is being
 // replaced is Healthy if it shows any sign of running, and otherwise Down.
-func (r *Replacer) health(ctx context.Context, members []membership.Member, id uint64) membership.Health {
+func (r *Replacer) health(members []membership.Member, id uint64) membership.Health {
 	i := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
 	leaderLast := r.matches[r.MemberID] // the last index of this leader's log
 	match := r.matches[id]              // the index up to which the member has that log
 	connection := r.Connected(id)
-	isSound := func() bool { return !r.isCorrupt(id) && !r.MayBeOutvoted(ctx, members[i]) }
+	isSound := !r.isCorrupt(id)
 
 	switch {
-	case id == r.MemberID && isSound():
+	case id == r.MemberID && isSound:
 		return membership.Healthy
 	case id == r.MemberID: // this member is corrupt
 		return membership.Lagging
@@ -288,7 +285,7 @@ func (r *Replacer) health(ctx context.Context, members []membership.Member, id u
 		return membership.Down
 	case !connection.Connected:
 		return membership.Down
-	case connection.Stable && members[i].HasRun() && membership.HasCaughtUp(match, leaderLast) && isSound():
+	case connection.Stable && members[i].HasRun() && membership.HasCaughtUp(match, leaderLast) && isSound:
 		return membership.Healthy
 	}
 	return membership.Lagging

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
@@ -23,15 +22,7 @@ const (
 )
 
 // Shrinker removes members without an operator; see membership.Shrink.
-type Shrinker struct {
-	*Operator
-
-	// AwaitCaughtUp returns nil when another member has applied all entries that were committed
-	// before the call.
-	AwaitCaughtUp func(ctx context.Context, m membership.Member) error
-
-	MayBeOutvoted OutvotedFunc
-}
+type Shrinker struct{ *Operator }
 
 // RemoveNext makes one attempt to remove one of the members that leaves selects. If there is none,
 // it returns membership.ErrShrunk, and needs no quorum for that.
@@ -63,23 +54,17 @@ func (s *Shrinker) RemoveNext(ctx context.Context, leaves func(membership.Member
 }
 
 // findWorking returns the IDs of this member, and of the others that soon apply all committed
-// entries. A corrupt or outvoted member does not count, because the sound copies must stay.
+// entries. A corrupt member does not count, because the sound copies must stay.
 func (s *Shrinker) findWorking(ctx context.Context) map[uint64]bool {
 	ctx, cancel := context.WithTimeout(ctx, shrinkAnswerTimeout)
 	defer cancel()
 
-	working := map[uint64]bool{}
-	var mu sync.Mutex
-	var asking sync.WaitGroup
-	for _, m := range s.appliedMembers().Members() {
-		asking.Go(func() {
-			isCaughtUp := m.ID == s.MemberID || s.AwaitCaughtUp(ctx, m) == nil
-			works := isCaughtUp && !s.isCorrupt(m.ID) && !s.MayBeOutvoted(ctx, m)
-			mu.Lock()
-			defer mu.Unlock()
-			working[m.ID] = works
-		})
+	working := map[uint64]bool{s.MemberID: !s.isCorrupt(s.MemberID)}
+	others := slices.DeleteFunc(slices.Clone(s.appliedMembers().Members()), func(m membership.Member) bool {
+		return m.ID == s.MemberID
+	})
+	for m := range s.Peers.CaughtUp(ctx, others) {
+		working[m.ID] = !s.isCorrupt(m.ID)
 	}
-	asking.Wait()
 	return working
 }

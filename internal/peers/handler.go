@@ -27,7 +27,7 @@ type HandlerConfig struct {
 	Logger    *zap.Logger
 
 	// IsRunning reports whether this member participates in its cluster. It does not while it
-	// starts and compares its data with that of the other members.
+	// starts and looks for a copy of itself.
 	IsRunning func() bool
 
 	// Members returns the members by ascending ID. known is false until this member has applied the

@@ -38,8 +38,7 @@ const (
 const maxHashResponseBytes = 64 << 10
 
 // Hashes requests the checksum of the data at a revision from the given members, to compare it with
-// the data of this one. It asks all members concurrently, because a starting member waits for the
-// result, and members that do not respond would otherwise delay it by one timeout each.
+// the data of this one. It asks all members concurrently.
 func (c *Client) Hashes(ctx context.Context, members []membership.Member, revision int64) []member.PeerHash {
 	peers := make([]member.PeerHash, len(members))
 	var requests sync.WaitGroup
@@ -60,7 +59,9 @@ func (c *Client) Hash(
 // hashOf requests the checksum from one member. It tries the URLs of the member one after the other
 // until one responds.
 func (c *Client) hashOf(ctx context.Context, peerMember membership.Member, revision int64) member.PeerHash {
-	peer := member.PeerHash{ID: peerMember.ID, URLs: peerMember.PeerURLs, Err: errors.New("the member has no peer URL")}
+	peer := member.PeerHash{
+		ID: peerMember.ID, IsLearner: peerMember.IsLearner, Err: errors.New("the member has no peer URL"),
+	}
 	for _, url := range peerMember.PeerURLs {
 		if peer.DataHash, peer.Err = c.hashAt(ctx, url, revision); peer.Err == nil {
 			break

@@ -6,9 +6,11 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"iter"
 	"net/http"
 	"strconv"
 	"strings"
+	"sync"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/client/pkg/v3/types"
@@ -107,15 +109,32 @@ func (c *Client) SitesLevel(ctx context.Context, m membership.Member) (int, erro
 // downgradePath is the path at which a member tells whether its cluster is being downgraded.
 const downgradePath = "/downgrade/enabled"
 
-// AwaitCaughtUp returns nil when a member has applied all entries that were committed before the
-// call. It requests downgradePath, because etcd and all versions of Dolmen make a linearizable read
-// before they answer there.
-func (c *Client) AwaitCaughtUp(ctx context.Context, m membership.Member) error {
-	r, err := c.ask(ctx, m.PeerURLs, get(downgradePath))
-	if err == nil && r.status != http.StatusOK {
-		return r.statusError()
+// CaughtUp yields each of the members as soon as it has applied all entries that were committed
+// before the call, and leaves out those that fail to. It requests downgradePath, because etcd and
+// all versions of Dolmen make a linearizable read before they answer there.
+func (c *Client) CaughtUp(ctx context.Context, members []membership.Member) iter.Seq[membership.Member] {
+	return func(yield func(membership.Member) bool) {
+		var asking sync.WaitGroup
+		defer asking.Wait()
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+
+		results := make(chan *membership.Member, len(members)) // nil for a failure
+		for _, m := range members {
+			asking.Go(func() {
+				if r, err := c.ask(ctx, m.PeerURLs, get(downgradePath)); err == nil && r.status == http.StatusOK {
+					results <- &m
+				} else {
+					results <- nil
+				}
+			})
+		}
+		for range members {
+			if m := <-results; m != nil && !yield(*m) {
+				return
+			}
+		}
 	}
-	return err
 }
 
 // ErrStarting says that a member cannot tell the members of its cluster, because it is starting and

@@ -11,10 +11,6 @@ const (
 	BackupNowPath = "/backup/now"
 )
 
-// OutvotedError is among the errors in the response of etcd's Status call while
-// BackupStatus.IsOutvoted is set. Tools compare it, so it must not change.
-const OutvotedError = "the data of this member differs from that of the majority"
-
 // BackupStatus describes the continuous backup as one member sees it. It is the response of
 // BackupStatusPath.
 type BackupStatus struct {
@@ -70,7 +66,7 @@ type BackupStatus struct {
 	// Drill has the results of drills, in which members restore the archive to test it.
 	Drill DrillStatus `json:"drill"`
 
-	// IsOutvoted says that the last full snapshot was refused because most voters have other data.
+	// IsOutvoted says that the member writes no full snapshot, because most voters have other data.
 	IsOutvoted bool `json:"outvoted,omitempty"`
 
 	BackupErrors

@@ -145,9 +145,6 @@ type MemberStatus struct {
 	// DiskProblems names the members whose disks are nearly full.
 	DiskProblems []string
 
-	// IsOutvoted says that most voters are known to have other data than this member.
-	IsOutvoted bool
-
 	// FilesGone says that files of this member were deleted or replaced.
 	FilesGone bool
 	// IsQuorumLostWithFiles says that no majority can commit, and that some member's files are

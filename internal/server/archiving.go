@@ -26,7 +26,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/standby"
-	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -40,6 +39,7 @@ type archivingConfig struct {
 	backups  *snapshots.Backup
 	shared   *sharedSettings
 	site     *standby.Site
+	checks   *dataChecks
 }
 
 // archiving runs the continuous backup of a member while --backup-to names a target. The flag can
@@ -199,7 +199,7 @@ func (a *archiving) status() (s protocol.BackupStatus) {
 		s.Drill = c.driller.Status()
 		s.AddSourceLag(a.site.SourceLag())
 	}
-	s.IsOutvoted = a.isOutvoted()
+	s.IsOutvoted = a.isOutvoted.Load()
 	return s
 }
 
@@ -227,43 +227,10 @@ func (a *archiving) IsLeader() bool { return a.requests.role.IsLeader() }
 func (a *archiving) IsAlone() bool { return len(a.otherMembers()) == 0 }
 
 // IsCorrupt implements writer.Member.
-func (a *archiving) IsCorrupt() bool { return a.isCorrupt() }
+func (a *archiving) IsCorrupt() bool { return a.isCorrupt() || a.isOutvoted.Load() }
 
-// IsOutvoted implements writer.Member.
-func (a *archiving) IsOutvoted(ctx context.Context) (bool, error) {
-	defer a.client.CloseIdleConnections()
-	check := member.MajorityCheck{
-		MemberID:  a.id.Member,
-		Members:   a.appliedMembers(),
-		FetchHash: a.client.Hash,
-		LocalHash: func(ctx context.Context) (member.DataHash, error) {
-			v := a.storage.state.AcquireView()
-			defer v.Release()
-			h, err := v.KV.HashCurrent(ctx)
-			return member.DataHash{Hash: h, Lineage: v.Site.Lineage, Applied: v.Applied.Index}, err
-		},
-		ReadRevisions: func(ctx context.Context) (current, compacted int64, err error) {
-			ctx, cancel := context.WithTimeout(ctx, a.settings.requestTimeout)
-			defer cancel()
-			err = a.AwaitCommitted(ctx)
-			v := a.storage.state.AcquireView()
-			defer v.Release()
-			return v.KV.CurrentRevision(), v.KV.CompactedRevision(), err
-		},
-	}
-	isOutvoted, err := check.IsOutvoted(ctx, a.isOutvoted())
-	a.wasOutvoted.Store(isOutvoted)
-	return isOutvoted, err
-}
-
-// mayBeOutvoted implements member.OutvotedFunc.
-func (a *archiving) mayBeOutvoted(ctx context.Context, m membership.Member) bool {
-	if m.ID == a.id.Member {
-		return a.isOutvoted()
-	}
-	var report writer.DrillReport
-	return a.client.BackupReport(ctx, m, &report) != nil || report.IsOutvoted
-}
+// CheckData implements writer.Member.
+func (a *archiving) CheckData(ctx context.Context) error { return a.checks.checkBeforeBackup(ctx) }
 
 // Site implements writer.Member.
 func (a *archiving) Site() *site.Record { return a.storage.state.Site() }
@@ -363,9 +330,8 @@ func (a *archiving) askMembers(ctx context.Context) (reports []writer.DrillRepor
 	return reports, err
 }
 
-// report returns this member's response to askMembers and mayBeOutvoted of another member.
-func (a *archiving) report() writer.DrillReport {
-	r := writer.DrillReport{IsOutvoted: a.isOutvoted()}
+// report returns this member's response to askMembers of another member.
+func (a *archiving) report() (r writer.DrillReport) {
 	if c := a.current.Load(); c != nil {
 		r.Drill = c.driller.Status()
 		r.Target, r.Newest = c.archiver.Known()

@@ -146,16 +146,19 @@ func assemble(
 
 	// Background jobs.
 	keyIndex := newKeyIndexWriter(r, applier)
+	checks := &dataChecks{
+		replica: r, requests: requests, client: network.Client, lessor: lessor, fail: life.fail,
+		hadData: opened.Reopened,
+	}
 	archiving := newArchiving(archivingConfig{
 		replica: r, life: life, spooling: spooling, requests: requests, client: network.Client,
-		backups: serving.backups, shared: shared, site: site,
+		backups: serving.backups, shared: shared, site: site, checks: checks,
 	})
 	moving := newMoving(r, place, network, serving.operator, life.ready)
 	clocks := newClocks(clocksConfig{
 		Logger: lg, OtherMembers: r.otherMembers, Difference: network.ClockDifference,
 		Backup: spooling.clock, ReadTarget: archiving.readTargetClock, HasLeader: requests.role.KnowsLeader,
 	})
-	checks := &dataChecks{replica: r, requests: requests, client: network.Client}
 
 	// The services and pages for clients.
 	api, err := openClientAPI(clientAPIConfig{

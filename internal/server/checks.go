@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -12,7 +13,9 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/slots"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
@@ -25,6 +28,13 @@ type dataChecks struct {
 	*replica
 	requests *requests
 	client   *peers.Client
+	lessor   *member.Lessor
+	fail     func(error) // stops the member
+
+	hadData bool // at the start
+
+	// agreed is the last checksum of a compaction that voters have confirmed. checkData owns it.
+	agreed mvcc.Hash
 }
 
 // newDataChecker returns a checker that compares the data of this member with that of the others.
@@ -33,7 +43,8 @@ func (c *dataChecks) newDataChecker() *member.DataChecker {
 		Logger:           c.lg,
 		MemberID:         c.id.Member,
 		PeerCount:        func() int { return len(c.otherMembers()) },
-		LocalHash:        c.localHash,
+		LocalHash:        c.hashKV,
+		AwaitsLeaving:    !c.wantsAlarm(),
 		CompactionHashes: c.compactionHashes,
 		AwaitCommitted:   c.requests.reader.ReadIndex,
 		RaiseAlarm:       c.raiseCorruptAlarm,
@@ -54,18 +65,6 @@ func (c *dataChecks) peerHashes(ctx context.Context, revision int64) []member.Pe
 	return hashes
 }
 
-// localHash returns the checksum of this member's data at a revision.
-func (c *dataChecks) localHash(revision int64) (member.DataHash, error) {
-	v := c.storage.state.AcquireView()
-	defer v.Release()
-	h, err := v.KV.HashByRev(revision)
-	return member.DataHash{
-		Hash:               h,
-		CurrentRevision:    v.KV.CurrentRevision(),
-		CompactionFinished: v.KV.FinishedCompaction() == v.KV.CompactedRevision(),
-	}, err
-}
-
 func (c *dataChecks) compactionHashes() []mvcc.Hash {
 	v := c.storage.state.AcquireView()
 	defer v.Release()
@@ -77,33 +76,115 @@ func (c *dataChecks) raiseCorruptAlarm(ctx context.Context, member uint64) error
 	if c.storage.state.Alarms().IsRaised(member, alarm.Corrupt) {
 		return nil
 	}
-	return c.requests.proposer.Commit(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
-		Action:   pb.AlarmRequest_ACTIVATE,
-		MemberID: member,
-		Alarm:    pb.AlarmType_CORRUPT,
-	}})
+	return c.commitAlarm(ctx, pb.AlarmRequest_ACTIVATE, member)
 }
 
-// checkInitially compares the data of this member with the data of the others before it serves
-// clients. If the data differs, it returns an error, and the member does not start. Only members
-// with data and with the feature gate InitialCorruptCheck are checked.
-func (c *dataChecks) checkInitially(ctx context.Context) error {
-	if !c.cfg.FeatureGates.Enabled(config.GateInitialCorruptCheck) {
-		return nil
-	}
-	if c.storage.state.Applied().Index == 0 {
-		return nil // the member has no data yet
-	}
-	if c.origin.forced {
-		return nil // --force-new-cluster has just removed the other members
+func (c *dataChecks) commitAlarm(ctx context.Context, action pb.AlarmRequest_AlarmAction, member uint64) error {
+	return c.requests.proposer.Commit(ctx, &pb.InternalRaftRequest{
+		Alarm: &pb.AlarmRequest{Action: action, MemberID: member, Alarm: pb.AlarmType_CORRUPT},
+	})
+}
+
+// wantsAlarm reports whether the flags ask for one of the checks with which etcd raises an alarm.
+func (c *dataChecks) wantsAlarm() bool {
+	return c.cfg.CorruptCheckTime > 0 || c.cfg.FeatureGates.IsRequested(config.GateCompactHashCheck)
+}
+
+// compare is member.MajorityCheck.Compare.
+func (c *dataChecks) compare(ctx context.Context, revision int64) (member.Verdict, error) {
+	return member.MajorityCheck{
+		Logger: c.lg, MemberID: c.id.Member, Members: c.appliedMembers,
+		CaughtUp: c.client.CaughtUp, FetchHash: c.client.Hash,
+		LocalHash: func(ctx context.Context, revision int64) (member.DataHash, error) {
+			if revision == member.AtCurrentRevision {
+				slots.Widen()
+			}
+			return member.ReadHash(ctx, c.storage.state, revision)
+		},
+		ReadRevisions: func(ctx context.Context) (current, compacted int64, err error) {
+			err = c.requests.reader.ReadIndex(ctx)
+			v := c.storage.state.AcquireView()
+			defer v.Release()
+			return v.KV.CurrentRevision(), v.KV.CompactedRevision(), err
+		},
+	}.Compare(ctx, revision)
+}
+
+// leave stops this member for good, because a majority has other data. It returns
+// datadir.ErrOutvoted.
+func (c *dataChecks) leave(ctx context.Context) error {
+	c.isOutvoted.Store(true)
+
+	// The end of an alarm makes the archive distrust this member's full snapshots, and tells the
+	// others why it stops (state.View.Outvoted). An alarm that is raised has done both.
+	if !c.isCorrupt() {
+		if err := c.commitAlarm(context.WithoutCancel(ctx), pb.AlarmRequest_DEACTIVATE, c.id.Member); err != nil {
+			c.lg.Warn("could not tell the cluster that the data of this member differs", zap.Error(err))
+		}
 	}
 
-	defer c.client.CloseIdleConnections()
-	err := c.newDataChecker().InitialCheck(ctx)
-	if err != nil {
-		c.lg.Error("checkInitialHashKV failed", zap.Error(err))
+	err := datadir.RecordOutvoted(c.disk.FileSystem(), memberDirectory(c.cfg), time.Now())
+	c.fail(err)
+	return err
+}
+
+// checkInitially returns an error if this member must not begin to serve clients. It runs when the
+// member has caught up, because the voters and the compaction in its stored data may be outdated.
+func (c *dataChecks) checkInitially(ctx context.Context) error {
+	if !c.hadData || !c.cfg.FeatureGates.Enabled(config.GateInitialCorruptCheck) || len(c.otherMembers()) == 0 {
+		return nil
+	}
+
+	c.lessor.Paused.Store(true)
+	defer c.lessor.Paused.Store(false)
+
+	self := zap.Stringer("local-member-id", types.ID(c.id.Member))
+	c.lg.Info("starting initial corruption check", self)
+	verdict, err := c.compare(ctx, member.AtCurrentRevision)
+	if verdict == member.Differs {
+		err = c.leave(ctx)
+		c.lg.Error("checkInitialHashKV failed", self, zap.Error(err))
+	} else if err == nil {
+		c.lg.Info("initial corruption checking passed; no corruption", self)
 	}
 	return err
+}
+
+// checkCompactions makes this member leave if a majority has another checksum of its last
+// compaction, or of the one before while the last is unfinished at the others.
+func (c *dataChecks) checkCompactions(ctx context.Context) error {
+	if c.wantsAlarm() && !c.isCorrupt() {
+		return nil // the leader raises no alarm for a member that has left
+	}
+
+	hashes := c.compactionHashes()
+	for _, h := range slices.Backward(hashes[max(len(hashes)-2, 0):]) {
+		if h == c.agreed || h.Revision == member.AtCurrentRevision {
+			break
+		}
+		verdict, _ := c.compare(ctx, h.Revision) // it fails if a snapshot has just dropped the checksum
+		switch verdict {
+		case member.Differs:
+			return c.leave(ctx)
+		case member.Agrees:
+			c.agreed = h
+			return nil
+		}
+	}
+	return nil
+}
+
+// checkBeforeBackup returns an error unless this member's data may become a full snapshot. With both
+// gates off, an outvoted member stays.
+func (c *dataChecks) checkBeforeBackup(ctx context.Context) error {
+	gates := &c.cfg.FeatureGates
+	switch verdict, err := c.compare(ctx, member.AtCurrentRevision); {
+	case verdict != member.Differs:
+		return err
+	case gates.Enabled(config.GateInitialCorruptCheck) || gates.Enabled(config.GateCompactHashCheck):
+		return c.leave(ctx)
+	}
+	return datadir.ErrOutvoted
 }
 
 // firstDataCheck is the longest time from the start to the first periodic check, so that members
@@ -114,7 +195,7 @@ const firstDataCheck = 15 * time.Minute
 // checkData compares the data of all members at intervals, until ctx ends. Flags enable two checks:
 // the periodic one computes checksums of the current data, and the other compares the checksums
 // that were computed at compactions. Only the leader runs the checks, so that a cluster runs each
-// of them once.
+// of them once. But each member compares its own compactions with the majority's.
 func (c *dataChecks) checkData(ctx context.Context) error {
 	defer c.client.CloseIdleConnections()
 	checker := c.newDataChecker()
@@ -139,6 +220,9 @@ func (c *dataChecks) checkData(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-compactions:
+			if err := c.checkCompactions(ctx); err != nil {
+				return err
+			}
 			check = checker.CompactHashCheck
 		case <-periodic:
 			check = checker.PeriodicCheck

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"io"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
@@ -15,12 +14,10 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
-	"go.uber.org/zap/zapcore"
 	"go.uber.org/zap/zaptest/observer"
 	"google.golang.org/protobuf/proto"
 
@@ -40,8 +37,6 @@ type twin struct {
 	*httptest.Server
 	m       atomic.Pointer[Member]
 	corrupt atomic.Bool
-	// fixed, if set, is what it answers whatever it is asked.
-	fixed atomic.Pointer[pb.HashKVResponse]
 }
 
 const twinID = 0x77
@@ -57,10 +52,6 @@ func newTwin(t *testing.T) *twin {
 		var req pb.HashKVRequest
 		if err != nil || json.Unmarshal(body, &req) != nil {
 			t.Error("not a request for a checksum")
-		}
-		if fixed := tw.fixed.Load(); fixed != nil {
-			_ = json.NewEncoder(w).Encode(fixed)
-			return
 		}
 		h, err := tw.m.Load().hashKV(req.GetRevision())
 		if err != nil {
@@ -144,45 +135,6 @@ func TestChecks(t *testing.T) {
 	}
 }
 
-// TestInitialCheck starts a member beside one that holds something else.
-func TestInitialCheck(t *testing.T) {
-	cfg := quietConfig(t, config.EngineMemory)
-	m := serve(t, cfg)
-	tw := newTwin(t)
-	tw.join(t, m)
-	propose(t, m, "k", "v")
-	v := m.storage.state.AcquireView()
-	h, err := v.HashKV(0)
-	v.Release()
-	require.NoError(t, err)
-	stop(t, m)
-
-	answer := func(sum uint32) {
-		tw.fixed.Store(&pb.HashKVResponse{
-			Header:          &pb.ResponseHeader{},
-			Hash:            sum,
-			CompactRevision: -1,
-			HashRevision:    h.Revision,
-		})
-	}
-	answer(h.Sum + 1)
-	core, lines := observer.New(zapcore.ErrorLevel)
-	_, err = Open(t.Context(), cfg, zap.New(core))
-	require.ErrorIs(t, err, member.ErrInconsistent)
-	require.Len(t, lines.FilterMessage("checkInitialHashKV failed").All(), 1)
-	noGoroutines(t)
-
-	require.NoError(t, cfg.FeatureGates.Set("InitialCorruptCheck=false"))
-	m, err = Open(t.Context(), cfg, zap.NewNop())
-	require.NoError(t, err, "without the check it starts")
-	stop(t, m)
-	require.NoError(t, cfg.FeatureGates.Set("InitialCorruptCheck=true"))
-	answer(h.Sum)
-	m, err = Open(t.Context(), cfg, zap.NewNop())
-	require.NoError(t, err)
-	stop(t, m)
-}
-
 // TestPeerHashes asks members of every kind.
 func TestPeerHashes(t *testing.T) {
 	cfg := quietConfig(t, config.EngineMemory)
@@ -248,47 +200,6 @@ func TestPeerHashesOverTLS(t *testing.T) {
 	require.EqualValues(t, -1, got[0].Compacted)
 	without := peers.NewClient(zap.NewNop(), time.Minute, nil).InCluster(s.id.Cluster, func(string, string) {})
 	require.Error(t, without.Hashes(t.Context(), members, 0)[0].Err)
-}
-
-// TestChecksumsDuringTheFirstCheck: members that are started together compare their data with each
-// other's, so one that waits for an answer gives its own. It takes part in nothing else yet.
-func TestChecksumsDuringTheFirstCheck(t *testing.T) {
-	f := newFleet(t, config.EngineMemory, 3)
-	f.put(0, "k", "v")
-	f.requireEqual()
-	for i := range f.members {
-		f.crash(i)
-	}
-	silent, err := net.Listen("tcp", f.cfgs[2].ListenPeerURLs[0].Host)
-	require.NoError(t, err)
-	core, lines := observer.New(zapcore.InfoLevel)
-	opened := make(chan *Member, 1)
-	go func() {
-		m, err := Open(t.Context(), f.cfgs[0], zap.New(core))
-		assert.NoError(t, err)
-		opened <- m
-	}()
-	require.Eventually(t, func() bool { return lines.FilterMessage("starting initial corruption check").Len() == 1 },
-		fleetPatience, time.Millisecond)
-	ask := func(method, path string) int {
-		r, err := http.NewRequestWithContext(t.Context(), method, f.cfgs[0].AdvertisePeerURLs[0].String()+path,
-			strings.NewReader("{}"))
-		require.NoError(t, err)
-		res, err := http.DefaultClient.Do(r)
-		require.NoError(t, err)
-		require.NoError(t, res.Body.Close())
-		return res.StatusCode
-	}
-	require.Equal(t, http.StatusOK, ask(http.MethodGet, "/members/hashkv"))
-	require.Equal(t, http.StatusServiceUnavailable, ask(http.MethodPost, "/members/promote/1"))
-	require.NoError(t, silent.Close())
-	m := <-opened
-	require.NotNil(t, m)
-	f.members[0] = m
-	f.open(1)
-	f.awaitReady(0)
-	f.awaitReady(1)
-	f.put(1, "after", "v")
 }
 
 // TestClocks: a member whose clock differs is named once, and once when its clock is right again. A

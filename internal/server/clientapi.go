@@ -62,7 +62,7 @@ func openClientAPI(c clientAPIConfig) (*clientAPI, error) {
 		return nil, err
 	}
 
-	served := &servedMember{requests: c.requests, storage: c.storage, versions: c.versions, isOutvoted: c.isOutvoted}
+	served := &servedMember{requests: c.requests, storage: c.storage, versions: c.versions}
 	backups := newCurrentBackup(c.replica, c.requests, c.serving.backups)
 	services := etcdapi.New(served, c.lessor, c.serving.operator, backups, c.serving.hub, etcdapi.Options{
 		Live:           c.settings.live,

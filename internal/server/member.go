@@ -106,7 +106,7 @@ func systemEnvironment() environment {
 }
 
 // openWith is Open in a given environment. It opens the parts one after the other, and closes them
-// all if one fails. It then makes the initial check of the data, and starts the parts.
+// all if one fails. It then looks for a running copy of this member, and starts the parts.
 func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, env environment) (*Member, error) {
 	if cfg.Console != config.ConsoleOff && env.newConsole == nil {
 		return nil, errNoConsole
@@ -121,13 +121,9 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, env envir
 		return nil, errors.Join(asDataError(err), undo.run())
 	}
 
-	// Peers are served before the initial check: members that start at the same time have to
-	// compare their data with each other.
+	// Peers are served first: members that start at the same time have to answer each other's check.
 	m.frontend.servePeers()
 	if err = m.moving.checkNoCopy(ctx); err == nil {
-		err = m.checks.checkInitially(ctx)
-	}
-	if err == nil {
 		err = ctx.Err() // the caller may have given up during the check
 	}
 	if err != nil {
@@ -160,7 +156,7 @@ func (m *Member) startParts() {
 	m.life.startBackground("new peer URLs", m.moving.run)
 	m.life.startBackground("clocks", m.compareClocks)
 	m.life.startBackground("settings of the members", m.shared.run)
-	successors := &member.SuccessorFinder{Config: m.requests.config, AwaitCaughtUp: m.network.AwaitCaughtUp}
+	successors := &member.SuccessorFinder{Config: m.requests.config}
 	m.life.startBackground("successors", successors.Run)
 
 	m.recordLogSettings()
@@ -192,7 +188,7 @@ func (m *Member) startParts() {
 	}
 	publisher := &publisher{
 		replica: m.replica, requests: m.requests, cons: m.cons, peers: m.network, disks: m.disks,
-		passwords: m.users.passwords, audit: m.auditor.log, site: m.site, ready: m.life.ready,
+		passwords: m.users.passwords, audit: m.auditor.log, site: m.site, checks: m.checks, ready: m.life.ready,
 	}
 	m.life.startBackground("publish", publisher.publishAttributes)
 	if m.cfg.ReplaceAfter > 0 {
@@ -200,7 +196,6 @@ func (m *Member) startParts() {
 			Operator:      m.serving.operator,
 			After:         m.cfg.ReplaceAfter,
 			NeedsSnapshot: m.network.sender.NeedsSnapshot,
-			MayBeOutvoted: m.archiving.mayBeOutvoted,
 		}
 		m.life.startBackground("replacement", r.Run)
 	}
@@ -274,9 +269,7 @@ func (m *Member) Stop(ctx context.Context) error { return m.life.stop(ctx) }
 // returns membership.ErrShrunk, but only when the member has stopped by itself. The others may
 // still need its messages to learn of the removal.
 func (m *Member) RemoveNext(ctx context.Context, leaves func(membership.Member) bool) error {
-	shrinker := member.Shrinker{
-		Operator: m.serving.operator, AwaitCaughtUp: m.network.AwaitCaughtUp, MayBeOutvoted: m.archiving.mayBeOutvoted,
-	}
+	shrinker := member.Shrinker{Operator: m.serving.operator}
 	err := shrinker.RemoveNext(ctx, leaves)
 	if isEnding := m.wasRemoved(m.id.Member) || member.IsClosed(m.requests.halted); !isEnding {
 		return err

@@ -1,15 +1,18 @@
 package server
 
 import (
-	"errors"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/state/alarm"
 )
 
 // saveValues returns a snapshot file in which a key has had the values.
@@ -23,83 +26,111 @@ func saveValues(t *testing.T, values ...string) string {
 	return saveFrom(t, m)
 }
 
-// TestOutvoted restores the first of three members from another snapshot than the others.
-func TestOutvoted(t *testing.T) {
+// newDivergedFleet restores three members without the initial check. A key has had the values 1 and
+// 2, but the given ones at the first member.
+func newDivergedFleet(t *testing.T, change func(*config.Config), values ...string) *fleet {
+	t.Helper()
+	sound := saveValues(t, "1", "2")
+	snapshots := []string{saveValues(t, values...), sound, sound}
+	f := newEmptyFleet(t)
+	for range snapshots {
+		cfg := f.configure(config.EngineMemory)
+		require.NoError(t, cfg.FeatureGates.Set("InitialCorruptCheck=false"))
+		change(cfg)
+	}
+	for i, path := range snapshots {
+		f.cfgs[i].InitialCluster = f.cluster()
+		_, err := restoreSnapshot(t.Context(), f.cfgs[i], datadir.RestoreOptions{Snapshot: path})
+		require.NoError(t, err)
+		f.open(i)
+	}
+	f.running(func(i int, _ *Member) { f.awaitReady(i) })
+	return f
+}
+
+// requireLeft checks that the first member stops for good.
+func (f *fleet) requireLeft() {
+	f.t.Helper()
+	m := f.members[0]
+	require.Eventually(f.t, func() bool { return member.IsClosed(m.Done()) }, fleetPatience, time.Millisecond)
+	require.ErrorIs(f.t, m.Err(), datadir.ErrOutvoted)
+	f.crash(0)
+	_, err := Open(f.t.Context(), f.cfgs[0], zap.NewNop())
+	require.ErrorIs(f.t, err, datadir.ErrOutvoted)
+}
+
+func TestOutvotedBeforeBackup(t *testing.T) {
 	for name, test := range map[string]struct {
 		values      []string
 		isCompacted bool
 	}{
-		"other value":   {values: []string{"1", "x"}},
 		"compacted":     {values: []string{"1", "x"}, isCompacted: true},
 		"missing write": {values: []string{"1"}},
 		"extra write":   {values: []string{"1", "2", "3"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			sound := saveValues(t, "1", "2")
-			snapshots := []string{saveValues(t, test.values...), sound, sound}
-			f := newEmptyFleet(t)
-			for range snapshots {
-				require.NoError(t, f.configure(config.EngineMemory).FeatureGates.Set("InitialCorruptCheck=false"))
-			}
-			for i, path := range snapshots {
-				f.cfgs[i].InitialCluster = f.cluster()
-				_, err := restoreSnapshot(t.Context(), f.cfgs[i], datadir.RestoreOptions{Snapshot: path})
-				require.NoError(t, err)
-				f.open(i)
-			}
-			f.running(func(i int, _ *Member) { f.awaitReady(i) })
+			f := newDivergedFleet(t, func(*config.Config) {}, test.values...)
 			if test.isCompacted {
 				require.NoError(t, f.members[f.leader()].requests.proposer.Compact(t.Context(), 3))
 				f.running(func(_ int, m *Member) {
 					require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), 3))
 				})
 			}
+			wrong := f.members[0]
+			require.NoError(t, f.members[1].archiving.CheckData(t.Context()))
+			require.ErrorIs(t, wrong.archiving.CheckData(t.Context()), datadir.ErrOutvoted)
+			f.requireLeft()
 
-			f.running(func(i int, m *Member) {
-				isOutvoted, err := m.archiving.IsOutvoted(t.Context())
-				require.NoError(t, err)
-				require.Equal(t, i == 0, isOutvoted, "member %d", i)
-				require.Equal(t, isOutvoted, m.archiving.status().IsOutvoted)
-				require.Equal(t, isOutvoted, m.Status().IsOutvoted)
-			})
-
-			f.crash(2)
-			isOutvoted, err := f.members[0].archiving.IsOutvoted(t.Context())
-			require.NoError(t, err)
-			require.True(t, isOutvoted, "the end of the majority does not clear it")
+			f.put(1, "k", "goes on")
+			v := f.members[1].storage.state.AcquireView()
+			defer v.Release()
+			require.Equal(t, []uint64{wrong.id.Member}, v.Outvoted)
 		})
 	}
 }
 
-// TestSoundVotersStayBesideOutvoted: members neither remove nor replace them by themselves.
-func TestSoundVotersStayBesideOutvoted(t *testing.T) {
-	t.Parallel() // it waits most of the time
-	for fromLeader, name := range []string{"leader", "follower"} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			f := newFleetWith(t, config.EngineMemory, 3, func(c *config.Config) { c.ReplaceAfter = time.Second })
-			await := func(holds func() bool) {
-				t.Helper()
-				require.Eventually(t, holds, fleetPatience, 10*time.Millisecond)
-			}
-			at := f.leader()
-			leader, outvoted := f.members[at], f.members[(at+fromLeader)%3]
-			outvoted.wasOutvoted.Store(true)
-			await(func() bool { return leader.serving.operator.Connected(f.members[(at+1)%3].id.Member).Stable })
-			before := leader.appliedMembers()
-
-			leaves := func(m membership.Member) bool { return m.ID != outvoted.id.Member }
-			await(func() bool { return errors.Is(leader.RemoveNext(t.Context(), leaves), membership.ErrTooFewWork) })
-
-			f.crash((at + 2) % 3)
-			const refusal = "cannot replace a lost member at the moment"
-			await(func() bool { return f.lines[at].FilterMessage(refusal).Len() > 0 })
-			require.Equal(t, before, leader.appliedMembers())
-
-			outvoted.wasOutvoted.Store(false)
-			await(func() bool { return len(leader.appliedMembers()) == 4 })
-		})
+// TestInitialCheck: beside a wrong member, only the start of that one fails.
+func TestInitialCheck(t *testing.T) {
+	f := newDivergedFleet(t, func(*config.Config) {}, "1", "x")
+	restart := func(i int) {
+		f.crash(i)
+		require.NoError(t, f.cfgs[i].FeatureGates.Set("InitialCorruptCheck=true"))
+		f.open(i)
 	}
+	f.crash(2) // so that the wrong member is the only one to ask
+	restart(1)
+	f.awaitReady(1)
+	require.Equal(t, 1, f.lines[1].FilterMessage("found different hash values from remote peer").Len())
+	f.open(2)
+	f.awaitReady(2)
+
+	restart(0)
+	wrong := f.members[0]
+	f.requireLeft()
+	require.False(t, member.IsClosed(wrong.Ready()))
+	require.Equal(t, 1, f.lines[0].FilterMessage("checkInitialHashKV failed").Len())
+}
+
+// TestRequestedAlarmComesFirst: with etcd's flag, the wrong member leaves only after the alarm.
+func TestRequestedAlarmComesFirst(t *testing.T) {
+	f := newDivergedFleet(t, func(c *config.Config) {
+		require.NoError(t, c.FeatureGates.Set("CompactHashCheck=true"))
+		c.CompactHashCheckTime = 20 * time.Millisecond
+	}, "1", "x")
+	wrong := f.members[0].id.Member
+	require.NoError(t, f.members[1].requests.proposer.Compact(t.Context(), 3))
+	f.requireLeft()
+	f.require("k", "2")
+	require.Contains(t, alarms(f.members[1]), alarm.Alarm{Member: wrong, Type: alarm.Corrupt})
+}
+
+func TestGatesKeepOutvotedMember(t *testing.T) {
+	f := newDivergedFleet(t, func(c *config.Config) {
+		require.NoError(t, c.FeatureGates.Set("CompactHashCheck=false"))
+	}, "1", "x")
+	require.ErrorIs(t, f.members[0].archiving.CheckData(t.Context()), datadir.ErrOutvoted)
+	require.NoError(t, datadir.CheckNotOutvoted(files.OS(), memberDirectory(f.cfgs[0])))
+	f.put(0, "k", "v")
 }
 
 // TestOutvotedLeaderSendsNoSnapshot: a member that lags gets its data only from the next leader.
@@ -108,7 +139,7 @@ func TestOutvotedLeaderSendsNoSnapshot(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	at := f.leader()
 	sound, lagging := (at+1)%3, (at+2)%3
-	f.members[at].wasOutvoted.Store(true)
+	f.members[at].isOutvoted.Store(true)
 	f.crash(lagging)
 	for range 200 { // more than the log keeps
 		f.put(at, "k", "v")
@@ -124,9 +155,21 @@ func TestOutvotedLeaderSendsNoSnapshot(t *testing.T) {
 	require.Zero(t, f.lines[at].FilterMessageSnippet("sending a snapshot").Len())
 }
 
-// TestOnlyVoterIsNotOutvoted: new members can copy the data that the operator has kept.
-func TestOnlyVoterIsNotOutvoted(t *testing.T) {
-	m := newFleet(t, config.EngineMemory, 1).members[0]
-	m.wasOutvoted.Store(true)
-	require.False(t, m.archiving.status().IsOutvoted)
+// TestNoLeaseEndsDuringInitialCheck: a scan of much data takes longer than a lease lives.
+func TestNoLeaseEndsDuringInitialCheck(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, err := openOn(t, quietConfig(t, config.EngineMemory), zap.NewNop(), newCrashDisk(config.EngineMemory))
+		require.NoError(t, err)
+		defer stop(t, m)
+		ready(t, m)
+		grant(t, m, 7, 5)
+
+		m.lessor.Paused.Store(true)
+		time.Sleep(20 * time.Second)
+		m.lessor.Paused.Store(false)
+		time.Sleep(5 * time.Second)
+		require.True(t, m.storage.state.Leases().Exists(7))
+		time.Sleep(5 * time.Second)
+		require.False(t, m.storage.state.Leases().Exists(7))
+	})
 }

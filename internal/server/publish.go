@@ -40,6 +40,7 @@ type publisher struct {
 	passwords *auth.Passwords
 	audit     *audit.Log
 	site      *standby.Site
+	checks    *dataChecks
 	ready     chan<- struct{} // the publisher closes it
 }
 
@@ -81,7 +82,13 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 		return err // nil if the member stops; an error if it has run before and lost its data
 	}
 
-	becomeReady := sync.OnceFunc(func() { close(p.ready) })
+	becomeReady := sync.OnceFunc(func() {
+		if err := p.checks.checkInitially(ctx); err == nil {
+			close(p.ready)
+		} else if ctx.Err() == nil {
+			p.checks.fail(fmt.Errorf("compare the data with that of other members: %w", err))
+		}
+	})
 
 	// Propose the attributes even if the state has them from an earlier run: a log entry that is
 	// not applied yet may still replace them. Retry until a proposal succeeds and the state shows

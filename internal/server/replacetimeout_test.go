@@ -21,7 +21,7 @@ func TestReplacerLogsTimeout(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error)
-	replacer := &member.Replacer{Operator: &impatient, MayBeOutvoted: f.members[at].archiving.mayBeOutvoted}
+	replacer := &member.Replacer{Operator: &impatient}
 	go func() { ended <- replacer.Run(ctx) }()
 	defer func() {
 		cancel()

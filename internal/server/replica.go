@@ -35,7 +35,7 @@ type replica struct {
 	id       start.Identity
 	origin   origin
 
-	wasOutvoted atomic.Bool // the last result of archiving.IsOutvoted
+	isOutvoted atomic.Bool // true while the member leaves; see dataChecks.leave
 }
 
 // knownMembers returns the members by ascending ID. Other members request them to join, or to learn
@@ -110,24 +110,9 @@ func (r *replica) isCorrupt() bool {
 	return r.storage.state.Alarms().IsRaised(r.id.Member, alarm.Corrupt)
 }
 
-// isOutvoted reports whether the backup's last comparison has found that most voters have other
-// data. It drops that result if no other voter is left, because the operator has kept this data.
-func (r *replica) isOutvoted() bool {
-	isVoter := func(m membership.Member) bool { return !m.IsLearner }
-	if r.wasOutvoted.Load() && !slices.ContainsFunc(r.otherMembers(), isVoter) {
-		r.wasOutvoted.Store(false)
-	}
-	return r.wasOutvoted.Load()
-}
-
 // hashKV returns the checksum of the history up to a revision, and the current revision.
 func (r *replica) hashKV(revision int64) (member.DataHash, error) {
-	v := r.storage.state.AcquireView()
-	defer v.Release()
-	h, err := v.HashKV(revision)
-	return member.DataHash{
-		Hash: h, CurrentRevision: v.KV.CurrentRevision(), Lineage: v.Site.Lineage, Applied: v.Applied.Index,
-	}, err
+	return member.ReadHash(context.Background(), r.storage.state, revision)
 }
 
 // snapshotSource returns everything needed to make a snapshot of this member: its state and engine,

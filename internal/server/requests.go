@@ -74,8 +74,6 @@ type servedMember struct {
 	requests *requests
 	storage  *storageParts
 	versions *member.VersionMonitor
-
-	isOutvoted func() bool
 }
 
 func (s *servedMember) Header() request.Header { return s.requests.role.Header() }
@@ -132,7 +130,6 @@ func (s *servedMember) Status() request.MemberStatus {
 		DowngradeEnabled: down.Enabled,
 		DowngradeTarget:  down.TargetVersion,
 		DiskProblems:     s.requests.config.Disks.Problems(),
-		IsOutvoted:       s.isOutvoted(),
 		FilesGone:        s.requests.config.Disks.AreFilesGone(),
 
 		IsQuorumLostWithFiles: s.requests.config.Disks.AreWritesStoppedByLostFiles(),

@@ -70,6 +70,9 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 
 	view := s.storage.state.AcquireView()
 	page.Revision = view.KV.CurrentRevision()
+	for _, id := range view.Outvoted {
+		page.Outvoted = append(page.Outvoted, types.ID(id).String())
+	}
 	view.Release()
 
 	if standing >= etcdapi.User {

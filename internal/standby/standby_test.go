@@ -90,12 +90,15 @@ func TestFollowing(t *testing.T) {
 	require.Nil(t, a.page())
 }
 
+// comparesOften would make a member leave that takes another copy for wrong data.
+const comparesOften = "--compact-hash-check-time=20ms"
+
 func TestNewCopyAfterCompaction(t *testing.T) {
 	t.Parallel()
 	a := startCluster(t, 1)
 	a.put("gone", "")
 	wire := newLine(a, false)
-	b := startCluster(t, 3, wire.asSource(), "--snapshot-count=5", "--snapshot-catchup-entries=1")
+	b := startCluster(t, 3, wire.asSource(), "--snapshot-count=5", "--snapshot-catchup-entries=1", comparesOften)
 	b.stopMember(2) // it later gets a snapshot
 	watch := b.Watch(b.ctx(), "gone", clientv3.WithCreatedNotify(), clientv3.WithRev(3))
 	<-watch
@@ -314,10 +317,10 @@ func TestSourceWithoutSites(t *testing.T) {
 func TestMemberMissesEndOfDrill(t *testing.T) {
 	t.Parallel()
 	a := startCluster(t, 1)
-	b := startCluster(t, 3, a.asSource())
+	b := startCluster(t, 3, a.asSource(), comparesOften)
 	b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "now in a drill")
 	a.put("k", "source")
-	b.put("k", "drill")
+	must(b.Compact(b.ctx(), b.put("k", "drill")))
 	b.awaitEqual(b)
 
 	b.stopMember(2)

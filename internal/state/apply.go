@@ -280,6 +280,7 @@ func (s *State) applyCluster(req *pb.InternalRaftRequest) (request.Result, error
 		return res, markFatal(s.members.SetVersion(&s.batch, req.ClusterVersionSet.GetVer()))
 	case req.ClusterMemberAttrSet != nil:
 		set := req.ClusterMemberAttrSet
+		s.outvoted = s.outvotedExcept(set.GetMember_ID()) // it has started again
 		return res, markFatal(s.members.SetAttributes(&s.batch, set.GetMember_ID(),
 			set.GetMemberAttributes().GetName(), set.GetMemberAttributes().GetClientUrls()))
 	case req.DowngradeInfoSet != nil:
@@ -377,12 +378,19 @@ func (s *State) applyAlarm(req *pb.AlarmRequest) (request.Result, error) {
 	case pb.AlarmRequest_DEACTIVATE:
 		if wasRaised := s.alarms.Deactivate(&s.batch, req.GetMemberID(), kind); wasRaised {
 			res.Alarms = requested
+		} else if _, isMember := s.members.CurrentView().Member(req.GetMemberID()); isMember && kind == alarm.Corrupt {
+			s.outvoted = append(s.outvotedExcept(req.GetMemberID()), req.GetMemberID())
 		}
 	default:
 		return request.Result{}, ErrUnknownAction
 	}
 
 	return request.Result{Revision: s.store.CurrentRevision(), Response: res}, nil
+}
+
+// outvotedExcept returns a copy of s.outvoted without a member.
+func (s *State) outvotedExcept(id uint64) []uint64 {
+	return slices.DeleteFunc(slices.Clone(s.outvoted), func(other uint64) bool { return other == id })
 }
 
 // applyConfChange applies a membership change, or rejects it if it is impossible with the present

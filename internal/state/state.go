@@ -112,6 +112,8 @@ type State struct {
 	// slice, so the applier replaces it and never modifies it.
 	compactionHashes []mvcc.Hash
 
+	outvoted []uint64 // see View.Outvoted; replaced and never modified
+
 	// batch has the uncommitted changes of the current turn. It is empty between turns.
 	batch engine.Batch
 
@@ -175,6 +177,11 @@ type View struct {
 	// by revision.
 	CompactionHashes []mvcc.Hash
 
+	// Outvoted has the members that have left because a majority has other data. Such a member ends a
+	// CORRUPT alarm for itself that was never raised, which changes no stored state, in etcd neither.
+	// So the list covers only the entries that this process has applied, and serves only to explain.
+	Outvoted []uint64
+
 	// pins is the number of callers that have acquired the view and not released it. Any goroutine
 	// may change it.
 	pins atomic.Int64
@@ -237,7 +244,7 @@ func (s *State) Reload() (*View, error) {
 	}
 
 	oldEngine := s.viewEngine
-	s.content, s.compactionHashes = next, nil
+	s.content, s.compactionHashes, s.outvoted = next, nil, nil
 	s.publishedLeases.Store(s.leases)
 	v := s.publishView()
 
@@ -350,7 +357,7 @@ func (s *State) publishView() *View {
 		Auth:    s.users.CurrentView(),
 		Site:    s.site,
 		Applied: s.applied, QuotaBytes: s.quotaBytes(), CompactionHashes: s.compactionHashes,
-		chunks: s.chunks,
+		chunks: s.chunks, Outvoted: s.outvoted,
 	}
 	s.views.publish(v)
 	return v

@@ -4,10 +4,16 @@ package failover
 
 import (
 	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
@@ -97,4 +103,47 @@ func TestLeaseOutlastsEtcdLeader(t *testing.T) {
 	left, err := c.clients[1].TimeToLive(t.Context(), granted.ID)
 	require.NoError(t, err)
 	require.Greater(t, left.TTL, int64(ttl+electionSeconds))
+}
+
+// TestSoundMembersStay swaps etcd for Dolmen, goes back to version 1.0 and upgrades, one member at a
+// time. Meanwhile keys are written, deleted and compacted, and members compare their data often.
+func TestSoundMembersStay(t *testing.T) {
+	t.Parallel()
+	old := harness.BuildDolmen(t, harness.CheckOut(t, "c6a21858"), "dolmen-c6a21858")
+	current, err := harness.DolmenPath()
+	require.NoError(t, err)
+	c := startCluster(t, harness.Etcd, harness.Options{Args: []string{"--compact-hash-check-time=50ms"}})
+	client := connect(t, c.Endpoints())
+
+	var compactions atomic.Int64
+	var writer sync.WaitGroup
+	t.Cleanup(writer.Wait)
+	writer.Go(func() {
+		for i := 0; deadline.Sleep(t.Context(), 10*time.Millisecond); i++ {
+			op := clientv3.OpPut(fmt.Sprint(i%3), fmt.Sprint(i))
+			if i%7 == 0 { // the checksum of an empty store follows other rules
+				op = clientv3.OpDelete("", clientv3.WithPrefix())
+			}
+			if res, err := client.Txn(t.Context()).Then(op).Commit(); err == nil && i%10 == 0 {
+				if _, err := client.Compact(t.Context(), res.Header.Revision); err == nil {
+					compactions.Add(1)
+				}
+			}
+		}
+	})
+
+	for _, program := range []string{current, old, current} {
+		for i, m := range c.Members {
+			goal := compactions.Load() + 15
+			require.Eventually(t, func() bool { return compactions.Load() >= goal }, patience, heartbeat)
+			m.Stop()
+			m.Kind = harness.Dolmen
+			m.SetProgram(program)
+			c.Restart(i)
+		}
+	}
+	c.awaitLeader()
+	for _, m := range c.Members {
+		require.Zero(t, strings.Count(m.AllLogs(), "found different hash values"))
+	}
 }

@@ -55,9 +55,6 @@ func (s maintenanceServer) Status(ctx context.Context, _ *pb.StatusRequest) (*pb
 		res.Errors = append(res.Errors, alarmMember(a).String())
 	}
 	res.Errors = append(res.Errors, st.DiskProblems...)
-	if st.IsOutvoted {
-		res.Errors = append(res.Errors, protocol.OutvotedError)
-	}
 	return res, nil
 }
 

@@ -62,26 +62,10 @@ func TestStatusAndAlarms(t *testing.T) {
 	_, err = f.kv.Put(f.ctx, &pb.PutRequest{Key: []byte("a")})
 	require.Equal(t, rpctypes.ErrGRPCNoSpace.Error(), fmt.Sprint(err))
 
-	f.member.status.IsOutvoted = true
-	want.Errors = append(want.Errors, "the data of this member differs from that of the majority")
-	got, err = m.Status(f.ctx, &pb.StatusRequest{})
-	require.NoError(t, err)
-	requireEqual(t, want, got)
-
 	proposed := f.member.proposed
 	_, err = m.Alarm(f.ctx, &pb.AlarmRequest{Action: 3})
 	require.ErrorContains(t, err, "code = InvalidArgument desc = etcdserver: unknown alarm action")
 	require.Equal(t, proposed, f.member.proposed, "a request that no member understands went into the log")
-}
-
-// TestStatusOfOutvotedMember spells the text out, because the tools of other versions compare it.
-func TestStatusOfOutvotedMember(t *testing.T) {
-	f := newFixture(t)
-	f.member.status = request.MemberStatus{Leader: 22, IsOutvoted: true}
-
-	got, err := pb.NewMaintenanceClient(f.conn).Status(f.ctx, &pb.StatusRequest{})
-	require.NoError(t, err)
-	require.Equal(t, []string{"the data of this member differs from that of the majority"}, got.Errors)
 }
 
 // copies is a Backup that returns given bytes.

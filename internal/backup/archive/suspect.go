@@ -11,6 +11,7 @@ const suspectDir = "suspect"
 
 // Suspicion says that an entry has raised or ended a CORRUPT alarm. The later removal of a member
 // that the alarm concerns counts as the end of an alarm for it. It is an object without content.
+// A member that leaves because a majority has other data ends an alarm that was never raised.
 //
 // Nobody knows since when the member's data was wrong. So all its full snapshots and checksums
 // before the end of the alarm are suspect. Its segments are not, because they have the raft log.

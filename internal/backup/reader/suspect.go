@@ -15,7 +15,7 @@ func (a *Archive) reportSuspect(p *Point, plan *archive.Plan) error {
 		return nil
 	}
 	doubt := fmt.Sprintf("this state may have wrong data: it builds on the full snapshot of member %x at revision %d, "+
-		"and a CORRUPT alarm has put that member's data in doubt", plan.Full.Member, plan.Full.Revision)
+		"and a comparison has put that member's data in doubt", plan.Full.Member, plan.Full.Revision)
 	return a.reportDoubt(doubt, "No trusted snapshot leads to this state, so check the keys.")
 }
 

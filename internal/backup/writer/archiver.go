@@ -63,9 +63,9 @@ type Member interface {
 	// others.
 	IsCorrupt() bool
 
-	// IsOutvoted compares the member's data with that of other voters, and reports whether a majority
-	// has other data.
-	IsOutvoted(ctx context.Context) (bool, error)
+	// CheckData compares the member's data with that of the voters, and fails if a majority has
+	// other data.
+	CheckData(ctx context.Context) error
 
 	// Site returns the record of the member's site, which is zero in most clusters.
 	Site() *site.Record
@@ -347,10 +347,8 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	}
 	if !writes {
 		// Another member uploads the full snapshots now. So remove the error of this member's last
-		// upload from the status, unless it is about the member's data.
-		if !errors.Is(a.fulls.err, errOutvoted) {
-			a.fulls.err = nil
-		}
+		// upload from the status.
+		a.fulls.err = nil
 		return a.writeEndIfDue(ctx, now)
 	}
 

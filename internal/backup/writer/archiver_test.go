@@ -106,7 +106,7 @@ type member struct {
 	*cluster
 	id             uint64
 	leads, corrupt bool
-	isOutvoted     bool
+	dataErr        error
 	runsEtcd       bool // it has no archiver, and answers
 	applied        int
 	clock          time.Duration // how far its clock is ahead
@@ -241,7 +241,7 @@ func (m *member) IsAlone() bool                        { return len(m.members) =
 func (m *member) IsCorrupt() bool                      { return m.corrupt }
 func (m *member) AwaitCommitted(context.Context) error { return m.isolated }
 
-func (m *member) IsOutvoted(context.Context) (bool, error) { return m.isOutvoted, nil }
+func (m *member) CheckData(context.Context) error { return m.dataErr }
 
 func (m *member) AppendEntry(context.Context) error {
 	if m.isolated == nil {

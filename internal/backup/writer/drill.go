@@ -65,9 +65,6 @@ type DrillReport struct {
 
 	Drill protocol.DrillStatus `json:"drill"`
 
-	// IsOutvoted is the last result of Member.IsOutvoted.
-	IsOutvoted bool `json:"outvoted,omitempty"`
-
 	// Member is the ID of the member, and Leads says whether it is the leader. The member that
 	// receives the report sets them.
 	Member uint64 `json:"-"`

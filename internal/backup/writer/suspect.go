@@ -14,22 +14,13 @@ import (
 var errCorrupt = errors.New(
 	"the alarm CORRUPT is raised for this member, which therefore does not archive its data; see docs/troubleshooting.md")
 
-// errOutvoted is errCorrupt for a difference that has raised no alarm. By default, only a compaction
-// leads to one.
-var errOutvoted = errors.New("the data of this member differs from that of the majority, so it is not archived; " +
-	"see docs/troubleshooting.md#members-differ-without-an-alarm")
-
 // checkData returns an error if the member's data must not become a full snapshot.
 func (u *uploader) checkData(ctx context.Context) error {
 	if u.Member.IsCorrupt() {
 		return errCorrupt
 	}
-	isOutvoted, err := u.Member.IsOutvoted(ctx)
-	if err != nil {
+	if err := u.Member.CheckData(ctx); err != nil {
 		return fmt.Errorf("compare the data with that of other members: %w", err)
-	}
-	if isOutvoted {
-		return errOutvoted
 	}
 	return nil
 }

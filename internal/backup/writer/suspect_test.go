@@ -1,6 +1,7 @@
 package writer
 
 import (
+	"errors"
 	"testing"
 	"time"
 
@@ -107,23 +108,20 @@ func TestRemovalAfterAlarm(t *testing.T) {
 	}
 }
 
-// TestOutvotedMember: without an alarm too, it archives the log but not its data, and says why.
+// TestOutvotedMember: it archives no more data, and its last entry puts its earlier data in doubt.
 func TestOutvotedMember(t *testing.T) {
 	c := startTwo(t)
 	m := c.members[0]
-	m.isOutvoted = true
+	m.dataErr = errors.New("outvoted")
 	c.write(1)
 	c.pass(7 * time.Hour)
 	require.Len(t, c.requireArchived(1, 1).Checks, 1)
-	require.Equal(t, errOutvoted.Error(), m.archiver.Status(c.now).FullError)
+	require.Contains(t, m.archiver.Status(c.now).FullError, "outvoted")
 
+	c.writeAlarm(pb.AlarmRequest_DEACTIVATE, pb.AlarmType_CORRUPT, m.id)
 	c.elect(1)
 	c.pass(2 * fullPause)
-	require.EqualValues(t, 2, c.requireArchived(1, 2).Fulls[1].Member)
-	require.Equal(t, errOutvoted.Error(), m.archiver.Status(c.now).FullError)
-
-	m.isOutvoted = false
-	c.elect(0)
-	c.pass(2 * fullPause)
-	require.Empty(t, m.archiver.Status(c.now).FullError)
+	l := c.requireArchived(1, 2)
+	require.EqualValues(t, 2, l.Fulls[1].Member)
+	require.Equal(t, m.id, l.Suspicions[0].Member)
 }

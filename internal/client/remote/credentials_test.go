@@ -29,7 +29,6 @@ type fakeMember struct {
 
 	mu       sync.Mutex
 	received strings.Builder
-	problems []string // the errors in its status
 }
 
 func startFakeMember(t *testing.T, hasTLS bool) *fakeMember {
@@ -84,7 +83,7 @@ func (m *fakeMember) Authenticate(_ context.Context, r *pb.AuthenticateRequest) 
 func (m *fakeMember) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return &pb.StatusResponse{Errors: m.problems}, nil
+	return &pb.StatusResponse{}, nil
 }
 
 // TestCredentialsNeedTLS: a member that advertises a URL without TLS gets neither token nor

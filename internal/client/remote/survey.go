@@ -480,7 +480,6 @@ func readStatus(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer)
 		"etcd_server_is_learner":                asGauge(st.GetIsLearner()),
 		"etcd_server_proposals_committed_total": float64(st.GetRaftIndex()),
 		"etcd_server_proposals_applied_total":   float64(st.GetRaftAppliedIndex()),
-		"dolmen_backup_outvoted":                asGauge(slices.Contains(st.GetErrors(), protocol.OutvotedError)),
 	})
 	return nil
 }

@@ -55,7 +55,8 @@ func (v *View) countConnected(self uint64, connection func(id uint64) Connection
 	return n
 }
 
-func quorum(voters int) int { return voters/2 + 1 }
+// Quorum returns the size of a majority of the voters.
+func Quorum(voters int) int { return voters/2 + 1 }
 
 // The checks below are made before a change of the members is proposed, so that the change does not
 // cost the cluster its quorum. They depend on the connections of the member that proposes the
@@ -79,7 +80,7 @@ func (v *View) CheckAdd(isLearner bool, self uint64, connection func(id uint64) 
 	// The learner of a replacement needs a connected majority. With two voters, one of which is
 	// lost, there can be no majority, so all voters but one are enough.
 	isForReplacement := isLearner && slices.ContainsFunc(v.members, Member.IsBeingReplaced)
-	enoughForReplacement := min(voters-1, quorum(voters))
+	enoughForReplacement := min(voters-1, Quorum(voters))
 	if isForReplacement && v.countConnected(self, connection) >= enoughForReplacement {
 		return nil
 	}
@@ -88,7 +89,7 @@ func (v *View) CheckAdd(isLearner bool, self uint64, connection func(id uint64) 
 	// voters must be connected, even if the new member is a learner. For a new voter, that many
 	// must also have started. A single voter can never reach that quorum, but its cluster must be
 	// able to grow. So it need not be connected, and one started voter is enough.
-	newQuorum := quorum(voters + 1)
+	newQuorum := Quorum(voters + 1)
 	hasSingleVoter := voters == 1
 	enoughStarted := started >= newQuorum || (hasSingleVoter && started == 1)
 	if !isLearner && !enoughStarted {
@@ -111,7 +112,7 @@ func (v *View) CheckRemove(id, self uint64, connection func(id uint64) Connectio
 	if m, found := v.Member(id); found && m.IsLearner {
 		return nil
 	}
-	if remaining, started := v.countVoters(id); started < quorum(remaining) {
+	if remaining, started := v.countVoters(id); started < Quorum(remaining) {
 		return ErrNotEnoughStarted
 	}
 
@@ -124,7 +125,7 @@ func (v *View) CheckRemove(id, self uint64, connection func(id uint64) Connectio
 	// connection is not Stable yet. Then stableAfter is one too low, and the check is stricter.
 	voters, _ := v.countVoters(exceptNone)
 	votersAfter, stableAfter := voters-1, v.countConnected(self, connection)-1
-	if stableAfter < quorum(votersAfter) {
+	if stableAfter < Quorum(votersAfter) {
 		return ErrUnhealthy
 	}
 	return nil
@@ -134,7 +135,7 @@ func (v *View) CheckRemove(id, self uint64, connection func(id uint64) Connectio
 // its quorum. The learner counts as started.
 func (v *View) CheckPromote() error {
 	all, started := v.countVoters(exceptNone)
-	if started+1 < quorum(all+1) {
+	if started+1 < Quorum(all+1) {
 		return ErrNotEnoughStarted
 	}
 	return nil
@@ -217,5 +218,5 @@ func (c *Confirmations) overlapMajorities(members []Member) bool {
 			confirmed++
 		}
 	}
-	return confirmed > voters-quorum(voters) // so many that the others are fewer than a majority
+	return confirmed > voters-Quorum(voters) // so many that the others are fewer than a majority
 }

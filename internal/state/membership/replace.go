@@ -275,7 +275,7 @@ func (r Replacement) checkVoters(members []Member, health func(id uint64) Health
 	}
 
 	// With OthersMayBeDown, voters may be down but must not lag, and a majority must be healthy.
-	if r.OthersMayBeDown && lagging == 0 && healthy >= quorum(voters) {
+	if r.OthersMayBeDown && lagging == 0 && healthy >= Quorum(voters) {
 		return nil
 	}
 	return fmt.Errorf("%w: %s", ErrVoterDown, strings.Join(unhealthy, ", "))

@@ -128,7 +128,7 @@ func TestReplacement(t *testing.T) {
 			if err != nil {
 				continue
 			}
-			if _, healthy := c.count(); healthy < quorum(voters) {
+			if _, healthy := c.count(); healthy < Quorum(voters) {
 				continue // there is no majority for a change
 			}
 			after := c.apply(t, next)

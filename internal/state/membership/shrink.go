@@ -58,7 +58,7 @@ func (s Shrink) hasQuorumWithout(members []Member, isGone func(Member) bool) boo
 			working++
 		}
 	}
-	return working >= quorum(voters)
+	return working >= Quorum(voters)
 }
 
 // rank returns the position of a member in the order of removal.

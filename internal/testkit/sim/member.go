@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -37,6 +38,8 @@ type simMember struct {
 	up     bool
 	gone   bool // for ever: it was removed from the cluster
 	wiped  bool // it has lost its data
+	// isWrong is true if its data differs, and hasVerdict once it has recorded that.
+	isWrong, hasVerdict bool
 	// batchBytes is the size from which on a batch for the engine ends a turn. It may differ
 	// between members.
 	batchBytes int
@@ -161,8 +164,17 @@ func (m *simMember) start() {
 		m.planCrash(m.world.randomDuration(10*time.Millisecond, time.Second), m.world.rng.IntN(40))
 	}
 	m.up = true
-	if err := m.openAndRun(); !m.crashIfEnded() && err != nil {
+	switch err := m.openAndRun(); {
+	case m.crashIfEnded():
+	case m.isWrong && errors.Is(err, datadir.ErrOutvoted):
+		m.endLife()
+		m.gone = true
+	case err != nil:
 		m.world.reportViolation("start", "%s cannot start: %v", m.name, err)
+	case m.hasVerdict:
+		m.world.reportViolation("outvoted", "%s serves clients and members after its verdict", m.name)
+	case m.world.scenario.spoils:
+		m.afterFunc(0, m.compareData)
 	}
 }
 

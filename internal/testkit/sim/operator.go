@@ -78,6 +78,10 @@ func (w *world) replaceMember() {
 		w.loseData()
 		return
 	}
+	if w.scenario.spoils && w.result.Outvoted == 0 {
+		w.spoilMember()
+		return
+	}
 	who := w.newIdentity(true)
 	add := membership.Change{Kind: membership.AddLearnerNode, ID: who.ID, Member: who}
 	w.changeMembership(add, func(v *membership.View) bool {

@@ -82,6 +82,7 @@ func (r *Result) add(s *Result) {
 	r.Shrunk += s.Shrunk
 	r.Regrown += s.Regrown
 	r.Wiped += s.Wiped
+	r.Outvoted += s.Outvoted
 	r.Filled += s.Filled
 	r.Renewed += s.Renewed
 }
@@ -90,9 +91,9 @@ func (r *Result) short() string {
 	return fmt.Sprintf(
 		"%d operations, %d of unknown outcome, %d lost with their leader, %d repeated, %d leaders, %d installs, %d crashes, %d membership changes, "+
 			"%d events watched, %d leases run out, %d hand-overs for a disk, %d members forced to be the only one, %d after an interruption, "+
-			"%d clusters shrunk to one member, %d members without their data, %d disks filled up, %v simulated",
+			"%d clusters shrunk to one member, %d members without their data, %d outvoted, %d disks filled up, %v simulated",
 		r.Operations, r.Unknown, r.Lost, r.Repeated, r.Leaders, r.Installs, r.Crashes, r.Changes, r.Watched, r.Expired,
-		r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Filled, r.Time.Round(time.Second))
+		r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Outvoted, r.Filled, r.Time.Round(time.Second))
 }
 
 // TestASeedReplays runs seeds twice: everything that happens is the same.
@@ -237,29 +238,29 @@ var faults = map[string]broken{
 	"a deposed leader renews leases":         {bugs{trustLeader: true}, 83, []string{"leases"}},
 	"a leader ignores its unapplied entries": {bugs{trustApplier: true}, 21, []string{"leases"}},
 	"a new leader loses the time of leases":  {bugs{forgetLeases: true}, 1, []string{"leases"}},
-	"lease work is forwarded to a leader":    {bugs{forwardLeases: true}, 56, []string{"leases"}},
+	"lease work is forwarded to a leader":    {bugs{forwardLeases: true}, 59, []string{"leases"}},
 	"watchers miss what they catch up with":  {bugs{shortHistory: true}, 15, []string{"watch"}},
 	"an engine changes by itself":            {bugs{bitRot: true}, 1, []string{"state"}},
-	"an installed snapshot is not recorded":  {bugs{log: Faults{ForgetInstalled: true}}, 25, []string{"start"}},
-	"replaced entries of the log come back":  {bugs{oldReader: true}, 83, []string{"entries"}},
+	"an installed snapshot is not recorded":  {bugs{log: Faults{ForgetInstalled: true}}, 28, []string{"start"}},
+	"replaced entries of the log come back":  {bugs{oldReader: true}, 90, []string{"entries"}},
 	"a turn is one batch, however large":     {bugs{largeBatches: true}, 28, []string{"failure"}},
 	"entries of a replaced snapshot stay": {
 		bugs{log: Faults{KeepFollowers: true}, without: []string{"log"}},
 		346,
 		[]string{"failure"},
 	},
-	"a leader that stops ends leases":    {bugs{drainFirst: true}, 187, []string{"leases"}},
-	"nobody notices that a disk hangs":   {bugs{trustDisk: true}, 80, []string{"stall"}},
+	"a leader that stops ends leases":    {bugs{drainFirst: true}, 203, []string{"leases"}},
+	"nobody notices that a disk hangs":   {bugs{trustDisk: true}, 83, []string{"stall"}},
 	"requests are sent to two leaders":   {bugs{resend: true}, 1, []string{"twice"}},
 	"a bound proposal is passed on":      {bugs{ignoreTerm: true}, 1, []string{"twice"}},
-	"and its client is told it failed":   {bugs{ignoreTerm: true}, 6, []string{"certain failure"}},
+	"and its client is told it failed":   {bugs{ignoreTerm: true}, 24, []string{"certain failure"}},
 	"a request in doubt is repeated":     {bugs{repeatInDoubt: true}, 40, []string{"twice"}},
 	"a nearly full disk refuses writes":  {bugs{refuseWhenLow: true}, 10, []string{"space"}},
 	"a full disk goes on taking entries": {bugs{ignoreFull: true}, 90, []string{"space"}},
-	"a refused snapshot disconnects":     {bugs{trustRequests: true}, 130, []string{"connected"}},
+	"a refused snapshot disconnects":     {bugs{trustRequests: true}, 140, []string{"connected"}},
 	"a forced member keeps what it knows": {
 		bugs{forceKnown: true},
-		172,
+		200,
 		[]string{"log", "revisions", "state", "lost write", "real time", "answers"},
 	},
 	"a member without data trusts silence": {
@@ -267,10 +268,11 @@ var faults = map[string]broken{
 		28,
 		[]string{"log", "revisions", "state", "lost write"},
 	},
+	"a restart forgets the verdict":         {bugs{forgetVerdict: true}, 2, []string{"outvoted"}},
 	"each renewal takes a round of its own": {bugs{singleRenewal: true}, 3, []string{"leases"}},
 
 	"a repair begins while a voter is down":  {bugs{repair: beginsUnhealthy}, 91, []string{"repair: begin"}},
-	"a repair removes a copy that is needed": {bugs{repair: removesNeeded}, 133, []string{"repair: majority"}},
+	"a repair removes a copy that is needed": {bugs{repair: removesNeeded}, 140, []string{"repair: majority"}},
 	"a repair removes before it has a copy":  {bugs{repair: removesEarly}, 28, []string{"repair: copy"}},
 	"a repair promotes before it removes":    {bugs{repair: promotesFirst}, 28, []string{"repair: voters"}},
 	"a repair makes two changes at a time":   {bugs{repair: overlapsChanges}, 28, []string{"repair: order"}},

@@ -17,7 +17,7 @@
 // The operator replaces members. In some seeds the operator also shrinks the cluster to one member,
 // or all members but one are lost and that one is made the only member, as --force-new-cluster
 // does; then the cluster grows again. In others a member loses its data while some lag, and starts
-// under its old ID.
+// under its old ID, or a member has wrong data and must leave.
 //
 // Checkers observe the cluster from outside. Those in internal/testkit/sim/check follow the
 // members, internal/testkit/clientcheck checks the responses to clients, and watchers compare their
@@ -78,6 +78,7 @@ type bugs struct {
 	ignoreFull    bool     // members with a full disk go on taking entries
 	forceKnown    bool     // a forced member keeps only the entries that it knows to be committed, as etcd does
 	trustRequests bool     // a member counts as disconnected if the last request to it has failed, as in rafthttp
+	forgetVerdict bool     // a member that is outvoted does not record it
 	trustSilence  bool     // a member without data takes part if no other one says at its start that it has run before
 }
 
@@ -126,6 +127,7 @@ type Result struct {
 	Shrunk         int // clusters of which the operator has left one member
 	Regrown        int // members added to a cluster that was smaller than at the start
 	Wiped          int // members that have lost their data
+	Outvoted       int // members that have left because of wrong data
 	Filled         int // disks that were nearly full, or full, and had room again
 	Renewed        int // keep-alives of clients with many leases
 	Digest         uint64
@@ -149,6 +151,8 @@ type world struct {
 	era       int    // of the operator, which begins anew when most members are lost
 	leaving   uint64 // member that is being removed
 	changedAt uint64 // the last applied index when the last change of the membership had ended
+
+	operationsAtVerdict int // result.Operations when a member was outvoted
 
 	members []*simMember        // ever
 	urls    int                 // ever used
@@ -238,6 +242,9 @@ func (w *world) goalsReached() bool {
 	if (w.scenario.forces || w.scenario.shrinks) && w.result.Regrown == 0 || w.scenario.fills && w.result.Filled == 0 ||
 		w.scenario.loses && w.result.Wiped == 0 {
 		return false
+	}
+	if w.scenario.spoils && (w.result.Outvoted == 0 || w.result.Operations < w.operationsAtVerdict+wantOperations/10) {
+		return false // the others must go on without the wrong member
 	}
 	return w.result.Operations >= wantOperations && w.result.Leaders >= wantLeaders && w.result.Installs >= wantInstalls
 }
@@ -429,6 +436,7 @@ type scenario struct {
 	forces       bool          // all members but one are lost, and that one goes on alone
 	shrinks      bool          // the operator removes all members but one and then adds some
 	loses        bool          // members lose their data while others lag
+	spoils       bool          // a member has wrong data
 	fills        bool          // disks fill up
 	manyLeases   bool          // a client has many leases
 	legacy       int           // percent of the starts with a release that does not bind proposals
@@ -453,6 +461,7 @@ func (w *world) drawScenario() scenario {
 		forces:     w.seed%7 == 4,
 		shrinks:    w.seed%7 == 5,
 		loses:      w.seed%7 == 0,
+		spoils:     w.seed%7 == 2,
 		fills:      w.seed%5 == 0,
 		manyLeases: w.seed%5 == 3,
 	}

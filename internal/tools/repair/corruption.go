@@ -9,12 +9,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// checkCorruption returns an error if a sound voter would leave while a corrupt or outvoted one
+// checkCorruption returns an error if a sound voter would leave while a corrupt one
 // stays. The wrong data could then become that of the majority, or the only copy. If the alarm
 // names no member, any voter may be the sound one.
-func checkCorruption(
-	members []membership.Member, leaving []removal, alarms []*pb.AlarmMember, outvoted map[uint64]bool,
-) error {
+func checkCorruption(members []membership.Member, leaving []removal, alarms []*pb.AlarmMember) error {
 	hasAlarm := func(id uint64) bool {
 		return slices.ContainsFunc(alarms, func(a *pb.AlarmMember) bool {
 			return a.Alarm == pb.AlarmType_CORRUPT && a.MemberID == id
@@ -32,8 +30,6 @@ func checkCorruption(
 				"run `dolmen status`", m.Label())
 		case isCorrupt && !leaves:
 			obstacle = m.Label() + " has a CORRUPT alarm"
-		case outvoted[m.ID] && !leaves:
-			obstacle = m.Label() + " has other data than the majority"
 		case !isCorrupt && leaves:
 			soundVoterLeaves = true
 		}

@@ -17,7 +17,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
-	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -117,11 +116,8 @@ func planRemoval(
 		return removalPlan{}, err
 	}
 
-	outvoted := map[uint64]bool{}
 	ask := func(m membership.Member) (string, error) {
-		url, problems, err := findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
-		outvoted[m.ID] = slices.Contains(problems, protocol.OutvotedError)
-		return url, err
+		return findAnsweringURL(ctx, client, timeout, list.Header.GetClusterId(), m)
 	}
 	staying, urls, err := findStayingVoters(members, leaving, ask)
 	if err != nil {
@@ -139,12 +135,12 @@ func planRemoval(
 	if err != nil {
 		return removalPlan{}, fmt.Errorf("the alarms cannot be listed: %w", err)
 	}
-	if err := checkCorruption(members, leaving, alarms, outvoted); err != nil {
+	if err := checkCorruption(members, leaving, alarms); err != nil {
 		return removalPlan{}, err
 	}
 
 	leaving = putSilentVotersFirst(leaving, members, func(m membership.Member) bool {
-		_, _, err := findAnsweringURL(ctx, client, silenceTimeout, list.Header.GetClusterId(), m)
+		_, err := findAnsweringURL(ctx, client, silenceTimeout, list.Header.GetClusterId(), m)
 		return err == nil
 	})
 	return removalPlan{leaving: leaving, staying: staying}, nil
@@ -224,12 +220,12 @@ func putSilentVotersFirst(
 
 // findAnsweringURL returns the first client URL at which m answers. Each attempt has the given
 // timeout. If all fail, the error is that of the last URL. It also fails if m has no client URLs,
-// which a member publishes when it first runs. problems are the errors that m reports.
+// which a member publishes when it first runs.
 func findAnsweringURL(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration, clusterID uint64, m membership.Member,
-) (url string, problems []string, err error) {
+) (url string, err error) {
 	if len(m.ClientURLs) == 0 {
-		return "", nil, errors.New("it has never run")
+		return "", errors.New("it has never run")
 	}
 	for _, url := range m.ClientURLs {
 		attempt, cancel := context.WithTimeout(ctx, timeout)
@@ -241,10 +237,10 @@ func findAnsweringURL(
 			err = fmt.Errorf("a member of another cluster answers at %s", url)
 		}
 		if err == nil {
-			return url, answer.Errors, nil
+			return url, nil
 		}
 	}
-	return "", nil, err
+	return "", err
 }
 
 // removeMember makes one attempt to remove a member, and returns nil if the cluster's own list then

@@ -10,7 +10,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
@@ -101,53 +100,15 @@ func TestRemoveBesideCorruptVoter(t *testing.T) {
 		{MemberID: 1, Alarm: pb.AlarmType_CORRUPT}, {MemberID: 2, Alarm: pb.AlarmType_CORRUPT},
 		{MemberID: 3, Alarm: pb.AlarmType_NOSPACE},
 	}
-	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}, {id: 3}}, alarms, nil),
+	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}, {id: 3}}, alarms),
 		"member a has a CORRUPT")
-	require.NoError(t, checkCorruption(members, []removal{{id: 2}, {id: 5}}, alarms, nil))
-	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}, {id: 4}}, alarms, nil))
-
-	outvoted := map[uint64]bool{1: true}
-	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}}, nil, outvoted), "a has other data")
-	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}}, nil, outvoted))
+	require.NoError(t, checkCorruption(members, []removal{{id: 2}, {id: 5}}, alarms))
+	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}, {id: 4}}, alarms))
 
 	ofNoMember := []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}
-	require.ErrorContains(t, checkCorruption(members, []removal{{id: 1}}, ofNoMember, nil),
+	require.ErrorContains(t, checkCorruption(members, []removal{{id: 1}}, ofNoMember),
 		"a may have the only sound copy")
-	require.NoError(t, checkCorruption(members, []removal{{id: 5}}, ofNoMember, nil))
-}
-
-// reportedErrors is a cluster without alarms whose members all have the same errors in their status.
-type reportedErrors struct {
-	clientv3.Maintenance
-	texts []string
-}
-
-func (r reportedErrors) Status(context.Context, string) (*clientv3.StatusResponse, error) {
-	return &clientv3.StatusResponse{Errors: r.texts}, nil
-}
-
-func (reportedErrors) AlarmList(context.Context) (*clientv3.AlarmResponse, error) {
-	return &clientv3.AlarmResponse{}, nil
-}
-
-// TestRemoveAsksWhoIsOutvoted: of the errors of a voter that stays, only that one prevents a removal.
-func TestRemoveAsksWhoIsOutvoted(t *testing.T) {
-	access := &remote.Access{Endpoints: []string{"http://" + servertest.Address(t)}}
-	client, err := access.Connect()
-	require.NoError(t, err)
-	defer client.Close()
-	list := &clientv3.MemberListResponse{Members: []*pb.Member{
-		{ID: 1, Name: "a", ClientURLs: access.Endpoints}, {ID: 2, Name: "b"},
-	}}
-
-	client.Maintenance = reportedErrors{texts: []string{"another error"}}
-	plan, err := planRemoval(t.Context(), client, time.Minute, list, []string{"b"}, false)
-	require.NoError(t, err)
-	require.Equal(t, []removal{{2, "b"}}, plan.leaving)
-
-	client.Maintenance = reportedErrors{texts: []string{"another error", protocol.OutvotedError}}
-	_, err = planRemoval(t.Context(), client, time.Minute, list, []string{"b"}, false)
-	require.ErrorContains(t, err, "member a has other data than the majority")
+	require.NoError(t, checkCorruption(members, []removal{{id: 5}}, ofNoMember))
 }
 
 // lateJoiner is a cluster to which a learner is added just after the first removal.

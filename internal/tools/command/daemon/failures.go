@@ -87,7 +87,7 @@ func (p *program) openFailureStatus(err error) int {
 func (p *program) memberFailureStatus(err error) int {
 	_, logMisfits := errors.AsType[*consensus.ConfigError](err)
 	unusable := logMisfits || errs.IsAny(err, wal.ErrCorrupt, wal.ErrNoCheckpoint, engine.ErrCorrupt, mvcc.ErrCorrupt,
-		consensus.ErrLostEntries, state.ErrUnknownRequest, member.ErrDowngrade)
+		consensus.ErrLostEntries, state.ErrUnknownRequest, member.ErrDowngrade, datadir.ErrOutvoted)
 
 	// Data that the disk has failed to read may be intact.
 	if unusable && !errors.Is(err, syscall.EIO) {

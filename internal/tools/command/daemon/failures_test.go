@@ -86,6 +86,7 @@ func TestHopelessStarts(t *testing.T) {
 // TestHopelessFailures: a member that finds its data unusable while it runs is not restarted.
 func TestHopelessFailures(t *testing.T) {
 	for err, want := range map[error]int{
+		datadir.ErrOutvoted:                         statusConfigError,
 		consensus.ErrLostEntries:                    statusConfigError,
 		engine.ErrCorrupt:                           statusConfigError,
 		errors.Join(engine.ErrCorrupt, syscall.EIO): command.StatusFailed,

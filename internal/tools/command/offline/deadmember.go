@@ -43,6 +43,9 @@ func exportMember(ctx context.Context, at datadir.Layout, scratch, file string, 
 	if err != nil {
 		return err
 	}
+	if err := datadir.CheckNotOutvoted(files.OS(), at.Member); err != nil { // Open would name the copy
+		return err
+	}
 	if !wal.Exist(files.OS(), at.WAL) {
 		return fmt.Errorf("there is no raft log in %s, and the last writes are only in the log; "+
 			"if the member had --wal-dir, make this path a link to that directory", at.WAL)
