@@ -147,15 +147,13 @@ func (m *Member) IsConnected() bool { return m.connected }
 // its data and waits with --join accepts connections, but does not answer. It is down if no other
 // member is connected to it.
 func (m *Member) Health() membership.Health {
-	applied := m.Metrics.Value("etcd_server_proposals_applied_total")
 	switch {
 	case !m.runs(), m.Hangs && !m.connected:
 		return membership.Down
 	case m.isBeingReplaced() && !m.identified && !m.connected:
 		// An answer without an ID may be from the successor, which runs at the same address.
 		return membership.Down
-	case m.Error == "" && m.Metrics.Value("etcd_server_has_leader") > 0 && m.Lag >= 0 && !m.corrupt &&
-		membership.HasCaughtUp(uint64(applied), uint64(applied+m.Lag)):
+	case m.Faults().Allow(membership.KeepsData):
 		return membership.Healthy
 	}
 	return membership.Lagging
@@ -564,7 +562,7 @@ func (c *Cluster) HasQuorum() bool {
 		return true // also if most members cannot be reached from here
 	}
 	voters := len(c.Voters())
-	return voters == 0 || voters-len(c.Missing()) > voters/2
+	return voters == 0 || voters-len(c.Missing()) >= membership.Quorum(voters)
 }
 
 // Missing returns the voters that are not known to take part in the cluster.
@@ -601,7 +599,7 @@ func (c *Cluster) lacksWriters() bool {
 	}
 
 	serves := slices.ContainsFunc(voters, func(m *Member) bool { return m.Serves })
-	majority := len(voters)/2 + 1
+	majority := membership.Quorum(len(voters))
 	return serves && len(voters) > 1 && (canCommit < majority || haveRoom < majority)
 }
 

@@ -3,6 +3,8 @@ package diagnosis
 import (
 	"slices"
 	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 const (
@@ -103,7 +105,7 @@ func refineCorrupt(c *Cluster, m *Member, p *Problem) {
 			othersRunning++
 		}
 	}
-	if !slices.Contains(voters, m) || othersRunning > len(voters)/2 {
+	if !slices.Contains(voters, m) || othersRunning >= membership.Quorum(len(voters)) {
 		return
 	}
 

@@ -72,7 +72,7 @@ func TestOutvotedMember(t *testing.T) {
 	all := (&Caller{}).Report(c).Problems
 	require.Equal(t, "outvoted", all[0].Problem)
 	require.False(t, slices.ContainsFunc(all, func(p Reported) bool { return p.Problem == "backup-fails" }))
-	fault, _ := c.Voters()[0].findFault()
+	fault := c.Voters()[0].Faults().Obstacle(membership.CountsForQuorum)
 	require.Equal(t, "has other data", fault)
 	require.Contains(t, c.ObstacleToReturn(c.Members[1]), "different data")
 	require.Contains(t, c.ObstacleToReturn(c.Members[0]), "do not restart it")

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/dolmen-io/dolmen/internal/base/machine"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -41,7 +42,7 @@ func (c *Cluster) NeedsRescue() bool {
 	withFiles := slices.DeleteFunc(slices.Clone(voters), func(m *Member) bool {
 		return !m.IsChecked() || m.diskFault() == FilesGone
 	})
-	return len(c.withoutFiles()) > 0 && len(withFiles) <= len(voters)/2
+	return len(c.withoutFiles()) > 0 && len(withFiles) < membership.Quorum(len(voters))
 }
 
 // findLastCopy returns the member from which a snapshot must be saved: the most current one that

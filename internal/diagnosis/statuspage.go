@@ -1,6 +1,9 @@
 package diagnosis
 
-import "github.com/dolmen-io/dolmen/internal/telemetry"
+import (
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
 
 // StatusPage is what a member tells "dolmen status" besides its metrics. The member answers from
 // its own state, so the page needs no majority and adds nothing to the raft log. IDs are
@@ -23,6 +26,8 @@ type StatusPage struct {
 	// AuditBackupsNeeded is 0 unless the audit log grows too fast for --audit-keep. It is then the
 	// --audit-max-backups that would be enough.
 	AuditBackupsNeeded int `json:"audit_backups_needed,omitempty"`
+	// Faults are those that the member states. Version 1.0 states none.
+	Faults membership.Faults `json:"faults,omitempty"`
 	// Forwards says that the member has other members execute the requests of its clients.
 	Forwards bool `json:"forwards"`
 	// Refusals has the members to which TLS refuses a new connection from this one, by ID.

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -78,8 +79,9 @@ func (c *Cluster) judgeVoters() (v Voters, limits []string, isCertain bool) {
 
 	var sound []*Member
 	for _, m := range all {
-		if fault, isKnown := m.findFault(); fault != "" {
-			limits, isCertain = append(limits, m.Label()+" "+fault), isCertain && isKnown
+		if faults := m.Faults(); !faults.Allow(membership.CountsForQuorum) {
+			limits = append(limits, m.Label()+" "+faults.Obstacle(membership.CountsForQuorum))
+			isCertain = isCertain && !(faults &^ membership.Unchecked).Allow(membership.CountsForQuorum)
 			continue
 		}
 		sound, v.Sound = append(sound, m), append(v.Sound, m.ID)
@@ -107,38 +109,40 @@ func (c *Cluster) judgeVoters() (v Voters, limits []string, isCertain bool) {
 	return v, limits, isCertain
 }
 
-// findFault returns why the cluster cannot rely on a voter, as the end of a sentence, or "".
-// isKnown is false if the voter could not be checked.
-func (m *Member) findFault() (fault string, isKnown bool) {
-	switch {
-	case !m.runs(), m.Hangs:
-		return "does not answer", true
-	case m.CertificateDays < 0:
-		return "has an expired certificate", true
-	case m.Metrics == nil || m.Unread != "":
-		return "was not checked", false
-	case m.diskFault() == FilesGone:
-		return "has lost its files", true
-	case m.diskFault() == Unwritable:
-		return "cannot create files", true
-	case m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID) > diskLevelRoomy:
-		return "is short of disk space", true
-	case m.Metrics.Value("dolmen_disk_stalled") > 0:
-		return "has a stalled disk", true
-	case m.hasOtherData():
-		return "has other data", true
-	case m.isBeingReplaced():
-		return "is being replaced", true
-	case m.Serves: // the read has proved that the member has all committed entries
-		return "", true
-	case m.ReadError == "":
-		return "was not checked", false
-	case m.Metrics.Value("etcd_server_has_leader") == 0:
-		return "knows no leader", true
-	case m.Lag == 0 && (m.Page == nil || !m.Page.Forwards):
-		return "serves no reads", true
+// Faults returns the faults that the member states, and those that the survey has seen. The metrics
+// stand in for the statement of etcd and of version 1.0.
+func (m *Member) Faults() membership.Faults {
+	metric := m.Metrics.Value
+	applied := metric("etcd_server_proposals_applied_total")
+	level := metric("dolmen_member_disk_level", "server_id", m.ID)
+	hasCaughtUp := m.Error == "" && metric("etcd_server_has_leader") > 0 && m.Lag >= 0 &&
+		membership.HasCaughtUp(uint64(applied), uint64(applied+m.Lag))
+	faults := membership.Silent.If(!m.runs() || m.Hangs) |
+		membership.CertificateExpired.If(m.CertificateDays < 0) |
+		membership.FilesGone.If(m.diskFault() == FilesGone) |
+		membership.Unwritable.If(m.diskFault() == Unwritable) |
+		membership.DiskFull.If(level == diskLevelFull) |
+		membership.DiskLow.If(level > diskLevelRoomy) |
+		membership.DiskStalled.If(metric("dolmen_disk_stalled") > 0) |
+		membership.OtherData.If(m.hasOtherData()) |
+		membership.DisputedData.If(m.corrupt && !m.hasOtherData()) |
+		membership.BeingReplaced.If(m.isBeingReplaced()) |
+		membership.Behind.If(!hasCaughtUp)
+	if m.Page != nil {
+		faults |= m.Page.Faults &^ (membership.NoLeader | membership.Lags) // the read is the better proof
 	}
-	return "lags", true
+
+	switch {
+	case !m.IsChecked(), !m.Serves && m.ReadError == "":
+		return faults | membership.Unchecked
+	case m.Serves: // the read has proved that the member has all committed entries
+		return faults
+	case metric("etcd_server_has_leader") == 0:
+		return faults | membership.NoLeader
+	case m.Lag == 0 && (m.Page == nil || !m.Page.Forwards):
+		return faults | membership.NoReads
+	}
+	return faults | membership.Lags
 }
 
 // connectionsTo returns the number of connections that m reports to another member.

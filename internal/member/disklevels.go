@@ -207,7 +207,7 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 
 	// Without a writable majority, no write can be committed. But writes are refused here only if a
 	// disk is full. Otherwise the cause is lost connections, not a lack of room.
-	quorum := len(voters)/2 + 1
+	quorum := membership.Quorum(len(voters))
 	hasWritableMajority := writable >= quorum
 	hasMajorityAfterReconnect := len(voters)-full >= quorum
 	d.RefuseAll = full > 0 && !hasWritableMajority

@@ -392,14 +392,6 @@ func (m *DiskMonitor) Check() error {
 		units.FormatBytes(u.Reserve))
 }
 
-// CheckLeftBehind returns the error of Check if IsLeftBehind is true.
-func (m *DiskMonitor) CheckLeftBehind() error {
-	if m.IsLeftBehind() {
-		return m.Check()
-	}
-	return nil
-}
-
 // CheckAll returns an error that names the members whose disks are not DiskAmple.
 func (m *DiskMonitor) CheckAll() error {
 	var all []error

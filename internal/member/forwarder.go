@@ -47,6 +47,9 @@ type Progress struct {
 	CanServe    bool   `json:"canServe"`
 	KnowsLeader bool   `json:"knowsLeader"`
 
+	// Faults is empty for version 1.0, which knows only CanServe and Standing.IsSound.
+	Faults membership.Faults `json:"faults,omitempty"`
+
 	// Refusal is set if the member is sound, but accepts no calls from the asking member.
 	Refusal request.SettingError `json:"refusal,omitempty"`
 
@@ -64,8 +67,11 @@ type ForwarderConfig struct {
 	// Slots is the result of ForwardingSlots.
 	Slots int
 
-	// Certificates returns the state of this member's certificates. It may be nil.
+	// Certificates returns the state of this member's certificates.
 	Certificates func() CertificateState
+
+	// IsOutvoted reports whether this member is leaving because a majority has other data.
+	IsOutvoted func() bool
 
 	// OtherMembers returns the members besides this one.
 	OtherMembers func() []membership.Member
@@ -145,6 +151,7 @@ func NewForwarder(c ForwarderConfig) *Forwarder {
 	f.listSlots = make(chan struct{}, (c.Slots+1)/2)
 	v.following, v.abandon = context.WithCancel(context.Background())
 	f.view.Store(v)
+	f.answers.Store(new(map[uint64]Progress)) // nil until the first round
 	return f
 }
 
@@ -368,14 +375,12 @@ func (f *Forwarder) Lacks(index uint64) bool {
 	return index > f.cfg.State.AppliedIndex() && f.isTroubled(f.view.Load())
 }
 
-// Progress returns the progress of this member.
-func (f *Forwarder) Progress() Progress {
+// Progress returns the progress of this member, given all its faults.
+func (f *Forwarder) Progress(faults membership.Faults) Progress {
 	st := f.cfg.Consensus.Status()
 	return Progress{
 		Member: st.ID, Applied: f.cfg.State.AppliedIndex(), KnowsLeader: st.Lead != 0,
-		CanServe: !f.isTroubled(f.view.Load()) && !st.IsLearner && !IsClosed(f.cfg.Stopping) &&
-			!f.cfg.Disks.AreWritesStoppedByLostFiles(), // a token of this member would be valid only here
-		Standing: f.standing(&st),
+		Faults: faults, CanServe: faults.Allow(membership.TakesForwarded), Standing: f.standing(&st, faults),
 	}
 }
 

@@ -17,7 +17,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
-	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -30,6 +29,9 @@ type Operator struct {
 	Reader            *Reader
 	HeartbeatInterval time.Duration
 	Defragmenter      *Defragmenter
+
+	// FaultsOf is Forwarder.FaultsOf.
+	FaultsOf func(id uint64) membership.Faults
 }
 
 // Defragment asks the engine to reclaim disk space in the background. It does not block.
@@ -224,15 +226,6 @@ func (o *Operator) appliedMembers() *membership.View {
 	return v.Members
 }
 
-// isCorrupt reports whether a CORRUPT alarm names the member id, or names no member. In the first
-// case, the member's data differs from that of the majority. In the second, no majority has equal
-// data, and the copy of a lost member may be the correct one.
-func (o *Operator) isCorrupt(id uint64) bool {
-	v := o.State.AcquireView()
-	defer v.Release()
-	return v.Alarms.IsRaised(id, alarm.Corrupt) || v.Alarms.IsRaised(unknownMember, alarm.Corrupt)
-}
-
 // CheckAllDolmen returns nil if all members run Dolmen. Otherwise the error names the members that
 // run etcd or do not answer.
 func (c *Config) CheckAllDolmen(ctx context.Context, members []membership.Member) error {
@@ -335,25 +328,18 @@ func (o *Operator) ResignLeadership() {
 }
 
 // transferCandidates returns the other voters that are connected, the one with the oldest
-// connection first. Voters that are known to have a full disk come last, because a member ignores a
-// transfer while its disk is full and other members can lead.
+// connection first. Voters that should not lead come last.
 func (o *Operator) transferCandidates(st consensus.Status) (ids []uint64) {
-	since := map[uint64]time.Time{}
+	since, fitness := map[uint64]time.Time{}, map[uint64]int{}
 	for _, id := range st.Voters {
 		if at := o.Peers.ActiveSince(id); id != st.ID && !at.IsZero() {
-			since[id] = at
+			since[id], fitness[id] = at, o.FaultsOf(id).Fitness(membership.Leads)
 			ids = append(ids, id)
 		}
 	}
 
-	diskRank := func(id uint64) int {
-		if o.Disks.IsFull(id) {
-			return 1
-		}
-		return 0
-	}
 	slices.SortFunc(ids, func(a, b uint64) int {
-		return cmp.Or(cmp.Compare(diskRank(a), diskRank(b)), since[a].Compare(since[b]), cmp.Compare(a, b))
+		return cmp.Or(cmp.Compare(fitness[b], fitness[a]), since[a].Compare(since[b]), cmp.Compare(a, b))
 	})
 	return ids
 }

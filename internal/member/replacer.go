@@ -257,22 +257,21 @@ func (r *Replacer) findLost(now time.Time) (lost uint64) {
 // health returns the health of the member id, which must be in members.
 //
 // A member is Down if this leader is not connected to it. It is Healthy if its connection is
-// stable, it has run, its log has caught up, and it is not corrupt. Otherwise it is Lagging, even
-// if its log is complete. It counts as corrupt if a CORRUPT alarm names it or names no member.
+// stable, it has run, its log has caught up, and it keeps the data. Otherwise it is Lagging.
 //
-// There are two exceptions. This leader is Healthy unless it is corrupt. A member that is being
+// There are two exceptions. This leader is Healthy if it keeps the data. A member that is being
 // replaced is Healthy if it shows any sign of running, and otherwise Down.
 func (r *Replacer) health(members []membership.Member, id uint64) membership.Health {
 	i := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
 	leaderLast := r.matches[r.MemberID] // the last index of this leader's log
 	match := r.matches[id]              // the index up to which the member has that log
 	connection := r.Connected(id)
-	isSound := !r.isCorrupt(id)
+	isSound := r.FaultsOf(id).Allow(membership.KeepsData)
 
 	switch {
 	case id == r.MemberID && isSound:
 		return membership.Healthy
-	case id == r.MemberID: // this member is corrupt
+	case id == r.MemberID:
 		return membership.Lagging
 	case members[i].IsBeingReplaced():
 		// The replacement has made the member's peer URLs unreachable, so judge it by replication

@@ -54,17 +54,17 @@ func (s *Shrinker) RemoveNext(ctx context.Context, leaves func(membership.Member
 }
 
 // findWorking returns the IDs of this member, and of the others that soon apply all committed
-// entries. A corrupt member does not count, because the sound copies must stay.
+// entries. Only those count that keep the data, because the sound copies must stay.
 func (s *Shrinker) findWorking(ctx context.Context) map[uint64]bool {
 	ctx, cancel := context.WithTimeout(ctx, shrinkAnswerTimeout)
 	defer cancel()
 
-	working := map[uint64]bool{s.MemberID: !s.isCorrupt(s.MemberID)}
+	working := map[uint64]bool{s.MemberID: s.FaultsOf(s.MemberID).Allow(membership.KeepsData)}
 	others := slices.DeleteFunc(slices.Clone(s.appliedMembers().Members()), func(m membership.Member) bool {
 		return m.ID == s.MemberID
 	})
 	for m := range s.Peers.CaughtUp(ctx, others) {
-		working[m.ID] = !s.isCorrupt(m.ID)
+		working[m.ID] = s.FaultsOf(m.ID).Allow(membership.KeepsData)
 	}
 	return working
 }

@@ -6,12 +6,14 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/state/alarm"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // Standing says whether a cluster can rely on a member when another one fails. It travels in the
 // member's Progress.
 type Standing struct {
-	// IsSound says that the member follows a leader and can store new data.
+	// IsSound is true if the member counts for a quorum. Version 1.0 needs it instead of Faults.
 	IsSound bool `json:"sound"`
 
 	// Connected has the other voters to which the member is connected, and could connect again.
@@ -33,23 +35,60 @@ type CertificateState struct {
 
 // TLSEpochOf returns the TLSEpoch of another member in the last round of Run, "" if it has none.
 func (f *Forwarder) TLSEpochOf(id uint64) string {
-	if answers := f.answers.Load(); answers != nil && (*answers)[id].Standing != nil {
-		return (*answers)[id].Standing.TLSEpoch
+	if s := (*f.answers.Load())[id].Standing; s != nil {
+		return s.TLSEpoch
 	}
 	return ""
 }
 
+// Faults returns the faults of this member that the parts in this package know of.
+func (f *Forwarder) Faults() membership.Faults {
+	st, disks := f.cfg.Consensus.Status(), f.cfg.Disks
+	return f.replicatedFaults(st.ID) |
+		membership.CertificateExpired.If(f.cfg.Certificates().HasExpired) |
+		membership.FilesGone.If(disks.AreFilesGone()) |
+		membership.Unwritable.If(disks.Obstacle() != nil) |
+		membership.DiskFull.If(disks.IsHalted()) |
+		membership.DiskLow.If(disks.Usage().Low) |
+		membership.DiskStalled.If(st.DiskStalled) |
+		membership.OtherData.If(f.cfg.IsOutvoted()) |
+		membership.Stopping.If(IsClosed(f.cfg.Stopping) || IsClosed(f.cfg.Halted)) |
+		membership.NoLeader.If(st.Lead == 0) |
+		membership.Lags.If(f.view.Load().lags) |
+		membership.NoVote.If(st.IsLearner) |
+		membership.LocalLogins.If(disks.AreWritesStoppedByLostFiles()) |
+		membership.LeftBehind.If(disks.IsLeftBehind())
+}
+
+// replicatedFaults returns the faults of a member that the state shows.
+func (f *Forwarder) replicatedFaults(id uint64) membership.Faults {
+	v := f.cfg.State.AcquireView()
+	defer v.Release()
+	m, _ := v.Members.Member(id)
+	return membership.OtherData.If(v.Alarms.IsRaised(id, alarm.Corrupt)) |
+		membership.DisputedData.If(v.Alarms.IsRaised(unknownMember, alarm.Corrupt)) |
+		membership.BeingReplaced.If(m.IsBeingReplaced())
+}
+
+// FaultsOf returns the faults of any member, as of the last round of Run. etcd and version 1.0 state
+// none, so it adds those that this member can derive.
+func (f *Forwarder) FaultsOf(id uint64) membership.Faults {
+	if id == f.cfg.MemberID {
+		return f.Faults()
+	}
+
+	faults := f.replicatedFaults(id) | membership.DiskFull.If(f.cfg.Disks.IsFull(id))
+	p := (*f.answers.Load())[id]
+	if p.Standing == nil || p.Member != id { // another member may answer at the same URL
+		return faults | membership.Unchecked
+	}
+	return faults | p.Faults | membership.Unsound.If(!p.Standing.IsSound)
+}
+
 // standing returns the standing of this member.
-func (f *Forwarder) standing(st *consensus.Status) *Standing {
-	var certificates CertificateState
-	if f.cfg.Certificates != nil {
-		certificates = f.cfg.Certificates()
-	}
-	s := &Standing{
-		IsSound: st.Lead != 0 && !f.isTroubled(f.view.Load()) && !f.cfg.Disks.Usage().Low &&
-			!certificates.HasExpired && !IsClosed(f.cfg.Stopping),
-		TLSEpoch: certificates.Epoch,
-	}
+func (f *Forwarder) standing(st *consensus.Status, faults membership.Faults) *Standing {
+	certificates := f.cfg.Certificates()
+	s := &Standing{IsSound: faults.Allow(membership.CountsForQuorum), TLSEpoch: certificates.Epoch}
 	for _, id := range st.Voters {
 		_, isRefused := certificates.Refusals[id]
 		if id != st.ID && !isRefused && !f.cfg.Peers.ActiveSince(id).IsZero() {
@@ -61,20 +100,11 @@ func (f *Forwarder) standing(st *consensus.Status) *Standing {
 
 // Voters returns the voters as the last round of Run has found them. isKnown is false before the
 // first round, and if a voter runs etcd or an older version.
-func (f *Forwarder) Voters() (voters diagnosis.Voters, isKnown bool) {
-	st, answers := f.cfg.Consensus.Status(), f.answers.Load()
-	if answers == nil {
-		return diagnosis.Voters{Count: len(st.Voters)}, false
-	}
-	return judgeVoters(st.Voters, f.Progress(), *answers)
-}
-
-// judgeVoters is Forwarder.Voters for the progress of this member and the answers of the others. A
-// voter without an answer is not sound.
-func judgeVoters(ids []uint64, own Progress, answers map[uint64]Progress) (v diagnosis.Voters, isKnown bool) {
+func (f *Forwarder) Voters() (v diagnosis.Voters, isKnown bool) {
+	ids, own, answers := f.cfg.Consensus.Status().Voters, f.Progress(f.Faults()), *f.answers.Load()
 	name := func(id uint64) string { return strconv.FormatUint(id, 16) }
 	connected := map[string][]string{}
-	v.Count, isKnown = len(ids), true
+	v.Count, isKnown = len(ids), answers != nil
 	for _, id := range ids {
 		p, hasAnswered := answers[id]
 		if id == own.Member {
@@ -85,7 +115,7 @@ func judgeVoters(ids []uint64, own Progress, answers map[uint64]Progress) (v dia
 		case !hasAnswered:
 		case p.Standing == nil:
 			isKnown = false
-		case p.Standing.IsSound && p.Member == id: // another member may answer at the same URL
+		case f.FaultsOf(id).Allow(membership.CountsForQuorum):
 			v.Sound = append(v.Sound, name(id))
 			for _, other := range p.Standing.Connected {
 				connected[name(id)] = append(connected[name(id)], name(other))

@@ -17,6 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // assemble opens the parts of a member in the order of the start, and builds each from earlier
@@ -136,7 +137,7 @@ func assemble(
 		return nil, err
 	}
 	undo.auditor = auditor
-	network.deliverTo(cons, disks, auditor, life.fail)
+	network.deliverTo(cons, disks, serving.forwarder.Faults, auditor, life.fail)
 	hasFounded := len(opened.Consensus.Bootstrap) > 0
 	site := newSite(r, requests, network, serving, shared, disks, lessor, auditor.log, hasFounded)
 	applier := newApplier(requests, flusher, lessor, &observers{
@@ -169,11 +170,14 @@ func assemble(
 		return nil, err
 	}
 	undo.api = api
-	health := newHealthMonitor(requests.config, applier, auditor.log, api.rpc.SetServing)
+	health := newHealthMonitor(requests.config, applier, api.rpc.SetServing, func() membership.Faults {
+		return serving.forwarder.Faults() | membership.Starting.If(!member.IsClosed(life.ready)) |
+			membership.AuditBlocks.If(auditor.log.IsBlocking())
+	})
 	pages := &statusPages{
 		replica: r, listeners: listeners, cons: cons, serving: serving, moving: moving, shared: shared,
 		audit: auditor.log, services: api.services, top: api.top, metrics: recorder, site: site, runID: rand.Text(),
-		network: network,
+		network: network, health: health,
 	}
 	handlers, err := newHandlers(handlersConfig{
 		replica: r, registry: listeners.registry, requests: requests, api: api, pages: pages,
@@ -187,7 +191,7 @@ func assemble(
 	// The routes for other members, and the servers of all listeners.
 	forPeers := &peerAPI{
 		replica: r, life: life, network: network, requests: requests, disks: disks, lessor: lessor,
-		forwarder: serving.forwarder, archiving: archiving, shared: shared,
+		forwarder: serving.forwarder, health: health, archiving: archiving, shared: shared,
 		services: api.services, executor: api.executor, identity: place.locator.Own,
 	}
 	frontend := &frontend{

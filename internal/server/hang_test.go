@@ -131,7 +131,7 @@ func TestLeaderOnHangingDiskHandsOver(t *testing.T) {
 
 	require.Contains(t,
 		f.lines[at].FilterMessageSnippet("directs clients to the others").All()[0].ContextMap()["error"],
-		"does not complete a write")
+		"has a stalled disk")
 
 	f.put((at+1)%3, "without", "it")
 	require.NotEqual(t, at, f.leader())

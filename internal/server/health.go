@@ -20,6 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // thisMember is the subject of the sentences of health checks.
@@ -50,9 +51,8 @@ type healthMonitor struct {
 	// so the applier does not count as hung then.
 	installingSnapshot func() bool
 
-	// checkLeftBehind returns an error if a disk of this member is full and the others continue
-	// without it, or if the audit log blocks requests.
-	checkLeftBehind func() error
+	// partFaults returns the faults that the other parts of the member know of.
+	partFaults func() membership.Faults
 
 	// setServing sets the status that gRPC's health service reports.
 	setServing func(bool)
@@ -70,12 +70,14 @@ type healthMonitor struct {
 	}
 }
 
-func newHealthMonitor(c member.Config, applier *member.Applier, log *audit.Log, setServing func(bool)) *healthMonitor {
+func newHealthMonitor(
+	c member.Config, applier *member.Applier, setServing func(bool), partFaults func() membership.Faults,
+) *healthMonitor {
 	return &healthMonitor{
 		lg:                 c.Logger,
 		status:             c.Consensus.Status,
 		installingSnapshot: applier.InstallingSnapshot,
-		checkLeftBehind:    func() error { return errors.Join(c.Disks.CheckLeftBehind(), checkAudit(log)) },
+		partFaults:         partFaults,
 		setServing:         setServing,
 		maxLateChecks:      int(c.RequestTimeout / checkInterval),
 	}
@@ -143,25 +145,31 @@ func (m *healthMonitor) run(ctx context.Context) error {
 	return nil
 }
 
+// faults returns all faults of this member, as it states them to other members and to tools.
+func (m *healthMonitor) faults() membership.Faults {
+	return m.partFaults() | membership.AppliesLate.If(m.checkApplyLag() != nil)
+}
+
 // checkOnce checks whether the member is healthy. If enough checks in a row have contradicted the
 // status that gRPC's health service reports, it changes that status and logs the change.
 func (m *healthMonitor) checkOnce() {
 	st := m.status()
 	m.updateProgress(&st)
-	fault := errors.Join(m.checkDiskStall(), m.checkApplyLag(), m.checkLeftBehind())
+	fault := m.faults().Obstacle(membership.ServesClients)
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	// In a cluster with one voter, each member counts as healthy. Clients have no other voter to
 	// use, so it is better that their requests wait.
-	faulty := fault != nil && len(st.Voters) > 1
+	faulty := fault != "" && len(st.Voters) > 1
 	if changed := m.mu.serving.recordCheck(faulty); !changed {
 		return
 	}
 
 	m.setServing(!m.mu.serving.unhealthy)
 	if m.mu.serving.unhealthy {
-		m.lg.Warn("this member is unhealthy; gRPC's health service directs clients to the others", zap.Error(fault))
+		m.lg.Warn("this member is unhealthy; gRPC's health service directs clients to the others",
+			zap.String("error", thisMember+" "+fault))
 		return
 	}
 	m.lg.Info("this member is healthy again, and gRPC's health service reports it")

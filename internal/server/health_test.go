@@ -18,6 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // TestHealthPaths asks a member for each of its own checks.
@@ -93,7 +94,9 @@ func newTestMonitor() *testMonitor {
 		installingSnapshot: func() bool { return p.installing },
 		setServing:         func(ok bool) { p.told = append(p.told, ok) },
 		maxLateChecks:      7,
-		checkLeftBehind:    func() error { return p.halted },
+		partFaults: func() membership.Faults {
+			return membership.LeftBehind.If(p.halted != nil) | membership.DiskStalled.If(p.status.DiskStalled)
+		},
 	}
 	return p
 }

@@ -28,6 +28,7 @@ type peerAPI struct {
 	disks     *member.DiskMonitor
 	lessor    *member.Lessor
 	forwarder *member.Forwarder
+	health    *healthMonitor
 	archiving *archiving
 	shared    *sharedSettings
 	services  *etcdapi.Services
@@ -114,8 +115,7 @@ func (a *peerAPI) registerForwarding(mux *httpapi.Mux) {
 // serves its own clients. isVerified says that the requesting member has a certificate of the
 // cluster's CA.
 func (a *peerAPI) progress(isVerified bool) member.Progress {
-	p := a.forwarder.Progress()
-	p.CanServe = p.CanServe && member.IsClosed(a.life.ready) && !member.IsClosed(a.requests.halted)
+	p := a.forwarder.Progress(a.health.faults())
 	if refusal := a.executor.Refusal(isVerified); p.CanServe && refusal != "" {
 		p.CanServe, p.Refusal = false, refusal
 	}

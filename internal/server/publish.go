@@ -205,7 +205,7 @@ func (p *publisher) describeQuorum() string {
 		}
 	}
 
-	text := fmt.Sprintf("a quorum, %d of %d voters", len(voters)/2+1, len(voters))
+	text := fmt.Sprintf("a quorum, %d of %d voters", membership.Quorum(len(voters)), len(voters))
 	if len(absent) > 0 {
 		text += "; no connection to " + strings.Join(absent, ", ")
 	}

@@ -41,6 +41,23 @@ func newServing(
 ) *serving {
 	budget := request.NewBudget(r.settings.memory.Responses)
 	handshakes := peers.NewHandshakes(ports.PeerDialer)
+	forwarder := member.NewForwarder(member.ForwarderConfig{
+		Config:       q.config,
+		Stopping:     stopping,
+		OtherMembers: r.otherMembers,
+		Slots:        member.ForwardingSlots(machine.OpenFileLimit()),
+		AskProgress:  client.Progress,
+		Send:         client.Forward,
+		IsOutvoted:   r.isOutvoted.Load,
+
+		Certificates: func() member.CertificateState {
+			return member.CertificateState{
+				HasExpired: ports.PeerTLS.HasExpired() || ports.ClientTLS.HasExpired(),
+				Epoch:      handshakes.Epoch(),
+				Refusals:   handshakes.Refusals(),
+			}
+		},
+	})
 	return &serving{
 		handshakes:     handshakes,
 		responseBudget: budget,
@@ -61,23 +78,9 @@ func newServing(
 			Reader:            q.reader,
 			HeartbeatInterval: r.cfg.HeartbeatInterval,
 			Defragmenter:      r.storage.defragmenter,
+			FaultsOf:          forwarder.FaultsOf,
 		},
-		forwarder: member.NewForwarder(member.ForwarderConfig{
-			Config:       q.config,
-			Stopping:     stopping,
-			OtherMembers: r.otherMembers,
-			Slots:        member.ForwardingSlots(machine.OpenFileLimit()),
-			AskProgress:  client.Progress,
-			Send:         client.Forward,
-
-			Certificates: func() member.CertificateState {
-				return member.CertificateState{
-					HasExpired: ports.PeerTLS.HasExpired() || ports.ClientTLS.HasExpired(),
-					Epoch:      handshakes.Epoch(),
-					Refusals:   handshakes.Refusals(),
-				}
-			},
-		}),
+		forwarder: forwarder,
 	}
 }
 

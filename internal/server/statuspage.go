@@ -28,6 +28,7 @@ type statusPages struct {
 	network   *network
 	cons      *consensus.Node
 	serving   *serving
+	health    *healthMonitor
 	moving    *moving
 	shared    *sharedSettings
 	audit     *audit.Log
@@ -62,6 +63,7 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 		AuditBlocks:        s.audit.IsBlocking(),
 		AuditBackupsNeeded: s.audit.BackupsNeeded(),
 		Site:               s.site.Page(),
+		Faults:             s.health.faults(),
 		Forwards:           s.serving.forwarder.IsForwarding(),
 		NeededEtcdPatch:    s.network.neededEtcdPatch(),
 		WrongPassword:      standing == etcdapi.WrongPassword,

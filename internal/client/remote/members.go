@@ -14,6 +14,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -64,7 +66,8 @@ type Member struct {
 	// Dolmen reports it.
 	Received int64
 	Kind     Kind
-	Sealed   bool // the cluster no longer accepts members of etcd
+	Sealed   bool              // the cluster no longer accepts members of etcd
+	Faults   membership.Faults // those that it states
 	MemberStatus
 }
 
@@ -250,6 +253,10 @@ func (c *Client) queryMember(ctx context.Context, etcd *clientv3.Client, s *Memb
 			Errors:   status.Errors,
 		}
 		s.Kind, s.Sealed = c.detectKind(ctx, u)
+		var page diagnosis.StatusPage
+		if s.Kind == Dolmen && c.GetJSON(ctx, u+protocol.StatusPath, &page) == nil {
+			s.Faults = page.Faults
+		}
 		return
 	}
 

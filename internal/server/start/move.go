@@ -117,7 +117,7 @@ func (l Locator) CheckMove(ctx context.Context, move Move, members []membership.
 			moving += min(len(move[m.ID]), 1)
 		}
 	}
-	if move[l.Own.Member] == nil || 2*moving <= voters {
+	if move[l.Own.Member] == nil || moving < membership.Quorum(voters) {
 		return errors.New("the flag must list all running members, which must be a majority; " +
 			`while the cluster has a leader, use "member update" instead`)
 	}

@@ -104,7 +104,7 @@ func CheckMajorityVersions(others []PeerVersion) error {
 			usable++
 		}
 	}
-	if usable > voters/2 {
+	if usable >= membership.Quorum(voters) {
 		return nil
 	}
 	return CheckPeerVersions(others)

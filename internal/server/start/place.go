@@ -158,7 +158,7 @@ func (g *gathering) explainLostMember(
 		}
 	}
 
-	if hasMajority := 2*answering > voters; !hasMajority {
+	if answering < membership.Quorum(voters) {
 		return fmt.Sprintf("a majority of its cluster: %d of %d voters answer. Start the others. If their data is "+
 			"lost, %s says how to continue with --force-new-cluster. Also, %s",
 			answering, voters, running.contact(lost.ID).Command(g.Config, "status"), cause)

@@ -31,7 +31,7 @@ const silenceTimeout = time.Second
 // names is a name, an ID or an address. It returns the names of the removed members, also together
 // with an error.
 //
-// It removes no voter unless all other voters answer, and no sound one while a corrupt one stays.
+// It removes no voter unless all other voters answer, and none that they need; see checkFitness.
 // The cluster itself refuses a removal that would cost it the majority. Each request has the given
 // timeout.
 //
@@ -39,7 +39,7 @@ const silenceTimeout = time.Second
 // Remove then also removes a named member that joins meanwhile, because the Helm chart deletes its
 // pod next.
 func Remove(
-	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string, ifNeeded bool,
+	ctx context.Context, client *clientv3.Client, survey Survey, timeout time.Duration, names []string, ifNeeded bool,
 ) (removed []string, err error) {
 	var list *clientv3.MemberListResponse
 	readList := func() (err error) {
@@ -53,7 +53,7 @@ func Remove(
 	}
 
 	for {
-		plan, err := planRemoval(ctx, client, timeout, list, names, ifNeeded)
+		plan, err := planRemoval(ctx, client, survey, timeout, list, names, ifNeeded)
 		if err != nil && len(removed) == 0 {
 			return nil, fmt.Errorf("nothing was removed, because %w", err)
 		}
@@ -107,8 +107,8 @@ type removalPlan struct {
 // planRemoval returns the plan for the members in list, or the reason to remove none of them. It
 // directs client to the voters that stay.
 func planRemoval(
-	ctx context.Context, client *clientv3.Client, timeout time.Duration, list *clientv3.MemberListResponse,
-	names []string, ifNeeded bool,
+	ctx context.Context, client *clientv3.Client, survey Survey, timeout time.Duration,
+	list *clientv3.MemberListResponse, names []string, ifNeeded bool,
 ) (removalPlan, error) {
 	members := remote.ConvertMembers(list.Members)
 	leaving, err := chooseMembers(members, names, ifNeeded)
@@ -135,7 +135,7 @@ func planRemoval(
 	if err != nil {
 		return removalPlan{}, fmt.Errorf("the alarms cannot be listed: %w", err)
 	}
-	if err := checkCorruption(members, leaving, alarms); err != nil {
+	if err := checkFitness(members, leaving, collectFaults(survey(ctx), members, alarms)); err != nil {
 		return removalPlan{}, err
 	}
 

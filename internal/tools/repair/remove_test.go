@@ -10,6 +10,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
@@ -101,7 +102,7 @@ func TestRemoveBesideCorruptVoter(t *testing.T) {
 		{MemberID: 3, Alarm: pb.AlarmType_NOSPACE},
 	}
 	require.ErrorContains(t, checkCorruption(members, []removal{{id: 2}, {id: 3}}, alarms),
-		"member a has a CORRUPT")
+		"member a has other data")
 	require.NoError(t, checkCorruption(members, []removal{{id: 2}, {id: 5}}, alarms))
 	require.NoError(t, checkCorruption(members, []removal{{id: 1}, {id: 2}, {id: 4}}, alarms))
 
@@ -109,6 +110,32 @@ func TestRemoveBesideCorruptVoter(t *testing.T) {
 	require.ErrorContains(t, checkCorruption(members, []removal{{id: 1}}, ofNoMember),
 		"a may have the only sound copy")
 	require.NoError(t, checkCorruption(members, []removal{{id: 5}}, ofNoMember))
+}
+
+func findNothing(context.Context) *diagnosis.Cluster { return &diagnosis.Cluster{} }
+
+func checkCorruption(members []membership.Member, leaving []removal, alarms []*pb.AlarmMember) error {
+	return checkFitness(members, leaving, collectFaults(&diagnosis.Cluster{}, members, alarms))
+}
+
+func TestRemoveKeepsQuorum(t *testing.T) {
+	t.Parallel()
+	members := []membership.Member{{ID: 1}, {ID: 2}, {ID: 3}, {ID: 4}}
+	for name, test := range map[string]struct {
+		voters    int
+		faults    faultsByID
+		isRefused bool
+	}{
+		"one of two would lack its files": {3, faultsByID{2: membership.FilesGone}, true},
+		"one of three would":              {4, faultsByID{2: membership.FilesGone}, false},
+		"the one that leaves is no help":  {3, faultsByID{1: membership.Silent, 2: membership.DiskLow}, false},
+		"only the survey got no answer":   {3, faultsByID{2: membership.Silent}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			err := checkFitness(members[:test.voters], []removal{{id: 1}}, test.faults)
+			require.Equal(t, test.isRefused, err != nil, err)
+		})
+	}
 }
 
 // lateJoiner is a cluster to which a learner is added just after the first removal.
@@ -137,7 +164,7 @@ func TestRemoveLateJoiner(t *testing.T) {
 	require.NoError(t, err)
 	client.Cluster = &lateJoiner{Cluster: client.Cluster, urls: urls[1:]}
 
-	removed, err := Remove(t.Context(), client, time.Minute, urls, true)
+	removed, err := Remove(t.Context(), client, findNothing, time.Minute, urls, true)
 	require.NoError(t, err)
 	require.Equal(t, urls, removed)
 }
@@ -161,7 +188,7 @@ func TestRemoveSendsNoTokenInClearText(t *testing.T) {
 	defer client.Close()
 	client.Cluster = advertisedMembers{url: embedtest.Start(t).Endpoints()[0]}
 
-	_, err = Remove(t.Context(), client, time.Minute, []string{"b"}, false)
+	_, err = Remove(t.Context(), client, findNothing, time.Minute, []string{"b"}, false)
 	require.ErrorContains(t, err, "member a cannot be asked")
 	require.ErrorContains(t, err, "has no TLS")
 }

@@ -9,6 +9,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/repair"
 )
@@ -161,11 +163,20 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 			}
 			defer func() { _ = client.Close() }() // no request is in flight
 
+			members, err := remote.NewClient(a)
+			if err != nil {
+				return err
+			}
+			defer members.Close()
+			survey := func(ctx context.Context) *diagnosis.Cluster {
+				return members.Survey(ctx, remote.SurveyOptions{Timeout: remote.StatusTimeout}).Cluster
+			}
+
 			var removed []string
 			var hasAlarm bool
 			const interrupted = "Interrupted. A member may have been removed. Run the same command again to continue."
 			err = p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) (err error) {
-				removed, err = repair.Remove(ctx, client, a.Timeout, names, ifNeeded)
+				removed, err = repair.Remove(ctx, client, survey, a.Timeout, names, ifNeeded)
 				hasAlarm = err == nil && len(removed) > 0 && repair.HasAlarm(ctx, client, a.Timeout)
 				return a.ExplainFailure(ctx, err)
 			})

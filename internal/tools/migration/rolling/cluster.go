@@ -57,16 +57,19 @@ func describeSilence(m *remote.Member) string {
 	return text
 }
 
-// describeLag describes why a member that answers does not follow the others. It returns "" if the
-// member follows. A member that lags, because its disk hangs or it is cut off, counts as down.
+// faultsOf returns the faults that a member states, and those that its status shows.
+func (c *Cluster) faultsOf(m *remote.Member) membership.Faults {
+	lags := m.Leader == 0 || !membership.KeepsUp(c.Members.Lag(m))
+	return m.Faults | membership.Silent.If(!m.Answers) | membership.NoLeader.If(m.Leader == 0) |
+		(membership.Lags | membership.Behind).If(lags)
+}
+
+// describeLag describes why a member that answers does not keep the data.
 func (c *Cluster) describeLag(m *remote.Member) string {
-	switch lag := c.Members.Lag(m); {
-	case m.Leader == 0:
-		return "answers but knows no leader"
-	case !membership.KeepsUp(lag):
+	if lag := c.Members.Lag(m); m.Leader != 0 && !membership.KeepsUp(lag) {
 		return fmt.Sprintf("answers but is %d entries behind", lag)
 	}
-	return ""
+	return "answers but " + c.faultsOf(m).Obstacle(membership.KeepsData|membership.CountsForQuorum)
 }
 
 // describeStall describes the state of a member that was started and has made no progress for the
@@ -119,11 +122,11 @@ func (c *Cluster) findPatchRelease() (release string) {
 func (c *Cluster) SpareVoters() int {
 	following := 0
 	for i := range c.Members {
-		if m := &c.Members[i]; !m.IsLearner && m.Answers && c.describeLag(m) == "" {
+		if m := &c.Members[i]; !m.IsLearner && c.faultsOf(m).Allow(membership.CountsForQuorum) {
 			following++
 		}
 	}
-	return following - (c.countVoters()/2 + 1)
+	return following - membership.Quorum(c.countVoters())
 }
 
 // afterStep returns the expected state of the cluster after a step. Task.Forecast uses it to find

@@ -224,7 +224,7 @@ func TestLookAtBusyCluster(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, seen.Members, 2)
 	for i := range seen.Members {
-		require.Empty(t, seen.describeLag(&seen.Members[i]))
+		require.Empty(t, seen.faultsOf(&seen.Members[i]).Obstacle(membership.KeepsData))
 	}
 }
 

@@ -305,7 +305,7 @@ func (t *Task) checkCluster(c *Cluster) error {
 func (t *Task) checkMember(c *Cluster, m *remote.Member) error {
 	planned := findMemberAt(t.plannedMembers(), m.PeerURLs) // nil if the plan does not name m
 	isJoining := planned != nil && !t.isLeaving(planned.Name)
-	isLaggingVoter := m.Answers && !m.IsLearner && c.describeLag(m) != ""
+	isLaggingVoter := m.Answers && !m.IsLearner && !c.faultsOf(m).Allow(membership.KeepsData)
 	switch {
 	case planned == nil && m.IsLearner:
 		return blockedf("promote it or remove it with `dolmen ctl member`",
