@@ -103,6 +103,11 @@ func memberProblems() []Problem {
 			}
 		},
 	}, {
+		Key: NoRenewals, Severity: Critical, Check: "renewals", Page: "replication.md#connections",
+		Sentence: "{member} cannot pass the renewals of leases to the leader",
+		Advice:   "Check that it can open connections to the leader's peer URL",
+		found:    func(_ *Cluster, m *Member) bool { return m.Faults()&membership.CannotRenew != 0 },
+	}, {
 		Key: "unreachable", Severity: Warning,
 		Sentence: "{member} runs, but does not answer at {advertised}, where clients look for it",
 		Advice: "Check the firewall. If clients cannot reach it either, correct its --listen-client-urls or " +

@@ -73,6 +73,7 @@ type Problem struct {
 const (
 	NoMetrics      = "no-metrics"
 	NoLeader       = "no-leader"
+	NoRenewals     = "no-renewals"
 	NoReads        = "no-reads"
 	SettingsDiffer = "settings-differ"
 	AnyAlarm       = "alarm"

@@ -80,6 +80,9 @@ type Lessor struct {
 	// forwards queues the renewals that this member passes on to the leader.
 	forwards forwards
 
+	// isUnanswered is true if the last of them got no answer. cannotRenew is ProbeLeader's result.
+	isUnanswered, cannotRenew atomic.Bool
+
 	// Shared gets the expired leases while site.Record.SharesLeases is true. Its receiver asks the
 	// other site, and passes those that have ended there too to Revoke. Its capacity is 1.
 	Shared chan ExpiredLeases

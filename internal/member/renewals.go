@@ -7,6 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
@@ -231,12 +233,36 @@ func (l *Lessor) sendForwards() {
 		ctx, cancel := context.WithTimeout(context.Background(), 2*l.ElectionTimeout)
 		leading, end := l.Role.whileLeading(ctx, r.to.changed)
 		r.ttls, r.err = l.Peers.Renew(leading, r.to.Member, r.ids)
+		l.isUnanswered.Store(!IsAnswerOfLeader(r.err))
 		end()
 		cancel()
 
 		close(r.done)
 	}
 }
+
+// IsAnswerOfLeader reports whether a renewal that has ended with err has reached the leader.
+func IsAnswerOfLeader(err error) bool {
+	return err == nil || errs.IsAny(err, lease.ErrNotPrimary, request.ErrApplyTimeout)
+}
+
+// ProbeLeader maintains CannotRenew until ctx ends. It sends empty renewals while the leader has not
+// answered the last renewal or the last poll, so the result needs no client.
+func (l *Lessor) ProbeLeader(ctx context.Context, answersPolls func(id uint64) bool) error {
+	deadline.Every(ctx, progressInterval, func(time.Time) {
+		var err error
+		changed := l.Consensus.LeaderChanged()
+		leader, hasLeader := l.Role.Leader()
+		if hasLeader && leader.ID != l.MemberID && (l.isUnanswered.Load() || !answersPolls(leader.ID)) {
+			_, err = l.forwardRenewals(ctx, leadership{leader, changed}, nil)
+		}
+		l.cannotRenew.Store(!IsAnswerOfLeader(err) && !IsClosed(changed) && !l.Consensus.Status().LeaderSilent)
+	})
+	return nil
+}
+
+// CannotRenew reports whether this member hears the leader, but its renewals get no answer.
+func (l *Lessor) CannotRenew() bool { return l.cannotRenew.Load() }
 
 // LeaderPoll is the interval at which a request to the leader is repeated, as in etcd.
 const LeaderPoll = 50 * time.Millisecond

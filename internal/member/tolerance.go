@@ -41,6 +41,12 @@ func (f *Forwarder) TLSEpochOf(id uint64) string {
 	return ""
 }
 
+// HasAnswered reports whether another member has answered in the last round of Run.
+func (f *Forwarder) HasAnswered(id uint64) bool {
+	_, found := (*f.answers.Load())[id]
+	return found
+}
+
 // Faults returns the faults of this member that the parts in this package know of.
 func (f *Forwarder) Faults() membership.Faults {
 	st, disks := f.cfg.Consensus.Status(), f.cfg.Disks

@@ -250,13 +250,19 @@ func (c *Client) Renew(ctx context.Context, leader membership.Member, ids []int6
 		return nil, err
 	case r.status == http.StatusNotFound: // it is a member of etcd or of an older version
 		return c.renewSingly(ctx, leader, ids)
+	case r.status == http.StatusBadGateway, r.status == http.StatusGatewayTimeout: // only a proxy has answered
+		return nil, r.statusError()
 	case r.status != http.StatusOK:
 		return nil, fmt.Errorf("%w: %w", lease.ErrNotPrimary, r.statusError())
 	}
+	return decodeTTLs(r.body, len(ids))
+}
 
-	ttls, err = decodeNumbers(r.body)
-	if err == nil && len(ttls) != len(ids) {
-		err = fmt.Errorf("it has %d results for %d leases", len(ttls), len(ids))
+// decodeTTLs decodes the leader's answer to a number of renewals.
+func decodeTTLs(answer []byte, count int) ([]int64, error) {
+	ttls, err := decodeNumbers(answer)
+	if err == nil && len(ttls) != count {
+		err = fmt.Errorf("it has %d results for %d leases", len(ttls), count)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read the answer to renewals: %w", err)

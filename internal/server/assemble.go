@@ -172,7 +172,7 @@ func assemble(
 	undo.api = api
 	health := newHealthMonitor(requests.config, applier, api.rpc.SetServing, func() membership.Faults {
 		return serving.forwarder.Faults() | membership.Starting.If(!member.IsClosed(life.ready)) |
-			membership.AuditBlocks.If(auditor.log.IsBlocking())
+			membership.AuditBlocks.If(auditor.log.IsBlocking()) | membership.CannotRenew.If(lessor.CannotRenew())
 	})
 	pages := &statusPages{
 		replica: r, listeners: listeners, cons: cons, serving: serving, moving: moving, shared: shared,

@@ -45,7 +45,7 @@ func metricsRoutes() (routes []guardedRoute) {
 		"/readyz/non_learner",
 		"/readyz/disk_stall", "/readyz/apply_lag", "/readyz/disk_space", "/readyz/leader", "/readyz/alarms",
 		"/readyz/disks",
-		"/readyz/audit_log",
+		"/readyz/audit_log", "/readyz/renewals",
 		"/readyz/first_copy", "/readyz/primary",
 	} {
 		routes = append(routes, guardedRoute{route: path})

@@ -194,6 +194,14 @@ func (m *healthMonitor) checkDiskStall() error {
 	return nil
 }
 
+// checkRenewals returns an error while clients would lose their leases at this member.
+func (m *healthMonitor) checkRenewals() error {
+	if m.partFaults()&membership.CannotRenew != 0 {
+		return errors.New(diagnosis.Describe(diagnosis.NoRenewals, thisMember))
+	}
+	return nil
+}
+
 // checkApplyLag returns an error while entries are applied so late that the requests in them time
 // out.
 func (m *healthMonitor) checkApplyLag() error {
@@ -270,7 +278,7 @@ func healthChecks(health *healthMonitor, q *requests, log *audit.Log, site *stan
 		Live: []httpapi.Check{check("apply_hang", health.checkApplyHang)},
 		Ready: []httpapi.Check{
 			check("disk_stall", health.checkDiskStall), check("apply_lag", health.checkApplyLag),
-			check("disk_space", disks.Check), auditLog, firstCopy,
+			check("disk_space", disks.Check), auditLog, firstCopy, check("renewals", health.checkRenewals),
 		},
 		Health: []httpapi.Check{auditLog, firstCopy},
 		Named: []httpapi.Check{

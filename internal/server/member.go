@@ -179,6 +179,12 @@ func (m *Member) startParts() {
 	m.life.startBackground("snapshots for clients", m.serving.backups.Run)
 	m.life.startBackground("settings of the backup", m.archiving.run)
 	m.life.startBackground("leases", m.lessor.Run)
+	m.life.startBackground("renewals of members", func(ctx context.Context) error {
+		return m.network.renewer.Serve(ctx, m.lessor.RenewLocally)
+	})
+	m.life.startBackground("way to the leader", func(ctx context.Context) error {
+		return m.lessor.ProbeLeader(ctx, m.serving.forwarder.HasAnswered)
+	})
 
 	if m.origin.firstRun != nil {
 		m.life.startBackground("first run", m.origin.firstRun.Run)

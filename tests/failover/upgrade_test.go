@@ -4,6 +4,10 @@ package failover
 
 import (
 	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -146,4 +150,35 @@ func TestSoundMembersStay(t *testing.T) {
 	for _, m := range c.Members {
 		require.Zero(t, strings.Count(m.AllLogs(), "found different hash values"))
 	}
+}
+
+// TestUnreadyWithoutRenewals: a proxy in front of an etcd leader passes only raft's messages.
+func TestUnreadyWithoutRenewals(t *testing.T) {
+	t.Parallel()
+	var isBlocked atomic.Bool
+	c := &cluster{tb: t, Cluster: harness.StartCluster(t, harness.Dolmen, 2, harness.ClusterOptions{
+		Kinds: []harness.Kind{harness.Etcd}, Heartbeat: heartbeat, Election: electionTimeout,
+		Advertise: func(i int, listens string) string {
+			if i != 0 {
+				return listens
+			}
+			next := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: listens})
+			proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if isBlocked.Load() && !strings.HasPrefix(r.URL.Path, "/raft") {
+					panic(http.ErrAbortHandler)
+				}
+				next.ServeHTTP(w, r)
+			}))
+			t.Cleanup(proxy.Close)
+			return proxy.Listener.Addr().String()
+		},
+	})}
+	c.clients = []*clientv3.Client{connect(t, c.Endpoints()[:1]), connect(t, c.Endpoints()[1:])}
+	c.moveLeader(0)
+
+	isBlocked.Store(true)
+	awaitPage(t, c.Members[1], "/readyz", "[-]renewals")
+	require.Zero(t, c.awaitLeader(), "etcd ignores the renewals among raft's messages")
+	isBlocked.Store(false)
+	awaitPage(t, c.Members[1], "/readyz/renewals", "ok\n")
 }

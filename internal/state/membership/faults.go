@@ -30,6 +30,7 @@ const (
 	LeftBehind  // the others continue without its full disk
 	AppliesLate
 	AuditBlocks
+	CannotRenew
 )
 
 // Use is a purpose for which a cluster relies on a member.
@@ -87,6 +88,7 @@ var faultTable = [...]struct {
 	{LeftBehind, ServesClients, "takes no writes because of its disk"},
 	{AppliesLate, ServesClients, "applies writes late"},
 	{AuditBlocks, ServesClients, "cannot write its audit log"},
+{CannotRenew, ServesClients, "cannot renew leases"},
 }
 
 // If returns f if a condition holds, and otherwise no faults.

@@ -37,6 +37,7 @@ func TestFaultTable(t *testing.T) {
 		{LeftBehind, ".....C"},
 		{AppliesLate, ".....C"},
 		{AuditBlocks, ".....C"},
+		{CannotRenew, ".....C"}, // ......
 	}
 	require.Len(t, faultTable, len(rows))
 	for bit, row := range rows {
