@@ -14,8 +14,7 @@ import (
 // A value has only the name of its encryption key, and operators reuse names. But they cannot give
 // a name a new secret without rewriting or removing every object that has it. So an object that has
 // not been written since a value was encrypted vouches for its key. Without such an object or a
-// Keyring, a value is written only if nothing hints at a rotation, and if the caller can test that
-// the API servers read it: see Put.TestKey.
+// Keyring, a value is written only if nothing hints at a rotation. The user must then check it.
 
 const kmsV2 = "kms:v2:"
 
@@ -36,7 +35,7 @@ func isReusable(cipherKey string) bool {
 	return cipherKey != "" && !strings.HasPrefix(cipherKey, kmsV2)
 }
 
-// isUnderTest reports whether an undo has written a value whose key has not passed its test yet.
+// isUnderTest reports whether an undo of version 1.0 has written a value only to test its key.
 // Kubernetes itself gives leases only to kinds that no undo brings back.
 func isUnderTest(kv *mvccpb.KeyValue) bool { return kv.Lease != 0 && FindEncryption(kv.Value) != "" }
 
@@ -47,13 +46,11 @@ type keyUse struct{ resource, cipherKey string }
 type keyStatus int
 
 const (
-	keyInUse      keyStatus = iota // an object or the Keyring proves the key
-	keyAssumed                     // there is no proof, but nothing hints at a rotation
-	keyRetired                     // no object has its name, and another key was used after it
-	keyUnproven                    // the name may be gone, or have a new secret
-	keyRefuted                     // the Keyring cannot read the value
-	keyUntestable                  // it would be assumed, but the caller cannot test it
-	keyFailed                      // it was assumed, and a watch ended after the write
+	keyInUse    keyStatus = iota // an object or the Keyring proves the key
+	keyAssumed                   // there is no proof, but nothing hints at a rotation
+	keyRetired                   // no object has its name, and another key was used after it
+	keyUnproven                  // the name may be gone, or have a new secret
+	keyRefuted                   // the Keyring cannot read the value
 )
 
 // never is the revision of an object that does not exist.
@@ -130,14 +127,6 @@ func (r *Recovery) inferKey(o *oldObject) keyStatus {
 	return r.assumed
 }
 
-// MarkKeysUntestable makes later plans skip the values with an assumed key, because the caller
-// cannot test them.
-func (r *Recovery) MarkKeysUntestable() { r.assumed = keyUntestable }
-
-// RefuteAssumedKeys makes later plans skip the values with an assumed key, because their test has
-// failed.
-func (r *Recovery) RefuteAssumedKeys() { r.assumed = keyFailed }
-
 // ScanFolder calls fn for the present keys with a prefix, until fn returns false.
 type ScanFolder func(prefix string, fn func(*mvccpb.KeyValue) (more bool)) error
 
@@ -153,7 +142,7 @@ func (r *Recovery) Survey(scan ScanFolder) error {
 		return err
 	}
 
-	// A kind that returns has no watches yet, which could test a key.
+	// No object of a kind that returns is left, which could show a rotation.
 	r.assumed = keyAssumed
 	if slices.ContainsFunc(r.wanted, func(o *oldObject) bool { return o.resource == definitions }) {
 		r.assumed = keyUnproven
@@ -241,7 +230,7 @@ func (r *Recovery) surveyRegistry(scan ScanFolder, keys []*keyEvidence) error {
 
 // surveyRotation looks for the signs that some keys were rotated.
 func (r *Recovery) surveyRotation(scan ScanFolder, keys []*keyEvidence) error {
-	hasRestarted, err := r.FindRestart(scan)
+	hasRestarted, err := r.findRestart(scan)
 	for _, e := range keys {
 		e.hasRestarted = hasRestarted
 		e.hadOtherKey = e.newestOther > r.Revision || r.journal != nil && r.journal.hasOtherKey(e.keyUse, r.Revision)
@@ -252,15 +241,12 @@ func (r *Recovery) surveyRotation(scan ScanFolder, keys []*keyEvidence) error {
 	return err
 }
 
-// ServerEntries returns the prefix of the keys that each running API server writes again and again.
-func (r *Recovery) ServerEntries() string { return r.selection.registry + serverLeases + "/" }
-
-// FindRestart reports whether an API server may have started since the state. It then creates its
+// findRestart reports whether an API server may have started since the state. It then creates its
 // entry in serverLeases anew. A server that has made its Lease or Service but has no such entry is
 // stopped, or hides its restarts.
-func (r *Recovery) FindRestart(scan ScanFolder) (found bool, _ error) {
+func (r *Recovery) findRestart(scan ScanFolder) (found bool, _ error) {
 	hasEntry := false
-	err := scan(r.ServerEntries(), func(kv *mvccpb.KeyValue) bool {
+	err := scan(r.selection.registry+serverLeases+"/", func(kv *mvccpb.KeyValue) bool {
 		hasEntry, found = true, kv.CreateRevision > r.Revision
 		return !found
 	})

@@ -11,7 +11,7 @@ import (
 func (p *planner) isDoomed(n objectName) bool {
 	if _, isKnown := p.doomed[n]; !isKnown && p.present[n].exists() {
 		p.doomed[n] = false // for a cycle of owners
-		p.doomed[n] = p.isTerminating(n) && !p.isCancellable(n) || isUnderTest(p.present[n].KeyValue) ||
+		p.doomed[n] = p.isTerminating(n) && !p.isCancellable(n) ||
 			slices.ContainsFunc(n.containers(), p.isDoomed) || p.isGarbage(n)
 	}
 	return p.doomed[n]
@@ -163,10 +163,7 @@ func (p *planner) explainHolds() {
 	}
 
 	for _, n := range p.awaited {
-		switch {
-		case isUnderTest(p.present[n].KeyValue):
-			hold(n, HeldByTest, "")
-		case p.isTerminating(n) || p.present[n].isOpaque: // its finalizers are unknown
+		if p.isTerminating(n) || p.present[n].isOpaque { // its finalizers are unknown
 			hold(n, Terminating, "")
 		}
 	}

@@ -96,11 +96,7 @@ func TestMishaps(t *testing.T) {
 			skipped: []Reason{KeyRetired, KeyRetired}, commands: []string{undo},
 		},
 		"a key of which nothing is known": {
-			old: store{"secrets/n/s": encrypted}, writes: "secrets/n/s",
-		},
-		"the same without its test": {
-			old: store{"secrets/n/s": encrypted}, isOverruled: true, writes: "secrets/n/s",
-			commands: []string{"ctl del"},
+			old: store{"secrets/n/s": encrypted}, writes: "secrets/n/s", commands: []string{"kubectl get", "ctl del"},
 		},
 		"a new secret under the old name": {
 			old:     store{"secrets/n/s": encrypted, "secrets/x/s": encrypted},

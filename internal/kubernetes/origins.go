@@ -9,10 +9,9 @@ import (
 )
 
 // The revision of a copy does not tell when its value was encrypted, and a compaction removes the
-// original. So an undo records that revision with each encrypted value that it writes, in a key
-// that is no object of Kubernetes. It records 0 if the store did not speak for the value's key.
-//
-// A key of the same form marks an encryption key that has failed its test.
+// original. Version 1.0 has recorded that revision with each encrypted value that it wrote, or 0 if
+// the store did not speak for the value's key. A key of the same form marks an encryption key that
+// an API server could not use. These records are still read, but no longer written.
 
 const originPrefix = "dolmen-origin-"
 
@@ -54,16 +53,4 @@ func (r *Recovery) findOrigin(o *oldObject) origin {
 		}
 	}
 	return origin{revision: o.modified}
-}
-
-// recordOrigin returns the Origins of the write of an object.
-func (r *Recovery) recordOrigin(o *oldObject) map[string]string {
-	if !isReusable(findCipherKey(o.value)) {
-		return map[string]string{}
-	}
-	var revision int64
-	if status := r.inferKey(o); (status == keyInUse || status == keyAssumed) && r.judgeKey(o) != keyRefuted {
-		revision = r.findOrigin(o).revision
-	}
-	return map[string]string{r.originKey(o.value): strconv.FormatInt(revision, 10)}
 }

@@ -41,9 +41,6 @@ type Plan struct {
 
 // Write is a change that must be in one transaction.
 type Write struct {
-	// Origins has values by key, which tell a later undo when the objects were encrypted.
-	Origins map[string]string
-
 	Puts         []Put
 	Removals     []string // keys
 	Reservations []Reservation
@@ -64,10 +61,6 @@ type Put struct {
 	Kind, Object string
 	// IsOutside is true for an object that is not selected, but went with the selected ones.
 	IsOutside bool
-	// TestKey is set if nothing proves the encryption key of the value. The caller must give the
-	// value a lease until it has seen that the API servers go on watching. If they do not, it
-	// revokes the lease and writes TestKey, which marks the failure for later undos.
-	TestKey string
 }
 
 // IsDone reports whether there is nothing to write.
@@ -268,7 +261,7 @@ func (p *planner) bringBack(o *oldObject) fate {
 		return staysAway
 	}
 
-	w := &Write{Conditions: map[string]int64{}, Origins: p.recordOrigin(o)}
+	w := &Write{Conditions: map[string]int64{}}
 	for _, container := range p.findContainers(o) {
 		switch f := p.findFate(container); {
 		case f == staysAway:
@@ -363,11 +356,7 @@ func (p *planner) restore(w *Write, o *oldObject, edits ...fieldEdit) bool {
 		p.awaited = append(p.awaited, o.objectName)
 	}
 	p.require(w, o.objectName)
-	put := p.newPut(o.objectName, value)
-	if !p.IncludesUnreadable && p.judgeKey(o) == keyAssumed {
-		put.TestKey = p.testKey(o)
-	}
-	w.Puts = append(w.Puts, put)
+	w.Puts = append(w.Puts, p.newPut(o.objectName, value))
 	return true
 }
 

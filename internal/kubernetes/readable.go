@@ -46,10 +46,6 @@ func (p *planner) findDoubt(o *oldObject) (_ Reason, detail string) {
 		return KeyRetired, key
 	case status == keyUnproven:
 		return KeyUnproven, key
-	case status == keyUntestable:
-		return KeyUntestable, key
-	case status == keyFailed:
-		return KeyFailed, key
 	case status == keyRefuted:
 		return KeyRefuted, ""
 	}
@@ -108,7 +104,7 @@ func (p *planner) adviseOnUnreadable() {
 		switch doubt.Reason {
 		case KeyRetired:
 			a.Reason = AddKey
-		case KeyUnproven, KeyUntestable, KeyFailed:
+		case KeyUnproven:
 			a.Reason = AddOldSecret
 		case KeyRefuted:
 			a.Reason, a.Commands = MendKeyring, nil
@@ -121,30 +117,31 @@ func (p *planner) adviseOnUnreadable() {
 	}
 
 	var doubtful, unknown []objectName
-	var removals []Command
+	var checks, removals []Command
 	for _, o := range p.wanted {
 		if p.fates[o] != returns {
 			continue
 		}
 		isAssumed := p.judgeKey(o) == keyAssumed
-		if reason, _ := p.findDoubt(o); reason != "" || isAssumed && p.IncludesUnreadable {
+		if reason, _ := p.findDoubt(o); reason != "" || isAssumed {
 			doubtful = append(doubtful, o.objectName)
 			removals = append(removals, Command{"ctl", "del", p.key(o.objectName)})
-		} else if isAssumed {
-			unknown = append(unknown, o.objectName)
+		}
+		if isAssumed {
+			unknown, checks = append(unknown, o.objectName), append(checks, kubectl(o.objectName, "get"))
 		}
 	}
 
+	if len(unknown) > 0 {
+		p.plan.Advice = append(p.plan.Advice, Advice{Remark{describeObjects(unknown), KeyUnknown, ""}, checks})
+	}
 	if len(doubtful) > 0 {
 		p.plan.Advice = append(p.plan.Advice, Advice{Remark{describeObjects(doubtful), TakeBack, ""}, removals})
-	}
-	if len(unknown) > 0 {
-		p.plan.Advice = append(p.plan.Advice, Advice{Remark: Remark{describeObjects(unknown), KeyUnknown, ""}})
 	}
 }
 
 // IsCheck reports whether the user should follow a piece of advice right after the undo.
-func (a Advice) IsCheck() bool { return a.Reason == TakeBack }
+func (a Advice) IsCheck() bool { return a.Reason == KeyUnknown || a.Reason == TakeBack }
 
 // SelectsObjects reports whether a command of Dolmen names objects instead of keys.
 func (c Command) SelectsObjects() bool {

@@ -85,11 +85,6 @@ const (
 		"The API server may be unable to read it"
 	KeyUnproven Reason = "nothing proves that the API server still has its key %s. " +
 		"If that is gone or has a new secret, the API server cannot read it"
-	KeyUntestable Reason = "nothing proves that the API server still has its key %s. The undo can test that " +
-		"only if every kube-apiserver is at work, every running member answers at /metrics, " +
-		"and no client keeps closing watches"
-	KeyFailed Reason = "the undo wrote it and took it back, because a watch then ended. " +
-		"Either its key %s is gone or has a new secret, or another client has closed a watch by chance"
 	KeyRefuted   Reason = "no provider that the EncryptionConfiguration has for its kind can read it"
 	NotEncrypted Reason = "it is not encrypted, but all objects of its kind are by now. " +
 		"The API server may be unable to read it"
@@ -155,7 +150,6 @@ const (
 	HeldByCollector Reason = "the garbage collector is about to delete it (objects left: %s)"
 	HeldByNode      Reason = "it waits until the node %s has stopped it"
 	HeldByCondition Reason = "Kubernetes reports: %s"
-	HeldByTest      Reason = "another undo is testing its encryption key. If that undo has ended, the value expires"
 	HeldByPod       Reason = "it is held until no pod uses it. If a pod keeps running, delete that pod"
 )
 
@@ -178,9 +172,9 @@ const (
 		"Then overrule the check"
 	TakeBack Reason = "written although the API server may be unable to read it. " +
 		"If kubectl can then no longer list the kind, this takes it back"
-	KeyUnknown Reason = "no other object proves that the API server still has the encryption key of that time. " +
-		"The undo tests that. If the test fails, lists of this kind are slow for half a minute. " +
-		"--encryption-provider-config avoids the test"
+	KeyUnknown Reason = "unproven: no other object shows that the API server still has the encryption key " +
+		"of that time. With kube-apiserver's --encryption-provider-config, dolmen undo proves any key " +
+		"but that of a KMS. Otherwise, check right after the undo that this works"
 
 	Destroyed       Reason = "new, and destroyed if you delete the namespace again"
 	RetainNew       Reason = "deleting the new claim destroys the data in its volume %s. To keep that data, first run"

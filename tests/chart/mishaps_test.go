@@ -487,9 +487,8 @@ func undoAfterNewSecret(s *shop) {
 	require.Regexp(s.t, "Secret in-place/password: .*new secret", out)
 	require.Contains(s.t, s.fail(append(undo, "--encryption-provider-config", s.keyFile)...), "no provider")
 
-	// The copy of an overruled undo is no younger than its original, even if that is compacted.
+	// The copy of an overruled undo is no younger than its original.
 	overruled := s.follow(out, "with the secret of that time")
-	s.compact(s.t)
 	s.follow(overruled, "this takes it back")
 	require.Regexp(s.t, "Secret in-place/password: .*new secret", s.fail(undo...))
 	await(s.t, "the list of Secrets", func() error { return s.call(http.MethodGet, "/api/v1/secrets", nil, nil) })
@@ -503,7 +502,7 @@ func undoAfterReload(s *shop) {
 	s.add("secrets/password", object{})
 	undo := []string{"undo", "--object", "secret/password", "-n", s.namespace}
 	s.remove(s.path("secrets/password"))
-	s.dolmen(undo...)
+	s.follow(s.dolmen(undo...), "unproven")
 	s.add("secrets/other", object{})
 	s.remove(s.path("secrets/password"))
 	s.remove(s.path("secrets/other"))
@@ -515,10 +514,15 @@ func undoAfterReload(s *shop) {
 	s.setKeys(s.t, "second/2")
 	await(s.t, "the reload", func() error { return expect(readReloads() != before, "it has not happened") })
 
-	require.Regexp(s.t, "Secret reloaded/password: the undo wrote it and took it back", s.fail(undo...))
-	require.Contains(s.t, s.fail("undo", "--object", "secret/other", "-n", s.namespace), "nothing proves")
+	undo = []string{"undo", "--object", "secret/other", "-n", s.namespace}
+	require.Contains(s.t, s.fail(append(undo, "--encryption-provider-config", s.keyFile)...), "no provider")
+
+	// Without the configuration, the printed check fails, and the way back works.
+	_, checks, _ := strings.Cut(s.dolmen(undo...), "Check this now")
+	s.shell("! " + s.findCommands(checks, "unproven")[0])
+	s.follow(checks, "this takes it back")
 	await(s.t, "the list of Secrets", func() error { return s.call(http.MethodGet, "/api/v1/secrets", nil, nil) })
-	require.Regexp(s.t, "Secret reloaded/password: nothing proves", s.fail(undo...))
+	require.Regexp(s.t, "Secret reloaded/other: nothing proves", s.fail(undo...))
 }
 
 // undoInRotation: a Secret is deleted when the others already have the name's new secret.

@@ -44,8 +44,9 @@ type undeleteOptions struct {
 	flags         []string // of kube-apiserver
 }
 
-// undeleteCluster is a whole control plane on a member with TLS and a continuous backup. It has a
-// past: its key was rotated, its history compacted, and the member and kube-apiserver restarted.
+// undeleteCluster is a whole control plane on a member with TLS, a continuous backup and a standby.
+// It has a past: its key was rotated, its history compacted, and the member and kube-apiserver
+// restarted.
 type undeleteCluster struct {
 	undeleteOptions
 	// The controller manager uses the first server. The scheduler and the users use the second,
@@ -115,6 +116,8 @@ func startUndeleteCluster(t *testing.T, o undeleteOptions) *undeleteCluster {
 	c.rotateKey(c.servers[0], "first", "second")
 	c.compact(t)
 	c.recordDeletions(t)
+	startStore("--standby-of="+c.storeURL, "--standby-cacert="+files.CAFile, "--standby-cert="+cert,
+		"--standby-key="+key)
 
 	c.servers[1] = c.servers[0]
 	if o.hasTwoServers {

@@ -35,7 +35,7 @@ func knownFlags(t *testing.T) map[string]bool {
 		// Flags of kubeadm, RKE2 and the etcdutl of etcd.
 		"etcd-upgrade": true, "cluster-reset-restore-path": true, "target-version": true, "force": true,
 		// Flags of kube-apiserver and kubectl.
-		"etcd-servers-overrides": true, "cascade": true, "endpoint-reconciler-type": true, "watch-cache": true,
+		"etcd-servers-overrides": true, "cascade": true, "endpoint-reconciler-type": true,
 		"encryption-provider-config-automatic-reload": true,
 	}
 	texts := config.Help(engines.DescribeAll())

@@ -75,7 +75,7 @@ func TestUndoOfNamespace(t *testing.T) {
 	expect(command.StatusFailed, "undo -n other"+archive, "undo --object=secret/s --namespace=other --to=9 --backup=")
 	require.NotContains(t, expect(command.StatusOK, "history -n shop --since 2"+archive, "secrets/shop/s"), "other")
 	expect(command.StatusFailed, "undo -n shop --yes"+archive, "Restored 2 objects", "1 object could not come back")
-	expect(command.StatusOK, "diff --prefix /registry/ --from 14", "+ /registry/secrets/shop/s", "3 created, 0 changed")
+	expect(command.StatusOK, "diff --prefix /registry/ --from 14", "+ /registry/secrets/shop/s", "2 created, 0 changed")
 }
 
 // TestRewindThatSkipsAnObject: the command fails if it leaves an object alone to protect

@@ -34,5 +34,5 @@ func Connect(a *remote.Access) (*Connection, error) {
 
 // MembersOf returns the members at the endpoints of a client, with its rights.
 func MembersOf(c *remote.Client) Members {
-	return Members{URLs: c.URLs, GetJSON: c.GetJSON, CountEndedWatches: c.CountEndedWatches}
+	return Members{URLs: c.URLs, GetJSON: c.GetJSON}
 }

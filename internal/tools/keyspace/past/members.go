@@ -10,8 +10,6 @@ import (
 	"strconv"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
@@ -20,8 +18,6 @@ type Members struct {
 	URLs []string // of the members to ask, in this order
 	// GetJSON requests a URL of one member and decodes the response.
 	GetJSON func(ctx context.Context, url string, answer any) error
-	// CountEndedWatches is remote.Client.CountEndedWatches.
-	CountEndedWatches func(context.Context, []*pb.Member) (int64, error)
 }
 
 // RevisionTime is a revision and a time at which it was current, as /revision of a member returns

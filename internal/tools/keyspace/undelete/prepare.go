@@ -35,7 +35,7 @@ type Request struct {
 //
 // The error may be a *NotFoundError, or kubernetes.ErrTooLarge.
 func Prepare(ctx context.Context, c *past.Client, r Request) (_ *Undo, err error) {
-	u := &Undo{client: c.Client, members: c.Members, Deletion: kubernetes.Deletion{Selection: r.Selection}}
+	u := &Undo{client: c.Client, Deletion: kubernetes.Deletion{Selection: r.Selection}}
 	to := r.To
 	if to == nil {
 		if u.Deletion, err = FindDeletion(ctx, c, r.Selection); err != nil {

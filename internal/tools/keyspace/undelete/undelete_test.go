@@ -20,7 +20,6 @@ import (
 type registry struct {
 	t *testing.T
 	*revert.Client
-	members past.Members
 }
 
 func newRegistry(t *testing.T, flags ...string) registry {
@@ -51,8 +50,8 @@ func (r registry) tryPrepare(object string, maxBytes int) (*Undo, error) {
 	s, err := kubernetes.ParseSelection("", "n", "", object)
 	require.NoError(r.t, err)
 	c, err := past.Open(r.t.Context(), past.Config{
-		Client: r.Client, Members: r.members,
-		LogIn: func() (past.Members, error) { return past.Members{}, errors.New("no login") },
+		Client: r.Client,
+		LogIn:  func() (past.Members, error) { return past.Members{}, errors.New("no login") },
 	}, NeededKeys(s))
 	require.NoError(r.t, err)
 	return Prepare(r.t.Context(), c, Request{Selection: s, MaxBytes: maxBytes})
@@ -217,4 +216,38 @@ func TestFamilySharesTransaction(t *testing.T) {
 	}
 	require.Equal(t, 90, measureBatch(writes))
 	require.Equal(t, revert.MaxSteps, measureBatch(writes[90:]))
+}
+
+// Nothing proves the key of the only Secret. The undo writes it once, and nothing beside it.
+func TestUnprovenKey(t *testing.T) {
+	const key = "/registry/secrets/n/s"
+	r := newRegistry(t)
+	_, err := r.Put(t.Context(), key, "k8s:enc:aesgcm:v1:key1:secret")
+	require.NoError(t, err)
+	r.remove("namespaces", "secrets")
+
+	u := r.prepare("")
+	preview, err := u.Preview(t.Context())
+	require.NoError(t, err)
+	result, err := u.Write(t.Context(), Options{Sleep: instead(func() {})})
+	require.NoError(t, err)
+	require.Empty(t, result.Skipped)
+	for _, advice := range [][]kubernetes.Advice{preview.Advice, result.Advice} {
+		checks := map[kubernetes.Reason][]kubernetes.Command{}
+		for _, a := range advice {
+			if a.IsCheck() {
+				checks[a.Reason] = a.Commands
+			}
+		}
+		require.Equal(t, map[kubernetes.Reason][]kubernetes.Command{
+			kubernetes.KeyUnknown: {{"kubectl", "get", "secret/s", "-n", "n"}},
+			kubernetes.TakeBack:   {{"ctl", "del", key}},
+		}, checks)
+	}
+
+	stored, err := r.Get(t.Context(), "/registry/", clientv3.WithPrefix())
+	require.NoError(t, err)
+	require.Len(t, stored.Kvs, 2)
+	require.EqualValues(t, 1, stored.Kvs[1].Version)
+	require.Zero(t, stored.Kvs[1].Lease)
 }

@@ -23,7 +23,6 @@ type Undo struct {
 	State *past.State // it is closed
 
 	client   *revert.Client
-	members  past.Members
 	recovery *kubernetes.Recovery
 	// refusesNewNamespace is set by Preview; see kubernetes.Progress.
 	refusesNewNamespace bool
@@ -155,7 +154,7 @@ func (u *Undo) Write(ctx context.Context, o Options) (Result, error) {
 		}
 		r.addRemarks(plan)
 		if plan.IsDone() && (len(r.written) == 0 || r.quietFor >= plan.Settle) {
-			r.dropRestored(slices.Values(plan.Vanished))
+			r.dropRestored(plan.Vanished)
 			return r.result, nil
 		}
 
@@ -186,8 +185,6 @@ type run struct {
 	isCollectorIdle bool
 
 	wave time.Duration // the delay of the last wave that may be written
-
-	failedStarts, failedTests int // of the tests of keys
 }
 
 // step does the first thing that a plan asks for. It returns the pause before the next plan.
@@ -216,9 +213,9 @@ func (r *run) step(ctx context.Context, plan *kubernetes.Plan) (pause time.Durat
 		return pause, nil
 	}
 	if next := slices.IndexFunc(plan.Writes, func(w kubernetes.Write) bool { return w.Delay > r.wave }); next > 0 {
-		return 0, r.writeAndTest(ctx, plan.Writes[:next])
+		return 0, r.write(ctx, plan.Writes[:next])
 	}
-	return kubernetes.CollectionDelay, r.writeAndTest(ctx, plan.Writes)
+	return kubernetes.CollectionDelay, r.write(ctx, plan.Writes)
 }
 
 func (r *run) observeHolds(holds []kubernetes.Remark) {

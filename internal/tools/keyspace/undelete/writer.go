@@ -3,7 +3,6 @@ package undelete
 import (
 	"context"
 	"errors"
-	"iter"
 	"maps"
 	"slices"
 	"time"
@@ -23,8 +22,7 @@ const maxPlanAge = 20 * time.Second
 
 // writer writes plans in transactions.
 type writer struct {
-	client    *revert.Client
-	testLease clientv3.LeaseID // for the puts with a TestKey
+	client *revert.Client
 
 	result     Result
 	written    map[string]int  // how often each object was brought back, by key
@@ -49,7 +47,7 @@ func (w *writer) addRemarks(plan *kubernetes.Plan) {
 	})
 	w.result.Skipped, w.result.IsBlocked = slices.Concat(plan.Skipped, lost), plan.IsBlocked
 	for _, a := range plan.Advice {
-		if !w.isNoted[a.Remark] && a.Reason != kubernetes.KeyUnknown { // that concerns only a preview
+		if !w.isNoted[a.Remark] {
 			w.isNoted[a.Remark] = true
 			w.result.Advice = append(w.result.Advice, a)
 		}
@@ -63,8 +61,8 @@ func (w *writer) addRemarks(plan *kubernetes.Plan) {
 }
 
 // dropRestored takes objects that have not stayed out of the result.
-func (w *writer) dropRestored(keys iter.Seq[string]) {
-	for key := range keys {
+func (w *writer) dropRestored(keys []string) {
+	for _, key := range keys {
 		delete(w.isRestored, key)
 	}
 	w.result.Restored = slices.DeleteFunc(w.result.Restored, func(put kubernetes.Put) bool {
@@ -105,9 +103,6 @@ func measureBatch(writes []kubernetes.Write) int {
 			familyStart = i
 		}
 		maps.Copy(conditions, w.Conditions)
-		for key := range w.Origins {
-			conditions[key] = 0 // it takes a step too
-		}
 		for _, put := range w.Puts {
 			bytes += 2*len(put.Key) + len(put.Value)
 		}
@@ -134,17 +129,7 @@ func (w *writer) commit(ctx context.Context, writes []kubernetes.Write) error {
 		for _, write := range writes {
 			maps.Copy(conditions, write.Conditions)
 			for _, put := range write.Puts {
-				lease := clientv3.NoLease
-				if put.TestKey != "" {
-					lease = w.testLease
-				}
-				operations = append(operations, clientv3.OpPut(put.Key, string(put.Value), clientv3.WithLease(lease)))
-			}
-			for key, value := range write.Origins {
-				// Two objects can have the same value, and a transaction may write a key only once.
-				if !slices.ContainsFunc(operations, func(o clientv3.Op) bool { return string(o.KeyBytes()) == key }) {
-					operations = append(operations, clientv3.OpPut(key, value))
-				}
+				operations = append(operations, clientv3.OpPut(put.Key, string(put.Value)))
 			}
 			for _, key := range write.Removals {
 				operations = append(operations, clientv3.OpDelete(key))
