@@ -42,7 +42,7 @@ func (p *SitePage) Redacted() *SitePage {
 		return nil
 	}
 
-	shown := &SitePage{Role: p.Role, IsRedacted: true}
+	shown := &SitePage{Role: p.Role, IsRedacted: true, EtcdPassedFork: p.EtcdPassedFork}
 	if o := p.Other; o != nil {
 		shown.Other = &OtherSite{
 			Cluster: o.Cluster, Role: o.Role, SilentSeconds: o.SilentSeconds, Error: hide(o.Error),

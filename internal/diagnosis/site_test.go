@@ -98,6 +98,7 @@ func TestSiteProblems(t *testing.T) {
 		{replaced, "source-replaced", "cluster c1", "cluster follow far3" + here},
 		{replacedEtcd, "source-replaced", "fence", "status"},
 		{missed, "deletions-missed", `2 or more, such as "/far\n"`, "cluster lost-writes --after=7" + there},
+		{&SitePage{Role: site.Primary, EtcdPassedFork: true}, "watches-missed", "", "status"},
 		{lostAfterSwitch, "standby-lost", "far1", "cluster forget 9f3a" + here},
 	} {
 		t.Run(test.key, func(t *testing.T) {

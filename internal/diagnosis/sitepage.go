@@ -32,6 +32,8 @@ type SitePage struct {
 	Successor *OtherSite `json:"successor,omitempty"`
 	// Missed is nil unless the fenced etcd has deleted keys that this primary still has.
 	Missed *MissedDeletions `json:"missed_deletions,omitempty"`
+	// EtcdPassedFork is true if etcd has changed keys after a planned switch.
+	EtcdPassedFork bool `json:"etcd_passed_fork,omitempty"`
 	// Standbys have reported to this member. Another member may have a newer report.
 	Standbys []KnownStandby `json:"standbys,omitempty"`
 }

@@ -299,6 +299,11 @@ func oldSiteRules() []siteRule {
 		p.Command = fmt.Sprintf("dolmen cluster lost-writes --after=%d {site}", s.Fork)
 		return true
 	}}, {Problem{
+		Key: "watches-missed", Severity: Warning,
+		Sentence: "etcd has changed keys after the switch, so watches that have moved here since may lack events",
+		Advice: "Remove etcd from the load balancer, and stop it. Restart all clients that watch, such as " +
+			"kube-apiserver. Then run dolmen cluster forget with etcd's ID here",
+	}, func(s *SitePage, _ *Problem) bool { return s.EtcdPassedFork }}, {Problem{
 		Key: "old-site-fenced", Severity: Warning,
 		Sentence: "the old site is fenced, and does not follow this one",
 		Advice:   rejoinAdvice,
@@ -341,8 +346,8 @@ func detectFencedOldSite(s *SitePage, p *Problem) bool {
 	case s.Fork == 0:
 		p.Advice, p.Command = "etcd cannot be a standby. Stop its members, and then forget it", forgetSite
 	default: // etcd has no record of the fork
-		p.Advice = "Move its clients, and list the changes that only it has; --export saves them. Then stop its " +
-			"members, because etcd cannot be a standby, and run dolmen cluster forget {site-id} here"
+		p.Advice = "Move its clients, and list the changes that only it has; --export saves them. Then remove " +
+			"it from the load balancer, stop its members, and run dolmen cluster forget {site-id} here"
 		p.Command = fmt.Sprintf("dolmen cluster lost-writes --after=%d {site}", s.Fork)
 	}
 	return true

@@ -54,7 +54,8 @@
 // The standby's leader first shows that it follows. The standby claims the next epoch, and the
 // source yields it: one entry in the source's log makes it the standby of the other site. That site
 // copies the rest, and promotes itself. This last step needs no command. etcd cannot yield, and
-// gets an alarm instead. Its clients can then still renew leases and delete keys (oldetcd.go).
+// gets an alarm instead. Its clients can then still renew leases and delete keys (oldetcd.go), so
+// the standby follows it for drainTime more.
 //
 // # A disaster
 //

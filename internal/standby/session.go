@@ -231,6 +231,7 @@ func runAll(ctx context.Context, jobs ...func(context.Context) error) error {
 func (s *session) keepUp(ctx context.Context) error {
 	var leasesAt time.Time
 	var switchover switchover
+	wasFenced := false
 	for {
 		r, changed := s.watchRecord()
 		revision := s.revision()
@@ -243,6 +244,15 @@ func (s *session) keepUp(ctx context.Context) error {
 		if hasCanceled(r, &p.Record) || r.Canceled != 0 && p.hasFenceOf(r, r.Canceled) {
 			return s.handBack(ctx, s.control, r.Canceled) // the source may not be able to ask this site
 		}
+
+		isFenced := p.HasEtcdFence && hasStoppedFor(r, p)
+		mustDrain := isFenced && !wasFenced
+		wasFenced = isFenced
+		if mustDrain {
+			deadline.Sleep(ctx, drainTime) // the watch goes on
+			continue
+		}
+
 		if r.Following.IsProbed && !s.wasProbed { // changed users should not prolong the outage
 			s.downloads.nextForUsers = time.Time{}
 		}

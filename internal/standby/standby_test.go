@@ -305,6 +305,7 @@ func TestSourceWithoutSites(t *testing.T) {
 	a.refusesPuts("space exceeded")
 	require.Equal(t, revision+1, b.put("k", ""))
 	must(b.logIn("late").Get(b.ctx(), "k"))
+	require.False(t, b.page().EtcdPassedFork)
 
 	must(a.AlarmDisarm(a.ctx(), &clientv3.AlarmMember{}))
 	b.awaitPage("dolmen cluster fence")
@@ -347,8 +348,9 @@ func TestSwitchWhileSourceDeletes(t *testing.T) {
 			a.Delete(t.Context(), fmt.Sprint(deleted.Add(1)))
 		}
 	}))
-	b.obeys(protocol.SiteTakeOver, plain, "now the primary")
+	b.obeys(protocol.SiteTakeOver, plain, "restart all clients")
 	require.Less(t, deleted.Load(), int64(keys))
+	b.awaitPage(`"etcd_passed_fork":true`)
 }
 
 func TestThirdSite(t *testing.T) {

@@ -17,6 +17,10 @@ const (
 	probeTimeout = markInterval + requestTimeout
 	// maxFinalRounds ends a switch from an etcd that keeps deleting keys behind its fence.
 	maxFinalRounds = 3
+	// drainTime is how long a standby follows a fenced etcd, so that a load balancer takes the
+	// clients away first. etcd still deletes keys, and a watch that has seen a revision after the
+	// fork would resume here behind other changes. The HAProxy of the manual needs about a second.
+	drainTime = 3 * time.Second
 )
 
 const (
@@ -99,12 +103,25 @@ func (s *Site) switchOver(ctx context.Context, r *site.Record, o protocol.SiteOr
 	answer.Say("Point the clients to %s.", strings.Join(s.address().Endpoints, ","))
 	if p.isEtcd {
 		answer.Say("Until they have moved, their leases stay alive at both sites. Keys that they delete at etcd stay " +
-			"here, and `dolmen status` reports them. Then stop etcd.")
+			"here, and `dolmen status` reports them. Then remove etcd from the load balancer, because " +
+			"`alarm disarm` would make it writable again, and stop it.")
+		s.adviseOnWatches(ctx, l, answer)
 	} else {
 		answer.Say("Cluster %x is its standby; check that with `dolmen status`. The same command there switches back.",
 			p.Cluster)
 	}
 	return answer, nil
+}
+
+// adviseOnWatches tells the operator if the fenced etcd has passed the fork.
+func (s *Site) adviseOnWatches(ctx context.Context, etcd *link, answer *protocol.SiteAnswer) {
+	const restart = "restart all clients that watch, such as kube-apiserver, once they have moved."
+	switch p, err := s.askOldEtcd(ctx, etcd); {
+	case err != nil:
+		answer.Say("Warning: etcd does not answer, and may have changed keys after the switch. So %s", restart)
+	case p.Revision > s.State.Site().Fork:
+		answer.Say("Warning: etcd has changed keys after the switch, and watches can miss events. So %s", restart)
+	}
 }
 
 func (s *Site) planSwitch(ctx context.Context, l *link, r *site.Record, p *position) (*protocol.SiteAnswer, error) {

@@ -167,7 +167,7 @@ func TestCancelSwitchFromEtcd(t *testing.T) {
 	a.awaitWritable() // the standby's leader lifts its own fence
 
 	// The end of a lease at both sites is no write.
-	a.put("short", "", clientv3.WithLease(must(a.Grant(a.ctx(), 4)).ID))
+	a.put("short", "", clientv3.WithLease(must(a.Grant(a.ctx(), 6)).ID))
 	b.obeys(protocol.SiteTakeOver, plain, "`dolmen migrate back` cannot")
 	b.awaitKeys("short", 0)
 	b.obeys(protocol.SiteCancel, plain, "is canceled")

@@ -100,6 +100,40 @@ func TestKubernetes(t *testing.T) {
 	k.requireEqual(w.a)
 }
 
+// The fenced etcd deletes objects until HAProxy notices the fence. kube-apiserver misses no event.
+func TestKubernetesLeavesEtcd(t *testing.T) {
+	t.Parallel()
+	w := newWorldApart(t, 2*time.Millisecond) // over a slow link, the switch itself outlasts the checks
+	w.a.found(program(t, harness.EtcdPath), 1, "--listen-metrics-urls=http://"+w.a.address(1)+":2381")
+	w.b.foundStandby(1, "--listen-metrics-urls=http://"+w.b.address(1)+":2381")
+	startBalancer(w, w.outside).useChecksForEtcd()
+	k := startAPIServer(w)
+	k.startInformer()
+	k.writeDuring(func() {})
+	for range 200 {
+		require.NoError(t, k.create())
+	}
+	doomed := k.acknowledged
+	k.acknowledged = map[string]string{}
+
+	var deleting sync.WaitGroup
+	defer deleting.Wait()
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	k.writeDuring(func() {
+		deleting.Go(func() {
+			for name := range doomed {
+				if deadline.Sleep(ctx, 50*time.Millisecond) {
+					_ = k.configMaps.Delete(ctx, name, meta.DeleteOptions{}) // it fails while no site serves
+				}
+			}
+		})
+		w.b.dolmen("cluster", "take-over")
+	})
+	stop()
+	k.requireEqual(w.b)
+}
+
 // apiServer is kube-apiserver in the outside network, with a writer and an informer of ConfigMaps.
 type apiServer struct {
 	w          *world
@@ -125,6 +159,9 @@ func startAPIServer(w *world) *apiServer {
 		"--tls-cert-file="+cert, "--tls-private-key-file="+key, "--token-auth-file="+tokens,
 		"--service-account-issuer="+apiURL, "--service-account-key-file="+cert,
 		"--service-account-signing-key-file="+key)
+	if w.tls == nil {
+		words[1] = strings.Replace(words[1], "https:", "http:", 1)
+	}
 	names := map[string]string{"--cacert": "--etcd-cafile", "--cert": "--etcd-certfile", "--key": "--etcd-keyfile"}
 	for _, flag := range w.accessFlags {
 		if name, file, _ := strings.Cut(flag, "="); names[name] != "" {

@@ -64,6 +64,7 @@ func TestLocksAfterSwitchFromEtcd(t *testing.T) {
 			report, err := w.b.tryDolmen("status")
 			require.Error(t, err)
 			require.Contains(t, strings.Join(strings.Fields(report), " "), `1, such as "/config/old"`)
+			require.Contains(t, strings.Join(strings.Fields(report), " "), "Restart all clients that watch")
 			after := regexp.MustCompile(`--after=\d+`).FindString(report)
 			require.Contains(t, w.a.dolmen("cluster", "lost-writes", after), "/config/old")
 

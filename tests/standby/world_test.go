@@ -52,7 +52,10 @@ type world struct {
 }
 
 // newWorld creates two sites without members.
-func newWorld(t testing.TB) *world {
+func newWorld(t testing.TB) *world { return newWorldApart(t, roundTrip) }
+
+// newWorldApart is newWorld with another round trip between the sites.
+func newWorldApart(t testing.TB, roundTrip time.Duration) *world {
 	t.Helper()
 	w := &world{t: t, outside: newNetwork(t)}
 	w.a = &cluster{w: w, name: "a", subnet: "192.0.2.", network: newNetwork(t)}
