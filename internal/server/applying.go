@@ -20,6 +20,7 @@ import (
 // observers are the parts that the applier tells of changes to the state.
 type observers struct {
 	*replica
+	role     *member.Role
 	network  *network
 	spooling *spooling
 	serving  *serving
@@ -67,7 +68,10 @@ func (o *observers) reclaimSpace() {
 // log entries that the applier has applied together. The applier calls turnApplied after each turn:
 // readers can already see the changes, but the requests of the turn are not answered yet.
 func (o *observers) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time, took time.Duration) {
-	o.spooling.record(entries, t, now)
+	ownTerm, caughtUp := o.role.LeadingTerm(), o.history.caughtUp.Load()
+	o.spooling.record(entries, t, now, func(e *raftpb.Entry) bool {
+		return e.GetTerm() == ownTerm || caughtUp.isTimely(e.GetIndex(), now) // a leader commits its entries itself
+	})
 	o.history.record(t)
 	if len(t.ConfChanges) > 0 {
 		o.auditor.auditMemberChanges(entries, t.ConfChanges)

@@ -142,7 +142,7 @@ func assemble(
 	site := newSite(r, requests, network, serving, shared, disks, lessor, auditor.log, hasFounded)
 	applier := newApplier(requests, flusher, lessor, &observers{
 		replica: r, network: network, spooling: spooling, serving: serving, history: history,
-		auditor: auditor, users: users, versions: versions, metrics: recorder, site: site,
+		auditor: auditor, users: users, versions: versions, metrics: recorder, site: site, role: requests.role,
 	})
 
 	// Background jobs.

@@ -44,11 +44,34 @@ type revisionHistory struct {
 	// wait for a sample.
 	times atomic.Pointer[history.TimeIndex]
 
+	// caughtUp is nil until the first linearizable read has succeeded.
+	caughtUp atomic.Pointer[caughtUp]
+
 	// mu guards the next fields. It is held while a sample is taken.
 	mu      sync.Mutex
 	file    *history.TimeFile // nil until open succeeds, and again after close
 	closed  bool              // open must not try again: it has failed, or close was called
 	lineage uint64            // of the revisions in file, see site.Record
+}
+
+// caughtUp describes a series of linearizable reads without a long pause. Each has proved that the
+// member lacked no committed entry. A nil value has no reads.
+type caughtUp struct {
+	index uint64    // the applied index after the first read
+	last  time.Time // when the last read began
+}
+
+// confirm returns the series with a further read, after which the member has applied an index.
+func (c *caughtUp) confirm(begun time.Time, applied uint64) *caughtUp {
+	if c.isTimely(applied, begun) {
+		applied = c.index
+	}
+	return &caughtUp{index: applied, last: begun}
+}
+
+// isTimely reports whether an entry that is applied now was committed at most history.MaxGap ago.
+func (c *caughtUp) isTimely(index uint64, now time.Time) bool {
+	return c != nil && index > c.index && now.Sub(c.last) <= history.MaxGap
 }
 
 // newRevisionHistory returns the history of a starting member. It loads the writers, the users who
@@ -231,6 +254,7 @@ func (r *revisionHistory) readRevision(
 		return 0, false
 	}
 	defer v.Release()
+	r.caughtUp.Store(r.caughtUp.Load().confirm(begun, v.Applied.Index))
 	return v.KV.CurrentRevision(), true
 }
 

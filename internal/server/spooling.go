@@ -94,7 +94,12 @@ func (s *spooling) spoolLimit() int64 {
 // record adds the entries of one turn of the applier to the spool of the backup. entries must not
 // be empty. Each entry gets the revision of the store after it, or 0 if that is unknown. record
 // does nothing if the backup has no target. It must not block, because the applier calls it.
-func (s *spooling) record(entries []*raftpb.Entry, result *state.ApplyResult, now time.Time) {
+//
+// isTimely reports whether an entry has only just been committed. Other entries also get the
+// revision 0, by which the archive says that a time is an estimate.
+func (s *spooling) record(
+	entries []*raftpb.Entry, result *state.ApplyResult, now time.Time, isTimely func(*raftpb.Entry) bool,
+) {
 	spool := s.current.Load()
 	if spool == nil {
 		return
@@ -124,6 +129,12 @@ func (s *spooling) record(entries []*raftpb.Entry, result *state.ApplyResult, no
 	// covers a membership change, which is always the last entry of its turn.
 	s.revision = result.View.KV.CurrentRevision()
 	turn.Revisions[len(entries)-1] = s.revision
+
+	for i, e := range entries {
+		if !isTimely(e) {
+			turn.Revisions[i] = 0
+		}
+	}
 	spool.Add(turn)
 }
 

@@ -100,8 +100,9 @@ func (a *Archive) FindState(ctx context.Context, h History, at when.When, scratc
 		fmt.Fprintf(a.Warnings, "Note: the last change in the archive is %s; a later one may be missing\n", point)
 	}
 	if point.isEstimate {
-		fmt.Fprintln(a.Warnings, "Warning: a member crashed before it had saved the times of the changes around "+
-			"this state, so the state may be earlier or later than the time. Check it, or give a revision instead.")
+		fmt.Fprintln(a.Warnings, "Warning: after a crash or an absence, a member has estimated the times of "+
+			"the changes around this state, so the state may be earlier or later than the time. "+
+			"Check it, or give a revision instead.")
 	}
 	a.warnOfAbandonedSite(point)
 	a.warnOfBreak(ctx, point, at.Time)

@@ -248,8 +248,8 @@ type End struct {
 	archive.Position
 
 	// IsEstimate is true if the plan ends at a time, and this entry or the next has only an
-	// estimated time. After a crash, a member recovers entries from its raft log, which has neither
-	// times nor revisions, and archives them with the revision 0.
+	// estimated time. The raft log has no times. So a member archives the entries that it recovers
+	// after a crash, or applies before it has caught up, with the revision 0.
 	IsEstimate bool
 
 	// lacksRevision is true if the archive lacks the revision of this entry, so that Revision is

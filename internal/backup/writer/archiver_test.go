@@ -445,6 +445,22 @@ func TestMissingTarget(t *testing.T) {
 	require.Empty(t, m.archiver.Status(c.now).Error)
 }
 
+// TestEndWithoutRevision: the last change before an idle time was applied late.
+func TestEndWithoutRevision(t *testing.T) {
+	c := newCluster(t)
+	m := c.addMember(true)
+	c.write(20)
+	c.pass(10 * time.Second)
+	late := makeEntries(21, 1, 10)
+	late[0].Term = c.log[0].Term
+	c.log = append(c.log, late...)
+	m.spool.Add(Turn{Entries: late, Revisions: []int64{0}, Time: c.now})
+	m.apply()
+
+	c.pass(time.Minute)
+	require.EqualValues(t, 23, m.archiver.Status(c.now).Archived.Revision)
+}
+
 // TestOutage: what fits into the backlog is archived later, and a full snapshot follows a gap.
 func TestOutage(t *testing.T) {
 	c := newCluster(t)
