@@ -226,6 +226,7 @@ func (e *Expiry) scheduleAll(now time.Time, extend time.Duration) {
 	for id, index := range e.mu.leases {
 		it := e.mu.arena.itemAt(index)
 		it.pendingCheckpoints, it.clearing = 0, false // checkpoints from earlier terms are applied by now, or lost
+		it.wasRenewed = false
 		expiry := saturatingAdd(saturatingAdd(at, it.startTTL()), extend)
 		all = append(all, leaseExpiry{expiry: expiry, id: id, index: index})
 	}
@@ -362,6 +363,7 @@ func (e *Expiry) Renew(id int64, now time.Time) (Renewal, error) {
 
 	// The expiry is extended even if the client must wait for a checkpoint to be cleared.
 	e.scheduleExpiry(index, saturatingAdd(e.itemTime(now), ttlDuration(it.TTL)))
+	it.wasRenewed = true
 	if e.mu.renewed != nil {
 		e.mu.renewed[id] = struct{}{}
 	}
@@ -478,6 +480,9 @@ func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 // ID. Without them, the next leader would restart the whole time to live of each lease. A lease
 // needs no checkpoint if it has its whole time left, unless an older checkpoint must be
 // overwritten. On a member that is not the leader there are no checkpoints.
+//
+// A lease of up to CheckpointEvery that was renewed at this leader starts anew, because its client
+// may miss a renewal during the stop. An abandoned lease gains that time only once.
 func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -492,6 +497,9 @@ func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 
 		// An expired lease gets one second, because 0 would mean that it has no checkpoint.
 		remaining := max(roundUpSeconds(it.expiry-at), 1)
+		if it.wasRenewed && it.expiry > at && ttlDuration(it.TTL) <= e.opts.CheckpointEvery {
+			remaining = it.TTL
+		}
 		hasWholeTTL := remaining >= it.TTL
 		hasNoCheckpoint := it.RemainingTTL == 0 && it.pendingCheckpoints == 0
 		if hasWholeTTL && hasNoCheckpoint {

@@ -31,6 +31,9 @@ type item struct {
 
 	// clearing says that a checkpoint of 0 seconds is in flight, or about to be proposed.
 	clearing bool
+
+	// wasRenewed is true if a client has renewed the lease since this member became the leader.
+	wasRenewed bool
 }
 
 // checkpointEnded records that a checkpoint is no longer in flight: it is applied or lost.
