@@ -18,14 +18,10 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-var base = flag.String("base", "4b83585c", "the commit whose users must find everything again")
+var base = flag.String("base", "c6a21858", "the commit whose users must find everything again")
 
 // accepted has patterns of differences that are no loss, each with its reason.
-var accepted = map[string]string{
-	`^! (etcdctl|etcdutl|dolmen (backup|diff|history)) .* was "2"$`: "5869719 had none of these commands",
-	`^dolmen top: flag --endpoints: .* was "localhost:2379"$`:       "the default is that of etcdctl, and the same member",
-	`/debug/vars .*\.raft\.status\.(Elected|SoleVoter) `:            "SoleVoter was wrong beside learners; LeaderSince is what Elected was",
-}
+var accepted = map[string]string{}
 
 // TestReleased finds everything again that users of an earlier version depend on.
 func TestReleased(t *testing.T) {

@@ -24,7 +24,7 @@ ALL_KILLS ?= true
 REQUESTS ?= 100000
 
 # The released commit with which `make test-surface` compares.
-BASE    ?= 4b83585c
+BASE    ?= c6a21858
 
 .PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-swap test-replace36 test-kubeadm test-embedding
 .PHONY: test-clients test-surface test-packages test-arm64 test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes
