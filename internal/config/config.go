@@ -235,6 +235,8 @@ type Config struct {
 	// handlers that this program adds to the client URLs, and may be nil.
 	IsEmbedded    bool
 	ProgramRoutes *http.ServeMux
+	// Unit is the systemd service that runs the member, if that is known. The program sets it too.
+	Unit string
 	// RootPassword comes from variables that have no flags.
 	RootPassword RootPassword
 	// Audit configures the audit log.

@@ -39,7 +39,7 @@ func TestAdviceOnCorruption(t *testing.T) {
 			alarm: "2", down: []int{0, 2}, problem: "quorum-lost", advice: "restore a backup", command: status,
 		},
 		"another member cannot be replaced": {
-			alarm: "1", down: []int{2}, problem: "member-down", advice: "Start it", command: "systemctl start",
+			alarm: "1", down: []int{2}, problem: "member-down", advice: "Start it", command: status,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

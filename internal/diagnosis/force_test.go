@@ -17,7 +17,6 @@ func commandsOf(c *Cluster) map[string]string {
 }
 
 func TestUsedForce(t *testing.T) {
-	const start = "systemctl start dolmen"
 	for _, test := range []struct {
 		page    StatusPage
 		isAlone bool
@@ -26,9 +25,9 @@ func TestUsedForce(t *testing.T) {
 		{StatusPage{AcceptsLoss: true}, false, map[string]string{"force-left": ""}},
 		{StatusPage{Force: &UsedForce{Refused: true}}, false, map[string]string{"force-refused": showAsUser}},
 		{StatusPage{Force: &UsedForce{Refused: true, Record: "/f"}}, true,
-			map[string]string{"force-refused": "rm {record}", "quorum-lost": "rm {record}", "member-down": start}},
+			map[string]string{"force-refused": "rm {record}", "quorum-lost": "rm {record}", "member-down": ""}},
 		{StatusPage{Force: &UsedForce{Record: "/f"}}, true,
-			map[string]string{"force-left": "", "quorum-lost": "rm {record}", "member-down": start}},
+			map[string]string{"force-left": "", "quorum-lost": "rm {record}", "member-down": ""}},
 	} {
 		require.Equal(t, test.want, commandsOf(testCluster(func(a []Answer, _ []*pb.Member) {
 			test.page.Member = "1"

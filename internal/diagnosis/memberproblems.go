@@ -61,7 +61,6 @@ func memberProblems() []Problem {
 		Sentence: "{member} does not answer",
 		Advice: "Start it on its machine; the last lines of its log say why it stopped. " +
 			"If it runs, check the network and firewalls",
-		Command:      "systemctl start dolmen",
 		IfLostAdvice: "Only if its data or its machine is lost, replace it",
 		IfLost:       replaceIt,
 		isFirstTry:   true,
@@ -191,6 +190,9 @@ func memberProblems() []Problem {
 
 // refineMemberDown adapts the advice for a member that is not started or replaced as usual.
 func refineMemberDown(c *Cluster, m *Member, p *Problem) {
+	if m.settings[SystemdUnit] != "" { // any other unit could start an empty cluster at its address
+		p.Command = "systemctl start {unit}"
+	}
 	if podNumber(m) >= 0 {
 		p.Advice = "Kubernetes starts it again. If not, see why its pod does not run"
 		p.Command = "kubectl describe pod {name}"

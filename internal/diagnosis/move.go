@@ -163,9 +163,10 @@ func moveProblems() []Problem {
 		Sentence: "members have new addresses, but look for each other at their stored peer URLs, so there is no leader",
 		Advice: "Make sure that no member runs or can start at an old address, and that certificates have the new ones. " +
 			"Then restart all members with the same --new-peer-urls, which keeps all data. Remove it when they serve",
-		Command: `printf '\n%s\n' {new-peer-urls} >> /etc/dolmen/dolmen.env && systemctl restart --no-block dolmen`,
-		found:   func(c *Cluster, m *Member) bool { return c.isStranded() && c.hasMoved(m) },
-		refine:  refineNewAddresses,
+		Command: "systemctl is-active dolmen && " +
+			`printf '\n%s\n' {new-peer-urls} >> /etc/dolmen/dolmen.env && systemctl restart --no-block dolmen`,
+		found:  func(c *Cluster, m *Member) bool { return c.isStranded() && c.hasMoved(m) },
+		refine: refineNewAddresses,
 	}, {
 		Key: "swapped", Severity: Warning, Page: page + "#volumes-are-swapped", OfCluster: true,
 		Sentence: "members run at each other's peer URLs, as after their volumes were swapped, " +
@@ -217,5 +218,6 @@ func refineNewAddresses(c *Cluster, m *Member, p *Problem) {
 	if move.Obstacle != "" {
 		p.Advice = "At {member}, the flag has no effect yet: {obstacle}. " + p.Advice
 	}
-	p.Advice += ". With systemd, run this on each machine"
+	p.Advice += ". As a variable, the setting is {new-peer-urls}. Where dolmen.service runs the member without " +
+		"a configuration file, this command adds it"
 }

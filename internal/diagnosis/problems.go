@@ -23,6 +23,7 @@ const (
 //   - {new-peer} and {obstacle} are the fields of its Move. {moves} describes the moves of all
 //     members, and {new-peer-urls} is the setting that completes them. {updates} are the
 //     commands that store the new peer URLs while there is a leader.
+//   - {unit} is its systemd service.
 //   - {record} is the file with the outcome of its --force-new-cluster.
 //   - {client} is its busiest client, and {settings} says what to change in its settings.
 //   - {revision} is the current revision, and {missing} names the voters that do not answer.

@@ -162,6 +162,7 @@ func (c *Caller) placeholders(
 	return strings.NewReplacer(
 		"{member}", "member "+quote(m.Label()),
 		"{name}", quote(cmp.Or(m.Name, m.ID)),
+		"{unit}", quote(m.settings[SystemdUnit]),
 		"{id}", quote(m.ID),
 		"{url}", quote(m.Address),
 		"{endpoints}", quote(strings.Join(c.Endpoints, ",")),

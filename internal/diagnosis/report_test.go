@@ -30,6 +30,7 @@ func TestCommandsForStoppedMember(t *testing.T) {
 						a[i] = Answer{Address: a[i].Address, Error: "connection refused"}
 					} else {
 						delete(a[i].Metrics, "etcd_network_active_peers")
+						a[i].Page.Settings = map[string]Settings{"1": {SystemdUnit: "etcd"}}
 						a[i].Serves = c.stopped < 2
 					}
 				}
@@ -43,8 +44,8 @@ func TestCommandsForStoppedMember(t *testing.T) {
 			require.NoError(t, json.Unmarshal(text, &fields))
 			require.Contains(t, fields["command"], c.command)
 			require.Contains(t, fields["advice"], c.advice)
-			require.Equal(t, "systemctl start dolmen", fields["first_command"])
-			require.Equal(t, "systemctl start dolmen", report.Problems[at].Command)
+			require.Equal(t, "systemctl start etcd", fields["first_command"])
+			require.Equal(t, "systemctl start etcd", report.Problems[at].Command)
 		})
 	}
 }

@@ -20,6 +20,10 @@ type Settings map[string]string
 // TokenKey is the entry of Settings with a fingerprint of the key that signs tokens. It is no flag.
 const TokenKey = "auth-token-key"
 
+// SystemdUnit is the entry of Settings with the service that runs a member. It is neither a flag
+// nor compared. The other members remember it for the command that starts the member again.
+const SystemdUnit = "systemd-unit"
+
 // settingRule says how members compare a setting.
 type settingRule struct {
 	flag string
@@ -124,7 +128,7 @@ func settingRules() (rules []settingRule) {
 	return rules
 }
 
-// SharedSettings returns the names of all entries of Settings.
+// SharedSettings returns the names of the entries of Settings that members share.
 func SharedSettings() (names []string) {
 	for _, rule := range settingRules() {
 		names = append(names, rule.flag)

@@ -77,6 +77,9 @@ func (s *sharedSettings) reload(cfg *config.Config) {
 	if t, err := openTargetOffline(&cfg.Backup); err == nil && t != nil {
 		flags["backup-to"] = t.String()
 	}
+	if started.Unit != "" {
+		flags[diagnosis.SystemdUnit] = started.Unit
+	}
 	s.flags.Store(&flags)
 }
 

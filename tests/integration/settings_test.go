@@ -111,7 +111,7 @@ func TestReplaceKeepsSettings(t *testing.T) {
 	j.eventually("dolmen ctl endpoint health --cluster "+j.flags, "is healthy")
 
 	j.wipe(2)
-	replacing := j.replace(j.advice("Member m2 does not answer"))
+	replacing := j.replace(j.advice("Member m2 does not answer(?s:.*?)replace it"))
 	start, _ := replacing.await("start")
 	for _, flag := range []string{
 		"--cert-file=m2.crt", "--client-cert-auth", "--auth-token=jwt", "--quota-backend-bytes", "--backup-to",

@@ -347,7 +347,7 @@ func testLosses(t *testing.T) {
 	require.NoError(t, os.RemoveAll(lost.DataDir))
 	c.StartNoWait(2)
 	require.Error(t, lost.Await())
-	replacing := o.replace(o.advice("Member m2 does not answer"))
+	replacing := o.replace(o.advice("Member m2 does not answer(?s:.*?)replace it"))
 	replacing.await("start")
 	lost.SetArgs("--initial-cluster-state=existing")
 	c.Restart(2)

@@ -174,7 +174,7 @@ func TestStatusWithUsers(t *testing.T) {
 
 	c.Members[2].Kill()
 	down := o.awaitProblems(one, "m2: member-down", "m1: unchecked")[0]
-	require.Equal(t, "systemctl start dolmen", down.FirstCommand)
+	require.Regexp(t, "^dolmen status ", down.FirstCommand, "no unit has run the member")
 	require.Regexp(t, `^dolmen cluster replace m2 .* --user=root$`, down.Command)
 
 	c.Members[1].Kill()

@@ -58,7 +58,8 @@ func StatusCommand(p *command.Process) *cobra.Command {
 			"The exit status is 1 if something is wrong or could not be checked. Notes, such as an upgrade " +
 			"that is under way, do not count.\n" +
 			"Neither does a failure tolerance of 0 in a cluster of one or two members.\n\n" +
-			"With --json, the command of a member that does not answer replaces it, and first_command starts it.\n\n" +
+			"With --json, the command of a member that does not answer replaces it, and first_command starts it\n" +
+			"if its systemd unit is known.\n\n" +
 			"With --security it shows instead what is open to attackers, and the settings that close it. This " +
 			"needs an administrator.\n" +
 			"The exit status is then 1 if something is open, otherwise 3 if something could not be checked, " +
