@@ -115,6 +115,10 @@ func quoteEmpty(value string) string {
 	return value
 }
 
+// ErrNeedsRestart is the error of MergeFile for a valid file that only a restart can apply.
+var ErrNeedsRestart = errors.New(
+	"the changes that need no restart conflict with the other settings of the running member")
+
 // MergeFile computes how a changed configuration file affects a running member. c is the present
 // configuration, and wanted the one that the file describes. next is the configuration that the
 // member uses from now on: c with those changes that need no restart. changed lists these changes,
@@ -169,8 +173,7 @@ func (c *Config) MergeFile(wanted *Config) (next *Config, changed, waiting []Cha
 
 	const fromFlags = false
 	if err := next.validate(fromFlags); err != nil {
-		return nil, nil, nil, fmt.Errorf(
-			"the changes that need no restart conflict with the other settings of the running member: %w", err)
+		return nil, nil, nil, fmt.Errorf("%w: %w", ErrNeedsRestart, err)
 	}
 
 	err = c.markReducedProtection(next, changed) // sets a field in the elements of changed

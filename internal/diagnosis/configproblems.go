@@ -1,9 +1,15 @@
 package diagnosis
 
-// settingsProblems returns the problems with settings that differ between members.
+// settingsProblems returns the problems with settings that are invalid, or differ between members.
 func settingsProblems() []Problem {
 	const page = "troubleshooting.md#settings-differ"
 	return []Problem{{
+		Key: "config-file", Severity: Warning, Page: "operations.md#changing-settings-while-running",
+		Sentence: "{member} cannot load its configuration file, and uses the old settings",
+		Advice: "Its log says why. Fix the file before you restart the member. " +
+			"If the cause was outside the file, send the member SIGHUP afterwards",
+		found: func(_ *Cluster, m *Member) bool { return m.hasInvalidConfig() },
+	}, {
 		Key: SettingsDiffer, Severity: Warning, Page: page,
 		Sentence: "{member} has other settings than the rest of the cluster",
 		Advice:   "Unless you are changing all members one at a time, {settings}, and restart it",
@@ -18,6 +24,8 @@ func settingsProblems() []Problem {
 		found:          func(c *Cluster, _ *Member) bool { return c.hidesDifferences() },
 	}}
 }
+
+func (m *Member) hasInvalidConfig() bool { return m.Page != nil && m.Page.ConfigInvalid }
 
 // certificateProblems returns the problems with TLS certificates and with clocks.
 func certificateProblems() []Problem {

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -73,6 +74,8 @@ func (c *Cluster) ObstacleToReturn(m *Member) string {
 			"Renew or correct the peer certificates first, as `dolmen status` says"
 	case m.Metrics.Value("dolmen_tls_file_outdated") > 0:
 		return "it cannot load one of its TLS files. Correct that first"
+	case m.hasInvalidConfig():
+		return "it cannot load its configuration file. Correct that first"
 	case m.hasOtherData():
 		return "its data differs from that of the majority. Replace it, and do not restart it"
 	case c.hasCorruptVoter():
@@ -80,6 +83,17 @@ func (c *Cluster) ObstacleToReturn(m *Member) string {
 			"Resolve that first, as `dolmen status` says"
 	}
 	return ""
+}
+
+// MustKeepRunning reports whether a member works now, but its own certificate or configuration
+// would keep it from coming back. It is false for a member with another fault, whose stop may be
+// the cure.
+func (c *Cluster) MustKeepRunning(m *Member) bool {
+	faults := m.Faults() &^ membership.CertificateExpired
+	works := faults.Allow(membership.CountsForQuorum|membership.ServesClients) || m.Role == "learner" && m.keepsUp()
+	refusers, _ := c.refusersOf(m)
+	return works && (m.CertificateDays < 0 || len(refusers) > 0 ||
+		m.Metrics.Value("dolmen_tls_file_outdated") > 0 || m.hasInvalidConfig())
 }
 
 // refusalProblems returns the problems of members that do not accept each other's certificates.

@@ -15,7 +15,7 @@ func TestRefusedPeerCertificate(t *testing.T) {
 	}
 	c := linkedCluster("", refuse)
 	require.Zero(t, c.Tolerance().Failures)
-	require.Equal(t, []string{"c"}, c.Tolerance().MayStop)
+	require.Empty(t, c.Tolerance().MayStop)
 	require.Contains(t, c.ObstacleToReturn(c.Members[2]), "peer certificates first")
 
 	found := new(Caller).Report(linkedCluster("23", func(a []Answer, list []*pb.Member) {

@@ -21,6 +21,8 @@ type StatusPage struct {
 	AcceptsLoss bool       `json:"accepts_loss,omitempty"`
 	// SettingsDiffer says that another member has reported other settings than this one has.
 	SettingsDiffer bool `json:"settings_differ"`
+	// ConfigInvalid is true if the member has refused its present configuration file.
+	ConfigInvalid bool `json:"config_invalid,omitempty"`
 	// AuditBlocks says that the member refuses requests because it cannot write its audit log.
 	AuditBlocks bool `json:"audit_blocks"`
 	// AuditBackupsNeeded is 0 unless the audit log grows too fast for --audit-keep. It is then the

@@ -58,7 +58,7 @@ func (c *Cluster) Tolerance() *Tolerance {
 		MayStop: []string{}, Limits: limits,
 	}
 	for _, m := range c.own() {
-		if m.Listed != nil && m.runs() && voters.TakesWritesWithout(m.ID) {
+		if m.Listed != nil && m.runs() && voters.TakesWritesWithout(m.ID) && !c.MustKeepRunning(m) {
 			t.MayStop = append(t.MayStop, m.Label())
 		}
 	}

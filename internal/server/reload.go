@@ -36,6 +36,10 @@ func (m *Member) Reload(cfg *config.Config) error {
 	return nil
 }
 
+// ReportConfigFile records for the status page whether the member could start with its present
+// configuration file.
+func (m *Member) ReportConfigFile(isValid bool) { m.settings.isFileInvalid.Store(!isValid) }
+
 // LoopbackTLS returns the TLS configuration for connections of this process to its own client URLs,
 // nil if none has TLS.
 func (m *Member) LoopbackTLS() *tls.Config {

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"sync/atomic"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/base/machine"
@@ -17,6 +18,8 @@ type settings struct {
 	// reloaded is the configuration of the last Reload, or of the start. Only Reload uses it, and
 	// its calls do not overlap.
 	reloaded config.Config
+
+	isFileInvalid atomic.Bool // see Member.ReportConfigFile
 
 	// requestTimeout is the timeout of a request.
 	requestTimeout time.Duration

@@ -60,6 +60,7 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 		Force:              s.describeForce(standing == etcdapi.Administrator),
 		AcceptsLoss:        s.cfg.AcceptDataLoss,
 		SettingsDiffer:     s.shared.differ(),
+		ConfigInvalid:      s.settings.isFileInvalid.Load(),
 		AuditBlocks:        s.audit.IsBlocking(),
 		AuditBackupsNeeded: s.audit.BackupsNeeded(),
 		Site:               s.site.Page(),

@@ -293,3 +293,23 @@ func TestStatusWithHTTPURLs(t *testing.T) {
 	}
 	o.eventually("dolmen status "+both, "dolmen ctl "+one+" ")
 }
+
+// TestInvalidConfigFileForbidsStop: the member would not start again.
+func TestInvalidConfigFileForbidsStop(t *testing.T) {
+	t.Parallel()
+	client, peer := "http://"+servertest.Address(t), "http://"+servertest.Address(t)
+	o := newOperator(t, "--endpoints="+client)
+	valid := fmt.Sprintf("name: a\nlisten-client-urls: %[1]s\nadvertise-client-urls: %[1]s\n"+
+		"listen-peer-urls: %[2]s\ninitial-advertise-peer-urls: %[2]s\ninitial-cluster: a=%[2]s\n", client, peer)
+	write := func(text string) { servertest.WriteFile(t, o.dir, "a.yaml", []byte(text)) }
+	write(valid)
+	o.startMember("dolmen --config-file=a.yaml")
+	o.awaitProblems(o.flags)
+
+	write(valid + "log-level: loud\n")
+	o.awaitProblems(o.flags, "a: config-file")
+	o.eventually("dolmen cluster may-stop "+o.flags+"; test $? = 1", "configuration file")
+
+	write(valid)
+	o.awaitProblems(o.flags)
+}

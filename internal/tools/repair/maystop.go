@@ -106,6 +106,8 @@ func judgeStop(c *diagnosis.Cluster, name string) (StopVerdict, error) {
 
 	v.Member = m.Label()
 	switch {
+	case c.MustKeepRunning(m) && !c.NeedsRescue():
+		v.Text = "No: member " + v.Member + " may not come back, because " + c.ObstacleToReturn(m)
 	case c.MayStop(m):
 		v.Answer, v.Text = StopYes, "Yes: writes go on without member "+v.Member
 		v.Text += warnOfReturn(c, m)

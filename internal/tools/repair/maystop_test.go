@@ -3,6 +3,7 @@ package repair
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -109,18 +110,28 @@ func TestStopOfLastCopy(t *testing.T) {
 }
 
 func TestStopWithoutReturn(t *testing.T) {
-	for want, change := range map[string]func(*diagnosis.Member){
-		"an expired certificate. Renew that first": func(m *diagnosis.Member) { m.CertificateDays = -1 },
-		"Renew or correct the peer certificates first": func(m *diagnosis.Member) {
-			m.Page.Refusals = map[string]diagnosis.HandshakeFailure{"1": {IsOwn: true}, "2": {IsOwn: true}}
+	for name, change := range map[string]func(*diagnosis.Member){
+		"expired certificate": func(m *diagnosis.Member) { m.CertificateDays = -1 },
+		"refused certificate": func(m *diagnosis.Member) {
+			m.Page.Refusals = map[string]diagnosis.HandshakeFailure{"1": {IsOwn: true}}
 		},
+		"wrong key": func(m *diagnosis.Member) {
+			maps.Copy(m.Metrics, diagnosis.NewMetrics(map[string]float64{"dolmen_tls_file_outdated": 1}))
+		},
+		"configuration": func(m *diagnosis.Member) { m.Page.ConfigInvalid = true },
 	} {
-		c := surveyed(t, 3, false)
-		change(c.Members[2])
-		verdict, err := judgeStop(c, "m3")
-		require.NoError(t, err)
-		require.Equal(t, StopYes, verdict.Answer)
-		require.Contains(t, verdict.Text, "may not come back")
-		require.Contains(t, verdict.Text, want)
+		t.Run(name, func(t *testing.T) {
+			const lags = true
+			for c, want := range map[*diagnosis.Cluster]string{
+				surveyed(t, 3, !lags): StopNo, surveyed(t, 2, !lags): StopNo, surveyed(t, 3, lags): StopYes,
+			} {
+				last := c.Members[len(c.Members)-1]
+				change(last)
+				verdict, err := judgeStop(c, last.Name)
+				require.NoError(t, err)
+				require.Equal(t, want, verdict.Answer, verdict.Text)
+				require.Contains(t, verdict.Text, "may not come back")
+			}
+		})
 	}
 }

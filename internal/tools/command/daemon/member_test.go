@@ -49,6 +49,8 @@ func (m *fakeMember) Err() error             { return m.err }
 
 func (m *fakeMember) AdvertisedURLs() []url.URL { return m.advertised }
 
+func (m *fakeMember) ReportConfigFile(bool) {}
+
 func (m *fakeMember) Reload(cfg *config.Config) error {
 	if m.reloadErr == nil {
 		m.reloaded = cfg

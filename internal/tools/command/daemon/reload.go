@@ -126,6 +126,7 @@ func (r *reloader) reload(current content) {
 	r.lastTried, r.lastSeen = current, current
 	path := zap.String("path", r.running.File.Path)
 	next, changed, needRestart, err := r.reloadMember(current)
+	r.member.ReportConfigFile(err == nil || errors.Is(err, config.ErrNeedsRestart))
 	if err != nil {
 		r.lg.Warn("cannot reload the configuration file; nothing has changed", path, zap.Error(err))
 		return

@@ -38,7 +38,8 @@ reserves nothing: stop one member at a time.
 MEMBER is a name, an ID or an address. By default it is the member at the endpoint.
 
 The exit status is 0 for yes, which takes six seconds to confirm, and 1 for no. It is 3 at once if the cluster has only
-one or two voters, so that each stop is an outage. A stop that may destroy the last copy of the data always gets a no.`,
+one or two voters, so that each stop is an outage. A stop that may destroy the last copy of the data always gets a no.
+So does a healthy member whose own certificate or configuration file would keep it from coming back.`,
 		Example: "  dolmen cluster may-stop --wait=5m && systemctl restart dolmen\n  dolmen cluster may-stop c --json",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
