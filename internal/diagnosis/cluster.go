@@ -56,6 +56,8 @@ type Answer struct {
 	Cluster string `json:"cluster"`
 	// Build is the version of Dolmen, or "etcd" and that of etcd.
 	Build string `json:"build"`
+	// Term is the raft term. It is 0 if the member does not say it.
+	Term uint64 `json:"raft_term,omitempty"`
 	// Error says why there is no answer.
 	Error string `json:"error,omitempty"`
 	// Hangs says that the member accepts connections, but does not answer.
@@ -97,6 +99,8 @@ type Member struct {
 	CertificateDays Number   `json:"certificate_days"`
 	Clock           Number   `json:"clock_difference_seconds"`
 	BackupLag       Number   `json:"backup_lag_seconds"`
+	Revision        int64    `json:"revision,omitempty"` // 0 if it is unknown
+	Uptime          Number   `json:"uptime_seconds"`
 
 	// CertificateSeconds is CertificateDays in seconds. Both are negative after the expiry.
 	CertificateSeconds Number `json:"-"`
@@ -241,7 +245,7 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 // complete fills in the fields of an answer that follow from its status page or its metrics.
 func (a *Answer) complete() {
 	if a.Page != nil {
-		a.ID, a.Cluster = a.Page.Member, a.Page.Cluster
+		a.ID, a.Cluster, a.Term = a.Page.Member, a.Page.Cluster, a.Page.Term
 		a.Top = cmp.Or(a.Top, a.Page.Top)
 		// A member that forwards reads does not count as serving. Its clients notice nothing, but a
 		// member forwards only if it has a problem, such as a full disk.
@@ -478,6 +482,12 @@ func (m *Member) describe(c *Cluster, highestCommit Number, now time.Time) {
 
 	m.Lag = max(highestCommit-metric("etcd_server_proposals_applied_total"), 0)
 	m.DiskFree, m.Memory = metric("dolmen_disk_free_bytes"), metric("process_resident_memory_bytes")
+	m.Uptime = cmp.Or(m.ages().Start, max(Number(now.Unix())-metric("process_start_time_seconds"), 0))
+	if m.Page != nil && m.Page.Revision > 0 { // a metric rounds the revisions after some restores
+		m.Revision = m.Page.Revision
+	} else if revision := metric("etcd_debugging_mvcc_current_revision"); revision.IsKnown() {
+		m.Revision = int64(revision)
+	}
 	m.BackupLag = unknown
 	if metric("dolmen_backup_enabled") > 0 {
 		m.BackupLag = metric("dolmen_backup_lag_seconds")

@@ -38,6 +38,9 @@ type StatusPage struct {
 	Outvoted []string `json:"outvoted,omitempty"`
 	// Revision is the member's current revision, as in its metrics. It is 0 for older versions.
 	Revision int64 `json:"revision,omitempty"`
+	// Term is the member's raft term, and Ages has its last events. Version 1.0 tells neither.
+	Term uint64 `json:"raft_term,omitempty"`
+	Ages Ages   `json:"ages,omitzero"`
 	// NeededEtcdPatch is "" unless authentication is on and an etcd member checks fewer permissions
 	// than Dolmen. It is then the patch release that the etcd member needs.
 	NeededEtcdPatch string `json:"needed_etcd_patch,omitempty"`

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"math"
+	"strconv"
 	"strings"
 	"time"
 
@@ -14,17 +15,27 @@ import (
 // In a table, names and builds are cut to this many characters.
 const maxStatusName, maxBuild = 16, 24
 
+// IDColumn is the index of the column ID. In a terminal, it begins a second table.
+const IDColumn = 11
+
 // Tabulate returns the cells of a table with a row for each member, below the heads of the columns.
 // A dash stands for an empty cell.
 func Tabulate(members []*Member) [][]string {
-	rows := [][]string{
-		{"NAME", "ADDRESS", "BUILD", "ROLE", "LAG", "FREE", "MEMORY", "ALARMS", "CERT", "CLOCK", "BACKUP"},
-	}
+	rows := [][]string{{
+		"NAME", "ADDRESS", "BUILD", "ROLE", "LAG", "FREE", "MEMORY", "ALARMS", "CERT", "CLOCK", "BACKUP",
+		"ID", "TERM", "REVISION", "UPTIME",
+	}}
 	count := func(n Number, unit string) string {
 		if !n.IsKnown() {
 			return ""
 		}
 		return fmt.Sprintf("%d%s", int64(math.Round(float64(n))), unit)
+	}
+	unlessZero := func(n uint64) string {
+		if n == 0 {
+			return ""
+		}
+		return strconv.FormatUint(n, 10)
 	}
 	size := func(n Number) string {
 		if !n.IsKnown() {
@@ -54,6 +65,8 @@ func Tabulate(members []*Member) [][]string {
 			telemetry.CutText(name, maxStatusName), address, build, m.Role, count(m.Lag, ""),
 			size(m.DiskFree), size(m.Memory), strings.Join(m.Alarms, ","),
 			certificate, count(m.Clock, "s"), count(m.BackupLag, "s"),
+			telemetry.CutText(m.ID, maxStatusName), unlessZero(m.Term), unlessZero(uint64(m.Revision)),
+			formatAge(m.Uptime),
 		})
 	}
 

@@ -56,6 +56,9 @@ type BackupStatus struct {
 
 	BackupCounters
 
+	// LastGap is when this member last found a new gap in the archive, also before its start.
+	LastGap time.Time `json:"last-gap,omitzero"`
+
 	// Clock compares the clock of this member with the time of the archive.
 	Clock *ClockStatus `json:"clock,omitempty"`
 

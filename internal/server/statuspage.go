@@ -36,6 +36,10 @@ type statusPages struct {
 	services  *etcdapi.Services
 	top       *telemetry.TopTable
 	metrics   *metrics.Recorder
+	archiving *archiving
+
+	started      time.Time
+	hasRunBefore bool
 
 	// runID is random, and new at each start. It tells two members with the same ID apart.
 	runID string
@@ -44,7 +48,8 @@ type statusPages struct {
 // statusPage returns the parts of the status page that the sender of a request may see.
 //
 // The sender's standing is one of these, and each includes the ones before it:
-//   - Any sender gets the IDs, the revision, the booleans for problems, and a redacted SitePage.
+//   - Any sender gets the IDs, the revision, the term, the ages, the booleans for problems, and a
+//     redacted SitePage.
 //   - An authenticated user also gets the members, and the identifier of the last line of the audit
 //     log. If the query asks for the samples of the console's charts, the user gets them too, with
 //     the name of the cluster. A user that is no administrator gets the usage of its own prefixes.
@@ -55,6 +60,8 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 	page := &diagnosis.StatusPage{
 		Cluster:            types.ID(s.id.Cluster).String(),
 		Member:             types.ID(s.id.Member).String(),
+		Term:               s.cons.Status().Term,
+		Ages:               s.measureAges(),
 		Run:                s.runID,
 		Move:               s.moving.describe(standing >= etcdapi.User),
 		Force:              s.describeForce(standing == etcdapi.Administrator),
@@ -113,6 +120,24 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 		page.Site = page.Site.Redacted()
 	}
 	return page
+}
+
+// measureAges returns StatusPage.Ages.
+func (s *statusPages) measureAges() diagnosis.Ages {
+	since := func(t time.Time) diagnosis.Number {
+		if t.IsZero() {
+			return 0
+		}
+		return diagnosis.Number(time.Since(t).Seconds())
+	}
+	ages := diagnosis.Ages{
+		Start: since(s.started), NewLeader: since(s.cons.Status().LeaderSince),
+		BackupGap: since(s.archiving.status().LastGap),
+	}
+	if s.hasRunBefore {
+		ages.Restart = ages.Start
+	}
+	return ages
 }
 
 // securityFacts returns the facts that "dolmen status --security" needs besides the settings on the

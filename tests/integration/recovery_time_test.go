@@ -44,3 +44,19 @@ func TestRecoveryToTimeOfAbsence(t *testing.T) {
 	o.eventually("dolmen backup verify "+target+" --at="+at, "has estimated the times")
 	require.NotContains(t, o.must("dolmen backup verify "+target+" --at=2"), "estimated", "a revision is exact")
 }
+
+// TestRecoveryIsNoted: a crash of the leader leaves notes, and the exit status 0.
+func TestRecoveryIsNoted(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{})
+	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
+	status := "dolmen status " + o.flags
+	require.NotContains(t, o.eventually(status+" --json", ""), "recent-restarts")
+
+	leader := awaitLeader(t, c, 0, 1, 2)
+	c.Members[leader].Kill()
+	o.eventually("dolmen ctl put k v --endpoints="+c.Endpoints()[(leader+1)%3], "OK")
+	c.Restart(leader)
+	require.Regexp(t, "(?s)recent-restarts.*recent-elections", o.eventually(status+" --json", ""))
+	require.Regexp(t, `ID +TERM +REVISION +UPTIME\nm0 +[0-9a-f]+ +\d+ +\d+ +\d+ (s|min)\n`, o.eventually(status, ""))
+}

@@ -488,6 +488,28 @@ func TestOutage(t *testing.T) {
 	require.EqualValues(t, 1, m.archiver.Status(c.now).Gaps)
 }
 
+// TestAllMembersKnowOfGap: the operator may ask any member, and not only the one that writes.
+func TestAllMembersKnowOfGap(t *testing.T) {
+	c := newCluster(t)
+	leader, follower := c.addMember(true), c.addMember(false)
+	c.write(20)
+	c.pass(20 * time.Second)
+	began := c.now
+	c.target.fail = archive.ErrUnavailable
+	c.write(70)
+	leader.spool.Clear()
+	follower.spool.Clear()
+	c.write(10)
+	c.pass(time.Minute)
+	c.target.fail = nil
+	c.pass(maxPause + yieldPeriod + 2*auditInterval)
+
+	for _, a := range []*Archiver{leader.archiver, follower.archiver} {
+		require.EqualValues(t, 1, a.Status(c.now).Gaps)
+		require.WithinRange(t, a.Status(c.now).LastGap, began, c.now)
+	}
+}
+
 // TestLeaderWithoutEntries: after an outage another member archives what a leader lacks that has
 // caught up by a snapshot.
 func TestLeaderWithoutEntries(t *testing.T) {

@@ -374,23 +374,23 @@ func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 // findHole looks for a hole in this member's timeline: a gap in the segments that lies after the
 // newest full snapshot. Unlike an earlier gap, a hole makes the latest changes impossible to
 // restore. findHole records the result in own.gaplessFrom, so that a new full snapshot is due if
-// there is a hole. It also logs and counts the hole, unless an earlier round knew of one.
+// there is a hole. It logs the hole and returns true, unless an earlier round knew of one.
 //
 // own is the timeline, and listed is the archive's listing of it. listed must have at least one
 // segment, and include all stored segments since the newest full snapshot.
-func (a *Archiver) findHole(listed *archive.Line, own *line) {
+func (a *Archiver) findHole(listed *archive.Line, own *line) (isNew bool) {
 	last, ranges := listed.Segments[len(listed.Segments)-1], listed.Ranges()
 	if len(ranges) == 0 || own.full == nil {
 		// A hole lies after a full snapshot, but there is none. Either the listing has none (no
 		// ranges), or describeLine has skipped them all as probable copies from another timeline.
-		return
+		return false
 	}
 
 	lastRestorable := ranges[len(ranges)-1].To.Index
 	if lastRestorable >= last.Index {
 		// Nothing is missing, so the segments have no gap at least from the full snapshot on.
 		own.gaplessFrom = min(own.gaplessFrom, own.full.Index+1)
-		return
+		return false
 	}
 
 	// There is a hole somewhere before the last segment, so only that segment counts as gapless.
@@ -399,10 +399,10 @@ func (a *Archiver) findHole(listed *archive.Line, own *line) {
 	// Report the hole only once. a.known.First is the gaplessFrom of the previous round. If it
 	// leaves entries missing after the full snapshot, that round already knew of a hole.
 	if isReported := lacksBase(a.known.First, own.full); isReported {
-		return
+		return false
 	}
 
-	a.status.addGap()
 	a.Logger.Warn("objects of the backup are missing; a full snapshot follows",
 		zap.Stringer("target", a.target), zap.String("line", listed.ID), zap.Uint64("first-missing", lastRestorable+1))
+	return true
 }

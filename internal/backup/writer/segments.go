@@ -406,7 +406,7 @@ func (a *Archiver) reportGap(end, next uint64) {
 	if end == 0 || next <= end+1 {
 		return
 	}
-	a.status.addGap()
+	a.recordGap()
 	a.Logger.Warn(
 		"the backup has a gap: this member no longer had the next entries; a full snapshot follows",
 		zap.Stringer("target", a.target), zap.Uint64("first-missing", end+1), zap.Uint64("last-missing", next-1))

@@ -39,10 +39,15 @@ func (b *statusBoard) change(f func(*protocol.BackupStatus)) {
 	f(&b.current)
 }
 
-func (b *statusBoard) addGap()     { b.change(func(s *protocol.BackupStatus) { s.Gaps++ }) }
 func (b *statusBoard) addFailure() { b.change(func(s *protocol.BackupStatus) { s.Failures++ }) }
 func (b *statusBoard) addUpload(size int64) {
 	b.change(func(s *protocol.BackupStatus) { s.UploadedBytes += size })
+}
+
+// recordGap counts a gap in the archive, and notes its time.
+func (a *Archiver) recordGap() {
+	a.known.LastGap = a.survey.at.UTC()
+	a.status.change(func(s *protocol.BackupStatus) { s.Gaps++ })
 }
 
 // recordMissing records since when changes are missing in the archive. since is when the oldest
@@ -83,7 +88,7 @@ func (b *statusBoard) setFull(r fullResult) {
 func (a *Archiver) updateStatus(err error) {
 	a.status.change(func(s *protocol.BackupStatus) {
 		s.BackupErrors = protocol.BackupErrors{} // the errors that persist are set again below and in reportError
-		s.Waiting = a.duty.waiting
+		s.Waiting, s.LastGap = a.duty.waiting, a.known.LastGap
 		s.Writer = a.wroteLast() && err == nil
 		s.UploadingFull = a.fulls.job != nil
 		a.status.lastSegment = a.known.Last

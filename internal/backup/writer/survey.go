@@ -39,6 +39,9 @@ type progress struct {
 
 	// RenewAfter is the last index at which objects may have been written for other recipients.
 	RenewAfter uint64 `json:"renew-after,omitempty"`
+
+	// LastGap is when this member last found a new gap in the archive.
+	LastGap time.Time `json:"last-gap,omitzero"`
 }
 
 // readProgress returns the member's progress in a target. The progress is empty if the file is
@@ -289,13 +292,19 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	// so the search succeeds.
 	i := slices.IndexFunc(catalog.Lines, func(l *archive.Line) bool { return l.ID == found.end.Line })
 	listed := catalog.Lines[i]
+	hasNewGap := a.hasGapAfterKnown(found)
 	if isAudit {
-		a.findHole(listed, found)
+		if a.findHole(listed, found) {
+			hasNewGap = true
+		}
 		a.survey.audited = now
 
 		// A longer listing costs more, so the next audit follows later.
 		const segmentsPerInterval = 10_000
 		a.survey.auditPause = auditInterval * time.Duration(1+len(listed.Segments)/segmentsPerInterval)
+	}
+	if hasNewGap {
+		a.recordGap()
 	}
 
 	// Record the oldest full snapshot for the status, if this survey has listed all of them and
@@ -314,6 +323,13 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	a.followLine()
 	a.measureReplay()
 	return nil
+}
+
+// hasGapAfterKnown reports whether another member has left a gap after the last segment that this
+// one has seen. If that segment has expired, known.First is 0.
+func (a *Archiver) hasGapAfterKnown(l *line) bool {
+	seen, ok := archive.ParseSegment(a.known.Last)
+	return ok && a.known.First != 0 && seen.Line == l.end.Line && l.gaplessFrom > seen.Index+1
 }
 
 // findLineCaughtUp is like findLine. But if a timeline ends after this member's last applied entry,

@@ -402,6 +402,7 @@ func (s *surveyor) askMemberList(ctx context.Context, conn *grpc.ClientConn, a *
 		list, _ = cluster.MemberList(attachToken(ctx, token), &pb.MemberListRequest{}) // nil after an error
 	}
 	if list != nil {
+		a.Term = list.GetHeader().GetRaftTerm()
 		a.List, a.Cluster = list.GetMembers(), types.ID(list.GetHeader().GetClusterId()).String()
 	}
 	return token
@@ -474,7 +475,9 @@ func readStatus(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer)
 		return 0
 	}
 	a.ID, a.Cluster = types.ID(st.GetHeader().GetMemberId()).String(), types.ID(st.GetHeader().GetClusterId()).String()
+	a.Term = st.GetRaftTerm()
 	a.Metrics = diagnosis.NewMetrics(map[string]float64{
+		"etcd_debugging_mvcc_current_revision":  float64(st.GetHeader().GetRevision()),
 		"etcd_server_has_leader":                asGauge(st.GetLeader() != 0),
 		"etcd_server_is_leader":                 asGauge(st.GetLeader() == st.GetHeader().GetMemberId()),
 		"etcd_server_is_learner":                asGauge(st.GetIsLearner()),

@@ -50,6 +50,7 @@ type membersPage struct {
 type memberRow struct {
 	Level, State, Name string
 	Cells              []string // without the name
+	Later              []string // the cells after State
 }
 
 // toleranceLine says whether the cluster survives the next failure.
@@ -77,7 +78,7 @@ func (r *reader) readCluster(ctx context.Context) (page, error) {
 		card := r.describeMember(m, problems, slices.Contains(found.Unchecked, m))
 		row := memberRow{Level: card.Level, Name: cells[0], Cells: cells[1:]}
 		if m.Error != "" { // the other cells have nothing to say
-			row.State, row.Cells = card.State, cells[1:2]
+			row.State, row.Cells, row.Later = card.State, cells[1:2], cells[diagnosis.IDColumn:]
 		}
 		body.Members = append(body.Members, row)
 	}

@@ -17,6 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
 
@@ -98,9 +99,7 @@ func TestTranslations(t *testing.T) {
 				"%s has a text without t", name)
 		}
 	}
-	heads := regexp.MustCompile(`{"NAME", .*"}`).
-		FindString(readSources(t, "../../diagnosis/table.go")["../../diagnosis/table.go"])
-	texts = append(texts, regexp.MustCompile(`[A-Z]+`).FindAllString(heads, -1)...)
+	texts = append(texts, diagnosis.Tabulate(nil)[0]...)
 
 	// Package kubernetes has the texts about its objects.
 	texts = append(texts, kubernetes.WouldReclaim, kubernetes.WouldDropVersion)

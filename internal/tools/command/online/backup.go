@@ -194,6 +194,9 @@ func describeBackupStatus(s *protocol.BackupStatus, address string) string {
 	default:
 		line("writes nothing", "until %s: %s", when.When{Time: s.Waiting.Until.Local()}, s.Waiting.Reason)
 	}
+	if !s.LastGap.IsZero() {
+		line("last gap", "found at %s; dolmen backup list shows what is missing", when.When{Time: s.LastGap.Local()})
+	}
 	line("waiting", "%s on the member's disk", units.FormatBytes(s.BacklogBytes))
 	line("since its start", "%s written, %d gaps, %d failures", units.FormatBytes(s.UploadedBytes),
 		s.Gaps, s.Failures)

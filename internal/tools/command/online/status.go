@@ -44,7 +44,7 @@ func StatusCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show the members of a running cluster, what is wrong, and what to do",
-		Long: "Shows each member on one line. Below it shows how many members may fail, what is wrong, and the " +
+		Long: "Shows the members. Below them it shows how many members may fail, what is wrong, and the " +
 			"command that solves it\nor checks your solution.\n" +
 			"It tries a linearizable read at each member, and changes nothing.\n" +
 			"Any member is enough as the endpoint. etcd members can be among them; a dash stands for what " +
@@ -55,8 +55,8 @@ func StatusCommand(p *command.Process) *cobra.Command {
 			"LAG is in entries of the log, FREE the space on the disk, CERT the time until a certificate " +
 			"expires, CLOCK how far the\n" +
 			"clock is ahead of the others, and BACKUP the age of the oldest change that is not in the backup yet.\n\n" +
-			"The exit status is 1 if something is wrong or could not be checked. Notes, such as an upgrade " +
-			"that is under way, do not count.\n" +
+			"The exit status is 1 if something is wrong or could not be checked. Notes, such as a recent " +
+			"restart or election, do not count.\n" +
 			"Neither does a failure tolerance of 0 in a cluster of one or two members.\n\n" +
 			"With --json, the command of a member that does not answer replaces it, and first_command starts it\n" +
 			"if its systemd unit is known.\n\n" +
@@ -272,8 +272,8 @@ const statusWidth = 120
 // columnGap is the number of spaces between two columns.
 const columnGap = 2
 
-// writeMembers writes a table with a line for each member. If it is wider than width, the columns
-// that do not fit follow in further tables, each with the names again.
+// writeMembers writes two tables with a line for each member. If one is wider than width, the
+// columns that do not fit follow in further tables, each with the names again.
 func writeMembers(out io.Writer, members []*diagnosis.Member, width int) {
 	const name, address = 0, 1 // the indexes of these columns
 	rows := diagnosis.Tabulate(members)
@@ -282,7 +282,9 @@ func writeMembers(out io.Writer, members []*diagnosis.Member, width int) {
 		for _, row := range rows {
 			widths[column] = max(widths[column], utf8.RuneCountInString(row[column]))
 		}
-		total += widths[column] + columnGap
+		if column < diagnosis.IDColumn {
+			total += widths[column] + columnGap
+		}
 	}
 
 	// Only the address is cut, but not below minName characters. In a narrow terminal, it needs to
@@ -298,7 +300,8 @@ func writeMembers(out io.Writer, members []*diagnosis.Member, width int) {
 
 	columns, used := []int{name}, widths[name]
 	for column := address; column < len(widths); column++ {
-		if width < statusWidth && len(columns) > 1 && used+columnGap+widths[column] > width {
+		isFull := width < statusWidth && len(columns) > 1 && used+columnGap+widths[column] > width
+		if isFull || column == diagnosis.IDColumn {
 			writeColumns(out, rows, columns, widths)
 			fmt.Fprintln(out)
 			columns, used = []int{name}, widths[name]

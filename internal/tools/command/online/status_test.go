@@ -94,6 +94,7 @@ func TestStatus(t *testing.T) {
 		"certificate_days":         nil,
 		"clock_difference_seconds": nil,
 		"backup_lag_seconds":       nil,
+		"uptime_seconds":           nil,
 		"cluster":                  "",
 		"serves":                   false,
 		"foreign":                  false,
