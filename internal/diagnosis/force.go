@@ -1,5 +1,7 @@
 package diagnosis
 
+import "github.com/dolmen-io/dolmen/internal/state/membership"
+
 // UsedForce describes a --force-new-cluster that a running member still has. A restart with the
 // same flags ignores it.
 type UsedForce struct {
@@ -43,8 +45,12 @@ func forceProblems() []Problem {
 }
 
 // refineQuorumLost adapts the advice if the member is corrupt, or if its restart would ignore
-// --force-new-cluster.
-func refineQuorumLost(_ *Cluster, m *Member, p *Problem) {
+// --force-new-cluster. It adapts the sentence if the silent members could be a working majority.
+func refineQuorumLost(c *Cluster, m *Member, p *Problem) {
+	if len(c.Missing()) >= membership.Quorum(len(c.Voters())) {
+		p.Sentence = "too few members answer here. Either this machine is cut off from a majority that still " +
+			"works, or the cluster takes no writes"
+	}
 	if m.hasOtherData() {
 		p.Advice = "Start {missing}, or repair the network between the members. Only if their data is gone for good, " +
 			"restore a backup, because the data of {member} is corrupt"

@@ -77,6 +77,11 @@ func memberProblems() []Problem {
 		// m stands for an address that belongs to no member in the cluster's member list. For a
 		// member in the list, "member-down" or "hangs" is reported instead.
 		found: func(_ *Cluster, m *Member) bool { return m.Listed == nil && (m.Hangs || !m.runs()) },
+		refine: func(_ *Cluster, m *Member, p *Problem) {
+			if slices.Contains([]string{UnknownAuthority, NeedsTLS, LacksTLS, NeedsCertificate}, m.Error) {
+				p.Advice, p.Page = "A server listens there. Correct the URL or the TLS flags of this command", "tls.md"
+			}
+		},
 	}, {
 		Key: "hangs", Severity: Warning,
 		Sentence: "{member} accepts connections, but does not answer",
@@ -248,6 +253,12 @@ func upgradeProblems() []Problem {
 		Command:  "{ctl} member remove {id}",
 		found: func(c *Cluster, m *Member) bool {
 			return m.Listed != nil && !c.hasRun(m) && !c.isReplacing()
+		},
+		refine: func(c *Cluster, _ *Member, p *Problem) {
+			if !c.HasQuorum() {
+				p.Advice, p.Command = "Start it at {peer} with --initial-cluster-state=existing. It cannot be "+
+					"removed without a majority. If that URL is wrong, treat its data as gone, as described above", ""
+			}
 		},
 	}, {
 		Key: "learner", Severity: Note, Page: "cluster.md#one-more-member",

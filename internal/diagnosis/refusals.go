@@ -16,9 +16,14 @@ type HandshakeFailure struct {
 	IsOwn bool `json:"own,omitempty"`
 }
 
-// UnknownAuthority is the reason in an Answer for a member whose certificate the caller distrusts.
-const UnknownAuthority = "its certificate is signed by an unknown authority: give --cacert, " +
-	"or correct the member's --cert-file"
+// The reasons in an Answer for a member whose TLS does not fit the caller's flags.
+const (
+	UnknownAuthority = "its certificate is signed by an unknown authority: give --cacert, " +
+		"or correct the member's --cert-file"
+	NeedsTLS         = "it may need TLS: write https:// and give --cacert"
+	LacksTLS         = "it has no TLS: write http://"
+	NeedsCertificate = "it requires a client certificate: give --cert and --key"
+)
 
 // refusalTo returns why m cannot make a new connection to another member.
 func (m *Member) refusalTo(other *Member) (r HandshakeFailure, isRefused bool) {

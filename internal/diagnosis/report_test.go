@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -48,4 +49,22 @@ func TestCommandsForStoppedMember(t *testing.T) {
 			require.Equal(t, "systemctl start etcd", report.Problems[at].Command)
 		})
 	}
+}
+
+func TestAdviceWithoutMajority(t *testing.T) {
+	report := func(others ...*pb.Member) []Reported {
+		list := append(others, &pb.Member{ID: 1, Name: "a", ClientURLs: []string{"http://a"}})
+		answer := Answer{Address: "http://a", ID: "1", List: list, Metrics: series("etcd_server_has_leader", 0)}
+		return new(Caller).Report(NewCluster([]Answer{answer}, time.Now())).Problems
+	}
+	t.Run("the others may be a majority", func(t *testing.T) {
+		require.Contains(t, report(&pb.Member{ID: 2, Name: "b"}, &pb.Member{ID: 3, Name: "c"})[0].Sentence, "cut off")
+	})
+	t.Run("a mistyped member add", func(t *testing.T) {
+		found := report(&pb.Member{ID: 2})
+		require.Len(t, found, 2)
+		require.NotContains(t, found[0].Sentence, "cut off")
+		require.Equal(t, "never-ran", found[1].Problem)
+		require.Empty(t, found[1].Command, "a removal would time out")
+	})
 }

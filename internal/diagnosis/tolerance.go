@@ -1,8 +1,8 @@
 package diagnosis
 
 import (
-	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -19,6 +19,8 @@ type Tolerance struct {
 	Voters   int `json:"voters"`
 	// IsCertain is false if Failures or MayStop may be too small, because something is unknown.
 	IsCertain bool `json:"certain"`
+	// IfLinked is the value of Failures if the unknown links work, as between followers of etcd.
+	IfLinked int `json:"-"`
 	// MayStop has the names of the running members of which any one may be stopped now.
 	MayStop []string `json:"may_stop"`
 	// Limits describes the voters and links that do not count.
@@ -31,23 +33,26 @@ func (t *Tolerance) String() string {
 		return "Failure tolerance: unknown, because no member has listed the voters."
 	}
 
-	count, voters := fmt.Sprint(t.Failures), fmt.Sprint(t.Voters, " voters")
-	if !t.IsCertain && t.Failures < t.Possible {
-		count = "at least " + count
+	text := "Failure tolerance: "
+	switch {
+	case t.IsCertain || t.Failures == t.Possible:
+		text += strconv.Itoa(t.Failures)
+	case t.IfLinked > t.Failures:
+		text += strconv.Itoa(t.IfLinked) + " if the followers reach each other"
+	case t.Failures > 0:
+		text += "at least " + strconv.Itoa(t.Failures)
+	default:
+		text += "unknown"
 	}
-	if t.Voters == 1 {
-		voters = "1 voter"
-	}
-	text := "Failure tolerance: " + count + " of " + voters + " may fail"
 	if len(t.Limits) > 0 {
 		text += " (" + strings.Join(t.Limits, "; ") + ")"
 	}
 
-	stoppable := "none"
+	stoppable := "Safe to stop: none"
 	if len(t.MayStop) > 0 {
-		stoppable = strings.Join(t.MayStop, " or ")
+		stoppable = "Safe to stop, one at a time: " + strings.Join(t.MayStop, ", ")
 	}
-	return telemetry.ReplaceUnprintable(text + ". May be stopped now: " + stoppable + ".")
+	return telemetry.ReplaceUnprintable(text + ". " + stoppable + ".")
 }
 
 // Tolerance returns the failure tolerance of the cluster.
@@ -57,11 +62,16 @@ func (c *Cluster) Tolerance() *Tolerance {
 		Failures: voters.Tolerance(), Possible: voters.Possible(), Voters: voters.Count, IsCertain: isCertain,
 		MayStop: []string{}, Limits: limits,
 	}
+	byID := map[string]*Member{}
 	for _, m := range c.own() {
+		byID[m.ID] = m
 		if m.Listed != nil && m.runs() && voters.TakesWritesWithout(m.ID) && !c.MustKeepRunning(m) {
 			t.MayStop = append(t.MayStop, m.Label())
 		}
 	}
+
+	voters.AreLinked = func(a, b string) bool { return !isRefused(byID[a], byID[b]) && !isCut(byID[a], byID[b]) }
+	t.IfLinked = voters.Tolerance()
 	return t
 }
 

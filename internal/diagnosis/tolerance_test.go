@@ -46,36 +46,37 @@ func TestTolerance(t *testing.T) {
 	set := func(name string, value float64, labels ...string) func([]Answer, []*pb.Member) {
 		return func(a []Answer, _ []*pb.Member) { a[2].Metrics[name] = series("x", value, labels...)["x"] }
 	}
-	onlyC := func(fault string) string { return "0 of 3 voters may fail (c " + fault + "). May be stopped now: c." }
+	onlyC := func(fault string) string { return "0 (c " + fault + "). Safe to stop, one at a time: c." }
 	for _, test := range []struct {
 		name, cut string
 		change    func(a []Answer, list []*pb.Member)
 		want      string
 		problems  []string
 	}{
-		{"healthy", "", nil, "1 of 3 voters may fail. May be stopped now: a or b or c.", nil},
+		{"healthy", "", nil, "1. Safe to stop, one at a time: a, b, c.", nil},
 		{"followers apart", "23", nil,
-			"0 of 3 voters may fail (b and c are not connected). May be stopped now: b or c.", []string{"link-cut"}},
+			"0 (b and c are not connected). Safe to stop, one at a time: b, c.", []string{"link-cut"}},
 		{"disk", "", set("dolmen_member_disk_level", 1, "server_id", "3"), onlyC("is short of disk space"),
 			[]string{DiskLow}},
 		{"stall", "", set("dolmen_disk_stalled", 1), onlyC("has a stalled disk"), []string{DiskStalled}},
 		{"certificate", "", set("dolmen_tls_certificate_expiry_seconds", -1),
-			"0 of 3 voters may fail (c has an expired certificate). May be stopped now: none.",
+			"0 (c has an expired certificate). Safe to stop: none.",
 			[]string{"certificate-expired"}},
 		{"configuration", "", func(a []Answer, _ []*pb.Member) { a[2].Page.ConfigInvalid = true },
-			"1 of 3 voters may fail. May be stopped now: a or b.", []string{"config-file"}},
+			"1. Safe to stop, one at a time: a, b.", []string{"config-file"}},
 		{"lag", "", func(a []Answer, _ []*pb.Member) { a[2].Page.Forwards = true }, onlyC("lags"), []string{NoReads}},
 		{"files", "", func(a []Answer, _ []*pb.Member) { loseFiles(&a[2]) }, onlyC("has lost its files"),
 			[]string{FilesGone}},
 		{"files of a majority", "", func(a []Answer, _ []*pb.Member) { loseFiles(&a[1]); loseFiles(&a[2]) },
-			"0 of 3 voters may fail (b has lost its files; c has lost its files). May be stopped now: none.",
+			"0 (b has lost its files; c has lost its files). Safe to stop: none.",
 			[]string{"last-copy"}},
 		{"unchecked", "", func(a []Answer, _ []*pb.Member) { a[2].Unread = "EOF" },
-			"at least " + onlyC("was not checked"), []string{NoMetrics}},
+			"unknown (c was not checked). Safe to stop, one at a time: c.", []string{NoMetrics}},
 		{"followers of etcd", "", func(a []Answer, _ []*pb.Member) { a[1].Page, a[2].Page = nil, nil },
-			"at least 0 of 3 voters may fail (the link between b and c is unknown). May be stopped now: b or c.", nil},
+			"1 if the followers reach each other (the link between b and c is unknown). " +
+				"Safe to stop, one at a time: b, c.", nil},
 		{"learner", "", func(_ []Answer, list []*pb.Member) { list[2].IsLearner = true },
-			"0 of 2 voters may fail. May be stopped now: c.", []string{"learner"}},
+			"0. Safe to stop, one at a time: c.", []string{"learner"}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			c := linkedCluster(test.cut, test.change)

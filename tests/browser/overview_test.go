@@ -54,7 +54,7 @@ func TestOverview(t *testing.T) {
 	w.seeHealth("member-down", "1 of 3 members down")
 	w.open("cluster")
 	w.see(".member.critical", "no answer")
-	w.see(".tolerance.warning", "Voters that may fail: 0 of 3")
+	w.see(".tolerance.warning", "Failure tolerance: 0.")
 	w.shoot("cluster-member-down")
 	w.seeOnPhone("cluster-member-down")
 	w.open("overview")

@@ -55,14 +55,14 @@ func explainSilence(err error) string {
 	case request.Timeout():
 		return diagnosis.NoResponse
 	case errors.Is(err, io.EOF) && strings.HasPrefix(request.URL, "http:"): // a port with TLS closes the connection
-		return "it may need TLS: write https:// and give --cacert"
+		return diagnosis.NeedsTLS
 	case errors.Is(err, http.ErrSchemeMismatch):
-		return "it has no TLS: write http://"
+		return diagnosis.LacksTLS
 	case errors.As(err, &authority):
 		return diagnosis.UnknownAuthority
 	case strings.HasSuffix(err.Error(), "tls: certificate required"):
 		// crypto/tls does not export the type of a received alert
-		return "it requires a client certificate: give --cert and --key"
+		return diagnosis.NeedsCertificate
 	case strings.Contains(err.Error(), "malformed HTTP"): // the error quotes the bytes of HTTP/2
 		return "it serves no HTTP pages"
 	case errors.As(err, &call):

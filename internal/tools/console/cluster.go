@@ -94,16 +94,20 @@ func (l language) describeTolerance(t *diagnosis.Tolerance) *toleranceLine {
 
 	line := &toleranceLine{Limits: telemetry.ReplaceUnprintable(strings.Join(t.Limits, "; "))}
 	switch {
-	case t.Failures < t.Possible && !t.IsCertain:
-		line.Text = l.say("Voters that may fail: at least %d of %d.", t.Failures, t.Voters)
-	case t.Failures < t.Possible:
-		line.Level = levelWarning
-		fallthrough
+	case t.IsCertain || t.Failures == t.Possible:
+		line.Text = l.say("Failure tolerance: %d.", t.Failures)
+		if t.Failures < t.Possible {
+			line.Level = levelWarning
+		}
+	case t.IfLinked > t.Failures:
+		line.Text = l.say("Failure tolerance: %d if the followers reach each other.", t.IfLinked)
+	case t.Failures > 0:
+		line.Text = l.say("Failure tolerance: at least %d.", t.Failures)
 	default:
-		line.Text = l.say("Voters that may fail: %d of %d.", t.Failures, t.Voters)
+		line.Text = l.say("Failure tolerance: unknown.")
 	}
-	stoppable := telemetry.ReplaceUnprintable(strings.Join(t.MayStop, " / "))
-	line.Text += " " + l.say("May be stopped now: %s.", cmp.Or(stoppable, l.say("none")))
+	stoppable := telemetry.ReplaceUnprintable(strings.Join(t.MayStop, ", "))
+	line.Text += " " + l.say("Safe to stop, one at a time: %s.", cmp.Or(stoppable, l.say("none")))
 	return line
 }
 

@@ -198,7 +198,7 @@ func (r *reader) describeHealth(status *Status) health {
 		return health{levelLost, r.say("No member answers"), r.say("The state of the cluster is unknown.")}
 	case len(find(quorumLost)) > 0:
 		return health{levelCritical, r.say("No majority"),
-			r.say("Voters that run: %d of %d. Writes fail, and keys that you read may be stale.",
+			r.say("Voters that answer: %d of %d. Writes fail here, and keys that you read may be stale.",
 				voters-len(c.Missing()), voters)}
 	case len(find(noSpace)) > 0:
 		return health{levelFull, r.say("Quota is full"), r.say("Writes that add data are refused. Reads work.")}

@@ -45,7 +45,7 @@ func TestOutage(t *testing.T) {
 	require.Equal(t, []string{"m2"}, findAll(page, `(?s)<li class="critical">.*?<b>(\w+)</b>`))
 
 	require.NoError(t, members[1].Stop(t.Context()))
-	require.Contains(t, root.awaitHealth("critical", "No majority"), "Voters that run: 1 of 3.")
+	require.Contains(t, root.awaitHealth("critical", "No majority"), "Voters that answer: 1 of 3.")
 	for address, shows := range map[string]string{
 		"keys": "Your roles let you read", "key?key=/app/a": "value of alice", "versions?key=/app/a": "value of alice",
 		"search?text=value": "/app/a",

@@ -109,7 +109,7 @@ func judgeStop(c *diagnosis.Cluster, name string) (StopVerdict, error) {
 	case c.MustKeepRunning(m) && !c.NeedsRescue():
 		v.Text = "No: member " + v.Member + " may not come back, because " + c.ObstacleToReturn(m)
 	case c.MayStop(m):
-		v.Answer, v.Text = StopYes, "Yes: writes go on without member "+v.Member
+		v.Answer, v.Text = StopYes, "Yes: member "+v.Member+" is safe to stop"
 		v.Text += warnOfReturn(c, m)
 	case c.NeedsRescue(), m.IsChecked() && m.MayHaveLostFiles():
 		v.isUrgent = c.NeedsRescue()
@@ -127,9 +127,9 @@ func judgeStop(c *diagnosis.Cluster, name string) (StopVerdict, error) {
 			"to survive the loss of one, and this one has %d", v.Member, t.Voters)
 		v.Text += warnOfReturn(c, m)
 	case t.IsCertain:
-		v.Text = "No: writes can stop without member " + v.Member + " (" + strings.Join(t.Limits, "; ") + ")"
+		v.Text = "No: member " + v.Member + " is not safe to stop (" + strings.Join(t.Limits, "; ") + ")"
 	default:
-		v.Text = "No: writes may stop without member " + v.Member + " (" + strings.Join(t.Limits, "; ") + ")"
+		v.Text = "No: member " + v.Member + " is not known to be safe to stop (" + strings.Join(t.Limits, "; ") + ")"
 		if c.NeedsUser() {
 			v.Text += ". Name a user with --user"
 		}

@@ -83,7 +83,7 @@ func TestMayStopOnlyMember(t *testing.T) {
 	require.EventuallyWithT(t, func(c *assert.CollectT) { // one slow write is a warning for some seconds
 		status, out, _ := call(t, m.Endpoints()[0], "status")
 		require.Equal(c, command.StatusOK, status, out)
-		require.Contains(c, out, "\nFailure tolerance: 0 of 1 voter may fail. May be stopped now: none.\n")
+		require.Contains(c, out, "\nFailure tolerance: 0. Safe to stop: none.\n")
 	}, time.Minute, 200*time.Millisecond)
 
 	out, _ = run(t, servertest.Address(t), command.StatusFailed, "cluster", "may-stop")

@@ -127,6 +127,7 @@ func TestStatusExplainsSilence(t *testing.T) {
 		require.Equal(t, command.StatusFailed, c.Run(StatusCommand(&c.Process)).Status)
 		unwrapped := strings.Join(strings.Fields(c.Out.String()), " ")
 		require.Contains(t, unwrapped, "No member answers at "+url+" ("+reason+").")
+		require.Equal(t, url == refusing, strings.Contains(unwrapped, "restore a backup"), unwrapped)
 	}
 }
 
