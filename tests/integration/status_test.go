@@ -363,3 +363,18 @@ func testLosses(t *testing.T) {
 		c.Restart(0)
 	})
 }
+
+func TestRemoveAsksOnTerminal(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{})
+	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
+	o.awaitProblems(o.flags)
+
+	term := commandtest.OpenTerminal(t, 120, 25)
+	remove := exec.Command(filepath.Join(o.dir, "dolmen"), "cluster", "remove", "m1", "m2", o.flags)
+	term.Start(remove)
+	require.Contains(t, term.WaitFor("[y/N]"), "1 of 3")
+	term.SendKeys("\n")
+	require.Error(t, remove.Wait())
+	require.Equal(t, 3, strings.Count(o.eventually("dolmen ctl member list "+o.flags, ""), "started"))
+}

@@ -76,6 +76,31 @@ func Remove(
 	}
 }
 
+// DescribeShrink returns a warning if names stand for voters, and otherwise "".
+func DescribeShrink(list []*pb.Member, names []string) string {
+	leaving, err := chooseMembers(remote.ConvertMembers(list), names, false)
+	if err != nil {
+		return "" // Remove reports it
+	}
+
+	var lost []string
+	staying := 0
+	for _, m := range remote.ConvertMembers(list) {
+		switch {
+		case m.IsLearner:
+		case isLeaving(leaving, m.ID):
+			lost = append(lost, m.Label())
+		default:
+			staying++
+		}
+	}
+	if len(lost) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("This removes %s for good. Voters that remain: %d of %d. Failure tolerance afterwards: %d.",
+		strings.Join(lost, ", "), staying, staying+len(lost), max(staying-membership.Quorum(staying), 0))
+}
+
 // HasAlarm reports whether the cluster is known to have an alarm. An alarm outlasts the removal of
 // its member.
 func HasAlarm(ctx context.Context, client *clientv3.Client, timeout time.Duration) bool {

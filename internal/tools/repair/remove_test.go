@@ -192,3 +192,9 @@ func TestRemoveSendsNoTokenInClearText(t *testing.T) {
 	require.ErrorContains(t, err, "member a cannot be asked")
 	require.ErrorContains(t, err, "has no TLS")
 }
+
+func TestDescribeShrink(t *testing.T) {
+	list := []*pb.Member{{ID: 1, Name: "x"}, {ID: 2, Name: "y"}, {ID: 3, Name: "z", IsLearner: true}}
+	require.Contains(t, DescribeShrink(list, []string{"y", "z"}), "1 of 2")
+	require.Empty(t, DescribeShrink(list, []string{"z", "absent"}))
+}

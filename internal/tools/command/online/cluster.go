@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
@@ -121,7 +122,7 @@ const ifNeededVariable = "ETCDCTL_IF_NEEDED"
 // removeCommand returns the command "cluster remove".
 func removeCommand(p *command.Process) *cobra.Command {
 	var form command.Format
-	var ifNeeded bool
+	var ifNeeded, yes bool
 	cmd := &cobra.Command{
 		Use:   "remove MEMBER...",
 		Short: "Remove members, provided that all others respond",
@@ -131,6 +132,7 @@ voter is not removed while one stays that is known to have other data, and no vo
 
 MEMBER is the name, the ID or an address of a member. You can repeat the command: it ignores members that do not exist.
 If a MEMBER matches several members, nothing is removed, and the command lists their IDs.
+In a terminal, it asks before it removes a voter, except with --yes or --if-needed.
 
 With --if-needed or ETCDCTL_IF_NEEDED=true, the command needs a healthy cluster and a user only if there is a member to
 remove. It also succeeds if no member answers, but only if each MEMBER is a URL whose host name does not exist. During a
@@ -162,6 +164,12 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 				return command.Failure(a.ExplainFailure(cmd.Context(), err))
 			}
 			defer func() { _ = client.Close() }() // no request is in flight
+
+			if !yes && !ifNeeded {
+				if err := confirmShrink(cmd, p, a, client, names); err != nil {
+					return command.Failure(err)
+				}
+			}
 
 			members, err := remote.NewClient(a)
 			if err != nil {
@@ -198,9 +206,33 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 		},
 	}
 	addAccessFlags(cmd.Flags(), accessFlags()...)
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask before a voter is removed")
 	cmd.Flags().BoolVar(&ifNeeded, "if-needed", false, "first check whether the member exists, as status does")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
+}
+
+// confirmShrink asks before voters are removed. It asks only if both the input and the output are a
+// terminal, because a script often inherits one of them.
+func confirmShrink(
+	cmd *cobra.Command, p *command.Process, a *remote.Access, cluster clientv3.Cluster, names []string,
+) error {
+	if !command.IsTerminal(cmd.InOrStdin()) || command.WindowOf(p.Stdout) == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(cmd.Context(), a.Timeout)
+	defer cancel()
+	list, err := cluster.MemberList(ctx)
+	if err != nil {
+		return a.ExplainFailure(cmd.Context(), fmt.Errorf("list the members: %w", err))
+	}
+
+	warning := repair.DescribeShrink(list.Members, names)
+	if warning == "" {
+		return nil
+	}
+	fmt.Fprintln(p.Stdout, command.PrintableLines(warning))
+	return askConfirmation(p.Stdout, cmd.InOrStdin())
 }
 
 // needsRemoval reports whether one of the names may be that of a member. Flags that are unusable
