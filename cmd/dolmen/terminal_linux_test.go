@@ -121,3 +121,14 @@ func TestTopInWindow(t *testing.T) {
 	require.Less(t, strings.Index(screen, "\x1b[?7l"), strings.Index(screen, "KEYS BELOW"),
 		"longer lines end at the edge")
 }
+
+func TestHelpOnTerminal(t *testing.T) {
+	term := commandtest.OpenTerminal(t, 200, 50)
+	cmd := exec.Command(os.Args[0], "--help")
+	cmd.Env = append(os.Environ(), programVariable+"=1", "GORACE=atexit_sleep_ms=0")
+	term.Start(cmd)
+	screen := term.WaitFor("--help | more")
+	require.NoError(t, cmd.Wait())
+	require.Contains(t, screen, "  --backup-to ")
+	require.NotContains(t, screen, "  --wal-dir ")
+}

@@ -59,23 +59,32 @@ func commonFlags() []string {
 
 // HelpCommonFirst is Help with a first group of the flags that most users need.
 func HelpCommonFirst(engines engine.Descriptions) string {
+	return formatHelp(slices.Concat(splitCommon(engines))) + formatGates()
+}
+
+// HelpCommon lists only the flags that most users need.
+func HelpCommon(engines engine.Descriptions) string {
+	common, _ := splitCommon(engines)
+	return formatHelp(common)
+}
+
+// splitCommon returns the options of commonFlags in a group of their own, and the other options.
+func splitCommon(engines engine.Descriptions) (common, others []*option) {
 	t := newOptionTable(defaultWith(engines))
-	var common []*option
 	for _, name := range commonFlags() {
 		o := t.find(name)
 		o.group, common = "Common flags", append(common, o)
 	}
-	others := slices.DeleteFunc(t.options, func(o *option) bool { return slices.Contains(common, o) })
-	return formatHelp(append(common, others...))
+	return common, slices.DeleteFunc(t.options, func(o *option) bool { return slices.Contains(common, o) })
 }
 
 // Help returns the list of all flags with their defaults, in groups. engines are the storage
 // engines that the program contains.
 func Help(engines engine.Descriptions) string {
-	return formatHelp(newOptionTable(defaultWith(engines)).options)
+	return formatHelp(newOptionTable(defaultWith(engines)).options) + formatGates()
 }
 
-// formatHelp lists options under the titles of their groups, and then the feature gates.
+// formatHelp lists options under the titles of their groups.
 func formatHelp(options []*option) string {
 	var b strings.Builder
 	group := ""
@@ -94,7 +103,11 @@ func formatHelp(options []*option) string {
 		}
 		fmt.Fprintf(&b, "  --%s '%s'\n    %s\n", o.Name, shown, o.Usage)
 	}
+	return b.String()
+}
 
+func formatGates() string {
+	var b strings.Builder
 	b.WriteString("\nFeature gates:\n")
 	for _, gate := range KnownGates() {
 		fmt.Fprintf(&b, "  %s=true|false (%s - default=%t)\n", gate.Name, gate.Stage, gate.Default)
