@@ -49,7 +49,8 @@ func TestReadsDoNotAllocatePerKey(t *testing.T) {
 	require.LessOrEqual(t, allocations(RangeOptions{Key: benchKey(77)}), 1.0, "the slice of one result")
 	few := allocations(RangeOptions{Key: benchKey(0), End: []byte{0}, Limit: 5})
 	require.LessOrEqual(t, few, 6.0)
-	require.Equal(t, few, allocations(RangeOptions{Key: benchKey(0), End: []byte{0}, Limit: 1500}))
+	require.Equal(t, few, allocations(RangeOptions{Key: benchKey(0), End: []byte{0}, Limit: 500}))
+	require.Equal(t, few+1, allocations(RangeOptions{Key: benchKey(0), End: []byte{0}, Limit: 1500}), "its own list")
 	require.LessOrEqual(t, allocations(RangeOptions{Key: benchKey(10), End: benchKey(1900), CountOnly: true}), 1.0)
 }
 

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"sort"
+	"sync"
 )
 
 // Reserver decides whether a range may allocate memory.
@@ -26,6 +27,11 @@ const (
 	// become too long before it needs more.
 	maxInitialKeys = 64 * keysPerReserve
 )
+
+// pageList has room for the keys of a usual page. Its list would be half of a page's garbage.
+type pageList [512]foundKey
+
+var pageLists = sync.Pool{New: func() any { return new(pageList) }}
 
 // reserve calls o.Reserve, if it is set.
 func (o *RangeOptions) reserve(memory, returned int64) error {
@@ -54,7 +60,8 @@ func (o *RangeOptions) sortsValues() bool { return o.Target == SortByValue }
 type rangeCollector struct {
 	o       *RangeOptions
 	list    []foundKey
-	maxKeys int64 // the limit of len(list), 0 for none; see collectLimit
+	pooled  *pageList // the first memory of list, nil if that is not from pageLists
+	maxKeys int64     // the limit of len(list), 0 for none; see collectLimit
 
 	// returnsAll says that the range will return the first o.Limit keys of the list, or all keys if
 	// there is no limit. Then memory for the response is reserved while keys are collected.
@@ -81,8 +88,25 @@ func (c *rangeCollector) grow(more int) error {
 	if err := c.o.reserve(int64(more)*keyOverhead, 0); err != nil {
 		return err
 	}
-	c.list = append(make([]foundKey, 0, len(c.list)+more), c.list...)
+
+	n := len(c.list) + more
+	if n > len(pageList{}) {
+		c.list = append(make([]foundKey, 0, n), c.list...)
+		return nil
+	}
+	if c.pooled == nil {
+		c.pooled = pageLists.Get().(*pageList)
+	}
+	c.list = c.pooled[:len(c.list):n]
 	return nil
+}
+
+// release ends the use of the list.
+func (c *rangeCollector) release() {
+	if c.pooled != nil {
+		clear(c.pooled[:min(len(c.list), len(c.pooled))])
+		pageLists.Put(c.pooled)
+	}
 }
 
 // add adds a key to the list, and counts the memory that the range will need for it. After every
