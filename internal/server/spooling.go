@@ -95,8 +95,7 @@ func (s *spooling) spoolLimit() int64 {
 // be empty. Each entry gets the revision of the store after it, or 0 if that is unknown. record
 // does nothing if the backup has no target. It must not block, because the applier calls it.
 //
-// isTimely reports whether an entry has only just been committed. Other entries also get the
-// revision 0, by which the archive says that a time is an estimate.
+// isTimely reports whether an entry has only just been committed. See writer.Turn.Late.
 func (s *spooling) record(
 	entries []*raftpb.Entry, result *state.ApplyResult, now time.Time, isTimely func(*raftpb.Entry) bool,
 ) {
@@ -132,7 +131,7 @@ func (s *spooling) record(
 
 	for i, e := range entries {
 		if !isTimely(e) {
-			turn.Revisions[i] = 0
+			turn.Late = i + 1
 		}
 	}
 	spool.Add(turn)

@@ -223,7 +223,11 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 
 	// The wanted state cannot be restored. If the user allows it, plan for the last state before.
 	if choice.AllowMissing && nearest != nil {
-		p := f.plan(nearest, Until{Index: nearest.To.Index})
+		end := Until{Index: nearest.To.Index}
+		if until.Revision != 0 && nearest.endsInUnknownRevision() {
+			end = until // the last entries may pass the wanted revision
+		}
+		p := f.plan(nearest, end)
 		p.End = nearest.To
 		return p, nil
 	}
@@ -516,6 +520,13 @@ func (f *finding) plan(s *span, until Until) *Plan {
 		}
 	}
 	return p
+}
+
+// endsInUnknownRevision reports whether s.To.Revision may be only a lower bound.
+func (s *span) endsInUnknownRevision() bool {
+	return slices.ContainsFunc(slices.Concat(s.Segments, s.next.beginning()), func(segment Segment) bool {
+		return segment.Index == s.To.Index && segment.Revision == 0
+	})
 }
 
 // mayLackChanges reports whether entries after the span may belong to the wanted state. They can

@@ -364,12 +364,6 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 		return err
 	}
 
-	// An entry with an estimated time has no revision. One more entry lets the next segment tell up
-	// to which revision an idle cluster is archived.
-	if a.line != nil && a.line.end.Revision == 0 && !a.duty.leaderless {
-		_ = a.appendEntry(ctx) // the next write of a client does the same
-	}
-
 	a.startFull(ctx, now)
 	return errors.Join(renewalErr, a.reachFull(ctx, now), a.writeEndIfDue(ctx, now))
 }

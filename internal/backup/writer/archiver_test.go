@@ -454,11 +454,13 @@ func TestEndWithoutRevision(t *testing.T) {
 	late := makeEntries(21, 1, 10)
 	late[0].Term = c.log[0].Term
 	c.log = append(c.log, late...)
-	m.spool.Add(Turn{Entries: late, Revisions: []int64{0}, Time: c.now})
+	m.spool.Add(Turn{Entries: late, Revisions: []int64{22}, Late: 1, Time: c.now})
 	m.apply()
 
 	c.pass(time.Minute)
-	require.EqualValues(t, 23, m.archiver.Status(c.now).Archived.Revision)
+	require.EqualValues(t, 22, m.archiver.Status(c.now).Archived.Revision)
+	require.Len(t, c.log, 21, "a further entry would need a quorum")
+	require.Zero(t, m.spool.Extent().Last.Revision, "the time is an estimate")
 }
 
 // TestOutage: what fits into the backlog is archived later, and a full snapshot follows a gap.

@@ -342,6 +342,7 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		Line: a.line.end.Line, First: first, Position: last.Position(),
 		Checksum: archive.EntryChecksum(last), Member: a.Header.Member,
 	}
+	s.Revision = a.Spool.revisionAfter(last) // a restore finds revisions by the names of segments
 	content, err := a.encodeSegment(s, settings, run.Records)
 	if err != nil {
 		return err

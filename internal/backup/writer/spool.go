@@ -65,6 +65,10 @@ type Turn struct {
 	// Revisions has the revision of the store after each entry.
 	Revisions []int64
 
+	// Late is the number of leading entries that may have been committed long before Time. Their
+	// records get the revision 0, by which the archive says that a time is an estimate.
+	Late int
+
 	// Time is when they were applied, by the clock of this machine.
 	Time time.Time
 
@@ -345,6 +349,17 @@ func (s *Spool) ReadInto(b *Buffer, from uint64, maxBytes int) (Run, error) {
 		s.publishExtent() // the store has dropped a damaged file
 	}
 	return r, err
+}
+
+// revisionAfter returns the revision after an entry of the spool, or 0 if it is unknown. The record
+// of a late entry lacks it, but the spool remembers the newest revision until a restart.
+func (s *Spool) revisionAfter(e *archive.Entry) int64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if newest := s.store.newestRevision; e.Revision == 0 && e.Index >= newest.Index {
+		return newest.Revision
+	}
+	return e.Revision
 }
 
 // Trim drops entries that are archived. archived is the index of the last archived entry. The spool

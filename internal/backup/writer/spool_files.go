@@ -57,6 +57,9 @@ type store struct {
 	// dropping says that enforceLimit has logged that it drops files. It stays set until the files
 	// have shrunk to half the limit.
 	dropping bool
+
+	// newestRevision is the position of the first entry that has the revision of the last one.
+	newestRevision archive.Position
 }
 
 // segment is a file of the spool. It has the record of each entry, see archive.AppendRecord.
@@ -276,6 +279,12 @@ func (s *store) appendTurns(turns []Turn) error {
 			}
 			entry := newEntry(e)
 			entry.Revision, entry.Time = t.Revisions[i], s.entryTime(&entry, appliedAt)
+			if entry.Revision != s.newestRevision.Revision {
+				s.newestRevision = entry.Position()
+			}
+			if i < t.Late {
+				entry.Revision = 0
+			}
 			if err := s.append(&entry); err != nil {
 				return err
 			}
