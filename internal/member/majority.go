@@ -20,11 +20,13 @@ const hashPatience = 4
 type Verdict int
 
 // The verdict of all is Differs if a majority of the voters agrees on other data, and Agrees if so
-// many have this member's data that there can be no such majority.
+// many have this member's data that there can be no such majority. Otherwise it is Disputed if
+// a voter has other data.
 const (
 	Abstains Verdict = iota
 	Agrees
 	Differs
+	Disputed
 )
 
 // MajorityCheck finds out whether most voters have other data than this member, which must then
@@ -75,7 +77,11 @@ func (c MajorityCheck) Compare(ctx context.Context, revision int64) (Verdict, er
 	if verdict, err := c.collectVotes(ctx, revision); verdict != Differs {
 		return verdict, err
 	}
-	return c.collectVotes(ctx, revision)
+	verdict, err := c.collectVotes(ctx, revision)
+	if verdict == Abstains {
+		verdict = Disputed
+	}
+	return verdict, err
 }
 
 // collectVotes makes one comparison. A checksum can cost a scan, so it asks one voter at a time, and
@@ -101,6 +107,7 @@ func (c MajorityCheck) collectVotes(ctx context.Context, revision int64) (Verdic
 
 	votes := map[uint32]int{} // for other checksums
 	most, agreeing, unasked := 0, 0, len(others)
+	undecided := Abstains
 	for m := range c.CaughtUp(ctx, others) {
 		unasked--
 		p := c.FetchHash(ctx, m, asked, scanTime)
@@ -110,6 +117,7 @@ func (c MajorityCheck) collectVotes(ctx context.Context, revision int64) (Verdic
 		case Differs:
 			c.Logger.Warn("found different hash values from remote peer", append(localFields(c.MemberID, own),
 				zap.String("remote-peer-id", hexID(m.ID)), zap.Uint32("remote-peer-hash", p.Sum))...)
+			undecided = Disputed
 			votes[p.Sum]++
 			most = max(most, votes[p.Sum])
 		}
@@ -120,10 +128,10 @@ func (c MajorityCheck) collectVotes(ctx context.Context, revision int64) (Verdic
 		case len(others)-agreeing < needed:
 			return Agrees, nil
 		case most+unasked < needed:
-			return Abstains, ctx.Err()
+			return undecided, ctx.Err()
 		}
 	}
-	return Abstains, ctx.Err()
+	return undecided, ctx.Err()
 }
 
 func (c MajorityCheck) listOtherVoters() (others []membership.Member, quorum int) {

@@ -41,15 +41,16 @@ func TestMajorityCheck(t *testing.T) {
 		"two voters":           {voters: 2, learners: 2, want: Agrees},
 		"equal":                {voters: 3, answers: []PeerHash{same}, want: Agrees},
 		"another is wrong":     {voters: 3, answers: []PeerHash{other, same}, want: Agrees},
-		"all differ":           {voters: 3, answers: []PeerHash{other, third}},
-		"one is down":          {voters: 3, answers: []PeerHash{other, down}},
-		"one is behind":        {voters: 3, behind: 1, answers: []PeerHash{other}},
-		"one has restarted":    {voters: 3, answers: []PeerHash{other, lags}},
+		"all differ":           {voters: 3, answers: []PeerHash{other, third}, want: Disputed},
+		"one is down":          {voters: 3, answers: []PeerHash{other, down}, want: Disputed},
+		"one is behind":        {voters: 3, behind: 1, answers: []PeerHash{other}, want: Disputed},
+		"one has restarted":    {voters: 3, answers: []PeerHash{other, lags}, want: Disputed},
 		"compacted meanwhile":  {voters: 3, answers: []PeerHash{compacted}},
 		"another copy":         {voters: 3, answers: []PeerHash{copied}},
 		"etcd 3.5":             {voters: 3, answers: []PeerHash{etcd35}},
 		"written meanwhile":    {voters: 3, answers: []PeerHash{faster}, want: Agrees},
 		"wrong":                {voters: 3, learners: 1, answers: twice(other, other), want: Differs},
+		"down at the second":   {voters: 3, answers: []PeerHash{other, other, down}, want: Disputed},
 		"not confirmed":        {voters: 3, answers: []PeerHash{other, other, same}, want: Agrees},
 		"lacks the last write": {voters: 3, answers: twice(further, further), want: Differs},
 		"equal among five":     {voters: 5, answers: []PeerHash{same, same}, want: Agrees},
@@ -58,7 +59,9 @@ func TestMajorityCheck(t *testing.T) {
 		"stored checksum":      {voters: 3, answers: []PeerHash{other}, compactions: 1},
 		"equal compaction":     {voters: 3, at: 10, answers: []PeerHash{further}, compactions: 1, want: Agrees},
 		"wrong compaction":     {voters: 3, at: 10, answers: twice(other, other), compactions: 1, want: Differs},
-		"still compacting":     {voters: 3, at: 10, answers: []PeerHash{other, compacted}, compactions: 1},
+		"still compacting": {
+			voters: 3, at: 10, answers: []PeerHash{other, compacted}, compactions: 1, want: Disputed,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var members []membership.Member

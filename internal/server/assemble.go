@@ -149,7 +149,7 @@ func assemble(
 	keyIndex := newKeyIndexWriter(r, applier)
 	checks := &dataChecks{
 		replica: r, requests: requests, client: network.Client, lessor: lessor, fail: life.fail,
-		hadData: opened.Reopened,
+		hadData: opened.Reopened, disputed: make(chan struct{}),
 	}
 	archiving := newArchiving(archivingConfig{
 		replica: r, life: life, spooling: spooling, requests: requests, client: network.Client,

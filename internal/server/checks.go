@@ -33,6 +33,9 @@ type dataChecks struct {
 
 	hadData bool // at the start
 
+	// disputed is closed if the verdict at the start is member.Disputed.
+	disputed chan struct{}
+
 	// agreed is the last checksum of a compaction that voters have confirmed. checkData owns it.
 	agreed mvcc.Hash
 }
@@ -141,13 +144,50 @@ func (c *dataChecks) checkInitially(ctx context.Context) error {
 	self := zap.Stringer("local-member-id", types.ID(c.id.Member))
 	c.lg.Info("starting initial corruption check", self)
 	verdict, err := c.compare(ctx, member.AtCurrentRevision)
-	if verdict == member.Differs {
+	switch {
+	case verdict == member.Differs:
 		err = c.leave(ctx)
 		c.lg.Error("checkInitialHashKV failed", self, zap.Error(err))
-	} else if err == nil {
+	case verdict == member.Disputed:
+		c.lg.Info("initial corruption check is undecided; repeating it in the background", self)
+		close(c.disputed)
+	case err == nil:
 		c.lg.Info("initial corruption checking passed; no corruption", self)
 	}
 	return err
+}
+
+// The pause between repetitions of the initial check doubles, because each costs a scan. The first
+// ones come soon, because the missing voters are often just starting.
+const (
+	minRecheckPause = 5 * time.Second
+	maxRecheckPause = 15 * time.Minute
+)
+
+// repeatInitialCheck repeats a disputed initial check until the voters decide, or ctx ends.
+func (c *dataChecks) repeatInitialCheck(ctx context.Context) error {
+	select {
+	case <-ctx.Done():
+		return nil
+	case <-c.disputed:
+	}
+
+	for pause := minRecheckPause; ; pause = min(2*pause, maxRecheckPause) {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(pause):
+		}
+
+		verdict, _ := c.compare(ctx, member.AtCurrentRevision) // an error decides nothing
+		switch verdict {
+		case member.Differs:
+			return c.leave(ctx)
+		case member.Agrees:
+			c.lg.Info("repeated the initial corruption check; no majority has other data")
+			return nil
+		}
+	}
 }
 
 // checkCompactions makes this member leave if a majority has another checksum of its last

@@ -111,6 +111,21 @@ func TestInitialCheck(t *testing.T) {
 	require.Equal(t, 1, f.lines[0].FilterMessage("checkInitialHashKV failed").Len())
 }
 
+// TestDisputedInitialCheck: the wrong member starts beside only one of the other voters.
+func TestDisputedInitialCheck(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	f := newDivergedFleet(t, func(*config.Config) {}, "1", "x")
+	f.crash(2)
+	f.crash(0)
+	require.NoError(t, f.cfgs[0].FeatureGates.Set("InitialCorruptCheck=true"))
+	f.open(0)
+	f.awaitReady(0)
+	require.Zero(t, f.lines[0].FilterMessageSnippet("no corruption").Len())
+
+	f.open(2)
+	f.requireLeft()
+}
+
 // TestRequestedAlarmComesFirst: with etcd's flag, the wrong member leaves only after the alarm.
 func TestRequestedAlarmComesFirst(t *testing.T) {
 	f := newDivergedFleet(t, func(c *config.Config) {
