@@ -98,6 +98,8 @@ func CheckNotOutvoted(fsys files.System, dir string) error {
 func newOutvotedError(dir string) error {
 	return fmt.Errorf("%w than %s; move the data directory away and keep it, and replace the member as "+
 		"`dolmen status` says. Only if this is the last copy, or the right one, remove the file %s; "+
-		"then restore from the directory, or stop all other members and start with --force-new-cluster",
+		"then restore from the directory, or stop all other members and start with --force-new-cluster. "+
+		"Both lose the writes since this member left. A backup has the majority's data, so with one "+
+		"the start also needs --accept-data-loss",
 		ErrOutvoted, dir, filepath.Join(dir, outvotedFile))
 }

@@ -57,6 +57,7 @@ func (f *fleet) requireLeft() {
 	f.crash(0)
 	_, err := Open(f.t.Context(), f.cfgs[0], zap.NewNop())
 	require.ErrorIs(f.t, err, datadir.ErrOutvoted)
+	require.ErrorContains(f.t, err, "--accept-data-loss")
 }
 
 func TestOutvotedBeforeBackup(t *testing.T) {
