@@ -301,7 +301,9 @@ func TestSourceWithoutSites(t *testing.T) {
 
 	a.addUser("late")
 	revision := a.put("k", "last")
-	b.obeys(protocol.SiteTakeOver, plain, "NOSPACE")
+	said := must(b.order(protocol.SiteTakeOver, plain))
+	require.Contains(t, said, "NOSPACE")
+	require.Contains(t, said, "whether watching clients must restart")
 	a.refusesPuts("space exceeded")
 	require.Equal(t, revision+1, b.put("k", ""))
 	must(b.logIn("late").Get(b.ctx(), "k"))

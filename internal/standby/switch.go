@@ -113,7 +113,7 @@ func (s *Site) switchOver(ctx context.Context, r *site.Record, o protocol.SiteOr
 	return answer, nil
 }
 
-// adviseOnWatches tells the operator if the fenced etcd has passed the fork.
+// adviseOnWatches tells the operator if the fenced etcd has passed the fork, or how to check later.
 func (s *Site) adviseOnWatches(ctx context.Context, etcd *link, answer *protocol.SiteAnswer) {
 	const restart = "restart all clients that watch, such as kube-apiserver, once they have moved."
 	switch p, err := s.askOldEtcd(ctx, etcd); {
@@ -121,6 +121,8 @@ func (s *Site) adviseOnWatches(ctx context.Context, etcd *link, answer *protocol
 		answer.Say("Warning: etcd does not answer, and may have changed keys after the switch. So %s", restart)
 	case p.Revision > s.State.Site().Fork:
 		answer.Say("Warning: etcd has changed keys after the switch, and watches can miss events. So %s", restart)
+	default:
+		answer.Say("Once the clients have moved, run `dolmen status`. It says whether watching clients must restart.")
 	}
 }
 
