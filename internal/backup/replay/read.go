@@ -129,7 +129,8 @@ func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftReq
 	// e.Revision is the revision after e, even if e has written nothing. If the archive lacks the
 	// preceding entry's revision, either e or an earlier entry may have written e.Revision.
 	isWriterUnknown := h.followsUnknown // read first, because the next call changes it
-	h.revisionTimes.addEntry(e)
+	mayWrite := request.GetPut() != nil || request.GetTxn() != nil || request.GetDeleteRange() != nil
+	h.revisionTimes.addEntry(e, mayWrite)
 	if e.Revision <= h.writers.Last() {
 		return // the entry has written nothing, or its revision is unknown
 	}
@@ -256,24 +257,25 @@ type revisionTime struct {
 	time     time.Time // zero if it is unknown
 }
 
-// addEntry records the time of the revision that an entry has written.
-func (t *revisionTimes) addEntry(e *archive.Entry) {
+// addEntry records the time of the revision that an entry has written. mayWrite is true if the
+// entry is a request to change keys.
+func (t *revisionTimes) addEntry(e *archive.Entry, mayWrite bool) {
 	if e.Revision == 0 { // the archive does not have the revision of this entry
+		// The entry may have written the revision after t.last, whose time is then unknown.
+		if !t.followsUnknown {
+			t.times = append(t.times, revisionTime{revision: t.last + 1})
+		}
 		t.followsUnknown = true
 		return
 	}
 
 	// An entry that does not raise the revision has written no key, and needs no time.
 	if e.Revision > t.last {
-		// Preceding entries with unknown revisions may have written the revisions after t.last. So
-		// record these with a zero time, which means unknown.
-		if t.followsUnknown {
-			t.times = append(t.times, revisionTime{revision: t.last + 1})
-		}
+		isWriter := mayWrite || !t.followsUnknown // or else a preceding entry has written the revision
 
 		// Revisions within a second of the last recorded time share that time. An unknown time is
 		// never shared, because the zero time is far from any real one.
-		if n := len(t.times); n == 0 || e.Time.Sub(t.times[n-1].time).Abs() >= time.Second {
+		if n := len(t.times); isWriter && (n == 0 || e.Time.Sub(t.times[n-1].time).Abs() >= time.Second) {
 			t.times = append(t.times, revisionTime{e.Revision, e.Time})
 		}
 		t.last = e.Revision

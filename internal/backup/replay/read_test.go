@@ -141,8 +141,12 @@ func TestRevisionTimes(t *testing.T) {
 		{Revision: 9, Time: at(90)},
 		{Revision: 10, Time: at(100)},
 	} {
-		h.addEntry(&e)
+		h.addEntry(&e, true)
 	}
+	h.addEntry(&archive.Entry{Time: at(110)}, true)
+	require.Zero(t, h.timeOf(11), "at the end of the archive")
+	h.addEntry(&archive.Entry{Revision: 11, Time: at(120)}, false)
+	require.Zero(t, h.timeOf(11), "before an entry that writes no key")
 	for revision, want := range map[int64]time.Time{
 		4:  {},
 		5:  at(0),
