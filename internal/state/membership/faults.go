@@ -88,7 +88,7 @@ var faultTable = [...]struct {
 	{LeftBehind, ServesClients, "takes no writes because of its disk"},
 	{AppliesLate, ServesClients, "applies writes late"},
 	{AuditBlocks, ServesClients, "cannot write its audit log"},
-{CannotRenew, ServesClients, "cannot renew leases"},
+	{CannotRenew, ServesClients, "cannot renew leases"},
 }
 
 // If returns f if a condition holds, and otherwise no faults.
