@@ -246,6 +246,19 @@ func (l *listeners) LoadCertificates(cfg *config.Config, network peers.Network) 
 	return nil
 }
 
+// CheckCertificates returns an error if a start could not load the TLS files that cfg names.
+func CheckCertificates(cfg *config.Config) error {
+	l := &listeners{lg: zap.NewNop(), registry: prometheus.NewRegistry()}
+	var clientErr, peerErr error
+	if cfg.ServesTLS() && cfg.ClientTLS.HasCertificate() {
+		_, clientErr = l.openCertificates(cfg, "client", cfg.ClientTLS, nil)
+	}
+	if cfg.PeerTLS.HasCertificate() {
+		_, peerErr = l.openCertificates(cfg, "peer", cfg.PeerTLS, nil)
+	}
+	return cmp.Or(clientErr, peerErr)
+}
+
 // hostsOf returns the hosts of URLs, for which a certificate is generated.
 func hostsOf(lists ...[]url.URL) (hosts []string) {
 	for _, u := range slices.Concat(lists...) {

@@ -36,6 +36,7 @@ type fakeMember struct {
 	stopErr     error
 	reloaded    *config.Config
 	reloadErr   error
+	isFileValid bool
 	advertised  []url.URL
 }
 
@@ -49,7 +50,7 @@ func (m *fakeMember) Err() error             { return m.err }
 
 func (m *fakeMember) AdvertisedURLs() []url.URL { return m.advertised }
 
-func (m *fakeMember) ReportConfigFile(bool) {}
+func (m *fakeMember) ReportConfigFile(isValid bool) { m.isFileValid = isValid }
 
 func (m *fakeMember) Reload(cfg *config.Config) error {
 	if m.reloadErr == nil {

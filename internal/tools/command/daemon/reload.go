@@ -14,6 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -50,6 +51,11 @@ type reloader struct {
 	// lastSeen is the content of the file at the last look. lastTried is its content at the last
 	// reload, whether that succeeded or not.
 	lastSeen, lastTried content
+
+	// nextStart is the configuration in the file, if that is valid and has changes that need a
+	// restart. Otherwise it is nil. tlsErr is the result of the last check of its TLS files.
+	nextStart *config.Config
+	tlsErr    error
 }
 
 // content is the text of a file, or the reason for which it cannot be read.
@@ -105,6 +111,7 @@ func (r *reloader) run(ctx context.Context, triggers reloadTriggers) {
 		case <-triggers.clock:
 			if path != "" {
 				r.reloadIfChanged(readContent(path))
+				r.checkNextStart()
 			}
 		}
 	}
@@ -126,7 +133,15 @@ func (r *reloader) reload(current content) {
 	r.lastTried, r.lastSeen = current, current
 	path := zap.String("path", r.running.File.Path)
 	next, changed, needRestart, err := r.reloadMember(current)
-	r.member.ReportConfigFile(err == nil || errors.Is(err, config.ErrNeedsRestart))
+	r.nextStart, r.tlsErr = nil, nil
+	if err == nil && len(needRestart) > 0 || errors.Is(err, config.ErrNeedsRestart) {
+		file := config.File{Path: r.running.File.Path, Text: current.text}
+		r.nextStart, _, _ = config.FromFile(file, engines.DescribeAll()) // it was validated
+		r.nextStart.Complete(func() (string, error) { return "", nil })  // --join implies listeners
+		r.checkNextStart()
+	} else {
+		r.member.ReportConfigFile(err == nil)
+	}
 	if err != nil {
 		r.lg.Warn("cannot reload the configuration file; nothing has changed", path, zap.Error(err))
 		return
@@ -152,6 +167,20 @@ func (r *reloader) reload(current content) {
 	}
 	r.lg.Level.SetLevel(level)
 	logResult()
+}
+
+// checkNextStart tells the member whether a restart could load its TLS files. It runs at each look,
+// because these can break or be corrected while the configuration file stays the same.
+func (r *reloader) checkNextStart() {
+	if r.nextStart == nil {
+		return // the member checks the files that it uses
+	}
+	err := server.CheckCertificates(r.nextStart)
+	r.member.ReportConfigFile(err == nil)
+	if err != nil && r.tlsErr == nil {
+		r.lg.Warn("cannot load the TLS files that the configuration file names; a restart would fail", zap.Error(err))
+	}
+	r.tlsErr = err
 }
 
 // reloadMember applies to the member those settings of a file that may change while it runs. next

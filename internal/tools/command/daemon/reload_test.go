@@ -20,6 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -260,4 +261,25 @@ func TestHangupWithoutFile(t *testing.T) {
 		require.NoError(t, err)
 		require.Contains(t, string(text), "there is nothing to reload")
 	}
+}
+
+// TestReloadChecksTLSFiles: the file names a new certificate and the old key.
+func TestReloadChecksTLSFiles(t *testing.T) {
+	dir, ca := t.TempDir(), servertest.NewAuthority(t, "ca")
+	oldCert, key := ca.Issue("a", nil).WriteFiles(dir, "old")
+	newCert, newKey := ca.Issue("a", nil).WriteFiles(dir, "new")
+	text := "listen-client-urls: https://127.0.0.1:1\nadvertise-client-urls: https://127.0.0.1:1\n" +
+		"client-transport-security:\n  key-file: " + key + "\n  cert-file: "
+	running, _, err := config.FromFile(config.File{Path: "conf.yml", Text: text + oldCert}, engines.DescribeAll())
+	require.NoError(t, err)
+	m := newFakeMember()
+	lg := &telemetry.Logger{Logger: zap.NewNop(), Level: zap.NewAtomicLevel()}
+	r := &reloader{lg: lg, member: m, running: running}
+
+	r.reload(content{text: text + newCert})
+	require.False(t, m.isFileValid)
+
+	require.NoError(t, os.Rename(newKey, key))
+	r.checkNextStart()
+	require.True(t, m.isFileValid)
 }
