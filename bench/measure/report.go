@@ -215,7 +215,7 @@ func ReadReport(path string) (*Report, error) {
 	if err := d.Decode(&r); err != nil {
 		return nil, fmt.Errorf("%s is not a report of a benchmark: %w", path, err)
 	}
-	if !slices.Contains(r.Subjects, Reference) {
+	if !slices.Contains(r.Subjects, Reference) && !slices.Contains(r.Subjects, Before) {
 		return nil, errors.New(path + " has nothing to compare with")
 	}
 	return &r, nil

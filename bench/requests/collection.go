@@ -28,7 +28,6 @@ func newCollectionScenario(name, title string, servers serverKind) scenario {
 func (s *session) measureHeap(ctx context.Context) error {
 	t := s.target
 	add := func(name, unit string, value float64) {
-		s.logProgress("  %s: %s: %.0f %s", t.subject, name, value, unit)
 		s.addFigures(s.scenario.title, t.subject, measure.Figure{Name: name, Unit: unit, Value: value})
 	}
 	if err := s.overwriteKeys(ctx); err != nil {
