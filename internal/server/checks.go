@@ -172,13 +172,7 @@ func (c *dataChecks) repeatInitialCheck(ctx context.Context) error {
 	case <-c.disputed:
 	}
 
-	for pause := minRecheckPause; ; pause = min(2*pause, maxRecheckPause) {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(pause):
-		}
-
+	for pause := minRecheckPause; deadline.Sleep(ctx, pause); pause = min(2*pause, maxRecheckPause) {
 		verdict, _ := c.compare(ctx, member.AtCurrentRevision) // an error decides nothing
 		switch verdict {
 		case member.Differs:
@@ -188,6 +182,7 @@ func (c *dataChecks) repeatInitialCheck(ctx context.Context) error {
 			return nil
 		}
 	}
+	return nil
 }
 
 // checkCompactions makes this member leave if a majority has another checksum of its last
