@@ -157,7 +157,7 @@ func (c *Cluster) isCutOff(m *Member) bool {
 
 // moveProblems returns the problems of members with new addresses.
 func moveProblems() []Problem {
-	const page = "addresses.md"
+	const page = "cluster.md#new-addresses"
 	return []Problem{{
 		Key: "new-addresses", Severity: Critical, Page: page, OfCluster: true,
 		Sentence: "members have new addresses, but look for each other at their stored peer URLs, so there is no leader",
@@ -168,7 +168,7 @@ func moveProblems() []Problem {
 		found:  func(c *Cluster, m *Member) bool { return c.isStranded() && c.hasMoved(m) },
 		refine: refineNewAddresses,
 	}, {
-		Key: "swapped", Severity: Warning, Page: page + "#volumes-are-swapped", OfCluster: true,
+		Key: "swapped", Severity: Warning, Page: page, OfCluster: true,
 		Sentence: "members run at each other's peer URLs, as after their volumes were swapped, " +
 			"so the loss of another member can stop writes",
 		Advice: "Store the addresses at which they run now, which keeps all data. " +

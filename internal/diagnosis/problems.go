@@ -12,8 +12,8 @@ const (
 	Note     = "note"
 )
 
-// Problem is something that can be wrong with a cluster. "dolmen status", the health checks, the
-// alerts in deploy/prometheus and docs/troubleshooting.md take their texts from it.
+// Problem is something that can be wrong with a cluster. "dolmen status", the health checks and
+// the alerts in deploy/prometheus take their texts from it.
 //
 // The texts have placeholders:
 //

@@ -33,40 +33,9 @@ func requireText(t *testing.T, path string, change func(text string) string) {
 	require.Equal(t, want, string(text), "make docs writes %s anew", path)
 }
 
-// TestPages: docs/troubleshooting.md has all alerts, and docs/security.md all checks.
+// TestPages: docs/security.md has all checks.
 func TestPages(t *testing.T) {
 	requireText(t, "../../docs/security.md", withSecurityChecks)
-	requireText(t, "../../docs/troubleshooting.md", func(text string) string {
-		const head = "| alert, health check | what is wrong | do |\n|---|---|---|\n"
-		before, _, found := strings.Cut(text, head)
-		require.True(t, found)
-
-		b := strings.Builder{}
-		for _, p := range Problems() {
-			reporters := p.Alert
-			if p.Check != "" {
-				reporters = strings.TrimPrefix(reporters+", `"+p.Check+"`", ", ")
-			}
-			if reporters == "" { // only dolmen status reports it, and prints the advice itself
-				continue
-			}
-
-			advice := strings.NewReplacer("{member}", "a member", "{file}", "the file", "{client}", "that client",
-				"{missing}", "the others", "{peer}", "its peer URL", "{settings}",
-				"give it the settings that `dolmen status` prints").Replace(p.Advice)
-			if p.IfLost != "" {
-				advice += ". " + p.IfLostAdvice
-			}
-			if page := strings.TrimPrefix(p.Page, "troubleshooting.md"); page != "" {
-				advice += fmt.Sprintf(". [More](%s)", page)
-			}
-			sentence := strings.NewReplacer("{url}", "an endpoint", "{advertised}",
-				"its client URL").Replace(Describe(p.Key, "a member"))
-			require.NotContains(t, sentence+advice, "{")
-			fmt.Fprintf(&b, "| %s | %s | %s |\n", reporters, sentence, advice)
-		}
-		return before + head + b.String()
-	})
 }
 
 // TestAlerts: each alert has the sentence and the severity of its problem.
