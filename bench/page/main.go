@@ -1,6 +1,6 @@
-// Command page writes the figures of the reports below docs/performance into docs/performance.md
-// and both READMEs, and draws the READMEs' chart. The figures must not be edited by hand; a test
-// compares them with the reports.
+// Command page writes the figures of the reports below docs/performance into the manual and both
+// READMEs, and draws the READMEs' chart. The figures must not be edited by hand; a test compares
+// them with the reports.
 //
 // A table is inserted between two marks:
 //
@@ -20,7 +20,12 @@ import (
 )
 
 // pages are the files with figures, and their languages.
-var pages = map[string]language{"docs/performance.md": english, "README.md": english, "README.zh-CN.md": chinese}
+var pages = map[string]language{
+	"docs/performance.md":            english,
+	"docs/development/benchmarks.md": english,
+	"README.md":                      english,
+	"README.zh-CN.md":                chinese,
+}
 
 func main() {
 	root := flag.String("root", "..", "the root of the repository")

@@ -31,26 +31,23 @@ func TestTranslations(t *testing.T) {
 	t.Parallel()
 	number := regexp.MustCompile(`[0-9]+`)
 	for _, h := range headlines() {
-		require.NotEmpty(t, h.title[chinese], h.name)
-		require.ElementsMatch(t, number.FindAllString(h.title[english], -1),
-			number.FindAllString(h.title[chinese], -1), h.name)
+		for _, words := range []text{h.title, h.condition} {
+			require.NotEmpty(t, words[chinese], h.name)
+			require.ElementsMatch(t, number.FindAllString(words[english], -1),
+				number.FindAllString(words[chinese], -1), h.name)
+		}
 	}
 }
 
 func sampleReport() *measure.Report {
 	r := measure.NewReport("requests", time.Now(), 1, measure.Reference, ours)
 	r.Etcd, r.Machine.Cores = "3.7.0", 4
-	for name, value := range map[string]float64{put3.name: 4000, txn.name: 900, page.name: 2000} {
-		r.Add("requests", measure.Reference, measure.Figure{Name: name, Unit: "/s", HigherIsBetter: true, Value: 1000})
-		r.Add("requests", ours, measure.Figure{Name: name, Value: value})
-	}
-	r.Add("Kubernetes, rising rates", ours, measure.Figure{Name: "p99 at 8000 updates a second", Unit: "ms", Value: 9})
-	r.Add(goals.Gets, ours, measure.Figure{Name: goals.P99, Unit: "ms", Value: 7.1})
-	r.Add(goals.Gets, goals.Null, measure.Figure{Name: goals.P99, Value: 1})
-	r.Add(goals.Wear, ours, measure.Figure{Name: goals.NewMember + goals.Flushes, Value: 2.1234})
+	r.Add(fullLoad, measure.Reference, measure.Figure{Name: put3, Unit: "/s", HigherIsBetter: true, Value: 1000})
+	r.Add(fullLoad, ours, measure.Figure{Name: put3, Value: 4000})
+	r.Add(goals.Wear, ours, measure.Figure{Name: goals.OldMember + goals.Flushes, Value: 2.1234})
 	r.Add("requests", ours, measure.Figure{Name: "checks of permissions", Unit: "/s", HigherIsBetter: true, Value: 2e5})
 	for subject, value := range map[string]float64{measure.Reference: 6, ours: 2, "dolmen-backup": 3} {
-		r.Add(goals.OrdinaryLatency, subject, measure.Figure{Name: updateP50.name, Unit: "ms", Value: value})
+		r.Add(goals.OrdinaryLatency, subject, measure.Figure{Name: goals.UpdateP50, Unit: "ms", Value: value})
 	}
 	return r
 }
@@ -61,17 +58,12 @@ func TestInsertFigures(t *testing.T) {
 		"summary": "etcd 3.7.0 and Dolmen did the same work on one machine with 4 cores, " +
 			"which also ran the load generator.\nEach bar is the median of 3 rounds or more.\n\n" +
 			"![Bars that compare Dolmen with etcd](docs/performance/chart.svg)\n",
-		"ladder": "| one round | etcd | Dolmen | ratio |\n" + alignments +
-			"| p99 at 8,000 updates/s | - | 9.00 ms | - |\n",
-		"ordinary-latency": "| one round | etcd | Dolmen | ratio |\n" + alignments +
-			"| p50 of an update | 6.00 ms | 2.00 ms | 3.0 |\n" +
-			"| Dolmen with a backup: p50 of an update | 6.00 ms | 3.00 ms | 2.0 |\n",
+		"ordinary": "| one round | etcd | Dolmen | ratio | with backup | ratio |\n|---|--:|--:|--:|--:|--:|\n" +
+			"| update p50 | 6.00 ms | 2.00 ms | 3.0 | 3.00 ms | 2.0 |\n",
 		"targets": "| | etcd | Dolmen | target |\n" + alignments +
 			"| checks of permissions at full load | - | 200,000/s | 150,000/s: met |\n",
-		"latencies": "| | null server | Dolmen |\n|---|--:|--:|\n| 80,000 gets a second: p99 | 1.00 ms | 7.10 ms |\n",
 		"wear": "| one round | etcd | Dolmen | ratio |\n" + alignments +
-			"| new member: flushes for a put | - | 2.12 | - |\n" +
-			"| Dolmen with a backup: new member: flushes for a put | - | - | - |\n",
+			"| later: flushes per put | - | 2.12 | - |\n",
 		"large": "`make bench-pages` measures these figures.\n",
 	} {
 		before, after := "# Title\n"+beginMark+name+markEnd, endMark+"Text.\n"
@@ -102,8 +94,8 @@ func TestTableOfSeveralReports(t *testing.T) {
 	got, err := reports{first, second}.render("memory", english)
 	require.NoError(t, err)
 	require.Equal(t, "| medians of 1 to 3 rounds | etcd | Dolmen | ratio |\n"+alignments+
-		"| memory after 100,000 puts | - | 120 MiB | - |\n"+
-		"| memory after 100,000 puts, three members | - | 700 MiB | - |\n", got)
+		"| one member | - | 120 MiB | - |\n"+
+		"| three members together | - | 700 MiB | - |\n", got)
 }
 
 func TestChart(t *testing.T) {
@@ -119,11 +111,12 @@ func TestChart(t *testing.T) {
 		} `xml:"g"`
 	}
 	draw := func(r *measure.Report) {
+		chart.Panels = nil
 		require.NoError(t, xml.Unmarshal([]byte(reports{r}.drawChart(english)), &chart))
 	}
 	r := sampleReport()
 	addRound := func(subject string, value float64) {
-		r.Add("requests", subject, measure.Figure{Name: put3.name, Value: value})
+		r.Add("requests", subject, measure.Figure{Name: put3, Value: value})
 	}
 
 	addRound(measure.Reference, 10)
@@ -135,10 +128,15 @@ func TestChart(t *testing.T) {
 	addRound(measure.Reference, 1100)
 	draw(r)
 	require.Len(t, chart.Panels, 1, "the report has one headline")
-	const title = "Three members, full load for a second, no TLS: puts of 256 bytes"
-	require.Equal(t, []string{title, "more is better", "etcd", "1,000/s", "Dolmen", "4,000/s"},
-		chart.Panels[0].Texts)
+	require.Equal(t, []string{"etcd", "1,000/s", "Dolmen", "4,000/s"}, chart.Panels[0].Texts[2:])
+	require.Contains(t, chart.Panels[0].Texts[0], "more is better")
 	require.Equal(t, []bar{{"etcd", longestBar / 4}, {"dolmen", longestBar}}, chart.Panels[0].Bars)
+
+	for range headlineRounds {
+		addRound(goals.WithBackup, 2000)
+	}
+	draw(r)
+	require.Contains(t, chart.Panels[0].Bars, bar{goals.WithBackup, longestBar / 2})
 }
 
 // A headline with a wrong name would be missing from the chart.
@@ -161,6 +159,7 @@ func TestRun(t *testing.T) {
 	dir := filepath.Join(root, "docs", "performance")
 	require.NoError(t, os.MkdirAll(dir, 0o700))
 	for name := range pages {
+		require.NoError(t, os.MkdirAll(filepath.Join(root, filepath.Dir(name)), 0o700))
 		require.NoError(t, os.WriteFile(filepath.Join(root, name), []byte(beginMark+"summary"+markEnd+endMark), 0o600))
 	}
 	require.ErrorContains(t, run(root), "has no report")

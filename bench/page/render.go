@@ -14,14 +14,6 @@ import (
 // ours is the name of Dolmen among the subjects.
 const ours = goals.Dolmen
 
-// subject returns the subject whose values stand in Dolmen's column.
-func (f figure) subject() string {
-	if f.withBackup {
-		return goals.WithBackup
-	}
-	return ours
-}
-
 // reports are the parts of one run.
 type reports []*measure.Report
 
@@ -45,8 +37,8 @@ func (all reports) render(name string, lang language) (string, error) {
 		return all.renderTargets(), nil
 	case "goals":
 		return all.renderGoals(), nil
-	case "latencies":
-		return all.renderLatencies(), nil
+	case "controls":
+		return all.renderControls(), nil
 	case "summary":
 		return all.renderSummary(lang), nil
 	}
@@ -69,14 +61,21 @@ const alignments = "|---|--:|--:|--:|\n"
 // notMeasured stands in the place of a table without figures.
 const notMeasured = "`make bench-pages` measures these figures.\n"
 
-// renderTable returns a table of docs/performance.md.
+// renderTable returns a table of docs/performance.md. It has columns for Dolmen with a backup if
+// any of its rows was measured with one.
 func (all reports) renderTable(t table) string {
+	subjects, header := []string{ours}, " | etcd | Dolmen | ratio |\n"+alignments
+	if slices.ContainsFunc(t.figures, all.hasBackup) {
+		subjects = append(subjects, goals.WithBackup)
+		header = " | etcd | Dolmen | ratio | with backup | ratio |\n|---|--:|--:|--:|--:|--:|\n"
+	}
+
 	var rows string
 	var rounds []int
 	for _, f := range t.figures {
 		if row := all.findRow(f); row != nil {
-			rows += formatRow(f, row)
-			if n := len(row.Values[f.subject()]); n > 0 {
+			rows += formatRow(f.label, row, subjects)
+			if n := len(row.Values[ours]); n > 0 {
 				rounds = append(rounds, n)
 			}
 		}
@@ -84,8 +83,13 @@ func (all reports) renderTable(t table) string {
 	if rounds == nil {
 		return notMeasured
 	}
-	return "| " + describeRounds(slices.Min(rounds), slices.Max(rounds)) + " | etcd | Dolmen | ratio |\n" +
-		alignments + rows
+	return "| " + describeRounds(slices.Min(rounds), slices.Max(rounds)) + header + rows
+}
+
+// hasBackup reports whether a figure was also measured with a continuous backup.
+func (all reports) hasBackup(f figure) bool {
+	row := all.findRow(f)
+	return row != nil && len(row.Values[goals.WithBackup]) > 0
 }
 
 // describeRounds says how many rounds the rows of a table have.
@@ -99,11 +103,14 @@ func describeRounds(least, most int) string {
 	return fmt.Sprintf("medians of %d to %d rounds", least, most)
 }
 
-// formatRow returns a line of a table.
-func formatRow(f figure, row *measure.Row) string {
-	cells := []string{f.label, formatMedian(row, measure.Reference), formatMedian(row, f.subject()), "-"}
-	if ratio, ok := row.Ratio(f.subject()); ok && !f.ofGenerator {
-		cells[3] = formatDigits(ratio, 2)
+// formatRow returns a line of a table: etcd's median, and each subject's with its ratio.
+func formatRow(label string, row *measure.Row, subjects []string) string {
+	cells := []string{label, formatMedian(row, measure.Reference)}
+	for _, subject := range subjects {
+		cells = append(cells, formatMedian(row, subject), "-")
+		if ratio, ok := row.Ratio(subject); ok {
+			cells[len(cells)-1] = formatDigits(ratio, 2)
+		}
 	}
 	return "| " + strings.Join(cells, " | ") + " |\n"
 }

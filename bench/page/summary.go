@@ -24,34 +24,68 @@ const headlineRounds = 3
 // headline is a row of a report that the READMEs show.
 type headline struct {
 	group, name string
-	title       text // names the condition and the quantity
+	title       text // the quantity
+	condition   text
 }
 
-// headlines returns the figures of the READMEs' chart, beginning with those of an ordinary cluster.
+// headlines returns the figures of the READMEs' chart, two for each of its lines. Failover, CPU
+// time, memory and disk writes each have two conditions, so that the better one never stands alone.
 // The latencies under frequent compactions are left out: they show that etcd has saturated a small
 // machine, and differ widely between machines.
 func headlines() []headline {
+	failover := text{"Failover: pause of writes", "故障切换：写入暂停时间"}
+	written := text{"Disk writes per put of 2 KB", "每次 2 KB 写入的磁盘写入量"}
 	return []headline{
-		{goals.Wear, goals.OldMember + goals.Written, text{
-			"One member, 5 puts of 2 KB a second: bytes written to disk for a put",
-			"单个成员，每秒 5 次 2 KB 的写入：每次写入的磁盘写入量",
-		}},
-		{goals.OrdinaryLatency, goals.UpdateP99, text{
-			"Kubernetes, 30 nodes, 75 updates a second: p99 of an update",
-			"Kubernetes，30 个节点，每秒 75 次更新：更新延迟的 p99",
-		}},
-		{goals.Ordinary, goals.ClusterTotalCPU, text{
-			"Kubernetes, 30 nodes, 5 updates a second, no backup: CPU time in a second",
-			"Kubernetes，30 个节点，每秒 5 次更新，未启用备份：每秒的 CPU 时间",
-		}},
-		{goals.Kubernetes500, goals.UpdateTotalCPU, text{
-			"Kubernetes, 500 updates a second, compacted every 10 s: CPU time of an update",
-			"Kubernetes，每秒 500 次更新，每 10 秒压缩一次：每次更新的 CPU 时间",
-		}},
-		{"requests", put3.name, text{
-			"Three members, full load for a second, no TLS: puts of 256 bytes",
-			"三个成员，满负载运行一秒，未启用 TLS：256 字节的写入",
-		}},
+		{
+			killedLeader, pause,
+			failover,
+			text{"The leader's process is killed", "领导者进程被强制终止"},
+		},
+		{
+			frozenLeader, pause,
+			failover,
+			text{"The leader freezes, like a lost machine", "领导者冻结，相当于整台机器失效"},
+		},
+		{
+			goals.Ordinary, goals.ClusterTotalCPU,
+			text{"CPU time per second", "每秒的 CPU 时间"},
+			text{"3 members, 5 updates/s", "3 个成员，每秒 5 次更新"},
+		},
+		{
+			goals.Kubernetes500, goals.UpdateTotalCPU,
+			text{"CPU time per update", "每次更新的 CPU 时间"},
+			text{"3 members, 500 updates/s, compacted every 10 s", "3 个成员，每秒 500 次更新，每 10 秒压缩"},
+		},
+		{
+			goals.Ordinary, finalMemory,
+			text{"Memory of a member", "单个成员的内存"},
+			text{"3 members, 5 updates/s", "3 个成员，每秒 5 次更新"},
+		},
+		{
+			goals.Kubernetes500, goals.SettledPeak,
+			text{"Peak memory of a member", "单个成员的内存峰值"},
+			text{"3 members, 500 updates/s, compacted every 10 s", "3 个成员，每秒 500 次更新，每 10 秒压缩"},
+		},
+		{
+			goals.Wear, goals.NewMember + goals.Written,
+			written,
+			text{"A new member, 5 puts/s", "新成员，每秒 5 次写入"},
+		},
+		{
+			goals.Wear, goals.OldMember + goals.Written,
+			written,
+			text{"The same member after 100,000 puts", "同一成员，100,000 次写入之后"},
+		},
+		{
+			goals.OrdinaryLatency, goals.UpdateP99,
+			text{"Latency of an update, p99", "更新延迟的 p99"},
+			text{"3 members, 75 updates/s", "3 个成员，每秒 75 次更新"},
+		},
+		{
+			fullLoad, put3,
+			text{"Puts of 256 bytes", "256 字节的写入"},
+			text{"3 members, full load for 1 s, no TLS", "3 个成员，满负载 1 秒，未启用 TLS"},
+		},
 	}
 }
 

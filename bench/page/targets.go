@@ -41,21 +41,45 @@ func (all reports) renderGoals() string {
 	})
 }
 
-// renderLatencies returns the latencies at high rates, with their controls and the memory.
-func (all reports) renderLatencies() string {
-	var rows string
-	for _, group := range []string{goals.PutsOnTmpfs, goals.PutsOnDisk, goals.Gets} {
-		for _, name := range []string{goals.P99, goals.Lateness, goals.Stolen, goals.Anonymous, goals.AnonymousAtRest} {
-			if row := all.findRow(figure{group: group, name: name}); row != nil {
-				rows += fmt.Sprintf("| %s: %s | %s | %s |\n", group, name,
-					formatMedian(row, goals.Null), formatMedian(row, ours))
-			}
+// controlledLoads are the groups whose latencies have controls.
+var controlledLoads = []struct{ group, label string }{
+	{goals.OrdinaryLatency, "75 updates/s"},
+	{goals.Uncompacted, "500/s"},
+	{goals.Kubernetes500, "500/s, compacted"},
+	{kubernetes1500, "1,500/s, compacted"},
+	{steadyState, "five minutes"},
+	{burst, "overload"},
+	{goals.PutsOnTmpfs, "puts, tmpfs"},
+	{goals.PutsOnDisk, "puts, disk"},
+	{goals.Gets, "gets"},
+}
+
+// renderControls returns the table of the controls, which are all in milliseconds.
+func (all reports) renderControls() string {
+	table := "| ms beside Dolmen (beside etcd) | null server's p99 | p99 of lateness | stolen per second |\n" + alignments
+	for _, load := range controlledLoads {
+		table += "| " + load.label
+		for _, name := range []string{goals.NullP99, goals.Lateness, goals.Stolen} {
+			table += " | " + formatControl(all.findRow(figure{group: load.group, name: name}))
 		}
+		table += " |\n"
 	}
-	if rows == "" {
-		return notMeasured
+	return table
+}
+
+// formatControl returns a control's median during Dolmen's runs, and in parentheses during etcd's.
+func formatControl(row *measure.Row) string {
+	if row == nil {
+		return "-"
 	}
-	return "| | null server | Dolmen |\n|---|--:|--:|\n" + rows
+	cell := "-"
+	if median, ok := row.Median(ours); ok {
+		cell = formatDigits(median, 3)
+	}
+	if median, ok := row.Median(measure.Reference); ok {
+		cell += " (" + formatDigits(median, 3) + ")"
+	}
+	return cell
 }
 
 // judge returns the limit, and whether Dolmen meets it.

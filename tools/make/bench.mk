@@ -13,7 +13,7 @@ GOALS_BEFORE = c6a21858
 DURATION ?=
 
 # The parts of `make bench-pages`, each with its file in docs/performance.
-PARTS   ?= costs heap kubernetes burst variants requests memory targets latency ordinary steady large
+PARTS   ?= failover costs heap kubernetes burst variants requests memory targets latency ordinary steady large
 
 .PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles bench-embedding
 .PHONY: bench-goals bench-failover bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
@@ -95,6 +95,8 @@ bench-profiles: ## how our server's CPU time of a request divides among its part
 	@cat $(OUT)/parts.md
 
 # The commands of the parts of `make bench-pages`. docs/performance.md describes their durations.
+PART_failover = $(GO) -C bench build -o "$(abspath $(OUT))/bench-failover" ./page/failover && \
+	DOLMEN_BINARY="$(abspath $(OUT))/bench-dolmen" ETCD_BINARY="$(abspath $(OUT))/bench-etcd" $(OUT)/bench-failover
 PART_costs = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before \
 	-goals kubernetes-500,kubernetes-uncompacted,kubernetes-ordinary,memory $(GOALS_FLAGS) -rounds 3
 PART_heap = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before -goals put-15k-tmpfs,collection,collection-large $(GOALS_FLAGS)
