@@ -1,5 +1,5 @@
 // Package goals judges measurements against Dolmen's goals for latency and for the cost of a small
-// cluster. `make bench-goals` and docs/performance.md show its table.
+// cluster. `make bench-goals` and docs/development/benchmarks.md show its table.
 package goals
 
 import (

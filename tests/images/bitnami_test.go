@@ -71,7 +71,7 @@ func (all images) testPassword(t *testing.T) {
 	s.exec(healthCheck)
 }
 
-// testUsersOfEtcd35 also takes the way back that docs/images.md describes.
+// testUsersOfEtcd35 also takes the way back that docs/install.md describes.
 func (all images) testUsersOfEtcd35(t *testing.T) {
 	s, data := all.newBitnami(t, "ETCD_NAME=a")
 	old := s.upEtcd35(data)

@@ -20,7 +20,8 @@ import (
 )
 
 // jsonPage is the page whose commands are run.
-const jsonPage = "../../docs/json.md"
+// jsonHeading begins the last section of docs/tools.md.
+const jsonHeading = "\n## The JSON API\n"
 
 // answerPatience is how long a command may take.
 const answerPatience = 30 * time.Second
@@ -33,12 +34,8 @@ type example struct {
 
 var fenced = regexp.MustCompile("(?s)```sh\n(.*?)```\n```json\n(.*?)```\n")
 
-func readExamples(t *testing.T) (all []example) {
-	page, err := os.ReadFile(jsonPage)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, match := range fenced.FindAllStringSubmatch(string(page), -1) {
+func readExamples(t *testing.T, page string) (all []example) {
+	for _, match := range fenced.FindAllStringSubmatch(page, -1) {
 		commands, err := splitCommands(match[1])
 		if err != nil {
 			t.Fatalf("%v in:\n%s", err, match[1])
@@ -57,8 +54,8 @@ func readExamples(t *testing.T) (all []example) {
 		}
 		all = append(all, e)
 	}
-	if blocks := strings.Count(string(page), "```sh\n"); blocks != len(all) || blocks < 10 {
-		t.Fatalf("%s has %d blocks of commands, of which %d have their answers beside them", jsonPage, blocks, len(all))
+	if blocks := strings.Count(page, "```sh\n"); blocks != len(all) || blocks == 0 {
+		t.Fatalf("the page has %d blocks of commands, of which %d have their answers beside them", blocks, len(all))
 	}
 	return all
 }
@@ -226,11 +223,11 @@ func matches(want, got any) bool {
 
 // run runs the page against a server. The last command of an example prints all answers that are
 // left, the others one each.
-func run(t *testing.T, s *harness.Server, send func(context.Context, []string) (io.ReadCloser, error)) {
+func run(t *testing.T, page string, s *harness.Server, send func(context.Context, []string) (io.ReadCloser, error)) {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*answerPatience)
 	defer cancel()
 	var known pageVariables
-	for _, e := range readExamples(t) {
+	for _, e := range readExamples(t, page) {
 		want := e.want
 		for i, command := range e.commands {
 			n := 1
@@ -263,9 +260,12 @@ func run(t *testing.T, s *harness.Server, send func(context.Context, []string) (
 	}
 }
 
-// TestJSONPage runs the commands of docs/json.md as curl would, and against etcd too: what the page
-// says is the protocol's.
+// TestJSONPage runs the commands of the manual's JSON section, and further examples, as curl would.
+// It runs them against etcd too, since they describe etcd's protocol.
 func TestJSONPage(t *testing.T) {
+	_, section, _ := strings.Cut(readText(t, docs+"tools.md"), jsonHeading)
+	texts := []string{section, readText(t, "testdata/json-api.md")}
+	options := harness.Options{NoFsync: true, Args: []string{"--bcrypt-cost=4"}}
 	senders := map[string]func(context.Context, []string) (io.ReadCloser, error){
 		"as curl": sendLikeCurl, "with curl": runCurl,
 	}
@@ -276,7 +276,9 @@ func TestJSONPage(t *testing.T) {
 					t.Skip(err)
 				}
 				t.Parallel()
-				run(t, harness.Start(t, kind, harness.Options{NoFsync: true, Args: []string{"--bcrypt-cost=4"}}), send)
+				for _, text := range texts {
+					run(t, text, harness.Start(t, kind, options), send)
+				}
 			})
 		}
 	}

@@ -2,7 +2,6 @@ package integration
 
 import (
 	"io/fs"
-	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -20,7 +19,6 @@ var (
 	variableWord = regexp.MustCompile(`\b(?:DOLMEN|ETCD)_([A-Z_]+[A-Z])\b`)
 	bitnamiWord  = regexp.MustCompile(`^ETCD_(ROOT_PASSWORD(_FILE)?|START_FROM_SNAPSHOT|DISASTER_RECOVERY)$`)
 	pageLink     = regexp.MustCompile(`\]\(([^)\s]+)\)`)
-	heading      = regexp.MustCompile(`(?m)^#+ (.*)$`)
 	fence        = regexp.MustCompile("(?s)(<!-- not run -->\n)?```([a-z]*)\n(.*?)```")
 	tableCode    = regexp.MustCompile("`([^`]+)`")
 )
@@ -70,12 +68,11 @@ func dolmenArguments(line string) string {
 	return ""
 }
 
-// TestPagesNameWhatExists: flags, variables, files, headings and log lines that a page names are
-// there.
+// TestPagesNameWhatExists: the flags and variables that a page names exist. TestLinks in
+// internal/testkit/lint checks its links.
 func TestPagesNameWhatExists(t *testing.T) {
 	known := knownFlags(t)
-	texts := pages(t)
-	for name, text := range texts {
+	for name, text := range pages(t, docs) {
 		// Of the commands for other machines only what is ours counts.
 		text = fence.ReplaceAllStringFunc(text, func(block string) string {
 			parts := fence.FindStringSubmatch(block)
@@ -89,22 +86,6 @@ func TestPagesNameWhatExists(t *testing.T) {
 			return kept.String()
 		})
 		checkNames(t, known, name, text)
-		for _, link := range pageLink.FindAllStringSubmatch(text, -1) {
-			file, anchor, _ := strings.Cut(link[1], "#")
-			if strings.Contains(file, "://") {
-				continue
-			}
-			target := text
-			if file != "" {
-				target = ""
-				if info, err := os.Stat(docs + file); err != nil || !info.IsDir() {
-					target = readText(t, docs+file)
-				}
-			}
-			if anchor != "" && !anchors(target)[anchor] {
-				t.Errorf("%s: %s has no such heading", name, link[1])
-			}
-		}
 	}
 	for _, file := range []string{"dolmen.service", "Dockerfile", "kubernetes.yaml"} {
 		var kept strings.Builder
@@ -117,18 +98,11 @@ func TestPagesNameWhatExists(t *testing.T) {
 	}
 }
 
-// TestProblemsNameWhatExists: the flags in the advice of dolmen status exist, and so do its pages.
+// TestProblemsNameWhatExists: the flags in the advice of dolmen status exist.
 func TestProblemsNameWhatExists(t *testing.T) {
 	known := knownFlags(t)
 	for _, p := range diagnosis.Problems() {
 		checkNames(t, known, p.Key, p.Sentence+" "+p.Advice+" "+p.IfLostAdvice)
-		if p.Page == "" {
-			continue
-		}
-		file, anchor, _ := strings.Cut(p.Page, "#")
-		if text := readText(t, docs+file); anchor != "" && !anchors(text)[anchor] {
-			t.Errorf("%s: %s has no such heading", p.Key, p.Page)
-		}
 	}
 }
 
@@ -185,24 +159,6 @@ func beginsFlag(known map[string]bool, word string) bool {
 	return false
 }
 
-// anchors are the headings of a page as links name them.
-func anchors(page string) map[string]bool {
-	all := map[string]bool{}
-	for _, match := range heading.FindAllStringSubmatch(page, -1) {
-		kept := strings.Map(func(r rune) rune {
-			switch {
-			case r == ' ':
-				return '-'
-			case r == '-' || r == '_' || r >= '0' && r <= '9' || r >= 'a' && r <= 'z' || r > 127:
-				return r
-			}
-			return -1
-		}, strings.ToLower(match[1]))
-		all[kept] = true
-	}
-	return all
-}
-
 // TestLogLinesOfTroubles: what the page tells an operator to look for in the log is what the
 // program writes.
 func TestLogLinesOfTroubles(t *testing.T) {
@@ -215,7 +171,7 @@ func TestLogLinesOfTroubles(t *testing.T) {
 			return err
 		}))
 	}
-	_, table, _ := strings.Cut(readText(t, docs+"logs.md"), "\n| line | do |\n|---|---|\n")
+	_, table, _ := strings.Cut(readText(t, docs+"troubleshooting.md"), "\n| line | do |\n|---|---|\n")
 	table, _, _ = strings.Cut(table, "\n\n")
 	lines := 0
 	for row := range strings.Lines(table) {

@@ -3,6 +3,7 @@ package integration
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"io"
 	"os"
 	"os/exec"
@@ -44,6 +45,7 @@ import (
 //	<!-- in the background -->          the members of the next block are not awaited: they need those that start later
 //	<!-- fails -->                      the last command of the next block is refused, and what is shown is the refusal
 //	<!-- not run -->                    the next block is for other machines; TestPagesNameWhatExists looks at it
+//	<!-- start anew -->                 the rest is run as a page of its own, without members, files or machines
 //	<!-- run ... -->                    commands that make what a reader of the page has already
 //	<!-- file NAME ... -->              the lines of a file that the reader has written; a process that its commands start leaves its
 //	                                    ID in a file *.pid for as long as it runs
@@ -453,11 +455,12 @@ func printedAs(want, got string) bool {
 	return regexp.MustCompile("^" + pattern.String() + "$").MatchString(got)
 }
 
-// pages are the texts of docs by their names.
-func pages(t *testing.T) map[string]string {
+// pages returns the texts of the pages in a directory by their names.
+func pages(t *testing.T, dir string) map[string]string {
 	t.Helper()
-	files, err := filepath.Glob(docs + "*.md")
+	files, err := filepath.Glob(dir + "*.md")
 	require.NoError(t, err)
+	require.NotEmpty(t, files)
 	texts := map[string]string{}
 	for _, file := range files {
 		text, err := os.ReadFile(file)
@@ -467,16 +470,23 @@ func pages(t *testing.T) map[string]string {
 	return texts
 }
 
-// TestPages does what each page says, on free ports. json.md has a test of its own, which also asks
-// etcd.
+// TestPages does what each page says, on free ports. The scenarios have the same form, and cover
+// what the manual does not show. The JSON API has a test of its own, which also asks etcd.
 func TestPages(t *testing.T) {
-	for name, text := range pages(t) {
-		if name == filepath.Base(jsonPage) || !strings.Contains(text, "```sh\n") {
-			continue
-		}
-		t.Run(name, func(t *testing.T) { followPage(t, text, false) })
-		if strings.Contains(text, "<!-- machines ") {
-			t.Run(name+" with --join", func(t *testing.T) { followPage(t, text, true) })
+	for _, dir := range []string{docs, "testdata/scenarios/"} {
+		for page, text := range pages(t, dir) {
+			text, _, _ = strings.Cut(text, jsonHeading)
+			for i, part := range strings.Split(text, "<!-- start anew -->\n") {
+				if !strings.Contains(part, "```sh\n") {
+					continue
+				}
+
+				name := fmt.Sprintf("%s part %d", page, i+1)
+				t.Run(name, func(t *testing.T) { followPage(t, part, false) })
+				if strings.Contains(part, "<!-- machines ") {
+					t.Run(name+" with --join", func(t *testing.T) { followPage(t, part, true) })
+				}
+			}
 		}
 	}
 }
@@ -484,7 +494,7 @@ func TestPages(t *testing.T) {
 // The steps for lost machines also work with TLS and host names, in a cluster that one machine has
 // founded and the others have joined.
 func TestRestorePageAfterGrowth(t *testing.T) {
-	_, steps, _ := strings.Cut(readText(t, docs+"restore.md"), "\n## Machines are gone\n")
+	_, steps, _ := strings.Cut(readText(t, docs+"backup.md"), "\n## Machines are gone\n")
 	steps, _, found := strings.Cut(steps, "\n## ")
 	require.True(t, found)
 

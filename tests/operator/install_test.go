@@ -224,20 +224,20 @@ func (o *operator) newMachine() *machine {
 }
 
 // createAuthority creates the authorities and the operator's certificate with the commands of
-// tls.md.
+// security.md.
 func (o *operator) createAuthority(m *machine) {
-	blocks := o.readBlocks("tls.md", "Certificates")
+	blocks := o.readBlocks("security.md", "Certificates")
 	o.must(m, blocks[0])
 	// With the common name root, the certificate would make the password needless.
 	o.must(m, strings.Replace(blocks[2], "/CN=root", "/CN=operator", 1))
 }
 
-// issueCertificate gives a machine new certificates with the commands of tls.md.
+// issueCertificate gives a machine new certificates with the commands of security.md.
 func (o *operator) issueCertificate(m *machine) {
 	command := strings.NewReplacer("/CN=a", "/CN="+m.Name, "IP:127.0.0.1", "IP:127.0.0.1,IP:"+m.Address,
 		"-keyout a.key -out a.crt", "-keyout member.key -out member.crt",
 		"-keyout peer-a.key -out peer-a.crt", "-keyout peer-member.key -out peer-member.crt",
-	).Replace(o.readBlocks("tls.md", "Certificates")[1])
+	).Replace(o.readBlocks("security.md", "Certificates")[1])
 	o.must(m, command+
 		"\ninstall -m 644 member.key member.crt ca.crt peer-member.key peer-member.crt peer-ca.crt /etc/dolmen")
 }

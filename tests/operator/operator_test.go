@@ -132,7 +132,7 @@ func play(t *testing.T, seed uint64, p plan) {
 		setup: p.setup, t: t, random: rand.New(rand.NewPCG(seed, 1)), ledger: newLedger(),
 		pages: map[string]string{}, audited: newAuditState(),
 	}
-	for _, name := range []string{"restore.md", "undo.md", "backup.md", "tls.md"} {
+	for _, name := range []string{"backup.md", "security.md"} {
 		text, err := os.ReadFile(filepath.Join("../../docs", name))
 		require.NoError(t, err)
 		o.pages[name] = string(text)

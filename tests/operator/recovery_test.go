@@ -54,7 +54,7 @@ func (o *operator) saveBackup(m *machine) backupPoint {
 	return point
 }
 
-// withKey adds the key file to the commands that name an encrypted backup, as restore.md says.
+// withKey adds the key file to the commands that name an encrypted backup, as backup.md says.
 func (o *operator) withKey(commands string) string {
 	if o.backup != encryptedBackup {
 		return commands
@@ -62,20 +62,20 @@ func (o *operator) withKey(commands string) string {
 	return strings.ReplaceAll(commands, `"$DOLMEN_BACKUP_TO"`, `"$DOLMEN_BACKUP_TO" --identity key.txt`)
 }
 
-// Patterns for what restore.md and the restore print.
+// Patterns for what backup.md and the restore print.
 var (
 	examplePoint = regexp.MustCompile(`--at \S+\.\d+`)
 	printedPoint = `Point ID: (\S+)`
 )
 
-// restoreAll restores all members by the four steps of restore.md.
+// restoreAll restores all members by the four steps of backup.md.
 func (o *operator) restoreAll(point backupPoint) {
-	blocks := o.readBlocks("restore.md", "Machines are gone")
+	blocks := o.readBlocks("backup.md", "Machines are gone")
 	require.Len(o.t, blocks, 5, "the four steps and the check")
 	prepare, choose, restore, start, check := blocks[0], o.withKey(blocks[1]), o.withKey(blocks[2]),
 		blocks[3], blocks[4]
 	if point.file != "" {
-		blocks = o.readBlocks("restore.md", "From a snapshot file")
+		blocks = o.readBlocks("backup.md", "From a snapshot file")
 		names := strings.NewReplacer("backup.db", point.file, "restored-1", o.newName("restored-"))
 		choose, restore = names.Replace(blocks[0]), names.Replace(blocks[len(blocks)-1])
 	}
@@ -128,7 +128,7 @@ func (o *operator) acceptRestoredState(point backupPoint, output string) {
 }
 
 // correctFoundingSettings makes the settings of all machines name the present members, if members
-// or addresses have changed. Step 1 of restore.md asks for that.
+// or addresses have changed. Step 1 of backup.md asks for that.
 func (o *operator) correctFoundingSettings() {
 	first := o.members[0]
 	founders := o.members
@@ -210,7 +210,7 @@ func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 	// Step 4.
 	o.must(chosen, "sed -i /FORCE_NEW_CLUSTER/d "+settingsFile)
 	if !serves {
-		o.requireAdvice(chosen.Name+"'s log", chosen.newLines(), `dolmen snapshot restore|restore\.md`)
+		o.requireAdvice(chosen.Name+"'s log", chosen.newLines(), `dolmen snapshot restore|backup\.md#machines-are-gone`)
 		o.restoreAll(archived)
 		return
 	}

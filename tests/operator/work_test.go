@@ -128,14 +128,14 @@ func (o *operator) undo() {
 	before := time.Now().UTC().Format(time.RFC3339)
 	o.must(m, "sleep 2\ndolmen ctl del --prefix /app/")
 
-	command := strings.Replace(o.readBlocks("undo.md", "Keys were deleted")[0], "14:03", before, 1) + " --yes"
+	command := strings.Replace(o.readBlocks("backup.md", "Undo changes to keys")[0], "14:03", before, 1) + " --yes"
 	if o.backup == noBackup {
 		command = strings.Replace(command, `--backup "$DOLMEN_BACKUP_TO" `, "", 1)
 	} else {
 		// Only the archive has the keys after this compaction.
 		o.must(m, fmt.Sprint("dolmen ctl compact ", o.ledger.newest()))
 		o.saveBackup(m)
-		o.must(m, o.withKey(o.readBlocks("restore.md", "First load the settings")[0]))
+		o.must(m, o.withKey(o.readBlocks("backup.md", "Read the archive")[0]))
 	}
 	o.must(m, o.withKey(command))
 

@@ -79,7 +79,7 @@ func ExplainScale(first int64, mayHideHigh bool, remedy string) string {
 	var warnings []string
 	if first >= inexactRevision {
 		warnings = append(warnings, "revisions are above 10^14, so clients in Lua, such as APISIX, can miss events. "+
-			`"High revisions" in docs/restore.md says how to lower them.`)
+			"docs/backup.md#high-revisions says how to lower them.")
 	}
 	if mayHideHigh && !IsHigh(first) {
 		warnings = append(warnings, "if Dolmen before 1.0 has restored this cluster, clients may have seen "+
