@@ -1,4 +1,4 @@
-# Three images from one program, without a shell: Dolmen's own, and replacements of etcd's and Bitnami's. See docs/images.md.
+# Three images from one program, without a shell: Dolmen's own, and replacements of etcd's and Bitnami's. See docs/install.md#containers.
 #
 #   docker build --file deploy/Dockerfile --tag dolmen .
 #   docker build --file deploy/Dockerfile --target etcd --tag dolmen-etcd .

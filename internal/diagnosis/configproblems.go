@@ -31,14 +31,14 @@ func (m *Member) hasInvalidConfig() bool { return m.Page != nil && m.Page.Config
 func certificateProblems() []Problem {
 	const replace = "Replace {file} and its key. No restart is needed"
 	return []Problem{{
-		Key: "certificate-expired", Severity: Critical, Page: "tls.md#new-certificates",
+		Key: "certificate-expired", Severity: Critical, Page: "security.md#new-certificates",
 		Sentence: "a certificate of {member} has expired", Advice: replace,
 		found: func(_ *Cluster, m *Member) bool { return m.CertificateDays < 0 },
 	}, {
 		Key:      "certificate-expires",
 		Severity: Warning,
 		Alert:    "DolmenCertificateExpires",
-		Page:     "tls.md#new-certificates",
+		Page:     "security.md#new-certificates",
 		Sentence: "a certificate of {member} expires in {left}", Advice: replace,
 		found: func(_ *Cluster, m *Member) bool { return m.CertificateDays >= 0 && m.CertificateDays < 30 },
 	}, {

@@ -79,7 +79,7 @@ func memberProblems() []Problem {
 		found: func(_ *Cluster, m *Member) bool { return m.Listed == nil && (m.Hangs || !m.runs()) },
 		refine: func(_ *Cluster, m *Member, p *Problem) {
 			if slices.Contains([]string{UnknownAuthority, NeedsTLS, LacksTLS, NeedsCertificate}, m.Error) {
-				p.Advice, p.Page = "A server listens there. Correct the URL or the TLS flags of this command", "tls.md"
+				p.Advice, p.Page = "A server listens there. Correct the URL or the TLS flags of this command", "security.md#turn-on-tls"
 			}
 		},
 	}, {
@@ -107,7 +107,7 @@ func memberProblems() []Problem {
 			}
 		},
 	}, {
-		Key: NoRenewals, Severity: Critical, Check: "renewals", Page: "replication.md#connections",
+		Key: NoRenewals, Severity: Critical, Check: "renewals", Page: "design.md#connections",
 		Sentence: "{member} cannot pass the renewals of leases to the leader",
 		Advice:   "Check that it can open connections to the leader's peer URL",
 		found:    func(_ *Cluster, m *Member) bool { return m.Faults()&membership.CannotRenew != 0 },
@@ -130,7 +130,7 @@ func memberProblems() []Problem {
 			}
 		},
 	}, {
-		Key: "unchecked", Severity: Warning, Page: "users.md",
+		Key: "unchecked", Severity: Warning, Page: "security.md#users-and-roles",
 		Sentence:       "{member} was not checked, because only users may see its address",
 		Advice:         "Name a user, or give the addresses of all members as --endpoints",
 		adviceAtMember: "Sign in",
@@ -155,7 +155,7 @@ func memberProblems() []Problem {
 			}
 		},
 	}, {
-		Key: "no-list", Severity: Warning, Page: "users.md", OfCluster: true,
+		Key: "no-list", Severity: Warning, Page: "security.md#users-and-roles", OfCluster: true,
 		Sentence:       "only users may see all members",
 		Advice:         "Name a user",
 		adviceAtMember: "Sign in",

@@ -17,8 +17,8 @@ import (
 // characters of placeholders and of shells in them.
 
 const (
-	prefixPage   = "prefixes.md#when-a-prefix-is-full"
-	sizePage     = "prefixes.md#how-large-a-prefix-can-get"
+	prefixPage   = "limits.md#when-a-prefix-is-full"
+	sizePage     = "limits.md#how-large-a-prefix-can-get"
 	showPrefixes = "dolmen top --prefixes --once --endpoints={url}{flags}{user}"
 
 	// maxNamedPrefixes is the number of prefixes that one sentence names.
@@ -60,7 +60,7 @@ func prefixProblems() []Problem {
 			c.refineFullest(p, isNear)
 		},
 	}, {
-		Key: "prefix-shared", Severity: Warning, Page: "prefixes.md#how-many-prefixes", OfCluster: true,
+		Key: "prefix-shared", Severity: Warning, Page: "limits.md#how-many-prefixes", OfCluster: true,
 		Sentence: "a rule matches too many or too long prefixes, so some of them share one limit",
 		Advice:   "Delete the keys of unused prefixes and compact, or use a rule with fewer * in --prefix-limits",
 		Command:  showPrefixes,
@@ -69,7 +69,7 @@ func prefixProblems() []Problem {
 			p.Sentence = strings.Replace(p.Sentence, "a rule", "the rule for "+c.selectPrefixes(isShared)[0].Prefix, 1)
 		},
 	}, {
-		Key: "prefix-limit-dropped", Severity: Note, Page: "prefixes.md#a-narrower-rule", OfCluster: true,
+		Key: "prefix-limit-dropped", Severity: Note, Page: "limits.md#a-narrower-rule", OfCluster: true,
 		Sentence: "a narrower rule in --prefix-limits drops a limit of a wider one",
 		Advice:   "Repeat the limit in the narrower rule. If that is meant, add unlimited-bytes, unlimited-keys or unlimited-rate to it",
 		found:    func(_ *Cluster, m *Member) bool { return len(m.droppedLimits()) > 0 },

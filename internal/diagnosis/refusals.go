@@ -109,7 +109,7 @@ func refusalProblems() []Problem {
 			"That needs no restart. Restart no member before, because only the open connections still work"
 	}
 	return []Problem{{
-		Key: "certificate-refused", Severity: Warning, Page: "tls.md#new-certificates",
+		Key: "certificate-refused", Severity: Warning, Page: "security.md#new-certificates",
 		Sentence: "the peer certificate of {member} is refused, so new connections between members fail",
 		Advice:   advise("the members that refuse it"),
 		found: func(c *Cluster, m *Member) bool {

@@ -98,7 +98,7 @@ func hasPlainURL(lists ...string) bool {
 // metrics.
 func portChecks() []SecurityCheck {
 	return []SecurityCheck{{
-		Key: "client-tls", Page: "tls.md",
+		Key: "client-tls", Page: "security.md#turn-on-tls",
 		Sentence: "clients can connect without TLS, or cannot verify the member",
 		Advice:   "Set --cert-file and --key-file, and only https URLs in --listen-client-urls and --listen-client-http-urls",
 		told: func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
@@ -112,20 +112,20 @@ func portChecks() []SecurityCheck {
 			return seenOpenIf(hasPlainURL(m.Listed.GetClientURLs()...) || answersWithoutTLS)
 		},
 	}, {
-		Key: "peer-tls", Page: "tls.md",
+		Key: "peer-tls", Page: "security.md#turn-on-tls",
 		Sentence: "members can connect without TLS",
 		Advice:   "Set --peer-cert-file and --peer-key-file, and only https URLs in --listen-peer-urls",
 		told:     bySettings(func(s Settings) bool { return hasPlainURL(s["listen-peer-urls"]) }),
 		seen:     func(m *Member) Exposure { return seenOpenIf(hasPlainURL(m.Listed.GetPeerURLs()...)) },
 	}, {
-		Key: "metrics-tls", Page: "monitoring.md",
+		Key: "metrics-tls", Page: "troubleshooting.md#set-up-alerts",
 		Sentence: "--listen-metrics-urls serves metrics and health checks without TLS",
 		Advice:   "Remove --listen-metrics-urls, or give it only https URLs",
 		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure {
 			return openIf(hasPlainURL(f.MetricsURLs...))
 		},
 	}, {
-		Key: "peer-certificates", Page: "tls.md#the-peer-port",
+		Key: "peer-certificates", Page: "security.md#the-peer-port",
 		Sentence: "the peer port, which gives all data, needs no certificate of your CA",
 		Advice:   "Set --peer-trusted-ca-file, --peer-cert-file and --peer-key-file, and only https URLs in --listen-peer-urls",
 		told: bySettings(func(s Settings) bool {
@@ -139,7 +139,7 @@ func portChecks() []SecurityCheck {
 			return seenOpenIf(hasPlainURL(m.Listed.GetPeerURLs()...) || m.Probes.PeersNeedNoCertificate)
 		},
 	}, {
-		Key: "shared-authority", Page: "tls.md#the-peer-port",
+		Key: "shared-authority", Page: "security.md#the-peer-port",
 		Sentence: "a client's certificate can be used at the peer port, which gives all data",
 		Advice: "Set --peer-trusted-ca-file to a CA that signs only the certificates of members, " +
 			"or --peer-cert-allowed-cn to common names that members have and no user has",
@@ -171,7 +171,7 @@ func accessChecks() []SecurityCheck {
 
 	return []SecurityCheck{
 		{
-			Key: "authentication", Page: "users.md#turn-it-on",
+			Key: "authentication", Page: "security.md#users-and-roles",
 			Sentence: "requests need no user, so each client can read and change everything",
 			Advice:   "Add the user root with the role root, and run dolmen ctl auth enable",
 			told: func(_ *Cluster, m *Member, _ Settings, f *SecurityFacts) Exposure {
@@ -381,14 +381,14 @@ func (c *Cluster) ExplainUnknown(m *Member) string {
 // securityProblems has what "dolmen status" and the alerts report even without --security.
 func securityProblems() []Problem {
 	return []Problem{{
-		Key: "shared-authority", Severity: Note, Page: "tls.md#the-peer-port", OfCluster: true,
+		Key: "shared-authority", Severity: Note, Page: "security.md#the-peer-port", OfCluster: true,
 		Sentence: "a client's certificate can be used at the peer port, which gives all data",
 		Advice:   "See what is open, and which settings close it",
 		Command:  "dolmen status --security --endpoints={endpoints}{flags}{user}",
 		found:    func(_ *Cluster, m *Member) bool { return m.TellsSecurity() && m.Page.Security.SharedAuthority },
 	}, {
 		// A warning would change the exit status, on which the health check of a container may rely.
-		Key: "ignored-password", Severity: Note, Page: "images.md#replacing-bitnamis-image", OfCluster: true,
+		Key: "ignored-password", Severity: Note, Page: "install.md#replacing-bitnamis-image", OfCluster: true,
 		Sentence: "ETCD_ROOT_PASSWORD protects nothing: authentication is off, so every client may read and write",
 		Advice:   "Use the image dolmen-bitnami, or add the user root and run dolmen ctl auth enable",
 		found: func(_ *Cluster, m *Member) bool {
@@ -403,7 +403,7 @@ func securityProblems() []Problem {
 			p.Advice += fmt.Sprintf(". At its recent rate, it needs --audit-max-backups=%d", m.Page.AuditBackupsNeeded)
 		},
 	}, {
-		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "users.md#many-wrong-passwords",
+		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "security.md#many-wrong-passwords",
 		Sentence: "many logins fail at {member}",
 		Advice: "A client has an outdated password, or guesses passwords. " +
 			"An audit log that records logins has its address and the user",

@@ -143,7 +143,7 @@ func dataProblems() []Problem {
 		found:     hasOtherAlarm,
 		refine:    refineOtherAlarm,
 	}, {
-		Key: "quota", Severity: Warning, Alert: "DolmenQuotaSoonFull", Page: "storage.md#space", OfCluster: true,
+		Key: "quota", Severity: Warning, Alert: "DolmenQuotaSoonFull", Page: "limits.md#space", OfCluster: true,
 		Sentence: "more than 85% of the quota is used",
 		Advice:   "Delete keys and compact, or raise --quota-backend-bytes on all members",
 		found: func(c *Cluster, m *Member) bool {

@@ -35,7 +35,7 @@ const (
 	greedyPrefix = "/greedy/"
 	greedyLimit  = 256 << 10
 
-	// greedyBound is the multiple of docs/prefixes.md. The requests are small enough that the
+	// greedyBound is the multiple of docs/limits.md. The requests are small enough that the
 	// writes in flight must fit into it too.
 	greedyBound = 4 * greedyLimit
 

@@ -42,7 +42,7 @@ const (
 	httpFlags = " --listen-client-http-urls=https://{http}"
 )
 
-// tlsSetUps are those of docs/tls.md.
+// tlsSetUps are those of docs/security.md.
 var tlsSetUps = []tlsSetUp{
 	{name: "certificates", flags: serverFlags + clientFlags + peerFlags, demandsCertificate: true, namesUsers: true},
 	{name: "passwords", flags: serverFlags + peerFlags, unchecked: 2},
@@ -77,7 +77,7 @@ type tlsCluster struct {
 
 // TestTLS uses the console of a member and "dolmen console" in each set-up, as root and as a
 // tenant. Chromium connects to the member itself, with certificates imported as in
-// docs/console.md.
+// docs/tools.md.
 func TestTLS(t *testing.T) {
 	for _, setUp := range tlsSetUps {
 		t.Run(setUp.name, func(t *testing.T) {

@@ -51,7 +51,7 @@ func (o *operator) moveMember() {
 	})
 }
 
-// renewCertificates replaces the certificates of all running members, as tls.md says.
+// renewCertificates replaces the certificates of all running members, as security.md says.
 func (o *operator) renewCertificates() {
 	for _, m := range o.members {
 		old, err := o.readSerialNumber(m)
@@ -113,7 +113,7 @@ func (o *operator) askMayStop(m *machine) {
 	o.must(m, command)
 }
 
-// undo deletes keys by mistake, and brings them back with the command of undo.md.
+// undo deletes keys by mistake, and brings them back with the command of backup.md.
 func (o *operator) undo() {
 	m := o.pickMember()
 	if o.backup != noBackup {

@@ -82,7 +82,7 @@ lint: ## the linters of .golangci.yml in all modules, go vet among them; builds 
 	cd bench && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml ./...
 	cd tools/images && $(GO) tool -modfile=../go.mod golangci-lint run -c ../../.golangci.yml .
 
-docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, docs/logs.md, deploy/kubernetes.yaml from the chart, and the problems in docs/troubleshooting.md
+docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, docs/troubleshooting.md#the-log, deploy/kubernetes.yaml from the chart, and the problems in docs/troubleshooting.md
 	$(GO) test -count=1 ./internal/testkit/lint -run '^TestLogPage$$' -args -update-docs
 	$(GO) test -count=1 ./internal/config -run '^TestReference$$' -args -update-docs
 	$(GO) test -count=1 ./internal/diagnosis -run '^Test(Pages|Alerts)$$' -args -update-docs

@@ -7,10 +7,10 @@ replicas: 3
 # Further flags of the members, such as auto-compaction-retention: 1h. See docs/configuration.md.
 flags: {}
 
-# Limits by key prefix, such as ["/*/=512MiB:500/s"]. A change restarts the members. See docs/prefixes.md.
+# Limits by key prefix, such as ["/*/=512MiB:500/s"]. A change restarts the members. See docs/limits.md#limits-by-prefix.
 prefixLimits: []
 
-# See docs/production.md. The memory is for ten million keys.
+# See docs/install.md#production-checklist. The memory is for ten million keys.
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 4Gi}
