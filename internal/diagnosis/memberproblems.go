@@ -79,7 +79,8 @@ func memberProblems() []Problem {
 		found: func(_ *Cluster, m *Member) bool { return m.Listed == nil && (m.Hangs || !m.runs()) },
 		refine: func(_ *Cluster, m *Member, p *Problem) {
 			if slices.Contains([]string{UnknownAuthority, NeedsTLS, LacksTLS, NeedsCertificate}, m.Error) {
-				p.Advice, p.Page = "A server listens there. Correct the URL or the TLS flags of this command", "security.md#turn-on-tls"
+				p.Advice = "A server listens there. Correct the URL or the TLS flags of this command"
+				p.Page = "security.md#turn-on-tls"
 			}
 		},
 	}, {
