@@ -175,7 +175,7 @@ func TestSlowRequests(t *testing.T) {
 	r, err := l.Run(50*time.Millisecond, 0)
 	require.NoError(t, err)
 	require.Equal(t, 20, r.Latencies.Count())
-	require.Greater(t, r.Rate, 10.) // on a busy machine they take longer
+	require.Positive(t, r.Rate) // on a busy machine they take longer
 	require.Less(t, r.Rate, 201.)
 }
 

@@ -30,6 +30,10 @@ var (
 	benchEtcdTime = flag.Duration("etcd-time", time.Minute, "the least time of each scenario of BenchmarkEtcdSource")
 )
 
+// maxDeletionCPU limits the CPU seconds that etcd spends on a watched deletion of 60,000 keys.
+// A watch that asks for fragments would cost it 30.
+const maxDeletionCPU = 10.0
+
 // The conditions of the standby.
 const (
 	absent    = "absent"
@@ -101,6 +105,19 @@ func BenchmarkEtcdSource(b *testing.B) {
 
 			assert.Less(b, percentile(with.latencies, 100), maxPut, "the slowest put")
 			assert.Less(b, with.peakHeap, maxHeapRatio*without.peakHeap, "the peak of the heap")
+			assert.Less(b, trial.deletionCPU, maxDeletionCPU, "the CPU time of the deletion")
+		})
+	}
+}
+
+// BenchmarkMirror measures what a large deletion costs an etcd that has a mirror.
+func BenchmarkMirror(b *testing.B) {
+	for version, etcd := range currentEtcds {
+		b.Run(version, func(b *testing.B) {
+			seconds := mirrorDeletion(b, etcd)
+			b.ReportMetric(0, "ns/op")
+			b.ReportMetric(seconds, "etcd-cpu-s")
+			assert.Less(b, seconds, maxDeletionCPU)
 		})
 	}
 }

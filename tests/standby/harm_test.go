@@ -59,6 +59,8 @@ type etcdTrial struct {
 	// ease stops the load of a test, whose machine may be too busy for a copy under load. It does
 	// nothing in a benchmark.
 	ease func()
+	// deletionCPU is the CPU time in seconds that etcd spent on the deletion in deleteManyKeys.
+	deletionCPU float64
 }
 
 func newEtcdTrial(t testing.TB, etcd func() (string, error), flags ...string) *etcdTrial {
@@ -159,7 +161,7 @@ func deleteManyKeys(e *etcdTrial) {
 		return err
 	})
 	e.b.awaitFollowing()
-	require.Less(e.t, e.source().mustMetric(cpuMetric)-cpu, 10.0)
+	e.deletionCPU = e.source().mustMetric(cpuMetric) - cpu
 	require.Equal(e.t, copies, e.b.countLogged(copyLine))
 }
 
@@ -200,7 +202,7 @@ func forEachEtcd(t *testing.T, etcds map[string]func() (string, error), run func
 	}
 }
 
-// A standby does not harm etcd. BenchmarkEtcdSource has the limits on etcd's latency and heap.
+// A standby does not harm etcd. BenchmarkEtcdSource has the limits on latency, CPU time and heap.
 func TestEtcdIsSpared(t *testing.T) {
 	t.Parallel()
 	for _, s := range etcdScenarios { // one after the other, because each needs a core
@@ -364,30 +366,35 @@ func TestUsersWithoutHeadroom(t *testing.T) {
 	})
 }
 
-// The deletion of many keys does not jam a mirror either.
+// The deletion of many keys does not jam a mirror either. BenchmarkMirror limits its CPU time.
 func TestMirrorSparesEtcd(t *testing.T) {
 	t.Parallel()
 	forEachEtcd(t, currentEtcds, func(t *testing.T, etcd func() (string, error)) {
-		e := newPlainEtcdTrial(t, etcd)
-		w, source := e.world, e.source()
-		require.NoError(t, source.write("/many/of/these/keys/", 600, 100, 10))
-
-		file := filepath.Join(t.TempDir(), "start.db")
-		w.a.dolmen("ctl", "snapshot", "save", file)
-		w.b.add(dolmenProgram(t), 1)
-		w.shell(w.outside, "%s snapshot restore %s %s", dolmenProgram(t), file,
-			strings.Join(w.b.members[0].identityFlags(), " "))
-		w.b.start()
-
-		cmd := w.outside.Command(context.Background(), dolmenProgram(t), "mirror",
-			"--from="+w.a.members[0].url(), "--to="+w.b.members[0].url())
-		cmd.Env = proc.PlainEnvironment()
-		defer harness.StartProcess(t, cmd).Kill()
-		source.awaitMetric(watchesMetric, 1)
-
-		cpu := source.mustMetric(cpuMetric)
-		w.a.commit(clientv3.OpDelete("/many/", clientv3.WithPrefix()))
-		w.b.awaitKeyGone("/many/of/these/keys/1")
-		require.Less(t, source.mustMetric(cpuMetric)-cpu, 10.0)
+		mirrorDeletion(t, etcd)
 	})
+}
+
+// mirrorDeletion deletes many keys in a mirrored etcd, and returns the CPU seconds that etcd spent.
+func mirrorDeletion(t testing.TB, etcd func() (string, error)) float64 {
+	e := newPlainEtcdTrial(t, etcd)
+	w, source := e.world, e.source()
+	require.NoError(t, source.write("/many/of/these/keys/", 600, 100, 10))
+
+	file := filepath.Join(t.TempDir(), "start.db")
+	w.a.dolmen("ctl", "snapshot", "save", file)
+	w.b.add(dolmenProgram(t), 1)
+	w.shell(w.outside, "%s snapshot restore %s %s", dolmenProgram(t), file,
+		strings.Join(w.b.members[0].identityFlags(), " "))
+	w.b.start()
+
+	cmd := w.outside.Command(context.Background(), dolmenProgram(t), "mirror",
+		"--from="+w.a.members[0].url(), "--to="+w.b.members[0].url())
+	cmd.Env = proc.PlainEnvironment()
+	defer harness.StartProcess(t, cmd).Kill()
+	source.awaitMetric(watchesMetric, 1)
+
+	cpu := source.mustMetric(cpuMetric)
+	w.a.commit(clientv3.OpDelete("/many/", clientv3.WithPrefix()))
+	w.b.awaitKeyGone("/many/of/these/keys/1")
+	return source.mustMetric(cpuMetric) - cpu
 }
