@@ -1,4 +1,5 @@
-# `make help` lists the targets. Building and `make test` need only Go. `make deps` installs what the longer suites need; they leave
+# `make help` lists the common targets, and `make help-all` all of them.
+# Building and `make test` need only Go. `make deps` installs what the longer suites need; they leave
 # RocksDB out if its library is missing.
 #
 # Each file in tools/make has the targets and variables of one subject. The variables here serve several subjects.
@@ -19,7 +20,7 @@ PGO     ?= cmd/dolmen/cpu.pgo
 # The engines that every program has, named like their packages. .ci/rocksdb adds the one that needs a library.
 ENGINES = $(filter-out rocksdb,$(shell $(GO) list -f '{{join .Imports "\n"}}' ./internal/engine/engines | sed -n 's|.*/internal/engine/||p'))
 
-# In the order of `make help`. The first target, build, is the default.
+# In the order of `make help-all`. The first target, build, is the default.
 include tools/make/build.mk
 include tools/make/check.mk
 include tools/make/storage.mk

@@ -3,7 +3,7 @@
 #
 #     tools/suites.sh LOG-DIRECTORY [SUITE...]
 #
-# Without names, it runs each target test-* of `make help` that is not part of .ci/run. So a new suite cannot be forgotten.
+# Without names, it runs each target test-* of `make help-all` that is not part of .ci/run. So a new suite cannot be forgotten.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit
 logs=$1
@@ -64,7 +64,7 @@ run() {
 
 suites=("$@")
 if [ $# = 0 ]; then
-	mapfile -t suites < <("${MAKE:-make}" help | awk '$1 ~ /^test-/ { print $1 }' | grep -vx -e test-rest -e test-chart-short -e test-release)
+	mapfile -t suites < <("${MAKE:-make}" help-all | awk '$1 ~ /^test-/ { print $1 }' | grep -vx -e test-rest -e test-chart-short -e test-release)
 fi
 
 mkdir -p "$logs"

@@ -115,7 +115,7 @@ PART_steady = $(REQUESTS_BENCH) -scenarios kubernetes-steady -rounds 1
 PART_large = $(LARGE_BENCH) -parts compare -rounds 1
 
 # A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
-bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about 90 minutes
+bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about 95 minutes
 	$(if $(filter costs heap,$(PARTS)),$(call build-before,$(GOALS_BEFORE),bench-goals-before))
 	$(if $(filter large,$(PARTS)),cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large)
 	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 5; \

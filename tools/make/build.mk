@@ -16,7 +16,7 @@ STATIC_OS ?= linux
 # For macOS the build ID stays: the linker derives LC_UUID from it, without which newer versions of macOS refuse a program.
 STATIC_LDFLAGS = -s -w $(if $(filter linux,$(STATIC_OS)),-buildid=) -X go.etcd.io/etcd/api/v3/version.GitSHA=$$(git rev-parse --short=7 HEAD 2>/dev/null || echo unknown)
 
-.PHONY: build run cluster static static-rocksdb release etcdctl clean help deps
+.PHONY: build run cluster static static-rocksdb release etcdctl clean help help-all deps
 
 build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
 	$(GO) build -buildvcs=auto -tags "$(TAGS)" -o $(OUT)/dolmen ./cmd/dolmen
@@ -49,7 +49,22 @@ etcdctl: ## bin/etcdctl, etcd's own client at the version that the tests use, in
 clean: ## what was built, and the data of `make run` and `make cluster`
 	rm -rf $(OUT) $(DATA) $(CLUSTER) tests/bin bench/out
 
-help: ## this list
+help: ## the common targets
+	@printf '  %-14s%s\n' \
+		build 'build bin/dolmen' \
+		run 'run one member on localhost:2379' \
+		cluster 'run three members on localhost' \
+		test 'run the short tests; needs only Go' \
+		lint 'run the linters' \
+		docs 'generate the reference pages, alerts and manifests' \
+		test-release 'run the long suites; ONLY=test-sim selects one' \
+		bench 'compare the speed with etcd, on an idle machine' \
+		release 'build archives, packages and images in bin/release' \
+		clean 'remove what was built, and the data of run and cluster' \
+		help-all 'list all targets, with each suite (test-*) and measurement (bench-*)'
+
+# tools/suites.sh finds the suites in this list.
+help-all: ## this list
 	@awk -F ':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  %-22s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 deps: ## installs the Debian packages that the longer suites need; run it as root

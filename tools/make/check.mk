@@ -37,7 +37,7 @@ SHARED_PACKAGES := ./internal/audit ./internal/state/auth ./internal/consensus .
 # The tests with processes that `make test-rest` runs, the longest first.
 PROCESS_PACKAGES := ./integration ./compat ./backup ./conformance ./e2e ./embedding ./failover ./harness ./leases ./locks ./operator ./surface
 
-.PHONY: test test-rest cover vet lint docs
+.PHONY: test test-rest cover vet lint compile-tags docs
 
 # Tests wait much, so more packages run at a time than there are processors.
 test: ## the short tests of every package; needs only Go
@@ -47,7 +47,7 @@ test: ## the short tests of every package; needs only Go
 	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node-quick,$(NODE_COVERS)) ./internal/server -run $(QUICK_NODE)
 	$(GO) test -short -vet=off -timeout 15m $(call coverage,sim-quick,$(SIM_COVERS)) ./internal/testkit/sim -run $(QUICK_SIM)
 	@echo "Left out: most tests of whole members and of simulated clusters, RocksDB, the race detector,"
-	@echo "and the comparisons with etcd. make test-rest runs those, and make help lists the long suites."
+	@echo "and the comparisons with etcd. make test-rest runs those, and make help-all lists the long suites."
 
 test-rest: ## the other short tests: of whole members, of processes, with etcd, RocksDB and the race detector; about 20 minutes
 	@mkdir -p $(OUT)
@@ -82,8 +82,10 @@ lint: ## the linters of .golangci.yml in all modules, go vet among them; builds 
 	cd bench && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml ./...
 	cd tools/images && $(GO) tool -modfile=../go.mod golangci-lint run -c ../../.golangci.yml .
 
-docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, docs/troubleshooting.md#the-log, deploy/kubernetes.yaml from the chart, and the problems in docs/troubleshooting.md
-	$(GO) test -count=1 ./internal/testkit/lint -run '^TestLogPage$$' -args -update-docs
+compile-tags: ## compiles the files behind each build tag, without linking or running them
+	@GO="$(GO)" tools/compile-tags.sh
+
+docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, docs/troubleshooting.md#the-log, deploy/kubernetes.yaml from the chart, the alerts' texts, and the checks in docs/security.md
 	$(GO) test -count=1 ./internal/config -run '^TestReference$$' -args -update-docs
 	$(GO) test -count=1 ./internal/diagnosis -run '^Test(Pages|Alerts)$$' -args -update-docs
 	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 ./integration -run '^Test(Monitoring|ChartFiles)$$' -args -update-docs
