@@ -52,7 +52,7 @@ type secureMember struct {
 	logs *observer.ObservedLogs
 }
 
-func startSecure(t *testing.T, change func(*secureMember, *config.Config)) *secureMember {
+func startSecure(t testing.TB, change func(*secureMember, *config.Config)) *secureMember {
 	s := &secureMember{ca: servertest.NewAuthority(t, "authority"), dir: t.TempDir()}
 	cfg := quietConfig(t, config.EngineMemory)
 	secure := []url.URL{{Scheme: "https", Host: "127.0.0.1:0"}}
