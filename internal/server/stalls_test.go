@@ -501,13 +501,26 @@ func stallJSON(secure, http2 bool) func(context.Context, *Member) (*stalledRespo
 	}
 }
 
-// TestSilentConnections: a client is answered within 50 ms while another address has opened 10,000
-// connections that say nothing, on each port with TLS and without.
+// TestSilentConnections: a client is answered while another address has opened many connections
+// that say nothing. It need not wait until they time out, which takes at least five seconds.
 func TestSilentConnections(t *testing.T) {
-	n, patience := 10_000, 50*time.Millisecond
+	n := 10_000
 	if testing.Short() {
-		n, patience = 500, time.Second
+		n = 500
 	}
+	askBesideSilent(t, n, 4*time.Second)
+}
+
+// BenchmarkSilentConnections fails if 10,000 silent connections delay a client by 50 ms.
+func BenchmarkSilentConnections(b *testing.B) {
+	for b.Loop() {
+		askBesideSilent(b, 10_000, 50*time.Millisecond)
+	}
+}
+
+// askBesideSilent opens n silent connections to each port, with TLS and without. The median time of
+// another client's requests must stay below patience.
+func askBesideSilent(t testing.TB, n int, patience time.Duration) {
 	s := startSecure(t, nil)
 	alice := s.ca.ClientConfig(s.ca.Issue("alice", []string{"127.0.0.1"}))
 	cfg := quietConfig(t, config.EngineMemory)
@@ -527,7 +540,7 @@ func TestSilentConnections(t *testing.T) {
 		"client TLS": {s.frontend.Client[0], "https://", alice},
 		"peer TLS":   {s.frontend.Peer[0], "https://", alice},
 	} {
-		t.Run(name, func(t *testing.T) {
+		func() { // closes the connections before the next port
 			address++ // ports of one address become rare
 			from := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, address)}}
 			for range n {
@@ -545,9 +558,9 @@ func TestSilentConnections(t *testing.T) {
 				require.NoError(t, resp.Body.Close())
 				require.Equal(t, http.StatusOK, resp.StatusCode)
 			}
-			t.Log(took)
+			t.Log(name, took)
 			slices.Sort(took)
-			require.Less(t, took[len(took)/2], patience)
-		})
+			require.Less(t, took[len(took)/2], patience, name)
+		}()
 	}
 }
