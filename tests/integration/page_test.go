@@ -281,6 +281,8 @@ func (r *reader) runIn(shell, line string, fails bool) (printed string) {
 		refusal.WriteString(clientsLog.ReplaceAllString(errs.String(), ""))
 		if fails {
 			printed += refusal.String()
+		} else {
+			refusal.WriteString(printed) // status prints its problems to standard output
 		}
 		return (err != nil) == fails
 	}
