@@ -44,14 +44,19 @@ func (p *pack) remove(i, size uint32) {
 func (b *slotBlock) repack() {
 	b.pack = pack{members: b.pack.members | b.pack.loose}
 	for rest := b.pack.members; rest != 0; rest &= rest - 1 {
-		b.pack.size += b.sizes[bits.TrailingZeros64(rest)]
+		i := bits.TrailingZeros64(rest)
+		b.pack.size += b.sizes[i]
+		prefetchValue(b.value(i))
 	}
 
 	free := make([]byte, b.pack.size)
 	for rest := b.pack.members; rest != 0; rest &= rest - 1 {
 		i := bits.TrailingZeros64(rest)
-		n := copy(free, unsafe.Slice(b.slots[i].data.Load(), b.sizes[i]))
+		n := copy(free, b.value(i))
 		b.slots[i].data.Store(unsafe.SliceData(free))
 		free = free[n:]
 	}
 }
+
+// value returns the bytes in the used slot i.
+func (b *slotBlock) value(i int) []byte { return unsafe.Slice(b.slots[i].data.Load(), b.sizes[i]) }
