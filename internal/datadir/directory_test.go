@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest/observer"
 
@@ -155,6 +156,16 @@ func TestFilesOfRoot(t *testing.T) {
 		r.open(o)
 		r.write(100) // several segments
 		fill(t, r.eng, 3)
+
+		// On the way back to etcd, a library writes the file with the members.
+		back := &etcdConversion{Directory: newDirectory(o)}
+		back.at.Index, back.at.ConfState = 1, &raftpb.ConfState{}
+		require.NoError(t, files.MkdirAllOwned(back.buildDir(), 0o700))
+		sn, err := r.eng.Snapshot()
+		require.NoError(t, err)
+		require.NoError(t, back.saveMembers(sn))
+		require.NoError(t, sn.Close())
+
 		r.stop()
 		require.NoError(t, filepath.WalkDir(o.DataDir, func(path string, e fs.DirEntry, err error) error {
 			require.NoError(t, err)

@@ -519,6 +519,8 @@ func (e *etcdConversion) saveMembers(sn engine.Snapshot) error {
 	if err != nil {
 		return err
 	}
+
+	defer files.InheritOwners(e.buildDir())
 	return snap.New(e.Logger, e.buildDir()).SaveSnap(&raftpb.Snapshot{Data: data, Metadata: &raftpb.SnapshotMetadata{
 		Index:     &e.at.Index,
 		Term:      &e.at.Term,
