@@ -3,6 +3,7 @@
 package operator
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"regexp"
@@ -89,7 +90,12 @@ func (o *operator) restoreAll(point backupPoint) {
 	}
 
 	// Step 2.
-	output := o.must(o.members[0], strings.Replace(choose, "--at latest", "--at "+point.at, 1))
+	choose = strings.Replace(choose, "--at latest", "--at "+point.at, 1)
+	if o.hasRestoredFile {
+		choose = o.chooseNewestCluster(choose)
+	}
+	o.hasRestoredFile = o.hasRestoredFile || point.file != ""
+	output := o.must(o.members[0], choose)
 	id := lastMatch(printedPoint, output)
 	if id == "" {
 		o.violate(goodAdvice, "step 2 has printed no ID:\n%s", output)
@@ -112,6 +118,16 @@ func (o *operator) restoreAll(point backupPoint) {
 	o.followJoinAdvice(o.members)
 	o.checkOneCluster()
 	o.must(o.members[0], check)
+}
+
+// chooseNewestCluster tries a dry run. It returns the last command that the run offers if it asks
+// for a cluster, and otherwise the same one.
+func (o *operator) chooseNewestCluster(dryRun string) string {
+	job := o.members[0].Run(dryRun)
+	if job.Wait() == nil {
+		return dryRun
+	}
+	return cmp.Or(lastMatch(`(dolmen snapshot restore .* --cluster=\S+)`, job.Output()), dryRun)
 }
 
 // acceptRestoredState excuses the writes after the state that a restore has announced.
