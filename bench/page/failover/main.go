@@ -5,6 +5,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
@@ -27,7 +28,7 @@ func main() {
 }
 
 // run measures failovers, and writes the report to path. It refuses a busy machine.
-func run(ctx context.Context, path string, rounds int) error {
+func run(ctx context.Context, path string, rounds int) (err error) {
 	r := measure.NewReport("failover", time.Now(), rounds, measure.Reference, goals.Dolmen)
 	r.Command = fmt.Sprintf(`make bench-failover ARGS="-kills %d"`, rounds)
 	r.Conditions = []string{"Three members get 100 puts a second from one clientv3 with all endpoints."}
@@ -39,7 +40,7 @@ func run(ctx context.Context, path string, rounds int) error {
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir)
+	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 	rowsFile := filepath.Join(dir, "rows.json")
 	cmd := exec.CommandContext(ctx, "make", "bench-failover", fmt.Sprintf("ARGS=-kills %d -rows %q", rounds, rowsFile))
 	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
