@@ -1,6 +1,6 @@
 // Command sizing measures how much memory and disk space a member needs for keys, connections and
-// watches. Its output is in README.md. Memory does not depend on the speed of the machine,
-// so the machine may be busy.
+// watches. Its output is in docs/development/sizing.md. Memory does not depend on the speed of the
+// machine, so the machine may be busy.
 //
 //	go run ./sizing
 package main

@@ -19,7 +19,6 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
-// jsonPage is the page whose commands are run.
 // jsonHeading begins the last section of docs/tools.md.
 const jsonHeading = "\n## The JSON API\n"
 
