@@ -139,7 +139,7 @@ func (l *loader) joinItems(parts []*part, sources [][]*item) []*item {
 			newer := sources[i][0]
 			sources[i] = sources[i][1:]
 
-			if l.values.table.stable {
+			if l.values.stable {
 				l.values.evict(it, l.log.newest(it))
 				it.slot.Store(newer.slot.Load())
 			}

@@ -16,9 +16,6 @@ type valueTable struct {
 	// blocks has nil for a block without values.
 	blocks atomic.Pointer[[]atomic.Pointer[slotBlock]]
 
-	// stable is true if the engine keeps the bytes in memory anyway. It does not change after Load.
-	stable bool
-
 	used    []uint64 // for each block, a bit for each slot with a value
 	count   int      // of values
 	filling int      // the block that gets the next value, unless it is full
@@ -35,12 +32,10 @@ const (
 type slotBlock struct {
 	slots [blockSlots]slot
 	sizes [blockSlots]uint32
-	pack  pack
 }
 
 // slot has the encoded KeyValue of one revision. A fill sets stamp first and data last. So a reader
-// that finds data between two equal stamps has seen the fields of one fill. Later, data may change
-// to a copy of the same bytes.
+// that finds data between two equal stamps has seen the fields of one fill.
 type slot struct {
 	data atomic.Pointer[byte] // nil while the slot is free
 	main atomic.Int64
@@ -122,13 +117,6 @@ func (t *valueTable) add(rev Revision, kv []byte, isRead bool) valueRef {
 	s.stamp.Store(stamp)
 	s.main.Store(rev.Main)
 	s.data.Store(unsafe.SliceData(kv))
-
-	if len(kv) <= maxPackedValue && !t.stable {
-		b.pack.loose |= 1 << i
-	}
-	if t.used[t.filling] == math.MaxUint64 && b.pack.hasManyLoose() {
-		b.repack()
-	}
 	return valueRef{slot: uint32(t.filling*blockSlots + i), fill: t.fills, size: b.sizes[i]}
 }
 
@@ -164,9 +152,6 @@ func (t *valueTable) grow(n int) {
 	t.used = append(t.used, make([]uint64, n-len(t.used))...)
 }
 
-// isPacked reports whether the value in a used slot shares its allocation with others.
-func (t *valueTable) isPacked(n uint32) bool { return t.block(n).pack.members&(1<<(n%blockSlots)) != 0 }
-
 // remove frees a slot that has a value, and returns the value's size.
 func (t *valueTable) remove(n uint32) int64 {
 	b, i := t.block(n), int(n/blockSlots)
@@ -174,10 +159,6 @@ func (t *valueTable) remove(n uint32) int64 {
 	t.used[i] &^= 1 << (n % blockSlots)
 	t.count--
 
-	b.pack.remove(n%blockSlots, b.sizes[n%blockSlots])
-	if b.pack.isSparse() {
-		b.repack()
-	}
 	if t.used[i] == 0 && i != t.filling {
 		(*t.blocks.Load())[i].Store(nil)
 	}
