@@ -23,10 +23,10 @@ var parts = []struct {
 }{
 	{"kernel: network, disk", []string{"syscall.", "internal/runtime/syscall"}},
 	{"transport", []string{internal + "rpc", "google.golang.org/grpc"}},
-	{"services", []string{internal + "etcdapi", internal + "node"}},
+	{"services", []string{internal + "api/", internal + "member", internal + "server"}},
 	{"consensus", []string{internal + "consensus", "go.etcd.io/raft/"}},
 	{"log", []string{internal + "wal", "go.etcd.io/etcd/server/v3/storage/wal"}},
-	{"state and index", []string{internal + "state", internal + "mvcc", internal + "lease", internal + "auth"}},
+	{"state and index", []string{internal + "state"}},
 	{"watch", []string{internal + "watch"}},
 	{"engine", []string{internal + "engine", "github.com/cockroachdb/pebble/"}},
 	{"garbage collection",

@@ -1,6 +1,8 @@
 package parts
 
 import (
+	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/google/pprof/profile"
@@ -24,8 +26,8 @@ func sample(t *testing.T) Scenario {
 	inlined := stack(5, "", serve)
 	inlined.Location[0].Line = []profile.Line{
 		{Function: &profile.Function{Name: "sort.Find"}},
-		{Function: &profile.Function{Name: internal + "mvcc.(*node).find"}},
-		{Function: &profile.Function{Name: internal + "etcdapi.(*Services).read"}},
+		{Function: &profile.Function{Name: internal + "state/mvcc.(*node).find"}},
+		{Function: &profile.Function{Name: internal + "api/etcdapi.(*Services).read"}},
 	}
 	s, err := DivideTime("put", 50, &profile.Profile{Sample: []*profile.Sample{
 		stack(20, "internal/runtime/syscall/linux.Syscall6", "syscall.write", "net.(*conn).Write", serve),
@@ -37,7 +39,7 @@ func sample(t *testing.T) Scenario {
 		stack(5, "runtime.(*sweepLocked).sweep", "runtime.mallocgc", internal+"watch.(*Stream).Next"),
 		stack(10, "github.com/golang/snappy.encodeBlock", "github.com/cockroachdb/pebble/v2.(*DB).flush"),
 		stack(10, "runtime.findRunnable", "runtime.schedule", "runtime.mcall"),
-		stack(20, "go.etcd.io/raft/v3.(*raft).Step", internal+"consensus.(*Node).run", internal+"node.(*Member).run"),
+		stack(20, "go.etcd.io/raft/v3.(*raft).Step", internal+"consensus.(*Node).run", internal+"server.run"),
 	}})
 	require.NoError(t, err)
 	return s
@@ -63,6 +65,17 @@ func TestDivide(t *testing.T) {
 	require.InDelta(t, 1, sum, 1e-9)
 	_, err := DivideTime("put", 50, &profile.Profile{})
 	require.ErrorContains(t, err, `"put" have no samples`)
+}
+
+// TestPackagesExist: the time of a package that has moved would count for its callers.
+func TestPackagesExist(t *testing.T) {
+	for _, part := range parts {
+		for _, word := range part.words {
+			if dir, ok := strings.CutPrefix(word, internal); ok {
+				require.DirExists(t, filepath.Join("../../internal", dir))
+			}
+		}
+	}
 }
 
 func TestTable(t *testing.T) {
