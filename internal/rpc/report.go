@@ -459,7 +459,7 @@ func encodedSize(resp any) int {
 // duration. The last stage, "send", gets the time that the other stages leave. It stands for
 // encoding the response and handing it to the connection.
 func listStages(s *request.Stages, took time.Duration) []telemetry.Stage {
-	all := make([]telemetry.Stage, 0, 7) // six stages, and "send"
+	all := make([]telemetry.Stage, 0, 8) // seven stages, and "send"
 	sendTime := took
 	for _, stage := range []telemetry.Stage{
 		{Name: "memory", Took: s.Memory},
