@@ -180,6 +180,19 @@ func TestRun(t *testing.T) {
 	require.ErrorContains(t, run(root), "other programs used 50%")
 }
 
+func TestSetupNamesEachKernel(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	for name, system := range map[string]string{"a.json": "linux 6", "b.json": "linux 7", "c.json": "linux 6"} {
+		r := sampleReport()
+		r.Machine.System = system
+		require.NoError(t, r.WriteFile(filepath.Join(dir, name)))
+	}
+	all, err := readReports(dir)
+	require.NoError(t, err)
+	require.Contains(t, all.renderSetup(), ", linux 6 or linux 7.\n")
+}
+
 func TestFormatDigits(t *testing.T) {
 	t.Parallel()
 	for value, want := range map[float64]string{

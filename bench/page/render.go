@@ -32,7 +32,7 @@ func (all reports) findRow(f figure) *measure.Row {
 func (all reports) render(name string, lang language) (string, error) {
 	switch name {
 	case "setup":
-		return describeSetup(all[0]), nil
+		return all.renderSetup(), nil
 	case "targets":
 		return all.renderTargets(), nil
 	case "goals":
@@ -50,10 +50,23 @@ func (all reports) render(name string, lang language) (string, error) {
 	return "", fmt.Errorf("there are no figures %q", name)
 }
 
+// describeSetup returns what all reports must have in common. Their kernels may differ, because a
+// row compares only within one report.
 func describeSetup(r *measure.Report) string {
 	m := r.Machine
-	return fmt.Sprintf("The reference is etcd %s. The machine: %s, %d cores, %.0f GiB, %s, %s.\n",
-		r.Etcd, m.CPU, m.Cores, m.Memory, m.System, m.Go)
+	return fmt.Sprintf("The reference is etcd %s. The machine: %s, %d cores, %.0f GiB, %s",
+		r.Etcd, m.CPU, m.Cores, m.Memory, m.Go)
+}
+
+// renderSetup returns the common setup, and the kernel of every report.
+func (all reports) renderSetup() string {
+	var systems []string
+	for _, r := range all {
+		if !slices.Contains(systems, r.Machine.System) {
+			systems = append(systems, r.Machine.System)
+		}
+	}
+	return describeSetup(all[0]) + ", " + strings.Join(systems, " or ") + ".\n"
 }
 
 const alignments = "|---|--:|--:|--:|\n"
