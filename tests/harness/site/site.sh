@@ -40,6 +40,19 @@ add_program() {
 	install "$2" "$SITE/programs/$1"
 }
 
+# create_mount_namespace FILE creates a mount namespace, and binds it to a file.
+#
+# Linux binds only a namespace with a higher ID than the caller's. In 6.18, IDs rise only for each
+# CPU, so this is sure to work only on the CPU that created the caller's namespace.
+create_mount_namespace() {
+	local cpu error
+	for cpu in $(seq 0 $(($(nproc --all) - 1))); do
+		error=$(taskset -c "$cpu" unshare --mount="$1" true 2>&1) && return
+	done
+	echo "$error" >&2
+	return 1
+}
+
 # create_machine NAME ADDRESS creates a machine with an empty disk, and without Dolmen.
 create_machine() {
 	local dir=$SITE/$1
@@ -48,7 +61,9 @@ create_machine() {
 	touch "$dir"/{net,uts,mount,shell,etc/dolmen.env,log/journal}
 	ln -s $SITE/programs/systemctl "$dir/bin/systemctl"
 
-	unshare --net="$dir/net" --uts="$dir/uts" --mount="$dir/mount" sh -ec "
+	unshare --net="$dir/net" --uts="$dir/uts" true
+	create_mount_namespace "$dir/mount"
+	nsenter --uts="$dir/uts" --mount="$dir/mount" sh -ec "
 		hostname $1
 		mount --bind $dir/etc /etc/dolmen
 		mount --bind $dir/log /var/log/dolmen
