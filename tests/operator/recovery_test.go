@@ -77,7 +77,7 @@ func (o *operator) restoreAll(point backupPoint) {
 		blocks[3], blocks[4]
 	if point.file != "" {
 		blocks = o.readBlocks("backup.md", "From a snapshot file")
-		names := strings.NewReplacer("backup.db", point.file, "restored-1", o.newName("restored-"))
+		names := strings.NewReplacer("backup.db", point.file)
 		choose, restore = names.Replace(blocks[0]), names.Replace(blocks[len(blocks)-1])
 	}
 
