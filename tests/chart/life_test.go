@@ -16,7 +16,7 @@ import (
 
 const (
 	setting     = "flags.max-txn-ops=200"
-	replaceLost = "kubectl delete persistentvolumeclaim/data-dolmen-1 pod/dolmen-1; " +
+	replaceLost = "kubectl delete persistentvolumeclaim/data-dolmen-1 --wait=false; kubectl delete pod/dolmen-1; " +
 		"kubectl exec dolmen-0 -- dolmen cluster replace dolmen-1"
 )
 

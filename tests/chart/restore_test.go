@@ -52,7 +52,7 @@ func restoreRunningCluster(r *release) {
 	// A new pod may have met an old one that was still stopping, and chosen to join it. Now no member
 	// runs, so the record alone decides.
 	refuses := r.expectLog("dolmen-0", "the point is not restored, because a cluster has already run")
-	r.run("kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0")
+	r.run("kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0 --wait=false")
 	refuses()
 
 	// No member can say whether the last pods have a vote.
@@ -78,7 +78,7 @@ func missRestore(r *release) {
 	for _, refuses := range refusals {
 		refuses()
 	}
-	r.run("kubectl delete persistentvolumeclaim/data-dolmen-{1,2} pod/dolmen-{1,2}")
+	r.run("kubectl delete persistentvolumeclaim/data-dolmen-{1,2} pod/dolmen-{1,2} --wait=false")
 	r.requireHealthy()
 	r.change("replicas=1", "restore.point="+first)
 
@@ -101,7 +101,7 @@ func refuseUnsafeChanges(r *release) {
 
 	// A pod that stops keeps its member. This one then waits for its data.
 	waits := r.expectLog("dolmen-0", "cluster replace dolmen-0")
-	r.run("kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0")
+	r.run("kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0 --wait=false")
 	waits()
 	require.Contains(r.t, r.fail(r.deployCommand(r.values("replicas=1"), "")), "nothing was removed")
 	require.NoError(r.t, r.client.checkVoters(3))
