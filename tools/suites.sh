@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.." || exit
 logs=$1
 shift
 
-# size sets the variables of make with which a suite fits into a run of 90 minutes. Suites that it does not name run in full.
+# size sets the variables of make with which a suite fits into a run of two hours. Suites that it does not name run in full.
 size() {
 	case $1 in
 	test-race) variables=('RACE_PRODUCT=./internal/server -run $(QUICK_NODE)' RACE_PROCESSES= RACE_BENCH=./load) ;;

@@ -99,5 +99,5 @@ ONLY    ?=
 
 .PHONY: test-release
 
-test-release: ## each suite below at a small size, in about 90 minutes, and a table of the results; needs root and make deps; ONLY names some
+test-release: ## each suite below at a small size, in under two hours, and a table of the results; needs root and make deps; ONLY names some
 	@MAKE="$(MAKE)" tools/suites.sh $(OUT)/suites $(ONLY)
