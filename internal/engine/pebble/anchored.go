@@ -23,7 +23,7 @@ const (
 // anchoredFS keeps the data of a running member readable after its directory was deleted or
 // replaced. The process may then have the last copy.
 //
-// Pebble opens a new table only for its first read, and stops if the file is missing. So anchoredFS
+// Pebble opens a table only for its first read, and stops if the file is missing. So anchoredFS
 // opens it at once, and hands that descriptor over later. While needed files are gone, a flush
 // waits instead of failing, and no file is removed, because it would be one of other data.
 type anchoredFS struct {
@@ -67,10 +67,14 @@ func (a *anchoredFS) findManifest(name string) string {
 	return a.PathJoin(a.PathDir(name), base[strings.LastIndex(base, ".")+1:])
 }
 
-// need records a file if it is of a kind that a restart needs. A manifest counts while its marker
-// does. Pebble appends to it, so a copy cannot replace it.
+// need records a file if it is of a kind that a restart needs, and holds it if it is a table. A
+// manifest counts while its marker does. Pebble appends to it, so a copy cannot replace it.
 func (a *anchoredFS) need(name string) {
-	if strings.HasSuffix(name, ".sst") || strings.HasPrefix(a.PathBase(name), markerPrefix) {
+	switch {
+	case strings.HasSuffix(name, ".sst"):
+		a.needed.Add(name)
+		a.hold(name)
+	case strings.HasPrefix(a.PathBase(name), markerPrefix):
 		a.needed.Add(name)
 	}
 	if manifest := a.findManifest(name); manifest != "" {
@@ -101,9 +105,6 @@ func (a *anchoredFS) Create(name string, category vfs.DiskWriteCategory) (vfs.Fi
 		return nil, err
 	}
 	a.need(name)
-	if strings.HasSuffix(name, ".sst") {
-		a.hold(name)
-	}
 	return f, nil
 }
 
