@@ -94,7 +94,8 @@ func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, apiServer 
 		lg.Info("this pod has no data, and does not bootstrap a cluster, because one has already existed",
 			zap.String("advice", fmt.Sprintf("if all volumes are lost, set restore.point in the values to a new point "+
 				"ID. To begin without data instead, remove backup.to and restore.point, and run `kubectl delete "+
-				"configmap %s` and `kubectl delete pod --selector app=%s`", recordName(p.release()), p.release())))
+				"configmap %s` and `kubectl delete pod --selector app=%s --wait=false`",
+				recordName(p.release()), p.release())))
 	}
 
 	// The pods may now form a new cluster, and this member may restart while the ConfigMap still
@@ -136,7 +137,8 @@ func (p *Pod) checkCluster() error {
 	}
 	return fmt.Errorf("%w: the volume %s has the cluster %s, but other pods have run %s, as after a restore. "+
 		"Either may have the newer data, so first look at the keys that the other pods serve. "+
-		"To drop this volume's data and join them, run `kubectl delete persistentvolumeclaim/%[2]s pod/%[5]s`. "+
+		"To drop this volume's data and join them, "+
+		"run `kubectl delete persistentvolumeclaim/%[2]s pod/%[5]s --wait=false`. "+
 		"To keep it, remove their volumes and pods instead, and run `kubectl delete configmap %[6]s`",
 		datadir.ErrMismatch, p.claim(), p.volume.nameCluster(id), recorded, p.cfg.Name, recordName(p.release()))
 }

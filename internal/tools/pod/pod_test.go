@@ -165,7 +165,7 @@ func TestOtherCluster(t *testing.T) {
 	cfg.Pod.Cluster, cfg.Pod.RestorePoint = "data:2", ""
 	_, err := Prepare(t.Context(), cfg, zap.NewNop(), "")
 	require.ErrorIs(t, err, datadir.ErrMismatch)
-	require.ErrorContains(t, err, "`kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0`")
+	require.ErrorContains(t, err, "`kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0 --wait=false`")
 	require.ErrorContains(t, err, "`kubectl delete configmap dolmen-founded`")
 	require.ErrorContains(t, err, "Either may have the newer data")
 
