@@ -28,6 +28,7 @@ import (
 //	<data-dir>/member/PASSWORD   a command waits for a new password of root: see PasswordRequest
 //	<data-dir>/member/TIMES      which revision was current at which time: see package history
 //	<data-dir>/member/WRITERS    which user wrote which revision: see package history
+//	<data-dir>/member/STANDBYS   the last reports of standbys: see package standby
 //	<data-dir>/member/engine/    the engine's files, or engine.<index>/ since a snapshot of another member replaced them
 //	<data-dir>/member/engine.index, or engine.<index>.index   the key index at some revision, for a faster start
 //	<data-dir>/member/export/, received/   files that are being sent or received
