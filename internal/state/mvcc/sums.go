@@ -76,6 +76,9 @@ type sumCache struct {
 	// prunedAt is the revision of the last complete checksum. Of the revisions up to it, the runs
 	// have only those that a read at this revision returns.
 	prunedAt int64
+
+	// gapsFrom is the engine key before which the runs lack only obsolete revisions, or nil.
+	gapsFrom []byte
 }
 
 // cacheSum caches the CRC of a revision that is being written. key and value are its record in the
@@ -104,18 +107,19 @@ func (c *sumCache) closeRun(maxRuns int) {
 }
 
 // runsFor returns the runs that the checksum of a compaction may use, in a list of the caller's
-// own.
-func (c *sumCache) runsFor(compaction Compaction) []sumRun {
+// own, and sumCache.gapsFrom for them.
+func (c *sumCache) runsFor(compaction Compaction) (runs []sumRun, gapsFrom []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.prunedAt > max(compaction.Previous, 0) { // the checksum is computed a second time
-		return nil
+		return nil, nil
 	}
-	return slices.Clone(c.runs)
+	return slices.Clone(c.runs), c.gapsFrom
 }
 
 // replaceUpTo replaces the sums up to the revision of a compaction by runs, which it then owns.
-func (c *sumCache) replaceUpTo(revision int64, runs []sumRun, maxRuns int) {
+// hasAll says that they have each revision that a read at this revision returns.
+func (c *sumCache) replaceUpTo(revision int64, runs []sumRun, maxRuns int, hasAll bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, run := range c.runs {
@@ -124,7 +128,10 @@ func (c *sumCache) replaceUpTo(revision int64, runs []sumRun, maxRuns int) {
 			runs = append(runs, run[later:])
 		}
 	}
-	c.runs, c.prunedAt = runs, max(c.prunedAt, revision)
+	c.runs, c.prunedAt, c.gapsFrom = runs, max(c.prunedAt, revision), nil
+	if hasAll {
+		c.gapsFrom = mainRevisionKey(revision + 1)
+	}
 }
 
 // appendSum appends a sum to the last run or to a new one, unless the runs fill a cache already.

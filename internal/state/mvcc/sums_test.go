@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
 func TestExtendCRC(t *testing.T) {
@@ -67,6 +69,63 @@ func TestCachedChecksums(t *testing.T) {
 	require.Greater(t, usedCache, 200)
 }
 
+// observedScans passes the lower bound of each scan to a function.
+type observedScans struct {
+	engine.Snapshot
+	observe func(lo []byte)
+}
+
+func (o observedScans) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) bool) error {
+	o.observe(lo)
+	return o.Snapshot.Scan(lo, hi, reverse, fn)
+}
+
+// TestChecksumSkipsRemovedRevisions: a checksum does not scan where the previous compaction has
+// removed revisions, unless it verifies the engine or the cache had no room for the survivors.
+func TestChecksumSkipsRemovedRevisions(t *testing.T) {
+	w := newWorld(t, 1)
+	compact := func(prepare func(*CompactionHash)) (oldScans int) {
+		w.commit(func() {
+			for i := range 3 * sumsPerRun {
+				txn := w.store.BeginTxn()
+				key := fmt.Append(nil, w.store.compacted, " ", i/2) // every second revision survives
+				must(txn.Put(key, make([]byte, minCachedBytes), 0))
+				txn.End()
+			}
+			require.NoError(t, w.store.Compact(w.store.current))
+		})
+		c, _ := w.store.BeginRemoval()
+		uncached := *w.views[0]
+		uncached.sums = &sumCache{}
+		want, got := must(uncached.NewCompactionHash(c)), must(w.views[0].NewCompactionHash(c))
+		got.sn = observedScans{got.sn, func(lo []byte) {
+			if bytes.Compare(lo, mainRevisionKey(c.Previous+1)) < 0 {
+				oldScans++
+			}
+		}}
+		prepare(got)
+
+		for _, h := range []*CompactionHash{want, got} {
+			for !h.done {
+				_, _, err := h.AddRevisions(100)
+				require.NoError(t, err)
+			}
+			require.NoError(t, h.Close())
+		}
+		require.Equal(t, want.Sum(), got.Sum())
+		w.commit(func() { require.True(t, w.store.RemoveCompacted(1<<20, true).Done) })
+		return oldScans
+	}
+	asUsual := func(*CompactionHash) {}
+
+	compact(asUsual)
+	require.Zero(t, compact(asUsual))
+	require.NotZero(t, compact((*CompactionHash).IgnoreCache))
+	require.Zero(t, compact(func(h *CompactionHash) { h.maxRuns = 1 }))
+	require.NotZero(t, compact(asUsual), "the previous checksum has found the cache full")
+	require.Zero(t, compact(asUsual))
+}
+
 // writeLarge puts values of up to size bytes and deletes keys, without telling the model.
 func (m *modelTest) writeLarge(size int) {
 	m.commit(func() {
@@ -107,7 +166,7 @@ func TestSumCacheIsBounded(t *testing.T) {
 		s.cacheSum(nil, Revision{Main: count + main}, nil, nil)
 	}
 	require.Len(t, s.sums.runs, maxSumRuns)
-	s.sums.replaceUpTo(count-1, older, s.maxSumRuns())
+	s.sums.replaceUpTo(count-1, older, s.maxSumRuns(), false)
 	require.Len(t, s.sums.runs, maxSumRuns)
 	require.Len(t, s.sums.runs[maxSumRuns-1], sumsPerRun)
 }
