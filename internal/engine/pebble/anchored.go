@@ -86,6 +86,9 @@ func (a *anchoredFS) need(name string) {
 func (a *anchoredFS) forget(name string) {
 	a.needed.Forget(name)
 	a.needed.Forget(a.findManifest(name))
+	if f := a.take(name); f != nil {
+		_ = f.Close() // nothing was written to it
+	}
 }
 
 // Create implements vfs.FS.
@@ -147,9 +150,6 @@ func (a *anchoredFS) Open(name string, opts ...vfs.OpenOption) (vfs.File, error)
 
 // Remove implements vfs.FS.
 func (a *anchoredFS) Remove(name string) error {
-	if f := a.take(name); f != nil {
-		_ = f.Close() // nothing was written to it
-	}
 	if isGone := a.needed.Check() != nil; isGone {
 		return nil
 	}

@@ -27,3 +27,17 @@ func TestTableOfEarlierRunIsHeld(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, "blocks", string(content))
 }
+
+// TestObsoleteTableIsNotHeld: a table that only waits for its removal leaves its place among
+// maxHeldTables to a needed one.
+func TestObsoleteTableIsNotHeld(t *testing.T) {
+	dir := t.TempDir()
+	table := filepath.Join(dir, "000008.sst")
+	require.NoError(t, os.WriteFile(table, nil, 0o600))
+	fs := newAnchoredFS(t.Context(), vfs.Default, dir)
+	defer fs.release()
+	require.Contains(t, fs.held, table)
+
+	fs.forget(table)
+	require.Empty(t, fs.held)
+}
