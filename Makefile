@@ -7,6 +7,18 @@
 GO      ?= go
 OUT     := bin
 
+# Build tags: TAGS=rocksdb builds the program with the rocksdb engine.
+TAGS    ?=
+
+# Everything is built, tested and measured as it is released: without cgo, which would move Pebble's caches out of Go's heap.
+# Only RocksDB and the sanitizers need cgo, and use GO_CGO.
+CGO_ENABLED ?= $(if $(findstring rocksdb,$(TAGS)),1,0)
+export CGO_ENABLED
+GO_CGO = CGO_ENABLED=1 $(GO)
+
+# Runs tests of processes on rocksdb too, if its library is here. Only those members run a program with cgo.
+GO_ALL_ENGINES = DOLMEN_TEST_TAGS="$$($(CURDIR)/.ci/rocksdb)" $(GO)
+
 # Further flags of the program or test that a target runs, as in: make run ARGS="--name a".
 ARGS    ?=
 

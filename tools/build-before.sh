@@ -13,7 +13,7 @@ commit=$(git rev-parse --quiet --verify "$before^{commit}") || {
 	echo "BEFORE=$before is neither a program nor a commit" >&2
 	exit 1
 }
-program=$out-$commit-$(basename "$pgo")
+program=$out-$commit-cgo${CGO_ENABLED:-}-$(basename "$pgo")
 if [ ! -x "$program" ]; then
 	source=$(mktemp -d)
 	trap 'rm -rf "$source"' EXIT

@@ -37,8 +37,11 @@ func loadProblems() []Problem {
 		found: func(_ *Cluster, m *Member) bool {
 			// Go's soft limit and the engine's memory outside Go's heap add up to about nine
 			// tenths of the available memory. A process that uses more has little left.
-			threshold := m.Metrics.Value("go_gc_gomemlimit_bytes") + m.Metrics.Value("dolmen_engine_memory_bytes")
-			return m.Memory > threshold
+			outsideHeap := m.Metrics.Value("dolmen_engine_memory_bytes")
+			if inHeap := m.Metrics.Value("dolmen_engine_heap_bytes"); inHeap > 0 { // 1.1 lacks it
+				outsideHeap -= inHeap
+			}
+			return m.Memory > m.Metrics.Value("go_gc_gomemlimit_bytes")+outsideHeap
 		},
 	}, {
 		Key: "flood", Severity: Note, Page: "limits.md#limits-that-you-set",

@@ -99,6 +99,9 @@ type Description struct {
 	// InMemory says that the engine holds all data in Go's heap. It has no block cache and no
 	// memtables. It reads all data when it opens, so a key index file would not speed up a start.
 	InMemory bool
+
+	// UsesMalloc is true if the block cache and the memtables are outside Go's heap.
+	UsesMalloc bool
 }
 
 // Descriptions are the engines that an operator can choose from, the default first. Some may be

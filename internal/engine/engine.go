@@ -125,7 +125,8 @@ type Stats struct {
 	LiveBytes int64
 
 	// MemoryBytes is the memory that the engine uses for unflushed data and for caches.
-	MemoryBytes int64
+	// HeapBytes is the part of it that is in Go's heap.
+	MemoryBytes, HeapBytes int64
 
 	// GarbageBytes is the memory of data that was removed or overwritten since the last Flush. The
 	// next Flush frees it.

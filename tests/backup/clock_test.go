@@ -44,7 +44,7 @@ func buildWithClock(t *testing.T, directory, name string) (program string) {
 	overlay[filepath.Join(filepath.Dir(source), "seconds_ahead.go")] = clockReader
 	program, err := proc.Program{
 		Path: name, Module: directory, Package: proc.DolmenPackage,
-		Flags: []string{overlay.Flag(t)}, Env: []string{"CGO_ENABLED=0"},
+		Flags: []string{overlay.Flag(t)},
 	}.Build(t.Context())
 	require.NoError(t, err)
 	return program

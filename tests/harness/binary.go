@@ -1,22 +1,27 @@
 package harness
 
 import (
+	"cmp"
 	"context"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/testkit/linked"
+	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
+// rocksDB is the name of the engine that needs a program of its own, and its build tag.
+const rocksDB = "rocksdb"
+
 var (
-	dolmenBinary = buildOnce("DOLMEN_BINARY",
-		proc.Dolmen(strings.Join(linked.BuildTags(), ","), raceEnabled))
+	dolmenBinary    = buildOnce("DOLMEN_BINARY", proc.Dolmen("", raceEnabled))
+	rocksDBBinary   = buildOnce("DOLMEN_BINARY", proc.Dolmen(rocksDB, raceEnabled))
 	etcdBinary      = buildEtcdOnce("etcd", "tests", proc.EtcdPackage)
 	etcd35Binary    = buildEtcdOnce("etcd35", "tests/etcd35", proc.EtcdPackage)
 	etcd36Binary    = buildEtcdOnce("etcd36", "tests/etcd36", proc.EtcdPackage)
@@ -62,7 +67,16 @@ const QuickExit = "GORACE=atexit_sleep_ms=0"
 
 // DolmenPath returns the path of our own program, which is also a client: dolmen ctl.
 // Give it QuickExit in its environment.
-func DolmenPath() (string, error) { return dolmenBinary() }
+func DolmenPath() (string, error) { return DolmenPathFor("") }
+
+// DolmenPathFor returns the path of the program that is released for an engine. An empty engine is
+// that of DOLMEN_TEST_ENGINE.
+func DolmenPathFor(engine string) (string, error) {
+	if cmp.Or(engine, os.Getenv("DOLMEN_TEST_ENGINE")) == rocksDB {
+		return rocksDBBinary()
+	}
+	return dolmenBinary()
+}
 
 // EtcdutlPath returns the path of the official etcdutl 3.7.5.
 func EtcdutlPath() (string, error) { return etcdutlBinary() }
@@ -71,8 +85,16 @@ func EtcdutlPath() (string, error) { return etcdutlBinary() }
 // takes several times the memory.
 func RaceDetectorOn() bool { return raceEnabled }
 
-// Engines returns the engines that our program is built with: those that the tests themselves are.
-func Engines() []string { return linked.Engines() }
+// Engines returns the engines of every program, and those that DOLMEN_TEST_TAGS adds.
+func Engines() (names []string) {
+	tags := strings.Split(os.Getenv("DOLMEN_TEST_TAGS"), ",")
+	for _, e := range engines.DescribeAll() {
+		if e.BuildTag == "" || slices.Contains(tags, e.BuildTag) {
+			names = append(names, e.Name)
+		}
+	}
+	return names
+}
 
 // BuildDolmen builds our program from a source directory, such as that of CheckOut, with flags of
 // go build. It returns the absolute form of path, see proc.Program.

@@ -22,8 +22,8 @@
 //
 //	DOLMEN_TEST_SUBJECT  "dolmen" (default) or "etcd": what SubjectKind starts. With "etcd" the comparing tests run
 //	                     etcd against etcd, which shows that a test is deterministic.
-//	DOLMEN_TEST_ENGINE   engine of ours: "pebble" (default) or "memory", or "rocksdb" if the tests are built with the
-//	                     tag rocksdb, as our program then is too.
+//	DOLMEN_TEST_ENGINE   engine of ours: "pebble" (default), "memory" or "rocksdb".
+//	DOLMEN_TEST_TAGS     "rocksdb" adds that engine to the tests that run on each engine.
 //	DOLMEN_TEST_TRANSPORT
 //	                     "grpc-go" has our processes use that instead of our own transport.
 //	DOLMEN_BINARY, ETCD_BINARY, ETCD35_BINARY, ETCD36_BINARY, ETCD365_BINARY, ETCDCTL_BINARY,

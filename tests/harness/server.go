@@ -245,7 +245,7 @@ func (s *Server) binary() (string, error) {
 	case s.opts.Program != "":
 		return s.opts.Program, nil
 	}
-	return dolmenBinary()
+	return DolmenPathFor(s.opts.Engine)
 }
 
 func (s *Server) args() []string {

@@ -131,7 +131,7 @@ func TestGoInstall(t *testing.T) {
 	t.Parallel()
 	run := func(args ...string) []byte {
 		cmd := exec.CommandContext(t.Context(), "go", args...)
-		cmd.Dir, cmd.Env = repository, append(os.Environ(), "GOBIN="+t.TempDir(), "GOWORK=off")
+		cmd.Dir, cmd.Env = repository, append(os.Environ(), "GOBIN="+t.TempDir(), "GOWORK=off", "CGO_ENABLED=")
 		out, err := cmd.Output()
 		require.NoError(t, err, args)
 		return out

@@ -20,7 +20,13 @@ import (
 // runTool runs our own program and returns its standard output and exit status.
 func runTool(t *testing.T, args ...string) (string, int) {
 	t.Helper()
-	dolmen, err := harness.DolmenPath()
+	return runToolFor(t, "", args...)
+}
+
+// runToolFor is runTool with the program that has an engine.
+func runToolFor(t *testing.T, engine string, args ...string) (string, int) {
+	t.Helper()
+	dolmen, err := harness.DolmenPathFor(engine)
 	must(t, err)
 	cmd := exec.CommandContext(t.Context(), dolmen, args...)
 	cmd.Env = append(cmd.Environ(), harness.QuickExit)
@@ -65,7 +71,7 @@ func TestToolsOnData(t *testing.T) {
 			}
 			_, err := client.Compact(ctx, 10, clientv3.WithCompactPhysical())
 			must(t, err)
-			if out, status := runTool(t, "check", "--data-dir", server.DataDir); status != 3 || out != "" {
+			if out, status := runToolFor(t, name, "check", "--data-dir", server.DataDir); status != 3 || out != "" {
 				t.Errorf("check of a running member: exit %d, %s", status, out)
 			}
 			if _, status := runTool(t, "wal", "dump", "--data-dir", server.DataDir); status != 0 {
@@ -82,7 +88,7 @@ func TestToolsOnData(t *testing.T) {
 
 func checkDataDir(t *testing.T, name, dir string, puts int) {
 	t.Helper()
-	out, status := runTool(t, "check", "--data-dir", dir, "--json")
+	out, status := runToolFor(t, name, "check", "--data-dir", dir, "--json")
 	var report struct {
 		Kind     string
 		Sound    bool

@@ -51,9 +51,9 @@ bench-goals: $(if $(DOLMEN_BINARY),,bench-programs) ## the goals for latency and
 		-goals $(or $(SCENARIO),all) $(GOALS_FLAGS) -json $(or $(JSON),$(OUT)/bench-goals.json) \
 		$(if $(DURATION),$(foreach flag,time kubernetes-time ordinary-time wear-time,-$(flag) $(DURATION))) $(ARGS)
 
-bench-store: ## storage of each engine against etcd's, as packages and as servers; ARGS="-help" lists its flags
+bench-store: ## storage of each engine against etcd's, as packages and as servers; TAGS=rocksdb adds that engine; ARGS="-help" lists its flags
 	@mkdir -p $(OUT)
-	cd bench && $(GO) build -tags "$$(../.ci/rocksdb)" -o ../$(OUT)/bench-store ./store
+	cd bench && $(GO) build -tags "$(TAGS)" -o ../$(OUT)/bench-store ./store
 	$(OUT)/bench-store -json $(or $(JSON),$(OUT)/bench-store.json) $(ARGS)
 
 bench-large: bench-programs ## 6 GB in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 75 minutes and 45 GB of disk; ARGS="-help" lists its flags
@@ -62,7 +62,7 @@ bench-large: bench-programs ## 6 GB in turns with etcd, and whether 30 GB cost a
 	$(LARGE_BENCH) -json $(or $(JSON),$(OUT)/bench-large.json) $(ARGS)
 
 bench-packages: ## every benchmark of the packages once, with allocations
-	$(GO) test -run '^$$' -bench . -benchmem -tags "$$(.ci/rocksdb)" ./...
+	$(GO) test -run '^$$' -bench . -benchmem -tags "$(TAGS)" ./...
 
 bench-console: build ## the times of the console's pages with a million keys, and whether a busy console holds up other clients; 10 minutes
 	cd bench && $(GO) run ./console -dolmen "$(abspath $(OUT))/dolmen" $(ARGS)

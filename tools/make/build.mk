@@ -1,8 +1,5 @@
 ##@ Build and run
 
-# Build tags: TAGS=rocksdb builds the program with the rocksdb engine.
-TAGS    ?=
-
 # Where `make run` keeps its data.
 DATA    ?= default.etcd
 
@@ -36,7 +33,7 @@ static: ## bin/static/dolmen for Linux on GOARCH, without the C library: the sam
 
 # RocksDB and the C library are linked into the program, so that it runs on every distribution. Pebble brings zstd.
 static-rocksdb: ## bin/static/dolmen with the rocksdb engine, for this machine's processor; needs Debian's static libraries, and minutes
-	CGO_ENABLED=1 $(GO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata,netgo,osusergo,rocksdb \
+	$(GO_CGO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata,netgo,osusergo,rocksdb \
 		-ldflags "$(STATIC_LDFLAGS) -linkmode=external -extldflags '-static -lsnappy -lz -lbz2 -llz4'" -o $(OUT)/static/dolmen ./cmd/dolmen
 
 release: ## bin/release: archives, packages and images for Linux on amd64 and arm64, and archives for macOS, with checksums and lists of their parts, made twice and compared

@@ -27,8 +27,9 @@ PLAIN_PACKAGES = $(filter-out $(COMMAND_PACKAGES) %/internal/server %/internal/t
 # What the tests of internal/testkit/sim measure: a checker is tested with members that are broken on purpose.
 SIM_COVERS := ./internal/testkit/sim,./internal/testkit/sim/check
 
-# What differs with the build tag rocksdb.
-ROCKSDB_PACKAGES := ./internal/engine/rocksdb ./internal/config ./internal/tools/command/offline ./embed
+# What differs with the build tag rocksdb, or with cgo, which `go install` and programs that embed a member use.
+ROCKSDB_PACKAGES := ./internal/engine/rocksdb ./internal/engine/engines ./internal/base/machine ./internal/config \
+	./internal/tools/command/offline ./embed
 
 # What goroutines of a member share, and what compiles soon for the race detector.
 SHARED_PACKAGES := ./internal/audit ./internal/state/auth ./internal/consensus ./internal/engine ./internal/state/lease ./internal/config/limit ./internal/config/live \
@@ -55,10 +56,10 @@ test-rest: ## the other short tests: of whole members, of processes, with etcd, 
 	$(GO) test -short -vet=off -timeout 15m $(call coverage,sim,$(SIM_COVERS)) ./internal/testkit/sim -skip $(QUICK_SIM)
 	DOLMEN_TEST_TRANSPORT=grpc-go $(GO) test -vet=off -count=1 ./internal/rpc
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
-		$(GO) test -short -vet=off -tags $$tags -timeout 15m $(call coverage,rocksdb) $(ROCKSDB_PACKAGES); }
-	$(GO) test -race -short -vet=off -p 3 -timeout 15m $(SHARED_PACKAGES)
+		$(GO_CGO) test -short -vet=off -tags $$tags -timeout 15m $(call coverage,rocksdb) $(ROCKSDB_PACKAGES); }
+	$(GO_CGO) test -race -short -vet=off -p 3 -timeout 15m $(SHARED_PACKAGES)
 	@echo "comparing with a real etcd, which is built first"
-	cd tests && $(GO) test -short -vet=off -p 3 -parallel 4 -tags "$$(../.ci/rocksdb)" -timeout 25m $(PROCESS_PACKAGES)
+	cd tests && $(GO_ALL_ENGINES) test -short -vet=off -p 3 -parallel 4 -timeout 25m $(PROCESS_PACKAGES)
 	cd bench && $(GO) test -vet=off -p 4 -timeout 15m ./...
 
 cover: ## the statement coverage of each package after `make test test-rest COVER=1`; fails below COVERAGE
@@ -76,7 +77,8 @@ vet: ## go vet and the formatting of all modules
 lint: ## the linters of .golangci.yml in all modules, go vet among them; builds them first, in three minutes
 	$(GO) tool -modfile=tools/go.mod golangci-lint run ./...
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
-		$(GO) tool -modfile=tools/go.mod golangci-lint run --build-tags $$tags ./internal/engine/rocksdb; }
+		CGO_ENABLED=1 "$$($(GO) tool -n -modfile=tools/go.mod golangci-lint)" run --build-tags $$tags \
+			./internal/engine/rocksdb ./internal/base/machine; }
 	cd tests && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml --build-tags chart,clients,images,kubeadm,outages,runaway,undelete ./...
 	cd tests/harness/proc && $(GO) tool -modfile=../../../tools/go.mod golangci-lint run -c ../../../.golangci.yml ./...
 	cd bench && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml ./...
@@ -88,7 +90,7 @@ compile-tags: ## compiles the files behind each build tag, without linking or ru
 docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, deploy/kubernetes.yaml from the chart, the alerts' texts, and the checks in docs/security.md
 	$(GO) test -count=1 ./internal/config -run '^TestReference$$' -args -update-docs
 	$(GO) test -count=1 ./internal/diagnosis -run '^Test(Pages|Alerts)$$' -args -update-docs
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 ./integration -run '^Test(Monitoring|ChartFiles)$$' -args -update-docs
+	cd tests && $(GO_ALL_ENGINES) test -count=1 ./integration -run '^Test(Monitoring|ChartFiles)$$' -args -update-docs
 	.ci/chart-programs helm
 	cd tests && $(GO) test -tags chart -count=1 ./chart -run '^TestPlainManifest$$' -args -update-docs
 

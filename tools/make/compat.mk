@@ -24,15 +24,15 @@ ALL_KILLS ?= true
 REQUESTS ?= 100000
 
 # The released commit with which `make test-surface` compares.
-BASE    ?= c6a21858
+BASE    ?= f9246943
 
 .PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-swap test-replace36 test-kubeadm test-embedding
 .PHONY: test-clients test-surface test-packages test-arm64 test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes
 
 test-compat: ## the long comparison with a real etcd, on each engine
-	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
+	@set -e; for engine in $(ENGINES) $$(.ci/rocksdb); do \
 		echo "comparing with etcd, our engine is $$engine"; \
-		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test $(SHORT) -tags "$$tags" -count=1 -v -parallel 6 -timeout 60m ./compat \
+		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test $(SHORT) -count=1 -v -parallel 6 -timeout 60m ./compat \
 			-args -seeds $(COMPAT_SEEDS) -steps $(COMPAT_STEPS)); \
 	done
 
@@ -49,14 +49,14 @@ test-embedding: ## Kubernetes' storage tests, etcd's tests of embed, and a progr
 	cd tests && $(GO) test -count=1 -v -timeout 40m ./embedding -args -outside
 
 test-integration: ## the tests with clients and clusters of processes, on each engine
-	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
+	@set -e; for engine in $(ENGINES) $$(.ci/rocksdb); do \
 		echo "our engine is $$engine"; \
-		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test $(SHORT) -race -tags "$$tags" -count=1 -timeout 30m ./integration \
+		(cd tests && DOLMEN_TEST_ENGINE=$$engine CGO_ENABLED=1 $(GO_ALL_ENGINES) test $(SHORT) -race -count=1 -timeout 30m ./integration \
 			-run $(INTEGRATION_TESTS)); \
 	done
 
 test-interchange: ## INTERCHANGE_KEYS keys from a real etcd to ours and back, on each engine
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 60m ./interchange -run ThereAndBack -args -keys $(INTERCHANGE_KEYS)
+	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 60m ./interchange -run ThereAndBack -args -keys $(INTERCHANGE_KEYS)
 
 test-migrate: ## three members of etcd replaced by ours and back, again and again, with somebody killed at each step; about 15 minutes
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./migrate -args -all=$(ALL_KILLS)
@@ -93,7 +93,7 @@ test-chart: ## the life of the Helm chart in a real control plane, with Helm 3, 
 
 test-chart-short: ## only the installation and an upgrade of the chart, its values, and the alerts with promtool; needs root and micromamba
 	.ci/chart-programs helm promtool
-	cd tests && $(GO) test -short -vet=off -tags "chart,$$(../.ci/rocksdb)" -count=1 -parallel 6 -timeout 10m ./chart
+	cd tests && $(GO) test -short -vet=off -tags chart -count=1 -parallel 6 -timeout 10m ./chart
 
 test-kubeadm: ## swaps the image in the manifests of the real kubeadm, from etcd 3.5 and 3.6, and goes back; needs root and micromamba; about 5 minutes
 	.ci/chart-programs helm

@@ -7,7 +7,7 @@ INTEGRATION_PART := '^Test(STM|Leasing|ClientWatchResumes|UsersAtOnce)$$'
 COMPAT_PART := '^Test(Random|HashKV|Compact|Defragment|WatchCompacted)$$'
 
 # The slow tests that stop, force and restore members, as flags of go test.
-RECOVERY_TESTS := -tags "outages,$$(../.ci/rocksdb)" ./integration -run '^TestRecovery'
+RECOVERY_TESTS := -tags outages ./integration -run '^TestRecovery'
 
 # What `make test-race` runs in each of the three modules, besides RECOVERY_TESTS: packages, and flags of go test.
 RACE_PRODUCT ?= ./...
@@ -28,6 +28,8 @@ CRASH_ROUNDS ?= 100
 # How many seeds `make test-metamorphic` runs, and how many operations each has.
 METAMORPHIC_SEEDS ?= 1000
 OPERATIONS ?= 400
+METAMORPHIC_TESTS = -count=1 -v -timeout 0 ./internal/testkit/metamorphic -run '^TestSeeds$$' \
+	-args -first-seed $(FIRST_SEED) -seeds $(METAMORPHIC_SEEDS) -operations $(OPERATIONS)
 
 # How many copies `make test-copies` makes on each engine.
 COPIES  ?= 100
@@ -43,27 +45,28 @@ TRANSPORT ?= dolmen
 
 test-long: ## other engines, moves from etcd and back, killed and stalled members, much data; about 15 minutes
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
-		$(GO) test -tags $$tags -timeout 15m ./internal/server -run $(ROCKSDB_NODE) && \
-		$(GO) test -tags $$tags -timeout 15m ./internal/testkit/metamorphic -run '^TestSeeds$$' -args -seeds 5; }
+		$(GO_CGO) test -tags $$tags -timeout 15m ./internal/server -run $(ROCKSDB_NODE) && \
+		$(GO_CGO) test -tags $$tags -timeout 15m ./internal/testkit/metamorphic -run '^TestSeeds$$' -args -seeds 5; }
 	$(GO) test -timeout 5m ./internal/server -run '^TestStalledReaders$$'
 	$(GO) test -timeout 5m ./internal/server -run '^TestGreedyTenant$$' -args -tenant-seed=2 -tenant-rounds=40
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -timeout 15m ./interchange ./migrate ./robustness ./bigdata
-	cd tests && $(GO) test -timeout 15m $(RECOVERY_TESTS)
-	@set -e; tags=$$(.ci/rocksdb); for engine in $(filter-out pebble,$(ENGINES)) $$tags; do \
+	cd tests && $(GO_ALL_ENGINES) test -timeout 15m ./interchange ./migrate ./robustness ./bigdata
+	cd tests && $(GO_ALL_ENGINES) test -timeout 15m $(RECOVERY_TESTS)
+	@set -e; for engine in $(filter-out pebble,$(ENGINES)) $$(.ci/rocksdb); do \
 		echo "a part of the integration and comparing tests, our engine is $$engine; the first on grpc-go"; cd tests; \
 		DOLMEN_TEST_TRANSPORT=grpc-go DOLMEN_TEST_ENGINE=$$engine \
-			$(GO) test -short -tags "$$tags" -timeout 15m ./integration -run $(INTEGRATION_PART); \
-		DOLMEN_TEST_ENGINE=$$engine $(GO) test -short -tags "$$tags" -timeout 15m ./compat -run $(COMPAT_PART) -args -seeds 1 -steps 300; \
+			$(GO) test -short -timeout 15m ./integration -run $(INTEGRATION_PART); \
+		DOLMEN_TEST_ENGINE=$$engine $(GO) test -short -timeout 15m ./compat -run $(COMPAT_PART) -args -seeds 1 -steps 300; \
 		cd ..; done
 
+test-race: CGO_ENABLED = 1
 test-race: ## the short tests of the product and those with clients and clusters of processes under the race detector; about an hour
 	$(GO) test -race -tags overwrite -short -p 3 -timeout 30m $(RACE_PRODUCT)
-	$(if $(RACE_PROCESSES),cd tests && $(GO) test -race -short -tags "$$(../.ci/rocksdb)" -timeout 30m $(RACE_PROCESSES))
-	cd tests && $(GO) test -race -short -timeout 30m $(RECOVERY_TESTS)
+	$(if $(RACE_PROCESSES),cd tests && $(GO_ALL_ENGINES) test -race -short -timeout 30m $(RACE_PROCESSES))
+	cd tests && $(GO_ALL_ENGINES) test -race -short -timeout 30m $(RECOVERY_TESTS)
 	cd bench && $(GO) test -race -timeout 15m $(RACE_BENCH)
 
 test-asan: ## the rocksdb engine under the address sanitizer, which also finds what is never freed
-	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; $(GO) test -asan -tags $$tags -timeout 15m ./internal/engine/rocksdb; }
+	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; $(GO_CGO) test -asan -tags $$tags -timeout 15m ./internal/engine/rocksdb; }
 
 test-fuzz: ## every fuzz test for FUZZTIME
 	@GO="$(GO)" tools/fuzz.sh $(FUZZTIME)
@@ -73,19 +76,21 @@ test-sim: ## SEEDS simulated clusters, each from its seed; a failure prints its 
 	@tools/sim.sh $(OUT)/sim.test $(FIRST_SEED) $(SEEDS) $(SIM_PROCESSES)
 
 test-crash: ## the long kill-and-restart and power-cut rounds, on each engine; power cuts on ext4 and XFS need root
-	$(GO) test $(SHORT) -tags "$$(.ci/rocksdb)" -count=1 -timeout 60m ./internal/engine/...
+	$(GO) test $(SHORT) -count=1 -timeout 60m ./internal/engine/...
+	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
+		$(GO_CGO) test $(SHORT) -tags $$tags -count=1 -timeout 60m ./internal/engine/rocksdb ./internal/engine/engines; }
 	$(GO) test -count=1 -v -timeout 60m ./internal/server -run Crash -args -rounds $(CRASH_ROUNDS)
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./robustness -run '^TestKillUnderLoad$$' -args -rounds $(CRASH_ROUNDS)
+	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 120m ./robustness -run '^TestKillUnderLoad$$' -args -rounds $(CRASH_ROUNDS)
 	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestPowerCuts$$'
 
 test-metamorphic: ## METAMORPHIC_SEEDS scripts from FIRST_SEED on, each on all engines, options and restarts, with equal answers
-	$(GO) test -tags "$$(.ci/rocksdb)" -count=1 -v -timeout 0 ./internal/testkit/metamorphic -run '^TestSeeds$$' \
-		-args -first-seed $(FIRST_SEED) -seeds $(METAMORPHIC_SEEDS) -operations $(OPERATIONS)
+	$(GO) test $(METAMORPHIC_TESTS)
+	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; $(GO_CGO) test -tags $$tags $(METAMORPHIC_TESTS); }
 
 test-copies: ## COPIES copies of the data directory of a member under load, each started and compared, on each engine; then cp -r after minutes of writes; about 30 minutes
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./integration -run '^TestCopyWhileRunning$$' -args -copies $(COPIES)
+	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 120m ./integration -run '^TestCopyWhileRunning$$' -args -copies $(COPIES)
 	cd tests && $(GO) test -count=1 -v -timeout 60m ./integration -run '^TestCopyInSteadyState$$' -args -steady 4m
 
 test-bigdata: ## KEYS keys of a KiB in a member that may take LIMIT MiB, on ENGINE and TRANSPORT; needs disk for three times the data
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 0 ./bigdata -args -keys $(KEYS) -limit $(LIMIT) \
+	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 0 ./bigdata -args -keys $(KEYS) -limit $(LIMIT) \
 		-engine "$(ENGINE)" -transport "$(TRANSPORT)"

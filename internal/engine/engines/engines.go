@@ -42,6 +42,12 @@ func IsInMemory(name string) bool {
 	return d != nil && d.InMemory
 }
 
+// UsesMalloc reports whether an engine's block cache and memtables are outside Go's heap.
+func UsesMalloc(name string) bool {
+	d := findDriver(name)
+	return d != nil && d.UsesMalloc
+}
+
 // Open opens or creates the engine in a directory. The error is that of
 // engine.Descriptions.CheckAvailable if the program cannot run with the engine.
 func Open(name, path string, o engine.Options) (engine.Engine, error) {

@@ -198,6 +198,7 @@ func (e *Engine) Stats() engine.Stats {
 		RetainedBytes: e.dir.retainer.Bytes(),
 		LiveBytes:     min(files, e.fullBytes.Load()),
 		MemoryBytes:   v.memoryBytes(),
+		HeapBytes:     v.memoryBytes(),
 		GarbageBytes:  v.garbageBytes - durable.garbageBytes,
 	}
 }

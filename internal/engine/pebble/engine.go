@@ -327,12 +327,16 @@ func (e *Engine) computeStats() engine.Stats {
 	disk := int64(m.DiskSpaceUsage())
 	garbage := m.Table.Local.ObsoleteSize + m.Table.Local.ZombieSize +
 		m.Table.Garbage.PointDeletionsBytesEstimate + m.Table.Garbage.RangeDeletionsBytesEstimate
-	return engine.Stats{
+	stats := engine.Stats{
 		DiskBytes:     disk,
 		RetainedBytes: e.retainer.Bytes(),
 		LiveBytes:     max(0, disk-int64(garbage)),
 		MemoryBytes:   int64(m.MemTable.Size+m.MemTable.ZombieSize) + m.BlockCache.Size,
 	}
+	if !usesMalloc {
+		stats.HeapBytes = stats.MemoryBytes
+	}
+	return stats
 }
 
 // Snapshot implements engine.Engine.

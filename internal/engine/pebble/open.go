@@ -355,5 +355,6 @@ func Driver() engine.Driver {
 	with := func(open func(string, Options) (*Engine, error)) func(string, engine.Options) (*Engine, error) {
 		return func(dir string, o engine.Options) (*Engine, error) { return open(dir, Options{Options: o}) }
 	}
-	return engine.NewDriver(engine.Description{Name: "pebble", Storage: "on disk"}, with(Open), with(OpenReadOnly))
+	description := engine.Description{Name: "pebble", Storage: "on disk", UsesMalloc: usesMalloc}
+	return engine.NewDriver(description, with(Open), with(OpenReadOnly))
 }

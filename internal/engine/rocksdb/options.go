@@ -132,5 +132,7 @@ func Driver() engine.Driver {
 		Storage:  "on disk",
 		BuildTag: "rocksdb",
 		Missing:  missing,
+
+		UsesMalloc: true,
 	}, Open, OpenReadOnly)
 }

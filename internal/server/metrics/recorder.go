@@ -325,7 +325,7 @@ type engineCollector struct{ eng *engine.Swappable }
 // any.
 func (c engineCollector) Describe(chan<- *prometheus.Desc) {}
 
-// Collect implements prometheus.Collector. It returns three sizes that all engines have, and then
+// Collect implements prometheus.Collector. It returns four sizes that all engines have, and then
 // the engine's own metrics. Each name gets the prefix dolmen_engine_.
 func (c engineCollector) Collect(out chan<- prometheus.Metric) {
 	s := c.eng.Stats()
@@ -347,6 +347,12 @@ func (c engineCollector) Collect(out chan<- prometheus.Metric) {
 			Help:  "Memory of the caches and of unflushed writes, or of all data with the memory engine.",
 			Level: engine.NoLevel,
 			Value: float64(s.MemoryBytes),
+		},
+		{
+			Name:  "heap_bytes",
+			Help:  "The part of dolmen_engine_memory_bytes that is in Go's heap.",
+			Level: engine.NoLevel,
+			Value: float64(s.HeapBytes),
 		},
 	}
 

@@ -384,7 +384,8 @@ func variants(t testing.TB) []Variant {
 		},
 	}
 	if rocksdb.Built {
-		all = append(all,
+		// This build has cgo. The other variants run in the build without it, which is released.
+		all = append(all[:1],
 			Variant{Name: "rocksdb", NewDisk: onRocksDB(t, rocksdb.Options{}), State: inParts(2, 5000), MaxTurn: 10,
 				Flush: 20, Index: 20, Compact: 10, Remove: 100, Restart: 10, Crash: 10, Move: 3},
 			Variant{

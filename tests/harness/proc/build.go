@@ -65,11 +65,21 @@ func (p Program) Build(ctx context.Context) (path string, err error) {
 	args := slices.Concat([]string{"build", "-o", path}, p.Flags, []string{p.Package})
 	cmd := exec.CommandContext(ctx, "go", args...)
 	cmd.Dir = resolve(root, p.Module)
-	cmd.Env = append(cmd.Environ(), p.Env...)
+	cmd.Env = slices.Concat(cmd.Environ(), []string{p.cgoSetting()}, p.Env)
 	if text, err := cmd.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("build %s: %w\n%s", p.Package, err, text)
 	}
 	return path, nil
+}
+
+// cgoSetting returns the variable that turns cgo off, as in the releases of Dolmen and of etcd,
+// unless the race detector or RocksDB needs it.
+func (p Program) cgoSetting() string {
+	needsCgo := func(flag string) bool { return flag == "-race" || strings.Contains(flag, "rocksdb") }
+	if slices.ContainsFunc(p.Flags, needsCgo) {
+		return "CGO_ENABLED=1"
+	}
+	return "CGO_ENABLED=0"
 }
 
 // BuildUnless is Build if ready is empty. Otherwise it returns that path, which must exist.

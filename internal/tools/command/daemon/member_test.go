@@ -358,19 +358,19 @@ func TestMemoryLimit(t *testing.T) {
 	shares := machine.Budget{BlockCache: 200 << 20, MemTables: 100 << 20}
 	for _, test := range []struct {
 		name    string
-		engine  string
+		malloc  bool
 		has     machine.Memory
 		environ []string
 		want    int64
 	}{
-		{"pebble", config.EnginePebble, group, []string{"GOMEMLIMITS=1", "GOMEMLIMIT="}, 3300 << 20},
-		{"memory", config.EngineMemory, group, nil, 3600 << 20},
-		{"given", config.EnginePebble, group, []string{"A=b", "GOMEMLIMIT=1GiB"}, 0},
-		{"unknown", config.EnginePebble, machine.Memory{}, nil, 0},
-		{"little", config.EnginePebble, machine.Memory{Total: 100 << 20}, nil, 64 << 20},
+		{"caches outside the heap", true, group, []string{"GOMEMLIMITS=1", "GOMEMLIMIT="}, 3300 << 20},
+		{"caches inside the heap", false, group, nil, 3600 << 20},
+		{"given", true, group, []string{"A=b", "GOMEMLIMIT=1GiB"}, 0},
+		{"unknown", true, machine.Memory{}, nil, 0},
+		{"little", true, machine.Memory{Total: 100 << 20}, nil, 64 << 20},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			require.Equal(t, test.want, memoryLimit(shares, test.engine, test.has, test.environ))
+			require.Equal(t, test.want, memoryLimit(shares, test.malloc, test.has, test.environ))
 		})
 	}
 }
