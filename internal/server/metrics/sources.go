@@ -150,7 +150,7 @@ func (m *metricSet) addStore(s *Sources) {
 	m.addGaugeFunc("dolmen_mvcc_revisions", "Revisions of keys that are stored.",
 		view(func(v *state.View) float64 { return float64(v.KV.RevisionCount()) }))
 	m.addGaugeFunc("dolmen_mvcc_index_bytes",
-		"Memory of the key index without keys and values, estimated at 55 bytes per key and 22 per older "+
+		"Memory of the key index without keys and values, estimated at 55 bytes per key and 24 per older "+
 			"revision.",
 		view(func(v *state.View) float64 {
 			keys := v.KV.KeyCount()
@@ -171,7 +171,7 @@ func (m *metricSet) addStore(s *Sources) {
 // measured, and for a revision that is not the newest.
 const (
 	indexBytesPerKey         = 55
-	indexBytesPerOldRevision = 22
+	indexBytesPerOldRevision = 24
 )
 
 // viewFunc returns a function for a metric whose value get reads from the newest view of the state.

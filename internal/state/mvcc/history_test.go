@@ -1,6 +1,7 @@
 package mvcc
 
 import (
+	"bytes"
 	"context"
 	"hash/crc32"
 	"testing"
@@ -12,8 +13,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// TestEventsOfOneKey: the index says which revisions have to be read for a key that changes rarely.
-func TestEventsOfOneKey(t *testing.T) {
+// TestEventsOfQuietKeys: the index says which revisions have to be read for keys that change rarely.
+func TestEventsOfQuietKeys(t *testing.T) {
 	w := newWorld(t, 1)
 	batch := &engine.Batch{}
 	w.store.BeginTurn(batch, 0)
@@ -34,21 +35,29 @@ func TestEventsOfOneKey(t *testing.T) {
 	require.NoError(t, w.eng.Commit(batch))
 	v := w.store.Publish()
 	all := revisionRange{1, 1000}
-	require.Equal(t, []revisionRange{{100, 100}, {300, 300}, {900, 900}}, v.narrowRevisions(all, rare, nil))
-	require.Equal(t, []revisionRange{all}, v.narrowRevisions(all, []byte("busy"), nil))
-	require.Empty(t, v.narrowRevisions(all, []byte("never"), nil))
+	ofRare := []revisionRange{{100, 100}, {300, 300}, {900, 900}}
+	require.Equal(t, ofRare, v.narrowRevisions(all, newSpan(rare, nil)))
+	require.Equal(t, ofRare, v.narrowRevisions(all, newSpan([]byte("r"), []byte("s"))))
+	require.Equal(t, []revisionRange{all}, v.narrowRevisions(all, newSpan([]byte("busy"), nil)))
+	require.Empty(t, v.narrowRevisions(all, newSpan([]byte("never"), nil)))
+	require.Empty(t, v.narrowRevisions(revisionRange{301, 899}, newSpan([]byte("c"), []byte{0})))
 
-	read := func(r revisionRange, end []byte, most int) (events []watch.Event) {
-		require.NoError(t, v.ReadEvents(r.first, r.last, rare, end, func(e watch.Event) bool {
-			events = append(events, e)
+	// With the busy key in the range, all revisions are scanned.
+	read := func(r revisionRange, key, end []byte, most int) (events []watch.Event) {
+		require.NoError(t, v.ReadEvents(r.first, r.last, key, end, func(e watch.Event) bool {
+			if bytes.Equal(e.Key, rare) {
+				events = append(events, e)
+			}
 			return len(events) < most
 		}))
 		return events
 	}
-	require.Len(t, read(all, nil, 10), 4)
+	require.Len(t, read(all, rare, nil, 10), 4)
 	for _, r := range []revisionRange{all, {100, 300}, {101, 899}, {300, 300}, {301, 899}, {900, 1000}} {
 		for _, most := range []int{1, 2, 10} {
-			require.Equal(t, read(r, []byte("rare\x00"), most), read(r, nil, most), "%v, at most %d", r, most)
+			scanned := read(r, []byte("busy"), []byte{0}, most)
+			require.Equal(t, scanned, read(r, rare, nil, most), "%v, at most %d", r, most)
+			require.Equal(t, scanned, read(r, []byte("r"), []byte("s"), most), "%v, at most %d", r, most)
 		}
 	}
 }

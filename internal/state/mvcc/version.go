@@ -52,16 +52,28 @@ func describeVersion(rev Revision, tombstone bool, size int, kv *KeyValue) (vers
 // version is an encoded versionInfo in a chunk of the versionLog. It never changes. Most versions
 // take about 20 bytes, and the rest of the array belongs to the next ones, so it must not be copied.
 //
-//	version = main(8) size<<1|tombstone(4) sub distance main-create ver lease
+//	version = main(8) size<<1|tombstone(4) sub previous<<1|skips [rank(1) skip] main-create ver lease
 //
 // A range reads the first two fields of each key, so they have fixed lengths. The others are
-// varints. distance leads back to the key's previous version, and is 0 if there is none.
-type version [versionHeader + 5*binary.MaxVarintLen64]byte
+// varints. See links for previous, rank and skip.
+type version [versionHeader + 1 + 6*binary.MaxVarintLen64]byte
 
 const versionHeader = 8 + 4
 
+// links lead from a version to older ones of its key. They are distances in the versionLog.
+//
+// The skips divide the versions like the digits of a skew binary number, so a search among n
+// versions takes O(log n) steps, and a new version needs only two older ones (see linksTo).
+type links struct {
+	previous uint64 // 0 for the oldest version
+
+	// skip passes 2^(rank+1)-1 versions. With rank 0, it equals previous, and is not stored.
+	skip uint64
+	rank uint8
+}
+
 // encode fills a new version, and returns its length.
-func (v *version) encode(info *versionInfo, distance uint64) int {
+func (v *version) encode(info *versionInfo, l links) int {
 	sizeAndMark := info.size << 1
 	if info.tombstone {
 		sizeAndMark++
@@ -70,7 +82,12 @@ func (v *version) encode(info *versionInfo, distance uint64) int {
 	b := binary.LittleEndian.AppendUint64(v[:0], uint64(info.rev.Main))
 	b = binary.LittleEndian.AppendUint32(b, sizeAndMark)
 	b = binary.AppendUvarint(b, uint64(info.rev.Sub))
-	b = binary.AppendUvarint(b, distance)
+	if l.rank == 0 {
+		b = binary.AppendUvarint(b, l.previous<<1)
+	} else {
+		b = binary.AppendUvarint(b, l.previous<<1|1)
+		b = binary.AppendUvarint(append(b, l.rank), l.skip)
+	}
 	b = binary.AppendUvarint(b, uint64(info.rev.Main-info.create))
 	b = binary.AppendUvarint(b, uint64(info.ver))
 	return len(binary.AppendUvarint(b, uint64(info.lease)))
@@ -103,14 +120,23 @@ func (v *version) rev() Revision {
 	return Revision{Main: v.main(), Sub: int64(sub)}
 }
 
-// distance returns the field of that name, and the offset after it.
-func (v *version) distance() (n uint64, end int) {
+// links returns the links, and the offset after them.
+func (v *version) links() (l links, end int) {
 	_, at := v.uvarint(versionHeader)
-	return v.uvarint(at)
+	previousAndMark, at := v.uvarint(at)
+	l.previous = previousAndMark >> 1
+	if previousAndMark&1 == 0 {
+		l.skip = l.previous
+		return l, at
+	}
+
+	l.rank = v[at]
+	l.skip, end = v.uvarint(at + 1)
+	return l, end
 }
 
 func (v *version) summary() summary {
-	_, at := v.distance()
+	_, at := v.links()
 	age, at := v.uvarint(at)
 	ver, at := v.uvarint(at)
 	lease, _ := v.uvarint(at)

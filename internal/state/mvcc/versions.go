@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"iter"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -87,24 +88,61 @@ func (c cursor) version() *version {
 	return (*version)(chunk[c.position%chunkBytes:])
 }
 
+// follow returns a cursor at the other end of a link of the version at c.
+func (c cursor) follow(distance uint64) cursor {
+	if distance == 0 {
+		return cursor{}
+	}
+	return cursor{c.table, c.position - distance}
+}
+
 // next moves to the next older version, and returns it.
 func (c *cursor) next() *version {
-	if distance, _ := c.version().distance(); distance != 0 {
-		c.position -= distance
-	} else {
-		c.position = 0
-	}
+	l, _ := c.version().links()
+	*c = c.follow(l.previous)
 	return c.version()
+}
+
+// skipTo moves to the newest version at or before main, and returns it.
+func (c *cursor) skipTo(main int64) *version {
+	v := c.version()
+	for v != nil && v.main() > main {
+		l, _ := v.links()
+		if far := c.follow(l.skip); l.rank > 0 && far.version().main() > main {
+			*c = far
+		} else {
+			*c = c.follow(l.previous)
+		}
+		v = c.version()
+	}
+	return v
+}
+
+// linksTo returns the links of a new version at a position, which follows the version at c.
+func (c cursor) linksTo(position uint64) links {
+	previous := position - c.position
+
+	// Two skips of the same rank in a row merge into one of the next rank.
+	if first, _ := c.version().links(); first.skip != 0 {
+		second, _ := c.follow(first.skip).version().links()
+		if second.skip != 0 && second.rank == first.rank {
+			return links{previous: previous, skip: previous + first.skip + second.skip, rank: first.rank + 1}
+		}
+	}
+	return links{previous: previous, skip: previous}
 }
 
 // newest returns the newest version of a key, nil if it has none.
 func (l *versionLog) newest(it *item) *version { return l.seek(it).version() }
 
 // versions returns the versions of a key, newest first.
-func (l *versionLog) versions(it *item) iter.Seq[*version] {
+func (l *versionLog) versions(it *item) iter.Seq[*version] { return l.versionsUpTo(it, math.MaxInt64) }
+
+// versionsUpTo returns the versions of a key at or before main, newest first.
+func (l *versionLog) versionsUpTo(it *item, main int64) iter.Seq[*version] {
 	return func(yield func(*version) bool) {
 		c := l.seek(it)
-		for v := c.version(); v != nil && yield(v); {
+		for v := c.skipTo(main); v != nil && yield(v); {
 			v = c.next()
 		}
 	}
@@ -113,11 +151,10 @@ func (l *versionLog) versions(it *item) iter.Seq[*version] {
 // at returns the newest version at or before main, nil if there is none. It may be a tombstone.
 func (l *versionLog) at(it *item, main int64) *version {
 	c := l.seek(it)
-	v := c.version()
-	for v != nil && v.main() > main {
-		v = c.next()
+	if v := c.version(); v == nil || v.main() <= main { // the usual case needs no call
+		return v
 	}
-	return v
+	return c.skipTo(main)
 }
 
 // liveAt is like at, but returns nil for a tombstone.
@@ -166,12 +203,12 @@ func (w *keyWriter) write(previousHead uint64, info *versionInfo) (v *version, h
 		w.beginChunk()
 	}
 
-	var distance uint64
+	var l links
 	if previousHead != 0 {
-		distance = w.position - previousHead>>1
+		l = cursor{w.log.table.Load(), previousHead >> 1}.linksTo(w.position)
 	}
 	v, head = (*version)(w.free), w.position<<1
-	n := v.encode(info, distance)
+	n := v.encode(info, l)
 	w.free, w.position = w.free[n:], w.position+uint64(n)
 
 	if v.hasValue() {

@@ -1,7 +1,9 @@
 package mvcc
 
 import (
+	"encoding/binary"
 	"math"
+	"math/bits"
 	"slices"
 	"testing"
 
@@ -18,7 +20,10 @@ func TestVersionEncoding(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			var v version
-			require.LessOrEqual(t, v.encode(&info, math.MaxUint64), len(version{}))
+			longest := links{previous: math.MaxInt64, skip: math.MaxUint64, rank: 63}
+			require.LessOrEqual(t, v.encode(&info, longest), len(version{}))
+			decoded, _ := v.links()
+			require.Equal(t, longest, decoded)
 			require.Equal(t, info, v.info())
 			require.Equal(t, !info.tombstone, v.hasValue())
 		})
@@ -69,6 +74,35 @@ func TestWalkOutlastsItsChunks(t *testing.T) {
 	require.Len(t, w.log.table.Load().chunks, 1)
 	require.EqualValues(t, n, w.log.at(it, n).main())
 	require.Nil(t, w.log.at(it, n-1))
+}
+
+// TestSkips checks that a search finds each version of a busy key, and that it never needs the
+// versions that its skips pass.
+func TestSkips(t *testing.T) {
+	const n = 5000
+	w := keyWriter{log: newVersionLog()}
+	it := w.newItem([]byte("k"))
+	var all []*version
+	for i := range int64(n) { // each transaction changes the key twice, and odd revisions do not
+		all = append(all, w.addVersion(it, &versionInfo{rev: Revision{Main: 2 + i/2*2, Sub: i % 2}, size: 1}))
+	}
+
+	require.Nil(t, w.log.at(it, 1))
+	for main := int64(2); main <= n+1; main++ {
+		require.Equal(t, Revision{Main: main &^ 1, Sub: 1}, w.log.at(it, main).rev())
+	}
+
+	// A walk from the newest version would stop at one that pretends to be old.
+	misled := 0
+	for _, v := range all[2:] {
+		original := v.main()
+		binary.LittleEndian.PutUint64(v[:], 0)
+		if w.log.at(it, 2) != all[1] {
+			misled++
+		}
+		binary.LittleEndian.PutUint64(v[:], uint64(original))
+	}
+	require.Less(t, misled, 3*bits.Len(n), "the search has read so many versions")
 }
 
 // TestPutAndRemoveInOneTurn checks that a compaction removes versions of keys that the same turn
