@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/protocol"
@@ -119,9 +120,9 @@ func (r *revisionHistory) record(t *state.ApplyResult) {
 	r.writers.Skip(t.View.KV.CurrentRevision()) // later revisions of the turn come from entries without an outcome
 }
 
-// saveWriters writes the writers of revisions to their file.
-func (r *revisionHistory) saveWriters() {
-	if err := r.writers.Save(r.disk.FileSystem(), r.path(datadir.WritersFile)); err != nil {
+// saveWriters writes the writers of revisions to their file, with Save or SaveWhole.
+func (r *revisionHistory) saveWriters(save func(files.System, string) error) {
+	if err := save(r.disk.FileSystem(), r.path(datadir.WritersFile)); err != nil {
 		r.lg.Warn("could not save which users wrote the latest revisions; this is lost if the member stops",
 			zap.Error(err))
 	}
@@ -148,7 +149,7 @@ func (r *revisionHistory) run(ctx context.Context) error {
 		case <-ticker.C:
 			r.sample(ctx, idleTimeInterval)
 		case <-save.C:
-			r.saveWriters()
+			r.saveWriters(r.writers.Save)
 		}
 	}
 }

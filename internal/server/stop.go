@@ -108,7 +108,7 @@ func (m *Member) stopPartsAndSave() {
 	// The applier must have ended before archiveRest runs.
 	m.life.core.stop()
 	m.archiving.archiveRest()
-	m.history.saveWriters()
+	m.history.saveWriters(m.history.writers.SaveWhole)
 	if m.keyIndex != nil {
 		m.keyIndex.Write()
 	}

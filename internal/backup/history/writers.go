@@ -1,16 +1,12 @@
 package history
 
 import (
-	"cmp"
-	"errors"
-	"fmt"
 	"slices"
 	"sort"
 	"sync"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
@@ -28,7 +24,7 @@ func WriterOf(r *pb.InternalRaftRequest) protocol.Writer {
 const MaxSpans = 1 << 16
 
 // WriterIndex has the writers of the newest revisions. Its methods may be called from any
-// goroutine. The zero value is empty.
+// goroutine, but only one may save it at a time. The zero value is empty.
 type WriterIndex struct {
 	// Limit is the largest number of spans, which are runs of revisions with the same writer. When
 	// it is reached, the oldest half is dropped. 0 means no limit.
@@ -41,6 +37,13 @@ type WriterIndex struct {
 
 	// unsaved says that the index has changed since it was loaded, or copied for Save.
 	unsaved bool
+
+	// savedUpTo is the newest revision up to which the file agrees with the index.
+	savedUpTo int64
+
+	// fileBytes is the size of the file, and firstLineBytes that of its first line. Both are 0 if
+	// the next Save must replace the file. Only Save uses them.
+	fileBytes, firstLineBytes int64
 }
 
 // span is a run of revisions with the same writer. It ends where the next one begins. The writer is
@@ -112,6 +115,7 @@ func (wi *WriterIndex) Cut(revision int64) {
 func (wi *WriterIndex) cut(revision int64) {
 	if revision < wi.last {
 		wi.spans, wi.last, wi.unsaved = wi.spans[:wi.find(revision)+1], revision, true
+		wi.savedUpTo = min(wi.savedUpTo, revision)
 	}
 }
 
@@ -136,60 +140,5 @@ func (wi *WriterIndex) Find(revision int64) *protocol.Writer {
 	if i := wi.find(revision); i >= 0 && revision <= wi.last {
 		return wi.spans[i].Writer
 	}
-	return nil
-}
-
-// file is the content of the file of a WriterIndex, as JSON.
-type file struct {
-	Last  int64  `json:"last"`
-	Spans []span `json:"spans"`
-}
-
-// Save writes the index to a file, unless it is unchanged since it was last loaded or saved. It
-// also writes nothing while no revision in the index names a user: a cluster that never used
-// authentication needs no such file.
-func (wi *WriterIndex) Save(fsys files.System, path string) error {
-	unsaved := wi.copyUnsaved()
-	if unsaved == nil {
-		return nil
-	}
-
-	if err := files.WriteJSON(fsys, path, unsaved); err != nil {
-		// copyUnsaved has cleared the flag. Set it again, so that the next call retries.
-		wi.mu.Lock()
-		defer wi.mu.Unlock()
-		wi.unsaved = true
-		return fmt.Errorf("write the users of revisions: %w", err)
-	}
-	return nil
-}
-
-// copyUnsaved returns the content for the file, nil if Save has nothing to write. It is a copy, so
-// that Add need not wait while Save encodes it.
-func (wi *WriterIndex) copyUnsaved() *file {
-	wi.mu.Lock()
-	defer wi.mu.Unlock()
-	hasUser := func(s span) bool { return s.Writer != nil && s.Writer.User != "" }
-	if !wi.unsaved || !slices.ContainsFunc(wi.spans, hasUser) {
-		return nil
-	}
-	wi.unsaved = false
-	return &file{wi.last, slices.Clone(wi.spans)}
-}
-
-// Load reads the file that Save has written. If there is none, the index is empty. If the file is
-// damaged, the index stays empty and Load returns an error.
-func (wi *WriterIndex) Load(fsys files.System, path string) error {
-	f, err := files.ReadJSON[file](fsys, path)
-	if err == nil && !slices.IsSortedFunc(f.Spans, func(a, b span) int { return cmp.Compare(a.First, b.First) }) {
-		err = errors.New("the revisions are not in order")
-	}
-	if err != nil {
-		return fmt.Errorf("read the users of revisions: %s: %w", path, err)
-	}
-
-	wi.mu.Lock()
-	defer wi.mu.Unlock()
-	wi.spans, wi.last, wi.unsaved = f.Spans, f.Last, false
 	return nil
 }
