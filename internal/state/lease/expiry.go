@@ -102,7 +102,7 @@ func (e *Expiry) ApplyChanges(changes []Change, now time.Time) {
 		case Granted:
 			// ReloadLeases also passes grants of leases that already exist. They are replaced.
 			e.removeLease(c.Lease.ID)
-			index := e.mu.arena.add(item{Lease: c.Lease, expiry: forever})
+			index := e.mu.arena.add(item{Lease: c.Lease, expiry: forever, wasRenewed: e.mu.primary})
 			e.mu.leases[c.Lease.ID] = index
 			if e.mu.primary {
 				e.scheduleExpiry(index, saturatingAdd(at, c.Lease.startTTL()))
@@ -481,8 +481,8 @@ func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 // needs no checkpoint if it has its whole time left, unless an older checkpoint must be
 // overwritten. On a member that is not the leader there are no checkpoints.
 //
-// A lease of up to CheckpointEvery that was renewed at this leader starts anew, because its client
-// may miss a renewal during the stop. An abandoned lease gains that time only once.
+// A lease of up to CheckpointEvery that was granted or renewed at this leader starts anew, because
+// its client may miss a renewal during the stop. An abandoned lease gains that time only once.
 func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()

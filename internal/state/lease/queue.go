@@ -32,7 +32,7 @@ type item struct {
 	// clearing says that a checkpoint of 0 seconds is in flight, or about to be proposed.
 	clearing bool
 
-	// wasRenewed is true if a client has renewed the lease since this member became the leader.
+	// wasRenewed is true if a client has got or renewed the lease while this member has led.
 	wasRenewed bool
 }
 
