@@ -355,6 +355,7 @@ type indexAttempt struct {
 	time       time.Time
 	path       string
 	addedBytes int64 // mvcc.View.AddedBytes of its view
+	compacted  int64 // mvcc.View.CompactedRevision of its view
 }
 
 // NewKeyIndexWriter returns a KeyIndexWriter. written is the revision of the existing file, 0 if
@@ -433,10 +434,15 @@ func (k *KeyIndexWriter) isDue(now time.Time) bool {
 	}
 
 	// A compaction beyond the revision of the file makes the file useless, so a start would read
-	// all revisions. That is worth a new file only in a large store.
+	// all revisions. That is worth a new file only in a large store. The file must be renewed
+	// before that compaction, so that a kill during it finds a valid one. Kubernetes compacts to
+	// the revision of its previous compaction, so it gets a file after each. With a longer history,
+	// the file lasts until it is in the older half.
 	isLarge := v.KV.KeyCount() > minIndexChanges || v.KV.StoredBytes() > minIndexBytes
-	isFileUseless := v.KV.CompactedRevision() > k.fileRevision()
-	return newRevisions > 0 && isFileUseless && isLarge
+	compacted := v.KV.CompactedRevision()
+	isFileUseless := compacted > k.fileRevision()
+	isFileOld := compacted > k.lastTry.compacted && k.fileRevision()-compacted < newRevisions
+	return newRevisions > 0 && isLarge && (isFileUseless || isFileOld)
 }
 
 // fileRevision returns the revision of the file beside the engine in use, 0 if there is none.
@@ -466,7 +472,7 @@ func (k *KeyIndexWriter) Write() {
 	}
 
 	// Record a failed attempt too, so that it is not repeated at the next check of isDue.
-	k.lastTry = indexAttempt{time: start, path: path, addedBytes: v.KV.AddedBytes()}
+	k.lastTry = indexAttempt{time: start, path: path, addedBytes: v.KV.AddedBytes(), compacted: v.KV.CompactedRevision()}
 	switch {
 	case err != nil:
 		k.applier.Logger.Warn("could not save the key index; the next start reads all revisions instead",

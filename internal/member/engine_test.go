@@ -349,6 +349,22 @@ func TestKeyIndexIsDue(t *testing.T) {
 	require.NoError(t, err)
 	require.False(t, x.keeper.isDue(x.keeper.lastTry.time), "the last file is too new")
 	require.True(t, x.keeper.isDue(later), "one that is older than the last compaction is of no use")
+
+	// Kubernetes compacts to the revision of its previous compaction, which the file must reach.
+	for range 3 {
+		x.put("since the file")
+		x.keeper.Write()
+		previous, _ := x.state.Revisions()
+		x.put("a", "b", "c")
+		require.False(t, x.keeper.isDue(later.Add(indexPause)))
+		_, err = x.state.Apply([]state.Entry{
+			x.entry(&pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: previous}}),
+		})
+		require.NoError(t, err)
+		_, err = x.state.RemoveCompacted(2*minIndexChanges, true)
+		require.NoError(t, err)
+		require.True(t, x.keeper.isDue(later.Add(indexPause)), "the next compaction would make it useless")
+	}
 }
 
 // TestKeyIndexIsDueByBytes: large writes renew the file without a pause, but only if the disk has
