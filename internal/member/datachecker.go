@@ -36,11 +36,31 @@ type DataHash struct {
 	// finished. It is set only in this member's own checksums.
 	CompactionFinished bool
 
+	// HasNoKeys is true if no key exists at CurrentRevision. It is set only in this member's own
+	// checksums.
+	HasNoKeys bool
+
 	// Lineage is that of the site's record. Checksums of different lineages cannot be compared.
 	Lineage uint64
 
 	// Applied is the index of the member's last applied entry, or 0 if it is not known, as for etcd.
 	Applied uint64
+}
+
+// revisionToAsk returns the revision for which other members answer with a checksum like h. For a
+// compacted revision, they would answer with the checksum of the data before that compaction.
+func (h DataHash) revisionToAsk() int64 {
+	if h.Revision == h.Compacted {
+		return AtCurrentRevision
+	}
+	return h.Revision
+}
+
+// isComparableWith reports whether this member's checksum of its current data must equal another
+// member's. While no key exists, etcd includes whatever its compaction has not removed yet.
+func (h DataHash) isComparableWith(other DataHash) bool {
+	mayIncludeRemoved := other.Applied == 0 && h.HasNoKeys && h.Compacted > 0
+	return other.Compacted == h.Compacted && !mayIncludeRemoved
 }
 
 // PeerHash is the checksum of another member, or the error if that member did not answer.
@@ -66,7 +86,7 @@ type DataCheckerConfig struct {
 
 	// LocalHash computes this member's checksum up to a revision. The revision 0 is the current
 	// one.
-	LocalHash func(revision int64) (DataHash, error)
+	LocalHash func(ctx context.Context, revision int64) (DataHash, error)
 
 	// CompactionHashes returns the checksums of this member's last compactions, oldest first. All
 	// of these compactions have finished.
@@ -154,7 +174,7 @@ func (c *DataChecker) PeriodicCheck(ctx context.Context) error {
 // findDifferences ignores followers that do not answer. If the leader was in the middle of a
 // compaction at either of its checksums, it compares nothing and returns no differences.
 func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, err error) {
-	before, err := c.LocalHash(AtCurrentRevision)
+	before, err := c.LocalHash(ctx, AtCurrentRevision)
 	if err != nil {
 		return nil, err
 	}
@@ -165,7 +185,7 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 	if err := c.AwaitCommitted(ctx); err != nil {
 		return nil, err
 	}
-	after, err := c.LocalHash(AtCurrentRevision)
+	after, err := c.LocalHash(ctx, AtCurrentRevision)
 	if err != nil {
 		return nil, err
 	}
@@ -207,7 +227,7 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 		}
 
 		// Two checksums cover the same revisions only if they begin at the same compaction.
-		if p.Compacted == before.Compacted && p.Sum != before.Sum {
+		if before.isComparableWith(p.DataHash) && p.Sum != before.Sum {
 			suspect("same compact revision then hashes must match", p.ID, fields...)
 		}
 	}
@@ -260,9 +280,10 @@ func (m hashMismatch) suspectIDs(peers []PeerHash) (ids []uint64) {
 	return sortIDs(ids)
 }
 
-// CompactHashCheck compares the checksums that the members have stored at their compactions, and
-// computes no new ones. It raises the CORRUPT alarm if two calls in a row find the same difference
-// at the same compaction, or three with AwaitsLeaving.
+// CompactHashCheck compares the checksums that the members have stored at their compactions. It
+// raises the CORRUPT alarm if two calls in a row find the same difference at the same compaction,
+// or three with AwaitsLeaving. The call before the alarm reads the data, and drops the difference
+// if all members have the same.
 //
 // It goes from the newest compaction to older ones. It stops at one where all members have answered
 // and agree, or where it raises the alarm. Each comparison leaves out the members that have no
@@ -359,6 +380,12 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 	if c.AwaitsLeaving && suspects[0] != unknownMember {
 		needed++ // by then, each suspect has had a whole interval for its own check
 	}
+	if current.sightings == needed-1 && c.haveEqualData(ctx, current) {
+		c.Logger.Warn("the checksums of a compaction differ, but the members have the same data now",
+			append(fields, zap.Any("members", formatMembers(current)))...)
+		c.lastEqual = max(c.lastEqual, own.Revision)
+		return true, nil
+	}
 	if current.sightings < needed {
 		c.Logger.Warn("Detected compaction hash mismatch; it will be looked at again",
 			append(fields, zap.Any("members", formatMembers(current)))...)
@@ -366,6 +393,25 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 	}
 
 	return true, c.raiseAlarms(ctx, current, suspects, fields)
+}
+
+// haveEqualData reports whether a scan proves that all members of a mismatch have this one's data.
+func (c *DataChecker) haveEqualData(ctx context.Context, m hashMismatch) bool {
+	own, err := c.LocalHash(ctx, AtCurrentRevision)
+	if err != nil {
+		return false
+	}
+
+	isEqual := map[uint64]bool{c.MemberID: true}
+	for _, p := range c.FetchPeerHashes(ctx, own.revisionToAsk()) {
+		isEqual[p.ID] = p.Err == nil && p.Hash == own.Hash
+	}
+	for _, ids := range m.members {
+		if slices.ContainsFunc(ids, func(id uint64) bool { return !isEqual[id] }) {
+			return false
+		}
+	}
+	return true
 }
 
 // raiseAlarms logs a mismatch and raises the CORRUPT alarm for each suspect member.

@@ -44,9 +44,12 @@ func (f *fakeCluster) PeerCount() int {
 	return len(f.peers(0, 0))
 }
 
-func (f *fakeCluster) LocalHash(int64) (DataHash, error) {
+func (f *fakeCluster) LocalHash(context.Context, int64) (DataHash, error) {
 	if f.ownErr != nil {
 		return DataHash{}, f.ownErr
+	}
+	if len(f.own) == 0 {
+		return DataHash{}, mvcc.ErrCorrupt
 	}
 	a := f.own[0]
 	if len(f.own) > 1 {
@@ -227,6 +230,32 @@ func TestCompactionsNeedsTwoFindings(t *testing.T) {
 	}
 	require.NoError(t, (&fakeCluster{hashes: []mvcc.Hash{hash(7, 3, 10)}}).checker(zap.NewNop()).
 		CompactHashCheck(t.Context()), "alone")
+}
+
+// TestCompactionsReadData: stored checksums that differ raise no alarm if the data is equal.
+func TestCompactionsReadData(t *testing.T) {
+	data := answer(5, 10, 12)
+	for name, test := range map[string]struct {
+		data    PeerHash
+		suspect []uint64
+	}{
+		"equal data": {data: peer(3, data)},
+		"other data": {data: peer(3, answer(6, 10, 12)), suspect: []uint64{3}},
+		"no answer":  {data: PeerHash{ID: 3, Err: context.DeadlineExceeded}, suspect: []uint64{3}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := &fakeCluster{own: []DataHash{data}, hashes: []mvcc.Hash{hash(7, 3, 10)}}
+			f.peers = func(_ int, revision int64) []PeerHash {
+				if revision == data.Revision {
+					return []PeerHash{peer(2, data), test.data}
+				}
+				return []PeerHash{peer(2, answer(7, 3, 10)), peer(3, answer(8, 3, 10))}
+			}
+			c := f.checker(zap.NewNop())
+			require.NoError(t, errors.Join(c.CompactHashCheck(t.Context()), c.CompactHashCheck(t.Context())))
+			require.Equal(t, test.suspect, f.suspect)
+		})
+	}
 }
 
 // TestCompactionsChangingFinding: two findings that differ do not raise an alarm.

@@ -21,12 +21,13 @@ type Verdict int
 
 // The verdict of all is Differs if a majority of the voters agrees on other data, and Agrees if so
 // many have this member's data that there can be no such majority. Otherwise it is Disputed if
-// a voter has other data.
+// a voter has other data. It is TooFewVoters if none was asked, because the others are no majority.
 const (
 	Abstains Verdict = iota
 	Agrees
 	Differs
 	Disputed
+	TooFewVoters
 )
 
 // MajorityCheck finds out whether most voters have other data than this member, which must then
@@ -54,30 +55,39 @@ type MajorityCheck struct {
 	ReadRevisions func(context.Context) (current, compacted int64, err error)
 }
 
-// ReadHash returns the checksum of a state up to a revision, as state.View.HashKV does. The other
+// ReadHash returns the checksum of a state up to a revision, for a comparison of members. The other
 // fields are set also after an error.
+//
+// Unlike state.View.HashKV, it returns mvcc.ErrCompacted for the compacted revision if the checksum
+// of that compaction is unfinished or was lost in a restart. Other members ask for that checksum,
+// and could not compare the result of a scan with it.
 func ReadHash(ctx context.Context, s *state.State, revision int64) (h DataHash, err error) {
 	v := s.AcquireView()
 	defer v.Release()
 	h = DataHash{
 		CurrentRevision: v.KV.CurrentRevision(), Lineage: v.Site.Lineage, Applied: v.Applied.Index,
-		CompactionFinished: v.KV.FinishedCompaction() == v.KV.CompactedRevision(),
+		CompactionFinished: v.KV.FinishedCompaction() == v.KV.CompactedRevision(), HasNoKeys: v.KV.KeyCount() == 0,
 	}
-	if revision == AtCurrentRevision {
+
+	switch _, isKept := v.CompactionHash(revision); {
+	case revision == AtCurrentRevision:
 		h.Hash, err = v.KV.HashCurrent(ctx)
-	} else {
-		h.Hash, err = v.HashKV(revision)
+	case revision == v.KV.CompactedRevision() && !isKept:
+		err = mvcc.ErrCompacted
+	default:
+		h.Hash, err = v.HashKV(ctx, revision)
 	}
 	return h, err
 }
 
 // Compare returns the voters' verdict on the checksum of the compaction at a revision, or on the
-// data AtCurrentRevision. It returns Differs only if a second comparison has confirmed that.
+// data AtCurrentRevision. It returns Differs only if a second comparison has confirmed that. The
+// second one always reads the data, because a stored checksum would only repeat its own error.
 func (c MajorityCheck) Compare(ctx context.Context, revision int64) (Verdict, error) {
 	if verdict, err := c.collectVotes(ctx, revision); verdict != Differs {
 		return verdict, err
 	}
-	verdict, err := c.collectVotes(ctx, revision)
+	verdict, err := c.collectVotes(ctx, AtCurrentRevision)
 	if verdict == Abstains {
 		verdict = Disputed
 	}
@@ -89,7 +99,7 @@ func (c MajorityCheck) Compare(ctx context.Context, revision int64) (Verdict, er
 func (c MajorityCheck) collectVotes(ctx context.Context, revision int64) (Verdict, error) {
 	others, needed := c.listOtherVoters()
 	if len(others) < needed {
-		return Agrees, nil
+		return TooFewVoters, nil
 	}
 
 	began := time.Now()
@@ -99,18 +109,12 @@ func (c MajorityCheck) collectVotes(ctx context.Context, revision int64) (Verdic
 	}
 	scanTime := hashPatience * time.Since(began)
 
-	// For a compacted revision, members answer with the checksum of the data before that compaction.
-	asked := own.Revision
-	if asked == own.Compacted {
-		asked = AtCurrentRevision
-	}
-
 	votes := map[uint32]int{} // for other checksums
 	most, agreeing, unasked := 0, 0, len(others)
 	undecided := Abstains
 	for m := range c.CaughtUp(ctx, others) {
 		unasked--
-		p := c.FetchHash(ctx, m, asked, scanTime)
+		p := c.FetchHash(ctx, m, own.revisionToAsk(), scanTime)
 		switch c.judge(ctx, p, own, revision != AtCurrentRevision) {
 		case Agrees:
 			agreeing++
@@ -160,6 +164,8 @@ func (c MajorityCheck) judge(ctx context.Context, p PeerHash, own DataHash, isOf
 		return Agrees
 	case isOfCompaction:
 		return Differs
+	case p.Sum != own.Sum && !own.isComparableWith(p.DataHash):
+		return Abstains
 	}
 
 	switch current, compacted, err := c.ReadRevisions(ctx); {

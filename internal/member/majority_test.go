@@ -27,6 +27,7 @@ func TestMajorityCheck(t *testing.T) {
 		lower              = PeerHash{Err: mvcc.ErrFuture, DataHash: DataHash{Applied: own.Applied}}
 		compacted, copied  = peer(0, answer(8, 4, 10)), peer(0, DataHash{Hash: other.Hash, Lineage: 1})
 		down, lags         = PeerHash{Err: errors.New("refused")}, PeerHash{Err: mvcc.ErrFuture}
+		dolmen             = peer(0, DataHash{Hash: other.Hash, Applied: own.Applied})
 		etcd35             = peer(0, answer(8, 3, 0))
 	)
 	twice := func(answers ...PeerHash) []PeerHash { return slices.Repeat(answers, 2) }
@@ -35,10 +36,11 @@ func TestMajorityCheck(t *testing.T) {
 		behind           int // the voters that do not catch up
 		answers          []PeerHash
 		at, compactions  int64
+		hasNoKeys        bool
 		want             Verdict
 	}{
-		"alone":                {voters: 1, learners: 2, want: Agrees},
-		"two voters":           {voters: 2, learners: 2, want: Agrees},
+		"alone":                {voters: 1, learners: 2, want: TooFewVoters},
+		"two voters":           {voters: 2, learners: 2, want: TooFewVoters},
 		"equal":                {voters: 3, answers: []PeerHash{same}, want: Agrees},
 		"another is wrong":     {voters: 3, answers: []PeerHash{other, same}, want: Agrees},
 		"all differ":           {voters: 3, answers: []PeerHash{other, third}, want: Disputed},
@@ -58,7 +60,10 @@ func TestMajorityCheck(t *testing.T) {
 		"has an extra write":   {voters: 3, answers: twice(lower, lower), want: Differs},
 		"stored checksum":      {voters: 3, answers: []PeerHash{other}, compactions: 1},
 		"equal compaction":     {voters: 3, at: 10, answers: []PeerHash{further}, compactions: 1, want: Agrees},
-		"wrong compaction":     {voters: 3, at: 10, answers: twice(other, other), compactions: 1, want: Differs},
+		"wrong compaction":     {voters: 3, at: 10, answers: twice(other, other), want: Differs},
+		"wrong stored sum":     {voters: 3, at: 10, answers: []PeerHash{other, other, same}, want: Agrees},
+		"etcd without keys":    {voters: 3, hasNoKeys: true, answers: []PeerHash{other}},
+		"Dolmen without keys":  {voters: 3, hasNoKeys: true, answers: twice(dolmen, dolmen), want: Differs},
 		"still compacting": {
 			voters: 3, at: 10, answers: []PeerHash{other, compacted}, compactions: 1, want: Disputed,
 		},
@@ -68,11 +73,16 @@ func TestMajorityCheck(t *testing.T) {
 			for id := range test.voters + test.learners {
 				members = append(members, membership.Member{ID: id, IsLearner: id >= test.voters})
 			}
-			left := test.answers
+			left, own := test.answers, own
+			own.HasNoKeys = test.hasNoKeys
+			var read []int64
 			check := MajorityCheck{
-				Logger:    zap.NewNop(),
-				Members:   func() []membership.Member { return members },
-				LocalHash: func(context.Context, int64) (DataHash, error) { return own, nil },
+				Logger:  zap.NewNop(),
+				Members: func() []membership.Member { return members },
+				LocalHash: func(_ context.Context, at int64) (DataHash, error) {
+					read = append(read, at)
+					return own, nil
+				},
 				CaughtUp: func(_ context.Context, asked []membership.Member) iter.Seq[membership.Member] {
 					return slices.Values(asked[test.behind:])
 				},
@@ -92,6 +102,9 @@ func TestMajorityCheck(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, test.want, got)
 			require.Empty(t, left)
+			if len(read) > 1 {
+				require.Equal(t, []int64{test.at, AtCurrentRevision}, read, "the confirmation reads the data")
+			}
 		})
 	}
 }

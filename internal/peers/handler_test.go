@@ -220,7 +220,7 @@ func TestMembersAreAskedAtOnce(t *testing.T) {
 	}()
 	c := NewClient(zap.NewNop(), 10*time.Second, nil)
 	defer c.CloseIdleConnections()
-	for i, peer := range c.Hashes(t.Context(), members, 1) {
+	for i, peer := range c.Hashes(t.Context(), members, 1, 0) {
 		require.NoError(t, peer.Err)
 		require.Equal(t, members[i].ID, peer.ID)
 		require.EqualValues(t, 7, peer.Sum)
@@ -234,7 +234,7 @@ func TestServeHashKV(t *testing.T) {
 	RegisterHandlers(mux.Handle, HandlerConfig{
 		ClusterID: 0xcdf818194e3a8c32,
 		Logger:    zap.NewNop(),
-		HashKV: func(revision int64) (member.DataHash, error) {
+		HashKV: func(_ context.Context, revision int64) (member.DataHash, error) {
 			switch {
 			case revision > 9:
 				return member.DataHash{}, mvcc.ErrFuture

@@ -38,22 +38,19 @@ const (
 const maxHashResponseBytes = 64 << 10
 
 // Hashes requests the checksum of the data at a revision from the given members, to compare it with
-// the data of this one. It asks all members concurrently.
-func (c *Client) Hashes(ctx context.Context, members []membership.Member, revision int64) []member.PeerHash {
+// the data of this one. It asks all members concurrently. Each gets scanTime in addition to the
+// client's timeout.
+func (c *Client) Hashes(
+	ctx context.Context, members []membership.Member, revision int64, scanTime time.Duration,
+) []member.PeerHash {
+	patient := c.WithTimeout(c.timeout + scanTime)
 	peers := make([]member.PeerHash, len(members))
 	var requests sync.WaitGroup
 	for i, member := range members {
-		requests.Go(func() { peers[i] = c.hashOf(ctx, member, revision) })
+		requests.Go(func() { peers[i] = patient.hashOf(ctx, member, revision) })
 	}
 	requests.Wait()
 	return peers
-}
-
-// Hash is Hashes for one member, which gets scanTime in addition to the client's timeout.
-func (c *Client) Hash(
-	ctx context.Context, m membership.Member, revision int64, scanTime time.Duration,
-) member.PeerHash {
-	return c.WithTimeout(c.timeout+scanTime).hashOf(ctx, m, revision)
 }
 
 // hashOf requests the checksum from one member. It tries the URLs of the member one after the other
@@ -171,7 +168,7 @@ func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	hash, err := h.HashKV(req.GetRevision())
+	hash, err := h.HashKV(r.Context(), req.GetRevision())
 	if hash.Lineage != 0 {
 		w.Header().Set(lineageHeader, strconv.FormatUint(hash.Lineage, 10))
 	}

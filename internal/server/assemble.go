@@ -149,7 +149,7 @@ func assemble(
 	keyIndex := newKeyIndexWriter(r, applier)
 	checks := &dataChecks{
 		replica: r, requests: requests, client: network.Client, lessor: lessor, fail: life.fail,
-		hadData: opened.Reopened, disputed: make(chan struct{}),
+		hadData: opened.Reopened, undecided: make(chan member.Verdict, 1),
 	}
 	archiving := newArchiving(archivingConfig{
 		replica: r, life: life, spooling: spooling, requests: requests, client: network.Client,

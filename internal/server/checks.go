@@ -13,7 +13,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/base/slots"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -33,8 +32,10 @@ type dataChecks struct {
 
 	hadData bool // at the start
 
-	// disputed is closed if the verdict at the start is member.Disputed.
-	disputed chan struct{}
+	// undecided gets the verdict so far if the initial check continues while the member serves.
+	undecided chan member.Verdict
+
+	lostHashes member.LostHashes
 
 	// agreed is the last checksum of a compaction that voters have confirmed. checkData owns it.
 	agreed mvcc.Hash
@@ -55,15 +56,47 @@ func (c *dataChecks) newDataChecker() *member.DataChecker {
 	})
 }
 
+// slowScanRate is the rate, in bytes per second, at which a busy member computes a checksum.
+const slowScanRate = 32 << 20
+
 // peerHashes returns the checksums of the other members. The members of a standby install another
 // history at different times, so a member with another one counts as silent.
 func (c *dataChecks) peerHashes(ctx context.Context, revision int64) []member.PeerHash {
-	own := c.storage.state.Site().Lineage
-	hashes := c.client.Hashes(ctx, c.otherMembers(), revision)
+	v := c.storage.state.AcquireView()
+	own, scanTime := v.Site.Lineage, time.Duration(v.KV.StoredBytes()/slowScanRate)*time.Second
+	if _, isStored := v.CompactionHash(revision); isStored {
+		scanTime = 0
+	}
+	v.Release()
+
+	hashes := c.fetchHashes(ctx, c.otherMembers(), revision, scanTime)
 	for i := range hashes {
 		if h := &hashes[i]; h.Err == nil && h.Lineage != own {
 			h.Err = errors.New("the member has another copy of the standby's source")
 		}
+	}
+	return hashes
+}
+
+// fetchHashes is peers.Client.Hashes, but asks no member that would scan its data in vain.
+func (c *dataChecks) fetchHashes(
+	ctx context.Context, members []membership.Member, revision int64, scanTime time.Duration,
+) (hashes []member.PeerHash) {
+	if _, compacted := c.storage.state.Revisions(); revision != compacted || revision == member.AtCurrentRevision {
+		return c.client.Hashes(ctx, members, revision, scanTime)
+	}
+
+	var asked []membership.Member
+	for _, m := range members {
+		if c.lostHashes.IsLost(m.ID, revision) {
+			hashes = append(hashes, member.PeerHash{ID: m.ID, IsLearner: m.IsLearner, Err: member.ErrHashLost})
+		} else {
+			asked = append(asked, m)
+		}
+	}
+	for _, h := range c.client.Hashes(ctx, asked, revision, scanTime) {
+		c.lostHashes.Record(h, revision, time.Now())
+		hashes = append(hashes, h)
 	}
 	return hashes
 }
@@ -97,12 +130,9 @@ func (c *dataChecks) wantsAlarm() bool {
 func (c *dataChecks) compare(ctx context.Context, revision int64) (member.Verdict, error) {
 	return member.MajorityCheck{
 		Logger: c.lg, MemberID: c.id.Member, Members: c.appliedMembers,
-		CaughtUp: c.client.CaughtUp, FetchHash: c.client.Hash,
-		LocalHash: func(ctx context.Context, revision int64) (member.DataHash, error) {
-			if revision == member.AtCurrentRevision {
-				slots.Widen()
-			}
-			return member.ReadHash(ctx, c.storage.state, revision)
+		CaughtUp: c.client.CaughtUp, LocalHash: c.hashKV,
+		FetchHash: func(ctx context.Context, m membership.Member, at int64, scanTime time.Duration) member.PeerHash {
+			return c.fetchHashes(ctx, []membership.Member{m}, at, scanTime)[0]
 		},
 		ReadRevisions: func(ctx context.Context) (current, compacted int64, err error) {
 			err = c.requests.reader.ReadIndex(ctx)
@@ -131,60 +161,6 @@ func (c *dataChecks) leave(ctx context.Context) error {
 	return err
 }
 
-// checkInitially returns an error if this member must not begin to serve clients. It runs when the
-// member has caught up, because the voters and the compaction in its stored data may be outdated.
-func (c *dataChecks) checkInitially(ctx context.Context) error {
-	if !c.hadData || !c.cfg.FeatureGates.Enabled(config.GateInitialCorruptCheck) || len(c.otherMembers()) == 0 {
-		return nil
-	}
-
-	c.lessor.Paused.Store(true)
-	defer c.lessor.Paused.Store(false)
-
-	self := zap.Stringer("local-member-id", types.ID(c.id.Member))
-	c.lg.Info("starting initial corruption check", self)
-	verdict, err := c.compare(ctx, member.AtCurrentRevision)
-	switch {
-	case verdict == member.Differs:
-		err = c.leave(ctx)
-		c.lg.Error("checkInitialHashKV failed", self, zap.Error(err))
-	case verdict == member.Disputed:
-		c.lg.Info("initial corruption check is undecided; repeating it in the background", self)
-		close(c.disputed)
-	case err == nil:
-		c.lg.Info("initial corruption checking passed; no corruption", self)
-	}
-	return err
-}
-
-// The pause between repetitions of the initial check doubles, because each costs a scan. The first
-// ones come soon, because the missing voters are often just starting.
-const (
-	minRecheckPause = 5 * time.Second
-	maxRecheckPause = 15 * time.Minute
-)
-
-// repeatInitialCheck repeats a disputed initial check until the voters decide, or ctx ends.
-func (c *dataChecks) repeatInitialCheck(ctx context.Context) error {
-	select {
-	case <-ctx.Done():
-		return nil
-	case <-c.disputed:
-	}
-
-	for pause := minRecheckPause; deadline.Sleep(ctx, pause); pause = min(2*pause, maxRecheckPause) {
-		verdict, _ := c.compare(ctx, member.AtCurrentRevision) // an error decides nothing
-		switch verdict {
-		case member.Differs:
-			return c.leave(ctx)
-		case member.Agrees:
-			c.lg.Info("repeated the initial corruption check; no majority has other data")
-			return nil
-		}
-	}
-	return nil
-}
-
 // checkCompactions makes this member leave if a majority has another checksum of its last
 // compaction, or of the one before while the last is unfinished at the others.
 func (c *dataChecks) checkCompactions(ctx context.Context) error {
@@ -201,7 +177,7 @@ func (c *dataChecks) checkCompactions(ctx context.Context) error {
 		switch verdict {
 		case member.Differs:
 			return c.leave(ctx)
-		case member.Agrees:
+		case member.Agrees, member.TooFewVoters:
 			c.agreed = h
 			return nil
 		}

@@ -53,7 +53,7 @@ func newTwin(t *testing.T) *twin {
 		if err != nil || json.Unmarshal(body, &req) != nil {
 			t.Error("not a request for a checksum")
 		}
-		h, err := tw.m.Load().hashKV(req.GetRevision())
+		h, err := tw.m.Load().hashKV(r.Context(), req.GetRevision())
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
@@ -156,7 +156,7 @@ func TestPeerHashes(t *testing.T) {
 	self := "http://" + m.frontend.Peer[0].Addr().String()
 	ask := func(c *peers.Client, revision int64, urls ...string) member.PeerHash {
 		defer c.CloseIdleConnections()
-		peers := c.Hashes(t.Context(), []membership.Member{{ID: 5, PeerURLs: urls}}, revision)
+		peers := c.Hashes(t.Context(), []membership.Member{{ID: 5, PeerURLs: urls}}, revision, 0)
 		require.Len(t, peers, 1)
 		require.EqualValues(t, 5, peers[0].ID)
 		return peers[0]
@@ -164,7 +164,7 @@ func TestPeerHashes(t *testing.T) {
 	got := ask(m.network.Client, 10, serve("busy", 503), self)
 	require.NoError(t, got.Err)
 	v := m.storage.state.AcquireView()
-	h, err := v.HashKV(10)
+	h, err := v.HashKV(t.Context(), 10)
 	v.Release()
 	require.NoError(t, err)
 	require.Equal(t, member.DataHash{Hash: h, CurrentRevision: 10, Applied: got.Applied}, got.DataHash)
@@ -186,7 +186,7 @@ func TestPeerHashes(t *testing.T) {
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	stopped := m.network.Hashes(ctx, []membership.Member{{ID: 5, PeerURLs: []string{self}}}, 10)
+	stopped := m.network.Hashes(ctx, []membership.Member{{ID: 5, PeerURLs: []string{self}}}, 10, 0)
 	require.ErrorIs(t, stopped[0].Err, context.Canceled)
 }
 
@@ -195,11 +195,11 @@ func TestPeerHashesOverTLS(t *testing.T) {
 	s := startSecure(t, nil)
 	members := []membership.Member{{ID: 5, PeerURLs: []string{"https://" + s.frontend.Peer[0].Addr().String()}}}
 	defer s.network.CloseIdleConnections()
-	got := s.network.Hashes(t.Context(), members, 0)
+	got := s.network.Hashes(t.Context(), members, 0, 0)
 	require.NoError(t, got[0].Err)
 	require.EqualValues(t, -1, got[0].Compacted)
 	without := peers.NewClient(zap.NewNop(), time.Minute, nil).InCluster(s.id.Cluster, func(string, string) {})
-	require.Error(t, without.Hashes(t.Context(), members, 0)[0].Err)
+	require.Error(t, without.Hashes(t.Context(), members, 0, 0)[0].Err)
 }
 
 // TestClocks: a member whose clock differs is named once, and once when its clock is right again. A

@@ -143,7 +143,7 @@ func TestDamagedSnapshots(t *testing.T) {
 			v := l.m.storage.state.AcquireView()
 			before, applied := v, v.Applied.Index
 			defer before.Release()
-			want, err := v.HashKV(0)
+			want, err := v.HashKV(t.Context(), 0)
 			require.NoError(t, err)
 
 			refused := 0.0
@@ -157,7 +157,7 @@ func TestDamagedSnapshots(t *testing.T) {
 				require.Equal(t, "v", l.value("before"), "it serves on")
 				v := l.m.storage.state.AcquireView()
 				defer v.Release()
-				got, err := v.HashKV(0)
+				got, err := v.HashKV(t.Context(), 0)
 				require.NoError(t, err)
 				require.Equal(t, want, got)
 				require.Equal(t, applied, v.Applied.Index)

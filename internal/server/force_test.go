@@ -28,7 +28,7 @@ func hashKV(t *testing.T, m *Member) string {
 	t.Helper()
 	v := m.storage.state.AcquireView()
 	defer v.Release()
-	h, err := v.HashKV(0)
+	h, err := v.HashKV(t.Context(), 0)
 	require.NoError(t, err)
 	return fmt.Sprintf("%x at %d", h.Sum, v.KV.CurrentRevision())
 }

@@ -227,7 +227,7 @@ func (m *Member) startParts() {
 		return c.Run(ctx, m.cfg)
 	})
 	m.life.startBackground("corruption checks", m.checks.checkData)
-	m.life.startBackground("initial corruption check", m.checks.repeatInitialCheck)
+	m.life.startBackground("initial corruption check", m.checks.finishInitialCheck)
 	m.life.startBackground("quota", m.requests.quota.Run)
 	m.life.startBackground("prefixes", m.serving.prefixes.Run)
 	m.life.startBackground("unsettled writes", m.serving.settleWrites)

@@ -207,7 +207,7 @@ func (f *fleet) requireEqual() {
 		f.running(func(_ int, m *Member) {
 			v := m.storage.state.AcquireView()
 			defer v.Release()
-			h, err := v.HashKV(0)
+			h, err := v.HashKV(f.t.Context(), 0)
 			require.NoError(f.t, err)
 			sums[h.Sum], revisions[v.KV.CurrentRevision()] = true, true
 		})

@@ -1,6 +1,9 @@
 package server
 
 import (
+	"context"
+	"strconv"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
+	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
 // saveValues returns a snapshot file in which a key has had the values.
@@ -188,4 +192,74 @@ func TestNoLeaseEndsDuringInitialCheck(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		require.False(t, m.storage.state.Leases().Exists(7))
 	})
+}
+
+// restartWithMuchData gives all members more data than a start waits for, and restarts the first
+// one with the default of the initial check.
+func (f *fleet) restartWithMuchData(before func()) {
+	f.t.Helper()
+	value := strings.Repeat("x", 1<<20)
+	for i := range maxAwaitedCheckBytes >> 20 {
+		f.put(1, strconv.Itoa(i), value)
+	}
+	f.crash(0)
+	before()
+	f.cfgs[0].FeatureGates = quietConfig(f.t, config.EngineMemory).FeatureGates
+	f.open(0)
+}
+
+func (f *fleet) awaitLine(i int, snippet string) {
+	f.t.Helper()
+	require.Eventually(f.t, func() bool { return f.lines[i].FilterMessageSnippet(snippet).Len() > 0 }, fleetPatience,
+		time.Millisecond)
+}
+
+// TestInitialCheckInBackground: a member with much data serves before the verdict.
+func TestInitialCheckInBackground(t *testing.T) {
+	t.Run("sound", func(t *testing.T) {
+		f := newDivergedFleet(t, func(*config.Config) {}, "1", "2")
+		f.restartWithMuchData(func() {})
+		f.awaitLine(0, "no corruption")
+		require.Equal(t, 1, f.lines[0].FilterField(zap.Bool("in-background", true)).Len())
+	})
+	t.Run("wrong", func(t *testing.T) {
+		f := newDivergedFleet(t, func(*config.Config) {}, "1", "x")
+		f.restartWithMuchData(func() {})
+		wrong := f.members[0]
+		f.requireLeft()
+		require.True(t, member.IsClosed(wrong.Ready()))
+	})
+	t.Run("a compaction ends it", func(t *testing.T) {
+		f := newDivergedFleet(t, func(*config.Config) {}, "1", "x")
+		f.restartWithMuchData(func() { f.crash(2) })
+		f.awaitLine(0, "is undecided")
+		require.False(t, f.members[0].lessor.Paused.Load())
+		require.NoError(t, f.members[1].requests.proposer.Compact(t.Context(), 3))
+		f.awaitLine(0, "a compaction decides instead")
+		require.Zero(t, f.lines[0].FilterMessageSnippet("no corruption").Len())
+	})
+}
+
+// TestLostChecksum: a restarted member refuses the question for a compaction's checksum, and a scan
+// ends with its request.
+func TestLostChecksum(t *testing.T) {
+	cfg := quietConfig(t, config.EngineMemory)
+	m := serve(t, cfg)
+	propose(t, m, "k", "1")
+	propose(t, m, "k", "2")
+	require.NoError(t, m.requests.proposer.Compact(t.Context(), 2))
+	require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), 2))
+	_, err := m.hashKV(t.Context(), 2)
+	require.NoError(t, err)
+	stop(t, m)
+
+	m = serve(t, cfg)
+	defer stop(t, m)
+	_, err = m.hashKV(t.Context(), 2)
+	require.ErrorIs(t, err, mvcc.ErrCompacted)
+
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	_, err = m.hashKV(ended, 3)
+	require.ErrorIs(t, err, context.Canceled)
 }

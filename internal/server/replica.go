@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/slots"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
@@ -111,8 +112,11 @@ func (r *replica) isCorrupt() bool {
 }
 
 // hashKV returns the checksum of the history up to a revision, and the current revision.
-func (r *replica) hashKV(revision int64) (member.DataHash, error) {
-	return member.ReadHash(context.Background(), r.storage.state, revision)
+func (r *replica) hashKV(ctx context.Context, revision int64) (member.DataHash, error) {
+	if revision == member.AtCurrentRevision {
+		slots.Widen()
+	}
+	return member.ReadHash(ctx, r.storage.state, revision)
 }
 
 // snapshotSource returns everything needed to make a snapshot of this member: its state and engine,

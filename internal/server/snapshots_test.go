@@ -107,7 +107,7 @@ func hashes(t *testing.T, m *Member) sums {
 	t.Helper()
 	v := m.storage.state.AcquireView()
 	defer v.Release()
-	h, err := v.HashKV(0)
+	h, err := v.HashKV(t.Context(), 0)
 	require.NoError(t, err)
 	return sums{h}
 }
@@ -174,7 +174,7 @@ func (r *readers) start(ctx context.Context) (wait func()) {
 }
 
 func (r *readers) hashKV() (sums, error) {
-	h, err := r.m.hashKV(0)
+	h, err := r.m.hashKV(context.Background(), 0)
 	return sums{h.Hash}, err
 }
 

@@ -2,6 +2,7 @@ package state
 
 import (
 	"bytes"
+	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -370,14 +371,23 @@ func (s *State) AddCompactionHash(h mvcc.Hash) {
 
 // HashKV returns the checksum of the history up to a revision; 0 means the current revision. If the
 // checksum of a compaction at this revision is kept, HashKV returns it, even if a later compaction
-// has removed the history. Errors are mvcc.ErrCompacted, mvcc.ErrFuture and those of the engine.
-func (v *View) HashKV(revision int64) (mvcc.Hash, error) {
+// has removed the history. Errors are mvcc.ErrCompacted, mvcc.ErrFuture, and those of ctx and of
+// the engine.
+func (v *View) HashKV(ctx context.Context, revision int64) (mvcc.Hash, error) {
+	if h, isKept := v.CompactionHash(revision); isKept {
+		return h, nil
+	}
+	return v.KV.HashUntil(ctx, revision)
+}
+
+// CompactionHash returns the checksum of the compaction at a revision, if it is kept.
+func (v *View) CompactionHash(revision int64) (_ mvcc.Hash, isKept bool) {
 	for _, h := range v.CompactionHashes {
 		if h.Revision == revision {
-			return h, nil
+			return h, true
 		}
 	}
-	return v.KV.HashByRev(revision)
+	return mvcc.Hash{}, false
 }
 
 // FinishedCompaction returns the revision of the last complete compaction, -1 for none. Only the

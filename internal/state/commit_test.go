@@ -270,15 +270,15 @@ func TestHashKV(t *testing.T) {
 	defer v.Release()
 	require.Len(t, v.CompactionHashes, 10)
 	for revision := int64(2); revision < 12; revision++ {
-		h, err := v.HashKV(revision)
+		h, err := v.HashKV(t.Context(), revision)
 		require.NoError(t, err)
 		require.Equal(t, mvcc.Hash{Sum: uint32(100 + revision), Compacted: revision - 1, Revision: revision}, h)
 	}
-	_, err := v.HashKV(1)
+	_, err := v.HashKV(t.Context(), 1)
 	require.ErrorIs(t, err, mvcc.ErrCompacted)
-	_, err = v.HashKV(99)
+	_, err = v.HashKV(t.Context(), 99)
 	require.ErrorIs(t, err, mvcc.ErrFuture)
-	h, err := v.HashKV(0)
+	h, err := v.HashKV(t.Context(), 0)
 	require.NoError(t, err)
 	require.Equal(t, v.KV.CurrentRevision(), h.Revision)
 }

@@ -78,7 +78,7 @@ func TestJumpSurvivesRestart(t *testing.T) {
 	summarize := func(s *State) []any {
 		v := s.AcquireView()
 		defer v.Release()
-		h, err := v.HashKV(0)
+		h, err := v.HashKV(t.Context(), 0)
 		require.NoError(t, err)
 		return []any{h.Revision, h.Compacted, v.KV.KeyCount(), h.Sum, v.KV.RevisionCount(), v.QuotaBytes}
 	}

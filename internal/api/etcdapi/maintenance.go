@@ -101,7 +101,7 @@ func (s maintenanceServer) HashKV(ctx context.Context, r *pb.HashKVRequest) (*pb
 	}
 	defer v.Release()
 
-	h, err := v.HashKV(r.GetRevision())
+	h, err := v.HashKV(ctx, r.GetRevision())
 	if err != nil {
 		return nil, toStatus(err)
 	}

@@ -106,9 +106,9 @@ func TestNonBlockingWrites(t *testing.T) {
 	a, b := direct.member.state.AcquireView(), handled.member.state.AcquireView()
 	defer a.Release()
 	defer b.Release()
-	want, err := b.HashKV(0)
+	want, err := b.HashKV(t.Context(), 0)
 	require.NoError(t, err)
-	got, err := a.HashKV(0)
+	got, err := a.HashKV(t.Context(), 0)
 	require.NoError(t, err)
 	require.Equal(t, want, got)
 	member.late = request.ErrTimeoutLeaderFail

@@ -1,0 +1,137 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/member"
+)
+
+// maxAwaitedCheckBytes is the size of the data from which a member serves before its initial check
+// has ended. Below it, the two scans take a fraction of a second.
+const maxAwaitedCheckBytes = 32 << 20
+
+// checkInitially returns an error if this member must not begin to serve clients. It runs when the
+// member has caught up, because the voters and the compaction in its stored data may be outdated.
+// It leaves the comparison of much data, and a disputed one, to finishInitialCheck.
+func (c *dataChecks) checkInitially(ctx context.Context) error {
+	gates := &c.cfg.FeatureGates
+	if !c.hadData || !gates.Enabled(config.GateInitialCorruptCheck) || len(c.otherMembers()) == 0 {
+		return nil
+	}
+
+	v := c.storage.state.AcquireView()
+	isAwaited := v.KV.StoredBytes() < maxAwaitedCheckBytes || gates.IsRequested(config.GateInitialCorruptCheck)
+	v.Release()
+	c.lg.Info("starting initial corruption check", c.ownID(), zap.Bool("in-background", !isAwaited))
+	if !isAwaited {
+		c.undecided <- member.Abstains
+		return nil
+	}
+
+	c.lessor.Paused.Store(true)
+	defer c.lessor.Paused.Store(false)
+	verdict, err := c.compare(ctx, member.AtCurrentRevision)
+	if err != nil && verdict != member.Differs {
+		return err
+	}
+	if verdict == member.Disputed {
+		c.undecided <- verdict
+	}
+	return c.concludeInitialCheck(ctx, verdict)
+}
+
+func (c *dataChecks) ownID() zap.Field { return zap.Stringer("local-member-id", types.ID(c.id.Member)) }
+
+// concludeInitialCheck logs a verdict, and makes this member leave if a majority has other data.
+func (c *dataChecks) concludeInitialCheck(ctx context.Context, verdict member.Verdict) (err error) {
+	switch verdict {
+	case member.Differs:
+		err = c.leave(ctx)
+		c.lg.Error("checkInitialHashKV failed", c.ownID(), zap.Error(err))
+	case member.Disputed:
+		c.lg.Info("initial corruption check is undecided; repeating it in the background", c.ownID())
+	case member.Agrees:
+		c.lg.Info("initial corruption checking passed; no corruption", c.ownID())
+	case member.TooFewVoters:
+		c.lg.Info("skipped the initial corruption check; the other voters are no majority", c.ownID())
+	case member.Abstains:
+		c.lg.Info("ended the initial corruption check; too few voters had a comparable checksum", c.ownID())
+	}
+	return err
+}
+
+// The pause between repetitions of the initial check doubles, because each costs a scan. The first
+// ones come soon, because the missing voters are often just starting.
+const (
+	minRecheckPause = 5 * time.Second
+	maxRecheckPause = 15 * time.Minute
+)
+
+// finishInitialCheck compares the data while the member serves, if checkInitially has not decided.
+// Once a voter has differed, it repeats the comparison until the voters decide.
+//
+// A compaction ends the check for good. The scans would hold it up and could not be compared, and
+// its own checksum covers the same data.
+func (c *dataChecks) finishInitialCheck(ctx context.Context) error {
+	var verdict member.Verdict
+	select {
+	case <-ctx.Done():
+		return nil
+	case verdict = <-c.undecided:
+	}
+
+	checking, stop := c.untilCompaction(ctx)
+	defer stop()
+	pause := minRecheckPause
+	for verdict != member.Disputed || deadline.Sleep(checking, pause) {
+		wasDisputed := verdict == member.Disputed
+		if wasDisputed {
+			pause = min(2*pause, maxRecheckPause)
+		}
+
+		verdict, _ = c.compare(checking, member.AtCurrentRevision) // an error decides nothing
+		if verdict != member.Differs && checking.Err() != nil {
+			break
+		}
+		if verdict == member.Abstains && wasDisputed {
+			verdict = member.Disputed
+		}
+		if err := c.concludeInitialCheck(ctx, verdict); verdict != member.Disputed {
+			return err
+		}
+	}
+
+	if errors.Is(context.Cause(checking), errCompacted) {
+		c.lg.Info("ended the initial corruption check; the checksum of a compaction decides instead", c.ownID())
+	}
+	return nil
+}
+
+var errCompacted = errors.New("the history was compacted")
+
+// untilCompaction returns a context that ends with errCompacted within a second of the next
+// compaction. The caller must call stop.
+func (c *dataChecks) untilCompaction(ctx context.Context) (_ context.Context, stop func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	_, before := c.storage.state.Revisions()
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		deadline.Every(ctx, time.Second, func(time.Time) {
+			if _, compacted := c.storage.state.Revisions(); compacted != before {
+				cancel(errCompacted)
+			}
+		})
+	}()
+	return ctx, func() {
+		cancel(nil)
+		<-ended
+	}
+}
