@@ -40,7 +40,7 @@ type raftStorage struct {
 	flushed uint64
 
 	// dropped has the runs of entries that dropCommon has dropped before their flush, oldest first.
-	dropped []droppedRun
+	dropped []entryRun
 
 	// unflushed is the size of the data in dropped, and in the entries above flushed.
 	unflushed uint64
@@ -61,8 +61,8 @@ type raftStorage struct {
 	maxRetained, minDrop uint64
 }
 
-// droppedRun is the last index and the size of the data of consecutive entries.
-type droppedRun struct{ last, bytes uint64 }
+// entryRun is the last index and the size of the data of consecutive entries.
+type entryRun struct{ last, bytes uint64 }
 
 // position names an entry of the log.
 type position struct{ index, term uint64 }
@@ -240,7 +240,7 @@ func (s *raftStorage) dropCommon(index uint64) {
 	}
 
 	if bytes := s.advanceFlushed(index); bytes > 0 {
-		s.dropped = append(s.dropped, droppedRun{index, bytes})
+		s.dropped = append(s.dropped, entryRun{index, bytes})
 	}
 	s.dropUpTo(index)
 }

@@ -115,6 +115,9 @@ type Directory struct {
 	// format is the content of the FORMAT file. Only one goroutine at a time changes it, and that
 	// goroutine may read it without mu. After Open, writers and all other readers hold mu.
 	format Format
+
+	// importedIndex is Format.TakenOverAt if Open has imported a database of etcd.
+	importedIndex uint64
 }
 
 const (

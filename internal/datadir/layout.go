@@ -170,6 +170,9 @@ type Format struct {
 
 	// Progress says that there is a file PROGRESS.
 	Progress bool `json:"progress,omitempty"`
+
+	// TakenOverAt is the index up to which the engine has got its data from etcd's database.
+	TakenOverAt uint64 `json:"taken_over_at,omitempty"`
 }
 
 // ReadFormat reads the FORMAT file. Errors: ErrForeign if another program or a newer version wrote
@@ -236,6 +239,7 @@ func (d *Directory) MarkAsSite() error {
 
 // writeFormat replaces the FORMAT file, and sets d.format. A crash leaves the old or the new file.
 func (d *Directory) writeFormat(f Format) error {
+	f.TakenOverAt = max(f.TakenOverAt, d.importedIndex)
 	name := formatFile
 	if d.IsTakeOverPending() {
 		name = convertedFile

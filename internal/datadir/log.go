@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"context"
 	"crypto/rand"
 	"encoding/hex"
 	"encoding/json"
@@ -345,4 +346,16 @@ func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 		}
 	}
 	return log, restored, nil
+}
+
+// ExcerptFinder returns wal.FindExcerpt for the raft log, as a function for any goroutine. It finds
+// no entries from before a takeover, because etcd has applied those by the rules of its version.
+func (d *Directory) ExcerptFinder() func(context.Context, wal.Wanted) (*wal.Excerpt, error) {
+	takenOverAt := max(d.format.TakenOverAt, d.importedIndex)
+	return func(ctx context.Context, w wal.Wanted) (*wal.Excerpt, error) {
+		if w.After < takenOverAt {
+			return nil, fmt.Errorf("%w: etcd has applied those up to %d", wal.ErrNotInLog, takenOverAt)
+		}
+		return wal.FindExcerpt(ctx, d.Files, d.logDir, w)
+	}
 }

@@ -263,6 +263,7 @@ func (d *Directory) importEtcd(ctx context.Context) (err error) {
 		return err
 	}
 
+	d.importedIndex = contents.Index
 	d.Logger.Info("took over the directory of an etcd member",
 		append(ContentFields(contents), zap.String("path", file.Path()), zap.Duration("took", time.Since(start)))...)
 	return nil

@@ -225,5 +225,11 @@ func openConsensus(
 	c.QueuedProposals = int(min(r.cfg.MaxQueuedRequests, math.MaxInt32))
 	c.Logger, c.Now, c.NewTimer = r.lg, time.Now, machine.NewExactTimer
 	c.OnLeaderAppend = leases.Record
+
+	// Lower settings ask for snapshots, as in etcd's tests.
+	defaults := config.Default()
+	if r.cfg.SnapshotCount >= defaults.SnapshotCount && r.cfg.SnapshotCatchUpEntries >= defaults.SnapshotCatchUpEntries {
+		c.OpenGap = member.NewGapOpener(r.disk.ExcerptFinder(), r.storage.state)
+	}
 	return consensus.Open(c)
 }

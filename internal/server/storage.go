@@ -189,6 +189,7 @@ type disk interface {
 	WrapLog(consensus.Log) consensus.Log
 
 	// These are as in datadir.Directory.
+	ExcerptFinder() func(context.Context, wal.Wanted) (*wal.Excerpt, error)
 	IsTakeOverPending() bool
 	IsLogGone() bool
 	MarkAsSite() error

@@ -78,7 +78,7 @@ type life struct {
 	// isLegacy is true if the process is a release that neither binds proposals nor accepts them.
 	isLegacy bool
 
-	turning, writing, applying, removing, flushing, stopping bool
+	turning, writing, reading, applying, removing, flushing, stopping bool
 
 	// the write under way has messages that raft or another member waits for, not only a checkpoint
 	appending           bool
@@ -212,6 +212,9 @@ func (m *simMember) openAndRun() error {
 	cfg.PreVote, cfg.StallTicks = true, w.stallTicks()
 	cfg.MinDropBytes = m.id % 2 // some members drop entries at once, and the others only at checkpoints
 	cfg.Transport, cfg.Logger = memberTransport{m}, zap.NewNop()
+	if w.chance(70) { // the others always send snapshots, like etcd
+		cfg.OpenGap = m.countGaps(member.NewGapOpener(m.dir.ExcerptFinder(), m.state))
+	}
 	m.unapplied = &member.UnappliedLeases{}
 	cfg.OnLeaderAppend = m.unapplied.Record
 	if m.node, err = consensus.Open(cfg); err != nil {
@@ -403,6 +406,14 @@ func (m *simMember) scheduleSteps() {
 			m.checkStep(m.stepper.WriteLog())
 		})
 	}
+	if !m.reading && m.stepper.GapReadPending() {
+		m.reading = true
+		m.afterFunc(m.diskDelay(), func() {
+			m.reading = false
+			m.stepper.ReadGap()
+			m.scheduleSteps()
+		})
+	}
 	if !m.applying {
 		select {
 		case b := <-m.node.Committed():
@@ -419,6 +430,18 @@ func (m *simMember) scheduleSteps() {
 			})
 		default:
 		}
+	}
+}
+
+// countGaps returns open, but counts its successes.
+func (m *simMember) countGaps(open consensus.OpenGap) consensus.OpenGap {
+	return func(ctx context.Context, gap consensus.Gap) (consensus.GapReader, error) {
+		r, err := open(ctx, gap)
+		m.world.tracef("%s looks for entries %d to %d in its files: %v", m.name, gap.After+1, gap.UpTo, err)
+		if err == nil {
+			m.world.result.CatchUps++
+		}
+		return r, err
 	}
 }
 

@@ -72,6 +72,7 @@ func (r *Result) add(s *Result) {
 	r.Repeated += s.Repeated
 	r.Leaders += s.Leaders
 	r.Installs += s.Installs
+	r.CatchUps += s.CatchUps
 	r.Crashes += s.Crashes
 	r.Changes += s.Changes
 	r.Watched += s.Watched
@@ -89,10 +90,11 @@ func (r *Result) add(s *Result) {
 
 func (r *Result) short() string {
 	return fmt.Sprintf(
-		"%d operations, %d of unknown outcome, %d lost with their leader, %d repeated, %d leaders, %d installs, %d crashes, %d membership changes, "+
+		"%d operations, %d of unknown outcome, %d lost with their leader, %d repeated, %d leaders, %d installs, %d catch-ups, %d crashes, %d membership changes, "+
 			"%d events watched, %d leases run out, %d hand-overs for a disk, %d members forced to be the only one, %d after an interruption, "+
 			"%d clusters shrunk to one member, %d members without their data, %d outvoted, %d disks filled up, %v simulated",
-		r.Operations, r.Unknown, r.Lost, r.Repeated, r.Leaders, r.Installs, r.Crashes, r.Changes, r.Watched, r.Expired,
+		r.Operations, r.Unknown, r.Lost, r.Repeated, r.Leaders, r.Installs, r.CatchUps, r.Crashes, r.Changes,
+		r.Watched, r.Expired,
 		r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Outvoted, r.Filled, r.Time.Round(time.Second))
 }
 

@@ -117,6 +117,7 @@ type Result struct {
 	Repeated       int           // requests that members have proposed again, because they were certainly lost
 	Leaders        int           // terms that had a leader
 	Installs       int           // snapshots installed
+	CatchUps       int           // gaps that a leader has found in the files of its log
 	Crashes        int
 	Changes        int // of the membership
 	Watched        int // events that watchers received

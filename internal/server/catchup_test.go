@@ -1,0 +1,80 @@
+package server
+
+import (
+	"os"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/wal"
+)
+
+// TestCatchUpFromFiles: a member misses more than the window of a catch-up, and the others restart
+// meanwhile, so that they have no old entries in memory.
+func TestCatchUpFromFiles(t *testing.T) {
+	const away = 0
+	damage := func(f *fleet) {
+		f.running(func(i int, _ *Member) {
+			segments, err := wal.SegmentFiles(files.OS(), datadir.WALDir(f.cfgs[i].DataDir, ""))
+			require.NoError(f.t, err)
+			file, err := os.OpenFile(segments[0].Path, os.O_WRONLY, 0)
+			require.NoError(f.t, err)
+			_, err = file.WriteAt([]byte("damage"), 5<<20)
+			require.NoError(f.t, err)
+			require.NoError(f.t, file.Close())
+		})
+	}
+	compact := func(f *fleet) {
+		f.put(1, "k", "small")
+		current, _ := f.members[1].storage.state.Revisions()
+		require.NoError(f.t, f.members[1].requests.proposer.Compact(f.t.Context(), current))
+		f.running(func(_ int, m *Member) {
+			require.NoError(f.t, m.requests.reader.AwaitCompaction(f.t.Context(), current))
+		})
+	}
+
+	for name, test := range map[string]struct {
+		before    func(*fleet)
+		snapshots int
+	}{
+		"sound files":           {func(*fleet) {}, 0},
+		"damaged files":         {damage, 1},
+		"the snapshot is small": {compact, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFleetWith(t, config.EnginePebble, 3, func(c *config.Config) {
+				defaults := config.Default()
+				c.SnapshotCount, c.SnapshotCatchUpEntries = defaults.SnapshotCount, defaults.SnapshotCatchUpEntries
+			})
+			for i := range 20 {
+				f.put(1, "k", strconv.Itoa(i)+strings.Repeat("x", 100))
+			}
+			f.requireEqual()
+			f.crash(away)
+
+			for i := range 40 {
+				f.put(1, "k", strconv.Itoa(i)+strings.Repeat("x", 1<<19))
+			}
+			for i := 1; i < 3; i++ {
+				require.Eventually(t, func() bool { return f.lines[i].FilterMessage("saved snapshot to disk").Len() > 0 },
+					fleetPatience, time.Millisecond)
+				stop(t, f.members[i])
+				f.open(i)
+				f.awaitReady(i)
+			}
+			test.before(f)
+
+			f.open(away)
+			f.awaitReady(away)
+			f.put(away, "after", "v")
+			f.requireEqual()
+			require.Equal(t, test.snapshots, f.lines[away].FilterMessage("applied snapshot").Len())
+		})
+	}
+}
