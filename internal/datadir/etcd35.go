@@ -28,8 +28,12 @@ import (
 // store in a file *.snap at each checkpoint of the raft log. EtcdMembers reads the members from
 // such a file, and then applies the membership changes that follow in the log.
 //
-// The error is etcdfile.ErrV2Keys if clients have stored data in the v2 store.
+// The error is etcdfile.ErrV2Keys if clients have stored data in the v2 store, and
+// etcdfile.ErrVersion for etcd 3.4.
 func EtcdMembers(lg *zap.Logger, fsys files.System, layout Layout, file *etcdfile.File) (*membership.View, error) {
+	if err := file.CheckPosition(); err != nil {
+		return nil, err
+	}
 	isOfEtcd35, err := file.IsOfEtcd35()
 	if err != nil {
 		return nil, err

@@ -105,6 +105,12 @@ func isNewer(version string) bool {
 	return err == nil && newestVersion.LessThan(semver.Version{Major: v.Major, Minor: v.Minor})
 }
 
+// isOlder reports whether a version is before etcd 3.5.
+func isOlder(version string) bool {
+	v, err := semver.NewVersion(version)
+	return err == nil && v.LessThan(semver.Version{Major: 3, Minor: 5})
+}
+
 // Scan reads the whole file and checks each page and each record. It calls fn, which may be nil,
 // for each record in the order of the file. table is the record's table in an engine, 0 for a
 // revision. key and value are valid only within the call. Scan calls progress, which may be nil,
@@ -148,19 +154,30 @@ func (f *File) Scan(
 	return c, nil
 }
 
-// checkFormatVersion returns ErrVersion if the file is too old or too new to be read: from before
-// etcd 3.5, or with a storage version (c.Version) above nextVersion. It ignores the patch number.
-// It returns ErrDamaged if the version cannot be parsed.
+// WayFromEtcd34 says how the data of etcd 3.4 gets into Dolmen.
+const WayFromEtcd34 = "save a snapshot with `ETCDCTL_API=3 etcdctl snapshot save`, and restore it into a new " +
+	"directory with `dolmen snapshot restore`; keys of the API v2 do not come along"
+
+// IsBeforeEtcd35 reports whether the file has data, but neither the version that etcd 3.6 writes
+// nor the term that etcd 3.5 writes. A file without data looks the same in every version.
+func (c *Contents) IsBeforeEtcd35() bool {
+	return c.Version == "" && c.Term == 0 && (c.Index != 0 || c.Revisions > 0)
+}
+
+// checkPosition returns ErrVersion if a member cannot continue the raft log of the file. A restore
+// begins a new log, and so does not need this.
+func (c *Contents) checkPosition() error {
+	if !c.IsBeforeEtcd35() {
+		return nil
+	}
+	return fmt.Errorf("%w in place: it says neither its version nor its term, as before etcd 3.5; %s",
+		ErrVersion, WayFromEtcd34)
+}
+
+// checkFormatVersion returns ErrVersion if the storage version (c.Version) is above nextVersion. It
+// ignores the patch number. It returns ErrDamaged if the version cannot be parsed.
 func (c *Contents) checkFormatVersion() error {
-	if c.Version == "" {
-		// etcd before 3.6 wrote no version, and before 3.5 no term either. A file without any data
-		// is accepted, because it looks the same in every version.
-		hasData := c.Index != 0 || c.Revisions > 0
-		if c.Term == 0 && hasData {
-			return fmt.Errorf(
-				"%w: it says neither its version nor its term, as before etcd 3.5; upgrade etcd 3.4 to 3.5 first, and write a key",
-				ErrVersion)
-		}
+	if c.Version == "" { // as before etcd 3.6
 		return nil
 	}
 

@@ -145,7 +145,15 @@ func TestOlderVersions(t *testing.T) {
 	require.Empty(t, c.Version)
 	_, err = open(t, older(storageVersionKey, termKey)).Import(t.Context(), newEngine(t, "memory"), ImportOptions{})
 	require.ErrorIs(t, err, ErrVersion)
-	require.ErrorContains(t, err, "as before etcd 3.5")
+	require.ErrorContains(t, err, WayFromEtcd34)
+
+	// A restore needs no term.
+	restore := ImportOptions{Position: new(position()), NewCluster: true}
+	c, err = open(t, older(storageVersionKey, termKey)).Import(t.Context(), newEngine(t, "memory"), restore)
+	require.NoError(t, err)
+	require.True(t, c.IsBeforeEtcd35())
+	require.ErrorIs(t, open(t, older(storageVersionKey, termKey)).CheckPosition(), ErrVersion)
+	require.NoError(t, open(t, older(storageVersionKey)).CheckPosition())
 }
 
 // TestNextVersion reads a file of the version after the newest known one, unless it has anything

@@ -310,6 +310,15 @@ func (f *File) Position() (index, term uint64, err error) {
 	return c.Index, c.Term, err
 }
 
+// CheckPosition returns ErrVersion if the file is too old for a member to continue its raft log.
+func (f *File) CheckPosition() error {
+	c, err := f.readMeta()
+	if err != nil {
+		return err
+	}
+	return wrapPath(f.path, c.checkPosition())
+}
+
 // IsOfEtcd35 is Contents.IsOfEtcd35. It does not check the whole file.
 func (f *File) IsOfEtcd35() (bool, error) {
 	c, err := f.readMeta()

@@ -143,7 +143,7 @@ func (in *importer) skipsRecord(table byte, key, value []byte) bool {
 		}
 		if string(key) == clusterVersionKey {
 			// A new cluster does not inherit a version with which this program could not start.
-			return replacesMembers || (in.newCluster && isNewer(string(value)))
+			return replacesMembers || in.newCluster && (isNewer(string(value)) || isOlder(string(value)))
 		}
 	case engine.TableMeta:
 		// Only the compaction marks are copied. finish writes the position in the raft log, and an
@@ -188,6 +188,9 @@ func (in *importer) commit() error {
 func (in *importer) finish(c *Contents, opts ImportOptions) error {
 	at := opts.Position
 	if at == nil { // this is no restore, so the engine gets the position of the file
+		if err := c.checkPosition(); err != nil {
+			return err
+		}
 		if c.Index != 0 && len(c.Conf.GetVoters()) == 0 {
 			return fmt.Errorf("%w: it has applied entries up to %d but knows no voting member", ErrDamaged, c.Index)
 		}

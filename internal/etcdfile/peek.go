@@ -109,7 +109,7 @@ func peekOnce(ctx context.Context, f *os.File, pageSize int64) (*Overview, error
 	}
 
 	c := &s.contents
-	if err := errors.Join(c.checkFormatVersion(), c.CheckClusterVersion()); err != nil {
+	if err := errors.Join(c.checkPosition(), c.checkFormatVersion(), c.CheckClusterVersion()); err != nil {
 		return nil, err
 	}
 	users, err := auth.LoadRecords(accounts.Ops())

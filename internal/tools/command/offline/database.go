@@ -73,6 +73,9 @@ func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 	case err != nil:
 		return err
 	}
+	if err := file.CheckPosition(); err != nil { // the raft log would look damaged
+		return err
+	}
 
 	// The member list in a database of etcd 3.5 can be wrong, so EtcdMembers rebuilds it from the
 	// raft log and its checkpoints. It returns nil if the database is newer, if there is no raft

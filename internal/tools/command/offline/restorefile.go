@@ -93,6 +93,9 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	text := fmt.Sprintf("Restored %s to %s in %v: revision %d, %d keys, %d leases, %d users.\n",
 		from, m.cfg.DataDir, time.Since(start).Round(time.Millisecond),
 		restored.Revision, restored.Keys, restored.Leases, restored.Users)
+	if restored.IsBeforeEtcd35() {
+		text += "The file is from etcd 3.4 or earlier. Keys of its API v2 are not in it, and do not come along.\n"
+	}
 	if o.Point != "" {
 		text += fmt.Sprintf("Point ID: %s\n", o.Point)
 	} else {
