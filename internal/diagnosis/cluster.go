@@ -454,7 +454,7 @@ func (c *Cluster) settingsOf(m *Member) Settings {
 // alarms.
 func (c *Cluster) readAlarms() {
 	for _, m := range c.Members {
-		for _, series := range m.Metrics["etcd_debugging_server_alarms"].GetMetric() {
+		for _, series := range m.Metrics[alarmsMetric].GetMetric() {
 			if valueOf(series) > 0 {
 				c.alarms = append(c.alarms, alarmOf{labelOf(series, "server_id"), labelOf(series, "alarm_type")})
 			}

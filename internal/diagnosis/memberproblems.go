@@ -6,6 +6,12 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
+// refineForEtcd replaces these parts of an advice.
+const (
+	forceInEnvironment = "(in " + EnvironmentFile + ": DOLMEN_FORCE_NEW_CLUSTER=true)"
+	correctAddress     = "correct its settings and restart it"
+)
+
 // memberProblems returns the problems with reaching members, with the quorum and with the leader.
 func memberProblems() []Problem {
 	return []Problem{{
@@ -45,8 +51,8 @@ func memberProblems() []Problem {
 		Sentence:  "too few members answer, so the cluster takes no writes",
 		Advice: "Start {missing}, or repair the network between the members. Only if their data " +
 			"is gone for good, make sure that they " +
-			"stay stopped, stop {member}, and start it once with --force-new-cluster (in /etc/dolmen/dolmen.env: " +
-			"DOLMEN_FORCE_NEW_CLUSTER=true), which can lose the last writes",
+			"stay stopped, stop {member}, and start it once with --force-new-cluster " + forceInEnvironment +
+			", which can lose the last writes",
 		Command: "dolmen status --endpoints={url}{flags}",
 		// --force-new-cluster keeps only the data of {member}, so choose the most current member.
 		found:  func(c *Cluster, m *Member) bool { return !c.HasQuorum() && m == c.mostCurrent() },
@@ -177,7 +183,7 @@ func memberProblems() []Problem {
 		Page:     "troubleshooting.md#no-leader",
 		Sentence: "{member} knows no leader, so it takes no writes",
 		Advice: "Check the network and firewalls between the members. The others look for it at {peer}. " +
-			"If its address has changed, correct its settings and restart it",
+			"If its address has changed, " + correctAddress,
 		found: func(c *Cluster, m *Member) bool {
 			// A successful read proves that the member has a leader, whatever its metrics say.
 			// Without a quorum, "quorum-lost" is reported instead.

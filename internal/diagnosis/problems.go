@@ -137,6 +137,7 @@ func (c *Cluster) Diagnose() (all []Finding) {
 			}
 			refineForRefusals(c, m, &f.Problem)
 			refineForPods(c, &f.Problem)
+			refineForEtcd(c, m, &f.Problem)
 			all = append(all, f)
 			if p.OfCluster {
 				break

@@ -119,6 +119,9 @@ func refusalProblems() []Problem {
 		refine: func(c *Cluster, m *Member, p *Problem) {
 			refusers, reason := c.refusersOf(m)
 			p.Advice, p.reason = advise(telemetry.ReplaceUnprintable(NameMembers(refusers))), reason
+			if slices.ContainsFunc(refusers, (*Member).isEtcd) {
+				p.Advice += ". Only etcd needs a restart to read a changed --peer-trusted-ca-file"
+			}
 		},
 	}}
 }

@@ -35,14 +35,14 @@ func (p *SitePage) hasOldSite() bool { return p.Role == site.Primary && p.Other 
 // hiddenText replaces a text that only administrators may see.
 const hiddenText = "only administrators see the details"
 
-// Redacted returns a copy with only what the metrics show too. It has no addresses, paths or texts
+// Redacted returns a copy with only numbers and conditions. It has no addresses, paths or texts
 // of errors. p may be nil.
 func (p *SitePage) Redacted() *SitePage {
 	if p == nil {
 		return nil
 	}
 
-	shown := &SitePage{Role: p.Role, IsRedacted: true, EtcdPassedFork: p.EtcdPassedFork}
+	shown := &SitePage{Role: p.Role, IsRedacted: true, EtcdPassedFork: p.EtcdPassedFork, Opening: hide(p.Opening)}
 	if o := p.Other; o != nil {
 		shown.Other = &OtherSite{
 			Cluster: o.Cluster, Role: o.Role, SilentSeconds: o.SilentSeconds, Error: hide(o.Error),

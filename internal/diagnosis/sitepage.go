@@ -34,6 +34,8 @@ type SitePage struct {
 	Missed *MissedDeletions `json:"missed_deletions,omitempty"`
 	// EtcdPassedFork is true if etcd has changed keys after a planned switch.
 	EtcdPassedFork bool `json:"etcd_passed_fork,omitempty"`
+	// Opening is empty unless this member is more open than its source, and then says how.
+	Opening string `json:"opening,omitempty"`
 	// Standbys have reported to this member. Another member may have a newer report.
 	Standbys []KnownStandby `json:"standbys,omitempty"`
 }

@@ -25,6 +25,11 @@ const (
 	showSite    = "dolmen status {site}"
 )
 
+// CloseStandbyAdvice is for a standby that is more open than its source.
+const CloseStandbyAdvice = "Give it only https listen URLs, with --cert-file, --key-file and --trusted-ca-file for " +
+	"clients, and with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file for peers. " +
+	"To accept the risk, set --standby-accept-open"
+
 // siteRule is a problem of a cluster with a second site.
 type siteRule struct {
 	Problem
@@ -52,6 +57,12 @@ func siteProblems() (all []Problem) {
 	}
 
 	return append(all, Problem{
+		Key: "standby-open", Severity: Critical, Page: standbyPage + "#a-locked-primary",
+		Sentence: "{member} has a copy of its source's data, but is more open than the source",
+		Advice:   CloseStandbyAdvice + ". Then restart it",
+		found:    func(_ *Cluster, m *Member) bool { return m.Site() != nil && m.Site().Opening != "" },
+		refine:   func(_ *Cluster, m *Member, p *Problem) { p.reason = m.Site().Opening },
+	}, Problem{
 		Key: "member-without-source", Severity: Warning, Page: standbyPage,
 		Sentence: "{member} has no contact with the source, although other members have",
 		Advice:   "It serves no linearizable reads, and cannot follow as the leader. Check its firewall and its --standby-* flags",

@@ -78,6 +78,14 @@ func hasFence(c *Cluster, _ *Member) bool {
 	})
 }
 
+const bytesInUse = "etcd_mvcc_db_total_size_in_use_in_bytes"
+
+// isNearQuota reports whether a size exceeds 85% of the member's quota.
+func (m *Member) isNearQuota(bytes Number) bool {
+	quota := m.Metrics.Value("etcd_server_quota_backend_bytes")
+	return quota > 0 && bytes/quota > 0.85
+}
+
 // dataProblems returns the problems with alarms and with the quota.
 func dataProblems() []Problem {
 	return []Problem{{
@@ -147,9 +155,7 @@ func dataProblems() []Problem {
 		Sentence: "more than 85% of the quota is used",
 		Advice:   "Delete keys and compact, or raise --quota-backend-bytes on all members",
 		found: func(c *Cluster, m *Member) bool {
-			quota := m.Metrics.Value("etcd_server_quota_backend_bytes")
-			isNearQuota := quota > 0 && m.Metrics.Value("etcd_mvcc_db_total_size_in_use_in_bytes")/quota > 0.85
-			return isNearQuota && len(c.alarms) == 0 // each alarm is reported by a problem above
+			return m.isNearQuota(m.quotaBytes()) && len(c.alarms) == 0 // each alarm is reported by a problem above
 		},
 		refine: (*Cluster).adviseOnGrowth,
 	}}

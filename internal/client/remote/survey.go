@@ -335,6 +335,11 @@ func (s *surveyor) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagn
 		// The member runs etcd or an older version, so its list of members must come over gRPC.
 		token := s.askMemberList(ctx, conn, a)
 		s.askTop(ctx, token, a)
+		if a.Metrics.LacksAlarms() {
+			// Unlike the list of alarms, the status adds no log entry. A failure shows no alarm.
+			answer, _ := pb.NewMaintenanceClient(conn).Status(attachToken(ctx, token), &pb.StatusRequest{})
+			a.Metrics.AddAlarms(answer.GetErrors())
+		}
 	case err != nil:
 		a.Unread = explainSilence(err)
 	}
