@@ -513,6 +513,10 @@ peer-transport-security:
 # Key of --standby-cert. Dolmen only. The default is --key-file.
 #standby-key: ""
 
+# Accept that this standby's client or peer port is more open than its source's: no question, warning or
+# problem. Dolmen only.
+#standby-accept-open: false
+
 
 # ---- Pods of the Helm chart ----
 

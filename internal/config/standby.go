@@ -1,6 +1,7 @@
 package config
 
 import (
+	"context"
 	"errors"
 	"net/url"
 	"regexp"
@@ -13,6 +14,12 @@ type Standby struct {
 	Of                        []url.URL
 	CAFile, CertFile, KeyFile string
 	User                      string // name:password
+	// AcceptOpen is true if the member may be more open than its source.
+	AcceptOpen bool
+
+	// ConfirmOpen is no setting. The program sets it if it can ask a person. It returns nil when
+	// that person has agreed to a first copy, although the member is more open in the given way.
+	ConfirmOpen func(ctx context.Context, opening string) error
 }
 
 // Login returns User without the spaces and quotes that an environment file may leave around it.
@@ -61,6 +68,8 @@ func (t *optionTable) addStandbyOptions(s *Standby) {
 	t.text(&s.CertFile, "standby-cert", "Client certificate for the other site. Dolmen only.").
 		withHelpDefault("--cert-file")
 	t.text(&s.KeyFile, "standby-key", "Key of --standby-cert. Dolmen only.").withHelpDefault("--key-file")
+	t.bool(&s.AcceptOpen, "standby-accept-open",
+		"Accept that this standby's client or peer port is more open than its source's: no question, warning or problem. Dolmen only.")
 }
 
 func (s *Standby) validate() error {

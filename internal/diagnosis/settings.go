@@ -124,7 +124,7 @@ func settingRules() (rules []settingRule) {
 		"tls-max-version", "cors", "host-whitelist", "auth-token-ttl", "bcrypt-cost", "audit-log", "audit-policy",
 		"heartbeat-interval", "max-response-bytes", "backup-full-every", "backup-verify-every",
 		"backup-backlog", "backup-s3-region", "backup-s3-path-style", "backup-s3-credentials", "backup-s3-ca-file",
-		"standby-of", "standby-cacert", "standby-cert", "standby-key")
+		"standby-of", "standby-cacert", "standby-cert", "standby-key", "standby-accept-open")
 	return rules
 }
 

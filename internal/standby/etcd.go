@@ -3,12 +3,14 @@ package standby
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/client/feed"
+	"github.com/dolmen-io/dolmen/internal/etcdfile"
 )
 
 // This file finds out by etcd's API what a member of Dolmen tells in one position.
@@ -36,7 +38,7 @@ func (l *link) readEtcdPosition(ctx context.Context, wantsDetails bool) (*positi
 		return nil, err
 	}
 	p.Index, p.Limits.QuotaBytes = status.GetRaftIndex(), status.GetDbSizeQuota()
-	p.isEtcdLeader = status.GetLeader() == h.GetMemberId()
+	p.isEtcdLeader, p.etcdVersion = status.GetLeader() == h.GetMemberId(), status.GetVersion()
 	for _, alarm := range status.GetErrors() {
 		p.addFence(parseAlarmMember(alarm))
 	}
@@ -51,16 +53,30 @@ func (l *link) readEtcdPosition(ctx context.Context, wantsDetails bool) (*positi
 	return p, err
 }
 
+func (l *link) readEtcdUsersVersion(ctx context.Context) (usersVersion, error) {
+	auth, err := pb.NewAuthClient(l).AuthStatus(ctx, &pb.AuthStatusRequest{})
+	return usersVersion{max(auth.GetAuthRevision(), 1), auth.GetEnabled()}, err
+}
+
+// errEtcdTooOld refuses a source that does not tell when its users change.
+var errEtcdTooOld = errors.New("and a standby needs 3.5 or later; " + etcdfile.WayFromEtcd34)
+
+func isBeforeEtcd35(version string) bool {
+	var minor int
+	_, err := fmt.Sscanf(version, "3.%d.", &minor)
+	return err == nil && minor < 5
+}
+
 // completeEtcdPosition sets p.Auth and p.Compacted. compacted is the last compaction that is known.
 func (l *link) completeEtcdPosition(ctx context.Context, p *position, compacted int64) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*requestTimeout)
 	defer cancel()
 
-	auth, err := pb.NewAuthClient(l).AuthStatus(ctx, &pb.AuthStatusRequest{})
+	auth, err := l.readEtcdUsersVersion(ctx)
 	if err != nil {
 		return err
 	}
-	p.Auth, p.Compacted = usersVersion{max(auth.GetAuthRevision(), 1), auth.GetEnabled()}, compacted
+	p.Auth, p.Compacted = auth, compacted
 
 	// Only a refused watch names the revision of a compaction. An accepted one would send history.
 	oldest := max(compacted, 1)

@@ -70,7 +70,7 @@ func isProtocolError(err error) bool {
 // needsOperator reports whether an error comes from a running member, and will not pass by itself.
 func needsOperator(err error) bool {
 	return err != nil && (remote.NeedsOtherLogin(err) || isCertificateError(err) ||
-		errors.As(err, new(*divergedError)) || errors.Is(err, errSeveralClusters))
+		errors.As(err, new(*divergedError)) || errors.Is(err, errSeveralClusters) || errors.Is(err, errEtcdTooOld))
 }
 
 // describe returns an error as a text for the operator.

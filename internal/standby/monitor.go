@@ -205,13 +205,13 @@ func (s *Site) guard(ctx context.Context, own *site.Record) {
 	var l *link
 	defer func() { l.close() }()
 
-	ask := func(ctx context.Context, l *link) (*position, error) {
+	ask := askOldSite(own, func(ctx context.Context, l *link) (*position, error) {
 		p, err := s.askDetails(ctx, l)
 		if err == nil && p.Record.ID == own.ID {
 			err = errors.New("the address now leads to this site")
 		}
 		return p, err
-	}
+	})
 	for isLogged := false; ctx.Err() == nil; {
 		var p *position
 		var err error
@@ -235,6 +235,22 @@ func (s *Site) guard(ctx context.Context, own *site.Record) {
 	}
 }
 
+// askOldSite makes ask fail for a cluster that only has the addresses of own's former source.
+// Another cluster ID passes in two cases: a site of Dolmen may have been founded anew, and any old
+// site may have been replaced by a standby of this one.
+func askOldSite(own *site.Record, ask asker) asker {
+	return func(ctx context.Context, l *link) (*position, error) {
+		p, err := ask(ctx, l)
+		if err != nil || p.Cluster == own.Other.Cluster {
+			return p, err
+		}
+		if (p.isEtcd || own.Other.IsEtcd) && !isStandbyOf(&p.Record, own.ID) {
+			return nil, fmt.Errorf("another cluster, %x, now has this address", p.Cluster)
+		}
+		return p, nil
+	}
+}
+
 // askDetails returns the position of any cluster.
 func (s *Site) askDetails(ctx context.Context, l *link) (*position, error) {
 	return l.readPosition(ctx, protocol.SitePosition, question{From: s.address(), WantsDetails: true})
@@ -248,11 +264,12 @@ func (s *Site) settleConflict(ctx context.Context, l *link, own *site.Record, p 
 	switch {
 	case p.isEtcd:
 		return errors.New("etcd is fenced only by `dolmen cluster fence`")
-	case p.Cluster != own.Other.Cluster && p.IsNew && !p.Record.Exists() && !own.Other.IsEtcd:
+	case p.Cluster != own.Other.Cluster && p.IsNew && !p.Record.Exists():
 		// The old site has lost its disks. The next tenure fences it.
 		return s.update(ctx, tenure{number: own.Tenure}, anyRevision, adoptOldSite(p))
 	case p.Cluster != own.Other.Cluster:
-		return fmt.Errorf("another cluster, %x, now has the addresses of the old site", p.Cluster)
+		return fmt.Errorf("another cluster, %x, now has the addresses of the old site; if it is unrelated, "+
+			"run `dolmen cluster forget %x` instead of fencing it", p.Cluster, own.Other.Cluster)
 	case p.Record.Epoch > own.Epoch && p.Record.Other.ID == own.ID:
 		_, err := s.supersede(ctx, claim{
 			From: own.Other, To: s.ClusterID, Epoch: p.Record.Epoch, Fork: p.Record.Fork, Revision: p.Revision,

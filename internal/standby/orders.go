@@ -38,7 +38,7 @@ func (s *Site) follow(ctx context.Context, o protocol.SiteOrder) (*protocol.Site
 			"the standby, or name the source, as in `dolmen cluster follow a1,a2,a3`")
 	}
 
-	p, err := s.askAll(ctx, endpoints, s.askOtherCluster)
+	p, err := s.askAll(ctx, endpoints, askForCopy(s.askOtherCluster))
 	if err != nil {
 		return nil, refuse("cannot follow: %s", describe(err))
 	}
@@ -104,6 +104,9 @@ func (s *Site) planFollow(r *site.Record, source site.Address, p *position) *pro
 		plan.Say(
 			"Restart the clients of this site afterwards, because the source may use its revisions for other changes.")
 	}
+	if opening := describeOpening(s.Flags, p.locks, p.Auth.Enabled); opening != "" {
+		plan.Say("Warning: this member is more open than that site: %s.", opening)
+	}
 	if plan.Role == site.Primary {
 		plan.IsDangerous = true
 		plan.Say("Warning: this cluster accepts writes now. Its clients will fail.")
@@ -120,7 +123,7 @@ func (s *Site) fence(ctx context.Context, o protocol.SiteOrder) (*protocol.SiteA
 	if r.Role != site.Primary || len(r.Other.Endpoints) == 0 {
 		return nil, refuse("this cluster has not taken over from another one; run the command at the new site")
 	}
-	l, p, err := s.connect(ctx, r.Other.Endpoints, s.askOtherCluster)
+	l, p, err := s.connect(ctx, r.Other.Endpoints, askOldSite(r, s.askOtherCluster))
 	if err != nil {
 		return nil, refuse("cannot fence the old site: %s", describe(err))
 	}
@@ -135,6 +138,10 @@ func (s *Site) fence(ctx context.Context, o protocol.SiteOrder) (*protocol.SiteA
 		plan.HasWarnings = true
 		if p.isEtcd {
 			plan.Say(etcdFenceNote)
+		}
+		if p.Cluster != r.Other.Cluster {
+			plan.Say("Warning: the old site was cluster %[1]x. If this cluster is unrelated, do not fence it, but run "+
+				"`dolmen cluster forget %[1]x`.", r.Other.Cluster)
 		}
 		return plan, nil
 	}

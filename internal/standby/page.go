@@ -44,6 +44,7 @@ func (s *Site) Page() *diagnosis.SitePage {
 		Role: cmp.Or(r.Role, site.Primary), Since: r.Since, Fork: r.Fork, Aside: r.Aside,
 		Standbys: s.standbys.list(now), Missed: s.describeDeletions(r),
 		EtcdPassedFork: r.Role == site.Primary && r.Deleted.Through > r.Fork,
+		Opening:        s.opening(r),
 	}
 	if !r.Exists() && len(page.Standbys) == 0 {
 		return nil

@@ -90,7 +90,7 @@ func setRole(r *site.Record, role site.Role, now time.Time) {
 	if r.BeforeDrill != nil {
 		r.Aside = r.BeforeDrill.Place
 	}
-	r.Siblings, r.BeforeDrill = nil, nil
+	r.Siblings, r.BeforeDrill, r.SourceLocks = nil, nil, nil
 }
 
 // found makes a new cluster a standby. flag is the value of --standby-of.

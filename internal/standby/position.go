@@ -52,6 +52,8 @@ type position struct {
 	Standbys  []site.Address `json:"standbys,omitempty"`
 
 	isEtcd, isEtcdLeader bool
+	etcdVersion          string     // a detail
+	locks                site.Locks // see askForCopy
 }
 
 // usersVersion differs after each change of users, roles or authentication.

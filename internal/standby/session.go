@@ -92,9 +92,7 @@ func (s *Site) lead(ctx context.Context, t tenure) {
 		case r.Role != site.Standby || phaseOf(r) == diverged:
 			return
 		case phaseOf(r) == empty:
-			if _, err = l.askAll(ctx, r.Other.Endpoints, l.askDetails); err == nil {
-				err = l.runSession(ctx)
-			}
+			err = l.runFirstSession(ctx, r.Other.Endpoints)
 		default:
 			err = l.runSession(ctx)
 		}
@@ -149,13 +147,28 @@ func (l *leader) commit(ctx context.Context, entries ...site.Entry) error {
 	return l.Proposer.CommitSiteEntries(ctx, l.tenure.term, entries...)
 }
 
+// runFirstSession is runSession for a standby without data.
+func (l *leader) runFirstSession(ctx context.Context, endpoints []string) error {
+	p, err := l.askAll(ctx, endpoints, askForCopy(l.askDetails))
+	if err != nil {
+		return err
+	}
+	if err := l.confirmFirstCopy(ctx, p); err != nil {
+		return err
+	}
+	return l.runSession(ctx)
+}
+
 // runSession connects to the source, and either fetches a copy or follows.
 func (l *leader) runSession(ctx context.Context) (err error) {
 	s := &session{leader: l}
 	var p *position
 	endpoints := l.State.Site().Other.Endpoints
+	attach := askForCopy(func(ctx context.Context, to *link) (*position, error) {
+		return l.askSource(ctx, to, protocol.SiteAttach, question{WantsDetails: true})
+	})
 	s.control, p, err = l.connect(ctx, endpoints, func(ctx context.Context, to *link) (*position, error) {
-		p, err := l.askSource(ctx, to, protocol.SiteAttach, question{WantsDetails: true})
+		p, err := attach(ctx, to)
 		if err == nil && p.isEtcdLeader && len(endpoints) > 1 {
 			deadline.Sleep(ctx, leaderHandicap)
 		}
@@ -167,6 +180,9 @@ func (l *leader) runSession(ctx context.Context) (err error) {
 	defer s.control.close()
 	if hasYielded(l.State.Site(), &p.Record) {
 		return errNotTaken
+	}
+	if err := l.recordLocks(ctx, p.locks); err != nil {
+		return err
 	}
 
 	// Behind a load balancer, the second connection may lead to another member or cluster.

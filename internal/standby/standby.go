@@ -134,6 +134,7 @@ func (s *Site) Run(ctx context.Context) error {
 	defer running.Wait()
 	running.Go(func() { s.runEachTenure(ctx, false, s.monitor) })
 	running.Go(func() { s.runEachTenure(ctx, false, s.removeDrillFiles) })
+	running.Go(func() { s.runEachTenure(ctx, false, s.warnOfOpening) })
 	s.runEachTenure(ctx, true, s.lead)
 	return nil
 }

@@ -44,6 +44,7 @@ type member struct {
 	address      string
 	program, dir string
 	flags        []string
+	hasPeerTLS   bool
 
 	direct *clientv3.Client // nil before the first call of client
 }
@@ -247,7 +248,12 @@ func (m *member) url() string {
 	return "http://" + m.address + ":2379"
 }
 
-func (m *member) peerURL() string { return "http://" + m.address + ":2380" }
+func (m *member) peerURL() string {
+	if m.hasPeerTLS {
+		return "https://" + m.address + ":2380"
+	}
+	return "http://" + m.address + ":2380"
+}
 
 // identityFlags returns the flags that a start and a restore have in common.
 func (m *member) identityFlags() []string {
@@ -259,11 +265,14 @@ func (m *member) identityFlags() []string {
 		"--initial-cluster=" + strings.Join(peers, ",")}
 }
 
+func (m *member) commandLine() []string {
+	return slices.Concat([]string{m.program}, harness.URLFlags(m.url(), m.peerURL()), m.identityFlags(),
+		m.c.w.serverFlags, m.flags)
+}
+
 // launch starts the member without waiting. The test fails if the member ends by itself.
 func (m *member) launch() {
-	words := slices.Concat([]string{m.program}, harness.URLFlags(m.url(), m.peerURL()), m.identityFlags(),
-		m.c.w.serverFlags, m.flags)
-	m.Launch(m.c.network.Command(context.Background(), words...))
+	m.Launch(m.c.network.Command(context.Background(), m.commandLine()...))
 	m.c.w.t.Cleanup(m.kill) // before the clean-up of what the test has prepared for this start
 }
 

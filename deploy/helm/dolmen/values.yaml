@@ -46,6 +46,7 @@ restore:
   identitySecret: ""
 
 # A second site, see docs/kubernetes.md. A source needs only the secrets, with which it follows after a switch.
+# If the source demands client certificates or has users, set tls too. Otherwise every pod can read the copy.
 standby:
   # Client addresses of the source, such as ["https://a1:2379", "https://a2:2379"]. A new release becomes its read-only standby.
   of: []

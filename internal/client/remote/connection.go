@@ -32,6 +32,8 @@ type Connection struct {
 	socket net.Conn
 	conn   *grpc.ClientConn
 	token  atomic.Pointer[string] // nil before the first login; empty if authentication is off
+
+	wasAskedForCertificate atomic.Bool
 }
 
 // Dial connects to an endpoint over TCP. The caller must close the connection.
@@ -46,7 +48,7 @@ func (a *Access) Dial(ctx context.Context, endpoint string) (_ *Connection, err 
 		if c.TLS, err = a.TLSConfig(); err != nil {
 			return nil, err
 		}
-		security = credentials.NewTLS(c.TLS)
+		security = credentials.NewTLS(c.noteCertificateRequest(c.TLS))
 	}
 
 	// gRPC gets one connection. It would log each failure to make one, and behind a load balancer,
@@ -73,6 +75,23 @@ func (a *Access) Dial(ctx context.Context, endpoint string) (_ *Connection, err 
 	}
 	return c, nil
 }
+
+// noteCertificateRequest returns a copy of cfg that records a request for the client's certificate.
+func (c *Connection) noteCertificateRequest(cfg *tls.Config) *tls.Config {
+	noting := cfg.Clone()
+	noting.GetClientCertificate = func(request *tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		c.wasAskedForCertificate.Store(true)
+		if cfg.GetClientCertificate == nil {
+			return &tls.Certificate{}, nil
+		}
+		return cfg.GetClientCertificate(request)
+	}
+	return noting
+}
+
+// DemandsCertificate reports whether the member has asked for a client certificate, which neither
+// etcd nor Dolmen does without demanding one. It is valid after the first response.
+func (c *Connection) DemandsCertificate() bool { return c.wasAskedForCertificate.Load() }
 
 // Redial returns a second connection to the same address, with the same token.
 func (c *Connection) Redial(ctx context.Context) (*Connection, error) {

@@ -65,6 +65,9 @@ type Record struct {
 	// Aside names the member and the file with the data that the last change of Lineage replaced.
 	Aside string `json:"aside,omitempty"`
 
+	// SourceLocks are those that the leader has last seen at its source, or nil.
+	SourceLocks *Locks `json:"source_locks,omitempty"`
+
 	// Siblings are the other sites that may take over from the source.
 	Siblings []Address `json:"siblings,omitempty"`
 
