@@ -66,7 +66,7 @@ func refineForEtcd(c *Cluster, m *Member, p *Problem) {
 		adviseDefragmentation(c, p)
 	}
 	if c.runsOnlyEtcd() {
-		refineWithoutDolmen(p)
+		refineWithoutDolmen(m, p)
 	}
 	if !m.isEtcd() {
 		return
@@ -90,21 +90,23 @@ func refineForEtcd(c *Cluster, m *Member, p *Problem) {
 
 // refineWithoutDolmen adapts the remedies for a cluster without a Dolmen member, which "dolmen
 // cluster replace" needs.
-func refineWithoutDolmen(p *Problem) {
-	const (
-		remove      = "{ctl} member remove {id}"
-		replace     = remove + " && {ctl} member add {name} --peer-urls={peer}"
-		startItAnew = ". Afterwards, start etcd with an empty data directory and the settings that the command prints"
-	)
+func refineWithoutDolmen(m *Member, p *Problem) {
+	const remove = "{ctl} member remove {id}"
+	replace := remove + " && {ctl} member add {name} --peer-urls={peer}"
+	next := ". Afterwards, start etcd with an empty data directory and the settings that the command prints"
+	if len(m.Listed.GetPeerURLs()) == 0 { // the member could be removed, but not added again
+		replace, next = showAsUser, ". The command for that needs its peer URL, which only users may see"
+	}
+
 	switch {
 	case p.Key == "upgrade":
 		p.Advice = "Install the same version on all, one at a time, the leader last"
 	case p.Key == "replacing": // its peer URL is a mark, and no address
 		p.Advice, p.Command = "Remove it, and then add a new member", remove
 	case strings.Contains(p.Command, replaceIt):
-		p.Advice, p.Command = p.Advice+startItAnew, strings.Replace(p.Command, replaceIt, replace, 1)
+		p.Advice, p.Command = p.Advice+next, strings.Replace(p.Command, replaceIt, replace, 1)
 	case p.IfLost == replaceIt:
-		p.IfLostAdvice, p.IfLost = p.IfLostAdvice+startItAnew, replace
+		p.IfLostAdvice, p.IfLost = p.IfLostAdvice+next, replace
 	}
 }
 

@@ -69,8 +69,7 @@ func TestStatus(t *testing.T) {
 		"  Free some space there, or enlarge the volume. Delete nothing below member/. Then check:\n"+
 		"    dolmen status --endpoints="+member.URL+","+silent.URL+" --insecure-skip-tls-verify=true --user=root\n")
 	access := "--endpoints=" + member.URL + " --insecure-skip-tls-verify=true --user=root"
-	require.Contains(t, out,
-		"dolmen ctl "+access+" alarm disarm && dolmen cluster replace 'a member with a very long name' "+access+"\n")
+	require.Contains(t, out, "dolmen ctl "+access+" alarm disarm && dolmen status ") // the peer URL is hidden
 	for line := range strings.Lines(out) {
 		require.True(t, len(line) <= statusWidth+1 || strings.HasPrefix(line, "    dolmen "), line)
 	}
