@@ -40,7 +40,7 @@ func (t *optionTable) addMemberOptions(c *Config) {
 	t.bool(&c.InitialElectionTickAdvance, "initial-election-tick-advance", "No effect: "+noWait+".").noEffect(noWait)
 	t.uint(&c.MaxSnapshots, "max-snapshots", "No effect: "+noSnapshots+". Deprecated.").noEffect(noSnapshots)
 	t.uint(&c.MaxWALs, "max-wals",
-		"Number of raft log files to keep, or more if a restart needs them; 0 keeps all. Surplus files stay for up to an hour, or longer after a restart.")
+		"Number of raft log files to keep, or more if a restart needs them; 0 keeps all. A member that was away catches up from them. Surplus files stay for up to an hour, or longer after a restart.")
 	t.bool(&c.WALThread, "wal-thread",
 		"Write and sync the raft log on a thread of its own, which saves CPU time. Only on ext4 and XFS. Dolmen only.")
 	t.bool(&c.MemoryMlock, "memory-mlock", "Lock the memory of this process in RAM.")
