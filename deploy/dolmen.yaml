@@ -39,8 +39,8 @@
 # Milliseconds without a leader after which a member campaigns; at least 5 heartbeats.
 #election-timeout: 1000
 
-# Number of raft log files to keep, or more if a restart needs them; 0 keeps all. Surplus files stay for up to
-# an hour, or longer after a restart.
+# Number of raft log files to keep, or more if a restart needs them; 0 keeps all. A member that was away
+# catches up from them. Surplus files stay for up to an hour, or longer after a restart.
 #max-wals: 5
 
 # Write and sync the raft log on a thread of its own, which saves CPU time. Only on ext4 and XFS. Dolmen only.
