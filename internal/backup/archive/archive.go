@@ -134,6 +134,7 @@ type Segment struct {
 	Checksum uint32 // of the last entry, see EntryChecksum
 	Member   uint64 // the writer
 	Size     int64  // as it is stored; not in the name
+	fold     fold   // in an outline, a Segment may stand for several
 }
 
 // Check is a checksum of the key space that a live member computed, as HashKV returns it. It is an

@@ -89,7 +89,7 @@ func TestNames(t *testing.T) {
 	p.Index = 0x123456789abc
 	require.Equal(t,
 		"lines/20261220t143000z-9f3a1c02/log/0000123/456/789/0000123456789abc-0000000000000010-0000000000000002-0000000000000003-"+
-			"000001a293dc06bb-0000000000000009-0000000000000008.zst", Segment{line, 0x10, p, 9, 8, 100}.Name())
+			"000001a293dc06bb-0000000000000009-0000000000000008.zst", Segment{line, 0x10, p, 9, 8, 100, noFold}.Name())
 	require.Equal(t, "lines/20261220t143000z-9f3a1c02/check/000000000000001a-0000000000000003-0000000000000001-"+
 		"0000000000000009-0000000000000008", Check{line, 0x1a, 3, 1, 9, 8}.Name())
 	require.Equal(t,
@@ -107,7 +107,7 @@ func FuzzName(f *testing.F) {
 	line := NewLineID(time.Unix(1, 0), 5)
 	p := Position{Index: 9, Term: 2, Revision: math.MaxInt64, Time: time.UnixMilli(maxTime)}
 	f.Add(Full{line, p, 1, 9, 8, 0}.Name())
-	f.Add(Segment{line, 3, p, 9, 8, 0}.Name())
+	f.Add(Segment{line, 3, p, 9, 8, 0, noFold}.Name())
 	f.Add(Check{line, 9, 3, 1, 9, 8}.Name())
 	f.Add(End{line, 9, 3, p.Time, 8}.Name())
 	f.Add(ClockNote{line, 9, p.Time, p.Time, p.Time, 8}.Name())
@@ -115,7 +115,7 @@ func FuzzName(f *testing.F) {
 	f.Add(Origin{Line: line, Cluster: line, From: PointID{Line: line, Index: 1}}.Name())
 	f.Add(Origin{Line: line, Cluster: line, From: PointID{Line: line, Index: 1}, IsRestored: true}.Name())
 	f.Add("lines/" + line + "/check/" + strings.Repeat("f", 84))
-	f.Add(strings.Replace(Segment{line, 3, p, 9, 8, 0}.Name(), "/000/", "/001/", 1))
+	f.Add(strings.Replace(Segment{line, 3, p, 9, 8, 0, noFold}.Name(), "/000/", "/001/", 1))
 	f.Fuzz(func(t *testing.T, name string) {
 		c := &Catalog{}
 		c.add(Object{Name: name})

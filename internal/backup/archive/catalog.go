@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -61,23 +62,10 @@ type Catalog struct {
 type Range struct{ From, To Position }
 
 // ReadCatalog lists an archive, and ignores other files. If there are several timelines, it also
-// reads segments of those without an origin, to find out their clusters.
+// reads segments of those without an origin, to find out their clusters. It needs memory for
+// each segment, unlike ReadOutline.
 func ReadCatalog(ctx context.Context, t Target) (*Catalog, error) {
-	c := &Catalog{}
-	add := func(o Object) error { c.add(o); return nil }
-	err := t.List(ctx, linesDir, "", add)
-	if errors.Is(err, ErrUnsorted) {
-		c = &Catalog{}
-		err = t.List(ctx, linesDir, "", add)
-	}
-	if err != nil {
-		return nil, err
-	}
-
-	c.dropEmptyLines()
-	err = c.readClusters(ctx, t)
-	c.findContinued()
-	return c, err
+	return readOutline(ctx, t, math.MaxInt)
 }
 
 // add adds an object to its timeline, and adds the timeline to the catalog if it is new. A label
@@ -320,6 +308,8 @@ var errEnough = errors.New("the listing has what is needed")
 //     belongs to another timeline
 //   - if audit is set, all segments of the first timeline since its newest full snapshot, so that
 //     the caller can see whether a segment is missing
+//
+// Long runs of segments that the caller has not seen are folded, as in an outline after ReadGaps.
 func ReadEnds(ctx context.Context, t Target, full *Full, lastSeen []string, audit bool) (*Catalog, error) {
 	c := &Catalog{}
 	firstDir := lineDir(lastSeen[0])
@@ -343,14 +333,20 @@ func ReadEnds(ctx context.Context, t Target, full *Full, lastSeen []string, audi
 		after := nameBefore(segment)
 		if i == 0 && audit {
 			// Begin at the newest full snapshot instead, if that is earlier.
-			after = min(after, firstDir+c.nameSinceFull())
+			after = min(after, c.nameSinceFull(firstDir))
 		}
 		isLastListing := i == len(lastSeen)-1
+		unseen := 0
 		err := t.List(ctx, linesDir, after, func(o Object) error {
 			if !isLastListing && o.Name >= lineDir(lastSeen[i+1]) {
 				return errEnough
 			}
-			c.add(o)
+			if c.addSegment(o) && o.Name > segment {
+				unseen++
+				if l := c.Lines[len(c.Lines)-1]; unseen > headSegments {
+					l.Segments = l.foldEnd(l.Segments)
+				}
+			}
 			return nil
 		})
 		if err := ignoreEnd(err); err != nil {
@@ -362,15 +358,14 @@ func ReadEnds(ctx context.Context, t Target, full *Full, lastSeen []string, audi
 	return c, nil
 }
 
-// nameSinceFull returns a name, without the timeline, after which a listing has all segments that
-// end at the newest full snapshot or later. c has only the full snapshots of one timeline.
-func (c *Catalog) nameSinceFull() string {
+// nameSinceFull returns a name after which a listing has all segments that end at the newest full
+// snapshot or later. c has only the full snapshots of the timeline in the directory dir.
+func (c *Catalog) nameSinceFull(dir string) string {
 	if len(c.Lines) == 0 {
-		return segmentDir + "/" // there is no full snapshot
+		return dir + segmentDir + "/" // there is no full snapshot
 	}
 	fulls := c.Lines[0].Fulls
-	index := joinNumbers(fulls[len(fulls)-1].Index)
-	return segmentDir + "/" + groupSegments(index) + index
+	return nameBeforeSegments(c.Lines[0].ID, fulls[len(fulls)-1].Index)
 }
 
 // ReadCluster returns the ID of the cluster to which the timeline with the ID line belongs. It

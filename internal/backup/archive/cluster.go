@@ -337,9 +337,7 @@ func (l *Line) Before() PointID { from, _ := l.branch(); return from }
 // of the old one, which is how findContinued recognizes the pair.
 func (c *Catalog) findContinued() {
 	for i, l := range c.Lines {
-		isFirst := l.Origin != nil && l.Origin.Cluster == l.ID
-		isBranchKnown := l.Before().Line != ""
-		if isBranchKnown || isFirst || len(l.Segments) == 0 {
+		if !l.mayContinueAny() {
 			continue
 		}
 
@@ -351,6 +349,13 @@ func (c *Catalog) findContinued() {
 			}
 		}
 	}
+}
+
+// mayContinueAny reports whether only the first segment of l can tell which timeline it continues.
+func (l *Line) mayContinueAny() bool {
+	isFirst := l.Origin != nil && l.Origin.Cluster == l.ID
+	isBranchKnown := l.Before().Line != ""
+	return !isBranchKnown && !isFirst && len(l.Segments) > 0
 }
 
 // findShared returns the index of the last entry that l has in common with s, the first segment of

@@ -33,15 +33,7 @@ func (l Lead) ChangesKeys() bool { return l.Last.Revision != l.Shared }
 // Compare uses only the names of objects, so it needs no key for an encrypted archive. It fails if
 // the archive has no timeline that may belong to the member's cluster.
 func (c *Catalog) Compare(log MemberLog) (Lead, error) {
-	// own is the member's timeline: the newest one with its raft cluster ID. If there is none, take
-	// the oldest one whose ID is unknown (0), because early versions did not record the ID.
-	var own *Line
-	for _, l := range c.Lines {
-		isFallback := l.raft == 0 && own == nil
-		if (l.raft == log.Raft || isFallback) && !l.IsOfOtherSite(log.Site) {
-			own = l
-		}
-	}
+	own := c.findOwn(log)
 	if own == nil {
 		return Lead{}, errors.New("the target has no backup of this cluster")
 	}
@@ -82,6 +74,19 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 		}
 	}
 	return lead, nil
+}
+
+// findOwn returns a member's timeline: the newest one with its raft cluster ID. If there is none,
+// it takes the oldest one whose ID is unknown (0), because early versions did not record the ID.
+func (c *Catalog) findOwn(log MemberLog) *Line {
+	var own *Line
+	for _, l := range c.Lines {
+		isFallback := l.raft == 0 && own == nil
+		if (l.raft == log.Raft || isFallback) && !l.IsOfOtherSite(log.Site) {
+			own = l
+		}
+	}
+	return own
 }
 
 // FindAbandoned returns the newest abandoned timeline that began before the timeline lineID, or nil

@@ -217,7 +217,7 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 		// is then in the missing objects that followed the span.
 		isNewestLost := until.isNewest() && nearest.isCut
 		if !isNewestLost {
-			return f.plan(nearest, until), nil
+			return f.plan(nearest, until)
 		}
 	}
 
@@ -227,9 +227,11 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 		if until.Revision != 0 && nearest.endsInUnknownRevision() {
 			end = until // the last entries may pass the wanted revision
 		}
-		p := f.plan(nearest, end)
-		p.End = nearest.To
-		return p, nil
+		p, err := f.plan(nearest, end)
+		if err == nil {
+			p.End = nearest.To
+		}
+		return p, err
 	}
 	return nil, explainMissing(possible, until, w)
 }
@@ -269,6 +271,9 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 		}
 
 		f.addAbandoned(until)
+		if err := f.requireUnfolded(until); err != nil {
+			return nil, err
+		}
 
 		// Record when the cluster last ran, so that selectPossible can ignore a long dead one.
 		for _, l := range f.lines {
@@ -496,8 +501,8 @@ func (f *finding) selectLatest() {
 }
 
 // plan returns the objects to read for a state in a span: a full snapshot that is not after the
-// state, and the segments from there.
-func (f *finding) plan(s *span, until Until) *Plan {
+// state, and the segments from there. It fails only in an outline, with a foldError.
+func (f *finding) plan(s *span, until Until) (*Plan, error) {
 	p := &Plan{Cluster: f.Cluster, Line: s.ID, Until: until}
 
 	// p.End tells the caller that the archive may lack the last changes of the wanted state.
@@ -511,6 +516,9 @@ func (f *finding) plan(s *span, until Until) *Plan {
 
 	var lastIndex uint64
 	p.Segments, lastIndex = s.followSegments(p.Full.Position, until)
+	if err := s.requireUnfolded(p); err != nil {
+		return nil, err
+	}
 
 	// Take the checksums of the entries from the snapshot to the end of the segments.
 	for _, check := range s.Checks {
@@ -519,7 +527,7 @@ func (f *finding) plan(s *span, until Until) *Plan {
 			p.Checks = append(p.Checks, check)
 		}
 	}
-	return p
+	return p, nil
 }
 
 // endsInUnknownRevision reports whether s.To.Revision may be only a lower bound.

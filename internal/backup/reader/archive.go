@@ -22,7 +22,7 @@ import (
 // Archive is an archive that was opened and listed.
 type Archive struct {
 	Target  archive.Target
-	Catalog *archive.Catalog
+	Catalog *archive.Catalog // may be an outline
 
 	// Warnings gets a line for each damaged object that a restore does without, and for each
 	// difference that it accepts.
@@ -232,7 +232,7 @@ func (a *Archive) replayState(
 // so that a time may mean several states. Then plan reads the archive to see whether the time means
 // the same state by all clocks.
 func (a *Archive) plan(ctx context.Context, at when.When, choice archive.Choice) (*archive.Plan, error) {
-	plan, err := a.Catalog.Plan(at, choice)
+	plan, err := a.Catalog.ReadPlan(ctx, a.Target, at, choice)
 	var ambiguous *archive.AmbiguousError
 	if errors.As(err, &ambiguous) {
 		switch same, failed := replay.LocateCandidates(ctx, a.replayOptions(nil, ""), ambiguous); {
@@ -315,7 +315,7 @@ func (a *Archive) ReadVersions(
 ) (
 	begin archive.Position, err error,
 ) {
-	if err := a.beginBefore(p, archive.Until{Revision: v.Since.Revision, Time: v.Since.Time}); err != nil {
+	if err := a.beginBefore(ctx, p, archive.Until{Revision: v.Since.Revision, Time: v.Since.Time}); err != nil {
 		return begin, err
 	}
 	_, err = a.replayPoint(ctx, p, func(plan *archive.Plan) (*replay.Point, error) {
@@ -328,9 +328,9 @@ func (a *Archive) ReadVersions(
 // beginBefore makes the next restore of p begin at a full snapshot that is not after since, a time
 // or a revision. For that, it removes snapshots that may be later from the catalog. If no snapshot
 // is that old, the restore begins at the oldest one that leads to p. A zero since removes nothing.
-func (a *Archive) beginBefore(p *Point, since archive.Until) error {
+func (a *Archive) beginBefore(ctx context.Context, p *Point, since archive.Until) error {
 	at := when.When{Point: p.ID.String()}
-	plan, err := a.Catalog.Plan(at, archive.Choice{})
+	plan, err := a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{})
 	if err != nil {
 		return err
 	}
@@ -346,10 +346,12 @@ func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 		a.dropFulls(timeline.ID, func(f archive.Full) bool {
 			return plan.Full.Index <= f.Index && f.Index <= p.ID.Index
 		})
-		if plan, err = a.Catalog.Plan(at, archive.Choice{}); err != nil {
+		if plan, err = a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{}); err != nil {
 			timeline.Fulls = fulls // undo the last removal
-
-			return nil //nolint:nilerr // no older snapshot leads to the point
+			if errors.Is(err, archive.ErrUnlisted) {
+				return err
+			}
+			return nil // no older snapshot leads to the point
 		}
 	}
 	return nil

@@ -40,12 +40,12 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 		return err
 	}
 	if choice.Current != "" {
-		err = a.offerOtherLines(missing, at, choice.Current)
+		err = a.offerOtherLines(ctx, missing, at, choice.Current)
 	}
 	if !choice.AllowMissing {
 		// Suggest --allow-missing only if it would lead to a plan.
 		choice.AllowMissing = true
-		if _, planErr := a.Catalog.Plan(at, choice); planErr == nil {
+		if _, planErr := a.Catalog.ReadPlan(ctx, a.Target, at, choice); planErr == nil {
 			return fmt.Errorf("%w\nTo use the last state before it instead, type:\n  %s", err,
 				a.Call.With("--allow-missing"))
 		}
@@ -56,7 +56,9 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 // offerOtherLines returns the error for a state that the history of the running cluster lacks.
 // current is the timeline of that cluster. If a timeline has the state nevertheless, such as one
 // that a rollback has left, the error has the command line that reads it.
-func (a *Archive) offerOtherLines(missing *archive.MissingError, at when.When, current string) error {
+func (a *Archive) offerOtherLines(
+	ctx context.Context, missing *archive.MissingError, at when.When, current string,
+) error {
 	// A cluster that was restored from a file counts as another one, so a time is looked for in all
 	// clusters. The same revision in another cluster means nothing.
 	lines := a.Catalog.Lines
@@ -66,7 +68,7 @@ func (a *Archive) offerOtherLines(missing *archive.MissingError, at when.When, c
 
 	var offers string
 	for _, l := range lines {
-		if plan, err := a.Catalog.Plan(at, archive.Choice{Line: l.ID}); err == nil {
+		if plan, err := a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{Line: l.ID}); err == nil {
 			offers += fmt.Sprintf("\nTimeline %s of cluster %s has that state. To use it, type:\n  %s",
 				l.ID, DescribeCluster(plan.Cluster), a.Call.With("--line="+l.ID))
 		}

@@ -12,7 +12,7 @@ import (
 // parallelCalls limits the concurrent calls to the target. No command makes so many.
 const parallelCalls = 16
 
-// Open opens the archive at a URL and lists its objects.
+// Open opens the archive at a URL and reads its outline.
 func Open(ctx context.Context, url string, o storage.Options, warnings io.Writer, call Call) (*Archive, error) {
 	target, err := storage.Open(url, o)
 	if err != nil {
@@ -20,7 +20,7 @@ func Open(ctx context.Context, url string, o storage.Options, warnings io.Writer
 	}
 
 	a := &Archive{Target: BoundTarget(target, warnings), Warnings: warnings, Notes: io.Discard, Call: call}
-	if a.Catalog, err = archive.ReadCatalog(ctx, a.Target); err != nil {
+	if a.Catalog, err = archive.ReadOutline(ctx, a.Target); err != nil {
 		return nil, err
 	}
 	return a, nil

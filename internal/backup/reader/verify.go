@@ -24,7 +24,7 @@ func (a *Archive) Verify(
 		return nil, nil, explainReplaced(point, a.damaged)
 	}
 
-	plan, comparedFull, err := a.planVerification(point)
+	plan, comparedFull, err := a.planVerification(ctx, point)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -67,9 +67,9 @@ func (a *Archive) Verify(
 // normal restore of p would begin. It returns a plan that begins at an older snapshot, and the
 // snapshot to compare the replayed data with. If no older snapshot leads to p, or only a less
 // trusted one, it returns the normal plan and a nil snapshot. It reports a suspect normal plan.
-func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, error) {
+func (a *Archive) planVerification(ctx context.Context, p *Point) (*archive.Plan, *archive.Full, error) {
 	at := when.When{Point: p.ID.String()}
-	normalPlan, err := a.Catalog.Plan(at, archive.Choice{})
+	normalPlan, err := a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -81,8 +81,11 @@ func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, erro
 	timeline := a.findTimeline(normalPlan.Line)
 	allFulls := slices.Clone(timeline.Fulls)
 	a.dropFull(normalPlan.Line, normalPlan.Full.Name())
-	olderPlan, err := a.Catalog.Plan(at, archive.Choice{})
+	olderPlan, err := a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{})
 	timeline.Fulls = allFulls
+	if errors.Is(err, archive.ErrUnlisted) {
+		return nil, nil, err
+	}
 	if err != nil || olderPlan.IsLessTrusted(normalPlan) {
 		return normalPlan, nil, nil //nolint:nilerr // no older snapshot leads to the point
 	}

@@ -15,11 +15,12 @@ import (
 func ReadMarks(ctx context.Context, t archive.Target, l *archive.Line, since time.Time, fn func(site.Mark) bool) error {
 	var next uint64     // segments of two writers may overlap
 	var taken time.Time // other changes of the record repeat the last mark
-	for _, s := range l.Segments {
-		if s.Time.Before(since) || s.Index < next {
-			continue
+	for {
+		s, found, err := l.ReadNext(ctx, t, next, since)
+		if !found {
+			return err
 		}
-		err := eachEntry(ctx, t, s, func(_ *archive.SegmentHeader, e *archive.Entry) error {
+		err = eachEntry(ctx, t, s, func(_ *archive.SegmentHeader, e *archive.Entry) error {
 			mark := e.Mark()
 			if e.Index < next || mark.Time.IsZero() || mark.Time.Equal(taken) {
 				return nil
@@ -38,5 +39,4 @@ func ReadMarks(ctx context.Context, t archive.Target, l *archive.Line, since tim
 		}
 		next = s.Index + 1
 	}
-	return nil
 }

@@ -166,11 +166,13 @@ func (d *directory) List(ctx context.Context, prefix, after string, fn func(arch
 	return err
 }
 
-// listed is an object or a directory. The name of a directory ends with a slash, so that sorting it
-// by name sorts the objects in it too.
-type listed struct {
-	fs.DirEntry
-	name string // relative to the root
+// listedName returns the name of an object or a directory. The name of a directory ends with a
+// slash, so that sorting it by name sorts the objects in it too.
+func listedName(e fs.DirEntry) string {
+	if e.IsDir() {
+		return e.Name() + "/"
+	}
+	return e.Name()
 }
 
 // list is List for the objects in dir, with its subdirectories. dir is empty for the root, or ends
@@ -185,8 +187,9 @@ func (d *directory) list(ctx context.Context, dir, prefix, after string, fn func
 		if err := ctx.Err(); err != nil {
 			return err
 		}
+		name := dir + listedName(e)
 		if e.IsDir() {
-			if err := d.list(ctx, e.name, prefix, after, fn); err != nil {
+			if err := d.list(ctx, name, prefix, after, fn); err != nil {
 				return err
 			}
 			continue
@@ -197,9 +200,9 @@ func (d *directory) list(ctx context.Context, dir, prefix, after string, fn func
 			continue // it was removed meanwhile
 		}
 		if err != nil {
-			return d.explain("list", e.name, err)
+			return d.explain("list", name, err)
 		}
-		if err := fn(archive.Object{Name: e.name, Size: info.Size()}); err != nil {
+		if err := fn(archive.Object{Name: name, Size: info.Size()}); err != nil {
 			return err
 		}
 	}
@@ -208,8 +211,8 @@ func (d *directory) list(ctx context.Context, dir, prefix, after string, fn func
 
 // selectEntries returns the entries of dir that a listing needs, sorted by name. These are the
 // objects whose names begin with prefix and are greater than after, and the subdirectories that
-// may contain such objects. Temporary files are left out. Names are relative to the root.
-func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
+// may contain such objects. Temporary files are left out.
+func (d *directory) selectEntries(dir, prefix, after string) ([]fs.DirEntry, error) {
 	entries, err := d.fsys.ReadDir(filepath.Join(d.root, filepath.FromSlash(dir)))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, d.checkRoot() // a missing directory has no objects, unless the root is missing too
@@ -218,15 +221,15 @@ func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 		return nil, d.explain("list", dir, err)
 	}
 
-	var selected []listed
+	// A directory can have an entry for each minute of a month, so keep no second copy of them.
+	selected := entries[:0]
 	for _, e := range entries {
-		name := dir + e.Name()
+		name := dir + listedName(e)
 		var isWanted bool
 		if e.IsDir() {
 			// The names of all objects in the subdirectory begin with name. If name is "a/b/":
 			//   - all of them match prefix "a/", and some may match prefix "a/b/c";
 			//   - all of them are greater if after is "a/a", and some may be if it is "a/b/c".
-			name += "/"
 			mayHavePrefix := strings.HasPrefix(name, prefix) || strings.HasPrefix(prefix, name)
 			mayHaveGreaterNames := name > after || strings.HasPrefix(after, name)
 			isWanted = mayHavePrefix && mayHaveGreaterNames
@@ -234,11 +237,11 @@ func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 			isWanted = strings.HasPrefix(name, prefix) && name > after && !strings.HasSuffix(name, temporaryEnd)
 		}
 		if isWanted {
-			selected = append(selected, listed{e, name})
+			selected = append(selected, e)
 		}
 	}
 
-	slices.SortFunc(selected, func(a, b listed) int { return cmp.Compare(a.name, b.name) })
+	slices.SortFunc(selected, func(a, b fs.DirEntry) int { return cmp.Compare(listedName(a), listedName(b)) })
 	return selected, nil
 }
 

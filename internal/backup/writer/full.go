@@ -472,7 +472,7 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 		until = u.began
 	}
 
-	catalog, err := archive.ReadCatalog(ctx, u.target)
+	catalog, err := archive.ReadOutline(ctx, u.target)
 	if err != nil {
 		return err
 	}
@@ -481,7 +481,10 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 		return nil // the archive no longer has the timeline
 	}
 
-	names := cluster.Expired(u.keep, until, u.end.Line)
+	names, err := cluster.ReadExpired(ctx, u.target, u.keep, until, u.end.Line)
+	if err != nil {
+		return err
+	}
 	for i, name := range names {
 		err := u.target.Remove(ctx, name)
 		switch {

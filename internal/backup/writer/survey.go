@@ -190,7 +190,7 @@ const auditInterval = 10 * time.Minute
 // archive is listed. isAudit means nothing after an error.
 func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archive.Catalog, isAudit bool, err error) {
 	if a.known.Last == "" {
-		found, err = archive.ReadCatalog(ctx, a.target)
+		found, err = a.listWhole(ctx)
 		return found, true, err
 	}
 
@@ -222,7 +222,7 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	//   - The last known segment is gone. It is lost, or has expired while this member was down.
 	//   - The cluster or the origin of the timeline is unknown, as when an earlier version of
 	//     Dolmen began the timeline without an origin.
-	if found, err = archive.ReadCatalog(ctx, a.target); err != nil {
+	if found, err = a.listWhole(ctx); err != nil {
 		return nil, false, err
 	}
 	isOwnOrLater := func(l *archive.Line) bool { return l.ID >= a.known.Line }
@@ -234,6 +234,16 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	// listing is complete now, and describeLine computes that index from it.
 	a.known.First = 0
 	return found, true, nil
+}
+
+// listWhole returns an outline of the archive that hides no gap. Its folds end in real entries, so
+// compareLine can compare them like segments.
+func (a *Archiver) listWhole(ctx context.Context) (*archive.Catalog, error) {
+	c, err := archive.ReadOutline(ctx, a.target)
+	if err != nil {
+		return nil, err
+	}
+	return c, archive.ReadGaps(ctx, a.target, c.Lines)
 }
 
 // continuesKnownLine reports whether a partial listing is enough for a survey. It must have the

@@ -43,15 +43,11 @@ func (s Starter) requireNotBehind(
 		return err
 	}
 
-	catalog, address, err := s.readBackup(ctx)
+	lead, address, err := s.readLead(ctx, log)
 	if ctx.Err() != nil { // the start was canceled
 		return fmt.Errorf("--force-new-cluster: compare with the backup: %w", ctx.Err())
 	}
 
-	var lead archive.Lead // how far the archive is ahead of the member
-	if err == nil {
-		lead, err = catalog.Compare(log)
-	}
 	switch {
 	case wasBehind && !s.Config.AcceptDataLoss && (err != nil || !lead.ChangesKeys()):
 		// The member has not run since, so it cannot have caught up.
@@ -135,15 +131,16 @@ func describeLead(lead archive.Lead) string {
 		last, when.When{Time: lead.Last.Time.Local()}, lead.Line, lead.Shared)
 }
 
-// readBackup returns the catalog of the archive, and the archive's address without secrets. It also
-// returns the address if the listing fails, so that the caller can log it with the error.
+// readLead returns how far the archive is ahead of a log, and the archive's address without
+// secrets. It also returns the address if the listing fails, so that the caller can log it with the
+// error.
 //
 // A large archive takes long to list, so there is no limit on the total time. The listing times out
 // only if the target is silent for backupSilence.
-func (s Starter) readBackup(ctx context.Context) (_ *archive.Catalog, address string, err error) {
+func (s Starter) readLead(ctx context.Context, log archive.MemberLog) (lead archive.Lead, address string, err error) {
 	t, err := s.OpenBackup()
 	if err != nil {
-		return nil, "", err
+		return lead, "", err
 	}
 
 	ctx, cancel := storage.WithSilenceLimit(ctx, backupSilence)
@@ -153,6 +150,9 @@ func (s Starter) readBackup(ctx context.Context) (_ *archive.Catalog, address st
 	// system that hangs.
 	calls := storage.NewCalls(1, func() {}) // one call at a time, and no report of slow calls
 	bounded := storage.NewBounded(t, calls)
-	catalog, err := archive.ReadCatalog(ctx, bounded)
-	return catalog, t.String(), err
+	catalog, err := archive.ReadOutline(ctx, bounded)
+	if err == nil {
+		lead, err = catalog.ReadLead(ctx, bounded, log)
+	}
+	return lead, t.String(), err
 }

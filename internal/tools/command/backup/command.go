@@ -265,5 +265,11 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 		return nil, nil, nil, err
 	}
 	restored, comparedFull, err = a.Verify(ctx, point, scratch)
-	return point, restored, comparedFull, err
+	if err != nil {
+		return nil, nil, nil, err
+	}
+
+	// The result names all gaps. Their listing must not use the room for garbage that a replay has.
+	end()
+	return point, restored, comparedFull, archive.ReadGaps(ctx, a.Target, point.Cluster.Lines)
 }

@@ -135,6 +135,11 @@ func listCommand(p *command.Process) *cobra.Command {
 				if err != nil {
 					return err
 				}
+				for _, c := range clusters {
+					if err := archive.ReadGaps(ctx, a.Target, c.Lines); err != nil {
+						return err
+					}
+				}
 
 				// The result is printed even if there is no archive. The error then sets the exit
 				// status.

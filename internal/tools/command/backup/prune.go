@@ -165,7 +165,11 @@ func prune(
 	names := []string{} // a list in JSON, also if it is empty
 	for _, c := range clusters {
 		const allTimelines = ""
-		names = append(names, c.Expired(keep, now, allTimelines)...)
+		expired, err := c.ReadExpired(ctx, a.Target, keep, now, allTimelines)
+		if err != nil {
+			return nil, err
+		}
+		names = append(names, expired...)
 	}
 	if dryRun {
 		return names, nil
