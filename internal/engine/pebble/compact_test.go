@@ -37,7 +37,7 @@ func openWithFullL0(t *testing.T) *Engine {
 	e, err := Open("engine", Options{FS: vfs.NewMem()})
 	require.NoError(t, err)
 	setRunning(e.events.scheduler, 100)
-	for range l0StopRuns {
+	for range ampleL0StopRuns {
 		require.NoError(t, commitValue(e, []byte("value")))
 		require.NoError(t, e.Flush())
 	}
