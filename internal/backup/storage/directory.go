@@ -183,7 +183,8 @@ func (d *directory) list(ctx context.Context, dir, prefix, after string, fn func
 		return err
 	}
 
-	for _, e := range entries {
+	for i, e := range entries {
+		entries[i] = nil // frees the entry while the caller's result grows
 		if err := ctx.Err(); err != nil {
 			return err
 		}
