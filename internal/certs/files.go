@@ -15,6 +15,8 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/dolmen-io/dolmen/internal/certs/pemfile"
 )
 
@@ -130,6 +132,11 @@ func (u unit) unchanged(last *unitState) bool {
 	for i, path := range u.paths {
 		info, err := os.Stat(path)
 		if err != nil || !last.stamps[i].matches(info) {
+			return false
+		}
+
+		// A stamp does not show a new owner, mode or ACL, which would fail the member's next start.
+		if unix.Faccessat(unix.AT_FDCWD, path, unix.R_OK, unix.AT_EACCESS) != nil {
 			return false
 		}
 	}

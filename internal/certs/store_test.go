@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -178,6 +179,29 @@ func TestBadFilesChangeNothing(t *testing.T) {
 			})
 		}
 	}
+}
+
+// TestUnreadableKey: a change of a file's permissions leaves its size and modification time alone,
+// but the member would not start again.
+func TestUnreadableKey(t *testing.T) {
+	const nobody = 65534
+	if os.Geteuid() == 0 { // root can read every file
+		require.NoError(t, syscall.Seteuid(nobody))
+		t.Cleanup(func() { require.NoError(t, syscall.Seteuid(0)) })
+	}
+	f := open(t, func(_ *fixture, cfg *Config) {
+		old := time.Now().Add(-time.Hour)
+		require.NoError(t, os.Chtimes(cfg.CertFile, old, old))
+		require.NoError(t, os.Chtimes(cfg.KeyFile, old, old))
+	})
+	key := filepath.Join(f.dir, "server.key")
+
+	require.NoError(t, os.Chmod(key, 0))
+	require.Equal(t, 1.0, f.metric(t, "dolmen_tls_file_outdated", key))
+	f.accepts(t, f.ca.ClientConfig(f.own))
+
+	require.NoError(t, os.Chmod(key, 0o600))
+	require.Equal(t, 0.0, f.metric(t, "dolmen_tls_file_outdated", key))
 }
 
 // metric returns the value of the series whose label "file" has this value.
