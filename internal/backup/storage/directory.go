@@ -286,12 +286,17 @@ func (d *directory) explain(operation, name string, err error) error {
 		kind = archive.ErrForbidden
 	}
 
+	path := filepath.Join(d.root, name)
+	if errors.Is(err, fs.ErrPermission) {
+		return fmt.Errorf("%s %s: %w%s", operation, path, kind, describeOwner(path))
+	}
+
 	// The message below names the path, so drop the path from the cause.
 	var pathErr *fs.PathError
 	if errors.As(err, &pathErr) {
 		err = pathErr.Err
 	}
-	return fmt.Errorf("%s %s: %w: %w", operation, filepath.Join(d.root, name), kind, err)
+	return fmt.Errorf("%s %s: %w: %w", operation, path, kind, err)
 }
 
 // Clock implements archive.Target. It writes a file and returns its modification time. On a mounted

@@ -3,7 +3,9 @@ package storage
 import (
 	"fmt"
 	"os"
+	"os/user"
 	"path/filepath"
+	"strconv"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/base/files"
@@ -29,6 +31,27 @@ func (d *directory) checkMounted() error {
 	}
 	return fmt.Errorf("%w: %s is not mounted, although %s lists it; run `%s`, or remove that entry if it is outdated",
 		archive.ErrUnavailable, missing.At, missing.File, command)
+}
+
+// describeOwner returns a text to append to a permission error for a path, or "" if the path
+// belongs to the user of this process. Unlike files.ExplainAccess, it does not suggest chown, which
+// would lock the members out.
+func describeOwner(path string) string {
+	owner, found := files.FindOtherOwner(path)
+	if !found {
+		return ""
+	}
+	if os.Geteuid() != 0 {
+		return "; " + owner.String()
+	}
+
+	// Both programs keep the environment, which has the settings. sudo would drop it.
+	become := fmt.Sprintf("setpriv --reuid=%d --regid=%d --clear-groups", owner.UID, owner.GID)
+	if named, err := user.LookupId(strconv.Itoa(owner.UID)); err == nil {
+		become = telemetry.ShellLine("runuser", "-u", named.Username, "--")
+	}
+	return fmt.Sprintf("; %s, and root has no rights there, as is usual with NFS; put `%s` before the command",
+		owner, become)
 }
 
 // resolveLinks follows the symbolic links in the part of an absolute path that exists.

@@ -1,9 +1,11 @@
 package storage
 
 import (
+	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"testing/fstest"
 
@@ -43,6 +45,37 @@ func TestUnmountedShare(t *testing.T) {
 		require.Empty(t, list(t, d, "lines/", names[0]))
 		require.Empty(t, list(t, d, "lines/other/", ""))
 		require.NoError(t, os.RemoveAll(d.root))
+	}
+}
+
+// squashingSystem refuses to list directories, as an NFS server does for root.
+type squashingSystem struct{ files.System }
+
+func (squashingSystem) ReadDir(name string) ([]fs.DirEntry, error) {
+	return nil, &fs.PathError{Op: "open", Path: name, Err: syscall.EACCES}
+}
+
+// TestShareRefusesRoot: the error names the owner of the archive, and how root becomes that user.
+func TestShareRefusesRoot(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("only root can give a directory to another user")
+	}
+	for name, tt := range map[string]struct {
+		uid            int
+		owner, command string
+	}{
+		"with a name":    {1, "daemon", "`runuser -u daemon --`"},
+		"without a name": {4000000, "user 4000000", "`setpriv --reuid=4000000 --regid=7 --clear-groups`"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			d := &directory{fsys: squashingSystem{files.OS()}, root: t.TempDir()}
+			require.NoError(t, os.Chown(d.root, tt.uid, 7))
+
+			_, err := archive.HasLine(t.Context(), d)
+			require.ErrorIs(t, err, archive.ErrForbidden)
+			require.ErrorContains(t, err, d.root+" belongs to "+tt.owner)
+			require.ErrorContains(t, err, tt.command)
+		})
 	}
 }
 

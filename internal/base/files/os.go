@@ -247,22 +247,41 @@ func ExplainAccess(err error) error {
 		return err
 	}
 
-	// If the file does not exist or cannot be reached, the owner of a directory above it matters.
-	path, info, found := statNearest(refused.Path)
+	other, found := FindOtherOwner(refused.Path)
 	if !found {
 		return err
 	}
-	stat, ownerKnown := info.Sys().(*syscall.Stat_t)
-	if !ownerKnown || int(stat.Uid) == os.Geteuid() {
-		return err
-	}
 
-	owner, self := userName(int(stat.Uid)), userName(os.Geteuid())
+	owner, self := userName(other.UID), userName(os.Geteuid())
 	return explainedError{
 		fmt.Errorf(
 			"%w; %s belongs to %s, and this process runs as %s: start it as %s, or give %s what it needs with chown",
-			err, path, owner, self, owner, self),
+			err, other.Path, owner, self, owner, self),
 	}
+}
+
+// Ownership is a file with its owner and its group.
+type Ownership struct {
+	Path     string
+	UID, GID int
+}
+
+// String returns the fact as a clause for an error.
+func (o Ownership) String() string { return o.Path + " belongs to " + userName(o.UID) }
+
+// FindOtherOwner returns the ownership of a file, and reports whether the owner is another user
+// than that of this process. If the file does not exist or cannot be reached, the nearest directory
+// above it counts.
+func FindOtherOwner(path string) (Ownership, bool) {
+	path, info, found := statNearest(path)
+	if !found {
+		return Ownership{}, false
+	}
+	stat, ownerKnown := info.Sys().(*syscall.Stat_t)
+	if !ownerKnown {
+		return Ownership{}, false
+	}
+	return Ownership{Path: path, UID: int(stat.Uid), GID: int(stat.Gid)}, int(stat.Uid) != os.Geteuid()
 }
 
 // statNearest returns the path and the attributes of a file. If Stat fails for the file, it returns
