@@ -28,6 +28,7 @@ archive() {
 
 image() {
 	install -d -m 755 "$directory/usr/local/bin"
+	install -d -m 1777 "$directory/tmp"
 	programs "$directory/usr/local/bin"
 }
 

@@ -3,7 +3,15 @@
 set -e
 
 systemd-sysusers dolmen.conf
-[ -e /var/lib/dolmen ] || install -d -m 700 -o dolmen -g dolmen /var/lib/dolmen
+# The unit has no LogsDirectory, because systemd would change the owner and the mode of one that the administrator has made.
+for directory in /var/lib/dolmen /var/log/dolmen; do
+	[ -e $directory ] || install -d -m 700 -o dolmen -g dolmen $directory
+done
+
+# etcd's package deletes its directory when it is purged. Only Dolmen writes a file FORMAT.
+if [ -e /var/lib/dpkg/info/etcd-server.postrm ] && find /var/lib/etcd/ -maxdepth 3 -path '*/member/FORMAT' 2>/dev/null | grep -q .; then
+	echo "dolmen: purging etcd-server would delete Dolmen's data in /var/lib/etcd. To move it, see docs/migration.md#from-debians-package"
+fi
 
 running=
 if [ -d /run/systemd/system ]; then
@@ -27,7 +35,9 @@ names_others() {
 }
 
 if [ -z "$running" ]; then
-	echo "dolmen: the member is not running. Edit /etc/dolmen/dolmen.env before its first start, and then run: systemctl enable --now dolmen"
+	# No advice to start the service: beside a member under another unit, it would wait for the port, and then serve an empty store.
+	echo "dolmen: the service is not running, and the package does not start it. A member under another unit runs its old version until you restart that unit."
+	echo "dolmen: for a new member, see docs/install.md#systemd. To replace etcd, see docs/migration.md#in-place"
 elif names_others; then
 	echo "dolmen: the member still runs the old version. Restart one member after the other, the leader last: dolmen cluster may-stop --wait=5m && systemctl restart dolmen"
 else

@@ -228,6 +228,7 @@ func TestDockerfile(t *testing.T) {
 		require.NoError(t, err)
 		require.Contains(t, string(version), "Dolmen Version")
 	}
+	require.DirExists(t, filepath.Join(installedLayout(t, "image"), "tmp"), "undo and backup verify need it")
 	r := newReader(t, false)
 	client := r.address("http://127.0.0.1:2379")
 	line := "dolmen " + strings.Join(words(last["CMD"]), " ") +

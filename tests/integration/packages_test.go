@@ -81,61 +81,50 @@ func makePackages(t *testing.T, versions ...string) string {
 	return dir
 }
 
-// TestPackages installs, upgrades and removes the packages with dpkg and rpm. `make test-packages`
-// runs it.
-func TestPackages(t *testing.T) {
+// TestRPM installs, upgrades and removes the rpm package, whose scripts are also those of the deb.
+// `make test-packages` runs it. tests/machine runs the deb under a real systemd.
+func TestRPM(t *testing.T) {
 	if !*withPackages {
 		return
 	}
 	packages := makePackages(t, "v1.0.0", "v1.1.0")
-	for format, command := range map[string]struct{ install, remove string }{
-		"deb": {"dpkg --install", "dpkg --remove"},
-		"rpm": {"rpm --upgrade --oldpackage --nodeps", "rpm --erase"}, // Debian's rpm knows no installed package
-	} {
-		t.Run(format, func(t *testing.T) {
-			m := newMachineCopy(t)
-			run := func(script string) string { return m.run(packages, script) }
-			install := func(version string) string {
-				return run(fmt.Sprintf("%s /mnt/%s.%s", command.install, version, format))
-			}
-
-			run("rm -f /usr/sbin/policy-rc.d") // with which images of Debian prevent restarts
-			require.Contains(t, install("v1.0.0"), "dolmen: the member is not running. Edit /etc/dolmen/dolmen.env")
-			require.NotRegexp(t, "start|enable", m.takeCalls())
-			require.Contains(t, run("stat -c '%U:%G %a' /var/lib/dolmen /etc/dolmen/dolmen.env"),
-				"\ndolmen:dolmen 700\nroot:root 600\n")
-			verified := run("/usr/bin/systemd-analyze verify /usr/lib/systemd/system/dolmen.service")
-			require.Len(t, strings.Split(strings.TrimSpace(verified), "\n"), 1, verified) // the command itself
-
-			// A member alone restarts. Its settings and data stay.
-			run("touch /active /var/lib/dolmen/data; echo DOLMEN_MAX_WALS=7 >>/etc/dolmen/dolmen.env")
-			install("v1.1.0")
-			require.Contains(t, m.takeCalls(), "restart dolmen\n")
-			require.Contains(t, run("dolmen; cat /etc/dolmen/dolmen.env"), "DOLMEN_MAX_WALS=7\n")
-
-			// The administrator restarts members that have others.
-			const others = "echo DOLMEN_INITIAL_CLUSTER=a=http://10.0.0.1:2380,b=http://10.0.0.2:2380"
-			const waits = "dolmen: the member still runs the old version. Restart one member after the other"
-			const dropIns = "/etc/systemd/system/dolmen.service.d"
-			run(others + " >/etc/default/etcd; mkdir -p " + dropIns +
-				"; printf '[Service]\\nEnvironmentFile=-/etc/default/etcd\\n' >" + dropIns + "/etcd.conf")
-			require.Contains(t, install("v1.0.0"), waits)
-			run("sed -i s,default/etcd,dolmen/%H.env, " + dropIns + "/etcd.conf")
-			require.Contains(t, install("v1.1.0"), waits)
-			run("rm -r " + dropIns + "; " + others + " >>/etc/dolmen/dolmen.env")
-			require.Contains(t, install("v1.0.0"), waits)
-			require.NotContains(t, m.takeCalls(), "restart")
-
-			const kept = "dolmen: the member's data is still in /var/lib/dolmen."
-			require.Contains(t, run(command.remove+" dolmen"), kept)
-			require.Contains(t, m.takeCalls(), "disable --now dolmen\n")
-			if format == "deb" {
-				run("test -e /etc/dolmen/dolmen.env")
-				require.Contains(t, run("dpkg --purge dolmen"), kept)
-			}
-			run("test ! -e /etc/dolmen/dolmen.env; test ! -e /usr/bin/dolmen; test -e /var/lib/dolmen/data")
-		})
+	m := newMachineCopy(t)
+	run := func(script string) string { return m.run(packages, script) }
+	install := func(version string) string { // Debian's rpm knows no installed package
+		return run("rpm --upgrade --oldpackage --nodeps /mnt/" + version + ".rpm")
 	}
+
+	run("rm -f /usr/sbin/policy-rc.d") // with which images of Debian prevent restarts
+	require.Contains(t, install("v1.0.0"), "dolmen: the service is not running")
+	require.NotContains(t, install("v1.1.0"), "systemctl", "a member may run under another unit")
+	require.NotRegexp(t, "start|enable", m.takeCalls())
+	require.Contains(t, run("stat -c '%U:%G %a' /var/lib/dolmen /etc/dolmen/dolmen.env"),
+		"\ndolmen:dolmen 700\nroot:root 600\n")
+	verified := run("/usr/bin/systemd-analyze verify /usr/lib/systemd/system/dolmen.service")
+	require.Len(t, strings.Split(strings.TrimSpace(verified), "\n"), 1, verified) // the command itself
+
+	// A member alone restarts. Its settings and data stay.
+	run("touch /active /var/lib/dolmen/data; echo DOLMEN_MAX_WALS=7 >>/etc/dolmen/dolmen.env")
+	install("v1.0.0")
+	require.Contains(t, m.takeCalls(), "restart dolmen\n")
+	require.Contains(t, run("dolmen; cat /etc/dolmen/dolmen.env"), "DOLMEN_MAX_WALS=7\n")
+
+	// The administrator restarts members that have others.
+	const others = "echo DOLMEN_INITIAL_CLUSTER=a=http://10.0.0.1:2380,b=http://10.0.0.2:2380"
+	const waits = "dolmen: the member still runs the old version. Restart one member after the other"
+	const dropIns = "/etc/systemd/system/dolmen.service.d"
+	run(others + " >/etc/default/etcd; mkdir -p " + dropIns +
+		"; printf '[Service]\\nEnvironmentFile=-/etc/default/etcd\\n' >" + dropIns + "/etcd.conf")
+	require.Contains(t, install("v1.1.0"), waits)
+	run("sed -i s,default/etcd,dolmen/%H.env, " + dropIns + "/etcd.conf")
+	require.Contains(t, install("v1.0.0"), waits)
+	run("rm -r " + dropIns + "; " + others + " >>/etc/dolmen/dolmen.env")
+	require.Contains(t, install("v1.1.0"), waits)
+	require.NotContains(t, m.takeCalls(), "restart")
+
+	require.Contains(t, run("rpm --erase dolmen"), "dolmen: the member's data is still in /var/lib/dolmen.")
+	require.Contains(t, m.takeCalls(), "disable --now dolmen\n")
+	run("test ! -e /etc/dolmen/dolmen.env; test ! -e /usr/bin/dolmen; test -e /var/lib/dolmen/data")
 }
 
 // TestPackageOrder: dpkg and rpm take each version, as tools/release.sh forms them, for an upgrade
