@@ -23,11 +23,14 @@ ALL_KILLS ?= true
 # How many requests each client sends in `make test-clients`, beside a watch.
 REQUESTS ?= 100000
 
-# The released commit with which `make test-surface` compares.
+# The released commit with which `make test-surface` compares, and from which `make test-machine` upgrades.
 BASE    ?= f9246943
 
+# A directory of `make release`, whose files `make test-machine` takes instead of making them.
+RELEASE ?=
+
 .PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-swap test-replace36 test-kubeadm test-embedding
-.PHONY: test-clients test-surface test-packages test-arm64 test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes
+.PHONY: test-clients test-surface test-packages test-machine test-arm64 test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes
 
 test-compat: ## the long comparison with a real etcd, on each engine
 	@set -e; for engine in $(ENGINES) $$(.ci/rocksdb); do \
@@ -75,8 +78,13 @@ test-clients: ## smoke tests with clients in Node.js and Python, and REQUESTS of
 test-surface: ## whether the Go API, flags, commands, JSON, exit statuses, HTTP and metrics of BASE are still there; about 3 minutes
 	cd tests && $(GO) test -count=1 -v -timeout 30m ./surface -args -base $(BASE)
 
-test-packages: ## install, upgrade and remove the packages in a copy of this machine's files; needs root on Debian, and rpm
-	cd tests && $(GO) test -count=1 -v -timeout 10m ./integration -run '^Test(Packages|PackageOrder|Parts)$$' -args -packages
+test-packages: ## install, upgrade and remove the rpm in a copy of this machine's files, and check the order of versions; needs root on Debian, and rpm
+	cd tests && $(GO) test -count=1 -v -timeout 10m ./integration -run '^Test(RPM|PackageOrder|Parts)$$' -args -packages
+
+test-machine: $(if $(RELEASE),,static) ## follow the manual with the packages and the image, in an emulated Debian with systemd, NFS and Docker; needs root; about 10 minutes
+	.ci/deps machine
+	cd tests && $(GO) test -tags machine -count=1 -v -timeout 90m ./machine $(ARGS) -args -base $(BASE) \
+		-disk $(abspath $(OUT))/machine -program $(abspath $(OUT))/static/dolmen -release '$(abspath $(RELEASE))'
 
 test-arm64: ## the program for arm64, under qemu-user, takes turns with this machine's on the same data and backups; needs make deps
 	$(MAKE) static GOARCH=arm64 OUT=$(OUT)/arm64
