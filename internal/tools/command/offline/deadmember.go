@@ -20,7 +20,8 @@ import (
 )
 
 // findMemberData returns the data directory that a path stands for: the directory itself, its
-// subdirectory member, or member/snap/db of a Dolmen member, which has no such database.
+// subdirectory member, or member/snap/db of a Dolmen member, which has no such database. A path
+// that this process may not look into is no member's, because it may be an archive.
 func findMemberData(path string) (dir string, found bool) {
 	if dir, ours := databaseDataDir(filepath.Clean(path)); ours {
 		return dir, true
@@ -29,8 +30,7 @@ func findMemberData(path string) (dir string, found bool) {
 	if parent := filepath.Dir(dir); datadir.MemberDir(parent) == dir && !fileExists(datadir.MemberDir(dir)) {
 		dir = parent
 	}
-	at := datadir.NewLayout(files.OS(), dir, "")
-	return dir, fileExists(at.Format) || fileExists(at.EtcdDatabase)
+	return dir, datadir.HoldsMember(dir)
 }
 
 // exportMember writes the data of a stopped Dolmen member to a snapshot file without a checksum.

@@ -269,3 +269,18 @@ func TestGiveBack(t *testing.T) {
 	require.Contains(t, v.Out.String(), "Nothing was changed.")
 	require.ErrorContains(t, ifNeeded("mistyped.etcd"), "there is no member in")
 }
+
+// TestUnreadableSourceIsNoMember: an archive is not taken for a member's data if its directory is
+// closed, as on NFS, or if the working directory is, as after runuser in root's home.
+func TestUnreadableSourceIsNoMember(t *testing.T) {
+	const nobody = 65534
+	if os.Geteuid() == 0 { // root can read every directory
+		require.NoError(t, syscall.Seteuid(nobody))
+		t.Cleanup(func() { require.NoError(t, syscall.Seteuid(0)) })
+	}
+	closed := filepath.Join(t.TempDir(), "closed")
+	require.NoError(t, os.Mkdir(closed, 0))
+
+	require.False(t, isFile(closed))
+	require.False(t, isFile(filepath.Join(closed, "file:///mnt/backups")))
+}
