@@ -22,12 +22,13 @@ import (
 //	probing   it is new, or is where a catch-up failed    the snapshot is sent
 //	reading   the reader returns entries                  reading, or waiting if the window is full
 //	waiting   the member has applied entries              reading
+//	any       a message or the connection is lost         raft asks anew, from where the member is
+//	any       an error or a timeout, after progress       the same
 //	any       an error or a timeout, without progress     the snapshot is sent
-//	any       the same, after progress                    raft asks anew, from where the member is
 //	any       raft takes over, or the term ends           done
 //
 // The member's commit index always matches the leader's log, so a catch-up needs no search for a
-// common entry. A lost message ends in a timeout.
+// common entry. Each tick sends an empty MsgApp, which the member rejects if it lacks an earlier one.
 //
 // The member keeps entries in memory until it has applied them, and it writes its log faster than
 // it applies. So a follower sends its applied index as the Index of its MsgHeartbeatResp, which
@@ -40,6 +41,9 @@ const catchUpWindow = 16 << 20
 // readingPatience is how many times longer than for the member a catch-up waits for the disk. Its
 // first read covers the whole log.
 const readingPatience = 10
+
+// bootstrapTerm is the term of the entries with which each initial member begins its own log.
+const bootstrapTerm = 1
 
 // Gap is the part of the leader's log that a member lacks, and that is only in the files.
 type Gap struct {
@@ -63,6 +67,7 @@ var (
 	errEmptyLog    = errors.New("the member is new")
 	errFailedThere = errors.New("an earlier attempt has failed at the same entry")
 	errNoProgress  = errors.New("the member or this disk has made no progress for too long")
+	errLost        = errors.New("a message or the connection was lost")
 	errStillBehind = errors.New("the leader has dropped further entries from its memory meanwhile")
 )
 
@@ -78,8 +83,11 @@ type catchUp struct {
 	reader    GapReader // nil until the first read has ended
 	isReading bool
 
-	// sent is the last index that was sent. unapplied has the messages in the window.
-	sent      uint64
+	// isLost is true once the member may have missed a message.
+	isLost bool
+
+	// sent is the last entry that was sent. unapplied has the messages in the window.
+	sent      position
 	unapplied []entryRun
 
 	// lastProgress is the tick of the last step forward.
@@ -108,8 +116,9 @@ func (c *catchUp) newAppend(after position, entries []*raftpb.Entry, commit uint
 	return m
 }
 
-// newProbe returns a message that any member answers with its commit index.
-func (c *catchUp) newProbe() *raftpb.Message { return c.newAppend(position{}, nil, 0) }
+// newProbe returns an empty message after those that were sent. Before the first one, any member
+// answers it with its commit index.
+func (c *catchUp) newProbe() *raftpb.Message { return c.newAppend(c.sent, nil, 0) }
 
 // catchUps are the catch-ups of a leader.
 type catchUps struct {
@@ -133,12 +142,14 @@ func (c *core) announceApplied(m *raftpb.Message) {
 // recordCatchUp takes a member's progress from one of its messages.
 func (l *loop) recordCatchUp(m *raftpb.Message) {
 	for _, c := range l.catchUps.active {
-		if c.member() != m.GetFrom() || m.GetTerm() != c.snapshot.GetTerm() || m.GetReject() {
+		if c.member() != m.GetFrom() || m.GetTerm() != c.snapshot.GetTerm() {
 			continue
 		}
 
 		acked, applied := c.acked, c.applied
 		switch {
+		case m.GetType() == raftpb.MsgAppResp && m.GetReject():
+			c.isLost = c.isLost || acked < m.GetIndex() && m.GetIndex() <= c.sent.index
 		case m.GetType() == raftpb.MsgAppResp:
 			c.hasAnswered, acked = true, max(acked, m.GetIndex())
 		case m.GetType() == raftpb.MsgHeartbeatResp && m.GetIndex() > 0:
@@ -153,6 +164,13 @@ func (l *loop) recordCatchUp(m *raftpb.Message) {
 	}
 }
 
+// loseContact records that the transport could not reach a member.
+func (cs *catchUps) loseContact(member uint64) {
+	for _, c := range cs.active {
+		c.isLost = c.isLost || c.member() == member
+	}
+}
+
 // holdSnapshots begins a catch-up for each MsgSnap among raft's messages. It returns the messages
 // to send, which include those of all catch-ups.
 func (l *loop) holdSnapshots(msgs []*raftpb.Message) []*raftpb.Message {
@@ -164,7 +182,8 @@ func (l *loop) holdSnapshots(msgs []*raftpb.Message) []*raftpb.Message {
 		if m.GetType() != raftpb.MsgSnap {
 			continue
 		}
-		if at := slices.IndexFunc(l.catchUps.active, func(c *catchUp) bool { return c.member() == m.GetTo() }); at >= 0 {
+		isForMember := func(c *catchUp) bool { return c.member() == m.GetTo() }
+		if at := slices.IndexFunc(l.catchUps.active, isForMember); at >= 0 {
 			l.endCatchUp(l.catchUps.active[at])
 		}
 		c := &catchUp{snapshot: m, lastProgress: l.now}
@@ -180,7 +199,7 @@ func (l *loop) holdSnapshots(msgs []*raftpb.Message) []*raftpb.Message {
 // repeatProbes is called at each tick.
 func (l *loop) repeatProbes() {
 	for _, c := range l.catchUps.active {
-		if !c.hasAnswered {
+		if !c.hasAnswered || c.acked < c.sent.index {
 			l.catchUps.outbox = append(l.catchUps.outbox, c.newProbe())
 		}
 	}
@@ -222,22 +241,30 @@ func (l *loop) sendRead(c *catchUp, r gapRead) error {
 	if r.err != nil {
 		return r.err
 	}
+	if c.reader == nil && r.previousTerm <= bootstrapTerm {
+		return errEmptyLog // a member that was founded anew beside restored ones has such entries too
+	}
 	if c.reader == nil {
 		l.node.cfg.Logger.Info("sending a member the entries that it has missed from the files of the raft log",
 			zap.Stringer("remote-peer-id", types.ID(c.member())), zap.Uint64("after-index", c.gap.After),
 			zap.Uint64("entries", c.gap.UpTo-c.gap.After))
 	}
 
-	m := c.newAppend(position{c.sent, r.previousTerm}, r.entries, l.core.commit)
+	first, last := r.entries[0], r.entries[len(r.entries)-1]
+	m := c.newAppend(position{first.GetIndex() - 1, r.previousTerm}, r.entries, l.core.commit)
 	l.catchUps.outbox = append(l.catchUps.outbox, m)
 	c.reader, c.isReading, c.lastProgress = r.reader, false, l.now
-	c.sent += uint64(len(r.entries))
-	c.unapplied = append(c.unapplied, entryRun{c.sent, payloadSize(r.entries) + entryOverhead*uint64(len(r.entries))})
+	c.sent = position{last.GetIndex(), last.GetTerm()}
+	bytes := payloadSize(r.entries) + entryOverhead*uint64(len(r.entries))
+	c.unapplied = append(c.unapplied, entryRun{c.sent.index, bytes})
 	return nil
 }
 
 // advanceCatchUp begins the next read, if one is due.
 func (l *loop) advanceCatchUp(c *catchUp) error {
+	if c.isLost {
+		return errLost
+	}
 	patience := l.requestTimeout
 	if c.isReading {
 		patience *= readingPatience
@@ -254,7 +281,7 @@ func (l *loop) advanceCatchUp(c *catchUp) error {
 	if c.acked >= c.gap.UpTo {
 		return errStillBehind
 	}
-	if c.isReading || c.sent >= c.gap.UpTo || !c.hasRoom() {
+	if c.isReading || c.sent.index >= c.gap.UpTo || !c.hasRoom() {
 		return nil
 	}
 	c.isReading, c.lastProgress = true, l.now
@@ -269,7 +296,7 @@ func (l *loop) findGap(c *catchUp) (isKnown bool, err error) {
 	case !c.hasAnswered || last.term != begin.term:
 		return false, nil
 	case c.acked == 0:
-		// Only a snapshot has the data of a restore, and no member that a forced cluster has lost.
+		// Only a snapshot has the data of a restore. And all members that join a forced cluster are new.
 		return false, errEmptyLog
 	case l.catchUps.began[c.member()] == begin:
 		return false, errFailedThere
@@ -279,7 +306,7 @@ func (l *loop) findGap(c *catchUp) (isKnown bool, err error) {
 		l.catchUps.began = map[uint64]position{}
 	}
 	l.catchUps.began[c.member()] = begin
-	c.gap, c.sent = Gap{After: c.acked, UpTo: storage.prev.index, Last: PrevEntry{last.index, last.term}}, c.acked
+	c.gap = Gap{After: c.acked, UpTo: storage.prev.index, Last: PrevEntry{last.index, last.term}}
 	storage.retainFor(c.member(), c.gap.UpTo)
 	return true, nil
 }
@@ -289,13 +316,17 @@ func (l *loop) failCatchUp(c *catchUp, reason error) {
 	l.endCatchUp(c)
 	fields := []zap.Field{zap.Stringer("remote-peer-id", types.ID(c.member())), zap.NamedError("reason", reason)}
 
-	if hasProgressed := c.gap.UpTo > 0 && c.acked > c.gap.After; hasProgressed {
-		l.node.cfg.Logger.Info("the catch-up of a member was interrupted, and will begin anew", fields...)
+	hasBegun := c.gap.UpTo > 0
+	if hasBegun && c.acked > c.gap.After || errors.Is(reason, errLost) {
+		if hasBegun {
+			delete(l.catchUps.began, c.member())
+			l.node.cfg.Logger.Info("the catch-up of a member was interrupted, and will begin anew", fields...)
+		}
 		l.core.rn.ReportSnapshot(c.member(), raft.SnapshotFailure)
 		return
 	}
 	if !errors.Is(reason, errEmptyLog) && !errors.Is(reason, errFailedThere) {
-		l.node.cfg.Logger.Info("a member cannot catch up from the files of the raft log, and needs a snapshot", fields...)
+		l.node.cfg.Logger.Info("a member cannot catch up from the raft log's files, and needs a snapshot", fields...)
 	}
 	l.catchUps.outbox = append(l.catchUps.outbox, c.snapshot)
 }

@@ -353,7 +353,7 @@ func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 func (d *Directory) ExcerptFinder() func(context.Context, wal.Wanted) (*wal.Excerpt, error) {
 	takenOverAt := max(d.format.TakenOverAt, d.importedIndex)
 	return func(ctx context.Context, w wal.Wanted) (*wal.Excerpt, error) {
-		if w.After < takenOverAt {
+		if w.After <= takenOverAt {
 			return nil, fmt.Errorf("%w: etcd has applied those up to %d", wal.ErrNotInLog, takenOverAt)
 		}
 		return wal.FindExcerpt(ctx, d.Files, d.logDir, w)

@@ -2,7 +2,7 @@ package server
 
 import (
 	"context"
-	"errors"
+	"sync"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
@@ -77,61 +77,65 @@ const (
 // finishInitialCheck compares the data while the member serves, if checkInitially has not decided.
 // Once a voter has differed, it repeats the comparison until the voters decide.
 //
-// A compaction ends the check for good. The scans would hold it up and could not be compared, and
-// its own checksum covers the same data.
+// A compaction ends the check for good, because its checksum covers the same data. That is not
+// enough once a voter has differed, or if those checksums are not compared.
 func (c *dataChecks) finishInitialCheck(ctx context.Context) error {
-	var verdict member.Verdict
+	var isDisputed bool
 	select {
 	case <-ctx.Done():
 		return nil
-	case verdict = <-c.undecided:
+	case verdict := <-c.undecided:
+		isDisputed = verdict == member.Disputed
 	}
 
-	checking, stop := c.untilCompaction(ctx)
-	defer stop()
 	pause := minRecheckPause
-	for verdict != member.Disputed || deadline.Sleep(checking, pause) {
-		wasDisputed := verdict == member.Disputed
-		if wasDisputed {
-			pause = min(2*pause, maxRecheckPause)
+	if isDisputed && !deadline.Sleep(ctx, pause) {
+		return nil
+	}
+	for {
+		verdict, wasCompacted := c.compareUntilCompaction(ctx)
+		isDisputed = isDisputed || verdict == member.Disputed
+		isOpen := verdict == member.Abstains || verdict == member.Disputed
+
+		switch {
+		case isOpen && ctx.Err() != nil:
+			return nil
+		case !isOpen || !isDisputed && !wasCompacted:
+			return c.concludeInitialCheck(ctx, verdict)
+		case !isDisputed && c.cfg.FeatureGates.Enabled(config.GateCompactHashCheck):
+			c.lg.Info("ended the initial corruption check; the checksum of a compaction decides instead", c.ownID())
+			return nil
 		}
 
-		verdict, _ = c.compare(checking, member.AtCurrentRevision) // an error decides nothing
-		if verdict != member.Differs && checking.Err() != nil {
-			break
+		_ = c.concludeInitialCheck(ctx, member.Disputed) // it only logs
+		if !deadline.Sleep(ctx, pause) {
+			return nil
 		}
-		if verdict == member.Abstains && wasDisputed {
-			verdict = member.Disputed
-		}
-		if err := c.concludeInitialCheck(ctx, verdict); verdict != member.Disputed {
-			return err
-		}
+		pause = min(2*pause, maxRecheckPause)
 	}
-
-	if errors.Is(context.Cause(checking), errCompacted) {
-		c.lg.Info("ended the initial corruption check; the checksum of a compaction decides instead", c.ownID())
-	}
-	return nil
 }
 
-var errCompacted = errors.New("the history was compacted")
-
-// untilCompaction returns a context that ends with errCompacted within a second of the next
-// compaction. The caller must call stop.
-func (c *dataChecks) untilCompaction(ctx context.Context) (_ context.Context, stop func()) {
-	ctx, cancel := context.WithCancelCause(ctx)
+// compareUntilCompaction compares the current data. It gives up within a second of a compaction,
+// because the scans would hold that up, and could not be compared. An error decides nothing.
+func (c *dataChecks) compareUntilCompaction(ctx context.Context) (_ member.Verdict, wasCompacted bool) {
 	_, before := c.storage.state.Revisions()
-	ended := make(chan struct{})
-	go func() {
-		defer close(ended)
+	isCompacted := func() bool {
+		_, compacted := c.storage.state.Revisions()
+		return compacted != before
+	}
+
+	var watcher sync.WaitGroup
+	defer watcher.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	watcher.Go(func() {
 		deadline.Every(ctx, time.Second, func(time.Time) {
-			if _, compacted := c.storage.state.Revisions(); compacted != before {
-				cancel(errCompacted)
+			if isCompacted() {
+				cancel()
 			}
 		})
-	}()
-	return ctx, func() {
-		cancel(nil)
-		<-ended
-	}
+	})
+
+	verdict, _ := c.compare(ctx, member.AtCurrentRevision)
+	return verdict, isCompacted()
 }

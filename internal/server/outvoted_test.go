@@ -229,14 +229,34 @@ func TestInitialCheckInBackground(t *testing.T) {
 		f.requireLeft()
 		require.True(t, member.IsClosed(wrong.Ready()))
 	})
-	t.Run("a compaction ends it", func(t *testing.T) {
+	t.Run("a dispute outlasts a compaction", func(t *testing.T) {
 		f := newDivergedFleet(t, func(*config.Config) {}, "1", "x")
 		f.restartWithMuchData(func() { f.crash(2) })
 		f.awaitLine(0, "is undecided")
 		require.False(t, f.members[0].lessor.Paused.Load())
 		require.NoError(t, f.members[1].requests.proposer.Compact(t.Context(), 3))
-		f.awaitLine(0, "a compaction decides instead")
-		require.Zero(t, f.lines[0].FilterMessageSnippet("no corruption").Len())
+		f.open(2)
+		f.requireLeft()
+	})
+	t.Run("a compaction ends it", func(t *testing.T) {
+		f, gates := newFleetWithHangingEngines(t)
+		at := f.leader()
+		for i, g := range gates {
+			if i != at {
+				g.hang() // the check waits for these members
+				defer g.release()
+			}
+		}
+		f.put(at, "k", "v")
+		m := f.members[at]
+		m.checks.undecided <- member.Abstains
+
+		require.Eventually(t, func() bool {
+			f.put(at, "k", "v")
+			current, _ := m.storage.state.Revisions()
+			require.NoError(t, m.requests.proposer.Compact(t.Context(), current))
+			return f.lines[at].FilterMessageSnippet("a compaction decides instead").Len() > 0
+		}, fleetPatience, 100*time.Millisecond)
 	})
 }
 
