@@ -26,7 +26,13 @@ func (m *machine) mountShare(t *testing.T) {
 func (m *machine) testDeadShare(t *testing.T) {
 	m.run(t, "iptables --insert"+rejectNFS, "timeout 5 stat /mnt/backups; test $? = 124")
 	t.Cleanup(func() { m.run(t, "iptables --delete"+rejectNFS) })
+
+	// The control has the settings that the unit and the manual once had. It must hang meanwhile,
+	// or the restart would prove nothing.
+	m.run(t, "systemd-run --no-block --unit=control --service-type=oneshot "+
+		"--property=ProtectSystem=strict --property=ReadWritePaths=-/mnt/backups true")
 	m.run(t, "systemctl restart dolmen", "dolmen ctl put c without-share")
+	require.Equal(t, "activating\n", m.run(t, "systemctl show --property=ActiveState --value control"))
 }
 
 // testRestore restores the member from the share, which gives root no rights.
