@@ -1,5 +1,5 @@
-// Package goals judges measurements against Dolmen's goals for latency and for the cost of a small
-// cluster. `make bench-goals` and docs/development/benchmarks.md show its table.
+// Package goals judges measurements against Dolmen's goals for latency and for costs. The
+// benchmarks and docs/development/benchmarks.md show its table.
 package goals
 
 import (
@@ -28,7 +28,9 @@ const (
 	Ordinary        = "Kubernetes, an ordinary cluster"
 	OrdinaryLatency = "Kubernetes, latencies of an ordinary cluster"
 	Idle            = "Kubernetes, no clients"
-	Wear            = "wear of the disk"
+	Wear            = "wear of the disk by an aged store"
+	Aging           = "costs of size and age"
+	Restarts        = "three members with 2 GB"
 	Kubernetes500   = "Kubernetes, 500 updates a second"
 	Uncompacted     = "Kubernetes, 500 updates a second, no compactions"
 	SmallHeap       = "a heap of 100,000 keys"
@@ -72,11 +74,31 @@ const (
 	Requests = "requests in a run"
 	Duration = "duration of a run"
 
-	// A figure of Wear is the member's age, followed by the quantity.
-	NewMember = "new member: "
-	OldMember = "after several segments: "
-	Written   = "bytes written for a put"
-	Flushes   = "flushes for a put"
+	// A figure of Wear is the store, followed by the quantity.
+	SmallStore   = "16 MB, 5 updates/s: "
+	LargeStore   = "1 GB, 10 updates/s: "
+	Written      = "written in a day"
+	Flushes      = "flushes per update"
+	AgingWritten = "written in a cycle at full speed"
+
+	// The figures of Aging. Those of a cycle begin with its load.
+	Scattered    = "beside 2 GB: "
+	FewOld       = "five old objects beside 240 MB: "
+	CycleWritten = "written in a cycle"
+	AllWritten   = "written in a cycle, from the first on"
+	EngineSpace  = "peak size of the engine"
+	Replay       = "CPU time to replay 80,000 versions"
+	Compaction   = "CPU time to compact half of 80,000 versions"
+	BackupMemory = "peak memory of a full backup"
+	VerifyMemory = "peak memory of backup verify"
+
+	// The figures of Restarts.
+	StartAfterStop = "a follower's start after a stop"
+	StartAfterKill = "a follower's start after a kill"
+	CatchUpBytes   = "sent to a member that was away"
+	CatchUpRatio   = "sent to a member that was away, per byte of its updates"
+	CatchUpTime    = "start of a member that was away"
+	ResumeCPU      = "CPU time to resume quiet watches"
 )
 
 // A latency needs this many runs, each with this many seconds and requests.
@@ -103,6 +125,7 @@ const (
 	latencyLimit               // Dolmen's value, at most; the null server's stands beside it
 	collectorLimit             // Dolmen's value, at most; that of Uncollected can raise the limit
 	memoryLimit                // Dolmen's value, at most; etcd's stands beside it
+	ownLimit                   // Dolmen's value, at most; nothing stands beside it
 )
 
 // reference returns the subject whose value stands beside Dolmen's.
@@ -114,7 +137,7 @@ func (k kind) reference() string {
 		return Uncollected
 	case nearBefore:
 		return measure.Before
-	case betterThanEtcd, memoryLimit:
+	case betterThanEtcd, memoryLimit, ownLimit:
 	}
 	return measure.Reference
 }
@@ -150,10 +173,8 @@ func listGoals() []goal {
 	addWithBackup("ordinary cluster: p50 of an update", OrdinaryLatency, UpdateP50, 1, 1.5)
 	addWithBackup("ordinary cluster: p99 of an update", OrdinaryLatency, UpdateP99, 1, 1.5)
 	addWithBackup("ordinary cluster: anonymous memory", Ordinary, Anonymous, 1, 1.5)
-	for _, age := range []string{NewMember, OldMember} {
-		addWithBackup(age+Written, Wear, age+Written, 3, 6)
-		addWithBackup(age+Flushes, Wear, age+Flushes, 2, 4)
-	}
+	addWithBackup(SmallStore+Written, Wear, SmallStore+Written, 3, 6)
+	addWithBackup(SmallStore+Flushes, Wear, SmallStore+Flushes, 2, 4)
 	add("Kubernetes, 500 updates/s: CPU time of an update", Kubernetes500, UpdateTotalCPU, 1.6, 2.5)
 	all = append(all, []goal{
 		{"the same: p50 of an update", Kubernetes500, UpdateP50, Dolmen, nearBefore, 1, 1, ""},
@@ -163,12 +184,29 @@ func listGoals() []goal {
 	}...)
 	add("the same: peak memory from a minute after the fill", Kubernetes500, SettledPeak, 1.7, 2.5)
 	add("the same without compactions: peak memory", Uncompacted, SettledPeak, 1, 1.5)
-	return append(all,
+	all = append(all,
 		goal{"memory after 100,000 small puts", Resident, AfterPuts, Dolmen, memoryLimit, 145, 110, ""},
 		goal{"CPU time of a collection, 100,000 keys", SmallHeap, CollectionCPU, Dolmen, nearBefore, 0.4, 0.2, ""},
 		goal{"the same with a million keys", LargeHeap, CollectionCPU, Dolmen, nearBefore, 0.2, 0.1, ""},
 		goal{"memory with a million keys, at rest", LargeHeap, MemoryAtRest, Dolmen, nearBefore, 1, 0.67, ""},
 		goal{"the same at 1,000 puts/s", LargeHeap, MemoryUnderPuts, Dolmen, nearBefore, 1, 0.67, ""})
+	return append(all, listGrowthGoals()...)
+}
+
+// listGrowthGoals returns the goals for large and old stores.
+func listGrowthGoals() []goal {
+	return []goal{
+		{"written in a cycle beside 2 GB", Aging, Scattered + CycleWritten, Dolmen, ownLimit, 70, 30, ""},
+		{"the same with five old objects, beside 240 MB", Aging, FewOld + CycleWritten, Dolmen, ownLimit, 25, 15, ""},
+		{"CPU time of a replay: one key against 2,000", Aging, Replay, Dolmen, ownLimit, 3, 1, ""},
+		{"the same of a compaction", Aging, Compaction, Dolmen, ownLimit, 3, 1, ""},
+		{"memory of a full backup: old against young archive", Aging, BackupMemory, Dolmen, ownLimit, 1.5, 1, ""},
+		{"the same of `backup verify`", Aging, VerifyMemory, Dolmen, ownLimit, 1.5, 1, ""},
+		{"2 GB: a follower's start after a stop", Restarts, StartAfterStop, Dolmen, ownLimit, 3, 1, ""},
+		{"the same after a kill", Restarts, StartAfterKill, Dolmen, ownLimit, 3, 1, ""},
+		{"2 GB: bytes sent against bytes missed", Restarts, CatchUpRatio, Dolmen, ownLimit, 1.5, 1.1, ""},
+		{"2 GB: CPU time to resume 1,000 quiet watches", Restarts, ResumeCPU, Dolmen, betterThanEtcd, 1, 5, ""},
+	}
 }
 
 // Finder returns a row of a report, nil if there is none.
@@ -214,7 +252,7 @@ func (g goal) formatCells(find Finder) []string {
 		if other > slowControl {
 			g.wanted = math.Round(100*slowFactor*other) / 100
 		}
-	case latencyLimit, memoryLimit:
+	case latencyLimit, memoryLimit, ownLimit:
 	}
 	limits := []string{fmt.Sprint(g.wanted, unit), fmt.Sprint(g.aim, unit)}
 	if (g.kind == betterThanEtcd || g.kind == nearBefore) && g.wanted == 1 {
@@ -222,6 +260,9 @@ func (g goal) formatCells(find Finder) []string {
 	}
 	if g.kind == nearBefore && g.aim == 1 {
 		limits[1] = "better"
+	}
+	if g.kind == ownLimit {
+		return slices.Concat([]string{g.label, format(value), "-", format(value)}, limits, []string{g.judge(value)})
 	}
 	if !compared {
 		return slices.Concat([]string{g.label, format(value), "-", "-"}, limits, []string{"no reference"})

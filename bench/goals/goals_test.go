@@ -40,6 +40,7 @@ func TestRender(t *testing.T) {
 		"longer tail":    {Kubernetes500, EventP99, 6, 4, 0, 3, 15, 1000, "| 1.5 times | better | met |"},
 		"shorter tail":   {Kubernetes500, UpdateP99, 3, 4, 0, 3, 15, 1000, "| aim met |"},
 		"two turns":      {Kubernetes500, EventP99, 3, 4, 0, 2, 15, 1000, "| aim met; too few or too short runs |"},
+		"own limit":      {Aging, Replay, 2, 0, 0, 1, 0, 0, "| 2.00 ms | - | 2.00 ms | 3 ms | 1 ms | met |"},
 		"limited memory": {Resident, AfterPuts, 146, 111, 0, 3, 0, 0, "| etcd: 111 ms | 146 ms | 145 ms | 110 ms | **not met** |"},
 	} {
 		t.Run(name, func(t *testing.T) {

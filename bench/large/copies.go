@@ -70,7 +70,9 @@ func (s *store) addMember(ctx context.Context, u *usage) (err error) {
 	}()
 
 	stop, written := make(chan struct{}), make(chan error, 1)
-	go func() { written <- s.writeUntil(ctx, stop) }()
+	go func() {
+		written <- writeUntil(ctx, s.conn, stop, func(i int) (key, value []byte) { return s.object(i % s.keys) })
+	}()
 	defer func() {
 		close(stop)
 		err = errors.Join(err, <-written)
@@ -92,8 +94,11 @@ func (s *store) addMember(ctx context.Context, u *usage) (err error) {
 	return s.checkData(ctx, conn)
 }
 
-// writeUntil updates a key in each writeInterval until stop is closed.
-func (s *store) writeUntil(ctx context.Context, stop <-chan struct{}) error {
+// writeUntil updates a key in each writeInterval until stop is closed. get returns the key and
+// value of the update with index i.
+func writeUntil(
+	ctx context.Context, conn *grpc.ClientConn, stop <-chan struct{}, get func(i int) (key, value []byte),
+) error {
 	tick := time.NewTicker(writeInterval)
 	defer tick.Stop()
 	for i := 0; ; i++ {
@@ -102,8 +107,8 @@ func (s *store) writeUntil(ctx context.Context, stop <-chan struct{}) error {
 			return nil
 		case <-tick.C:
 		}
-		key, value := s.object(i % s.keys)
-		if _, err := pb.NewKVClient(s.conn).Put(ctx, &pb.PutRequest{Key: key, Value: value}); err != nil {
+		key, value := get(i)
+		if _, err := pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: key, Value: value}); err != nil {
 			return fmt.Errorf("put while the member joins: %w", err)
 		}
 	}

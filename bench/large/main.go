@@ -1,8 +1,9 @@
-// Command large measures a member with gigabytes of objects of 12 KB. It has three parts. "compare"
-// measures memory, disk space and the start after a kill, in turns with etcd. "growth" takes Dolmen
-// through the life of a large store and of one with a tenth of its size, and fails if time or
-// memory grow faster than the data. "capacity" runs only if it is named: it measures one store
-// of up to 100 GB, with objects of 10 KB.
+// Command large measures a member with gigabytes of objects of 12 KB. It has four parts. "compare"
+// measures memory, disk space and the start after a kill, in turns with etcd. "restarts" does so
+// with the restarts of three members that have Kubernetes' objects. "growth" takes Dolmen through
+// the life of a large store and of one with a tenth of its size, and fails if time or memory grow
+// faster than the data. "capacity" runs only if it is named: it measures one store of up to 100 GB,
+// with objects of 10 KB.
 //
 //	go run ./large -parts growth -gb 30
 package main
@@ -17,6 +18,7 @@ import (
 	"os/signal"
 	"slices"
 	"syscall"
+	"time"
 
 	"github.com/dolmen-io/dolmen/bench/measure"
 	"github.com/dolmen-io/dolmen/bench/server"
@@ -25,6 +27,7 @@ import (
 // The names of the parts in the flag -parts.
 const (
 	comparePart  = "compare"
+	restartsPart = "restarts"
 	growthPart   = "growth"
 	capacityPart = "capacity"
 )
@@ -33,20 +36,31 @@ const (
 type options struct {
 	parts, subjects             measure.List
 	compareGB, growthGB, copyGB float64
-	capacityGB                  float64
-	rounds                      int
+	capacityGB, restartsGB      float64
+	rounds, missedUpdates       int
+	compactionGap               time.Duration
 	programs                    server.Programs
 	before, dir, json           string
+	keep                        bool
 }
 
 func main() {
-	o := options{parts: measure.List{comparePart, growthPart}, subjects: measure.List{measure.Reference, ours}}
+	o := options{
+		parts: measure.List{comparePart, restartsPart, growthPart}, subjects: measure.List{measure.Reference, ours},
+	}
 	flag.Var(&o.parts, "parts", "the parts to run")
 	flag.Float64Var(&o.compareGB, "compare-gb", 6, "compare: the size of the data")
-	flag.Var(&o.subjects, "subjects", "compare: the servers to measure")
-	flag.StringVar(&o.before, "before", "", "compare: a program of an earlier version of ours, which is measured too")
-	flag.IntVar(&o.rounds, "rounds", 4, "compare: the number of rounds")
-	flag.StringVar(&o.json, "json", "", "compare: the file that gets the report")
+	flag.Float64Var(&o.restartsGB, "restarts-gb", fullRestartsGB, "restarts: the size of the data")
+	flag.IntVar(&o.missedUpdates, "missed", fullMissedUpdates,
+		"restarts: the updates that a member misses; those of the rolling restart and the watches are in proportion")
+	flag.DurationVar(&o.compactionGap, "compaction-gap", 75*time.Second,
+		"restarts: the time between two compactions, which is 5m in Kubernetes; Dolmen needs a minute to save its key index")
+	flag.Var(&o.subjects, "subjects", "compare, restarts: the servers to measure")
+	flag.StringVar(&o.before, "before", "",
+		"compare, restarts: a program of an earlier version of ours, which is measured too")
+	flag.IntVar(&o.rounds, "rounds", 4, "compare: the number of rounds; restarts has one")
+	flag.StringVar(&o.json, "json", "", "compare, restarts: the file that gets the report")
+	flag.BoolVar(&o.keep, "keep", false, "keep the figures of the other subjects in that file")
 	flag.Float64Var(&o.growthGB, "gb", 30, "growth: the size of the data")
 	flag.Float64Var(&o.copyGB, "copy-gb", 0,
 		"growth: the size at which a snapshot is saved and a member joins; 0 is the largest that the disk allows")
@@ -68,9 +82,8 @@ func main() {
 // run runs the parts in a directory of their own, and removes it afterwards.
 func run(ctx context.Context, out io.Writer, o options) (err error) {
 	for _, part := range o.parts {
-		if part != comparePart && part != growthPart && part != capacityPart {
-			return fmt.Errorf("there is no part %q; they are %s, %s and %s",
-				part, comparePart, growthPart, capacityPart)
+		if all := []string{comparePart, restartsPart, growthPart, capacityPart}; !slices.Contains(all, part) {
+			return fmt.Errorf("there is no part %q; they are %q", part, all)
 		}
 	}
 	for _, subject := range o.subjects {
@@ -81,6 +94,9 @@ func run(ctx context.Context, out io.Writer, o options) (err error) {
 	if o.rounds < 1 || o.compareGB <= 0 || o.growthGB <= 0 || o.copyGB < 0 {
 		return errors.New("-rounds, -compare-gb and -gb must be above 0, and -copy-gb must not be negative")
 	}
+	if o.restartsGB <= 0 || o.missedUpdates < members {
+		return fmt.Errorf("-restarts-gb must be above 0, and -missed at least %d", members)
+	}
 
 	if err := o.programs.Build(ctx, ""); err != nil {
 		return err
@@ -90,7 +106,7 @@ func run(ctx context.Context, out io.Writer, o options) (err error) {
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(o.dir)) }()
 
-	if slices.Contains(o.parts, comparePart) {
+	if slices.Contains(o.parts, comparePart) || slices.Contains(o.parts, restartsPart) {
 		if err := compare(ctx, out, o); err != nil {
 			return err
 		}

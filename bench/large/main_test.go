@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"io"
 	"os"
 	"path/filepath"
 	"testing"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
@@ -19,6 +21,7 @@ func TestRun(t *testing.T) {
 	o := options{
 		parts: measure.List{comparePart, growthPart, capacityPart}, subjects: measure.List{measure.Reference, ours},
 		compareGB: 0.005, growthGB: 0.02, copyGB: 0.02, capacityGB: 0.01, rounds: 1,
+		restartsGB: 1, missedUpdates: members,
 		dir: t.TempDir(), json: filepath.Join(t.TempDir(), "large.json"),
 	}
 	var out bytes.Buffer
@@ -39,6 +42,29 @@ func TestRun(t *testing.T) {
 	left, err := os.ReadDir(o.dir)
 	require.NoError(t, err)
 	require.Empty(t, left)
+}
+
+// TestRestarts: a small run has all figures, also if the subjects are measured one after the other.
+func TestRestarts(t *testing.T) {
+	t.Parallel()
+	o := options{
+		parts: measure.List{restartsPart}, restartsGB: 0.001, missedUpdates: 300,
+		compareGB: 1, growthGB: 1, rounds: 1, dir: t.TempDir(), json: filepath.Join(t.TempDir(), "restarts.json"),
+	}
+	for i, subject := range []string{measure.Reference, ours} {
+		o.subjects, o.keep = measure.List{subject}, i > 0
+		require.NoError(t, run(t.Context(), io.Discard, o))
+	}
+
+	r, err := measure.ReadReport(o.json)
+	require.NoError(t, err)
+	require.Len(t, r.Rows, 6)
+	for _, row := range r.Rows {
+		_, ok := row.Ratio(ours)
+		require.True(t, ok, row.Name)
+	}
+	sent, _ := r.FindRow(restartsGroup(o), goals.CatchUpRatio).Median(ours)
+	require.Greater(t, sent, 1.0, "the member must have got all that it has missed")
 }
 
 func TestCompareSteps(t *testing.T) {

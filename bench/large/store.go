@@ -28,9 +28,6 @@ const (
 
 	// sampleInterval is the time between two samples of memory and disk space.
 	sampleInterval = 200 * time.Millisecond
-
-	// quota is far above all sizes of the benchmark. Without the flag, both servers stop at 2 GiB.
-	quota = "--quota-backend-bytes=1099511627776"
 )
 
 // keysFor returns the number of keys whose values have this size.
@@ -52,7 +49,7 @@ func startStore(ctx context.Context, program, dir string, valueSize int) (s *sto
 		s.values = append(s.values, objects.AppendPods(nil, valueSize, i, 0))
 	}
 
-	if s.Server, err = server.New(program, dir, quota); err != nil {
+	if s.Server, err = server.New(program, dir, server.LargeQuota); err != nil {
 		return nil, err
 	}
 	if _, err := s.Start(ctx); err != nil {

@@ -210,3 +210,15 @@ func DiskBytes(dir string) (sum float64) {
 	})
 	return sum
 }
+
+// ProcessIO returns how many bytes a process has read and written with system calls, from and to
+// files and sockets. These counts do not depend on the page cache or on the file system.
+func ProcessIO(pid int) (read, written float64, err error) {
+	path := fmt.Sprintf("/proc/%d/io", pid)
+	for name, value := range map[string]*float64{"rchar": &read, "wchar": &written} {
+		if *value, err = strconv.ParseFloat(procField(path, name), 64); err != nil {
+			return 0, 0, fmt.Errorf("read %s in %s: %w", name, path, err)
+		}
+	}
+	return read, written, nil
+}

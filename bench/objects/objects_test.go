@@ -49,3 +49,23 @@ func TestVersions(t *testing.T) {
 	require.Len(t, AppendPods([]byte("a"), 30_000, 1, 1), 30_001)
 	require.NotEqual(t, LeaseKey(1), LeaseKey(2))
 }
+
+func TestCluster(t *testing.T) {
+	c := ClusterOfSize(16e6)
+	keys, stored := map[string]bool{}, 0
+	for i := range c.Keys() {
+		key, value := c.Object(i)
+		keys[string(key)], stored = true, stored+len(value)
+	}
+	require.Len(t, keys, c.Keys())
+	require.InEpsilon(t, 16e6, stored, 0.05)
+
+	const updates = 5000
+	updated := 0
+	for i := range updates {
+		key, value := c.Update(i)
+		require.True(t, keys[string(key)], "an update creates %s", key)
+		updated += len(value)
+	}
+	require.InEpsilon(t, 2800, updated/updates, 0.05)
+}

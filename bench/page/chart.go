@@ -78,7 +78,7 @@ var subjectNames = map[string]text{
 // chartSubjects returns the subjects of a row that have enough rounds for a bar.
 func chartSubjects(row *measure.Row) []string {
 	return slices.DeleteFunc([]string{measure.Reference, ours, goals.WithBackup}, func(subject string) bool {
-		return len(row.Values[subject]) < headlineRounds
+		return !hasEnoughRounds(row, subject)
 	})
 }
 

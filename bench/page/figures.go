@@ -60,9 +60,10 @@ func lightTables() []table {
 			{goals.OrdinaryLatency, goals.UpdateP99, "update p99"},
 		}},
 		{"wear", []figure{
-			{goals.Wear, goals.NewMember + goals.Written, "new member: written per put"},
-			{goals.Wear, goals.OldMember + goals.Written, "later: written per put"},
-			{goals.Wear, goals.OldMember + goals.Flushes, "later: flushes per put"},
+			{goals.Wear, goals.SmallStore + goals.Written, "16 MB, 5 updates/s: written in a day"},
+			{goals.Wear, goals.SmallStore + goals.Flushes, "the same: flushes per update"},
+			{goals.Wear, goals.LargeStore + goals.Written, "1 GB, 10 updates/s: written in a day"},
+			{goals.Wear, goals.LargeStore + goals.Flushes, "the same: flushes per update"},
 		}},
 	}
 }
@@ -119,7 +120,13 @@ func limitTables() []table {
 			{large, "puts", "puts"},
 			{large, "peak anonymous memory", "peak memory without mapped files"},
 			{large, "peak disk space", "peak disk space"},
-			{large, "start after a kill", "start after a kill"},
+		}},
+		{"restarts", []figure{
+			{goals.Restarts, goals.StartAfterStop, "a follower's start after a clean stop"},
+			{goals.Restarts, goals.StartAfterKill, "a follower's start after a kill"},
+			{goals.Restarts, goals.CatchUpBytes, "sent to a member that missed 60,000 updates"},
+			{goals.Restarts, goals.CatchUpTime, "that member's start"},
+			{goals.Restarts, goals.ResumeCPU, "CPU time to resume 1,000 quiet watches"},
 		}},
 	}
 }

@@ -44,7 +44,7 @@ func sampleReport() *measure.Report {
 	r.Etcd, r.Machine.Cores = "3.7.0", 4
 	r.Add(fullLoad, measure.Reference, measure.Figure{Name: put3, Unit: "/s", HigherIsBetter: true, Value: 1000})
 	r.Add(fullLoad, ours, measure.Figure{Name: put3, Value: 4000})
-	r.Add(goals.Wear, ours, measure.Figure{Name: goals.OldMember + goals.Flushes, Value: 2.1234})
+	r.Add(goals.Wear, ours, measure.Figure{Name: goals.SmallStore + goals.Flushes, Value: 2.1234})
 	r.Add("requests", ours, measure.Figure{Name: "checks of permissions", Unit: "/s", HigherIsBetter: true, Value: 2e5})
 	for subject, value := range map[string]float64{measure.Reference: 6, ours: 2, "dolmen-backup": 3} {
 		r.Add(goals.OrdinaryLatency, subject, measure.Figure{Name: goals.UpdateP50, Unit: "ms", Value: value})
@@ -56,14 +56,15 @@ func TestInsertFigures(t *testing.T) {
 	t.Parallel()
 	for name, want := range map[string]string{
 		"summary": "etcd 3.7.0 and Dolmen did the same work on one machine with 4 cores, " +
-			"which also ran the load generator.\nEach bar is the median of 3 rounds or more.\n\n" +
+			"which also ran the load generator.\n" +
+			"Disk writes are counted over half an hour. Each other bar is the median of 3 rounds or more.\n\n" +
 			"![Bars that compare Dolmen with etcd](docs/performance/chart.svg)\n",
 		"ordinary": "| one round | etcd | Dolmen | ratio | with backup | ratio |\n|---|--:|--:|--:|--:|--:|\n" +
 			"| update p50 | 6.00 ms | 2.00 ms | 3.0 | 3.00 ms | 2.0 |\n",
 		"targets": "| | etcd | Dolmen | target |\n" + alignments +
 			"| checks of permissions at full load | - | 200,000/s | 150,000/s: met |\n",
 		"wear": "| one round | etcd | Dolmen | ratio |\n" + alignments +
-			"| later: flushes per put | - | 2.12 | - |\n",
+			"| the same: flushes per update | - | 2.12 | - |\n",
 		"large": "`make bench-pages` measures these figures.\n",
 	} {
 		before, after := "# Title\n"+beginMark+name+markEnd, endMark+"Text.\n"
@@ -137,6 +138,12 @@ func TestChart(t *testing.T) {
 	}
 	draw(r)
 	require.Contains(t, chart.Panels[0].Bars, bar{goals.WithBackup, longestBar / 2})
+
+	for _, subject := range []string{measure.Reference, ours} {
+		r.Add(goals.Wear, subject, measure.Figure{Name: goals.SmallStore + goals.Written, Value: 1})
+	}
+	draw(r)
+	require.Len(t, chart.Panels, 2, "a count of wear needs only one round")
 }
 
 // A headline with a wrong name would be missing from the chart.

@@ -21,6 +21,13 @@ type text [2]string
 // rounds does not withstand one disturbed round.
 const headlineRounds = 3
 
+// hasEnoughRounds reports whether the READMEs may show a subject's figure in a row. Wear needs only
+// one round: it is a count over half an hour, which other programs do not disturb.
+func hasEnoughRounds(row *measure.Row, subject string) bool {
+	rounds := len(row.Values[subject])
+	return rounds >= headlineRounds || rounds > 0 && row.Group == goals.Wear
+}
+
 // headline is a row of a report that the READMEs show.
 type headline struct {
 	group, name string
@@ -34,7 +41,7 @@ type headline struct {
 // machine, and differ widely between machines.
 func headlines() []headline {
 	failover := text{"Failover: pause of writes", "故障切换：写入暂停时间"}
-	written := text{"Disk writes per put of 2 KB", "每次 2 KB 写入的磁盘写入量"}
+	written := text{"Disk writes of a member in a day", "单个成员每天的磁盘写入量"}
 	return []headline{
 		{
 			killedLeader, pause,
@@ -67,14 +74,14 @@ func headlines() []headline {
 			text{"3 members, 500 updates/s, compacted every 10 s", "3 个成员，每秒 500 次更新，每 10 秒压缩"},
 		},
 		{
-			goals.Wear, goals.NewMember + goals.Written,
+			goals.Wear, goals.SmallStore + goals.Written,
 			written,
-			text{"A new member, 5 puts/s", "新成员，每秒 5 次写入"},
+			text{"An aged store of 16 MB, 5 updates/s", "长期运行的 16 MB 存储，每秒 5 次更新"},
 		},
 		{
-			goals.Wear, goals.OldMember + goals.Written,
+			goals.Wear, goals.LargeStore + goals.Written,
 			written,
-			text{"The same member after 100,000 puts", "同一成员，100,000 次写入之后"},
+			text{"An aged store of 1 GB, 10 updates/s", "长期运行的 1 GB 存储，每秒 10 次更新"},
 		},
 		{
 			goals.OrdinaryLatency, goals.UpdateP99,
@@ -92,7 +99,7 @@ func headlines() []headline {
 // findHeadline returns the row of a headline, or nil if a server has too few rounds in it.
 func (all reports) findHeadline(h headline) *measure.Row {
 	row := all.findRow(figure{group: h.group, name: h.name})
-	if row == nil || min(len(row.Values[measure.Reference]), len(row.Values[ours])) < headlineRounds {
+	if row == nil || !hasEnoughRounds(row, measure.Reference) || !hasEnoughRounds(row, ours) {
 		return nil
 	}
 	return row
@@ -102,10 +109,10 @@ func (all reports) findHeadline(h headline) *measure.Row {
 func (all reports) renderSummary(lang language) string {
 	summary := text{
 		"etcd %s and Dolmen did the same work on one machine with %d cores, which also ran the load generator.\n" +
-			"Each bar is the median of %d rounds or more.\n\n" +
+			"Disk writes are counted over half an hour. Each other bar is the median of %d rounds or more.\n\n" +
 			"![Bars that compare Dolmen with etcd](%s)\n",
 		"etcd %s 和 Dolmen 在同一台 %d 核机器上执行相同的任务，压测程序也运行在这台机器上。\n" +
-			"每个数值都是至少 %d 轮测量的中位数。\n\n" +
+			"磁盘写入量是半小时的统计结果，其余每个数值都是至少 %d 轮测量的中位数。\n\n" +
 			"![Dolmen 与 etcd 的对比条形图](%s)\n",
 	}
 	return fmt.Sprintf(summary[lang], all[0].Etcd, all[0].Machine.Cores, headlineRounds, chartFiles[lang])

@@ -1,19 +1,13 @@
 package main
 
 import (
-	"bufio"
 	"context"
-	"errors"
-	"fmt"
-	"io"
-	"net/http"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 
 	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
+	"github.com/dolmen-io/dolmen/bench/server"
 )
 
 // archived is the name of Dolmen with a continuous backup among the subjects. The backup is a
@@ -42,8 +36,7 @@ func (t *target) watchLag(ctx context.Context) <-chan lagResult {
 		defer ticker.Stop()
 		for r.err == nil {
 			var lag float64
-			if lag, r.err = readMetric("http://"+t.addresses[0]+"/metrics",
-				"dolmen_backup_lag_seconds"); lag > r.seconds {
+			if lag, r.err = server.ReadMetric(t.addresses[0], "dolmen_backup_lag_seconds"); lag > r.seconds {
 				r.seconds = lag
 			}
 			select {
@@ -61,26 +54,6 @@ func (t *target) watchLag(ctx context.Context) <-chan lagResult {
 type lagResult struct {
 	seconds float64
 	err     error
-}
-
-// readMetric returns the value of a metric without labels.
-func readMetric(url, name string) (value float64, err error) {
-	res, err := http.Get(url)
-	if err != nil {
-		return 0, err
-	}
-	defer func() { err = errors.Join(err, res.Body.Close()) }()
-	return findMetric(res.Body, name)
-}
-
-func findMetric(page io.Reader, name string) (float64, error) {
-	lines := bufio.NewScanner(page)
-	for lines.Scan() {
-		if text, found := strings.CutPrefix(lines.Text(), name+" "); found {
-			return strconv.ParseFloat(text, 64)
-		}
-	}
-	return 0, errors.Join(lines.Err(), fmt.Errorf("the server has no metric %s", name))
 }
 
 // compareBackup adds the ratio of each scenario's rate with a backup to that without it, round by

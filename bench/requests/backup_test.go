@@ -28,12 +28,3 @@ func TestBackup(t *testing.T) {
 	require.NoError(t, b.report.Print(&printed))
 	require.Contains(t, printed.String(), lagGroup)
 }
-
-func TestFindMetric(t *testing.T) {
-	const page = "# HELP a_b text\n# TYPE a_b gauge\na_b_total 7\na_b 1.5e+01\n"
-	value, err := findMetric(strings.NewReader(page), "a_b")
-	require.NoError(t, err)
-	require.InDelta(t, 15, value, 0)
-	_, err = findMetric(strings.NewReader(page), "a")
-	require.ErrorContains(t, err, "no metric a")
-}

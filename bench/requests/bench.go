@@ -74,7 +74,6 @@ func (b *bench) run(ctx context.Context) error {
 			{members: 3, alone: true},
 			{members: 3},
 			{onSlowDisk: true},
-			{onLoopDisk: true},
 		} {
 			chosen := slices.DeleteFunc(scenarios(), func(s scenario) bool {
 				return s.servers != kind || !slices.Contains(b.scenarios, s.name) ||
@@ -107,9 +106,6 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 	if kind.kubernetes {
 		b.runKubernetes(ctx, round, chosen)
 		return nil
-	}
-	if kind.onLoopDisk {
-		return b.runWear(ctx, &chosen[0], b.selectSubjects(round, chosen))
 	}
 
 	var targets []*target

@@ -57,8 +57,6 @@ type options struct {
 	steadyTime, settleTime time.Duration
 	ordinaryTime, restTime time.Duration
 	ordinaryRate           float64
-	wearTime               time.Duration
-	wearPuts               int
 	burstRate              float64
 	slowReaders            int
 	serverArgs, args       string
@@ -80,7 +78,7 @@ func defaultOptions() options {
 		pods: 20_000, trafficTime: 2 * compactionInterval, stepTime: 3 * time.Second,
 		steadyTime: 300 * time.Second, settleTime: time.Minute, burstRate: 8000, slowReaders: 3,
 		ordinaryTime: 15 * time.Second, ordinaryRate: 75, restTime: 30 * time.Second,
-		wearTime: 40 * time.Second, wearPuts: 100_000, tmpfs: "/dev/shm",
+		tmpfs: "/dev/shm",
 	}
 	for _, s := range scenarios() {
 		if !s.servers.onSlowDisk && !s.traffic.steady && !s.optional {
@@ -126,8 +124,6 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.Float64Var(&o.ordinaryRate, "ordinary-rate", o.ordinaryRate, "updates a second in kubernetes-latency")
 	f.DurationVar(&o.restTime, "rest", o.restTime,
 		"how long servers have no requests before kubernetes-idle, and with -goals before their memory at rest is read")
-	f.DurationVar(&o.wearTime, "wear-time", o.wearTime, "how long each age of the scenario wear is measured")
-	f.IntVar(&o.wearPuts, "wear-puts", o.wearPuts, "puts of 2 KB between these ages")
 	f.StringVar(&o.tmpfs, "tmpfs", o.tmpfs, "a directory in memory, for the data of put-15k-tmpfs")
 	f.Float64Var(&o.burstRate, "burst-rate", o.burstRate, "updates a second that kubernetes-burst offers")
 	f.IntVar(&o.slowReaders, "slow-readers", o.slowReaders, "clients that read their watch slowly in kubernetes-burst")

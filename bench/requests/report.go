@@ -135,8 +135,6 @@ func (o *options) describeConditions() []string {
 			func(s *scenario) bool { return s.title == goals.OrdinaryLatency }},
 		{fmt.Sprintf("Without clients, it rests for %v and is measured for %v.", o.restTime, o.trafficTime),
 			func(s *scenario) bool { return s.title == goals.Idle }},
-		{fmt.Sprintf("Wear is counted for %v, before and after %d puts of 2 KB.", o.wearTime, o.wearPuts),
-			func(s *scenario) bool { return s.servers.onLoopDisk }},
 		{fmt.Sprintf("Goals at a high load have a warm-up of %v instead.", o.highLoadWarm),
 			func(s *scenario) bool { return s.rate > 0 && o.goals != nil }},
 		{fmt.Sprintf("Memory at rest is read %v after the last round.", o.restTime),

@@ -89,8 +89,8 @@ type serverKind struct {
 	alone bool
 	// onSlowDisk: syncs take at least as long as the scenario says.
 	onSlowDisk bool
-	// onTmpfs: their data is in memory. onLoopDisk: it is on a device that counts the writes.
-	onTmpfs, onLoopDisk bool
+	// onTmpfs: their data is in memory.
+	onTmpfs bool
 	// audit is the policy with which Dolmen records all writes in a file; "" means no audit log.
 	audit string
 }
@@ -118,11 +118,7 @@ type runner interface {
 }
 
 func scenarios() []scenario {
-	wear := scenario{
-		name: "wear", title: goals.Wear, servers: serverKind{onLoopDisk: true}, connections: 1, streams: 1,
-		optional: true, goal: goalRun{subjects: withBackup, rounds: 3},
-	}
-	return append(append(kubernetesScenarios(), requestScenarios()...), wear)
+	return append(kubernetesScenarios(), requestScenarios()...)
 }
 
 // requestScenarios returns the scenarios with one or few kinds of small requests.

@@ -23,6 +23,10 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
+// LargeQuota is a flag that allows more data than any benchmark has. Without it, both servers stop
+// at 2 GiB.
+const LargeQuota = "--quota-backend-bytes=1099511627776"
+
 // Server is a member that runs as a process.
 type Server struct {
 	// DataDir is the data directory.

@@ -13,22 +13,28 @@ GOALS_BEFORE = c6a21858
 DURATION ?=
 
 # The parts of `make bench-pages`, each with its file in docs/performance.
-PARTS   ?= failover costs heap kubernetes burst variants requests memory targets latency ordinary steady large
+PARTS   ?= failover costs heap kubernetes burst variants requests memory targets latency ordinary steady large restarts aging wear
 
-.PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles bench-embedding
+.PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-aging bench-small-machines bench-profiles bench-embedding
 .PHONY: bench-goals bench-failover bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
 
-REQUESTS_BENCH = $(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd
+# DOLMEN_BINARY is measured instead of a new build, and ETCD_BINARY likewise.
+BENCH_DOLMEN = $(abspath $(or $(DOLMEN_BINARY),$(OUT)/bench-dolmen))
+BENCH_ETCD = $(abspath $(or $(ETCD_BINARY),$(OUT)/bench-etcd))
+BENCH_PROGRAMS = -dolmen "$(BENCH_DOLMEN)" -etcd "$(BENCH_ETCD)"
+
+REQUESTS_BENCH = $(OUT)/bench-requests $(BENCH_PROGRAMS)
 BEFORE_FLAG = $(if $(BEFORE),-before $(OUT)/bench-before)
 # Arguments: a commit or a program, and the name that it gets in OUT.
 build-before = GO="$(GO)" tools/build-before.sh "$(1)" "$(PGO)" "$(abspath $(OUT))/$(2)"
-LARGE_BENCH = $(OUT)/bench-large -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd $(BEFORE_FLAG)
+LARGE_BENCH = $(OUT)/bench-large $(BENCH_PROGRAMS) $(BEFORE_FLAG)
+AGING_BENCH = $(OUT)/bench-aging $(BENCH_PROGRAMS) $(BEFORE_FLAG)
 
 bench-programs: ## only builds what `make bench`, `make bench-before` and `make bench-pages` run
 	@mkdir -p $(OUT)
-	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-requests" ./requests
-	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-etcd" go.etcd.io/etcd/server/v3
-	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
+	cd bench && for name in requests large aging; do $(GO) build -o "$(abspath $(OUT))/bench-$$name" ./$$name || exit; done
+	$(if $(ETCD_BINARY),,cd bench && $(GO) build -o "$(BENCH_ETCD)" go.etcd.io/etcd/server/v3)
+	$(if $(DOLMEN_BINARY),,$(GO) build -pgo=$(PGO) -o "$(BENCH_DOLMEN)" ./cmd/dolmen)
 	$(if $(BEFORE),$(call build-before,$(BEFORE),bench-before))
 
 bench: bench-programs ## the traffic of Kubernetes and other requests to Dolmen and to etcd, in turns; about an hour; ARGS="-help" lists its flags
@@ -39,25 +45,20 @@ bench-before: ## most scenarios of `make bench` in turns with BEFORE, a commit o
 	@$(MAKE) bench JSON=$(OUT)/bench-before.json ARGS="-subjects dolmen -rounds 4 -warm 200ms -time 1s -open 0 \
 		-scenarios waiting,waiting-500,waiting-1500,put,get-serializable,get,get-token,txn,page,count,mixed,put-15k,get-80k,put-1x1,get-1x1,put-1x64,get-1x64,put-clientv3,get-clientv3,watch,watch-10,watch-clientv3,delete,keep-alive,grant,put-compaction,put-3,get-3,put-sync-5ms $(ARGS)"
 
-# DOLMEN_BINARY is measured instead of a new build, and ETCD_BINARY likewise. Only kubernetes-500 and the collections need BEFORE.
+# Only kubernetes-500 and the collections need BEFORE.
 GOALS_FLAGS = -subjects etcd,dolmen,dolmen-backup,dolmen-nogc,null -rounds 5 -warm 1s -time 15s -memory-puts 100000
 bench-goals: BEFORE := $(or $(BEFORE),$(if $(findstring kubernetes-500,$(or $(SCENARIO:all=),kubernetes-500))$(findstring collection,$(SCENARIO)),$(GOALS_BEFORE)))
-bench-goals: $(if $(DOLMEN_BINARY),,bench-programs) ## the goals for latency and for small clusters, as a table; needs root; about 50 minutes; SCENARIO=get-80k runs one, DOLMEN_BINARY measures a built program
-	@mkdir -p $(OUT)
-	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-requests" ./requests
-	$(if $(BEFORE),$(call build-before,$(BEFORE),bench-before))
-	$(OUT)/bench-requests $(BEFORE_FLAG) -dolmen "$(or $(DOLMEN_BINARY),$(OUT)/bench-dolmen)" \
-		-etcd "$(or $(ETCD_BINARY),$(if $(DOLMEN_BINARY),,$(OUT)/bench-etcd))" \
+bench-goals: bench-programs ## the goals for latency and for small clusters, as a table; needs root; about 50 minutes; SCENARIO=get-80k runs one, DOLMEN_BINARY measures a built program
+	$(REQUESTS_BENCH) $(BEFORE_FLAG) \
 		-goals $(or $(SCENARIO),all) $(GOALS_FLAGS) -json $(or $(JSON),$(OUT)/bench-goals.json) \
-		$(if $(DURATION),$(foreach flag,time kubernetes-time ordinary-time wear-time,-$(flag) $(DURATION))) $(ARGS)
+		$(if $(DURATION),$(foreach flag,time kubernetes-time ordinary-time,-$(flag) $(DURATION))) $(ARGS)
 
 bench-store: ## storage of each engine against etcd's, as packages and as servers; TAGS=rocksdb adds that engine; ARGS="-help" lists its flags
 	@mkdir -p $(OUT)
 	cd bench && $(GO) build -tags "$(TAGS)" -o ../$(OUT)/bench-store ./store
 	$(OUT)/bench-store -json $(or $(JSON),$(OUT)/bench-store.json) $(ARGS)
 
-bench-large: bench-programs ## 6 GB in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 75 minutes and 45 GB of disk; ARGS="-help" lists its flags
-	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large
+bench-large: bench-programs ## 6 GB and the restarts of three members in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 85 minutes and 45 GB of disk; ARGS="-help" lists its flags
 	@sync; sleep 5
 	$(LARGE_BENCH) -json $(or $(JSON),$(OUT)/bench-large.json) $(ARGS)
 
@@ -82,7 +83,10 @@ bench-failover: ## the pause and the failed writes when the leader is killed or 
 bench-standby: ## the lag of a standby 100 ms away, and what it costs a source of Dolmen or etcd; needs root; 8 minutes; SCENARIO=Etcd/deletion runs one
 	cd tests && $(GO) test -v -timeout 30m -tags outages -run '^$$' -bench '$(or $(SCENARIO),.)' -benchtime 1x ./standby -args $(ARGS)
 
-bench-growth: ## what ten times as much of everything costs, at a twentieth of the whole size; about 6 minutes
+bench-aging: bench-programs ## the costs beside a large store, a busy key and an old archive; needs no idle machine; about 5 minutes; ARGS=-parts=wear counts the disk's wear instead, as root in 35
+	$(AGING_BENCH) -json $(or $(JSON),$(OUT)/bench-aging.json) $(ARGS)
+
+bench-growth: bench-aging ## that, and what ten times as much of everything costs, at a twentieth of the whole size; about 11 minutes
 	@$(MAKE) bench-store JSON=$(OUT)/bench-growth.json ARGS="-engines pebble -groups growth -rounds 1 -scale 0.05 -idle 2s"
 
 bench-small-machines: ## puts on disks that sync slowly, and requests on one CPU; about 5 minutes
@@ -96,7 +100,7 @@ bench-profiles: ## how our server's CPU time of a request divides among its part
 
 # The commands of the parts of `make bench-pages`. docs/performance.md describes their durations.
 PART_failover = $(GO) -C bench build -o "$(abspath $(OUT))/bench-failover" ./page/failover && \
-	DOLMEN_BINARY="$(abspath $(OUT))/bench-dolmen" ETCD_BINARY="$(abspath $(OUT))/bench-etcd" $(OUT)/bench-failover
+	DOLMEN_BINARY="$(BENCH_DOLMEN)" ETCD_BINARY="$(BENCH_ETCD)" $(OUT)/bench-failover
 PART_costs = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before \
 	-goals kubernetes-500,kubernetes-uncompacted,kubernetes-ordinary,memory $(GOALS_FLAGS) -rounds 3
 PART_heap = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before -goals put-15k-tmpfs,collection,collection-large $(GOALS_FLAGS)
@@ -110,14 +114,16 @@ PART_requests = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios put,get,txn,page,put
 PART_memory = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios memory-3 -rounds 2 -memory-puts 100000
 PART_targets = $(REQUESTS_BENCH) -scenarios permissions -rounds 1 -time 3s -open 3s
 PART_latency = $(REQUESTS_BENCH) -goals put-15k,get-80k $(GOALS_FLAGS)
-PART_ordinary = $(REQUESTS_BENCH) -goals kubernetes-latency,kubernetes-idle,wear $(GOALS_FLAGS)
+PART_ordinary = $(REQUESTS_BENCH) -goals kubernetes-latency,kubernetes-idle $(GOALS_FLAGS)
 PART_steady = $(REQUESTS_BENCH) -scenarios kubernetes-steady -rounds 1
 PART_large = $(LARGE_BENCH) -parts compare -rounds 1
+PART_restarts = $(LARGE_BENCH) -parts restarts
+PART_aging = $(AGING_BENCH)
+PART_wear = $(AGING_BENCH) -parts wear -cycles 32
 
 # A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
-bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about 95 minutes
+bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about 140 minutes
 	$(if $(filter costs heap,$(PARTS)),$(call build-before,$(GOALS_BEFORE),bench-goals-before))
-	$(if $(filter large,$(PARTS)),cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large)
 	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 5; \
 		$(PART_$(part)) -json docs/performance/$(part).json $(ARGS) || failed="$$failed $(part)";) \
 		$(MAKE) performance-page && [ -z "$$failed" ] || { echo "incomplete: $${failed:-the pages}" >&2; exit 1; }
