@@ -157,6 +157,9 @@ func adviseRejoin(s *SitePage, p *Problem) {
 	}
 }
 
+// AwaitsConfirmation is the error of a standby that has asked whether it may copy its source.
+const AwaitsConfirmation = "the leader is more open than its source, and waits for an answer on its terminal"
+
 // sourceRules returns the problems of a standby that waits for its source.
 func sourceRules() []siteRule {
 	return []siteRule{{Problem{
@@ -171,6 +174,9 @@ func sourceRules() []siteRule {
 		p.reason = cmp.Or(s.Standby.Stopped, s.Other.Error, s.Standby.Error)
 		if p.reason == "" && s.Other.Role != "" {
 			p.Advice = "Wait for the copy"
+		}
+		if p.reason == AwaitsConfirmation {
+			p.Advice = "Answer it there. " + CloseStandbyAdvice
 		}
 		return true
 	}}, {Problem{

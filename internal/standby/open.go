@@ -132,7 +132,7 @@ func (s *Site) warnOfOpening(ctx context.Context, _ tenure) {
 	}
 }
 
-var errUnconfirmed = errors.New("the leader is more open than its source, and waits for an answer on its terminal")
+var errUnconfirmed = errors.New(diagnosis.AwaitsConfirmation)
 
 // confirmFirstCopy asks the person who has started this member, if there is one, before an open
 // standby gets the data of the source at p.

@@ -5,11 +5,22 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"os"
 	"strings"
 	"sync"
+	"syscall"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
+
+// isInForeground reports whether a file is a terminal from which this process may read. A job in
+// the background would be stopped by the attempt.
+func isInForeground(f *os.File) bool {
+	group, err := unix.IoctlGetInt(int(f.Fd()), unix.TIOCGPGRP)
+	return err == nil && group == syscall.Getpgrp()
+}
 
 // copyQuestion asks a person whether a standby that is more open than its source may copy it.
 type copyQuestion struct {
