@@ -16,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/bench/objects"
 	"github.com/dolmen-io/dolmen/bench/server"
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
@@ -198,7 +199,7 @@ func (a *archived) runBackupCommand(ctx context.Context, args ...string) (peak f
 		return 0, err
 	}
 
-	for ; !p.HasEnded(); time.Sleep(2 * time.Millisecond) {
+	for ; !p.HasEnded(); deadline.Sleep(ctx, 2*time.Millisecond) {
 		bytes, _ := measure.PeakMemory(p.Pid()) // 0 if it has just ended
 		peak = max(peak, bytes)
 	}

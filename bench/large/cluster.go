@@ -15,6 +15,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/bench/objects"
 	"github.com/dolmen-io/dolmen/bench/server"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 const (
@@ -84,7 +85,7 @@ func (c *cluster) running() []*member {
 func (c *cluster) findRoles(ctx context.Context) (leader, follower *member, err error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	for ; leader == nil; time.Sleep(pollInterval) {
+	for ; leader == nil; deadline.Sleep(ctx, pollInterval) {
 		for _, m := range c.running() {
 			status, err := pb.NewMaintenanceClient(m.conn).Status(ctx, &pb.StatusRequest{}, grpc.WaitForReady(true))
 			if err != nil {

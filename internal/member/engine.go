@@ -472,7 +472,9 @@ func (k *KeyIndexWriter) Write() {
 	}
 
 	// Record a failed attempt too, so that it is not repeated at the next check of isDue.
-	k.lastTry = indexAttempt{time: start, path: path, addedBytes: v.KV.AddedBytes(), compacted: v.KV.CompactedRevision()}
+	k.lastTry = indexAttempt{
+		time: start, path: path, addedBytes: v.KV.AddedBytes(), compacted: v.KV.CompactedRevision(),
+	}
 	switch {
 	case err != nil:
 		k.applier.Logger.Warn("could not save the key index; the next start reads all revisions instead",

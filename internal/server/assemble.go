@@ -227,8 +227,8 @@ func openConsensus(
 	c.OnLeaderAppend = leases.Record
 
 	// Lower settings ask for snapshots, as in etcd's tests.
-	defaults := config.Default()
-	if r.cfg.SnapshotCount >= defaults.SnapshotCount && r.cfg.SnapshotCatchUpEntries >= defaults.SnapshotCatchUpEntries {
+	usual := config.Default()
+	if r.cfg.SnapshotCount >= usual.SnapshotCount && r.cfg.SnapshotCatchUpEntries >= usual.SnapshotCatchUpEntries {
 		c.OpenGap = member.NewGapOpener(r.disk.ExcerptFinder(), r.storage.state)
 	}
 	return consensus.Open(c)

@@ -5,7 +5,6 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -62,8 +61,7 @@ func TestCatchUpFromFiles(t *testing.T) {
 				f.put(1, "k", strconv.Itoa(i)+strings.Repeat("x", 1<<19))
 			}
 			for i := 1; i < 3; i++ {
-				require.Eventually(t, func() bool { return f.lines[i].FilterMessage("saved snapshot to disk").Len() > 0 },
-					fleetPatience, time.Millisecond)
+				f.awaitLine(i, "saved snapshot to disk")
 				stop(t, f.members[i])
 				f.open(i)
 				f.awaitReady(i)

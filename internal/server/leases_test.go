@@ -269,8 +269,8 @@ func TestRenewalDuringAStop(t *testing.T) {
 		cfg := quietConfig(t, config.EngineMemory)
 		d := &slowDisk{crashDisk: newCrashDisk(config.EngineMemory)}
 		m := startMember(t, cfg, d)
-		grant(t, m, 7, 60)
-		time.Sleep(30 * time.Second)
+		grant(t, m, 7, 400) // a short lease would start anew, and need no checkpoint
+		time.Sleep(200 * time.Second)
 		gate := make(chan struct{})
 		d.gate.Store(&gate)
 		stopped := make(chan error, 1)
@@ -284,11 +284,11 @@ func TestRenewalDuringAStop(t *testing.T) {
 		synctest.Wait()
 		require.Empty(t, renewed, "it is still noted that half of the time is left")
 		close(gate)
-		require.EqualValues(t, 60, <-renewed)
+		require.EqualValues(t, 400, <-renewed)
 		require.NoError(t, <-stopped)
 
 		m = startMember(t, cfg, d.crashDisk)
-		require.InDelta(t, time.Minute, left(t, m, 7), float64(slack))
+		require.InDelta(t, 400*time.Second, left(t, m, 7), float64(slack))
 		stop(t, m)
 	})
 }

@@ -70,7 +70,7 @@ func TestEngineMetrics(t *testing.T) {
 					shown[name] = f.GetMetric()[0].GetGauge().GetValue() + f.GetMetric()[0].GetCounter().GetValue()
 				}
 			}
-			require.ElementsMatch(t, append(test.shown, "disk_bytes", "live_bytes", "memory_bytes"),
+			require.ElementsMatch(t, append(test.shown, "disk_bytes", "live_bytes", "memory_bytes", "heap_bytes"),
 				slices.Collect(maps.Keys(shown)))
 			if test.engine == config.EnginePebble {
 				require.Positive(t, shown["disk_bytes"])
