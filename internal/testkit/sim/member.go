@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"reflect"
 	"time"
 
 	"go.etcd.io/raft/v3"
@@ -212,7 +213,9 @@ func (m *simMember) openAndRun() error {
 	cfg.PreVote, cfg.StallTicks = true, w.stallTicks()
 	cfg.MinDropBytes = m.id % 2 // some members drop entries at once, and the others only at checkpoints
 	cfg.Transport, cfg.Logger = memberTransport{m}, zap.NewNop()
-	if w.chance(70) { // the others always send snapshots, like etcd
+	// Some members always send snapshots, like etcd. So do all in a run with a planted bug, whose
+	// seed was chosen for a certain course of events.
+	if isSound := reflect.ValueOf(w.options.bugs).IsZero(); isSound && w.chance(70) {
 		cfg.OpenGap = m.countGaps(member.NewGapOpener(m.dir.ExcerptFinder(), m.state))
 	}
 	m.unapplied = &member.UnappliedLeases{}
