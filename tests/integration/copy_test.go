@@ -62,7 +62,7 @@ func copyRunning(t *testing.T, rng *rand.Rand, engine string, from, to int) {
 		err := way.copy(copier{rng, l}, server.DataDir, dir)
 		l.pause()
 		require.NoError(t, err, name)
-		report, status := runTool(t, "check", "--data-dir", dir)
+		report, status := runToolFor(t, engine, "check", "--data-dir", dir)
 		require.Zero(t, status, "%s: %s", name, report)
 		checkCopy(t, engine, dir, before, name)
 		require.NoError(t, os.RemoveAll(dir))
