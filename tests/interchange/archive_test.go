@@ -42,7 +42,8 @@ func TestArchivedPoint(t *testing.T) {
 	etcd.Stop()
 	for _, engine := range engines {
 		dir := filepath.Join(t.TempDir(), engine)
-		run(t, dolmen, restoreArgs(archive, dir, "--at="+point.ID, "--keep-revisions", "--storage-engine="+engine)...)
+		run(t, programFor(t, engine),
+			restoreArgs(archive, dir, "--at="+point.ID, "--keep-revisions", "--storage-engine="+engine)...)
 		restored := startServer(t, harness.Dolmen, engine, dir)
 		requireEqual(t, engine+" with the same state", want, readContents(t, restored, true, want.hashedRevisions()...))
 		restored.Stop()

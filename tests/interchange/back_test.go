@@ -16,9 +16,9 @@ import (
 )
 
 // convertToEtcd makes the directory of a stopped member of ours etcd's.
-func convertToEtcd(t *testing.T, s *harness.Server) {
+func convertToEtcd(t *testing.T, engine string, s *harness.Server) {
 	t.Helper()
-	out := run(t, binary(t, harness.DolmenPath), "migrate", "back", "--data-dir="+s.DataDir)
+	out := run(t, programFor(t, engine), "migrate", "back", "--data-dir="+s.DataDir)
 	if !strings.Contains(out, "belongs to etcd again") {
 		t.Errorf("migrate back says\n%s", out)
 	}
@@ -40,7 +40,7 @@ func TestGivenBack(t *testing.T) {
 			want := readContents(t, s, true, hashRevisions(first)...)
 			s.Stop()
 
-			convertToEtcd(t, s)
+			convertToEtcd(t, engine, s)
 			s.Kind = harness.Etcd
 			s.Restart()
 			requireEqual(t, "etcd on the directory of ours", want, readContents(t, s, true, want.hashedRevisions()...))
@@ -59,7 +59,7 @@ func TestGivenBack(t *testing.T) {
 			want = readContents(t, s, true, want.revision)
 			s.Kill()
 
-			convertToEtcd(t, s)
+			convertToEtcd(t, engine, s)
 			s.Kind = harness.Etcd
 			s.Restart()
 			requireEqual(t, "etcd on the directory of ours that was killed", want,
@@ -95,7 +95,7 @@ func TestClusterGivenBack(t *testing.T) {
 	for i := 1; i <= 3; i++ {
 		m := cluster.Members[i]
 		m.Stop()
-		convertToEtcd(t, m)
+		convertToEtcd(t, "", m)
 		m.Kind = harness.Etcd
 		cluster.Restart(i)
 		w.awaitEqualHashes()

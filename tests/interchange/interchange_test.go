@@ -157,6 +157,16 @@ func TestTakeOverInterrupted(t *testing.T) {
 	}
 }
 
+// programFor returns our program that has an engine.
+func programFor(t testing.TB, engine string) string {
+	t.Helper()
+	path, err := harness.DolmenPathFor(engine)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
 // TestThereAndBack: etcd, a snapshot of it, ours, a snapshot of that, etcd; nothing may differ at
 // any step.
 func TestThereAndBack(t *testing.T) {
@@ -169,7 +179,7 @@ func TestThereAndBack(t *testing.T) {
 			sameStatus(t, out)
 			run(t, dolmen, "snapshot", "verify", out)
 			dir := filepath.Join(t.TempDir(), "ours")
-			run(t, dolmen, restoreArgs(out, dir, "--storage-engine="+engine)...)
+			run(t, programFor(t, engine), restoreArgs(out, dir, "--storage-engine="+engine)...)
 			ours := startServer(t, harness.Dolmen, engine, dir)
 			requireEqual(t, "restored from etcd", want, readContents(t, ours, true, want.hashedRevisions()...))
 			checkAlice(t, ours)
@@ -227,7 +237,7 @@ func sameStatus(t *testing.T, path string) {
 // TestRestoredDirectory starts ours on what "etcdutl snapshot restore" makes, bumped or not, and
 // compares with etcd on the same, and with what our own restore makes.
 func TestRestoredDirectory(t *testing.T) {
-	etcdutl, dolmen := binary(t, harness.EtcdutlPath), binary(t, harness.DolmenPath)
+	etcdutl := binary(t, harness.EtcdutlPath)
 	etcd, _ := startOriginal(t, 7, scaled(1000, 300))
 	file := saveSnapshot(t, etcd, filepath.Join(t.TempDir(), "etcd.db"))
 	etcd.Stop()
@@ -259,7 +269,7 @@ func TestRestoredDirectory(t *testing.T) {
 				ours.Stop()
 
 				own := filepath.Join(t.TempDir(), engine)
-				run(t, dolmen, restoreArgs(tc.file, own,
+				run(t, programFor(t, engine), restoreArgs(tc.file, own,
 					append(tc.more, "--storage-engine="+engine, "--wal-dir="+own+".wal")...)...)
 				ours = startServer(t, harness.Dolmen, engine, own, "--wal-dir="+own+".wal")
 				requireEqual(t, engine+" on its own directory", w, readContents(t, ours, true, revisions...))
