@@ -22,8 +22,10 @@ each StatefulSet records its alias. One from before version 1.2 lacks that, and 
 {{- $earlier := .metadata.name }}
 {{- $notes := .metadata.annotations | default dict }}
 {{- $isOurs := and (eq (get $notes "meta.helm.sh/release-name") $.Release.Name) (eq (dig "spec" "serviceName" "" .) (printf "%s-peers" $earlier)) }}
-{{- if and $isOurs (eq $alias (get $notes "dolmen-chart" | default (eq $earlier $.Release.Name | ternary $alias ""))) }}
-{{- $second := or $.Chart.IsRoot (hasKey $notes "dolmen-chart") | ternary "" "; to add a second cluster, upgrade once without it" }}
+{{- $recorded := get $notes "dolmen-chart" }}
+{{- $isFromBefore := and (not $recorded) (eq $earlier $.Release.Name) }}
+{{- if and $isOurs (or (eq $recorded $alias) $isFromBefore) }}
+{{- $second := or $.Chart.IsRoot (not $isFromBefore) | ternary "" "; to add a second cluster, upgrade once without it" }}
 {{- fail (printf "this release has a cluster named %s, and one named %s would be empty; set fullnameOverride=%s to keep it%s" $earlier $name $earlier $second) }}
 {{- end }}
 {{- end }}
