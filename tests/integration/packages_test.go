@@ -1,6 +1,7 @@
 package integration
 
 import (
+	"crypto/sha256"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -175,4 +176,17 @@ func TestParts(t *testing.T) {
 	goVersion := strings.TrimPrefix(runtime.Version(), "go")
 	require.Contains(t, list.Components, part{"library", "stdlib", goVersion, "pkg:golang/stdlib@" + goVersion})
 	require.Greater(t, len(list.Components), 50)
+}
+
+// If a package changes a file in /etc that the operator has edited, dpkg asks which one to keep, and
+// an unattended upgrade fails. So these files keep their released bytes, comments included.
+func TestPackagedSettingsStay(t *testing.T) {
+	for name, released := range map[string]string{
+		"dolmen.env":       "24aa74a53020f860553415ff92fafb41150a02b6f1e1773d877a73f68e51de6e",
+		"needrestart.conf": "af847838a25394e31c2d693e79b0bf8c7ec1212bf347350926d78e3b889b8cf1",
+	} {
+		content, err := os.ReadFile(deploy + "packages/" + name)
+		require.NoError(t, err)
+		require.Equal(t, released, fmt.Sprintf("%x", sha256.Sum256(content)), "%s has changed", name)
+	}
 }
