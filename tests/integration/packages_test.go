@@ -185,8 +185,7 @@ func TestPackagedSettingsStay(t *testing.T) {
 		"dolmen.env":       "24aa74a53020f860553415ff92fafb41150a02b6f1e1773d877a73f68e51de6e",
 		"needrestart.conf": "af847838a25394e31c2d693e79b0bf8c7ec1212bf347350926d78e3b889b8cf1",
 	} {
-		content, err := os.ReadFile(deploy + "packages/" + name)
-		require.NoError(t, err)
-		require.Equal(t, released, fmt.Sprintf("%x", sha256.Sum256(content)), "%s has changed", name)
+		sum := sha256.Sum256([]byte(readText(t, deploy+"packages/"+name)))
+		require.Equal(t, released, fmt.Sprintf("%x", sum), "%s has changed", name)
 	}
 }
