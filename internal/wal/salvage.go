@@ -111,6 +111,13 @@ func readUpToDamage(dir string, applied uint64, opts Options) (*logContents, err
 // salvageAfter reads the entries after applied. The log must not begin after the first of them.
 func (c *logContents) salvageAfter(applied Checkpoint) (*Salvaged, error) {
 	s := &Salvaged{commit: c.log.commit}
+
+	// An entry is durable in the log before it is applied. So a shorter log has lost its end, even
+	// if that looks like the end after a crash.
+	if c.log.last < applied.Index {
+		s.Damage = fmt.Errorf("the raft log %s ends at index %d, before the engine at %d: it has lost its end, "+
+			"or was copied before the engine", c.walker.dir, c.log.last, applied.Index)
+	}
 	if term, found := c.log.Term(applied.Index); found && term != applied.Term {
 		if s.commit >= applied.Index {
 			return nil, fmt.Errorf("%w: entry %d is of term %d in the log and of term %d in the engine",

@@ -3,6 +3,7 @@ package offline
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io/fs"
 	"os"
@@ -203,6 +204,16 @@ func TestRestoreDamagedLogCases(t *testing.T) {
 		revision, warning, _ := restoreDamaged(t, sound.dir)
 		require.EqualValues(t, 41, revision)
 		require.Empty(t, warning)
+	})
+
+	t.Run("the log ends before the engine", func(t *testing.T) {
+		m := sound.copy(t)
+		path, offset := m.find(t, "key10")
+		require.NoError(t, errors.Join(os.Truncate(path, offset&^511), os.Truncate(path, 256<<10)))
+		require.NoError(t, os.WriteFile(filepath.Join(m.Member, "PROGRESS"), []byte("{}"), 0o600))
+		revision, warning, _ := restoreDamaged(t, m.dir)
+		require.EqualValues(t, 21, revision)
+		require.Contains(t, warning, "before the engine")
 	})
 
 	t.Run("the advice is followed", func(t *testing.T) {
