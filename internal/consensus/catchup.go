@@ -18,17 +18,21 @@ import (
 // takes over when they reach the entries in memory.
 //
 //	phase     event                                       next
-//	probing   the member answers with its commit index    reading
-//	probing   it is new, or is where a catch-up failed    the snapshot is sent
+//	probing   the member answers with its commit index    reading, once its disk has room
+//	probing   it is new, or the log has just failed there the snapshot is sent
 //	reading   the reader returns entries                  reading, or waiting if the window is full
 //	waiting   the member has applied entries              reading
-//	any       a message or the connection is lost         raft asks anew, from where the member is
-//	any       an error or a timeout, after progress       the same
-//	any       an error or a timeout, without progress     the snapshot is sent
+//	any       a failure after progress, or a full disk    raft asks anew, from where the member is
+//	any       the first lost message or connection        the same
+//	any       any other failure without progress          the snapshot is sent
 //	any       raft takes over, or the term ends           done
 //
-// The member's commit index always matches the leader's log, so a catch-up needs no search for a
-// common entry. Each tick sends an empty MsgApp, which the member rejects if it lacks an earlier one.
+// If the snapshot fails too, raft asks anew, and the log gets its next turn after retryPause. So
+// neither way is the last one: after one has failed without progress, the other is tried.
+//
+// The member's commit index matches the leader's log, unless the others were restored without it.
+// So a catch-up needs no search for a common entry. Each tick sends an empty MsgApp, which the
+// member rejects if it lacks an earlier one.
 //
 // The member keeps entries in memory until it has applied them, and it writes its log faster than
 // it applies. So a follower sends its applied index as the Index of its MsgHeartbeatResp, which
@@ -41,6 +45,10 @@ const catchUpWindow = 16 << 20
 // readingPatience is how many times longer than for the member a catch-up waits for the disk. Its
 // first read covers the whole log.
 const readingPatience = 10
+
+// retryPause is the number of request timeouts for which the log is not read again after it has
+// failed, because snapshots can fail once a second.
+const retryPause = 10
 
 // bootstrapTerm is the term of the entries with which each initial member begins its own log.
 const bootstrapTerm = 1
@@ -67,7 +75,8 @@ var (
 	errEmptyLog    = errors.New("the member is new")
 	errFailedThere = errors.New("an earlier attempt has failed at the same entry")
 	errNoProgress  = errors.New("the member or this disk has made no progress for too long")
-	errLost        = errors.New("a message or the connection was lost")
+	errLost        = errors.New("a message was lost or rejected, or the connection was lost")
+	errMemberFull  = errors.New("the disk of the member is full")
 	errStillBehind = errors.New("the leader has dropped further entries from its memory meanwhile")
 )
 
@@ -120,13 +129,18 @@ func (c *catchUp) newAppend(after position, entries []*raftpb.Entry, commit uint
 // answers it with its commit index.
 func (c *catchUp) newProbe() *raftpb.Message { return c.newAppend(c.sent, nil, 0) }
 
+// setback describes a catch-up that has failed without progress.
+type setback struct {
+	begin   position // the member's commit index, and the leader's term
+	retryAt uint64   // the tick before which no catch-up begins there again
+}
+
 // catchUps are the catch-ups of a leader.
 type catchUps struct {
 	active []*catchUp
 
-	// began has, for each member, the index after which its last catch-up began, and the leader's
-	// term then.
-	began map[uint64]position
+	// setbacks has the last catch-up of each member that has failed without progress.
+	setbacks map[uint64]setback
 
 	// outbox has the messages that the turn will send.
 	outbox []*raftpb.Message
@@ -262,6 +276,17 @@ func (l *loop) sendRead(c *catchUp, r gapRead) error {
 
 // advanceCatchUp begins the next read, if one is due.
 func (l *loop) advanceCatchUp(c *catchUp) error {
+	// A full disk takes neither entries nor a snapshot. Its first room must go to the entries, which
+	// need less.
+	if slices.Contains(l.node.loadFullMembers(), c.member()) {
+		delete(l.catchUps.setbacks, c.member())
+		if c.gap.UpTo > 0 {
+			return errMemberFull
+		}
+		c.lastProgress = l.now
+		return nil
+	}
+
 	if c.isLost {
 		return errLost
 	}
@@ -291,21 +316,17 @@ func (l *loop) advanceCatchUp(c *catchUp) error {
 // findGap sets c.gap, once the member has answered and this leader's first entry is durable.
 func (l *loop) findGap(c *catchUp) (isKnown bool, err error) {
 	storage, begin := l.core.storage, position{c.acked, c.snapshot.GetTerm()}
-	last := storage.lastPosition()
+	last, setback := storage.lastPosition(), l.catchUps.setbacks[c.member()]
 	switch {
 	case !c.hasAnswered || last.term != begin.term:
 		return false, nil
 	case c.acked == 0:
 		// Only a snapshot has the data of a restore. And all members that join a forced cluster are new.
 		return false, errEmptyLog
-	case l.catchUps.began[c.member()] == begin:
+	case setback.begin == begin && l.now < setback.retryAt:
 		return false, errFailedThere
 	}
 
-	if l.catchUps.began == nil {
-		l.catchUps.began = map[uint64]position{}
-	}
-	l.catchUps.began[c.member()] = begin
 	c.gap = Gap{After: c.acked, UpTo: storage.prev.index, Last: PrevEntry{last.index, last.term}}
 	storage.retainFor(c.member(), c.gap.UpTo)
 	return true, nil
@@ -316,10 +337,8 @@ func (l *loop) failCatchUp(c *catchUp, reason error) {
 	l.endCatchUp(c)
 	fields := []zap.Field{zap.Stringer("remote-peer-id", types.ID(c.member())), zap.NamedError("reason", reason)}
 
-	hasBegun := c.gap.UpTo > 0
-	if hasBegun && c.acked > c.gap.After || errors.Is(reason, errLost) {
-		if hasBegun {
-			delete(l.catchUps.began, c.member())
+	if l.recordFailure(c, reason) == retryLog {
+		if c.gap.UpTo > 0 {
 			l.node.cfg.Logger.Info("the catch-up of a member was interrupted, and will begin anew", fields...)
 		}
 		l.core.rn.ReportSnapshot(c.member(), raft.SnapshotFailure)
@@ -329,6 +348,37 @@ func (l *loop) failCatchUp(c *catchUp, reason error) {
 		l.node.cfg.Logger.Info("a member cannot catch up from the raft log's files, and needs a snapshot", fields...)
 	}
 	l.catchUps.outbox = append(l.catchUps.outbox, c.snapshot)
+}
+
+// nextWay says how a member gets its data after a catch-up has failed.
+type nextWay uint8
+
+const (
+	retryLog nextWay = iota
+	trySnapshot
+)
+
+// recordFailure records the setback of a failed catch-up, if it was one, and chooses the next way.
+func (l *loop) recordFailure(c *catchUp, reason error) nextWay {
+	hasBegun, isLost := c.gap.UpTo > 0, errors.Is(reason, errLost)
+	switch {
+	case hasBegun && c.acked > c.gap.After, !hasBegun && isLost, errors.Is(reason, errMemberFull):
+		return retryLog
+	case !hasBegun:
+		return trySnapshot
+	}
+
+	// One loss may be chance. A second one at the same entry means that the member rejects it.
+	begin := position{c.gap.After, c.snapshot.GetTerm()}
+	if l.catchUps.setbacks == nil {
+		l.catchUps.setbacks = map[uint64]setback{}
+	}
+	if isLost && l.catchUps.setbacks[c.member()].begin != begin {
+		l.catchUps.setbacks[c.member()] = setback{begin: begin}
+		return retryLog
+	}
+	l.catchUps.setbacks[c.member()] = setback{begin: begin, retryAt: l.now + retryPause*l.requestTimeout}
+	return trySnapshot
 }
 
 func (l *loop) endCatchUp(c *catchUp) {

@@ -20,6 +20,8 @@ type oldEntries struct {
 	openErr   error
 	lose      uint64 // the next message with this entry is lost
 	snapshots int    // they are lost too
+	opened    int
+	isForeign bool // the entries do not continue the member's log
 }
 
 func (o *oldEntries) record(entries []*raftpb.Entry, _ uint64) {
@@ -31,7 +33,17 @@ func (o *oldEntries) record(entries []*raftpb.Entry, _ uint64) {
 }
 
 func (o *oldEntries) open(_ context.Context, gap Gap) (GapReader, error) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.opened++
 	return &oldEntriesReader{o, gap.After}, o.openErr
+}
+
+// change runs fn under the lock.
+func (o *oldEntries) change(fn func()) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	fn()
 }
 
 type oldEntriesReader struct {
@@ -43,7 +55,11 @@ func (r *oldEntriesReader) Read(int64) (uint64, []*raftpb.Entry, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.after++
-	return r.entries[r.after-1].GetTerm(), []*raftpb.Entry{r.entries[r.after]}, nil
+	previousTerm := r.entries[r.after-1].GetTerm()
+	if r.isForeign {
+		previousTerm += 100
+	}
+	return previousTerm, []*raftpb.Entry{r.entries[r.after]}, nil
 }
 
 type losingTransport struct {
@@ -67,51 +83,138 @@ func (t losingTransport) Send(msgs []*raftpb.Message) {
 	}))
 }
 
-// TestCatchUp: a member that has missed entries gets them well before any timeout.
+// missed is the number of entries that the member of an absence lacks.
+const missed = 20
+
+// absence is a cluster in a bubble. One member is cut off, and lacks entries that have left the
+// leader's memory.
+type absence struct {
+	*oldEntries
+	network    *network
+	lead, away *runningNode
+}
+
+func startAbsence(t *testing.T) absence {
+	t.Helper()
+	old := &oldEntries{entries: map[uint64]*raftpb.Entry{}}
+	w, nodes := startThreeAs(t, func(cfg *Config) {
+		cfg.OnLeaderAppend, cfg.OpenGap = old.record, old.open
+		cfg.Transport = losingTransport{cfg.Transport, old}
+	})
+	id := leader(t, nodes, 0)
+	lead, away := nodes[id], nodes[id%3+1]
+	time.Sleep(time.Second)
+
+	w.cut(away.cfg.ID, true)
+	for range missed {
+		require.NoError(t, lead.Propose(Proposal{Data: []byte("x")}))
+	}
+	time.Sleep(3 * time.Second)
+	last := lead.Status()
+	require.Equal(t, away.Status().Applied+missed, last.Applied)
+	lead.Checkpoint(last.Applied, last.Term, &raftpb.ConfState{Voters: last.Voters}, 0)
+	time.Sleep(time.Second)
+	return absence{old, w, lead, away}
+}
+
+// catchesUp connects the member, and reports whether it has all entries after some time.
+func (a absence) catchesUp(within time.Duration) bool {
+	a.network.cut(a.away.cfg.ID, false)
+	time.Sleep(within)
+	synctest.Wait()
+	return a.away.Status().Applied == a.lead.Status().Applied
+}
+
+// TestCatchUp: a member that has missed entries gets them, or a snapshot, well before any timeout.
 func TestCatchUp(t *testing.T) {
-	const missed = 20
 	for name, test := range map[string]struct {
-		lost      uint64 // counted among the missed entries, from 1
-		openErr   error
-		snapshots int
+		lost              uint64 // counted among the missed entries, from 1
+		openErr           error
+		isForeign         bool
+		opened, snapshots int
 	}{
-		"no loss":        {},
-		"the first lost": {lost: 1},
-		"one lost":       {lost: 7},
-		"the last lost":  {lost: missed},
-		"no files":       {openErr: errors.New("purged"), snapshots: 1},
+		"no loss":        {opened: 1},
+		"the first lost": {lost: 1, opened: 2},
+		"one lost":       {lost: 7, opened: 2},
+		"the last lost":  {lost: missed, opened: 2},
+		"no files":       {openErr: errors.New("purged"), opened: 1, snapshots: 1},
+		"all rejected":   {isForeign: true, opened: 2, snapshots: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				old := &oldEntries{entries: map[uint64]*raftpb.Entry{}, openErr: test.openErr}
-				w, nodes := startThreeAs(t, func(cfg *Config) {
-					cfg.OnLeaderAppend, cfg.OpenGap = old.record, old.open
-					cfg.Transport = losingTransport{cfg.Transport, old}
+				a := startAbsence(t)
+				a.change(func() {
+					a.lose, a.openErr, a.isForeign = a.away.Status().Applied+test.lost, test.openErr, test.isForeign
 				})
-				id := leader(t, nodes, 0)
-				lead, away := nodes[id], nodes[id%3+1]
-				time.Sleep(time.Second)
-				before := away.Status().Applied
-
-				w.cut(away.cfg.ID, true)
-				for range missed {
-					require.NoError(t, lead.Propose(Proposal{Data: []byte("x")}))
-				}
-				time.Sleep(3 * time.Second)
-				last := lead.Status()
-				require.Equal(t, before+missed, last.Applied)
-				lead.Checkpoint(last.Applied, last.Term, &raftpb.ConfState{Voters: last.Voters}, 0)
-				time.Sleep(time.Second)
-
-				old.mu.Lock()
-				old.lose = before + test.lost
-				old.mu.Unlock()
-				w.cut(away.cfg.ID, false)
-				time.Sleep(2 * time.Second)
-				synctest.Wait()
-				require.Equal(t, test.snapshots == 0, away.Status().Applied == last.Applied)
-				require.Equal(t, test.snapshots, old.snapshots)
+				require.Equal(t, test.snapshots == 0, a.catchesUp(2*time.Second))
+				require.Equal(t, test.snapshots, a.snapshots)
+				require.Equal(t, test.opened, a.opened)
 			})
 		})
 	}
+}
+
+// TestCatchUpAfterFailedSnapshots: the log gets a further turn, but is not read for each snapshot.
+func TestCatchUpAfterFailedSnapshots(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := startAbsence(t)
+		a.change(func() { a.openErr = errors.New("unreadable") })
+		failSnapshot := func(pause time.Duration) bool {
+			a.lead.ReportSnapshot(a.away.cfg.ID, true)
+			return a.catchesUp(pause)
+		}
+		require.False(t, a.catchesUp(time.Second))
+		a.change(func() { a.openErr = nil })
+
+		require.False(t, failSnapshot(2*time.Minute))
+		require.Equal(t, 2, a.snapshots)
+		require.True(t, failSnapshot(time.Second))
+	})
+}
+
+// TestCatchUpAwaitsRoom: the first room on a full disk goes to the entries, and not to a snapshot.
+func TestCatchUpAwaitsRoom(t *testing.T) {
+	for name, untilKnown := range map[string]time.Duration{
+		"known before": 0, "known during the attempt": 2 * time.Second, "known after it": 30 * time.Second,
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				a := startAbsence(t)
+				a.away.SetDiskFull(true, false)
+				if untilKnown > 0 {
+					require.False(t, a.catchesUp(untilKnown))
+				}
+				a.lead.SetFullMembers([]uint64{a.away.cfg.ID})
+				if a.snapshots > 0 {
+					a.lead.ReportSnapshot(a.away.cfg.ID, true)
+				}
+
+				tried := a.opened + a.snapshots
+				require.False(t, a.catchesUp(15*time.Second))
+				a.away.SetDiskFull(false, true)
+				a.lead.SetFullMembers(nil)
+				require.True(t, a.catchesUp(time.Second))
+				require.Equal(t, tried+1, a.opened+a.snapshots)
+			})
+		})
+	}
+}
+
+// TestGapAwaitsOwnTerm: only a durable entry of the leader's term proves which records of its files
+// were overwritten.
+func TestGapAwaitsOwnTerm(t *testing.T) {
+	t.Parallel()
+	const term = 3
+	storage := newRaftStorage(&raftpb.HardState{}, &raftpb.ConfState{}, position{10, term - 1}, nil)
+	l := &loop{core: &core{storage: storage}}
+	c := &catchUp{snapshot: &raftpb.Message{To: new(uint64(2)), Term: new(uint64(term))}, hasAnswered: true, acked: 5}
+	isKnown, err := l.findGap(c)
+	require.NoError(t, err)
+	require.False(t, isKnown)
+
+	require.NoError(t, storage.append([]*raftpb.Entry{{Index: new(uint64(11)), Term: new(uint64(term))}}))
+	isKnown, err = l.findGap(c)
+	require.NoError(t, err)
+	require.True(t, isKnown)
+	require.Equal(t, Gap{After: 5, UpTo: 10, Last: PrevEntry{Index: 11, Term: term}}, c.gap)
 }

@@ -33,9 +33,16 @@ func (n *Node) SetDiskFull(full, mayLead bool) {
 	n.diskFull.Store(full)
 }
 
-// SetFullVoters names the other voters that are connected and have no room for more entries. The
+// SetFullMembers names the other members that are connected and have no room for more entries. The
 // caller must not change ids afterwards.
-func (n *Node) SetFullVoters(ids []uint64) { n.fullVoters.Store(&ids) }
+func (n *Node) SetFullMembers(ids []uint64) { n.fullMembers.Store(&ids) }
+
+func (n *Node) loadFullMembers() []uint64 {
+	if ids := n.fullMembers.Load(); ids != nil {
+		return *ids
+	}
+	return nil
+}
 
 // HandOver transfers leadership to one of the given voters: the active one with the highest match
 // index. It does nothing if this member does not lead.
@@ -154,9 +161,7 @@ func (l *loop) abdicateIfBlocked() {
 		return
 	}
 
-	fullVoters := l.node.fullVoters.Load()
-	isBlocked := fullVoters != nil && l.core.isBlockedBy(*fullVoters)
-	if !isBlocked {
+	if !l.core.isBlockedBy(l.node.loadFullMembers()) {
 		d.blockedTicks = 0
 		return
 	}
@@ -172,7 +177,7 @@ func (l *loop) abdicateIfBlocked() {
 }
 
 // isBlockedBy reports whether full disks keep this leader from committing the first entry of its
-// term: a majority of the voters have full disks and lack that entry. full lists the other voters
+// term: a majority of the voters have full disks and lack that entry. full lists the other members
 // with full disks. isBlockedBy returns false if this member does not lead.
 func (c *core) isBlockedBy(full []uint64) bool {
 	isFirstEntryCommitted := c.applyQueue.committedTerm == c.term
@@ -183,10 +188,10 @@ func (c *core) isBlockedBy(full []uint64) bool {
 	// Count the full voters that lack the first entry of this term. A voter has that entry if its
 	// last known entry, at p.Match, is of this term.
 	lacking := 0
-	c.rn.WithProgress(func(id uint64, _ raft.ProgressType, p tracker.Progress) {
+	c.rn.WithProgress(func(id uint64, kind raft.ProgressType, p tracker.Progress) {
 		term, err := c.storage.Term(p.Match)
 		hasFirstEntry := err == nil && term == c.term
-		if slices.Contains(full, id) && !hasFirstEntry {
+		if kind == raft.ProgressTypePeer && slices.Contains(full, id) && !hasFirstEntry {
 			lacking++
 		}
 	})

@@ -516,7 +516,7 @@ func TestLeaderMakesWayForFullDisks(t *testing.T) {
 			require.Greater(t, h.nodes[a].Status().Term, term)
 
 			delete(h.cut, c)
-			h.nodes[a].SetFullVoters([]uint64{b, c})
+			h.nodes[a].SetFullMembers([]uint64{b, c})
 			h.tick(30 * steppedElectionTicks)
 			var got []error
 			h.nodes[a].ReadIndex(func(_ uint64, err error) { got = append(got, err) })
@@ -535,7 +535,7 @@ func TestLeaderThatHasCommittedStays(t *testing.T) {
 	for _, id := range others(lead, 3) {
 		h.nodes[id].SetDiskFull(true, true)
 	}
-	h.nodes[lead].SetFullVoters(others(lead, 3))
+	h.nodes[lead].SetFullMembers(others(lead, 3))
 	h.tick(1)
 	h.propose(lead)
 	term := h.nodes[lead].Status().Term

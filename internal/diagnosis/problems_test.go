@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"flag"
 	"fmt"
+	"math"
 	"os"
 	"regexp"
 	"slices"
@@ -349,5 +350,22 @@ func TestHealthOfReplacedMember(t *testing.T) {
 			a[2] = Answer{Address: a[2].Address, ID: id, Unread: "EOF"}
 		})
 		require.Equal(t, want, c.Members[2].Health(), id)
+	}
+}
+
+func TestFullDiskNamesNeededSpace(t *testing.T) {
+	t.Parallel()
+	for free, want := range map[float64]string{
+		50 << 20:   "50 MiB are free, and 200 MiB are needed",
+		461 << 20:  "461 MiB are free, and 800 MiB are needed for a snapshot of the data",
+		math.NaN(): "",
+	} {
+		found := diagnosePrefixes(nil, nil, func(a []Answer) {
+			setMetric(&a[0], bytesInUse, 300<<20)
+			setMetric(&a[1], "dolmen_disk_free_bytes", free)
+			setMetric(&a[1], "dolmen_disk_reserve_bytes", 200<<20)
+			a[1].Metrics["dolmen_member_disk_level"] = series("x", diskLevelFull, "server_id", "2")["x"]
+		})
+		require.Equal(t, want, found[DiskFull].reason)
 	}
 }

@@ -1,9 +1,11 @@
 package diagnosis
 
 import (
+	"fmt"
 	"slices"
 	"strconv"
 
+	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -42,6 +44,7 @@ func diskProblems() []Problem {
 	}, {
 		Key: DiskFull, Severity: Critical, Check: "disk_space", Page: "troubleshooting.md#a-disk-is-full",
 		Sentence: "the disk of {member} is full", Advice: makeRoom, found: hasLevel(diskLevelFull),
+		refine: nameNeededSpace,
 	}, {
 		Key:      DiskLow,
 		Severity: Critical,
@@ -49,6 +52,7 @@ func diskProblems() []Problem {
 		Check:    "disks",
 		Page:     "troubleshooting.md#a-disk-is-full",
 		Sentence: "the disk of {member} is nearly full", Advice: makeRoom, found: hasLevel(diskLevelNearlyFull),
+		refine: nameNeededSpace,
 	}, {
 		Key: DiskStalled, Severity: Critical, Alert: "DolmenDiskStalled", Check: "disk_stall",
 		Sentence: "the disk of {member} does not complete a write",
@@ -69,6 +73,27 @@ func diskProblems() []Problem {
 		Sentence: "{member} drops lines of its audit log",
 		Advice:   "The disk of the audit log is slow or full",
 	}}
+}
+
+// nameNeededSpace says how much must be free on a disk that is full or nearly full. If the reserve
+// is free, the member has refused a snapshot, which needs twice the live data.
+func nameNeededSpace(c *Cluster, m *Member, p *Problem) {
+	free, needed := m.Metrics.Value("dolmen_disk_free_bytes"), m.Metrics.Value("dolmen_disk_reserve_bytes")
+	purpose := ""
+	if free >= needed {
+		var live Number
+		for _, other := range c.own() {
+			if bytes := other.Metrics.Value(bytesInUse); bytes > live {
+				live = bytes
+			}
+		}
+		needed, purpose = needed+2*live, " for a snapshot of the data"
+	}
+
+	if free < needed { // false if a metric is missing
+		p.reason = fmt.Sprintf("%s are free, and %s are needed%s", units.FormatBytes(int64(free)),
+			units.FormatBytes(int64(needed)), purpose)
+	}
 }
 
 func hasFence(c *Cluster, _ *Member) bool {

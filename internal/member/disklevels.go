@@ -154,8 +154,8 @@ type DiskDecision struct {
 	// disk level is lower. It is empty if Halt and MayLead are both set.
 	Successors []uint64
 
-	// FullVoters are the other voters that are connected and whose disks are full.
-	FullVoters []uint64
+	// FullMembers are the other members that are connected and whose disks are full.
+	FullMembers []uint64
 }
 
 // Decide determines from the disk levels of all voters which writes this member refuses, and
@@ -191,18 +191,22 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 		if id == l.self || !connected {
 			continue
 		}
-		if level == DiskFull {
-			d.FullVoters = append(d.FullVoters, id)
-		}
 		if level < own { // the voter has more room than this member
 			d.Successors = append(d.Successors, id)
 		}
 	}
 
+	for id := range l.others {
+		if l.Of(id, now) == DiskFull && isConnected(id) {
+			d.FullMembers = append(d.FullMembers, id)
+		}
+	}
+	slices.Sort(d.FullMembers)
+
 	// If this member is the only voter, no other can take over. So even with a full disk it must
 	// lead, and accept deletes and compactions, which make room.
 	if len(voters) == 1 && voters[0] == l.self {
-		return DiskDecision{RefuseData: ample == 0, MayLead: true}
+		return DiskDecision{RefuseData: ample == 0, MayLead: true, FullMembers: d.FullMembers}
 	}
 
 	// Without a writable majority, no write can be committed. But writes are refused here only if a

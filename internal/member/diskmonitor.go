@@ -36,7 +36,7 @@ const (
 type DiskConsensus interface {
 	Status() consensus.Status
 	SetDiskFull(full, mayLead bool)
-	SetFullVoters(ids []uint64)
+	SetFullMembers(ids []uint64)
 	HandOver(to []uint64)
 }
 
@@ -164,7 +164,7 @@ func (m *DiskMonitor) update(now time.Time) {
 	}
 
 	m.cfg.Consensus.SetDiskFull(d.Halt, d.MayLead)
-	m.cfg.Consensus.SetFullVoters(d.FullVoters)
+	m.cfg.Consensus.SetFullMembers(d.FullMembers)
 	m.setHalted(d.Halt)
 
 	m.refusesUntilReconnect.Store(d.AwaitMembers)

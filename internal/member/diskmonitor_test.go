@@ -48,7 +48,7 @@ func (d *fullDisks) SetDiskFull(full, _ bool) {
 	d.halted = full
 }
 
-func (*fullDisks) SetFullVoters([]uint64) {}
+func (*fullDisks) SetFullMembers([]uint64) {}
 
 func (d *fullDisks) HandOver(to []uint64) {
 	d.Lock()
@@ -301,7 +301,7 @@ func TestDecide(t *testing.T) {
 		},
 		"another one is full, too": {
 			[]DiskLevel{DiskFull, DiskFull, DiskAmple},
-			DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullVoters: []uint64{2}},
+			DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullMembers: []uint64{2}},
 		},
 		"and one is away": {
 			[]DiskLevel{DiskFull, away, DiskAmple},
@@ -309,15 +309,15 @@ func TestDecide(t *testing.T) {
 		},
 		"another one is full": {
 			[]DiskLevel{DiskAmple, DiskFull, DiskAmple},
-			DiskDecision{MayLead: true, FullVoters: []uint64{2}},
+			DiskDecision{MayLead: true, FullMembers: []uint64{2}},
 		},
 		"one is full, one away": {
 			[]DiskLevel{DiskAmple, DiskFull, away},
-			DiskDecision{RefuseData: true, RefuseAll: true, AwaitMembers: true, MayLead: true, FullVoters: []uint64{2}},
+			DiskDecision{RefuseData: true, RefuseAll: true, AwaitMembers: true, MayLead: true, FullMembers: []uint64{2}},
 		},
 		"two are full, one away": {
 			[]DiskLevel{DiskFull, DiskFull, away},
-			DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullVoters: []uint64{2}},
+			DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullMembers: []uint64{2}},
 		},
 		"two members": {
 			[]DiskLevel{DiskLow, DiskAmple},

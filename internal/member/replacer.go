@@ -277,8 +277,9 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 		// The replacement has made the member's peer URLs unreachable, so judge it by replication
 		// instead of by the connection. A running member still connects to the leader itself, and
 		// shows one of three signs: it has all entries, it has acknowledged more since the last
-		// check, or it waits for a snapshot.
-		if match == leaderLast || match > r.previousMatches[id] || r.NeedsSnapshot(id) {
+		// check, or it waits for a snapshot or for room on its disk.
+		waits := r.NeedsSnapshot(id) || r.Disks.IsFull(id)
+		if match == leaderLast || match > r.previousMatches[id] || waits {
 			return membership.Healthy
 		}
 		return membership.Down

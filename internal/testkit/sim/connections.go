@@ -81,7 +81,7 @@ func (m *simMember) isConnected(id uint64) bool {
 func (m *simMember) checkFullVoters(voters []uint64) {
 	for _, id := range voters {
 		isFull := id != m.id && m.disks.levels.Of(id, m.now()) == member.DiskFull
-		if isFull && m.reaches(id) && !slices.Contains(m.disks.decision.FullVoters, id) {
+		if isFull && m.reaches(id) && !slices.Contains(m.disks.decision.FullMembers, id) {
 			m.world.reportViolation("connected", "%s overlooks the full disk of %x, which it reaches", m.name, id)
 		}
 	}

@@ -146,7 +146,7 @@ func (m *simMember) monitorDisk() {
 		w.tracef("%s takes no more entries", m.name)
 	}
 	m.node.SetDiskFull(d.decision.Halt && !w.options.bugs.ignoreFull, d.decision.MayLead)
-	m.node.SetFullVoters(d.decision.FullVoters)
+	m.node.SetFullMembers(d.decision.FullMembers)
 	if st.Lead == st.ID && len(d.decision.Successors) > 0 && (w.now >= d.nextHandOver || d.decision.Halt && !halted) {
 		d.nextHandOver = w.now + handOverPause
 		m.node.HandOver(d.decision.Successors)
