@@ -75,10 +75,8 @@ const (
 )
 
 // finishInitialCheck compares the data while the member serves, if checkInitially has not decided.
-// Once a voter has differed, it repeats the comparison until the voters decide.
-//
-// A compaction ends the check for good, because its checksum covers the same data. That is not
-// enough once a voter has differed, or if those checksums are not compared.
+// It repeats a comparison that a compaction has interrupted, because the checksum of a compaction
+// does not cover newer revisions. Once a voter has differed, it repeats until the voters decide.
 func (c *dataChecks) finishInitialCheck(ctx context.Context) error {
 	var isDisputed bool
 	select {
@@ -102,9 +100,6 @@ func (c *dataChecks) finishInitialCheck(ctx context.Context) error {
 			return nil
 		case !isOpen || !isDisputed && !wasCompacted:
 			return c.concludeInitialCheck(ctx, verdict)
-		case !isDisputed && c.cfg.FeatureGates.Enabled(config.GateCompactHashCheck):
-			c.lg.Info("ended the initial corruption check; the checksum of a compaction decides instead", c.ownID())
-			return nil
 		}
 
 		_ = c.concludeInitialCheck(ctx, member.Disputed) // it only logs

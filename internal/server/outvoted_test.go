@@ -238,7 +238,7 @@ func TestInitialCheckInBackground(t *testing.T) {
 		f.open(2)
 		f.requireLeft()
 	})
-	t.Run("a compaction ends it", func(t *testing.T) {
+	t.Run("a compaction interrupts it", func(t *testing.T) {
 		f, gates := newFleetWithHangingEngines(t)
 		at := f.leader()
 		for i, g := range gates {
@@ -255,7 +255,7 @@ func TestInitialCheckInBackground(t *testing.T) {
 			f.put(at, "k", "v")
 			current, _ := m.storage.state.Revisions()
 			require.NoError(t, m.requests.proposer.Compact(t.Context(), current))
-			return f.lines[at].FilterMessageSnippet("a compaction decides instead").Len() > 0
+			return f.lines[at].FilterMessageSnippet("is undecided; repeating it").Len() > 0
 		}, fleetPatience, 100*time.Millisecond)
 	})
 }
