@@ -45,7 +45,8 @@
 // then get NoSpace although the write has taken effect. The NOSPACE alarm makes all members refuse
 // further puts and lease grants. With --prefix-limits, only a store that has no room for a request
 // of the largest size raises the alarm. Otherwise one refused transaction could stop all tenants.
-// A member clears the alarm that its own quota has raised, once there is room again (AlarmMarker).
+// A member raises it only after it has caught up, and clears the alarm that its own quota has
+// raised once there is room again (AlarmMarker).
 //
 // # Leases
 //

@@ -110,9 +110,9 @@ type roomTimer struct {
 	since time.Time
 }
 
-// observe records the present marker and space, and reports whether the alarm's cause has ended.
-func (t *roomTimer) observe(now time.Time, mark *alarmMark, space retention.Space) (hasEnded bool) {
-	if !space.HasRoom() {
+// observe records the present marker and room, and reports whether the alarm's cause has ended.
+func (t *roomTimer) observe(now time.Time, mark *alarmMark, hasRoom bool) (hasEnded bool) {
+	if !hasRoom {
 		mark = nil
 	}
 	if mark != t.mark {
@@ -123,13 +123,13 @@ func (t *roomTimer) observe(now time.Time, mark *alarmMark, space retention.Spac
 
 // ClearAlarms clears the alarm that this member's quota has raised, once the store has had room for
 // roomTime. It also removes a marker whose proposal has failed. It returns when ctx ends.
-func (q *Quota) ClearAlarms(ctx context.Context) error {
+func (q *Quota) ClearAlarms(ctx context.Context, compactsBySize bool) error {
 	var timer roomTimer
 	deadline.Every(ctx, time.Second, func(time.Time) {
 		mark := q.marker.mark.Load()
-		hasEnded := timer.observe(time.Now(), mark, q.currentSpace())
+		hasEnded := timer.observe(time.Now(), mark, q.currentSpace().HasRoom(compactsBySize))
 		if mark != nil && !q.isRaising() && (hasEnded || !q.ownAlarmRaised()) {
-			q.settleAlarm(ctx, mark, hasEnded)
+			q.settleAlarm(ctx, mark, hasEnded, compactsBySize)
 		}
 	})
 	return nil
@@ -137,10 +137,8 @@ func (q *Quota) ClearAlarms(ctx context.Context) error {
 
 // settleAlarm removes a marker without an alarm, or clears the alarm if its cause has ended. After
 // a failure, the next tick tries again.
-func (q *Quota) settleAlarm(ctx context.Context, mark *alarmMark, hasEnded bool) {
-	// The state may be behind, as after a start. A request through the log brings it up to date, and
-	// also follows a proposal of the alarm that has timed out.
-	if q.propose(ctx, q.alarmRequest(pb.AlarmRequest_GET)) != nil {
+func (q *Quota) settleAlarm(ctx context.Context, mark *alarmMark, hasEnded, compactsBySize bool) {
+	if q.awaitPresent(ctx) != nil { // the state may be behind, as after a start
 		return
 	}
 
@@ -148,7 +146,7 @@ func (q *Quota) settleAlarm(ctx context.Context, mark *alarmMark, hasEnded bool)
 	switch {
 	case !q.ownAlarmRaised():
 		q.marker.removeIf(func(present *alarmMark) bool { return present == mark })
-	case hasEnded && space.HasRoom() && q.marker.mark.Load() == mark:
+	case hasEnded && space.HasRoom(compactsBySize) && q.marker.mark.Load() == mark:
 		if q.propose(ctx, q.alarmRequest(pb.AlarmRequest_DEACTIVATE)) == nil {
 			q.Logger.Info("cleared the NOSPACE alarm, because the quota has room again",
 				zap.Int64("quota-size-bytes", space.Quota), zap.Int64("live-bytes", space.Used))

@@ -363,22 +363,22 @@ func TestRaiseAlarmInVain(t *testing.T) {
 	require.NoError(t, err)
 	tries := 0
 	q := &Quota{
-		Config: Config{Logger: zap.New(core), State: st, Live: live.New(live.Settings{})},
+		Config: Config{Logger: zap.New(core), State: st, Live: live.New(live.Settings{QuotaBytes: 1})},
 		marker: newMarker(t),
 		propose: func(context.Context, *pb.InternalRaftRequest) error {
 			tries++
 			return consensus.ErrLeaderChanged
 		},
 	}
-	q.raiseAlarm(t.Context(), q.ownAlarmRaised)
-	q.raiseAlarm(t.Context(), q.anyAlarmRaised)
+	q.raiseAlarm(t.Context(), 1, q.ownAlarmRaised)
+	q.raiseAlarm(t.Context(), 1, q.anyAlarmRaised)
 	require.Equal(t, 2, tries)
 	require.Len(t, lines.FilterMessageSnippet("could not raise the NOSPACE alarm").All(), 2)
 
 	q.mu.raising = make(chan struct{}) // another's proposal that does not end
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	q.raiseAlarm(ctx, q.ownAlarmRaised)
+	q.raiseAlarm(ctx, 1, q.ownAlarmRaised)
 	require.Equal(t, 2, tries)
 }
 
@@ -433,13 +433,42 @@ func newIdleProposer(t *testing.T) *Proposer {
 func TestAlarmOutlivesItsClient(t *testing.T) {
 	t.Parallel()
 	q := newIdleProposer(t).quota
+	q.Live = live.New(live.Settings{QuotaBytes: 1})
 	ctx, cancel := context.WithCancel(t.Context())
 	q.propose = func(context.Context, *pb.InternalRaftRequest) error {
 		cancel()
 		return ctx.Err()
 	}
-	q.raiseAlarm(ctx, q.ownAlarmRaised)
+	q.raiseAlarm(ctx, 1, q.ownAlarmRaised)
 	require.Len(t, q.wake, 1)
+}
+
+// TestAlarmFromThePresent: the store is full, and the entries that the member lacks may make room.
+func TestAlarmFromThePresent(t *testing.T) {
+	t.Parallel()
+	const get, activate = pb.AlarmRequest_GET, pb.AlarmRequest_ACTIVATE
+	for name, test := range map[string]struct {
+		missed []*pb.InternalRaftRequest
+		want   []pb.AlarmRequest_AlarmAction
+	}{
+		"still full": {nil, []pb.AlarmRequest_AlarmAction{get, activate}},
+		"compacted":  {[]*pb.InternalRaftRequest{put("a", ""), compaction(3)}, []pb.AlarmRequest_AlarmAction{get}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			q := newIdleProposer(t).quota
+			q.Live = live.New(live.Settings{QuotaBytes: 8000})
+			applyTo(t, q.State, put("a", string(make([]byte, 9000))))
+
+			var proposed []pb.AlarmRequest_AlarmAction
+			q.propose = func(_ context.Context, req *pb.InternalRaftRequest) error {
+				proposed = append(proposed, req.GetAlarm().GetAction())
+				applyTo(t, q.State, test.missed...)
+				return nil
+			}
+			q.raiseAlarm(t.Context(), 1, q.anyAlarmRaised)
+			require.Equal(t, test.want, proposed)
+		})
+	}
 }
 
 // TestProposeAsFormerLeader: a member that has lost its leadership proposes nothing as leader.

@@ -3,7 +3,6 @@ package member
 import (
 	"context"
 	"errors"
-	"math"
 	"sync"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -33,9 +32,10 @@ type Quota struct {
 	grown       chan struct{}
 	addedAtWake int64
 
-	// wake makes Run raise the alarm. It is signalled when a write has exceeded the quota, and when
-	// raiseAlarm has abandoned a proposal because its context ended. It has capacity 1.
-	wake chan struct{}
+	// wake makes Run raise the alarm if the store has no room for a write of this cost. It gets a
+	// value when a write has exceeded the quota, and when raiseAlarm has abandoned a proposal because
+	// its context ended. It has capacity 1.
+	wake chan int64
 
 	mu struct {
 		sync.Mutex
@@ -48,7 +48,7 @@ type Quota struct {
 // newQuota returns the quota of a member, and logs it.
 func newQuota(c Config, marker *AlarmMarker, propose func(context.Context, *pb.InternalRaftRequest) error) *Quota {
 	q := &Quota{
-		Config: c, propose: propose, marker: marker, grown: make(chan struct{}, 1), wake: make(chan struct{}, 1),
+		Config: c, propose: propose, marker: marker, grown: make(chan struct{}, 1), wake: make(chan int64, 1),
 	}
 	q.logStart()
 	return q
@@ -132,31 +132,35 @@ func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 		return nil
 	}
 
-	if state.ExceedsQuota(q.State.ChargedBytes(), cost, q.Limit()) {
-		if q.deservesAlarm(cost) {
-			q.raiseAlarm(ctx, q.ownAlarmRaised)
-		}
-		return state.ErrNoSpace
-	}
-	if q.Disks.RefusesData() {
+	// The alarm comes first, because raising it brings an outdated state up to date.
+	q.raiseAlarm(ctx, cost, q.ownAlarmRaised)
+	if state.ExceedsQuota(q.State.ChargedBytes(), cost, q.Limit()) || q.Disks.RefusesData() {
 		return state.ErrNoSpace
 	}
 	return nil
 }
 
-// deservesAlarm reports whether a write whose cost exceeds the quota raises the alarm.
+// deservesAlarm reports whether the store is so full that a write of this cost raises the alarm.
 //
 // The cost of a transaction with many small puts is about 30 times its size. With limits by prefix,
 // the store must really be full, or a tenant could stop all others with one refused request.
 func (q *Quota) deservesAlarm(cost int64) bool {
-	settings := q.Live.Load()
-	return settings.PrefixLimits == nil ||
-		state.ExceedsQuota(q.State.ChargedBytes(), min(cost, int64(settings.MaxRequestBytes)), q.Limit())
+	if settings := q.Live.Load(); settings.PrefixLimits != nil {
+		cost = min(cost, int64(settings.MaxRequestBytes))
+	}
+	return state.ExceedsQuota(q.State.ChargedBytes(), cost, q.Limit())
 }
 
-// reportExceeded reports that a write has exceeded the quota. It never blocks.
-func (q *Quota) reportExceeded() {
-	Wake(q.wake)
+// reportExceeded reports that an applied write has exceeded the quota. The write may be long past,
+// so its cost does not count: the store must be full even for the smallest one. It never blocks.
+func (q *Quota) reportExceeded() { q.raiseLater(1) }
+
+// raiseLater leaves the alarm for a write of this cost to Run. It never blocks.
+func (q *Quota) raiseLater(cost int64) {
+	select {
+	case q.wake <- cost:
+	default:
+	}
 }
 
 // Run raises the alarm after reportExceeded. The proposer of the write cannot be relied on to do
@@ -167,16 +171,9 @@ func (q *Quota) Run(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-q.wake:
-			q.raiseAlarmAfterWrite(ctx)
+		case cost := <-q.wake:
+			q.raiseAlarm(ctx, cost, q.anyAlarmRaised)
 		}
-	}
-}
-
-// raiseAlarmAfterWrite raises the alarm for a write that exceeded the quota when it was applied.
-func (q *Quota) raiseAlarmAfterWrite(ctx context.Context) {
-	if q.deservesAlarm(math.MaxInt64) { // the write's cost is not known here
-		q.raiseAlarm(ctx, q.anyAlarmRaised)
 	}
 }
 
@@ -186,12 +183,13 @@ func (q *Quota) ownAlarmRaised() bool { return q.State.Alarms().IsRaised(q.Membe
 // anyAlarmRaised reports whether any member has raised the alarm.
 func (q *Quota) anyAlarmRaised() bool { return q.State.Alarms().NoSpace }
 
-// raiseAlarm proposes this member's NOSPACE alarm, and waits until the proposal or ctx has ended.
-// Concurrent calls share one proposal. It does nothing if isRaised returns true. With isRaised, the
-// caller chooses whether the alarm of another member is enough (anyAlarmRaised) or not
-// (ownAlarmRaised).
-func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
-	if isRaised() {
+// raiseAlarm proposes this member's NOSPACE alarm if a write of this cost deserves it, and waits
+// until the proposal or ctx has ended. Concurrent calls share one proposal. It does nothing if
+// isRaised returns true. With isRaised, the caller chooses whether the alarm of another member is
+// enough (anyAlarmRaised) or not (ownAlarmRaised).
+func (q *Quota) raiseAlarm(ctx context.Context, cost int64, isRaised func() bool) {
+	isDue := func() bool { return q.deservesAlarm(cost) && !isRaised() }
+	if !isDue() {
 		return
 	}
 
@@ -220,25 +218,29 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		// their own. So Run tries again. It is woken only after q.mu.raising is cleared, or it
 		// would wait for the abandoned proposal instead of making a new one.
 		if abandoned {
-			Wake(q.wake)
+			q.raiseLater(cost)
 		}
 	}()
-	if isRaised() { // another goroutine may have raised the alarm before this one took the lock
-		return
-	}
-	abandoned = q.proposeAlarm(ctx)
+	abandoned = q.proposeAlarm(ctx, isDue)
 }
 
 // proposeAlarm proposes this member's NOSPACE alarm and waits until it is applied. abandoned is
 // true if ctx has ended before the proposal had a result.
-func (q *Quota) proposeAlarm(ctx context.Context) (abandoned bool) {
-	q.Logger.Warn("message exceeded backend quota; raising alarm",
-		zap.Int64("quota-size-bytes", q.Limit()), zap.Int64("live-bytes", q.State.QuotaBytes()))
-	q.marker.set(q.State.AppliedIndex()) // first, so that a crash leaves no alarm without it
-	err := q.propose(ctx, q.alarmRequest(pb.AlarmRequest_ACTIVATE))
+//
+// A member that replays or catches up passes through states in which the store was full. So only
+// the present state decides whether the alarm is due.
+func (q *Quota) proposeAlarm(ctx context.Context, isDue func() bool) (abandoned bool) {
+	err := q.awaitPresent(ctx)
+	if err == nil && isDue() {
+		q.Logger.Warn("message exceeded backend quota; raising alarm",
+			zap.Int64("quota-size-bytes", q.Limit()), zap.Int64("live-bytes", q.State.QuotaBytes()))
+		q.marker.set(q.State.AppliedIndex()) // first, so that a crash leaves no alarm without it
+		err = q.propose(ctx, q.alarmRequest(pb.AlarmRequest_ACTIVATE))
+	}
+
 	switch {
 	case err == nil || errors.Is(err, consensus.ErrStopped):
-		// The alarm is raised, or the member is stopping. Neither needs a retry.
+		// The alarm is raised or not due, or the member is stopping. None needs a retry.
 	case ctx.Err() != nil:
 		return true
 	default:
@@ -246,6 +248,12 @@ func (q *Quota) proposeAlarm(ctx context.Context) (abandoned bool) {
 			zap.Error(err))
 	}
 	return false
+}
+
+// awaitPresent returns when this member has applied all entries that precede the call. It passes a
+// request through the log, which also follows a proposal of the alarm that has timed out.
+func (q *Quota) awaitPresent(ctx context.Context) error {
+	return q.propose(ctx, q.alarmRequest(pb.AlarmRequest_GET))
 }
 
 // alarmRequest returns a request about this member's NOSPACE alarm.

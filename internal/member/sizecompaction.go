@@ -47,11 +47,11 @@ func (a *AutoCompactor) RunBySize(ctx context.Context) error {
 }
 
 // compactBySize compacts the oldest history if it no longer fits, and returns the newest
-// measurement. It does not wait for the removal: if writes outrun that, the next compaction makes
-// it keep pace (remover.chargeWrites).
+// measurement. It does not wait for the removal: if writes outrun that by far, the next compaction
+// makes it keep pace (remover.chargeWrites).
 func (a *AutoCompactor) compactBySize(ctx context.Context, last retention.Measurement) (retention.Measurement, error) {
 	v := a.State.AcquireView()
-	now := retention.Measurement{Space: a.Quota.SpaceOf(v), Added: v.KV.AddedBytes()}
+	now := retention.Measurement{Space: a.Quota.SpaceOf(v), Added: v.KV.AddedBytes(), IsCompacting: v.KV.IsCompacting()}
 	if !now.IsDueAfter(last) {
 		v.Release()
 		return last, nil

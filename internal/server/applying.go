@@ -43,7 +43,6 @@ func newApplier(q *requests, flusher *member.Flusher, lessor *member.Lessor, o *
 		Quota:           q.quota,
 		Expiry:          lessor.Expiry,
 		Hub:             o.serving.hub,
-		ReplayEnd:       o.origin.replayEnd,
 		Pace:            member.CompactionPace{Batch: o.cfg.CompactionBatchLimit, Pause: o.cfg.CompactionSleepInterval},
 		TurnApplied:     o.turnApplied,
 		InstallSnapshot: func(b consensus.Batch) error { return o.network.receiver.Install(b) },

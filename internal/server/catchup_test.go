@@ -7,10 +7,12 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -47,10 +49,7 @@ func TestCatchUpFromFiles(t *testing.T) {
 		"the snapshot is small": {compact, 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := newFleetWith(t, config.EnginePebble, 3, func(c *config.Config) {
-				defaults := config.Default()
-				c.SnapshotCount, c.SnapshotCatchUpEntries = defaults.SnapshotCount, defaults.SnapshotCatchUpEntries
-			})
+			f := newFleetWith(t, config.EnginePebble, 3, keepLogFiles)
 			for i := range 20 {
 				f.put(1, "k", strconv.Itoa(i)+strings.Repeat("x", 100))
 			}
@@ -75,4 +74,46 @@ func TestCatchUpFromFiles(t *testing.T) {
 			require.Equal(t, test.snapshots, f.lines[away].FilterMessage("applied snapshot").Len())
 		})
 	}
+}
+
+// keepLogFiles gives a member the settings with which it sends entries from its log files.
+func keepLogFiles(c *config.Config) {
+	defaults := config.Default()
+	c.SnapshotCount, c.SnapshotCatchUpEntries = defaults.SnapshotCount, defaults.SnapshotCatchUpEntries
+}
+
+// TestReturnAfterNoSpace: the quota runs out while a member is down, and an operator makes room.
+func TestReturnAfterNoSpace(t *testing.T) {
+	t.Parallel()
+	f := newFleetWith(t, config.EngineMemory, 3, func(c *config.Config) {
+		keepLogFiles(c)
+		c.QuotaBackendBytes = smallQuota
+	})
+	at := f.leader()
+	m, away := f.members[at], (at+1)%3
+	f.requireEqual()
+	f.crash(away)
+
+	var err error
+	for err == nil {
+		err = proposed(m, put("k", percentValue()))
+	}
+	require.ErrorIs(t, err, state.ErrNoSpace)
+	current, _ := m.storage.state.Revisions()
+	require.NoError(t, m.requests.proposer.Compact(t.Context(), current))
+	f.running(func(_ int, m *Member) {
+		require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), current))
+	})
+	for _, a := range alarms(m) {
+		require.NoError(t, proposed(m, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
+			Action: pb.AlarmRequest_DEACTIVATE, MemberID: a.Member, Alarm: pb.AlarmType_NOSPACE,
+		}}))
+	}
+
+	f.open(away)
+	f.awaitReady(away)
+	for range 20 { // an alarm would overtake some of these
+		require.NoError(t, admitted(f.members[away], put("after", "v")))
+	}
+	require.Zero(t, f.lines[away].FilterMessageSnippet("raising alarm").Len())
 }

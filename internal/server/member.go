@@ -224,13 +224,16 @@ func (m *Member) startParts() {
 		RevisionAged: m.history.revisionAged,
 	}
 	m.life.startBackground("auto compaction", func(ctx context.Context) error { return compactor.Run(ctx, m.cfg) })
-	if m.cfg.AutoCompactionMode == config.CompactionSize {
+	compactsBySize := m.cfg.AutoCompactionMode == config.CompactionSize
+	if compactsBySize {
 		m.life.startBackground("compaction by size", compactor.RunBySize)
 	}
 	m.life.startBackground("corruption checks", m.checks.checkData)
 	m.life.startBackground("initial corruption check", m.checks.finishInitialCheck)
 	m.life.startBackground("quota", m.requests.quota.Run)
-	m.life.startBackground("end of the alarm", m.requests.quota.ClearAlarms)
+	m.life.startBackground("end of the alarm", func(ctx context.Context) error {
+		return m.requests.quota.ClearAlarms(ctx, compactsBySize)
+	})
 	m.life.startBackground("prefixes", m.serving.prefixes.Run)
 	m.life.startBackground("unsettled writes", m.serving.settleWrites)
 	m.life.startBackground("samples", m.metrics.SampleRequests(m.storage.databaseSizes))

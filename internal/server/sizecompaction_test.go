@@ -203,6 +203,12 @@ func TestAlarmEndsWithItsCause(t *testing.T) {
 		m.deleteKeys(20)
 		m.requireAlarms(soon + time.Second)
 	})
+	runFull(t, "by size, the least history is no obstacle", config.CompactionSize, func(_ *testing.T, m *fullMember) {
+		for percent := 1; percent <= 12; percent++ {
+			m.deleteKeys(percent)
+		}
+		m.requireAlarms(soon + time.Second)
+	})
 }
 
 // TestCompactionBySizeAndTime: a retention applies beside the size.

@@ -12,6 +12,9 @@
 // One revision can turn much data into history, as the deletion of a large prefix does. A
 // compaction stops before such a revision while the store stays below 84%, because that deletion
 // may be a mistake that is still to be undone.
+//
+// Compactions that overlap store neither a checksum nor a key index. So the next one waits for the
+// previous one, unless writes are about to fill the quota.
 package retention
 
 import (
@@ -58,8 +61,22 @@ func (s Space) allowedHistory() int64 {
 	return max(s.share(compactPercent)-s.current(), s.share(minHistoryPercent))
 }
 
-// HasRoom reports whether the store is well below its quota.
-func (s Space) HasRoom() bool { return s.Quota <= 0 || s.Used < s.share(roomPercent) }
+// HasRoom reports whether the store is well below its quota. The history that compactions by size
+// always leave does not count, or an alarm could outlast all of them.
+func (s Space) HasRoom(compactsBySize bool) bool {
+	used := s.Used
+	if compactsBySize {
+		used -= min(s.History, s.share(minHistoryPercent))
+	}
+	return s.Quota <= 0 || used < s.share(roomPercent)
+}
+
+// isUrgent reports whether writes have used a third of the room that is left when a compaction
+// becomes due.
+func (s Space) isUrgent() bool {
+	due := s.current() + s.allowedHistory()
+	return s.Used >= due+(s.Quota-due)/3
+}
 
 // HasExcess reports whether the store has more history than fits.
 func (s Space) HasExcess() bool {
@@ -111,11 +128,14 @@ type Measurement struct {
 	Space
 	// Added is mvcc.View.AddedBytes.
 	Added int64
+	// IsCompacting is mvcc.View.IsCompacting.
+	IsCompacting bool
 }
 
 // IsDueAfter reports whether the savings of m are worth measuring, if last was measured before.
 func (m Measurement) IsDueAfter(last Measurement) bool {
 	distance := func(a, b int64) int64 { return max(a-b, b-a) }
 	changed := distance(m.Added, last.Added) + distance(m.current(), last.current())
-	return m.HasExcess() && (m.Quota != last.Quota || changed >= m.share(measurePercent))
+	mustWait := m.IsCompacting && !m.isUrgent()
+	return m.HasExcess() && !mustWait && (m.Quota != last.Quota || changed >= m.share(measurePercent))
 }

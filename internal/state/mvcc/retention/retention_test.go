@@ -65,9 +65,20 @@ func TestChooseRevision(t *testing.T) {
 
 func TestHasRoom(t *testing.T) {
 	t.Parallel()
-	require.True(t, newSpace(500, 399).HasRoom())
-	require.False(t, newSpace(500, 400).HasRoom())
-	require.True(t, Space{Quota: -1, Used: 1 << 40}.HasRoom())
+	for name, tc := range map[string]struct {
+		space          Space
+		bySize, byHand bool
+	}{
+		"below 90%":                    {newSpace(500, 399), true, true},
+		"a compaction would make room": {newSpace(500, 450), false, false},
+		"only the least history":       {newSpace(890, 50), true, false},
+		"too much current data":        {newSpace(900, 40), false, false},
+		"no quota":                     {Space{Quota: -1, Used: 1 << 40}, true, true},
+	} {
+		require.Equal(t, tc.bySize, tc.space.HasRoom(true), name)
+		require.Equal(t, tc.byHand, tc.space.HasRoom(false), name)
+	}
+	require.False(t, newSpace(500, 400).HasRoom(false))
 }
 
 func TestWouldCompact(t *testing.T) {
@@ -92,7 +103,7 @@ func TestWouldCompact(t *testing.T) {
 
 func TestMeasurementIsDue(t *testing.T) {
 	t.Parallel()
-	last := Measurement{newSpace(100, 700), 5000 * unit}
+	last := Measurement{newSpace(100, 700), 5000 * unit, false}
 	lowered := last
 	lowered.Quota /= 2
 	for name, tc := range map[string]struct {
@@ -100,12 +111,15 @@ func TestMeasurementIsDue(t *testing.T) {
 		want      bool
 	}{
 		"the first excess":    {last, Measurement{}, true},
-		"no excess":           {Measurement{newSpace(100, 600), 9000 * unit}, last, false},
-		"few writes since":    {Measurement{newSpace(100, 709), 5009 * unit}, last, false},
-		"more writes":         {Measurement{newSpace(100, 710), 5010 * unit}, last, true},
-		"a removal goes on":   {Measurement{newSpace(100, 660), 5000 * unit}, last, false},
-		"a deletion":          {Measurement{newSpace(50, 750), 5000 * unit}, last, true},
-		"a received snapshot": {Measurement{newSpace(100, 700), 800 * unit}, last, true},
+		"no excess":           {Measurement{newSpace(100, 600), 9000 * unit, false}, last, false},
+		"few writes since":    {Measurement{newSpace(100, 709), 5009 * unit, false}, last, false},
+		"more writes":         {Measurement{newSpace(100, 710), 5010 * unit, false}, last, true},
+		"a removal goes on":   {Measurement{newSpace(100, 660), 5000 * unit, false}, last, false},
+		"a deletion":          {Measurement{newSpace(50, 750), 5000 * unit, false}, last, true},
+		"a received snapshot": {Measurement{newSpace(100, 700), 800 * unit, false}, last, true},
+		"a compaction runs":   {Measurement{newSpace(100, 730), 5030 * unit, true}, last, false},
+		"writes outrun it":    {Measurement{newSpace(100, 740), 5040 * unit, true}, last, true},
+		"in a full store too": {Measurement{newSpace(900, 70), 5040 * unit, true}, last, true},
 		"another quota":       {lowered, last, true},
 	} {
 		t.Run(name, func(t *testing.T) { require.Equal(t, tc.want, tc.now.IsDueAfter(tc.last)) })
