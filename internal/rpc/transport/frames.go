@@ -247,6 +247,7 @@ func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 // as for all frames that belong to no request.
 func (c *conn) handleSettings(f *http2.SettingsFrame) error {
 	if f.IsAck() {
+		c.handleSettingsAck()
 		return c.flood.charge()
 	}
 

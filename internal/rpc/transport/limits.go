@@ -15,7 +15,7 @@ const (
 	maxFrame      = 16384     // the largest frame that a client may send; RFC 9113's default
 
 	// streamWindow is how many bytes a client may send on a stream before the handler takes its
-	// messages. Most requests fit it entirely.
+	// messages. Most requests fit it entirely; see wideWindow for the others.
 	streamWindow = 64 << 10
 
 	// connWindow is the flow-control window of a connection. It is extended as data arrives,

@@ -312,17 +312,11 @@ func (c *conn) receiveData(f dataFrame) (toStart *stream, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	// Count the frame against the connection's flow-control window. Extend the window as soon as
-	// half of it is used, without waiting for the handlers to read the data. That is safe because
-	// each stream has its own limit on unread data.
+	// Count the frame against the connection's flow-control window.
 	if c.unacknowledged += int64(f.length); c.unacknowledged > connWindow {
 		return nil, http2.ConnectionError(http2.ErrCodeFlowControl)
 	}
-	if c.unacknowledged >= connWindow/2 {
-		c.mu.out.appendWindowUpdate(0, c.unacknowledged) // stream 0 is the connection
-		c.unacknowledged = 0
-		c.framesReady()
-	}
+	c.extendConnWindow()
 
 	st := c.mu.streams[f.id]
 	if st == nil {

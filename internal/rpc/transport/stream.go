@@ -92,6 +92,9 @@ type inbox struct {
 	ready chan struct{}
 }
 
+// unread returns the number of bytes that the stream keeps for its handler.
+func (in *inbox) unread() int64 { return in.queued + int64(len(in.incoming.data)) }
+
 // incomingMessage is a message that has not arrived completely.
 type incomingMessage struct {
 	prefix    [prefixSize]byte
@@ -129,7 +132,7 @@ func (st *stream) receiveData(data []byte, frameLength int, last bool) (start bo
 	if in.ended {
 		return false, http2.StreamError{StreamID: st.id, Code: http2.ErrCodeStreamClosed}
 	}
-	if in.window -= int64(frameLength); in.window < 0 {
+	if in.window -= int64(frameLength); in.window < 0 && frameLength > 0 {
 		return false, http2.StreamError{StreamID: st.id, Code: http2.ErrCodeFlowControl}
 	}
 
@@ -275,6 +278,9 @@ func (st *stream) completeMessage() {
 
 	in.messages = append(in.messages, message{compressed: in.incoming.prefix[0], data: in.incoming.data})
 	in.queued += int64(in.incoming.length + prefixSize)
+	if in.incoming.length+prefixSize > streamWindow {
+		st.c.widenWindows()
+	}
 	in.hasMessage, in.incoming = true, incomingMessage{}
 	st.releaseGrant()
 }
@@ -380,12 +386,11 @@ func (st *stream) returnWindow() {
 
 	// The data that the stream keeps uses a part of the full window, and the data that the client
 	// may still send (in.window) uses another. The rest is free.
-	fullWindow := int64(streamWindow)
+	fullWindow := st.c.mu.windows.size
 	if st.web {
 		fullWindow += in.largeGrant // the extra window from openBodyWindow
 	}
-	kept := in.queued + int64(len(in.incoming.data))
-	free := fullWindow - kept - in.window
+	free := fullWindow - in.unread() - in.window
 	if free < fullWindow/2 {
 		return
 	}
@@ -491,7 +496,7 @@ func (c *conn) newStream(id uint32, r *requestHeader, endStream bool) *stream {
 	st := c.srv.streams.Acquire()
 	st.c, st.id, st.request = c, id, r
 	st.begunAt = c.nc.lastRead.Load()
-	st.inbox.window = streamWindow
+	st.inbox.window = c.mu.windows.size
 	st.inbox.ended = endStream
 	st.inbox.bodyLeft = r.contentLength
 
