@@ -38,7 +38,7 @@ const (
 
 // tables returns the tables of docs/performance.md.
 func tables() []table {
-	return slices.Concat(failoverTables(), lightTables(), heavyTables(), limitTables())
+	return slices.Concat(failoverTables(), distanceTables(), lightTables(), heavyTables(), limitTables())
 }
 
 func failoverTables() []table {
@@ -50,6 +50,26 @@ func failoverTables() []table {
 		{frozenLeader, pause, "leader frozen: pause"},
 		{"restart of all members", "first write", "all killed: restart to first write"},
 	}}}
+}
+
+func distanceTables() []table {
+	// rows returns the figures of a round trip, whose labels are their names.
+	rows := func(roundTrip string, more ...string) (all []figure) {
+		for _, name := range append([]string{
+			"put at the leader", "put at a follower", "get at the leader", "get at a follower",
+			"get at a follower, 50 clients", "renewal at the leader", "renewal at a follower",
+			"renewal at a follower, 50 clients", "watch event at the leader", "watch event at a follower",
+			"put of 100 KB from a distant client",
+		}, more...) {
+			all = append(all, figure{"round trip of " + roundTrip, name, name})
+		}
+		return all
+	}
+	return []table{
+		{"zones", rows("2ms")},
+		{"regions", rows("40ms", "get at a follower while puts fill the lines",
+			"put after two near members have restarted")},
+	}
 }
 
 func lightTables() []table {

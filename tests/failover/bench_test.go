@@ -2,7 +2,6 @@ package failover
 
 import (
 	"context"
-	"encoding/json"
 	"flag"
 	"fmt"
 	"os"
@@ -22,7 +21,7 @@ import (
 
 var kills = flag.Int("kills", 30, "how often to kill the leader; it is frozen, and all members restart, a third as often")
 
-var rowsFile = flag.String("rows", "", "the file that gets the values of all rounds, for bench/page/failover")
+var rowsFile = flag.String("rows", "", "the file that gets the values of all rounds, for bench/page/suite")
 
 // benchInterval makes 100 puts a second.
 const benchInterval = 10 * time.Millisecond
@@ -56,11 +55,7 @@ func BenchmarkFailover(b *testing.B) {
 		}
 	}
 	printTable(subjects)
-	if *rowsFile != "" {
-		rows, err := json.Marshal(collectRows(subjects))
-		require.NoError(b, err)
-		require.NoError(b, os.WriteFile(*rowsFile, rows, 0o600))
-	}
+	collectRows(subjects).Save(b, *rowsFile)
 }
 
 // restartAll kills all members, and returns the time from their start to the first write.
@@ -197,40 +192,23 @@ func printTable(subjects []*subject) {
 	require.NoError(subjects[0].tb, table.Flush())
 }
 
-// reportRow has the JSON form of a Row of bench/measure. bench/page finds it by group and name.
-type reportRow struct {
-	Group  string               `json:"group"`
-	Name   string               `json:"name"`
-	Unit   string               `json:"unit"`
-	Values map[string][]float64 `json:"values"` // by subject, one for each round
-}
-
 // collectRows returns the values of all rounds.
-func collectRows(subjects []*subject) (rows []reportRow) {
-	add := func(s *subject, group, name, unit string, value float64) {
-		i := slices.IndexFunc(rows, func(r reportRow) bool { return r.Group == group && r.Name == name })
-		if i < 0 {
-			i = len(rows)
-			rows = append(rows, reportRow{group, name, unit, map[string][]float64{}})
-		}
-		kind := s.Kind.String()
-		rows[i].Values[kind] = append(rows[i].Values[kind], value)
-	}
-
+func collectRows(subjects []*subject) *harness.Rows {
+	rows := &harness.Rows{}
 	for _, s := range subjects {
 		for _, name := range probeNames {
 			for _, took := range s.slowest[name] {
-				add(s, kill.name, "slowest "+name, "ms", took.Seconds()*1000)
+				rows.Add(s.Kind.String(), kill.name, "slowest "+name, "ms", took.Seconds()*1000)
 			}
 		}
 		for _, f := range []fault{kill, freeze} {
 			for _, o := range s.outcomes[f.name] {
-				add(s, f.name, "pause", "ms", o.pause.Seconds()*1000)
-				add(s, f.name, "failed puts", "", float64(len(o.failed)+o.failedAtLeader))
+				rows.Add(s.Kind.String(), f.name, "pause", "ms", o.pause.Seconds()*1000)
+				rows.Add(s.Kind.String(), f.name, "failed puts", "", float64(len(o.failed)+o.failedAtLeader))
 			}
 		}
 		for _, took := range s.restarts {
-			add(s, "restart of all members", "first write", "ms", took.Seconds()*1000)
+			rows.Add(s.Kind.String(), "restart of all members", "first write", "ms", took.Seconds()*1000)
 		}
 	}
 	return rows

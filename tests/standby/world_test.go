@@ -62,7 +62,8 @@ func newWorldApart(t testing.TB, roundTrip time.Duration) *world {
 	w := &world{t: t, outside: newNetwork(t)}
 	w.a = &cluster{w: w, name: "a", subnet: "192.0.2.", network: newNetwork(t)}
 	w.b = &cluster{w: w, name: "b", subnet: "198.51.100.", network: newNetwork(t)}
-	w.link = site.NewLink(t, w.a.network, w.b.network, roundTrip)
+	const linkDevice = "wan"
+	w.link = site.NewLink(t, linkDevice, w.a.network, w.b.network, roundTrip)
 	w.http = &http.Client{Transport: &http.Transport{DialContext: w.outside.Dial}, Timeout: attemptTimeout}
 	t.Cleanup(w.http.CloseIdleConnections)
 
@@ -77,7 +78,7 @@ func newWorldApart(t testing.TB, roundTrip time.Duration) *world {
 			ip route add %[2]s dev outside src %[1]s
 			ip link set dev %[3]s txqueuelen 10000 up
 			ip route add %[4]s/24 dev %[3]s src %[1]s`,
-			c.address(1), outsideAddress, site.LinkDevice, c.other().address(0))
+			c.address(1), outsideAddress, linkDevice, c.other().address(0))
 	}
 	return w
 }
@@ -102,9 +103,7 @@ func newNetwork(t testing.TB) site.Network {
 // shell runs commands in a network. They must all succeed.
 func (w *world) shell(network site.Network, format string, args ...any) {
 	w.t.Helper()
-	script := fmt.Sprintf(format, args...)
-	out, err := network.Command(w.t.Context(), "sh", "-ec", script).CombinedOutput()
-	require.NoError(w.t, err, "%s\n%s", script, out)
+	network.Run(w.t, format, args...)
 }
 
 // secure makes all later members demand TLS with client certificates. Clients, commands and

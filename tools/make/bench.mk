@@ -13,10 +13,10 @@ GOALS_BEFORE = c6a21858
 DURATION ?=
 
 # The parts of `make bench-pages`, each with its file in docs/performance.
-PARTS   ?= failover costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts aging wear
+PARTS   ?= failover distance costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts aging wear
 
 .PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-aging bench-small-machines bench-profiles bench-embedding
-.PHONY: bench-goals bench-failover bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
+.PHONY: bench-goals bench-failover bench-distance bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
 
 # DOLMEN_BINARY is measured instead of a new build, and ROCKSDB_BINARY and ETCD_BINARY likewise.
 BENCH_DOLMEN = $(abspath $(or $(DOLMEN_BINARY),$(OUT)/bench-dolmen))
@@ -81,6 +81,9 @@ bench-prefixes: ## the share of --prefix-limits in a put, and whether one of 1,0
 bench-failover: ## the pause and the failed writes when the leader is killed or frozen, in turns with etcd; 4 minutes; ARGS="-kills 9" takes fewer rounds
 	cd tests && $(GO) test -timeout 30m -run '^$$' -bench . -benchtime 1x ./failover -args $(ARGS)
 
+bench-distance: ## requests with round trips of 2 and 40 ms between the members, on full lines and after restarts, in turns with etcd; needs root; 5 minutes
+	cd tests && $(GO) test -timeout 30m -run '^$$' -bench 'Distance/$(SCENARIO)' -benchtime 1x ./distance -args $(ARGS)
+
 bench-standby: ## the lag of a standby 100 ms away, and what it costs a source of Dolmen or etcd; needs root; 8 minutes; SCENARIO=Etcd/deletion runs one
 	cd tests && $(GO) test -v -timeout 30m -tags outages -run '^$$' -bench '$(or $(SCENARIO),.)' -benchtime 1x ./standby -args $(ARGS)
 
@@ -100,8 +103,10 @@ bench-profiles: ## how our server's CPU time of a request divides among its part
 	@cat $(OUT)/parts.md
 
 # The commands of the parts of `make bench-pages`. docs/performance.md describes their durations.
-PART_failover = $(GO) -C bench build -o "$(abspath $(OUT))/bench-failover" ./page/failover && \
-	DOLMEN_BINARY="$(BENCH_DOLMEN)" ETCD_BINARY="$(BENCH_ETCD)" $(OUT)/bench-failover
+SUITE_BENCH = $(GO) -C bench build -o "$(abspath $(OUT))/bench-suite" ./page/suite && \
+	DOLMEN_BINARY="$(BENCH_DOLMEN)" ETCD_BINARY="$(BENCH_ETCD)" $(OUT)/bench-suite
+PART_failover = $(SUITE_BENCH) -name failover
+PART_distance = $(SUITE_BENCH) -name distance
 PART_costs = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before \
 	-goals kubernetes-500,kubernetes-uncompacted,kubernetes-ordinary,memory $(GOALS_FLAGS) -rounds 3
 PART_heap = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before -goals put-15k-tmpfs,collection,collection-large $(GOALS_FLAGS)

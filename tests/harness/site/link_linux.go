@@ -16,9 +16,6 @@ import (
 )
 
 const (
-	// LinkDevice is the name of a Link in both of its networks.
-	LinkDevice = "wan"
-
 	// maxPackets is the number of packets that can be in flight in each direction.
 	maxPackets = 8192
 	// maxQueueTime is how long a packet may wait for a throttled link. Later packets are dropped.
@@ -40,15 +37,15 @@ type packet struct {
 	arrival time.Time
 }
 
-// NewLink connects two networks until the test ends. The caller must bring LinkDevice up in both,
+// NewLink connects two networks until the test ends. The caller must bring the device up in both,
 // and add the routes.
-func NewLink(tb testing.TB, a, b Network, roundTrip time.Duration) *Link {
+func NewLink(tb testing.TB, device string, a, b Network, roundTrip time.Duration) *Link {
 	tb.Helper()
 	l := &Link{delay: roundTrip / 2}
 	var running sync.WaitGroup
 	tb.Cleanup(running.Wait)
 
-	ends := []*os.File{a.createDevice(tb), b.createDevice(tb)}
+	ends := []*os.File{a.createDevice(tb, device), b.createDevice(tb, device)}
 	for i, from := range ends {
 		inFlight := make(chan packet, maxPackets)
 		running.Go(func() { l.accept(from, inFlight) })
@@ -98,17 +95,21 @@ func (l *Link) accept(from *os.File, inFlight chan<- packet) {
 
 func (l *Link) deliver(inFlight <-chan packet, to *os.File) {
 	for p := range inFlight {
-		deadline.Sleep(context.Background(), time.Until(p.arrival))
+		// Go's timers can be a millisecond late, so the kernel does the end of the wait.
+		deadline.Sleep(context.Background(), time.Until(p.arrival)-2*time.Millisecond)
+		for rest := time.Until(p.arrival); rest > 0; rest = time.Until(p.arrival) {
+			_ = unix.Nanosleep(new(unix.NsecToTimespec(int64(rest))), nil) // a signal may end it early
+		}
 		if !l.isCut.Load() {
 			_, _ = to.Write(p.data) // a device that is down or closed loses the packet
 		}
 	}
 }
 
-// createDevice creates LinkDevice as a TUN device, which lasts until the test ends.
-func (n Network) createDevice(tb testing.TB) *os.File {
+// createDevice creates a TUN device, which lasts until the test ends.
+func (n Network) createDevice(tb testing.TB, name string) *os.File {
 	tb.Helper()
-	request, err := unix.NewIfreq(LinkDevice)
+	request, err := unix.NewIfreq(name)
 	require.NoError(tb, err)
 	request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
 
@@ -119,7 +120,7 @@ func (n Network) createDevice(tb testing.TB) *os.File {
 		return err
 	}))
 	err = unix.IoctlIfreq(fd, unix.TUNSETIFF, request)
-	device := os.NewFile(uintptr(fd), LinkDevice) // Go can poll the file only after the ioctl
+	device := os.NewFile(uintptr(fd), name) // Go can poll the file only after the ioctl
 	tb.Cleanup(func() { device.Close() })
 	require.NoError(tb, err)
 	return device

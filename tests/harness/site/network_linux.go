@@ -8,7 +8,9 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"testing"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
@@ -38,6 +40,14 @@ func (m *Machine) Command(ctx context.Context, words ...string) *exec.Cmd {
 // Command returns a command that runs words in the network.
 func (n Network) Command(ctx context.Context, words ...string) *exec.Cmd {
 	return exec.CommandContext(ctx, "nsenter", append([]string{"--net=" + string(n)}, words...)...)
+}
+
+// Run runs commands of sh in the network. They must all succeed.
+func (n Network) Run(tb testing.TB, format string, args ...any) {
+	tb.Helper()
+	script := fmt.Sprintf(format, args...)
+	out, err := n.Command(tb.Context(), "sh", "-ec", script).CombinedOutput()
+	require.NoError(tb, err, "%s\n%s", script, out)
 }
 
 // Dial connects from the network to an IP address.
