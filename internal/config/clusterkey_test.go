@@ -76,3 +76,34 @@ func TestClusterKeyContentIsHidden(t *testing.T) {
 	}
 	require.Equal(t, []string{"--cluster-key", hiddenPassword}, HidePasswords([]string{"--cluster-key", content}))
 }
+
+func TestOpenByDefault(t *testing.T) {
+	const clientTLS, localClients = " --cert-file=c --key-file=k", " --listen-client-urls=127.0.0.1:1"
+	for flags, want := range map[string]string{
+		"":                           "",
+		"--join=127.0.0.1":           "",
+		"--join=a":                   "http://0.0.0.0:2379",
+		"--join=a --cluster-key=k":   "",
+		"--join=a" + clientTLS:       "http://0.0.0.0:2380",
+		"--join=a" + localClients:    "http://0.0.0.0:2380",
+		"--listen-peer-urls=[::]:7":  "http://[::]:7",
+		"--listen-peer-urls=[::1]:7": "",
+
+		"--listen-peer-urls=http://0.0.0.0:7":                   "",
+		"--listen-metrics-urls=0.0.0.0:7":                       "",
+		"--listen-client-http-urls=10.0.0.1:7":                  "http://10.0.0.1:7",
+		"--join=a --listen-peer-urls=[::1]:7" + localClients:    "",
+		"--image-defaults=dolmen":                               "http://0.0.0.0:2379",
+		"--image-defaults=dolmen --cluster-key=k":               "",
+		"--join=a --listen-peer-urls=http://[::]:7" + clientTLS: "",
+	} {
+		cfg, _, err := Parse(strings.Fields(flags), nil, engines.DescribeAll())
+		require.NoError(t, err, flags)
+		cfg.Complete(noHost)
+		require.Equal(t, want, cfg.OpenByDefault, flags)
+	}
+
+	cfg, _, err := FromFile(File{Text: "listen-peer-urls: 0.0.0.0:7"}, engines.DescribeAll())
+	require.NoError(t, err)
+	require.Equal(t, "http://0.0.0.0:7", cfg.OpenByDefault)
+}

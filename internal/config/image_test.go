@@ -66,6 +66,7 @@ func TestReleasedImageArguments(t *testing.T) {
 		require.NoError(t, err)
 		want.engines, got.engines = nil, nil
 		want.ignoredFlags, got.ignoredFlags = nil, nil // they only lead to warnings
+		got.OpenByDefault = want.OpenByDefault         // the arguments have "http" written out
 		require.Equal(t, want, got, variables)
 	}
 }

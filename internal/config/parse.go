@@ -96,6 +96,9 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 	givenByOperator := maps.Clone(given)
 	t.setImageDefaults(given)
 	cfg.secureDefaults(givenByOperator)
+	if !givenByOperator["listen-client-urls"] { // the default of an image has all addresses
+		cfg.noteDefaultScheme(schemeOf(cfg.ListenClientURLs, ""), cfg.ListenClientURLs)
+	}
 	cfg.normalizeFlags(given)
 	cfg.raiseRaftTimeouts(&notices)
 	cfg.setDurationDefaults()

@@ -89,6 +89,9 @@ func isAddress(text string) bool {
 // cluster get the scheme of this one.
 func (c *Config) completeURLs() {
 	client, peer := c.ClientTLS.urlScheme(), c.PeerTLS.urlScheme()
+	c.noteDefaultScheme(client, slices.DeleteFunc(slices.Concat(c.ListenClientURLs, c.ListenClientHTTPURLs), hasScheme))
+	c.noteDefaultScheme(peer, slices.DeleteFunc(slices.Clone(c.ListenPeerURLs), hasScheme))
+
 	for _, list := range []*[]url.URL{&c.ListenClientURLs, &c.ListenClientHTTPURLs, &c.ListenMetricsURLs} {
 		completeSchemes(list, client)
 	}
@@ -97,6 +100,18 @@ func (c *Config) completeURLs() {
 	completeSchemes(&c.AdvertiseClientURLs, schemeOf(c.ListenClientURLs, client))
 	completeSchemes(&c.AdvertisePeerURLs, schemeOf(c.ListenPeerURLs, peer))
 	c.InitialCluster = completeMembers(c.InitialCluster, schemeOf(c.AdvertisePeerURLs, peer))
+}
+
+func hasScheme(u url.URL) bool { return u.Scheme != "" }
+
+// noteDefaultScheme updates OpenByDefault for listen URLs that get a scheme which the operator has
+// not written.
+func (c *Config) noteDefaultScheme(scheme string, urls []url.URL) {
+	for _, u := range urls {
+		if scheme == "http" && !IsLoopback(u.Hostname()) {
+			c.OpenByDefault = "http://" + u.Host
+		}
+	}
 }
 
 // urlScheme returns the scheme of URLs that are served with these certificates: https if there are

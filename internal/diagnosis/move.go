@@ -22,7 +22,15 @@ func (m *Member) Move() (Move, bool) {
 	if m.Page == nil || m.Page.Move == nil || slices.Contains(m.Listed.GetPeerURLs(), m.Page.Move.URL) {
 		return Move{}, false
 	}
+	if m.hasLostTLS() {
+		return Move{}, false
+	}
 	return *m.Page.Move, true
+}
+
+// hasLostTLS reports whether a member runs at an http URL in place of its stored https URLs.
+func (m *Member) hasLostTLS() bool {
+	return m.Page != nil && m.Page.Move != nil && membership.DropsTLS(m.Listed.GetPeerURLs(), m.Page.Move.URL)
 }
 
 // hasMoved reports whether a member has moved, and is not known to run twice.
@@ -32,8 +40,11 @@ func (c *Cluster) hasMoved(m *Member) bool {
 }
 
 // isStranded reports whether members have moved, and none serves.
-func (c *Cluster) isStranded() bool {
-	return slices.ContainsFunc(c.own(), c.hasMoved) &&
+func (c *Cluster) isStranded() bool { return c.isStrandedBy(c.hasMoved) }
+
+// isStrandedBy reports whether a member has a fault, and none serves.
+func (c *Cluster) isStrandedBy(hasFault func(*Member) bool) bool {
+	return slices.ContainsFunc(c.own(), hasFault) &&
 		!slices.ContainsFunc(c.own(), func(m *Member) bool { return m.Serves })
 }
 
@@ -48,8 +59,9 @@ func (c *Cluster) followsFromMove(key string, m *Member) bool {
 	if key == "member-down" && slices.ContainsFunc(c.own(), hasItsURL) {
 		return true
 	}
+	isElsewhere := func(m *Member) bool { return c.hasMoved(m) || m.hasLostTLS() }
 	return slices.Contains([]string{"quorum-lost", "member-down", "unreachable", NoLeader}, key) &&
-		(c.isStranded() || c.hasMoved(m) && !m.Serves)
+		(c.isStrandedBy(isElsewhere) || isElsewhere(m) && !m.Serves)
 }
 
 // DescribeMoves returns the stored peer URLs of all members and their new ones, for a sentence.
@@ -159,6 +171,16 @@ func (c *Cluster) isCutOff(m *Member) bool {
 func moveProblems() []Problem {
 	const page = "cluster.md#new-addresses"
 	return []Problem{{
+		Key: "tls-lost", Severity: Critical, Page: "security.md#the-cluster-key",
+		Sentence: "{member} runs without TLS, but the cluster has stored its peer URL {peer}",
+		Advice:   "Stop it, and " + membership.RestoreTLSAdvice + ". Its URLs must have https",
+		found:    func(_ *Cluster, m *Member) bool { return m.hasLostTLS() },
+		refine: func(_ *Cluster, m *Member, p *Problem) {
+			if m.Serves && isLocalURL(m.Page.Move.URL) { // as in a rescue with --force-new-cluster
+				p.Severity = Note
+			}
+		},
+	}, {
 		Key: "new-addresses", Severity: Critical, Page: page, OfCluster: true,
 		Sentence: "members have new addresses, but look for each other at their stored peer URLs, so there is no leader",
 		Advice: "Make sure that no member runs or can start at an old address, and that certificates have the new ones. " +

@@ -41,3 +41,26 @@ func TestNewAddresses(t *testing.T) {
 	require.Contains(t, commandsOf(c)["new-address"], "member update")
 	require.NotContains(t, commandsOf(c), NoLeader)
 }
+
+func TestNoMoveLeadsToHTTP(t *testing.T) {
+	// These members have lost their cluster key, and run at url plus their ID.
+	opened := func(url string, serves bool) *Cluster {
+		return testCluster(func(a []Answer, list []*pb.Member) {
+			for i := range a {
+				list[i].PeerURLs = []string{"https://peer" + a[i].ID}
+				a[i].Page = &StatusPage{Member: a[i].ID, Move: &Move{URL: url + a[i].ID}}
+				if a[i].Serves = serves; !serves {
+					a[i].Metrics["etcd_server_has_leader"] = series("x", 0)["x"]
+				}
+			}
+		})
+	}
+
+	for _, c := range []*Cluster{opened("http://peer", false), opened("http://peer", true)} {
+		require.Equal(t, map[string]string{"tls-lost": ""}, commandsOf(c))
+		require.Equal(t, Critical, c.Diagnose()[0].Severity)
+		require.NotContains(t, c.NewPeerURLs().Value, "http:")
+	}
+	require.Equal(t, Note, opened("http://127.0.0.1:", true).Diagnose()[0].Severity)
+	require.Contains(t, commandsOf(opened("https://new", false)), "new-addresses")
+}

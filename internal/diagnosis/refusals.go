@@ -22,7 +22,7 @@ const (
 		"or correct the member's --cert-file"
 	OtherClusterKey  = "it has a cluster key that this command lacks: give the members' file as --cluster-key"
 	NeedsTLS         = "it may need TLS: write https:// and give --cacert, or give --cluster-key"
-	LacksTLS         = "it has no TLS: write http://"
+	LacksTLS         = "it has no TLS: give it its --cluster-key or certificates, or write http:// if it never had any"
 	NeedsCertificate = "it requires a client certificate: give --cert and --key"
 )
 

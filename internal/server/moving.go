@@ -149,6 +149,13 @@ func (v *moving) watchAddress(ctx context.Context) error {
 }
 
 func (v *moving) logNewAddress(at start.Location, members []membership.Member) {
+	if own := v.locator.StoredURLs(members); membership.DropsTLS(own, at.URL) {
+		v.lg.Warn("this member runs without TLS, but its cluster has stored a peer URL with TLS",
+			zap.String("peer-url", at.URL), zap.Strings("stored-peer-urls", own),
+			zap.String("advice", membership.RestoreTLSAdvice))
+		return
+	}
+
 	stored := map[string][]string{}
 	for _, m := range members {
 		stored[m.Label()] = m.PeerURLs

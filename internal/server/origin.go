@@ -66,6 +66,10 @@ func bootstrap(
 		return start.Result{}, facts, err
 	}
 
+	if err := starter.CheckStaysLocked(store.eng, opened); err != nil {
+		return opened, facts, err
+	}
+
 	fsys, dir := starter.Disk.FileSystem(), memberDirectory(starter.Config)
 	if facts.candidate, err = start.ReadCandidate(fsys, dir); err != nil {
 		return opened, facts, err

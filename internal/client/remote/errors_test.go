@@ -50,7 +50,8 @@ func TestExplainSilence(t *testing.T) {
 		{"http", context.DeadlineExceeded, diagnosis.NoResponse},
 		{"http", io.EOF, diagnosis.NeedsTLS},
 		{"https", io.EOF, "EOF"},
-		{"https", http.ErrSchemeMismatch, "it has no TLS: write http://"},
+		{"https", http.ErrSchemeMismatch, "it has no TLS: give it its --cluster-key or certificates, " +
+			"or write http:// if it never had any"},
 		{"https", x509.UnknownAuthorityError{}, diagnosis.UnknownAuthority},
 		{
 			"https", &net.OpError{Op: "remote error", Err: tls.AlertError(116)},

@@ -50,10 +50,14 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	return s.checkLoneMember(ctx, from.Identity, replayed.table.CurrentView())
 }
 
-// PredictRestart returns the error of CheckRestartFlags or CheckAlone for a member that may still
-// run in another process. v has its cluster's members. s needs no PeerListeners, and of its Disk
-// only the file system. PredictRestart changes nothing.
+// PredictRestart returns the error of CheckStaysLocked, CheckRestartFlags or CheckAlone for a
+// member that may still run in another process. v has its cluster's members. s needs no
+// PeerListeners, and of its Disk only the file system. PredictRestart changes nothing.
 func (s Starter) PredictRestart(ctx context.Context, id Identity, v *membership.View) error {
+	self, _ := v.Member(id.Member)
+	if err := s.checkStaysLocked(self); err != nil {
+		return err
+	}
 	if err := s.CheckRestartFlags(id.Member, v); err != nil || !s.namesMachines() {
 		return err
 	}

@@ -421,6 +421,10 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	if slices.Equal(advertised, types.URLs(config.Default().AdvertisePeerURLs).StringSlice()) {
 		return nil
 	}
+	// The running member reports that it has lost TLS. "member update" would make that last.
+	if slices.ContainsFunc(advertised, func(u string) bool { return membership.DropsTLS(self.PeerURLs, u) }) {
+		return nil
+	}
 	// A member that has found its cluster by --join does not use the flag. It advertises the URL
 	// that it stored then (see resumeGathered). The difference thus comes from a later "member
 	// update", and a warning about the flag would mislead.

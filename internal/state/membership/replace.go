@@ -103,6 +103,17 @@ const nowhere = "http://127.0.0.1:0"
 // one can take its URL.
 func ParkingURL(id uint64) string { return fmt.Sprintf("unix://moved-%x:0", id) }
 
+// DropsTLS reports whether a member whose stored peer URLs all have TLS would lose it at another
+// URL. That is the sign of a missing setting, and never a move to advise.
+func DropsTLS(stored []string, url string) bool {
+	lacksTLS := func(u string) bool { return !strings.HasPrefix(u, "https:") }
+	return len(stored) > 0 && !slices.ContainsFunc(stored, lacksTLS) && strings.HasPrefix(url, "http:")
+}
+
+// RestoreTLSAdvice is for a member that DropsTLS.
+const RestoreTLSAdvice = "give it its --cluster-key again (cluster-key in a configuration file), " +
+	"or --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
+
 // IsBeingReplaced reports whether the replacement of the member has begun.
 func (m Member) IsBeingReplaced() bool { return slices.Contains(m.PeerURLs, nowhere) }
 

@@ -75,7 +75,7 @@ func (p *program) setupFailureStatus(err error) int {
 func (p *program) openFailureStatus(err error) int {
 	refused := errs.IsAny(err, config.ErrNameNotListed, datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission,
 		start.ErrRegistryFull, start.ErrBehindBackup, start.ErrForceInterrupted, server.ErrNotSocket, wal.ErrOccupied,
-		etcdfile.ErrDamaged, etcdfile.ErrVersion)
+		start.ErrWouldOpen, etcdfile.ErrDamaged, etcdfile.ErrVersion)
 	if refused || isUnusableCertificate(err) {
 		return p.permanentFailureStatus(command.StatusFailed)
 	}

@@ -117,7 +117,7 @@ func TestStatusExplainsSilence(t *testing.T) {
 	refusing := "http://" + servertest.Address(t)
 	for url, reason := range map[string]string{
 		closing.URL: "it may need TLS: write https:// and give --cacert, or give --cluster-key",
-		strings.Replace(plain.URL, "http:", "https:", 1): "it has no TLS: write http://",
+		strings.Replace(plain.URL, "http:", "https:", 1): diagnosis.LacksTLS,
 		secure.URL: "its certificate is signed by an unknown authority: give --cacert, " +
 			"or correct the member's --cert-file",
 		refusing: "connection refused",
