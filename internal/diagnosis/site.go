@@ -81,6 +81,9 @@ func (s *StandbyState) redacted() StandbyState {
 	if len(s.Risks) > 0 {
 		shown.Risks = []string{hiddenText}
 	}
+	if len(s.LockOuts) > 0 {
+		shown.LockOuts = []string{hiddenText}
+	}
 	return shown
 }
 

@@ -76,6 +76,7 @@ func TestSiteProblems(t *testing.T) {
 		{standbyOf(site.Primary, StandbyState{IsRootOnly: true}), "standby-root-only", "", "status" + here},
 		{sourceOf(0, StandbyState{GatewayError: "far: 404"}), "standby-without-deadline", "404", "status" + there},
 		{sourceOf(0, StandbyState{Risks: []string{"far", "b"}}), "standby-settings", "far; b", "status" + there},
+		{sourceOf(0, StandbyState{LockOuts: []string{"far"}}), "standby-certificates", "far", "status" + there},
 		{standbyOf(site.Standby, StandbyState{IsSwitching: true}), "switch-unfinished", "", "cluster take-over" + here},
 		{standbyOf(site.Standby, StandbyState{IsSwitching: true, HasYielded: true}), "switch-unfinished", "9f3a",
 			"cluster take-over" + there},

@@ -102,6 +102,8 @@ type StandbyState struct {
 	GatewayError string `json:"gateway_error,omitempty"`
 	// Risks are from TakeOverRisks.
 	Risks []string `json:"risks,omitempty"`
+	// LockOuts say why TLS would keep the source's clients out after a take-over.
+	LockOuts []string `json:"lock_outs,omitempty"`
 }
 
 // KnownStandby is the last report of a standby to a member of its source.

@@ -269,6 +269,15 @@ func standbyRules() []siteRule {
 	}, anyStandby(func(s *StandbyState) (string, bool) {
 		return strings.Join(s.Risks, "; "), len(s.Risks) > 0
 	})}, {Problem{
+		Key: "standby-certificates", Severity: Warning,
+		Sentence: "the certificates of the standby would lock out the source's clients after a take-over",
+		Advice: "Give its members the source's --cluster-key, or else --cert-file and --key-file from the source's " +
+			"CA, with that CA as --trusted-ca-file if the source has one. Otherwise, each client needs new files " +
+			"and a restart at a take-over",
+		Command: showSite,
+	}, anyStandby(func(s *StandbyState) (string, bool) {
+		return strings.Join(s.LockOuts, "; "), len(s.LockOuts) > 0
+	})}, {Problem{
 		Key: "standby-without-deadline", Severity: Note,
 		Sentence: "etcd ignores the deadline of the standby's snapshots, because its JSON gateway is unusable",
 		Advice: "If the standby vanishes during a download, do not defragment etcd for 16 minutes. To avoid that, " +

@@ -142,7 +142,7 @@ func assemble(
 	undo.auditor = auditor
 	network.deliverTo(cons, disks, serving.forwarder.Faults, auditor, life.fail)
 	hasFounded := len(opened.Consensus.Bootstrap) > 0
-	site := newSite(r, requests, network, serving, shared, disks, lessor, auditor.log, hasFounded)
+	site := newSite(r, requests, network, serving, shared, disks, lessor, auditor.log, listeners.ClientTLS, hasFounded)
 	applier := newApplier(requests, flusher, lessor, &observers{
 		replica: r, network: network, spooling: spooling, serving: serving, history: history,
 		auditor: auditor, users: users, versions: versions, metrics: recorder, site: site, role: requests.role,

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -20,7 +21,7 @@ import (
 // newSite returns the part that follows another site, or answers a standby of this one.
 func newSite(
 	r *replica, q *requests, n *network, s *serving, shared *sharedSettings, disks *member.DiskMonitor,
-	lessor *member.Lessor, log *audit.Log, hasFounded bool,
+	lessor *member.Lessor, log *audit.Log, clientTLS *certs.Store, hasFounded bool,
 ) *standby.Site {
 	var founded time.Time
 	if hasFounded {
@@ -30,6 +31,7 @@ func newSite(
 		Config: q.config, Role: q.role, Proposer: q.proposer, Reader: q.reader, Lessor: lessor,
 		Flags: r.cfg, Backup: s.backups, Audit: log, Founded: founded, CheckMembers: n.siteGate.checkMembers,
 		CheckMembersCancel: func(ctx context.Context) error { return checkMembersCancel(ctx, r, n.Client) },
+		Certificates:       clientTLS,
 		CheckRoomOfOthers:  disks.CheckRoomOfOthers,
 		Limits:             func() diagnosis.SiteLimits { return siteLimits(r, shared.own()) },
 	})

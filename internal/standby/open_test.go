@@ -36,6 +36,7 @@ func TestDescribeOpening(t *testing.T) {
 		"system's CAs":       {kubeadm, false, "--join=b1 --client-cert-auth" + clientTLS + peerCA, client},
 		"second port":        {kubeadm, false, secured + " --listen-client-http-urls=http://[::1]:7", client},
 		"generated":          {kubeadm, false, "--join=b1 --peer-auto-tls" + clientCA, peer},
+		"generated, with CA": {kubeadm, false, "--join=b1 --auto-tls --trusted-ca-file=ca" + peerCA, client},
 		"socket":             {kubeadm, false, "--join=b1 --listen-peer-urls=unix://peers:0" + clientCA, ""},
 
 		"users, equal ports":  {site.Locks{Peers: site.Network}, true, "--join=b1", ""},

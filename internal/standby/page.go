@@ -58,6 +58,10 @@ func (s *Site) Page() *diagnosis.SitePage {
 	}
 
 	limits := s.Limits()
+	var lockOuts []string
+	if r.Role == site.Standby {
+		lockOuts = s.checkLockOuts(r, detailsInterval)
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -86,6 +90,7 @@ func (s *Site) Page() *diagnosis.SitePage {
 		Error:        describe(cmp.Or(s.mu.work.err, s.mu.work.usersErr)),
 		GatewayError: describe(s.mu.work.gatewayErr),
 		Risks:        diagnosis.TakeOverRisks(limits, *cmp.Or(c.limits, &limits), s.State.QuotaBytes()),
+		LockOuts:     lockOuts,
 	}
 	if errors.Is(c.err, errFencedByOther) {
 		page.Standby.Error = c.err.Error()

@@ -9,12 +9,14 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -32,6 +34,8 @@ type Config struct {
 	Flags    *config.Config
 	Backup   *snapshots.Backup
 	Audit    *audit.Log
+	// Certificates are those of the client port, nil if it has none.
+	Certificates *certs.Store
 	// Founded is when this process has founded the cluster, or zero.
 	Founded time.Time
 
@@ -51,6 +55,7 @@ type Site struct {
 	standbys  *ledger
 	inherited inheritedLeases
 	asked     chan struct{} // wakes the monitor for AwaitSource; capacity 1
+	lockOuts  atomic.Pointer[lockOutCheck]
 
 	mu struct {
 		sync.Mutex

@@ -55,6 +55,11 @@ func (s *Site) takeOver(ctx context.Context, o protocol.SiteOrder) (*protocol.Si
 
 // addRisks adds the reasons for which clients would fail here.
 func (s *Site) addRisks(plan *protocol.SiteAnswer) {
+	const fresh = 0
+	for _, risk := range s.checkLockOuts(s.State.Site(), fresh) {
+		plan.Caution("Warning: %s.", risk)
+		plan.IsDangerous = true // no client may be able to write afterwards
+	}
 	if standby := s.Page().Standby; standby != nil {
 		for _, risk := range standby.Risks {
 			plan.Caution("Warning: %s.", risk)
@@ -142,7 +147,7 @@ func (s *Site) planSwitch(ctx context.Context, l *link, r *site.Record, p *posit
 	case hasYielded(&p.Record, r):
 	case p.HasEtcdFence:
 		plan.Caution("The source is fenced already. Make sure that no other copy has taken over from it.")
-		plan.IsDangerous = p.isFencedByOther(r)
+		plan.IsDangerous = plan.IsDangerous || p.isFencedByOther(r)
 	case p.isEtcd:
 		plan.Caution(etcdFenceNote)
 	default:

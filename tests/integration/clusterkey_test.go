@@ -250,3 +250,52 @@ func TestChangeToClusterKey(t *testing.T) {
 	c.await(c.key, "status", "Failure tolerance: 1")
 	require.NotContains(t, c.dolmen(c.key, "ctl member list"), "http:")
 }
+
+// The README's standby of a locked etcd has another CA than etcd's clients.
+func TestStandbyThatLocksClientsOut(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts etcd and a standby, and switches")
+	}
+	t.Parallel()
+	etcd, err := harness.EtcdPath()
+	require.NoError(t, err)
+	dolmen, err := harness.DolmenPath()
+	require.NoError(t, err)
+	files, key, addresses := harness.NewTLSFiles(t), harness.NewClusterKey(t), harness.Addresses(t, 4)
+	cert, certKey := files.Authority.Issue("client", nil).WriteFiles(files.Dir, "client")
+	asClient := []string{"--cacert=" + files.CAFile, "--cert=" + cert, "--key=" + certKey}
+	run := func(address, words string, flags ...string) string {
+		return runCommand(t, nil, dolmen, slices.Concat(strings.Fields(words), flags,
+			[]string{"--endpoints=https://" + address, "--command-timeout=" + answerPatience.String()})...)
+	}
+
+	sourceDir, standbyDir := t.TempDir(), t.TempDir()
+	source, standby := harness.NewMember(t, "etcd"), harness.NewMember(t, "standby")
+	source.Launch(exec.Command(etcd, slices.Concat(files.ArgsWithClients(),
+		harness.URLFlags("https://"+addresses[0], "http://"+addresses[1]),
+		[]string{"--data-dir=" + sourceDir, "--initial-cluster=default=http://" + addresses[1]})...))
+	require.NoError(t, source.Await())
+	startStandby := func(flags ...string) {
+		standby.Stop()
+		standby.Launch(exec.Command(dolmen, slices.Concat(flags,
+			harness.URLFlags("https://"+addresses[2], "https://"+addresses[3]), []string{
+				"--name=b", "--data-dir=" + standbyDir, "--standby-of=" + addresses[0],
+				"--standby-cacert=" + files.CAFile, "--standby-cert=" + cert, "--standby-key=" + certKey,
+			})...))
+		require.NoError(t, standby.Await())
+	}
+
+	startStandby(key.Flag())
+	require.Contains(t, run(addresses[2], "status --json", key.Flag()), `"standby-certificates"`)
+	refusal := run(addresses[2], "cluster take-over", key.Flag())
+	require.Contains(t, refusal, "would refuse the certificate with which it reads its source")
+	require.Contains(t, refusal, "would probably refuse the standby's certificate")
+	require.Contains(t, refusal, "--yes")
+	require.Contains(t, run(addresses[0], "ctl put k v", asClient...), succeeded, "etcd is not fenced")
+
+	// As status advises.
+	startStandby(append(files.ArgsWithClients(), "--peer-auto-tls")...)
+	require.NotContains(t, run(addresses[2], "status --json", asClient...), `"standby-certificates"`)
+	require.Contains(t, run(addresses[2], "cluster take-over", asClient...), succeeded)
+	require.Contains(t, run(addresses[2], "ctl put k w", asClient...), succeeded)
+}

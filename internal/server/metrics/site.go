@@ -83,7 +83,7 @@ func addConditions(p *diagnosis.SitePage, add addSeries) {
 		add(boolValue(s.Stopped != ""), name, "stopped")
 		add(boolValue(s.IsRootOnly), name, "root_only")
 		add(boolValue(s.IsSwitching), name, "switching")
-		add(boolValue(len(s.Risks) > 0), name, "risky_settings")
+		add(boolValue(len(s.Risks)+len(s.LockOuts) > 0), name, "risky_settings")
 	}
 }
 
