@@ -1,6 +1,8 @@
 package certs
 
 import (
+	"bytes"
+	"cmp"
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -189,6 +191,19 @@ func IsOtherClusterKey(err error) bool {
 		(hasUnit(unknown.Cert.Issuer, clientsUnit) || hasUnit(unknown.Cert.Issuer, peersUnit))
 }
 
+// newestOf returns the issuer that was created last. The order of a file does not tell that.
+func newestOf(issuers []*issuer) *issuer {
+	return slices.MaxFunc(issuers, func(a, b *issuer) int {
+		return cmp.Or(a.cert.NotBefore.Compare(b.cert.NotBefore), cmp.Compare(a.id(), b.id()))
+	})
+}
+
+// id returns the random end of the authority's name, which both authorities of a key have.
+func (i *issuer) id() string {
+	name := i.cert.Subject.CommonName
+	return name[strings.LastIndexByte(name, ' ')+1:]
+}
+
 // bundleOf returns the certificates of some issuers.
 func bundleOf(issuers []*issuer) *authorities {
 	var certs []*x509.Certificate
@@ -238,16 +253,27 @@ func (k *ClusterKey) IssueClient(user string, expiry time.Time) (ClientFiles, er
 
 // ClientConfig returns the TLS configuration for a tool that connects to members as the user, or as
 // no user if that is empty.
-func (k *ClusterKey) ClientConfig(user string) (*tls.Config, error) {
-	pair, err := k.clients[0].issueClient(user, time.Time{})
-	if err != nil {
-		return nil, err
-	}
+func (k *ClusterKey) ClientConfig(user string) *tls.Config {
 	return &tls.Config{
-		MinVersion:           tls.VersionTLS12,
-		RootCAs:              bundleOf(k.clients).pool,
-		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return pair, nil },
-	}, nil
+		MinVersion: tls.VersionTLS12,
+		RootCAs:    bundleOf(k.clients).pool,
+		GetClientCertificate: func(request *tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			return k.issueFor(request, user)
+		},
+	}
+}
+
+// issueFor returns a client's certificate from the newest key that the server trusts. So a tool,
+// proxy or standby with the files of a replacement never counts as a client of the old key.
+func (k *ClusterKey) issueFor(request *tls.CertificateRequestInfo, user string) (*tls.Certificate, error) {
+	trusted := slices.DeleteFunc(slices.Clone(k.clients), func(i *issuer) bool {
+		isNamed := func(name []byte) bool { return bytes.Equal(name, i.cert.RawSubject) }
+		return !slices.ContainsFunc(request.AcceptableCAs, isNamed)
+	})
+	if len(trusted) == 0 { // the server's error will say more than a missing certificate would
+		trusted = k.clients[:1]
+	}
+	return newestOf(trusted).issueClient(user, time.Time{})
 }
 
 // FollowClusterKey is ClusterKey.ClientConfig for a proxy, which outlives a replacement of the key.
@@ -275,8 +301,8 @@ func FollowClusterKey(path, user string) (*tls.Config, error) {
 			_, err := cs.PeerCertificates[0].Verify(options)
 			return err
 		},
-		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-			return newest.Load().clients[0].issueClient(user, time.Time{}) // VerifyConnection has run
+		GetClientCertificate: func(request *tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			return newest.Load().issueFor(request, user) // VerifyConnection has run
 		},
 	}, nil
 }

@@ -5,13 +5,16 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/certs/pemfile"
@@ -45,9 +48,7 @@ func openKeyed(t *testing.T, content []byte) *keyedMember {
 func toolConfig(t *testing.T, content []byte, user string) *tls.Config {
 	key, err := ReadClusterKey(servertest.WriteFile(t, t.TempDir(), "cluster.key", content))
 	require.NoError(t, err)
-	cfg, err := key.ClientConfig(user)
-	require.NoError(t, err)
-	return cfg
+	return key.ClientConfig(user)
 }
 
 // nameAt returns the common name that a store's listener sees of a client that it must accept.
@@ -88,7 +89,7 @@ func TestClusterKeyPorts(t *testing.T) {
 
 	t.Run("a client cannot pose as a server", func(t *testing.T) {
 		cfg := toolConfig(t, content, "localhost")
-		pair, err := cfg.GetClientCertificate(nil)
+		pair, err := cfg.GetClientCertificate(&tls.CertificateRequestInfo{})
 		require.NoError(t, err)
 		_, err = pair.Leaf.Verify(x509.VerifyOptions{Roots: cfg.RootCAs})
 		var invalid x509.CertificateInvalidError
@@ -146,7 +147,9 @@ func TestReplaceClusterKey(t *testing.T) {
 		client = toolConfig(t, signsNext, "app")
 	}
 
-	_, serverErr, _ := shake(t, a.client.ServerConfig(false), toolConfig(t, trustsNext, "app"))
+	retired := toolConfig(t, old, "app")
+	retired.RootCAs = client.RootCAs
+	_, serverErr, _ := shake(t, a.client.ServerConfig(false), retired)
 	require.ErrorAs(t, serverErr, new(x509.UnknownAuthorityError))
 
 	_, _, err = shake(t, openKeyed(t, old).client.ServerConfig(false), proxy)
@@ -157,6 +160,62 @@ func TestReplaceClusterKey(t *testing.T) {
 	nameAt(t, a.client, proxy)
 	require.NoError(t, os.WriteFile(a.path, next[:len(next)/2], 0o600))
 	nameAt(t, a.client, client)
+}
+
+func TestFollowClusterKeyVerifiesTheName(t *testing.T) {
+	m := openKeyed(t, newKeyContent(t))
+	proxy, err := FollowClusterKey(m.path, "proxy")
+	require.NoError(t, err)
+
+	proxy.ServerName = "a.example.com"
+	nameAt(t, m.client, proxy)
+	proxy.ServerName = "example.org"
+	_, _, err = shake(t, m.client.ServerConfig(false), proxy)
+	require.ErrorAs(t, err, new(x509.HostnameError))
+}
+
+func TestDescribeKeys(t *testing.T) {
+	old, err := NewClusterKey(time.Now().Add(-time.Hour))
+	require.NoError(t, err)
+	next := newKeyContent(t)
+	m := openKeyed(t, old)
+	connect := func(cfg *tls.Config) net.Conn {
+		near, far := net.Pipe()
+		t.Cleanup(func() { _, _ = near.Close(), far.Close() })
+		cfg.ServerName = "localhost"
+		var client sync.WaitGroup
+		defer client.Wait()
+		client.Go(func() { assert.NoError(t, tls.Client(far, cfg).HandshakeContext(t.Context())) })
+
+		conn, err := m.client.Handshake(t.Context(), near, tls.Server, m.client.ServerConfig(false))
+		require.NoError(t, err)
+		return conn.NetConn()
+	}
+	oldClients := func() (names []string) {
+		for _, c := range m.client.DescribeKeys().OldClients {
+			names = append(names, c.Subject)
+		}
+		return names
+	}
+
+	early := connect(toolConfig(t, slices.Concat(next, old), "early"))
+	oldID := m.client.DescribeKeys().Newest
+	require.Equal(t, &KeyUse{Keys: []string{oldID}, Newest: oldID}, m.client.DescribeKeys())
+
+	require.NoError(t, os.WriteFile(m.path, slices.Concat(old, next), 0o600))
+	use := m.client.DescribeKeys()
+	require.Equal(t, []string{oldID, use.Newest}, use.Keys)
+	require.NotEqual(t, oldID, use.Newest)
+
+	connect(toolConfig(t, old, "app"))
+	connect(toolConfig(t, old, "app"))
+	connect(toolConfig(t, slices.Concat(old, next), "tool"))
+	connect(openKeyed(t, old).client.ClientConfig())
+	require.Equal(t, []string{"CN=app,O=Dolmen client", "CN=early,O=Dolmen client"}, oldClients())
+	require.NoError(t, early.Close())
+	require.Equal(t, []string{"CN=app,O=Dolmen client"}, oldClients())
+
+	require.Nil(t, open(t, nil).DescribeKeys())
 }
 
 func TestIssuedValidity(t *testing.T) {

@@ -194,6 +194,8 @@ type keyPair struct {
 type authorities struct {
 	pool  *x509.CertPool
 	certs []*x509.Certificate
+	// issuers has the authorities with their keys, if they are from a cluster key.
+	issuers []*issuer
 }
 
 // vouchFor reports whether a certificate is one of the authorities, or was signed by one. So an

@@ -1,6 +1,8 @@
 package certs
 
 import (
+	"bytes"
+	"cmp"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"net"
@@ -11,6 +13,9 @@ import (
 )
 
 // This file has the part of a Store that issues its own certificate, from Config.ClusterKeyFile.
+
+// serverOrganization is in the certificates that members and proxies issue for themselves.
+const serverOrganization = "Dolmen server"
 
 // readIssuers returns the authorities for the store's role in the content of a cluster key.
 func (s *Store) readIssuers(content []byte) ([]*issuer, error) {
@@ -39,14 +44,16 @@ func (s *Store) parseIssuers(_ []string, contents [][]byte) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return bundleOf(issuers), nil
+	bundle := bundleOf(issuers)
+	bundle.issuers = issuers
+	return bundle, nil
 }
 
 // issueServer returns a certificate that lasts as long as the authority. A member also connects
 // with it, so it has no common name, which would be a user.
 func (i *issuer) issueServer(hosts []string) (*keyPair, error) {
 	template := &x509.Certificate{
-		Subject:               pkix.Name{Organization: []string{"Dolmen server"}},
+		Subject:               pkix.Name{Organization: []string{serverOrganization}},
 		NotBefore:             i.cert.NotBefore,
 		NotAfter:              i.cert.NotAfter,
 		KeyUsage:              x509.KeyUsageDigitalSignature,
@@ -94,6 +101,56 @@ func (s *Store) AddHosts(hosts []string) error {
 	s.latest.Store(next)
 	s.trackExpiry(s.slots.server, &state)
 	return nil
+}
+
+// KeyUse says how far a member has come in the replacement of its cluster key.
+type KeyUse struct {
+	// Keys are the IDs of the keys in the file. The first one signs. Newest was created last.
+	Keys   []string
+	Newest string
+	// OldClients are connected with a certificate of another key than the newest. They are ordered,
+	// and at most maxOldClients.
+	OldClients []ClientCertificate
+}
+
+// maxOldClients keeps the status page small.
+const maxOldClients = 100
+
+// DescribeKeys returns the use of the cluster key. It returns nil for a store without one, and for
+// a nil Store.
+func (s *Store) DescribeKeys() *KeyUse {
+	if s == nil || s.cfg.ClusterKeyFile == "" {
+		return nil
+	}
+	issuers := s.checkFiles().authoritiesAt(s.slots.trusted).issuers
+	newest := newestOf(issuers)
+	use := &KeyUse{Newest: newest.id()}
+	for _, i := range issuers {
+		use.Keys = append(use.Keys, i.id())
+	}
+
+	// Other members connect with their server's certificate, and reload the file by themselves.
+	var old []*trackedConn
+	s.open.Lock()
+	for conn := range s.open.all {
+		leaf := conn.shown[0]
+		if !bytes.Equal(leaf.RawIssuer, newest.cert.RawSubject) &&
+			!slices.Contains(leaf.Subject.Organization, serverOrganization) {
+			old = append(old, conn)
+		}
+	}
+	s.open.Unlock()
+
+	for _, conn := range old {
+		use.OldClients = append(use.OldClients, describeClient(conn.shown[0], conn.RemoteAddr()))
+	}
+	compare := func(a, b ClientCertificate) int {
+		return cmp.Or(cmp.Compare(a.Subject, b.Subject), cmp.Compare(a.Host, b.Host))
+	}
+	slices.SortFunc(use.OldClients, compare)
+	use.OldClients = slices.CompactFunc(use.OldClients, func(a, b ClientCertificate) bool { return compare(a, b) == 0 })
+	use.OldClients = use.OldClients[:min(len(use.OldClients), maxOldClients)]
+	return use
 }
 
 // maxMachineAddresses keeps a certificate small on a machine that has an address for each service

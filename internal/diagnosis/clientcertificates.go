@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// ClientCertificate is a certificate that a client uses, and that expires within 30 days.
+// ClientCertificate is a certificate that a client uses.
 type ClientCertificate struct {
 	// Subject can have any characters.
 	Subject string `json:"subject"`
@@ -37,7 +37,10 @@ func clientCertificateProblems() []Problem {
 			if all[0].Expires.Before(c.now) {
 				p.Sentence = "a client's certificate has expired, so the client cannot connect with it again"
 			}
-			p.reason = describeClientCertificates(all) // a Sentence would expand placeholders in the names
+			// A Sentence would expand placeholders in the names.
+			p.reason = describeClientCertificates(all, func(cert ClientCertificate) string {
+				return cert.describe() + ", valid until " + cert.Expires.UTC().Format("2006-01-02 15:04 UTC")
+			})
 		},
 	}, {
 		Key: "client-certificate-alert", Severity: Warning, Alert: "DolmenClientCertificateExpires",
@@ -61,17 +64,22 @@ func (c *Cluster) clientCertificates() (all []ClientCertificate) {
 	return slices.CompactFunc(all, func(a, b ClientCertificate) bool { return compare(a, b) == 0 })
 }
 
-func describeClientCertificates(all []ClientCertificate) string {
+// describe returns the name and the address of the client.
+func (cert ClientCertificate) describe() string {
+	text := "one without a name"
+	if cert.Subject != "" {
+		text = fmt.Sprintf("%q", cert.Subject)
+	}
+	if cert.Host != "" {
+		text += " at " + cert.Host
+	}
+	return text
+}
+
+func describeClientCertificates(all []ClientCertificate, describe func(ClientCertificate) string) string {
 	var parts []string
 	for _, cert := range all[:min(len(all), namedClientCertificates)] {
-		text := "one without a name"
-		if cert.Subject != "" {
-			text = fmt.Sprintf("%q", cert.Subject)
-		}
-		if cert.Host != "" {
-			text += " at " + cert.Host
-		}
-		parts = append(parts, text+", valid until "+cert.Expires.UTC().Format("2006-01-02 15:04 UTC"))
+		parts = append(parts, describe(cert))
 	}
 	if len(all) > len(parts) {
 		parts = append(parts, "and others")

@@ -95,7 +95,8 @@ func Problems() []Problem {
 	return slices.Concat(lostFileProblems(), moveProblems(), refusalProblems(),
 		memberProblems(), diskProblems(), dataProblems(), toleranceProblems(), siteProblems(), settingsProblems(),
 		loadProblems(), resourceProblems(), forceProblems(), prefixProblems(), certificateProblems(),
-		clientCertificateProblems(), upgradeProblems(), backupProblems(), securityProblems(), eventProblems())
+		clientCertificateProblems(), clusterKeyProblems(), upgradeProblems(), backupProblems(), securityProblems(),
+		eventProblems())
 }
 
 // Describe returns the sentence of a problem about a member, for example "this member".

@@ -78,6 +78,8 @@ type StatusPage struct {
 	Prefixes *PrefixPage `json:"prefixes,omitempty"`
 	// ClientCertificates are those in use that expire soon. Only administrators get them.
 	ClientCertificates []ClientCertificate `json:"client_certificates,omitempty"`
+	// ClusterKey is only for administrators too. It is nil without --cluster-key.
+	ClusterKey *KeyUse `json:"cluster_key,omitempty"`
 	// OwnPrefixes is for users that are no administrators. It has the usage and the limits of those
 	// prefixes whose keys the user may all read, and no rules.
 	OwnPrefixes *PrefixPage `json:"own_prefixes,omitempty"`

@@ -57,8 +57,8 @@ type statusPages struct {
 //     log. If the query asks for the samples of the console's charts, the user gets them too, with
 //     the name of the cluster. A user that is no administrator gets the usage of its own prefixes.
 //   - An administrator also gets the settings, the top requests, the security facts, the summary
-//     of the key prefixes and the expiring certificates of clients. While authentication is off,
-//     every sender is an administrator.
+//     of the key prefixes, the expiring certificates of clients and the use of the cluster key.
+//     While authentication is off, every sender is an administrator.
 func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 	standing, who := s.services.StandingOf(httpapi.WithPeer(r), r)
 	page := &diagnosis.StatusPage{
@@ -127,10 +127,24 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 		for _, cert := range s.listeners.ClientTLS.ExpiringClients() {
 			page.ClientCertificates = append(page.ClientCertificates, diagnosis.ClientCertificate(cert))
 		}
+		page.ClusterKey = s.describeClusterKey()
 	} else {
 		page.Site = page.Site.Redacted()
 	}
 	return page
+}
+
+// describeClusterKey returns StatusPage.ClusterKey.
+func (s *statusPages) describeClusterKey() *diagnosis.KeyUse {
+	use := s.listeners.ClientTLS.DescribeKeys()
+	if use == nil {
+		return nil
+	}
+	told := &diagnosis.KeyUse{Keys: use.Keys, Newest: use.Newest}
+	for _, cert := range use.OldClients {
+		told.OldClients = append(told.OldClients, diagnosis.ClientCertificate(cert))
+	}
+	return told
 }
 
 // findCompactor returns StatusPage.Compactor.

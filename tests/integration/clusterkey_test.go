@@ -1,6 +1,7 @@
 package integration
 
 import (
+	"crypto/tls"
 	"io"
 	"net/http"
 	"net/http/cookiejar"
@@ -17,6 +18,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
@@ -175,37 +177,75 @@ func TestClusterKey(t *testing.T) {
 	})
 }
 
-// The steps of security.md need no restart, and shut out a client with an open connection.
+// keyedClient is a Go client, which reads its CA once, as kube-apiserver does.
+type keyedClient struct {
+	*clientv3.Client
+	tls *tls.Config
+}
+
+// The steps of security.md need no restart of a member, and one of each client.
 func TestReplaceClusterKey(t *testing.T) {
 	t.Parallel()
 	c := startKeyedCluster(t)
-	old, next := readText(t, c.key.Path), readText(t, harness.NewClusterKey(t).Path)
-	connect := func(key *harness.ClusterKey) *clientv3.Client {
-		client, err := clientv3.New(clientv3.Config{
-			Endpoints: []string{c.members[0].client}, TLS: key.Issue("app").TLS, Logger: zap.NewNop(),
-		})
+	old := readText(t, c.key.Path)
+	content, err := certs.NewClusterKey(time.Now().Add(time.Minute)) // the age of a key is in whole seconds
+	require.NoError(t, err)
+	next := string(content)
+
+	startClient := func(key string) keyedClient {
+		from := harness.NewClusterKey(t)
+		require.NoError(t, os.WriteFile(from.Path, []byte(key), 0o600))
+		cfg := clientv3.Config{Endpoints: []string{c.members[0].client}, TLS: from.Issue("app").TLS, Logger: zap.NewNop()}
+		client, err := clientv3.New(cfg)
 		require.NoError(t, err)
 		t.Cleanup(func() { client.Close() })
-		return client
+		return keyedClient{client, cfg.TLS}
 	}
-	install := func(content string, client *clientv3.Client) {
-		for _, m := range slices.Backward(c.members) {
+	// An open connection proves little, so the client must also be able to make a new one.
+	requireWorks := func(client keyedClient) {
+		require.EventuallyWithT(t, func(collect *assert.CollectT) {
+			_, err := client.Put(testContext(t), "app/k", "v")
+			assert.NoError(collect, err)
+		}, memberPatience, 100*time.Millisecond)
+		for _, m := range c.members {
+			conn, err := tls.Dial("tcp", m.client, client.tls)
+			require.NoError(t, err)
+			require.NoError(t, conn.Close())
+		}
+	}
+	install := func(content string, client keyedClient) {
+		for i, m := range slices.Backward(c.members) {
 			require.NoError(t, os.WriteFile(m.key, []byte(content), 0o600))
 			c.await(c.key, "status", "Failure tolerance: 1")
-			require.EventuallyWithT(t, func(collect *assert.CollectT) {
-				_, err := client.Put(testContext(t), "app/k", "v")
-				assert.NoError(collect, err)
-			}, memberPatience, 100*time.Millisecond)
+			require.Equal(t, i > 0, strings.Contains(c.dolmen(c.key, "status --json"), `"keys-differ"`))
+			requireWorks(client)
 		}
 	}
 
-	install(old+next, connect(c.key))
-	require.NoError(t, os.WriteFile(c.key.Path, []byte(next+old), 0o600))
-	renewed := connect(c.key)
-	install(next+old, renewed)
+	running, forgotten := startClient(old), startClient(old)
+	requireWorks(forgotten)
+	require.NoError(t, os.WriteFile(c.key.Path, []byte(old+next), 0o600))
+	install(old+next, running)
+	require.Regexp(t, `"old-key-clients"[^}]*CN=app`, c.dolmen(c.key, "status --json"))
+
+	require.NoError(t, running.Close())
+	running = startClient(next + old)
+	requireWorks(running)
+	require.Contains(t, c.dolmen(c.key, "status --json"), `"old-key-clients"`, "one client has not restarted")
+	require.NoError(t, forgotten.Close())
+	c.await(c.key, "status --json", "put the new key first")
+
+	// The restarted client keeps running to the end, and one that returns with old files is shut out.
+	returned := startClient(old + next)
+	requireWorks(returned)
+	install(next+old, running)
+	require.Contains(t, c.dolmen(c.key, "status --json"), `"old-key-clients"`)
 	require.NotContains(t, c.members[0].Log(), "no longer trusted")
-	install(next, renewed)
+	install(next, running)
 	require.NoError(t, c.members[0].AwaitLog("closing a connection with a client"))
+	require.NotRegexp(t, `"(old-key-clients|next-key-step)"`, c.dolmen(c.key, "status --json"))
+
+	requireWorks(startClient(next))
 }
 
 // A cluster without TLS changes to a cluster key at the same addresses.

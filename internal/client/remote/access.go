@@ -145,7 +145,7 @@ func (a *Access) loadCertificates() (*tls.Config, error) {
 		if err != nil {
 			return nil, err
 		}
-		return key.ClientConfig(a.KeyUser)
+		return key.ClientConfig(a.KeyUser), nil
 	}
 
 	cfg, err := transport.TLSInfo{TrustedCAFile: a.CACert, CertFile: a.Cert, KeyFile: a.Key}.ClientConfig()
