@@ -13,6 +13,8 @@ type SecurityFacts struct {
 	Authentication bool `json:"authentication"`
 	// SharedAuthority says that the peer port accepts the certificates of clients.
 	SharedAuthority bool `json:"shared_authority"`
+	// KeyFile is Open if all users of the machine can read or write the file of --cluster-key.
+	KeyFile Exposure `json:"key_file,omitempty"`
 	// IgnoresPassword is true if the member has ETCD_ROOT_PASSWORD, but does not implement it.
 	IgnoresPassword bool `json:"ignores_password,omitempty"`
 	// IgnoredGuards has the flags, variables and misplaced keys that would protect the member, but
@@ -145,7 +147,26 @@ func portChecks() []SecurityCheck {
 			"or --peer-cert-allowed-cn to common names that members have and no user has",
 		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure { return openIf(f.SharedAuthority) },
 		seen: func(m *Member) Exposure { return seenOpenIf(m.Probes.PeersAcceptClient) },
+	}, {
+		Key: "key-file", Page: "security.md#the-cluster-key",
+		Sentence: "each user of the machine can read or change the cluster key, and so act as root",
+		Advice:   "Give the file to the member's user with mode 600. If others may have read it, replace the key",
+		told:     func(_ *Cluster, m *Member, _ Settings, _ *SecurityFacts) Exposure { return m.keyFileExposure() },
+		seen: func(m *Member) Exposure {
+			if m.isEtcd() { // it has no cluster key
+				return Closed
+			}
+			return Unknown
+		},
 	}}
+}
+
+// keyFileExposure returns the result of the check "key-file" for a member that TellsSecurity.
+func (m *Member) keyFileExposure() Exposure {
+	if m.Page.Settings[m.ID]["cluster-key"] == "" {
+		return Closed
+	}
+	return cmp.Or(m.Page.Security.KeyFile, Unknown)
 }
 
 // accessChecks returns the checks of authentication and of what --strict-security forbids.
@@ -363,6 +384,8 @@ func (c *Cluster) ExplainUnknown(m *Member) string {
 		return "only administrators may see what is open. Name one with --user, or with --cert and --key"
 	case m.Error != "":
 		return "it does not answer (" + m.Error + "). Start it, or correct --endpoints"
+	case m.TellsSecurity() && m.keyFileExposure() == Unknown:
+		return "it does not tell the mode of its cluster key. Check that file yourself, or upgrade the member"
 	case m.TellsSecurity():
 		// The member has sent all its facts and settings. Only the check "authentication" can still
 		// be Unknown, because it does not trust a member that may be cut off from its cluster.

@@ -149,3 +149,16 @@ func TestIgnoredPassword(t *testing.T) {
 	require.Len(t, diagnose(false), 1)
 	require.Equal(t, "ignored-password", diagnose(false)[0].Key)
 }
+
+func TestSecurityOfKeyFile(t *testing.T) {
+	for told, want := range map[Exposure]Exposure{Open: Open, Closed: Closed, "": Unknown} {
+		c := hardenedCluster(Settings{"cluster-key": "k"}, nil)
+		for _, m := range c.Members {
+			m.Page.Security.KeyFile = told
+		}
+		require.Contains(t, checksWith(c, want), "key-file")
+		if want == Unknown {
+			require.Contains(t, c.ExplainUnknown(c.Members[0]), "mode of its cluster key")
+		}
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"crypto/x509"
 	"fmt"
 	"net/http"
+	"os"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
@@ -193,11 +194,25 @@ func (s *statusPages) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 	return &diagnosis.SecurityFacts{
 		Authentication:  s.hasUsers(),
 		SharedAuthority: clientTLS != nil && peerTLS != nil && peerTLS.AcceptsClientsOf(clientTLS, presented, isUser),
+		KeyFile:         checkKeyFile(s.cfg.ClusterKey()),
 		IgnoresPassword: s.cfg.RootPassword.IsIgnored,
 		IgnoredGuards:   s.settings.live.Load().IgnoredGuards,
 		HTTPURLs:        types.URLs(s.cfg.ListenClientHTTPURLs).StringSlice(),
 		MetricsURLs:     types.URLs(s.cfg.ListenMetricsURLs).StringSlice(),
 	}
+}
+
+// checkKeyFile returns SecurityFacts.KeyFile for the path of --cluster-key. The file's group may
+// have access, because that is how a pod reads its secret.
+func checkKeyFile(path string) diagnosis.Exposure {
+	const othersReadOrWrite = 0o006
+	switch info, err := os.Stat(path); {
+	case err != nil: // also without a key
+		return ""
+	case info.Mode()&othersReadOrWrite != 0:
+		return diagnosis.Open
+	}
+	return diagnosis.Closed
 }
 
 // describeRefusals returns StatusPage.Refusals. Their errors can have names and addresses, which

@@ -124,9 +124,14 @@ func TestClusterKey(t *testing.T) {
 		require.Contains(t, c.dolmen(c.key, "history app/k"), succeeded)
 
 		report := c.dolmen(c.key, "status --security")
-		for _, check := range []string{"client-tls", "peer-tls", "peer-certificates", "shared-authority"} {
+		for _, check := range []string{"client-tls", "peer-tls", "peer-certificates", "shared-authority", "key-file"} {
 			require.Regexp(t, check+" +closed", report)
 		}
+	})
+
+	t.Run("a key that all users can read is open", func(t *testing.T) {
+		require.NoError(t, os.Chmod(c.members[1].key, 0o644))
+		require.Regexp(t, "key-file +open +b ", c.dolmen(c.key, "status --security"))
 	})
 
 	t.Run("the console does not lend root", func(t *testing.T) {
