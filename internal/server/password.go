@@ -115,6 +115,9 @@ func (p *passwordResetter) identifyRoot(ctx context.Context) (root auth.Identity
 	switch _, err := v.Auth.PasswordHash(auth.RootUser); {
 	case errors.Is(err, auth.ErrNotEnabled):
 		return root, errors.New("authentication is off, so `dolmen ctl user passwd root` needs no login")
+	case errors.Is(err, auth.ErrNoPasswordUser) && p.cfg.ClusterKey() != "":
+		return root, errors.New("root was added with --no-password, and cannot get one; commands act as root with " +
+			"--cluster-key, and other clients with the files of `dolmen certs client root`")
 	case errors.Is(err, auth.ErrNoPasswordUser):
 		// The entry would succeed without an effect, and root cannot be deleted and added anew.
 		return root, errors.New("root was added with --no-password, and cannot get one; use a client certificate " +

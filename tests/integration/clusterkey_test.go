@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -136,7 +137,6 @@ func TestClusterKey(t *testing.T) {
 
 	t.Run("the console does not lend root", func(t *testing.T) {
 		require.Contains(t, c.dolmen(c.key, "ctl put hidden v"), succeeded)
-		link := harness.StartConsole(t, c.members[0].client, c.key.Flag())
 		jar, err := cookiejar.New(nil)
 		require.NoError(t, err)
 		open := func(address string) string {
@@ -147,10 +147,33 @@ func TestClusterKey(t *testing.T) {
 			require.NoError(t, err)
 			return string(page)
 		}
-		open(link.String())
-		page := open("http://" + link.Host + "/keys")
+		start := func(flags ...string) (address string) {
+			link := harness.StartConsole(t, c.members[0].client, flags...)
+			open(link.String())
+			return "http://" + link.Host
+		}
+		console := start(c.key.Flag())
+		page := open(console + "/keys")
 		require.Contains(t, page, "Sign in")
 		require.NotContains(t, page, ">hidden<")
+
+		// root has no password, so the page has the commands that do without one.
+		page = open(console + "/sign-in")
+		printed := regexp.MustCompile(`"dolmen (certs client root .*); dolmen console --endpoints=\S+ ([^"]*)`).
+			FindStringSubmatch(page)
+		require.NotNil(t, printed, page)
+		inDir := strings.NewReplacer("=root", "="+t.TempDir())
+		require.Contains(t, c.dolmen(c.key, inDir.Replace(printed[1])), succeeded)
+		require.Contains(t, open(start(strings.Fields(inDir.Replace(printed[2]))...)+"/keys"), ">hidden<")
+	})
+
+	t.Run("reset-password names the key", func(t *testing.T) {
+		dolmen, err := harness.DolmenPath()
+		require.NoError(t, err)
+		advice := runCommand(t, nil, "sh", "-c", `echo new | "$0" reset-password --bcrypt-cost=4 --data-dir="$1"`,
+			dolmen, c.members[0].dir)
+		require.Contains(t, advice, "dolmen certs client root")
+		require.NotContains(t, advice, "--trusted-ca-file")
 	})
 
 	t.Run("a wrong key is named", func(t *testing.T) {

@@ -31,6 +31,9 @@ type Config struct {
 	Connect ConnectFunc
 	// ClusterName tells a browser that has not signed in which cluster asks for its password.
 	ClusterName string
+	// WithoutPassword, if not empty, is a command that opens a console for a user that has no
+	// password. The form to sign in shows it.
+	WithoutPassword string
 	// Member is the member that serves the console. If it is nil, the console is a program of its
 	// own, and each browser needs a one-time key.
 	Member *host.Member

@@ -32,6 +32,7 @@ type page struct {
 	CanSignIn         bool   // whether there is a link to sign in. Otherwise there is a button to sign out
 	Prefix, Separator string // for the form that goes to a prefix
 	Command           string // shows the same in a terminal
+	WithoutPassword   string // Config.WithoutPassword, on the form to sign in
 	Parents           []link
 	IsStale           bool         // the cluster has not confirmed the keys on the page
 	SiteNotice        string       // says that the site accepts no writes, or only those of a drill

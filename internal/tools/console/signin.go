@@ -188,7 +188,9 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 
 // writeSignIn writes the form to sign in, which leads to the page next. failure may be empty.
 func (s *Server) writeSignIn(w http.ResponseWriter, r *http.Request, status int, next, failure string) {
-	writePage(w, r, status, "sign-in", page{Title: "Sign in", Name: s.ClusterName, Error: failure, Body: next})
+	writePage(w, r, status, "sign-in", page{
+		Title: "Sign in", Name: s.ClusterName, Error: failure, Body: next, WithoutPassword: s.WithoutPassword,
+	})
 }
 
 // logIn has the cluster verify a user's password, and returns a connection with that user's rights.

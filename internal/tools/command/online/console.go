@@ -103,6 +103,7 @@ func (c *consoleCall) serve(ctx context.Context) error {
 		Connect: c.cluster.Connect, Survey: c.cluster.Survey, PrintKey: printKey,
 		ClusterName: strings.Join(c.cluster.Access.Endpoints, ", "),
 		Hosts:       []string{address.Hostname()}, HasTLS: address.Scheme == "https", IsReadOnly: c.isReadOnly,
+		WithoutPassword: c.commandForRoot(),
 	})
 	defer handler.Close()
 	removeBrowserFile := c.leadToConsole(address, firstLink)
@@ -122,6 +123,22 @@ func (c *consoleCall) serve(ctx context.Context) error {
 		return err
 	}
 	return nil
+}
+
+// commandForRoot returns the commands that start this console with a certificate for root, or ""
+// without a cluster key. The users of a cluster with a key often have no passwords.
+func (c *consoleCall) commandForRoot() string {
+	access := c.cluster.Access
+	if access.ClusterKey == "" {
+		return ""
+	}
+	flags := " --cacert=root/ca.crt --cert=root/root.crt --key=root/root.key" + c.cluster.ArchiveFlags
+	if c.isReadOnly {
+		flags += " --read-only"
+	}
+	// The first command refuses to overwrite its files, and the second then uses those.
+	return "dolmen certs client root --out-dir=root --valid-for=30d --cluster-key=" + command.Quote(access.ClusterKey) +
+		"; " + access.CommandLine("console", flags)
 }
 
 // parseListen returns the host and port of --listen. It accepts a URL too, because the flags of a
