@@ -30,6 +30,7 @@ func knownFlags(t *testing.T) map[string]bool {
 		"help": true,
 		// Flags of systemctl and Helm.
 		"now": true, "no-block": true, "no-hooks": true, "atomic": true, "rollback-on-failure": true, "wait": true,
+		"property": true,
 		// Flags of kubeadm, RKE2 and the etcdutl of etcd.
 		"etcd-upgrade": true, "cluster-reset-restore-path": true, "target-version": true, "force": true,
 		// Flags of kube-apiserver and kubectl.

@@ -52,7 +52,9 @@ func (m *machine) memberName() string { return cmp.Or(readSettings(m)["NAME"], m
 // newLines returns what the member has logged since the operator last started it.
 func (m *machine) newLines() string { return m.Journal()[m.seen:] }
 
-func (m *machine) isRunning() bool { return m.Peek("systemctl is-active dolmen").Wait() == nil }
+func (m *machine) isRunning() bool {
+	return m.Peek("systemctl show --property=ActiveState dolmen | grep -q =activating").Wait() == nil
+}
 
 // must types commands on a machine, and returns their output. They must all succeed.
 func (o *operator) must(m *machine, commands string) string {
