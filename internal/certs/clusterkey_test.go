@@ -257,6 +257,9 @@ func TestParseClusterKey(t *testing.T) {
 		"from Windows":  append([]byte("\uFEFF"), bytes.ReplaceAll(content, []byte("\n"), []byte("\r\n"))...),
 		"indented":      bytes.ReplaceAll(content, []byte("\n"), []byte("\n  ")),
 		"another order": some(3, 2, 1, 0),
+
+		"joined without a newline":      slices.Concat(bytes.TrimSpace(content), newKeyContent(t)),
+		"joined, and without a heading": slices.Concat(bytes.TrimSpace(some(0, 1)), some(2, 3)),
 	} {
 		key, err := parseClusterKey(text)
 		require.NoError(t, err, name)

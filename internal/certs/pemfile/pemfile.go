@@ -48,7 +48,7 @@ func Decode(content []byte) ([]*pem.Block, error) {
 }
 
 // normalize removes variations that encoding/pem does not accept: a byte order mark, UTF-16 as
-// PowerShell writes it, and spaces around lines.
+// PowerShell writes it, spaces around lines, and a missing line break between concatenated files.
 func normalize(content []byte) []byte {
 	// Convert UTF-16 to UTF-8. A file in UTF-16 begins with the mark 0xFEFF in its byte order.
 	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
@@ -67,9 +67,24 @@ func normalize(content []byte) []byte {
 
 	out := make([]byte, 0, len(content)+1)
 	for line := range bytes.Lines(content) {
+		if end, rest := splitEndLine(line); len(rest) > 0 {
+			out, line = append(append(out, end...), '\n'), rest
+		}
 		out = append(append(out, bytes.TrimSpace(line)...), '\n')
 	}
 	return out
+}
+
+// splitEndLine returns the end of a block with which a line begins, and the text after it. Both are
+// empty for other lines.
+func splitEndLine(line []byte) (end, rest []byte) {
+	line = bytes.TrimSpace(line)
+	kind, isEnd := bytes.CutPrefix(line, []byte("-----END "))
+	_, rest, isComplete := bytes.Cut(kind, []byte("-----"))
+	if !isEnd || !isComplete {
+		return nil, nil
+	}
+	return line[:len(line)-len(rest)], rest
 }
 
 // ParseCertificates returns the certificates of a file in their order. Other blocks are ignored.
