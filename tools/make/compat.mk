@@ -23,8 +23,11 @@ ALL_KILLS ?= true
 # How many requests each client sends in `make test-clients`, beside a watch.
 REQUESTS ?= 100000
 
-# The released commit with which `make test-surface` compares, and from which `make test-machine` upgrades.
-BASE    ?= f9246943
+# The released commit with which `make test-surface` compares.
+BASE    ?= 59ebd60b
+
+# The released commit from which `make test-machine` upgrades. Its unit still needs ReadWritePaths for a backup share.
+UPGRADE_FROM ?= f9246943
 
 # A directory of `make release`, whose files `make test-machine` takes instead of making them.
 RELEASE ?=
@@ -83,7 +86,7 @@ test-packages: ## install, upgrade and remove the rpm in a copy of this machine'
 
 test-machine: $(if $(RELEASE),,static) ## follow the manual with the packages and the image, in an emulated Debian with systemd, NFS and Docker; needs root; about 10 minutes
 	.ci/deps machine
-	cd tests && $(GO) test -tags machine -count=1 -v -timeout 90m ./machine $(ARGS) -args -base $(BASE) \
+	cd tests && $(GO) test -tags machine -count=1 -v -timeout 90m ./machine $(ARGS) -args -base $(UPGRADE_FROM) \
 		-disk $(abspath $(OUT))/machine -program $(abspath $(OUT))/static/dolmen -release '$(abspath $(RELEASE))'
 
 test-arm64: ## the program for arm64, under qemu-user, takes turns with this machine's on the same data and backups; needs make deps
