@@ -54,8 +54,8 @@ func (c *Cluster) keyReplacement() (r keyReplacement) {
 	return r
 }
 
-// clusterKeyProblems says whether the next step in the replacement of a cluster key is safe. Several
-// keys cause only notes, because two sites may trust each other's keys for good.
+// clusterKeyProblems says whether the next step in the replacement of a cluster key is safe.
+// Several keys cause only notes, because two sites may trust each other's keys for good.
 func clusterKeyProblems() []Problem {
 	const page = "security.md#replace-the-cluster-key"
 	return []Problem{{

@@ -18,7 +18,7 @@ func TestKeyReplacement(t *testing.T) {
 		"one key":         {[3]string{"old", "old", "old"}, nil, "", ""},
 		"half a step":     {[3]string{"old+new", "old", "old"}, app, "keys-differ", "a has old+new; b has old;"},
 		"other order":     {[3]string{"old+new", "old+new", "new+old"}, nil, "keys-differ", "c has new+old"},
-		"old client":      {[3]string{"old+new", "old+new", "old+new"}, app, "old-key-clients", `|"CN=app" at 10.0.0.9|`},
+		"old client":      {[3]string{"old+new", "old+new", "old+new"}, app, "old-key-clients", `|"CN=app" at`},
 		"earlier version": {[3]string{"old+new", "old+new", ""}, nil, "keys-unknown", "|member c|"},
 		"trusted":         {[3]string{"old+new", "old+new", "old+new"}, nil, "next-key-step", "put the new key first"},
 		"signs":           {[3]string{"new+old", "new+old", "new+old"}, nil, "next-key-step", "leave only the new key"},

@@ -223,11 +223,13 @@ func TestReplaceClusterKey(t *testing.T) {
 	startClient := func(key string) keyedClient {
 		from := harness.NewClusterKey(t)
 		require.NoError(t, os.WriteFile(from.Path, []byte(key), 0o600))
-		cfg := clientv3.Config{Endpoints: []string{c.members[0].client}, TLS: from.Issue("app").TLS, Logger: zap.NewNop()}
-		client, err := clientv3.New(cfg)
+		cfg := from.Issue("app").TLS
+		client, err := clientv3.New(clientv3.Config{
+			Endpoints: []string{c.members[0].client}, TLS: cfg, Logger: zap.NewNop(),
+		})
 		require.NoError(t, err)
 		t.Cleanup(func() { client.Close() })
-		return keyedClient{client, cfg.TLS}
+		return keyedClient{client, cfg}
 	}
 	// An open connection proves little, so the client must also be able to make a new one.
 	requireWorks := func(client keyedClient) {
@@ -263,7 +265,7 @@ func TestReplaceClusterKey(t *testing.T) {
 	require.NoError(t, forgotten.Close())
 	c.await(c.key, "status --json", "put the new key first")
 
-	// The restarted client keeps running to the end, and one that returns with old files is shut out.
+	// The restarted client runs to the end. One that returns with an old certificate is shut out.
 	returned := startClient(old + next)
 	requireWorks(returned)
 	install(next+old, running)
