@@ -58,7 +58,7 @@ func (c *core) tryForwardBound(ents []*raftpb.Entry) bool {
 	if st.RaftState == raft.StateLeader || !c.bindsProposals() {
 		return false
 	}
-	c.boundProposals = append(c.boundProposals, &raftpb.Message{
+	c.ownMessages = append(c.ownMessages, &raftpb.Message{
 		Type: MsgBoundProp.Enum(), From: new(c.id), To: new(st.Lead), Term: new(st.GetTerm()), Entries: ents,
 	})
 	return true

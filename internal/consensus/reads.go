@@ -3,24 +3,37 @@ package consensus
 import (
 	"encoding/binary"
 	"slices"
+	"time"
 
 	"go.etcd.io/raft/v3"
 )
 
 // readRounds batches linearizable reads: all reads that wait in a turn share one read-index round,
 // in which the leader confirms that it still leads. It does no I/O and reads no clock; time is in
-// ticks. The loop owns it.
+// ticks, except for roundPause. The loop owns it.
 type readRounds struct {
 	nextID   uint64
 	waiting  []pendingRead // reads that are in no round yet, in the order of their arrival
 	rounds   []readRound   // rounds in flight, oldest first; at most maxReadRounds
 	retry    uint64        // ticks after which an unanswered round is repeated
 	deadline uint64        // ticks after which a read fails
+	started  time.Time     // when the newest round started; zero without Config.Now
 }
 
-// maxReadRounds bounds the rounds in flight. If there could be only one, a read that arrives during
-// a round would wait for two. More than a few rounds only cause more heartbeats.
-const maxReadRounds = 4
+const (
+	// unpacedRounds is how many rounds in flight start without a pause. If there could be only one,
+	// a read that arrives during a round would wait for two. On a short line, more than a few
+	// rounds only cause more heartbeats.
+	unpacedRounds = 4
+
+	// roundPause is the time between further rounds, and so the longest wait of a read for its
+	// round on a long line.
+	roundPause = 2 * time.Millisecond
+
+	// maxReadRounds bounds the rounds in flight. With roundPause, they cover a round trip of 256
+	// ms.
+	maxReadRounds = 128
+)
 
 type pendingRead struct {
 	done  func(uint64, error)
@@ -40,12 +53,26 @@ func (r *readRounds) addReads(now uint64, done []func(uint64, error)) {
 	}
 }
 
+// pauseAt returns how long the waiting reads have to wait for their round from a time on.
+// needsRound is false if no read waits, or if a round must end first. Without a clock, the time is
+// zero and no pause ends.
+func (r *readRounds) pauseAt(at time.Time) (pause time.Duration, needsRound bool) {
+	switch {
+	case len(r.waiting) == 0:
+		return 0, false
+	case len(r.rounds) < unpacedRounds:
+		return 0, true
+	}
+	return max(roundPause-at.Sub(r.started), 0), len(r.rounds) < maxReadRounds && !at.IsZero()
+}
+
 // startRound starts a round for all waiting reads and returns its ID, with which the caller asks
-// the leader. It returns false if no read waits, or if maxReadRounds are in flight.
-func (r *readRounds) startRound(now uint64) (uint64, bool) {
-	if len(r.waiting) == 0 || len(r.rounds) >= maxReadRounds {
+// the leader. It returns false if no round is due at this time; see pauseAt.
+func (r *readRounds) startRound(now uint64, at time.Time) (uint64, bool) {
+	if pause, needsRound := r.pauseAt(at); !needsRound || pause > 0 {
 		return 0, false
 	}
+	r.started = at
 	id := r.takeID()
 	r.rounds = append(r.rounds, readRound{id: id, sentAt: now, reads: r.waiting})
 	r.waiting = nil
@@ -159,9 +186,43 @@ func (c *core) canReadLocally() bool {
 		c.applyQueue.applied >= c.othersApplied
 }
 
-// readIndex starts or repeats the read-index round with this id.
+// readIndex starts or repeats the read-index round with this id. No read joins a round that has
+// started, so the present term is a Witness for all its reads.
 func (c *core) readIndex(round uint64) {
-	c.rn.ReadIndex(binary.BigEndian.AppendUint64(nil, round))
+	request := newReadRequest(binary.BigEndian.AppendUint64(nil, round), c.rn.BasicStatus().GetTerm())
+	_ = c.rn.Step(request) // a round without an answer is repeated
+}
+
+// startReadRound starts a round for the waiting reads, if one is due.
+func (l *loop) startReadRound() {
+	if len(l.reads.waiting) == 0 || !l.core.canRead() {
+		return
+	}
+	if id, ok := l.reads.startRound(l.now, l.readClock()); ok {
+		l.node.counters.ReadRounds.Add(1)
+		l.core.readIndex(id)
+	}
+}
+
+// scheduleReadRound arranges another turn for the reads that still wait for a round.
+func (l *loop) scheduleReadRound() {
+	if len(l.reads.waiting) == 0 || !l.core.canRead() {
+		return
+	}
+	switch pause, needsRound := l.reads.pauseAt(l.readClock()); {
+	case needsRound && pause == 0:
+		l.node.inbox.wakeLoop()
+	case needsRound:
+		l.readTimer.Set(pause)
+	}
+}
+
+// readClock returns the time of Config.Now, or zero if there is no clock.
+func (l *loop) readClock() time.Time {
+	if l.node.cfg.Now == nil {
+		return time.Time{}
+	}
+	return l.node.cfg.Now()
 }
 
 // roundOf returns the id of the round that a read state answers.

@@ -70,16 +70,16 @@ func TestReadRounds(t *testing.T) {
 	done := func(_ uint64, err error) { ended = append(ended, err) }
 	three := []func(uint64, error){done, done, done}
 	r := readRounds{nextID: 7, retry: 5, deadline: 20}
-	_, ok := r.startRound(0)
+	_, ok := r.startRound(0, time.Time{})
 	require.False(t, ok, "nobody waits")
-	for i := range uint64(maxReadRounds) {
+	for i := range uint64(unpacedRounds) {
 		r.addReads(i, three)
-		id, ok := r.startRound(i)
+		id, ok := r.startRound(i, time.Time{})
 		require.True(t, ok)
 		require.Equal(t, 7+i, id)
 	}
 	r.addReads(4, three)
-	_, ok = r.startRound(4)
+	_, ok = r.startRound(4, time.Time{})
 	require.False(t, ok, "rounds are bounded")
 	require.Empty(t, r.overdueRounds(4))
 	require.Equal(t, []uint64{11, 12}, r.overdueRounds(6))
@@ -154,5 +154,34 @@ func TestReadsRepeatLostRounds(t *testing.T) {
 		_, err := nodes[follower].read(t)
 		require.NoError(t, err)
 		require.Positive(t, nodes[follower].Counters().SlowReadRounds.Load())
+	})
+}
+
+// TestReadsOnALongLine: no read waits for the end of an earlier round, even if no further input
+// wakes the loop. The rounds in flight are still bounded.
+func TestReadsOnALongLine(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, nodes := startThreeAs(t, func(cfg *Config) { cfg.Now, cfg.TickInterval = time.Now, 10*time.Second })
+		lead := leader(t, nodes, 0)
+		n := nodes[lead%3+1]
+		_, err := n.read(t) // it knows the leader
+		require.NoError(t, err)
+		n.Counters().ReadRounds.Store(0)
+		w.cut(lead, true)
+		read := func() (rounds uint64) {
+			n.ReadIndex(func(uint64, error) {})
+			synctest.Wait()
+			return n.Counters().ReadRounds.Load()
+		}
+
+		for i := range uint64(unpacedRounds) {
+			require.Equal(t, i+1, read())
+		}
+		for rounds := uint64(unpacedRounds); rounds <= maxReadRounds; rounds++ {
+			require.Equal(t, rounds, read())
+			time.Sleep(roundPause)
+			synctest.Wait()
+			require.Equal(t, min(rounds+1, maxReadRounds), n.Counters().ReadRounds.Load())
+		}
 	})
 }

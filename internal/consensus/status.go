@@ -52,6 +52,11 @@ type Status struct {
 	// EtcdMayLead is true for two election timeouts after the heartbeat of a leader that may run etcd.
 	// A leader needs that long to notice that it has lost its quorum.
 	EtcdMayLead bool
+
+	// committedTerm is applyQueue.committedTerm. isJoint is true if Voters is only one half of a
+	// joint configuration.
+	committedTerm uint64
+	isJoint       bool
 }
 
 // equal reports whether nothing has changed between two statuses of a member. It compares only the
@@ -61,7 +66,7 @@ func (s *Status) equal(t *Status) bool {
 		s.RaftState == t.RaftState && s.IsLearner == t.IsLearner && s.SoleMember == t.SoleMember &&
 		s.DiskStalled == t.DiskStalled && s.LeaderSilent == t.LeaderSilent &&
 		s.ApplierStalled == t.ApplierStalled && s.HandedOver == t.HandedOver &&
-		s.EtcdMayLead == t.EtcdMayLead &&
+		s.EtcdMayLead == t.EtcdMayLead && s.committedTerm == t.committedTerm && s.isJoint == t.isJoint &&
 		len(s.Voters) == len(t.Voters) && (len(s.Voters) == 0 || &s.Voters[0] == &t.Voters[0])
 }
 

@@ -117,11 +117,29 @@ func TestWaitingRenewalKeepsItsLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := startOverloadedLeader(t, 2)
 		for range 20 {
-			ttls, err := l.RenewLocally(t.Context(), []int64{1})
+			ttls, err := l.RenewLocally(t.Context(), []int64{1}, consensus.Witness{})
 			require.NoError(t, err)
 			require.Equal(t, []int64{1}, ttls)
 			time.Sleep(time.Second / 3)
 		}
 		require.EqualValues(t, 1, l.expired.Load())
+	})
+}
+
+// TestRenewalWithAWitness: only a witness of the leader's term saves the round of heartbeats.
+func TestRenewalWithAWitness(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := startOverloadedLeader(t, 1)
+		measure := func(term uint64) time.Duration {
+			begun := time.Now()
+			ttls, err := l.RenewLocally(t.Context(), []int64{1}, consensus.Witness{Member: 2, Term: term})
+			require.NoError(t, err)
+			require.Equal(t, []int64{1}, ttls)
+			return time.Since(begun)
+		}
+		term := l.Role.LeadingTerm()
+		require.Zero(t, measure(term))
+		require.Positive(t, measure(term-1))
+		require.Positive(t, measure(term+1))
 	})
 }

@@ -13,8 +13,10 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
+	"go.uber.org/zap"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -27,7 +29,9 @@ type leaderOfLeases struct {
 	calls [][]int64
 }
 
-func (l *leaderOfLeases) Renew(ctx context.Context, _ membership.Member, ids []int64) ([]int64, error) {
+func (l *leaderOfLeases) Renew(
+	ctx context.Context, _ membership.Member, ids []int64, _ consensus.Witness,
+) ([]int64, error) {
 	l.mu.Lock()
 	l.calls = append(l.calls, slices.Clone(ids))
 	l.mu.Unlock()
@@ -39,6 +43,16 @@ func (l *leaderOfLeases) Renew(ctx context.Context, _ membership.Member, ids []i
 	}
 }
 
+// openIdleNode returns a node that does not run.
+func openIdleNode(t *testing.T) *consensus.Node {
+	node, err := consensus.Open(consensus.Config{
+		ID: 1, Log: closableLog{}, Logger: zap.NewNop(),
+		TickInterval: time.Second, ElectionTicks: 10, HeartbeatTicks: 1,
+	})
+	require.NoError(t, err)
+	return node
+}
+
 // TestForwardedTogether: the renewals of all streams that wait go to the leader in one request.
 func TestForwardedTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -46,7 +60,7 @@ func TestForwardedTogether(t *testing.T) {
 		leader := &leaderOfLeases{}
 		l := &Lessor{
 			LessorConfig: LessorConfig{
-				Config:   Config{Peers: leader, ElectionTimeout: time.Second},
+				Config:   Config{Peers: leader, Consensus: openIdleNode(t), ElectionTimeout: time.Second},
 				Role:     &Role{},
 				Proposer: &Proposer{},
 			},
@@ -77,7 +91,9 @@ func TestForwardsEndWithTheirLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := &Lessor{
 			LessorConfig: LessorConfig{
-				Config:   Config{Peers: &leaderOfLeases{}, ElectionTimeout: 10 * time.Millisecond},
+				Config: Config{
+					Peers: &leaderOfLeases{}, Consensus: openIdleNode(t), ElectionTimeout: 10 * time.Millisecond,
+				},
 				Role:     &Role{},
 				Proposer: &Proposer{},
 			},

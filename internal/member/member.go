@@ -127,8 +127,8 @@ type Peers interface {
 	) ([]membership.Member, error)
 
 	// Renew asks the leader to renew up to maxForwarded leases, with the results of Lessor.Renew.
-	// Error: lease.ErrNotPrimary if the member does not lead.
-	Renew(ctx context.Context, leader membership.Member, ids []int64) (ttls []int64, err error)
+	// w is this member's witness for them. Error: lease.ErrNotPrimary if the member does not lead.
+	Renew(ctx context.Context, leader membership.Member, ids []int64, w consensus.Witness) (ttls []int64, err error)
 
 	// TimeToLive asks the leader for the remaining time of a lease. Errors: lease.ErrNotFound,
 	// lease.ErrNotPrimary, request.ErrApplyTimeout.

@@ -24,7 +24,7 @@ func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err erro
 	}
 
 	err = l.withLeader(ctx, func(ctx context.Context) error {
-		ttls, err = l.RenewLocally(ctx, ids)
+		ttls, err = l.RenewLocally(ctx, ids, consensus.Witness{})
 		return err
 	}, func(ctx context.Context, leader leadership) error {
 		ttls, err = l.forwardRenewals(ctx, leader, ids)
@@ -35,19 +35,19 @@ func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err erro
 
 // RenewLocally renews leases on the leader, and returns their TTLs in the order of ids. It returns
 // lease.ErrNotPrimary if this member does not lead, or is a new leader that does not keep the
-// expiry times of leases yet.
+// expiry times of leases yet. w is the witness of the member that forwards them, or zero.
 //
 // A lease must not end because the applier lags, so most renewals do not wait for it. But if the
 // log has a grant or a revocation of a lease that is not applied yet, the result depends on that
 // entry. RenewLocally then waits briefly, and returns lease.RenewLater for the lease if that is not
 // enough. It also returns lease.RenewLater, without a wait, for a lease that has expired and is
 // being revoked, or whose checkpoint (its stored remaining time) must be cleared first.
-func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error) {
+func (l *Lessor) RenewLocally(ctx context.Context, ids []int64, w consensus.Witness) ([]int64, error) {
 	term := l.Role.LeadingTerm()
 	if term == 0 { // this member does not lead
 		return nil, lease.ErrNotPrimary
 	}
-	if err := l.confirmLeadership(ctx); err != nil {
+	if err := l.confirmLeadership(ctx, w); err != nil {
 		return nil, err
 	}
 	if err := l.Reader.CheckWritable(ctx); err != nil { // the member that forwards may not know yet
@@ -117,10 +117,11 @@ func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited ui
 	return ttls, awaited, nil
 }
 
-// confirmLeadership asks the other voters whether this member still leads. A leader that was
-// deposed without knowing it must not renew leases. Error: lease.ErrNotPrimary.
-func (l *Lessor) confirmLeadership(ctx context.Context) error {
-	if l.Consensus.Status().SoleMember {
+// confirmLeadership asks the other voters whether this member still leads, unless the witness
+// is enough. A leader that was deposed without knowing it must not renew leases. Error:
+// lease.ErrNotPrimary.
+func (l *Lessor) confirmLeadership(ctx context.Context, w consensus.Witness) error {
+	if st := l.Consensus.Status(); st.SoleMember || st.IsConfirmedBy(w) {
 		return nil
 	}
 	if _, err := l.Reader.requestReadIndex(ctx); err != nil {
@@ -232,7 +233,8 @@ func (l *Lessor) sendForwards() {
 		// retry on another one.
 		ctx, cancel := context.WithTimeout(context.Background(), 2*l.ElectionTimeout)
 		leading, end := l.Role.whileLeading(ctx, r.to.changed)
-		r.ttls, r.err = l.Peers.Renew(leading, r.to.Member, r.ids)
+		witness := l.Consensus.Witness() // after next, so that no later renewal can join the request
+		r.ttls, r.err = l.Peers.Renew(leading, r.to.Member, r.ids, witness)
 		l.isUnanswered.Store(!IsAnswerOfLeader(r.err))
 		end()
 		cancel()

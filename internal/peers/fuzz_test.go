@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/request"
 )
@@ -19,7 +20,7 @@ func FuzzRenewals(f *testing.F) {
 	f.Add(encodeNumbers([]int64{1, -1, 1 << 62}))
 	f.Add([]byte("seven b"))
 	h := handler{HandlerConfig{
-		Renew:          func(_ context.Context, ids []int64) ([]int64, error) { return ids, nil },
+		Renew:          func(_ context.Context, ids []int64, _ consensus.Witness) ([]int64, error) { return ids, nil },
 		AwaitCommitted: func(context.Context) error { return nil },
 		Logger:         zap.NewNop(),
 	}}

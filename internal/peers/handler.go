@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -49,7 +50,7 @@ type HandlerConfig struct {
 
 	// Renew renews leases on the leader, with the results of member.Lessor.Renew. Error:
 	// lease.ErrNotPrimary.
-	Renew func(ctx context.Context, ids []int64) (ttls []int64, err error)
+	Renew RenewFunc
 
 	// TimeToLive returns the remaining time of a lease. Errors: lease.ErrNotFound,
 	// lease.ErrNotPrimary.
@@ -84,6 +85,9 @@ type HandlerConfig struct {
 	// ErrorText returns the text of an error that clients of the gRPC services receive.
 	ErrorText func(error) string
 }
+
+// RenewFunc is member.Lessor.RenewLocally.
+type RenewFunc func(ctx context.Context, ids []int64, w consensus.Witness) (ttls []int64, err error)
 
 type handler struct{ HandlerConfig }
 

@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/server/v3/lease/leasepb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -163,7 +164,7 @@ func (h handler) renewLease(ctx context.Context, body []byte) (proto.Message, in
 // exist. If the lease cannot be renewed yet, awaitRenewal retries until ctx ends.
 func (h handler) awaitRenewal(ctx context.Context, id int64) (ttl int64, err error) {
 	for {
-		ttls, err := h.Renew(ctx, []int64{id})
+		ttls, err := h.Renew(ctx, []int64{id}, consensus.Witness{})
 		if err != nil {
 			return 0, err
 		}
@@ -225,6 +226,18 @@ func (h handler) leaseTimeToLive(ctx context.Context, body []byte) (proto.Messag
 // member.Lessor.Renew. Each number takes 8 bytes.
 const renewAllPath = "/dolmen/leases"
 
+// witnessHeader has the consensus.Witness of such a request, as its member and its term in
+// witnessFormat. Versions up to 1.2 neither send nor read it.
+const witnessHeader, witnessFormat = "X-Dolmen-Witness", "%x %d"
+
+// readWitness returns the witness of a request, or zero if it has none.
+func readWitness(r *http.Request) (w consensus.Witness) {
+	if _, err := fmt.Sscanf(r.Header.Get(witnessHeader), witnessFormat, &w.Member, &w.Term); err != nil {
+		return consensus.Witness{}
+	}
+	return w
+}
+
 // MaxRenewals is the largest number of leases that one request can renew.
 const MaxRenewals = 16384
 
@@ -243,8 +256,12 @@ const (
 // live in seconds, 0 if the lease does not exist, or lease.RenewLater if the caller must retry it.
 // If the leader refuses the request, for example because it no longer leads, the error wraps
 // lease.ErrNotPrimary.
-func (c *Client) Renew(ctx context.Context, leader membership.Member, ids []int64) (ttls []int64, err error) {
-	r, err := c.ask(ctx, leader.PeerURLs, post(renewAllPath, "application/octet-stream", encodeNumbers(ids)))
+func (c *Client) Renew(
+	ctx context.Context, leader membership.Member, ids []int64, w consensus.Witness,
+) (ttls []int64, err error) {
+	q := post(renewAllPath, "application/octet-stream", encodeNumbers(ids))
+	q.header.Set(witnessHeader, fmt.Sprintf(witnessFormat, w.Member, w.Term))
+	r, err := c.ask(ctx, leader.PeerURLs, q)
 	switch {
 	case err != nil:
 		return nil, err
@@ -330,7 +347,7 @@ func (h handler) renewAll(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	ttls, err := h.Renew(r.Context(), ids)
+	ttls, err := h.Renew(r.Context(), ids, readWitness(r))
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		return

@@ -12,9 +12,13 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
+
+// witness is that of the member 1.
+var witness = consensus.Witness{Member: 1, Term: 17}
 
 // leaseMember is a leader that keeps leases with even IDs. Lease 4 must be asked for twice.
 type leaseMember struct {
@@ -22,7 +26,7 @@ type leaseMember struct {
 	err          error
 }
 
-func (m leaseMember) Renew(_ context.Context, ids []int64) ([]int64, error) {
+func (m leaseMember) Renew(_ context.Context, ids []int64, _ consensus.Witness) ([]int64, error) {
 	m.calls.Add(1)
 	ttls := make([]int64, len(ids))
 	for i, id := range ids {
@@ -62,17 +66,17 @@ func TestRenew(t *testing.T) {
 		}
 	}
 	m := leaseMember{calls: new(atomic.Int64), asked: new(atomic.Int64)}
-	ttls, err := c.Renew(t.Context(), startLeader(t, m, true), ids)
+	ttls, err := c.Renew(t.Context(), startLeader(t, m, true), ids, witness)
 	require.NoError(t, err)
 	require.Equal(t, want, ttls)
 	require.EqualValues(t, 1, m.calls.Load())
-	ttls, err = c.Renew(t.Context(), startLeader(t, m, true), []int64{4, 2})
+	ttls, err = c.Renew(t.Context(), startLeader(t, m, true), []int64{4, 2}, witness)
 	require.NoError(t, err)
 	require.Equal(t, []int64{lease.RenewLater, 20}, ttls)
 
 	old := startLeader(t, leaseMember{calls: new(atomic.Int64), asked: new(atomic.Int64)}, false)
 	for end := time.Now().Add(testPatience); ; { // what it does not get to is asked for again
-		ttls, err = c.Renew(t.Context(), old, ids)
+		ttls, err = c.Renew(t.Context(), old, ids, witness)
 		require.NoError(t, err)
 		require.True(t, time.Now().Before(end))
 		var missing []int64
@@ -87,7 +91,7 @@ func TestRenew(t *testing.T) {
 			break
 		}
 	}
-	ttls, err = c.Renew(t.Context(), old, []int64{4, 2})
+	ttls, err = c.Renew(t.Context(), old, []int64{4, 2}, witness)
 	require.NoError(t, err)
 	require.Equal(t, []int64{40, 20}, ttls, "the leader has waited")
 }
@@ -97,7 +101,7 @@ func TestRenewAtAMemberThatDoesNotLead(t *testing.T) {
 	defer c.CloseIdleConnections()
 	for _, knowsMany := range []bool{false, true} {
 		m := leaseMember{calls: new(atomic.Int64), asked: new(atomic.Int64), err: lease.ErrNotPrimary}
-		_, err := c.Renew(t.Context(), startLeader(t, m, knowsMany), []int64{1, 2, 3})
+		_, err := c.Renew(t.Context(), startLeader(t, m, knowsMany), []int64{1, 2, 3}, witness)
 		require.ErrorIs(t, err, lease.ErrNotPrimary)
 	}
 }
@@ -113,4 +117,26 @@ func TestRefusedRenewals(t *testing.T) {
 		require.Equal(t, http.StatusBadRequest, res.StatusCode)
 	}
 	require.Zero(t, m.calls.Load())
+}
+
+// TestWitnessOfARequest: the leader gets the sender's witness, and none from an older version.
+func TestWitnessOfARequest(t *testing.T) {
+	got := make(chan consensus.Witness, 1)
+	renew := func(_ context.Context, ids []int64, w consensus.Witness) ([]int64, error) {
+		got <- w
+		return ids, nil
+	}
+	server := httptest.NewServer(http.HandlerFunc(handler{HandlerConfig{Renew: renew}}.renewAll))
+	defer server.Close()
+	c := NewClient(zap.NewNop(), testPatience, nil)
+	defer c.CloseIdleConnections()
+
+	sent := consensus.Witness{Member: 0xfedcba9876543210, Term: 17}
+	_, err := c.Renew(t.Context(), membership.Member{PeerURLs: []string{server.URL}}, []int64{1}, sent)
+	require.NoError(t, err)
+	require.Equal(t, sent, <-got)
+
+	_, err = c.ask(t.Context(), []string{server.URL}, post(renewAllPath, "", encodeNumbers([]int64{1})))
+	require.NoError(t, err)
+	require.Zero(t, <-got)
 }

@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -18,7 +19,8 @@ import (
 
 const (
 	// These messages have the bodies of renewAllPath as their Context, and a random Index that pairs
-	// them. Like consensus.MsgBoundProp, they are ignored by etcd and older versions.
+	// them. The LogTerm of a msgRenew is the term of its sender's witness. Like
+	// consensus.MsgBoundProp, they are ignored by etcd and older versions.
 	msgRenew, msgRenewResp raftpb.MessageType = 101, 102
 
 	// maxRenewMessages bounds both the msgRenew that wait and those that are being answered.
@@ -45,7 +47,9 @@ func NewRenewer(c *Client, t *Transport, patience time.Duration) *Renewer {
 }
 
 // Renew is Client.Renew, but it returns only when the leader has answered or ctx ends.
-func (r *Renewer) Renew(ctx context.Context, leader membership.Member, ids []int64) (ttls []int64, err error) {
+func (r *Renewer) Renew(
+	ctx context.Context, leader membership.Member, ids []int64, w consensus.Witness,
+) (ttls []int64, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
@@ -55,7 +59,7 @@ func (r *Renewer) Renew(ctx context.Context, leader membership.Member, ids []int
 		if isByMessage {
 			way = r.renewByMessage
 		}
-		result, failure := way(ctx, leader, ids)
+		result, failure := way(ctx, leader, ids, w)
 		first.Do(func() {
 			ttls, err = result, failure
 			r.prefersMessages.Store(isByMessage && failure == nil)
@@ -70,22 +74,26 @@ func (r *Renewer) Renew(ctx context.Context, leader membership.Member, ids []int
 	return ttls, err
 }
 
-func (r *Renewer) renewByRequest(ctx context.Context, leader membership.Member, ids []int64) ([]int64, error) {
+func (r *Renewer) renewByRequest(
+	ctx context.Context, leader membership.Member, ids []int64, w consensus.Witness,
+) ([]int64, error) {
 	for {
-		ttls, err := r.client.Renew(ctx, leader, ids)
+		ttls, err := r.client.Renew(ctx, leader, ids, w)
 		if member.IsAnswerOfLeader(err) || !deadline.Sleep(ctx, member.LeaderPoll) {
 			return ttls, err
 		}
 	}
 }
 
-func (r *Renewer) renewByMessage(ctx context.Context, leader membership.Member, ids []int64) ([]int64, error) {
+func (r *Renewer) renewByMessage(
+	ctx context.Context, leader membership.Member, ids []int64, w consensus.Witness,
+) ([]int64, error) {
 	index, answer := rand.Uint64(), make(chan *raftpb.Message, 1)
 	r.awaited.Store(index, answer)
 	defer r.awaited.Delete(index)
 	r.transport.Send([]*raftpb.Message{{
 		Type: msgRenew.Enum(), From: &r.transport.cfg.MemberID, To: &leader.ID, Index: &index,
-		Context: encodeNumbers(ids),
+		LogTerm: &w.Term, Context: encodeNumbers(ids),
 	}})
 
 	select {
@@ -120,7 +128,7 @@ func (r *Renewer) Receive(m *raftpb.Message) bool {
 }
 
 // Serve answers the messages of other members with renew, as HandlerConfig.Renew, until ctx ends.
-func (r *Renewer) Serve(ctx context.Context, renew func(context.Context, []int64) ([]int64, error)) error {
+func (r *Renewer) Serve(ctx context.Context, renew RenewFunc) error {
 	var answering sync.WaitGroup
 	defer answering.Wait()
 	slots := make(chan struct{}, maxRenewMessages)
@@ -134,7 +142,7 @@ func (r *Renewer) Serve(ctx context.Context, renew func(context.Context, []int64
 				defer func() { <-slots }()
 				numbers, err := decodeNumbers(m.GetContext())
 				if err == nil {
-					numbers, err = renew(ctx, numbers)
+					numbers, err = renew(ctx, numbers, consensus.Witness{Member: m.GetFrom(), Term: m.GetLogTerm()})
 				}
 				r.transport.Send([]*raftpb.Message{{
 					Type: msgRenewResp.Enum(), From: m.To, To: m.From, Index: m.Index,

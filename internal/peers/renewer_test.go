@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -40,7 +41,8 @@ func TestRenewalsAsMessages(t *testing.T) {
 	}
 	follower, leader := start(a), start(b)
 	running.Go(func() {
-		assert.NoError(t, leader.Serve(ctx, func(_ context.Context, ids []int64) ([]int64, error) {
+		assert.NoError(t, leader.Serve(ctx, func(_ context.Context, ids []int64, w consensus.Witness) ([]int64, error) {
+			assert.Equal(t, witness, w)
 			if ids[0] == 0 {
 				return nil, lease.ErrNotPrimary
 			}
@@ -49,13 +51,13 @@ func TestRenewalsAsMessages(t *testing.T) {
 	})
 
 	to := membership.Member{ID: 2}
-	ttls, err := follower.Renew(ctx, to, []int64{7, 8})
+	ttls, err := follower.Renew(ctx, to, []int64{7, 8}, witness)
 	require.NoError(t, err)
 	require.Equal(t, []int64{60, lease.RenewLater}, ttls)
 	require.True(t, follower.prefersMessages.Load())
 
-	_, err = follower.Renew(ctx, to, []int64{0})
+	_, err = follower.Renew(ctx, to, []int64{0}, witness)
 	require.ErrorIs(t, err, lease.ErrNotPrimary)
-	_, err = follower.Renew(ctx, to, []int64{7})
+	_, err = follower.Renew(ctx, to, []int64{7}, witness)
 	require.ErrorContains(t, err, "2 results for 1 leases")
 }

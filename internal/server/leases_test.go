@@ -17,6 +17,7 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -158,7 +159,7 @@ func TestKeepAliveDuringStart(t *testing.T) {
 		m, err = openOn(t, cfg, zap.NewNop(), d)
 		require.NoError(t, err)
 		require.InDelta(t, time.Minute, left(t, m, 7), float64(slack))
-		_, err = m.lessor.RenewLocally(t.Context(), []int64{8})
+		_, err = m.lessor.RenewLocally(t.Context(), []int64{8}, consensus.Witness{})
 		require.NoError(t, err)
 		stop(t, m)
 	})

@@ -11,6 +11,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -124,10 +125,10 @@ func (a *peerAPI) progress(isVerified bool) member.Progress {
 
 // renewForMember renews leases for another member, which has received the keep-alives of clients.
 // Only the leader can renew leases.
-func (a *peerAPI) renewForMember(ctx context.Context, ids []int64) (ttls []int64, err error) {
+func (a *peerAPI) renewForMember(ctx context.Context, ids []int64, w consensus.Witness) (ttls []int64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, a.settings.requestTimeout)
 	defer cancel()
-	return a.lessor.RenewLocally(ctx, ids)
+	return a.lessor.RenewLocally(ctx, ids, w)
 }
 
 // isDowngrading reports whether the cluster is being downgraded to an earlier version.

@@ -53,11 +53,14 @@ func (w *world) reportFalsely() {
 // unknownType is a type of message that neither raft nor consensus knows.
 const unknownType = consensus.MsgBoundProp + 1
 
-// asLegacy returns a message as a program without bound proposals sends or understands it.
+// asLegacy returns a message as a program without bound proposals and witnesses sends or
+// understands it.
 func asLegacy(m *raftpb.Message) *raftpb.Message {
 	switch m.GetType() {
 	case consensus.MsgBoundProp:
 		return &raftpb.Message{Type: unknownType.Enum(), From: m.From, To: m.To, Term: m.Term, Entries: m.Entries}
+	case raftpb.MsgReadIndex: // without the term of its witness
+		return &raftpb.Message{Type: m.Type, From: m.From, To: m.To, Entries: m.Entries}
 	case raftpb.MsgApp, raftpb.MsgHeartbeat: // without the leader's mark
 		return &raftpb.Message{
 			Type: m.Type, From: m.From, To: m.To, Term: m.Term, LogTerm: m.LogTerm, Index: m.Index,

@@ -207,9 +207,15 @@ func (m *simMember) renewAtLeader(ids []int64, answer func(ttls []int64, err err
 	if leader == nil || leader != m && w.net.isLost(m.id, leader.id) {
 		return
 	}
+
+	var witness consensus.Witness
+	if !m.isLegacy && !leader.isLegacy {
+		witness = m.node.Witness()
+	}
+	newest := w.findNewestLeader()
 	w.afterFunc(w.net.messageDelay(), func() {
 		leader.afterFunc(0, func() {
-			leader.renewLeases(ids, func(ttls []int64, err error) {
+			leader.renewLeases(ids, witness, newest, func(ttls []int64, err error) {
 				if leader == m || !w.net.isLost(leader.id, m.id) {
 					answer(ttls, err)
 				}
@@ -218,10 +224,12 @@ func (m *simMember) renewAtLeader(ids []int64, answer func(ttls []int64, err err
 	})
 }
 
-// renewLeases renews leases at the member that leads, as internal/member does. It is asked for its
-// leadership first: one that was deposed and does not know would promise time that its successor
-// does not give.
-func (m *simMember) renewLeases(ids []int64, done func(ttls []int64, err error)) {
+// renewLeases renews leases at the member that leads, as internal/member does. Its leadership is
+// confirmed first: one that was deposed and does not know would promise time that its successor
+// does not give. newest is the newest leader at the time when the request began.
+func (m *simMember) renewLeases(
+	ids []int64, witness consensus.Witness, newest leadership, done func(ttls []int64, err error),
+) {
 	st := m.node.Status()
 	if st.Lead != st.ID {
 		done(nil, errNotLeader)
@@ -235,7 +243,6 @@ func (m *simMember) renewLeases(ids []int64, done func(ttls []int64, err error))
 		return
 	}
 
-	successor := m.findLaterLeader(st.Term)
 	renew := func(_ uint64, err error) {
 		if now := m.node.Status(); err == nil && (now.Lead != now.ID || now.Term != st.Term) {
 			err = errNotLeader
@@ -245,8 +252,8 @@ func (m *simMember) renewLeases(ids []int64, done func(ttls []int64, err error))
 			return
 		}
 		ttls, stale, err := m.expiry.RenewAll(ids, m.now())
-		if err == nil && successor != nil {
-			m.world.leases.ReportDeposedRenewal(&m.who, &successor.who)
+		if err == nil && newest.term > st.Term {
+			m.world.leases.ReportDeposedRenewal(&m.who, &newest.member.who)
 		}
 		if err == nil && !m.world.options.bugs.trustApplier {
 			m.unapplied.Since(m.state.Applied().Index).Withhold(ids, ttls)
@@ -254,25 +261,28 @@ func (m *simMember) renewLeases(ids []int64, done func(ttls []int64, err error))
 		m.proposeCheckpoints(stale, func() {})
 		done(ttls, err)
 	}
-	if st.SoleMember || m.world.options.bugs.trustLeader {
+	if st.SoleMember || st.IsConfirmedBy(witness) || m.world.options.bugs.trustLeader {
 		renew(0, nil)
 		return
 	}
 	m.node.ReadIndex(renew)
 }
 
-// findLaterLeader returns a member that keeps the times of leases in a later term, nil if there is
-// none. Terms cannot be compared after a member was forced to begin a new cluster.
-func (m *simMember) findLaterLeader(term uint64) *simMember {
-	if m.world.result.Forced > 0 {
-		return nil
-	}
-	for _, other := range m.world.members {
-		if other.up && other.primary && other.node.Status().Term > term {
-			return other
+// leadership is a member that leads in a term.
+type leadership struct {
+	member *simMember
+	term   uint64
+}
+
+// findNewestLeader returns the member that keeps the times of leases in the latest term, or zero.
+// Terms cannot be compared after a member was forced to begin a new cluster.
+func (w *world) findNewestLeader() (newest leadership) {
+	for _, m := range w.members {
+		if w.result.Forced == 0 && m.up && m.primary && m.node.Status().Term > newest.term {
+			newest = leadership{m, m.node.Status().Term}
 		}
 	}
-	return nil
+	return newest
 }
 
 // findSuccessors does what member.SuccessorFinder does.

@@ -227,7 +227,7 @@ var faults = map[string]broken{
 	},
 	"nor revisions": {
 		bugs{log: Faults{LateSyncs: true}, without: []string{"entries", "log", "revisions", "state", "durability"}},
-		82,
+		88,
 		[]string{"lost write"},
 	},
 	"entries are applied out of order":      {bugs{reorder: true}, 1, []string{"revisions", "state", "answers"}},
@@ -237,8 +237,8 @@ var faults = map[string]broken{
 		1,
 		[]string{"linearizability"},
 	},
-	"a deposed leader renews leases":         {bugs{trustLeader: true}, 83, []string{"leases"}},
-	"a leader ignores its unapplied entries": {bugs{trustApplier: true}, 21, []string{"leases"}},
+	"a deposed leader renews leases":         {bugs{trustLeader: true}, 126, []string{"leases"}},
+	"a leader ignores its unapplied entries": {bugs{trustApplier: true}, 30, []string{"leases"}},
 	"a new leader loses the time of leases":  {bugs{forgetLeases: true}, 1, []string{"leases"}},
 	"lease work is forwarded to a leader":    {bugs{forwardLeases: true}, 59, []string{"leases"}},
 	"watchers miss what they catch up with":  {bugs{shortHistory: true}, 15, []string{"watch"}},
@@ -248,16 +248,16 @@ var faults = map[string]broken{
 	"a turn is one batch, however large":     {bugs{largeBatches: true}, 28, []string{"failure"}},
 	"entries of a replaced snapshot stay": {
 		bugs{log: Faults{KeepFollowers: true}, without: []string{"log"}},
-		346,
+		379,
 		[]string{"failure"},
 	},
 	"a leader that stops ends leases":    {bugs{drainFirst: true}, 203, []string{"leases"}},
 	"nobody notices that a disk hangs":   {bugs{trustDisk: true}, 83, []string{"stall"}},
 	"requests are sent to two leaders":   {bugs{resend: true}, 1, []string{"twice"}},
 	"a bound proposal is passed on":      {bugs{ignoreTerm: true}, 1, []string{"twice"}},
-	"and its client is told it failed":   {bugs{ignoreTerm: true}, 24, []string{"certain failure"}},
-	"a request in doubt is repeated":     {bugs{repeatInDoubt: true}, 40, []string{"twice"}},
-	"a nearly full disk refuses writes":  {bugs{refuseWhenLow: true}, 10, []string{"space"}},
+	"and its client is told it failed":   {bugs{ignoreTerm: true}, 46, []string{"certain failure"}},
+	"a request in doubt is repeated":     {bugs{repeatInDoubt: true}, 41, []string{"twice"}},
+	"a nearly full disk refuses writes":  {bugs{refuseWhenLow: true}, 15, []string{"space"}},
 	"a full disk goes on taking entries": {bugs{ignoreFull: true}, 90, []string{"space"}},
 	"a refused snapshot disconnects":     {bugs{trustRequests: true}, 140, []string{"connected"}},
 	"a forced member keeps what it knows": {
@@ -274,10 +274,10 @@ var faults = map[string]broken{
 	"each renewal takes a round of its own": {bugs{singleRenewal: true}, 3, []string{"leases"}},
 
 	"a repair begins while a voter is down":  {bugs{repair: beginsUnhealthy}, 91, []string{"repair: begin"}},
-	"a repair removes a copy that is needed": {bugs{repair: removesNeeded}, 140, []string{"repair: majority"}},
-	"a repair removes before it has a copy":  {bugs{repair: removesEarly}, 28, []string{"repair: copy"}},
-	"a repair promotes before it removes":    {bugs{repair: promotesFirst}, 28, []string{"repair: voters"}},
-	"a repair makes two changes at a time":   {bugs{repair: overlapsChanges}, 28, []string{"repair: order"}},
+	"a repair removes a copy that is needed": {bugs{repair: removesNeeded}, 156, []string{"repair: majority"}},
+	"a repair removes before it has a copy":  {bugs{repair: removesEarly}, 30, []string{"repair: copy"}},
+	"a repair promotes before it removes":    {bugs{repair: promotesFirst}, 30, []string{"repair: voters"}},
+	"a repair makes two changes at a time":   {bugs{repair: overlapsChanges}, 30, []string{"repair: order"}},
 }
 
 // TestCheckersNotice breaks a member or its disk on purpose, each time in one way, and holds that a

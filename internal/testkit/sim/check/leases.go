@@ -83,7 +83,7 @@ func (ls *Leases) RecordRefusal(m *membership.Member, id int64, now time.Duratio
 }
 
 // ReportDeposedRenewal reports a member that has renewed leases although another member had taken
-// over before the request arrived. The other member does not know the promised times.
+// over before the request began. The other member does not know the promised times.
 func (ls *Leases) ReportDeposedRenewal(m, successor *membership.Member) {
 	ls.report(clientcheck.RuleLeases, "%s renews leases, although %s leads in a later term", m.Name, successor.Name)
 }
