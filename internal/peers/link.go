@@ -65,6 +65,9 @@ type link struct {
 		err   error // the first reason for the end
 
 		backlog backlog
+
+		// lastAppend identifies the last MsgApp with entries that relieve has let pass.
+		lastAppend appendStart
 	}
 }
 
@@ -181,12 +184,49 @@ func (l *link) send(msgs []*raftpb.Message) bool {
 	return true
 }
 
+// appendStart is the term of a MsgApp, and the index after which its entries begin.
+type appendStart struct{ term, index uint64 }
+
+// relieve removes the messages from msgs that must not queue behind a full socket, and returns the
+// rest. It appends heartbeats and the messages of reads to forRafthttp. They need no order with the
+// entries, and would wait for seconds on a slow network.
+//
+// A leader repeats its probe of up to a megabyte at each response to a heartbeat. These responses
+// no longer wait for the first probe, so relieve drops the repetitions.
+func (l *link) relieve(msgs, forRafthttp []*raftpb.Message) (rest, _ []*raftpb.Message) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	rest = msgs[:0]
+	for _, m := range msgs {
+		start := appendStart{m.GetTerm(), m.GetIndex()}
+		switch {
+		case mayOvertake(m):
+			forRafthttp = append(forRafthttp, m)
+		case m.GetType() != raftpb.MsgApp || len(m.GetEntries()) == 0:
+			rest = append(rest, m)
+		case start != l.mu.lastAppend:
+			rest, l.mu.lastAppend = append(rest, m), start
+		}
+	}
+	return rest, forRafthttp
+}
+
+func mayOvertake(m *raftpb.Message) bool {
+	switch m.GetType() {
+	case raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp, raftpb.MsgReadIndex, raftpb.MsgReadIndexResp:
+		return true
+	}
+	return false
+}
+
 // pickHeartbeat returns a heartbeat from msgs that the caller should also send through rafthttp. It
 // returns nil if msgs has none, or if no copy is needed now.
 //
 // On a slow network, a heartbeat can wait behind the link's entries for longer than an election
-// timeout. The follower would then give up its leader, and reads would stall. The copy avoids the
-// wait, because rafthttp has a separate connection for heartbeats. raft tolerates the duplicate.
+// timeout, even if the kernel or a proxy has room for them. The follower would then give up its
+// leader, and reads would stall. The copy avoids the wait, because rafthttp has a separate
+// connection for heartbeats. raft tolerates the duplicate.
 func (l *link) pickHeartbeat(msgs []*raftpb.Message) *raftpb.Message {
 	at := slices.IndexFunc(msgs, func(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgHeartbeat })
 	if at < 0 {

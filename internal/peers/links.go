@@ -139,8 +139,8 @@ func (ls *links) find(id uint64) *link {
 }
 
 // send sends the messages for members with a link, all for one member together. It returns the
-// messages that rafthttp must carry: those for members without a link, and the heartbeats that
-// link.pickHeartbeat chooses. It does not block.
+// messages that rafthttp must carry: those for members without a link, those that overtake a full
+// link, and the heartbeats that link.pickHeartbeat chooses. It does not block.
 //
 // If the queue of a link is full, send drops the messages for that member and reports it as
 // unreachable. A heartbeat among the dropped messages can still be chosen for rafthttp.
@@ -167,6 +167,11 @@ func (ls *links) send(msgs []*raftpb.Message) (forRafthttp []*raftpb.Message) {
 			continue
 		}
 
+		if l.socket.IsFull() {
+			if batch, forRafthttp = l.relieve(batch, forRafthttp); len(batch) == 0 {
+				continue
+			}
+		}
 		if !l.send(batch) {
 			l.metrics.countFailure()
 			ls.cfg.Member.ReportUnreachable(to)

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -15,11 +16,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
-// TestHeartbeatsOvertakeEntries: on a slow network, entries can take longer than an election
-// timeout. The follower hears its leader meanwhile, as it does with rafthttp alone.
-func TestHeartbeatsOvertakeEntries(t *testing.T) {
-	t.Parallel()
-	a, b := newMember(t, 1, 7), newMember(t, 2, 7)
+// pairWithStuckLink returns two members, and the link on which b receives nothing from a.
+func pairWithStuckLink(t *testing.T) (a, b *peerMember, l *link) {
+	a, b = newMember(t, 1, 7), newMember(t, 2, 7)
 	b.transport.links.cfg.process = func(ctx context.Context, _ *raftpb.Message) error {
 		<-ctx.Done() // nothing behind the first message arrives
 		return nil
@@ -27,7 +26,14 @@ func TestHeartbeatsOvertakeEntries(t *testing.T) {
 	members := map[uint64][]string{1: {a.server.URL}, 2: {b.server.URL}}
 	require.NoError(t, a.transport.SetPeers(members))
 	require.NoError(t, b.transport.SetPeers(members))
-	l := awaitLink(t, a, 2, nil)
+	return a, b, awaitLink(t, a, 2, nil)
+}
+
+// TestHeartbeatsOvertakeEntries: on a slow network, entries can take longer than an election
+// timeout. The follower hears its leader meanwhile, as it does with rafthttp alone.
+func TestHeartbeatsOvertakeEntries(t *testing.T) {
+	t.Parallel()
+	a, b, l := pairWithStuckLink(t)
 
 	a.transport.Send([]*raftpb.Message{appendOf(1, maxDirectBytes+1)})
 	exchange(t, a, b, 3)
@@ -109,4 +115,25 @@ func TestLateRequestReplacesNoLink(t *testing.T) {
 	require.NoError(t, err)
 	require.Contains(t, string(response), "101 Switching Protocols")
 	require.Same(t, l, b.transport.links.find(1))
+}
+
+// TestReadsOvertakeAFullLink: the messages of a read go to rafthttp while the link takes nothing.
+func TestReadsOvertakeAFullLink(t *testing.T) {
+	t.Parallel()
+	a, _, l := pairWithStuckLink(t)
+	a.transport.Send([]*raftpb.Message{appendOf(1, 1), appendOf(2, 32<<20)})
+	require.Eventually(t, l.socket.IsFull, patience, time.Millisecond)
+
+	for _, kind := range []raftpb.MessageType{
+		raftpb.MsgReadIndex, raftpb.MsgReadIndexResp, raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp,
+	} {
+		m := heartbeat(1, 2, 3)
+		m.Type = &kind
+		require.Equal(t, []*raftpb.Message{m}, a.transport.links.send([]*raftpb.Message{appendOf(3, 1), m}))
+	}
+
+	// Each response to a heartbeat makes raft repeat its probe, but only one copy waits.
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	require.Len(t, l.mu.queue, 1)
 }
