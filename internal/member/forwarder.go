@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -88,7 +89,8 @@ type ForwarderConfig struct {
 
 // Forwarder decides whether this member passes the calls of its clients on, and to which member.
 // It does so while its disk is full, its raft log hangs, or it lags behind a member that has none
-// of these troubles. A lag that all members share is therefore no reason to forward.
+// of these troubles. A member also lags if it hears no leader while such a member does. A lag or a
+// loss of the leader that all members share is therefore no reason to forward.
 //
 // Its methods may be called from any goroutine.
 type Forwarder struct {
@@ -124,7 +126,7 @@ type forwardingView struct {
 	// targets are the members that can execute calls, the best one first.
 	targets []target
 
-	// lags is true if this member lags behind a sound member; see lagDetector.record.
+	// lags is true if this member lags behind a sound member; see the methods of lagDetector.
 	lags bool
 
 	// following ends when this member stops following the cluster's changes while another member
@@ -205,7 +207,8 @@ func (f *Forwarder) nextView(previous *forwardingView, sound []target, lag *lagD
 		highestApplied = max(highestApplied, t.progress.Applied)
 	}
 	lags, isStuck := lag.record(f.cfg.State.AppliedIndex(), highestApplied)
-	next.lags = lags
+	isCut := lag.recordContact(hearsLeader(f.cfg.Consensus.Status()), sound)
+	next.lags = lags || isCut
 
 	// This member is left behind if it receives no changes while a sound member continues. Either
 	// it lags and has applied nothing for lagRounds (isStuck), or its disk is full.
@@ -323,6 +326,9 @@ func rankTargets(targets []target) []target {
 // time, so that a suspended process has time to catch up.
 type lagDetector struct {
 	rounds [lagRounds]struct{ own, best uint64 }
+
+	// cutRounds counts the consecutive rounds in which only other members have heard a leader.
+	cutRounds int
 }
 
 // record records the applied index of this member and the highest one of the sound members. lags
@@ -336,6 +342,20 @@ func (d *lagDetector) record(own, best uint64) (lags, isStuck bool) {
 	lags = own < oldest.best
 	return lags, lags && own == oldest.own
 }
+
+// recordContact records whether this member hears a leader. It reports whether a sound member has
+// heard one instead since lagRounds ago. This member then lags, even if no write shows that.
+func (d *lagDetector) recordContact(hears bool, sound []target) (isCut bool) {
+	otherHears := slices.ContainsFunc(sound, func(t target) bool { return t.age == 0 && t.progress.KnowsLeader })
+	if hears || !otherHears {
+		d.cutRounds = 0
+		return false
+	}
+	d.cutRounds++
+	return d.cutRounds > lagRounds
+}
+
+func hearsLeader(st consensus.Status) bool { return st.Lead != 0 && !st.LeaderSilent }
 
 // isTroubled reports whether this member has a reason to forward calls: it lags, or its disk is
 // full or stalled.
@@ -379,7 +399,7 @@ func (f *Forwarder) Lacks(index uint64) bool {
 func (f *Forwarder) Progress(faults membership.Faults) Progress {
 	st := f.cfg.Consensus.Status()
 	return Progress{
-		Member: st.ID, Applied: f.cfg.State.AppliedIndex(), KnowsLeader: st.Lead != 0,
+		Member: st.ID, Applied: f.cfg.State.AppliedIndex(), KnowsLeader: hearsLeader(st),
 		Faults: faults, CanServe: faults.Allow(membership.TakesForwarded), Standing: f.standing(&st, faults),
 	}
 }

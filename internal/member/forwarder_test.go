@@ -49,3 +49,26 @@ func TestRankTargets(t *testing.T) {
 	}
 	require.Equal(t, []uint64{5, 4, 3, 2}, ids)
 }
+
+func TestCutFromTheLeader(t *testing.T) {
+	hearing := target{progress: Progress{KnowsLeader: true}}
+	for name, tc := range map[string]struct {
+		hears []bool
+		other target
+		isCut bool
+	}{
+		"cut":                    {[]bool{false, false, false, false}, hearing, true},
+		"briefly":                {[]bool{true, false, false, false}, hearing, false},
+		"twice briefly":          {[]bool{false, false, true, false, false}, hearing, false},
+		"connected again":        {[]bool{false, false, false, false, true}, hearing, false},
+		"no member has a leader": {[]bool{false, false, false, false}, target{}, false},
+		"the other is silent":    {[]bool{false, false, false, false}, target{progress: hearing.progress, age: 1}, false},
+	} {
+		var d lagDetector
+		var isCut bool
+		for _, hears := range tc.hears {
+			isCut = d.recordContact(hears, []target{tc.other})
+		}
+		require.Equal(t, tc.isCut, isCut, name)
+	}
+}

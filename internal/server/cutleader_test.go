@@ -1,0 +1,89 @@
+package server
+
+import (
+	"context"
+	"net"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+)
+
+// cable has the connections between two members.
+type cable struct {
+	mu    sync.Mutex
+	isCut bool
+	conns []net.Conn
+}
+
+func (c *cable) dial(ctx context.Context, d *net.Dialer, network, address string) (net.Conn, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.isCut {
+		return nil, syscall.EPERM
+	}
+	conn, err := d.DialContext(ctx, network, address)
+	if err == nil {
+		c.conns = append(c.conns, conn)
+	}
+	return conn, err
+}
+
+func (c *cable) setCut(isCut bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, conn := range c.conns {
+		_ = conn.Close() // it may be closed already
+	}
+	c.isCut, c.conns = isCut, nil
+}
+
+// TestFollowerCutFromTheLeader: it serves reads through the third member, although no write shows
+// that it lags. It stops forwarding when it hears the leader again.
+func TestFollowerCutFromTheLeader(t *testing.T) {
+	if testing.Short() {
+		t.Skip("waits for several rounds of polls")
+	}
+	t.Parallel()
+	const leader, cut, third = 0, 1, 2
+	f := newSizedFleet(t, 3, func(c *config.Config) { c.ElectionTimeout = time.Second })
+
+	var between cable
+	for i, other := range map[int]int{leader: cut, cut: leader} {
+		env, target := withResolver(net.DefaultResolver), f.cfgs[other].ListenPeerURLs[0].Host
+		env.network = func(ctx context.Context, d *net.Dialer, network, address string) (net.Conn, error) {
+			if address == target {
+				return between.dial(ctx, d, network, address)
+			}
+			return d.DialContext(ctx, network, address)
+		}
+		f.crash(i)
+		m, err := openWith(t.Context(), f.cfgs[i], zap.NewNop(), env)
+		require.NoError(t, err)
+		f.members[i] = m
+		f.awaitReady(i)
+	}
+	require.Eventually(t, func() bool {
+		f.members[third].cons.TransferLeader(f.members[leader].id.Member)
+		return f.members[leader].requests.role.IsLeader()
+	}, fleetPatience, 100*time.Millisecond)
+	f.put(leader, "k", "v")
+	f.require("k", "v")
+
+	between.setCut(true)
+	forwarder := f.members[cut].serving.forwarder
+	require.Eventually(t, forwarder.IsForwarding, fleetPatience, 10*time.Millisecond)
+	got, err := f.clients[cut].Range(t.Context(), &pb.RangeRequest{Key: []byte("k")}, grpc.WaitForReady(true))
+	require.NoError(t, err)
+	require.Len(t, got.GetKvs(), 1)
+
+	between.setCut(false)
+	require.Eventually(t, func() bool { return !forwarder.IsForwarding() }, fleetPatience, 10*time.Millisecond)
+}
