@@ -102,6 +102,9 @@ type Forwarder struct {
 	// answers has the answers of the last round by member ID. A stored map never changes.
 	answers atomic.Pointer[map[uint64]Progress]
 
+	// roundTrips has the durations of the polls.
+	roundTrips roundTrips
+
 	// shown is the index of the newest log entry whose effect a client may have seen in a forwarded
 	// response. It only grows.
 	shown atomic.Uint64
@@ -266,8 +269,10 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 	var asking sync.WaitGroup
 	for i, m := range members {
 		asking.Go(func() {
+			asked := time.Now()
 			progress, err := f.cfg.AskProgress(ctx, m)
 			if err == nil {
+				f.roundTrips.add(m.ID, time.Since(asked))
 				targets[i], hasAnswered[i] = target{member: m, progress: progress}, true
 				return
 			}
@@ -281,6 +286,7 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 		})
 	}
 	asking.Wait()
+	f.roundTrips.retain(members)
 
 	answers := map[uint64]Progress{}
 	for i, t := range targets {

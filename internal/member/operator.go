@@ -1,7 +1,6 @@
 package member
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -30,8 +29,8 @@ type Operator struct {
 	HeartbeatInterval time.Duration
 	Defragmenter      *Defragmenter
 
-	// FaultsOf is Forwarder.FaultsOf.
-	FaultsOf func(id uint64) membership.Faults
+	// Forwarder knows the faults of the other members, and their distances.
+	Forwarder *Forwarder
 }
 
 // Defragment asks the engine to reclaim disk space in the background. It does not block.
@@ -325,23 +324,6 @@ func (o *Operator) ResignLeadership() {
 	}
 
 	o.Logger.Warn("leadership transfer failed", self, zap.Error(err))
-}
-
-// transferCandidates returns the other voters that are connected, the one with the oldest
-// connection first. Voters that should not lead come last.
-func (o *Operator) transferCandidates(st consensus.Status) (ids []uint64) {
-	since, fitness := map[uint64]time.Time{}, map[uint64]int{}
-	for _, id := range st.Voters {
-		if at := o.Peers.ActiveSince(id); id != st.ID && !at.IsZero() {
-			since[id], fitness[id] = at, o.FaultsOf(id).Fitness(membership.Leads)
-			ids = append(ids, id)
-		}
-	}
-
-	slices.SortFunc(ids, func(a, b uint64) int {
-		return cmp.Or(cmp.Compare(fitness[b], fitness[a]), since[a].Compare(since[b]), cmp.Compare(a, b))
-	})
-	return ids
 }
 
 // transferLeadership transfers leadership to the voter target. It returns nil as soon as another

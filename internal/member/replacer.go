@@ -266,7 +266,7 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 	leaderLast := r.matches[r.MemberID] // the last index of this leader's log
 	match := r.matches[id]              // the index up to which the member has that log
 	connection := r.Connected(id)
-	isSound := r.FaultsOf(id).Allow(membership.KeepsData)
+	isSound := r.Forwarder.FaultsOf(id).Allow(membership.KeepsData)
 
 	switch {
 	case id == r.MemberID && isSound:

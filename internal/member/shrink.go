@@ -59,12 +59,12 @@ func (s *Shrinker) findWorking(ctx context.Context) map[uint64]bool {
 	ctx, cancel := context.WithTimeout(ctx, shrinkAnswerTimeout)
 	defer cancel()
 
-	working := map[uint64]bool{s.MemberID: s.FaultsOf(s.MemberID).Allow(membership.KeepsData)}
+	working := map[uint64]bool{s.MemberID: s.Forwarder.FaultsOf(s.MemberID).Allow(membership.KeepsData)}
 	others := slices.DeleteFunc(slices.Clone(s.appliedMembers().Members()), func(m membership.Member) bool {
 		return m.ID == s.MemberID
 	})
 	for m := range s.Peers.CaughtUp(ctx, others) {
-		working[m.ID] = s.FaultsOf(m.ID).Allow(membership.KeepsData)
+		working[m.ID] = s.Forwarder.FaultsOf(m.ID).Allow(membership.KeepsData)
 	}
 	return working
 }

@@ -82,9 +82,12 @@ func (f *Forwarder) FaultsOf(id uint64) membership.Faults {
 	if id == f.cfg.MemberID {
 		return f.Faults()
 	}
+	return f.faultsIn(id, (*f.answers.Load())[id])
+}
 
+// faultsIn returns the faults of another member, given its answer. p is zero if there is none.
+func (f *Forwarder) faultsIn(id uint64, p Progress) membership.Faults {
 	faults := f.replicatedFaults(id) | membership.DiskFull.If(f.cfg.Disks.IsFull(id))
-	p := (*f.answers.Load())[id]
 	if p.Standing == nil || p.Member != id { // another member may answer at the same URL
 		return faults | membership.Unchecked
 	}

@@ -78,7 +78,7 @@ func newServing(
 			Reader:            q.reader,
 			HeartbeatInterval: r.cfg.HeartbeatInterval,
 			Defragmenter:      r.storage.defragmenter,
-			FaultsOf:          forwarder.FaultsOf,
+			Forwarder:         forwarder,
 		},
 		forwarder: forwarder,
 	}
