@@ -102,6 +102,11 @@ type Member struct {
 	Revision        int64    `json:"revision,omitempty"` // 0 if it is unknown
 	Uptime          Number   `json:"uptime_seconds"`
 
+	// RoundTrips has the seconds of a round trip to the other members that answer, by ID.
+	RoundTrips map[string]Number `json:"round_trip_seconds,omitempty"`
+	// readTrip is the round trip to the leader. At the leader, it is that to a majority.
+	readTrip time.Duration
+
 	// CertificateSeconds is CertificateDays in seconds. Both are negative after the expiry.
 	CertificateSeconds Number `json:"-"`
 	// CertificateFile is the file of the certificate that expires first. It is empty if that
@@ -237,6 +242,7 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 		})
 	}
 	c.Site = mergeSites(c.Members)
+	c.describeDistances()
 
 	for _, a := range foreign {
 		c.addForeign(a, now)

@@ -96,7 +96,7 @@ func Problems() []Problem {
 		memberProblems(), diskProblems(), dataProblems(), toleranceProblems(), siteProblems(), settingsProblems(),
 		loadProblems(), resourceProblems(), forceProblems(), prefixProblems(), certificateProblems(),
 		clientCertificateProblems(), clusterKeyProblems(), upgradeProblems(), backupProblems(), securityProblems(),
-		eventProblems())
+		eventProblems(), distanceProblems())
 }
 
 // Describe returns the sentence of a problem about a member, for example "this member".

@@ -61,6 +61,9 @@ type StatusPage struct {
 	// Leader is the ID of the leader, "" if the member knows none. Only the clients that get
 	// Members get it.
 	Leader string `json:"leader,omitempty"`
+	// RoundTrips has the seconds of a round trip to other members, by ID. Only the clients that get
+	// Members get it. Versions up to 1.2 tell none.
+	RoundTrips map[string]float64 `json:"round_trip_seconds,omitempty"`
 	// AuditHead identifies the last line of the audit log, and is "" if there is none. Only the
 	// clients that get Members get it.
 	AuditHead *string `json:"audit_head,omitempty"`

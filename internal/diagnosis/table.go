@@ -23,7 +23,7 @@ const IDColumn = 11
 func Tabulate(members []*Member) [][]string {
 	rows := [][]string{{
 		"NAME", "ADDRESS", "BUILD", "ROLE", "LAG", "FREE", "MEMORY", "ALARMS", "CERT", "CLOCK", "BACKUP",
-		"ID", "TERM", "REVISION", "UPTIME",
+		"ID", "TERM", "REVISION", "UPTIME", "RTT",
 	}}
 	count := func(n Number, unit string) string {
 		if !n.IsKnown() {
@@ -66,7 +66,7 @@ func Tabulate(members []*Member) [][]string {
 			size(m.DiskFree), size(m.Memory), strings.Join(m.Alarms, ","),
 			certificate, count(m.Clock, "s"), count(m.BackupLag, "s"),
 			telemetry.CutText(m.ID, maxStatusName), unlessZero(m.Term), unlessZero(uint64(m.Revision)),
-			formatAge(m.Uptime),
+			formatAge(m.Uptime), formatRoundTrip(m.readTrip),
 		})
 	}
 

@@ -100,6 +100,10 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 		if leader := s.cons.Status().Lead; leader != 0 {
 			page.Leader = types.ID(leader).String()
 		}
+		page.RoundTrips = map[string]float64{}
+		for id, took := range s.serving.forwarder.RoundTrips() {
+			page.RoundTrips[types.ID(id).String()] = took.Seconds()
+		}
 		for _, listed := range s.appliedMembers() {
 			page.Members = append(page.Members, diagnosis.ListedMember{
 				ID:         listed.ID,
