@@ -23,8 +23,8 @@ import (
 // writes make up for it between two reads. The series therefore has several rounds.
 
 const (
-	// compareTime is what the comparison may add to a survey's timeout. With StatusTimeout, it
-	// stays below three seconds.
+	// compareTime is what the comparison and alignIndexes may add to a survey's timeout. With
+	// StatusTimeout, it stays below three seconds.
 	compareTime = 400 * time.Millisecond
 	// roundsTime is how long further rounds begin. It matters only with slow or distant members.
 	roundsTime = time.Second

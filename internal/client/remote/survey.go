@@ -118,14 +118,16 @@ func (c *Client) Survey(ctx context.Context, o SurveyOptions) *Survey {
 	s.start(ctx, c.URLs)
 	s.requests.Wait()
 
+	ctx, cancel := context.WithTimeout(ctx, max(o.Timeout-time.Since(began), 0)+compareTime)
+	defer cancel()
+
 	// All requests have ended, so s.mu needs no lock.
+	s.anonymous.alignIndexes(ctx, s.mu.answers)
 	found := &Survey{
 		Cluster: diagnosis.NewCluster(s.mu.answers, time.Now()), LoginErr: s.mu.loginErr,
 		access: c.Access, timeout: o.Timeout,
 	}
 	if o.ComparesRevisions {
-		ctx, cancel := context.WithTimeout(ctx, max(o.Timeout-time.Since(began), 0)+compareTime)
-		defer cancel()
 		s.compareRevisions(ctx, found.Comparable())
 	}
 

@@ -1,0 +1,53 @@
+package remote
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+)
+
+// The metrics from which the lag of a member follows.
+const (
+	commitMetric  = "etcd_server_proposals_committed_total"
+	appliedMetric = "etcd_server_proposals_applied_total"
+)
+
+// alignIndexes replaces the log indexes in the answers by those of one moment. A survey asks its
+// endpoints several round trips before the members that they list, so under writes the endpoints
+// would seem to lag. alignIndexes asks all members at once, on the connections that are open by
+// now.
+//
+// It asks none if their commit indexes are equal. It changes nothing unless all answer again,
+// because a member whose index stayed old would seem to lag even more.
+func (c *Client) alignIndexes(ctx context.Context, answers []diagnosis.Answer) {
+	var asked []diagnosis.Answer // they share their Metrics with answers
+	for _, a := range answers {
+		if a.Metrics.Value(commitMetric).IsKnown() {
+			asked = append(asked, a)
+		}
+	}
+	differs := func(a diagnosis.Answer) bool {
+		return a.Metrics.Value(commitMetric) != asked[0].Metrics.Value(commitMetric)
+	}
+	if !slices.ContainsFunc(asked, differs) {
+		return
+	}
+
+	again, errs := make([]diagnosis.Answer, len(asked)), make([]error, len(asked))
+	var requests sync.WaitGroup
+	for i, a := range asked {
+		requests.Go(func() { errs[i] = c.readMetrics(ctx, a.Address, &again[i]) })
+	}
+	requests.Wait()
+	if errors.Join(errs...) != nil {
+		return
+	}
+
+	for i, a := range asked {
+		a.Metrics[commitMetric] = again[i].Metrics[commitMetric]
+		a.Metrics[appliedMetric] = again[i].Metrics[appliedMetric]
+	}
+}
