@@ -81,7 +81,29 @@ func TestForwardedTogether(t *testing.T) {
 		begun := time.Now()
 		renewing.Wait()
 		require.LessOrEqual(t, time.Since(begun), 200*time.Millisecond)
-		require.LessOrEqual(t, len(leader.calls), 2*maxForwards)
+		require.LessOrEqual(t, len(leader.calls), 2*unpacedForwards)
+	})
+}
+
+// TestForwardsOnALongLine: no renewal waits for the answer to an earlier one.
+func TestForwardsOnALongLine(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := &Lessor{LessorConfig: LessorConfig{
+			Config: Config{Peers: &leaderOfLeases{}, Consensus: openIdleNode(t), ElectionTimeout: time.Second},
+			Role:   &Role{},
+		}}
+		to := leadership{changed: make(chan struct{})}
+		var renewing sync.WaitGroup
+		for id := range int64(300) {
+			renewing.Go(func() {
+				begun := time.Now()
+				_, err := l.forwardRenewals(t.Context(), to, []int64{id})
+				assert.NoError(t, err)
+				assert.LessOrEqual(t, time.Since(begun), 110*time.Millisecond)
+			})
+			time.Sleep(time.Millisecond)
+		}
+		renewing.Wait()
 	})
 }
 

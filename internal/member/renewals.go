@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -131,9 +132,14 @@ func (l *Lessor) confirmLeadership(ctx context.Context, w consensus.Witness) err
 }
 
 const (
-	// maxForwards is the maximum number of renewal requests in flight to the leader. With only one,
-	// a renewal that just misses a request would wait for two round trips.
-	maxForwards = 4
+	// unpacedForwards is how many renewal requests are sent to the leader without a pause. With
+	// only one, a renewal that just misses a request would wait for two round trips.
+	unpacedForwards = 4
+
+	// A further request waits for one of these to end, but at most for forwardPause. maxForwards
+	// bounds the requests in flight, because each takes a connection. Together they cover a round
+	// trip of about 100 ms.
+	forwardPause, maxForwards = 2 * time.Millisecond, 64
 
 	// maxForwarded is the maximum number of leases in one such request.
 	maxForwarded = 8192
@@ -165,24 +171,38 @@ type forwardedRenewals struct {
 
 // add queues renewals that will be sent to the given leader. They join the last waiting request if
 // that is for the same leader and has room, and otherwise begin a new one. r is that request, and
-// offset the position of their results in r.ttls. If needsSender is true, add has already counted
-// one more sender, and the caller must start sendForwards in a goroutine.
-func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, offset int, needsSender bool) {
+// offset the position of their results in r.ttls. If the request needs another sender, add runs
+// send in a goroutine, at once or after forwardPause.
+func (f *forwards) add(to leadership, ids []int64, send func()) (r *forwardedRenewals, offset int) {
 	f.Lock()
 	defer f.Unlock()
 
-	if len(f.waiting) == 0 || !f.waiting[len(f.waiting)-1].accepts(to, len(ids)) {
+	isNew := len(f.waiting) == 0 || !f.waiting[len(f.waiting)-1].accepts(to, len(ids))
+	if isNew {
 		f.waiting = append(f.waiting, &forwardedRenewals{to: to, done: make(chan struct{})})
 	}
 	r = f.waiting[len(f.waiting)-1]
 	offset = len(r.ids)
 	r.ids = append(r.ids, ids...)
 
-	needsSender = f.underWay < maxForwards
-	if needsSender {
+	switch {
+	case f.underWay < unpacedForwards:
 		f.underWay++
+		go send()
+	case isNew:
+		time.AfterFunc(forwardPause, func() { f.addSender(r, send) })
 	}
-	return r, offset, needsSender
+	return r, offset
+}
+
+// addSender runs send in a goroutine if a request still waits, and maxForwards permits it.
+func (f *forwards) addSender(r *forwardedRenewals, send func()) {
+	f.Lock()
+	defer f.Unlock()
+	if f.underWay < maxForwards && slices.Contains(f.waiting, r) {
+		f.underWay++
+		go send()
+	}
 }
 
 // accepts reports whether the request is for this leader, and has room for count more leases.
@@ -209,11 +229,7 @@ func (f *forwards) next() *forwardedRenewals {
 // forwardRenewals asks the leader to renew leases, and returns their TTLs in the order of ids. The
 // renewals may share one request with those of concurrent calls.
 func (l *Lessor) forwardRenewals(ctx context.Context, to leadership, ids []int64) ([]int64, error) {
-	r, offset, needsSender := l.forwards.add(to, ids)
-	if needsSender {
-		go l.sendForwards()
-	}
-
+	r, offset := l.forwards.add(to, ids, l.sendForwards)
 	select {
 	case <-r.done:
 	case <-ctx.Done():
