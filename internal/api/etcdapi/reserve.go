@@ -243,8 +243,10 @@ func (r *reserver) reserveTxn(v *mvcc.View, t *pb.TxnRequest) error {
 
 // reserveBranch reserves memory for the responses to the operations of one branch of a transaction.
 func (r *reserver) reserveBranch(v *mvcc.View, ops []*pb.RequestOp) error {
+	earlier := earlierPuts{ops: ops}
 	for i, op := range ops {
-		if err := r.reserveOperation(v, op, ops[:i]); err != nil {
+		earlier.before = i
+		if err := r.reserveOperation(v, op, &earlier); err != nil {
 			return err
 		}
 	}
@@ -252,8 +254,8 @@ func (r *reserver) reserveBranch(v *mvcc.View, ops []*pb.RequestOp) error {
 }
 
 // reserveOperation reserves memory for the key-values that one operation of a transaction returns.
-// earlier has the operations before it in its branch.
-func (r *reserver) reserveOperation(v *mvcc.View, op *pb.RequestOp, earlier []*pb.RequestOp) error {
+// earlier has the puts before it in its branch.
+func (r *reserver) reserveOperation(v *mvcc.View, op *pb.RequestOp, earlier *earlierPuts) error {
 	switch t := op.GetRequest().(type) {
 	case *pb.RequestOp_RequestRange:
 		// A range returns the current data, and also what earlier puts of the branch write.
@@ -276,19 +278,14 @@ func (r *reserver) reserveOperation(v *mvcc.View, op *pb.RequestOp, earlier []*p
 }
 
 // reservePuts reserves memory for the key-values that a range of a transaction returns because of
-// earlier puts in its branch. before has the earlier operations. reserveRange does not count these
-// key-values, because they are not in the data yet.
-func (r *reserver) reservePuts(ranged *pb.RangeRequest, before []*pb.RequestOp) error {
+// earlier puts in its branch. reserveRange does not count these key-values, because they are not in
+// the data yet.
+func (r *reserver) reservePuts(ranged *pb.RangeRequest, earlier *earlierPuts) error {
 	if ranged.GetRevision() > 0 || ranged.GetCountOnly() || ranged.GetKeysOnly() {
 		return nil // the range returns none of the new values
 	}
 
-	n := int64(0)
-	for _, op := range before {
-		if p := op.GetRequestPut(); p != nil && mvcc.RangeContains(p.GetKey(), ranged.GetKey(), ranged.GetRangeEnd()) {
-			n += int64(len(p.GetKey()) + len(p.GetValue()))
-		}
-	}
+	n := earlier.bytesIn(ranged.GetKey(), ranged.GetRangeEnd())
 	return r.Reserve(n, n)
 }
 
