@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -51,7 +52,7 @@ func TestReadQueue(t *testing.T) {
 		r := newReadQueue(applied, time.Second, neverHalted, nil)
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
-		go func() { done <- r.run(ctx) }()
+		go func() { done <- r.run(ctx, 2) }()
 		add := func(name string, index uint64, err error) {
 			read := r.admit(recordedRead{name: name, notes: said})
 			require.NotNil(t, read)
@@ -100,6 +101,43 @@ func TestReadQueue(t *testing.T) {
 		r.setIndex(last, 5, nil)
 		expect()
 	})
+}
+
+// heldRead is a read whose answer lasts until a channel is closed.
+type heldRead struct {
+	recordedRead
+	begun *atomic.Int32
+	until <-chan struct{}
+}
+
+func (r heldRead) Done(err error, batch *request.ResponseBatch) {
+	r.begun.Add(1)
+	<-r.until
+	r.recordedRead.Done(err, batch)
+}
+
+// TestReadQueueSpreadsLargeBatches counts how many reads of one round are answered at a time.
+func TestReadQueueSpreadsLargeBatches(t *testing.T) {
+	const workers = 4
+	for reads, want := range map[int]int32{1: 1, minWorkerReads - 1: 1, 2 * minWorkerReads: 2, 2000: workers} {
+		synctest.Test(t, func(t *testing.T) {
+			r := newReadQueue(newWatermark(5), time.Second, neverHalted, nil)
+			said, until := &notes{}, make(chan struct{})
+			var begun atomic.Int32
+			for range reads {
+				r.setIndex(r.admit(heldRead{recordedRead{notes: said}, &begun, until}), 5, nil)
+			}
+
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			go func() { _ = r.run(ctx, workers) }()
+			synctest.Wait()
+			require.Equal(t, want, begun.Load(), "%d reads", reads)
+			close(until)
+			synctest.Wait()
+			require.Equal(t, make([]string, reads), said.all)
+		})
+	}
 }
 
 // TestReadQueueIsBounded: admit refuses further reads when too many are waiting.

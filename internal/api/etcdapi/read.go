@@ -140,8 +140,8 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 
 	v, err := s.rangeView(c.Call, &r, nil)
 	if errors.Is(err, request.ErrWouldBlock) {
-		// The read has to wait, so TryRead queues it. A single goroutine answers all queued reads,
-		// and verifying tokens would slow it down. So with auth on, the handler serves the read.
+		// The read has to wait, so TryRead queues it. Queued reads are answered in batches, and
+		// verifying a token would hold up the others. So with auth on, the handler serves it.
 		if s.member.Users().Enabled() {
 			return false
 		}
