@@ -15,8 +15,12 @@ import (
 )
 
 const (
-	// maxRevokeRate is the maximum number of leases revoked per second, as in etcd.
+	// maxRevokeRate is the number of leases that may always be revoked per second, as in etcd.
 	maxRevokeRate = 1000
+
+	// fastRevokeRate applies instead while the cluster keeps up, for at most maxFastRevocations at a
+	// time. They take a third of the default queue of proposals.
+	fastRevokeRate, maxFastRevocations = 10_000, 5000
 
 	// maxRevokeCatchUp is the longest time whose revocations a late check makes up for. They then
 	// take a quarter of the default queue of proposals.
@@ -76,6 +80,9 @@ type Lessor struct {
 
 	// allDolmen says that all members run Dolmen, as far as this member learned while it led.
 	allDolmen atomic.Bool
+
+	// lastExpired is the last lease whose revocation revokeExpired has proposed. Only Run uses it.
+	lastExpired int64
 
 	// forwards queues the renewals that this member passes on to the leader.
 	forwards forwards
@@ -296,6 +303,12 @@ func (l *Lessor) revokeExpired(at time.Time, passed time.Duration, term uint64) 
 	period := max(l.CheckInterval, min(passed, maxRevokeCatchUp))
 	most := max(int(maxRevokeRate*period/time.Second), 1)
 	isShared := l.State.Site().SharesLeases()
+
+	// Entries are applied in order, so no revocation is pending once the last lease is gone. An etcd
+	// member could fall behind unnoticed.
+	if l.allDolmen.Load() && !isShared && !l.State.Leases().Exists(l.lastExpired) {
+		most = max(most, min(int(fastRevokeRate*period/time.Second), maxFastRevocations))
+	}
 	if isShared && len(l.Shared) > 0 { // the leases stay renewable until the receiver is ready
 		return
 	}
@@ -307,6 +320,7 @@ func (l *Lessor) revokeExpired(at time.Time, passed time.Duration, term uint64) 
 	}
 	for _, id := range ids {
 		l.Revoke(id, term)
+		l.lastExpired = id
 	}
 }
 

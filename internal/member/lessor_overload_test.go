@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/pkg/v3/idutil"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
@@ -109,6 +110,36 @@ func TestRevokeRateUnderOverload(t *testing.T) {
 		time.Sleep(5 * time.Second) // two more checks end, 2 s apart
 		require.EqualValues(t, 4*maxRevokeRate, l.expired.Load()-before)
 	})
+}
+
+// TestFastRevocations: each check revokes more than etcd's rate allows only if all members run
+// Dolmen, and the previous revocations are applied.
+func TestFastRevocations(t *testing.T) {
+	const slow = maxRevokeRate * int64(answerInterval/time.Second)
+	for name, test := range map[string]struct {
+		allDolmen, isUnapplied bool
+		want                   int64
+	}{
+		"the cluster keeps up": {allDolmen: true, want: maxFastRevocations},
+		"it does not":          {allDolmen: true, isUnapplied: true, want: slow},
+		"a member runs etcd":   {want: slow},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				l := startOverloadedLeader(t, 3*maxFastRevocations)
+				l.allDolmen.Store(test.allDolmen)
+				for id := int64(1); test.isUnapplied && id <= 3*maxFastRevocations; id++ {
+					applyTo(t, l.State, &pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id, TTL: 1}})
+				}
+				require.Eventually(t, func() bool { return l.expired.Load() > 0 }, time.Minute, 7*time.Millisecond)
+				synctest.Wait()
+
+				before := l.expired.Load()
+				time.Sleep(answerInterval * 3 / 2) // one more check ends
+				require.Equal(t, test.want, l.expired.Load()-before)
+			})
+		})
+	}
 }
 
 // TestWaitingRenewalKeepsItsLease: a lease is not revoked while its renewal waits for a

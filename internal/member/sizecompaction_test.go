@@ -18,12 +18,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
-// forgetfulLog accepts all writes of a running node.
-type forgetfulLog struct{ unwrittenLog }
-
-func (forgetfulLog) Sync() error  { return nil }
-func (forgetfulLog) Close() error { return nil }
-
 // proposesCompaction runs RunBySize in a bubble, on a leader that has applied the requests and
 // applies no others. Its quota is 100,000 bytes.
 func proposesCompaction(t *testing.T, requests ...*pb.InternalRaftRequest) bool {
@@ -32,7 +26,7 @@ func proposesCompaction(t *testing.T, requests ...*pb.InternalRaftRequest) bool 
 	require.NoError(t, err)
 	applyTo(t, st, requests...)
 	node, err := consensus.Open(consensus.Config{
-		ID: 1, Log: forgetfulLog{}, Transport: &sentMessages{}, Logger: zap.NewNop(),
+		ID: 1, Log: closableLog{}, Transport: &sentMessages{}, Logger: zap.NewNop(),
 		TickInterval: 100 * time.Millisecond, ElectionTicks: 10, HeartbeatTicks: 1,
 		Restored: consensus.Restored{
 			HardState: &raftpb.HardState{Term: new(uint64(1))}, ConfState: &raftpb.ConfState{Voters: []uint64{1}},
