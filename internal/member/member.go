@@ -132,5 +132,5 @@ type Peers interface {
 
 	// TimeToLive asks the leader for the remaining time of a lease. Errors: lease.ErrNotFound,
 	// lease.ErrNotPrimary, request.ErrApplyTimeout.
-	TimeToLive(ctx context.Context, leader membership.Member, id int64) (lease.TimeToLive, error)
+	TimeToLive(ctx context.Context, leader membership.Member, id int64, withKeys bool) (lease.TimeToLive, error)
 }

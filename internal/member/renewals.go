@@ -361,30 +361,34 @@ func (l *Lessor) leaderTimeoutError(ctx context.Context, err error) error {
 	return timeoutError(ctx)
 }
 
-// TimeToLive returns the remaining time and the keys of a lease. Error: lease.ErrNotFound, and
-// those of a request to the leader.
-func (l *Lessor) TimeToLive(ctx context.Context, id int64) (t lease.TimeToLive, err error) {
+// TimeToLive returns the remaining time of a lease, and its keys if asked. Error: lease.ErrNotFound,
+// and those of a request to the leader.
+func (l *Lessor) TimeToLive(ctx context.Context, id int64, withKeys bool) (t lease.TimeToLive, err error) {
 	err = l.withLeader(ctx, func(ctx context.Context) error {
 		if err := l.Reader.AwaitCommitted(ctx); err != nil {
 			return err
 		}
-		t, err = l.TimeToLiveLocally(id)
+		t, err = l.TimeToLiveLocally(id, withKeys)
 		return err
 	}, func(ctx context.Context, leader leadership) error {
-		t, err = l.Peers.TimeToLive(ctx, leader.Member, id)
+		t, err = l.Peers.TimeToLive(ctx, leader.Member, id, withKeys)
 		return err
 	})
 	return t, err
 }
 
 // TimeToLiveLocally returns the granted and the remaining time of a lease as this member knows
-// them, and the keys of the lease. Errors: lease.ErrNotFound, lease.ErrNotPrimary.
-func (l *Lessor) TimeToLiveLocally(id int64) (lease.TimeToLive, error) {
+// them, and its keys if asked. Errors: lease.ErrNotFound, lease.ErrNotPrimary.
+func (l *Lessor) TimeToLiveLocally(id int64, withKeys bool) (lease.TimeToLive, error) {
 	left, granted, err := l.Expiry.RemainingTTL(id, time.Now())
 	if err != nil {
 		return lease.TimeToLive{}, err
 	}
-	return lease.TimeToLive{Remaining: left, Granted: granted, Keys: l.State.Leases().AttachedKeys(id)}, nil
+	t := lease.TimeToLive{Remaining: left, Granted: granted}
+	if withKeys {
+		t.Keys = l.State.Leases().AttachedKeys(id)
+	}
+	return t, nil
 }
 
 // timeoutError returns the error of a request to the leader that has waited until ctx ended. Unlike

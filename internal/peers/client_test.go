@@ -163,7 +163,7 @@ func TestConnectionsAreKept(t *testing.T) {
 				var asking sync.WaitGroup
 				for range clients {
 					asking.Go(func() {
-						_, err := c.TimeToLive(t.Context(), membership.Member{PeerURLs: []string{url}}, 7)
+						_, err := c.TimeToLive(t.Context(), membership.Member{PeerURLs: []string{url}}, 7, true)
 						assert.ErrorIs(t, err, lease.ErrNotFound)
 					})
 				}

@@ -54,11 +54,13 @@ func (c *Client) renewOne(ctx context.Context, leader membership.Member, id int6
 	return res.GetTTL(), nil
 }
 
-// TimeToLive asks the leader for the remaining time and the keys of a lease. Errors:
+// TimeToLive asks the leader for the remaining time of a lease, and its keys if asked. Errors:
 // lease.ErrNotFound, lease.ErrNotPrimary if the member is not the leader, request.ErrApplyTimeout
 // if the leader has not caught up with the log.
-func (c *Client) TimeToLive(ctx context.Context, leader membership.Member, id int64) (t lease.TimeToLive, err error) {
-	req := &leasepb.LeaseInternalRequest{LeaseTimeToLiveRequest: &pb.LeaseTimeToLiveRequest{ID: id, Keys: true}}
+func (c *Client) TimeToLive(
+	ctx context.Context, leader membership.Member, id int64, withKeys bool,
+) (t lease.TimeToLive, err error) {
+	req := &leasepb.LeaseInternalRequest{LeaseTimeToLiveRequest: &pb.LeaseTimeToLiveRequest{ID: id, Keys: withKeys}}
 	var res leasepb.LeaseInternalResponse
 	if err := c.requestLease(ctx, leader, timeToLivePath, req, &res); err != nil {
 		return t, err
@@ -197,7 +199,7 @@ func (h handler) leaseTimeToLive(ctx context.Context, body []byte) (proto.Messag
 	}
 
 	asked := req.GetLeaseTimeToLiveRequest()
-	t, err := h.TimeToLive(asked.GetID())
+	t, err := h.TimeToLive(asked.GetID(), asked.GetKeys())
 	switch {
 	case errors.Is(err, lease.ErrNotFound):
 		return nil, http.StatusNotFound, errors.New(leaseNotFound)
@@ -213,10 +215,8 @@ func (h handler) leaseTimeToLive(ctx context.Context, body []byte) (proto.Messag
 		TTL:        int64(t.Remaining / time.Second),
 		GrantedTTL: t.Granted,
 	}
-	if asked.GetKeys() {
-		for _, key := range t.Keys {
-			res.Keys = append(res.Keys, []byte(key))
-		}
+	for _, key := range t.Keys {
+		res.Keys = append(res.Keys, []byte(key))
 	}
 	return &leasepb.LeaseInternalResponse{LeaseTimeToLiveResponse: res}, http.StatusOK, nil
 }

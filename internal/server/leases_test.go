@@ -42,7 +42,7 @@ func renew(ctx context.Context, m *Member, id int64) (ttl int64, err error) {
 
 func left(t *testing.T, m *Member, id int64) time.Duration {
 	t.Helper()
-	lt, err := m.lessor.TimeToLive(t.Context(), id)
+	lt, err := m.lessor.TimeToLive(t.Context(), id, true)
 	require.NoError(t, err)
 	require.Equal(t, []string{"k"}, lt.Keys)
 	return lt.Remaining
@@ -183,7 +183,7 @@ func TestExpiry(t *testing.T) {
 		ttl, err = renew(t.Context(), m, 7)
 		require.NoError(t, err)
 		require.Zero(t, ttl)
-		_, err = m.lessor.TimeToLive(t.Context(), 7)
+		_, err = m.lessor.TimeToLive(t.Context(), 7, true)
 		require.ErrorIs(t, err, lease.ErrNotFound)
 		stop(t, m)
 	})
@@ -248,11 +248,11 @@ func TestTimeToLiveOfALeaseThatIsNotApplied(t *testing.T) {
 		}()
 		synctest.Wait()
 		require.Greater(t, m.cons.Status().Commit, m.storage.state.AppliedIndex(), "it is committed")
-		_, err := m.lessor.TimeToLive(t.Context(), 7)
+		_, err := m.lessor.TimeToLive(t.Context(), 7, true)
 		require.ErrorIs(t, err, request.ErrApplyTimeout)
 		answered := make(chan error, 1)
 		go func() {
-			_, err := m.lessor.TimeToLive(context.Background(), 7)
+			_, err := m.lessor.TimeToLive(context.Background(), 7, true)
 			answered <- err
 		}()
 		synctest.Wait()

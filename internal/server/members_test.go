@@ -249,7 +249,7 @@ func TestLeasesOnFollowers(t *testing.T) {
 		ttl, err := renew(t.Context(), m, 7)
 		require.NoError(t, err)
 		require.Equal(t, int64(60), ttl)
-		got, err := m.lessor.TimeToLive(t.Context(), 7)
+		got, err := m.lessor.TimeToLive(t.Context(), 7, true)
 		require.NoError(t, err)
 		require.Equal(t, int64(60), got.Granted)
 		require.Equal(t, []string{"k"}, got.Keys)
@@ -258,7 +258,7 @@ func TestLeasesOnFollowers(t *testing.T) {
 		ttl, err = renew(t.Context(), m, 8)
 		require.NoError(t, err)
 		require.Zero(t, ttl)
-		_, err = m.lessor.TimeToLive(t.Context(), 8)
+		_, err = m.lessor.TimeToLive(t.Context(), 8, true)
 		require.Error(t, err)
 	}
 }

@@ -176,7 +176,7 @@ func (s *Site) checkUnwritten(ctx context.Context, r *site.Record, data site.Fin
 		}
 	}
 	for id := range own {
-		if _, isKnown := theirs[id]; !isKnown && len(s.State.Leases().AttachedKeys(id)) == 0 {
+		if _, isKnown := theirs[id]; !isKnown && s.State.Leases().CountKeys(id) == 0 {
 			return refuse("this site has the lease %x, which etcd lacks, so a client may have got it here", id)
 		}
 	}

@@ -98,12 +98,7 @@ func (a *authorizer) authorizeLeaseKeys(id int64, kind auth.Access) error {
 		return nil
 	}
 
-	for _, key := range a.leases.AttachedKeys(id) {
-		if err := a.users.CheckAccess(a.identity, []byte(key), nil, kind); err != nil {
-			return err
-		}
-	}
-	return nil
+	return a.leases.CheckKeys(id, func(key, end []byte) error { return a.users.CheckAccess(a.identity, key, end, kind) })
 }
 
 // CheckTxn checks whether a user may execute a transaction. It does not check the keys of leases

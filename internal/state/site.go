@@ -207,7 +207,7 @@ func (s *State) copyLease(id, ttl int64) error {
 	case ttl != site.Ended:
 		s.leases.Set(&s.batch, lease.Lease{ID: id, TTL: ttl})
 		return s.attachPendingKeys(id)
-	case s.leases.Exists(id) && len(s.leases.AttachedKeys(id)) == 0:
+	case s.leases.Exists(id) && s.leases.CountKeys(id) == 0:
 		_, err := s.leases.Revoke(&s.batch, id)
 		return err
 	}

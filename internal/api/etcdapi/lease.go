@@ -76,7 +76,7 @@ func (s leaseServer) readTimeToLive(
 	}
 
 	res := &pb.LeaseTimeToLiveResponse{ID: r.GetID()}
-	found, err := s.leases.TimeToLive(ctx, r.GetID())
+	found, err := s.leases.TimeToLive(ctx, r.GetID(), r.GetKeys())
 	switch {
 	case errors.Is(err, lease.ErrNotFound):
 		res.TTL = -1 // a regular response; found is empty, so no keys are added below

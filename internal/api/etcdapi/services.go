@@ -96,7 +96,7 @@ const (
 type Leases interface {
 	NewID() int64
 	Renew(ctx context.Context, ids []int64) (ttls []int64, err error)
-	TimeToLive(ctx context.Context, id int64) (lease.TimeToLive, error)
+	TimeToLive(ctx context.Context, id int64, withKeys bool) (lease.TimeToLive, error)
 	IDs() []int64
 	CheckKeys(users *auth.View, who auth.Identity, id int64, kind auth.Access) error
 }

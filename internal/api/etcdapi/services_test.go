@@ -229,7 +229,7 @@ func (c *clock) Renew(_ context.Context, ids []int64) (ttls []int64, err error) 
 	return ttls, c.fail
 }
 
-func (c *clock) TimeToLive(_ context.Context, id int64) (lease.TimeToLive, error) {
+func (c *clock) TimeToLive(_ context.Context, id int64, withKeys bool) (lease.TimeToLive, error) {
 	if c.also != nil {
 		c.also()
 	}
@@ -240,7 +240,11 @@ func (c *clock) TimeToLive(_ context.Context, id int64) (lease.TimeToLive, error
 	if !ok {
 		return lease.TimeToLive{}, lease.ErrNotFound
 	}
-	return lease.TimeToLive{Remaining: c.left, Granted: l.TTL, Keys: c.state.Leases().AttachedKeys(id)}, nil
+	found := lease.TimeToLive{Remaining: c.left, Granted: l.TTL}
+	if withKeys {
+		found.Keys = c.state.Leases().AttachedKeys(id)
+	}
+	return found, nil
 }
 
 func (c *clock) IDs() (ids []int64) {

@@ -69,7 +69,8 @@ type TimeToLive struct {
 	Remaining time.Duration
 	// Granted is the granted time to live in seconds.
 	Granted int64
-	Keys    []string
+	// Keys is nil unless they were asked for.
+	Keys []string
 }
 
 // startTTL returns the time to live that a new leader gives the lease: the checkpointed one, if
@@ -106,8 +107,8 @@ type Change struct {
 // Table holds the granted leases and the keys attached to each.
 //
 // Only the applier may call the methods that change the table, and DrainChanges and StoredBytes.
-// Get, Exists, AttachedKeys and Len are safe for concurrent use; they may see a part of a turn's
-// changes.
+// The methods that only read leases or their keys are safe for concurrent use; they may see a part
+// of a turn's changes.
 //
 // The newest version of a key in mvcc records its lease, so the table does not map keys to leases.
 // The keys of a lease are not stored either: at a start the owner attaches them again from the
@@ -327,6 +328,35 @@ func (t *Table) AttachedKeys(id int64) []string {
 	return t.mu.keys[id].sortedKeys()
 }
 
+// CountKeys returns the number of keys attached to a lease.
+func (t *Table) CountKeys(id int64) int {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.mu.keys[id].count()
+}
+
+// CheckKeys returns an error of check for a key of a lease, nil if all pass. check gets a key, or a
+// range with an end, and must pass a range only if it would pass each key in it. It must not use the
+// table.
+//
+// If the range from the lowest key to the highest one passes, the cost does not depend on the number
+// of keys. Otherwise their order is random, so check should have one error for all.
+func (t *Table) CheckKeys(id int64, check func(key, end []byte) error) error {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	keys := t.mu.keys[id]
+	if keys == nil || keys.many != nil && check([]byte(keys.many.lowest), []byte(keys.many.highest+"\x00")) == nil {
+		return nil
+	}
+
+	for key := range keys.all() {
+		if err := check([]byte(key), nil); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // StoredBytes returns the size of all stored leases, keys and values. Only the applier may call it.
 func (t *Table) StoredBytes() int64 { return t.bytes }
 
@@ -380,72 +410,4 @@ func decodeLease(k, v []byte) (Lease, error) {
 			ErrCorrupt, uint64(id), uint64(p.ID), p.TTL)
 	}
 	return Lease{ID: id, TTL: p.TTL, RemainingTTL: p.RemainingTTL}, nil
-}
-
-// maxSliceKeys is the size at which a keySet turns from a slice into a map. Most leases have one or
-// two keys, and a million maps would need ten times the memory of the leases. Scanning eight
-// strings is cheaper than hashing one.
-const maxSliceKeys = 8
-
-// keySet is a set of keys: a slice at first, and a map once it has had more than maxSliceKeys.
-// Invariant: few is nil if many is not.
-type keySet struct {
-	few  []string
-	many map[string]struct{}
-}
-
-// add adds a key, unless the set has it. Beyond maxSliceKeys keys, the set changes from a slice to
-// a map.
-func (s *keySet) add(key string) {
-	if s.many != nil {
-		s.many[key] = struct{}{}
-		return
-	}
-
-	if slices.Contains(s.few, key) {
-		return
-	}
-	if len(s.few) < maxSliceKeys {
-		s.few = append(s.few, key)
-		return
-	}
-
-	s.many = make(map[string]struct{}, 2*maxSliceKeys)
-	for _, k := range s.few {
-		s.many[k] = struct{}{}
-	}
-	s.many[key] = struct{}{}
-	s.few = nil
-}
-
-// remove removes a key and reports whether the set is empty.
-func (s *keySet) remove(key string) (empty bool) {
-	if s.many != nil {
-		delete(s.many, key)
-		return len(s.many) == 0
-	}
-	if i := slices.Index(s.few, key); i >= 0 {
-		s.few = slices.Delete(s.few, i, i+1)
-	}
-	return len(s.few) == 0
-}
-
-// sortedKeys returns the keys in ascending order, and nil for a nil set.
-func (s *keySet) sortedKeys() []string {
-	if s == nil {
-		return nil
-	}
-
-	if s.many == nil {
-		keys := slices.Clone(s.few)
-		slices.Sort(keys)
-		return keys
-	}
-
-	keys := make([]string, 0, len(s.many))
-	for k := range s.many {
-		keys = append(keys, k)
-	}
-	slices.Sort(keys)
-	return keys
 }

@@ -459,7 +459,7 @@ func (r *Report) describeState(st *state.State, revisions int64) {
 
 	r.Leases = &Leases{Leases: st.Leases().Len()}
 	for _, l := range st.LoadedLeases() {
-		r.Leases.Keys += len(st.Leases().AttachedKeys(l.Lease.ID))
+		r.Leases.Keys += st.Leases().CountKeys(l.Lease.ID)
 	}
 
 	for _, a := range v.Alarms.Alarms {
