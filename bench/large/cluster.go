@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -59,13 +58,7 @@ func (c *cluster) start(ctx context.Context, program, dir string) error {
 		c.all = append(c.all, &member{Server: s, conn: conn})
 	}
 
-	var starting sync.WaitGroup
-	failures := make([]error, members)
-	for i, m := range c.all {
-		starting.Go(func() { _, failures[i] = m.Start(ctx) })
-	}
-	starting.Wait()
-	return errors.Join(failures...)
+	return server.StartAll(ctx, servers)
 }
 
 // close ends the members and removes their data.

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -55,8 +56,8 @@ func New(binary, dir string, args ...string) (*Server, error) {
 	return all[0], nil
 }
 
-// NewCluster prepares the members of a cluster. It does not start them. Start must be called for
-// all of them concurrently, because no member responds before most of them run.
+// NewCluster prepares the members of a cluster. The caller must start them with StartAll, because
+// no member responds before most of them run.
 func NewCluster(members int, binary, dir string, args ...string) (all []*Server, err error) {
 	var cluster []string
 	for i := range members {
@@ -94,6 +95,17 @@ func (s *Server) Start(ctx context.Context) (ready time.Duration, err error) {
 		return 0, errors.Join(err, s.Kill())
 	}
 	return time.Since(began), nil
+}
+
+// StartAll starts the members of a cluster together.
+func StartAll(ctx context.Context, members []*Server) error {
+	var starting sync.WaitGroup
+	failures := make([]error, len(members))
+	for i, m := range members {
+		starting.Go(func() { _, failures[i] = m.Start(ctx) })
+	}
+	starting.Wait()
+	return errors.Join(failures...)
 }
 
 // Launch starts the process, and does not wait for it.

@@ -13,9 +13,9 @@ GOALS_BEFORE = c6a21858
 DURATION ?=
 
 # The parts of `make bench-pages`, each with its file in docs/performance.
-PARTS   ?= failover distance costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts aging wear
+PARTS   ?= failover distance costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts scale aging wear
 
-.PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-aging bench-small-machines bench-profiles bench-embedding
+.PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-aging bench-scale bench-small-machines bench-profiles bench-embedding
 .PHONY: bench-goals bench-failover bench-distance bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
 
 # DOLMEN_BINARY is measured instead of a new build, and ROCKSDB_BINARY and ETCD_BINARY likewise.
@@ -30,10 +30,11 @@ BEFORE_FLAG = $(if $(BEFORE),-before $(OUT)/bench-before)
 build-before = GO="$(GO)" tools/build-before.sh "$(1)" "$(PGO)" "$(abspath $(OUT))/$(2)"
 LARGE_BENCH = $(OUT)/bench-large $(BENCH_PROGRAMS) $(BEFORE_FLAG)
 AGING_BENCH = $(OUT)/bench-aging $(BENCH_PROGRAMS) $(BEFORE_FLAG)
+SCALE_BENCH = $(OUT)/bench-scale $(BENCH_PROGRAMS) $(BEFORE_FLAG)
 
 bench-programs: ## only builds what `make bench`, `make bench-before` and `make bench-pages` run
 	@mkdir -p $(OUT)
-	cd bench && for name in requests large aging; do $(GO) build -o "$(abspath $(OUT))/bench-$$name" ./$$name || exit; done
+	cd bench && for name in requests large aging scale; do $(GO) build -o "$(abspath $(OUT))/bench-$$name" ./$$name || exit; done
 	$(if $(ETCD_BINARY),,cd bench && $(GO) build -o "$(BENCH_ETCD)" go.etcd.io/etcd/server/v3)
 	$(if $(DOLMEN_BINARY),,$(GO) build -pgo=$(PGO) -o "$(BENCH_DOLMEN)" ./cmd/dolmen)
 	$(if $(BEFORE),$(call build-before,$(BEFORE),bench-before))
@@ -90,6 +91,9 @@ bench-standby: ## the lag of a standby 100 ms away, and what it costs a source o
 bench-aging: bench-programs ## the costs beside a large store, a busy key and an old archive; needs no idle machine; about 5 minutes; ARGS=-parts=wear counts the disk's wear instead, as root in 35
 	$(AGING_BENCH) -json $(or $(JSON),$(OUT)/bench-aging.json) $(ARGS)
 
+bench-scale: bench-programs ## the costs of many members, many cores, large leases and large values, in turns with etcd; about 15 minutes; ARGS=-parts=lease runs one
+	$(SCALE_BENCH) -json $(or $(JSON),$(OUT)/bench-scale.json) $(ARGS)
+
 bench-growth: bench-aging ## that, and what ten times as much of everything costs, at a twentieth of the whole size; about 11 minutes
 	@$(MAKE) bench-store JSON=$(OUT)/bench-growth.json ARGS="-engines pebble -groups growth -rounds 1 -scale 0.05 -idle 2s"
 
@@ -126,6 +130,7 @@ PART_ordinary = $(REQUESTS_BENCH) -goals kubernetes-latency,kubernetes-idle $(GO
 PART_steady = $(REQUESTS_BENCH) -scenarios kubernetes-steady -rounds 1
 PART_large = $(LARGE_BENCH) -parts compare -rounds 1
 PART_restarts = $(LARGE_BENCH) -parts restarts
+PART_scale = $(SCALE_BENCH)
 PART_aging = $(AGING_BENCH)
 PART_wear = $(AGING_BENCH) -parts wear -cycles 32 -wear-cycles 20
 

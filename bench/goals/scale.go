@@ -1,0 +1,19 @@
+package goals
+
+// Scale is the group of the rows of bench/scale.
+const Scale = "scale"
+
+// The rows of that group.
+const (
+	SerialShare   = "share of the leader's CPU time in the goroutine that releases gets"
+	RemainingTime = "CPU time for a lease's remaining time"
+	LeasePut      = "CPU time of a user's put on a lease"
+	LargePut      = "CPU time of a put of 1 MB"
+	SnapshotCPU   = "CPU time of a snapshot of 60 MB for a member"
+	SnapshotTime  = "start of the member that gets it"
+	LateExpiry    = "delay of a lease that ends behind 12,000 others"
+	LongestStep   = "longest step in compactions of two million versions of a key"
+
+	// OneKey and ManyKeys follow RemainingTime and LeasePut, which alone name the ratio of the two.
+	OneKey, ManyKeys = ", one key", ", 10,000 keys"
+)
