@@ -106,6 +106,14 @@ type incomingMessage struct {
 // missing returns how many bytes of the message have not arrived.
 func (m *incomingMessage) missing() int { return m.length - len(m.data) }
 
+// grow makes room for n more bytes. append would grow a large buffer by a quarter at a time, and so
+// copy the message four times over.
+func (m *incomingMessage) grow(n int) {
+	if size := len(m.data) + n; size > cap(m.data) {
+		m.data = append(make([]byte, 0, min(2*size, m.length)), m.data...)
+	}
+}
+
 // message is one gRPC message as it was received.
 type message struct {
 	compressed byte
@@ -234,6 +242,7 @@ func (st *stream) assembleMessages(data []byte) {
 		}
 
 		n := min(m.missing(), len(data))
+		m.grow(n)
 		m.data = append(m.data, data[:n]...)
 		st.c.mu.large.partial += int64(n) // counts against maxPartial until the message is complete
 		data = data[n:]
