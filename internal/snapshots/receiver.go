@@ -1,6 +1,7 @@
 package snapshots
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -294,13 +295,23 @@ func (r *Receiver) discardIfRejected(ctx context.Context, index uint64) error {
 	return nil
 }
 
-// stageSnapshot verifies the file of a snapshot against the checksum in its message, and imports it
-// into a staged engine.
+// stageSnapshot imports the file of a snapshot into a staged engine. Meanwhile it verifies the file
+// against the checksum in its message. A wrong checksum ends the import, and explains its error.
 func (r *Receiver) stageSnapshot(m *raftpb.Message, path string) (engine.Engine, error) {
-	if err := verifyChecksum(r.ctx, m.GetSnapshot().GetData(), path); err != nil {
-		return nil, err
-	}
-	return r.importSnapshot(m.GetSnapshot().GetMetadata(), path)
+	ctx, cancel := context.WithCancel(r.ctx)
+	defer cancel()
+	verified := make(chan error, 1)
+	go func() {
+		err := verifyChecksum(ctx, m.GetSnapshot().GetData(), path)
+		if err != nil {
+			cancel()
+		}
+		verified <- err
+	}()
+
+	awaitChecksum := sync.OnceValue(func() error { return <-verified })
+	eng, err := r.importSnapshot(ctx, m.GetSnapshot().GetMetadata(), path, awaitChecksum)
+	return eng, cmp.Or(awaitChecksum(), err)
 }
 
 // verifyChecksum returns an error if the SHA-256 of a file differs from the checksum in its
@@ -344,11 +355,13 @@ func sameIDs(a, b []uint64) bool {
 
 // importSnapshot imports the database file of a snapshot into a new staged engine, and checks the
 // contents. meta comes from the message of the snapshot. After an error, importSnapshot removes the
-// engine.
-func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (engine.Engine, error) {
+// engine. It makes the engine durable only if awaitChecksum returns nil.
+func (r *Receiver) importSnapshot(
+	ctx context.Context, meta *raftpb.SnapshotMetadata, path string, awaitChecksum func() error,
+) (engine.Engine, error) {
 	begun, index := time.Now(), meta.GetIndex()
 
-	file, err := etcdfile.Open(r.ctx, path)
+	file, err := etcdfile.Open(ctx, path)
 	if err != nil {
 		return nil, err
 	}
@@ -370,7 +383,7 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (e
 	removeEngine := func() error { return errors.Join(eng.Close(), r.Disk.RemoveStaged(index)) }
 
 	lastLog := begun
-	contents, err := file.Import(r.ctx, eng, etcdfile.ImportOptions{
+	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{
 		Position: &state.Applied{Index: index, Term: meta.GetTerm(), ConfState: meta.GetConfState()},
 		Progress: func(bytes int64) {
 			if time.Since(lastLog) >= datadir.ProgressLogInterval {
@@ -384,7 +397,7 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (e
 		return nil, errors.Join(err, removeEngine())
 	}
 
-	if err := verifyContents(meta, contents); err != nil {
+	if err := cmp.Or(awaitChecksum(), verifyContents(meta, contents)); err != nil {
 		return nil, errors.Join(err, removeEngine())
 	}
 	if err := r.Disk.SyncStaged(index); err != nil {

@@ -45,9 +45,9 @@ func TestRoleStaysInItsCluster(t *testing.T) {
 			Logger: zap.NewNop(), Disk: &sideDisk{Engine: emptyEngine(t)},
 			AdmitSnapshot: func(int64, int64) error { return nil },
 		})
-		staged, err := r.importSnapshot(&raftpb.SnapshotMetadata{
+		staged, err := r.importSnapshot(t.Context(), &raftpb.SnapshotMetadata{
 			Index: new(uint64(2)), Term: new(uint64(1)), ConfState: &raftpb.ConfState{Voters: []uint64{1}},
-		}, path)
+		}, path, func() error { return nil })
 		require.NoError(t, err)
 		defer staged.Close()
 		received, err := state.Open(staged, state.Config{})
