@@ -75,7 +75,11 @@ func measureGets(ctx context.Context, s subject) (figures []measure.Figure, err 
 		if err = errors.Join(err, <-flooded); err != nil {
 			return err
 		}
-		share := shareOf(p, "member.(*readQueue).run")
+		const serial = "member.(*readQueue).run"
+		if !slices.ContainsFunc(p.Function, func(f *profile.Function) bool { return strings.Contains(f.Name, serial) }) {
+			return errors.New("the profile has neither " + serial + " nor its workers")
+		}
+		share := shareOf(p, serial)
 		figures = []measure.Figure{{Name: goals.SerialShare, Unit: "%", Value: 100 * share, Most: 10}}
 		return nil
 	})

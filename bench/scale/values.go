@@ -40,7 +40,10 @@ func measureValues(ctx context.Context, s subject) (figures []measure.Figure, er
 // measureSnapshot brings back a member that has missed all data, and counts the CPU time of all
 // members until they rest again. It subtracts the cost of a start that needs no snapshot.
 func measureSnapshot(ctx context.Context, s subject) (figures []measure.Figure, err error) {
-	flags := []string{slowElections, "--snapshot-count=10", "--snapshot-catchup-entries=10"}
+	// Only Dolmen compares the data after a start by default.
+	flags := []string{
+		slowElections, "--snapshot-count=10", "--snapshot-catchup-entries=10", "--feature-gates=InitialCorruptCheck=false",
+	}
 	err = s.withCluster(ctx, 3, flags, func(c *cluster) error {
 		plain, _, err := c.measureReturn(ctx, func() error { return nil })
 		if err != nil {

@@ -313,7 +313,9 @@ func TestDecide(t *testing.T) {
 		},
 		"one is full, one away": {
 			[]DiskLevel{DiskAmple, DiskFull, away},
-			DiskDecision{RefuseData: true, RefuseAll: true, AwaitMembers: true, MayLead: true, FullMembers: []uint64{2}},
+			DiskDecision{
+				RefuseData: true, RefuseAll: true, AwaitMembers: true, MayLead: true, FullMembers: []uint64{2},
+			},
 		},
 		"two are full, one away": {
 			[]DiskLevel{DiskFull, DiskFull, away},
