@@ -45,7 +45,8 @@ func (n *Node) loadFullMembers() []uint64 {
 }
 
 // HandOver transfers leadership to one of the given voters: the active one with the highest match
-// index. It does nothing if this member does not lead.
+// index. It waits up to an election timeout for such a voter, and does nothing if this member does
+// not lead.
 func (n *Node) HandOver(to []uint64) {
 	_ = n.inbox.addCommand(command{kind: handOver, members: to}) // the caller sees that this member still leads
 }
@@ -68,6 +69,11 @@ type diskState struct {
 	// abdication this member drops the responses of followers, so that raft steps down, and it does
 	// not campaign.
 	abdicationTicks uint64
+
+	// successors are the voters of the last Node.HandOver. handOverTicks counts down the ticks at
+	// which it is tried again, and is 0 once the transfer has begun.
+	successors    []uint64
+	handOverTicks int
 }
 
 // mayCampaign reports whether the disk would let this member lead, and no abdication is under way.
@@ -206,13 +212,27 @@ func (c *core) hasEntry(index, term uint64) bool {
 	return index <= c.commit || err == nil && got == term
 }
 
-// handOver implements Node.HandOver. A voter that is not in StateReplicate lags behind, or its
-// position in the log is unknown, so it cannot take over.
-func (c *core) handOver(to []uint64) {
+// handOver implements Node.HandOver. Once in each election timeout, raft forgets which voters are
+// active. A caller with a ticker can hit that moment each time, so one attempt is not enough.
+func (l *loop) handOver(to []uint64) {
+	if l.core.leadsIn(l.core.term) {
+		l.core.disk.successors, l.core.disk.handOverTicks = to, l.node.cfg.ElectionTicks
+		l.core.continueHandOver()
+	}
+}
+
+// continueHandOver begins the transfer of a handover, if a successor can take over. A voter that is
+// not in StateReplicate cannot: it lags behind, or its position in the log is unknown.
+func (c *core) continueHandOver() {
+	if c.disk.handOverTicks == 0 {
+		return
+	}
+	c.disk.handOverTicks--
 	next := c.mostCurrentVoter(func(id uint64, p tracker.Progress) bool {
-		return slices.Contains(to, id) && p.State == tracker.StateReplicate
+		return slices.Contains(c.disk.successors, id) && p.State == tracker.StateReplicate
 	})
 	if next != raft.None {
+		c.disk.handOverTicks = 0
 		c.rn.TransferLeader(next)
 	}
 }

@@ -452,6 +452,23 @@ func TestHandOver(t *testing.T) {
 	require.Equal(t, other, h.leader())
 }
 
+// TestHandOverAtAnyTick: at one tick of each election timeout, raft knows no active voter.
+func TestHandOverAtAnyTick(t *testing.T) {
+	for phase := range steppedElectionTicks {
+		h := newSteppedCluster(t, 3, nil)
+		lead := h.leader()
+		next := others(lead, 3)[0]
+		h.tick(phase)
+
+		h.cut[next] = true // the answer to this tick's heartbeat has not arrived yet
+		h.tick(1)
+		delete(h.cut, next)
+		h.nodes[lead].HandOver([]uint64{next})
+		h.tick(3)
+		require.Equal(t, next, h.leader(), "after %d ticks", phase)
+	}
+}
+
 // TestFullDisksOfAMajority: the members can still elect a leader, with which reads go on, and
 // nothing else is written.
 func TestFullDisksOfAMajority(t *testing.T) {
