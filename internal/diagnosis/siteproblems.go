@@ -271,9 +271,10 @@ func standbyRules() []siteRule {
 	})}, {Problem{
 		Key: "standby-certificates", Severity: Warning,
 		Sentence: "the certificates of the standby would lock out the source's clients after a take-over",
-		Advice: "Give its members the source's --cluster-key, or else --cert-file and --key-file from the source's " +
-			"CA, with that CA as --trusted-ca-file if the source has one. Otherwise, each client needs new files " +
-			"and a restart at a take-over",
+		Advice: "Give its members the source's --cluster-key. If it has none, give them --cert-file and " +
+			"--key-file from the source's CA, with that CA as --trusted-ca-file if the source has one. These take " +
+			"the place of a cluster key, so add --peer-cert-file, --peer-key-file and --peer-trusted-ca-file too. " +
+			"Otherwise, each client needs new files and a restart at a take-over",
 		Command: showSite,
 	}, anyStandby(func(s *StandbyState) (string, bool) {
 		return strings.Join(s.LockOuts, "; "), len(s.LockOuts) > 0

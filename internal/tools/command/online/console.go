@@ -132,13 +132,16 @@ func (c *consoleCall) commandForRoot() string {
 	if access.ClusterKey == "" {
 		return ""
 	}
-	flags := " --cacert=root/ca.crt --cert=root/root.crt --key=root/root.key" + c.cluster.ArchiveFlags
+	// The files of an earlier console may have expired, or be of a retired key.
+	dir := "root-" + time.Now().Format("20060102-150405")
+	flags := fmt.Sprintf(" --cacert=%[1]s/ca.crt --cert=%[1]s/root.crt --key=%[1]s/root.key", dir)
+	flags += c.cluster.ArchiveFlags
 	if c.isReadOnly {
 		flags += " --read-only"
 	}
 	// The first command refuses to overwrite its files, and the second then uses those.
-	return "dolmen certs client root --out-dir=root --valid-for=30d --cluster-key=" + command.Quote(access.ClusterKey) +
-		"; " + access.CommandLine("console", flags)
+	return "dolmen certs client root --out-dir=" + dir + " --valid-for=30d --cluster-key=" +
+		command.Quote(access.ClusterKey) + "; " + access.CommandLine("console", flags)
 }
 
 // parseListen returns the host and port of --listen. It accepts a URL too, because the flags of a
