@@ -355,7 +355,7 @@ func (st *stream) extendWindow() {
 
 // tryExtendWindow gives the stream a grant, which is the extra flow-control window that the client
 // needs to send the rest of the incomplete message. It reports whether the window now covers the
-// message. If it returns false, the connection's grants would have exceeded maxLarge.
+// message. If it returns false, the connection has no room for the grant.
 func (st *stream) tryExtendWindow() bool {
 	in, large := &st.inbox, &st.c.mu.large
 	shortfall := int64(in.incoming.missing()) - in.window
@@ -367,7 +367,10 @@ func (st *stream) tryExtendWindow() bool {
 	// message above maxLarge could never be completed. Grants for HTTP bodies are part of
 	// large.granted, so they are subtracted.
 	anyMessageHasGrant := large.granted-large.bodies > 0
-	if anyMessageHasGrant && large.granted+shortfall > maxLarge {
+
+	// The incomplete messages count too, or grants could drive them beyond maxPartial, where new
+	// streams are refused.
+	if anyMessageHasGrant && large.partial+large.granted+shortfall > maxLarge {
 		return false // releaseGrant tries again when another message is complete
 	}
 

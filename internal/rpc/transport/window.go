@@ -12,10 +12,10 @@ import "golang.org/x/net/http2"
 
 const (
 	// wideWindow fits the largest request of the default settings.
-	wideWindow = 2 << 20
+	wideWindow = 1536<<10 + streamWindow
 
 	// maxWideUnread is the number of unread bytes above which the windows are narrowed. Up to
-	// 1.5 times connWindow can arrive before that takes effect, and the sum is below maxLarge.
+	// 1.5 times connWindow can arrive before that takes effect, and the sum is below maxPartial.
 	maxWideUnread = 32 << 20
 )
 

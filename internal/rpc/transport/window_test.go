@@ -145,13 +145,14 @@ func TestWideWindowsBoundUnreadData(t *testing.T) {
 
 	u.ignoresSettings = true
 	unread := u.sendAll(1)
-	require.LessOrEqual(t, unread, maxLarge)
+	require.LessOrEqual(t, unread, maxPartial)
 	require.Equal(t, new(streamWindow), u.ignored)
 
 	// With narrow windows, grants let all requests complete.
 	u.ignoresSettings = false
 	u.resize(*u.ignored)
 	unread += u.sendAll(1)
-	require.LessOrEqual(t, unread, 2*maxLarge+streams*streamWindow)
+	require.LessOrEqual(t, unread, maxPartial)
+	u.begin(requestOfSize(1)) // it is not refused
 	u.awaitAnswers()
 }
