@@ -375,6 +375,12 @@ func (f *Forwarder) IsForwarding() bool {
 	return len(v.targets) > 0 && f.isTroubled(v)
 }
 
+// IsCutFromLeader reports whether this member forwards calls, and hears no leader. Otherwise it can
+// pass renewals of leases to the leader itself, which is faster.
+func (f *Forwarder) IsCutFromLeader() bool {
+	return f.IsForwarding() && !hearsLeader(f.cfg.Consensus.Status())
+}
+
 // MissingIndex returns a log entry that this member has not applied, although a client may have
 // seen its effect in a forwarded response. It returns 0 if there is none.
 func (f *Forwarder) MissingIndex() uint64 {

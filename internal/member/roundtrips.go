@@ -60,6 +60,12 @@ func (r *roundTrips) shortest(minSamples int) map[uint64]time.Duration {
 }
 
 // RoundTrips returns the round trips to other members by ID, as far as Run has measured them well.
+// It leaves out members that have not answered the last poll, because the way to them may be cut.
 func (f *Forwarder) RoundTrips() map[uint64]time.Duration {
-	return f.roundTrips.shortest(settledSamples)
+	all, answers := f.roundTrips.shortest(settledSamples), *f.answers.Load()
+	maps.DeleteFunc(all, func(id uint64, _ time.Duration) bool {
+		_, hasAnswered := answers[id]
+		return !hasAnswered
+	})
+	return all
 }

@@ -76,6 +76,7 @@ func TestFollowerCutFromTheLeader(t *testing.T) {
 	}, fleetPatience, 100*time.Millisecond)
 	f.put(leader, "k", "v")
 	f.require("k", "v")
+	grant(t, f.members[leader], 7, 600)
 
 	between.setCut(true)
 	forwarder := f.members[cut].serving.forwarder
@@ -83,6 +84,15 @@ func TestFollowerCutFromTheLeader(t *testing.T) {
 	got, err := f.clients[cut].Range(t.Context(), &pb.RangeRequest{Key: []byte("k")}, grpc.WaitForReady(true))
 	require.NoError(t, err)
 	require.Len(t, got.GetKvs(), 1)
+
+	renewals, err := pb.NewLeaseClient(f.conns[cut]).LeaseKeepAlive(t.Context())
+	require.NoError(t, err)
+	require.NoError(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: 7}))
+	renewed, err := renewals.Recv()
+	require.NoError(t, err)
+	require.EqualValues(t, 600, renewed.GetTTL())
+	require.NotContains(t, forwarder.RoundTrips(), f.members[leader].id.Member)
+	require.Contains(t, forwarder.RoundTrips(), f.members[third].id.Member)
 
 	between.setCut(false)
 	require.Eventually(t, func() bool { return !forwarder.IsForwarding() }, fleetPatience, 10*time.Millisecond)

@@ -33,6 +33,7 @@ import (
 // line; see Executor.
 type Forwarder interface {
 	IsForwarding() bool
+	IsCutFromLeader() bool
 	MissingIndex() uint64
 	Lacks(index uint64) bool
 	Following() context.Context

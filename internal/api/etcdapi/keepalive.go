@@ -274,9 +274,9 @@ func (k *keepAliveStream) countMessage(now time.Time) time.Duration {
 func (k *keepAliveStream) answer(
 	ctx context.Context, due []lease.KeepAlive,
 ) (tried []lease.KeepAlive, ttls []int64, err error) {
-	// If this member does not know the client's token, another member checks and renews the leases.
-	// If no other member accepts the call, this member continues below.
-	if k.lacksLogin(ctx) {
+	// If this member cannot reach the leader or does not know the client's token, another member
+	// checks and renews the leases. If none accepts the call, this member continues below.
+	if f := k.options.Forwarder; f != nil && f.IsCutFromLeader() || k.lacksLogin(ctx) {
 		if ttls, err := k.forwardAll(ctx, due); !errors.Is(err, request.ErrNotForwarded) {
 			return due, ttls, err
 		}
@@ -319,8 +319,7 @@ func (k *keepAliveStream) answer(
 }
 
 // forwardAll has another member renew the leases in due, one after the other, and answers their
-// keep-alives. ttls[i] is the TTL of due[i]. forwardAll is used only if this member does not know
-// the client's token, and so cannot check its permissions.
+// keep-alives. ttls[i] is the TTL of due[i].
 //
 // The error request.ErrNotForwarded means that no other member took the first renewal. No
 // keep-alive is answered then.
