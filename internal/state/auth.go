@@ -98,7 +98,9 @@ func (a *authorizer) authorizeLeaseKeys(id int64, kind auth.Access) error {
 		return nil
 	}
 
-	return a.leases.CheckKeys(id, func(key, end []byte) error { return a.users.CheckAccess(a.identity, key, end, kind) })
+	return a.leases.CheckKeys(id, func(key, end []byte) error {
+		return a.users.CheckAccess(a.identity, key, end, kind)
+	})
 }
 
 // CheckTxn checks whether a user may execute a transaction. It does not check the keys of leases
