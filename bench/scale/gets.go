@@ -37,7 +37,9 @@ func (r *repeater) NextRequest(b []byte) (*load.Method, []byte) {
 func (*repeater) CheckResponse([]byte) error { return nil }
 
 // flood sends a request to the leader at full load, until it has made some calls or a time has passed.
-func (c *cluster) flood(ctx context.Context, method string, request proto.Message, calls int, limit time.Duration) error {
+func (c *cluster) flood(
+	ctx context.Context, method string, request proto.Message, calls int, limit time.Duration,
+) error {
 	const connections, streams = 8, 64
 	encoded, err := proto.Marshal(request)
 	if err != nil {
@@ -76,7 +78,8 @@ func measureGets(ctx context.Context, s subject) (figures []measure.Figure, err 
 			return err
 		}
 		const serial = "member.(*readQueue).run"
-		if !slices.ContainsFunc(p.Function, func(f *profile.Function) bool { return strings.Contains(f.Name, serial) }) {
+		isOfQueue := func(f *profile.Function) bool { return strings.Contains(f.Name, serial) }
+		if !slices.ContainsFunc(p.Function, isOfQueue) {
 			return errors.New("the profile has neither " + serial + " nor its workers")
 		}
 		share := shareOf(p, serial)
@@ -89,7 +92,9 @@ func measureGets(ctx context.Context, s subject) (figures []measure.Figure, err 
 // shareOf returns the part of a CPU profile in a function and the functions that it calls.
 func shareOf(p *profile.Profile, function string) float64 {
 	isIn := func(at *profile.Location) bool {
-		return slices.ContainsFunc(at.Line, func(l profile.Line) bool { return strings.HasSuffix(l.Function.Name, function) })
+		return slices.ContainsFunc(at.Line, func(l profile.Line) bool {
+			return strings.HasSuffix(l.Function.Name, function)
+		})
 	}
 	var part, whole int64
 	for _, sample := range p.Sample {

@@ -31,7 +31,8 @@ func measureValues(ctx context.Context, s subject) (figures []measure.Figure, er
 	puts := s.scaled(400)
 	err = s.withCluster(ctx, 3, []string{slowElections}, func(c *cluster) error {
 		used, err := c.measureCPU(func() error { return errors.Join(c.putRandom(ctx, puts, 1e6, 4), c.settle(ctx)) })
-		figures = []measure.Figure{{Name: goals.LargePut, Unit: "ms", Value: milliseconds(used) / float64(puts), Target: 1}}
+		each := milliseconds(used) / float64(puts)
+		figures = []measure.Figure{{Name: goals.LargePut, Unit: "ms", Value: each, Target: 1}}
 		return err
 	})
 	return figures, err
@@ -49,7 +50,8 @@ func measureSnapshot(ctx context.Context, s subject) (figures []measure.Figure, 
 		if err != nil {
 			return err
 		}
-		used, took, err := c.measureReturn(ctx, func() error { return c.putRandom(ctx, 100+s.scaled(5900), 10_000, 16) })
+		fill := func() error { return c.putRandom(ctx, 100+s.scaled(5900), 10_000, 16) }
+		used, took, err := c.measureReturn(ctx, fill)
 		if err != nil {
 			return err
 		}
