@@ -325,7 +325,7 @@ func testEtcdMember(t *testing.T) {
 			require.NoError(t, err, out)
 			require.Regexp(t,
 				`(?m)^m0 +127.0.0.1:\d+ +etcd 3\.7\.\d+ +(leader|follower) +\d+ +- +\d+ MiB +- +- +\S+ +-$`, out)
-			require.Regexp(t, `(?m)^m0 +[0-9a-f]+ +\d+ +\d+ +\d+ (s|min)$`, out, "ID, term, revision and uptime")
+			require.Regexp(t, `(?m)^m0 +[0-9a-f]+ +\d+ +\d+ +\d+ (s|min)( +[0-9.]+ ms| +-)?$`, out, "ID, term, revision and uptime")
 			require.Regexp(t, `(?m)^m1 +127.0.0.1:\d+ +\S+ +(leader|follower) +\d+ +\d+ .iB +`, out)
 		}, memberPatience, 100*time.Millisecond)
 	}
