@@ -11,16 +11,26 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
+// lastProbe is when a member last probes another one whose connections have closed.
+const lastProbe = 512 * time.Millisecond
+
 // closeConnections lets the other members notice that the process of m has ended while its machine
-// runs. A report can arrive before the last messages of m, and after its restart.
+// runs. A report can arrive before the last messages of m, and after its restart. Like a real
+// member's probes, the reports repeat for half a second, with pauses that double.
 func (m *simMember) closeConnections() {
 	w := m.world
 	for _, other := range w.members {
 		if !other.up || w.net.isLost(m.id, other.id) {
 			continue
 		}
-		for range 1 + w.rng.IntN(3) {
-			other.reportGone(m.id, w.net.distance+w.net.messageDelay())
+		noticed, life := w.net.distance+w.net.messageDelay(), m.lives
+		other.reportGone(m.id, noticed)
+		for after := time.Millisecond; after <= lastProbe; after *= 2 {
+			other.afterFunc(noticed+after, func() {
+				if m.lives == life { // a new process accepts the probe
+					other.reportGone(m.id, 0)
+				}
+			})
 		}
 	}
 }

@@ -109,7 +109,7 @@ func TestLostLeader(t *testing.T) {
 			t.Run(fmt.Sprintf("%s, %v between the members", name, distance), func(t *testing.T) {
 				// The leader's last message has to arrive. Pre-vote, vote, the first entry and the
 				// write then take a round trip each. Clocks and disks need some time too.
-				for _, seed := range []uint64{2, 3, 6, 9} {
+				for _, seed := range []uint64{1, 2, 6, 9} {
 					testLostLeader(t, seed, tc.lose, distance, tc.noticed+9*distance+tickInterval)
 				}
 			})
