@@ -24,8 +24,6 @@ type Batch struct {
 	// confchange.NextConfState computes the configuration after it. The applier must not modify
 	// ConfState.
 	ConfState *raftpb.ConfState
-
-	responses []*raftpb.Message // messages that raft gets when the batch is applied
 }
 
 func (b Batch) lastIndex() uint64 {
@@ -50,19 +48,22 @@ func (b Batch) endsWithConfChange() bool {
 func (b Batch) isEmpty() bool { return len(b.Entries) == 0 && b.Snapshot == nil }
 
 // applyQueue holds the committed entries that are not applied yet, and cuts them into batches for
-// the applier. The entries take at most maxApplyingBytes: raft hands out further ones only when it
-// is told that some are applied. The loop owns the queue.
+// the applier. raft hands out at most maxApplyingBytes, and further entries only when it is told
+// that some are applied. One run of unwritten entries can precede those (early.go). The loop owns
+// the queue.
 type applyQueue struct {
-	msgs     []*raftpb.Message // MsgStorageApply messages with entries that are in no batch yet
-	consumed int               // the number of entries of msgs[0] that are in a batch already
+	runs [][]*raftpb.Entry // the entries that are in no batch yet; no run is empty
 
-	// snapshot waits until the entries of the first beforeSnapshot messages of msgs are in batches.
-	// The other messages follow on the snapshot.
+	// queued is the index of the last entry or snapshot that was added.
+	queued uint64
+
+	// snapshot waits until the first beforeSnapshot runs are in batches. The other runs follow on
+	// the snapshot.
 	snapshot       *raftpb.SnapshotMetadata
 	beforeSnapshot int
 
-	// replacedResponses are the responses of messages that addSnapshot has dropped.
-	replacedResponses []*raftpb.Message
+	// responses are the MsgStorageApplyResp that raft gets when their entries are applied, in order.
+	responses []*raftpb.Message
 
 	// inFlight has the last index of each batch that the applier has not acknowledged, in order.
 	inFlight []uint64
@@ -81,17 +82,39 @@ type applyQueue struct {
 	applied     uint64
 	appliedTerm uint64 // of the entry at applied; zero until the first batch
 
-	// committedTerm is the term of the newest committed entry that raft has handed out. When
+	// committedTerm is the term of the entry at queued, or zero until one is added. When
 	// committedTerm equals the leader's term, the leader has committed an entry of that term. Only
 	// then does its commit index cover everything that was ever committed.
 	committedTerm uint64
 }
 
+// addCommitted queues the entries of a MsgStorageApply, and keeps its responses.
 func (q *applyQueue) addCommitted(m *raftpb.Message) {
-	if len(m.GetEntries()) > 0 {
-		q.msgs = append(q.msgs, m)
-		q.committedTerm = m.GetEntries()[len(m.GetEntries())-1].GetTerm()
+	q.addEntries(m.GetEntries())
+	q.responses = append(q.responses, m.GetResponses()...)
+}
+
+// addEntries queues consecutive committed entries, except those that were added before.
+func (q *applyQueue) addEntries(ents []*raftpb.Entry) {
+	last := LastIndex(ents)
+	if last <= q.queued {
+		return
 	}
+	fresh := min(last-q.queued, uint64(len(ents)))
+	q.runs = append(q.runs, ents[uint64(len(ents))-fresh:])
+	q.queued, q.committedTerm = last, ents[len(ents)-1].GetTerm()
+}
+
+// takeResponse removes and returns the oldest response whose entries are applied, or are part of an
+// applied snapshot. It returns nil if there is none.
+func (q *applyQueue) takeResponse() *raftpb.Message {
+	if len(q.responses) == 0 || LastIndex(q.responses[0].GetEntries()) > q.applied {
+		return nil
+	}
+	m := q.responses[0]
+	q.responses[0] = nil // so that the message can be freed
+	q.responses = q.responses[1:]
+	return m
 }
 
 // addSnapshot queues a snapshot that another member has sent, behind the entries that wait. If an
@@ -100,19 +123,17 @@ func (q *applyQueue) addCommitted(m *raftpb.Message) {
 // applied: it limits the entries whose responses are missing.
 func (q *applyQueue) addSnapshot(meta *raftpb.SnapshotMetadata) {
 	if q.snapshot != nil {
-		for _, m := range q.msgs[q.beforeSnapshot:] {
-			q.replacedResponses = append(q.replacedResponses, m.GetResponses()...)
-		}
-		clear(q.msgs[q.beforeSnapshot:])
-		q.msgs = q.msgs[:q.beforeSnapshot]
+		clear(q.runs[q.beforeSnapshot:])
+		q.runs = q.runs[:q.beforeSnapshot]
 	}
-	q.snapshot, q.beforeSnapshot, q.committedTerm = meta, len(q.msgs), meta.GetTerm()
+	q.snapshot, q.beforeSnapshot = meta, len(q.runs)
+	q.queued, q.committedTerm = meta.GetIndex(), meta.GetTerm()
 }
 
 // snapshotBatch takes the snapshot out of the queue and returns its batch.
 func (q *applyQueue) snapshotBatch() Batch {
-	b := Batch{Snapshot: q.snapshot, ConfState: q.conf, responses: q.replacedResponses}
-	q.snapshot, q.replacedResponses, q.awaitingConf = nil, nil, true // a snapshot replaces the configuration too
+	b := Batch{Snapshot: q.snapshot, ConfState: q.conf}
+	q.snapshot, q.awaitingConf = nil, true // a snapshot replaces the configuration too
 	q.inFlight = append(q.inFlight, b.lastIndex())
 	return b
 }
@@ -135,16 +156,15 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 	if q.isSnapshotNext() {
 		return q.snapshotBatch(), true
 	}
-	if len(q.msgs) == 0 {
+	if len(q.runs) == 0 {
 		return Batch{}, false
 	}
 
 	b := Batch{ConfState: q.conf}
 
 	// Collect entries until the batch is full or ends with a conf change, or the snapshot is next.
-	for len(q.msgs) > 0 && len(b.Entries) < maxBatchEntries && !q.awaitingConf && !q.isSnapshotNext() {
-		m := q.msgs[0]
-		ents := m.GetEntries()[q.consumed:]
+	for len(q.runs) > 0 && len(b.Entries) < maxBatchEntries && !q.awaitingConf && !q.isSnapshotNext() {
+		ents := q.runs[0]
 		ents = ents[:min(len(ents), maxBatchEntries-len(b.Entries))]
 		if i := slices.IndexFunc(ents, isConfChange); i >= 0 {
 			ents = ents[:i+1]
@@ -159,12 +179,9 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 			b.Entries = append(b.Entries, ents...)
 		}
 
-		// The responses of a message belong to the batch with its last entry. A message with
-		// further entries stays in the queue for the next batch.
-		q.consumed += len(ents)
-		if q.consumed == len(m.GetEntries()) {
-			b.responses = append(b.responses, m.GetResponses()...)
-			q.removeFirstMessage()
+		q.runs[0] = q.runs[0][len(ents):]
+		if len(q.runs[0]) == 0 {
+			q.removeFirstRun()
 		}
 	}
 
@@ -172,11 +189,11 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 	return b, true
 }
 
-// removeFirstMessage removes msgs[0], all of whose entries are in batches.
-func (q *applyQueue) removeFirstMessage() {
-	q.msgs[0] = nil // so that the message can be freed
-	q.msgs, q.consumed = q.msgs[1:], 0
-	if q.beforeSnapshot > 0 { // a snapshot waits, now behind one message less
+// removeFirstRun removes runs[0], all of whose entries are in batches.
+func (q *applyQueue) removeFirstRun() {
+	q.runs[0] = nil // so that the entries can be freed
+	q.runs = q.runs[1:]
+	if q.beforeSnapshot > 0 { // a snapshot waits, now behind one run less
 		q.beforeSnapshot--
 	}
 }

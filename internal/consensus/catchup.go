@@ -269,8 +269,7 @@ func (l *loop) sendRead(c *catchUp, r gapRead) error {
 	l.catchUps.outbox = append(l.catchUps.outbox, m)
 	c.reader, c.isReading, c.lastProgress = r.reader, false, l.now
 	c.sent = position{last.GetIndex(), last.GetTerm()}
-	bytes := payloadSize(r.entries) + entryOverhead*uint64(len(r.entries))
-	c.unapplied = append(c.unapplied, entryRun{c.sent.index, bytes})
+	c.unapplied = append(c.unapplied, entryRun{c.sent.index, sizeOfEntries(r.entries)})
 	return nil
 }
 

@@ -385,7 +385,7 @@ func TestApplyQueueRefusesWrongAnswers(t *testing.T) {
 	q.addCommitted(&raftpb.Message{Entries: append(newEntries(1, 1, 1), conf), Responses: []*raftpb.Message{{}}})
 	b, ok := q.nextBatch()
 	require.True(t, ok)
-	require.Len(t, b.responses, 1)
+	require.Len(t, q.responses, 1)
 	require.ErrorContains(t, q.ackBatch(b, nil), "decided on 0 conf changes in the batch up to index 2, which has 1")
 	all := confchange.Change{
 		ConfChange: &raftpb.ConfChange{Type: raftpb.ConfChangeRemoveNode.Enum(), NodeId: proto.Uint64(1)},

@@ -161,15 +161,10 @@ func (s *raftStorage) append(ents []*raftpb.Entry) error {
 }
 
 // setSnapshotMeta records the applied position and its configuration, which Snapshot returns.
-func (s *raftStorage) setSnapshotMeta(applied uint64, conf *raftpb.ConfState) {
-	if !s.sendsSnapshots {
-		return
+func (s *raftStorage) setSnapshotMeta(applied position, conf *raftpb.ConfState) {
+	if s.sendsSnapshots {
+		s.snapshotMeta = &raftpb.SnapshotMetadata{Index: &applied.index, Term: &applied.term, ConfState: conf}
 	}
-	term, err := s.Term(applied)
-	if err != nil {
-		return // the entry was dropped from memory, so its term is unknown: keep the previous metadata
-	}
-	s.snapshotMeta = &raftpb.SnapshotMetadata{Index: &applied, Term: &term, ConfState: conf}
 }
 
 // resetAfter drops all entries, because a snapshot replaces them. The next entry follows on the

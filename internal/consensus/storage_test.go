@@ -243,10 +243,10 @@ func TestSecondSnapshot(t *testing.T) {
 			break
 		}
 		applied = append(applied, b.lastIndex())
-		for _, m := range b.responses {
+		require.NoError(t, q.ackBatch(b, nil))
+		for m := q.takeResponse(); m != nil; m = q.takeResponse() {
 			heard = append(heard, lastIndexOf(m.GetEntries()))
 		}
-		require.NoError(t, q.ackBatch(b, nil))
 	}
 	require.Equal(t, []uint64{3, 30, 33}, applied)
 	require.Equal(t, []uint64{3, 12, 13, 22, 33}, heard)
@@ -282,10 +282,10 @@ func TestRetainEntries(t *testing.T) {
 	_, err := tail.Snapshot()
 	require.ErrorIs(t, err, raft.ErrSnapshotTemporarilyUnavailable)
 	tail.sendsSnapshots = true
-	tail.setSnapshotMeta(50, &raftpb.ConfState{Voters: []uint64{1}})
+	tail.setSnapshotMeta(position{50, 1}, &raftpb.ConfState{Voters: []uint64{1}})
 	_, err = tail.Snapshot()
-	require.Error(t, err, "the term is not known any more")
-	tail.setSnapshotMeta(104, &raftpb.ConfState{Voters: []uint64{1}})
+	require.Error(t, err, "the entries after it are gone")
+	tail.setSnapshotMeta(position{104, 1}, &raftpb.ConfState{Voters: []uint64{1}})
 	snap, err := tail.Snapshot()
 	require.NoError(t, err)
 	require.Equal(t, uint64(104), snap.GetMetadata().GetIndex())

@@ -25,7 +25,7 @@ import (
 // "cp -r". A member must be able to start on such a copy, although each file was copied at a
 // different time.
 //
-// The copy contains everything that was acknowledged before the copying began, because a running
+// The copy contains everything that the raft log had before the copying began, because a running
 // member retains obsolete files (files.Retainer). But the files need not fit together:
 //
 //   - The end of the raft log can have holes. The log is cut off at the first hole.

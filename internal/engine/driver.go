@@ -69,6 +69,11 @@ type Options struct {
 	// assumes that there is enough.
 	Free func() (int64, error)
 
+	// AwaitLog, if not nil, blocks until the raft log has the entries of all batches so far. An engine
+	// with Description.AwaitsLog calls it after it has chosen the batches of a flush, and before any
+	// of them can survive a crash. An error fails the flush.
+	AwaitLog func() error
+
 	// Copied says that the directory was copied while its engine was running. The engine opens in
 	// the newest state for which the copy has all files.
 	Copied bool
@@ -102,6 +107,10 @@ type Description struct {
 
 	// UsesMalloc is true if the block cache and the memtables are outside Go's heap.
 	UsesMalloc bool
+
+	// AwaitsLog is true if every flush calls Options.AwaitLog, also one that the engine begins by
+	// itself. Only then may a member apply entries before they are in its raft log.
+	AwaitsLog bool
 }
 
 // Descriptions are the engines that an operator can choose from, the default first. Some may be

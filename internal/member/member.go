@@ -92,6 +92,7 @@ type Config struct {
 	ClusterID, MemberID uint64
 	State               *state.State
 	Consensus           *consensus.Node
+	Barrier             *consensus.LogBarrier // of Consensus
 	Peers               Peers
 	Disks               *DiskMonitor
 

@@ -231,10 +231,14 @@ func (q *Quota) raiseAlarm(ctx context.Context, cost int64, isRaised func() bool
 // the present state decides whether the alarm is due.
 func (q *Quota) proposeAlarm(ctx context.Context, isDue func() bool) (abandoned bool) {
 	err := q.awaitPresent(ctx)
+	applied := q.State.AppliedIndex()
+	if err == nil {
+		err = q.Barrier.Wait(ctx) // the marker names the index
+	}
 	if err == nil && isDue() {
 		q.Logger.Warn("message exceeded backend quota; raising alarm",
 			zap.Int64("quota-size-bytes", q.Limit()), zap.Int64("live-bytes", q.State.QuotaBytes()))
-		q.marker.set(q.State.AppliedIndex()) // first, so that a crash leaves no alarm without it
+		q.marker.set(applied) // first, so that a crash leaves no alarm without it
 		err = q.propose(ctx, q.alarmRequest(pb.AlarmRequest_ACTIVATE))
 	}
 

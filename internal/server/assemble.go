@@ -110,7 +110,7 @@ func assemble(
 	// The spool of the backup, the transport and consensus all begin from the log's entries.
 	spooler := archiving.OpenSpooler(archiving.SpoolerConfig{
 		Logger: lg, State: store.state, Disk: disk, Clock: env.clock, Flags: cfg, Settings: settings.backup,
-		LogTime: logTime,
+		LogTime: logTime, AwaitLog: disk.LogBarrier().AwaitLog,
 	}, opened.Consensus.Entries)
 	undo.spooler = spooler
 	network, err := openNetwork(r, ports.PeerDialer, client, opened)
@@ -132,7 +132,7 @@ func assemble(
 	serving := newServing(r, requests, network, ports, life.stopping)
 	history := revisiontimes.New(revisiontimes.Config{
 		Logger: lg, State: store.state, Read: requests.reader.Read, Files: disk.FileSystem(),
-		Dir: func() string { return filepath.Dir(disk.IndexFile()) },
+		Dir: func() string { return filepath.Dir(disk.IndexFile()) }, Barrier: disk.LogBarrier(),
 	})
 	lessor := member.NewLessor(member.LessorConfig{
 		Config: requests.config, Role: requests.role, Proposer: requests.proposer, Reader: requests.reader,
@@ -188,7 +188,7 @@ func assemble(
 	})
 	mover := addresschange.NewMover(addresschange.Config{
 		StartAddress: place, Logger: lg, Addresses: network.addresses, Ready: life.ready,
-		KnownMembers: r.knownMembers, AppliedIndex: store.state.AppliedIndex,
+		KnownMembers: r.knownMembers, AppliedIndex: store.state.AppliedIndex, Barrier: disk.LogBarrier(),
 		HasLeader: requests.role.HasLeader, IsLeader: requests.role.IsLeader, Reconfigure: serving.operator.Reconfigure,
 	})
 	clocks := clockcheck.New(clockcheck.Config{
@@ -262,7 +262,7 @@ func openConsensus(
 	r *replica, c consensus.Config, n *network, leases *member.UnappliedLeases,
 ) (*consensus.Node, error) {
 	c.Transport = n.siteGate
-	c.Log = r.disk.WrapLog(c.Log)
+	c.Log, c.Barrier = r.disk.WrapLog(c.Log), r.disk.LogBarrier()
 	c.TickInterval = r.cfg.HeartbeatInterval
 	c.ElectionTicks = r.cfg.ElectionTicks()
 	c.HeartbeatTicks = 1

@@ -405,6 +405,7 @@ func (d *crashDisk) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 }
 
 func (d *crashDisk) WrapLog(log consensus.Log) consensus.Log { return &keptLog{log, d} }
+func (d *crashDisk) LogBarrier() *consensus.LogBarrier       { return nil } // its member is the only one
 func (d *crashDisk) IndexFile() string                       { return logDir + indexSuffix }
 func (d *crashDisk) FileSystem() files.System                { return d.files }
 func (d *crashDisk) Space() (files.Space, error)             { return files.Space{}, errors.ErrUnsupported }

@@ -82,7 +82,7 @@ func TestGiveBack(t *testing.T) {
 					require.LessOrEqual(t, done, total)
 					steps[step] = true
 				}
-				given, err := datadir.ConvertToEtcd(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()),
+				given, err := datadir.ConvertToEtcd(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil),
 					datadir.ConvertOptions{Progress: progress})
 				require.NoError(t, err)
 				require.Equal(t, 1, given.Leases)
@@ -119,7 +119,7 @@ func TestGiveBackAfterCrash(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()
 	give := func(cfg *config.Config, fsys files.System) error {
-		o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop())
+		o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil)
 		o.Files = fsys
 		_, err := datadir.ConvertToEtcd(t.Context(), o, datadir.ConvertOptions{})
 		return err

@@ -58,9 +58,9 @@ func openerOf(d disk) diskOpener {
 // directoryOf opens the data directory of a member.
 func directoryOf(t testing.TB, cfg *config.Config) directory {
 	t.Helper()
-	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()))
+	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil))
 	require.NoError(t, err)
-	return directory{d}
+	return directory{Directory: d}
 }
 
 // restoreSnapshot makes the data directory of a member of the new cluster that cfg names.

@@ -82,7 +82,7 @@ func TestTakeOverBesidePeersOf35(t *testing.T) {
 	require.Equal(t, before, filesIn(t, cfg.DataDir), "a peer answers")
 
 	// Released versions convert the directory without asking.
-	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()))
+	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil))
 	require.NoError(t, err)
 	require.NoError(t, d.Close())
 	answerAs35(t, "d")

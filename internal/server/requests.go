@@ -44,6 +44,7 @@ func newRequests(
 		MemberID:        r.id.Member,
 		State:           r.storage.state,
 		Consensus:       cons,
+		Barrier:         r.disk.LogBarrier(),
 		Peers:           others,
 		Disks:           disks,
 		Halted:          halted,

@@ -112,7 +112,7 @@ func TestRestoreCluster(t *testing.T) {
 	require.NoError(t, err)
 	told, err := config.ReadInitialCluster(cfg)
 	require.NoError(t, err)
-	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()))
+	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil))
 	require.NoError(t, err)
 	defer func() { require.NoError(t, d.Close()) }()
 	eng, err := d.OpenEngine(nil)
@@ -290,7 +290,7 @@ func TestRestoreKeepsWholeMember(t *testing.T) {
 	cfg.WALDir = filepath.Join(t.TempDir(), "wal")
 	told, err := config.ReadInitialCluster(cfg)
 	require.NoError(t, err)
-	o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop())
+	o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil)
 	o.Files = keptNote{o.Files}
 	_, err = datadir.Restore(t.Context(), o,
 		datadir.RestoreOptions{Snapshot: saved(t), Members: told.Members, Self: told.Self})

@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"go.uber.org/zap"
@@ -18,6 +19,10 @@ import (
 // requestTimeout, and the goroutines have no timeout.
 const failedStopTimeout = time.Second
 
+// logDrainTimeout is how long a stopping member waits for its raft log. The slowest volumes write
+// the largest backlog within a second.
+const logDrainTimeout = 5 * time.Second
+
 // shutdown stops the member: it ends the requests and the goroutines, disconnects from the other
 // members, and closes the audit log and the data files. failed says that a part of the member has
 // failed. If a goroutine then does not end in time, it may still use the data files. So shutdown
@@ -25,11 +30,11 @@ const failedStopTimeout = time.Second
 func (m *Member) shutdown(failed bool) {
 	m.lg.Info("closing etcd server", zap.String("name", m.cfg.Name), zap.String("data-dir", m.cfg.DataDir))
 
-	allEnded := true
+	var allEnded bool
 	if failed {
 		allEnded = m.stopAfterFailure()
 	} else {
-		m.stopInOrder()
+		allEnded = m.stopInOrder()
 	}
 	if !allEnded {
 		m.lg.Error(
@@ -50,8 +55,8 @@ func (m *Member) shutdown(failed bool) {
 }
 
 // stopInOrder ends the requests and the goroutines of a member that has not failed, and writes
-// everything that is only in memory.
-func (m *Member) stopInOrder() {
+// everything that is only in memory. It reports whether all goroutines have ended.
+func (m *Member) stopInOrder() (allEnded bool) {
 	m.history.RefreshBeforeStop()
 
 	// Record the remaining times of the leases and transfer leadership first. Clients that do not
@@ -65,7 +70,23 @@ func (m *Member) stopInOrder() {
 	}
 
 	m.requests.halt() // ends all waiting requests
+	if err := m.drainLog(); err != nil {
+		m.life.fail(err)
+		return m.stopPartsSoon()
+	}
 	m.stopPartsAndSave()
+	return true
+}
+
+// drainLog waits until the raft log has all applied entries. Flushes wait for that too, so without
+// a timeout a log that hangs would block the stop.
+func (m *Member) drainLog() error {
+	ctx, cancel := context.WithTimeout(context.Background(), logDrainTimeout)
+	defer cancel()
+	if err := m.disk.LogBarrier().Drain(ctx); err != nil {
+		return fmt.Errorf("flush the engine: %w; the next start gets them from the other members", err)
+	}
+	return nil
 }
 
 // stopAfterFailure ends the requests and the goroutines of a member that has failed. The member's
@@ -74,7 +95,11 @@ func (m *Member) stopInOrder() {
 func (m *Member) stopAfterFailure() (allEnded bool) {
 	m.requests.halt() // ends all waiting requests
 	m.drainClients(failedStopTimeout)
+	return m.stopPartsSoon()
+}
 
+// stopPartsSoon stops the goroutines, and reports whether all have ended within a short time.
+func (m *Member) stopPartsSoon() (allEnded bool) {
 	// The background parts stop first, because they use consensus and the applier.
 	return m.life.background.stopWithin(failedStopTimeout) && m.life.core.stopWithin(failedStopTimeout)
 }

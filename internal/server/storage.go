@@ -189,6 +189,9 @@ type disk interface {
 	// WrapLog returns the log to which consensus writes, given the open log of this disk.
 	WrapLog(consensus.Log) consensus.Log
 
+	// LogBarrier returns the barrier at which the engines of this disk wait, or nil if they cannot.
+	LogBarrier() *consensus.LogBarrier
+
 	// These are as in datadir.Directory.
 	ExcerptFinder() func(context.Context, wal.Wanted) (*wal.Excerpt, error)
 	IsTakeOverPending() bool
@@ -210,7 +213,13 @@ type disk interface {
 type diskOpener func(ctx context.Context, cfg *config.Config, memory machine.Budget, lg *zap.Logger) (disk, error)
 
 // directory is the disk in a data directory.
-type directory struct{ *datadir.Directory }
+type directory struct {
+	*datadir.Directory
+	barrier *consensus.LogBarrier
+}
+
+// LogBarrier implements disk.
+func (d directory) LogBarrier() *consensus.LogBarrier { return d.barrier }
 
 // WrapLog implements disk.
 func (d directory) WrapLog(log consensus.Log) consensus.Log {
@@ -222,18 +231,25 @@ func (d directory) WrapLog(log consensus.Log) consensus.Log {
 
 // openDirectory is the diskOpener for the data directory.
 func openDirectory(ctx context.Context, cfg *config.Config, memory machine.Budget, lg *zap.Logger) (disk, error) {
-	o := dataDirOptions(cfg, memory, lg)
+	var barrier *consensus.LogBarrier
+	if engines.AwaitsLog(cfg.StorageEngine) {
+		barrier = new(consensus.LogBarrier)
+	}
+
+	o := dataDirOptions(cfg, memory, lg, barrier)
 	o.DeferTakeOver = true
 	d, err := datadir.Open(ctx, o)
 	if err != nil {
 		return nil, err
 	}
-	return directory{d}, nil
+	return directory{d, barrier}, nil
 }
 
 // dataDirOptions returns the settings of a configuration that a data directory needs. With a zero
-// budget, the engine uses its defaults.
-func dataDirOptions(cfg *config.Config, memory machine.Budget, lg *zap.Logger) datadir.Options {
+// budget, the engine uses its defaults. barrier is nil unless a member will run on the directory.
+func dataDirOptions(
+	cfg *config.Config, memory machine.Budget, lg *zap.Logger, barrier *consensus.LogBarrier,
+) datadir.Options {
 	o := datadir.Options{
 		Files:   fileSystem(cfg),
 		Logger:  lg,
@@ -251,6 +267,7 @@ func dataDirOptions(cfg *config.Config, memory machine.Budget, lg *zap.Logger) d
 		Files:      o.Files,
 		Free:       o.FreeBytes,
 		Copies:     o.Copies,
+		AwaitLog:   barrier.AwaitLog,
 	}
 	return o
 }

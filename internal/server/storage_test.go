@@ -264,7 +264,7 @@ const (
 func databaseOf(cfg *config.Config) string { return filepath.Join(memberDirectory(cfg), snapDir, "db") }
 
 func giveBack(t *testing.T, cfg *config.Config) (*datadir.EtcdData, error) {
-	o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop())
+	o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil)
 	return datadir.ConvertToEtcd(t.Context(), o, datadir.ConvertOptions{})
 }
 
@@ -352,7 +352,7 @@ func restoreOn(t *testing.T, fsys files.System, cfg *config.Config, snapshot str
 	t.Helper()
 	told, err := config.ReadInitialCluster(cfg)
 	require.NoError(t, err)
-	o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop())
+	o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil)
 	o.Files = fsys
 	_, err = datadir.Restore(t.Context(), o,
 		datadir.RestoreOptions{Snapshot: snapshot, Members: told.Members, Self: told.Self})

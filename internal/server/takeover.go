@@ -77,7 +77,7 @@ func (unopenedDisk) FileSystem() files.System { return files.OS() }
 // has asked the other members, or nil if it has not come that far.
 func inspectTakeOver(ctx context.Context, cfg *config.Config) (*TakeOverCheck, *peers.Client, error) {
 	lg := zap.NewNop()
-	dir, err := datadir.InspectEtcd(ctx, dataDirOptions(cfg, machine.Budget{}, lg))
+	dir, err := datadir.InspectEtcd(ctx, dataDirOptions(cfg, machine.Budget{}, lg, nil))
 	if err != nil {
 		return nil, nil, err
 	}

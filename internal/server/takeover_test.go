@@ -132,7 +132,7 @@ func filesIn(t *testing.T, dir string) map[string]string {
 func TestTakeOverAfterCrash(t *testing.T) {
 	slowtest.Skip(t)
 	killEach(t, config.EngineMemory, etcdDirectory, func(cfg *config.Config, fsys files.System) error {
-		o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop())
+		o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil)
 		o.Files, o.DeferTakeOver = fsys, true
 		d, err := datadir.Open(t.Context(), o)
 		if err != nil {
@@ -257,7 +257,7 @@ func TestTakeOverWaits(t *testing.T) {
 
 func requireTakenOverOnce(t *testing.T, cfg *config.Config) {
 	t.Helper()
-	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop()))
+	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil))
 	require.NoError(t, err)
 	eng, err := d.OpenEngine(nil)
 	require.NoError(t, err)

@@ -51,6 +51,10 @@ type SpoolOptions struct {
 	// entries that the log had then.
 	LogTime time.Time
 
+	// AwaitLog, if not nil, blocks until the raft log has all applied entries. The spool calls it
+	// before it writes entries to files. After an error, the entries stay in memory.
+	AwaitLog func() error
+
 	// Settings are the member's settings since this start.
 	Settings SpoolSettings
 

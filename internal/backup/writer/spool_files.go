@@ -358,6 +358,10 @@ func (s *store) hasGapBefore(index uint64) bool { return s.last.Index != 0 && in
 // writeChunks moves the count oldest chunks of entries from memory to files, and makes all files
 // durable.
 func (s *store) writeChunks(count int) error {
+	if count > 0 && s.AwaitLog != nil && s.AwaitLog() != nil {
+		count = 0 // the member has failed; an error would discard the older entries too
+	}
+
 	for i := range count {
 		if err := s.writeChunk(&s.recent.chunks[i]); err != nil {
 			return err

@@ -48,6 +48,12 @@ func UsesMalloc(name string) bool {
 	return d != nil && d.UsesMalloc
 }
 
+// AwaitsLog returns engine.Description.AwaitsLog of an engine.
+func AwaitsLog(name string) bool {
+	d := findDriver(name)
+	return d != nil && d.AwaitsLog
+}
+
 // Open opens or creates the engine in a directory. The error is that of
 // engine.Descriptions.CheckAvailable if the program cannot run with the engine.
 func Open(name, path string, o engine.Options) (engine.Engine, error) {
@@ -90,6 +96,7 @@ type Opener struct {
 	Files                 files.System
 	Free                  func() (int64, error)
 	Copies                *files.CopyDetector
+	AwaitLog              func() error
 }
 
 // Check returns an error if the engine is unknown or is not part of this program.
@@ -138,6 +145,6 @@ func (o Opener) OpenCopy(name, path string, check func(engine.Engine) error, fat
 func (o Opener) engineOptions(copied bool, fatal func(error)) engine.Options {
 	return engine.Options{
 		Logger: o.Logger, BlockCache: o.BlockCache, MemTables: o.MemTables, Files: o.Files, Free: o.Free,
-		Fatal: fatal, Retain: fatal != nil, Copies: o.Copies, Copied: copied,
+		Fatal: fatal, Retain: fatal != nil, Copies: o.Copies, Copied: copied, AwaitLog: o.AwaitLog,
 	}
 }

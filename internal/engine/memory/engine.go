@@ -48,6 +48,9 @@ type Engine struct {
 	log  *zap.Logger
 	free func() (int64, error)
 
+	// awaitLog is Options.AwaitLog.
+	awaitLog func() error
+
 	// current is the version of the last commit. After Open, only Commit replaces it.
 	current atomic.Pointer[version]
 
@@ -110,6 +113,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 		dir:        d,
 		log:        opts.Logger,
 		free:       opts.Free,
+		awaitLog:   opts.AwaitLog,
 		copied:     opts.Copied,
 		writeToken: make(chan struct{}, 1),
 	}
@@ -299,9 +303,10 @@ func (s *snapshot) Close() error {
 // Driver describes and opens this engine.
 func Driver() engine.Driver {
 	return engine.NewDriver(engine.Description{
-		Name:     "memory",
-		Storage:  "in memory with checkpoint files",
-		InMemory: true,
+		Name:      "memory",
+		Storage:   "in memory with checkpoint files",
+		InMemory:  true,
+		AwaitsLog: true,
 	}, Open, OpenReadOnly)
 }
 

@@ -104,6 +104,12 @@ func (e *Engine) hasSpace(bytes int64) bool {
 // checkpoint has all data and replaces the earlier files. Otherwise it has the changes since the
 // last checkpoint.
 func (e *Engine) writeCheckpoint(v *version, full bool) error {
+	if e.awaitLog != nil {
+		if err := e.awaitLog(); err != nil {
+			return fmt.Errorf("memory: flush %s: %w", e.name, err)
+		}
+	}
+
 	old := e.durable.Load()
 	if full {
 		old = nil // writeFile then writes all of v

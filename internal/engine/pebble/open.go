@@ -59,6 +59,9 @@ func Open(dir string, opts Options) (*Engine, error) {
 		e.retainer = opts.NewRetainer(fs.Remove)
 	}
 	popts.FS, popts.Lock = orderedFS{fs, e.events, e.retainer}, lock
+	if opts.AwaitLog != nil {
+		popts.FS = logAwaitingFS{popts.FS, opts.AwaitLog}
+	}
 	compactions := e.events.scheduler
 	popts.Experimental.CompactionScheduler = compactions
 	e.blocks = newBlockCache(popts)
@@ -355,6 +358,6 @@ func Driver() engine.Driver {
 	with := func(open func(string, Options) (*Engine, error)) func(string, engine.Options) (*Engine, error) {
 		return func(dir string, o engine.Options) (*Engine, error) { return open(dir, Options{Options: o}) }
 	}
-	description := engine.Description{Name: "pebble", Storage: "on disk", UsesMalloc: usesMalloc}
+	description := engine.Description{Name: "pebble", Storage: "on disk", UsesMalloc: usesMalloc, AwaitsLog: true}
 	return engine.NewDriver(description, with(Open), with(OpenReadOnly))
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -83,6 +84,7 @@ type Config struct {
 	Logger    *zap.Logger
 	Addresses *PeerAddresses
 	Ready     <-chan struct{} // closed when the member serves clients
+	Barrier   *consensus.LogBarrier
 
 	// KnownMembers returns the members. known is false until the member has applied its log.
 	KnownMembers func() (members []membership.Member, known bool)
@@ -212,7 +214,10 @@ func (v *Mover) Run(ctx context.Context) error {
 		switch {
 		case isComplete:
 			// The record makes later starts ignore the flag. A full disk must not end the member.
-			err = v.locator.RecordMove(v.AppliedIndex())
+			applied := v.AppliedIndex()
+			if err = v.Barrier.Wait(ctx); err == nil {
+				err = v.locator.RecordMove(applied)
+			}
 			v.Logger.Info("the cluster has stored the URLs of --new-peer-urls; remove the flag", zap.Error(err))
 			return v.Addresses.redirect(nil)
 		case err == nil || ctx.Err() != nil:

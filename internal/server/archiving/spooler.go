@@ -34,7 +34,8 @@ type SpoolerConfig struct {
 	Flags    *config.Config
 	Settings func() *live.Backup
 
-	LogTime time.Time // when the raft log was last written before this start
+	LogTime  time.Time    // when the raft log was last written before this start
+	AwaitLog func() error // see writer.SpoolOptions
 }
 
 func (c *SpoolerConfig) hasTarget() bool { return c.Settings().To != "" }
@@ -92,12 +93,13 @@ func (s *Spooler) Spool() *writer.Spool { return s.current.Load() }
 // The arguments are those of writer.OpenSpool.
 func (s *Spooler) openSpool(logged []*raftpb.Entry, applied uint64) *writer.Spool {
 	return writer.OpenSpool(writer.SpoolOptions{
-		Files:   s.Disk.FileSystem(),
-		Dir:     datadir.BackupDir(s.Flags.DataDir),
-		Logger:  s.Logger,
-		Limit:   s.spoolLimit,
-		Clock:   s.Clock,
-		LogTime: s.LogTime,
+		Files:    s.Disk.FileSystem(),
+		Dir:      datadir.BackupDir(s.Flags.DataDir),
+		Logger:   s.Logger,
+		Limit:    s.spoolLimit,
+		Clock:    s.Clock,
+		LogTime:  s.LogTime,
+		AwaitLog: s.AwaitLog,
 		Settings: writer.SpoolSettings{
 			MinTTL:      s.Flags.MinLeaseTTL(),
 			MaxLearners: s.Flags.MaxLearners,

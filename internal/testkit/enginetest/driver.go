@@ -5,6 +5,8 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -22,6 +24,9 @@ func RunDriver(t *testing.T, d engine.Driver) {
 	t.Run("Locked", func(t *testing.T) { testLocked(t, d) })
 	t.Run("Unusable", func(t *testing.T) { testUnusable(t, d) })
 	t.Run("ReadOnly", func(t *testing.T) { testReadOnly(t, d) })
+	if d.AwaitsLog {
+		t.Run("AwaitsLog", func(t *testing.T) { testAwaitsLog(t, d) })
+	}
 	t.Run("ReadOnlyFindsNothing", func(t *testing.T) {
 		ReadOnlyFindsNothing(t, func(dir string) error {
 			_, err := d.OpenReadOnly(dir, engine.Options{})
@@ -55,6 +60,41 @@ func testLocked(t *testing.T, d engine.Driver) {
 	require.NoError(t, e.Close())
 	e = openDriver(t, d, dir)
 	requireValue(t, e.Get, "1")
+	require.NoError(t, e.Close())
+}
+
+// testAwaitsLog checks that an engine makes nothing durable while its log is behind, even if it
+// flushes by itself, and that it serves calls meanwhile.
+func testAwaitsLog(t *testing.T, d engine.Driver) {
+	waiting, logged := make(chan struct{}), make(chan struct{})
+	announce := sync.OnceFunc(func() { close(waiting) })
+	e, err := d.Open(t.TempDir(), engine.Options{MemTables: 3 << 20, AwaitLog: func() error {
+		announce()
+		<-logged
+		return nil
+	}})
+	require.NoError(t, err)
+
+	// The second value is larger than a memtable.
+	Put(t, e, "a", "1")
+	Put(t, e, "b", strings.Repeat("v", 1<<20))
+	flushed := make(chan error, 1)
+	go func() { flushed <- e.Flush() }()
+	select {
+	case <-waiting:
+	case err := <-flushed:
+		require.FailNow(t, "the flush has not waited for the log", "%v", err)
+	}
+
+	_, err = e.GetDurable([]byte("a"))
+	require.ErrorIs(t, err, engine.ErrNotFound)
+	Put(t, e, "c", "1")
+	requireValue(t, e.Get, "1")
+	require.Positive(t, e.Stats().MemoryBytes)
+
+	close(logged)
+	require.NoError(t, <-flushed)
+	requireValue(t, e.GetDurable, "1")
 	require.NoError(t, e.Close())
 }
 

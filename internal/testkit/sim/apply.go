@@ -40,6 +40,9 @@ func (m *simMember) applyBatch(b consensus.Batch) {
 	if w.options.bugs.reorder {
 		swapRequests(entries)
 	}
+	if m.checkLogged() != nil {
+		w.result.Early++
+	}
 	m.unflushed += len(entries)
 	m.applyTurn(b, entries)
 }
@@ -182,7 +185,7 @@ func (m *simMember) flush() {
 		return
 	}
 	m.flushing, m.unflushed = true, 0
-	m.afterFunc(m.diskDelay(), func() {
+	m.afterLogged(m.diskDelay(), func() {
 		durable, err := m.flushEngine()
 		if err != nil {
 			m.reportFailure("flush", err)
@@ -198,7 +201,7 @@ func (m *simMember) flush() {
 // flushDuringApply flushes the engine between two batches of one turn, now and then while a flush
 // is due.
 func (m *simMember) flushDuringApply() error {
-	if !m.flushing || m.eng == nil || !m.world.chance(10) {
+	if !m.flushing || m.eng == nil || !m.world.chance(10) || m.checkLogged() != nil {
 		return nil
 	}
 	_, err := m.flushEngine()
@@ -273,7 +276,7 @@ func (m *simMember) switchEngine(index uint64) error {
 	old := replaced{m.eng.Engine, remove}
 	m.replaced = append(m.replaced, old)
 	m.eng.Engine, m.eng.sum = staged.Engine, staged.sum
-	m.afterFunc(m.world.randomDuration(0, 50*m.diskDelay()), func() {
+	m.afterLogged(m.world.randomDuration(0, 50*m.diskDelay()), func() {
 		if err := m.closeReplaced(); err != nil {
 			m.reportFailure("remove an engine that a snapshot has replaced", err)
 		}
@@ -370,7 +373,7 @@ func readContent(e engine.Engine) ([]*engine.Batch, error) {
 // receiveSnapshot makes a staged engine of a snapshot and then steps its message.
 func (m *simMember) receiveSnapshot(msg *raftpb.Message, content []*engine.Batch, report func(failed bool)) {
 	life, ended := m.lives, false
-	m.afterFunc(m.diskDelay(), func() {
+	m.afterLogged(m.diskDelay(), func() {
 		ended = true
 		index := msg.GetSnapshot().GetMetadata().GetIndex()
 		m.removeUnusedStaged(0) // those that the log has overtaken

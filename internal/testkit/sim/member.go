@@ -47,9 +47,9 @@ type simMember struct {
 	// paused is the time until which the whole machine stands still.
 	paused time.Duration
 	// Until slowDisk writes take long. Writes that begin before hungDisk do not end until then.
-	// Until slowApply applying takes long.
-	slowDisk, hungDisk, slowApply time.Duration
-	space                         volumeSpace
+	// Until slowLog only the writes of the raft log take long, and until slowApply applying does.
+	slowDisk, hungDisk, slowLog, slowApply time.Duration
+	space                                  volumeSpace
 	// force says that the member is started with --force-new-cluster.
 	force bool
 	// crash is the planned crash of this life, nil if there is none.
@@ -64,6 +64,7 @@ type life struct {
 	dir     *datadir.Directory
 	node    *consensus.Node
 	stepper *consensus.Stepper
+	barrier *consensus.LogBarrier // nil if the member applies only written entries
 	eng     *summedEngine
 	staged  map[uint64]*summedEngine // received snapshots by their index, not installed
 	state   *state.State
@@ -190,6 +191,9 @@ func (m *simMember) openAndRun() error {
 		streams: map[*watcher]bool{},
 	}
 	m.isLegacy = w.chance(w.scenario.legacy)
+	if !m.isLegacy {
+		m.barrier = new(consensus.LogBarrier)
+	}
 	if err := m.openState(); err != nil {
 		return err
 	}
@@ -212,7 +216,7 @@ func (m *simMember) openAndRun() error {
 	cfg.TickInterval, cfg.ElectionTicks, cfg.HeartbeatTicks = tickInterval, electionTicks, 1
 	cfg.PreVote, cfg.StallTicks = true, w.stallTicks()
 	cfg.MinDropBytes = m.id % 2 // some members drop entries at once, and the others only at checkpoints
-	cfg.Transport, cfg.Logger = memberTransport{m}, zap.NewNop()
+	cfg.Transport, cfg.Logger, cfg.Barrier = memberTransport{m}, zap.NewNop(), m.barrier
 	// Some members always send snapshots, like etcd. So do all in a run with a planted bug, whose
 	// seed was chosen for a certain course of events.
 	if isSound := reflect.ValueOf(w.options.bugs).IsZero(); isSound && w.chance(70) {
@@ -404,7 +408,7 @@ func (m *simMember) scheduleSteps() {
 	}
 	if !m.writing && m.stepper.LogWritePending() {
 		m.writing, m.writingSince, m.appending = true, m.ticks, m.stepper.AppendPending()
-		m.afterFunc(m.diskDelay(), func() {
+		m.afterFunc(m.logDelay(), func() {
 			m.writing = false
 			m.checkStep(m.stepper.WriteLog())
 		})
@@ -462,6 +466,40 @@ func (m *simMember) diskDelay() time.Duration {
 	return w.randomDuration(200*time.Microsecond, 3*time.Millisecond)
 }
 
+// logDelay is how long a write of the raft log takes, which can have a disk of its own.
+func (m *simMember) logDelay() time.Duration {
+	if w := m.world; w.now < m.slowLog {
+		return max(m.diskDelay(), w.randomDuration(20*time.Millisecond, 600*time.Millisecond))
+	}
+	return m.diskDelay()
+}
+
+// checkLogged is a wait at the barrier that cannot block: it fails if the log is behind.
+func (m *simMember) checkLogged() error {
+	if m.world.options.bugs.ignoreBarrier {
+		return nil
+	}
+	return m.barrier.Wait(canceled())
+}
+
+// canceled returns a context with which a call does not block.
+func canceled() context.Context {
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel()
+	return ctx
+}
+
+// afterLogged is afterFunc for work that flushes an engine, and so waits at the barrier.
+func (m *simMember) afterLogged(d time.Duration, run func()) {
+	m.afterFunc(d, func() {
+		if m.checkLogged() != nil {
+			m.afterLogged(m.world.randomDuration(time.Millisecond, 20*time.Millisecond), run)
+			return
+		}
+		run()
+	})
+}
+
 func (m *simMember) applyDelay() time.Duration {
 	w := m.world
 	switch {
@@ -510,15 +548,16 @@ func (m *simMember) openDirectory() (*datadir.Directory, error) {
 		Logger:  zap.NewNop(),
 		DataDir: dataDir,
 		Engine:  "memory",
-		Engines: engines{m.volume, m.flushDuringApply},
+		Engines: engines{m.volume, m.flushDuringApply, m.checkLogged},
 		WAL:     wal.Options{SegmentBytes: s.segmentBytes, Inline: true, MaxWALs: s.segments},
 	})
 }
 
 // engines opens engines in memory on a volume.
 type engines struct {
-	volume *crashfs.FS
-	flush  func() error
+	volume   *crashfs.FS
+	flush    func() error
+	awaitLog func() error
 }
 
 // Check implements datadir.Engines.
@@ -526,7 +565,7 @@ func (engines) Check(string) error { return nil }
 
 // Open implements datadir.Engines.
 func (e engines) Open(_, path string, _ func(error)) (engine.Engine, error) {
-	inner, err := memory.Open(path, memory.Options{Files: e.volume})
+	inner, err := memory.Open(path, memory.Options{Files: e.volume, AwaitLog: e.awaitLog})
 	if err != nil {
 		return nil, err
 	}

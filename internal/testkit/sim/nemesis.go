@@ -146,6 +146,11 @@ func (w *world) slowDownDisk(m *simMember) {
 		w.tracef("the disk of %s hangs until %v", m.name, m.hungDisk)
 		return
 	}
+	if w.chance(50) {
+		m.slowLog = w.now + w.randomDuration(time.Second, 15*time.Second)
+		w.tracef("the log of %s is slow until %v", m.name, m.slowLog)
+		return
+	}
 	m.slowDisk = w.now + w.randomDuration(500*time.Millisecond, 5*time.Second)
 	w.tracef("the disk of %s is slow until %v", m.name, m.slowDisk)
 }
@@ -215,7 +220,7 @@ func (w *world) endFaults() {
 	clear(w.net.cut)
 	w.net.loss, w.net.slow, w.net.duplicate = 0, 0, 0
 	for _, m := range w.members {
-		m.paused, m.slowDisk, m.hungDisk, m.slowApply = 0, 0, 0, 0
+		m.paused, m.slowDisk, m.hungDisk, m.slowLog, m.slowApply = 0, 0, 0, 0, 0
 		m.space.take(0, w.now)
 		m.start()
 	}

@@ -301,6 +301,10 @@ func (m *simMember) resignLeadership(then func()) {
 // write.
 func (m *simMember) finishStop(away time.Duration) {
 	w := m.world
+	if m.barrier.Drain(canceled()) != nil {
+		m.afterLogged(tickInterval, func() { m.finishStop(away) })
+		return
+	}
 	if w.chance(10) {
 		m.volume.EndProcessAfter(w.rng.IntN(30))
 		m.crash = &plannedCrash{power: w.chance(70), downtime: away}

@@ -75,6 +75,7 @@ func (r *Result) add(s *Result) {
 	r.Leaders += s.Leaders
 	r.Installs += s.Installs
 	r.CatchUps += s.CatchUps
+	r.Early += s.Early
 	r.Crashes += s.Crashes
 	r.Changes += s.Changes
 	r.Watched += s.Watched
@@ -92,11 +93,11 @@ func (r *Result) add(s *Result) {
 
 func (r *Result) short() string {
 	return fmt.Sprintf(
-		"%d operations, %d of unknown outcome, %d lost with their leader, %d repeated, %d leaders, %d installs, %d catch-ups, %d crashes, %d membership changes, "+
+		"%d operations, %d of unknown outcome, %d lost with their leader, %d repeated, %d leaders, %d installs, %d catch-ups, %d early batches, %d crashes, %d membership changes, "+
 			"%d events watched, %d leases run out, %d hand-overs for a disk, %d members forced to be the only one, %d after an interruption, "+
 			"%d clusters shrunk to one member, %d members without their data, %d outvoted, %d disks filled up, %v simulated",
-		r.Operations, r.Unknown, r.Lost, r.Repeated, r.Leaders, r.Installs, r.CatchUps, r.Crashes, r.Changes,
-		r.Watched, r.Expired,
+		r.Operations, r.Unknown, r.Lost, r.Repeated, r.Leaders, r.Installs, r.CatchUps, r.Early, r.Crashes,
+		r.Changes, r.Watched, r.Expired,
 		r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Outvoted, r.Filled, r.Time.Round(time.Second))
 }
 
@@ -273,6 +274,7 @@ var faults = map[string]broken{
 		28,
 		[]string{"log", "revisions", "state", "lost write"},
 	},
+	"an engine gets ahead of its log":       {bugs{ignoreBarrier: true}, 1, []string{"start"}},
 	"a restart forgets the verdict":         {bugs{forgetVerdict: true}, 2, []string{"outvoted"}},
 	"each renewal takes a round of its own": {bugs{singleRenewal: true}, 3, []string{"leases"}},
 

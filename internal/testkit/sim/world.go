@@ -75,6 +75,7 @@ type bugs struct {
 	ignoreTerm    bool     // a member treats a bound proposal like any other
 	repeatInDoubt bool     // a request is repeated although it may be in the log
 	refuseWhenLow bool     // members refuse writes while their own disk is nearly full
+	ignoreBarrier bool     // an engine is flushed although the log lacks entries that it has applied
 	ignoreFull    bool     // members with a full disk go on taking entries
 	forceKnown    bool     // a forced member keeps only the entries that it knows to be committed, as etcd does
 	trustRequests bool     // a member counts as disconnected if the last request to it has failed, as in rafthttp
@@ -118,6 +119,7 @@ type Result struct {
 	Leaders        int           // terms that had a leader
 	Installs       int           // snapshots installed
 	CatchUps       int           // gaps that a leader has found in the files of its log
+	Early          int           // batches that were applied while the member's log was behind
 	Crashes        int
 	Changes        int // of the membership
 	Watched        int // events that watchers received

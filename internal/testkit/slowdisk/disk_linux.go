@@ -6,6 +6,7 @@ import (
 	"net"
 	"os"
 	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -35,6 +36,7 @@ type Disk struct {
 // faults says what is wrong with a Disk. The zero value is a sound disk.
 type faults struct {
 	delay      time.Duration // see SetDelay
+	slowDir    string        // see SetDelayIn; empty for all files
 	held       string        // see HoldSyncs
 	unreadable string        // see FailReads
 }
@@ -64,8 +66,11 @@ func (d *Disk) Close() error {
 
 // SetDelay makes every sync take at least delay. For one that already waits, the new delay counts
 // from its beginning.
-func (d *Disk) SetDelay(delay time.Duration) {
-	d.changeFaults(func(f *faults) { f.delay = delay })
+func (d *Disk) SetDelay(delay time.Duration) { d.SetDelayIn("", delay) }
+
+// SetDelayIn is SetDelay for a directory and the files below it. Other syncs have no delay.
+func (d *Disk) SetDelayIn(dir string, delay time.Duration) {
+	d.changeFaults(func(f *faults) { f.delay, f.slowDir = delay, dir })
 }
 
 // changeFaults changes the faults, and wakes the system calls that wait.
@@ -209,7 +214,11 @@ func (d *Disk) delaySync(n *notification, began time.Time) {
 	for {
 		f, changed := d.currentFaults()
 		var elapsed <-chan time.Time
-		if !n.concerns(f.held) {
+		switch {
+		case n.concerns(f.held):
+		case f.slowDir != "" && !strings.HasPrefix(n.path()+"/", f.slowDir+"/"):
+			return
+		default:
 			elapsed = time.After(time.Until(began.Add(f.delay)))
 		}
 		select {

@@ -41,14 +41,15 @@ func (n *notification) concerns(pattern string) bool {
 		return false
 	}
 
+	matches, _ := filepath.Match(pattern, filepath.Base(n.path())) // a malformed pattern matches nothing
+	return matches
+}
+
+// path returns the path of the system call's file, or "" if the process is gone.
+func (n *notification) path() string {
 	// The first argument of each supervised call is a file descriptor.
 	const firstArgument = 16 // its offset in the kernel's seccomp_data
 	fd := binary.NativeEndian.Uint64(n.data[firstArgument:])
-	path, err := os.Readlink(fmt.Sprintf("/proc/%d/fd/%d", n.pid, fd))
-	if err != nil {
-		return false // the process is gone
-	}
-
-	matches, _ := filepath.Match(pattern, filepath.Base(path)) // a malformed pattern matches nothing
-	return matches
+	path, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/%d", n.pid, fd))
+	return path
 }
