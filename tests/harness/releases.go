@@ -10,7 +10,8 @@ const (
 	Release10           = "c6a21858"
 	Release11           = "f9246943"
 	Release12           = "59ebd60b"
+	Release13           = "dd16c712"
 
 	// LatestRelease is the version with which users compare this one.
-	LatestRelease = Release12
+	LatestRelease = Release13
 )

@@ -24,7 +24,7 @@ ALL_KILLS ?= true
 REQUESTS ?= 100000
 
 # The released commit with which `make test-surface` compares.
-BASE    ?= 59ebd60b
+BASE    ?= dd16c712
 
 # The released commit from which `make test-machine` upgrades. Its unit still needs ReadWritePaths for a backup share.
 UPGRADE_FROM ?= f9246943
