@@ -15,8 +15,11 @@ import (
 )
 
 // openssl runs an openssl command that writes to the file "out", and returns the contents of that
-// file.
+// file. It skips the test on a machine without openssl.
 func openssl(t *testing.T, args ...string) []byte {
+	if _, err := exec.LookPath("openssl"); err != nil {
+		t.Skip("reads the files that openssl writes:", err)
+	}
 	cmd := exec.Command("openssl", slices.Insert(args, 1, "-out", "out")...)
 	output, err := cmd.CombinedOutput()
 	require.NoError(t, err, "%s", output)
