@@ -27,5 +27,7 @@ fi
 
 [ "$command" != refuse ] || fail "This target does not run with"
 tags=$tags,$tag
-$go run -tags "$tags" tools/_mapcheck/main.go || fail "The maps of the storage engine do not work with"
+# The check runs on this machine, also if COMMAND compiles for another one.
+GOOS=$($go env GOHOSTOS) GOARCH=$($go env GOHOSTARCH) CGO_ENABLED=0 \
+	$go run -tags "$tags" tools/_mapcheck/main.go || fail "The maps of the storage engine do not work with"
 $go "$command" -tags "$tags" "$@" || fail "The cause of this failure may be"

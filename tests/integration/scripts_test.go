@@ -116,6 +116,12 @@ func TestNewGo(t *testing.T) {
 		require.Equal(t, needsTag, strings.Contains(info.String(), tag), variable)
 	}
 
+	// The check of the maps must not be compiled for another system, whose programs cannot run here.
+	foreign := exec.CommandContext(t.Context(), "tools/new-go.sh", "list", "errors")
+	foreign.Dir, foreign.Env = repository, append(os.Environ(), newer, "GOOS=freebsd", "GOARCH=arm64")
+	listed, err := foreign.CombinedOutput()
+	require.NoError(t, err, "%s", listed)
+
 	for _, args := range [][]string{{"run", "FAILING=run"}, {"run", "FAILING=build"}, {"static"}} {
 		out, err := runMake(append(args, newer)...)
 		require.Error(t, err, out)
