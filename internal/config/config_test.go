@@ -220,6 +220,13 @@ func TestComplete(t *testing.T) {
 	require.Equal(t, "detected default host for advertise", notices[0].Message)
 
 	cfg = Default()
+	cfg.Name = "a"
+	cfg.ListenPeerURLs, cfg.ListenClientURLs = everywhere("7380"), everywhere("7379")
+	cfg.Complete(func() (string, error) { return "fd00:a::5", nil }) // the only route is one of IPv6
+	require.Equal(t, "a=http://[fd00:a::5]:7380", cfg.InitialCluster)
+	require.Equal(t, "http://[fd00:a::5]:7379", joinURLs(cfg.AdvertiseClientURLs))
+
+	cfg = Default()
 	cfg.DataDir = "d"
 	notices = cfg.Complete(none)
 	require.Equal(t, Default().InitialCluster, cfg.InitialCluster)

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"net"
 	"net/url"
 	"slices"
 	"strings"
@@ -299,7 +300,7 @@ func replaceDefaultHost(advertised *[]url.URL, defaults, listen []url.URL, addre
 	if joinURLs(*advertised) != joinURLs(defaults) || len(listen) == 0 || listen[0].Hostname() != "0.0.0.0" {
 		return false
 	}
-	*advertised = []url.URL{{Scheme: (*advertised)[0].Scheme, Host: fmt.Sprintf("%s:%s", address, listen[0].Port())}}
+	*advertised = []url.URL{{Scheme: (*advertised)[0].Scheme, Host: net.JoinHostPort(address, listen[0].Port())}}
 	return true
 }
 

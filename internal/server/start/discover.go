@@ -378,7 +378,8 @@ func (q srvQuery) lookUpService(
 		host, port := strings.TrimSuffix(answer.Target, "."), strconv.Itoa(int(answer.Port))
 		rec := srvRecord{scheme: scheme, hostPort: net.JoinHostPort(host, port)}
 		if rec.addrs, err = resolve(ctx, r, host, port); err != nil {
-			return nil, fmt.Errorf("%w: _%s._tcp.%s lists %s:%s: %w", errUnresolved, service, q.Domain, host, port, err)
+			return nil, fmt.Errorf("%w: _%s._tcp.%s lists %s: %w",
+				errUnresolved, service, q.Domain, net.JoinHostPort(host, port), err)
 		}
 
 		// Find out whether the record leads to this member.
