@@ -91,6 +91,11 @@ func (c *resetCall) run(ctx context.Context, in io.Reader) error {
 	case !utf8.ValidString(password) || strings.ContainsRune(password, 0): // clients could not send it
 		return errors.New("the new password is not valid UTF-8; convert it, for example with iconv")
 	}
+	if strings.TrimSpace(password) != password {
+		fmt.Fprintln(c.Stderr, "Warning: the spaces at the start or end of the password are a part of it, "+
+			"although ETCD_ROOT_PASSWORD_FILE would drop them")
+	}
+
 	hash, err := bcrypt.GenerateFromPassword([]byte(password), c.cost)
 	if err != nil {
 		return err

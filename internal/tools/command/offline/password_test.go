@@ -41,7 +41,7 @@ func startWithRoot(
 		cmd := ResetPasswordCommand(&c.Process)
 		cmd.SetIn(strings.NewReader(input))
 		status := c.Run(cmd).Status
-		require.Equal(t, c.Errs.Len() > 0, status != 0)
+		require.Equal(t, c.Out.Len() == 0, status != 0)
 		return c.Out.String() + c.Errs.String()
 	}
 }
@@ -59,7 +59,7 @@ func TestResetPassword(t *testing.T) {
 	require.Contains(t, reset("a", "--timeout=0"), "has not answered")
 	require.NotContains(t, reset("", "secret"), "secret")
 
-	require.Contains(t, reset("\ufeffnew: one \r\n"), "has set the new password")
+	require.Regexp(t, "has set the new password.*\nWarning: the spaces", reset("\ufeffnew: one \r\n"))
 	_, err := client.Authenticate(t.Context(), "root", "new: one ")
 	require.NoError(t, err)
 
@@ -72,5 +72,7 @@ func TestResetPassword(t *testing.T) {
 func TestResetPasswordOfRootWithoutOne(t *testing.T) {
 	slowtest.Skip(t)
 	_, reset := startWithRoot(t, &clientv3.UserAddOptions{NoPassword: true})
-	require.Contains(t, reset("new"), "certificate with the common name root")
+	out := reset("new\r\n")
+	require.Contains(t, out, "certificate with the common name root")
+	require.NotContains(t, out, "Warning")
 }
