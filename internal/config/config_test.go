@@ -240,6 +240,24 @@ func TestComplete(t *testing.T) {
 	require.Equal(t, "default=http://localhost:2380,default=http://localhost:2380", cfg.InitialClusterFromName())
 }
 
+// TestSuspectAuditRules: such rules stay valid, and the warning has the rule that was meant.
+func TestSuspectAuditRules(t *testing.T) {
+	for rules, meant := range map[string]string{
+		"/a=all,/*/secrets/=all": "write /NAME/secrets/=all",
+		"/secrets/*=all":         "write /secrets/=all",
+		`"/secrets/"=all`:        "write /secrets/=all",
+		"/a/=all，/b/=all":        "write /a/=all,/b/=all",
+	} {
+		_, notices, err := Parse([]string{"--audit-log=a.log", "--audit-rules=" + rules}, nil, engines.DescribeAll())
+		require.NoError(t, err)
+		var warnings string
+		for _, n := range notices {
+			warnings += fieldsText(n.Fields)
+		}
+		require.Contains(t, warnings, meant)
+	}
+}
+
 func TestHelpNamesEveryFlag(t *testing.T) {
 	for _, help := range []string{Help(engines.DescribeAll()), HelpCommonFirst(engines.DescribeAll())} {
 		for _, o := range newOptionTable(Default()).options {

@@ -77,6 +77,9 @@ type SecurityCheck struct {
 	// seen returns the result for any other member, from what can be seen from outside. If seen is
 	// nil, the result is Unknown.
 	seen func(*Member) Exposure
+	// advise returns sentences that follow Advice, for the settings of an open member. It may be
+	// nil, and needs a check without seen.
+	advise func(Settings) []string
 }
 
 // SecurityChecks returns all checks of "dolmen status --security".
@@ -239,6 +242,12 @@ func recordChecks() []SecurityCheck {
 			})
 		}),
 	}, {
+		Key: "audit-rules", Page: "audit.md#which-requests",
+		Sentence: SuspectAuditRule,
+		Advice:   "Correct --audit-rules",
+		told:     bySettings(func(s Settings) bool { return len(adviseOnAuditRules(s)) > 0 }),
+		advise:   adviseOnAuditRules,
+	}, {
 		Key: "audit-drops", Page: "audit.md#when-lines-cannot-be-written",
 		Sentence: "requests succeed although their audit lines are lost",
 		Advice:   "Set --audit-policy=block",
@@ -338,6 +347,7 @@ func (c *Cluster) CheckSecurity() (results []SecurityResult) {
 			switch c.exposureOf(m, &check) {
 			case Open:
 				r.Open = append(r.Open, m.Label())
+				r.addAdvice(m)
 				if check.Key == ignoredGuards {
 					r.Ignored[m.Label()] = m.Page.Security.IgnoredGuards
 				}
@@ -358,6 +368,18 @@ func (c *Cluster) CheckSecurity() (results []SecurityResult) {
 		results = append(results, r)
 	}
 	return results
+}
+
+// addAdvice adds the advice for an open member, unless another member has needed the same.
+func (r *SecurityResult) addAdvice(m *Member) {
+	if r.advise == nil {
+		return
+	}
+	for _, advice := range r.advise(m.Page.Settings[m.ID]) {
+		if !strings.Contains(r.Advice, advice) {
+			r.Advice += ". " + advice
+		}
+	}
 }
 
 func (c *Cluster) exposureOf(m *Member, check *SecurityCheck) Exposure {

@@ -3,6 +3,7 @@ package diagnosis
 import (
 	"fmt"
 	"maps"
+	"slices"
 	"strings"
 	"testing"
 
@@ -74,6 +75,7 @@ func TestSecurityOfSettings(t *testing.T) {
 		{Settings{"strict-security": ""}, "debug-paths empty-passwords lasting-access"},
 		{Settings{"audit-level": "auth"}, "audit-off"},
 		{Settings{"audit-rules": "/a=all,/=none"}, "audit-exceptions"},
+		{Settings{"audit-rules": "/a=all,/secrets/*=all"}, "audit-rules"},
 		{Settings{"audit-policy": ""}, "audit-drops"},
 		{Settings{"backup-to": "/b"}, "backup-encryption"},
 		{Settings{"backup-to": "/b", "backup-recipients": "age1"}, ""},
@@ -82,6 +84,36 @@ func TestSecurityOfSettings(t *testing.T) {
 		require.Equal(t, test.open, checksWith(c, Open), test.settings)
 		require.Empty(t, checksWith(c, Unknown), test.settings)
 	}
+}
+
+func TestAdviceOnAuditRules(t *testing.T) {
+	for rule, want := range map[string]string{
+		"":                 "",
+		"/a b/it's/=all":   "",
+		"/a=all/=write":    "",
+		"/a=all=write":     "",
+		"/配置/=all":         "",
+		"/secrets/*=all":   "write /secrets/=all",
+		"/secrets/.*=all":  "write /secrets/=all",
+		"app.**=all":       "write app.=all",
+		"/*/events/=none":  "write /NAME/events/=none, with one rule for each NAME",
+		"*=all":            "set --audit-level=all",
+		`"/a/"=all`:        "write /a/=all",
+		"“/a/*”=all":       "write /a/=all",
+		"/a/ =all":         "write /a/=all",
+		"/a/=none，/b/=all": "write /a/=none,/b/=all",
+		"/a/、 /b/=all":     "write /a/=all,/b/=all",
+		"*=auth；/b/=all":   "write /b/=all, and set --audit-level=auth for all other keys",
+	} {
+		if want != "" {
+			want = "Instead of " + rule + ", " + want
+		}
+		require.Equal(t, want, AdviseOnAuditRule(rule))
+	}
+
+	results := hardenedCluster(Settings{"audit-rules": "/a/*=all"}, nil).CheckSecurity()
+	at := slices.IndexFunc(results, func(r SecurityResult) bool { return r.State == Open })
+	require.Equal(t, "Correct --audit-rules. Instead of /a/*=all, write /a/=all", results[at].Advice)
 }
 
 func TestSecurityOfOneMember(t *testing.T) {

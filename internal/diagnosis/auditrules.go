@@ -1,0 +1,79 @@
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"regexp"
+	"strings"
+	"unicode"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// SuspectAuditRule is the problem of an entry of --audit-rules for which AdviseOnAuditRule has
+// advice.
+const SuspectAuditRule = "an audit rule probably matches no key, because its prefix is taken literally"
+
+// AdviseOnAuditRule returns what to write instead of an entry of --audit-rules that is valid, but
+// probably not meant literally. It returns "" for other entries.
+//
+// A prefix is suspect if it has a wildcard or the separators of a Chinese or Japanese keyboard, or
+// if quotes or spaces surround it. Keys may have all of these, so such a rule is no error.
+func AdviseOnAuditRule(rule string) string {
+	at := strings.LastIndexByte(rule, '=')
+	if at <= 0 {
+		return ""
+	}
+	prefixes, lastLevel := rule[:at], rule[at+1:]
+	ownLevel := regexp.MustCompile(`[=＝](none|auth|write|all)$`)
+	lastWildcard := regexp.MustCompile(`(?:(/)\.)?\*+$`) // as in /a/*, /a/** and /a/.*
+
+	var meant []string
+	var remark string
+	parts := strings.FieldsFunc(prefixes, func(r rune) bool { return strings.ContainsRune("，、；", r) })
+	for i, prefix := range parts {
+		prefix, level := trimDecoration(prefix), lastLevel
+		if found := ownLevel.FindStringSubmatch(prefix); found != nil && i < len(parts)-1 {
+			prefix, level = trimDecoration(strings.TrimSuffix(prefix, found[0])), found[1]
+		}
+
+		// A prefix covers what a wildcard at its end would. Cutting it at an earlier wildcard would
+		// cover far more keys, which a rule with a low level would then hide.
+		prefix = lastWildcard.ReplaceAllString(prefix, "$1")
+		if strings.Contains(prefix, "*") {
+			prefix, remark = strings.ReplaceAll(prefix, "*", "NAME"), ", with one rule for each NAME"
+		}
+
+		if prefix == "" {
+			remark = cmp.Or(remark, ", and set --audit-level="+level+" for all other keys")
+			continue
+		}
+		meant = append(meant, prefix+"="+level)
+	}
+
+	switch corrected := strings.Join(meant, ","); corrected {
+	case rule:
+		return ""
+	case "":
+		return telemetry.ReplaceUnprintable(fmt.Sprintf("Instead of %s, set --audit-level=%s", rule, lastLevel))
+	default:
+		return telemetry.ReplaceUnprintable(fmt.Sprintf("Instead of %s, write %s%s", rule, corrected, remark))
+	}
+}
+
+// trimDecoration removes the quotes, spaces and invisible characters around a text.
+func trimDecoration(text string) string {
+	return strings.TrimFunc(text, func(r rune) bool {
+		return r == '`' || unicode.In(r, unicode.Quotation_Mark, unicode.White_Space, unicode.Cf)
+	})
+}
+
+// adviseOnAuditRules returns the advice for each suspect audit rule of a member.
+func adviseOnAuditRules(s Settings) (all []string) {
+	for rule := range strings.SplitSeq(s["audit-rules"], ",") {
+		if advice := AdviseOnAuditRule(rule); advice != "" {
+			all = append(all, advice)
+		}
+	}
+	return all
+}
