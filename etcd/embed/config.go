@@ -153,6 +153,8 @@ type Config struct {
 	// logSettings has the settings from which logger was made, or nil if the program has made it.
 	logger      *zap.Logger
 	logSettings *config.Log
+	// droppedLogLines is nil if the program has made the logger.
+	droppedLogLines func() uint64
 }
 
 // NewConfig returns a configuration with etcd's defaults.
@@ -222,7 +224,9 @@ func (c *Config) prepare() (*config.Config, config.Notices, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	return s, notices, c.openLog(s.Log)
+	err = c.openLog(s.Log)
+	s.DroppedLogLines = c.droppedLogLines
+	return s, notices, err
 }
 
 // InitialClusterFromName returns the InitialCluster of a single member with this name, at
@@ -240,7 +244,7 @@ func (c *Config) ElectionTicks() int { return int(c.ElectionMs / c.TickMs) }
 // NewZapLoggerBuilder returns a Config.ZapLoggerBuilder with which the member logs to lg.
 func NewZapLoggerBuilder(lg *zap.Logger) func(*Config) error {
 	return func(c *Config) error {
-		c.logger, c.logSettings = cmp.Or(lg, zap.NewNop()), nil
+		c.logger, c.logSettings, c.droppedLogLines = cmp.Or(lg, zap.NewNop()), nil, nil
 		return nil
 	}
 }
@@ -270,6 +274,6 @@ func (c *Config) openLog(settings config.Log) error {
 	if err != nil {
 		return err
 	}
-	c.logger, c.logSettings = lg.Logger, &settings
+	c.logger, c.logSettings, c.droppedLogLines = lg.Logger, &settings, lg.Dropped
 	return nil
 }

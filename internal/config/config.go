@@ -242,6 +242,9 @@ type Config struct {
 	ProgramRoutes *http.ServeMux
 	// Unit is the systemd service that runs the member, if that is known. The program sets it too.
 	Unit string
+	// DroppedLogLines counts the lines that the log has lost. It is nil if the logger is that of an
+	// embedding program.
+	DroppedLogLines func() uint64
 	// Image follows from --image-defaults, and from a variable that the image sets.
 	Image Image
 	// RootPassword comes from variables that have no flags, or from Pod.RootPasswordFile.

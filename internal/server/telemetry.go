@@ -155,6 +155,7 @@ func (m *Member) metricSources() metrics.Sources {
 		Clients:          m.serving.clients,
 		Responses:        m.serving.responseBudget,
 		Audit:            m.auditor.Log,
+		DroppedLogLines:  m.cfg.DroppedLogLines,
 		Site:             m.site.Page,
 		Collectors: slices.Concat(
 			m.frontend.services.Collectors(),

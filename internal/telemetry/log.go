@@ -10,14 +10,12 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/coreos/go-systemd/v22/journal"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
-	"gopkg.in/natefinch/lumberjack.v2"
-
-	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
 // logTime is etcd's timestamp format, always with microseconds, so that log pipelines for etcd can
@@ -78,15 +76,42 @@ func ParseRotation(text string) (*Rotation, error) {
 	}
 }
 
-// Logger is a zap logger and the files it writes to.
+// Logger is a zap logger and its outputs. An output that stalls delays a line only briefly, and
+// then loses lines until it moves again.
 type Logger struct {
 	*zap.Logger
 	// Level is the lowest level that is written. It may be changed at any time.
 	Level zap.AtomicLevel
-	files []io.Closer
+	// Output writes a text to all outputs as it is, and stalls as little as a log line.
+	Output io.Writer
+
+	files   []fileOutput
+	dropped atomic.Uint64
 }
 
-// Close flushes and closes the log files. Lines logged afterwards are lost.
+// fileOutput is an output, and the file to which it writes.
+type fileOutput struct {
+	*output
+	file logFile
+}
+
+// Dropped returns the number of lines that stalled or failing outputs have lost.
+func (l *Logger) Dropped() uint64 { return l.dropped.Load() }
+
+// HasFiles reports whether one of the outputs is a file.
+func (l *Logger) HasFiles() bool { return len(l.files) > 0 }
+
+// Reopen opens the log files again by their paths, as logrotate expects after it has renamed them.
+func (l *Logger) Reopen() error {
+	var failed error
+	for _, f := range l.files {
+		failed = errors.Join(failed, f.call(f.file.reopen))
+	}
+	return failed
+}
+
+// Close flushes and closes the log files. Lines logged afterwards are lost, and so are those that
+// still wait for a stalled output.
 func (l *Logger) Close() error {
 	// Syncing a terminal or a pipe returns an error. Only files matter here, and closing them
 	// reports their errors.
@@ -102,17 +127,19 @@ func NewLogger(o LogOptions) (*Logger, error) {
 		return nil, fmt.Errorf("log level: %w", err)
 	}
 
+	// With the journal as output, the lines must be JSON, because journalWriter reads the level
+	// from them.
+	encoder := newEncoder(o.Console && !slices.Contains(o.Outputs, journalOutput))
+
 	logger := &Logger{Level: zap.NewAtomicLevelAt(level)}
-	sink, err := logger.openOutputs(o)
+	sink, err := logger.openOutputs(o, encoder)
 	if err != nil {
 		return nil, errors.Join(err, logger.closeFiles())
 	}
 
-	// With the journal as output, the lines must be JSON, because journalWriter reads the level
-	// from them.
-	console := o.Console && !slices.Contains(o.Outputs, journalOutput)
 	core := zapcore.NewSamplerWithOptions(
-		zapcore.NewCore(newEncoder(console), sink, logger.Level), time.Second, sampleFirst, sampleThereafter)
+		zapcore.NewCore(encoder, sink, logger.Level), time.Second, sampleFirst, sampleThereafter)
+	logger.Output = sink
 	logger.Logger = zap.New(core, zap.AddCaller(), zap.AddStacktrace(zapcore.ErrorLevel), zap.ErrorOutput(sink))
 	return logger, nil
 }
@@ -143,11 +170,14 @@ func (l atLeast) Check(entry zapcore.Entry, checked *zapcore.CheckedEntry) *zapc
 	return l.Core.Check(entry, checked)
 }
 
-// closeFiles closes the log files that were opened so far.
+// closeFiles closes the log files that were opened so far. A stalled one is no error, because the
+// caller might block as it reports that.
 func (l *Logger) closeFiles() error {
 	var failed error
-	for _, file := range l.files {
-		failed = errors.Join(failed, file.Close())
+	for _, f := range l.files {
+		if err := f.call(f.file.Close); !errors.Is(err, errStalled) {
+			failed = errors.Join(failed, err)
+		}
 	}
 	return failed
 }
@@ -155,7 +185,7 @@ func (l *Logger) closeFiles() error {
 // openOutputs returns one writer for all outputs. Duplicate outputs are used once. If one of them
 // is /dev/null, the writer discards everything. The opened files are in l.files, also after an
 // error.
-func (l *Logger) openOutputs(o LogOptions) (zapcore.WriteSyncer, error) {
+func (l *Logger) openOutputs(o LogOptions, encoder zapcore.Encoder) (zapcore.WriteSyncer, error) {
 	outputs := slices.Clone(o.Outputs)
 	slices.Sort(outputs)
 	outputs = slices.Compact(outputs)
@@ -164,61 +194,37 @@ func (l *Logger) openOutputs(o LogOptions) (zapcore.WriteSyncer, error) {
 	}
 
 	var sinks []zapcore.WriteSyncer
+	add := func(w io.Writer) *output {
+		added := &output{writer: w, encoder: encoder, total: &l.dropped}
+		sinks = append(sinks, added)
+		return added
+	}
+
 	hasStderr := false
-	for _, output := range outputs {
-		switch output {
+	for _, name := range outputs {
+		switch name {
 		case "default", "stderr": // the same output under two names
 			if !hasStderr {
-				sinks = append(sinks, zapcore.Lock(zapcore.AddSync(o.Stderr)))
+				add(o.Stderr)
 			}
 			hasStderr = true
 		case "stdout":
-			sinks = append(sinks, zapcore.Lock(zapcore.AddSync(o.Stdout)))
+			add(o.Stdout)
 		case journalOutput:
 			journal, err := openJournal(o.Stderr)
 			if err != nil {
 				return nil, fmt.Errorf("log output %s: %w", journalOutput, err)
 			}
-			sinks = append(sinks, zapcore.Lock(zapcore.AddSync(journal)))
+			add(journal)
 		default:
-			file, err := l.openFile(output, o.Rotation, o.Stderr)
+			file, err := openFile(name, o.Rotation, o.Stderr)
 			if err != nil {
 				return nil, err
 			}
-			sinks = append(sinks, file)
+			l.files = append(l.files, fileOutput{add(file), file})
 		}
 	}
 	return zapcore.NewMultiWriteSyncer(sinks...), nil
-}
-
-// openFile opens or creates a log file for appending, and adds it to l.files. Without rotation, it
-// returns an error if the file cannot be opened. With rotation, it writes a warning to stderr
-// instead.
-func (l *Logger) openFile(path string, rotation *Rotation, stderr io.Writer) (zapcore.WriteSyncer, error) {
-	if rotation != nil {
-		file := &lumberjack.Logger{
-			Filename: path, MaxSize: rotation.MaxSize, MaxAge: rotation.MaxAge, MaxBackups: rotation.MaxBackups,
-			LocalTime: rotation.LocalTime, Compress: rotation.Compress,
-		}
-
-		// lumberjack opens the file at the first write, so an empty write shows whether it can. If
-		// it cannot, the member still starts, as in etcd: each log line tries to open the file.
-		if _, err := file.Write(nil); err != nil {
-			// If writing to stderr fails too, there is no other place for the warning.
-			_, _ = fmt.Fprintf(stderr, "log lines are lost until the log file can be opened: %v\n", err)
-		}
-		files.InheritOwner(path) // does nothing if the file could not be created
-		l.files = append(l.files, file)
-		return zapcore.AddSync(file), nil // lumberjack has its own lock
-	}
-
-	file, err := os.OpenFile(path, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
-	if err != nil {
-		return nil, fmt.Errorf("log output: %w", err)
-	}
-	files.InheritOwner(path)
-	l.files = append(l.files, file)
-	return zapcore.Lock(file), nil
 }
 
 // newEncoder returns the encoder of log lines: plain text if console is set, and otherwise JSON.

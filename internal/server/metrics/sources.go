@@ -45,6 +45,8 @@ type Sources struct {
 	Responses     *request.Budget
 	Audit         *audit.Log
 	Site          func() *diagnosis.SitePage
+	// DroppedLogLines may be nil.
+	DroppedLogLines func() uint64
 
 	Transport        *peers.Transport
 	SnapshotReceiver *snapshots.Receiver
@@ -80,6 +82,14 @@ func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 	set.addCounterFunc("dolmen_audit_summarized_total",
 		"Requests beyond a quota, which the audit log counted instead of logging each one.",
 		func() float64 { return float64(s.Audit.Summarized()) })
+	set.addCounterFunc("dolmen_log_dropped_total",
+		"Lines of the log that were dropped because an output was stalled or has failed.",
+		func() float64 {
+			if s.DroppedLogLines == nil {
+				return 0
+			}
+			return float64(s.DroppedLogLines())
+		})
 
 	set.addNetwork(s.Transport, s.SnapshotReceiver)
 	set.add(activePeers(&s))

@@ -93,8 +93,8 @@ func startReloader(r *reloader, triggers reloadTriggers) (end func()) {
 	}
 }
 
-// run reloads the file after each SIGHUP, and looks for changes of the file at each tick of the
-// clock, until ctx ends.
+// run reopens the log and reloads the file after each SIGHUP, and looks for changes of the file at
+// each tick of the clock, until ctx ends.
 func (r *reloader) run(ctx context.Context, triggers reloadTriggers) {
 	path := r.running.File.Path
 	for {
@@ -102,18 +102,30 @@ func (r *reloader) run(ctx context.Context, triggers reloadTriggers) {
 		case <-ctx.Done():
 			return
 		case <-triggers.hangups:
-			if path == "" {
+			r.reopenLog()
+			switch {
+			case path != "":
+				r.reload(readContent(path))
+			case !r.lg.HasFiles():
 				r.lg.Warn(
 					"received SIGHUP, but there is nothing to reload: only settings from a --config-file can change while the member runs")
-				continue
 			}
-			r.reload(readContent(path))
 		case <-triggers.clock:
 			if path != "" {
 				r.reloadIfChanged(readContent(path))
 				r.checkNextStart()
 			}
 		}
+	}
+}
+
+// reopenLog reopens the log files, if there are any.
+func (r *reloader) reopenLog() {
+	switch err := r.lg.Reopen(); {
+	case err != nil:
+		r.lg.Warn("cannot reopen the log files", zap.Error(err))
+	case r.lg.HasFiles():
+		r.lg.Info("reopened the log files")
 	}
 }
 

@@ -240,7 +240,7 @@ func TestReloadLooksTwice(t *testing.T) {
 // terminal leaves SIGHUP alone.
 func TestHangupWithoutFile(t *testing.T) {
 	for _, terminal := range []bool{false, true} {
-		v := invoke(t, "etcd", "--log-outputs=log")
+		v := invoke(t, "etcd")
 		v.Terminal = terminal
 		m, sent, asked := newFakeMember(), make(chan os.Signal), false
 		v.open = opens(m, nil)
@@ -257,9 +257,7 @@ func TestHangupWithoutFile(t *testing.T) {
 		sent <- syscall.SIGHUP // the first one has been answered
 		close(m.done)
 		require.Equal(t, command.Outcome{}, <-ended)
-		text, err := os.ReadFile("log")
-		require.NoError(t, err)
-		require.Contains(t, string(text), "there is nothing to reload")
+		require.Contains(t, v.errs.String(), "there is nothing to reload")
 	}
 }
 
