@@ -11,23 +11,25 @@ package remote
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"math"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/internal/certs"
+	"github.com/dolmen-io/dolmen/internal/certs/pemfile"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -118,7 +120,7 @@ func (a *Access) FindImpliedUser() string {
 		}
 		return claims.Username
 	}
-	pair, err := tls.LoadX509KeyPair(a.Cert, a.Key)
+	pair, err := certs.ReadKeyPair(a.Cert, a.Key)
 	if err != nil { // as without these flags
 		return a.KeyUser
 	}
@@ -148,11 +150,43 @@ func (a *Access) loadCertificates() (*tls.Config, error) {
 		return key.ClientConfig(a.KeyUser), nil
 	}
 
-	cfg, err := transport.TLSInfo{TrustedCAFile: a.CACert, CertFile: a.Cert, KeyFile: a.Key}.ClientConfig()
+	cfg, err := a.loadFiles()
 	if err != nil {
 		return nil, fmt.Errorf("use --%[1]scacert, --%[1]scert and --%[1]skey: %[2]w", a.FlagPrefix, err)
 	}
 	return cfg, nil
+}
+
+// loadFiles reads CACert, Cert and Key as a member would.
+func (a *Access) loadFiles() (*tls.Config, error) {
+	cfg := &tls.Config{MinVersion: tls.VersionTLS12}
+	if a.Cert != "" || a.Key != "" {
+		if _, err := certs.ReadKeyPair(a.Cert, a.Key); err != nil {
+			return nil, err
+		}
+		// Each handshake reads the files again, so that a proxy or a standby finds renewed ones.
+		certFile, keyFile := a.Cert, a.Key
+		cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			return certs.ReadKeyPair(certFile, keyFile)
+		}
+	}
+	if a.CACert == "" {
+		return cfg, nil
+	}
+
+	var err error
+	_, cfg.RootCAs, err = certs.ReadAuthorities(a.CACert)
+	if errors.Is(err, pemfile.ErrNoBlock) && !a.VerifiesMembers() { // as in etcdctl, it does no harm then
+		cfg.RootCAs, err = x509.NewCertPool(), nil
+	}
+	return cfg, err
+}
+
+// VerifiesMembers reports whether an access with certificate files needs a CA. It needs none if it
+// skips the verification, or if it has endpoints and all of them are without TLS.
+func (a *Access) VerifiesMembers() bool {
+	mayUseTLS := func(endpoint string) bool { return !strings.HasPrefix(endpoint, "http://") }
+	return !a.SkipVerify && (len(a.Endpoints) == 0 || slices.ContainsFunc(a.Endpoints, mayUseTLS))
 }
 
 // ClientConfig returns the configuration of a gRPC client with this access. After an error, cfg is

@@ -16,12 +16,12 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"go.etcd.io/etcd/client/pkg/v3/tlsutil"
-	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/certs"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/proxy"
@@ -304,21 +304,17 @@ func (f *memberConnFlags) clientConfig(lg *zap.Logger) (clientv3.Config, error) 
 		return c, nil
 	}
 
-	// EmptyCN refuses a certificate with a common name. Members would take that name for the user
-	// of every client.
-	info := transport.TLSInfo{
-		TrustedCAFile: f.caFile,
-		CertFile:      f.certFile,
-		KeyFile:       f.keyFile,
-		EmptyCN:       f.certFile != "",
-		Logger:        lg,
-	}
-	secure, err := info.ClientConfig()
+	access := remote.Access{CACert: f.caFile, Cert: f.certFile, Key: f.keyFile, SkipVerify: f.skipVerify}
+	secure, err := access.TLSConfig()
 	if err != nil {
-		return c, fmt.Errorf("use --cacert, --cert and --key: %w", err)
+		return c, err
 	}
 
-	secure.InsecureSkipVerify = f.skipVerify
+	// Members would take a common name for the user of every client.
+	if name := access.FindImpliedUser(); name != "" {
+		return c, fmt.Errorf("use --cacert, --cert and --key: cert has non empty Common Name (%s): %s", name, f.certFile)
+	}
+
 	if f.skipVerify {
 		lg.Warn("--insecure-skip-tls-verify: the certificates of members are not verified")
 	}

@@ -38,7 +38,7 @@ func RunEtcdctl(p *command.Process) int {
 	warnOutdatedSnapshot(p, root)
 	addOlderSnapshotCommands(p, root)
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error { // for health checks in a member's container
-		_, err := applyClusterKey(p, cmd)
+		_, err := applyCertificates(p, cmd)
 		return err
 	}
 	root.SetArgs(p.Args)
@@ -154,7 +154,7 @@ func ctlRoot(p *command.Process, program *cobra.Command) *cobra.Command {
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		completeUserFlag(cmd.Flags(), p.Environ)
 		dropShadowedVariables(cmd.Flags())
-		hasKey, err := applyClusterKey(p, cmd)
+		hasKey, err := applyCertificates(p, cmd)
 		adviseOnCtlLogin(cmd.Flags(), hasKey, p.Stderr)
 		return err
 	}

@@ -14,10 +14,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
-// applyClusterKey gives a command of etcdctl a certificate from the cluster key, if its flags or
-// variables name one. It reports whether they do. These commands take only the names of files, so
-// it sets their flags to files in memory.
-func applyClusterKey(p *command.Process, cmd *cobra.Command) (hasKey bool, err error) {
+// applyCertificates gives a command of etcdctl a certificate from the cluster key, if its flags or
+// variables name one. It reports whether they do. Otherwise it converts the certificate files, if
+// etcdctl cannot read them.
+func applyCertificates(p *command.Process, cmd *cobra.Command) (hasKey bool, err error) {
 	defer func() { cmd.SilenceUsage = cmd.SilenceUsage || err != nil }()
 
 	needNoMember := []string{"version", "help", "options", "completion", "restore", cobra.ShellCompRequestCmd}
@@ -29,9 +29,13 @@ func applyClusterKey(p *command.Process, cmd *cobra.Command) (hasKey bool, err e
 	if errors.Is(err, errKeyBesideFiles) {
 		return false, err
 	}
-	if err != nil || a.ClusterKey == "" {
-		return false, nil // the command reports other mistakes in etcdctl's words
+	if err != nil {
+		return false, nil //nolint:nilerr // the command reports other mistakes in etcdctl's words
 	}
+	if a.ClusterKey == "" {
+		return false, convertCertificates(cmd.Flags(), a)
+	}
+
 	key, err := certs.ReadClusterKey(a.ClusterKey)
 	if err != nil {
 		return false, err
@@ -41,20 +45,13 @@ func applyClusterKey(p *command.Process, cmd *cobra.Command) (hasKey bool, err e
 		return false, err
 	}
 
-	for flag, content := range map[string][]byte{"cacert": issued.CA, "cert": issued.Cert, "key": issued.Key} {
-		path, err := keepInMemory(content)
-		if err == nil {
-			err = cmd.Flags().Set(flag, path)
-		}
-		if err != nil {
-			return false, fmt.Errorf("--cluster-key: %w; use the files of `dolmen certs client root` instead", err)
-		}
+	contents := map[string][]byte{"cacert": issued.CA, "cert": issued.Cert, "key": issued.Key}
+	if err := setFileFlags(cmd.Flags(), contents); err != nil {
+		return false, fmt.Errorf("--cluster-key: %w; use the files of `dolmen certs client root` instead", err)
 	}
 
-	// The files now stand for the key. etcdctl ends if a flag has a variable too.
-	for _, variable := range []string{"ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY", "ETCDCTL_CLUSTER_KEY"} {
-		_ = os.Unsetenv(variable) // it fails only for an invalid name
-	}
+	// The files now stand for the key.
+	_ = os.Unsetenv("ETCDCTL_CLUSTER_KEY") // it fails only for an invalid name
 	if f := cmd.Flags().Lookup(config.ClusterKeyFlag); f != nil {
 		f.Changed = false
 	}

@@ -2,7 +2,6 @@ package inplace
 
 import (
 	"cmp"
-	"crypto/tls"
 	"errors"
 	"io/fs"
 	"slices"
@@ -11,6 +10,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
@@ -99,7 +99,7 @@ func (r *Report) checkValidity(cfg *config.Config, now time.Time) {
 		if names[0] == "" {
 			continue
 		}
-		switch pair, err := tls.LoadX509KeyPair(names[0], names[1]); {
+		switch pair, err := certs.ReadKeyPair(names[0], names[1]); {
 		case err != nil:
 			r.record(checkCertificates, Unchecked, "read the expiry of %s: %v", names[0], err)
 		case now.After(pair.Leaf.NotAfter):

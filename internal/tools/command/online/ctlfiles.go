@@ -1,0 +1,82 @@
+package online
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"os"
+
+	"github.com/spf13/pflag"
+	"go.etcd.io/etcd/client/pkg/v3/tlsutil"
+	envflags "go.etcd.io/etcd/pkg/v3/flags"
+
+	"github.com/dolmen-io/dolmen/internal/certs"
+	"github.com/dolmen-io/dolmen/internal/certs/pemfile"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
+)
+
+// convertCertificates lets a command of etcdctl use the files of an access that a member can read
+// and etcdctl cannot, such as those in UTF-16. It sets their flags to converted copies in memory.
+// It fails for a CA file without certificates, with which etcdctl would only time out. The command
+// reports other mistakes in etcdctl's words.
+func convertCertificates(flags *pflag.FlagSet, a *remote.Access) error {
+	converted := map[string][]byte{}
+	if isRegularFile(a.CACert) {
+		all, pool, err := certs.ReadAuthorities(a.CACert)
+		if errors.Is(err, pemfile.ErrNoBlock) && a.VerifiesMembers() {
+			return fmt.Errorf("use --cacert: %w", err)
+		}
+		if plain, _ := tlsutil.NewCertPool([]string{a.CACert}); err == nil && !pool.Equal(plain) { // nil after an error
+			for _, cert := range all {
+				converted["cacert"] = appendPEM(converted["cacert"], "CERTIFICATE", cert.Raw)
+			}
+		}
+	}
+
+	if isRegularFile(a.Cert) && isRegularFile(a.Key) {
+		_, plainErr := tls.LoadX509KeyPair(a.Cert, a.Key)
+		if pair, err := certs.ReadKeyPair(a.Cert, a.Key); err == nil && plainErr != nil {
+			key, err := x509.MarshalPKCS8PrivateKey(pair.PrivateKey)
+			if err != nil {
+				return fmt.Errorf("convert --key: %w", err)
+			}
+			converted["key"] = appendPEM(nil, "PRIVATE KEY", key)
+			for _, cert := range pair.Certificate {
+				converted["cert"] = appendPEM(converted["cert"], "CERTIFICATE", cert)
+			}
+		}
+	}
+
+	if err := setFileFlags(flags, converted); err != nil {
+		return fmt.Errorf("convert the certificates: %w; save them as plain PEM in ASCII", err)
+	}
+	return nil
+}
+
+// isRegularFile reports whether a file can be read twice, unlike the pipe of --cacert=<(...).
+func isRegularFile(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.Mode().IsRegular()
+}
+
+func appendPEM(text []byte, kind string, der []byte) []byte {
+	return append(text, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der})...)
+}
+
+// setFileFlags sets flags of etcdctl, which take only the names of files, to files in memory with
+// these contents. It removes their variables, because etcdctl ends if a flag has a variable too.
+func setFileFlags(flags *pflag.FlagSet, contents map[string][]byte) error {
+	for flag, content := range contents {
+		path, err := keepInMemory(content)
+		if err == nil {
+			err = flags.Set(flag, path)
+		}
+		if err != nil {
+			return err
+		}
+		_ = os.Unsetenv(envflags.FlagToEnv("ETCDCTL", flag)) // it fails only for an invalid name
+	}
+	return nil
+}
