@@ -85,6 +85,7 @@ func (all images) testShell(t *testing.T) {
 	p := startProcess(t, s.container([]string{"sh", "-c", "etcd --name a"})).awaitReady()
 	check(asRoot, 0, "is healthy")
 	check(asRoot+" || exit 1", 0, "is healthy")
+	check("exec etcdctl version >/dev/null 2>&1 || exit 1", 0, "")
 	check(healthCheck, 0, "is healthy")
 	check(asRoot+" | grep healthy", 126, "no real shell")
 	check("curl -f localhost:2379/health || exit 1", 1, "this image has only")

@@ -25,11 +25,22 @@ func TestMain(m *testing.M) {
 func TestLikeARealShell(t *testing.T) {
 	ours, err := os.Executable()
 	require.NoError(t, err)
-	run := func(path, text string) (string, int) {
-		cmd := exec.CommandContext(t.Context(), path, "-c", text)
-		cmd.Args[0], cmd.Env = Name, append(os.Environ(), "WORD=a#'b", "SPACED=a  b", "EMPTY=")
-		out, _ := cmd.Output() // the status is compared
-		return string(out), cmd.ProcessState.ExitCode()
+	run := func(path string, args ...string) (stdout, stderr string, status int) {
+		var out, errs strings.Builder
+		cmd := exec.CommandContext(t.Context(), path, args...)
+		cmd.Args[0], cmd.Stdout, cmd.Stderr = Name, &out, &errs
+		cmd.Env = append(os.Environ(), "WORD=a#'b", "SPACED=a  b", "EMPTY=", "STARRED=pass*word")
+		_ = cmd.Run() // the status is compared
+		return out.String(), errs.String(), cmd.ProcessState.ExitCode()
+	}
+	compare := func(args ...string) {
+		wantOut, wantErrs, wantStatus := run("/bin/sh", args...)
+		out, errs, status := run(ours, args...)
+		require.Equal(t, wantOut, out, args)
+		require.Equal(t, wantStatus, status, args)
+		if !strings.Contains(errs, "this image has only") && wantStatus < statusSignal { // shells have own words
+			require.Equal(t, wantErrs, errs, args)
+		}
 	}
 
 	const show = "printf '<%s>' "
@@ -47,26 +58,55 @@ func TestLikeARealShell(t *testing.T) {
 		`no-such-program`,
 		`no-such-program || exit 3`,
 		`PATH=/nowhere printenv`,
+		show + `$STARRED "$WORD"~ a=~`,
+		`A=b=~ B='~' printenv A B`,
+		`$EMPTY A=b printenv A`,
+		`WORD=new printenv UNSET || printenv WORD`,
+		`PATH=/nowhere printenv || printenv WORD`,
+		"sh -c 'exit 7' ||\n sh -c 'exit 8' || exit",
+		`sh -c 'kill -KILL $$' || exit`,
+		`no-such-program || true`,
+		`true || exit 1`,
+		`no-such-program || false`,
+		`exit 300 || exit 4`,
+		`exit`,
+		`exec sh -c 'exit 7' || exit 1`,
+		`exec no-such-program || exit 1`,
+		`A=b exec printenv A`,
 	} {
-		wantOut, wantStatus := run("/bin/sh", text)
-		out, status := run(ours, text)
-		require.Equal(t, wantOut, out, text)
-		require.Equal(t, wantStatus, status, text)
+		compare("-c", text)
+	}
+
+	for _, redirections := range []string{
+		">/dev/null", " > /dev/null 2>&1", " 2>&1 1>/dev/null", " 2>>/dev/null", " >&2", " 2>&2", " a2>/dev/null b",
+	} {
+		const both = `sh -c 'echo out; echo error >&2; exit 7'`
+		compare("-c", both+redirections)
+		compare("-c", both+redirections+"|| printenv WORD")
+	}
+	for _, options := range []string{"-ec", "-ce", "-e -c", "-c -e"} {
+		compare(append(strings.Fields(options), "false || printenv WORD")...)
 	}
 }
 
 func TestRefusals(t *testing.T) {
-	refused := [][]string{nil, {"script.sh"}, {"-c"}, {"-x", "true"}, {"-c", ""}, {"-c", "A=secret"}}
+	refused := [][]string{
+		nil, {"script.sh"}, {"-c"}, {"-x", "true"}, {"-e", "true"}, {"-c", "-e"}, {"-c", "true", "name"}, {"-c", ""},
+		{"-c", "A=secret"},
+	}
 	for _, rest := range []string{
-		"| grep a", "&& b", "; b", "\nb", "&", "> file", "2>&1", "< file", "|| b", "|| exit", "|| exit 1; b", "(b)",
+		"| grep a", "&& b", "; b", "\nb", "&", "> file", "< file", "|| exit 1; b", "(b)", "||", "||| b",
 		"$(b)", "`b`", "\"`b`\"", `"$(b)"`, "${A:-b}", "$1", "$SPACED", "*.db", "a?", "[ab]", "~", "# b", "'b", `"b`,
+		"&>/dev/null", "3>/dev/null", ">/dev/nullx", "2>&3", "|| exit a", "|| exit 1 2", "|| exec",
+		"$PATTERN", "$PWD", `"${IFS}"`, "$PATH", "$A\\\nB", "\\\n~", "|| A=~/a b", "|| A=a:~ b", "|| A=1 B=$A b",
 	} {
 		refused = append(refused, []string{"-c", "no-such-program secret " + rest})
 	}
 
+	environ := []string{"SPACED=a secret", "PATTERN=*.go"}
 	for _, args := range refused {
 		var out strings.Builder
-		status := Run(&command.Process{Args: args, Environ: []string{"SPACED=a secret"}, Stderr: &out})
+		status := Run(&command.Process{Args: args, Environ: environ, Stderr: &out})
 		require.Equal(t, statusRefused, status, args)
 		require.Contains(t, out.String(), "this image has no real shell", args)
 		require.NotContains(t, out.String(), "secret")
@@ -82,11 +122,11 @@ func TestProbeOfTestcontainers(t *testing.T) {
 
 // FuzzParse: parse ends on any text, and a quoted text is one word.
 func FuzzParse(f *testing.F) {
-	f.Add(`A=b c "d $E" \f || exit 1`)
+	f.Add(`A=b c "d $E" \f >/dev/null 2>&1 || exit 1`)
 	f.Fuzz(func(t *testing.T, text string) {
 		_, _ = parse(text, strings.ToLower)
-		c, err := parse("'"+strings.ReplaceAll(text, "'", `'\''`)+"'", strings.ToLower)
+		all, err := parse("a '"+strings.ReplaceAll(text, "'", `'\''`)+"'", strings.ToLower)
 		require.NoError(t, err)
-		require.Equal(t, []string{text}, c.words)
+		require.Equal(t, []string{"a", text}, all[0].words)
 	})
 }
