@@ -79,23 +79,23 @@ func TestClusterKeyContentIsHidden(t *testing.T) {
 
 func TestOpenByDefault(t *testing.T) {
 	const clientTLS, localClients = " --cert-file=c --key-file=k", " --listen-client-urls=127.0.0.1:1"
-	for flags, want := range map[string]string{
-		"":                           "",
-		"--join=127.0.0.1":           "",
-		"--join=a":                   "http://0.0.0.0:2379",
-		"--join=a --cluster-key=k":   "",
-		"--join=a" + clientTLS:       "http://0.0.0.0:2380",
-		"--join=a" + localClients:    "http://0.0.0.0:2380",
-		"--listen-peer-urls=[::]:7":  "http://[::]:7",
-		"--listen-peer-urls=[::1]:7": "",
+	for flags, want := range map[string]struct{ Clients, Peers string }{
+		"":                           {},
+		"--join=127.0.0.1":           {},
+		"--join=a":                   {Clients: "http://0.0.0.0:2379", Peers: "http://0.0.0.0:2380"},
+		"--join=a --cluster-key=k":   {},
+		"--join=a" + clientTLS:       {Peers: "http://0.0.0.0:2380"},
+		"--join=a" + localClients:    {Peers: "http://0.0.0.0:2380"},
+		"--listen-peer-urls=[::]:7":  {Peers: "http://[::]:7"},
+		"--listen-peer-urls=[::1]:7": {},
 
-		"--listen-peer-urls=http://0.0.0.0:7":                   "",
-		"--listen-metrics-urls=0.0.0.0:7":                       "",
-		"--listen-client-http-urls=10.0.0.1:7":                  "http://10.0.0.1:7",
-		"--join=a --listen-peer-urls=[::1]:7" + localClients:    "",
-		"--image-defaults=dolmen":                               "http://0.0.0.0:2379",
-		"--image-defaults=dolmen --cluster-key=k":               "",
-		"--join=a --listen-peer-urls=http://[::]:7" + clientTLS: "",
+		"--listen-peer-urls=http://0.0.0.0:7":                   {},
+		"--listen-metrics-urls=0.0.0.0:7":                       {},
+		"--listen-client-http-urls=10.0.0.1:7":                  {Clients: "http://10.0.0.1:7"},
+		"--join=a --listen-peer-urls=[::1]:7" + localClients:    {},
+		"--image-defaults=dolmen":                               {Clients: "http://0.0.0.0:2379"},
+		"--image-defaults=dolmen --cluster-key=k":               {},
+		"--join=a --listen-peer-urls=http://[::]:7" + clientTLS: {},
 	} {
 		cfg, _, err := Parse(strings.Fields(flags), nil, engines.DescribeAll())
 		require.NoError(t, err, flags)
@@ -105,5 +105,5 @@ func TestOpenByDefault(t *testing.T) {
 
 	cfg, _, err := FromFile(File{Text: "listen-peer-urls: 0.0.0.0:7"}, engines.DescribeAll())
 	require.NoError(t, err)
-	require.Equal(t, "http://0.0.0.0:7", cfg.OpenByDefault)
+	require.Equal(t, "http://0.0.0.0:7", cfg.OpenByDefault.Peers)
 }

@@ -60,9 +60,9 @@ type Config struct {
 	// AdvertisePeerURLs and AdvertiseClientURLs are the URLs that other members and clients use.
 	AdvertisePeerURLs   []url.URL
 	AdvertiseClientURLs []url.URL
-	// OpenByDefault is a listen URL for clients or peers that serves other machines without TLS,
-	// although the operator has not written "http". It is empty if there is none.
-	OpenByDefault string
+	// OpenByDefault has a listen URL for clients, and one for peers, that serves other machines
+	// without TLS, although the operator has not written "http". Each is empty if there is none.
+	OpenByDefault struct{ Clients, Peers string }
 
 	// InitialCluster has the members of a new cluster, as "name=url,name=url". A member with
 	// several URLs is listed once for each. It is ignored if the data directory has a raft log. See

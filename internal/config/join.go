@@ -168,14 +168,15 @@ func (c *Config) completeJoin() {
 	// A list of URLs is replaced only if it still has its default.
 	if slices.Equal(c.ListenPeerURLs, c.defaultURLs(peerPort)) {
 		c.ListenPeerURLs = []url.URL{{Scheme: c.PeerTLS.urlScheme(), Host: net.JoinHostPort(listenHost, port)}}
-		c.noteDefaultScheme(c.PeerTLS.urlScheme(), c.ListenPeerURLs)
+		noteDefaultScheme(&c.OpenByDefault.Peers, c.PeerTLS.urlScheme(), c.ListenPeerURLs)
 	}
 	if slices.Equal(c.AdvertisePeerURLs, c.defaultURLs(peerPort)) {
 		c.AdvertisePeerURLs = c.ListenPeerURLs
 	}
 	if slices.Equal(c.ListenClientURLs, c.defaultURLs(clientPort)) {
-		c.ListenClientURLs = []url.URL{{Scheme: c.ClientTLS.urlScheme(), Host: net.JoinHostPort(listenHost, clientPort)}}
-		c.noteDefaultScheme(c.ClientTLS.urlScheme(), c.ListenClientURLs)
+		address := net.JoinHostPort(listenHost, clientPort)
+		c.ListenClientURLs = []url.URL{{Scheme: c.ClientTLS.urlScheme(), Host: address}}
+		noteDefaultScheme(&c.OpenByDefault.Clients, c.ClientTLS.urlScheme(), c.ListenClientURLs)
 	}
 	if slices.Equal(c.AdvertiseClientURLs, c.defaultURLs(clientPort)) {
 		c.AdvertiseClientURLs = c.ListenClientURLs

@@ -101,7 +101,7 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 	cfg.Image.SetsDataDir = given["data-dir"] && !givenByOperator["data-dir"]
 	cfg.secureDefaults(givenByOperator)
 	if !givenByOperator["listen-client-urls"] { // the default of an image has all addresses
-		cfg.noteDefaultScheme(schemeOf(cfg.ListenClientURLs, ""), cfg.ListenClientURLs)
+		noteDefaultScheme(&cfg.OpenByDefault.Clients, schemeOf(cfg.ListenClientURLs, ""), cfg.ListenClientURLs)
 	}
 	cfg.normalizeFlags(given)
 	cfg.raiseRaftTimeouts(&notices)

@@ -89,8 +89,9 @@ func isAddress(text string) bool {
 // cluster get the scheme of this one.
 func (c *Config) completeURLs() {
 	client, peer := c.ClientTLS.urlScheme(), c.PeerTLS.urlScheme()
-	c.noteDefaultScheme(client, slices.DeleteFunc(slices.Concat(c.ListenClientURLs, c.ListenClientHTTPURLs), hasScheme))
-	c.noteDefaultScheme(peer, slices.DeleteFunc(slices.Clone(c.ListenPeerURLs), hasScheme))
+	noteDefaultScheme(&c.OpenByDefault.Clients, client,
+		slices.DeleteFunc(slices.Concat(c.ListenClientURLs, c.ListenClientHTTPURLs), hasScheme))
+	noteDefaultScheme(&c.OpenByDefault.Peers, peer, slices.DeleteFunc(slices.Clone(c.ListenPeerURLs), hasScheme))
 
 	for _, list := range []*[]url.URL{&c.ListenClientURLs, &c.ListenClientHTTPURLs, &c.ListenMetricsURLs} {
 		completeSchemes(list, client)
@@ -104,12 +105,12 @@ func (c *Config) completeURLs() {
 
 func hasScheme(u url.URL) bool { return u.Scheme != "" }
 
-// noteDefaultScheme updates OpenByDefault for listen URLs that get a scheme which the operator has
-// not written.
-func (c *Config) noteDefaultScheme(scheme string, urls []url.URL) {
+// noteDefaultScheme updates a field of OpenByDefault for listen URLs that get a scheme which the
+// operator has not written.
+func noteDefaultScheme(open *string, scheme string, urls []url.URL) {
 	for _, u := range urls {
 		if scheme == "http" && !IsLoopback(u.Hostname()) {
-			c.OpenByDefault = "http://" + u.Host
+			*open = "http://" + u.Host
 		}
 	}
 }

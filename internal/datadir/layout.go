@@ -25,6 +25,7 @@ import (
 //	<data-dir>/member/OUTVOTED   a majority of the voters had other data: see RecordOutvoted
 //	<data-dir>/member/NOSPACE    the member's own quota has raised its alarm: see member.AlarmMarker
 //	<data-dir>/member/SETTINGS   the settings with which the log is applied: see LogSettings
+//	<data-dir>/member/TLS        which ports the member has served with TLS: see TLSRecord
 //	<data-dir>/member/AUDIT      the last line of the audit log: see audit.Saved
 //	<data-dir>/member/PASSWORD   a command waits for a new password of root: see PasswordRequest
 //	<data-dir>/member/TIMES      which revision was current at which time: see package history
@@ -59,6 +60,9 @@ const (
 
 	// settingsFile holds [LogSettings].
 	settingsFile = "SETTINGS"
+
+	// tlsFile holds a [TLSRecord].
+	tlsFile = "TLS"
 
 	// MovedFile is written by package start. A member can do without it.
 	MovedFile = "MOVED"

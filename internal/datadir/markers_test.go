@@ -32,6 +32,7 @@ func TestConversionKeepsItsMarker(t *testing.T) {
 	require.NoError(t, os.Rename(d.memberPath(formatFile), d.memberPath(convertedFile)))
 	require.NoError(t, os.WriteFile(d.memberPath(foundingFile), []byte("{}"), 0o600))
 	require.NoError(t, os.WriteFile(d.memberPath(NoSpaceFile), []byte("{}"), 0o600))
+	require.NoError(t, TLSRecord{Clients: true}.Write(o.Files, d.memberDir))
 
 	failing := o
 	failing.Files = failingDirSync{o.Files}

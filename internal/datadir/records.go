@@ -73,6 +73,32 @@ func RemoveFirstRun(fsys files.System, dir string) error {
 	return nil
 }
 
+// TLSRecord is the content of the TLS file. It says which ports the member itself has served with
+// TLS, so that a start that lacks the settings for it does not open them. Releases up to 1.3 ignore
+// the file.
+type TLSRecord struct {
+	Clients bool `json:"clients"`
+	Peers   bool `json:"peers"`
+}
+
+// ReadTLSRecord returns the record in the directory of a member, zero if there is none.
+func ReadTLSRecord(fsys files.System, dir string) (TLSRecord, error) {
+	path := filepath.Join(dir, tlsFile)
+	r, err := files.ReadJSON[TLSRecord](fsys, path)
+	if err != nil {
+		return r, fmt.Errorf("read from %s whether the member has had TLS: %w", path, err)
+	}
+	return r, nil
+}
+
+// Write makes the record durable.
+func (r TLSRecord) Write(fsys files.System, dir string) error {
+	if err := files.WriteJSON(fsys, filepath.Join(dir, tlsFile), r); err != nil {
+		return fmt.Errorf("record whether the member has TLS: %w", err)
+	}
+	return nil
+}
+
 // ErrOutvoted says that a majority of the voters has other data than a member. The text begins with
 // etcd's.
 var ErrOutvoted = errors.New("found data inconsistency with peers: a majority of the voters has other data")

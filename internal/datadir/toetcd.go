@@ -275,7 +275,7 @@ func (d *Directory) finishConversion() error {
 		isOurs := slices.Contains([]string{
 			engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
 			WritersFile, restoredFile, AuditFile, foundingFile, passwordFile, MovedFile, StandbysFile, settingsFile,
-			NoSpaceFile,
+			NoSpaceFile, tlsFile,
 		}, e.Name())
 		if isStagedEngine || isKeyIndex || isOurs {
 			if err := d.Files.RemoveAll(d.memberPath(e.Name())); err != nil {

@@ -101,6 +101,8 @@ func bootstrap(
 	}
 	facts.forceRefused = record == datadir.ForceRefused
 
+	starter.RecordTLS()
+
 	// Find the last index that is known to be committed. After a crash the log may have an old
 	// commit index, so the engine's applied index can be higher.
 	committed := max(opened.Consensus.HardState.GetCommit(), applied.Index)
