@@ -108,6 +108,13 @@ func TestClusterKey(t *testing.T) {
 	}
 }
 
+// TestCancelledCalls: grpcio can reset the stream of a cancelled call without sending its header.
+// A watch on the same connection must survive that.
+func TestCancelledCalls(t *testing.T) {
+	command := install(t).command("python", harness.Start(t, harness.SubjectKind(), harness.Options{}).Endpoint())
+	require.Equal(t, []string{"cancelled calls"}, run(t, clientTimeout, command, "CANCELS=5000"))
+}
+
 // run runs a client with further environment and returns the cases that it passed.
 func run(t *testing.T, patience time.Duration, command []string, environment ...string) (passed []string) {
 	ctx, cancel := context.WithTimeout(t.Context(), patience)

@@ -1,7 +1,7 @@
 """The smoke tests with gRPC's C core: smoke.py ADDRESS DESCRIPTORS [CA [CERT KEY]].
 
 It prints the name of each that passes and ends at the first that does not. With REQUESTS in the environment it sends so many
-requests instead, beside a watch.
+requests instead, beside a watch. With CANCELS it cancels so many.
 """
 
 import os
@@ -80,6 +80,7 @@ class Smoke:
 
     NAMES = ("put", "get", "txn", "delete", "range with limit", "error", "watch", "lease", "deadline", "metadata", "gzip",
              "large value", "concurrent requests")
+    ON_REQUEST = {"REQUESTS": "many requests", "CANCELS": "cancelled calls"}  # by their variable in the environment
 
     def __init__(self, channel, protocol, has_certificate):
         self.has_certificate = has_certificate
@@ -218,6 +219,25 @@ class Smoke:
         watch.cancel()
         sender.close()
 
+    def test_cancelled_calls(self):
+        """Cancels calls as soon as they have begun. Other calls and a watch on the connection have to survive that."""
+        sender = Sender()
+        watch = self.method("Watch/Watch")(iter(sender))
+        sender.send(self.protocol.type("WatchRequest")(create_request={"key": b"survivor"}))
+        assert next(watch).created
+
+        get = self.channel.unary_unary("/etcdserverpb.KV/Range")
+        request = self.protocol.type("RangeRequest")(key=b"survivor").SerializeToString()
+        for _ in range(int(os.environ["CANCELS"])):
+            other = get.future(request)  # while the library writes this call, the header of the next one waits
+            get.future(request).cancel()
+            other.result(PATIENCE)
+
+        self.put(key=b"survivor", value=b"1")
+        assert next(watch).events[0].kv.value == b"1"
+        watch.cancel()
+        sender.close()
+
     @staticmethod
     def count_events(watch, most):
         """Takes events of a watch until there were so many."""
@@ -237,7 +257,8 @@ def main(address, descriptors, ca=None, cert=None, key=None):
         channel = grpc.insecure_channel(address, options)
     with channel:
         smoke = Smoke(channel, protocol, has_certificate=cert is not None)
-        for name in ("many requests",) if "REQUESTS" in os.environ else Smoke.NAMES:
+        chosen = [name for variable, name in Smoke.ON_REQUEST.items() if variable in os.environ]
+        for name in chosen or Smoke.NAMES:
             try:
                 getattr(smoke, "test_" + name.replace(" ", "_"))()
             except Exception:  # whatever it is, the case has not passed

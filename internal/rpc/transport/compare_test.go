@@ -14,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding/gzip"
 	testpb "google.golang.org/grpc/interop/grpc_testing"
@@ -226,6 +227,12 @@ var oddities = map[string]odd{
 		data:   ordinary,
 		open:   true,
 	},
+	"fields of HTTP/1": {
+		more: []string{"keep-alive", "5", "proxy-connection", "close", "transfer-encoding", "chunked", "upgrade", "h2c"},
+		data: ordinary,
+	},
+	"other te":   {fields: []string{"te", "trailers, deflate"}, data: ordinary},
+	"no scheme":  {fields: []string{":scheme", ""}, data: ordinary},
 	"upper case": {more: []string{"X-Text", "a"}, data: ordinary},
 	"transport's own fields": {
 		more: []string{"grpc-status", "3", "grpc-message", "m", "user-agent", "u", "x-text", "a"},
@@ -349,6 +356,44 @@ func startBare(t *testing.T) string {
 	s := New(Config{MaxRecvBytes: func() int { return maxReceived }})
 	testpb.RegisterTestServiceServer(s, &service{})
 	return serve(t, s, nil)
+}
+
+// TestUnopenedStreams: as in grpc-go, a frame for a stream whose header the client has never sent
+// harms no other call.
+func TestUnopenedStreams(t *testing.T) {
+	const open, unopened, later = 1, 3, 5
+	servers := map[string]string{"ours": startBare(t), "grpc-go": startReference(t)}
+	for name, send := range map[string]func(*raw) error{
+		"reset":         func(r *raw) error { return r.WriteRSTStream(unopened, http2.ErrCodeCancel) },
+		"window update": func(r *raw) error { return r.WriteWindowUpdate(unopened, 1<<20) },
+		"data":          func(r *raw) error { return r.WriteData(unopened, true, ordinary) },
+		"empty window update": func(r *raw) error {
+			return r.WriteRawFrame(http2.FrameWindowUpdate, 0, unopened, make([]byte, 4))
+		},
+		"priority on itself": func(r *raw) error {
+			return r.WritePriority(unopened, http2.PriorityParam{StreamDep: unopened})
+		},
+	} {
+		for server, address := range servers {
+			t.Run(name+"/"+server, func(t *testing.T) {
+				r := dialRaw(t, &place{address: address})
+				r.call(open, "UnaryCall")
+				require.NoError(t, send(r))
+				require.NoError(t, r.WriteData(open, true, ordinary))
+				r.ask(later, "UnaryCall", &testpb.SimpleRequest{})
+
+				succeeded := 0
+				r.until(func(f http2.Frame) bool {
+					require.NotEqual(t, http2.FrameGoAway, f.Header().Type)
+					if h, ok := f.(*http2.MetaHeadersFrame); ok && h.StreamEnded() {
+						require.Contains(t, h.Fields, hpack.HeaderField{Name: "grpc-status", Value: "0"})
+						succeeded++
+					}
+					return succeeded == 2
+				})
+			})
+		}
+	}
 }
 
 // TestClientSaysGoAway: after a GOAWAY from the client, which concerns streams of the server, the

@@ -185,8 +185,8 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 	} else {
 		st := c.mu.streams[f.StreamID]
 		if st == nil {
-			if f.StreamID > c.lastStream { // the stream was never opened
-				return http2.ConnectionError(http2.ErrCodeProtocol)
+			if f.StreamID > c.lastStream {
+				return c.dropUnopened(http2.ErrCodeProtocol)
 			}
 			return c.flood.charge() // the stream has ended meanwhile
 		}
@@ -220,8 +220,8 @@ func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if f.StreamID > c.lastStream { // the stream was never opened
-		return http2.ConnectionError(http2.ErrCodeProtocol)
+	if f.StreamID > c.lastStream {
+		return c.dropUnopened(http2.ErrCodeProtocol)
 	}
 
 	// Remember that the client has ended the stream, so that further data on it is an error.
@@ -241,6 +241,17 @@ func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 		return c.flood.chargeCancellation()
 	}
 	return nil
+}
+
+// dropUnopened drops a frame of a stream that the client has never opened. RFC 9113, 5.1 makes that
+// an error of the connection. But grpc-go ignores such frames, and gRPC's C core sends them: it can
+// reset a cancelled call whose header it has not sent. So the connection ends with code only before
+// its first request, when that breaks no other call.
+func (c *conn) dropUnopened(code http2.ErrCode) error {
+	if c.lastStream == 0 {
+		return http2.ConnectionError(code)
+	}
+	return c.flood.charge()
 }
 
 // handleSettings applies the client's settings and acknowledges them. It charges the floodLimiter,

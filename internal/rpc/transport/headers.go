@@ -130,6 +130,10 @@ type headerBlock struct {
 	regular  bool           // a regular field was seen, after which pseudo-header fields are invalid
 	invalid  bool           // the stream is malformed (RFC 9113, 8.1.1)
 	seen     struct{ method, scheme, path, authority bool }
+
+	// hasHTTP1Field is true if the block has a field that RFC 9113, 8.2.2 forbids, and that grpc-go
+	// accepts.
+	hasHTTP1Field bool
 }
 
 // headerCache caches decoded header blocks by their bytes. Most clients send the same few fields
@@ -210,10 +214,12 @@ func (h *headerBlock) addField(f hpack.HeaderField) {
 
 	r := h.req
 	switch f.Name {
-	case "connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade":
+	case "connection":
 		h.invalid = true // RFC 9113, 8.2.2
+	case "proxy-connection", "keep-alive", "transfer-encoding", "upgrade":
+		h.hasHTTP1Field = true
 	case "te": // HTTP/2 allows only the value "trailers"
-		h.invalid = h.invalid || f.Value != "trailers"
+		h.hasHTTP1Field = h.hasHTTP1Field || f.Value != "trailers"
 	case "content-type":
 		r.contentType = f.Value
 		r.grpc = isGRPC(f.Value)
@@ -281,21 +287,22 @@ func (h *headerBlock) addPseudoField(f hpack.HeaderField) {
 	}
 }
 
-// isRequest reports whether the block is a valid header of a request.
+// isRequest reports whether the block is a valid header of a request. As in grpc-go, a gRPC call
+// may have fields of HTTP/1, and needs no scheme.
 func (h *headerBlock) isRequest() bool {
-	if h.invalid || !h.seen.method {
+	if h.invalid || !h.seen.method || h.hasHTTP1Field && !h.req.grpc {
 		return false
 	}
 	if h.req.method == "CONNECT" {
 		return !h.seen.scheme && !h.seen.path && h.req.authorities == 1
 	}
-	return h.seen.scheme && h.seen.path
+	return h.seen.path && (h.seen.scheme || h.req.grpc)
 }
 
 // isTrailer reports whether the block is a valid trailer of a request.
 func (h *headerBlock) isTrailer() bool {
 	s := h.seen
-	return !h.invalid && !s.method && !s.scheme && !s.path && h.req.authorities == 0
+	return !h.invalid && !h.hasHTTP1Field && !s.method && !s.scheme && !s.path && h.req.authorities == 0
 }
 
 // validName reports whether a field name is valid in HTTP/2: a token in lower case.

@@ -43,6 +43,12 @@ var floods = map[string]func(r *raw, i int){
 	"pings that are answers":  func(r *raw, _ int) { _ = r.WritePing(true, [8]byte{}) },
 	"padding alone":           onStream(func(r *raw) { _ = r.WriteDataPadded(1, false, nil, make([]byte, 1)) }),
 	"a byte in padding":       onStream(func(r *raw) { _ = r.WriteDataPadded(1, false, []byte{0}, make([]byte, 100)) }),
+	"resets of an unopened stream": onStream(func(r *raw) {
+		_ = r.WriteRSTStream(3, http2.ErrCodeCancel)
+	}),
+	"data of an unopened stream": onStream(func(r *raw) {
+		_ = r.WriteData(3, false, []byte{0})
+	}),
 	"empty data, CVE-2019-9518": onStream(func(r *raw) {
 		_ = r.WriteData(1, false, nil)
 	}),

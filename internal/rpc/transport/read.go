@@ -146,13 +146,13 @@ func (c *conn) handleFrameError(err error) error {
 	defer c.mu.Unlock()
 	st := c.mu.streams[streamErr.StreamID]
 
-	// RFC 9113, 6.4 forbids a reset of a stream that was never opened, so such an error ends the
-	// connection. The client has opened streams only with odd IDs up to lastStream. The stream of
-	// the latest header block always counts as opened, because its HEADERS frame has arrived.
+	// RFC 9113, 6.4 forbids a reset of a stream that was never opened. The client has opened
+	// streams only with odd IDs up to lastStream. The stream of the latest header block always
+	// counts as opened, because its HEADERS frame has arrived.
 	isUsedID := streamErr.StreamID%2 == 1 && streamErr.StreamID <= c.lastStream
 	wasOpened := st != nil || isUsedID || streamErr.StreamID == c.headers.block.id
 	if !wasOpened {
-		return http2.ConnectionError(streamErr.Code)
+		return c.dropUnopened(streamErr.Code)
 	}
 
 	// While the output buffer exceeds maxUnsent, new requests are refused. Each refusal adds a
@@ -341,12 +341,12 @@ func (c *conn) receiveData(f dataFrame) (toStart *stream, err error) {
 	return st, err
 }
 
-// dropData drops a DATA frame of a stream that is not open. That is an error only if the stream was
-// never opened, if the client has ended it, or if the client floods. Called with the lock.
+// dropData drops a DATA frame of a stream that is not open. That is an error if the client has
+// ended the stream or floods; see also dropUnopened. Called with the lock.
 func (c *conn) dropData(f dataFrame) error {
 	switch {
-	case f.id > c.lastStream: // the stream was never opened
-		return http2.ConnectionError(http2.ErrCodeProtocol)
+	case f.id > c.lastStream:
+		return c.dropUnopened(http2.ErrCodeProtocol)
 	case c.mu.endedStreams.hasClientEnded(f.id):
 		return http2.StreamError{StreamID: f.id, Code: http2.ErrCodeStreamClosed}
 	case f.last: // the server has closed the stream first, and the client now ends its side
