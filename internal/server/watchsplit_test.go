@@ -59,6 +59,7 @@ func TestCatchUpFitsDefaultClients(t *testing.T) {
 			require.Len(t, res.GetEvents(), n*putsInRevision)
 			require.Equal(t, next, res.GetEvents()[0].GetKv().GetModRevision())
 			next += int64(n)
+			require.Equal(t, next-1, res.GetHeader().GetRevision(), "clients resume after the header's revision")
 		}
 	}
 }

@@ -14,6 +14,9 @@ import (
 
 // expectation is the test's record of one watch: its request, and the events received so far.
 type expectation struct {
+	// covered is the last header revision from which a client would resume the watch.
+	covered int64
+
 	req      CreateRequest
 	from     int64 // lowest revision it must be given
 	header   int64 // highest header so far
@@ -95,7 +98,7 @@ func (c *client) check(r Response) error {
 			if w.lost == 0 && r.Revision < w.header {
 				return fmt.Errorf("progress at %d after watch %d had %d", r.Revision, id, w.header)
 			}
-			w.header = max(w.header, r.Revision)
+			w.header, w.covered = max(w.header, r.Revision), max(w.covered, r.Revision)
 		}
 		return nil
 	}
@@ -113,16 +116,14 @@ func (c *client) check(r Response) error {
 		return nil
 	case w.lost != 0:
 		return fmt.Errorf("watch %d: response after its end: %s", r.WatchID, format(r))
-	case r.Revision < w.header:
-		return fmt.Errorf("watch %d: header goes back from %d to %d", r.WatchID, w.header, r.Revision)
 	case len(r.Events) == 0:
 		return fmt.Errorf("watch %d: empty response", r.WatchID)
-	case r.Events[0].Main <= w.header && len(w.got) > 0 && w.got[len(w.got)-1].Main == r.Events[0].Main:
-		return fmt.Errorf("watch %d: revision %d in two responses", r.WatchID, r.Events[0].Main)
+	case r.Events[0].Main <= w.covered:
+		return fmt.Errorf("watch %d: revision %d follows a header with %d", r.WatchID, r.Events[0].Main, w.covered)
 	case r.Events[len(r.Events)-1].Main > r.Revision:
 		return fmt.Errorf("watch %d: event above the header: %s", r.WatchID, format(r))
 	}
-	w.header = r.Revision
+	w.header, w.covered = max(w.header, r.Revision), r.Revision
 	w.got = append(w.got, r.Events...)
 	return nil
 }

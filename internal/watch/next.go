@@ -344,7 +344,10 @@ func (s *Stream) collectResponse(c *collector, from, current int64) (r Response,
 	if !isOpen || !hasEvents {
 		return Response{}, false, nil
 	}
-	return c.w.newResponse(current, c.events), true, nil
+
+	// Clients resume after the revision in the header, so it must not be ahead of the events that
+	// they have. Only the last response of a catch-up covers current.
+	return c.w.newResponse(next-1, c.events), true, nil
 }
 
 // storeReservation keeps the memory reservation of a response until the response is sent. If the
@@ -391,8 +394,8 @@ func (s *Stream) collectEvents(c *collector, from, to int64) error {
 // to the end of the list of laggards.
 //
 // current is the revision that the store had before the events were read. hasResponse says that the
-// client gets a response with events, whose header has that revision. isOpen is false if the watch
-// was canceled or the stream was closed meanwhile.
+// client gets a response with events, whose header has at most that revision. isOpen is false if
+// the watch was canceled or the stream was closed meanwhile.
 func (s *Stream) advanceLaggard(w *watcher, next, current int64, hasResponse bool) (isOpen bool) {
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()

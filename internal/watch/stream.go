@@ -142,7 +142,7 @@ type Stream struct {
 		// sending is the reservation of the catch-up response that is being sent; nil without one.
 		sending *request.Reservation
 
-		// minProgressRevision is the highest header revision of a response that confirmed a new
+		// minProgressRevision is the highest current revision at which a response confirmed a new
 		// watch or came from a catch-up. No progress response is queued with a lower revision.
 		minProgressRevision int64
 

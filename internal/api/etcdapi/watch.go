@@ -483,9 +483,16 @@ func (s watchServer) mustSplit(m *watchMessage, r *watch.Response) bool {
 // events together. The arguments are those of sendResponse.
 func (s watchServer) sendRevisions(call grpc.ServerStream, m *watchMessage, resizeReservation func(bytes int)) error {
 	events, prevKV := m.response.Events, m.response.PrevKV
-	unsent := eventsSize(events, prevKV)
+	unsent, lastRevision := eventsSize(events, prevKV), m.response.Revision
 	for len(events) > 0 {
 		n := countWholeRevisions(events, prevKV, s.maxEventBytes(m))
+
+		// Clients resume after the revision in the header, so it must precede the unsent events.
+		m.response.Revision = lastRevision
+		if n < len(events) {
+			m.response.Revision = events[n].Main - 1
+		}
+
 		unsent -= eventsSize(events[:n], prevKV)
 		resizeReservation(unsent)
 		if err := s.sendEvents(call, m, events[:n], endsResponse); err != nil {
