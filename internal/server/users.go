@@ -9,6 +9,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/slots"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
@@ -49,7 +50,11 @@ func newUsers(cfg *config.Config, lg *zap.Logger) (*users, error) {
 		return nil, err
 	}
 
-	u.passwords, err = auth.NewPasswords(auth.PasswordConfig{Cost: int(cfg.Auth.BcryptCost), Random: rand.Reader})
+	u.passwords, err = auth.NewPasswords(auth.PasswordConfig{
+		Cost:          int(cfg.Auth.BcryptCost),
+		MaxConcurrent: slots.Processors() / 2, // wrong passwords must leave processors for requests
+		Random:        rand.Reader,
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -66,7 +66,18 @@ func AddSpare() {
 	if !isFixed() {
 		runtime.SetDefaultGOMAXPROCS()
 		runtime.GOMAXPROCS(runtime.GOMAXPROCS(0) + 1)
+		spareSlots.Store(1)
 	}
+}
+
+// spareSlots is the number of slots that AddSpare has added.
+var spareSlots atomic.Int32
+
+// Processors returns how many processors the process can use, also under a control group's limit.
+func Processors() int {
+	release := Hold()
+	defer release()
+	return min(runtime.GOMAXPROCS(0)-int(spareSlots.Load()), runtime.NumCPU())
 }
 
 // running is the governor of the process, nil unless Follow runs.

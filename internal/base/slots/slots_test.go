@@ -18,6 +18,7 @@ func TestAddSpare(t *testing.T) {
 	for range 2 {
 		AddSpare()
 		require.Equal(t, plain+1, runtime.GOMAXPROCS(0))
+		require.Equal(t, min(plain, runtime.NumCPU()), Processors())
 	}
 
 	t.Setenv("GOMAXPROCS", "7")

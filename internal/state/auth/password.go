@@ -24,8 +24,9 @@ const (
 	// DefaultCost is the default of bcrypt and etcd: about 50 ms a password.
 	DefaultCost = bcrypt.DefaultCost
 	// DefaultMaxWaiting is the maximum number of callers that wait for bcrypt in each of the two
-	// queues. The last of them waits some seconds.
-	DefaultMaxWaiting = 128
+	// queues. After a restart, all users may log in at once. Clients take turns, so many callers
+	// of one client do not delay the others.
+	DefaultMaxWaiting = 4096
 	// DefaultMaxRemembered is the maximum number of verified passwords in the cache, and that of
 	// logins. Each takes about 100 bytes.
 	DefaultMaxRemembered = 4096
@@ -430,6 +431,10 @@ type caller chan error
 // afterwards. queue is knownClients or otherClients, and name identifies the caller's client in
 // that queue. Errors: ErrTooManyChecks; the context's.
 func (t *turns) acquire(ctx context.Context, queue int, name string) error {
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+
 	t.mu.Lock()
 	if t.free > 0 {
 		t.free--
@@ -446,6 +451,10 @@ func (t *turns) acquire(ctx context.Context, queue int, name string) error {
 
 	select {
 	case err := <-result:
+		if err == nil && ctx.Err() != nil { // the client has left at the same moment
+			t.release()
+			return ctx.Err()
+		}
 		return err
 	case <-ctx.Done():
 	}

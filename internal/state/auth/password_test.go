@@ -136,6 +136,48 @@ func TestPasswordChecksAreBounded(t *testing.T) {
 	})
 }
 
+// TestManyUsersAtOnce: after a restart, all users log in together, and maybe from one address.
+func TestManyUsersAtOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const users = 2000
+		p := newPasswords(t, PasswordConfig{})
+		require.NoError(t, p.turns.acquire(t.Context(), otherClients, ""))
+
+		// An empty hash matches no password, but costs no time.
+		results := make(chan error, users)
+		for i := range users {
+			go func() { results <- p.Verify(t.Context(), Client{Address: "a"}, fmt.Sprint(i), nil, fmt.Sprint(i)) }()
+		}
+		synctest.Wait()
+
+		// A client at another address waits for only one of them.
+		ahead := make(chan int, 1)
+		go func() {
+			_ = p.turns.acquire(t.Context(), otherClients, "b")
+			synctest.Wait()
+			ahead <- len(results)
+			p.turns.release()
+		}()
+		synctest.Wait()
+		p.turns.release()
+		waitedFor := <-ahead
+
+		for range users {
+			require.ErrorIs(t, <-results, ErrInvalidCredentials)
+		}
+		require.Equal(t, 1, waitedFor)
+	})
+}
+
+func TestNoHashForClientThatHasLeft(t *testing.T) {
+	p := newPasswords(t, PasswordConfig{})
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	require.ErrorIs(t, p.Verify(ctx, Client{}, "u", nil, "x"), context.Canceled)
+	require.ErrorIs(t, errorOf(p.Hash(ctx, Client{}, "x")), context.Canceled)
+	require.Equal(t, 1, p.turns.free)
+}
+
 // TestKnownClients: clients with a token, and those from which the user has logged in before, do
 // not wait for others, however many these are.
 func TestKnownClients(t *testing.T) {
