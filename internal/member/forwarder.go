@@ -149,6 +149,9 @@ type target struct {
 	age      int
 }
 
+// hearsLeader reports whether the target has answered in the last round that it hears a leader.
+func (t target) hearsLeader() bool { return t.age == 0 && t.progress.KnowsLeader }
+
 // NewForwarder returns a Forwarder that forwards nothing until Run has found a target.
 func NewForwarder(c ForwarderConfig) *Forwarder {
 	f, v := &Forwarder{cfg: c}, &forwardingView{}
@@ -352,7 +355,7 @@ func (d *lagDetector) record(own, best uint64) (lags, isStuck bool) {
 // recordContact records whether this member hears a leader. It reports whether a sound member has
 // heard one instead since lagRounds ago. This member then lags, even if no write shows that.
 func (d *lagDetector) recordContact(hears bool, sound []target) (isCut bool) {
-	otherHears := slices.ContainsFunc(sound, func(t target) bool { return t.age == 0 && t.progress.KnowsLeader })
+	otherHears := slices.ContainsFunc(sound, target.hearsLeader)
 	if hears || !otherHears {
 		d.cutRounds = 0
 		return false
@@ -380,6 +383,16 @@ func (f *Forwarder) IsForwarding() bool {
 // pass renewals of leases to the leader itself, which is faster.
 func (f *Forwarder) IsCutFromLeader() bool {
 	return f.IsForwarding() && !HearsLeader(f.cfg.Consensus.Status())
+}
+
+// ForwardsToLeader reports whether this member forwards calls, and these can reach a leader: this
+// member knows one, or the best target heard one in the last round.
+func (f *Forwarder) ForwardsToLeader() bool {
+	v := f.view.Load()
+	if len(v.targets) == 0 || !f.isTroubled(v) {
+		return false
+	}
+	return f.cfg.Consensus.Status().Lead != 0 || v.targets[0].hearsLeader()
 }
 
 // MissingIndex returns a log entry that this member has not applied, although a client may have

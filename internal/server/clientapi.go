@@ -88,10 +88,6 @@ func openClientAPI(c clientAPIConfig) (*clientAPI, error) {
 	}, c.audit)
 	a := &clientAPI{served: served, services: services, tracer: tracer, top: telemetry.NewTopTable(time.Now())}
 
-	// A call that requires a leader may reach one through another member.
-	role, forwarder := c.requests.role, c.serving.forwarder
-	forwardsToLeader := func() bool { return role.KnowsLeader() && forwarder.IsForwarding() }
-
 	unary, stream := services.Interceptors()
 	a.rpc, err = rpc.New(rpc.Config{
 		Live:                 c.settings.live,
@@ -113,7 +109,7 @@ func openClientAPI(c clientAPIConfig) (*clientAPI, error) {
 			ExtensiveMetrics: c.cfg.Metrics == config.MetricsExtensive,
 		},
 		User:         services.User,
-		Forwards:     forwardsToLeader,
+		Forwards:     c.serving.forwarder.ForwardsToLeader,
 		MovesWatches: c.serving.forwarder.IsMovingWatches,
 		Logger:       c.lg,
 		Registry:     c.listeners.Registry,

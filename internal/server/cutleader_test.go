@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
@@ -46,8 +47,8 @@ func (c *cable) setCut(isCut bool) {
 	c.isCut, c.conns = isCut, nil
 }
 
-// TestFollowerCutFromTheLeader: it serves reads through the third member, although no write shows
-// that it lags. It stops forwarding when it hears the leader again.
+// TestFollowerCutFromTheLeader: it serves reads and renewals through the third member, although no
+// write shows that it lags. It stops forwarding when it hears the leader again.
 func TestFollowerCutFromTheLeader(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()
@@ -84,12 +85,21 @@ func TestFollowerCutFromTheLeader(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, got.GetKvs(), 1)
 
-	renewals, err := pb.NewLeaseClient(f.conns[cut]).LeaseKeepAlive(t.Context())
+	// clientv3 requires a leader for its renewals. It closes the channel if the first one takes
+	// longer than DialTimeout.
+	role := f.members[cut].requests.role
+	require.Eventually(t, func() bool { return !role.KnowsLeader() }, fleetPatience, 10*time.Millisecond)
+	client, err := clientv3.New(clientv3.Config{
+		Endpoints: f.members[cut].ClientURLs(), DialTimeout: fleetPatience / 3, Logger: zap.NewNop(),
+	})
 	require.NoError(t, err)
-	require.NoError(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: 7}))
-	renewed, err := renewals.Recv()
+	defer func() { _ = client.Close() }()
+	renewals, err := client.KeepAlive(t.Context(), 7)
 	require.NoError(t, err)
-	require.EqualValues(t, 600, renewed.GetTTL())
+	renewed := <-renewals
+	require.NotNil(t, renewed, "the client has given up its lease")
+	require.EqualValues(t, 600, renewed.TTL)
+
 	require.NotContains(t, forwarder.RoundTrips(), f.members[leader].id.Member)
 	require.Contains(t, forwarder.RoundTrips(), f.members[third].id.Member)
 
