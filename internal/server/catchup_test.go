@@ -1,9 +1,16 @@
 package server
 
 import (
+	"io"
+	"log"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
 	"os"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -12,6 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 	"github.com/dolmen-io/dolmen/internal/wal"
@@ -75,6 +83,56 @@ func TestCatchUpFromFiles(t *testing.T) {
 			f.requireEqual()
 			require.Equal(t, test.snapshots, f.lines[away].FilterMessage("applied snapshot").Len())
 		})
+	}
+}
+
+// TestReturnBySnapshot: the member must not propose its attributes before its snapshot is made. It
+// would never apply that entry, and so serve clients only after the proposal's timeout.
+func TestReturnBySnapshot(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	const away = 0
+
+	// The first snapshots fail, so that an early proposal is certainly part of the last one.
+	var failures atomic.Int32
+	f := newFleetWith(t, config.EngineMemory, 3, func(c *config.Config) {
+		if c.Name != "m0" {
+			return
+		}
+		proxy := httputil.NewSingleHostReverseProxy(&c.ListenPeerURLs[0])
+		proxy.ErrorLog = log.New(io.Discard, "", 0)
+		front := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.URL.Path == "/raft/snapshot" && failures.Add(-1) >= 0 {
+				w.WriteHeader(http.StatusBadGateway)
+				return
+			}
+			proxy.ServeHTTP(w, r)
+		}))
+		t.Cleanup(func() {
+			front.CloseClientConnections()
+			front.Close()
+		})
+		c.AdvertisePeerURLs = []url.URL{{Scheme: "http", Host: front.Listener.Addr().String()}}
+	})
+
+	f.crash(away)
+	for range 400 {
+		f.put(1, "k", "v")
+	}
+	f.awaitLine(f.leader(), "saved snapshot to disk")
+	failures.Store(2)
+
+	f.open(away)
+	f.awaitReady(away)
+	require.Negative(t, failures.Load(), "a snapshot has followed the failed ones")
+
+	// On a busy machine, the wait for the snapshot may time out, but no attempt after it.
+	applied := f.lines[away].FilterMessage("applied snapshot").All()
+	require.NotEmpty(t, applied)
+	for _, line := range f.lines[away].FilterMessageSnippet("failed to publish").All() {
+		if line.Time.After(applied[0].Time) {
+			require.NotContains(t, line.ContextMap()["error"], request.ErrTimeout.Error())
+		}
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/member/datacheck"
@@ -97,8 +98,11 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 	// not applied yet may still replace them. Retry until a proposal succeeds and the state shows
 	// them.
 	for {
-		res, err := p.requests.proposer.Propose(ctx, newRequest())
-		if err == nil && res.Err == nil && stateHasAttributes() {
+		err := p.catchUp(ctx)
+		if err == nil {
+			err = p.requests.proposer.Commit(ctx, newRequest())
+		}
+		if err == nil && stateHasAttributes() {
 			break
 		}
 
@@ -107,7 +111,7 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 		if p.awaitsRoom() && stateHasAttributes() && !root.AwaitsAuthentication() && !p.site.AwaitsFirstCopy() {
 			becomeReady()
 		}
-		if !p.awaitRetry(ctx, task, errors.Join(err, res.Err)) {
+		if !p.awaitRetry(ctx, task, err) {
 			return nil
 		}
 	}
@@ -126,6 +130,32 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 	}
 	becomeReady()
 	return nil
+}
+
+// catchUp waits until this member has applied all committed entries. An earlier proposal could
+// become part of a snapshot for this member, which would then wait in vain to apply it.
+//
+// While full disks prevent proposals, catchUp returns nil without waiting. A read may then be
+// impossible too, and the member must still become ready.
+func (p *publisher) catchUp(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	var polling sync.WaitGroup
+	polling.Go(func() {
+		defer cancel()
+		for !p.awaitsRoom() {
+			if !deadline.Sleep(ctx, proposeRetryDelay) {
+				return
+			}
+		}
+	})
+
+	err := p.requests.reader.ReadIndex(ctx)
+	cancel()
+	polling.Wait()
+	if p.awaitsRoom() {
+		return nil
+	}
+	return err
 }
 
 // endFirstRun lifts the restrictions on a member that has begun without data (see start.FirstRun).
