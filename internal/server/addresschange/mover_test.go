@@ -101,3 +101,21 @@ func TestForgottenFlag(t *testing.T) {
 		})
 	})
 }
+
+// TestRefusedMove: a move without a majority could form a second cluster.
+func TestRefusedMove(t *testing.T) {
+	m := newTestMover(t, "a="+newURL)
+	m.members = append(m.members,
+		membership.Member{ID: 2, Name: "b", PeerURLs: []string{"http://127.0.0.1:3"}},
+		membership.Member{ID: 3, Name: "c", PeerURLs: []string{"http://127.0.0.1:4"}})
+	_, err := m.locator.PlanMove(m.members)
+	require.NoError(t, err, "only CheckMove refuses")
+
+	for range 2 { // the second round would store the URLs
+		isComplete, err := m.advance(t.Context(), m.members)
+		require.Error(t, err)
+		require.False(t, isComplete)
+	}
+	require.Equal(t, []string{oldURL}, m.sentTo)
+	require.Equal(t, []string{oldURL}, m.members[0].PeerURLs)
+}

@@ -2,6 +2,7 @@ package revisiontimes
 
 import (
 	"context"
+	"encoding/json"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -11,6 +12,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/testkit/statetest"
 )
 
@@ -74,6 +77,47 @@ func TestRevisionsDuringSample(t *testing.T) {
 		require.Equal(t, recorded, after)
 		r.close()
 	})
+}
+
+// TestReplacedHistory: after a standby has copied another history, an earlier time must not lead to
+// a revision of the new one.
+func TestReplacedHistory(t *testing.T) {
+	for name, restarts := range map[string]bool{"next sample": false, "restart before the next sample": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				store, dir := statetest.New(t), t.TempDir()
+				r := newRecorder(store, dir)
+				r.sample(t.Context(), 0)
+				earlier := time.Now()
+				time.Sleep(revisionTimeInterval)
+				r.sample(t.Context(), 0)
+				_, err := r.RevisionAt(earlier)
+				require.NoError(t, err)
+
+				time.Sleep(revisionTimeInterval)
+				changeLineage(t, store)
+				if restarts {
+					r.close()
+					r = newRecorder(store, dir)
+				}
+				defer r.close()
+				r.sample(t.Context(), 0)
+				_, err = r.RevisionAt(earlier)
+				require.Error(t, err)
+			})
+		})
+	}
+}
+
+// changeLineage records in the state that its data is of another history.
+func changeLineage(t *testing.T, store *statetest.Store) {
+	record, err := json.Marshal(site.Record{Version: 1, Role: site.Standby, Lineage: 1})
+	require.NoError(t, err)
+	index := store.AppliedIndex() + 1
+	data := state.EncodeSiteEntry(&site.Entry{Kind: site.SetRecord, Body: record}, index)
+	_, err = store.State.Apply([]state.Entry{{Index: index, Term: 1, Data: data}})
+	require.NoError(t, err)
+	require.EqualValues(t, 1, store.Site().Lineage)
 }
 
 func TestCaughtUp(t *testing.T) {

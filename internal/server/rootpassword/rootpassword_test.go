@@ -18,6 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/testkit/statetest"
 )
@@ -109,4 +110,27 @@ func TestReset(t *testing.T) {
 		require.Empty(t, reset(t, store))
 		requirePassword(t, store, "new")
 	})
+}
+
+// TestNoProposalWithoutMajority: the entry could take effect long after the command has failed.
+func TestNoProposalWithoutMajority(t *testing.T) {
+	store := statetest.New(t)
+	_, err := initialize(t, store, "old")
+	require.NoError(t, err)
+	hash, err := bcrypt.GenerateFromPassword([]byte("new"), bcrypt.MinCost)
+	require.NoError(t, err)
+
+	// A member without a majority still reads its own state, and a leader still appends entries.
+	errNoMajority := errors.New("no majority")
+	p := &Resetter{
+		Logger: zap.NewNop(), Flags: config.Default(), RequestTimeout: time.Minute, Commit: store.Commit,
+		Read: func(ctx context.Context, linearizable bool) (*state.View, error) {
+			if linearizable {
+				return nil, errNoMajority
+			}
+			return store.Read(ctx, linearizable)
+		},
+	}
+	require.ErrorIs(t, p.resetPassword(t.Context(), hash), errNoMajority)
+	requirePassword(t, store, "old")
 }

@@ -38,7 +38,14 @@ func knowsSites(_ context.Context, m membership.Member) (bool, error) {
 	return m.ID == current, nil
 }
 
+// TestSiteGate: entries travel from the leader in appends, and to it in proposals.
 func TestSiteGate(t *testing.T) {
+	for _, kind := range []raftpb.MessageType{raftpb.MsgApp, raftpb.MsgProp} {
+		t.Run(kind.String(), func(t *testing.T) { testSiteGate(t, kind) })
+	}
+}
+
+func testSiteGate(t *testing.T, kind raftpb.MessageType) {
 	var got receivers
 	g := New(Config{Next: &got, KnowsSites: knowsSites})
 	sendToAll := func(data []byte) receivers {
@@ -46,7 +53,7 @@ func TestSiteGate(t *testing.T) {
 		var msgs []*raftpb.Message
 		for _, id := range []uint64{current, old, silent} {
 			entries := []*raftpb.Entry{{}, {Data: data}}
-			msgs = append(msgs, &raftpb.Message{Type: raftpb.MsgApp.Enum(), To: &id, Entries: entries})
+			msgs = append(msgs, &raftpb.Message{Type: &kind, To: &id, Entries: entries})
 		}
 		g.Send(msgs)
 		return got
