@@ -350,7 +350,8 @@ func TestWatchManyOnOneStream(t *testing.T) {
 	})
 }
 
-// TestWatchLongHistory: catching up takes more than one response.
+// TestWatchLongHistory: catching up takes more than one response. Their headers differ on purpose:
+// etcd's have the current revision, and Dolmen's the last one that the response covers.
 func TestWatchLongHistory(t *testing.T) {
 	const writes = 2500
 	compare(t, harness.Options{}, func(r *Recorder) {
@@ -360,11 +361,15 @@ func TestWatchLongHistory(t *testing.T) {
 		w := r.Watch()
 		w.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("a"), StartRevision: 2})
 		for got := 0; got < writes; {
-			resp := w.Recv()
-			if resp == nil {
-				return
+			a, ok := w.receive()
+			if !ok || len(a.resp.GetEvents()) == 0 {
+				r.fatalf("no events after the first %d: %s", got, w.render(a))
 			}
-			got += len(resp.Events)
+			got += len(a.resp.Events)
+			if r.server.Kind == harness.Etcd {
+				a.resp.Header.Revision = a.resp.Events[len(a.resp.Events)-1].Kv.ModRevision
+			}
+			r.notef("%s", w.render(a))
 		}
 	})
 }
