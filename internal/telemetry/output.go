@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// lineTimeout is how long a caller waits for its line to be written. It is a tenth of the default
-	// election timeout.
+	// lineTimeout is how long a caller waits for its line to be written. It is a tenth of the
+	// default election timeout.
 	lineTimeout = 100 * time.Millisecond
 
 	// flushTimeout is how long a sync, a reopening or the end of the log waits for an output.

@@ -116,7 +116,7 @@ func TestNewGo(t *testing.T) {
 		require.Equal(t, needsTag, strings.Contains(info.String(), tag), variable)
 	}
 
-	// The check of the maps must not be compiled for another system, whose programs cannot run here.
+	// The check of the maps must be compiled for this machine, or it cannot run.
 	foreign := exec.CommandContext(t.Context(), "tools/new-go.sh", "list", "errors")
 	foreign.Dir, foreign.Env = repository, append(os.Environ(), newer, "GOOS=freebsd", "GOARCH=arm64")
 	listed, err := foreign.CombinedOutput()

@@ -132,7 +132,8 @@ func (p *parser) readRedirection() (redirection, error) {
 	}, nil
 }
 
-// readWord reads up to the next blank, "|" or ">" outside quotes. isQuoted is true if it had quotes.
+// readWord reads up to the next blank, "|" or ">" outside quotes. isQuoted is true if it had
+// quotes.
 func (p *parser) readWord(isAssignment bool) (word string, isQuoted bool, err error) {
 	if strings.ContainsAny(p.rest[:1], special+"#~") {
 		return "", false, fmt.Errorf("cannot use %q", p.rest[0])

@@ -33,7 +33,7 @@ const (
 	// timeout.
 	statusRefused = 126
 
-	// As in a POSIX shell. The number of a signal that has ended a program is added to statusSignal.
+	// As in a POSIX shell. A signal that has ended a program adds its number to statusSignal.
 	statusCannotRun = 127
 	statusSignal    = 128
 )
