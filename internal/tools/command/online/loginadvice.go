@@ -39,7 +39,7 @@ func (a *loginAdviser) Write(line []byte) (int, error) {
 	switch text := string(line); {
 	case a.hasClusterKey && strings.Contains(text, "signed by unknown authority"):
 		a.once.Do(func() { fmt.Fprintln(a.out, "Advice: this is not the member's cluster key; give the members' file") })
-	case strings.Contains(text, "server preface: EOF") && !a.flags.Changed("cacert"):
+	case isClosedAtPreface(text) && !a.flags.Changed("cacert"):
 		a.once.Do(func() { fmt.Fprintln(a.out, "Advice: if the member has TLS, give --cluster-key or --cacert") })
 	}
 
@@ -62,3 +62,10 @@ func (a *loginAdviser) Write(line []byte) (int, error) {
 func (*loginAdviser) Sync() error { return nil }
 
 func (*loginAdviser) Close() error { return nil }
+
+// isClosedAtPreface reports whether a line says that the member has closed the connection before
+// its first frame, as a port with TLS does. Bytes that the member has not read cause a reset.
+func isClosedAtPreface(line string) bool {
+	_, cause, _ := strings.Cut(line, "server preface: ")
+	return strings.HasPrefix(cause, "EOF") || strings.Contains(cause, "connection reset by peer")
+}
