@@ -82,7 +82,8 @@ func TestGiveBack(t *testing.T) {
 					require.LessOrEqual(t, done, total)
 					steps[step] = true
 				}
-				given, err := datadir.ConvertToEtcd(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil),
+				given, err := datadir.ConvertToEtcd(t.Context(),
+					dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil),
 					datadir.ConvertOptions{Progress: progress})
 				require.NoError(t, err)
 				require.Equal(t, 1, given.Leases)
