@@ -196,6 +196,35 @@ type limitedEngine struct {
 	unwritten     int64
 }
 
+// BeginLoad implements engine.Loader.
+func (e *limitedEngine) BeginLoad() engine.Load {
+	if load := engine.BeginLoad(e.Engine); load != nil {
+		return &limitedLoad{Load: load, checkRoom: e.checkRoom}
+	}
+	return nil
+}
+
+// loadCheckBytes is the size of the records for which a load checks the room at a time.
+const loadCheckBytes = 4 << 20
+
+// limitedLoad is the load of a limitedEngine.
+type limitedLoad struct {
+	engine.Load
+	checkRoom func(bytes int64) error
+	unchecked int64 // the size of the records since the last check
+}
+
+// Put implements engine.Load.
+func (l *limitedLoad) Put(key, value []byte) error {
+	if l.unchecked += int64(len(key) + len(value)); l.unchecked >= loadCheckBytes {
+		if err := l.checkRoom(l.unchecked); err != nil {
+			return err
+		}
+		l.unchecked = 0
+	}
+	return l.Load.Put(key, value)
+}
+
 // Commit implements engine.Engine.
 func (e *limitedEngine) Commit(b *engine.Batch) error {
 	bytes := e.unwritten + int64(b.DataSize())

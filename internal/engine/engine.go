@@ -96,6 +96,35 @@ type Compactor interface {
 	Compact() error
 }
 
+// Loader is implemented by engines that can write sorted records straight to their final files. The
+// engine must not be in service, because the records overtake committed batches. These must not
+// have keys between the first and the last record.
+type Loader interface {
+	// BeginLoad returns a new load, which the caller must close. It returns nil if the engine cannot
+	// load after all, because it only wraps another one.
+	BeginLoad() Load
+}
+
+// Load fills a new engine. After an error, the engine must be discarded.
+type Load interface {
+	// Put copies a record. The keys must ascend strictly.
+	Put(key, value []byte) error
+
+	// Finish makes all records visible and durable. A crash before it returns leaves all or none.
+	Finish() error
+
+	// Close releases the load's files. Without Finish, it discards the records.
+	Close() error
+}
+
+// BeginLoad returns a new load for an engine, or nil if the engine is no Loader.
+func BeginLoad(e Engine) Load {
+	if loader, able := e.(Loader); able {
+		return loader.BeginLoad()
+	}
+	return nil
+}
+
 // StableScanner is implemented by engines that may keep their data in memory as it was committed.
 // StableScan reports whether the slices that Scan passes to fn stay valid and unchanged for ever,
 // so that the caller can keep them without a copy.

@@ -60,7 +60,7 @@ func (f *File) Import(ctx context.Context, eng engine.Engine, opts ImportOptions
 	}
 
 	in := &importer{eng: eng, newCluster: opts.NewCluster, keepsOwn: f.hasOwnRecords(opts), members: opts.Members}
-	contents, err := f.Scan(ctx, opts.Progress, in.add)
+	contents, err := in.copyRecords(ctx, f, opts.Progress)
 	if err != nil {
 		return nil, err
 	}
@@ -107,19 +107,38 @@ func requireEmpty(eng engine.Engine) (err error) {
 	return nil
 }
 
-// importer writes the records of a file to an engine, in batches of about importBatch bytes.
+// importer writes the records of a file to an engine, in batches of about importBatch bytes. The
+// revisions, which are nearly all data, go to a load instead if the engine has one.
 type importer struct {
 	eng        engine.Engine
 	batch      engine.Batch
+	revisions  engine.Load      // may be nil
 	newCluster bool             // see ImportOptions.NewCluster
 	keepsOwn   bool             // see File.hasOwnRecords
 	members    *membership.View // see ImportOptions.Members
+}
+
+// copyRecords passes all records of a file to the engine. The last batch is not committed yet.
+func (in *importer) copyRecords(ctx context.Context, f *File, progress func(int64)) (*Contents, error) {
+	in.revisions = engine.BeginLoad(in.eng)
+	contents, err := f.Scan(ctx, progress, in.add)
+	if in.revisions == nil {
+		return contents, err
+	}
+
+	if err == nil {
+		err = wrapPath(f.path, in.revisions.Finish())
+	}
+	return contents, errors.Join(err, in.revisions.Close())
 }
 
 // add writes a record of the file to the engine, unless skipsRecord excludes it.
 func (in *importer) add(table byte, key, value []byte) error {
 	if in.skipsRecord(table, key, value) {
 		return nil
+	}
+	if table == 0 && in.revisions != nil {
+		return in.revisions.Put(key, value)
 	}
 
 	in.batch.Put(bucket{table: table}.engineKey(key), bytes.Clone(value))

@@ -86,7 +86,7 @@ test-crash: ## the long kill-and-restart and power-cut rounds, on each engine; p
 	$(GO) test -count=1 -v -timeout 60m ./internal/server -run Crash -args -rounds $(CRASH_ROUNDS)
 	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 120m ./robustness -run '^TestKillUnderLoad$$' -args -rounds $(CRASH_ROUNDS)
 	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestPowerCuts$$'
-	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 30m ./robustness -run '^TestSlowLog$$'
+	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 30m ./robustness -run '^Test(SlowLog|IngestedTables)$$'
 
 test-metamorphic: ## METAMORPHIC_SEEDS scripts from FIRST_SEED on, each on all engines, options and restarts, with equal answers
 	$(GO) test $(METAMORPHIC_TESTS)

@@ -111,6 +111,15 @@ func (a *anchoredFS) Create(name string, category vfs.DiskWriteCategory) (vfs.Fi
 	return f, nil
 }
 
+// Link implements vfs.FS. Pebble links the tables that it ingests.
+func (a *anchoredFS) Link(from, to string) error {
+	if err := a.FS.Link(from, to); err != nil {
+		return err
+	}
+	a.need(to)
+	return nil
+}
+
 // hold opens a table for a later Open. After a failure, Open opens the table itself.
 func (a *anchoredFS) hold(name string) {
 	f, err := a.FS.Open(name)

@@ -11,13 +11,15 @@ const flushCategory vfs.DiskWriteCategory = "pebble-memtable-flush"
 // When a flush creates a table, its memtables take no further batches, and Pebble holds no lock. So
 // reads, commits and compactions continue during the wait. A wait before the manifest's entry would
 // block them.
+//
+// Its methods take a pointer, because Pebble compares file systems, and a func is not comparable.
 type logAwaitingFS struct {
 	vfs.FS
 	awaitLog func() error
 }
 
 // Create implements vfs.FS.
-func (l logAwaitingFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+func (l *logAwaitingFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	if category == flushCategory {
 		if err := l.awaitLog(); err != nil {
 			return nil, err
@@ -27,4 +29,4 @@ func (l logAwaitingFS) Create(name string, category vfs.DiskWriteCategory) (vfs.
 }
 
 // Unwrap implements vfs.FS.
-func (l logAwaitingFS) Unwrap() vfs.FS { return l.FS }
+func (l *logAwaitingFS) Unwrap() vfs.FS { return l.FS }

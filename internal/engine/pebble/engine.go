@@ -7,7 +7,7 @@
 // a prefix of the batches. Checked in Pebble v2.1.7: compaction.go, flush1; version_set.go,
 // UpdateVersionLocked; db.go, makeRoomForWrite.
 //
-// Do not use Pebble's Ingest on an engine in service: ingested tables overtake the memtables.
+// Only a new engine ingests tables (load.go), because ingested tables overtake the memtables.
 //
 // Pebble's compactions pause while commits arrive, unless they have fallen behind (pace.go). A
 // failed compaction is retried, and stops the member only if it has found damage. An engine without
@@ -35,6 +35,9 @@ type Engine struct {
 	name string
 	db   *pebble.DB
 	lock io.Closer
+
+	// options are those of db, with Pebble's defaults. They are nil if the engine only reads.
+	options *pebble.Options
 
 	// blocks is fitted to the tables by Open and by each Flush.
 	blocks *blockCache

@@ -173,7 +173,7 @@ func (o orderedFS) Remove(name string) error {
 	if err := o.syncBeforeMarker(name); err != nil {
 		return err
 	}
-	if o.retainer == nil {
+	if o.retainer == nil || strings.HasPrefix(o.PathBase(name), loadPrefix) { // no copy needs such a name
 		return o.FS.Remove(name)
 	}
 	files.DropCache(name, 0, files.ToEnd)

@@ -60,7 +60,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 	}
 	popts.FS, popts.Lock = orderedFS{fs, e.events, e.retainer}, lock
 	if opts.AwaitLog != nil {
-		popts.FS = logAwaitingFS{popts.FS, opts.AwaitLog}
+		popts.FS = &logAwaitingFS{popts.FS, opts.AwaitLog}
 	}
 	compactions := e.events.scheduler
 	popts.Experimental.CompactionScheduler = compactions
@@ -73,6 +73,8 @@ func Open(dir string, opts Options) (*Engine, error) {
 		return nil, errors.Join(e.wrapOpenError(err), lock.Close())
 	}
 	e.blocks.fit(e.db)
+	e.options = popts.Clone()
+	e.options.EnsureDefaults()
 
 	e.events.failure.MarkServing()
 	// Compactions start only now. If pebble.Open fails while one runs, the process panics.
