@@ -16,7 +16,7 @@ import (
 )
 
 // A packed file has the records of etcd's file without its pages. Dolmen members send each other
-// such files once their cluster is sealed: they are smaller, and are written and read in one pass.
+// such files: they are smaller, and are written and read in one pass.
 //
 //	+----------+--------------------------------+------------------------------------------+
 //	| "DOLMEN" | version | bytes of all records | one zstd frame, with its checksum:       |

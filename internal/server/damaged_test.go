@@ -91,7 +91,7 @@ func newLagging(t *testing.T, engineName string) *lagging {
 // contentOf returns the snapshot that a member sends to others.
 func contentOf(t *testing.T, m *Member) (message *raftpb.Snapshot, data []byte) {
 	t.Helper()
-	content, err := m.network.sender.OpenSnapshot(t.Context(), true)
+	content, err := m.network.sender.OpenSnapshot(t.Context(), false)
 	require.NoError(t, err)
 	data, err = io.ReadAll(content)
 	require.NoError(t, err)

@@ -266,12 +266,11 @@ func TestReplacedEngine(t *testing.T) {
 	require.NoError(t, eng.Close())
 }
 
-// TestUnreadByAMember: what a member is sent does not keep a view for ever either.
+// TestUnreadByAMember: what a member is sent does not take room for ever either.
 func TestUnreadByAMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, eng := openState(t)
-		views := &countedViews{Engine: eng}
-		sender := NewSender(SenderConfig{Source: sourceOf(t, s, engine.NewSwappable(views, engine.NopObserver{}))})
+		sender := NewSender(SenderConfig{Source: sourceOf(t, s, eng)})
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan error)
 		go func() { ended <- sender.Run(ctx) }()
@@ -280,9 +279,9 @@ func TestUnreadByAMember(t *testing.T) {
 		_, err = unread.Read(make([]byte, 1))
 		require.NoError(t, err)
 		time.Sleep(idleTimeout - time.Minute)
-		require.Equal(t, int64(1), views.open.Load())
+		require.Len(t, sender.transfers.list(), 1)
 		time.Sleep(2 * time.Minute)
-		require.Zero(t, views.open.Load())
+		requireNothingExported(t, sender.DataDir)
 		_, err = unread.Read(make([]byte, 1))
 		require.ErrorIs(t, err, errStalled)
 
@@ -290,7 +289,7 @@ func TestUnreadByAMember(t *testing.T) {
 		require.NoError(t, err)
 		cancel()
 		require.NoError(t, <-ended)
-		require.Zero(t, views.open.Load())
+		requireNothingExported(t, sender.DataDir)
 		_, err = cut.Read(make([]byte, 1))
 		require.ErrorIs(t, err, consensus.ErrStopped)
 	})

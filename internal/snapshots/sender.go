@@ -37,6 +37,9 @@ type SenderConfig struct {
 	Consensus   *consensus.Node
 	Transport   *peers.Transport
 
+	// TakesPacked is peers.Client.TakesPacked.
+	TakesPacked func(context.Context, membership.Member) bool
+
 	// CheckRunsDolmen returns an error unless another member reports that it runs Dolmen.
 	CheckRunsDolmen func(context.Context, membership.Member) error
 
@@ -234,8 +237,7 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 		s.Transport.UpdatePeer(to, receiver.OriginalPeerURLs())
 	}
 
-	// Only a member that runs Dolmen accepts long pauses in the transfer, see OpenSnapshot.
-	acceptsPauses, err := s.runsDolmen(ctx, to)
+	takesPacked, err := s.askReceiver(ctx, to)
 	if err != nil {
 		return err
 	}
@@ -243,7 +245,7 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	// The receiver will need the log entries that follow the snapshot. Retain them before
 	// OpenSnapshot reads the data, so that none is removed in between.
 	s.Consensus.RetainEntries(to, s.State.AppliedIndex())
-	snapshot, err := s.OpenSnapshot(ctx, acceptsPauses)
+	snapshot, err := s.OpenSnapshot(ctx, takesPacked)
 	if err != nil {
 		return err
 	}
@@ -270,6 +272,7 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 		Commit:   request.Commit,
 		Snapshot: snapshot.Message,
 	}
+	snapshot.Packing.AttachTo(m)
 
 	s.Logger.Info("sending a snapshot to a member that lags behind the log",
 		zap.Stringer("remote-peer-id", types.ID(to)),
@@ -298,12 +301,13 @@ func (s *Sender) checkLeadsIn(m *raftpb.Message) error {
 	return nil
 }
 
-// runsDolmen asks a member whether it runs Dolmen, and reports whether the member confirms this. A
+// askReceiver reports whether a member takes packed snapshots in a request that etcd refuses. A
 // member that is not in the applied member list is not asked: the result is false, with no error.
 //
-// In a sealed cluster, it is an error if the member was asked and has not confirmed. The snapshots
-// of such a cluster have Dolmen's own format, and a member of etcd would stop on receiving one.
-func (s *Sender) runsDolmen(ctx context.Context, id uint64) (bool, error) {
+// The snapshots of a sealed cluster are always packed, because etcd's format lacks some of its
+// records. Dolmen up to 1.3 takes them in etcd's kind of request, on which etcd would stop. So it is
+// an error if such a member was asked and has not confirmed that it runs Dolmen.
+func (s *Sender) askReceiver(ctx context.Context, id uint64) (takesPacked bool, err error) {
 	v := s.State.AcquireView()
 	members := v.Members
 	v.Release()
@@ -313,13 +317,10 @@ func (s *Sender) runsDolmen(ctx context.Context, id uint64) (bool, error) {
 	}
 
 	m.PeerURLs = m.OriginalPeerURLs() // a member that is being replaced has unreachable URLs
-	err := s.CheckRunsDolmen(ctx, m)
-	if err == nil {
-		return true, nil
+	if takesPacked = s.TakesPacked(ctx, m); takesPacked || !members.Sealed() {
+		return takesPacked, nil
 	}
-
-	// The member runs etcd, or has not answered.
-	if members.Sealed() {
+	if err := s.CheckRunsDolmen(ctx, m); err != nil {
 		return false, fmt.Errorf("the cluster is sealed: %w", err)
 	}
 	return false, nil
@@ -332,23 +333,20 @@ type PeerSnapshot struct {
 	// Size is the size of the data in bytes.
 	Size int64
 
+	// Packing is zero if the data is etcd's database file.
+	Packing peers.Packing
+
 	// Message describes the data for raft. It has the members, the position in the log, and the
 	// SHA-256 of the data.
 	Message *raftpb.Snapshot
 }
 
-// OpenSnapshot returns a snapshot of the current data for another member. The data has the form of
-// etcd's database file. In a sealed cluster it has a smaller format, which only Dolmen can read.
+// OpenSnapshot returns a snapshot of the current data for another member. It is packed if the
+// receiver takes that format, or if the cluster is sealed. Otherwise it is etcd's database file.
 //
-// The database file is either written to the disk first, or generated while it is sent. Generating
-// can pause the transfer, because gigabytes of removed revisions may have to be skipped. So it is
-// used only if the receiver tolerates long pauses (acceptsPauses). A member of etcd does not: it
-// aborts a transfer if no byte arrives for 5 seconds (server v3.7.3, embed/etcd.go). With the
-// memory engine, the file is always written first (see Source.InMemory).
-//
-// The error is files.ErrNoRoom if the disk has no room for a copy of the data. A generated file
-// needs that room too, because the engine retains removed data until the transfer ends.
-func (s *Sender) OpenSnapshot(ctx context.Context, acceptsPauses bool) (_ *PeerSnapshot, err error) {
+// The data is written to the disk first, because the receiver gets its checksum and its size before
+// the first byte. The error is files.ErrNoRoom if the disk has no room for a copy of the data.
+func (s *Sender) OpenSnapshot(ctx context.Context, takesPacked bool) (_ *PeerSnapshot, err error) {
 	if err := s.checkRoomForCopy(); err != nil {
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)
 	}
@@ -378,25 +376,17 @@ func (s *Sender) OpenSnapshot(ctx context.Context, acceptsPauses bool) (_ *PeerS
 		return nil, err
 	}
 
-	// The receiver gets the checksum before the data. So data that is not written to the disk must
-	// be generated twice: now for the checksum, and again for the transfer.
-	var f *snapshotFile
-	var sum [sha256.Size]byte
-	switch {
-	case table.CurrentView().Sealed():
-		// Packing the smaller format twice would take longer than writing it to the disk.
-		f, sum, err = s.writeSummed(ctx, engineSnap, etcdfile.Pack)
-	case acceptsPauses && !s.InMemory: // etcd's database file, generated while it is sent
-		f, sum, err = databaseWithSum(ctx, engineSnap)
-	default: // etcd's database file, written to the disk first
-		f, sum, err = s.writeSummed(ctx, engineSnap, etcdfile.Export)
+	export, packing := etcdfile.Export, peers.Packing{}
+	if takesPacked || table.CurrentView().Sealed() {
+		export, packing = etcdfile.Pack, peers.Packing{UnpackedBytes: s.storedBytes(), RefusedByEtcd: takesPacked}
 	}
+	f, sum, err := s.writeSummed(ctx, engineSnap, export)
 	if err != nil {
 		return nil, err
 	}
 
-	// If the data is in a file now, retain closes engineSnap, and the new release removes the file.
-	// retain returns that function even with an error, so the file is removed in that case too.
+	// retain closes engineSnap, and the new release removes the file. retain returns that function
+	// even with an error, so the file is removed in that case too.
 	if release, err = f.retain(engineSnap); err != nil {
 		return nil, err
 	}
@@ -413,28 +403,13 @@ func (s *Sender) OpenSnapshot(ctx context.Context, acceptsPauses bool) (_ *PeerS
 	return &PeerSnapshot{
 		ReadCloser: data,
 		Size:       f.size,
+		Packing:    packing,
 		Message: &raftpb.Snapshot{Data: members, Metadata: &raftpb.SnapshotMetadata{
 			Index:     &applied.Index,
 			Term:      &applied.Term,
 			ConfState: proto.Clone(applied.ConfState).(*raftpb.ConfState),
 		}},
 	}, nil
-}
-
-// databaseWithSum returns etcd's database file, which is made while it is read, and its checksum.
-// Because the checksum is sent before the data, the file is made twice: here for the checksum, and
-// later for the transfer.
-func databaseWithSum(ctx context.Context, view engine.Snapshot) (f *snapshotFile, sum [sha256.Size]byte, err error) {
-	d, err := etcdfile.NewDatabase(ctx, view)
-	if err != nil {
-		return nil, sum, err
-	}
-
-	h := sha256.New()
-	if _, err := io.Copy(h, d.Reader()); err != nil {
-		return nil, sum, err
-	}
-	return &snapshotFile{data: d.Reader(), size: d.Size()}, [sha256.Size]byte(h.Sum(nil)), nil
 }
 
 // writeSummed writes a view of the engine to a file on the disk, with export. It returns the file

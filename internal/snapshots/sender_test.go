@@ -1,12 +1,15 @@
 package snapshots
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"io"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
+	"testing/iotest"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
@@ -20,9 +23,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// TestContentForEtcd: a member of etcd ends a transfer that pauses, so it gets its data from a
-// file, and not while an engine looks for it.
-func TestContentForEtcd(t *testing.T) {
+// TestFormatForReceiver: only a member that confirms it gets a packed snapshot. In both formats, the
+// data is generated before the transfer, which then retains no view of the engine.
+func TestFormatForReceiver(t *testing.T) {
 	s, eng := openState(t)
 	_, err := s.Apply([]state.Entry{{Index: 1, Term: 1, ConfChange: &raftpb.ConfChange{
 		Type:    raftpb.ConfChangeAddNode.Enum(),
@@ -31,31 +34,30 @@ func TestContentForEtcd(t *testing.T) {
 	}}})
 	require.NoError(t, err)
 	views := &countedViews{Engine: eng}
-	var foreign error
+	takesPacked := false
 	sender := NewSender(SenderConfig{
-		Source:          sourceOf(t, s, engine.NewSwappable(views, engine.NopObserver{})),
-		CheckRunsDolmen: func(context.Context, membership.Member) error { return foreign },
+		Source:      sourceOf(t, s, engine.NewSwappable(views, engine.NopObserver{})),
+		TakesPacked: func(context.Context, membership.Member) bool { return takesPacked },
 	})
-	read := func(id uint64, openViews int64) []byte {
-		own, err := sender.runsDolmen(t.Context(), id)
+	isPackedFor := func(id uint64) bool {
+		confirmed, err := sender.askReceiver(t.Context(), id)
 		require.NoError(t, err)
-		content, err := sender.OpenSnapshot(t.Context(), own)
+		content, err := sender.OpenSnapshot(t.Context(), confirmed)
 		require.NoError(t, err)
-		require.Equal(t, openViews, views.open.Load())
+		require.Zero(t, views.open.Load())
 		data, err := io.ReadAll(content)
 		require.NoError(t, err)
 		require.Len(t, data, int(content.Size))
 		require.NoError(t, content.Close())
-		require.Zero(t, views.open.Load())
-		return data
+
+		isPacked := bytes.HasPrefix(data, []byte("DOLMEN"))
+		require.Equal(t, isPacked, content.Packing.RefusedByEtcd)
+		return isPacked
 	}
-	want := read(1, 1)
-	require.NoDirExists(t, datadir.ExportDir(sender.DataDir))
-	foreign = errors.New("it is of etcd")
-	require.Equal(t, want, read(1, 0))
-	require.Equal(t, want, read(2, 0), "of an unknown member nothing is known")
-	foreign, sender.InMemory = nil, true
-	require.Equal(t, want, read(1, 0), "a view would keep in memory what was removed since")
+	require.False(t, isPackedFor(1))
+	takesPacked = true
+	require.True(t, isPackedFor(1))
+	require.False(t, isPackedFor(2), "of an unknown member nothing is known")
 	requireNothingExported(t, sender.DataDir)
 }
 
@@ -78,58 +80,24 @@ func TestNoRoomForContent(t *testing.T) {
 	source, noRoom := sourceOf(t, s, eng), errors.New("no room for the data once more")
 	source.CheckRoom = func(int64) error { return noRoom }
 	sender := NewSender(SenderConfig{Source: source})
-	for _, patient := range []bool{true, false} {
-		_, err := sender.OpenSnapshot(t.Context(), patient)
+	for _, takesPacked := range []bool{true, false} {
+		_, err := sender.OpenSnapshot(t.Context(), takesPacked)
 		require.ErrorIs(t, err, noRoom)
 	}
 	require.Empty(t, sender.transfers.list())
 }
 
-// failingViews is an engine whose views fail once err is set.
-type failingViews struct {
-	engine.Engine
-	err error
-}
-
-func (f *failingViews) Snapshot() (engine.Snapshot, error) {
-	sn, err := f.Engine.Snapshot()
-	return &failingView{Snapshot: sn, of: f}, err
-}
-
-type failingView struct {
-	engine.Snapshot
-	of *failingViews
-}
-
-func (f *failingView) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) bool) error {
-	if f.of.err != nil {
-		return f.of.err
-	}
-	return f.Snapshot.Scan(lo, hi, reverse, fn)
-}
-
-// TestLoggedReadError: the transport to members reports an error of the engine as data that is too
+// TestLoggedReadError: the transport to members reports an error of the disk as data that is too
 // short.
 func TestLoggedReadError(t *testing.T) {
-	s, eng := openState(t)
-	views := &failingViews{Engine: eng}
 	core, lines := observer.New(zapcore.WarnLevel)
-	source := sourceOf(t, s, engine.NewSwappable(views, engine.NopObserver{}))
-	source.Logger = zap.New(core)
-	sender := NewSender(SenderConfig{Source: source})
-	whole, err := sender.OpenSnapshot(t.Context(), true)
+	_, err := io.ReadAll(&loggingReader{strings.NewReader("whole"), zap.New(core)})
 	require.NoError(t, err)
-	_, err = io.Copy(io.Discard, whole)
-	require.NoError(t, err)
-	require.NoError(t, whole.Close())
 	require.Zero(t, lines.Len())
 
-	cut, err := sender.OpenSnapshot(t.Context(), true)
-	require.NoError(t, err)
-	views.err = errors.New("the disk fails")
-	_, err = io.Copy(io.Discard, cut)
-	require.ErrorIs(t, err, views.err)
-	require.NoError(t, cut.Close())
+	failure := errors.New("the disk fails")
+	_, err = io.ReadAll(&loggingReader{iotest.ErrReader(failure), zap.New(core)})
+	require.ErrorIs(t, err, failure)
 	require.Equal(t, 1, lines.Len())
 	require.Contains(t, lines.All()[0].ContextMap()["error"], "the disk fails")
 }

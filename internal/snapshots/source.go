@@ -5,14 +5,12 @@
 //   - Receiver receives it on such a member.
 //   - Backup provides it to clients, and to the continuous backup.
 //
-// The data has the form of etcd's database file. If the receiver allows that, the file is made
-// while it is sent.
+// A client gets etcd's database file, which is made while it is sent.
 //
-// Unless the cluster is sealed, a snapshot for a member is such a file, whose consistent_index
-// equals the snapshot's index. Its raft message contains the membership as a v2 store. The sender
-// must know the file's size before its first byte. After "dolmen ctl cluster seal" has excluded
-// members of etcd, snapshots for members have a smaller format: 6% of the size, if the data is
-// Pods.
+// A snapshot for a Dolmen member has the packed format of package etcdfile: a seventh of the size or
+// less, if the data is Pods. A member of etcd, or of Dolmen up to 1.3 in a cluster that is not sealed,
+// gets a database file whose consistent_index equals the snapshot's index. In both cases the raft
+// message contains the membership as a v2 store.
 //
 // The receiver writes a snapshot into a second engine. The member then begins a new log segment,
 // which invalidates the older log, and switches to the second engine. The next start completes an
@@ -280,11 +278,13 @@ func (s *Source) writeFile(
 
 // checkRoomForCopy returns an error if the disk has no room for a copy of all data. A transfer can
 // need that much: for a file, or for the removed data that the engine retains for a view.
-func (s *Source) checkRoomForCopy() error {
+func (s *Source) checkRoomForCopy() error { return s.CheckRoom(s.storedBytes()) }
+
+// storedBytes returns the size of all revisions.
+func (s *Source) storedBytes() int64 {
 	v := s.State.AcquireView()
-	recordBytes := v.KV.StoredBytes()
-	v.Release()
-	return s.CheckRoom(recordBytes)
+	defer v.Release()
+	return v.KV.StoredBytes()
 }
 
 // fileSHA256 returns the SHA-256 of a file. It returns an error if ctx ends first.

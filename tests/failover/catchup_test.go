@@ -32,7 +32,7 @@ func TestUpgradeAfterAbsence(t *testing.T) {
 			leader := (i + 2) % 3 // it has changed its program just before
 			m.SetProgram(program)
 			programs[i] = program
-			gotSnapshot := c.missWrites(i, leader)
+			gotSnapshot := c.missWrites(i, leader, beyondMemory)
 			require.Equal(t, programs[leader] == old, gotSnapshot, "member %d with %s", i, program)
 		}
 	}
@@ -42,11 +42,14 @@ func TestUpgradeAfterAbsence(t *testing.T) {
 func TestEtcdAfterAbsence(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, harness.Dolmen, harness.Options{}, harness.Etcd)
-	require.False(t, c.missWrites(0, 1))
+	require.False(t, c.missWrites(0, 1, beyondMemory))
 }
 
-// missWrites restarts a member after many writes, and checks that all have the same data afterwards.
-func (c *cluster) missWrites(member, leader int) (gotSnapshot bool) {
+// beyondMemory is more writes than a leader keeps in memory by default.
+const beyondMemory = 17_000
+
+// missWrites restarts a member after a number of writes, and checks that all have the same data afterwards.
+func (c *cluster) missWrites(member, leader, writes int) (gotSnapshot bool) {
 	c.tb.Helper()
 	ctx, client := c.tb.Context(), c.clients[leader]
 	c.moveLeader(leader)
@@ -63,7 +66,7 @@ func (c *cluster) missWrites(member, leader int) (gotSnapshot bool) {
 	var writers errgroup.Group
 	for w := range 100 {
 		writers.Go(func() (err error) {
-			for i := 0; i < 170 && err == nil; i++ {
+			for i := 0; i < writes/100 && err == nil; i++ {
 				_, err = client.Put(ctx, fmt.Sprint(w, "/", i), strings.Repeat("v", 100))
 			}
 			return err

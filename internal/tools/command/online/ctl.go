@@ -291,10 +291,10 @@ func sealCommand(p *command.Process) *cobra.Command {
 	var yes bool
 	seal := &cobra.Command{
 		Use:   "seal",
-		Short: "Excludes etcd members permanently, so that Dolmen can use features that etcd lacks",
+		Short: "Excludes etcd members permanently",
 		Long: `Declares that the cluster will never have an etcd member again. This cannot be undone. From then on
-members send each other their data compressed, and "dolmen migrate back" refuses to work. Backups still restore to
-etcd.
+"dolmen migrate back" refuses to work. Backups still restore to etcd. You need not seal a cluster: it makes nothing
+faster, and a standby seals both sites by itself.
 
 The command fails if any member runs etcd or does not respond.`,
 		Args: cobra.NoArgs,
