@@ -229,6 +229,11 @@ func (g *memoryGroup) readLimit(root fs.FS) int64 {
 			lowest = min(lowest, n)
 		}
 	}
+
+	// Only version 1 also reports the lowest limit of the groups above, which a container cannot see.
+	if n := findNumber(readLines(root, path.Join(g.dir, "memory.stat")), "hierarchical_memory_limit ", 0); n > 0 {
+		lowest = min(lowest, n)
+	}
 	return lowest
 }
 

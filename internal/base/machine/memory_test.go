@@ -82,6 +82,12 @@ func TestReadMemory(t *testing.T) {
 			"sys/fs/cgroup/memory here/memory.limit_in_bytes":     "1073741824\n",
 			"sys/fs/cgroup/memory here/sub/memory.limit_in_bytes": "536870912\n",
 		}, Memory{Total: total24, Limit: 512 << 20}},
+		{"version 1 with a limit on a group that the container cannot see", map[string]string{
+			"proc/meminfo": meminfo, "proc/self/cgroup": "4:memory:/ecs/task/1234\n",
+			"proc/self/mountinfo":                        "60 40 0:32 /ecs/task/1234 /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n",
+			"sys/fs/cgroup/memory/memory.limit_in_bytes": "9223372036854771712\n",
+			"sys/fs/cgroup/memory/memory.stat":           "cache 4096\nhierarchical_memory_limit 536870912\nhierarchical_memsw_limit 1\n",
+		}, Memory{Total: total24, Limit: 512 << 20}},
 		{"a mount of a group beside", map[string]string{
 			"proc/meminfo": meminfo, "proc/self/cgroup": "0::/../other\n",
 			"proc/self/mountinfo":      "60 40 0:32 /docker/12 /sys/fs/cgroup ro - cgroup2 cgroup rw\nnonsense\n60 40 - cgroup\n",
