@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -188,4 +189,15 @@ func TestCommandsReadCertificatesAsMembersDo(t *testing.T) {
 		require.Error(t, err, words)
 		require.Contains(t, out, empty+": it holds no PEM block", words)
 	}
+
+	// The member is its own destination, under another prefix.
+	ctl := []string{"ctl", "--endpoints=" + url, "--cacert=" + caFile, "--cert=" + cert, "--key=" + key}
+	mirror := newProgram(t, dir, append(slices.Clone(ctl), "make-mirror", "--prefix=k", "--dest-prefix=copy",
+		"--dest-cacert="+caFile, "--dest-cert="+cert, "--dest-key="+key, url)...)
+	require.NoError(t, mirror.Start())
+	defer func() { _, _ = mirror.Process.Kill(), mirror.Wait() }()
+	require.Eventually(t, func() bool {
+		out, _ := newProgram(t, dir, append(slices.Clone(ctl), "get", "copy")...).Output()
+		return string(out) == "copy\nv\n"
+	}, time.Minute, 50*time.Millisecond)
 }

@@ -28,6 +28,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/certs/pemfile"
 )
 
 const (
@@ -434,7 +435,14 @@ func readRoots(file string) (*x509.CertPool, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the CA file for backups: %w", err)
 	}
-	if !roots.AppendCertsFromPEM(text) {
+
+	// The member's parser accepts more forms of a file. Go's skips the certificates that it cannot
+	// parse, which a large bundle may have.
+	all, err := pemfile.ParseCertificates(text)
+	for _, cert := range all {
+		roots.AddCert(cert)
+	}
+	if err != nil && !roots.AppendCertsFromPEM(text) {
 		return nil, fmt.Errorf("the CA file for backups, %s, has no certificate in PEM", file)
 	}
 	return roots, nil

@@ -147,10 +147,14 @@ func TestNoConnection(t *testing.T) {
 	require.ErrorContains(t, err, "is signed by an unknown authority; give its CA file")
 
 	ca := filepath.Join(t.TempDir(), "ca.pem")
-	require.NoError(t,
-		os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600))
-	trusting := open(Options{CAFile: ca, PathStyle: true})
-	require.ErrorContains(t, trusting.List(t.Context(), "", "", ignore), "404 page not found")
+	block := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})
+	damaged := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: []byte("x")})
+	var trusting archive.Target
+	for _, before := range []string{"", "\uFEFF", string(damaged)} {
+		require.NoError(t, os.WriteFile(ca, append([]byte(before), block...), 0o600))
+		trusting = open(Options{CAFile: ca, PathStyle: true})
+		require.ErrorContains(t, trusting.List(t.Context(), "", "", ignore), "404 page not found")
+	}
 	server.Close()
 	err = trusting.List(t.Context(), "", "", ignore)
 	require.ErrorIs(t, err, archive.ErrUnavailable)

@@ -1,6 +1,7 @@
 package start
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,6 +16,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -140,7 +142,7 @@ func (j *registryJoiner) join(ctx context.Context) (string, error) {
 
 // connect creates the client for the registry. If the flags name a user, the client also logs in.
 func (j *registryJoiner) connect(ctx context.Context) error {
-	cfg, err := clientv3.NewClientConfig(&j.cfg.Client, j.lg)
+	cfg, err := j.clientConfig()
 	if err != nil {
 		return rpcerr.Final(fmt.Errorf("read the certificates of --discovery-*: %w", err))
 	}
@@ -149,6 +151,27 @@ func (j *registryJoiner) connect(ctx context.Context) error {
 		ctx, j.lg.WithOptions(telemetry.AtLeast(zap.WarnLevel)), maxResponseBytes
 	j.client, err = clientv3.New(*cfg)
 	return err
+}
+
+// clientConfig returns the configuration of the client. It reads certificate files as a member
+// does, because etcd's client accepts fewer forms.
+func (j *registryJoiner) clientConfig() (*clientv3.Config, error) {
+	spec := j.cfg.Client
+	secure := cmp.Or(spec.Secure, &clientv3.SecureConfig{})
+	access := remote.Access{
+		Endpoints: spec.Endpoints, CACert: secure.Cacert, Cert: secure.Cert, Key: secure.Key,
+		SkipVerify: secure.InsecureSkipVerify, FlagPrefix: "discovery-",
+	}
+	if !access.HasFiles() {
+		return clientv3.NewClientConfig(&spec, j.lg)
+	}
+
+	spec.Secure = nil
+	cfg, err := clientv3.NewClientConfig(&spec, j.lg)
+	if err == nil {
+		cfg.TLS, err = access.TLSConfig()
+	}
+	return cfg, err
 }
 
 // retry calls do until it succeeds, ctx ends, or the error is final. It waits longer after each

@@ -328,7 +328,7 @@ func TestJoinWithUsers(t *testing.T) {
 func TestJoinWithTLS(t *testing.T) {
 	dir := t.TempDir()
 	authority := servertest.NewAuthority(t, "ca")
-	ca := servertest.WriteFile(t, dir, "ca.pem", authority.PEM())
+	ca := servertest.WriteFile(t, dir, "ca.pem", append([]byte("\uFEFF"), authority.PEM()...)) // as Windows writes it
 	certFile, keyFile := authority.Issue("server", []string{"127.0.0.1"}).WriteFiles(dir, "server")
 	clientCert, clientKey := authority.Issue("client", nil).WriteFiles(dir, "client")
 	s := startRegistry(t, func(c *embed.Config) {

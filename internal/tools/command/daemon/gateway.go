@@ -14,9 +14,9 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-	"go.etcd.io/etcd/client/pkg/v3/tlsutil"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/proxy"
@@ -193,7 +193,7 @@ func filterVerified(
 	if caFile == "" || len(found) == 0 {
 		return found, nil
 	}
-	pool, err := tlsutil.NewCertPool([]string{caFile})
+	_, pool, err := certs.ReadAuthorities(caFile)
 	if err != nil {
 		return nil, fmt.Errorf("--trusted-ca-file: %w", err)
 	}

@@ -22,15 +22,16 @@ import (
 // It fails for a CA file without certificates, with which etcdctl would only time out. The command
 // reports other mistakes in etcdctl's words.
 func convertCertificates(flags *pflag.FlagSet, a *remote.Access) error {
+	caFlag, certFlag, keyFlag := a.FlagPrefix+"cacert", a.FlagPrefix+"cert", a.FlagPrefix+"key"
 	converted := map[string][]byte{}
 	if isRegularFile(a.CACert) {
 		all, pool, err := certs.ReadAuthorities(a.CACert)
 		if errors.Is(err, pemfile.ErrNoBlock) && a.VerifiesMembers() {
-			return fmt.Errorf("use --cacert: %w", err)
+			return fmt.Errorf("use --%s: %w", caFlag, err)
 		}
 		if plain, _ := tlsutil.NewCertPool([]string{a.CACert}); err == nil && !pool.Equal(plain) { // nil after an error
 			for _, cert := range all {
-				converted["cacert"] = appendPEM(converted["cacert"], "CERTIFICATE", cert.Raw)
+				converted[caFlag] = appendPEM(converted[caFlag], "CERTIFICATE", cert.Raw)
 			}
 		}
 	}
@@ -40,11 +41,11 @@ func convertCertificates(flags *pflag.FlagSet, a *remote.Access) error {
 		if pair, err := certs.ReadKeyPair(a.Cert, a.Key); err == nil && plainErr != nil {
 			key, err := x509.MarshalPKCS8PrivateKey(pair.PrivateKey)
 			if err != nil {
-				return fmt.Errorf("convert --key: %w", err)
+				return fmt.Errorf("convert --%s: %w", keyFlag, err)
 			}
-			converted["key"] = appendPEM(nil, "PRIVATE KEY", key)
+			converted[keyFlag] = appendPEM(nil, "PRIVATE KEY", key)
 			for _, cert := range pair.Certificate {
-				converted["cert"] = appendPEM(converted["cert"], "CERTIFICATE", cert)
+				converted[certFlag] = appendPEM(converted[certFlag], "CERTIFICATE", cert)
 			}
 		}
 	}
@@ -53,6 +54,16 @@ func convertCertificates(flags *pflag.FlagSet, a *remote.Access) error {
 		return fmt.Errorf("convert the certificates: %w; save them as plain PEM in ASCII", err)
 	}
 	return nil
+}
+
+// readDestination returns the access to the destination of make-mirror. For other commands it has
+// no files.
+func readDestination(flags *pflag.FlagSet) *remote.Access {
+	a := &remote.Access{Endpoints: flags.Args(), FlagPrefix: "dest-"}
+	a.CACert, _ = flags.GetString("dest-cacert") // it fails only for a command without the flag
+	a.Cert, _ = flags.GetString("dest-cert")
+	a.Key, _ = flags.GetString("dest-key")
+	return a
 }
 
 // isRegularFile reports whether a file can be read twice, unlike the pipe of --cacert=<(...).

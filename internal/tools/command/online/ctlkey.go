@@ -25,6 +25,10 @@ func applyCertificates(p *command.Process, cmd *cobra.Command) (hasKey bool, err
 		return false, nil
 	}
 
+	if err := convertCertificates(cmd.Flags(), readDestination(cmd.Flags())); err != nil {
+		return false, err
+	}
+
 	a, err := readAccess(copyAccessFlags(cmd.Flags()), p.Environ)
 	if errors.Is(err, errKeyBesideFiles) {
 		return false, err
