@@ -87,7 +87,27 @@ type Counters struct {
 	DiskStalls       atomic.Uint64 // how often the disk has stalled
 	StallTransfers   atomic.Uint64 // transfers of leadership begun because of that
 	BrakeRequests    atomic.Uint64 // calls of RequestBrake
+	TimedWrites      atomic.Uint64 // writes of the log that had entries
+	SlowWrites       atomic.Uint64 // those of TimedWrites that took longer than slowWriteTime
 	SlowestWrite     RecentMax     // of the log, its sync included
+}
+
+// slowWriteTime is more than a write and its sync take on the smallest volumes of cloud providers.
+const slowWriteTime = 25 * time.Millisecond
+
+// recordWrite records a write of the log. One without entries usually has no sync, so it does not
+// show whether the disk is fast.
+func (c *Counters) recordWrite(began, ended time.Time, hadEntries bool) {
+	took := ended.Sub(began)
+	c.SlowestWrite.Add(ended, took)
+	if !hadEntries {
+		return
+	}
+
+	c.TimedWrites.Add(1)
+	if took > slowWriteTime {
+		c.SlowWrites.Add(1)
+	}
 }
 
 // RecentMax is the longest of the durations that were added in about the last ten seconds. It keeps

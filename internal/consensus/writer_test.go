@@ -77,6 +77,24 @@ func TestGroupCommit(t *testing.T) {
 	})
 }
 
+// TestSlowWritesAreCounted: the writes of commit indexes between those of entries do not count.
+func TestSlowWritesAreCounted(t *testing.T) {
+	for writeTime, wantSlow := range map[time.Duration]uint64{slowWriteTime / 2: 0, 2 * slowWriteTime: 3} {
+		synctest.Test(t, func(t *testing.T) {
+			m := startSlow(t, writeTime)
+			time.Sleep(3 * time.Second) // the election
+			c := m.Counters()
+			timed, slow := c.TimedWrites.Load(), c.SlowWrites.Load()
+			for range 3 {
+				require.NoError(t, m.Propose(Proposal{Data: []byte("x")}))
+				time.Sleep(time.Second)
+			}
+			require.EqualValues(t, 3, c.TimedWrites.Load()-timed)
+			require.Equal(t, wantSlow, c.SlowWrites.Load()-slow)
+		})
+	}
+}
+
 // TestGroupCommitOfThree: the followers write them together too, also a follower that is slower
 // than the others. An answer would otherwise wait for two writes of a follower.
 func TestGroupCommitOfThree(t *testing.T) {

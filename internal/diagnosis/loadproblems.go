@@ -26,6 +26,12 @@ func loadProblems() []Problem {
 				m.Metrics.Value("etcd_server_proposals_applied_total") > maxUnapplied
 		},
 	}, {
+		Key: "cpu-quota", Severity: Warning, Alert: "DolmenCPUThrottled", Page: "troubleshooting.md#a-cpu-limit",
+		Sentence: "a CPU limit often stops {member}",
+		Advice:   "Raise or remove the CPU limit of its container, or CPUQuota of its service. See what causes the load",
+		Command:  showTop,
+		found:    isAbove("dolmen_cpu_throttled_ratio", 0.25),
+	}, {
 		Key: ApplyHang, Severity: Critical, Check: "apply_hang",
 		Sentence: "{member} has stopped applying writes", Advice: "Restart it",
 	}, {

@@ -59,10 +59,14 @@ func diskProblems() []Problem {
 		Advice:   "Check the disk, and look for other programs that write to it. A restart does not help",
 		found:    isAbove("dolmen_disk_stalled", 0),
 	}, {
-		Key: "disk-slow", Severity: Warning, Alert: "DolmenSlowFsync", Page: "troubleshooting.md#slow-requests",
+		Key: "disk-slow", Severity: Warning, Alert: "DolmenSlowFsync", Page: "troubleshooting.md#a-slow-disk",
 		Sentence: "the disk of {member} is slow",
-		Advice:   "Look for other programs that write to it, use a faster disk, or a separate one for --wal-dir",
-		found:    isAbove("dolmen_disk_slowest_write_seconds", 0.5),
+		Advice: "Writes wait for it unless a majority of the voters is faster. Look for other programs that write " +
+			"to it, raise the volume's IOPS, or use a separate disk for --wal-dir",
+		found: func(_ *Cluster, m *Member) bool {
+			return m.Metrics.Value("dolmen_disk_slowest_write_seconds") > 0.5 ||
+				m.Metrics.Value("dolmen_disk_slow_writes_ratio") > 0.5
+		},
 	}, {
 		Key: AuditBlocks, Severity: Critical, Check: "audit_log", Page: "audit.md#when-lines-cannot-be-written",
 		Sentence: "{member} cannot write its audit log, and refuses the requests that need a line",

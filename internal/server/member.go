@@ -262,6 +262,7 @@ func (m *Member) startParts() {
 	m.life.startBackground("prefixes", m.serving.prefixes.Run)
 	m.life.startBackground("unsettled writes", m.serving.settleWrites)
 	m.life.startBackground("samples", m.metrics.SampleRequests(m.storage.databaseSizes))
+	m.life.startBackground("recent shares", m.metrics.FollowShares(m.cons.Counters()))
 	m.life.startBackground("free space", m.disks.Run)
 	m.life.startBackground("reports of free space", m.disks.RunReports)
 	m.life.startBackground("health", m.health.Run)

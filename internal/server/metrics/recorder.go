@@ -35,6 +35,8 @@ type Recorder struct {
 	slowApplies               prometheus.Counter
 	hash, hashKV, backup      prometheus.Histogram
 
+	slowWrites, throttledPeriods recentShare
+
 	all metricSet
 }
 

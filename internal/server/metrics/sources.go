@@ -65,6 +65,7 @@ func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 	set.addOperations(s.State.Metrics())
 	set.addEtcdOnly()
 	set.addDisk(&s)
+	set.addShares(rec, s.Consensus.Counters())
 	set.addTolerance(&s)
 	set.addLimits(s.Clients)
 	set.addResponseBudget(s.Responses)

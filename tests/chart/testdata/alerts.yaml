@@ -205,17 +205,38 @@
   name: one in ten is slow
   fires: true
   series:
-    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="0.128"}: "0+90x30"
+    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="0.016"}: "0+90x30"
     0 etcd_disk_wal_fsync_duration_seconds_bucket{le="2.048"}: "0+100x30"
     0 etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"}: "0+100x30"
 
 - alert: DolmenSlowFsync
-  name: all are fast
+  name: each takes 100 ms
+  fires: true
+  series:
+    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="0.064"}: "0x30"
+    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="0.128"}: "0+100x30"
+    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"}: "0+100x30"
+
+- alert: DolmenSlowFsync
+  name: most are fast
   fires: false
   series:
+    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="0.016"}: "0+70x30"
     0 etcd_disk_wal_fsync_duration_seconds_bucket{le="0.128"}: "0+100x30"
     0 etcd_disk_wal_fsync_duration_seconds_bucket{le="2.048"}: "0+100x30"
     0 etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"}: "0+100x30"
+
+- alert: DolmenCPUThrottled
+  name: in every other period
+  fires: true
+  series:
+    0 dolmen_cpu_throttled_ratio: "0.5x30"
+
+- alert: DolmenCPUThrottled
+  name: for two minutes
+  fires: false
+  series:
+    0 dolmen_cpu_throttled_ratio: "0.1x26 1 1 0.1 0.1"
 
 - alert: DolmenSlowApply
   name: one in ten is slow

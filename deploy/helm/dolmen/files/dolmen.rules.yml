@@ -114,12 +114,21 @@ groups:
           summary: "{{ $labels.instance }} is near a limit of its machine or its process"
           description: "{{ $value | humanizePercentage }} of {{ $labels.resource }} are used"
       - alert: DolmenSlowFsync
-        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.5
+        expr: |
+          histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.5
+            or histogram_quantile(0.5, sum by (job, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.025
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "the disk of {{ $labels.instance }} is slow"
-          description: "one fsync in a hundred takes {{ $value }} s"
+          description: "many fsyncs take {{ $value }} s or longer"
+      - alert: DolmenCPUThrottled
+        expr: avg_over_time(dolmen_cpu_throttled_ratio[5m]) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "a CPU limit often stops {{ $labels.instance }}"
+          description: "it is stopped in {{ $value | humanizePercentage }} of the periods"
       - alert: DolmenSlowApply
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_server_apply_duration_seconds_bucket[5m]))) > 0.25
         for: 10m
