@@ -11,6 +11,7 @@ require (
 	github.com/dolmen-io/dolmen v0.0.0
 	github.com/dolmen-io/dolmen/tests/harness/proc v0.0.0
 	github.com/google/pprof v0.0.0-20261207092506-5fc685c84086
+	github.com/hanwen/go-fuse/v2 v2.12.1
 	github.com/stretchr/testify v1.12.1
 	go.etcd.io/etcd/api/v3 v3.7.5
 	go.etcd.io/etcd/client/v3 v3.7.5

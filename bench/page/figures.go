@@ -38,7 +38,8 @@ const (
 
 // tables returns the tables of docs/performance.md.
 func tables() []table {
-	return slices.Concat(failoverTables(), distanceTables(), lightTables(), heavyTables(), limitTables(), scaleTables())
+	return slices.Concat(failoverTables(), distanceTables(), rentedTables(), lightTables(), heavyTables(),
+		limitTables(), scaleTables())
 }
 
 func failoverTables() []table {
@@ -70,6 +71,21 @@ func distanceTables() []table {
 		{"regions", rows("40ms", "get at a follower while puts fill the lines",
 			"put after two near members have restarted")},
 	}
+}
+
+func rentedTables() []table {
+	row := func(name, label string) figure { return figure{goals.Rented, name, label} }
+	return []table{{"rented", []figure{
+		row(goals.SlowDiskPut, "at a follower whose volume takes 200 ms, beside two members on `gp3`: median put"),
+		row(goals.SlowDiskEvent, "the same: p99 of Kubernetes' watch events"),
+		row(goals.SendThrottled, "a leader with 0.2 cores sends 160 MB of pods: throttled periods, of 150"),
+		row(goals.RestartThrottled, "a follower restarts, all have 0.1 cores: the leader's throttled periods, of 160"),
+		row(goals.TransferCPU, "snapshot of 160 MB of pods on `gp3`: CPU time of sender and receiver"),
+		row(goals.TransferWritten, "the same: written by the receiver"),
+		row(goals.FillWritten, "98 MB of new pods at full speed on `gp3`: written"),
+		row(goals.ColdList, "one member on `p10` after a reboot: start, and list 20,000 pods in pages of 500"),
+		row(goals.TrafficP99, "150 Kubernetes updates a second, three members on `small`: p99"),
+	}}}
 }
 
 func lightTables() []table {

@@ -32,6 +32,8 @@ const LargeQuota = "--quota-backend-bytes=1099511627776"
 type Server struct {
 	// DataDir is the data directory.
 	DataDir string
+	// LogPath is the file for the output of the last start. If it is empty, the file is beside DataDir.
+	LogPath string
 	// Launcher is a command that becomes the server, whose own command follows it. It may be empty.
 	Launcher []string
 	// Certificate, unless it is nil, is what the server uses at TLSAddress.
@@ -123,7 +125,7 @@ func (s *Server) Launch() error {
 	return errors.Join(err, log.Close())
 }
 
-func (s *Server) logPath() string { return s.DataDir + ".log" }
+func (s *Server) logPath() string { return cmp.Or(s.LogPath, s.DataDir+".log") }
 
 // addressFlags returns the flags for the server's name, directory, addresses and certificate.
 func (s *Server) addressFlags() []string {

@@ -9,14 +9,17 @@ BEFORE  ?=
 # The commit with which the goals compare the latencies of Kubernetes and the heap. It is the BEFORE of `make bench-goals`, unless that gets one.
 GOALS_BEFORE = c6a21858
 
+# Dolmen 1.3, as a commit or a program. A goal of `make bench-rented` compares the CPU time of a snapshot with it.
+RENTED_BASELINE ?= dd16c712
+
 # How long each run of `make bench-goals` lasts; empty is as long as its goal needs.
 DURATION ?=
 
 # The parts of `make bench-pages`, each with its file in docs/performance.
-PARTS   ?= failover distance costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts scale aging wear
+PARTS   ?= failover distance rented costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts scale aging wear
 
 .PHONY: bench bench-large bench-packages bench-console bench-floods bench-growth bench-aging bench-scale bench-small-machines bench-profiles bench-embedding
-.PHONY: bench-goals bench-failover bench-distance bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
+.PHONY: bench-goals bench-failover bench-distance bench-rented bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
 
 # DOLMEN_BINARY is measured instead of a new build, and ROCKSDB_BINARY and ETCD_BINARY likewise.
 BENCH_DOLMEN = $(abspath $(or $(DOLMEN_BINARY),$(OUT)/bench-dolmen))
@@ -31,6 +34,9 @@ build-before = GO="$(GO)" tools/build-before.sh "$(1)" "$(PGO)" "$(abspath $(OUT
 LARGE_BENCH = $(OUT)/bench-large $(BENCH_PROGRAMS) $(BEFORE_FLAG)
 AGING_BENCH = $(OUT)/bench-aging $(BENCH_PROGRAMS) $(BEFORE_FLAG)
 SCALE_BENCH = $(OUT)/bench-scale $(BENCH_PROGRAMS) $(BEFORE_FLAG)
+RENTED_BENCH = $(OUT)/bench-rented $(BENCH_PROGRAMS) $(BEFORE_FLAG)
+BUILD_RENTED = $(GO) -C bench build -o "$(abspath $(OUT))/bench-rented" ./rented
+BUILD_BASELINE = $(call build-before,$(RENTED_BASELINE),bench-baseline)
 
 bench-programs: ## only builds what `make bench`, `make bench-before` and `make bench-pages` run
 	@mkdir -p $(OUT)
@@ -80,6 +86,14 @@ bench-failover: ## the pause and the failed writes when the leader is killed or 
 bench-distance: ## requests with round trips of 2 and 40 ms between the members, on full lines and after restarts, in turns with etcd; needs root; 5 minutes
 	cd tests && $(GO) test -timeout 30m -run '^$$' -bench 'Distance/$(SCENARIO)' -benchtime 1x ./distance -args $(ARGS)
 
+# Only the part snapshot needs the baseline.
+bench-rented: NEEDS_BASELINE = $(findstring snapshot,$(or $(SCENARIO),snapshot))
+bench-rented: bench-programs ## slow volumes and CPU quotas, in turns with etcd; fails if a goal is missed; needs root; 10 minutes; SCENARIO=slow-disk, send, restart, snapshot, fill, reboot or traffic runs one
+	$(BUILD_RENTED)
+	$(if $(NEEDS_BASELINE),$(BUILD_BASELINE))
+	$(RENTED_BENCH) $(if $(NEEDS_BASELINE),-baseline $(OUT)/bench-baseline) $(if $(SCENARIO),-parts $(SCENARIO)) \
+		-json $(or $(JSON),$(OUT)/bench-rented.json) $(ARGS)
+
 bench-standby: ## the lag of a standby 100 ms away, and what it costs a source of Dolmen or etcd; needs root; 8 minutes; SCENARIO=Etcd/deletion runs one
 	cd tests && $(GO) test -v -timeout 30m -tags outages -run '^$$' -bench '$(or $(SCENARIO),.)' -benchtime 1x ./standby -args $(ARGS)
 
@@ -106,6 +120,7 @@ SUITE_BENCH = $(GO) -C bench build -o "$(abspath $(OUT))/bench-suite" ./page/sui
 	DOLMEN_BINARY="$(BENCH_DOLMEN)" ETCD_BINARY="$(BENCH_ETCD)" $(OUT)/bench-suite
 PART_failover = $(SUITE_BENCH) -name failover
 PART_distance = $(SUITE_BENCH) -name distance
+PART_rented = $(RENTED_BENCH) -baseline $(OUT)/bench-baseline
 PART_costs = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before \
 	-goals kubernetes-500,kubernetes-uncompacted,kubernetes-ordinary,memory $(GOALS_FLAGS) -rounds 3
 PART_heap = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before -goals put-15k-tmpfs,collection,collection-large $(GOALS_FLAGS)
@@ -130,8 +145,9 @@ PART_aging = $(AGING_BENCH)
 PART_wear = $(AGING_BENCH) -parts wear -cycles 32 -wear-cycles 20
 
 # A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
-bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about 220 minutes, half of them for the part wear
+bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about 230 minutes, half of them for the part wear
 	$(if $(filter costs heap,$(PARTS)),$(call build-before,$(GOALS_BEFORE),bench-goals-before))
+	$(if $(filter rented,$(PARTS)),$(BUILD_RENTED) && $(BUILD_BASELINE))
 	$(if $(filter engines,$(PARTS)),$(if $(ROCKSDB_BINARY),,$(MAKE) static-rocksdb OUT=$(OUT)/rocksdb))
 	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 5; \
 		$(PART_$(part)) -json docs/performance/$(part).json $(ARGS) || failed="$$failed $(part)";) \
