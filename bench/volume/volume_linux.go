@@ -1,6 +1,7 @@
 package volume
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
@@ -123,14 +125,15 @@ func (v *Volume) addDevice() error {
 }
 
 // removeDevice waits for others that have the device open, as udev does for a moment.
-func removeDevice(number int) (err error) {
-	for range 100 {
-		if err = controlLoops(unix.LOOP_CTL_REMOVE, number); !errors.Is(err, unix.EBUSY) {
-			break
+func removeDevice(number int) error {
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	defer cancel()
+	for {
+		err := controlLoops(unix.LOOP_CTL_REMOVE, number)
+		if !errors.Is(err, unix.EBUSY) || !deadline.Sleep(ctx, 100*time.Millisecond) {
+			return os.NewSyscallError(fmt.Sprint("remove loop", number), err)
 		}
-		time.Sleep(100 * time.Millisecond)
 	}
-	return os.NewSyscallError(fmt.Sprint("remove loop", number), err)
 }
 
 func controlLoops(request uint, number int) error {
