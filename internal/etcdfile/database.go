@@ -221,6 +221,10 @@ func (r *databaseReader) Read(b []byte) (int, error) {
 	}
 	n := copy(b, unread)
 	r.read += n
+
+	// The caller's work on the pages, such as compressing and sending them, needs rests too.
+	e := &r.pages.exporter
+	r.err = e.pacer.Add(e.ctx, n)
 	return n, nil
 }
 

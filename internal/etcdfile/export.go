@@ -16,6 +16,7 @@ import (
 	"go.etcd.io/etcd/server/v3/lease/leasepb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/base/bulk"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -33,9 +34,9 @@ const defaultVersion = "3.7.0"
 // keep one that it finds, and etcd 3.6 would then refuse the file at the upgrade.
 var lastUnversioned = semver.Version{Major: 3, Minor: 5}
 
-// An exporter and a scanner check their context each time they have read checkEvery bytes of
-// records. Each record counts recordCost bytes in addition to its size, because many small records
-// take long too.
+// A scanner checks its context each time it has read checkEvery bytes of records. For a scanner and
+// an exporter, each record counts recordCost bytes in addition to its size, because many small
+// records take long too.
 const (
 	checkEvery = 1 << 20
 	recordCost = 100
@@ -46,8 +47,8 @@ type exporter struct {
 	ctx context.Context
 	sn  engine.Snapshot
 
-	// unchecked is the number of bytes read since ctx was last checked.
-	unchecked int
+	// pacer rests between records, and checks ctx.
+	pacer bulk.Pacer
 
 	// packed says that the output is a packed file, which only members of Dolmen read. Such a file
 	// includes records that etcd does not know.
@@ -120,13 +121,8 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 	var stopErr error // the error of ctx or fn that has ended the scan
 	const reverse = false
 	err := e.sn.Scan(lo, hi, reverse, func(engineKey, value []byte) bool {
-		// Check ctx only once per checkEvery bytes.
-		e.unchecked += recordCost + len(engineKey) + len(value)
-		if e.unchecked >= checkEvery {
-			e.unchecked = 0
-			if stopErr = e.ctx.Err(); stopErr != nil {
-				return false
-			}
+		if stopErr = e.pacer.Add(e.ctx, recordCost+len(engineKey)+len(value)); stopErr != nil {
+			return false
 		}
 
 		if stopErr = e.exportRecord(b, engineKey[prefixLen:], value, &sorter); stopErr != nil {

@@ -54,6 +54,9 @@ type ImportOptions struct {
 // Import copies leases unchanged. If the time to live of a lease is below the minimum of this
 // member, the member raises it when it loads the lease. A compaction that was requested but not
 // completed continues when the engine is opened.
+//
+// Unlike an export, it does not rest under a CPU quota. That would double the time in which a member
+// has only outdated data.
 func (f *File) Import(ctx context.Context, eng engine.Engine, opts ImportOptions) (*Contents, error) {
 	if err := requireEmpty(eng); err != nil {
 		return nil, wrapPath(f.path, err)

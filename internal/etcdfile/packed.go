@@ -30,8 +30,8 @@ import (
 const (
 	packedMagic   = "DOLMEN\x00\x01"
 	packedHeader  = len(packedMagic) + 8
-	packedBuffer  = 1 << 20
-	maxPackedPart = 1 << 30 // the largest key or value that is read, in bytes; requests are far smaller
+	packedBuffer  = 128 << 10 // compressed in one go, so it must not exceed a step of package bulk
+	maxPackedPart = 1 << 30   // the largest key or value that is read, in bytes; requests are far smaller
 )
 
 // Pack writes the content of an engine's snapshot to a new packed file at path, and returns the

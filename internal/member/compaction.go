@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/bulk"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
@@ -388,6 +389,7 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 	// sum reads from its own snapshot of the engine, so the applier may remove revisions now.
 	job.begun <- struct{}{}
 
+	var pacer bulk.Pacer
 	timer := time.NewTimer(0) // the first batch needs no pause
 	defer timer.Stop()
 	for {
@@ -412,9 +414,13 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 
 		pause := h.pace.pauseAfter(added, time.Since(began))
 		if job.debt.Load() > 0 && job.debt.Add(-int64(added)) > 0 {
-			pause = 0
+			timer.Reset(0)
+			continue
 		}
+
+		// A rest for the CPU quota counts as a part of the pause. The next turn notices the end of ctx.
 		timer.Reset(pause)
+		_ = pacer.Rest(ctx)
 	}
 }
 

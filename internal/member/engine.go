@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/bulk"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine"
@@ -390,15 +391,15 @@ const (
 
 // Run renews the file when that would shorten the next start enough, until ctx ends.
 func (k *KeyIndexWriter) Run(ctx context.Context) error {
-	deadline.Every(ctx, indexCheckInterval, k.writeIfDue)
+	deadline.Every(ctx, indexCheckInterval, func(now time.Time) { k.writeIfDue(ctx, now) })
 	return nil
 }
 
 // writeIfDue renews the file if it is due. Write flushes the engine, so the disk must have room for
 // that, see FlushPolicy.HasRoom.
-func (k *KeyIndexWriter) writeIfDue(now time.Time) {
+func (k *KeyIndexWriter) writeIfDue(ctx context.Context, now time.Time) {
 	if k.isDue(now) && k.applier.Flusher.hasRoom() {
-		k.Write()
+		k.write(ctx)
 	}
 }
 
@@ -456,7 +457,10 @@ func (k *KeyIndexWriter) fileRevision() int64 {
 // Write saves the key index to its file, unless the file already has the current revision or a
 // compaction is under way. It only logs a failure, because the next start merely takes longer
 // without the file.
-func (k *KeyIndexWriter) Write() {
+func (k *KeyIndexWriter) Write() { k.write(context.Background()) }
+
+// write is Write. When ctx ends, it no longer rests, and completes the file for the next start.
+func (k *KeyIndexWriter) write(ctx context.Context) {
 	start := time.Now()
 
 	// Each engine has its own file, so the path and the view must belong to the same engine. The
@@ -466,7 +470,7 @@ func (k *KeyIndexWriter) Write() {
 	k.applier.replacing.Unlock()
 	defer v.Release()
 
-	revision, size, err := k.writeTo(path, v)
+	revision, size, err := k.writeTo(ctx, path, v)
 	if errors.Is(err, mvcc.ErrCompacting) {
 		return // lastTry stays as it is, so a file that was due is written after the compaction
 	}
@@ -489,13 +493,13 @@ func (k *KeyIndexWriter) Write() {
 // writeTo writes the key index of a view to a file, unless the existing file has the same revision.
 // It returns the revision of the new file and its size in bytes. Both are 0 if the existing file is
 // up to date, and have no meaning after an error.
-func (k *KeyIndexWriter) writeTo(path string, v *state.View) (revision, size int64, err error) {
+func (k *KeyIndexWriter) writeTo(ctx context.Context, path string, v *state.View) (revision, size int64, err error) {
 	if v.KV.CurrentRevision() == k.fileRevision() {
 		return 0, 0, nil
 	}
 
 	writeIndex := func(w io.Writer) error {
-		counted := &countingWriter{Writer: w}
+		counted := &pacedWriter{Writer: w, ctx: ctx}
 		err := v.KV.WriteIndex(counted)
 		size = counted.bytes
 		return err
@@ -512,15 +516,18 @@ func (k *KeyIndexWriter) writeTo(path string, v *state.View) (revision, size int
 	return v.KV.CurrentRevision(), size, err
 }
 
-// countingWriter counts the bytes that are written through it.
-type countingWriter struct {
+// pacedWriter counts the bytes that are written through it, and rests between them until ctx ends.
+type pacedWriter struct {
 	io.Writer
+	ctx   context.Context
+	pacer bulk.Pacer
 	bytes int64
 }
 
 // Write implements io.Writer.
-func (w *countingWriter) Write(p []byte) (int, error) {
+func (w *pacedWriter) Write(p []byte) (int, error) {
 	n, err := w.Writer.Write(p)
 	w.bytes += int64(n)
+	_ = w.pacer.Add(w.ctx, n)
 	return n, err
 }

@@ -168,12 +168,12 @@ func TestKeyIndexIsDueByBytes(t *testing.T) {
 
 	var room atomic.Bool
 	x.keeper.applier.Flusher = NewFlusher(zap.NewNop(), x.eng, nil, FlushPolicy{HasRoom: room.Load})
-	x.keeper.writeIfDue(time.Now())
+	x.keeper.writeIfDue(t.Context(), time.Now())
 	require.NoFileExists(t, x.path, "an engine cannot continue after a failed flush")
 
 	room.Store(true)
 	x.path = filepath.Join(x.path, "missing", "engine.index")
-	x.keeper.writeIfDue(time.Now())
+	x.keeper.writeIfDue(t.Context(), time.Now())
 	require.Equal(t, zapcore.WarnLevel, x.logs.TakeAll()[0].Level)
 	require.False(t, x.keeper.isDue(time.Now()))
 }

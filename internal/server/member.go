@@ -21,6 +21,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/base/bulk"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
@@ -263,6 +264,7 @@ func (m *Member) startParts() {
 	m.life.startBackground("unsettled writes", m.serving.settleWrites)
 	m.life.startBackground("samples", m.metrics.SampleRequests(m.storage.databaseSizes))
 	m.life.startBackground("recent shares", m.metrics.FollowShares(m.cons.Counters()))
+	m.life.startBackground("rests of bulk work", m.protectClients)
 	m.life.startBackground("free space", m.disks.Run)
 	m.life.startBackground("reports of free space", m.disks.RunReports)
 	m.life.startBackground("health", m.health.Run)
@@ -271,6 +273,16 @@ func (m *Member) startParts() {
 
 	m.frontend.serveClients()
 	go m.life.supervise(m.shutdown)
+}
+
+// protectClients makes bulk work rest under a CPU quota while the member serves clients.
+func (m *Member) protectClients(ctx context.Context) error {
+	select {
+	case <-m.life.ready:
+		bulk.Protect(m.life.stopping)
+	case <-ctx.Done():
+	}
+	return nil
 }
 
 // compareClocks compares the clocks of the members until ctx ends.

@@ -31,6 +31,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/bulk"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
@@ -269,7 +270,7 @@ func (s *Source) writeFile(
 		return nil, errors.Join(err, os.Remove(path))
 	}
 	return &snapshotFile{
-		data:   f,
+		data:   bulk.NewReader(ctx, f),
 		size:   size,
 		path:   path,
 		remove: func() error { return errors.Join(f.Close(), files.RemoveLater(path)) },
@@ -296,23 +297,8 @@ func fileSHA256(ctx context.Context, path string) (sum [sha256.Size]byte, err er
 	defer func() { err = errors.Join(err, f.Close()) }()
 
 	h := sha256.New()
-	if _, err := io.Copy(h, &contextReader{ctx: ctx, r: f}); err != nil {
+	if _, err := io.Copy(h, bulk.NewReader(ctx, f)); err != nil {
 		return sum, fmt.Errorf("take the checksum of %s: %w", path, err)
 	}
 	return [sha256.Size]byte(h.Sum(nil)), nil
-}
-
-// contextReader is a reader that returns an error after ctx has ended, so that a long io.Copy ends
-// too.
-type contextReader struct {
-	ctx context.Context
-	r   io.Reader
-}
-
-// Read implements io.Reader.
-func (r *contextReader) Read(p []byte) (int, error) {
-	if err := r.ctx.Err(); err != nil {
-		return 0, err
-	}
-	return r.r.Read(p)
 }

@@ -12,11 +12,13 @@ import (
 	"runtime"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/bulk"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/config/live"
@@ -192,6 +194,12 @@ func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error)
 		return nil, skipError(fmt.Sprintf("start the program: %v", err))
 	}
 	lowerPriority(cmd.Process.Pid)
+
+	var pacing sync.WaitGroup
+	defer pacing.Wait()
+	whileRunning, stopPacing := context.WithCancel(ctx)
+	defer stopPacing()
+	pacing.Go(func() { bulk.PaceChild(whileRunning, cmd.Process) })
 
 	var exit error // valid when ended is closed
 	ended := make(chan struct{})

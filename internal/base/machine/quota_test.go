@@ -1,8 +1,11 @@
 package machine
 
 import (
+	"os"
+	"runtime"
 	"testing"
 	"testing/fstest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -44,4 +47,36 @@ func TestReadThrottling(t *testing.T) {
 			require.Equal(t, test.periods, periods)
 		})
 	}
+}
+
+func TestReadQuota(t *testing.T) {
+	for _, test := range []struct {
+		name, mounts string
+		files        map[string]string
+		want         Quota
+	}{
+		{"no groups", "", nil, Quota{}},
+		{"version 1", hybrid, map[string]string{
+			"cpu/a/b/cpu.cfs_quota_us": "-1\n", "cpu/a/b/cpu.cfs_period_us": "100000\n",
+			"cpu/a/cpu.cfs_quota_us": "25000\n", "cpu/a/cpu.cfs_period_us": "50000\n",
+		}, Quota{0.5, 50 * time.Millisecond}},
+		{"version 2", unified, map[string]string{
+			"a/b/cpu.max": "150000 100000\n", "a/cpu.max": "200000 100000\n", "cpu.max": "max 100000\n",
+		}, Quota{1.5, 100 * time.Millisecond}},
+		{"all processors", unified, map[string]string{"a/b/cpu.max": "400000 100000\n"}, Quota{}},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			require.Equal(t, test.want, ReadQuota(cpuGroups(test.mounts, test.files), 4))
+		})
+	}
+}
+
+func TestReadCPUTimeOf(t *testing.T) {
+	if runtime.GOOS != "linux" {
+		t.Skip("only Linux has this clock")
+	}
+	before, own := ReadCPUTime(), ReadCPUTimeOf(os.Getpid())
+	require.Positive(t, before)
+	require.GreaterOrEqual(t, own, before)
+	require.LessOrEqual(t, own, ReadCPUTime()+time.Millisecond)
 }

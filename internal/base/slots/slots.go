@@ -26,8 +26,9 @@ import (
 	"runtime/metrics"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
+
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 )
 
 const (
@@ -90,7 +91,7 @@ func Follow(done <-chan struct{}) {
 	if isFixed() {
 		return
 	}
-	g := newGovernor(runtime.GOMAXPROCS(0), func(n int) { runtime.GOMAXPROCS(n) }, readCPUTime, isOtherAtWork)
+	g := newGovernor(runtime.GOMAXPROCS(0), func(n int) { runtime.GOMAXPROCS(n) }, machine.ReadCPUTime, isOtherAtWork)
 	running.Store(g)
 	defer running.Store(nil)
 	g.run(done)
@@ -126,13 +127,6 @@ func Hold() (release func()) {
 		return g.hold()
 	}
 	return func() {}
-}
-
-// readCPUTime returns the CPU time of the process. The call wakes no other thread.
-func readCPUTime() time.Duration {
-	var usage syscall.Rusage
-	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &usage) // fails only for invalid arguments
-	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }
 
 // isOtherAtWork reports whether a goroutine besides the caller has a slot, even if its thread is

@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/bulk"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -85,8 +86,9 @@ func (c *Checks) newDataChecker() *DataChecker {
 	})
 }
 
-// slowScanRate is the rate, in bytes per second, at which a busy member computes a checksum.
-const slowScanRate = 32 << 20
+// slowScanRate is the rate, in bytes per second, at which a busy member computes a checksum
+// while it rests under a CPU quota.
+const slowScanRate = (32 << 20) / bulk.MaxSlowdown
 
 // peerHashes returns the checksums of the other members. The members of a standby install another
 // history at different times, so a member with another one counts as silent.

@@ -8,13 +8,15 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/bulk"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// hashPatience is how many times longer than this member another one may need for a checksum.
-const hashPatience = 4
+// hashPatience is how many times longer than this member another one may need for a checksum. It
+// may be slower, and may rest under a CPU quota too.
+const hashPatience = 4 * bulk.MaxSlowdown
 
 // Verdict is what one voter, or all together, say about this member's data.
 type Verdict int
