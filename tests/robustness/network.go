@@ -80,15 +80,22 @@ func (n *network) partition(some, others []string) {
 	}
 }
 
+// unknownDialler stands for the sender in the wire of requests that do not name it, such as polls
+// and forwarded calls.
+const unknownDialler = ""
+
 // conditionBetween returns the condition between a dialler, given by its id, and a member, in the
 // direction asked for, and a channel that is closed when it may have changed. A dialler that is not
 // known shares the member's fate: its bytes pass while any wire of the member in that direction is
-// good.
+// good, unless the wire from unknownDialler is cut.
 func (n *network) conditionBetween(dialler, member string, toMember bool) (condition, <-chan struct{}) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	others := []string{n.mu.names[dialler]}
-	if others[0] == "" {
+	if others[0] == unknownDialler {
+		if c := n.mu.wires[wire{unknownDialler, member}]; c.cut {
+			return c, n.mu.changed
+		}
 		others = others[:0]
 		for _, name := range n.mu.names {
 			if name != member && !slices.Contains(others, name) {

@@ -64,7 +64,12 @@ func troubles() []trouble {
 			w.disks.all[v].HoldSyncs(slowdisk.Tables)
 			w.putThrough((v+1)%3, 32, 1<<20) // more than the memtables take
 		}},
-		{name: "peers cut off", isolates: true, strike: (*testCluster).isolate},
+		{name: "peers cut off", isolates: true, strike: func(w *testCluster, v int) {
+			w.isolate(v)
+			for i := range w.proxies { // or the member would still forward its calls
+				w.network.set(unknownDialler, memberName(i), condition{cut: true})
+			}
+		}},
 		{name: "far behind", lags: true, strike: func(w *testCluster, v int) {
 			// The member needs a snapshot, and its disk never finishes storing it.
 			w.disks.all[v].HoldSyncs(slowdisk.Tables)
