@@ -23,7 +23,7 @@ var ErrTooManyChecks = errors.New("auth: too many passwords are waiting to be ch
 const (
 	// DefaultCost is the default of bcrypt and etcd: about 50 ms a password.
 	DefaultCost = bcrypt.DefaultCost
-	// DefaultMaxWaiting is the maximum number of callers that wait for bcrypt in each of the two
+	// DefaultMaxWaiting is the number of places for callers that wait for bcrypt in each of the two
 	// queues. After a restart, all users may log in at once. Clients take turns, so many callers
 	// of one client do not delay the others.
 	DefaultMaxWaiting = 4096
@@ -31,6 +31,12 @@ const (
 	// logins. Each takes about 100 bytes.
 	DefaultMaxRemembered = 4096
 )
+
+// countPlaces returns the number of places that a waiting caller takes: one for each KiB of its
+// name and password, which stay in memory meanwhile. The maximum lets 128 callers of any size wait.
+func countPlaces(user, password string) int {
+	return min(1+(len(user)+len(password))>>10, DefaultMaxWaiting/128)
+}
 
 // PasswordConfig is how passwords are hashed and verified.
 type PasswordConfig struct {
@@ -41,8 +47,8 @@ type PasswordConfig struct {
 	// Each of them occupies a core.
 	MaxConcurrent int
 
-	// MaxWaiting is the maximum number of callers that wait for their turn in each queue,
-	// DefaultMaxWaiting if 0.
+	// MaxWaiting is the number of places in each queue, DefaultMaxWaiting if 0. A caller with a
+	// name and a password of ordinary length takes one.
 	MaxWaiting int
 
 	// MaxRemembered is the maximum number of verified passwords in the cache, and that of logins,
@@ -180,7 +186,7 @@ func (p *Passwords) Hash(ctx context.Context, c Client, password string) ([]byte
 		queue, name = knownClients, tokenPrefix+c.User
 	}
 
-	if err := p.turns.acquire(ctx, queue, name); err != nil {
+	if err := p.turns.acquire(ctx, queue, name, countPlaces("", password)); err != nil {
 		return nil, err
 	}
 	defer p.turns.release()
@@ -206,10 +212,12 @@ func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []
 
 	queue, name := p.chooseQueue(c, user, login)
 	id := checkID{fingerprint: p.fingerprint(stored, password), queue: queue}
+	places := countPlaces(user, password)
+	compare := func() error { return p.compare(ctx, id, name, places, stored, password) }
 
 	// Concurrent calls with the same id share one check. shared says that another caller ran it.
 	for {
-		shared, err := p.checks.do(ctx, id, func() error { return p.compare(ctx, id, name, stored, password) })
+		shared, err := p.checks.do(ctx, id, places, compare)
 		if err == nil {
 			p.remember(&p.mu.logins, login)
 			return nil
@@ -245,12 +253,14 @@ func (p *Passwords) chooseQueue(c Client, user string, login fingerprint) (queue
 // compare compares a password with a stored hash, and caches a match under id.fingerprint. Unless
 // the cache has the match already, compare first waits in id.queue for its turn to use bcrypt. name
 // identifies the client in that queue. Errors: as Verify.
-func (p *Passwords) compare(ctx context.Context, id checkID, name string, stored []byte, password string) error {
+func (p *Passwords) compare(
+	ctx context.Context, id checkID, name string, places int, stored []byte, password string,
+) error {
 	if p.has(&p.mu.verified, id.fingerprint) {
 		return nil
 	}
 
-	if err := p.turns.acquire(ctx, id.queue, name); err != nil {
+	if err := p.turns.acquire(ctx, id.queue, name, places); err != nil {
 		return err
 	}
 	defer p.turns.release()
@@ -311,7 +321,7 @@ func (p *Passwords) remember(set *recentSet, f fingerprint) {
 	set.add(f)
 }
 
-// maxSharing is the maximum number of callers that wait for the results of other callers' checks.
+// maxSharing is the number of places for callers that wait for other callers' checks.
 const maxSharing = 4096
 
 // sharedChecks lets callers that check the same password at the same time share one check. So many
@@ -319,7 +329,7 @@ const maxSharing = 4096
 type sharedChecks struct {
 	mu      sync.Mutex         // guards running and waiting
 	running map[checkID]*check // the checks in flight
-	waiting int                // the number of callers that wait for them; at most maxSharing
+	waiting int                // the places of the callers that wait for them; at most maxSharing
 }
 
 // checkID identifies the checks with the same result. Callers that wait in different queues do not
@@ -342,18 +352,18 @@ var errCheckPanicked = errors.New("auth: the password could not be checked becau
 // with the same ID, do waits for that check instead. It then returns shared as true, and the error
 // of that check, which is errCheckPanicked after a panic.
 //
-// The wait fails with ErrTooManyChecks if maxSharing callers wait already, and with the context's
+// The wait fails with ErrTooManyChecks if too few places are free, and with the context's
 // error if ctx ends first. In both cases shared is false.
-func (s *sharedChecks) do(ctx context.Context, id checkID, f func() error) (shared bool, err error) {
+func (s *sharedChecks) do(ctx context.Context, id checkID, places int, f func() error) (shared bool, err error) {
 	s.mu.Lock()
 	if other := s.running[id]; other != nil {
-		if s.waiting >= maxSharing {
+		if s.waiting+places > maxSharing {
 			s.mu.Unlock()
 			return false, ErrTooManyChecks
 		}
-		s.waiting++
+		s.waiting += places
 		s.mu.Unlock()
-		return s.awaitResult(ctx, other)
+		return s.awaitResult(ctx, other, places)
 	}
 
 	// Register this call's check, so that later callers with the same ID wait for it.
@@ -376,11 +386,11 @@ func (s *sharedChecks) do(ctx context.Context, id checkID, f func() error) (shar
 }
 
 // awaitResult waits until another caller's check or ctx ends, and returns the results of do. The
-// caller has incremented s.waiting, and awaitResult decrements it.
-func (s *sharedChecks) awaitResult(ctx context.Context, other *check) (shared bool, err error) {
+// caller has added places to s.waiting, and awaitResult subtracts them.
+func (s *sharedChecks) awaitResult(ctx context.Context, other *check, places int) (shared bool, err error) {
 	defer func() {
 		s.mu.Lock()
-		s.waiting--
+		s.waiting -= places
 		s.mu.Unlock()
 	}()
 
@@ -410,27 +420,32 @@ const (
 )
 
 // fairQueue serves clients in round-robin order, however many waiting callers each one has. If the
-// queue is full, a new caller evicts the last caller of the client with the most callers. That
-// client must have at least two callers more than the new caller's client.
+// queue is full, a new caller evicts the last callers of the client with the most places. That
+// client must have more places than the new caller's client would have.
 type fairQueue struct {
-	length  int            // the number of waiting callers
+	length  int            // the places of the waiting callers
 	clients []*clientQueue // the first one has the next turn; each has at least one caller
 }
 
 // clientQueue has the waiting callers of one client, in arrival order.
 type clientQueue struct {
 	name    string
+	places  int // of all callers
 	callers []caller
 }
 
-// caller is the channel on which a waiting caller receives nil when it is its turn, or the error
-// that ends its wait. The channel has room for one value, so that the sender never blocks.
-type caller chan error
+// caller is a call of acquire that waits.
+type caller struct {
+	// result receives nil when it is the caller's turn, or the error that ends its wait. It has
+	// room for one value, so that the sender never blocks.
+	result chan error
+	places int // see countPlaces
+}
 
 // acquire waits until the caller may use bcrypt. If it returns nil, the caller must call release
 // afterwards. queue is knownClients or otherClients, and name identifies the caller's client in
 // that queue. Errors: ErrTooManyChecks; the context's.
-func (t *turns) acquire(ctx context.Context, queue int, name string) error {
+func (t *turns) acquire(ctx context.Context, queue int, name string, places int) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
@@ -442,8 +457,9 @@ func (t *turns) acquire(ctx context.Context, queue int, name string) error {
 		return nil
 	}
 
-	result := make(caller, 1)
-	err := t.queues[queue].add(name, result, t.maxWaiting)
+	result := make(chan error, 1)
+	self := caller{result: result, places: places}
+	err := t.queues[queue].add(name, self, t.maxWaiting)
 	t.mu.Unlock()
 	if err != nil {
 		return err
@@ -462,7 +478,7 @@ func (t *turns) acquire(ctx context.Context, queue int, name string) error {
 	// The context has ended. If the caller is no longer queued, result already has a value: callers
 	// are dequeued and notified under mu.
 	t.mu.Lock()
-	wasQueued := t.queues[queue].remove(name, result)
+	wasQueued := t.queues[queue].remove(name, self)
 	t.mu.Unlock()
 	if !wasQueued {
 		if err := <-result; err == nil {
@@ -480,7 +496,7 @@ func (t *turns) release() {
 	for range t.queues {
 		t.last = (t.last + 1) % len(t.queues)
 		if q := &t.queues[t.last]; q.length > 0 {
-			q.next() <- nil
+			q.next().result <- nil
 			return
 		}
 	}
@@ -492,36 +508,29 @@ func (q *fairQueue) find(name string) int {
 }
 
 // add adds a caller of the client with this name. If the queue is full, the new caller replaces
-// another one as fairQueue describes, or add returns ErrTooManyChecks.
+// others as fairQueue describes, or add returns ErrTooManyChecks.
 func (q *fairQueue) add(name string, c caller, maxLength int) error {
-	ownIndex := q.find(name) // -1 if the client has no waiting callers
-	ownCallers := 0
-	if ownIndex >= 0 {
-		ownCallers = len(q.clients[ownIndex].callers)
+	own := &clientQueue{name: name}
+	if i := q.find(name); i >= 0 {
+		own = q.clients[i]
 	}
 
-	if q.length >= maxLength {
-		// longest is the client with the most callers. It gives up one place, unless that would
-		// leave it with fewer callers than the new caller's client. One client loses a caller and
-		// the other gains one, so longest must be ahead by at least 2.
-		longest := slices.MaxFunc(q.clients, func(a, b *clientQueue) int { return len(a.callers) - len(b.callers) })
-		if len(longest.callers) < ownCallers+2 {
+	for q.length > 0 && q.length+c.places > maxLength {
+		longest := slices.MaxFunc(q.clients, func(a, b *clientQueue) int { return a.places - b.places })
+		if longest.places <= own.places+c.places {
 			return ErrTooManyChecks
 		}
-
-		// longest keeps at least one caller, so q.remove leaves it in q.clients. The position that
-		// q.find returned above therefore remains valid.
 		evicted := longest.callers[len(longest.callers)-1]
 		q.remove(longest.name, evicted)
-		evicted <- ErrTooManyChecks
+		evicted.result <- ErrTooManyChecks
 	}
 
-	if ownIndex < 0 {
-		q.clients = append(q.clients, &clientQueue{name: name})
-		ownIndex = len(q.clients) - 1
+	if len(own.callers) == 0 {
+		q.clients = append(q.clients, own)
 	}
-	q.clients[ownIndex].callers = append(q.clients[ownIndex].callers, c)
-	q.length++
+	own.callers = append(own.callers, c)
+	own.places += c.places
+	q.length += c.places
 	return nil
 }
 
@@ -541,7 +550,8 @@ func (q *fairQueue) remove(name string, c caller) bool {
 	if len(from.callers) == 0 {
 		q.clients = slices.Delete(q.clients, at, at+1)
 	}
-	q.length--
+	from.places -= c.places
+	q.length -= c.places
 	return true
 }
 

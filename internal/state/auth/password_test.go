@@ -94,7 +94,7 @@ func TestVerifiedPasswordsAreForgotten(t *testing.T) {
 func withBusyHasher(t *testing.T, test func(t *testing.T, p *Passwords, release func())) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPasswords(t, PasswordConfig{MaxConcurrent: 1, MaxWaiting: 4})
-		require.NoError(t, p.turns.acquire(t.Context(), otherClients, ""))
+		require.NoError(t, p.turns.acquire(t.Context(), otherClients, "", 1))
 		test(t, p, p.turns.release)
 		synctest.Wait()
 		require.Equal(t, 1, p.turns.free)
@@ -141,7 +141,7 @@ func TestManyUsersAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const users = 2000
 		p := newPasswords(t, PasswordConfig{})
-		require.NoError(t, p.turns.acquire(t.Context(), otherClients, ""))
+		require.NoError(t, p.turns.acquire(t.Context(), otherClients, "", 1))
 
 		// An empty hash matches no password, but costs no time.
 		results := make(chan error, users)
@@ -153,7 +153,7 @@ func TestManyUsersAtOnce(t *testing.T) {
 		// A client at another address waits for only one of them.
 		ahead := make(chan int, 1)
 		go func() {
-			_ = p.turns.acquire(t.Context(), otherClients, "b")
+			_ = p.turns.acquire(t.Context(), otherClients, "b", 1)
 			synctest.Wait()
 			ahead <- len(results)
 			p.turns.release()
@@ -167,6 +167,38 @@ func TestManyUsersAtOnce(t *testing.T) {
 		}
 		require.Equal(t, 1, waitedFor)
 	})
+}
+
+// TestLargeLoginsAreBounded: few large logins wait, and they leave room for other clients.
+func TestLargeLoginsAreBounded(t *testing.T) {
+	large := strings.Repeat("x", 64<<10)
+	for name, login := range map[string]func(i string) (user, password string){
+		"passwords":         func(i string) (string, string) { return "u", large + i },
+		"names":             func(i string) (string, string) { return large, i },
+		"a shared password": func(string) (string, string) { return "u", large },
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			const logins = 200
+			p := newPasswords(t, PasswordConfig{})
+			require.NoError(t, p.turns.acquire(t.Context(), otherClients, "", 1))
+			results := make(chan error, logins)
+			for i := range logins {
+				user, password := login(fmt.Sprint(i))
+				go func() { results <- p.Verify(t.Context(), Client{Address: "a"}, user, nil, password) }()
+			}
+			synctest.Wait()
+			require.InDelta(t, 128, logins-len(results), 1, name)
+			require.ErrorIs(t, <-results, ErrTooManyChecks, name)
+
+			ordinary := make(chan error, 1)
+			go func() { ordinary <- p.Verify(t.Context(), Client{Address: "b"}, "u", nil, "short") }()
+			synctest.Wait()
+			p.turns.release()
+			require.ErrorIs(t, <-ordinary, ErrInvalidCredentials, name)
+			synctest.Wait()
+			require.Zero(t, p.turns.queues[otherClients].length+p.checks.waiting, name)
+		})
+	}
 }
 
 func TestNoHashForClientThatHasLeft(t *testing.T) {
@@ -216,11 +248,11 @@ func TestKnownClients(t *testing.T) {
 func TestTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		turns := turns{free: 1, maxWaiting: 10}
-		require.NoError(t, turns.acquire(t.Context(), otherClients, "first"))
+		require.NoError(t, turns.acquire(t.Context(), otherClients, "first", 1))
 		served := make(chan string, 10)
 		wait := func(queue int, name string) {
 			go func() {
-				if turns.acquire(t.Context(), queue, name) == nil {
+				if turns.acquire(t.Context(), queue, name, 1) == nil {
 					served <- name
 				}
 			}()
@@ -292,7 +324,7 @@ func TestSharedCheckPanics(t *testing.T) {
 		release, panicked := make(chan struct{}), make(chan any, 1)
 		go func() {
 			defer func() { panicked <- recover() }()
-			_, _ = p.checks.do(t.Context(), id, func() error {
+			_, _ = p.checks.do(t.Context(), id, 1, func() error {
 				<-release
 				panic("broken")
 			})
