@@ -47,10 +47,9 @@ func Decode(content []byte) ([]*pem.Block, error) {
 	return blocks, nil
 }
 
-// normalize removes variations that encoding/pem does not accept: a byte order mark, UTF-16 as
-// PowerShell writes it, spaces around lines, and a missing line break between concatenated files.
-func normalize(content []byte) []byte {
-	// Convert UTF-16 to UTF-8. A file in UTF-16 begins with the mark 0xFEFF in its byte order.
+// toUTF8 converts UTF-16, as PowerShell writes it, and removes byte order marks.
+func toUTF8(content []byte) []byte {
+	// A file in UTF-16 begins with the mark 0xFEFF in its byte order.
 	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
 		if len(content) < 2 || order.Uint16(content) != 0xFEFF {
 			continue
@@ -62,15 +61,22 @@ func normalize(content []byte) []byte {
 		content = []byte(string(utf16.Decode(units)))
 	}
 
-	// Remove the byte order mark, which a file in UTF-8 may have too.
-	content = bytes.TrimPrefix(content, []byte("\uFEFF"))
+	// A file in UTF-8 may have a mark too, and so may each of several concatenated files.
+	return bytes.ReplaceAll(content, []byte("\uFEFF"), nil)
+}
 
+// normalize returns a file in UTF-8, without spaces around lines and without comments that begin
+// with "#". It adds a missing line break between concatenated files.
+func normalize(content []byte) []byte {
+	content = toUTF8(content)
 	out := make([]byte, 0, len(content)+1)
 	for line := range bytes.Lines(content) {
 		if end, rest := splitEndLine(line); len(rest) > 0 {
 			out, line = append(append(out, end...), '\n'), rest
 		}
-		out = append(append(out, bytes.TrimSpace(line)...), '\n')
+		if line = bytes.TrimSpace(line); !bytes.HasPrefix(line, []byte("#")) {
+			out = append(append(out, line...), '\n')
+		}
 	}
 	return out
 }
@@ -107,6 +113,22 @@ func ParseCertificates(content []byte) ([]*x509.Certificate, error) {
 	}
 	if len(all) == 0 {
 		return nil, fmt.Errorf("it holds no certificate, but a block %q", blocks[0].Type)
+	}
+	return all, nil
+}
+
+// FindCertificates returns the certificates that etcd's client would trust in a file: it skips
+// damaged and indented blocks, and ignores the type of a block. Unlike that client, it accepts
+// UTF-16 and byte order marks. If it finds none, it returns the results of ParseCertificates.
+func FindCertificates(content []byte) ([]*x509.Certificate, error) {
+	var all []*x509.Certificate
+	for block, rest := pem.Decode(toUTF8(content)); block != nil; block, rest = pem.Decode(rest) {
+		if cert, err := x509.ParseCertificate(block.Bytes); err == nil {
+			all = append(all, cert)
+		}
+	}
+	if len(all) == 0 {
+		return ParseCertificates(content)
 	}
 	return all, nil
 }

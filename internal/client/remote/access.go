@@ -11,7 +11,6 @@ package remote
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
@@ -29,7 +28,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/internal/certs"
-	"github.com/dolmen-io/dolmen/internal/certs/pemfile"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -157,7 +155,7 @@ func (a *Access) loadCertificates() (*tls.Config, error) {
 	return cfg, nil
 }
 
-// loadFiles reads CACert, Cert and Key as a member would.
+// loadFiles reads CACert, Cert and Key, in all the forms that a member or etcd's client accepts.
 func (a *Access) loadFiles() (*tls.Config, error) {
 	cfg := &tls.Config{MinVersion: tls.VersionTLS12}
 	if a.Cert != "" || a.Key != "" {
@@ -176,8 +174,8 @@ func (a *Access) loadFiles() (*tls.Config, error) {
 
 	var err error
 	_, cfg.RootCAs, err = certs.ReadAuthorities(a.CACert)
-	if errors.Is(err, pemfile.ErrNoBlock) && !a.VerifiesMembers() { // as in etcdctl, it does no harm then
-		cfg.RootCAs, err = x509.NewCertPool(), nil
+	if cfg.RootCAs != nil && !a.VerifiesMembers() { // as in etcdctl, the file needs no certificate then
+		return cfg, nil
 	}
 	return cfg, err
 }

@@ -194,7 +194,8 @@ func filterVerified(
 		return found, nil
 	}
 	_, pool, err := certs.ReadAuthorities(caFile)
-	if err != nil {
+	hasPlain := slices.ContainsFunc(found, func(e config.SRVEndpoint) bool { return !e.Secure })
+	if err != nil && (pool == nil || !hasPlain) { // members without TLS need no CA
 		return nil, fmt.Errorf("--trusted-ca-file: %w", err)
 	}
 

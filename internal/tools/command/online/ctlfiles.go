@@ -24,12 +24,14 @@ import (
 func convertCertificates(flags *pflag.FlagSet, a *remote.Access) error {
 	caFlag, certFlag, keyFlag := a.FlagPrefix+"cacert", a.FlagPrefix+"cert", a.FlagPrefix+"key"
 	converted := map[string][]byte{}
+	isNeeded := false // etcdctl cannot work with the files as they are
 	if isRegularFile(a.CACert) {
 		all, pool, err := certs.ReadAuthorities(a.CACert)
 		if errors.Is(err, pemfile.ErrNoBlock) && a.VerifiesMembers() {
 			return fmt.Errorf("use --%s: %w", caFlag, err)
 		}
 		if plain, _ := tlsutil.NewCertPool([]string{a.CACert}); err == nil && !pool.Equal(plain) { // nil after an error
+			isNeeded = plain == nil || plain.Equal(x509.NewCertPool()) && a.VerifiesMembers()
 			for _, cert := range all {
 				converted[caFlag] = appendPEM(converted[caFlag], "CERTIFICATE", cert.Raw)
 			}
@@ -43,6 +45,7 @@ func convertCertificates(flags *pflag.FlagSet, a *remote.Access) error {
 			if err != nil {
 				return fmt.Errorf("convert --%s: %w", keyFlag, err)
 			}
+			isNeeded = true
 			converted[keyFlag] = appendPEM(nil, "PRIVATE KEY", key)
 			for _, cert := range pair.Certificate {
 				converted[certFlag] = appendPEM(converted[certFlag], "CERTIFICATE", cert)
@@ -50,7 +53,7 @@ func convertCertificates(flags *pflag.FlagSet, a *remote.Access) error {
 		}
 	}
 
-	if err := setFileFlags(flags, converted); err != nil {
+	if err := setFileFlags(flags, converted); err != nil && isNeeded {
 		return fmt.Errorf("convert the certificates: %w; save them as plain PEM in ASCII", err)
 	}
 	return nil
