@@ -19,7 +19,7 @@ type failingDirSync struct{ files.System }
 func (failingDirSync) SyncDir(string) error { return syscall.EIO }
 
 // TestConversionKeepsItsMarker: FORMAT.back stays until the removal of Dolmen's files is durable.
-// Afterwards, no file of Dolmen is left.
+// Afterwards, only the record of TLS is left, for a later return to Dolmen.
 func TestConversionKeepsItsMarker(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t, config.EnginePebble)
@@ -43,6 +43,7 @@ func TestConversionKeepsItsMarker(t *testing.T) {
 	require.NoFileExists(t, d.memberPath(convertedFile))
 	require.NoFileExists(t, d.memberPath(foundingFile))
 	require.NoFileExists(t, d.memberPath(NoSpaceFile))
+	require.FileExists(t, d.memberPath(tlsFile))
 }
 
 // TestRestoreKeepsItsLogIdentity: the identity of an abandoned log stays until the removal of its

@@ -242,6 +242,8 @@ func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err erro
 // finishConversion removes Dolmen's files from a directory that was given back to etcd (step 5 of
 // the list at the top of this file). It does nothing in other directories, so a start can always
 // call it.
+//
+// The TLSRecord stays. etcd ignores it, and it protects the data after a later return to Dolmen.
 func (d *Directory) finishConversion() error {
 	// The conversion gives the directory back by renaming FORMAT to FORMAT.back (convertedFile).
 	wasGivenBack := !d.has(formatFile) && d.has(convertedFile)
@@ -275,7 +277,7 @@ func (d *Directory) finishConversion() error {
 		isOurs := slices.Contains([]string{
 			engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
 			WritersFile, restoredFile, AuditFile, foundingFile, passwordFile, MovedFile, StandbysFile, settingsFile,
-			NoSpaceFile, tlsFile,
+			NoSpaceFile,
 		}, e.Name())
 		if isStagedEngine || isKeyIndex || isOurs {
 			if err := d.Files.RemoveAll(d.memberPath(e.Name())); err != nil {

@@ -60,7 +60,8 @@ func (s Starter) checkStaysLocked(self membership.Member) error {
 func (s Starter) checkTLSRecord() error {
 	had, err := datadir.ReadTLSRecord(s.Disk.FileSystem(), s.memberDir())
 	if err != nil {
-		return err
+		return fmt.Errorf("%w; give the member its cluster key or certificates, or remove the file "+
+			"if it may serve %s without TLS", err, s.findOpenURL())
 	}
 
 	const text = "%w: it would serve its data at %s; %s. To serve without TLS, write http:// in each URL of %s"

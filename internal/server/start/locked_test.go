@@ -63,6 +63,7 @@ func TestDamagedTLSRecord(t *testing.T) {
 
 	newLockedStarter(t, dir, "").RecordTLS()
 	require.ErrorContains(t, open.checkTLSRecord(), "whether the member has had TLS")
+	require.ErrorContains(t, open.checkTLSRecord(), "remove the file")
 	newLockedStarter(t, dir, "--cluster-key=k").RecordTLS()
 	require.ErrorIs(t, open.checkTLSRecord(), ErrWouldOpen)
 }
