@@ -43,6 +43,9 @@ type Config struct {
 	// File receives the log if it has a path. Otherwise Out does, in writes of whole lines.
 	File File
 	Out  io.Writer
+	// Fail is called if Out is a pipe that has lost its reader, which no retry can mend. It may be
+	// called repeatedly, and must not block. It may be nil.
+	Fail func(error)
 	// Member is the ID of the member.
 	Member uint64
 	// SavedPath is the file in Files that holds the member's Saved. Without Files, nothing is

@@ -2,6 +2,9 @@ package audit
 
 import (
 	"bytes"
+	"errors"
+	"fmt"
+	"syscall"
 	"time"
 
 	"go.uber.org/zap"
@@ -60,11 +63,14 @@ func (w *writer) run() {
 		}
 
 		b, isLast := w.takeBatch(spare)
-		if !w.writeBatch(b.lines) {
+		if unwritten, err := w.writeBatch(b.lines); err != nil {
 			// Close was called, and the output still fails. Give up this batch and the lines that
 			// were queued meanwhile. Neither batch closes its written channel, because that would
 			// report success. Requests that wait on these channels fail when w.done is closed.
 			queuedMeanwhile, _ := w.takeBatch(nil)
+			lost := bytes.Count(unwritten, []byte{'\n'}) + bytes.Count(queuedMeanwhile.lines, []byte{'\n'})
+			w.cfg.Logger.Error("the last lines of the audit log were not written",
+				zap.Int("lines", lost), zap.Error(err))
 			w.notifyWaiters(b, ErrStuck)
 			w.notifyWaiters(queuedMeanwhile, ErrStuck)
 			const isComplete = false
@@ -104,14 +110,14 @@ func (w *writer) pause(d time.Duration) bool {
 	}
 }
 
-// writeBatch writes lines, and retries after errors. It returns false if a write fails after Close
-// was called. Without lines, it only reopens the file if that was removed.
-func (w *writer) writeBatch(lines []byte) bool {
+// writeBatch writes lines, and retries after errors. It gives up if a write fails after Close was
+// called. Without lines, it only reopens the file if that was removed.
+func (w *writer) writeBatch(lines []byte) (unwritten []byte, err error) {
 	if len(lines) == 0 {
 		if !w.hasHadLine {
-			return true // the output is not opened before the first line
+			return nil, nil // the output is not opened before the first line
 		}
-		return w.retry(nil, func() error { return w.prepare(0) })
+		return nil, w.retry(func() error { return w.prepare(0) })
 	}
 
 	// The first line after the member's start continues the hash chain from before that start.
@@ -126,20 +132,20 @@ func (w *writer) writeBatch(lines []byte) bool {
 	for len(lines) > 0 {
 		chunk := lines[:wholeLinesSize(lines, maxChunk)]
 		maxLinkedSize := len(chunk) + maxChainFields*bytes.Count(chunk, []byte{'\n'})
-		if !w.retry(lines, func() error { return w.prepare(maxLinkedSize) }) {
-			return false
+		if err := w.retry(func() error { return w.prepare(maxLinkedSize) }); err != nil {
+			return lines, err
 		}
 
 		// Linking advances the chain, so it happens once, outside the retries.
 		w.linked = w.chain.appendLinked(w.linked[:0], chunk)
 		p := pendingWrite{all: w.linked, rest: w.linked}
-		if !w.retry(lines, func() error { return w.commit(&p) }) {
-			return false
+		if err := w.retry(func() error { return w.commit(&p) }); err != nil {
+			return lines, err
 		}
 		w.publishHead()
 		lines = lines[len(chunk):]
 	}
-	return true
+	return nil, nil
 }
 
 // prepare makes the output ready for lines of this size, and marks the next line if it is the
@@ -149,22 +155,25 @@ func (w *writer) prepare(size int) (err error) {
 	return err
 }
 
-// retry calls attempt until it succeeds. It returns false if an attempt fails after Close was
-// called. unwritten are the lines that are lost then.
-func (w *writer) retry(unwritten []byte, attempt func() error) bool {
+// retry calls attempt until it succeeds. It returns the error of an attempt that fails after Close
+// was called.
+func (w *writer) retry(attempt func() error) error {
 	for {
 		err := attempt()
 		if err == nil {
-			return true
+			return nil
 		}
 		w.recordResult(err)
 
 		select {
 		case <-w.stopping:
-			w.cfg.Logger.Error("the last lines of the audit log were not written",
-				zap.Int("lines", bytes.Count(unwritten, []byte{'\n'})), zap.Error(err))
-			return false
+			return err
 		default:
+			// A named pipe with a path can get a new reader.
+			if w.cfg.File.Path == "" && errors.Is(err, syscall.EPIPE) && w.cfg.Fail != nil {
+				w.cfg.Fail(fmt.Errorf("the reader of the audit log has exited; restart with a new one: %w", err))
+			}
+
 			// If Close is called during the pause, the pause ends and one last attempt follows,
 			// because the disk may have room again.
 			w.pause(retryAfter)

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,6 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -135,6 +137,24 @@ func TestRestartsWithStandardOutput(t *testing.T) {
 	require.Empty(t, r.Findings)
 	require.Len(t, r.Chains, 2)
 	require.Contains(t, kindsOf(r.Notes), "numbers-repeat")
+}
+
+// TestLostLinesAreCounted: the report at a stop includes the lines behind the batch that has failed.
+func TestLostLinesAreCounted(t *testing.T) {
+	cfg := configIn(t, t.TempDir())
+	synctest.Test(t, func(t *testing.T) {
+		reader, out := io.Pipe()
+		require.NoError(t, reader.Close())
+		core, logs := observer.New(zap.ErrorLevel)
+		cfg.File, cfg.Out, cfg.Logger = File{}, out, zap.New(core)
+		l := New(cfg)
+		for range 3 {
+			l.Append(putOf("key"))
+			synctest.Wait()
+		}
+		require.NoError(t, l.Close(t.Context()))
+		require.Equal(t, 1, logs.FilterField(zap.Int("lines", 3)).Len(), logs.All())
+	})
 }
 
 // TestRemovedFile: the log follows its path, also while it is idle.

@@ -156,7 +156,7 @@ func assemble(
 	auditor, err := auditevents.Open(auditevents.Config{
 		Logger: lg, Flags: cfg, Live: settings.live, ClusterID: r.id.Cluster, MemberID: r.id.Member,
 		State: store.state, Files: disk.FileSystem(), RequestTimeout: settings.requestTimeout,
-		IsForced: origin.forced, SharedSettings: settingsCheck.Own,
+		IsForced: origin.forced, SharedSettings: settingsCheck.Own, Fail: life.fail,
 	})
 	if err != nil {
 		return nil, err

@@ -43,6 +43,9 @@ type Config struct {
 	RequestTimeout      time.Duration
 	IsForced            bool // this start has obeyed --force-new-cluster
 
+	// Fail stops the member because of an error.
+	Fail func(error)
+
 	// SharedSettings returns a new map with the settings that must be equal on all members.
 	SharedSettings func() diagnosis.Settings
 }
@@ -78,6 +81,7 @@ func Open(c Config) (*Recorder, error) {
 		MaxWait:   c.RequestTimeout,
 		File:      file,
 		Out:       os.Stdout,
+		Fail:      c.Fail,
 		Member:    c.MemberID,
 		Logger:    c.Logger,
 		Files:     c.Files,
