@@ -100,6 +100,49 @@ func TestLogReaderExits(t *testing.T) {
 	requireEndsBySIGTERM(t, member)
 }
 
+// TestAuditReaderExits: only a new process can get a new standard output.
+func TestAuditReaderExits(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	for _, policy := range []string{"block", "drop"} {
+		reader, writer, err := os.Pipe()
+		require.NoError(t, err)
+		require.NoError(t, reader.Close())
+
+		var log bytes.Buffer
+		member := newProgram(t, t.TempDir(), "--audit-level=all", "--audit-policy="+policy,
+			"--listen-peer-urls=http://127.0.0.1:0", "--listen-client-urls=127.0.0.1:0",
+			"--advertise-client-urls=localhost:2379")
+		member.Stdout, member.Stderr = writer, &log
+		require.NoError(t, member.Start())
+		require.NoError(t, writer.Close())
+		require.EqualError(t, awaitExit(member), "exit status 1", log.String())
+		require.Contains(t, log.String(), "the reader of the audit log has exited")
+	}
+}
+
+// awaitExit waits for a program, and kills it after memberTimeout.
+func awaitExit(program *exec.Cmd) error {
+	defer time.AfterFunc(memberTimeout, func() { _ = program.Process.Kill() }).Stop()
+	return program.Wait()
+}
+
+// TestLogPipeWithoutReader stops a member that waits for the reader of a named pipe.
+func TestLogPipeWithoutReader(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	dir := t.TempDir()
+	require.NoError(t, unix.Mkfifo(filepath.Join(dir, "pipe"), 0o600))
+	member := newProgram(t, dir, "--log-outputs=file,pipe")
+	require.NoError(t, member.Start())
+	require.Eventually(t, func() bool {
+		_, err := os.Stat(filepath.Join(dir, "file")) // the member opens it just before the pipe
+		return err == nil
+	}, memberTimeout, 10*time.Millisecond)
+	require.NoError(t, member.Process.Signal(syscall.SIGTERM))
+	require.EqualError(t, awaitExit(member), "signal: terminated")
+}
+
 // TestLogrotate renames the log file and sends SIGHUP.
 func TestLogrotate(t *testing.T) {
 	slowtest.Skip(t)
