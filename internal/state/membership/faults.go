@@ -31,6 +31,7 @@ const (
 	AppliesLate
 	AuditBlocks
 	CannotRenew
+	OverQuota // a learner has more data than its own quota, which would stop all writes if it voted
 )
 
 // Use is a purpose for which a cluster relies on a member.
@@ -81,6 +82,7 @@ var faultTable = [...]struct {
 	{NoReads, CountsForQuorum, "serves no reads"},
 	{Lags, needsLog, "lags"},
 	{Behind, KeepsData, "has not caught up"},
+	{OverQuota, KeepsData, "has more data than its --quota-backend-bytes"},
 	{Unsound, CountsForQuorum, "reports a fault"},
 	{Starting, Leads | TakesForwarded, "is starting"},
 	{NoVote, needsLog, "has no vote"},
