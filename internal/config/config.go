@@ -81,6 +81,8 @@ type Config struct {
 	// Expect is the number of machines in Join that found a cluster if there is none. If it is 0,
 	// the member only joins one. Dolmen's own.
 	Expect uint
+	// ReadReplica makes a machine without data join as a read replica. Dolmen's own.
+	ReadReplica bool
 	// NewPeerURLs lists the members with their new addresses; see ReadNewPeerURLs. Dolmen's own.
 	NewPeerURLs string
 

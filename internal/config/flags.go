@@ -169,6 +169,9 @@ func (t *optionTable) addClusterOptions(c *Config) {
 	t.uint(&c.Expect, "expect",
 		"Number of machines in --join that bootstrap a cluster if none exists; must be the same on all of "+
 			"them. 0 never bootstraps one. Dolmen only.")
+	t.bool(&c.ReadReplica, "read-replica",
+		"Join as a read replica, which serves all client requests but never votes; needs --join. It matters only "+
+			"while the data directory is empty. Dolmen only.")
 	t.value(clusterIDValue{&c.IgnoreCluster}, "ignore-cluster", formNumber,
 		"Hexadecimal ID of a cluster to ignore: --join may bootstrap a new cluster although members of "+
 			"that one contact this machine. Dolmen only.")
@@ -439,7 +442,7 @@ func (t *optionTable) addFeatureOptions(c *Config) {
 		"Log a warning if applying entries takes longer than this.").reloads()
 	t.uint(&c.Backend.DefragThreshold, "bootstrap-defrag-threshold-megabytes",
 		"No effect: "+noBbolt+".").noEffect(noBbolt)
-	t.int(&c.MaxLearners, "max-learners", "Maximum number of learners in the cluster.")
+	t.int(&c.MaxLearners, "max-learners", "Maximum number of learners in the cluster, read replicas included.")
 	t.duration(&c.DowngradeCheckTime, "downgrade-check-time", "Interval between status checks during a downgrade.")
 	t.uint64(&c.SnapshotCatchUpEntries, "snapshot-catchup-entries",
 		"Number of raft log entries kept after a snapshot, so that slow members can catch up.")

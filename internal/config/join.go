@@ -115,7 +115,7 @@ func (i clusterIDValue) String() string {
 }
 
 // checkJoin returns an error if --join and --expect do not fit each other or the other flags.
-// Without --join, it only refuses --expect.
+// Without --join, it only refuses --expect and --read-replica.
 func (c *Config) checkJoin() error {
 	hasHostName := slices.ContainsFunc(c.Join, func(u url.URL) bool {
 		_, err := netip.ParseAddr(u.Hostname())
@@ -126,6 +126,10 @@ func (c *Config) checkJoin() error {
 	}
 
 	switch {
+	case c.ReadReplica && len(c.Join) == 0:
+		return errors.New("--read-replica needs --join with the addresses of the cluster's voters")
+	case c.ReadReplica && c.Expect > 0:
+		return errors.New("a read replica cannot found a cluster; remove --expect, or remove --read-replica")
 	case len(c.Join) == 0 && c.Expect > 0:
 		return errors.New("--expect needs --join with the addresses of the machines that found the cluster")
 	case len(c.Join) == 0:

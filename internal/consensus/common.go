@@ -11,7 +11,7 @@ import (
 // An entry is common if it is committed, and durable in the logs of all members. No leader has to
 // send it again, even to a member that restarts. So a member drops it from memory once it has
 // applied it, without waiting for the engine's flush. While a member is down, no further entry
-// becomes common.
+// becomes common. A read replica that is down does not count.
 //
 // The leader sends the last common index as the Index of its heartbeats, which raft does not use.
 // Under a leader that sends none, followers keep their entries until the flush.
@@ -28,7 +28,13 @@ func (c *core) updateCommonIndex() {
 	}
 
 	lowest := uint64(math.MaxUint64)
-	c.rn.WithProgress(func(_ uint64, _ raft.ProgressType, p tracker.Progress) { lowest = min(lowest, p.Match) })
+	c.rn.WithProgress(func(id uint64, _ raft.ProgressType, p tracker.Progress) {
+		// raft resets RecentActive once in each election timeout, also for a member that keeps up.
+		isDown := !p.RecentActive && p.State == tracker.StateProbe
+		if !isDown || !c.isReplica(id) {
+			lowest = min(lowest, p.Match)
+		}
+	})
 	if index := min(lowest, st.GetCommit()); index > c.commonIndex() {
 		c.common = new(index)
 	}

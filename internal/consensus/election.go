@@ -133,8 +133,9 @@ func (l *loop) suspectSilentLeader() {
 
 	// As in etcd, a learner keeps its leader. But it may have been promoted without knowing it, and
 	// raft lets it vote only when its clock has run for an election timeout.
+	// A read replica forgets it, or its clients that require a leader would never move.
 	isClockStopped := !l.core.disk.mayCampaign() || l.applierStall.isStalled()
-	if l.core.isVoter() || isClockStopped {
+	if l.core.isVoter() || isClockStopped || l.core.isReplica(l.core.id) {
 		l.suspectLeader(l.succession.leader)
 	}
 }
@@ -232,3 +233,6 @@ func isAboutVote(m *raftpb.Message) bool {
 }
 
 func (c *core) isVoter() bool { return slices.Contains(c.conf.GetVoters(), c.id) }
+
+// isReplica reports whether the member with an ID is a read replica.
+func (c *core) isReplica(id uint64) bool { return isReplica(id, c.conf.GetVoters()) }

@@ -1,12 +1,15 @@
 package consensus
 
 import (
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // Status is a member's view of the cluster at the end of a turn of the loop.
@@ -57,6 +60,14 @@ type Status struct {
 	// joint configuration.
 	committedTerm uint64
 	isJoint       bool
+}
+
+// IsReplica reports whether this member is a read replica. That is also true while it joins.
+func (s *Status) IsReplica() bool { return isReplica(s.ID, s.Voters) }
+
+// isReplica reports whether the member with an ID is a read replica, given the voters.
+func isReplica(id uint64, voters []uint64) bool {
+	return membership.HasReplicaMark(id) && !slices.Contains(voters, id)
 }
 
 // equal reports whether nothing has changed between two statuses of a member. It compares only the

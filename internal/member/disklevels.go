@@ -317,9 +317,9 @@ func (m *DiskMonitor) sendReports(ctx context.Context, own DiskReport) {
 
 // CheckRoomOfOthers asks the other members whether the given number of bytes fits on their disks.
 // The error wraps files.ErrNoRoom, and names each member that lacks the room. Members that do not
-// tell their room pass. So do members with a full disk, because they take no entries.
+// tell their room pass. So do read replicas, and members with a full disk, which take no entries.
 func (m *DiskMonitor) CheckRoomOfOthers(ctx context.Context, bytes int64) error {
-	own, members := m.ownReport(), m.cfg.Members()
+	own, members := m.ownReport(), membership.WithoutReplicas(m.cfg.Members())
 	errs := make([]error, len(members))
 	var asking sync.WaitGroup
 	for i, member := range members {

@@ -425,10 +425,13 @@ func (m *DiskMonitor) cause(id uint64) string {
 	return m.mu.levels.others[id].cause
 }
 
-// EachLevel calls fn with the level of each member's disk.
+// EachLevel calls fn with the level of each member's disk. It leaves out other read replicas,
+// because their disks do not affect this member.
 func (m *DiskMonitor) EachLevel(fn func(member membership.Member, level DiskLevel)) {
 	for _, member := range m.cfg.Members() {
-		fn(member, m.level(member.ID))
+		if member.ID == m.cfg.MemberID || !member.IsReplica() {
+			fn(member, m.level(member.ID))
+		}
 	}
 }
 

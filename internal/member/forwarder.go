@@ -74,8 +74,8 @@ type ForwarderConfig struct {
 	// IsOutvoted reports whether this member is leaving because a majority has other data.
 	IsOutvoted func() bool
 
-	// OtherMembers returns the members to poll. For a learner, it may leave out other learners.
-	OtherMembers func() []membership.Member
+	// Roster has the members. The Forwarder polls its Contacts.
+	Roster membership.Roster
 
 	// AskProgress asks another member for its Progress. The result is zero for members of etcd and
 	// of older versions.
@@ -259,7 +259,7 @@ func (f *Forwarder) logRefusal(m membership.Member, reason request.SettingError)
 	f.cfg.Logger.Warn("cannot forward requests to another member", zap.String("member", m.Name), zap.Error(reason))
 }
 
-// findTargets asks all other members for their progress, and returns the sound ones, best first. A
+// findTargets asks the contacts for their progress, and returns the sound ones, best first. A
 // member is sound if it can serve forwarded calls, or if the only obstacle is that it refuses the
 // calls of the local member (Progress.Refusal). previous is the result of the last round. A member
 // in previous that does not answer is kept until its progress is lagRounds rounds old.
@@ -267,7 +267,7 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 	ctx, cancel := context.WithTimeout(ctx, progressInterval)
 	defer cancel()
 
-	members := f.cfg.OtherMembers()
+	members := f.cfg.Roster.Contacts()
 	targets, hasAnswered := make([]target, len(members)), make([]bool, len(members))
 	var asking sync.WaitGroup
 	for i, m := range members {

@@ -43,7 +43,8 @@
 // of the largest size raises the alarm. Otherwise one refused transaction could stop all tenants.
 // A member raises it only after it has caught up, and clears the alarm that its own quota has
 // raised once there is room again. It clears no other, and knows its own by a local file
-// (AlarmMarker).
+// (AlarmMarker). A member without a vote ignores its quota, and is not promoted while its data
+// exceeds that.
 //
 // # Leases
 //

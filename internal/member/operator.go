@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -31,6 +32,12 @@ type Operator struct {
 
 	// Forwarder knows the faults of the other members, and their distances.
 	Forwarder *Forwarder
+
+	// AskLearnerTerms asks the members on which terms they accept a new learner.
+	AskLearnerTerms func(context.Context) LearnerTerms
+
+	// lastOverQuota is the learner whose refused promotion was logged last.
+	lastOverQuota atomic.Uint64
 }
 
 // Defragment asks the engine to reclaim disk space in the background. It does not block.
@@ -42,9 +49,23 @@ const steadyAfter = 5 * time.Second
 // Reconfigure proposes a membership change and returns all members after it. It waits until both
 // the state and raft have applied the change on this member. An impossible change is rejected with
 // the errors of membership.Table.Check; other errors are those of Proposer.Propose.
+//
+// It does not propose a learner that some member would reject, nor the promotion of a learner that
+// would then stop all writes.
 func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]membership.Member, error) {
 	if ctx.Err() != nil {
 		return nil, o.Proposer.contextError(ctx, time.Now(), notTakenByRaft)
+	}
+
+	var err error
+	switch {
+	case c.Kind == membership.AddLearnerNode:
+		c.MaxLearners, err = o.admitLearner(ctx, c.Member)
+	case c.Promote:
+		err = o.admitVoter(ctx, c.ID)
+	}
+	if err != nil {
+		return nil, err
 	}
 
 	changeContext, err := c.EncodeContext()
@@ -226,10 +247,10 @@ func (o *Operator) appliedMembers() *membership.View {
 }
 
 // CheckAllDolmen returns nil if all members run Dolmen. Otherwise the error names the members that
-// run etcd or do not answer.
+// run etcd or do not answer. It does not ask read replicas, which only Dolmen can start as.
 func (c *Config) CheckAllDolmen(ctx context.Context, members []membership.Member) error {
 	var errs []error
-	for _, m := range members {
+	for _, m := range membership.WithoutReplicas(members) {
 		if m.ID != c.MemberID {
 			errs = append(errs, CheckRunsDolmen(ctx, c.Peers, m))
 		}

@@ -57,6 +57,15 @@ func newQuota(c Config, marker *AlarmMarker, propose func(context.Context, *pb.I
 // Limit returns the quota for live bytes. A negative value means no limit.
 func (q *Quota) Limit() int64 { return q.Live.Load().QuotaBytes }
 
+// enforcedLimit is Limit for a voter. A member without a vote must not stop the cluster's writes,
+// so it has no limit.
+func (q *Quota) enforcedLimit() int64 {
+	if q.Consensus.Status().IsLearner {
+		return -1
+	}
+	return q.Limit()
+}
+
 // SpaceOf returns how much of the quota a view uses.
 func (q *Quota) SpaceOf(v *state.View) retention.Space {
 	return retention.Space{Quota: q.Limit(), Used: v.QuotaBytes, History: v.KV.HistoryBytes()}
@@ -126,7 +135,7 @@ func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 	// because it checks the quota first. The margin ampleQuota covers the other writes in flight,
 	// which QuotaBytes does not count yet.
 	if !request.MayBlock(ctx) {
-		if q.Disks.RefusesData() || state.ExceedsQuota(q.State.ChargedBytes(), cost+ampleQuota, q.Limit()) {
+		if q.Disks.RefusesData() || state.ExceedsQuota(q.State.ChargedBytes(), cost+ampleQuota, q.enforcedLimit()) {
 			return request.ErrWouldBlock
 		}
 		return nil
@@ -134,7 +143,7 @@ func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 
 	// The alarm comes first, because raising it brings an outdated state up to date.
 	q.raiseAlarm(ctx, cost, q.ownAlarmRaised)
-	if state.ExceedsQuota(q.State.ChargedBytes(), cost, q.Limit()) || q.Disks.RefusesData() {
+	if state.ExceedsQuota(q.State.ChargedBytes(), cost, q.enforcedLimit()) || q.Disks.RefusesData() {
 		return state.ErrNoSpace
 	}
 	return nil
@@ -148,7 +157,7 @@ func (q *Quota) deservesAlarm(cost int64) bool {
 	if settings := q.Live.Load(); settings.PrefixLimits != nil {
 		cost = min(cost, int64(settings.MaxRequestBytes))
 	}
-	return state.ExceedsQuota(q.State.ChargedBytes(), cost, q.Limit())
+	return state.ExceedsQuota(q.State.ChargedBytes(), cost, q.enforcedLimit())
 }
 
 // reportExceeded reports that an applied write has exceeded the quota. The write may be long past,

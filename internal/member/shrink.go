@@ -60,10 +60,7 @@ func (s *Shrinker) findWorking(ctx context.Context) map[uint64]bool {
 	defer cancel()
 
 	working := map[uint64]bool{s.MemberID: s.Forwarder.FaultsOf(s.MemberID).Allow(membership.KeepsData)}
-	others := slices.DeleteFunc(slices.Clone(s.appliedMembers().Members()), func(m membership.Member) bool {
-		return m.ID == s.MemberID
-	})
-	for m := range s.Peers.CaughtUp(ctx, others) {
+	for m := range s.Peers.CaughtUp(ctx, s.Forwarder.cfg.Roster.Partners()) {
 		working[m.ID] = s.Forwarder.FaultsOf(m.ID).Allow(membership.KeepsData)
 	}
 	return working

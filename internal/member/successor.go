@@ -69,9 +69,17 @@ func (o *Operator) transferCandidates(st consensus.Status) []uint64 {
 // recheckStart is FaultsOf, but asks a member again if it was starting in the last round of Run. A
 // rolling restart stops the leader as soon as the previous member is ready.
 func (f *Forwarder) recheckStart(ctx context.Context, id uint64) membership.Faults {
-	faults, members := f.FaultsOf(id), f.cfg.OtherMembers()
+	if faults := f.FaultsOf(id); faults&membership.Starting == 0 {
+		return faults
+	}
+	return f.askFaults(ctx, id)
+}
+
+// askFaults is FaultsOf, but asks another member again. If that fails, its last answer counts.
+func (f *Forwarder) askFaults(ctx context.Context, id uint64) membership.Faults {
+	faults, members := f.FaultsOf(id), f.cfg.Roster.Contacts()
 	at := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
-	if faults&membership.Starting == 0 || at < 0 {
+	if at < 0 {
 		return faults
 	}
 	if p, err := f.cfg.AskProgress(ctx, members[at]); err == nil {

@@ -7,6 +7,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member/datacheck"
+	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -63,8 +64,17 @@ func (f *Forwarder) Faults() membership.Faults {
 		membership.NoLeader.If(st.Lead == 0) |
 		membership.Lags.If(f.view.Load().lags) |
 		membership.NoVote.If(st.IsLearner) |
+		membership.OverQuota.If(st.IsLearner && !st.IsReplica() && f.wouldRaiseAlarm()) |
 		membership.LocalLogins.If(disks.AreWritesStoppedByLostFiles()) |
 		membership.LeftBehind.If(disks.IsLeftBehind())
+}
+
+// wouldRaiseAlarm reports whether this member's quota would stop writes that the voters accept.
+// While the alarm is raised they accept none, and a lost voter must still be replaceable.
+func (f *Forwarder) wouldRaiseAlarm() bool {
+	const smallestWrite = 1
+	isFull := state.ExceedsQuota(f.cfg.State.ChargedBytes(), smallestWrite, f.cfg.Live.Load().QuotaBytes)
+	return isFull && !f.cfg.State.Alarms().NoSpace
 }
 
 // replicatedFaults returns the faults of a member that the state shows.

@@ -174,7 +174,7 @@ func (vm *VersionMonitor) readBasis() string {
 	defer v.Release()
 
 	links := map[uint64]time.Time{}
-	for _, m := range v.Members.Members() {
+	for _, m := range membership.WithoutReplicas(v.Members.Members()) {
 		if m.ID != vm.MemberID {
 			links[m.ID] = vm.LinkedSince(m.ID)
 		}
@@ -358,13 +358,14 @@ func (vm *VersionMonitor) propose(ctx context.Context, failed string, req *pb.In
 	}
 }
 
-// serverVersions returns the server versions of all members, "" for a member that does not answer.
+// serverVersions returns the server versions of all members but read replicas, "" for a member that
+// does not answer.
 func (vm *VersionMonitor) serverVersions(ctx context.Context, members *membership.View) []string {
 	ctx, cancel := context.WithTimeout(ctx, VersionInterval)
 	defer cancel()
 
 	var all []string
-	for _, m := range members.Members() {
+	for _, m := range membership.WithoutReplicas(members.Members()) {
 		server := vm.ServerVersion
 		if m.ID != vm.MemberID {
 			var err error

@@ -80,9 +80,8 @@ type HandlerConfig struct {
 	// members after that.
 	Promote func(ctx context.Context, by auth.ForwardedCaller, id uint64) ([]membership.Member, error)
 
-	// Join adds another machine, at its own request, as a learner with a peer URL. isVerified says
-	// that the machine has a certificate of the cluster's CA.
-	Join func(ctx context.Context, isVerified bool, peerURL string) error
+	// Join adds another machine, at its own request, as a learner or a read replica.
+	Join func(context.Context, JoinRequest) error
 
 	// ErrorText returns the text of an error that clients of the gRPC services receive.
 	ErrorText func(error) string
@@ -111,6 +110,7 @@ func RegisterHandlers(handle func(pattern string, h http.Handler), c HandlerConf
 	handle("GET "+protocol.JoinProgressPath, http.HandlerFunc(h.serveJoinProgress))
 	handle("GET "+protocol.CandidatePath, http.HandlerFunc(h.serveCandidate))
 	handle("POST "+joinPath, h.whenRunning(&joinHandler{handler: h}))
+	handle("POST "+replicaJoinPath, h.whenRunning(&joinHandler{handler: h, addsReplica: true}))
 	handle("GET "+backupPath, http.HandlerFunc(h.serveBackupReport))
 	handle("GET "+settingsPath, http.HandlerFunc(h.serveSettings))
 	handle("GET "+learnersPath, http.HandlerFunc(h.serveLearners))

@@ -83,12 +83,11 @@ func TestCandidate(t *testing.T) {
 
 // TestAskToJoin: a member adds a machine or says why not. A member of etcd cannot do that.
 func TestAskToJoin(t *testing.T) {
-	mux, refusal := http.NewServeMux(), error(nil)
+	mux, refusal, got := http.NewServeMux(), error(nil), JoinRequest{}
 	RegisterHandlers(mux.Handle, HandlerConfig{
 		Logger: zap.NewNop(), IsRunning: func() bool { return true }, ErrorText: error.Error,
-		Join: func(_ context.Context, isVerified bool, peerURL string) error {
-			require.False(t, isVerified)
-			require.Equal(t, "http://own:1", peerURL)
+		Join: func(_ context.Context, r JoinRequest) error {
+			got = r
 			return refusal
 		},
 	})
@@ -98,6 +97,10 @@ func TestAskToJoin(t *testing.T) {
 	c := NewClient(zap.NewNop(), testPatience, nil)
 	defer c.CloseIdleConnections()
 	require.NoError(t, c.Join(t.Context(), []string{dolmen.URL}, "http://own:1"))
+	require.Equal(t, JoinRequest{PeerURL: "http://own:1"}, got)
+	require.NoError(t, c.JoinAsReplica(t.Context(), []string{dolmen.URL}, "http://own:1"))
+	require.Equal(t, JoinRequest{PeerURL: "http://own:1", AsReplica: true}, got)
+	require.ErrorContains(t, c.JoinAsReplica(t.Context(), []string{etcd.URL}, "http://own:1"), "upgrade all voters")
 	refusal = membership.ErrTooManyLearners
 	require.ErrorContains(t, c.Join(t.Context(), []string{dolmen.URL}, "http://own:1"), "too many learners")
 	require.ErrorContains(t, c.Join(t.Context(), []string{etcd.URL}, "http://own:1"), "etcdctl member add")

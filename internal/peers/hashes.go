@@ -57,7 +57,7 @@ func (c *Client) Hashes(
 // until one responds.
 func (c *Client) hashOf(ctx context.Context, peerMember membership.Member, revision int64) datacheck.PeerHash {
 	peer := datacheck.PeerHash{
-		ID: peerMember.ID, IsLearner: peerMember.IsLearner, Err: errors.New("the member has no peer URL"),
+		ID: peerMember.ID, Err: errors.New("the member has no peer URL"),
 	}
 	for _, url := range peerMember.PeerURLs {
 		if peer.DataHash, peer.Err = c.hashAt(ctx, url, revision); peer.Err == nil {

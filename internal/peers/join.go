@@ -25,6 +25,10 @@ const (
 	// learner. The request has the peer URL of the sender.
 	joinPath = "/dolmen/join"
 
+	// replicaJoinPath is joinPath for a read replica. Older versions must refuse such a request, and
+	// would ignore a parameter.
+	replicaJoinPath = "/dolmen/join-replica"
+
 	// maxPeerURL is the maximum length of a peer URL in such a request.
 	maxPeerURL = 4 << 10
 
@@ -37,6 +41,15 @@ const (
 	// callBackHeader marks a response whose body is a CallBackError.
 	callBackHeader = "X-Dolmen-Call-Back"
 )
+
+// JoinRequest is the request of a machine to be added to the cluster.
+type JoinRequest struct {
+	PeerURL   string
+	AsReplica bool
+
+	// IsVerified is true if the machine has shown a certificate of the cluster's CA.
+	IsVerified bool
+}
 
 // ErrJoinNeedsAdmin says that a cluster with users does not add a machine at its own request,
 // because it has not verified a certificate of the machine.
@@ -53,10 +66,21 @@ func (e CallBackError) Error() string { return string(e) }
 // answers, so this machine must already serve CandidatePath at ownURL. Errors include
 // ErrJoinNeedsAdmin and CallBackError.
 func (c *Client) Join(ctx context.Context, memberURLs []string, ownURL string) error {
-	r, err := c.ask(ctx, memberURLs, post(joinPath, "text/plain", []byte(ownURL)))
+	return c.join(ctx, joinPath, memberURLs, ownURL)
+}
+
+// JoinAsReplica is Join for a read replica.
+func (c *Client) JoinAsReplica(ctx context.Context, memberURLs []string, ownURL string) error {
+	return c.join(ctx, replicaJoinPath, memberURLs, ownURL)
+}
+
+func (c *Client) join(ctx context.Context, path string, memberURLs []string, ownURL string) error {
+	r, err := c.ask(ctx, memberURLs, post(path, "text/plain", []byte(ownURL)))
 	switch {
 	case err != nil:
 		return err
+	case r.status == http.StatusNotFound && path == replicaJoinPath:
+		return errors.New("it does not know read replicas; upgrade all voters to Dolmen 1.4 or later first")
 	case r.status == http.StatusNotFound: // only Dolmen serves joinPath
 		return errors.New(
 			"it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + ownURL + "`")
@@ -124,7 +148,8 @@ func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL strin
 // joinHandler answers the request of Client.Join.
 type joinHandler struct {
 	handler
-	refusals recentRefusals
+	addsReplica bool
+	refusals    recentRefusals
 }
 
 // ServeHTTP implements http.Handler. The body is the peer URL of the machine to add. A refusal gets
@@ -132,10 +157,10 @@ type joinHandler struct {
 func (h *joinHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	peerURL, err := io.ReadAll(io.LimitReader(r.Body, maxPeerURL))
 	if err == nil {
-		err = h.Join(r.Context(), isVerified(r), string(peerURL))
+		err = h.Join(r.Context(), JoinRequest{PeerURL: string(peerURL), AsReplica: h.addsReplica, IsVerified: isVerified(r)})
 	}
 
-	fields := append(senderFields(r), zap.ByteString("peer-url", peerURL))
+	fields := append(senderFields(r), zap.ByteString("peer-url", peerURL), zap.Bool("read-replica", h.addsReplica))
 	if err == nil {
 		h.Logger.Info("added a machine as a learner at its own request", fields...)
 		return

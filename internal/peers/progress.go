@@ -153,9 +153,14 @@ func (c *Client) Settings(ctx context.Context, m membership.Member, settings any
 	case err != nil:
 		return err
 	case s.Settings == "":
-		return c.askOptional(ctx, m, poll(settingsPath), settings)
+		return c.PresentSettings(ctx, m, settings)
 	}
 	return c.readDocument(ctx, m, settingsPath, s.Settings, settings)
+}
+
+// PresentSettings is Settings, but always asks the member.
+func (c *Client) PresentSettings(ctx context.Context, m membership.Member, settings any) error {
+	return c.askOptional(ctx, m, poll(settingsPath), settings)
 }
 
 // Learners decodes a voter's report about the learners from JSON into report. It may be as old as

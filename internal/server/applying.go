@@ -108,6 +108,8 @@ func (o *observers) installCopy(e *state.Entry, fill func(engine.Engine) error) 
 // updateMembers passes the current members to the parts that depend on them. The applier calls it
 // at the start and after each change.
 func (o *observers) updateMembers(v *membership.View) error {
+	own, _ := v.Member(o.id.Member)
+	o.storage.isLearner.Store(own.IsLearner)
 	o.versions.MembersChanged()
 	return o.network.updatePeers(v)
 }

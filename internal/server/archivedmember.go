@@ -10,12 +10,14 @@ import (
 	"github.com/dolmen-io/dolmen/internal/member/datacheck"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/standby"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // archivedMember implements writer.Member. It passes each call to the part that has its subject.
 type archivedMember struct {
 	*replica
+	roster   membership.Roster
 	requests *requests
 	backups  *snapshots.Backup
 	site     *standby.Site
@@ -26,7 +28,7 @@ type archivedMember struct {
 func (a *archivedMember) IsLeader() bool { return a.requests.role.IsLeader() }
 
 // IsAlone implements writer.Member.
-func (a *archivedMember) IsAlone() bool { return len(a.otherMembers()) == 0 }
+func (a *archivedMember) IsAlone() bool { return len(a.roster.Partners()) == 0 }
 
 // IsCorrupt implements writer.Member.
 func (a *archivedMember) IsCorrupt() bool { return a.isCorrupt() || a.isOutvoted.Load() }

@@ -109,7 +109,7 @@ func assemble(
 
 	// The spool of the backup, the transport and consensus all begin from the log's entries.
 	spooler := archiving.OpenSpooler(archiving.SpoolerConfig{
-		Logger: lg, State: store.state, Disk: disk, Clock: env.clock, Flags: cfg, Settings: settings.backup,
+		Logger: lg, State: store.state, Disk: disk, Clock: env.clock, Flags: cfg, Settings: r.backupSettings,
 		LogTime: logTime, AwaitLog: disk.LogBarrier().AwaitLog,
 	}, opened.Consensus.Entries)
 	undo.spooler = spooler
@@ -129,7 +129,10 @@ func assemble(
 	flusher := newFlusher(r, spooler, cons)
 	disks := newDiskMonitor(r, network, cons, flusher)
 	requests := newRequests(r, cons, network, disks, recorder)
-	serving := newServing(r, requests, network, ports, life.stopping)
+	settingsCheck := settingscheck.New(settingscheck.Config{
+		Logger: lg, Flags: cfg, Roster: network.roster, Tokens: users.tokens, Peers: network.Client, Leader: network.leader,
+	})
+	serving := newServing(r, requests, network, ports, settingsCheck, life.stopping)
 	history := revisiontimes.New(revisiontimes.Config{
 		Logger: lg, State: store.state, Read: requests.reader.Read, Files: disk.FileSystem(),
 		Dir: func() string { return filepath.Dir(disk.IndexFile()) }, Barrier: disk.LogBarrier(),
@@ -149,10 +152,6 @@ func assemble(
 	}
 
 	// The audit log, and the parts that change the state, which record events in it.
-	settingsCheck := settingscheck.New(settingscheck.Config{
-		Logger: lg, Flags: cfg, MemberID: r.id.Member, Tokens: users.tokens, Peers: network.Client,
-		Leader: network.leader, OtherMembers: r.otherMembers, Contacts: network.contacts,
-	})
 	auditor, err := auditevents.Open(auditevents.Config{
 		Logger: lg, Flags: cfg, Live: settings.live, ClusterID: r.id.Cluster, MemberID: r.id.Member,
 		State: store.state, Files: disk.FileSystem(), RequestTimeout: settings.requestTimeout,
@@ -174,15 +173,17 @@ func assemble(
 	// Background jobs.
 	keyIndex := newKeyIndexWriter(r, applier)
 	checks := datacheck.New(datacheck.Config{
-		Logger: lg, Flags: cfg, MemberID: r.id.Member, State: store.state, Files: disk.FileSystem(),
-		HadData: opened.Reopened, Peers: network.Client, Members: r.appliedMembers, OtherMembers: r.otherMembers,
+		Logger: lg, Flags: cfg, Roster: network.roster, State: store.state, Files: disk.FileSystem(),
+		HadData: opened.Reopened, Peers: network.Client,
 		IsLeader: requests.role.IsLeader, LocalHash: r.hashKV, ReadIndex: requests.reader.ReadIndex,
 		Commit: requests.proposer.Commit, LeasesPaused: &lessor.Paused, IsOutvoted: &r.isOutvoted, Fail: life.fail,
 	})
-	archived := &archivedMember{replica: r, requests: requests, backups: serving.backups, site: site, checks: checks}
+	archived := &archivedMember{
+		replica: r, roster: network.roster, requests: requests, backups: serving.backups, site: site, checks: checks,
+	}
 	backup := archiving.NewJob(spooler, archiving.Config{
 		Member: archived, ClusterID: r.id.Cluster, MemberID: r.id.Member, Peers: network.Client,
-		Members: r.appliedMembers, OtherMembers: r.otherMembers, Contacts: network.contacts, WasRemoved: r.wasRemoved,
+		Roster: network.roster, WasRemoved: r.wasRemoved,
 		Leader: network.leader, IsOutvoted: r.isOutvoted.Load, OtherRecipients: settingsCheck.Recipients,
 		SourceLag: site.SourceLag, RunPart: life.runPart,
 	})
@@ -192,13 +193,13 @@ func assemble(
 		HasLeader: requests.role.HasLeader, IsLeader: requests.role.IsLeader, Reconfigure: serving.operator.Reconfigure,
 	})
 	clocks := clockcheck.New(clockcheck.Config{
-		Logger: lg, OtherMembers: network.contacts, Difference: network.ClockDifference,
+		Logger: lg, Roster: network.roster, Difference: network.ClockDifference,
 		Backup: env.clock, ReadTarget: backup.ReadTargetClock, HasLeader: requests.role.KnowsLeader,
 	})
 
 	// The services and pages for clients.
 	api, err := openClientAPI(clientAPIConfig{
-		replica: r, listeners: ports, requests: requests, serving: serving, lessor: lessor,
+		replica: r, roster: network.roster, listeners: ports, requests: requests, serving: serving, lessor: lessor,
 		versions: versions, users: users, audit: auditor.Log, metrics: recorder, site: site,
 	})
 	if err != nil {

@@ -19,6 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/standby"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -46,6 +47,7 @@ type clientAPI struct {
 // clientAPIConfig has the arguments of openClientAPI.
 type clientAPIConfig struct {
 	*replica
+	roster    membership.Roster
 	listeners *listeners.Set
 	requests  *requests
 	serving   *serving
@@ -66,7 +68,7 @@ func openClientAPI(c clientAPIConfig) (*clientAPI, error) {
 	}
 
 	served := &servedMember{requests: c.requests, storage: c.storage, versions: c.versions}
-	backups := newCurrentBackup(c.replica, c.requests, c.serving.backups)
+	backups := newCurrentBackup(c.replica, c.roster, c.requests, c.serving.backups)
 	services := etcdapi.New(served, c.lessor, c.serving.operator, backups, c.serving.hub, etcdapi.Options{
 		Live:           c.settings.live,
 		SnapshotChunk:  c.cfg.SnapshotChunkBytes,
@@ -113,7 +115,7 @@ func openClientAPI(c clientAPIConfig) (*clientAPI, error) {
 		MovesWatches: c.serving.forwarder.IsMovingWatches,
 		Logger:       c.lg,
 		Registry:     c.listeners.Registry,
-		Membership:   c.requests.role,
+		Membership:   member.ServingRole{Role: c.requests.role},
 		Unary:        unary,
 		Stream:       stream,
 	})
@@ -145,12 +147,12 @@ func openClientAPI(c clientAPIConfig) (*clientAPI, error) {
 }
 
 // newCurrentBackup returns the source of snapshots for clients.
-func newCurrentBackup(r *replica, q *requests, b *snapshots.Backup) clientsnapshot.Backup {
+func newCurrentBackup(r *replica, roster membership.Roster, q *requests, b *snapshots.Backup) clientsnapshot.Backup {
 	cons, disks := q.config.Consensus, q.config.Disks
 	return clientsnapshot.Backup{
 		Backup: b, Logger: r.lg, Flags: r.cfg, MemberID: r.id.Member,
 		AreFilesGone: disks.AreFilesGone, IsHalted: disks.IsHalted, AppliedIndex: r.storage.state.AppliedIndex,
-		OtherMembers: r.otherMembers, ReadIndex: cons.ReadIndex, AwaitIndex: q.reader.AwaitIndex,
+		Roster: roster, ReadIndex: cons.ReadIndex, AwaitIndex: q.reader.AwaitIndex,
 		Leader: func() uint64 { return cons.Status().Lead },
 	}
 }

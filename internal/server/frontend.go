@@ -10,6 +10,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/server/archiving"
 	"github.com/dolmen-io/dolmen/internal/server/health"
 	"github.com/dolmen-io/dolmen/internal/server/listeners"
@@ -65,7 +66,7 @@ func newHandlers(c handlersConfig) (*httpapi.Handlers, error) {
 		HealthConfig: httpapi.HealthConfig{
 			Alarms:       c.alarms,
 			HasLeader:    c.requests.role.KnowsLeader,
-			IsLearner:    c.requests.role.IsLearner,
+			IsLearner:    member.ServingRole{Role: c.requests.role}.IsLearner,
 			Probe:        c.probe.Read,
 			ProbeTimeout: c.settings.requestTimeout,
 			Checks:       c.checks,

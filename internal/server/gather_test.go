@@ -19,7 +19,6 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/server/promotion"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
@@ -116,7 +115,7 @@ func TestJoinLater(t *testing.T) {
 	f.crash(1) // its record says that it still has to ask for a vote
 	f.open(1)
 	f.awaitReady(1)
-	learners := func() int { return promotion.CountLearners(f.members[0].appliedMembers()) }
+	learners := func() int { return membership.CountLearners(f.members[0].appliedMembers()) }
 	require.Equal(t, 1, learners())
 	f.open(2)
 	f.awaitReady(2)
@@ -215,7 +214,7 @@ func TestJoinWithUsers(t *testing.T) {
 	f.awaitReady(1)
 	f.open(2)
 	f.awaitReady(2)
-	require.Eventually(t, func() bool { return promotion.CountLearners(f.members[0].appliedMembers()) == 0 },
+	require.Eventually(t, func() bool { return membership.CountLearners(f.members[0].appliedMembers()) == 0 },
 		fleetPatience, 10*time.Millisecond)
 }
 

@@ -215,6 +215,13 @@ func (m *Member) startParts() {
 		passwords: m.users.passwords, audit: m.auditor.Log, site: m.site, checks: m.checks, ready: m.life.ready,
 	}
 	m.life.startBackground("publish", publisher.publishAttributes)
+	if m.network.roster.IsReplica() {
+		m.life.startBackground("start without a leader", publisher.serveIfCutOff)
+		m.life.startBackground("role of the read replica", m.watchReplicaRole)
+	} else if m.cfg.ReadReplica {
+		m.lg.Warn("--read-replica has no effect, because this member has the data of a voter or an ordinary learner; " +
+			"to make it a read replica, remove it from the cluster and start it with an empty data directory")
+	}
 	if m.cfg.ReplaceAfter > 0 {
 		r := &member.Replacer{
 			Operator:      m.serving.operator,

@@ -19,7 +19,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/server/archiving"
 	"github.com/dolmen-io/dolmen/internal/server/health"
-	"github.com/dolmen-io/dolmen/internal/server/promotion"
 	"github.com/dolmen-io/dolmen/internal/server/settingscheck"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -65,23 +64,7 @@ func (a *peerAPI) handler(mux *httpapi.Mux) http.Handler {
 		ErrorText:         etcdapi.ErrorText,
 		Settings:          func() any { return a.settingsCheck.Own() },
 		Learners:          a.settingsCheck.LearnersReport,
-		Join: func(ctx context.Context, isVerified bool, peerURL string) error {
-			if err := a.network.CheckJoiner(ctx, isVerified, peerURL); err != nil {
-				return err
-			}
-
-			// Record that a machine waits to join, even if its request is refused below. Package
-			// promotion uses this to decide whether a learner should get its vote.
-			a.network.lastJoinRequest.Store(time.Now().UnixNano())
-
-			// services.Join proposes to add the machine as a learner. Check --max-learners first:
-			// a waiting machine asks every second, and each rejected proposal would add an entry
-			// to the raft log.
-			if promotion.CountLearners(a.appliedMembers()) >= a.cfg.MaxLearners {
-				return membership.ErrTooManyLearners
-			}
-			return a.services.Join(ctx, isVerified, peerURL)
-		},
+		Join:              a.join,
 	})
 	a.registerForwarding(mux)
 	mux.Handle("GET "+peers.IdentityPath, a.identity)
@@ -90,6 +73,20 @@ func (a *peerAPI) handler(mux *httpapi.Mux) http.Handler {
 	mux.Handle("/raft", raft)
 	mux.Handle("/raft/", raft)
 	return a.network.transport.CheckClusterID(peers.ServePolls(mux, a.life.stopping))
+}
+
+// join adds a machine to the cluster at its own request.
+func (a *peerAPI) join(ctx context.Context, r peers.JoinRequest) error {
+	if err := a.network.CheckJoiner(ctx, r.IsVerified, r.PeerURL); err != nil {
+		return err
+	}
+
+	// Record that a machine waits for a vote, even if its request is refused below. Package
+	// promotion uses this to decide whether a learner should get its own.
+	if !r.AsReplica {
+		a.network.lastJoinRequest.Store(time.Now().UnixNano())
+	}
+	return a.services.Join(ctx, r)
 }
 
 // limitSnapshots returns a handler that refuses a snapshot of another member if the disk is full,
@@ -177,8 +174,8 @@ func dirSize(dir string) (size int64, err error) {
 // Join and Promote, so that each of their calls gets a line in the audit log.
 func registerAudited(mux *httpapi.Mux, services *etcdapi.Services, handlers peers.HandlerConfig) {
 	join, promote := handlers.Join, handlers.Promote
-	handlers.Join = func(ctx context.Context, isVerified bool, peerURL string) error {
-		return services.AuditJoin(ctx, peerURL, func() error { return join(ctx, isVerified, peerURL) })
+	handlers.Join = func(ctx context.Context, r peers.JoinRequest) error {
+		return services.AuditJoin(ctx, r.PeerURL, func() error { return join(ctx, r) })
 	}
 	handlers.Promote = func(ctx context.Context, by auth.ForwardedCaller, id uint64) ([]membership.Member, error) {
 		var members []membership.Member

@@ -41,7 +41,8 @@ type publisher struct {
 	audit     *audit.Log
 	site      *standby.Site
 	checks    *datacheck.Checks
-	ready     chan<- struct{} // the publisher closes it
+	ready     chan struct{} // the publisher closes it
+	readyOnce sync.Once
 }
 
 // publishAttributes writes the name and the client URLs of this member to the replicated
@@ -51,21 +52,12 @@ type publisher struct {
 // It retries until it succeeds, and also returns nil if the member stops first. It fails if the
 // member has run before and lost its data, or cannot remove the record of its first run.
 func (p *publisher) publishAttributes(ctx context.Context) error {
-	urls := make([]string, 0, len(p.cfg.AdvertiseClientURLs))
-	for _, u := range p.cfg.AdvertiseClientURLs {
-		urls = append(urls, u.String())
-	}
+	urls := p.clientURLs()
 	newRequest := func() *pb.InternalRaftRequest {
 		return &pb.InternalRaftRequest{ClusterMemberAttrSet: &membershippb.ClusterMemberAttrSetRequest{
 			Member_ID:        p.id.Member,
 			MemberAttributes: &membershippb.Attributes{Name: p.cfg.Name, ClientUrls: urls},
 		}}
-	}
-	stateHasAttributes := func() bool {
-		v := p.storage.state.AcquireView()
-		defer v.Release()
-		self, ok := v.Members.Member(p.id.Member)
-		return ok && self.Name == p.cfg.Name && slices.Equal(self.ClientURLs, urls)
 	}
 
 	if !p.awaitMembership(ctx) {
@@ -82,18 +74,6 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 		return err // nil if the member stops; an error if it has run before and lost its data
 	}
 
-	root := &rootpassword.Initializer{
-		Logger: p.lg, Flags: p.cfg, State: p.storage.state, Passwords: p.passwords, Audit: p.audit,
-		Commit: p.requests.proposer.Commit, AwaitRetry: p.awaitRetry,
-	}
-	becomeReady := sync.OnceFunc(func() {
-		if err := p.checks.CheckInitially(ctx); err == nil {
-			close(p.ready)
-		} else if ctx.Err() == nil {
-			p.checks.Fail(fmt.Errorf("compare the data with that of other members: %w", err))
-		}
-	})
-
 	// Propose the attributes even if the state has them from an earlier run: a log entry that is
 	// not applied yet may still replace them. Retry until a proposal succeeds and the state shows
 	// them.
@@ -102,14 +82,14 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 		if err == nil {
 			err = p.requests.proposer.Commit(ctx, newRequest())
 		}
-		if err == nil && stateHasAttributes() {
+		if err == nil && p.stateHasAttributes() {
 			break
 		}
 
 		// Full disks may prevent the proposal. If an earlier run has published the same attributes,
 		// the member becomes ready nevertheless, so that it serves reads.
-		if p.awaitsRoom() && stateHasAttributes() && !root.AwaitsAuthentication() && !p.site.AwaitsFirstCopy() {
-			becomeReady()
+		if p.awaitsRoom() && p.mayServeUnpublished() {
+			p.becomeReady(ctx)
 		}
 		if !p.awaitRetry(ctx, task, err) {
 			return nil
@@ -125,11 +105,64 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 	if err := p.site.AwaitFirstCopy(ctx); err != nil || p.site.AwaitsFirstCopy() {
 		return err
 	}
-	if mayServe, err := root.RequireAuthentication(ctx); !mayServe {
+	if mayServe, err := p.newRootInitializer().RequireAuthentication(ctx); !mayServe {
 		return err
 	}
-	becomeReady()
+	p.becomeReady(ctx)
 	return nil
+}
+
+// serveIfCutOff lets a read replica serve its serializable reads if it finds no leader after a
+// restart. It returns once the member is ready.
+func (p *publisher) serveIfCutOff(ctx context.Context) error {
+	const electionTimeouts = 3 // an election and a new connection need less
+	for pause := electionTimeouts * p.cfg.ElectionTimeout; deadline.Sleep(ctx, pause); pause = proposeRetryDelay {
+		st := p.cons.Status()
+		isCutOff, hasReplayed := st.Lead == 0, st.Applied >= st.Commit
+		if member.IsClosed(p.ready) || isCutOff && hasReplayed && p.origin.firstRun == nil && p.mayServeUnpublished() {
+			p.becomeReady(ctx)
+			break
+		}
+	}
+	return nil
+}
+
+// becomeReady closes the channel of Ready if the initial check passes. Only its first call acts.
+func (p *publisher) becomeReady(ctx context.Context) {
+	p.readyOnce.Do(func() {
+		if err := p.checks.CheckInitially(ctx); err == nil {
+			close(p.ready)
+		} else if ctx.Err() == nil {
+			p.checks.Fail(fmt.Errorf("compare the data with that of other members: %w", err))
+		}
+	})
+}
+
+// mayServeUnpublished reports whether an earlier run has done all that precedes serving clients.
+func (p *publisher) mayServeUnpublished() bool {
+	return p.stateHasAttributes() && !p.newRootInitializer().AwaitsAuthentication() && !p.site.AwaitsFirstCopy()
+}
+
+func (p *publisher) newRootInitializer() *rootpassword.Initializer {
+	return &rootpassword.Initializer{
+		Logger: p.lg, Flags: p.cfg, State: p.storage.state, Passwords: p.passwords, Audit: p.audit,
+		Commit: p.requests.proposer.Commit, AwaitRetry: p.awaitRetry,
+	}
+}
+
+func (p *publisher) clientURLs() (urls []string) {
+	for _, u := range p.cfg.AdvertiseClientURLs {
+		urls = append(urls, u.String())
+	}
+	return urls
+}
+
+// stateHasAttributes reports whether the state has this member's present name and client URLs.
+func (p *publisher) stateHasAttributes() bool {
+	v := p.storage.state.AcquireView()
+	defer v.Release()
+	self, ok := v.Members.Member(p.id.Member)
+	return ok && self.Name == p.cfg.Name && slices.Equal(self.ClientURLs, p.clientURLs())
 }
 
 // catchUp waits until this member has applied all committed entries. An earlier proposal could

@@ -3,7 +3,6 @@ package server
 import (
 	"context"
 	"errors"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -62,13 +61,6 @@ func (r *replica) appliedMembers() []membership.Member {
 	v := r.storage.state.AcquireView()
 	defer v.Release()
 	return v.Members.Members()
-}
-
-// otherMembers returns all members except this one.
-func (r *replica) otherMembers() []membership.Member {
-	return slices.DeleteFunc(slices.Clone(r.appliedMembers()), func(other membership.Member) bool {
-		return other.ID == r.id.Member
-	})
 }
 
 // membershipPoll is how often awaitMembership checks the state.

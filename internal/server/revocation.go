@@ -20,7 +20,7 @@ func (m *Member) checkCertificates(ctx context.Context) error {
 	deadline.Every(ctx, certs.CheckInterval, func(time.Time) {
 		m.frontend.PeerTLS.CloseDistrusted()
 		m.frontend.ClientTLS.CloseDistrusted()
-		m.serving.handshakes.Check(ctx, m.network.contacts, m.serving.forwarder.TLSEpochOf)
+		m.serving.handshakes.Check(ctx, m.network.roster.Contacts, m.serving.forwarder.TLSEpochOf)
 	})
 	return nil
 }

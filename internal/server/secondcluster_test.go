@@ -17,7 +17,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/server/promotion"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
@@ -44,7 +43,7 @@ func (f *fleet) awaitVoters(i, n int) {
 	f.t.Helper()
 	require.Eventually(f.t, func() bool {
 		members := f.members[i].appliedMembers()
-		return len(members) == n && promotion.CountLearners(members) == 0
+		return len(members) == n && membership.CountLearners(members) == 0
 	}, fleetPatience, 10*time.Millisecond)
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/server/listeners"
+	"github.com/dolmen-io/dolmen/internal/server/settingscheck"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
@@ -38,18 +39,19 @@ type serving struct {
 
 // newServing creates the parts for clients. It starts no goroutines.
 func newServing(
-	r *replica, q *requests, n *network, ports *listeners.Set, stopping <-chan struct{},
+	r *replica, q *requests, n *network, ports *listeners.Set, settingsCheck *settingscheck.Checker,
+	stopping <-chan struct{},
 ) *serving {
 	budget := request.NewBudget(r.settings.memory.Responses)
 	handshakes := peers.NewHandshakes(ports.PeerDialer)
 	forwarder := member.NewForwarder(member.ForwarderConfig{
-		Config:       q.config,
-		Stopping:     stopping,
-		OtherMembers: n.contacts,
-		Slots:        member.ForwardingSlots(machine.OpenFileLimit()),
-		AskProgress:  n.Progress,
-		Send:         n.Forward,
-		IsOutvoted:   r.isOutvoted.Load,
+		Config:      q.config,
+		Stopping:    stopping,
+		Roster:      n.roster,
+		Slots:       member.ForwardingSlots(machine.OpenFileLimit()),
+		AskProgress: n.Progress,
+		Send:        n.Forward,
+		IsOutvoted:  r.isOutvoted.Load,
 
 		Certificates: func() member.CertificateState {
 			return member.CertificateState{
@@ -80,6 +82,7 @@ func newServing(
 			HeartbeatInterval: r.cfg.HeartbeatInterval,
 			Defragmenter:      r.storage.defragmenter,
 			Forwarder:         forwarder,
+			AskLearnerTerms:   settingsCheck.AskLearnerTerms,
 		},
 		forwarder: forwarder,
 	}

@@ -29,7 +29,7 @@ func newSite(
 		Config: q.config, Role: q.role, Proposer: q.proposer, Reader: q.reader, Lessor: lessor,
 		Flags: r.cfg, Backup: s.backups, Audit: log, Founded: founded, CheckMembers: n.siteGate.CheckMembers,
 		CheckMembersCancel: func(ctx context.Context) error {
-			return sitegate.CheckMembersCancel(ctx, r.otherMembers(), n.WithTimeout(runsDolmenTimeout).SitesLevel)
+			return sitegate.CheckMembersCancel(ctx, n.roster.Partners(), n.WithTimeout(runsDolmenTimeout).SitesLevel)
 		},
 		Certificates:      clientTLS,
 		CheckRoomOfOthers: disks.CheckRoomOfOthers,

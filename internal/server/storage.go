@@ -42,6 +42,9 @@ type storageParts struct {
 	keyIndexRevision int64
 
 	defragmenter *member.Defragmenter
+
+	// isLearner lifts the quota of the state. The applier sets it.
+	isLearner *atomic.Bool
 }
 
 // storageConfig has the arguments of openStorage.
@@ -65,7 +68,13 @@ func openStorage(c storageConfig) (*storageParts, error) {
 	}
 	eng := engine.NewSwappable(opened, &c.metrics.Engine)
 
-	loaded, keyIndexRevision, err := openState(c, eng)
+	isLearner := new(atomic.Bool)
+	loaded, keyIndexRevision, err := openState(c, eng, func() int64 {
+		if isLearner.Load() {
+			return 0
+		}
+		return c.settings.live.Load().QuotaBytes
+	})
 	if err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
@@ -74,6 +83,7 @@ func openStorage(c storageConfig) (*storageParts, error) {
 		state:            loaded,
 		keyIndexRevision: keyIndexRevision,
 		defragmenter:     member.NewDefragmenter(c.lg, eng),
+		isLearner:        isLearner,
 	}, nil
 }
 
@@ -93,7 +103,9 @@ func (s *storageParts) close() error {
 // usable one, because that is much faster than reading all revisions from the engine.
 // keyIndexRevision is the revision of that file, 0 if it was not loaded. After an error the caller
 // must not use the other results.
-func openState(c storageConfig, eng *engine.Swappable) (loaded *state.State, keyIndexRevision int64, err error) {
+func openState(
+	c storageConfig, eng *engine.Swappable, quota func() int64,
+) (loaded *state.State, keyIndexRevision int64, err error) {
 	release := slots.Hold()
 	defer release()
 
@@ -127,7 +139,7 @@ func openState(c storageConfig, eng *engine.Swappable) (loaded *state.State, key
 	loaded, err = state.Open(eng, state.Config{
 		MinTTL:      c.cfg.MinLeaseTTL(),
 		MaxLearners: c.cfg.MaxLearners,
-		Quota:       func() int64 { return c.settings.live.Load().QuotaBytes },
+		Quota:       quota,
 		LoadOptions: o,
 	})
 	return loaded, keyIndexRevision, err

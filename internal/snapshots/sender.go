@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -113,17 +114,52 @@ func (s *Sender) NeedsSnapshot(id uint64) bool {
 // snapshot is being sent to the receiver of the message, and skips members to which one is being
 // sent already.
 func (s *Sender) nextRequest() *raftpb.Message {
+	voters := s.Consensus.Status().Voters
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for to, m := range s.mu.waiting {
-		if !s.mu.sending[to] {
-			delete(s.mu.waiting, to)
-			s.mu.sending[to] = true
-			delete(s.mu.retained, to)
-			return m
+
+	to, found := chooseReceiver(s.mu.waiting, s.mu.sending, s.mu.asked, voters)
+	if !found {
+		return nil
+	}
+	m := s.mu.waiting[to]
+	delete(s.mu.waiting, to)
+	s.mu.sending[to] = true
+	delete(s.mu.retained, to)
+	return m
+}
+
+// maxReplicaTransfers is how many read replicas get a snapshot at a time. Each transfer takes a
+// copy of the data on the leader's disk, and a share of its network.
+const maxReplicaTransfers = 2
+
+// chooseReceiver returns the waiting member that gets the next snapshot. Read replicas come last, in
+// the order in which raft has asked for them, so that one with a lasting fault cannot starve others.
+func chooseReceiver(
+	waiting map[uint64]*raftpb.Message, sending map[uint64]bool, asked map[uint64]time.Time, voters []uint64,
+) (id uint64, found bool) {
+	isReplica := func(id uint64) bool { return membership.IsReplica(id, !slices.Contains(voters, id)) }
+	var replicas []uint64
+	for id := range waiting {
+		switch {
+		case sending[id]:
+		case !isReplica(id):
+			return id, true
+		default:
+			replicas = append(replicas, id)
 		}
 	}
-	return nil
+
+	transfers := 0
+	for id := range sending {
+		if isReplica(id) {
+			transfers++
+		}
+	}
+	if len(replicas) == 0 || transfers >= maxReplicaTransfers {
+		return 0, false
+	}
+	return slices.MinFunc(replicas, func(a, b uint64) int { return asked[a].Compare(asked[b]) }), true
 }
 
 // markDone records that a transfer to a member has ended. ok says whether the member has received

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -92,20 +93,22 @@ func (s clusterServer) addMember(
 	return m, members, err
 }
 
-// Join adds another machine as a learner, at its own request. isVerified says that it has a
-// certificate from the cluster's CA. Without one, it may join only if unauthenticated clients may
-// add members.
-func (s *Services) Join(ctx context.Context, isVerified bool, peerURL string) error {
-	urls, err := types.NewURLs([]string{peerURL})
+// Join adds another machine as a learner or a read replica, at its own request. Without a
+// certificate from the cluster's CA, it may join only if unauthenticated clients may add members.
+func (s *Services) Join(ctx context.Context, r peers.JoinRequest) error {
+	urls, err := types.NewURLs([]string{r.PeerURL})
 	if err != nil {
 		return rpctypes.ErrGRPCMemberBadURLs
 	}
-	if !isVerified {
+	if !r.IsVerified {
 		if err := s.member.Users().CheckAdmin(auth.Identity{}); err != nil {
 			return err
 		}
 	}
 
+	if r.AsReplica {
+		return s.addReplica(ctx, urls)
+	}
 	_, _, err = clusterServer{Services: s}.addMember(ctx, urls, true)
 	return err
 }
@@ -208,6 +211,10 @@ func (s clusterServer) promote(ctx context.Context, id uint64) ([]membership.Mem
 // leader, because only the leader knows how much of the log the learner has. by is the
 // administrator, whose permission is already checked.
 func (s clusterServer) promoteAs(ctx context.Context, by auth.ForwardedCaller, id uint64) ([]membership.Member, error) {
+	if err := s.checkNoReplica(ctx, id); err != nil {
+		return nil, err
+	}
+
 	matches, err := s.operator.Matches(ctx) // for each member, the index up to which it has the log
 	if err != nil {
 		return nil, err

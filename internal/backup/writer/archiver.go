@@ -56,7 +56,7 @@ type Member interface {
 	// IsLeader reports whether the member leads.
 	IsLeader() bool
 
-	// IsAlone reports whether the cluster has no other member.
+	// IsAlone reports whether the cluster has no other member, except read replicas.
 	IsAlone() bool
 
 	// IsCorrupt reports whether the data of the member is suspected to differ from that of the

@@ -30,16 +30,15 @@ type Peers interface {
 
 // Config gives Checks access to a member.
 type Config struct {
-	Logger   *zap.Logger
-	Flags    *config.Config
-	MemberID uint64
-	State    *state.State
-	Files    files.System
-	HadData  bool // at the start
-	Peers    Peers
+	Logger  *zap.Logger
+	Flags   *config.Config
+	Roster  membership.Roster
+	State   *state.State
+	Files   files.System
+	HadData bool // at the start
+	Peers   Peers
 
-	Members, OtherMembers func() []membership.Member
-	IsLeader              func() bool
+	IsLeader func() bool
 
 	LocalHash func(ctx context.Context, revision int64) (DataHash, error) // see ReadHash
 	ReadIndex func(context.Context) error                                 // see member.Reader
@@ -69,14 +68,15 @@ type Checks struct {
 func New(c Config) *Checks { return &Checks{Config: c, undecided: make(chan Verdict, 1)} }
 
 // isCorrupt reports whether a CORRUPT alarm names this member.
-func (c *Checks) isCorrupt() bool { return c.State.Alarms().IsRaised(c.MemberID, alarm.Corrupt) }
+func (c *Checks) isCorrupt() bool { return c.State.Alarms().IsRaised(c.Roster.Self, alarm.Corrupt) }
 
-// newDataChecker returns a checker that compares the data of this member with that of the others.
+// newDataChecker returns a checker that compares the data of this member with that of the other
+// voters. It leaves out learners, because its alarm stops all writes. They check themselves.
 func (c *Checks) newDataChecker() *DataChecker {
 	return NewDataChecker(DataCheckerConfig{
 		Logger:           c.Logger,
-		MemberID:         c.MemberID,
-		PeerCount:        func() int { return len(c.OtherMembers()) },
+		MemberID:         c.Roster.Self,
+		PeerCount:        func() int { return len(c.Roster.OtherVoters()) },
 		LocalHash:        c.LocalHash,
 		AwaitsLeaving:    !c.wantsAlarm(),
 		CompactionHashes: c.compactionHashes,
@@ -90,7 +90,7 @@ func (c *Checks) newDataChecker() *DataChecker {
 // while it rests under a CPU quota.
 const slowScanRate = (32 << 20) / bulk.MaxSlowdown
 
-// peerHashes returns the checksums of the other members. The members of a standby install another
+// peerHashes returns the checksums of the other voters. The members of a standby install another
 // history at different times, so a member with another one counts as silent.
 func (c *Checks) peerHashes(ctx context.Context, revision int64) []PeerHash {
 	v := c.State.AcquireView()
@@ -100,7 +100,7 @@ func (c *Checks) peerHashes(ctx context.Context, revision int64) []PeerHash {
 	}
 	v.Release()
 
-	hashes := c.fetchHashes(ctx, c.OtherMembers(), revision, scanTime)
+	hashes := c.fetchHashes(ctx, c.Roster.OtherVoters(), revision, scanTime)
 	for i := range hashes {
 		if h := &hashes[i]; h.Err == nil && h.Lineage != own {
 			h.Err = errors.New("the member has another copy of the standby's source")
@@ -120,7 +120,7 @@ func (c *Checks) fetchHashes(
 	var asked []membership.Member
 	for _, m := range members {
 		if c.lostHashes.IsLost(m.ID, revision) {
-			hashes = append(hashes, PeerHash{ID: m.ID, IsLearner: m.IsLearner, Err: ErrHashLost})
+			hashes = append(hashes, PeerHash{ID: m.ID, Err: ErrHashLost})
 		} else {
 			asked = append(asked, m)
 		}
@@ -160,7 +160,7 @@ func (c *Checks) wantsAlarm() bool {
 // compare is MajorityCheck.Compare.
 func (c *Checks) compare(ctx context.Context, revision int64) (Verdict, error) {
 	return MajorityCheck{
-		Logger: c.Logger, MemberID: c.MemberID, Members: c.Members,
+		Logger: c.Logger, MemberID: c.Roster.Self, Members: c.Roster.All,
 		CaughtUp: c.Peers.CaughtUp, LocalHash: c.LocalHash,
 		FetchHash: func(ctx context.Context, m membership.Member, at int64, scanTime time.Duration) PeerHash {
 			return c.fetchHashes(ctx, []membership.Member{m}, at, scanTime)[0]
@@ -182,7 +182,7 @@ func (c *Checks) leave(ctx context.Context) error {
 	// The end of an alarm makes the archive distrust this member's full snapshots, and tells the
 	// others why it stops (state.View.Outvoted). An alarm that is raised has done both.
 	if !c.isCorrupt() {
-		if err := c.commitAlarm(context.WithoutCancel(ctx), pb.AlarmRequest_DEACTIVATE, c.MemberID); err != nil {
+		if err := c.commitAlarm(context.WithoutCancel(ctx), pb.AlarmRequest_DEACTIVATE, c.Roster.Self); err != nil {
 			c.Logger.Warn("could not tell the cluster that the data of this member differs", zap.Error(err))
 		}
 	}
@@ -195,7 +195,7 @@ func (c *Checks) leave(ctx context.Context) error {
 // checkCompactions makes this member leave if a majority has another checksum of its last
 // compaction, or of the one before while the last is unfinished at the others.
 func (c *Checks) checkCompactions(ctx context.Context) error {
-	if c.wantsAlarm() && !c.isCorrupt() {
+	if c.wantsAlarm() && !c.isCorrupt() && !c.Roster.Own().IsLearner {
 		return nil // the leader raises no alarm for a member that has left
 	}
 
@@ -212,6 +212,17 @@ func (c *Checks) checkCompactions(ctx context.Context) error {
 			c.agreed = h
 			return nil
 		}
+	}
+	return nil
+}
+
+// checkLearner makes this member leave if it is a learner, and most voters have other data.
+func (c *Checks) checkLearner(ctx context.Context) error {
+	if !c.Roster.Own().IsLearner {
+		return nil
+	}
+	if verdict, _ := c.compare(ctx, AtCurrentRevision); verdict == Differs { // an error decides nothing
+		return c.leave(ctx)
 	}
 	return nil
 }
@@ -237,7 +248,8 @@ const firstDataCheck = 15 * time.Minute
 // Run compares the data of all members at intervals, until ctx ends. Flags enable two checks:
 // the periodic one computes checksums of the current data, and the other compares the checksums
 // that were computed at compactions. Only the leader runs the checks, so that a cluster runs each
-// of them once. But each member compares its own compactions with the majority's.
+// of them once. But each member compares its own compactions with the majority's, and a learner
+// also its current data.
 func (c *Checks) Run(ctx context.Context) error {
 	defer c.Peers.CloseIdleConnections()
 	checker := c.newDataChecker()
@@ -267,6 +279,9 @@ func (c *Checks) Run(ctx context.Context) error {
 			}
 			check = checker.CompactHashCheck
 		case <-periodic:
+			if err := c.checkLearner(ctx); err != nil {
+				return err
+			}
 			check = checker.PeriodicCheck
 			resetPeriodic()
 		}

@@ -27,6 +27,7 @@ import (
 // testChecks are the checks of the first of three voters. It implements Peers.
 type testChecks struct {
 	*Checks
+	members []membership.Member
 	store   *statetest.Store
 	lines   *observer.ObservedLogs
 	failure error
@@ -44,17 +45,17 @@ func newTestChecks(t *testing.T, differing ...uint64) *testChecks {
 	}
 	require.NoError(t, c.store.Commit(t.Context(), statetest.Put("k")))
 
-	flags, members := config.Default(), []membership.Member{{ID: 1}, {ID: 2}, {ID: 3}}
+	flags := config.Default()
+	c.members = []membership.Member{{ID: 1}, {ID: 2}, {ID: 3}}
 	flags.DataDir = t.TempDir()
 	require.NoError(t, os.Mkdir(datadir.MemberDir(flags.DataDir), 0o700))
 	c.Checks = New(Config{
-		Logger: zap.New(core), Flags: flags, MemberID: 1, State: c.store.State, Files: files.Unsynced(),
+		Logger: zap.New(core), Flags: flags, State: c.store.State, Files: files.Unsynced(),
 		HadData: true, Peers: c, Commit: c.store.Commit, LeasesPaused: new(atomic.Bool), IsOutvoted: new(atomic.Bool),
-		Members:      func() []membership.Member { return members },
-		OtherMembers: func() []membership.Member { return members[1:] },
-		IsLeader:     func() bool { return true },
-		ReadIndex:    func(context.Context) error { return nil },
-		Fail:         func(err error) { c.failure = err },
+		Roster:    membership.Roster{Self: 1, All: func() []membership.Member { return c.members }},
+		IsLeader:  func() bool { return true },
+		ReadIndex: func(context.Context) error { return nil },
+		Fail:      func(err error) { c.failure = err },
 		LocalHash: func(ctx context.Context, revision int64) (DataHash, error) {
 			return ReadHash(ctx, c.store.State, revision)
 		},

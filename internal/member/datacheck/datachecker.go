@@ -62,8 +62,7 @@ func (h DataHash) isComparableWith(other DataHash) bool {
 
 // PeerHash is the checksum of another member, or the error if that member did not answer.
 type PeerHash struct {
-	ID        uint64
-	IsLearner bool
+	ID uint64
 	DataHash
 	Err error
 }
@@ -254,18 +253,10 @@ func (m hashMismatch) equal(g hashMismatch) bool {
 // has a majority of the voters, the corrupt ones cannot be identified. suspectIDs then
 // returns only UnknownMember.
 func (m hashMismatch) suspectIDs(peers []PeerHash) (ids []uint64) {
-	learners := map[uint64]bool{}
-	for _, p := range peers {
-		if p.IsLearner {
-			learners[p.ID] = true
-		}
-	}
-
-	quorum := membership.Quorum(len(peers) + 1 - len(learners))
+	quorum := membership.Quorum(len(peers) + 1)
 	hasMajority := false
 	for _, group := range m.members {
-		voters := slices.DeleteFunc(slices.Clone(group), func(id uint64) bool { return learners[id] })
-		if len(voters) >= quorum {
+		if len(group) >= quorum {
 			hasMajority = true
 		} else {
 			ids = append(ids, group...)

@@ -197,10 +197,6 @@ func TestCompactionsNeedsTwoFindings(t *testing.T) {
 			suspect: []uint64{4, 5},
 		},
 		"no majority": {peers: []PeerHash{peer(2, at(8)), peer(3, at(9))}, suspect: []uint64{0}},
-		"a learner has no vote": {
-			peers:   []PeerHash{peer(2, at(8)), {ID: 3, IsLearner: true, DataHash: at(8)}},
-			suspect: []uint64{0},
-		},
 		"two members": {peers: []PeerHash{peer(2, at(8))}, suspect: []uint64{0}},
 		"silent members are no votes": {
 			peers:   []PeerHash{peer(2, at(8)), {ID: 3, Err: mvcc.ErrFuture}},

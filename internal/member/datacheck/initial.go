@@ -21,7 +21,7 @@ const MaxAwaitedCheckBytes = 32 << 20
 // It leaves the comparison of much data, and a disputed one, to FinishInitialCheck.
 func (c *Checks) CheckInitially(ctx context.Context) error {
 	gates := &c.Flags.FeatureGates
-	if !c.HadData || !gates.Enabled(config.GateInitialCorruptCheck) || len(c.OtherMembers()) == 0 {
+	if !c.HadData || !gates.Enabled(config.GateInitialCorruptCheck) || len(c.Roster.Partners()) == 0 {
 		return nil
 	}
 
@@ -46,7 +46,7 @@ func (c *Checks) CheckInitially(ctx context.Context) error {
 	return c.concludeInitialCheck(ctx, verdict)
 }
 
-func (c *Checks) ownID() zap.Field { return zap.Stringer("local-member-id", types.ID(c.MemberID)) }
+func (c *Checks) ownID() zap.Field { return zap.Stringer("local-member-id", types.ID(c.Roster.Self)) }
 
 // concludeInitialCheck logs a verdict, and makes this member leave if a majority has other data.
 func (c *Checks) concludeInitialCheck(ctx context.Context, verdict Verdict) (err error) {

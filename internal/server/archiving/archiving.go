@@ -28,10 +28,7 @@ type Config struct {
 	Member              writer.Member
 	ClusterID, MemberID uint64
 	Peers               Peers
-
-	// Contacts is OtherMembers, but for a learner it lacks the learners to which it is not
-	// connected.
-	Members, OtherMembers, Contacts func() []membership.Member
+	Roster              membership.Roster
 
 	WasRemoved      func(id uint64) bool
 	Leader          func() uint64

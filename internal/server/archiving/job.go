@@ -73,7 +73,7 @@ func (j *Job) open(spool *writer.Spool) {
 		AskMembers:      j.askMembers,
 		OtherRecipients: j.OtherRecipients,
 		Clock:           j.Clock,
-		Members:         j.Members,
+		Members:         j.Roster.All,
 		WasRemoved:      j.WasRemoved,
 		Header: archive.SegmentHeader{
 			Cluster: j.ClusterID,
@@ -254,12 +254,12 @@ func (j *Job) roomForDrill() int64 {
 // members do not answer, it returns the reports of the others and an error that says why the
 // reports are missing. It sets Member and Leads in each report from this member's own knowledge.
 func (j *Job) askMembers(ctx context.Context) ([]writer.DrillReport, error) {
-	return j.askForReports(ctx, j.OtherMembers())
+	return j.askForReports(ctx, j.Roster.Partners())
 }
 
 // askContacts is askMembers, but a learner leaves out the learners to which it is not connected.
 func (j *Job) askContacts(ctx context.Context) ([]writer.DrillReport, error) {
-	return j.askForReports(ctx, j.Contacts())
+	return j.askForReports(ctx, j.Roster.Contacts())
 }
 
 func (j *Job) askForReports(

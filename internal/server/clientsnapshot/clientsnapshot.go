@@ -25,7 +25,7 @@ type Backup struct {
 
 	AreFilesGone, IsHalted func() bool // see member.DiskMonitor
 	AppliedIndex, Leader   func() uint64
-	OtherMembers           func() []membership.Member
+	Roster                 membership.Roster
 
 	ReadIndex  func(done func(index uint64, err error))      // see consensus.Node
 	AwaitIndex func(ctx context.Context, index uint64) error // see member.Reader
@@ -98,7 +98,7 @@ func (b Backup) describeLag(missing, leader uint64) string {
 	} else if b.IsHalted() {
 		cause = " because its disk is full"
 	}
-	for _, other := range b.OtherMembers() {
+	for _, other := range b.Roster.OtherVoters() {
 		if other.ID == leader && len(other.ClientURLs) > 0 {
 			source = "member " + other.Label() + " with --endpoints=" + other.ClientURLs[0]
 		}

@@ -38,7 +38,7 @@ func TestAwaitCommitted(t *testing.T) {
 					IsHalted:     func() bool { return true },
 					AppliedIndex: func() uint64 { return test.applied },
 					Leader:       func() uint64 { return test.leader },
-					OtherMembers: func() []membership.Member { return members },
+					Roster:       membership.Roster{All: func() []membership.Member { return members }},
 					AwaitIndex:   func(context.Context, uint64) error { return errors.New("the member is halted") },
 					ReadIndex: func(done func(uint64, error)) {
 						if test.leader != 0 {

@@ -39,8 +39,8 @@ const (
 type Config struct {
 	Logger *zap.Logger
 
-	// OtherMembers returns the members whose clocks are compared with this one.
-	OtherMembers func() []membership.Member
+	// Roster has the members. The clocks of its Contacts are compared with this one.
+	Roster membership.Roster
 
 	// Difference returns by how much the clock of a member is ahead of the clock of this one. The
 	// result can be wrong by up to doubt.
@@ -121,7 +121,7 @@ func wasSet(from, to time.Time) bool {
 // time from the majority of the machines.
 func (c *Checker) compare(ctx context.Context) {
 	began := time.Now()
-	members := c.cfg.OtherMembers()
+	members := c.cfg.Roster.Contacts()
 	answered := map[uint64]bool{}
 
 	// The first reading is that of this machine, whose difference is zero.

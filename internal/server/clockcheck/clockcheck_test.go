@@ -27,7 +27,7 @@ func TestClocks(t *testing.T) {
 	)
 	members := []membership.Member{{ID: 0xa, Name: "a"}}
 	c := New(Config{
-		Logger: zap.New(core), OtherMembers: func() []membership.Member { return members },
+		Logger: zap.New(core), Roster: membership.Roster{All: func() []membership.Member { return members }},
 		Difference: func(context.Context, membership.Member) (time.Duration, time.Duration, error) {
 			return ahead, doubt, failure
 		},
@@ -76,7 +76,7 @@ func TestRun(t *testing.T) {
 		)
 		c := New(Config{
 			Logger: zap.NewNop(), Backup: &backup, HasLeader: hasLeader.Load,
-			OtherMembers: func() []membership.Member { return []membership.Member{{ID: 2}, {ID: 3}} },
+			Roster: membership.Roster{All: func() []membership.Member { return []membership.Member{{ID: 2}, {ID: 3}} }},
 			Difference: func(_ context.Context, m membership.Member) (time.Duration, time.Duration, error) {
 				if m.ID == 2 {
 					rounds.Add(1)

@@ -70,7 +70,7 @@ func (p *Promoter) Run(ctx context.Context) error {
 			return nil // ctx has ended
 		}
 
-		members := p.Members()
+		members := membership.WithoutReplicas(p.Members())
 		isOwnLearner := func(m membership.Member) bool { return m.ID == p.MemberID && m.IsLearner }
 		if !slices.ContainsFunc(members, isOwnLearner) {
 			return nil
@@ -131,7 +131,7 @@ func mayVote(members []membership.Member, isConnected func(id uint64) bool, isAn
 
 	// If the voters are even now, this vote makes them odd. Otherwise a second machine must be able
 	// to follow: another learner, or a machine that has recently asked to join.
-	learners := CountLearners(members)
+	learners := membership.CountLearners(members)
 	return (len(members)-learners)%2 == 0 || learners > 1 || isAnotherJoining
 }
 
@@ -142,16 +142,6 @@ func mayVote(members []membership.Member, isConnected func(id uint64) bool, isAn
 // A scale-down leaves an odd number of voters. So a learner that finds an even number, as the
 // successor of a lost member does, need not wait.
 func mayBeScaledAway(pod config.Pod, members []membership.Member, uptime time.Duration) bool {
-	voters := len(members) - CountLearners(members)
+	voters := len(members) - membership.CountLearners(members)
 	return pod.UID != "" && voters%2 == 1 && uptime < config.ScaleDownTime
-}
-
-// CountLearners returns how many of the members have no vote.
-func CountLearners(members []membership.Member) (n int) {
-	for _, m := range members {
-		if m.IsLearner {
-			n++
-		}
-	}
-	return n
 }

@@ -35,21 +35,18 @@ const (
 // Peers asks other members for their documents. peers.Client implements it.
 type Peers interface {
 	Settings(ctx context.Context, m membership.Member, settings any) error
+	PresentSettings(ctx context.Context, m membership.Member, settings any) error
 	Learners(ctx context.Context, voter membership.Member, report any) (isReported bool, err error)
 }
 
 // Config gives a Checker access to a member.
 type Config struct {
-	Logger   *zap.Logger
-	Flags    *config.Config // of the start
-	MemberID uint64
-	Tokens   auth.Tokens
-	Peers    Peers
-	Leader   func() uint64
-
-	// Contacts is OtherMembers, but for a learner it lacks the learners to which it is not
-	// connected.
-	OtherMembers, Contacts func() []membership.Member
+	Logger *zap.Logger
+	Flags  *config.Config // of the start
+	Roster membership.Roster
+	Tokens auth.Tokens
+	Peers  Peers
+	Leader func() uint64
 }
 
 // Checker compares the settings that must be equal on all members.
@@ -108,6 +105,7 @@ func (c *Checker) Reload(cfg *config.Config) {
 	if t, err := archiving.OpenTargetOffline(&cfg.Backup); err == nil && t != nil {
 		flags["backup-to"] = t.String()
 	}
+	flags[knowsReplicas] = "true"
 	if started.Unit != "" {
 		flags[diagnosis.SystemdUnit] = started.Unit
 	}
@@ -139,7 +137,7 @@ func (c *Checker) lastReports() map[uint64]reportedSettings {
 
 // All returns the settings of this member and the last known ones of the others, by hexadecimal ID.
 func (c *Checker) All() map[string]diagnosis.Settings {
-	all := map[string]diagnosis.Settings{types.ID(c.MemberID).String(): c.Own()}
+	all := map[string]diagnosis.Settings{types.ID(c.Roster.Self).String(): c.Own()}
 	for id, other := range c.lastReports() {
 		if len(other.settings) > 0 {
 			all[types.ID(id).String()] = other.settings
@@ -174,8 +172,8 @@ func (c *Checker) Run(ctx context.Context) error {
 func (c *Checker) compare(ctx context.Context) {
 	c.digest.Store(new(peers.Digest(c.Own()))) // the key of tokens can change without a reload
 
-	members, backups := c.Contacts(), map[uint64]memberBackup{}
-	if all := c.OtherMembers(); len(members) < len(all) && (*c.flags.Load())["backup-to"] != "" {
+	members, backups := c.Roster.Contacts(), map[uint64]memberBackup{}
+	if all := c.Roster.Partners(); len(members) < len(all) && (*c.flags.Load())["backup-to"] != "" {
 		asking, cancel := context.WithTimeout(ctx, compareTimeout)
 		defer cancel()
 		var isReported bool
@@ -241,7 +239,7 @@ func (c *Checker) Recipients() (others []writer.Recipients, isComplete bool) {
 	backups := *c.backups.Load()
 	ownTarget := (*c.flags.Load())["backup-to"]
 
-	for _, other := range c.OtherMembers() {
+	for _, other := range c.Roster.Partners() {
 		backup, isKnown := backups[other.ID]
 		if !isKnown {
 			return nil, false

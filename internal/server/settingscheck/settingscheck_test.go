@@ -23,16 +23,18 @@ type cluster map[uint64]*Checker
 func (all cluster) add(members []membership.Member, self membership.Member, change func(*config.Config)) *Checker {
 	flags := config.Default()
 	change(flags)
-	others := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool { return m.ID == self.ID })
-	contacts := slices.DeleteFunc(slices.Clone(others), func(m membership.Member) bool {
-		return m.IsLearner && self.IsLearner
-	})
 	all[self.ID] = New(Config{
-		Logger: zap.NewNop(), Flags: flags, MemberID: self.ID, Peers: all, Leader: func() uint64 { return 1 },
-		OtherMembers: func() []membership.Member { return others },
-		Contacts:     func() []membership.Member { return contacts },
+		Logger: zap.NewNop(), Flags: flags, Peers: all, Leader: func() uint64 { return 1 },
+		Roster: membership.Roster{
+			Self: self.ID, All: func() []membership.Member { return members },
+			IsInContact: func(uint64) bool { return !self.IsLearner },
+		},
 	})
 	return all[self.ID]
+}
+
+func (all cluster) PresentSettings(ctx context.Context, m membership.Member, settings any) error {
+	return all.Settings(ctx, m, settings)
 }
 
 func (all cluster) Settings(_ context.Context, m membership.Member, settings any) error {

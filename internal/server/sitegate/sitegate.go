@@ -27,7 +27,7 @@ type Config struct {
 	Logger            *zap.Logger
 	State             *state.State
 	HeartbeatInterval time.Duration
-	OtherMembers      func() []membership.Member
+	Roster            membership.Roster
 
 	// Next sends the messages that pass the gate.
 	Next consensus.Transport
@@ -92,7 +92,7 @@ func (g *Gate) Run(ctx context.Context) error {
 // CheckMembers returns an error if a member answers that it knows no sites. A silent member is no
 // obstacle, because an old site must be fenced even if it has lost members.
 func (g *Gate) CheckMembers(ctx context.Context) error {
-	others := g.OtherMembers()
+	others := g.Roster.Others()
 	errs := make([]error, len(others))
 	var asking sync.WaitGroup
 	for i, m := range others {

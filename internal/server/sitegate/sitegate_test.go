@@ -78,7 +78,7 @@ func TestDroppedMessageCausesQuestion(t *testing.T) {
 		members := []membership.Member{{ID: current}, {ID: old}, {ID: silent}}
 		g := New(Config{
 			Logger: zap.New(core), State: statetest.New(t).State, Next: &got, KnowsSites: knowsSites,
-			OtherMembers: func() []membership.Member { return members },
+			Roster: membership.Roster{All: func() []membership.Member { return members }},
 		})
 		go g.Run(t.Context())
 

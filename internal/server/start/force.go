@@ -161,7 +161,8 @@ func (s Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from 
 		return err
 	}
 
-	for _, other := range others {
+	// A read replica cannot keep the old cluster going. It stops when it learns of its removal.
+	for _, other := range membership.WithoutReplicas(others) {
 		// A member that is being replaced has unreachable URLs, but may still run at its original ones.
 		for _, url := range other.OriginalPeerURLs() {
 			err := s.requireDown(ctx, url, from.Cluster)

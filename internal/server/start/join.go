@@ -60,7 +60,13 @@ func (s Starter) findSelf(ctx context.Context, flags config.InitialCluster) (int
 	if verdict, reason := in.decide(running); verdict == refuse {
 		return intent{}, nil, reason
 	}
-	if learners := running.learners(); learners > s.Config.MaxLearners {
+	// The additions of read replicas carry their own limit. So a replica needs --max-learners only
+	// for other learners, which an older version may have added.
+	counted := running.members
+	if membership.HasReplicaMark(flags.Self.ID) {
+		counted = membership.WithoutReplicas(counted)
+	}
+	if learners := membership.CountLearners(counted); learners > s.Config.MaxLearners {
 		return intent{}, nil, tooManyLearnersError(learners, s.Config.MaxLearners)
 	}
 	if err := s.checkVersions(ctx, running.members, flags.Self.ID); err != nil {
@@ -355,20 +361,10 @@ func (c runningCluster) formatMembers() string {
 	return "[" + strings.Join(texts, " ") + "]"
 }
 
-// learners returns the number of learners.
-func (c runningCluster) learners() (n int) {
-	for _, m := range c.members {
-		if m.IsLearner {
-			n++
-		}
-	}
-	return n
-}
-
 func tooManyLearnersError(learners, most int) error {
 	return fmt.Errorf(
 		"membership: too many learner members in cluster: it has %d, and --max-learners=%d allows no more; "+
-			"give all members the same --max-learners", learners, most)
+			"give all members the same --max-learners, at least %[1]d", learners, most)
 }
 
 // describeDifference returns a text for errors. It lists the members that only the running cluster
@@ -417,7 +413,9 @@ func (c runningCluster) member(id uint64) (membership.Member, bool) {
 // differ from --initial-advertise-peer-urls. Different URLs are no error, because that flag has no
 // effect on a member that has a log.
 func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
-	if learners := (runningCluster{members: v.Members()}).learners(); learners > s.Config.MaxLearners {
+	self, known := v.Member(id)
+	isReplica := membership.IsReplica(id, !known || self.IsLearner)
+	if learners := membership.CountLearners(v.Members()); learners > s.Config.MaxLearners && !isReplica {
 		return tooManyLearnersError(learners, s.Config.MaxLearners)
 	}
 
@@ -428,12 +426,11 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	// That needs --expect and --initial-cluster-state=new; otherwise they only wait to join one.
 	// Warn about this risk once they are less than half of the members.
 	mayFormCluster := s.Config.Expect > 0 && s.Config.InitialClusterState == config.ClusterNew
-	if mayFormCluster && 2*joinMachines < len(v.Members()) {
+	if mayFormCluster && 2*joinMachines < len(membership.WithoutReplicas(v.Members())) {
 		s.Logger.Warn("the cluster has outgrown --join: if these machines lose their disks while no other member " +
 			"reaches them, they found a second cluster; list all members in --join, and remove --expect")
 	}
 
-	self, known := v.Member(id)
 	if !known { // the state lacks this member, so there are no URLs to compare
 		return nil
 	}

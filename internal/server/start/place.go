@@ -45,6 +45,12 @@ func (g *gathering) joinRunning(
 		if !slices.Contains(m.PeerURLs, ownURL) {
 			continue
 		}
+		if g.Config.ReadReplica && !m.IsReplica() {
+			return found, g.explainTakenAddress(running, m, ownURL), nil
+		}
+		if g.Config.ReadReplica && m.HasRun() {
+			break // the cluster replaces a read replica that has lost its data
+		}
 		if m.HasRun() {
 			return found, g.explainLostMember(ctx, running, m, ownURL), nil
 		}
@@ -59,7 +65,7 @@ func (g *gathering) joinRunning(
 
 	// A silent member with the name of this machine may be lost, and this machine may be meant to
 	// replace it. The operator has to decide that.
-	isNamesake := func(m membership.Member) bool { return m.Name == g.Config.Name }
+	isNamesake := func(m membership.Member) bool { return m.Name == g.Config.Name && !m.IsReplica() }
 	if lost := g.findSilent(ctx, running.members, isNamesake); lost != nil {
 		return found, fmt.Sprintf("%s at %s, which has the same name and does not answer. If this machine takes its "+
 			"place, run %s, and otherwise start this one with another --name",
@@ -110,6 +116,7 @@ func (g *gathering) takePlace(
 
 	next := g.candidate
 	next.Place = Place{Name: freeName(g.Config.Name, running.members, id), URL: ownURL}
+	next.Joins = next.Joins && !running.members[i].IsReplica() // or version 1.3 would ask for a vote
 	if err := g.save(next); err != nil {
 		return found, "", err
 	}
@@ -134,6 +141,14 @@ func (g *gathering) ignoreAdvice(running runningCluster) string {
 	return ". To found a second cluster instead, add --ignore-cluster=" + types.ID(running.id).String()
 }
 
+// explainTakenAddress says what a read replica must wait for if its peer URL belongs to the member
+// owner, which votes or may vote later.
+func (g *gathering) explainTakenAddress(running runningCluster, owner membership.Member, ownURL string) string {
+	return fmt.Sprintf("an address of its own: %s belongs to member %s, which is no read replica. If this machine "+
+		"takes that member's place, start it without --read-replica. Otherwise give it another address, or run %s",
+		ownURL, owner.Label(), running.contact(owner.ID).Command(g.Config, "cluster", "remove", types.ID(owner.ID).String()))
+}
+
 // explainLostMember says what this machine must wait for if it has the peer URL of a member that
 // has run, but lacks its data. lost is that member.
 //
@@ -145,6 +160,9 @@ func (g *gathering) explainLostMember(
 ) string {
 	cause := fmt.Sprintf("member %s had data at %s, which this machine lacks. If it has the data elsewhere, "+
 		"correct --data-dir%s", types.ID(lost.ID), ownURL, g.ignoreAdvice(running))
+	if lost.IsReplica() {
+		return "--read-replica, with which it joins again by itself: the read replica that is " + cause
+	}
 
 	voters, answering := 0, 0
 	for _, m := range running.members {
@@ -201,7 +219,11 @@ func (g *gathering) findSilent(
 // finds itself in the member list.
 func (g *gathering) askForPlace(ctx context.Context, running runningCluster, ownURL string) (wait string) {
 	client := g.Client.WithTimeout(joinTimeout)
-	err := client.Join(ctx, []string{running.url}, ownURL)
+	join := client.Join
+	if g.Config.ReadReplica {
+		join = client.JoinAsReplica
+	}
+	err := join(ctx, []string{running.url}, ownURL)
 	if err == nil {
 		return running.url + " to add this machine"
 	}
@@ -212,6 +234,12 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 		// The cluster has called this machine back at ownURL, and that check has failed. No change
 		// of the cluster would help.
 		return wait
+	}
+	if g.Config.ReadReplica {
+		if errors.Is(err, peers.ErrJoinNeedsAdmin) { // "member add" cannot add a read replica
+			wait += "; give all members a --cluster-key, or peer certificates with --peer-client-cert-auth"
+		}
+		return wait // a read replica neither replaces a voter nor waits for a learner
 	}
 	if errors.Is(err, peers.ErrJoinNeedsAdmin) {
 		// The commands in the advice depend on whether the cluster has users. Older versions reveal
@@ -229,7 +257,7 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 
 	// The cluster may have refused because it has as many learners as it allows. This machine then
 	// has to wait for their promotion.
-	for _, learner := range learnersAhead(running.members, lost) {
+	for _, learner := range learnersAhead(membership.WithoutReplicas(running.members), lost) {
 		// The learner may in turn be waiting for this machine: if its vote would make the number of
 		// voters even, it postpones its promotion until another machine wants to join (see mayVote
 		// in the package server). This request ends that wait.

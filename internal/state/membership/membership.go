@@ -206,12 +206,17 @@ type Change struct {
 
 	// Promote marks an AddNode as the promotion of the learner with the ID.
 	Promote bool
+
+	// MaxLearners is the limit with which all members check an AddLearnerNode. If it is 0, as in the
+	// changes of etcd and of Dolmen up to 1.3, each member uses its own.
+	MaxLearners int
 }
 
 // changeContext is the JSON context of a change that adds or promotes a member.
 type changeContext struct {
 	Member
-	IsPromote bool `json:"isPromote"`
+	IsPromote   bool `json:"isPromote"`
+	MaxLearners int  `json:"maxLearners,omitempty"` // Dolmen's own; etcd ignores it
 }
 
 // EncodeContext returns the context of the raft message for c, nil for RemoveNode.
@@ -222,7 +227,7 @@ func (c Change) EncodeContext() ([]byte, error) {
 	case UpdateNode:
 		return encode(c.Member)
 	default:
-		return encode(changeContext{c.Member, c.Promote})
+		return encode(changeContext{c.Member, c.Promote, c.MaxLearners})
 	}
 }
 
@@ -238,11 +243,15 @@ func encode(v any) ([]byte, error) {
 // ParseChangeContext parses the context of a committed membership change. isPromote is the
 // context's promotion flag, or false if it has none. Error: ErrCorrupt.
 func ParseChangeContext(context []byte) (m Member, isPromote bool, err error) {
-	var c changeContext
+	c, err := decodeContext(context)
+	return c.Member, c.IsPromote, err
+}
+
+func decodeContext(context []byte) (c changeContext, err error) {
 	if err := json.Unmarshal(context, &c); err != nil {
-		return Member{}, false, fmt.Errorf("%w: context of a membership change: %w", ErrCorrupt, err)
+		return changeContext{}, fmt.Errorf("%w: context of a membership change: %w", ErrCorrupt, err)
 	}
-	return c.Member, c.IsPromote, nil
+	return c, nil
 }
 
 // ParseChange parses a committed membership change. The arguments are the type, the node ID and the
@@ -260,12 +269,12 @@ func ParseChange(kind ChangeKind, id uint64, context []byte) (Change, error) {
 		return Change{}, fmt.Errorf("%w: membership change of unknown kind %d for member %x", ErrCorrupt, kind, id)
 	}
 
-	m, promote, err := ParseChangeContext(context)
+	decoded, err := decodeContext(context)
 	if err != nil {
 		return Change{}, err
 	}
-	c.Member = m
-	c.Promote = promote && kind != UpdateNode // an update never promotes, whatever its context says
+	c.Member, c.MaxLearners = decoded.Member, decoded.MaxLearners
+	c.Promote = decoded.IsPromote && kind != UpdateNode // an update never promotes, whatever its context says
 	if c.Member.ID != id {
 		return Change{}, fmt.Errorf("%w: membership change for member %x carries member %x", ErrCorrupt,
 			id, c.Member.ID)

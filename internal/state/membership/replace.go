@@ -66,15 +66,10 @@ func HasCaughtUp(index, last uint64) bool {
 }
 
 // MayLackVote reports whether a replacement may have ended between its last two changes: there is
-// exactly one learner, and an even number of voters.
+// exactly one learner besides read replicas, and an even number of voters.
 func MayLackVote(members []Member) bool {
-	learners := 0
-	for _, m := range members {
-		if m.IsLearner {
-			learners++
-		}
-	}
-	return learners == 1 && len(members)%2 == 1
+	members = WithoutReplicas(members)
+	return CountLearners(members) == 1 && len(members)%2 == 1
 }
 
 var (
@@ -199,6 +194,7 @@ func (r Replacement) FindDisplaced(members []Member, health func(id uint64) Heal
 	successor, err := r.FindSuccessor(members)
 	addsLearner := lostIsMember && health(r.Lost) == Down && err == nil && successor.ID == 0
 
+	members = WithoutReplicas(members)
 	i := slices.IndexFunc(members, func(m Member) bool { return m.IsLearner && !m.HasRun() && health(m.ID) == Down })
 	if !addsLearner || i < 0 {
 		return Member{}, false
@@ -223,13 +219,15 @@ func (r Replacement) findLost(members []Member) (lost Member, found bool) {
 //   - Otherwise: the learner at r.PeerURLs, or a member that has already run at the original URLs
 //     of the lost one.
 //
+// A read replica is never the successor.
+//
 // Error: ErrTooManyLearners if several learners could be the successor.
 func (r Replacement) FindSuccessor(members []Member) (Member, error) {
 	lost, lostIsMember := r.findLost(members) // the zero Member if the lost one is already removed
 	urlsGiven := r.PeerURLs != nil
 
 	var learners []Member
-	for _, m := range members {
+	for _, m := range WithoutReplicas(members) {
 		// Another member can have the URLs of the lost one only after step 1 of the Replacement has
 		// freed them.
 		hasLostURLs := m.ID != lost.ID && lost.IsBeingReplaced() && slices.Equal(m.PeerURLs, lost.OriginalPeerURLs())

@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -210,7 +211,8 @@ func (t *Table) Check(c Change) error {
 		return err
 	}
 	// As in etcd, the limit applies only if both the kind of the change and its member say learner.
-	if c.Kind == AddLearnerNode && c.Member.IsLearner && t.view.countLearners() >= t.maxLearners {
+	addsLearner := c.Kind == AddLearnerNode && c.Member.IsLearner
+	if addsLearner && NeededLearnerLimit(t.view.members, c.Member) > cmp.Or(c.MaxLearners, t.maxLearners) {
 		return ErrTooManyLearners
 	}
 	return nil
@@ -229,17 +231,6 @@ func (t *Table) checkPeerURLs(m Member) error {
 		}
 	}
 	return nil
-}
-
-// countLearners returns the number of learners.
-func (v *View) countLearners() int {
-	n := 0
-	for _, m := range v.members {
-		if m.IsLearner {
-			n++
-		}
-	}
-	return n
 }
 
 // Apply applies a committed change. It returns the same errors as Check.

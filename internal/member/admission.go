@@ -1,0 +1,91 @@
+package member
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.uber.org/zap"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// LearnerTerms are the terms on which all members accept a new learner.
+type LearnerTerms struct {
+	// Limit is the lowest --max-learners. LimitedBy names the member that has it, and is empty if
+	// this member has it.
+	Limit     int
+	LimitedBy string
+
+	// Unaware names the voters that are not known to know read replicas. As leaders, they would
+	// promote one on request.
+	Unaware []string
+}
+
+// check returns an error for the client unless the members may add a learner.
+func (t LearnerTerms) check(members []membership.Member, learner membership.Member) error {
+	tooMany := rpctypes.ErrorDesc(rpctypes.ErrGRPCTooManyLearners)
+	needed := membership.NeededLearnerLimit(members, learner)
+	switch {
+	case learner.IsReplica() && len(t.Unaware) > 0:
+		return status.Errorf(codes.FailedPrecondition,
+			"dolmen: a read replica needs Dolmen 1.4 or later on all voters; upgrade or start %s",
+			strings.Join(t.Unaware, ", "))
+	case needed <= t.Limit:
+		return nil
+	case t.LimitedBy != "":
+		return status.Errorf(codes.FailedPrecondition,
+			"%s: member %s has --max-learners=%d; restart each voter with --max-learners=%d or more",
+			tooMany, t.LimitedBy, t.Limit, needed)
+	case learner.IsReplica():
+		return status.Errorf(codes.FailedPrecondition,
+			"%s: read replicas count against --max-learners=%d, and leave one place for the replacement of a voter; "+
+				"restart each voter with --max-learners=%d or more", tooMany, t.Limit, needed)
+	}
+	return membership.ErrTooManyLearners // clients compare etcd's text
+}
+
+// admitLearner checks that all members will accept a new learner, and returns the limit with which
+// they must apply its addition.
+func (o *Operator) admitLearner(ctx context.Context, learner membership.Member) (limit int, err error) {
+	terms := o.AskLearnerTerms(ctx)
+	if terms.check(o.appliedMembers().Members(), learner) == nil {
+		return terms.Limit, nil
+	}
+
+	// This member may not have applied a promotion or a removal yet.
+	members, err := o.members(ctx)
+	if err != nil {
+		return 0, err
+	}
+	hasURL := func(m membership.Member) bool {
+		return slices.ContainsFunc(m.PeerURLs, func(u string) bool { return slices.Contains(learner.PeerURLs, u) })
+	}
+	if slices.ContainsFunc(members, hasURL) {
+		return 0, membership.ErrPeerURLExists // as in etcd, this error comes first
+	}
+	return terms.Limit, terms.check(members, learner)
+}
+
+// promotionCheckTimeout is how long a silent learner delays its promotion.
+const promotionCheckTimeout = time.Second
+
+// admitVoter returns an error if a learner would stop the cluster's writes once it has a vote.
+func (o *Operator) admitVoter(ctx context.Context, id uint64) error {
+	ctx, cancel := context.WithTimeout(ctx, promotionCheckTimeout)
+	defer cancel()
+	if o.Forwarder.askFaults(ctx, id)&membership.OverQuota == 0 {
+		return nil
+	}
+
+	if o.lastOverQuota.Swap(id) != id { // the request is often repeated each second
+		o.Logger.Warn("refused to promote a learner that has more data than its quota; raise its --quota-backend-bytes",
+			zap.Stringer("remote-member-id", types.ID(id)))
+	}
+	return rpctypes.ErrGRPCLearnerNotReady // tools for etcd repeat their request after this error
+}
