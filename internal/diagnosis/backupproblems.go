@@ -13,7 +13,7 @@ func backupProblems() []Problem {
 			// m reports that its backup is off, and no member reports that its backup is on. For
 			// members of etcd the metric is NaN, not 0, so a pure etcd cluster is not reported.
 			return m.Metrics.Value("dolmen_backup_enabled") == 0 &&
-				!slices.ContainsFunc(c.own(), func(other *Member) bool {
+				!slices.ContainsFunc(c.withoutReplicas(), func(other *Member) bool {
 					return other.Metrics.Value("dolmen_backup_enabled") > 0
 				})
 		},

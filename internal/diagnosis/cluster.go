@@ -93,7 +93,7 @@ type Answer struct {
 type Member struct {
 	Name string `json:"name"`
 	Answer
-	Role            string   `json:"role"` // leader, follower or learner; empty if it is unknown
+	Role            string   `json:"role"` // leader, follower, learner or read replica; empty if unknown
 	Lag             Number   `json:"lag_entries"`
 	DiskFree        Number   `json:"disk_free_bytes"`
 	Memory          Number   `json:"memory_bytes"`
@@ -223,11 +223,14 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 		c.add(a)
 	}
 
+	for _, m := range c.Members {
+		m.setRole()
+	}
 	c.readAlarms()
 
-	// The lag of each member is measured against the highest commit index of any member.
+	// The lag of each member is measured against the highest commit index of any witness.
 	highestCommit := unknown
-	for _, m := range c.Members {
+	for _, m := range c.witnesses() {
 		commit := m.Metrics.Value("etcd_server_proposals_committed_total")
 		if commit > highestCommit || !highestCommit.IsKnown() {
 			highestCommit = commit
@@ -238,6 +241,7 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 		m.connected, m.isUnobserved = c.isConnected(m.ID), c.isUnobserved(m)
 		if c.isListHidden && m.isUnobserved {
 			m.Listed.IsLearner = true // the metrics do not state the roles of other members
+			m.setRole()
 		}
 
 		// If the list of members is hidden, the address of a member may be unknown, so that the
@@ -296,12 +300,17 @@ func (c *Cluster) addListed(answers []Answer) {
 		c.isListHidden = true
 		for _, a := range answers {
 			if list = a.Metrics.members(); list != nil {
+				a.markLearners(list)
 				break
 			}
 		}
 	}
+
+	// Read replicas come last, in tables and in the search for a problem of the whole cluster.
+	isReplica := func(l *pb.Member) bool { return membership.IsReplica(l.GetID(), l.GetIsLearner()) }
 	slices.SortFunc(list, func(a, b *pb.Member) int {
-		return cmp.Or(cmp.Compare(a.GetName(), b.GetName()), cmp.Compare(a.GetID(), b.GetID()))
+		return cmp.Or(compareBool(isReplica(a), isReplica(b)), cmp.Compare(a.GetName(), b.GetName()),
+			cmp.Compare(a.GetID(), b.GetID()))
 	})
 
 	// Each member starts with an error, which Cluster.add replaces when it assigns an answer. The
@@ -316,6 +325,16 @@ func (c *Cluster) addListed(answers []Answer) {
 			m.Error = "another member answers there"
 		}
 		c.Members = append(c.Members, m)
+	}
+}
+
+// markLearners sets IsLearner in a list from the metrics, if the answer names the voters.
+func (a *Answer) markLearners(list []*pb.Member) {
+	if a.Page == nil || a.Page.Voters == nil {
+		return
+	}
+	for _, l := range list {
+		l.IsLearner = !slices.Contains(a.Page.Voters, types.ID(l.GetID()).String())
 	}
 }
 
@@ -424,10 +443,12 @@ func (c *Cluster) addForeign(a Answer, now time.Time) {
 
 	// Describe the member as a cluster of its own, so that this cluster's values do not affect it.
 	// The newest commit index of its real cluster is unknown, and so is its lag.
-	m := &Member{Answer: a, IsForeign: true}
+	m := &Member{Answer: a}
 	alone := &Cluster{Members: []*Member{m}}
+	m.setRole()
 	alone.readAlarms()
 	m.describe(alone, unknown, now)
+	m.IsForeign = true // only now, or alone would not count it as its own
 
 	// The member's name is in the list of its own cluster.
 	for _, l := range a.List {
@@ -443,10 +464,12 @@ func (c *Cluster) own() []*Member {
 	return slices.DeleteFunc(slices.Clone(c.Members), func(m *Member) bool { return m.IsForeign })
 }
 
-// running returns the listed members that are known to run.
+// running returns the listed members that are known to run, without the read replicas.
 func (c *Cluster) running() []*Member {
-	return slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Listed == nil || m.Error != "" && !m.connected })
+	return slices.DeleteFunc(c.withoutReplicas(), func(m *Member) bool { return !m.isListedAndUp() })
 }
+
+func (m *Member) isListedAndUp() bool { return m.Listed != nil && (m.Error == "" || m.connected) }
 
 // isConnected reports whether another member has a connection to the member with an ID. Members of
 // etcd and of older versions can count a connection that has ended, so they are only asked if there
@@ -485,13 +508,16 @@ func (c *Cluster) settingsOf(m *Member) Settings {
 			break
 		}
 	}
+	if m.IsReplica() {
+		return settings.ForReplica()
+	}
 	return settings
 }
 
 // readAlarms reads the alarms from the metrics of one member, because all members have the same
 // alarms.
 func (c *Cluster) readAlarms() {
-	for _, m := range c.Members {
+	for _, m := range c.witnesses() {
 		for _, series := range m.Metrics[alarmsMetric].GetMetric() {
 			if valueOf(series) > 0 {
 				c.alarms = append(c.alarms, alarmOf{labelOf(series, "server_id"), labelOf(series, "alarm_type")})
@@ -503,20 +529,27 @@ func (c *Cluster) readAlarms() {
 	}
 }
 
+// setRole sets Role from the member's metrics and from its entry in the list.
+func (m *Member) setRole() {
+	isLearner := m.Metrics.Value("etcd_server_is_learner") > 0 || m.Listed.GetIsLearner()
+	switch {
+	case m.Metrics.Value("etcd_server_is_leader") > 0:
+		m.Role = "leader"
+	case isLearner && hasReplicaMark(m.ID):
+		m.Role = ReplicaRole
+	case isLearner:
+		m.Role = "learner"
+	case m.Metrics != nil:
+		m.Role = "follower"
+	}
+}
+
 // describe sets the fields of m that follow from its metrics, from the alarms of c, and from the
 // other members' measurements of its clock. highestCommit is the index of the cluster's last
 // committed entry. A number that is computed from an unknown one, NaN, is unknown too.
 func (m *Member) describe(c *Cluster, highestCommit Number, now time.Time) {
 	metric := m.Metrics.Value
 	m.Name = cmp.Or(m.Name, m.Metrics.nameOf(m.ID))
-	switch {
-	case metric("etcd_server_is_leader") > 0:
-		m.Role = "leader"
-	case metric("etcd_server_is_learner") > 0 || m.Listed.GetIsLearner():
-		m.Role = "learner"
-	case m.Metrics != nil:
-		m.Role = "follower"
-	}
 
 	m.Lag = max(highestCommit-metric("etcd_server_proposals_applied_total"), 0)
 	m.DiskFree, m.Memory = metric("dolmen_disk_free_bytes"), metric("process_resident_memory_bytes")
@@ -527,7 +560,7 @@ func (m *Member) describe(c *Cluster, highestCommit Number, now time.Time) {
 		m.Revision = int64(revision)
 	}
 	m.BackupLag = unknown
-	if metric("dolmen_backup_enabled") > 0 {
+	if metric("dolmen_backup_enabled") > 0 && !m.IsReplica() {
 		m.BackupLag = metric("dolmen_backup_lag_seconds")
 	}
 
@@ -558,15 +591,21 @@ func (m *Member) describe(c *Cluster, highestCommit Number, now time.Time) {
 	m.CertificateSeconds = Number(secondsLeft)
 	m.CertificateDays = Number(math.Floor(secondsLeft / (24 * time.Hour).Seconds()))
 
-	m.Clock = c.clockOf(m.ID)
+	m.Clock = c.clockOf(m)
 }
 
 // clockOf returns by how many seconds the clock of a member is ahead of the other members' clocks:
-// the median of what these members have measured.
-func (c *Cluster) clockOf(id string) Number {
+// the median of what these members have measured. No member measures the clock of a read replica,
+// so its own measurements count, and only for itself.
+func (c *Cluster) clockOf(m *Member) Number {
+	const difference = "dolmen_peer_clock_difference_seconds"
 	var ahead []Number
-	for _, other := range c.Members {
-		if seconds := other.Metrics.Value("dolmen_peer_clock_difference_seconds", "To", id); seconds.IsKnown() {
+	for _, other := range c.withoutReplicas() {
+		seconds := other.Metrics.Value(difference, "To", m.ID)
+		if m.IsReplica() {
+			seconds = 0 - m.Metrics.Value(difference, "To", other.ID) // JSON would show a negated 0 as -0
+		}
+		if seconds.IsKnown() {
 			ahead = append(ahead, seconds)
 		}
 	}
@@ -601,7 +640,7 @@ func (c *Cluster) isReplacing() bool {
 
 // Voters returns the listed members that have a vote.
 func (c *Cluster) Voters() []*Member {
-	return slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Listed == nil || m.Role == "learner" })
+	return slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Listed == nil || m.LacksVote() })
 }
 
 // HasQuorum reports whether a majority of the voters runs, as far as is known.
@@ -655,7 +694,8 @@ func (c *Cluster) lacksWriters() bool {
 func (c *Cluster) Contact() *Member { return ChooseContact(c.own()) }
 
 // ChooseContact returns the member that is best for requests, nil if none answers. It prefers
-// members that serve, then those with TLS, then those with sound data, and then the leader.
+// members that serve, then those with TLS, then those with sound data, and then the leader. Read
+// replicas come last among equals.
 func ChooseContact(members []*Member) *Member {
 	answering := slices.DeleteFunc(slices.Clone(members), func(m *Member) bool { return m.Metrics == nil })
 	if len(answering) == 0 {
@@ -663,14 +703,15 @@ func ChooseContact(members []*Member) *Member {
 	}
 	return slices.MaxFunc(answering, func(a, b *Member) int {
 		return cmp.Or(compareBool(a.Serves, b.Serves), cmp.Compare(encryptionOf(a.Address), encryptionOf(b.Address)),
-			compareSoundness(a, b), compareBool(a.Role == "leader", b.Role == "leader"))
+			compareSoundness(a, b), compareBool(a.Role == "leader", b.Role == "leader"),
+			compareBool(!a.IsReplica(), !b.IsReplica()))
 	})
 }
 
 // mostCurrent returns the answering member that has applied most, nil if none answers. It prefers
-// any sound member to a corrupt one.
+// any sound member to a corrupt one, and returns a read replica only if no other member answers.
 func (c *Cluster) mostCurrent() (best *Member) {
-	for _, m := range c.own() {
+	for _, m := range c.witnesses() {
 		switch {
 		case m.Metrics == nil:
 		case best == nil, compareSoundness(m, best) > 0, compareSoundness(m, best) == 0 && m.Lag < best.Lag:
@@ -700,7 +741,7 @@ func (c *Cluster) NeedsUser() bool {
 // how.
 func (c *Cluster) hidesDifferences() bool {
 	differ := false
-	for _, m := range c.own() {
+	for _, m := range c.withoutReplicas() { // some settings of a read replica may differ
 		if m.Page != nil && m.Page.Settings != nil {
 			return false
 		}

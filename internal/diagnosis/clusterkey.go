@@ -36,6 +36,9 @@ type keyReplacement struct {
 func (c *Cluster) keyReplacement() (r keyReplacement) {
 	for _, m := range c.own() {
 		use := m.keyUse()
+		if m.IsReplica() && !m.runs() {
+			continue // it can get the newest key before its next start
+		}
 		if use == nil {
 			r.silent = append(r.silent, m)
 			continue

@@ -188,11 +188,7 @@ func memberProblems() []Problem {
 		Sentence: "{member} knows no leader, so it takes no writes",
 		Advice: "Check the network and firewalls between the members. The others look for it at {peer}. " +
 			"If its address has changed, " + correctAddress,
-		found: func(c *Cluster, m *Member) bool {
-			// A successful read proves that the member has a leader, whatever its metrics say.
-			// Without a quorum, "quorum-lost" is reported instead.
-			return m.Metrics.Value("etcd_server_has_leader") == 0 && !m.Serves && c.HasQuorum()
-		},
+		found: (*Cluster).lacksLeader,
 	}, {
 		Key: "leader-changes", Severity: Warning, Alert: "DolmenLeaderChanges", Page: "troubleshooting.md#no-leader",
 		Sentence: "the leader changes often",
@@ -202,6 +198,12 @@ func memberProblems() []Problem {
 		Sentence: "the network to {member} is slow",
 		Advice:   "Check the network. If the members are far apart, raise --election-timeout on all",
 	}}
+}
+
+// lacksLeader reports whether m knows no leader, although the cluster has a quorum. A successful
+// read proves that the member has a leader, whatever its metrics say.
+func (c *Cluster) lacksLeader(m *Member) bool {
+	return m.Metrics.Value("etcd_server_has_leader") == 0 && !m.Serves && c.HasQuorum()
 }
 
 // refineMemberDown adapts the advice for a member that is not started or replaced as usual.
@@ -244,7 +246,7 @@ func refineMemberDown(c *Cluster, m *Member, p *Problem) {
 //
 // A replacement adds its new member as a learner that has not run yet. So while a member is being
 // replaced, "never-ran" and "learner" are not reported. "learner" is also not reported while the
-// learner lags, because it cannot be promoted yet.
+// learner lags or exceeds its quota, because it cannot be promoted yet.
 func upgradeProblems() []Problem {
 	return []Problem{{
 		Key: "replacing", Severity: Warning, Page: replacePage,
@@ -277,7 +279,14 @@ func upgradeProblems() []Problem {
 		Advice: "If it was started with --join, it gets one when another machine joins, " +
 			"unless its log asks for an administrator. Otherwise, give it one",
 		Command: "{ctl} member promote {id}",
-		found:   func(c *Cluster, m *Member) bool { return m.Role == "learner" && m.keepsUp() && !c.isReplacing() },
+		found: func(c *Cluster, m *Member) bool {
+			return m.Role == "learner" && m.keepsUp() && !m.isOverQuota() && !c.isReplacing()
+		},
+	}, {
+		Key: "learner-over-quota", Severity: Warning, Page: "limits.md#space",
+		Sentence: "{member} is a learner that is not promoted, because its data exceeds its own quota",
+		Advice:   "With a vote, it would stop all writes. Give it the --quota-backend-bytes of the voters, and restart it",
+		found:    func(_ *Cluster, m *Member) bool { return m.isOverQuota() },
 	}, {
 		Key: "etcd-permissions", Severity: Warning, Page: "migration.md#with-users", OfCluster: true,
 		Sentence: "an etcd member checks fewer permissions than Dolmen, so Dolmen may reject " +

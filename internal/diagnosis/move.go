@@ -42,9 +42,9 @@ func (c *Cluster) hasMoved(m *Member) bool {
 // isStranded reports whether members have moved, and none serves.
 func (c *Cluster) isStranded() bool { return c.isStrandedBy(c.hasMoved) }
 
-// isStrandedBy reports whether a member has a fault, and none serves.
+// isStrandedBy reports whether a member other than a read replica has a fault, and none serves.
 func (c *Cluster) isStrandedBy(hasFault func(*Member) bool) bool {
-	return slices.ContainsFunc(c.own(), hasFault) &&
+	return slices.ContainsFunc(c.withoutReplicas(), hasFault) &&
 		!slices.ContainsFunc(c.own(), func(m *Member) bool { return m.Serves })
 }
 
@@ -60,7 +60,7 @@ func (c *Cluster) followsFromMove(key string, m *Member) bool {
 		return true
 	}
 	isElsewhere := func(m *Member) bool { return c.hasMoved(m) || m.hasLostTLS() }
-	return slices.Contains([]string{"quorum-lost", "member-down", "unreachable", NoLeader}, key) &&
+	return slices.Contains([]string{"quorum-lost", "member-down", "unreachable", NoLeader, replicaCutOff}, key) &&
 		(c.isStrandedBy(isElsewhere) || isElsewhere(m) && !m.Serves)
 }
 
@@ -165,7 +165,7 @@ func refineSwapped(c *Cluster, _ *Member, p *Problem) {
 
 // isCutOff reports whether a member that serves says that it is not connected to m.
 func (c *Cluster) isCutOff(m *Member) bool {
-	return slices.ContainsFunc(c.own(), func(other *Member) bool {
+	return slices.ContainsFunc(c.withoutReplicas(), func(other *Member) bool {
 		return other != m && other.Serves && isCut(m, other)
 	})
 }

@@ -34,9 +34,9 @@ func podNumber(m *Member) int {
 // the Helm chart's value replicas without removing them first. The sign of that is that the missing
 // members are those in the pods with the highest numbers. It changes only problems about a lost
 // quorum or a member that is down.
-func refineForPods(c *Cluster, p *Problem) {
-	missing := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Listed == nil || m.runs() })
-	isAboutMissing := p.Key == "quorum-lost" || p.Key == "member-down"
+func refineForPods(c *Cluster, m *Member, p *Problem) {
+	missing := slices.DeleteFunc(c.withoutReplicas(), func(m *Member) bool { return m.Listed == nil || m.runs() })
+	isAboutMissing := p.Key == "quorum-lost" || p.Key == "member-down" && !m.IsReplica()
 	if len(missing) == 0 || !isAboutMissing || p.Page == outvotedPage {
 		return
 	}

@@ -51,7 +51,7 @@ func TestNoRemovalBesideCorruptPod(t *testing.T) {
 			a[2] = Answer{Address: a[2].Address, Error: "no such host"}
 		})
 		p := Problem{Key: "member-down"}
-		refineForPods(c, &p)
+		refineForPods(c, c.Members[0], &p)
 		require.Equal(t, kind != "CORRUPT", strings.Contains(p.Command, "cluster remove"), kind)
 	}
 }

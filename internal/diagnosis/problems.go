@@ -93,7 +93,8 @@ const (
 // Problems returns all problems. Those that an operator should solve first come first.
 func Problems() []Problem {
 	return slices.Concat(lostFileProblems(), moveProblems(), refusalProblems(),
-		memberProblems(), diskProblems(), dataProblems(), toleranceProblems(), siteProblems(), settingsProblems(),
+		memberProblems(), diskProblems(), dataProblems(), toleranceProblems(), siteProblems(),
+		replicaProblems(), settingsProblems(),
 		loadProblems(), resourceProblems(), forceProblems(), prefixProblems(), certificateProblems(),
 		clientCertificateProblems(), clusterKeyProblems(), upgradeProblems(), backupProblems(), securityProblems(),
 		eventProblems(), distanceProblems())
@@ -121,7 +122,7 @@ func (c *Cluster) Diagnose() (all []Finding) {
 		for _, m := range c.Members {
 			// A problem without found is reported only by an alert or a health check. The ofForeign
 			// problems apply only to members of other clusters, and the rest only to our own.
-			if p.found == nil || p.ofForeign != m.IsForeign {
+			if p.found == nil || p.ofForeign != m.IsForeign || m.isExemptFrom(p.Key) {
 				continue
 			}
 			// A problem of the whole cluster is reported once, with a member that has metrics.
@@ -137,8 +138,9 @@ func (c *Cluster) Diagnose() (all []Finding) {
 				p.refine(c, m, &f.Problem)
 			}
 			refineForRefusals(c, m, &f.Problem)
-			refineForPods(c, &f.Problem)
+			refineForPods(c, m, &f.Problem)
 			refineForEtcd(c, m, &f.Problem)
+			refineForReplica(c, m, &f.Problem)
 			all = append(all, f)
 			if p.OfCluster {
 				break

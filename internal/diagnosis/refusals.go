@@ -64,9 +64,10 @@ func (c *Cluster) refusersOf(m *Member) (refusers []*Member, reason string) {
 	return refusers, reason
 }
 
-// hasRefusal reports whether TLS refuses new connections between m and another member.
+// hasRefusal reports whether TLS refuses new connections between m and another member that
+// is no read replica.
 func (c *Cluster) hasRefusal(m *Member) bool {
-	return slices.ContainsFunc(c.own(), func(other *Member) bool { return isRefused(m, other) })
+	return slices.ContainsFunc(c.withoutReplicas(), func(other *Member) bool { return isRefused(m, other) })
 }
 
 // ObstacleToReturn returns what keeps a member from coming back after a stop, and what to do about
@@ -96,8 +97,9 @@ func (c *Cluster) ObstacleToReturn(m *Member) string {
 // the cure.
 func (c *Cluster) MustKeepRunning(m *Member) bool {
 	faults := m.Faults() &^ membership.CertificateExpired
-	works := faults.Allow(membership.CountsForQuorum|membership.ServesClients) || m.Role == "learner" && m.keepsUp()
+	works := faults.Allow(membership.CountsForQuorum|membership.ServesClients) || m.LacksVote() && m.keepsUp()
 	refusers, _ := c.refusersOf(m)
+	refusers = slices.DeleteFunc(refusers, (*Member).IsReplica)
 	return works && (m.CertificateDays < 0 || len(refusers) > 0 ||
 		m.Metrics.Value("dolmen_tls_file_outdated") > 0 || m.hasInvalidConfig())
 }
@@ -136,12 +138,12 @@ func refusalProblems() []Problem {
 func refineForRefusals(c *Cluster, m *Member, p *Problem) {
 	const first = "Correct the refused peer certificates first"
 	switch p.Key {
-	case NoLeader, NoReads, "hangs":
+	case NoLeader, replicaCutOff, NoReads, "hangs":
 		if c.hasRefusal(m) {
 			p.Advice, p.adviceAtMember = first, ""
 		}
 	case "quorum-lost":
-		if slices.ContainsFunc(c.own(), c.hasRefusal) {
+		if slices.ContainsFunc(c.withoutReplicas(), c.hasRefusal) {
 			p.Advice = first + ". If the problem stays: " + p.Advice
 		}
 	}

@@ -164,7 +164,7 @@ func (c *Caller) placeholders(
 	force, _ := m.UsedForce()
 
 	return strings.NewReplacer(
-		"{member}", "member "+quote(m.Label()),
+		"{member}", m.noun()+" "+quote(m.Label()),
 		"{name}", quote(cmp.Or(m.Name, m.ID)),
 		"{unit}", quote(m.settings[SystemdUnit]),
 		"{id}", quote(m.ID),
@@ -224,6 +224,14 @@ func chooseGRPCAddress(cluster *Cluster, contact *Member) string {
 		}
 	}
 	return contact.Address
+}
+
+// noun returns what a sentence calls the member.
+func (m *Member) noun() string {
+	if m.IsReplica() {
+		return ReplicaRole
+	}
+	return "member"
 }
 
 // NameMembers returns the names of members for a sentence, as in "members b, c".

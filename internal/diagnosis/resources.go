@@ -22,9 +22,9 @@ func (m *Member) diskFault() string {
 	return ""
 }
 
-// withoutFiles returns the members whose files are gone.
+// withoutFiles returns the members whose files are gone, other than read replicas.
 func (c *Cluster) withoutFiles() []*Member {
-	return slices.DeleteFunc(c.own(), func(m *Member) bool { return m.diskFault() != FilesGone })
+	return slices.DeleteFunc(c.withoutReplicas(), func(m *Member) bool { return m.diskFault() != FilesGone })
 }
 
 // IsChecked reports whether the member has told whether it has its files.
@@ -52,7 +52,7 @@ func (c *Cluster) findLastCopy() *Member {
 		return nil
 	}
 	best := c.withoutFiles()[0]
-	for _, m := range c.own() {
+	for _, m := range c.withoutReplicas() {
 		if m.Lag < best.Lag {
 			best = m
 		}
@@ -79,7 +79,7 @@ const saveNow = "Save a snapshot now, do not restart. With authentication, that 
 // advice could make the operator restart the member with the last copy.
 func (c *Cluster) followsFromLostFiles(key string, m *Member) bool {
 	isAboutWrites := slices.Contains([]string{"quorum-lost", "no-writes", FilesGone}, key)
-	isAboutMember := key == NoLeader || key == "backup-fails"
+	isAboutMember := key == NoLeader || key == replicaCutOff || key == "backup-fails"
 	return isAboutWrites && c.NeedsRescue() || isAboutMember && m.diskFault() == FilesGone
 }
 

@@ -17,9 +17,9 @@ type StaleRead struct {
 
 // Comparable returns the members whose revisions can be compared: those that serve linearizable
 // reads themselves at their OwnAddress. An address that several members advertise may be that of a
-// load balancer, and is left out.
+// load balancer, and is left out. So are read replicas, which would make the series of reads long.
 func (c *Cluster) Comparable() []*Member {
-	return slices.DeleteFunc(c.own(), func(m *Member) bool {
+	return slices.DeleteFunc(c.withoutReplicas(), func(m *Member) bool {
 		advertises := func(other *Member) bool { return slices.Contains(other.Listed.GetClientURLs(), m.OwnAddress) }
 		isShared := slices.ContainsFunc(c.Members, func(other *Member) bool { return other != m && advertises(other) })
 		return !m.Serves || m.OwnAddress == "" || isShared

@@ -221,8 +221,8 @@ func (s Setting) Line() string {
 // frequent one among those that run. Values with the same essence count as equal. In a tie, the
 // last known values of stopped members count too. An empty essence means that the setting is off or
 // at its default. It loses a further tie, and with rule.protects it loses against any other
-// essence. Remaining ties go to the first member. Doubtful values get no vote. known is false if no
-// running member has told its value.
+// essence. Remaining ties go to the first member. Doubtful values and read replicas get no vote.
+// known is false if no running member has told its value.
 func (rule settingRule) prevailing(c *Cluster) (value string, known bool) {
 	// Each member votes for the essence of its value: the part on which members must agree.
 	essence := rule.essence
@@ -232,7 +232,7 @@ func (rule settingRule) prevailing(c *Cluster) (value string, known bool) {
 
 	var values []string
 	running, votes, stoppedVotes := c.running(), map[string]int{}, map[string]int{}
-	for _, m := range c.own() {
+	for _, m := range c.withoutReplicas() {
 		v, told := m.settings[rule.flag]
 		runs := slices.Contains(running, m)
 		known = known || told && runs
@@ -327,8 +327,11 @@ func (rule settingRule) valueFor(name, value string, members []*Member) string {
 func (c *Cluster) findWantedSettings() Settings {
 	wanted := Settings{}
 	for _, rule := range settingRules() {
-		if rule.essence != nil {
-			wanted[rule.flag], _ = rule.prevailing(c)
+		if rule.essence == nil {
+			continue
+		}
+		if value, known := rule.prevailing(c); known {
+			wanted[rule.flag] = value
 		}
 	}
 	return wanted
@@ -338,16 +341,16 @@ func (c *Cluster) findWantedSettings() Settings {
 // their new values. For a setting without a flag, it returns instructions instead of a value. The
 // result is nil if m is not running.
 func (c *Cluster) Corrections(m *Member) (all []Setting) {
-	running := c.running()
-	if !slices.Contains(running, m) {
+	if !m.isListedAndUp() {
 		return nil
 	}
+	running := c.running()
 
 	for _, rule := range settingRules() {
 		own, told := m.settings[rule.flag]
-		wanted := c.wanted[rule.flag] // always known if m has told its own value
+		wanted, known := c.wanted[rule.flag] // unknown if only read replicas have told theirs
 		mayDiffer := rule.essence == nil
-		if mayDiffer || !told || rule.essence(own) == rule.essence(wanted) {
+		if mayDiffer || !told || !known || rule.essence(own) == rule.essence(wanted) {
 			continue
 		}
 		switch doubtful, differ := rule.areAllDoubtful(running); {

@@ -12,6 +12,8 @@ import (
 type StatusPage struct {
 	Cluster string `json:"cluster"`
 	Member  string `json:"member"`
+	// Voters has the IDs of the members with a vote. Versions up to 1.3 tell none.
+	Voters []string `json:"voters,omitempty"`
 	// Run is random, and new at each start. It tells two members with the same ID apart.
 	Run string `json:"run"`
 	// Move is nil unless the member has a new address.

@@ -6,6 +6,7 @@ import (
 	"strconv"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -113,6 +114,11 @@ const bytesInUse = "etcd_mvcc_db_total_size_in_use_in_bytes"
 func (m *Member) isNearQuota(bytes Number) bool {
 	quota := m.Metrics.Value("etcd_server_quota_backend_bytes")
 	return quota > 0 && bytes/quota > 0.85
+}
+
+// isOverQuota reports whether the member is a learner that has more data than its quota.
+func (m *Member) isOverQuota() bool {
+	return m.Role == "learner" && m.Page != nil && m.Page.Faults&membership.OverQuota != 0
 }
 
 // dataProblems returns the problems with alarms and with the quota.

@@ -1,6 +1,7 @@
 package diagnosis
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -10,7 +11,7 @@ import (
 
 const (
 	// fewLearners is the most learners that a Summary describes one by one. With five voters, both
-	// tables then fit on a screen.
+	// tables then fit on a screen. In this file, read replicas count as learners.
 	fewLearners = 5
 	// maxNamed is the most members that a Summary names in one sentence.
 	maxNamed = 10
@@ -42,6 +43,11 @@ func (r *Report) Summarize() *Summary {
 	// A learner gets a row if the summary has a problem of its own for it.
 	isTroubled, isListed := findTroubled(r.Problems), findTroubled(s.Problems)
 
+	// Without a quorum, a read replica serves no reads, but has no problem of its own.
+	for _, m := range omissible {
+		isTroubled[m] = isTroubled[m] || m.IsReplica() && m.ReadError != ""
+	}
+
 	// Lag alone is no problem, so only the table shows it.
 	lagging := slices.DeleteFunc(omissible, func(m *Member) bool {
 		return isTroubled[m] || !m.Lag.IsKnown() || m.keepsUp()
@@ -69,7 +75,7 @@ func (c *Cluster) mayOmit(m *Member) bool {
 	if m == nil || m.IsForeign {
 		return false
 	}
-	return m.Role == "learner" || m.Role == "" && m.Listed != nil && c.isListHidden && len(c.Members) > maxNamed
+	return m.LacksVote() || m.Role == "" && m.Listed != nil && c.isListHidden && len(c.Members) > maxNamed
 }
 
 // findTroubled returns the members that have one of some problems, other than a note.
@@ -86,23 +92,25 @@ func findTroubled(problems []Reported) map[*Member]bool {
 // mergeProblems keeps only the first report of a problem that more than fewLearners learners have.
 // It also shortens the reasons that have a part for each member.
 func (c *Cluster) mergeProblems(all []Reported) (merged []Reported) {
-	type kind struct{ problem, severity string }
+	type kind struct{ problem, severity, noun string } // the advice for read replicas differs
+	kindOf := func(p Reported) kind { return kind{p.Problem, p.Severity, cmp.Or(p.subject, &Member{}).noun()} }
 	sharersOf := map[kind][]*Member{}
 	for _, p := range all {
-		if k := (kind{p.Problem, p.Severity}); c.mayOmit(p.subject) {
+		if k := kindOf(p); c.mayOmit(p.subject) {
 			sharersOf[k] = append(sharersOf[k], p.subject)
 		}
 	}
 
 	for _, p := range all {
-		switch sharers := sharersOf[kind{p.Problem, p.Severity}]; {
+		switch sharers := sharersOf[kindOf(p)]; {
 		case p.subject == nil:
 			short := strings.Join(shortenList(strings.Split(p.reason, "; ")), "; ")
 			p.Sentence = strings.Replace(p.Sentence, p.reason, short, 1)
 		case !c.mayOmit(p.subject), len(sharers) <= fewLearners:
 		case p.subject == sharers[0]:
 			others := sharers[1:]
-			p.Sentence += fmt.Sprintf(". The same is true of %d more members: %s", len(others), nameFirst(others))
+			p.Sentence += fmt.Sprintf(". The same is true of %d more %ss: %s",
+				len(others), p.subject.noun(), nameFirst(others))
 		default:
 			continue
 		}
@@ -134,16 +142,18 @@ func nameFirst(members []*Member) string {
 // shorten returns a copy of t with few limits. If many learners among some members may stop, the
 // copy counts them and does not name them.
 func (t *Tolerance) shorten(members []*Member) *Tolerance {
-	isLearner := map[string]bool{}
+	roleOf := map[string]string{}
 	for _, m := range members {
-		isLearner[m.Label()] = m.Role == "learner"
+		roleOf[m.Label()] = m.Role
 	}
 
 	short := *t
 	short.Limits = shortenList(t.Limits)
-	others := slices.DeleteFunc(slices.Clone(t.MayStop), func(label string) bool { return isLearner[label] })
-	if learners := len(t.MayStop) - len(others); learners > fewLearners {
-		short.MayStop, short.StoppableLearners = others, learners
+	for role, count := range map[string]*int{"learner": &short.StoppableLearners, ReplicaRole: &short.StoppableReplicas} {
+		others := slices.DeleteFunc(slices.Clone(short.MayStop), func(name string) bool { return roleOf[name] == role })
+		if n := len(short.MayStop) - len(others); n > fewLearners {
+			short.MayStop, *count = others, n
+		}
 	}
 	return &short
 }
@@ -153,6 +163,10 @@ func (s *Summary) DescribeUnlisted() string {
 	if len(s.Unlisted) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("Members without a row: %d healthy, %d with a problem or lag. --json lists all.",
-		len(s.Unlisted)-s.Troubled, s.Troubled)
+	unlisted := "Members"
+	if AreReplicas(s.Unlisted) {
+		unlisted = "Read replicas"
+	}
+	return fmt.Sprintf("%s without a row: %d healthy, %d with a problem or lag. --json lists all.",
+		unlisted, len(s.Unlisted)-s.Troubled, s.Troubled)
 }

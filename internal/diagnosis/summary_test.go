@@ -14,7 +14,10 @@ import (
 
 // manyAnswers returns the answers of three healthy voters m000 to m002, of which the first leads,
 // and of learners. As in a real cluster, learners tell nothing about their links to each other.
-func manyAnswers(learners int) (answers []Answer) {
+func manyAnswers(learners int) []Answer { return markedAnswers(learners, 0) }
+
+// markedAnswers is manyAnswers with a mark in the upper half of each learner's ID.
+func markedAnswers(learners int, mark uint64) (answers []Answer) {
 	const voters = 3
 	settings := Settings{}
 	for _, name := range SharedSettings() {
@@ -26,6 +29,9 @@ func manyAnswers(learners int) (answers []Answer) {
 		list = append(list, &pb.Member{
 			ID: uint64(i + 1), Name: name, ClientURLs: []string{"http://" + name}, IsLearner: i >= voters,
 		})
+		if i >= voters {
+			list[i].ID |= mark
+		}
 	}
 
 	for _, m := range list {

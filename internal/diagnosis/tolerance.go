@@ -23,9 +23,10 @@ type Tolerance struct {
 	IfLinked int `json:"-"`
 	// MayStop has the names of the running members of which any one may be stopped now.
 	MayStop []string `json:"may_stop"`
-	// StoppableLearners is how many learners may be stopped that MayStop leaves out. It is 0,
-	// except in a Summary.
+	// StoppableLearners and StoppableReplicas count the learners and the read replicas that may be
+	// stopped, and that MayStop leaves out. They are 0, except in a Summary.
 	StoppableLearners int `json:"-"`
+	StoppableReplicas int `json:"-"`
 	// Limits describes the voters and links that do not count.
 	Limits []string `json:"limits"`
 }
@@ -54,6 +55,9 @@ func (t *Tolerance) String() string {
 	names := slices.Clone(t.MayStop)
 	if t.StoppableLearners > 0 {
 		names = append(names, strconv.Itoa(t.StoppableLearners)+" learners")
+	}
+	if t.StoppableReplicas > 0 {
+		names = append(names, strconv.Itoa(t.StoppableReplicas)+" read replicas")
 	}
 	stoppable := "Safe to stop: none"
 	if len(names) > 0 {

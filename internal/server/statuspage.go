@@ -57,8 +57,8 @@ type statusPages struct {
 // statusPage returns the parts of the status page that the sender of a request may see.
 //
 // The sender's standing is one of these, and each includes the ones before it:
-//   - Any sender gets the IDs, the revision, the term, the ages, the space, the booleans for
-//     problems, and a redacted SitePage.
+//   - Any sender gets the IDs, also those of the voters, the revision, the term, the ages, the
+//     space, the booleans for problems, and a redacted SitePage.
 //   - An authenticated user also gets the members, and the identifier of the last line of the audit
 //     log. If the query asks for the samples of the console's charts, the user gets them too, with
 //     the name of the cluster. A user that is no administrator gets the usage of its own prefixes.
@@ -93,6 +93,11 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 	page.Space, page.CompactsBySize = new(s.quota.SpaceOf(view)), s.cfg.AutoCompactionMode == config.CompactionSize
 	if standing >= etcdapi.User {
 		page.Compactor = s.findCompactor(view)
+	}
+	for _, m := range view.Members.Members() {
+		if !m.IsLearner {
+			page.Voters = append(page.Voters, types.ID(m.ID).String())
+		}
 	}
 	for _, id := range view.Outvoted {
 		page.Outvoted = append(page.Outvoted, types.ID(id).String())

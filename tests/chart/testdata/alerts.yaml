@@ -102,6 +102,111 @@
   onlyChart: true
   series: {}
 
+- alert: DolmenQuorumAtRisk
+  name: all voters do not answer, and four learners keep their leader
+  fires: true
+  series:
+    012 up: "1x10 0x19"
+    012 etcd_server_is_learner: "0x10 stale"
+    3456 up: "1x30"
+    3456 etcd_server_is_learner: "1x30"
+    3456 etcd_server_has_leader: "1x30"
+
+- alert: DolmenQuorumAtRisk
+  name: all voters are no targets, and four learners keep their leader
+  fires: true
+  series:
+    012 up: "1x10 stale"
+    3456 up: "1x30"
+    3456 etcd_server_is_learner: "1x30"
+    3456 etcd_server_has_leader: "1x30"
+    3 etcd_network_known_peers{Remote="a"}: "1x30"
+    3 etcd_network_known_peers{Remote="b"}: "1x30"
+    3 etcd_network_known_peers{Remote="c"}: "1x30"
+    3 etcd_network_known_peers{Remote="d"}: "1x30"
+    3 etcd_network_known_peers{Remote="e"}: "1x30"
+    3 etcd_network_known_peers{Remote="f"}: "1x30"
+    3 etcd_network_known_peers{Remote="g"}: "1x30"
+
+- alert: DolmenQuorumAtRisk
+  name: two of three voters are no targets, beside four read replicas
+  fires: true
+  series:
+    03456 up: "1x30"
+    0 etcd_server_is_learner: "0x30"
+    3456 etcd_server_is_learner: "1x30"
+    3456 dolmen_server_is_read_replica: "1x30"
+    03456 etcd_server_has_leader: "0x30"
+    0 etcd_network_known_peers{Remote="a"}: "1x30"
+    0 etcd_network_known_peers{Remote="b"}: "1x30"
+    0 etcd_network_known_peers{Remote="c"}: "1x30"
+    0 etcd_network_known_peers{Remote="d"}: "1x30"
+    0 etcd_network_known_peers{Remote="e"}: "1x30"
+    0 etcd_network_known_peers{Remote="f"}: "1x30"
+    0 etcd_network_known_peers{Remote="g"}: "1x30"
+
+- alert: DolmenQuorumAtRisk
+  name: four learners do not answer, and three voters hold an election
+  fires: false
+  series:
+    012 up: "1x30"
+    012 etcd_server_is_learner: "0x30"
+    3456 up: "1x10 0x19"
+    3456 etcd_server_is_learner: "1x10 stale"
+
+- alert: DolmenQuorumAtRisk
+  name: four learners have never answered
+  fires: false
+  series:
+    012 up: "1x30"
+    012 etcd_server_is_learner: "0x30"
+    012 etcd_server_has_leader: "1x30"
+    3456 up: "0x30"
+    0 etcd_network_known_peers{Remote="a"}: "1x30"
+    0 etcd_network_known_peers{Remote="b"}: "1x30"
+    0 etcd_network_known_peers{Remote="c"}: "1x30"
+    0 etcd_network_known_peers{Remote="d"}: "1x30"
+    0 etcd_network_known_peers{Remote="e"}: "1x30"
+    0 etcd_network_known_peers{Remote="f"}: "1x30"
+    0 etcd_network_known_peers{Remote="g"}: "1x30"
+
+- alert: DolmenQuorumAtRisk
+  name: only a read replica is scraped, and it has a leader
+  fires: false
+  series:
+    3 up: "1x30"
+    3 etcd_server_is_learner: "1x30"
+    3 dolmen_server_is_read_replica: "1x30"
+    3 etcd_server_has_leader: "1x30"
+    3 etcd_network_known_peers{Remote="a"}: "1x30"
+    3 etcd_network_known_peers{Remote="b"}: "1x30"
+    3 etcd_network_known_peers{Remote="c"}: "1x30"
+    3 etcd_network_known_peers{Remote="d"}: "1x30"
+    3 etcd_network_known_peers{Remote="e"}: "1x30"
+    3 etcd_network_known_peers{Remote="f"}: "1x30"
+    3 etcd_network_known_peers{Remote="g"}: "1x30"
+
+- alert: DolmenReadReplicaCutOff
+  name: a read replica knows no leader
+  fires: true
+  series:
+    3 etcd_server_has_leader: "1x10 0x19"
+    3 dolmen_server_is_read_replica: "1x30"
+
+- alert: DolmenReadReplicaCutOff
+  name: a voter knows no leader
+  fires: false
+  series:
+    0 etcd_server_has_leader: "0x30"
+    0 dolmen_server_is_read_replica: "0x30"
+
+- alert: DolmenNoLeader
+  name: at a read replica
+  fires: false
+  series:
+    3 etcd_server_has_leader: "1x10 0x19"
+    3 dolmen_server_is_read_replica: "1x30"
+
 - alert: DolmenNoLeader
   name: for ten minutes
   fires: true
@@ -121,6 +226,13 @@
     0 etcd_server_leader_changes_seen_total: "0+1x30"
 
 - alert: DolmenLeaderChanges
+  name: a read replica often loses its connection
+  fires: false
+  series:
+    3 etcd_server_leader_changes_seen_total: "0+1x30"
+    3 dolmen_server_is_read_replica: "1x30"
+
+- alert: DolmenLeaderChanges
   name: once
   fires: false
   series:
@@ -131,6 +243,13 @@
   fires: true
   series:
     0 etcd_debugging_server_alarms{alarm_type="NOSPACE",server_id="a"}: "1x30"
+
+- alert: DolmenAlarm
+  name: a read replica has missed its end
+  fires: false
+  series:
+    3 etcd_debugging_server_alarms{alarm_type="NOSPACE",server_id="a"}: "1x30"
+    3 dolmen_server_is_read_replica: "1x30"
 
 - alert: DolmenAlarm
   name: disarmed
@@ -144,6 +263,14 @@
   series:
     0 etcd_mvcc_db_total_size_in_use_in_bytes: "900x30"
     0 etcd_server_quota_backend_bytes: "1000x30"
+
+- alert: DolmenQuotaSoonFull
+  name: a member without a vote has a small quota
+  fires: false
+  series:
+    3 etcd_mvcc_db_total_size_in_use_in_bytes: "900x30"
+    3 etcd_server_quota_backend_bytes: "100x30"
+    3 etcd_server_is_learner: "1x30"
 
 - alert: DolmenQuotaSoonFull
   name: 80% are used
@@ -297,6 +424,19 @@
     0 etcd_network_peer_round_trip_time_seconds_bucket{To="b",le="0.128"}: "0+90x30"
     0 etcd_network_peer_round_trip_time_seconds_bucket{To="b",le="2.048"}: "0+100x30"
     0 etcd_network_peer_round_trip_time_seconds_bucket{To="b",le="+Inf"}: "0+100x30"
+
+- alert: DolmenPeerSlow
+  name: a read replica is far away
+  fires: false
+  series:
+    0 etcd_network_peer_round_trip_time_seconds_bucket{To="d",le="0.2"}: "0x30"
+    0 etcd_network_peer_round_trip_time_seconds_bucket{To="d",le="0.4"}: "0+10x30"
+    0 etcd_network_peer_round_trip_time_seconds_bucket{To="d",le="+Inf"}: "0+10x30"
+    3 etcd_network_peer_round_trip_time_seconds_bucket{To="a",le="0.2"}: "0x30"
+    3 etcd_network_peer_round_trip_time_seconds_bucket{To="a",le="0.4"}: "0+10x30"
+    3 etcd_network_peer_round_trip_time_seconds_bucket{To="a",le="+Inf"}: "0+10x30"
+    3 etcd_server_id{server_id="d"}: "1x30"
+    3 dolmen_server_is_read_replica: "1x30"
 
 - alert: DolmenPeerSlow
   name: all are fast
@@ -486,6 +626,14 @@
     0 dolmen_site_other_role{role="primary"}: "1x30"
 
 - alert: DolmenTwoWritableSites
+  name: a read replica has missed the switch
+  fires: false
+  series:
+    3 dolmen_site_other_role{role="primary"}: "1x30"
+    3 dolmen_site_role{role="primary"}: "1x30"
+    3 dolmen_server_is_read_replica: "1x30"
+
+- alert: DolmenTwoWritableSites
   name: a standby sees its source
   fires: false
   series:
@@ -526,6 +674,14 @@
     012 dolmen_site_silent_seconds{site="9f3a"}: "0+60x30"
 
 - alert: DolmenSourceSilent
+  name: a read replica has missed the switch
+  fires: false
+  series:
+    3 dolmen_site_silent_seconds{site="b"}: "60x30"
+    3 dolmen_site_role{role="standby"}: "1x30"
+    3 dolmen_server_is_read_replica: "1x30"
+
+- alert: DolmenSourceSilent
   name: one member hears the source
   fires: false
   series:
@@ -553,6 +709,13 @@
   fires: true
   series:
     012 dolmen_standby_condition{site="self",condition="switching"}: "1x30"
+
+- alert: DolmenSwitchUnfinished
+  name: a read replica has missed its end
+  fires: false
+  series:
+    3 dolmen_standby_condition{condition="switching",site="self"}: "1x30"
+    3 dolmen_server_is_read_replica: "1x30"
 
 - alert: DolmenSwitchUnfinished
   name: a switch has just begun

@@ -20,13 +20,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
       - alert: DolmenQuorumAtRisk
-        # Half of the targets are down, or half of the members are no targets, or all targets are gone.
+        # Half of the voters are down or are no targets, or all targets are gone. A silent learner can be mistaken for a voter, so
+        # a known leader overrules the counts. That of an ordinary learner does not, because it keeps a leader that is gone.
         expr: |
-          sum by (job) (up{job=~".*(dolmen|etcd).*"}) <= count by (job) (up) / 2
-          or (
-            sum by (job) (up{job=~".*(dolmen|etcd).*"}) <= max by (job) (count by (job, instance) (etcd_network_known_peers)) / 2
-            unless on (job) etcd_server_has_leader == 1
+          (
+            sum by (job) (up{job=~".*(dolmen|etcd).*"} unless last_over_time(etcd_server_is_learner[1d]) == 1)
+              <= count by (job) (up unless last_over_time(etcd_server_is_learner[1d]) == 1) / 2
+            or sum by (job) ((up{job=~".*(dolmen|etcd).*"} unless etcd_server_is_learner == 1) or 0 * up{job=~".*(dolmen|etcd).*"})
+              <= (max by (job) (count by (job, instance) (etcd_network_known_peers)) - sum by (job) (etcd_server_is_learner or 0 * up)) / 2
           )
+          unless on (job) (etcd_server_has_leader == 1 unless (etcd_server_is_learner == 1 unless dolmen_server_is_read_replica == 1))
           or (
             0 * max by (job) (job:dolmen_pods:wanted{job=~".*(dolmen|etcd).*"} or max_over_time(up{job=~".*(dolmen|etcd).*"}[1h]))
             unless on (job) up
@@ -35,7 +38,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "too few members answer, so the cluster takes no writes"
-          description: "{{ $value }} members of {{ $labels.job }} answer"
+          description: "{{ $value }} voters of {{ $labels.job }} answer"
       - alert: DolmenToleranceReduced
         # A member counts only the voters that it reaches, so the best view is the closest to the truth.
         expr: max by (job) (dolmen_failure_tolerance) < min by (job) (dolmen_failure_tolerance_possible)
@@ -45,26 +48,34 @@ groups:
           summary: "the cluster survives fewer failures than its size permits"
           description: "{{ $value }} members of {{ $labels.job }} may fail"
       - alert: DolmenNoLeader
-        expr: etcd_server_has_leader == 0
+        expr: etcd_server_has_leader == 0 unless on (job, instance) dolmen_server_is_read_replica == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} knows no leader, so it takes no writes"
+      - alert: DolmenReadReplicaCutOff
+        expr: etcd_server_has_leader == 0 and on (job, instance) dolmen_server_is_read_replica == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is cut off from the leader, so it serves only serializable reads, which may be stale"
       - alert: DolmenLeaderChanges
-        expr: increase(etcd_server_leader_changes_seen_total[15m]) >= 4
+        expr: increase(etcd_server_leader_changes_seen_total[15m]) >= 4 unless on (job, instance) dolmen_server_is_read_replica == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "the leader changes often"
           description: "{{ $labels.instance }} has seen {{ $value }} changes in 15 minutes"
       - alert: DolmenAlarm
-        expr: etcd_debugging_server_alarms > 0
+        expr: etcd_debugging_server_alarms > 0 unless on (job, instance) dolmen_server_is_read_replica == 1
         labels: {severity: critical}
         annotations:
           summary: "an alarm is raised, so writes are refused"
           description: "alarm {{ $labels.alarm_type }} of member {{ $labels.server_id }}"
       - alert: DolmenQuotaSoonFull
-        expr: etcd_mvcc_db_total_size_in_use_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.85
+        expr: |
+          etcd_mvcc_db_total_size_in_use_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.85
+          unless on (job, instance) etcd_server_is_learner == 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -157,7 +168,13 @@ groups:
         annotations:
           summary: "many logins fail at {{ $labels.instance }}"
       - alert: DolmenPeerSlow
-        expr: histogram_quantile(0.99, sum by (job, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
+        # A read replica may be far away.
+        expr: |
+          histogram_quantile(0.99, sum by (job, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
+          unless on (job, instance) dolmen_server_is_read_replica == 1
+          unless on (job, To) label_replace(
+            etcd_server_id and on (job, instance) dolmen_server_is_read_replica == 1, "To", "$1", "server_id", "(.*)"
+          )
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -235,16 +252,21 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has opened nearly all files and connections that it may have"
           description: "{{ $value | humanizePercentage }} are open"
-      # The alerts for two sites compare the members of a job, so each site needs its own job.
+      # The alerts for two sites compare the members of a job, so each site needs its own job. The critical ones leave out read
+      # replicas, which can miss a switch for a long time.
       - alert: DolmenTwoWritableSites
-        expr: max by (job) (dolmen_site_other_role{role="primary"} * dolmen_site_role{role="primary"}) == 1
+        expr: |
+          max by (job) (
+            dolmen_site_other_role{role="primary"} * dolmen_site_role{role="primary"}
+            unless on (job, instance) dolmen_server_is_read_replica == 1
+          ) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "two sites accept writes, so their data drifts apart"
           description: "{{ $labels.job }} and its old site"
       - alert: DolmenSwitchUnfinished
-        expr: max by (job, site) (dolmen_standby_condition{condition="switching"}) == 1
+        expr: max by (job, site) (dolmen_standby_condition{condition="switching"} unless on (job, instance) dolmen_server_is_read_replica == 1) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -266,7 +288,10 @@ groups:
           description: "{{ $labels.job }}"
       - alert: DolmenSourceSilent
         expr: |
-          min by (job) (dolmen_site_silent_seconds and on (job, instance) dolmen_site_role{role="standby"} == 1) > 30
+          min by (job) (
+            dolmen_site_silent_seconds and on (job, instance) dolmen_site_role{role="standby"} == 1
+            unless on (job, instance) dolmen_server_is_read_replica == 1
+          ) > 30
           unless on (job) dolmen_standby_condition{condition="stopped", site="self"} == 1
         for: 1m
         labels: {severity: critical}
@@ -274,7 +299,7 @@ groups:
           summary: "this standby has no contact with its source"
           description: "{{ $labels.job }}, for {{ $value | humanizeDuration }}"
       - alert: DolmenStandbyStopped
-        expr: max by (job, site) (dolmen_standby_condition{condition="stopped"}) == 1
+        expr: max by (job, site) (dolmen_standby_condition{condition="stopped"} unless on (job, instance) dolmen_server_is_read_replica == 1) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -309,7 +334,7 @@ groups:
           summary: "the settings of the standby would make clients fail after a take-over"
           description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
       - alert: DolmenDeletionsMissed
-        expr: max by (job) (dolmen_site_missed_deletions) > 0
+        expr: max by (job) (dolmen_site_missed_deletions unless on (job, instance) dolmen_server_is_read_replica == 1) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
