@@ -13,6 +13,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -85,6 +86,9 @@ func (l *link) readLocks(ctx context.Context, p *position) error {
 	}
 	var peers []url.URL
 	for _, m := range list.GetMembers() {
+		if membership.IsReplica(m.GetID(), m.GetIsLearner()) {
+			continue // its open port must not permit an open standby
+		}
 		for _, text := range m.GetPeerURLs() {
 			if u, err := url.Parse(text); err == nil {
 				peers = append(peers, *u)

@@ -167,7 +167,7 @@ func (a *Access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 	allURLs := members.URLs // one for each of a.Endpoints, in the same order
 	hasKnownCause := func(url string) bool { return explainMalformed(url) != "" }
 	members.URLs = slices.DeleteFunc(slices.Clone(allURLs), hasKnownCause)
-	surveyed := members.Survey(ctx, SurveyOptions{Timeout: QuickTimeout}).Members
+	surveyed := members.Survey(ctx, SurveyOptions{Timeout: QuickTimeout, SkipsReplicas: true}).Members
 
 	// findCause returns why no member has answered at a URL, or "" if it knows no cause. The survey
 	// has no result for the URLs that were removed above.

@@ -3,6 +3,7 @@ package remote
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"sync"
 
@@ -22,10 +23,17 @@ const (
 //
 // It asks none if their commit indexes are equal. It changes nothing unless all answer again,
 // because a member whose index stayed old would seem to lag even more.
+//
+// Read replicas are not asked again, because they can be many and far away. Their indexes advance
+// as far as the highest commit index has, so that each keeps the lag of its first answer.
 func (c *Client) alignIndexes(ctx context.Context, answers []diagnosis.Answer) {
-	var asked []diagnosis.Answer // they share their Metrics with answers
+	var asked, replicas []diagnosis.Answer // they share their Metrics with answers
 	for _, a := range answers {
-		if a.Metrics.Value(commitMetric).IsKnown() {
+		switch {
+		case !a.Metrics.Value(commitMetric).IsKnown():
+		case a.Metrics.Value(diagnosis.ReplicaMetric) > 0:
+			replicas = append(replicas, a)
+		default:
 			asked = append(asked, a)
 		}
 	}
@@ -46,8 +54,22 @@ func (c *Client) alignIndexes(ctx context.Context, answers []diagnosis.Answer) {
 		return
 	}
 
+	advance := findHighestCommit(again) - findHighestCommit(asked)
+	for _, a := range replicas {
+		maps.Copy(a.Metrics, diagnosis.NewMetrics(map[string]float64{
+			commitMetric:  float64(a.Metrics.Value(commitMetric) + advance),
+			appliedMetric: float64(a.Metrics.Value(appliedMetric) + advance),
+		}))
+	}
 	for i, a := range asked {
 		a.Metrics[commitMetric] = again[i].Metrics[commitMetric]
 		a.Metrics[appliedMetric] = again[i].Metrics[appliedMetric]
 	}
+}
+
+func findHighestCommit(answers []diagnosis.Answer) (highest diagnosis.Number) {
+	for _, a := range answers {
+		highest = max(highest, a.Metrics.Value(commitMetric))
+	}
+	return highest
 }

@@ -31,6 +31,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -54,6 +55,9 @@ type SurveyOptions struct {
 	WithSamples bool
 	// ComparesRevisions looks for members whose data differs. It costs further reads.
 	ComparesRevisions bool
+	// SkipsReplicas leaves out the read replicas that are no endpoints, so that a silent one delays
+	// no decision about voters. They are still listed. Such a survey is unfit for a report.
+	SkipsReplicas bool
 	// Skipped has the URLs that are not asked, each with the error that it would get.
 	Skipped map[string]string
 }
@@ -237,7 +241,9 @@ func (s *surveyor) ask(surveyCtx context.Context, url string) (a diagnosis.Answe
 		return a
 	}
 	for _, m := range a.List {
-		s.start(surveyCtx, m.GetClientURLs())
+		if !s.SkipsReplicas || !membership.IsReplica(m.GetID(), m.GetIsLearner()) {
+			s.start(surveyCtx, m.GetClientURLs())
+		}
 	}
 
 	switch {
@@ -483,11 +489,13 @@ func readStatus(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer)
 	}
 	a.ID, a.Cluster = types.ID(st.GetHeader().GetMemberId()).String(), types.ID(st.GetHeader().GetClusterId()).String()
 	a.Term = st.GetRaftTerm()
+	isReplica := membership.IsReplica(st.GetHeader().GetMemberId(), st.GetIsLearner())
 	a.Metrics = diagnosis.NewMetrics(map[string]float64{
 		"etcd_debugging_mvcc_current_revision":  float64(st.GetHeader().GetRevision()),
 		"etcd_server_has_leader":                asGauge(st.GetLeader() != 0),
 		"etcd_server_is_leader":                 asGauge(st.GetLeader() == st.GetHeader().GetMemberId()),
 		"etcd_server_is_learner":                asGauge(st.GetIsLearner()),
+		diagnosis.ReplicaMetric:                 asGauge(isReplica),
 		"etcd_server_proposals_committed_total": float64(st.GetRaftIndex()),
 		"etcd_server_proposals_applied_total":   float64(st.GetRaftAppliedIndex()),
 	})

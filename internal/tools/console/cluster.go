@@ -117,6 +117,9 @@ func (l language) describeTolerance(t *diagnosis.Tolerance) *toleranceLine {
 	if t.StoppableLearners > 0 {
 		names = append(names, l.say("%d learners", t.StoppableLearners))
 	}
+	if t.StoppableReplicas > 0 {
+		names = append(names, l.say("%d read replicas", t.StoppableReplicas))
+	}
 	stoppable := telemetry.ReplaceUnprintable(strings.Join(names, ", "))
 	line.Text += " " + l.say("Safe to stop, one at a time: %s.", cmp.Or(stoppable, l.say("none")))
 	return line

@@ -145,8 +145,9 @@ func (r *reader) newOverview(status *Status, now time.Time) page {
 		if m.Page != nil && len(m.Page.Samples) > 0 {
 			samples = append(samples, m.Page.Samples)
 		}
-		// Each member compares its own size with the quota, so the largest one counts.
-		if data := describeData(m, body.Problems); data != nil && (body.Data == nil || data.Used > body.Data.Used) {
+		// Each voter compares its own size with the quota, so the largest one counts.
+		data := describeData(m, body.Problems)
+		if data != nil && !m.LacksVote() && (body.Data == nil || data.Used > body.Data.Used) {
 			body.Data = data
 		}
 	}
@@ -211,11 +212,30 @@ func (r *reader) describeHealth(status *Status) health {
 	case len(find(diagnosis.Critical)) > 0:
 		return health{levelCritical, r.say("Act now"), toSolve}
 	case len(find(memberDown)) > 0:
-		return health{levelWarning, r.say("%d of %d members down", len(find(memberDown)), len(c.Members)), stillServes}
+		return health{levelWarning, r.describeDown(c, find(memberDown)), stillServes}
 	case len(find(diagnosis.Warning)) > 0:
 		return health{levelWarning, r.say("Needs attention"), toSolve}
 	}
 	return health{levelGood, r.say("Healthy"), serves}
+}
+
+// describeDown returns the headline for the problems of members that are down. Read replicas are
+// counted apart, and only while all other members run.
+func (r *reader) describeDown(c *diagnosis.Cluster, down []Problem) string {
+	replicas, replicasDown := 0, 0
+	for _, m := range c.Members {
+		if !m.IsReplica() {
+			continue
+		}
+		replicas++
+		if m.Error != "" && slices.ContainsFunc(down, func(p Problem) bool { return p.Member == cmp.Or(m.Name, m.ID) }) {
+			replicasDown++
+		}
+	}
+	if replicasDown == len(down) {
+		return r.say("%d of %d read replicas down", replicasDown, replicas)
+	}
+	return r.say("%d of %d members down", len(down)-replicasDown, len(c.Members)-replicas)
 }
 
 // describeMember returns the card of a member. problems has no notes.
@@ -223,11 +243,14 @@ func (r *reader) describeMember(m *diagnosis.Member, problems []Problem, isUnche
 	card := memberCard{Level: levelGood, Name: cmp.Or(m.Name, m.ID, "?"), Address: m.Address, Build: m.Build}
 	card.State = map[string]string{
 		"leader": r.say("leader"), "follower": r.say("follower"), "learner": r.say("learner"),
+		diagnosis.ReplicaRole: r.say("read replica"),
 	}[m.Role]
 
 	switch {
 	case m.Error != "" && !isUnchecked && m.IsConnected() && !m.Hangs:
 		card.Level, card.State = levelWarning, r.say("runs, but does not answer here")
+	case m.Error != "" && !isUnchecked && m.IsReplica():
+		card.Level, card.State = levelWarning, r.say("read replica, no answer")
 	case m.Error != "" && !isUnchecked:
 		card.Level, card.State = levelCritical, r.say("no answer")
 	case slices.ContainsFunc(problems, func(p Problem) bool { return p.Member == card.Name }):
@@ -244,8 +267,11 @@ func (r *reader) describeUnlisted(status *Status) string {
 	if len(status.Unlisted) == 0 {
 		return ""
 	}
-	return r.say("Members not shown: %d healthy, %d with a problem or lag.",
-		len(status.Unlisted)-status.Troubled, status.Troubled)
+	healthy := len(status.Unlisted) - status.Troubled
+	if diagnosis.AreReplicas(status.Unlisted) {
+		return r.say("Read replicas not shown: %d healthy, %d with a problem or lag.", healthy, status.Troubled)
+	}
+	return r.say("Members not shown: %d healthy, %d with a problem or lag.", healthy, status.Troubled)
 }
 
 // describeData returns the card with the size of a member's data, its quota and its number of keys.
@@ -312,7 +338,9 @@ func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
 	// is off. Members that are down or run etcd say nothing.
 	card := backupCard{State: r.say("Unknown")}
 	if !hasBackup {
-		isOff := func(m *diagnosis.Member) bool { return m.Metrics.Value("dolmen_backup_enabled") == 0 && !m.IsForeign }
+		isOff := func(m *diagnosis.Member) bool {
+			return m.Metrics.Value("dolmen_backup_enabled") == 0 && !m.IsForeign && !m.IsReplica()
+		}
 		if slices.ContainsFunc(status.Cluster.Members, isOff) {
 			card.State = r.say("None")
 		}

@@ -56,6 +56,13 @@ type StopQuestion struct {
 	OnWait func(StopVerdict)
 }
 
+// NamesReplica reports whether a StopQuestion's Member is a read replica that is no endpoint. Only
+// then must a survey ask the read replicas.
+func NamesReplica(c *diagnosis.Cluster, name string) bool {
+	m, _ := findToStop(c, name) // AwaitMayStop reports the error
+	return m != nil && m.IsReplica() && !m.HasEndpoint
+}
+
 // AwaitMayStop answers whether writes go on without a member. It returns StopYes only after that
 // has been so for steadyTime, and StopOutage or a call for a snapshot at once.
 func AwaitMayStop(ctx context.Context, q StopQuestion) (StopVerdict, error) {
@@ -121,7 +128,7 @@ func judgeStop(c *diagnosis.Cluster, name string) (StopVerdict, error) {
 		if c.NeedsUser() {
 			v.Text += ". Name a user with --user"
 		}
-	case t.Possible == 0 && m.Role != "learner":
+	case t.Possible == 0 && !m.LacksVote():
 		v.Answer = StopOutage
 		v.Text = fmt.Sprintf("Outage: writes stop until member %s runs again, because a cluster needs three voters "+
 			"to survive the loss of one, and this one has %d", v.Member, t.Voters)

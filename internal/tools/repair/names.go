@@ -49,7 +49,7 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 	hint := ""
 	for _, m := range members {
 		names = append(names, m.Label())
-		if m.IsLearner && membership.MayLackVote(members) {
+		if m.IsLearner && !m.IsReplica() && membership.MayLackVote(members) {
 			hint = fmt.Sprintf(
 				"; if an interrupted replacement has removed the lost member, name the new one, %s, to give it the vote", m.Label())
 		}
@@ -67,6 +67,8 @@ func newAmbiguityError(text string, found []membership.Member) error {
 		switch {
 		case m.IsBeingReplaced():
 			list.WriteString(", is being replaced")
+		case m.IsReplica():
+			list.WriteString(", a read replica")
 		case m.IsLearner:
 			list.WriteString(", a learner")
 		}

@@ -23,7 +23,7 @@ import (
 func NeedsRemoval(ctx context.Context, client *remote.Client, names []string) (bool, error) {
 	// Get the cluster's list of members. The survey also returns endpoints that are not in that
 	// list; they are left out.
-	survey := client.Survey(ctx, remote.SurveyOptions{Timeout: remote.StatusTimeout})
+	survey := client.Survey(ctx, remote.SurveyOptions{Timeout: remote.StatusTimeout, SkipsReplicas: true})
 	members := slices.DeleteFunc(survey.Members, func(m *diagnosis.Member) bool { return m.Listed == nil })
 	if len(members) > 0 {
 		isMember := func(name string) bool {

@@ -292,10 +292,13 @@ func (c *replacer) choose(v *clusterView, name string) error {
 	}
 
 	switch {
+	case m.IsReplica():
+		return fmt.Errorf("member %s is a read replica, and needs no replacement; if its data is lost, start it with "+
+			"an empty data directory; if its machine is gone for good, run `%s`", m.Label(), c.removeCommand(m))
 	case m.IsLearner && membership.MayLackVote(v.members):
 		// The cluster looks as if an earlier call had removed the lost member, and had ended before
 		// the promotion. So m is taken for the new member, and c.lost stays zero.
-		c.begun, c.target.PeerURLs, c.voters = true, m.PeerURLs, len(v.members)
+		c.begun, c.target.PeerURLs, c.voters = true, m.PeerURLs, len(membership.WithoutReplicas(v.members))
 		return nil
 	case m.IsLearner:
 		return fmt.Errorf(
@@ -328,13 +331,15 @@ func (c *replacer) choose(v *clusterView, name string) error {
 }
 
 // chooseAddress sets the peer URLs of the new member from --address. The address must not be that
-// of a voter other than c.lost. It may be that of a learner, which then becomes the successor.
+// of a read replica, or of a voter other than c.lost. It may be that of another learner, which then
+// becomes the successor.
 func (c *replacer) chooseAddress(v *clusterView) (err error) {
 	if c.target.PeerURLs, err = completeAddress(c.Address, c.lost.OriginalPeerURLs()); err != nil {
 		return err
 	}
 	for _, other := range v.members {
-		if other.ID != c.lost.ID && !other.IsLearner && slices.Equal(other.PeerURLs, c.target.PeerURLs) {
+		maySucceed := other.IsLearner && !other.IsReplica()
+		if other.ID != c.lost.ID && !maySucceed && slices.Equal(other.PeerURLs, c.target.PeerURLs) {
 			return fmt.Errorf("--address=%s is the address of member %s", c.Address, other.Label())
 		}
 	}

@@ -210,3 +210,27 @@ func TestReplace(t *testing.T) {
 	after := &clusterView{members: remote.ConvertMembers(list.Members)}
 	require.ElementsMatch(t, []string{"m0", "m1", "m3"}, after.voterLabels())
 }
+
+// TestReplaceBesideReplica: a read replica is neither replaced, nor taken for a successor.
+func TestReplaceBesideReplica(t *testing.T) {
+	at := func(id uint64, name string) membership.Member {
+		return membership.Member{ID: id, Name: name, PeerURLs: []string{"http://" + name + ":2380"}}
+	}
+	v := &clusterView{
+		Cluster: &diagnosis.Cluster{}, members: []membership.Member{at(1, "a"), at(2, "b"), at(3, "r").AsReplica()},
+	}
+	newReplacer := func(address string) *replacer {
+		c := &replacer{}
+		c.Client, c.Address = &remote.Client{Access: &remote.Access{}}, address
+		return c
+	}
+
+	require.ErrorContains(t, newReplacer("").choose(v, "r"), "is a read replica")
+	require.ErrorContains(t, newReplacer("r").choose(v, "b"), "is the address of member r")
+	require.NotContains(t, newReplacer("").choose(v, "c").Error(), "give it the vote")
+
+	c := newReplacer("")
+	c.successor = at(4, "d")
+	settings, _ := c.startSettings(v)
+	require.Contains(t, settings, diagnosis.NewSetting("join", "a,b"))
+}

@@ -88,7 +88,7 @@ func (c *replacer) startSettings(v *clusterView) (all []diagnosis.Setting, isCom
 	// peer URL has peerScheme, and all members have the same peer port. Otherwise the settings name
 	// the listener with --listen-peer-urls.
 	peerURL, _ := neturl.Parse(c.successor.PeerURLs[0]) // the cluster has checked the URLs
-	addresses, allHaveItsPort := joinAddresses(v.members, peerScheme, peerURL.Port())
+	addresses, allHaveItsPort := joinAddresses(membership.WithoutReplicas(v.members), peerScheme, peerURL.Port())
 	joinIsEnough := peerURL.Scheme == peerScheme && allHaveItsPort
 	all = []diagnosis.Setting{
 		diagnosis.NewSetting("name", name), diagnosis.NewSetting("join", strings.Join(addresses, ",")),

@@ -67,7 +67,7 @@ func (v *clusterView) voterLabels() (labels []string) {
 // The contact gets the membership changes. It is a voter that serves requests and runs Dolmen. A
 // member of etcd would refuse to add the new member while one of three voters is down.
 func (c *replacer) look(ctx context.Context) (*clusterView, error) {
-	survey := c.Client.Survey(ctx, remote.SurveyOptions{Timeout: remote.StatusTimeout})
+	survey := c.Client.Survey(ctx, remote.SurveyOptions{Timeout: remote.StatusTimeout, SkipsReplicas: true})
 	v := &clusterView{Cluster: survey.Cluster}
 	if err := survey.CheckPassword(); err != nil {
 		return nil, rpcerr.Final(err)

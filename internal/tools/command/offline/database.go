@@ -178,7 +178,9 @@ func (d *databaseScan) fillReport(c *etcdfile.Contents) {
 }
 
 func newClusterMember(m membership.Member) ClusterMember {
-	return ClusterMember{ID: string(hex(m.ID)), Name: m.Name, PeerURLs: m.PeerURLs, Learner: m.IsLearner}
+	return ClusterMember{
+		ID: string(hex(m.ID)), Name: m.Name, PeerURLs: m.PeerURLs, Learner: m.IsLearner, ReadReplica: m.IsReplica(),
+	}
 }
 
 // CheckDatabase returns an error if there is no file at path. In the data directory of a Dolmen

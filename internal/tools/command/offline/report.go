@@ -92,6 +92,8 @@ type ClusterMember struct {
 	Name     string   `json:"name,omitempty"`
 	PeerURLs []string `json:"peer_urls"`
 	Learner  bool     `json:"learner,omitempty"`
+	// ReadReplica implies Learner.
+	ReadReplica bool `json:"read_replica,omitempty"`
 }
 
 // Keys describes the key space. A compaction revision is 0 if there was no compaction.
@@ -185,7 +187,10 @@ func (r *Report) writeCluster(line func(name, format string, args ...any)) {
 			name = ""
 		}
 		learner := ""
-		if m.Learner {
+		switch {
+		case m.ReadReplica:
+			learner = ", a read replica"
+		case m.Learner:
 			learner = ", a learner"
 		}
 		line(name, "%s %q at %s%s", m.ID, m.Name, strings.Join(m.PeerURLs, ","), learner)

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"net/http"
 	"slices"
 	"strings"
 	"time"
@@ -88,13 +87,13 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 		Args:    refuseArguments,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.run(cmd, func(ctx context.Context, m *remote.Client) error {
-				var s protocol.BackupStatus
-				if err := m.RequestJSON(ctx, http.MethodGet, protocol.BackupStatusPath, nil, &s); err != nil {
+				s, err := m.FetchBackupStatus(ctx)
+				if err != nil {
 					return err
 				}
 				text := ""
 				if s.Enabled {
-					// RequestJSON has moved the URL that has answered to the front.
+					// FetchBackupStatus has moved the URL that has answered to the front.
 					text = describeBackupStatus(&s, m.URLs[0])
 				}
 
@@ -225,8 +224,8 @@ func backupNowCommand(p *command.Process) *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.run(cmd, func(ctx context.Context, m *remote.Client) error {
 				m.HTTP.Timeout = 0 // no limit, because the request lasts as long as the upload
-				var full protocol.TakenFull
-				if err := m.RequestJSON(ctx, http.MethodPost, protocol.BackupNowPath, nil, &full); err != nil {
+				full, err := m.TakeFullBackup(ctx)
+				if err != nil {
 					return err
 				}
 				return c.form.Print(p.Stdout, archivedFull{full.Line, full.Revision, full.Time.Local(), full.Index},

@@ -177,7 +177,8 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 			}
 			defer members.Close()
 			survey := func(ctx context.Context) *diagnosis.Cluster {
-				return members.Survey(ctx, remote.SurveyOptions{Timeout: remote.StatusTimeout}).Cluster
+				options := remote.SurveyOptions{Timeout: remote.StatusTimeout, SkipsReplicas: true}
+				return members.Survey(ctx, options).Cluster
 			}
 
 			var removed []string

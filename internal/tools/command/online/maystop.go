@@ -68,7 +68,12 @@ func (c *mayStopCall) run(cmd *cobra.Command, name string) error {
 	question := repair.StopQuestion{
 		Member: name, Wait: c.wait,
 		Survey: func(ctx context.Context) (*diagnosis.Cluster, error) {
-			survey := client.Survey(ctx, remote.SurveyOptions{Timeout: remote.StatusTimeout})
+			options := remote.SurveyOptions{Timeout: remote.StatusTimeout, SkipsReplicas: true}
+			survey := client.Survey(ctx, options)
+			if repair.NamesReplica(survey.Cluster, name) {
+				options.SkipsReplicas = false
+				survey = client.Survey(ctx, options)
+			}
 			return survey.Cluster, cmp.Or(ctx.Err(), survey.CheckPassword())
 		},
 		OnWait: func(v repair.StopVerdict) { fmt.Fprintln(c.Stderr, command.PrintableLines(v.Text+". Waiting.")) },

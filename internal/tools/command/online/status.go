@@ -56,7 +56,7 @@ func StatusCommand(p *command.Process) *cobra.Command {
 			"expires, CLOCK how far the\n" +
 			"clock is ahead of the others, and BACKUP the age of the oldest change that is not in the backup yet.\n" +
 			"RTT is the round trip to the leader, and for the leader that to a majority.\n" +
-			"Of more than five learners, only those with a problem get a row. --json has all.\n\n" +
+			"Of more than five learners and read replicas, only those with a problem get a row. --json has all.\n\n" +
 			"The exit status is 1 if something is wrong or could not be checked. Notes, such as a recent " +
 			"restart or election, do not count.\n" +
 			"Neither does a failure tolerance of 0 in a cluster of one or two members.\n\n" +

@@ -5,7 +5,6 @@ package backend
 import (
 	"context"
 	"errors"
-	"net/http"
 	"slices"
 	"strings"
 	"sync"
@@ -201,7 +200,7 @@ func (c *session) ReadBackup(ctx context.Context) (*console.Backup, error) {
 		return nil, err
 	}
 	found := &console.Backup{}
-	if err := m.RequestJSON(ctx, http.MethodGet, protocol.BackupStatusPath, nil, &found.BackupStatus); err != nil {
+	if found.BackupStatus, err = m.FetchBackupStatus(ctx); err != nil {
 		return nil, classifyRefusal(err)
 	}
 

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // Members requests the HTTP pages of members, which tell what etcd's API does not.
@@ -208,7 +209,8 @@ func (m Members) improveBackupStatus(
 	return best
 }
 
-// listOtherURLs returns the client URLs of the cluster's members, without the known ones.
+// listOtherURLs returns the client URLs of the cluster's members, without the known ones. It
+// leaves out read replicas, which take no part in the backup.
 func (c *Client) listOtherURLs(ctx context.Context, known []string) (urls []string) {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
@@ -217,7 +219,9 @@ func (c *Client) listOtherURLs(ctx context.Context, known []string) (urls []stri
 		return nil
 	}
 	for _, m := range list.Members {
-		urls = append(urls, m.ClientURLs...)
+		if !membership.IsReplica(m.ID, m.IsLearner) {
+			urls = append(urls, m.ClientURLs...)
+		}
 	}
 	return slices.DeleteFunc(urls, func(url string) bool { return slices.Contains(known, url) })
 }

@@ -124,6 +124,9 @@ func (r *Report) recordCluster(found *server.TakeOverCheck) {
 	var answers []string
 	otherVoters := 0
 	for _, p := range found.Peers {
+		if p.Member.IsReplica() { // the swap does not depend on it
+			continue
+		}
 		name := cmp.Or(p.Member.Name, strings.Join(p.Member.PeerURLs, ","))
 		switch {
 		case p.Err == nil:

@@ -12,6 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // requestTimeout is the timeout of a request to the cluster.
@@ -76,7 +77,10 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	}
 
 	seen := &Cluster{ID: list.Header.GetClusterId()}
-	if seen.Members, err = c.members.ReadMembers(ctx, c.etcd, list.Members); err != nil {
+	seen.Replicas = slices.DeleteFunc(remote.ConvertMembers(list.Members),
+		func(m membership.Member) bool { return !m.IsReplica() })
+	others := slices.DeleteFunc(list.Members, func(m *pb.Member) bool { return membership.IsReplica(m.ID, m.IsLearner) })
+	if seen.Members, err = c.members.ReadMembers(ctx, c.etcd, others); err != nil {
 		return nil, err
 	}
 	for _, m := range seen.Members {

@@ -21,6 +21,9 @@ type Cluster struct {
 	Auth    bool
 	Members remote.Members
 
+	// Replicas are the read replicas. Members lacks them, because no step asks or changes them.
+	Replicas []membership.Member
+
 	// StrayServers are names from the plan that are not members of the cluster, although a server
 	// listens at their peer URLs.
 	StrayServers []string

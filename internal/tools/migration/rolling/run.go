@@ -369,6 +369,13 @@ func (c *Client) joinEnvironment(m *PlannedMember, seen *Cluster) []string {
 		}
 	}
 
+	// etcd joins only if the setting has all members. It compares their URLs, and not their names.
+	for _, replica := range seen.Replicas {
+		for _, u := range replica.PeerURLs {
+			cluster = append(cluster, fmt.Sprintf("%x=%s", replica.ID, u))
+		}
+	}
+
 	join := func(urls []string) string { return strings.Join(urls, ",") }
 	return []string{
 		"ETCD_NAME=" + m.Name,

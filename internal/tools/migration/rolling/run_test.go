@@ -394,3 +394,36 @@ func TestSettingsPrecedeTheCommand(t *testing.T) {
 	require.NoError(t,
 		runCommand(t.Context(), &PlannedMember{Name: "m"}, "start", command, []string{"ETCD_NAME=m"}, time.Minute))
 }
+
+// withDeadReplica is a cluster that also lists a read replica, at which no server listens.
+type withDeadReplica struct{ clientv3.Cluster }
+
+func (c withDeadReplica) MemberList(
+	ctx context.Context, opts ...clientv3.OpOption,
+) (*clientv3.MemberListResponse, error) {
+	list, err := c.Cluster.MemberList(ctx, opts...)
+	if err == nil {
+		list.Members = append(list.Members, &pb.Member{
+			ID: membership.Member{}.AsReplica().ID, IsLearner: true, PeerURLs: []string{"unix://replica:0"},
+		})
+	}
+	return list, err
+}
+
+// TestDeadReplica: a read replica blocks no step, but a joining etcd must be told of it.
+func TestDeadReplica(t *testing.T) {
+	_, p := newSite(t)
+	c := newRunner(t, p, ToDolmen, new([]string)).Client
+	_, err := c.ReadCluster(t.Context())
+	require.NoError(t, err)
+	c.etcd.Cluster = withDeadReplica{c.etcd.Cluster}
+	seen, err := c.ReadCluster(t.Context())
+	require.NoError(t, err)
+
+	task := &Task{Moves: p.Moves(ToDolmen), WantedKind: remote.Etcd}
+	step, err := task.NextStep(seen)
+	require.NoError(t, err)
+	require.Equal(t, Add, step.Action)
+	require.Contains(t, c.joinEnvironment(&step.Member, seen)[1], "=unix://replica:0")
+	require.Contains(t, strings.Join(task.Warnings(seen), " "), "--max-learners")
+}

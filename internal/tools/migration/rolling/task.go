@@ -170,6 +170,12 @@ func (t *Task) Warnings(c *Cluster) (warnings []string) {
 			"would reject. First install etcd "+release+" or a later patch release on them.")
 	}
 
+	if n := len(c.Replicas); n > 0 && t.WantedKind == remote.Etcd {
+		warnings = append(warnings, fmt.Sprintf("The cluster has read replicas, which etcd takes for learners that it "+
+			"may promote. Remove them first, or start the etcd members with the --max-learners of the present voters, "+
+			"which must be at least %d.", n+1))
+	}
+
 	// A page of etcd's file can be half empty.
 	largestFile := 2 * c.leaderSize()
 	exceedsQuota := func(m remote.Member) bool { return m.Quota > 0 && largestFile > m.Quota }
