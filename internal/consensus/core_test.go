@@ -89,6 +89,10 @@ func (c *cluster) run(d *datadriven.TestData) {
 		var to uint64
 		d.ScanArgs(c.t, "to", &to)
 		command{kind: transferLeader, member: to}.run(m.core)
+	case "unreachable":
+		var to uint64
+		d.ScanArgs(c.t, "to", &to)
+		m.rn.ReportUnreachable(to)
 	case "cut":
 		c.cut[id] = true
 	case "heal":

@@ -118,7 +118,7 @@ func TestSnapshotWhileAllAppliersHang(t *testing.T) {
 
 	saved := make(chan error, 1)
 	go func() {
-		file, err := newCurrentBackup(leader.replica, leader.requests, leader.serving.backups).Snapshot(t.Context())
+		file, err := newCurrentBackup(leader.replica, leader.network.roster, leader.requests, leader.serving.backups).Snapshot(t.Context())
 		if err == nil {
 			err = file.Close()
 		}

@@ -88,7 +88,7 @@ func (tw *twin) join(t *testing.T, m *Member) {
 	})
 	require.NoError(t, err)
 	require.NoError(t, m.cons.Propose(consensus.Proposal{Type: raftpb.EntryConfChange, Data: data}))
-	require.Eventually(t, func() bool { return len(m.otherMembers()) == 1 }, testPatience, time.Millisecond)
+	require.Eventually(t, func() bool { return len(m.network.roster.Others()) == 1 }, testPatience, time.Millisecond)
 }
 
 // TestChecks has a member compare its data with another's, which is equal at first and then is not.

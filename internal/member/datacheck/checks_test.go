@@ -21,6 +21,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/testkit/statetest"
 )
 
@@ -86,6 +87,15 @@ func (c *testChecks) CaughtUp(ctx context.Context, members []membership.Member) 
 
 func (c *testChecks) CloseIdleConnections() {}
 
+// compact completes a compaction, with its checksum.
+func (c *testChecks) compact(t *testing.T) {
+	require.NoError(t, c.store.Commit(t.Context(), &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: 2}}))
+	_, err := c.State.RemoveCompacted(100, true)
+	require.NoError(t, err)
+	c.State.AddCompactionHash(mvcc.Hash{Revision: 2, Sum: 7})
+	require.NoError(t, c.store.Commit(t.Context(), statetest.Put("k")))
+}
+
 func (c *testChecks) requireLeft(t *testing.T, want bool) {
 	t.Helper()
 	record := datadir.CheckNotOutvoted(c.Files, datadir.MemberDir(c.Flags.DataDir))
@@ -147,6 +157,37 @@ func TestCheckBeforeBackup(t *testing.T) {
 			require.NoError(t, c.Flags.FeatureGates.Set(gates))
 			require.ErrorIs(t, c.CheckBeforeBackup(t.Context()), datadir.ErrOutvoted)
 			c.requireLeft(t, leaves)
+		})
+	}
+}
+
+// TestWrongLearner: a learner with other data stops no writes. It leaves instead.
+func TestWrongLearner(t *testing.T) {
+	for name, test := range map[string]struct {
+		learner   int // its position; the member under test is the first
+		differing []uint64
+		gates     string
+		interval  time.Duration
+	}{
+		"the leader's periodic check":    {learner: 2, differing: []uint64{3}, interval: time.Hour},
+		"the leader's compaction check":  {learner: 2, differing: []uint64{3}, gates: "CompactHashCheck=true"},
+		"the learner's periodic check":   {differing: []uint64{2, 3}, gates: "CompactHashCheck=false", interval: time.Hour},
+		"the learner's compaction check": {differing: []uint64{2, 3}, gates: "CompactHashCheck=true"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c, isLearner := newTestChecks(t, test.differing...), test.learner == 0
+				c.members[test.learner].IsLearner, c.IsLeader = true, func() bool { return !isLearner }
+				c.Flags.CorruptCheckTime = test.interval
+				require.NoError(t, c.Flags.FeatureGates.Set(test.gates))
+				c.compact(t)
+				ctx, cancel := context.WithTimeout(t.Context(), firstDataCheck+time.Second)
+				defer cancel()
+
+				require.Equal(t, isLearner, c.Run(ctx) != nil)
+				require.Empty(t, c.State.Alarms().Alarms)
+				c.requireLeft(t, isLearner)
+			})
 		})
 	}
 }

@@ -92,7 +92,12 @@ func (c *client) callMember(ask func(m *simMember, reply func(func())), lost fun
 			c.at = c.pickRunning()
 		})
 	}
-	reply := func(run func()) { c.afterFunc(c.net.messageDelay(), func() { end(run) }) }
+	reply := func(run func()) {
+		if m.isReplica() {
+			c.result.AtReplica++
+		}
+		c.afterFunc(c.net.messageDelay(), func() { end(run) })
+	}
 	c.afterFunc(c.net.messageDelay(), func() {
 		if !m.up || m.stopping {
 			giveUp()

@@ -68,6 +68,7 @@ func (w *world) loseOthers(m *simMember) {
 	w.operating, w.leaving = false, 0
 	w.operatorAfterFunc(w.randomDuration(3*time.Second, 10*time.Second), w.replaceMember)
 	m.force = true
+	m.who.IsLearner = false // a read replica becomes a voter too
 	switch away := w.randomDuration(50*time.Millisecond, 3*time.Second); {
 	case !m.up: // it starts anyway
 	case atOnce:
@@ -185,7 +186,7 @@ const settledAfter = 50
 // not isolated loses its data. It starts under its old ID, perhaps before those that have the last
 // writes, and the operator removes or replaces it.
 func (w *world) loseData() {
-	all := w.presentMembers()
+	all := w.presentPartners()
 	switch {
 	case w.quiescing:
 		w.operating = false

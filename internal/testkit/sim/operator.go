@@ -37,7 +37,7 @@ func (w *world) changeMembership(c membership.Change, is func(*membership.View) 
 	m := w.pickRunning()
 	if m.up {
 		m.afterFunc(w.net.messageDelay(), func() {
-			m.proposeConfChange(c, func(r request.Result, err error) {
+			m.proposeConfChange(w.limitLearners(c), func(r request.Result, err error) {
 				w.tracef("membership change %d of %x: %v, %v", c.Kind, c.ID, r.Err, err)
 			})
 		})
@@ -45,7 +45,7 @@ func (w *world) changeMembership(c membership.Change, is func(*membership.View) 
 	w.operatorAfterFunc(w.randomDuration(time.Second, 3*time.Second), func() {
 		for _, m := range w.members {
 			// the last one must know that it is alone
-			if m.up && m.membershipHas(is) && (m.id != w.leaving || len(w.presentMembers()) > 2) {
+			if m.up && m.membershipHas(is) && (m.id != w.leaving || len(w.presentPartners()) > 2) {
 				w.result.Changes++
 				w.changedAt = w.applyIndex
 				then()
@@ -74,7 +74,11 @@ func (w *world) replaceMember() {
 		w.shrinkToOne()
 		return
 	}
-	if w.scenario.loses && len(w.presentMembers()) == w.scenario.members && (w.result.Wiped == 0 || w.chance(50)) {
+	if w.lacksReplica() {
+		w.addReplica()
+		return
+	}
+	if w.scenario.loses && len(w.presentPartners()) == w.scenario.members && (w.result.Wiped == 0 || w.chance(50)) {
 		w.loseData()
 		return
 	}
@@ -83,6 +87,11 @@ func (w *world) replaceMember() {
 		return
 	}
 	who := w.newIdentity(true)
+	w.addLearner(who, func() { w.promoteLearner(who) })
+}
+
+// addLearner adds and starts a learner, and then calls then.
+func (w *world) addLearner(who membership.Member, then func()) {
 	add := membership.Change{Kind: membership.AddLearnerNode, ID: who.ID, Member: who}
 	w.changeMembership(add, func(v *membership.View) bool {
 		_, found := v.Member(who.ID)
@@ -101,7 +110,7 @@ func (w *world) replaceMember() {
 				w.memberByID(who.ID).crashSoon(w.randomDuration(0, time.Second))
 			})
 		}
-		w.promoteLearner(who)
+		then()
 	})
 }
 
@@ -119,7 +128,7 @@ func (w *world) promoteLearner(who membership.Member) {
 			m, found := v.Member(who.ID)
 			return found && !m.IsLearner
 		}, func() {
-			if len(w.presentMembers()) > w.scenario.members {
+			if len(w.presentPartners()) > w.scenario.members {
 				w.removeMember(who.ID, func() { w.endChange(5*time.Second, 20*time.Second) })
 				return
 			}
@@ -159,7 +168,7 @@ func (w *world) shrinkToOne() {
 func (w *world) removeMember(except uint64, then func()) {
 	var others []*simMember
 	for _, m := range w.members {
-		if !m.gone && m.id != except {
+		if !m.gone && m.id != except && !m.isReplica() {
 			others = append(others, m)
 		}
 	}

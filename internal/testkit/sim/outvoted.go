@@ -19,6 +19,9 @@ const compareInterval = 300 * time.Millisecond
 // spoilMember makes the data of one member wrong, and replaces that member when it has left.
 func (w *world) spoilMember() {
 	victim := w.pickVictim()
+	for victim.isReplica() { // the operator replaces only voters
+		victim = w.pickVictim()
+	}
 	victim.isWrong = true
 	w.tracef("the data of %s is wrong", victim.name)
 

@@ -157,7 +157,7 @@ func (r *repairChecker) checkChange(c membership.Change) {
 	removes, hasSuccessor := c.Kind == membership.RemoveNode && c.ID == r.lost.id, false
 	for _, m := range r.members.Members() {
 		switch hasCopy := r.hasCopy(m.ID); {
-		case m.ID == r.lost.id:
+		case m.ID == r.lost.id, m.IsReplica():
 		case m.IsLearner:
 			hasSuccessor = hasSuccessor || hasCopy
 		case !hasCopy && last == nil:

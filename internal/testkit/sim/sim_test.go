@@ -31,11 +31,12 @@ func TestSeeds(t *testing.T) {
 	began, failures := said, 0
 	var all Result
 	for i := range *seeds {
-		r, err := Run(Options{Seed: *firstSeed + uint64(i), Trace: *traces, bugs: faults[*fault1].breaks})
+		seed := *firstSeed + uint64(i)
+		r, err := Run(Options{Seed: seed, Trace: *traces, Replica: seed%3 == 1 && *fault1 == "", bugs: faults[*fault1].breaks})
 		if err != nil {
 			t.Error(err)
 			if *progress > 0 {
-				fmt.Fprintf(os.Stderr, "sim: seed %d fails\n", *firstSeed+uint64(i))
+				fmt.Fprintf(os.Stderr, "sim: seed %d fails\n", seed)
 			}
 			if failures++; failures == maxFailures {
 				break
@@ -89,16 +90,18 @@ func (r *Result) add(s *Result) {
 	r.Outvoted += s.Outvoted
 	r.Filled += s.Filled
 	r.Renewed += s.Renewed
+	r.AtReplica += s.AtReplica
 }
 
 func (r *Result) short() string {
 	return fmt.Sprintf(
 		"%d operations, %d of unknown outcome, %d lost with their leader, %d repeated, %d leaders, %d installs, %d catch-ups, %d early batches, %d crashes, %d membership changes, "+
 			"%d events watched, %d leases run out, %d hand-overs for a disk, %d members forced to be the only one, %d after an interruption, "+
-			"%d clusters shrunk to one member, %d members without their data, %d outvoted, %d disks filled up, %v simulated",
+			"%d clusters shrunk to one member, %d members without their data, %d outvoted, %d disks filled up, "+
+			"%d answers of a read replica, %v simulated",
 		r.Operations, r.Unknown, r.Lost, r.Repeated, r.Leaders, r.Installs, r.CatchUps, r.Early, r.Crashes,
 		r.Changes, r.Watched, r.Expired,
-		r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Outvoted, r.Filled, r.Time.Round(time.Second))
+		r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Outvoted, r.Filled, r.AtReplica, r.Time.Round(time.Second))
 }
 
 // TestASeedReplays runs seeds twice: everything that happens is the same.

@@ -48,6 +48,8 @@ type Options struct {
 	Seed uint64
 	// Trace keeps the whole trace and not only its end.
 	Trace bool
+	// Replica adds a read replica to the cluster.
+	Replica bool
 
 	bugs bugs
 }
@@ -88,6 +90,7 @@ const (
 	wantOperations = 1000 // with a certain outcome
 	wantLeaders    = 4    // the first, and three changes
 	wantInstalls   = 1
+	wantAtReplica  = 50 // with Options.Replica
 )
 
 // Times of the simulated world. The first three are etcd's defaults.
@@ -133,6 +136,7 @@ type Result struct {
 	Outvoted       int // members that have left because of wrong data
 	Filled         int // disks that were nearly full, or full, and had room again
 	Renewed        int // keep-alives of clients with many leases
+	AtReplica      int // answers of a read replica to clients
 	Digest         uint64
 	Trace          []string
 }
@@ -244,6 +248,9 @@ func (w *world) newIdentity(learner bool) membership.Member {
 func (w *world) goalsReached() bool {
 	if (w.scenario.forces || w.scenario.shrinks) && w.result.Regrown == 0 || w.scenario.fills && w.result.Filled == 0 ||
 		w.scenario.loses && w.result.Wiped == 0 {
+		return false
+	}
+	if w.hasReplica() && w.result.AtReplica < wantAtReplica {
 		return false
 	}
 	if w.scenario.spoils && (w.result.Outvoted == 0 || w.result.Operations < w.operationsAtVerdict+wantOperations/10) {
