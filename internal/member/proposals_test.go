@@ -363,7 +363,10 @@ func TestRaiseAlarmInVain(t *testing.T) {
 	require.NoError(t, err)
 	tries := 0
 	q := &Quota{
-		Config: Config{Logger: zap.New(core), State: st, Live: live.New(live.Settings{QuotaBytes: 1})},
+		Config: Config{
+			Logger: zap.New(core), State: st, Live: live.New(live.Settings{QuotaBytes: 1}),
+			Consensus: newIdleProposer(t).cfg.Consensus,
+		},
 		marker: newMarker(t),
 		propose: func(context.Context, *pb.InternalRaftRequest) error {
 			tries++

@@ -3,7 +3,6 @@ package settingscheck
 import (
 	"context"
 	"errors"
-	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -13,6 +12,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -100,4 +100,26 @@ func TestRecipientsOfLearners(t *testing.T) {
 	others, _ = own.Recipients()
 	require.Equal(t, []writer.Recipients{{Member: 1, Leads: true, IsSilent: true}, {Member: 3, Keys: key}}, others)
 	require.Contains(t, own.All(), "3")
+}
+
+func TestAskLearnerTerms(t *testing.T) {
+	withLimit := func(n int) func(*config.Config) { return func(c *config.Config) { c.MaxLearners = n } }
+	replica := membership.Member{ID: 9 << 32, ClientURLs: []string{"r"}}.AsReplica()
+	members := []membership.Member{{ID: 1, Name: "a"}, {ID: 2, Name: "b"}, {ID: 3, Name: "c"}, replica}
+	all := cluster{}
+	a, r := all.add(members, members[0], withLimit(5)), all.add(members, replica, withLimit(1))
+	all.add(members, members[1], withLimit(5))
+	require.Equal(t, member.LearnerTerms{Limit: 5, Unaware: []string{"c"}}, a.AskLearnerTerms(t.Context()),
+		"a read replica's limit does not count, and c has never answered")
+
+	all.add(members, members[2], withLimit(1))
+	a.compare(t.Context())
+	delete(all, 3)
+	require.Equal(t, member.LearnerTerms{Limit: 1, LimitedBy: "c"}, a.AskLearnerTerms(t.Context()),
+		"the last report of a silent member counts")
+
+	all.add(members, members[2], withLimit(4))
+	for _, asker := range []*Checker{a, r} {
+		require.Equal(t, member.LearnerTerms{Limit: 4, LimitedBy: "c"}, asker.AskLearnerTerms(t.Context()))
+	}
 }

@@ -38,6 +38,7 @@ func TestFaultTable(t *testing.T) {
 		{AppliesLate, ".....C"},
 		{AuditBlocks, ".....C"},
 		{CannotRenew, ".....C"}, // ......
+		{OverQuota, ".K...."},
 	}
 	require.Len(t, faultTable, len(rows))
 	for bit, row := range rows {
