@@ -163,6 +163,10 @@ socket-options:
 # never bootstraps one. Dolmen only.
 #expect: 0
 
+# Join as a read replica, which serves all client requests but never votes; needs --join. It matters only while
+# the data directory is empty. Dolmen only.
+#read-replica: false
+
 # Hexadecimal ID of a cluster to ignore: --join may bootstrap a new cluster although members of that one
 # contact this machine. Dolmen only.
 #ignore-cluster: 0
@@ -596,7 +600,7 @@ peer-transport-security:
 # Log a warning if applying entries takes longer than this. Changes while running.
 #warning-apply-duration: 100ms
 
-# Maximum number of learners in the cluster.
+# Maximum number of learners in the cluster, read replicas included.
 #max-learners: 1
 
 # Interval between status checks during a downgrade.
