@@ -84,9 +84,11 @@ func describeRestart(m *Member) string {
 }
 
 func describeElections(m *Member) string {
+	if m.IsReplica() { // it also counts each return to the same leader
+		return ""
+	}
 	changes := m.Metrics.Value("etcd_server_leader_changes_seen_total") - 1 // it counts the first leader
-	isElection := !m.IsReplica()                                            // a read replica also counts each return to the same leader
-	if changes > 0 && isElection && isWithin(m.ages().NewLeader, recentAge) {
+	if changes > 0 && isWithin(m.ages().NewLeader, recentAge) {
 		return fmt.Sprintf("%s ago, change %.0f since its start", formatAge(m.ages().NewLeader), changes)
 	}
 	return ""

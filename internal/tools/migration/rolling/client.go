@@ -79,7 +79,8 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	seen := &Cluster{ID: list.Header.GetClusterId()}
 	seen.Replicas = slices.DeleteFunc(remote.ConvertMembers(list.Members),
 		func(m membership.Member) bool { return !m.IsReplica() })
-	others := slices.DeleteFunc(list.Members, func(m *pb.Member) bool { return membership.IsReplica(m.ID, m.IsLearner) })
+	others := slices.DeleteFunc(list.Members,
+		func(m *pb.Member) bool { return membership.IsReplica(m.ID, m.IsLearner) })
 	if seen.Members, err = c.members.ReadMembers(ctx, c.etcd, others); err != nil {
 		return nil, err
 	}
