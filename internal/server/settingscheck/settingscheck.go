@@ -122,6 +122,14 @@ func (c *Checker) Own() diagnosis.Settings {
 	return own
 }
 
+// ownInUse is Own without the settings that have no effect on this member.
+func (c *Checker) ownInUse() diagnosis.Settings {
+	if c.Roster.IsReplica() {
+		return c.Own().ForReplica()
+	}
+	return c.Own()
+}
+
 // Digests returns the digests of the documents that this member serves.
 func (c *Checker) Digests() peers.Digests {
 	return peers.Digests{Settings: *c.digest.Load(), Learners: c.learners.Load().digest}
@@ -148,7 +156,7 @@ func (c *Checker) All() map[string]diagnosis.Settings {
 
 // Differ reports whether a member that answers has other settings than this one.
 func (c *Checker) Differ() bool {
-	own := c.Own()
+	own := c.ownInUse()
 	for _, other := range c.lastReports() {
 		if other.answers && len(own.Differing(other.settings)) > 0 {
 			return true
@@ -220,7 +228,7 @@ func (c *Checker) ask(ctx context.Context, other membership.Member, before repor
 		return before
 	}
 
-	report.logged = c.Own().Differing(report.settings)
+	report.logged = c.ownInUse().Differing(report.settings)
 	if len(report.logged) > 0 && !slices.Equal(report.logged, before.logged) {
 		c.Logger.Warn("another member has other settings than this one; `dolmen status` says what to set where",
 			zap.String("member", other.Label()), zap.Strings("settings", report.logged))

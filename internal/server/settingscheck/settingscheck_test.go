@@ -122,4 +122,7 @@ func TestAskLearnerTerms(t *testing.T) {
 	for _, asker := range []*Checker{a, r} {
 		require.Equal(t, member.LearnerTerms{Limit: 4, LimitedBy: "c"}, asker.AskLearnerTerms(t.Context()))
 	}
+
+	r.compare(t.Context())
+	require.False(t, r.Differ(), "a read replica needs no limit of its own")
 }
