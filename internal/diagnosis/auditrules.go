@@ -12,7 +12,8 @@ import (
 
 // SuspectAuditRule is the problem of an entry of --audit-rules for which AdviseOnAuditRule has
 // advice.
-const SuspectAuditRule = "an audit rule probably matches no key, because its prefix is taken literally"
+const SuspectAuditRule = "an audit rule probably matches no key, because wildcards, " +
+	"quotes and spaces in its prefix are taken literally"
 
 // AdviseOnAuditRule returns what to write instead of an entry of --audit-rules that is valid, but
 // probably not meant literally. It returns "" for other entries.

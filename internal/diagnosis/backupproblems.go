@@ -49,7 +49,7 @@ func backupProblems() []Problem {
 		Sentence: "changes are missing in the backup",
 		Advice: "The backup was off, more changes waited than --backup-backlog or the disk allows, " +
 			"a member's disk lost them, or objects were removed. " +
-			"You cannot restore states from that time, only from the next full snapshot on",
+			"You cannot restore to a time between the start of the gap and the next full snapshot",
 	}, {
 		Key:       "backup-unsound",
 		Severity:  Critical,

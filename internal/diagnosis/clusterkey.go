@@ -76,7 +76,8 @@ func clusterKeyProblems() []Problem {
 	}, {
 		Key: "old-key-clients", Severity: Note, Page: page, OfCluster: true,
 		Sentence: "clients are connected with a certificate of an older cluster key, so the next step is not safe",
-		Advice: "Give each its new files and restart it, because clients read ca.crt only at their start. " +
+		Advice: "Give each client its new certificate files and restart it, " +
+			"because clients read ca.crt only at startup. " +
 			"Restart a proxy or a standby's member once its file has the new key",
 		found: func(c *Cluster, _ *Member) bool {
 			r := c.keyReplacement()
@@ -87,8 +88,9 @@ func clusterKeyProblems() []Problem {
 		},
 	}, {
 		Key: "keys-unknown", Severity: Note, Page: page, OfCluster: true,
-		Sentence: "the cluster key is being replaced, but some members do not tell their keys and clients",
-		Advice:   "Start or upgrade them before you take the next step",
+		Sentence: "the cluster key is being replaced, " +
+			"but some members do not report which keys they and their clients use",
+		Advice: "Start or upgrade them before you take the next step",
 		found: func(c *Cluster, _ *Member) bool {
 			r := c.keyReplacement()
 			return r.isUnderWay && len(r.silent) > 0

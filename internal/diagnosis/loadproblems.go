@@ -36,7 +36,7 @@ func loadProblems() []Problem {
 		Sentence: "{member} has stopped applying writes", Advice: "Restart it",
 	}, {
 		Key: "memory", Severity: Warning, Page: "limits.md#the-memory-budget",
-		Sentence: "{member} uses nearly all memory that it may have, and may be killed",
+		Sentence: "{member} is near its memory limit, and may be killed",
 		Advice: "Give it more memory, raise a GOMEMLIMIT that you have set, or lower " +
 			"--memory-budget. See which requests are large",
 		Command: showTop,
@@ -65,7 +65,7 @@ func loadProblems() []Problem {
 		Advice:   "Report it, with the stack from the log",
 	}, {
 		Key: "files", Severity: Warning, Alert: "DolmenFewFilesLeft",
-		Sentence: "{member} has opened nearly all files and connections that it may have",
+		Sentence: "{member} is near its limit of open files and connections",
 		Advice:   "Raise LimitNOFILE or ulimit -n, or find the clients that open so many connections",
 		found: func(_ *Cluster, m *Member) bool {
 			return m.Metrics.Value("os_fd_used")/m.Metrics.Value("os_fd_limit") > 0.8

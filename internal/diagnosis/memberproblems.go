@@ -81,7 +81,7 @@ func memberProblems() []Problem {
 		Key: "no-answer", Severity: Warning, Page: "cluster.md#when-the-majority-is-lost",
 		Sentence: "no member answers at {url}",
 		Advice: "Correct --endpoints, or start the member. If it runs, start the others too, and read its log: " +
-			"a member without data, or of etcd, answers only when it has reached a majority. " +
+			"an etcd member, or a member without data, answers only when it has reached a majority. " +
 			"If the data of the majority is gone for good, continue with one member, or restore a backup",
 		// m stands for an address that belongs to no member in the cluster's member list. For a
 		// member in the list, "member-down" or "hangs" is reported instead.
@@ -142,7 +142,7 @@ func memberProblems() []Problem {
 		},
 	}, {
 		Key: "unchecked", Severity: Warning, Page: "security.md#users-and-roles",
-		Sentence:       "{member} was not checked, because only users may see its address",
+		Sentence:       "{member} was not checked, because only authenticated users may see its address",
 		Advice:         "Name a user, or give the addresses of all members as --endpoints",
 		adviceAtMember: "Sign in",
 		Command:        showAsUser,
@@ -167,7 +167,7 @@ func memberProblems() []Problem {
 		},
 	}, {
 		Key: "no-list", Severity: Warning, Page: "security.md#users-and-roles", OfCluster: true,
-		Sentence:       "only users may see all members",
+		Sentence:       "only authenticated users may see all members",
 		Advice:         "Name a user",
 		adviceAtMember: "Sign in",
 		Command:        showAsUser,
@@ -276,8 +276,8 @@ func upgradeProblems() []Problem {
 	}, {
 		Key: "learner", Severity: Note, Page: "cluster.md#one-more-member",
 		Sentence: "{member} is a learner, and has no vote",
-		Advice: "If it was started with --join, it gets one when another machine joins, " +
-			"unless its log asks for an administrator. Otherwise, give it one",
+		Advice: "If it was started with --join, it is promoted when another machine joins, " +
+			"unless its log asks for an administrator. Otherwise, promote it",
 		Command: "{ctl} member promote {id}",
 		found: func(c *Cluster, m *Member) bool {
 			return m.Role == "learner" && m.keepsUp() && !m.isOverQuota() && !c.isReplacing()
@@ -291,7 +291,7 @@ func upgradeProblems() []Problem {
 		Key: "etcd-permissions", Severity: Warning, Page: "migration.md#with-users", OfCluster: true,
 		Sentence: "an etcd member checks fewer permissions than Dolmen, so Dolmen may reject " +
 			"writes that it acknowledges",
-		Advice: "Install a newer patch release on the etcd members, or swap them too",
+		Advice: "Install a newer patch release on the etcd members, or replace etcd with Dolmen there too",
 		found:  func(_ *Cluster, m *Member) bool { return m.Page != nil && m.Page.NeededEtcdPatch != "" },
 		refine: func(_ *Cluster, m *Member, p *Problem) {
 			p.reason = "it needs etcd " + m.Page.NeededEtcdPatch + " or later"

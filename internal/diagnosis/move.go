@@ -187,7 +187,8 @@ func moveProblems() []Problem {
 		Key: "new-addresses", Severity: Critical, Page: page, OfCluster: true,
 		Sentence: "members have new addresses, but look for each other at their stored peer URLs, so there is no leader",
 		Advice: "Make sure that no member runs or can start at an old address, and that certificates have the new ones. " +
-			"Then restart all members with the same --new-peer-urls, which keeps all data. Remove it when they serve",
+			"Then restart all members with the same --new-peer-urls, which keeps all data. " +
+			"Remove the flag once they serve clients",
 		// The unit of a member without a leader is "activating", for which "is-active" fails.
 		Command: "systemctl show --property=ActiveState dolmen | grep =activ && " +
 			`printf '\n%s\n' {new-peer-urls} >> /etc/dolmen/dolmen.env && systemctl restart --no-block dolmen`,

@@ -71,9 +71,10 @@ func prefixProblems() []Problem {
 	}, {
 		Key: "prefix-limit-dropped", Severity: Note, Page: "limits.md#a-narrower-rule", OfCluster: true,
 		Sentence: "a narrower rule in --prefix-limits drops a limit of a wider one",
-		Advice:   "Repeat the limit in the narrower rule. If that is meant, add unlimited-bytes, unlimited-keys or unlimited-rate to it",
-		found:    func(_ *Cluster, m *Member) bool { return len(m.droppedLimits()) > 0 },
-		refine:   func(_ *Cluster, m *Member, p *Problem) { p.listDrops(m.Page.Prefixes) },
+		Advice: "Repeat the limit in the narrower rule. If you want no such limit there, add unlimited-bytes, " +
+			"unlimited-keys or unlimited-rate to it",
+		found:  func(_ *Cluster, m *Member) bool { return len(m.droppedLimits()) > 0 },
+		refine: func(_ *Cluster, m *Member, p *Problem) { p.listDrops(m.Page.Prefixes) },
 	}, {
 		Key: "prefix-limit-high", Severity: Warning, Page: sizePage, OfCluster: true,
 		Sentence: "one prefix can use up the quota, because old revisions and deletions can take it to four times its limit",

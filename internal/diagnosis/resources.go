@@ -99,7 +99,7 @@ func lostFileProblems() []Problem {
 		Key: FilesGone, Severity: Critical, Alert: "DolmenFilesGone", Check: "disk_space", Page: page,
 		Sentence: "the files of {member} were deleted or replaced",
 		Advice: "Do not restart it before `dolmen status` says that the others have all data. " +
-			"Without them, save a snapshot from it now",
+			"If they do not, save a snapshot from this member now",
 		Command: replaceIt,
 		found:   func(_ *Cluster, m *Member) bool { return m.diskFault() == FilesGone },
 		refine: func(_ *Cluster, m *Member, p *Problem) {

@@ -104,7 +104,7 @@ func hasPlainURL(lists ...string) bool {
 func portChecks() []SecurityCheck {
 	return []SecurityCheck{{
 		Key: "client-tls", Page: "security.md#the-cluster-key",
-		Sentence: "clients can connect without TLS, or cannot verify the member",
+		Sentence: "clients can connect without TLS, or cannot verify the member's certificate",
 		Advice:   "Set --cluster-key, or --cert-file and --key-file, and only https URLs in --listen-client-urls and --listen-client-http-urls",
 		told: func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
 			// With --auto-tls and no --cert-file, the member generates a self-signed certificate,
@@ -131,7 +131,7 @@ func portChecks() []SecurityCheck {
 		},
 	}, {
 		Key: "peer-certificates", Page: "security.md#the-peer-port",
-		Sentence: "the peer port, which gives all data, needs no certificate of your CA",
+		Sentence: "the peer port gives access to all data, but does not require a certificate from your CA",
 		Advice:   "Set --peer-trusted-ca-file, --peer-cert-file and --peer-key-file, and only https URLs in --listen-peer-urls",
 		told: bySettings(func(s Settings) bool {
 			// The authority counts only together with --peer-cert-file. Without that file, the
@@ -145,7 +145,7 @@ func portChecks() []SecurityCheck {
 		},
 	}, {
 		Key: "shared-authority", Page: "security.md#the-peer-port",
-		Sentence: "a client's certificate can be used at the peer port, which gives all data",
+		Sentence: "a client's certificate can be used at the peer port, which gives access to all data",
 		Advice: "Set --peer-trusted-ca-file to a CA that signs only the certificates of members, " +
 			"or --peer-cert-allowed-cn to common names that members have and no user has",
 		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure { return openIf(f.SharedAuthority) },
@@ -178,7 +178,7 @@ func accessChecks() []SecurityCheck {
 	strict := func(key, sentence string) SecurityCheck {
 		return SecurityCheck{
 			Key: key, Sentence: sentence, Page: "security.md#stricter-than-etcd",
-			Advice: "Set --strict-security, which etcd lacks",
+			Advice: "Set --strict-security (Dolmen only)",
 			told:   bySettings(func(s Settings) bool { return s["strict-security"] == "" }),
 			seen:   func(m *Member) Exposure { return seenOpenIf(m.isOlder()) },
 		}
@@ -212,7 +212,8 @@ func accessChecks() []SecurityCheck {
 		},
 		debugPaths,
 		strict("empty-passwords", "users can have an empty password"),
-		strict("lasting-access", "open connections outlast an expired certificate, and watches a lost permission"),
+		strict("lasting-access", "a connection stays open after its certificate expires, "+
+			"and a watch continues after its user loses the permission"),
 	}
 }
 
@@ -227,8 +228,8 @@ func recordChecks() []SecurityCheck {
 	}
 	return []SecurityCheck{{
 		Key: "audit-off", Page: "audit.md#which-requests",
-		Sentence: "changes get no line in an audit log",
-		Advice:   "Set --audit-level=write or --audit-level=all, which etcd lacks",
+		Sentence: "changes are not recorded in an audit log",
+		Advice:   "Set --audit-level=write or --audit-level=all (Dolmen only)",
 		told:     bySettings(func(s Settings) bool { return !recordsWrites(s["audit-level"]) }),
 		seen:     func(m *Member) Exposure { return seenOpenIf(m.isEtcd()) },
 	}, {
@@ -255,7 +256,7 @@ func recordChecks() []SecurityCheck {
 	}, {
 		Key: "backup-encryption", Page: "backup.md#encryption",
 		Sentence: "the continuous backup can be read without a private key",
-		Advice:   "Set --backup-recipients to a public key of age",
+		Advice:   "Set --backup-recipients to a public key for the encryption tool age",
 		told:     bySettings(func(s Settings) bool { return s["backup-to"] != "" && s["backup-recipients"] == "" }),
 		seen: func(m *Member) Exposure {
 			if m.isEtcd() || m.Metrics.Value("dolmen_backup_enabled") == 0 { // it writes no backup
@@ -265,15 +266,16 @@ func recordChecks() []SecurityCheck {
 		},
 	}, {
 		Key: ignoredGuards, Page: "operations.md#use-a-configuration-file",
-		Sentence: "a setting that protects the member is ignored, because its configuration file lacks the key",
-		Advice:   "Put the setting into the file under the right key, or remove it. Then restart the member",
+		Sentence: "the member ignores a security setting that was given outside its configuration file, " +
+			"or under a wrong key in that file",
+		Advice: "Put the setting into the file under the right key, or remove it. Then restart the member",
 		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure {
 			return openIf(len(f.IgnoredGuards) > 0)
 		},
 	}, {
 		Key: SettingsDiffer, Page: "troubleshooting.md#settings-differ",
 		Sentence: "the members have different settings",
-		Advice:   "Give them the settings that dolmen status prints",
+		Advice:   "Run dolmen status, which prints the settings to change on each member",
 		told: func(c *Cluster, m *Member, _ Settings, _ *SecurityFacts) Exposure {
 			return openIf(len(c.Corrections(m)) > 0)
 		},
@@ -427,7 +429,7 @@ func (c *Cluster) ExplainUnknown(m *Member) string {
 func securityProblems() []Problem {
 	return []Problem{{
 		Key: "shared-authority", Severity: Note, Page: "security.md#the-peer-port", OfCluster: true,
-		Sentence: "a client's certificate can be used at the peer port, which gives all data",
+		Sentence: "a client's certificate can be used at the peer port, which gives access to all data",
 		Advice:   "See what is open, and which settings close it",
 		Command:  "dolmen status --security --endpoints={endpoints}{flags}{user}",
 		found:    func(_ *Cluster, m *Member) bool { return m.TellsSecurity() && m.Page.Security.SharedAuthority },
@@ -451,6 +453,6 @@ func securityProblems() []Problem {
 		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "security.md#many-wrong-passwords",
 		Sentence: "many logins fail at {member}",
 		Advice: "A client has an outdated password, or guesses passwords. " +
-			"An audit log that records logins has its address and the user",
+			"If the audit log records logins, it shows the client's address and the user name",
 	}}
 }

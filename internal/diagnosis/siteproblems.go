@@ -65,7 +65,8 @@ func siteProblems() (all []Problem) {
 	}, Problem{
 		Key: "member-without-source", Severity: Warning, Page: standbyPage,
 		Sentence: "{member} has no contact with the source, although other members have",
-		Advice:   "It serves no linearizable reads, and cannot follow as the leader. Check its firewall and its --standby-* flags",
+		Advice: "It serves no linearizable reads, and cannot replicate the source if it becomes the leader. " +
+			"Check its firewall and its --standby-* flags",
 		found: func(c *Cluster, m *Member) bool {
 			return m.Serves && m.Site().lacksSource() && c.Site.Standby != nil && !c.Site.lacksSource()
 		},
@@ -104,8 +105,9 @@ func roleRules() []siteRule {
 	}}, {Problem{
 		Key: "third-site", Severity: Critical,
 		Sentence: "the old site has handed over to a third one, which may accept writes too",
-		Advice:   "Decide which of the two stays, and run dolmen cluster follow with its addresses at the other",
-		Command:  showSite,
+		Advice: "Choose this site or the third one as the primary. At the other of the two, " +
+			"run dolmen cluster follow with the primary's addresses",
+		Command: showSite,
 	}, func(s *SitePage, p *Problem) bool {
 		// An old site that answers and is read-only has an error only in this case.
 		found := s.hasOldSite() && (s.Other.Role == site.Standby || s.Other.Role == site.Fenced) && s.Other.Error != ""
@@ -140,7 +142,7 @@ func roleRules() []siteRule {
 		return s.Role == site.Fenced
 	}}, {Problem{
 		Key: "site-drill", Severity: Warning, Alert: "DolmenLongDrill",
-		Sentence: "this site is in a drill, so its source has no standby",
+		Sentence: "this standby is in a drill, so it accepts test writes and does not replicate its source",
 		Advice: "End the drill when you are done. A copy of the source then replaces the data. If the source is " +
 			"lost, run dolmen cluster take-over --accept-data-loss instead",
 		Command: followThere,
@@ -227,7 +229,7 @@ func sourceRules() []siteRule {
 func standbyRules() []siteRule {
 	return []siteRule{{Problem{
 		Key: "standby-stopped", Severity: Critical, Alert: "DolmenStandbyStopped",
-		Sentence: "the standby keeps its data, and has stopped following",
+		Sentence: "the standby has stopped following its source, and keeps its data",
 		Advice: "If the source has the data that you want, follow it again. The standby first saves its own data " +
 			"as a snapshot. If the source lacks that data or accepts no writes, stop it, and run dolmen cluster " +
 			"take-over --accept-data-loss at the standby instead",
@@ -255,8 +257,8 @@ func standbyRules() []siteRule {
 		return s.lag(), s.LagSeconds > maxStandbyLag && !s.NeedsCopy && s.Error == "" && s.Stopped == ""
 	})}, {Problem{
 		Key: "standby-root-only", Severity: Warning, Alert: "DolmenStandbyRootOnly",
-		Sentence: "the standby serves only root, because the users of its source have changed",
-		Advice: "It needs a snapshot of the source, because etcd reveals passwords in no other way. " +
+		Sentence: "the standby serves only root until it has copied the changed users of its source",
+		Advice: "It needs a snapshot of the source, because only etcd's snapshots contain the password hashes. " +
 			"Wait for that, unless the standby reports a failure",
 		Command: showSite,
 	}, anyStandby(func(s *StandbyState) (string, bool) { return "", s.IsRootOnly && s.Stopped == "" })}, {Problem{
@@ -315,7 +317,8 @@ func (s KnownStandby) IsLost() bool { return s.SilentSeconds > maxStandbySilence
 func oldSiteRules() []siteRule {
 	return []siteRule{{Problem{
 		Key: "deletions-missed", Severity: Critical, Alert: "DolmenDeletionsMissed",
-		Sentence: "clients have deleted keys at the fenced etcd, and this site still has them",
+		Sentence: "clients have deleted keys in the old etcd cluster after it was fenced, " +
+			"and this site still has those keys",
 		Advice: "Move all clients to this site. List the keys, and delete them here too. Then stop etcd, and run " +
 			"dolmen cluster forget with its ID here",
 	}, func(s *SitePage, p *Problem) bool {

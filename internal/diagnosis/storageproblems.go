@@ -70,7 +70,7 @@ func diskProblems() []Problem {
 		},
 	}, {
 		Key: AuditBlocks, Severity: Critical, Check: "audit_log", Page: "audit.md#when-lines-cannot-be-written",
-		Sentence: "{member} cannot write its audit log, and refuses the requests that need a line",
+		Sentence: "{member} cannot write its audit log, and refuses the requests that it must record",
 		Advice:   "Free some space on the disk of its --audit-log. Its log has the error",
 		found:    func(_ *Cluster, m *Member) bool { return m.Page != nil && m.Page.AuditBlocks },
 	}, {
@@ -170,10 +170,11 @@ func dataProblems() []Problem {
 	}, {
 		Key: "revisions-differ", Severity: Critical, Page: "troubleshooting.md#revisions-differ", OfCluster: true,
 		Sentence: "members have different revisions after the same entry of the raft log, so their data differs",
-		Advice:   "Compare them, and decide which data stays. Follow the page before you add or remove a member",
-		Command:  "{ctl} endpoint status --cluster -w table",
-		found:    func(c *Cluster, _ *Member) bool { return c.describeDifferentRevisions() != "" },
-		refine:   func(c *Cluster, _ *Member, p *Problem) { p.reason = c.describeDifferentRevisions() },
+		Advice: "Compare them, and decide which data stays. " +
+			"Follow the steps in the manual before you add or remove a member",
+		Command: "{ctl} endpoint status --cluster -w table",
+		found:   func(c *Cluster, _ *Member) bool { return c.describeDifferentRevisions() != "" },
+		refine:  func(c *Cluster, _ *Member, p *Problem) { p.reason = c.describeDifferentRevisions() },
 	}, {
 		Key:       AnyAlarm,
 		Severity:  Critical,

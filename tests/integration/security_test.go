@@ -88,7 +88,7 @@ func TestSecurityWithOneAuthority(t *testing.T) {
 	for state := range checks {
 		require.Contains(t, state, " unknown")
 	}
-	const note = "A client's certificate can be used at the peer port, which gives all data.\n"
+	const note = "A client's certificate can be used at the peer port, which gives access to all data.\n"
 	out, _ := o.run("dolmen status " + guest)
 	require.NotContains(t, out, note)
 

@@ -238,7 +238,7 @@ func testFlood(t *testing.T) {
 	}
 	require.Regexp(t, `CLIENT .*\n127.0.0.1 `, o.solve("One client sends most of the requests to member m0", nil))
 	stop()
-	require.Contains(t, o.solve("Member m0 uses nearly all memory", nil), "LARGEST")
+	require.Contains(t, o.solve("Member m0 is near its memory limit", nil), "LARGEST")
 }
 
 // testWrongClock changes the time that a member tells others, because nothing outside a Go program

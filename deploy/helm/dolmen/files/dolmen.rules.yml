@@ -250,7 +250,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has opened nearly all files and connections that it may have"
+          summary: "{{ $labels.instance }} is near its limit of open files and connections"
           description: "{{ $value | humanizePercentage }} are open"
       # The alerts for two sites compare the members of a job, so each site needs its own job. The critical ones leave out read
       # replicas, which can miss a switch for a long time.
@@ -284,7 +284,7 @@ groups:
         for: 1d
         labels: {severity: warning}
         annotations:
-          summary: "this site is in a drill, so its source has no standby"
+          summary: "this standby is in a drill, so it accepts test writes and does not replicate its source"
           description: "{{ $labels.job }}"
       - alert: DolmenSourceSilent
         expr: |
@@ -303,7 +303,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "the standby keeps its data, and has stopped following"
+          summary: "the standby has stopped following its source, and keeps its data"
           description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
       - alert: DolmenStandbyFails
         expr: max by (job, site) (dolmen_standby_condition{condition="failing"}) == 1
@@ -324,7 +324,7 @@ groups:
         for: 20m
         labels: {severity: warning}
         annotations:
-          summary: "the standby serves only root, because the users of its source have changed"
+          summary: "the standby serves only root until it has copied the changed users of its source"
           description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
       - alert: DolmenStandbySettings
         expr: max by (job, site) (dolmen_standby_condition{condition="risky_settings"}) == 1
@@ -338,7 +338,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "clients have deleted keys at the fenced etcd, and this site still has them"
+          summary: "clients have deleted keys in the old etcd cluster after it was fenced, and this site still has those keys"
           description: "{{ $labels.job }}"
       - alert: DolmenOldSiteSilent
         expr: |
