@@ -23,7 +23,7 @@ const (
 	TransferWritten  = "snapshot: written by the receiver"
 	FillWritten      = "fill: written"
 	ColdList         = "reboot: start and list"
-	TrafficP99       = "traffic: p99 of an update"
+	TrafficP99       = "traffic: " + UpdateP99
 )
 
 // rentedGoal is the most that Dolmen may have in a row.

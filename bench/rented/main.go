@@ -11,6 +11,9 @@
 //	reboot     a start and a list of 20,000 pods with an empty page cache
 //	traffic    150 updates a second on small volumes
 //
+// The parts small-cluster and busy-cluster run only if they are named. They try the limits that the
+// manual recommends.
+//
 // It needs root. It creates its own loop devices and control groups, and removes them.
 package main
 
@@ -41,6 +44,9 @@ type part struct {
 
 	// needsBaseline is true if a goal of the part is relative to goals.Baseline.
 	needsBaseline bool
+
+	// isOptional is true if the part runs only when it is named.
+	isOptional bool
 }
 
 var parts = []part{
@@ -54,6 +60,8 @@ var parts = []part{
 	{name: "fill", setup: setup{members: 1, hasVolumes: true}, measure: measureFill},
 	{name: "reboot", setup: setup{members: 1, hasVolumes: true}, measure: measureReboot},
 	{name: "traffic", setup: setup{members: 3, hasVolumes: true}, measure: measureTraffic},
+	smallCluster.newPart(),
+	busyCluster.newPart(),
 }
 
 // partTimeout ends a part that hangs. The slowest takes less than two minutes.
@@ -71,7 +79,7 @@ func main() {
 	volume.ServeIfAsked()
 
 	var o options
-	flag.Var(&o.parts, "parts", "the parts to run; all if empty")
+	flag.Var(&o.parts, "parts", "the parts to run; all with a goal if empty")
 	flag.Var(&o.subjects, "subjects", "which of etcd, dolmen, before and baseline to measure; all if empty")
 	flag.IntVar(&o.rounds, "rounds", 1, "how often each part measures each program")
 	flag.StringVar(&o.programs.Dolmen, "dolmen", "", "our program; it is built if empty")
@@ -120,7 +128,7 @@ func run(ctx context.Context, out io.Writer, o options) (err error) {
 		fmt.Fprintln(os.Stderr, "only the counts of bytes and operations are reliable:", err)
 	}
 	for _, p := range parts {
-		if isChosen(o.parts, p.name) {
+		if isChosen(o.parts, p.name) && (!p.isOptional || len(o.parts) > 0) {
 			err = errors.Join(err, o.runPart(ctx, p, programs, r))
 		}
 	}

@@ -255,25 +255,31 @@ func (m *member) listPods(ctx context.Context, want int) error {
 	}
 }
 
-// measureTraffic runs long enough for several compactions, and for a flush of Dolmen's engine.
 func measureTraffic(ctx context.Context, c *cluster) ([]measure.Figure, error) {
 	if err := errors.Join(fill(ctx, manyPods, c.members...), c.setLimits(small)); err != nil {
 		return nil, err
 	}
+	return c.measureUpdates(ctx, "traffic", updateRate)
+}
 
-	t := traffic{data: manyPods, rate: updateRate, long: 45 * time.Second}
+// trafficTime suffices for several compactions, and for flushes of Dolmen's engine.
+const trafficTime = 45 * time.Second
+
+// measureUpdates returns the latencies of updates of manyPods, and the load of the leader's volume.
+func (c *cluster) measureUpdates(ctx context.Context, part string, rate float64) ([]measure.Figure, error) {
 	var r *trafficRun
 	counts, err := c.members[leader].count(func() (err error) {
-		r, err = t.run(ctx, c)
+		r, err = traffic{data: manyPods, rate: rate, long: trafficTime}.run(ctx, c)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
+	long := trafficTime.Seconds()
 	return []measure.Figure{
-		quantile(goals.TrafficP99, &r.updates, 0.99),
-		quantile("traffic: median update", &r.updates, 0.5),
-		{Name: "traffic: the leader's operations", Unit: "/s", Value: (counts.Reads + counts.Writes) / t.long.Seconds()},
-		{Name: "traffic: written by the leader", Unit: "MB/s", Value: counts.WrittenBytes / 1e6 / t.long.Seconds()},
+		quantile(part+": "+goals.UpdateP99, &r.updates, 0.99),
+		quantile(part+": "+goals.UpdateP50, &r.updates, 0.5),
+		{Name: part + ": the leader's operations", Unit: "/s", Value: (counts.Reads + counts.Writes) / long},
+		{Name: part + ": written by the leader", Unit: "MB/s", Value: counts.WrittenBytes / 1e6 / long},
 	}, nil
 }
