@@ -163,8 +163,8 @@ func lockSegment(fsys files.System, path string) (files.File, error) {
 // the log grows: see pageWriter.writeZerosAhead. With Options.Inline it has no goroutine, creates
 // the segment when it is needed, and writes no zeros.
 //
-// Before it writes zeros, it evicts the same amount of the previous segment from the page cache, so
-// that the zeros reuse these pages. The segment in use stays cached, because a restart reads it.
+// As the log grows, it evicts the same amount of the previous segment from the page cache, so that
+// new writes reuse these pages. The segment in use stays cached, because a restart reads it.
 type segmentPipeline struct {
 	fsys  files.System
 	dir   string
@@ -180,10 +180,11 @@ type segmentPipeline struct {
 	running sync.WaitGroup
 }
 
-// growth asks the pipeline for a portion of zeros.
+// growth tells the pipeline that the log has grown by a portion.
 type growth struct {
-	portion  int64
-	previous string // the path of the segment before the one in use, empty if there is none
+	portion    int64
+	wantsZeros bool
+	previous   string // the path of the segment before the one in use, empty if there is none
 }
 
 // spareSegment is an empty locked file for the next segment, or the error that prevented its
@@ -226,6 +227,7 @@ func (s *segmentPipeline) run(ctx context.Context) {
 // spare may hold an error in place of a file. It is offered all the same, but gets no zeros.
 // nextSegment then tries once more, with the next spare segment.
 func (s *segmentPipeline) offerSegment(ctx context.Context, spare spareSegment) (isTaken bool) {
+	var evicted int64 // the bytes of the previous segment that have left the page cache
 	for {
 		// If an append already waits for the segment, serve it first. The second select could
 		// choose to write zeros instead.
@@ -238,10 +240,13 @@ func (s *segmentPipeline) offerSegment(ctx context.Context, spare spareSegment) 
 		select {
 		case s.made <- spare:
 			return true
-		case g := <-s.grown: // the log has grown, so the spare segment gets more zeros
-			// Evict as many bytes from the page cache as the zeros will add. Without a previous
-			// segment, this evicts nothing.
-			files.DropCache(g.previous, spare.zeroed, g.portion)
+		case g := <-s.grown:
+			// Without a previous segment, this evicts nothing.
+			files.DropCache(g.previous, evicted, g.portion)
+			evicted += g.portion
+			if !g.wantsZeros {
+				continue
+			}
 			if err := spare.writeZeros(s.bytes, g.portion); err != nil {
 				// A failed write makes the segment unusable, so another one replaces it. The error
 				// is dropped, because zeros are only an optimization. If the replacement fails too,
@@ -280,19 +285,18 @@ func (s *segmentPipeline) replaceSegment(old spareSegment) spareSegment {
 	return s.createSegment()
 }
 
-// noteGrowth tells the pipeline that the segment in use has grown from one size to another. For
-// each portion of growth, the pipeline writes as many zeros to the next segment. Growth at the end
-// of a segment is ignored, so that the pipeline is not busy when the next segment is needed.
-// previous is as in growth.
-func (s *segmentPipeline) noteGrowth(from, to, portion int64, previous string) {
+// noteGrowth tells the pipeline that the segment in use has grown from one size to another. The
+// pipeline gets g once for each portion. Growth at the end of a segment is ignored, so that the
+// pipeline is not busy when the next segment is needed.
+func (s *segmentPipeline) noteGrowth(from, to int64, g growth) {
 	// The appends of a slow log bring their own zeros, which saves the pipeline's syncs.
-	if portion == minZeroBytes {
+	if g.portion == minZeroBytes {
 		return
 	}
 
-	for range min(to, s.bytes-2*maxZeroBytes)/portion - from/portion {
+	for range min(to, s.bytes-2*maxZeroBytes)/g.portion - from/g.portion {
 		select {
-		case s.grown <- growth{portion, previous}:
+		case s.grown <- g:
 		default: // the pipeline is behind, or there is none (Options.Inline)
 		}
 	}

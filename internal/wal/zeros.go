@@ -15,6 +15,14 @@ const (
 	// zeroInterval is the least time that a portion should last. With 30 ms, many small entries,
 	// such as deletions, waited so often for the journal that their rate fell by an eighth.
 	zeroInterval = 200 * time.Millisecond
+
+	// maxZeroedAppend is the mean size of appends from which zeros cost more than they save. They
+	// save each append two operations of the journal, and a volume writes about this many bytes in
+	// that time.
+	maxZeroedAppend = 256 << 10
+
+	// meanAppends is about the number of appends in that mean.
+	meanAppends = 8
 )
 
 // zeros is the source of all zero fills. It is shared, and must never be modified.
@@ -35,8 +43,11 @@ func writeZeros(f io.WriterAt, at, size, portion int64) error {
 	return nil
 }
 
-// zeroPace fits the portion of zeros to the rate at which the log grows.
+// zeroPace fits the portion of zeros to the rate at which the log grows, and to the size of its
+// appends.
 type zeroPace struct {
+	meanAppend int64 // the moving average of the appends' bytes
+
 	portion int64
 	now     func() time.Time // nil keeps the portion as it is
 
@@ -53,8 +64,12 @@ func newZeroPace(opts Options) zeroPace {
 	return zeroPace{portion: minZeroBytes, now: time.Now, since: time.Now()}
 }
 
-// grow records that the log has grown, and returns the portion.
+// wantsZeros reports whether the recent appends were small enough to gain from zeros.
+func (z *zeroPace) wantsZeros() bool { return z.meanAppend < maxZeroedAppend }
+
+// grow records an append, and returns the portion.
 func (z *zeroPace) grow(bytes int64) int64 {
+	z.meanAppend += (bytes - z.meanAppend) / meanAppends
 	if z.now == nil {
 		return z.portion
 	}
