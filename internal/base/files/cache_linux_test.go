@@ -3,6 +3,7 @@ package files
 import (
 	"os"
 	"path/filepath"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -34,4 +35,15 @@ func TestDropCache(t *testing.T) {
 	read, err := os.ReadFile(path)
 	require.NoError(t, err)
 	require.Equal(t, content, read)
+}
+
+func TestWriteBack(t *testing.T) {
+	f, err := os.Create(filepath.Join(t.TempDir(), "table"))
+	require.NoError(t, err)
+	_, err = f.Write(make([]byte, 8192))
+	require.NoError(t, err)
+	require.NoError(t, WriteBack(f.Fd(), 4096))
+
+	require.NoError(t, f.Close())
+	require.ErrorIs(t, WriteBack(f.Fd(), 4096), syscall.EBADF)
 }

@@ -4,3 +4,6 @@ package files
 
 // DropCache does nothing on this system.
 func DropCache(string, int64, int64) {}
+
+// WriteBack does nothing on this system.
+func WriteBack(uintptr, int64) error { return nil }

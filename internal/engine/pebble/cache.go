@@ -42,9 +42,9 @@ func newBlockCache(o *pebble.Options) *blockCache {
 	return c
 }
 
-// fit adapts the size of the cache to the tables of db.
-func (c *blockCache) fit(db *pebble.DB) {
-	needed := c.memTableBytes + minCacheBytes + tablesSize(db)/cacheTablesShare
+// fit adapts the size of the cache to the bytes of all tables.
+func (c *blockCache) fit(size int64) {
+	needed := c.memTableBytes + minCacheBytes + size/cacheTablesShare
 
 	c.mu.Lock()
 	defer c.mu.Unlock()

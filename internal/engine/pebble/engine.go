@@ -39,8 +39,11 @@ type Engine struct {
 	// options are those of db, with Pebble's defaults. They are nil if the engine only reads.
 	options *pebble.Options
 
-	// blocks is fitted to the tables by Open and by each Flush.
-	blocks *blockCache
+	// blocks and prefetcher are fitted to the tables by Open and by each Flush.
+	blocks     *blockCache
+	prefetcher *prefetcher
+
+	compression flushCompression
 
 	// retainer removes files later; nil removes them at once.
 	retainer *files.Retainer
@@ -138,6 +141,7 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	// writes are heavy. It only estimates the load, so a batch that fails below may count too.
 	e.retainer.AddWritten(b.DataSize())
 
+	e.compression.noteCommit(b.Ops())
 	batch := e.db.NewBatchWithSize(b.ByteSize())
 	if err := fillBatch(batch, b.Ops()); err != nil || batch.Empty() {
 		defer e.gate.Leave()
@@ -272,8 +276,15 @@ func (e *Engine) Flush() error {
 	if err := e.flushMemtables(nil); err != nil {
 		return err
 	}
-	e.blocks.fit(e.db)
+	e.fitCaches()
 	return nil
+}
+
+// fitCaches adapts the block cache and the use of the page cache to the size of the tables.
+func (e *Engine) fitCaches() {
+	size := tablesSize(e.db)
+	e.blocks.fit(size)
+	e.prefetcher.fit(size)
 }
 
 // flushMemtables flushes all memtables and waits until they are durable. It returns an error as

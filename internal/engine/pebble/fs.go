@@ -57,6 +57,9 @@ type orderedFS struct {
 
 	// retainer removes files later; nil removes them at once.
 	retainer *files.Retainer
+
+	// pacesTables is true if a raft log may share the disk, see tableFile.
+	pacesTables bool
 }
 
 // markerPrefix is the prefix of the names of Pebble's markers.
@@ -67,7 +70,7 @@ const markerPrefix = "marker."
 //   - Before it creates a marker, the file that names the current manifest, it syncs the directory.
 //     So a power cut cannot leave the marker without its manifest.
 //   - It wraps a manifest, so that the file refuses all writes once a write or a sync has failed.
-//   - It wraps an sstable, so that small writes are buffered.
+//   - It wraps an sstable, so that it is written in steps of a suitable size.
 func (o orderedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	// The database of a stuck engine stays open after Close, while the caller may remove its files.
 	if failure := o.events.failure.Err(); failure != nil && o.events.isStuck() {
@@ -86,7 +89,11 @@ func (o orderedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File
 	case strings.HasPrefix(base, "MANIFEST-"):
 		return &manifestFile{File: f}, nil
 	case strings.HasSuffix(base, ".sst"):
-		return newTableFile(f), nil
+		table := newTableFile(f)
+		if o.pacesTables && f.Fd() != vfs.InvalidFd {
+			table.writeBack = func(size int64) error { return files.WriteBack(f.Fd(), size) }
+		}
+		return table, nil
 	}
 	return f, nil
 }
@@ -214,10 +221,20 @@ var _ vfs.FS = orderedFS{}
 // itself (v2.1.7, objstorageprovider/vfs_writable.go), and its blocks are small.
 const tableWriteBytes = 64 << 10
 
+// operationBytes is the most that rented volumes count as one operation.
+const operationBytes = 256 << 10
+
 // tableFile is the file of a new table. It buffers small writes. This is safe, because Pebble reads
 // the file only after Close.
+//
+// It can also pass the table to the disk in steps of operationBytes, one at a time. A sync of the
+// raft log then queues behind one step. Pebble alone would queue syncBytes or more.
 type tableFile struct {
 	vfs.File
+
+	// writeBack is files.WriteBack for the file, or nil if the table is not paced.
+	writeBack func(size int64) error
+
 	unwritten []byte // the buffer; at most tableWriteBytes
 	written   int64  // the number of bytes passed to File
 	failed    error  // the first write error; File is closed once it is set
@@ -249,6 +266,9 @@ func (f *tableFile) flush() error {
 	}
 	n, err := f.File.Write(f.unwritten)
 	f.written, f.unwritten = f.written+int64(n), f.unwritten[:0]
+	if err == nil && f.writeBack != nil && f.written%operationBytes == 0 {
+		err = f.writeBack(f.written)
+	}
 	if err != nil {
 		f.failed = errors.Join(err, f.File.Close())
 	}

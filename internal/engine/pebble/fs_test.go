@@ -118,3 +118,22 @@ func TestTableFileFails(t *testing.T) {
 		}
 	}
 }
+
+// A sync does not report the error of a step again, so the table must fail with it.
+func TestTableFileIsPaced(t *testing.T) {
+	disk := createLimited(t, vfs.NewMem(), 1<<30)
+	f := newTableFile(disk)
+	var steps []int64
+	f.writeBack = func(size int64) error {
+		if steps = append(steps, size); len(steps) == 3 {
+			return syscall.EIO
+		}
+		return nil
+	}
+
+	_, err := f.Write(make([]byte, 10*operationBytes))
+	require.ErrorIs(t, err, syscall.EIO)
+	require.Equal(t, []int64{operationBytes, 2 * operationBytes, 3 * operationBytes}, steps)
+	require.ErrorIs(t, f.Sync(), syscall.EIO)
+	require.Equal(t, 1, disk.closed)
+}

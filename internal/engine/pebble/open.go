@@ -58,7 +58,11 @@ func Open(dir string, opts Options) (*Engine, error) {
 	if opts.Retain {
 		e.retainer = opts.NewRetainer(fs.Remove)
 	}
-	popts.FS, popts.Lock = orderedFS{fs, e.events, e.retainer}, lock
+	ordered := orderedFS{FS: fs, events: e.events, retainer: e.retainer}
+	ordered.pacesTables = opts.Retain && opts.Files != files.Unsynced()
+	e.prefetcher = newPrefetcher(ordered, opts.freeMemory)
+	popts.FS, popts.Lock = e.prefetcher, lock
+	popts.Levels[0].Compression = e.compression.chooseProfile
 	if opts.AwaitLog != nil {
 		popts.FS = &logAwaitingFS{popts.FS, opts.AwaitLog}
 	}
@@ -72,7 +76,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 		e.releaseFiles()
 		return nil, errors.Join(e.wrapOpenError(err), lock.Close())
 	}
-	e.blocks.fit(e.db)
+	e.fitCaches()
 	e.options = popts.Clone()
 	e.options.EnsureDefaults()
 
