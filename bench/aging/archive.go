@@ -138,7 +138,7 @@ func (a *archived) replacePast(ctx context.Context, past []string, n int) (err e
 		}
 		err = create(s.Name())
 		if i%segmentsPerFull == 1 {
-			full := archive.Full{Line: s.Line, Position: s.Position, Checksum: s.Checksum, Member: s.Member}
+			full := archive.Full{Timeline: s.Timeline, Position: s.Position, Checksum: s.Checksum, Member: s.Member}
 			err = errors.Join(err, create(full.Name()))
 		}
 	}

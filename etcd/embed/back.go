@@ -25,7 +25,7 @@ type Migration struct {
 // then starts on it as the same member, with all keys, history, leases and users. dir and walDir
 // are Config.Dir and Config.WalDir, so walDir is usually empty.
 //
-// The call can be repeated, also after a crash. StartEtcd takes the directory over again.
+// The call can be repeated, also after a crash. StartEtcd converts the directory again.
 func MigrateBack(ctx context.Context, dir, walDir string) (Migration, error) {
 	if dir == "" {
 		return Migration{}, errors.New("embed: migrate back: no data directory")

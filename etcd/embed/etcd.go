@@ -1,7 +1,7 @@
 // Package embed runs a Dolmen member in a program that was written for etcd's package embed. The
 // program only changes its import: names, types and defaults are those of etcd 3.7.
 //
-// The member takes over the data directory of an embedded etcd, and MigrateBack returns it.
+// The member converts the data directory of an embedded etcd, and MigrateBack returns it.
 //
 // The parts of etcd's API that expose its internals are missing, so that a program that needs them
 // does not compile: Config.ServiceRegister, and methods of the server such as Backend and

@@ -440,9 +440,9 @@ func (a *Audit) checkKeep() error {
 // minBacklog has room for some seconds of writes, in files of 8 MiB.
 const minBacklog = 64 << 20
 
-// minFullEvery and minVerifyEvery leave time between two full snapshots and between two drills,
-// because each of them reads all data. A drill restores the archive as a test, and compares the
-// result with the members' data.
+// minFullEvery and minVerifyEvery leave time between two full snapshots and between two test
+// restores, because each of them reads all data. A test restore restores the archive, and
+// compares the result with the members' data.
 const (
 	minFullEvery   = time.Minute
 	minVerifyEvery = time.Minute
@@ -457,7 +457,7 @@ func (c *Config) checkBackup() error {
 	case b.Keep < 0:
 		return errors.New("--backup-keep must be >=0; 0 keeps all")
 	case b.VerifyEvery != 0 && b.VerifyEvery < minVerifyEvery:
-		return fmt.Errorf("--backup-verify-every=%v is too short; the least is %v, and 0 is for no drills",
+		return fmt.Errorf("--backup-verify-every=%v is too short; the least is %v, and 0 is for no test restores",
 			b.VerifyEvery, minVerifyEvery)
 	case b.Backlog < minBacklog:
 		return fmt.Errorf("--backup-backlog=%s is too small; the least is %s", formatBytes(b.Backlog),

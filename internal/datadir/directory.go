@@ -1,11 +1,11 @@
 // Package datadir manages the data directory of a member: its layout and formats, its lock, and the
-// engine and the raft log in it. It also restores a directory from a snapshot, takes over the
+// engine and the raft log in it. It also restores a directory from a snapshot, converts the
 // directory of an etcd member, and gives a directory back to etcd.
 //
 // The package runs no member. A crash may interrupt each of its operations at any point: the next
 // start completes the operation.
 //
-// A takeover leaves etcd's files in place until the member stores its first entry or snapshot
+// A conversion leaves etcd's files in place until the member stores its first entry or snapshot
 // (pending.go). So an installer can undo a failed swap by starting etcd, even after a kill. A start
 // with --force-new-cluster converts the directory at once, because it rewrites the log.
 package datadir
@@ -67,8 +67,9 @@ type Options struct {
 	// until Close. Engines must use the same one. It may be nil.
 	Copies *files.CopyDetector
 
-	// DeferTakeOver leaves the takeover of an etcd member's directory pending until CommitTakeOver.
-	DeferTakeOver bool
+	// DeferConversion leaves the conversion of an etcd member's directory pending until
+	// CommitConversion.
+	DeferConversion bool
 }
 
 // Engines opens storage engines by name.
@@ -104,7 +105,7 @@ type Directory struct {
 	// once.
 	retainer *files.Retainer
 
-	// pending is true while a takeover is pending, see pending.go.
+	// pending is true while a conversion is pending, see pending.go.
 	pending atomic.Bool
 
 	lookout lookout
@@ -116,7 +117,7 @@ type Directory struct {
 	// goroutine may read it without mu. After Open, writers and all other readers hold mu.
 	format Format
 
-	// importedIndex is Format.TakenOverAt if Open has imported a database of etcd.
+	// importedIndex is Format.ConvertedAt if Open has imported a database of etcd.
 	importedIndex uint64
 
 	// ignoresLog is true if Salvage opens the engine without its damaged log.
@@ -141,7 +142,7 @@ func newDirectory(o Options) *Directory {
 // Open creates or checks a data directory and locks it. While another process holds the lock,
 // usually the previous member that is shutting down, Open waits until ctx ends.
 //
-// Open also completes operations that a crash has interrupted, and takes over the directory of an
+// Open also completes operations that a crash has interrupted, and converts the directory of an
 // etcd member, see prepare. The caller must close the directory.
 func Open(ctx context.Context, o Options) (*Directory, error) {
 	d := newDirectory(o)
@@ -203,7 +204,7 @@ func (d *Directory) warnIfReadable() {
 // FileSystem returns the file system that holds the directory.
 func (d *Directory) FileSystem() files.System { return d.Files }
 
-// Close cancels a pending takeover and unlocks the directory. Its engine and log must be closed.
+// Close cancels a pending conversion and unlocks the directory. Its engine and log must be closed.
 func (d *Directory) Close() error {
 	if d.retainer != nil {
 		d.retainer.Close()
@@ -216,28 +217,29 @@ func (d *Directory) Close() error {
 	}
 	d.lookout.close()
 
-	return errors.Join(d.cancelTakeOver(), d.lock.Close())
+	return errors.Join(d.cancelConversion(), d.lock.Close())
 }
 
 // prepare brings a locked directory into the form that OpenEngine expects. It completes operations
-// that a crash has interrupted, and takes over the directory of an etcd member. It writes FORMAT in
+// that a crash has interrupted, and converts the directory of an etcd member. It writes FORMAT in
 // a new directory, and removes files that the member cannot use.
 func (d *Directory) prepare(ctx context.Context) error {
 	if err := CheckNotOutvoted(d.Files, d.memberDir); err != nil {
 		return err
 	}
 
-	// If a pending takeover or a conversion to etcd was interrupted, remove the rest of Dolmen's files.
-	if err := d.finishConversion(); err != nil {
+	// If a pending conversion from etcd or a conversion to etcd was interrupted, remove the rest of
+	// Dolmen's files.
+	if err := d.finishConversionToEtcd(); err != nil {
 		return err
 	}
 
-	// Check the log first. takeOver writes FORMAT, which claims the directory for Dolmen. That must
-	// not happen if the log belongs to other data.
+	// Check the log first. convertFromEtcd writes FORMAT, which claims the directory for Dolmen.
+	// That must not happen if the log belongs to other data.
 	if err := d.checkLog(); err != nil {
 		return err
 	}
-	if err := d.takeOver(ctx); err != nil || d.IsTakeOverPending() {
+	if err := d.convertFromEtcd(ctx); err != nil || d.IsConversionPending() {
 		return err
 	}
 	if err := d.loadFormat(); err != nil {
@@ -254,9 +256,9 @@ func (d *Directory) prepare(ctx context.Context) error {
 		}
 	}
 
-	// Complete a takeover that has begun above or before a crash: put the imported engine in its
+	// Complete a conversion that has begun above or before a crash: put the imported engine in its
 	// place, and etcd's files aside.
-	if err := d.finishTakeOver(ctx); err != nil {
+	if err := d.finishConversionFromEtcd(ctx); err != nil {
 		return err
 	}
 	if err := d.guardEtcdFiles(); err != nil {
@@ -304,13 +306,13 @@ func (d *Directory) checkForeign() error {
 	}
 
 	if d.has(etcdDatabase) && !d.has(engineDir) {
-		return nil // the directory of an etcd member, which takeOver converts
+		return nil // the directory of an etcd member, which convertFromEtcd converts
 	}
 
 	// A raft log or an engine without FORMAT is of unknown origin, because Dolmen never leaves a
 	// directory in this state, even in a crash:
 	//   - A new member writes FORMAT before its engine and its log.
-	//   - A takeover from etcd writes FORMAT before it renames the imported engine to engineDir.
+	//   - A conversion from etcd writes FORMAT before it renames the imported engine to engineDir.
 	//   - A conversion to etcd keeps FORMAT.back until the engine is removed.
 	if d.HasLog() {
 		return fmt.Errorf(

@@ -16,11 +16,11 @@ var (
 	// ErrNoEtcdData is the error of InspectEtcd for a directory that is missing or has no database.
 	ErrNoEtcdData = errors.New("the directory has no etcd data")
 
-	// ErrTakenOver is the error of InspectEtcd for a directory of Dolmen.
-	ErrTakenOver = errors.New("the directory already belongs to Dolmen")
+	// ErrBelongsToDolmen is the error of InspectEtcd for a directory of Dolmen.
+	ErrBelongsToDolmen = errors.New("the directory already belongs to Dolmen")
 )
 
-// EtcdDirectory describes the data directory of an etcd member before a takeover.
+// EtcdDirectory describes the data directory of an etcd member before a conversion.
 type EtcdDirectory struct {
 	MemberID, ClusterID uint64
 	Members             []membership.Member
@@ -33,7 +33,7 @@ type EtcdDirectory struct {
 	ClusterVersion string
 
 	// FreeBytes is the free space beside the database, or -1 if it is unknown. NeededBytes is enough
-	// for a takeover. Less often suffices, because engines compress the data.
+	// for a conversion. Less often suffices, because engines compress the data.
 	DatabaseBytes, FreeBytes, NeededBytes int64
 
 	// Problems are the reasons for which a start refuses the directory. They wrap
@@ -46,14 +46,14 @@ type EtcdDirectory struct {
 // segment or a snapshot in the middle of an attempt.
 const inspectAttempts = 3
 
-// InspectEtcd checks whether the directory of an etcd member can be taken over. It writes nothing
+// InspectEtcd checks whether the directory of an etcd member can be converted. It writes nothing
 // and takes no lock, so that member may be running. It does not read the keys, and so misses damage
 // to them. An error means that the directory could not be read.
 func InspectEtcd(ctx context.Context, o Options) (found *EtcdDirectory, err error) {
 	d := newDirectory(o)
 	switch _, err := o.Files.Stat(d.memberPath(formatFile)); {
 	case err == nil:
-		return nil, fmt.Errorf("%s: %w", o.DataDir, ErrTakenOver)
+		return nil, fmt.Errorf("%s: %w", o.DataDir, ErrBelongsToDolmen)
 	case !errors.Is(err, fs.ErrNotExist):
 		return nil, err
 	}
@@ -109,7 +109,7 @@ func (d *Directory) inspectEtcd(ctx context.Context) (*EtcdDirectory, error) {
 	found.RemovedIDs, found.Accounts = database.RemovedIDs, database.Accounts
 
 	found.DatabaseBytes = database.Size
-	space, growth, spaceErr := d.spaceAfterTakeOver()
+	space, growth, spaceErr := d.spaceAfterConversion()
 	if _, free, err := d.Files.Space(d.memberDir); err == nil && spaceErr == nil {
 		// A compaction during the import can hold the data twice.
 		found.FreeBytes, found.NeededBytes = free, max(2*database.Size+space.Reserve+growth, 0)

@@ -133,7 +133,7 @@ type Layout struct {
 	Engine string // the directory of the engine
 	WAL    string // the directory of the raft log
 
-	// Imported is the directory that becomes Engine when an etcd directory is taken over.
+	// Imported is the directory that becomes Engine when an etcd directory is converted.
 	Imported string
 
 	// EtcdDatabase is the database file of an etcd member.
@@ -179,8 +179,8 @@ type Format struct {
 	// Progress says that there is a file PROGRESS.
 	Progress bool `json:"progress,omitempty"`
 
-	// TakenOverAt is the index up to which the engine has got its data from etcd's database.
-	TakenOverAt uint64 `json:"taken_over_at,omitempty"`
+	// ConvertedAt is the index up to which the engine has got its data from etcd's database.
+	ConvertedAt uint64 `json:"taken_over_at,omitempty"`
 }
 
 // ReadFormat reads the FORMAT file. Errors: ErrForeign if another program or a newer version wrote
@@ -247,9 +247,9 @@ func (d *Directory) MarkAsSite() error {
 
 // writeFormat replaces the FORMAT file, and sets d.format. A crash leaves the old or the new file.
 func (d *Directory) writeFormat(f Format) error {
-	f.TakenOverAt = max(f.TakenOverAt, d.importedIndex)
+	f.ConvertedAt = max(f.ConvertedAt, d.importedIndex)
 	name := formatFile
-	if d.IsTakeOverPending() {
+	if d.IsConversionPending() {
 		name = convertedFile
 	}
 	if err := files.WriteJSON(d.Files, d.memberPath(name), f); err != nil {

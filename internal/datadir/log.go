@@ -340,7 +340,7 @@ func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 
 	// Release the segments that the last run has retained. The next release follows a flush, which
 	// may lack the room that they take. Simulations retain none.
-	if !d.WAL.Inline && !d.IsTakeOverPending() {
+	if !d.WAL.Inline && !d.IsConversionPending() {
 		if err := log.Release(restored.Checkpoint.Index); err != nil {
 			return nil, nil, errors.Join(err, log.Close())
 		}
@@ -349,12 +349,12 @@ func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 }
 
 // ExcerptFinder returns wal.FindExcerpt for the raft log, as a function for any goroutine. It finds
-// no entries from before a takeover, because etcd has applied those by the rules of its version.
+// no entries from before a conversion, because etcd has applied those by the rules of its version.
 func (d *Directory) ExcerptFinder() func(context.Context, wal.Wanted) (*wal.Excerpt, error) {
-	takenOverAt := max(d.format.TakenOverAt, d.importedIndex)
+	convertedAt := max(d.format.ConvertedAt, d.importedIndex)
 	return func(ctx context.Context, w wal.Wanted) (*wal.Excerpt, error) {
-		if w.After <= takenOverAt {
-			return nil, fmt.Errorf("%w: etcd has applied those up to %d", wal.ErrNotInLog, takenOverAt)
+		if w.After <= convertedAt {
+			return nil, fmt.Errorf("%w: etcd has applied those up to %d", wal.ErrNotInLog, convertedAt)
 		}
 		return wal.FindExcerpt(ctx, d.Files, d.logDir, w)
 	}

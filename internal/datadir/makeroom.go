@@ -22,7 +22,7 @@ type readOnlyOpener interface {
 // manifest has lost its end, it would remove needed tables to make room.
 func (d *Directory) makeRoom() error {
 	engines, able := d.Engines.(readOnlyOpener)
-	if !able || d.condition.Copied || d.IsTakeOverPending() || !d.HasLog() || !d.lacksSegmentRoom() {
+	if !able || d.condition.Copied || d.IsConversionPending() || !d.HasLog() || !d.lacksSegmentRoom() {
 		return nil
 	}
 

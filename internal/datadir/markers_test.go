@@ -36,10 +36,10 @@ func TestConversionKeepsItsMarker(t *testing.T) {
 
 	failing := o
 	failing.Files = failingDirSync{o.Files}
-	require.ErrorIs(t, newDirectory(failing).finishConversion(), syscall.EIO)
+	require.ErrorIs(t, newDirectory(failing).finishConversionToEtcd(), syscall.EIO)
 	require.FileExists(t, d.memberPath(convertedFile))
 
-	require.NoError(t, newDirectory(o).finishConversion())
+	require.NoError(t, newDirectory(o).finishConversionToEtcd())
 	require.NoFileExists(t, d.memberPath(convertedFile))
 	require.NoFileExists(t, d.memberPath(foundingFile))
 	require.NoFileExists(t, d.memberPath(NoSpaceFile))

@@ -116,8 +116,8 @@ func (d *Directory) CheckFiles() error {
 		}
 	}
 
-	// A takeover renames the first file to the second, so this order cannot miss both.
-	isConverted := d.IsTakeOverPending() && d.has(convertedFile)
+	// A conversion renames the first file to the second, so this order cannot miss both.
+	isConverted := d.IsConversionPending() && d.has(convertedFile)
 	if !isConverted && !d.has(formatFile) {
 		return fmt.Errorf("%s %w", d.memberPath(formatFile), files.ErrGone)
 	}

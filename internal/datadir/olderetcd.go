@@ -8,7 +8,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
-// stopOlderEtcd makes sure that etcd 3.5 and 3.6 do not start on a directory that was taken over.
+// stopOlderEtcd makes sure that etcd 3.5 and 3.6 do not start on a directory that was converted.
 //
 // etcd 3.7 refuses to start, because the raft log has a checkpoint for which it finds no database.
 // But the older versions ignore a checkpoint without a file *.snap, and build a new database from
@@ -39,7 +39,7 @@ func (d *Directory) stopOlderEtcd() error {
 
 // findNewestSnapFile returns the name of etcd's newest file *.snap, and that of its directory below
 // the member's directory. Both are empty if there is no such file. It searches member/snap, and the
-// directories to which takeovers have moved etcd's files.
+// directories to which conversions have moved etcd's files.
 func (d *Directory) findNewestSnapFile() (dir, newest string, err error) {
 	entries, err := d.Files.ReadDir(d.memberDir)
 	if err != nil {
@@ -47,7 +47,7 @@ func (d *Directory) findNewestSnapFile() (dir, newest string, err error) {
 	}
 
 	for _, e := range entries {
-		if e.Name() != snapDir && !strings.HasPrefix(e.Name(), takenOverName) {
+		if e.Name() != snapDir && !strings.HasPrefix(e.Name(), oldSnapDir) {
 			continue
 		}
 

@@ -18,12 +18,13 @@ import (
 // database, so the name of this file warns an operator who lists the directory.
 const outdatedNote = "db-is-OUTDATED-do-not-restore.txt"
 
-// markOldDatabases marks the databases that takeovers have put aside, so that an operator does not
-// mistake one for the member's data. The member does not need them, so a failure is only logged.
+// markOldDatabases marks the databases that conversions have put aside, so that an operator does
+// not mistake one for the member's data. The member does not need them, so a failure is only
+// logged.
 func (d *Directory) markOldDatabases() {
 	entries, err := d.Files.ReadDir(d.memberDir)
 	for _, e := range entries {
-		if e.IsDir() && strings.HasPrefix(e.Name(), takenOverName) {
+		if e.IsDir() && strings.HasPrefix(e.Name(), oldSnapDir) {
 			err = errors.Join(err, markOldDatabase(d.Files, d.memberPath(e.Name())))
 		}
 	}
@@ -53,14 +54,14 @@ func markOldDatabase(fsys files.System, dir string) error {
 	}, nil)
 }
 
-// DescribeOutdated returns a warning if path is a database that a takeover has put aside, or a copy
-// of one. Otherwise it returns "".
+// DescribeOutdated returns a warning if path is a database that a conversion has put aside, or a
+// copy of one. Otherwise it returns "".
 func DescribeOutdated(fsys files.System, path string) string {
 	since, isOutdated := etcdfile.OutdatedSince(fsys, path)
 	if !isOutdated {
 		return ""
 	}
-	return fmt.Sprintf("%s is outdated: it is etcd's database from before Dolmen took the member over, and lacks "+
+	return fmt.Sprintf("%s is outdated: it is etcd's database from before Dolmen converted the member, and lacks "+
 		"all writes since %s. For the current data, save a snapshot of the running cluster, or give the stopped "+
 		`member's whole data directory to "dolmen snapshot restore --skip-hash-check" or "dolmen migrate back".`,
 		path, since.Format(time.RFC3339))

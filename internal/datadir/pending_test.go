@@ -20,7 +20,7 @@ func unpackEtcd(t *testing.T, archive, member string) Options {
 	o, dir := testOptions(t, config.EngineMemory), t.TempDir()
 	out, err := exec.Command("tar", "-xzf", "../server/testdata/released/"+archive+".tar.gz", "-C", dir).CombinedOutput()
 	require.NoError(t, err, "%s", out)
-	o.DataDir, o.DeferTakeOver = filepath.Join(dir, member), true
+	o.DataDir, o.DeferConversion = filepath.Join(dir, member), true
 
 	// The archive lacks the zeros at the end of the log.
 	segments, err := filepath.Glob(filepath.Join(WALDir(o.DataDir, ""), "*.wal"))
@@ -60,7 +60,7 @@ func TestInspectEtcd(t *testing.T) {
 	require.ErrorIs(t, err, ErrNoEtcdData)
 }
 
-func TestPendingTakeOver(t *testing.T) {
+func TestPendingConversion(t *testing.T) {
 	o := unpackEtcd(t, "etcd-3.5.21", "one")
 	layout := NewLayout(o.Files, o.DataDir, "")
 
@@ -74,13 +74,13 @@ func TestPendingTakeOver(t *testing.T) {
 	d, err := Open(t.Context(), o)
 	require.NoError(t, err)
 	require.FileExists(t, layout.EtcdDatabase)
-	require.False(t, WasTakenOver(o.Files, o.DataDir))
-	require.False(t, WasTakenOver(denied{o.Files, layout.Member}, o.DataDir))
+	require.False(t, WasConverted(o.Files, o.DataDir))
+	require.False(t, WasConverted(denied{o.Files, layout.Member}, o.DataDir))
 
-	require.NoError(t, errors.Join(d.CommitTakeOver(), d.Close()))
+	require.NoError(t, errors.Join(d.CommitConversion(), d.Close()))
 	require.NoFileExists(t, layout.EtcdDatabase)
 	require.DirExists(t, layout.Engine)
-	require.True(t, WasTakenOver(o.Files, o.DataDir))
+	require.True(t, WasConverted(o.Files, o.DataDir))
 	_, err = InspectEtcd(t.Context(), o)
-	require.ErrorIs(t, err, ErrTakenOver)
+	require.ErrorIs(t, err, ErrBelongsToDolmen)
 }

@@ -24,8 +24,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// A conversion gives the data directory of a stopped Dolmen member back to etcd. It is the reverse
-// of a takeover (takeover.go). ConvertToEtcd does it in five steps. A crash may come after each:
+// A conversion to etcd gives the data directory of a stopped Dolmen member back to etcd. It is the
+// reverse of the conversion in frometcd.go. ConvertToEtcd does it in five steps. A crash may come
+// after each:
 //
 //  1. The raft log gets a snapshot record at the engine's applied index, from which etcd will read
 //     the log. Dolmen can read the log from there too.
@@ -36,7 +37,7 @@ import (
 //     Dolmen, that start renames it to member/snap.etcd.
 //  4. FORMAT is renamed to FORMAT.back. From here on the directory belongs to etcd.
 //  5. The engine is removed, then FORMAT.back. After a crash, the next call completes this step. So
-//     does a start of Dolmen, which then takes the directory over again.
+//     does a start of Dolmen, which then converts the directory again.
 
 // convertedFile is FORMAT.back, the name that FORMAT gets in step 4. If it exists and FORMAT does
 // not, the directory belongs to etcd, but step 5 is not complete.
@@ -127,7 +128,7 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 
 	if d.has(convertedFile) && !d.has(formatFile) {
 		// An earlier call has given the directory to etcd, but was interrupted during the clean-up.
-		return d.resumeConversion(ctx)
+		return d.resumeConversionToEtcd(ctx)
 	}
 
 	format, err := ReadFormat(d.Files, d.memberPath(formatFile))
@@ -206,11 +207,11 @@ func (d *Directory) checkConvertible() error {
 		ErrForeign, filepath.Dir(d.memberDir))
 }
 
-// resumeConversion completes a call of ConvertToEtcd that was interrupted after it had given the
-// directory to etcd. It removes Dolmen's remaining files, and then reads etcd's database and
+// resumeConversionToEtcd completes a call of ConvertToEtcd that was interrupted after it had given
+// the directory to etcd. It removes Dolmen's remaining files, and then reads etcd's database and
 // the raft log to describe them in the result. The result is valid only if err is nil.
-func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err error) {
-	if err := d.finishConversion(); err != nil {
+func (d *Directory) resumeConversionToEtcd(ctx context.Context) (_ *EtcdData, err error) {
+	if err := d.finishConversionToEtcd(); err != nil {
 		return nil, err
 	}
 
@@ -239,12 +240,12 @@ func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err erro
 	return newEtcdData(contents, ahead), err
 }
 
-// finishConversion removes Dolmen's files from a directory that was given back to etcd (step 5 of
-// the list at the top of this file). It does nothing in other directories, so a start can always
-// call it.
+// finishConversionToEtcd removes Dolmen's files from a directory that was given back to etcd (step
+// 5 of the list at the top of this file). It does nothing in other directories, so a start can
+// always call it.
 //
 // The TLSRecord stays. etcd ignores it, and it protects the data after a later return to Dolmen.
-func (d *Directory) finishConversion() error {
+func (d *Directory) finishConversionToEtcd() error {
 	// The conversion gives the directory back by renaming FORMAT to FORMAT.back (convertedFile).
 	wasGivenBack := !d.has(formatFile) && d.has(convertedFile)
 	if !wasGivenBack {
@@ -257,7 +258,7 @@ func (d *Directory) finishConversion() error {
 		return err
 	}
 
-	// A refusal of --force-new-cluster must outlast the pending takeover that it has ended.
+	// A refusal of --force-new-cluster must outlast the pending conversion that it has ended.
 	// Otherwise a restart would obey the flag as soon as the other members cannot be reached.
 	force, err := ReadForceRecord(d.Files, d.memberDir)
 	if err != nil {
@@ -299,8 +300,8 @@ func (d *Directory) finishConversion() error {
 }
 
 // removeLogID removes the ID file from the raft log of a directory that was given back to etcd.
-// That file ties the log to the data that the conversion removes. If it stayed, a later takeover by
-// Dolmen would refuse the log.
+// That file ties the log to the data that ConvertToEtcd removes. If it stayed, a later conversion
+// by Dolmen would refuse the log.
 //
 // The file is removed only if it has the ID that FORMAT.back (at formatBackPath) records for the
 // log. If FORMAT.back records an ID but d.logDir has no log, removeLogID fails, because the log may
@@ -566,15 +567,15 @@ func (e *etcdConversion) commit() error {
 	if err := files.RenameDurably(e.Files, e.memberPath(formatFile), e.memberPath(convertedFile)); err != nil {
 		return err
 	}
-	return errors.Join(e.Files.RemoveAll(e.memberPath(forcedFile)), e.finishConversion())
+	return errors.Join(e.Files.RemoveAll(e.memberPath(forcedFile)), e.finishConversionToEtcd())
 }
 
 // placeFiles moves the files of buildFiles to member/snap (step 3).
 func (e *etcdConversion) placeFiles() error {
 	target := e.memberPath(snapDir)
 	if e.has(snapDir) {
-		// It is left from a takeover (stopOlderEtcd), or from an etcd that has tried to start.
-		// There is no database in it, because prepare renames member/snap if it has one.
+		// It is left from a conversion from etcd (stopOlderEtcd), or from an etcd that has tried to
+		// start. There is no database in it, because prepare renames member/snap if it has one.
 		if _, err := e.renameEtcdFiles(); err != nil {
 			return err
 		}

@@ -303,7 +303,7 @@ func freelistOf(b []byte) []byte {
 }
 
 // FuzzRecords: a check never panics, and what passes is loaded by the packages that own the
-// records, so that a member which has taken a file over also opens it.
+// records, so that a member which has converted a file also opens it.
 func FuzzRecords(f *testing.F) {
 	for i, b := range allBuckets() {
 		f.Add(uint8(i), []byte("0123456789abcdefg"), []byte(b.name))

@@ -1,5 +1,5 @@
 // Package etcdfile converts a member's engine to etcd's database file, and back. It is used for
-// backups, for taking over the directory of an etcd member, and for snapshots that members of
+// backups, for converting the directory of an etcd member, and for snapshots that members of
 // Dolmen and etcd send each other.
 //
 // The file is a bbolt database with ten buckets. An engine stores the same records in tables, byte

@@ -282,7 +282,7 @@ func TestContents(t *testing.T) {
 	require.Len(t, c.MemberList, 3)
 }
 
-// TestFreshEngine: a member into which nothing was applied makes a file that can be taken over.
+// TestFreshEngine: a member into which nothing was applied makes a file that can be converted.
 func TestFreshEngine(t *testing.T) {
 	from, to := newEngine(t, "memory"), newEngine(t, "memory")
 	c, err := open(t, export(t, from)).Import(t.Context(), to, ImportOptions{})

@@ -11,7 +11,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
-// The database that a takeover leaves behind is valid, but lacks all later writes. It gets a mark
+// The database that a conversion leaves behind is valid, but lacks all later writes. It gets a mark
 // inside the file, so that copies have the mark too.
 //
 // The mark is a line of text in the second sector of the first meta page, which bbolt fills with

@@ -20,9 +20,9 @@ import (
 var ErrV2Keys = errors.New("clients have stored data with etcd's API v2, which Dolmen does not have; " +
 	"delete this data with etcd 3.5 and start that once with --snapshot-count=1, or leave it out with `dolmen snapshot restore`")
 
-// V2Keys has the keys of clients in etcd's v2 store, which a takeover would lose. It maps each path
-// to the time of its expiry, in Unix nanoseconds. Keys are below /1, and users and roles below /2.
-// Directories hold no data, and are left out.
+// V2Keys has the keys of clients in etcd's v2 store, which a conversion would lose. It maps each
+// path to the time of its expiry, in Unix nanoseconds. Keys are below /1, and users and roles below
+// /2. Directories hold no data, and are left out.
 type V2Keys map[string]int64
 
 // DecodeV2Keys returns the keys in a raft snapshot of etcd 3.5. A nil snapshot has none.

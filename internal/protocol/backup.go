@@ -27,8 +27,8 @@ type BackupStatus struct {
 
 	// Writer says that this member has archived the last entry that it knows of, and that its last
 	// round of archiving has succeeded. It is normally true on one member of a cluster.
-	Writer bool   `json:"writer"`
-	Line   string `json:"line,omitempty"` // the ID of the timeline
+	Writer   bool   `json:"writer"`
+	Timeline string `json:"line,omitempty"` // the ID of the timeline
 
 	// Cluster is the ID of this cluster in the archive.
 	Cluster string `json:"cluster,omitempty"`
@@ -66,8 +66,8 @@ type BackupStatus struct {
 	// such reason.
 	Waiting *BackupWait `json:"waiting,omitempty"`
 
-	// Drill has the results of drills, in which members restore the archive to test it.
-	Drill DrillStatus `json:"drill"`
+	// TestRestore has the results of the members' test restores of the archive.
+	TestRestore TestRestoreStatus `json:"drill"`
 
 	// IsOutvoted says that the member writes no full snapshot, because most voters have other data.
 	IsOutvoted bool `json:"outvoted,omitempty"`
@@ -126,29 +126,29 @@ type ArchivePoint struct {
 
 // TakenFull is a full snapshot in the archive. It is the response of BackupNowPath.
 type TakenFull struct {
-	Line string `json:"line"`
+	Timeline string `json:"line"`
 	ArchivePoint
 	Object string `json:"object"`
 }
 
-// DrillStatus describes the drills in a cluster, as one member knows them.
-type DrillStatus struct {
-	DrillResult
+// TestRestoreStatus describes the test restores in a cluster, as one member knows them.
+type TestRestoreStatus struct {
+	TestRestoreResult
 
 	// Running says that this member restores the archive at present.
 	Running bool `json:"running"`
 
-	// Skipped says why no drill takes place although one is due. It is empty if there is no
+	// Skipped says why no test restore takes place although one is due. It is empty if there is no
 	// obstacle.
 	Skipped string `json:"skipped,omitempty"`
 }
 
-// DrillResult is the result of the newest drill in a cluster.
-type DrillResult struct {
+// TestRestoreResult is the result of the newest test restore in a cluster.
+type TestRestoreResult struct {
 	// Target is the URL of the archive, without secrets.
 	Target string `json:"target,omitempty"`
 
-	// Ended is zero if there was no drill.
+	// Ended is zero if there was no test restore.
 	Ended time.Time `json:"ended,omitzero"`
 
 	// Failure says why the archive could not be restored, or how it differed. It is empty after a
@@ -156,22 +156,24 @@ type DrillResult struct {
 	Failure string `json:"failure,omitempty"`
 
 	// Verified is the newest state that was restored and compared, nil if there is none.
-	Verified *DrillState `json:"verified,omitempty"`
+	Verified *TestRestoreState `json:"verified,omitempty"`
 }
 
-// DrillState is a state that a drill has restored.
-type DrillState struct {
+// TestRestoreState is a state that a test restore has restored.
+type TestRestoreState struct {
 	At       time.Time `json:"at"` // when it was restored
 	Revision int64     `json:"revision"`
 	Time     time.Time `json:"time"` // of the revision
 }
 
 const (
-	// DrillVariable is set in the environment of the command "backup verify" that a drill runs. It
-	// is no flag, because an older program, which may have replaced this one, would refuse it.
-	DrillVariable = "DOLMEN_IN_DRILL"
+	// TestRestoreVariable is set in the environment of the command "backup verify" that a test
+	// restore runs. It is no flag, because an older program, which may have replaced this one,
+	// would refuse it.
+	TestRestoreVariable = "DOLMEN_IN_DRILL"
 
-	// DrillUnavailable is the exit status of that command if the target is not available. It is
-	// EX_TEMPFAIL of sysexits.h. Without DrillVariable, the status is 1 as for any failure.
-	DrillUnavailable = 75
+	// TestRestoreUnavailable is the exit status of that command if the target is not available. It
+	// is EX_TEMPFAIL of sysexits.h. Without TestRestoreVariable, the status is 1 as for any
+	// failure.
+	TestRestoreUnavailable = 75
 )

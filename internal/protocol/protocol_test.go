@@ -20,12 +20,12 @@ func TestJSON(t *testing.T) {
 			Revision: 7, Writer: Writer{User: "alice", LeaseEnded: true},
 		},
 		`{"line":"a","index":9,"revision":7,"time":"2026-01-02T03:04:05Z","object":"b"}`: TakenFull{
-			Line: "a", ArchivePoint: point, Object: "b",
+			Timeline: "a", ArchivePoint: point, Object: "b",
 		},
 		`{"enabled":true,"writer":false,"uploading-full":false,"lag-seconds":0,"backlog-bytes":0,"uploaded-bytes":0,
 		"gaps":1,"failures":0,"drill":{"failure":"a","running":false},"error":"b"}`: BackupStatus{
 			Enabled: true, BackupCounters: BackupCounters{Gaps: 1}, BackupErrors: BackupErrors{Error: "b"},
-			Drill: DrillStatus{DrillResult: DrillResult{Failure: "a"}},
+			TestRestore: TestRestoreStatus{TestRestoreResult: TestRestoreResult{Failure: "a"}},
 		},
 		`{"confirmed":true,"accepts_loss":true}`: SiteOrder{IsConfirmed: true, AcceptsLoss: true},
 		`{"says":["a"],"done":false,"role":"","revision":0,"member":"5"}`: SiteAnswer{

@@ -35,8 +35,8 @@ func archivedRevisions(t *testing.T, cfg *config.Config) map[string]int64 {
 	require.NoError(t, err)
 	catalog, err := archive.ReadCatalog(t.Context(), target)
 	require.NoError(t, err)
-	require.Len(t, catalog.Lines, 1)
-	l := catalog.Lines[0]
+	require.Len(t, catalog.Timelines, 1)
+	l := catalog.Timelines[0]
 	require.Len(t, l.Ranges(), 1, "there is no gap")
 	revisions := map[string]int64{}
 	var last uint64
@@ -78,7 +78,7 @@ func TestArchiving(t *testing.T) {
 			require.NoError(t, err)
 			<-m.Ready()
 			if round == 0 {
-				time.Sleep(10 * time.Second) // the line begins with what is newest
+				time.Sleep(10 * time.Second) // the timeline begins with what is newest
 			}
 			for n := range 50 {
 				key := fmt.Sprintf("key %d of round %d", n, round)
@@ -241,7 +241,7 @@ func archivedTimes(t *testing.T, cfg *config.Config) map[string]time.Time {
 	catalog, err := archive.ReadCatalog(t.Context(), target)
 	require.NoError(t, err)
 	times := map[string]time.Time{}
-	for _, l := range catalog.Lines {
+	for _, l := range catalog.Timelines {
 		for _, s := range l.Segments {
 			r, err := target.Open(t.Context(), s.Name())
 			require.NoError(t, err)
@@ -304,8 +304,9 @@ func TestArchivedTimeAfterCrash(t *testing.T) {
 	}
 }
 
-// TestDrillWithoutProgram: a member inside another program cannot restore its backup, and says so.
-func TestDrillWithoutProgram(t *testing.T) {
+// TestRestoreTesterWithoutProgram: a member inside another program cannot restore its backup, and
+// says so.
+func TestRestoreTesterWithoutProgram(t *testing.T) {
 	slowtest.Skip(t)
 	synctest.Test(t, func(t *testing.T) {
 		cfg, disk := configWithArchive(t, quietConfig(t, config.EngineMemory)), newCrashDisk(config.EngineMemory)
@@ -314,16 +315,16 @@ func TestDrillWithoutProgram(t *testing.T) {
 		require.NoError(t, err)
 		<-m.Ready()
 		time.Sleep(time.Hour)
-		require.Empty(t, m.archiving.Status().Drill.Skipped, "there are no two full snapshots to replay between")
+		require.Empty(t, m.archiving.Status().TestRestore.Skipped, "there are no two full snapshots to replay between")
 		propose(t, m, "k", "v")
 		_, err = m.archiving.TakeFull(t.Context())
 		require.NoError(t, err)
 		time.Sleep(time.Hour)
 		status, report := m.archiving.Status(), m.archiving.Report()
-		require.Contains(t, status.Drill.Skipped, "inside another program")
-		require.Equal(t, status.Drill, report.Drill)
+		require.Contains(t, status.TestRestore.Skipped, "inside another program")
+		require.Equal(t, status.TestRestore, report.TestRestore)
 		require.Equal(t, status.Target, report.Target)
-		require.Contains(t, report.Newest, status.Line)
+		require.Contains(t, report.Newest, status.Timeline)
 		require.NoError(t, m.Stop(context.Background()))
 	})
 }

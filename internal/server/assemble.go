@@ -58,7 +58,7 @@ func assemble(
 	logMemory(lg, settings.memory, env.memory)
 
 	// The data directory, and the state in it.
-	if err := refuseTakeOver(ctx, cfg); err != nil {
+	if err := refuseConversion(ctx, cfg); err != nil {
 		return nil, err
 	}
 	disk, err := env.disk(ctx, cfg, settings.memory, lg)
@@ -76,7 +76,7 @@ func assemble(
 		return nil, asStartError(PartData, err)
 	}
 	undo.storage = store
-	if err := checkPendingTakeOver(cfg, disk, store.state.Users()); err != nil {
+	if err := checkPendingConversion(cfg, disk, store.state.Users()); err != nil {
 		return nil, err
 	}
 

@@ -413,13 +413,13 @@ func (d *crashDisk) Close() error                            { return nil }
 
 // A crashDisk was never etcd's, has no format, and takes no snapshots of other members.
 
-func (d *crashDisk) IsTakeOverPending() bool { return false }
+func (d *crashDisk) IsConversionPending() bool { return false }
 
 func (d *crashDisk) ExcerptFinder() func(context.Context, wal.Wanted) (*wal.Excerpt, error) {
 	return func(context.Context, wal.Wanted) (*wal.Excerpt, error) { return nil, wal.ErrNotInLog }
 }
 
-func (d *crashDisk) CommitTakeOver() error                       { return nil }
+func (d *crashDisk) CommitConversion() error                     { return nil }
 func (d *crashDisk) IsLogGone() bool                             { return false }
 func (d *crashDisk) MarkAsSite() error                           { return nil }
 func (d *crashDisk) SyncStaged(uint64) error                     { return errors.ErrUnsupported }

@@ -54,8 +54,8 @@ func requireDataOf35(t *testing.T, m *Member) {
 	require.ErrorIs(t, err, mvcc.ErrCompacted)
 }
 
-// TestTakeOverOneMemberOf35 opens the directory of a killed member, and opens it again.
-func TestTakeOverOneMemberOf35(t *testing.T) {
+// TestConvertOneMemberOf35 opens the directory of a killed member, and opens it again.
+func TestConvertOneMemberOf35(t *testing.T) {
 	slowtest.Skip(t)
 	for _, version := range versionsOf35 {
 		t.Run(version, func(t *testing.T) {
@@ -71,8 +71,8 @@ func TestTakeOverOneMemberOf35(t *testing.T) {
 	}
 }
 
-// TestTakeOverThreeMembersOf35: the members form the same cluster again, at their old URLs.
-func TestTakeOverThreeMembersOf35(t *testing.T) {
+// TestConvertThreeMembersOf35: the members form the same cluster again, at their old URLs.
+func TestConvertThreeMembersOf35(t *testing.T) {
 	slowtest.Skip(t)
 	for _, version := range versionsOf35 {
 		t.Run(version, func(t *testing.T) {
@@ -106,8 +106,8 @@ func TestTakeOverThreeMembersOf35(t *testing.T) {
 	}
 }
 
-// TestJoinAfterTakeOverOf35: a new member joins although one of the old members never answers.
-func TestJoinAfterTakeOverOf35(t *testing.T) {
+// TestJoinAfterConversionOf35: a new member joins although one of the old members never answers.
+func TestJoinAfterConversionOf35(t *testing.T) {
 	slowtest.Skip(t)
 	f, dir := newEmptyFleet(t), t.TempDir()
 	unpackReleased(t, "etcd-3.5.21", dir)
@@ -130,9 +130,9 @@ func TestJoinAfterTakeOverOf35(t *testing.T) {
 	requireDataOf35(t, f.members[2])
 }
 
-// TestEtcd36AfterTakeOver: etcd 3.6 builds a database without the restored keys as 3.5 does, but
-// records its version in it. TestEtcd35AfterTakeOver describes the directory.
-func TestEtcd36AfterTakeOver(t *testing.T) {
+// TestEtcd36AfterConversion: etcd 3.6 builds a database without the restored keys as 3.5 does, but
+// records its version in it. TestEtcd35AfterConversion describes the directory.
+func TestEtcd36AfterConversion(t *testing.T) {
 	cfg, dir := quietConfig(t, config.EngineMemory), t.TempDir()
 	unpackReleased(t, "etcd-3.5-restored", dir)
 	cfg.DataDir = filepath.Join(dir, "rebuilt")
@@ -150,11 +150,11 @@ func TestEtcd36AfterTakeOver(t *testing.T) {
 	stop(t, m)
 }
 
-// TestEtcd35AfterTakeOver uses two directories of a member that etcd 3.5.21 has restored with the
+// TestEtcd35AfterConversion uses two directories of a member that etcd 3.5.21 has restored with the
 // key old1, and that then got the key "after". "restored" is as etcd has left it. In "rebuilt",
-// Dolmen has taken it over and written "dolmen". Then etcd has started again, without old1, and
+// Dolmen has converted it and written "dolmen". Then etcd has started again, without old1, and
 // written "by35".
-func TestEtcd35AfterTakeOver(t *testing.T) {
+func TestEtcd35AfterConversion(t *testing.T) {
 	slowtest.Skip(t)
 	for name, keys := range map[string][]string{
 		"restored": {"old1", "after"},

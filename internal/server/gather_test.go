@@ -157,7 +157,7 @@ func TestStandbyJoinsWithBackup(t *testing.T) {
 		f.seek(0).awaitMember()
 		full, err := f.members[0].archiving.TakeFull(t.Context())
 		require.NoError(t, err)
-		timelines[full.Line] = true
+		timelines[full.Timeline] = true
 		source = []url.URL{{Scheme: "http", Host: clientAddress(f.members[0])}}
 	}
 	require.Len(t, timelines, 2)

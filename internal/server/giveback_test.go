@@ -77,7 +77,7 @@ func TestGiveBack(t *testing.T) {
 			cfg.WALDir = filepath.Join(t.TempDir(), "wal")
 			writtenMember(t, cfg)
 			steps := map[string]bool{}
-			for range 2 { // ours takes it over in between
+			for range 2 { // ours converts it in between
 				progress := func(step string, done, total int64) {
 					require.LessOrEqual(t, done, total)
 					steps[step] = true
@@ -110,7 +110,7 @@ func TestGiveBackKilled(t *testing.T) {
 	require.NoError(t, err)
 	require.Zero(t, given.Index)
 	require.Positive(t, given.Ahead)
-	killed.StorageEngine = config.EnginePebble // it is etcd's, so any engine takes it over
+	killed.StorageEngine = config.EnginePebble // it is etcd's, so any engine converts it
 	requireServes(t, &killed)
 }
 
@@ -150,7 +150,7 @@ func TestGiveBackAfterCrash(t *testing.T) {
 		write(t, "", memberDirectory(cfg), snapDir, "x")
 		_, err := giveBack(t, cfg)
 		require.NoError(t, err)
-		require.FileExists(t, filepath.Join(memberDirectory(cfg), takenOverName, "x"))
+		require.FileExists(t, filepath.Join(memberDirectory(cfg), oldSnapDir, "x"))
 		requireEtcds(t, cfg)
 	})
 }

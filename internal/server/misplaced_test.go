@@ -99,7 +99,7 @@ func TestMissingLog(t *testing.T) {
 	stop(t, m)
 }
 
-// TestNewerEtcdDatabase: etcd has run on a directory that Dolmen had taken over, and the log does
+// TestNewerEtcdDatabase: etcd has run on a directory that Dolmen had converted, and the log does
 // not reach back to what Dolmen's engine holds.
 func TestNewerEtcdDatabase(t *testing.T) {
 	cfg := quietConfig(t, config.EngineMemory)

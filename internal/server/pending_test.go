@@ -59,8 +59,8 @@ func awaitOldPeerError(t *testing.T, m *Member) {
 	require.ErrorIs(t, m.Err(), start.ErrOldPeer)
 }
 
-// TestTakeOverBesidePeersOf35 goes through the ends of a start that cannot reach its cluster.
-func TestTakeOverBesidePeersOf35(t *testing.T) {
+// TestConversionBesidePeersOf35 goes through the ends of a start that cannot reach its cluster.
+func TestConversionBesidePeersOf35(t *testing.T) {
 	slowtest.Skip(t)
 	cfg := memberOf35(t)
 	before := filesIn(t, cfg.DataDir)

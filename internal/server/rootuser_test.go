@@ -63,7 +63,7 @@ func TestInitialRootPasswordLocksNoOperatorOut(t *testing.T) {
 	}
 }
 
-func TestInitialRootPasswordIsRefusedBeforeTakeOver(t *testing.T) {
+func TestInitialRootPasswordIsRefusedBeforeConversion(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()
 	cfg := configWithRoot(t, &pb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}})

@@ -206,7 +206,7 @@ type disk interface {
 
 	// These are as in datadir.Directory.
 	ExcerptFinder() func(context.Context, wal.Wanted) (*wal.Excerpt, error)
-	IsTakeOverPending() bool
+	IsConversionPending() bool
 	IsLogGone() bool
 	MarkAsSite() error
 
@@ -235,8 +235,8 @@ func (d directory) LogBarrier() *consensus.LogBarrier { return d.barrier }
 
 // WrapLog implements disk.
 func (d directory) WrapLog(log consensus.Log) consensus.Log {
-	if d.IsTakeOverPending() {
-		return takeOverLog{log, d.Directory}
+	if d.IsConversionPending() {
+		return conversionLog{log, d.Directory}
 	}
 	return log
 }
@@ -249,7 +249,7 @@ func openDirectory(ctx context.Context, cfg *config.Config, memory machine.Budge
 	}
 
 	o := dataDirOptions(cfg, memory, lg, barrier)
-	o.DeferTakeOver = true
+	o.DeferConversion = true
 	d, err := datadir.Open(ctx, o)
 	if err != nil {
 		return nil, err

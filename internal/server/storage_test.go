@@ -50,7 +50,7 @@ func TestDataDirectoriesThatCannotBeUsed(t *testing.T) {
 		{
 			"a damaged etcd member's",
 			func(t *testing.T, cfg *config.Config) { write(t, "bolt", cfg.DataDir, "member", "snap", "db") },
-			etcdfile.ErrDamaged, "take over the directory of an etcd member, which is unchanged",
+			etcdfile.ErrDamaged, "convert the directory of an etcd member, which is unchanged",
 		},
 		{
 			"a log without a format",
@@ -256,7 +256,7 @@ const (
 	exportDir     = "export"
 	walDir        = "wal"
 	snapDir       = "snap"
-	takenOverName = "snap.etcd"
+	oldSnapDir    = "snap.etcd"
 	restoringDir  = "member.restoring"
 	restoreFile   = "RESTORE"
 )

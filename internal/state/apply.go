@@ -148,7 +148,7 @@ func (s *State) applyEntry(result *ApplyResult, e *Entry, req *pb.InternalRaftRe
 		var err error
 		switch req, err = DecodeRequest(e.Data); {
 		case errors.Is(err, ErrV2Client):
-			return nil // a takeover has checked that such requests leave no data
+			return nil // a conversion has checked that such requests leave no data
 		case err != nil:
 			return err
 		}

@@ -12,7 +12,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// TestKeysOfAMissingLease: data that was taken over can have keys that name a lease which is not
+// TestKeysOfAMissingLease: data that was converted can have keys that name a lease which is not
 // there. When it is granted, they are attached to it on every member, whether the member has
 // started before the grant or after it.
 func TestKeysOfAMissingLease(t *testing.T) {

@@ -151,7 +151,7 @@ func (c *testCluster) awaitProgress(count int64) {
 
 // finishLoad ends the load and waits until the archive has all that was written. It returns the
 // last revision and the timeline.
-func (c *testCluster) finishLoad() (revision int64, line string) {
+func (c *testCluster) finishLoad() (revision int64, timeline string) {
 	c.t.Helper()
 	c.endLoad()
 	ctx, cancel := context.WithTimeout(c.t.Context(), patience)
@@ -189,12 +189,12 @@ func (c *testCluster) takeFull(member int) error {
 	return err
 }
 
-// archivedLine is a timeline as "dolmen backup list" describes it.
-type archivedLine struct {
-	Line    string          `json:"line"`
-	Cluster string          `json:"cluster"`
-	Ranges  []archivedRange `json:"ranges"`
-	Gaps    []any           `json:"gaps"`
+// archivedTimeline is a timeline as "dolmen backup list" describes it.
+type archivedTimeline struct {
+	Timeline string          `json:"line"`
+	Cluster  string          `json:"cluster"`
+	Ranges   []archivedRange `json:"ranges"`
+	Gaps     []any           `json:"gaps"`
 }
 
 type archivedRange struct {
@@ -207,42 +207,44 @@ type archivedEnd struct {
 	Index    uint64 `json:"raft_index"`
 }
 
-func (c *testCluster) list(target string) ([]archivedLine, error) {
-	var listed struct{ Lines []archivedLine }
+func (c *testCluster) list(target string) ([]archivedTimeline, error) {
+	var listed struct {
+		Timelines []archivedTimeline `json:"lines"`
+	}
 	text, err := c.run("backup", "list", target, "--json")
 	if err == nil {
 		err = json.Unmarshal([]byte(text), &listed)
 	}
-	return listed.Lines, err
+	return listed.Timelines, err
 }
 
 // findArchived returns the revision up to which every state can be restored. It is 0 if there are
 // several timelines.
-func findArchived(lines []archivedLine) int64 {
-	if len(lines) != 1 || len(lines[0].Ranges) == 0 {
+func findArchived(timelines []archivedTimeline) int64 {
+	if len(timelines) != 1 || len(timelines[0].Ranges) == 0 {
 		return 0
 	}
-	return lines[0].Ranges[0].To.Revision
+	return timelines[0].Ranges[0].To.Revision
 }
 
 // awaitArchived returns the timeline in which every state up to a revision can be restored. For a
 // moment there is a gap whenever a full snapshot is archived before the last changes that it has.
-func (c *testCluster) awaitArchived(revision int64) (line string) {
+func (c *testCluster) awaitArchived(revision int64) (timeline string) {
 	c.t.Helper()
 	var last atomic.Value
 	isArchived := func() bool {
-		lines, err := c.list(c.store.address())
-		last.Store(fmt.Sprintf("%+v %v", lines, err))
-		if err != nil || findArchived(lines) < revision {
+		timelines, err := c.list(c.store.address())
+		last.Store(fmt.Sprintf("%+v %v", timelines, err))
+		if err != nil || findArchived(timelines) < revision {
 			return false
 		}
-		line = lines[0].Line
+		timeline = timelines[0].Timeline
 		return true
 	}
 	if !assert.Eventually(c.t, isArchived, patience, 300*time.Millisecond) {
 		c.t.Fatalf("seed %d: the archive does not have every revision up to %d: %v", *seed, revision, last.Load())
 	}
-	return line
+	return timeline
 }
 
 // point is a restored state as "dolmen backup fetch" describes it.

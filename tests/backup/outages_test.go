@@ -58,9 +58,9 @@ func (c *testCluster) sufferOutage(rng *rand.Rand) {
 	}
 	revision := c.load.findAcknowledged(struck.Add(-maxLag))
 	c.t.Logf("%s: %s", struck.Format("15:04:05.000"), what)
-	lines, err := c.list(c.store.files())
+	timelines, err := c.list(c.store.files())
 	require.NoError(c.t, err)
-	require.GreaterOrEqual(c.t, findArchived(lines), revision, "seed %d: %s", *seed, what)
+	require.GreaterOrEqual(c.t, findArchived(timelines), revision, "seed %d: %s", *seed, what)
 	c.awaitRecorded(revision)
 	c.requireRecorded(c.store.files(), revision)
 

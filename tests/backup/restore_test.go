@@ -28,7 +28,7 @@ func TestRestore(t *testing.T) {
 			c.succeed(func() error { return c.takeFull(member) })
 		}
 	}
-	last, line := c.finishLoad()
+	last, timeline := c.finishLoad()
 	t.Logf("%d revisions, %d members were killed", last, len(snapshots))
 
 	for n := range *revisions {
@@ -42,7 +42,7 @@ func TestRestore(t *testing.T) {
 		}
 	}
 	for _, s := range snapshots {
-		restored := c.fetch(c.store.address(), fmt.Sprintf("%s.%d.0", line, s.index))
+		restored := c.fetch(c.store.address(), fmt.Sprintf("%s.%d.0", timeline, s.index))
 		require.NoError(t, s.compareWith(restored.contents), "seed %d, entry %d", *seed, s.index)
 	}
 	_, err := c.run("backup", "verify", c.store.address(), "--scratch-dir="+t.TempDir())

@@ -109,15 +109,15 @@ func (c *testCluster) finishInOneCluster() (last int64) {
 		return err
 	})
 	c.awaitRecorded(last)
-	var lines []archivedLine
+	var timelines []archivedTimeline
 	require.Eventually(c.t, func() bool {
 		var err error
-		lines, err = c.list(c.store.address())
-		return err == nil && findArchived(lines[len(lines)-1:]) >= last
+		timelines, err = c.list(c.store.address())
+		return err == nil && findArchived(timelines[len(timelines)-1:]) >= last
 	}, patience, time.Second)
-	for _, l := range lines {
+	for _, l := range timelines {
 		c.t.Logf("%+v", l)
-		require.Equal(c.t, lines[0].Cluster, l.Cluster)
+		require.Equal(c.t, timelines[0].Cluster, l.Cluster)
 		require.Empty(c.t, l.Gaps)
 	}
 	return last

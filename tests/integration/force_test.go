@@ -42,13 +42,13 @@ func TestForceStaleMember(t *testing.T) {
 			}, memberPatience, 20*time.Millisecond)
 		}
 		return awaitStatus(t, m,
-			func(s *backupStatus) bool { return s.Archived != nil && s.Archived.Revision >= revision }).Line
+			func(s *backupStatus) bool { return s.Archived != nil && s.Archived.Revision >= revision }).Timeline
 	}
 	write(stale, "/old/", 1)
 	mustRunDolmen(t, "backup", "now", "--endpoints="+stale.Endpoint())
 	stale.Stop()
 	stopped := time.Now()
-	line := write(other, "/app/", 20)
+	timeline := write(other, "/app/", 20)
 	require.Eventually(t, func() bool { return time.Since(stopped) > 4*time.Second }, memberPatience,
 		20*time.Millisecond,
 		"members ignore a shorter downtime")
@@ -85,11 +85,11 @@ func TestForceStaleMember(t *testing.T) {
 	assert.Regexp(t, `(?s)hands out revisions again.*forcing restart member`, stale.Log())
 
 	endpoints := "--endpoints=" + stale.Endpoint()
-	awaitStatus(t, stale, func(s *backupStatus) bool { return s.Line != "" && s.Line != line })
+	awaitStatus(t, stale, func(s *backupStatus) bool { return s.Timeline != "" && s.Timeline != timeline })
 	mustRunDolmen(t, "backup", "now", endpoints)
 	out := mustRunDolmen(t, "snapshot", "restore", target, identity, "--at=latest",
 		"--data-dir="+filepath.Join(t.TempDir(), "data"))
-	assert.Contains(t, out, "add --line="+line)
+	assert.Contains(t, out, "add --line="+timeline)
 
 	out = mustRunDolmen(t, "undo", endpoints, "--backup="+target, identity, "--prefix=/app/", "--to="+complete, "--yes")
 	assert.Contains(t, out, "Restored 20 and deleted 0 keys")

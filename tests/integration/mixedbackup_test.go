@@ -33,14 +33,14 @@ func TestBackupBesideEtcd(t *testing.T) {
 	}
 	put, err := pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k"), Value: []byte("v")})
 	require.NoError(t, err)
-	lines := map[string]bool{}
+	timelines := map[string]bool{}
 	for _, m := range c.Members[1:] {
 		status := awaitStatus(t, m, func(s *backupStatus) bool {
 			return s.Archived != nil && s.Archived.Revision >= put.Header.Revision
 		})
-		lines[status.Line] = true
+		timelines[status.Timeline] = true
 	}
-	require.Len(t, lines, 1, "there is one history")
+	require.Len(t, timelines, 1, "there is one history")
 	leader, err := pb.NewMaintenanceClient(conn).Status(t.Context(), &pb.StatusRequest{})
 	require.NoError(t, err)
 	require.Equal(t, leader.Header.MemberId, leader.Leader)

@@ -86,9 +86,9 @@ func startOriginal(t *testing.T, seed uint64, keys int) (*harness.Server, *conte
 	return s, readContents(t, s, true, hashRevisions(first)...)
 }
 
-// TestTakeOver starts ours on the directory of a real etcd that was stopped, or killed while its
+// TestConversion starts ours on the directory of a real etcd that was stopped, or killed while its
 // database was behind its log.
-func TestTakeOver(t *testing.T) {
+func TestConversion(t *testing.T) {
 	for _, end := range []string{"stopped", "killed"} {
 		t.Run(end, func(t *testing.T) {
 			etcd, want := startOriginal(t, 1, scaled(2000, 500))
@@ -103,19 +103,19 @@ func TestTakeOver(t *testing.T) {
 				after.Stop()
 			}
 			for _, engine := range engines {
-				t.Run(engine, func(t *testing.T) { checkTakeOver(t, etcd.DataDir, engine, want) })
+				t.Run(engine, func(t *testing.T) { checkConversion(t, etcd.DataDir, engine, want) })
 			}
 		})
 	}
 }
 
-func checkTakeOver(t *testing.T, from, engine string, want *contents) {
+func checkConversion(t *testing.T, from, engine string, want *contents) {
 	t.Helper()
 	dir := copyDir(t, from)
 	ours := startServer(t, harness.Dolmen, engine, dir)
-	requireEqual(t, "taken over", want, readContents(t, ours, true, want.hashedRevisions()...))
+	requireEqual(t, "converted", want, readContents(t, ours, true, want.hashedRevisions()...))
 	checkAlice(t, ours)
-	for _, line := range []string{"took over the directory of an etcd member", "can be removed"} {
+	for _, line := range []string{"converted the directory of an etcd member", "can be removed"} {
 		if !strings.Contains(ours.Log(), line) {
 			t.Errorf("the log does not say %q", line)
 		}
@@ -132,8 +132,8 @@ func checkTakeOver(t *testing.T, from, engine string, want *contents) {
 	}
 }
 
-// TestTakeOverInterrupted kills ours again and again while it takes a directory over.
-func TestTakeOverInterrupted(t *testing.T) {
+// TestConversionInterrupted kills ours again and again while it converts a directory.
+func TestConversionInterrupted(t *testing.T) {
 	etcd, want := startOriginal(t, 3, scaled(1000, 300))
 	etcd.Kill()
 	for _, engine := range engines {

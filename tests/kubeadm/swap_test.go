@@ -86,7 +86,7 @@ func TestFailureFrom35(t *testing.T) {
 		c.failBeforeConversion(c.nodes[0])
 
 		// Earlier releases converted the directory at once. This one waits for an entry, which
-		// etcd 3.5 does not send it. So the test does the first step of datadir's CommitTakeOver.
+		// etcd 3.5 does not send it. So the test does the first step of datadir's CommitConversion.
 		n := c.nodes[2]
 		c.swapCutOff(n)
 		n.must("mv /var/lib/etcd/member/FORMAT{.back,}")

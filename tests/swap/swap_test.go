@@ -237,7 +237,7 @@ func TestEndBeforeTheClusterIsReached(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c := startEtcd(t, 2, with(t, etcd, "--snapshot-count=3", "--pre-vote=false"))
 			m := c.Members[0]
-			for _, line := range []string{"taking over the directory", "took over the directory", campaigns} {
+			for _, line := range []string{"converting the directory", "converted the directory", campaigns} {
 				for _, end := range []func(){m.Stop, m.Kill} {
 					killAll(c)
 					startAs(c, harness.Dolmen, 0)

@@ -2,7 +2,7 @@
 
 # The tests of internal/server that run on each engine, on rocksdb, and what `make test-long` runs of the tests of processes on each
 # engine: a little of each, since all of it runs on the default one.
-ROCKSDB_NODE := '^Test(ThreeMembers|StopUnderLoad|Quota|TakeOver)$$/rocksdb'
+ROCKSDB_NODE := '^Test(ThreeMembers|StopUnderLoad|Quota|Conversion)$$/rocksdb'
 INTEGRATION_PART := '^Test(STM|Leasing|ClientWatchResumes|UsersAtOnce)$$'
 COMPAT_PART := '^Test(Random|HashKV|Compact|Defragment|WatchCompacted)$$'
 

@@ -29,8 +29,8 @@ type Candidate struct {
 	Clock string
 	Plan  *Plan
 
-	Cluster *Cluster
-	Line    string
+	Cluster  *Cluster
+	Timeline string
 
 	// Last is the last change up to the state. It comes from the names of objects, so it may be
 	// some seconds too early. It is zero if the archive does not go back that far.
@@ -67,7 +67,7 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 		for _, s := range spans {
 			// Among several clusters, --cluster is enough to select a cluster with only one span.
 			// In all other cases the user must name the timeline.
-			choice, flag := Choice{Line: s.ID}, "--line="+s.ID
+			choice, flag := Choice{Timeline: s.ID}, "--line="+s.ID
 			if len(found) > 1 && len(spans) == 1 {
 				choice, flag = Choice{Cluster: f.ID}, "--cluster="+f.ID
 			}
@@ -76,7 +76,7 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 			}
 			fmt.Fprintf(&b, "\n  %s  from %s to %s", flag, describeTime(s.From.Time, w), describeTime(s.To.Time, w))
 			e.Candidates = append(e.Candidates,
-				Candidate{Choice: choice, Cluster: f.Cluster, Line: s.ID, Last: s.lastBefore(until)})
+				Candidate{Choice: choice, Cluster: f.Cluster, Timeline: s.ID, Last: s.lastBefore(until)})
 		}
 	}
 
@@ -99,10 +99,10 @@ func (f *finding) spansToOffer() []span {
 
 	// The cluster has no spans, because it has no full snapshot yet or has lost all of them. The
 	// placeholder is the last archived position of its newest timeline. Catalog.find returns only
-	// findings with at least one timeline, so f.lines is not empty.
-	newest := f.lines[len(f.lines)-1]
+	// findings with at least one timeline, so f.timelines is not empty.
+	newest := f.timelines[len(f.timelines)-1]
 	last, _ := newest.Last()
-	return []span{{Line: newest, Range: Range{From: last, To: last}}}
+	return []span{{Timeline: newest, Range: Range{From: last, To: last}}}
 }
 
 // explainMissing returns the error for a state that is in no restorable span. It names the nearest
@@ -191,7 +191,7 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 
 	// The time is not ambiguous if both clocks have a plan and the plans agree.
 	bothHavePlans := ahead.plan != nil && behind.plan != nil
-	if bothHavePlans && ahead.plan.Line == behind.plan.Line && ahead.plan.Until == behind.plan.Until {
+	if bothHavePlans && ahead.plan.Timeline == behind.plan.Timeline && ahead.plan.Until == behind.plan.Until {
 		return behind.plan, nil
 	}
 
@@ -232,7 +232,8 @@ func appendCandidate(candidates []Candidate, p *Plan, clock string) []Candidate 
 	if p == nil {
 		return candidates
 	}
-	return append(candidates, Candidate{Clock: clock, Plan: p, Cluster: p.Cluster, Line: p.Line, Last: p.lastBefore()})
+	return append(candidates,
+		Candidate{Clock: clock, Plan: p, Cluster: p.Cluster, Timeline: p.Timeline, Last: p.lastBefore()})
 }
 
 // planBy plans for a time by one of the clocks that contradicted each other. The first plan, with
@@ -243,7 +244,8 @@ func (c *Catalog) planBy(clock chosenClock, until Until, choice Choice, w when.W
 	if err != nil {
 		return nil, err
 	}
-	p, err := c.plan(dated.archivedUntil(findLine(c.Lines, dated.Line), clock), Choice{Line: dated.Line}, w)
+	archived := dated.archivedUntil(findTimeline(c.Timelines, dated.Timeline), clock)
+	p, err := c.plan(archived, Choice{Timeline: dated.Timeline}, w)
 	if err == nil {
 		p.End = dated.End
 	}
@@ -254,7 +256,7 @@ func (c *Catalog) planBy(clock chosenClock, until Until, choice Choice, w when.W
 // showed (see Catalog.datedBy), but a replay sees only the times stored in the archive. The result
 // ends at the same entry as p.Until, and names it by a stored time or by an index. l is the
 // timeline of the plan, with its stored times.
-func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
+func (p *Plan) archivedUntil(l *Timeline, clock chosenClock) Until {
 	if p.Until.Time.IsZero() {
 		return p.Until // an index or a revision does not depend on clocks
 	}
@@ -274,7 +276,7 @@ func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 // limitEnd returns the end of a replay in archived times for the time at of a clock. By this clock,
 // the end lies between the entries with the indexes after and before. The clock's offset may have
 // changed between them, so limitEnd first finds the two clock notes that enclose the end.
-func (l *Line) limitEnd(at time.Time, clock chosenClock, after, before uint64) Until {
+func (l *Timeline) limitEnd(at time.Time, clock chosenClock, after, before uint64) Until {
 	for _, n := range l.Clocks {
 		if n.Index <= after || n.Index >= before {
 			continue
@@ -307,7 +309,7 @@ func (c *Catalog) explainClocks(candidates []Candidate, w when.When) string {
 	// Find the largest difference between the clocks at the end of any candidate.
 	var difference time.Duration
 	for _, candidate := range candidates {
-		until, l := candidate.Plan.Until, findLine(c.Lines, candidate.Line)
+		until, l := candidate.Plan.Until, findTimeline(c.Timelines, candidate.Timeline)
 
 		// endIndex is the last entry that the plan can include. That is Before if the plan ends at
 		// a time, and Index if it ends at an entry. The other field is 0.

@@ -2,7 +2,7 @@
 // objects, the states that can be restored from them, and the objects that retention removes.
 // docs/formats.md describes the format.
 //
-// An archive consists of timelines, which object names and identifiers call lines. A timeline is
+// An archive consists of timelines, which are stored below "lines/". A timeline is
 // one continuous history of a cluster: a restored cluster begins a new one. It consists of
 // segments, which hold applied raft entries, and of full snapshots. Several clusters can share an
 // archive.
@@ -113,7 +113,7 @@ func (p Position) Extend(to Position) Position {
 
 // Full is a full snapshot, as its name describes it.
 type Full struct {
-	Line string
+	Timeline string
 	Position
 	Compacted int64 // the revision up to which the store is compacted
 
@@ -128,8 +128,8 @@ type Full struct {
 // Segment is a run of applied entries, as its name describes it. Its Position is that of the last
 // entry.
 type Segment struct {
-	Line  string
-	First uint64 // index of the first entry
+	Timeline string
+	First    uint64 // index of the first entry
 	Position
 	Checksum uint32 // of the last entry, see EntryChecksum
 	Member   uint64 // the writer
@@ -140,7 +140,7 @@ type Segment struct {
 // Check is a checksum of the key space that a live member computed, as HashKV returns it. It is an
 // object without content.
 type Check struct {
-	Line      string
+	Timeline  string
 	Index     uint64
 	Revision  int64
 	Compacted int64 // the revision up to which the store was compacted, which the hash depends on
@@ -152,7 +152,7 @@ type Check struct {
 // this entry was archived. If the segments end earlier, the last ones are missing. If they do not,
 // the state did not change until Time. An End is an object without content.
 type End struct {
-	Line     string
+	Timeline string
 	Index    uint64
 	Revision int64
 	Time     time.Time
@@ -163,7 +163,7 @@ type End struct {
 // name of its object holds these fields. The content is JSON with the cluster's members, which only
 // helps people to recognize the cluster.
 type Origin struct {
-	Line string
+	Timeline string
 
 	// Cluster is the ID of the timeline with which the cluster began. It is random, unlike the ID
 	// that raft uses.
@@ -191,9 +191,9 @@ type Label struct {
 // MaxLabel is the maximum length of a label in bytes. File names have at most 255 bytes.
 const MaxLabel = 100
 
-// linesDir contains all objects of an archive, so that listings leave out other files in the same
-// bucket or volume.
-const linesDir = "lines/"
+// timelinesDir contains all objects of an archive, so that listings leave out other files in the
+// same bucket or volume.
+const timelinesDir = "lines/"
 
 const (
 	fullDir, fullEnd       = "full", ".db.zst"
@@ -206,7 +206,7 @@ const (
 
 // Name returns the name of the object.
 func (f Full) Name() string {
-	return linesDir + f.Line + "/" + fullDir + "/" + joinNumbers(
+	return timelinesDir + f.Timeline + "/" + fullDir + "/" + joinNumbers(
 		f.Index, f.Term, uint64(f.Revision), uint64(f.Compacted), milliseconds(f.Time), uint64(f.Checksum), f.Member,
 	) + fullEnd
 }
@@ -215,42 +215,42 @@ func (f Full) Name() string {
 func (s Segment) Name() string {
 	numbers := joinNumbers(s.Index, s.First, s.Term, uint64(s.Revision), milliseconds(s.Time),
 		uint64(s.Checksum), s.Member)
-	return linesDir + s.Line + "/" + segmentDir + "/" + groupSegments(numbers) + numbers + segmentEnd
+	return timelinesDir + s.Timeline + "/" + segmentDir + "/" + groupSegments(numbers) + numbers + segmentEnd
 }
 
 // Name returns the name of the object.
 func (c Check) Name() string {
-	return linesDir + c.Line + "/" + checkDir + "/" +
+	return timelinesDir + c.Timeline + "/" + checkDir + "/" +
 		joinNumbers(c.Index, uint64(c.Revision), uint64(c.Compacted), uint64(c.Hash), c.Member)
 }
 
 // Name returns the name of the object.
 func (e End) Name() string {
-	return linesDir + e.Line + "/" + endDir + "/" +
+	return timelinesDir + e.Timeline + "/" + endDir + "/" +
 		joinNumbers(e.Index, uint64(e.Revision), milliseconds(e.Time), e.Member)
 }
 
 // Name returns the name of the object.
-func (o Origin) Name() string { return linesDir + o.Line + "/" + originDir + "/" + o.String() }
+func (o Origin) Name() string { return timelinesDir + o.Timeline + "/" + originDir + "/" + o.String() }
 
 // String returns the last part of the object's name. It is CLUSTER.RAFT for the first timeline of a
-// cluster. For a timeline that branches off after the entry INDEX of another one, .LINE.INDEX
+// cluster. For a timeline that branches off after the entry INDEX of another one, .TIMELINE.INDEX
 // follows. If a restore began the timeline, .BUMP is last: by how much the restore raised the
 // revisions.
 func (o Origin) String() string {
 	text := fmt.Sprintf("%s.%016x", o.Cluster, o.Raft)
 	switch {
-	case o.From.Line == "":
+	case o.From.Timeline == "":
 		return text
 	case o.IsRestored:
 		return text + "." + o.From.String()
 	}
-	return fmt.Sprintf("%s.%s.%d", text, o.From.Line, o.From.Index)
+	return fmt.Sprintf("%s.%s.%d", text, o.From.Timeline, o.From.Index)
 }
 
 // Name returns the name of the object.
 func (l Label) Name() string {
-	return fmt.Sprintf("%s%s/%s/%016x-%x", linesDir, l.Cluster, labelDir, milliseconds(l.Time), l.Text)
+	return fmt.Sprintf("%s%s/%s/%016x-%x", timelinesDir, l.Cluster, labelDir, milliseconds(l.Time), l.Text)
 }
 
 // groupBytes is the length of the result of groupSegments.
@@ -315,7 +315,7 @@ const maxTime = 253402300799999
 
 // parseFull parses text, the name of a full snapshot without its timeline and directory. The
 // numbers are in the order of Full.Name. ok is false for any other text.
-func parseFull(line, text string) (f Full, ok bool) {
+func parseFull(timeline, text string) (f Full, ok bool) {
 	var n [7]uint64
 	if !splitName(text, fullEnd, n[:]) || n[2] > math.MaxInt64 || n[3] > math.MaxInt64 || n[4] > maxTime ||
 		n[5] > math.MaxUint32 {
@@ -323,16 +323,16 @@ func parseFull(line, text string) (f Full, ok bool) {
 	}
 
 	return Full{
-		Line:      line,
+		Timeline:  timeline,
 		Position:  Position{Index: n[0], Term: n[1], Revision: int64(n[2]), Time: time.UnixMilli(int64(n[4])).UTC()},
 		Compacted: int64(n[3]), Checksum: uint32(n[5]), Member: n[6],
 	}, true
 }
 
-// parseSegment parses the name of a segment of the timeline line. text is the part of the name
+// parseSegment parses the name of a segment of the given timeline. text is the part of the name
 // below segmentDir: the three directories from groupSegments, and then the file name. The numbers
 // in the file name are in the order of Segment.Name.
-func parseSegment(line, text string) (s Segment, ok bool) {
+func parseSegment(timeline, text string) (s Segment, ok bool) {
 	if len(text) < groupBytes {
 		return s, false
 	}
@@ -352,23 +352,23 @@ func parseSegment(line, text string) (s Segment, ok bool) {
 	}
 
 	at := Position{Index: last, Term: term, Revision: int64(revision), Time: time.UnixMilli(int64(millis)).UTC()}
-	return Segment{Line: line, First: first, Position: at, Checksum: uint32(checksum), Member: member}, true
+	return Segment{Timeline: timeline, First: first, Position: at, Checksum: uint32(checksum), Member: member}, true
 }
 
 // ParseSegment parses the whole name of a segment. ok is false for any other name.
 func ParseSegment(name string) (s Segment, ok bool) {
-	line, text, _ := strings.Cut(strings.TrimPrefix(name, linesDir), "/")
+	timeline, text, _ := strings.Cut(strings.TrimPrefix(name, timelinesDir), "/")
 	text, ok = strings.CutPrefix(text, segmentDir+"/")
 	if !ok {
 		return s, false
 	}
-	s, ok = parseSegment(line, text)
+	s, ok = parseSegment(timeline, text)
 	return s, ok && s.Name() == name
 }
 
-// parseCheck parses the name of a Check of the timeline line, as Check.Name writes it. text is the
+// parseCheck parses the name of a Check of the given timeline, as Check.Name writes it. text is the
 // last part of that name, which has only the numbers.
-func parseCheck(line, text string) (c Check, ok bool) {
+func parseCheck(timeline, text string) (c Check, ok bool) {
 	var n [5]uint64
 	if !splitName(text, "", n[:]) {
 		return c, false
@@ -379,7 +379,7 @@ func parseCheck(line, text string) (c Check, ok bool) {
 	}
 
 	return Check{
-		Line:      line,
+		Timeline:  timeline,
 		Index:     index,
 		Revision:  int64(revision),
 		Compacted: int64(compacted),
@@ -390,13 +390,13 @@ func parseCheck(line, text string) (c Check, ok bool) {
 
 // parseEnd parses text, the name of an End without its timeline and directory. The numbers are in
 // the order of End.Name.
-func parseEnd(line, text string) (e End, ok bool) {
+func parseEnd(timeline, text string) (e End, ok bool) {
 	var n [4]uint64
 	if !splitName(text, "", n[:]) || n[1] > math.MaxInt64 || n[2] > maxTime {
 		return e, false
 	}
 	return End{
-		Line:     line,
+		Timeline: timeline,
 		Index:    n[0],
 		Revision: int64(n[1]),
 		Time:     time.UnixMilli(int64(n[2])).UTC(),
@@ -404,23 +404,23 @@ func parseEnd(line, text string) (e End, ok bool) {
 	}, true
 }
 
-// parseOrigin parses text, the result of Origin.String for the timeline line. The text has one of
+// parseOrigin parses text, the result of Origin.String for the given timeline. The text has one of
 // three forms. CLUSTER is the ID of the cluster's first timeline, and RAFT is the raft cluster ID.
 // The parts after RAFT are the PointID at which the timeline branches off:
 //
-//	CLUSTER.RAFT                  the timeline branches off from no other
-//	CLUSTER.RAFT.LINE.INDEX       it continues the raft log of LINE
-//	CLUSTER.RAFT.LINE.INDEX.BUMP  it was restored from LINE
-func parseOrigin(line, text string) (o Origin, ok bool) {
+//	CLUSTER.RAFT                      the timeline branches off from no other
+//	CLUSTER.RAFT.TIMELINE.INDEX       it continues the raft log of TIMELINE
+//	CLUSTER.RAFT.TIMELINE.INDEX.BUMP  it was restored from TIMELINE
+func parseOrigin(timeline, text string) (o Origin, ok bool) {
 	cluster, rest, _ := strings.Cut(text, ".")
 	raftText, point, isBranch := strings.Cut(rest, ".")
 	var raftID [1]uint64
-	_, isValidCluster := parseLineID(cluster) // a cluster has the ID of its first timeline
+	_, isValidCluster := parseTimelineID(cluster) // a cluster has the ID of its first timeline
 	if !isValidCluster || !splitName(raftText, "", raftID[:]) {
 		return o, false
 	}
 
-	o = Origin{Line: line, Cluster: cluster, Raft: raftID[0]}
+	o = Origin{Timeline: timeline, Cluster: cluster, Raft: raftID[0]}
 	if !isBranch {
 		return o, true
 	}
@@ -454,35 +454,35 @@ func parseLabel(cluster, text string) (l Label, ok bool) {
 	return Label{Cluster: cluster, Time: time.UnixMilli(int64(n[0])).UTC(), Text: string(label)}, true
 }
 
-// lineLayout is the time in the name of a timeline. Names of timelines are in the order in which
-// the timelines began.
-const lineLayout = "20060102t150405z"
+// timelineLayout is the time in the name of a timeline. Names of timelines are in the order in
+// which the timelines began.
+const timelineLayout = "20060102t150405z"
 
-// NewLineID names a timeline that begins at a time. The random bits distinguish timelines that
+// NewTimelineID names a timeline that begins at a time. The random bits distinguish timelines that
 // begin in the same second.
-func NewLineID(began time.Time, random uint32) string {
-	return fmt.Sprintf("%s-%08x", began.UTC().Format(lineLayout), random)
+func NewTimelineID(began time.Time, random uint32) string {
+	return fmt.Sprintf("%s-%08x", began.UTC().Format(timelineLayout), random)
 }
 
-// parseLineID returns when a timeline began, which its ID says. ok is false if the text is not such
-// an ID.
-func parseLineID(id string) (began time.Time, ok bool) {
+// parseTimelineID returns when a timeline began, which its ID says. ok is false if the text is not
+// such an ID.
+func parseTimelineID(id string) (began time.Time, ok bool) {
 	at, bits, _ := strings.Cut(id, "-")
-	began, err := time.Parse(lineLayout, at)
-	return began, err == nil && len(at) == len(lineLayout) && len(bits) == 8 &&
+	began, err := time.Parse(timelineLayout, at)
+	return began, err == nil && len(at) == len(timelineLayout) && len(bits) == 8 &&
 		strings.Trim(bits, "0123456789abcdef") == ""
 }
 
 // PointID identifies one state in an archive. A restore prints it, so that the other members can
 // restore the same state.
 type PointID struct {
-	Line  string
-	Index uint64
-	Bump  int64 // by how much the restore raises the revisions
+	Timeline string
+	Index    uint64
+	Bump     int64 // by how much the restore raises the revisions
 }
 
-// String returns the ID as LINE.INDEX.BUMP, which no shell and no URL changes.
-func (p PointID) String() string { return fmt.Sprintf("%s.%d.%d", p.Line, p.Index, p.Bump) }
+// String returns the ID as TIMELINE.INDEX.BUMP, which no shell and no URL changes.
+func (p PointID) String() string { return fmt.Sprintf("%s.%d.%d", p.Timeline, p.Index, p.Bump) }
 
 // ParsePointID parses the result of PointID.String.
 func ParsePointID(text string) (PointID, error) {
@@ -490,11 +490,11 @@ func ParsePointID(text string) (PointID, error) {
 	if len(parts) == 3 {
 		index, indexErr := strconv.ParseUint(parts[1], 10, 64)
 		bump, bumpErr := strconv.ParseInt(parts[2], 10, 64)
-		p := PointID{Line: parts[0], Index: index, Bump: bump}
-		_, isLine := parseLineID(p.Line)
+		p := PointID{Timeline: parts[0], Index: index, Bump: bump}
+		_, isTimeline := parseTimelineID(p.Timeline)
 		hasValidNumbers := indexErr == nil && bumpErr == nil && index > 0 && bump >= 0
 		// The comparison with String rejects other spellings of a number, such as 007 or +7.
-		if isLine && hasValidNumbers && p.String() == text {
+		if isTimeline && hasValidNumbers && p.String() == text {
 			return p, nil
 		}
 	}

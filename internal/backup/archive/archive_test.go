@@ -66,14 +66,14 @@ func TestScrub(t *testing.T) {
 }
 
 func TestPointID(t *testing.T) {
-	p := PointID{Line: "20261220t143000z-9f3a1c02", Index: math.MaxUint64, Bump: 1_000_000_000}
+	p := PointID{Timeline: "20261220t143000z-9f3a1c02", Index: math.MaxUint64, Bump: 1_000_000_000}
 	again, err := ParsePointID(p.String())
 	require.NoError(t, err)
 	require.Equal(t, p, again)
 	for _, bad := range []string{
-		"", "latest", p.Line, p.Line + ".1", p.Line + ".0.0", p.Line + ".1.-1", p.Line + ".01.0",
-		p.Line + ".1.0.0", "x.1.0",
-		p.Line + ".18446744073709551616.0", "20261320t143000z-9f3a1c02.1.0", "20261220t143000z-9F3A1C02.1.0",
+		"", "latest", p.Timeline, p.Timeline + ".1", p.Timeline + ".0.0", p.Timeline + ".1.-1", p.Timeline + ".01.0",
+		p.Timeline + ".1.0.0", "x.1.0",
+		p.Timeline + ".18446744073709551616.0", "20261320t143000z-9f3a1c02.1.0", "20261220t143000z-9F3A1C02.1.0",
 	} {
 		_, err := ParsePointID(bad)
 		require.ErrorContains(t, err, "is not a point ID", bad)
@@ -81,47 +81,49 @@ func TestPointID(t *testing.T) {
 }
 
 func TestNames(t *testing.T) {
-	line := NewLineID(time.Date(2026, 12, 20, 14, 30, 0, 0, time.UTC), 0x9f3a1c02)
-	require.Equal(t, "20261220t143000z-9f3a1c02", line)
+	timeline := NewTimelineID(time.Date(2026, 12, 20, 14, 30, 0, 0, time.UTC), 0x9f3a1c02)
+	require.Equal(t, "20261220t143000z-9f3a1c02", timeline)
 	at := time.UnixMilli(1797777000123).UTC()
 	p := Position{Index: 0x1a, Term: 2, Revision: 3, Time: at}
 	require.Equal(t,
 		"lines/20261220t143000z-9f3a1c02/full/000000000000001a-0000000000000002-0000000000000003-0000000000000001-"+
-			"000001a293dc06bb-0000000000000009-0000000000000008.db.zst", Full{line, p, 1, 9, 8, 100}.Name())
+			"000001a293dc06bb-0000000000000009-0000000000000008.db.zst", Full{timeline, p, 1, 9, 8, 100}.Name())
 	p.Index = 0x123456789abc
 	require.Equal(t,
 		"lines/20261220t143000z-9f3a1c02/log/0000123/456/789/0000123456789abc-0000000000000010-0000000000000002-0000000000000003-"+
-			"000001a293dc06bb-0000000000000009-0000000000000008.zst", Segment{line, 0x10, p, 9, 8, 100, noFold}.Name())
+			"000001a293dc06bb-0000000000000009-0000000000000008.zst",
+		Segment{timeline, 0x10, p, 9, 8, 100, noFold}.Name())
 	require.Equal(t, "lines/20261220t143000z-9f3a1c02/check/000000000000001a-0000000000000003-0000000000000001-"+
-		"0000000000000009-0000000000000008", Check{line, 0x1a, 3, 1, 9, 8}.Name())
+		"0000000000000009-0000000000000008", Check{timeline, 0x1a, 3, 1, 9, 8}.Name())
 	require.Equal(t,
 		"lines/20261220t143000z-9f3a1c02/end/000000000000001a-0000000000000003-000001a293dc06bb-0000000000000008",
-		End{line, 0x1a, 3, at, 8}.Name())
-	origin := Origin{Line: line, Cluster: line, Raft: 0xabc}
+		End{timeline, 0x1a, 3, at, 8}.Name())
+	origin := Origin{Timeline: timeline, Cluster: timeline, Raft: 0xabc}
 	require.Equal(t, "lines/20261220t143000z-9f3a1c02/origin/20261220t143000z-9f3a1c02.0000000000000abc", origin.Name())
-	origin.From = PointID{Line: "20261219t143000z-00000001", Index: 26}
+	origin.From = PointID{Timeline: "20261219t143000z-00000001", Index: 26}
 	require.Equal(t,
 		"lines/20261220t143000z-9f3a1c02/origin/20261220t143000z-9f3a1c02.0000000000000abc.20261219t143000z-00000001.26", origin.Name())
-	require.Equal(t, "lines/20261220t143000z-9f3a1c02/label/000001a293dc06bb-70c3bc", Label{line, at, "pü"}.Name())
+	require.Equal(t, "lines/20261220t143000z-9f3a1c02/label/000001a293dc06bb-70c3bc", Label{timeline, at, "pü"}.Name())
 }
 
 func FuzzName(f *testing.F) {
-	line := NewLineID(time.Unix(1, 0), 5)
+	timeline := NewTimelineID(time.Unix(1, 0), 5)
 	p := Position{Index: 9, Term: 2, Revision: math.MaxInt64, Time: time.UnixMilli(maxTime)}
-	f.Add(Full{line, p, 1, 9, 8, 0}.Name())
-	f.Add(Segment{line, 3, p, 9, 8, 0, noFold}.Name())
-	f.Add(Check{line, 9, 3, 1, 9, 8}.Name())
-	f.Add(End{line, 9, 3, p.Time, 8}.Name())
-	f.Add(ClockNote{line, 9, p.Time, p.Time, p.Time, 8}.Name())
-	f.Add(Origin{Line: line, Cluster: line, Raft: 1}.Name())
-	f.Add(Origin{Line: line, Cluster: line, From: PointID{Line: line, Index: 1}}.Name())
-	f.Add(Origin{Line: line, Cluster: line, From: PointID{Line: line, Index: 1}, IsRestored: true}.Name())
-	f.Add("lines/" + line + "/check/" + strings.Repeat("f", 84))
-	f.Add(strings.Replace(Segment{line, 3, p, 9, 8, 0, noFold}.Name(), "/000/", "/001/", 1))
+	f.Add(Full{timeline, p, 1, 9, 8, 0}.Name())
+	f.Add(Segment{timeline, 3, p, 9, 8, 0, noFold}.Name())
+	f.Add(Check{timeline, 9, 3, 1, 9, 8}.Name())
+	f.Add(End{timeline, 9, 3, p.Time, 8}.Name())
+	f.Add(ClockNote{timeline, 9, p.Time, p.Time, p.Time, 8}.Name())
+	f.Add(Origin{Timeline: timeline, Cluster: timeline, Raft: 1}.Name())
+	f.Add(Origin{Timeline: timeline, Cluster: timeline, From: PointID{Timeline: timeline, Index: 1}}.Name())
+	f.Add(Origin{Timeline: timeline, Cluster: timeline, From: PointID{Timeline: timeline, Index: 1},
+		IsRestored: true}.Name())
+	f.Add("lines/" + timeline + "/check/" + strings.Repeat("f", 84))
+	f.Add(strings.Replace(Segment{timeline, 3, p, 9, 8, 0, noFold}.Name(), "/000/", "/001/", 1))
 	f.Fuzz(func(t *testing.T, name string) {
 		c := &Catalog{}
 		c.add(Object{Name: name})
-		for _, l := range c.Lines {
+		for _, l := range c.Timelines {
 			var again []string
 			for _, full := range l.Fulls {
 				again = append(again, full.Name())
@@ -151,7 +153,7 @@ func FuzzName(f *testing.F) {
 
 func exampleSegment() (SegmentHeader, []Entry) {
 	h := SegmentHeader{
-		Line:        NewLineID(time.Unix(1, 0), 5),
+		Timeline:    NewTimelineID(time.Unix(1, 0), 5),
 		Cluster:     math.MaxUint64,
 		Member:      3,
 		Program:     "1.2.3",

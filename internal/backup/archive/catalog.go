@@ -10,10 +10,10 @@ import (
 	"time"
 )
 
-// Line is a timeline, one continuous history of a cluster, with the objects that the archive has of
-// it. A restored cluster begins a new timeline. Fulls, Segments, Checks, Ends and Clocks are in the
-// order of their indexes.
-type Line struct {
+// Timeline is one continuous history of a cluster, with the objects that the archive
+// has of it. A restored cluster begins a new timeline. Fulls, Segments, Checks, Ends and Clocks are
+// in the order of their indexes.
+type Timeline struct {
 	ID       string
 	Fulls    []Full
 	Segments []Segment
@@ -33,18 +33,18 @@ type Line struct {
 }
 
 // Began returns when the timeline began. Its name says it, unless datedBy has set another time.
-func (l *Line) Began() time.Time {
+func (l *Timeline) Began() time.Time {
 	if !l.began.IsZero() {
 		return l.began
 	}
-	began, _ := parseLineID(l.ID)
+	began, _ := parseTimelineID(l.ID)
 	return began
 }
 
 // start returns when the timeline really began. The time in its ID can be too late: IDs are in the
 // order in which timelines began, so after one ID with a time in the future, all later ones are in
 // the future too. Then the first segment has the right time.
-func (l *Line) start() time.Time {
+func (l *Timeline) start() time.Time {
 	if l.began.IsZero() && len(l.Segments) > 0 {
 		return earlier(l.Began(), l.Segments[0].Time)
 	}
@@ -53,12 +53,12 @@ func (l *Line) start() time.Time {
 
 // Catalog lists the objects of an archive.
 type Catalog struct {
-	Lines  []*Line // oldest first
-	labels map[string]string
+	Timelines []*Timeline // oldest first
+	labels    map[string]string
 }
 
-// Range is a part of a timeline between two positions. In a result of Line.Ranges, every state can
-// be restored. In a result of Line.Gaps, no state between From and To can.
+// Range is a part of a timeline between two positions. In a result of Timeline.Ranges, every state
+// can be restored. In a result of Timeline.Gaps, no state between From and To can.
 type Range struct{ From, To Position }
 
 // ReadCatalog lists an archive, and ignores other files. If there are several timelines, it also
@@ -72,18 +72,18 @@ func ReadCatalog(ctx context.Context, t Target) (*Catalog, error) {
 // belongs to a cluster instead, and goes to c.labels. add ignores files that are no part of an
 // archive. Objects must come in the order of their names.
 func (c *Catalog) add(o Object) {
-	name, isInside := strings.CutPrefix(o.Name, linesDir)
+	name, isInside := strings.CutPrefix(o.Name, timelinesDir)
 	if !isInside {
 		return
 	}
 
 	// Names come in order, so the object belongs to the last timeline or to a new one.
 	id, rest, _ := strings.Cut(name, "/")
-	var l *Line
-	if n := len(c.Lines); n > 0 && c.Lines[n-1].ID == id {
-		l = c.Lines[n-1]
-	} else if _, isLine := parseLineID(id); isLine {
-		l = &Line{ID: strings.Clone(id)}
+	var l *Timeline
+	if n := len(c.Timelines); n > 0 && c.Timelines[n-1].ID == id {
+		l = c.Timelines[n-1]
+	} else if _, isTimeline := parseTimelineID(id); isTimeline {
+		l = &Timeline{ID: strings.Clone(id)}
 	} else {
 		return
 	}
@@ -94,10 +94,10 @@ func (c *Catalog) add(o Object) {
 	}
 
 	// A timeline enters the catalog with its first valid object.
-	isNew := len(c.Lines) == 0 || c.Lines[len(c.Lines)-1] != l
+	isNew := len(c.Timelines) == 0 || c.Timelines[len(c.Timelines)-1] != l
 	isValid := l.add(rest, o.Size)
 	if isNew && isValid {
-		c.Lines = append(c.Lines, l)
+		c.Timelines = append(c.Timelines, l)
 	}
 }
 
@@ -112,15 +112,17 @@ func (c *Catalog) addLabel(cluster, text string) {
 	}
 }
 
-// dropEmptyLines drops timelines that have no segment, full snapshot or check: a member is just
+// dropEmptyTimelines drops timelines that have no segment, full snapshot or check: a member is just
 // beginning them, or retention has removed nearly everything.
-func (c *Catalog) dropEmptyLines() {
-	c.Lines = slices.DeleteFunc(c.Lines, func(l *Line) bool { return len(l.Fulls)+len(l.Segments)+len(l.Checks) == 0 })
+func (c *Catalog) dropEmptyTimelines() {
+	c.Timelines = slices.DeleteFunc(c.Timelines, func(l *Timeline) bool {
+		return len(l.Fulls)+len(l.Segments)+len(l.Checks) == 0
+	})
 }
 
 // add adds an object to the timeline. name is the object's name without the directory of the
 // timeline. add returns false for files that are no part of an archive.
-func (l *Line) add(name string, size int64) (ok bool) {
+func (l *Timeline) add(name string, size int64) (ok bool) {
 	dir, text, _ := strings.Cut(name, "/")
 	switch dir {
 	case fullDir:
@@ -154,8 +156,8 @@ func (l *Line) add(name string, size int64) (ok bool) {
 
 // appendParsed parses text, the name of an object without its timeline and directory, and appends
 // the result to a list. It returns false if the name is invalid.
-func appendParsed[T any](to *[]T, parse func(line, text string) (T, bool), line, text string) bool {
-	object, ok := parse(line, text)
+func appendParsed[T any](to *[]T, parse func(timeline, text string) (T, bool), timeline, text string) bool {
+	object, ok := parse(timeline, text)
 	if ok {
 		*to = append(*to, object)
 	}
@@ -164,7 +166,7 @@ func appendParsed[T any](to *[]T, parse func(line, text string) (T, bool), line,
 
 // Last returns the position of the last archived entry and its checksum. The checksum is 0 if it is
 // unknown, see Full.Checksum.
-func (l *Line) Last() (Position, uint32) {
+func (l *Timeline) Last() (Position, uint32) {
 	var last Position
 	var sum uint32
 	if n := len(l.Fulls); n > 0 {
@@ -177,7 +179,7 @@ func (l *Line) Last() (Position, uint32) {
 }
 
 // HighestRevision returns the highest revision in the names of the timeline's objects.
-func (l *Line) HighestRevision() (highest int64) {
+func (l *Timeline) HighestRevision() (highest int64) {
 	for _, f := range l.Fulls {
 		highest = max(highest, f.Revision)
 	}
@@ -189,7 +191,7 @@ func (l *Line) HighestRevision() (highest int64) {
 
 // lastKnown returns the index of the last entry that the timeline is known to have, and the last
 // time at which it was written. Ends tell both, even if the last segments are missing.
-func (l *Line) lastKnown() (index uint64, seen time.Time) {
+func (l *Timeline) lastKnown() (index uint64, seen time.Time) {
 	last, _ := l.Last()
 	index, seen = last.Index, last.Time
 	for _, e := range l.Ends {
@@ -199,7 +201,7 @@ func (l *Line) lastKnown() (index uint64, seen time.Time) {
 }
 
 // timeBefore returns the time at which the last segment up to an index ends, zero if there is none.
-func (l *Line) timeBefore(index uint64) time.Time {
+func (l *Timeline) timeBefore(index uint64) time.Time {
 	i, found := slices.BinarySearchFunc(l.Segments, index, func(s Segment, index uint64) int {
 		return cmp.Compare(s.Index, index)
 	})
@@ -215,7 +217,7 @@ func (l *Line) timeBefore(index uint64) time.Time {
 // positionOf returns the position of a full snapshot. If its name has an earlier time than the
 // entries before it, the result has the time of these entries. Such a name comes from a wrong
 // clock, or from another timeline.
-func (l *Line) positionOf(f Full) Position {
+func (l *Timeline) positionOf(f Full) Position {
 	at := f.Position
 	at.Time = later(at.Time, l.timeBefore(f.Index))
 	return at
@@ -223,7 +225,7 @@ func (l *Line) positionOf(f Full) Position {
 
 // Ranges returns the parts of the timeline in which every state can be restored, oldest first. Each
 // begins with a full snapshot and ends where the next segment is missing.
-func (l *Line) Ranges() []Range {
+func (l *Timeline) Ranges() []Range {
 	var all []Range
 	segments := newFollower(l.Segments, 0)
 	for _, f := range l.Fulls {
@@ -249,7 +251,7 @@ func (l *Line) Ranges() []Range {
 // any part after the last range. From is the last restorable state before a gap, and To the first
 // one after it. To is zero if the gap reaches the end of the timeline. A timeline with entries but
 // without a full snapshot is a single gap, in which From is zero too.
-func (l *Line) Gaps() []Range {
+func (l *Timeline) Gaps() []Range {
 	var gaps []Range
 	var previousEnd Position
 	for i, r := range l.Ranges() {
@@ -312,12 +314,12 @@ var errEnough = errors.New("the listing has what is needed")
 // Long runs of segments that the caller has not seen are folded, as in an outline after ReadGaps.
 func ReadEnds(ctx context.Context, t Target, full *Full, lastSeen []string, audit bool) (*Catalog, error) {
 	c := &Catalog{}
-	firstDir := lineDir(lastSeen[0])
+	firstDir := timelineDir(lastSeen[0])
 
 	// List the full snapshots of the first timeline before its segments. If audit is set, the
 	// newest full snapshot decides where the listing of the segments begins.
 	fullsAfter := "" // list all of them, unless full belongs to the first timeline
-	if full != nil && lineDir(full.Name()) == firstDir {
+	if full != nil && timelineDir(full.Name()) == firstDir {
 		fullsAfter = nameBefore(full.Name())
 	}
 	if err := t.List(ctx, firstDir+fullDir+"/", fullsAfter, func(o Object) error {
@@ -337,13 +339,13 @@ func ReadEnds(ctx context.Context, t Target, full *Full, lastSeen []string, audi
 		}
 		isLastListing := i == len(lastSeen)-1
 		unseen := 0
-		err := t.List(ctx, linesDir, after, func(o Object) error {
-			if !isLastListing && o.Name >= lineDir(lastSeen[i+1]) {
+		err := t.List(ctx, timelinesDir, after, func(o Object) error {
+			if !isLastListing && o.Name >= timelineDir(lastSeen[i+1]) {
 				return errEnough
 			}
 			if c.addSegment(o) && o.Name > segment {
 				unseen++
-				if l := c.Lines[len(c.Lines)-1]; unseen > headSegments {
+				if l := c.Timelines[len(c.Timelines)-1]; unseen > headSegments {
 					l.Segments = l.foldEnd(l.Segments)
 				}
 			}
@@ -354,39 +356,39 @@ func ReadEnds(ctx context.Context, t Target, full *Full, lastSeen []string, audi
 		}
 	}
 
-	c.dropEmptyLines()
+	c.dropEmptyTimelines()
 	return c, nil
 }
 
 // nameSinceFull returns a name after which a listing has all segments that end at the newest full
 // snapshot or later. c has only the full snapshots of the timeline in the directory dir.
 func (c *Catalog) nameSinceFull(dir string) string {
-	if len(c.Lines) == 0 {
+	if len(c.Timelines) == 0 {
 		return dir + segmentDir + "/" // there is no full snapshot
 	}
-	fulls := c.Lines[0].Fulls
-	return nameBeforeSegments(c.Lines[0].ID, fulls[len(fulls)-1].Index)
+	fulls := c.Timelines[0].Fulls
+	return nameBeforeSegments(c.Timelines[0].ID, fulls[len(fulls)-1].Index)
 }
 
-// ReadCluster returns the ID of the cluster to which the timeline with the ID line belongs. It
+// ReadCluster returns the ID of the cluster to which the timeline with the given ID belongs. It
 // takes the ID from the name of the timeline's [Origin] object. If there is no valid origin, it
-// returns line itself. It returns "" if the archive does not have the timeline.
-func ReadCluster(ctx context.Context, t Target, line string) (id string, err error) {
+// returns that ID. It returns "" if the archive does not have the timeline.
+func ReadCluster(ctx context.Context, t Target, timeline string) (id string, err error) {
 	// Look for an origin first. Without one, any other object proves that the timeline exists.
-	originPrefix := lineDir(line) + originDir + "/"
+	originPrefix := timelineDir(timeline) + originDir + "/"
 	name, err := readFirstName(ctx, t, originPrefix)
 	if err == nil && name == "" {
-		name, err = readFirstName(ctx, t, lineDir(line))
+		name, err = readFirstName(ctx, t, timelineDir(timeline))
 	}
 	if err != nil || name == "" {
 		return "", err
 	}
 
 	// name may belong to any kind of object. parseOrigin accepts only an origin.
-	if origin, ok := parseOrigin(line, strings.TrimPrefix(name, originPrefix)); ok {
+	if origin, ok := parseOrigin(timeline, strings.TrimPrefix(name, originPrefix)); ok {
 		return origin.Cluster, nil
 	}
-	return line, nil
+	return timeline, nil
 }
 
 // readFirstName returns the name of the first object with a prefix, "" if there is none.
@@ -402,11 +404,11 @@ func readFirstName(ctx context.Context, t Target, prefix string) (string, error)
 	return name, nil
 }
 
-// HasLine reports whether a target has a timeline of any cluster.
-func HasLine(ctx context.Context, t Target) (found bool, err error) {
-	err = t.List(ctx, linesDir, "", func(o Object) error {
-		id, _, _ := strings.Cut(strings.TrimPrefix(o.Name, linesDir), "/")
-		if _, found = parseLineID(id); found {
+// HasTimeline reports whether a target has a timeline of any cluster.
+func HasTimeline(ctx context.Context, t Target) (found bool, err error) {
+	err = t.List(ctx, timelinesDir, "", func(o Object) error {
+		id, _, _ := strings.Cut(strings.TrimPrefix(o.Name, timelinesDir), "/")
+		if _, found = parseTimelineID(id); found {
 			return errEnough
 		}
 		return nil // a stray file
@@ -422,11 +424,11 @@ func ignoreEnd(err error) error {
 	return err
 }
 
-// lineDir returns the directory of a timeline, with which the names of all its objects begin. name
-// is its ID or the name of one of its objects.
-func lineDir(name string) string {
-	id, _, _ := strings.Cut(strings.TrimPrefix(name, linesDir), "/")
-	return linesDir + id + "/"
+// timelineDir returns the directory of a timeline, with which the names of all its objects begin.
+// name is its ID or the name of one of its objects.
+func timelineDir(name string) string {
+	id, _, _ := strings.Cut(strings.TrimPrefix(name, timelinesDir), "/")
+	return timelinesDir + id + "/"
 }
 
 // nameBefore returns a value for the argument after of Target.List. The listing then begins with

@@ -62,10 +62,10 @@ func parseClock(t *testing.T, text string) time.Time {
 	return at.AddDate(now.Year(), 0, 0)
 }
 
-// parseOriginOf reads the rest of a row such as "line 14:00:00 cluster=1 from=1.20 restored", which
-// has the numbers of earlier lines.
+// parseOriginOf reads the rest of a row such as "timeline 14:00:00 cluster=1 from=1.20 restored",
+// which has the numbers of earlier timelines.
 func parseOriginOf(t *testing.T, ids []string, words []string) Origin {
-	o := Origin{Line: ids[len(ids)-1]}
+	o := Origin{Timeline: ids[len(ids)-1]}
 	find := func(number string) string {
 		n, err := strconv.Atoi(number)
 		require.NoError(t, err)
@@ -77,10 +77,10 @@ func parseOriginOf(t *testing.T, ids []string, words []string) Origin {
 		case "cluster":
 			o.Cluster = find(value)
 		case "from":
-			line, index, _ := strings.Cut(value, ".")
+			timeline, index, _ := strings.Cut(value, ".")
 			n, err := strconv.ParseUint(index, 10, 64)
 			require.NoError(t, err)
-			o.From = PointID{Line: find(line), Index: n}
+			o.From = PointID{Timeline: find(timeline), Index: n}
 		case "restored":
 			o.IsRestored = true
 		}
@@ -89,9 +89,9 @@ func parseOriginOf(t *testing.T, ids []string, words []string) Origin {
 }
 
 // parseArchive reads lines such as "full 10 rev=5 at=14:00:00" and "log 11-20 rev=12 at=14:01:00
-// term=2", below "line 14:00:00".
+// term=2", below "timeline 14:00:00".
 func parseArchive(t *testing.T, text string) (names []string) {
-	line, ids := "", []string(nil)
+	timeline, ids := "", []string(nil)
 	for row := range strings.Lines(text) {
 		words := strings.Fields(row)
 		p := Position{Term: 1}
@@ -111,30 +111,30 @@ func parseArchive(t *testing.T, text string) (names []string) {
 		from, _ := strconv.ParseUint(first, 10, 64)
 		to, _ := strconv.ParseUint(last, 10, 64)
 		switch words[0] {
-		case "line":
-			line = NewLineID(parseClock(t, words[1]), uint32(len(ids)+1))
-			if ids = append(ids, line); len(words) > 2 {
+		case "timeline":
+			timeline = NewTimelineID(parseClock(t, words[1]), uint32(len(ids)+1))
+			if ids = append(ids, timeline); len(words) > 2 {
 				names = append(names, parseOriginOf(t, ids, words[2:]).Name())
 			}
 		case "label":
-			names = append(names, Label{Cluster: line, Time: now, Text: words[1]}.Name())
+			names = append(names, Label{Cluster: timeline, Time: now, Text: words[1]}.Name())
 		case "clocks": // clocks 20 at=14:00:00 earliest=09:00:00 latest=14:00:00
-			note := ClockNote{Line: line, Index: from, Time: p.Time, Earliest: p.Time, Latest: p.Time}
+			note := ClockNote{Timeline: timeline, Index: from, Time: p.Time, Earliest: p.Time, Latest: p.Time}
 			for _, word := range words[3:] {
 				key, value, _ := strings.Cut(word, "=")
 				*map[string]*time.Time{"earliest": &note.Earliest, "latest": &note.Latest}[key] = parseClock(t, value)
 			}
 			names = append(names, note.Name())
 		case "end":
-			names = append(names, End{Line: line, Index: from, Revision: p.Revision, Time: p.Time}.Name())
+			names = append(names, End{Timeline: timeline, Index: from, Revision: p.Revision, Time: p.Time}.Name())
 		case "full":
 			p.Index = from
-			names = append(names, Full{Line: line, Position: p, Checksum: 7}.Name())
+			names = append(names, Full{Timeline: timeline, Position: p, Checksum: 7}.Name())
 		case "log":
 			p.Index = to
-			names = append(names, Segment{Line: line, First: from, Position: p, Checksum: 8}.Name())
+			names = append(names, Segment{Timeline: timeline, First: from, Position: p, Checksum: 8}.Name())
 		case "check":
-			names = append(names, Check{Line: line, Index: from, Revision: p.Revision}.Name())
+			names = append(names, Check{Timeline: timeline, Index: from, Revision: p.Revision}.Name())
 		default:
 			t.Fatal(row)
 		}
@@ -146,21 +146,21 @@ func parseArchive(t *testing.T, text string) (names []string) {
 func shorten(name string) string {
 	c := &Catalog{}
 	c.add(Object{Name: name})
-	l := c.Lines[0]
+	l := c.Timelines[0]
 	number := strings.TrimLeft(l.ID[len(l.ID)-8:], "0")
 	for _, f := range l.Fulls {
-		return fmt.Sprintf("line %s: full %d", number, f.Index)
+		return fmt.Sprintf("timeline %s: full %d", number, f.Index)
 	}
 	for _, s := range l.Segments {
-		return fmt.Sprintf("line %s: log %d-%d", number, s.First, s.Index)
+		return fmt.Sprintf("timeline %s: log %d-%d", number, s.First, s.Index)
 	}
 	for _, e := range l.Ends {
-		return fmt.Sprintf("line %s: end %d", number, e.Index)
+		return fmt.Sprintf("timeline %s: end %d", number, e.Index)
 	}
 	if l.Origin != nil {
-		return fmt.Sprintf("line %s: origin", number)
+		return fmt.Sprintf("timeline %s: origin", number)
 	}
-	return fmt.Sprintf("line %s: check %d", number, l.Checks[0].Index)
+	return fmt.Sprintf("timeline %s: check %d", number, l.Checks[0].Index)
 }
 
 func TestCatalog(t *testing.T) {
@@ -172,7 +172,7 @@ func TestCatalog(t *testing.T) {
 			var err error
 			c, err = ReadCatalog(t.Context(), listing{names: parseArchive(t, d.Input)})
 			require.NoError(t, err)
-			for _, l := range c.Lines {
+			for _, l := range c.Timelines {
 				last, sum := l.Last()
 				fmt.Fprintf(&out, "%s ends at %d, checksum %d\n", l.ID, last.Index, sum)
 				for _, r := range l.Ranges() {
@@ -183,7 +183,7 @@ func TestCatalog(t *testing.T) {
 			}
 		case "plan":
 			choice := Choice{AllowMissing: d.HasArg("allow-missing")}
-			d.MaybeScanArgs(t, "line", &choice.Line)
+			d.MaybeScanArgs(t, "timeline", &choice.Timeline)
 			d.MaybeScanArgs(t, "cluster", &choice.Cluster)
 			d.MaybeScanArgs(t, "current", &choice.Current)
 			for text := range strings.Lines(d.Input) {
@@ -242,7 +242,7 @@ func requireSelectable(t *testing.T, c *Catalog, w when.When, err error) {
 				continue // the next question
 			}
 			require.NoError(t, err)
-			require.Equal(t, candidate.Line, p.Line)
+			require.Equal(t, candidate.Timeline, p.Timeline)
 			require.Equal(t, candidate.Cluster.ID, p.Cluster.ID)
 		}
 	}
@@ -260,7 +260,8 @@ func requireSelectable(t *testing.T, c *Catalog, w when.When, err error) {
 // requireLeadsTo checks that the point of a candidate is the state to which its plan leads, as far
 // as names tell.
 func requireLeadsTo(t *testing.T, c *Catalog, candidate Candidate) {
-	p, err := c.Plan(when.When{Point: PointID{Line: candidate.Line, Index: candidate.Last.Index}.String()}, Choice{})
+	p, err := c.Plan(when.When{Point: PointID{Timeline: candidate.Timeline, Index: candidate.Last.Index}.String()},
+		Choice{})
 	require.NoError(t, err)
 	require.Equal(t, p.Cluster.ID, candidate.Cluster.ID)
 	require.Equal(t, candidate.Last, p.lastBefore())
@@ -281,40 +282,41 @@ func describeUntil(u Until) string {
 }
 
 func TestForeignFilesAreIgnored(t *testing.T) {
-	f := Full{Line: NewLineID(now, 1), Position: Position{Index: 1, Time: now}}
+	f := Full{Timeline: NewTimelineID(now, 1), Position: Position{Index: 1, Time: now}}
 	c, err := ReadCatalog(t.Context(), listing{names: []string{
 		"readme", "full/x", "lines/20261220t143000z-9f3a1c02", "lines/20261220t143000z-9f3a1c02/full/",
 		"lines/20261220t143000z-9f3a1c02/other/1",
 		f.Name(), f.Name() + ".tmp", "copy/" + f.Name(), strings.TrimPrefix(f.Name(), "lines/"),
-		"lines/" + f.Line + "/log/notes",
-		"lines/" + f.Line + "/check/notes",
+		"lines/" + f.Timeline + "/log/notes",
+		"lines/" + f.Timeline + "/check/notes",
 	}})
 	require.NoError(t, err)
 	f.Size = int64(len(f.Name()))
-	require.Equal(t, []*Line{{ID: f.Line, Fulls: []Full{f}}}, c.Lines)
+	require.Equal(t, []*Timeline{{ID: f.Timeline, Fulls: []Full{f}}}, c.Timelines)
 	require.Empty(t, c.Clusters()[0].Expired(1, now, ""))
 }
 
 func TestStrayFileIsNoTimeline(t *testing.T) {
 	names := []string{"lines/.DS_Store", "lines/notes/a"}
-	found, err := HasLine(t.Context(), listing{names: names})
+	found, err := HasTimeline(t.Context(), listing{names: names})
 	require.NoError(t, err)
 	require.False(t, found)
 
-	f := Full{Line: NewLineID(now, 1), Position: Position{Index: 1, Time: now}}
-	found, err = HasLine(t.Context(), listing{names: append(names, f.Name())})
+	f := Full{Timeline: NewTimelineID(now, 1), Position: Position{Index: 1, Time: now}}
+	found, err = HasTimeline(t.Context(), listing{names: append(names, f.Name())})
 	require.NoError(t, err)
 	require.True(t, found)
 }
 
-// TestReadEnds reads the end of an archive of three lines, of which a caller has seen two.
+// TestReadEnds reads the end of an archive of three timelines, of which a caller has seen two.
 func TestReadEnds(t *testing.T) {
-	nameSegment := func(line, last int) string {
-		at := now.Add(time.Duration(line) * time.Hour)
-		return Segment{Line: NewLineID(at, 1), First: 1, Position: Position{Index: uint64(last), Time: at}}.Name()
+	nameSegment := func(timeline, last int) string {
+		at := now.Add(time.Duration(timeline) * time.Hour)
+		return Segment{Timeline: NewTimelineID(at, 1), First: 1,
+			Position: Position{Index: uint64(last), Time: at}}.Name()
 	}
 	full := func(index uint64) *Full {
-		return &Full{Line: NewLineID(now, 1), Position: Position{Index: index, Time: now}}
+		return &Full{Timeline: NewTimelineID(now, 1), Position: Position{Index: index, Time: now}}
 	}
 	older := []string{full(1).Name(), nameSegment(-1, 9)}
 	for i := range 100 {
@@ -329,7 +331,7 @@ func TestReadEnds(t *testing.T) {
 	c, err := ReadEnds(t.Context(), listing{names: slices.Concat(older, recent), listed: &listed}, full(5), ends, false)
 	require.NoError(t, err)
 	var found []string
-	for _, l := range c.Lines {
+	for _, l := range c.Timelines {
 		for _, f := range l.Fulls {
 			found = append(found, f.Name())
 		}
@@ -338,12 +340,12 @@ func TestReadEnds(t *testing.T) {
 		}
 	}
 	require.Equal(t, recent, found)
-	require.LessOrEqual(t, len(listed), len(recent)+1, "it reads one name of a line that it knows")
+	require.LessOrEqual(t, len(listed), len(recent)+1, "it reads one name of a timeline that it knows")
 
 	c, err = ReadEnds(t.Context(), listing{names: slices.Concat(older, recent)}, nil, ends[:1], false)
 	require.NoError(t, err)
-	require.Len(t, c.Lines[0].Fulls, 3)
-	require.Len(t, c.Lines[2].Segments, 102)
+	require.Len(t, c.Timelines[0].Fulls, 3)
+	require.Len(t, c.Timelines[2].Segments, 102)
 }
 
 // TestExpiredKeepsWhatIsRestorable removes what expired of random archives, and compares what can
@@ -360,7 +362,7 @@ func TestExpiredKeepsWhatIsRestorable(t *testing.T) {
 		require.Len(t, left, len(names)-len(expired), "each name is one of the archive")
 		after, err := ReadCatalog(t.Context(), listing{names: left})
 		require.NoError(t, err)
-		for _, l := range before.Lines {
+		for _, l := range before.Timelines {
 			for _, r := range l.Ranges() {
 				if r.To.Time.Before(last.Add(-keep)) {
 					continue
@@ -370,7 +372,7 @@ func TestExpiredKeepsWhatIsRestorable(t *testing.T) {
 					from = last.Add(-keep)
 				}
 				for _, at := range []time.Time{from, r.To.Time} {
-					_, err := after.Plan(when.When{Time: at}, Choice{Line: l.ID})
+					_, err := after.Plan(when.When{Time: at}, Choice{Timeline: l.ID})
 					require.NoError(t, err, "seed %d", seed)
 				}
 			}
@@ -381,9 +383,9 @@ func TestExpiredKeepsWhatIsRestorable(t *testing.T) {
 // randomArchive returns an archive with gaps and overlaps, and its newest restorable time.
 func randomArchive(random *rand.Rand) (names []string, last time.Time) {
 	at := now
-	for line := range uint32(1 + random.IntN(3)) {
-		id, index := NewLineID(at, line), uint64(1)
-		names = append(names, Full{Line: id, Position: Position{Index: index, Time: at}}.Name())
+	for timeline := range uint32(1 + random.IntN(3)) {
+		id, index := NewTimelineID(at, timeline), uint64(1)
+		names = append(names, Full{Timeline: id, Position: Position{Index: index, Time: at}}.Name())
 		last = at
 		hasGap := false
 		for range random.IntN(60) {
@@ -393,13 +395,13 @@ func randomArchive(random *rand.Rand) (names []string, last time.Time) {
 				index += 5
 				hasGap = true
 			case 1:
-				names = append(names, Full{Line: id, Position: Position{Index: index, Time: at}}.Name())
+				names = append(names, Full{Timeline: id, Position: Position{Index: index, Time: at}}.Name())
 				last, hasGap = at, false
 			default:
 				first := max(index+1, 4) - uint64(random.IntN(3))
 				index += 1 + uint64(random.IntN(9))
 				names = append(names,
-					Segment{Line: id, First: min(first, index), Position: Position{Index: index, Time: at}}.Name())
+					Segment{Timeline: id, First: min(first, index), Position: Position{Index: index, Time: at}}.Name())
 				if !hasGap {
 					last = at
 				}

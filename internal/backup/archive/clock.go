@@ -213,7 +213,7 @@ func findMajority(readings []ClockReading) (chosen ClockReading, found bool) {
 // Earliest to Latest. If these are equal, a majority agrees again, and the times are right. A note
 // applies up to the next one of the timeline. It is an object without content.
 type ClockNote struct {
-	Line                   string
+	Timeline               string
 	Index                  uint64
 	Time, Earliest, Latest time.Time
 	Member                 uint64 // the writer
@@ -226,25 +226,25 @@ const clockDir = "clock"
 
 // Name returns the name of the object.
 func (n ClockNote) Name() string {
-	return linesDir + n.Line + "/" + clockDir + "/" +
+	return timelinesDir + n.Timeline + "/" + clockDir + "/" +
 		joinNumbers(n.Index, milliseconds(n.Time), milliseconds(n.Earliest), milliseconds(n.Latest), n.Member)
 }
 
 // parseClockNote parses text, the name of a note without its timeline and directory. The numbers
 // are in the order of ClockNote.Name.
-func parseClockNote(line, text string) (note ClockNote, ok bool) {
+func parseClockNote(timeline, text string) (note ClockNote, ok bool) {
 	var n [5]uint64
 	if !splitName(text, "", n[:]) || max(n[1], n[2], n[3]) > maxTime {
 		return note, false
 	}
 	at := func(i int) time.Time { return time.UnixMilli(int64(n[i])).UTC() }
-	return ClockNote{Line: line, Index: n[0], Time: at(1), Earliest: at(2), Latest: at(3), Member: n[4]}, true
+	return ClockNote{Timeline: timeline, Index: n[0], Time: at(1), Earliest: at(2), Latest: at(3), Member: n[4]}, true
 }
 
 // ReadClockNotes returns the notes of a timeline, in the order of their indexes.
-func ReadClockNotes(ctx context.Context, t Target, line string) ([]ClockNote, error) {
-	l := &Line{ID: line}
-	dir := linesDir + line + "/"
+func ReadClockNotes(ctx context.Context, t Target, timeline string) ([]ClockNote, error) {
+	l := &Timeline{ID: timeline}
+	dir := timelinesDir + timeline + "/"
 	err := t.List(ctx, dir+clockDir+"/", "", func(o Object) error { l.add(o.Name[len(dir):], 0); return nil })
 	return l.Clocks, err
 }
@@ -258,7 +258,7 @@ func mostBehind(n ClockNote) time.Duration { return n.Earliest.Sub(n.Time) }
 func mostAhead(n ClockNote) time.Duration { return n.Latest.Sub(n.Time) }
 
 // findClockNote returns which element of l.Clocks applies to an entry, or -1 if none does.
-func (l *Line) findClockNote(index uint64) int {
+func (l *Timeline) findClockNote(index uint64) int {
 	for i, n := range slices.Backward(l.Clocks) {
 		if n.Index < index {
 			return i
@@ -269,7 +269,7 @@ func (l *Line) findClockNote(index uint64) int {
 
 // aheadAt returns by how much a clock was ahead of the archived time of an entry. It is 0 if a
 // majority of clocks agreed then.
-func (l *Line) aheadAt(index uint64, clock chosenClock) time.Duration {
+func (l *Timeline) aheadAt(index uint64, clock chosenClock) time.Duration {
 	if i := l.findClockNote(index); i >= 0 && l.Clocks[i].IsDisputed() {
 		return clock(l.Clocks[i])
 	}
@@ -284,7 +284,7 @@ type period struct{ from, to time.Time }
 // majority of clocks agreed on the archived time, dateBy returns that time unchanged. Otherwise it
 // returns the time that the given clock showed, clamped to limits. limits is the period during
 // which the entry can have been written.
-func (l *Line) dateBy(clock chosenClock, p Position, limits period) time.Time {
+func (l *Timeline) dateBy(clock chosenClock, p Position, limits period) time.Time {
 	i := l.findClockNote(p.Index)
 	if i < 0 || !l.Clocks[i].IsDisputed() {
 		return p.Time
@@ -303,7 +303,7 @@ func (l *Line) dateBy(clock chosenClock, p Position, limits period) time.Time {
 }
 
 // beganBy returns when the timeline began, by the given clock if no majority of clocks agreed then.
-func (l *Line) beganBy(clock chosenClock) time.Time {
+func (l *Timeline) beganBy(clock chosenClock) time.Time {
 	began := l.start()
 
 	// The first note applies to the beginning only if it was written at about that time.
@@ -316,7 +316,7 @@ func (l *Line) beganBy(clock chosenClock) time.Time {
 
 // MayFollow reports whether a full snapshot may be later than a state. If clocks contradicted each
 // other, one clock that says so is enough.
-func (l *Line) MayFollow(f Full, state Until) bool {
+func (l *Timeline) MayFollow(f Full, state Until) bool {
 	at := l.positionOf(f)
 	at.Time = l.dateBy(mostAhead, at, period{from: at.Time})
 	return state.IsBefore(at)
@@ -329,7 +329,7 @@ func (l *Line) MayFollow(f Full, state Until) bool {
 //
 // Use the result only to compare times, not to read objects. The name of an object contains its
 // time, so a corrected time gives a name that is not in the archive.
-func (l *Line) datedBy(clock chosenClock, limits period) *Line {
+func (l *Timeline) datedBy(clock chosenClock, limits period) *Timeline {
 	if !slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) {
 		return l
 	}
@@ -354,14 +354,14 @@ func (l *Line) datedBy(clock chosenClock, limits period) *Line {
 }
 
 // datedBy returns a copy of the catalog in which uncertain times are replaced by those of one
-// clock. See Line.datedBy. The new times of a timeline are limited to the period in which it can
-// have been written: after it branched off from its parent, and before another timeline replaced
-// it.
+// clock. See Timeline.datedBy. The new times of a timeline are limited to the period in which it
+// can have been written: after it branched off from its parent, and before another timeline
+// replaced it.
 func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 	dated := &Catalog{labels: c.labels}
-	for _, l := range c.Lines {
-		limits := period{from: c.findEarliestWrite(l, dated.Lines), to: c.findReplacedAt(l)}
-		dated.Lines = append(dated.Lines, l.datedBy(clock, limits))
+	for _, l := range c.Timelines {
+		limits := period{from: c.findEarliestWrite(l, dated.Timelines), to: c.findReplacedAt(l)}
+		dated.Timelines = append(dated.Timelines, l.datedBy(clock, limits))
 	}
 	return dated
 }
@@ -369,14 +369,14 @@ func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 // findEarliestWrite returns the earliest time at which l can have been written, or zero if l has no
 // parent. The parent is the timeline from which l branches off. datedOlder has the timelines before
 // l, dated by one clock, and the result is a time of that clock.
-func (c *Catalog) findEarliestWrite(l *Line, datedOlder []*Line) time.Time {
-	parent := findLine(datedOlder, l.Before().Line)
+func (c *Catalog) findEarliestWrite(l *Timeline, datedOlder []*Timeline) time.Time {
+	parent := findTimeline(datedOlder, l.Before().Timeline)
 	if parent == nil {
 		return time.Time{}
 	}
 
 	// l still has its archived times, so compare it with the parent's archived times.
-	archivedParent := findLine(c.Lines, parent.ID)
+	archivedParent := findTimeline(c.Timelines, parent.ID)
 	if archivedParent.wentOnBeside(l) {
 		return parent.timeBefore(l.Before().Index) // only the branch limits the time
 	}
@@ -386,8 +386,8 @@ func (c *Catalog) findEarliestWrite(l *Line, datedOlder []*Line) time.Time {
 
 // findReplacedAt returns when the first timeline began that has replaced l, or zero if none has. A
 // timeline has replaced l if it branches off from l, and l was not written any further.
-func (c *Catalog) findReplacedAt(l *Line) (replacedAt time.Time) {
-	for _, next := range c.Lines {
+func (c *Catalog) findReplacedAt(l *Timeline) (replacedAt time.Time) {
+	for _, next := range c.Timelines {
 		// mostAhead gives the latest time at which a timeline can have begun. So l had ended by
 		// then, whichever clock was right.
 		began := next.beganBy(mostAhead)

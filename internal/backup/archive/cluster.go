@@ -19,27 +19,28 @@ type Cluster struct {
 	// Label is its name for people, empty if it has none.
 	Label string
 
-	Lines []*Line // oldest first
+	Timelines []*Timeline // oldest first
 }
 
 // Clusters groups the timelines of an archive by cluster. The oldest cluster is first.
 func (c *Catalog) Clusters() []*Cluster {
 	var all []*Cluster
-	for i, id := range c.identifyLines() {
+	for i, id := range c.identifyTimelines() {
 		k := slices.IndexFunc(all, func(known *Cluster) bool { return known.ID == id })
 		if k < 0 {
 			k, all = len(all), append(all, &Cluster{ID: id, Label: c.labels[id]})
 		}
-		all[k].Lines = append(all[k].Lines, c.Lines[i])
+		all[k].Timelines = append(all[k].Timelines, c.Timelines[i])
 	}
 	return all
 }
 
 // ClusterOf returns the cluster to which a timeline belongs, nil if the archive does not have the
 // timeline.
-func (c *Catalog) ClusterOf(line string) *Cluster {
+func (c *Catalog) ClusterOf(timeline string) *Cluster {
 	all := c.Clusters()
-	if i := slices.IndexFunc(all, func(cluster *Cluster) bool { return findLine(cluster.Lines, line) != nil }); i >= 0 {
+	hasTimeline := func(cluster *Cluster) bool { return findTimeline(cluster.Timelines, timeline) != nil }
+	if i := slices.IndexFunc(all, hasTimeline); i >= 0 {
 		return all[i]
 	}
 	return nil
@@ -49,7 +50,7 @@ func (c *Catalog) ClusterOf(line string) *Cluster {
 // the time in microseconds since 1970. All versions that wrote no origins did so.
 const HighRevision = 1e15
 
-// identifyLines returns for each timeline the ID of its cluster.
+// identifyTimelines returns for each timeline the ID of its cluster.
 //
 // Usually the timeline's origin names the cluster. A timeline may have no origin, because early
 // versions of Dolmen wrote none. It then belongs to the first of these clusters that exists:
@@ -57,23 +58,23 @@ const HighRevision = 1e15
 //   - the cluster of a timeline with the same raft cluster ID
 //   - the only older cluster, if the timeline was restored (a restore changes the raft cluster ID)
 //   - a new cluster, which gets the ID of the timeline
-func (c *Catalog) identifyLines() []string {
-	ids := make([]string, len(c.Lines)) // "" as long as the cluster of a timeline is unknown
-	for i, l := range c.Lines {
+func (c *Catalog) identifyTimelines() []string {
+	ids := make([]string, len(c.Timelines)) // "" as long as the cluster of a timeline is unknown
+	for i, l := range c.Timelines {
 		if l.Origin != nil {
 			ids[i] = l.Origin.Cluster
 
 			// The timeline from which l branches off belongs to the same cluster. This overrides
 			// that timeline's own origin, if it has one.
-			isParent := func(from *Line) bool { return from.ID == l.Origin.From.Line }
-			if k := slices.IndexFunc(c.Lines[:i], isParent); k >= 0 {
+			isParent := func(from *Timeline) bool { return from.ID == l.Origin.From.Timeline }
+			if k := slices.IndexFunc(c.Timelines[:i], isParent); k >= 0 {
 				ids[k] = ids[i]
 			}
 		}
 	}
 
 	// Assign the remaining timelines by their raft cluster ID, or else by their revisions.
-	for i, l := range c.Lines {
+	for i, l := range c.Timelines {
 		if ids[i] != "" {
 			continue
 		}
@@ -86,7 +87,7 @@ func (c *Catalog) identifyLines() []string {
 		// not its source. So they help only if there is a single older cluster.
 		olderClusters := slices.Compact(slices.Sorted(slices.Values(ids[:i])))
 		isRestored := len(l.Fulls) > 0 && l.Fulls[0].Revision >= HighRevision
-		hasSameRaftID := func(k int) bool { return ids[k] != "" && c.Lines[k].raft == l.raft }
+		hasSameRaftID := func(k int) bool { return ids[k] != "" && c.Timelines[k].raft == l.raft }
 		if k := findNearest(i, len(ids), hasSameRaftID); k >= 0 {
 			ids[i] = ids[k]
 		} else if isRestored && len(olderClusters) == 1 {
@@ -112,18 +113,18 @@ func findNearest(i, n int, matches func(int) bool) int {
 	return -1
 }
 
-// readClusters reads the facts that identifyLines needs to assign a timeline without an origin to
-// its cluster. An origin is missing if an early version wrote none, or if its object is lost. For
-// each such timeline, readClusters sets Line.raft from the header of a segment. If the header has a
-// copy of the origin, as most do, it sets Line.Origin too.
+// readClusters reads the facts that identifyTimelines needs to assign a timeline without an origin
+// to its cluster. An origin is missing if an early version wrote none, or if its object is lost.
+// For each such timeline, readClusters sets Timeline.raft from the header of a segment. If the
+// header has a copy of the origin, as most do, it sets Timeline.Origin too.
 //
 // It fails only if the target is unavailable or ctx has ended.
 func (c *Catalog) readClusters(ctx context.Context, t Target) error {
-	if len(c.Lines) < 2 {
+	if len(c.Timelines) < 2 {
 		return nil // there are no timelines to tell apart
 	}
 
-	for _, l := range c.Lines {
+	for _, l := range c.Timelines {
 		if l.Origin != nil {
 			continue
 		}
@@ -154,10 +155,10 @@ func (c *Catalog) readClusters(ctx context.Context, t Target) error {
 // readAttempts is how many segments of a timeline readClusters tries to read.
 const readAttempts = 3
 
-// findLine returns the timeline with an ID, nil if there is none.
-func findLine(lines []*Line, id string) *Line {
-	if i := slices.IndexFunc(lines, func(l *Line) bool { return l.ID == id }); i >= 0 {
-		return lines[i]
+// findTimeline returns the timeline with an ID, nil if there is none.
+func findTimeline(timelines []*Timeline, id string) *Timeline {
+	if i := slices.IndexFunc(timelines, func(l *Timeline) bool { return l.ID == id }); i >= 0 {
+		return timelines[i]
 	}
 	return nil
 }
@@ -165,28 +166,28 @@ func findLine(lines []*Line, id string) *Line {
 // history returns a timeline and the timelines that have led to it, oldest first. With onlyEnded it
 // stops at the first timeline that had not ended when the next one began, and leaves it out. Such a
 // timeline can belong to a cluster that still runs, and from which the other one was copied.
-func (c *Cluster) history(line string, onlyEnded bool) []*Line {
-	var lines []*Line
-	for l := findLine(c.Lines, line); l != nil; {
-		lines = append(lines, l)
+func (c *Cluster) history(timeline string, onlyEnded bool) []*Timeline {
+	var timelines []*Timeline
+	for l := findTimeline(c.Timelines, timeline); l != nil; {
+		timelines = append(timelines, l)
 		before := c.findBefore(l)
 		if before != nil && onlyEnded && before.wentOnBeside(l) {
 			break
 		}
 		l = before
 	}
-	slices.Reverse(lines)
-	return lines
+	slices.Reverse(timelines)
+	return timelines
 }
 
 // findBefore returns the timeline from which l branches off. It returns nil if there is none, or if
 // the cluster no longer has that timeline.
-func (c *Cluster) findBefore(l *Line) *Line {
-	if from := l.Before(); from.Line != "" {
-		if from.Line >= l.ID {
+func (c *Cluster) findBefore(l *Timeline) *Timeline {
+	if from := l.Before(); from.Timeline != "" {
+		if from.Timeline >= l.ID {
 			return nil // the origin is wrong: a new timeline has a greater ID than all others
 		}
-		return findLine(c.Lines, from.Line)
+		return findTimeline(c.Timelines, from.Timeline)
 	}
 
 	// A cluster has the ID of its first timeline, and that one branches off from no other.
@@ -196,7 +197,7 @@ func (c *Cluster) findBefore(l *Line) *Line {
 
 	// The branch is unknown, because early versions of Dolmen did not record it. Assume that l
 	// follows the newest earlier timeline that had ended when l began.
-	for _, before := range slices.Backward(c.Lines[:slices.Index(c.Lines, l)]) {
+	for _, before := range slices.Backward(c.Timelines[:slices.Index(c.Timelines, l)]) {
 		if !before.wentOnBeside(l) {
 			return before
 		}
@@ -206,7 +207,7 @@ func (c *Cluster) findBefore(l *Line) *Line {
 
 // wentOnBeside reports whether entries were added to l after a later timeline of the same cluster
 // had begun.
-func (l *Line) wentOnBeside(later *Line) bool {
+func (l *Timeline) wentOnBeside(later *Timeline) bool {
 	index, seen := l.lastKnown()
 	if later.continues(l) { // they have the same entries up to the branch
 		return index > later.Before().Index
@@ -215,13 +216,13 @@ func (l *Line) wentOnBeside(later *Line) bool {
 }
 
 // branchesOff reports whether l begins with the data of the timeline before.
-func (l *Line) branchesOff(before *Line) bool { return l.Before().Line == before.ID }
+func (l *Timeline) branchesOff(before *Timeline) bool { return l.Before().Timeline == before.ID }
 
 // continues reports whether l continues the raft log of the timeline before. It does not after a
 // restore.
-func (l *Line) continues(before *Line) bool {
+func (l *Timeline) continues(before *Timeline) bool {
 	from, isRestored := l.branch()
-	return from.Line == before.ID && !isRestored
+	return from.Timeline == before.ID && !isRestored
 }
 
 // Choice selects a history, because an archive can have several. The zero value selects nothing,
@@ -230,8 +231,8 @@ type Choice struct {
 	// Cluster is the ID of a cluster, the beginning of such an ID, or a label.
 	Cluster string
 
-	// Line is the ID of a timeline. Other timelines are then ignored.
-	Line string
+	// Timeline is the ID of a timeline. Other timelines are then ignored.
+	Timeline string
 
 	// Current is the ID of the timeline that a running cluster writes. States are then looked for
 	// in the history of this cluster: in this timeline, and in those that have led to it.
@@ -241,11 +242,11 @@ type Choice struct {
 	AllowMissing bool
 }
 
-// selectLines decides in which timelines to search for a wanted state. It returns a finding for
+// selectTimelines decides in which timelines to search for a wanted state. It returns a finding for
 // each cluster that choice permits, with the timelines but no results yet. at is the time of the
 // wanted state, or zero if the state is not given by a time. at matters only with choice.Current,
-// which also overrides choice.Line.
-func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
+// which also overrides choice.Timeline.
+func (c *Catalog) selectTimelines(choice Choice, at time.Time) ([]finding, error) {
 	clusters, err := FindClusters(c.Clusters(), choice.Cluster)
 	if err != nil {
 		return nil, err
@@ -253,7 +254,7 @@ func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 
 	all := make([]finding, len(clusters))
 	for i, cluster := range clusters {
-		all[i] = finding{Cluster: cluster, lines: cluster.Lines}
+		all[i] = finding{Cluster: cluster, timelines: cluster.Timelines}
 		switch {
 		case choice.Current != "":
 			// Search only the history of the running cluster: its present timeline and those that
@@ -261,13 +262,13 @@ func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 			// The cluster's other timelines are not searched, but finding.addAbandoned needs them.
 			const onlyEnded = false
 			own := cluster.history(choice.Current, onlyEnded)
-			all[i].lines = cutHistory(own, at)
-			all[i].otherLines = slices.DeleteFunc(slices.Clone(cluster.Lines), func(l *Line) bool {
+			all[i].timelines = cutHistory(own, at)
+			all[i].otherTimelines = slices.DeleteFunc(slices.Clone(cluster.Timelines), func(l *Timeline) bool {
 				return slices.Contains(own, l)
 			})
-		case choice.Line != "":
-			all[i].lines = slices.DeleteFunc(slices.Clone(cluster.Lines), func(l *Line) bool {
-				return l.ID != choice.Line
+		case choice.Timeline != "":
+			all[i].timelines = slices.DeleteFunc(slices.Clone(cluster.Timelines), func(l *Timeline) bool {
+				return l.ID != choice.Timeline
 			})
 		}
 	}
@@ -276,13 +277,13 @@ func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 
 // cutHistory returns the timeline of a history that was current at a time: the last one that had
 // begun, or else the oldest. If at is zero, it returns all.
-func cutHistory(lines []*Line, at time.Time) []*Line {
+func cutHistory(timelines []*Timeline, at time.Time) []*Timeline {
 	if at.IsZero() {
-		return lines
+		return timelines
 	}
-	for i, l := range slices.Backward(lines) {
+	for i, l := range slices.Backward(timelines) {
 		if i == 0 || !l.start().After(at) {
-			return []*Line{l}
+			return []*Timeline{l}
 		}
 	}
 	return nil
@@ -321,30 +322,30 @@ func FindClusters(all []*Cluster, name string) ([]*Cluster, error) {
 
 // branch returns the point from which the timeline branches off, zero if none is known, and whether
 // it does so because of a restore.
-func (l *Line) branch() (from PointID, isRestored bool) {
-	if l.Origin != nil && l.Origin.From.Line != "" {
+func (l *Timeline) branch() (from PointID, isRestored bool) {
+	if l.Origin != nil && l.Origin.From.Timeline != "" {
 		return l.Origin.From, l.Origin.IsRestored
 	}
 	return l.continued, false
 }
 
 // Before returns the point from which the timeline branches off, zero if none is known.
-func (l *Line) Before() PointID { from, _ := l.branch(); return from }
+func (l *Timeline) Before() PointID { from, _ := l.branch(); return from }
 
-// findContinued sets Line.continued for each timeline that continues an earlier one, but has no
+// findContinued sets Timeline.continued for each timeline that continues an earlier one, but has no
 // origin that says so. Early versions began such a timeline when a wrong clock had put the end of
 // the old timeline into the future. The first segment of the new timeline then has the last entry
 // of the old one, which is how findContinued recognizes the pair.
 func (c *Catalog) findContinued() {
-	for i, l := range c.Lines {
+	for i, l := range c.Timelines {
 		if !l.mayContinueAny() {
 			continue
 		}
 
-		for _, before := range slices.Backward(c.Lines[:i]) {
+		for _, before := range slices.Backward(c.Timelines[:i]) {
 			// A timeline can continue only a raft log with the same raft cluster ID.
 			if index := before.findShared(l.Segments[0]); index != 0 && before.raft == l.raft {
-				l.continued = PointID{Line: before.ID, Index: index}
+				l.continued = PointID{Timeline: before.ID, Index: index}
 				break
 			}
 		}
@@ -352,16 +353,16 @@ func (c *Catalog) findContinued() {
 }
 
 // mayContinueAny reports whether only the first segment of l can tell which timeline it continues.
-func (l *Line) mayContinueAny() bool {
+func (l *Timeline) mayContinueAny() bool {
 	isFirst := l.Origin != nil && l.Origin.Cluster == l.ID
-	isBranchKnown := l.Before().Line != ""
+	isBranchKnown := l.Before().Timeline != ""
 	return !isBranchKnown && !isFirst && len(l.Segments) > 0
 }
 
 // findShared returns the index of the last entry that l has in common with s, the first segment of
 // a later timeline. It judges by the names of segments alone, and returns 0 if they show no common
 // entry. The caller must also check that both timelines have the same raft cluster ID.
-func (l *Line) findShared(s Segment) uint64 {
+func (l *Timeline) findShared(s Segment) uint64 {
 	i, found := slices.BinarySearchFunc(l.Segments, s.Index, func(own Segment, index uint64) int {
 		return cmp.Compare(own.Index, index)
 	})
@@ -375,8 +376,8 @@ func (l *Line) findShared(s Segment) uint64 {
 
 	// No segment of l ends where s ends. But s may contain the last entry of l and continue after
 	// it.
-	endsAfterLine := i > 0 && i == len(l.Segments)
-	if !endsAfterLine {
+	endsAfterTimeline := i > 0 && i == len(l.Segments)
+	if !endsAfterTimeline {
 		return 0
 	}
 
@@ -406,20 +407,20 @@ func (l *Line) findShared(s Segment) uint64 {
 
 // findNext returns the timeline that continues the raft log of l where l ends. It is nil if there
 // is none, or if that one has no full snapshot yet.
-func (l *Line) findNext(lines []*Line) *Line {
-	i := slices.IndexFunc(lines, func(next *Line) bool {
+func (l *Timeline) findNext(timelines []*Timeline) *Timeline {
+	i := slices.IndexFunc(timelines, func(next *Timeline) bool {
 		return next.continues(l) && !l.wentOnBeside(next) && len(next.Fulls) > 0
 	})
 	if i < 0 {
 		return nil
 	}
-	return lines[i]
+	return timelines[i]
 }
 
 // beginning returns the segments of l up to its first full snapshot. Without a full snapshot before
 // them they can be replayed only after the timeline that l continues. The result is nil if l is
 // nil.
-func (l *Line) beginning() []Segment {
+func (l *Timeline) beginning() []Segment {
 	if l == nil {
 		return nil
 	}
@@ -436,11 +437,11 @@ func (l *Line) beginning() []Segment {
 func (f *finding) joinSpans() {
 	for i := range f.spans {
 		s := &f.spans[i]
-		if i+1 < len(f.spans) && f.spans[i+1].Line == s.Line {
+		if i+1 < len(f.spans) && f.spans[i+1].Timeline == s.Timeline {
 			continue // it is not the last range of its timeline
 		}
 
-		s.next = s.findNext(f.Lines)
+		s.next = s.findNext(f.Timelines)
 		segments := newFollower(s.next.beginning(), s.To.Index)
 		for next, found := segments.next(s.To); found; next, found = segments.next(s.To) {
 			s.To = s.To.Extend(next.Position)
@@ -468,25 +469,25 @@ func (f *finding) joinSpans() {
 // Where clocks disagreed, an object's age is taken from the clock that was most ahead, so that no
 // object expires too early.
 func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) []string {
-	lines := c.Lines
+	timelines := c.Timelines
 	if current != "" {
 		const onlyEnded = true
-		lines = c.history(current, onlyEnded)
+		timelines = c.history(current, onlyEnded)
 	}
 
-	newestRestorable := findNewestRestorable(lines)
+	newestRestorable := findNewestRestorable(timelines)
 	if keep <= 0 || newestRestorable.IsZero() {
 		return nil // retention is off, or no state can be restored
 	}
 
 	// restorableFrom has the time of each timeline's first restorable state, zero if there is none.
-	restorableFrom := make([]time.Time, len(lines))
+	restorableFrom := make([]time.Time, len(timelines))
 
 	// dated has the same timelines with the times of the clock that was most ahead. Use dated only
-	// to compare times, and take object names from lines: a name contains the time as it was
+	// to compare times, and take object names from timelines: a name contains the time as it was
 	// archived.
-	dated := make([]*Line, len(lines))
-	for i, l := range lines {
+	dated := make([]*Timeline, len(timelines))
+	for i, l := range timelines {
 		dated[i] = l.datedBy(mostAhead, period{}) // period{} sets no bounds on the corrected times
 		if len(l.Fulls) > 0 {
 			restorableFrom[i] = dated[i].positionOf(dated[i].Fulls[0]).Time
@@ -495,7 +496,7 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 
 	limit := earlier(until, newestRestorable).Add(-keep) // the start of the retention period
 	var names []string
-	for i, l := range lines {
+	for i, l := range timelines {
 		// A timeline expires as a whole if it ended before the limit, and a later one was
 		// restorable before the limit.
 		isReplaced := slices.ContainsFunc(restorableFrom[i+1:], func(t time.Time) bool {
@@ -512,8 +513,8 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 
 // findNewestRestorable returns the time of the newest restorable state in all timelines, zero if
 // there is none.
-func findNewestRestorable(lines []*Line) (newest time.Time) {
-	for _, l := range lines {
+func findNewestRestorable(timelines []*Timeline) (newest time.Time) {
+	for _, l := range timelines {
 		for _, r := range l.Ranges() {
 			newest = later(newest, r.To.Time)
 		}
@@ -524,7 +525,7 @@ func findNewestRestorable(lines []*Line) (newest time.Time) {
 // appendExpired appends the names of the objects that are not needed to restore the timeline's
 // states after limit. dated is l with its times corrected for clocks that disagreed (see datedBy).
 // It supplies the times to compare with limit, and l supplies the names.
-func (l *Line) appendExpired(names []string, dated *Line, limit time.Time) []string {
+func (l *Timeline) appendExpired(names []string, dated *Timeline, limit time.Time) []string {
 	// Restoring the states after the limit needs the newest trusted full snapshot from before the
 	// limit, but no older objects.
 	if f, last := dated.selectTrusted(func(f Full) bool { return !dated.positionOf(f).Time.After(limit) }); last > 0 {
@@ -545,7 +546,7 @@ func (l *Line) appendExpired(names []string, dated *Line, limit time.Time) []str
 
 // appendAllNames appends the names of all objects of the timeline. The origin, which says to which
 // cluster the timeline belongs, is removed last.
-func (l *Line) appendAllNames(names []string) []string {
+func (l *Timeline) appendAllNames(names []string) []string {
 	last, _ := l.Last()
 	names = l.appendSuperfluous(names, l.Segments, last.Index+1)
 	for _, e := range l.Ends {
@@ -572,7 +573,7 @@ func (l *Line) appendAllNames(names []string) []string {
 //
 // The full snapshots are appended last. So an interrupted removal never takes a snapshot before the
 // superfluous segments that follow it.
-func (l *Line) appendSuperfluous(names []string, segments []Segment, index uint64) []string {
+func (l *Timeline) appendSuperfluous(names []string, segments []Segment, index uint64) []string {
 	for _, s := range segments {
 		if s.Index <= index {
 			names = append(names, s.Name())

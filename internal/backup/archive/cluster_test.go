@@ -23,13 +23,13 @@ func TestContinuedWithoutOrigin(t *testing.T) {
 		"no shared entry":  {raft: 7, first: 21, term: 3},
 		"another cluster":  {raft: 8, first: 20, term: 3},
 	} {
-		before := &Line{ID: "20261220t140000z-00000001", raft: 7, Segments: []Segment{
+		before := &Timeline{ID: "20261220t140000z-00000001", raft: 7, Segments: []Segment{
 			{First: 1, Position: Position{Index: 20, Term: 3, Time: end}},
 		}}
-		next := &Line{ID: "20261220t140001z-00000002", raft: tc.raft, Segments: []Segment{
+		next := &Timeline{ID: "20261220t140001z-00000002", raft: tc.raft, Segments: []Segment{
 			{First: tc.first, Position: Position{Index: 30, Term: tc.term, Time: end.Add(tc.later)}},
 		}}
-		(&Catalog{Lines: []*Line{before, next}}).findContinued()
+		(&Catalog{Timelines: []*Timeline{before, next}}).findContinued()
 		require.Equal(t, tc.continues, next.continues(before), name)
 	}
 }

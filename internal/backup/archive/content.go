@@ -22,7 +22,7 @@ const SegmentFormat = 1
 // settings of the member that change what its entries do: state.Config has the same.
 type SegmentHeader struct {
 	Format      int    `json:"format"` // set by SegmentWriter
-	Line        string `json:"line"`
+	Timeline    string `json:"line"`
 	Cluster     uint64 `json:"cluster,string"`
 	Member      uint64 `json:"member,string"`
 	Program     string `json:"program"` // the version that wrote it

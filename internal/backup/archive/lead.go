@@ -16,8 +16,8 @@ type MemberLog struct {
 
 // Lead describes entries that an archive has and a member lacks. It is zero if there are none.
 type Lead struct {
-	Line string
-	Last Position // the last archived entry
+	Timeline string
+	Last     Position // the last archived entry
 
 	// Shared is a revision that the member is known to have. It may have a few more.
 	Shared int64
@@ -42,7 +42,7 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 	// a branch if entries were still added to its predecessor after the branch began. Such a branch
 	// belongs to a copy of the cluster.
 	newest := own
-	for _, l := range c.Lines {
+	for _, l := range c.Timelines {
 		if l.branchesOff(newest) && !newest.wentOnBeside(l) {
 			newest = l
 		}
@@ -67,7 +67,7 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 	// Find the highest revision that the member is known to have. log.Revision is that of the
 	// engine, which may not have applied the whole log. So a segment that ends within the shared
 	// entries can have a higher revision in its name.
-	lead := Lead{Line: newest.ID, Last: last, Shared: log.Revision}
+	lead := Lead{Timeline: newest.ID, Last: last, Shared: log.Revision}
 	for _, s := range own.Segments {
 		if s.Index <= sharedIndex {
 			lead.Shared = max(lead.Shared, s.Revision)
@@ -78,9 +78,9 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 
 // findOwn returns a member's timeline: the newest one with its raft cluster ID. If there is none,
 // it takes the oldest one whose ID is unknown (0), because early versions did not record the ID.
-func (c *Catalog) findOwn(log MemberLog) *Line {
-	var own *Line
-	for _, l := range c.Lines {
+func (c *Catalog) findOwn(log MemberLog) *Timeline {
+	var own *Timeline
+	for _, l := range c.Timelines {
 		isFallback := l.raft == 0 && own == nil
 		if (l.raft == log.Raft || isFallback) && !l.IsOfOtherSite(log.Site) {
 			own = l
@@ -89,20 +89,20 @@ func (c *Catalog) findOwn(log MemberLog) *Line {
 	return own
 }
 
-// FindAbandoned returns the newest abandoned timeline that began before the timeline lineID, or nil
-// if there is none. A timeline is abandoned if later timelines branch off from it, but it changed
-// keys after the last of these branch points. A restore of an earlier state leaves such a timeline
-// behind, and so does --force-new-cluster on a member that lagged.
-func (c *Cluster) FindAbandoned(lineID string) *Line {
-	for _, l := range slices.Backward(c.Lines) {
-		if l.ID >= lineID {
+// FindAbandoned returns the newest abandoned timeline that began before the given timeline, or
+// nil if there is none. A timeline is abandoned if later timelines branch off from it, but it
+// changed keys after the last of these branch points. A restore of an earlier state leaves such a
+// timeline behind, and so does --force-new-cluster on a member that lagged.
+func (c *Cluster) FindAbandoned(timelineID string) *Timeline {
+	for _, l := range slices.Backward(c.Timelines) {
+		if l.ID >= timelineID {
 			continue // IDs are in the order in which timelines began, so l is not an earlier one
 		}
 
 		// lastKept is the index of the last entry of l that a later timeline has. It is 0 if no
 		// timeline branches off from l.
 		var lastKept uint64
-		for _, later := range c.Lines {
+		for _, later := range c.Timelines {
 			if later.branchesOff(l) {
 				lastKept = max(lastKept, later.Before().Index)
 			}

@@ -9,14 +9,14 @@ import (
 
 func TestCompareWithMember(t *testing.T) {
 	begin := time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC)
-	own := &Line{ID: "20261220t140000z-00000001", raft: 7, Segments: []Segment{
+	own := &Timeline{ID: "20261220t140000z-00000001", raft: 7, Segments: []Segment{
 		{Position: Position{Index: 10, Term: 2, Revision: 5, Time: begin}},
 		{Position: Position{Index: 20, Term: 3, Revision: 15, Time: begin}},
 		{Position: Position{Index: 22, Term: 3, Revision: 15, Time: begin.Add(time.Hour)}},
 	}}
-	restoredAt := func(id string, at time.Time) *Line {
-		return &Line{
-			ID: id, raft: 8, Origin: &Origin{From: PointID{Line: own.ID, Index: 10, Bump: 1000}, IsRestored: true},
+	restoredAt := func(id string, at time.Time) *Timeline {
+		return &Timeline{
+			ID: id, raft: 8, Origin: &Origin{From: PointID{Timeline: own.ID, Index: 10, Bump: 1000}, IsRestored: true},
 			Segments: []Segment{{Position: Position{Index: 4, Term: 2, Revision: 1006, Time: at}}},
 		}
 	}
@@ -26,7 +26,7 @@ func TestCompareWithMember(t *testing.T) {
 	complete := MemberLog{Raft: 7, Index: 22, Term: 3, Committed: 10, Revision: 5}
 	for name, tc := range map[string]struct {
 		log         MemberLog
-		later       []*Line
+		later       []*Timeline
 		lacks, keys bool
 	}{
 		"the log has all, the engine has not": {log: complete},
@@ -42,19 +42,19 @@ func TestCompareWithMember(t *testing.T) {
 			lacks: true,
 			keys:  true,
 		},
-		"the cluster was restored since":      {log: complete, later: []*Line{restored}, lacks: true, keys: true},
-		"a copy of the cluster ran beside it": {log: complete, later: []*Line{copied}},
+		"the cluster was restored since":      {log: complete, later: []*Timeline{restored}, lacks: true, keys: true},
+		"a copy of the cluster ran beside it": {log: complete, later: []*Timeline{copied}},
 	} {
-		lead, err := (&Catalog{Lines: append([]*Line{own}, tc.later...)}).Compare(tc.log)
+		lead, err := (&Catalog{Timelines: append([]*Timeline{own}, tc.later...)}).Compare(tc.log)
 		require.NoError(t, err, name)
-		require.Equal(t, tc.lacks, lead.Line != "", name)
+		require.Equal(t, tc.lacks, lead.Timeline != "", name)
 		require.Equal(t, tc.keys, lead.ChangesKeys(), name)
 	}
 
-	_, err := (&Catalog{Lines: []*Line{own}}).Compare(MemberLog{Raft: 9})
+	_, err := (&Catalog{Timelines: []*Timeline{own}}).Compare(MemberLog{Raft: 9})
 	require.ErrorContains(t, err, "no backup of this cluster")
 
-	cluster := &Cluster{Lines: []*Line{own, restored}}
+	cluster := &Cluster{Timelines: []*Timeline{own, restored}}
 	require.Equal(t, own, cluster.FindAbandoned(restored.ID))
 	restored.Origin.From.Index = 20
 	require.Nil(t, cluster.FindAbandoned(restored.ID), "no change of a key was left behind")

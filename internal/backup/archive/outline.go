@@ -68,8 +68,8 @@ func readOutline(ctx context.Context, t Target, head int) (*Catalog, error) {
 		return nil, err
 	}
 
-	c.dropEmptyLines()
-	for _, l := range c.Lines {
+	c.dropEmptyTimelines()
+	for _, l := range c.Timelines {
 		if err := l.unfoldAround(ctx, t, math.MaxUint64); err != nil {
 			return nil, err
 		}
@@ -100,13 +100,13 @@ func retryUnsorted[T any](list func() (T, error)) (T, error) {
 // The clock notes and full snapshots that decide this sort before the segments.
 func listOutline(ctx context.Context, t Target, head int) (*Catalog, error) {
 	c := &Catalog{}
-	var l *Line     // the timeline whose segments are being listed
+	var l *Timeline // the timeline whose segments are being listed
 	var tail uint64 // its result of findTail
 	add := func(o Object) error {
 		if !c.addSegment(o) {
 			return nil
 		}
-		if newest := c.Lines[len(c.Lines)-1]; newest != l {
+		if newest := c.Timelines[len(c.Timelines)-1]; newest != l {
 			l, tail = newest, newest.findTail()
 		}
 		n := len(l.Segments)
@@ -114,7 +114,7 @@ func listOutline(ctx context.Context, t Target, head int) (*Catalog, error) {
 			return nil
 		}
 
-		// The head includes Line.beginning, and all segments that end at its last entry.
+		// The head includes Timeline.beginning, and all segments that end at its last entry.
 		previous, s := l.Segments[n-2], l.Segments[n-1]
 		if previous.Index < s.Index && s.Index <= tail && previous.First > l.Fulls[0].Index {
 			l.Segments = l.appendUnlisted(l.Segments[:n-1], tail)
@@ -125,7 +125,7 @@ func listOutline(ctx context.Context, t Target, head int) (*Catalog, error) {
 	}
 
 	for after := ""; ; after = nameBeforeSegments(l.ID, tail+1) {
-		switch err := t.List(ctx, linesDir, after, add); {
+		switch err := t.List(ctx, timelinesDir, after, add); {
 		case err == nil:
 			return c, nil
 		case !errors.Is(err, errEnough):
@@ -136,28 +136,28 @@ func listOutline(ctx context.Context, t Target, head int) (*Catalog, error) {
 
 // addSegment is like add, and reports whether the object has become the catalog's last segment.
 func (c *Catalog) addSegment(o Object) bool {
-	lines, segments := len(c.Lines), 0
-	if lines > 0 {
-		segments = len(c.Lines[lines-1].Segments)
+	timelines, segments := len(c.Timelines), 0
+	if timelines > 0 {
+		segments = len(c.Timelines[timelines-1].Segments)
 	}
 	c.add(o)
-	if len(c.Lines) > lines {
+	if len(c.Timelines) > timelines {
 		segments = 0
 	}
-	return len(c.Lines) > 0 && len(c.Lines[len(c.Lines)-1].Segments) > segments
+	return len(c.Timelines) > 0 && len(c.Timelines[len(c.Timelines)-1].Segments) > segments
 }
 
 // nameBeforeSegments returns a name after which a listing has the segments of a timeline that end
 // at an index or later.
-func nameBeforeSegments(line string, index uint64) string {
+func nameBeforeSegments(timeline string, index uint64) string {
 	number := joinNumbers(index)
-	return lineDir(line) + segmentDir + "/" + groupSegments(number) + number
+	return timelineDir(timeline) + segmentDir + "/" + groupSegments(number) + number
 }
 
 // findTail returns the index up to which segments may stay unlisted: that of the last full snapshot
 // but one, because nearly every reader needs the later ones. It returns 0 if wrong clocks or
 // foreign snapshots keep the names of the snapshots from telling where a state is.
-func (l *Line) findTail() uint64 {
+func (l *Timeline) findTail() uint64 {
 	if len(l.Fulls) < 2 || slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) {
 		return 0
 	}
@@ -176,11 +176,11 @@ func (p Position) follows(before Position) bool {
 
 // appendUnlisted appends a fold for each full snapshot after the last segment, up to the index
 // tail.
-func (l *Line) appendUnlisted(segments []Segment, tail uint64) []Segment {
+func (l *Timeline) appendUnlisted(segments []Segment, tail uint64) []Segment {
 	for _, f := range l.Fulls {
 		if last := segments[len(segments)-1].Index; last < f.Index && f.Index <= tail {
 			at := Position{Index: f.Index, Term: f.Term}
-			segments = append(segments, Segment{Line: l.ID, First: last + 1, Position: at, fold: unlistedFold})
+			segments = append(segments, Segment{Timeline: l.ID, First: last + 1, Position: at, fold: unlistedFold})
 		}
 	}
 	return segments
@@ -188,7 +188,7 @@ func (l *Line) appendUnlisted(segments []Segment, tail uint64) []Segment {
 
 // foldEnd is called after each segment that a listing has appended. It folds the one before the
 // last foldMargin segments, if nothing of note happens around it.
-func (l *Line) foldEnd(segments []Segment) []Segment {
+func (l *Timeline) foldEnd(segments []Segment) []Segment {
 	i := len(segments) - 1 - foldMargin
 	if i < foldMargin || !l.isRegular(segments[i-foldMargin:]) {
 		return segments
@@ -204,7 +204,7 @@ func (l *Line) foldEnd(segments []Segment) []Segment {
 
 // isRegular reports whether each segment follows the one before it without gap, overlap or step
 // back, and no full snapshot or clock note lies among their entries.
-func (l *Line) isRegular(segments []Segment) bool {
+func (l *Timeline) isRegular(segments []Segment) bool {
 	for i, s := range segments[1:] {
 		before := &segments[i]
 		isAlike := before.fold != unlistedFold && (before.Revision == 0) == (s.Revision == 0)
@@ -223,7 +223,7 @@ func (l *Line) isRegular(segments []Segment) bool {
 
 // searchSegments returns the position in l.Segments of the first one that ends at an index or
 // later.
-func (l *Line) searchSegments(index uint64) int {
+func (l *Timeline) searchSegments(index uint64) int {
 	i, _ := slices.BinarySearchFunc(l.Segments, index, func(s Segment, index uint64) int {
 		return cmp.Compare(s.Index, index)
 	})
@@ -232,8 +232,8 @@ func (l *Line) searchSegments(index uint64) int {
 
 // listFolds replaces l.Segments[from:to], which are folds, by a listing. If refolds is set, the
 // result has listed folds where possible.
-func (l *Line) listFolds(ctx context.Context, t Target, from, to int, refolds bool) error {
-	dir := lineDir(l.ID) + segmentDir + "/"
+func (l *Timeline) listFolds(ctx context.Context, t Target, from, to int, refolds bool) error {
+	dir := timelineDir(l.ID) + segmentDir + "/"
 	after, last := nameBeforeSegments(l.ID, l.Segments[from].First), l.Segments[to-1].Index
 	listed, err := retryUnsorted(func() ([]Segment, error) {
 		var segments []Segment
@@ -269,7 +269,7 @@ func (l *Line) listFolds(ctx context.Context, t Target, from, to int, refolds bo
 }
 
 // unfold replaces a fold by its segments. The fold is the one that ends at an index.
-func (l *Line) unfold(ctx context.Context, t Target, index uint64) error {
+func (l *Timeline) unfold(ctx context.Context, t Target, index uint64) error {
 	i := l.searchSegments(index)
 	if err := l.listFolds(ctx, t, i, i+1, false); err != nil {
 		return err
@@ -279,19 +279,19 @@ func (l *Line) unfold(ctx context.Context, t Target, index uint64) error {
 
 // confirmGaps lists the whole timeline if it shows a gap. An unlisted segment may bridge the gap,
 // and other gaps decide which states are offered instead.
-func (l *Line) confirmGaps(ctx context.Context, t Target) error {
+func (l *Timeline) confirmGaps(ctx context.Context, t Target) error {
 	if !slices.ContainsFunc(l.Segments, Segment.isUnlisted) || len(l.Gaps()) == 0 {
 		return nil
 	}
-	return ReadGaps(ctx, t, []*Line{l})
+	return ReadGaps(ctx, t, []*Timeline{l})
 }
 
 func (s Segment) isUnlisted() bool { return s.fold == unlistedFold }
 
 // ReadGaps lists the segments that an outline has skipped in some timelines, so that their ranges,
 // gaps and sizes are complete. It needs memory only for the segments that it cannot fold.
-func ReadGaps(ctx context.Context, t Target, lines []*Line) error {
-	for _, l := range lines {
+func ReadGaps(ctx context.Context, t Target, timelines []*Timeline) error {
+	for _, l := range timelines {
 		for {
 			from := slices.IndexFunc(l.Segments, Segment.isUnlisted)
 			if from < 0 {
@@ -311,7 +311,7 @@ func ReadGaps(ctx context.Context, t Target, lines []*Line) error {
 
 // findFoldAround returns the nearest fold that may hide a segment with an entry, or the last
 // segment before it. A listed fold hides no overlap, so it counts only if it is adjacent.
-func (l *Line) findFoldAround(index uint64) (_ Segment, found bool) {
+func (l *Timeline) findFoldAround(index uint64) (_ Segment, found bool) {
 	at := l.searchSegments(index)
 	for distance := range foldMargin {
 		for _, i := range [...]int{at + distance, at - 1 - distance} {
@@ -327,7 +327,7 @@ func (l *Line) findFoldAround(index uint64) (_ Segment, found bool) {
 }
 
 // unfoldAround lists the segments around an entry.
-func (l *Line) unfoldAround(ctx context.Context, t Target, index uint64) error {
+func (l *Timeline) unfoldAround(ctx context.Context, t Target, index uint64) error {
 	for s, found := l.findFoldAround(index); found; s, found = l.findFoldAround(index) {
 		if err := l.unfold(ctx, t, s.Index); err != nil {
 			return err
@@ -339,8 +339,8 @@ func (l *Line) unfoldAround(ctx context.Context, t Target, index uint64) error {
 // unfoldBranches lists the segments around the entries at which timelines branch off. Where no
 // origin names the branch, it lists those that findContinued compares.
 func (c *Catalog) unfoldBranches(ctx context.Context, t Target) error {
-	for i, l := range c.Lines {
-		for _, before := range c.Lines[:i] {
+	for i, l := range c.Timelines {
+		for _, before := range c.Timelines[:i] {
 			var err error
 			switch {
 			case l.branchesOff(before):
@@ -391,16 +391,16 @@ func (f *finding) requireUnfolded(until Until) error {
 // ReadPlan is Plan for an outline. If it fails to list the needed segments, the error is
 // ErrUnlisted.
 func (c *Catalog) ReadPlan(ctx context.Context, t Target, w when.When, choice Choice) (*Plan, error) {
-	hasUnlisted := func(l *Line) bool { return slices.ContainsFunc(l.Segments, Segment.isUnlisted) }
+	hasUnlisted := func(l *Timeline) bool { return slices.ContainsFunc(l.Segments, Segment.isUnlisted) }
 	for {
 		p, err := c.Plan(w, choice)
 		describesRanges := errors.As(err, new(*MissingError)) || errors.As(err, new(*AmbiguousError))
 		var needed *foldError
 		switch {
 		case errors.As(err, &needed):
-			err = findLine(c.Lines, needed.fold.Line).unfold(ctx, t, needed.fold.Index)
-		case describesRanges && slices.ContainsFunc(c.Lines, hasUnlisted):
-			err = ReadGaps(ctx, t, c.Lines)
+			err = findTimeline(c.Timelines, needed.fold.Timeline).unfold(ctx, t, needed.fold.Index)
+		case describesRanges && slices.ContainsFunc(c.Timelines, hasUnlisted):
+			err = ReadGaps(ctx, t, c.Timelines)
 		default:
 			return p, err
 		}
@@ -417,7 +417,7 @@ func (c *Cluster) ReadExpired(
 ) ([]string, error) {
 	for {
 		folds := map[string]Segment{}
-		for _, l := range c.Lines {
+		for _, l := range c.Timelines {
 			for _, s := range l.Segments {
 				if s.fold != noFold {
 					folds[s.Name()] = s
@@ -432,7 +432,7 @@ func (c *Cluster) ReadExpired(
 				continue
 			}
 			isFinal = false
-			if err := findLine(c.Lines, s.Line).unfoldAround(ctx, t, s.Index); err != nil {
+			if err := findTimeline(c.Timelines, s.Timeline).unfoldAround(ctx, t, s.Index); err != nil {
 				return nil, err
 			}
 		}
@@ -456,7 +456,9 @@ func (c *Catalog) ReadLead(ctx context.Context, t Target, log MemberLog) (Lead, 
 
 // ReadNext returns the first segment that ends neither before an index nor before a time, and lists
 // it if necessary. found is false if there is none.
-func (l *Line) ReadNext(ctx context.Context, t Target, index uint64, since time.Time) (_ Segment, found bool, _ error) {
+func (l *Timeline) ReadNext(
+	ctx context.Context, t Target, index uint64, since time.Time,
+) (_ Segment, found bool, _ error) {
 	for {
 		rest := l.Segments[l.searchSegments(index):]
 		i := slices.IndexFunc(rest, func(s Segment) bool { return !s.Time.Before(since) })

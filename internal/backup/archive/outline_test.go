@@ -53,13 +53,13 @@ func (l *countedListing) List(_ context.Context, prefix, after string, fn func(O
 // 1000th.
 func newSteadyArchive(segments int) *countedListing {
 	at := Position{Term: 1, Time: now.Add(-time.Duration(segments) * 5 * time.Second)}
-	line := NewLineID(at.Time, 1)
-	names := []string{Origin{Line: line, Cluster: line, Raft: 7}.Name()}
+	timeline := NewTimelineID(at.Time, 1)
+	names := []string{Origin{Timeline: timeline, Cluster: timeline, Raft: 7}.Name()}
 	for i := range segments {
 		at.Index, at.Revision, at.Time = at.Index+10, at.Revision+10, at.Time.Add(5*time.Second)
-		names = append(names, Segment{Line: line, First: at.Index - 9, Position: at}.Name())
+		names = append(names, Segment{Timeline: timeline, First: at.Index - 9, Position: at}.Name())
 		if i%1000 == 0 {
-			names = append(names, Full{Line: line, Position: at}.Name())
+			names = append(names, Full{Timeline: timeline, Position: at}.Name())
 		}
 	}
 	return newCountedListing(names)
@@ -91,7 +91,7 @@ func TestOutlineCost(t *testing.T) {
 			require.EqualValues(t, 205_000, lead.Shared)
 			return err
 		}},
-		{"gaps", 45, func(c *Catalog) error { return ReadGaps(ctx, target, c.Lines) }},
+		{"gaps", 45, func(c *Catalog) error { return ReadGaps(ctx, target, c.Timelines) }},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			target.requests = 0
@@ -99,7 +99,7 @@ func TestOutlineCost(t *testing.T) {
 			require.NoError(t, err)
 			require.NoError(t, test.read(c))
 			require.LessOrEqual(t, target.requests, test.requests)
-			require.Less(t, len(c.Lines[0].Segments), 4500)
+			require.Less(t, len(c.Timelines[0].Segments), 4500)
 		})
 	}
 
@@ -108,9 +108,9 @@ func TestOutlineCost(t *testing.T) {
 		seen := target.names[slices.IndexFunc(target.names, isSegment)]
 		c, err := ReadEnds(ctx, target, nil, []string{seen}, true)
 		require.NoError(t, err)
-		require.Equal(t, seen, c.Lines[0].Segments[0].Name())
-		require.Less(t, len(c.Lines[0].Segments), 2000)
-		require.Empty(t, c.Lines[0].Gaps())
+		require.Equal(t, seen, c.Timelines[0].Segments[0].Name())
+		require.Less(t, len(c.Timelines[0].Segments), 2000)
+		require.Empty(t, c.Timelines[0].Gaps())
 	})
 }
 
@@ -150,8 +150,8 @@ func (a *archiveMaker) oneIn(n int) bool { return a.IntN(n) == 0 }
 
 func (a *archiveMaker) anySegment() Segment { return a.segments[a.IntN(len(a.segments))] }
 
-// addLine adds a timeline of a new cluster, or one that branches off from an earlier timeline.
-func (a *archiveMaker) addLine() {
+// addTimeline adds a timeline of a new cluster, or one that branches off from an earlier timeline.
+func (a *archiveMaker) addTimeline() {
 	at, began := Position{Term: 1, Revision: 1, Time: now}, now
 	var from Segment
 	if n := len(a.segments); n > 0 {
@@ -159,16 +159,17 @@ func (a *archiveMaker) addLine() {
 		if a.oneIn(2) {
 			from = a.anySegment()
 		}
-		previous, _ := parseLineID(a.origins[len(a.origins)-1].Line)
+		previous, _ := parseTimelineID(a.origins[len(a.origins)-1].Timeline)
 		at.Time = []time.Time{a.segments[n-1].Time, from.Time}[a.IntN(2)]
 		began = later(previous.Add(time.Second), at.Time)
 	}
 
-	id := NewLineID(began, uint32(len(a.origins)))
-	o := Origin{Line: id, Cluster: id, Raft: 7}
-	if from.Line != "" && !a.oneIn(4) {
-		parent := a.origins[slices.IndexFunc(a.origins, func(o Origin) bool { return o.Line == from.Line })]
-		o.Cluster, o.From, o.IsRestored = parent.Cluster, PointID{Line: from.Line, Index: from.Index}, a.oneIn(2)
+	id := NewTimelineID(began, uint32(len(a.origins)))
+	o := Origin{Timeline: id, Cluster: id, Raft: 7}
+	if from.Timeline != "" && !a.oneIn(4) {
+		parent := a.origins[slices.IndexFunc(a.origins, func(o Origin) bool { return o.Timeline == from.Timeline })]
+		o.Cluster, o.From, o.IsRestored = parent.Cluster, PointID{Timeline: from.Timeline, Index: from.Index},
+			a.oneIn(2)
 		at.Revision = from.Revision
 		if !o.IsRestored {
 			at.Index, at.Term = from.Index, from.Term
@@ -178,7 +179,7 @@ func (a *archiveMaker) addLine() {
 	if !a.oneIn(5) {
 		a.names = append(a.names, o.Name())
 	} else if at.Index != 0 { // an early version has repeated the last segment
-		from.Line = id
+		from.Timeline = id
 		a.names = append(a.names, from.Name())
 	}
 	a.addObjects(id, at)
@@ -186,7 +187,7 @@ func (a *archiveMaker) addLine() {
 
 // addObjects adds the objects of a timeline after a position. Each kind of mishap is absent from
 // most timelines, because any that shows makes an outline list more.
-func (a *archiveMaker) addObjects(line string, at Position) {
+func (a *archiveMaker) addObjects(timeline string, at Position) {
 	rarity := func(n int) int { return []int{n, 1 << 30, 1 << 30}[a.IntN(3)] }
 	gaps, disputes, wrongFulls, alarms, quiet := rarity(150), rarity(300), rarity(6), rarity(150), rarity(1)
 	add := func(o interface{ Name() string }) { a.names = append(a.names, o.Name()) }
@@ -201,7 +202,7 @@ func (a *archiveMaker) addObjects(line string, at Position) {
 			at.Term, at.Time = at.Term+1, at.Time.Add(time.Duration(a.IntN(600))*time.Second)
 		}
 
-		s := Segment{Line: line, First: first, Position: at, Checksum: uint32(at.Index), Member: 1}
+		s := Segment{Timeline: timeline, First: first, Position: at, Checksum: uint32(at.Index), Member: 1}
 		a.segments = append(a.segments, s)
 		if a.oneIn(80) {
 			s.Revision = 0
@@ -215,25 +216,26 @@ func (a *archiveMaker) addObjects(line string, at Position) {
 		}
 
 		if i == 2 || a.oneIn(45) {
-			f := Full{Line: line, Position: at, Checksum: s.Checksum, Member: 1 + a.Uint64N(2)}
+			f := Full{Timeline: timeline, Position: at, Checksum: s.Checksum, Member: 1 + a.Uint64N(2)}
 			f.Index = first + a.Uint64N(at.Index-first+1)
 			if a.oneIn(wrongFulls) {
 				f.Time = f.Time.Add(time.Duration(a.IntN(600)-300) * time.Second)
 			}
 			add(f)
-			add(Check{Line: line, Index: at.Index, Member: f.Member})
+			add(Check{Timeline: timeline, Index: at.Index, Member: f.Member})
 		}
 		if a.oneIn(12) {
-			add(End{Line: line, Index: at.Index, Time: at.Time.Add(time.Duration(a.IntN(100)) * time.Second)})
+			add(End{Timeline: timeline, Index: at.Index, Time: at.Time.Add(time.Duration(a.IntN(100)) * time.Second)})
 		}
 		if a.oneIn(disputes) {
 			doubt := time.Duration(a.IntN(3)) * 10 * time.Minute
 			add(ClockNote{
-				Line: line, Index: at.Index, Time: at.Time, Earliest: at.Time.Add(-doubt), Latest: at.Time.Add(doubt),
+				Timeline: timeline, Index: at.Index, Time: at.Time, Earliest: at.Time.Add(-doubt),
+				Latest: at.Time.Add(doubt),
 			})
 		}
 		if a.oneIn(alarms) {
-			add(Suspicion{Line: line, Index: at.Index, Member: a.Uint64N(3), HasEnded: a.oneIn(2)})
+			add(Suspicion{Timeline: timeline, Index: at.Index, Member: a.Uint64N(3), HasEnded: a.oneIn(2)})
 		}
 	}
 }
@@ -246,9 +248,9 @@ func (a *archiveMaker) anyRequest() (when.When, Choice) {
 		{Revision: s.Revision},
 		{Time: s.Time},
 		{Time: s.Time.Add(time.Duration(a.IntN(400)-200) * time.Second)},
-		{Point: PointID{Line: s.Line, Index: s.First}.String()},
+		{Point: PointID{Timeline: s.Timeline, Index: s.First}.String()},
 	}[a.IntN(5)]
-	choice := []Choice{{}, {Line: s.Line}, {Current: a.anySegment().Line}}[a.IntN(3)]
+	choice := []Choice{{}, {Timeline: s.Timeline}, {Current: a.anySegment().Timeline}}[a.IntN(3)]
 	choice.AllowMissing = a.oneIn(3)
 	return w, choice
 }
@@ -261,7 +263,7 @@ func describeOutcome(p *Plan, err error) string {
 	case errors.As(err, &ambiguous):
 		text := err.Error()
 		for _, c := range ambiguous.Candidates {
-			text += fmt.Sprintln(c.Choice, c.Line, c.Last, describeOutcome(c.Plan, nil))
+			text += fmt.Sprintln(c.Choice, c.Timeline, c.Last, describeOutcome(c.Plan, nil))
 		}
 		return text
 	case errors.As(err, &missing):
@@ -269,7 +271,8 @@ func describeOutcome(p *Plan, err error) string {
 	case p == nil:
 		return fmt.Sprint(err)
 	}
-	return fmt.Sprintln(p.Cluster.ID, p.Line, p.Full, p.IsOwn, p.doubt, p.Avoided, p.Until, p.End, p.Checks, p.Segments)
+	return fmt.Sprintln(p.Cluster.ID, p.Timeline, p.Full, p.IsOwn, p.doubt, p.Avoided, p.Until, p.End, p.Checks,
+		p.Segments)
 }
 
 // TestOutlineDecidesAlike compares outlines of random archives with their whole catalogs.
@@ -283,7 +286,7 @@ func TestOutlineDecidesAlike(t *testing.T) {
 	for seed := range seeds {
 		a := &archiveMaker{Rand: rand.New(rand.NewPCG(seed, 0))}
 		for range 1 + a.IntN(3) {
-			a.addLine()
+			a.addTimeline()
 		}
 		target := newCountedListing(a.names)
 		whole, err := ReadCatalog(ctx, target)
@@ -304,11 +307,11 @@ func TestOutlineDecidesAlike(t *testing.T) {
 		}
 
 		s := a.anySegment()
-		keep, current := time.Duration(1+a.IntN(1500))*time.Second, []string{"", s.Line}[a.IntN(2)]
+		keep, current := time.Duration(1+a.IntN(1500))*time.Second, []string{"", s.Timeline}[a.IntN(2)]
 		until := a.anySegment().Time.Add(keep)
-		expired, err := outline().ClusterOf(s.Line).ReadExpired(ctx, target, keep, until, current)
+		expired, err := outline().ClusterOf(s.Timeline).ReadExpired(ctx, target, keep, until, current)
 		require.NoError(t, err)
-		require.Equal(t, whole.ClusterOf(s.Line).Expired(keep, until, current), expired, "seed %d", seed)
+		require.Equal(t, whole.ClusterOf(s.Timeline).Expired(keep, until, current), expired, "seed %d", seed)
 
 		log := MemberLog{Raft: 7, Index: s.Index, Term: s.Term, Committed: s.Index / 2}
 		wantedLead, _ := whole.Compare(log)
@@ -316,24 +319,24 @@ func TestOutlineDecidesAlike(t *testing.T) {
 		require.Equal(t, wantedLead, lead, "seed %d", seed)
 
 		c := outline()
-		wantedNext, _, _ := findLine(whole.Lines, s.Line).ReadNext(ctx, target, s.Index/2, s.Time)
-		next, _, err := findLine(c.Lines, s.Line).ReadNext(ctx, target, s.Index/2, s.Time)
+		wantedNext, _, _ := findTimeline(whole.Timelines, s.Timeline).ReadNext(ctx, target, s.Index/2, s.Time)
+		next, _, err := findTimeline(c.Timelines, s.Timeline).ReadNext(ctx, target, s.Index/2, s.Time)
 		require.NoError(t, err)
 		require.Equal(t, wantedNext, next, "seed %d", seed)
 
 		c = outline()
-		if slices.ContainsFunc(c.Lines[0].Segments, Segment.isUnlisted) {
+		if slices.ContainsFunc(c.Timelines[0].Segments, Segment.isUnlisted) {
 			skipping++
 		}
 		require.Equal(t, describeBranches(whole), describeBranches(c), "seed %d", seed)
-		require.NoError(t, ReadGaps(ctx, target, c.Lines))
+		require.NoError(t, ReadGaps(ctx, target, c.Timelines))
 		require.Equal(t, describeRanges(whole), describeRanges(c), "seed %d", seed)
 	}
 	require.Greater(t, skipping, int(seeds/10), "too few outlines have skipped segments")
 }
 
 func describeBranches(c *Catalog) (text string) {
-	for _, l := range c.Lines {
+	for _, l := range c.Timelines {
 		cluster := c.ClusterOf(l.ID)
 		last, _ := l.Last()
 		text += fmt.Sprintln(cluster.ID, l.Before(), last, l.HighestRevision())
@@ -345,7 +348,7 @@ func describeBranches(c *Catalog) (text string) {
 }
 
 func describeRanges(c *Catalog) (text string) {
-	for _, l := range c.Lines {
+	for _, l := range c.Timelines {
 		var size int64
 		for _, s := range l.Segments {
 			size += s.Size

@@ -16,9 +16,9 @@ import (
 // segments up to Until. Segments may overlap, and the first one may begin before the snapshot. The
 // replay skips entries whose effect it already has.
 type Plan struct {
-	Cluster *Cluster
-	Line    string
-	Full    Full
+	Cluster  *Cluster
+	Timeline string
+	Full     Full
 
 	// IsOwn says that the names of other objects prove that the full snapshot belongs to this
 	// timeline. Snapshots of early versions do not contain their name.
@@ -100,25 +100,25 @@ func (u Until) comparePositions(a, b Position) int {
 
 // span is a part of a timeline in which every state can be restored.
 type span struct {
-	*Line
+	*Timeline
 	Range
 	unchangedUntil time.Time // the state at the end of the range is known to have been the newest one until then
 	isCut          bool      // objects that followed the range are missing
 
 	// next is the timeline with whose first segments joinSpans has extended the range, nil if there
 	// is none.
-	next *Line
+	next *Timeline
 }
 
 // listSpans returns the spans of timelines, in the order of the timelines.
-func listSpans(lines []*Line) (spans []span) {
-	for _, l := range lines {
+func listSpans(timelines []*Timeline) (spans []span) {
+	for _, l := range timelines {
 		ranges := l.Ranges()
 		last, _ := l.lastKnown()
 		for i, r := range ranges {
 			// Objects are missing after the range if the timeline continues beyond it.
 			isCut := i+1 < len(ranges) || last > r.To.Index
-			s := span{Line: l, Range: r, unchangedUntil: r.To.Time, isCut: isCut}
+			s := span{Timeline: l, Range: r, unchangedUntil: r.To.Time, isCut: isCut}
 
 			// An End records the last entry of the timeline at some time. If that entry is not
 			// beyond the range, the range's last state was still the newest at that time.
@@ -136,12 +136,12 @@ func listSpans(lines []*Line) (spans []span) {
 // finding is the result of the search for a wanted state in one cluster.
 type finding struct {
 	*Cluster
-	lines      []*Line   // the timelines in which the state is looked for
-	otherLines []*Line   // the other timelines of the cluster, if Choice.Current is set
-	spans      []span    // the spans of lines
-	fitting    []span    // the spans that have or probably have the state, at most one per timeline
-	before     *span     // the last span that ends before the state, nil if there is none
-	lastRan    time.Time // the last time at which the cluster is known to have run
+	timelines      []*Timeline // the timelines in which the state is looked for
+	otherTimelines []*Timeline // the other timelines of the cluster, if Choice.Current is set
+	spans          []span      // the spans of timelines
+	fitting        []span      // the spans that have or probably have the state, at most one per timeline
+	before         *span       // the last span that ends before the state, nil if there is none
+	lastRan        time.Time   // the last time at which the cluster is known to have run
 }
 
 // abandonedAfter decides between clusters that may have a state. A cluster that has written nothing
@@ -167,16 +167,16 @@ func (c *Catalog) Plan(w when.When, choice Choice) (*Plan, error) {
 		if err != nil {
 			return nil, err
 		}
-		if choice.Line != "" && choice.Line != p.Line {
-			return nil, fmt.Errorf("the point %s is not in the timeline %s", w.Point, choice.Line)
+		if choice.Timeline != "" && choice.Timeline != p.Timeline {
+			return nil, fmt.Errorf("the point %s is not in the timeline %s", w.Point, choice.Timeline)
 		}
 		until = Until{Index: p.Index}
-		choice.Line = p.Line
-		choice.Current = "" // Current would take precedence over Line
+		choice.Timeline = p.Timeline
+		choice.Current = "" // Current would take precedence over Timeline
 	}
 
-	hasDisputedTimes := func(l *Line) bool { return slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) }
-	if slices.ContainsFunc(c.Lines, hasDisputedTimes) {
+	hasDisputedTimes := func(l *Timeline) bool { return slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) }
+	if slices.ContainsFunc(c.Timelines, hasDisputedTimes) {
 		return c.planByClocks(until, choice, w)
 	}
 	return c.plan(until, choice, w)
@@ -239,7 +239,7 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 // find looks for a state in the timelines that choice permits, and returns one finding for each
 // cluster that has such a timeline. It returns an error if none of them has a full snapshot.
 func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
-	chosen, err := c.selectLines(choice, until.Time)
+	chosen, err := c.selectTimelines(choice, until.Time)
 	if err != nil {
 		return nil, err
 	}
@@ -247,11 +247,11 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 	var findings []finding
 	hasFull := false
 	for _, f := range chosen {
-		if len(f.lines) == 0 {
+		if len(f.timelines) == 0 {
 			continue // the chosen timeline is not in this cluster
 		}
 
-		f.spans = listSpans(f.lines)
+		f.spans = listSpans(f.timelines)
 		if len(f.spans) > 0 {
 			hasFull = true // each span begins with a full snapshot
 
@@ -264,8 +264,9 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 			f.selectSpans(until)
 		}
 
-		// With choice.Current, all of f.lines belong to the history of the running cluster, oldest
-		// first. So the user need not choose if several of them have the state: the newest wins.
+		// With choice.Current, all of f.timelines belong to the history of the running cluster,
+		// oldest first. So the user need not choose if several of them have the state: the newest
+		// wins.
 		if n := len(f.fitting); n > 1 && choice.Current != "" {
 			f.fitting = f.fitting[n-1:]
 		}
@@ -276,7 +277,7 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 		}
 
 		// Record when the cluster last ran, so that selectPossible can ignore a long dead one.
-		for _, l := range f.lines {
+		for _, l := range f.timelines {
 			_, seen := l.lastKnown()
 			f.lastRan = later(f.lastRan, seen)
 		}
@@ -286,18 +287,18 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 	if hasFull {
 		return findings, nil
 	}
-	return nil, c.explainNothing(cmp.Or(choice.Current, choice.Line))
+	return nil, c.explainNothing(cmp.Or(choice.Current, choice.Timeline))
 }
 
 // explainNothing returns the error for a search that has found no full snapshot to restore from.
-// line is the ID of the timeline that was searched, or empty if whole clusters were searched.
-func (c *Catalog) explainNothing(line string) error {
-	if len(c.Lines) == 0 {
+// timeline is the ID of the timeline that was searched, or empty if whole clusters were searched.
+func (c *Catalog) explainNothing(timeline string) error {
+	if len(c.Timelines) == 0 {
 		return errors.New("there is no archive here; check the address")
 	}
 
 	var names []string
-	for _, l := range c.Lines {
+	for _, l := range c.Timelines {
 		if len(l.Ranges()) > 0 {
 			names = append(names, l.ID)
 		}
@@ -307,10 +308,10 @@ func (c *Catalog) explainNothing(line string) error {
 		return errors.New(
 			"the archive has no full snapshot, or none that can be read, so nothing can be restored from it")
 	}
-	if line == "" {
+	if timeline == "" {
 		return errors.New("the archive has no full snapshot of this cluster, or none that can be read")
 	}
-	return fmt.Errorf("the archive has no restorable timeline %s; it has %s", line, strings.Join(names, ", "))
+	return fmt.Errorf("the archive has no restorable timeline %s; it has %s", timeline, strings.Join(names, ", "))
 }
 
 // selectPossible returns the clusters that the user can mean. A cluster qualifies if one of its
@@ -344,10 +345,10 @@ func selectPossible(all []finding, until Until) []finding {
 // findBeginning returns when the cluster began. The cluster's ID is that of its first timeline, and
 // contains this time. If the archive still has that timeline, its start is more exact.
 func (c *Cluster) findBeginning() time.Time {
-	if first := c.Lines[0]; first.ID == c.ID {
+	if first := c.Timelines[0]; first.ID == c.ID {
 		return first.start()
 	}
-	began, _ := parseLineID(c.ID)
+	began, _ := parseTimelineID(c.ID)
 	return began
 }
 
@@ -366,7 +367,7 @@ func findWantedTime(all []finding, until Until) time.Time {
 
 // highest returns a position with the highest revision in the names of objects.
 func (f *finding) highest() (p Position) {
-	for _, l := range f.lines {
+	for _, l := range f.timelines {
 		last, _ := l.Last()
 		p.Revision = max(p.Revision, last.Revision)
 	}
@@ -386,7 +387,7 @@ func (f *finding) selectSpans(until Until) {
 	// Both maps have at most one span of each timeline. The spans in certain have the state. Those
 	// in probable end shortly before the wanted time, and no object after them is known to be
 	// missing.
-	certain, probable := map[*Line]span{}, map[*Line]span{}
+	certain, probable := map[*Timeline]span{}, map[*Timeline]span{}
 	isByTime := !until.Time.IsZero()
 	for i, s := range f.spans {
 		if until.IsBefore(s.From) {
@@ -399,7 +400,7 @@ func (f *finding) selectSpans(until Until) {
 		if reachesState || wasStillCurrent {
 			// If two spans of a timeline have the wanted revision, the later one overwrites the
 			// earlier, because a revision means the last state that has it.
-			certain[s.Line] = s
+			certain[s.Timeline] = s
 			continue
 		}
 
@@ -409,7 +410,7 @@ func (f *finding) selectSpans(until Until) {
 		}
 		endsShortlyBefore := isByTime && until.Time.Sub(s.unchangedUntil) <= silence
 		if endsShortlyBefore && !s.isCut {
-			probable[s.Line] = s
+			probable[s.Timeline] = s
 		}
 	}
 
@@ -423,7 +424,7 @@ func (f *finding) selectSpans(until Until) {
 	// Copy the selected spans to f.fitting, in the order of f.spans. Leave out timeline A if its
 	// raft log goes on in timeline B, and B is selected too or had begun by the wanted time.
 	for _, s := range f.spans {
-		if selected[s.Line] == s && !f.isReplaced(s.Line, until, selected) {
+		if selected[s.Timeline] == s && !f.isReplaced(s.Timeline, until, selected) {
 			f.fitting = append(f.fitting, s)
 		}
 	}
@@ -431,17 +432,17 @@ func (f *finding) selectSpans(until Until) {
 
 // withoutReplaced returns a copy of spans without the timelines that another timeline in spans has
 // replaced, as it does after a restore.
-func withoutReplaced(spans map[*Line]span) map[*Line]span {
+func withoutReplaced(spans map[*Timeline]span) map[*Timeline]span {
 	kept := maps.Clone(spans)
 	for next := range spans {
-		maps.DeleteFunc(kept, func(l *Line, _ span) bool { return next.branchesOff(l) && !l.wentOnBeside(next) })
+		maps.DeleteFunc(kept, func(l *Timeline, _ span) bool { return next.branchesOff(l) && !l.wentOnBeside(next) })
 	}
 	return kept
 }
 
 // addAbandoned makes a search by time ambiguous if only an abandoned timeline covers that time. A
 // timeline is abandoned if it has not led to the running cluster. These timelines are in
-// f.otherLines, which is empty without Choice.Current.
+// f.otherTimelines, which is empty without Choice.Current.
 //
 // For example, a wrong restore from timeline A begins B, and a second restore from A begins C,
 // which runs now. For a time at which B ran, the user may mean the state that clients saw in B, or
@@ -467,7 +468,7 @@ func (f *finding) addAbandoned(until Until) {
 	}
 
 	// If an abandoned timeline (B) has the state, the user has to choose between it and own.
-	other := finding{Cluster: f.Cluster, lines: f.otherLines, spans: listSpans(f.otherLines)}
+	other := finding{Cluster: f.Cluster, timelines: f.otherTimelines, spans: listSpans(f.otherTimelines)}
 	other.selectSpans(until)
 	if len(other.fitting) > 0 {
 		f.fitting = append([]span{*own}, other.fitting...)
@@ -477,8 +478,8 @@ func (f *finding) addAbandoned(until Until) {
 // isReplaced reports whether the raft log of l goes on in another timeline that takes precedence:
 // one that has a span in fitting, or had begun by the wanted time. l is not replaced if it has
 // entries of its own after the branch. fitting has the spans with the wanted state.
-func (f *finding) isReplaced(l *Line, until Until, fitting map[*Line]span) bool {
-	return slices.ContainsFunc(f.lines, func(next *Line) bool {
+func (f *finding) isReplaced(l *Timeline, until Until, fitting map[*Timeline]span) bool {
+	return slices.ContainsFunc(f.timelines, func(next *Timeline) bool {
 		_, fits := fitting[next]
 		return next.continues(l) && !l.wentOnBeside(next) &&
 			(fits || !until.Time.IsZero() && !next.start().After(until.Time))
@@ -489,11 +490,12 @@ func (f *finding) isReplaced(l *Line, until Until, fitting map[*Line]span) bool 
 // timelines that were still written after it had begun.
 func (f *finding) selectLatest() {
 	last := f.spans[len(f.spans)-1]
-	hasNewerLine := last.Line != f.lines[len(f.lines)-1] // without a full snapshot, so that it has no span
-	last.isCut = last.isCut || hasNewerLine
+	// A newer timeline has no span if it lacks a full snapshot.
+	hasNewerTimeline := last.Timeline != f.timelines[len(f.timelines)-1]
+	last.isCut = last.isCut || hasNewerTimeline
 
 	for i, s := range f.spans[:len(f.spans)-1] {
-		if f.spans[i+1].Line != s.Line && s.wentOnBeside(last.Line) && s.findNext(f.lines) == nil {
+		if f.spans[i+1].Timeline != s.Timeline && s.wentOnBeside(last.Timeline) && s.findNext(f.timelines) == nil {
 			f.fitting = append(f.fitting, s)
 		}
 	}
@@ -503,7 +505,7 @@ func (f *finding) selectLatest() {
 // plan returns the objects to read for a state in a span: a full snapshot that is not after the
 // state, and the segments from there. It fails only in an outline, with a foldError.
 func (f *finding) plan(s *span, until Until) (*Plan, error) {
-	p := &Plan{Cluster: f.Cluster, Line: s.ID, Until: until}
+	p := &Plan{Cluster: f.Cluster, Timeline: s.ID, Until: until}
 
 	// p.End tells the caller that the archive may lack the last changes of the wanted state.
 	if s.mayLackChanges(until) {
@@ -563,7 +565,7 @@ func (s *span) selectFull(until Until) (selected Full, avoided uint64) {
 // isOwnFull reports whether a full snapshot is known to belong to the timeline, and was not copied
 // here from another one. The timeline's first snapshot is trusted in any case. A later one is
 // trusted if a segment ends with the same entry.
-func (l *Line) isOwnFull(full Full) bool {
+func (l *Timeline) isOwnFull(full Full) bool {
 	hasNoChecksum := full.Checksum == 0 // the same index is then enough
 	return full == l.Fulls[0] || slices.ContainsFunc(l.Segments, func(segment Segment) bool {
 		return segment.Index == full.Index && (hasNoChecksum || segment.Checksum == full.Checksum)

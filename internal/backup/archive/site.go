@@ -52,7 +52,7 @@ func (s Standing) String() string {
 // SiteNote has the parts of a site.Record that tell the histories of two sites apart. It is an
 // object without content, and the one with the highest Version counts.
 type SiteNote struct {
-	Line                    string
+	Timeline                string
 	Version, Epoch, Lineage uint64
 	Site                    uint64 // a hash of the record's ID
 	Other                   uint64 // raft's ID of the other site
@@ -61,14 +61,15 @@ type SiteNote struct {
 }
 
 // NewSiteNote returns the note for a record, or zero if the cluster is no site.
-func NewSiteNote(line string, r *site.Record) SiteNote {
+func NewSiteNote(timeline string, r *site.Record) SiteNote {
 	if !r.Exists() {
 		return SiteNote{}
 	}
 	id := fnv.New64a()
 	_, _ = id.Write([]byte(r.ID)) // it never fails
 	n := SiteNote{
-		Line: line, Version: r.Version, Epoch: r.Epoch, Lineage: r.Lineage, Site: id.Sum64(), Other: r.Other.Cluster,
+		Timeline: timeline, Version: r.Version, Epoch: r.Epoch, Lineage: r.Lineage,
+		Site: id.Sum64(), Other: r.Other.Cluster,
 		Since: time.UnixMilli(int64(milliseconds(r.Since))).UTC(), Standing: Standing{r.Role, r.Fork},
 	}
 	if r.Role == site.Standby && !r.Follows() {
@@ -88,11 +89,11 @@ func (n SiteNote) Updates(last SiteNote) bool {
 // Name returns the name of the object.
 func (n SiteNote) Name() string {
 	numbers := joinNumbers(n.Version, n.Epoch, n.Lineage, n.Site, n.Other, milliseconds(n.Since), uint64(n.Fork))
-	return linesDir + n.Line + "/" + siteDir + "/" + numbers + "." + string(n.Role)
+	return timelinesDir + n.Timeline + "/" + siteDir + "/" + numbers + "." + string(n.Role)
 }
 
 // parseSiteNote parses the last part of SiteNote.Name.
-func parseSiteNote(line, text string) (SiteNote, bool) {
+func parseSiteNote(timeline, text string) (SiteNote, bool) {
 	numbers, role, _ := strings.Cut(text, ".")
 	roles := []site.Role{site.Primary, site.Standby, site.Fenced, site.Drill, Detached}
 	isKnown := slices.Contains(roles, site.Role(role))
@@ -101,13 +102,13 @@ func parseSiteNote(line, text string) (SiteNote, bool) {
 		return SiteNote{}, false
 	}
 	return SiteNote{
-		Line: line, Version: n[0], Epoch: n[1], Lineage: n[2], Site: n[3], Other: n[4],
+		Timeline: timeline, Version: n[0], Epoch: n[1], Lineage: n[2], Site: n[3], Other: n[4],
 		Since: time.UnixMilli(int64(n[5])).UTC(), Standing: Standing{site.Role(role), int64(n[6])},
 	}, true
 }
 
 // LastSiteNote returns the newest note of the timeline, or zero.
-func (l *Line) LastSiteNote() SiteNote {
+func (l *Timeline) LastSiteNote() SiteNote {
 	if len(l.Sites) == 0 {
 		return SiteNote{}
 	}
@@ -116,7 +117,7 @@ func (l *Line) LastSiteNote() SiteNote {
 
 // StandbyUntil reports whether the timeline's site was a standby at a time. until is when it got
 // another role, or else the time of the last archived entry.
-func (l *Line) StandbyUntil(at time.Time) (until time.Time, wasStandby bool) {
+func (l *Timeline) StandbyUntil(at time.Time) (until time.Time, wasStandby bool) {
 	if len(l.Segments) > 0 {
 		until = l.Segments[len(l.Segments)-1].Time
 	}
@@ -134,7 +135,7 @@ func (l *Line) StandbyUntil(at time.Time) (until time.Time, wasStandby bool) {
 
 // IsOfOtherSite reports whether the timeline is not that of the cluster whose record has the note
 // own. Two sites can have the same IDs in raft.
-func (l *Line) IsOfOtherSite(own SiteNote) bool {
+func (l *Timeline) IsOfOtherSite(own SiteNote) bool {
 	last := l.LastSiteNote()
 	if last.Site != 0 && own.Site != 0 {
 		return last.Site != own.Site
@@ -143,8 +144,8 @@ func (l *Line) IsOfOtherSite(own SiteNote) bool {
 }
 
 // StandingOf returns the last standing of a timeline.
-func (c *Catalog) StandingOf(line string) Standing {
-	l := findLine(c.Lines, line)
+func (c *Catalog) StandingOf(timeline string) Standing {
+	l := findTimeline(c.Timelines, timeline)
 	if l == nil {
 		return Standing{}
 	}
@@ -154,7 +155,7 @@ func (c *Catalog) StandingOf(line string) Standing {
 	}
 
 	standing := own.Standing
-	for _, other := range c.Lines {
+	for _, other := range c.Timelines {
 		for _, n := range other.Sites {
 			// A site that is lost in a disaster cannot write that the other one has taken over.
 			hasTakenOver := n.Role == site.Primary && n.Fork != 0 && n.Epoch > own.Epoch && n.Site != own.Site
@@ -172,7 +173,7 @@ func (c *Catalog) StandingOf(line string) Standing {
 // refuseAbandoned returns an AmbiguousError if the newest state is that of an abandoned site, and
 // the user has not chosen that site. The other site's history may be in another archive.
 func (c *Catalog) refuseAbandoned(f *finding, until Until, choice Choice) error {
-	if !until.isNewest() || choice.Cluster != "" || choice.Line != "" || choice.Current != "" {
+	if !until.isNewest() || choice.Cluster != "" || choice.Timeline != "" || choice.Current != "" {
 		return nil
 	}
 	s := f.fitting[0]
@@ -181,7 +182,7 @@ func (c *Catalog) refuseAbandoned(f *finding, until Until, choice Choice) error 
 		return nil
 	}
 	return &AmbiguousError{
-		Candidates: []Candidate{{Choice: Choice{Line: s.ID}, Cluster: f.Cluster, Line: s.ID, Last: s.To}},
+		Candidates: []Candidate{{Choice: Choice{Timeline: s.ID}, Cluster: f.Cluster, Timeline: s.ID, Last: s.To}},
 		text: fmt.Sprintf("the newest state here is that of %v; use the backup of the other site, or choose it anyway:"+
 			"\n  --line=%s", standing, s.ID),
 	}

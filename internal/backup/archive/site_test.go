@@ -15,16 +15,16 @@ import (
 func TestTwoSites(t *testing.T) {
 	const raft = 7
 	now := time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC)
-	a, b := NewLineID(now, 1), NewLineID(now, 2)
+	a, b := NewTimelineID(now, 1), NewTimelineID(now, 2)
 	promoted := NewSiteNote(b, &site.Record{
 		ID: "b", Role: site.Primary, Version: 9, Epoch: 1, Lineage: 1, Fork: 5, Since: now.Add(time.Minute),
 		Other: site.Address{Cluster: raft},
 	})
 	list := func(lastOfA time.Time) *Catalog {
 		names := []string{
-			Origin{Line: a, Cluster: a, Raft: raft}.Name(), Origin{Line: b, Cluster: b, Raft: raft}.Name(),
-			Full{Line: a, Position: Position{10, 2, 8, lastOfA}}.Name(),
-			Full{Line: b, Position: Position{20, 2, 1000, now}}.Name(),
+			Origin{Timeline: a, Cluster: a, Raft: raft}.Name(), Origin{Timeline: b, Cluster: b, Raft: raft}.Name(),
+			Full{Timeline: a, Position: Position{10, 2, 8, lastOfA}}.Name(),
+			Full{Timeline: b, Position: Position{20, 2, 1000, now}}.Name(),
 			promoted.Name(), promoted.Name() + ".tmp",
 		}
 		c := &Catalog{}
@@ -35,14 +35,14 @@ func TestTwoSites(t *testing.T) {
 	}
 
 	c := list(now)
-	require.Equal(t, []SiteNote{promoted}, c.Lines[1].Sites)
+	require.Equal(t, []SiteNote{promoted}, c.Timelines[1].Sites)
 	require.Equal(t, Standing{Replaced, 5}, c.StandingOf(a))
 	require.Equal(t, "a primary site", c.StandingOf(b).String())
-	require.Contains(t, c.Lines[1].appendAllNames(nil), promoted.Name())
-	for line, own := range map[string]SiteNote{a: {}, b: promoted} {
+	require.Contains(t, c.Timelines[1].appendAllNames(nil), promoted.Name())
+	for timeline, own := range map[string]SiteNote{a: {}, b: promoted} {
 		lead, err := c.Compare(MemberLog{Raft: raft, Site: own})
 		require.NoError(t, err)
-		require.Equal(t, line, lead.Line, "a forced member is compared with its own site")
+		require.Equal(t, timeline, lead.Timeline, "a forced member is compared with its own site")
 	}
 	_, err := c.Plan(when.When{}, Choice{})
 	require.ErrorContains(t, err, "several clusters")
@@ -51,6 +51,6 @@ func TestTwoSites(t *testing.T) {
 	c = list(now.Add(2 * abandonedAfter))
 	_, err = c.Plan(when.When{}, Choice{})
 	require.ErrorContains(t, err, "a replaced site, abandoned after revision 5")
-	_, err = c.Plan(when.When{}, Choice{Line: a})
+	_, err = c.Plan(when.When{}, Choice{Timeline: a})
 	require.NoError(t, err)
 }

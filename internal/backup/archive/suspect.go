@@ -16,7 +16,7 @@ const suspectDir = "suspect"
 // Nobody knows since when the member's data was wrong. So all its full snapshots and checksums
 // before the end of the alarm are suspect. Its segments are not, because they have the raft log.
 type Suspicion struct {
-	Line     string
+	Timeline string
 	Index    uint64
 	Member   uint64 // the one that the alarm names; 0 stands for all members
 	HasEnded bool
@@ -28,20 +28,20 @@ func (s Suspicion) Name() string {
 	if s.HasEnded {
 		ended = 1
 	}
-	return linesDir + s.Line + "/" + suspectDir + "/" + joinNumbers(s.Index, s.Member, ended)
+	return timelinesDir + s.Timeline + "/" + suspectDir + "/" + joinNumbers(s.Index, s.Member, ended)
 }
 
 // parseSuspicion parses the name of a Suspicion without its timeline and directory.
-func parseSuspicion(line, text string) (s Suspicion, ok bool) {
+func parseSuspicion(timeline, text string) (s Suspicion, ok bool) {
 	var n [3]uint64
 	if !splitName(text, "", n[:]) || n[2] > 1 {
 		return s, false
 	}
-	return Suspicion{Line: line, Index: n[0], Member: n[1], HasEnded: n[2] == 1}, true
+	return Suspicion{Timeline: timeline, Index: n[0], Member: n[1], HasEnded: n[2] == 1}, true
 }
 
 // FindSuspicion returns the object that a timeline needs if the entry raises or ends a CORRUPT alarm.
-func FindSuspicion(line string, e *Entry) (s Suspicion, ok bool) {
+func FindSuspicion(timeline string, e *Entry) (s Suspicion, ok bool) {
 	if e.Type != raftpb.EntryNormal || !hasField(e.Data, fieldAlarm) {
 		return s, false
 	}
@@ -52,7 +52,7 @@ func FindSuspicion(line string, e *Entry) (s Suspicion, ok bool) {
 		return s, false
 	}
 	hasEnded := alarm.GetAction() == pb.AlarmRequest_DEACTIVATE
-	return Suspicion{Line: line, Index: e.Index, Member: alarm.GetMemberID(), HasEnded: hasEnded}, true
+	return Suspicion{Timeline: timeline, Index: e.Index, Member: alarm.GetMemberID(), HasEnded: hasEnded}, true
 }
 
 // FindRemoved returns the ID of the member whose removal the entry proposes, or 0.
@@ -80,7 +80,7 @@ const (
 )
 
 // findDoubt judges the data that a member had at an index.
-func (l *Line) findDoubt(member, index uint64) doubt {
+func (l *Timeline) findDoubt(member, index uint64) doubt {
 	found := noDoubt
 	for _, s := range l.Suspicions {
 		switch {
@@ -98,7 +98,7 @@ func (l *Line) findDoubt(member, index uint64) doubt {
 
 // selectTrusted returns the last one of the least doubtful full snapshots among those that fit, and
 // the index of the last one that fits. Both are zero if none does.
-func (l *Line) selectTrusted(fits func(Full) bool) (selected Full, last uint64) {
+func (l *Timeline) selectTrusted(fits func(Full) bool) (selected Full, last uint64) {
 	least := doubtOfMember
 	for _, f := range l.Fulls {
 		if !fits(f) {

@@ -61,7 +61,7 @@ type Archive struct {
 // RequireArchive returns an error if there is no archive at the target. A target without an archive
 // lists as empty.
 func (a *Archive) RequireArchive() error {
-	if len(a.Catalog.Lines) > 0 {
+	if len(a.Catalog.Timelines) > 0 {
 		return nil
 	}
 	return fmt.Errorf("there is no archive in %s; give the address that the members have as --backup-to", a.Target)
@@ -123,7 +123,7 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 	point := &Point{isLatest: at == when.When{}} // the zero value means the newest state
 	point.isByRevision = at.Revision != 0
 	err := a.replayState(ctx, at, choice, func(plan *archive.Plan) (err error) {
-		point.Cluster, point.ID.Line = plan.Cluster, plan.Line
+		point.Cluster, point.ID.Timeline = plan.Cluster, plan.Timeline
 		// plan.End is set only if changes after this state may be missing in the archive.
 		point.isLast = plan.End != archive.Position{}
 		end, err := replay.Locate(ctx, a.replayOptions(plan, scratch))
@@ -196,8 +196,8 @@ func (a *Archive) replayState(
 	for {
 		plan, err := a.plan(ctx, at, choice)
 		if err != nil && lastDamaged != nil {
-			// The previous attempt has set choice.Line to the timeline of the damaged snapshot.
-			return a.explainDamage(choice.Line,
+			// The previous attempt has set choice.Timeline to the timeline of the damaged snapshot.
+			return a.explainDamage(choice.Timeline,
 				fmt.Errorf("%w; no other full snapshot leads to this state: %w", lastDamaged, err))
 		}
 		if err != nil {
@@ -205,7 +205,7 @@ func (a *Archive) replayState(
 		}
 
 		// Further attempts stay in this timeline.
-		choice = archive.Choice{Line: plan.Line, AllowMissing: choice.AllowMissing}
+		choice = archive.Choice{Timeline: plan.Timeline, AllowMissing: choice.AllowMissing}
 		if err = run(plan); err == nil {
 			return nil
 		}
@@ -217,11 +217,11 @@ func (a *Archive) replayState(
 		// Otherwise, another attempt can help only if the damaged object is a full snapshot.
 		var damaged *replay.ObjectError
 		if !errors.As(err, &damaged) || !damaged.Full {
-			return a.explainDamage(plan.Line, err)
+			return a.explainDamage(plan.Timeline, err)
 		}
 		// Each attempt must remove a snapshot from the catalog, or the loop would never end.
-		if dropped := a.dropFull(plan.Line, damaged.Name); !dropped {
-			return a.explainDamage(plan.Line, err)
+		if dropped := a.dropFull(plan.Timeline, damaged.Name); !dropped {
+			return a.explainDamage(plan.Timeline, err)
 		}
 		lastDamaged, a.damaged = damaged, damaged
 		fmt.Fprintf(a.Warnings, "Warning: %v; trying the full snapshot before it\n", damaged)
@@ -237,7 +237,7 @@ func (a *Archive) plan(ctx context.Context, at when.When, choice archive.Choice)
 	if errors.As(err, &ambiguous) {
 		switch same, failed := replay.LocateCandidates(ctx, a.replayOptions(nil, ""), ambiguous); {
 		case failed != nil:
-			return nil, a.explainDamage(ambiguous.Candidates[0].Line, failed)
+			return nil, a.explainDamage(ambiguous.Candidates[0].Timeline, failed)
 		case same != nil:
 			return same, nil
 		}
@@ -246,8 +246,9 @@ func (a *Archive) plan(ctx context.Context, at when.When, choice archive.Choice)
 }
 
 // findTimeline returns a timeline by its ID, which must be that of a plan.
-func (a *Archive) findTimeline(id string) *archive.Line {
-	return a.Catalog.Lines[slices.IndexFunc(a.Catalog.Lines, func(l *archive.Line) bool { return l.ID == id })]
+func (a *Archive) findTimeline(id string) *archive.Timeline {
+	timelines := a.Catalog.Timelines
+	return timelines[slices.IndexFunc(timelines, func(l *archive.Timeline) bool { return l.ID == id })]
 }
 
 // dropFull is dropFulls for the snapshot with a name.
@@ -340,7 +341,7 @@ func (a *Archive) beginBefore(ctx context.Context, p *Point, since archive.Until
 
 	// While the plan's snapshot may be later than since, drop it, so that the catalog chooses an
 	// older one.
-	timeline := a.findTimeline(plan.Line)
+	timeline := a.findTimeline(plan.Timeline)
 	for timeline.MayFollow(plan.Full, since) {
 		fulls := slices.Clone(timeline.Fulls)
 		a.dropFulls(timeline.ID, func(f archive.Full) bool {

@@ -46,18 +46,18 @@ func (a *Archive) warnOfBreak(ctx context.Context, p *Point, at time.Time) {
 	if p.isLatest { // the newest marks may still be on their way to the archive
 		at = time.Now().Add(-maxMarkGap)
 	}
-	line := a.findTimeline(p.ID.Line)
-	until, wasStandby := line.StandbyUntil(at)
+	timeline := a.findTimeline(p.ID.Timeline)
+	until, wasStandby := timeline.StandbyUntil(at)
 	if at.IsZero() || !wasStandby {
 		return
 	}
 
 	// The timeline begins with a copy of the source, which serves as its first mark.
 	c, since := contact{revision: p.Revision, at: at, ahead: until}, p.Time.Add(-maxMarkGap)
-	if len(line.Segments) > 0 && line.Segments[0].Time.After(since) {
-		c.current = line.Segments[0].Time
+	if len(timeline.Segments) > 0 && timeline.Segments[0].Time.After(since) {
+		c.current = timeline.Segments[0].Time
 	}
-	err := replay.ReadMarks(ctx, a.Target, line, since, c.add)
+	err := replay.ReadMarks(ctx, a.Target, timeline, since, c.add)
 	if p.isBehind = err != nil || c.isBehind(); !p.isBehind {
 		return
 	}

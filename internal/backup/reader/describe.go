@@ -31,11 +31,11 @@ func DescribeCluster(c *archive.Cluster) string {
 // DescribeCandidate names what a candidate chooses: a timeline, or a cluster with its members.
 func (a *Archive) DescribeCandidate(ctx context.Context, c archive.Candidate) string {
 	role := ""
-	if standing := a.Catalog.StandingOf(c.Line); standing.Role != "" {
+	if standing := a.Catalog.StandingOf(c.Timeline); standing.Role != "" {
 		role = fmt.Sprintf(" (%v)", standing)
 	}
 	if c.Choice.Cluster == "" {
-		return "Line " + c.Line + role
+		return "Timeline " + c.Timeline + role
 	}
 	text := "Cluster " + DescribeCluster(c.Cluster)
 	if members := a.ReadMembers(ctx, c.Cluster); len(members) > 0 {
@@ -46,9 +46,9 @@ func (a *Archive) DescribeCandidate(ctx context.Context, c archive.Candidate) st
 
 // warnOfAbandonedSite warns if a state may not be one that the other site has continued.
 func (a *Archive) warnOfAbandonedSite(p *Point) {
-	if s := a.Catalog.StandingOf(p.ID.Line); s.IsAbandoned() && (p.isLatest || p.Revision > s.Fork) {
+	if s := a.Catalog.StandingOf(p.ID.Timeline); s.IsAbandoned() && (p.isLatest || p.Revision > s.Fork) {
 		fmt.Fprintf(a.Warnings, "Warning: timeline %s is that of %v; the other site may never have had this state\n",
-			p.ID.Line, s)
+			p.ID.Timeline, s)
 	}
 }
 
@@ -59,7 +59,7 @@ const maxOriginBytes = 1 << 20
 // has them. They only help people to recognize the cluster. So ReadMembers returns nil if it cannot
 // read them, for example in an encrypted archive.
 func (a *Archive) ReadMembers(ctx context.Context, c *archive.Cluster) []string {
-	for _, l := range slices.Backward(c.Lines) {
+	for _, l := range slices.Backward(c.Timelines) {
 		if l.Origin == nil {
 			continue
 		}
@@ -107,7 +107,7 @@ func (a *Archive) AnnounceState(p *Point) {
 	}
 	fmt.Fprintln(a.Notes, text)
 
-	if abandoned := p.Cluster.FindAbandoned(p.ID.Line); abandoned != nil && p.isLatest {
+	if abandoned := p.Cluster.FindAbandoned(p.ID.Timeline); abandoned != nil && p.isLatest {
 		last, _ := abandoned.Last()
 		fmt.Fprintf(a.Warnings, "Warning: this state lacks the last changes of the earlier timeline %s, up to %s. "+
 			"A restore or --force-new-cluster has left them behind. To use that state instead, add --line=%[1]s\n",
@@ -117,7 +117,7 @@ func (a *Archive) AnnounceState(p *Point) {
 
 // newestChange returns the position of the newest archived change of a cluster.
 func newestChange(c *archive.Cluster) (newest archive.Position) {
-	for _, l := range c.Lines {
+	for _, l := range c.Timelines {
 		if last, _ := l.Last(); last.Time.After(newest.Time) {
 			newest = last
 		}

@@ -40,7 +40,7 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 		return err
 	}
 	if choice.Current != "" {
-		err = a.offerOtherLines(ctx, missing, at, choice.Current)
+		err = a.offerOtherTimelines(ctx, missing, at, choice.Current)
 	}
 	if !choice.AllowMissing {
 		// Suggest --allow-missing only if it would lead to a plan.
@@ -53,22 +53,22 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 	return err
 }
 
-// offerOtherLines returns the error for a state that the history of the running cluster lacks.
+// offerOtherTimelines returns the error for a state that the history of the running cluster lacks.
 // current is the timeline of that cluster. If a timeline has the state nevertheless, such as one
 // that a rollback has left, the error has the command line that reads it.
-func (a *Archive) offerOtherLines(
+func (a *Archive) offerOtherTimelines(
 	ctx context.Context, missing *archive.MissingError, at when.When, current string,
 ) error {
 	// A cluster that was restored from a file counts as another one, so a time is looked for in all
 	// clusters. The same revision in another cluster means nothing.
-	lines := a.Catalog.Lines
+	timelines := a.Catalog.Timelines
 	if at.Time.IsZero() {
-		lines = a.Catalog.ClusterOf(current).Lines
+		timelines = a.Catalog.ClusterOf(current).Timelines
 	}
 
 	var offers string
-	for _, l := range lines {
-		if plan, err := a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{Line: l.ID}); err == nil {
+	for _, l := range timelines {
+		if plan, err := a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{Timeline: l.ID}); err == nil {
 			offers += fmt.Sprintf("\nTimeline %s of cluster %s has that state. To use it, type:\n  %s",
 				l.ID, DescribeCluster(plan.Cluster), a.Call.With("--line="+l.ID))
 		}
@@ -90,7 +90,7 @@ func (a *Archive) explainHistories(ctx context.Context, e *archive.AmbiguousErro
 	// Keep only the first line of the error. The list below replaces the others.
 	text, _, _ := strings.Cut(e.Error(), "\n")
 	for _, c := range e.Candidates {
-		flag := "--line=" + c.Line
+		flag := "--line=" + c.Timeline
 		if c.Choice.Cluster != "" {
 			flag = "--cluster=" + c.Choice.Cluster
 		}
@@ -120,12 +120,14 @@ func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
 
 		// The time is ambiguous, so the command line names the state by its point ID instead. That
 		// ID also says by how much a restore raises the revisions (Bump).
-		id := archive.PointID{Line: c.Line, Index: c.Last.Index, Bump: a.chooseBump(c.Last.Revision, time.Now())}
+		id := archive.PointID{
+			Timeline: c.Timeline, Index: c.Last.Index, Bump: a.chooseBump(c.Last.Revision, time.Now()),
+		}
 		text += "\n  " + a.Call.WithFlag(a.nameState(id.String()))
 	}
 
 	// Revisions can lie only between two states of the same timeline.
-	if len(e.Candidates) == 1 || first.Line != last.Line {
+	if len(e.Candidates) == 1 || first.Timeline != last.Timeline {
 		return text
 	}
 	return text + a.describeBetween(first.Last.Revision, last.Last.Revision)
@@ -181,6 +183,6 @@ func (a *Archive) explainDifference(timeline string, d *replay.DifferenceError, 
 
 // describeRestorable describes a state, and names the flag that restores it.
 func (a *Archive) describeRestorable(timeline string, at archive.Position) string {
-	id := archive.PointID{Line: timeline, Index: at.Index, Bump: a.chooseBump(at.Revision, time.Now())}
+	id := archive.PointID{Timeline: timeline, Index: at.Index, Bump: a.chooseBump(at.Revision, time.Now())}
 	return fmt.Sprintf("%s: restore that with --at=%s", DescribeState(at.Revision, at.Time), id)
 }

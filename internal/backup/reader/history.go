@@ -8,21 +8,21 @@ import (
 
 // History says in which of an archive's clusters and timelines to look for a state.
 type History struct {
-	// Cluster, Line and AllowMissing are the user's choice, as in archive.Choice.
-	Cluster, Line string
-	AllowMissing  bool
+	// Cluster, Timeline and AllowMissing are the user's choice, as in archive.Choice.
+	Cluster, Timeline string
+	AllowMissing      bool
 
-	// RunningCluster and RunningLine are the IDs of a running cluster in the archive, and of the
-	// timeline that its members write at present. Either may be empty; without the timeline, all
-	// timelines of the cluster are read. They have no effect if the archive has neither of them, or
-	// if the user has chosen a cluster or a timeline.
-	RunningCluster, RunningLine string
+	// RunningCluster and RunningTimeline are the IDs of a running cluster in the archive, and of
+	// the timeline that its members write at present. Either may be empty; without the timeline,
+	// all timelines of the cluster are read. They have no effect if the archive has neither of
+	// them, or if the user has chosen a cluster or a timeline.
+	RunningCluster, RunningTimeline string
 }
 
 // HasChoice reports whether the user has chosen a cluster or a timeline.
-func (h History) HasChoice() bool { return h.Cluster != "" || h.Line != "" }
+func (h History) HasChoice() bool { return h.Cluster != "" || h.Timeline != "" }
 
-// Follows reports whether the history that is read from an archive is that of RunningLine. The
+// Follows reports whether the history that is read from an archive is that of RunningTimeline. The
 // cluster's ID alone does not prove that: a restored cluster keeps the ID of its origin.
 func (h History) Follows(a *Archive) bool { return h.choiceFor(a).Current != "" }
 
@@ -31,9 +31,9 @@ func (h History) choiceFor(a *Archive) archive.Choice {
 	choice := archive.Choice{AllowMissing: h.AllowMissing}
 	switch {
 	case h.HasChoice():
-		choice.Cluster, choice.Line = h.Cluster, h.Line
-	case a.Catalog.ClusterOf(h.RunningLine) != nil:
-		choice.Current = h.RunningLine
+		choice.Cluster, choice.Timeline = h.Cluster, h.Timeline
+	case a.Catalog.ClusterOf(h.RunningTimeline) != nil:
+		choice.Current = h.RunningTimeline
 	case slices.ContainsFunc(a.Catalog.Clusters(), func(c *archive.Cluster) bool { return c.ID == h.RunningCluster }):
 		choice.Cluster = h.RunningCluster
 	}

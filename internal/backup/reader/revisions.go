@@ -34,7 +34,7 @@ func (a *Archive) chooseBump(revision int64, now time.Time) int64 {
 // HighestRevision returns the highest revision that the timelines of the archive are known to have
 // reached. A restored cluster may have archived only its origin, which has the bump.
 func (a *Archive) HighestRevision() (highest int64) {
-	for _, l := range a.Catalog.Lines {
+	for _, l := range a.Catalog.Timelines {
 		highest = max(highest, l.HighestRevision(), l.Before().Bump)
 	}
 	return highest
@@ -115,7 +115,7 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGivenID bool, now time.Time) {
 // three checks assume that the restore raises the revisions.
 func explainUsedRevisions(p *Point, now time.Time) string {
 	// A timeline that branches off at this point ID, with the same bump, proves an earlier restore.
-	for _, l := range p.Cluster.Lines {
+	for _, l := range p.Cluster.Timelines {
 		if branchPoint := l.Before(); branchPoint == p.ID {
 			return "this point was restored before, as timeline " + l.ID
 		}
@@ -124,7 +124,7 @@ func explainUsedRevisions(p *Point, now time.Time) string {
 	// The restored cluster begins at firstRevision, which was above all archived revisions when the
 	// point ID was chosen. Look for the newest timeline that has reached it since.
 	firstRevision := p.Revision + p.ID.Bump
-	for _, l := range slices.Backward(p.Cluster.Lines) {
+	for _, l := range slices.Backward(p.Cluster.Timelines) {
 		if highest := l.HighestRevision(); highest >= firstRevision {
 			return fmt.Sprintf("timeline %s has reached revision %d since this point ID was chosen", l.ID, highest)
 		}

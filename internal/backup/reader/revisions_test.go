@@ -31,7 +31,7 @@ func TestChooseFileBump(t *testing.T) {
 // or the last segment has no revision.
 func TestChooseBump(t *testing.T) {
 	noon := time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)
-	a := &Archive{Catalog: &archive.Catalog{Lines: []*archive.Line{{Segments: []archive.Segment{
+	a := &Archive{Catalog: &archive.Catalog{Timelines: []*archive.Timeline{{Segments: []archive.Segment{
 		{Position: archive.Position{Index: 9, Revision: 50_000}}, {Position: archive.Position{Index: 10}},
 	}}}}}
 	first := 40_000 + a.chooseBump(40_000, noon)
@@ -39,13 +39,13 @@ func TestChooseBump(t *testing.T) {
 	require.Equal(t, int64(40_000), first%100_000)
 	require.Greater(t, 40_000+a.chooseBump(40_000, noon.Add(time.Minute)), first+50_000)
 	require.Greater(t, 40_000+a.chooseBump(40_000, time.Unix(0, 0)), int64(1_000_000_000), "the clock is wrong")
-	a.Catalog.Lines[0].Segments[0].Revision = first + 10_000_000_000
+	a.Catalog.Timelines[0].Segments[0].Revision = first + 10_000_000_000
 	require.Greater(t, 40_000+a.chooseBump(40_000, noon), first+10_000_000_000)
 	require.Less(t, 40_000+a.chooseBump(40_000, noon.AddDate(30, 0, 0)), int64(1e14))
 
 	// A cluster on the high scale has archived only its origin.
-	origin := &archive.Origin{From: archive.PointID{Line: "a", Bump: noon.UnixMicro()}, IsRestored: true}
-	a.Catalog.Lines = append(a.Catalog.Lines, &archive.Line{Origin: origin})
+	origin := &archive.Origin{From: archive.PointID{Timeline: "a", Bump: noon.UnixMicro()}, IsRestored: true}
+	a.Catalog.Timelines = append(a.Catalog.Timelines, &archive.Timeline{Origin: origin})
 	later := noon.AddDate(0, 0, 1)
 	require.Greater(t, 40_000+a.chooseBump(40_000, later), later.UnixMicro())
 	require.True(t, IsFresh(noon.UnixMicro(), noon))

@@ -59,7 +59,7 @@ const HighFlag = "high-revisions"
 // restored one may have written to no archive, or to another. That is ruled out if 1.0 or later has
 // written the cluster's newest segment, because its clients then had the archived revisions.
 func (a *Archive) MayHideHighScale(ctx context.Context, p *Point) bool {
-	for _, l := range slices.Backward(p.Cluster.Lines) {
+	for _, l := range slices.Backward(p.Cluster.Timelines) {
 		if len(l.Segments) > 0 {
 			h, err := archive.ReadSegmentHeader(ctx, a.Target, l.Segments[len(l.Segments)-1])
 			return err != nil || h == nil || !release.IsNumbered(h.Program)

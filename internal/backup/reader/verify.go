@@ -53,7 +53,7 @@ func (a *Archive) Verify(
 		return nil, nil, explainWriters(point, &plan.Full, comparedFull, difference)
 	}
 	if err != nil {
-		return nil, nil, a.explainDamage(plan.Line, err)
+		return nil, nil, a.explainDamage(plan.Timeline, err)
 	}
 	if err := a.reportOtherRevision(point, restored); err != nil {
 		return nil, nil, err
@@ -78,9 +78,9 @@ func (a *Archive) planVerification(ctx context.Context, p *Point) (*archive.Plan
 	}
 
 	// Hide the snapshot of the normal plan for a moment, so that the catalog chooses an older one.
-	timeline := a.findTimeline(normalPlan.Line)
+	timeline := a.findTimeline(normalPlan.Timeline)
 	allFulls := slices.Clone(timeline.Fulls)
-	a.dropFull(normalPlan.Line, normalPlan.Full.Name())
+	a.dropFull(normalPlan.Timeline, normalPlan.Full.Name())
 	olderPlan, err := a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{})
 	timeline.Fulls = allFulls
 	if errors.Is(err, archive.ErrUnlisted) {

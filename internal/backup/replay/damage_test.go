@@ -42,9 +42,10 @@ func recordSharedArchive(t *testing.T, seed uint64) *sharedArchive {
 		test:       newRecorder(t, seed+1000),
 		rng:        rand.New(rand.NewPCG(seed, 2)),
 	}
-	a.test.Target, a.test.target, a.test.Line = a.production.target, a.production.target, "20240506t143010z-00000001"
+	a.test.Target, a.test.target, a.test.Timeline = a.production.target, a.production.target,
+		"20240506t143010z-00000001"
 	for _, r := range []*recorder{a.production, a.test} {
-		r.Origin = archive.Origin{Line: r.Line, Cluster: r.Line, Raft: 7}
+		r.Origin = archive.Origin{Timeline: r.Timeline, Cluster: r.Timeline, Raft: 7}
 		r.create(r.Origin.Name())
 	}
 	for i := range 3 {
@@ -53,7 +54,8 @@ func recordSharedArchive(t *testing.T, seed uint64) *sharedArchive {
 			if a.quiet = r.Now().Time; i == 2 {
 				a.quiet = a.quiet.Add(4 * time.Minute)
 			}
-			r.create(archive.End{Line: r.Line, Index: r.Now().Index, Revision: r.Now().Revision, Time: a.quiet}.Name())
+			r.create(archive.End{Timeline: r.Timeline, Index: r.Now().Index, Revision: r.Now().Revision,
+				Time: a.quiet}.Name())
 		}
 		if i == 1 {
 			a.before = maps.Clone(a.production.target.Objects)
@@ -79,11 +81,11 @@ func (a *sharedArchive) pick(part string) string {
 // findTwin returns the object of the other cluster that corresponds to one the best: its name has
 // the longest beginning in common.
 func (a *sharedArchive) findTwin(name string) string {
-	line, other := a.production.Line, a.test.Line
+	timeline, other := a.production.Timeline, a.test.Timeline
 	if strings.Contains(name, other) {
-		line, other = other, line
+		timeline, other = other, timeline
 	}
-	wanted := strings.Replace(name, line, other, 1)
+	wanted := strings.Replace(name, timeline, other, 1)
 	for n := len(wanted); ; n-- {
 		for _, twin := range slices.Sorted(maps.Keys(a.objects)) {
 			if strings.HasPrefix(twin, wanted[:n]) {
@@ -110,9 +112,9 @@ var damages = map[string]func(a *sharedArchive, left map[string][]byte){
 	},
 	"a missing end": func(a *sharedArchive, left map[string][]byte) {
 		first := a.pick("/log/")
-		line, _, _ := strings.Cut(first, "/log/")
+		timeline, _, _ := strings.Cut(first, "/log/")
 		maps.DeleteFunc(left, func(name string, _ []byte) bool {
-			return name >= first && strings.HasPrefix(name, line+"/log/")
+			return name >= first && strings.HasPrefix(name, timeline+"/log/")
 		})
 	},
 	"a truncated object": func(a *sharedArchive, left map[string][]byte) {
@@ -130,17 +132,17 @@ var damages = map[string]func(a *sharedArchive, left map[string][]byte){
 		twin := a.findTwin(name)
 		left[name], left[twin] = left[twin], left[name]
 	},
-	"a segment in the wrong line": func(a *sharedArchive, left map[string][]byte) {
+	"a segment in the wrong timeline": func(a *sharedArchive, left map[string][]byte) {
 		name := a.pick("/log/")
-		left[strings.Replace(name, a.test.Line, a.production.Line, 1)] = left[name]
+		left[strings.Replace(name, a.test.Timeline, a.production.Timeline, 1)] = left[name]
 	},
-	"a full snapshot in the wrong line": func(a *sharedArchive, left map[string][]byte) {
-		name := a.pick(a.test.Line + "/full/")
-		left[strings.Replace(name, a.test.Line, a.production.Line, 1)] = left[name]
+	"a full snapshot in the wrong timeline": func(a *sharedArchive, left map[string][]byte) {
+		name := a.pick(a.test.Timeline + "/full/")
+		left[strings.Replace(name, a.test.Timeline, a.production.Timeline, 1)] = left[name]
 	},
-	"a full snapshot of an early version in the wrong line": func(a *sharedArchive, left map[string][]byte) {
-		name := a.pick(a.test.Line + "/full/")
-		left[strings.Replace(name, a.test.Line, a.production.Line, 1)] = asEarly(name, left[name])
+	"a full snapshot of an early version in the wrong timeline": func(a *sharedArchive, left map[string][]byte) {
+		name := a.pick(a.test.Timeline + "/full/")
+		left[strings.Replace(name, a.test.Timeline, a.production.Timeline, 1)] = asEarly(name, left[name])
 	},
 	"full snapshots of an early version": func(_ *sharedArchive, left map[string][]byte) {
 		for name, content := range left {
@@ -195,8 +197,8 @@ func (a *sharedArchive) ask() (w when.When, want uint64) {
 func (a *sharedArchive) lastKnown() (index uint64) {
 	c, err := archive.ReadCatalog(a.t.Context(), a.production.target)
 	require.NoError(a.t, err)
-	for _, l := range c.Lines {
-		if l.ID == a.production.Line {
+	for _, l := range c.Timelines {
+		if l.ID == a.production.Timeline {
 			last, _ := l.Last()
 			index = last.Index
 			for _, e := range l.Ends {
@@ -229,7 +231,7 @@ func (a *sharedArchive) restore(w when.When, want uint64, choice archive.Choice)
 		return false
 	}
 	known := a.lastKnown()
-	if p.Line != a.production.Line {
+	if p.Timeline != a.production.Timeline {
 		// A revision that production is not known to have had can only be of the other cluster.
 		require.True(a.t, known == 0 || a.production.Truths[known].Revision < w.Revision,
 			"%v was restored from the wrong cluster", w)
@@ -267,8 +269,8 @@ func TestDamagedArchive(t *testing.T) {
 					w, want := a.ask()
 					choices := []archive.Choice{
 						{},
-						{Cluster: a.production.Line},
-						{Cluster: a.production.Line, AllowMissing: true},
+						{Cluster: a.production.Timeline},
+						{Cluster: a.production.Timeline, AllowMissing: true},
 					}
 					if a.restore(w, want, choices[a.rng.IntN(len(choices))]) {
 						restored++
@@ -280,15 +282,15 @@ func TestDamagedArchive(t *testing.T) {
 	}
 }
 
-// withoutLine is a target that does not have a timeline.
-type withoutLine struct {
+// withoutTimeline is a target that does not have a timeline.
+type withoutTimeline struct {
 	archive.Target
-	line string
+	timeline string
 }
 
-func (w withoutLine) List(ctx context.Context, prefix, after string, fn func(archive.Object) error) error {
+func (w withoutTimeline) List(ctx context.Context, prefix, after string, fn func(archive.Object) error) error {
 	return w.Target.List(ctx, prefix, after, func(o archive.Object) error {
-		if w.line != "" && strings.Contains(o.Name, w.line) {
+		if w.timeline != "" && strings.Contains(o.Name, w.timeline) {
 			return nil
 		}
 		return fn(o)
@@ -296,7 +298,7 @@ func (w withoutLine) List(ctx context.Context, prefix, after string, fn func(arc
 }
 
 // TestEarlyArchive reads an archive that the first version with continuous backups has written:
-// lines of production, of a test cluster, and of production after a restore.
+// timelines of production, of a test cluster, and of production after a restore.
 func TestEarlyArchive(t *testing.T) {
 	early, err := storage.Open("testdata/early", storage.Options{})
 	require.NoError(t, err)
@@ -323,7 +325,7 @@ func TestEarlyArchive(t *testing.T) {
 		return when.When{Time: parsed}
 	}
 
-	shared, err := archive.ReadCatalog(t.Context(), withoutLine{Target: early})
+	shared, err := archive.ReadCatalog(t.Context(), withoutTimeline{Target: early})
 	require.NoError(t, err)
 	require.Len(t, shared.Clusters(), 3, "either of the others may have been restored")
 	require.Equal(t, []string{"a=2", "owner=production"}, read(shared, at("10:38:50"), ""),
@@ -334,7 +336,7 @@ func TestEarlyArchive(t *testing.T) {
 	require.Equal(t, []string{"ambiguous"}, read(shared, latest, ""))
 	require.Equal(t, []string{"a=4", "owner=production"}, read(shared, latest, restored))
 
-	own, err := archive.ReadCatalog(t.Context(), withoutLine{early, test})
+	own, err := archive.ReadCatalog(t.Context(), withoutTimeline{early, test})
 	require.NoError(t, err)
 	require.Len(t, own.Clusters(), 1)
 	require.Equal(t, []string{"a=2", "owner=production"}, read(own, at("10:38:50"), ""))

@@ -12,7 +12,9 @@ import (
 // ReadMarks calls fn for the positions of its source that a standby has recorded in a timeline,
 // until fn returns false. It begins with the segment that has the time since. A mark gets the time
 // of its entry, which is that of the archive.
-func ReadMarks(ctx context.Context, t archive.Target, l *archive.Line, since time.Time, fn func(site.Mark) bool) error {
+func ReadMarks(
+	ctx context.Context, t archive.Target, l *archive.Timeline, since time.Time, fn func(site.Mark) bool,
+) error {
 	var next uint64     // segments of two writers may overlap
 	var taken time.Time // other changes of the record repeat the last mark
 	for {

@@ -329,7 +329,7 @@ func eachEntry(
 	return readObject(ctx, target, s.Name(), func(object io.Reader) error {
 		return archive.ReadSegment(object, func(h *archive.SegmentHeader, e *archive.Entry) error {
 			// The name has the timeline, the range of indexes, and the checksum of the last entry.
-			headerMatches := h.Line == s.Line && h.First == s.First && h.Last == s.Index
+			headerMatches := h.Timeline == s.Timeline && h.First == s.First && h.Last == s.Index
 			isLast := e.Index == s.Index
 			if !headerMatches || (isLast && archive.EntryChecksum(e) != s.Checksum) {
 				return fmt.Errorf("%w: it has the content of another object", archive.ErrDamaged)

@@ -52,7 +52,7 @@ type Options struct {
 
 // Point is a restored state.
 type Point struct {
-	Line string
+	Timeline string
 
 	// Position is that of the last applied entry.
 	archive.Position
@@ -326,7 +326,7 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 
 	// An index identifies an entry only within one timeline, so the timelines must be equal too.
 	ahead, behind := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
-	if ahead.Line == behind.Line && ahead.Last.Index == behind.Last.Index {
+	if ahead.Timeline == behind.Timeline && ahead.Last.Index == behind.Last.Index {
 		return behind.Plan, nil
 	}
 	return nil, nil

@@ -42,7 +42,8 @@ func newRecorder(t testing.TB, seed uint64) *recorder {
 
 // plan returns what to read for a state, from the nth full snapshot on.
 func (r *recorder) plan(full int, until archive.Until) *archive.Plan {
-	p := &archive.Plan{Line: commandtest.Line, Full: r.Fulls[full], Until: until, Checks: slices.Clone(r.Checks)}
+	p := &archive.Plan{Timeline: commandtest.Timeline, Full: r.Fulls[full], Until: until,
+		Checks: slices.Clone(r.Checks)}
 	for _, s := range r.Segments {
 		if s.Index > p.Full.Index {
 			p.Segments = append(p.Segments, s)
@@ -540,7 +541,8 @@ func TestSmallDisk(t *testing.T) {
 func TestDownloadLeavesSpace(t *testing.T) {
 	const free, memberReserve = 400 << 20, 192 << 20
 	r := newRecorder(t, 1)
-	full := archive.Full{Line: commandtest.Line, Position: archive.Position{Index: 9, Term: 1, Revision: 5}, Member: 1}
+	full := archive.Full{Timeline: commandtest.Timeline, Position: archive.Position{Index: 9, Term: 1, Revision: 5},
+		Member: 1}
 	var compressed bytes.Buffer
 	require.NoError(t, archive.WriteFull(&compressed, full.Name(), bytes.NewReader(make([]byte, 64<<20))))
 	require.NoError(t, r.target.Create(t.Context(), full.Name(), &compressed))

@@ -411,7 +411,7 @@ func (r *replayer) point() *Point {
 	v := r.state.AcquireView()
 	defer v.Release()
 	return &Point{
-		Line:      r.Plan.Line,
+		Timeline:  r.Plan.Timeline,
 		Position:  r.last,
 		Compacted: max(v.KV.CompactedRevision(), 0),
 		Keys:      v.KV.KeyCount(),

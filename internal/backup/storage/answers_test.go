@@ -239,7 +239,7 @@ func TestUnsortedListing(t *testing.T) {
 
 			catalog, err := archive.ReadCatalog(t.Context(), to)
 			require.NoError(t, err)
-			require.Equal(t, len(names), len(catalog.Lines[0].Segments))
+			require.Equal(t, len(names), len(catalog.Timelines[0].Segments))
 			require.Equal(t, names, list(t, to, "", ""))
 			require.Equal(t, names[1:], list(t, to, "", names[0]))
 		})

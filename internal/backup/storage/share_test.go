@@ -29,11 +29,11 @@ func TestUnmountedShare(t *testing.T) {
 		}}
 		require.ErrorContains(t, d.makeRoot(), tt.command)
 		require.NoDirExists(t, d.root)
-		_, err := archive.HasLine(t.Context(), d)
+		_, err := archive.HasTimeline(t.Context(), d)
 		require.ErrorContains(t, err, tt.command)
 
 		require.NoError(t, os.Mkdir(d.root, 0o700))
-		_, err = archive.HasLine(t.Context(), d)
+		_, err = archive.HasTimeline(t.Context(), d)
 		require.ErrorIs(t, err, archive.ErrUnavailable)
 		require.ErrorContains(t, err, tt.command)
 
@@ -71,7 +71,7 @@ func TestShareRefusesRoot(t *testing.T) {
 			d := &directory{fsys: squashingSystem{files.OS()}, root: t.TempDir()}
 			require.NoError(t, os.Chown(d.root, tt.uid, 7))
 
-			_, err := archive.HasLine(t.Context(), d)
+			_, err := archive.HasTimeline(t.Context(), d)
 			require.ErrorIs(t, err, archive.ErrForbidden)
 			require.ErrorContains(t, err, d.root+" belongs to "+tt.owner)
 			require.ErrorContains(t, err, tt.command)

@@ -356,7 +356,7 @@ func nameSegments(count int) []string {
 	for i := range names {
 		last := uint64(i+1) * 16
 		names[i] = archive.Segment{
-			Line:     archive.NewLineID(at, 1),
+			Timeline: archive.NewTimelineID(at, 1),
 			First:    last - 15,
 			Position: archive.Position{Index: last, Time: at},
 		}.Name()
@@ -410,8 +410,8 @@ func TestForeignFiles(t *testing.T) {
 	requireCatalog := func(to archive.Target) {
 		c, err := archive.ReadCatalog(t.Context(), to)
 		require.NoError(t, err)
-		require.Len(t, c.Lines, 1)
-		require.Equal(t, name, c.Lines[0].Segments[0].Name())
+		require.Len(t, c.Timelines, 1)
+		require.Equal(t, name, c.Timelines[0].Segments[0].Name())
 	}
 	dir := t.TempDir()
 	require.NoError(t, os.Mkdir(filepath.Join(dir, "lost+found"), 0o700))

@@ -25,10 +25,10 @@
 // everything before the gap. If no other member has archived the lost entries, the archive then
 // needs a full snapshot.
 //
-// # Drills
+// # Test restores
 //
-// A drill restores the archive from time to time, as an operator would after an accident, and
-// compares the result with the data that members had. The restore runs in its own process, with
+// A member restores the archive from time to time, as an operator would after an accident,
+// and compares the result with the data that members had. The restore runs in its own process, with
 // limits on memory and disk space, and with a lower priority than the member.
 package writer
 
@@ -83,7 +83,7 @@ type Member interface {
 	// Snapshot returns all data.
 	Snapshot(ctx context.Context) (*Snapshot, error)
 
-	// HashKV computes the checksum of the key space. Line and Member are empty in the result.
+	// HashKV computes the checksum of the key space. Timeline and Member are empty in the result.
 	HashKV(ctx context.Context) (archive.Check, error)
 }
 
@@ -118,7 +118,7 @@ type ArchiverConfig struct {
 
 	// AskMembers returns the other members' reports about the backup. The error names the members
 	// that do not answer.
-	AskMembers func(context.Context) ([]DrillReport, error)
+	AskMembers func(context.Context) ([]MemberReport, error)
 
 	// OtherRecipients returns the recipients of the other members that have the same target, or
 	// that do not answer. asked is false until all members were asked. It must not block.
@@ -152,9 +152,9 @@ type Archiver struct {
 	// known is the progress that survives a restart.
 	known knownArchive
 
-	// line is the timeline of the archive that this member's raft log continues, nil if there is
-	// none.
-	line *line
+	// timeline is the timeline of the archive that this member's raft log continues, nil if there
+	// is none.
+	timeline *timeline
 
 	survey survey
 
@@ -359,7 +359,7 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	if err := a.writeSegments(ctx, now); err != nil {
 		// If the previous round has failed too, the target may be full.
 		if a.round.lastFailed() {
-			a.makeRoom(ctx, a.line, now)
+			a.makeRoom(ctx, a.timeline, now)
 		}
 		return err
 	}
@@ -447,7 +447,7 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 
 	// Forget what was learned with the old settings: the timeline, the listing of the archive, and
 	// since when the leader has had no target.
-	a.line = nil
+	a.timeline = nil
 	a.survey = survey{}
 	a.duty.leaderIdle = condition{}
 	return nil

@@ -281,13 +281,13 @@ func (c *cluster) catalog() *archive.Catalog {
 	return catalog
 }
 
-// requireArchived checks that the newest line goes up to the end of the log without a gap since a
-// full snapshot, and that its segments hold what is in the log.
-func (c *cluster) requireArchived(lines, fulls int) *archive.Line {
+// requireArchived checks that the newest timeline goes up to the end of the log without a gap since
+// a full snapshot, and that its segments hold what is in the log.
+func (c *cluster) requireArchived(timelines, fulls int) *archive.Timeline {
 	c.t.Helper()
 	catalog := c.catalog()
-	require.Len(c.t, catalog.Lines, lines)
-	l := catalog.Lines[lines-1]
+	require.Len(c.t, catalog.Timelines, timelines)
+	l := catalog.Timelines[timelines-1]
 	require.Len(c.t, l.Fulls, fulls)
 	ranges := l.Ranges()
 	require.NotEmpty(c.t, ranges)
@@ -320,9 +320,9 @@ func TestOneMember(t *testing.T) {
 	}
 	c.pass(7 * time.Hour)
 	c.requireArchived(1, 2)
-	created, noted := c.target.created, len(c.catalog().Lines[0].Ends)
+	created, noted := c.target.created, len(c.catalog().Timelines[0].Ends)
 	c.pass(20 * time.Hour)
-	noted = len(c.catalog().Lines[0].Ends) - noted
+	noted = len(c.catalog().Timelines[0].Ends) - noted
 	require.Equal(t, created+noted, c.target.created, "nothing has changed")
 	require.InDelta(t, 20*time.Hour/quietInterval, noted, 1)
 
@@ -356,13 +356,13 @@ func TestStopOfAll(t *testing.T) {
 		c.write(3)
 		require.NoError(t, follower.archiver.ArchiveRest(t.Context()))
 		archived := len(c.log) - 3
-		require.EqualValues(t, archived, c.catalog().Lines[0].Ranges()[0].To.Index, "it is not the follower's task")
+		require.EqualValues(t, archived, c.catalog().Timelines[0].Ranges()[0].To.Index, "it is not the follower's task")
 		if failing {
 			c.target.fail = archive.ErrUnavailable
 			c.pass(20 * time.Second)
 			c.target.fail = nil
 			require.NoError(t, leader.archiver.ArchiveRest(t.Context()))
-			require.EqualValues(t, archived, c.catalog().Lines[0].Ranges()[0].To.Index)
+			require.EqualValues(t, archived, c.catalog().Timelines[0].Ranges()[0].To.Index)
 			continue
 		}
 		require.NoError(t, leader.archiver.ArchiveRest(t.Context()))
@@ -401,7 +401,7 @@ func TestTakeover(t *testing.T) {
 }
 
 // TestOtherHistory: a restored cluster has entries with the same indexes and terms, and begins a
-// line of its own at once.
+// timeline of its own at once.
 func TestOtherHistory(t *testing.T) {
 	for _, written := range []int{3, 20, 100} {
 		old := newCluster(t)
@@ -599,7 +599,7 @@ func TestDecideFull(t *testing.T) {
 		after      time.Duration
 		want       fullReason
 	}{
-		{"a new line", 10, 10, nil, 0, 0, dueAsBase},
+		{"a new timeline", 10, 10, nil, 0, 0, dueAsBase},
 		{"a gap behind the last one", 12, 20, full(10), 0, 0, dueAsBase},
 		{"entries follow on it", 11, 20, full(10), 1 << 30, time.Hour, notDue},
 		{"it is as new as the last entry", 1, 20, full(20), 0, 100 * time.Hour, notDue},

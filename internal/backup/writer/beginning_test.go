@@ -46,8 +46,8 @@ func (c *cluster) writeEmpty() {
 }
 
 // TestLeaderChangesAtBeginning: another member becomes the leader while the first segment of an
-// archive is uploaded, and begins a line too. The archive still has one cluster, whichever of the
-// lines has the later name, and also if the first leader does not learn that its upload has
+// archive is uploaded, and begins a timeline too. The archive still has one cluster, whichever of
+// the timelines has the later name, and also if the first leader does not learn that its upload has
 // succeeded.
 func TestLeaderChangesAtBeginning(t *testing.T) {
 	for _, behind := range []time.Duration{0, 10 * time.Second} {
@@ -72,7 +72,7 @@ func TestLeaderChangesAtBeginning(t *testing.T) {
 				c.pass(20 * time.Second)
 
 				catalog := c.catalog()
-				require.Len(t, catalog.Lines, 2)
+				require.Len(t, catalog.Timelines, 2)
 				require.Len(t, catalog.Clusters(), 1)
 				for _, at := range []when.When{{}, {Time: c.now.Add(-10 * time.Second)}} {
 					plan, err := catalog.Plan(at, archive.Choice{})
@@ -80,15 +80,15 @@ func TestLeaderChangesAtBeginning(t *testing.T) {
 					require.EqualValues(t, len(c.log), plan.Segments[len(plan.Segments)-1].Index)
 				}
 				for _, m := range c.members {
-					require.Equal(t, catalog.Lines[0].ID, m.archiver.Status(c.now).Cluster)
+					require.Equal(t, catalog.Timelines[0].ID, m.archiver.Status(c.now).Cluster)
 				}
 			})
 		}
 	}
 }
 
-// TestJoinInFullTarget: the target has no room for the object that makes one cluster of two lines.
-// The leader removes what has expired, and joins them later.
+// TestJoinInFullTarget: the target has no room for the object that makes one cluster of two
+// timelines. The leader removes what has expired, and joins them later.
 func TestJoinInFullTarget(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -96,14 +96,14 @@ func TestJoinInFullTarget(t *testing.T) {
 	c.write(1)
 	held, err := m.spool.Read(uint64(len(c.log)), 1)
 	require.NoError(t, err)
-	id := archive.NewLineID(c.catalog().Lines[0].Began().Add(-time.Minute), 1)
+	id := archive.NewTimelineID(c.catalog().Timelines[0].Began().Add(-time.Minute), 1)
 	first := archive.Segment{
-		Line:     id,
+		Timeline: id,
 		First:    held[0].Index,
 		Position: held[0].Position(),
 		Checksum: archive.EntryChecksum(&held[0]),
 	}
-	origin := archive.Origin{Line: id, Cluster: id}
+	origin := archive.Origin{Timeline: id, Cluster: id}
 	c.target.Objects[first.Name()], c.target.Objects[origin.Name()] = nil, nil
 	m.archiver.known.Cluster = "" // so it looks at the whole archive
 	require.NoError(t, m.archiver.writeProgress(c.now))
@@ -203,7 +203,7 @@ func TestOnlyWriterIsRemoved(t *testing.T) {
 		c.write(3)
 		c.pass(5 * time.Minute)
 
-		require.Len(t, c.catalog().Lines, 2)
+		require.Len(t, c.catalog().Timelines, 2)
 		require.Len(t, c.catalog().Clusters(), clusters)
 	}
 }

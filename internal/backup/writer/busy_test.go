@@ -45,8 +45,8 @@ func TestBusyWriter(t *testing.T) {
 		require.GreaterOrEqual(t, c.target.created-created, 4)
 		require.Zero(t, leader.spool.Extent().Bytes)
 		time.Sleep(2 * segmentInterval)
-		line := c.requireArchived(1, 1)
-		for _, s := range line.Segments {
+		timeline := c.requireArchived(1, 1)
+		for _, s := range timeline.Segments {
 			require.Equal(t, leader.id, s.Member)
 		}
 	})
@@ -87,7 +87,7 @@ func TestFirstRequests(t *testing.T) {
 		c := newCluster(t)
 		c.now = time.Now()
 		slow := &slowTarget{memoryTarget: c.target}
-		slow.upload.Store(int64(100 * time.Millisecond)) // all look at the target before it has a line
+		slow.upload.Store(int64(100 * time.Millisecond)) // all look at the target before it has a timeline
 		for i := range 3 {
 			m := c.addMember(i == 2)
 			m.archiver.OpenTarget = func(*live.Backup) (archive.Target, error) { return slow, nil }
@@ -95,18 +95,18 @@ func TestFirstRequests(t *testing.T) {
 		c.write(5)
 		defer c.run()()
 		var requests sync.WaitGroup
-		lines := make([]string, len(c.members))
+		timelines := make([]string, len(c.members))
 		for i, m := range c.members {
 			requests.Go(func() {
 				full, err := m.archiver.TakeFull(t.Context())
 				assert.NoError(t, err)
-				lines[i] = full.Line
+				timelines[i] = full.Timeline
 			})
 		}
 		requests.Wait()
-		id := c.catalog().Lines[0].ID
-		require.Equal(t, []string{id, id, id}, lines)
-		require.Len(t, c.catalog().Lines, 1)
+		id := c.catalog().Timelines[0].ID
+		require.Equal(t, []string{id, id, id}, timelines)
+		require.Len(t, c.catalog().Timelines, 1)
 	})
 }
 
@@ -187,7 +187,7 @@ func TestSpoolOnFailingDisk(t *testing.T) {
 		for range 6 {
 			load(30 * time.Second)
 		}
-		require.LessOrEqual(t, len(c.catalog().Lines[0].Fulls), 3)
+		require.LessOrEqual(t, len(c.catalog().Timelines[0].Fulls), 3)
 	})
 }
 

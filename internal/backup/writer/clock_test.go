@@ -26,7 +26,7 @@ func TestRetention(t *testing.T) {
 		c.write(10)
 		c.pass(6*time.Hour + time.Minute)
 	}
-	l := c.catalog().Lines[0]
+	l := c.catalog().Timelines[0]
 	require.Less(t, len(l.Fulls), 8)
 	require.Greater(t, len(l.Fulls), 3)
 	require.EqualValues(t, len(c.log), l.Ranges()[0].To.Index)
@@ -50,16 +50,16 @@ func TestRetentionWithWrongClock(t *testing.T) {
 		for range 2 {
 			c.write(10)
 			c.pass(6*time.Hour + time.Minute)
-			oldest := c.catalog().Lines[0].Ranges()[0].From.Time
+			oldest := c.catalog().Timelines[0].Ranges()[0].From.Time
 			require.False(t, oldest.After(c.now.Add(-m.settings.Keep)), "wrong for %v: the oldest state is of %v at %v",
 				wrongFor, oldest, c.now)
 		}
 	}
 }
 
-// TestLineAfterWrongClock: a member whose clock is right does not continue a line that ends in the
-// future, once it is certain that the clock will not be set.
-func TestLineAfterWrongClock(t *testing.T) {
+// TestTimelineAfterWrongClock: a member whose clock is right does not continue a timeline that ends
+// in the future, once it is certain that the clock will not be set.
+func TestTimelineAfterWrongClock(t *testing.T) {
 	for _, wrongFromStart := range []bool{false, true} {
 		c := newCluster(t)
 		wrong, right := c.addMember(true), c.addMember(false)
@@ -70,20 +70,20 @@ func TestLineAfterWrongClock(t *testing.T) {
 		wrong.clock = leap
 		c.write(10)
 		c.pass(20 * time.Second)
-		require.Len(t, c.catalog().Lines, 1)
+		require.Len(t, c.catalog().Timelines, 1)
 		wrong.clock, wrong.leads, right.leads = 0, false, true
 		c.write(3)
 		c.pass(futurePeriod - time.Minute)
-		require.Len(t, c.catalog().Lines, 1)
+		require.Len(t, c.catalog().Timelines, 1)
 		c.pass(2 * time.Minute)
 		for range 5 {
 			c.write(3)
 			c.pass(20 * time.Second)
 			l := c.requireArchived(2, 1)
 			require.False(t, l.Ranges()[0].To.Time.After(c.now))
-			before := c.catalog().Lines[0].Ranges()
+			before := c.catalog().Timelines[0].Ranges()
 			require.Len(t, before, 1)
-			require.GreaterOrEqual(t, before[0].To.Index, l.Segments[0].First, "there is no gap between the lines")
+			require.GreaterOrEqual(t, before[0].To.Index, l.Segments[0].First, "there is no gap between the timelines")
 		}
 	}
 }
@@ -285,12 +285,12 @@ func TestDisputedTimes(t *testing.T) {
 	m := c.addMember(true)
 	m.settings.Keep = time.Hour
 	c.restart(m)
-	passDay := func() *archive.Line {
+	passDay := func() *archive.Timeline {
 		for range 4 {
 			c.write(5)
 			c.pass(7 * time.Hour)
 		}
-		return c.catalog().Lines[0]
+		return c.catalog().Timelines[0]
 	}
 	l := passDay()
 	require.True(t, m.archiver.Status(c.now).Clock.Disputed)
@@ -337,17 +337,17 @@ func TestEndOfDispute(t *testing.T) {
 		pass(2 * time.Minute)
 		c.pass(20 * time.Second)
 
-		lines := c.catalog().Lines
-		first, last := lines[0], lines[len(lines)-1]
+		timelines := c.catalog().Timelines
+		first, last := timelines[0], timelines[len(timelines)-1]
 		require.WithinDuration(t, began, c.written[first.Clocks[0].Index], 20*time.Second)
 		certain := last.Segments[0].First
 		if wrong < 0 {
-			require.Len(t, lines, 1)
+			require.Len(t, timelines, 1)
 			require.Len(t, first.Clocks, 2)
 			certain = first.Clocks[1].Index + 1
 		} else {
-			require.Len(t, lines, 2, "a new line follows at once")
-			require.Len(t, first.Clocks, 1, "the times of the line before are uncertain up to its end")
+			require.Len(t, timelines, 2, "a new timeline follows at once")
+			require.Len(t, first.Clocks, 1, "the times of the timeline before are uncertain up to its end")
 			end, _ := first.Last()
 			require.False(t, first.Ends[len(first.Ends)-1].Time.After(end.Time))
 		}
@@ -409,31 +409,31 @@ func TestWrongClockDuringOutage(t *testing.T) {
 			c.step(i%10 == 0)
 		}
 		c.pass(20 * time.Second)
-		lines := c.catalog().Lines
-		require.Len(t, lines, 1)
-		notes := lines[0].Clocks
+		timelines := c.catalog().Timelines
+		require.Len(t, timelines, 1)
+		notes := timelines[0].Clocks
 		require.Len(t, notes, 2)
 		require.True(t, notes[0].IsDisputed())
 		require.False(t, notes[0].Earliest.After(began))
 		require.False(t, notes[0].Latest.Before(ended))
 		require.EqualValues(t, archived, notes[0].Index)
 		require.False(t, notes[1].IsDisputed())
-		c.requireTimesFrom(lines[0], notes[1].Index+1)
+		c.requireTimesFrom(timelines[0], notes[1].Index+1)
 		require.WithinDuration(t, ended, c.written[notes[1].Index], 20*time.Second)
 	}
 }
 
-// requireTimes checks that the archive has one line with all entries, and their times.
+// requireTimes checks that the archive has one timeline with all entries, and their times.
 func (c *clockedCluster) requireTimes() {
 	c.t.Helper()
-	lines := c.catalog().Lines
-	require.Len(c.t, lines, 1)
-	c.requireTimesFrom(lines[0], 1)
+	timelines := c.catalog().Timelines
+	require.Len(c.t, timelines, 1)
+	c.requireTimesFrom(timelines[0], 1)
 }
 
-// requireTimesFrom checks that a line goes up to the end, and the times of its entries from an
+// requireTimesFrom checks that a timeline goes up to the end, and the times of its entries from an
 // index on.
-func (c *clockedCluster) requireTimesFrom(l *archive.Line, from uint64) {
+func (c *clockedCluster) requireTimesFrom(l *archive.Timeline, from uint64) {
 	c.t.Helper()
 	exact := 2 * time.Second
 	if len(c.members) < 3 {

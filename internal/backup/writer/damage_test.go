@@ -68,8 +68,8 @@ func TestLostSegment(t *testing.T) {
 	}
 }
 
-// TestLostFull: the newest full snapshot of a line is gone while members run. They go on, and make
-// another one.
+// TestLostFull: the newest full snapshot of a timeline is gone while members run. They go on, and
+// make another one.
 func TestLostFull(t *testing.T) {
 	c := newCluster(t)
 	for i := range 3 {
@@ -79,16 +79,16 @@ func TestLostFull(t *testing.T) {
 		c.write(5)
 		c.pass(7 * time.Hour)
 	}
-	fulls := c.catalog().Lines[0].Fulls
+	fulls := c.catalog().Timelines[0].Fulls
 	require.Greater(t, len(fulls), 1)
 	require.NoError(t, c.target.Remove(t.Context(), fulls[len(fulls)-1].Name()))
 	c.write(5)
 	c.pass(7 * time.Hour)
-	require.Len(t, c.catalog().Lines[0].Fulls, len(fulls))
+	require.Len(t, c.catalog().Timelines[0].Fulls, len(fulls))
 }
 
-// TestFirstFullAhead: the first full snapshot of a line has an entry that a follower gets only a
-// moment later.
+// TestFirstFullAhead: the first full snapshot of a timeline has an entry that a follower gets only
+// a moment later.
 func TestFirstFullAhead(t *testing.T) {
 	c := newCluster(t)
 	c.padding = " " // so that members take entries when the test says so, as they do once a second
@@ -99,7 +99,7 @@ func TestFirstFullAhead(t *testing.T) {
 	c.write(1)
 	leader.archiver.step(t.Context(), c.now)
 	leader.archiver.fulls.running.Wait()
-	l := c.catalog().Lines[0]
+	l := c.catalog().Timelines[0]
 	require.Less(t, l.Segments[0].Index, l.Fulls[0].Index)
 	require.NotPanics(t, func() { follower.archiver.step(t.Context(), c.now) })
 }
@@ -120,16 +120,16 @@ func TestCopiedFull(t *testing.T) {
 	m := c.addMember(true)
 	m.settings.Keep = 24 * time.Hour
 	c.writeDays(1, 10)
-	line := c.catalog().Lines[0].ID
+	timeline := c.catalog().Timelines[0].ID
 	other := archive.Full{
-		Line:     line,
+		Timeline: timeline,
 		Position: archive.Position{Index: 1000, Term: 1, Revision: 900, Time: c.now.Add(-leap)},
 		Member:   7,
 	}
 	require.NoError(t, c.target.Create(t.Context(), other.Name(), strings.NewReader("another")))
 	from := c.now
 	c.writeDays(1, 10)
-	l := c.catalog().Lines[0]
+	l := c.catalog().Timelines[0]
 	require.True(t, l.Fulls[len(l.Fulls)-2].Time.After(from))
 	require.False(t, l.Ranges()[0].From.Time.After(from), "states of the last day have expired")
 	require.EqualValues(t, len(c.log), l.Ranges()[0].To.Index)
@@ -146,7 +146,7 @@ func TestFullTarget(t *testing.T) {
 	small.room = c.target.size()
 	c.writeDays(1, 100)
 	require.Empty(t, m.archiver.Status(c.now).Error)
-	c.requireArchived(1, len(c.catalog().Lines[0].Fulls))
+	c.requireArchived(1, len(c.catalog().Timelines[0].Fulls))
 }
 
 // smallTarget has room for some bytes.
@@ -169,22 +169,23 @@ func (s *smallTarget) Create(ctx context.Context, name string, r io.Reader) erro
 	return s.memoryTarget.Create(ctx, name, r)
 }
 
-// TestLinesOfOneSecond: the ID of a new line sorts last, even if another one has just begun.
-func TestLinesOfOneSecond(t *testing.T) {
+// TestTimelinesOfOneSecond: the ID of a new timeline sorts last, even if another one has just
+// begun.
+func TestTimelinesOfOneSecond(t *testing.T) {
 	first, second := newCluster(t), newCluster(t)
 	first.addMember(false)
 	first.addMember(true) // its IDs get higher random bits than those of the second cluster
 	first.write(3)
 	first.pass(time.Minute)
-	older := first.catalog().Lines[0].ID
+	older := first.catalog().Timelines[0].ID
 
 	second.target, second.now = first.target, second.now.Add(100*time.Millisecond)
 	second.addMember(true)
 	second.write(3)
 	second.pass(time.Minute)
-	lines := second.catalog().Lines
-	require.Len(t, lines, 2)
-	require.Equal(t, older, lines[0].ID)
+	timelines := second.catalog().Timelines
+	require.Len(t, timelines, 2)
+	require.Equal(t, older, timelines[0].ID)
 }
 
 // TestTwoClusters: a test cluster has the same target as production, which is quiet. Neither writes
@@ -206,10 +207,10 @@ func TestTwoClusters(t *testing.T) {
 	}
 	clusters := production.catalog().Clusters()
 	require.Len(t, clusters, 2)
-	require.Len(t, clusters[0].Lines, 1)
-	ranges := clusters[0].Lines[0].Ranges()
+	require.Len(t, clusters[0].Timelines, 1)
+	ranges := clusters[0].Timelines[0].Ranges()
 	require.EqualValues(t, len(production.log), ranges[len(ranges)-1].To.Index)
-	ranges = clusters[1].Lines[0].Ranges()
+	ranges = clusters[1].Timelines[0].Ranges()
 	for _, w := range []when.When{{}, {Time: ranges[len(ranges)-1].To.Time}} {
 		_, err := production.catalog().Plan(w, archive.Choice{})
 		var ambiguous *archive.AmbiguousError
@@ -228,17 +229,17 @@ func TestRestoredCluster(t *testing.T) {
 	old.addMember(true)
 	old.write(20)
 	old.pass(time.Minute)
-	before := old.catalog().Lines[0]
+	before := old.catalog().Timelines[0]
 	restored := newCluster(t)
 	restored.target, restored.now = old.target, old.now.Add(time.Hour)
 	m := restored.addMember(true)
-	point := archive.PointID{Line: before.ID, Index: 15, Bump: 1000}
+	point := archive.PointID{Timeline: before.ID, Index: 15, Bump: 1000}
 	note := archive.RestoreNote{Cluster: before.Origin.Cluster, Point: point.String()}
 	require.NoError(t, files.WriteJSON(m.files, filepath.Join("backup", archive.RestoreNoteFile), note))
 	restored.write(20)
 	restored.pass(time.Minute)
 	l := restored.requireArchived(2, 1)
-	require.Equal(t, archive.Origin{Line: l.ID, Cluster: before.ID, From: point, IsRestored: true}, *l.Origin)
+	require.Equal(t, archive.Origin{Timeline: l.ID, Cluster: before.ID, From: point, IsRestored: true}, *l.Origin)
 	require.Equal(t, before.ID, m.archiver.Status(restored.now).Cluster)
 	for name, content := range restored.target.Objects {
 		if strings.Contains(name, "/origin/") {
@@ -248,7 +249,7 @@ func TestRestoredCluster(t *testing.T) {
 }
 
 // TestEarlierVersion: a member of a version that knew no clusters has begun the archive, and begins
-// a line of its own later. Both belong to the cluster.
+// a timeline of its own later. Both belong to the cluster.
 func TestEarlierVersion(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -278,38 +279,39 @@ func TestEarlierVersion(t *testing.T) {
 	c.pass(futurePeriod + time.Minute)
 	second := c.requireArchived(2, 1)
 	require.Equal(t, first.ID, second.Origin.Cluster)
-	require.Equal(t, first.ID, second.Origin.From.Line)
+	require.Equal(t, first.ID, second.Origin.From.Timeline)
 	require.Len(t, c.catalog().Clusters(), 1)
 
 	forget()
 	c.write(5)
 	c.pass(time.Minute)
 	second = c.requireArchived(2, 1)
-	require.Equal(t, first.ID, second.Origin.Cluster, "a later line of an earlier version is of the same cluster")
-	require.Equal(t, first.ID, second.Origin.From.Line, "and continues the one before")
+	require.Equal(t, first.ID, second.Origin.Cluster, "a later timeline of an earlier version is of the same cluster")
+	require.Equal(t, first.ID, second.Origin.From.Timeline, "and continues the one before")
 }
 
-// TestLaterLineOfEarlierVersion: a member of a version without origins has extended a line since
-// this one has looked, and then begun another.
-func TestLaterLineOfEarlierVersion(t *testing.T) {
-	segment := func(line string, first, last uint64) archive.Segment {
-		return archive.Segment{Line: line, First: first, Position: archive.Position{Index: last}}
+// TestLaterTimelineOfEarlierVersion: a member of a version without origins has extended a timeline
+// since this one has looked, and then begun another.
+func TestLaterTimelineOfEarlierVersion(t *testing.T) {
+	segment := func(timeline string, first, last uint64) archive.Segment {
+		return archive.Segment{Timeline: timeline, First: first, Position: archive.Position{Index: last}}
 	}
-	first, second := archive.NewLineID(time.Unix(1000, 0), 1), archive.NewLineID(time.Unix(2000, 0), 1)
-	lines := []*archive.Line{
+	first, second := archive.NewTimelineID(time.Unix(1000, 0), 1), archive.NewTimelineID(time.Unix(2000, 0), 1)
+	timelines := []*archive.Timeline{
 		{ID: first, Segments: []archive.Segment{segment(first, 1, 100), segment(first, 101, 110)}},
 		{ID: second, Segments: []archive.Segment{segment(second, 110, 112)}},
 	}
 	a := &Archiver{
-		known: knownArchive{progress: progress{Cluster: first, Line: first, Last: lines[0].Segments[0].Name()}},
+		known: knownArchive{progress: progress{Cluster: first, Timeline: first, Last: timelines[0].Segments[0].Name()}},
 	}
-	origin := a.inferOrigin(&archive.Catalog{Lines: lines}, lines[1])
-	require.Equal(t, archive.Origin{Line: second, Cluster: first, From: archive.PointID{Line: first, Index: 110}},
+	origin := a.inferOrigin(&archive.Catalog{Timelines: timelines}, timelines[1])
+	require.Equal(t, archive.Origin{Timeline: second, Cluster: first,
+		From: archive.PointID{Timeline: first, Index: 110}},
 		origin)
 }
 
 // TestDataPutBack: the raft log of a member is put back to an earlier state, but not its spool and
-// what it knows of the archive. Its next segment then begins a new line.
+// what it knows of the archive. Its next segment then begins a new timeline.
 func TestDataPutBack(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -387,9 +389,10 @@ func TestGapAfterPause(t *testing.T) {
 	})
 }
 
-// TestGapBeforeNewLine: a member that is killed before it has remembered the end of its archive,
-// and loses its spool, begins a new line. The missing entries between the two lines are a gap.
-func TestGapBeforeNewLine(t *testing.T) {
+// TestGapBeforeNewTimeline: a member that is killed before it has remembered the end of its
+// archive, and loses its spool, begins a new timeline. The missing entries between the two
+// timelines are a gap.
+func TestGapBeforeNewTimeline(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
 	c.archiveWrites()

@@ -112,7 +112,7 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	isRequested := len(a.fulls.waiting) > 0 // an administrator has requested a full snapshot
 
 	// Record since when a request has waited without a timeline, for decideIfOverdue.
-	a.duty.fullRequested.update(isRequested && a.line == nil, now)
+	a.duty.fullRequested.update(isRequested && a.timeline == nil, now)
 	a.duty.leaderless = false // decideIfOverdue sets it if the cluster has no leader
 
 	switch {
@@ -129,7 +129,7 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 			return false, errYields
 		}
 		return false, nil
-	case a.line != nil: // there is a timeline to continue
+	case a.timeline != nil: // there is a timeline to continue
 		return isRequested || a.isBehindFull() || mayWrite(leads, a.wroteLast(), missing), nil
 	case leads || a.replacesLeader(ctx, now): // this member begins the timeline
 		return true, nil
@@ -171,7 +171,7 @@ func (a *Archiver) leads() bool { return a.Member.IsLeader() || a.duty.standsIn 
 // lacksLeader reports whether no member leads, for example because most members are lost.
 func (a *Archiver) lacksLeader(ctx context.Context) bool {
 	others, _ := a.AskMembers(ctx) // if the leader does not answer this question, AwaitCommitted still succeeds
-	if slices.ContainsFunc(others, func(o DrillReport) bool { return o.Leads }) {
+	if slices.ContainsFunc(others, func(o MemberReport) bool { return o.Leads }) {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
@@ -197,7 +197,9 @@ func (a *Archiver) replacesLeader(ctx context.Context, now time.Time) bool {
 }
 
 // wroteLast reports whether this member has archived the last entry.
-func (a *Archiver) wroteLast() bool { return a.line != nil && a.line.end.Member == a.Header.Member }
+func (a *Archiver) wroteLast() bool {
+	return a.timeline != nil && a.timeline.end.Member == a.Header.Member
+}
 
 // mustYield reports whether this member must wait for another member to write, because it lacks
 // entries that the archive needs next. This happens if it got a snapshot from another member
@@ -226,11 +228,11 @@ func (a *Archiver) mustYield(now time.Time) bool {
 // lacksNextEntries reports whether there is a gap between the timeline and the spool. Without a
 // timeline, it reports whether the survey lacked the entries to compare one with this member's log.
 func (a *Archiver) lacksNextEntries() bool {
-	if a.line == nil {
-		return a.survey.mayHaveLine
+	if a.timeline == nil {
+		return a.survey.mayHaveTimeline
 	}
 	spooled := a.Spool.Extent()
-	return !spooled.IsEmpty() && spooled.First > a.line.end.Index+1
+	return !spooled.IsEmpty() && spooled.First > a.timeline.end.Index+1
 }
 
 // findMissing returns how long the oldest change has been missing in the archive, 0 if nothing is
@@ -259,8 +261,8 @@ func (a *Archiver) findMissing(now time.Time) (time.Duration, error) {
 // archived, nil if there is none.
 func (a *Archiver) findOldestMissing() (*archive.Entry, error) {
 	from := a.Spool.Extent().First
-	if a.line != nil {
-		from = max(from, a.line.end.Index+1)
+	if a.timeline != nil {
+		from = max(from, a.timeline.end.Index+1)
 	}
 
 	// Read small parts, because the first entry is usually the result.
@@ -291,7 +293,7 @@ const (
 // its last entry. recognised says that the member has had the segment's last entry before.
 //
 // matchYes alone does not prove that the segment belongs to this cluster, because other clusters
-// can have the same entry unless it is unique. See compareLine.
+// can have the same entry unless it is unique. See compareTimeline.
 func compareHistory(end archive.Segment, own *archive.Entry, recognised bool, applied uint64) logMatch {
 	switch {
 	case end.Index > applied:
@@ -315,7 +317,7 @@ func mayWrite(leads, wroteLast bool, missing time.Duration) bool {
 // the order of their IDs, a minute apart, in case that an earlier one cannot write. after is how
 // long this member waits. isIdle is false if the leader has a target, or if no leader is known:
 // then only the leader begins a timeline.
-func decideBeginning(member uint64, target string, others []DrillReport) (after time.Duration, isIdle bool) {
+func decideBeginning(member uint64, target string, others []MemberReport) (after time.Duration, isIdle bool) {
 	after = standInAfter // a leader that has just started may not have opened its target yet
 	for _, o := range others {
 		if o.Leads {

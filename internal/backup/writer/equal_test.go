@@ -15,25 +15,26 @@ import (
 
 // archiveAll archives all entries as early versions did, which ended segments with any entry.
 func (m *member) archiveAll() {
-	line := m.archiver.line
-	run, err := m.spool.ReadInto(&Buffer{}, line.end.Index+1, segmentBytes)
+	timeline := m.archiver.timeline
+	run, err := m.spool.ReadInto(&Buffer{}, timeline.end.Index+1, segmentBytes)
 	require.NoError(m.t, err)
 	last := &run.Entries[len(run.Entries)-1]
 	s := archive.Segment{
-		Line:     line.end.Line,
-		First:    line.end.Index + 1,
+		Timeline: timeline.end.Timeline,
+		First:    timeline.end.Index + 1,
 		Position: last.Position(),
 		Checksum: archive.EntryChecksum(last),
 		Member:   m.id,
 	}
 	var content bytes.Buffer
-	h := archive.SegmentHeader{Line: s.Line, First: s.First, Last: s.Index, Previous: line.last(), Member: m.id}
+	h := archive.SegmentHeader{Timeline: s.Timeline, First: s.First, Last: s.Index, Previous: timeline.last(),
+		Member: m.id}
 	require.NoError(m.t, new(archive.SegmentWriter).Write(&content, h, run.Records))
 	m.target.Objects[s.Name()] = content.Bytes()
 }
 
 // TestEqualEnds: the archive of a cluster ends after a change of the leader. Another cluster in the
-// same target has changed its leader at the same entry, and begins a line of its own.
+// same target has changed its leader at the same entry, and begins a timeline of its own.
 func TestEqualEnds(t *testing.T) {
 	for _, c := range []struct {
 		isEarly   bool // an early version has archived the first cluster
@@ -51,8 +52,8 @@ func TestEqualEnds(t *testing.T) {
 			}
 			first.pass(10 * time.Second)
 			catalog := first.catalog()
-			require.Len(t, catalog.Lines, 1)
-			segments := catalog.Lines[0].Segments
+			require.Len(t, catalog.Timelines, 1)
+			segments := catalog.Timelines[0].Segments
 			end := segments[len(segments)-1]
 			if c.isExpired {
 				for _, s := range segments[:len(segments)-1] {
@@ -92,8 +93,8 @@ func TestEmptyBeginning(t *testing.T) {
 	}
 }
 
-// TestContinueEarlyEnd: members continue their own line although an early version has ended it with
-// an entry that other clusters have.
+// TestContinueEarlyEnd: members continue their own timeline although an early version has ended it
+// with an entry that other clusters have.
 func TestContinueEarlyEnd(t *testing.T) {
 	for name, replace := range map[string]func(*cluster){
 		"restart": func(c *cluster) {
@@ -128,7 +129,7 @@ func TestContinueEarlyEnd(t *testing.T) {
 }
 
 // TestJoinBehindEarlyEnd: a member has joined by a snapshot, and all segments since then end with
-// an entry that other clusters have. It still continues the line. A member of another cluster,
+// an entry that other clusters have. It still continues the timeline. A member of another cluster,
 // which lacks the same entries, begins one of its own.
 func TestJoinBehindEarlyEnd(t *testing.T) {
 	c := newCluster(t)

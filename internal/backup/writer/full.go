@@ -88,18 +88,18 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	// After a failed upload, the next one waits until retryAt, unless an administrator requests it.
 	isRequested := len(a.fulls.waiting) > 0
 	mustPause := now.Before(a.fulls.retryAt) && !isRequested
-	if a.line == nil || a.fulls.job != nil || mustPause || a.hasOtherLineage() {
+	if a.timeline == nil || a.fulls.job != nil || mustPause || a.hasOtherLineage() {
 		return
 	}
 
 	a.measureReplay() // updates a.known.Size, the bytes of entries that a restore must replay
-	reason := decideFull(a.line.gaplessFrom, a.line.end.Position, a.line.full, a.known.Size,
+	reason := decideFull(a.timeline.gaplessFrom, a.timeline.end.Position, a.timeline.full, a.known.Size,
 		a.settings.FullEvery, a.Clock.Time(now))
 
 	switch {
 	case isRequested:
 		reason = dueOnRequest
-	case a.needsRenewal() && a.line.end.Index > a.known.RenewAfter:
+	case a.needsRenewal() && a.timeline.end.Index > a.known.RenewAfter:
 		// The encryption keys have changed, and objects up to the index RenewAfter may use the old
 		// ones. A restore with only the new keys needs a full snapshot above that index, so the
 		// upload is due once the timeline has passed it.
@@ -125,7 +125,7 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	// Expired objects are usually removed before the upload. For an urgent snapshot they are
 	// removed afterwards, even if the upload has failed. A snapshot is urgent if an administrator
 	// waits for it, or if the newest segments cannot be restored without it.
-	u := a.newUploader(a.uploads, a.line, now)
+	u := a.newUploader(a.uploads, a.timeline, now)
 	isUrgent := reason == dueOnRequest || reason == dueAsBase
 	a.fulls.running.Go(func() {
 		defer cancel()
@@ -153,7 +153,7 @@ const roomInterval = 10 * time.Minute
 // makeRoom removes expired objects when the target accepts no new ones, because it may be full.
 // Usually expired objects are removed together with a full snapshot, but none is uploaded while
 // segments fail.
-func (a *Archiver) makeRoom(ctx context.Context, l *line, now time.Time) {
+func (a *Archiver) makeRoom(ctx context.Context, l *timeline, now time.Time) {
 	// If the clock was set back, now is before roomAt, and the interval does not apply.
 	isTooEarly := now.Sub(a.fulls.roomAt) < roomInterval && !now.Before(a.fulls.roomAt)
 	if l == nil || isTooEarly {
@@ -184,7 +184,7 @@ func (a *Archiver) finishFull(now time.Time) (answer func()) {
 	if r.err != nil {
 		a.fulls.retryAt = now.Add(fullPause)
 		a.Logger.Warn("could not upload a full snapshot to the backup", zap.Error(r.err))
-	} else if isSameTimeline := a.line != nil && a.line.end.Line == r.full.Line; isSameTimeline {
+	} else if isSameTimeline := a.timeline != nil && a.timeline.end.Timeline == r.full.Timeline; isSameTimeline {
 		// The member still writes the timeline for which it began the upload.
 		a.adoptFull(&r.full, job.size)
 		a.fulls.hasEnded = true
@@ -205,7 +205,8 @@ func (a *Archiver) finishFull(now time.Time) (answer func()) {
 // isBehindFull reports whether the snapshot that has just been uploaded has entries that the
 // segments lack. Readers of the archive take these for a gap.
 func (a *Archiver) isBehindFull() bool {
-	return a.fulls.hasEnded && a.line != nil && a.line.full != nil && a.line.full.Index > a.line.end.Index
+	return a.fulls.hasEnded && a.timeline != nil && a.timeline.full != nil &&
+		a.timeline.full.Index > a.timeline.end.Index
 }
 
 // reachFull archives the entries before a new snapshot that writeSegments has left, because they
@@ -245,10 +246,10 @@ func (a *Archiver) dropFull(reason error) {
 // adoptFull makes a snapshot that this member has uploaded the newest one of its timeline.
 // coveredBytes is the value that known.Size had when the upload began.
 func (a *Archiver) adoptFull(full *archive.Full, coveredBytes int64) {
-	// If the timeline has an older full snapshot, a drill can now replay from that one to the new
-	// one.
-	a.line.isReplayable = a.line.isReplayable || isNewerFull(full, a.line.full)
-	a.line.full = full
+	// If the timeline has an older full snapshot, a test restore can now replay from that one to
+	// the new one.
+	a.timeline.isReplayable = a.timeline.isReplayable || isNewerFull(full, a.timeline.full)
+	a.timeline.full = full
 
 	// known.Size is the size of the entries that a restore must replay. Deduct the entries that the
 	// snapshot covers, unless measureReplay or an earlier upload has already done so.
@@ -292,7 +293,7 @@ type uploader struct {
 	lineage  uint64          // see site.Record
 }
 
-func (a *Archiver) newUploader(target archive.Target, l *line, now time.Time) uploader {
+func (a *Archiver) newUploader(target archive.Target, l *timeline, now time.Time) uploader {
 	return uploader{
 		Archiver: a,
 		target:   target,
@@ -353,7 +354,7 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 // newFull returns the description of a snapshot, from which its name in the archive follows.
 func (u *uploader) newFull(data *Snapshot) (archive.Full, error) {
 	full := archive.Full{
-		Line: u.end.Line,
+		Timeline: u.end.Timeline,
 		Position: archive.Position{
 			Index:    data.Index,
 			Term:     data.Term,
@@ -447,7 +448,7 @@ func (u *uploader) uploadCheck(ctx context.Context) error {
 	if u.Member.IsCorrupt() {
 		return errCorrupt
 	}
-	check.Line, check.Member = u.end.Line, u.Header.Member
+	check.Timeline, check.Member = u.end.Timeline, u.Header.Member
 	return createNote(ctx, u.target, check.Name(), "")
 }
 
@@ -476,12 +477,12 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	cluster := catalog.ClusterOf(u.end.Line)
+	cluster := catalog.ClusterOf(u.end.Timeline)
 	if cluster == nil {
 		return nil // the archive no longer has the timeline
 	}
 
-	names, err := cluster.ReadExpired(ctx, u.target, u.keep, until, u.end.Line)
+	names, err := cluster.ReadExpired(ctx, u.target, u.keep, until, u.end.Timeline)
 	if err != nil {
 		return err
 	}

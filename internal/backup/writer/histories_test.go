@@ -109,13 +109,13 @@ type histories struct {
 type outcome string
 
 const (
-	restored     outcome = "a cluster was restored, and runs"
-	right        outcome = "a time gave what the cluster held"
-	refused      outcome = "the archive did not tell it"
-	lost         outcome = "a time gave something, and no clock was right"
-	manyLines    outcome = "asked, because a restored cluster went on beside the one before"
-	manyClocks   outcome = "asked, because no majority of clocks was right"
-	manyClusters outcome = "asked, because no cluster was chosen and both had a state"
+	restored      outcome = "a cluster was restored, and runs"
+	right         outcome = "a time gave what the cluster held"
+	refused       outcome = "the archive did not tell it"
+	lost          outcome = "a time gave something, and no clock was right"
+	manyTimelines outcome = "asked, because a restored cluster went on beside the one before"
+	manyClocks    outcome = "asked, because no majority of clocks was right"
+	manyClusters  outcome = "asked, because no cluster was chosen and both had a state"
 )
 
 // running returns the clusters that run.
@@ -187,7 +187,7 @@ func (h *histories) restore(of int) {
 			l.end(h.rng.IntN(2) == 0)
 		}
 	}
-	h.begin(of, plan.Cluster.ID, archive.PointID{Line: plan.Line, Index: end.Index, Bump: 1000}.String())
+	h.begin(of, plan.Cluster.ID, archive.PointID{Timeline: plan.Timeline, Index: end.Index, Bump: 1000}.String())
 }
 
 // drawTime returns a time since a cluster began.
@@ -222,7 +222,7 @@ func (h *histories) restoreTo(of int, at time.Time) (*archive.Plan, archive.Posi
 	require.NoError(h.t, err)
 	cluster := ""
 	for _, c := range catalog.Clusters() {
-		if slices.Contains(h.lives[of], h.ownerOf(c.Lines[0].Segments[0])) {
+		if slices.Contains(h.lives[of], h.ownerOf(c.Timelines[0].Segments[0])) {
 			cluster = c.ID
 		}
 	}
@@ -245,7 +245,7 @@ func (h *histories) restoreTo(of int, at time.Time) (*archive.Plan, archive.Posi
 	switch {
 	case errors.As(err, new(*archive.AmbiguousError)):
 		if len(possible) > 1 {
-			h.counts[manyLines]++
+			h.counts[manyTimelines]++
 			return nil, archive.Position{}
 		}
 		h.counts[manyClocks]++ // a restored cluster began later, but its clocks do not tell that
@@ -329,12 +329,12 @@ func (h *histories) expect(of int, isRight bool, format string, args ...any) {
 	}
 	catalog, err := archive.ReadCatalog(h.t.Context(), h.target)
 	require.NoError(h.t, err)
-	for _, l := range catalog.Lines {
+	for _, l := range catalog.Timelines {
 		life := slices.Index(h.lives[of], h.ownerOf(l.Segments[0]))
 		if life < 0 {
 			continue
 		}
-		h.t.Logf("line %s of life %d, %+v", l.ID, life, *l.Origin)
+		h.t.Logf("timeline %s of life %d, %+v", l.ID, life, *l.Origin)
 		for _, r := range l.Ranges() {
 			h.t.Logf("  entries %d to %d, %s to %s", r.From.Index, r.To.Index, describe(r.From.Time),
 				describe(r.To.Time))

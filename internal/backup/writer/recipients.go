@@ -97,7 +97,7 @@ func (a *Archiver) awaitsFirstAnswer(others []Recipients, now time.Time) bool {
 	anyAnswers := slices.ContainsFunc(others, func(o Recipients) bool { return !o.IsSilent })
 	isUnanswered := len(others) > 0 && !anyAnswers && a.Member.IsLeader()
 	since := a.duty.unanswered.update(isUnanswered, now)
-	if hasArchive := !a.survey.newestLine.IsZero(); hasArchive {
+	if hasArchive := !a.survey.newestTimeline.IsZero(); hasArchive {
 		return isUnanswered && a.known.Recipients == ""
 	}
 	return isUnanswered && a.settings.Recipients == "" && now.Sub(since) < firstAnswerTimeout
@@ -133,8 +133,8 @@ func (a *Archiver) checkRecipients(now time.Time) {
 	isFirstElection := a.known.Recipients == ""
 	if !isFirstElection && elected != a.known.Recipients {
 		a.known.RenewAfter = max(a.Spool.Extent().Last.Index, a.known.Full)
-		if a.line != nil {
-			a.known.RenewAfter = max(a.known.RenewAfter, a.line.end.Index)
+		if a.timeline != nil {
+			a.known.RenewAfter = max(a.known.RenewAfter, a.timeline.end.Index)
 		}
 	}
 	a.known.Recipients = elected
@@ -150,9 +150,9 @@ func (a *Archiver) checkRecipients(now time.Time) {
 	// snapshot must follow it too. A silent member is skipped, because its keys may be outdated or
 	// unknown.
 	for _, o := range others {
-		wroteLast := a.line != nil && a.line.end.Member == o.Member
+		wroteLast := a.timeline != nil && a.timeline.end.Member == o.Member
 		if wroteLast && !o.IsSilent && !hasRecipients(o.Keys, elected) {
-			a.known.RenewAfter = max(a.known.RenewAfter, a.line.end.Index)
+			a.known.RenewAfter = max(a.known.RenewAfter, a.timeline.end.Index)
 		}
 	}
 }
@@ -177,7 +177,8 @@ func mustStandIn(member uint64, elected string, others []Recipients) bool {
 // needsRenewal reports whether the newest state cannot be restored with the present key alone,
 // because the newest full snapshot is from before a change of the recipients.
 func (a *Archiver) needsRenewal() bool {
-	return a.known.RenewAfter > 0 && a.line != nil && a.line.full != nil && a.line.full.Index <= a.known.RenewAfter
+	return a.known.RenewAfter > 0 && a.timeline != nil && a.timeline.full != nil &&
+		a.timeline.full.Index <= a.known.RenewAfter
 }
 
 // prepareRenewal appends an entry to the raft log if a renewal is due, but nothing has changed

@@ -80,9 +80,9 @@ func (c keyedCluster) work() {
 // requireRestorable checks that all changes are archived, and that a key restores the newest state.
 func (c keyedCluster) requireRestorable(key string) {
 	c.t.Helper()
-	lines := c.catalog().Lines
-	require.Len(c.t, lines, 1)
-	l := lines[0]
+	timelines := c.catalog().Timelines
+	require.Len(c.t, timelines, 1)
+	l := timelines[0]
 	require.EqualValues(c.t, len(c.log), l.Segments[len(l.Segments)-1].Index)
 
 	full := l.Fulls[len(l.Fulls)-1]

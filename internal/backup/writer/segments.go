@@ -42,11 +42,11 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 
 	// If there is no timeline, begin one with the last entry of the spool. The full snapshot that
 	// follows covers the earlier entries.
-	if a.line == nil {
+	if a.timeline == nil {
 		if err := a.checkEmpty(ctx); err != nil {
 			return err
 		}
-		if err := a.beginLine(ctx, spooled.Last.Index, now); err != nil {
+		if err := a.beginTimeline(ctx, spooled.Last.Index, now); err != nil {
 			return err
 		}
 		// If this member lacked the entries to continue its previous timeline, a gap may lie
@@ -59,7 +59,7 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 
 	// Archive the entries even if the origin cannot be stored. The round then fails, and the next
 	// one tries the origin again.
-	if err := errors.Join(a.storeMissingOrigin(ctx), a.extendLine(ctx, spooled, now)); err != nil {
+	if err := errors.Join(a.storeMissingOrigin(ctx), a.extendTimeline(ctx, spooled, now)); err != nil {
 		return err
 	}
 	if err := a.followCopy(ctx, now); err != nil {
@@ -72,8 +72,9 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	// new timeline could skip entries that are not archived yet.
 	if !a.round.isShort && a.Member.IsLeader() && a.endsInFuture(now) {
 		a.Logger.Warn("the backup ends at a time in the future, because a clock was wrong; a new timeline follows",
-			zap.Stringer("target", a.target), zap.String("line", a.line.end.Line), zap.Time("end", a.line.end.Time))
-		if err := a.beginLine(ctx, spooled.Last.Index, now); err != nil {
+			zap.Stringer("target", a.target), zap.String("line", a.timeline.end.Timeline),
+			zap.Time("end", a.timeline.end.Time))
+		if err := a.beginTimeline(ctx, spooled.Last.Index, now); err != nil {
 			return err
 		}
 	}
@@ -82,7 +83,7 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	// segment to the next round.
 	a.round.examined = spooled.Last.Index
 	if a.round.isShort {
-		a.round.examined = a.line.end.Index
+		a.round.examined = a.timeline.end.Index
 	}
 	a.recordCaughtUp(now)
 	return a.saveProgress(now)
@@ -96,21 +97,21 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 // still be wrong after a start. There is no need to wait if clocks contradicted each other when the
 // end was written, and a majority agrees now.
 func (a *Archiver) endsInFuture(now time.Time) bool {
-	isFuture := !a.Clock.IsDisputed() && a.line.end.Time.Sub(a.Clock.Time(now)) > archive.ClockTolerance
+	isFuture := !a.Clock.IsDisputed() && a.timeline.end.Time.Sub(a.Clock.Time(now)) > archive.ClockTolerance
 	since := a.clocks.future.update(isFuture, now)
-	wasDisputed := a.clocks.noted.line == a.line.end.Line && a.clocks.noted.isDisputed()
+	wasDisputed := a.clocks.noted.timeline == a.timeline.end.Timeline && a.clocks.noted.isDisputed()
 	return isFuture && (now.Sub(since) >= futurePeriod || wasDisputed)
 }
 
-// extendLine archives the entries of the spool that the timeline lacks. In a short round it
+// extendTimeline archives the entries of the spool that the timeline lacks. In a short round it
 // archives only one segment.
-func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time) error {
+func (a *Archiver) extendTimeline(ctx context.Context, spooled Extent, now time.Time) error {
 	if ends, err := a.endsAtCopy(); err != nil || ends {
 		return err
 	}
 
 	// If the spool has lost entries, the timeline continues after the gap.
-	next := max(a.line.end.Index+1, spooled.First)
+	next := max(a.timeline.end.Index+1, spooled.First)
 
 	// Free the memory for segments if no entry waits. A busy member keeps it, because more entries
 	// will come soon.
@@ -118,7 +119,7 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 		a.memory = segmentMemory{}
 	}
 
-	for ; next <= spooled.Last.Index; next = a.line.end.Index + 1 {
+	for ; next <= spooled.Last.Index; next = a.timeline.end.Index + 1 {
 		const evenIfUnchanged = false
 		if err := a.writeSegment(ctx, next, now, evenIfUnchanged); err != nil {
 			return err
@@ -126,7 +127,7 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 
 		// writeSegment writes nothing if the remaining entries change nothing, or begin with a
 		// copy.
-		wroteNothing := a.line.end.Index < next
+		wroteNothing := a.timeline.end.Index < next
 		if wroteNothing || a.round.isShort {
 			return nil
 		}
@@ -147,7 +148,7 @@ func (a *Archiver) ArchiveRest(ctx context.Context) error {
 
 	// isUsable says that the last round was able to write: it had a timeline and the trusted time,
 	// it succeeded, and it did not leave writing to other members.
-	isUsable := a.line != nil && a.Clock.IsKnown() && !a.round.lastFailed() && a.duty.waiting == nil
+	isUsable := a.timeline != nil && a.Clock.IsKnown() && !a.round.lastFailed() && a.duty.waiting == nil
 	if !isWriter || !isUsable || spooled.IsEmpty() {
 		return nil
 	}
@@ -155,8 +156,9 @@ func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	now := time.Now()
 	a.round.began = now // dateEntries measures from here, as in a round
 
-	// Write the progress file even if extendLine fails, because it may have stored some segments.
-	if err := errors.Join(a.extendLine(ctx, spooled, now), a.writeProgress(now)); err != nil {
+	// Write the progress file even if extendTimeline fails, because it may have stored some
+	// segments.
+	if err := errors.Join(a.extendTimeline(ctx, spooled, now), a.writeProgress(now)); err != nil {
 		return err
 	}
 
@@ -217,7 +219,7 @@ func (l *load) measure(applied uint64, now time.Time) {
 // and must not get a new archive. This member itself has never seen an archive there, because it or
 // its target is new.
 func (a *Archiver) checkEmpty(ctx context.Context) error {
-	if !a.survey.newestLine.IsZero() {
+	if !a.survey.newestTimeline.IsZero() {
 		return nil // the target has an archive
 	}
 
@@ -231,14 +233,14 @@ func (a *Archiver) checkEmpty(ctx context.Context) error {
 	return nil
 }
 
-// beginLine begins a new timeline. It stores the origin and a first segment, which begins with the
-// entry at firstIndex. A full snapshot follows later.
+// beginTimeline begins a new timeline. It stores the origin and a first segment, which begins with
+// the entry at firstIndex. A full snapshot follows later.
 //
 // Members recognise their timeline by the last entry of a segment, so the first segment should end
 // with a unique entry: one that no other cluster can have. If the entry at firstIndex is not
-// unique, beginLine first appends a unique one to the raft log. It skips this step if the cluster
-// has no leader.
-func (a *Archiver) beginLine(ctx context.Context, firstIndex uint64, now time.Time) error {
+// unique, beginTimeline first appends a unique one to the raft log. It skips this step if the
+// cluster has no leader.
+func (a *Archiver) beginTimeline(ctx context.Context, firstIndex uint64, now time.Time) error {
 	first, err := a.readSpooled(firstIndex) // nil if the spool lacks the entry; writeSegment then fails
 	if err != nil {
 		return err
@@ -256,24 +258,24 @@ func (a *Archiver) beginLine(ctx context.Context, firstIndex uint64, now time.Ti
 	// Members find a new timeline only if its ID sorts after all others. An ID starts with the time
 	// in whole seconds, so the new timeline needs a later second than the newest one.
 	began := a.Clock.Time(now).Truncate(time.Second)
-	if !began.After(a.survey.newestLine) {
-		began = a.survey.newestLine.Add(time.Second)
+	if !began.After(a.survey.newestTimeline) {
+		began = a.survey.newestTimeline.Add(time.Second)
 	}
 
-	id := archive.NewLineID(began, a.Random())
+	id := archive.NewTimelineID(began, a.Random())
 	origin, err := a.findOrigin(ctx, id)
 	if err != nil {
 		return err
 	}
-	if a.line != nil && a.Member.Site().Exists() {
+	if a.timeline != nil && a.Member.Site().Exists() {
 		// Before a copy, the old timeline may have a full snapshot beyond its last segment.
 		origin.From.Index = max(origin.From.Index, firstIndex)
 	}
 
-	// storeMissingOrigin and writeSegment work on a.line. So set it first, and reset it if they
+	// storeMissingOrigin and writeSegment work on a.timeline. So set it first, and reset it if they
 	// fail.
-	before := a.line
-	a.line = &line{end: archive.Segment{Line: id}, origin: origin}
+	before := a.timeline
+	a.timeline = &timeline{end: archive.Segment{Timeline: id}, origin: origin}
 	a.Logger.Info("beginning a new timeline in the backup", zap.Stringer("target", a.target), zap.String("line", id),
 		zap.String("cluster", origin.Cluster))
 	if err = a.storeMissingOrigin(ctx); err == nil {
@@ -281,7 +283,7 @@ func (a *Archiver) beginLine(ctx context.Context, firstIndex uint64, now time.Ti
 		err = a.writeSegment(ctx, firstIndex, now, evenIfUnchanged)
 	}
 	if err != nil {
-		a.line = before
+		a.timeline = before
 		return err
 	}
 	return nil
@@ -321,7 +323,7 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	changesNothing := firstChange(run.Entries) == nil
 	if !evenIfUnchanged && changesNothing && last.Index == a.Spool.Extent().Last.Index {
 		// The run reaches the end of the spool, so no later entry changes anything either.
-		if run = a.line.upToFull(run); len(run.Entries) == 0 {
+		if run = a.timeline.upToFull(run); len(run.Entries) == 0 {
 			return nil
 		}
 		last = &run.Entries[len(run.Entries)-1]
@@ -339,7 +341,7 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	}
 
 	s := archive.Segment{
-		Line: a.line.end.Line, First: first, Position: last.Position(),
+		Timeline: a.timeline.end.Timeline, First: first, Position: last.Position(),
 		Checksum: archive.EntryChecksum(last), Member: a.Header.Member,
 	}
 	s.Revision = a.Spool.revisionAfter(last) // a restore finds revisions by the names of segments
@@ -366,16 +368,16 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		a.memory = segmentMemory{}
 	}
 
-	// The segment is stored, so the timeline advances to it. followLine then drops the archived
+	// The segment is stored, so the timeline advances to it. followTimeline then drops the archived
 	// entries from the spool.
 	a.status.addUpload(int64(size))
-	a.reportGap(a.line.end.Index, first)
-	beginsLine, followsGap := a.line.gaplessFrom == 0, first > a.line.end.Index+1
-	if beginsLine || followsGap {
-		a.line.gaplessFrom = first
+	a.reportGap(a.timeline.end.Index, first)
+	beginsTimeline, followsGap := a.timeline.gaplessFrom == 0, first > a.timeline.end.Index+1
+	if beginsTimeline || followsGap {
+		a.timeline.gaplessFrom = first
 	}
-	a.line.end = s
-	a.followLine()
+	a.timeline.end = s
+	a.followTimeline()
 	return nil
 }
 
@@ -383,8 +385,8 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 // entries, which were applied with the given settings. The result is valid until the next call.
 func (a *Archiver) encodeSegment(s archive.Segment, settings SpoolSettings, records []byte) ([]byte, error) {
 	h := a.Header
-	h.Line, h.First, h.Last = s.Line, s.First, s.Index
-	h.Previous, h.Origin = a.line.last(), a.line.origin.String()
+	h.Timeline, h.First, h.Last = s.Timeline, s.First, s.Index
+	h.Previous, h.Origin = a.timeline.last(), a.timeline.origin.String()
 	h.MinTTL, h.MaxLearners = settings.MinTTL, settings.MaxLearners
 
 	content := &a.memory.content
@@ -448,7 +450,7 @@ func (a *Archiver) reportClock(now time.Time) {
 // clockNoted describes the last archive.ClockNote of a timeline: by how much the archived times
 // after that note may be wrong.
 type clockNoted struct {
-	line string // the ID of the timeline
+	timeline string // the ID of the timeline
 
 	// The true time of an entry lies between its archived time plus earliest and its archived time
 	// plus latest. Both are zero if the times are certain, or if the timeline has no note.
@@ -461,7 +463,7 @@ type clockNoted struct {
 
 // newClockNoted returns the description of a note.
 func newClockNoted(n archive.ClockNote) clockNoted {
-	noted := clockNoted{line: n.Line, next: n.Index + 1}
+	noted := clockNoted{timeline: n.Timeline, next: n.Index + 1}
 	if n.IsDisputed() {
 		noted.earliest, noted.latest = n.Earliest.Sub(n.Time), n.Latest.Sub(n.Time)
 	}
@@ -482,19 +484,19 @@ func (c clockNoted) covers(o clockNoted) bool {
 // the times of the next entries are uncertain. It reads the archive unless this member knows that
 // note already.
 func (a *Archiver) readClockNote(ctx context.Context) error {
-	line := a.line.end.Line
+	timeline := a.timeline.end.Timeline
 
 	// The note in memory is up to date if it is of this timeline, and if this member wrote the last
 	// segment. If another member wrote that segment, it may have added notes too.
-	if a.clocks.noted.line == line && a.wroteLast() {
+	if a.clocks.noted.timeline == timeline && a.wroteLast() {
 		return nil
 	}
 
-	notes, err := archive.ReadClockNotes(ctx, a.target, line)
+	notes, err := archive.ReadClockNotes(ctx, a.target, timeline)
 	if err != nil {
 		return err
 	}
-	a.clocks.noted = clockNoted{line: line}
+	a.clocks.noted = clockNoted{timeline: timeline}
 	if n := len(notes); n > 0 {
 		a.clocks.noted = newClockNoted(notes[n-1])
 	}
@@ -523,7 +525,7 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	// now is the time at which the round began. Advance it to the present, or alignTimes would find
 	// that entries applied since then are dated in the future.
 	present := now.Add(time.Since(a.round.began))
-	changed, lastWrong := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), tolerance)
+	changed, lastWrong := alignTimes(entries, a.timeline.end.Time, a.Clock.Time(present), tolerance)
 
 	// Up to two notes follow: one that begins an uncertain period, and one that ends it.
 	uncertain := a.findUncertainty(entries, lastWrong, now)
@@ -556,13 +558,13 @@ type uncertainty struct {
 // time at which the round began, by the clock of this machine.
 func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, now time.Time) uncertainty {
 	first, last := entries[0].Index, entries[len(entries)-1].Index
-	noted, lineEnd := a.clocks.noted, a.line.end.Time
+	noted, timelineEnd := a.clocks.noted, a.timeline.end.Time
 
 	// Prepare a note for the entries from first on. The cases below take its time as the present.
 	// That time is a.Clock.Time(now), or the end of the timeline if that is later.
 	note := a.describeClocks(first-1, now)
 	present := note.Time
-	sinceLineEnd := present.Sub(lineEnd)
+	sinceTimelineEnd := present.Sub(timelineEnd)
 
 	switch {
 	case a.Clock.IsDisputed():
@@ -580,14 +582,14 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 		// the true time may be.
 		return uncertainty{last: max(lastWrong, findBehind(entries, present, noted.latest))}
 
-	case !lineEnd.IsZero() && sinceLineEnd > archive.ClockTolerance:
+	case !timelineEnd.IsZero() && sinceTimelineEnd > archive.ClockTolerance:
 		// The clocks agree, but the entries up to lastWrong may have corrected times, which are
-		// guesses. Both the guess and the true time lie between lineEnd and the present, so the
-		// guess can be off by sinceLineEnd in either direction. The note says so with a range
-		// of sinceLineEnd around the present.
+		// guesses. Both the guess and the true time lie between timelineEnd and the present, so the
+		// guess can be off by sinceTimelineEnd in either direction. The note says so with a range
+		// of sinceTimelineEnd around the present.
 		//
 		// If lastWrong is 0, no time is uncertain, and the note is ignored.
-		note.Earliest, note.Latest = lineEnd, present.Add(sinceLineEnd)
+		note.Earliest, note.Latest = timelineEnd, present.Add(sinceTimelineEnd)
 		return uncertainty{last: lastWrong, needsNote: true, note: note}
 	}
 
@@ -609,7 +611,7 @@ func (a *Archiver) endUncertainPeriod(ctx context.Context, entries []archive.Ent
 	// A note applies to the entries after its index. Its equal times mean that the clocks agree.
 	at := entries[firstCertain-first].Time
 	return a.writeClockNote(ctx, archive.ClockNote{
-		Line:     a.line.end.Line,
+		Timeline: a.timeline.end.Timeline,
 		Index:    firstCertain - 1,
 		Time:     at,
 		Earliest: at,
@@ -635,8 +637,10 @@ func findBehind(entries []archive.Entry, now time.Time, behind time.Duration) ui
 func (a *Archiver) describeClocks(index uint64, now time.Time) archive.ClockNote {
 	at := a.Clock.Time(now)
 	earliest, latest := a.Clock.Range(now)
-	n := archive.ClockNote{Line: a.line.end.Line, Index: index, Time: at, Earliest: earliest, Latest: latest}
-	if end := a.line.end.Time; end.After(at) {
+	n := archive.ClockNote{
+		Timeline: a.timeline.end.Timeline, Index: index, Time: at, Earliest: earliest, Latest: latest,
+	}
+	if end := a.timeline.end.Time; end.After(at) {
 		n.Time, n.Latest = end, end.Add(latest.Sub(at))
 	}
 	return n

@@ -34,7 +34,7 @@ func (r Run) beforeCopy() Run {
 }
 
 // hasOtherLineage reports whether the member's data is of another history than the timeline.
-func (a *Archiver) hasOtherLineage() bool { return a.Member.Site().Lineage != a.line.site.Lineage }
+func (a *Archiver) hasOtherLineage() bool { return a.Member.Site().Lineage != a.timeline.site.Lineage }
 
 // endsAtCopy reports whether the timeline cannot go on, because a copy comes next. If the spool
 // lacks the next entries, only the record tells. A copy of the same history is then an ordinary
@@ -46,7 +46,7 @@ func (a *Archiver) endsAtCopy() (bool, error) {
 	if a.lacksNextEntries() && a.hasOtherLineage() {
 		return true, nil
 	}
-	next, err := a.readSpooled(max(a.line.end.Index+1, a.Spool.Extent().First))
+	next, err := a.readSpooled(max(a.timeline.end.Index+1, a.Spool.Extent().First))
 	return next != nil && next.InstallsCopy(), err
 }
 
@@ -63,26 +63,26 @@ func (a *Archiver) followCopy(ctx context.Context, now time.Time) error {
 	a.dropFull(errCopied)
 
 	a.Spool.Sync()
-	return a.beginLine(ctx, a.Spool.Extent().Last.Index, now)
+	return a.beginTimeline(ctx, a.Spool.Extent().Last.Index, now)
 }
 
 // storeSiteNote notes a new role of the site in the timeline.
 func (a *Archiver) storeSiteNote(ctx context.Context) error {
-	n := archive.NewSiteNote(a.line.end.Line, a.Member.Site())
-	isForNextLine := a.line.end.Index != 0 && n.Lineage != a.line.site.Lineage
-	if isForNextLine || !n.Updates(a.line.site) {
+	n := archive.NewSiteNote(a.timeline.end.Timeline, a.Member.Site())
+	isForNextTimeline := a.timeline.end.Index != 0 && n.Lineage != a.timeline.site.Lineage
+	if isForNextTimeline || !n.Updates(a.timeline.site) {
 		return nil
 	}
 	err := createNote(ctx, a.target, n.Name(), "")
 	if err == nil {
-		a.line.site = n
+		a.timeline.site = n
 	}
 	return err
 }
 
 // upToFull returns the part of a run without changes that is worth a segment: a standby's notes up
-// to the newest full snapshot, which a drill must reach.
-func (l *line) upToFull(r Run) Run {
+// to the newest full snapshot, which a test restore must reach.
+func (l *timeline) upToFull(r Run) Run {
 	if l.full == nil || l.site.Role == "" {
 		return Run{}
 	}

@@ -74,13 +74,13 @@ func TestCopyBeginsTimeline(t *testing.T) {
 			next := c.requireArchived(2, 1)
 			require.Greater(t, next.Segments[0].First, install)
 
-			old := c.catalog().Lines[0]
+			old := c.catalog().Timelines[0]
 			last, _ := old.Last()
 			require.Equal(t, !tc.losesSpool, last.Index == install-1, "the changes before the copy are archived")
 			require.Equal(t, tc.old, c.catalog().StandingOf(old.ID).Role)
 			plan, err := c.catalog().Plan(when.When{}, archive.Choice{})
 			require.NoError(t, err)
-			require.Equal(t, next.ID, plan.Line)
+			require.Equal(t, next.ID, plan.Timeline)
 
 			c.elect(1)
 			c.write(1)
@@ -96,18 +96,18 @@ func TestCopyBeginsTimeline(t *testing.T) {
 func TestIdleStandby(t *testing.T) {
 	c := newStandby(t)
 	c.members[0].settings.FullEvery = 5 * time.Minute
-	idle := func() *archive.Line {
+	idle := func() *archive.Timeline {
 		for range 70 {
 			c.writeSite(site.SetRecord)
 			c.pass(10 * time.Second)
 		}
-		return c.catalog().Lines[0]
+		return c.catalog().Timelines[0]
 	}
 
 	c.write(1)
 	before := idle()
 	require.Len(t, before.Fulls, 2)
-	require.Len(t, before.Ranges(), 1, "a drill can replay up to the second snapshot")
+	require.Len(t, before.Ranges(), 1, "a test restore can replay up to the second snapshot")
 	after := idle()
 	require.Equal(t, before.Fulls, after.Fulls)
 	require.Equal(t, before.Segments, after.Segments)

@@ -32,7 +32,7 @@ func TestCrashes(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 7))
 		size := rng.IntN(700)
 		fsys := crashfs.New(crashfs.Options{})
-		core, lines := observer.New(zap.WarnLevel)
+		core, timelines := observer.New(zap.WarnLevel)
 		open := func(logged []*raftpb.Entry, applied uint64) *Spool {
 			o := options(fsys)
 			o.Logger = zap.New(core)
@@ -98,7 +98,7 @@ func TestCrashes(t *testing.T) {
 				logged = max(logged, applied)
 			}
 		}
-		require.Empty(t, lines.All(), "seed %d", seed)
+		require.Empty(t, timelines.All(), "seed %d", seed)
 		require.NoError(t, s.Close())
 	}
 }
@@ -179,7 +179,7 @@ func TestSlowDisk(t *testing.T) {
 
 // TestFullDisk: a spool that cannot be written is empty, gives back its room, and begins anew.
 func TestFullDisk(t *testing.T) {
-	core, lines := observer.New(zap.WarnLevel)
+	core, timelines := observer.New(zap.WarnLevel)
 	fsys := crashfs.New(crashfs.Options{})
 	o := options(fsys)
 	o.Logger = zap.New(core)
@@ -197,7 +197,7 @@ func TestFullDisk(t *testing.T) {
 		s.Sync()
 		require.True(t, s.Extent().IsEmpty())
 	}
-	require.Len(t, lines.All(), 1, "once for all")
+	require.Len(t, timelines.All(), 1, "once for all")
 	fsys.InjectFaults(nil)
 	s.Add(makeTurn(9, 2, 0))
 	s.Sync()

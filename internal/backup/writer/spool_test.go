@@ -260,7 +260,7 @@ func TestSecrets(t *testing.T) {
 }
 
 func TestLimit(t *testing.T) {
-	core, lines := observer.New(zap.WarnLevel)
+	core, timelines := observer.New(zap.WarnLevel)
 	o := options(crashfs.New(crashfs.Options{}))
 	o.Logger, o.Limit = zap.New(core), func() int64 { return 6 << 10 }
 	s := OpenSpool(o, nil, 0)
@@ -275,7 +275,7 @@ func TestLimit(t *testing.T) {
 	entries, err := s.Read(1, 1)
 	require.NoError(t, err)
 	require.Empty(t, entries)
-	require.Len(t, lines.FilterMessageSnippet("has reached its limit").All(), 1)
+	require.Len(t, timelines.FilterMessageSnippet("has reached its limit").All(), 1)
 
 	s.Trim(40)
 	requireHolds(t, s, 40, 40)

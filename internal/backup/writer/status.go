@@ -18,18 +18,18 @@ func newPoint(p archive.Position) *protocol.ArchivePoint {
 
 // DescribeFull returns the response of protocol.BackupNowPath for a full snapshot.
 func DescribeFull(f archive.Full) protocol.TakenFull {
-	return protocol.TakenFull{Line: f.Line, ArchivePoint: *newPoint(f.Position), Object: f.Name()}
+	return protocol.TakenFull{Timeline: f.Timeline, ArchivePoint: *newPoint(f.Position), Object: f.Name()}
 }
 
 // statusBoard has the status, which the archiver's goroutines update and any goroutine may read.
 type statusBoard struct {
 	// mu guards all fields. Only rounds write missingSince, so they may read it without mu.
-	mu           sync.Mutex
-	current      protocol.BackupStatus
-	lastSegment  string    // the name of the newest segment that this member has seen
-	drillPoint   string    // the point ID of the state that a drill restores, see Replayable
-	missingSince time.Time // when the oldest change that cannot be restored was applied, zero if there is none
-	failing      bool      // the last round has failed, and this was logged
+	mu               sync.Mutex
+	current          protocol.BackupStatus
+	lastSegment      string    // the name of the newest segment that this member has seen
+	testRestorePoint string    // the point ID of the state for a test restore, see Replayable
+	missingSince     time.Time // when the oldest change that cannot be restored was applied, zero if there is none
+	failing          bool      // the last round has failed, and this was logged
 }
 
 // change calls f, which may change the status, with the lock held.
@@ -56,7 +56,7 @@ func (a *Archiver) recordGap() {
 // Archived segments without a full snapshot before them cannot be restored, so their changes count
 // as missing too. Until there is a full snapshot, the recorded time therefore stays the same.
 func (a *Archiver) recordMissing(since, now time.Time) {
-	if a.line != nil && lacksBase(a.line.gaplessFrom, a.line.full) {
+	if a.timeline != nil && lacksBase(a.timeline.gaplessFrom, a.timeline.full) {
 		before := a.status.missingSince // without the lock, because no other goroutine changes it
 		if !before.IsZero() {
 			since = before
@@ -92,21 +92,22 @@ func (a *Archiver) updateStatus(err error) {
 		s.Writer = a.wroteLast() && err == nil
 		s.UploadingFull = a.fulls.job != nil
 		a.status.lastSegment = a.known.Last
-		a.status.drillPoint = "" // no drill is possible, unless a point is set below
+		a.status.testRestorePoint = "" // no test restore is possible, unless a point is set below
 
-		if a.line != nil { // the archive has a timeline that this member's log continues
-			s.Cluster, s.Line, s.Archived = a.line.origin.Cluster, a.line.end.Line, newPoint(a.line.end.Position)
+		if a.timeline != nil { // the archive has a timeline that this member's log continues
+			s.Cluster, s.Timeline = a.timeline.origin.Cluster, a.timeline.end.Timeline
+			s.Archived = newPoint(a.timeline.end.Position)
 			s.Oldest = nil
-			if a.line.full != nil {
-				s.LastFull, s.Oldest = newPoint(a.line.full.Position), newPoint(a.oldestFull().Position)
+			if a.timeline.full != nil {
+				s.LastFull, s.Oldest = newPoint(a.timeline.full.Position), newPoint(a.oldestFull().Position)
 			}
 
-			// A drill (a trial restore) loads an older full snapshot and replays up to the last
-			// archived entry. On the way it compares its data with a.line.full, the newest full
+			// A test restore loads an older full snapshot and replays up to the last
+			// archived entry. On the way it compares its data with a.timeline.full, the newest full
 			// snapshot. So both snapshots must exist (isReplayable), and the archived entries must
 			// reach the newest one.
-			if a.line.isReplayable && a.line.full.Index <= a.line.end.Index {
-				a.status.drillPoint = a.line.point().String()
+			if a.timeline.isReplayable && a.timeline.full.Index <= a.timeline.end.Index {
+				a.status.testRestorePoint = a.timeline.point().String()
 			}
 		}
 
@@ -174,21 +175,22 @@ func (a *Archiver) Status(now time.Time) protocol.BackupStatus {
 	return s
 }
 
-// Known returns this member's part of a DrillReport: the URL of the target without secrets, and the
-// name of the newest segment that it has seen there. The URL is empty until the target was opened.
+// Known returns this member's part of a MemberReport: the URL of the target without secrets, and
+// the name of the newest segment that it has seen there. The URL is empty until the target was
+// opened.
 func (a *Archiver) Known() (target, newest string) {
 	a.status.mu.Lock()
 	defer a.status.mu.Unlock()
 	return a.status.current.Target, a.status.lastSegment
 }
 
-// Replayable returns the input of a drill: the URL of the target without secrets, and the point ID
-// of the last archived entry. The ID is empty while fewer than two full snapshots precede this
-// entry, because a drill replays from one to the other.
+// Replayable returns the input of a test restore: the URL of the target without secrets, and the
+// point ID of the last archived entry. The ID is empty while fewer than two full snapshots precede
+// this entry, because a test restore replays from one to the other.
 func (a *Archiver) Replayable() (target, point string) {
 	a.status.mu.Lock()
 	defer a.status.mu.Unlock()
-	return a.status.current.Target, a.status.drillPoint
+	return a.status.current.Target, a.status.testRestorePoint
 }
 
 // NewMetrics returns the metrics of the backup. Each of them calls status when it is read.
@@ -243,17 +245,17 @@ func NewMetrics(status func() protocol.BackupStatus) []prometheus.Collector {
 		gauge("last_verified_timestamp_seconds",
 			"Unix time of the last test restore whose restored data matched the members' data, 0 if there was none.",
 			func(s *protocol.BackupStatus) float64 {
-				if s.Drill.Verified == nil {
+				if s.TestRestore.Verified == nil {
 					return 0
 				}
-				return float64(s.Drill.Verified.At.Unix())
+				return float64(s.TestRestore.Verified.At.Unix())
 			}),
 		gauge("drill_failed",
 			"Whether the last test restore of the backup failed, or restored data that differs from the "+
 				"members' data.",
-			func(s *protocol.BackupStatus) float64 { return flag(s.Drill.Failure != "") }),
+			func(s *protocol.BackupStatus) float64 { return flag(s.TestRestore.Failure != "") }),
 		gauge("drill_skipped", "Whether a test restore is due but cannot run. /backup/status says why.",
-			func(s *protocol.BackupStatus) float64 { return flag(s.Drill.Skipped != "") }),
+			func(s *protocol.BackupStatus) float64 { return flag(s.TestRestore.Skipped != "") }),
 		counter("uploaded_bytes_total", "Bytes written to the backup.", func(s *protocol.BackupStatus) int64 {
 			return s.UploadedBytes
 		}),

@@ -14,17 +14,17 @@ import (
 )
 
 // askOthers is Config.AskMembers.
-func (m *member) askOthers(context.Context) (reports []DrillReport, err error) {
+func (m *member) askOthers(context.Context) (reports []MemberReport, err error) {
 	for _, o := range m.members {
 		switch {
 		case o == m:
 		case o.runsEtcd:
-			reports = append(reports, DrillReport{Member: o.id, Leads: o.leads})
+			reports = append(reports, MemberReport{Member: o.id, Leads: o.leads})
 		case o.archiver == nil:
 			err = errors.New("connection refused")
 		default:
 			target, newest := o.archiver.Known()
-			reports = append(reports, DrillReport{Target: target, Newest: newest, Member: o.id, Leads: o.leads})
+			reports = append(reports, MemberReport{Target: target, Newest: newest, Member: o.id, Leads: o.leads})
 		}
 	}
 	return reports, err
@@ -150,7 +150,7 @@ func TestBusyMember(t *testing.T) {
 		}
 		c.write(count)
 		c.pass(segmentInterval + time.Second)
-		segments := c.catalog().Lines[0].Segments
+		segments := c.catalog().Timelines[0].Segments
 		last := segments[len(segments)-1]
 		require.EqualValues(t, len(c.log), last.Index)
 		const checksum = 4 // is in the header of a frame that zstd has made
@@ -186,7 +186,7 @@ func TestFullBySize(t *testing.T) {
 	require.Less(t, m.archiver.known.Size, int64(1<<20))
 	target, point := m.archiver.Replayable()
 	require.Equal(t, c.target.String(), target)
-	require.Equal(t, archive.PointID{Line: l.ID, Index: uint64(len(c.log))}.String(), point)
+	require.Equal(t, archive.PointID{Timeline: l.ID, Index: uint64(len(c.log))}.String(), point)
 }
 
 // TestReceivedSnapshot: a member that got the data of another one lacks entries, of which none is
@@ -302,7 +302,7 @@ func TestOldestState(t *testing.T) {
 	}
 	check := func() (oldest uint64) {
 		t.Helper()
-		want := newPoint(c.catalog().Lines[0].Ranges()[0].From)
+		want := newPoint(c.catalog().Timelines[0].Ranges()[0].From)
 		for _, m := range all {
 			require.Equal(t, want, m.archiver.Status(c.now).Oldest)
 		}
@@ -317,7 +317,7 @@ func TestOldestState(t *testing.T) {
 	require.Equal(t, indexes[0], indexes[1], "a newer full snapshot is not the oldest")
 	require.Greater(t, indexes[5], indexes[0], "the first one has expired")
 
-	delete(c.target.Objects, c.catalog().Lines[0].Fulls[0].Name()) // as "backup prune" does
+	delete(c.target.Objects, c.catalog().Timelines[0].Fulls[0].Name()) // as "backup prune" does
 	c.pass(auditInterval + time.Minute)
 	require.Greater(t, check(), indexes[5])
 }
@@ -335,10 +335,10 @@ func TestOldestStateAfterLateRemoval(t *testing.T) {
 		c.pass(90 * time.Second)
 	}
 
-	delete(c.target.Objects, c.catalog().Lines[0].Fulls[0].Name())
+	delete(c.target.Objects, c.catalog().Timelines[0].Fulls[0].Name())
 	c.pass(surveyInterval + time.Second)
 	for _, m := range all {
-		require.Equal(t, newPoint(c.catalog().Lines[0].Fulls[0].Position), m.archiver.Status(c.now).Oldest)
+		require.Equal(t, newPoint(c.catalog().Timelines[0].Fulls[0].Position), m.archiver.Status(c.now).Oldest)
 	}
 }
 
@@ -353,12 +353,12 @@ func TestOldestStateAfterOwnRemoval(t *testing.T) {
 	}
 	before := m.archiver.Status(c.now).Oldest
 
-	u := m.archiver.newUploader(m.archiver.target, m.archiver.line, c.now)
+	u := m.archiver.newUploader(m.archiver.target, m.archiver.timeline, c.now)
 	u.keep = time.Second
 	m.archiver.survey.at = c.now
 	require.NoError(t, u.removeExpired(t.Context()))
 	c.pass(time.Second)
 	oldest := m.archiver.Status(c.now).Oldest
 	require.NotEqual(t, before, oldest)
-	require.Equal(t, newPoint(c.catalog().Lines[0].Fulls[0].Position), oldest)
+	require.Equal(t, newPoint(c.catalog().Timelines[0].Fulls[0].Position), oldest)
 }

@@ -25,10 +25,10 @@ type progress struct {
 	// Cluster is the ID of this cluster in that archive. Earlier versions do not write it.
 	Cluster string `json:"cluster,omitempty"`
 
-	Line  string `json:"line"`  // the timeline that this member's log continues
-	Last  string `json:"last"`  // the name of the newest segment of the timeline
-	First uint64 `json:"first"` // the index from which on the segments up to Last have no gap
-	Full  uint64 `json:"full"`  // the index of the newest full snapshot
+	Timeline string `json:"line"`  // the timeline that this member's log continues
+	Last     string `json:"last"`  // the name of the newest segment of the timeline
+	First    uint64 `json:"first"` // the index from which on the segments up to Last have no gap
+	Full     uint64 `json:"full"`  // the index of the newest full snapshot
 
 	// Size is the size in bytes of the entries that this member has applied since that full
 	// snapshot.
@@ -70,7 +70,7 @@ type knownArchive struct {
 // still has the last archived entry. During a long outage of the target, the spool may have to drop
 // this entry. So saveProgress is also called after a round that has failed.
 func (a *Archiver) saveProgress(now time.Time) error {
-	if a.known.Line == a.known.saved.Line && a.known.Recipients == a.known.saved.Recipients &&
+	if a.known.Timeline == a.known.saved.Timeline && a.known.Recipients == a.known.saved.Recipients &&
 		now.Sub(a.known.savedAt) < time.Minute {
 		return nil
 	}
@@ -90,14 +90,14 @@ func (a *Archiver) writeProgress(now time.Time) error {
 	return nil
 }
 
-// line describes the timeline that this member's raft log continues.
-type line struct {
+// timeline describes the timeline that this member's raft log continues.
+type timeline struct {
 	end          archive.Segment // the newest segment
 	origin       archive.Origin  // says to which cluster the timeline belongs
 	hasOrigin    bool            // the archive has the object for origin
 	gaplessFrom  uint64          // the index from which on the segments have no gap
 	full         *archive.Full   // the newest full snapshot, nil if there is none
-	isReplayable bool            // there is an older full snapshot, from which a drill can replay to the newest one
+	isReplayable bool            // a test restore can replay from an older full snapshot to the newest one
 	later        []string        // the names of the newest segments of later timelines, which belong to other clusters
 
 	site       archive.SiteNote // the newest one, zero if there is none
@@ -105,7 +105,7 @@ type line struct {
 }
 
 // last returns the name of the newest segment, empty if there is none yet.
-func (l *line) last() string {
+func (l *timeline) last() string {
 	if l.end.Index == 0 {
 		return ""
 	}
@@ -113,14 +113,16 @@ func (l *line) last() string {
 }
 
 // point returns the end of the timeline.
-func (l *line) point() archive.PointID { return archive.PointID{Line: l.end.Line, Index: l.end.Index} }
+func (l *timeline) point() archive.PointID {
+	return archive.PointID{Timeline: l.end.Timeline, Index: l.end.Index}
+}
 
-// followLine is called when the end of the timeline has changed. It records the end as progress,
-// and drops the archived entries from the spool.
-func (a *Archiver) followLine() {
-	a.known.Cluster, a.known.Line, a.known.Last, a.known.First = a.line.origin.Cluster, a.line.end.Line,
-		a.line.last(), a.line.gaplessFrom
-	a.Spool.Trim(a.line.end.Index)
+// followTimeline is called when the end of the timeline has changed. It records the end as
+// progress, and drops the archived entries from the spool.
+func (a *Archiver) followTimeline() {
+	a.known.Cluster, a.known.Timeline, a.known.Last, a.known.First = a.timeline.origin.Cluster, a.timeline.end.Timeline,
+		a.timeline.last(), a.timeline.gaplessFrom
+	a.Spool.Trim(a.timeline.end.Index)
 }
 
 // errLost says that a target no longer has an object that a member has seen there. A new archive
@@ -141,12 +143,12 @@ type survey struct {
 	audited    time.Time     // when findHole last looked for missing segments
 	auditPause time.Duration // how long to wait until findHole looks again
 
-	// newestLine is when the newest timeline of the archive began, even if it belongs to another
-	// cluster. It is zero if there is none.
-	newestLine time.Time
+	// newestTimeline is when the newest timeline of the archive began, even if it belongs to
+	// another cluster. It is zero if there is none.
+	newestTimeline time.Time
 
-	mayHaveLine bool   // a timeline may belong to this cluster, but this member cannot tell
-	lostEnd     uint64 // see doubts
+	mayHaveTimeline bool   // a timeline may belong to this cluster, but this member cannot tell
+	lostEnd         uint64 // see doubts
 
 	// orphan is the end of the newest timeline if a removed member of this cluster has written it.
 	orphan archive.PointID
@@ -170,8 +172,8 @@ func (a *Archiver) listsAllFulls(isAudit bool) bool {
 
 // oldestFull returns the oldest full snapshot of the timeline, which must have one.
 func (a *Archiver) oldestFull() archive.Full {
-	if a.survey.oldest.Line != a.line.end.Line { // the timeline had none when they were listed
-		return *a.line.full
+	if a.survey.oldest.Timeline != a.timeline.end.Timeline { // the timeline had none when they were listed
+		return *a.timeline.full
 	}
 	return a.survey.oldest
 }
@@ -196,12 +198,12 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 
 	// ReadEnds skips the segments before those in ends, and the full snapshots before fullsFrom
 	// unless that is nil. a.known.Last is the end of this member's own timeline. If the previous
-	// survey (a.line) has the same end, use its newest full snapshot and its ends of later
+	// survey (a.timeline) has the same end, use its newest full snapshot and its ends of later
 	// timelines to skip more.
 	ends := []string{a.known.Last}
 	var fullsFrom *archive.Full
-	if a.line != nil && a.line.last() == a.known.Last {
-		ends, fullsFrom = append(ends, a.line.later...), a.line.full
+	if a.timeline != nil && a.timeline.last() == a.known.Last {
+		ends, fullsFrom = append(ends, a.timeline.later...), a.timeline.full
 	}
 
 	// An audit is due when auditPause has passed since the last one, or if the clock was set back.
@@ -214,7 +216,7 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 		return nil, false, err
 	}
 
-	if a.continuesKnownLine(found) {
+	if a.continuesKnownTimeline(found) {
 		return found, isAudit, nil
 	}
 
@@ -225,42 +227,42 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	if found, err = a.listWhole(ctx); err != nil {
 		return nil, false, err
 	}
-	isOwnOrLater := func(l *archive.Line) bool { return l.ID >= a.known.Line }
-	if !slices.ContainsFunc(found.Lines, isOwnOrLater) {
+	isOwnOrLater := func(l *archive.Timeline) bool { return l.ID >= a.known.Timeline }
+	if !slices.ContainsFunc(found.Timelines, isOwnOrLater) {
 		return nil, false, &errLost{a.target.String(), a.known.Last}
 	}
 
 	// Segments may have disappeared, so forget from which index the timeline had no gap. The
-	// listing is complete now, and describeLine computes that index from it.
+	// listing is complete now, and describeTimeline computes that index from it.
 	a.known.First = 0
 	return found, true, nil
 }
 
 // listWhole returns an outline of the archive that hides no gap. Its folds end in real entries, so
-// compareLine can compare them like segments.
+// compareTimeline can compare them like segments.
 func (a *Archiver) listWhole(ctx context.Context) (*archive.Catalog, error) {
 	c, err := archive.ReadOutline(ctx, a.target)
 	if err != nil {
 		return nil, err
 	}
-	return c, archive.ReadGaps(ctx, a.target, c.Lines)
+	return c, archive.ReadGaps(ctx, a.target, c.Timelines)
 }
 
-// continuesKnownLine reports whether a partial listing is enough for a survey. It must have the
+// continuesKnownTimeline reports whether a partial listing is enough for a survey. It must have the
 // last segment that this member has seen, and the member must know the cluster and the origin of
 // that segment's timeline.
-func (a *Archiver) continuesKnownLine(listing *archive.Catalog) bool {
+func (a *Archiver) continuesKnownTimeline(listing *archive.Catalog) bool {
 	if a.known.Cluster == "" {
 		return false
 	}
 	isLastSeen := func(s archive.Segment) bool { return s.Name() == a.known.Last }
-	return slices.ContainsFunc(listing.Lines, func(l *archive.Line) bool {
-		knowsOrigin := l.Origin != nil || a.line != nil // an earlier survey found a.line.origin
-		return l.ID == a.known.Line && knowsOrigin && slices.ContainsFunc(l.Segments, isLastSeen)
+	return slices.ContainsFunc(listing.Timelines, func(l *archive.Timeline) bool {
+		knowsOrigin := l.Origin != nil || a.timeline != nil // an earlier survey found a.timeline.origin
+		return l.ID == a.known.Timeline && knowsOrigin && slices.ContainsFunc(l.Segments, isLastSeen)
 	})
 }
 
-// updateSurvey lists the new objects of the archive, and sets a.line to the timeline that this
+// updateSurvey lists the new objects of the archive, and sets a.timeline to the timeline that this
 // member's raft log continues, or to nil if there is none. It also lets the spool drop archived
 // entries. From time to time it runs an audit, which looks for missing segments.
 //
@@ -275,7 +277,7 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		return err
 	}
 
-	found, doubts, err := a.findLineCaughtUp(ctx, catalog)
+	found, doubts, err := a.findTimelineCaughtUp(ctx, catalog)
 	if err != nil {
 		return err
 	}
@@ -289,19 +291,19 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 			}
 			return err
 		}
-		found.inheritReplayable(a.line)
+		found.inheritReplayable(a.timeline)
 	}
 
-	a.line = found
+	a.timeline = found
 	a.recordSurvey(catalog, doubts, now)
 	if found == nil {
 		return nil
 	}
 
-	// listed is the catalog's listing of the timeline. findLine took the timeline from the catalog,
-	// so the search succeeds.
-	i := slices.IndexFunc(catalog.Lines, func(l *archive.Line) bool { return l.ID == found.end.Line })
-	listed := catalog.Lines[i]
+	// listed is the catalog's listing of the timeline. findTimeline took the timeline from the
+	// catalog, so the search succeeds.
+	i := slices.IndexFunc(catalog.Timelines, func(l *archive.Timeline) bool { return l.ID == found.end.Timeline })
+	listed := catalog.Timelines[i]
 	hasNewGap := a.hasGapAfterKnown(found)
 	if isAudit {
 		if a.findHole(listed, found) {
@@ -326,27 +328,28 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 
 	// Remember the newest segments of later timelines, so that the next listing skips their older
 	// segments.
-	found.later = nameLaterEnds(catalog, found.end.Line)
+	found.later = nameLaterEnds(catalog, found.end.Timeline)
 
 	// Record the end of the timeline as progress, and drop the archived entries from the spool.
 	// Then update the size of the entries that a restore would replay.
-	a.followLine()
+	a.followTimeline()
 	a.measureReplay()
 	return nil
 }
 
 // hasGapAfterKnown reports whether another member has left a gap after the last segment that this
 // one has seen. If that segment has expired, known.First is 0.
-func (a *Archiver) hasGapAfterKnown(l *line) bool {
+func (a *Archiver) hasGapAfterKnown(l *timeline) bool {
 	seen, ok := archive.ParseSegment(a.known.Last)
-	return ok && a.known.First != 0 && seen.Line == l.end.Line && l.gaplessFrom > seen.Index+1
+	return ok && a.known.First != 0 && seen.Timeline == l.end.Timeline && l.gaplessFrom > seen.Index+1
 }
 
-// findLineCaughtUp is like findLine. But if a timeline ends after this member's last applied entry,
-// the member may just be lagging. So it lets the member catch up, and compares again. Archived
-// entries are always committed, so a timeline that is still ahead then belongs to another cluster.
-func (a *Archiver) findLineCaughtUp(ctx context.Context, c *archive.Catalog) (*line, doubts, error) {
-	found, d, err := a.findLine(ctx, c)
+// findTimelineCaughtUp is like findTimeline. But if a timeline ends after this member's last
+// applied entry, the member may just be lagging. So it lets the member catch up, and compares
+// again. Archived entries are always committed, so a timeline that is still ahead then belongs to
+// another cluster.
+func (a *Archiver) findTimelineCaughtUp(ctx context.Context, c *archive.Catalog) (*timeline, doubts, error) {
+	found, d, err := a.findTimeline(ctx, c)
 	if err != nil || !d.ahead {
 		return found, d, err
 	}
@@ -355,14 +358,15 @@ func (a *Archiver) findLineCaughtUp(ctx context.Context, c *archive.Catalog) (*l
 		return nil, d, err
 	}
 	a.Spool.Sync()
-	return a.findLine(ctx, c)
+	return a.findTimeline(ctx, c)
 }
 
 // inheritReplayable updates l.isReplayable from before, the timeline that the previous survey has
-// found, which may be nil. A drill needs two full snapshots, but a listing may have only the newest
-// one. An older one exists if the previous survey knew of two, or of an older one than l.full.
-func (l *line) inheritReplayable(before *line) {
-	if before == nil || before.end.Line != l.end.Line {
+// found, which may be nil. A test restore needs two full snapshots, but a listing may have only the
+// newest one. An older one exists if the previous survey knew of two, or of an older one than
+// l.full.
+func (l *timeline) inheritReplayable(before *timeline) {
+	if before == nil || before.end.Timeline != l.end.Timeline {
 		return
 	}
 	hasOlderFull := l.isReplayable || before.isReplayable || isNewerFull(l.full, before.full)
@@ -371,16 +375,17 @@ func (l *line) inheritReplayable(before *line) {
 
 // recordSurvey stores the results of a survey in a.survey. catalog is the survey's listing, and d
 // says why timelines could not be compared with this member's log. The caller must have updated
-// a.line. Unless the current round is a short one, the wait for the next ordinary round restarts.
+// a.timeline. Unless the current round is a short one, the wait for the next ordinary round
+// restarts.
 func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Time) {
 	// Even if no timeline has matched, one may belong to this cluster. Either it could not be
 	// compared, or the spool is empty, so that every timeline seems to be ahead. The member then
 	// lets another member write first (see mustYield).
-	a.survey.mayHaveLine = false
-	if a.line == nil {
+	a.survey.mayHaveTimeline = false
+	if a.timeline == nil {
 		couldNotCompare := d.lost
 		onlySeemsAhead := d.ahead && a.Spool.Extent().IsEmpty()
-		a.survey.mayHaveLine = couldNotCompare || onlySeemsAhead
+		a.survey.mayHaveTimeline = couldNotCompare || onlySeemsAhead
 	}
 
 	a.survey.at, a.survey.lostEnd = now, d.lostEnd
@@ -388,10 +393,10 @@ func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Tim
 		a.round.lastOrdinary = now // isDue counts the time to the next ordinary round from here
 	}
 
-	a.survey.newestLine, a.survey.orphan = time.Time{}, archive.PointID{}
-	if n := len(catalog.Lines); n > 0 {
-		a.survey.newestLine = catalog.Lines[n-1].Began()
-		a.survey.orphan = a.findOrphanedEnd(catalog.Lines[n-1])
+	a.survey.newestTimeline, a.survey.orphan = time.Time{}, archive.PointID{}
+	if n := len(catalog.Timelines); n > 0 {
+		a.survey.newestTimeline = catalog.Timelines[n-1].Began()
+		a.survey.orphan = a.findOrphanedEnd(catalog.Timelines[n-1])
 	}
 }
 
@@ -405,7 +410,7 @@ func isNewerFull(f, before *archive.Full) bool {
 // if there is a newer full snapshot.
 func (a *Archiver) measureReplay() {
 	written := a.Spool.Extent().Written
-	if full := a.line.full; full != nil && full.Index != a.known.Full {
+	if full := a.timeline.full; full != nil && full.Index != a.known.Full {
 		a.known.Full, a.known.Size = full.Index, 0
 	} else {
 		a.known.Size += written - a.known.measured
@@ -426,18 +431,19 @@ type doubts struct {
 	lostEnd uint64
 }
 
-// findLine returns the newest timeline that this member's raft log continues, nil if there is none.
-// It skips timelines that are ahead of the log or cannot be compared with it, and reports that in
-// the doubts. They cover only timelines newer than the result, and mean nothing after an error.
-func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, doubts, error) {
+// findTimeline returns the newest timeline that this member's raft log continues, nil if there is
+// none. It skips timelines that are ahead of the log or cannot be compared with it, and reports
+// that in the doubts. They cover only timelines newer than the result, and mean nothing after an
+// error.
+func (a *Archiver) findTimeline(ctx context.Context, c *archive.Catalog) (*timeline, doubts, error) {
 	var skipped doubts
-	for _, l := range slices.Backward(c.Lines) {
+	for _, l := range slices.Backward(c.Timelines) {
 		if len(l.Segments) == 0 {
 			continue // without a segment, there is nothing to compare with the log
 		}
 
-		found := a.describeLine(c, l)
-		match, err := a.compareLine(ctx, l)
+		found := a.describeTimeline(c, l)
+		match, err := a.compareTimeline(ctx, l)
 		if err != nil {
 			return nil, skipped, err
 		}
@@ -448,7 +454,7 @@ func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, dou
 			skipped.ahead = true
 		case matchLost:
 			skipped.lost = true
-			if l.ID == a.known.Line { // this member's log has continued the timeline before
+			if l.ID == a.known.Timeline { // this member's log has continued the timeline before
 				skipped.lostEnd = found.end.Index
 			}
 		}
@@ -456,17 +462,17 @@ func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, dou
 	return nil, skipped, nil
 }
 
-// compareLine decides whether this member's raft log continues a timeline. The result is matchAhead
-// if the timeline ends after this member's last entry. It is matchLost if the spool no longer has
-// the entry to compare, or if no entry is found that would prove a common history.
+// compareTimeline decides whether this member's raft log continues a timeline. The result is
+// matchAhead if the timeline ends after this member's last entry. It is matchLost if the spool no
+// longer has the entry to compare, or if no entry is found that would prove a common history.
 //
 // The name of a segment identifies its last entry, which is compared with the spool's entry at the
 // same index. Equal entries prove a common history only if the entry is unique, so that no other
 // cluster can have it, or if the member has matched the segment before (isRecognised). A new
-// leader's empty entry, for example, is not unique. So compareLine goes back from the newest
+// leader's empty entry, for example, is not unique. So compareTimeline goes back from the newest
 // segment until it finds a proof or a mismatch. If it finds neither, it downloads the newest
 // segment to look for a unique entry there.
-func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, error) {
+func (a *Archiver) compareTimeline(ctx context.Context, l *archive.Timeline) (logMatch, error) {
 	applied := a.Spool.Extent().Last.Index
 	for i, end := range slices.Backward(l.Segments) {
 		entry, err := a.readSpooled(end.Index)
@@ -528,7 +534,7 @@ func (a *Archiver) readUnique(ctx context.Context, s archive.Segment) (unique ar
 	err = archive.ReadSegment(object, func(_ *archive.SegmentHeader, e *archive.Entry) error {
 		if e.IsUnique() {
 			unique = archive.Segment{
-				Line:     s.Line,
+				Timeline: s.Timeline,
 				First:    s.First,
 				Position: e.Position(),
 				Checksum: archive.EntryChecksum(e),
@@ -546,30 +552,30 @@ func (a *Archiver) readUnique(ctx context.Context, s archive.Segment) (unique ar
 // timeline.
 func (a *Archiver) isRecognised(s archive.Segment) bool {
 	seen, ok := archive.ParseSegment(a.known.Last)
-	return ok && s.Line == seen.Line && (s.Index < seen.Index || s.Name() == a.known.Last)
+	return ok && s.Timeline == seen.Timeline && (s.Index < seen.Index || s.Name() == a.known.Last)
 }
 
 // nameLaterEnds returns the names of the newest segments of all timelines that began after the
 // given one.
-func nameLaterEnds(c *archive.Catalog, line string) (names []string) {
-	for _, l := range c.Lines {
-		if n := len(l.Segments); n > 0 && l.ID > line {
+func nameLaterEnds(c *archive.Catalog, timeline string) (names []string) {
+	for _, l := range c.Timelines {
+		if n := len(l.Segments); n > 0 && l.ID > timeline {
 			names = append(names, l.Segments[n-1].Name())
 		}
 	}
 	return names
 }
 
-// describeLine returns what this member needs to continue a timeline: its end, its origin (which
-// names its cluster), the index from which it has no gap, and its newest full snapshot. l is the
-// timeline's listing in c. It may lack older objects, but must have at least one segment.
-func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
+// describeTimeline returns what this member needs to continue a timeline: its end, its origin
+// (which names its cluster), the index from which it has no gap, and its newest full snapshot. l is
+// the timeline's listing in c. It may lack older objects, but must have at least one segment.
+func (a *Archiver) describeTimeline(c *archive.Catalog, l *archive.Timeline) *timeline {
 	last := l.Segments[len(l.Segments)-1]
-	found := &line{end: last, site: l.LastSiteNote(), suspicions: l.Suspicions}
-	switch before := a.line; {
+	found := &timeline{end: last, site: l.LastSiteNote(), suspicions: l.Suspicions}
+	switch before := a.timeline; {
 	case l.Origin != nil:
 		found.origin, found.hasOrigin = *l.Origin, true
-	case before != nil && before.end.Line == l.ID:
+	case before != nil && before.end.Timeline == l.ID:
 		// The listing has no origin, but the previous survey has found or inferred one.
 		found.origin, found.hasOrigin = before.origin, before.hasOrigin
 	default:
@@ -579,7 +585,7 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	// Find the index from which the segments have no gap. The listing may lack older segments, so
 	// for the member's own timeline, start from the index that earlier surveys have found.
 	var knownFirst uint64
-	if l.ID == a.known.Line {
+	if l.ID == a.known.Timeline {
 		knownFirst = a.known.First
 	}
 	found.gaplessFrom = findRun(knownFirst, l.Segments)
@@ -593,7 +599,7 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	}
 	if n > 0 {
 		found.full = &l.Fulls[n-1]
-		found.isReplayable = n > 1 // a drill can replay from an older full snapshot to this one
+		found.isReplayable = n > 1 // a test restore can replay from an older full snapshot to this one
 	}
 	return found
 }
@@ -601,7 +607,7 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 // findOrphanedEnd returns the end of a timeline if a member that this cluster has removed wrote it,
 // and otherwise the zero value. The remaining members may all have joined by a snapshot, so that no
 // log shows that the timeline is theirs.
-func (a *Archiver) findOrphanedEnd(l *archive.Line) archive.PointID {
+func (a *Archiver) findOrphanedEnd(l *archive.Timeline) archive.PointID {
 	if len(l.Segments) == 0 || l.Origin == nil || l.Origin.Raft != a.Header.Cluster {
 		return archive.PointID{}
 	}
@@ -609,5 +615,5 @@ func (a *Archiver) findOrphanedEnd(l *archive.Line) archive.PointID {
 	if !a.WasRemoved(last.Member) || l.IsOfOtherSite(archive.NewSiteNote(l.ID, a.Member.Site())) {
 		return archive.PointID{}
 	}
-	return archive.PointID{Line: l.ID, Index: last.Index}
+	return archive.PointID{Timeline: l.ID, Index: last.Index}
 }

@@ -35,7 +35,7 @@ func (a *Archiver) storeSuspicions(ctx context.Context, entries []archive.Entry)
 		if err := createNote(ctx, a.target, s.Name(), ""); err != nil {
 			return err
 		}
-		a.line.suspicions = append(a.line.suspicions, s)
+		a.timeline.suspicions = append(a.timeline.suspicions, s)
 	}
 	return nil
 }
@@ -45,10 +45,12 @@ func (a *Archiver) storeSuspicions(ctx context.Context, entries []archive.Entry)
 func (a *Archiver) findSuspicion(e *archive.Entry) (archive.Suspicion, bool) {
 	removed := archive.FindRemoved(e)
 	if removed == 0 {
-		return archive.FindSuspicion(a.line.end.Line, e)
+		return archive.FindSuspicion(a.timeline.end.Timeline, e)
 	}
-	hadAlarm := slices.ContainsFunc(a.line.suspicions, func(s archive.Suspicion) bool { return s.Concerns(removed) })
-	note := archive.Suspicion{Line: a.line.end.Line, Index: e.Index, Member: removed, HasEnded: true}
+	hadAlarm := slices.ContainsFunc(a.timeline.suspicions, func(s archive.Suspicion) bool {
+		return s.Concerns(removed)
+	})
+	note := archive.Suspicion{Timeline: a.timeline.end.Timeline, Index: e.Index, Member: removed, HasEnded: true}
 	return note, hadAlarm && a.WasRemoved(removed)
 }
 
@@ -58,11 +60,11 @@ func (a *Archiver) findSuspicion(e *archive.Entry) (archive.Suspicion, bool) {
 // Any removed member may have, since not every difference raises an alarm. An alarm counts only
 // after its end, when the operator has decided which members are right.
 func (a *Archiver) doubtsFull() bool {
-	full, self := a.line.full, a.Header.Member
-	if full == nil || full.Index >= a.line.end.Index || a.WasRemoved(self) {
+	full, self := a.timeline.full, a.Header.Member
+	if full == nil || full.Index >= a.timeline.end.Index || a.WasRemoved(self) {
 		return false
 	}
-	return a.WasRemoved(full.Member) || slices.ContainsFunc(a.line.suspicions, func(s archive.Suspicion) bool {
+	return a.WasRemoved(full.Member) || slices.ContainsFunc(a.timeline.suspicions, func(s archive.Suspicion) bool {
 		return s.HasEnded && s.Member != self && s.Concerns(full.Member) && full.Index < s.Index
 	})
 }

@@ -104,7 +104,7 @@ func TestRemovalAfterAlarm(t *testing.T) {
 		c.removed = 2
 		c.writeData(1, raftpb.EntryConfChange, func(uint64) []byte { return removal })
 		c.pass(time.Minute)
-		require.Len(t, c.catalog().Lines[0].Suspicions, want, "alarm for %d", named)
+		require.Len(t, c.catalog().Timelines[0].Suspicions, want, "alarm for %d", named)
 	}
 }
 

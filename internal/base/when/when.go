@@ -26,7 +26,13 @@ type AmbiguousError string
 func (e AmbiguousError) Error() string { return string(e) }
 
 // Examples lists the accepted forms, for help texts and errors.
-const Examples = `"2026-12-19 14:03", "14:03", "yesterday 14:03", "10m" (ago), an RFC 3339 time, a revision, a point ID, or "now"`
+const Examples = examplesOfPast + `, or "now"`
+
+// ArchiveExamples is Examples for a state in a backup, whose newest state is called "latest".
+const ArchiveExamples = examplesOfPast + `, or "latest"`
+
+const examplesOfPast = `"2026-12-19 14:03", "14:03", "yesterday 14:03", "10m" (ago), ` +
+	`an RFC 3339 time, a revision, a point ID`
 
 var (
 	revision = regexp.MustCompile(`^(?:rev(?:ision)? ?)?([0-9]+)$`)

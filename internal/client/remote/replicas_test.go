@@ -101,7 +101,7 @@ func TestReplicaKeepsItsLag(t *testing.T) {
 func TestBackupThroughReplica(t *testing.T) {
 	voter := servePages(t, map[string]any{
 		protocol.BackupStatusPath: protocol.BackupStatus{Enabled: true},
-		protocol.BackupNowPath:    protocol.TakenFull{Line: "line"},
+		protocol.BackupNowPath:    protocol.TakenFull{Timeline: "line"},
 	})
 	for id, isReplica := range map[uint64]bool{replicaID(1): true, 2: false} {
 		url := servePages(t, map[string]any{
@@ -116,6 +116,6 @@ func TestBackupThroughReplica(t *testing.T) {
 		require.Equal(t, isReplica, status.Enabled)
 
 		full, _ := newClientAt(t, url).TakeFullBackup(t.Context())
-		require.Equal(t, isReplica, full.Line == "line")
+		require.Equal(t, isReplica, full.Timeline == "line")
 	}
 }

@@ -53,8 +53,8 @@ type Backup struct {
 	// KeepWithoutUnit is the value of --backup-keep if that is ignored for lack of a unit. Keep is
 	// 0 then.
 	KeepWithoutUnit string
-	// VerifyEvery is the time between two drills, which restore the archive to check it. 0 means no
-	// drills.
+	// VerifyEvery is the time between two test restores, which restore the archive to check it. 0
+	// means no test restores.
 	VerifyEvery time.Duration
 	// Backlog is the maximum size of the entries, in bytes, that a member keeps on its disk until
 	// they are archived.

@@ -1,12 +1,13 @@
 // Package archiving runs the continuous backup of a member while --backup-to names a target. The
-// flag can change at run time. Package backup/writer has the spool, the archiver and the drills.
+// flag can change at run time. Package backup/writer has the spool, the archiver and the test
+// restores.
 //
 //   - Spooler passes the applied entries to the spool, and holds the raft log back until the spool
 //     has them. It is opened before consensus.
 //   - Job starts and stops the parts of package writer as the settings change.
 //
-// On a disk that fills up, a drill ends first. The spool then drops its entries, so that the member
-// can still accept writes.
+// On a disk that fills up, a test restore ends first. The spool then drops its entries, so that the
+// member can still accept writes.
 package archiving
 
 import (

@@ -92,14 +92,14 @@ func testLogWaitsForSpool(t *testing.T) {
 	require.NoError(t, s.Close())
 }
 
-// TestDrillGivesWayToSpool: on a disk that becomes full, a drill ends before the changes that wait
-// for the archive are dropped.
-func TestDrillGivesWayToSpool(t *testing.T) {
+// TestRestoreTesterGivesWayToSpool: on a disk that becomes full, a test restore ends before the
+// changes that wait for the archive are dropped.
+func TestRestoreTesterGivesWayToSpool(t *testing.T) {
 	s := &Spooler{SpoolerConfig: SpoolerConfig{
 		Disk: diskWith(5 * reserve / 2), Settings: func() *live.Backup { return &live.Backup{Backlog: 1} },
 	}}
 	require.Positive(t, s.spoolLimit())
-	require.Negative(t, NewJob(s, Config{}).roomForDrill())
+	require.Negative(t, NewJob(s, Config{}).roomForTestRestore())
 
 	s.Disk = diskWith(reserve)
 	require.Zero(t, s.spoolLimit())

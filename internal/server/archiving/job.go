@@ -42,9 +42,9 @@ type Job struct {
 
 // activeArchive has the parts that exist only while there is a target.
 type activeArchive struct {
-	spool    *writer.Spool
-	archiver *writer.Archiver
-	driller  *writer.Driller
+	spool         *writer.Spool
+	archiver      *writer.Archiver
+	restoreTester *writer.RestoreTester
 }
 
 // NewJob prepares the continuous backup of a starting member. It starts no goroutines.
@@ -56,8 +56,8 @@ func NewJob(s *Spooler, c Config) *Job {
 	return j
 }
 
-// open creates the archiver and the driller for a spool, and stores them in j.current. It starts no
-// goroutines: the method archive does that.
+// open creates the archiver and the restore tester for a spool, and stores them in j.current. It
+// starts no goroutines: the method archive does that.
 func (j *Job) open(spool *writer.Spool) {
 	archiver := writer.NewArchiver(writer.ArchiverConfig{
 		Logger:          j.Logger,
@@ -81,7 +81,7 @@ func (j *Job) open(spool *writer.Spool) {
 			Program: release.Version(),
 		},
 	})
-	j.current.Store(&activeArchive{spool, archiver, j.newDriller(archiver)})
+	j.current.Store(&activeArchive{spool, archiver, j.newRestoreTester(archiver)})
 }
 
 // Run archives while the settings name a target, and waits for new settings while they name none.
@@ -138,9 +138,9 @@ func (j *Job) archive(ctx context.Context) {
 		goroutines.Wait()
 	}
 	defer stop()
-	goroutines.Go(func() { j.RunPart(running, "spool of the backup", active.spool.Run) })
-	goroutines.Go(func() { j.RunPart(running, "backup", active.archiver.Run) })
-	goroutines.Go(func() { j.RunPart(running, "drills of the backup", active.driller.Run) })
+	goroutines.Go(func() { j.RunPart(running, "spool changes for the backup", active.spool.Run) })
+	goroutines.Go(func() { j.RunPart(running, "write the backup", active.archiver.Run) })
+	goroutines.Go(func() { j.RunPart(running, "run test restores", active.restoreTester.Run) })
 
 	for j.hasTarget() {
 		select {
@@ -185,7 +185,7 @@ func (j *Job) ArchiveRest() {
 func (j *Job) Status() (s protocol.BackupStatus) {
 	if c := j.current.Load(); c != nil {
 		s = c.archiver.Status(time.Now())
-		s.Drill = c.driller.Status()
+		s.TestRestore = c.restoreTester.Status()
 		s.AddSourceLag(j.SourceLag())
 	}
 	s.IsOutvoted = j.IsOutvoted()
@@ -210,18 +210,19 @@ func (j *Job) TakeFull(ctx context.Context) (protocol.TakenFull, error) {
 }
 
 const (
-	// A drill may use the member's memory budget divided by drillMemoryShare, in addition to it. A
-	// restore needs the key index, but no caches.
-	drillMemoryShare = 2
+	// A test restore may use the member's memory budget divided by testRestoreMemoryShare, in
+	// addition to it. A restore needs the key index, but no caches.
+	testRestoreMemoryShare = 2
 
-	// minDrillMemory is the least memory for a drill. The restore of a few keys needs that much.
-	minDrillMemory = 256 << 20
+	// minTestRestoreMemory is the least memory for a test restore. The restore of a few keys needs
+	// that much.
+	minTestRestoreMemory = 256 << 20
 )
 
-// newDriller returns a driller for the archive of an archiver. The driller periodically restores
-// the archive as a test, while the member runs.
-func (j *Job) newDriller(archiver *writer.Archiver) *writer.Driller {
-	return writer.NewDriller(writer.DrillConfig{
+// newRestoreTester returns a restore tester for the archive of an archiver. The restore tester
+// periodically restores the archive as a test, while the member runs.
+func (j *Job) newRestoreTester(archiver *writer.Archiver) *writer.RestoreTester {
+	return writer.NewRestoreTester(writer.RestoreTesterConfig{
 		Logger:      j.Logger,
 		Program:     j.Flags.Program,
 		Files:       j.Disk.FileSystem(),
@@ -232,17 +233,17 @@ func (j *Job) newDriller(archiver *writer.Archiver) *writer.Driller {
 		AskMembers:  j.askMembers,
 		AskContacts: j.askContacts,
 		DataBytes:   j.State.QuotaBytes,
-		FreeBytes:   j.roomForDrill,
-		MemoryBytes: max(j.Flags.MemoryBudget/drillMemoryShare, minDrillMemory),
+		FreeBytes:   j.roomForTestRestore,
+		MemoryBytes: max(j.Flags.MemoryBudget/testRestoreMemoryShare, minTestRestoreMemory),
 		Random:      rand.Float64,
 		FreeMemory:  func() int64 { return machine.ReadFreeMemory(os.DirFS("/")) },
 	})
 }
 
-// roomForDrill returns how many bytes the restore of a drill may write. It leaves more space free
-// than spoolLimit does, so that a drill never makes the spool drop changes that are not archived
-// yet.
-func (j *Job) roomForDrill() int64 {
+// roomForTestRestore returns how many bytes a test restore may write. It leaves more
+// space free than spoolLimit does, so that a test restore never makes the spool drop changes that
+// are not archived yet.
+func (j *Job) roomForTestRestore() int64 {
 	space, err := j.Disk.Space()
 	if err != nil {
 		return math.MaxInt64 // the system does not report the free space
@@ -250,24 +251,24 @@ func (j *Job) roomForDrill() int64 {
 	return space.Free - 3*space.Reserve
 }
 
-// askMembers returns the reports of the other members about the backup and its drills. If some
-// members do not answer, it returns the reports of the others and an error that says why the
+// askMembers returns the reports of the other members about the backup and its test restores. If
+// some members do not answer, it returns the reports of the others and an error that says why the
 // reports are missing. It sets Member and Leads in each report from this member's own knowledge.
-func (j *Job) askMembers(ctx context.Context) ([]writer.DrillReport, error) {
+func (j *Job) askMembers(ctx context.Context) ([]writer.MemberReport, error) {
 	return j.askForReports(ctx, j.Roster.Partners())
 }
 
 // askContacts is askMembers, but a learner leaves out the learners to which it is not connected.
-func (j *Job) askContacts(ctx context.Context) ([]writer.DrillReport, error) {
+func (j *Job) askContacts(ctx context.Context) ([]writer.MemberReport, error) {
 	return j.askForReports(ctx, j.Roster.Contacts())
 }
 
 func (j *Job) askForReports(
 	ctx context.Context, members []membership.Member,
-) (reports []writer.DrillReport, err error) {
+) (reports []writer.MemberReport, err error) {
 	defer j.Peers.CloseIdleConnections()
 	for _, other := range members {
-		report := writer.DrillReport{}
+		report := writer.MemberReport{}
 		if requestErr := j.Peers.BackupReport(ctx, other, &report); requestErr != nil {
 			err = errors.Join(err, fmt.Errorf("member %s: %w", other.Name, requestErr))
 			continue
@@ -279,9 +280,9 @@ func (j *Job) askForReports(
 }
 
 // Report returns this member's response to askMembers of another member.
-func (j *Job) Report() (r writer.DrillReport) {
+func (j *Job) Report() (r writer.MemberReport) {
 	if c := j.current.Load(); c != nil {
-		r.Drill = c.driller.Status()
+		r.TestRestore = c.restoreTester.Status()
 		r.Target, r.Newest = c.archiver.Known()
 	}
 	return r

@@ -59,8 +59,7 @@ type Spooler struct {
 
 // OpenSpooler prepares the continuous backup of a starting member. If there is a target, it opens
 // the spool, which keeps applied entries on the disk until they are archived. Otherwise it empties
-// the spool of an earlier run. In both cases it removes the files left by a drill, which is a test
-// restore of the archive.
+// the spool of an earlier run. In both cases it removes the files left by a test restore.
 //
 // logged has the entries of the raft log.
 func OpenSpooler(c SpoolerConfig, logged []*raftpb.Entry) *Spooler {

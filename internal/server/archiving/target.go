@@ -59,7 +59,7 @@ func HasBackup(ctx context.Context, b *live.Backup, calls *storage.Calls) (bool,
 
 	ctx, cancel := storage.WithSilenceLimit(ctx, hasBackupTimeout)
 	defer cancel()
-	return archive.HasLine(ctx, storage.NewBounded(t, calls)) // a line is a timeline of a cluster
+	return archive.HasTimeline(ctx, storage.NewBounded(t, calls))
 }
 
 // CheckTarget returns an error if the address of the target or one of its settings is

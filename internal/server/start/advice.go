@@ -94,9 +94,9 @@ func (c runningCluster) contact(absent uint64) Contact {
 }
 
 // AddWayBack adds the command that returns the data directory to etcd to the error of a member, if
-// the directory was taken over. It returns nil for nil.
+// the directory was converted. It returns nil for nil.
 func AddWayBack(cfg *config.Config, err error) error {
-	if err == nil || !datadir.WasTakenOver(files.OS(), cfg.DataDir) {
+	if err == nil || !datadir.WasConverted(files.OS(), cfg.DataDir) {
 		return err
 	}
 	if cfg.IsEmbedded {

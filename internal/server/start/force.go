@@ -135,13 +135,13 @@ func (s Starter) memberDir() string { return datadir.MemberDir(s.Config.DataDir)
 
 // recordForce durably records the outcome of --force-new-cluster, or removes the record if it is
 // empty. A refusal leaves the directory of an etcd member to etcd. Any other outcome first commits
-// its takeover, because the log changes.
+// its conversion, because the log changes.
 func (s Starter) recordForce(record datadir.ForceRecord) error {
 	if record == "" {
 		return datadir.RemoveForceRecord(s.Disk.FileSystem(), s.memberDir())
 	}
 	if !record.IsRefusal() {
-		if err := s.Disk.CommitTakeOver(); err != nil {
+		if err := s.Disk.CommitConversion(); err != nil {
 			return err
 		}
 	}

@@ -330,7 +330,7 @@ func TestForceRequiresThatOthersAreDown(t *testing.T) {
 // filesOnly is a disk without a log.
 type filesOnly struct{ Disk }
 
-func (filesOnly) CommitTakeOver() error { return nil }
+func (filesOnly) CommitConversion() error { return nil }
 
 func (filesOnly) FileSystem() files.System { return files.OS() }
 

@@ -58,12 +58,12 @@ func (s Starter) requireNotBehind(
 			"have newer writes",
 			zap.String("target", address), zap.Error(err))
 		return nil
-	case lead.Line == "": // the archive has no entries that the member lacks
+	case lead.Timeline == "": // the archive has no entries that the member lacks
 		return nil
 	case !lead.ChangesKeys():
 		s.Logger.Warn("--force-new-cluster loses the last entries of the backup; they change no keys, but can "+
 			"change users, roles or leases",
-			zap.String("target", address), zap.String("line", lead.Line), zap.Time("until", lead.Last.Time))
+			zap.String("target", address), zap.String("line", lead.Timeline), zap.Time("until", lead.Last.Time))
 		return nil
 	}
 
@@ -128,7 +128,7 @@ func describeLead(lead archive.Lead) string {
 		last = fmt.Sprintf("changes up to revision %d", lead.Last.Revision)
 	}
 	return fmt.Sprintf("%s of %s in timeline %s, and this member is known to have only those up to revision %d",
-		last, when.When{Time: lead.Last.Time.Local()}, lead.Line, lead.Shared)
+		last, when.When{Time: lead.Last.Time.Local()}, lead.Timeline, lead.Shared)
 }
 
 // readLead returns how far the archive is ahead of a log, and the archive's address without

@@ -31,7 +31,7 @@ type PeerVersion struct {
 }
 
 // isOld reports whether the member runs etcd 3.5 or older, or etcd 3.6 in a cluster of that
-// version. Members of Dolmen also report such a cluster for a while after a takeover.
+// version. Members of Dolmen also report such a cluster for a while after a conversion.
 func (p PeerVersion) isOld() bool {
 	return membership.WritesV2Requests(p.Server, p.Cluster) && !membership.VersionsCompatible(p.Server, "3.7.0")
 }
@@ -74,7 +74,7 @@ func askVersion(ctx context.Context, client *peers.Client, cluster uint64, m mem
 	return p
 }
 
-// CheckPeerVersions returns ErrOldPeer if one of the other members is too old for a takeover.
+// CheckPeerVersions returns ErrOldPeer if one of the other members is too old for a conversion.
 // Members that have not answered do not count.
 func CheckPeerVersions(others []PeerVersion) error {
 	var old []string

@@ -24,8 +24,8 @@ func TestPeerVersionRules(t *testing.T) {
 		learner   = PeerVersion{Server: "3.5.21", Member: membership.Member{IsLearner: true}}
 	)
 	for _, tc := range []struct {
-		others             []PeerVersion
-		takesOver, staysUp bool
+		others            []PeerVersion
+		converts, staysUp bool
 	}{
 		{nil, true, true},
 		{[]PeerVersion{silent, swapped, upgraded}, true, true},
@@ -35,7 +35,7 @@ func TestPeerVersionRules(t *testing.T) {
 		{[]PeerVersion{old}, false, false},
 		{[]PeerVersion{old, old}, false, false},
 	} {
-		require.Equal(t, tc.takesOver, CheckPeerVersions(tc.others) == nil, tc.others)
+		require.Equal(t, tc.converts, CheckPeerVersions(tc.others) == nil, tc.others)
 		require.Equal(t, tc.staysUp, CheckMajorityVersions(tc.others) == nil, tc.others)
 	}
 }

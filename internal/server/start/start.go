@@ -89,8 +89,8 @@ type Disk interface {
 	// OpenLog opens the log and reads it from the newest checkpoint that is not above applied.
 	// applied is the index of the last entry that the engine has applied.
 	OpenLog(applied uint64) (*wal.Log, *wal.Restored, error)
-	// CommitTakeOver ends a pending takeover of etcd's files, if there is one.
-	CommitTakeOver() error
+	// CommitConversion ends a pending conversion of etcd's files, if there is one.
+	CommitConversion() error
 	FileSystem() files.System
 }
 

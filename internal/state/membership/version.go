@@ -112,7 +112,7 @@ func VersionsCompatible(server, cluster string) bool {
 // another major version. During a downgrade, it gets the target version instead.
 //
 // If a version is unknown, the cluster's version changes in only two cases: a cluster without a
-// version gets MinVersion, and a cluster that was taken over from etcd 3.5 rises to 3.6.
+// version gets MinVersion, and a cluster that was converted from etcd 3.5 rises to 3.6.
 //
 // Error: ErrInvalidVersion if the target of a downgrade is not the next lower minor version of both
 // the cluster and its oldest member. The leader then does not change the version.
@@ -165,7 +165,7 @@ func (v *View) downgradedVersion(oldest semver.Version) (string, error) {
 }
 
 // isLeftAtV2 reports whether the cluster still has a version before 3.6, although none of the
-// members that answer is that old. This happens after a takeover from etcd 3.5.
+// members that answer is that old. This happens after a conversion from etcd 3.5.
 //
 // No member can join such a cluster, so a lost member could never be replaced. The cluster need not
 // wait for the version of the lost member. That member cannot come back with etcd 3.5, which does

@@ -54,9 +54,10 @@ type Recorder struct {
 	Checks   []archive.Check
 	// Unarchived is the index of the first entry that is in no segment yet.
 	Unarchived uint64
-	// Line is the timeline that the member writes. Tests may change it before anything is archived.
-	Line string
-	// Origin says which cluster that line is of. It is only written if a test sets it.
+	// Timeline is the timeline that the member writes. Tests may change it before anything is
+	// archived.
+	Timeline string
+	// Origin says which cluster that timeline is of. It is only written if a test sets it.
 	Origin archive.Origin
 	// Program is the version in the headers of segments.
 	Program string
@@ -70,8 +71,8 @@ type Recorder struct {
 	cfg   state.Config
 }
 
-// Line is the timeline that a Recorder writes, if a test does not change it.
-const Line = "20240506t143000z-9f3a1c02"
+// Timeline is the timeline that a Recorder writes, if a test does not change it.
+const Timeline = "20240506t143000z-9f3a1c02"
 
 // began is when the recorder applied entry 0; each entry comes a second later.
 var began = time.Date(2024, 5, 6, 14, 30, 0, 0, time.UTC)
@@ -82,7 +83,7 @@ func NewRecorder(t testing.TB, target archive.Target, seed uint64) *Recorder {
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, eng.Close()) })
 	r := &Recorder{t: t, rng: rand.New(rand.NewPCG(seed, 1)), eng: eng, cfg: state.Config{MinTTL: 2, MaxLearners: 1},
-		Target: target, Truths: make([]Truth, 1), Unarchived: 1, Line: Line, Member: 1}
+		Target: target, Truths: make([]Truth, 1), Unarchived: 1, Timeline: Timeline, Member: 1}
 	r.state, err = state.Open(eng, r.cfg)
 	require.NoError(t, err)
 	return r
@@ -159,7 +160,9 @@ func (r *Recorder) Snapshot() []byte {
 // ArchiveFull stores a full snapshot of the present state, and a checksum of it.
 func (r *Recorder) ArchiveFull() {
 	_, compacted := r.state.Revisions()
-	full := archive.Full{Line: r.Line, Position: r.Now().Position, Compacted: max(0, compacted), Member: r.Member}
+	full := archive.Full{
+		Timeline: r.Timeline, Position: r.Now().Position, Compacted: max(0, compacted), Member: r.Member,
+	}
 	if n := len(r.Entries); n > 0 {
 		full.Checksum = archive.EntryChecksum(&r.Entries[n-1])
 	}
@@ -169,7 +172,7 @@ func (r *Recorder) ArchiveFull() {
 	require.NoError(r.t, r.Target.Create(r.t.Context(), full.Name(), &compressed))
 	r.Fulls = append(r.Fulls, full)
 	check := archive.Check{
-		Line:      r.Line,
+		Timeline:  r.Timeline,
 		Index:     full.Index,
 		Revision:  full.Revision,
 		Compacted: full.Compacted,
@@ -195,7 +198,7 @@ func (r *Recorder) ArchiveSegment() {
 func (r *Recorder) WriteSegment(entries []archive.Entry) archive.Segment {
 	last := entries[len(entries)-1]
 	h := archive.SegmentHeader{
-		Line:        r.Line,
+		Timeline:    r.Timeline,
 		Program:     r.Program,
 		First:       entries[0].Index,
 		Last:        last.Index,
@@ -211,7 +214,7 @@ func (r *Recorder) WriteSegment(entries []archive.Entry) archive.Segment {
 	var compressed bytes.Buffer
 	require.NoError(r.t, (&archive.SegmentWriter{}).Write(&compressed, h, archive.AppendRecords(nil, entries)))
 	s := archive.Segment{
-		Line:     r.Line,
+		Timeline: r.Timeline,
 		First:    h.First,
 		Checksum: archive.EntryChecksum(&last),
 		Member:   r.Member,

@@ -16,8 +16,8 @@ func TestRecorder(t *testing.T) {
 	r.Record(200)
 	c, err := archive.ReadCatalog(t.Context(), r.Target)
 	require.NoError(t, err)
-	require.Len(t, c.Lines, 1)
-	l := c.Lines[0]
+	require.Len(t, c.Timelines, 1)
+	l := c.Timelines[0]
 	require.Equal(t, []archive.Range{{From: r.Fulls[0].Position, To: r.Now().Position}}, l.Ranges())
 	require.Equal(t, [][]archive.Check{r.Checks}, [][]archive.Check{l.Checks})
 	require.Len(t, l.Segments, len(r.Segments))

@@ -51,7 +51,7 @@ func testArchive(t *testing.T) (flags []string, point archive.PointID) {
 	dir := t.TempDir()
 	r := commandtest.NewDirRecorder(t, dir, 1)
 	r.Record(30)
-	point = archive.PointID{Line: r.Line, Index: r.Truths[25].Index, Bump: 1_000_000_000}
+	point = archive.PointID{Timeline: r.Timeline, Index: r.Truths[25].Index, Bump: 1_000_000_000}
 	return []string{"--pod-restore-from=" + dir, "--pod-restore-point=" + point.String()}, point
 }
 
@@ -232,9 +232,9 @@ func TestRestoreRefuses(t *testing.T) {
 	flags, point := testArchive(t)
 	later := t.TempDir()
 	r := commandtest.NewDirRecorder(t, later, 2)
-	r.Line = "20300101t000000z-00000001"
+	r.Timeline = "20300101t000000z-00000001"
 	r.Record(30)
-	origin := archive.Origin{Line: r.Line, Cluster: point.Line, Raft: 1, From: point, IsRestored: true}
+	origin := archive.Origin{Timeline: r.Timeline, Cluster: point.Timeline, Raft: 1, From: point, IsRestored: true}
 	require.NoError(t, r.Target.Create(t.Context(), origin.Name(), strings.NewReader("{}")))
 
 	for _, witness := range []string{"--pod-restored=" + point.String() + ",later", "--backup-to=" + later} {

@@ -35,20 +35,20 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 
 	// The restored cluster writes to --backup-to. If that is another archive, its timelines are
 	// checked too.
-	var targetLines []*archive.Line
+	var targetTimelines []*archive.Timeline
 	if address := r.cfg.Backup.To; address != "" && address != r.cfg.Pod.RestoreFrom {
 		to, err := r.openArchive(ctx, address)
 		if err != nil {
 			return err
 		}
-		targetLines = to.Catalog.Lines
+		targetTimelines = to.Catalog.Timelines
 	}
 
 	// Each restored cluster begins a new timeline in its archive. So a timeline that branches off
 	// at the point shows that the point was restored before. Check this before FindState, which
 	// would fail if the point has expired from the archive since then.
-	branchesAtPoint := func(l *archive.Line) bool { return l.Before() == id }
-	if slices.ContainsFunc(slices.Concat(from.Catalog.Lines, targetLines), branchesAtPoint) {
+	branchesAtPoint := func(l *archive.Timeline) bool { return l.Before() == id }
+	if slices.ContainsFunc(slices.Concat(from.Catalog.Timelines, targetTimelines), branchesAtPoint) {
 		return errUsed
 	}
 
@@ -64,9 +64,9 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 	// If a timeline has already reached the sum, clients would see revisions a second time. This
 	// applies to the timelines of the point's own cluster, and to those at --backup-to.
 	firstRevision := point.Revision + id.Bump
-	reachesFirstRevision := func(l *archive.Line) bool { return l.HighestRevision() >= firstRevision }
+	reachesFirstRevision := func(l *archive.Timeline) bool { return l.HighestRevision() >= firstRevision }
 	switch {
-	case slices.ContainsFunc(slices.Concat(point.Cluster.Lines, targetLines), reachesFirstRevision):
+	case slices.ContainsFunc(slices.Concat(point.Cluster.Timelines, targetTimelines), reachesFirstRevision):
 		return errUsed
 	case r.founders.Self.ID == 0: // this pod is no founder
 		return nil

@@ -567,13 +567,13 @@
     0 dolmen_backup_gaps_total: "0x30"
 
 - alert: DolmenBackupUnsound
-  name: the last drill has failed
+  name: the last test restore has failed
   fires: true
   series:
     0 dolmen_backup_drill_failed: "1x30"
 
 - alert: DolmenBackupUnsound
-  name: a later drill has passed
+  name: a later test restore has passed
   fires: false
   series:
     0 dolmen_backup_drill_failed: "1x20 0x9"

@@ -69,14 +69,15 @@ func hashOf(t *testing.T, path string) uint32 {
 func TestList(t *testing.T) {
 	dir, r := record(t, 200)
 	text := run(t, "list", dir)
-	require.Contains(t, text, "LINE ")
-	require.Contains(t, text, commandtest.Line+"  2024-05-06 14:30:01 UTC  "+r.Now().Time.Format("2006-01-02 15:04:05")+
+	require.Contains(t, text, "TIMELINE ")
+	require.Contains(t, text, commandtest.Timeline+"  2024-05-06 14:30:01 UTC  "+
+		r.Now().Time.Format("2006-01-02 15:04:05")+
 		" UTC  1 to "+strconv.FormatInt(r.Now().Revision, 10))
 	var listed archiveRecord
 	require.NoError(t, json.Unmarshal([]byte(run(t, "list", dir, "--json")), &listed))
-	require.Len(t, listed.Lines, 1)
-	require.Equal(t, len(r.Fulls), listed.Lines[0].Fulls)
-	require.Equal(t, r.Now().Index, listed.Lines[0].Ranges[0].To.Index)
+	require.Len(t, listed.Timelines, 1)
+	require.Equal(t, len(r.Fulls), listed.Timelines[0].Fulls)
+	require.Equal(t, r.Now().Index, listed.Timelines[0].Ranges[0].To.Index)
 
 	empty := t.TempDir()
 	for _, args := range [][]string{
@@ -102,7 +103,7 @@ func TestFetch(t *testing.T) {
 	text := run(t, "fetch", dir, "--at", strconv.FormatInt(want.Revision, 10), "-o", out)
 	require.Regexp(t, `^Wrote `+out+` in \S+: revision `+strconv.FormatInt(want.Revision, 10)+
 		` of 2024-05-06 14:3\d:\d\d UTC\.\nPoint ID: `+
-		commandtest.Line+`\.`+strconv.FormatUint(want.Index, 10)+`\.\d+00000\n`, text)
+		commandtest.Timeline+`\.`+strconv.FormatUint(want.Index, 10)+`\.\d+00000\n`, text)
 	require.Equal(t, want.Hash, hashOf(t, out))
 	entries, err := os.ReadDir(filepath.Dir(out))
 	require.NoError(t, err)
@@ -207,7 +208,7 @@ func TestVerify(t *testing.T) {
 	require.Contains(t, text, "The archive is sound up to revision "+strconv.FormatInt(r.Now().Revision, 10)+" of ")
 	require.Contains(t, text, "checksums of members, and the full snapshot at revision "+
 		strconv.FormatInt(r.Fulls[len(r.Fulls)-1].Revision, 10))
-	require.Regexp(t, `This state can be restored. .* dolmen snapshot restore `+dir+` --at=`+commandtest.Line+
+	require.Regexp(t, `This state can be restored. .* dolmen snapshot restore `+dir+` --at=`+commandtest.Timeline+
 		`\.\d+\.\d+ `, text)
 	var verified pointRecord
 	first := strconv.FormatInt(r.Fulls[0].Revision, 10)
@@ -216,15 +217,16 @@ func TestVerify(t *testing.T) {
 	require.Empty(t, verified.Compared)
 }
 
-// TestVerifyInDrill: only a drill gets another exit status, and only if the target is not available.
-func TestVerifyInDrill(t *testing.T) {
+// TestVerifyInTestRestore: only a test restore gets another exit status, and only if the target is
+// not available.
+func TestVerifyInTestRestore(t *testing.T) {
 	empty := t.TempDir()
 	missing := filepath.Join(empty, "not mounted")
 	refuse(t, command.StatusFailed, "verify", missing)
 
-	for target, status := range map[string]int{missing: protocol.DrillUnavailable, empty: command.StatusFailed} {
+	for target, status := range map[string]int{missing: protocol.TestRestoreUnavailable, empty: command.StatusFailed} {
 		c := commandtest.New(t, "dolmen", "backup", "verify", target)
-		c.Environ = []string{protocol.DrillVariable + "=1"}
+		c.Environ = []string{protocol.TestRestoreVariable + "=1"}
 		require.Equal(t, command.Outcome{Status: status}, c.Run(NewCommand(&c.Process)), c.Errs.String())
 	}
 }
@@ -252,7 +254,7 @@ func TestVerifyGaps(t *testing.T) {
 	var listed archiveRecord
 	require.NoError(t, json.Unmarshal([]byte(run(t, "list", dir, "--json")), &listed))
 	require.Len(t, verified.Gaps, 1)
-	require.Equal(t, listed.Lines[0].Gaps, verified.Gaps)
+	require.Equal(t, listed.Timelines[0].Gaps, verified.Gaps)
 }
 
 // damage changes a byte in the middle of an object.
@@ -275,7 +277,7 @@ func TestDamage(t *testing.T) {
 	require.Contains(t, c.Errs.String(), "trying the full snapshot before it")
 	require.Equal(t, r.Now().Hash, hashOf(t, out))
 
-	require.Regexp(t, `damaged.* can still be restored from another full snapshot: --at=`+commandtest.Line,
+	require.Regexp(t, `damaged.* can still be restored from another full snapshot: --at=`+commandtest.Timeline,
 		refuse(t, command.StatusFailed, "verify", dir))
 
 	broken := r.Segments[len(r.Segments)-2]
@@ -320,7 +322,7 @@ func TestDamageOfSearch(t *testing.T) {
 	c := call(t, command.StatusOK, "fetch", dir, at, "-o", out)
 	require.Equal(t, 1, strings.Count(c.Errs.String(), damaged))
 	require.Equal(t, want.Hash, hashOf(t, out))
-	require.Regexp(t, `damaged.* can still be restored from another full snapshot: --at=`+commandtest.Line,
+	require.Regexp(t, `damaged.* can still be restored from another full snapshot: --at=`+commandtest.Timeline,
 		refuse(t, command.StatusFailed, "verify", dir, at))
 }
 
@@ -392,7 +394,7 @@ func TestPrune(t *testing.T) {
 	}
 	run(t, "fetch", dir, "-o", filepath.Join(t.TempDir(), "point.db"))
 	require.Empty(t, run(t, "prune", dir, "--keep=30s", "--dry-run"))
-	require.Contains(t, run(t, "list", dir), commandtest.Line+"  "+oldest+"  ", "the preview has announced it")
+	require.Contains(t, run(t, "list", dir), commandtest.Timeline+"  "+oldest+"  ", "the preview has announced it")
 }
 
 // TestInterrupted: a signal ends a restore, which leaves nothing. The restore is repeated if it

@@ -182,7 +182,7 @@ func verifyCommand(p *command.Process) *cobra.Command {
 				}
 				point, restored, comparedFull, err := source.verify(ctx, p, args[0], form, dir)
 				if err = errors.Join(err, os.RemoveAll(dir)); err != nil {
-					return markForDrill(p, err)
+					return markForTestRestore(p, err)
 				}
 
 				record := newPointRecord(point, restored)
@@ -190,7 +190,7 @@ func verifyCommand(p *command.Process) *cobra.Command {
 				if restored.Compared {
 					record.Compared = comparedFull.Name()
 				}
-				for _, l := range point.Cluster.Lines {
+				for _, l := range point.Cluster.Timelines {
 					record.Gaps = append(record.Gaps, listGaps(l)...)
 				}
 				text := describeVerified(source.repeatTarget(args[0]), point, restored, comparedFull, record.Gaps)
@@ -206,11 +206,12 @@ func verifyCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// markForDrill gives the error of "backup verify" its own exit status if a member's drill runs the
-// command and the target is not available. The drill then does not report the archive as damaged.
-func markForDrill(p *command.Process, err error) error {
-	if command.Getenv(p.Environ, protocol.DrillVariable) != "" && errors.Is(err, archive.ErrUnavailable) {
-		return command.NewExitError(protocol.DrillUnavailable, err)
+// markForTestRestore gives the error of "backup verify" its own exit status if a member's test
+// restore runs the command and the target is not available. The test restore then does not report
+// the archive as damaged.
+func markForTestRestore(p *command.Process, err error) error {
+	if command.Getenv(p.Environ, protocol.TestRestoreVariable) != "" && errors.Is(err, archive.ErrUnavailable) {
+		return command.NewExitError(protocol.TestRestoreUnavailable, err)
 	}
 	return err
 }
@@ -271,5 +272,5 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 
 	// The result names all gaps. Their listing must not use the room for garbage that a replay has.
 	end()
-	return point, restored, comparedFull, archive.ReadGaps(ctx, a.Target, point.Cluster.Lines)
+	return point, restored, comparedFull, archive.ReadGaps(ctx, a.Target, point.Cluster.Timelines)
 }

@@ -21,9 +21,9 @@ import (
 
 // archiveRecord describes an archive as JSON.
 type archiveRecord struct {
-	Target   string           `json:"target"`
-	Lines    []timelineRecord `json:"lines"`
-	Clusters []clusterRecord  `json:"clusters,omitempty"`
+	Target    string           `json:"target"`
+	Timelines []timelineRecord `json:"lines"`
+	Clusters  []clusterRecord  `json:"clusters,omitempty"`
 }
 
 type clusterRecord struct {
@@ -35,7 +35,7 @@ type clusterRecord struct {
 }
 
 type timelineRecord struct {
-	Line string `json:"line"`
+	Timeline string `json:"line"`
 
 	// Ranges are the parts without a gap, oldest first.
 	Ranges []rangeRecord `json:"ranges"`
@@ -69,9 +69,9 @@ type endRecord struct {
 // gapRecord is a part of a timeline in which no state can be restored. After and Before are the
 // states around it, nil if there is none.
 type gapRecord struct {
-	Line   string     `json:"line"`
-	After  *endRecord `json:"after,omitempty"`
-	Before *endRecord `json:"before,omitempty"`
+	Timeline string     `json:"line"`
+	After    *endRecord `json:"after,omitempty"`
+	Before   *endRecord `json:"before,omitempty"`
 }
 
 // String describes the gap for people.
@@ -79,22 +79,22 @@ func (g gapRecord) String() string {
 	describe := func(e *endRecord) string { return reader.DescribeState(e.Revision, e.Time) }
 	switch {
 	case g.After == nil && g.Before == nil:
-		return fmt.Sprintf("Gap: nothing of timeline %s can be restored", g.Line)
+		return fmt.Sprintf("Gap: nothing of timeline %s can be restored", g.Timeline)
 	case g.After == nil:
-		return fmt.Sprintf("Gap: before %s, objects of timeline %s are missing", describe(g.Before), g.Line)
+		return fmt.Sprintf("Gap: before %s, objects of timeline %s are missing", describe(g.Before), g.Timeline)
 	case g.Before == nil:
-		return fmt.Sprintf("Gap: after %s, objects of timeline %s are missing", describe(g.After), g.Line)
+		return fmt.Sprintf("Gap: after %s, objects of timeline %s are missing", describe(g.After), g.Timeline)
 	}
 	return fmt.Sprintf("Gap: between %s and %s, objects of timeline %s are missing", describe(g.After),
-		describe(g.Before), g.Line)
+		describe(g.Before), g.Timeline)
 }
 
 // listGaps returns the parts of a timeline that cannot be restored, each with the restorable states
 // around it. A gap follows the state After, and precedes the state Before. Either is nil if there
-// is no such state, which Line.Gaps reports as a zero position.
-func listGaps(l *archive.Line) (gaps []gapRecord) {
+// is no such state, which Timeline.Gaps reports as a zero position.
+func listGaps(l *archive.Timeline) (gaps []gapRecord) {
 	for _, r := range l.Gaps() {
-		gap := gapRecord{Line: l.ID}
+		gap := gapRecord{Timeline: l.ID}
 		if r.From != (archive.Position{}) {
 			after := newEndRecord(r.From)
 			gap.After = &after
@@ -136,7 +136,7 @@ func listCommand(p *command.Process) *cobra.Command {
 					return err
 				}
 				for _, c := range clusters {
-					if err := archive.ReadGaps(ctx, a.Target, c.Lines); err != nil {
+					if err := archive.ReadGaps(ctx, a.Target, c.Timelines); err != nil {
 						return err
 					}
 				}
@@ -157,25 +157,27 @@ func listCommand(p *command.Process) *cobra.Command {
 
 // describeArchive returns the description of some clusters of an archive, and of their timelines.
 func describeArchive(ctx context.Context, a *reader.Archive, clusters []*archive.Cluster) *archiveRecord {
-	r := &archiveRecord{Target: a.Target.String(), Lines: []timelineRecord{}}
+	r := &archiveRecord{Target: a.Target.String(), Timelines: []timelineRecord{}}
 	for _, c := range clusters {
 		r.Clusters = append(r.Clusters, clusterRecord{Cluster: c.ID, Label: c.Label, Members: a.ReadMembers(ctx, c)})
-		for _, l := range c.Lines {
-			line := newTimelineRecord(c, l)
-			line.Site = a.Catalog.StandingOf(l.ID)
-			r.Lines = append(r.Lines, line)
+		for _, l := range c.Timelines {
+			timeline := newTimelineRecord(c, l)
+			timeline.Site = a.Catalog.StandingOf(l.ID)
+			r.Timelines = append(r.Timelines, timeline)
 		}
 	}
-	slices.SortFunc(r.Lines, func(a, b timelineRecord) int { return cmp.Compare(a.Line, b.Line) }) // oldest first
+	slices.SortFunc(r.Timelines, func(a, b timelineRecord) int {
+		return cmp.Compare(a.Timeline, b.Timeline) // oldest first
+	})
 	return r
 }
 
 // newTimelineRecord describes a timeline of a cluster: its restorable ranges, its gaps and its
 // size.
-func newTimelineRecord(c *archive.Cluster, l *archive.Line) timelineRecord {
-	t := timelineRecord{Line: l.ID, Ranges: []rangeRecord{}, Fulls: len(l.Fulls), Gaps: listGaps(l), Cluster: c.ID}
+func newTimelineRecord(c *archive.Cluster, l *archive.Timeline) timelineRecord {
+	t := timelineRecord{Timeline: l.ID, Ranges: []rangeRecord{}, Fulls: len(l.Fulls), Gaps: listGaps(l), Cluster: c.ID}
 	if l.Origin != nil {
-		t.From, t.Restored = l.Origin.From.Line, l.Origin.IsRestored
+		t.From, t.Restored = l.Origin.From.Timeline, l.Origin.IsRestored
 	}
 
 	for _, f := range l.Fulls {
@@ -207,7 +209,7 @@ func (r *archiveRecord) String() string {
 			fmt.Fprintf(&text, " of %s", strings.Join(c.Members, ", "))
 		}
 		fmt.Fprintln(&text)
-		writeTimelines(&text, c.Cluster, r.Lines)
+		writeTimelines(&text, c.Cluster, r.Timelines)
 	}
 	return text.String()
 }
@@ -217,13 +219,13 @@ func (r *archiveRecord) String() string {
 func writeTimelines(w *strings.Builder, cluster string, timelines []timelineRecord) {
 	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	var notes strings.Builder
-	fmt.Fprintln(table, "LINE\tFROM\tTO\tREVISIONS\tFULL\tSIZE")
+	fmt.Fprintln(table, "TIMELINE\tFROM\tTO\tREVISIONS\tFULL\tSIZE")
 	for _, l := range timelines {
 		if l.Cluster != cluster {
 			continue
 		}
 
-		id, fulls, size := l.Line, fmt.Sprint(l.Fulls), units.FormatBytes(l.Bytes)
+		id, fulls, size := l.Timeline, fmt.Sprint(l.Fulls), units.FormatBytes(l.Bytes)
 		if len(l.Ranges) == 0 {
 			fmt.Fprintf(table, "%s\tnothing can be restored\t\t\t%s\t%s\n", id, fulls, size)
 		}
@@ -237,12 +239,12 @@ func writeTimelines(w *strings.Builder, cluster string, timelines []timelineReco
 
 		switch {
 		case l.Restored:
-			fmt.Fprintf(&notes, "%s was restored from %s\n", l.Line, l.From)
+			fmt.Fprintf(&notes, "%s was restored from %s\n", l.Timeline, l.From)
 		case l.From != "":
-			fmt.Fprintf(&notes, "%s continues the log of %s\n", l.Line, l.From)
+			fmt.Fprintf(&notes, "%s continues the log of %s\n", l.Timeline, l.From)
 		}
 		if l.Site.Role != "" {
-			fmt.Fprintf(&notes, "%s is the history of %v\n", l.Line, l.Site)
+			fmt.Fprintf(&notes, "%s is the history of %v\n", l.Timeline, l.Site)
 		}
 		for _, g := range l.Gaps {
 			fmt.Fprintln(&notes, g)

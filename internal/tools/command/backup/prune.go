@@ -132,8 +132,8 @@ func findOldest(clusters []*archive.Cluster, removedNames []string) (oldest time
 	}
 
 	for _, c := range clusters {
-		for _, l := range c.Lines {
-			remaining := archive.Line{
+		for _, l := range c.Timelines {
+			remaining := archive.Timeline{
 				ID: l.ID,
 				Fulls: slices.DeleteFunc(slices.Clone(l.Fulls), func(f archive.Full) bool {
 					return removed[f.Name()]

@@ -86,17 +86,17 @@ func (s *Source) repeatTarget(url string) string {
 
 // AddPointFlags defines the flags that choose a state. at is the default of --at.
 func (s *Source) AddPointFlags(flags *pflag.FlagSet, at string) {
-	flags.StringVar(&s.at, "at", at, "the state to restore: "+when.Examples)
+	flags.StringVar(&s.at, "at", at, "the state to restore: "+when.ArchiveExamples)
 	flags.BoolVar(&s.high, reader.HighFlag, false,
 		"choose a point ID with revisions of 16 digits, if clients have seen such after an earlier restore")
-	s.AddLineFlags(flags)
+	s.AddTimelineFlags(flags)
 }
 
-// AddLineFlags defines the flags of AddPointFlags except --at, for commands that name the state in
-// another way.
-func (s *Source) AddLineFlags(flags *pflag.FlagSet) {
+// AddTimelineFlags defines the flags of AddPointFlags except --at, for commands that name the state
+// in another way.
+func (s *Source) AddTimelineFlags(flags *pflag.FlagSet) {
 	s.addClusterFlag(flags)
-	flags.StringVar(&s.history.Line, "line", "", "the timeline, if the time or revision is in several")
+	flags.StringVar(&s.history.Timeline, "line", "", "the timeline, if the time or revision is in several")
 	flags.BoolVar(&s.history.AllowMissing, "allow-missing", false,
 		"if objects of the archive are missing: use the last state before them")
 }

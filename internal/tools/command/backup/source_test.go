@@ -22,21 +22,21 @@ import (
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
-// testLine is the line of the second cluster of recordTwo.
-const testLine = "20240506t143001z-00000002"
+// testTimeline is the timeline of the second cluster of recordTwo.
+const testTimeline = "20240506t143001z-00000002"
 
 // recordTwo makes an archive of two clusters at the same time.
 func recordTwo(t *testing.T) (dir string, prod, test *commandtest.Recorder) {
 	dir, prod = record(t, 200)
 	test = commandtest.NewDirRecorder(t, dir, 2)
-	test.Line = testLine
+	test.Timeline = testTimeline
 	test.Record(200)
-	for line, member := range map[string]string{commandtest.Line: "a", testLine: "b\x1b[2J"} {
+	for timeline, member := range map[string]string{commandtest.Timeline: "a", testTimeline: "b\x1b[2J"} {
 		content, err := json.Marshal(map[string]any{
 			"members": []any{map[string]any{"name": member, "peerURLs": []string{"http://10.0.0.1:2380"}}},
 		})
 		require.NoError(t, err)
-		origin := archive.Origin{Line: line, Cluster: line, Raft: 1} // equal URLs give equal IDs
+		origin := archive.Origin{Timeline: timeline, Cluster: timeline, Raft: 1} // equal URLs give equal IDs
 		require.NoError(t, test.Target.Create(t.Context(), origin.Name(), strings.NewReader(string(content))))
 	}
 	return dir, prod, test
@@ -51,7 +51,7 @@ func TestTwoClusters(t *testing.T) {
 	text := refuse(t, command.StatusAmbiguous, "fetch", dir, "--at", at, "-o", out)
 	require.NoFileExists(t, out)
 	require.Contains(t, text,
-		"Cluster "+testLine+" of b\uFFFD[2J at http://10.0.0.1:2380: the last change is revision ")
+		"Cluster "+testTimeline+" of b\uFFFD[2J at http://10.0.0.1:2380: the last change is revision ")
 	commands := regexp.MustCompile(`(?m)^  dolmen backup (fetch .*)$`).FindAllStringSubmatch(text, -1)
 	require.Len(t, commands, 2, text)
 	for i, r := range []*commandtest.Recorder{prod, test} {
@@ -67,14 +67,14 @@ func TestTwoClusters(t *testing.T) {
 	}
 
 	text = refuse(t, command.StatusAmbiguous, "label", dir, "prod")
-	require.Contains(t, text, "\n  dolmen backup label "+dir+" prod --cluster="+commandtest.Line+"\n")
-	require.Contains(t, run(t, "label", dir, "prod", "--cluster="+commandtest.Line),
-		"The name of the cluster is set: prod ("+commandtest.Line+").")
-	require.Contains(t, refuse(t, command.StatusFailed, "label", dir, "prod", "--cluster="+testLine),
+	require.Contains(t, text, "\n  dolmen backup label "+dir+" prod --cluster="+commandtest.Timeline+"\n")
+	require.Contains(t, run(t, "label", dir, "prod", "--cluster="+commandtest.Timeline),
+		"The name of the cluster is set: prod ("+commandtest.Timeline+").")
+	require.Contains(t, refuse(t, command.StatusFailed, "label", dir, "prod", "--cluster="+testTimeline),
 		"another cluster of the archive has the name prod")
 	c := call(t, command.StatusOK, "fetch", dir, "--at", at, "-o", out, "--cluster=prod")
 	require.Equal(t, prod.Truths[150].Hash, hashOf(t, out))
-	require.Contains(t, c.Errs.String(), "This is cluster prod ("+commandtest.Line+") at revision "+
+	require.Contains(t, c.Errs.String(), "This is cluster prod ("+commandtest.Timeline+") at revision "+
 		strconv.FormatInt(prod.Truths[150].Revision, 10)+" of "+at)
 	require.Contains(t, c.Errs.String(),
 		"Newer changes, up to revision "+strconv.FormatInt(prod.Now().Revision, 10)+" of ")
@@ -88,17 +88,17 @@ func TestTwoClusters(t *testing.T) {
 	}
 
 	text = run(t, "list", dir)
-	require.Contains(t, text, "Cluster prod ("+commandtest.Line+") of a at http://10.0.0.1:2380\nLINE ")
-	require.Contains(t, text, "Cluster "+testLine+" of b\uFFFD[2J at http://10.0.0.1:2380\nLINE ")
-	require.NotContains(t, run(t, "list", dir, "--cluster=prod"), testLine)
+	require.Contains(t, text, "Cluster prod ("+commandtest.Timeline+") of a at http://10.0.0.1:2380\nTIMELINE ")
+	require.Contains(t, text, "Cluster "+testTimeline+" of b\uFFFD[2J at http://10.0.0.1:2380\nTIMELINE ")
+	require.NotContains(t, run(t, "list", dir, "--cluster=prod"), testTimeline)
 	var listed archiveRecord
 	require.NoError(t, json.Unmarshal([]byte(run(t, "list", dir, "--json")), &listed))
 	require.Equal(t, "prod", listed.Clusters[0].Label)
-	require.Equal(t, testLine, listed.Lines[1].Cluster)
+	require.Equal(t, testTimeline, listed.Timelines[1].Cluster)
 
-	run(t, "prune", dir, "--cluster="+testLine, "--keep=1s", "--yes")
+	run(t, "prune", dir, "--cluster="+testTimeline, "--keep=1s", "--yes")
 	require.NoError(t, json.Unmarshal([]byte(run(t, "list", dir, "--json")), &listed))
-	require.Equal(t, []int{len(prod.Fulls), 1}, []int{listed.Lines[0].Fulls, listed.Lines[1].Fulls})
+	require.Equal(t, []int{len(prod.Fulls), 1}, []int{listed.Timelines[0].Fulls, listed.Timelines[1].Fulls})
 }
 
 // TestMissingObjects: a command that cannot reach a state says which one it can, and takes that
@@ -136,9 +136,9 @@ func TestDisputedTime(t *testing.T) {
 	to, err := storage.Open(dir, storage.Options{})
 	require.NoError(t, err)
 	first, last := r.Segments[1], r.Segments[len(r.Segments)-2]
-	disputed := archive.ClockNote{Line: r.Line, Index: first.First - 1, Time: r.Truths[first.First].Time}
+	disputed := archive.ClockNote{Timeline: r.Timeline, Index: first.First - 1, Time: r.Truths[first.First].Time}
 	disputed.Earliest, disputed.Latest = disputed.Time.Add(-time.Hour), disputed.Time.Add(time.Hour)
-	sure := archive.ClockNote{Line: r.Line, Index: last.Index, Time: last.Time.Add(time.Millisecond)}
+	sure := archive.ClockNote{Timeline: r.Timeline, Index: last.Index, Time: last.Time.Add(time.Millisecond)}
 	sure.Earliest, sure.Latest = sure.Time, sure.Time
 	for _, note := range []archive.ClockNote{disputed, sure} {
 		require.NoError(t, to.Create(t.Context(), note.Name(), strings.NewReader("")))
@@ -173,8 +173,8 @@ func TestDisputedTime(t *testing.T) {
 	}
 }
 
-// TestCopiedFull: a person has copied a full snapshot of another cluster into the line of this one,
-// beyond its end. The commands go on without it.
+// TestCopiedFull: a person has copied a full snapshot of another cluster into the timeline of this
+// one, beyond its end. The commands go on without it.
 func TestCopiedFull(t *testing.T) {
 	dir, prod, test := recordTwo(t)
 	test.Record(100)
@@ -182,11 +182,11 @@ func TestCopiedFull(t *testing.T) {
 	require.Greater(t, full.Index, prod.Now().Index)
 	content, err := os.ReadFile(filepath.Join(dir, full.Name()))
 	require.NoError(t, err)
-	full.Line = prod.Line
+	full.Timeline = prod.Timeline
 	require.NoError(t, os.WriteFile(filepath.Join(dir, full.Name()), content, 0o600))
 	out := filepath.Join(t.TempDir(), "point.db")
 	for _, at := range []string{"latest", prod.Now().Time.Format(time.RFC3339)} {
-		call(t, command.StatusOK, "fetch", dir, "-o", out, "--cluster="+prod.Line, "--at="+at)
+		call(t, command.StatusOK, "fetch", dir, "-o", out, "--cluster="+prod.Timeline, "--at="+at)
 		require.Equal(t, prod.Now().Hash, hashOf(t, out))
 		require.NoError(t, os.Remove(out))
 	}

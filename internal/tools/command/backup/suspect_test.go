@@ -52,7 +52,7 @@ func (d *diverged) archiveFulls(writers ...*commandtest.Recorder) {
 
 func (d *diverged) archiveAlarm(action string, named uint64) {
 	d.apply(fmt.Sprintf("alarm:{action:%s memberID:%d alarm:CORRUPT}", action, named))
-	s, ok := archive.FindSuspicion(commandtest.Line, &d.sound.Entries[len(d.sound.Entries)-1])
+	s, ok := archive.FindSuspicion(commandtest.Timeline, &d.sound.Entries[len(d.sound.Entries)-1])
 	require.True(d.t, ok)
 	require.NoError(d.t, d.sound.Target.Create(d.t.Context(), s.Name(), strings.NewReader("")))
 }
@@ -60,7 +60,8 @@ func (d *diverged) archiveAlarm(action string, named uint64) {
 // fetch requires that a restore up to the entry of want has its data, and returns the warnings.
 func (d *diverged) fetch(want commandtest.Truth) string {
 	d.t.Helper()
-	out, at := filepath.Join(d.t.TempDir(), "point.db"), archive.PointID{Line: commandtest.Line, Index: want.Index}
+	out, at := filepath.Join(d.t.TempDir(), "point.db"),
+		archive.PointID{Timeline: commandtest.Timeline, Index: want.Index}
 	c := call(d.t, command.StatusOK, "fetch", d.dir, "--at", at.String(), "-o", out)
 	require.Equal(d.t, want.Hash, hashOf(d.t, out))
 	return c.Errs.String()
@@ -157,6 +158,8 @@ func TestWritersDisagree(t *testing.T) {
 	d := newDiverged(t)
 	d.archiveFulls(d.wrong, d.sound)
 	text := refuse(t, command.StatusFailed, "verify", d.dir)
-	require.Regexp(t, fmt.Sprintf(`If that was member 2, .* --at=%s\.%d\.`, commandtest.Line, d.sound.Now().Index), text)
-	require.Regexp(t, fmt.Sprintf(`If it was member 1, .* --at=%s\.%d\.`, commandtest.Line, d.wrong.Fulls[0].Index), text)
+	require.Regexp(t, fmt.Sprintf(`If that was member 2, .* --at=%s\.%d\.`, commandtest.Timeline, d.sound.Now().Index),
+		text)
+	require.Regexp(t, fmt.Sprintf(`If it was member 1, .* --at=%s\.%d\.`, commandtest.Timeline,
+		d.wrong.Fulls[0].Index), text)
 }

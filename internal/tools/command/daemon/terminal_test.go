@@ -35,7 +35,7 @@ func showStart(t *testing.T, name string, isTerminal bool, args ...string) strin
 		lg.Named("raft").Info("became leader")
 		lg.Named("raft").Warn("raft's warning")
 		lg.With(zap.Int("n", 1)).Info("starting local member")
-		lg.Info("taking over a directory")
+		lg.Info("converting a directory")
 		lg.Warn("the disk is slow")
 		m := &readyOnce{fakeMember: newFakeMember()}
 		m.advertised = cfg.AdvertiseClientURLs
@@ -65,7 +65,7 @@ func TestTerminalHidesRoutine(t *testing.T) {
 		{"--join=127.0.0.9", "status --endpoints=http://127.0.0.9:2379", true},
 	} {
 		shown := showStart(t, "dolmen", true, strings.Fields(tc.args)...)
-		require.Regexp(t, `(?s)raft's warning.*taking over a directory.*the disk is slow.*`+
+		require.Regexp(t, `(?s)raft's warning.*converting a directory.*the disk is slow.*`+
 			`\nDolmen \S+ is ready\. In another terminal, type: bin/dolmen `+tc.typed+`\n$`, shown)
 		require.NotRegexp(t, "became leader|starting local member|Running: ", shown)
 		require.Equal(t, tc.hasAdvice, strings.Contains(shown, advice), shown)

@@ -216,12 +216,12 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 	}
 	r.Format = format.Format
 
-	// When Dolmen takes over the directory of an etcd member, the engine is in at.Imported until
-	// the takeover is complete.
+	// When Dolmen converts the directory of an etcd member, the engine is in at.Imported until
+	// the conversion is complete.
 	engineDir := at.Engine
 	if !fileExists(engineDir) && fileExists(at.Imported) {
 		engineDir = at.Imported
-		r.addNote("taking over the directory of an etcd member was interrupted; the next start completes it")
+		r.addNote("converting the directory of an etcd member was interrupted; the next start completes it")
 	}
 
 	// Find out from the PROGRESS file whether the directory was copied while a member ran on it.

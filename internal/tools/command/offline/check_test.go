@@ -441,7 +441,7 @@ func TestCheckEtcd35(t *testing.T) {
 	require.Contains(t, r.Findings[0].What, "API v2")
 }
 
-// TestCheckEtcdDamage: what a take-over refuses is found.
+// TestCheckEtcdDamage: what a conversion refuses is found.
 func TestCheckEtcdDamage(t *testing.T) {
 	dir, db := stoppedEtcd(t)
 	content, err := os.ReadFile(db)
@@ -469,15 +469,15 @@ func TestCheckEtcdDamage(t *testing.T) {
 	require.NoError(t, running.Close())
 }
 
-// TestCheckInterruptedTakeOver: what a crash in the middle of taking over leaves is no damage.
-func TestCheckInterruptedTakeOver(t *testing.T) {
+// TestCheckInterruptedConversion: what a crash in the middle of converting leaves is no damage.
+func TestCheckInterruptedConversion(t *testing.T) {
 	dir := stoppedMember(t, embed.EnginePebble)
 	member := filepath.Join(dir, "member")
 	require.NoError(t, os.Rename(filepath.Join(member, "engine"), filepath.Join(member, "engine.import")))
 	r := checkSound(t, dir)
 	require.NotZero(t, r.Engine.Applied)
 	require.Contains(t, text(t, r, dir),
-		"note            taking over the directory of an etcd member was interrupted; the next start completes it\n")
+		"note            converting the directory of an etcd member was interrupted; the next start completes it\n")
 }
 
 func TestCheckRefuses(t *testing.T) {

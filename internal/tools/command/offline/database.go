@@ -24,7 +24,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// checkEtcd checks a directory that etcd wrote. It applies the rules by which Dolmen takes over
+// checkEtcd checks a directory that etcd wrote. It applies the rules by which Dolmen converts
 // such a directory.
 func (r *Report) checkEtcd(at datadir.Layout) error {
 	if err := r.checkDatabase(at); err != nil {
@@ -45,7 +45,7 @@ func (r *Report) checkEtcd(at datadir.Layout) error {
 	return nil
 }
 
-// checkDatabase reads etcd's database in the same way as a start of Dolmen that takes over the
+// checkDatabase reads etcd's database in the same way as a start of Dolmen that converts the
 // directory, and adds its figures and members to the report. Damage becomes a finding. An error
 // means that the database could not be checked.
 func (r *Report) checkDatabase(at datadir.Layout) (err error) {

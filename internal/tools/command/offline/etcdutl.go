@@ -334,7 +334,7 @@ func (e *etcdutlCall) migrateCommand() *cobra.Command {
 				return err
 			case !ours:
 				return fmt.Errorf(
-					"%s was written by etcd; migrate it with etcd's own etcdutl, or start a member on it, which takes it over", dir)
+					"%s was written by etcd; migrate it with etcd's own etcdutl, or start a member on it, which converts it", dir)
 			}
 
 			if own := semver.New(version.Version); to.Major != own.Major || to.Minor != own.Minor {

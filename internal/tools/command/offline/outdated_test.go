@@ -13,7 +13,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
-// TestOutdatedDatabase: commands warn of the database that a takeover has left, wherever it is.
+// TestOutdatedDatabase: commands warn of the database that a conversion has left, wherever it is.
 func TestOutdatedDatabase(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "a.etcd")
 	v := call(t, command.StatusOK, "snapshot", "restore", snapshotFile(t), "--data-dir", dir)

@@ -104,7 +104,7 @@ func TestRestorePoint(t *testing.T) {
 	require.NoError(t, json.Unmarshal(v.Out.Bytes(), &restored))
 	require.Equal(t, want.Revision, restored.Archived.Revision)
 	require.Greater(t, restored.Revision, want.Revision+1_000_000_000)
-	require.Equal(t, fmt.Sprintf("%s.70.%d", commandtest.Line, restored.Revision-want.Revision), restored.Point)
+	require.Equal(t, fmt.Sprintf("%s.70.%d", commandtest.Timeline, restored.Revision-want.Revision), restored.Point)
 	entries, err := os.ReadDir("default.etcd")
 	require.NoError(t, err)
 	require.Len(t, entries, 1, "there is more than the member")
@@ -113,7 +113,7 @@ func TestRestorePoint(t *testing.T) {
 		"--keep-revisions")
 	require.Regexp(t, `^Restored revision `+strconv.FormatInt(want.Revision, 10)+
 		` of 2024-05-06 14:3\d:\d\d UTC to default.etcd in \S+: \d+ keys`, v.Out.String())
-	require.Regexp(t, `Point ID: `+commandtest.Line+`\.\d+\.0\n`, v.Out.String())
+	require.Regexp(t, `Point ID: `+commandtest.Timeline+`\.\d+\.0\n`, v.Out.String())
 	require.NotContains(t, v.Out.String(), "raised")
 
 	v.Out.Reset()
@@ -206,7 +206,7 @@ func TestRestoreAnnounces(t *testing.T) {
 	r.Apply(`delete_range:{key:"\x00" range_end:"\x00"}`)
 	r.ArchiveSegment()
 	v := call(t, command.StatusOK, "snapshot", "restore", dir, "--at", want.Time.Format("2006-01-02 15:04:05"))
-	require.Regexp(t, `^This is cluster `+commandtest.Line+
+	require.Regexp(t, `^This is cluster `+commandtest.Timeline+
 		` at revision \d+ of .*, its last change by then. Newer changes, up to revision \d+ of .*, are left out.\n`+
 		`Warning: .* --high-revisions\nIt has \d+ keys, which default.etcd gets now.\n$`, v.Errs.String())
 	require.Contains(t, v.Out.String(),

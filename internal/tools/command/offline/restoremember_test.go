@@ -136,9 +136,9 @@ func TestPointRestoredBefore(t *testing.T) {
 	// The restored cluster begins its timeline.
 	id, err := archive.ParsePointID(first)
 	require.NoError(t, err)
-	const line = "20240507t000000z-00000001"
-	origin := archive.Origin{Line: line, Cluster: commandtest.Line, Raft: 2, From: id, IsRestored: true}
-	segment := archive.Segment{Line: line, First: 2,
+	const timeline = "20240507t000000z-00000001"
+	origin := archive.Origin{Timeline: timeline, Cluster: commandtest.Timeline, Raft: 2, From: id, IsRestored: true}
+	segment := archive.Segment{Timeline: timeline, First: 2,
 		Position: archive.Position{Index: 2, Term: 2, Revision: id.Bump + 500, Time: time.Now()}}
 	for _, name := range []string{origin.Name(), segment.Name()} {
 		require.NoError(t, os.MkdirAll(filepath.Dir(filepath.Join(dir, name)), 0o700))
@@ -146,7 +146,7 @@ func TestPointRestoredBefore(t *testing.T) {
 	}
 
 	again := restoreWith(t, command.StatusOK, nil, dir, "--at="+first)
-	require.Regexp(t, `(?s)restored before, as timeline `+line+`.* hands out revisions again.*gets now`,
+	require.Regexp(t, `(?s)restored before, as timeline `+timeline+`.* hands out revisions again.*gets now`,
 		again.Errs.String())
 	fresh, err := archive.ParsePointID(printedID(t, again))
 	require.NoError(t, err)

@@ -119,7 +119,7 @@ func TestFileStaysAboveArchive(t *testing.T) {
 
 	for _, seen := range []int64{9e13, 1.7e15} { // ahead of the clock, and on the high scale
 		dir, at := t.TempDir(), archive.Position{Index: 1, Revision: seen, Time: time.Now()}
-		name := filepath.Join(dir, archive.Full{Line: "20261219t090012z-9f3a1c02", Position: at}.Name())
+		name := filepath.Join(dir, archive.Full{Timeline: "20261219t090012z-9f3a1c02", Position: at}.Name())
 		require.NoError(t, os.MkdirAll(filepath.Dir(name), 0o700))
 		require.NoError(t, os.WriteFile(name, nil, 0o600))
 		id, _ := choose(dir)

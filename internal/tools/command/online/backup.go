@@ -107,8 +107,8 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 					return fmt.Errorf("nothing is archived at present: %s", s.Error)
 				case s.FullError != "":
 					return fmt.Errorf("changes are archived, but the last full snapshot has failed: %s", s.FullError)
-				case s.Drill.Failure != "":
-					return fmt.Errorf("changes are archived, but could not be restored: %s", s.Drill.Failure)
+				case s.TestRestore.Failure != "":
+					return fmt.Errorf("changes are archived, but could not be restored: %s", s.TestRestore.Failure)
 				}
 				return nil
 			})
@@ -142,7 +142,7 @@ func describeBackupStatus(s *protocol.BackupStatus, address string) string {
 		if s.Cluster != "" { // older versions of Dolmen do not report the cluster
 			line("cluster", "%s", s.Cluster)
 		}
-		line("timeline", "%s", s.Line)
+		line("timeline", "%s", s.Timeline)
 		if s.Oldest != nil {
 			line("oldest state", "%s", point(s.Oldest))
 		}
@@ -166,15 +166,15 @@ func describeBackupStatus(s *protocol.BackupStatus, address string) string {
 		line("removes nothing", "--backup-keep=%s has no unit; give one, as in 30d", s.KeepWithoutUnit)
 	}
 
-	// In a drill, a member restores the archive to test it.
+	// In a test restore, a member restores the archive to test it.
 	verified := "never"
-	if v := s.Drill.Verified; v != nil {
+	if v := s.TestRestore.Verified; v != nil {
 		verified = fmt.Sprintf("%s, restored at %s", reader.DescribeState(v.Revision, v.Time),
 			when.When{Time: v.At.Local()})
 	}
 	line("verified", "%s", verified)
-	if s.Drill.Skipped != "" {
-		line("not verified", "%s", s.Drill.Skipped)
+	if s.TestRestore.Skipped != "" {
+		line("not verified", "%s", s.TestRestore.Skipped)
 	}
 
 	switch clock := s.Clock; {
@@ -204,7 +204,7 @@ func describeBackupStatus(s *protocol.BackupStatus, address string) string {
 
 // archivedFull is the result of "backup now" as JSON.
 type archivedFull struct {
-	Line     string    `json:"line"`
+	Timeline string    `json:"line"`
 	Revision int64     `json:"revision"`
 	Time     time.Time `json:"time"`
 	Index    uint64    `json:"raft_index"`
@@ -228,7 +228,7 @@ func backupNowCommand(p *command.Process) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return c.form.Print(p.Stdout, archivedFull{full.Line, full.Revision, full.Time.Local(), full.Index},
+				return c.form.Print(p.Stdout, archivedFull{full.Timeline, full.Revision, full.Time.Local(), full.Index},
 					fmt.Sprintf("Archived a full snapshot: %s.\n", reader.DescribeState(full.Revision, full.Time)))
 			})
 		},

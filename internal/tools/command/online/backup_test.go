@@ -30,7 +30,7 @@ func TestBackup(t *testing.T) {
 			return
 		}
 		require.NoError(t, json.NewEncoder(w).Encode(writer.DescribeFull(
-			archive.Full{Line: "l", Position: archive.Position{Index: 9, Revision: 7, Time: at}})))
+			archive.Full{Timeline: "l", Position: archive.Position{Index: 9, Revision: 7, Time: at}})))
 	})
 	mux.HandleFunc("POST /v3/auth/authenticate", func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(http.StatusBadRequest)
@@ -56,7 +56,7 @@ func TestBackup(t *testing.T) {
 	status = protocol.BackupStatus{
 		Enabled:        true,
 		Target:         "s3://bucket/\x1b[2J",
-		Line:           "l",
+		Timeline:       "l",
 		Archived:       point,
 		LagSeconds:     2.25,
 		BacklogBytes:   1500,
@@ -71,7 +71,7 @@ func TestBackup(t *testing.T) {
 	require.NotContains(t, out, "oldest state", "an older member does not tell it")
 	status.Oldest = &protocol.ArchivePoint{Index: 4, Revision: 2, Time: at}
 	status.Waiting = &protocol.BackupWait{Until: at.Add(time.Minute), Reason: "another member may have them"}
-	status.Drill.Skipped, status.Drill.Verified = "no room", &protocol.DrillState{
+	status.TestRestore.Skipped, status.TestRestore.Verified = "no room", &protocol.TestRestoreState{
 		At:       at.Add(time.Hour),
 		Revision: 5,
 		Time:     at,
@@ -86,12 +86,12 @@ func TestBackup(t *testing.T) {
 	out, _ = run(command.StatusOK, "now", "--json")
 	var full archivedFull
 	require.NoError(t, json.Unmarshal([]byte(out), &full))
-	require.Equal(t, "l", full.Line)
+	require.Equal(t, "l", full.Timeline)
 	require.Equal(t, int64(7), full.Revision)
 	require.Equal(t, uint64(9), full.Index)
 	require.True(t, at.Equal(full.Time))
 
-	status.Drill.Failure = "segment 7 is damaged"
+	status.TestRestore.Failure = "segment 7 is damaged"
 	_, errs = run(command.StatusFailed, "status")
 	require.Equal(t, "Error: changes are archived, but could not be restored: segment 7 is damaged\n", errs)
 

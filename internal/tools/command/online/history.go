@@ -209,7 +209,8 @@ func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 	}
 	if found.PreviousTimeline != "" {
 		note += fmt.Sprintf(
-			" For versions from before the cluster was restored, add --line=%s, or another line that `dolmen backup list` shows.", found.PreviousTimeline)
+			" For versions from before the cluster was restored, add --line=%s, "+
+				"or another timeline that `dolmen backup list` shows.", found.PreviousTimeline)
 	}
 	l.notes = append(l.notes, note)
 	return nil

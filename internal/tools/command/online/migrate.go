@@ -392,7 +392,7 @@ With --data-dir, converts the data directory of a stopped member so that etcd 3.
 had before, as the same member of the same cluster: keys with their history, leases, users, alarms and the raft log.
 An older etcd starts from it if the cluster has that version. The other members can keep running, so a
 cluster goes back member by member. The engine's files are removed when etcd's are complete and were read back. An
-interrupted call leaves a directory that dolmen starts from, and can be repeated. Dolmen takes the directory over
+interrupted call leaves a directory that dolmen starts from, and can be repeated. Dolmen converts the directory
 again when it is started on it.
 
 Exit status: 0 success; 1 failure, and the message says why; 2 the command line is invalid.`,

@@ -37,7 +37,7 @@ func (a *pastArchive) addFlags(flags *pflag.FlagSet, p *command.Process, format 
 		"target of the continuous backup, to read what the cluster has compacted: s3://bucket/prefix or a directory")
 	flags.StringVar(&a.scratch, "scratch-dir", "", "directory for temporary files (default: the system's)")
 	a.source.AddFlags(flags)
-	a.source.AddLineFlags(flags)
+	a.source.AddTimelineFlags(flags)
 }
 
 // newArchive returns the archive that the flags name, nil without --backup.

@@ -56,19 +56,20 @@ func TestPastArchive(t *testing.T) {
 		return out, errs
 	}
 	out, _ := runAndCleanUp(command.StatusOK, "diff --prefix app/ --from 3 --backup "+dir)
-	require.Regexp(t, `^From revision 3 \(2024-05-0.*\) in the archive of cluster `+commandtest.Line+` to revision 5 `,
+	require.Regexp(t, `^From revision 3 \(2024-05-0.*\) in the archive of cluster `+commandtest.Timeline+
+		` to revision 5 `,
 		out)
 	require.True(t, strings.HasSuffix(out,
 		":\n- app/color  3 B\n+ app/new  1 B\n- app/size  5 B\n1 created, 0 changed, 2 deleted\n"), out)
 
 	// the entry of revision 3
-	out, _ = runAndCleanUp(command.StatusOK, "undo --prefix app/ --to "+commandtest.Line+".3.0 --yes --backup "+dir)
-	require.Regexp(t, `^Back to revision 3 \(2024-05-0.*\) in the archive of cluster `+commandtest.Line+
+	out, _ = runAndCleanUp(command.StatusOK, "undo --prefix app/ --to "+commandtest.Timeline+".3.0 --yes --backup "+dir)
+	require.Regexp(t, `^Back to revision 3 \(2024-05-0.*\) in the archive of cluster `+commandtest.Timeline+
 		`:\n\+ app/color  3 B\n- app/new  1 B\n\+ app/size  5 B\n`, out)
 	require.Contains(t, out, "Restored 2 and deleted 1 key at revision 6.\n")
 
 	out, _ = runAndCleanUp(command.StatusOK,
-		"undo --prefix app/ --to 3 --yes --line "+commandtest.Line+" --backup "+dir)
+		"undo --prefix app/ --to 3 --yes --line "+commandtest.Timeline+" --backup "+dir)
 	require.Contains(t, out, "There is nothing to write.")
 
 	out, errs := runAndCleanUp(command.StatusOK, "history app/color --diff --backup "+dir)
@@ -86,7 +87,7 @@ func TestPastArchive(t *testing.T) {
 	for args, want := range map[string]string{
 		"undo app/color --to 3 --backup /none/such": "Error: --to: reading the archive: ",
 		"undo app/color --to 3 --yes --backup " +
-			dir: "if you want that, as after a restore, add --line=" + commandtest.Line,
+			dir: "if you want that, as after a restore, add --line=" + commandtest.Timeline,
 		"undo app/color --to 2024-05-06T00:00:00Z --backup " +
 			dir: "is before the first state in the archive; that is --to=",
 	} {
@@ -95,7 +96,7 @@ func TestPastArchive(t *testing.T) {
 	}
 
 	note := archive.ClockNote{
-		Line:     r.Line,
+		Timeline: r.Timeline,
 		Index:    1,
 		Time:     r.Truths[2].Time,
 		Earliest: r.Truths[2].Time.Add(-time.Hour),
@@ -103,8 +104,8 @@ func TestPastArchive(t *testing.T) {
 	}
 	require.NoError(t, r.Target.Create(t.Context(), note.Name(), strings.NewReader("")))
 	for flags, want := range map[string]string{
-		"--to 2024-05-06T14:30:03Z": "--to " + commandtest.Line + `\.3\.\d+`,
-		"--changed-between 2024-05-06T14:30:03Z,2024-05-06T14:30:04Z": "--changed-between '?" + commandtest.Line +
+		"--to 2024-05-06T14:30:03Z": "--to " + commandtest.Timeline + `\.3\.\d+`,
+		"--changed-between 2024-05-06T14:30:03Z,2024-05-06T14:30:04Z": "--changed-between '?" + commandtest.Timeline +
 			`\.3\.\d+,2024-05-06 14:30:04 UTC'`,
 	} {
 		_, errs := runAndCleanUp(command.StatusAmbiguous, "undo --prefix app/ "+flags+" --backup "+dir)
@@ -147,13 +148,13 @@ func TestChangedBetweenInArchive(t *testing.T) {
 	remove("a/3")
 
 	undo := []string{
-		"undo", "--prefix", "a/", "--yes", "--backup", dir, "--line", commandtest.Line, "--changed-between", "4,6",
+		"undo", "--prefix", "a/", "--yes", "--backup", dir, "--line", commandtest.Timeline, "--changed-between", "4,6",
 	}
 	out, _ := run(t, m.Endpoints()[0], command.StatusOK, undo...)
 	require.Contains(t, out,
 		"+ a/1  1 B\n! a/2  1 B  skipped: it has changed again since\n1 created, 0 changed, 0 deleted, 1 skipped\n"+
 			"Left alone because of later changes: 1. To take one back with its later changes, give its name and --to "+
-			commandtest.Line)
+			commandtest.Timeline)
 	require.Contains(t, out,
 		"Restored 1 and deleted 0 keys at revision 11; skipped 1.\nTo take that back, repeat the command with --changed-between 10,11 instead of --changed-between 4,6 and --line.\n")
 
@@ -200,7 +201,7 @@ func TestOwnHistory(t *testing.T) {
 	require.Equal(t, command.StatusOK, status)
 	var full archivedFull
 	require.NoError(t, json.Unmarshal([]byte(out), &full))
-	status, _ = run("backup", "label", dir, "prod", "--cluster", full.Line)
+	status, _ = run("backup", "label", dir, "prod", "--cluster", full.Timeline)
 	require.Equal(t, command.StatusOK, status)
 	_, err := client.Put(t.Context(), "a", "mine") // revision 2
 	require.NoError(t, err)
@@ -212,11 +213,11 @@ func TestOwnHistory(t *testing.T) {
 		status, out = run("undo", "a", "--to", "2", "--backup", dir, "--yes")
 		return status == command.StatusOK && strings.Contains(out, "+ a  4 B\n")
 	}, time.Minute, 200*time.Millisecond)
-	require.Regexp(t, `^Back to revision 2 \(.*\) in the archive of cluster prod \(`+full.Line+`\):\n`, out)
+	require.Regexp(t, `^Back to revision 2 \(.*\) in the archive of cluster prod \(`+full.Timeline+`\):\n`, out)
 	for _, to := range []string{"latest", time.Now().Format(time.RFC3339Nano), "2"} {
-		_, out = run("undo", "--prefix", "", "--to", to, "--backup", dir, "--cluster", commandtest.Line,
+		_, out = run("undo", "--prefix", "", "--to", to, "--backup", dir, "--cluster", commandtest.Timeline,
 			"--allow-missing")
-		require.Regexp(t, `^Back to revision \d+ \(.*\) in the archive of cluster `+commandtest.Line+`:\n`, out,
+		require.Regexp(t, `^Back to revision \d+ \(.*\) in the archive of cluster `+commandtest.Timeline+`:\n`, out,
 			"the running cluster has such a state too")
 	}
 	_, out = run("history", "a", "--backup", dir)

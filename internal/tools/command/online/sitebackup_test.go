@@ -22,7 +22,7 @@ func (s *loneSite) archiveNow() string {
 	s.run(command.StatusOK, "backup now") // the first round may have missed the last entries
 	var status protocol.BackupStatus
 	require.NoError(s.t, json.Unmarshal([]byte(s.run(command.StatusOK, "backup status --json")), &status))
-	return status.Line
+	return status.Timeline
 }
 
 // TestBackupOfSites follows two sites with one target through two switches and a disaster.
@@ -32,9 +32,9 @@ func TestBackupOfSites(t *testing.T) {
 	dir, scratch := t.TempDir(), " --scratch-dir="+t.TempDir()
 	a := startLoneSite(t, "--backup-to=file://"+dir)
 	a.do(clientv3.OpPut("k", "two"))
-	lineA := a.archiveNow()
+	timelineA := a.archiveNow()
 	b := startLoneSite(t, "--backup-to=file://"+dir, "--standby-of="+a.url)
-	lineB := b.archiveNow()
+	timelineB := b.archiveNow()
 
 	lease, err := a.Grant(t.Context(), 3600)
 	require.NoError(t, err)
@@ -53,15 +53,15 @@ func TestBackupOfSites(t *testing.T) {
 	b.await("k", "five")
 	loseSource(a, b, clientv3.OpPut("k", "lost"))
 	b.do(clientv3.OpPut("k", "jumped"))
-	require.Equal(t, lineA, a.archiveNow())
-	require.Equal(t, lineB, b.archiveNow())
+	require.Equal(t, timelineA, a.archiveNow())
+	require.Equal(t, timelineB, b.archiveNow())
 
-	for _, line := range []string{lineA, lineB} {
-		require.Contains(t, b.run(ok, "backup verify --json --line="+line+" "+dir+scratch), "compared_with")
+	for _, timeline := range []string{timelineA, timelineB} {
+		require.Contains(t, b.run(ok, "backup verify --json --line="+timeline+" "+dir+scratch), "compared_with")
 	}
 	list := b.run(ok, "backup list "+dir)
-	require.Contains(t, list, lineA+" is the history of a fenced site, abandoned after revision 5\n")
-	require.Contains(t, list, lineB+" is the history of a primary site\n")
+	require.Contains(t, list, timelineA+" is the history of a fenced site, abandoned after revision 5\n")
+	require.Contains(t, list, timelineB+" is the history of a primary site\n")
 	require.Contains(t, b.run(command.StatusAmbiguous, "backup verify "+dir+scratch), "(a primary site)")
 
 	// The take-over has compacted all history, so these read the archive.
@@ -69,7 +69,7 @@ func TestBackupOfSites(t *testing.T) {
 	require.Regexp(t, `(?s)two.*three.*four.*five.*jumped`, b.run(ok, "history k --since 2"+from))
 	require.Contains(t, b.run(ok, "diff k --from "+atThree+from), "-three\n    +jumped")
 	require.Contains(t, b.run(ok, "undo k --dry-run --to 5"+from), "+five")
-	require.Regexp(t, `(?s)-lost.*Warning: .* a fenced site`, b.run(ok, "diff k --from 6 --line="+lineA+from))
+	require.Regexp(t, `(?s)-lost.*Warning: .* a fenced site`, b.run(ok, "diff k --from 6 --line="+timelineA+from))
 }
 
 // TestBackupOfDrill: the copy that ends a drill has lower revisions.

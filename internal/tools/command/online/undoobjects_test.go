@@ -72,7 +72,7 @@ func TestUndoOfNamespace(t *testing.T) {
 		r.ArchiveSegment()
 		r.ArchiveFull()
 	}
-	archive := " --line " + commandtest.Line + " --backup " + dir
+	archive := " --line " + commandtest.Timeline + " --backup " + dir
 	expect(command.StatusFailed, "undo -n shop", "reaches back to revision 14", "no continuous backup")
 	expect(command.StatusFailed, "undo -n other"+archive, "undo --object=secret/s --namespace=other --to=9 --backup=")
 	require.NotContains(t, expect(command.StatusOK, "history -n shop --since 2"+archive, "secrets/shop/s"), "other")

@@ -207,8 +207,8 @@ func (c *session) ReadBackup(ctx context.Context) (*console.Backup, error) {
 	// The page shows the commands that list the archive and fetch a state from it.
 	found.List = "dolmen backup list " + c.Quote(found.Target)
 	found.Fetch = "dolmen backup fetch " + c.Quote(found.Target) + " -o state.db"
-	if found.Line != "" { // name this cluster's timeline, because the archive may have other clusters
-		found.Fetch += " --line=" + c.Quote(found.Line)
+	if found.Timeline != "" { // name this cluster's timeline, because the archive may have other clusters
+		found.Fetch += " --line=" + c.Quote(found.Timeline)
 	}
 	return found, nil
 }

@@ -56,7 +56,7 @@ func (c *Client) chooseHistory(ctx context.Context) reader.History {
 		c.backup = &status
 	}
 	h := c.Archive.history
-	h.RunningCluster, h.RunningLine = c.backup.Cluster, c.backup.Line
+	h.RunningCluster, h.RunningTimeline = c.backup.Cluster, c.backup.Timeline
 	return h
 }
 
@@ -102,7 +102,7 @@ func (c *Client) readArchivedState(ctx context.Context, q Query, k revert.Keys) 
 		if point, err = opened.FindState(ctx, opened.history, q.When, opened.scratch); err != nil {
 			return err
 		}
-		if err := c.requireCluster(ctx, opened, point.ID.Line); err != nil {
+		if err := c.requireCluster(ctx, opened, point.ID.Timeline); err != nil {
 			return err
 		}
 		return opened.ReadKeys(ctx, point, newReplayRange(k), opened.scratch, saved.Add)
@@ -134,7 +134,7 @@ func (c *Client) requireCluster(ctx context.Context, opened *openedArchive, time
 	}
 
 	// The header of a segment names the cluster that wrote it, so the timeline must have a segment.
-	i := slices.IndexFunc(opened.Catalog.Lines, func(l *archive.Line) bool {
+	i := slices.IndexFunc(opened.Catalog.Timelines, func(l *archive.Timeline) bool {
 		return l.ID == timeline && len(l.Segments) > 0
 	})
 	if i < 0 {
@@ -142,7 +142,7 @@ func (c *Client) requireCluster(ctx context.Context, opened *openedArchive, time
 			"the archive does not say which cluster timeline %s belongs to; if it is the right one, add --line=%[1]s", timeline)
 	}
 
-	segments := opened.Catalog.Lines[i].Segments
+	segments := opened.Catalog.Timelines[i].Segments
 	switch h, err := archive.ReadSegmentHeader(ctx, opened.Target, segments[len(segments)-1]); {
 	case err != nil:
 		return fmt.Errorf("%w; so the cluster of timeline %s is unknown; if it is the right one, add --line=%[2]s",
@@ -181,17 +181,17 @@ type Span struct {
 // describeTimelines records whether the archive has versions from before begin, in the same
 // timeline or in the one before it.
 func (s *Span) describeTimelines(c *archive.Cluster, timeline string, begin archive.Position) {
-	i := slices.IndexFunc(c.Lines, func(l *archive.Line) bool { return l.ID == timeline })
+	i := slices.IndexFunc(c.Timelines, func(l *archive.Timeline) bool { return l.ID == timeline })
 	if i < 0 {
 		return
 	}
-	l := c.Lines[i]
+	l := c.Timelines[i]
 	s.HasOlder = len(l.Fulls) > 0 && l.Fulls[0].Index < begin.Index
 	switch {
 	case l.Origin != nil:
-		s.PreviousTimeline = l.Origin.From.Line
+		s.PreviousTimeline = l.Origin.From.Timeline
 	case i > 0:
-		s.PreviousTimeline = c.Lines[i-1].ID
+		s.PreviousTimeline = c.Timelines[i-1].ID
 	}
 }
 
@@ -209,7 +209,7 @@ func (c *Client) ReadArchivedVersions(ctx context.Context, v Versions, fn func(r
 		if err != nil {
 			return err
 		}
-		if err := c.requireCluster(ctx, opened, point.ID.Line); err != nil {
+		if err := c.requireCluster(ctx, opened, point.ID.Timeline); err != nil {
 			return err
 		}
 
@@ -223,7 +223,7 @@ func (c *Client) ReadArchivedVersions(ctx context.Context, v Versions, fn func(r
 		})
 		found.Begin = RevisionTime{Revision: first.Revision, Time: first.Time}
 		found.End = RevisionTime{Revision: point.Revision, Time: point.Time}
-		found.describeTimelines(point.Cluster, point.ID.Line, first)
+		found.describeTimelines(point.Cluster, point.ID.Timeline, first)
 		return err
 	})
 	if err != nil {

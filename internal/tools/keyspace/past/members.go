@@ -169,7 +169,7 @@ func (c *Client) BackupStatus(ctx context.Context) protocol.BackupStatus {
 		return protocol.BackupStatus{}
 	}
 	best := m.improveBackupStatus(ctx, m.URLs, protocol.BackupStatus{})
-	if best.Line == "" { // no member at the endpoints knows the timeline
+	if best.Timeline == "" { // no member at the endpoints knows the timeline
 		best = m.improveBackupStatus(ctx, c.listOtherURLs(ctx, m.URLs), best)
 	}
 	return best
@@ -198,7 +198,7 @@ func (m Members) improveBackupStatus(
 		if err := m.GetJSON(ctx, url+protocol.BackupStatusPath, &s); err != nil {
 			continue
 		}
-		if s.Line != "" { // the member knows the timeline
+		if s.Timeline != "" { // the member knows the timeline
 			return s
 		}
 		addsCluster := best.Cluster == "" && s.Cluster != ""

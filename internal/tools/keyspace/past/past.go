@@ -162,7 +162,7 @@ func (c *Client) mayBeLive(ctx context.Context, q Query) bool {
 
 	// The revisions of a history that the user has chosen may differ from the running cluster's.
 	h := c.chooseHistory(ctx)
-	return h.Line != "" && h.Line == h.RunningLine
+	return h.Timeline != "" && h.Timeline == h.RunningTimeline
 }
 
 // findLive returns the state that q names, if the running cluster still has it.

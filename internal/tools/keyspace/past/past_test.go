@@ -103,8 +103,8 @@ func (l memberList) MemberList(context.Context, ...clientv3.OpOption) (*clientv3
 	return &clientv3.MemberListResponse{Members: []*pb.Member{{ClientURLs: l.urls}}}, nil
 }
 
-// TestOwnHistoryAfterRestart: some members do not know yet which line of the archive they continue.
-// Others are asked, also those that no endpoint names.
+// TestOwnHistoryAfterRestart: some members do not know yet which timeline of the archive they
+// continue. Others are asked, also those that no endpoint names.
 func TestOwnHistoryAfterRestart(t *testing.T) {
 	serve := func(s protocol.BackupStatus) string {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -116,10 +116,10 @@ func TestOwnHistoryAfterRestart(t *testing.T) {
 	off := serve(protocol.BackupStatus{})
 	started := serve(protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod"})
 	remembers := serve(protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod", Cluster: "prod"})
-	knows := serve(protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod", Cluster: "prod", Line: "line"})
+	knows := serve(protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod", Cluster: "prod", Timeline: "line"})
 	for _, tc := range []struct {
 		endpoints, others []string
-		cluster, line     string
+		cluster, timeline string
 	}{
 		{[]string{started, remembers, knows}, nil, "prod", "line"},
 		{[]string{started}, []string{started, remembers, knows}, "prod", "line"},
@@ -133,20 +133,21 @@ func TestOwnHistoryAfterRestart(t *testing.T) {
 		}}
 		status := c.BackupStatus(t.Context())
 		require.Equal(t,
-			protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod", Cluster: tc.cluster, Line: tc.line},
+			protocol.BackupStatus{Enabled: true, Target: "s3://bucket/prod", Cluster: tc.cluster,
+				Timeline: tc.timeline},
 			status)
 	}
 }
 
-// TestDescribeTimelines: older versions are in full snapshots of the same line, or in the line
-// before.
+// TestDescribeTimelines: older versions are in full snapshots of the same timeline, or in the
+// timeline before.
 func TestDescribeTimelines(t *testing.T) {
 	fulls := []archive.Full{{Position: archive.Position{Index: 5}}, {Position: archive.Position{Index: 9}}}
-	c := &archive.Cluster{Lines: []*archive.Line{{ID: "old", Fulls: fulls}, {ID: "restored", Fulls: fulls}}}
+	c := &archive.Cluster{Timelines: []*archive.Timeline{{ID: "old", Fulls: fulls}, {ID: "restored", Fulls: fulls}}}
 	for _, want := range []struct {
-		line  string
-		begin uint64
-		found Span
+		timeline string
+		begin    uint64
+		found    Span
 	}{
 		{"old", 5, Span{}},
 		{"old", 9, Span{HasOlder: true}},
@@ -154,7 +155,7 @@ func TestDescribeTimelines(t *testing.T) {
 		{"restored", 9, Span{HasOlder: true, PreviousTimeline: "old"}},
 	} {
 		var found Span
-		found.describeTimelines(c, want.line, archive.Position{Index: want.begin})
+		found.describeTimelines(c, want.timeline, archive.Position{Index: want.begin})
 		require.Equal(t, want.found, found)
 	}
 }

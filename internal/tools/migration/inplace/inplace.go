@@ -64,12 +64,12 @@ func (r *Report) runChecks(ctx context.Context, from launch.Sources, now time.Ti
 		return
 	}
 
-	found, err := server.CheckTakeOver(ctx, cfg)
+	found, err := server.CheckConversion(ctx, cfg)
 	if err != nil {
 		r.recordDirectoryError(err)
 		return
 	}
-	r.recordTakeOver(cfg, found, now)
+	r.recordConversion(cfg, found, now)
 }
 
 // parseSettings returns the completed configuration with which Dolmen would start.

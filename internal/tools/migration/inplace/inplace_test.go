@@ -120,7 +120,7 @@ func TestPlan(t *testing.T) {
 }
 
 func TestFindingsOfTheStartNeverPass(t *testing.T) {
-	type check = server.TakeOverCheck
+	type check = server.ConversionCheck
 	problem := func(err error) func(*check) { return func(c *check) { c.Problems = []error{err} } }
 	for pattern, change := range map[string]func(*check){
 		"version +failed":                problem(start.ErrOldPeer),
@@ -144,7 +144,7 @@ func TestFindingsOfTheStartNeverPass(t *testing.T) {
 		change(found)
 		r := newReport()
 		r.record(checkFlags, OK, "fine")
-		r.recordTakeOver(config.Default(), found, time.Now())
+		r.recordConversion(config.Default(), found, time.Now())
 		r.conclude("")
 		require.NotEqual(t, OK, r.Verdict, pattern)
 		require.Regexp(t, pattern, r.String())

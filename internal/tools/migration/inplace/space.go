@@ -11,7 +11,7 @@ import (
 
 func isNoRoom(err error) bool { return errors.Is(err, files.ErrNoRoom) }
 
-// recordSpace compares the free space with the most that a takeover needs.
+// recordSpace compares the free space with the most that a conversion needs.
 func (r *Report) recordSpace(dir *datadir.EtcdDirectory) {
 	free, needed := units.FormatBytes(dir.FreeBytes), units.FormatBytes(dir.NeededBytes)
 	switch {

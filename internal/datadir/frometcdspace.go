@@ -12,9 +12,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// spaceAfterTakeOver returns the space that is left when a member has begun to write to etcd's raft
-// log, and by how many bytes the log has grown by then. It does not count a future import.
-func (d *Directory) spaceAfterTakeOver() (space files.Space, logGrowth int64, err error) {
+// spaceAfterConversion returns the space that is left when a member has begun to write to etcd's
+// raft log, and by how many bytes the log has grown by then. It does not count a future import.
+func (d *Directory) spaceAfterConversion() (space files.Space, logGrowth int64, err error) {
 	// The member prepares a spare segment in place of etcd's.
 	segment := d.logOptions().SegmentBytes
 	logGrowth = segment + d.measureFirstCut(segment)
@@ -68,9 +68,9 @@ func (d *Directory) removeSpareSegments() (err error) {
 	return err
 }
 
-// checkRoomToServe returns files.ErrNoRoom if the member would refuse writes after the takeover.
+// checkRoomToServe returns files.ErrNoRoom if the member would refuse writes after the conversion.
 func (d *Directory) checkRoomToServe() error {
-	if space, _, err := d.spaceAfterTakeOver(); err == nil && space.IsLow() {
+	if space, _, err := d.spaceAfterConversion(); err == nil && space.IsLow() {
 		return d.noRoomError()
 	}
 	return nil

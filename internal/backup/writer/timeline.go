@@ -50,11 +50,11 @@ func createNote(ctx context.Context, to archive.Target, name, content string) er
 // storeMissingOrigin stores the origin of the timeline, which says to which cluster it belongs,
 // unless the target has it.
 func (a *Archiver) storeMissingOrigin(ctx context.Context) error {
-	if a.line.hasOrigin {
+	if a.timeline.hasOrigin {
 		return nil
 	}
-	err := a.storeOrigin(ctx, a.line.origin)
-	a.line.hasOrigin = err == nil
+	err := a.storeOrigin(ctx, a.timeline.origin)
+	a.timeline.hasOrigin = err == nil
 	return err
 }
 
@@ -77,9 +77,9 @@ func (a *Archiver) storeOrigin(ctx context.Context, o archive.Origin) error {
 //
 // found is the newest timeline that this member's log continues, and must be in c. If found gets a
 // second origin, joinBeginnings also updates found.origin.
-func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found *line) error {
+func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found *timeline) error {
 	// No repair is needed if found is the oldest timeline.
-	if c.Lines[0].ID == found.end.Line {
+	if c.Timelines[0].ID == found.end.Timeline {
 		return nil
 	}
 
@@ -87,12 +87,12 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 	// found, which is known to be its own. Skip timelines without an origin. before is the origin
 	// of the previous timeline that was not skipped.
 	var before *archive.Origin
-	for _, l := range c.Lines {
-		match, err := a.compareLine(ctx, l)
+	for _, l := range c.Timelines {
+		match, err := a.compareTimeline(ctx, l)
 		if err != nil {
 			return err
 		}
-		isOwn := match == matchYes || l.ID == found.end.Line
+		isOwn := match == matchYes || l.ID == found.end.Timeline
 		if !isOwn || l.Origin == nil {
 			continue
 		}
@@ -105,13 +105,13 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 			// present end, but the last entry that this member has applied.
 			a.Spool.Sync() // the spool's extent omits applied entries that are still queued
 			origin.Cluster = before.Cluster
-			origin.From = archive.PointID{Line: before.Line, Index: a.Spool.Extent().Last.Index}
+			origin.From = archive.PointID{Timeline: before.Timeline, Index: a.Spool.Extent().Last.Index}
 			if err := a.storeOrigin(ctx, origin); err != nil {
 				return err
 			}
 		}
 
-		if l.ID == found.end.Line {
+		if l.ID == found.end.Timeline {
 			found.origin = origin
 			break
 		}
@@ -120,23 +120,23 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 	return nil
 }
 
-// findOrigin returns the origin of the new timeline with the ID line: its cluster, and the point
+// findOrigin returns the origin of the new timeline with the given ID: its cluster, and the point
 // from which it branches off. The timeline begins a new cluster if there is no such point, or if
 // the point is in another archive.
 //
 // A cluster is identified by the ID of its first timeline. Raft's cluster ID would not do, because
 // it is equal for clusters with the same URLs and token.
-func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin, error) {
-	newCluster := archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}
+func (a *Archiver) findOrigin(ctx context.Context, timeline string) (archive.Origin, error) {
+	newCluster := archive.Origin{Timeline: timeline, Cluster: timeline, Raft: a.Header.Cluster}
 	branch, err := a.findBranchPoint(ctx)
 	if err != nil {
 		return archive.Origin{}, err
 	}
-	if branch.from.Line == "" {
+	if branch.from.Timeline == "" {
 		return newCluster, nil
 	}
 
-	clusterInArchive, err := archive.ReadCluster(ctx, a.target, branch.from.Line)
+	clusterInArchive, err := archive.ReadCluster(ctx, a.target, branch.from.Timeline)
 	if err != nil {
 		return archive.Origin{}, err
 	}
@@ -151,9 +151,9 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 
 	// If neither the member nor the archive knows the cluster, the point's timeline counts as the
 	// cluster's first one, whose ID is also that of the cluster.
-	cluster := cmp.Or(branch.cluster, clusterInArchive, branch.from.Line)
+	cluster := cmp.Or(branch.cluster, clusterInArchive, branch.from.Timeline)
 	return archive.Origin{
-		Line: line, Cluster: cluster, Raft: a.Header.Cluster, From: branch.from, IsRestored: branch.isRestored,
+		Timeline: timeline, Cluster: cluster, Raft: a.Header.Cluster, From: branch.from, IsRestored: branch.isRestored,
 	}, nil
 }
 
@@ -171,8 +171,8 @@ type branchPoint struct {
 //   - the last segment that another member has seen, or that a removed member has written
 //   - the note that a restore has left
 func (a *Archiver) findBranchPoint(ctx context.Context) (branchPoint, error) {
-	if a.line != nil {
-		return branchPoint{from: a.line.point(), cluster: a.known.Cluster}, nil
+	if a.timeline != nil {
+		return branchPoint{from: a.timeline.point(), cluster: a.known.Cluster}, nil
 	}
 
 	if last, ok := archive.ParseSegment(a.known.Last); ok {
@@ -183,13 +183,13 @@ func (a *Archiver) findBranchPoint(ctx context.Context) (branchPoint, error) {
 		//   - lostEnd is 0: assume that this member's data was restored to an earlier state.
 		wasExtended := a.survey.lostEnd != 0
 		return branchPoint{
-			from:       archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)},
+			from:       archive.PointID{Timeline: last.Timeline, Index: max(last.Index, a.survey.lostEnd)},
 			isRestored: !wasExtended,
 			cluster:    a.known.Cluster,
 		}, nil
 	}
 
-	if end := a.findEndKnownToOthers(ctx); end.Line != "" {
+	if end := a.findEndKnownToOthers(ctx); end.Timeline != "" {
 		return branchPoint{from: end}, nil
 	}
 
@@ -216,9 +216,9 @@ func (a *Archiver) findEndKnownToOthers(ctx context.Context) archive.PointID {
 	others, _ := a.AskMembers(ctx)
 	for _, o := range others {
 		s, ok := archive.ParseSegment(o.Newest)
-		isLater := s.Line > end.Line || (s.Line == end.Line && s.Index > end.Index) // IDs sort by age
+		isLater := s.Timeline > end.Timeline || (s.Timeline == end.Timeline && s.Index > end.Index) // IDs sort by age
 		if ok && o.Target == a.target.String() && isLater {
-			end = archive.PointID{Line: s.Line, Index: s.Index}
+			end = archive.PointID{Timeline: s.Timeline, Index: s.Index}
 		}
 	}
 	return end
@@ -230,7 +230,7 @@ func (a *Archiver) findEndKnownToOthers(ctx context.Context) archive.PointID {
 //
 // l must have a segment. inferOrigin assumes that l belongs to this member's cluster, so the result
 // is valid only if this member's log continues l.
-func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Origin {
+func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Timeline) archive.Origin {
 	var cluster string
 	isEncrypted := a.settings.Recipients != ""
 	switch {
@@ -243,22 +243,22 @@ func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Orig
 	default:
 		cluster = c.ClusterOf(l.ID).ID
 	}
-	origin := archive.Origin{Line: l.ID, Cluster: cluster, Raft: a.Header.Cluster, From: l.Before()}
+	origin := archive.Origin{Timeline: l.ID, Cluster: cluster, Raft: a.Header.Cluster, From: l.Before()}
 
 	// l.Before is the branch point that the catalog has found. If there is none, this member may
 	// still remember a segment of an older timeline (timeline IDs sort by age). That segment counts
 	// only if the member has also recorded its cluster, which earlier versions did not do.
 	last, ok := archive.ParseSegment(a.known.Last)
-	knowsOlderLine := ok && a.known.Cluster != "" && last.Line < l.ID
-	if origin.From.Line != "" || !knowsOlderLine {
+	knowsOlderTimeline := ok && a.known.Cluster != "" && last.Timeline < l.ID
+	if origin.From.Timeline != "" || !knowsOlderTimeline {
 		return origin
 	}
 
 	// l branches off from the older timeline. The branch is not before last, the newest segment
 	// that this member has seen there.
-	origin.From = archive.PointID{Line: last.Line, Index: last.Index}
-	for _, older := range c.Lines {
-		if n := len(older.Segments); n > 0 && older.ID == last.Line {
+	origin.From = archive.PointID{Timeline: last.Timeline, Index: last.Index}
+	for _, older := range c.Timelines {
+		if n := len(older.Segments); n > 0 && older.ID == last.Timeline {
 			// Other members may have extended the older timeline since, so move the branch to the
 			// present end of that timeline. But l has already branched off when its first segment
 			// ends, so move the branch no further than that.
@@ -283,7 +283,7 @@ func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 	// A member writes no End if it has no timeline, or is waiting for other members to write the
 	// archive.
 	leavesToOthers := a.duty.waiting != nil
-	if a.line == nil || leavesToOthers {
+	if a.timeline == nil || leavesToOthers {
 		return nil
 	}
 
@@ -294,7 +294,7 @@ func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 	}
 
 	end := a.newEnd()
-	hasGrown := end.Line != a.ends.last.Line || end.Index != a.ends.last.Index
+	hasGrown := end.Timeline != a.ends.last.Timeline || end.Index != a.ends.last.Index
 	interval := quietInterval
 	if hasGrown {
 		interval = endInterval
@@ -322,17 +322,17 @@ func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 // timeline to now. It is now by the trusted clock. If that time is uncertain, it is the time of the
 // last entry.
 func (a *Archiver) unchangedUntil(now time.Time) time.Time {
-	if at := a.Clock.Time(now); at.After(a.line.end.Time) && !a.Clock.IsDisputed() {
+	if at := a.Clock.Time(now); at.After(a.timeline.end.Time) && !a.Clock.IsDisputed() {
 		return at
 	}
-	return a.line.end.Time
+	return a.timeline.end.Time
 }
 
 // newEnd returns an archive.End for the last entry of the timeline, with the time of that entry.
 func (a *Archiver) newEnd() archive.End {
-	end := a.line.end
+	end := a.timeline.end
 	return archive.End{
-		Line:     end.Line,
+		Timeline: end.Timeline,
 		Index:    end.Index,
 		Revision: end.Revision,
 		Time:     end.Time,
@@ -378,11 +378,12 @@ func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 //
 // own is the timeline, and listed is the archive's listing of it. listed must have at least one
 // segment, and include all stored segments since the newest full snapshot.
-func (a *Archiver) findHole(listed *archive.Line, own *line) (isNew bool) {
+func (a *Archiver) findHole(listed *archive.Timeline, own *timeline) (isNew bool) {
 	last, ranges := listed.Segments[len(listed.Segments)-1], listed.Ranges()
 	if len(ranges) == 0 || own.full == nil {
 		// A hole lies after a full snapshot, but there is none. Either the listing has none (no
-		// ranges), or describeLine has skipped them all as probable copies from another timeline.
+		// ranges), or describeTimeline has skipped them all as probable copies from another
+		// timeline.
 		return false
 	}
 

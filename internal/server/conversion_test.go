@@ -53,8 +53,8 @@ func etcdDirectory(t *testing.T, cfg *config.Config) {
 	write(t, "etcd's membership", member, snapDir, "0000000000000002-0000000000000004.snap")
 }
 
-// requireTakenOver opens a member on a directory of etcdDirectory's, and once more.
-func requireTakenOver(t *testing.T, cfg *config.Config, lg *zap.Logger) {
+// requireConverted opens a member on a directory of etcdDirectory's, and once more.
+func requireConverted(t *testing.T, cfg *config.Config, lg *zap.Logger) {
 	t.Helper()
 	for i := range int64(2) {
 		m, err := Open(t.Context(), cfg, lg)
@@ -70,21 +70,21 @@ func requireTakenOver(t *testing.T, cfg *config.Config, lg *zap.Logger) {
 		member := memberDirectory(cfg)
 		require.NoFileExists(t, databaseOf(cfg))
 		require.NoDirExists(t, filepath.Join(member, importDir))
-		require.FileExists(t, filepath.Join(member, takenOverName, "db"))
-		require.FileExists(t, filepath.Join(member, takenOverName, "0000000000000002-0000000000000004.snap"))
+		require.FileExists(t, filepath.Join(member, oldSnapDir, "db"))
+		require.FileExists(t, filepath.Join(member, oldSnapDir, "0000000000000002-0000000000000004.snap"))
 		require.FileExists(t, filepath.Join(member, snapDir, "0000000000000002-0000000000000004.snap"),
 			"without this file, etcd 3.6 would start and build its database from the log alone")
 	}
 }
 
-func TestTakeOver(t *testing.T) {
+func TestConversion(t *testing.T) {
 	for _, engine := range linked.Engines() {
 		t.Run(engine, func(t *testing.T) {
 			cfg := quietConfig(t, engine)
 			etcdDirectory(t, cfg)
 			core, logs := observer.New(zapcore.InfoLevel)
-			requireTakenOver(t, cfg, zap.New(core))
-			said := logs.FilterMessage("took over the directory of an etcd member").All()
+			requireConverted(t, cfg, zap.New(core))
+			said := logs.FilterMessage("converted the directory of an etcd member").All()
 			require.Len(t, said, 1)
 			fields := said[0].ContextMap()
 			require.Equal(t, int64(2), fields["keys"]) // "before", and that of the lease
@@ -95,7 +95,7 @@ func TestTakeOver(t *testing.T) {
 	}
 }
 
-func TestTakeOverWithAnotherLogDirectory(t *testing.T) {
+func TestConversionWithAnotherLogDirectory(t *testing.T) {
 	cfg := quietConfig(t, config.EngineMemory)
 	cfg.WALDir = filepath.Join(t.TempDir(), "wal")
 	etcdDirectory(t, cfg)
@@ -106,7 +106,7 @@ func TestTakeOverWithAnotherLogDirectory(t *testing.T) {
 	require.ErrorIs(t, err, datadir.ErrMismatch)
 	require.ErrorContains(t, err, "give the --wal-dir that the etcd member had")
 	require.Equal(t, before, filesIn(t, cfg.DataDir))
-	requireTakenOver(t, cfg, zap.NewNop())
+	requireConverted(t, cfg, zap.NewNop())
 }
 
 // filesIn returns what is in a directory, but for the lock.
@@ -128,28 +128,28 @@ func filesIn(t *testing.T, dir string) map[string]string {
 	return all
 }
 
-// TestTakeOverAfterCrash begins at each state that a crash in the middle of taking over leaves.
-func TestTakeOverAfterCrash(t *testing.T) {
+// TestConversionAfterCrash begins at each state that a crash in the middle of converting leaves.
+func TestConversionAfterCrash(t *testing.T) {
 	slowtest.Skip(t)
 	killEach(t, config.EngineMemory, etcdDirectory, func(cfg *config.Config, fsys files.System) error {
 		o := dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil)
-		o.Files, o.DeferTakeOver = fsys, true
+		o.Files, o.DeferConversion = fsys, true
 		d, err := datadir.Open(t.Context(), o)
 		if err != nil {
 			return err
 		}
-		return errors.Join(d.CommitTakeOver(), d.Close())
-	}, func(t *testing.T, cfg *config.Config) { requireTakenOver(t, cfg, zap.NewNop()) })
+		return errors.Join(d.CommitConversion(), d.Close())
+	}, func(t *testing.T, cfg *config.Config) { requireConverted(t, cfg, zap.NewNop()) })
 	t.Run("half of an import", func(t *testing.T) {
 		cfg := quietConfig(t, config.EngineMemory)
 		etcdDirectory(t, cfg)
 		write(t, "half", memberDirectory(cfg), importDir, "checkpoint-1")
-		requireTakenOver(t, cfg, zap.NewNop())
+		requireConverted(t, cfg, zap.NewNop())
 	})
 	t.Run("an older one put aside", func(t *testing.T) {
 		cfg := quietConfig(t, config.EngineMemory)
 		etcdDirectory(t, cfg)
-		older := filepath.Join(memberDirectory(cfg), takenOverName)
+		older := filepath.Join(memberDirectory(cfg), oldSnapDir)
 		write(t, "older", older, "db")
 		m := serve(t, cfg)
 		stop(t, m)
@@ -160,8 +160,8 @@ func TestTakeOverAfterCrash(t *testing.T) {
 	})
 }
 
-// TestDirectoriesNotTakenOver: each is left as it was.
-func TestDirectoriesNotTakenOver(t *testing.T) {
+// TestDirectoriesNotConverted: each is left as it was.
+func TestDirectoriesNotConverted(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()
 	for name, tc := range map[string]struct {
@@ -218,8 +218,9 @@ func TestDirectoriesNotTakenOver(t *testing.T) {
 	}
 }
 
-// TestTakeOverWaits: an etcd that still runs holds its database; a member waits until it has gone.
-func TestTakeOverWaits(t *testing.T) {
+// TestConversionWaits: an etcd that still runs holds its database; a member waits until it has
+// gone.
+func TestConversionWaits(t *testing.T) {
 	cfg := quietConfig(t, config.EngineMemory)
 	etcdDirectory(t, cfg)
 	db, err := bbolt.Open(databaseOf(cfg), 0o600, nil)
@@ -252,10 +253,10 @@ func TestTakeOverWaits(t *testing.T) {
 	require.NotNil(t, m)
 	ready(t, m)
 	stop(t, m)
-	requireTakenOverOnce(t, cfg)
+	requireConvertedOnce(t, cfg)
 }
 
-func requireTakenOverOnce(t *testing.T, cfg *config.Config) {
+func requireConvertedOnce(t *testing.T, cfg *config.Config) {
 	t.Helper()
 	d, err := datadir.Open(t.Context(), dataDirOptions(cfg, machine.Budget{}, zap.NewNop(), nil))
 	require.NoError(t, err)

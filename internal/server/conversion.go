@@ -25,9 +25,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// TakeOverCheck is the result of CheckTakeOver. Besides those of the directory, its Problems can be
-// start.ErrOldPeer and a *StartError with PartCertificates.
-type TakeOverCheck struct {
+// ConversionCheck is the result of CheckConversion. Besides those of the directory, its Problems
+// can be start.ErrOldPeer and a *StartError with PartCertificates.
+type ConversionCheck struct {
 	datadir.EtcdDirectory
 
 	// Peers has the other members. It is empty if the certificates cannot be loaded.
@@ -38,12 +38,12 @@ type TakeOverCheck struct {
 	Conflicts []error
 }
 
-// CheckTakeOver checks whether a member with a completed configuration can take over the directory
+// CheckConversion checks whether a member with a completed configuration can convert the directory
 // of an etcd member: the versions of the data and of the other members, data of the API v2, disk
 // space, certificates, and the settings that must fit the data. It changes nothing, and the etcd
 // member may be running. The errors are those of datadir.InspectEtcd.
-func CheckTakeOver(ctx context.Context, cfg *config.Config) (*TakeOverCheck, error) {
-	check, client, err := inspectTakeOver(ctx, cfg)
+func CheckConversion(ctx context.Context, cfg *config.Config) (*ConversionCheck, error) {
+	check, client, err := inspectConversion(ctx, cfg)
 	if client == nil || check.MemberID == 0 {
 		return check, err
 	}
@@ -73,15 +73,15 @@ type unopenedDisk struct{ start.Disk }
 // FileSystem implements start.Disk.
 func (unopenedDisk) FileSystem() files.System { return files.OS() }
 
-// inspectTakeOver is CheckTakeOver without the Conflicts. It also returns the client with which it
-// has asked the other members, or nil if it has not come that far.
-func inspectTakeOver(ctx context.Context, cfg *config.Config) (*TakeOverCheck, *peers.Client, error) {
+// inspectConversion is CheckConversion without the Conflicts. It also returns the client with which
+// it has asked the other members, or nil if it has not come that far.
+func inspectConversion(ctx context.Context, cfg *config.Config) (*ConversionCheck, *peers.Client, error) {
 	lg := zap.NewNop()
 	dir, err := datadir.InspectEtcd(ctx, dataDirOptions(cfg, machine.Budget{}, lg, nil))
 	if err != nil {
 		return nil, nil, err
 	}
-	check := &TakeOverCheck{EtcdDirectory: *dir}
+	check := &ConversionCheck{EtcdDirectory: *dir}
 
 	dialer, err := listeners.NewReadOnlyDialer(cfg)
 	if err != nil {
@@ -99,14 +99,14 @@ func inspectTakeOver(ctx context.Context, cfg *config.Config) (*TakeOverCheck, *
 	return check, client, nil
 }
 
-// refuseTakeOver returns the problems that inspectTakeOver finds. If the directory cannot be read,
-// it leaves the error to the takeover, which holds the locks.
-func refuseTakeOver(ctx context.Context, cfg *config.Config) error {
-	check, _, _ := inspectTakeOver(ctx, cfg)
+// refuseConversion returns the problems that inspectConversion finds. If the directory cannot be
+// read, it leaves the error to the conversion, which holds the locks.
+func refuseConversion(ctx context.Context, cfg *config.Config) error {
+	check, _, _ := inspectConversion(ctx, cfg)
 	if check == nil || len(check.Problems) == 0 {
 		return nil
 	}
-	err := fmt.Errorf("take over the directory of an etcd member, which is left as it was: %w",
+	err := fmt.Errorf("convert the directory of an etcd member, which is left as it was: %w",
 		errors.Join(check.Problems...))
 	if _, hasPart := errors.AsType[*StartError](err); hasPart || errors.Is(err, start.ErrOldPeer) {
 		return err
@@ -114,27 +114,27 @@ func refuseTakeOver(ctx context.Context, cfg *config.Config) error {
 	return asStartError(PartData, err)
 }
 
-// checkPendingTakeOver returns rootpassword.ErrRootLacksPassword while etcd can still start on the
-// directory. rootpassword.Initializer would refuse the start too, but only after etcd has lost it.
-// users are those in etcd's data.
-func checkPendingTakeOver(cfg *config.Config, d disk, users *auth.View) error {
-	if d.IsTakeOverPending() && rootpassword.LocksRootOut(cfg, users) {
+// checkPendingConversion returns rootpassword.ErrRootLacksPassword while etcd can still start on
+// the directory. rootpassword.Initializer would refuse the start too, but only after etcd has lost
+// it. users are those in etcd's data.
+func checkPendingConversion(cfg *config.Config, d disk, users *auth.View) error {
+	if d.IsConversionPending() && rootpassword.LocksRootOut(cfg, users) {
 		return rootpassword.ErrRootLacksPassword
 	}
 	return nil
 }
 
-// takeOverLog is a raft log that commits a pending takeover before it stores an entry or a
+// conversionLog is a raft log that commits a pending conversion before it stores an entry or a
 // snapshot. Terms and votes need no commit, because etcd reads them from the same log.
-type takeOverLog struct {
+type conversionLog struct {
 	consensus.Log
 	dir *datadir.Directory
 }
 
 // Append implements consensus.Log.
-func (l takeOverLog) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
+func (l conversionLog) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 	if len(ents) > 0 {
-		if err := l.dir.CommitTakeOver(); err != nil {
+		if err := l.dir.CommitConversion(); err != nil {
 			return err
 		}
 	}
@@ -142,25 +142,26 @@ func (l takeOverLog) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 }
 
 // Install implements consensus.Log.
-func (l takeOverLog) Install(index, term uint64, cs *raftpb.ConfState) error {
-	if err := l.dir.CommitTakeOver(); err != nil {
+func (l conversionLog) Install(index, term uint64, cs *raftpb.ConfState) error {
+	if err := l.dir.CommitConversion(); err != nil {
 		return err
 	}
 	return l.Log.Install(index, term, cs)
 }
 
-// Checkpoint implements consensus.Log. It does nothing while the takeover is pending, because
+// Checkpoint implements consensus.Log. It does nothing while the conversion is pending, because
 // etcd's database may be behind the engine.
-func (l takeOverLog) Checkpoint(index, term uint64, cs *raftpb.ConfState) error {
-	if l.dir.IsTakeOverPending() {
+func (l conversionLog) Checkpoint(index, term uint64, cs *raftpb.ConfState) error {
+	if l.dir.IsConversionPending() {
 		return nil
 	}
 	return l.Log.Checkpoint(index, term, cs)
 }
 
-// Release implements consensus.Log. Like Checkpoint, it does nothing while the takeover is pending.
-func (l takeOverLog) Release(index uint64) error {
-	if l.dir.IsTakeOverPending() {
+// Release implements consensus.Log. Like Checkpoint, it does nothing while the conversion is
+// pending.
+func (l conversionLog) Release(index uint64) error {
+	if l.dir.IsConversionPending() {
 		return nil
 	}
 	return l.Log.Release(index)
@@ -178,7 +179,7 @@ func (n *network) watchOldPeers(ctx context.Context, role *member.Role) error {
 		return membership.WritesV2Requests("", v.Members.ClusterVersion())
 	}
 
-	for n.disk.IsTakeOverPending() || isOldCluster() {
+	for n.disk.IsConversionPending() || isOldCluster() {
 		select {
 		case <-ctx.Done():
 			return nil
@@ -187,7 +188,7 @@ func (n *network) watchOldPeers(ctx context.Context, role *member.Role) error {
 
 		others := start.AskVersions(ctx, n.Client, n.id, n.appliedMembers())
 		check := start.CheckMajorityVersions
-		if n.disk.IsTakeOverPending() {
+		if n.disk.IsConversionPending() {
 			check = start.CheckPeerVersions
 		}
 		if err := check(others); err != nil && !role.HasLeader() {

@@ -19,13 +19,13 @@ import (
 
 // backupStatus is what the test needs of a member's answer at /backup/status.
 type backupStatus struct {
-	Line     string
-	Archived *struct{ Revision int64 }
-	LastFull *struct{ Revision int64 } `json:"last-full"`
-	Drill    struct {
+	Timeline    string `json:"line"`
+	Archived    *struct{ Revision int64 }
+	LastFull    *struct{ Revision int64 } `json:"last-full"`
+	TestRestore struct {
 		Verified         *struct{ Revision int64 }
 		Failure, Skipped string
-	}
+	} `json:"drill"`
 }
 
 // callBackup sends a request to a path below /backup/ and decodes the answer.
@@ -58,9 +58,9 @@ func awaitStatus(t *testing.T, member *harness.Server, isWanted func(*backupStat
 	return status
 }
 
-// TestDrill: one member restores the archive of its cluster by itself, and all members know the
-// result.
-func TestDrill(t *testing.T) {
+// TestAutomaticTestRestore: one member restores the archive of its cluster by itself, and all
+// members know the result.
+func TestAutomaticTestRestore(t *testing.T) {
 	cluster := harness.StartCluster(t, harness.SubjectKind(), 3, harness.ClusterOptions{Options: harness.Options{
 		Args: []string{"--backup-to=" + t.TempDir(), "--backup-verify-every=1m", "--memory-budget=2G"},
 	}})
@@ -77,7 +77,7 @@ func TestDrill(t *testing.T) {
 		}
 		return err
 	})
-	// A drill needs two full snapshots, so the first one must not have the put.
+	// A test restore needs two full snapshots, so the first one must not have the put.
 	awaitStatus(t, asked, func(s *backupStatus) bool { return s.LastFull != nil })
 	var put *pb.PutResponse
 	succeed(func() (err error) {
@@ -92,14 +92,14 @@ func TestDrill(t *testing.T) {
 		_, err := pb.NewKVClient(connection).Put(t.Context(), &pb.PutRequest{Key: []byte("l")})
 		return err
 	})
-	drills := 0
+	testRestores := 0
 	for _, m := range cluster.Members {
 		status := awaitStatus(t, m, func(s *backupStatus) bool {
-			return s.Drill.Verified != nil && s.Drill.Skipped == ""
+			return s.TestRestore.Verified != nil && s.TestRestore.Skipped == ""
 		})
-		require.Empty(t, status.Drill.Failure+status.Drill.Skipped)
-		require.GreaterOrEqual(t, status.Drill.Verified.Revision, full.Revision)
-		drills += strings.Count(m.Log(), "a test restore of the backup matches")
+		require.Empty(t, status.TestRestore.Failure+status.TestRestore.Skipped)
+		require.GreaterOrEqual(t, status.TestRestore.Verified.Revision, full.Revision)
+		testRestores += strings.Count(m.Log(), "a test restore of the backup matches")
 	}
-	require.Equal(t, 1, drills)
+	require.Equal(t, 1, testRestores)
 }

@@ -22,10 +22,10 @@ import (
 
 const week = 7 * 24 * time.Hour
 
-// drilledMember is a member whose program is a script. The others are asked directly.
-type drilledMember struct {
-	*Driller
-	others   []*drilledMember
+// testerMember is a member whose program is a script. The others are asked directly.
+type testerMember struct {
+	*RestoreTester
+	others   []*testerMember
 	leads    bool
 	down     bool
 	newest   string
@@ -39,19 +39,19 @@ type drilledMember struct {
 const succeed = `echo "$@" >>"$0.args"; env >"$0.env"
 echo '{"revision":7,"time":"2026-12-20T14:03:05Z","compared_with":"lines/l/full/1"}'`
 
-func newMember(t *testing.T, script string) *drilledMember {
+func newMember(t *testing.T, script string) *testerMember {
 	dir := t.TempDir()
 	program := filepath.Join(dir, "program")
 	require.NoError(t, os.WriteFile(program, []byte("#!/bin/sh\n"+script+"\n"), 0o700))
 	core, logs := observer.New(zap.InfoLevel)
-	m := &drilledMember{
+	m := &testerMember{
 		newest:   "l.7.0",
 		free:     1 << 30,
 		memory:   2 << 30,
 		settings: live.Backup{VerifyEvery: week},
 		logs:     logs,
 	}
-	m.Driller = NewDriller(DrillConfig{
+	m.RestoreTester = NewRestoreTester(RestoreTesterConfig{
 		Logger:      zap.New(core),
 		Program:     program,
 		Files:       files.OS(),
@@ -70,20 +70,20 @@ func newMember(t *testing.T, script string) *drilledMember {
 	return m
 }
 
-func (m *drilledMember) askOthers(context.Context) (reports []DrillReport, err error) {
+func (m *testerMember) askOthers(context.Context) (reports []MemberReport, err error) {
 	for _, o := range m.others {
 		if o.down {
 			err = errors.New("connection refused")
 			continue
 		}
-		reports = append(reports, DrillReport{Target: "file:///backups", Drill: o.Status()})
+		reports = append(reports, MemberReport{Target: "file:///backups", TestRestore: o.Status()})
 	}
 	return reports, err
 }
 
-// whileRunning returns a function with one result during a drill, and another one before and after
-// it.
-func (m *drilledMember) whileRunning(during, otherwise int64) func() int64 {
+// whileRunning returns a function with one result during a test restore, and another one before and
+// after it.
+func (m *testerMember) whileRunning(during, otherwise int64) func() int64 {
 	return func() int64 {
 		if m.Status().Running {
 			return during
@@ -93,7 +93,7 @@ func (m *drilledMember) whileRunning(during, otherwise int64) func() int64 {
 }
 
 // read returns what the program has written to a file beside it.
-func (m *drilledMember) read(t *testing.T, end string) string {
+func (m *testerMember) read(t *testing.T, end string) string {
 	text, err := os.ReadFile(m.Program + end)
 	if !errors.Is(err, os.ErrNotExist) {
 		require.NoError(t, err)
@@ -104,12 +104,12 @@ func (m *drilledMember) read(t *testing.T, end string) string {
 // TestFollowerRestores: one follower restores each week, and the others learn of it.
 func TestFollowerRestores(t *testing.T) {
 	leader, first, second := newMember(t, succeed), newMember(t, succeed), newMember(t, succeed)
-	all := []*drilledMember{leader, first, second}
+	all := []*testerMember{leader, first, second}
 	leader.leads = true
-	leader.others, first.others, second.others = []*drilledMember{first, second}, []*drilledMember{leader, second},
-		[]*drilledMember{leader, first}
+	leader.others, first.others, second.others = []*testerMember{first, second}, []*testerMember{leader, second},
+		[]*testerMember{leader, first}
 	first.settings.S3.Region = "a region"
-	drills := func() int {
+	testRestores := func() int {
 		return strings.Count(leader.read(t, ".args")+first.read(t, ".args")+second.read(t, ".args"), "\n")
 	}
 	now := time.Now()
@@ -118,7 +118,7 @@ func TestFollowerRestores(t *testing.T) {
 			m.newest = ""
 			m.step(t.Context(), now)
 		}
-		require.Zero(t, drills(), "there are no two full snapshots")
+		require.Zero(t, testRestores(), "there are no two full snapshots")
 	}
 	for before := range 3 {
 		for range 3 {
@@ -127,7 +127,7 @@ func TestFollowerRestores(t *testing.T) {
 				m.step(t.Context(), now)
 				require.False(t, m.Status().Running)
 			}
-			require.Equal(t, before+1, drills())
+			require.Equal(t, before+1, testRestores())
 		}
 		now = now.Add(8 * 24 * time.Hour)
 	}
@@ -145,7 +145,8 @@ func TestFollowerRestores(t *testing.T) {
 	require.Contains(t, first.read(t, ".env"), "GOMAXPROCS=1\n")
 	require.Contains(t, first.read(t, ".env"), "GOMEMLIMIT=")
 	require.NoDirExists(t, filepath.Join(first.Dir, scratchDir))
-	require.Equal(t, leader.Status().Verified.Revision, NewDriller(leader.DrillConfig).Status().Verified.Revision,
+	require.Equal(t, leader.Status().Verified.Revision,
+		NewRestoreTester(leader.RestoreTesterConfig).Status().Verified.Revision,
 		"it is remembered over a restart")
 }
 
@@ -161,8 +162,8 @@ func TestLoneMember(t *testing.T) {
 	require.NotNil(t, m.Status().Verified)
 }
 
-// TestFailure: an archive that cannot be restored is reported until a later drill succeeds, a day
-// later at the latest.
+// TestFailure: an archive that cannot be restored is reported until a later test restore succeeds,
+// a day later at the latest.
 func TestFailure(t *testing.T) {
 	m := newMember(t, `[ -e "$0.sound" ] || { echo "Error: segment 7 is damaged" >&2; exit 1; }; `+succeed)
 	sound := func() { require.NoError(t, os.WriteFile(m.Program+".sound", nil, 0o600)) }
@@ -183,31 +184,33 @@ func TestFailure(t *testing.T) {
 	require.Empty(t, m.Status().Failure)
 }
 
-// TestObstacles: a drill that cannot take place is reported with the reason, and logged once.
+// TestObstacles: a test restore that cannot take place is reported with the reason, and logged
+// once.
 func TestObstacles(t *testing.T) {
-	for reason, prepare := range map[string]func(*drilledMember){
-		"runs inside another program":    func(m *drilledMember) { m.Program = "" },
-		"do not have the private key":    func(m *drilledMember) { m.settings.Recipients = "age1x" },
-		"the disk has 1.0 MiB left":      func(m *drilledMember) { m.free = 1 << 20 },
-		"1.0 GiB of memory are free":     func(m *drilledMember) { m.memory = 1 << 30 },
-		"another member does not answer": func(m *drilledMember) { m.others = []*drilledMember{{down: true}} },
-		"start the program: ":            func(m *drilledMember) { m.Program += " that is missing" },
-		"a gap before its newest full snapshot": func(m *drilledMember) {
+	for reason, prepare := range map[string]func(*testerMember){
+		"runs inside another program":    func(m *testerMember) { m.Program = "" },
+		"do not have the private key":    func(m *testerMember) { m.settings.Recipients = "age1x" },
+		"the disk has 1.0 MiB left":      func(m *testerMember) { m.free = 1 << 20 },
+		"1.0 GiB of memory are free":     func(m *testerMember) { m.memory = 1 << 30 },
+		"another member does not answer": func(m *testerMember) { m.others = []*testerMember{{down: true}} },
+		"start the program: ":            func(m *testerMember) { m.Program += " that is missing" },
+		"a gap before its newest full snapshot": func(m *testerMember) {
 			require.NoError(t, os.WriteFile(m.Program, []byte("#!/bin/sh\necho '{}'"), 0o700))
 		},
-		"has put the newest full snapshot in doubt": func(m *drilledMember) {
+		"has put the newest full snapshot in doubt": func(m *testerMember) {
 			script := "#!/bin/sh\n" + `echo '{"compared_with":"lines/l/full/1","suspect":true}'`
 			require.NoError(t, os.WriteFile(m.Program, []byte(script), 0o700))
 		},
-		"by a signal (signal: killed), perhaps": func(m *drilledMember) {
+		"by a signal (signal: killed), perhaps": func(m *testerMember) {
 			require.NoError(t, os.WriteFile(m.Program, []byte("#!/bin/sh\nkill -9 $$"), 0o700))
 		},
-		"no route to the target": func(m *drilledMember) {
+		"no route to the target": func(m *testerMember) {
 			require.NoError(t, os.WriteFile(m.Program,
-				[]byte("#!/bin/sh\necho 'Error: no route to the target' >&2; exit ${"+protocol.DrillVariable+":+75}"),
+				[]byte("#!/bin/sh\necho 'Error: no route to the target' >&2; exit ${"+protocol.TestRestoreVariable+
+					":+75}"),
 				0o700))
 		},
-		"the process of the last drill hangs": func(m *drilledMember) { m.leftover = make(chan struct{}) },
+		"the process of the last test restore hangs": func(m *testerMember) { m.leftover = make(chan struct{}) },
 	} {
 		t.Run(reason, func(t *testing.T) {
 			m := newMember(t, succeed)
@@ -217,19 +220,19 @@ func TestObstacles(t *testing.T) {
 				require.Contains(t, m.Status().Skipped, reason)
 			}
 			require.Len(t, m.logs.FilterMessage("the test restore of the backup is skipped").All(), 1)
-			require.Zero(t, m.Status().DrillResult.Ended)
+			require.Zero(t, m.Status().TestRestoreResult.Ended)
 		})
 	}
 }
 
-// TestKilledMember: a member that was killed during a drill waits a day for the next one.
+// TestKilledMember: a member that was killed during a test restore waits a day for the next one.
 func TestKilledMember(t *testing.T) {
 	m := newMember(t, `cp "${0%/*}/`+resultFile+`" "$0.killed"; `+succeed)
 	now := time.Now()
 	m.step(t.Context(), now)
 	require.NotNil(t, m.Status().Verified)
 	require.NoError(t, os.Rename(m.Program+".killed", filepath.Join(m.Dir, resultFile)))
-	restarted := NewDriller(m.DrillConfig)
+	restarted := NewRestoreTester(m.RestoreTesterConfig)
 	for range 2 {
 		restarted.step(t.Context(), now.Add(time.Hour))
 		require.Nil(t, restarted.Status().Verified)
@@ -244,7 +247,7 @@ func TestKilledMember(t *testing.T) {
 // moment.
 func TestOneAtATime(t *testing.T) {
 	first, second := newMember(t, succeed), newMember(t, succeed)
-	first.others, second.others = []*drilledMember{second}, []*drilledMember{first}
+	first.others, second.others = []*testerMember{second}, []*testerMember{first}
 	second.status.Running = true
 	first.step(t.Context(), time.Now())
 	require.Nil(t, first.Status().Verified)
@@ -259,7 +262,7 @@ func TestOneAtATime(t *testing.T) {
 func TestLimits(t *testing.T) {
 	slowtest.Skip(t)
 	const endless = `echo $$ >"$0.pid"; exec tail -f /dev/null`
-	requireEnded := func(t *testing.T, m *drilledMember) {
+	requireEnded := func(t *testing.T, m *testerMember) {
 		if pid := strings.TrimSpace(m.read(t, ".pid")); pid != "" { // it may have been ended before it wrote that
 			require.NoDirExists(t, filepath.Join("/proc", pid))
 		}
@@ -268,13 +271,13 @@ func TestLimits(t *testing.T) {
 	}
 	for _, c := range []struct {
 		name, skipped string
-		limit         func(*drilledMember)
+		limit         func(*testerMember)
 	}{
-		{"memory", "of memory", func(m *drilledMember) { m.MemoryBytes = 1 }},
-		{"memory of the member", "memory ran low", func(m *drilledMember) {
+		{"memory", "of memory", func(m *testerMember) { m.MemoryBytes = 1 }},
+		{"memory of the member", "memory ran low", func(m *testerMember) {
 			m.FreeMemory = m.whileRunning(1<<20, m.memory)
 		}},
-		{"disk", "too full", func(m *drilledMember) { m.FreeBytes = m.whileRunning(-1, m.free) }},
+		{"disk", "too full", func(m *testerMember) { m.FreeBytes = m.whileRunning(-1, m.free) }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if c.name == "memory" && privateBytes(os.Getpid()) == 0 {
@@ -302,8 +305,8 @@ func TestLimits(t *testing.T) {
 	})
 }
 
-// TestDrills: it restores by itself, and ends.
-func TestDrills(t *testing.T) {
+// TestRestoreTesterRuns: it restores by itself, and ends.
+func TestRestoreTesterRuns(t *testing.T) {
 	m := newMember(t, succeed)
 	m.settings.VerifyEvery = time.Second
 	ctx, stop := context.WithCancel(t.Context())
@@ -318,7 +321,7 @@ func TestDrills(t *testing.T) {
 func TestDamagedResult(t *testing.T) {
 	m := newMember(t, succeed)
 	require.NoError(t, os.WriteFile(filepath.Join(m.Dir, resultFile), []byte("{"), 0o600))
-	d := NewDriller(m.DrillConfig)
+	d := NewRestoreTester(m.RestoreTesterConfig)
 	require.Equal(t, 1, m.logs.Len())
 	d.step(t.Context(), time.Now())
 	require.NotNil(t, d.Status().Verified)

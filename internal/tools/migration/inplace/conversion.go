@@ -22,7 +22,7 @@ import (
 // recordDirectoryError records why the data directory could not be inspected.
 func (r *Report) recordDirectoryError(err error) {
 	switch {
-	case errors.Is(err, datadir.ErrTakenOver):
+	case errors.Is(err, datadir.ErrBelongsToDolmen):
 		r.record(checkData, Unchecked, "%v", err)
 		r.Next = "This member is already swapped. Check it with `dolmen status`."
 	case errors.Is(err, datadir.ErrNoEtcdData):
@@ -36,8 +36,8 @@ func (r *Report) recordDirectoryError(err error) {
 	}
 }
 
-// recordTakeOver sorts the findings of the start's own checks into the report.
-func (r *Report) recordTakeOver(cfg *config.Config, found *server.TakeOverCheck, now time.Time) {
+// recordConversion sorts the findings of the start's own checks into the report.
+func (r *Report) recordConversion(cfg *config.Config, found *server.ConversionCheck, now time.Time) {
 	hasCertificates := true
 	for _, problem := range found.Problems {
 		name, result := classifyProblem(problem), Failed
@@ -69,7 +69,7 @@ func (r *Report) recordTakeOver(cfg *config.Config, found *server.TakeOverCheck,
 	}
 }
 
-// classifyProblem returns the check to which a problem of server.CheckTakeOver belongs.
+// classifyProblem returns the check to which a problem of server.CheckConversion belongs.
 func classifyProblem(problem error) string {
 	startErr, hasPart := errors.AsType[*server.StartError](problem)
 	switch {
@@ -114,7 +114,7 @@ func (r *Report) checkValidity(cfg *config.Config, now time.Time) {
 // recordCluster records the version of the cluster and the answers of its other members. A start
 // ignores a silent member, but the swap may then cost the cluster its majority. A cluster of
 // etcd 3.5 is the exception: its members must be stopped.
-func (r *Report) recordCluster(found *server.TakeOverCheck) {
+func (r *Report) recordCluster(found *server.ConversionCheck) {
 	if found.ClusterVersion == "" {
 		r.record(checkVersion, Unchecked, "etcd has not stored the cluster's version yet; wait until it serves")
 	}
@@ -156,7 +156,7 @@ func (r *Report) recordCluster(found *server.TakeOverCheck) {
 
 // recordPermissions looks for releases of etcd that apply requests of users which Dolmen rejects. A
 // start accepts them, but the members may then differ.
-func (r *Report) recordPermissions(found *server.TakeOverCheck) {
+func (r *Report) recordPermissions(found *server.ConversionCheck) {
 	hasUsers := found.Accounts != nil && found.Accounts.Enabled()
 	if !hasUsers || membership.VersionsCompatible(found.ClusterVersion, "3.7.0") {
 		return

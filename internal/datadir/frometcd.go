@@ -25,8 +25,8 @@ import (
 //	<data-dir>/member/snap/*     other files of etcd, such as the membership, which db has too
 //	<data-dir>/member/wal/       the raft log, in the format that Dolmen uses too
 //
-// The first start of Dolmen on such a directory takes it over: it converts the directory in five
-// steps. A crash may come after each step:
+// The first start of Dolmen on such a directory converts it in five steps. A crash may come after
+// each step:
 //
 //  1. db is copied into the new engine member/engine.import. As long as there is no FORMAT file,
 //     the next start repeats this step.
@@ -38,41 +38,42 @@ import (
 // The log stays where it is. When the member opens it, it applies the entries that are newer than
 // db. A starting member defers the steps 2, 4 and 5, see pending.go.
 const (
-	snapDir       = "snap"
-	importDir     = "engine.import"
-	takenOverName = "snap.etcd"
-	etcdDatabase  = snapDir + "/db"
+	snapDir      = "snap"
+	importDir    = "engine.import"
+	oldSnapDir   = "snap.etcd"
+	etcdDatabase = snapDir + "/db"
 )
 
 // ProgressLogInterval is the time between two log lines about an import.
 const ProgressLogInterval = 5 * time.Second
 
-// takeOver converts the data directory of an etcd member. It does steps 1 and 2 of the list at the
-// top of this file, and finishTakeOver does steps 3 and 4. In other directories it does nothing.
-func (d *Directory) takeOver(ctx context.Context) error {
+// convertFromEtcd converts the data directory of an etcd member. It does steps 1 and 2 of the list
+// at the top of this file, and finishConversionFromEtcd does steps 3 and 4. In other directories it
+// does nothing.
+func (d *Directory) convertFromEtcd(ctx context.Context) error {
 	if d.has(formatFile) || !d.has(etcdDatabase) {
 		return nil
 	}
 	err := d.importEtcd(ctx)
-	if err == nil && d.DeferTakeOver && d.has(importDir) { // an empty database is not imported
-		if err = d.beginPendingTakeOver(); err == nil {
+	if err == nil && d.DeferConversion && d.has(importDir) { // an empty database is not imported
+		if err = d.beginPendingConversion(); err == nil {
 			err = d.checkRoomToServe()
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("take over the directory of an etcd member, which is unchanged: %w", err)
+		return fmt.Errorf("convert the directory of an etcd member, which is unchanged: %w", err)
 	}
-	if d.IsTakeOverPending() {
+	if d.IsConversionPending() {
 		return nil
 	}
 	return d.loadFormat() // writes the FORMAT file, because there is none yet
 }
 
-// finishTakeOver completes the takeover of an etcd member's directory. It renames
-// member/engine.import to member/engine (step 3 of a takeover), and etcd's member/snap to
+// finishConversionFromEtcd completes the conversion of an etcd member's directory. It renames
+// member/engine.import to member/engine (step 3 of a conversion), and etcd's member/snap to
 // member/snap.etcd (step 4). It skips a step that an earlier start has done. If an etcd member has
-// run on the directory after an earlier takeover, its newer data is imported before step 4.
-func (d *Directory) finishTakeOver(ctx context.Context) error {
+// run on the directory after an earlier conversion, its newer data is imported before step 4.
+func (d *Directory) finishConversionFromEtcd(ctx context.Context) error {
 	// Step 3 is due only if there is no engine yet: member/engine does not exist, and FORMAT names
 	// no other directory. If there is an engine, member/engine.import is left from an interrupted
 	// importNewerEtcd.
@@ -87,12 +88,12 @@ func (d *Directory) finishTakeOver(ctx context.Context) error {
 		return nil // step 4 is done, or the directory never belonged to etcd
 	}
 	if err := d.importNewerEtcd(ctx); err != nil {
-		return fmt.Errorf("take over what an etcd member has written since: %w", err)
+		return fmt.Errorf("convert what an etcd member has written since: %w", err)
 	}
 	return d.putEtcdAside()
 }
 
-// guardEtcdFiles keeps etcd and operators from using the outdated data after a takeover.
+// guardEtcdFiles keeps etcd and operators from using the outdated data after a conversion.
 func (d *Directory) guardEtcdFiles() error {
 	if err := d.stopOlderEtcd(); err != nil {
 		return fmt.Errorf("protect the directory from a start of etcd 3.5 or 3.6: %w", err)
@@ -101,7 +102,7 @@ func (d *Directory) guardEtcdFiles() error {
 	return nil
 }
 
-// putEtcdAside is step 4 of a takeover.
+// putEtcdAside is step 4 of a conversion.
 func (d *Directory) putEtcdAside() error {
 	aside, err := d.renameEtcdFiles()
 	if err != nil {
@@ -115,7 +116,7 @@ func (d *Directory) putEtcdAside() error {
 
 // importNewerEtcd replaces the engine with etcd's database if the database has applied a later raft
 // entry, and the engine cannot catch up from the raft log. This happens if an etcd member has run on
-// the directory after Dolmen took it over. The error is ErrMismatch if engine and database have
+// the directory after Dolmen converted it. The error is ErrMismatch if engine and database have
 // different histories.
 func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	engineAt, err := d.enginePosition()
@@ -192,9 +193,9 @@ func (d *Directory) etcdPosition(ctx context.Context) (index, term uint64, err e
 // renameEtcdFiles renames the directory of etcd's files to the first free name of snap.etcd,
 // snap.etcd.2 and so on. It returns the new path.
 func (d *Directory) renameEtcdFiles() (string, error) {
-	name := takenOverName
+	name := oldSnapDir
 	for n := 2; d.has(name); n++ {
-		name = takenOverName + "." + strconv.Itoa(n)
+		name = oldSnapDir + "." + strconv.Itoa(n)
 	}
 	return d.memberPath(name), files.RenameDurably(d.Files, d.memberPath(snapDir), d.memberPath(name))
 }
@@ -223,7 +224,7 @@ func (d *Directory) importEtcd(ctx context.Context) (err error) {
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
 
-	d.Logger.Info("taking over the directory of an etcd member",
+	d.Logger.Info("converting the directory of an etcd member",
 		zap.String("path", file.Path()), zap.Int64("bytes", file.Size()), zap.String("engine", d.Engine))
 	defer func() {
 		if err != nil {
@@ -264,7 +265,7 @@ func (d *Directory) importEtcd(ctx context.Context) (err error) {
 	}
 
 	d.importedIndex = contents.Index
-	d.Logger.Info("took over the directory of an etcd member",
+	d.Logger.Info("converted the directory of an etcd member",
 		append(ContentFields(contents), zap.String("path", file.Path()), zap.Duration("took", time.Since(start)))...)
 	return nil
 }
@@ -333,7 +334,7 @@ func (d *Directory) copyInto(
 ) (*etcdfile.Contents, error) {
 	start := time.Now()
 	last := start
-	if d.DeferTakeOver {
+	if d.DeferConversion {
 		eng = LimitToRoom(eng, d.checkRoomToImport)
 	}
 
@@ -348,7 +349,7 @@ func (d *Directory) copyInto(
 }
 
 // checkEtcdLog returns an error if the raft log does not fit etcd's database. After such an error
-// etcd can still start on the directory, because the takeover has not changed etcd's files yet.
+// etcd can still start on the directory, because the conversion has not changed etcd's files yet.
 func (d *Directory) checkEtcdLog(database *etcdfile.Contents) error {
 	if !d.HasLog() {
 		return fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the etcd member had, "+

@@ -25,17 +25,17 @@ import (
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
-// scratchDir is the directory in DrillConfig.Dir for the temporary files of a restore.
+// scratchDir is the directory in RestoreTesterConfig.Dir for the temporary files of a restore.
 const scratchDir = "restoring"
 
 // RemoveScratch removes the temporary files of a restore. They are left behind if the member was
-// killed during a drill.
+// killed during a test restore.
 func RemoveScratch(fsys files.System, dir string) error {
 	return fsys.RemoveAll(filepath.Join(dir, scratchDir))
 }
 
-// skipError is the reason for which a drill could not be completed. It does not mean that the
-// archive is wrong.
+// skipError is the reason for which a test restore could not be completed. It does not mean that
+// the archive is wrong.
 type skipError string
 
 func (e skipError) Error() string { return string(e) }
@@ -43,8 +43,9 @@ func (e skipError) Error() string { return string(e) }
 // elsewhere is advice for members that cannot restore.
 const elsewhere = "run 'dolmen backup verify' on another machine"
 
-// interrupted is the reason of a pause if the member was killed during the last drill.
-const interrupted = "the member was killed during the last drill, perhaps because there was too little memory for both; " +
+// interrupted is the reason of a pause if the member was killed during the last test restore.
+const interrupted = "the member was killed during the last test restore, " +
+	"perhaps because there was too little memory for both; " +
 	elsewhere
 
 // copies is the disk space that a restore needs, as a multiple of the size of the data, rounded up.
@@ -52,10 +53,10 @@ const copies = 3
 
 // memoryReserve returns how much memory must stay free during a restore. If a container runs out of
 // memory, the system may kill the member too.
-func (d *Driller) memoryReserve() int64 { return d.MemoryBytes / 4 }
+func (d *RestoreTester) memoryReserve() int64 { return d.MemoryBytes / 4 }
 
-// findObstacle returns why this member cannot run a drill at present, "" if it can.
-func (d *Driller) findObstacle() string {
+// findObstacle returns why this member cannot run a test restore at present, "" if it can.
+func (d *RestoreTester) findObstacle() string {
 	diskNeeded, diskFree := copies*d.DataBytes(), d.FreeBytes()
 	switch {
 	case d.Program == "":
@@ -74,13 +75,13 @@ func (d *Driller) findObstacle() string {
 			units.FormatBytes(need-free), elsewhere)
 	}
 
-	// Only one restore may run at a time, so the process of the last drill must have ended.
+	// Only one restore may run at a time, so the process of the last test restore must have ended.
 	if d.leftover != nil {
 		select {
 		case <-d.leftover:
 			d.leftover = nil
 		default:
-			return "the process of the last drill hangs on the backup's file system"
+			return "the process of the last test restore hangs on the backup's file system"
 		}
 	}
 	return ""
@@ -94,7 +95,7 @@ func (d *Driller) findObstacle() string {
 // The command "backup verify" does the work in a temporary directory. It loads the second newest
 // full snapshot and replays the entries after it. When the replay reaches the newest full snapshot,
 // the command compares the data with that snapshot.
-func (d *Driller) restore(ctx context.Context, target, point string) (*protocol.DrillState, error) {
+func (d *RestoreTester) restore(ctx context.Context, target, point string) (*protocol.TestRestoreState, error) {
 	scratch := filepath.Join(d.Dir, scratchDir)
 	if err := errors.Join(RemoveScratch(d.Files, d.Dir), d.Files.MkdirAll(scratch, files.DirMode)); err != nil {
 		return nil, skipError(fmt.Sprintf("create a directory for the restore: %v", err))
@@ -131,7 +132,7 @@ func (d *Driller) restore(ctx context.Context, target, point string) (*protocol.
 		return nil, skipError(
 			"the backup has a CORRUPT alarm or a gap before its newest full snapshot, so that no other one leads to it")
 	}
-	return &protocol.DrillState{Revision: result.Revision, Time: result.Time}, nil
+	return &protocol.TestRestoreState{Revision: result.Revision, Time: result.Time}, nil
 }
 
 // makeArgs returns the arguments for the command "backup verify". They include all settings for S3,
@@ -170,8 +171,8 @@ const (
 //
 // The process is killed if ctx ends, if memory or disk space runs short (see findExcess), or, on
 // Linux, if the member's process ends. If a killed process does not end within leaveTimeout,
-// runProgram returns anyway. d.leftover then prevents further drills until it ends.
-func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error) {
+// runProgram returns anyway. d.leftover then prevents further test restores until it ends.
+func (d *RestoreTester) runProgram(ctx context.Context, args []string) ([]byte, error) {
 	ctx, kill := context.WithCancelCause(ctx)
 	defer kill(nil)
 
@@ -182,7 +183,7 @@ func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error)
 	cmd.Args[0] = "dolmen"
 
 	// The restore shares the machine with the member, so it gets one processor and a limited heap.
-	cmd.Env = append(os.Environ(), protocol.DrillVariable+"=1", "GOMAXPROCS=1",
+	cmd.Env = append(os.Environ(), protocol.TestRestoreVariable+"=1", "GOMAXPROCS=1",
 		"GOMEMLIMIT="+strconv.FormatInt(d.MemoryBytes/100*heapShare, 10))
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay, cmd.SysProcAttr = out, errs, leaveTimeout, newAttributes()
 
@@ -238,7 +239,7 @@ func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error)
 
 // findExcess returns why a running restore must be ended, because memory or disk space is short,
 // and "" if it may continue.
-func (d *Driller) findExcess(pid int) string {
+func (d *RestoreTester) findExcess(pid int) string {
 	switch {
 	case privateBytes(pid) > d.MemoryBytes:
 		return fmt.Sprintf("the restore takes more than %s of memory; %s", units.FormatBytes(d.MemoryBytes), elsewhere)
@@ -250,9 +251,9 @@ func (d *Driller) findExcess(pid int) string {
 	return ""
 }
 
-// explainExit turns the exit of "backup verify" into the error of the drill, nil after a success.
-// It is not meant for a process that runProgram has killed. err is the result of Cmd.Wait, and
-// printed is the text on the process's standard error.
+// explainExit turns the exit of "backup verify" into the error of the test restore, nil after a
+// success. It is not meant for a process that runProgram has killed. err is the result of Cmd.Wait,
+// and printed is the text on the process's standard error.
 //
 // A skipError means that the process could not test the archive. Any other error means that the
 // archive cannot be restored, or differs from the members' data.
@@ -275,7 +276,7 @@ func explainExit(err error, printed string) error {
 	switch {
 	case printed == "":
 		return err
-	case exit.ExitCode() == protocol.DrillUnavailable:
+	case exit.ExitCode() == protocol.TestRestoreUnavailable:
 		return skipError(printed)
 	}
 	return errors.New(printed)
