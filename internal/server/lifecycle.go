@@ -77,7 +77,8 @@ func (l *lifecycle) startPart(g *group, name string, run func(context.Context) e
 	g.Go(func() { l.runPart(g.ctx, name, run) })
 }
 
-// startBackground is startPart in the group background.
+// startBackground is startPart in the group background. The job's errors begin with name, so name
+// says what the job does, as in "expire leases".
 func (l *lifecycle) startBackground(name string, run func(context.Context) error) {
 	l.startPart(&l.background, name, run)
 }

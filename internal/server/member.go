@@ -157,67 +157,68 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, env envir
 // and serves clients as soon as it is ready.
 func (m *Member) startParts() {
 	m.life.started.Store(true)
-	m.life.startBackground("removal", func(ctx context.Context) error {
+	m.life.startBackground("watch for this member's removal", func(ctx context.Context) error {
 		return m.network.watchRemoval(ctx, m.requests.halt, m.life.beginStop)
 	})
-	m.life.startBackground("connections on demand", m.network.connectOnDemand)
-	m.life.startBackground("snapshots for members", m.network.sender.Run)
-	m.life.startBackground("snapshots of members", m.network.receiver.Run)
-	m.life.startBackground("versions of the members", func(ctx context.Context) error {
+	m.life.startBackground("connect to learners", m.network.connectOnDemand)
+	m.life.startBackground("send snapshots to members", m.network.sender.Run)
+	m.life.startBackground("remove outdated received snapshots", m.network.receiver.Run)
+	m.life.startBackground("check for etcd 3.5 members", func(ctx context.Context) error {
 		return m.network.watchOldPeers(ctx, m.requests.role)
 	})
-	m.life.startBackground("permissions of etcd members", m.network.watchLenientPeers)
-	m.life.startBackground("members that know sites", m.network.siteGate.Run)
-	m.life.startBackground("other site", m.site.Run)
-	m.life.startBackground("forwarding", m.serving.forwarder.Run)
-	m.life.startBackground("own address", m.mover.WatchAddress)
-	m.life.startBackground("new peer URLs", m.mover.Run)
-	m.life.startBackground("clocks", m.compareClocks)
-	m.life.startBackground("settings of the members", m.settingsCheck.Run)
+	m.life.startBackground("check for lenient etcd members", m.network.watchLenientPeers)
+	m.life.startBackground("check that members support standbys", m.network.siteGate.Run)
+	m.life.startBackground("work with the other site", m.site.Run)
+	m.life.startBackground("decide whether to forward requests", m.serving.forwarder.Run)
+	m.life.startBackground("watch this member's address", m.mover.WatchAddress)
+	m.life.startBackground("change the peer URLs", m.mover.Run)
+	m.life.startBackground("compare clocks", m.compareClocks)
+	m.life.startBackground("compare settings", m.settingsCheck.Run)
 	successors := &member.SuccessorFinder{Config: m.requests.config}
-	m.life.startBackground("successors", successors.Run)
+	m.life.startBackground("find a successor for the leader", successors.Run)
 
 	m.recordLogSettings()
 	m.life.startCore("consensus", m.cons.Run)
 	m.life.startCore("applier", func(context.Context) error { return m.applier.Run() })
 
-	m.life.startBackground("watch", m.serving.hub.Run)
-	m.life.startBackground("slow readers", m.serving.endSlowResponses)
-	m.life.startBackground("flush", m.flusher.Run)
-	m.life.startBackground("late requests", m.requests.runTimeouts)
-	m.life.startBackground("reads that wait", m.requests.reader.Run)
+	m.life.startBackground("dispatch watch events", m.serving.hub.Run)
+	m.life.startBackground("end slow responses", m.serving.endSlowResponses)
+	m.life.startBackground("flush applied data", m.flusher.Run)
+	m.life.startBackground("time out requests", m.requests.runTimeouts)
+	m.life.startBackground("answer queued reads", m.requests.reader.Run)
 	if m.keyIndex != nil {
-		m.life.startBackground("key index", m.keyIndex.Run)
+		m.life.startBackground("save the key index", m.keyIndex.Run)
 	}
-	m.life.startBackground("waste", func(ctx context.Context) error {
+	m.life.startBackground("reclaim disk space", func(ctx context.Context) error {
 		m.storage.defragmenter.WatchWaste(ctx, m.storage.state.LiveBytes, m.disk.Space)
 		return nil
 	})
-	m.life.startBackground("cold values", member.NewEvictor(m.storage.state).Run)
-	m.life.startBackground("snapshots for clients", m.serving.backups.Run)
-	m.life.startBackground("settings of the backup", m.archiving.Run)
-	m.life.startBackground("leases", m.lessor.Run)
-	m.life.startBackground("renewals of members", func(ctx context.Context) error {
+	m.life.startBackground("evict cold values", member.NewEvictor(m.storage.state).Run)
+	m.life.startBackground("abort slow snapshots for clients", m.serving.backups.Run)
+	m.life.startBackground("run the continuous backup", m.archiving.Run)
+	m.life.startBackground("expire leases", m.lessor.Run)
+	m.life.startBackground("serve forwarded lease renewals", func(ctx context.Context) error {
 		return m.network.renewer.Serve(ctx, m.lessor.RenewLocally)
 	})
-	m.life.startBackground("way to the leader", func(ctx context.Context) error {
+	m.life.startBackground("probe the leader", func(ctx context.Context) error {
 		return m.lessor.ProbeLeader(ctx, m.serving.forwarder.HasAnswered)
 	})
 
 	if m.origin.firstRun != nil {
-		m.life.startBackground("first run", m.origin.firstRun.Run)
+		m.life.startBackground("check for an earlier run", m.origin.firstRun.Run)
 	}
 	if m.cfg.ForceNewCluster {
-		m.life.startBackground("forced start", start.Starter{Config: m.cfg, Disk: m.disk}.AwaitForceRequest)
+		m.life.startBackground("await a request to force a new cluster",
+			start.Starter{Config: m.cfg, Disk: m.disk}.AwaitForceRequest)
 	}
 	publisher := &publisher{
 		replica: m.replica, requests: m.requests, cons: m.cons, peers: m.network, disks: m.disks,
 		passwords: m.users.passwords, audit: m.auditor.Log, site: m.site, checks: m.checks, ready: m.life.ready,
 	}
-	m.life.startBackground("publish", publisher.publishAttributes)
+	m.life.startBackground("publish name and client URLs", publisher.publishAttributes)
 	if m.network.roster.IsReplica() {
-		m.life.startBackground("start without a leader", publisher.serveIfCutOff)
-		m.life.startBackground("role of the read replica", m.watchReplicaRole)
+		m.life.startBackground("serve reads without a leader", publisher.serveIfCutOff)
+		m.life.startBackground("watch the read replica's role", m.watchReplicaRole)
 	} else if m.cfg.ReadReplica {
 		m.lg.Warn("--read-replica has no effect, because this member has the data of a voter or an ordinary learner; " +
 			"to make it a read replica, remove it from the cluster and start it with an empty data directory")
@@ -228,10 +229,10 @@ func (m *Member) startParts() {
 			After:         m.cfg.ReplaceAfter,
 			NeedsSnapshot: m.network.sender.NeedsSnapshot,
 		}
-		m.life.startBackground("replacement", r.Run)
+		m.life.startBackground("replace lost members", r.Run)
 	}
 	if len(m.cfg.Join) > 0 {
-		m.life.startBackground("calls to absent machines", m.callAbsent)
+		m.life.startBackground("call absent machines", m.callAbsent)
 	}
 	if m.origin.candidate.Joins {
 		p := &promotion.Promoter{
@@ -240,43 +241,45 @@ func (m *Member) startParts() {
 			LastJoinRequest: func() time.Time { return time.Unix(0, m.network.lastJoinRequest.Load()) },
 			Promote:         m.serving.operator.PromoteByLeader,
 		}
-		m.life.startBackground("promotion", p.Run)
+		m.life.startBackground("promote this member", p.Run)
 	}
 
-	m.life.startBackground("certificates", m.checkCertificates)
-	m.life.startBackground("revoked watches", m.frontend.endRevokedWatches)
-	m.life.startBackground("tokens", m.users.maintainTokens)
+	m.life.startBackground("recheck certificates", m.checkCertificates)
+	m.life.startBackground("end revoked watches", m.frontend.endRevokedWatches)
+	m.life.startBackground("maintain tokens", m.users.maintainTokens)
 	resetter := &rootpassword.Resetter{
 		Logger: m.lg, Flags: m.cfg, Files: m.disk.FileSystem(), Audit: m.auditor.Log,
 		RequestTimeout: m.settings.requestTimeout, Read: m.requests.reader.Read, Commit: m.requests.proposer.Commit,
 	}
-	m.life.startBackground("lost passwords", resetter.Run)
-	m.life.startBackground("compaction hash", m.applier.RunHasher)
+	m.life.startBackground("reset a lost root password", resetter.Run)
+	m.life.startBackground("hash compacted data", m.applier.RunHasher)
 	compactor := &member.AutoCompactor{
 		Config: m.requests.config, Role: m.requests.role, Proposer: m.requests.proposer, Quota: m.requests.quota,
 		RevisionAged: m.history.RevisionAged,
 	}
-	m.life.startBackground("auto compaction", func(ctx context.Context) error { return compactor.Run(ctx, m.cfg) })
+	m.life.startBackground("compact automatically", func(ctx context.Context) error {
+		return compactor.Run(ctx, m.cfg)
+	})
 	compactsBySize := m.cfg.AutoCompactionMode == config.CompactionSize
 	if compactsBySize {
-		m.life.startBackground("compaction by size", compactor.RunBySize)
+		m.life.startBackground("compact by size", compactor.RunBySize)
 	}
-	m.life.startBackground("corruption checks", m.checks.Run)
-	m.life.startBackground("initial corruption check", m.checks.FinishInitialCheck)
-	m.life.startBackground("quota", m.requests.quota.Run)
-	m.life.startBackground("end of the alarm", func(ctx context.Context) error {
+	m.life.startBackground("check for corruption", m.checks.Run)
+	m.life.startBackground("finish the initial corruption check", m.checks.FinishInitialCheck)
+	m.life.startBackground("raise the quota alarm", m.requests.quota.Run)
+	m.life.startBackground("clear the quota alarm", func(ctx context.Context) error {
 		return m.requests.quota.ClearAlarms(ctx, compactsBySize)
 	})
-	m.life.startBackground("prefixes", m.serving.prefixes.Run)
-	m.life.startBackground("unsettled writes", m.serving.settleWrites)
-	m.life.startBackground("samples", m.metrics.SampleRequests(m.storage.databaseSizes))
-	m.life.startBackground("recent shares", m.metrics.FollowShares(m.cons.Counters()))
-	m.life.startBackground("rests of bulk work", m.protectClients)
-	m.life.startBackground("free space", m.disks.Run)
-	m.life.startBackground("reports of free space", m.disks.RunReports)
-	m.life.startBackground("health", m.health.Run)
-	m.life.startBackground("versions", m.versions.Run)
-	m.life.startBackground("times of revisions", m.history.Run)
+	m.life.startBackground("track prefix limits", m.serving.prefixes.Run)
+	m.life.startBackground("settle writes of unknown outcome", m.serving.settleWrites)
+	m.life.startBackground("sample requests", m.metrics.SampleRequests(m.storage.databaseSizes))
+	m.life.startBackground("track slow writes and CPU throttling", m.metrics.FollowShares(m.cons.Counters()))
+	m.life.startBackground("pace bulk work", m.protectClients)
+	m.life.startBackground("check free disk space", m.disks.Run)
+	m.life.startBackground("report free disk space", m.disks.RunReports)
+	m.life.startBackground("check health", m.health.Run)
+	m.life.startBackground("track the cluster version", m.versions.Run)
+	m.life.startBackground("record the times of revisions", m.history.Run)
 
 	m.frontend.serveClients()
 	go m.life.supervise(m.shutdown)

@@ -112,9 +112,9 @@ func (l brokenLog) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 func TestFailures(t *testing.T) {
 	broken := errors.New("the disk is broken")
 	for name, part := range map[string]func(*brokenDisk) *atomic.Pointer[error]{
-		"applier: state: commit":        func(d *brokenDisk) *atomic.Pointer[error] { return &d.commit },
-		"flush: flush the engine":       func(d *brokenDisk) *atomic.Pointer[error] { return &d.flush },
-		"consensus: write the raft log": func(d *brokenDisk) *atomic.Pointer[error] { return &d.write },
+		"applier: state: commit":               func(d *brokenDisk) *atomic.Pointer[error] { return &d.commit },
+		"flush applied data: flush the engine": func(d *brokenDisk) *atomic.Pointer[error] { return &d.flush },
+		"consensus: write the raft log":        func(d *brokenDisk) *atomic.Pointer[error] { return &d.write },
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := newBrokenDisk(t)

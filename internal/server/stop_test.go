@@ -142,14 +142,15 @@ func TestPanics(t *testing.T) {
 		act        func(*brokenDisk, *Member)
 	}{
 		{"the applier", "applier: panic: by the test", func(d *brokenDisk, _ *Member) { d.commit.Store(&broken) }},
-		{"flushing", "flush: panic: by the test", func(d *brokenDisk, _ *Member) { d.flush.Store(&broken) }},
+		{"flushing", "flush applied data: panic: by the test",
+			func(d *brokenDisk, _ *Member) { d.flush.Store(&broken) }},
 		{"the log writer", "consensus: consensus: impossible state: by the test", func(d *brokenDisk, _ *Member) {
 			d.write.Store(&broken)
 		}},
 		{"the consensus loop", "consensus: consensus: impossible state: by the test", func(_ *brokenDisk, m *Member) {
 			m.cons.ReadIndex(func(uint64, error) { panic(errPanic) })
 		}},
-		{"watches", "watch: panic: by the test", func(_ *brokenDisk, m *Member) {
+		{"watches", "dispatch watch events: panic: by the test", func(_ *brokenDisk, m *Member) {
 			startPanic(m, &m.life.background, "watch")
 		}},
 		{"any part of the core", "any: panic: by the test", func(_ *brokenDisk, m *Member) {
