@@ -1,4 +1,4 @@
-# Rules that no general linter knows (order of folders, goroutine table) are Go tests in internal/testkit/lint.
+# Rules that no general linter knows (such as the order of folders) are Go tests in internal/testkit/lint.
 version: "2"
 
 linters:

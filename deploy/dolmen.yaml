@@ -209,8 +209,8 @@ socket-options:
 # limit.
 #auto-compaction-retention: "0"
 
-# size keeps as much history as fits the quota. With periodic or size, --auto-compaction-retention is a
-# duration; with revision, a number of revisions.
+# The mode size (Dolmen only) keeps as much history as fits the quota. With periodic or size,
+# --auto-compaction-retention is a duration; with revision, a number of revisions.
 #auto-compaction-mode: periodic
 
 discovery-config:
@@ -386,7 +386,7 @@ peer-transport-security:
 # Seconds after which an unused simple token expires.
 #auth-token-ttl: 300
 
-# How often expired tokens are removed and changed key files are reloaded.
+# How often expired tokens are removed and changed key files are reloaded. Dolmen only.
 #auth-token-cleanup-interval: 1s
 
 
@@ -520,11 +520,11 @@ peer-transport-security:
 # CAs of the other site's certificates. Dolmen only. The default is --trusted-ca-file.
 #standby-cacert: ""
 
-# Client certificate for the other site. Without these files, --cluster-key counts. Dolmen only. The default is
-# --cert-file.
+# Client certificate for the other site. If you give no certificate files, --cluster-key is used. Dolmen only.
+# The default is --client-cert-file, or else --cert-file.
 #standby-cert: ""
 
-# Key of --standby-cert. Dolmen only. The default is --key-file.
+# Key of --standby-cert. Dolmen only. The default is --client-key-file, or else --key-file.
 #standby-key: ""
 
 # Accept that this standby's client or peer port is more open than its source's: no question, warning or

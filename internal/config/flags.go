@@ -201,8 +201,8 @@ func (t *optionTable) addClusterOptions(c *Config) {
 		"History to keep: a duration such as '5m' (a plain number means hours), or a number of revisions; "+
 			"0 sets no limit.")
 	t.text(&c.AutoCompactionMode, "auto-compaction-mode",
-		"size keeps as much history as fits the quota. With periodic or size, --auto-compaction-retention is a "+
-			"duration; with revision, a number of revisions.")
+		"The mode size (Dolmen only) keeps as much history as fits the quota. With periodic or size, "+
+			"--auto-compaction-retention is a duration; with revision, a number of revisions.")
 	t.value(v2StagesValue{}, "v2-deprecation", formText, "No effect. Deprecated.").withHelpDefault("write-only")
 }
 
@@ -330,7 +330,7 @@ func (t *optionTable) addMonitoringOptions(c *Config) {
 	t.value(secondsValue{&c.Auth.TokenTTL}, "auth-token-ttl", formNumber,
 		"Seconds after which an unused simple token expires.")
 	t.duration(&c.Auth.TokenCleanupInterval, "auth-token-cleanup-interval",
-		"How often expired tokens are removed and changed key files are reloaded.")
+		"How often expired tokens are removed and changed key files are reloaded. Dolmen only.")
 
 	t.group = "Profiling and Monitoring"
 	t.bool(&c.EnablePprof, "enable-pprof",

@@ -65,9 +65,11 @@ func (t *optionTable) addStandbyOptions(s *Standby) {
 		"'name:password' of a user with the role root at the other site; best given as DOLMEN_STANDBY_USER. Dolmen only.")
 	t.text(&s.CAFile, "standby-cacert", "CAs of the other site's certificates. Dolmen only.").
 		withHelpDefault("--trusted-ca-file")
-	t.text(&s.CertFile, "standby-cert", "Client certificate for the other site. Without these files, --cluster-key counts. Dolmen only.").
-		withHelpDefault("--cert-file")
-	t.text(&s.KeyFile, "standby-key", "Key of --standby-cert. Dolmen only.").withHelpDefault("--key-file")
+	t.text(&s.CertFile, "standby-cert",
+		"Client certificate for the other site. If you give no certificate files, --cluster-key is used. Dolmen only.").
+		withHelpDefault("--client-cert-file, or else --cert-file")
+	t.text(&s.KeyFile, "standby-key", "Key of --standby-cert. Dolmen only.").
+		withHelpDefault("--client-key-file, or else --key-file")
 	t.bool(&s.AcceptOpen, "standby-accept-open",
 		"Accept that this standby's client or peer port is more open than its source's: no question, warning or problem. Dolmen only.")
 }

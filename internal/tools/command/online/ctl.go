@@ -293,8 +293,8 @@ func sealCommand(p *command.Process) *cobra.Command {
 		Use:   "seal",
 		Short: "Excludes etcd members permanently",
 		Long: `Declares that the cluster will never have an etcd member again. This cannot be undone. From then on
-"dolmen migrate back" refuses to work. Backups still restore to etcd. You need not seal a cluster: it makes nothing
-faster, and a standby seals both sites by itself.
+"dolmen migrate back" refuses to work. Backups still restore to etcd. You need not seal a cluster, and a standby seals
+both sites by itself. Only members of Dolmen 1.3 and older need the seal to compress the snapshots that they exchange.
 
 The command fails if any member runs etcd or does not respond.`,
 		Args: cobra.NoArgs,
