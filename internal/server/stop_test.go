@@ -151,7 +151,7 @@ func TestPanics(t *testing.T) {
 			m.cons.ReadIndex(func(uint64, error) { panic(errPanic) })
 		}},
 		{"watches", "dispatch watch events: panic: by the test", func(_ *brokenDisk, m *Member) {
-			startPanic(m, &m.life.background, "watch")
+			startPanic(m, &m.life.background, "dispatch watch events")
 		}},
 		{"any part of the core", "any: panic: by the test", func(_ *brokenDisk, m *Member) {
 			startPanic(m, &m.life.core, "any")

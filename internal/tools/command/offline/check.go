@@ -55,8 +55,8 @@ func CheckCommand(p *command.Process) *cobra.Command {
 			"and which member owns the log. Nothing is written. A running member is left alone. It takes as " +
 			"much memory as\n" +
 			"the member does.\n\n" +
-			"A directory that etcd has written is checked too, with the rules that apply when Dolmen takes it " +
-			"over.\n\n" +
+			"A directory that etcd has written is checked too, with the rules that apply when Dolmen converts " +
+			"it.\n\n" +
 			"Exit status: 0 it is intact; 1 it is damaged, and the findings say how and what to do; 2 the command\n" +
 			"line is invalid; 3 it was not checked, because a member is running, it has no data, or it cannot\n" +
 			"be read.",
