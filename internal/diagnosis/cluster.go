@@ -709,12 +709,15 @@ func ChooseContact(members []*Member) *Member {
 }
 
 // mostCurrent returns the answering member that has applied most, nil if none answers. It prefers
-// any sound member to a corrupt one, and returns a read replica only if no other member answers.
+// any sound member to a corrupt one, and returns a read replica only if that is ahead of the others.
 func (c *Cluster) mostCurrent() (best *Member) {
-	for _, m := range c.witnesses() {
-		switch {
-		case m.Metrics == nil:
-		case best == nil, compareSoundness(m, best) > 0, compareSoundness(m, best) == 0 && m.Lag < best.Lag:
+	applied := func(m *Member) Number { return m.Metrics.Value("etcd_server_proposals_applied_total") }
+	isBetter := func(m *Member) bool {
+		return cmp.Or(compareSoundness(m, best), cmp.Compare(applied(m), applied(best)),
+			compareBool(!m.IsReplica(), !best.IsReplica())) > 0
+	}
+	for _, m := range c.own() {
+		if m.Metrics != nil && (best == nil || isBetter(m)) {
 			best = m
 		}
 	}

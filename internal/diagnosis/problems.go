@@ -129,7 +129,8 @@ func (c *Cluster) Diagnose() (all []Finding) {
 			if p.OfCluster && m.Metrics == nil {
 				continue
 			}
-			if !p.found(c, m) || c.followsFromMove(p.Key, m) || c.followsFromLostFiles(p.Key, m) {
+			if !p.found(c, m) || c.followsFromMove(p.Key, m) || c.followsFromLostFiles(p.Key, m) ||
+				c.followsFromLeftOver(p.Key) {
 				continue
 			}
 

@@ -87,7 +87,28 @@ func replicaProblems() []Problem {
 		Advice: "Check the network and firewalls between it and the voters, which look for it at {peer}. " +
 			"It then catches up by itself",
 		found: func(c *Cluster, m *Member) bool { return m.IsReplica() && c.lacksLeader(m) },
+	}, {
+		Key: "replica-left-over", Severity: Critical, Page: replicaPage,
+		Sentence: "{member} serves old data, because another cluster runs at the addresses of its voters",
+		Advice: "If that cluster was restored or recreated on purpose, stop the read replica, move its data " +
+			"directory away and keep it, and start it again. It then joins the new cluster",
+		found: func(c *Cluster, m *Member) bool { return m.Metrics != nil && c.isLeftOver() },
 	}}
+}
+
+// isLeftOver reports whether only read replicas of the cluster answer, and another cluster has taken
+// the place of a voter, as after a restore.
+func (c *Cluster) isLeftOver() bool {
+	others := c.withoutReplicas()
+	return slices.ContainsFunc(c.own(), func(m *Member) bool { return m.Metrics != nil && m.IsReplica() }) &&
+		!slices.ContainsFunc(others, func(m *Member) bool { return m.Metrics != nil }) &&
+		slices.ContainsFunc(others, func(m *Member) bool { return m.isDisplaced })
+}
+
+// followsFromLeftOver reports whether a problem is only an effect of isLeftOver. Its advice would
+// destroy the new cluster, or create a second one.
+func (c *Cluster) followsFromLeftOver(key string) bool {
+	return slices.Contains([]string{"quorum-lost", "member-down", "other-cluster", replicaCutOff}, key) && c.isLeftOver()
 }
 
 // refineForReplica adapts a problem of a read replica. Its faults concern only its own clients. It
@@ -102,7 +123,8 @@ func refineForReplica(c *Cluster, m *Member, p *Problem) {
 	case NoReads, NoRenewals:
 		p.Severity = Warning
 	case "quorum-lost":
-		p.Advice += ". A read replica is the last resort: prefer any voter that still has its data"
+		p.Advice += ". This read replica has more data than any voter that answers. If another voter can still " +
+			"start, start it first, because it may have even more"
 	case "never-ran":
 		p.Advice, p.Page = "Start it with --join and --read-replica. If it is not needed, remove it", replicaPage
 	case "member-down":

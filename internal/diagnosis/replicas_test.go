@@ -1,10 +1,12 @@
 package diagnosis
 
 import (
+	"fmt"
 	"maps"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -134,14 +136,29 @@ func TestMarkedVoter(t *testing.T) {
 	}
 }
 
-// TestReplicaIsLastResort: --force-new-cluster is advised for a voter, even if that lags.
-func TestReplicaIsLastResort(t *testing.T) {
-	for voters, want := range []string{"stop read replica m003,.*last resort", "stop member m000,"} {
+// TestReplicaLeftOver: after a restore, only the read replica must give up its data.
+func TestReplicaLeftOver(t *testing.T) {
+	answers := replicaAnswers(1)
+	cutOff(&answers[3])
+	for i := range 3 {
+		answers[i].ID, answers[i].List = fmt.Sprint(70+i), []*pb.Member{{ID: 0x70}, {ID: 0x71}, {ID: 0x72}}
+		answers[i].Page = nil
+	}
+	for i := range answers {
+		answers[i].IsEndpoint = i == 3
+	}
+	require.Equal(t, []string{"critical replica-left-over m003"}, listProblems(reportOn(answers)))
+}
+
+// TestSurvivorAmongReplicas: --force-new-cluster is advised for a read replica only if it is ahead.
+func TestSurvivorAmongReplicas(t *testing.T) {
+	for applied, want := range map[float64]string{9: "stop member m000,", 10: "stop read replica m003,.*more data"} {
 		answers := replicaAnswers(1)
-		setSeries(&answers[0], "etcd_server_proposals_applied_total", 5)
+		setSeries(&answers[0], "etcd_server_proposals_applied_total", 9)
+		setSeries(&answers[3], "etcd_server_proposals_applied_total", applied)
 		cutOff(&answers[0])
 		cutOff(&answers[3])
-		stopMembers(answers, voters, 3)
+		stopMembers(answers, 1, 3)
 		first := reportOn(answers).Problems[0]
 		require.Equal(t, "quorum-lost", first.Problem)
 		require.Regexp(t, want, first.Advice)

@@ -2,15 +2,12 @@ package member
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"go.etcd.io/etcd/client/pkg/v3/types"
-	"go.uber.org/zap"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -33,27 +30,35 @@ func (t LearnerTerms) check(members []membership.Member, learner membership.Memb
 	needed := membership.NeededLearnerLimit(members, learner)
 	switch {
 	case learner.IsReplica() && len(t.Unaware) > 0:
-		return status.Errorf(codes.FailedPrecondition,
+		return refuseLearner(
 			"dolmen: a read replica needs Dolmen 1.4 or later on all voters; upgrade or start %s",
 			strings.Join(t.Unaware, ", "))
 	case needed <= t.Limit:
 		return nil
 	case t.LimitedBy != "":
-		return status.Errorf(codes.FailedPrecondition,
+		return refuseLearner(
 			"%s: member %s has --max-learners=%d; restart each voter with --max-learners=%d or more",
 			tooMany, t.LimitedBy, t.Limit, needed)
 	case learner.IsReplica():
-		return status.Errorf(codes.FailedPrecondition,
+		return refuseLearner(
 			"%s: read replicas count against --max-learners=%d, and leave one place for the replacement of a voter; "+
 				"restart each voter with --max-learners=%d or more", tooMany, t.Limit, needed)
 	}
 	return membership.ErrTooManyLearners // clients compare etcd's text
 }
 
+func refuseLearner(format string, args ...any) error {
+	return membership.AdmissionError(fmt.Sprintf(format, args...))
+}
+
 // admitLearner checks that all members will accept a new learner, and returns the limit with which
 // they must apply its addition.
-func (o *Operator) admitLearner(ctx context.Context, learner membership.Member) (limit int, err error) {
-	terms := o.AskLearnerTerms(ctx)
+func (o *Operator) admitLearner(ctx context.Context, c membership.Change) (limit int, err error) {
+	terms, learner := o.AskLearnerTerms(ctx), c.Member
+	if c.Rejoins {
+		// The cluster only returns to the members that it had, so the spare place need not be free.
+		terms.Limit, terms.Unaware = terms.Limit+1, nil
+	}
 	if terms.check(o.appliedMembers().Members(), learner) == nil {
 		return terms.Limit, nil
 	}
@@ -82,10 +87,6 @@ func (o *Operator) admitVoter(ctx context.Context, id uint64) error {
 	if o.Forwarder.askFaults(ctx, id)&membership.OverQuota == 0 {
 		return nil
 	}
-
-	if o.lastOverQuota.Swap(id) != id { // the request is often repeated each second
-		o.Logger.Warn("refused to promote a learner that has more data than its quota; raise its --quota-backend-bytes",
-			zap.Stringer("remote-member-id", types.ID(id)))
-	}
-	return rpctypes.ErrGRPCLearnerNotReady // tools for etcd repeat their request after this error
+	// Tools for etcd repeat their request after this error. `dolmen status` names the cause.
+	return rpctypes.ErrGRPCLearnerNotReady
 }

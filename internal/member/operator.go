@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -35,9 +34,6 @@ type Operator struct {
 
 	// AskLearnerTerms asks the members on which terms they accept a new learner.
 	AskLearnerTerms func(context.Context) LearnerTerms
-
-	// lastOverQuota is the learner whose refused promotion was logged last.
-	lastOverQuota atomic.Uint64
 }
 
 // Defragment asks the engine to reclaim disk space in the background. It does not block.
@@ -60,7 +56,7 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 	var err error
 	switch {
 	case c.Kind == membership.AddLearnerNode:
-		c.MaxLearners, err = o.admitLearner(ctx, c.Member)
+		c.MaxLearners, err = o.admitLearner(ctx, c)
 	case c.Promote:
 		err = o.admitVoter(ctx, c.ID)
 	}

@@ -104,17 +104,18 @@ func TestReadReplica(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, got.Kvs, 1)
 	require.False(t, f.isReadyz(first))
-	f.start(0)
+	c = f.start(0)
 
-	// It joins again by itself after it has lost its data.
+	// It joins again by itself after it has lost its data, even if the last place is taken.
+	_, err = c.MemberAddAsLearner(ctx, []string{"http://127.0.0.1:0"})
+	require.NoError(t, err)
 	f.crash(first)
 	f.cfgs[first].DataDir, f.cfgs[first].ReadReplica = t.TempDir(), true
 	_, err = f.start(first).Put(ctx, "k", "again")
 	require.NoError(t, err)
 	require.True(t, f.members[0].wasRemoved(id))
-	require.Equal(t, []membership.Member{f.members[0].network.roster.Own()},
-		membership.WithoutReplicas(f.members[0].appliedMembers()))
-	require.Equal(t, 2, membership.CountLearners(f.members[0].appliedMembers()))
+	require.True(t, f.members[first].network.roster.IsReplica())
+	require.Equal(t, 3, membership.CountLearners(f.members[0].appliedMembers()))
 }
 
 // TestForcedReplica: a replica that --force-new-cluster makes a voter is one in every respect.

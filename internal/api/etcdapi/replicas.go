@@ -31,6 +31,7 @@ func (s *Services) addReplica(ctx context.Context, urls types.URLs) error {
 	now := time.Now()
 	const noName, noToken, isLearner = "", "", true
 	added := membership.NewMember(noName, urls.StringSlice(), noToken, isLearner, &now).AsReplica()
+	addition := membership.Change{Kind: membership.AddLearnerNode, ID: added.ID, Member: added}
 	for _, m := range members.Members() {
 		if !m.IsReplica() || !slices.Equal(m.PeerURLs, added.PeerURLs) {
 			continue
@@ -41,9 +42,10 @@ func (s *Services) addReplica(ctx context.Context, urls types.URLs) error {
 		if _, err := s.operator.Reconfigure(ctx, membership.Change{Kind: membership.RemoveNode, ID: m.ID}); err != nil {
 			return err
 		}
+		addition.Rejoins = true
 	}
 
-	_, err = s.operator.Reconfigure(ctx, membership.Change{Kind: membership.AddLearnerNode, ID: added.ID, Member: added})
+	_, err = s.operator.Reconfigure(ctx, addition)
 	return err
 }
 

@@ -406,7 +406,7 @@ var (
 // decides:
 //
 //   - An error in the table statuses becomes the error that etcd's clients recognize.
-//   - A site.RoleError gets the code FailedPrecondition.
+//   - A site.RoleError or a membership.AdmissionError gets the code FailedPrecondition.
 //   - An error of a context gets the code Canceled or DeadlineExceeded.
 //   - An error that has a gRPC status keeps it.
 //   - Any other error gets the code Unknown.
@@ -421,6 +421,9 @@ func toStatus(err error) error {
 	}
 
 	if refused, ok := errors.AsType[site.RoleError](err); ok {
+		return status.Error(codes.FailedPrecondition, refused.Error())
+	}
+	if refused, ok := errors.AsType[membership.AdmissionError](err); ok {
 		return status.Error(codes.FailedPrecondition, refused.Error())
 	}
 

@@ -496,6 +496,9 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 			continue
 		case isDuplicate:
 			return nil, fmt.Sprintf("another --join: %s and %s are the same machine", earlierURL, url)
+		case a.Expect == 0:
+			return nil, fmt.Sprintf("the same --expect on all machines: %s has 0, this one has %d. "+
+				"If that machine is a read replica, remove it from --join", url, c.Expect)
 		case a.Expect != c.Expect:
 			return nil, fmt.Sprintf("the same --expect on all machines: %s has %d, this one has %d",
 				url, a.Expect, c.Expect)

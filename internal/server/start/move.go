@@ -110,6 +110,8 @@ func (move Move) Next(members []membership.Member) (membership.Change, bool) {
 //   - Each member of the move answers at its new URLs, and has the same --new-peer-urls.
 //   - No member runs at any other stored URL. It could be the original of a copy, or form a
 //     majority with one.
+//
+// It does not wait for other read replicas, which can neither form a majority nor prevent one.
 func (l Locator) CheckMove(ctx context.Context, move Move, members []membership.Member) error {
 	voters, moving := 0, 0
 	for _, m := range members {
@@ -126,6 +128,9 @@ func (l Locator) CheckMove(ctx context.Context, move Move, members []membership.
 	failures := make([]error, len(members))
 	var checks sync.WaitGroup
 	for i, m := range members {
+		if m.IsReplica() && m.ID != l.Own.Member {
+			continue
+		}
 		checks.Go(func() { failures[i] = errors.Join(l.checkArrived(ctx, move, m), l.checkLeft(ctx, move, m)) })
 	}
 	checks.Wait()

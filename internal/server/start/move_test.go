@@ -78,9 +78,11 @@ func TestLocate(t *testing.T) {
 func TestCheckMove(t *testing.T) {
 	l, own := newLocator(t)
 	silent, b := "http://"+servertest.Address(t), serveIdentity(t, 2, "b", "same")
+	replica := membership.Member{Name: "r"}.AsReplica()
+	replica.PeerURLs = []string{serveIdentity(t, replica.ID, "r", "")} // it runs, without the flag
 	check := func(others, storedB, storedC string) error {
 		l.Config.NewPeerURLs = "a=" + own + "," + others
-		members := membersAt(silent, storedB, storedC)
+		members := append(membersAt(silent, storedB, storedC), replica)
 		move, err := l.PlanMove(members)
 		if err != nil {
 			return err
@@ -90,6 +92,7 @@ func TestCheckMove(t *testing.T) {
 
 	require.NoError(t, check("2="+b, silent, silent))
 	require.NoError(t, check("b="+b, b, silent), "b has stayed")
+	require.NoError(t, check("2="+b+",r="+silent, silent, silent), "a read replica is listed, but down")
 	require.ErrorContains(t, check("", silent, silent), "majority")
 	require.ErrorContains(t, check("x="+b, silent, silent), `0 members have the name or ID "x"`)
 	require.ErrorContains(t, check("c="+b, silent, silent), "should be member c")

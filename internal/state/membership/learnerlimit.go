@@ -5,6 +5,12 @@ package membership
 // and writes it into the change (Change.MaxLearners). Members apply the change with that value.
 // etcd and Dolmen up to 1.3 ignore it and use their own, which is at least as high.
 
+// AdmissionError says why a learner was not proposed, and what the operator must change.
+type AdmissionError string
+
+// Error implements error.
+func (e AdmissionError) Error() string { return string(e) }
+
 // CountLearners returns how many of the members have no vote, read replicas included.
 func CountLearners(members []Member) (n int) {
 	for _, m := range members {

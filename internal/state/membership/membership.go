@@ -210,6 +210,10 @@ type Change struct {
 	// MaxLearners is the limit with which all members check an AddLearnerNode. If it is 0, as in the
 	// changes of etcd and of Dolmen up to 1.3, each member uses its own.
 	MaxLearners int
+
+	// Rejoins is true if a read replica takes the place that it had before it lost its data. Only
+	// the proposer knows it.
+	Rejoins bool
 }
 
 // changeContext is the JSON context of a change that adds or promotes a member.
