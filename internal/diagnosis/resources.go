@@ -127,7 +127,7 @@ func resourceProblems() (all []Problem) {
 			"Stop other programs there, or give it more memory",
 		},
 		{
-			machine.AddressSpace, "{member} uses nearly all address space that it may have",
+			machine.AddressSpace, "{member} has nearly reached the limit of its address space",
 			"Remove LimitAS or ulimit -v. Limit its memory with MemoryMax instead",
 		},
 		{

@@ -157,7 +157,9 @@ type joinHandler struct {
 func (h *joinHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	peerURL, err := io.ReadAll(io.LimitReader(r.Body, maxPeerURL))
 	if err == nil {
-		err = h.Join(r.Context(), JoinRequest{PeerURL: string(peerURL), AsReplica: h.addsReplica, IsVerified: isVerified(r)})
+		err = h.Join(r.Context(), JoinRequest{
+			PeerURL: string(peerURL), AsReplica: h.addsReplica, IsVerified: isVerified(r),
+		})
 	}
 
 	fields := append(senderFields(r), zap.ByteString("peer-url", peerURL), zap.Bool("read-replica", h.addsReplica))

@@ -118,7 +118,8 @@ func TestSnapshotWhileAllAppliersHang(t *testing.T) {
 
 	saved := make(chan error, 1)
 	go func() {
-		file, err := newCurrentBackup(leader.replica, leader.network.roster, leader.requests, leader.serving.backups).Snapshot(t.Context())
+		backup := newCurrentBackup(leader.replica, leader.network.roster, leader.requests, leader.serving.backups)
+		file, err := backup.Snapshot(t.Context())
 		if err == nil {
 			err = file.Close()
 		}

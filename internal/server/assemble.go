@@ -130,7 +130,8 @@ func assemble(
 	disks := newDiskMonitor(r, network, cons, flusher)
 	requests := newRequests(r, cons, network, disks, recorder)
 	settingsCheck := settingscheck.New(settingscheck.Config{
-		Logger: lg, Flags: cfg, Roster: network.roster, Tokens: users.tokens, Peers: network.Client, Leader: network.leader,
+		Logger: lg, Flags: cfg, Roster: network.roster, Tokens: users.tokens, Peers: network.Client,
+		Leader: network.leader,
 	})
 	serving := newServing(r, requests, network, ports, settingsCheck, life.stopping)
 	history := revisiontimes.New(revisiontimes.Config{

@@ -144,7 +144,8 @@ func TestLearnerWithASmallQuota(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()
 	f, ctx := newFleet(t, config.EngineMemory, 1), t.Context()
-	i := f.addWith(config.EngineMemory, membership.AddLearnerNode, func(c *config.Config) { c.QuotaBackendBytes = 20_000 })
+	withSmallQuota := func(c *config.Config) { c.QuotaBackendBytes = 20_000 }
+	i := f.addWith(config.EngineMemory, membership.AddLearnerNode, withSmallQuota)
 	f.awaitReady(i)
 	c, id := f.connect(0), f.members[i].id.Member
 	for range 20 {

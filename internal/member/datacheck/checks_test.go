@@ -89,7 +89,8 @@ func (c *testChecks) CloseIdleConnections() {}
 
 // compact completes a compaction, with its checksum.
 func (c *testChecks) compact(t *testing.T) {
-	require.NoError(t, c.store.Commit(t.Context(), &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: 2}}))
+	compaction := &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: 2}}
+	require.NoError(t, c.store.Commit(t.Context(), compaction))
 	_, err := c.State.RemoveCompacted(100, true)
 	require.NoError(t, err)
 	c.State.AddCompactionHash(mvcc.Hash{Revision: 2, Sum: 7})

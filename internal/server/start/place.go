@@ -144,9 +144,10 @@ func (g *gathering) ignoreAdvice(running runningCluster) string {
 // explainTakenAddress says what a read replica must wait for if its peer URL belongs to the member
 // owner, which votes or may vote later.
 func (g *gathering) explainTakenAddress(running runningCluster, owner membership.Member, ownURL string) string {
+	remove := running.contact(owner.ID).Command(g.Config, "cluster", "remove", types.ID(owner.ID).String())
 	return fmt.Sprintf("an address of its own: %s belongs to member %s, which is no read replica. If this machine "+
 		"takes that member's place, start it without --read-replica. Otherwise give it another address, or run %s",
-		ownURL, owner.Label(), running.contact(owner.ID).Command(g.Config, "cluster", "remove", types.ID(owner.ID).String()))
+		ownURL, owner.Label(), remove)
 }
 
 // explainLostMember says what this machine must wait for if it has the peer URL of a member that

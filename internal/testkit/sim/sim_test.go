@@ -32,7 +32,8 @@ func TestSeeds(t *testing.T) {
 	var all Result
 	for i := range *seeds {
 		seed := *firstSeed + uint64(i)
-		r, err := Run(Options{Seed: seed, Trace: *traces, Replica: seed%3 == 1 && *fault1 == "", bugs: faults[*fault1].breaks})
+		hasReplica := seed%3 == 1 && *fault1 == "" // the planted faults have their own seeds
+		r, err := Run(Options{Seed: seed, Trace: *traces, Replica: hasReplica, bugs: faults[*fault1].breaks})
 		if err != nil {
 			t.Error(err)
 			if *progress > 0 {
@@ -101,7 +102,8 @@ func (r *Result) short() string {
 			"%d answers of a read replica, %v simulated",
 		r.Operations, r.Unknown, r.Lost, r.Repeated, r.Leaders, r.Installs, r.CatchUps, r.Early, r.Crashes,
 		r.Changes, r.Watched, r.Expired,
-		r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Outvoted, r.Filled, r.AtReplica, r.Time.Round(time.Second))
+		r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Outvoted, r.Filled, r.AtReplica,
+		r.Time.Round(time.Second))
 }
 
 // TestASeedReplays runs seeds twice: everything that happens is the same.
