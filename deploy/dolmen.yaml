@@ -39,11 +39,13 @@
 # Milliseconds without a leader after which a member campaigns; at least 5 heartbeats.
 #election-timeout: 1000
 
-# Number of raft log files to keep, or more if a restart needs them; 0 keeps all. A member that was away
-# catches up from them. Surplus files stay for up to an hour, or longer after a restart.
+# Number of raft log files to keep; 0 keeps all. Followers that were offline catch up from these files. The
+# member also keeps every file that it needs to restart. It may delay the deletion of surplus files by up to an
+# hour, or longer after a restart.
 #max-wals: 5
 
-# Write and sync the raft log on a thread of its own, which saves CPU time. Only on ext4 and XFS. Dolmen only.
+# Write and sync the raft log on a dedicated thread, which saves CPU time. Applies only on ext4 and XFS. Dolmen
+# only.
 #wal-thread: true
 
 # Lock the memory of this process in RAM.
@@ -73,12 +75,14 @@ socket-options:
 # value means no limit. Changes while running.
 #quota-backend-bytes: 0
 
-# Limits of key prefixes, as in '/a/*/=1GiB:100000keys:500/s,/a/b/=unlimited'; a * gives each name its own
-# limit, and the most specific rule applies. Dolmen only. Changes while running.
+# Limits on the size, number of keys and write rate under key prefixes, as in
+# '/a/*/=1GiB:100000keys:500/s,/a/b/=unlimited'. A * matches one path segment, and each matching prefix is
+# limited separately. If several rules match a key, the most specific rule applies. Dolmen only. Changes while
+# running.
 #prefix-limits: ""
 
-# Memory for the engine, resident values and responses in flight, in bytes or with a unit (512M, 2GiB); 0 uses
-# a share of the machine's memory. Dolmen only.
+# Memory for the storage engine, cached values and responses in flight, in bytes or with a unit (512M, 2GiB); 0
+# uses a share of the machine's memory. Dolmen only.
 #memory-budget: 0
 
 # Maximum number of comparisons in a transaction, and of operations in each branch. Changes while running.
@@ -91,11 +95,11 @@ socket-options:
 # only.
 #max-queued-requests: 16384
 
-# Maximum size of the events queued on one watch stream, in bytes or with a unit (4M). A slow client gets later
-# events from the store when it is ready. Dolmen only.
+# Maximum size of the events queued on one watch stream, in bytes or with a unit (4M). If a slow client's queue
+# is full, the member reads the later events from the store once the client is ready. Dolmen only.
 #watch-queue-size: 4M
 
-# Size of each message of a snapshot that a client saves, in bytes or with a unit (32K). Dolmen only.
+# Size of the chunks in which 'snapshot save' downloads a snapshot, in bytes or with a unit (32K). Dolmen only.
 #snapshot-chunk-size: 32K
 
 # gRPC server for clients: 'grpc-go', or 'dolmen', which is faster. Dolmen only.
@@ -113,8 +117,8 @@ socket-options:
 # Time to wait for the response to a ping before closing the connection.
 #grpc-keepalive-timeout: 20s
 
-# How often the leader revokes expired leases; a lease may live this much longer than its TTL, and longer still
-# under overload or after a change of leader. Dolmen only.
+# How often the leader revokes expired leases. A lease may outlive its TTL by this interval, and by more under
+# overload or after a change of leader. Dolmen only.
 #lease-check-interval: 500ms
 
 # Maximum time for a clean shutdown, after which the process exits anyway. No acknowledged write is lost.
@@ -155,32 +159,33 @@ socket-options:
 
 # ---- Clustering ----
 
-# Machines of the cluster, as in '10.0.0.1,10.0.0.2,10.0.0.3'; a member without data joins the cluster that one
-# of them belongs to. Dolmen only.
+# Addresses of the cluster's machines, as in '10.0.0.1,10.0.0.2,10.0.0.3'. A member without data contacts these
+# machines and joins their cluster. To bootstrap a new cluster, also set --expect. Dolmen only.
 #join: []
 
-# Number of machines in --join that bootstrap a cluster if none exists; must be the same on all of them. 0
-# never bootstraps one. Dolmen only.
+# Number of machines in --join that bootstrap a new cluster if none exists. Set the same value on all of these
+# machines. With 0, the member only joins an existing cluster. Dolmen only.
 #expect: 0
 
-# Join as a read replica, which serves all client requests but never votes; needs --join. It matters only while
-# the data directory is empty. Dolmen only.
+# Join as a read replica, which serves all client requests but never votes; needs --join. The flag is ignored
+# once the member has data. Dolmen only.
 #read-replica: false
 
-# Hexadecimal ID of a cluster to ignore: --join may bootstrap a new cluster although members of that one
-# contact this machine. Dolmen only.
+# Hexadecimal ID of an old cluster to ignore. Normally, --join does not bootstrap a new cluster while members
+# of an existing cluster contact this machine. This flag turns that check off for the given cluster. Dolmen
+# only.
 #ignore-cluster: 0
 
-# Addresses of all members after they have moved, as in 'a=10.1.0.1,b=10.1.0.2,c=10.1.0.3'; must be the same on
-# all of them. Dolmen only.
+# New peer addresses of all members after their addresses have changed, as in
+# 'a=10.1.0.1,b=10.1.0.2,c=10.1.0.3'. Set the same value on all members. Dolmen only.
 #new-peer-urls: ""
 
-# Let --join join a running cluster without a peer certificate, for networks that only members can reach.
-# Dolmen only.
+# With --join: allow joining a running cluster without a peer certificate. Use this only on a network that
+# nothing but the members can reach. Dolmen only.
 #insecure: false
 
-# Time after which the leader replaces a lost voter with a new member, at least 1m; 0 turns it off. Dolmen
-# only.
+# How long a voting member must be lost before the leader replaces it with a new member. The minimum is 1m; 0
+# turns automatic replacement off. Dolmen only.
 #replace-after: 0s
 
 # This member's peer URLs, as other members reach them.
@@ -209,8 +214,9 @@ socket-options:
 # limit.
 #auto-compaction-retention: "0"
 
-# The mode size (Dolmen only) keeps as much history as fits the quota. With periodic or size,
-# --auto-compaction-retention is a duration; with revision, a number of revisions.
+# One of 'periodic', 'revision' or 'size'. The mode 'size' (Dolmen only) keeps as much history as fits the
+# quota. --auto-compaction-retention is a number of revisions in the mode 'revision', and a duration in the
+# other modes.
 #auto-compaction-mode: periodic
 
 discovery-config:
@@ -273,11 +279,13 @@ discovery-config:
 
 # ---- Security ----
 
-# File of `dolmen certs create`. The member issues its certificates from it, and both ports require
-# certificates of it. Dolmen only.
+# Cluster key file, which `dolmen certs create` writes. The file holds the cluster's CAs. The member issues its
+# own certificates from these CAs, and requires certificates signed by them on the client and peer ports.
+# Dolmen only.
 #cluster-key: ""
 
-# Further names and addresses for the certificates of --cluster-key, such as a load balancer's. Dolmen only.
+# Additional host names and IP addresses, such as a load balancer's, to include in the certificates that the
+# member issues from --cluster-key. Dolmen only.
 #cluster-key-hosts: []
 
 client-transport-security:
@@ -327,16 +335,18 @@ client-transport-security:
 # Maximum TLS version: TLS1.2, TLS1.3, or empty for Go's default.
 #tls-max-version: ""
 
-# Origins allowed to send HTTP requests from a browser to client URLs (CORS); empty or * allows all, except for
-# the console.
+# Origins allowed to send HTTP requests from a browser to client URLs (CORS); empty or * allows all. The flag
+# does not apply to the web console, whose pages other origins can never read.
 #cors: '*'
 
-# Host names allowed in HTTP requests to client URLs without TLS; empty or * allows all, except for the
-# console.
+# Host names allowed in HTTP requests to client URLs without TLS; empty or * allows all. The web console is
+# stricter: it accepts a host name only if the name is listed here or is in the member's client URLs.
 #host-whitelist: '*'
 
-# Refuse empty passwords and certificates that name no user, serve debug paths only to administrators, and end
-# connections and watches that have lost their certificate, CA or permission. Dolmen only.
+# Enforce stricter rules than etcd. The member refuses empty passwords and certificates that name no existing
+# user, and serves the /debug paths only to administrators. It closes a connection when the client's
+# certificate expires or its CA is no longer trusted. It cancels a watch when the user loses the permission for
+# it. Dolmen only.
 #strict-security: false
 
 peer-transport-security:
@@ -392,7 +402,8 @@ peer-transport-security:
 
 # ---- Profiling and Monitoring ----
 
-# Serve Go profiles under /debug/pprof/ on client URLs, as --log-level=debug does without --strict-security.
+# Serve Go profiles under /debug/pprof/ on client URLs. --log-level=debug also turns profiles on, unless
+# --strict-security is set.
 #enable-pprof: false
 
 # Serve the web console under /console/ on client URLs: 'off', 'read', or 'write' to allow editing too. Dolmen
@@ -417,8 +428,8 @@ peer-transport-security:
 # Minimum level to log: debug, info, warn, error, panic, fatal. Changes while running.
 #log-level: info
 
-# json, console, or auto: console without the routine lines of a start on a terminal, and json elsewhere
-# (always json if the program is named etcd).
+# Log format: 'json', 'console' or 'auto'. On a terminal, 'auto' uses the console format and hides routine
+# startup messages. Otherwise 'auto' uses JSON, as it always does if the executable is named etcd.
 #log-format: auto
 
 # Rotate the log file; --log-outputs must name exactly one file.
@@ -433,8 +444,10 @@ peer-transport-security:
 
 # ---- Audit log ----
 
-# Which requests to log: 'none', 'auth' (logins, users, roles, snapshots), 'write' (all changes too) or 'all'
-# (reads too). Dolmen only. Changes while running.
+# Which requests to record in the audit log. 'none' records nothing. 'auth' records logins, changes of users
+# and roles, snapshots, bulk reads (reads and watches of at least 90% of all keys), and requests that attach a
+# standby or control a failover. 'write' adds all other changes. 'all' adds all other reads. Dolmen only.
+# Changes while running.
 #audit-level: none
 
 # Audit levels by key prefix, 'prefix=level,prefix=level'; the longest prefix wins. Dolmen only. Changes while
@@ -444,7 +457,8 @@ peer-transport-security:
 # Path of the audit log, or stdout. Dolmen only.
 #audit-log: stdout
 
-# If lines cannot be written: 'drop' and count them, or 'block' the requests that need one. Dolmen only.
+# What to do while the audit log cannot be written: 'drop' discards the audit lines and counts them; 'block'
+# blocks the requests that must be audited. Dolmen only.
 #audit-policy: drop
 
 # Size in MB at which the audit log is rotated. Dolmen only.
@@ -456,35 +470,38 @@ peer-transport-security:
 # Maximum number of rotated files to keep; 0 means no limit. Dolmen only.
 #audit-max-backups: 10
 
-# How long lines should stay, as in 90d. The limits on size still hold, and 'dolmen status' warns if they are
-# too low for that. 0 turns it off. Dolmen only.
+# Period that the audit log should cover, as in 90d. 'dolmen status' warns if --audit-max-size and
+# --audit-max-backups are too low for this period. The flag does not prevent the deletion of old files. 0 turns
+# the warning off. Dolmen only.
 #audit-keep: 0s
 
 
 # ---- Backup ----
 
-# Where to archive all changes: a directory that the members share, 'file:///mnt/backups/dolmen/prod', or
-# 's3://bucket/prefix'. Dolmen only. Changes while running.
+# Turns on the continuous backup, and names the archive that receives all changes: a directory that the members
+# share, as in 'file:///mnt/backups/dolmen/prod', or 's3://bucket/prefix'. Dolmen only. Changes while running.
 #backup-to: ""
 
-# Time between two full snapshots, while there are changes; many changes shorten it. Dolmen only. Changes while
-# running.
+# Interval between full snapshots in the archive. A snapshot is taken earlier if there are many changes, and is
+# skipped if there are none. Dolmen only. Changes while running.
 #backup-full-every: 6h0m0s
 
-# How long every archived state stays restorable, as in 30d; older data is removed with later full snapshots,
-# if the credentials allow deletes. 0 keeps all, and so does a small number without a unit. Dolmen only.
-# Changes while running.
+# Retention period for point-in-time recovery, as in 30d. Members delete older data after later full snapshots,
+# if their credentials allow deletes. 0 keeps everything. Always give a unit: a plain number below 86400 also
+# keeps everything. Dolmen only. Changes while running.
 #backup-keep: 720h0m0s
 
-# Time between two test restores, which compare the archive with the members' data; at most about 24h after a
-# failed one. 0 turns them off. Dolmen only. Changes while running.
+# Interval between test restores, which restore the archive and compare the result with the members' data.
+# After a failure, the next test restore runs within about 24h. 0 turns test restores off. Dolmen only. Changes
+# while running.
 #backup-verify-every: 168h0m0s
 
-# Maximum size of the backlog on a member's disk while the archive cannot be written, in bytes or with a unit
-# (1G). Dolmen only. Changes while running.
+# Maximum disk space that a member uses for unarchived changes while the archive cannot be written, in bytes or
+# with a unit (1G). Dolmen only. Changes while running.
 #backup-backlog: 1G
 
-# Comma-separated age public keys (age1...) to encrypt the archive for. Dolmen only. Changes while running.
+# Encrypt the archive with the tool age, for these comma-separated public keys (age1...). Dolmen only. Changes
+# while running.
 #backup-recipients: ""
 
 # URL of an S3 server other than AWS. Dolmen only. Changes while running.
@@ -496,8 +513,8 @@ peer-transport-security:
 # Put the bucket name in the URL path instead of the host name. Dolmen only. Changes while running.
 #backup-s3-path-style: false
 
-# Source of the S3 credentials: 'files' for AWS_ variables and files, 'instance' for the role of the machine or
-# pod (IRSA, Pod Identity). Dolmen only. Changes while running.
+# Source of the S3 credentials: 'files' uses the AWS_* environment variables and AWS credential files;
+# 'instance' uses the role of the machine or pod (IRSA, Pod Identity). Dolmen only. Changes while running.
 #backup-s3-credentials: files
 
 # Server-side encryption: AES256, aws:kms, or aws:kms:KEY. Dolmen only. Changes while running.
@@ -509,8 +526,8 @@ peer-transport-security:
 
 # ---- Standby ----
 
-# Client addresses of a cluster of Dolmen or etcd, as in 'a1:2379,a2:2379'; a new cluster becomes its read-only
-# standby. Dolmen only.
+# Client addresses of a Dolmen or etcd cluster at another site, as in 'a1:2379,a2:2379'. A new cluster that
+# starts with this flag becomes a standby: a read-only copy that follows that primary cluster. Dolmen only.
 #standby-of: []
 
 # 'name:password' of a user with the role root at the other site; best given as DOLMEN_STANDBY_USER. Dolmen
@@ -527,22 +544,24 @@ peer-transport-security:
 # Key of --standby-cert. Dolmen only. The default is --client-key-file, or else --key-file.
 #standby-key: ""
 
-# Accept that this standby's client or peer port is more open than its source's: no question, warning or
-# problem. Dolmen only.
+# Accept that this standby's client or peer port is less protected than the primary's. The member then neither
+# warns nor asks for confirmation, and 'dolmen status' reports no problem. Dolmen only.
 #standby-accept-open: false
 
 
 # ---- Pods of the Helm chart ----
 
-# UID of this member's pod. A removed member joins again without its data, but not in a pod in which it has
-# served. Dolmen only.
+# UID of this member's pod. If the member is removed from the cluster, it waits until its pod is deleted. In a
+# new pod, which has another UID, the member joins again without its old data. Dolmen only.
 #pod-uid: ""
 
-# Name of the StatefulSet. Once a member serves clients, it records in the ConfigMap NAME-founded that its
-# cluster exists. Before it stops, it removes the members of pods that a scale-down deletes. Dolmen only.
+# Name of the StatefulSet. Once the member serves clients, it records in the ConfigMap NAME-founded that its
+# cluster exists. Before the member stops, it also removes from the cluster the members whose pods a scale-down
+# deletes. Dolmen only.
 #pod-release: ""
 
-# Point ID of a state that all pods restore, once. Dolmen only.
+# Point ID of the backup state that all pods restore. 'dolmen backup verify' and 'dolmen snapshot verify' print
+# such IDs. Each ID is restored only once. Dolmen only.
 #pod-restore-point: ""
 
 # Archive that contains --pod-restore-point. Dolmen only.
@@ -551,14 +570,16 @@ peer-transport-security:
 # File with the age key of that archive. Dolmen only.
 #pod-restore-identity: ""
 
-# Point IDs that are not restored again, separated by commas. Dolmen only.
+# Comma-separated point IDs that were already restored. The pod does not restore them again. Dolmen only.
 #pod-restored: ""
 
-# Cluster that has served last, as DIRECTORY:ID. A pod refuses older data of another one. Dolmen only.
+# The cluster that the Helm release last ran, as DIRECTORY:ID (data directory name and cluster ID). A pod
+# refuses to start if its volume holds older data of a different cluster, as after a missed restore. Dolmen
+# only.
 #pod-cluster: ""
 
-# File with the password that root gets, unless it exists. The member turns authentication on before it serves
-# clients. Dolmen only.
+# File with the initial password of the user root; an existing root user keeps its password. The member turns
+# authentication on before it serves clients. Dolmen only.
 #pod-root-password-file: ""
 
 

@@ -17,10 +17,12 @@ const ClusterKeyFlag = "cluster-key"
 // addClusterKeyOptions adds the options for certificates that the member issues itself.
 func (t *optionTable) addClusterKeyOptions(c *Config) {
 	t.value(clusterKeyValue{textValue{&c.ClientTLS.ClusterKey}, &c.PeerTLS.ClusterKey}, ClusterKeyFlag, formText,
-		"File of `dolmen certs create`. The member issues its certificates from it, and both ports require "+
-			"certificates of it. Dolmen only.").reloadsFiles()
+		"Cluster key file, which `dolmen certs create` writes. The file holds the cluster's CAs. The member "+
+			"issues its own certificates from these CAs, and requires certificates signed by them on the client "+
+			"and peer ports. Dolmen only.").reloadsFiles()
 	t.value(certificateHostsValue{listValue{&c.ClusterKeyHosts}}, "cluster-key-hosts", formList,
-		"Further names and addresses for the certificates of --cluster-key, such as a load balancer's. Dolmen only.")
+		"Additional host names and IP addresses, such as a load balancer's, to include in the certificates "+
+			"that the member issues from --cluster-key. Dolmen only.")
 }
 
 // clusterKeyValue sets the cluster key of both ports.

@@ -40,9 +40,12 @@ func (t *optionTable) addMemberOptions(c *Config) {
 	t.bool(&c.InitialElectionTickAdvance, "initial-election-tick-advance", "No effect: "+noWait+".").noEffect(noWait)
 	t.uint(&c.MaxSnapshots, "max-snapshots", "No effect: "+noSnapshots+". Deprecated.").noEffect(noSnapshots)
 	t.uint(&c.MaxWALs, "max-wals",
-		"Number of raft log files to keep, or more if a restart needs them; 0 keeps all. A member that was away catches up from them. Surplus files stay for up to an hour, or longer after a restart.")
+		"Number of raft log files to keep; 0 keeps all. Followers that were offline catch up from these "+
+			"files. The member also keeps every file that it needs to restart. It may delay the deletion of "+
+			"surplus files by up to an hour, or longer after a restart.")
 	t.bool(&c.WALThread, "wal-thread",
-		"Write and sync the raft log on a thread of its own, which saves CPU time. Only on ext4 and XFS. Dolmen only.")
+		"Write and sync the raft log on a dedicated thread, which saves CPU time. Applies only on ext4 and "+
+			"XFS. Dolmen only.")
 	t.bool(&c.MemoryMlock, "memory-mlock", "Lock the memory of this process in RAM.")
 	t.text(&c.Backend.FreelistType, "backend-bbolt-freelist-type", "No effect: "+noBbolt+".").noEffect(noBbolt)
 	t.duration(&c.Backend.BatchInterval, "backend-batch-interval", "No effect: "+noBbolt+".").noEffect(noBbolt)
@@ -92,11 +95,13 @@ func (t *optionTable) addLimitOptions(c *Config) {
 		"Maximum size of the stored data, such as 8G; writes beyond it are refused. 0 means 2 GiB, and a "+
 			"negative value means no limit.").reloads()
 	t.value(prefixLimitsValue{&c.PrefixLimits}, "prefix-limits", formWords,
-		"Limits of key prefixes, as in '/a/*/=1GiB:100000keys:500/s,/a/b/=unlimited'; a * gives each name "+
-			"its own limit, and the most specific rule applies. Dolmen only.").reloads()
+		"Limits on the size, number of keys and write rate under key prefixes, as in "+
+			"'/a/*/=1GiB:100000keys:500/s,/a/b/=unlimited'. A * matches one path segment, and each matching "+
+			"prefix is limited separately. If several rules match a key, the most specific rule applies. "+
+			"Dolmen only.").reloads()
 	t.value(sizeValue{&c.MemoryBudget}, "memory-budget", formBytes,
-		"Memory for the engine, resident values and responses in flight, in bytes or with a unit (512M, "+
-			"2GiB); 0 uses a share of the machine's memory. Dolmen only.")
+		"Memory for the storage engine, cached values and responses in flight, in bytes or with a unit "+
+			"(512M, 2GiB); 0 uses a share of the machine's memory. Dolmen only.")
 	t.uint(&c.MaxTxnOps, "max-txn-ops",
 		"Maximum number of comparisons in a transaction, and of operations in each branch.").reloads()
 	t.value(etcdSizeValue[uint]{&c.MaxRequestBytes}, "max-request-bytes", formBytes,
@@ -105,10 +110,12 @@ func (t *optionTable) addLimitOptions(c *Config) {
 		"Maximum number of requests waiting to enter the raft log; more are refused with 'too many "+
 			"requests'. Dolmen only.")
 	t.value(sizeValue{&c.WatchQueueBytes}, "watch-queue-size", formBytes,
-		"Maximum size of the events queued on one watch stream, in bytes or with a unit (4M). A slow "+
-			"client gets later events from the store when it is ready. Dolmen only.")
+		"Maximum size of the events queued on one watch stream, in bytes or with a unit (4M). If a slow "+
+			"client's queue is full, the member reads the later events from the store once the client is ready. "+
+			"Dolmen only.")
 	t.value(sizeValue{&c.SnapshotChunkBytes}, "snapshot-chunk-size", formBytes,
-		"Size of each message of a snapshot that a client saves, in bytes or with a unit (32K). Dolmen only.")
+		"Size of the chunks in which 'snapshot save' downloads a snapshot, in bytes or with a unit (32K). "+
+			"Dolmen only.")
 	t.value(choiceValue{p: &c.GRPC.Transport, choices: Transports()}, "grpc-transport", formText,
 		"gRPC server for clients: 'grpc-go', or 'dolmen', which is faster. Dolmen only.")
 	t.value(intValue[uint32]{&c.GRPC.MaxConcurrentStreams}, "max-concurrent-streams", formNumber,
@@ -119,7 +126,8 @@ func (t *optionTable) addLimitOptions(c *Config) {
 	t.duration(&c.GRPC.KeepAliveTimeout, "grpc-keepalive-timeout",
 		"Time to wait for the response to a ping before closing the connection.")
 	t.duration(&c.LeaseCheckInterval, "lease-check-interval",
-		"How often the leader revokes expired leases; a lease may live this much longer than its TTL, and longer still under overload or after a change of leader. Dolmen only.")
+		"How often the leader revokes expired leases. A lease may outlive its TTL by this interval, and by "+
+			"more under overload or after a change of leader. Dolmen only.")
 	t.duration(&c.ShutdownTimeout, "shutdown-timeout",
 		"Maximum time for a clean shutdown, after which the process exits anyway. No acknowledged write is "+
 			"lost. Dolmen only.")
@@ -165,25 +173,28 @@ func clientLimits() []clientLimit {
 func (t *optionTable) addClusterOptions(c *Config) {
 	t.group = "Clustering"
 	t.value(peerListValue{&c.Join}, "join", formList,
-		"Machines of the cluster, as in '10.0.0.1,10.0.0.2,10.0.0.3'; a member without data joins the cluster that one of them belongs to. Dolmen only.")
-	t.uint(&c.Expect, "expect",
-		"Number of machines in --join that bootstrap a cluster if none exists; must be the same on all of "+
-			"them. 0 never bootstraps one. Dolmen only.")
-	t.bool(&c.ReadReplica, "read-replica",
-		"Join as a read replica, which serves all client requests but never votes; needs --join. It matters only "+
-			"while the data directory is empty. Dolmen only.")
-	t.value(clusterIDValue{&c.IgnoreCluster}, "ignore-cluster", formNumber,
-		"Hexadecimal ID of a cluster to ignore: --join may bootstrap a new cluster although members of "+
-			"that one contact this machine. Dolmen only.")
-	t.value(textValue{&c.NewPeerURLs}, "new-peer-urls", formWords,
-		"Addresses of all members after they have moved, as in 'a=10.1.0.1,b=10.1.0.2,c=10.1.0.3'; must be the same "+
-			"on all of them. Dolmen only.")
-	t.bool(&c.Insecure, "insecure",
-		"Let --join join a running cluster without a peer certificate, for networks that only members can "+
-			"reach. Dolmen only.")
-	t.duration(&c.ReplaceAfter, "replace-after",
-		"Time after which the leader replaces a lost voter with a new member, at least 1m; 0 turns it off. "+
+		"Addresses of the cluster's machines, as in '10.0.0.1,10.0.0.2,10.0.0.3'. A member without data "+
+			"contacts these machines and joins their cluster. To bootstrap a new cluster, also set --expect. "+
 			"Dolmen only.")
+	t.uint(&c.Expect, "expect",
+		"Number of machines in --join that bootstrap a new cluster if none exists. Set the same value on "+
+			"all of these machines. With 0, the member only joins an existing cluster. Dolmen only.")
+	t.bool(&c.ReadReplica, "read-replica",
+		"Join as a read replica, which serves all client requests but never votes; needs --join. The flag "+
+			"is ignored once the member has data. Dolmen only.")
+	t.value(clusterIDValue{&c.IgnoreCluster}, "ignore-cluster", formNumber,
+		"Hexadecimal ID of an old cluster to ignore. Normally, --join does not bootstrap a new cluster "+
+			"while members of an existing cluster contact this machine. This flag turns that check off for the "+
+			"given cluster. Dolmen only.")
+	t.value(textValue{&c.NewPeerURLs}, "new-peer-urls", formWords,
+		"New peer addresses of all members after their addresses have changed, as in "+
+			"'a=10.1.0.1,b=10.1.0.2,c=10.1.0.3'. Set the same value on all members. Dolmen only.")
+	t.bool(&c.Insecure, "insecure",
+		"With --join: allow joining a running cluster without a peer certificate. Use this only on a "+
+			"network that nothing but the members can reach. Dolmen only.")
+	t.duration(&c.ReplaceAfter, "replace-after",
+		"How long a voting member must be lost before the leader replaces it with a new member. The minimum "+
+			"is 1m; 0 turns automatic replacement off. Dolmen only.")
 	t.urls(&c.AdvertisePeerURLs, "initial-advertise-peer-urls", "This member's peer URLs, as other members reach them.")
 	t.value(textValue{&c.InitialCluster}, "initial-cluster", formWords,
 		"Members at bootstrap, 'name=peer-url,name=peer-url'.")
@@ -201,8 +212,9 @@ func (t *optionTable) addClusterOptions(c *Config) {
 		"History to keep: a duration such as '5m' (a plain number means hours), or a number of revisions; "+
 			"0 sets no limit.")
 	t.text(&c.AutoCompactionMode, "auto-compaction-mode",
-		"The mode size (Dolmen only) keeps as much history as fits the quota. With periodic or size, "+
-			"--auto-compaction-retention is a duration; with revision, a number of revisions.")
+		"One of 'periodic', 'revision' or 'size'. The mode 'size' (Dolmen only) keeps as much history as "+
+			"fits the quota. --auto-compaction-retention is a number of revisions in the mode 'revision', and a "+
+			"duration in the other modes.")
 	t.value(v2StagesValue{}, "v2-deprecation", formText, "No effect. Deprecated.").withHelpDefault("write-only")
 }
 
@@ -273,12 +285,17 @@ func (t *optionTable) addSecurityOptions(c *Config) {
 	t.text(&c.TLSMinVersion, "tls-min-version", "Minimum TLS version: TLS1.2 or TLS1.3.")
 	t.text(&c.TLSMaxVersion, "tls-max-version", "Maximum TLS version: TLS1.2, TLS1.3, or empty for Go's default.")
 	t.value(originListValue{&c.CORS}, "cors", formWords,
-		"Origins allowed to send HTTP requests from a browser to client URLs (CORS); empty or * allows all, except for the console.")
+		"Origins allowed to send HTTP requests from a browser to client URLs (CORS); empty or * allows all. "+
+			"The flag does not apply to the web console, whose pages other origins can never read.")
 	t.value(hostListValue{&c.HostWhitelist}, "host-whitelist", formWords,
-		"Host names allowed in HTTP requests to client URLs without TLS; empty or * allows all, except for the console.")
+		"Host names allowed in HTTP requests to client URLs without TLS; empty or * allows all. The web "+
+			"console is stricter: it accepts a host name only if the name is listed here or is in the member's "+
+			"client URLs.")
 	t.bool(&c.StrictSecurity, "strict-security",
-		"Refuse empty passwords and certificates that name no user, serve debug paths only to administrators, and "+
-			"end connections and watches that have lost their certificate, CA or permission. Dolmen only.")
+		"Enforce stricter rules than etcd. The member refuses empty passwords and certificates that name no "+
+			"existing user, and serves the /debug paths only to administrators. It closes a connection when the "+
+			"client's certificate expires or its CA is no longer trusted. It cancels a watch when the user "+
+			"loses the permission for it. Dolmen only.")
 }
 
 // fileOnlyOptions returns the options that can be set only in a configuration file, as in etcd.
@@ -334,7 +351,8 @@ func (t *optionTable) addMonitoringOptions(c *Config) {
 
 	t.group = "Profiling and Monitoring"
 	t.bool(&c.EnablePprof, "enable-pprof",
-		"Serve Go profiles under /debug/pprof/ on client URLs, as --log-level=debug does without --strict-security.")
+		"Serve Go profiles under /debug/pprof/ on client URLs. --log-level=debug also turns profiles on, "+
+			"unless --strict-security is set.")
 	t.value(choiceValue{p: &c.Console, choices: []string{ConsoleOff, ConsoleRead, ConsoleWrite}}, "console", formText,
 		"Serve the web console under /console/ on client URLs: 'off', 'read', or 'write' to allow editing "+
 			"too. Dolmen only.")
@@ -352,8 +370,9 @@ func (t *optionTable) addLogOptions(c *Config) {
 		"Comma-separated list of stderr, stdout, systemd/journal or file paths; 'default' means stderr.")
 	t.text(&l.Level, "log-level", "Minimum level to log: debug, info, warn, error, panic, fatal.").reloads()
 	t.text(&l.Format, "log-format",
-		"json, console, or auto: console without the routine lines of a start on a terminal, and json elsewhere "+
-			"(always json if the program is named etcd).")
+		"Log format: 'json', 'console' or 'auto'. On a terminal, 'auto' uses the console format and hides "+
+			"routine startup messages. Otherwise 'auto' uses JSON, as it always does if the executable is named "+
+			"etcd.")
 	t.bool(&l.Rotate, "enable-log-rotation", "Rotate the log file; --log-outputs must name exactly one file.")
 	t.text(&l.RotationJSON, "log-rotation-config-json",
 		"When to rotate: maxsize in MB, maxage in days, maxbackups, localtime, compress.")
@@ -365,41 +384,52 @@ func (t *optionTable) addLogOptions(c *Config) {
 func (t *optionTable) addAuditOptions(a *Audit) {
 	t.group = "Audit log"
 	t.value(choiceValue{p: &a.Level, choices: audit.LevelNames()}, "audit-level", formText,
-		"Which requests to log: 'none', 'auth' (logins, users, roles, snapshots), 'write' (all changes too) or 'all' (reads too). "+
-			"Dolmen only.").reloads()
+		"Which requests to record in the audit log. 'none' records nothing. 'auth' records logins, changes "+
+			"of users and roles, snapshots, bulk reads (reads and watches of at least 90% of all keys), and "+
+			"requests that attach a standby or control a failover. 'write' adds all other changes. 'all' adds "+
+			"all other reads. Dolmen only.").reloads()
 	t.value(listValue{&a.Rules}, "audit-rules", formList,
 		"Audit levels by key prefix, 'prefix=level,prefix=level'; the longest prefix wins. Dolmen only.").reloads()
 	t.text(&a.Path, "audit-log", "Path of the audit log, or stdout. Dolmen only.")
 	t.value(choiceValue{p: &a.Policy, choices: []string{AuditDrop, AuditBlock}}, "audit-policy", formText,
-		"If lines cannot be written: 'drop' and count them, or 'block' the requests that need one. Dolmen only.")
+		"What to do while the audit log cannot be written: 'drop' discards the audit lines and counts them; "+
+			"'block' blocks the requests that must be audited. Dolmen only.")
 	t.uint(&a.MaxSize, "audit-max-size", "Size in MB at which the audit log is rotated. Dolmen only.")
 	t.uint(&a.MaxAge, "audit-max-age", "Days to keep rotated files; 0 means no limit. Dolmen only.")
 	t.uint(&a.MaxBackups, "audit-max-backups",
 		"Maximum number of rotated files to keep; 0 means no limit. Dolmen only.")
 	t.duration(&a.Keep, "audit-keep",
-		"How long lines should stay, as in 90d. The limits on size still hold, and 'dolmen status' warns if they "+
-			"are too low for that. 0 turns it off. Dolmen only.")
+		"Period that the audit log should cover, as in 90d. 'dolmen status' warns if --audit-max-size and "+
+			"--audit-max-backups are too low for this period. The flag does not prevent the deletion of old "+
+			"files. 0 turns the warning off. Dolmen only.")
 }
 
 // addBackupOptions adds the options of the continuous backup.
 func (t *optionTable) addBackupOptions(b *live.Backup) {
 	t.group = "Backup"
 	t.text(&b.To, "backup-to",
-		"Where to archive all changes: a directory that the members share, 'file:///mnt/backups/dolmen/prod', or 's3://bucket/prefix'. Dolmen only.").reloads()
+		"Turns on the continuous backup, and names the archive that receives all changes: a directory that "+
+			"the members share, as in 'file:///mnt/backups/dolmen/prod', or 's3://bucket/prefix'. Dolmen "+
+			"only.").reloads()
 	t.duration(&b.FullEvery, "backup-full-every",
-		"Time between two full snapshots, while there are changes; many changes shorten it. Dolmen only.").reloads()
+		"Interval between full snapshots in the archive. A snapshot is taken earlier if there are many "+
+			"changes, and is skipped if there are none. Dolmen only.").reloads()
 	t.value(keepValue{b}, "backup-keep", formDuration,
-		"How long every archived state stays restorable, as in 30d; older data is removed with later full snapshots, if the credentials allow deletes. 0 keeps all, and so does a small number without a unit. Dolmen only.").
+		"Retention period for point-in-time recovery, as in 30d. Members delete older data after later full "+
+			"snapshots, if their credentials allow deletes. 0 keeps everything. Always give a unit: a plain "+
+			"number below 86400 also keeps everything. Dolmen only.").
 		reloads()
 	t.duration(&b.VerifyEvery, "backup-verify-every",
-		"Time between two test restores, which compare the archive with the members' data; "+
-			"at most about 24h after a failed one. 0 turns them off. Dolmen only.").reloads()
+		"Interval between test restores, which restore the archive and compare the result with the members' "+
+			"data. After a failure, the next test restore runs within about 24h. 0 turns test restores off. "+
+			"Dolmen only.").reloads()
 	t.value(sizeValue{&b.Backlog}, "backup-backlog", formBytes,
-		"Maximum size of the backlog on a member's disk while the archive cannot be written, in bytes or "+
-			"with a unit (1G). Dolmen only.").
+		"Maximum disk space that a member uses for unarchived changes while the archive cannot be written, "+
+			"in bytes or with a unit (1G). Dolmen only.").
 		reloads()
 	t.text(&b.Recipients, "backup-recipients",
-		"Comma-separated age public keys (age1...) to encrypt the archive for. Dolmen only.").reloads()
+		"Encrypt the archive with the tool age, for these comma-separated public keys (age1...). Dolmen "+
+			"only.").reloads()
 	s := &b.S3
 	t.text(&s.Endpoint, "backup-s3-endpoint", "URL of an S3 server other than AWS. Dolmen only.").reloads()
 	t.text(&s.Region, "backup-s3-region", "Region of the bucket. Dolmen only.").reloads()
@@ -407,8 +437,8 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 		"Put the bucket name in the URL path instead of the host name. Dolmen only.").reloads()
 	t.value(choiceValue{p: &s.Credentials, choices: []string{BackupCredentialsFiles, BackupCredentialsInstance}},
 		"backup-s3-credentials", formText,
-		"Source of the S3 credentials: 'files' for AWS_ variables and files, 'instance' for the role of "+
-			"the machine or pod (IRSA, Pod Identity). Dolmen only.").reloads()
+		"Source of the S3 credentials: 'files' uses the AWS_* environment variables and AWS credential "+
+			"files; 'instance' uses the role of the machine or pod (IRSA, Pod Identity). Dolmen only.").reloads()
 	t.text(&s.Encryption, "backup-s3-encryption",
 		"Server-side encryption: AES256, aws:kms, or aws:kms:KEY. Dolmen only.").reloads()
 	t.text(&s.CAFile, "backup-s3-ca-file", "CA that signed the server's certificate. Dolmen only.").reloads()
@@ -459,11 +489,12 @@ func (t *optionTable) addOtherOptions(c *Config) {
 
 	t.group = "Other"
 	t.text(&t.configFile, "config-file",
-		"YAML or JSON file to read instead of flags and environment. Write durations as 10s; a plain "+
-			"integer means seconds, or nanoseconds as in etcd if it is 1,000,000 or more.").flagOnly()
+		"YAML or JSON file to read instead of flags and environment variables. Write durations with a unit, "+
+			"as in 10s. A plain integer below 1,000,000 means seconds; any other means nanoseconds, as in "+
+			"etcd.").flagOnly()
 	t.value(choiceValue{&t.image, []string{imageNone, imageDolmen, imageBitnami}}, "image-defaults", formText,
-		"Container image whose data directory and client URLs are the defaults. With bitnami, the member "+
-			"also reads Bitnami's variables. The images set this flag. Dolmen only.").flagOnly()
+		"Use the default data directory and client URLs of this container image. With 'bitnami', the member "+
+			"also reads Bitnami's environment variables. The images set this flag themselves. Dolmen only.").flagOnly()
 	t.bool(&t.version, "version", "Print the versions and exit.").flagOnly()
 	for _, name := range []string{
 		"cluster-active-size", "cluster-remove-delay", "cluster-sync-interval", "config", "force",

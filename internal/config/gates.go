@@ -37,8 +37,8 @@ func KnownGates() []FeatureGate {
 	const (
 		// The two lease gates never have an effect. Dolmen stores the remaining times of leases if
 		// all members run Dolmen, and otherwise it does not.
-		alwaysKept      = "remaining times of leases are kept without it, unless a member runs etcd"
-		nothingToSwitch = "Dolmen has nothing that this gate switches"
+		alwaysKept      = "Dolmen always stores the remaining TTLs of leases, unless a member of the cluster runs etcd"
+		nothingToSwitch = "the etcd code that this gate controls does not exist in Dolmen"
 	)
 	return []FeatureGate{
 		{GateCompactHashCheck, "ALPHA", true, ""},

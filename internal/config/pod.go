@@ -35,21 +35,28 @@ type Pod struct {
 func (t *optionTable) addPodOptions(p *Pod) {
 	t.group = "Pods of the Helm chart"
 	t.text(&p.UID, "pod-uid",
-		"UID of this member's pod. A removed member joins again without its data, but not in a pod in which it "+
-			"has served. Dolmen only.")
-	t.text(&p.Release, "pod-release",
-		"Name of the StatefulSet. Once a member serves clients, it records in the ConfigMap NAME-founded "+
-			"that its cluster exists. Before it stops, it removes the members of pods that a scale-down deletes. "+
+		"UID of this member's pod. If the member is removed from the cluster, it waits until its pod is "+
+			"deleted. In a new pod, which has another UID, the member joins again without its old data. "+
 			"Dolmen only.")
-	t.text(&p.RestorePoint, "pod-restore-point", "Point ID of a state that all pods restore, once. Dolmen only.")
+	t.text(&p.Release, "pod-release",
+		"Name of the StatefulSet. Once the member serves clients, it records in the ConfigMap NAME-founded "+
+			"that its cluster exists. Before the member stops, it also removes from the cluster the members "+
+			"whose pods a scale-down deletes. Dolmen only.")
+	t.text(&p.RestorePoint, "pod-restore-point",
+		"Point ID of the backup state that all pods restore. 'dolmen backup verify' and 'dolmen snapshot "+
+			"verify' print such IDs. Each ID is restored only once. Dolmen only.")
 	t.text(&p.RestoreFrom, "pod-restore-from", "Archive that contains --pod-restore-point. Dolmen only.")
 	t.text(&p.RestoreIdentity, "pod-restore-identity", "File with the age key of that archive. Dolmen only.")
-	t.text(&p.Restored, "pod-restored", "Point IDs that are not restored again, separated by commas. Dolmen only.")
+	t.text(&p.Restored, "pod-restored",
+		"Comma-separated point IDs that were already restored. The pod does not restore them again. "+
+			"Dolmen only.")
 	t.text(&p.Cluster, "pod-cluster",
-		"Cluster that has served last, as DIRECTORY:ID. A pod refuses older data of another one. Dolmen only.")
+		"The cluster that the Helm release last ran, as DIRECTORY:ID (data directory name and cluster ID). "+
+			"A pod refuses to start if its volume holds older data of a different cluster, as after a missed "+
+			"restore. Dolmen only.")
 	t.text(&p.RootPasswordFile, "pod-root-password-file",
-		"File with the password that root gets, unless it exists. The member turns authentication on before it "+
-			"serves clients. Dolmen only.")
+		"File with the initial password of the user root; an existing root user keeps its password. The "+
+			"member turns authentication on before it serves clients. Dolmen only.")
 }
 
 // readPodPassword sets c.RootPassword from --pod-root-password-file, if that is given.

@@ -63,48 +63,57 @@ func TestSample(t *testing.T) {
 
 const referenceHead = `# Configuration
 
-Every setting of a member. ` + "`make docs`" +
+This page lists every setting of a member. ` + "`make docs`" +
 	` writes this page from the program's flags, and a test checks that it is current.
 
 A setting is given in one of three ways:
 
 | as | example | rules |
 |---|---|---|
-| a flag | ` + "`--log-level=debug`" + ` | a first argument that is no flag names a [tool](tools.md) |
+| a flag | ` + "`--log-level=debug`" + ` | If the first argument is not a flag, ` + "`dolmen`" + ` runs the [tool](tools.md) of that name instead of a member. |
 | an environment variable | ` + "`DOLMEN_LOG_LEVEL=debug`" + `, ` + "`ETCD_LOG_LEVEL=debug`" +
-	` | refused if both are set to different values, or if the flag has another value on the command line |
+	` | Both prefixes work. The member refuses to start if the two variables differ, or if a variable ` +
+	`differs from the flag on the command line. |
 | a key in the file of ` + "`--config-file`" + ` | ` + "`log-level: debug`" +
-	` | YAML or JSON. The key is the flag's name, unless the table gives another. The file [replaces all flags and variables](operations.md#use-a-configuration-file). The log names those that are ignored, and unknown keys |
+	` | YAML or JSON. The key is the flag's name, unless the column "in the file" gives another key. The ` +
+	`file [replaces all flags and variables](operations.md#use-a-configuration-file). The member logs the ` +
+	`flags and variables that it ignores, and any unknown keys in the file. |
 
 A dot in a key of the file stands for a section: ` + "`client-transport-security.cert-file`" + ` is ` + "`cert-file`" +
 	` below ` + "`client-transport-security:`" + `.
-[deploy/dolmen.yaml](../deploy/dolmen.yaml) has the keys of the file with their defaults, except those without
-effect and those of etcd 3.5 and 3.6.
+[deploy/dolmen.yaml](../deploy/dolmen.yaml) lists the keys with their defaults. It omits the settings that have no
+effect, and the old settings of etcd 3.5 and 3.6.
 
-Flags, variables and the file take the same forms of a value:
+Flags, variables and the file accept values in the same forms:
 
 | type | forms |
 |---|---|
 | duration | ` + "`1h30m`, `10s`, `100ms`, `2 days`" +
-	`; a number without a unit means seconds, and from 1,000,000 on nanoseconds as in etcd's files |
-| size | bytes, or ` + "`512K`, `64M`, `64Mi`, `1.5GiB`, `2gb`" + `; a unit is 1024 of the one before |
+	`. A number without a unit means seconds if it is below 1,000,000. Otherwise it means nanoseconds, as ` +
+	`in etcd's configuration files. |
+| size | bytes, or ` + "`512K`, `64M`, `64Mi`, `1.5GiB`, `2gb`" + `. All units are powers of 1024. |
 | number | a whole number; a setting in milliseconds or seconds also takes a duration with a unit |
 | true or false | also ` + "`yes`, `no`, `on`, `off`, `1`, `0`" + `; on the command line ` +
 	"`--pre-vote=false` or `--pre-vote false`" + ` |
-| list | words with commas between them; in the file also a YAML list, and for members and feature gates ` +
+| list | comma-separated values. The file also accepts a YAML list. For members and feature gates, it also accepts a map of ` +
 	"`name: value`" + ` |
 | URLs | a list; ` + "`10.0.0.1:2379`" +
-	` without a scheme is served with TLS where certificates are given, and is otherwise http |
+	` has no scheme, so it uses https if certificates are configured, and http otherwise |
 
-Spaces and a pair of quotes around a value are not part of it, as in ` + "`NAME=\"value\"`" +
-	` in Docker's files of variables; passwords are taken as they are.
-A comment at the end of a variable (` + "`  # text`" +
-	`) is dropped with a warning from numbers, durations, booleans, URLs, fixed words, and the paths of
-` + "`-dir` and `-file`" + ` flags that do not exist with the comment. Free text, such as a name, a token or ` +
-	"`--initial-cluster`" + `, keeps it.
-In the file, a text that looks like a number or a boolean needs quotes: YAML reads 0123 as 83.
+Dolmen strips spaces and one pair of quotes from around a value, so ` + "`NAME=\"value\"`" +
+	` works in a Docker environment file. Passwords are used unchanged.
 
-The last column says how a change of the setting in the configuration file takes effect while the member runs:
+If an environment variable ends with a comment (` + "`  # text`" +
+	`), Dolmen drops the comment and logs a warning. This applies to numbers,
+durations, booleans, URLs and values from a fixed set of choices. It also applies to the paths of
+` + "`-dir` and `-file`" + ` flags, unless the path exists with the comment as part of its name.
+In free text, such as a name, a token or ` +
+	"`--initial-cluster`" + `, the comment remains part of the value.
+
+In the file, put quotes around text that looks like a number or a boolean. Otherwise YAML reads 0123,
+for example, as the octal number for 83.
+
+The column "while running" says when a change in the configuration file takes effect:
 
 * **yes**: a few seconds after the change, and at once on SIGHUP. With ` +
 	"`--grpc-transport=grpc-go`, `max-request-bytes`" + ` needs a restart.
@@ -154,15 +163,17 @@ func renderReference() string {
 // writeFormer lists the flags of older versions of etcd.
 func writeFormer(b *strings.Builder) {
 	b.WriteString(
-		"\n## Flags of etcd 3.5 and 3.6\n\netcd 3.7 removed these flags. They still work, as variables and in the file too, and the log names their replacements. " +
-			"Setting both the old and the new flag is an error. An old variable or key yields to the new setting.\n\n| flag | now |\n|---|---|\n")
+		"\n## Flags of etcd 3.5 and 3.6\n\netcd 3.7 removed these flags. Dolmen still accepts them as flags, " +
+			"as variables and in the file, and logs their replacements. " +
+			"Setting both the old and the new flag is an error. If the old name is set as a variable or as a key " +
+			"in the file, the new setting takes precedence.\n\n| flag | now |\n|---|---|\n")
 	for _, f := range formerFlags() {
 		now := codeSpan(f.replacement())
 		switch {
 		case f.refusal != "" && f.off != "":
-			now = "without data, only `" + f.off + "` is accepted: " + f.refusal
+			now = "a member that has no data yet accepts only `" + f.off + "`: " + f.refusal
 		case f.refusal != "":
-			now = "without data, only an empty value is accepted: " + f.refusal
+			now = "a member that has no data yet accepts only an empty value: " + f.refusal
 		case f.inertReason != "":
 			now = "no effect: " + f.inertReason
 		case now == "":
@@ -187,7 +198,9 @@ func writeWithoutEffect(b *strings.Builder) {
 		}
 	}
 	fmt.Fprintf(b,
-		"\n## Options of etcd without effect\n\nThey change nothing; the tables above say why. Their values are still checked, except for `--backend-bbolt-freelist-type`, and for `v2-deprecation` in the file.\n\n")
+		"\n## Options of etcd without effect\n\nDolmen accepts these options, but they change nothing. The "+
+			"tables above say why. Their values are still checked, except for `--backend-bbolt-freelist-type`, "+
+			"and for `v2-deprecation` in the file.\n\n")
 	for _, name := range names {
 		fmt.Fprintf(b, "* %s\n", name)
 	}

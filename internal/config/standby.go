@@ -60,7 +60,9 @@ func (v sourceListValue) String() string { return strings.Join((&Standby{Of: *v.
 func (t *optionTable) addStandbyOptions(s *Standby) {
 	t.group = "Standby"
 	t.value(sourceListValue{peerListValue{&s.Of}}, "standby-of", formList,
-		"Client addresses of a cluster of Dolmen or etcd, as in 'a1:2379,a2:2379'; a new cluster becomes its read-only standby. Dolmen only.")
+		"Client addresses of a Dolmen or etcd cluster at another site, as in 'a1:2379,a2:2379'. A new "+
+			"cluster that starts with this flag becomes a standby: a read-only copy that follows that primary "+
+			"cluster. Dolmen only.")
 	t.text(&s.User, "standby-user",
 		"'name:password' of a user with the role root at the other site; best given as DOLMEN_STANDBY_USER. Dolmen only.")
 	t.text(&s.CAFile, "standby-cacert", "CAs of the other site's certificates. Dolmen only.").
@@ -71,7 +73,8 @@ func (t *optionTable) addStandbyOptions(s *Standby) {
 	t.text(&s.KeyFile, "standby-key", "Key of --standby-cert. Dolmen only.").
 		withHelpDefault("--client-key-file, or else --key-file")
 	t.bool(&s.AcceptOpen, "standby-accept-open",
-		"Accept that this standby's client or peer port is more open than its source's: no question, warning or problem. Dolmen only.")
+		"Accept that this standby's client or peer port is less protected than the primary's. The member "+
+			"then neither warns nor asks for confirmation, and 'dolmen status' reports no problem. Dolmen only.")
 }
 
 func (s *Standby) validate() error {

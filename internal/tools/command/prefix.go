@@ -26,7 +26,7 @@ type KeyArguments struct{ prefix string }
 // AddFlag defines --prefix.
 func (k *KeyArguments) AddFlag(flags *pflag.FlagSet) {
 	flags.StringVar(&k.prefix, prefixFlag, "",
-		`all keys that begin with this, or with the KEY before it; "" means all keys`)
+		"select all keys with this prefix; \"KEY --prefix\" works too, as in etcdctl; \"\" selects all keys")
 	flags.Lookup(prefixFlag).Annotations = map[string][]string{prefixAnnotation: nil}
 }
 

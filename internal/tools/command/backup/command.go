@@ -25,10 +25,14 @@ func NewCommand(p *command.Process, online ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "backup COMMAND",
 		Short: "Inspect and verify a continuous backup, and export states from it",
-		Long: "Works on the archive that members with --backup-to write. TARGET is the same address: s3://bucket/prefix,\n" +
-			"file:///directory, or a directory. Only \"now\" and \"status\" ask a running member; the others need the\n" +
-			"target and its credentials.\n\n" +
-			"To create a member from a state in the archive, use: dolmen snapshot restore TARGET --at WHEN",
+		Long: `Works on the archive of the continuous backup, which members write if they run with --backup-to.
+TARGET is the value of that flag: s3://bucket/prefix, file:///directory, or a directory. A state is
+the cluster's data at one time or revision.
+
+Only "now" and "status" contact a running member. The other commands need only the target and its
+credentials.
+
+To create a member from a state, use: dolmen snapshot restore TARGET --at WHEN`,
 		Example: "  dolmen backup status\n  dolmen backup list s3://bucket/prod\n" +
 			"  dolmen backup fetch s3://bucket/prod --at \"2026-12-19 14:03\" -o point.db",
 		Args: cobra.NoArgs,
@@ -88,10 +92,12 @@ func fetchCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "fetch TARGET",
 		Short: "Write a state of the archive as a snapshot file, which etcd reads too",
-		Long: "Restores a state of the archive and writes it to a snapshot file, as \"dolmen ctl snapshot save\" would have\n" +
-			"done at that moment. If --at is a time, the file has all changes up to that time. If it is a revision, the\n" +
-			"file also has what changed before the next revision, such as leases and users.\n\n" +
-			"\"dolmen snapshot restore\" and \"etcdutl snapshot restore\" make members from the file.",
+		Long: `Writes the cluster's data at an earlier time or revision to a snapshot file, as "dolmen ctl snapshot
+save" would have done at that moment. If --at is a time, the file contains all changes up to that
+time. Changes of leases and users do not increase the revision. So if --at is a revision, the file
+also contains such changes up to the next revision.
+
+"dolmen snapshot restore" and "etcdutl snapshot restore" create members from the file.`,
 		Example: "  dolmen backup fetch s3://bucket/prod --at 14:03 -o point.db\n" +
 			"  dolmen backup fetch /mnt/backups/dolmen/prod --at 48211 -o point.db",
 		Args: command.OneArgument("target"),
@@ -164,14 +170,16 @@ func verifyCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "verify TARGET",
 		Short: "Restore a state of the archive, compare it with the members' data, and discard it",
-		Long: "Replays the archive from one full snapshot past the next, if there are two, up to a state. " +
-			"Checksums of the\n" +
-			"keys must match those that members computed while they ran, and leases, users, roles and members " +
-			"must equal\n" +
-			"those of the next full snapshot. It needs disk space for two and a half copies of the data,\n" +
-			"plus half a GiB. At the end it says which state can be restored, and where the archive has gaps. " +
-			"The exit status\n" +
-			"is 1 if the state cannot be restored, or if something is damaged or different.",
+		Long: `Runs a test restore of the state that --at names. The command loads a full snapshot, and replays the
+archived changes up to that state. If the archive has two full snapshots before the state, the
+replay starts at the older one, so that it passes the newer one.
+
+The checksums of the keys must match the checksums that the running members computed. Leases, users,
+roles and members must match the newer full snapshot. At the end, the command says which state can
+be restored, and where the archive has gaps.
+
+The command needs disk space for two and a half copies of the data, plus half a GiB. The exit status
+is 1 if the state cannot be restored, or if data is damaged or does not match.`,
 		Example: "  dolmen backup verify s3://bucket/prod\n  dolmen backup verify /mnt/backups/dolmen/prod --at 14:03 --scratch-dir /var/tmp",
 		Args:    command.OneArgument("target"),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -118,11 +118,12 @@ func listCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list TARGET",
 		Short: "List the clusters, times and revisions that can be restored",
-		Long: "Lists for each cluster of an archive the ranges in which every revision can be restored. A " +
-			"timeline is the\n" +
-			"history of one cluster; a restored cluster begins a new one. Two ranges of a timeline have a gap " +
-			"between them.\n\n" +
-			"The exit status is 1 if there is no archive.",
+		Long: `Lists the clusters in an archive, and the ranges of times and revisions that can be restored. The
+ranges are grouped by timeline. A timeline is the history of one cluster, and each restore of the
+cluster begins a new timeline. If a timeline has several ranges, the revisions between them cannot
+be restored.
+
+The exit status is 1 if there is no archive.`,
 		Example: "  dolmen backup list s3://bucket/prod\n  dolmen backup list /mnt/backups/dolmen/prod --json | jq .lines",
 		Args:    command.OneArgument("target"),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -35,14 +35,14 @@ func pruneCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "prune TARGET",
 		Short: "Remove or list the objects that are older than a retention period",
-		Long: "Removes the objects of an archive that no state of the last --keep needs. It is for members whose " +
-			"credentials\n" +
-			"may not delete. The period ends at the newest archived change, or at the present if a wrong clock " +
-			"has put\n" +
-			"that into the future. Members with --backup-keep remove a little less: their period ends at the " +
-			"full snapshot\n" +
-			"before the newest one. The newest state of each cluster always stays, and unrelated files are " +
-			"never touched.",
+		Long: `Removes expired objects from an archive. Every state within the period --keep stays restorable. Use
+the command if the members' credentials do not allow them to delete objects.
+
+The period is counted back from the newest archived change. If a wrong clock has dated that change
+in the future, the period is counted back from now. Members with --backup-keep remove a little less,
+because they count back from the second newest full snapshot.
+
+The command always keeps the newest state of each cluster, and never touches unrelated files.`,
 		Example: "  dolmen backup prune s3://bucket/prod --keep 30d --dry-run\n  dolmen backup prune s3://bucket/prod --keep 30d --yes",
 		Args:    command.OneArgument("target"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -87,7 +87,7 @@ func pruneCommand(p *command.Process) *cobra.Command {
 	source.addClusterFlag(cmd.Flags())
 	cmd.Flags().StringVar(&keep, "keep", "", "how long every state stays restorable, as in 30d")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only list what would be removed")
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "remove it")
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "remove the expired objects")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
 }

@@ -88,7 +88,8 @@ func (s *Source) repeatTarget(url string) string {
 func (s *Source) AddPointFlags(flags *pflag.FlagSet, at string) {
 	flags.StringVar(&s.at, "at", at, "the state to restore: "+when.ArchiveExamples)
 	flags.BoolVar(&s.high, reader.HighFlag, false,
-		"choose a point ID with revisions of 16 digits, if clients have seen such after an earlier restore")
+		"raise the revision to 16 digits; needed if clients have seen 16-digit revisions after an earlier "+
+			"restore")
 	s.AddTimelineFlags(flags)
 }
 
@@ -96,9 +97,11 @@ func (s *Source) AddPointFlags(flags *pflag.FlagSet, at string) {
 // in another way.
 func (s *Source) AddTimelineFlags(flags *pflag.FlagSet) {
 	s.addClusterFlag(flags)
-	flags.StringVar(&s.history.Timeline, "line", "", "the timeline, if the time or revision is in several")
+	flags.StringVar(&s.history.Timeline, "line", "",
+		"the timeline to use, if several contain the time or revision; 'dolmen backup list' shows the "+
+			"timelines")
 	flags.BoolVar(&s.history.AllowMissing, "allow-missing", false,
-		"if objects of the archive are missing: use the last state before them")
+		"if the archive lacks objects, use the last state before the gap")
 }
 
 func (s *Source) addClusterFlag(flags *pflag.FlagSet) {

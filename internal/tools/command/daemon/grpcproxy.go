@@ -97,7 +97,8 @@ func (f *proxyFlags) addFlags(flags *pflag.FlagSet) {
 	f.members.addFlags(flags)
 	f.clients.addFlags(flags)
 	flags.StringVar(&f.clusterKey, config.ClusterKeyFlag, "",
-		"the members' cluster key (or DOLMEN_CLUSTER_KEY), for TLS on both sides; clients need certificates of it")
+		"the members' cluster key (or DOLMEN_CLUSTER_KEY), for TLS to members and clients; clients need "+
+			"certificates issued from this key")
 	flags.StringVar(&f.clusterKeyHosts, "cluster-key-hosts", "",
 		"further names and addresses for the proxy's certificate from --cluster-key")
 	d := config.Default().GRPC
@@ -108,7 +109,7 @@ func (f *proxyFlags) addFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&f.user, "user", "", "user of the proxy itself, as name:password (or "+userVariable+
 		"), to read the member list and to register while authentication is on")
 	flags.StringVar(&f.proxy.Registration.URL, "advertise-client-url", "127.0.0.1:23790",
-		"address of this proxy in the member list; if it is empty, the list has the members")
+		"address that the proxy returns in the member list; if empty, the proxy returns the real members")
 	flags.StringVar(&f.proxy.Registration.Prefix, "resolver-prefix", "",
 		"key prefix under which proxies register; the same for all proxies")
 	flags.IntVar(&f.proxy.Registration.TTL, "resolver-ttl", 0,
@@ -282,7 +283,7 @@ type memberConnFlags struct {
 // addFlags defines the flags. Their names and defaults are those of etcd's grpc-proxy.
 func (f *memberConnFlags) addFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&f.certFile, "cert", "", "certificate to present to members; it must not have a common name")
-	flags.StringVar(&f.keyFile, "key", "", "key of that certificate")
+	flags.StringVar(&f.keyFile, "key", "", "private key for --cert")
 	flags.StringVar(&f.caFile, "cacert", "", "CA bundle to verify the certificates of members")
 	flags.BoolVar(&f.skipVerify, "insecure-skip-tls-verify", false, "accept any certificate of members; for tests")
 	flags.DurationVar(&f.pingTime, "dial-keepalive-time", 30*time.Second,
@@ -335,7 +336,7 @@ type clientTLSFlags struct {
 // addFlags defines the flags. Their names and defaults are those of etcd's grpc-proxy.
 func (t *clientTLSFlags) addFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&t.certs.CertFile, "cert-file", "", "certificate to present to clients")
-	flags.StringVar(&t.certs.KeyFile, "key-file", "", "key of that certificate")
+	flags.StringVar(&t.certs.KeyFile, "key-file", "", "private key for --cert-file")
 	flags.StringVar(&t.certs.TrustedCAFile, "trusted-ca-file", "",
 		"CA bundle to verify client certificates; each client must present one")
 	flags.StringVar(&t.certs.CRLFile, "client-crl-file", "", "revocation list (CRL) for client certificates")

@@ -77,11 +77,12 @@ func clientCertificateCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "client NAME",
 		Short: "Issue a certificate for a client",
-		Long: `Writes ca.crt, NAME.crt and NAME.key, which any etcd client can use. While authentication is on, the client acts
-as the user NAME. The command needs no running member, and does not add that user.
+		Long: `Writes ca.crt, NAME.crt and NAME.key, which any etcd client can use. While authentication is on, the
+client acts as the user NAME. The command needs no running member, and does not add that user.
 
-The JSON API then refuses a certificate that names a user. Give its clients, such as Patroni and APISIX, one with
---no-user, and a password.`,
+While authentication is on, the JSON API (the gRPC gateway) refuses a certificate that names a user.
+Clients of that API, such as Patroni and APISIX, need a certificate issued with --no-user, and must
+log in with a password.`,
 		Example: "  dolmen certs client app --cluster-key=cluster.key\n" +
 			"  dolmen certs client patroni --no-user --valid-for=2y --out-dir=patroni --cluster-key=cluster.key",
 		Args: command.OneArgument("name"),

@@ -50,16 +50,20 @@ func CheckCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "check",
 		Short: "Describe and check the data directory of a stopped member",
-		Long: "Opens the data directory of a stopped member, reads all of it and checks that it is consistent:\n" +
-			"checksums, records, whether the raft log reaches from the engine's applied index to what is committed,\n" +
-			"and which member owns the log. Nothing is written. A running member is left alone. It takes as " +
-			"much memory as\n" +
-			"the member does.\n\n" +
-			"A directory that etcd has written is checked too, with the rules that apply when Dolmen converts " +
-			"it.\n\n" +
-			"Exit status: 0 it is intact; 1 it is damaged, and the findings say how and what to do; 2 the command\n" +
-			"line is invalid; 3 it was not checked, because a member is running, it has no data, or it cannot\n" +
-			"be read.",
+		Long: `Reads the whole data directory of a stopped member, and checks that it is consistent. The command
+verifies checksums and records, and checks which member owns the raft log. It also checks that the
+log contains every committed entry that the storage engine has not applied yet.
+
+The command writes nothing, and does not check the directory of a running member. It needs as much
+memory as the member does.
+
+It can also check an etcd data directory, with the rules that apply when Dolmen converts it.
+
+Exit status:
+  0  the directory is intact
+  1  the directory is damaged, and the findings say how and what to do
+  2  the command line is invalid
+  3  the directory was not checked: a member is using it, it has no data, or it cannot be read`,
 		Example: "  dolmen check\n  dolmen check --data-dir /var/lib/a\n  dolmen check --data-dir /var/lib/a --json | jq .findings",
 		Args:    command.OnlyFlags("data-dir"),
 		RunE: func(*cobra.Command, []string) error {

@@ -23,9 +23,12 @@ func receiveCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "receive ID",
 		Short: "Store a snapshot from standard input in a pod of the Helm chart",
-		Long: `Stores a snapshot on the volume of a pod. ID is the point ID that "dolmen snapshot verify" prints for the file.
-A truncated, damaged or different file is refused. The member's data is unchanged: the pods restore the
-snapshot when the value restore.point is this ID.`,
+		Long: `Reads a snapshot file from standard input, and stores it on the volume of a pod. ID is the point ID
+that "dolmen snapshot verify" prints for the file. The command refuses a file that is truncated, is
+damaged or does not match the ID.
+
+The command does not change the member's data. To make the pods restore the snapshot, set the Helm
+value restore.point to this ID.`,
 		Example: "  kubectl exec -i dolmen-2 -- dolmen snapshot receive file-5c1e09aa.12400.1000000000 < backup.db",
 		Args:    command.OneArgument("ID"),
 		RunE: func(cmd *cobra.Command, args []string) error {

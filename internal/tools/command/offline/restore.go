@@ -241,20 +241,24 @@ func restoreCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "restore FILE|TARGET",
 		Short: "Create a data directory for a new cluster from a snapshot or a continuous backup",
-		Long: `Creates the data directory for a member of a new cluster, with the data of a snapshot. Keys, their
-history, leases, users, roles and alarms are kept; the members are those of --initial-cluster. Each member of
-the new cluster is restored from the same file, with the same --initial-cluster and its own --name, and then
-started on its directory.
+		Long: `Creates the data directory for a member of a new cluster, from a snapshot. Keys, their history,
+leases, users, roles and alarms are kept. The member list is replaced by --initial-cluster. Restore
+each member from the same file, with the same --initial-cluster and its own --name. Then start each
+member on its directory.
 
---as-member takes the settings from the variables with which the member starts, such as DOLMEN_JOIN and
-DOLMEN_EXPECT. With --join, the machines that would found a new cluster are restored, and the others join them.
+--as-member reads these settings from the member's environment variables, such as DOLMEN_JOIN and
+DOLMEN_EXPECT. With --join, restore the machines that would bootstrap a new cluster. The other
+machines then join them.
 
-With --at the data comes from the archive that members with --backup-to write, as of a time or a revision. A
-file has only the state "latest". Revisions are raised, so that no client sees one twice. The other members of
-the new cluster need the same state: restore all with the point ID that --dry-run prints.
+With --at, the command restores a time or a revision from the archive of the continuous backup (see
+--backup-to). For a snapshot file, the only state is "latest". With --at, the command also raises
+the revision, so that no client sees the same revision twice. All members must restore the same
+state. So run the command once with --dry-run, which prints a point ID for the state, and pass that
+ID as --at for each member.
 
 With --skip-hash-check, FILE can be the data directory of a stopped member, or its member/snap/db.
-If its raft log is damaged, the restore stops at the damage and says which revision it has reached.`,
+If that member's raft log is damaged, the restore stops at the damage and says which revision it has
+reached.`,
 		Example: `  dolmen snapshot restore backup.db --data-dir default.etcd
   dolmen snapshot restore s3://bucket/prod --at 14:03 --data-dir default.etcd
   dolmen --data-dir default.etcd`,

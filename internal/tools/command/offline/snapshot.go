@@ -106,11 +106,12 @@ func verifyCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "verify FILE",
 		Short: "Check a snapshot: its checksum, its pages and every record",
-		Long: `Checks a snapshot from end to end: its checksum, the references between its pages, that every bucket is
-there, and the form of every record. Prints what it holds. The exit status is not zero if it is damaged, and
-the message says where.
+		Long: `Checks a whole snapshot file: its checksum, the references between its pages, the presence of every
+bucket, and the format of every record. The command prints a summary of the contents. If the file is
+damaged, the message says where, and the exit status is not zero.
 
-If the checksum is right, it also prints a fresh point ID, for one restore with the Helm chart's restore.point.`,
+If the checksum is correct, the command also prints a new point ID. To restore the file with the
+Helm chart, set the value restore.point to this ID. Each ID is good for one restore.`,
 		Example: "  dolmen snapshot verify backup.db",
 		Args:    command.OneArgument("file"),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -43,9 +43,12 @@ func auditHeadCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "head",
 		Short: "Print the head of a member's audit log, which identifies its last line",
-		Long: "Prints one head for each endpoint. Keep it where the member's administrators cannot change it:\n" +
-			"`dolmen audit verify --head` then detects every later change of the lines up to it.\n" +
-			"Flags are etcdctl's, and so is the environment. While authentication is on, any user will do.",
+		Long: `Prints the head of each endpoint's audit log. A head identifies the last line of the log. Store the
+head where the member's administrators cannot change it. "dolmen audit verify --head" can then
+detect any later change to the log up to that line.
+
+The connection flags and environment variables are the same as etcdctl's. While authentication is
+on, any user may run the command.`,
 		Example: "  dolmen audit head\n  dolmen audit head --endpoints 10.0.0.1:2379,10.0.0.2:2379 --json",
 		Args:    command.OnlyFlags("endpoints"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -116,12 +119,19 @@ func auditVerifyCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "verify FILE...",
 		Short: "Find missing, changed and reordered lines in the files of an audit log",
-		Long: "Checks the sequence numbers and hashes of the lines. The files may come in any order, from several\n" +
-			"members, and compressed by gzip or zstd; - is standard input. Other output is skipped.\n\n" +
-			"Only a head shows that the end is complete. With --endpoints, the command asks these members for\n" +
-			"theirs. It contacts no member without that flag.\n\n" +
-			"Exit status: 0 the log is intact; 1 it is not, and the findings say where; 2 the command line is\n" +
-			"invalid; 3 it was not checked, because a file or a head cannot be read, or no line has a chain.",
+		Long: `Checks the sequence numbers and the hash chain of the audit lines. You can give the files in any
+order, from several members, and compressed with gzip or zstd. The file name - means standard input.
+Lines that are not audit lines are skipped.
+
+The files alone cannot show that lines were cut off at the end. That check needs a head, which
+identifies the last line that a member has written. Give heads with --head, or let the command fetch
+them from the members in --endpoints. Without --endpoints, the command contacts no member.
+
+Exit status:
+  0  the log is intact
+  1  the log is not intact, and the findings say where
+  2  the command line is invalid
+  3  the log was not checked: a file or head cannot be read, or no line has a hash chain`,
 		Example: "  dolmen audit verify /var/log/dolmen/audit*\n" +
 			"  dolmen audit verify --endpoints 10.0.0.1:2379 /var/log/dolmen/audit*\n" +
 			"  journalctl -u dolmen | dolmen audit verify -",
@@ -164,9 +174,10 @@ func auditVerifyCommand(p *command.Process) *cobra.Command {
 	addAccessFlags(cmd.Flags(), accessFlags()...)
 	// This command contacts no member unless --endpoints is given, so its help shows no default.
 	endpoints := cmd.Flags().Lookup("endpoints")
-	endpoints.Usage, endpoints.DefValue = "the members whose heads the files must have", ""
-	cmd.Flags().StringArrayVar(&heads, "head", nil, "`heads` from 'dolmen audit head' that the files must have")
-	cmd.Flags().Int64Var(&expected.From, "from", 0, "the sequence number from which the files must have all lines")
+	endpoints.Usage, endpoints.DefValue = "members to ask for their current heads, which the files must contain", ""
+	cmd.Flags().StringArrayVar(&heads, "head", nil,
+		"`heads` from 'dolmen audit head' that the files must contain")
+	cmd.Flags().Int64Var(&expected.From, "from", 0, "require all lines from this sequence number on")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
 }

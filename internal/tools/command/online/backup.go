@@ -76,13 +76,12 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show the progress of a running cluster's continuous backup",
-		Long: "Shows the target of the backup, the last archived change, how far the archive is behind, when a " +
-			"member last\n" +
-			"restored it as a test, and what went wrong. The first endpoint that runs Dolmen is asked. " +
-			"Flags and\n" +
-			"environment are etcdctl's.\n\n" +
-			"The exit status is 1 if nothing is archived at present, or if the last full snapshot or restore " +
-			"has failed.",
+		Long: `Shows the target of the backup, the last archived change, how far the archive is behind, the time of
+the last test restore, and any errors. The command asks the first endpoint that runs Dolmen. The
+connection flags and environment variables are the same as etcdctl's.
+
+The exit status is 1 if changes are not being archived, or if the last full snapshot or test restore
+has failed.`,
 		Example: "  dolmen backup status\n  dolmen backup status --endpoints 10.0.0.1:2379 --json",
 		Args:    refuseArguments,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -216,9 +215,11 @@ func backupNowCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "now",
 		Short: "Archive a full snapshot of a running cluster now",
-		Long: "Asks a member to write a full snapshot to its backup target, and waits until that is done.\n" +
-			"It is never needed for safety: changes are archived every few seconds. It makes restores of later states\n" +
-			"faster. Flags and environment are etcdctl's.",
+		Long: `Asks a member to write a full snapshot to its backup target, and waits until the snapshot is
+written. You never need this command for safety, because changes are archived every few seconds. A
+fresh snapshot only makes restores of later states faster.
+
+The connection flags and environment variables are the same as etcdctl's.`,
 		Example: "  dolmen backup now\n  dolmen backup now --endpoints 10.0.0.1:2379",
 		Args:    refuseArguments,
 		RunE: func(cmd *cobra.Command, _ []string) error {

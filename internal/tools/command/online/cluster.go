@@ -46,15 +46,18 @@ func replaceCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "replace MEMBER",
 		Short: "Replace a member whose data or machine is lost",
-		Long: `Replaces a member that has lost its data or its machine. It prints the command that starts the new member, and waits
-until that has all data. Then the new member gets the vote of the lost one.
+		Long: `Replaces a member that has lost its data or its machine. The command prints the command line that
+starts the new member, and waits until the new member has caught up. The new member then becomes a
+voter in place of the lost member.
 
-MEMBER is the name, the ID or an address of the lost member. A majority of the members must be healthy. Until the new
-one has all data, the lost one keeps its place if it comes back. A member that has only stopped needs no replacement:
-start it. In a terminal, the command asks before it begins.
+MEMBER is the name, the ID or an address of the lost member. A majority of the members must be
+healthy. If the lost member comes back before the new member has caught up, it keeps its place. A
+member that has only stopped needs no replacement: start it again. In a terminal, the command asks
+for confirmation before it begins.
 
-You can interrupt the command and run it again to continue. It fails if others remove the new member
-meanwhile. If a learner at another --address has not started yet, the command asks before it removes that learner.`,
+You can interrupt the command and run it again to continue. The command fails if someone else
+removes the new member meanwhile. If a learner was added at a different --address and has not
+started yet, the command asks before it removes that learner.`,
 		Example: "  dolmen cluster replace c\n  dolmen cluster replace c --address 10.0.0.9      the new member is on another machine",
 		Args:    command.OneArgument("member"),
 		RunE:    func(cmd *cobra.Command, args []string) error { return c.run(cmd, args[0]) },
@@ -126,17 +129,24 @@ func removeCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "remove MEMBER...",
 		Short: "Remove members, provided that all others respond",
-		Long: `Removes members, one after the other. If one of the other members does not answer, nothing is removed,
-because the cluster would then survive fewer losses or none. To remove only learners, a majority is enough. A sound
-voter is not removed while one stays that is known to have other data, and no voter if a CORRUPT alarm names member 0.
+		Long: `Removes members, one after the other. MEMBER is the name, the ID or an address of a member. The
+command ignores members that do not exist, so you can repeat it. In a terminal, it asks before it
+removes a voter, unless you give --yes or --if-needed.
 
-MEMBER is the name, the ID or an address of a member. You can repeat the command: it ignores members that do not exist.
-If a MEMBER matches several members, nothing is removed, and the command lists their IDs.
-In a terminal, it asks before it removes a voter, except with --yes or --if-needed.
+The command refuses in these cases:
+  - A remaining voter does not answer, because the smaller cluster would tolerate fewer failures,
+    or none. If you remove only learners, a majority of the voters is enough.
+  - A MEMBER matches several members. The command lists their IDs.
+  - You remove a voter with intact data, while a remaining voter is known to have different data.
+  - You remove a healthy voter, and too few healthy voters would remain for a quorum.
+  - You remove a voter while no majority has equal data (a CORRUPT alarm names member 0). That
+    voter may hold the only intact copy.
 
-With --if-needed or ETCDCTL_IF_NEEDED=true, the command needs a healthy cluster and a user only if there is a member to
-remove. It also succeeds if no member answers, but only if each MEMBER is a URL whose host name does not exist. During a
-replacement, a peer URL then stands for both the lost member and the new one at this URL.`,
+--if-needed (or ETCDCTL_IF_NEEDED=true) is for scripts, and changes three things:
+  - The command needs a healthy cluster and a login only if there is a member to remove.
+  - If no member answers, the command still succeeds, provided that each MEMBER is a URL whose
+    host name does not exist.
+  - If a lost member and its replacement share a peer URL, that URL selects both members.`,
 		Example: "  dolmen cluster remove d e\n  dolmen cluster remove 10.0.0.4",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, names []string) error {

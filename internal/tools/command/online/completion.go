@@ -22,8 +22,9 @@ func CompletionCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "completion bash|zsh|fish|powershell",
 		Short: "Print a script that completes commands and flags in a shell",
-		Long: "Prints a script for a shell. Once the shell has read it, the tab key completes dolmen's commands and\n" +
-			"their flags, those of a member and of dolmen ctl included. No other package is needed.",
+		Long: `Prints a completion script for a shell. Once the shell has loaded the script, the tab key completes
+dolmen's commands and flags, including the flags of a member and of "dolmen ctl". You need not
+install any other package.`,
 		Example: "  source <(dolmen completion bash)                                         this bash\n" +
 			"  echo 'source <(dolmen completion bash)' >> ~/.bashrc                     every bash\n" +
 			"  echo 'source <(dolmen completion zsh)' >> ~/.zshrc                       every zsh\n" +

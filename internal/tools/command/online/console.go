@@ -34,12 +34,15 @@ func ConsoleCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "console",
 		Short: "Show the keys of a running cluster in a browser",
-		Long: "Serves pages with the keys, members and users of a cluster, until Ctrl-C. A value is changed only " +
-			"after a page has\n" +
-			"shown the difference. Works with clusters of etcd too.\n\n" +
-			"Each printed address opens one browser. The pages use the credentials in the flags, or those of " +
-			"the user that signs in.\n" +
-			"Flags and environment are etcdctl's. With --cluster-key, browsers have no user until they sign in.",
+		Long: `Serves a web console that shows the keys, members and users of a Dolmen or etcd cluster, until you
+press Ctrl-C. Before the console changes a value, it shows you the difference.
+
+The command prints an address with a one-time key, which admits one browser. After each use, it
+prints a new address.
+
+The console uses the credentials in the flags, or the credentials of the user that signs in. With
+--cluster-key, a browser does not act as root: it has no user until you sign in. The connection
+flags and environment variables are the same as etcdctl's.`,
 		Example: "  dolmen console\n  dolmen console --endpoints 10.0.0.1:2379 --user alice",
 		Args:    command.OnlyFlags("endpoints"),
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {

@@ -27,7 +27,7 @@ func (a *consoleArchive) addFlags(flags *pflag.FlagSet, p *command.Process) {
 	a.process = p
 	a.flags = pflag.NewFlagSet("archive", pflag.ContinueOnError)
 	a.flags.StringVar(&a.url, "backup", "",
-		`target of the continuous backup, from which "What changed?" reads what the cluster has compacted`)
+		"archive of the continuous backup; the page \"What changed?\" reads compacted history from there")
 	a.flags.StringVar(&a.scratch, "scratch-dir", "", "directory for temporary files of --backup (default: the system's)")
 	a.source.AddFlags(a.flags)
 	flags.AddFlagSet(a.flags)

@@ -30,12 +30,15 @@ func DiffCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "diff --prefix KEYS/ --from WHEN",
 		Short: "Show which keys differ between two times or revisions",
-		Long: `Shows the keys whose value or lease differs between two states of a cluster. A state is a revision or a time, as in
-"2026-12-19 14:03", "14:03" or "10m" (ago). Clusters of etcd know only revisions.
+		Long: `Shows the keys whose value or lease differs between two states of a cluster. Name a state by a
+revision or a time, as in "2026-12-19 14:03", "14:03" or "10m" (ago). With an etcd cluster, you can
+give only revisions.
 
-With --namespace, --kind or --object, the default of --from is the moment before their last deletion.
+With --namespace, --kind or --object, --from defaults to the moment before the selected Kubernetes
+objects were last deleted.
 
---backup names the target of the continuous backup. States that the cluster has compacted are read from there.`,
+To read states that the cluster has already compacted, give the target of the continuous backup as
+--backup.`,
 		Example: "  dolmen diff --prefix /app/ --from 10m\n  dolmen diff --prefix /app/ --from 14:03 --to 14:10 --values\n  dolmen diff /app/config --from 1234",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			keys, selection, err := f.parseKeys(cmd, args)

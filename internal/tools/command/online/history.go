@@ -34,12 +34,13 @@ func HistoryCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "history KEY",
 		Short: "List the versions of a key: revision, time, size and lease",
-		Long: `Lists each version of a key and each deletion, oldest first, as far as the history has not been compacted. Times
-and users are known only to Dolmen members, and users are shown only to administrators. Works with clusters of
-etcd too.
+		Long: `Lists each version of a key and each deletion, oldest first, as far as the history has not been
+compacted. The command works with etcd clusters too, but only Dolmen members record times and users.
+Only administrators see the users.
 
---backup names the target of the continuous backup. Versions that the cluster has compacted are read from there,
-starting at the last full snapshot before the compaction. Use --since to start earlier.`,
+To list versions that the cluster has already compacted, give the target of the continuous backup as
+--backup. The list then starts at the last full snapshot before the compaction. Use --since to start
+earlier.`,
 		Example: "  dolmen history /app/config\n  dolmen history /app/config --diff\n  dolmen history /app/ --prefix --json\n" +
 			"  dolmen history /app/config --backup s3://bucket/prod --since 2d\n  dolmen history --object deployment/web -n shop --diff",
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -37,16 +37,19 @@ func ImportCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "import FILE",
 		Short: "Write the keys of a file to a cluster, after a preview",
-		Long: `Reads a file from "dolmen export", "etcdctl get -w json" or "consul kv export". It shows which keys it would
-create or change, asks, and writes them. It deletes no keys, and writes nothing if the file has a mistake. The
-file - is standard input.
+		Long: `Reads a file from "dolmen export", "etcdctl get -w json" or "consul kv export". The command shows
+which keys it would create or change, asks for confirmation, and writes them. It deletes no keys,
+and writes nothing if the file contains an error. The file name - means standard input.
 
-A key that exists with another value is left alone unless --overwrite is given. So is a key that changes while you
-read the list. Keys with a lease, in the file or in the cluster, are written only with --include-leased or
---without-lease.
+The command skips these keys:
+  - Keys that exist with another value, unless you give --overwrite.
+  - Keys that another client changes between the preview and the write.
+  - Keys with a lease, in the file or in the cluster, unless you give --include-leased or
+    --without-lease.
 
-More than 100 keys or 1 MiB take several transactions, so that clients may see some keys before the others. If the
-command is interrupted, run it again to write the rest. Works with clusters of etcd too.`,
+An import of more than 100 keys or 1 MiB takes several transactions, so clients may see some keys
+before the others. If the command is interrupted, run it again to write the rest. It works with etcd
+clusters too.`,
 		Example: "  dolmen import app.json\n  dolmen import app.json --overwrite --values --dry-run\n" +
 			"  dolmen import all.json --prefix /app/ --yes\n" +
 			"  dolmen import all.json --prefix /staging/ --to-prefix /production/",
@@ -70,7 +73,7 @@ command is interrupted, run it again to write the rest. Works with clusters of e
 	flags.BoolVar(&c.Leased, "include-leased", false,
 		"also write keys with a live lease; a lock can then have two holders")
 	flags.BoolVar(&c.WithoutLease, "without-lease", false,
-		"write keys whose lease the cluster does not have without a lease, so that they stay")
+		"also write keys whose lease does not exist in the cluster; they get no lease, so they never expire")
 	flags.BoolVar(&c.values, "values", false, "show how values change")
 	flags.BoolVar(&c.dryRun, "dry-run", false, "show the changes, and write nothing")
 	flags.BoolVarP(&c.yes, "yes", "y", false, "do not ask before the keys are written")

@@ -40,11 +40,13 @@ func lostWritesCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "lost-writes",
 		Short: "List and export the changes that only an old site has",
-		Long: `Run it at the old site after a disaster, or at a site in a drill, before "dolmen cluster follow". It lists the keys
-that were created, changed or deleted there after the last revision that both sites have. It changes nothing.
+		Long: `Lists the keys that were created, changed or deleted at this site after the last revision that both
+sites share. Run the command at the old primary after a failover, or at a standby in a drill. Do so
+before "dolmen cluster follow", which replaces the site's data. The command changes nothing.
 
-etcd, and a site that is not fenced yet, need that revision as --after. --export writes the created and changed keys
-to a file for "dolmen import". Changes of users and roles are not listed.`,
+If the site runs etcd or is not fenced yet, give the last shared revision as --after. --export
+writes the created and changed keys to a file for "dolmen import". Changes of users and roles are
+not listed.`,
 		Example: "  dolmen cluster lost-writes --export lost.json\n  dolmen cluster lost-writes --after 48211 --values",
 		Args:    cobra.NoArgs,
 		RunE:    func(cmd *cobra.Command, _ []string) error { return c.run(cmd) },

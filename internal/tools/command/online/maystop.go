@@ -31,15 +31,20 @@ func mayStopCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "may-stop [MEMBER]",
 		Short: "Ask whether writes go on if a member is stopped now",
-		Long: `Asks whether the other members take writes without MEMBER. It counts their lag, disks and
-certificates, and the links between them. What cannot be checked counts as failed. The command changes nothing, and
-reserves nothing: stop one member at a time.
+		Long: `Checks whether the cluster can still accept writes if MEMBER stops now. The command checks the other
+members' lag, disks and certificates, and the network links between them. A check that cannot be
+made counts as failed. The command changes nothing and takes no lock, so check and stop one member
+at a time.
 
-MEMBER is a name, an ID or an address. By default it is the member at the endpoint.
+MEMBER is a name, an ID or an address. The default is the member at the endpoint.
 
-The exit status is 0 for yes, which takes six seconds to confirm, and 1 for no. It is 3 at once if the cluster has only
-one or two voters, so that each stop is an outage. A stop that may destroy the last copy of the data always gets a no.
-So does a healthy member whose own certificate or configuration file would keep it from coming back.`,
+The answer is always no if the stop may destroy the last copy of the data. It is also no if the
+member is healthy now, but its certificate or configuration file would prevent a restart.
+
+Exit status:
+  0  yes; the command takes six seconds to confirm this answer
+  1  no
+  3  the cluster has only one or two voters, so any stop is an outage; the command does not wait`,
 		Example: "  dolmen cluster may-stop --wait=5m && systemctl restart dolmen\n  dolmen cluster may-stop c --json",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

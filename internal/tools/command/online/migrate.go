@@ -48,17 +48,19 @@ func MigrateCommand(p *command.Process, checkSwap SwapChecker) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "migrate COMMAND",
 		Short: "Replace the members of a running etcd cluster, and go back",
-		Long: `Replaces the members of a running cluster one at a time. You write a plan, which names each old member and the new
-one that replaces it. The new member joins as a learner, gets all data, and is promoted. After that, the old
-member is removed. Clients keep working, and one of three members may fail at any step.
+		Long: `Replaces the members of a running cluster one at a time. You write a plan file, which names each old
+member and its replacement. The new member joins as a learner, catches up, and is promoted. After
+that, the old member is removed. Clients keep working, and a cluster of three tolerates the failure
+of one member at every step.
 
-Each run finds the next step from the state of the cluster. So after an interruption, repeat the command.`,
+Each run finds the next step from the state of the cluster. So after an interruption, repeat the
+command.`,
 		Example: `  dolmen migrate plan --endpoints 10.0.0.1:2379 > migration.yaml    a draft, to be completed
   dolmen migrate plan -f migration.yaml                             preview its steps
   dolmen migrate run -f migration.yaml
   dolmen migrate status -f migration.yaml
   dolmen migrate back -f migration.yaml
-  dolmen migrate plan --config-file /etc/etcd/etcd.yaml             whether a swap in place will work
+  dolmen migrate plan --config-file /etc/etcd/etcd.yaml             check an in-place replacement
   dolmen migrate back --data-dir /var/lib/a                         a stopped member, in place`,
 		Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
@@ -95,17 +97,20 @@ func migratePlanCommand(p *command.Process, checkSwap SwapChecker) *cobra.Comman
 	cmd := &cobra.Command{
 		Use:   "plan [-- ETCD-FLAGS]",
 		Short: "Check whether Dolmen can take an etcd member's place, or draft and show a plan",
-		Long: `With the settings of an etcd member, checks whether Dolmen can take its place: flags, versions, certificates,
-v2 data and disk space. Run it on that member's machine, while etcd runs. Give --manifest, or any of --config-file,
---env-file, --env and etcd's flags after --.
-Exit status: 0 the member is ready; 1 a check has failed; 2 the command line is invalid; 3 a check could not be made.
+		Long: `Changes nothing, and does one of three things, depending on its flags.
 
-With -f, shows the state of the cluster and the steps that "run" would take. If something prevents a step, it
-says what, and the exit status is 1.
+Given the settings of an etcd member, the command checks whether Dolmen can replace that member in
+place. It checks flags, versions, certificates, v2 data and disk space. Run it on that member's
+machine, while etcd runs. Give the settings as --manifest, or as any of --config-file, --env-file,
+--env and etcd's flags after --.
+Exit status: 0 the member is ready; 1 a check has failed; 2 the command line is invalid; 3 a check
+could not be made.
 
-Otherwise, prints the draft of a plan for the cluster at --endpoints. Comments say what to fill in.
+With -f, the command shows the state of the cluster and the steps that "dolmen migrate run" would
+take. If a step is blocked, the command says why, and the exit status is 1.
 
-Nothing is changed.`,
+Otherwise, the command prints a draft plan for the cluster at --endpoints. Comments in the draft say
+what to fill in.`,
 		Example: `  dolmen migrate plan --manifest /etc/kubernetes/manifests/etcd.yaml
   dolmen migrate plan --env-file /etc/default/etcd -- --data-dir /var/lib/etcd/default
 
@@ -384,16 +389,21 @@ func migrateBackCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "back",
 		Short: "Go back to etcd: a running cluster by its plan, or a stopped member in place",
-		Long: `With -f, replaces the new members by the old ones, from whatever step "run" has reached. The old
-members join again and get the current data, so each must start without data. For that, the plan has the command
-"clear".
+		Long: `With -f, the command replaces the new members by the old ones, from whatever step "dolmen migrate
+run" has reached. The old members join again and receive the current data, so each must start with
+an empty data directory. The "clear" entry of a member in the plan is the shell command that clears
+its directory.
 
-With --data-dir, converts the data directory of a stopped member so that etcd 3.7 starts from it, with the flags that it
-had before, as the same member of the same cluster: keys with their history, leases, users, alarms and the raft log.
-An older etcd starts from it if the cluster has that version. The other members can keep running, so a
-cluster goes back member by member. The engine's files are removed when etcd's are complete and were read back. An
-interrupted call leaves a directory that dolmen starts from, and can be repeated. Dolmen converts the directory
-again when it is started on it.
+With --data-dir, the command converts the data directory of a stopped member to etcd's format. It
+preserves the keys with their history, leases, users, alarms and the raft log. etcd 3.7 then starts
+from the directory with its former flags, as the same member of the same cluster. An older etcd can
+start from it if the cluster version is that older version. The other members can keep running, so
+you can convert a cluster member by member.
+
+Dolmen's storage files are removed only after etcd's files have been written and read back. If the
+conversion is interrupted, Dolmen can still start from the directory, and you can repeat the
+command. If you start Dolmen on a converted directory, it converts the directory to its own format
+again.
 
 Exit status: 0 success; 1 failure, and the message says why; 2 the command line is invalid.`,
 		Example: "  dolmen migrate back -f migration.yaml\n\n" +

@@ -36,7 +36,7 @@ func (f *clusterFlags) addFlags(cmd *cobra.Command, name, cluster string, enviro
 	command.AllowSpaces(flags, name)
 	flags.StringVar(&f.CACert, name+"-cacert", "", "CA that signed the "+cluster+" cluster's certificates")
 	flags.StringVar(&f.Cert, name+"-cert", "", "certificate to present to the "+cluster+" cluster")
-	flags.StringVar(&f.Key, name+"-key", "", "key of that certificate")
+	flags.StringVar(&f.Key, name+"-key", "", "private key for --"+name+"-cert")
 	variable := "MIRROR_" + strings.ToUpper(name) + "_USER"
 	flags.StringVar(&f.User, name+"-user", "",
 		"an administrator of the "+cluster+" cluster, as name:password (or "+variable+")")
@@ -118,13 +118,17 @@ func MirrorCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "mirror",
 		Short: "Mirror an etcd cluster into a new cluster, and cut over to it",
-		Long: `Replicates every change of an old cluster (etcd 3.5 or later) to a new one that was restored from
-its snapshot: each key has the same revisions, version and lease in both. It runs until Ctrl-C and can be
-started again at any time; the new cluster's revision says where it resumes. No other client may write to the new
-cluster meanwhile, and its leases live only while the mirror runs, so start it before the new members.
+		Long: `Replicates every change from an old cluster (etcd 3.5 or later) to a new cluster. The new cluster
+must have been restored from a snapshot of the old one. Each key keeps its revisions, version and
+lease.
 
-With --cut-over it also makes the old cluster refuse puts, waits until the new one has everything, compares all
-keys, and ends. If anything is wrong the old cluster takes writes again and the exit status is 1.`,
+The mirror runs until you press Ctrl-C. You can restart it at any time, and it resumes at the new
+cluster's revision. No other client may write to the new cluster meanwhile. Only the mirror keeps
+the new cluster's leases alive, so start the mirror before you start the new members.
+
+With --cut-over, the mirror also makes the old cluster refuse puts. It waits until the new cluster
+has caught up, compares all keys, and exits. If a step fails, the old cluster accepts writes again,
+and the exit status is 1.`,
 		Example: `  dolmen mirror --from 10.0.0.1:2379 --to 10.0.0.4:2379
   dolmen mirror --from 10.0.0.1:2379 --to 10.0.0.4:2379 --cut-over`,
 		Args: command.OnlyFlags("from", "to"),

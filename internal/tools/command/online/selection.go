@@ -16,10 +16,12 @@ import (
 type selectionFlags struct{ registry, namespace, kind, object string }
 
 func (f *selectionFlags) addFlags(flags *pflag.FlagSet) {
-	flags.StringVarP(&f.namespace, "namespace", "n", "", "instead of keys: a Kubernetes namespace")
-	flags.StringVar(&f.kind, "kind", "", "instead of keys: a kind with its definition, as in widgets.example.com")
-	flags.StringVar(&f.object, "object", "", "instead of keys: one object, as in deployment/web")
-	flags.StringVar(&f.registry, "etcd-prefix", kubernetes.DefaultRegistry, "kube-apiserver's flag of this name")
+	flags.StringVarP(&f.namespace, "namespace", "n", "", "select a Kubernetes namespace instead of keys")
+	flags.StringVar(&f.kind, "kind", "",
+		"select a Kubernetes kind and its CustomResourceDefinition, as in widgets.example.com")
+	flags.StringVar(&f.object, "object", "", "select one Kubernetes object, as in deployment/web")
+	flags.StringVar(&f.registry, "etcd-prefix", kubernetes.DefaultRegistry,
+		"the value of kube-apiserver's --etcd-prefix")
 }
 
 // parse returns the selection, or nil if the command names keys. Beside --namespace or --kind, the

@@ -43,11 +43,12 @@ func followCommand(p *command.Process) *cobra.Command {
 	return c.addFlags(&cobra.Command{
 		Use:   "follow [SOURCE]",
 		Short: "Make this site the standby of the other one",
-		Long: `Run it at an old site after a disaster, at the end of a drill, or at a standby that has stopped following. The site
-saves its data as a snapshot file, and replaces it by a copy of the source.
+		Long: `Makes this site a standby of the cluster at SOURCE. The site saves its data as a snapshot file, and
+then replaces the data by a copy of the source's data. Run the command at the old primary after a
+failover, at the end of a drill, or at a standby that has stopped replicating.
 
-SOURCE has client addresses, as in --standby-of. The default is the other site. A standby whose source has only moved
-keeps its data.`,
+SOURCE is a list of client addresses, as in --standby-of. The default is the other site. If only the
+source's addresses have changed, a standby keeps its data.`,
 		Example: "  dolmen cluster follow\n  dolmen cluster follow b1:2379,b2:2379,b3:2379",
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if c.order.Source, err = config.ParseSource(strings.Join(args, ",")); err != nil {
@@ -63,8 +64,9 @@ func fenceCommand(p *command.Process) *cobra.Command {
 	return c.addFlags(&cobra.Command{
 		Use:   "fence",
 		Short: "Stop the writes of an old site that has come back",
-		Long: `Run it at the site that has taken over, if "dolmen status" reports two writable sites. An old site of Dolmen is
-usually fenced without it. etcd gets the alarm NOSPACE, and no member is stopped.`,
+		Long: `Fences the old primary after a failover, so that it refuses writes. Run the command at the new
+primary if "dolmen status" reports two writable sites. If the old primary runs Dolmen, it is usually
+fenced automatically. If it runs etcd, the command raises its NOSPACE alarm. No member is stopped.`,
 		Example: "  dolmen cluster fence",
 		Args:    cobra.NoArgs,
 		RunE:    func(cmd *cobra.Command, _ []string) error { return c.run(cmd, c.planAndConfirm) },
@@ -76,8 +78,9 @@ func forgetCommand(p *command.Process) *cobra.Command {
 	return c.addFlags(&cobra.Command{
 		Use:   "forget CLUSTER",
 		Short: "Stop reporting another site that is gone for good",
-		Long: `Makes all members forget a standby or an old site. CLUSTER is its ID, which "dolmen status" shows. An old site that
-comes back is no longer fenced. A site in a drill becomes an independent cluster.`,
+		Long: `Makes all members forget another site: a standby or an old primary. CLUSTER is that site's cluster
+ID, which "dolmen status" shows. If a forgotten old primary comes back, this site no longer fences
+it to stop its writes. A forgotten standby that is in a drill becomes an independent cluster.`,
 		Example: "  dolmen cluster forget 9f3a61c07be2d544",
 		Args:    command.OneArgument("cluster"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -91,7 +94,8 @@ func (c *siteCall) addFlags(cmd *cobra.Command) *cobra.Command {
 	addAccessFlags(cmd.Flags(), accessFlags()...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	if c.method != protocol.SiteForget {
-		cmd.Flags().BoolVarP(&c.yes, "yes", "y", false, "do not ask; scripts need it only for a plan with an unusual risk")
+		cmd.Flags().BoolVarP(&c.yes, "yes", "y", false,
+			"do not ask for confirmation; scripts need this flag only if the command reports an unusual risk")
 	}
 	return cmd
 }

@@ -44,28 +44,36 @@ func StatusCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show the members of a running cluster, what is wrong, and what to do",
-		Long: "Shows the members. Below them it shows how many members may fail, what is wrong, and the " +
-			"command that solves it\nor checks your solution.\n" +
-			"It tries a linearizable read at each member, and changes nothing.\n" +
-			"Any member is enough as the endpoint. etcd members can be among them; a dash stands for what " +
-			"is not known.\n" +
-			"While authentication is on, only users see all members, and only administrators see their " +
-			"settings and busy clients.\n" +
-			"Flags and environment are etcdctl's.\n\n" +
-			"LAG is in entries of the log, FREE the space on the disk, CERT the time until a certificate " +
-			"expires, CLOCK how far the\n" +
-			"clock is ahead of the others, and BACKUP the age of the oldest change that is not in the backup yet.\n" +
-			"RTT is the round trip to the leader, and for the leader that to a majority.\n" +
-			"Of more than five learners and read replicas, only those with a problem get a row. --json has all.\n\n" +
-			"The exit status is 1 if something is wrong or could not be checked. Notes, such as a recent " +
-			"restart or election, do not count.\n" +
-			"Neither does a failure tolerance of 0 in a cluster of one or two members.\n\n" +
-			"With --json, the command of a member that does not answer replaces it, and first_command starts it\n" +
-			"if its systemd unit is known.\n\n" +
-			"With --security it shows instead what is open to attackers, and the settings that close it. This " +
-			"needs an administrator.\n" +
-			"The exit status is then 1 if something is open, otherwise 3 if something could not be checked, " +
-			"and otherwise 0.",
+		Long: `Shows a table of the members, the cluster's failure tolerance, and any problems. Each problem comes
+with a command that fixes it or checks your fix. The command tries a linearizable read at each
+member, and changes nothing.
+
+Any one member is enough as the endpoint. The cluster may include etcd members. While authentication
+is on, you must log in to see all members, and be an administrator to see their settings and busy
+clients. The connection flags and environment variables are the same as etcdctl's.
+
+Columns (a dash means unknown):
+  LAG     how many raft log entries the member is behind
+  FREE    free disk space
+  CERT    time until a certificate expires
+  CLOCK   how far the member's clock is ahead of the other members' clocks
+  BACKUP  age of the oldest change that is not in the backup yet
+  RTT     round-trip time to the leader; in the leader's row, round-trip time to a majority
+
+If there are more than five learners and read replicas, the table shows only those with a problem.
+--json lists all of them.
+
+The exit status is 1 if something is wrong or could not be checked. Notes, such as a recent restart
+or election, do not affect the exit status. Neither does a failure tolerance of 0 in a cluster of
+one or two members.
+
+With --json, the problem for a member that does not answer can contain two commands. The field
+"first_command" starts the member, and is present if its systemd unit is known. The field "command"
+replaces the member, if a replacement is possible.
+
+With --security, the command instead shows what is open to attackers, and the settings that close
+it. This report needs an administrator. The exit status is then 1 if something is open, otherwise 3
+if something could not be checked, and otherwise 0.`,
 		Example: "  dolmen status\n  dolmen status --endpoints 10.0.0.1:2379 --watch\n  dolmen status --json | jq .problems\n" +
 			"  dolmen status --security --user=root",
 		Args: command.OnlyFlags("endpoints"),
@@ -77,7 +85,7 @@ func StatusCommand(p *command.Process) *cobra.Command {
 	addAccessFlags(cmd.Flags(), accessFlagsWithoutTimeouts()...)
 	cmd.Flags().DurationVar(&c.dialTimeout, "dial-timeout", 0, "time for each member to answer (default 2.5s)")
 	cmd.Flags().DurationVar(&c.commandTimeout, "command-timeout", 0,
-		"like the other timeout; if both are given, they are added")
+		"same meaning as --dial-timeout; if both are given, their sum applies")
 	command.SetSection(cmd.Flags(), command.ConnectionFlags, "dial-timeout", "command-timeout")
 	for _, name := range []string{"dial-timeout", "command-timeout"} {
 		cmd.Flags().Lookup(name).Annotations[noVariableAnnotation] = []string{"true"}
@@ -88,7 +96,8 @@ func StatusCommand(p *command.Process) *cobra.Command {
 		"refresh until q or Ctrl-C; print once if the output is not a terminal")
 	cmd.Flags().BoolVar(&c.security, "security", false,
 		"show what is open to attackers, and the settings that close it")
-	cmd.Flags().StringSliceVar(&c.accepted, "accept", nil, "checks of --security that may be open, as in metrics-tls")
+	cmd.Flags().StringSliceVar(&c.accepted, "accept", nil,
+		"with --security: checks whose findings you accept, as in metrics-tls")
 	return cmd
 }
 

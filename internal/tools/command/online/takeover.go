@@ -25,14 +25,18 @@ func takeOverCommand(p *command.Process) *cobra.Command {
 	cmd := c.addFlags(&cobra.Command{
 		Use:   "take-over",
 		Short: "Make a standby the site that accepts writes",
-		Long: `Run it at the standby. The source stops its writes, and the standby takes over when it has them all.
-A source of Dolmen becomes the standby, so the same command there switches back. If it is interrupted, run it again.
+		Long: `Makes a standby the primary, which is the site that accepts writes. Run the command at the standby.
+The old primary stops accepting writes, and the standby takes over once it has received all of them.
+If the old primary runs Dolmen, it becomes the standby, and the same command there switches back. If
+the command is interrupted, run it again.
 
---cancel hands the role back to the source, also to etcd, until this site has accepted its first write.
+--cancel makes the old primary writable again, even if it runs etcd. You can cancel only until the
+new primary has accepted its first write.
 
-If the source is lost, add --accept-data-loss. The command first says what may be lost.
+If the primary is lost, add --accept-data-loss. The command first says which writes may be lost.
 
-With --drill, the standby accepts writes of its own, and the source is not touched.`,
+--drill rehearses a failover: the standby accepts writes of its own, and the primary is not
+affected.`,
 		Example: "  dolmen cluster take-over\n  dolmen cluster take-over --accept-data-loss",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -44,13 +48,16 @@ With --drill, the standby accepts writes of its own, and the source is not touch
 	})
 
 	flags := cmd.Flags()
-	flags.BoolVar(&c.order.AcceptsLoss, "accept-data-loss", false, "take over although the source does not answer")
+	flags.BoolVar(&c.order.AcceptsLoss, "accept-data-loss", false,
+		"take over although the primary does not answer")
 	flags.StringVar(&c.drillWrites, "drill-writes", "",
 		"with --accept-data-loss during a drill: keep or discard its writes (default: ask, or keep in a script)")
-	flags.BoolVar(&c.order.IsDrill, "drill", false, "accept writes for a trial, beside the source")
-	flags.BoolVar(&c.cancels, "cancel", false, "give up the switch, and let the source accept writes again")
+	flags.BoolVar(&c.order.IsDrill, "drill", false,
+		"rehearse a failover: the standby accepts writes, and the primary keeps running")
+	flags.BoolVar(&c.cancels, "cancel", false,
+		"cancel the switchover, and let the old primary accept writes again")
 	flags.StringVar(&c.order.Receipt, "receipt", "",
-		"with --cancel at the source: the proof that --cancel has printed at the standby")
+		"with --cancel at the old primary: the receipt that --cancel has printed at the standby")
 	cmd.MarkFlagsMutuallyExclusive("accept-data-loss", "drill", "cancel")
 	return cmd
 }

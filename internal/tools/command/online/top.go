@@ -35,14 +35,13 @@ func TopCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "top",
 		Short: "Show the keys, clients and requests that keep a running member busy",
-		Long: "Shows the keys, clients, users and methods with the most requests in the last minute, the slowest " +
-			"requests\n" +
-			"and the largest responses, as many as fit in the window. It refreshes until q or Ctrl-C, or prints\n" +
-			"once if the output is not a terminal.\n" +
-			"Counts are estimates from one request in 64. While authentication is on, it needs an administrator.\n" +
-			"Flags are etcdctl's, and so is the environment: ETCDCTL_ENDPOINTS, ETCDCTL_USER and so on. The " +
-			"counts of\n" +
-			"all endpoints are added.",
+		Long: `Shows the keys, clients, users and methods with the most requests in the last minute. It also shows
+the slowest requests and the largest responses, as many as fit in the window. The display refreshes
+until you press q or Ctrl-C. If the output is not a terminal, the command prints once.
+
+Counts are estimated from a sample of one request in 64, and are summed over all endpoints. While
+authentication is on, the command needs an administrator. The connection flags and environment
+variables are the same as etcdctl's: ETCDCTL_ENDPOINTS, ETCDCTL_USER and so on.`,
 		Example: "  dolmen top\n  dolmen top --endpoints 10.0.0.1:2379,10.0.0.2:2379 --interval 5s\n  dolmen top --user root:password --once\n" +
 			"  dolmen top --json | jq .clients",
 		Args: command.OnlyFlags("endpoints"),
@@ -69,7 +68,8 @@ func TopCommand(p *command.Process) *cobra.Command {
 	cmd.Flags().DurationVar(&f.interval, "interval", 2*time.Second, "time between two refreshes")
 	cmd.Flags().BoolVar(&f.once, "once", false, "print one page and exit")
 	cmd.Flags().BoolVar(&f.prefixes, "prefixes", false,
-		"show the exact size, keys, writes and limit of each key prefix instead; OLD is what a compaction frees")
+		"instead, show the exact size, keys, writes and limit of each key prefix; the column OLD is the "+
+			"space that a compaction would free")
 	return cmd
 }
 

@@ -39,25 +39,31 @@ func UndoCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "undo --prefix KEYS/ --to WHEN",
 		Short: "Revert keys to their state at a time or revision",
-		Long: `Shows how keys have changed since a time or a revision, asks, and restores their earlier values. Keys
-that were created since are deleted, unless --deleted-only is given. A time is as in "2026-12-19 14:03", "14:03" or
-"10m" (ago). Clusters of etcd know only revisions.
+		Long: `Shows how keys have changed since a time or a revision, asks for confirmation, and restores their
+earlier values. Keys that were created since then are deleted, unless you give --deleted-only. Write
+a time as in "2026-12-19 14:03", "14:03" or "10m" (ago). With an etcd cluster, you can give only
+revisions.
 
-For Kubernetes, --namespace, --kind and --object bring back deleted objects, with their ports, addresses and volumes.
-They need no time: the command finds the last deletion, or lists the recent ones. It overwrites nothing, and exits with
-0 only if the objects are back and have stayed.
+For Kubernetes, --namespace, --kind and --object bring back deleted objects, with their ports,
+addresses and volumes. You need not give a time: the command finds the last deletion, or lists the
+recent deletions. It overwrites no existing object. The exit status is 0 only if the objects were
+restored and were not deleted again while the command ran.
 
---changed-between reverts only the changes between two times or revisions. Keys that changed again later are
-listed and left alone.
+--changed-between reverts only the changes between two times or revisions. Keys that changed again
+later are listed and skipped.
 
-A key with a live lease belongs to its owner, and is left alone unless --include-leased is given. It may be a lock,
-which could get two holders.
+The command also skips these keys:
+  - Keys with a live lease, unless you give --include-leased. Such a key may be a lock, and
+    restoring it could give the lock two holders.
+  - Keys whose lease has expired or was revoked, unless you give --without-lease.
+  - Keys that another client changes between the preview and the write.
 
-A key that changes while you read the list is left alone. So is one whose lease has ended, unless --without-lease is
-given. More than 100 keys or 1 MiB take several transactions, so that clients may see some of the changes before the
-others. If the command is interrupted, run it again with the revision that it has printed to write the rest.
+An undo of more than 100 keys or 1 MiB takes several transactions, so clients may see some changes
+before the others. If the command is interrupted, run it again with the revision that it has
+printed. It then writes the rest.
 
---backup names the target of the continuous backup. A state that the cluster has compacted is read from there.`,
+To go back to a state that the cluster has already compacted, give the target of the continuous
+backup as --backup.`,
 		Example: "  dolmen undo --prefix /app/ --to 14:03\n  dolmen undo --prefix /app/ --to 14:03 --deleted-only\n" +
 			"  dolmen undo --prefix /app/ --changed-between 14:00,14:05\n  dolmen undo /app/config --to 10m --values\n  dolmen undo --prefix /app/ --to 1234 --yes\n" +
 			"  dolmen undo --namespace shop\n  dolmen undo --kind widgets.example.com\n  dolmen undo --object deployment/web -n shop",
@@ -91,13 +97,13 @@ others. If the command is interrupted, run it again with the revision that it ha
 	cmd.Flags().BoolVar(&f.deletedOnly, "deleted-only", false,
 		"only bring back keys that were deleted, and leave those that exist as they are")
 	cmd.Flags().BoolVar(&f.withoutLease, "without-lease", false,
-		"restore keys whose lease has ended without a lease, so that they stay")
+		"also restore keys whose lease has expired or was revoked; they get no lease, so they never expire")
 	cmd.Flags().BoolVar(&f.leased, "include-leased", false,
 		"also write and delete keys with a live lease; a lock can then have two holders")
 	cmd.Flags().StringSliceVar(&f.excluded, "exclude", nil,
 		"Kubernetes objects to leave out, as in rolebinding/admin, or a kind")
 	cmd.Flags().StringVar(&f.keyFile, "encryption-provider-config", "",
-		"kube-apiserver's file of this name, to test whether it can decrypt the objects")
+		"kube-apiserver's encryption configuration file, to test whether kube-apiserver can decrypt the objects")
 	cmd.Flags().BoolVar(&f.unreadable, "include-unreadable", false,
 		"also write Kubernetes objects that the API server may be unable to read")
 	return cmd
