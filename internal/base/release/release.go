@@ -11,7 +11,7 @@ import (
 
 // Number is the version of Dolmen. tools/version.sh reads it for the files of a release, and
 // `make docs` copies it into the Helm chart.
-const Number = "1.3.0"
+const Number = "1.4.0"
 
 // modulePath is the path of this Go module. A program that embeds a member has this module among
 // its dependencies.
