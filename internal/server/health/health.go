@@ -235,7 +235,13 @@ type ReadProbe struct {
 	ReadView        func(ctx context.Context, linearizable bool) (*state.View, error)
 	AwaitsFirstCopy func() bool
 	Ready           <-chan struct{} // closed when the member serves clients
+
+	// IsCutOff reports whether this member is a read replica that knows no leader.
+	IsCutOff func() bool
 }
+
+// errCutOff is the result of a linearizable probe at a read replica without a leader.
+var errCutOff = errors.New("this read replica has no leader")
 
 // Read checks whether a read would succeed now. serializable has the same meaning as in a Range
 // request.
@@ -244,6 +250,12 @@ type ReadProbe struct {
 // attributes gets lost. The linearizable read fails until then, so that rollouts and load balancers
 // wait. The serializable one does not, because liveness probes use it.
 func (p ReadProbe) Read(ctx context.Context, serializable bool) error {
+	// The read would wait for a leader until the request timeout, but a load balancer must learn
+	// within seconds that a replica's data is getting stale.
+	if !serializable && p.IsCutOff() {
+		return errCutOff
+	}
+
 	v, err := p.ReadView(ctx, !serializable)
 	if err != nil {
 		return errors.New(etcdapi.ErrorText(err))

@@ -156,7 +156,11 @@ func TestChecks(t *testing.T) {
 func TestReadProbe(t *testing.T) {
 	const serializable, linearizable = true, false
 	store, ready := statetest.New(t), make(chan struct{})
-	p := ReadProbe{ReadView: store.Read, Ready: ready, AwaitsFirstCopy: func() bool { return false }}
+	isCutOff := false
+	p := ReadProbe{
+		ReadView: store.Read, Ready: ready, AwaitsFirstCopy: func() bool { return false },
+		IsCutOff: func() bool { return isCutOff },
+	}
 	require.NoError(t, p.Read(t.Context(), serializable), "a starting member is alive")
 	require.Error(t, p.Read(t.Context(), linearizable), "but not ready")
 
@@ -164,4 +168,8 @@ func TestReadProbe(t *testing.T) {
 	require.NoError(t, p.Read(t.Context(), linearizable))
 	store.Err = consensus.ErrStopped
 	require.Error(t, p.Read(t.Context(), linearizable))
+
+	store.Err, isCutOff = nil, true
+	require.ErrorIs(t, p.Read(t.Context(), linearizable), errCutOff)
+	require.NoError(t, p.Read(t.Context(), serializable))
 }
