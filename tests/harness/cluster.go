@@ -66,20 +66,23 @@ type memberPlace struct {
 	launcher     []string
 
 	cluster, state      string // --initial-cluster and --initial-cluster-state
+	join                string // --join of a read replica, which has neither of these
 	heartbeat, election time.Duration
 	removed             bool // no member of the cluster any more
 }
 
 func (p *memberPlace) args(clientURL string) []string {
-	return []string{
+	args := []string{
 		"--name=" + p.name,
 		"--advertise-client-urls=" + clientURL,
 		"--initial-advertise-peer-urls=" + p.peerScheme + p.advertised,
-		"--initial-cluster=" + p.cluster,
-		"--initial-cluster-state=" + p.state,
 		fmt.Sprintf("--heartbeat-interval=%d", p.heartbeat.Milliseconds()),
 		fmt.Sprintf("--election-timeout=%d", p.election.Milliseconds()),
 	}
+	if p.join != "" {
+		return append(args, "--join="+p.join, "--read-replica")
+	}
+	return append(args, "--initial-cluster="+p.cluster, "--initial-cluster-state="+p.state)
 }
 
 // StartCluster starts n members and returns when all are ready. They are killed when the test ends;
@@ -220,6 +223,20 @@ func (c *Cluster) PrepareMember() (i int, peerURL string) {
 	m := c.newMember("existing")
 	m.place.cluster = c.initialCluster()
 	return len(c.Members) - 1, m.place.peerScheme + m.place.advertised
+}
+
+// PrepareReplica creates a read replica, which joins by itself when the caller starts it. The voters
+// need a --max-learners that allows for it.
+func (c *Cluster) PrepareReplica() (i int) {
+	c.tb.Helper()
+	var join []string
+	for _, m := range c.Members {
+		if !m.place.removed && m.place.join == "" {
+			join = append(join, m.place.peerScheme+m.place.advertised)
+		}
+	}
+	c.newMember("").place.join = strings.Join(join, ",")
+	return len(c.Members) - 1
 }
 
 // MarkRemoved marks member i as removed, so that the next PrepareMember does not name it. The

@@ -3,20 +3,14 @@ package learners
 import (
 	"context"
 	"crypto/x509"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
-	"net/http"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"go.etcd.io/etcd/client/pkg/v3/types"
 	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
@@ -27,8 +21,9 @@ import (
 const (
 	// voters is the number of initial members. They are the first in Cluster.Members.
 	voters = 3
-	// promoted is the index of the learner that gets a vote.
-	promoted = voters
+
+	// electionTimeout is long, because the test demands that a busy machine causes no election.
+	electionTimeout = 5 * time.Second
 
 	// testTimeout bounds everything that must happen, and requestTimeout one attempt.
 	testTimeout, requestTimeout = 2 * time.Minute, 15 * time.Second
@@ -54,7 +49,7 @@ func startVoters(t *testing.T) *cluster {
 	cert, key := pair.WriteFiles(dir, "member")
 	ca := servertest.WriteFile(t, dir, "ca.crt", authority.PEM())
 
-	options := harness.ClusterOptions{PeerTLS: true, Heartbeat: *heartbeat, Election: 10 * *heartbeat}
+	options := harness.ClusterOptions{PeerTLS: true, Heartbeat: *heartbeat, Election: electionTimeout}
 	options.Options = harness.Options{
 		TLS:     authority.ClientConfig(pair),
 		Timeout: testTimeout,
@@ -62,7 +57,7 @@ func startVoters(t *testing.T) *cluster {
 		Args: []string{
 			"--cert-file=" + cert, "--key-file=" + key, "--trusted-ca-file=" + ca, "--client-cert-auth",
 			"--peer-cert-file=" + cert, "--peer-key-file=" + key, "--peer-trusted-ca-file=" + ca,
-			"--peer-client-cert-auth", "--memory-budget=64MiB", fmt.Sprint("--max-learners=", *learners),
+			"--peer-client-cert-auth", "--memory-budget=64MiB", fmt.Sprint("--max-learners=", *replicas+1),
 		},
 	}
 	c := &cluster{
@@ -123,8 +118,20 @@ func (c *cluster) leader() (leader int) {
 	return leader
 }
 
+// addReplicas starts read replicas at the same time, and waits until all are ready.
+func (c *cluster) addReplicas(n int) {
+	first := len(c.Members)
+	for range n {
+		c.StartNoWait(c.PrepareReplica())
+	}
+	for i := first; i < first+n; i++ {
+		c.AwaitReady(i)
+		c.connect(i)
+	}
+}
+
 // addLearner adds a learner, starts it, and waits until it is ready.
-func (c *cluster) addLearner() {
+func (c *cluster) addLearner() (i int) {
 	i, peerURL := c.PrepareMember()
 
 	// The request is refused until the voters have been connected for five seconds.
@@ -135,6 +142,7 @@ func (c *cluster) addLearner() {
 	})
 	c.Restart(i)
 	c.connect(i)
+	return i
 }
 
 // ignore returns nil for an expected error.
@@ -180,25 +188,13 @@ func (c *cluster) awaitRevision(i int, revision int64) (status *pb.StatusRespons
 	return status
 }
 
-// hashKV returns a member's checksum of the keys at a revision. It asks at the peer port, because
-// learners refuse the request of a client.
-func (c *cluster) hashKV(i int, revision int64) uint32 {
+// hashKV returns a member's checksum of the keys at a revision.
+func (c *cluster) hashKV(i int, revision int64) (hash uint32) {
 	c.t.Helper()
-	ctx, cancel := context.WithTimeout(c.t.Context(), testTimeout)
-	defer cancel()
-	body := strings.NewReader(fmt.Sprintf(`{"revision":%d}`, revision))
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, c.Members[i].PeerURL()+"/members/hashkv", body)
-	require.NoError(c.t, err)
-	request.Header.Set("X-Etcd-Cluster-ID", types.ID(c.status(i).GetHeader().GetClusterId()).String())
-
-	response, err := c.Members[i].HTTPClient().Do(request)
-	require.NoError(c.t, err)
-	defer response.Body.Close()
-	text, err := io.ReadAll(response.Body)
-	require.NoError(c.t, err)
-
-	var hash pb.HashKVResponse
-	require.NoError(c.t, json.Unmarshal(text, &hash), "%s: %s", c.Members[i], text)
-	require.Equal(c.t, revision, hash.GetHashRevision())
-	return hash.GetHash()
+	c.retry(fmt.Sprint("read the checksum of ", c.Members[i]), func(ctx context.Context) error {
+		response, err := pb.NewMaintenanceClient(c.conns[i]).HashKV(ctx, &pb.HashKVRequest{Revision: revision})
+		hash = response.GetHash()
+		return err
+	})
+	return hash
 }

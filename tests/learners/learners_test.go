@@ -14,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
@@ -21,8 +22,8 @@ import (
 )
 
 var (
-	learners  = flag.Int("learners", 3, "how many learners the cluster has; at least 2")
-	heartbeat = flag.Duration("heartbeat", 100*time.Millisecond, "a tenth of the election timeout")
+	replicas  = flag.Int("replicas", 3, "how many read replicas the cluster has; at least 1")
+	heartbeat = flag.Duration("heartbeat", 100*time.Millisecond, "the heartbeat interval; at most 1s")
 )
 
 // stepWrites is how many writes must be acknowledged after each step.
@@ -36,7 +37,7 @@ type load struct {
 
 	mu           sync.Mutex
 	acknowledged map[string]int64 // the revisions, by key
-	failed       int
+	failures     []error
 }
 
 func startLoad(t *testing.T, conns []*grpc.ClientConn) *load {
@@ -62,7 +63,7 @@ func (l *load) put(ctx context.Context, conn *grpc.ClientConn, key string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if err != nil {
-		l.failed++
+		l.failures = append(l.failures, err)
 		return
 	}
 	l.acknowledged[key] = response.GetHeader().GetRevision()
@@ -81,6 +82,13 @@ func (l *load) progress() (writes int, revision int64) {
 	return len(l.acknowledged), slices.Max(slices.AppendSeq([]int64{0}, maps.Values(l.acknowledged)))
 }
 
+// failed returns the errors of the writes so far.
+func (l *load) failed() []error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.Clone(l.failures)
+}
+
 // awaitWrites waits until stepWrites more writes are acknowledged, and returns the last revision.
 func (c *cluster) awaitWrites(l *load) (revision int64) {
 	c.t.Helper()
@@ -95,31 +103,40 @@ func (c *cluster) awaitWrites(l *load) (revision int64) {
 	return revision
 }
 
-// TestManyLearners takes a cluster through its growth, a promotion and a failover, under load.
-func TestManyLearners(t *testing.T) {
-	require.GreaterOrEqual(t, *learners, 2, "one learner is promoted while another is down")
+// TestManyReplicas takes a cluster through its growth, a promotion and a failover, under load.
+func TestManyReplicas(t *testing.T) {
+	require.Positive(t, *replicas)
 	began := time.Now()
 	logStep := func(step string) { t.Logf("%.0f s: %s", time.Since(began).Seconds(), step) }
 
 	c := startVoters(t)
+	term := c.status(c.leader()).GetRaftTerm()
 	l := startLoad(t, c.conns)
-	for n := 1; n <= *learners; n++ {
-		c.addLearner()
-		if n%10 == 0 {
-			logStep(fmt.Sprint(n, " learners have joined"))
-		}
+	oneByOne := *replicas / 2
+	for range oneByOne {
+		c.addReplicas(1)
 	}
+	logStep(fmt.Sprint(oneByOne, " replicas have joined one by one"))
+
+	c.addReplicas(*replicas - oneByOne)
+	logStep(fmt.Sprint(*replicas-oneByOne, " replicas have joined at once"))
+	c.requireReplicasServe()
+	require.Empty(t, l.failed(), "the growth has cost writes")
+	require.Equal(t, term, c.status(c.leader()).GetRaftTerm(), "the growth has caused an election")
+	logStep("all replicas serve")
+
+	// The learner takes the one place that the replicas leave free.
 	absent := len(c.Members) - 1
+	promoted := c.addLearner()
 	c.awaitRevision(absent, c.awaitWrites(l))
-	logStep("all learners are up to date")
 
 	c.Members[absent].Kill()
 	c.promote(promoted)
 	c.awaitWrites(l)
-	logStep("a learner was promoted while another is down")
+	logStep("a learner was promoted while a replica is down")
 
 	c.elect(promoted)
-	term := c.status(promoted).GetRaftTerm()
+	term = c.status(promoted).GetRaftTerm()
 	missed := c.awaitWrites(l)
 	logStep("a former learner leads")
 
@@ -128,7 +145,7 @@ func TestManyLearners(t *testing.T) {
 	status := c.awaitRevision(absent, missed)
 	require.Equal(t, c.ids[promoted], status.GetLeader())
 	require.Equal(t, term, status.GetRaftTerm(), "another leader may have sent the promotion")
-	logStep("the learner that missed this has caught up")
+	logStep("the replica that missed this has caught up")
 
 	c.Members[promoted].Kill()
 	c.leader()
@@ -136,13 +153,72 @@ func TestManyLearners(t *testing.T) {
 	c.awaitWrites(l)
 	c.restart(promoted)
 	c.awaitWrites(l)
+	c.requireReplicasServe()
+	logStep("all replicas serve again")
 
 	l.stop()
 	c.requireEqualData(l.acknowledged)
-	logStep(fmt.Sprintf("all members have the %d acknowledged writes; %d writes failed", len(l.acknowledged), l.failed))
+	logStep(fmt.Sprintf("all members have the %d acknowledged writes; %d failed", len(l.acknowledged), len(l.failures)))
 
 	c.requireShortStatus()
 	logStep("dolmen status has answered")
+}
+
+// requireReplicasServe checks that each read replica serves a lease, a write, a linearizable read
+// and a watch.
+func (c *cluster) requireReplicasServe() {
+	for i := voters; i < voters+*replicas; i++ {
+		c.requireServes(i)
+	}
+}
+
+func (c *cluster) requireServes(i int) {
+	t, m := c.t, c.Members[i]
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
+	defer cancel()
+	key := []byte(fmt.Sprint("/served/", i))
+	kv, leases := pb.NewKVClient(c.conns[i]), pb.NewLeaseClient(c.conns[i])
+
+	watch, err := pb.NewWatchClient(c.conns[i]).Watch(ctx, grpc.WaitForReady(true))
+	require.NoError(t, err, m)
+	create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: key}}
+	require.NoError(t, watch.Send(&pb.WatchRequest{RequestUnion: create}), m)
+	created, err := watch.Recv()
+	require.NoError(t, err, m)
+	require.False(t, created.GetCanceled(), m)
+	requireEvent := func(kind mvccpb.Event_EventType, write *pb.ResponseHeader) {
+		response, err := watch.Recv()
+		require.NoError(t, err, m)
+		require.Len(t, response.GetEvents(), 1, m)
+		require.Equal(t, kind, response.GetEvents()[0].GetType(), m)
+		require.Equal(t, write.GetRevision(), response.GetEvents()[0].GetKv().GetModRevision(), m)
+	}
+
+	lease, err := leases.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: int64(testTimeout.Seconds())})
+	require.NoError(t, err, m)
+	renewals, err := leases.LeaseKeepAlive(ctx)
+	require.NoError(t, err, m)
+	require.NoError(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: lease.GetID()}), m)
+	renewed, err := renewals.Recv()
+	require.NoError(t, err, m)
+	require.Equal(t, lease.GetTTL(), renewed.GetTTL(), m)
+
+	put, err := kv.Put(ctx, &pb.PutRequest{Key: key, Lease: lease.GetID()})
+	require.NoError(t, err, m)
+	requireEvent(mvccpb.Event_PUT, put.GetHeader())
+
+	// A linearizable read must see the write of a voter at once.
+	put, err = pb.NewKVClient(c.conns[0]).Put(ctx, &pb.PutRequest{Key: key, Value: key, IgnoreLease: true})
+	require.NoError(t, err, m)
+	got, err := kv.Range(ctx, &pb.RangeRequest{Key: key})
+	require.NoError(t, err, m)
+	require.Len(t, got.GetKvs(), 1, m)
+	require.Equal(t, key, got.GetKvs()[0].GetValue(), m)
+	requireEvent(mvccpb.Event_PUT, put.GetHeader())
+
+	revoked, err := leases.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: lease.GetID()})
+	require.NoError(t, err, m)
+	requireEvent(mvccpb.Event_DELETE, revoked.GetHeader())
 }
 
 // requireEqualData checks that all members have the acknowledged writes and equal checksums.

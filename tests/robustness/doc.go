@@ -14,7 +14,7 @@
 // members (network, proxy), on disks whose fsyncs are held in the kernel (slowdisk) and that can be
 // full (fillDisk). Clients, holders of leases and watchers keep journals. When the faults are over,
 // runFinalChecks compares the responses of clients, the events of watchers and the data of the
-// members:
+// members. Read replicas have clients and faults like voters. The checks are:
 //
 //	check_answers.go  each answer is what the store was at the revision that it names, and an order of the operations on each
 //	                  key explains all answers; each write happened once and as a whole

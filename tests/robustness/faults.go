@@ -117,19 +117,22 @@ const (
 	laggingAppliers     = "lagging appliers"
 )
 
-// servingMember returns one of n members that must serve clients while the faults of the step
-// last. ok is false if the faults may stop the cluster.
+// servingMember returns one of n voters that must serve clients while the faults of the step last.
+// ok is false if the faults may stop the cluster. No fault of a read replica may do that.
 func (s *faultStep) servingMember(n int) (member int, ok bool) {
 	broken := map[int]bool{}
 	for _, hit := range s.strikes {
-		switch hit.fault.name {
-		case silentConnections, renewedCertificates, laggingAppliers:
-		case unreadableTable:
-			for _, v := range hit.victims {
-				broken[v] = true
+		for _, v := range hit.victims {
+			if v >= n {
+				continue
 			}
-		default:
-			return 0, false
+			switch hit.fault.name {
+			case silentConnections, renewedCertificates, laggingAppliers:
+			case unreadableTable:
+				broken[v] = true
+			default:
+				return 0, false
+			}
 		}
 	}
 
@@ -312,7 +315,7 @@ func (t *testCluster) runStep(s faultStep, rng *rand.Rand) {
 		strings.Join(told, " and "),
 		s.lasts.Round(time.Millisecond), s.rest.Round(time.Millisecond))
 	sleepContext(context.Background(), s.lasts)
-	if i, ok := s.servingMember(len(t.cluster.Members)); ok {
+	if i, ok := s.servingMember(t.options.members); ok {
 		t.checkLeaseEnds(i)
 	}
 	t.freeDisks(t.otherMembers(nil)) // first: what starts needs room

@@ -15,7 +15,9 @@ import (
 
 var (
 	lasts   = flag.Duration("time", 10*time.Second, "how long random faults strike a cluster under load")
-	members = flag.Int("members", 3, "members of the cluster that random faults strike")
+	members = flag.Int("members", 3, "voters of the cluster that random faults strike")
+
+	replicas = flag.Int("replicas", 1, "read replicas of that cluster, unless it runs etcd")
 )
 
 // TestDraw: a seed draws the same steps again, and every fault and every choice of victims comes
@@ -85,22 +87,26 @@ func TestEnduredFaults(t *testing.T) {
 
 // TestRandomFaults: whatever happens to members, their disks and the wires between them, no client
 // is told anything that a single store would not have told it, no acknowledged write is lost, and
-// all members end with the same data.
+// all members end with the same data. Read replicas get the same requests and faults as voters.
 func TestRandomFaults(t *testing.T) {
 	withOwnDisks(t, func(size int64) {
-		w := newTestCluster(t, clusterOptions{
+		options := clusterOptions{
 			kind:     harness.SubjectKind(),
 			members:  *members,
 			seed:     *seed,
 			diskSize: size,
 			peerTLS:  true,
-		})
+		}
+		if options.kind == harness.Dolmen {
+			options.replicas = *replicas
+		}
+		w := newTestCluster(t, options)
 		t.Logf("seed %d", *seed)
 		defer w.logProgress()()
 		w.startLoad()
 		rng := rand.New(rand.NewPCG(*seed, 0))
 		for w.journal.now() < *lasts {
-			w.runStep(drawStep(rng, *members), rng)
+			w.runStep(drawStep(rng, len(w.cluster.Members)), rng)
 		}
 		if acknowledged := w.runFinalChecks(); acknowledged == 0 {
 			t.Error("no write was acknowledged")

@@ -16,6 +16,8 @@ type network struct {
 		names   map[string]string // by member id in hexadecimal, as it is in the header X-Server-From
 		wires   map[wire]condition
 		changed chan struct{} // closed and replaced at each change
+
+		cutsUnknown bool // see cutUnknown
 	}
 }
 
@@ -67,6 +69,16 @@ func (n *network) heal() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	clear(n.mu.wires)
+	n.mu.cutsUnknown = false
+	n.notifyChange()
+}
+
+// cutUnknown cuts all connections whose dialler is not known, until heal. Only raft's connections
+// name their dialler, so without it an isolated member can still poll the others.
+func (n *network) cutUnknown() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.mu.cutsUnknown = true
 	n.notifyChange()
 }
 
@@ -80,21 +92,17 @@ func (n *network) partition(some, others []string) {
 	}
 }
 
-// unknownDialler stands for the sender in the wire of requests that do not name it, such as polls
-// and forwarded calls.
-const unknownDialler = ""
-
 // conditionBetween returns the condition between a dialler, given by its id, and a member, in the
 // direction asked for, and a channel that is closed when it may have changed. A dialler that is not
 // known shares the member's fate: its bytes pass while any wire of the member in that direction is
-// good, unless the wire from unknownDialler is cut.
+// good.
 func (n *network) conditionBetween(dialler, member string, toMember bool) (condition, <-chan struct{}) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	others := []string{n.mu.names[dialler]}
-	if others[0] == unknownDialler {
-		if c := n.mu.wires[wire{unknownDialler, member}]; c.cut {
-			return c, n.mu.changed
+	if others[0] == "" {
+		if n.mu.cutsUnknown {
+			return condition{cut: true}, n.mu.changed
 		}
 		others = others[:0]
 		for _, name := range n.mu.names {

@@ -23,7 +23,8 @@ import (
 type clusterOptions struct {
 	kind     harness.Kind
 	kinds    []harness.Kind // of the first members, if they are of another kind
-	members  int
+	members  int            // voters
+	replicas int            // read replicas, which get the numbers after the voters
 	seed     uint64
 	args     []string // further flags of the members
 	diskSize int64    // size of a file system for each member; 0 = the members use the disk of the test
@@ -81,6 +82,9 @@ func newTestCluster(tb testing.TB, options clusterOptions) *testCluster {
 		tb.Cleanup(w.unmount)
 	}
 	args := slices.Concat(flags, options.args)
+	if options.replicas > 0 {
+		args = append(args, fmt.Sprint("--max-learners=", options.replicas+1))
+	}
 	if options.peerTLS {
 		w.certificates = newPeerCertificates(tb)
 		args = append(args, w.certificates.args()...)
@@ -97,6 +101,9 @@ func newTestCluster(tb testing.TB, options clusterOptions) *testCluster {
 		Advertise: w.startProxy,
 		Launcher:  func(i int) []string { return w.disks.launchCommand(i, options.diskSize) },
 	})
+	for range options.replicas {
+		w.cluster.Restart(w.cluster.PrepareReplica())
+	}
 	if options.users {
 		w.enableAuth()
 	}
@@ -198,7 +205,7 @@ func (t *testCluster) connectMember(i int) {
 }
 
 // startLoad starts the load: clients with one endpoint, clients with all endpoints, holders of
-// leases, and watchers.
+// leases, and watchers. Each read replica also gets a holder and a watcher of data of its own.
 func (t *testCluster) startLoad() {
 	for i, etcd := range t.etcds {
 		t.addClient(etcd)
@@ -209,11 +216,20 @@ func (t *testCluster) startLoad() {
 	t.addWatcher(newWatcher("the watcher of data", "data/", t.all, t.journal, t.eventLog))
 	t.addWatcher(newWatcher("the watcher of leases", leasePrefix, t.all, t.journal, t.eventLog))
 	for range 3 {
-		t.clients++
-		h := &holder{number: t.clients, rng: rand.New(rand.NewPCG(t.options.seed, uint64(t.clients))), etcd: t.all,
-			journal: t.journal, leaseChecker: t.leaseChecker}
-		t.load.Go(func() { h.run(t.loading) })
+		t.addHolder(t.all)
 	}
+	for n := range t.options.replicas {
+		i := t.options.members + n
+		t.addHolder(t.etcds[i])
+		t.addWatcher(newWatcher("the watcher of data at "+memberName(i), "data/", t.etcds[i], t.journal, t.eventLog))
+	}
+}
+
+func (t *testCluster) addHolder(etcd *clientv3.Client) {
+	t.clients++
+	h := &holder{number: t.clients, rng: rand.New(rand.NewPCG(t.options.seed, uint64(t.clients))), etcd: etcd,
+		journal: t.journal, leaseChecker: t.leaseChecker}
+	t.load.Go(func() { h.run(t.loading) })
 }
 
 func (t *testCluster) addClient(etcd *clientv3.Client) {

@@ -66,9 +66,7 @@ func troubles() []trouble {
 		}},
 		{name: "peers cut off", isolates: true, strike: func(w *testCluster, v int) {
 			w.isolate(v)
-			for i := range w.proxies { // or the member would still forward its calls
-				w.network.set(unknownDialler, memberName(i), condition{cut: true})
-			}
+			w.network.cutUnknown() // or the member would still forward its calls
 		}},
 		{name: "far behind", lags: true, strike: func(w *testCluster, v int) {
 			// The member needs a snapshot, and its disk never finishes storing it.

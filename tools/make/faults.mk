@@ -8,7 +8,7 @@ MEMBERS ?= 3
 # How many leases the clients of `make test-leases` hold.
 LEASES  ?= 100000
 
-# How many learners `make test-learners` runs, and their heartbeat interval, which is long because all members share the machine.
+# How many read replicas `make test-learners` runs, and their heartbeat interval, which is long because all members share the machine.
 LEARNERS ?= 100
 HEARTBEAT ?= 500ms
 
@@ -31,13 +31,14 @@ REVISIONS ?= 200
 .PHONY: test-robustness test-troubles test-leases test-learners test-locks test-formation test-operator test-audit test-backup
 .PHONY: test-failover test-standby test-s3 versitygw
 
-test-robustness: ## TIME of random faults, from SEED, on a cluster of MEMBERS processes under load, and whether all was right
+test-robustness: ## TIME of random faults, from SEED, on MEMBERS voters and a read replica under load, and whether all was right
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./robustness -run '^TestRandomFaults$$' -args -time $(TIME) -seed $(SEED) -members $(MEMBERS)
+	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^(TestReplicaFaults|TestCutOffReplica)$$' -args -seed $(SEED)
 
 test-troubles: ## ten troubles of one member of three, as leader and as follower, and that clients do not notice them; 2 minutes
 	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestTroubles$$'
 
-test-failover: ## killed and frozen leaders: in upgrades from released versions and back, beside etcd members, and below kube-apiserver; needs micromamba; 4 minutes
+test-failover: ## killed and frozen leaders: in upgrades from released versions and back, beside etcd members and read replicas, and below kube-apiserver; needs micromamba; 5 minutes
 	.ci/chart-programs helm
 	cd tests && $(GO) test -count=1 -v -timeout 30m -tags outages ./failover
 	cd tests && $(GO) test -count=1 -v -timeout 15m -tags chart,outages ./chart -run '^TestFailover$$'
@@ -45,8 +46,8 @@ test-failover: ## killed and frozen leaders: in upgrades from released versions 
 test-leases: ## LEASES leases of 10 s on ten clients, renewed through a follower for TIME, while the leader changes once a minute
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./leases -run '^TestManyLeases$$' -args -leases $(LEASES) -clients 10 -time $(TIME) -interval 1m
 
-test-learners: ## three voters and LEARNERS learners with TLS under load, while leaders change and members are killed; 13 GB of disk; 7 minutes
-	cd tests && $(GO) test -count=1 -v -timeout 30m ./learners -args -learners $(LEARNERS) -heartbeat $(HEARTBEAT)
+test-learners: ## three voters and LEARNERS read replicas with TLS under load, while leaders change and members are killed; 13 GB of disk; 7 minutes
+	cd tests && $(GO) test -count=1 -v -timeout 30m ./learners -args -replicas $(LEARNERS) -heartbeat $(HEARTBEAT)
 
 test-locks: ## CALLS calls of each kind for locks and elections given up at random moments under faults, on ours and on etcd; 40 minutes
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./locks -args -workers 40 -calls $(CALLS)
