@@ -25,6 +25,15 @@ const (
 	LateExpiry    = "delay of a lease that ends behind 12,000 others"
 	LongestStep   = "longest step in compactions of two million versions of a key"
 
+	WatchedPutCPU   = "voters' CPU time for a put that 5,000 clients watch"
+	WatchedPutBytes = "bytes that the voters send for that put"
+	LeaderGetCPU    = "leader's CPU time for a linearizable get"
+	DistantGet      = "round trips of a get at a distant replica"
+	DistantPut      = "round trips of a put at a distant replica"
+
+	// AtVoters and AtReplicas follow the first three of those names, which alone name the ratio.
+	AtVoters, AtReplicas = ", at voters", ", at replicas"
+
 	// OneKey and ManyKeys follow RemainingTime and LeasePut, which alone name the ratio of the two.
 	OneKey, ManyKeys = ", one key", ", 10,000 keys"
 )

@@ -178,7 +178,19 @@ func scaleTables() []table {
 			row(name+small, label+small), row(name+large, label+large), row(name, "growth"),
 		}
 	}
-	return []table{{"scale", slices.Concat(
+	replicas := table{"replicas", []figure{
+		row(goals.WatchedPutCPU+goals.AtVoters, "voters' CPU time for a put that 5,000 clients watch at the voters"),
+		row(goals.WatchedPutCPU+goals.AtReplicas, "the same, if they watch at two replicas"),
+		row(goals.WatchedPutCPU, "share"),
+		row(goals.WatchedPutBytes+goals.AtVoters, "bytes that the voters send for that put"),
+		row(goals.WatchedPutBytes+goals.AtReplicas, "the same, if the clients watch at two replicas"),
+		row(goals.LeaderGetCPU+goals.AtVoters, "leader's CPU time for a linearizable get of its own"),
+		row(goals.LeaderGetCPU+goals.AtReplicas, "the same for a get at a replica"),
+		row(goals.LeaderGetCPU, "share"),
+		row(goals.DistantGet, goals.DistantGet),
+		row(goals.DistantPut, goals.DistantPut),
+	}}
+	return []table{replicas, {"scale", slices.Concat(
 		[]figure{
 			row(goals.RestSockets, "three voters and six learners at rest: sockets"),
 			row(goals.RestPackets, "the same: packets"),

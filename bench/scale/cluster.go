@@ -25,11 +25,17 @@ type cluster struct {
 const slowElections = "--election-timeout=5000"
 
 // withCluster starts members with flags, calls use, and kills them.
-func (s subject) withCluster(ctx context.Context, members int, flags []string, use func(*cluster) error) (err error) {
-	c := &cluster{}
-	if c.servers, err = server.NewCluster(members, s.program, s.dir, flags...); err != nil {
+func (s subject) withCluster(ctx context.Context, members int, flags []string, use func(*cluster) error) error {
+	servers, err := server.NewCluster(members, s.program, s.dir, flags...)
+	if err != nil {
 		return err
 	}
+	return withServers(ctx, servers, use)
+}
+
+// withServers is withCluster for members that the caller has prepared.
+func withServers(ctx context.Context, servers []*server.Server, use func(*cluster) error) (err error) {
+	c := &cluster{servers: servers}
 	defer func() {
 		for _, m := range c.servers {
 			err = errors.Join(err, m.Kill())

@@ -41,6 +41,14 @@ func (c *cluster) flood(
 	ctx context.Context, method string, request proto.Message, calls int, limit time.Duration,
 ) error {
 	const connections, streams = 8, 64
+	return floodMember(ctx, c.servers[0], connections, streams, method, request, calls, limit)
+}
+
+// floodMember is flood for any member, with a number of connections and of streams on each.
+func floodMember(
+	ctx context.Context, m *server.Server, connections, streams int,
+	method string, request proto.Message, calls int, limit time.Duration,
+) error {
 	encoded, err := proto.Marshal(request)
 	if err != nil {
 		return err
@@ -51,7 +59,7 @@ func (c *cluster) flood(
 		callers[i%connections] = append(callers[i%connections], new(each))
 	}
 
-	l, err := load.Dial(ctx, load.Config{Addresses: []string{c.servers[0].Address()}, Callers: callers})
+	l, err := load.Dial(ctx, load.Config{Addresses: []string{m.Address()}, Callers: callers})
 	if err != nil {
 		return err
 	}

@@ -1,11 +1,12 @@
 // Command scale measures costs that must not grow faster than their work, or that must be able to
-// use many cores. Its figures are counts and CPU times, except for the last two parts:
+// use many cores. Its figures are counts and CPU times, except for the last three parts:
 //
 //	members    learners at rest: six against etcd, and 100 against 10
 //	gets       the share of the one goroutine that releases linearizable gets in the leader's CPU time
 //	lease      a lease's remaining time and a user's put on it, with 10,000 keys and with one
 //	values     puts of 1 MB that do not compress
 //	snapshot   a snapshot of 60 MB for a member
+//	replicas   what read replicas take off the voters, and the round trips of a distant one
 //	expiry     how late a lease ends behind 12,000 others
 //	steps      the applier's longest step while size mode compacts two million versions of one key
 package main
@@ -42,6 +43,7 @@ var parts = []part{
 	{name: "lease", measure: measureLease},
 	{name: "values", measure: measureValues},
 	{name: "snapshot", measure: measureSnapshot},
+	{name: "replicas", measure: measureReplicas, isOnlyOurs: true},
 	{name: "expiry", measure: measureExpiry},
 	{name: "steps", measure: measureSteps, isOnlyOurs: true},
 }
@@ -103,7 +105,7 @@ func run(ctx context.Context, out io.Writer, o options) (err error) {
 
 	r := measure.NewReport("scale", time.Now(), o.rounds, measure.Reference, goals.Dolmen)
 	r.Command = fmt.Sprintf(`make bench-scale ARGS="-parts=%s -rounds=%d -scale=%g"`, &o.parts, o.rounds, o.scale)
-	r.Conditions = []string{"CPU times are sums over all members."}
+	r.Conditions = []string{"CPU times are sums over all members, unless a row names some."}
 	if o.before != "" {
 		r.Subjects = append(r.Subjects, measure.Before)
 	}

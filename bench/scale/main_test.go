@@ -28,10 +28,16 @@ func TestParts(t *testing.T) {
 	for _, name := range []string{
 		goals.RestSockets, goals.RestPackets, goals.LearnerSockets,
 		goals.RemainingTime, goals.LeasePut, goals.LargePut, goals.SnapshotCPU, goals.LateExpiry, goals.LongestStep,
+		goals.WatchedPutCPU, goals.WatchedPutBytes + goals.AtReplicas, goals.LeaderGetCPU,
 	} {
 		row := r.FindRow(o.group(), name)
 		require.NotNil(t, row, name)
 		require.Positive(t, measure.Median(row.Values[goals.Dolmen]), name)
+	}
+
+	// A smaller figure would mean that a connection has escaped the delay.
+	for _, name := range []string{goals.DistantGet, goals.DistantPut} {
+		require.GreaterOrEqual(t, measure.Median(r.FindRow(o.group(), name).Values[goals.Dolmen]), 1.0, name)
 	}
 
 	// Other tests use the loopback device too, so this difference can have any sign.

@@ -40,6 +40,18 @@ func AddLearner(ctx context.Context, members ...*Server) (*Server, error) {
 	return l, nil
 }
 
+// NewReplica prepares a read replica, which joins a voter's cluster when the caller starts it. It
+// gets the program and the flags of that voter, and a directory beside its own.
+func NewReplica(voter *Server, name string) (*Server, error) {
+	dir := filepath.Dir(voter.DataDir)
+	r, err := New(voter.binary, dir, voter.args...)
+	if err != nil {
+		return nil, err
+	}
+	r.name, r.DataDir, r.join = name, filepath.Join(dir, name), voter.PeerAddress()
+	return r, nil
+}
+
 // requestLearner returns the ID of a new learner. It waits until the voters have been connected for
 // the five seconds that a change of members demands.
 func requestLearner(ctx context.Context, cluster pb.ClusterClient, peerURL string) (id uint64, err error) {

@@ -85,7 +85,7 @@ func (s *Server) CountInLog(text string) (int, error) {
 }
 
 // ReadMetric returns the value of a metric of the server at an address. The name includes any
-// labels.
+// labels. A name without labels stands for the sum over all labels.
 func ReadMetric(address, name string) (value float64, err error) {
 	res, err := http.Get("http://" + address + "/metrics")
 	if err != nil {
@@ -95,12 +95,22 @@ func ReadMetric(address, name string) (value float64, err error) {
 	return findMetric(res.Body, name)
 }
 
-func findMetric(page io.Reader, name string) (float64, error) {
+func findMetric(page io.Reader, name string) (sum float64, err error) {
+	isFound := false
 	lines := bufio.NewScanner(page)
 	for lines.Scan() {
-		if text, found := strings.CutPrefix(lines.Text(), name+" "); found {
-			return strconv.ParseFloat(text, 64)
+		line := lines.Text()
+		if !strings.HasPrefix(line, name+" ") && !strings.HasPrefix(line, name+"{") {
+			continue
 		}
+		value, err := strconv.ParseFloat(line[strings.LastIndexByte(line, ' ')+1:], 64)
+		if err != nil {
+			return 0, err
+		}
+		sum, isFound = sum+value, true
 	}
-	return 0, errors.Join(lines.Err(), fmt.Errorf("the server has no metric %s", name))
+	if !isFound {
+		return 0, errors.Join(lines.Err(), fmt.Errorf("the server has no metric %s", name))
+	}
+	return sum, lines.Err()
 }

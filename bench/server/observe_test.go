@@ -15,3 +15,12 @@ func TestFindMetric(t *testing.T) {
 	_, err = findMetric(strings.NewReader(page), "a")
 	require.ErrorContains(t, err, "no metric a")
 }
+
+func TestFindMetricWithLabels(t *testing.T) {
+	const page = "a{to=\"x y\"} 1\na{to=\"z\"} 2\na_b{to=\"z\"} 4\n"
+	for name, want := range map[string]float64{"a": 3, `a{to="z"}`: 2} {
+		value, err := findMetric(strings.NewReader(page), name)
+		require.NoError(t, err)
+		require.InDelta(t, want, value, 0, name)
+	}
+}

@@ -47,6 +47,8 @@ type Server struct {
 	binary               string
 	args                 []string
 	client, secure, peer string
+	advertisedPeer       string        // "" unless the member is behind a relay
+	join                 string        // the peer address at which a read replica joins; "" for other members
 	process              *proc.Process // nil before Launch, and after Kill or Stop
 }
 
@@ -135,8 +137,12 @@ func (s *Server) addressFlags() []string {
 	}
 	flags := []string{
 		"--name=" + s.name, "--data-dir=" + s.DataDir, "--advertise-client-urls=http://" + s.client,
-		"--listen-peer-urls=" + scheme + s.peer, "--initial-advertise-peer-urls=" + scheme + s.peer,
-		"--initial-cluster=" + strings.ReplaceAll(s.cluster, "http://", scheme),
+		"--listen-peer-urls=" + scheme + s.peer, "--initial-advertise-peer-urls=" + scheme + s.PeerAddress(),
+	}
+	if s.join != "" {
+		flags = append(flags, "--join="+scheme+s.join, "--read-replica")
+	} else {
+		flags = append(flags, "--initial-cluster="+strings.ReplaceAll(s.cluster, "http://", scheme))
 	}
 	if s.PeerTLS {
 		flags = append(flags, "--peer-auto-tls")
@@ -201,6 +207,18 @@ func (s *Server) CheckRunning() error {
 
 // Address returns the address for clients without TLS.
 func (s *Server) Address() string { return s.client }
+
+// PeerAddress returns the address at which other members reach the server.
+func (s *Server) PeerAddress() string { return cmp.Or(s.advertisedPeer, s.peer) }
+
+// Advertise makes the members of a cluster reach the server at the address of a relay. The caller
+// must call it before their first start.
+func (s *Server) Advertise(relay string, members ...*Server) {
+	s.advertisedPeer = relay
+	for _, m := range members {
+		m.cluster = strings.Replace(m.cluster, s.name+"=http://"+s.peer, s.name+"=http://"+relay, 1)
+	}
+}
 
 // TLSAddress returns the address for clients with TLS, at which a server with a certificate
 // listens.

@@ -16,7 +16,7 @@ RENTED_BASELINE ?= dd16c712
 DURATION ?=
 
 # The parts of `make bench-pages`, each with its file in docs/performance.
-PARTS   ?= failover distance rented costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts scale aging wear
+PARTS   ?= failover distance rented costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts scale replicas aging wear
 
 .PHONY: bench bench-large bench-packages bench-console bench-floods bench-growth bench-aging bench-scale bench-small-machines bench-profiles bench-embedding
 .PHONY: bench-goals bench-failover bench-distance bench-rented bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
@@ -100,7 +100,7 @@ bench-standby: ## the lag of a standby 100 ms away, and what it costs a source o
 bench-aging: bench-programs ## the costs beside a large store, a busy key and an old archive; needs no idle machine; about 5 minutes; ARGS=-parts=wear counts the disk's wear instead, as root in 35
 	$(AGING_BENCH) -json $(or $(JSON),$(OUT)/bench-aging.json) $(ARGS)
 
-bench-scale: bench-programs ## the costs of many members and cores, large leases and large values, in turns with etcd; about 30 minutes and 13 GB of disk; ARGS=-parts=lease runs one
+bench-scale: bench-programs ## the costs of many members and cores, read replicas, large leases and large values, in turns with etcd; about 35 minutes and 13 GB of disk; ARGS=-parts=lease runs one
 	$(SCALE_BENCH) -json $(or $(JSON),$(OUT)/bench-scale.json) $(ARGS)
 
 bench-growth: bench-aging ## that, and what ten times as much of everything costs, at a twentieth of the whole size; about 11 minutes
@@ -140,7 +140,8 @@ PART_ordinary = $(REQUESTS_BENCH) -goals kubernetes-latency,kubernetes-idle $(GO
 PART_steady = $(REQUESTS_BENCH) -scenarios kubernetes-steady -rounds 1
 PART_large = $(LARGE_BENCH) -parts compare -rounds 1
 PART_restarts = $(LARGE_BENCH) -parts restarts
-PART_scale = $(SCALE_BENCH)
+PART_scale = $(SCALE_BENCH) -parts members,gets,lease,values,snapshot,expiry,steps
+PART_replicas = $(SCALE_BENCH) -parts replicas
 PART_aging = $(AGING_BENCH)
 PART_wear = $(AGING_BENCH) -parts wear -cycles 32 -wear-cycles 20
 
