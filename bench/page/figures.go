@@ -27,7 +27,6 @@ const (
 	burst          = "Kubernetes, a burst"
 	fullLoad       = "requests"
 	serverCPU      = "server's CPU"
-	serverMemory   = "memory"
 
 	pause       = "pause"
 	peakMemory  = "peak memory of a member"
@@ -151,8 +150,9 @@ func limitTables() []table {
 			{serverCPU, get3, "three members' CPU time per get"},
 		}},
 		{"memory", []figure{
-			{goals.Resident, goals.AfterPuts, "one member"},
-			{goals.Resident, goals.AfterPuts + ", 3 members", "three members together"},
+			{goals.Resident, goals.AfterPuts, "one member, at full speed"},
+			{goals.Resident, goals.AfterPuts + ", 3 members", "three members together, at full speed"},
+			{goals.Resident, goals.AfterPuts + ", 3 members, 5000 a second", "three members together, at 5,000 puts a second"},
 		}},
 		{"large", []figure{
 			{large, "puts", "puts"},

@@ -55,10 +55,10 @@ func sampleReport() *measure.Report {
 func TestInsertFigures(t *testing.T) {
 	t.Parallel()
 	for name, want := range map[string]string{
-		"summary": "etcd 3.7.0 and Dolmen did the same work on one machine with 4 cores, " +
-			"which also ran the load generator.\n" +
-			"Disk writes are of one member with an aged store, over 100 minutes. Each other bar is of three members\n" +
-			"with a new store, and the median of 3 rounds or more.\n\n" +
+		"summary": "In each comparison, etcd 3.7.0 and Dolmen did the same work on the same machine, which had 4 cores\n" +
+			"and also ran the load generator. The processor differs between comparisons.\n" +
+			"The disk writes were counted for 100 minutes, at one member with an aged store. Every other bar\n" +
+			"shows three members with a new store, and is the median of 3 rounds or more.\n\n" +
 			"![Bars that compare Dolmen with etcd](docs/performance/chart.svg)\n",
 		"ordinary": "| one round | etcd | Dolmen | ratio | with backup | ratio |\n|---|--:|--:|--:|--:|--:|\n" +
 			"| update p50 | 6.00 ms | 2.00 ms | 3.0 | 3.00 ms | 2.0 |\n",
@@ -96,8 +96,8 @@ func TestTableOfSeveralReports(t *testing.T) {
 	got, err := reports{first, second}.render("memory", english)
 	require.NoError(t, err)
 	require.Equal(t, "| medians of 1 to 3 rounds | etcd | Dolmen | ratio |\n"+alignments+
-		"| one member | - | 120 MiB | - |\n"+
-		"| three members together | - | 700 MiB | - |\n", got)
+		"| one member, at full speed | - | 120 MiB | - |\n"+
+		"| three members together, at full speed | - | 700 MiB | - |\n", got)
 }
 
 // The report of the engines has rows with the names of other rows, which it must not replace.
@@ -109,8 +109,8 @@ func TestEngines(t *testing.T) {
 	}
 	all := reports{engines, sampleReport()}
 
-	require.Equal(t, "| medians of 3 rounds | etcd | `pebble` | `memory` | `rocksdb` |\n|---|--:|--:|--:|--:|\n"+
-		"| puts | 10.0/s | 20.0/s | 30.0/s | - |\n", all.renderEngines())
+	require.Equal(t, "| medians of 3 rounds | `pebble` | `memory` | `rocksdb` |\n"+alignments+
+		"| puts a second | 100% | 150% | - |\n", all.renderEngines())
 	require.Equal(t, notMeasured, all[1:].renderEngines())
 	throughput, err := all.render("throughput", english)
 	require.NoError(t, err)
@@ -209,8 +209,8 @@ func TestSetupNamesEachProcessorAndKernel(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	for name, machine := range map[string]struct{ processor, kernel string }{
-		"a.json": {"Xeon", "linux 7"}, "b.json": {"EPYC", "linux 7"},
-		"c.json": {"Xeon", "linux 7"}, "d.json": {"Xeon", "linux 6"},
+		"failover.json": {"Xeon", "linux 7"}, "latency.json": {"EPYC", "linux 7"},
+		"targets.json": {"Xeon", "linux 7"}, "burst.json": {"Xeon", "linux 6"},
 	} {
 		r := sampleReport()
 		r.Machine.CPU, r.Machine.System = machine.processor, machine.kernel
@@ -218,7 +218,29 @@ func TestSetupNamesEachProcessorAndKernel(t *testing.T) {
 	}
 	all, err := readReports(dir)
 	require.NoError(t, err)
-	require.Contains(t, all.renderSetup(), "\n* EPYC, linux 7: b\n* Xeon, linux 6: d\n* Xeon, linux 7: a, c\n")
+	const mixed = "[Goals](development/benchmarks.md#goals) (some rows)\n"
+	require.Contains(t, all.renderSetup(), "\n* EPYC, linux 7: "+mixed+
+		"* Xeon, linux 6: [Overload](#overload)\n* Xeon, linux 7: [Failover](#failover), "+mixed)
+}
+
+// The slow disk displaces the weakest reason once it has been measured, even in one round.
+func TestReasons(t *testing.T) {
+	t.Parallel()
+	r := sampleReport()
+	addRound := func(h headline) {
+		r.Add(h.group, measure.Reference, measure.Figure{Name: h.name, Unit: "ms", Value: 500})
+		r.Add(h.group, ours, measure.Figure{Name: h.name, Unit: "ms", Value: 2})
+	}
+	for _, reason := range reasons() {
+		for i := 0; i < headlineRounds && reason.name != goals.SlowDiskPut; i++ {
+			addRound(reason.headline)
+		}
+	}
+	require.Contains(t, reports{r}.renderReasons(english), "disk wear")
+
+	addRound(headline{group: goals.Rented, name: goals.SlowDiskPut})
+	require.Contains(t, reports{r}.renderReasons(english), "the median put takes 2.00 ms instead of 500 ms")
+	require.NotContains(t, reports{r}.renderReasons(english), "disk wear")
 }
 
 func TestFormatDigits(t *testing.T) {

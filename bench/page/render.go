@@ -2,7 +2,6 @@ package main
 
 import (
 	"fmt"
-	"maps"
 	"math"
 	"slices"
 	"strconv"
@@ -53,29 +52,6 @@ func (all reports) render(name string, lang language) (string, error) {
 		}
 	}
 	return "", fmt.Errorf("there are no figures %q", name)
-}
-
-// describeSetup returns what all reports must have in common. Their processors and kernels may
-// differ, because a row compares only within one report.
-func describeSetup(r *measure.Report) string {
-	m := r.Machine
-	return fmt.Sprintf("The reference is etcd %s. The machine has %d cores, %.0f GiB and %s.",
-		r.Etcd, m.Cores, m.Memory, m.Go)
-}
-
-// renderSetup returns the common setup, and the reports of each processor and kernel.
-func (all reports) renderSetup() string {
-	titles := map[string][]string{}
-	for _, r := range all {
-		platform := r.Machine.CPU + ", " + r.Machine.System
-		titles[platform] = append(titles[platform], r.Title)
-	}
-
-	text := describeSetup(all[0]) + " Its processor and kernel, for each report:\n\n"
-	for _, platform := range slices.Sorted(maps.Keys(titles)) {
-		text += "* " + platform + ": " + strings.Join(titles[platform], ", ") + "\n"
-	}
-	return text
 }
 
 const alignments = "|---|--:|--:|--:|\n"

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"strings"
 
 	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
@@ -21,11 +22,12 @@ type text [2]string
 // rounds does not withstand one disturbed round.
 const headlineRounds = 3
 
-// hasEnoughRounds reports whether the READMEs may show a subject's figure in a row. Wear needs only
-// one round: it is a count over 100 minutes, which other programs do not disturb.
+// hasEnoughRounds reports whether the READMEs may show a subject's figure in a row. Two kinds of
+// row need only one round. Wear is a count over 100 minutes, which other programs do not disturb.
+// The put on a slow disk is already a median, and shows whether a put waits for an imposed delay.
 func hasEnoughRounds(row *measure.Row, subject string) bool {
 	rounds := len(row.Values[subject])
-	return rounds >= headlineRounds || rounds > 0 && row.Group == goals.Wear
+	return rounds >= headlineRounds || rounds > 0 && (row.Group == goals.Wear || row.Name == goals.SlowDiskPut)
 }
 
 // headline is a row of a report that the READMEs show.
@@ -108,11 +110,13 @@ func (all reports) findHeadline(h headline) *measure.Row {
 // renderSummary returns the figures of a README: the method in short, and the chart.
 func (all reports) renderSummary(lang language) string {
 	summary := text{
-		"etcd %s and Dolmen did the same work on one machine with %d cores, which also ran the load generator.\n" +
-			"Disk writes are of one member with an aged store, over 100 minutes. Each other bar is of three members\n" +
-			"with a new store, and the median of %d rounds or more.\n\n" +
+		"In each comparison, etcd %s and Dolmen did the same work on the same machine, which had %d cores\n" +
+			"and also ran the load generator. The processor differs between comparisons.\n" +
+			"The disk writes were counted for 100 minutes, at one member with an aged store. Every other bar\n" +
+			"shows three members with a new store, and is the median of %d rounds or more.\n\n" +
 			"![Bars that compare Dolmen with etcd](%s)\n",
-		"etcd %s 和 Dolmen 在同一台 %d 核机器上执行相同的任务，压测程序也运行在这台机器上。\n" +
+		"在每项对比中，etcd %s 和 Dolmen 都在同一台 %d 核机器上执行相同的任务，压测程序也运行在这台机器上。\n" +
+			"不同对比所用的处理器不尽相同。\n" +
 			"磁盘写入量来自存储已长期运行的单个成员，统计时长为 100 分钟。\n" +
 			"其余每个数值都来自使用新存储的三个成员，是至少 %d 轮测量的中位数。\n\n" +
 			"![Dolmen 与 etcd 的对比条形图](%s)\n",
@@ -127,31 +131,44 @@ type reason struct {
 	words text
 }
 
+// shownReasons is the number of reasons in a README.
+const shownReasons = 3
+
+// reasons returns the candidates, the strongest first.
 func reasons() []reason {
 	return []reason{
 		{headline{group: killedLeader, name: pause}, text{
-			"**Fast failover.** When the leader's process dies, writes pause for %s instead of %s. A lost machine\n" +
-				"  still costs the election timeout.",
-			"**快速故障切换。** 领导者进程终止时，写入只暂停 %s，而 etcd 为 %s。整台机器失效时，仍需等待选举超时。",
+			"**Fast failover.** When the leader's process dies, writes pause for %s instead of %s. If the leader's\n" +
+				"  whole machine fails, writes still pause for the election timeout.",
+			"**快速故障切换。** 领导者进程终止时，写入只暂停 %s，而 etcd 为 %s。领导者所在的整台机器失效时，仍需等待选举超时。",
+		}},
+		{headline{group: goals.Rented, name: goals.SlowDiskPut}, text{
+			"**A follower's slow disk does not stall its clients.** At a follower whose disk needs 200 ms per operation,\n" +
+				"  the median put takes %s instead of %s, provided that the other two members have sound disks.",
+			"**跟随者的慢磁盘不会拖住它的客户端。** 某个跟随者的磁盘每次操作需要 200 ms 时，只要另外两个成员的磁盘正常，" +
+				"经它写入的延迟中位数就只有 %s，而 etcd 为 %s。",
 		}},
 		{headline{group: fullLoad, name: put3}, text{
-			"**More speed from the same machines.** At their peak, three members take puts at %s instead of %s.",
-			"**同样的机器，更高的吞吐。** 三个成员的峰值写入速率为 %s，而 etcd 为 %s。",
+			"**More throughput from the same machines.** With many concurrent clients, three members handle small puts\n" +
+				"  at a peak rate of %s instead of %s.",
+			"**同样的机器，更高的吞吐。** 在大量客户端并发写入小值时，三个成员的峰值速率为 %s，而 etcd 为 %s。",
 		}},
 		{headline{group: goals.Wear, name: goals.SmallStore + goals.Written}, text{
-			"**No defragmentation, and less disk wear.** At 5 updates a second, a member writes %s a day\n" +
+			"**Less disk wear.** At 5 updates a second and without a backup, a member writes %s a day\n" +
 				"  instead of %s.",
-			"**无需碎片整理，磁盘磨损更少。** 每秒 5 次更新时，一个成员每天写入 %s，而 etcd 为 %s。",
+			"**磁盘磨损更少。** 每秒 5 次更新且未启用备份时，一个成员每天写入 %s，而 etcd 为 %s。",
 		}},
 	}
 }
 
-// renderReasons returns the list of the reasons that were measured.
-func (all reports) renderReasons(lang language) (list string) {
+// renderReasons returns the list of the strongest reasons that were measured.
+func (all reports) renderReasons(lang language) string {
+	var items []string
 	for _, r := range reasons() {
-		if row := all.findHeadline(r.headline); row != nil {
-			list += fmt.Sprintf("* "+r.words[lang]+"\n", formatMedian(row, ours), formatMedian(row, measure.Reference))
+		if row := all.findHeadline(r.headline); row != nil && len(items) < shownReasons {
+			dolmen, etcd := formatMedian(row, ours), formatMedian(row, measure.Reference)
+			items = append(items, fmt.Sprintf("* "+r.words[lang]+"\n", dolmen, etcd))
 		}
 	}
-	return list
+	return strings.Join(items, "")
 }

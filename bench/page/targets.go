@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"strings"
 
 	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
@@ -34,11 +35,13 @@ func (all reports) renderTargets() string {
 	return "| | etcd | Dolmen | target |\n" + alignments + rows
 }
 
-// renderGoals returns the table of the goals for latency.
+// renderGoals returns the table of the goals for latency. Its verdicts say only whether a goal is
+// met; the reader can compare the result with the aim beside it.
 func (all reports) renderGoals() string {
-	return goals.RenderUserGoals(func(group, name string) *measure.Row {
+	table := goals.RenderUserGoals(func(group, name string) *measure.Row {
 		return all.findRow(figure{group: group, name: name})
 	})
+	return strings.ReplaceAll(table, "| aim met", "| met")
 }
 
 // controlledLoads are the groups whose latencies have controls.

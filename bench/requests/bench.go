@@ -72,6 +72,7 @@ func (b *bench) run(ctx context.Context) error {
 			smallHeapServers,
 			largeHeapServers,
 			{members: 3, alone: true},
+			pacedServers,
 			{members: 3},
 			{onSlowDisk: true},
 		} {

@@ -113,7 +113,7 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.IntVar(&o.unusedKeys, "cold-keys", o.unusedKeys, "keys with values of 1 KiB for the scenario get-cold")
 	f.DurationVar(&o.unusedFor, "cold-after", o.unusedFor,
 		"how long the server runs in that scenario before they are read")
-	f.IntVar(&o.memoryPuts, "memory-puts", o.memoryPuts, "puts in the scenarios memory and memory-3")
+	f.IntVar(&o.memoryPuts, "memory-puts", o.memoryPuts, "puts in the scenarios memory, memory-3 and memory-3-paced")
 	f.IntVar(&o.pods, "pods", o.pods, "pods in the scenarios kubernetes-*; there are a tenth as many leases")
 	f.DurationVar(&o.trafficTime, "kubernetes-time", o.trafficTime,
 		"how long each of them is measured; a compaction runs once in every 10s, in the burst every 5s")

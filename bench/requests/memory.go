@@ -11,6 +11,9 @@ import (
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
+// pacedServers get their puts at a rate that all subjects can sustain.
+var pacedServers = serverKind{members: 3, alone: true, putRate: 5000}
+
 // limited is a caller of a load with a limited number of requests.
 type limited struct {
 	load.Caller
@@ -44,8 +47,11 @@ func startLimited(ctx context.Context, s *scenario, o *options, t *target) (runn
 
 // measureMemory makes the puts and reads the resident memory right after them.
 func (s *session) measureMemory() error {
-	const limit = 10 * time.Minute
-	result, err := s.Run(limit, 0)
+	limit, rate := 10*time.Minute, s.scenario.servers.putRate
+	if rate > 0 {
+		limit = time.Duration(s.memoryPuts) * time.Second / time.Duration(rate)
+	}
+	result, err := s.Run(limit, float64(rate))
 	if err != nil {
 		return err
 	}
@@ -60,6 +66,9 @@ func (s *session) measureMemory() error {
 	name := fmt.Sprintf("after %d puts", s.memoryPuts)
 	if members := len(s.target.servers); members > 1 {
 		name += fmt.Sprintf(", %d members", members)
+	}
+	if rate > 0 {
+		name += fmt.Sprintf(", %d a second", rate)
 	}
 	s.report.Add(goals.Resident, s.target.subject,
 		measure.Figure{

@@ -58,10 +58,11 @@ func TestRun(t *testing.T) {
 	require.NoError(t, run(t.Context(), o))
 	r, err := measure.ReadReport(o.json)
 	require.NoError(t, err)
-	require.Len(t, r.ColumnRowNames(), len(o.scenarios)-2-len(kubernetesScenarios()))
+	require.Len(t, r.ColumnRowNames(), len(o.scenarios)-3-len(kubernetesScenarios()))
 	for _, subject := range o.subjects {
 		require.Len(t, r.FindRow(goals.Resident, "after 1000 puts").Values[subject], 1)
 		require.Len(t, r.FindRow(goals.Resident, "after 1000 puts, 3 members").Values[subject], 1)
+		require.Len(t, r.FindRow(goals.Resident, "after 1000 puts, 3 members, 5000 a second").Values[subject], 1)
 		for _, name := range []string{"p99 of Put", "p99 of Range"} {
 			require.Len(t, r.FindRow("15,000 puts and 80,000 gets a second", name).Values[subject], 1)
 		}

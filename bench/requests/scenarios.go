@@ -87,6 +87,8 @@ type serverKind struct {
 	flag string
 	// alone: no other scenario uses them.
 	alone bool
+	// putRate is the number of puts a second before their memory is read; 0 means full speed.
+	putRate int
 	// onSlowDisk: syncs take at least as long as the scenario says.
 	onSlowDisk bool
 	// onTmpfs: their data is in memory.
@@ -236,6 +238,10 @@ func requestScenarios() []scenario {
 		{
 			name: "memory-3", title: "memory after puts, three members", caller: newPutter,
 			servers: serverKind{members: 3, alone: true}, start: startLimited,
+		},
+		{
+			name: "memory-3-paced", title: "memory after paced puts, three members", caller: newPutter,
+			servers: pacedServers, start: startLimited,
 		},
 		newCollectionScenario("collection", goals.SmallHeap, smallHeapServers),
 		newCollectionScenario("collection-large", goals.LargeHeap, largeHeapServers),
