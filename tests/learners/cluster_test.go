@@ -60,6 +60,13 @@ func startVoters(t *testing.T) *cluster {
 			"--peer-client-cert-auth", "--memory-budget=64MiB", fmt.Sprint("--max-learners=", *replicas+1),
 		},
 	}
+	options.Launcher = func(i int) []string {
+		// Real voters have machines of their own. Here, each would get a hundredth of the processors.
+		if isReplica := i >= voters && i < voters+*replicas; isReplica {
+			return []string{"nice"}
+		}
+		return nil
+	}
 	c := &cluster{
 		Cluster: harness.StartCluster(t, harness.Dolmen, voters, options), t: t,
 		clientFlags: []string{"--cacert=" + ca, "--cert=" + cert, "--key=" + key},
