@@ -54,6 +54,7 @@ func (n *Node) HandOver(to []uint64) {
 // diskState is core's view of the disk that holds the raft log.
 type diskState struct {
 	stalled bool // the disk hangs; the loop sets it, because core has no clock
+	isStuck bool // the stall lasts, see stuckStalls
 	full    bool // the disk has no room for entries; see Node.SetDiskFull
 	yields  bool // the disk is full, and other members can lead
 
@@ -317,8 +318,17 @@ func (s *stallDetector) isStalled(now uint64) bool {
 	return len(s.waiting) > 0 && now-s.since >= s.bound
 }
 
-// checkDiskStall updates core.disk.stalled, and logs when a stall begins or ends.
+// stuckStalls is how many times its bound a stall must last before the member stops applying early.
+// A very slow volume reaches the bound now and then, when a sync waits for a flush of the engine.
+const stuckStalls = 3
+
+func (s *stallDetector) isStuck(now uint64) bool {
+	return len(s.waiting) > 0 && now-s.since >= stuckStalls*s.bound
+}
+
+// checkDiskStall updates core.disk.stalled and isStuck, and logs when a stall begins or ends.
 func (l *loop) checkDiskStall() {
+	l.core.disk.isStuck = l.diskStall.isStuck(l.now)
 	stalled := l.diskStall.isStalled(l.now)
 	if stalled == l.core.disk.stalled {
 		return

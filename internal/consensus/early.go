@@ -97,7 +97,7 @@ func (c *core) queueUnwrittenEntries() {
 
 	// An accepted snapshot raises the commit index above entries that were never committed.
 	awaitsSnapshot := c.snapshotIndex > q.queued
-	isDiskTroubled := c.disk.stalled || c.disk.full || c.unwritten.bytes > maxUnwrittenBytes
+	isDiskTroubled := c.disk.isStuck || c.disk.full || c.unwritten.bytes > maxUnwrittenBytes
 	if awaitsSnapshot || isDiskTroubled {
 		return
 	}

@@ -158,11 +158,27 @@ func TestEntriesThatWaitForTheLog(t *testing.T) {
 	}
 }
 
+// tickUntilStall returns the number of ticks after which the disk counts as stalled.
+func (f *slowFollower) tickUntilStall() (ticks int) {
+	for ; !f.node.Status().DiskStalled; ticks++ {
+		require.NoError(f.t, f.stepper.Tick())
+	}
+	return ticks
+}
+
+func TestShortStallAppliesEarly(t *testing.T) {
+	f := newSlowFollower(t, new(LogBarrier))
+	f.receive(2, position{3, 1}, newEntries(2, 4, 5), 3)
+	f.tickUntilStall()
+	f.receive(2, position{5, 2}, nil, 5)
+	require.NotEmpty(t, f.applied)
+}
+
 func TestTroubledDiskAppliesNothingEarly(t *testing.T) {
 	for name, trouble := range map[string]func(*slowFollower){
 		"full": func(f *slowFollower) { f.node.SetDiskFull(true, false) },
-		"stalled": func(f *slowFollower) {
-			for !f.node.Status().DiskStalled {
+		"stuck": func(f *slowFollower) {
+			for range stuckStalls * f.tickUntilStall() {
 				require.NoError(f.t, f.stepper.Tick())
 			}
 		},

@@ -109,7 +109,8 @@ func memberProblems() []Problem {
 			// Each cause in isExplained is reported as a problem of its own. A learner is not
 			// reported either, because it never serves linearizable reads.
 			isExplained := !c.HasQuorum() || m.Metrics.Value("etcd_server_has_leader") == 0 ||
-				m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID) == diskLevelFull
+				m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID) == diskLevelFull ||
+				m.Metrics.Value("dolmen_disk_stalled") > 0
 			return m.ReadError != "" && m.Role != "learner" && !isExplained
 		},
 		refine: func(c *Cluster, _ *Member, p *Problem) {
