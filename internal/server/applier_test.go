@@ -118,7 +118,7 @@ func TestSnapshotWhileAllAppliersHang(t *testing.T) {
 
 	saved := make(chan error, 1)
 	go func() {
-		backup := newCurrentBackup(leader.replica, leader.network.roster, leader.requests, leader.serving.backups)
+		backup := newCurrentBackup(leader.localCopy, leader.network.roster, leader.requests, leader.serving.backups)
 		file, err := backup.Snapshot(t.Context())
 		if err == nil {
 			err = file.Close()

@@ -22,7 +22,7 @@ import (
 
 // observers are the parts that the applier tells of changes to the state.
 type observers struct {
-	*replica
+	*localCopy
 	role     *member.Role
 	network  *network
 	spooler  *archiving.Spooler
@@ -116,7 +116,7 @@ func (o *observers) updateMembers(v *membership.View) error {
 
 // newKeyIndexWriter returns the writer of the next key-index file. It returns nil for the memory
 // engine, which needs no such file.
-func newKeyIndexWriter(r *replica, applier *member.Applier) *member.KeyIndexWriter {
+func newKeyIndexWriter(r *localCopy, applier *member.Applier) *member.KeyIndexWriter {
 	if engines.IsInMemory(r.cfg.StorageEngine) {
 		return nil
 	}

@@ -16,7 +16,7 @@ import (
 
 // archivedMember implements writer.Member. It passes each call to the part that has its subject.
 type archivedMember struct {
-	*replica
+	*localCopy
 	roster   membership.Roster
 	requests *requests
 	backups  *snapshots.Backup

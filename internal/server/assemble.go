@@ -105,7 +105,9 @@ func assemble(
 	if err := ports.CoverAddresses(cfg, place.StoredURLs()); err != nil {
 		return nil, asStartError(PartCertificates, err)
 	}
-	r := &replica{lg: lg, cfg: cfg, settings: settings, disk: disk, storage: store, id: opened.Identity, origin: origin}
+	r := &localCopy{
+		lg: lg, cfg: cfg, settings: settings, disk: disk, storage: store, id: opened.Identity, origin: origin,
+	}
 
 	// The spool of the backup, the transport and consensus all begin from the log's entries.
 	spooler := archiving.OpenSpooler(archiving.SpoolerConfig{
@@ -167,7 +169,7 @@ func assemble(
 	site := newSite(r, requests, network, serving, settingsCheck, disks, lessor, auditor.Log, ports.ClientTLS,
 		hasFounded)
 	applier := newApplier(requests, flusher, lessor, &observers{
-		replica: r, network: network, spooler: spooler, serving: serving, history: history,
+		localCopy: r, network: network, spooler: spooler, serving: serving, history: history,
 		auditor: auditor, users: users, versions: versions, metrics: recorder, site: site, role: requests.role,
 	})
 
@@ -180,7 +182,7 @@ func assemble(
 		Commit: requests.proposer.Commit, LeasesPaused: &lessor.Paused, IsOutvoted: &r.isOutvoted, Fail: life.fail,
 	})
 	archived := &archivedMember{
-		replica: r, roster: network.roster, requests: requests, backups: serving.backups, site: site, checks: checks,
+		localCopy: r, roster: network.roster, requests: requests, backups: serving.backups, site: site, checks: checks,
 	}
 	backup := archiving.NewJob(spooler, archiving.Config{
 		Member: archived, ClusterID: r.id.Cluster, MemberID: r.id.Member, Peers: network.Client,
@@ -200,7 +202,7 @@ func assemble(
 
 	// The services and pages for clients.
 	api, err := openClientAPI(clientAPIConfig{
-		replica: r, roster: network.roster, listeners: ports, requests: requests, serving: serving, lessor: lessor,
+		localCopy: r, roster: network.roster, listeners: ports, requests: requests, serving: serving, lessor: lessor,
 		versions: versions, users: users, audit: auditor.Log, metrics: recorder, site: site,
 	})
 	if err != nil {
@@ -216,13 +218,13 @@ func assemble(
 		},
 	})
 	pages := &statusPages{
-		replica: r, listeners: ports, cons: cons, serving: serving, mover: mover, settingsCheck: settingsCheck,
+		localCopy: r, listeners: ports, cons: cons, serving: serving, mover: mover, settingsCheck: settingsCheck,
 		audit: auditor.Log, services: api.services, top: api.top, metrics: recorder, site: site, runID: rand.Text(),
 		network: network, health: monitor, archiving: backup, quota: requests.quota, started: time.Now(),
 		hasRunBefore: opened.Reopened && opened.Consensus.HardState.GetTerm() > 1, // a restored log has term 1
 	}
 	handlers, err := newHandlers(handlersConfig{
-		replica: r, registry: ports.Registry, requests: requests, api: api, pages: pages,
+		localCopy: r, registry: ports.Registry, requests: requests, api: api, pages: pages,
 		archiving: backup, history: history,
 		probe: health.ReadProbe{
 			ReadView: requests.reader.Read, AwaitsFirstCopy: site.AwaitsFirstCopy, Ready: life.ready,
@@ -239,11 +241,11 @@ func assemble(
 
 	// The routes for other members, and the servers of all listeners.
 	forPeers := &peerAPI{
-		replica: r, life: life, network: network, requests: requests, disks: disks, lessor: lessor,
+		localCopy: r, life: life, network: network, requests: requests, disks: disks, lessor: lessor,
 		forwarder: serving.forwarder, health: monitor, archiving: backup, settingsCheck: settingsCheck,
 		services: api.services, executor: api.executor, identity: place.Identity(),
 	}
-	frontend := &frontend{Set: ports, clientAPI: api, replica: r, handlers: handlers}
+	frontend := &frontend{Set: ports, clientAPI: api, localCopy: r, handlers: handlers}
 	frontend.server = listeners.NewServer(ports, listeners.ServerConfig{
 		Flags: cfg, RPC: api.rpc, Clients: serving.clients,
 		ClientHandler: handlers.Client, MetricsHandler: handlers.Metrics, PeerHandler: forPeers.handler(handlers.Peer),
@@ -251,7 +253,7 @@ func assemble(
 	})
 
 	return &Member{
-		replica: r, life: life, metrics: recorder, users: users, resolver: env.resolver,
+		localCopy: r, life: life, metrics: recorder, users: users, resolver: env.resolver,
 		network: network, cons: cons, flusher: flusher, disks: disks, requests: requests, serving: serving,
 		history: history, lessor: lessor, versions: versions, spooler: spooler,
 		settingsCheck: settingsCheck, auditor: auditor, applier: applier, keyIndex: keyIndex, site: site,
@@ -262,7 +264,7 @@ func assemble(
 // openConsensus opens consensus with the state from which the member starts, c, and with the
 // settings of the flags. startParts runs it.
 func openConsensus(
-	r *replica, c consensus.Config, n *network, leases *member.UnappliedLeases,
+	r *localCopy, c consensus.Config, n *network, leases *member.UnappliedLeases,
 ) (*consensus.Node, error) {
 	c.Transport = n.siteGate
 	c.Log, c.Barrier = r.disk.WrapLog(c.Log), r.disk.LogBarrier()

@@ -46,7 +46,7 @@ type clientAPI struct {
 
 // clientAPIConfig has the arguments of openClientAPI.
 type clientAPIConfig struct {
-	*replica
+	*localCopy
 	roster    membership.Roster
 	listeners *listeners.Set
 	requests  *requests
@@ -68,7 +68,7 @@ func openClientAPI(c clientAPIConfig) (*clientAPI, error) {
 	}
 
 	served := &servedMember{requests: c.requests, storage: c.storage, versions: c.versions}
-	backups := newCurrentBackup(c.replica, c.roster, c.requests, c.serving.backups)
+	backups := newCurrentBackup(c.localCopy, c.roster, c.requests, c.serving.backups)
 	services := etcdapi.New(served, c.lessor, c.serving.operator, backups, c.serving.hub, etcdapi.Options{
 		Live:           c.settings.live,
 		SnapshotChunk:  c.cfg.SnapshotChunkBytes,
@@ -147,7 +147,7 @@ func openClientAPI(c clientAPIConfig) (*clientAPI, error) {
 }
 
 // newCurrentBackup returns the source of snapshots for clients.
-func newCurrentBackup(r *replica, roster membership.Roster, q *requests, b *snapshots.Backup) clientsnapshot.Backup {
+func newCurrentBackup(r *localCopy, roster membership.Roster, q *requests, b *snapshots.Backup) clientsnapshot.Backup {
 	cons, disks := q.config.Consensus, q.config.Disks
 	return clientsnapshot.Backup{
 		Backup: b, Logger: r.lg, Flags: r.cfg, MemberID: r.id.Member,

@@ -32,7 +32,7 @@ func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 	}
 
 	m := &host.Member{
-		ClusterName:      fmt.Sprintf("%x (%s)", f.replica.id.Cluster, cfg.Name),
+		ClusterName:      fmt.Sprintf("%x (%s)", f.localCopy.id.Cluster, cfg.Name),
 		Hosts:            slices.Clone(cfg.HostWhitelist),
 		IsReadOnly:       cfg.Console != config.ConsoleWrite,
 		CertificateNames: cfg.ClientTLS.NamesUsers(),

@@ -21,8 +21,8 @@ import (
 type frontend struct {
 	*listeners.Set
 	*clientAPI
-	replica *replica
-	server  *listeners.Server
+	localCopy *localCopy
+	server    *listeners.Server
 
 	handlers *httpapi.Handlers
 	console  *servedConsole // nil without --console
@@ -42,7 +42,7 @@ func (f *frontend) shutdownClients(ctx context.Context) error {
 
 // handlersConfig has the arguments of newHandlers.
 type handlersConfig struct {
-	*replica
+	*localCopy
 	registry  *prometheus.Registry
 	requests  *requests
 	api       *clientAPI

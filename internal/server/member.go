@@ -48,7 +48,7 @@ import (
 // Member is a running member. It starts, reloads and stops its parts, and no part refers to it. Its
 // fields never change.
 type Member struct {
-	*replica
+	*localCopy
 	life     *lifecycle
 	metrics  *metrics.Recorder
 	users    *users
@@ -212,7 +212,7 @@ func (m *Member) startParts() {
 			start.Starter{Config: m.cfg, Disk: m.disk}.AwaitForceRequest)
 	}
 	publisher := &publisher{
-		replica: m.replica, requests: m.requests, cons: m.cons, peers: m.network, disks: m.disks,
+		localCopy: m.localCopy, requests: m.requests, cons: m.cons, peers: m.network, disks: m.disks,
 		passwords: m.users.passwords, audit: m.auditor.Log, site: m.site, checks: m.checks, ready: m.life.ready,
 	}
 	m.life.startBackground("publish name and client URLs", publisher.publishAttributes)

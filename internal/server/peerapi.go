@@ -26,7 +26,7 @@ import (
 
 // peerAPI answers the requests that other members send to the peer URLs.
 type peerAPI struct {
-	*replica
+	*localCopy
 	life          *lifecycle
 	network       *network
 	requests      *requests

@@ -32,7 +32,7 @@ var serverVersion = version.Version
 
 // publisher makes the proposals after which a starting member may serve clients.
 type publisher struct {
-	*replica
+	*localCopy
 	requests  *requests
 	cons      *consensus.Node
 	peers     member.Peers

@@ -11,7 +11,7 @@ import (
 
 // backupSettings returns the present settings of the backup. A read replica takes no part in the
 // backup, even if it shares a configuration file with the voters.
-func (r *replica) backupSettings() *live.Backup {
+func (r *localCopy) backupSettings() *live.Backup {
 	if (membership.Roster{Self: r.id.Member, All: r.appliedMembers}).IsReplica() {
 		return new(live.Backup)
 	}

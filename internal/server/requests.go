@@ -34,7 +34,7 @@ type requests struct {
 
 // newRequests creates the parts for requests.
 func newRequests(
-	r *replica, cons *consensus.Node, others member.Peers, disks *member.DiskMonitor, recorder *metrics.Recorder,
+	r *localCopy, cons *consensus.Node, others member.Peers, disks *member.DiskMonitor, recorder *metrics.Recorder,
 ) *requests {
 	halted := make(chan struct{})
 	c := member.Config{

@@ -39,7 +39,7 @@ type serving struct {
 
 // newServing creates the parts for clients. It starts no goroutines.
 func newServing(
-	r *replica, q *requests, n *network, ports *listeners.Set, settingsCheck *settingscheck.Checker,
+	r *localCopy, q *requests, n *network, ports *listeners.Set, settingsCheck *settingscheck.Checker,
 	stopping <-chan struct{},
 ) *serving {
 	budget := request.NewBudget(r.settings.memory.Responses)

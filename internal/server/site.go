@@ -18,7 +18,7 @@ import (
 
 // newSite returns the part that follows another site, or answers a standby of this one.
 func newSite(
-	r *replica, q *requests, n *network, s *serving, settingsCheck *settingscheck.Checker,
+	r *localCopy, q *requests, n *network, s *serving, settingsCheck *settingscheck.Checker,
 	disks *member.DiskMonitor, lessor *member.Lessor, log *audit.Log, clientTLS *certs.Store, hasFounded bool,
 ) *standby.Site {
 	var founded time.Time
@@ -37,7 +37,7 @@ func newSite(
 	})
 }
 
-func siteLimits(r *replica, own diagnosis.Settings) diagnosis.SiteLimits {
+func siteLimits(r *localCopy, own diagnosis.Settings) diagnosis.SiteLimits {
 	live := r.settings.live.Load()
 	limits := diagnosis.SiteLimits{
 		QuotaBytes: live.QuotaBytes, MaxRequestBytes: live.MaxRequestBytes, MaxTxnOps: live.MaxTxnOps,

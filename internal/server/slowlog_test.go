@@ -60,7 +60,7 @@ func TestNoFileOvertakesTheLog(t *testing.T) {
 			go func() {
 				defer close(saved)
 				if m.keyIndex != nil {
-					newKeyIndexWriter(m.replica, m.applier).Write()
+					newKeyIndexWriter(m.localCopy, m.applier).Write()
 				}
 			}()
 			for i := range 3 * f.cfgs[0].SnapshotCount {

@@ -283,7 +283,7 @@ func (d spaceDisk) Space() (files.Space, error) { return d.space, nil }
 func TestSnapshotsWithAFullLog(t *testing.T) {
 	full := files.Space{Free: 1, Reserve: 100}
 	require.True(t, full.IsLow())
-	m := &replica{
+	m := &localCopy{
 		lg:      zap.NewNop(),
 		cfg:     quietConfig(t, config.EnginePebble),
 		disk:    spaceDisk{space: full},

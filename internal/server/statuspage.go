@@ -31,7 +31,7 @@ import (
 
 // statusPages describes the member to `dolmen status`, `dolmen top` and the console.
 type statusPages struct {
-	*replica
+	*localCopy
 	listeners     *listeners.Set
 	network       *network
 	cons          *consensus.Node

@@ -147,7 +147,7 @@ func openState(
 
 // recordLogSettings stores the settings with which the member applies its log, for a restore from
 // its directory. A member on a full disk must start without them.
-func (r *replica) recordLogSettings() {
+func (r *localCopy) recordLogSettings() {
 	s := datadir.LogSettings{MinTTL: r.cfg.MinLeaseTTL(), MaxLearners: r.cfg.MaxLearners}
 	if err := s.Write(r.disk.FileSystem(), filepath.Dir(r.disk.IndexFile())); err != nil {
 		r.lg.Warn("a restore from this data directory will not know the member's settings", zap.Error(err))
@@ -155,7 +155,7 @@ func (r *replica) recordLogSettings() {
 }
 
 // checkFiles returns files.ErrGone if files of the member were deleted or replaced.
-func (r *replica) checkFiles() error {
+func (r *localCopy) checkFiles() error {
 	if space, _ := r.disk.Space(); errors.Is(space.Obstacle, files.ErrGone) { // an error has no obstacle
 		return space.Obstacle
 	}
@@ -300,7 +300,7 @@ func walDirectory(cfg *config.Config) string    { return datadir.WALDir(cfg.Data
 const diskReportTimeout = time.Second
 
 // newDiskMonitor returns the monitor of the free disk space of all members.
-func newDiskMonitor(r *replica, n *network, cons *consensus.Node, flusher *member.Flusher) *member.DiskMonitor {
+func newDiskMonitor(r *localCopy, n *network, cons *consensus.Node, flusher *member.Flusher) *member.DiskMonitor {
 	return member.NewDiskMonitor(member.DiskMonitorConfig{
 		Logger:          r.lg,
 		MemberID:        r.id.Member,
@@ -316,7 +316,7 @@ func newDiskMonitor(r *replica, n *network, cons *consensus.Node, flusher *membe
 }
 
 // newFlusher returns the part that flushes the engine, and then truncates the raft log.
-func newFlusher(r *replica, s *archiving.Spooler, cons *consensus.Node) *member.Flusher {
+func newFlusher(r *localCopy, s *archiving.Spooler, cons *consensus.Node) *member.Flusher {
 	hasRoom := func() bool {
 		space, err := r.disk.Space()
 		return err != nil || !space.DataFull // if the free space is unknown, assume that a flush fits

@@ -60,7 +60,7 @@ func closeTracer(t *telemetry.Tracer) error {
 
 // logStart logs the settings of the member. The fields have the same names as in etcd, because
 // tools read them.
-func logStart(r *replica) {
+func logStart(r *localCopy) {
 	cfg, applied := r.cfg, r.storage.state.Applied()
 	r.lg.Info("starting an etcd server",
 		zap.String("etcd-version", serverVersion),

@@ -20,10 +20,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// replica is a member's copy of the data, with the identity and the settings under which it was
+// localCopy is a member's copy of the data, with the identity and the settings under which it was
 // opened. It refers to no running part, and its fields never change. Parts embed it, as those of
 // package member embed member.Config.
-type replica struct {
+type localCopy struct {
 	lg *zap.Logger
 
 	// cfg is the configuration of the start, with the bound ports and the memory budget in use.
@@ -41,7 +41,7 @@ type replica struct {
 // knownMembers returns the members by ascending ID. Other members request them to join, or to learn
 // whether they have run before. known is false until this member has applied the log that it had at
 // the start.
-func (r *replica) knownMembers() (members []membership.Member, known bool) {
+func (r *localCopy) knownMembers() (members []membership.Member, known bool) {
 	v := r.storage.state.AcquireView()
 	defer v.Release()
 	members, known = r.origin.logged.Members(v)
@@ -50,14 +50,14 @@ func (r *replica) knownMembers() (members []membership.Member, known bool) {
 
 // knowsUsers reports whether a starting member has the users and roles of its cluster. It has them
 // if it has started with data, and has applied its log.
-func (r *replica) knowsUsers() bool {
+func (r *localCopy) knowsUsers() bool {
 	_, hasApplied := r.knownMembers()
 	startedWithData := r.origin.firstRun == nil || r.storage.state.Site().Following.IsEmpty
 	return startedWithData && hasApplied
 }
 
 // appliedMembers returns the members according to the log entries that this member has applied.
-func (r *replica) appliedMembers() []membership.Member {
+func (r *localCopy) appliedMembers() []membership.Member {
 	v := r.storage.state.AcquireView()
 	defer v.Release()
 	return v.Members.Members()
@@ -72,7 +72,7 @@ const membershipPoll = 10 * time.Millisecond
 // A joining member must wait for that before it proposes anything, because it may first receive the
 // data of the cluster as a snapshot. If the snapshot contained the effect of a proposal, the member
 // would never apply the entry of the proposal, and the proposal would get no answer.
-func (r *replica) awaitMembership(ctx context.Context) bool {
+func (r *localCopy) awaitMembership(ctx context.Context) bool {
 	for {
 		v := r.storage.state.AcquireView()
 		_, known := v.Members.Member(r.id.Member)
@@ -90,29 +90,29 @@ func (r *replica) awaitMembership(ctx context.Context) bool {
 }
 
 // wasRemoved reports whether this member has applied the removal of a member.
-func (r *replica) wasRemoved(id uint64) bool {
+func (r *localCopy) wasRemoved(id uint64) bool {
 	v := r.storage.state.AcquireView()
 	defer v.Release()
 	return v.Members.Removed(id)
 }
 
 // hasUsers reports whether the cluster requires authentication.
-func (r *replica) hasUsers() bool {
+func (r *localCopy) hasUsers() bool {
 	v := r.storage.state.AcquireView()
 	defer v.Release()
 	return v.Auth.Enabled()
 }
 
 // alarms returns the raised alarms.
-func (r *replica) alarms() []alarm.Alarm { return r.storage.state.Alarms().Alarms }
+func (r *localCopy) alarms() []alarm.Alarm { return r.storage.state.Alarms().Alarms }
 
 // isCorrupt reports whether a CORRUPT alarm names this member.
-func (r *replica) isCorrupt() bool {
+func (r *localCopy) isCorrupt() bool {
 	return r.storage.state.Alarms().IsRaised(r.id.Member, alarm.Corrupt)
 }
 
 // hashKV returns the checksum of the history up to a revision, and the current revision.
-func (r *replica) hashKV(ctx context.Context, revision int64) (datacheck.DataHash, error) {
+func (r *localCopy) hashKV(ctx context.Context, revision int64) (datacheck.DataHash, error) {
 	if revision == datacheck.AtCurrentRevision {
 		slots.Widen()
 	}
@@ -122,7 +122,7 @@ func (r *replica) hashKV(ctx context.Context, revision int64) (datacheck.DataHas
 // snapshotSource returns everything needed to make a snapshot of this member: its state and engine,
 // and two checks of the disk. CheckSpace fails if the disk is known to be nearly full. CheckRoom
 // fails if a copy of the given size would not fit.
-func (r *replica) snapshotSource() snapshots.Source {
+func (r *localCopy) snapshotSource() snapshots.Source {
 	return snapshots.Source{
 		Logger:   r.lg,
 		State:    r.storage.state,
