@@ -95,7 +95,8 @@ Flags, variables and the file accept values in the same forms:
 | number | a whole number; a setting in milliseconds or seconds also takes a duration with a unit |
 | true or false | also ` + "`yes`, `no`, `on`, `off`, `1`, `0`" + `; on the command line ` +
 	"`--pre-vote=false` or `--pre-vote false`" + ` |
-| list | comma-separated values. The file also accepts a YAML list. For members and feature gates, it also accepts a map of ` +
+| list | comma-separated values. The file also accepts a YAML list. ` +
+	`For members and feature gates, it also accepts a map of ` +
 	"`name: value`" + ` |
 | URLs | a list; ` + "`10.0.0.1:2379`" +
 	` has no scheme, so it uses https if certificates are configured, and http otherwise |

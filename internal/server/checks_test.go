@@ -15,12 +15,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/member/datacheck"
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -70,25 +67,24 @@ func newTwin(t *testing.T) *twin {
 	return tw
 }
 
-// join makes the twin a learner of m's cluster.
-func (tw *twin) join(t *testing.T, m *Member) {
-	t.Helper()
+// runChecks runs the checks of m with changed flags, as if the twin were a second voter. The twin
+// takes no raft messages, so m could commit nothing if it really were one.
+func (tw *twin) runChecks(t *testing.T, m *Member, change func(*config.Config)) (stop func()) {
 	tw.m.Store(m)
-	c := membership.Change{
-		Kind:   membership.AddLearnerNode,
-		ID:     twinID,
-		Member: membership.Member{ID: twinID, PeerURLs: []string{tw.URL}, IsLearner: true},
+	c := m.checks.Config
+	c.Flags = new(*c.Flags)
+	change(c.Flags)
+	c.Roster.All = func() []membership.Member {
+		return []membership.Member{{ID: m.id.Member}, {ID: twinID, PeerURLs: []string{tw.URL}}}
 	}
-	text, err := c.EncodeContext()
-	require.NoError(t, err)
-	data, err := proto.Marshal(&raftpb.ConfChange{
-		Type:    raftpb.ConfChangeAddLearnerNode.Enum(),
-		NodeId:  proto.Uint64(twinID),
-		Context: text,
-	})
-	require.NoError(t, err)
-	require.NoError(t, m.cons.Propose(consensus.Proposal{Type: raftpb.EntryConfChange, Data: data}))
-	require.Eventually(t, func() bool { return len(m.network.roster.Others()) == 1 }, testPatience, time.Millisecond)
+
+	ctx, cancel := context.WithCancel(t.Context())
+	ended := make(chan error, 1)
+	go func() { ended <- datacheck.New(c).Run(ctx) }()
+	return func() {
+		cancel()
+		require.NoError(t, <-ended)
+	}
 }
 
 // TestChecks has a member compare its data with another's, which is equal at first and then is not.
@@ -98,12 +94,10 @@ func TestChecks(t *testing.T) {
 		"finished compaction hash check": func(c *config.Config) { c.CompactHashCheckTime = 5 * time.Millisecond },
 	} {
 		t.Run(name, func(t *testing.T) {
-			cfg := quietConfig(t, config.EngineMemory)
-			change(cfg)
-			m, lines := serveObserved(t, cfg)
+			m, lines := serveObserved(t, quietConfig(t, config.EngineMemory))
 			defer stop(t, m)
 			tw := newTwin(t)
-			tw.join(t, m)
+			defer tw.runChecks(t, m, change)()
 			compactAt := func(revision int64) error {
 				res, err := m.requests.proposer.Propose(t.Context(), put("k", "v"))
 				if err := errors.Join(err, res.Err, m.requests.proposer.Compact(t.Context(), revision)); err != nil {
