@@ -19,6 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
@@ -102,7 +103,7 @@ func TestReturnBySnapshot(t *testing.T) {
 		proxy := httputil.NewSingleHostReverseProxy(&c.ListenPeerURLs[0])
 		proxy.ErrorLog = log.New(io.Discard, "", 0)
 		front := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if r.URL.Path == "/raft/snapshot" && failures.Add(-1) >= 0 {
+			if peers.CarriesSnapshot(r) && failures.Add(-1) >= 0 {
 				w.WriteHeader(http.StatusBadGateway)
 				return
 			}

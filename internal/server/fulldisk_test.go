@@ -225,8 +225,7 @@ func TestDiskFillsDuringAStart(t *testing.T) {
 		f.crash(i)
 	}
 	f.open(0)
-	require.Eventually(t, func() bool { return f.members[0].requests.proposer.PendingRequests() > 0 },
-		fleetPatience, time.Millisecond)
+	f.awaitLine(0, "waiting for a quorum")
 	f.left[0].Store(0)
 	require.Eventually(t, f.members[0].disks.IsHalted, fleetPatience, time.Millisecond)
 	f.open(1)

@@ -114,6 +114,7 @@ func peerRoutes() []guardedRoute {
 		{route: "POST /dolmen/disk", status: http.StatusBadRequest},
 		{route: "POST /dolmen/forward", status: http.StatusMisdirectedRequest}, // see TestForwardedRights
 		{route: "POST /dolmen/join", status: http.StatusConflict, line: "/dolmen/join"},
+		{route: "POST /dolmen/join-replica", status: http.StatusConflict, line: "/dolmen/join"},
 		{
 			route: "/members/promote/", needs: administrators, request: "POST /members/promote/1",
 			status: http.StatusNotFound, shows: "member not found", line: "/members/promote",
