@@ -50,7 +50,9 @@ func TestMemberWithoutItsKey(t *testing.T) {
 		require.Regexp(t, "--cluster-key.*--peer-cert-file", m.Log(), flags)
 	}
 
-	require.NoError(t, start(join, expect, "--peer-auto-tls"), "peer TLS beside a plain client port")
+	require.Error(t, start(join, expect, "--peer-auto-tls"), "the client port has had TLS too")
+	require.NoError(t, start(join, expect, "--peer-auto-tls", "--listen-client-urls=http://0.0.0.0:2379"),
+		"peer TLS beside a plain client port")
 
 	require.NoError(t, start(join, expect, "--listen-client-urls=http://0.0.0.0:2379",
 		"--listen-peer-urls=http://0.0.0.0:2380"), "the operator has written http")
