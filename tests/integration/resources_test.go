@@ -34,7 +34,7 @@ func TestLimitsOfProcess(t *testing.T) {
 		value    uint64
 		sentence string
 	}{
-		{unix.RLIMIT_AS, pages * uint64(os.Getpagesize()) / 100 * 109, "the limit of its address space"},
+		{unix.RLIMIT_AS, pages * uint64(os.Getpagesize()) / 100 * 109, "Member m0 has nearly reached the limit"},
 		{unix.RLIMIT_FSIZE, 100 << 20, "The files of member m0 may outgrow"},
 	} {
 		var before unix.Rlimit
