@@ -244,13 +244,7 @@ func encode(v any) ([]byte, error) {
 	return b, nil
 }
 
-// ParseChangeContext parses the context of a committed membership change. isPromote is the
-// context's promotion flag, or false if it has none. Error: ErrCorrupt.
-func ParseChangeContext(context []byte) (m Member, isPromote bool, err error) {
-	c, err := decodeContext(context)
-	return c.Member, c.IsPromote, err
-}
-
+// decodeContext parses the context of a committed membership change. Error: ErrCorrupt.
 func decodeContext(context []byte) (c changeContext, err error) {
 	if err := json.Unmarshal(context, &c); err != nil {
 		return changeContext{}, fmt.Errorf("%w: context of a membership change: %w", ErrCorrupt, err)
