@@ -123,7 +123,7 @@ func (s *Store) ExpiringClients() []ClientCertificate {
 func (s *Store) ClientExpiryMetric() prometheus.Collector {
 	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "dolmen_tls_client_certificate_expiry_seconds",
-		Help: "Unix time at which the first client certificate in use expires, or 0 if none does within 30 days.",
+		Help: "Earliest expiry of the client certificates in use, as Unix time. 0 if none expires within 30 days.",
 	}, func() float64 {
 		if all := s.ExpiringClients(); len(all) > 0 {
 			return float64(all[0].Expires.Unix())

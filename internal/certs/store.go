@@ -380,11 +380,11 @@ func newDescriptions(role string) descriptions {
 	labels := prometheus.Labels{"role": role}
 	return descriptions{
 		expiry: prometheus.NewDesc("dolmen_tls_certificate_expiry_seconds",
-			"Unix time at which a certificate in use expires. Only the 100 certificates of each file that "+
-				"expire first are reported.",
+			"Unix time at which a certificate in use expires. If a file holds more than 100 certificates, only "+
+				"the 100 that expire first are reported.",
 			[]string{"file", "subject", "serial"}, labels),
 		outdated: prometheus.NewDesc("dolmen_tls_file_outdated",
-			"1 if the file cannot be loaded, so that its previous content is in use.",
+			"1 if reloading the file failed. The member keeps using the file's previous content.",
 			[]string{"file"}, labels),
 	}
 }

@@ -260,7 +260,7 @@ func newMetrics() *metrics {
 	return &metrics{
 		events: duration("watch_stream_duration", "a response with events to a watch"),
 		perEvent: duration("watch_stream_duration_per_event",
-			"a response with events to a watch, divided by their number"),
+			"a watch response, divided by the number of its events"),
 		control:  duration("control_stream_duration", "the response to creating or canceling a watch"),
 		progress: duration("progress_duration", "a watch's progress"),
 		promotions: prometheus.NewCounter(prometheus.CounterOpts{

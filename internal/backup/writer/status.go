@@ -218,15 +218,22 @@ func NewMetrics(status func() protocol.BackupStatus) []prometheus.Collector {
 			func(s *protocol.BackupStatus) float64 { return flag(s.Enabled) }),
 		// The newest part of the backup is the last archived entry, see BackupStatus.Writer.
 		gauge("writer",
-			"Whether this member wrote the newest part of the backup, and archiving does not fail on it.",
+			"1 if this member wrote the newest part of the backup and its last attempt to archive changes "+
+				"succeeded. Normally 1 on one member of the cluster.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.Writer) }),
-		gauge("failing", "Whether archiving or the last full snapshot fails on this member. /backup/status says why.",
+		gauge("failing",
+			"1 if this member fails to write changes to the backup, or if its last full snapshot failed or is "+
+				"stalled. /backup/status says why.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.BackupErrors != protocol.BackupErrors{}) }),
-		gauge("outvoted", "Whether this member writes no full snapshot because most voters have other data.",
+		gauge("outvoted",
+			"1 if this member's data differs from that of most voters. The member then writes no full snapshots "+
+				"to the backup.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.IsOutvoted) }),
 		gauge("beside_data", "Whether the target of the backup is on the same file system as this member's data.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.BesideData) }),
-		gauge("keep_without_unit", "Whether --backup-keep lacks a unit on this member, so that nothing expires.",
+		gauge("keep_without_unit",
+			"1 if this member's --backup-keep lacks a time unit, as in 30 instead of 30d. The member then deletes "+
+				"nothing from the backup.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.KeepWithoutUnit != "") }),
 		gauge("lag_seconds", "Age of the oldest change that is not in the backup yet.",
 			func(s *protocol.BackupStatus) float64 { return s.LagSeconds }),

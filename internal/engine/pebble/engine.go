@@ -507,7 +507,7 @@ func (e *Engine) Metrics() []engine.Metric {
 		float64(m.Compact.EstimatedDebt))
 	gauge("garbage_bytes", "Estimated bytes of deleted data that tables still contain.",
 		float64(m.Table.Garbage.PointDeletionsBytesEstimate+m.Table.Garbage.RangeDeletionsBytesEstimate))
-	gauge("read_runs", "Sorted runs that a scan merges.", float64(m.ReadAmp()))
+	gauge("read_runs", "Read amplification: the number of sorted runs that a scan must merge.", float64(m.ReadAmp()))
 
 	stalls, stalled := e.events.stallStats()
 	counter("write_stalls_total", "How often commits have waited for flushes or compactions.", float64(stalls))

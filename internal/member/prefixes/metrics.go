@@ -19,7 +19,8 @@ func (t *Tracker) Collectors() []prometheus.Collector {
 			Name: diagnosis.PrefixRulesMetric, Help: "Rules in --prefix-limits.",
 		}, func() float64 { return float64(len(t.live.Load().PrefixLimits.List())) }),
 		shareCollector{t, prometheus.NewDesc(diagnosis.PrefixShareMetric,
-			"Share of its limit on bytes or keys that a prefix uses, for the 20 fullest prefixes; 0 with an empty label if there are none.",
+			"How full a prefix is: the used share of its byte limit or key limit, whichever share is higher. Only "+
+				"the 20 fullest prefixes are reported. If all shares are 0, there is one series with an empty label.",
 			[]string{"prefix"}, nil)},
 	}
 	for k := range numKinds {

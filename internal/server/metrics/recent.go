@@ -80,6 +80,7 @@ func (m *metricSet) addShares(rec *Recorder, c *consensus.Counters) {
 		"Share of the raft log writes in the last 10 to 20 seconds that took more than 25 ms, including their sync. 0 with fewer than ten writes.",
 		func() float64 { return rec.slowWrites.compute(countSlowWrites(c)) })
 	m.addGaugeFunc("dolmen_cpu_throttled_ratio",
-		"Share of the CPU quota's periods in the last 10 to 20 seconds in which the kernel stopped the member. 0 without a quota.",
+		"Share of the CPU quota's periods in which the kernel throttled the member. It covers the last 10 to 20 "+
+			"seconds. 0 without a CPU quota.",
 		func() float64 { return rec.throttledPeriods.compute(countThrottledPeriods()) })
 }

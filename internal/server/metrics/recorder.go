@@ -51,7 +51,8 @@ func NewRecorder() *Recorder {
 		requests: newDurations(set.newHistogramVec("etcd_server_request_duration_seconds",
 			"How long requests took, by request type.", 0.001, 14, "type", "success")),
 		applied: newDurations(set.newHistogramVec("etcd_server_apply_duration_seconds",
-			"How long it took to apply requests from the log, without membership changes. Each request counts with the time of all entries that were applied together.",
+			"How long it took to apply requests from the raft log. Requests are applied in batches, and each "+
+				"request is recorded with the duration of its whole batch. Membership changes are not recorded.",
 			0.0001, 20, "version", "op", "success"), "v3"), // the label version is always "v3"
 		ranges: newDurations(set.newHistogramVec("etcd_server_range_duration_seconds",
 			"How long Range requests took, including the time that they waited.", 0.0001, 20, "success")),
@@ -295,7 +296,7 @@ func (m *metricSet) addGaugeFunc(name, help string, value func() float64) {
 // version.
 func (m *metricSet) addInfoMetric(metric, label, value string) {
 	m.add(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: metric, Help: "Always 1; the label has the value.", ConstLabels: prometheus.Labels{label: value},
+		Name: metric, Help: "Always 1. The information is in the label.", ConstLabels: prometheus.Labels{label: value},
 	}, func() float64 { return 1 }))
 }
 

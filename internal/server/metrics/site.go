@@ -20,23 +20,30 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 		}})
 	}
 
-	gauge("dolmen_site_role", "1 for the role of this site, otherwise 0: primary, standby, fenced or drill.",
+	gauge("dolmen_site_role",
+		"1 for the role of this site (cluster) in disaster recovery, 0 for the other roles. The roles are "+
+			"primary, standby, fenced (a former primary, now read-only) and drill (a standby made writable for a "+
+			"test).",
 		func(p *diagnosis.SitePage, add addSeries) { addRoles(p.Role, add) }, "role")
-	gauge("dolmen_site_other_role", "1 for the role of the source or the old site. All are 0 without contact.",
+	gauge("dolmen_site_other_role",
+		"1 for the role of the other site. For a standby, the other site is its primary. After a take-over, it is "+
+			"the former primary. All series are 0 without contact.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			if p.Other != nil {
 				addRoles(p.Other.Role, add)
 			}
 		}, "role")
 	gauge("dolmen_site_silent_seconds",
-		"Time since this member last heard the source or the old site. Fenced sites and drills do not ask.",
+		"Time since the other site last answered this member. A fenced site or a drill does not poll the other "+
+			"site, so ignore the value there.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			if p.Other != nil {
 				add(p.Other.SilentSeconds, p.Other.Cluster)
 			}
 		}, "site")
 	gauge("dolmen_site_missed_deletions",
-		"Keys that clients have deleted at the fenced etcd after a planned switch, and that this site still has.",
+		"Keys that this site still stores although clients deleted them at the former primary, an etcd cluster, "+
+			"after a planned switchover.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			count := 0
 			if p.Missed != nil {
@@ -46,27 +53,32 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 		})
 
 	gauge("dolmen_standby_silent_seconds",
-		"Time since a standby last asked this member. It may ask others, so use the minimum over all members.",
+		"Time since a standby last polled this member. The standby may be polling another member instead, so use "+
+			"the minimum over all members.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			for _, s := range p.Standbys {
 				add(s.SilentSeconds, s.Cluster)
 			}
 		}, "site")
 	gauge("dolmen_standby_lag_seconds",
-		"Time since a standby last had all changes. The site is self, or the ID of a standby that is asking this member.",
+		"Time since a standby last had all changes of its primary. On the standby itself, the label site is self. "+
+			"On the member that the standby polls, the label is the standby's cluster ID.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			for name, s := range currentStandbys(p) {
 				add(s.LagSeconds, name)
 			}
 		}, "site")
-	gauge("dolmen_standby_behind_revisions", "Revisions of its source that a standby is known to lack.",
+	gauge("dolmen_standby_behind_revisions", "Revisions by which a standby is known to be behind its primary.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			for name, s := range currentStandbys(p) {
 				add(float64(s.Behind), name)
 			}
 		}, "site")
 	gauge("dolmen_standby_condition",
-		"Whether a standby has a condition: needs_copy, failing (known only to its leader), stopped, root_only, switching or risky_settings.",
+		"1 if a standby is in this condition: needs_copy (it needs a full copy of the primary's data), failing "+
+			"(replication fails, which only the standby's leader knows), stopped (it has stopped following), "+
+			"root_only (it serves only root until it has copied changed users), switching (a switchover is in "+
+			"progress) or risky_settings (its settings would make clients fail after a take-over).",
 		addConditions, "site", "condition")
 }
 

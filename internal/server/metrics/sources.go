@@ -81,7 +81,8 @@ func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 		"Lines of the audit log that were dropped because its queue was full.",
 		func() float64 { return float64(s.Audit.Dropped()) })
 	set.addCounterFunc("dolmen_audit_summarized_total",
-		"Requests beyond a quota, which the audit log counted instead of logging each one.",
+		"Requests that the audit log only counted in a summary, because such requests had used up their share of "+
+			"the log. Examples are requests without a login or without permission.",
 		func() float64 { return float64(s.Audit.Summarized()) })
 	set.addCounterFunc("dolmen_log_dropped_total",
 		"Lines of the log that were dropped because an output was stalled or has failed.",
@@ -127,8 +128,8 @@ func (m *metricSet) addRaft(s *Sources) {
 	m.addCounterFunc("etcd_server_proposals_failed_total", "Proposals that were refused or dropped.",
 		func() float64 { return float64(c.ProposalsDropped.Load() + c.ProposalsRefused.Load()) })
 	m.addCounterFunc("etcd_server_heartbeat_send_failures_total",
-		"Heartbeats that this member, as the leader, sent more than an interval late. The cause is a lack "+
-			"of CPU time, not the disk.",
+		"Heartbeats that this member, as the leader, sent more than one heartbeat interval late. The cause is a "+
+			"lack of CPU time, not the disk.",
 		func() float64 { return float64(c.LateHeartbeats.Load()) })
 	m.addCounterFunc("etcd_server_slow_read_indexes_total",
 		"Read-index requests that were repeated because no response came.",
@@ -147,7 +148,8 @@ func (m *metricSet) addStore(s *Sources) {
 	m.addGaugeFunc("etcd_mvcc_db_total_size_in_bytes",
 		"Size of the engine on disk, or the bytes in use if that is larger.",
 		func() float64 { total, _ := s.DatabaseSizes(); return float64(total) })
-	m.addGaugeFunc("etcd_mvcc_db_total_size_in_use_in_bytes", "Live bytes, which the quota counts.",
+	m.addGaugeFunc("etcd_mvcc_db_total_size_in_use_in_bytes",
+		"Bytes that count towards the quota: all revisions that are not compacted, plus leases, users and roles.",
 		func() float64 { _, inUse := s.DatabaseSizes(); return float64(inUse) })
 	m.addGaugeFunc("etcd_debugging_mvcc_keys_total", "Keys that exist.",
 		view(func(v *state.View) float64 { return float64(v.KV.KeyCount()) }))
@@ -158,25 +160,28 @@ func (m *metricSet) addStore(s *Sources) {
 	m.addGaugeFunc("etcd_debugging_auth_revision", "The revision of users and roles.",
 		func() float64 { return float64(s.State.Users().Revision()) })
 	m.addGaugeFunc("etcd_server_snapshot_apply_in_progress_total",
-		"1 while a snapshot from another member is installed.",
+		"1 while this member is installing a snapshot from another member.",
 		func() float64 { return boolValue(s.Applier.InstallingSnapshot()) })
 	m.addGaugeFunc("dolmen_mvcc_revisions", "Revisions of keys that are stored.",
 		view(func(v *state.View) float64 { return float64(v.KV.RevisionCount()) }))
 	m.addGaugeFunc("dolmen_mvcc_index_bytes",
-		"Memory of the key index without keys and values, estimated at 55 bytes per key and 24 per older "+
-			"revision.",
+		"Estimated memory of the key index: 55 bytes per key and 24 per older revision. The keys and values "+
+			"themselves are not included.",
 		view(func(v *state.View) float64 {
 			keys := v.KV.KeyCount()
 			return float64(indexBytesPerKey*keys + indexBytesPerOldRevision*(v.KV.RevisionCount()-keys))
 		}))
-	m.addGaugeFunc("dolmen_mvcc_held_views", "Older views of the data that requests still read. They delay compaction.",
+	m.addGaugeFunc("dolmen_mvcc_held_views",
+		"Older in-memory snapshots of the data that requests are still reading. They delay compaction.",
 		func() float64 { return float64(s.State.RetiredViewCount()) })
 	m.addGaugeFunc("dolmen_mvcc_resident_bytes", "Bytes of current values held in memory.",
 		view(func(v *state.View) float64 { bytes, _ := v.KV.ResidentBytes(); return float64(bytes) }))
 	m.addGaugeFunc("dolmen_mvcc_recent_roots",
-		"Roots of the key index that are retained for reads at revisions of the last minute.",
+		"Earlier versions (roots) of the key index that the member retains. They speed up reads at the revisions "+
+			"of the last minute.",
 		view(func(v *state.View) float64 { roots, _ := v.KV.RetainedRoots(); return float64(roots) }))
-	m.addGaugeFunc("dolmen_mvcc_recent_bytes", "Memory that only the retained roots of the key index use.",
+	m.addGaugeFunc("dolmen_mvcc_recent_bytes",
+		"Extra memory used by the earlier versions of the key index that dolmen_mvcc_recent_roots counts.",
 		view(func(v *state.View) float64 { _, bytes := v.KV.RetainedRoots(); return float64(bytes) }))
 }
 
@@ -201,11 +206,16 @@ func (m *metricSet) addOperations(w *state.Metrics) {
 	counter := func(name, help string, n *atomic.Int64) {
 		m.addCounterFunc(name, help, func() float64 { return float64(n.Load()) })
 	}
-	counter("etcd_mvcc_range_total", "Ranges that were read, also for compares and previous values.", &w.Ranges)
+	counter("etcd_mvcc_range_total",
+		"Range reads. Reading a key for a compare or for its previous value also counts as one.",
+		&w.Ranges)
 	counter("etcd_mvcc_put_total", "Keys that were put.", &w.Puts)
-	counter("etcd_mvcc_delete_total", "Ranges that were deleted, one for each key of a lease.", &w.Deletes)
+	counter("etcd_mvcc_delete_total",
+		"Delete operations. Deleting a range counts once. Revoking a lease counts once for each of its keys.",
+		&w.Deletes)
 	counter("etcd_mvcc_txn_total",
-		"Steps of requests with more than one range, put or delete. A transaction that writes has two steps: its compares and its operations.",
+		"Requests with more than one range, put or delete. In a transaction that writes, the compares and the "+
+			"operations count as two separate requests.",
 		&w.Txns)
 	m.addGaugeFunc("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of the keys and values that were put.",
 		func() float64 { return float64(w.PutBytes.Load()) })
@@ -231,10 +241,13 @@ func (m *metricSet) addDisk(s *Sources) {
 		"Duration of the slowest raft log write in the last 5 to 15 seconds, including its sync.",
 		func() float64 { return c.SlowestWrite.Add(time.Now(), 0).Seconds() }) // adding 0 only reads the maximum
 	m.addGaugeFunc("dolmen_disk_full",
-		"Whether less than dolmen_disk_reserve_bytes is free on the disk, or a snapshot from another member does not fit. Snapshots being sent count as free space.",
+		"1 if less than dolmen_disk_reserve_bytes is free, if a snapshot from another member does not fit, or if "+
+			"dolmen_disk_fault reports a fault. The temporary files of outgoing snapshots count as free space here, "+
+			"because they are deleted soon.",
 		func() float64 { return boolValue(s.Disks.Usage().Low) })
 	m.addGaugeFunc("dolmen_disk_free_bytes",
-		"Free space on the disk of the data or of the raft log, whichever has less above its reserve. NaN if the disks report no size.",
+		"Free disk space. If the data and the raft log are on different disks, this is the disk with less space "+
+			"left above its reserve (dolmen_disk_reserve_bytes). NaN if the disks report no size.",
 		func() float64 {
 			if usage := s.Disks.Usage(); usage.IsKnown() {
 				return float64(usage.Free)
@@ -242,7 +255,9 @@ func (m *metricSet) addDisk(s *Sources) {
 			return math.NaN()
 		})
 	m.addGaugeFunc("dolmen_disk_reserve_bytes",
-		"Space that should stay free on the disk. Writes that add data need a majority of the voters with that much free. With less than half of it free, a member stores no more entries, unless it is the only voter.",
+		"The reserve: disk space that should stay free. Writes that add data succeed only while a majority of the "+
+			"voters have their whole reserve free. A member with less than half of its reserve free stores no more "+
+			"raft log entries, unless it is the only voter.",
 		func() float64 { return float64(s.Disks.Usage().Reserve) })
 	m.addGaugeFunc("os_fd_limit", "Maximum number of open file descriptors.", func() float64 {
 		return float64(machine.OpenFileLimit())
@@ -304,7 +319,7 @@ func (m *metricSet) addNetwork(t *peers.Transport, receiver *snapshots.Receiver)
 // addEtcdOnly adds metrics for things that only etcd has. They are always 0, and exist because
 // dashboards may query them.
 func (m *metricSet) addEtcdOnly() {
-	const help = "Always 0: only etcd has this."
+	const help = "Always 0. It measures a part of etcd that Dolmen lacks, and exists for etcd's dashboards."
 	zero := func() float64 { return 0 }
 
 	// newHistogram adds the histogram to m. The result is dropped, so the histogram stays empty.
@@ -336,10 +351,10 @@ func (m *metricSet) addResponseBudget(b *request.Budget) {
 	m.addGaugeFunc("dolmen_answers_limit_bytes",
 		"Maximum total bytes of responses in flight. A single response may exceed it.",
 		func() float64 { return float64(b.Limit()) })
-	m.addGaugeFunc("dolmen_answers_waiting", "Requests that wait for the memory of their responses.",
+	m.addGaugeFunc("dolmen_answers_waiting", "Requests that are waiting for memory to build their responses.",
 		func() float64 { return float64(b.Waiting()) })
 	m.addCounterFunc("dolmen_answers_refused_total",
-		"Requests refused because too many were waiting for the memory of their responses, or for too long.",
+		"Requests refused while they needed memory for their responses: the queue was full, or the wait timed out.",
 		func() float64 { return float64(b.Refused()) })
 	m.addCounterFunc("dolmen_answers_cut_total",
 		"Responses aborted because their clients read them too slowly while other requests waited for memory.",
@@ -351,7 +366,7 @@ func (m *metricSet) addMemoryBudget(b machine.Budget) {
 	for _, p := range append(b.Parts(), machine.BudgetPart{Name: "total", Bytes: b.Total}) {
 		m.add(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name:        "dolmen_memory_budget_bytes",
-			Help:        "The memory budget (part total) and how it is divided; --memory-budget.",
+			Help:        "Size of each part of --memory-budget. The part named total is the whole budget.",
 			ConstLabels: prometheus.Labels{"part": p.Name},
 		}, func() float64 { return float64(p.Bytes) }))
 	}
@@ -395,7 +410,8 @@ func knownPeers(s *Sources) seriesCollector {
 func activePeers(s *Sources) seriesCollector {
 	return seriesCollector{
 		prometheus.NewDesc("etcd_network_active_peers",
-			"1 for each other member that is connected, otherwise 0. A learner leaves out the learners it does not need.",
+			"1 for each other member that is connected, otherwise 0. A learner normally does not connect to other "+
+				"learners, and then has no series for them.",
 			[]string{"Local", "Remote"}, nil),
 		func(add func(float64, ...string)) {
 			v := s.State.AcquireView()
