@@ -35,7 +35,7 @@ func describeOpening(own *config.Config, source site.Locks, hasUsers bool) strin
 		found = append(found, "its client port has no TLS")
 	}
 	if reachOf(own.ListenPeerURLs, verifiesClients(&own.PeerTLS)) > source.Peers {
-		found = append(found, "its peer port, which gives all data, needs no certificate")
+		found = append(found, "its peer port, which exposes all data, needs no certificate")
 	}
 	return strings.Join(found, "; ")
 }

@@ -19,7 +19,7 @@ func TestDescribeOpening(t *testing.T) {
 		secured   = "--join=b1" + clientCA + peerCA
 
 		client, plain = "its client port needs no certificate", "its client port has no TLS"
-		peer          = "its peer port, which gives all data, needs no certificate"
+		peer          = "its peer port, which exposes all data, needs no certificate"
 	)
 	kubeadm := site.Locks{TLS: true, Certificates: true}
 

@@ -52,10 +52,10 @@ restore:
   # For an encrypted backup: a secret with the key file as key.txt.
   identitySecret: ""
 
-# A second site, see docs/kubernetes.md. A source needs only the secrets, with which it follows after a switch.
-# If the source demands client certificates or has users, set tls too. Otherwise every pod can read the copy.
+# A second site, see docs/kubernetes.md. On the primary, set only the secrets. It needs them to follow the other site after a switchover.
+# If the primary requires client certificates or has users, set tls too. Otherwise every pod can read the copy.
 standby:
-  # Client addresses of the source, such as ["https://a1:2379", "https://a2:2379"]. A new release becomes its read-only standby.
+  # Client addresses of the primary, such as ["https://a1:2379", "https://a2:2379"]. A new release becomes its read-only standby.
   of: []
   # A secret with DOLMEN_STANDBY_USER=root:password, for a user of the other site.
   userSecret: ""
@@ -70,7 +70,7 @@ monitoring:
   labels: {}
 
 # Turns authentication on before the members serve clients. The user root gets this password, unless it exists.
-# A standby has the users of its source, so set this only if the source has authentication.
+# A standby has the users of its primary, so set this only if the primary has authentication.
 rootPassword:
   secret: ""
   # The key in that secret. Its value must not end with a line break.
