@@ -17,9 +17,9 @@ const ClusterKeyFlag = "cluster-key"
 // addClusterKeyOptions adds the options for certificates that the member issues itself.
 func (t *optionTable) addClusterKeyOptions(c *Config) {
 	t.value(clusterKeyValue{textValue{&c.ClientTLS.ClusterKey}, &c.PeerTLS.ClusterKey}, ClusterKeyFlag, formText,
-		"Cluster key file, which `dolmen certs create` writes. The file holds the cluster's CAs. The member "+
-			"issues its own certificates from these CAs, and requires certificates signed by them on the client "+
-			"and peer ports. Dolmen only.").reloadsFiles()
+		"Path of the cluster key, a file that holds the cluster's CAs. `dolmen certs create` writes this "+
+			"file. The member issues its own certificates from these CAs. On the client and peer ports, it "+
+			"requires certificates that these CAs have signed. Dolmen only.").reloadsFiles()
 	t.value(certificateHostsValue{listValue{&c.ClusterKeyHosts}}, "cluster-key-hosts", formList,
 		"Additional host names and IP addresses, such as a load balancer's, to include in the certificates "+
 			"that the member issues from --cluster-key. Dolmen only.")

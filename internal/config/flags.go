@@ -41,8 +41,8 @@ func (t *optionTable) addMemberOptions(c *Config) {
 	t.uint(&c.MaxSnapshots, "max-snapshots", "No effect: "+noSnapshots+". Deprecated.").noEffect(noSnapshots)
 	t.uint(&c.MaxWALs, "max-wals",
 		"Number of raft log files to keep; 0 keeps all. Followers that were offline catch up from these "+
-			"files. The member also keeps every file that it needs to restart. It may delay the deletion of "+
-			"surplus files by up to an hour, or longer after a restart.")
+			"files. The member also keeps every file that it needs to restart. Surplus files may remain for up "+
+			"to an hour before they are deleted. A restart begins that hour again.")
 	t.bool(&c.WALThread, "wal-thread",
 		"Write and sync the raft log on a dedicated thread, which saves CPU time. Applies only on ext4 and "+
 			"XFS. Dolmen only.")
@@ -100,8 +100,9 @@ func (t *optionTable) addLimitOptions(c *Config) {
 			"prefix is limited separately. If several rules match a key, the most specific rule applies. "+
 			"Dolmen only.").reloads()
 	t.value(sizeValue{&c.MemoryBudget}, "memory-budget", formBytes,
-		"Memory for the storage engine, cached values and responses in flight, in bytes or with a unit "+
-			"(512M, 2GiB); 0 uses a share of the machine's memory. Dolmen only.")
+		"Memory for the storage engine, cached values and responses that are being sent, in bytes or with a "+
+			"unit (512M, 2GiB). 0 means half of the cgroup's memory limit. If there is no such limit, 0 means a "+
+			"quarter of the machine's memory. Dolmen only.")
 	t.uint(&c.MaxTxnOps, "max-txn-ops",
 		"Maximum number of comparisons in a transaction, and of operations in each branch.").reloads()
 	t.value(etcdSizeValue[uint]{&c.MaxRequestBytes}, "max-request-bytes", formBytes,
@@ -111,13 +112,13 @@ func (t *optionTable) addLimitOptions(c *Config) {
 			"requests'. Dolmen only.")
 	t.value(sizeValue{&c.WatchQueueBytes}, "watch-queue-size", formBytes,
 		"Maximum size of the events queued on one watch stream, in bytes or with a unit (4M). If a slow "+
-			"client's queue is full, the member reads the later events from the store once the client is ready. "+
-			"Dolmen only.")
+			"client's queue is full, further events are not queued. The member reads them from the history when "+
+			"the client is ready for them. Dolmen only.")
 	t.value(sizeValue{&c.SnapshotChunkBytes}, "snapshot-chunk-size", formBytes,
 		"Size of the chunks in which 'snapshot save' downloads a snapshot, in bytes or with a unit (32K). "+
 			"Dolmen only.")
 	t.value(choiceValue{p: &c.GRPC.Transport, choices: Transports()}, "grpc-transport", formText,
-		"gRPC server for clients: 'grpc-go', or 'dolmen', which is faster. Dolmen only.")
+		"Which gRPC implementation serves clients: 'dolmen' or 'grpc-go'. 'dolmen' is faster. Dolmen only.")
 	t.value(intValue[uint32]{&c.GRPC.MaxConcurrentStreams}, "max-concurrent-streams", formNumber,
 		"Maximum number of open streams per connection.")
 	t.duration(&c.GRPC.KeepAliveMinTime, "grpc-keepalive-min-time", "Minimum interval between a client's pings.")
@@ -158,12 +159,13 @@ type clientLimit struct {
 // clientLimits returns all limits that are flags. A new limit needs only a line here and a Kind.
 func clientLimits() []clientLimit {
 	return []clientLimit{
-		{limit.Requests, "max-client-requests", "Maximum number of requests per second from one client"},
-		{limit.Connections, "max-connections", "Maximum number of client connections"},
+		{limit.Requests, "max-client-requests",
+			"Maximum number of requests per second from one client (a user, or an address if authentication is off)"},
+		{limit.Connections, "max-connections", "Maximum number of client connections to this member"},
 		{limit.ClientConnections, "max-client-connections", "Maximum number of connections from one address"},
-		{limit.Watches, "max-watches", "Maximum number of watches"},
+		{limit.Watches, "max-watches", "Maximum number of watches on this member"},
 		{limit.ClientWatches, "max-client-watches", "Maximum number of watches per client"},
-		{limit.Leases, "max-leases", "Maximum number of leases"},
+		{limit.Leases, "max-leases", "Maximum number of leases in the cluster"},
 		{limit.ClientLeases, "max-client-leases",
 			"Maximum number of live leases that one client has created through this member"},
 	}
@@ -177,24 +179,25 @@ func (t *optionTable) addClusterOptions(c *Config) {
 			"contacts these machines and joins their cluster. To bootstrap a new cluster, also set --expect. "+
 			"Dolmen only.")
 	t.uint(&c.Expect, "expect",
-		"Number of machines in --join that bootstrap a new cluster if none exists. Set the same value on "+
-			"all of these machines. With 0, the member only joins an existing cluster. Dolmen only.")
+		"Number of machines that form a new cluster, if the machines in --join have no cluster yet. Set the "+
+			"same value on all of these machines. With 0, the member only joins an existing cluster. Dolmen "+
+			"only.")
 	t.bool(&c.ReadReplica, "read-replica",
 		"Join as a read replica, which serves all client requests but never votes; needs --join. The flag "+
 			"is ignored once the member has data. Dolmen only.")
 	t.value(clusterIDValue{&c.IgnoreCluster}, "ignore-cluster", formNumber,
-		"Hexadecimal ID of an old cluster to ignore. Normally, --join does not bootstrap a new cluster "+
-			"while members of an existing cluster contact this machine. This flag turns that check off for the "+
-			"given cluster. Dolmen only.")
+		"Hexadecimal ID of an old cluster to ignore. The members of an old cluster may still contact this "+
+			"machine. Normally, --join then does not bootstrap a new cluster. Set this flag to bootstrap one "+
+			"anyway. Dolmen only.")
 	t.value(textValue{&c.NewPeerURLs}, "new-peer-urls", formWords,
 		"New peer addresses of all members after their addresses have changed, as in "+
 			"'a=10.1.0.1,b=10.1.0.2,c=10.1.0.3'. Set the same value on all members. Dolmen only.")
 	t.bool(&c.Insecure, "insecure",
-		"With --join: allow joining a running cluster without a peer certificate. Use this only on a "+
-			"network that nothing but the members can reach. Dolmen only.")
+		"With --join: allow this member to join a running cluster even if it has no peer certificate. Use "+
+			"this flag only on a network that only the members can reach. Dolmen only.")
 	t.duration(&c.ReplaceAfter, "replace-after",
-		"How long a voting member must be lost before the leader replaces it with a new member. The minimum "+
-			"is 1m; 0 turns automatic replacement off. Dolmen only.")
+		"How long a voting member must be unreachable before the leader replaces it with a new member. The "+
+			"minimum is 1m; 0 turns automatic replacement off. Dolmen only.")
 	t.urls(&c.AdvertisePeerURLs, "initial-advertise-peer-urls", "This member's peer URLs, as other members reach them.")
 	t.value(textValue{&c.InitialCluster}, "initial-cluster", formWords,
 		"Members at bootstrap, 'name=peer-url,name=peer-url'.")
@@ -204,13 +207,14 @@ func (t *optionTable) addClusterOptions(c *Config) {
 	t.text(&c.InitialClusterToken, "initial-cluster-token",
 		"Distinguishes clusters that are bootstrapped on the same addresses.")
 	t.urls(&c.AdvertiseClientURLs, "advertise-client-urls",
-		"This member's client URLs, as clients reach them. Required with --listen-client-urls, except with --join or in a configuration file.")
+		"This member's client URLs, as clients reach them. If you set --listen-client-urls, you must set "+
+			"this flag too. It is optional if you use --join or a configuration file.")
 	t.bool(&c.StrictReconfigCheck, "strict-reconfig-check", "Refuse membership changes that would lose the quorum.")
 	t.bool(&c.PreVote, "pre-vote",
 		"Ask for votes before raising the term, so that a returning member does not interrupt the leader.")
 	t.text(&c.AutoCompactionRetention, "auto-compaction-retention",
-		"History to keep: a duration such as '5m' (a plain number means hours), or a number of revisions; "+
-			"0 sets no limit.")
+		"How much history to keep; 0 sets no limit. With --auto-compaction-mode=revision, give a number of "+
+			"revisions. Otherwise give a duration such as '5m'; a plain number then means hours.")
 	t.text(&c.AutoCompactionMode, "auto-compaction-mode",
 		"One of 'periodic', 'revision' or 'size'. The mode 'size' (Dolmen only) keeps as much history as "+
 			"fits the quota. --auto-compaction-retention is a number of revisions in the mode 'revision', and a "+
@@ -286,16 +290,16 @@ func (t *optionTable) addSecurityOptions(c *Config) {
 	t.text(&c.TLSMaxVersion, "tls-max-version", "Maximum TLS version: TLS1.2, TLS1.3, or empty for Go's default.")
 	t.value(originListValue{&c.CORS}, "cors", formWords,
 		"Origins allowed to send HTTP requests from a browser to client URLs (CORS); empty or * allows all. "+
-			"The flag does not apply to the web console, whose pages other origins can never read.")
+			"The flag does not apply to the web console: other origins can never read the console's pages.")
 	t.value(hostListValue{&c.HostWhitelist}, "host-whitelist", formWords,
 		"Host names allowed in HTTP requests to client URLs without TLS; empty or * allows all. The web "+
 			"console is stricter: it accepts a host name only if the name is listed here or is in the member's "+
 			"client URLs.")
 	t.bool(&c.StrictSecurity, "strict-security",
-		"Enforce stricter rules than etcd. The member refuses empty passwords and certificates that name no "+
-			"existing user, and serves the /debug paths only to administrators. It closes a connection when the "+
-			"client's certificate expires or its CA is no longer trusted. It cancels a watch when the user "+
-			"loses the permission for it. Dolmen only.")
+		"Enforce stricter rules than etcd. The member refuses empty passwords. It refuses client "+
+			"certificates that do not name an existing user. It serves the /debug paths only to administrators. "+
+			"It closes a connection when the client's certificate expires or its CA is no longer trusted. It "+
+			"cancels a watch when the user loses the permission for it. Dolmen only.")
 }
 
 // fileOnlyOptions returns the options that can be set only in a configuration file, as in etcd.
@@ -354,8 +358,8 @@ func (t *optionTable) addMonitoringOptions(c *Config) {
 		"Serve Go profiles under /debug/pprof/ on client URLs. --log-level=debug also turns profiles on, "+
 			"unless --strict-security is set.")
 	t.value(choiceValue{p: &c.Console, choices: []string{ConsoleOff, ConsoleRead, ConsoleWrite}}, "console", formText,
-		"Serve the web console under /console/ on client URLs: 'off', 'read', or 'write' to allow editing "+
-			"too. Dolmen only.")
+		"Serve the web console under /console/ on client URLs. 'read' serves a read-only console, and "+
+			"'write' also allows editing. Dolmen only.")
 	t.text(&c.Metrics, "metrics", "'basic', or 'extensive' to add a latency histogram for each gRPC method.")
 	t.urls(&c.ListenMetricsURLs, "listen-metrics-urls",
 		"Additional URLs that serve /metrics and health checks, but no client traffic.")
@@ -371,8 +375,8 @@ func (t *optionTable) addLogOptions(c *Config) {
 	t.text(&l.Level, "log-level", "Minimum level to log: debug, info, warn, error, panic, fatal.").reloads()
 	t.text(&l.Format, "log-format",
 		"Log format: 'json', 'console' or 'auto'. On a terminal, 'auto' uses the console format and hides "+
-			"routine startup messages. Otherwise 'auto' uses JSON, as it always does if the executable is named "+
-			"etcd.")
+			"routine startup messages. Elsewhere, 'auto' uses JSON. If the executable is named etcd, 'auto' "+
+			"uses JSON on a terminal too.")
 	t.bool(&l.Rotate, "enable-log-rotation", "Rotate the log file; --log-outputs must name exactly one file.")
 	t.text(&l.RotationJSON, "log-rotation-config-json",
 		"When to rotate: maxsize in MB, maxage in days, maxbackups, localtime, compress.")
@@ -385,15 +389,16 @@ func (t *optionTable) addAuditOptions(a *Audit) {
 	t.group = "Audit log"
 	t.value(choiceValue{p: &a.Level, choices: audit.LevelNames()}, "audit-level", formText,
 		"Which requests to record in the audit log. 'none' records nothing. 'auth' records logins, changes "+
-			"of users and roles, snapshots, bulk reads (reads and watches of at least 90% of all keys), and "+
-			"requests that attach a standby or control a failover. 'write' adds all other changes. 'all' adds "+
-			"all other reads. Dolmen only.").reloads()
+			"of users and roles, snapshots, and any read or watch that covers at least 90% of all keys. 'auth' "+
+			"also records requests that attach a standby cluster or control a failover. 'write' adds all other "+
+			"changes. 'all' adds all other reads. Dolmen only.").reloads()
 	t.value(listValue{&a.Rules}, "audit-rules", formList,
 		"Audit levels by key prefix, 'prefix=level,prefix=level'; the longest prefix wins. Dolmen only.").reloads()
 	t.text(&a.Path, "audit-log", "Path of the audit log, or stdout. Dolmen only.")
 	t.value(choiceValue{p: &a.Policy, choices: []string{AuditDrop, AuditBlock}}, "audit-policy", formText,
-		"What to do while the audit log cannot be written: 'drop' discards the audit lines and counts them; "+
-			"'block' blocks the requests that must be audited. Dolmen only.")
+		"What to do while the audit log cannot be written. With 'drop', the member keeps serving requests, "+
+			"and counts the audit lines that it has to discard. With 'block', requests that must be recorded "+
+			"wait, and may time out. Dolmen only.")
 	t.uint(&a.MaxSize, "audit-max-size", "Size in MB at which the audit log is rotated. Dolmen only.")
 	t.uint(&a.MaxAge, "audit-max-age", "Days to keep rotated files; 0 means no limit. Dolmen only.")
 	t.uint(&a.MaxBackups, "audit-max-backups",
@@ -408,16 +413,16 @@ func (t *optionTable) addAuditOptions(a *Audit) {
 func (t *optionTable) addBackupOptions(b *live.Backup) {
 	t.group = "Backup"
 	t.text(&b.To, "backup-to",
-		"Turns on the continuous backup, and names the archive that receives all changes: a directory that "+
-			"the members share, as in 'file:///mnt/backups/dolmen/prod', or 's3://bucket/prefix'. Dolmen "+
-			"only.").reloads()
+		"Location of the backup archive, which receives all changes. Setting this flag turns on the "+
+			"continuous backup. Give an S3 bucket, as in 's3://bucket/prefix', or a directory that the members "+
+			"share, as in 'file:///mnt/backups/dolmen/prod'. Dolmen only.").reloads()
 	t.duration(&b.FullEvery, "backup-full-every",
 		"Interval between full snapshots in the archive. A snapshot is taken earlier if there are many "+
 			"changes, and is skipped if there are none. Dolmen only.").reloads()
 	t.value(keepValue{b}, "backup-keep", formDuration,
-		"Retention period for point-in-time recovery, as in 30d. Members delete older data after later full "+
-			"snapshots, if their credentials allow deletes. 0 keeps everything. Always give a unit: a plain "+
-			"number below 86400 also keeps everything. Dolmen only.").
+		"Retention period for point-in-time recovery, as in 30d; 0 keeps everything. Members delete expired "+
+			"data when they take a full snapshot, if their credentials allow deletes. Always give a unit. If a "+
+			"plain number such as 30 would mean less than a day, the members keep everything. Dolmen only.").
 		reloads()
 	t.duration(&b.VerifyEvery, "backup-verify-every",
 		"Interval between test restores, which restore the archive and compare the result with the members' "+
@@ -428,8 +433,8 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 			"in bytes or with a unit (1G). Dolmen only.").
 		reloads()
 	t.text(&b.Recipients, "backup-recipients",
-		"Encrypt the archive with the tool age, for these comma-separated public keys (age1...). Dolmen "+
-			"only.").reloads()
+		"Comma-separated public keys (age1...) of the encryption tool 'age'. Members encrypt the archive "+
+			"with these keys. Dolmen only.").reloads()
 	s := &b.S3
 	t.text(&s.Endpoint, "backup-s3-endpoint", "URL of an S3 server other than AWS. Dolmen only.").reloads()
 	t.text(&s.Region, "backup-s3-region", "Region of the bucket. Dolmen only.").reloads()
@@ -441,7 +446,7 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 			"files; 'instance' uses the role of the machine or pod (IRSA, Pod Identity). Dolmen only.").reloads()
 	t.text(&s.Encryption, "backup-s3-encryption",
 		"Server-side encryption: AES256, aws:kms, or aws:kms:KEY. Dolmen only.").reloads()
-	t.text(&s.CAFile, "backup-s3-ca-file", "CA that signed the server's certificate. Dolmen only.").reloads()
+	t.text(&s.CAFile, "backup-s3-ca-file", "CA that signed the S3 server's certificate. Dolmen only.").reloads()
 }
 
 // addTracingOptions adds the options for exporting traces of requests.
@@ -464,8 +469,8 @@ func (t *optionTable) addFeatureOptions(c *Config) {
 	t.int(&c.CompactionBatchLimit, "compaction-batch-limit",
 		"Maximum number of revisions that a compaction deletes in one batch; 0 means 1000.")
 	t.value(pauseValue{&c.CompactionSleepInterval}, "compaction-sleep-interval", formDuration,
-		"Pause between compaction batches; 0 means 10ms. A number without a unit is nanoseconds, so 1 "+
-			"means no pause.")
+		"Pause between compaction batches; 0 means 10ms. For this flag, a number without a unit always "+
+			"means nanoseconds. To run without a pause, set 1.")
 	t.duration(&c.WatchProgressNotifyInterval, "watch-progress-notify-interval",
 		"Idle time after which a watch gets a progress notification; 0 means 10m.")
 	t.duration(&c.WarningApplyDuration, "warning-apply-duration",
@@ -490,11 +495,12 @@ func (t *optionTable) addOtherOptions(c *Config) {
 	t.group = "Other"
 	t.text(&t.configFile, "config-file",
 		"YAML or JSON file to read instead of flags and environment variables. Write durations with a unit, "+
-			"as in 10s. A plain integer below 1,000,000 means seconds; any other means nanoseconds, as in "+
-			"etcd.").flagOnly()
+			"as in 10s. A plain integer below 1,000,000 means seconds. A larger integer means nanoseconds, as "+
+			"in etcd.").flagOnly()
 	t.value(choiceValue{&t.image, []string{imageNone, imageDolmen, imageBitnami}}, "image-defaults", formText,
-		"Use the default data directory and client URLs of this container image. With 'bitnami', the member "+
-			"also reads Bitnami's environment variables. The images set this flag themselves. Dolmen only.").flagOnly()
+		"Which container image's defaults to use for the data directory and the client URLs. With "+
+			"'bitnami', the member also reads Bitnami's environment variables. Dolmen's container images set "+
+			"this flag themselves. Dolmen only.").flagOnly()
 	t.bool(&t.version, "version", "Print the versions and exit.").flagOnly()
 	for _, name := range []string{
 		"cluster-active-size", "cluster-remove-delay", "cluster-sync-interval", "config", "force",

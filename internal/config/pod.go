@@ -39,12 +39,13 @@ func (t *optionTable) addPodOptions(p *Pod) {
 			"deleted. In a new pod, which has another UID, the member joins again without its old data. "+
 			"Dolmen only.")
 	t.text(&p.Release, "pod-release",
-		"Name of the StatefulSet. Once the member serves clients, it records in the ConfigMap NAME-founded "+
-			"that its cluster exists. Before the member stops, it also removes from the cluster the members "+
-			"whose pods a scale-down deletes. Dolmen only.")
+		"Name of the StatefulSet. Once the member serves clients, it writes the ConfigMap NAME-founded, "+
+			"which records that the cluster exists. The member also helps with a scale-down: before it stops, "+
+			"it removes the members of the surplus pods from the cluster. Dolmen only.")
 	t.text(&p.RestorePoint, "pod-restore-point",
-		"Point ID of the backup state that all pods restore. 'dolmen backup verify' and 'dolmen snapshot "+
-			"verify' print such IDs. Each ID is restored only once. Dolmen only.")
+		"Point ID that all pods restore. A point ID identifies the cluster's data at one point in time. "+
+			"'dolmen backup verify' and 'dolmen snapshot verify' print such IDs. Each ID is restored only once. "+
+			"Dolmen only.")
 	t.text(&p.RestoreFrom, "pod-restore-from", "Archive that contains --pod-restore-point. Dolmen only.")
 	t.text(&p.RestoreIdentity, "pod-restore-identity", "File with the age key of that archive. Dolmen only.")
 	t.text(&p.Restored, "pod-restored",
@@ -52,8 +53,8 @@ func (t *optionTable) addPodOptions(p *Pod) {
 			"Dolmen only.")
 	t.text(&p.Cluster, "pod-cluster",
 		"The cluster that the Helm release last ran, as DIRECTORY:ID (data directory name and cluster ID). "+
-			"A pod refuses to start if its volume holds older data of a different cluster, as after a missed "+
-			"restore. Dolmen only.")
+			"If a pod misses a restore, its volume still holds the data of the previous cluster. The pod "+
+			"detects that with this flag, and refuses to start. Dolmen only.")
 	t.text(&p.RootPasswordFile, "pod-root-password-file",
 		"File with the initial password of the user root; an existing root user keeps its password. The "+
 			"member turns authentication on before it serves clients. Dolmen only.")

@@ -70,49 +70,52 @@ A setting is given in one of three ways:
 
 | as | example | rules |
 |---|---|---|
-| a flag | ` + "`--log-level=debug`" + ` | If the first argument is not a flag, ` + "`dolmen`" + ` runs the [tool](tools.md) of that name instead of a member. |
+| a flag | ` + "`--log-level=debug`" + ` | To start a member, pass only flags. ` +
+	`If the first argument is not a flag, Dolmen takes it as the name of a [tool](tools.md) to run. |
 | an environment variable | ` + "`DOLMEN_LOG_LEVEL=debug`" + `, ` + "`ETCD_LOG_LEVEL=debug`" +
-	` | Both prefixes work. The member refuses to start if the two variables differ, or if a variable ` +
-	`differs from the flag on the command line. |
+	` | Both prefixes work. The member refuses to start if both variables are set and differ. ` +
+	`It also refuses if a variable differs from the flag on the command line. |
 | a key in the file of ` + "`--config-file`" + ` | ` + "`log-level: debug`" +
-	` | YAML or JSON. The key is the flag's name, unless the column "in the file" gives another key. The ` +
-	`file [replaces all flags and variables](operations.md#use-a-configuration-file). The member logs the ` +
+	` | YAML or JSON. The key is the flag's name, unless the column "in the file" gives another key. With ` +
+	`a file, the member [ignores all other flags and variables](operations.md#use-a-configuration-file). It logs the ` +
 	`flags and variables that it ignores, and any unknown keys in the file. |
 
-A dot in a key of the file stands for a section: ` + "`client-transport-security.cert-file`" + ` is ` + "`cert-file`" +
-	` below ` + "`client-transport-security:`" + `.
+On this page, a dot in a key means that the key is nested. For ` + "`client-transport-security.cert-file`" + `, write
+` + "`cert-file`" + ` in the section ` + "`client-transport-security:`" + `.
 [deploy/dolmen.yaml](../deploy/dolmen.yaml) lists the keys with their defaults. It omits the settings that have no
 effect, and the old settings of etcd 3.5 and 3.6.
+
+"Dolmen only" marks the settings that etcd does not have.
 
 Flags, variables and the file accept values in the same forms:
 
 | type | forms |
 |---|---|
 | duration | ` + "`1h30m`, `10s`, `100ms`, `2 days`" +
-	`. A number without a unit means seconds if it is below 1,000,000. Otherwise it means nanoseconds, as ` +
-	`in etcd's configuration files. |
+	`. A plain number below 1,000,000 means seconds. A larger number means nanoseconds, as ` +
+	`in etcd's configuration files. So 5 and 5000000000 both mean 5 seconds. |
 | size | bytes, or ` + "`512K`, `64M`, `64Mi`, `1.5GiB`, `2gb`" + `. All units are powers of 1024. |
-| number | a whole number; a setting in milliseconds or seconds also takes a duration with a unit |
+| number | a whole number. If the setting counts milliseconds or seconds, you can also give a duration, as in ` +
+	"`--election-timeout=2s`" + `. |
 | true or false | also ` + "`yes`, `no`, `on`, `off`, `1`, `0`" + `; on the command line ` +
 	"`--pre-vote=false` or `--pre-vote false`" + ` |
 | list | comma-separated values. The file also accepts a YAML list. ` +
-	`For members and feature gates, it also accepts a map of ` +
-	"`name: value`" + ` |
-| URLs | a list; ` + "`10.0.0.1:2379`" +
-	` has no scheme, so it uses https if certificates are configured, and http otherwise |
+	"For `initial-cluster` and `feature-gates`, it also accepts a map of `name: value`." + ` |
+| URLs | a list. You can omit the scheme, as in ` + "`10.0.0.1:2379`" +
+	`. Dolmen then uses https if certificates are configured, and http otherwise. |
 
 Dolmen strips spaces and one pair of quotes from around a value, so ` + "`NAME=\"value\"`" +
 	` works in a Docker environment file. Passwords are used unchanged.
 
 If an environment variable ends with a comment (` + "`  # text`" +
 	`), Dolmen drops the comment and logs a warning. This applies to numbers,
-durations, booleans, URLs and values from a fixed set of choices. It also applies to the paths of
-` + "`-dir` and `-file`" + ` flags, unless the path exists with the comment as part of its name.
+durations, booleans, URLs and values from a fixed set of choices. It also applies to paths, in flags whose names end in
+` + "`-dir` or `-file`" + `. Dolmen keeps the comment if it is part of the name of an existing file or directory.
 In free text, such as a name, a token or ` +
 	"`--initial-cluster`" + `, the comment remains part of the value.
 
-In the file, put quotes around text that looks like a number or a boolean. Otherwise YAML reads 0123,
-for example, as the octal number for 83.
+In the file, put quotes around text that looks like a number or a boolean. Without quotes, YAML may change the text.
+For example, it reads 0123 as an octal number, so the value becomes 83.
 
 The column "while running" says when a change in the configuration file takes effect:
 
@@ -166,15 +169,16 @@ func writeFormer(b *strings.Builder) {
 	b.WriteString(
 		"\n## Flags of etcd 3.5 and 3.6\n\netcd 3.7 removed these flags. Dolmen still accepts them as flags, " +
 			"as variables and in the file, and logs their replacements. " +
-			"Setting both the old and the new flag is an error. If the old name is set as a variable or as a key " +
-			"in the file, the new setting takes precedence.\n\n| flag | now |\n|---|---|\n")
+			"Do not set both an old flag and its replacement. If you set both, and the old flag is on the command " +
+			"line, the member refuses to start. If the old flag is a variable or a key in the file, the member " +
+			"ignores it and logs a warning.\n\n| flag | now |\n|---|---|\n")
 	for _, f := range formerFlags() {
 		now := codeSpan(f.replacement())
 		switch {
 		case f.refusal != "" && f.off != "":
-			now = "a member that has no data yet accepts only `" + f.off + "`: " + f.refusal
+			now = f.refusal + ". A member without data refuses to start unless this flag is unset or `" + f.off + "`."
 		case f.refusal != "":
-			now = "a member that has no data yet accepts only an empty value: " + f.refusal
+			now = f.refusal + ". A member without data refuses to start unless this flag is unset or empty."
 		case f.inertReason != "":
 			now = "no effect: " + f.inertReason
 		case now == "":
@@ -200,8 +204,9 @@ func writeWithoutEffect(b *strings.Builder) {
 	}
 	fmt.Fprintf(b,
 		"\n## Options of etcd without effect\n\nDolmen accepts these options, but they change nothing. The "+
-			"tables above say why. Their values are still checked, except for `--backend-bbolt-freelist-type`, "+
-			"and for `v2-deprecation` in the file.\n\n")
+			"tables above say why. Dolmen still refuses invalid values, with two exceptions. "+
+			"`--backend-bbolt-freelist-type` accepts any value, and so does the key `v2-deprecation` in the "+
+			"file.\n\n")
 	for _, name := range names {
 		fmt.Fprintf(b, "* %s\n", name)
 	}

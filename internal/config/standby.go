@@ -68,13 +68,15 @@ func (t *optionTable) addStandbyOptions(s *Standby) {
 	t.text(&s.CAFile, "standby-cacert", "CAs of the other site's certificates. Dolmen only.").
 		withHelpDefault("--trusted-ca-file")
 	t.text(&s.CertFile, "standby-cert",
-		"Client certificate for the other site. If you give no certificate files, --cluster-key is used. Dolmen only.").
+		"Client certificate for the other site. If you set no certificate, key or CA file, the member uses "+
+			"--cluster-key instead. Dolmen only.").
 		withHelpDefault("--client-cert-file, or else --cert-file")
 	t.text(&s.KeyFile, "standby-key", "Key of --standby-cert. Dolmen only.").
 		withHelpDefault("--client-key-file, or else --key-file")
 	t.bool(&s.AcceptOpen, "standby-accept-open",
-		"Accept that this standby's client or peer port is less protected than the primary's. The member "+
-			"then neither warns nor asks for confirmation, and 'dolmen status' reports no problem. Dolmen only.")
+		"Accept that this standby's client or peer port is less protected than the primary's. Without this "+
+			"flag, such a member logs a warning, and 'dolmen status' reports a problem. If the member runs on a "+
+			"terminal, it also asks for confirmation before it first copies the data. Dolmen only.")
 }
 
 func (s *Standby) validate() error {
