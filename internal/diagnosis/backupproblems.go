@@ -19,7 +19,7 @@ func backupProblems() []Problem {
 		},
 	}, {
 		Key: "backup-lags", Severity: Warning, Alert: "DolmenBackupLags", Page: backupPage,
-		Sentence: "the backup lacks the last changes of {member}",
+		Sentence: "{member} is more than a minute behind in writing changes to the backup",
 		Advice:   "See why",
 		Command:  showBackup,
 		found:    func(_ *Cluster, m *Member) bool { return m.BackupLag > 60 },
@@ -46,7 +46,7 @@ func backupProblems() []Problem {
 		found:    isAbove("dolmen_backup_keep_without_unit", 0),
 	}, {
 		Key: "backup-gap", Severity: Warning, Alert: "DolmenBackupGap", Page: backupPage,
-		Sentence: "changes are missing in the backup",
+		Sentence: "the backup has a gap, so some points in time cannot be restored",
 		Advice: "The backup was off, more changes waited than --backup-backlog or the disk allows, " +
 			"a member's disk lost them, or objects were removed. " +
 			"You cannot restore to a time between the start of the gap and the next full snapshot",

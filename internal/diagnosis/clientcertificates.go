@@ -45,7 +45,8 @@ func clientCertificateProblems() []Problem {
 	}, {
 		Key: "client-certificate-alert", Severity: Warning, Alert: "DolmenClientCertificateExpires",
 		Page:     "security.md#new-certificates",
-		Sentence: "the certificate of a client of {member} expires in less than 30 days", Advice: renew,
+		Sentence: "a client has connected to {member} with a certificate that expires in less than 30 days",
+		Advice:   renew,
 	}}
 }
 

@@ -18,7 +18,7 @@ func loadProblems() []Problem {
 		Alert:    "DolmenSlowApply",
 		Check:    "apply_lag",
 		Page:     "troubleshooting.md#slow-requests",
-		Sentence: "{member} applies writes late",
+		Sentence: "{member} is slow to apply committed writes",
 		Advice:   "Look for a busy processor, a slow disk or very large requests",
 		Command:  showTop,
 		found: func(_ *Cluster, m *Member) bool {
@@ -27,7 +27,7 @@ func loadProblems() []Problem {
 		},
 	}, {
 		Key: "cpu-quota", Severity: Warning, Alert: "DolmenCPUThrottled", Page: "troubleshooting.md#a-cpu-limit",
-		Sentence: "a CPU limit often stops {member}",
+		Sentence: "{member} is often throttled by its CPU limit",
 		Advice:   "Raise or remove the CPU limit of its container, or CPUQuota of its service. See what causes the load",
 		Command:  showTop,
 		found:    isAbove("dolmen_cpu_throttled_ratio", 0.25),

@@ -186,7 +186,7 @@ func memberProblems() []Problem {
 		Alert:    "DolmenNoLeader",
 		Check:    "leader",
 		Page:     "troubleshooting.md#no-leader",
-		Sentence: "{member} knows no leader, so it takes no writes",
+		Sentence: "{member} has no leader, so it cannot accept writes",
 		Advice: "Check the network and firewalls between the members. The others look for it at {peer}. " +
 			"If its address has changed, " + correctAddress,
 		found: (*Cluster).lacksLeader,

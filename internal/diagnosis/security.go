@@ -152,9 +152,10 @@ func portChecks() []SecurityCheck {
 		seen: func(m *Member) Exposure { return seenOpenIf(m.Probes.PeersAcceptClient) },
 	}, {
 		Key: "key-file", Page: "security.md#the-cluster-key",
-		Sentence: "each user of the machine can read or change the cluster key, and so act as root",
-		Advice:   "Give the file to the member's user with mode 600. If others may have read it, replace the key",
-		told:     func(_ *Cluster, m *Member, _ Settings, _ *SecurityFacts) Exposure { return m.keyFileExposure() },
+		Sentence: "the cluster key file is world-readable or world-writable, " +
+			"so any user of the machine can gain full access to the cluster",
+		Advice: "Give the file to the member's user with mode 600. If others may have read it, replace the key",
+		told:   func(_ *Cluster, m *Member, _ Settings, _ *SecurityFacts) Exposure { return m.keyFileExposure() },
 		seen: func(m *Member) Exposure {
 			if m.isEtcd() { // it has no cluster key
 				return Closed
@@ -266,8 +267,8 @@ func recordChecks() []SecurityCheck {
 		},
 	}, {
 		Key: ignoredGuards, Page: "operations.md#use-a-configuration-file",
-		Sentence: "the member ignores a security setting that was given outside its configuration file, " +
-			"or under a wrong key in that file",
+		Sentence: "a security setting has no effect: it is set by a flag or environment variable although the " +
+			"member uses a configuration file, or it has the wrong name in that file",
 		Advice: "Put the setting into the file under the right key, or remove it. Then restart the member",
 		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure {
 			return openIf(len(f.IgnoredGuards) > 0)

@@ -257,13 +257,13 @@ func standbyRules() []siteRule {
 		return s.lag(), s.LagSeconds > maxStandbyLag && !s.NeedsCopy && s.Error == "" && s.Stopped == ""
 	})}, {Problem{
 		Key: "standby-root-only", Severity: Warning, Alert: "DolmenStandbyRootOnly",
-		Sentence: "the standby serves only root until it has copied the changed users of its source",
+		Sentence: "the standby's copy of the user accounts may be outdated, so only administrators can read from it",
 		Advice: "It needs a snapshot of the source, because only etcd's snapshots contain the password hashes. " +
 			"Wait for that, unless the standby reports a failure",
 		Command: showSite,
 	}, anyStandby(func(s *StandbyState) (string, bool) { return "", s.IsRootOnly && s.Stopped == "" })}, {Problem{
 		Key: "standby-settings", Severity: Warning, Alert: "DolmenStandbySettings",
-		Sentence: "the settings of the standby would make clients fail after a take-over",
+		Sentence: "if the standby took over now, its settings would make clients fail",
 		Advice: "On each member of the standby, set these flags to the values of the source (in " + EnvironmentFile +
 			", --max-txn-ops is DOLMEN_MAX_TXN_OPS), and restart the members one at a time. " +
 			"With a configuration file, the limits need no restart",
@@ -317,8 +317,8 @@ func (s KnownStandby) IsLost() bool { return s.SilentSeconds > maxStandbySilence
 func oldSiteRules() []siteRule {
 	return []siteRule{{Problem{
 		Key: "deletions-missed", Severity: Critical, Alert: "DolmenDeletionsMissed",
-		Sentence: "clients have deleted keys in the old etcd cluster after it was fenced, " +
-			"and this site still has those keys",
+		Sentence: "the old site runs etcd, which accepts deletes even when fenced. " +
+			"Clients have deleted keys there that this site still holds",
 		Advice: "Move all clients to this site. List the keys, and delete them here too. Then stop etcd, and run " +
 			"dolmen cluster forget with its ID here",
 	}, func(s *SitePage, p *Problem) bool {
@@ -351,7 +351,7 @@ func oldSiteRules() []siteRule {
 		return true
 	}}, {Problem{
 		Key: "standby-lost", Severity: Warning, Alert: "DolmenStandbyLost",
-		Sentence: "a standby no longer asks this site for changes",
+		Sentence: "this site has lost contact with a standby, so that standby receives no changes",
 		Advice: "Run dolmen status there: it may be down, cut off, unable to log in or in a drill, or may have taken over. " +
 			"Only if it is gone for good, forget it",
 		Command: forgetSite,

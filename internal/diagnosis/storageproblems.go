@@ -56,7 +56,7 @@ func diskProblems() []Problem {
 		refine: nameNeededSpace,
 	}, {
 		Key: DiskStalled, Severity: Critical, Alert: "DolmenDiskStalled", Check: "disk_stall",
-		Sentence: "the disk of {member} does not complete a write",
+		Sentence: "a write to the disk of {member} hangs",
 		Advice:   "Check the disk, and look for other programs that write to it. A restart does not help",
 		found:    isAbove("dolmen_disk_stalled", 0),
 	}, {

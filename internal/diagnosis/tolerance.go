@@ -213,7 +213,7 @@ func toleranceProblems() []Problem {
 		refine: func(c *Cluster, _ *Member, p *Problem) { p.reason = c.describeCuts() },
 	}, {
 		Key: "tolerance", Severity: Warning, Alert: "DolmenToleranceReduced", Page: page,
-		Sentence: "the cluster survives fewer failures than its size permits",
+		Sentence: "the failure tolerance is lower than it should be for this number of voters",
 		Advice:   "Run `dolmen status`, which names the members and links that do not count",
 	}}
 }
