@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/dolmen-io/dolmen/bench/goals"
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
@@ -48,7 +49,11 @@ func compare(ctx context.Context, out io.Writer, o options) (err error) {
 	if o.json != "" {
 		err = errors.Join(err, r.WriteFile(o.json))
 	}
-	return errors.Join(err, r.Print(out))
+	err = errors.Join(err, r.Print(out))
+	if r.FindRow(goals.Restarts, goals.StartAfterStop) != nil {
+		fmt.Fprint(out, "\n", goals.Render(r.FindRow))
+	}
+	return err
 }
 
 // takeTurns adds the figures of each subject to a group of the report. A subject that fails does

@@ -65,10 +65,13 @@ func distanceTables() []table {
 		}
 		return all
 	}
+	saturated := figure{
+		"round trip of 40ms", "get at a follower while puts fill the lines",
+		"get at a follower while puts saturate the links",
+	}
 	return []table{
 		{"zones", rows("2ms")},
-		{"regions", rows("40ms", "get at a follower while puts fill the lines",
-			"put after two near members have restarted")},
+		{"regions", append(rows("40ms", "put after two near members have restarted"), saturated)},
 	}
 }
 
@@ -77,8 +80,9 @@ func rentedTables() []table {
 	return []table{{"rented", []figure{
 		row(goals.SlowDiskPut, "at a follower whose volume takes 200 ms, beside two members on `gp3`: median put"),
 		row(goals.SlowDiskEvent, "the same: p99 of Kubernetes' watch events"),
-		row(goals.SendThrottled, "a leader with 0.2 cores sends 160 MB of pods: throttled periods, of 150"),
-		row(goals.RestartThrottled, "a follower restarts, all have 0.1 cores: the leader's throttled periods, of 160"),
+		row(goals.SendThrottled, "a leader with 0.2 cores sends 160 MB of pods: throttled periods out of 150"),
+		row(goals.RestartThrottled,
+			"a follower restarts, with 0.1 cores per member: the leader's throttled periods out of 160"),
 		row(goals.TransferCPU, "snapshot of 160 MB of pods on `gp3`: CPU time of sender and receiver"),
 		row(goals.TransferWritten, "the same: written by the receiver"),
 		row(goals.FillWritten, "98 MB of new pods at full speed on `gp3`: written"),
@@ -184,7 +188,7 @@ func scaleTables() []table {
 		row(goals.WatchedPutCPU, "share"),
 		row(goals.WatchedPutBytes+goals.AtVoters, "bytes that the voters send for that put"),
 		row(goals.WatchedPutBytes+goals.AtReplicas, "the same, if the clients watch at two replicas"),
-		row(goals.LeaderGetCPU+goals.AtVoters, "leader's CPU time for a linearizable get of its own"),
+		row(goals.LeaderGetCPU+goals.AtVoters, "leader's CPU time for a linearizable get at the leader"),
 		row(goals.LeaderGetCPU+goals.AtReplicas, "the same for a get at a replica"),
 		row(goals.LeaderGetCPU, "share"),
 		row(goals.DistantGet, goals.DistantGet),

@@ -109,6 +109,9 @@ func run(ctx context.Context, out io.Writer, o options) (err error) {
 	if o.before != "" {
 		r.Subjects = append(r.Subjects, measure.Before)
 	}
+	if err := r.WatchIdle(); err != nil {
+		fmt.Fprintln(os.Stderr, "scale:", err)
+	}
 
 	for _, p := range parts {
 		if len(o.parts) == 0 || slices.Contains(o.parts, p.name) {

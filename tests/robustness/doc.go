@@ -31,6 +31,7 @@
 //
 // TestFormation starts machines with --join in network namespaces, with the build tag outages.
 //
-// A killed process leaves the page cache behind, so only TestPowerCuts finds a missing fsync. It
-// runs the rounds of a single server on ext4 and XFS, and shuts the file system down before a kill.
+// A killed process leaves the page cache behind, so only a power cut finds a missing fsync.
+// TestPowerCuts runs the rounds of a single server on ext4 and XFS, and shuts the file system down
+// before a kill. TestSlowLog and TestIngestedTables cut the power too.
 package robustness
