@@ -178,7 +178,7 @@ The checksums of the keys must match the checksums that the running members comp
 roles and members must match the newer full snapshot. At the end, the command says which state can
 be restored, and where the archive has gaps.
 
-The command needs disk space for two and a half copies of the data, plus half a GiB. The exit status
+The command needs disk space for two and a half copies of the data, plus about 1 GiB. The exit status
 is 1 if the state cannot be restored, or if data is damaged or does not match.`,
 		Example: "  dolmen backup verify s3://bucket/prod\n  dolmen backup verify /mnt/backups/dolmen/prod --at 14:03 --scratch-dir /var/tmp",
 		Args:    command.OneArgument("target"),
