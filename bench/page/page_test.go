@@ -57,7 +57,8 @@ func TestInsertFigures(t *testing.T) {
 	for name, want := range map[string]string{
 		"summary": "In each comparison, etcd 3.7.0 and Dolmen did the same work on the same machine, which had 4 cores\n" +
 			"and also ran the load generator. The processor differs between comparisons.\n" +
-			"The disk writes were counted for 100 minutes, at one member with an aged store. Every other bar\n" +
+			"The bars for disk writes show one member for 100 minutes, in a store that has been through\n" +
+			"many updates and compactions. Every other bar\n" +
 			"shows three members with a new store, and is the median of 3 rounds or more.\n\n" +
 			"![Bars that compare Dolmen with etcd](docs/performance/chart.svg)\n",
 		"ordinary": "| one round | etcd | Dolmen | ratio | with backup | ratio |\n|---|--:|--:|--:|--:|--:|\n" +
