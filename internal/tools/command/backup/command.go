@@ -27,7 +27,8 @@ func NewCommand(p *command.Process, online ...*cobra.Command) *cobra.Command {
 		Short: "Inspect and verify a continuous backup, and export states from it",
 		Long: `Works on the archive of the continuous backup, which members write if they run with --backup-to.
 TARGET is the value of that flag: s3://bucket/prefix, file:///directory, or a directory. A state is
-the cluster's data at one time or revision.
+the cluster's data at one time or revision. A point ID names one state exactly, so that all members
+restore the same data.
 
 Only "now" and "status" contact a running member. The other commands need only the target and its
 credentials.
@@ -94,8 +95,8 @@ func fetchCommand(p *command.Process) *cobra.Command {
 		Short: "Write a state of the archive as a snapshot file, which etcd reads too",
 		Long: `Writes the cluster's data at an earlier time or revision to a snapshot file, as "dolmen ctl snapshot
 save" would have done at that moment. If --at is a time, the file contains all changes up to that
-time. Changes of leases and users do not increase the revision. So if --at is a revision, the file
-also contains such changes up to the next revision.
+time. Changes of leases and users do not increase the revision. So with --at 100, the file also
+contains the changes of leases and users between revisions 100 and 101.
 
 "dolmen snapshot restore" and "etcdutl snapshot restore" create members from the file.`,
 		Example: "  dolmen backup fetch s3://bucket/prod --at 14:03 -o point.db\n" +
@@ -141,7 +142,8 @@ also contains such changes up to the next revision.
 	source.AddFlags(cmd.Flags())
 	source.AddPointFlags(cmd.Flags(), "latest")
 	cmd.Flags().StringVarP(&out, "output", "o", "", "the file to write; it must not exist")
-	cmd.Flags().BoolVar(&skipHash, "skip-hash-check", false, "accept data whose checksum differs from that of a member")
+	cmd.Flags().BoolVar(&skipHash, "skip-hash-check", false,
+		"continue if the restored data does not match a checksum that a member has archived")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
 }
@@ -172,7 +174,8 @@ func verifyCommand(p *command.Process) *cobra.Command {
 		Short: "Restore a state of the archive, compare it with the members' data, and discard it",
 		Long: `Runs a test restore of the state that --at names. The command loads a full snapshot, and replays the
 archived changes up to that state. If the archive has two full snapshots before the state, the
-replay starts at the older one, so that it passes the newer one.
+replay starts at the older snapshot. The command can then compare the replayed data with the newer
+snapshot.
 
 The checksums of the keys must match the checksums that the running members computed. Leases, users,
 roles and members must match the newer full snapshot. At the end, the command says which state can

@@ -263,9 +263,9 @@ func labelCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "label TARGET NAME",
 		Short: "Give a cluster of an archive a name",
-		Long: "Gives a cluster a readable name. Other commands show it, and accept it as --cluster. An empty " +
-			"name removes it.\n" +
-			"If the archive has several clusters, choose one with --cluster.",
+		Long: `Gives a cluster in the archive a readable name, its label. Other commands show the label, and accept
+it as --cluster. An empty NAME removes the label. If the archive has several clusters, choose one
+with --cluster.`,
 		Example: "  dolmen backup label s3://bucket/backups prod\n  dolmen backup label s3://bucket/backups test --cluster 20261220t143000z-9f3a1c02",
 		Args:    cobra.MaximumNArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {

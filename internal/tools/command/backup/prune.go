@@ -39,8 +39,9 @@ func pruneCommand(p *command.Process) *cobra.Command {
 the command if the members' credentials do not allow them to delete objects.
 
 The period is counted back from the newest archived change. If a wrong clock has dated that change
-in the future, the period is counted back from now. Members with --backup-keep remove a little less,
-because they count back from the second newest full snapshot.
+in the future, the period is counted back from now. Members also remove expired objects themselves
+(see --backup-keep). They count back from the second newest full snapshot, so they keep a little
+more than this command does.
 
 The command always keeps the newest state of each cluster, and never touches unrelated files.`,
 		Example: "  dolmen backup prune s3://bucket/prod --keep 30d --dry-run\n  dolmen backup prune s3://bucket/prod --keep 30d --yes",

@@ -42,10 +42,11 @@ func createKeyCommand(p *command.Process) *cobra.Command {
 	return &cobra.Command{
 		Use:   "create FILE",
 		Short: "Create a cluster key",
-		Long: `Writes a new file with two CAs that last 30 years, one for clients and one for members. Give the same file to
-all members as --cluster-key. They issue their own certificates from it, and require certificates on both ports.
+		Long: `Writes a new cluster key. This is a file with two CAs, one for clients and one for members, which
+last 30 years. Give the same file to all members as --cluster-key. Each member then issues its own
+certificates from the file, and requires certificates on its client port and its peer port.
 
-The file gives full access to the cluster. Keep a copy away from the machines.`,
+The file gives full access to the cluster. Keep a copy somewhere other than the members' machines.`,
 		Example: "  dolmen certs create cluster.key",
 		Args:    command.OneArgument("file"),
 		RunE: func(_ *cobra.Command, args []string) error {

@@ -42,8 +42,9 @@ func ResetPasswordCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "reset-password",
 		Short: "Give root a new password, if the old one is lost",
-		Long: `Gives the user root a new password in the whole cluster. Run it on the machine of one running member, with
-write access to that member's data directory. It needs no login, but a majority of the members. Authentication stays on.
+		Long: `Gives the user root a new password in the whole cluster. Run it on the machine of one running
+member, with write access to that member's data directory. The command needs no login, but a
+majority of the members must be running. Authentication stays on.
 
 The command asks for the password, or reads the first line of its standard input if that is not a terminal.
 

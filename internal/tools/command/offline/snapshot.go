@@ -76,8 +76,9 @@ func statusCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status FILE",
 		Short: "Print hash, revision, number of keys and size of a snapshot",
-		Long: `Prints a snapshot's hash, revision, number of keys, size and version, as etcdutl does. The file is read as a
-whole and its structure checked, but not its checksum: see "verify" for that.`,
+		Long: `Prints a snapshot's hash, revision, number of keys, size and version, as etcdutl does. The command
+reads the whole file and checks its structure. To check the checksum too, use "dolmen snapshot
+verify".`,
 		Example: "  dolmen snapshot status backup.db --write-out table",
 		Args:    command.OneArgument("file"),
 		RunE: func(cmd *cobra.Command, args []string) error {

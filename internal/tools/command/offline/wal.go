@@ -25,7 +25,7 @@ func WALCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "wal COMMAND",
 		Short:   "Inspect a raft log",
-		Long:    "Inspects the raft log of a Dolmen or an etcd member. Both have the same format.",
+		Long:    "Inspects the raft log of a Dolmen or an etcd member. Dolmen and etcd use the same log format.",
 		Example: "  dolmen wal dump --data-dir /var/lib/a",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {

@@ -19,8 +19,13 @@ import (
 // ClusterCommand returns the command "cluster".
 func ClusterCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:     "cluster COMMAND",
-		Short:   "Replace or remove members, ask whether one may stop, or switch between two sites",
+		Use:   "cluster COMMAND",
+		Short: "Replace or remove members, ask whether one may stop, or switch between two sites",
+		Long: `Replaces or removes members, checks whether a member may stop, or switches between two sites.
+
+A site is one of two clusters that hold the same data. The primary site accepts writes, and the
+standby site replicates them (see --standby-of). In a drill, the standby accepts writes of its own
+to rehearse a failover.`,
 		Example: "  dolmen cluster replace c\n  dolmen cluster remove d e\n  dolmen cluster take-over",
 		Args:    cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
@@ -56,8 +61,8 @@ member that has only stopped needs no replacement: start it again. In a terminal
 for confirmation before it begins.
 
 You can interrupt the command and run it again to continue. The command fails if someone else
-removes the new member meanwhile. If a learner was added at a different --address and has not
-started yet, the command asks before it removes that learner.`,
+removes the new member meanwhile. An earlier run with a different --address may have left a learner
+that has not started. The command asks before it removes that learner.`,
 		Example: "  dolmen cluster replace c\n  dolmen cluster replace c --address 10.0.0.9      the new member is on another machine",
 		Args:    command.OneArgument("member"),
 		RunE:    func(cmd *cobra.Command, args []string) error { return c.run(cmd, args[0]) },
@@ -65,7 +70,8 @@ started yet, the command asks before it removes that learner.`,
 	// The flags for timeouts are left out, because the command has its own.
 	addAccessFlags(cmd.Flags(), accessFlagsWithoutTimeouts()...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
-	cmd.Flags().StringVar(&c.options.Address, "address", "", "peer address of the new member, if it differs")
+	cmd.Flags().StringVar(&c.options.Address, "address", "",
+		"peer address of the new member (default: the lost member's address)")
 	cmd.Flags().BoolVarP(&c.options.IsConfirmed, "yes", "y", false,
 		"do not ask before the replacement begins, or before a learner at another address is removed")
 	return cmd
@@ -134,18 +140,18 @@ command ignores members that do not exist, so you can repeat it. In a terminal, 
 removes a voter, unless you give --yes or --if-needed.
 
 The command refuses in these cases:
-  - A remaining voter does not answer, because the smaller cluster would tolerate fewer failures,
-    or none. If you remove only learners, a majority of the voters is enough.
+  - A remaining voter does not answer. The smaller cluster would then tolerate fewer failures, or
+    none. If you remove only learners, it is enough that a majority of the voters answers.
   - A MEMBER matches several members. The command lists their IDs.
   - You remove a voter with intact data, while a remaining voter is known to have different data.
   - You remove a healthy voter, and too few healthy voters would remain for a quorum.
-  - You remove a voter while no majority has equal data (a CORRUPT alarm names member 0). That
-    voter may hold the only intact copy.
+  - You remove a voter while no majority of the voters has the same data. The voter that you remove
+    may hold the only intact copy. In this state, the cluster has a CORRUPT alarm for member ID 0.
 
 --if-needed (or ETCDCTL_IF_NEEDED=true) is for scripts, and changes three things:
   - The command needs a healthy cluster and a login only if there is a member to remove.
-  - If no member answers, the command still succeeds, provided that each MEMBER is a URL whose
-    host name does not exist.
+  - A MEMBER that is a URL counts as already removed if the cluster does not answer and the URL's
+    host name does not exist. If that is true of every MEMBER, the command succeeds.
   - If a lost member and its replacement share a peer URL, that URL selects both members.`,
 		Example: "  dolmen cluster remove d e\n  dolmen cluster remove 10.0.0.4",
 		Args:    cobra.MinimumNArgs(1),
@@ -218,7 +224,8 @@ The command refuses in these cases:
 	}
 	addAccessFlags(cmd.Flags(), accessFlags()...)
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask before a voter is removed")
-	cmd.Flags().BoolVar(&ifNeeded, "if-needed", false, "first check whether the member exists, as status does")
+	cmd.Flags().BoolVar(&ifNeeded, "if-needed", false,
+		"for scripts: if there is no member to remove, succeed without a login or a healthy cluster")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
 }

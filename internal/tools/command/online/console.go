@@ -40,9 +40,10 @@ press Ctrl-C. Before the console changes a value, it shows you the difference.
 The command prints an address with a one-time key, which admits one browser. After each use, it
 prints a new address.
 
-The console uses the credentials in the flags, or the credentials of the user that signs in. With
---cluster-key, a browser does not act as root: it has no user until you sign in. The connection
-flags and environment variables are the same as etcdctl's.`,
+The console uses the credentials in the flags, or the credentials of the user that signs in. Unlike
+other commands, the console does not act as root with --cluster-key. It uses the key only to
+connect, so you must sign in if authentication is on. The connection flags and environment variables
+are the same as etcdctl's.`,
 		Example: "  dolmen console\n  dolmen console --endpoints 10.0.0.1:2379 --user alice",
 		Args:    command.OnlyFlags("endpoints"),
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {

@@ -35,10 +35,12 @@ func ExportCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "export --prefix KEYS/ -o FILE",
 		Short: "Write keys and their values to a file",
-		Long: `Writes keys and their values, all at one revision, to a JSON file that "dolmen import" reads. The file has a
-key on each line, and can be edited. It has no history, users or roles, and it is not encrypted.
+		Long: `Writes keys and their values, all at one revision, to a JSON file that "dolmen import" reads. The
+file has one key per line, and you can edit it. It contains no history, users or roles, and it is
+not encrypted.
 
-Keys with a lease, such as locks, are left out unless --include-leased is given. Works with clusters of etcd too.`,
+Keys with a lease, such as locks, are left out unless --include-leased is given. The command works
+with etcd clusters too.`,
 		Example: "  dolmen export --prefix /app/ -o app.json\n  dolmen export --prefix /app/ --dry-run\n" +
 			"  dolmen export --prefix /app/ | dolmen import - --endpoints 10.0.0.4:2379 --yes",
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -67,8 +67,9 @@ clusters too.`,
 	flags := cmd.Flags()
 	addAccessFlags(flags, accessFlags()...)
 	c.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
-	flags.StringVar(&c.Prefix, "prefix", "", "only the keys of the file that begin with this")
-	flags.StringVar(&c.toPrefix, "to-prefix", "", "replace --prefix by this in each key; without --prefix, prepend it")
+	flags.StringVar(&c.Prefix, "prefix", "", "import only the keys with this prefix")
+	flags.StringVar(&c.toPrefix, "to-prefix", "",
+		"new prefix that replaces --prefix in each key; without --prefix, it is put before each key")
 	flags.BoolVar(&c.Overwrite, "overwrite", false, "also write keys that exist with another value")
 	flags.BoolVar(&c.Leased, "include-leased", false,
 		"also write keys with a live lease; a lock can then have two holders")

@@ -44,9 +44,9 @@ func lostWritesCommand(p *command.Process) *cobra.Command {
 sites share. Run the command at the old primary after a failover, or at a standby in a drill. Do so
 before "dolmen cluster follow", which replaces the site's data. The command changes nothing.
 
-If the site runs etcd or is not fenced yet, give the last shared revision as --after. --export
-writes the created and changed keys to a file for "dolmen import". Changes of users and roles are
-not listed.`,
+If the site runs etcd, or is not fenced yet (see "dolmen cluster fence"), give the last shared
+revision as --after. --export writes the created and changed keys to a file for "dolmen import".
+Changes of users and roles are not listed.`,
 		Example: "  dolmen cluster lost-writes --export lost.json\n  dolmen cluster lost-writes --after 48211 --values",
 		Args:    cobra.NoArgs,
 		RunE:    func(cmd *cobra.Command, _ []string) error { return c.run(cmd) },
@@ -55,7 +55,7 @@ not listed.`,
 	addAccessFlags(flags, accessFlags()...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	flags.Int64Var(&c.after, "after", 0, "the last revision that both sites have (default: ask the site)")
-	flags.StringVar(&c.prefix, "prefix", "", "only the keys that begin with this")
+	flags.StringVar(&c.prefix, "prefix", "", "select only the keys with this prefix")
 	flags.StringVar(&c.file, "export", "", "also write the keys to this file; it must not exist")
 	flags.BoolVar(&c.leased, "include-leased", false, "also export keys with a lease")
 	flags.BoolVar(&c.values, "values", false, "show values")

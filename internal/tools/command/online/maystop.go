@@ -44,7 +44,7 @@ member is healthy now, but its certificate or configuration file would prevent a
 Exit status:
   0  yes; the command takes six seconds to confirm this answer
   1  no
-  3  the cluster has only one or two voters, so any stop is an outage; the command does not wait`,
+  3  the cluster has only one or two voters, so any stop is an outage; --wait has no effect`,
 		Example: "  dolmen cluster may-stop --wait=5m && systemctl restart dolmen\n  dolmen cluster may-stop c --json",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

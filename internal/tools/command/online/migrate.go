@@ -101,8 +101,8 @@ func migratePlanCommand(p *command.Process, checkSwap SwapChecker) *cobra.Comman
 
 Given the settings of an etcd member, the command checks whether Dolmen can replace that member in
 place. It checks flags, versions, certificates, v2 data and disk space. Run it on that member's
-machine, while etcd runs. Give the settings as --manifest, or as any of --config-file, --env-file,
---env and etcd's flags after --.
+machine, while etcd runs. If etcd runs in a pod, give the pod's manifest as --manifest. Otherwise
+use one or more of --config-file, --env-file and --env, and put etcd's own flags after "--".
 Exit status: 0 the member is ready; 1 a check has failed; 2 the command line is invalid; 3 a check
 could not be made.
 
@@ -144,11 +144,12 @@ func migrateRunCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "run",
 		Short: "Replace the members that a plan names, one at a time",
-		Long: `Replaces one member after the other, the leader last, and prints each step. If a step is not safe, the command ends
-and says what to do. The cluster keeps serving. Run the same command again to continue.
+		Long: `Replaces the members one at a time, and prints each step. The leader is replaced last. If a step is
+not safe, the command stops and says what to do. The cluster keeps serving. Run the same command
+again to continue.
 
-A member that is down prevents all steps. If it will not return, name it with --lost. It is then removed first, and
-its replacement joins next.`,
+The command takes no step while a member is down. If that member will not return, name it with
+--lost. The command then removes that member first, and adds its replacement next.`,
 		Example: "  dolmen migrate run -f migration.yaml\n  dolmen migrate run -f migration.yaml --lost c",
 		Args:    command.OnlyFlags("file"),
 		RunE:    func(cmd *cobra.Command, _ []string) error { return f.runPlan(cmd.Context(), rolling.ToDolmen) },
@@ -391,13 +392,14 @@ func migrateBackCommand(p *command.Process) *cobra.Command {
 		Short: "Go back to etcd: a running cluster by its plan, or a stopped member in place",
 		Long: `With -f, the command replaces the new members by the old ones, from whatever step "dolmen migrate
 run" has reached. The old members join again and receive the current data, so each must start with
-an empty data directory. The "clear" entry of a member in the plan is the shell command that clears
-its directory.
+an empty data directory. In the plan, each old member can have a "clear" entry: a shell command that
+empties its data directory. Dolmen runs that command before the member joins.
 
 With --data-dir, the command converts the data directory of a stopped member to etcd's format. It
 preserves the keys with their history, leases, users, alarms and the raft log. etcd 3.7 then starts
-from the directory with its former flags, as the same member of the same cluster. An older etcd can
-start from it if the cluster version is that older version. The other members can keep running, so
+from the directory with its former flags, as the same member of the same cluster. etcd 3.6 can start
+from the directory only if the cluster version is 3.6 or lower. The command prints which etcd
+version and which --quota-backend-bytes the directory needs. The other members can keep running, so
 you can convert a cluster member by member.
 
 Dolmen's storage files are removed only after etcd's files have been written and read back. If the
@@ -433,7 +435,7 @@ Exit status: 0 success; 1 failure, and the message says why; 2 the command line 
 	f.addChangeFlags(cmd)
 	dataDir.AddFlags(cmd)
 	cmd.Flags().BoolVar(&ifNeeded, "if-needed", false,
-		"with --data-dir: succeed if the directory already belongs to etcd, as an init container must")
+		"with --data-dir: also succeed if the directory is already in etcd's format; for init containers")
 	return cmd
 }
 

@@ -47,8 +47,9 @@ func followCommand(p *command.Process) *cobra.Command {
 then replaces the data by a copy of the source's data. Run the command at the old primary after a
 failover, at the end of a drill, or at a standby that has stopped replicating.
 
-SOURCE is a list of client addresses, as in --standby-of. The default is the other site. If only the
-source's addresses have changed, a standby keeps its data.`,
+SOURCE is a list of client addresses, as in --standby-of. Without SOURCE, the command uses the
+addresses that this site has stored for the other site. If only the source's addresses have changed,
+a standby keeps its data.`,
 		Example: "  dolmen cluster follow\n  dolmen cluster follow b1:2379,b2:2379,b3:2379",
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if c.order.Source, err = config.ParseSource(strings.Join(args, ",")); err != nil {
@@ -79,8 +80,9 @@ func forgetCommand(p *command.Process) *cobra.Command {
 		Use:   "forget CLUSTER",
 		Short: "Stop reporting another site that is gone for good",
 		Long: `Makes all members forget another site: a standby or an old primary. CLUSTER is that site's cluster
-ID, which "dolmen status" shows. If a forgotten old primary comes back, this site no longer fences
-it to stop its writes. A forgotten standby that is in a drill becomes an independent cluster.`,
+ID, which "dolmen status" shows. If a forgotten old primary comes back, this site does not fence it,
+so the old primary can accept writes. A forgotten standby that is in a drill becomes an independent
+cluster.`,
 		Example: "  dolmen cluster forget 9f3a61c07be2d544",
 		Args:    command.OneArgument("cluster"),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -55,7 +55,7 @@ clients. The connection flags and environment variables are the same as etcdctl'
 Columns (a dash means unknown):
   LAG     how many raft log entries the member is behind
   FREE    free disk space
-  CERT    time until a certificate expires
+  CERT    time until the first of the member's certificates expires
   CLOCK   how far the member's clock is ahead of the other members' clocks
   BACKUP  age of the oldest change that is not in the backup yet
   RTT     round-trip time to the leader; in the leader's row, round-trip time to a majority
@@ -64,16 +64,16 @@ If there are more than five learners and read replicas, the table shows only tho
 --json lists all of them.
 
 The exit status is 1 if something is wrong or could not be checked. Notes, such as a recent restart
-or election, do not affect the exit status. Neither does a failure tolerance of 0 in a cluster of
-one or two members.
+or election, do not affect the exit status. In a cluster of one or two members, a failure tolerance
+of 0 does not affect it either.
 
-With --json, the problem for a member that does not answer can contain two commands. The field
-"first_command" starts the member, and is present if its systemd unit is known. The field "command"
-replaces the member, if a replacement is possible.
+With --json, each problem is an object. If a member does not answer, that object can suggest two
+commands. The field "first_command" starts the member, and is present if the member's systemd unit
+is known. The field "command" replaces the member, if a replacement is possible.
 
-With --security, the command instead shows what is open to attackers, and the settings that close
-it. This report needs an administrator. The exit status is then 1 if something is open, otherwise 3
-if something could not be checked, and otherwise 0.`,
+With --security, the command instead lists security gaps, and the settings that close them. This
+report needs an administrator. The exit status is 1 if the command finds a gap. If it finds none,
+the exit status is 0, or 3 if a check could not be made.`,
 		Example: "  dolmen status\n  dolmen status --endpoints 10.0.0.1:2379 --watch\n  dolmen status --json | jq .problems\n" +
 			"  dolmen status --security --user=root",
 		Args: command.OnlyFlags("endpoints"),
@@ -95,7 +95,7 @@ if something could not be checked, and otherwise 0.`,
 	cmd.Flags().BoolVar(&c.watch, "watch", false,
 		"refresh until q or Ctrl-C; print once if the output is not a terminal")
 	cmd.Flags().BoolVar(&c.security, "security", false,
-		"show what is open to attackers, and the settings that close it")
+		"list security gaps, and the settings that close them")
 	cmd.Flags().StringSliceVar(&c.accepted, "accept", nil,
 		"with --security: checks whose findings you accept, as in metrics-tls")
 	return cmd

@@ -28,7 +28,7 @@ func (f *swapFlags) addFlags(cmd *cobra.Command) {
 	flags.StringVar(&f.sources.Manifest, "manifest", "", "etcd's pod manifest")
 	flags.StringVar(&f.sources.ConfigFile, "config-file", "", "etcd's configuration file")
 	flags.StringArrayVar(&f.sources.EnvFiles, "env-file", nil, "etcd's environment file; can be repeated")
-	flags.BoolVar(&f.sources.InheritsEnviron, "env", false, "use the variables of this environment as etcd's")
+	flags.BoolVar(&f.sources.InheritsEnviron, "env", false, "read etcd's settings from this command's environment")
 	flags.StringArrayVar(&f.volumes, "volume", nil,
 		"a mount of etcd's container, as HOST-PATH:CONTAINER-PATH; can be repeated")
 }

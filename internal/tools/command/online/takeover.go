@@ -26,12 +26,14 @@ func takeOverCommand(p *command.Process) *cobra.Command {
 		Use:   "take-over",
 		Short: "Make a standby the site that accepts writes",
 		Long: `Makes a standby the primary, which is the site that accepts writes. Run the command at the standby.
-The old primary stops accepting writes, and the standby takes over once it has received all of them.
-If the old primary runs Dolmen, it becomes the standby, and the same command there switches back. If
-the command is interrupted, run it again.
+The old primary stops accepting writes, and the standby takes over once it has received all earlier
+writes. If the old primary runs Dolmen, it becomes the standby. To switch back, run the same command
+there. If the command is interrupted, run it again.
 
---cancel makes the old primary writable again, even if it runs etcd. You can cancel only until the
-new primary has accepted its first write.
+--cancel makes the old primary writable again, even if it runs etcd. Run it at the site that was to
+take over. You can cancel only until that site has accepted its first write. If that site cannot
+reach an old primary that runs Dolmen, the command prints a receipt. Then run --cancel with
+--receipt at the old primary.
 
 If the primary is lost, add --accept-data-loss. The command first says which writes may be lost.
 
@@ -51,13 +53,14 @@ affected.`,
 	flags.BoolVar(&c.order.AcceptsLoss, "accept-data-loss", false,
 		"take over although the primary does not answer")
 	flags.StringVar(&c.drillWrites, "drill-writes", "",
-		"with --accept-data-loss during a drill: keep or discard its writes (default: ask, or keep in a script)")
+		"with --accept-data-loss during a drill: \"keep\" or \"discard\" the drill's writes (default: ask in a "+
+			"terminal; keep without a terminal or with --yes)")
 	flags.BoolVar(&c.order.IsDrill, "drill", false,
 		"rehearse a failover: the standby accepts writes, and the primary keeps running")
 	flags.BoolVar(&c.cancels, "cancel", false,
 		"cancel the switchover, and let the old primary accept writes again")
 	flags.StringVar(&c.order.Receipt, "receipt", "",
-		"with --cancel at the old primary: the receipt that --cancel has printed at the standby")
+		"with --cancel at the old primary: the receipt that --cancel printed when it could not reach the old primary")
 	cmd.MarkFlagsMutuallyExclusive("accept-data-loss", "drill", "cancel")
 	return cmd
 }

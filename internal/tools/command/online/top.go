@@ -64,12 +64,12 @@ variables are the same as etcdctl's: ETCDCTL_ENDPOINTS, ETCDCTL_USER and so on.`
 	}
 	addAccessFlags(cmd.Flags(), accessFlags()...)
 	f.format.AddFlags(cmd, command.FormatSimple, command.FormatTable, command.FormatJSON)
-	cmd.Flags().Bool("watch", false, "refresh in a terminal, as status --watch does; top does that by default")
+	cmd.Flags().Bool("watch", false, "has no effect, because top refreshes in a terminal by default")
 	cmd.Flags().DurationVar(&f.interval, "interval", 2*time.Second, "time between two refreshes")
 	cmd.Flags().BoolVar(&f.once, "once", false, "print one page and exit")
 	cmd.Flags().BoolVar(&f.prefixes, "prefixes", false,
-		"instead, show the exact size, keys, writes and limit of each key prefix; the column OLD is the "+
-			"space that a compaction would free")
+		"show key prefixes instead of requests, each with its exact size, key count, write rate and limit "+
+			"(see --prefix-limits); the column OLD is the space that a compaction would free")
 	return cmd
 }
 
