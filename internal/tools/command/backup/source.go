@@ -54,7 +54,7 @@ func (s *Source) AddFlags(flags *pflag.FlagSet) {
 
 	// Commands that only list objects need no key. They accept one, so that all commands take the
 	// same flags for a target.
-	flags.StringVar(&o.IdentityFile, "identity", "", "file with the age key for an encrypted archive")
+	flags.StringVar(&o.IdentityFile, "identity", "", "file with the private key of an encrypted archive (age format)")
 }
 
 // UseSettings takes a member's settings for the flags for S3 that were not given. Environment
@@ -88,8 +88,8 @@ func (s *Source) repeatTarget(url string) string {
 func (s *Source) AddPointFlags(flags *pflag.FlagSet, at string) {
 	flags.StringVar(&s.at, "at", at, "the state to restore: "+when.ArchiveExamples)
 	flags.BoolVar(&s.high, reader.HighFlag, false,
-		"raise the revision to 16 digits; needed if clients have seen 16-digit revisions after an earlier "+
-			"restore")
+		"raise the revision to a 16-digit number; needed if a restore by Dolmen before 1.0 gave the cluster "+
+			"such revisions")
 	s.AddTimelineFlags(flags)
 }
 
@@ -101,7 +101,7 @@ func (s *Source) AddTimelineFlags(flags *pflag.FlagSet) {
 		"the timeline to use, if several contain the time or revision; 'dolmen backup list' shows the "+
 			"timelines")
 	flags.BoolVar(&s.history.AllowMissing, "allow-missing", false,
-		"if the archive lacks objects, use the last state before the gap")
+		"if the requested state is in a gap of the archive, use the last state before the gap")
 }
 
 func (s *Source) addClusterFlag(flags *pflag.FlagSet) {

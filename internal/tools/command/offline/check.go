@@ -51,10 +51,10 @@ func CheckCommand(p *command.Process) *cobra.Command {
 		Use:   "check",
 		Short: "Describe and check the data directory of a stopped member",
 		Long: `Reads the whole data directory of a stopped member, and checks that it is consistent. The command
-verifies checksums and records, and checks which member owns the raft log. It also checks that the
-log contains every committed entry that the storage engine has not applied yet.
+verifies checksums and records, and checks that the raft log belongs to this member. It also checks
+that the log contains every committed entry that the storage engine has not applied yet.
 
-The command writes nothing, and does not check the directory of a running member. It needs as much
+The command writes nothing, and refuses to run while a member uses the directory. It needs as much
 memory as the member does.
 
 It can also check an etcd data directory, with the rules that apply when Dolmen converts it.

@@ -247,14 +247,15 @@ each member from the same file, with the same --initial-cluster and its own --na
 member on its directory.
 
 --as-member reads these settings from the member's environment variables, such as DOLMEN_JOIN and
-DOLMEN_EXPECT. With --join, restore the machines that would bootstrap a new cluster. The other
-machines then join them.
+DOLMEN_EXPECT. If the members use --join, run the command on every machine. It restores the data
+only on the initial members, whose number --expect gives. The other machines get the data when they
+start and join.
 
 With --at, the command restores a time or a revision from the archive of the continuous backup (see
---backup-to). For a snapshot file, the only state is "latest". With --at, the command also raises
-the revision, so that no client sees the same revision twice. All members must restore the same
-state. So run the command once with --dry-run, which prints a point ID for the state, and pass that
-ID as --at for each member.
+--backup-to). It also raises the revision, so that no client sees the same revision twice. To raise
+the revision of a snapshot file, give --at=latest. All members must restore the same state. So run
+the command once with --dry-run, which prints a point ID for the state, and pass that ID as --at for
+each member.
 
 With --skip-hash-check, FILE can be the data directory of a stopped member, or its member/snap/db.
 If that member's raft log is damaged, the restore stops at the damage and says which revision it has
@@ -293,7 +294,8 @@ reached.`,
 	flags.StringVar(&f.engine, "storage-engine", def.StorageEngine,
 		"storage engine of the member: "+command.JoinWithOr(engines.DescribeAll().Names()))
 	flags.BoolVar(&f.skipHash, "skip-hash-check", false, "accept data without a checksum: a member's directory, or "+
-		"an etcd member's own file; with --at: accept data whose checksum differs from that of a member")
+		"an etcd member's database file; for an archive: continue if the restored data does not match a checksum "+
+		"that a member has archived")
 	flags.Uint64Var(&f.bump, "bump-revision", 0,
 		"increase the revision by this number, so that no client sees an older one than before; needs --mark-compacted")
 	flags.BoolVar(&f.compacted, "mark-compacted", false,
@@ -302,7 +304,7 @@ reached.`,
 	f.source.AddFlags(flags)
 	f.source.AddPointFlags(flags, "")
 	flags.BoolVar(&f.keep, "keep-revisions", false,
-		"with --at: do not raise the revisions; running clients must be restarted")
+		"for an archive: do not raise the revision; you must then restart all running clients")
 	flags.BoolVar(&f.dryRun, "dry-run", false, "with --at: print the point ID for all members, and restore nothing")
 	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0, "no effect; accepted for compatibility with etcdutl")
 	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)

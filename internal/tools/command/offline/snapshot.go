@@ -26,8 +26,9 @@ func SnapshotCommand(p *command.Process) *cobra.Command {
 		Example: `  dolmen ctl snapshot save backup.db
   dolmen snapshot verify backup.db
   dolmen snapshot restore backup.db --data-dir new.etcd`,
-		Long: `Works on snapshot files: those that "etcdctl snapshot save" has written from a Dolmen or an etcd
-member, and copies of an etcd member's own file (member/snap/db). No member needs to run.`,
+		Long: `Works on the snapshot files that "etcdctl snapshot save" writes, from Dolmen or from etcd. The
+commands also accept a copy of an etcd member's database file (member/snap/db). No member needs to
+run.`,
 		Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			return errors.New("a command is missing: receive, restore, status or verify")

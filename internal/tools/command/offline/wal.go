@@ -46,16 +46,20 @@ func dumpCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dump",
 		Short: "Print a raft log record by record",
-		Long: "Prints the records of a raft log with their positions: the log's owner, snapshot records, raft's " +
-			"state,\n" +
-			"and entries with the request that each holds. Values are printed as sizes unless --values is given;\n" +
-			"passwords are not printed. Nothing is written, and even a large log needs little memory.\n\n" +
-			"--kind takes the names of records (crc, metadata, snapshot, state, entry) and of the requests in\n" +
-			"entries (put, delete_range, txn, compaction, lease_grant, lease_revoke, auth_user_add, " +
-			"conf_change, ...).\n\n" +
-			"Exit status: 0 the log is intact; 1 it is damaged: the records before the damage are printed, and " +
-			"the error\n" +
-			"names the position; 2 the command line is invalid; 3 there is no log, or it cannot be read.",
+		Long: `Prints the records of a raft log with their positions. The records hold the member and cluster IDs,
+snapshot markers, raft's state, and the log entries with their requests. Without --values, the
+command prints only the size of each value. It prints no passwords, writes nothing, and needs little
+memory even for a large log.
+
+--kind takes the names of records (crc, metadata, snapshot, state, entry) and of the requests in
+entries (put, delete_range, txn, compaction, lease_grant, lease_revoke, auth_user_add, conf_change,
+and so on).
+
+Exit status:
+  0  the log is intact
+  1  the log is damaged; the command prints the records before the damage, and the damage's position
+  2  the command line is invalid
+  3  there is no log, or it cannot be read`,
 		Example: "  dolmen wal dump --data-dir /var/lib/a\n" +
 			"  dolmen wal dump --wal-dir /var/lib/a/member/wal --from 1000 --to 1010\n" +
 			"  dolmen wal dump --data-dir /var/lib/a --kind put,delete_range --json | jq -r .request.key",

@@ -37,8 +37,8 @@ give only revisions.
 With --namespace, --kind or --object, --from defaults to the moment before the selected Kubernetes
 objects were last deleted.
 
-To read states that the cluster has already compacted, give the target of the continuous backup as
---backup.`,
+To read states that the cluster has already compacted, set --backup to the target of the continuous
+backup.`,
 		Example: "  dolmen diff --prefix /app/ --from 10m\n  dolmen diff --prefix /app/ --from 14:03 --to 14:10 --values\n  dolmen diff /app/config --from 1234",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			keys, selection, err := f.parseKeys(cmd, args)

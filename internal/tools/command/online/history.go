@@ -34,13 +34,13 @@ func HistoryCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "history KEY",
 		Short: "List the versions of a key: revision, time, size and lease",
-		Long: `Lists each version of a key and each deletion, oldest first, as far as the history has not been
-compacted. The command works with etcd clusters too, but only Dolmen members record times and users.
-Only administrators see the users.
+		Long: `Lists each version of a key and each deletion, oldest first. The list goes back to the last
+compaction. The command works with etcd clusters too, but only Dolmen members record times and
+users. Only administrators see the users.
 
-To list versions that the cluster has already compacted, give the target of the continuous backup as
---backup. The list then starts at the last full snapshot before the compaction. Use --since to start
-earlier.`,
+To list versions that the cluster has already compacted, set --backup to the target of the
+continuous backup. The list then starts at the last full snapshot before the compaction. Use --since
+to start earlier.`,
 		Example: "  dolmen history /app/config\n  dolmen history /app/config --diff\n  dolmen history /app/ --prefix --json\n" +
 			"  dolmen history /app/config --backup s3://bucket/prod --since 2d\n  dolmen history --object deployment/web -n shop --diff",
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -157,7 +157,8 @@ and the exit status is 1.`,
 	from.addFlags(cmd, "from", "old", p.Environ)
 	to.addFlags(cmd, "to", "new", p.Environ)
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
-	cmd.Flags().BoolVar(&o.CutOver, "cut-over", false, "stop when the new cluster can replace the old one")
+	cmd.Flags().BoolVar(&o.CutOver, "cut-over", false,
+		"make the old cluster refuse puts, wait until the new cluster has caught up, compare all keys, and exit")
 	cmd.Flags().BoolVar(&o.NoFence, "no-fence", false,
 		"with --cut-over: do not make the old cluster refuse puts, because no client writes to it any more")
 	cmd.Flags().DurationVar(&o.KeepLeases, "keep-leases", 0,

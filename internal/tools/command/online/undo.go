@@ -44,10 +44,12 @@ earlier values. Keys that were created since then are deleted, unless you give -
 a time as in "2026-12-19 14:03", "14:03" or "10m" (ago). With an etcd cluster, you can give only
 revisions.
 
-For Kubernetes, --namespace, --kind and --object bring back deleted objects, with their ports,
-addresses and volumes. You need not give a time: the command finds the last deletion, or lists the
-recent deletions. It overwrites no existing object. The exit status is 0 only if the objects were
-restored and were not deleted again while the command ran.
+For Kubernetes, --namespace, --kind and --object bring back deleted objects, including volumes and
+the IP addresses and node ports of Services. Without --to, the command undoes the last deletion of
+the selected objects, or lists recent deletions if it finds none. To select a whole built-in kind,
+or a whole kind in one namespace, you must give --to. The command overwrites no existing object.
+Kubernetes may delete a restored object again, so the exit status is 0 only if the objects were
+restored and still exist at the end.
 
 --changed-between reverts only the changes between two times or revisions. Keys that changed again
 later are listed and skipped.
@@ -62,8 +64,8 @@ An undo of more than 100 keys or 1 MiB takes several transactions, so clients ma
 before the others. If the command is interrupted, run it again with the revision that it has
 printed. It then writes the rest.
 
-To go back to a state that the cluster has already compacted, give the target of the continuous
-backup as --backup.`,
+To go back to a state that the cluster has already compacted, set --backup to the target of the
+continuous backup.`,
 		Example: "  dolmen undo --prefix /app/ --to 14:03\n  dolmen undo --prefix /app/ --to 14:03 --deleted-only\n" +
 			"  dolmen undo --prefix /app/ --changed-between 14:00,14:05\n  dolmen undo /app/config --to 10m --values\n  dolmen undo --prefix /app/ --to 1234 --yes\n" +
 			"  dolmen undo --namespace shop\n  dolmen undo --kind widgets.example.com\n  dolmen undo --object deployment/web -n shop",
@@ -101,7 +103,7 @@ backup as --backup.`,
 	cmd.Flags().BoolVar(&f.leased, "include-leased", false,
 		"also write and delete keys with a live lease; a lock can then have two holders")
 	cmd.Flags().StringSliceVar(&f.excluded, "exclude", nil,
-		"Kubernetes objects to leave out, as in rolebinding/admin, or a kind")
+		"Kubernetes objects or whole kinds to leave out, as in rolebinding/admin or rolebinding")
 	cmd.Flags().StringVar(&f.keyFile, "encryption-provider-config", "",
 		"kube-apiserver's encryption configuration file, to test whether kube-apiserver can decrypt the objects")
 	cmd.Flags().BoolVar(&f.unreadable, "include-unreadable", false,
