@@ -40,8 +40,8 @@
 #election-timeout: 1000
 
 # Number of raft log files to keep; 0 keeps all. Followers that were offline catch up from these files. The
-# member also keeps every file that it needs to restart. It may delay the deletion of surplus files by up to an
-# hour, or longer after a restart.
+# member also keeps every file that it needs to restart. Surplus files may remain for up to an hour before they
+# are deleted. A restart begins that hour again.
 #max-wals: 5
 
 # Write and sync the raft log on a dedicated thread, which saves CPU time. Applies only on ext4 and XFS. Dolmen
@@ -81,8 +81,9 @@ socket-options:
 # running.
 #prefix-limits: ""
 
-# Memory for the storage engine, cached values and responses in flight, in bytes or with a unit (512M, 2GiB); 0
-# uses a share of the machine's memory. Dolmen only.
+# Memory for the storage engine, cached values and responses that are being sent, in bytes or with a unit
+# (512M, 2GiB). 0 means half of the cgroup's memory limit. If there is no such limit, 0 means a quarter of the
+# machine's memory. Dolmen only.
 #memory-budget: 0
 
 # Maximum number of comparisons in a transaction, and of operations in each branch. Changes while running.
@@ -96,13 +97,14 @@ socket-options:
 #max-queued-requests: 16384
 
 # Maximum size of the events queued on one watch stream, in bytes or with a unit (4M). If a slow client's queue
-# is full, the member reads the later events from the store once the client is ready. Dolmen only.
+# is full, further events are not queued. The member reads them from the history when the client is ready for
+# them. Dolmen only.
 #watch-queue-size: 4M
 
 # Size of the chunks in which 'snapshot save' downloads a snapshot, in bytes or with a unit (32K). Dolmen only.
 #snapshot-chunk-size: 32K
 
-# gRPC server for clients: 'grpc-go', or 'dolmen', which is faster. Dolmen only.
+# Which gRPC implementation serves clients: 'dolmen' or 'grpc-go'. 'dolmen' is faster. Dolmen only.
 #grpc-transport: dolmen
 
 # Maximum number of open streams per connection.
@@ -128,24 +130,27 @@ socket-options:
 
 # ---- Clients ----
 
-# Maximum number of requests per second from one client; more are refused. 0 means no limit. Dolmen only.
-# Changes while running.
+# Maximum number of requests per second from one client (a user, or an address if authentication is off); more
+# are refused. 0 means no limit. Dolmen only. Changes while running.
 #max-client-requests: 0
 
-# Maximum number of client connections; more are refused. 0 means no limit. Dolmen only. Changes while running.
+# Maximum number of client connections to this member; more are refused. 0 means no limit. Dolmen only. Changes
+# while running.
 #max-connections: 0
 
 # Maximum number of connections from one address; more are refused. 0 means no limit. Dolmen only. Changes
 # while running.
 #max-client-connections: 0
 
-# Maximum number of watches; more are refused. 0 means no limit. Dolmen only. Changes while running.
+# Maximum number of watches on this member; more are refused. 0 means no limit. Dolmen only. Changes while
+# running.
 #max-watches: 0
 
 # Maximum number of watches per client; more are refused. 0 means no limit. Dolmen only. Changes while running.
 #max-client-watches: 0
 
-# Maximum number of leases; more are refused. 0 means no limit. Dolmen only. Changes while running.
+# Maximum number of leases in the cluster; more are refused. 0 means no limit. Dolmen only. Changes while
+# running.
 #max-leases: 0
 
 # Maximum number of live leases that one client has created through this member; more are refused. 0 means no
@@ -163,29 +168,28 @@ socket-options:
 # machines and joins their cluster. To bootstrap a new cluster, also set --expect. Dolmen only.
 #join: []
 
-# Number of machines in --join that bootstrap a new cluster if none exists. Set the same value on all of these
-# machines. With 0, the member only joins an existing cluster. Dolmen only.
+# Number of machines that form a new cluster, if the machines in --join have no cluster yet. Set the same value
+# on all of these machines. With 0, the member only joins an existing cluster. Dolmen only.
 #expect: 0
 
 # Join as a read replica, which serves all client requests but never votes; needs --join. The flag is ignored
 # once the member has data. Dolmen only.
 #read-replica: false
 
-# Hexadecimal ID of an old cluster to ignore. Normally, --join does not bootstrap a new cluster while members
-# of an existing cluster contact this machine. This flag turns that check off for the given cluster. Dolmen
-# only.
+# Hexadecimal ID of an old cluster to ignore. The members of an old cluster may still contact this machine.
+# Normally, --join then does not bootstrap a new cluster. Set this flag to bootstrap one anyway. Dolmen only.
 #ignore-cluster: 0
 
 # New peer addresses of all members after their addresses have changed, as in
 # 'a=10.1.0.1,b=10.1.0.2,c=10.1.0.3'. Set the same value on all members. Dolmen only.
 #new-peer-urls: ""
 
-# With --join: allow joining a running cluster without a peer certificate. Use this only on a network that
-# nothing but the members can reach. Dolmen only.
+# With --join: allow this member to join a running cluster even if it has no peer certificate. Use this flag
+# only on a network that only the members can reach. Dolmen only.
 #insecure: false
 
-# How long a voting member must be lost before the leader replaces it with a new member. The minimum is 1m; 0
-# turns automatic replacement off. Dolmen only.
+# How long a voting member must be unreachable before the leader replaces it with a new member. The minimum is
+# 1m; 0 turns automatic replacement off. Dolmen only.
 #replace-after: 0s
 
 # This member's peer URLs, as other members reach them.
@@ -200,8 +204,8 @@ socket-options:
 # Distinguishes clusters that are bootstrapped on the same addresses.
 #initial-cluster-token: etcd-cluster
 
-# This member's client URLs, as clients reach them. Required with --listen-client-urls, except with --join or
-# in a configuration file.
+# This member's client URLs, as clients reach them. If you set --listen-client-urls, you must set this flag
+# too. It is optional if you use --join or a configuration file.
 #advertise-client-urls: http://localhost:2379
 
 # Refuse membership changes that would lose the quorum.
@@ -210,8 +214,8 @@ socket-options:
 # Ask for votes before raising the term, so that a returning member does not interrupt the leader.
 #pre-vote: true
 
-# History to keep: a duration such as '5m' (a plain number means hours), or a number of revisions; 0 sets no
-# limit.
+# How much history to keep; 0 sets no limit. With --auto-compaction-mode=revision, give a number of revisions.
+# Otherwise give a duration such as '5m'; a plain number then means hours.
 #auto-compaction-retention: "0"
 
 # One of 'periodic', 'revision' or 'size'. The mode 'size' (Dolmen only) keeps as much history as fits the
@@ -279,9 +283,9 @@ discovery-config:
 
 # ---- Security ----
 
-# Cluster key file, which `dolmen certs create` writes. The file holds the cluster's CAs. The member issues its
-# own certificates from these CAs, and requires certificates signed by them on the client and peer ports.
-# Dolmen only.
+# Path of the cluster key, a file that holds the cluster's CAs. `dolmen certs create` writes this file. The
+# member issues its own certificates from these CAs. On the client and peer ports, it requires certificates
+# that these CAs have signed. Dolmen only.
 #cluster-key: ""
 
 # Additional host names and IP addresses, such as a load balancer's, to include in the certificates that the
@@ -336,17 +340,17 @@ client-transport-security:
 #tls-max-version: ""
 
 # Origins allowed to send HTTP requests from a browser to client URLs (CORS); empty or * allows all. The flag
-# does not apply to the web console, whose pages other origins can never read.
+# does not apply to the web console: other origins can never read the console's pages.
 #cors: '*'
 
 # Host names allowed in HTTP requests to client URLs without TLS; empty or * allows all. The web console is
 # stricter: it accepts a host name only if the name is listed here or is in the member's client URLs.
 #host-whitelist: '*'
 
-# Enforce stricter rules than etcd. The member refuses empty passwords and certificates that name no existing
-# user, and serves the /debug paths only to administrators. It closes a connection when the client's
-# certificate expires or its CA is no longer trusted. It cancels a watch when the user loses the permission for
-# it. Dolmen only.
+# Enforce stricter rules than etcd. The member refuses empty passwords. It refuses client certificates that do
+# not name an existing user. It serves the /debug paths only to administrators. It closes a connection when the
+# client's certificate expires or its CA is no longer trusted. It cancels a watch when the user loses the
+# permission for it. Dolmen only.
 #strict-security: false
 
 peer-transport-security:
@@ -406,8 +410,8 @@ peer-transport-security:
 # --strict-security is set.
 #enable-pprof: false
 
-# Serve the web console under /console/ on client URLs: 'off', 'read', or 'write' to allow editing too. Dolmen
-# only.
+# Serve the web console under /console/ on client URLs. 'read' serves a read-only console, and 'write' also
+# allows editing. Dolmen only.
 #console: "off"
 
 # 'basic', or 'extensive' to add a latency histogram for each gRPC method.
@@ -429,7 +433,8 @@ peer-transport-security:
 #log-level: info
 
 # Log format: 'json', 'console' or 'auto'. On a terminal, 'auto' uses the console format and hides routine
-# startup messages. Otherwise 'auto' uses JSON, as it always does if the executable is named etcd.
+# startup messages. Elsewhere, 'auto' uses JSON. If the executable is named etcd, 'auto' uses JSON on a
+# terminal too.
 #log-format: auto
 
 # Rotate the log file; --log-outputs must name exactly one file.
@@ -445,9 +450,9 @@ peer-transport-security:
 # ---- Audit log ----
 
 # Which requests to record in the audit log. 'none' records nothing. 'auth' records logins, changes of users
-# and roles, snapshots, bulk reads (reads and watches of at least 90% of all keys), and requests that attach a
-# standby or control a failover. 'write' adds all other changes. 'all' adds all other reads. Dolmen only.
-# Changes while running.
+# and roles, snapshots, and any read or watch that covers at least 90% of all keys. 'auth' also records
+# requests that attach a standby cluster or control a failover. 'write' adds all other changes. 'all' adds all
+# other reads. Dolmen only. Changes while running.
 #audit-level: none
 
 # Audit levels by key prefix, 'prefix=level,prefix=level'; the longest prefix wins. Dolmen only. Changes while
@@ -457,8 +462,9 @@ peer-transport-security:
 # Path of the audit log, or stdout. Dolmen only.
 #audit-log: stdout
 
-# What to do while the audit log cannot be written: 'drop' discards the audit lines and counts them; 'block'
-# blocks the requests that must be audited. Dolmen only.
+# What to do while the audit log cannot be written. With 'drop', the member keeps serving requests, and counts
+# the audit lines that it has to discard. With 'block', requests that must be recorded wait, and may time out.
+# Dolmen only.
 #audit-policy: drop
 
 # Size in MB at which the audit log is rotated. Dolmen only.
@@ -478,17 +484,18 @@ peer-transport-security:
 
 # ---- Backup ----
 
-# Turns on the continuous backup, and names the archive that receives all changes: a directory that the members
-# share, as in 'file:///mnt/backups/dolmen/prod', or 's3://bucket/prefix'. Dolmen only. Changes while running.
+# Location of the backup archive, which receives all changes. Setting this flag turns on the continuous backup.
+# Give an S3 bucket, as in 's3://bucket/prefix', or a directory that the members share, as in
+# 'file:///mnt/backups/dolmen/prod'. Dolmen only. Changes while running.
 #backup-to: ""
 
 # Interval between full snapshots in the archive. A snapshot is taken earlier if there are many changes, and is
 # skipped if there are none. Dolmen only. Changes while running.
 #backup-full-every: 6h0m0s
 
-# Retention period for point-in-time recovery, as in 30d. Members delete older data after later full snapshots,
-# if their credentials allow deletes. 0 keeps everything. Always give a unit: a plain number below 86400 also
-# keeps everything. Dolmen only. Changes while running.
+# Retention period for point-in-time recovery, as in 30d; 0 keeps everything. Members delete expired data when
+# they take a full snapshot, if their credentials allow deletes. Always give a unit. If a plain number such as
+# 30 would mean less than a day, the members keep everything. Dolmen only. Changes while running.
 #backup-keep: 720h0m0s
 
 # Interval between test restores, which restore the archive and compare the result with the members' data.
@@ -500,8 +507,8 @@ peer-transport-security:
 # with a unit (1G). Dolmen only. Changes while running.
 #backup-backlog: 1G
 
-# Encrypt the archive with the tool age, for these comma-separated public keys (age1...). Dolmen only. Changes
-# while running.
+# Comma-separated public keys (age1...) of the encryption tool 'age'. Members encrypt the archive with these
+# keys. Dolmen only. Changes while running.
 #backup-recipients: ""
 
 # URL of an S3 server other than AWS. Dolmen only. Changes while running.
@@ -520,7 +527,7 @@ peer-transport-security:
 # Server-side encryption: AES256, aws:kms, or aws:kms:KEY. Dolmen only. Changes while running.
 #backup-s3-encryption: ""
 
-# CA that signed the server's certificate. Dolmen only. Changes while running.
+# CA that signed the S3 server's certificate. Dolmen only. Changes while running.
 #backup-s3-ca-file: ""
 
 
@@ -537,15 +544,16 @@ peer-transport-security:
 # CAs of the other site's certificates. Dolmen only. The default is --trusted-ca-file.
 #standby-cacert: ""
 
-# Client certificate for the other site. If you give no certificate files, --cluster-key is used. Dolmen only.
-# The default is --client-cert-file, or else --cert-file.
+# Client certificate for the other site. If you set no certificate, key or CA file, the member uses
+# --cluster-key instead. Dolmen only. The default is --client-cert-file, or else --cert-file.
 #standby-cert: ""
 
 # Key of --standby-cert. Dolmen only. The default is --client-key-file, or else --key-file.
 #standby-key: ""
 
-# Accept that this standby's client or peer port is less protected than the primary's. The member then neither
-# warns nor asks for confirmation, and 'dolmen status' reports no problem. Dolmen only.
+# Accept that this standby's client or peer port is less protected than the primary's. Without this flag, such
+# a member logs a warning, and 'dolmen status' reports a problem. If the member runs on a terminal, it also
+# asks for confirmation before it first copies the data. Dolmen only.
 #standby-accept-open: false
 
 
@@ -555,13 +563,13 @@ peer-transport-security:
 # new pod, which has another UID, the member joins again without its old data. Dolmen only.
 #pod-uid: ""
 
-# Name of the StatefulSet. Once the member serves clients, it records in the ConfigMap NAME-founded that its
-# cluster exists. Before the member stops, it also removes from the cluster the members whose pods a scale-down
-# deletes. Dolmen only.
+# Name of the StatefulSet. Once the member serves clients, it writes the ConfigMap NAME-founded, which records
+# that the cluster exists. The member also helps with a scale-down: before it stops, it removes the members of
+# the surplus pods from the cluster. Dolmen only.
 #pod-release: ""
 
-# Point ID of the backup state that all pods restore. 'dolmen backup verify' and 'dolmen snapshot verify' print
-# such IDs. Each ID is restored only once. Dolmen only.
+# Point ID that all pods restore. A point ID identifies the cluster's data at one point in time. 'dolmen backup
+# verify' and 'dolmen snapshot verify' print such IDs. Each ID is restored only once. Dolmen only.
 #pod-restore-point: ""
 
 # Archive that contains --pod-restore-point. Dolmen only.
@@ -573,9 +581,9 @@ peer-transport-security:
 # Comma-separated point IDs that were already restored. The pod does not restore them again. Dolmen only.
 #pod-restored: ""
 
-# The cluster that the Helm release last ran, as DIRECTORY:ID (data directory name and cluster ID). A pod
-# refuses to start if its volume holds older data of a different cluster, as after a missed restore. Dolmen
-# only.
+# The cluster that the Helm release last ran, as DIRECTORY:ID (data directory name and cluster ID). If a pod
+# misses a restore, its volume still holds the data of the previous cluster. The pod detects that with this
+# flag, and refuses to start. Dolmen only.
 #pod-cluster: ""
 
 # File with the initial password of the user root; an existing root user keeps its password. The member turns
@@ -612,7 +620,8 @@ peer-transport-security:
 # Maximum number of revisions that a compaction deletes in one batch; 0 means 1000.
 #compaction-batch-limit: 0
 
-# Pause between compaction batches; 0 means 10ms. A number without a unit is nanoseconds, so 1 means no pause.
+# Pause between compaction batches; 0 means 10ms. For this flag, a number without a unit always means
+# nanoseconds. To run without a pause, set 1.
 #compaction-sleep-interval: 0s
 
 # Idle time after which a watch gets a progress notification; 0 means 10m.

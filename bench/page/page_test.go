@@ -58,8 +58,8 @@ func TestInsertFigures(t *testing.T) {
 		"summary": "In each comparison, etcd 3.7.0 and Dolmen did the same work on the same machine, which had 4 cores\n" +
 			"and also ran the load generator. The processor differs between comparisons.\n" +
 			"The bars for disk writes show one member for 100 minutes, in a store that has been through\n" +
-			"many updates and compactions. Every other bar\n" +
-			"shows three members with a new store, and is the median of 3 rounds or more.\n\n" +
+			"many updates and compactions. Every other bar shows three members with a new store, and is the\n" +
+			"median of 3 rounds or more.\n\n" +
 			"![Bars that compare Dolmen with etcd](docs/performance/chart.svg)\n",
 		"ordinary": "| one round | etcd | Dolmen | ratio | with backup | ratio |\n|---|--:|--:|--:|--:|--:|\n" +
 			"| update p50 | 6.00 ms | 2.00 ms | 3.0 | 3.00 ms | 2.0 |\n",

@@ -45,14 +45,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the cluster survives fewer failures than its size permits"
+          summary: "the failure tolerance is lower than it should be for this number of voters"
           description: "{{ $value }} members of {{ $labels.job }} may fail"
       - alert: DolmenNoLeader
         expr: etcd_server_has_leader == 0 unless on (job, instance) dolmen_server_is_read_replica == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader, so it takes no writes"
+          summary: "{{ $labels.instance }} has no leader, so it cannot accept writes"
       - alert: DolmenReadReplicaCutOff
         expr: etcd_server_has_leader == 0 and on (job, instance) dolmen_server_is_read_replica == 1
         for: 1m
@@ -92,7 +92,7 @@ groups:
         expr: dolmen_disk_stalled == 1 or increase(dolmen_disk_stalls_total[10m]) > 2
         labels: {severity: critical}
         annotations:
-          summary: "the disk of {{ $labels.instance }} does not complete a write"
+          summary: "a write to the disk of {{ $labels.instance }} hangs"
       - alert: DolmenDiskFills
         expr: dolmen_disk_full == 1 unless ignoring (fault) dolmen_disk_fault == 1
         for: 1m
@@ -138,14 +138,14 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "a CPU limit often stops {{ $labels.instance }}"
+          summary: "{{ $labels.instance }} is often throttled by its CPU limit"
           description: "it is stopped in {{ $value | humanizePercentage }} of the periods"
       - alert: DolmenSlowApply
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_server_apply_duration_seconds_bucket[5m]))) > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} applies writes late"
+          summary: "{{ $labels.instance }} is slow to apply committed writes"
           description: "one entry in a hundred takes {{ $value }} s"
       - alert: DolmenRequestsFail
         expr: |
@@ -200,7 +200,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "the certificate of a client of {{ $labels.instance }} expires in less than 30 days"
+          summary: "a client has connected to {{ $labels.instance }} with a certificate that expires in less than 30 days"
           description: "in {{ $value | humanizeDuration }}; dolmen status names the client"
       - alert: DolmenCertificateFileBad
         expr: dolmen_tls_file_outdated == 1
@@ -219,7 +219,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "the backup lacks the last changes of {{ $labels.instance }}"
+          summary: "{{ $labels.instance }} is more than a minute behind in writing changes to the backup"
           description: "since {{ $value | humanizeDuration }}"
       - alert: DolmenBackupFails
         expr: increase(dolmen_backup_failures_total[10m]) > 0
@@ -231,7 +231,7 @@ groups:
         expr: increase(dolmen_backup_gaps_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "changes are missing in the backup"
+          summary: "the backup has a gap, so some points in time cannot be restored"
           description: "of {{ $labels.instance }}"
       - alert: DolmenBackupUnsound
         expr: dolmen_backup_drill_failed > 0
@@ -324,21 +324,21 @@ groups:
         for: 20m
         labels: {severity: warning}
         annotations:
-          summary: "the standby serves only root until it has copied the changed users of its source"
+          summary: "the standby's copy of the user accounts may be outdated, so only administrators can read from it"
           description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
       - alert: DolmenStandbySettings
         expr: max by (job, site) (dolmen_standby_condition{condition="risky_settings"}) == 1
         for: 20m
         labels: {severity: warning}
         annotations:
-          summary: "the settings of the standby would make clients fail after a take-over"
+          summary: "if the standby took over now, its settings would make clients fail"
           description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
       - alert: DolmenDeletionsMissed
         expr: max by (job) (dolmen_site_missed_deletions unless on (job, instance) dolmen_server_is_read_replica == 1) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "clients have deleted keys in the old etcd cluster after it was fenced, and this site still has those keys"
+          summary: "the old site runs etcd, which accepts deletes even when fenced. Clients have deleted keys there that this site still holds"
           description: "{{ $labels.job }}"
       - alert: DolmenOldSiteSilent
         expr: |
@@ -354,5 +354,5 @@ groups:
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "a standby no longer asks this site for changes"
+          summary: "this site has lost contact with a standby, so that standby receives no changes"
           description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
