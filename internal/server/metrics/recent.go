@@ -77,7 +77,8 @@ func (rec *Recorder) FollowShares(c *consensus.Counters) func(context.Context) e
 // addShares adds the metrics that name the disk or a CPU quota as the cause of slow requests.
 func (m *metricSet) addShares(rec *Recorder, c *consensus.Counters) {
 	m.addGaugeFunc("dolmen_disk_slow_writes_ratio",
-		"Share of the raft log writes in the last 10 to 20 seconds that took more than 25 ms, including their sync. 0 with fewer than ten writes.",
+		"Share of raft log writes that took more than 25 ms to write and sync. It covers the last 10 to 20 seconds. 0 "+
+			"if there were fewer than ten writes, which is too few to judge the disk.",
 		func() float64 { return rec.slowWrites.compute(countSlowWrites(c)) })
 	m.addGaugeFunc("dolmen_cpu_throttled_ratio",
 		"Share of the CPU quota's periods in which the kernel throttled the member. It covers the last 10 to 20 "+

@@ -26,24 +26,24 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 			"test).",
 		func(p *diagnosis.SitePage, add addSeries) { addRoles(p.Role, add) }, "role")
 	gauge("dolmen_site_other_role",
-		"1 for the role of the other site. For a standby, the other site is its primary. After a take-over, it is "+
-			"the former primary. All series are 0 without contact.",
+		"1 for the role of the other site. For a standby, the other site is its primary. After a failover, the other "+
+			"site is the former primary. All series are 0 without contact.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			if p.Other != nil {
 				addRoles(p.Other.Role, add)
 			}
 		}, "role")
 	gauge("dolmen_site_silent_seconds",
-		"Time since the other site last answered this member. A fenced site or a drill does not poll the other "+
-			"site, so ignore the value there.",
+		"Time since the other site last answered this member. Ignore the value if this site's role is fenced or "+
+			"drill, because it then does not poll the other site.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			if p.Other != nil {
 				add(p.Other.SilentSeconds, p.Other.Cluster)
 			}
 		}, "site")
 	gauge("dolmen_site_missed_deletions",
-		"Keys that this site still stores although clients deleted them at the former primary, an etcd cluster, "+
-			"after a planned switchover.",
+		"After a switchover from etcd, clients can still delete keys in etcd. Those deletions are not replicated. The "+
+			"metric counts the deleted keys that this site still stores.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			count := 0
 			if p.Missed != nil {
@@ -61,8 +61,8 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 			}
 		}, "site")
 	gauge("dolmen_standby_lag_seconds",
-		"Time since a standby last had all changes of its primary. On the standby itself, the label site is self. "+
-			"On the member that the standby polls, the label is the standby's cluster ID.",
+		"Time since a standby last had all changes of its primary. The standby reports it with site=self. The member "+
+			"that the standby polls also reports it, labeled with the standby's cluster ID.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			for name, s := range currentStandbys(p) {
 				add(s.LagSeconds, name)
@@ -75,10 +75,10 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 			}
 		}, "site")
 	gauge("dolmen_standby_condition",
-		"1 if a standby is in this condition: needs_copy (it needs a full copy of the primary's data), failing "+
-			"(replication fails, which only the standby's leader knows), stopped (it has stopped following), "+
-			"root_only (it serves only root until it has copied changed users), switching (a switchover is in "+
-			"progress) or risky_settings (its settings would make clients fail after a take-over).",
+		"1 if a standby is in the condition that the label names. needs_copy: it needs a full copy of the primary's "+
+			"data. failing: its leader reports a replication error. stopped: it has stopped following the primary. "+
+			"root_only: it serves only root, because its copy of the user accounts may be outdated. switching: a "+
+			"switchover is in progress. risky_settings: its settings would make clients fail after a failover.",
 		addConditions, "site", "condition")
 }
 

@@ -81,8 +81,8 @@ func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 		"Lines of the audit log that were dropped because its queue was full.",
 		func() float64 { return float64(s.Audit.Dropped()) })
 	set.addCounterFunc("dolmen_audit_summarized_total",
-		"Requests that the audit log only counted in a summary, because such requests had used up their share of "+
-			"the log. Examples are requests without a login or without permission.",
+		"Requests that the audit log counted but did not record individually, because the client had used up its "+
+			"quota of log space.",
 		func() float64 { return float64(s.Audit.Summarized()) })
 	set.addCounterFunc("dolmen_log_dropped_total",
 		"Lines of the log that were dropped because an output was stalled or has failed.",
@@ -146,7 +146,7 @@ func (m *metricSet) addStore(s *Sources) {
 		return float64(s.Quota.Limit())
 	})
 	m.addGaugeFunc("etcd_mvcc_db_total_size_in_bytes",
-		"Size of the engine on disk, or the bytes in use if that is larger.",
+		"Size of the engine's files on disk, but never less than etcd_mvcc_db_total_size_in_use_in_bytes.",
 		func() float64 { total, _ := s.DatabaseSizes(); return float64(total) })
 	m.addGaugeFunc("etcd_mvcc_db_total_size_in_use_in_bytes",
 		"Bytes that count towards the quota: all revisions that are not compacted, plus leases, users and roles.",
@@ -181,7 +181,8 @@ func (m *metricSet) addStore(s *Sources) {
 			"of the last minute.",
 		view(func(v *state.View) float64 { roots, _ := v.KV.RetainedRoots(); return float64(roots) }))
 	m.addGaugeFunc("dolmen_mvcc_recent_bytes",
-		"Extra memory used by the earlier versions of the key index that dolmen_mvcc_recent_roots counts.",
+		"Extra memory for earlier versions of the key index. The member retains them to speed up reads at recent "+
+			"revisions.",
 		view(func(v *state.View) float64 { _, bytes := v.KV.RetainedRoots(); return float64(bytes) }))
 }
 
@@ -214,8 +215,8 @@ func (m *metricSet) addOperations(w *state.Metrics) {
 		"Delete operations. Deleting a range counts once. Revoking a lease counts once for each of its keys.",
 		&w.Deletes)
 	counter("etcd_mvcc_txn_total",
-		"Requests with more than one range, put or delete. In a transaction that writes, the compares and the "+
-			"operations count as two separate requests.",
+		"Requests with more than one range, put or delete. As in etcd, a transaction that writes can count twice: "+
+			"once if it evaluates several compares, and once if it runs several operations.",
 		&w.Txns)
 	m.addGaugeFunc("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of the keys and values that were put.",
 		func() float64 { return float64(w.PutBytes.Load()) })
@@ -242,12 +243,11 @@ func (m *metricSet) addDisk(s *Sources) {
 		func() float64 { return c.SlowestWrite.Add(time.Now(), 0).Seconds() }) // adding 0 only reads the maximum
 	m.addGaugeFunc("dolmen_disk_full",
 		"1 if less than dolmen_disk_reserve_bytes is free, if a snapshot from another member does not fit, or if "+
-			"dolmen_disk_fault reports a fault. The temporary files of outgoing snapshots count as free space here, "+
-			"because they are deleted soon.",
+			"dolmen_disk_fault reports a fault.",
 		func() float64 { return boolValue(s.Disks.Usage().Low) })
 	m.addGaugeFunc("dolmen_disk_free_bytes",
-		"Free disk space. If the data and the raft log are on different disks, this is the disk with less space "+
-			"left above its reserve (dolmen_disk_reserve_bytes). NaN if the disks report no size.",
+		"Free disk space, or NaN if it is unknown. If the data and the raft log are on different disks, the metric "+
+			"reports the disk that has less space to spare.",
 		func() float64 {
 			if usage := s.Disks.Usage(); usage.IsKnown() {
 				return float64(usage.Free)
@@ -256,8 +256,8 @@ func (m *metricSet) addDisk(s *Sources) {
 		})
 	m.addGaugeFunc("dolmen_disk_reserve_bytes",
 		"The reserve: disk space that should stay free. Writes that add data succeed only while a majority of the "+
-			"voters have their whole reserve free. A member with less than half of its reserve free stores no more "+
-			"raft log entries, unless it is the only voter.",
+			"voters have their whole reserve free. In a cluster with several voters, a member stops storing writes "+
+			"when less than half of its reserve is free.",
 		func() float64 { return float64(s.Disks.Usage().Reserve) })
 	m.addGaugeFunc("os_fd_limit", "Maximum number of open file descriptors.", func() float64 {
 		return float64(machine.OpenFileLimit())
@@ -354,7 +354,7 @@ func (m *metricSet) addResponseBudget(b *request.Budget) {
 	m.addGaugeFunc("dolmen_answers_waiting", "Requests that are waiting for memory to build their responses.",
 		func() float64 { return float64(b.Waiting()) })
 	m.addCounterFunc("dolmen_answers_refused_total",
-		"Requests refused while they needed memory for their responses: the queue was full, or the wait timed out.",
+		"Requests refused because the queue for response memory was full, or because they waited in it too long.",
 		func() float64 { return float64(b.Refused()) })
 	m.addCounterFunc("dolmen_answers_cut_total",
 		"Responses aborted because their clients read them too slowly while other requests waited for memory.",

@@ -17,10 +17,9 @@ const largeFileBytes = 128 << 20
 // near this member is to one.
 func (m *metricSet) addTolerance(s *Sources) {
 	m.addGaugeFunc("dolmen_failure_tolerance",
-		"How many more voters can fail without stopping writes. A voter counts as failed already if this member "+
-			"cannot reach it, or if it has a problem with lag, its disk or its certificates. Broken links between "+
-			"voters also lower the number. NaN just after the start, and while any voter runs etcd or a Dolmen build "+
-			"that predates this metric (before 1.0).",
+		"How many more voters can fail without stopping writes. A voter already counts as failed if this member "+
+			"cannot reach it, if it lags, or if it has a disk or certificate problem. Broken links between voters "+
+			"also lower the number. NaN just after the member starts, and while any voter runs etcd.",
 		func() float64 {
 			if voters, isKnown := s.Forwarder.Voters(); isKnown {
 				return float64(voters.Tolerance())
@@ -33,9 +32,9 @@ func (m *metricSet) addTolerance(s *Sources) {
 
 	m.add(seriesCollector{
 		prometheus.NewDesc("dolmen_disk_fault",
-			"1 if the disk has this fault, which the member treats like a lack of space. The faults are "+
-				"files-gone (the member's files were deleted or replaced), unwritable (it cannot create files) and "+
-				"few-inodes.",
+			"1 if the disk has the fault that the label names. The member treats a fault like a lack of space. "+
+				"files-gone: the member's files were deleted or replaced. unwritable: the member cannot create files. "+
+				"few-inodes: the file system is running out of inodes.",
 			[]string{"fault"}, nil),
 		func(add func(float64, ...string)) {
 			cause := s.Disks.Usage().Cause
