@@ -444,7 +444,8 @@ func raisedAlarms(st *state.State) seriesCollector {
 func diskLevels(disks *member.DiskMonitor) seriesCollector {
 	return seriesCollector{
 		prometheus.NewDesc("dolmen_member_disk_level",
-			"State of each member's disk: 0 if it has enough free space, 1 if it is nearly full, 2 if it is full. etcd members and members that are down count as 0.",
+			"State of each member's disk: 0 if it has enough free space, 1 if it is nearly full, 2 if it is full. "+
+				"etcd members and members that are down count as 0.",
 			[]string{"server_id", "name"}, nil),
 		func(add func(float64, ...string)) {
 			disks.EachLevel(func(m membership.Member, level member.DiskLevel) {
