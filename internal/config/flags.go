@@ -42,7 +42,7 @@ func (t *optionTable) addMemberOptions(c *Config) {
 	t.uint(&c.MaxWALs, "max-wals",
 		"Number of raft log files to keep; 0 keeps all. Followers that were offline catch up from these "+
 			"files. The member also keeps every file that it needs to restart. Surplus files may remain for up "+
-			"to an hour before they are deleted. A restart begins that hour again.")
+			"to an hour, or longer if the member restarts in the meantime.")
 	t.bool(&c.WALThread, "wal-thread",
 		"Write and sync the raft log on a dedicated thread, which saves CPU time. Applies only on ext4 and "+
 			"XFS. Dolmen only.")
@@ -118,7 +118,8 @@ func (t *optionTable) addLimitOptions(c *Config) {
 		"Size of the chunks in which 'snapshot save' downloads a snapshot, in bytes or with a unit (32K). "+
 			"Dolmen only.")
 	t.value(choiceValue{p: &c.GRPC.Transport, choices: Transports()}, "grpc-transport", formText,
-		"Which gRPC implementation serves clients: 'dolmen' or 'grpc-go'. 'dolmen' is faster. Dolmen only.")
+		"Which gRPC implementation serves clients: 'dolmen' or 'grpc-go'. 'dolmen' is faster. With "+
+			"'grpc-go', changing --max-request-bytes needs a restart. Dolmen only.")
 	t.value(intValue[uint32]{&c.GRPC.MaxConcurrentStreams}, "max-concurrent-streams", formNumber,
 		"Maximum number of open streams per connection.")
 	t.duration(&c.GRPC.KeepAliveMinTime, "grpc-keepalive-min-time", "Minimum interval between a client's pings.")
@@ -186,9 +187,9 @@ func (t *optionTable) addClusterOptions(c *Config) {
 		"Join as a read replica, which serves all client requests but never votes; needs --join. The flag "+
 			"is ignored once the member has data. Dolmen only.")
 	t.value(clusterIDValue{&c.IgnoreCluster}, "ignore-cluster", formNumber,
-		"Hexadecimal ID of an old cluster to ignore. The members of an old cluster may still contact this "+
-			"machine. Normally, --join then does not bootstrap a new cluster. Set this flag to bootstrap one "+
-			"anyway. Dolmen only.")
+		"Hexadecimal ID of an old cluster to ignore. While members of an old cluster still contact this "+
+			"machine, --join does not bootstrap a new cluster. Set this flag to bootstrap one anyway. Dolmen "+
+			"only.")
 	t.value(textValue{&c.NewPeerURLs}, "new-peer-urls", formWords,
 		"New peer addresses of all members after their addresses have changed, as in "+
 			"'a=10.1.0.1,b=10.1.0.2,c=10.1.0.3'. Set the same value on all members. Dolmen only.")
@@ -207,8 +208,8 @@ func (t *optionTable) addClusterOptions(c *Config) {
 	t.text(&c.InitialClusterToken, "initial-cluster-token",
 		"Distinguishes clusters that are bootstrapped on the same addresses.")
 	t.urls(&c.AdvertiseClientURLs, "advertise-client-urls",
-		"This member's client URLs, as clients reach them. If you set --listen-client-urls, you must set "+
-			"this flag too. It is optional if you use --join or a configuration file.")
+		"This member's client URLs, as clients reach them. If you use neither --join nor a configuration "+
+			"file, setting --listen-client-urls requires this flag too.")
 	t.bool(&c.StrictReconfigCheck, "strict-reconfig-check", "Refuse membership changes that would lose the quorum.")
 	t.bool(&c.PreVote, "pre-vote",
 		"Ask for votes before raising the term, so that a returning member does not interrupt the leader.")
@@ -216,10 +217,11 @@ func (t *optionTable) addClusterOptions(c *Config) {
 		"How much history to keep; 0 sets no limit. With --auto-compaction-mode=revision, give a number of "+
 			"revisions. Otherwise give a duration such as '5m'; a plain number then means hours.")
 	t.text(&c.AutoCompactionMode, "auto-compaction-mode",
-		"One of 'periodic', 'revision' or 'size'. The mode 'size' (Dolmen only) keeps as much history as "+
-			"fits the quota. --auto-compaction-retention is a number of revisions in the mode 'revision', and a "+
-			"duration in the other modes.")
-	t.value(v2StagesValue{}, "v2-deprecation", formText, "No effect. Deprecated.").withHelpDefault("write-only")
+		"Mode of automatic compaction: 'periodic', 'revision' or 'size'. The mode 'size' (Dolmen only) "+
+			"keeps as much history as fits the quota. This flag also determines the unit of "+
+			"--auto-compaction-retention.")
+	t.value(v2StagesValue{}, "v2-deprecation", formText,
+		"No effect: as in etcd 3.7, the default always applies. Deprecated.").withHelpDefault("write-only")
 }
 
 // addDiscoveryOptions adds the options for finding the other members. In the help text, they
@@ -374,9 +376,9 @@ func (t *optionTable) addLogOptions(c *Config) {
 		"Comma-separated list of stderr, stdout, systemd/journal or file paths; 'default' means stderr.")
 	t.text(&l.Level, "log-level", "Minimum level to log: debug, info, warn, error, panic, fatal.").reloads()
 	t.text(&l.Format, "log-format",
-		"Log format: 'json', 'console' or 'auto'. On a terminal, 'auto' uses the console format and hides "+
-			"routine startup messages. Elsewhere, 'auto' uses JSON. If the executable is named etcd, 'auto' "+
-			"uses JSON on a terminal too.")
+		"Log format: 'json', 'console' or 'auto'. 'auto' uses JSON if the executable is named etcd, or if "+
+			"the log does not go to a terminal. Otherwise it uses the console format and hides routine startup "+
+			"messages.")
 	t.bool(&l.Rotate, "enable-log-rotation", "Rotate the log file; --log-outputs must name exactly one file.")
 	t.text(&l.RotationJSON, "log-rotation-config-json",
 		"When to rotate: maxsize in MB, maxage in days, maxbackups, localtime, compress.")
@@ -421,8 +423,9 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 			"changes, and is skipped if there are none. Dolmen only.").reloads()
 	t.value(keepValue{b}, "backup-keep", formDuration,
 		"Retention period for point-in-time recovery, as in 30d; 0 keeps everything. Members delete expired "+
-			"data when they take a full snapshot, if their credentials allow deletes. Always give a unit. If a "+
-			"plain number such as 30 would mean less than a day, the members keep everything. Dolmen only.").
+			"data when they take a full snapshot, if their credentials allow deletes. Always give a unit, "+
+			"because a plain 30 would mean 30 seconds. If a plain number amounts to less than a day, the "+
+			"members keep everything. Dolmen only.").
 		reloads()
 	t.duration(&b.VerifyEvery, "backup-verify-every",
 		"Interval between test restores, which restore the archive and compare the result with the members' "+
@@ -469,8 +472,8 @@ func (t *optionTable) addFeatureOptions(c *Config) {
 	t.int(&c.CompactionBatchLimit, "compaction-batch-limit",
 		"Maximum number of revisions that a compaction deletes in one batch; 0 means 1000.")
 	t.value(pauseValue{&c.CompactionSleepInterval}, "compaction-sleep-interval", formDuration,
-		"Pause between compaction batches; 0 means 10ms. For this flag, a number without a unit always "+
-			"means nanoseconds. To run without a pause, set 1.")
+		"Pause between compaction batches. For this flag, a number without a unit always means nanoseconds. "+
+			"0 means 10ms, so set 1 for the shortest pause.")
 	t.duration(&c.WatchProgressNotifyInterval, "watch-progress-notify-interval",
 		"Idle time after which a watch gets a progress notification; 0 means 10m.")
 	t.duration(&c.WarningApplyDuration, "warning-apply-duration",

@@ -35,9 +35,9 @@ type Pod struct {
 func (t *optionTable) addPodOptions(p *Pod) {
 	t.group = "Pods of the Helm chart"
 	t.text(&p.UID, "pod-uid",
-		"UID of this member's pod. If the member is removed from the cluster, it waits until its pod is "+
-			"deleted. In a new pod, which has another UID, the member joins again without its old data. "+
-			"Dolmen only.")
+		"UID of this member's pod. A member that is removed from the cluster waits until its pod is "+
+			"deleted. It then recognizes its new pod by the different UID, and joins again without its old "+
+			"data. Dolmen only.")
 	t.text(&p.Release, "pod-release",
 		"Name of the StatefulSet. Once the member serves clients, it writes the ConfigMap NAME-founded, "+
 			"which records that the cluster exists. The member also helps with a scale-down: before it stops, "+
@@ -47,14 +47,15 @@ func (t *optionTable) addPodOptions(p *Pod) {
 			"'dolmen backup verify' and 'dolmen snapshot verify' print such IDs. Each ID is restored only once. "+
 			"Dolmen only.")
 	t.text(&p.RestoreFrom, "pod-restore-from", "Archive that contains --pod-restore-point. Dolmen only.")
-	t.text(&p.RestoreIdentity, "pod-restore-identity", "File with the age key of that archive. Dolmen only.")
+	t.text(&p.RestoreIdentity, "pod-restore-identity",
+		"File with the age key of the archive at --pod-restore-from. Dolmen only.")
 	t.text(&p.Restored, "pod-restored",
 		"Comma-separated point IDs that were already restored. The pod does not restore them again. "+
 			"Dolmen only.")
 	t.text(&p.Cluster, "pod-cluster",
 		"The cluster that the Helm release last ran, as DIRECTORY:ID (data directory name and cluster ID). "+
-			"If a pod misses a restore, its volume still holds the data of the previous cluster. The pod "+
-			"detects that with this flag, and refuses to start. Dolmen only.")
+			"If a pod misses a restore, its volume still holds the data of the previous cluster. That data does "+
+			"not match this flag, so the pod refuses to start. Dolmen only.")
 	t.text(&p.RootPasswordFile, "pod-root-password-file",
 		"File with the initial password of the user root; an existing root user keeps its password. The "+
 			"member turns authentication on before it serves clients. Dolmen only.")

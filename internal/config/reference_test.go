@@ -107,20 +107,23 @@ Flags, variables and the file accept values in the same forms:
 Dolmen strips spaces and one pair of quotes from around a value, so ` + "`NAME=\"value\"`" +
 	` works in a Docker environment file. Passwords are used unchanged.
 
-If an environment variable ends with a comment (` + "`  # text`" +
-	`), Dolmen drops the comment and logs a warning. This applies to numbers,
-durations, booleans, URLs and values from a fixed set of choices. It also applies to paths, in flags whose names end in
-` + "`-dir` or `-file`" + `. Dolmen keeps the comment if it is part of the name of an existing file or directory.
-In free text, such as a name, a token or ` +
-	"`--initial-cluster`" + `, the comment remains part of the value.
+systemd and Docker treat a comment at the end of an environment variable (` + "`  # text`" + `) as part of the value.
+What Dolmen does with the comment depends on the setting:
+
+| the setting takes | what Dolmen does |
+|---|---|
+| a number, a duration, a boolean, URLs, or one of a fixed set of choices | It drops the comment and logs a warning. |
+| a path, and the flag's name ends in ` + "`-dir` or `-file`" +
+	` | If an existing file or directory has the comment in its name, Dolmen keeps the comment. ` +
+	`Otherwise it drops the comment and logs a warning. |
+| free text, such as a name, a token or ` + "`--initial-cluster`" + ` | It keeps the comment as part of the value. |
 
 In the file, put quotes around text that looks like a number or a boolean. Without quotes, YAML may change the text.
 For example, it reads 0123 as an octal number, so the value becomes 83.
 
 The column "while running" says when a change in the configuration file takes effect:
 
-* **yes**: a few seconds after the change, and at once on SIGHUP. With ` +
-	"`--grpc-transport=grpc-go`, `max-request-bytes`" + ` needs a restart.
+* **yes**: a few seconds after the change, and at once on SIGHUP.
 * *content*: the member reloads the named file when its content changes. Naming another file needs a restart.
 * empty: after a restart.
 
@@ -154,7 +157,10 @@ func renderReference() string {
 			reloadCell(o))
 	}
 	b.WriteString(
-		"\n## Feature gates\n\nFor `--feature-gates`, as in `A=true,B=false`. Each gate accepts both values, but `LeaseCheckpointPersist=true` needs `LeaseCheckpoint=true`.\n\n| gate | stage | default | no effect, because |\n|---|---|---|---|\n")
+		"\n## Feature gates\n\nSet these gates with `--feature-gates`, as in `A=true,B=false`. Each gate accepts " +
+			"both values, but `LeaseCheckpointPersist=true` needs `LeaseCheckpoint=true`. If a gate has no " +
+			"effect in Dolmen, the last column says why.\n\n" +
+			"| gate | stage | default | no effect, because |\n|---|---|---|---|\n")
 	for _, gate := range KnownGates() {
 		fmt.Fprintf(&b, "| `%s` | %s | `%t` | %s |\n", gate.Name, strings.ToLower(gate.Stage), gate.Default,
 			gate.InertReason)
@@ -168,10 +174,11 @@ func renderReference() string {
 func writeFormer(b *strings.Builder) {
 	b.WriteString(
 		"\n## Flags of etcd 3.5 and 3.6\n\netcd 3.7 removed these flags. Dolmen still accepts them as flags, " +
-			"as variables and in the file, and logs their replacements. " +
-			"Do not set both an old flag and its replacement. If you set both, and the old flag is on the command " +
-			"line, the member refuses to start. If the old flag is a variable or a key in the file, the member " +
-			"ignores it and logs a warning.\n\n| flag | now |\n|---|---|\n")
+			"as variables and in the file, and logs their replacements.\n\n" +
+			"If you set both an old flag and its replacement, the result depends on where you set the old flag:\n\n" +
+			"* On the command line: the member refuses to start.\n" +
+			"* In a variable or in the file: the member ignores the old flag and logs a warning.\n\n" +
+			"| flag | now |\n|---|---|\n")
 	for _, f := range formerFlags() {
 		now := codeSpan(f.replacement())
 		switch {

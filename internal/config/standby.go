@@ -68,8 +68,8 @@ func (t *optionTable) addStandbyOptions(s *Standby) {
 	t.text(&s.CAFile, "standby-cacert", "CAs of the other site's certificates. Dolmen only.").
 		withHelpDefault("--trusted-ca-file")
 	t.text(&s.CertFile, "standby-cert",
-		"Client certificate for the other site. If you set no certificate, key or CA file, the member uses "+
-			"--cluster-key instead. Dolmen only.").
+		"Client certificate for the other site. If neither the standby flags nor their defaults name a TLS "+
+			"file, the member connects with --cluster-key. Dolmen only.").
 		withHelpDefault("--client-cert-file, or else --cert-file")
 	t.text(&s.KeyFile, "standby-key", "Key of --standby-cert. Dolmen only.").
 		withHelpDefault("--client-key-file, or else --key-file")
