@@ -40,8 +40,8 @@
 #election-timeout: 1000
 
 # Number of raft log files to keep; 0 keeps all. Followers that were offline catch up from these files. The
-# member also keeps every file that it needs to restart. Surplus files may remain for up to an hour before they
-# are deleted. A restart begins that hour again.
+# member also keeps every file that it needs to restart. Surplus files may remain for up to an hour, or longer
+# if the member restarts in the meantime.
 #max-wals: 5
 
 # Write and sync the raft log on a dedicated thread, which saves CPU time. Applies only on ext4 and XFS. Dolmen
@@ -104,7 +104,8 @@ socket-options:
 # Size of the chunks in which 'snapshot save' downloads a snapshot, in bytes or with a unit (32K). Dolmen only.
 #snapshot-chunk-size: 32K
 
-# Which gRPC implementation serves clients: 'dolmen' or 'grpc-go'. 'dolmen' is faster. Dolmen only.
+# Which gRPC implementation serves clients: 'dolmen' or 'grpc-go'. 'dolmen' is faster. With 'grpc-go', changing
+# --max-request-bytes needs a restart. Dolmen only.
 #grpc-transport: dolmen
 
 # Maximum number of open streams per connection.
@@ -176,8 +177,8 @@ socket-options:
 # once the member has data. Dolmen only.
 #read-replica: false
 
-# Hexadecimal ID of an old cluster to ignore. The members of an old cluster may still contact this machine.
-# Normally, --join then does not bootstrap a new cluster. Set this flag to bootstrap one anyway. Dolmen only.
+# Hexadecimal ID of an old cluster to ignore. While members of an old cluster still contact this machine,
+# --join does not bootstrap a new cluster. Set this flag to bootstrap one anyway. Dolmen only.
 #ignore-cluster: 0
 
 # New peer addresses of all members after their addresses have changed, as in
@@ -204,8 +205,8 @@ socket-options:
 # Distinguishes clusters that are bootstrapped on the same addresses.
 #initial-cluster-token: etcd-cluster
 
-# This member's client URLs, as clients reach them. If you set --listen-client-urls, you must set this flag
-# too. It is optional if you use --join or a configuration file.
+# This member's client URLs, as clients reach them. If you use neither --join nor a configuration file, setting
+# --listen-client-urls requires this flag too.
 #advertise-client-urls: http://localhost:2379
 
 # Refuse membership changes that would lose the quorum.
@@ -218,9 +219,8 @@ socket-options:
 # Otherwise give a duration such as '5m'; a plain number then means hours.
 #auto-compaction-retention: "0"
 
-# One of 'periodic', 'revision' or 'size'. The mode 'size' (Dolmen only) keeps as much history as fits the
-# quota. --auto-compaction-retention is a number of revisions in the mode 'revision', and a duration in the
-# other modes.
+# Mode of automatic compaction: 'periodic', 'revision' or 'size'. The mode 'size' (Dolmen only) keeps as much
+# history as fits the quota. This flag also determines the unit of --auto-compaction-retention.
 #auto-compaction-mode: periodic
 
 discovery-config:
@@ -432,9 +432,8 @@ peer-transport-security:
 # Minimum level to log: debug, info, warn, error, panic, fatal. Changes while running.
 #log-level: info
 
-# Log format: 'json', 'console' or 'auto'. On a terminal, 'auto' uses the console format and hides routine
-# startup messages. Elsewhere, 'auto' uses JSON. If the executable is named etcd, 'auto' uses JSON on a
-# terminal too.
+# Log format: 'json', 'console' or 'auto'. 'auto' uses JSON if the executable is named etcd, or if the log does
+# not go to a terminal. Otherwise it uses the console format and hides routine startup messages.
 #log-format: auto
 
 # Rotate the log file; --log-outputs must name exactly one file.
@@ -494,8 +493,9 @@ peer-transport-security:
 #backup-full-every: 6h0m0s
 
 # Retention period for point-in-time recovery, as in 30d; 0 keeps everything. Members delete expired data when
-# they take a full snapshot, if their credentials allow deletes. Always give a unit. If a plain number such as
-# 30 would mean less than a day, the members keep everything. Dolmen only. Changes while running.
+# they take a full snapshot, if their credentials allow deletes. Always give a unit, because a plain 30 would
+# mean 30 seconds. If a plain number amounts to less than a day, the members keep everything. Dolmen only.
+# Changes while running.
 #backup-keep: 720h0m0s
 
 # Interval between test restores, which restore the archive and compare the result with the members' data.
@@ -544,8 +544,8 @@ peer-transport-security:
 # CAs of the other site's certificates. Dolmen only. The default is --trusted-ca-file.
 #standby-cacert: ""
 
-# Client certificate for the other site. If you set no certificate, key or CA file, the member uses
-# --cluster-key instead. Dolmen only. The default is --client-cert-file, or else --cert-file.
+# Client certificate for the other site. If neither the standby flags nor their defaults name a TLS file, the
+# member connects with --cluster-key. Dolmen only. The default is --client-cert-file, or else --cert-file.
 #standby-cert: ""
 
 # Key of --standby-cert. Dolmen only. The default is --client-key-file, or else --key-file.
@@ -559,8 +559,8 @@ peer-transport-security:
 
 # ---- Pods of the Helm chart ----
 
-# UID of this member's pod. If the member is removed from the cluster, it waits until its pod is deleted. In a
-# new pod, which has another UID, the member joins again without its old data. Dolmen only.
+# UID of this member's pod. A member that is removed from the cluster waits until its pod is deleted. It then
+# recognizes its new pod by the different UID, and joins again without its old data. Dolmen only.
 #pod-uid: ""
 
 # Name of the StatefulSet. Once the member serves clients, it writes the ConfigMap NAME-founded, which records
@@ -575,15 +575,15 @@ peer-transport-security:
 # Archive that contains --pod-restore-point. Dolmen only.
 #pod-restore-from: ""
 
-# File with the age key of that archive. Dolmen only.
+# File with the age key of the archive at --pod-restore-from. Dolmen only.
 #pod-restore-identity: ""
 
 # Comma-separated point IDs that were already restored. The pod does not restore them again. Dolmen only.
 #pod-restored: ""
 
 # The cluster that the Helm release last ran, as DIRECTORY:ID (data directory name and cluster ID). If a pod
-# misses a restore, its volume still holds the data of the previous cluster. The pod detects that with this
-# flag, and refuses to start. Dolmen only.
+# misses a restore, its volume still holds the data of the previous cluster. That data does not match this
+# flag, so the pod refuses to start. Dolmen only.
 #pod-cluster: ""
 
 # File with the initial password of the user root; an existing root user keeps its password. The member turns
@@ -620,8 +620,8 @@ peer-transport-security:
 # Maximum number of revisions that a compaction deletes in one batch; 0 means 1000.
 #compaction-batch-limit: 0
 
-# Pause between compaction batches; 0 means 10ms. For this flag, a number without a unit always means
-# nanoseconds. To run without a pause, set 1.
+# Pause between compaction batches. For this flag, a number without a unit always means nanoseconds. 0 means
+# 10ms, so set 1 for the shortest pause.
 #compaction-sleep-interval: 0s
 
 # Idle time after which a watch gets a progress notification; 0 means 10m.
