@@ -89,7 +89,7 @@ func describeElections(m *Member) string {
 	}
 	changes := m.Metrics.Value("etcd_server_leader_changes_seen_total") - 1 // it counts the first leader
 	if changes > 0 && isWithin(m.ages().NewLeader, recentAge) {
-		return fmt.Sprintf("%s ago, change %.0f since its start", formatAge(m.ages().NewLeader), changes)
+		return fmt.Sprintf("%s ago; leader changes since its start: %.0f", formatAge(m.ages().NewLeader), changes)
 	}
 	return ""
 }

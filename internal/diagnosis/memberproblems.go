@@ -96,9 +96,8 @@ func memberProblems() []Problem {
 	}, {
 		Key: "hangs", Severity: Warning,
 		Sentence: "{member} accepts connections, but does not answer",
-		Advice: "If its log says that it waits, do what that says. Otherwise, check that the " +
-			"others reach its peer URL, " +
-			"look for a busy processor or disk, and restart the member",
+		Advice: "If the member's log says what it is waiting for, follow the advice there. Otherwise, check that " +
+			"the others reach its peer URL, look for a busy processor or disk, and restart the member",
 		found: func(_ *Cluster, m *Member) bool { return m.Listed != nil && m.Hangs },
 	}, {
 		Key: NoReads, Severity: Critical, Page: "troubleshooting.md#a-member-serves-no-reads",

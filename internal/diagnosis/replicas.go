@@ -123,8 +123,8 @@ func refineForReplica(c *Cluster, m *Member, p *Problem) {
 	case NoReads, NoRenewals:
 		p.Severity = Warning
 	case "quorum-lost":
-		p.Advice += ". This read replica has more data than any voter that answers. If another voter can still " +
-			"start, start it first, because it may have even more"
+		p.Advice += ". The voters that do not answer may have more data than this read replica, so first " +
+			"try to start or reach each of them"
 	case "never-ran":
 		p.Advice, p.Page = "Start it with --join and --read-replica. If it is not needed, remove it", replicaPage
 	case "member-down":

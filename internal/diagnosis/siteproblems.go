@@ -330,7 +330,7 @@ func oldSiteRules() []siteRule {
 		return true
 	}}, {Problem{
 		Key: "watches-missed", Severity: Warning,
-		Sentence: "etcd has changed keys after the switch, so watches that have moved here since may lack events",
+		Sentence: "keys have changed in etcd after the switchover, so a watch that moved here later may miss events",
 		Advice: "Remove etcd from the load balancer, and stop it. Restart all clients that watch, such as " +
 			"kube-apiserver. Then run dolmen cluster forget with etcd's ID here",
 	}, func(s *SitePage, _ *Problem) bool { return s.EtcdPassedFork }}, {Problem{

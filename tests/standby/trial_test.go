@@ -174,7 +174,11 @@ func checkRemediesForSpace(w *world) {
 	require.NoError(t, err)
 	_, err = client.Compact(t.Context(), last.Header.Revision, clientv3.WithCompactPhysical())
 	require.NoError(t, err)
-	w.await("status sees only free pages", func(context.Context) error {
+	w.await("status sees only free pages", func(ctx context.Context) error {
+		// etcd 3.4 counts the pages that a compaction has freed only after further commits.
+		if _, err := client.Put(ctx, "small", ""); err != nil {
+			return err
+		}
 		if p := w.awaitProblem("quota", w.a.urls()...); !strings.Contains(p.Advice, "free pages") {
 			return fmt.Errorf("it advises: %s", p.Advice)
 		}
@@ -283,6 +287,12 @@ func TestEtcd34(t *testing.T) {
 		w.b.launch()
 		w.b.members[0].awaitLog(way)
 		require.Contains(t, w.awaitProblem("first-copy", w.b.urls()...).Sentence, way)
+
+		// Other commands name the wait too, and do not blame the endpoint's protocol.
+		takeOver := []string{dolmenProgram(t), "cluster", "take-over", "--endpoints=" + w.b.urls()[0]}
+		out, err := w.b.network.Command(t.Context(), takeOver...).CombinedOutput()
+		require.Error(t, err)
+		require.Contains(t, string(out), "still waits for its first copy")
 	})
 	t.Run("restore", func(t *testing.T) {
 		t.Parallel()

@@ -173,7 +173,11 @@ func (a *Access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 	// has no result for the URLs that were removed above.
 	findCause := func(url string) string {
 		for _, m := range surveyed {
-			if m.Address == url {
+			switch {
+			case m.Address != url:
+			case m.Site().AwaitsFirstCopy():
+				return "it is a new standby that still waits for its first copy: see dolmen status"
+			default:
 				return m.Error
 			}
 		}
