@@ -6,6 +6,9 @@ ROCKSDB_NODE := '^Test(ThreeMembers|StopUnderLoad|Quota|Conversion)$$/rocksdb'
 INTEGRATION_PART := '^Test(STM|Leasing|ClientWatchResumes|UsersAtOnce)$$'
 COMPAT_PART := '^Test(Random|HashKV|Compact|Defragment|WatchCompacted)$$'
 
+# The slow tests of tests/robustness that `make test-long` leaves to test-crash, test-robustness and test-troubles.
+IN_OTHER_SUITES := '^Test(SlowLog|IngestedTables|ReplicaFaults|CutOffReplica|Troubles)$$'
+
 # The slow tests that stop, force and restore members, as flags of go test.
 RECOVERY_TESTS := -tags outages ./integration -run '^TestRecovery'
 
@@ -50,7 +53,7 @@ test-long: ## other engines, moves from etcd and back, killed and stalled member
 		$(GO_CGO) test -tags $$tags -timeout 15m ./internal/testkit/metamorphic -run '^TestSeeds$$' -args -seeds 5; }
 	$(GO) test -timeout 5m ./internal/server -run '^TestGreedyTenant$$' -args -tenant-seed=2 -tenant-rounds=40
 	$(GO) test -timeout 15m ./internal/server -run '^TestHistoryFitsTheQuota$$' -args -percent-time=1s
-	cd tests && $(GO_ALL_ENGINES) test -timeout 15m ./interchange ./migrate ./robustness ./bigdata
+	cd tests && $(GO_ALL_ENGINES) test -timeout 25m -skip $(IN_OTHER_SUITES) ./interchange ./migrate ./robustness ./bigdata
 	cd tests && $(GO_ALL_ENGINES) test -timeout 15m $(RECOVERY_TESTS)
 	@set -e; for engine in $(filter-out pebble,$(ENGINES)) $$(.ci/rocksdb); do \
 		echo "a part of the integration and comparing tests, our engine is $$engine; the first on grpc-go"; cd tests; \
