@@ -57,8 +57,8 @@ func TestInsertFigures(t *testing.T) {
 	for name, want := range map[string]string{
 		"summary": "In each comparison, etcd 3.7.0 and Dolmen did the same work on the same machine, which had 4 cores\n" +
 			"and also ran the load generator. The processor differs between comparisons.\n" +
-			"The bars for disk writes show one member for 100 minutes, in a store that has been through\n" +
-			"many updates and compactions. Every other bar shows three members with a new store, and is the\n" +
+			"In the chart below, disk writes were counted for 100 minutes at a single member, after many updates\n" +
+			"and compactions. Every other bar shows three members with a new store, and is the\n" +
 			"median of 3 rounds or more.\n\n" +
 			"![Bars that compare Dolmen with etcd](docs/performance/chart.svg)\n",
 		"ordinary": "| one round | etcd | Dolmen | ratio | with backup | ratio |\n|---|--:|--:|--:|--:|--:|\n" +

@@ -112,8 +112,8 @@ func (all reports) renderSummary(lang language) string {
 	summary := text{
 		"In each comparison, etcd %s and Dolmen did the same work on the same machine, which had %d cores\n" +
 			"and also ran the load generator. The processor differs between comparisons.\n" +
-			"The bars for disk writes show one member for 100 minutes, in a store that has been through\n" +
-			"many updates and compactions. Every other bar shows three members with a new store, and is the\n" +
+			"In the chart below, disk writes were counted for 100 minutes at a single member, after many updates\n" +
+			"and compactions. Every other bar shows three members with a new store, and is the\n" +
 			"median of %d rounds or more.\n\n" +
 			"![Bars that compare Dolmen with etcd](%s)\n",
 		"在每项对比中，etcd %s 和 Dolmen 都在同一台 %d 核机器上执行相同的任务，压测程序也运行在这台机器上。\n" +

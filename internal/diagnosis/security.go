@@ -267,8 +267,8 @@ func recordChecks() []SecurityCheck {
 		},
 	}, {
 		Key: ignoredGuards, Page: "operations.md#use-a-configuration-file",
-		Sentence: "a security setting has no effect: it is set by a flag or environment variable although the " +
-			"member uses a configuration file, or it has the wrong name in that file",
+		Sentence: "the member ignores a security setting. The setting is either missing from the configuration " +
+			"file, which overrides flags and variables, or misspelled in that file",
 		Advice: "Put the setting into the file under the right key, or remove it. Then restart the member",
 		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure {
 			return openIf(len(f.IgnoredGuards) > 0)

@@ -257,7 +257,7 @@ func standbyRules() []siteRule {
 		return s.lag(), s.LagSeconds > maxStandbyLag && !s.NeedsCopy && s.Error == "" && s.Stopped == ""
 	})}, {Problem{
 		Key: "standby-root-only", Severity: Warning, Alert: "DolmenStandbyRootOnly",
-		Sentence: "the standby's copy of the user accounts may be outdated, so only administrators can read from it",
+		Sentence: "the standby's copy of the user accounts may be outdated, so it serves only administrators",
 		Advice: "It needs a snapshot of the source, because only etcd's snapshots contain the password hashes. " +
 			"Wait for that, unless the standby reports a failure",
 		Command: showSite,
@@ -317,8 +317,8 @@ func (s KnownStandby) IsLost() bool { return s.SilentSeconds > maxStandbySilence
 func oldSiteRules() []siteRule {
 	return []siteRule{{Problem{
 		Key: "deletions-missed", Severity: Critical, Alert: "DolmenDeletionsMissed",
-		Sentence: "the old site runs etcd, which accepts deletes even when fenced. " +
-			"Clients have deleted keys there that this site still holds",
+		Sentence: "clients have deleted keys at the old site, but this site still holds those keys. " +
+			"The old site runs etcd, and fencing cannot stop deletions in etcd",
 		Advice: "Move all clients to this site. List the keys, and delete them here too. Then stop etcd, and run " +
 			"dolmen cluster forget with its ID here",
 	}, func(s *SitePage, p *Problem) bool {

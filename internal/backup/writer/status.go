@@ -218,7 +218,7 @@ func NewMetrics(status func() protocol.BackupStatus) []prometheus.Collector {
 			func(s *protocol.BackupStatus) float64 { return flag(s.Enabled) }),
 		// The newest part of the backup is the last archived entry, see BackupStatus.Writer.
 		gauge("writer",
-			"1 if this member wrote the newest part of the backup and its last attempt to archive changes "+
+			"1 if this member uploaded the backup's newest changes, and the member's last upload attempt "+
 				"succeeded. Normally 1 on one member of the cluster.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.Writer) }),
 		gauge("failing",
@@ -237,7 +237,7 @@ func NewMetrics(status func() protocol.BackupStatus) []prometheus.Collector {
 			func(s *protocol.BackupStatus) float64 { return flag(s.KeepWithoutUnit != "") }),
 		gauge("lag_seconds", "Age of the oldest change that is not in the backup yet.",
 			func(s *protocol.BackupStatus) float64 { return s.LagSeconds }),
-		gauge("backlog_bytes", "Bytes of local files with entries that are waiting to be archived.",
+		gauge("backlog_bytes", "Size of this member's files that hold changes that the backup lacks.",
 			func(s *protocol.BackupStatus) float64 {
 				return float64(s.BacklogBytes)
 			}),
@@ -258,8 +258,7 @@ func NewMetrics(status func() protocol.BackupStatus) []prometheus.Collector {
 				return float64(s.TestRestore.Verified.At.Unix())
 			}),
 		gauge("drill_failed",
-			"Whether the last test restore of the backup failed, or restored data that differs from the "+
-				"members' data.",
+			"1 if the last test restore of the backup failed, or if its result differed from the members' data.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.TestRestore.Failure != "") }),
 		gauge("drill_skipped", "Whether a test restore is due but cannot run. /backup/status says why.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.TestRestore.Skipped != "") }),

@@ -43,7 +43,7 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 		}, "site")
 	gauge("dolmen_site_missed_deletions",
 		"After a switchover from etcd, clients can still delete keys in etcd. Those deletions are not replicated. The "+
-			"metric counts the deleted keys that this site still stores.",
+			"metric counts the keys that were deleted in etcd, but still exist in this cluster.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			count := 0
 			if p.Missed != nil {
@@ -61,8 +61,8 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 			}
 		}, "site")
 	gauge("dolmen_standby_lag_seconds",
-		"Time since a standby last had all changes of its primary. The standby reports it with site=self. The member "+
-			"that the standby polls also reports it, labeled with the standby's cluster ID.",
+		"Time since a standby last had all changes of its primary. The standby reports it with site=self. One member "+
+			"of the primary reports it too, with the standby's cluster ID in that label.",
 		func(p *diagnosis.SitePage, add addSeries) {
 			for name, s := range currentStandbys(p) {
 				add(s.LagSeconds, name)

@@ -172,7 +172,7 @@ func (m *metricSet) addStore(s *Sources) {
 			return float64(indexBytesPerKey*keys + indexBytesPerOldRevision*(v.KV.RevisionCount()-keys))
 		}))
 	m.addGaugeFunc("dolmen_mvcc_held_views",
-		"Older in-memory snapshots of the data that requests are still reading. They delay compaction.",
+		"Number of outdated views of the data that running requests still read. They delay compaction.",
 		func() float64 { return float64(s.State.RetiredViewCount()) })
 	m.addGaugeFunc("dolmen_mvcc_resident_bytes", "Bytes of current values held in memory.",
 		view(func(v *state.View) float64 { bytes, _ := v.KV.ResidentBytes(); return float64(bytes) }))
@@ -215,7 +215,7 @@ func (m *metricSet) addOperations(w *state.Metrics) {
 		"Delete operations. Deleting a range counts once. Revoking a lease counts once for each of its keys.",
 		&w.Deletes)
 	counter("etcd_mvcc_txn_total",
-		"Requests with more than one range, put or delete. As in etcd, a transaction that writes can count twice: "+
+		"Requests that contain more than one operation. As in etcd, a transaction that writes can count twice: "+
 			"once if it evaluates several compares, and once if it runs several operations.",
 		&w.Txns)
 	m.addGaugeFunc("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of the keys and values that were put.",

@@ -27,12 +27,12 @@ func (m *metricSet) addTolerance(s *Sources) {
 			return math.NaN()
 		})
 	m.addGaugeFunc("dolmen_failure_tolerance_possible",
-		"The value of dolmen_failure_tolerance when all voters are healthy: 1 for three voters, 2 for five.",
+		"Number of failures that the cluster survives if all voters are healthy: 1 with three voters, 2 with five.",
 		func() float64 { return float64(diagnosis.Voters{Count: len(s.Consensus.Status().Voters)}.Possible()) })
 
 	m.add(seriesCollector{
 		prometheus.NewDesc("dolmen_disk_fault",
-			"1 if the disk has the fault that the label names. The member treats a fault like a lack of space. "+
+			"1 if the disk has the fault that the label names. The member then acts as if its disk were full. "+
 				"files-gone: the member's files were deleted or replaced. unwritable: the member cannot create files. "+
 				"few-inodes: the file system is running out of inodes.",
 			[]string{"fault"}, nil),

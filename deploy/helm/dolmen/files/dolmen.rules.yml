@@ -324,7 +324,7 @@ groups:
         for: 20m
         labels: {severity: warning}
         annotations:
-          summary: "the standby's copy of the user accounts may be outdated, so only administrators can read from it"
+          summary: "the standby's copy of the user accounts may be outdated, so it serves only administrators"
           description: "standby {{ $labels.site }}, as {{ $labels.job }} reports"
       - alert: DolmenStandbySettings
         expr: max by (job, site) (dolmen_standby_condition{condition="risky_settings"}) == 1
@@ -338,7 +338,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "the old site runs etcd, which accepts deletes even when fenced. Clients have deleted keys there that this site still holds"
+          summary: "clients have deleted keys at the old site, but this site still holds those keys. The old site runs etcd, and fencing cannot stop deletions in etcd"
           description: "{{ $labels.job }}"
       - alert: DolmenOldSiteSilent
         expr: |
