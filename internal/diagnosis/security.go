@@ -267,8 +267,8 @@ func recordChecks() []SecurityCheck {
 		},
 	}, {
 		Key: ignoredGuards, Page: "operations.md#use-a-configuration-file",
-		Sentence: "the member ignores a security setting. The setting is either missing from the configuration " +
-			"file, which overrides flags and variables, or misspelled in that file",
+		Sentence: "the member ignores a security setting. Either the configuration file overrides the flag or " +
+			"variable that sets it, or the file has the setting under the wrong key",
 		Advice: "Put the setting into the file under the right key, or remove it. Then restart the member",
 		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure {
 			return openIf(len(f.IgnoredGuards) > 0)

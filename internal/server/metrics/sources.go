@@ -215,7 +215,8 @@ func (m *metricSet) addOperations(w *state.Metrics) {
 		"Delete operations. Deleting a range counts once. Revoking a lease counts once for each of its keys.",
 		&w.Deletes)
 	counter("etcd_mvcc_txn_total",
-		"Requests that contain more than one operation. As in etcd, a transaction that writes can count twice: "+
+		"Requests that cause more than one range, put or delete. Reading a previous value counts as a range. "+
+			"As in etcd, a transaction that writes can count twice: "+
 			"once if it evaluates several compares, and once if it runs several operations.",
 		&w.Txns)
 	m.addGaugeFunc("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of the keys and values that were put.",
