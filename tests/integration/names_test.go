@@ -17,7 +17,7 @@ import (
 var (
 	flagWord     = regexp.MustCompile("(?:^|[\\s`(/=])--([a-z][a-z0-9-]+)")
 	variableWord = regexp.MustCompile(`\b(?:DOLMEN|ETCD)_([A-Z_]+[A-Z])\b`)
-	bitnamiWord  = regexp.MustCompile(`^ETCD_(ROOT_PASSWORD(_FILE)?|START_FROM_SNAPSHOT|DISASTER_RECOVERY)$`)
+	bitnamiWord  = regexp.MustCompile(`^ETCD_(ROOT_PASSWORD(_FILE)?|NAME_FILE|START_FROM_SNAPSHOT|DISASTER_RECOVERY)$`)
 	pageLink     = regexp.MustCompile(`\]\(([^)\s]+)\)`)
 	fence        = regexp.MustCompile("(?s)(<!-- not run -->\n)?```([a-z]*)\n(.*?)```")
 	tableCode    = regexp.MustCompile("`([^`]+)`")
@@ -31,6 +31,8 @@ func knownFlags(t *testing.T) map[string]bool {
 		// Flags of systemctl and Helm.
 		"now": true, "no-block": true, "no-hooks": true, "atomic": true, "rollback-on-failure": true, "wait": true,
 		"property": true,
+		// A flag of Docker.
+		"health-cmd": true,
 		// Flags of kubeadm, RKE2 and the etcdutl of etcd.
 		"etcd-upgrade": true, "cluster-reset-restore-path": true, "target-version": true, "force": true,
 		// Flags of kube-apiserver and kubectl.
