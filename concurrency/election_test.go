@@ -172,8 +172,8 @@ func TestWithEtcdsElection(t *testing.T) {
 }
 
 // TestObserverBehindCompaction: what the observer has missed was compacted away, so it looks again.
+// It is not parallel, for the same reason as TestBehindCompaction.
 func TestObserverBehindCompaction(t *testing.T) {
-	t.Parallel()
 	ctx := testContext(t)
 	s := ownSession(t, ttl)
 	term, err := concurrency.NewElection(s, t.Name()).Campaign(ctx, "old")

@@ -202,21 +202,24 @@ func TestDeletedByAnother(t *testing.T) {
 }
 
 // TestBehindCompaction: what a waiter has missed was compacted away, so it looks again.
+// It is not parallel, because its compaction would make the waiters of other tests look again too.
 func TestBehindCompaction(t *testing.T) {
-	forHolders(t, func(t *testing.T, take func(*concurrency.Session) func() (*concurrency.Hold, error)) {
-		ctx := testContext(t)
-		s, other := ownSession(t, ttl), ownSession(t, ttl)
-		held, err := take(s)()
-		require.NoError(t, err)
-		gate := &gated{Watcher: other.Client().Watcher, asked: make(chan struct{}, 10), open: make(chan struct{})}
-		other.Client().Watcher = gate
-		next := start(take(other))
-		receive(t, gate.asked)
-		require.NoError(t, held.Release(ctx))
-		compact(t, s.Client())
-		close(gate.open)
-		require.NoError(t, succeeded(t, next).Release(ctx))
-	})
+	for kind, hold := range holders {
+		t.Run(kind, func(t *testing.T) {
+			ctx := testContext(t)
+			s, other := ownSession(t, ttl), ownSession(t, ttl)
+			held, err := hold(ctx, s, t.Name())
+			require.NoError(t, err)
+			gate := &gated{Watcher: other.Client().Watcher, asked: make(chan struct{}, 10), open: make(chan struct{})}
+			other.Client().Watcher = gate
+			next := start(func() (*concurrency.Hold, error) { return hold(ctx, other, t.Name()) })
+			receive(t, gate.asked)
+			require.NoError(t, held.Release(ctx))
+			compact(t, s.Client())
+			close(gate.open)
+			require.NoError(t, succeeded(t, next).Release(ctx))
+		})
+	}
 }
 
 // TestRelease: a hold ends once.
