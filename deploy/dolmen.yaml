@@ -339,9 +339,10 @@ client-transport-security:
 # Maximum TLS version: TLS1.2, TLS1.3, or empty for Go's default.
 #tls-max-version: ""
 
-# Origins allowed to send HTTP requests from a browser to client URLs (CORS); empty or * allows all. The flag
-# does not apply to the web console: other origins can never read the console's pages.
-#cors: '*'
+# Origins of other sites whose pages may send requests from a browser to client URLs (CORS); * allows all.
+# Requests from any other site are refused. The flag does not apply to the web console: other origins can never
+# read the console's pages.
+#cors: ""
 
 # Host names allowed in HTTP requests to client URLs without TLS; empty or * allows all. The web console is
 # stricter: it accepts a host name only if the name is listed here or is in the member's client URLs.
