@@ -29,7 +29,7 @@ func (m *Member) checkCertificates(ctx context.Context) error {
 func (f *frontend) endRevokedWatches(ctx context.Context) error {
 	deadline.Every(ctx, revocationInterval, func(time.Time) {
 		for user, streams := range f.services.EndRevokedWatches() {
-			f.localCopy.lg.Info("ended the watch streams of a user that was deleted or has lost a permission",
+			f.localCopy.lg.Info("ended the watch streams of a user that has lost access",
 				zap.String("user", user), zap.Int("streams", streams))
 		}
 	})

@@ -278,8 +278,7 @@ func TestDeletedUserLosesAccess(t *testing.T) {
 			"a/k")
 		r.awaitWatches(14)
 
-		r.must(r.root.UserChangePassword(r.ctx, "bob", "another"))
-		r.must(r.root.UserRevokeRole(r.ctx, "bob", "bob"))
+		r.must(r.root.RoleRevokePermission(r.ctx, "bob", "b/", "b0"))
 		r.must(r.root.UserDelete(r.ctx, "alice"))
 		_, err = leases.LeaseGrant(withToken, &pb.LeaseGrantRequest{TTL: 600})
 		require.Error(t, err)
@@ -304,7 +303,7 @@ func TestDeletedUserLosesAccess(t *testing.T) {
 		require.ErrorContains(t, last.Err(), "authentication failed")
 		r.awaitWatches(1)
 		r.must(r.root.Put(r.ctx, "a/k", "v"))
-		require.NoError(t, kept(), "as in etcd, a watch outlasts its permission")
+		require.NoError(t, kept())
 	})
 }
 
@@ -328,13 +327,12 @@ func TestDeletedAdministratorLosesSnapshot(t *testing.T) {
 	require.Equal(t, codes.Unavailable, status.Code(err), err)
 }
 
-// TestStrictWatches: clientv3 loses only the watch whose permission is gone, and misses no event of
-// the others. A stream that still has its permissions stays open.
-func TestStrictWatches(t *testing.T) {
+// TestRevokedPermissionEndsWatch: clientv3 loses only the watch whose permission is gone, and
+// misses no event of the others. A stream that still has its permissions stays open.
+func TestRevokedPermissionEndsWatch(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()
 	r := startRevoking(t, func(cfg *config.Config) {
-		cfg.StrictSecurity = true
 		cfg.Auth.Token = "jwt,sign-method=HS256,priv-key=" + servertest.WriteFile(t, t.TempDir(), "key", []byte("key"))
 	})
 	c, err := clientv3.New(clientv3.Config{
@@ -370,17 +368,18 @@ func TestStrictWatches(t *testing.T) {
 	anonymous := r.watch(r.ctx, stranger, "a/k")
 	r.must(r.root.AuthEnable(r.ctx))
 	require.Equal(t, codes.Unavailable, status.Code(anonymous()))
-	_, err = pb.NewLeaseClient(stranger).LeaseGrant(r.ctx, &pb.LeaseGrantRequest{TTL: 600})
-	require.Equal(t, codes.PermissionDenied, status.Code(err))
 	r.must(r.root.Put(r.ctx, "a/k", "last"))
 	require.NoError(t, kept())
 }
 
-// TestStrictCertificates: a connection ends when its certificate expires.
+// TestStrictCertificates: a certificate must name a user, and its connection ends when it expires.
 func TestStrictCertificates(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()
 	r := startRevoking(t, func(cfg *config.Config) { cfg.StrictSecurity = true })
+	_, err := pb.NewLeaseClient(r.dial(r.ca.Issue("stranger", nil))).LeaseGrant(r.ctx, &pb.LeaseGrantRequest{TTL: 600})
+	require.Equal(t, codes.PermissionDenied, status.Code(err))
+
 	brief := r.ca.Issue("alice", nil, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(6 * time.Second) })
 	next := r.watch(r.ctx, r.dial(brief), "a/k")
 	require.Equal(t, codes.Unavailable, status.Code(next()))

@@ -172,7 +172,7 @@ func TestLogin(t *testing.T) {
 			&pb.AuthUserAddRequest{Name: "nul", Password: "a\x00b"}, authOn)
 		for _, try := range [][2]string{
 			{"a", password("a")}, {"a", "wrong"}, {"a", ""}, {"a", strings.Repeat("x", 100_000)}, {"", ""}, {"", "x"},
-			{"absent", "x"}, {"empty", ""}, {"empty", "x"},
+			{"absent", "x"}, {"empty", "x"}, // only etcd accepts the empty password of "empty"
 			{"long", long}, {"long", long + "p"}, {"long", long[1:]}, {"longer", long}, {"none", ""}, {"none", "x"},
 			{"nul", "a\x00b"}, {"nul", "a\x00c"}, {"nul", "a"},
 			{"A", password("a")}, {"root", password("root")}, {"root", password("a")},
@@ -361,8 +361,8 @@ func TestOpenEndedRanges(t *testing.T) {
 	})
 }
 
-// TestWatchAfterRevocation: a watch is checked when it is created, and goes on without its
-// permission. Only in etcd does it also outlast its user.
+// TestWatchAfterRevocation: a new watch is checked by the present permissions, and the others go on
+// while they have theirs. Only in etcd does a watch outlast its permission.
 func TestWatchAfterRevocation(t *testing.T) {
 	compareFilled(t, func(w *realm) {
 		ctx := metadata.AppendToOutgoingContext(w.ctx, "token", w.token("reader"))
@@ -371,22 +371,21 @@ func TestWatchAfterRevocation(t *testing.T) {
 		stream.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("x")})
 		w.callAllAs(root, put("a", "seen"))
 		stream.Recv()
-		w.callAllAs(root, forbid("reader", "a", "c"), put("a", "still seen"))
+		w.callAllAs(root, permit("reader", authpb.READ, "a", ""), forbid("reader", "a", "c"), put("a", "still seen"))
 		stream.Recv()
-		stream.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("a")})
-		w.callAllAs(root, revokeRole("reader", "reader"), put("a", "seen without a role"))
-		stream.Recv()
-		stream.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("a")})
+		stream.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("b")})
 		stream.Cancel(0)
 		stream.Recv()
+		w.callAllAs(root, revokeRole("reader", "reader"))
+		stream.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("a")})
 		w.callAllAs(root, authOff)
 		stream.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("x")})
 		w.callAllAs(nobody, put("x", "seen"))
 		stream.Recv()
+		stream.Cancel(1)
+		stream.Recv()
 		w.callAllAs(nobody, authOn)
 		stream.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("x")})
-		w.callAllAs(root, put("x", "seen still"))
-		stream.Recv()
 		anonymous := w.Watch()
 		anonymous.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("x")})
 		anonymous.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("x"), StartRevision: -1})

@@ -1,6 +1,7 @@
 package compat
 
 import (
+	"cmp"
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
@@ -44,7 +45,9 @@ func (g *generator) passwordOf(user string) string {
 // scheduleSoon schedules a step to run after some others.
 func (g *generator) scheduleSoon(s Step) { g.later = append(g.later, due{2 + g.rng.IntN(25), s}) }
 
+// loginStep returns a login. Only etcd accepts an empty password, so a wrong one takes its place.
 func loginStep(user, password string) Step {
+	password = cmp.Or(password, "wrong")
 	return Step{Op: opLogin, Req: &pb.AuthenticateRequest{Name: user, Password: password}}
 }
 

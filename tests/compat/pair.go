@@ -156,6 +156,9 @@ func (p *pair) runStep(s Step) error {
 			return err
 		}
 	}
+	if err := p.closeEndangeredStreams(s.Req); err != nil {
+		return err
+	}
 	s.Req = relativeTo(p.current, p.compacted, s.Req)
 	resp, err := p.callBoth(func(side *side) (proto.Message, error) { return side.call(s, side.userTokens()) })
 	if err != nil {

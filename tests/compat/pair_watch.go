@@ -15,7 +15,7 @@ func (p *pair) createWatch(step Step, req *pb.WatchCreateRequest) error {
 	stream := step.Stream
 	resp, err := p.mustCallBoth(func(s *side) (proto.Message, error) {
 		if s.logs[stream] == nil {
-			log, err := openWatchLog(withToken(s.ctx, s.userTokens(), step.User), s.conn)
+			log, err := openWatchLog(withToken(s.ctx, s.userTokens(), step.User), s.conn, step.User)
 			if err != nil {
 				return nil, err
 			}
@@ -73,6 +73,39 @@ func (p *pair) cancelWatch(stream string, id int64) error {
 		return nil // events may have been on their way
 	}
 	return compareEvents(stream, id, want, got)
+}
+
+// closeEndangeredStreams compares and closes the streams from which a request may take access away.
+// Only in etcd would they go on.
+func (p *pair) closeEndangeredStreams(req proto.Message) error {
+	for _, stream := range slices.Sorted(maps.Keys(p.oracle.logs)) {
+		if !mayTakeAccess(req, p.oracle.logs[stream].user) {
+			continue
+		}
+		if _, err := p.compareWatches(stream); err != nil {
+			return err
+		}
+
+		delete(p.watches, stream)
+		for _, s := range []*side{p.oracle, p.subject} {
+			s.logs[stream].close()
+			delete(s.logs, stream)
+		}
+	}
+	return nil
+}
+
+// mayTakeAccess reports whether a request can take access away from a stream of the user.
+func mayTakeAccess(req proto.Message, user string) bool {
+	switch r := req.(type) {
+	case *pb.AuthEnableRequest:
+		return true
+	case *pb.AuthUserDeleteRequest, *pb.AuthUserChangePasswordRequest, *pb.AuthUserRevokeRoleRequest:
+		return r.(interface{ GetName() string }).GetName() == user
+	case *pb.AuthRoleDeleteRequest, *pb.AuthRoleRevokePermissionRequest, *pb.AuthRoleGrantPermissionRequest:
+		return user != "root" // a grant can replace the permission to read
+	}
+	return false
 }
 
 func (p *pair) compareAllWatches() error {

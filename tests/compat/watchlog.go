@@ -18,6 +18,8 @@ import (
 // timing, but their order does not.
 type watchLog struct {
 	stream  pb.Watch_WatchClient
+	user    string
+	close   context.CancelFunc
 	changed chan struct{} // holds a token when something came since it was last taken
 
 	mu struct {
@@ -30,12 +32,14 @@ type watchLog struct {
 	}
 }
 
-func openWatchLog(ctx context.Context, conn *grpc.ClientConn) (*watchLog, error) {
+func openWatchLog(ctx context.Context, conn *grpc.ClientConn, user string) (*watchLog, error) {
+	ctx, cancel := context.WithCancel(ctx)
 	stream, err := pb.NewWatchClient(conn).Watch(ctx)
 	if err != nil {
+		cancel()
 		return nil, fmt.Errorf("open watch stream: %w", err)
 	}
-	w := &watchLog{stream: stream, changed: make(chan struct{}, 1)}
+	w := &watchLog{stream: stream, user: user, close: cancel, changed: make(chan struct{}, 1)}
 	w.mu.events = map[int64][]string{}
 	w.mu.canceled = map[int64]*pb.WatchResponse{}
 	go w.receive() // ends with the stream's context

@@ -37,9 +37,9 @@ func (s *Services) matchPassword(ctx context.Context, users *auth.View, name, pa
 	if err != nil {
 		return err
 	}
-	if s.options.StrictSecurity && auth.IsEmptyPassword(password) {
-		// An empty password gets the error of a wrong one, so that the client does not learn
-		// whether the user has this password.
+	if auth.IsEmptyPassword(password) {
+		// Scripts give certificate users an empty password, and so does an unset variable. It gets
+		// the error of a wrong one, so that the client does not learn whether the user has it.
 		return auth.ErrInvalidCredentials
 	}
 	return s.credentials.Passwords.Verify(ctx, s.passwordClient(ctx), name, stored, password)

@@ -28,18 +28,14 @@ func TestEmptyPasswords(t *testing.T) {
 		return base64.StdEncoding.EncodeToString(text)
 	}
 
-	// As in etcd, an empty password works by default. bcrypt takes the others for the same.
-	empty := []string{"", "\x00", strings.Repeat("\x00", 72) + "x"}
+	// A user can have an empty password, but not log in with it. bcrypt takes the others for the same.
 	require.NoError(t, add("old", ""))
-	for _, password := range empty {
-		s.login("old", password)
-	}
-
-	s.services.options.StrictSecurity = true
-	for _, password := range empty {
+	for _, password := range []string{"", "\x00", strings.Repeat("\x00", 72) + "x"} {
 		_, err := s.auth.Authenticate(s.ctx, &pb.AuthenticateRequest{Name: "old", Password: password})
 		requireText(t, rpctypes.ErrGRPCAuthFailed, err)
 	}
+
+	s.services.options.StrictSecurity = true
 	for _, err := range []error{
 		add("new", ""), add("new", "\x00"), change("", ""), change("\x00", ""), change("", hash("")),
 	} {

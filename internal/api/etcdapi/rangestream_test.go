@@ -49,7 +49,7 @@ func TestRangeStreamOutlastsChanges(t *testing.T) {
 		"another user is gone": {changes{{AuthUserDelete: &pb.AuthUserDeleteRequest{Name: "n"}}}, false},
 		"a new password": {
 			changes{{AuthUserChangePassword: &pb.AuthUserChangePasswordRequest{Name: "u", HashedPassword: "eA=="}}},
-			false,
+			true,
 		},
 		"authentication is off": {changes{{AuthDisable: &pb.AuthDisableRequest{}}}, false},
 		"another role replaces its own": {changes{
@@ -81,16 +81,14 @@ func TestRangeStreamOutlastsChanges(t *testing.T) {
 	}
 }
 
-// TestRangeStreamWhenAuthIsTurnedOn: as a watch, a stream without a user ends only with strict
-// security.
+// TestRangeStreamWhenAuthIsTurnedOn: a stream without a user ends.
 func TestRangeStreamWhenAuthIsTurnedOn(t *testing.T) {
 	t.Parallel()
-	for _, isStrict := range []bool{false, true} {
-		s := newSecured(t)
-		require.NoError(t, errorOf(s.auth.AuthDisable(s.root, &pb.AuthDisableRequest{})))
-		s.u, s.services.options.StrictSecurity = s.ctx, isStrict
+	s := newSecured(t)
+	require.NoError(t, errorOf(s.auth.AuthDisable(s.root, &pb.AuthDisableRequest{})))
+	s.u = s.ctx
 
-		keys, _ := s.readWhileChanging(&pb.InternalRaftRequest{AuthEnable: &pb.AuthEnableRequest{}})
-		require.Equal(t, isStrict, keys < 40)
-	}
+	keys, err := s.readWhileChanging(&pb.InternalRaftRequest{AuthEnable: &pb.AuthEnableRequest{}})
+	require.Less(t, keys, 40)
+	requireText(t, rpctypes.ErrGRPCPermissionDenied, err)
 }

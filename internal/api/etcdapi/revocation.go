@@ -1,10 +1,12 @@
 package etcdapi
 
 import (
+	"bytes"
 	"context"
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -15,66 +17,63 @@ import (
 // the user's current rights, and not the token. A token also ends when it expires or when unrelated
 // users change, and neither event takes any rights from the client.
 
-// streamUser is the user of a stream.
+// streamUser is the user of a stream. It never changes.
 type streamUser struct {
 	// name is empty if the stream has begun without a user, while authentication was off.
 	name string
 
-	// since is the auth revision at which the user was first seen to exist, 0 before that.
-	since uint64
-
-	// isUnchecked says that a range stream has begun while authentication was off.
-	isUnchecked bool
-}
-
-// recordExistence sets since if the user exists for the first time. The user of a certificate may
-// be created after its stream, so each check begins with this call.
-func (u *streamUser) recordExistence(users *auth.View) {
-	if u.since == 0 && users.HasUser(u.name) {
-		u.since = users.Revision()
-	}
-}
-
-// wasDeleted reports whether authentication is on and the user was deleted after recordExistence
-// saw it, even if a new user has the same name.
-func (u *streamUser) wasDeleted(users *auth.View) bool {
-	return users.Enabled() && u.since != 0 && users.WasDeleted(auth.Identity{User: u.name, Revision: u.since})
+	// hasLoggedIn is true if a token names the user, and not a certificate. passwordHash is then
+	// the user's hash when the stream began. Hashes are salted, so another one shows a new password
+	// or a new user with the same name, even if a snapshot has skipped the change itself.
+	hasLoggedIn  bool
+	passwordHash []byte
 }
 
 // newStreamUser returns the user of a stream. who is the caller, and users is the view that has
 // authorized the stream.
 func (s *Services) newStreamUser(ctx context.Context, who auth.Identity, users *auth.View) streamUser {
-	if !users.Enabled() { // authentication may be turned on while the stream is open
-		who, _ = s.identifyMetadata(rpc.CallMetadataOf(ctx), users)
+	call := rpc.CallMetadataOf(ctx)
+	if _, hasToken := tokenOf(call); !hasToken {
+		// A certificate also counts while authentication is off, which may change during the stream.
+		name, _ := s.certificateUser(call)
+		return streamUser{name: name}
 	}
-	u := streamUser{name: who.User}
-	u.recordExistence(users)
-	return u
+	hash, _ := users.PasswordHash(who.User) // nil while authentication is off; who is then empty
+	return streamUser{name: who.User, hasLoggedIn: true, passwordHash: hash}
 }
 
-// checkStillAdmin returns rpc.ErrAccessLost if the administrator of a stream was deleted. With
-// Options.StrictSecurity it also does so if the user is no longer an administrator.
-func (s *Services) checkStillAdmin(u *streamUser) error {
-	users := s.member.Users()
-	u.recordExistence(users)
-	if u.wasDeleted(users) || s.options.StrictSecurity && users.CheckAdmin(users.Identity(u.name)) != nil {
+// isValid reports whether authentication is off, or the user exists and its login would still work.
+func (u *streamUser) isValid(users *auth.View) bool {
+	switch {
+	case !users.Enabled():
+		return true
+	case !u.hasLoggedIn:
+		return users.HasUser(u.name)
+	}
+	hash, err := users.PasswordHash(u.name)
+	return err == nil && bytes.Equal(hash, u.passwordHash)
+}
+
+// mayRead reports whether the user's roles allow it to read a range.
+func (u *streamUser) mayRead(users *auth.View, key, end []byte) bool {
+	return users.CheckAccess(users.Identity(u.name), key, end, auth.Read) == nil
+}
+
+// checkStillAdmin returns rpc.ErrAccessLost if the user of a stream is no longer an administrator.
+func (u *streamUser) checkStillAdmin(users *auth.View) error {
+	if !u.isValid(users) || users.CheckAdmin(users.Identity(u.name)) != nil {
 		return rpc.ErrAccessLost
 	}
 	return nil
 }
 
-// checkStillReader returns auth.ErrPermissionDenied if the user of a range stream was deleted, or
-// may no longer read the rest of its range. A stream that has begun while authentication was off
-// needs the permission only with Options.StrictSecurity.
-func (s *Services) checkStillReader(u *streamUser, users *auth.View, key, end []byte) error {
-	u.recordExistence(users)
-	switch {
-	case u.wasDeleted(users):
+// checkStillReader returns auth.ErrPermissionDenied if the user of a range stream may no longer
+// read the rest of its range.
+func (u *streamUser) checkStillReader(users *auth.View, key, end []byte) error {
+	if !u.isValid(users) || !u.mayRead(users, key, end) {
 		return auth.ErrPermissionDenied
-	case u.isUnchecked && !s.options.StrictSecurity:
-		return nil
 	}
-	return users.CheckAccess(users.Identity(u.name), key, end, auth.Read)
+	return nil
 }
 
 // watchGuard ends a watch stream whose user has lost access.
@@ -82,10 +81,12 @@ type watchGuard struct {
 	stream *watch.Stream
 	cancel context.CancelCauseFunc
 
+	// user is set before the first watch is created, so before any event.
+	user atomic.Pointer[streamUser]
+
 	// mu guards the fields below. The goroutine that receives the stream's requests shares them
 	// with EndRevokedWatches.
-	mu   sync.Mutex
-	user streamUser
+	mu sync.Mutex
 
 	// checked has the users and roles by which hasLostAccess has last checked the stream. Until the
 	// first check, it has those that authorized the first watch. It is nil before the first watch.
@@ -96,25 +97,42 @@ type watchGuard struct {
 	isStale bool
 }
 
-// recordWatch records that a watch was added to the stream. users has authorized it for user.
-func (g *watchGuard) recordWatch(user streamUser, users *auth.View) {
+// mayDeliver reports whether the stream's user may get events. It takes no lock.
+//
+// The caller must take users after it has got the events. A member publishes its state before the
+// events, so users then has every change that precedes them in the log. The events' own keys are
+// checked, because their watch may have been canceled meanwhile.
+func (g *watchGuard) mayDeliver(users *auth.View, events []watch.Event) bool {
+	if !users.Enabled() || len(events) == 0 {
+		return true
+	}
+
+	user := g.user.Load()
+	if !user.isValid(users) {
+		return false
+	}
+	for i := range events {
+		if !user.mayRead(users, events[i].Key, nil) {
+			return false
+		}
+	}
+	return true
+}
+
+// recordWatch records that a watch was added to the stream. users has authorized it.
+func (g *watchGuard) recordWatch(users *auth.View) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.user.name == "" {
-		g.user = user
-	}
 	if g.checked == nil {
 		g.checked = users
 	}
 	g.isStale = g.isStale || g.checked != users
 }
 
-// hasLostAccess reports whether the stream must end. That is so if its user was deleted or, with
-// isStrict, may no longer read the range of one of its watches. No stream loses access before its
-// first watch, or while authentication is off. currentUsers returns the present users and roles.
-//
-// user is the name of the stream's user if lost is true. Otherwise the caller must ignore it.
-func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool) (user string, lost bool) {
+// hasLostAccess reports whether the stream must end, because its user is no longer valid or may no
+// longer read the range of one of its watches. No stream loses access before its first watch, or
+// while authentication is off. currentUsers returns the present users and roles.
+func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
@@ -124,27 +142,17 @@ func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool
 
 	hasNoWatch := g.checked == nil
 	isAlreadyChecked := g.checked == users && !g.isStale // a new check would have the same result
-	if hasNoWatch || isAlreadyChecked {
-		return "", false
+	if hasNoWatch || isAlreadyChecked || !users.Enabled() {
+		return false
 	}
 
 	// The view is recorded before the checks below, so that later calls skip them until users or
 	// roles change. If a check fails, the stream ends and the record is not used again.
 	g.checked, g.isStale = users, false
 
-	// The user of a certificate may be created after the stream has begun. wasDeleted notices a
-	// deletion only once the user has been recorded as existing.
-	g.user.recordExistence(users)
-	if g.user.wasDeleted(users) {
-		return g.user.name, true
-	}
-
-	if !isStrict || !users.Enabled() {
-		return "", false
-	}
-	who := users.Identity(g.user.name)
-	isForbidden := func(r watch.Range) bool { return users.CheckAccess(who, r.Key, r.End, auth.Read) != nil }
-	return g.user.name, slices.ContainsFunc(g.stream.Ranges(), isForbidden)
+	user := g.user.Load()
+	isForbidden := func(r watch.Range) bool { return !user.mayRead(users, r.Key, r.End) }
+	return !user.isValid(users) || slices.ContainsFunc(g.stream.Ranges(), isForbidden)
 }
 
 // watchGuards has the guards of all open watch streams.
@@ -174,14 +182,14 @@ func (w *watchGuards) list() []*watchGuard {
 	return slices.AppendSeq(make([]*watchGuard, 0, len(w.all)), maps.Keys(w.all))
 }
 
-// EndRevokedWatches ends the watch streams of deleted users with rpc.ErrAccessLost. With
-// Options.StrictSecurity it also ends those with a watch that their user may no longer read. It
-// returns the number of ended streams by user. The member calls it at intervals.
+// EndRevokedWatches ends the watch streams whose users have lost access, with rpc.ErrAccessLost. It
+// returns the number of ended streams by user. The member calls it at intervals, for the streams
+// that no forbidden event has ended yet.
 func (s *Services) EndRevokedWatches() map[string]int {
 	ended, currentUsers := map[string]int{}, s.member.Users
 	for _, g := range s.watchGuards.list() {
-		if user, lost := g.hasLostAccess(currentUsers, s.options.StrictSecurity); lost {
-			ended[user]++
+		if g.hasLostAccess(currentUsers) {
+			ended[g.user.Load().name]++
 			s.watchGuards.remove(g)
 			g.cancel(rpc.ErrAccessLost)
 			g.stream.Close() // the handler may be blocked by a client that does not read
