@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net"
 	"net/http"
-	"slices"
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/rpc"
@@ -33,7 +32,7 @@ func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 
 	m := &host.Member{
 		ClusterName:      fmt.Sprintf("%x (%s)", f.localCopy.id.Cluster, cfg.Name),
-		Hosts:            slices.Clone(cfg.HostWhitelist),
+		Hosts:            ownHosts(cfg),
 		IsReadOnly:       cfg.Console != config.ConsoleWrite,
 		CertificateNames: cfg.ClientTLS.NamesUsers(),
 		Listener:         host.Listen(),
@@ -42,12 +41,6 @@ func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 	}
 	for _, u := range cfg.AdvertiseClientURLs {
 		m.URLs = append(m.URLs, u.String())
-	}
-
-	// Without TLS, the console refuses a request whose Host header has an unknown name, to prevent
-	// DNS rebinding. Browsers use the names in this member's client URLs, so add those.
-	for _, u := range slices.Concat(cfg.AdvertiseClientURLs, cfg.ListenClientURLs, cfg.ListenClientHTTPURLs) {
-		m.Hosts = append(m.Hosts, u.Hostname())
 	}
 
 	f.console = &servedConsole{newConsole(m), m.Listener}
@@ -63,8 +56,8 @@ func (f *frontend) configForOtherMembers() *tls.Config {
 	return f.ClientTLS.VerifyingConfig()
 }
 
-// ServeHTTP implements http.Handler. It removes the header of --cors, which by default lets the
-// scripts of all sites read responses.
+// ServeHTTP implements http.Handler. It removes the header of --cors, which lets the scripts of
+// other sites read responses.
 func (c *servedConsole) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Del("Access-Control-Allow-Origin")
 	c.Console.ServeHTTP(w, r)

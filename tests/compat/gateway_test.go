@@ -125,7 +125,7 @@ func TestGatewayKV(t *testing.T) {
 		}
 		for _, header := range []string{
 			"Content-Type: text/plain", "Content-Type: application/json", "Accept: text/html",
-			"Origin: http://example.com", "Grpc-Timeout: 1S", "Grpc-Timeout: x", "Grpc-Metadata-hasleader: true",
+			"Grpc-Timeout: 1S", "Grpc-Timeout: x", "Grpc-Metadata-hasleader: true",
 			"Grpc-Timeout: 1n",
 		} {
 			r.send(http.MethodPost, "/v3/kv/range", `{"key":"`+k+`"}`, header)
@@ -278,7 +278,8 @@ func TestGatewayOff(t *testing.T) {
 func TestGatewayHosts(t *testing.T) {
 	compare(t, harness.Options{Args: []string{"--host-whitelist=127.0.0.1", "--cors=http://a.example:1"}},
 		func(r *Recorder) {
-			for _, origin := range []string{"http://a.example:1", "http://b.example:1"} {
+			// Only etcd executes the requests of other origins.
+			for _, origin := range []string{"http://a.example:1", "http://" + r.server.Endpoint()} {
 				for _, verb := range []string{http.MethodPost, http.MethodOptions} {
 					resp, err := r.roundTrip(r.ctx, verb, "/v3/kv/range", strings.NewReader(`{"key":"YQ=="}`),
 						"Origin: "+origin)

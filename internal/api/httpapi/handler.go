@@ -208,9 +208,13 @@ func writeJSON(cfg Config, w http.ResponseWriter, r *http.Request, value any) {
 
 // AccessConfig says which clients may use the client URLs.
 type AccessConfig struct {
-	// CORS lists the origins of pages whose scripts may use the client URLs in a browser. An empty
-	// list or "*" allows all.
+	// CORS lists the origins of pages whose scripts may use the client URLs in a browser, besides
+	// the member's own pages. "*" allows all.
 	CORS []string
+	// ListenURLs are the client URLs at which the member listens.
+	ListenURLs []url.URL
+	// OwnHosts lists the host names that are known to mean this member, besides localhost.
+	OwnHosts []string
 	// HostWhitelist lists the host names under which clients without TLS may reach the member. An
 	// empty list or "*" allows all.
 	HostWhitelist []string
@@ -236,26 +240,6 @@ func newAccessControl(cfg Config, next *Mux) *AccessControl {
 	return &AccessControl{next, cfg}
 }
 
-// canonicalOrigin returns an origin in the form that browsers send: in lower case, and without the
-// default port. If text is not an origin, for example "*", it is returned unchanged.
-func canonicalOrigin(text string) string {
-	u, err := url.Parse(strings.ToLower(text))
-	if err != nil || u.Scheme == "" || u.Host == "" {
-		return text
-	}
-	if port := u.Port(); port == "80" && u.Scheme == "http" || port == "443" && u.Scheme == "https" {
-		u.Host = strings.TrimSuffix(u.Host, ":"+port)
-	}
-	return u.Scheme + "://" + u.Host
-}
-
-// isSameOrigin reports whether a request comes from a page on the same host to which it is sent.
-// The schemes may differ, because a proxy in front of the member may terminate TLS.
-func isSameOrigin(r *http.Request, origin string) bool {
-	scheme, _, _ := strings.Cut(origin, "://")
-	return canonicalOrigin(origin) == canonicalOrigin(scheme+"://"+r.Host)
-}
-
 // listAllows reports whether a list contains the value or allows all values.
 func listAllows(list []string, value string) bool {
 	return len(list) == 0 || slices.Contains(list, "*") || slices.Contains(list, value)
@@ -265,7 +249,7 @@ func listAllows(list []string, value string) bool {
 // other requests to the Mux. It refuses three kinds of requests first:
 //   - a request without TLS to a host name that HostWhitelist does not allow
 //   - a request to the JSON gateway whose certificate names a user, which the gateway would ignore
-//   - a websocket from an origin that is not allowed
+//   - a browser's request for a page whose origin is not allowed
 func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// Some clients still call the former paths of the gateway.
 	for _, former := range [...]string{"/v3beta/", "/v3alpha/"} {
@@ -285,18 +269,8 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	origin := r.Header.Get("Origin")
-	switch {
-	case len(a.cfg.CORS) == 0 || slices.Contains(a.cfg.CORS, "*"): // all origins are allowed
-		addCORS(w, "*")
-	case slices.Contains(a.cfg.CORS, canonicalOrigin(origin)):
-		addCORS(w, origin)
-	case origin != "" && isWebsocketUpgrade(r) && !isSameOrigin(r, origin):
-		// The request comes from a page of another host, whose origin is not in the list. For a
-		// normal request it is enough to omit the CORS headers: the browser then hides the response
-		// from the page. But browsers ignore these headers for websockets, so a websocket must be
-		// refused here.
-		http.Error(w, "websockets are not allowed from "+origin+" (--cors)", http.StatusForbidden)
+	if err := a.admitOrigin(w, r); err != nil {
+		http.Error(w, err.Error(), http.StatusForbidden)
 		return
 	}
 
@@ -325,12 +299,6 @@ func (a *AccessControl) losesIdentity(r *http.Request) bool {
 	return slices.ContainsFunc(r.TLS.VerifiedChains, func(chain []*x509.Certificate) bool {
 		return len(chain) > 0 && chain[0].Subject.CommonName != ""
 	})
-}
-
-func addCORS(w http.ResponseWriter, origin string) {
-	w.Header().Set("Access-Control-Allow-Methods", "POST, GET, OPTIONS, PUT, DELETE")
-	w.Header().Set("Access-Control-Allow-Origin", origin)
-	w.Header().Set("Access-Control-Allow-Headers", "accept, content-type, authorization")
 }
 
 // unknownHostText returns the text for a refused host name. It begins with etcd's sentence, which

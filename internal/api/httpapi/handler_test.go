@@ -195,7 +195,7 @@ func TestResponses(t *testing.T) {
 		if test.status != 200 || strings.HasSuffix(test.body, "ok\n") {
 			require.Equal(t, nosniff, w.Header().Get("X-Content-Type-Options"), "%s %s", test.method, test.path)
 		}
-		require.Equal(t, "*", w.Header().Get("Access-Control-Allow-Origin"))
+		require.Empty(t, w.Header().Get("Access-Control-Allow-Origin"))
 	}
 }
 
@@ -300,7 +300,7 @@ func TestAccess(t *testing.T) {
 		allow        string
 	}{
 		{"good:2379", "http://app", false, 200, "http://app"},
-		{"good", "http://other", false, 200, ""},
+		{"good", "http://other", false, 403, ""},
 		{"[::1]:2379", "", false, 200, ""},
 		{"bad:2379", "http://app", false, 421, ""},
 		{"bad", "http://app", true, 200, "http://app"},
@@ -325,7 +325,7 @@ func TestAccess(t *testing.T) {
 	}
 	require.Equal(t, 1, f.logs.FilterMessage("rejecting HTTP request to prevent DNS rebinding attacks").Len())
 
-	open := newFixture(t, &member{}, nil)
+	open := newFixture(t, &member{}, func(c *Config) { c.CORS = []string{"*"} })
 	w := do(open.Client, "OPTIONS", "/nothing")
 	require.Equal(t, 200, w.Code)
 	require.Empty(t, w.Body.String())
@@ -349,7 +349,7 @@ func TestOriginsOfWebsockets(t *testing.T) {
 		status int
 	}{
 		{[]string{"*"}, "https://other.example", http.StatusTeapot},
-		{nil, "https://other.example", http.StatusTeapot},
+		{nil, "https://other.example", http.StatusForbidden},
 		{[]string{"https://App.example:443"}, "https://other.example", http.StatusForbidden},
 		{[]string{"https://App.example:443"}, "https://app.example", http.StatusTeapot},
 		{[]string{"https://App.example:443"}, "http://app.example", http.StatusForbidden},

@@ -261,7 +261,7 @@ func TestServedReadOnly(t *testing.T) {
 		"store.example:1": http.StatusOK,
 		"localhost":       http.StatusOK,
 	} {
-		res, _ := plain.request(http.MethodGet, "keys", "", "Host", name, "Origin", "http://other.example")
+		res, _ := plain.request(http.MethodGet, "keys", "", "Host", name)
 		require.Equal(t, status, res.StatusCode, name)
 		require.Empty(t, res.Header.Get("Access-Control-Allow-Origin"))
 	}
