@@ -390,6 +390,7 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 		p.User = rd.cluster.API().Username
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
+	s.signOutIfRefused(current, err)
 
 	switch {
 	case err != nil: // of openReader or editOrUndo

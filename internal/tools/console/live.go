@@ -18,6 +18,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
@@ -110,6 +111,9 @@ type liveMessage struct {
 	More   int  // the number of further events that pass the filter, but have no row in Events
 	IsCut  bool // some changes were not searched: they are neither in Events nor counted in More
 	Error  string
+
+	// NeedsSignIn makes the browser load the page again, which then is the form to sign in.
+	NeedsSignIn bool
 }
 
 // keyRow is a version of a key in a list, or its deletion.
@@ -128,7 +132,10 @@ type keyRow struct {
 // parameter "from", it first replays the changes since that revision. The page asks for a replay
 // when the user sets a filter, so that earlier changes are searched too.
 func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *session) {
-	refuse := func(err error) { http.Error(w, explain(err), chooseStatus(err)) }
+	refuse := func(err error) {
+		s.signOutIfRefused(current, err)
+		http.Error(w, explain(err), chooseStatus(err))
+	}
 	c, _, err := current.connection(s.Connect)
 	if err != nil {
 		refuse(err)
@@ -193,6 +200,11 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		<-begun
 	}
 	rd.streamEvents(w, changes)
+
+	changes.mu.Lock()
+	ended := changes.ended
+	changes.mu.Unlock()
+	s.signOutIfRefused(current, ended)
 }
 
 // liveChanges has the events for the next message of a live view. It is safe for concurrent use.
@@ -335,6 +347,7 @@ func (c *liveChanges) take() liveMessage {
 
 	if c.ended != nil {
 		message.Error = explain(c.ended)
+		message.NeedsSignIn = needsSignIn(rpcerr.Mentioned(c.ended.Error())) // a refused watch has only a text
 	}
 	c.events, c.more, c.isCut = nil, 0, false
 	return message

@@ -123,6 +123,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 		p, err = s.surveyInstead(ctx, rd, err)
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
+	s.signOutIfRefused(current, err)
 
 	switch {
 	case needsSignIn(err):

@@ -401,6 +401,7 @@ func (s *Server) serveForm(
 	if err == nil {
 		next, err = submit(rd, ctx)
 	}
+	s.signOutIfRefused(current, err)
 
 	switch {
 	case needsSignIn(err):

@@ -53,3 +53,49 @@ func TestLiveViewLosesAccess(t *testing.T) {
 		require.Regexp(t, "permission denied|password", string(rest))
 	}
 }
+
+// TestSessionEndsWithItsPassword: after a password change, each page leads to the form to sign in,
+// and a live view shows no later value.
+func TestSessionEndsWithItsPassword(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	members, c := startServing(t, []string{"--console=read"})
+	enableUsers(t, c)
+	_, err := c.UserGrantRole(t.Context(), "alice", "root")
+	require.NoError(t, err)
+	signIn := func() *browser {
+		b := members[0].browse("")
+		b.Timeout = time.Minute
+		b.post(http.StatusOK, "sign-in", "name", "alice", "password", "secret")
+		b.get(http.StatusOK, "overview") // the session now has a token for the pages of members
+		return b
+	}
+	browsers := map[string]*browser{}
+	for _, page := range []string{"overview", "cluster", "load", "backup", "keys"} {
+		browsers[page] = signIn()
+	}
+	watching := signIn()
+	live, err := watching.Get(watching.base + "events?prefix=/app/")
+	require.NoError(t, err)
+	defer live.Body.Close()
+
+	_, err = c.UserChangePassword(t.Context(), "alice", "another")
+	require.NoError(t, err)
+	_, err = c.Put(t.Context(), "/app/later", "v")
+	require.NoError(t, err)
+	events, err := io.ReadAll(live.Body)
+	require.NoError(t, err)
+	require.NotContains(t, string(events), "/app/later")
+	require.Contains(t, string(events), "data-sign-in")
+	for page, b := range browsers {
+		require.Contains(t, b.get(http.StatusForbidden, page), `name="password"`, page)
+	}
+
+	// The sessions have forgotten the old password.
+	_, err = c.UserChangePassword(t.Context(), "alice", "secret")
+	require.NoError(t, err)
+	browsers["live"] = watching
+	for _, b := range browsers {
+		b.get(http.StatusForbidden, "keys")
+	}
+}

@@ -329,6 +329,7 @@ if (live) {
     source.onopen = source.onerror = show;
     source.onmessage = event => {
       held = [...held, ...parse(event.data).querySelectorAll('li')].slice(-maxRows);
+      if (held.at(-1)?.hasAttribute('data-sign-in')) location.reload();
       show();
     };
   };

@@ -8,6 +8,8 @@ import (
 	"net/http"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
 	"github.com/dolmen-io/dolmen/internal/server/host"
 )
 
@@ -226,5 +228,12 @@ func (s *Server) signOut(current *session) {
 		current.replace(nil, false)
 	case current.key.id != "": // otherwise other browsers share the session, and it has no password
 		s.sessions.end(current)
+	}
+}
+
+// signOutIfRefused signs a session out if err says that its password no longer works.
+func (s *Server) signOutIfRefused(current *session, err error) {
+	if errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed) {
+		s.signOut(current)
 	}
 }

@@ -3,6 +3,7 @@
 package backend
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -109,6 +110,48 @@ func (c *session) openMembers() (*remote.Client, error) {
 	return &own, nil
 }
 
+// askMembers calls ask with the result of openMembers, unless the password no longer works. ask
+// reports whether members have withheld their answer. The token may then have been revoked, so
+// askMembers tries once more after a new login.
+func (c *session) askMembers(ask func(m *remote.Client, loginErr error) (isWithheld bool)) error {
+	begun := time.Now()
+	for {
+		m, err := c.openMembers()
+		if m == nil {
+			return err
+		}
+		if err != nil && errors.Is(rpcerr.Mentioned(err.Error()), rpctypes.ErrAuthFailed) { // also over HTTP
+			return rpctypes.ErrAuthFailed
+		}
+		if !ask(m, err) || err != nil || !c.dropLoginBefore(begun) {
+			return nil
+		}
+	}
+}
+
+// dropLoginBefore makes openMembers log in again, if the user has a password and the last login is
+// older than t. It reports whether it has done so.
+func (c *session) dropLoginBefore(t time.Time) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.Password == "" || !c.loggedIn.Before(t) {
+		return false
+	}
+	c.loggedIn = time.Time{}
+	return true
+}
+
+// fetchAsAdmin returns the result of fetch, which reads a page that is only for administrators.
+func fetchAsAdmin[T any](c *session, fetch func(*remote.Client) (T, error)) (page T, err error) {
+	refusal := c.askMembers(func(m *remote.Client, loginErr error) bool {
+		if err = loginErr; err == nil {
+			page, err = fetch(m)
+		}
+		return errors.Is(err, remote.ErrNoAdministrator)
+	})
+	return page, classifyRefusal(cmp.Or(refusal, err))
+}
+
 // userAccess returns the access of the user, with the short timeout that "status" has for a login.
 func (c *session) userAccess() *remote.Access {
 	a := *c.Access
@@ -171,37 +214,33 @@ func (c *session) findWriters(
 
 // ReadStatus implements console.Cluster. Like the command, it goes on without a login if the
 // cluster has no majority.
-func (c *session) ReadStatus(ctx context.Context, withSamples bool) (*console.Status, error) {
-	members, err := c.openMembers()
-	if members == nil {
+func (c *session) ReadStatus(ctx context.Context, withSamples bool) (status *console.Status, err error) {
+	err = c.askMembers(func(members *remote.Client, _ error) bool {
+		status = readStatus(ctx, members, c.flags(), remote.SurveyOptions{
+			PrefersToken: true, WithSamples: withSamples, Skipped: c.untrusted.list(time.Now()),
+		})
+		c.untrusted.remember(status.Cluster)
+		return status.Cluster.NeedsUser() && !status.IsTenant
+	})
+	if err != nil {
 		return nil, err
 	}
-	status := readStatus(ctx, members, c.flags(), remote.SurveyOptions{
-		PrefersToken: true, WithSamples: withSamples, Skipped: c.untrusted.list(time.Now()),
-	})
-	c.untrusted.remember(status.Cluster)
 	return status, nil
 }
 
 // ReadTop implements console.Cluster.
 func (c *session) ReadTop(ctx context.Context) (*telemetry.TopPage, error) {
-	m, err := c.openMembers()
-	if err != nil {
-		return nil, err
-	}
-	page, err := m.FetchTop(ctx)
-	return page, classifyRefusal(err)
+	return fetchAsAdmin(c, func(m *remote.Client) (*telemetry.TopPage, error) { return m.FetchTop(ctx) })
 }
 
 // ReadBackup implements console.Cluster. It asks a member for the status of the continuous backup.
 func (c *session) ReadBackup(ctx context.Context) (*console.Backup, error) {
-	m, err := c.openMembers()
+	found, err := fetchAsAdmin(c, func(m *remote.Client) (*console.Backup, error) {
+		status, err := m.FetchBackupStatus(ctx)
+		return &console.Backup{BackupStatus: status}, err
+	})
 	if err != nil {
 		return nil, err
-	}
-	found := &console.Backup{}
-	if found.BackupStatus, err = m.FetchBackupStatus(ctx); err != nil {
-		return nil, classifyRefusal(err)
 	}
 
 	// The page shows the commands that list the archive and fetch a state from it.
