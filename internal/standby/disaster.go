@@ -20,7 +20,7 @@ func (s *Site) takeOverAlone(ctx context.Context, r *site.Record, o protocol.Sit
 	switch {
 	case rewinds && r.BeforeDrill == nil:
 		return nil, refuse("this drill began without saving the data; to take back its writes, first run "+
-			"`dolmen undo --prefix '' --to %d`, and then leave out --drill-writes", r.Fork)
+			"`dolmen undo --prefix '' --to %d`, and then use --drill-writes=keep", r.Fork)
 	case rewinds && r.BeforeDrill.Member != s.MemberID:
 		redirect := s.plan("The data from before the drill is in %s.", r.BeforeDrill.Place)
 		redirect.Member = r.BeforeDrill.Member
@@ -134,6 +134,7 @@ func (s *Site) planLoss(r *site.Record, rewinds bool, silent []site.Address) *pr
 	default:
 		plan.Caution("This site has not followed it since %s or earlier. All its changes since then are lost, and "+
 			"this site's own changes stay.", r.Since.Format(time.RFC3339))
+		plan.HasDrill = r.Role == site.Drill // it began without saving the data
 	}
 	if page.Other.Error != "" {
 		plan.Say("The last error was: %s.", page.Other.Error)

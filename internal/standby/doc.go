@@ -11,7 +11,8 @@
 // headroom for that longer time.
 //
 // One rule says whether a member is more open than its source (describeOpening). The record has the
-// source's locks, so a restart needs no contact.
+// source's locks, so a restart needs no contact. An open leader begins to follow no source without
+// its operator's word. A standby that already follows one goes on, and reports the opening.
 //
 // # Phases
 //

@@ -80,7 +80,7 @@ func describeDrillLoss(plan *protocol.SiteAnswer, before *site.SavedData, rewind
 		plan.Caution("%s This site returns to its data from before the drill, and drops the drill's writes.", began)
 		return
 	}
-	plan.Caution("%s The drill's writes and deletions stay, unless you add --drill-writes=discard.", began)
+	plan.Caution("%s The drill's writes and deletions stay.", began)
 	plan.HasDrill = true
 }
 

@@ -138,12 +138,21 @@ func (s *Site) warnOfOpening(ctx context.Context, _ tenure) {
 
 var errUnconfirmed = errors.New(diagnosis.AwaitsConfirmation)
 
-// confirmFirstCopy asks the person who has started this member, if there is one, before an open
-// standby gets the data of the source at p.
+// openError is the reason for which a member fetches no copy of a source that is better protected.
+// opening is the result of describeOpening.
+func openError(opening string) error {
+	return fmt.Errorf("this standby would be more open than its source: %s. %s", opening, diagnosis.CloseStandbyAdvice)
+}
+
+// confirmFirstCopy returns an error if an open standby must not get the data of the source at p. It
+// asks the person who has started this member, if there is one.
 func (l *leader) confirmFirstCopy(ctx context.Context, p *position) error {
 	confirm, opening := l.Flags.Standby.ConfirmOpen, describeOpening(l.Flags, p.locks, p.Auth.Enabled)
-	if confirm == nil || opening == "" {
+	switch {
+	case opening == "":
 		return nil
+	case confirm == nil:
+		return openError(opening)
 	}
 
 	l.reportWork(func(w *work) { w.err = errUnconfirmed })

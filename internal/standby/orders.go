@@ -63,6 +63,9 @@ func (s *Site) follow(ctx context.Context, o protocol.SiteOrder) (*protocol.Site
 		return nil, refuse("the role of %v is %s; run the command at the site that is to become the standby. "+
 			"If neither site accepts writes, first take over at the one with the data", source, p.role())
 	}
+	if opening := describeOpening(s.Flags, p.locks, p.Auth.Enabled); opening != "" {
+		return nil, refuse("%v", openError(opening))
+	}
 	if !o.IsConfirmed {
 		plan := s.planFollow(r, source, p)
 		if p.isEtcd {
@@ -103,9 +106,6 @@ func (s *Site) planFollow(r *site.Record, source site.Address, p *position) *pro
 	if p.Record.JumpedTo <= s.revision() {
 		plan.Say(
 			"Restart the clients of this site afterwards, because the source may use its revisions for other changes.")
-	}
-	if opening := describeOpening(s.Flags, p.locks, p.Auth.Enabled); opening != "" {
-		plan.Say("Warning: this member is more open than that site: %s.", opening)
 	}
 	if plan.Role == site.Primary {
 		plan.IsDangerous = true

@@ -54,6 +54,10 @@ func TestDisasterDuringDrill(t *testing.T) {
 	w.b.compact(w.b.churn())
 	w.a.kill()
 
+	script := w.startDolmen(w.b.urls()[1:2], "cluster", "take-over", "--accept-data-loss", "--yes")
+	require.Error(t, script.Wait())
+	require.Contains(t, script.Output.String(), "--drill-writes=discard")
+
 	terminal := commandtest.OpenTerminal(t, 200, 50)
 	cmd := w.outside.Command(t.Context(),
 		dolmenProgram(t), "cluster", "take-over", "--accept-data-loss", "--endpoints="+w.b.urls()[1])

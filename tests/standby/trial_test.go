@@ -82,21 +82,32 @@ func TestStandbyOfLockedEtcd(t *testing.T) {
 	m, lockedTLS := w.b.members[0], w.tls
 	w.tls, w.serverFlags = nil, nil
 
-	// Without a terminal, the command line of a release starts.
-	w.b.start()
-	w.b.requireKey("/registry/secrets/s")
-	m.awaitLog(warning)
-	problem := w.awaitProblem("standby-open", m.url())
-	require.Equal(t, diagnosis.Critical, problem.Severity)
-	require.Regexp(t, "client port.*peer port", problem.Sentence)
-
-	// The member remembers the locks of its source, also in a drill.
 	restart := func(more ...string) {
 		w.b.kill()
 		m.flags = slices.Concat(flags, more)
 		w.b.start()
 	}
+
+	// Without a terminal, the standby waits for the flag.
+	w.b.launch()
+	m.awaitLog("set --standby-accept-open")
+	require.Contains(t, w.awaitProblem("first-copy", m.url()).Sentence, warning)
+	require.NotContains(t, m.Log(), harness.ReadyLine)
+	restart("--standby-accept-open")
+	w.b.requireKey("/registry/secrets/s")
+
+	// A standby that has its copy goes on, as after an upgrade.
+	restart()
+	m.awaitLog(warning)
+	problem := w.awaitProblem("standby-open", m.url())
+	require.Equal(t, diagnosis.Critical, problem.Severity)
+	require.Regexp(t, "client port.*peer port", problem.Sentence)
+
+	// The member remembers the locks of its source, also in a drill. It fetches no new copy.
 	w.b.dolmen("cluster", "take-over", "--drill", "--yes")
+	follow := w.startDolmen(w.b.urls(), "cluster", "follow", "--yes")
+	require.Error(t, follow.Wait())
+	require.Contains(t, follow.Output.String(), "set --standby-accept-open")
 	w.link.Cut()
 	restart()
 	m.awaitLog(warning)

@@ -32,6 +32,8 @@ type siteCall struct {
 	yes    bool
 	// asksAboutDrill is true if a person chooses whether the writes of a drill stay.
 	asksAboutDrill bool
+	// keepsDrill is true if the operator has chosen that they stay.
+	keepsDrill bool
 
 	// run sets the following.
 	in     io.Reader
@@ -158,7 +160,7 @@ func (c *siteCall) planAndConfirm(
 	ctx context.Context, client *clientv3.Client, members *clientv3.MemberListResponse,
 ) error {
 	plan, err := c.callResponsible(ctx, client, members)
-	if err == nil && plan.HasDrill && c.asksAboutDrill {
+	if err == nil && plan.HasDrill && !c.keepsDrill {
 		if err = c.askAboutDrill(ctx); err == nil && c.order.DiscardsDrill {
 			plan, err = c.callResponsible(ctx, client, members)
 		}

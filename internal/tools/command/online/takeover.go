@@ -53,8 +53,8 @@ affected.`,
 	flags.BoolVar(&c.order.AcceptsLoss, "accept-data-loss", false,
 		"take over although the primary does not answer")
 	flags.StringVar(&c.drillWrites, "drill-writes", "",
-		"with --accept-data-loss during a drill: \"keep\" or \"discard\" the drill's writes (default: ask in a "+
-			"terminal; keep without a terminal or with --yes)")
+		"with --accept-data-loss during a drill: \"keep\" or \"discard\" the drill's writes; required without a "+
+			"terminal, and with --yes")
 	flags.BoolVar(&c.order.IsDrill, "drill", false,
 		"rehearse a failover: the standby accepts writes, and the primary keeps running")
 	flags.BoolVar(&c.cancels, "cancel", false,
@@ -86,6 +86,7 @@ func (c *takeOverCall) completeOrder(isTerminal bool) error {
 func (c *siteCall) chooseDrillWrites(word string) bool {
 	switch strings.ToLower(strings.TrimSpace(word)) {
 	case "keep":
+		c.keepsDrill = true
 	case "discard":
 		c.order.AcceptsLoss, c.order.DiscardsDrill = false, true
 	default:
@@ -94,8 +95,15 @@ func (c *siteCall) chooseDrillWrites(word string) bool {
 	return true
 }
 
-// askAboutDrill has no default, because either answer drops data.
+var errDrillUndecided = errors.New("nothing was changed, because this site has the writes of a drill; add " +
+	"--drill-writes=discard to take over with the data from before the drill, or --drill-writes=keep")
+
+// askAboutDrill has no default, because either answer drops data. It fails if it cannot ask.
 func (c *siteCall) askAboutDrill(ctx context.Context) error {
+	if !c.asksAboutDrill {
+		return errDrillUndecided
+	}
+
 	fmt.Fprint(c.Stderr, `This site has the writes of a drill. With which data shall it take over?
   discard   the source's data from before the drill
   keep      the present data, with the drill's writes and deletions

@@ -40,6 +40,9 @@ func TestTakeOverFlags(t *testing.T) {
 
 func TestQuestionAboutDrill(t *testing.T) {
 	c := siteCall{Process: &command.Process{Stderr: io.Discard}, in: strings.NewReader("\n")}
+	require.ErrorIs(t, c.askAboutDrill(t.Context()), errDrillUndecided)
+
+	c.asksAboutDrill = true
 	require.ErrorContains(t, c.askAboutDrill(t.Context()), "nothing was changed")
 
 	c.in = strings.NewReader("discard\r\n")
