@@ -56,7 +56,8 @@ func writeParent(t *testing.T, dir string) string {
 func TestParentNames(t *testing.T) {
 	t.Parallel()
 	parent := writeParent(t, t.TempDir())
-	const all = `monitoring: {enabled: true}, tls: {issuer: ca}, userSecret: "{{ .Release.Name }}-user", ` +
+	const all = `monitoring: {enabled: true}, tls: {keySecret: "", issuer: ca}, ` +
+		`userSecret: "{{ .Release.Name }}-user", ` +
 		`backup: {secret: "{{ .Release.Name }}-keys"}, standby: {caSecret: "{{ .Release.Name }}-ca"}`
 
 	for _, test := range []struct{ release, values, want string }{
@@ -84,7 +85,11 @@ func TestParentNames(t *testing.T) {
 		}
 	}
 
-	output, err := renderChart(t, "blue", parent, "etcd: {enabled: false}")
+	output, err := renderChart(t, "blue", parent, "")
+	require.NoError(t, err, output)
+	require.Contains(t, output, "secretName: blue-key", "the example has TLS")
+
+	output, err = renderChart(t, "blue", parent, "etcd: {enabled: false}")
 	require.NoError(t, err, output)
 	require.NotContains(t, output, "shop/charts/")
 
@@ -95,9 +100,11 @@ func TestParentNames(t *testing.T) {
 	require.Equal(t, "blue", decodeKind[apps.StatefulSet](t, output, "StatefulSet").Name)
 }
 
-// liveInParent enables the chart in a running parent, whose secret has the password of root.
+// liveInParent enables the chart in a running parent, whose secret has the password of root. It
+// runs without TLS, so that the job and the commands need that password.
 func liveInParent(r *release) {
 	writeParent(r.t, r.dir)
+	r.run("sed -i 's/tls: .*/acceptOpenPeers: true/' shop/values.yaml")
 	r.name = "shop-etcd"
 	r.startClient(clientv3.Config{Username: "root", Password: "open:sesame"})
 	const upgrade = "helm upgrade --install --wait shop ./shop "

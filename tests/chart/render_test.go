@@ -96,6 +96,8 @@ func TestValues(t *testing.T) {
 		"nameOverride: store":                                             {"serviceName: dolmen-store-peers"},
 		"{rootPassword: {secret: a}, userSecret: b, tls: {keySecret: c}}": {"/root/password", "!ETCDCTL_USER"},
 
+		"{rootPassword: {secret: a}, acceptOpenPeers: true}": {"/root/password", "--insecure"},
+
 		"standby: null":            {"!standby"},
 		"standby: {caSecret: far}": {"--standby-cacert=", `secretName: "far"`, "!standby-of", "!standby-cert"},
 
@@ -193,6 +195,7 @@ func TestRefusedValues(t *testing.T) {
 		"fullnameOverride: Store":                  `"Store" cannot name the objects`,
 		"nameOverride: " + strings.Repeat("a", 46): "at most 52",
 		"tls: {keySecret: key, issuer: ca}":        "tls.keySecret takes the place of",
+		"rootPassword: {secret: a}":                "leaves the peer port open",
 		"standby: {of: a1}":                        "at '/standby/of': got string, want array",
 		`standby: {of: ["root:secret@a1"]}`:        "at '/standby/of/0'",
 

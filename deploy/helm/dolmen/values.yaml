@@ -53,7 +53,7 @@ restore:
   identitySecret: ""
 
 # A second site, see docs/kubernetes.md. On the primary, set only the secrets. It needs them to follow the other site after a switchover.
-# If the primary requires client certificates or has users, set tls too. Otherwise every pod can read the copy.
+# If the primary requires client certificates or has users, set tls too. Otherwise the standby fetches no copy.
 standby:
   # Client addresses of the primary, such as ["https://a1:2379", "https://a2:2379"]. A new release becomes its read-only standby.
   of: []
@@ -75,6 +75,9 @@ rootPassword:
   secret: ""
   # The key in that secret. Its value must not end with a line break.
   key: password
+
+# Allows rootPassword without tls. The peer port needs no login, so every pod that reaches it can then read and change all data.
+acceptOpenPeers: false
 
 # A secret with ETCDCTL_USER=root:password. While authentication is on, reducing replicas needs this, rootPassword or tls.keySecret.
 userSecret: ""

@@ -6,6 +6,9 @@
 {{- if and $hasKey (or .Values.tls.secret .Values.tls.issuer) }}
 {{- fail "tls.keySecret takes the place of tls.secret and tls.issuer; keep one of them" }}
 {{- end }}
+{{- if and (include "dolmen.passwordSecret" .) (not $tls) (not .Values.acceptOpenPeers) }}
+{{- fail "rootPassword without tls leaves the peer port open, through which every pod can read and change all data; set tls.keySecret for a new release, or accept that risk with acceptOpenPeers=true" }}
+{{- end }}
 {{- $keyFlag := "--cluster-key=/etc/dolmen/tls/cluster.key" }}
 {{- $listen := printf "--listen-peer-urls=%s://0.0.0.0:2380" $scheme }}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
