@@ -1,7 +1,8 @@
 # A configuration file with the keys that have an effect, and their defaults: dolmen --config-file dolmen.yaml
 #
 # To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored, and the log names them.
-# What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key with a value is named in the log.
+# What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key with a value is named in the log,
+# and refused if it resembles a security setting. "dolmen check-config" checks this file.
 #
 # `make docs` writes this file.
 
@@ -185,8 +186,8 @@ socket-options:
 # 'a=10.1.0.1,b=10.1.0.2,c=10.1.0.3'. Set the same value on all members. Dolmen only.
 #new-peer-urls: ""
 
-# With --join: allow this member to join a running cluster even if it has no peer certificate. Use this flag
-# only on a network that only the members can reach. Dolmen only.
+# With --join: allow a new member to serve other machines without TLS, and to join a running cluster without a
+# peer certificate. Use this flag only on a network that only trusted machines can reach. Dolmen only.
 #insecure: false
 
 # How long a voting member must be unreachable before the leader replaces it with a new member. The minimum is
@@ -306,7 +307,8 @@ client-transport-security:
   # Private key for --client-cert-file.
   #client-key-file: ""
 
-  # Require a certificate from clients.
+  # Require a certificate from clients. A member that has required certificates stops doing so only if you set
+  # this flag to false.
   #client-cert-auth: false
 
   # Revocation list (CRL) for client certificates.
@@ -368,7 +370,8 @@ peer-transport-security:
   # Private key for --peer-client-cert-file.
   #client-key-file: ""
 
-  # Require a certificate from other members.
+  # Require a certificate from other members. A member that has required certificates stops doing so only if
+  # you set this flag to false.
   #client-cert-auth: false
 
   # CA that signs members' certificates.
@@ -452,7 +455,7 @@ peer-transport-security:
 # Which requests to record in the audit log. 'none' records nothing. 'auth' records logins, changes of users
 # and roles, snapshots, and any read or watch that covers at least 90% of all keys. 'auth' also records
 # requests that attach a standby cluster or control a failover. 'write' adds all other changes. 'all' adds all
-# other reads. Dolmen only. Changes while running.
+# other reads. Dolmen only. The default is write with --audit-log, or else none. Changes while running.
 #audit-level: none
 
 # Audit levels by key prefix, 'prefix=level,prefix=level'; the longest prefix wins. Dolmen only. Changes while
@@ -473,12 +476,11 @@ peer-transport-security:
 # Days to keep rotated files; 0 means no limit. Dolmen only.
 #audit-max-age: 0
 
-# Maximum number of rotated files to keep; 0 means no limit. Dolmen only.
+# Maximum number of rotated files to keep, unless --audit-keep needs more; 0 means no limit. Dolmen only.
 #audit-max-backups: 10
 
-# Period that the audit log should cover, as in 90d. 'dolmen status' warns if --audit-max-size and
-# --audit-max-backups are too low for this period. The flag does not prevent the deletion of old files. 0 turns
-# the warning off. Dolmen only.
+# Period for which no rotated file is deleted, as in 90d. The disk must have room for the lines of this period.
+# Dolmen only.
 #audit-keep: 0s
 
 

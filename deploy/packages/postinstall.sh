@@ -38,6 +38,9 @@ if [ -z "$running" ]; then
 	# No advice to start the service: beside a member under another unit, it would wait for the port, and then serve an empty store.
 	echo "dolmen: the service is not running, and the package does not start it. A member under another unit runs its old version until you restart that unit."
 	echo "dolmen: for a new member, see docs/install.md#systemd. To replace etcd, see docs/migration.md#in-place"
+elif ! /usr/bin/dolmen check-config --unit dolmen; then
+	# The upgrade itself succeeds, so that the other packages of the run are configured.
+	echo "dolmen: the member still runs the old version. DO NOT RESTART IT before this command succeeds: dolmen check-config --unit dolmen"
 elif names_others; then
 	echo "dolmen: the member still runs the old version. Restart one member after the other, the leader last: dolmen cluster may-stop --wait=5m && systemctl restart dolmen"
 else

@@ -46,6 +46,8 @@ func (c *Config) settings() (s *config.Config, err error) {
 	if err := c.completeTLS(&c.PeerTLSInfo, &s.PeerTLS); err != nil {
 		return nil, fmt.Errorf("embed: Config.PeerTLSInfo: %w", err)
 	}
+	s.ClientTLS.WaivesClientCert = c.FlagsExplicitlySet["client-cert-auth"] || s.ClientTLS.WaivesClientCert
+	s.PeerTLS.WaivesClientCert = c.FlagsExplicitlySet["peer-client-cert-auth"] || s.PeerTLS.WaivesClientCert
 	return s, c.refuseUnsupported()
 }
 

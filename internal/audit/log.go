@@ -60,7 +60,6 @@ type Log struct {
 	cfg                 Config
 	saved               Saved // from the run before
 	dropped, summarized atomic.Int64
-	history             atomic.Pointer[history] // nil until the file is opened
 
 	mu struct {
 		sync.Mutex

@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -85,8 +84,7 @@ type File struct {
 	// MaxSize is in MB, MaxAge in days, and MaxBackups is the number of old files. If MaxAge and
 	// MaxBackups are 0, all old files are kept.
 	MaxSize, MaxAge, MaxBackups int
-	// Keep is how long the operator wants lines to stay, or 0. It does not lift the limits above;
-	// see Log.BackupsNeeded and quotaPeriod.
+	// Keep is how long an old file stays in spite of these limits, or 0. See also quotaPeriod.
 	Keep time.Duration
 }
 
@@ -135,8 +133,6 @@ func (f File) backups() (found []backup) {
 type rotatedFile struct {
 	File
 	lg *zap.Logger
-	// history is updated whenever a file is opened.
-	history *atomic.Pointer[history]
 
 	file *os.File    // nil while no file is open
 	info fs.FileInfo // of file, when it was opened
@@ -208,7 +204,6 @@ func (f *rotatedFile) rotate(info fs.FileInfo) error {
 // reopen opens the file at the path. It first removes old files, which may make room.
 func (f *rotatedFile) reopen() error {
 	f.removeOld(time.Now())
-	f.history.Store(new(f.readHistory()))
 
 	file, err := f.open()
 	if err != nil {
@@ -238,16 +233,17 @@ func (f *rotatedFile) reopen() error {
 	return nil
 }
 
-// removeOld removes the old files that are too many or too old.
+// removeOld removes the old files that are too many or too old, unless f.Keep protects them.
 func (f *rotatedFile) removeOld(now time.Time) {
 	for i, old := range f.backups() {
-		if f.MaxBackups > 0 && i >= f.MaxBackups || f.MaxAge > 0 && old.rotated.Before(now.AddDate(0, 0, -f.MaxAge)) {
-			if err := os.Remove(old.path); err != nil {
-				f.lg.Warn("could not remove an old file of the audit log", zap.Error(err))
-			} else if f.Keep > 0 && now.Sub(old.rotated) < f.Keep {
-				f.lg.Warn("removed a file of the audit log that is younger than --audit-keep",
-					zap.String("path", old.path))
-			}
+		isSurplus := f.MaxBackups > 0 && i >= f.MaxBackups
+		isExpired := f.MaxAge > 0 && old.rotated.Before(now.AddDate(0, 0, -f.MaxAge))
+		isKept := f.Keep > 0 && now.Sub(old.rotated) < f.Keep
+		if isKept || !isSurplus && !isExpired {
+			continue
+		}
+		if err := os.Remove(old.path); err != nil {
+			f.lg.Warn("could not remove an old file of the audit log", zap.Error(err))
 		}
 	}
 }

@@ -55,29 +55,19 @@ func TestQuotasOverTime(t *testing.T) {
 	}
 }
 
-func TestBackupsNeeded(t *testing.T) {
+// TestKeepProtectsFiles: only files from before the period count as surplus.
+func TestKeepProtectsFiles(t *testing.T) {
 	t.Parallel()
 	const day = 24 * time.Hour
 	now, dir := time.Now(), t.TempDir()
-	f := File{Path: filepath.Join(dir, "audit.log"), MaxBackups: 10, Keep: 90 * day}
-	require.Zero(t, f.backupsNeeded(f.readHistory(), now), "no file is full yet")
-
-	// Two files were filled in six days.
-	first := putOf("a")
-	first.Begun = now.Add(-6 * day)
-	oldest := filepath.Join(dir, "audit-"+now.Add(-3*day).UTC().Format(backupTime)+".log")
-	require.NoError(t, os.WriteFile(oldest, []byte(newTestChain().link(first, marks{})), 0o600))
-	require.NoError(t, os.WriteFile(filepath.Join(dir, "audit-"+now.UTC().Format(backupTime)+".log"), nil, 0o600))
-	require.Equal(t, 30, f.backupsNeeded(f.readHistory(), now))
-	require.Zero(t, f.backupsNeeded(f.readHistory(), now.Add(12*day)), "the log has become quiet")
-
-	for _, enough := range []int{30, 0} {
-		f.MaxBackups = enough
-		require.Zero(t, f.backupsNeeded(f.readHistory(), now))
+	for _, age := range []time.Duration{0, time.Second, 89 * day, 91 * day} {
+		name := "audit-" + now.Add(-age).UTC().Format(backupTime) + ".log"
+		require.NoError(t, os.WriteFile(filepath.Join(dir, name), nil, 0o600))
 	}
 
-	// Without a readable line, the time of the rotation counts.
-	f.MaxBackups = 10
-	require.NoError(t, os.WriteFile(oldest, []byte("other output\n"), 0o600))
-	require.Equal(t, 60, f.backupsNeeded(f.readHistory(), now))
+	f := &rotatedFile{File: File{Path: filepath.Join(dir, "audit.log"), MaxBackups: 1, Keep: 90 * day}}
+	f.removeOld(now)
+	require.Len(t, f.backups(), 3)
+	f.removeOld(now.Add(100 * day))
+	require.Len(t, f.backups(), 1)
 }

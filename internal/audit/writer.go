@@ -44,7 +44,7 @@ func newWriter(l *Log) *writer {
 	w := &writer{Log: l, out: &stream{out: l.cfg.Out}, chain: chain{member: l.cfg.Member}}
 	w.headFile = headFile{fsys: l.cfg.Files, path: l.cfg.SavedPath}
 	if l.cfg.File.Path != "" {
-		w.out = &rotatedFile{File: l.cfg.File, lg: l.cfg.Logger, history: &l.history}
+		w.out = &rotatedFile{File: l.cfg.File, lg: l.cfg.Logger}
 	}
 	return w
 }

@@ -31,8 +31,9 @@ type RootPassword struct {
 	// Initial is the password with which the member adds the user root, if root does not exist.
 	// Unless it is empty, the member turns authentication on before it serves clients.
 	Initial string
-	// IsIgnored is true if the variable is set outside the image that implements it.
-	IsIgnored bool
+	// WasIgnored is true if Initial comes from the variable, but outside Bitnami's image. etcd and
+	// releases up to 1.4 ignore it there, so a member may have run without authentication.
+	WasIgnored bool
 }
 
 // readBitnami takes the variables of Bitnami's start scripts out of env. It refuses the settings

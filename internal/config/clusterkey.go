@@ -71,7 +71,7 @@ func (c *Config) ClusterKey() string { return c.ClientTLS.ClusterKey }
 // defaultURLs returns the default of the listen and advertised URLs with a port.
 func (c *Config) defaultURLs(port string) []url.URL {
 	urls := localURL(port)
-	if c.ClusterKey() != "" {
+	if c.ClusterKey() != "" || port == clientPort && c.Image.AddsTLS {
 		urls[0].Scheme = "https"
 	}
 	return urls

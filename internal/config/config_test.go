@@ -131,7 +131,7 @@ func TestDefaultIsValid(t *testing.T) {
 // TestOrigins takes origins as people copy them from a browser.
 func TestOrigins(t *testing.T) {
 	for text, want := range map[string][]string{
-		"": {"*"}, "*": {"*"}, "http://a:80,https://b:444": {"http://a:80", "https://b:444"},
+		"*": {"*"}, "http://a:80,https://b:444": {"http://a:80", "https://b:444"},
 		"https://app.example.com":    {"https://app.example.com:443"},
 		" http://a/ , https://[::1]": {"http://a:80", "https://[::1]:443"},
 		"a.example.com":              nil, "https://": nil, "https://a/path": nil,
@@ -144,6 +144,10 @@ func TestOrigins(t *testing.T) {
 		}
 		require.Equal(t, want, got, text)
 	}
+
+	origins := []string{"*"}
+	require.NoError(t, originListValue{&origins}.Set(""))
+	require.Empty(t, origins, "an unset variable in a unit file must not allow all origins")
 }
 
 // anotherValue returns a value of an option that is not its default.
@@ -238,24 +242,6 @@ func TestComplete(t *testing.T) {
 	cfg.AdvertisePeerURLs = append(cfg.AdvertisePeerURLs, cfg.AdvertisePeerURLs[0])
 	cfg.Name = ""
 	require.Equal(t, "default=http://localhost:2380,default=http://localhost:2380", cfg.InitialClusterFromName())
-}
-
-// TestSuspectAuditRules: such rules stay valid, and the warning has the rule that was meant.
-func TestSuspectAuditRules(t *testing.T) {
-	for rules, meant := range map[string]string{
-		"/a=all,/*/secrets/=all": "write /NAME/secrets/=all",
-		"/secrets/*=all":         "write /secrets/=all",
-		`"/secrets/"=all`:        "write /secrets/=all",
-		"/a/=all，/b/=all":        "write /a/=all,/b/=all",
-	} {
-		_, notices, err := Parse([]string{"--audit-log=a.log", "--audit-rules=" + rules}, nil, engines.DescribeAll())
-		require.NoError(t, err)
-		var warnings string
-		for _, n := range notices {
-			warnings += fieldsText(n.Fields)
-		}
-		require.Contains(t, warnings, meant)
-	}
 }
 
 func TestHelpNamesEveryFlag(t *testing.T) {

@@ -25,6 +25,9 @@ var (
 		"--log-outputs requires a single file path when --log-rotate-config-json is defined")
 )
 
+// ErrUnprotected refuses settings that ask for a protection which would have no effect.
+var ErrUnprotected = errors.New("a protection would have no effect")
+
 // UsageError is a command line that cannot be read: an unknown flag or a value that does not parse.
 // The program prints it as one line on stderr and exits with status 2.
 type UsageError struct{ Err error }

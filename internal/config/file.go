@@ -17,8 +17,10 @@ import (
 
 // readFile sets the fields of c from the YAML or JSON in c.File. It returns the names of the
 // options that the file sets. Like etcd, it ignores unknown keys, because etcd's sample file
-// contains some. It adds notices for these keys, for lines that YAML does not read, and for values
-// that may be read differently than the operator means them.
+// contains some; CheckProtections refuses those that matter.
+//
+// It adds notices for unknown keys, for lines that YAML does not read, and for values that may be
+// read differently than the operator means them.
 //
 // After an error, c may be partly set, and the returned names may be incomplete.
 func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
@@ -35,6 +37,7 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 		notices.warn(
 			"the configuration file is not read to its end, and the rest has no effect; begin all settings in the same column, and have no --- between them",
 			zap.String("path", path), zap.Int("first-unread-line", line))
+		c.recordUnread(line)
 	}
 
 	for _, o := range options {
@@ -120,27 +123,16 @@ func (f File) unreadLine() int {
 }
 
 // noteUnknown adds a notice for each key that belongs to no option. It skips keys without a value,
-// which YAML reads as null. It records a key that has the name of a flag in c.misplacedKeys.
+// which YAML reads as null. It records the settings that were probably meant in c.misplacedKeys.
 func (c *Config) noteUnknown(keys map[string]json.RawMessage, options []*option, notices *Notices) {
-	var known []string
-	for _, o := range options {
-		if o.key != "" {
-			known = append(known, o.key)
-		}
-	}
-
+	known := listKeys(options)
 	for _, key := range slices.Sorted(maps.Keys(keys)) {
 		if slices.Contains(known, key) || string(keys[key]) == "null" {
 			continue
 		}
 		fields := []zap.Field{zap.String("key", key)}
-		like := closestName(key, known)
-		if o := findByFlagName(allOptions(defaultWith(c.engines)), key); o != nil {
-			like = o.key
-			c.misplacedKeys = append(c.misplacedKeys, newIgnored("the key "+key, o, o.setFromFile(keys[key])))
-		}
-		if like != "" {
-			fields = append(fields, zap.String("did-you-mean", like))
+		if meant := c.recordMisplaced("the key ", key, keys[key]); meant != "" {
+			fields = append(fields, zap.String("did-you-mean", meant))
 		}
 		notices.warn("unknown key in the configuration file; it has no effect", fields...)
 	}

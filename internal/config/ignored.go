@@ -1,7 +1,10 @@
 package config
 
 import (
+	"encoding/json"
 	"flag"
+	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -11,7 +14,8 @@ import (
 )
 
 // As in etcd, a configuration file replaces all flags and variables. An operator who does not know
-// that believes in settings that the member lacks. So the member names each of them.
+// that believes in settings that the member lacks. So the member names each of them, and does not
+// start if one of them would have protected it.
 
 // ignoredSetting is a flag, a variable or a misplaced key that has no effect.
 type ignoredSetting struct {
@@ -78,8 +82,11 @@ func (c *Config) noteIgnoredFlags(notices *Notices) {
 // a key is often in the wrong section, as "trusted-ca-file" is outside of all.
 func findByFlagName(options []*option, key string) *option {
 	name := strings.ReplaceAll(lastSegment(key), "_", "-")
+	if name == "ca-file" { // etcd 3.3 had this key, and many files still have both
+		name = "trusted-ca-file"
+	}
 	names := []string{name}
-	if strings.HasPrefix(key, "peer-transport-security.") {
+	if strings.HasPrefix(key, "peer") && strings.Contains(key, ".") {
 		names = []string{"peer-" + name, "peer-" + strings.TrimPrefix(name, "client-"), name}
 	}
 
@@ -91,32 +98,131 @@ func findByFlagName(options []*option, key string) *option {
 	return nil
 }
 
-// ignoredGuards returns the ignored settings that would protect the member, and that c lacks. It
-// maps the source of each to its key in the configuration file. The result is nil if there are none.
-func (c *Config) ignoredGuards() (guards map[string]string) {
-	current := *c // a table of options is bound to the fields of its Config
-	options, defaults := allOptions(&current), allOptions(Default())
-	for _, s := range slices.Concat(c.ignoredFlags, c.misplacedKeys) {
-		o, isMissing := s.differsIn(options)
-		if _, isSet := s.differsIn(defaults); !isMissing || !isSet || !o.isGuard() {
-			continue
+// listKeys returns the keys that options have in the configuration file.
+func listKeys(options []*option) (keys []string) {
+	for _, o := range options {
+		if o.key != "" {
+			keys = append(keys, o.key)
 		}
-		if guards == nil {
-			guards = map[string]string{}
-		}
-		guards[s.source] = o.key
 	}
-	return guards
+	return keys
 }
 
-// isGuard reports whether another value than the default can protect the member or its data from
-// clients. It goes by groups, so that new options count without a further step.
+// recordMisplaced adds the setting that a key without effect probably means to c.misplacedKeys, and
+// returns the right key. If there is none, it returns "", and treats the key as an unknown section.
+// origin precedes the key in messages.
+func (c *Config) recordMisplaced(origin, key string, raw json.RawMessage) (meant string) {
+	if string(raw) == "null" {
+		return ""
+	}
+
+	options := allOptions(defaultWith(c.engines))
+	o := findByFlagName(options, key)
+	if like := closestName(key, listKeys(options)); o == nil && like != "" {
+		o = options[slices.IndexFunc(options, func(o *option) bool { return o.key == like })]
+	}
+	if o != nil {
+		c.misplacedKeys = append(c.misplacedKeys, newIgnored(origin+key, o, o.setFromFile(raw)))
+		return o.key
+	}
+
+	var section map[string]json.RawMessage
+	_ = json.Unmarshal(raw, &section) // another value has no keys
+	for _, inner := range slices.Sorted(maps.Keys(section)) {
+		c.recordMisplaced(origin, key+"."+strings.ToLower(inner), section[inner])
+	}
+	return ""
+}
+
+// recordUnread adds the settings from the line first on to c.misplacedKeys. YAML does not read
+// these lines, and may be unable to, so each is parsed by itself.
+func (c *Config) recordUnread(first int) {
+	lines := strings.Split(c.File.Text, "\n")[first-1:]
+	for i, line := range lines {
+		// The value of a key may be in the lines that are indented further.
+		indent := func(line string) int { return len(line) - len(strings.TrimLeft(line, " \t")) }
+		for _, next := range lines[i+1:] {
+			if indent(next) <= indent(lines[i]) {
+				break
+			}
+			line += "\n" + next
+		}
+
+		keys, _ := flattenSettings([]byte(line)) // a line such as "---" has none
+		for _, key := range slices.Sorted(maps.Keys(keys)) {
+			c.recordMisplaced(fmt.Sprintf("the unread line %d with ", first+i), key, keys[key])
+		}
+	}
+}
+
+// listMisspelled returns the variables that set no flag, but resemble one that does. It leaves out
+// those with etcd's prefix, which scripts and other programs use too.
+func (e *environment) listMisspelled(engines engine.Descriptions) (found []ignoredSetting) {
+	for _, variable := range e.names {
+		suffix, isOurs := strings.CutPrefix(variable, prefixDolmen)
+		if !isOurs || e.values[variable] == "" {
+			continue
+		}
+
+		t := newOptionTable(defaultWith(engines))
+		var names []string
+		for _, o := range t.options {
+			names = append(names, o.Name)
+		}
+		typed := strings.ToLower(strings.ReplaceAll(suffix, "_", "-"))
+		if o := t.find(closestName(typed, names)); o != nil && t.find(typed) == nil {
+			found = append(found, newIgnored(variable, o, o.Value.Set(e.values[variable])))
+		}
+	}
+	return found
+}
+
+// checkIgnoredGuards returns ErrUnprotected if an ignored setting would protect the member, and c
+// lacks it. The error leaves out the values, which may be secrets.
+func (c *Config) checkIgnoredGuards() error {
+	current := *c // a table of options is bound to the fields of its Config
+	options, defaults := allOptions(&current), allOptions(Default())
+
+	var faults []string
+	for _, s := range slices.Concat(c.ignoredFlags, c.misplacedKeys, c.misspelledVariables) {
+		o, isMissing := s.differsIn(options)
+		if _, isSet := s.differsIn(defaults); !isMissing || !isSet || !o.isGuard() || c.supersedes(o) {
+			continue
+		}
+		if c.File.Path == "" {
+			variable, _ := variableNames(o.Name)
+			faults = append(faults, fmt.Sprintf("%s is unknown; rename it to %s, or unset it", s.source, variable))
+			continue
+		}
+		faults = append(faults,
+			fmt.Sprintf("%s is ignored; set it as %s in %s, or remove it", s.source, o.key, c.File.Path))
+	}
+
+	if len(faults) == 0 {
+		return nil
+	}
+	return fmt.Errorf("%w: %s", ErrUnprotected, strings.Join(faults, ", and "))
+}
+
+// supersedes reports whether other settings of c protect the member as the option would.
+func (c *Config) supersedes(o *option) bool {
+	t := &c.ClientTLS
+	name, isPeer := strings.CutPrefix(o.Name, "peer-")
+	if isPeer {
+		t = &c.PeerTLS
+	}
+	return name == "auto-tls" && t.HasCertificate() || name == "client-cert-auth" && t.HasAuthority()
+}
+
+// isGuard reports whether another value than the default can protect the member or its data. It
+// goes by groups, so that new options count without a further step.
 func (o *option) isGuard() bool {
 	switch o.Name {
-	case "prefix-limits", "backup-recipients", "backup-s3-encryption", "client-cert-allowed-cn":
+	case "prefix-limits", "client-cert-allowed-cn", "pod-root-password-file", "standby-of",
+		"backup-to", "backup-keep", "backup-recipients", "backup-s3-encryption":
 		return true
 	case "peer-skip-client-san-verification", "self-signed-cert-validity", "tls-max-version",
-		"auth-token-cleanup-interval", "cluster-key-hosts":
+		"auth-token-cleanup-interval", "cluster-key-hosts", "cors":
 		return false
 	}
 	return slices.Contains([]string{"Security", "Auth", "Audit log", "Clients"}, o.group)

@@ -57,32 +57,6 @@ func TestIgnoredFlagsAreNamed(t *testing.T) {
 	require.Equal(t, []string{"--audit-log"}, ignored)
 }
 
-func TestIgnoredGuards(t *testing.T) {
-	const misplaced = "peer-transport-security: {client-crl-file: crl}\nclient_cert_auth: true\n"
-	cfg, _, err := parseBeside(t, misplaced+"tls-min-version: TLS1.3",
-		[]string{"--audit-level=write", "--tls-min-version=TLS1.2", "--log-level=warn"},
-		[]string{"ETCD_CLIENT_CRL_FILE=crl", "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION=true"})
-	require.NoError(t, err)
-	settings, err := cfg.LiveSettings()
-	require.NoError(t, err)
-	require.Equal(t, map[string]string{
-		"--audit-level":            "audit-level",
-		"ETCD_CLIENT_CRL_FILE":     "client-transport-security.crl-file",
-		"the key client_cert_auth": "client-transport-security.client-cert-auth",
-
-		"the key peer-transport-security.client-crl-file": "peer-transport-security.crl-file",
-	}, settings.IgnoredGuards)
-
-	// A reload puts only those keys into effect that need no restart.
-	text := "audit-level: write\nclient-transport-security: {crl-file: crl}"
-	wanted, _, err := FromFile(File{Text: text}, engines.DescribeAll())
-	require.NoError(t, err)
-	next, _, _, err := cfg.MergeFile(wanted)
-	require.NoError(t, err)
-	require.Equal(t, map[string]string{"ETCD_CLIENT_CRL_FILE": "client-transport-security.crl-file"},
-		next.ignoredGuards())
-}
-
 // TestNewKeysLeaveOldFilesAlone: files have had these lines without effect, as they have in etcd.
 func TestNewKeysLeaveOldFilesAlone(t *testing.T) {
 	const old = "client-crl-file: a\npeer-crl-file: b\nraft-read-timeout: 1m\nraft-write-timeout: x\n" +

@@ -30,6 +30,9 @@ type Image struct {
 	Volume string
 	// SetsDataDir is true if Config.DataDir is the default of the image.
 	SetsDataDir bool
+	// AddsTLS is true if the image's client URL has become https because of a certificate. Up to
+	// 1.4, it stayed http.
+	AddsTLS bool
 	// IsBitnami is true in the replacement of Bitnami's image.
 	IsBitnami bool
 }
@@ -79,16 +82,8 @@ func (t *optionTable) readImagePassword(env *environment, environ []string) (Roo
 		return t.readBitnami(env, environ)
 	}
 
-	var password RootPassword
-	for _, name := range []string{rootPasswordVariable, rootPasswordFileVariable} {
-		if env.take(name) != "" {
-			password.IsIgnored = true
-			env.notices.warn("this variable of Bitnami's image protects nothing here: unless authentication is on, every client may read and write",
-				zap.String("variable-name", name),
-				zap.String("advice", "use the image dolmen-bitnami, or run `dolmen ctl user add root` and `dolmen ctl auth enable`"))
-		}
-	}
-	return password, nil
+	password, err := readRootPassword(env)
+	return RootPassword{Initial: password, WasIgnored: password != ""}, err
 }
 
 // setImageDefaults gives the flags that are not in given the image's values, and adds them to it.
@@ -98,6 +93,21 @@ func (t *optionTable) setImageDefaults(given map[string]bool) {
 			_ = t.flags.Set(name, value) // the values are valid constants
 			given[name] = true
 		}
+	}
+}
+
+// secureImageDefaults turns TLS on for the client URLs that an image has set, if the operator has
+// given a certificate. given has the flags of both, and byOperator only those of the operator.
+func (c *Config) secureImageDefaults(given, byOperator map[string]bool) {
+	isOfImage := func(flag string) bool { return given[flag] && !byOperator[flag] }
+	if !isOfImage("listen-client-urls") || c.ListenClientURLs[0].Scheme == c.ClientTLS.urlScheme() {
+		return
+	}
+
+	c.Image.AddsTLS = true
+	c.ListenClientURLs[0].Scheme = "https"
+	if isOfImage("advertise-client-urls") {
+		c.AdvertiseClientURLs[0].Scheme = "https"
 	}
 }
 

@@ -110,8 +110,7 @@ func TestRootPassword(t *testing.T) {
 
 		cfg, notices, err = parseWords(variables)
 		require.NoError(t, err, variables)
-		require.Equal(t, RootPassword{IsIgnored: true}, cfg.RootPassword)
-		require.Contains(t, fmt.Sprint(notices), "protects nothing")
+		require.Equal(t, RootPassword{Initial: "sesame#1", WasIgnored: true}, cfg.RootPassword)
 		require.NotContains(t, fmt.Sprint(notices), "sesame")
 	}
 }

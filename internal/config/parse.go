@@ -24,8 +24,10 @@ import (
 // variables name a configuration file, all settings come from this file instead. Notices then name
 // the flags and variables that lose their effect.
 //
-// The result is valid, see [Config.Validate]. After an error, it has the settings that were read
-// before the error, so that the caller can report the error according to the Log settings.
+// The result is valid, see [Config.Validate]. A member must also pass [Config.CheckProtections].
+//
+// After an error, the result has the settings that were read before the error, so that the caller
+// can report the error according to the Log settings.
 //
 // engines are the storage engines that the program contains, the default first.
 //
@@ -83,6 +85,7 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		}
 		if fileCfg.File.Path != "" { // the file was read; an ignored flag may be why it is refused
 			fileCfg.ignoredFlags = t.listGiven(&env, engines)
+			fileCfg.misspelledVariables = env.listMisspelled(engines)
 			fileCfg.noteIgnoredFlags(&fileNotices)
 		}
 		return fileCfg, append(fileNotices, env.notices...), err
@@ -100,6 +103,9 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 	t.setImageDefaults(given)
 	cfg.Image.SetsDataDir = given["data-dir"] && !givenByOperator["data-dir"]
 	cfg.secureDefaults(givenByOperator)
+	cfg.secureImageDefaults(given, givenByOperator)
+	cfg.completeProtections(given)
+	cfg.misspelledVariables = env.listMisspelled(engines)
 	if !givenByOperator["listen-client-urls"] { // the default of an image has all addresses
 		noteDefaultScheme(&cfg.OpenByDefault.Clients, schemeOf(cfg.ListenClientURLs, ""), cfg.ListenClientURLs)
 	}

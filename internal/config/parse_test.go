@@ -158,7 +158,7 @@ func TestAudit(t *testing.T) {
 		err  string
 	}{
 		{[]string{"--audit-level=write", "--audit-log=a.log", "--audit-rules=/a=all,/b=none"}, ""},
-		{[]string{"--audit-log=a.log", "--audit-max-size=0"}, ""}, // nothing is written
+		{[]string{"--audit-log=a.log", "--audit-max-size=0", "--audit-level=none"}, ""}, // nothing is written
 		{[]string{"--audit-rules=/a"}, `--audit-level, --audit-rules: audit rule "/a": want prefix=level`},
 		{[]string{"--audit-log=a.log", "--audit-keep=90d", "--audit-max-age=90"}, ""},
 		{[]string{"--audit-log=a.log", "--audit-keep=90d", "--audit-max-age=30"}, "raise it to 90"},

@@ -78,7 +78,8 @@ A setting is given in one of three ways:
 | a key in the file of ` + "`--config-file`" + ` | ` + "`log-level: debug`" +
 	` | YAML or JSON. The key is the flag's name, unless the column "in the file" gives another key. With ` +
 	`a file, the member [ignores all other flags and variables](operations.md#use-a-configuration-file). It logs the ` +
-	`flags and variables that it ignores, and any unknown keys in the file. |
+	`flags and variables that it ignores, and any unknown keys in the file. If one of them asks for a protection, ` +
+	`the member does not start. |
 
 On this page, a dot in a key means that the key is nested. For ` + "`client-transport-security.cert-file`" + `, write
 ` + "`cert-file`" + ` in the section ` + "`client-transport-security:`" + `.
@@ -275,7 +276,8 @@ func kindCell(o *option) string {
 const sampleHead = `# A configuration file with the keys that have an effect, and their defaults: dolmen --config-file dolmen.yaml
 #
 # To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored, and the log names them.
-# What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key with a value is named in the log.
+# What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key with a value is named in the log,
+# and refused if it resembles a security setting. "dolmen check-config" checks this file.
 #
 # ` + "`make docs`" + ` writes this file.
 `

@@ -41,7 +41,6 @@ func (c *Config) LiveSettings() (live.Settings, error) {
 		QuotaBytes:       c.QuotaBackendBytes,
 		SlowRequest:      c.WarningUnaryRequestDuration,
 		SlowApply:        c.WarningApplyDuration,
-		IgnoredGuards:    c.ignoredGuards(),
 		Audit:            rules,
 		ClientLimits:     c.ClientLimits,
 		MaxResponseBytes: c.MaxResponseBytes,
@@ -130,6 +129,7 @@ var ErrNeedsRestart = errors.New(
 //
 //   - The file has been emptied.
 //   - YAML would no longer read the file to its end.
+//   - The file asks for a protection that would have no effect.
 //   - next is invalid, because the changes that need no restart conflict with the other settings.
 func (c *Config) MergeFile(wanted *Config) (next *Config, changed, waiting []Change, err error) {
 	if c.File.hasSettings() && !wanted.File.hasSettings() {
@@ -143,6 +143,12 @@ func (c *Config) MergeFile(wanted *Config) (next *Config, changed, waiting []Cha
 		return nil, nil, nil,
 			fmt.Errorf(
 				"it would be read up to line %d only; begin all settings in the same column, and have no --- between them", line-1)
+	}
+
+	completed := *wanted
+	completed.Complete(noHost)
+	if err := completed.CheckProtections(); err != nil {
+		return nil, nil, nil, err
 	}
 
 	merged := *c
@@ -234,6 +240,7 @@ func fromFile(file File, engines engine.Descriptions) (cfg *Config, given map[st
 		return cfg, given, notices, err
 	}
 	cfg.secureDefaults(given)
+	cfg.completeProtections(given)
 	cfg.raiseRaftTimeouts(&notices)
 	cfg.setDurationDefaults()
 	cfg.completeURLs()

@@ -191,9 +191,13 @@ func (v hostPortValue) String() string { return textValue(v).String() }
 // and port of a web page.
 type originListValue struct{ p *[]string }
 
-// Set replaces the list. "*" and an empty text allow all origins.
+// Set replaces the list. "*" allows all origins, and an empty text names none.
 func (v originListValue) Set(text string) error {
-	if text = trimQuotes(text); text == "" || text == "*" {
+	switch text = trimQuotes(text); text {
+	case "":
+		*v.p = nil
+		return nil
+	case "*":
 		*v.p = []string{"*"}
 		return nil
 	}
@@ -352,6 +356,10 @@ func (t *TLS) HasAuthority() bool { return t.TrustedCAFile != "" || t.ClusterKey
 // even without ClientCertAuth.
 func (t *TLS) RequiresCertificate() bool { return t.ClientCertAuth || t.HasAuthority() }
 
+// VerifiesClients reports whether URLs with TLS demand a certificate. With a generated certificate
+// they never do.
+func (t *TLS) VerifiesClients() bool { return t.HasCertificate() && t.RequiresCertificate() }
+
 // NamesUsers reports whether the common name in a client's certificate is its user.
 func (t *TLS) NamesUsers() bool { return t.ClientCertAuth || t.ClusterKey != "" }
 
@@ -449,13 +457,8 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 		{"client", "http or unix", "--client-cert-auth", "client-url", &c.ClientTLS,
 			slices.Concat(listens.ListenClientURLs, c.ListenClientHTTPURLs)},
 	} {
-		switch {
-		case side.tls.AutoTLS && side.tls.HasCertificate():
+		if side.tls.AutoTLS && side.tls.HasCertificate() {
 			notices.warn("ignoring " + side.role + " auto TLS since certs given")
-		case side.tls.AutoTLS && side.tls.restrictsClients():
-			notices.warn(
-				"a generated certificate serves everybody: ignoring CAs, allowed names and revocations of "+
-					side.role+" TLS; to demand certificates give the member its own", zap.String("role", side.role))
 		}
 
 		for _, u := range side.urls {
@@ -474,9 +477,4 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 			}
 		}
 	}
-}
-
-func (t *TLS) restrictsClients() bool {
-	return t.ClientCertAuth || t.TrustedCAFile != "" || t.CRLFile != "" || len(t.AllowedCNs) > 0 ||
-		len(t.AllowedHostnames) > 0
 }

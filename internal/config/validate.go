@@ -16,7 +16,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -377,11 +376,6 @@ func (c *Config) addWarnings(notices *Notices) {
 	c.addTLSWarnings(notices)
 	c.noteInertGates(notices)
 	c.noteSemicolons(notices)
-	for _, rule := range c.Audit.Rules {
-		if advice := diagnosis.AdviseOnAuditRule(rule); advice != "" {
-			notices.warn(diagnosis.SuspectAuditRule, zap.String("advice", advice))
-		}
-	}
 	if len(c.ListenClientHTTPURLs) == 0 {
 		notices.warn("Running http and grpc server on single port. This is not recommended for production.")
 	}

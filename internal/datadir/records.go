@@ -75,10 +75,20 @@ func RemoveFirstRun(fsys files.System, dir string) error {
 
 // TLSRecord is the content of the TLS file. It says which ports the member itself has served with
 // TLS, so that a start that lacks the settings for it does not open them. Releases up to 1.3 ignore
-// the file.
+// the file, and 1.4 knows only Clients and Peers.
 type TLSRecord struct {
 	Clients bool `json:"clients"`
 	Peers   bool `json:"peers"`
+
+	// ClientCertificates and PeerCertificates are true if the port has demanded certificates.
+	ClientCertificates bool `json:"client_certificates,omitempty"`
+	PeerCertificates   bool `json:"peer_certificates,omitempty"`
+
+	// RootPassword is true if the last start has applied a configured password of root.
+	RootPassword bool `json:"root_password,omitempty"`
+
+	// NeverOpen is true if the member is known never to have served other machines without TLS.
+	NeverOpen bool `json:"never_open,omitempty"`
 }
 
 // ReadTLSRecord returns the record in the directory of a member, zero if there is none.

@@ -8,7 +8,8 @@ func settingsProblems() []Problem {
 		Sentence: "{member} cannot load its configuration file, and uses the old settings",
 		Advice: "Its log says why. Fix the file before you restart the member. " +
 			"If the cause was outside the file, send the member SIGHUP afterwards",
-		found: func(_ *Cluster, m *Member) bool { return m.hasInvalidConfig() },
+		found:  func(_ *Cluster, m *Member) bool { return m.hasInvalidConfig() },
+		refine: func(_ *Cluster, m *Member, p *Problem) { p.reason = m.Page.ConfigError },
 	}, {
 		Key: SettingsDiffer, Severity: Warning, Page: page,
 		Sentence: "{member} has other settings than the rest of the cluster",

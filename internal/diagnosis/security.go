@@ -2,7 +2,6 @@ package diagnosis
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 	"strings"
 )
@@ -15,11 +14,6 @@ type SecurityFacts struct {
 	SharedAuthority bool `json:"shared_authority"`
 	// KeyFile is Open if all users of the machine can read or write the file of --cluster-key.
 	KeyFile Exposure `json:"key_file,omitempty"`
-	// IgnoresPassword is true if the member has ETCD_ROOT_PASSWORD, but does not implement it.
-	IgnoresPassword bool `json:"ignores_password,omitempty"`
-	// IgnoredGuards has the flags, variables and misplaced keys that would protect the member, but
-	// have no effect. Each maps to the key that would have one in the configuration file.
-	IgnoredGuards map[string]string `json:"ignored_guards,omitempty"`
 	// HTTPURLs and MetricsURLs are those of --listen-client-http-urls and --listen-metrics-urls.
 	HTTPURLs    []string `json:"http_urls"`
 	MetricsURLs []string `json:"metrics_urls"`
@@ -77,9 +71,6 @@ type SecurityCheck struct {
 	// seen returns the result for any other member, from what can be seen from outside. If seen is
 	// nil, the result is Unknown.
 	seen func(*Member) Exposure
-	// advise returns sentences that follow Advice, for the settings of an open member. It may be
-	// nil, and needs a check without seen.
-	advise func(Settings) []string
 }
 
 // SecurityChecks returns all checks of "dolmen status --security".
@@ -218,11 +209,8 @@ func accessChecks() []SecurityCheck {
 	}
 }
 
-// ignoredGuards is the key of the check whose result has SecurityResult.Ignored.
-const ignoredGuards = "ignored-guards"
-
-// recordChecks returns the checks of the audit log and of the backup, and the checks that the
-// members' settings have an effect and are equal.
+// recordChecks returns the checks of the audit log and of the backup, and the check that the
+// members' settings are equal.
 func recordChecks() []SecurityCheck {
 	recordsWrites := func(level string) bool {
 		return slices.Contains([]string{"write", "all"}, strings.ToLower(strings.TrimSpace(level)))
@@ -244,12 +232,6 @@ func recordChecks() []SecurityCheck {
 			})
 		}),
 	}, {
-		Key: "audit-rules", Page: "audit.md#which-requests",
-		Sentence: SuspectAuditRule,
-		Advice:   "Correct --audit-rules",
-		told:     bySettings(func(s Settings) bool { return len(adviseOnAuditRules(s)) > 0 }),
-		advise:   adviseOnAuditRules,
-	}, {
 		Key: "audit-drops", Page: "audit.md#when-lines-cannot-be-written",
 		Sentence: "requests succeed although their audit lines are lost",
 		Advice:   "Set --audit-policy=block",
@@ -264,14 +246,6 @@ func recordChecks() []SecurityCheck {
 				return Closed
 			}
 			return Unknown
-		},
-	}, {
-		Key: ignoredGuards, Page: "operations.md#use-a-configuration-file",
-		Sentence: "the member ignores a security setting. Either the configuration file overrides the flag or " +
-			"variable that sets it, or the file has the setting under the wrong key",
-		Advice: "Put the setting into the file under the right key, or remove it. Then restart the member",
-		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure {
-			return openIf(len(f.IgnoredGuards) > 0)
 		},
 	}, {
 		Key: SettingsDiffer, Page: "troubleshooting.md#settings-differ",
@@ -320,8 +294,6 @@ type SecurityResult struct {
 	Open    []string `json:"open"`
 	Unknown []string `json:"unknown"`
 	Closed  []string `json:"closed"`
-	// Ignored has the SecurityFacts.IgnoredGuards of the open members, by their labels.
-	Ignored map[string]map[string]string `json:"ignored,omitempty"`
 }
 
 // Label returns the name of the member, or else its ID or its address.
@@ -344,16 +316,11 @@ func (c *Cluster) CheckSecurity() (results []SecurityResult) {
 			Open:          []string{},
 			Unknown:       []string{},
 			Closed:        []string{},
-			Ignored:       map[string]map[string]string{},
 		}
 		for _, m := range c.Members {
 			switch c.exposureOf(m, &check) {
 			case Open:
 				r.Open = append(r.Open, m.Label())
-				r.addAdvice(m)
-				if check.Key == ignoredGuards {
-					r.Ignored[m.Label()] = m.Page.Security.IgnoredGuards
-				}
 			case Closed:
 				r.Closed = append(r.Closed, m.Label())
 			default:
@@ -371,18 +338,6 @@ func (c *Cluster) CheckSecurity() (results []SecurityResult) {
 		results = append(results, r)
 	}
 	return results
-}
-
-// addAdvice adds the advice for an open member, unless another member has needed the same.
-func (r *SecurityResult) addAdvice(m *Member) {
-	if r.advise == nil {
-		return
-	}
-	for _, advice := range r.advise(m.Page.Settings[m.ID]) {
-		if !strings.Contains(r.Advice, advice) {
-			r.Advice += ". " + advice
-		}
-	}
 }
 
 func (c *Cluster) exposureOf(m *Member, check *SecurityCheck) Exposure {
@@ -434,22 +389,6 @@ func securityProblems() []Problem {
 		Advice:   "See what is open, and which settings close it",
 		Command:  "dolmen status --security --endpoints={endpoints}{flags}{user}",
 		found:    func(_ *Cluster, m *Member) bool { return m.TellsSecurity() && m.Page.Security.SharedAuthority },
-	}, {
-		// A warning would change the exit status, on which the health check of a container may rely.
-		Key: "ignored-password", Severity: Note, Page: "install.md#replacing-bitnamis-image", OfCluster: true,
-		Sentence: "ETCD_ROOT_PASSWORD protects nothing: authentication is off, so every client may read and write",
-		Advice:   "Use the image dolmen-bitnami, or add the user root and run dolmen ctl auth enable",
-		found: func(_ *Cluster, m *Member) bool {
-			return m.TellsSecurity() && m.Page.Security.IgnoresPassword && !m.Page.Security.Authentication
-		},
-	}, {
-		Key: "audit-keep", Severity: Warning, Page: "audit.md#keep-lines-for-a-period",
-		Sentence: "the audit log of {member} grows too fast to keep its lines for --audit-keep",
-		Advice:   "Raise --audit-max-backups or --audit-max-size, or record less",
-		found:    func(_ *Cluster, m *Member) bool { return m.Page != nil && m.Page.AuditBackupsNeeded > 0 },
-		refine: func(_ *Cluster, m *Member, p *Problem) {
-			p.Advice += fmt.Sprintf(". At its recent rate, it needs --audit-max-backups=%d", m.Page.AuditBackupsNeeded)
-		},
 	}, {
 		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "security.md#many-wrong-passwords",
 		Sentence: "many logins fail at {member}",

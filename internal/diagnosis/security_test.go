@@ -3,7 +3,6 @@ package diagnosis
 import (
 	"fmt"
 	"maps"
-	"slices"
 	"strings"
 	"testing"
 
@@ -75,7 +74,6 @@ func TestSecurityOfSettings(t *testing.T) {
 		{Settings{"strict-security": ""}, "debug-paths empty-passwords lasting-access"},
 		{Settings{"audit-level": "auth"}, "audit-off"},
 		{Settings{"audit-rules": "/a=all,/=none"}, "audit-exceptions"},
-		{Settings{"audit-rules": "/a=all,/secrets/*=all"}, "audit-rules"},
 		{Settings{"audit-policy": ""}, "audit-drops"},
 		{Settings{"backup-to": "/b"}, "backup-encryption"},
 		{Settings{"backup-to": "/b", "backup-recipients": "age1"}, ""},
@@ -86,45 +84,12 @@ func TestSecurityOfSettings(t *testing.T) {
 	}
 }
 
-func TestAdviceOnAuditRules(t *testing.T) {
-	for rule, want := range map[string]string{
-		"":                 "",
-		"/a b/it's/=all":   "",
-		"/a=all/=write":    "",
-		"/a=all=write":     "",
-		"/配置/=all":         "",
-		"/secrets/*=all":   "write /secrets/=all",
-		"/secrets/.*=all":  "write /secrets/=all",
-		"app.**=all":       "write app.=all",
-		"/*/events/=none":  "write /NAME/events/=none, with one rule for each NAME",
-		"*=all":            "set --audit-level=all",
-		`"/a/"=all`:        "write /a/=all",
-		"“/a/*”=all":       "write /a/=all",
-		"/a/ =all":         "write /a/=all",
-		"/a/=none，/b/=all": "write /a/=none,/b/=all",
-		"/a/、 /b/=all":     "write /a/=all,/b/=all",
-		"*=auth；/b/=all":   "write /b/=all, and set --audit-level=auth for all other keys",
-	} {
-		if want != "" {
-			want = "Instead of " + rule + ", " + want
-		}
-		require.Equal(t, want, AdviseOnAuditRule(rule))
-	}
-
-	results := hardenedCluster(Settings{"audit-rules": "/a/*=all"}, nil).CheckSecurity()
-	at := slices.IndexFunc(results, func(r SecurityResult) bool { return r.State == Open })
-	require.Equal(t, "Correct --audit-rules. Instead of /a/*=all, write /a/=all", results[at].Advice)
-}
-
 func TestSecurityOfOneMember(t *testing.T) {
 	for want, change := range map[string]func(*Answer, *pb.Member){
 		"client-tls":       func(a *Answer, _ *pb.Member) { a.Page.Security.HTTPURLs = []string{"http://b:1"} },
 		"metrics-tls":      func(a *Answer, _ *pb.Member) { a.Page.Security.MetricsURLs = []string{"http://b:1"} },
 		"shared-authority": func(a *Answer, _ *pb.Member) { a.Page.Security.SharedAuthority = true },
-		"ignored-guards": func(a *Answer, _ *pb.Member) {
-			a.Page.Security.IgnoredGuards = map[string]string{"--cors": "cors"}
-		},
-		"settings-differ": func(a *Answer, _ *pb.Member) { a.Page.Settings["2"]["max-txn-ops"] = "5" },
+		"settings-differ":  func(a *Answer, _ *pb.Member) { a.Page.Settings["2"]["max-txn-ops"] = "5" },
 
 		"authentication debug-paths": func(a *Answer, _ *pb.Member) { a.Page.Security.Authentication = false },
 
@@ -169,17 +134,6 @@ func TestSharedAuthorityIsANote(t *testing.T) {
 	found := hardenedCluster(nil, func(a *Answer, _ *pb.Member) { a.Page.Security.SharedAuthority = true }).Diagnose()
 	require.Len(t, found, 1)
 	require.Equal(t, Note, found[0].Severity)
-}
-
-func TestIgnoredPassword(t *testing.T) {
-	diagnose := func(hasUsers bool) []Finding {
-		return hardenedCluster(nil, func(a *Answer, _ *pb.Member) {
-			a.Page.Security.IgnoresPassword, a.Page.Security.Authentication = true, hasUsers
-		}).Diagnose()
-	}
-	require.Empty(t, diagnose(true))
-	require.Len(t, diagnose(false), 1)
-	require.Equal(t, "ignored-password", diagnose(false)[0].Key)
 }
 
 func TestSecurityOfKeyFile(t *testing.T) {

@@ -26,11 +26,10 @@ type StatusPage struct {
 	SettingsDiffer bool `json:"settings_differ"`
 	// ConfigInvalid is true if the member has refused its present configuration file.
 	ConfigInvalid bool `json:"config_invalid,omitempty"`
+	// ConfigError is the reason for that. Only administrators get it.
+	ConfigError string `json:"config_error,omitempty"`
 	// AuditBlocks says that the member refuses requests because it cannot write its audit log.
 	AuditBlocks bool `json:"audit_blocks"`
-	// AuditBackupsNeeded is 0 unless the audit log grows too fast for --audit-keep. It is then the
-	// --audit-max-backups that would be enough.
-	AuditBackupsNeeded int `json:"audit_backups_needed,omitempty"`
 	// Faults are those that the member states. Version 1.0 states none.
 	Faults membership.Faults `json:"faults,omitempty"`
 	// Forwards says that the member has other members execute the requests of its clients.

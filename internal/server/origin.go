@@ -101,7 +101,7 @@ func bootstrap(
 	}
 	facts.forceRefused = record == datadir.ForceRefused
 
-	starter.RecordTLS()
+	starter.RecordTLS(opened)
 
 	// Find the last index that is known to be committed. After a crash the log may have an old
 	// commit index, so the engine's applied index can be higher.

@@ -36,9 +36,9 @@ func (m *Member) Reload(cfg *config.Config) error {
 	return nil
 }
 
-// ReportConfigFile records for the status page whether the member could start with its present
-// configuration file.
-func (m *Member) ReportConfigFile(isValid bool) { m.settings.isFileInvalid.Store(!isValid) }
+// ReportConfigFile records for the status page why the member could not start with its present
+// configuration file. err is nil if it could.
+func (m *Member) ReportConfigFile(err error) { m.settings.fileError.Store(&err) }
 
 // LoopbackTLS returns the TLS configuration for connections of this process to its own client URLs,
 // nil if none has TLS.

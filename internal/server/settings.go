@@ -20,7 +20,7 @@ type settings struct {
 	// its calls do not overlap.
 	reloaded config.Config
 
-	isFileInvalid atomic.Bool // see Member.ReportConfigFile
+	fileError atomic.Pointer[error] // see Member.ReportConfigFile
 
 	// requestTimeout is the timeout of a request.
 	requestTimeout time.Duration

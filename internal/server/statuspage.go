@@ -68,24 +68,28 @@ type statusPages struct {
 func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 	standing, who := s.services.StandingOf(httpapi.WithPeer(r), r)
 	page := &diagnosis.StatusPage{
-		Cluster:            types.ID(s.id.Cluster).String(),
-		Member:             types.ID(s.id.Member).String(),
-		Term:               s.cons.Status().Term,
-		Ages:               s.measureAges(),
-		Run:                s.runID,
-		Move:               s.mover.Describe(standing >= etcdapi.User),
-		Force:              s.describeForce(standing == etcdapi.Administrator),
-		AcceptsLoss:        s.cfg.AcceptDataLoss,
-		SettingsDiffer:     s.settingsCheck.Differ(),
-		ConfigInvalid:      s.settings.isFileInvalid.Load(),
-		AuditBlocks:        s.audit.IsBlocking(),
-		AuditBackupsNeeded: s.audit.BackupsNeeded(),
-		Site:               s.site.Page(),
-		Faults:             s.health.Faults(),
-		Forwards:           s.serving.forwarder.IsForwarding(),
-		NeededEtcdPatch:    s.network.neededEtcdPatch(),
-		WrongPassword:      standing == etcdapi.WrongPassword,
-		Refusals:           s.describeRefusals(standing >= etcdapi.User),
+		Cluster:         types.ID(s.id.Cluster).String(),
+		Member:          types.ID(s.id.Member).String(),
+		Term:            s.cons.Status().Term,
+		Ages:            s.measureAges(),
+		Run:             s.runID,
+		Move:            s.mover.Describe(standing >= etcdapi.User),
+		Force:           s.describeForce(standing == etcdapi.Administrator),
+		AcceptsLoss:     s.cfg.AcceptDataLoss,
+		SettingsDiffer:  s.settingsCheck.Differ(),
+		AuditBlocks:     s.audit.IsBlocking(),
+		Site:            s.site.Page(),
+		Faults:          s.health.Faults(),
+		Forwards:        s.serving.forwarder.IsForwarding(),
+		NeededEtcdPatch: s.network.neededEtcdPatch(),
+		WrongPassword:   standing == etcdapi.WrongPassword,
+		Refusals:        s.describeRefusals(standing >= etcdapi.User),
+	}
+	if err := s.settings.fileError.Load(); err != nil && *err != nil {
+		page.ConfigInvalid = true
+		if standing == etcdapi.Administrator {
+			page.ConfigError = (*err).Error()
+		}
 	}
 
 	view := s.storage.state.AcquireView()
@@ -209,8 +213,6 @@ func (s *statusPages) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 		Authentication:  s.hasUsers(),
 		SharedAuthority: clientTLS != nil && peerTLS != nil && peerTLS.AcceptsClientsOf(clientTLS, presented, isUser),
 		KeyFile:         checkKeyFile(s.cfg.ClusterKey()),
-		IgnoresPassword: s.cfg.RootPassword.IsIgnored,
-		IgnoredGuards:   s.settings.live.Load().IgnoredGuards,
 		HTTPURLs:        types.URLs(s.cfg.ListenClientHTTPURLs).StringSlice(),
 		MetricsURLs:     types.URLs(s.cfg.ListenMetricsURLs).StringSlice(),
 	}

@@ -32,17 +32,25 @@ func leaveAsBitnami(t *testing.T, etcd *process, data string) {
 	run(t, "chmod", "755", data+"/..")
 }
 
-func (all images) testIgnoredPassword(t *testing.T) {
-	s, _ := all.newDolmen(t)
+// testWrongImage gives Dolmen's own image the volume and the password that were meant for Bitnami's.
+func (all images) testWrongImage(t *testing.T) {
+	s, volume := all.newDolmen(t)
 	s.volumes["/bitnami/etcd"] = t.TempDir()
 	s.upEtcd35(s.volumes["/bitnami/etcd"] + "/data").stop()
+	s.refuses("use the image dolmen-bitnami")
+	require.NoDirExists(t, volume+"/data")
 
-	p := s.with("ETCD_ROOT_PASSWORD=" + password).up()
-	s.exec("etcdctl put key anonymous")
-	require.Contains(t, p.log(), "protects nothing")
-	require.Contains(t, p.log(), "does not use the data that Bitnami's image has left")
-	status, _ := s.try("dolmen status") // it also fails for a slow disk
-	require.Contains(t, status, "ETCD_ROOT_PASSWORD protects nothing")
+	s, _ = all.newDolmen(t, "ETCD_ROOT_PASSWORD="+password)
+	for range 2 {
+		p := s.up()
+		s.fails("etcdctl put key anonymous", needsUser)
+		s.exec("etcdctl put key value" + asRoot)
+		p.stop()
+	}
+
+	open, _ := all.newDolmen(t)
+	open.up().stop()
+	open.with("ETCD_ROOT_PASSWORD=" + password).refuses("would lock out the clients")
 }
 
 func (all images) testPassword(t *testing.T) {

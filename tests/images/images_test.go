@@ -33,19 +33,20 @@ func TestImages(t *testing.T) {
 	}
 
 	for title, test := range map[string]func(*testing.T){
-		"archives":         func(t *testing.T) { testArchives(t, name) },
-		"defaults":         all.testDefaults,
-		"variables":        all.testVariables,
-		"arguments":        all.testArguments,
-		"second store":     all.testSecondStore,
-		"ignored password": all.testIgnoredPassword,
-		"Milvus":           all.testMilvus,
-		"APISIX":           all.testAPISIX,
-		"password":         all.testPassword,
-		"shell":            all.testShell,
-		"users of 3.5":     all.testUsersOfEtcd35,
-		"cluster":          all.testCluster,
-		"refusals":         all.testRefusals,
+		"archives":     func(t *testing.T) { testArchives(t, name) },
+		"defaults":     all.testDefaults,
+		"variables":    all.testVariables,
+		"arguments":    all.testArguments,
+		"second store": all.testSecondStore,
+		"wrong image":  all.testWrongImage,
+		"certificate":  all.testCertificate,
+		"Milvus":       all.testMilvus,
+		"APISIX":       all.testAPISIX,
+		"password":     all.testPassword,
+		"shell":        all.testShell,
+		"users of 3.5": all.testUsersOfEtcd35,
+		"cluster":      all.testCluster,
+		"refusals":     all.testRefusals,
 	} {
 		t.Run(title, test)
 	}
@@ -115,6 +116,29 @@ func (all images) testVariables(t *testing.T) {
 	require.Contains(t, s.exec("etcdctl member list"+outside), "http://etcd:2379")
 	require.DirExists(t, volume+"/other/member")
 	require.NoDirExists(t, volume+"/data")
+}
+
+// refuses checks that the member does not start, and that check-config predicts this.
+func (s *service) refuses(text string) {
+	s.fails("dolmen check-config --image-defaults=dolmen", text)
+	p := s.start()
+	require.False(s.t, p.becomesReady(), text)
+	require.Contains(s.t, p.log(), text)
+}
+
+// testCertificate checks that the default client URL uses a certificate, but only in a new member.
+func (all images) testCertificate(t *testing.T) {
+	s, _ := all.newDolmen(t, "ETCD_AUTO_TLS=true")
+	for range 2 {
+		p := s.up()
+		s.exec("etcdctl put key value --endpoints=https://127.0.0.2:2379 --insecure-skip-tls-verify")
+		p.stop()
+	}
+
+	open, _ := all.newDolmen(t)
+	open.up().stop()
+	open.with("ETCD_AUTO_TLS=true").refuses("would lock out the clients")
+	open.with("ETCD_AUTO_TLS=true", "ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379").up()
 }
 
 // testSecondStore changes the arguments of a container, and follows the advice of its refusal.

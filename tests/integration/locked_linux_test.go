@@ -35,6 +35,9 @@ func TestMemberWithoutItsKey(t *testing.T) {
 		return m.Await()
 	}
 	const join, expect, force = "--join=10.0.0.1", "--expect=1", "--force-new-cluster"
+	require.Error(t, start(join, expect))
+	require.Contains(t, m.Log(), "or --insecure")
+	require.NoDirExists(t, dir+"/member")
 	require.NoError(t, start(join, expect, key.Flag()))
 
 	for _, flags := range [][]string{
@@ -47,11 +50,13 @@ func TestMemberWithoutItsKey(t *testing.T) {
 		var exit *exec.ExitError
 		require.ErrorAs(t, m.Process().Wait(), &exit, flags)
 		require.Equal(t, 78, exit.ExitCode(), flags)
-		require.Regexp(t, "--cluster-key.*--peer-cert-file", m.Log(), flags)
+		require.Regexp(t, "--cluster-key.*cert-file", m.Log(), flags)
 	}
 
 	require.Error(t, start(join, expect, "--peer-auto-tls"), "the client port has had TLS too")
-	require.NoError(t, start(join, expect, "--peer-auto-tls", "--listen-client-urls=http://0.0.0.0:2379"),
+	const plainClients = "--listen-client-urls=http://0.0.0.0:2379"
+	require.Error(t, start(join, expect, "--peer-auto-tls", plainClients), "the peer port has demanded certificates")
+	require.NoError(t, start(join, expect, "--peer-auto-tls", "--peer-client-cert-auth=false", plainClients),
 		"peer TLS beside a plain client port")
 
 	require.NoError(t, start(join, expect, "--listen-client-urls=http://0.0.0.0:2379",

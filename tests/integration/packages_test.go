@@ -68,13 +68,15 @@ func (m *machineCopy) takeCalls() string {
 	return calls
 }
 
-// makePackages returns a directory with packages whose program only prints the version.
+// makePackages returns a directory with packages whose program only prints the version. It fails if
+// the file /refused exists.
 func makePackages(t *testing.T, versions ...string) string {
 	t.Helper()
 	dir := t.TempDir()
 	for _, version := range versions {
 		program := filepath.Join(dir, "program")
-		source := fmt.Appendf(nil, `package main; import "fmt"; func main() { fmt.Println(%q) }`, version)
+		source := fmt.Appendf(nil, `package main; import ("fmt"; "os")
+			func main() { fmt.Println(%q); if _, err := os.Stat("/refused"); err == nil { os.Exit(1) } }`, version)
 		require.NoError(t, os.WriteFile(program+".go", source, 0o644))
 		out, err := exec.CommandContext(t.Context(), "go", "build", "-o", program, program+".go").CombinedOutput()
 		require.NoError(t, err, "%s", out)
@@ -114,6 +116,14 @@ func TestRPM(t *testing.T) {
 	install("v1.0.0")
 	require.Contains(t, m.takeCalls(), "restart dolmen\n")
 	require.Contains(t, run("dolmen; cat /etc/dolmen/dolmen.env"), "DOLMEN_MAX_WALS=7\n")
+
+	// It keeps running if the new version refuses its settings.
+	run("touch /refused")
+	require.Contains(t, install("v1.1.0"), "DO NOT RESTART IT")
+	require.NotContains(t, m.takeCalls(), "restart")
+	run("rm /refused")
+	install("v1.0.0")
+	m.takeCalls()
 
 	// The administrator restarts members that have others.
 	const others = "echo DOLMEN_INITIAL_CLUSTER=a=http://10.0.0.1:2380,b=http://10.0.0.2:2380"

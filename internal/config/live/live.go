@@ -36,9 +36,6 @@ type Settings struct {
 	MaxResponseBytes int64
 	// Backup is where and how the member archives its history.
 	Backup Backup
-	// IgnoredGuards has the settings that would protect the member, but have no effect beside its
-	// configuration file. A reload can put them into effect. Each maps to its key in the file.
-	IgnoredGuards map[string]string
 	// Audit selects the requests that are written to the audit log.
 	Audit *audit.Rules
 }

@@ -23,8 +23,9 @@ var ErrWouldOpen = errors.New("this member has had TLS, but has neither a cluste
 // serve other machines without it. URLs on loopback pass, and so do those that the operator has
 // written with "http".
 //
-// The evidence is the member's stored peer URLs, and the record of RecordTLS. The advertised client
-// URLs are none, because a member behind a TLS proxy advertises "https".
+// The evidence is the member's stored peer URLs. CheckPast has already looked at the record of
+// RecordTLS. The advertised client URLs are no evidence, because a member behind a TLS proxy
+// advertises "https".
 func (s Starter) CheckStaysLocked(eng engine.Engine, from Result) error {
 	if !from.Reopened || s.findOpenURL() == "" {
 		return nil
@@ -35,10 +36,7 @@ func (s Starter) CheckStaysLocked(eng engine.Engine, from Result) error {
 	}
 	// A member that was stopped in its first run may not find itself in its log yet.
 	self, _ := runningCluster{members: slices.Concat(committed, from.InitialMembers)}.member(from.Member)
-	if err := s.checkStaysLocked(self); err != nil {
-		return err
-	}
-	return s.checkTLSRecord()
+	return s.checkStaysLocked(self)
 }
 
 // findOpenURL returns one of the URLs in Config.OpenByDefault, or "" if there is none.
@@ -56,37 +54,21 @@ func (s Starter) checkStaysLocked(self membership.Member) error {
 		ErrWouldOpen, strings.Join(stored, ","), s.findOpenURL(), membership.RestoreTLSAdvice)
 }
 
-// checkTLSRecord is CheckStaysLocked for the ports that the member has served with TLS.
-func (s Starter) checkTLSRecord() error {
-	had, err := datadir.ReadTLSRecord(s.Disk.FileSystem(), s.memberDir())
-	if err != nil {
-		return fmt.Errorf("%w; give the member its cluster key or certificates, or remove the file "+
-			"if it may serve %s without TLS", err, s.findOpenURL())
-	}
-
-	const text = "%w: it would serve its data at %s; %s. To serve without TLS, write http:// in each URL of %s"
-	switch open := s.Config.OpenByDefault; {
-	case had.Clients && open.Clients != "":
-		flags := "--listen-client-urls"
-		if len(s.Config.ListenClientHTTPURLs) > 0 {
-			flags += " and --listen-client-http-urls"
-		}
-		return fmt.Errorf(text, ErrWouldOpen, open.Clients,
-			"give it its --cluster-key again, or --cert-file, --key-file and any --trusted-ca-file", flags)
-	case had.Peers && open.Peers != "":
-		return fmt.Errorf(text, ErrWouldOpen, open.Peers, membership.RestoreTLSAdvice, "--listen-peer-urls")
-	}
-	return nil
-}
-
-// RecordTLS records which ports the member serves with TLS. The caller must have passed
+// RecordTLS records how the member protects its ports. The caller must have passed CheckPast and
 // CheckStaysLocked. A failure is only logged, because a member on a full disk must start.
-func (s Starter) RecordTLS() {
-	fsys, dir := s.Disk.FileSystem(), s.memberDir()
+func (s Starter) RecordTLS(from Result) {
+	cfg, fsys, dir := s.Config, s.Disk.FileSystem(), s.memberDir()
 	had, readErr := datadir.ReadTLSRecord(fsys, dir)
+
+	clients, peers := clientListenURLs(cfg), cfg.ListenPeerURLs
+	isLocal := !slices.ContainsFunc(slices.Concat(clients, peers), config.IsOpenURL)
 	has := datadir.TLSRecord{
-		Clients: staysLocked(had.Clients, slices.Concat(s.Config.ListenClientURLs, s.Config.ListenClientHTTPURLs)),
-		Peers:   staysLocked(had.Peers, s.Config.ListenPeerURLs),
+		Clients:            stays(had.Clients, true, clients),
+		Peers:              stays(had.Peers, true, peers),
+		ClientCertificates: stays(had.ClientCertificates, cfg.ClientTLS.VerifiesClients(), clients),
+		PeerCertificates:   stays(had.PeerCertificates, cfg.PeerTLS.VerifiesClients(), peers),
+		RootPassword:       cfg.RootPassword.Initial != "",
+		NeverOpen:          isLocal && (had.NeverOpen || !from.Reopened && !cfg.IsEmbedded),
 	}
 	if has == had { // a damaged record that this start cannot replace goes on refusing open defaults
 		return
@@ -96,9 +78,16 @@ func (s Starter) RecordTLS() {
 	}
 }
 
-// staysLocked reports whether a port with these listen URLs counts as one with TLS from now on.
-// Only plain HTTP beyond loopback ends that, so a rescue on localhost does not.
-func staysLocked(hadTLS bool, listen []url.URL) bool {
-	isOpen := func(u url.URL) bool { return u.Scheme == "http" && !config.IsLoopback(u.Hostname()) }
-	return slices.ContainsFunc(listen, config.UsesTLS) || hadTLS && !slices.ContainsFunc(listen, isOpen)
+func clientListenURLs(cfg *config.Config) []url.URL {
+	return slices.Concat(cfg.ListenClientURLs, cfg.ListenClientHTTPURLs)
+}
+
+// stays reports whether a port with these listen URLs counts as having a protection from now on.
+// withTLS is true if its URLs with TLS have the protection. Without such URLs, only plain HTTP
+// beyond loopback ends it, so a rescue on localhost does not.
+func stays(had, withTLS bool, listen []url.URL) bool {
+	if slices.ContainsFunc(listen, config.UsesTLS) {
+		return withTLS
+	}
+	return had && !slices.ContainsFunc(listen, config.IsOpenURL)
 }

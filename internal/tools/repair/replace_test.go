@@ -84,7 +84,7 @@ func TestStartCommand(t *testing.T) {
 		{ID: 3, Name: "c", PeerURLs: []string{"http://127.0.0.1:0"}},
 	}
 	for own, want := range map[string]string{
-		"http://node4:2380":  "dolmen --name=c --join=node1,node4 --listen-client-urls=http://0.0.0.0:4001",
+		"http://node4:2380":  "dolmen --name=c --join=node1,node4 --listen-client-urls=http://0.0.0.0:4001 --insecure=true",
 		"http://10.0.0.4:81": "dolmen --name=c --join=node1,10.0.0.4:81 --listen-peer-urls=http://10.0.0.4:81 --listen-client-urls=http://10.0.0.4:4001",
 	} {
 		c := replacer{
@@ -104,7 +104,7 @@ func TestStartCommand(t *testing.T) {
 		}
 		require.Equal(t, want, line())
 		c.lost.ClientURLs = []string{"http://node3:4001", "http://10.0.0.3:4001", "unix://c:0", "https://node3:4002"}
-		require.Regexp(t, `--listen-client-urls=http://[\d.]+:4001,https://[\d.]+:4002$`, line())
+		require.Regexp(t, `--listen-client-urls=http://[\d.]+:4001,https://[\d.]+:4002( --insecure=true)?$`, line())
 		c.lost.ClientURLs = nil
 		require.NotContains(t, line(), "client")
 	}

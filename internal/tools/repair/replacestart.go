@@ -107,6 +107,14 @@ func (c *replacer) startSettings(v *clusterView) (all []diagnosis.Setting, isCom
 		}
 		all = append(all, diagnosis.NewSetting("listen-client-urls", strings.Join(listeners, ",")))
 	}
+
+	// A new member opens a port that it has derived from --join only if it is told to. Members that
+	// have not told their settings may have certificates.
+	derivesOpenPort := joinIsEnough && peerScheme == "http" || isDefault && clientScheme == "http"
+	isKnownOpen := isComplete || peerURL.Scheme == "http"
+	if derivesOpenPort && isKnownOpen && !config.IsLoopback(peerURL.Hostname()) {
+		all = append(all, diagnosis.NewSetting("insecure", "true"))
+	}
 	return append(all, shared...), isComplete
 }
 

@@ -77,6 +77,7 @@ func (p *program) openFailureStatus(err error) int {
 	refused := errs.IsAny(err, config.ErrNameNotListed, datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission,
 		start.ErrRegistryFull, start.ErrBehindBackup, start.ErrForceInterrupted, listeners.ErrNotSocket,
 		wal.ErrOccupied,
+		config.ErrUnprotected, start.ErrNeedsInsecure, start.ErrWouldAdmitAll, start.ErrWouldLockOut,
 		start.ErrWouldOpen, etcdfile.ErrDamaged, etcdfile.ErrVersion)
 	if refused || isUnusableCertificate(err) {
 		return p.permanentFailureStatus(command.StatusFailed)

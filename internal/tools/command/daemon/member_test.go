@@ -50,7 +50,7 @@ func (m *fakeMember) Err() error             { return m.err }
 
 func (m *fakeMember) AdvertisedURLs() []url.URL { return m.advertised }
 
-func (m *fakeMember) ReportConfigFile(isValid bool) { m.isFileValid = isValid }
+func (m *fakeMember) ReportConfigFile(err error) { m.isFileValid = err == nil }
 
 func (m *fakeMember) Reload(cfg *config.Config) error {
 	if m.reloadErr == nil {

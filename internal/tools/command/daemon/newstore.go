@@ -1,14 +1,24 @@
 package daemon
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 
+	"go.uber.org/zap"
+
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 )
+
+// checkDataDir returns an error if the member must not use its data directory. The arguments are
+// those of checkDefaultDataDir. It changes nothing.
+func checkDataDir(given *config.Config, dir string, lg *zap.Logger) error {
+	return errors.Join(
+		checkBitnamiData(given, dir, config.BitnamiDataDir, lg), checkDefaultDataDir(given, dir), inspectDataDir(dir, lg))
+}
 
 // checkDefaultDataDir returns an error if the member would begin a new store in its default data
 // directory, although its data is probably elsewhere. given has the settings as they were read, and

@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/server/listeners"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -53,7 +55,7 @@ type reloader struct {
 	lastSeen, lastTried content
 
 	// nextStart is the configuration in the file, if that is valid and has changes that need a
-	// restart. Otherwise it is nil. tlsErr is the result of the last check of its TLS files.
+	// restart. Otherwise it is nil. tlsErr is the result of the last check of its TLS settings.
 	nextStart *config.Config
 	tlsErr    error
 }
@@ -152,7 +154,7 @@ func (r *reloader) reload(current content) {
 		r.nextStart.Complete(func() (string, error) { return "", nil })  // --join implies listeners
 		r.checkNextStart()
 	} else {
-		r.member.ReportConfigFile(err == nil)
+		r.member.ReportConfigFile(err)
 	}
 	if err != nil {
 		r.lg.Warn("cannot reload the configuration file; nothing has changed", path, zap.Error(err))
@@ -181,16 +183,16 @@ func (r *reloader) reload(current content) {
 	logResult()
 }
 
-// checkNextStart tells the member whether a restart could load its TLS files. It runs at each look,
-// because these can break or be corrected while the configuration file stays the same.
+// checkNextStart tells the member whether a restart would accept its TLS settings. It runs at each
+// look, because TLS files can break or be corrected while the configuration file stays the same.
 func (r *reloader) checkNextStart() {
 	if r.nextStart == nil {
 		return // the member checks the files that it uses
 	}
-	err := listeners.CheckCertificates(r.nextStart)
-	r.member.ReportConfigFile(err == nil)
+	err := cmp.Or(server.CheckProtections(context.Background(), r.nextStart), listeners.CheckCertificates(r.nextStart))
+	r.member.ReportConfigFile(err)
 	if err != nil && r.tlsErr == nil {
-		r.lg.Warn("cannot load the TLS files that the configuration file names; a restart would fail", zap.Error(err))
+		r.lg.Warn("cannot use the TLS settings in the configuration file; a restart would fail", zap.Error(err))
 	}
 	r.tlsErr = err
 }

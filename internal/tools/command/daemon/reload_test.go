@@ -121,7 +121,7 @@ initial-cluster: a=http://127.0.0.1:0
 audit-log: audit.log
 audit-policy: block
 `
-	f := startWithFile(t, newOpener(nil), always)
+	f := startWithFile(t, newOpener(nil), always+"audit-level: none\n")
 	client, err := clientv3.New(clientv3.Config{
 		Endpoints: []string{f.awaitLine("serving client traffic insecurely; this is strongly discouraged!").Address},
 		Logger:    zap.NewNop(),
@@ -158,7 +158,7 @@ audit-policy: block
 	require.Contains(t, f.awaitLine(refusedLine).Error, `unrecognized level: "loud"`)
 	put("still audited")
 
-	f.write(always + "audit-rules: [kept/=write]\n")
+	f.write(always + "audit-level: none\naudit-rules: [kept/=write]\n")
 	f.tickClock(2)
 	line = f.awaitLine(reloadedLine)
 	require.Equal(t, []string{

@@ -129,14 +129,11 @@ func TestUserWithoutRoleCannotEraseAuditLog(t *testing.T) {
 	require.Regexp(t, `covers \d+\w+, from 20\S+ to 20\S+\n  Repeated requests that were only counted: \d{4}\n`, out)
 }
 
-// TestAuditKeep: status warns if the limits on size are too low, and verify says what is left.
+// TestAuditKeep: the limit on files deletes no line of the period.
 func TestAuditKeep(t *testing.T) {
 	dir := t.TempDir()
-	m, client := startMember(t,
+	_, client := startMember(t,
 		auditFlags(dir, "--audit-level=write", "--audit-max-size=1", "--audit-max-backups=1", "--audit-keep=90d")...)
-	const warning = "grows too fast"
-	_, out, _ := call(t, m.Endpoints()[0], "status", "--command-timeout=1m")
-	require.NotContains(t, out, warning)
 
 	var deletes []clientv3.Op
 	for i := range 100 {
@@ -147,14 +144,9 @@ func TestAuditKeep(t *testing.T) {
 		require.NoError(t, err)
 	}
 
-	_, out, _ = call(t, m.Endpoints()[0], "status", "--command-timeout=1m")
-	require.Contains(t, out, warning)
-	require.Regexp(t, `needs\s+--audit-max-backups=\d+`, out)
-
 	paths, _ := readAuditLog(t, dir)
-	require.Len(t, paths, 2, "the limits on size hold")
-	out = runAudit(t, command.StatusOK, append([]string{"verify"}, paths...)...)
-	require.Regexp(t, `covers .*\n  Earlier lines that were rotated away, removed or not given: \d+\n`, out)
+	require.Greater(t, len(paths), 2)
+	runAudit(t, command.StatusOK, append([]string{"verify", "--from=1"}, paths...)...)
 }
 
 // TestAuditOfExports: at the level write, a read has a line if it reads nearly all keys.

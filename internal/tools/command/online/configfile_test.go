@@ -9,6 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/embed"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
@@ -53,14 +55,10 @@ func TestRevocationListInConfigFile(t *testing.T) {
 	require.Error(t, put(revoked), "a revoked certificate can write")
 }
 
-func TestStatusSecurityNamesIgnoredGuards(t *testing.T) {
-	url := "http://" + servertest.Address(t)
-	embedtest.Start(t, writeConfigFile(t, url, "strict-security: true\ntrusted-ca-file: ca.crt"),
-		"--client-crl-file=revoked.crl", "--strict-security", "--snapshot-count=5")
-
-	_, out, _ := call(t, url, "status", "--security")
-	require.Regexp(t, `ignored-guards +open +a `, out)
-	require.Contains(t, out, "Member a ignores --client-crl-file. Its key is client-transport-security.crl-file.")
-	require.Contains(t, out, "ignores the key trusted-ca-file. Its key is client-transport-security.trusted-ca-file.")
-	require.Equal(t, 2, strings.Count(out, "Member a ignores"))
+func TestRefusedConfigFileStartsNoMember(t *testing.T) {
+	cfg := embed.NewConfig()
+	cfg.DataDir = t.TempDir()
+	cfg.Flags = []string{writeConfigFile(t, "http://"+servertest.Address(t), "trusted-ca-file: ca.crt")}
+	_, err := embed.Start(t.Context(), cfg)
+	require.ErrorIs(t, err, config.ErrUnprotected)
 }

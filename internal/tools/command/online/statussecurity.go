@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -142,7 +141,6 @@ func (r *securityReport) describe(width int) string {
 	for _, check := range r.Checks {
 		if check.State == diagnosis.Open && !check.Accepted {
 			fmt.Fprintf(&text, "\n%s: %s.\n%s\n", check.Key, check.Sentence, wrapText("  ", check.Advice+".", width))
-			text.WriteString(describeIgnored(check.Ignored))
 		}
 	}
 	for _, m := range r.Unchecked {
@@ -152,18 +150,6 @@ func (r *securityReport) describe(width int) string {
 
 	if r.State == diagnosis.Closed {
 		text.WriteString("\nAll members have passed.\n")
-	}
-	return text.String()
-}
-
-// describeIgnored returns a line for each entry of a SecurityResult.Ignored.
-func describeIgnored(ignored map[string]map[string]string) string {
-	var text strings.Builder
-	for _, member := range slices.Sorted(maps.Keys(ignored)) {
-		for _, name := range slices.Sorted(maps.Keys(ignored[member])) {
-			line := fmt.Sprintf("  Member %s ignores %s. Its key is %s.", member, name, ignored[member][name])
-			text.WriteString(telemetry.ReplaceUnprintable(line) + "\n")
-		}
 	}
 	return text.String()
 }

@@ -64,6 +64,11 @@ func (r *Report) runChecks(ctx context.Context, from launch.Sources, now time.Ti
 		return
 	}
 
+	// checkTokenKeys and CheckConversion read the files that the settings name, at their host paths.
+	if err := server.CheckValues(ctx, cfg); err != nil {
+		r.recordSettingsError(err)
+	}
+
 	found, err := server.CheckConversion(ctx, cfg)
 	if err != nil {
 		r.recordDirectoryError(err)

@@ -102,7 +102,8 @@ func TestPlan(t *testing.T) {
 		{env(bitnami, "ETCD_ROOT_PASSWORD_FILE=/conf/password"), OK, "image to dolmen-bitnami"},
 		{env(bitnami, "ALLOW_NONE_AUTHENTICATION=yes", "ETCD_CFG_NAME=a"), Failed, "rename it to ETCD_NAME"},
 		{env("/opt/bitnami/etcd/conf", "ALLOW_NONE_AUTHENTICATION=yes"), Unchecked, "may refuse the configuration"},
-		{env("/data", "ETCD_DATA_DIR=/data", "ETCD_ROOT_PASSWORD=hunter2"), OK, "(?s)protects nothing.*dolmen-etcd"},
+		{env("/data", "ETCD_DATA_DIR=/data", "ETCD_ROOT_PASSWORD=hunter2"), Failed, "flags +failed .*lock out"},
+		{flags("--audit-rules=/s/*=all"), Failed, "flags +failed .*write /s/=all"},
 
 		{pod("command: [etcd, --config-file, /conf/etcd.yaml]"), OK, "original to dolmen-etcd"},
 		{pod("command: [etcd, --data-dir=/other]"), Failed, "not on a persistent volume"},

@@ -1,4 +1,4 @@
-package diagnosis
+package config
 
 import (
 	"cmp"
@@ -7,20 +7,27 @@ import (
 	"strings"
 	"unicode"
 
+	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// SuspectAuditRule is the problem of an entry of --audit-rules for which AdviseOnAuditRule has
-// advice.
-const SuspectAuditRule = "an audit rule probably matches no key, because wildcards, " +
-	"quotes and spaces in its prefix are taken literally"
+// checkAuditRules returns ErrUnprotected for a rule that would probably match no key.
+func (c *Config) checkAuditRules() error {
+	for _, rule := range c.Audit.Rules {
+		if advice := adviseOnAuditRule(rule); advice != "" {
+			return fmt.Errorf("%w: --audit-rules takes wildcards, quotes and spaces in a prefix literally. %s",
+				ErrUnprotected, advice)
+		}
+	}
+	return nil
+}
 
-// AdviseOnAuditRule returns what to write instead of an entry of --audit-rules that is valid, but
-// probably not meant literally. It returns "" for other entries.
+// adviseOnAuditRule returns what to write instead of an entry of --audit-rules that is probably
+// not meant literally. It returns "" for other entries.
 //
 // A prefix is suspect if it has a wildcard or the separators of a Chinese or Japanese keyboard, or
-// if quotes or spaces surround it. Keys may have all of these, so such a rule is no error.
-func AdviseOnAuditRule(rule string) string {
+// if quotes or spaces surround it. A shorter prefix covers keys that do have these.
+func adviseOnAuditRule(rule string) string {
 	at := strings.LastIndexByte(rule, '=')
 	if at <= 0 {
 		return ""
@@ -69,12 +76,9 @@ func trimDecoration(text string) string {
 	})
 }
 
-// adviseOnAuditRules returns the advice for each suspect audit rule of a member.
-func adviseOnAuditRules(s Settings) (all []string) {
-	for rule := range strings.SplitSeq(s["audit-rules"], ",") {
-		if advice := AdviseOnAuditRule(rule); advice != "" {
-			all = append(all, advice)
-		}
+// completeAuditLevel turns the audit log on if the operator has named its output but no level.
+func (c *Config) completeAuditLevel(given map[string]bool) {
+	if given["audit-log"] && c.Audit.Path != "" && !given["audit-level"] {
+		c.Audit.Level = audit.LevelNames()[audit.Write]
 	}
-	return all
 }
