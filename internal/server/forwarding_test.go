@@ -106,10 +106,43 @@ func testFullMemberForwards(t *testing.T, f *sizedFleet) {
 			fleetPatience, time.Millisecond)
 	}
 
-	// Without another member, it answers by itself.
+	// Without another member, it must not show its data from before the acknowledged put.
 	f.crash((full + 1) % 3)
 	f.crash((full + 2) % 3)
-	_, err = kv.Range(ctx, &pb.RangeRequest{Key: key, Serializable: true})
+	stale := &pb.RangeRequest{Key: key, Serializable: true}
+	_, err = kv.Range(ctx, stale)
+	require.Equal(t, codes.Unavailable, status.Code(err), "%v", err)
+	_, err = kv.Txn(ctx, &pb.TxnRequest{
+		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: stale}}},
+	})
+	require.Equal(t, codes.Unavailable, status.Code(err), "%v", err)
+	chunks, err := kv.RangeStream(ctx, stale)
+	require.NoError(t, err)
+	_, err = chunks.Recv()
+	require.Equal(t, codes.Unavailable, status.Code(err), "%v", err)
+
+	_, err = kv.Range(ctx, &pb.RangeRequest{Key: []byte("health"), Serializable: true})
+	require.NoError(t, err)
+	_, err = pb.NewClusterClient(conn).MemberList(ctx, &pb.MemberListRequest{})
+	require.NoError(t, err)
+}
+
+// TestForwardedReadKeepsLocalReads: a member that has forwarded only reads still answers alone.
+func TestForwardedReadKeepsLocalReads(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	f := newSizedFleet(t, 3, func(*config.Config) {})
+	full := (f.leader() + 1) % 3
+	f.fill(full)
+	f.write(f.leader(), "k")
+	require.Eventually(t, func() bool {
+		got, err := f.clients[full].Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
+		return err == nil && len(got.GetKvs()) == 1
+	}, fleetPatience, 50*time.Millisecond)
+
+	f.crash((full + 1) % 3)
+	f.crash((full + 2) % 3)
+	_, err := f.clients[full].Range(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true})
 	require.NoError(t, err)
 }
 
