@@ -271,7 +271,11 @@ func TestSnapshotOfMemberBehind(t *testing.T) {
 
 	c.Members[0].Kill()
 	c.Members[1].Kill()
-	require.Contains(t, o.must("dolmen ctl"+save(2)), "cannot confirm that it has the last writes")
+	kept := filepath.Join(t.TempDir(), "kept.db")
+	out, err := o.run("dolmen ctl snapshot save " + kept + " --endpoints=" + c.Members[2].Endpoint())
+	require.Error(t, err, out)
+	require.Contains(t, out, "cannot confirm that it has the last writes")
+	o.must("dolmen snapshot verify " + kept)
 	o.must(etcdctl + save(2))
 }
 
