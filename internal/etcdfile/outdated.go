@@ -34,7 +34,7 @@ func MarkOutdated(fsys files.System, path string) (err error) {
 		return err
 	}
 	hasTrailer := info.Size()%sectorSize != 0 // the mark would invalidate a snapshot's checksum
-	if hasTrailer || len(bytes.Trim(head[outdatedOffset:savedOffset], "\x00")) > 0 {
+	if hasTrailer || len(bytes.Trim(head[outdatedOffset:], "\x00")) > 0 {
 		return nil
 	}
 
@@ -63,10 +63,10 @@ func OutdatedSince(fsys files.System, path string) (since time.Time, isOutdated 
 	return since, hasPrefix && err == nil
 }
 
-// readHead returns a file's bytes up to the end of the sectors for marks, or nil if the file is not
+// readHead returns a file's bytes up to the end of the sector for the mark, or nil if the file is not
 // bbolt's.
 func readHead(fsys files.System, path string) (_ []byte, err error) {
-	head := make([]byte, savedOffset+sectorSize)
+	head := make([]byte, outdatedOffset+sectorSize)
 	info, err := fsys.Stat(path)
 	if err != nil || !info.Mode().IsRegular() || info.Size() < int64(len(head)) {
 		return nil, err

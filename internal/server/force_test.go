@@ -19,6 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 	"github.com/dolmen-io/dolmen/internal/wal"
@@ -32,6 +33,17 @@ func hashKV(t *testing.T, m *Member) string {
 	h, err := v.HashKV(t.Context(), 0)
 	require.NoError(t, err)
 	return fmt.Sprintf("%x at %d", h.Sum, v.KV.CurrentRevision())
+}
+
+// listKeys returns all key-values of a member, which a forced start keeps as they are.
+func listKeys(t *testing.T, m *Member) string {
+	t.Helper()
+	v := m.storage.state.AcquireView()
+	defer v.Release()
+	all, err := v.Range(mvcc.RangeOptions{Key: []byte{0}, End: []byte{0}})
+	require.NoError(t, err)
+	require.NotEmpty(t, all.KVs)
+	return fmt.Sprintf("%q", all.KVs)
 }
 
 // stopClean stops a member of a fleet.
@@ -53,7 +65,8 @@ func TestForceNewCluster(t *testing.T) {
 			}
 			grant(t, f.members[0], 7, 600)
 			f.requireEqual()
-			want := hashKV(t, f.members[0])
+			want := listKeys(t, f.members[0])
+			seen, _ := f.members[0].storage.state.Revisions()
 			old := f.cfgs[1]
 			f.crash(1)
 			f.crash(2)
@@ -62,7 +75,10 @@ func TestForceNewCluster(t *testing.T) {
 			f.cfgs[0].ForceNewCluster = true
 			f.open(0)
 			f.awaitReady(0)
-			require.Equal(t, want, hashKV(t, f.members[0]))
+			require.Equal(t, want, listKeys(t, f.members[0]))
+			revision, compacted := f.members[0].storage.state.Revisions()
+			require.Greater(t, revision, seen+1e9)
+			require.Equal(t, revision, compacted)
 			require.Len(t, f.members[0].appliedMembers(), 1)
 			require.Equal(t, 1, f.lines[0].FilterMessage("forcing restart member").Len())
 			f.put(0, "alone", "v")
@@ -118,18 +134,18 @@ func (f *fleet) addAs(engineName string, like *config.Config) (i int) {
 }
 
 // survivor is the stopped member of a cluster of three of which the others are gone.
-func survivor(t *testing.T) (cfg *config.Config, hash string) {
+func survivor(t *testing.T) (cfg *config.Config, keys string) {
 	t.Helper()
 	f := newFleet(t, config.EngineMemory, 3)
 	for i := range 3 {
 		f.put(i, fmt.Sprintf("k%d", i), "v")
 	}
 	f.requireEqual()
-	hash = hashKV(t, f.members[0])
+	keys = listKeys(t, f.members[0])
 	f.crash(1)
 	f.crash(2)
 	f.stopClean(0)
-	return f.cfgs[0], hash
+	return f.cfgs[0], keys
 }
 
 func copyDirectory(t *testing.T, from string) (to string) {
@@ -183,7 +199,7 @@ func cut(t *testing.T, path string, offset, torn int64) {
 func TestForceNewClusterAfterCrash(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()
-	cfg, hash := survivor(t)
+	cfg, keys := survivor(t)
 	before := ends(t, cfg.DataDir)
 	whole := copyDirectory(t, cfg.DataDir)
 	at := *cfg
@@ -209,7 +225,7 @@ func TestForceNewClusterAfterCrash(t *testing.T) {
 						_, err := Open(t.Context(), &this, zap.NewNop())
 						require.ErrorIs(t, err, start.ErrForceInterrupted)
 					}
-					requireForced(t, &this, hash)
+					requireForced(t, &this, keys)
 				})
 			}
 		}
@@ -228,14 +244,14 @@ func ends(t *testing.T, dataDir string) (all []wal.Record) {
 }
 
 // requireForced opens a member with the flag and then without it. It comes up alone.
-func requireForced(t *testing.T, cfg *config.Config, hash string) {
+func requireForced(t *testing.T, cfg *config.Config, keys string) {
 	t.Helper()
 	for _, flag := range []bool{true, false} {
 		this := *cfg
 		this.ForceNewCluster = flag
 		m := serve(t, &this)
 		require.Len(t, m.appliedMembers(), 1)
-		require.Equal(t, hash, hashKV(t, m))
+		require.Equal(t, keys, listKeys(t, m))
 		require.NoError(t, m.Stop(context.Background()))
 	}
 }
@@ -346,8 +362,7 @@ func TestInterruptedForce(t *testing.T) {
 	require.Len(t, f.members[0].appliedMembers(), 1)
 }
 
-// TestForcedMemberIgnoresTheOthers: after a crash the state does not tell of the removals, and the
-// log does.
+// TestForcedMemberIgnoresTheOthers: the removals survive a crash.
 func TestForcedMemberIgnoresTheOthers(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	f.put(0, "k", "v")
@@ -363,7 +378,6 @@ func TestForcedMemberIgnoresTheOthers(t *testing.T) {
 	f.crash(0)
 	f.cfgs[0].ForceNewCluster = false
 	f.open(0)
-	require.Contains(t, f.members[0].network.removed, dropped) // as of the opening: the applier runs by now
 	require.True(t, f.members[0].network.Removed(dropped))
 	f.awaitReady(0)
 	f.require("k", "alone")

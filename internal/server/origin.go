@@ -15,9 +15,9 @@ import (
 
 // origin is the state from which this start began. It does not change afterwards.
 type origin struct {
-	// forced is true if this start has obeyed --force-new-cluster, even if the member was new and
-	// had no cluster to leave.
-	forced bool
+	// forced is set if this start has obeyed --force-new-cluster, even if the member was new and had
+	// no cluster to leave.
+	forced *start.Forced
 
 	// forceRefused is true if this start ignores --force-new-cluster, because an earlier one has
 	// refused it.
@@ -34,7 +34,6 @@ type origin struct {
 	logged state.LoggedMembers
 
 	// replayEnd is the index of the last entry with which consensus starts, 0 if there is none.
-	// These entries include those that --force-new-cluster has just written.
 	replayEnd uint64
 }
 
@@ -91,8 +90,8 @@ func bootstrap(
 		return opened, facts, err
 	}
 
-	revision, _ := store.state.Revisions()
-	if facts.forced, err = starter.ForceOnce(ctx, store.eng, revision, &opened); err != nil {
+	data := start.Data{Engine: store.eng, State: store.state, InstallCopy: store.installCopy}
+	if facts.forced, err = starter.ForceOnce(ctx, data, &opened); err != nil {
 		return opened, facts, err
 	}
 	record, err := datadir.ReadForceRecord(fsys, dir)

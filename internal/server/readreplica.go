@@ -18,8 +18,8 @@ func (r *localCopy) backupSettings() *live.Backup {
 	return r.settings.backup()
 }
 
-// watchReplicaRole starts the backup if --force-new-cluster or an older leader makes this read
-// replica a voter.
+// watchReplicaRole starts the backup if --force-new-cluster at a standby, or an older leader, makes
+// this read replica a voter.
 func (m *Member) watchReplicaRole(ctx context.Context) error {
 	for m.network.roster.IsReplica() {
 		if !deadline.Sleep(ctx, time.Second) {

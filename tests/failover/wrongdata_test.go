@@ -46,7 +46,8 @@ func startDiverged(t *testing.T, args ...string) *cluster {
 	for i, file := range []string{sound, sound, saveValue(t, "wrong")} {
 		m := c.Members[i]
 		out, err := runDolmen(t, "snapshot", "restore", file, "--data-dir="+m.DataDir, fmt.Sprint("--name=m", i),
-			"--initial-cluster="+strings.Join(initial, ","), "--initial-advertise-peer-urls="+m.PeerURL())
+			"--initial-cluster="+strings.Join(initial, ","), "--initial-advertise-peer-urls="+m.PeerURL(),
+			"--keep-revisions")
 		require.NoError(t, err, out)
 		m.SetArgs(append([]string{"--feature-gates=InitialCorruptCheck=false"}, args...)...)
 		c.StartNoWait(i)

@@ -11,6 +11,7 @@ const (
 	Release11           = "f9246943"
 	Release12           = "59ebd60b"
 	Release13           = "dd16c712"
+	Release14           = "d06cf15e"
 
 	// LatestRelease is the version with which users compare this one.
 	LatestRelease = Release13

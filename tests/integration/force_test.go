@@ -5,16 +5,17 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
-	"path/filepath"
 	"testing"
 	"time"
 
 	"filippo.io/age"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
@@ -82,17 +83,108 @@ func TestForceStaleMember(t *testing.T) {
 		stale.SetArgs(append(args, "--accept-data-loss")...)
 	}
 	c.Restart(0)
-	assert.Regexp(t, `(?s)hands out revisions again.*forcing restart member`, stale.Log())
+	assert.Regexp(t, `(?s)loses the writes.*forcing restart member`, stale.Log())
 
 	endpoints := "--endpoints=" + stale.Endpoint()
 	awaitStatus(t, stale, func(s *backupStatus) bool { return s.Timeline != "" && s.Timeline != timeline })
 	mustRunDolmen(t, "backup", "now", endpoints)
-	out := mustRunDolmen(t, "snapshot", "restore", target, identity, "--at=latest",
-		"--data-dir="+filepath.Join(t.TempDir(), "data"))
-	assert.Contains(t, out, "add --line="+timeline)
+	restore := []string{"snapshot", "restore", target, identity, "--at=latest", "--data-dir=" + t.TempDir()}
+	_, status := runTool(t, restore...)
+	assert.Equal(t, command.StatusAmbiguous, status)
+	assert.Contains(t, mustRunDolmen(t, append(restore, "--line="+timeline)...), "21 keys")
 
-	out = mustRunDolmen(t, "undo", endpoints, "--backup="+target, identity, "--prefix=/app/", "--to="+complete, "--yes")
+	out := mustRunDolmen(t, "undo", endpoints, "--backup="+target, identity, "--prefix=/app/", "--to="+complete, "--yes")
 	assert.Contains(t, out, "Restored 20 and deleted 0 keys")
+}
+
+// A forced start raises the revision. Watches notice it, other programs join with equal data, and
+// the backup goes on in a new timeline.
+func TestForceRaisesRevision(t *testing.T) {
+	t.Parallel()
+	target := t.TempDir()
+	c := harness.StartCluster(t, harness.Dolmen, 3,
+		harness.ClusterOptions{Options: harness.Options{NoFsync: true, Args: []string{"--backup-to=" + target}}})
+	survivor := c.Members[0]
+	endpoints := "--endpoints=" + survivor.Endpoint()
+	mustRunDolmen(t, "backup", "now", endpoints)
+	seen, err := clientOf(t, survivor.Endpoint()).Put(testContext(t), "k", "old")
+	require.NoError(t, err)
+	old := awaitStatus(t, survivor,
+		func(s *backupStatus) bool { return s.Archived != nil && s.Archived.Revision >= seen.Header.Revision })
+	for i, m := range c.Members {
+		m.Kill()
+		if m != survivor {
+			c.MarkRemoved(i)
+		}
+	}
+
+	survivor.SetArgs("--backup-to="+target, "--force-new-cluster")
+	c.Restart(0)
+	client := clientOf(t, survivor.Endpoint())
+	next, err := client.Put(testContext(t), "k", "new")
+	require.NoError(t, err)
+	require.Equal(t, seen.Header.ClusterId, next.Header.ClusterId)
+	require.Equal(t, seen.Header.MemberId, next.Header.MemberId)
+	resumed := <-client.Watch(testContext(t), "k", clientv3.WithRev(seen.Header.Revision+1))
+	require.ErrorIs(t, resumed.Err(), rpctypes.ErrCompacted)
+
+	mustRunDolmen(t, "backup", "now", endpoints)
+	require.NotEqual(t, old.Timeline, awaitStatus(t, survivor, func(*backupStatus) bool { return true }).Timeline)
+	require.Contains(t, mustRunDolmen(t, "backup", "verify", target), fmt.Sprint("revision ", next.Header.Revision))
+	mustRunDolmen(t, "backup", "verify", target, fmt.Sprint("--at=", seen.Header.Revision))
+
+	etcd, err := harness.EtcdPath()
+	require.NoError(t, err)
+	released := harness.BuildDolmen(t, harness.CheckOut(t, harness.Release14), "dolmen-"+harness.Release14)
+	for _, install := range []func(*harness.Server){
+		func(m *harness.Server) { m.SetProgram(released) },
+		func(m *harness.Server) { m.SetArgs(); m.SetEtcdProgram(etcd) },
+	} {
+		i, peerURL := c.PrepareMember()
+		require.Eventually(t, func() bool { // the members must have been connected for a while
+			_, err := client.MemberAdd(testContext(t), []string{peerURL})
+			return err == nil
+		}, memberPatience, 200*time.Millisecond)
+		install(c.Members[i])
+		c.Restart(i)
+
+		put, err := clientOf(t, c.Members[i].Endpoint()).Put(testContext(t), "joined", peerURL)
+		require.NoError(t, err)
+		require.EventuallyWithT(t, func(check *assert.CollectT) {
+			want, err := client.HashKV(testContext(t), survivor.Endpoint(), put.Header.Revision)
+			require.NoError(check, err)
+			got, err := client.HashKV(testContext(t), c.Members[i].Endpoint(), put.Header.Revision)
+			require.NoError(check, err)
+			require.Equal(check, []any{want.Hash, want.CompactRevision}, []any{got.Hash, got.CompactRevision})
+		}, memberPatience, 100*time.Millisecond)
+	}
+}
+
+// A member that is restored without --backup-recipients adds no clear text to an encrypted archive.
+func TestRestoredMemberKeepsEncryption(t *testing.T) {
+	t.Parallel()
+	key, err := age.GenerateX25519Identity()
+	require.NoError(t, err)
+	target, identity := t.TempDir(), "--identity="+servertest.WriteFile(t, t.TempDir(), "key", []byte(key.String()))
+	old := harness.Start(t, harness.Dolmen, harness.Options{
+		NoFsync: true, Args: []string{"--backup-to=" + target, "--backup-recipients=" + key.Recipient().String()},
+	})
+	mustRunDolmen(t, "backup", "now", "--endpoints="+old.Endpoint())
+	old.Stop()
+
+	data := t.TempDir()
+	mustRunDolmen(t, "snapshot", "restore", target, identity, "--at=latest", "--data-dir="+data)
+	m := harness.Start(t, harness.Dolmen,
+		harness.Options{NoFsync: true, Engine: "pebble", DataDir: data, Args: []string{"--backup-to=" + target}})
+	_, status := runTool(t, "backup", "now", "--endpoints="+m.Endpoint())
+	require.NotZero(t, status)
+	require.Contains(t, m.Log(), "set it to none")
+
+	m.Stop()
+	m.SetArgs("--backup-to="+target, "--backup-recipients=none")
+	m.Restart()
+	mustRunDolmen(t, "backup", "now", "--endpoints="+m.Endpoint())
+	mustRunDolmen(t, "backup", "verify", target)
 }
 
 // A backup that is gone or silent does not prevent a forced start.
@@ -136,7 +228,7 @@ func TestForceNewClusterOfEtcd(t *testing.T) {
 	// A linearizable read there waits until it has all of it.
 	_, err = clientOf(t, survivor.Endpoint()).Get(testContext(t), "leased")
 	require.NoError(t, err)
-	want, err := c.HashKV(testContext(t), survivor.Endpoint(), 0)
+	want, err := c.Get(testContext(t), "k", clientv3.WithPrefix())
 	require.NoError(t, err)
 	theirs.Members[1].Kill()
 	theirs.Members[2].Kill()
@@ -149,10 +241,9 @@ func TestForceNewClusterOfEtcd(t *testing.T) {
 	check := func(endpoint string) {
 		t.Helper()
 		c := clientOf(t, endpoint)
-		got, err := c.HashKV(testContext(t), endpoint, want.HashRevision)
+		got, err := c.Get(testContext(t), "k", clientv3.WithPrefix())
 		require.NoError(t, err)
-		require.Equal(t, []any{want.Hash, want.HashRevision, want.CompactRevision},
-			[]any{got.Hash, got.HashRevision, got.CompactRevision})
+		require.Equal(t, fmt.Sprint(want.Kvs), fmt.Sprint(got.Kvs))
 		members, err := c.MemberList(testContext(t))
 		require.NoError(t, err)
 		require.Len(t, members.Members, 1)

@@ -132,7 +132,7 @@ func TestCopyAndCutOver(t *testing.T) {
 	file, dir := filepath.Join(t.TempDir(), "start.db"), filepath.Join(t.TempDir(), "new")
 	_, status := runTool(t, "ctl", "--endpoints="+old.Endpoint(), "snapshot", "save", file)
 	require.Zero(t, status)
-	_, status = runTool(t, "snapshot", "restore", file, "--data-dir="+dir,
+	_, status = runTool(t, "snapshot", "restore", file, "--keep-revisions", "--data-dir="+dir,
 		"--initial-cluster=default="+harness.AdvertisedPeer,
 		"--initial-advertise-peer-urls="+harness.AdvertisedPeer,
 		"--storage-engine="+cmp.Or(os.Getenv("DOLMEN_TEST_ENGINE"), "pebble"))

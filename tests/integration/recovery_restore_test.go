@@ -38,7 +38,7 @@ func TestRecoveryRestoreBesideAnOldMember(t *testing.T) {
 				m.DataDir += ".restored"
 				mustRunDolmen(t, "snapshot", "restore", backup, "--data-dir="+m.DataDir, "--name="+name,
 					"--initial-advertise-peer-urls="+m.PeerURL(),
-					"--initial-cluster="+initial)
+					"--initial-cluster="+initial, "--keep-revisions")
 			}
 			c.StartNoWait(0)
 			c.StartNoWait(1)

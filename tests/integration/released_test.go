@@ -98,7 +98,7 @@ func TestStandbyOfRelease(t *testing.T) {
 		return harness.Start(t, harness.Dolmen,
 			harness.Options{NoFsync: true, Engine: "pebble", DataDir: filepath.Join(dir, name), Args: args})
 	}
-	mustRunDolmen(t, "snapshot", "restore", filepath.Join(dir, "standby"), "--skip-hash-check",
+	mustRunDolmen(t, "snapshot", "restore", filepath.Join(dir, "standby"), "--skip-hash-check", "--keep-revisions",
 		"--data-dir="+filepath.Join(dir, "ordinary"))
 
 	source := start("source")

@@ -179,7 +179,7 @@ func TestThereAndBack(t *testing.T) {
 			sameStatus(t, out)
 			run(t, dolmen, "snapshot", "verify", out)
 			dir := filepath.Join(t.TempDir(), "ours")
-			run(t, programFor(t, engine), restoreArgs(out, dir, "--storage-engine="+engine)...)
+			run(t, programFor(t, engine), restoreArgs(out, dir, "--keep-revisions", "--storage-engine="+engine)...)
 			ours := startServer(t, harness.Dolmen, engine, dir)
 			requireEqual(t, "restored from etcd", want, readContents(t, ours, true, want.hashedRevisions()...))
 			checkAlice(t, ours)
@@ -269,8 +269,11 @@ func TestRestoredDirectory(t *testing.T) {
 				ours.Stop()
 
 				own := filepath.Join(t.TempDir(), engine)
-				run(t, programFor(t, engine), restoreArgs(tc.file, own,
-					append(tc.more, "--storage-engine="+engine, "--wal-dir="+own+".wal")...)...)
+				flags := append(tc.more, "--storage-engine="+engine, "--wal-dir="+own+".wal")
+				if name != "bumped" {
+					flags = append(flags, "--keep-revisions")
+				}
+				run(t, programFor(t, engine), restoreArgs(tc.file, own, flags...)...)
 				ours = startServer(t, harness.Dolmen, engine, own, "--wal-dir="+own+".wal")
 				requireEqual(t, engine+" on its own directory", w, readContents(t, ours, true, revisions...))
 				ours.Stop()

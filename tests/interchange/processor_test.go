@@ -51,10 +51,10 @@ func takeTurns(t *testing.T, engine, native, other string) {
 		s.Restart()
 		requireEqual(t, "the directory of a killed member", want, readContents(t, s, false))
 
-		for _, from := range [][]string{{file}, {archive, "--at=latest", "--keep-revisions"}} {
+		for _, from := range [][]string{{file}, {archive, "--at=latest"}} {
 			dir := filepath.Join(t.TempDir(), "restored")
 			run(t, reader, append([]string{
-				"snapshot", "restore", "--data-dir=" + dir, "--storage-engine=" + engine,
+				"snapshot", "restore", "--data-dir=" + dir, "--storage-engine=" + engine, "--keep-revisions",
 				"--initial-cluster=default=" + harness.AdvertisedPeer,
 				"--initial-advertise-peer-urls=" + harness.AdvertisedPeer,
 			}, from...)...)

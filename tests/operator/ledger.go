@@ -73,14 +73,6 @@ func (l *ledger) excuseLossBetween(after, before int64) (keys []string) {
 	return keys
 }
 
-// excuseRepeats accepts that the revisions after one are handed out again, because a command has
-// said so.
-func (l *ledger) excuseRepeats(after int64) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	maps.DeleteFunc(l.mu.handedOut, func(revision int64, _ string) bool { return revision > after })
-}
-
 // checkRevisions returns an error if a revision was handed out twice.
 func (l *ledger) checkRevisions() error {
 	l.mu.Lock()

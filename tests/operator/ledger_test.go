@@ -25,8 +25,6 @@ func TestLedgerFindsRepeatedRevisions(t *testing.T) {
 	l.acknowledge("a", 2)
 	l.acknowledge("b", 3)
 
-	l.excuseRepeats(2)
-	l.acknowledge("c", 3)
 	require.NoError(t, l.checkRevisions())
 
 	l.excuseLoss(1) // a lost write keeps its revision

@@ -209,17 +209,13 @@ func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 	}
 
 	// Step 3.
-	o.ledger.writing.Lock() // the next writes may get revisions again
+	o.ledger.writing.Lock() // excuseLoss must not cover later writes
 	o.must(chosen, "echo DOLMEN_FORCE_NEW_CLUSTER=true >>"+settingsFile)
 	o.start(chosen)
 	serves := o.awaitStartOrRefusal(chosen)
 	if serves {
 		o.expectLine(chosen, auditedForce)
 		o.ledger.excuseLoss(kept)
-		o.ledger.excuseRepeats(kept)
-		if !regexp.MustCompile(`(?i)revisions[^"]* again`).MatchString(chosen.newLines()) {
-			o.complain(nothingLost, "%s does not say that it may hand out revisions again", chosen.Name)
-		}
 	}
 	o.ledger.writing.Unlock()
 

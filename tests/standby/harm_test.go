@@ -383,7 +383,7 @@ func mirrorDeletion(t testing.TB, etcd func() (string, error)) float64 {
 	file := filepath.Join(t.TempDir(), "start.db")
 	w.a.dolmen("ctl", "snapshot", "save", file)
 	w.b.add(dolmenProgram(t), 1)
-	w.shell(w.outside, "%s snapshot restore %s %s", dolmenProgram(t), file,
+	w.shell(w.outside, "%s snapshot restore --keep-revisions %s %s", dolmenProgram(t), file,
 		strings.Join(w.b.members[0].identityFlags(), " "))
 	w.b.start()
 

@@ -332,7 +332,8 @@ func TestEtcd34(t *testing.T) {
 		w.a.start()
 
 		w.b.add(dolmenProgram(t), 1)
-		restore := append([]string{"snapshot", "restore", file}, w.b.members[0].identityFlags()...)
+		restore := append([]string{"snapshot", "restore", "--keep-revisions", file},
+			w.b.members[0].identityFlags()...)
 		out, err = exec.CommandContext(ctx, dolmenProgram(t), restore...).CombinedOutput()
 		require.NoError(t, err, "%s", out)
 		require.Contains(t, string(out), "API v2")

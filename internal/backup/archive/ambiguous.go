@@ -84,6 +84,22 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 	return e
 }
 
+// newAbandonedError returns the error for the newest state of a cluster, if the span s lacks the
+// last changes of an earlier timeline.
+func newAbandonedError(c *Cluster, earlier *Timeline, s span) *AmbiguousError {
+	last, _ := earlier.Last()
+	last.Revision = earlier.HighestRevision()
+	return &AmbiguousError{
+		Candidates: []Candidate{
+			{Choice: Choice{Timeline: earlier.ID}, Cluster: c, Timeline: earlier.ID, Last: last},
+			{Choice: Choice{Timeline: s.ID}, Cluster: c, Timeline: s.ID, Last: s.To},
+		},
+		text: fmt.Sprintf("a restore or --force-new-cluster has left changes of an earlier timeline behind, and the "+
+			"newer timeline may be that of a test cluster; choose one (the last is the newest):"+
+			"\n  --line=%s\n  --line=%s", earlier.ID, s.ID),
+	}
+}
+
 // spansToOffer returns the spans of this cluster among which the user can choose: those that have
 // the wanted state. If there are none, it returns the last span before that state, or else the
 // first span. Without any span it returns a placeholder, so that the user still sees the cluster.

@@ -48,6 +48,10 @@ var (
 	// succeed.
 	ErrUnavailable = errors.New("the backup target is not available")
 
+	// ErrNoKey says that an object is encrypted, and no key was given.
+	ErrNoKey = errors.New(
+		"the backup is encrypted; add --identity with the file of its private key, which age-keygen has written")
+
 	// ErrOtherKey says that an object is encrypted for another key than the given ones.
 	ErrOtherKey = errors.New("the backup is not encrypted for any key in the given file")
 

@@ -206,8 +206,9 @@ func TestCatalog(t *testing.T) {
 				fmt.Fprintln(&out)
 			}
 		case "expired":
-			var keep string
+			var keep, current string
 			d.ScanArgs(t, "keep", &keep)
+			d.MaybeScanArgs(t, "current", &current)
 			period, err := time.ParseDuration(keep)
 			require.NoError(t, err)
 			until := now.AddDate(1, 0, 0)
@@ -217,7 +218,7 @@ func TestCatalog(t *testing.T) {
 				until = parseClock(t, clock)
 			}
 			for _, of := range c.Clusters() {
-				for _, name := range of.Expired(period, until, "") {
+				for _, name := range of.Expired(period, until, current) {
 					fmt.Fprintln(&out, shorten(name))
 				}
 			}

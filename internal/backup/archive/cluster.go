@@ -164,20 +164,32 @@ func findTimeline(timelines []*Timeline, id string) *Timeline {
 }
 
 // history returns a timeline and the timelines that have led to it, oldest first. With onlyEnded it
-// stops at the first timeline that had not ended when the next one began, and leaves it out. Such a
-// timeline can belong to a cluster that still runs, and from which the other one was copied.
+// stops at the first timeline that may belong to a cluster that still runs, and leaves it out.
 func (c *Cluster) history(timeline string, onlyEnded bool) []*Timeline {
 	var timelines []*Timeline
 	for l := findTimeline(c.Timelines, timeline); l != nil; {
 		timelines = append(timelines, l)
 		before := c.findBefore(l)
-		if before != nil && onlyEnded && before.wentOnBeside(l) {
+		if before != nil && onlyEnded && c.mayStillRun(before, l, timelines[0]) {
 			break
 		}
 		l = before
 	}
 	slices.Reverse(timelines)
 	return timelines
+}
+
+// signOfLifeTime is how long an idle cluster can take to show that it runs beside a copy of itself.
+// It writes an End every ten minutes.
+const signOfLifeTime = 10*time.Minute + 2*ClockTolerance
+
+// mayStillRun reports whether the timeline l may belong to a running cluster, from which next was
+// copied. current is next, or the timeline to which next has led.
+func (c *Cluster) mayStillRun(l, next, current *Timeline) bool {
+	_, now := current.lastKnown()
+	_, isRestored := next.branch()
+	isTooEarlyToTell := isRestored && now.Sub(next.start()) < signOfLifeTime
+	return l.wentOnBeside(next) || isTooEarlyToTell || c.isAbandoned(l, now)
 }
 
 // findBefore returns the timeline from which l branches off. It returns nil if there is none, or if
@@ -464,7 +476,8 @@ func (f *finding) joinSpans() {
 // current is the timeline that the calling member writes, or empty. If it is given, only this
 // timeline and those that have led to it expire. An older timeline that was still written after the
 // next one began may belong to a cluster that still runs, such as the original of a copied cluster.
-// So it is spared, together with those before it.
+// So it is spared, together with those before it. An abandoned timeline (see FindAbandoned) is
+// spared in any case.
 //
 // Where clocks disagreed, an object's age is taken from the clock that was most ahead, so that no
 // object expires too early.
@@ -497,6 +510,10 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 	limit := earlier(until, newestRestorable).Add(-keep) // the start of the retention period
 	var names []string
 	for i, l := range timelines {
+		if c.isAbandoned(l, newestRestorable) {
+			continue
+		}
+
 		// A timeline expires as a whole if it ended before the limit, and a later one was
 		// restorable before the limit.
 		isReplaced := slices.ContainsFunc(restorableFrom[i+1:], func(t time.Time) bool {

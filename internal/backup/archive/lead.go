@@ -3,6 +3,7 @@ package archive
 import (
 	"errors"
 	"slices"
+	"time"
 )
 
 // MemberLog says how far the data of a stopped member reaches.
@@ -93,32 +94,55 @@ func (c *Catalog) findOwn(log MemberLog) *Timeline {
 // nil if there is none. A timeline is abandoned if later timelines branch off from it, but it
 // changed keys after the last of these branch points. A restore of an earlier state leaves such a
 // timeline behind, and so does --force-new-cluster on a member that lagged.
+//
+// The archive does not show whether the later timeline has replaced the abandoned one, or is that
+// of a test cluster. So neither of them counts as the newest, and the later one expires no object
+// of the abandoned one. That ends when the later one has outlived it by abandonedAfter.
 func (c *Cluster) FindAbandoned(timelineID string) *Timeline {
+	var lastRan time.Time
+	if own := findTimeline(c.Timelines, timelineID); own != nil {
+		_, lastRan = own.lastKnown()
+	}
+
 	for _, l := range slices.Backward(c.Timelines) {
-		if l.ID >= timelineID {
-			continue // IDs are in the order in which timelines began, so l is not an earlier one
-		}
-
-		// lastKept is the index of the last entry of l that a later timeline has. It is 0 if no
-		// timeline branches off from l.
-		var lastKept uint64
-		for _, later := range c.Timelines {
-			if later.branchesOff(l) {
-				lastKept = max(lastKept, later.Before().Index)
-			}
-		}
-		if lastKept == 0 {
-			continue // without a branch, no later timeline has left l behind
-		}
-
-		// l changed keys after lastKept if its revision rose after that entry. Only the revisions
-		// at the ends of segments are known, from their names (0 if a name has none). So compare
-		// with the first known revision at or after lastKept. This misses changes between those two
-		// points.
-		i := slices.IndexFunc(l.Segments, func(s Segment) bool { return s.Index >= lastKept && s.Revision != 0 })
-		if i >= 0 && l.Segments[i].Revision < l.HighestRevision() {
+		// IDs are in the order in which timelines began.
+		if l.ID < timelineID && c.isAbandoned(l, lastRan) {
 			return l
 		}
 	}
 	return nil
+}
+
+// isAbandoned reports whether l counts as abandoned at a time. See FindAbandoned.
+func (c *Cluster) isAbandoned(l *Timeline, at time.Time) bool {
+	if _, seen := l.lastKnown(); at.Sub(seen) > abandonedAfter {
+		return false
+	}
+
+	// lastKept is the index of the last entry of l that a later timeline has. It is 0 if no
+	// timeline branches off from l.
+	var lastKept uint64
+	for _, later := range c.Timelines {
+		if later.branchesOff(l) {
+			lastKept = max(lastKept, later.Before().Index)
+		}
+	}
+	if lastKept == 0 {
+		return false
+	}
+
+	// Only the revisions in the names of objects are known. If the revision rose within the segment
+	// that has lastKept, that may have happened after this entry.
+	var kept int64
+	for _, s := range l.Segments {
+		if s.Index <= lastKept {
+			kept = max(kept, s.Revision)
+		}
+	}
+	for _, f := range l.Fulls {
+		if f.Index <= lastKept {
+			kept = max(kept, f.Revision)
+		}
+	}
+	return kept < l.HighestRevision()
 }

@@ -56,6 +56,8 @@ func TestCompareWithMember(t *testing.T) {
 
 	cluster := &Cluster{Timelines: []*Timeline{own, restored}}
 	require.Equal(t, own, cluster.FindAbandoned(restored.ID))
+	restored.Origin.From.Index = 12
+	require.Equal(t, own, cluster.FindAbandoned(restored.ID), "the changes are in the segment of the branch")
 	restored.Origin.From.Index = 20
 	require.Nil(t, cluster.FindAbandoned(restored.ID), "no change of a key was left behind")
 }

@@ -170,15 +170,22 @@ func (c *Catalog) StandingOf(timeline string) Standing {
 	return standing
 }
 
-// refuseAbandoned returns an AmbiguousError if the newest state is that of an abandoned site, and
-// the user has not chosen that site. The other site's history may be in another archive.
+// refuseAbandoned returns an AmbiguousError if the user asks for the newest state, and may not mean
+// the one that f has found. That is so in two cases:
+//   - It lacks the last changes of an earlier timeline, see Cluster.FindAbandoned.
+//   - It is that of an abandoned site, which the user has not chosen. The other site's history may
+//     be in another archive.
 func (c *Catalog) refuseAbandoned(f *finding, until Until, choice Choice) error {
-	if !until.isNewest() || choice.Cluster != "" || choice.Timeline != "" || choice.Current != "" {
+	if !until.isNewest() || choice.Timeline != "" || choice.Current != "" {
 		return nil
 	}
 	s := f.fitting[0]
+	if earlier := f.FindAbandoned(s.ID); earlier != nil {
+		return newAbandonedError(f.Cluster, earlier, s)
+	}
+
 	standing := c.StandingOf(s.ID)
-	if !standing.IsAbandoned() {
+	if choice.Cluster != "" || !standing.IsAbandoned() {
 		return nil
 	}
 	return &AmbiguousError{

@@ -69,8 +69,7 @@ type TimeIndex struct {
 
 	// lastSpanEnded says that the last span must not be extended, because the member has restarted
 	// since, or spans of higher revisions were dropped. The same revision then does not prove that
-	// nothing was written meanwhile: --force-new-cluster, or an old copy of the data directory,
-	// takes the cluster back to it.
+	// nothing was written meanwhile: an old copy of the data directory takes the cluster back to it.
 	lastSpanEnded bool
 }
 

@@ -89,8 +89,7 @@ func (a *Archive) ReadMembers(ctx context.Context, c *archive.Cluster) []string 
 }
 
 // AnnounceState writes which state a command is about to take, and up to when the archive has newer
-// changes. If the user has asked for the newest state, it also warns of an abandoned timeline: an
-// earlier one whose last changes are in no later timeline, so that this state lacks them.
+// changes.
 func (a *Archive) AnnounceState(p *Point) {
 	text := fmt.Sprintf("This is cluster %s at %s, its last change by then.", DescribeCluster(p.Cluster), p)
 	if p.isBehind {
@@ -106,13 +105,6 @@ func (a *Archive) AnnounceState(p *Point) {
 		text += fmt.Sprintf(" Newer changes, up to %s, are left out.", DescribeState(newest.Revision, newest.Time))
 	}
 	fmt.Fprintln(a.Notes, text)
-
-	if abandoned := p.Cluster.FindAbandoned(p.ID.Timeline); abandoned != nil && p.isLatest {
-		last, _ := abandoned.Last()
-		fmt.Fprintf(a.Warnings, "Warning: this state lacks the last changes of the earlier timeline %s, up to %s. "+
-			"A restore or --force-new-cluster has left them behind. To use that state instead, add --line=%[1]s\n",
-			abandoned.ID, DescribeState(abandoned.HighestRevision(), last.Time))
-	}
 }
 
 // newestChange returns the position of the newest archived change of a cluster.

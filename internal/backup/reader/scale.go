@@ -1,15 +1,9 @@
 package reader
 
 import (
-	"context"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/base/files"
-	"github.com/dolmen-io/dolmen/internal/base/release"
-	"github.com/dolmen-io/dolmen/internal/etcdfile"
 )
 
 // scale gives each second a revision, at which a cluster begins that is restored then. The scale
@@ -54,36 +48,12 @@ func (s scale) bumpAbove(revision, lowest int64) int64 {
 // HighFlag is the name of the flag that chooses a point ID on the high scale.
 const HighFlag = "high-revisions"
 
-// MayHideHighScale reports whether clients of a point's cluster may have seen revisions on the high
-// scale that the archive does not show. A build before 1.0 may have restored the cluster, and the
-// restored one may have written to no archive, or to another. That is ruled out if 1.0 or later has
-// written the cluster's newest segment, because its clients then had the archived revisions.
-func (a *Archive) MayHideHighScale(ctx context.Context, p *Point) bool {
-	for _, l := range slices.Backward(p.Cluster.Timelines) {
-		if len(l.Segments) > 0 {
-			h, err := archive.ReadSegmentHeader(ctx, a.Target, l.Segments[len(l.Segments)-1])
-			return err != nil || h == nil || !release.IsNumbered(h.Program)
-		}
-	}
-	return true
-}
-
-// FileMayHideHighScale is MayHideHighScale for a snapshot file. Only a file that was saved from a
-// member of 1.0 or later rules such a restore out.
-func FileMayHideHighScale(path string) bool { return etcdfile.SavedFrom(files.OS(), path) == "" }
-
 // ExplainScale returns the warning for a restored cluster that begins at the revision first, or ""
-// if there is no reason for one. mayHideHigh is the result of MayHideHighScale. remedy says how to
-// restore on the high scale.
-func ExplainScale(first int64, mayHideHigh bool, remedy string) string {
-	var warnings []string
-	if first >= inexactRevision {
-		warnings = append(warnings, "revisions are above 10^14, so clients in Lua, such as APISIX, can miss events. "+
-			"docs/backup.md#high-revisions says how to lower them.")
+// if there is no reason for one.
+func ExplainScale(first int64) string {
+	if first < inexactRevision {
+		return ""
 	}
-	if mayHideHigh && !IsHigh(first) {
-		warnings = append(warnings, "if Dolmen before 1.0 has restored this cluster, clients may have seen "+
-			"revisions of 16 digits, and would miss events at lower ones. Only in that case, "+remedy)
-	}
-	return strings.Join(warnings, " Also, ")
+	return "revisions are above 10^14, so clients in Lua, such as APISIX, can miss events. " +
+		"docs/backup.md#high-revisions says how to lower them."
 }

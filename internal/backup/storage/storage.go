@@ -247,8 +247,7 @@ func (s *sealed) openEncrypted(ctx context.Context, name string, notFound error)
 // wrong, the content is damaged, or the target has failed.
 func (s *sealed) decrypt(stored io.ReadCloser) (io.ReadCloser, error) {
 	if len(s.identities) == 0 {
-		return nil, errors.New(
-			"the backup is encrypted; add --identity with the file of its private key, which age-keygen has written")
+		return nil, archive.ErrNoKey
 	}
 
 	// source records read errors, so that a failure of the target is not reported as damage.

@@ -107,7 +107,9 @@ func (c *condition) update(isTrue bool, now time.Time) (since time.Time) {
 //
 // An error says why this member cannot write, although a request or an overdue change needs it.
 func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Duration) (bool, error) {
-	a.checkRecipients(now)
+	if err := a.checkRecipients(ctx, now); err != nil {
+		return false, err
+	}
 	leads := a.leads()
 	isRequested := len(a.fulls.waiting) > 0 // an administrator has requested a full snapshot
 

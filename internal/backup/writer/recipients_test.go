@@ -126,7 +126,7 @@ func TestSilentMemberKeepsTheEncryption(t *testing.T) {
 
 // TestRollingChangeOfRecipients changes one member after the other, beginning with each of them.
 func TestRollingChangeOfRecipients(t *testing.T) {
-	for _, change := range [][2]string{{"old", "new"}, {"", "new"}, {"old", ""}, {"old", "new,old"}} {
+	for _, change := range [][2]string{{"old", "new"}, {"", "new"}, {"old", unencrypted}, {"old", "new,old"}} {
 		for first := range 3 {
 			t.Run(cmp.Or(change[0], "none")+" to "+cmp.Or(change[1], "none"), func(t *testing.T) {
 				c := newKeyedCluster(t, change[0])
@@ -138,6 +138,23 @@ func TestRollingChangeOfRecipients(t *testing.T) {
 			})
 		}
 	}
+}
+
+// TestForgottenRecipients: an encrypted archive goes on in clear text only by an explicit word.
+func TestForgottenRecipients(t *testing.T) {
+	c := newKeyedCluster(t, "key")
+	for _, m := range c.members {
+		c.restart(m, "")
+	}
+	c.work()
+	for name, key := range c.keys {
+		require.Equal(t, "key", key, name)
+	}
+	require.Equal(t, errWouldReveal.Error(), c.members[0].archiver.Status(c.now).Error)
+
+	c.restart(c.members[0], unencrypted)
+	c.work()
+	c.requireRestorable(unencrypted)
 }
 
 // TestRecipientsChangeWithoutWrites: the new full snapshot needs a name of its own.

@@ -147,6 +147,9 @@ type survey struct {
 	// another cluster. It is zero if there is none.
 	newestTimeline time.Time
 
+	// newestSegment is the name of the last segment of that timeline, "" if there is none.
+	newestSegment string
+
 	mayHaveTimeline bool   // a timeline may belong to this cluster, but this member cannot tell
 	lostEnd         uint64 // see doubts
 
@@ -393,10 +396,13 @@ func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Tim
 		a.round.lastOrdinary = now // isDue counts the time to the next ordinary round from here
 	}
 
-	a.survey.newestTimeline, a.survey.orphan = time.Time{}, archive.PointID{}
+	a.survey.newestTimeline, a.survey.newestSegment, a.survey.orphan = time.Time{}, "", archive.PointID{}
 	if n := len(catalog.Timelines); n > 0 {
-		a.survey.newestTimeline = catalog.Timelines[n-1].Began()
-		a.survey.orphan = a.findOrphanedEnd(catalog.Timelines[n-1])
+		newest := catalog.Timelines[n-1]
+		a.survey.newestTimeline, a.survey.orphan = newest.Began(), a.findOrphanedEnd(newest)
+		if n := len(newest.Segments); n > 0 {
+			a.survey.newestSegment = newest.Segments[n-1].Name()
+		}
 	}
 }
 
@@ -473,6 +479,10 @@ func (a *Archiver) findTimeline(ctx context.Context, c *archive.Catalog) (*timel
 // segment until it finds a proof or a mismatch. If it finds neither, it downloads the newest
 // segment to look for a unique entry there.
 func (a *Archiver) compareTimeline(ctx context.Context, l *archive.Timeline) (logMatch, error) {
+	if n := len(l.Segments); n > 0 && l.Segments[n-1].Index <= a.jump.Index {
+		return matchNo, nil
+	}
+
 	applied := a.Spool.Extent().Last.Index
 	for i, end := range slices.Backward(l.Segments) {
 		entry, err := a.readSpooled(end.Index)

@@ -61,7 +61,7 @@ func (d *RestoreTester) findObstacle() string {
 	switch {
 	case d.Program == "":
 		return "this member runs inside another program, which cannot restore; " + elsewhere
-	case d.Settings().Recipients != "":
+	case len(PublicKeys(d.Settings().Recipients)) > 0:
 		return "the backup is encrypted, and members do not have the private key; " + elsewhere
 	case diskFree < diskNeeded:
 		// diskFree can be negative, see FreeBytes. The message names what is missing, because two

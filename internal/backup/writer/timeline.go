@@ -132,7 +132,8 @@ func (a *Archiver) findOrigin(ctx context.Context, timeline string) (archive.Ori
 	if err != nil {
 		return archive.Origin{}, err
 	}
-	if branch.from.Timeline == "" {
+	lastSeen, hasSeenSegment := archive.ParseSegment(a.known.Last)
+	if branch = a.jump.adjustBranch(branch, lastSeen); branch.from.Timeline == "" {
 		return newCluster, nil
 	}
 
@@ -144,7 +145,6 @@ func (a *Archiver) findOrigin(ctx context.Context, timeline string) (archive.Ori
 	// If this archive lacks the point's timeline (clusterInArchive is ""), the point belongs to
 	// another archive. The exception is that this member has seen a segment here. The point then
 	// comes from this archive, which has since lost the objects of the timeline.
-	_, hasSeenSegment := archive.ParseSegment(a.known.Last)
 	if clusterInArchive == "" && !hasSeenSegment {
 		return newCluster, nil
 	}
@@ -232,7 +232,7 @@ func (a *Archiver) findEndKnownToOthers(ctx context.Context) archive.PointID {
 // is valid only if this member's log continues l.
 func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Timeline) archive.Origin {
 	var cluster string
-	isEncrypted := a.settings.Recipients != ""
+	isEncrypted := len(PublicKeys(a.settings.Recipients)) > 0
 	switch {
 	case a.known.Cluster != "":
 		cluster = a.known.Cluster

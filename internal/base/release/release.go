@@ -31,10 +31,6 @@ func Version() string { return readSource().version() }
 // release is known, it returns the tag, and without either, "unknown".
 func Commit() string { return readSource().commit }
 
-// IsNumbered reports whether version, a program's result of Version, is 1.0.0 or later. Builds
-// before that report "devel", or a module version such as "v0.0.0-20261220070000-5967ee0aabbc".
-func IsNumbered(version string) bool { return version != "" && '1' <= version[0] && version[0] <= '9' }
-
 // source identifies the files from which a program was built.
 type source struct {
 	commit     string // see Commit

@@ -51,10 +51,4 @@ func TestCommitOfLinker(t *testing.T) {
 	require.Contains(t, Version(), Number+"+1edaadf")
 }
 
-func TestIsNumbered(t *testing.T) {
-	require.Regexp(t, `^\d+\.\d+\.\d+$`, Number)
-	require.True(t, IsNumbered(Version()))
-	for _, old := range []string{"", "devel", "v0.0.0-20261220070000-5967ee0aabbc"} {
-		require.False(t, IsNumbered(old), old)
-	}
-}
+func TestNumber(t *testing.T) { require.Regexp(t, `^\d+\.\d+\.\d+$`, Number) }

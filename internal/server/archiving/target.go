@@ -21,7 +21,7 @@ func OpenTarget(b *live.Backup) (archive.Target, error) {
 		PathStyle:        b.S3.PathStyle,
 		ServerEncryption: b.S3.Encryption,
 		CAFile:           b.S3.CAFile,
-		Recipients:       writer.SplitRecipients(b.Recipients),
+		Recipients:       writer.PublicKeys(b.Recipients),
 	}
 	if b.S3.Credentials == config.BackupCredentialsInstance {
 		o.Credentials = storage.InstanceCredentials

@@ -25,7 +25,7 @@ const backupSilence = 10 * time.Second
 
 // requireNotBehind keeps --force-new-cluster from losing writes that the backup has. It returns
 // ErrBehindBackup if the archive has key changes that the member lacks, unless --accept-data-loss
-// is set. revision is the revision of the member's engine, and from has its raft log.
+// is set. archived is then the highest revision of these changes.
 //
 // If the archive cannot be read or compared, requireNotBehind logs a warning and returns nil. The
 // backup may be lost together with the other members, and that must not prevent the start.
@@ -33,47 +33,44 @@ const backupSilence = 10 * time.Second
 // The exception is a member that an earlier start has found behind, as wasBehind says. A supervisor
 // repeats the refused start, which must not succeed as soon as the backup fails once.
 func (s Starter) requireNotBehind(
-	ctx context.Context, eng engine.Engine, revision int64, from *Result, wasBehind bool,
-) error {
+	ctx context.Context, log archive.MemberLog, wasBehind bool,
+) (archived int64, err error) {
 	if s.Config.Backup.To == "" {
-		return nil
-	}
-	log, err := describeLog(eng, revision, from)
-	if err != nil {
-		return err
+		return 0, nil
 	}
 
 	lead, address, err := s.readLead(ctx, log)
 	if ctx.Err() != nil { // the start was canceled
-		return fmt.Errorf("--force-new-cluster: compare with the backup: %w", ctx.Err())
+		return 0, fmt.Errorf("--force-new-cluster: compare with the backup: %w", ctx.Err())
 	}
 
 	switch {
 	case wasBehind && !s.Config.AcceptDataLoss && (err != nil || !lead.ChangesKeys()):
 		// The member has not run since, so it cannot have caught up.
-		return errors.Join(fmt.Errorf("%w: an earlier start has found them in %s, which does not show them now. %s",
+		return 0, errors.Join(fmt.Errorf(
+			"%w: an earlier start has found them in %s, which does not show them now. %s",
 			ErrBehindBackup, address, behindAdvice), err)
 	case err != nil:
 		s.Logger.Warn("--force-new-cluster cannot compare this member with the backup, and continues; the backup may "+
 			"have newer writes",
 			zap.String("target", address), zap.Error(err))
-		return nil
+		return 0, nil
 	case lead.Timeline == "": // the archive has no entries that the member lacks
-		return nil
+		return 0, nil
 	case !lead.ChangesKeys():
 		s.Logger.Warn("--force-new-cluster loses the last entries of the backup; they change no keys, but can "+
 			"change users, roles or leases",
 			zap.String("target", address), zap.String("line", lead.Timeline), zap.Time("until", lead.Last.Time))
-		return nil
+		return 0, nil
 	}
 
 	lost := describeLead(lead)
 	if s.Config.AcceptDataLoss {
 		s.Logger.Warn("--force-new-cluster loses writes that the backup has, because of --accept-data-loss",
 			zap.String("target", address), zap.String("lost", lost))
-		return nil
+		return lead.Last.Revision, nil
 	}
-	return errors.Join(fmt.Errorf("%w: %s has %s. %s", ErrBehindBackup, address, lost, behindAdvice),
+	return 0, errors.Join(fmt.Errorf("%w: %s has %s. %s", ErrBehindBackup, address, lost, behindAdvice),
 		s.recordForce(datadir.ForceBehind))
 }
 
@@ -82,12 +79,7 @@ const behindAdvice = "The member was not changed. To keep these writes, remove t
 	"To lose them, add --accept-data-loss (DOLMEN_ACCEPT_DATA_LOSS=true) for this one start"
 
 // describeLog returns how far the data of a starting member reaches.
-func describeLog(eng engine.Engine, revision int64, from *Result) (archive.MemberLog, error) {
-	record, err := readSite(eng, from)
-	if err != nil {
-		return archive.MemberLog{}, err
-	}
-
+func describeLog(record *site.Record, revision int64, from *Result) archive.MemberLog {
 	c := from.Consensus
 	log := archive.MemberLog{
 		Raft: from.Cluster, Revision: revision, Committed: max(c.HardState.GetCommit(), c.Applied),
@@ -96,7 +88,7 @@ func describeLog(eng engine.Engine, revision int64, from *Result) (archive.Membe
 	if n := len(c.Entries); n > 0 {
 		log.Index, log.Term = c.Entries[n-1].GetIndex(), c.Entries[n-1].GetTerm()
 	}
-	return log, nil
+	return log
 }
 
 // readSite returns the newest record of the member's site. After a crash, only the log may have it.

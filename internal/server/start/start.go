@@ -29,7 +29,8 @@
 //	... kept entries | a vote for itself | promote or add itself, if needed | remove each other member
 //
 // The membership changes when these entries are applied, as it always does. The vote is written
-// first, in a new term.
+// first, in a new term. The start then applies the whole log, raises the revision as a restore
+// does, and replaces the log by a snapshot record (Starter.jump).
 //
 // The vote does not make these entries unique. The other members may elect a leader in the same
 // term and write other entries with the same indexes, and raft distinguishes entries only by index

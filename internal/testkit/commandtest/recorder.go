@@ -59,8 +59,6 @@ type Recorder struct {
 	Timeline string
 	// Origin says which cluster that timeline is of. It is only written if a test sets it.
 	Origin archive.Origin
-	// Program is the version in the headers of segments.
-	Program string
 	// Member is the writer in the names of objects.
 	Member uint64
 
@@ -199,7 +197,6 @@ func (r *Recorder) WriteSegment(entries []archive.Entry) archive.Segment {
 	last := entries[len(entries)-1]
 	h := archive.SegmentHeader{
 		Timeline:    r.Timeline,
-		Program:     r.Program,
 		First:       entries[0].Index,
 		Last:        last.Index,
 		MinTTL:      r.cfg.MinTTL,

@@ -58,9 +58,8 @@ func (r *fileRestore) stage(ctx context.Context, client *peers.Client, others []
 		return err
 	}
 
-	remedy := `restore again with an ID from "dolmen snapshot verify --` + reader.HighFlag + `"`
 	file, note := r.volume.inbox().Path(r.id), zap.Skip()
-	if warning := reader.ExplainScale(r.id.FirstRevision(), reader.FileMayHideHighScale(file), remedy); warning != "" {
+	if warning := reader.ExplainScale(r.id.FirstRevision()); warning != "" {
 		note = zap.String("note", warning)
 	}
 	r.lg.Info("restoring the snapshot file", zap.Stringer("point-id", r.id), note)

@@ -72,8 +72,7 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 		return nil
 	}
 
-	remedy := `restore again with an ID from "dolmen backup verify --` + reader.HighFlag + `"`
-	if warning := reader.ExplainScale(firstRevision, from.MayHideHighScale(ctx, point), remedy); warning != "" {
+	if warning := reader.ExplainScale(firstRevision); warning != "" {
 		fmt.Fprintln(from.Warnings, "Warning:", warning)
 	}
 

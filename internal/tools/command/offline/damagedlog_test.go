@@ -108,6 +108,9 @@ func restoreDamaged(t *testing.T, from string, flags ...string) (revision int64,
 	t.Helper()
 	into = []string{"--data-dir=" + t.TempDir(), "--storage-engine=memory"}
 	args := append([]string{"snapshot", "restore", from, "--skip-hash-check", "-w=json"}, into...)
+	if len(flags) == 0 {
+		flags = []string{"--keep-revisions"}
+	}
 	c := call(t, command.StatusOK, append(args, flags...)...)
 
 	var result struct {

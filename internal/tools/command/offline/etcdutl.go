@@ -127,7 +127,7 @@ func requireOneFile(name string, args []string) error {
 
 // restoreCommand returns the command "etcdutl snapshot restore".
 func (e *etcdutlCall) restoreCommand() *cobra.Command {
-	var f restoreFlags
+	f := restoreFlags{keep: true}
 	def := config.Default()
 	f.engine = def.StorageEngine // etcdutl has no flag for the engine
 	cmd := &cobra.Command{

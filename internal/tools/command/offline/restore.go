@@ -31,10 +31,11 @@ type restoreFlags struct {
 	bump, mmap                     uint64
 	format                         command.Format
 
-	// source and keep are for a restore from an archive. keep says that the new cluster has the
-	// revisions of the archive, and does not raise them.
 	source backup.Source
-	keep   bool
+
+	// keep is true if the new cluster continues with the revisions of the backup. etcdutl always
+	// does, unless --bump-revision raises them.
+	keep bool
 
 	// asMember, join and expect make the restore read the member's settings, see usesSettings.
 	asMember     bool
@@ -112,7 +113,7 @@ func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cf
 	// A machine that is no founder is skipped, unless --at is a value such as "latest", which may
 	// mean another state on each machine. The restore then goes on only to find that state, and
 	// names its point ID, to be used on all machines.
-	isFounder, mustResolveAt := m.noFounder == nil, f.choosesPoint(from)
+	isFounder, mustResolveAt := m.noFounder == nil, f.dryRun && !f.source.HasPoint() || f.choosesPoint(from)
 	if !isFounder && !mustResolveAt {
 		return f.skipMember(p, m)
 	}
@@ -199,14 +200,11 @@ func (f *restoreFlags) skipMember(p *command.Process, m newMember) error {
 // needsPointID reports whether --at must be a point ID, because other machines need the same state.
 // The settings of one member do not show whether others have joined it.
 func (f *restoreFlags) needsPointID(m newMember) bool {
-	return f.asMember || len(m.cluster.Members) != 1
+	return f.asMember && f.source.HasPoint() || len(m.cluster.Members) != 1
 }
 
-// demandPointID returns the error that names the point ID with which all machines are restored.
-func demandPointID(p *command.Process, state string, id fmt.Stringer) error {
-	return fmt.Errorf("all members must begin with the same state, but this --at may mean another state on "+
-		"each machine. On this machine it means %s. %s", state, explainPointID(p, id))
-}
+// errNeedsPointID refuses to restore one of several members to a state of its own choice.
+var errNeedsPointID = errors.New("all members must begin with the same state")
 
 // explainPointID says how to restore all machines with a point ID.
 func explainPointID(p *command.Process, id fmt.Stringer) string {
@@ -252,10 +250,11 @@ only on the initial members, whose number --expect gives. The other machines get
 start and join.
 
 With --at, the command restores a time or a revision from the archive of the continuous backup (see
---backup-to). It also raises the revision, so that no client sees the same revision twice. To raise
-the revision of a snapshot file, give --at=latest. All members must restore the same state. So run
-the command once with --dry-run, which prints a point ID for the state, and pass that ID as --at for
-each member.
+--backup-to).
+
+A restore raises the revision and compacts the history, so that no client sees the same revision
+twice. All members must begin with the same state and revision. So for several members, run the
+command once with --dry-run, which prints a point ID, and pass that ID as --at for each member.
 
 With --skip-hash-check, FILE can be the data directory of a stopped member, or its member/snap/db.
 If that member's raft log is damaged, the restore stops at the damage and says which revision it has
@@ -304,8 +303,8 @@ reached.`,
 	f.source.AddFlags(flags)
 	f.source.AddPointFlags(flags, "")
 	flags.BoolVar(&f.keep, "keep-revisions", false,
-		"for an archive: do not raise the revision; you must then restart all running clients")
-	flags.BoolVar(&f.dryRun, "dry-run", false, "with --at: print the point ID for all members, and restore nothing")
+		"keep the history, and do not raise the revision; you must then restart all running clients")
+	flags.BoolVar(&f.dryRun, "dry-run", false, "print the point ID for all members, and restore nothing")
 	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0, "no effect; accepted for compatibility with etcdutl")
 	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	must(flags.MarkHidden("initial-memory-map-size"), cmd.MarkFlagDirname("data-dir"), cmd.MarkFlagDirname("wal-dir"))
@@ -336,26 +335,23 @@ const oldTokensText = "Revisions go back to those of the backup, and so do the f
 // restore.
 func (f *restoreFlags) checkPointFlags(from string) error {
 	hasPoint := f.source.HasPoint() // --at is given
+	bumps := f.bump > 0 || f.compacted
 	switch {
 	case f.join != "" && f.cluster != "":
 		return errors.New("--join and --initial-cluster both name the members; give the one that the member runs with")
-	case f.dryRun && !hasPoint:
-		return errors.New("--dry-run prints the point ID of --at; add --at=latest")
-	case hasPoint && (f.bump > 0 || f.compacted):
-		return errors.New("--bump-revision and --mark-compacted are for snapshot files without --at; " +
-			"with --at the revisions are raised as far as needed")
-	case f.source.WantsHigh() && (!hasPoint || f.keep):
-		return fmt.Errorf("--%s needs --at, as in --at=latest, and cannot be used with --keep-revisions",
-			reader.HighFlag)
+	case (hasPoint || f.dryRun || f.keep) && bumps:
+		return errors.New("--bump-revision and --mark-compacted cannot be used with --at, --dry-run or " +
+			"--keep-revisions; without them, the revisions are raised as far as needed")
+	case f.source.WantsHigh() && (bumps || f.keep):
+		return fmt.Errorf("--%s cannot be used with --bump-revision or --keep-revisions", reader.HighFlag)
 	case hasPoint && !isFile(from): // a restore from an archive, which may use all remaining flags
 		return nil
 	case !isFile(from) && (strings.Contains(from, "://") || fileExists(from)):
 		// A URL or a directory is probably an archive, but --at is missing.
 		return fmt.Errorf(
 			"%s is not a snapshot file; if it is the target of a continuous backup, say which state to restore, as in --at=latest", from)
-	case f.keep:
-		return errors.New("--keep-revisions needs --at and a continuous backup; " +
-			"the revisions of a snapshot file stay unless --bump-revision or --at is given")
+	case f.keep && (hasPoint || f.dryRun):
+		return errors.New("a snapshot file needs no point ID with --keep-revisions; leave out --at and --dry-run")
 	}
 
 	// The source is a file, so refuse the flags that only an archive needs.
@@ -398,9 +394,10 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 		point.ID.Bump = 0 // do not raise the revisions
 	}
 	a.AnnounceState(point)
-	f.warnOfScale(a.Warnings, m, point.Revision+point.ID.Bump, a.MayHideHighScale(ctx, point))
+	f.warnOfScale(a.Warnings, m, point.Revision+point.ID.Bump)
 	if f.needsPointID(m) && !f.source.IsPointID() && !f.dryRun {
-		return demandPointID(p, point.String(), point.ID)
+		return fmt.Errorf("%w, but this --at may mean another state on each machine. On this machine it means %s. %s",
+			errNeedsPointID, point, explainPointID(p, point.ID))
 	}
 	a.WarnOfUsedRevisions(point, f.source.IsPointID(), time.Now())
 	if f.dryRun {

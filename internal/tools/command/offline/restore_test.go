@@ -43,7 +43,7 @@ func TestSnapshotRestore(t *testing.T) {
 
 	said := map[string]bool{}
 	for name, url := range map[string]string{"a": "http://a:1", "b": "http://b:1"} {
-		each := call(t, command.StatusOK, "snapshot", "restore", file, "--name="+name,
+		each := call(t, command.StatusOK, "snapshot", "restore", file, "--keep-revisions", "--name="+name,
 			"--initial-advertise-peer-urls="+url,
 			"--initial-cluster=a=http://a:1,b=http://b:1")
 		_, advice, _ := strings.Cut(each.Out.String(), "\n")
@@ -208,7 +208,7 @@ func TestRestoreAnnounces(t *testing.T) {
 	v := call(t, command.StatusOK, "snapshot", "restore", dir, "--at", want.Time.Format("2006-01-02 15:04:05"))
 	require.Regexp(t, `^This is cluster `+commandtest.Timeline+
 		` at revision \d+ of .*, its last change by then. Newer changes, up to revision \d+ of .*, are left out.\n`+
-		`Warning: .* --high-revisions\nIt has \d+ keys, which default.etcd gets now.\n$`, v.Errs.String())
+		`It has \d+ keys, which default.etcd gets now.\n$`, v.Errs.String())
 	require.Contains(t, v.Out.String(),
 		"The alarm NOSPACE is still raised: the cluster refuses writes that add data until you type: dolmen ctl alarm disarm\n")
 
@@ -222,14 +222,14 @@ func TestRestorePointUsage(t *testing.T) {
 		{dir, "say which state to restore, as in --at=latest"},
 		{"s3://bucket/prod", "say which state to restore, as in --at=latest"},
 		{"s3://bucket/prod --identity=key", "say which state to restore, as in --at=latest"},
-		{dir + " --at=latest --bump-revision=5 --mark-compacted", "are for snapshot files"},
-		{dir + " --at=latest --mark-compacted", "are for snapshot files"},
+		{dir + " --at=latest --bump-revision=5 --mark-compacted", "cannot be used with --at"},
+		{dir + " --at=latest --mark-compacted", "cannot be used with --at"},
 		{"file.db --line=a", "--line needs --at"},
 		{"file.db --identity=key", "--identity needs --at"},
 		{"file.db --cluster=prod", "--cluster needs --at"},
 		{"file.db --backup-s3-path-style", "--backup-s3-path-style needs --at"},
 		{"file.db --backup-s3-region=eu-west-1", "--backup-s3-region needs --at"},
-		{"file.db --keep-revisions", "--keep-revisions needs --at"},
+		{"file.db --keep-revisions --dry-run", "needs no point ID"},
 	} {
 		v := call(t, command.StatusUsage, append([]string{"snapshot", "restore"}, strings.Fields(tc.args)...)...)
 		require.Contains(t, v.Errs.String(), tc.want)
@@ -241,7 +241,7 @@ func TestRestorePointUsage(t *testing.T) {
 
 // TestGiveBack gives back what a restore has made, on which no member has run yet.
 func TestGiveBack(t *testing.T) {
-	v := call(t, command.StatusOK, "snapshot", "restore", snapshotFile(t))
+	v := call(t, command.StatusOK, "snapshot", "restore", snapshotFile(t), "--keep-revisions")
 
 	v.Out.Reset()
 	v.Terminal = true

@@ -1,6 +1,7 @@
 package offline
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -16,6 +17,15 @@ import (
 
 // isLatest reports whether the value of --at asks for a new point ID of a file.
 func isLatest(at string) bool { return strings.EqualFold(at, "latest") || strings.EqualFold(at, "now") }
+
+// fileAt returns the value of --at for a snapshot file. It is "" if the restore has no point ID,
+// because the operator has decided about the revisions in another way.
+func (f *restoreFlags) fileAt() string {
+	if f.keep || f.bump > 0 {
+		return ""
+	}
+	return cmp.Or(f.source.At(), "latest")
+}
 
 // newFilePoint returns a fresh point ID for a snapshot file. The other arguments are as for
 // reader.ChooseFileBump.
@@ -66,9 +76,9 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	// describeCluster prints this as the end of the sentence "restore each other member ...".
 	howToRestoreOthers := "from the same file in the same way, which must print the same ID"
 
-	// With --at, the point ID of the file decides by how much the revisions are raised. Without it,
+	// The point ID of the file decides by how much the revisions are raised. Without one,
 	// --bump-revision does.
-	if f.source.HasPoint() {
+	if f.fileAt() != "" {
 		id, err := f.findFilePoint(ctx, p, m, file)
 		if err != nil {
 			return err
@@ -99,11 +109,11 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	if o.Point != "" {
 		text += fmt.Sprintf("Point ID: %s\n", o.Point)
 	} else {
-		f.warnOfBumpedScale(p.Stderr, restored.Revision, reader.FileMayHideHighScale(file), time.Now())
+		f.warnOfScale(p.Stderr, m, restored.Revision)
 	}
 	text += m.describeCluster(restored, howToRestoreOthers)
 	if o.BumpRevision == 0 { // warn that fencing tokens go back with the revisions
-		text += oldTokensText + "restore with --bump-revision and --mark-compacted.\n"
+		text += oldTokensText + "use \"dolmen snapshot restore\" without --keep-revisions.\n"
 	}
 	record := struct {
 		contents
@@ -129,16 +139,18 @@ func (f *restoreFlags) findFilePoint(
 
 	archived := f.readArchivedRevision(ctx, p, m)
 	now := time.Now()
-	id, err := chooseFilePoint(c, f.source.At(), archived, f.source.WantsHigh(), now)
+	id, err := chooseFilePoint(c, f.fileAt(), archived, f.source.WantsHigh(), now)
 	if err != nil {
 		return id, err
 	}
-	f.warnOfScale(p.Stderr, m, id.FirstRevision(), reader.FileMayHideHighScale(file))
+	f.warnOfScale(p.Stderr, m, id.FirstRevision())
 
 	// With "latest", the clock decides how far the revision is raised. That would differ between
 	// machines.
-	if isLatest(f.source.At()) && f.needsPointID(m) && !f.dryRun {
-		return id, demandPointID(p, fmt.Sprintf("revision %d", id.Revision), id)
+	if isLatest(f.fileAt()) && f.needsPointID(m) && !f.dryRun {
+		return id, fmt.Errorf("%w: a restore raises the revision, and all members must raise it equally. %s\n"+
+			"To keep the revisions of the file instead, add --keep-revisions, and restart all clients",
+			errNeedsPointID, explainPointID(p, id))
 	}
 
 	// Nothing records earlier restores of a file. Only the clock keeps two restores from using the
@@ -154,7 +166,7 @@ func (f *restoreFlags) findFilePoint(
 		fmt.Fprintf(p.Stderr, "Warning: this point ID is old, or lacks its last digits. "+
 			"If a cluster has already run from this ID or a later one, this restore %s. "+
 			"For a new restore, get a fresh ID with --at=latest.\n", reader.RepeatsRevisions)
-	case !isLatest(f.source.At()): // the operator has given a point ID that was chosen recently
+	case !isLatest(f.fileAt()): // the operator has given a point ID that was chosen recently
 		fmt.Fprintln(p.Stderr, reader.UseOnceNote)
 	}
 	return id, nil
@@ -165,10 +177,10 @@ func (f *restoreFlags) findFilePoint(
 func (f *restoreFlags) noteFileRevisions(p *command.Process) {
 	condition := "if the cluster kept running after the file was saved"
 	if f.bump > 0 {
-		condition = "if a cluster has already run from a restore with --at, or with this --bump-revision or a higher one"
+		condition = "if a cluster has already run from a restore with a point ID, or with this --bump-revision or a higher one"
 	}
 	fmt.Fprintf(p.Stderr,
-		"Note: %s, this restore %s. \"dolmen snapshot restore --at=latest\" chooses unused revisions.\n",
+		"Note: %s, this restore %s. By default, \"dolmen snapshot restore\" chooses unused revisions.\n",
 		condition, reader.RepeatsRevisions)
 }
 
@@ -216,7 +228,7 @@ func (f *restoreFlags) prepareFile(ctx context.Context, p *command.Process, m ne
 func (f *restoreFlags) warnOfDamage(p *command.Process, exported exportedMember) {
 	f.damageWarning = fmt.Sprintf("%s. The restore stops there, at revision %d, and lacks any later writes. "+
 		"The original is unchanged.", exported.damage, exported.revision)
-	if f.bump == 0 && !f.source.HasPoint() {
+	if f.bump == 0 && f.keep {
 		const high = false
 		f.damageWarning += fmt.Sprintf(" Clients may have seen later revisions. So that none is used twice, restore "+
 			"into an empty directory with --bump-revision=%d --mark-compacted.",

@@ -61,7 +61,7 @@ func TestRestoreWithJoin(t *testing.T) {
 		}
 
 		var restored contents
-		c := restoreWith(t, command.StatusOK, environ, append(args, file, "--json")...)
+		c := restoreWith(t, command.StatusOK, environ, append(args, file, "--keep-revisions", "--json")...)
 		require.NoError(t, json.Unmarshal(c.Out.Bytes(), &restored))
 		require.Equal(t, 3, restored.Members, "%v", args)
 		clusters[restored.Cluster] = true
@@ -94,7 +94,7 @@ func TestRestoreOfLaterMachine(t *testing.T) {
 // A founder that does not know its own address, as behind NAT, is not skipped.
 func TestRestoreAtUnknownAddress(t *testing.T) {
 	environ := []string{"DOLMEN_LISTEN_PEER_URLS=127.0.0.1:7004"}
-	args := []string{snapshotFile(t), "--join=127.0.0.1:7001,127.0.0.1:7002", "--expect=2"}
+	args := []string{snapshotFile(t), "--join=127.0.0.1:7001,127.0.0.1:7002", "--expect=2", "--keep-revisions"}
 	require.Contains(t, restoreWith(t, command.StatusFailed, environ, args...).Errs.String(),
 		"add --initial-advertise-peer-urls")
 
@@ -104,7 +104,7 @@ func TestRestoreAtUnknownAddress(t *testing.T) {
 
 // Without the member's variables, --as-member does not split a cluster into clusters of one.
 func TestRestoreWithoutSettings(t *testing.T) {
-	restoreWith(t, command.StatusOK, nil, snapshotFile(t), "--name=a",
+	restoreWith(t, command.StatusOK, nil, snapshotFile(t), "--keep-revisions", "--name=a",
 		"--initial-cluster=a=http://localhost:2380,b=http://localhost:7002")
 	member, err := filepath.Abs("data")
 	require.NoError(t, err)
@@ -165,8 +165,8 @@ func TestPointRestoredBefore(t *testing.T) {
 func TestFileRestoredBefore(t *testing.T) {
 	file := snapshotFile(t)
 	for _, args := range [][]string{
-		{file},
-		{file, "--json"},
+		{file, "--keep-revisions"},
+		{file, "--keep-revisions", "--json"},
 		{file, "--bump-revision=1000000000", "--mark-compacted"},
 	} {
 		require.Contains(t, restoreWith(t, command.StatusOK, nil, args...).Errs.String(), "hands out revisions again")

@@ -17,7 +17,7 @@ const archivePatience = 15 * time.Second
 // a file is wanted. The archive shows the restores since the file was saved. The result is 0 if
 // there is none, or if it cannot be read.
 func (f *restoreFlags) readArchivedRevision(ctx context.Context, p *command.Process, m newMember) int64 {
-	if m.cfg.Backup.To == "" || !isLatest(f.source.At()) && !f.source.WantsHigh() {
+	if m.cfg.Backup.To == "" || !isLatest(f.fileAt()) && !f.source.WantsHigh() {
 		return 0
 	}
 	ctx, cancel := context.WithTimeout(ctx, archivePatience)
@@ -36,34 +36,13 @@ func (f *restoreFlags) readArchivedRevision(ctx context.Context, p *command.Proc
 	return a.HighestRevision()
 }
 
-// warnOfScale warns of the scale of the revisions of a point ID, and keeps the warning for a result
-// in JSON. first and mayHideHigh are as for reader.ExplainScale.
-func (f *restoreFlags) warnOfScale(w io.Writer, m newMember, first int64, mayHideHigh bool) {
-	remedy := "restore with --" + reader.HighFlag
-	if f.keep {
-		remedy += " instead of --keep-revisions"
-	}
-	f.scaleWarning = reader.ExplainScale(first, mayHideHigh, remedy)
+// warnOfScale warns if the first revision of the restored cluster is too high for some clients, and
+// keeps the warning for a result in JSON.
+func (f *restoreFlags) warnOfScale(w io.Writer, m newMember, first int64) {
+	f.scaleWarning = reader.ExplainScale(first)
 
 	// Scripts that restore a single member parse both streams as JSON.
 	if f.scaleWarning != "" && (f.format != command.FormatJSON || f.needsPointID(m)) {
-		fmt.Fprintln(w, "Warning:", f.scaleWarning)
-	}
-}
-
-// warnOfBumpedScale is warnOfScale for a finished restore without a point ID. It names only flags
-// that etcdutl has too.
-func (f *restoreFlags) warnOfBumpedScale(w io.Writer, first int64, mayHideHigh bool, now time.Time) {
-	const high = true
-	remedy := fmt.Sprintf("restore all members into empty directories with --bump-revision=%d --mark-compacted",
-		reader.ChooseFileBump(first-int64(f.bump), 0, high, now))
-
-	f.scaleWarning = reader.ExplainScale(first, mayHideHigh, remedy)
-	if reader.IsHigh(first) && !reader.IsFresh(first, now) {
-		f.scaleWarning += " If the cluster was restored since this file was saved, clients have seen higher " +
-			"revisions: " + remedy
-	}
-	if f.scaleWarning != "" {
 		fmt.Fprintln(w, "Warning:", f.scaleWarning)
 	}
 }

@@ -10,20 +10,19 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/snapshot"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
-	"github.com/dolmen-io/dolmen/internal/base/release"
-	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
-// A restore stays below 10^14, and prints the flags that keep the scale of earlier versions.
+// A restore stays below 10^14, unless it is told to keep the scale of earlier versions.
 func TestRestoreScales(t *testing.T) {
 	slowtest.Skip(t)
 	restore := func(args ...string) (r restoredPoint) {
@@ -38,9 +37,7 @@ func TestRestoreScales(t *testing.T) {
 	for _, from := range []string{dir, file} {
 		low := restore(from, "--at=latest")
 		require.Less(t, low.Revision, int64(1e14))
-		require.Contains(t, low.Warning, "--high-revisions")
-		require.Contains(t, restoreWith(t, command.StatusFailed, nil, from, "--at=latest", "--as-member").Errs.String(),
-			low.Warning)
+		require.Empty(t, low.Warning)
 
 		id := printedID(t, restoreWith(t, command.StatusFailed, nil, from, "--at="+low.Point, "--high-revisions"))
 		for _, at := range []string{"latest", id} {
@@ -50,41 +47,53 @@ func TestRestoreScales(t *testing.T) {
 		}
 	}
 
-	for _, args := range [][]string{{file}, {file, "--bump-revision=1000000000", "--mark-compacted"}} {
-		warning := restoreWith(t, command.StatusOK, nil, args...).Errs.String()
-		flags := regexp.MustCompile(`--bump-revision=\d+ --mark-compacted`).FindString(warning)
-		require.Greater(t, restore(append(args, strings.Fields(flags)...)...).Revision, seen)
-	}
-	restoreWith(t, command.StatusUsage, nil, file, "--high-revisions")
+	require.Greater(t, restore(file, "--high-revisions").Revision, seen)
+	restoreWith(t, command.StatusUsage, nil, file, "--high-revisions", "--keep-revisions")
 }
 
-// A backup of 1.0 rules out that an older build has restored the cluster on the high scale.
-func TestNoWarningForNumberedVersion(t *testing.T) {
-	record := func(program string) string {
-		dir := t.TempDir()
-		r := commandtest.NewDirRecorder(t, dir, 1)
-		r.Program = program
-		r.Record(20)
-		return dir
-	}
+// A watch that has seen writes which the restore loses is canceled, and does not skip new writes.
+func TestRestoreNeverReusesRevisions(t *testing.T) {
+	old := embedtest.Start(t)
 	saved := filepath.Join(t.TempDir(), "saved.db")
-	client := clientv3.Config{Endpoints: embedtest.Start(t).Endpoints()}
-	_, err := snapshot.SaveWithVersion(t.Context(), zap.NewNop(), client, saved)
+	_, err := snapshot.SaveWithVersion(t.Context(), zap.NewNop(), clientv3.Config{Endpoints: old.Endpoints()}, saved)
+	require.NoError(t, err)
+	client, err := old.Client()
+	require.NoError(t, err)
+	defer client.Close()
+	lost, err := client.Put(t.Context(), "k", "lost")
 	require.NoError(t, err)
 
-	for from, warns := range map[string]bool{
-		record(release.Version()): false, saved: false, record("devel"): true, snapshotFile(t): true,
-	} {
-		calls := [][]string{{from, "--at=latest"}, {from, "--at=latest", "--as-member", "--dry-run"}}
-		if isFile(from) {
-			calls = append(calls, []string{from})
-		}
-		for _, args := range calls {
-			errs := restoreWith(t, command.StatusOK, nil, args...).Errs.String()
-			require.Equal(t, warns, strings.Contains(errs, "16 digits"), "%v: %s", args, errs)
-			require.NotContains(t, errs, "Warning: \n")
-		}
+	require.Empty(t, restoreWith(t, command.StatusOK, nil, saved).Errs.String())
+	client, err = embedtest.Start(t, "--data-dir=data", "--storage-engine=pebble").Client()
+	require.NoError(t, err)
+	defer client.Close()
+	next, err := client.Put(t.Context(), "k", "new")
+	require.NoError(t, err)
+	require.Greater(t, next.Header.Revision, lost.Header.Revision)
+	resumed := <-client.Watch(t.Context(), "k", clientv3.WithRev(lost.Header.Revision+1))
+	require.ErrorIs(t, resumed.Err(), rpctypes.ErrCompacted)
+}
+
+// Several members are restored from a file only with a point ID, which is new for each restore.
+func TestSeveralMembersNeedPointID(t *testing.T) {
+	args := []string{snapshotFile(t), "--initial-cluster=default=http://localhost:2380,b=http://localhost:2381"}
+	refused := restoreWith(t, command.StatusFailed, nil, args...)
+	require.NoDirExists(t, "data")
+	require.Contains(t, refused.Errs.String(), errNeedsPointID.Error())
+
+	restore := func(flag string) (r contents) {
+		c := restoreWith(t, command.StatusOK, nil, append(args, flag, "--json")...)
+		require.NoError(t, json.Unmarshal(c.Out.Bytes(), &r))
+		return r
 	}
+	id, ok := snapfile.ParsePointID(printedID(t, refused))
+	require.True(t, ok)
+	raised, kept := restore("--at="+id.String()), restore("--keep-revisions")
+	require.Equal(t, id.FirstRevision(), raised.Revision)
+	require.EqualValues(t, 4, kept.Revision)
+
+	id.Bump += 100_000 // a second later
+	require.NotEqual(t, raised.Cluster, restore("--at="+id.String()).Cluster)
 }
 
 // A dry run prints the command that restores a member of a cluster, and leaves no files.
@@ -103,7 +112,7 @@ func TestDryRunPrintsPointID(t *testing.T) {
 		require.Contains(t, restoreWith(t, command.StatusOK, environ, strings.Fields(typed)...).Out.String(), id)
 		require.DirExists(t, "data/member")
 	}
-	restoreWith(t, command.StatusUsage, nil, snapshotFile(t), "--dry-run")
+	require.Contains(t, restoreWith(t, command.StatusOK, nil, snapshotFile(t), "--dry-run").Out.String(), "Point ID")
 }
 
 // The restore of an old file stays above the restores that the member's archive has seen.

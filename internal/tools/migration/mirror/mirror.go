@@ -521,7 +521,7 @@ var errFenced = rpcerr.Final(
 // cannot know whether clients have gone over: the old cluster may have been opened again since, or
 // was never fenced. So the advice begins with the case in which a restart would lose their writes.
 const restartAdvice = "if clients use the new cluster already, keep it and do not start a mirror, because their writes are only there; " +
-	"otherwise start over: save a new snapshot of the old cluster, restore it for each member of the new one, and start the mirror at once"
+	"otherwise start over: save a new snapshot of the old cluster, restore it with --keep-revisions for each member of the new one, and start the mirror at once"
 
 func divergedError(format string, args ...any) error {
 	return rpcerr.Final(fmt.Errorf("%w: %s", ErrDiverged, fmt.Sprintf(format, args...)))
