@@ -511,7 +511,7 @@ peer-transport-security:
 #backup-backlog: 1G
 
 # Comma-separated public keys (age1...) of the encryption tool 'age'. Members encrypt the archive with these
-# keys. Dolmen only. Changes while running.
+# keys. To continue an encrypted archive in clear text, give none. Dolmen only. Changes while running.
 #backup-recipients: ""
 
 # URL of an S3 server other than AWS. Dolmen only. Changes while running.

@@ -240,7 +240,9 @@ func recordChecks() []SecurityCheck {
 		Key: "backup-encryption", Page: "backup.md#encryption",
 		Sentence: "the continuous backup can be read without a private key",
 		Advice:   "Set --backup-recipients to a public key for the encryption tool age",
-		told:     bySettings(func(s Settings) bool { return s["backup-to"] != "" && s["backup-recipients"] == "" }),
+		told: bySettings(func(s Settings) bool {
+			return s["backup-to"] != "" && (s["backup-recipients"] == "" || s["backup-recipients"] == "none")
+		}),
 		seen: func(m *Member) Exposure {
 			if m.isEtcd() || m.Metrics.Value("dolmen_backup_enabled") == 0 { // it writes no backup
 				return Closed
