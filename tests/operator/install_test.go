@@ -186,7 +186,11 @@ func (o *operator) foundingSettings(m *machine, founders []*machine) settings {
 		cluster = append(cluster, f.Name+"="+o.url(f.Address, 2380))
 	}
 	if o.formation != byFlags {
-		return settings{"JOIN": strings.Join(addresses, ","), "EXPECT": fmt.Sprint(len(founders))}
+		s := settings{"JOIN": strings.Join(addresses, ","), "EXPECT": fmt.Sprint(len(founders))}
+		if !o.tls {
+			s["INSECURE"] = "true"
+		}
+		return s
 	}
 	return settings{
 		"NAME": m.Name, "INITIAL_CLUSTER": strings.Join(cluster, ","),

@@ -176,7 +176,7 @@ func (o *operator) changeSettings() {
 		changes = append(changes, settings{"BACKUP_TO": "file:///mnt/backups/other"})
 	}
 	if o.tls {
-		changes = append(changes, settings{"CLIENT_CERT_AUTH": "", "TRUSTED_CA_FILE": ""})
+		changes = append(changes, settings{"CLIENT_CERT_AUTH": "false", "TRUSTED_CA_FILE": ""})
 	}
 	if o.backup == encryptedBackup {
 		changes = append(changes, settings{"BACKUP_RECIPIENTS": ""})
