@@ -19,6 +19,11 @@ import (
 var ErrRootLacksPassword = errors.New("the password for root cannot apply, because root was added with --no-password; " +
 	"start once without it (in Bitnami's image, with ALLOW_NONE_AUTHENTICATION=yes), and run `etcdctl user delete root`")
 
+// ErrJoinsOpenCluster keeps a new member from locking out the clients of the cluster that it joins.
+var ErrJoinsOpenCluster = errors.New("this member joins a cluster without authentication, which a root password " +
+	"would turn on for all clients; unset ETCD_ROOT_PASSWORD and ETCD_ROOT_PASSWORD_FILE, " +
+	"or first run `dolmen ctl user add root` and `dolmen ctl auth enable`")
+
 // Initializer turns authentication on before a member serves clients, if Flags.RootPassword asks
 // for that.
 type Initializer struct {
@@ -58,6 +63,12 @@ func (p *Initializer) RequireAuthentication(ctx context.Context) (mayServe bool,
 	if !p.State.Users().Enabled() && !p.AwaitsAuthentication() {
 		p.Logger.Warn("the password for root has no effect at a standby, whose source has no authentication",
 			zap.String("advice", "remove it, or the first restart after a take-over turns authentication on"))
+	}
+
+	// The other members may have run with this variable while it had no effect.
+	joins := p.Flags.InitialClusterState == config.ClusterExisting
+	if joins && p.Flags.RootPassword.WasIgnored && p.AwaitsAuthentication() {
+		return false, ErrJoinsOpenCluster
 	}
 
 	for p.AwaitsAuthentication() {

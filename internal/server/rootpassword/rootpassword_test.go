@@ -60,6 +60,15 @@ func TestNoServiceWithoutAuthentication(t *testing.T) {
 		mayServe, _ := initialize(t, store, "first")
 		require.False(t, mayServe)
 	})
+	t.Run("the cluster has run without it", func(t *testing.T) {
+		flags := config.Default()
+		flags.InitialClusterState = config.ClusterExisting
+		flags.RootPassword = config.RootPassword{Initial: "first", WasIgnored: true}
+		p := &Initializer{Flags: flags, State: statetest.New(t).State}
+		mayServe, err := p.RequireAuthentication(t.Context())
+		require.ErrorIs(t, err, ErrJoinsOpenCluster)
+		require.False(t, mayServe)
+	})
 	t.Run("root could not log in", func(t *testing.T) {
 		store := statetest.New(t)
 		root := &pb.AuthUserAddRequest{Name: auth.RootUser, Options: &authpb.UserAddOptions{NoPassword: true}}
