@@ -56,8 +56,8 @@ func (c *Config) checkPeerChecks() error {
 }
 
 // checkPort returns ErrUnprotected if t restricts the clients of a port, but none of its URLs would
-// check their certificates. One such URL is enough, because a running cluster moves to TLS by way of
-// a second URL. prefix begins the flags of t, and listenFlag is the flag of listen.
+// check their certificates. One such URL is enough, because a running cluster moves to TLS by way
+// of a second URL. prefix begins the flags of t, and listenFlag is the flag of listen.
 func (c *Config) checkPort(t *TLS, listen []url.URL, prefix, listenFlag string) error {
 	asked := t.nameRestriction(prefix)
 	hasTLS := slices.ContainsFunc(listen, UsesTLS)

@@ -32,7 +32,7 @@ func leaveAsBitnami(t *testing.T, etcd *process, data string) {
 	run(t, "chmod", "755", data+"/..")
 }
 
-// testWrongImage gives Dolmen's own image the volume and the password that were meant for Bitnami's.
+// testWrongImage gives Dolmen's own image a volume and a password that were meant for Bitnami's.
 func (all images) testWrongImage(t *testing.T) {
 	s, volume := all.newDolmen(t)
 	s.volumes["/bitnami/etcd"] = t.TempDir()

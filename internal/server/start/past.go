@@ -16,7 +16,7 @@ import (
 )
 
 var (
-	// ErrNeedsInsecure means that --join would open a port which the operator has not asked to open.
+	// ErrNeedsInsecure means that --join would open a port without the operator's word.
 	ErrNeedsInsecure = errors.New("this member has neither a cluster key nor certificates for one of its ports")
 
 	// ErrWouldAdmitAll means that a member has lost the settings that demand certificates.
@@ -41,7 +41,8 @@ type Past struct {
 func CheckPast(cfg *config.Config, past Past) error {
 	open := cmp.Or(cfg.OpenByDefault.Clients, cfg.OpenByDefault.Peers)
 	had, err := datadir.ReadTLSRecord(past.Files, datadir.MemberDir(cfg.DataDir))
-	mayLower := open != "" || admitsAll(&cfg.ClientTLS, clientListenURLs(cfg)) || admitsAll(&cfg.PeerTLS, cfg.ListenPeerURLs)
+	mayLower := open != "" ||
+		admitsAll(&cfg.ClientTLS, clientListenURLs(cfg)) || admitsAll(&cfg.PeerTLS, cfg.ListenPeerURLs)
 	if err != nil && mayLower {
 		return fmt.Errorf("%w; give the member its cluster key or certificates, or remove the file "+
 			"if it may serve without them", files.ExplainAccess(err))

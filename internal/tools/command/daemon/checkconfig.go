@@ -23,7 +23,7 @@ import (
 
 // CheckConfigCommand returns the command "check-config".
 func CheckConfigCommand(p *command.Process) *cobra.Command {
-	return &cobra.Command{
+	cmd := &cobra.Command{
 		Use:   "check-config [MEMBER FLAGS | --unit NAME]",
 		Short: "Check whether a member would accept its settings, without starting it",
 		Long: `Checks flags, environment variables and the configuration file as a starting member does. The
@@ -64,6 +64,8 @@ Exit status:
 			return command.Failure(err)
 		},
 	}
+	cmd.Flags().String("unit", "", "the systemd service whose settings to check") // for the help
+	return cmd
 }
 
 // cutUnitFlag returns the value of --unit, if the arguments consist of that flag.

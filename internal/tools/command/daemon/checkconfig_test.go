@@ -32,7 +32,7 @@ func TestCheckConfig(t *testing.T) {
 		{"", 0, "A new member would accept"},
 		{"--help", 0, "Exit status"},
 		{"--join=10.0.0.1 --insecure", 0, "would accept"},
-		{"--join=10.0.0.1 --listen-peer-urls=http://[::]:2380 --listen-client-urls=http://[::]:2379", 0, "would accept"},
+		{"--join=a --listen-peer-urls=http://[::]:2380 --listen-client-urls=http://[::]:2379", 0, "would accept"},
 		{"--join=10.0.0.1", 1, "or --insecure"},
 		{"--join=10.0.0.1 --auto-tls", 1, "http://0.0.0.0:2380"},
 		{"--audit-rules=/s/*=all", 1, "write /s/=all"},

@@ -17,7 +17,10 @@ import (
 // those of checkDefaultDataDir. It changes nothing.
 func checkDataDir(given *config.Config, dir string, lg *zap.Logger) error {
 	return errors.Join(
-		checkBitnamiData(given, dir, config.BitnamiDataDir, lg), checkDefaultDataDir(given, dir), inspectDataDir(dir, lg))
+		checkBitnamiData(given, dir, config.BitnamiDataDir, lg),
+		checkDefaultDataDir(given, dir),
+		inspectDataDir(dir, lg),
+	)
 }
 
 // checkDefaultDataDir returns an error if the member would begin a new store in its default data

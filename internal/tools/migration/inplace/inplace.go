@@ -64,7 +64,7 @@ func (r *Report) runChecks(ctx context.Context, from launch.Sources, now time.Ti
 		return
 	}
 
-	// checkTokenKeys and CheckConversion read the files that the settings name, at their host paths.
+	// checkTokenKeys and CheckConversion read the files that the settings name.
 	if err := server.CheckValues(ctx, cfg); err != nil {
 		r.recordSettingsError(err)
 	}
