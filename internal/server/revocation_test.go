@@ -5,8 +5,10 @@ import (
 	"context"
 	"crypto/x509"
 	"encoding/base64"
+	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"strings"
 	"testing"
@@ -385,4 +387,65 @@ func TestStrictCertificates(t *testing.T) {
 	require.Equal(t, codes.Unavailable, status.Code(next()))
 	require.True(t, time.Now().After(brief.Certificate.NotAfter))
 	r.must(r.root.Put(r.ctx, "a/k", "v"))
+}
+
+// TestAccessEndsAtALaggingMember: a member that was cut off learns of a new password together with
+// later writes, from the log or from a snapshot.
+func TestAccessEndsAtALaggingMember(t *testing.T) {
+	slowtest.Skip(t)
+	for name, writes := range map[string]int{"log": 1, "snapshot": 200} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			const lagging = 0
+			f := newFleetWith(t, config.EngineMemory, 3, func(c *config.Config) { c.Auth.BcryptCost = 4 })
+			link := f.isolateBy(lagging)
+			conn := f.connect(lagging).ActiveConnection()
+			enableUsers(t, conn)
+			login, err := pb.NewAuthClient(conn).Authenticate(t.Context(),
+				&pb.AuthenticateRequest{Name: "root", Password: "secret"})
+			require.NoError(t, err)
+			ctx, cancel := context.WithTimeout(t.Context(), fleetPatience)
+			defer cancel()
+			ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, login.Token)
+			next := (&revoking{t: t}).watch(ctx, conn, "k")
+
+			require.Eventually(t, func() bool {
+				f.members[lagging].cons.TransferLeader(f.members[1].id.Member)
+				return f.members[1].requests.role.IsLeader()
+			}, fleetPatience, 100*time.Millisecond)
+			link.setCut(true)
+			change := &pb.AuthUserChangePasswordRequest{Name: "root", HashedPassword: "eA=="}
+			require.NoError(t, as(t, f.members[1], "root", &pb.InternalRaftRequest{AuthUserChangePassword: change}))
+			for range writes {
+				require.NoError(t, as(t, f.members[1], "root", put("k", "secret")))
+			}
+			link.setCut(false)
+
+			require.Equal(t, codes.Unavailable, status.Code(next()))
+			require.Eventually(t, func() bool {
+				_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("k"), Serializable: true})
+				return errors.Is(err, rpctypes.ErrGRPCInvalidAuthToken)
+			}, fleetPatience, 10*time.Millisecond, "the token ends without a further entry")
+		})
+	}
+}
+
+// isolateBy restarts all members, so that the result carries all connections of one of them.
+func (f *fleet) isolateBy(isolated int) *cable {
+	link, target := &cable{}, f.cfgs[isolated].ListenPeerURLs[0].Host
+	for i, cfg := range f.cfgs {
+		env := withResolver(net.DefaultResolver)
+		env.network = func(ctx context.Context, d *net.Dialer, network, address string) (net.Conn, error) {
+			if i == isolated || address == target {
+				return link.dial(ctx, d, network, address)
+			}
+			return d.DialContext(ctx, network, address)
+		}
+		f.crash(i)
+		m, err := openWith(f.t.Context(), cfg, zap.NewNop(), env)
+		require.NoError(f.t, err)
+		f.members[i] = m
+		f.awaitReady(i)
+	}
+	return link
 }

@@ -148,7 +148,7 @@ func (s *signer) forgedCallers(t *testing.T) []caller {
 		signed("of the test", s.method, s.key, "deleted", nil),
 		signed("of the test", s.method, s.key, "nopassword", nil),
 		signed("of the test", s.method, s.key, "", nil),
-		signed("very old revision", s.method, s.key, user, set("revision", 1)),
+		signed("very old revision", s.method, s.key, user, older(5)), // only etcd accepts one older than its user
 		signed("revision 0", s.method, s.key, user, set("revision", 0)),
 		signed("revision 0", s.method, s.key, "root", set("revision", 0)),
 		signed("future revision", s.method, s.key, user, older(-5)),

@@ -165,7 +165,23 @@ func (p *pair) runStep(s Step) error {
 		return err
 	}
 	p.learnRevisions(s.Req, resp)
+	if p.signed && resp != nil {
+		p.dropRevokedToken(s.Req)
+	}
 	return nil
+}
+
+// dropRevokedToken forgets the signed token that a successful request has revoked. Only etcd still
+// accepts it for requests that need no permission.
+func (p *pair) dropRevokedToken(req proto.Message) {
+	switch req.(type) {
+	case *pb.AuthUserDeleteRequest, *pb.AuthUserChangePasswordRequest:
+		for _, s := range []*side{p.oracle, p.subject} {
+			s.mu.Lock()
+			delete(s.tokens, req.(interface{ GetName() string }).GetName())
+			s.mu.Unlock()
+		}
+	}
 }
 
 // runConcurrently runs steps concurrently on each side and compares the responses. Only the first

@@ -38,24 +38,19 @@ func (t *Table) Replace(b *engine.Batch, records []engine.Op) error {
 	}
 	old := t.view
 
-	next.minTokenRevision, next.lastDeletion = old.minTokenRevision, old.lastDeletion
+	next.minTokenRevision = old.minTokenRevision
 	if old.enabled && !next.enabled {
 		next.minTokenRevision = next.revision
 		t.changes = append(t.changes, Change{Kind: Reset})
 	}
 	for _, u := range next.users {
-		u.credentialsRevision, u.earlierDeletion = next.revision, old.lastDeletion
+		u.credentialsRevision = next.revision
 	}
 	for _, was := range old.users {
 		b.Delete(was.key())
-		switch u := next.findUser(was.name); {
-		case u == nil:
-			next.lastDeletion = next.revision
-			t.credentialsChanged(was.name)
-		case bytes.Equal(u.password, was.password):
-			u.credentialsRevision, u.earlierDeletion = was.credentialsRevision, was.earlierDeletion
-		default:
-			u.earlierDeletion = was.earlierDeletion
+		if u := next.findUser(was.name); u != nil && bytes.Equal(u.password, was.password) {
+			u.credentialsRevision = was.credentialsRevision
+		} else {
 			t.credentialsChanged(was.name)
 		}
 	}

@@ -130,12 +130,11 @@ func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool)
 		return ErrUserExists
 	}
 
-	// A deleted user may have had the same name. earlierDeletion and credentialsRevision let
-	// View.WasDeleted and View.CheckToken recognize the tokens of that user.
+	// A deleted user may have had the same name. credentialsRevision lets View.CheckAuthenticated
+	// and View.CheckToken recognize the tokens of that user.
 	u := &user{
 		name:                name,
 		noPassword:          noPassword,
-		earlierDeletion:     t.view.lastDeletion,
 		credentialsRevision: t.view.revision + 1, // t.commit raises the revision to this value
 	}
 	if err := u.setPassword(password); err != nil {
@@ -183,7 +182,6 @@ func (t *Table) UserDelete(b *engine.Batch, name string) error {
 	b.Delete(t.view.users[i].key())
 	next := *t.view
 	next.users = slices.Delete(slices.Clone(next.users), i, i+1)
-	next.lastDeletion = next.revision + 1 // t.commit raises the revision to this value
 	t.commit(b, &next)
 
 	t.credentialsChanged(name)

@@ -434,3 +434,19 @@ func FuzzTokens(f *testing.F) {
 		simple.RequiredIndex(text)
 	})
 }
+
+// TestNewPasswordEndsSignedTokens: that holds also for requests that need no permission.
+func TestNewPasswordEndsSignedTokens(t *testing.T) {
+	table, err := load(t, open(t))
+	require.NoError(t, err)
+	b := &engine.Batch{}
+	require.NoError(t, table.UserAdd(b, RootUser, "", false))
+	require.NoError(t, table.UserGrantRole(b, RootUser, RootRole))
+	require.NoError(t, table.Enable(b))
+	token := table.CurrentView().Identity(RootUser)
+
+	require.NoError(t, table.RoleAdd(b, "unrelated"))
+	require.NoError(t, table.CurrentView().CheckAuthenticated(token))
+	require.NoError(t, table.UserChangePassword(b, RootUser, "eA=="))
+	require.ErrorIs(t, table.CurrentView().CheckAuthenticated(token), ErrOldRevision)
+}
