@@ -48,7 +48,7 @@ func knownFlags(t *testing.T) map[string]bool {
 		"help history", "help diff", "help undo", "help cluster replace", "help console", "help backup prune",
 		"help backup verify", "help migrate plan", "help migrate run", "help migrate status", "help grpc-proxy start",
 		"help gateway start", "help migrate back", "help cluster take-over", "help cluster lost-writes",
-		"help certs client",
+		"help certs client", "help check-config",
 	} {
 		text, status := runTool(t, strings.Fields(command)...)
 		require.Zero(t, status, command)
