@@ -28,7 +28,7 @@ func TestEmptyPasswords(t *testing.T) {
 		return base64.StdEncoding.EncodeToString(text)
 	}
 
-	// A user can have an empty password, but not log in with it. bcrypt takes the others for the same.
+	// A user can have an empty password, but not log in. bcrypt takes the others for the same.
 	require.NoError(t, add("old", ""))
 	for _, password := range []string{"", "\x00", strings.Repeat("\x00", 72) + "x"} {
 		_, err := s.auth.Authenticate(s.ctx, &pb.AuthenticateRequest{Name: "old", Password: password})

@@ -34,7 +34,7 @@ type streamUser struct {
 func (s *Services) newStreamUser(ctx context.Context, who auth.Identity, users *auth.View) streamUser {
 	call := rpc.CallMetadataOf(ctx)
 	if _, hasToken := tokenOf(call); !hasToken {
-		// A certificate also counts while authentication is off, which may change during the stream.
+		// A certificate also counts while authentication is off, because it may be turned on.
 		name, _ := s.certificateUser(call)
 		return streamUser{name: name}
 	}

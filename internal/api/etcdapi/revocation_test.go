@@ -30,8 +30,10 @@ func TestWatchLosesAccess(t *testing.T) {
 	}{
 		"another user is gone":  {changes: changes{{AuthUserDelete: &pb.AuthUserDeleteRequest{Name: "n"}}}},
 		"authentication is off": {changes: changes{{AuthDisable: &pb.AuthDisableRequest{}}}},
-		"authentication is on":  {changes: changes{{AuthEnable: &pb.AuthEnableRequest{}}}, isAnonymous: true, ends: true},
-		"its user is gone":      {changes: changes{{AuthUserDelete: deleteUser}}, ends: true},
+		"authentication is on": {
+			changes: changes{{AuthEnable: &pb.AuthEnableRequest{}}}, isAnonymous: true, ends: true,
+		},
+		"its user is gone": {changes: changes{{AuthUserDelete: deleteUser}}, ends: true},
 		"its role is revoked": {
 			changes: changes{{AuthUserRevokeRole: &pb.AuthUserRevokeRoleRequest{Name: "u", Role: "r"}}}, ends: true,
 		},
@@ -58,7 +60,8 @@ func TestWatchLosesAccess(t *testing.T) {
 				return stream
 			}
 			own, _ := s.connected() // on this transport, the hub sends events itself
-			busy, idle := []pb.Watch_WatchClient{open(s.watch, "a"), open(pb.NewWatchClient(own), "a")}, open(s.watch, "b")
+			busy := []pb.Watch_WatchClient{open(s.watch, "a"), open(pb.NewWatchClient(own), "a")}
+			idle := open(s.watch, "b")
 
 			s.applyAsRoot(append(test.changes, &pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte("a")}})...)
 			for _, stream := range busy {
