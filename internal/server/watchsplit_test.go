@@ -63,3 +63,23 @@ func TestCatchUpFitsDefaultClients(t *testing.T) {
 		}
 	}
 }
+
+// TestCatchUpOfSmallRevisions: etcd's tests expect the store's revision in the header, and other
+// clients resume after it. One response satisfies both.
+func TestCatchUpOfSmallRevisions(t *testing.T) {
+	cfg := quietConfig(t, config.EngineMemory)
+	cfg.ListenClientURLs, cfg.UnsafeNoFsync = []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}, true
+	m := serve(t, cfg)
+	defer stop(t, m)
+	c, err := clientv3.New(clientv3.Config{Endpoints: m.ClientURLs(), Logger: zap.NewNop()})
+	require.NoError(t, err)
+	defer func() { _ = c.Close() }()
+
+	const revisions = 1001
+	for range revisions {
+		propose(t, m, "k", "v")
+	}
+	res := <-c.Watch(t.Context(), "k", clientv3.WithRev(1))
+	require.Len(t, res.Events, revisions)
+	require.EqualValues(t, revisions+1, res.Header.Revision)
+}

@@ -301,9 +301,7 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 		ok = s.storeReservation(budget.ResizeChunk(reservation, size))
 	}()
 
-	c := collector{
-		w: w, compacted: compactedRev, revisionsLeft: s.hub.opts.BatchRevisions, bytesLeft: int(granted),
-	}
+	c := collector{w: w, compacted: compactedRev, bytesLeft: int(granted)}
 	return s.collectResponse(&c, from, current)
 }
 
