@@ -86,6 +86,8 @@ func (m *memoryTarget) Remove(ctx context.Context, name string) error {
 
 // cluster is the log that some members share, and a clock.
 type cluster struct {
+	elections uint64 // raises the term of new entries
+
 	t       *testing.T
 	target  *memoryTarget
 	now     time.Time
@@ -174,7 +176,7 @@ func (c *cluster) writeData(count int, kind raftpb.EntryType, data func(index ui
 		index := uint64(len(c.log) + 1)
 		c.log = append(c.log, &raftpb.Entry{
 			Index: &index,
-			Term:  new(uint64(1)),
+			Term:  new(1 + c.elections),
 			Type:  kind.Enum(),
 			Data:  data(index),
 		})

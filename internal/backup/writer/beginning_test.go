@@ -207,3 +207,40 @@ func TestOnlyWriterIsRemoved(t *testing.T) {
 		require.Len(t, c.catalog().Clusters(), clusters)
 	}
 }
+
+// TestLeaderReturnsBySnapshot: the archive goes on although the leader lacks its next entries, and
+// members restart more often than any of their timers expires.
+func TestLeaderReturnsBySnapshot(t *testing.T) {
+	for name, tc := range map[string]struct{ lacking, gaps int }{
+		"another member has the entries": {lacking: 1},
+		"no member has the entries":      {lacking: 3, gaps: 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newCluster(t)
+			for i := range 3 {
+				c.addMember(i == 2)
+			}
+			c.write(3)
+			c.pass(20 * time.Second)
+
+			c.write(3)
+			for _, m := range c.members[:tc.lacking] {
+				m.spool.Clear()
+			}
+			c.elections++
+			c.elect(0)
+			for range 2 {
+				c.write(1)
+				for _, m := range c.members {
+					m.start()
+				}
+				c.pass(7 * time.Second)
+			}
+
+			l := c.catalog().Timelines[len(c.catalog().Timelines)-1]
+			last, _ := l.Last()
+			require.EqualValues(t, len(c.log), last.Index)
+			require.LessOrEqual(t, len(l.Gaps()), tc.gaps)
+		})
+	}
+}

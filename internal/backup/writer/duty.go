@@ -36,7 +36,7 @@ const (
 	takeoverAfter = time.Minute
 
 	// yieldPeriod is how long a member that lacks entries waits for another member to archive them.
-	// The other one begins after takeoverAfter.
+	// The other one begins at once for a leader, and otherwise after takeoverAfter.
 	yieldPeriod = 2 * time.Minute
 
 	// futurePeriod is how long the end of a timeline must be in the future before a new timeline
@@ -99,7 +99,7 @@ func (c *condition) update(isTrue bool, now time.Time) (since time.Time) {
 //   - A member that lacks the next entries waits some time for another one to archive them.
 //   - The leader continues an existing timeline at once, and so does a member that an administrator
 //     has asked for a full snapshot. Any other member does so only if changes have been missing for
-//     some time.
+//     some time, or if the leader lacks them.
 //   - Without a timeline, the leader or a member that acts for it begins one. If several members
 //     did, the archive would seem to have several clusters.
 //   - Any other member waits for that timeline. It begins one only for a requested full snapshot,
@@ -126,13 +126,14 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 			return false, errors.New(a.duty.unfitReason)
 		}
 		return false, nil
-	case a.mustYield(now):
+	case a.mustYield(ctx, now):
 		if isRequested {
 			return false, errYields
 		}
 		return false, nil
 	case a.timeline != nil: // there is a timeline to continue
-		return isRequested || a.isBehindFull() || mayWrite(leads, a.wroteLast(), missing), nil
+		writes := isRequested || a.isBehindFull() || mayWrite(leads, a.wroteLast(), missing)
+		return writes || a.awaitsNewLeader() && a.leaderYields(ctx), nil
 	case leads || a.replacesLeader(ctx, now): // this member begins the timeline
 		return true, nil
 	}
@@ -208,14 +209,15 @@ func (a *Archiver) wroteLast() bool {
 // instead of the entries. If it wrote a later segment, the archive would have a gap, and the
 // members that have the missing entries would drop them.
 //
-// The wait ends after yieldPeriod, because then no other member seems to have the entries. Each
-// call sets duty.waiting to the reason and the end of the wait, or to nil if there is no wait.
-func (a *Archiver) mustYield(now time.Time) bool {
+// The wait ends if all other members report that they lack the entries too, and otherwise after
+// yieldPeriod. Each call sets duty.waiting to the reason and the end of the wait, or to nil if there
+// is no wait.
+func (a *Archiver) mustYield(ctx context.Context, now time.Time) bool {
 	// The only member of a cluster never yields, because no other member can have the entries.
 	shouldYield := a.lacksNextEntries() && !a.Member.IsAlone()
 	yieldsSince := a.duty.lacksEntries.update(shouldYield, now)
 	until := yieldsSince.Add(yieldPeriod)
-	if !shouldYield || !now.Before(until) {
+	if !shouldYield || !now.Before(until) || a.leads() && a.allLackEntries(ctx) {
 		a.duty.waiting = nil
 		return false
 	}
@@ -225,6 +227,32 @@ func (a *Archiver) mustYield(now time.Time) bool {
 		Reason: "this member lacks changes that come next in the backup, and another one may have them",
 	}
 	return true
+}
+
+// allLackEntries reports whether all other members lack the entries that the archive needs next.
+func (a *Archiver) allLackEntries(ctx context.Context) bool {
+	others, err := a.AskMembers(ctx)
+	return err == nil && len(others) > 0 && !slices.ContainsFunc(others, func(o MemberReport) bool {
+		return !o.LacksEntries
+	})
+}
+
+// awaitsNewLeader reports whether the archive has no entry of the present leader yet. Only such a
+// leader can lack the entries that the archive needs next.
+func (a *Archiver) awaitsNewLeader() bool {
+	if a.timeline == nil {
+		return false
+	}
+	if oldest, _ := a.findOldestMissing(); oldest == nil { // the round reports an error
+		return false
+	}
+	return a.Spool.Extent().Last.Term > a.timeline.end.Term
+}
+
+// leaderYields reports whether the leader lacks the entries that the archive needs next.
+func (a *Archiver) leaderYields(ctx context.Context) bool {
+	others, _ := a.AskMembers(ctx) // a leader that does not answer is soon replaced
+	return slices.ContainsFunc(others, func(o MemberReport) bool { return o.Leads && o.LacksEntries })
 }
 
 // lacksNextEntries reports whether there is a gap between the timeline and the spool. Without a

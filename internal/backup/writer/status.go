@@ -29,6 +29,7 @@ type statusBoard struct {
 	lastSegment      string    // the name of the newest segment that this member has seen
 	testRestorePoint string    // the point ID of the state for a test restore, see Replayable
 	missingSince     time.Time // when the oldest change that cannot be restored was applied, zero if there is none
+	lacksEntries     bool      // see MemberReport
 	failing          bool      // the last round has failed, and this was logged
 }
 
@@ -91,7 +92,7 @@ func (a *Archiver) updateStatus(err error) {
 		s.Waiting, s.LastGap = a.duty.waiting, a.known.LastGap
 		s.Writer = a.wroteLast() && err == nil
 		s.UploadingFull = a.fulls.job != nil
-		a.status.lastSegment = a.known.Last
+		a.status.lastSegment, a.status.lacksEntries = a.known.Last, !a.duty.lacksEntries.since.IsZero()
 		a.status.testRestorePoint = "" // no test restore is possible, unless a point is set below
 
 		if a.timeline != nil { // the archive has a timeline that this member's log continues
@@ -175,13 +176,13 @@ func (a *Archiver) Status(now time.Time) protocol.BackupStatus {
 	return s
 }
 
-// Known returns this member's part of a MemberReport: the URL of the target without secrets, and
-// the name of the newest segment that it has seen there. The URL is empty until the target was
-// opened.
-func (a *Archiver) Known() (target, newest string) {
+// Report returns this member's report to the others, without its test restore.
+func (a *Archiver) Report() MemberReport {
 	a.status.mu.Lock()
 	defer a.status.mu.Unlock()
-	return a.status.current.Target, a.status.lastSegment
+	return MemberReport{
+		Target: a.status.current.Target, Newest: a.status.lastSegment, LacksEntries: a.status.lacksEntries,
+	}
 }
 
 // Replayable returns the input of a test restore: the URL of the target without secrets, and the

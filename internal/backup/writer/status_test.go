@@ -23,8 +23,9 @@ func (m *member) askOthers(context.Context) (reports []MemberReport, err error) 
 		case o.archiver == nil:
 			err = errors.New("connection refused")
 		default:
-			target, newest := o.archiver.Known()
-			reports = append(reports, MemberReport{Target: target, Newest: newest, Member: o.id, Leads: o.leads})
+			r := o.archiver.Report()
+			r.Member, r.Leads = o.id, o.leads
+			reports = append(reports, r)
 		}
 	}
 	return reports, err
@@ -61,6 +62,7 @@ func TestLeaderWithoutBackup(t *testing.T) {
 func TestWaiting(t *testing.T) {
 	c := newCluster(t)
 	all := []*member{c.addMember(true), c.addMember(false)}
+	c.addMember(false).archiver = nil // it is down, and may have the entries
 	c.write(20)
 	c.pass(20 * time.Second)
 	c.target.fail = archive.ErrUnavailable

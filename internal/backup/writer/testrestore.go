@@ -67,6 +67,9 @@ type MemberReport struct {
 	Target string `json:"target,omitempty"`
 	Newest string `json:"newest,omitempty"`
 
+	// LacksEntries is true if the member lacks the entries that the archive needs next.
+	LacksEntries bool `json:"lacks-entries,omitempty"`
+
 	TestRestore protocol.TestRestoreStatus `json:"drill"`
 
 	// Member is the ID of the member, and Leads says whether it is the leader. The member that

@@ -282,8 +282,8 @@ func (j *Job) askForReports(
 // Report returns this member's response to askMembers of another member.
 func (j *Job) Report() (r writer.MemberReport) {
 	if c := j.current.Load(); c != nil {
+		r = c.archiver.Report()
 		r.TestRestore = c.restoreTester.Status()
-		r.Target, r.Newest = c.archiver.Known()
 	}
 	return r
 }
