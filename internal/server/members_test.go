@@ -21,6 +21,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
+	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/linked"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
@@ -526,4 +527,18 @@ func TestLeaseOutlivesItsLeader(t *testing.T) {
 	}, fleetPatience, 5*time.Millisecond)
 	require.GreaterOrEqual(t, time.Since(begun), 3*time.Second)
 	require.Empty(t, f.members[old].lessor.Expiry.ExpiredLeases(time.Now().Add(time.Hour), 10))
+}
+
+// TestCutOffLeaderDeniesNoLease: another leader may have granted the lease.
+func TestCutOffLeaderDeniesNoLease(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	f := newFleet(t, config.EngineMemory, 3)
+	at := f.leader()
+	grant(t, f.members[at], 7, 60)
+	f.crash((at + 1) % 3)
+	f.crash((at + 2) % 3)
+	_, err := f.members[at].lessor.TimeToLive(t.Context(), 8, false)
+	require.Error(t, err)
+	require.NotErrorIs(t, err, lease.ErrNotFound)
 }

@@ -186,3 +186,17 @@ func TestRaisingMaxLearners(t *testing.T) {
 	_, err = c.MemberAddAsLearner(ctx, urls)
 	require.NoError(t, err)
 }
+
+// TestReplicaKeepsItsPromisedTTL: the replica's shortest lease is longer than the leader's.
+func TestReplicaKeepsItsPromisedTTL(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	f := newFleetForReplicas(t, 2)
+	replica := f.configureReplica()
+	f.cfgs[replica].ElectionTimeout = 10 * time.Second
+	granted, err := f.start(replica).Grant(t.Context(), 3)
+	require.NoError(t, err)
+	atLeader, err := f.connect(0).TimeToLive(t.Context(), granted.ID)
+	require.NoError(t, err)
+	require.Equal(t, granted.TTL, atLeader.GrantedTTL)
+}

@@ -211,6 +211,8 @@ type renewals struct {
 	ttls chan []int64
 }
 
+func (c *clock) MinTTL() int64 { return 0 }
+
 func (c *clock) NewID() int64 { return 1<<40 + c.ids.Add(1) }
 
 func (c *clock) Renew(_ context.Context, ids []int64) (ttls []int64, err error) {
