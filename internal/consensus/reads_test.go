@@ -70,23 +70,23 @@ func TestReadRounds(t *testing.T) {
 	done := func(_ uint64, err error) { ended = append(ended, err) }
 	three := []func(uint64, error){done, done, done}
 	r := readRounds{nextID: 7, retry: 5, deadline: 20}
-	_, ok := r.startRound(0, time.Time{})
+	_, ok := r.startRound(0, time.Time{}, 0)
 	require.False(t, ok, "nobody waits")
 	for i := range uint64(unpacedRounds) {
 		r.addReads(i, three)
-		id, ok := r.startRound(i, time.Time{})
+		id, ok := r.startRound(i, time.Time{}, 0)
 		require.True(t, ok)
 		require.Equal(t, 7+i, id)
 	}
 	r.addReads(4, three)
-	_, ok = r.startRound(4, time.Time{})
+	_, ok = r.startRound(4, time.Time{}, 0)
 	require.False(t, ok, "rounds are bounded")
 	require.Empty(t, r.overdueRounds(4))
 	require.Equal(t, []uint64{11, 12}, r.overdueRounds(6))
-	require.Len(t, r.completeRound(8), 3)
-	require.Nil(t, r.completeRound(12), "an answer counts once")
+	require.Len(t, r.completeRound(8).reads, 3)
+	require.Nil(t, r.completeRound(12).reads, "an answer counts once")
 	require.Len(t, r.removeExpired(20), 3)
-	require.Nil(t, r.completeRound(7), "its readers have gone")
+	require.Nil(t, r.completeRound(7).reads, "its readers have gone")
 	require.Len(t, r.removeExpired(24), 9)
 	require.Empty(t, r.waiting)
 	require.Empty(t, r.abandonRounds())

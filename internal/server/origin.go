@@ -75,6 +75,9 @@ func bootstrap(
 		return opened, facts, err
 	}
 
+	if err := starter.CheckReadded(ctx, store.eng, opened); err != nil {
+		return opened, facts, err
+	}
 	if opened.Reopened {
 		v := store.state.AcquireView()
 		err := starter.CheckRestartFlags(opened.Identity.Member, v.Members)

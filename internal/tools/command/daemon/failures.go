@@ -186,6 +186,7 @@ func inspectDataDir(dir string, lg *zap.Logger) error {
 		case "proxy":
 			hasProxy = true
 		case "fixtures": // generated certificates
+		case datadir.FirstRemovedDir, datadir.NewestRemovedDir:
 		default:
 			lg.Warn("found invalid file under data directory",
 				zap.String("filename", entry.Name()), zap.String("data-dir", dir))

@@ -1,0 +1,54 @@
+package consensus
+
+import (
+	"errors"
+	"fmt"
+
+	"go.etcd.io/raft/v3"
+	"go.etcd.io/raft/v3/raftpb"
+)
+
+// raft assumes that a leader has every committed entry. That fails if the voters go back to copies
+// of their directories, and another member keeps its data. That member would serve lost writes
+// as current ones. Either of two observations proves that a member has committed entries which
+// its leader lacks:
+//
+//   - The leader gets an acknowledgement in its term that is beyond its log. It tells the member by
+//     a heartbeat with Reject, whose LogTerm is the leader's last index. raft uses neither field.
+//   - The member gets a read index below the commit index that it had when the round began. The
+//     leader must run Dolmen, because a sole etcd voter can answer too low after a restart.
+
+// ErrOtherHistory means that this member has committed entries that the leader lacks. The member
+// stops.
+var ErrOtherHistory = errors.New("this member has writes that the cluster has lost")
+
+// rejectOtherHistory reports whether m acknowledges entries that this leader does not have. raft
+// must not see such a message. The sender is told instead.
+func (c *core) rejectOtherHistory(m *raftpb.Message) bool {
+	isBeyondLog := m.GetType() == raftpb.MsgAppResp && !m.GetReject() && m.GetIndex() > c.last.index
+	if !isBeyondLog || !c.leadsIn(m.GetTerm()) {
+		return false
+	}
+	c.ownMessages = append(c.ownMessages, &raftpb.Message{
+		Type: raftpb.MsgHeartbeat.Enum(), From: new(c.id), To: m.From, Term: m.Term,
+		Reject: new(true), LogTerm: new(c.last.index), RejectHint: bindingMark,
+	})
+	return true
+}
+
+// checkHistory returns ErrOtherHistory if m is the result of the leader's rejectOtherHistory.
+func checkHistory(m *raftpb.Message) error {
+	if m.GetType() == raftpb.MsgHeartbeat && m.GetReject() {
+		return fmt.Errorf("%w: the leader's log ends at index %d", ErrOtherHistory, m.GetLogTerm())
+	}
+	return nil
+}
+
+// checkReadIndex returns ErrOtherHistory if the leader has answered a round with an index below
+// commit, this member's commit index at the beginning of the round.
+func (c *core) checkReadIndex(index, commit uint64) error {
+	if index >= commit || c.soft.RaftState == raft.StateLeader || c.bindingTerm != c.term {
+		return nil
+	}
+	return fmt.Errorf("%w: it has committed index %d, and the leader only %d", ErrOtherHistory, commit, index)
+}

@@ -1,0 +1,119 @@
+package server
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
+)
+
+// awaitEnd returns the error with which a member of a fleet ends by itself.
+func (f *fleet) awaitEnd(i int) error {
+	f.t.Helper()
+	m := f.members[i]
+	select {
+	case <-m.Done():
+	case <-time.After(fleetPatience):
+		require.FailNow(f.t, "the member goes on", "member %d", i)
+	}
+	f.members[i] = nil
+	return m.Err()
+}
+
+// TestReplicaWithLostWritesLeaves: the voter goes back to a copy of its directory.
+func TestReplicaWithLostWritesLeaves(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	f := newFleetForReplicas(t, 2)
+	replica := f.configureReplica()
+	f.start(replica)
+	f.stopClean(0)
+	copied := copyDirectory(t, f.cfgs[0].DataDir)
+
+	f.start(0)
+	for i := range 20 {
+		f.put(0, "k", fmt.Sprint(i))
+	}
+	f.require("k", "19")
+	f.stopClean(0)
+	f.cfgs[0].DataDir = copied
+	f.start(0)
+
+	require.ErrorIs(t, f.awaitEnd(replica), consensus.ErrOtherHistory)
+	_, err := Open(t.Context(), f.cfgs[replica], zap.NewNop())
+	require.ErrorIs(t, err, datadir.ErrOutvoted)
+	f.put(0, "k", "goes on")
+}
+
+// TestForgottenReplicaIsRemoved: the cluster keeps its IDs, and has never heard of the replica.
+func TestForgottenReplicaIsRemoved(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	f := newFleetForReplicas(t, 2)
+	f.stopClean(0)
+	copied := copyDirectory(t, f.cfgs[0].DataDir)
+	f.start(0)
+	replica := f.configureReplica()
+	f.start(replica)
+
+	f.stopClean(0)
+	f.cfgs[0].DataDir = copied
+	f.start(0)
+	require.NoError(t, f.awaitEnd(replica))
+	f.awaitLine(replica, "permanently removed")
+}
+
+// TestReaddedMemberJoins: a start script removes and adds a member at each restart.
+func TestReaddedMemberJoins(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	f := newFleetWith(t, config.EngineMemory, 3, func(cfg *config.Config) { cfg.WALDir = t.TempDir() })
+	cfg := f.cfgs[2]
+	cfg.InitialClusterState = config.ClusterExisting
+	reconfigure := func(c membership.Change) {
+		require.Eventually(t, func() bool { // the stopped member may have led
+			_, err := f.members[0].serving.operator.Reconfigure(t.Context(), c)
+			return err == nil
+		}, fleetPatience, 50*time.Millisecond)
+	}
+
+	for round := range 3 {
+		f.put(0, "k", fmt.Sprint(round))
+		old := f.members[2].id.Member
+		f.stopClean(2)
+		require.NoError(t, os.WriteFile(filepath.Join(memberDirectory(cfg), "round"), fmt.Append(nil, round), 0o600))
+		reconfigure(membership.Change{Kind: membership.RemoveNode, ID: old})
+		added := membership.NewMember("", []string{cfg.AdvertisePeerURLs[0].String()}, "", false,
+			new(time.Now().Add(time.Duration(round)*time.Hour)))
+		reconfigure(membership.Change{Kind: membership.AddNode, ID: added.ID, Member: added})
+		require.NoError(t, f.members[1].requests.reader.ReadIndex(t.Context()))
+
+		f.start(2)
+		require.Equal(t, added.ID, f.members[2].id.Member)
+		f.require("k", fmt.Sprint(round))
+	}
+
+	// An ordinary restart keeps the data.
+	id := f.members[2].id.Member
+	f.stopClean(2)
+	f.start(2)
+	require.Equal(t, id, f.members[2].id.Member)
+
+	for dir, want := range map[string]string{datadir.FirstRemovedDir: "0", datadir.NewestRemovedDir: "2"} {
+		aside := filepath.Join(cfg.DataDir, dir)
+		round, err := os.ReadFile(filepath.Join(datadir.MemberDir(aside), "round"))
+		require.NoError(t, err)
+		require.Equal(t, want, string(round))
+		require.NotEmpty(t, ends(t, aside), "the copy has its raft log")
+	}
+}
