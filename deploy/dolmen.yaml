@@ -350,10 +350,9 @@ client-transport-security:
 # stricter: it accepts a host name only if the name is listed here or is in the member's client URLs.
 #host-whitelist: '*'
 
-# Enforce stricter rules than etcd. The member refuses empty passwords. It refuses client certificates that do
-# not name an existing user. It serves the /debug paths only to administrators. It closes a connection when the
-# client's certificate expires or its CA is no longer trusted. It cancels a watch when the user loses the
-# permission for it. Dolmen only.
+# Enforce stricter rules than etcd. The member refuses to set an empty password. It refuses client certificates
+# that do not name an existing user. It serves the /debug paths only to administrators. It closes a connection
+# when the client's certificate expires. Dolmen only.
 #strict-security: false
 
 peer-transport-security:
@@ -555,8 +554,8 @@ peer-transport-security:
 #standby-key: ""
 
 # Accept that this standby's client or peer port is less protected than the primary's. Without this flag, such
-# a member logs a warning, and 'dolmen status' reports a problem. If the member runs on a terminal, it also
-# asks for confirmation before it first copies the data. Dolmen only.
+# a member fetches no first copy, unless it runs on a terminal and you confirm. If it has a copy already,
+# 'dolmen status' reports a problem. Dolmen only.
 #standby-accept-open: false
 
 

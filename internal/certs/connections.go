@@ -106,7 +106,7 @@ func compareExpiry(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.Not
 // other side:
 //   - is revoked,
 //   - has expired, with Config.EndsAtExpiry, or
-//   - has no authority in Config.TrustedCAFile any more, with Config.EndsWithAuthority.
+//   - has no authority in Config.TrustedCAFile any more.
 //
 // Other changes of the store's files close no connection. A nil Store does nothing.
 func (s *Store) CloseDistrusted() {
@@ -162,7 +162,7 @@ func (s *Store) checkStillTrusted(current *fileSet, conn *trackedConn, now time.
 	// Only a connection that was verified with TrustedCAFile can lose its authority.
 	hasTrustedCAFile := s.slots.trusted != noSlot
 	hasAuthority := hasTrustedCAFile && len(conn.verified) > 0
-	if !s.cfg.EndsWithAuthority || !hasAuthority {
+	if !hasAuthority {
 		return nil
 	}
 

@@ -33,7 +33,7 @@ func TestCloseDistrusted(t *testing.T) {
 		f := open(t, func(f *fixture, cfg *Config) {
 			cfg.TrustedCAFile = servertest.WriteFile(t, f.dir, caFile, append(f.ca.PEM(), other.PEM()...))
 			cfg.CRLFile = servertest.WriteFile(t, f.dir, crlFile, f.ca.RevocationList())
-			cfg.EndsAtExpiry, cfg.EndsWithAuthority = isStrict, isStrict
+			cfg.EndsAtExpiry = isStrict
 			cfg.Now = func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
 		})
 		revoked := f.ca.Issue("revoked", nil)
@@ -52,7 +52,7 @@ func TestCloseDistrusted(t *testing.T) {
 		expect("revoked", true)
 		expect("orphaned", false)
 		servertest.WriteFile(t, f.dir, caFile, f.ca.PEM())
-		expect("orphaned", isStrict)
+		expect("orphaned", true)
 		expect("expired", false)
 		ahead.Store(int64(2 * time.Hour))
 		expect("expired", isStrict)

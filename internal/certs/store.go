@@ -49,9 +49,8 @@ type Config struct {
 	// TrustAnyServer disables the verification of servers to which this member connects. It is for
 	// generated certificates, which no authority has signed.
 	TrustAnyServer bool
-	// EndsWithAuthority makes CloseDistrusted close a connection when its authority leaves
-	// TrustedCAFile. EndsAtExpiry does so when its certificate expires.
-	EndsWithAuthority, EndsAtExpiry bool
+	// EndsAtExpiry makes CloseDistrusted close a connection when its certificate expires.
+	EndsAtExpiry bool
 
 	// CipherSuites, MinVersion and MaxVersion are passed to crypto/tls. If MinVersion is 0, it is
 	// TLS 1.2. If MaxVersion is 0, it is the newest version that Go supports.

@@ -75,8 +75,8 @@ func (t *optionTable) addStandbyOptions(s *Standby) {
 		withHelpDefault("--client-key-file, or else --key-file")
 	t.bool(&s.AcceptOpen, "standby-accept-open",
 		"Accept that this standby's client or peer port is less protected than the primary's. Without this "+
-			"flag, such a member logs a warning, and 'dolmen status' reports a problem. If the member runs on a "+
-			"terminal, it also asks for confirmation before it first copies the data. Dolmen only.")
+			"flag, such a member fetches no first copy, unless it runs on a terminal and you confirm. If it has "+
+			"a copy already, 'dolmen status' reports a problem. Dolmen only.")
 }
 
 func (s *Standby) validate() error {

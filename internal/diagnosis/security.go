@@ -12,6 +12,9 @@ type SecurityFacts struct {
 	Authentication bool `json:"authentication"`
 	// SharedAuthority says that the peer port accepts the certificates of clients.
 	SharedAuthority bool `json:"shared_authority"`
+	// RefusesEmptyPasswords is true if no login with an empty password succeeds. Up to release 1.4,
+	// that takes --strict-security, and this field is missing.
+	RefusesEmptyPasswords bool `json:"refuses_empty_passwords,omitempty"`
 	// KeyFile is Open if all users of the machine can read or write the file of --cluster-key.
 	KeyFile Exposure `json:"key_file,omitempty"`
 	// HTTPURLs and MetricsURLs are those of --listen-client-http-urls and --listen-metrics-urls.
@@ -185,6 +188,12 @@ func accessChecks() []SecurityCheck {
 		return openIf(s["strict-security"] == "" || !f.Authentication)
 	}
 
+	emptyPasswords := strict("empty-passwords", "a login with an empty password can succeed")
+	emptyPasswords.Page, emptyPasswords.Advice = "security.md#certificates-as-users", "Run the present Dolmen"
+	emptyPasswords.told = func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
+		return openIf(s["strict-security"] == "" && !f.RefusesEmptyPasswords)
+	}
+
 	return []SecurityCheck{
 		{
 			Key: "authentication", Page: "security.md#users-and-roles",
@@ -203,9 +212,8 @@ func accessChecks() []SecurityCheck {
 			seen: func(m *Member) Exposure { return m.Probes.Authentication },
 		},
 		debugPaths,
-		strict("empty-passwords", "users can have an empty password"),
-		strict("lasting-access", "a connection stays open after its certificate expires, "+
-			"and a watch continues after its user loses the permission"),
+		emptyPasswords,
+		strict("lasting-access", "a connection stays open after its certificate expires"),
 	}
 }
 

@@ -159,6 +159,10 @@ func adviseRejoin(s *SitePage, p *Problem) {
 	}
 }
 
+// TooOpen begins the error of a standby that fetches no copy without --standby-accept-open. The
+// error ends with its own advice.
+const TooOpen = "this standby would be more open than its source"
+
 // AwaitsConfirmation is the error of a standby that has asked whether it may copy its source.
 const AwaitsConfirmation = "the leader is more open than its source, and waits for an answer on its terminal"
 
@@ -176,6 +180,9 @@ func sourceRules() []siteRule {
 		p.reason = cmp.Or(s.Standby.Stopped, s.Other.Error, s.Standby.Error)
 		if p.reason == "" && s.Other.Role != "" {
 			p.Advice = "Wait for the copy"
+		}
+		if strings.HasPrefix(p.reason, TooOpen) {
+			p.reason, p.Advice = strings.TrimSuffix(p.reason, ". "+CloseStandbyAdvice), CloseStandbyAdvice
 		}
 		if p.reason == AwaitsConfirmation {
 			p.Advice = "Answer it there. " + CloseStandbyAdvice

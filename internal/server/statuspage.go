@@ -215,6 +215,8 @@ func (s *statusPages) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 		KeyFile:         checkKeyFile(s.cfg.ClusterKey()),
 		HTTPURLs:        types.URLs(s.cfg.ListenClientHTTPURLs).StringSlice(),
 		MetricsURLs:     types.URLs(s.cfg.ListenMetricsURLs).StringSlice(),
+
+		RefusesEmptyPasswords: true,
 	}
 }
 

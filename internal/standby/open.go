@@ -141,7 +141,7 @@ var errUnconfirmed = errors.New(diagnosis.AwaitsConfirmation)
 // openError is the reason for which a member fetches no copy of a source that is better protected.
 // opening is the result of describeOpening.
 func openError(opening string) error {
-	return fmt.Errorf("this standby would be more open than its source: %s. %s", opening, diagnosis.CloseStandbyAdvice)
+	return fmt.Errorf("%s: %s. %s", diagnosis.TooOpen, opening, diagnosis.CloseStandbyAdvice)
 }
 
 // confirmFirstCopy returns an error if an open standby must not get the data of the source at p. It

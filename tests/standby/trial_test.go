@@ -91,7 +91,9 @@ func TestStandbyOfLockedEtcd(t *testing.T) {
 	// Without a terminal, the standby waits for the flag.
 	w.b.launch()
 	m.awaitLog("set --standby-accept-open")
-	require.Contains(t, w.awaitProblem("first-copy", m.url()).Sentence, warning)
+	waiting := w.awaitProblem("first-copy", m.url())
+	require.Contains(t, waiting.Sentence, warning)
+	require.Contains(t, waiting.Advice, "--standby-accept-open")
 	require.NotContains(t, m.Log(), harness.ReadyLine)
 	restart("--standby-accept-open")
 	w.b.requireKey("/registry/secrets/s")

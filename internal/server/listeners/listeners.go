@@ -347,10 +347,6 @@ func (l *Set) openCertificates(
 	}
 	l.lg.Info("starting with "+role+" TLS", source, zap.Strings("cipher-suites", cfg.CipherSuites))
 
-	// EndsWithAuthority closes an open connection when its CA is no longer trusted, and
-	// EndsAtExpiry when its certificate expires. Peers get only the first rule. Clients get both
-	// with --strict-security, and the first with a cluster key, whose replacement is how they are
-	// shut out. A revocation always closes the connection.
 	store, err := certs.Open(certs.Config{
 		Role: role,
 		Files: certs.Files{
@@ -363,20 +359,19 @@ func (l *Set) openCertificates(
 			CRLFile:        t.CRLFile,
 			OtherCRLFile:   otherCRLFile(cfg, role),
 		},
-		Hosts:             issuedFor,
-		ClientCertAuth:    t.ClientCertAuth,
-		AllowedCNs:        t.AllowedCNs,
-		AllowedHostnames:  t.AllowedHostnames,
-		TrustAnyServer:    generated || t.TrustAnyServer,
-		ServerName:        cmp.Or(serverName(cfg, role), t.ServerName),
-		EndsWithAuthority: role == "peer" || cfg.StrictSecurity || t.ClusterKey != "",
-		EndsAtExpiry:      role == "client" && cfg.StrictSecurity,
-		CipherSuites:      suites,
-		MinVersion:        lowest,
-		MaxVersion:        highest,
-		Logger:            l.lg,
-		Now:               time.Now,
-		Resolver:          net.DefaultResolver,
+		Hosts:            issuedFor,
+		ClientCertAuth:   t.ClientCertAuth,
+		AllowedCNs:       t.AllowedCNs,
+		AllowedHostnames: t.AllowedHostnames,
+		TrustAnyServer:   generated || t.TrustAnyServer,
+		ServerName:       cmp.Or(serverName(cfg, role), t.ServerName),
+		EndsAtExpiry:     role == "client" && cfg.StrictSecurity,
+		CipherSuites:     suites,
+		MinVersion:       lowest,
+		MaxVersion:       highest,
+		Logger:           l.lg,
+		Now:              time.Now,
+		Resolver:         net.DefaultResolver,
 	})
 	if err != nil {
 		return nil, err

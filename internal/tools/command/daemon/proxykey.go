@@ -45,7 +45,7 @@ func (f *proxyFlags) readClusterKey(flags *pflag.FlagSet, environ []string) (err
 	}
 
 	c := &f.clients.certs
-	c.ClusterKeyFile, c.Hosts, c.EndsWithAuthority = f.clusterKey, append(hosts, certs.MachineHosts()...), true
+	c.ClusterKeyFile, c.Hosts = f.clusterKey, append(hosts, certs.MachineHosts()...)
 	return nil
 }
 
