@@ -34,7 +34,8 @@ licenses() {
 archive() {
 	programs "$directory"
 	tools/licenses.sh "$program" "$@" >"$directory/LICENSES.txt"
-	install -m 644 LICENSE README.md README.zh-CN.md ARCHITECTURE.md CONTRIBUTING.md SECURITY.md deploy/dolmen.service deploy/dolmen.yaml "$directory"
+	install -m 644 LICENSE README.md README.zh-CN.md CHANGELOG.md ARCHITECTURE.md CONTRIBUTING.md SECURITY.md \
+		deploy/dolmen.service deploy/dolmen.yaml "$directory"
 	cp -R docs deploy "$directory"
 }
 

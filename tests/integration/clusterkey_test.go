@@ -364,7 +364,7 @@ func TestStandbyThatLocksClientsOut(t *testing.T) {
 	require.Contains(t, run(addresses[0], "ctl put k v", asClient...), succeeded, "etcd is not fenced")
 
 	// As status advises.
-	startStandby(append(files.ArgsWithClients(), "--peer-auto-tls")...)
+	startStandby(append(files.ArgsWithClients(), "--peer-auto-tls", "--peer-client-cert-auth=false")...)
 	require.NotContains(t, run(addresses[2], "status --json", asClient...), `"standby-certificates"`)
 	require.Contains(t, run(addresses[2], "cluster take-over", asClient...), succeeded)
 	require.Contains(t, run(addresses[2], "ctl put k w", asClient...), succeeded)

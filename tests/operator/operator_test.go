@@ -124,9 +124,6 @@ type operator struct {
 	recipient string
 	// names counts the names that the operator has made up, such as those of files.
 	names int
-
-	// hasRestoredFile is true after a restore from a file, which begins a new cluster in the archive.
-	hasRestoredFile bool
 }
 
 // play plays a plan on a new site.

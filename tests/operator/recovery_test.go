@@ -91,10 +91,7 @@ func (o *operator) restoreAll(point backupPoint) {
 
 	// Step 2.
 	choose = strings.Replace(choose, "--at latest", "--at "+point.at, 1)
-	if o.hasRestoredFile {
-		choose = o.chooseNewestCluster(choose)
-	}
-	o.hasRestoredFile = o.hasRestoredFile || point.file != ""
+	choose = o.chooseNewestHistory(choose)
 	output := o.must(o.members[0], choose)
 	id := lastMatch(printedPoint, output)
 	if id == "" {
@@ -120,14 +117,17 @@ func (o *operator) restoreAll(point backupPoint) {
 	o.must(o.members[0], check)
 }
 
-// chooseNewestCluster tries a dry run. It returns the last command that the run offers if it asks
-// for a cluster, and otherwise the same one.
-func (o *operator) chooseNewestCluster(dryRun string) string {
-	job := o.members[0].Run(dryRun)
-	if job.Wait() == nil {
-		return dryRun
+// chooseNewestHistory tries a dry run. It returns the last command that the run offers if it asks
+// for a cluster or a timeline, and otherwise the same one.
+func (o *operator) chooseNewestHistory(dryRun string) string {
+	for range 2 { // a chosen cluster can have several timelines
+		job := o.members[0].Run(dryRun)
+		if job.Wait() == nil {
+			break
+		}
+		dryRun = cmp.Or(lastMatch(`(dolmen snapshot restore .* --(?:cluster|line)=\S+)`, job.Output()), dryRun)
 	}
-	return cmp.Or(lastMatch(`(dolmen snapshot restore .* --cluster=\S+)`, job.Output()), dryRun)
+	return dryRun
 }
 
 // acceptRestoredState excuses the writes after the state that a restore has announced.
