@@ -2,9 +2,11 @@ package consensus
 
 import (
 	"fmt"
+	"runtime"
 	"testing"
 	"testing/synctest"
 	"time"
+	"weak"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3"
@@ -120,6 +122,22 @@ func TestRaftStorageBoundsItsBytes(t *testing.T) {
 	tail.compact(8, 8)
 	require.Equal(t, uint64(5), tail.prev.index,
 		"three of a quarter each, with what an entry costs beside, are below the bound")
+
+	tail.maxRetained = maxCatchUpBytes
+	tail.compact(8, 8)
+	require.Equal(t, uint64(7), tail.prev.index, "a member with little memory keeps fewer")
+}
+
+// TestEntriesKeepNoOthersAlive: a message for a slow member holds only its own entries in memory.
+func TestEntriesKeepNoOthersAlive(t *testing.T) {
+	s := newRaftStorage(nil, nil, position{}, newEntries(1, 1, 10))
+	other := weak.Make(s.entries[5])
+	sent, err := s.Entries(1, 2, 1<<20)
+	require.NoError(t, err)
+	s.dropUpTo(10)
+	runtime.GC()
+	require.Nil(t, other.Value())
+	runtime.KeepAlive(sent)
 }
 
 // TestSnapshotForAMemberThatWasAway has the log move on while a member is away. It comes back
@@ -268,16 +286,17 @@ func TestRetainEntries(t *testing.T) {
 	tail.retainFor(2, 90)
 	big := newEntries(1, 101, 104)
 	for _, e := range big {
-		e.Data = make([]byte, minRetainedBytes/3)
+		e.Data = make([]byte, 1000)
 	}
 	require.NoError(t, tail.append(big))
 	tail.markFlushed(104)
-	tail.maxRetained = 2 * minRetainedBytes
 	tail.compact(104, 0)
 	require.Equal(t, uint64(90), tail.prev.index, "a member with more memory waits longer")
-	tail.maxRetained = 0
+	tail.maxRetained = 3000
+	tail.compact(102, 0)
+	require.Equal(t, uint64(102), tail.prev.index, "memory is worth more than a second snapshot")
 	tail.compact(104, 0)
-	require.Equal(t, uint64(104), tail.prev.index, "memory is worth more than a second snapshot")
+	require.Equal(t, uint64(104), tail.prev.index, "the member has no use for the later entries")
 
 	_, err := tail.Snapshot()
 	require.ErrorIs(t, err, raft.ErrSnapshotTemporarilyUnavailable)
