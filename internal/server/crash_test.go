@@ -421,6 +421,7 @@ func (d *crashDisk) ExcerptFinder() func(context.Context, wal.Wanted) (*wal.Exce
 
 func (d *crashDisk) CommitConversion() error                     { return nil }
 func (d *crashDisk) IsLogGone() bool                             { return false }
+func (d *crashDisk) SetStoreSize(func() int64)                   {}
 func (d *crashDisk) MarkAsSite() error                           { return nil }
 func (d *crashDisk) SyncStaged(uint64) error                     { return errors.ErrUnsupported }
 func (d *crashDisk) RemoveStaged(uint64) error                   { return errors.ErrUnsupported }

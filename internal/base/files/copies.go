@@ -18,6 +18,8 @@ type CopyDetector struct {
 	listings listings    // nil while the detector is blind
 	checked  time.Time   // when listings was last asked
 	starts   []copyStart // those of the last RetainFor, the oldest first
+
+	storeBytes func() int64 // nil until SetStoreSize
 }
 
 // listings observes directories. Each operating system has its own way.
@@ -46,6 +48,30 @@ func (d *CopyDetector) Watch(dirs ...string) error {
 	defer d.mu.Unlock()
 	d.listings, d.checked = watched, time.Now()
 	return nil
+}
+
+// SetStoreSize tells the detector how to get the size of the data that a copy has to read. The
+// Retainers keep less for a small store. size must not block, and is called on their goroutines.
+func (d *CopyDetector) SetStoreSize(size func() int64) {
+	if d == nil {
+		return
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.storeBytes = size
+}
+
+// storeSize returns the size of the data in bytes, if it is known.
+func (d *CopyDetector) storeSize() (bytes int64, isKnown bool) {
+	if d == nil {
+		return 0, false
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.storeBytes == nil {
+		return 0, false
+	}
+	return d.storeBytes(), true
 }
 
 // Close ends the observation, and leaves the detector blind.

@@ -96,6 +96,23 @@ func TestRetainerDuringHeavyWrites(t *testing.T) {
 	require.Equal(t, RetainFor, shortest)
 }
 
+// TestRetainerOfSmallStore: while copies seem to run all the time, the retained files stay in
+// proportion to the store.
+func TestRetainerOfSmallStore(t *testing.T) {
+	const fileBytes = 8 << 20
+	for store, want := range map[int64]int64{20 << 20: minRetainedBytes, 200 << 20: 400 << 20} {
+		r := &Retainer{cfg: Retention{Remove: func(string) error { return nil }, Copies: &CopyDetector{}}}
+		r.cfg.Copies.SetStoreSize(func() int64 { return store })
+		now := time.Now()
+		for range RetainFor / retainPoll {
+			r.addFile("obsolete", fileBytes, now)
+			now = now.Add(retainPoll)
+			r.removeDue(now)
+		}
+		require.Equal(t, want, r.Bytes())
+	}
+}
+
 func TestRetainerAfterAnError(t *testing.T) {
 	r := newRetention(false)
 	r.broken = "a"
