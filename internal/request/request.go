@@ -1,6 +1,6 @@
 // Package request holds the definitions that the transport, the services and the member share about
 // a request: a proposed write and its result, the errors, the time spent in each stage, and the
-// batching and memory budget of responses.
+// batching of responses, and the memory budgets of requests and responses.
 package request
 
 import (

@@ -28,6 +28,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
@@ -414,7 +415,11 @@ func TestSecurePings(t *testing.T) {
 		{0, time.Minute, 0, 0},
 	} {
 		s := &Server{
-			cfg: Config{KeepAlive: KeepAlive{Interval: test.interval, Timeout: test.timeout}, Logger: zap.NewNop()},
+			cfg: Config{
+				KeepAlive: KeepAlive{Interval: test.interval, Timeout: test.timeout},
+				Intake:    request.NewIntake(0),
+				Logger:    zap.NewNop(),
+			},
 		}
 		got := s.newHTTPServer(Endpoint{Handler: web}).HTTP2
 		require.Equal(t, test.wantInterval, got.SendPingTimeout)

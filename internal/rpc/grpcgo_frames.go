@@ -41,6 +41,11 @@ type frameConn struct {
 	responseCount atomic.Int64
 	aborted       atomic.Bool
 
+	// uploads has the *request.Claim of each stream whose message is being read. uploadCount is their
+	// number.
+	uploads     sync.Map
+	uploadCount atomic.Int64
+
 	mu struct {
 		sync.Mutex
 		responses map[uint32]*frameDelivery // by stream
@@ -171,8 +176,18 @@ func (c *frameConn) clearWake() bool {
 	return woken && c.SetReadDeadline(time.Time{}) == nil
 }
 
-// onReceived records the client's updates of the connection window, and the streams that the client
-// has reset. part is the next piece of the frame's payload.
+// countUpload reports the data that arrives on a stream to its claim, until stop is called.
+func (c *frameConn) countUpload(stream uint32, claim *request.Claim) (stop func()) {
+	c.uploads.Store(stream, claim)
+	c.uploadCount.Add(1)
+	return func() {
+		c.uploads.Delete(stream)
+		c.uploadCount.Add(-1)
+	}
+}
+
+// onReceived records the client's updates of the connection window, its uploads, and the streams
+// that it has reset. part is the next piece of the frame's payload.
 func (c *frameConn) onReceived(f *frameScanner, part []byte) {
 	switch {
 	case f.kind == http2.FrameWindowUpdate && f.stream == 0 && f.length == windowUpdateSize:
@@ -181,6 +196,10 @@ func (c *frameConn) onReceived(f *frameScanner, part []byte) {
 		var increment [windowUpdateSize]byte
 		copy(increment[f.offset:], part)
 		c.window.Add(int64(binary.BigEndian.Uint32(increment[:]) & (1<<31 - 1)))
+	case f.kind == http2.FrameData && c.uploadCount.Load() > 0:
+		if claim, found := c.uploads.Load(f.stream); found {
+			claim.(*request.Claim).AddReceived(len(part))
+		}
 	case f.kind == http2.FrameRSTStream:
 		c.forget(f.stream)
 	}

@@ -27,6 +27,7 @@ func (s *Server) newTransport() *transport.Server {
 	unary, stream := s.interceptors()
 	return transport.New(transport.Config{
 		MaxRecvBytes:         func() int { return MaxMessageBytes(s.cfg.Live.Load()) },
+		IntakeFor:            s.intakeFor,
 		MaxConcurrentStreams: s.cfg.MaxConcurrentStreams,
 		KeepAlive:            s.cfg.KeepAlive,
 		OnSent:               func(bytes int) { s.metrics.sent.Add(float64(bytes)) },

@@ -43,6 +43,7 @@ func TestMemoryIsShown(t *testing.T) {
 	}
 	require.Equal(t, map[string]float64{
 		"total": 64 << 20, "block-cache": 8 << 20, "memtables": 12 << 20, "values": 32 << 20, "responses": 8 << 20,
+		"requests": 4 << 20,
 	}, shown)
 }
 

@@ -20,6 +20,7 @@ import (
 // their goroutines end with the other background parts.
 type serving struct {
 	responseBudget *request.Budget
+	intake         *request.Intake
 	hub            *watch.Hub
 	backups        *snapshots.Backup
 	clients        *limit.Clients
@@ -64,6 +65,7 @@ func newServing(
 	return &serving{
 		handshakes:     handshakes,
 		responseBudget: budget,
+		intake:         request.NewIntake(r.settings.memory.Requests()),
 		stopping:       stopping,
 		hub: watch.New(r.storage.state, watch.Options{
 			QueueBytes:       int(r.cfg.WatchQueueBytes),

@@ -154,6 +154,7 @@ func (m *Member) metricSources() metrics.Sources {
 		Hub:              m.serving.hub,
 		Clients:          m.serving.clients,
 		Responses:        m.serving.responseBudget,
+		Intake:           m.serving.intake,
 		Audit:            m.auditor.Log,
 		DroppedLogLines:  m.cfg.DroppedLogLines,
 		Site:             m.site.Page,

@@ -3,7 +3,9 @@
 // Dolmen member. It gets the protobuf descriptors from the Go packages of etcd's protocol, so no
 // code has to be generated.
 //
-// In TestManyRequests each of these clients, and grpc-go, sends 100,000 requests beside a watch.
+// TestEetcd runs Erlang's client, which relies on the framing of grpc-go.
+//
+// In TestManyRequests grpc-js, the C core and grpc-go each send 100,000 requests beside a watch.
 // The test counts the frames of both sides.
 //
 // The tests need what `make test-clients` installs, and are built with the tag clients alone.

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -34,6 +35,13 @@ var otherwise = map[string]struct{ found, clause string }{
 		"3.4: who sends no preface does not speak HTTP/2; here it gets an answer in HTTP/1.1, which ends the connection",
 	},
 }
+
+// dropped is the cases that send a frame for a stream that was never opened, and expect the end of
+// the connection. Like grpc-go, Dolmen drops such a frame, because gRPC's C core sends them.
+var dropped = []string{"http2/5.1/1", "http2/5.1/2", "http2/5.1/3", "http2/5.3.1/2", "http2/6.4/2"}
+
+// droppedPatience is how long these cases wait for a frame that must not come.
+const droppedPatience = time.Second
 
 // TestHTTP2: our program is as strict as h2spec asks of any server, in cleartext and over TLS.
 func TestHTTP2(t *testing.T) {
@@ -72,6 +80,14 @@ func runGroup(t *testing.T, c config.Config, group *spec.TestGroup) (ran int) {
 			conn, err := spec.Dial(&c)
 			require.NoError(t, err)
 			defer conn.Close()
+			if slices.Contains(dropped, id) {
+				conn.Timeout = droppedPatience
+				var silence *spec.TestError
+				require.ErrorAs(t, one.Run(&c, conn), &silence)
+				require.Equal(t, "Timeout", silence.Actual)
+				return
+			}
+
 			err = one.Run(&c, conn)
 			if wrong := (*spec.TestError)(nil); errors.As(err, &wrong) {
 				if o, known := otherwise[id]; known && !c.TLS && strings.Contains(wrong.Actual, o.found) {

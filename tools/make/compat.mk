@@ -75,7 +75,7 @@ test-replace36: ## three members of etcd 3.6 are replaced by ours under load, an
 	cd tests && ETCD_BINARY=$$PWD/bin/etcd36 $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestReplaceEtcd$$'
 
 # With REQUESTS in their environment, the clients leave out the smoke tests.
-test-clients: ## smoke tests with clients in Node.js and Python, and REQUESTS of each; needs make deps
+test-clients: ## smoke tests with clients in Node.js, Python and Erlang, and REQUESTS of each; needs make deps
 	@python=$$(.ci/clients) && cd tests && unset REQUESTS && PYTHON=$$python $(GO) test -tags clients -count=1 -v -timeout 60m ./clients -args -requests $(REQUESTS)
 
 test-surface: ## whether the Go API, flags, commands, JSON, exit statuses, HTTP and metrics of BASE are still there; about 3 minutes

@@ -87,6 +87,7 @@ const (
 	valuesShare     = 2
 	backlogShare    = 4
 	responsesShare  = 8
+	requestsShare   = 16
 	blockCacheShare = 8
 	maxBlockCache   = 16 << 20
 	// An idle engine keeps two memtables, one of them for reuse. Memtables above 8 MiB made no load
@@ -137,6 +138,10 @@ func defaultBudget(has Memory) int64 {
 // gigabytes takes minutes, and is useless if the entries of this time are dropped.
 func (b Budget) Backlog() int64 { return b.Total / backlogShare }
 
+// Requests returns the total length of the large requests that may be received or served at a time.
+// Each is in memory about three times: as it has arrived, decoded, and as an entry of the log.
+func (b Budget) Requests() int64 { return b.Total / requestsShare }
+
 // QueuedWrites returns the bytes of writes that may wait for the raft log. etcd sets no such limit,
 // and clients do not repeat a refused write, so a burst may use the rest of the budget too. More
 // than a gigabyte would time out before it is written.
@@ -152,5 +157,6 @@ type BudgetPart struct {
 func (b Budget) Parts() []BudgetPart {
 	return []BudgetPart{
 		{"block-cache", b.BlockCache}, {"memtables", b.MemTables}, {"values", b.Values}, {"responses", b.Responses},
+		{"requests", b.Requests()},
 	}
 }

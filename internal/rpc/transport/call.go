@@ -96,19 +96,21 @@ func (st *stream) callUnary(ctx context.Context) error {
 		return err
 	}
 
-	decode := func(v any) error {
-		if err := unmarshal(data, v); err != nil {
-			return status.Errorf(codes.Internal, "grpc: error unmarshalling request: %v", err)
-		}
-		return nil
-	}
-
+	decode := func(v any) error { return DecodeRequest(data, v) }
 	m := st.method
 	resp, err := m.unary(m.service, ctx, decode, st.c.srv.cfg.Unary)
 	if err != nil {
 		return err
 	}
 	return st.respondSafely(resp)
+}
+
+// DecodeRequest decodes the message of a unary call into v. The error is grpc-go's.
+func DecodeRequest(data []byte, v any) error {
+	if err := unmarshal(data, v); err != nil {
+		return status.Errorf(codes.Internal, "grpc: error unmarshalling request: %v", err)
+	}
+	return nil
 }
 
 // respondSafely calls respond and recovers from a panic. Encoding runs outside of the interceptors
@@ -132,15 +134,12 @@ func (st *stream) receiveMessage(ctx context.Context) ([]byte, error) {
 	}
 
 	data := m.data
-
-	switch {
-	case m.compressed == formatPlain: // data is the message itself
-	case m.compressed != formatCompressed:
-		return nil, status.Errorf(codes.Internal, "grpc: received unexpected payload format %d", m.compressed)
-	case st.compressor == nil:
-		return nil, status.Error(codes.Internal, "grpc: compressed flag set with identity or empty encoding")
-	default:
-		if data, err = decompress(st.compressor, data, st.c.srv.cfg.MaxRecvBytes()); err != nil {
+	if m.compressed != formatPlain {
+		reserve := func() error { return nil }
+		if st.isUnary() {
+			reserve = func() error { return st.claimInflated(ctx) }
+		}
+		if data, err = Unpack(m.compressed, data, st.compressor, st.c.srv.cfg.MaxRecvBytes(), reserve); err != nil {
 			return nil, err
 		}
 	}

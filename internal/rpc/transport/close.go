@@ -33,7 +33,7 @@ func (c *conn) closeStream(st *stream, why error) {
 	// Stop counting the stream, its header and its incomplete message against the limits.
 	delete(c.mu.streams, st.id)
 	c.mu.headerBytes -= st.weight
-	c.mu.large.partial -= int64(len(st.inbox.incoming.data))
+	c.mu.partialBytes -= st.inbox.incoming.smallBytes()
 
 	// The complete messages are kept only for a streaming call whose response has finished.
 	// Goroutines of its handler may still read them.
@@ -54,8 +54,8 @@ func (c *conn) closeStream(st *stream, why error) {
 	}
 }
 
-// closeInbox drops the received data of a stream that is being closed, and gives up its extra
-// flow-control window. keepMessages keeps the complete messages. Called with the lock.
+// closeInbox drops the received data of a stream that is being closed, and releases its
+// memory. keepMessages keeps the complete messages. Called with the lock.
 func (st *stream) closeInbox(keepMessages bool) {
 	in := &st.inbox
 	if !keepMessages {
@@ -65,13 +65,8 @@ func (st *stream) closeInbox(keepMessages bool) {
 	// The incomplete message and any further data are dropped in every case.
 	in.incoming.data, in.discard = nil, true
 
-	// A grant is extra flow-control window for a large message or body. The stream stops waiting
-	// for one, and releases the one that it has, so that other streams can get theirs.
-	if in.waitsForGrant {
-		in.waitsForGrant = false
-		st.c.mu.large.dropClosed()
-	}
-	st.releaseGrant()
+	st.releaseClaim()
+	st.releaseBodyGrant()
 }
 
 // dropUnreadFields frees the header fields of a closed stream if no handler will read them. The

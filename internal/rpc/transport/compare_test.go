@@ -377,6 +377,7 @@ func TestUnopenedStreams(t *testing.T) {
 		for server, address := range servers {
 			t.Run(name+"/"+server, func(t *testing.T) {
 				r := dialRaw(t, &place{address: address})
+				require.NoError(t, send(r), "before the first request too")
 				r.call(open, "UnaryCall")
 				require.NoError(t, send(r))
 				require.NoError(t, r.WriteData(open, true, ordinary))

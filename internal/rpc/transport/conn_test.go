@@ -206,7 +206,7 @@ func TestHeaderList(t *testing.T) {
 func TestLargeMessages(t *testing.T) {
 	p := start(t, func(c *Config) { c.MaxRecvBytes = func() int { return 48 << 20 } })
 	r := dialRaw(t, p, http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 20})
-	const streams, size = 4, 40 << 20 // two of them exceed maxLarge
+	const streams, size = 4, 40 << 20 // two of them exceed the intake
 	full := framed(&testpb.SimpleRequest{Payload: &testpb.Payload{Body: make([]byte, size)}})
 	windows, rest, whole := map[uint32]int{}, map[uint32][]byte{}, initialWindow
 	for i := range uint32(streams) {
@@ -232,7 +232,7 @@ func TestLargeMessages(t *testing.T) {
 					whole += int(f.Increment)
 				} else {
 					windows[f.StreamID] += int(f.Increment)
-					granted[f.StreamID] = granted[f.StreamID] || f.Increment > maxLarge/4
+					granted[f.StreamID] = granted[f.StreamID] || f.Increment > size/2
 				}
 				return true
 			case *http2.SettingsFrame:

@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -24,6 +25,9 @@ type requestHeader struct {
 
 	contentType string // also used for the response
 	grpc        bool
+
+	// sharesFrames is true if the user-agent names one of frameSharingLibraries.
+	sharesFrames bool
 
 	hasTimeout bool
 	timeout    time.Duration
@@ -241,6 +245,9 @@ func (h *headerBlock) addField(f hpack.HeaderField) {
 		if err != nil && r.malformed == nil { // the first error is kept
 			r.malformed = fmt.Errorf("malformed grpc-timeout: %w", err)
 		}
+	case "user-agent":
+		r.sharesFrames = acceptsSharedFrames(f.Value)
+		r.fields = append(r.fields, f)
 	case "host":
 		r.hosts++
 		r.fields = append(r.fields, f)
@@ -313,6 +320,17 @@ func validName(s string) bool {
 		}
 	}
 	return len(s) > 0
+}
+
+// frameSharingLibraries are the gRPC libraries that read the DATA frames of a stream as one sequence
+// of bytes, as the protocol demands. Small clients that were only tried against grpc-go may decode
+// one message for each frame, and lose the others. "grpc-c/" is the core of Python, C++, Ruby and PHP.
+var frameSharingLibraries = []string{"grpc-go/", "grpc-c/", "grpc-java-", "grpc-node-js/", "grpc-dotnet/", "tonic/"}
+
+// acceptsSharedFrames reports whether a user-agent names one of frameSharingLibraries.
+func acceptsSharedFrames(userAgent string) bool {
+	isNamed := func(library string) bool { return strings.Contains(userAgent, library) }
+	return slices.ContainsFunc(frameSharingLibraries, isNamed)
 }
 
 // isGRPC reports whether a content type is application/grpc, with any message format.

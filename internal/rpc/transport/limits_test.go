@@ -367,7 +367,7 @@ func TestBodiesLeaveRoom(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := dialRaw(t, start(t, func(cfg *Config) { cfg.MaxRecvBytes = func() int { return 48 << 20 } }))
 			id := uint32(1)
-			for range 2 * maxLarge / bodyWindow {
+			for range 4 * maxBodies / bodyWindow {
 				fields := r.block(":method", "POST", ":scheme", "http", ":path", "/wait", ":authority", "a",
 					"content-type", "application/json")
 				require.NoError(t,

@@ -152,7 +152,7 @@ func (c *conn) left() string {
 	held := []int64{
 		int64(len(c.mu.streams)), c.mu.headerBytes, c.mu.out.queue.held,
 		int64(len(c.mu.out.queue.streams) - c.mu.out.queue.closed),
-		c.mu.large.partial, c.mu.large.granted, int64(len(c.mu.large.waiting)),
+		c.mu.partialBytes, c.mu.bodyGrants, c.intake.Waiting(),
 	}
 	if !slices.ContainsFunc(held, func(n int64) bool { return n != 0 }) {
 		return ""

@@ -64,7 +64,8 @@ func (q *sendQueue) pop() *stream {
 }
 
 // lastDataFrame is the DATA frame at the end of buf. Further messages of its stream are appended to
-// that frame. Some clients end a connection on which many small DATA frames wait to be read.
+// that frame, if outbox.sharesFrames allows it. Some clients end a connection on which many small
+// DATA frames wait to be read.
 type lastDataFrame struct {
 	id         uint32 // the stream; 0 if buf does not end with DATA
 	begin, end int    // offsets in buf

@@ -24,6 +24,10 @@ type outbox struct {
 	window  int64 // send window of the stream; a SETTINGS frame can make it negative
 	headers bool  // the response's header has been written
 
+	// sharesFrames is true if the client accepts several messages in one DATA frame. Otherwise the
+	// frames are those that grpc-go would send, and each piece of pending is one message.
+	sharesFrames bool
+
 	// pending is the data that waits for a flow-control window or for room in the output buffer, in
 	// order.
 	pending []piece
@@ -245,10 +249,9 @@ func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 		return false
 	}
 
-	// Record whether Call.Release may reuse the stream. It may not if the stream is in the send
-	// queue or in largeMessages.waiting, because it can remain there after it is closed. Check this
-	// first, because finish clears waitsForGrant.
-	inQueue := st.outbox.queued || st.inbox.waitsForGrant
+	// Record whether Call.Release may reuse the stream. It may not if the send queue or a claim can
+	// refer to the stream after it is closed.
+	inQueue := st.outbox.queued || st.inbox.hasClaimed
 	st.finish(nil) // writes the status and closes the stream
 	st.early.unused = !inQueue
 	return true
@@ -301,7 +304,8 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 // later ones. Called with the lock.
 func (st *stream) isInterleaved() bool {
 	o := &st.c.mu.out
-	return st.outbox.lastInPlace == o.bufferNumber() && !o.lastData.endsBuffer(st.id, len(o.buf))
+	isInBuffer := st.outbox.lastInPlace == o.bufferNumber()
+	return st.outbox.sharesFrames && isInBuffer && !o.lastData.endsBuffer(st.id, len(o.buf))
 }
 
 // queueSmall encodes a message of n bytes at the end of outbox.pending. It does nothing and returns
@@ -316,9 +320,12 @@ func (st *stream) queueSmall(raw Marshaler, n int) bool {
 
 	last := len(box.pending) - 1
 	fitsLastPiece := last >= 0 && cap(box.pending[last].data)-len(box.pending[last].data) >= size
-	if fitsLastPiece {
+	switch {
+	case !box.sharesFrames:
+		box.pending = append(box.pending, piece{data: appendFramed(make([]byte, 0, size), raw, n)})
+	case fitsLastPiece:
 		box.pending[last].data = appendFramed(box.pending[last].data, raw, n)
-	} else {
+	default:
 		// Begin a new piece. Its capacity is at least the size of all pending data, so that many
 		// messages take few allocations.
 		b := st.c.srv.buffers.get(max(size, int(box.pendingBytes)))
@@ -362,7 +369,7 @@ func (st *stream) encodeInPlace(raw Marshaler, n int) bool {
 		}
 	}()
 
-	at := o.beginData(st.id, int(size))
+	at := st.beginData(int(size))
 	o.buf = append(o.buf, formatPlain, byte(n>>24), byte(n>>16), byte(n>>8), byte(n)) // the gRPC prefix
 	o.buf = raw.AppendTo(o.buf)
 	o.endData(at)
@@ -423,16 +430,40 @@ func compress(c encoding.Compressor, data []byte) ([]byte, error) {
 	return out.Bytes(), nil
 }
 
-// decompress returns the decompressed data. It fails if that is more than limit bytes, and then
-// stops without decompressing the rest. The error texts are grpc-go's.
-func decompress(c encoding.Compressor, data []byte, limit int) ([]byte, error) {
+// InflatingBytes is about the memory that Unpack holds while it waits in reserve: the compressed
+// message, the beginning of the result, and the decompressor.
+const InflatingBytes = 3 * request.LargeRequest
+
+// Unpack returns the content of a received message. format is the first byte of its prefix, and c
+// the compressor of its call, or nil. If the message becomes a large request only by decompression,
+// Unpack calls reserve before it continues. It fails if the content has more than limit bytes, and
+// then stops without decompressing the rest. The error texts are grpc-go's.
+func Unpack(format byte, data []byte, c encoding.Compressor, limit int, reserve func() error) ([]byte, error) {
+	switch {
+	case format == formatPlain:
+		return data, nil
+	case format != formatCompressed:
+		return nil, status.Errorf(codes.Internal, "grpc: received unexpected payload format %d", format)
+	case c == nil:
+		return nil, status.Error(codes.Internal, "grpc: compressed flag set with identity or empty encoding")
+	}
+
 	r, err := c.Decompress(bytes.NewReader(data))
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "grpc: failed to decompress the message: %v", err)
 	}
 
-	// One byte beyond the limit shows that the message is too large.
-	out, err := io.ReadAll(io.LimitReader(r, int64(limit)+1))
+	// One byte beyond a limit shows that the message exceeds it.
+	r = io.LimitReader(r, int64(limit)+1)
+	out, err := io.ReadAll(io.LimitReader(r, request.LargeRequest+1))
+	if err == nil && len(out) > request.LargeRequest {
+		if len(data) <= request.LargeRequest {
+			if err := reserve(); err != nil {
+				return nil, err
+			}
+		}
+		out, err = io.ReadAll(io.MultiReader(bytes.NewReader(out), r))
+	}
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "grpc: failed to read decompressed data: %v", err)
 	}

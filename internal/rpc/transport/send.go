@@ -126,7 +126,7 @@ func (st *stream) sendFrame() (staysQueued, sent bool) {
 		if box.window <= 0 {
 			return false, false // requeue queues the stream again when its own window grows
 		}
-		n := min(box.pendingBytes, box.window, o.window, int64(o.peerMaxFrame))
+		n := min(box.pendingBytes, box.window, o.window, st.maxDataFrame())
 		if n <= 0 {
 			return true, false // the stream waits in the queue for the connection's window
 		}
@@ -145,13 +145,34 @@ func (st *stream) sendFrame() (staysQueued, sent bool) {
 	return false, true
 }
 
+// maxDataFrame returns the size of the stream's next DATA frame if no window limits it. The stream
+// must have pending data. grpc-go ends a frame with its message, and never exceeds maxFrame.
+func (st *stream) maxDataFrame() int64 {
+	switch box := &st.outbox; {
+	case box.sharesFrames:
+		return int64(st.c.mu.out.peerMaxFrame)
+	case box.parts != nil: // all pending data belongs to one message
+		return maxFrame
+	default:
+		return int64(min(len(box.pending[0].data), maxFrame))
+	}
+}
+
+// beginData starts a DATA frame for n bytes, or continues the last one if the client accepts that.
+func (st *stream) beginData(n int) (at int) {
+	if st.outbox.sharesFrames {
+		return st.c.mu.out.beginData(st.id, n)
+	}
+	return st.c.mu.out.beginFrame(http2.FrameData, st.id)
+}
+
 // writeDataFrame moves n pending bytes to a DATA frame in the output buffer, and deducts them from
 // the windows of the stream and of the connection. Called with the lock.
 func (st *stream) writeDataFrame(n int64) {
 	o, box := &st.c.mu.out, &st.outbox
 	st.openResponse()
 	o.grow(frameHeader + int(n))
-	at := o.beginData(st.id, int(n))
+	at := st.beginData(int(n))
 	endsSlice := box.moveTo(o, int(n))
 	o.endData(at)
 
@@ -293,6 +314,7 @@ func (st *stream) finish(s *status.Status) {
 		return
 	}
 
+	st.releaseClaim() // the response has its own budget, and its client may take long to read it
 	st.outbox.finished, st.outbox.status = true, s
 	if st.outbox.pendingBytes > 0 {
 		st.enqueue()
@@ -337,6 +359,9 @@ func (st *stream) writeTrailer() {
 
 	if s := st.outbox.status; s.Code() == codes.OK {
 		o.appendStatusOK()
+		if !st.outbox.sharesFrames {
+			o.appendLiteral("grpc-message", "") // as grpc-go does
+		}
 	} else {
 		o.appendError(s)
 	}

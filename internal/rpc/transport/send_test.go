@@ -75,7 +75,7 @@ func TestSharedFrames(t *testing.T) {
 	c := newConn(newFuzzed(t), &tape{}, nil, nil)
 	var all []*serverStream
 	for i := range uint32(streams) {
-		st := c.newStream(2*i+1, &requestHeader{grpc: true, contentType: grpcContentType}, false)
+		st := c.newStream(2*i+1, &requestHeader{grpc: true, sharesFrames: true, contentType: grpcContentType}, false)
 		st.outbox.window = 20_000 // of the 65,535 bytes of the connection's window
 		c.mu.streams[st.id] = st
 		all = append(all, &serverStream{st: st, ctx: t.Context()})
@@ -107,7 +107,7 @@ func TestSharedFrames(t *testing.T) {
 // stream's quota, in few pieces, and are sent when the window grows.
 func TestSendWithoutWindow(t *testing.T) {
 	c := newConn(newFuzzed(t), &tape{}, nil, nil)
-	st := c.newStream(1, &requestHeader{grpc: true, contentType: grpcContentType}, false)
+	st := c.newStream(1, &requestHeader{grpc: true, sharesFrames: true, contentType: grpcContentType}, false)
 	c.mu.streams[st.id] = st
 	ss := &serverStream{st: st, ctx: t.Context()}
 	var want []byte
@@ -140,7 +140,7 @@ func TestSendWithoutWindow(t *testing.T) {
 func TestPooledPieces(t *testing.T) {
 	c := newConn(newFuzzed(t), &tape{}, nil, nil)
 	c.mu.out.window = 1 << 30
-	st := c.newStream(1, &requestHeader{grpc: true, contentType: grpcContentType}, false)
+	st := c.newStream(1, &requestHeader{grpc: true, sharesFrames: true, contentType: grpcContentType}, false)
 	c.mu.streams[st.id] = st
 	ss := &serverStream{st: st, ctx: t.Context()}
 
@@ -174,7 +174,7 @@ func TestWaitingStreamsGoFirst(t *testing.T) {
 	c := newConn(newFuzzed(t), &tape{}, nil, nil)
 	m := inPlaceAnswer{&testpb.SimpleResponse{Payload: &testpb.Payload{Body: make([]byte, 1000)}}}
 	send := func(id uint32) {
-		st := c.newStream(id, &requestHeader{grpc: true, contentType: grpcContentType}, false)
+		st := c.newStream(id, &requestHeader{grpc: true, sharesFrames: true, contentType: grpcContentType}, false)
 		st.outbox.window = 1 << 20
 		c.mu.streams[id] = st
 		require.True(t, (&serverStream{st: st, ctx: t.Context()}).TrySend(m))
@@ -205,7 +205,7 @@ func TestTurnsOfStreams(t *testing.T) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i := range uint32(streams) {
-		st := c.newStream(2*i+1, &requestHeader{grpc: true, contentType: grpcContentType}, false)
+		st := c.newStream(2*i+1, &requestHeader{grpc: true, sharesFrames: true, contentType: grpcContentType}, false)
 		st.outbox.window = maxWindow
 		c.mu.streams[st.id] = st
 		st.queueData(piece{data: make([]byte, 1<<20)})
@@ -246,7 +246,7 @@ func TestBatchedMessages(t *testing.T) {
 	m := inPlaceAnswer{&testpb.SimpleResponse{Username: "x"}}
 	for turn := range 2 {
 		for i := range uint32(3) {
-			st := c.newStream(uint32(6*turn)+2*i+1, &requestHeader{grpc: true, contentType: grpcContentType}, false)
+			st := c.newStream(uint32(6*turn)+2*i+1, &requestHeader{grpc: true, sharesFrames: true, contentType: grpcContentType}, false)
 			st.outbox.window = 1000
 			require.True(t, (&serverStream{st: st, ctx: t.Context()}).TrySend(batchedAnswer{m, &batch}))
 			require.Empty(t, c.wake)

@@ -15,7 +15,7 @@
 // A constant or a field of Config bounds each resource that a client can consume: unsent bytes,
 // responses that wait for windows, incomplete messages, header lists and pending replies to control
 // frames. The numbers of streams that a client may reset and of useless frames that it may send are
-// bounded too.
+// bounded too. A request.Intake bounds the large requests of all connections together (claim.go).
 //
 // While a connection has too much unsent output (maxUnsent), its new requests are refused. A client
 // that stops reading its socket is disconnected (writeTimeout). floodLimiter limits the frames that
@@ -114,6 +114,10 @@ type Config struct {
 	// MaxRecvBytes returns the current limit of the size of a request's message.
 	MaxRecvBytes func() int
 
+	// IntakeFor returns the intake that bounds the requests from an address. If it is nil, all
+	// connections share one of the default size.
+	IntakeFor func(net.Addr) *request.Intake
+
 	// MaxConcurrentStreams is the maximum number of open streams on a connection. 0 means no limit.
 	MaxConcurrentStreams uint32
 
@@ -207,6 +211,10 @@ func New(cfg Config) *Server {
 	}
 	if cfg.OnReceived == nil {
 		cfg.OnReceived = func(int) {}
+	}
+	if cfg.IntakeFor == nil {
+		intake := request.NewIntake(0)
+		cfg.IntakeFor = func(net.Addr) *request.Intake { return intake }
 	}
 	if cfg.clock == nil {
 		cfg.clock = time.Now

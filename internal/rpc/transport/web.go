@@ -107,11 +107,18 @@ type webBody struct {
 	expectsContinue bool   // the client waits for "100 Continue"
 	rest            []byte // the unread part of the last message
 	err             error  // returned by all reads once rest is empty
+	taken           int    // bytes that were read
+	isWindowOpen    bool   // openBodyWindow was called
 }
 
 // Read implements io.Reader. The first call tells a client that waits for "100 Continue" to send
 // the body.
 func (b *webBody) Read(p []byte) (int, error) {
+	// A handler reads the beginning of a body of unknown length before it reserves memory.
+	if !b.isWindowOpen && (b.st.request.contentLength >= 0 || b.taken > streamWindow) {
+		b.isWindowOpen = true
+		b.st.openBodyWindow()
+	}
 	if b.expectsContinue {
 		b.expectsContinue = false
 		b.st.sendContinue()
@@ -131,6 +138,7 @@ func (b *webBody) Read(p []byte) (int, error) {
 
 	n := copy(p, b.rest)
 	b.rest = b.rest[n:]
+	b.taken += n
 	return n, nil
 }
 

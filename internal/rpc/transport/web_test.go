@@ -212,7 +212,7 @@ func TestUploadWindows(t *testing.T) {
 		waits  int
 	}{
 		"of known length":   {[]string{"content-length", strconv.Itoa(size)}, 1},
-		"of unknown length": {nil, 2},
+		"of unknown length": {nil, 4},
 	} {
 		t.Run(name, func(t *testing.T) {
 			taken := make(chan int64, 1)

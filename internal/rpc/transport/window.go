@@ -8,14 +8,16 @@ import "golang.org/x/net/http2"
 // Wide windows alone would not bound the unread data, because a client may open many streams. So
 // the reader counts that data before it extends the connection's window. If there is too much, it
 // narrows the windows again, and extends the connection's window only after the client has
-// acknowledged that.
+// acknowledged that. It does the same as soon as a request waits for memory, so at most connWindow
+// bytes arrive unasked. The intake sets these bytes aside, and so limits the number of connections
+// with wide windows.
 
 const (
 	// wideWindow fits the largest request of the default settings.
 	wideWindow = 1536<<10 + streamWindow
 
 	// maxWideUnread is the number of unread bytes above which the windows are narrowed. Up to
-	// 1.5 times connWindow can arrive before that takes effect, and the sum is below maxPartial.
+	// 1.5 times connWindow can arrive before that takes effect.
 	maxWideUnread = 32 << 20
 )
 
@@ -25,12 +27,16 @@ type receiveWindows struct {
 	// size is streamWindow or wideWindow.
 	size int64
 
-	// isCrowded is true if the last count has found more than maxWideUnread bytes. It also is until
-	// the client has acknowledged narrow windows.
+	// isCrowded is true if the last count has found more than maxWideUnread bytes, or requests that
+	// wait for memory. It also is until the client has acknowledged narrow windows.
 	isCrowded bool
 
 	// unacknowledged counts the server's SETTINGS frames that the client has not acknowledged.
 	unacknowledged int
+
+	// releaseBuffers returns the memory that the intake has set aside for wide windows. It is nil
+	// if the windows were never wide.
+	releaseBuffers func()
 }
 
 // isNarrowing reports whether the client was told to use narrow windows, and may not know it yet.
@@ -38,7 +44,15 @@ func (w *receiveWindows) isNarrowing() bool { return w.isCrowded && w.size == wi
 
 // widenWindows is called after a large message, with the lock.
 func (c *conn) widenWindows() {
-	if w := &c.mu.windows; w.size == streamWindow && !w.isCrowded {
+	w := &c.mu.windows
+	if w.size == wideWindow || w.isCrowded || c.intake.Waiting() > 0 {
+		return
+	}
+
+	if w.releaseBuffers == nil {
+		w.releaseBuffers = c.intake.TrySetAside(connWindow)
+	}
+	if w.releaseBuffers != nil {
 		c.announceWindow(wideWindow)
 		c.resizeInboxes(wideWindow) // at once, because the client may use it before it acknowledges
 	}
@@ -57,7 +71,7 @@ func (c *conn) extendConnWindow() {
 	for _, st := range c.mu.streams {
 		unread += st.inbox.unread()
 	}
-	w.isCrowded = unread > maxWideUnread
+	w.isCrowded = unread > maxWideUnread || c.intake.Waiting() > 0
 	if w.isNarrowing() {
 		c.announceWindow(streamWindow)
 		return
