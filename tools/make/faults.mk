@@ -5,6 +5,9 @@ TIME    ?= 10m
 SEED    ?= 1
 MEMBERS ?= 3
 
+# How long `make test-robustness` keeps up each load on members with a memory limit.
+MEMORY_TIME ?= 5m
+
 # How many leases the clients of `make test-leases` hold.
 LEASES  ?= 100000
 
@@ -34,6 +37,7 @@ REVISIONS ?= 200
 test-robustness: ## TIME of random faults, from SEED, on MEMBERS voters and a read replica under load, and whether all was right
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./robustness -run '^TestRandomFaults$$' -args -time $(TIME) -seed $(SEED) -members $(MEMBERS)
 	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^(TestReplicaFaults|TestCutOffReplica)$$' -args -seed $(SEED)
+	cd tests && $(GO) test -count=1 -v -timeout 0 ./robustness -run '^TestMemoryLimit$$' -args -memory-time $(MEMORY_TIME)
 
 test-troubles: ## ten troubles of one member of three, as leader and as follower, and that clients do not notice them; 2 minutes
 	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestTroubles$$'

@@ -1,0 +1,56 @@
+package robustness
+
+import (
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// limitMemory creates a control group with a memory limit in bytes, which is removed after the
+// test. It returns a command that joins the group, and becomes the command that follows it. It
+// skips the test where no such group can be created.
+func limitMemory(t *testing.T, bytes int) (launcher []string) {
+	parent, limitFile, swapFile, swap := findMemoryGroup(t), "memory.max", "memory.swap.max", "0"
+	if _, err := os.Stat(filepath.Join(parent, "memory.limit_in_bytes")); err == nil {
+		limitFile, swapFile, swap = "memory.limit_in_bytes", "memory.memsw.limit_in_bytes", strconv.Itoa(bytes)
+	}
+	dir, err := os.MkdirTemp(parent, "dolmen-test-")
+	if err != nil {
+		t.Skip("a control group needs root:", err)
+	}
+	t.Cleanup(func() { require.NoError(t, os.Remove(dir)) })
+
+	require.NoError(t, os.WriteFile(filepath.Join(dir, limitFile), []byte(strconv.Itoa(bytes)), 0))
+	_ = os.WriteFile(filepath.Join(dir, swapFile), []byte(swap), 0) // a system without swap may lack the file
+	return []string{"sh", "-c", `echo $$ > "$0" && exec "$@"`, filepath.Join(dir, "cgroup.procs")}
+}
+
+// findMemoryGroup returns the nearest group around this process whose children can have a limit.
+func findMemoryGroup(t *testing.T) string {
+	const mountPoint = "/sys/fs/cgroup"
+	groups, err := os.ReadFile("/proc/self/cgroup")
+	require.NoError(t, err)
+
+	var unified string
+	for line := range strings.Lines(string(groups)) {
+		switch fields := strings.SplitN(strings.TrimSpace(line), ":", 3); fields[1] {
+		case "memory":
+			return filepath.Join(mountPoint, "memory", fields[2])
+		case "":
+			unified = fields[2]
+		}
+	}
+
+	for dir := filepath.Join(mountPoint, unified); strings.HasPrefix(dir, mountPoint); dir = filepath.Dir(dir) {
+		enabled, _ := os.ReadFile(filepath.Join(dir, "cgroup.subtree_control"))
+		if strings.Contains(string(enabled), "memory") {
+			return dir
+		}
+	}
+	t.Skip("no control group has the controller memory enabled for its children")
+	return ""
+}

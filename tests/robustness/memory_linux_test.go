@@ -1,0 +1,266 @@
+package robustness
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"encoding/base64"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
+)
+
+var memoryTime = flag.Duration("memory-time", 0, "how long each load of TestMemoryLimit lasts; 0 skips the test")
+
+const memoryLimit = 512 << 20
+
+// TestMemoryLimit: members with a memory limit survive a slow read replica and bursts of large
+// writes, and no write fails.
+func TestMemoryLimit(t *testing.T) {
+	if *memoryTime == 0 {
+		t.Skip("needs -memory-time; make test-robustness runs it")
+	}
+
+	for _, writers := range []int{7, 70} {
+		t.Run(fmt.Sprintf("slow replica/%d writers", writers), func(t *testing.T) {
+			t.Parallel()
+			writeBesideSlowReplica(t, writers)
+		})
+	}
+	for _, transport := range []string{"dolmen", "grpc-go"} {
+		t.Run("large puts/"+transport, func(t *testing.T) {
+			t.Parallel()
+			putInBursts(t, transport)
+		})
+	}
+}
+
+// writeBesideSlowReplica overwrites 30 MB of data at 7 MB a second, while a read replica has a line
+// of 4 Mbit/s.
+func writeBesideSlowReplica(t *testing.T, writers int) {
+	const voters, keys, valueBytes, bytesPerSecond = 3, 300, 100_000, 7_000_000
+	var launchers [][]string
+	for range voters + 1 {
+		launchers = append(launchers, limitMemory(t, memoryLimit))
+	}
+	cluster := harness.StartCluster(t, harness.Dolmen, voters, harness.ClusterOptions{
+		Options:   harness.Options{NoFsync: true},
+		Heartbeat: 100 * time.Millisecond, Election: 3 * time.Second,
+		Launcher: func(i int) []string { return launchers[i] },
+		Advertise: func(i int, listens string) string {
+			if i < voters {
+				return listens
+			}
+			return throttle(t, listens)
+		},
+	})
+	replica := cluster.PrepareReplica()
+	cluster.Restart(replica)
+
+	ctx, cancel := context.WithTimeout(t.Context(), *memoryTime)
+	defer cancel()
+	turns := time.NewTicker(time.Second * valueBytes / bytesPerSecond)
+	defer turns.Stop()
+
+	var puts atomic.Int64
+	var writing sync.WaitGroup
+	value := randomBytes(valueBytes)
+	for i := range writers {
+		kv := pb.NewKVClient(cluster.Members[i%voters].Dial())
+		writing.Go(func() {
+			for ctx.Err() == nil {
+				<-turns.C
+				n := puts.Add(1)
+				put, err := kv.Put(t.Context(), &pb.PutRequest{Key: fmt.Append(nil, n%keys), Value: value})
+				if err == nil && n%keys == 0 {
+					_, err = kv.Compact(t.Context(), &pb.CompactionRequest{Revision: put.Header.Revision})
+				}
+				if err != nil {
+					t.Errorf("write %d: %v", n, err)
+					cancel()
+				}
+			}
+		})
+	}
+	writing.Wait()
+
+	t.Logf("%.1f MB a second", float64(puts.Load()*valueBytes)/1e6/memoryTime.Seconds())
+	for _, m := range cluster.Members {
+		t.Logf("%d snapshots sent", strings.Count(m.Log(), "sending a snapshot to a member"))
+		requireSurvival(t, m)
+	}
+}
+
+// throttle returns the address of a proxy whose connections together carry 4 Mbit/s in each
+// direction.
+func throttle(t *testing.T, target string) string {
+	const chunkBytes, bytesPerSecond = 10_000, 500_000
+	ln, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	var running sync.WaitGroup
+	t.Cleanup(func() { ln.Close(); running.Wait() }) // the members have stopped, and closed their connections
+
+	// Each direction has a lock, which a chunk holds for the time that the line needs for it.
+	var inbound, outbound sync.Mutex
+	carry := func(line *sync.Mutex, from, to net.Conn) {
+		defer from.Close()
+		defer to.Close()
+		chunk := make([]byte, chunkBytes)
+		for {
+			n, err := from.Read(chunk)
+			line.Lock()
+			<-time.After(time.Second * time.Duration(n) / bytesPerSecond)
+			line.Unlock()
+			if _, writeErr := to.Write(chunk[:n]); err != nil || writeErr != nil {
+				return
+			}
+		}
+	}
+	running.Go(func() {
+		for caller, err := ln.Accept(); err == nil; caller, err = ln.Accept() {
+			context.AfterFunc(t.Context(), func() { caller.Close() })
+			member, err := net.Dial("tcp", target)
+			if err != nil {
+				caller.Close()
+				continue
+			}
+			running.Go(func() { carry(&inbound, caller, member) })
+			running.Go(func() { carry(&outbound, member, caller) })
+		}
+	})
+	return ln.Addr().String()
+}
+
+// putInBursts sends 150 and 1,500 puts of 1 MB at once, in each way in turn, until memoryTime has
+// passed and each way has had its turn.
+func putInBursts(t *testing.T, transport string) {
+	launcher := limitMemory(t, memoryLimit)
+	member := harness.StartCluster(t, harness.Dolmen, 1, harness.ClusterOptions{
+		Options:  harness.Options{NoFsync: true, Args: []string{"--grpc-transport=" + transport}},
+		Launcher: func(int) []string { return launcher },
+	}).Members[0]
+	defer requireSurvival(t, member)
+
+	value := randomBytes(1_000_000)
+	message, err := proto.Marshal(&pb.PutRequest{Key: []byte("k"), Value: value})
+	require.NoError(t, err)
+	put := func(conn *grpc.ClientConn) error {
+		return conn.Invoke(t.Context(), pb.KV_Put_FullMethodName, message, nil, grpc.ForceCodecV2(encodedCodec{}))
+	}
+	body := fmt.Appendf(nil, `{"key":"aw==","value":%q}`, base64.StdEncoding.EncodeToString(value))
+
+	shared := member.Dial()
+	ways := []struct {
+		name string
+		put  func() error
+	}{
+		{"one connection", func() error { return put(shared) }},
+		{"a connection each", func() error {
+			conn := member.Dial()
+			defer conn.Close()
+			return put(conn)
+		}},
+		{"JSON", func() error { return postJSON(member.URL()+"/v3/kv/put", body) }},
+	}
+
+	kv, begun := pb.NewKVClient(shared), time.Now()
+	for round := 0; round < 2*len(ways) || time.Since(begun) < *memoryTime; round++ {
+		way, senders := ways[round%len(ways)], []int{150, 1500}[round/len(ways)%2]
+		failures, burstBegun := make([]error, senders), time.Now()
+		var sending sync.WaitGroup
+		for i := range senders {
+			sending.Go(func() { failures[i] = way.put() })
+		}
+
+		// A small request does not wait for the large ones.
+		_, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("other")})
+		require.NoError(t, err)
+		sending.Wait()
+		for _, err := range failures {
+			require.NoError(t, err, "%d senders, %s", senders, way.name)
+		}
+		t.Logf("%d senders, %s: %v, peak %d MiB", senders, way.name, time.Since(burstBegun), peakMiB(t, member))
+
+		newest, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("other")})
+		require.NoError(t, err)
+		_, err = kv.Compact(t.Context(), &pb.CompactionRequest{Revision: newest.Header.Revision, Physical: true})
+		require.NoError(t, err)
+	}
+}
+
+// encodedCodec sends requests that are encoded already, without a copy, and drops the responses.
+type encodedCodec struct{}
+
+func (encodedCodec) Marshal(v any) (mem.BufferSlice, error) {
+	return mem.BufferSlice{mem.SliceBuffer(v.([]byte))}, nil
+}
+
+func (encodedCodec) Unmarshal(mem.BufferSlice, any) error { return nil }
+
+func (encodedCodec) Name() string { return "proto" }
+
+// jsonClient has small socket buffers. Otherwise its waiting requests would use up the memory that
+// the kernel has for TCP, and the kernel would stall the others for seconds.
+var jsonClient = &http.Client{Transport: &http.Transport{
+	DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(ctx, network, address)
+		if err != nil {
+			return nil, err
+		}
+		return conn, conn.(*net.TCPConn).SetWriteBuffer(128 << 10)
+	},
+}}
+
+func postJSON(url string, body []byte) error {
+	response, err := jsonClient.Post(url, "application/json", bytes.NewReader(body))
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	text, err := io.ReadAll(response.Body)
+	if response.StatusCode != http.StatusOK {
+		return errors.New(string(text))
+	}
+	return err
+}
+
+func randomBytes(n int) []byte {
+	b := make([]byte, n)
+	rand.Read(b)
+	return b
+}
+
+// requireSurvival fails the test if a member has died, and logs its peak of memory.
+func requireSurvival(t *testing.T, m *harness.Server) {
+	last, died := m.Died()
+	require.False(t, died, "%v has died: %s", m, last)
+	t.Logf("%v: peak %d MiB", m, peakMiB(t, m))
+}
+
+// peakMiB returns the highest resident memory of a member so far, which includes its program.
+func peakMiB(t *testing.T, m *harness.Server) (mib int) {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", m.Pid()))
+	require.NoError(t, err)
+	_, line, _ := strings.Cut(string(status), "VmHWM:")
+	var kib int
+	_, err = fmt.Sscan(line, &kib)
+	require.NoError(t, err)
+	return kib >> 10
+}
