@@ -519,7 +519,8 @@ peer-transport-security:
 # Region of the bucket. Dolmen only. Changes while running.
 #backup-s3-region: ""
 
-# Put the bucket name in the URL path instead of the host name. Dolmen only. Changes while running.
+# Always put the bucket name in the URL path. Otherwise it is in the host name at AWS, and at servers that
+# demand this. Dolmen only. Changes while running.
 #backup-s3-path-style: false
 
 # Source of the S3 credentials: 'files' uses the AWS_* environment variables and AWS credential files;

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/fips140"
 	"crypto/md5"
 	"crypto/sha256"
 	"crypto/x509"
@@ -11,12 +12,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"net"
 	"net/http"
 	"net/url"
 	"os"
-	"os/exec"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -75,17 +74,15 @@ func openBucket(address string, o Options) (*bucket, error) {
 		return nil, err
 	}
 
-	endpoint, err := parseEndpoint(cmp.Or(o.Endpoint, "https://s3.amazonaws.com"))
+	server, err := findServer(o)
 	if err != nil {
 		return nil, err
 	}
-	settings := &minio.Options{
-		Secure: endpoint.Scheme == "https", MaxRetries: attempts,
-		Region: cmp.Or(o.Region, os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION")),
+	endpoint, err := parseEndpoint(cmp.Or(server.endpoint, "https://s3.amazonaws.com"))
+	if err != nil {
+		return nil, err
 	}
-	if o.PathStyle {
-		settings.BucketLookup = minio.BucketLookupPath
-	}
+	settings := &minio.Options{Secure: endpoint.Scheme == "https", MaxRetries: attempts, Region: server.region}
 
 	stallTimeout := cmp.Or(o.stallTimeout, timeout)
 	transport, err := newTransport(settings.Secure, o.CAFile, stallTimeout)
@@ -100,6 +97,13 @@ func openBucket(address string, o Options) (*bucket, error) {
 		RoundTripper: checkedTransport{cmp.Or[http.RoundTripper](o.transport, transport), stallTimeout},
 		credentials:  func() (credentials.Value, error) { return b.client.GetCreds() },
 	}}
+
+	if o.PathStyle || net.ParseIP(endpoint.Hostname()) != nil {
+		settings.BucketLookup = minio.BucketLookupPath
+	} else {
+		addressing := &addressingTransport{RoundTripper: settings.Transport, host: endpoint.Hostname()}
+		settings.Transport, settings.BucketLookupViaURL = addressing, addressing.chooseLookup
+	}
 
 	if settings.Creds, err = findCredentials(o.Credentials); err != nil {
 		return nil, err
@@ -248,7 +252,8 @@ func (b *bucket) storeIfFree(store func(minio.PutObjectOptions) error) error {
 
 // sumMD5 returns the checksum of an upload. Buckets that protect objects from removal require it.
 func sumMD5(content []byte) string {
-	sum := md5.Sum(content)
+	var sum [md5.Size]byte
+	fips140.WithoutEnforcement(func() { sum = md5.Sum(content) }) // it only detects damage
 	return base64.StdEncoding.EncodeToString(sum[:])
 }
 
@@ -370,6 +375,10 @@ func (b *bucket) explain(operation, name string, err error) error {
 // classify translates an error of the S3 client. kind is the corresponding error of package
 // archive. text gives the cause and the remedy, and is empty if kind says enough.
 func (b *bucket) classify(err error) (text string, kind error) {
+	if failed, ok := errors.AsType[credentialsError](err); ok {
+		return failed.classify()
+	}
+
 	response := minio.ToErrorResponse(err)
 	switch response.Code {
 	case "":
@@ -446,73 +455,6 @@ func readRoots(file string) (*x509.CertPool, error) {
 		return nil, fmt.Errorf("the CA file for backups, %s, has no certificate in PEM", file)
 	}
 	return roots, nil
-}
-
-// findCredentials returns the credentials for source, which is a value of Options.Credentials. It
-// fails if neither the environment nor AWS' file has any. For InstanceCredentials it checks
-// nothing, because the metadata service of the machine is asked only with the first request.
-func findCredentials(source string) (*credentials.Credentials, error) {
-	if source == InstanceCredentials {
-		return credentials.NewIAM(""), nil // "" selects the default endpoint
-	}
-	if source != "" {
-		return nil, fmt.Errorf("the source of credentials for backups must be %q or empty", InstanceCredentials)
-	}
-
-	// Try the environment first, and then AWS' file. Only the error of the file is reported.
-	fromEnvironment := credentials.NewEnvAWS()
-	if found, _ := hasKeys(fromEnvironment); found {
-		return fromEnvironment, nil
-	}
-	fromFile := credentials.New(&credentialsFile{})
-	found, err := hasKeys(fromFile)
-	if found {
-		return fromFile, nil
-	}
-
-	const advice = "there are no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into ~/.aws/credentials; " +
-		"for the role of a machine or of a pod (IRSA, Pod Identity), set --backup-s3-credentials=instance"
-
-	// A missing file needs only the advice. Any other error says what is wrong with the file.
-	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return nil, fmt.Errorf("%s: %w", advice, err)
-	}
-	return nil, errors.New(advice)
-}
-
-// hasKeys retrieves credentials, and reports whether they have both an access key and a secret key.
-func hasKeys(c *credentials.Credentials) (bool, error) {
-	value, err := c.GetWithContext(&credentials.CredContext{Client: http.DefaultClient})
-	if err != nil {
-		return false, err
-	}
-	return value.AccessKeyID != "" && value.SecretAccessKey != "", nil
-}
-
-// credentialsFile reads AWS' file of credentials. Its errors do not quote the file, because that
-// contains secrets.
-type credentialsFile struct{ credentials.FileAWSCredentials }
-
-// Retrieve implements credentials.Provider.
-func (c *credentialsFile) Retrieve() (credentials.Value, error) {
-	return c.RetrieveWithCredContext(nil)
-}
-
-// RetrieveWithCredContext implements credentials.Provider. It replaces each error that may quote
-// the file.
-func (c *credentialsFile) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
-	value, err := c.FileAWSCredentials.RetrieveWithCredContext(cc)
-
-	var inFile *fs.PathError
-	var inProgram *exec.ExitError
-	var noProgram *exec.Error
-	// These errors quote only names and an exit status.
-	isSafe := errors.As(err, &inFile) || errors.As(err, &inProgram) || errors.As(err, &noProgram)
-	if err != nil && !isSafe {
-		err = errors.New(
-			"the file or the output of its credential_process is malformed, or the file lacks the profile that AWS_PROFILE names")
-	}
-	return value, err
 }
 
 // Clock implements archive.Target. The time is in the header Date of any answer, even of one that

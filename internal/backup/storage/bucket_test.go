@@ -32,6 +32,7 @@ func setCredentials(t *testing.T, key, secret string) {
 		"AWS_SECRET_KEY":        "",
 		"AWS_SESSION_TOKEN":     "",
 		"AWS_PROFILE":           "", "AWS_REGION": "", "AWS_DEFAULT_REGION": "", "HOME": home,
+		"AWS_ENDPOINT_URL": "", "AWS_ENDPOINT_URL_S3": "", "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS": "",
 		"AWS_SHARED_CREDENTIALS_FILE": filepath.Join(home, "credentials"),
 		"AWS_CONFIG_FILE":             filepath.Join(home, "config"),
 	} {

@@ -28,10 +28,7 @@ func (r *recordingTransport) RoundTrip(request *http.Request) (*http.Response, e
 // TestRegionHost: a request goes to the region of its bucket, also if the S3 client does not know
 // it.
 func TestRegionHost(t *testing.T) {
-	t.Setenv("AWS_ACCESS_KEY_ID", "id")
-	t.Setenv("AWS_SECRET_ACCESS_KEY", "key")
-	t.Setenv("AWS_REGION", "")
-	t.Setenv("AWS_DEFAULT_REGION", "")
+	setCredentials(t, "id", "key")
 	const unknown = "ap-southeast-6"
 	for _, c := range []struct{ bucket, region, endpoint, want string }{
 		{"bucket", unknown, "", "bucket.s3.dualstack.ap-southeast-6.amazonaws.com"},

@@ -31,14 +31,15 @@ type Options struct {
 	Credentials string
 
 	// Endpoint is the URL of an S3 server that is not Amazon's, such as https://minio.example:9000.
+	// If it is empty, AWS' variables and its file config may name one.
 	Endpoint string
 
 	// Region is the region of the bucket. If it is empty, AWS_REGION or AWS_DEFAULT_REGION is used.
 	// Without these, the client asks the server.
 	Region string
 
-	// PathStyle puts the bucket's name in the path of requests instead of the host. It is automatic
-	// for a server at an IP address.
+	// PathStyle always puts the bucket's name in the path of requests. Otherwise it is in the host
+	// name at Amazon, Google and Alibaba, and at servers that refuse the path.
 	PathStyle bool
 
 	// ServerEncryption is empty, "AES256", "aws:kms", or "aws:kms:" and the ID of a key: how the
@@ -174,6 +175,11 @@ func parseKeys(o Options) (k keys, err error) {
 			// The error is not wrapped, because it quotes the key, which may be a private one.
 			return k, errors.New(
 				"the public keys for backups must be those that age-keygen prints; they begin with age1")
+		}
+		// age checks only when it encrypts whether the keys can be used together.
+		if _, err := age.Encrypt(io.Discard, k.recipients...); err != nil {
+			return k, fmt.Errorf("cannot encrypt with the public keys for backups: %w; "+
+				"give either classic keys or post-quantum ones (age1pq1...)", err)
 		}
 	}
 
