@@ -74,6 +74,27 @@ func TestLoadWritesOnce(t *testing.T) {
 	require.Equal(t, loadedRecords, countLoaded(t, e), "the process has the last copy")
 }
 
+// File systems without hard links refuse them with one of these errors.
+func TestLoadWithoutHardLinks(t *testing.T) {
+	for _, errno := range []syscall.Errno{syscall.EPERM, syscall.EOPNOTSUPP} {
+		var tables atomic.Int64
+		fs := errorfs.Wrap(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
+			if op.Kind == errorfs.OpLink {
+				return &os.LinkError{Op: "link", Old: op.Path, Err: errno}
+			}
+			if op.Kind == errorfs.OpCreate && filepath.Ext(op.Path) == ".sst" {
+				tables.Add(1)
+			}
+			return nil
+		}))
+		e, err := pebble.Open("engine", pebble.Options{FS: fs})
+		require.NoError(t, err)
+		require.NoError(t, loadRecords(e), errno)
+		require.EqualValues(t, 1, tables.Load(), "the table is not copied after %v", errno)
+		require.Equal(t, loadedRecords, countLoaded(t, e))
+	}
+}
+
 func TestLoadRefusesDisorder(t *testing.T) {
 	dir := t.TempDir()
 	e, err := pebble.Open(dir, pebble.Options{})
