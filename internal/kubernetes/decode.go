@@ -82,6 +82,7 @@ var errDamaged = errors.New("the object is damaged")
 // A field that fieldTable lacks is named by its number, as in "#42". If the table lacks the
 // object's kind, this applies to all fields except the metadata.
 func Decode(value []byte) ([]byte, error) {
+	value = decompress(value)
 	o, message := openEnvelope(value)
 	if o == nil {
 		// The value is not in Kubernetes' protobuf format. If it is an object, it is JSON or CBOR.

@@ -25,6 +25,7 @@ func removeField(path ...string) fieldEdit { return fieldEdit{path: path} }
 // editObject returns a stored object with changed fields, in protobuf if it was, and else in JSON.
 // It keeps all other fields, also those that fieldTable lacks.
 func editObject(value []byte, edits ...fieldEdit) (_ []byte, err error) {
+	value = decompress(value) // the API server also reads objects without a frame
 	o, message := openEnvelope(value)
 	if o == nil {
 		value = convertCBOR(value) // the API server reads both

@@ -45,8 +45,8 @@ type recordUpdate struct {
 
 func newRecordUpdate(n objectName, kv *mvccpb.KeyValue) recordUpdate {
 	// The status is also a label. The rest of a record is compressed.
-	isUninstalling := bytes.Contains(kv.Value, []byte("uninstalling"))
-	return recordUpdate{n, kv.ModRevision, isUninstalling, FindEncryption(kv.Value) != ""}
+	isUninstalling := bytes.Contains(decompress(kv.Value), []byte("uninstalling"))
+	return recordUpdate{n, kv.ModRevision, isUninstalling, readMeta(kv.Value).isOpaque}
 }
 
 // maxUninstallTime is Helm's default --timeout.

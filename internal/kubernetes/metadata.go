@@ -21,6 +21,7 @@ type ownerReference struct {
 // readMeta returns the metadata of a stored object. It is much faster than Decode, so that it can
 // run on all objects of a cluster.
 func readMeta(value []byte) objectMeta {
+	value = decompress(value)
 	if o, message := openEnvelope(value); o != nil {
 		return readProtobufMeta(findBytes(message, 1))
 	}

@@ -38,8 +38,10 @@ func (o *Object) String() string {
 }
 
 // Identify returns the API version, kind, namespace and name of the Kubernetes object that value
-// encodes, in protobuf, JSON or CBOR. It returns nil if value is not such an object.
+// encodes, in protobuf, JSON or CBOR, which may be compressed. It returns nil if value is not such
+// an object.
 func Identify(value []byte) *Object {
+	value = decompress(value)
 	if o, message := openEnvelope(value); o != nil {
 		// The metadata is field 1 of an object. In it, field 1 is the name and field 3 the
 		// namespace.

@@ -128,9 +128,7 @@ func (g *RewindGuard) sparesVolumes(
 // locateKey finds the registry and the name of an object, below any prefix.
 func locateKey(kv *mvccpb.KeyValue) (registry string, n objectName, ok bool) {
 	o := Identify(kv.Value)
-	if o == nil && FindEncryption(kv.Value) == "" {
-		return "", n, false
-	}
+	isMarked := o != nil || FindEncryption(kv.Value) != "" || isFramed(kv.Value)
 
 	// A key ends with at most four names. The first known folder counts, because a namespace may
 	// have the name of another one.
@@ -140,7 +138,10 @@ func locateKey(kv *mvccpb.KeyValue) (registry string, n objectName, ok bool) {
 		n, ok = parseKey(registry, kv.Key)
 		isKnown := n.resource == ranges || n.resource == serverLeases || loadBuiltIns().kinds[n.resource] != ""
 		isOwnGroup := o != nil && strings.HasPrefix(o.APIVersion, parts[i]+"/") && isCustom(n.resource)
-		if ok && (isKnown || isOwnGroup) {
+		// A value in an unknown format counts like an encrypted one. But other programs also have
+		// folders such as services/, so the key must then show that it is Kubernetes'.
+		isOfKubernetes := isMarked || IsUsualRegistry(registry) || n.resource == claims || n.resource == volumes
+		if ok && (isKnown || isOwnGroup) && isOfKubernetes {
 			return registry, n, true
 		}
 	}
