@@ -32,6 +32,7 @@ func jsonText(text string) string {
 				m[name] = "some"
 			}
 		}
+		dropOldErrorFields(m)
 		if members, ok := m["members"].([]any); ok { // ascending by id
 			slices.SortFunc(members, func(a, b any) int { return strings.Compare(fmt.Sprint(a), fmt.Sprint(b)) })
 		}
@@ -42,6 +43,17 @@ func jsonText(text string) string {
 	}
 	// protobuf puts other and more spaces into texts, chosen per binary.
 	return strings.NewReplacer("\u00a0", " ", "  ", " ").Replace(string(b))
+}
+
+// dropOldErrorFields removes the fields of an error that Dolmen sends for clients of etcd 3.5.
+func dropOldErrorFields(answer map[string]any) {
+	if ofStream, ok := answer["error"].(map[string]any); ok {
+		for _, name := range []string{"grpc_code", "http_code", "http_status"} {
+			delete(ofStream, name)
+		}
+	} else if answer["error"] == answer["message"] {
+		delete(answer, "error")
+	}
 }
 
 // send records an HTTP request and its answer. Headers are "name: value".

@@ -3,6 +3,7 @@ package httpapi
 import (
 	"bytes"
 	"context"
+	"crypto/fips140"
 	"errors"
 	"fmt"
 	"io"
@@ -74,9 +75,9 @@ func NewGateway(cfg GatewayConfig) (*Gateway, error) {
 		return metadata.New(etcdapi.GatewayMetadata(r.TLS))
 	})
 	marshaler := boundedMarshaler{
-		Marshaler: &runtime.HTTPBodyMarshaler{Marshaler: &runtime.JSONPb{
+		Marshaler: errorMarshaler{&runtime.HTTPBodyMarshaler{Marshaler: &runtime.JSONPb{
 			MarshalOptions: protojson.MarshalOptions{UseProtoNames: true},
-		}},
+		}}},
 		limits: cfg.Live,
 	}
 
@@ -228,9 +229,13 @@ const (
 // writes the client's messages into a pipe, from which the body is read, and a socketWriter sends
 // the response.
 func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
-	conn, err := websocket.Accept(w, r, &websocket.AcceptOptions{
-		Subprotocols:       []string{protocolBearer},
-		InsecureSkipVerify: true, // AccessControl has checked the origin
+	var conn *websocket.Conn
+	var err error
+	fips140.WithoutEnforcement(func() { // the handshake has a SHA-1, which protects nothing
+		conn, err = websocket.Accept(w, r, &websocket.AcceptOptions{
+			Subprotocols:       []string{protocolBearer},
+			InsecureSkipVerify: true, // AccessControl has checked the origin
+		})
 	})
 	if err != nil {
 		return // Accept has sent the error response

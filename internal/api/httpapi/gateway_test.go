@@ -129,6 +129,19 @@ func post(h http.Handler, path, body string, headers ...string) *httptest.Respon
 	return w
 }
 
+// errorJSON returns an error with the fields of etcd 3.7 and 3.5.
+func errorJSON(code int, message string) string {
+	return fmt.Sprintf(`{"code":%d,"message":%q,"error":%[2]q}`, code, message)
+}
+
+// TestErrorOfAStream: the error has the fields of etcd 3.7 and 3.5.
+func TestErrorOfAStream(t *testing.T) {
+	conn := dial(t.Context(), t, newGateway(t), nil)
+	require.JSONEq(t,
+		`{"error":{"code":1,"message":"etcdserver: watch canceled","grpc_code":1,"http_code":499,"http_status":""}}`,
+		ask(t.Context(), t, conn, `{"cancel_request":{"watch_id":5}}`))
+}
+
 func TestGateway(t *testing.T) {
 	f := newFixture(t, &member{}, func(c *Config) { c.Gateway = newGateway(t) })
 	for _, tc := range []struct {
@@ -145,11 +158,11 @@ func TestGateway(t *testing.T) {
 			`{"header":{"cluster_id":"9223372036854775808","revision":"7"},"count":"1"}`},
 		{"/v3/kv/range", `{"key":"Z3JwY2dhdGV3YXktYWNjZXB0"}`, []string{"Accept", "*/*"}, 200,
 			`{"header":{"cluster_id":"9223372036854775808","revision":"7"},"count":"1"}`},
-		{"/v3/kv/range", ``, nil, 400, `{"code":3,"message":"etcdserver: key is not provided"}`},
+		{"/v3/kv/range", ``, nil, 400, errorJSON(3, "etcdserver: key is not provided")},
 		{"/v3/kv/range", `{"key":"cGFuaWM="}`, nil, 500,
-			`{"code":13,"message":"dolmen: the request failed unexpectedly; the server's log says why"}`},
-		{"/v3/kv/compaction", `{}`, nil, 501, `{"code":12,"message":"method Compact not implemented"}`},
-		{"/v3/nothing", `{}`, nil, 404, `{"code":5,"message":"Not Found"}`},
+			errorJSON(13, "dolmen: the request failed unexpectedly; the server's log says why")},
+		{"/v3/kv/compaction", `{}`, nil, 501, errorJSON(12, "method Compact not implemented")},
+		{"/v3/nothing", `{}`, nil, 404, errorJSON(5, "Not Found")},
 		{"/v3/kv/put", `{"value":"` + strings.Repeat("AAAA", 10_000) + `"}`, nil, 200,
 			`{"header":{"revision":"30000"}}`},
 	} {
