@@ -9,6 +9,7 @@ package membership
 
 import (
 	"cmp"
+	"crypto/fips140"
 	"crypto/sha1"
 	"encoding/binary"
 	"encoding/json"
@@ -137,8 +138,15 @@ func NewMember(name string, peerURLs []string, token string, isLearner bool, now
 		text += strconv.FormatInt(now.Unix(), 10)
 	}
 
-	sum := sha1.Sum([]byte(text))
-	return Member{ID: binary.BigEndian.Uint64(sum[:]), PeerURLs: urls, IsLearner: isLearner, Name: name}
+	return Member{ID: deriveID([]byte(text)), PeerURLs: urls, IsLearner: isLearner, Name: name}
+}
+
+// deriveID returns the first 8 bytes of a SHA-1. The hash protects nothing, and must equal etcd's,
+// so it is also used with GODEBUG=fips140=only.
+func deriveID(text []byte) uint64 {
+	var sum [sha1.Size]byte
+	fips140.WithoutEnforcement(func() { sum = sha1.Sum(text) })
+	return binary.BigEndian.Uint64(sum[:])
 }
 
 // ClusterID derives the ID of a cluster from its initial members, in any order: the first 8 bytes,
@@ -177,8 +185,7 @@ func clusterID(members []Member, more []byte) uint64 {
 	for _, id := range ids {
 		text = binary.BigEndian.AppendUint64(text, id)
 	}
-	sum := sha1.Sum(append(text, more...))
-	return binary.BigEndian.Uint64(sum[:])
+	return deriveID(append(text, more...))
 }
 
 func byID(m Member, id uint64) int { return cmp.Compare(m.ID, id) }

@@ -23,6 +23,7 @@ import (
 func serve(p *command.Process, level string, run func(context.Context, *zap.Logger) error) error {
 	cfg := config.Default()
 	cfg.Log.Level = level
+	command.SurviveClosedOutput()
 	lg, err := openLog(p, cfg)
 	if err != nil {
 		return command.Failure(err)
@@ -71,7 +72,7 @@ func redirectGlobalLogs(cfg *config.Config, lg *zap.Logger, environ []string) (u
 	if cfg.Log.Level != "debug" {
 		grpcLogger = lg.WithOptions(telemetry.AtLeast(zapcore.WarnLevel))
 	}
-	grpclog.SetLoggerV2(zapgrpc.NewLogger(grpcLogger))
+	grpclog.SetLoggerV2(gatewayLogger{zapgrpc.NewLogger(grpcLogger)})
 
 	restoreZap, restoreStd := zap.ReplaceGlobals(lg), func() {}
 	tracesHTTP2 := slices.ContainsFunc(environ, func(variable string) bool {
@@ -84,6 +85,27 @@ func redirectGlobalLogs(cfg *config.Config, lg *zap.Logger, environ []string) (u
 		restoreStd()
 		restoreZap()
 	}
+}
+
+// gatewayLogger is gRPC's logger. The JSON gateway's library also writes to it, and reports an error
+// whenever a client leaves or sends a malformed request. These lines are only for debugging.
+type gatewayLogger struct{ grpclog.LoggerV2 }
+
+// clientFaults are the formats of these lines in grpc-gateway v2, and in the code that it generates.
+var clientFaults = []string{
+	"Failed to start streaming: %v", "Failed to decode request: %v", "Failed to send request: %v",
+	"Failed to terminate client stream: %v", "Failed to get header from client: %v",
+	"Failed to send response chunk: %v", "Failed to send delimiter chunk: %v", "Failed to write response: %v",
+	"Failed to flush response to client: %v", "Failed to notify error to client: %v",
+}
+
+// Errorf implements grpclog.LoggerV2.
+func (l gatewayLogger) Errorf(format string, args ...any) {
+	if slices.Contains(clientFaults, format) {
+		l.Infof(format, args...)
+		return
+	}
+	l.LoggerV2.Errorf(format, args...)
 }
 
 func logSignal(lg *zap.Logger, sig os.Signal) {

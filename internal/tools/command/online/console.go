@@ -79,6 +79,7 @@ const headerTimeout = 10 * time.Second
 
 // serve serves browsers until ctx ends.
 func (c *consoleCall) serve(ctx context.Context) error {
+	command.SurviveClosedOutput()
 	var err error
 	if c.listen, err = parseListen(c.listen); err != nil {
 		return err
