@@ -168,6 +168,9 @@ type proxy struct {
 	held       atomic.Int64
 	// isCut makes all requests fail, as if the console had stopped.
 	isCut atomic.Bool
+	// streams makes new streams of changes wait while it is locked.
+	streams sync.RWMutex
+	server  *httptest.Server
 }
 
 func startProxy(t *testing.T, console *url.URL) *proxy {
@@ -178,6 +181,10 @@ func startProxy(t *testing.T, console *url.URL) *proxy {
 		if p.isCut.Load() {
 			panic(http.ErrAbortHandler)
 		}
+		if strings.HasSuffix(r.URL.Path, "/events") {
+			p.streams.RLock()
+			p.streams.RUnlock() //nolint:staticcheck // it only waits
+		}
 		if !p.holdsScans.Load() || !r.URL.Query().Has("seen") {
 			forward.ServeHTTP(w, r)
 			return
@@ -187,7 +194,7 @@ func startProxy(t *testing.T, console *url.URL) *proxy {
 		p.held.Add(-1)
 	})))
 	t.Cleanup(server.Close)
-	p.base = server.URL + path + "/"
+	p.base, p.server = server.URL+path+"/", server
 	return p
 }
 

@@ -60,6 +60,9 @@ type SurveyOptions struct {
 	SkipsReplicas bool
 	// Skipped has the URLs that are not asked, each with the error that it would get.
 	Skipped map[string]string
+	// Known has client URLs from an earlier survey. They are asked too, so that the members are
+	// found while no endpoint answers.
+	Known []string
 }
 
 // Survey is a cluster as its members have described it.
@@ -120,6 +123,7 @@ func (c *Client) Survey(ctx context.Context, o SurveyOptions) *Survey {
 	s.logIn = sync.OnceValue(s.fetchToken)
 	began := time.Now()
 	s.start(ctx, c.URLs)
+	s.start(ctx, o.Known)
 	s.requests.Wait()
 
 	ctx, cancel := context.WithTimeout(ctx, max(o.Timeout-time.Since(began), 0)+compareTime)

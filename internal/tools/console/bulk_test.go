@@ -24,7 +24,7 @@ func TestPreviewIsWritten(t *testing.T) {
 
 	require.Equal(t, []string{"to delete /a/new"}, listPlan(b.get(http.StatusOK, "delete?prefix=/a/&until=2&only=yes")))
 	page := b.get(http.StatusOK, "changed?prefix=/a/&since=2&only")
-	require.Contains(t, page, "Restore keys: 2")
+	require.Contains(t, page, "Restore keys: 1, and delete keys: 1")
 	require.Contains(t, b.confirm(page), "Keys written: 1. Keys deleted: 1.")
 }
 

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"time"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
@@ -26,9 +28,13 @@ type State struct {
 }
 
 // MissingStateError says that the cluster no longer has a state, or does not know the revision of a
-// time, and that the console reads no archive.
+// time, and that the console reads no archive that has it.
 type MissingStateError struct {
 	Archive string // the target of the continuous backup, empty if there is none or the user may not know it
+	// IsArchiveRead is true if the console has looked in its archive. NextArchived is then the
+	// revision of the first later state there, 0 if there is none.
+	IsArchiveRead bool
+	NextArchived  int64
 }
 
 // Error implements error.
@@ -58,6 +64,9 @@ type changesPage struct {
 	Undelete string
 	// EndangersState is true if the writes of the restore may compact State.
 	EndangersState bool
+	// DeletesAll is true if the restore is refused, because it would delete all keys.
+	DeletesAll bool
+	Interim    interimDeletions
 }
 
 // HasForeign reports whether the undo would write more keys than the console has changed (Own). The
@@ -66,7 +75,7 @@ func (p *changesPage) HasForeign() bool { return p.Own > 0 && int64(p.Writes) > 
 
 // missingState has the ways to go on without the requested state.
 type missingState struct {
-	Command string // reads it from the archive
+	Command string // reads it from the archive; empty if the archive lacks it too
 	IsKnown bool   // Command has the real target of the archive
 	Oldest  string // the address of the page that restores the oldest state of the cluster
 }
@@ -156,7 +165,7 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	// it is the revision. In the archive a revision can be ambiguous, because revisions may repeat
 	// after a restore from a backup. There stateName stays the time or revision that the user gave.
 	stateName := exactSince
-	if isInCluster := body.State.Saved == nil; isInCluster {
+	if isInCluster := body.State.Saved == nil; isInCluster || body.Missing != nil {
 		stateName = formatNumber(body.State.Revision)
 	}
 	p.Command = r.undoCommand(s, stateName, body.State.Flags)
@@ -168,7 +177,9 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	defer discard(u)
 
 	body.Undelete = r.suggestUndelete(s)
+	differing := newKeySet()
 	addStep := func(step revert.Step) error {
+		differing.add(step.Key())
 		if body.Undelete == "" {
 			body.Undelete = r.suggestUndelete(selection{Name: string(step.Key())})
 		}
@@ -177,6 +188,12 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	if err := u.Steps(ctx, addStep); err != nil {
 		return p, err
 	}
+	if body.DeletesAll, err = r.deletesAll(ctx, s, body.plan, u.Preview); err != nil {
+		return p, err
+	}
+	if body.Until == 0 && !r.isOn("only") {
+		body.Interim = r.findInterimDeletions(ctx, s, body.State.Revision, u.Preview, differing)
+	}
 	body.Warnings, body.EndangersState = u.Warnings(), u.EndangersTarget(ctx)
 	r.addOrigins(ctx, body.Rows)
 	r.offerRestore(ctx, body, stateName, u.Preview)
@@ -184,10 +201,9 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// findStateOrOldest returns the state that since names. If the cluster lacks that state and the
-// console reads no archive, it returns the cluster's oldest state instead. The missingState then
-// has the command that reads the requested one from the archive; otherwise it is nil. exactSince is
-// the text of since for that command.
+// findStateOrOldest returns the state that since names. If the cluster and the console's archive
+// lack that state, it returns the oldest later state instead, and a missingState. exactSince is the
+// text of since for the command in it.
 func (r *reader) findStateOrOldest(
 	ctx context.Context, s selection, since when.When, exactSince string,
 ) (*State, *missingState, error) {
@@ -198,6 +214,12 @@ func (r *reader) findStateOrOldest(
 	}
 
 	oldest, err := r.findOldest(ctx, s)
+	if missing.IsArchiveRead {
+		if next := missing.NextArchived; err == nil && next > 0 && next < oldest.Revision {
+			oldest, err = r.cluster.FindState(ctx, s.keys(), when.When{Revision: next})
+		}
+		return oldest, &missingState{}, err
+	}
 	command := r.undoCommand(s, exactSince, r.backupFlag(missing))
 	return oldest, &missingState{Command: command, IsKnown: missing.Archive != ""}, err
 }
@@ -240,7 +262,7 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, stateName 
 		body.Rows[0].IsOpen = true // a single key shows its difference unfolded
 	}
 
-	// If the requested state is missing, body.State is the oldest state of the cluster. The user
+	// If the requested state is missing, body.State is the oldest state that is left. The user
 	// has not asked for that one, so the page has no form, only a link to a preview of it.
 	if body.Missing != nil {
 		body.Missing.Oldest = r.addressOf(s, "changed", "since", stateName)
@@ -254,14 +276,14 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, stateName 
 	r.offerLeaseOptions(body.plan, "changed")
 
 	// There is no form if nothing is to be written, if the undo would also take back writes of
-	// other clients, or if the user may not write the keys.
-	if body.Writes == 0 || body.HasForeign() || !r.mayWriteRange(ctx, s.keyRange()) {
+	// other clients or delete all keys, or if the user may not write the keys.
+	if body.Writes == 0 || body.HasForeign() || body.DeletesAll || !r.mayWriteRange(ctx, s.keyRange()) {
 		return
 	}
 
 	// The form's address has all that restore needs to repeat this comparison. With "found",
 	// restore checks that "since" still leads to the same revision.
-	body.Button = r.say("Restore keys: %d", body.Writes)
+	body.Button = r.describeRestore(body.plan)
 	body.Submit = r.addressOf(s, "changed", "since", stateName, "found", formatNumber(body.State.Revision),
 		"preview", formatNumber(preview), "until", formatNumber(body.Until), "only", r.query.Get("only"),
 		"leased", r.query.Get("leased"), "unleased", r.query.Get("unleased"))
@@ -272,6 +294,31 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, stateName 
 			row.Restore = r.address("changed", "key", row.Key, "since", stateName)
 		}
 	}
+}
+
+// describeRestore returns the text of the button that restores a state.
+func (r *reader) describeRestore(p *plan) string {
+	switch p.Deletions {
+	case 0:
+		return r.say("Restore keys: %d", p.Writes)
+	case p.Writes:
+		return r.say("Delete keys: %d", p.Writes)
+	}
+	return r.say("Restore keys: %d, and delete keys: %d", p.Writes-p.Deletions, p.Deletions)
+}
+
+// deletesAll reports whether a restore of the whole cluster keeps none of the keys at the revision
+// preview. That is as much as errDeleteAll forbids. The undo of the console's own write may do it.
+func (r *reader) deletesAll(ctx context.Context, s selection, p *plan, preview int64) (bool, error) {
+	if s.Name != "" || p.Deletions == 0 || r.number("until") > 0 {
+		return false, nil
+	}
+	all, err := r.cluster.API().Get(ctx, firstKey, clientv3.WithFromKey(), clientv3.WithCountOnly(),
+		clientv3.WithRev(preview))
+	if err != nil {
+		return false, err
+	}
+	return all.Count == int64(p.absent) && p.Writes == p.Deletions, nil
 }
 
 // undoCommand returns the command that shows the same changes. Like the page, it writes nothing.
@@ -321,8 +368,12 @@ func (r *reader) restore(ctx context.Context) (string, error) {
 // writeUndo writes the steps of an undo, and closes it.
 func (r *reader) writeUndo(ctx context.Context, s selection, u past.Undo) (string, error) {
 	defer discard(u)
-	if err := u.Steps(ctx, new(plan).count); err != nil {
+	var p plan
+	if err := u.Steps(ctx, p.count); err != nil {
 		return "", err
+	}
+	if isRefused, err := r.deletesAll(ctx, s, &p, u.Preview); isRefused || err != nil {
+		return "", cmp.Or[error](err, errDeleteAll)
 	}
 	return r.writePlan(ctx, u, s)
 }

@@ -103,7 +103,7 @@ func TestWhatChanged(t *testing.T) {
 	}, listPlan(page))
 	require.NotRegexp(t, `hunter|<i>|old <b>`, page)
 	require.Contains(t, page, "left alone: it belongs to the owner of its lease")
-	require.Contains(t, b.choose(page, "Include keys with a lease"), "Restore keys: 6")
+	require.Contains(t, b.choose(page, "Include keys with a lease"), "Restore keys: 4, and delete keys: 2")
 	require.Equal(t, []string{"deleted /a/gone"}, listPlan(b.choose(page, "Only deleted keys")))
 	require.Equal(t, []string{"changed /a/<i>"}, listPlan(b.follow(page, "Restore only this key")))
 
@@ -116,7 +116,7 @@ func TestWhatChanged(t *testing.T) {
 		"/a/<i>": "old <b>", "/a/gone": "old <b>", "/a/late": "other", "/a/lock": "", "/a/same": "old <b>",
 		"/a/secrets/s": "old <b>", "/b": "new",
 	}, readAll(t, c))
-	require.Contains(t, b.confirm(page), "Keys written: 0. Keys deleted: 0.", "the form is sent again")
+	require.Equal(t, done, b.confirm(page), "the form is sent again")
 
 	b.confirm(b.follow(done, "Undo"))
 	require.Equal(t, before, readAll(t, c))

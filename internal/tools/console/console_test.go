@@ -403,7 +403,7 @@ func TestLive(t *testing.T) {
 		line, err := lines.ReadString('\n')
 		require.NoError(t, err)
 		require.NotContains(t, line, "/b")
-		require.True(t, line == "\n" || strings.HasPrefix(line, "data: "), line)
+		require.True(t, line == "\n" || strings.HasPrefix(line, "data: ") || strings.HasPrefix(line, "id: "), line)
 		if strings.Contains(line, `/a/&lt;i&gt;</a>`) {
 			require.Contains(t, line, "<div>one  event: two</div>")
 			break

@@ -391,6 +391,7 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
 	s.signOutIfRefused(current, err)
+	err = rd.askForUser(err)
 
 	switch {
 	case err != nil: // of openReader or editOrUndo

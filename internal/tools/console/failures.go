@@ -64,6 +64,15 @@ func needsSignIn(err error) bool {
 	return rpcerr.NeedsLogin(err) || errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed)
 }
 
+// askForUser replaces a denial by the error that leads to the sign-in form, if the connection has no
+// user. Members deny the certificate of a cluster key without a user, instead of asking for one.
+func (r *reader) askForUser(err error) error {
+	if isDenied(err) && r.cluster != nil && r.cluster.API().Username == "" {
+		return rpctypes.ErrUserEmpty
+	}
+	return err
+}
+
 // findRefusal returns the HTTP status and the text for an error that the request has caused, such
 // as a wrong password or a compacted revision. ok is false for all other errors, which count as
 // failures of the cluster or of the connection to it.

@@ -40,10 +40,11 @@ type leaseRow struct {
 	Remaining, Address string
 	Keys               []link
 	MoreKeys           int
+	AreKeysUnknown     bool // the cluster has not answered
 }
 
-// readLeases returns a page with up to pageLeases leases. The URL parameter "from" is the number of
-// leases to skip.
+// readLeases returns a page with up to pageLeases leases, in the order of their IDs. The URL
+// parameter "from" is the first ID. Members list leases by their expiry, which each renewal changes.
 func (r *reader) readLeases(ctx context.Context) (page, error) {
 	p := page{Title: "Leases", Section: "leases"}
 	var body leasesPage
@@ -60,13 +61,21 @@ func (r *reader) readLeases(ctx context.Context) (page, error) {
 		if own, err = r.searchLeases(ctx, &body); err != nil {
 			return p, err
 		}
-		ids = slices.Sorted(maps.Keys(own))
+		ids = slices.Collect(maps.Keys(own))
 	default:
 		return p, err
 	}
 
 	body.Total = len(ids)
-	from := int(min(r.number("from"), int64(len(ids))))
+	slices.Sort(ids)
+	from := 0
+	if text := r.query.Get("from"); text != "" {
+		first, err := strconv.ParseInt(text, 16, 64)
+		if err != nil {
+			return p, requestError{http.StatusBadRequest, errors.New("the parameter from must be the ID of a lease")}
+		}
+		from, _ = slices.BinarySearch(ids, first)
+	}
 	for _, id := range ids[from:min(from+pageLeases, len(ids))] {
 		var row leaseRow
 		if !body.IsLimited {
@@ -74,11 +83,12 @@ func (r *reader) readLeases(ctx context.Context) (page, error) {
 		}
 		if body.IsLimited || err != nil {
 			row = r.newLeaseRow(id, r.readRemaining(ctx, clientv3.LeaseID(id)), own[id], rowLeaseKeys)
+			row.AreKeysUnknown = !body.IsLimited
 		}
 		body.Rows = append(body.Rows, row)
 	}
 	if from+pageLeases < len(ids) {
-		body.Next = r.address("leases", "from", strconv.Itoa(from+pageLeases))
+		body.Next = r.address("leases", "from", strconv.FormatInt(ids[from+pageLeases], 16))
 	}
 	p.Body = body
 	return p, nil

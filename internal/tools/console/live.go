@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -93,7 +94,8 @@ const (
 	// message has. The browser gets only the number of further events, so a busy prefix needs no
 	// more memory.
 	liveInterval, liveEvents = 250 * time.Millisecond, 50
-	// filteredEvents replaces liveEvents if the user has set a filter. A page keeps as many rows.
+	// filteredEvents replaces liveEvents in a replay, and if the user has set a filter. A page keeps as
+	// many rows.
 	filteredEvents = 1000
 	// A stream goes back at most maxReplay revisions, and reads at most maxReplayBytes of them,
 	// because a member may send them faster than the filter reads them.
@@ -111,6 +113,10 @@ type liveMessage struct {
 	More   int  // the number of further events that pass the filter, but have no row in Events
 	IsCut  bool // some changes were not searched: they are neither in Events nor counted in More
 	Error  string
+	// IsFiltered is true if the stream has a filter.
+	IsFiltered bool
+	// Resume is the revision from which a new stream must continue after this message.
+	Resume int64
 
 	// NeedsSignIn makes the browser load the page again, which then is the form to sign in.
 	NeedsSignIn bool
@@ -129,8 +135,9 @@ type keyRow struct {
 // the session closes it.
 //
 // With the parameter "filter", it sends only the changes whose rows contain that text. With the
-// parameter "from", it first replays the changes since that revision. The page asks for a replay
-// when the user sets a filter, so that earlier changes are searched too.
+// parameter "from", it first replays the changes since that revision. The page always asks for
+// that, so that it misses no change between two streams. A browser that reconnects by itself names
+// the revision in the header Last-Event-ID.
 func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *session) {
 	refuse := func(err error) {
 		s.signOutIfRefused(current, err)
@@ -149,6 +156,9 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	if err != nil {
 		refuse(err)
 		return
+	}
+	if resume := r.Header.Get("Last-Event-ID"); resume != "" {
+		rd.query.Set("from", resume)
 	}
 	from := cmp.Or(rd.number("from"), currentRevision+1) // by default, only future changes are sent
 	if rd.badNumber != nil {
@@ -221,6 +231,8 @@ type liveChanges struct {
 	more   int      // events that have passed the filter while events was full
 	isCut  bool     // a part of the replay was left out since the last message
 	ended  error    // the reason why the first watch has ended
+	// positions has, for each watch, the first revision whose events have not been added.
+	positions []int64
 }
 
 // watchFunc watches keys from a revision on.
@@ -232,6 +244,11 @@ type watchFunc func(ctx context.Context, from int64) clientv3.WatchChan
 // etcd's client buffers unread events without a bound. So collect reads the watch without delay,
 // into a bounded backlog, and another goroutine turns the events into rows.
 func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) {
+	c.mu.Lock()
+	own := len(c.positions)
+	c.positions = append(c.positions, from)
+	c.mu.Unlock()
+
 	backlog := make(chan *eventBatch, maxBacklogBatches)
 	var adding sync.WaitGroup
 	adding.Go(func() {
@@ -239,6 +256,7 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 			// After ctx has ended, the remaining batches only have their memory released.
 			if ctx.Err() == nil {
 				c.add(batch.events)
+				c.advance(own, batch.events[len(batch.events)-1].Kv.ModRevision+1)
 			}
 			c.view.release(batch)
 		}
@@ -262,6 +280,13 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.ended = cmp.Or(c.ended, err, errors.New("the stream has ended"))
+}
+
+// advance records that a watch has added, or reported as missing, all events before a revision.
+func (c *liveChanges) advance(watch int, revision int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.positions[watch] = revision
 }
 
 // read opens a watch at the revision from, and puts its events into backlog. It skips and counts
@@ -304,14 +329,19 @@ func (c *liveChanges) read(
 }
 
 // add turns the events that pass the filter into rows for the next message. That message holds
-// liveEvents rows without a filter, and filteredEvents rows with one. Once it is full, further such
-// events are only counted, in c.more.
+// liveEvents rows, or filteredEvents rows in a replay or with a filter. Once it is full, further
+// such events are only counted, in c.more.
 func (c *liveChanges) add(events []*mvccpb.Event) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range events {
+		room := liveEvents
+		if c.filter != "" || e.Kv.ModRevision <= c.now {
+			room = filteredEvents
+		}
+
 		// Without a filter every event passes, so it can be counted without making its row.
-		if c.filter == "" && len(c.events) == liveEvents {
+		if c.filter == "" && len(c.events) >= room {
 			c.more++
 			continue
 		}
@@ -321,7 +351,7 @@ func (c *liveChanges) add(events []*mvccpb.Event) {
 			continue
 		}
 
-		if len(c.events) == filteredEvents { // possible only with a filter
+		if len(c.events) >= room { // possible only with a filter
 			c.more++
 			continue
 		}
@@ -334,7 +364,10 @@ func (c *liveChanges) add(events []*mvccpb.Event) {
 func (c *liveChanges) take() liveMessage {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	message := liveMessage{Events: c.events, More: c.more, IsCut: c.isCut}
+	message := liveMessage{Events: c.events, More: c.more, IsCut: c.isCut, IsFiltered: c.filter != ""}
+	if len(c.positions) > 0 {
+		message.Resume = slices.Min(c.positions)
+	}
 
 	// The events for which the backlog had no room never reached the filter. Without a filter all
 	// of them would have passed, so they count as further events.
@@ -413,7 +446,11 @@ func (m *liveMessage) send(w http.ResponseWriter, l language) bool {
 	if !setWriteDeadline(control, time.Now().Add(writeTimeout)) {
 		return false
 	}
-	_, err := fmt.Fprintf(w, "data: %s\n\n", lineBreaks.Replace(b.String())) // a line break would end the field
+	fields := "data: " + lineBreaks.Replace(b.String()) // a line break would end the field
+	if m.Resume > 0 {
+		fields += "\nid: " + formatNumber(m.Resume)
+	}
+	_, err := fmt.Fprint(w, fields, "\n\n")
 	// The deadline must not pass between two messages, because net/http does not promise to extend
 	// it then.
 	return err == nil && control.Flush() == nil && setWriteDeadline(control, time.Time{})

@@ -19,7 +19,7 @@ func TestReplayIsBounded(t *testing.T) {
 	t.Parallel()
 	// Further events are only counted.
 	changes := &liveChanges{
-		now: 20, replayBytes: 25, events: make([]keyRow, liveEvents), view: openView(t, &liveViews{}, ""),
+		now: 20, replayBytes: 25, events: make([]keyRow, filteredEvents), view: openView(t, &liveViews{}, ""),
 	}
 	var begun []int64
 	changes.collect(t.Context(), 2, func(_ context.Context, from int64) clientv3.WatchChan {
@@ -41,6 +41,7 @@ func TestReplayIsBounded(t *testing.T) {
 	require.Equal(t, []int64{2, 5, 21}, begun)
 	require.Equal(t, 3+10, message.More)
 	require.True(t, message.IsCut)
+	require.EqualValues(t, 31, message.Resume)
 }
 
 // slowCluster identifies no value until resumed is closed.

@@ -11,7 +11,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 const (
@@ -28,13 +27,13 @@ const (
 // returns the beginning and the size.
 func formatName(name string) string {
 	if len(name) <= maxWholeKey {
-		return telemetry.QuoteUnprintable(name)
+		return quoteName(name)
 	}
 	end := shownOfLongKey
 	for end > shownOfLongKey-utf8.UTFMax && !utf8.RuneStart(name[end]) {
 		end--
 	}
-	return telemetry.QuoteUnprintable(name[:end]) + "… (" + units.FormatBytes(int64(len(name))) + ")"
+	return quoteName(name[:end]) + "… (" + units.FormatBytes(int64(len(name))) + ")"
 }
 
 // abbreviateKey returns the parameters that name a key in an address: the key itself, or the

@@ -19,7 +19,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/state/site"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // page is the data of a template.
@@ -70,6 +69,7 @@ var loadTemplates = sync.OnceValue(func() map[language]*template.Template {
 			"took":     func(d time.Duration) time.Duration { return d.Round(10 * time.Microsecond) },
 			"lease":    func(id int64) string { return fmt.Sprintf("%016x", id) },
 			"name":     formatName,
+			"field":    quoteName,
 			"ago":      func(t time.Time) string { return l.say("%s ago", l.formatAge(time.Since(t))) },
 			"time":     func(t time.Time) string { return t.Local().Format("2006-01-02 15:04:05 MST") },
 		}).ParseFS(pagesHTML, "*.html"))
@@ -124,6 +124,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
 	s.signOutIfRefused(current, err)
+	err = rd.askForUser(err)
 
 	switch {
 	case needsSignIn(err):
@@ -190,6 +191,7 @@ func parseForm(r *http.Request) error {
 			http.StatusBadRequest, errors.New(chooseLanguage(r).say("the address or the form is malformed: %v", err)),
 		}
 	}
+	unquoteFields(r.Form)
 	return nil
 }
 
@@ -298,7 +300,7 @@ func (r *reader) describeLimits(t *tree) (all []link) {
 
 // describeRange returns the name of a range. Keys and prefixes have an address.
 func (r *reader) describeRange(keys keyRange) link {
-	start := telemetry.QuoteUnprintable(keys.Start)
+	start := quoteName(keys.Start)
 	switch {
 	case keys.Start <= firstKey && keys.End == "":
 		return link{Text: r.say("all keys"), Address: r.address("keys")}
@@ -309,5 +311,5 @@ func (r *reader) describeRange(keys keyRange) link {
 	case keys.End == "":
 		return link{Text: r.say("%s to the last key", start)}
 	}
-	return link{Text: r.say("%s to %s", start, telemetry.QuoteUnprintable(keys.End))}
+	return link{Text: r.say("%s to %s", start, quoteName(keys.End))}
 }

@@ -118,6 +118,7 @@ type plan struct {
 	More                      int // keys without a row
 	Created, Changed, Deleted int // with those that are left alone
 	Writes, Skipped           int
+	Deletions                 int  // among the writes
 	HasObjects                bool // an object of Kubernetes is among the writes
 	Options                   []option
 	// Submit is the address of the form that writes, empty if the user may not write. Button is the
@@ -127,6 +128,7 @@ type plan struct {
 	isPast bool            // rows show what has happened to a key, which the write takes back
 	skips  map[string]bool // the reasons for which keys are left alone
 	bytes  int
+	absent int // the keys that the new state lacks, with those that are left alone
 }
 
 // planRow is a key of a plan.
@@ -147,8 +149,14 @@ type planRow struct {
 // skipped key is left alone. It returns errPlanTooLarge if the plan now exceeds maxPlanKeys or
 // maxPlanBytes. Skipped keys count towards both limits.
 func (p *plan) count(s revert.Step) error {
+	if s.After == nil {
+		p.absent++
+	}
 	if s.Skipped == "" {
 		p.Writes++
+		if s.After == nil {
+			p.Deletions++
+		}
 	} else {
 		p.Skipped++
 		if p.skips == nil {
@@ -251,6 +259,9 @@ type bulkWriter interface {
 	Write(ctx context.Context, onSkip func(revert.Step)) (revert.Result, error)
 }
 
+// partialWriteError is the error of a write that may have changed some keys.
+type partialWriteError struct{ error }
+
 // writePlan writes the changes that w has planned, and returns the address of the result page (see
 // readDone). keys is the key or prefix that the plan covers. writePlan ignores the cancellation of
 // ctx, so that a browser that leaves or reloads the page does not stop the write halfway. It gives
@@ -270,8 +281,8 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, keys selection) (s
 		if _, isRefused := findRefusal(err); isRefused && result.Transactions == 0 {
 			return "", err
 		}
-		return "", errors.New(r.say("%s. At least %d keys were changed before. \"What changed?\" in their folder shows them",
-			r.say(explain(err)), result.Restored+result.Deleted))
+		return "", partialWriteError{errors.New(r.say("%s. At least %d keys were changed before. \"What changed?\" in their folder shows them",
+			r.say(explain(err)), result.Restored+result.Deleted))}
 	}
 
 	// result.Previous is the revision before the first transaction. Each transaction adds one
@@ -364,12 +375,21 @@ func (s *Server) beginRequest(
 	return ctx, func() { cancel(); s.bulkTurns.release(current.owner) }, nil
 }
 
-// newFormHandler returns the handler of a form that leads to another page. submit returns the
-// address of that page.
+// newFormHandler returns the handler of a form that writes the keys of a preview. submit returns the
+// address of the page with the result.
 func newFormHandler(submit func(*reader, context.Context) (string, error)) handler {
 	return func(s *Server, w http.ResponseWriter, r *http.Request, current *session, name string) {
 		r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
-		s.serveForm(w, r, current, name, submit)
+		s.serveForm(w, r, current, name, func(rd *reader, ctx context.Context) (string, error) {
+			// The parameters include the revision of the preview, so equal forms mean one write.
+			return current.submissions.submitOnce(ctx, name+"?"+r.Form.Encode(), func() (string, error) {
+				next, err := submit(rd, ctx)
+				if err != nil && !errors.As(err, new(partialWriteError)) && ctx.Err() != nil {
+					err = ctx.Err() // gRPC has its own errors for that
+				}
+				return next, err
+			})
+		})
 	}
 }
 
@@ -402,6 +422,7 @@ func (s *Server) serveForm(
 		next, err = submit(rd, ctx)
 	}
 	s.signOutIfRefused(current, err)
+	err = rd.askForUser(err)
 
 	switch {
 	case needsSignIn(err):

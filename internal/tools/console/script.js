@@ -194,9 +194,20 @@ document.addEventListener('click', event => {
   else copy(target);
 });
 
+// A double click sends a form that writes only once. Otherwise the browser would show the result of the second request.
+const sentAt = new WeakMap();
+document.addEventListener('submit', event => {
+  if (!event.target.matches('.confirm, .edit, .written')) return;
+  if (event.timeStamp - sentAt.get(event.target) < 1000) event.preventDefault();
+  else sentAt.set(event.target, event.timeStamp);
+});
+
 document.querySelectorAll('a[data-auto], [data-auto] .next').forEach(link => link.click());
 document.querySelectorAll('pre[data-view]').forEach(highlight);
-document.querySelectorAll('input[name=key][autofocus]').forEach(input => input.setSelectionRange(input.value.length, input.value.length));
+document.querySelectorAll('input[name=key][autofocus]').forEach(input => {
+  const end = input.value.length - /^".*"$/.test(input.value); // inside the quotes
+  input.setSelectionRange(end, end);
+});
 if (document.querySelector('.tree')) reopen();
 if (folder && isWide.matches) showFolder();
 if (pane && !folder && location.hash.startsWith('#key?')) {
@@ -297,15 +308,23 @@ document.addEventListener('keydown', event => {
 const live = document.querySelector('#live');
 if (live) {
   const pause = document.querySelector('#pause'), filter = document.querySelector('#filter'), state = document.querySelector('#state');
-  const maxRows = 1000;
+  const maxRows = 1000, first = Number(live.dataset.from);
   let held = [], isPaused = false, source, typing;
+  let resume = first; // the page has each change before this revision, or a note that it is missing
+  const isNote = row => row.matches('.note');
   const text = row => [...row.querySelectorAll(':scope > :not(small)')].map(part => part.textContent).join(' ').toLowerCase();
-  const hide = row => { row.hidden = row.children.length > 0 && !text(row).includes(filter.value.toLowerCase()); }; // notes stay
-  const revision = row => Number(row.querySelector('[data-revision]')?.dataset.revision); // no comparison holds for a note
+  const hide = row => { // a note is about the stream that has sent it, and errors stay
+    row.hidden = isNote(row) ? row.dataset.filter !== filter.value : row.children.length > 0 && !text(row).includes(filter.value.toLowerCase());
+  };
+  const dropNotes = isDropped => {
+    held = held.filter(row => !isNote(row) || !isDropped(row));
+    [...live.children].filter(row => isNote(row) && isDropped(row)).forEach(note => note.remove());
+  };
+  const place = row => Number(row.dataset.place);
   const insert = row => {
     let next = live.firstChild;
-    while (next && row.children.length > 0 && !(revision(next) <= revision(row)) && (next.children.length > 0 || filter.value)) next = next.nextSibling;
-    for (let same = next; same && revision(same) === revision(row); same = same.nextSibling) {
+    while (next && place(next) > place(row)) next = next.nextSibling;
+    for (let same = next; same && row.children.length > 0 && place(same) === place(row); same = same.nextSibling) {
       if (same.firstChild.isEqualNode(row.firstChild)) return;
     }
     live.insertBefore(row, next);
@@ -317,18 +336,34 @@ if (live) {
     held.forEach(hide);
     held.forEach(insert);
     held = [];
-    const hidden = [...live.querySelectorAll(':scope > [hidden]')]; // they go first
+    const hidden = [...live.querySelectorAll(':scope > [hidden]')];
+    if (hidden.length > 0 && live.children.length > maxRows) { // they go first, so the next stream without a filter must repeat them
+      resume = first;
+      dropNotes(note => !note.dataset.filter);
+    }
     while (live.children.length > maxRows) (hidden.pop() ?? live.lastChild).remove();
   };
   // The console filters before it drops the changes of a burst. So a new filter needs a new stream, which repeats the changes since the page was read.
+  // A stream without a filter continues where the last such stream has ended.
   const connect = () => {
-    const address = new URL(live.dataset.events, location);
-    if (filter.value) Object.entries({ filter: filter.value, from: live.dataset.from }).forEach(pair => address.searchParams.set(...pair));
+    const address = new URL(live.dataset.events, location), wanted = filter.value;
+    let position = wanted ? first : resume;
+    Object.entries({ filter: wanted, from: position }).forEach(pair => address.searchParams.set(...pair));
+    dropNotes(note => note.dataset.filter);
     source?.close();
     source = new EventSource(address);
     source.onopen = source.onerror = show;
     source.onmessage = event => {
-      held = [...held, ...parse(event.data).querySelectorAll('li')].slice(-maxRows);
+      const rows = [...parse(event.data).querySelectorAll('li')];
+      let between = position - 0.5; // the place of a note
+      for (const row of rows) {
+        const revision = Number(row.querySelector('[data-revision]')?.dataset.revision);
+        if (revision) between = revision + 0.5;
+        Object.assign(row.dataset, { place: revision || between, filter: wanted });
+      }
+      position = Number(event.lastEventId) || position;
+      if (!wanted) resume = position;
+      held = [...held, ...rows].slice(-maxRows);
       if (held.at(-1)?.hasAttribute('data-sign-in')) location.reload();
       show();
     };
@@ -342,9 +377,6 @@ if (live) {
   filter.oninput = () => {
     [...live.children].forEach(hide);
     clearTimeout(typing);
-    typing = setTimeout(() => {
-      if (filter.value) live.querySelectorAll(':scope > .note').forEach(note => note.remove()); // the new stream has those changes
-      connect();
-    }, 300);
+    typing = setTimeout(connect, 300);
   };
 }

@@ -41,7 +41,8 @@ type session struct {
 	idle *time.Timer // ends the session
 	used uint64      // the value of sessions.uses at the last request
 
-	outage outageMemory
+	outage      outageMemory
+	submissions submissions
 
 	mu       sync.Mutex
 	cluster  Cluster // nil before the first page
@@ -58,6 +59,7 @@ func (s *session) replace(c Cluster, signedIn bool) {
 		_ = s.cluster.Close() // a page that is still being read shows the error
 	}
 	s.cluster, s.signedIn = c, signedIn
+	s.submissions.forget()
 	if s.hasEnded && c != nil {
 		_ = c.Close() // it has no request in flight
 		s.cluster = nil

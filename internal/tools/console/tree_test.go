@@ -250,7 +250,8 @@ func TestStalledLiveView(t *testing.T) {
 			stalledWriter{httptest.NewRecorder(), make(chan struct{})}
 		go func() {
 			for range liveEvents + 7 {
-				c.changes <- clientv3.WatchResponse{Events: []*clientv3.Event{{Kv: &mvccpb.KeyValue{Key: []byte("a")}}}}
+				kv := &mvccpb.KeyValue{Key: []byte("a"), ModRevision: 100}
+				c.changes <- clientv3.WatchResponse{Events: []*clientv3.Event{{Kv: kv}}}
 			}
 			close(c.changes)
 			close(w.resumed)

@@ -177,7 +177,7 @@ func TestRewindOfKubernetes(t *testing.T) {
 	b.open("")
 
 	page := b.get(http.StatusOK, "changed?prefix=/registry/&since=1")
-	require.Regexp(t, `(?s)heartbeats[^<]*keys: 1.*leader elections.*Restore keys: 2.*left alone: [^<]*reclaim`, page)
+	require.Regexp(t, `(?s)heartbeats[^<]*keys: 1.*leader elections.*Delete keys: 2.*left alone: [^<]*reclaim`, page)
 	b.confirm(page)
 	require.Equal(t, []string{claim}, slices.Collect(maps.Keys(readAll(t, c))))
 }

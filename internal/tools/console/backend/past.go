@@ -3,6 +3,7 @@ package backend
 import (
 	"cmp"
 	"context"
+	"errors"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -16,7 +17,8 @@ import (
 
 // FindState implements console.Cluster. It returns the keys k as they were at a time or a revision.
 // If the cluster no longer has that state, it reads the archive that the console's --backup names.
-// If it needs an archive and none is named, it returns a *console.MissingStateError.
+// If it needs an archive and none is named or it lacks the state, it returns
+// a *console.MissingStateError.
 func (c *session) FindState(ctx context.Context, k revert.Keys, at when.When) (*console.State, error) {
 	client, err := c.openPast(ctx, k)
 	if err != nil {
@@ -35,6 +37,9 @@ func (c *session) FindState(ctx context.Context, k revert.Keys, at when.When) (*
 	}
 	if past.IsMissing(err) {
 		return nil, &console.MissingStateError{Archive: client.BackupStatus(ctx).Target}
+	}
+	if missing, ok := errors.AsType[*past.NotArchivedError](err); ok {
+		return nil, &console.MissingStateError{IsArchiveRead: true, NextArchived: missing.Next}
 	}
 	if err != nil {
 		return nil, cmp.Or(ctx.Err(), err)

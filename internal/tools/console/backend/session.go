@@ -37,6 +37,7 @@ type session struct {
 	userClient *remote.Client // has the token of the user; nil until the first login
 	loggedIn   time.Time      // the time of the last successful login in openMembers
 
+	known     *knownMembers
 	untrusted untrustedMembers
 	role      knownRole
 }
@@ -216,7 +217,7 @@ func (c *session) findWriters(
 // cluster has no majority.
 func (c *session) ReadStatus(ctx context.Context, withSamples bool) (status *console.Status, err error) {
 	err = c.askMembers(func(members *remote.Client, _ error) bool {
-		status = readStatus(ctx, members, c.flags(), remote.SurveyOptions{
+		status = readStatus(ctx, members, c.known, c.flags(), remote.SurveyOptions{
 			PrefersToken: true, WithSamples: withSamples, Skipped: c.untrusted.list(time.Now()),
 		})
 		c.untrusted.remember(status.Cluster)

@@ -21,6 +21,8 @@ type Standalone struct {
 	// TLSFlags and ArchiveFlags name the certificates and the archive in the commands that pages
 	// show. They are quoted for a shell.
 	TLSFlags, ArchiveFlags string
+
+	known knownMembers // shared by all sessions
 }
 
 // Connect connects to the cluster as the user with the given name and password. If name is empty,
@@ -48,7 +50,9 @@ func (c *Standalone) Connect(_ *host.Browser, name, password string) (console.Cl
 		// The pages need the name to read the user's roles. It causes no login without a password.
 		client.Username = a.FindImpliedUser()
 	}
-	return &session{Connection: client, tlsFlags: c.TLSFlags, archive: c.Archive, archiveFlags: c.ArchiveFlags}, nil
+	return &session{
+		Connection: client, tlsFlags: c.TLSFlags, archive: c.Archive, archiveFlags: c.ArchiveFlags, known: &c.known,
+	}, nil
 }
 
 // Survey implements console.Config.Survey: it asks all members for their health, as "status" does.
@@ -72,7 +76,7 @@ func (c *Standalone) Survey(ctx context.Context) (*console.Status, error) {
 	if withUser.User != "" {
 		flags += diagnosis.UserFlag(withUser.User)
 	}
-	return readStatus(ctx, members, flags, remote.SurveyOptions{WithSamples: true}), nil
+	return readStatus(ctx, members, &c.known, flags, remote.SurveyOptions{WithSamples: true}), nil
 }
 
 // CheckAccess calls warn for each endpoint at which no member answers. It also warns if the user in

@@ -14,9 +14,12 @@ import (
 
 // readStatus asks the members for their status, and returns the table and the problems of "dolmen
 // status", adapted to the console and its user. flags are as in remote.Survey.Report.
-func readStatus(ctx context.Context, members *remote.Client, flags string, o remote.SurveyOptions) *console.Status {
-	o.Timeout, o.ComparesRevisions = remote.QuickTimeout, true
+func readStatus(
+	ctx context.Context, members *remote.Client, known *knownMembers, flags string, o remote.SurveyOptions,
+) *console.Status {
+	o.Timeout, o.ComparesRevisions, o.Known = remote.QuickTimeout, true, known.list()
 	r := members.Survey(ctx, o).Report(flags)
+	known.remember(r.Cluster)
 	if members.Access.Browser != nil {
 		r.AdaptToMember(isUntrusted)
 	}

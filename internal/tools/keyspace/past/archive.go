@@ -123,8 +123,20 @@ func nameFlag(err error, flag string) error {
 	if errors.As(err, new(when.AmbiguousError)) {
 		return when.AmbiguousError(text)
 	}
+	if missing, ok := errors.AsType[*archive.MissingError](err); ok {
+		return &NotArchivedError{Next: missing.Next.Revision, text: text}
+	}
 	return errors.New(text)
 }
+
+// NotArchivedError says that the archive lacks a state, as it does before its beginning.
+type NotArchivedError struct {
+	Next int64 // the revision of the first later state in the archive, 0 if there is none
+	text string
+}
+
+// Error implements error.
+func (e *NotArchivedError) Error() string { return e.text }
 
 // requireCluster enforces c.RequiresOwnCluster. It returns an error unless the running cluster's
 // own history is read, or the archive shows that a cluster with its ID wrote the timeline.

@@ -210,7 +210,7 @@ func (c *Client) ListDeleted(
 	if after >= last {
 		return 0, nil
 	}
-	return c.readDeletions(ctx, k, after+1, last, func(e *mvccpb.Event) error { fn(e.Kv.Key); return nil })
+	return c.ReadDeletions(ctx, k, after+1, last, func(e *mvccpb.Event) error { fn(e.Kv.Key); return nil })
 }
 
 // ListDeletions calls fn for the revisions that have deleted a key, from the compaction up to the
@@ -219,7 +219,7 @@ func (c *Client) ListDeletions(
 	ctx context.Context, key string, last int64, fn func(revision int64) error,
 ) (compacted int64, err error) {
 	for from := int64(1); from <= last; from = max(compacted, from+1) {
-		newer, err := c.readDeletions(ctx, Keys{Start: key}, from, last, func(e *mvccpb.Event) error {
+		newer, err := c.ReadDeletions(ctx, Keys{Start: key}, from, last, func(e *mvccpb.Event) error {
 			return fn(e.Kv.ModRevision)
 		})
 		if err != nil || newer == 0 {
@@ -230,8 +230,9 @@ func (c *Client) ListDeletions(
 	return compacted, nil
 }
 
-// readDeletions is like readEvents, but the member sends only deletions.
-func (c *Client) readDeletions(
+// ReadDeletions calls fn for the deletions in the revisions from and to, and between them. If the
+// cluster has compacted a part of them, it stops and returns the revision of the compaction.
+func (c *Client) ReadDeletions(
 	ctx context.Context, k Keys, from, to int64, fn func(*mvccpb.Event) error,
 ) (compacted int64, err error) {
 	r := &eventReader{
