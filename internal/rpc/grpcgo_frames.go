@@ -41,8 +41,8 @@ type frameConn struct {
 	responseCount atomic.Int64
 	aborted       atomic.Bool
 
-	// uploads has the *request.Claim of each stream whose message is being read. uploadCount is their
-	// number.
+	// uploads has the *request.Claim of each stream whose message is being read. uploadCount is
+	// their number.
 	uploads     sync.Map
 	uploadCount atomic.Int64
 

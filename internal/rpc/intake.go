@@ -26,8 +26,8 @@ const (
 	// of the clients.
 	innerIntakeFactor = 4
 
-	// The windows of grpc-go's and net/http's streams are 1/windowDivisor of the intake, and at most
-	// maxFixedWindow. A waiting request fills its window, so about 1,800 requests can wait.
+	// The windows of grpc-go's and net/http's streams are 1/windowDivisor of the intake, and at
+	// most maxFixedWindow. A waiting request fills its window, so about 1,800 requests can wait.
 	windowDivisor  = 256
 	maxFixedWindow = 1 << 20
 
@@ -55,12 +55,17 @@ func (s *Server) fixedWindow() int64 {
 func (s *Server) reserveJSON(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		length := s.measureJSON(r)
-		if length <= request.LargeRequest {
+		switch isSmall := length <= request.LargeRequest; {
+		case isSmall && r.Header.Get("Upgrade") != "":
+			s.serveUpgrade(next, w, r)
+			return
+		case isSmall:
 			next.ServeHTTP(w, r)
 			return
 		}
 
-		// HTTP/1 leaves a waiting request in the socket, but that memory counts for the process too.
+		// HTTP/1 leaves a waiting request in the socket, but that memory counts for the process
+		// too.
 		body := &claimedBody{ReadCloser: r.Body, left: length, response: w}
 		defer body.end()
 		body.claim, _ = s.cfg.Intake.Claim(request.Upload{
@@ -131,7 +136,7 @@ func refuseJSON(w http.ResponseWriter, err error) {
 type claimedBody struct {
 	io.ReadCloser
 	claim *request.Claim
-	left  int64 // bytes that have not been read
+	left  int64 // bytes that have not been read; negative if that is not known
 
 	mu       sync.Mutex
 	response http.ResponseWriter // nil once the handler has returned

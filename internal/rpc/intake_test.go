@@ -9,6 +9,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -260,5 +261,33 @@ func TestFullIntake(t *testing.T) {
 		}
 		err := way(t, u, unlimited)(largeBytes)
 		require.ErrorContains(t, err, rpctypes.ErrTooManyRequests.Error())
+	})
+}
+
+// TestSocketMessages: a large message of a websocket waits for its memory, and a small one does
+// not.
+func TestSocketMessages(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		intake := request.NewIntake(1 << 20)
+		s := &Server{cfg: Config{Intake: intake, Live: live.New(live.Settings{})}}
+		other, _ := intake.Claim(request.Upload{Connection: "other", Bytes: 1 << 20})
+
+		var read atomic.Int64
+		handler := s.reserveJSON(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			for _, size := range []int{request.LargeRequest, largeBytes, largeBytes} {
+				message, _ := ReadSocketMessage(r.Context(), bytes.NewReader(make([]byte, size)), func() {})
+				read.Add(int64(len(message)))
+			}
+		}))
+		upgrade := httptest.NewRequest(http.MethodGet, "/v3/watch", nil)
+		upgrade.Header.Set("Upgrade", "websocket")
+		go handler.ServeHTTP(httptest.NewRecorder(), upgrade)
+		synctest.Wait()
+		require.EqualValues(t, request.LargeRequest, read.Load())
+
+		other.Release()
+		synctest.Wait()
+		require.EqualValues(t, request.LargeRequest+2*largeBytes, read.Load())
+		require.Zero(t, intake.Reserved())
 	})
 }

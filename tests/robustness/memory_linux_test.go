@@ -60,24 +60,21 @@ func writeBesideSlowReplica(t *testing.T, writers int) {
 	for range voters + 1 {
 		launchers = append(launchers, limitMemory(t, memoryLimit))
 	}
+	line := &slowLine{}
 	cluster := harness.StartCluster(t, harness.Dolmen, voters, harness.ClusterOptions{
-		Options:   harness.Options{NoFsync: true},
+		Options:   harness.Options{NoFsync: true, Args: []string{"--max-learners=2"}},
 		Heartbeat: 100 * time.Millisecond, Election: 3 * time.Second,
-		Launcher: func(i int) []string { return launchers[i] },
-		Advertise: func(i int, listens string) string {
-			if i < voters {
-				return listens
-			}
-			return throttle(t, listens)
-		},
+		Launcher:  func(i int) []string { return launchers[i] },
+		Advertise: func(i int, listens string) string { return line.startProxy(t, listens, i == voters) },
 	})
-	replica := cluster.PrepareReplica()
-	cluster.Restart(replica)
+	list, err := pb.NewClusterClient(cluster.Members[0].Dial()).MemberList(t.Context(), &pb.MemberListRequest{})
+	require.NoError(t, err)
+	line.voters.Store(list)
+	cluster.Restart(cluster.PrepareReplica())
 
 	ctx, cancel := context.WithTimeout(t.Context(), *memoryTime)
 	defer cancel()
-	turns := time.NewTicker(time.Second * valueBytes / bytesPerSecond)
-	defer turns.Stop()
+	begun := time.Now()
 
 	var puts atomic.Int64
 	var writing sync.WaitGroup
@@ -86,8 +83,8 @@ func writeBesideSlowReplica(t *testing.T, writers int) {
 		kv := pb.NewKVClient(cluster.Members[i%voters].Dial())
 		writing.Go(func() {
 			for ctx.Err() == nil {
-				<-turns.C
 				n := puts.Add(1)
+				<-time.After(time.Until(begun.Add(time.Duration(n) * time.Second * valueBytes / bytesPerSecond)))
 				put, err := kv.Put(t.Context(), &pb.PutRequest{Key: fmt.Append(nil, n%keys), Value: value})
 				if err == nil && n%keys == 0 {
 					_, err = kv.Compact(t.Context(), &pb.CompactionRequest{Revision: put.Header.Revision})
@@ -106,46 +103,6 @@ func writeBesideSlowReplica(t *testing.T, writers int) {
 		t.Logf("%d snapshots sent", strings.Count(m.Log(), "sending a snapshot to a member"))
 		requireSurvival(t, m)
 	}
-}
-
-// throttle returns the address of a proxy whose connections together carry 4 Mbit/s in each
-// direction.
-func throttle(t *testing.T, target string) string {
-	const chunkBytes, bytesPerSecond = 10_000, 500_000
-	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	var running sync.WaitGroup
-	t.Cleanup(func() { ln.Close(); running.Wait() }) // the members have stopped, and closed their connections
-
-	// Each direction has a lock, which a chunk holds for the time that the line needs for it.
-	var inbound, outbound sync.Mutex
-	carry := func(line *sync.Mutex, from, to net.Conn) {
-		defer from.Close()
-		defer to.Close()
-		chunk := make([]byte, chunkBytes)
-		for {
-			n, err := from.Read(chunk)
-			line.Lock()
-			<-time.After(time.Second * time.Duration(n) / bytesPerSecond)
-			line.Unlock()
-			if _, writeErr := to.Write(chunk[:n]); err != nil || writeErr != nil {
-				return
-			}
-		}
-	}
-	running.Go(func() {
-		for caller, err := ln.Accept(); err == nil; caller, err = ln.Accept() {
-			context.AfterFunc(t.Context(), func() { caller.Close() })
-			member, err := net.Dial("tcp", target)
-			if err != nil {
-				caller.Close()
-				continue
-			}
-			running.Go(func() { carry(&inbound, caller, member) })
-			running.Go(func() { carry(&outbound, member, caller) })
-		}
-	})
-	return ln.Addr().String()
 }
 
 // putInBursts sends 150 and 1,500 puts of 1 MB at once, in each way in turn, until memoryTime has

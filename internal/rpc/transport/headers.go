@@ -322,9 +322,10 @@ func validName(s string) bool {
 	return len(s) > 0
 }
 
-// frameSharingLibraries are the gRPC libraries that read the DATA frames of a stream as one sequence
-// of bytes, as the protocol demands. Small clients that were only tried against grpc-go may decode
-// one message for each frame, and lose the others. "grpc-c/" is the core of Python, C++, Ruby and PHP.
+// frameSharingLibraries are the gRPC libraries that read the DATA frames of a stream as one
+// sequence of bytes, as the protocol demands. Small clients that were only tried against grpc-go
+// may decode one message for each frame, and lose the others. "grpc-c/" is the core of Python, C++,
+// Ruby and PHP.
 var frameSharingLibraries = []string{"grpc-go/", "grpc-c/", "grpc-java-", "grpc-node-js/", "grpc-dotnet/", "tonic/"}
 
 // acceptsSharedFrames reports whether a user-agent names one of frameSharingLibraries.

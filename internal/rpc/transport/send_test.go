@@ -246,7 +246,8 @@ func TestBatchedMessages(t *testing.T) {
 	m := inPlaceAnswer{&testpb.SimpleResponse{Username: "x"}}
 	for turn := range 2 {
 		for i := range uint32(3) {
-			st := c.newStream(uint32(6*turn)+2*i+1, &requestHeader{grpc: true, sharesFrames: true, contentType: grpcContentType}, false)
+			header := &requestHeader{grpc: true, sharesFrames: true, contentType: grpcContentType}
+			st := c.newStream(uint32(6*turn)+2*i+1, header, false)
 			st.outbox.window = 1000
 			require.True(t, (&serverStream{st: st, ctx: t.Context()}).TrySend(batchedAnswer{m, &batch}))
 			require.Empty(t, c.wake)

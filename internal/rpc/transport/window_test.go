@@ -1,12 +1,14 @@
 package transport
 
 import (
+	"net"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/net/http2"
 	testpb "google.golang.org/grpc/interop/grpc_testing"
 
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
 
@@ -24,8 +26,13 @@ type uploader struct {
 	ignored         *int
 }
 
-func newUploader(t *testing.T) *uploader {
-	p := start(t, func(c *Config) { c.MaxRecvBytes = func() int { return wideWindow } })
+func newUploader(t *testing.T, changes ...func(*Config)) *uploader {
+	p := start(t, func(c *Config) {
+		c.MaxRecvBytes = func() int { return wideWindow }
+		for _, change := range changes {
+			change(c)
+		}
+	})
 	u := &uploader{
 		raw: dialRaw(t, p), initial: initialWindow,
 		windows: map[uint32]int{0: initialWindow}, unsent: map[uint32][]byte{},
@@ -34,10 +41,10 @@ func newUploader(t *testing.T) *uploader {
 	return u
 }
 
-func (u *uploader) begin(request []byte) {
+func (u *uploader) begin(message []byte) {
 	id := uint32(2*len(u.windows) - 1)
 	u.call(id, "UnaryCall")
-	u.windows[id], u.unsent[id] = u.initial, request
+	u.windows[id], u.unsent[id] = u.initial, message
 }
 
 // send sends what the windows allow, except for the last bytes of each request. It returns the
@@ -158,4 +165,13 @@ func TestWideWindowsBoundUnreadData(t *testing.T) {
 	require.LessOrEqual(t, unread, maxPartial)
 	u.begin(requestOfSize(1)) // it is not refused
 	u.awaitAnswers()
+}
+
+// TestWideWindowsNeedMemory: the connections of a server with little memory keep narrow windows.
+func TestWideWindowsNeedMemory(t *testing.T) {
+	intake := request.NewIntake(1 << 20)
+	u := newUploader(t, func(c *Config) { c.IntakeFor = func(net.Addr) *request.Intake { return intake } })
+	u.begin(requestOfSize(100_000))
+	u.awaitAnswers()
+	require.Equal(t, streamWindow, u.initial)
 }
