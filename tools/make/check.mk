@@ -73,7 +73,7 @@ compile-tags: known-go ## compiles the files behind each build tag, without link
 
 docs: known-go ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, deploy/kubernetes.yaml from the chart, the alerts' texts and table, and the checks in docs/security.md
 	$(GO) test -count=1 ./internal/config -run '^TestReference$$' -args -update-docs
-	$(GO) test -count=1 ./internal/diagnosis -run '^Test(Pages|Alerts)$$' -args -update-docs
+	$(GO) test -count=1 ./internal/diagnosis -run '^Test(Pages|Alerts|Golden)$$' -args -update-docs
 	cd tests && $(GO_ALL_ENGINES) test -count=1 ./integration -run '^Test(Monitoring|ChartFiles)$$' -args -update-docs
 	.ci/chart-programs helm
 	cd tests && $(GO) test -tags chart -count=1 ./chart -run '^TestPlainManifest$$' -args -update-docs
