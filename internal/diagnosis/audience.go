@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
@@ -35,8 +34,7 @@ func (r *Report) AdaptToMember(isUntrusted func(*Member) bool) {
 	}
 
 	r.Problems = slices.DeleteFunc(r.Problems, func(p Reported) bool {
-		return slices.Contains([]string{"member-down", "unreachable", NoMetrics}, p.Problem) &&
-			slices.Contains(names, p.Member)
+		return p.problem != nil && p.problem.mayBeCallers && slices.Contains(names, p.Member)
 	})
 	for i, p := range r.Problems {
 		r.Problems[i].Advice = cmp.Or(p.adviceAtMember, p.Advice)
@@ -80,7 +78,7 @@ func (r *Report) AdaptToTenant() {
 	r.IsTenant, r.Prefixes = true, teller.Page.OwnPrefixes
 
 	r.Problems = slices.DeleteFunc(r.Problems, func(p Reported) bool {
-		return p.Severity == Note || strings.HasPrefix(p.Problem, "prefix-")
+		return p.Severity == Note || p.problem != nil && p.problem.isPrivate
 	})
 	for i := range r.Problems {
 		r.Problems[i].Advice, r.Problems[i].Command = "Tell an administrator of the cluster", ""

@@ -4,7 +4,7 @@ import "slices"
 
 // backupProblems returns the problems with the continuous backup.
 func backupProblems() []Problem {
-	return []Problem{{
+	all := []Problem{{
 		Key: "no-backup", Severity: Note, Page: backupPage, OfCluster: true,
 		Sentence: "the cluster has no continuous backup",
 		Advice:   "Set --backup-to on all members. Until then, save snapshots",
@@ -32,6 +32,7 @@ func backupProblems() []Problem {
 		found: func(c *Cluster, m *Member) bool { // a silent source and wrong data are problems of their own
 			return isAbove("dolmen_backup_failing", 0)(c, m) && !m.Site().lacksSource() && !m.hasOtherData()
 		},
+		follows: []condition{hasLostFiles},
 	}, {
 		// It is only a note, because another program may copy the archive to a safe place.
 		Key: "backup-beside-data", Severity: Note, Page: "backup.md#a-directory",
@@ -66,4 +67,9 @@ func backupProblems() []Problem {
 		Advice:   "See why. If no member can, run dolmen backup verify elsewhere and set --backup-verify-every=0",
 		Command:  showBackup,
 	}}
+
+	for i := range all {
+		all[i].exempt = (*Member).IsReplica // it takes no part in the backup
+	}
+	return all
 }

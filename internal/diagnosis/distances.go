@@ -78,23 +78,6 @@ func (c *Cluster) findNearerVoter(leader *Member) *Member {
 	return slices.MinFunc(nearer, func(a, b *Member) int { return cmp.Compare(c.majorityTrip(a), c.majorityTrip(b)) })
 }
 
-// distanceProblems returns the note about a leader that is far from the others. No member acts on
-// it, because the clients may be near that leader.
-func distanceProblems() []Problem {
-	return []Problem{{
-		Key: "far-leader", Severity: Note, Page: "troubleshooting.md#a-distant-leader",
-		Sentence: "the leader, {member}, is far from a majority",
-		Advice:   "Every write waits for that round trip. Unless the clients are near this member, move the leader",
-		found:    func(c *Cluster, m *Member) bool { return m.Role == "leader" && c.findNearerVoter(m) != nil },
-		refine: func(c *Cluster, leader *Member, p *Problem) {
-			nearer := c.findNearerVoter(leader)
-			p.reason = fmt.Sprintf("%s, and %s from %s", formatRoundTrip(c.majorityTrip(leader)),
-				formatRoundTrip(c.majorityTrip(nearer)), nearer.Label())
-			p.Command = "dolmen ctl --endpoints={url}{flags}{user} move-leader " + nearer.ID
-		},
-	}}
-}
-
 // formatRoundTrip returns "" for 0, which stands for an unknown round trip.
 func formatRoundTrip(d time.Duration) string {
 	if d == 0 {

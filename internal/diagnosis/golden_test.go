@@ -55,7 +55,7 @@ func TestGolden(t *testing.T) {
 	}
 }
 
-// describeEffect returns the names that only after has, and with a minus those that only before has.
+// describeEffect returns the names that were added, and with a minus those that were removed.
 func describeEffect(before, after []string) string {
 	names := slices.DeleteFunc(slices.Clone(after), func(name string) bool { return slices.Contains(before, name) })
 	for _, name := range before {

@@ -1,7 +1,38 @@
 package diagnosis
 
 import (
+	"math"
+	"regexp"
+	"strconv"
+	"strings"
+
 	dto "github.com/prometheus/client_model/go"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/client/pkg/v3/types"
+)
+
+// Number is a measured value. It is NaN if it is unknown, so that no comparison with it is true.
+// JSON has null instead.
+type Number float64
+
+// IsKnown reports whether the value is known.
+func (n Number) IsKnown() bool { return !math.IsNaN(float64(n)) }
+
+// MarshalJSON implements json.Marshaler.
+func (n Number) MarshalJSON() ([]byte, error) {
+	if !n.IsKnown() {
+		return []byte("null"), nil
+	}
+	return strconv.AppendFloat(nil, float64(n), 'f', -1, 64), nil
+}
+
+var unknown = Number(math.NaN())
+
+// The values of the metric dolmen_member_disk_level.
+const (
+	diskLevelRoomy      = 0
+	diskLevelNearlyFull = 1
+	diskLevelFull       = 2
 )
 
 // Metrics are the metrics of a member by their names.
@@ -65,4 +96,57 @@ func labelOf(m *dto.Metric, name string) string {
 		}
 	}
 	return ""
+}
+
+// members returns the members that the metrics mention, without addresses. It returns nil for none.
+func (m Metrics) members() (list []*pb.Member) {
+	for _, series := range m["etcd_network_known_peers"].GetMetric() {
+		text := labelOf(series, "Remote")
+		if id, err := types.IDFromString(text); err == nil && valueOf(series) > 0 {
+			list = append(list, &pb.Member{ID: uint64(id), Name: m.nameOf(text)})
+		}
+	}
+	return list
+}
+
+// nameOf returns the name that the metrics have for the member with an ID, "" if they have none.
+func (m Metrics) nameOf(id string) string {
+	for _, series := range m["dolmen_member_disk_level"].GetMetric() {
+		if labelOf(series, "server_id") == id {
+			return labelOf(series, "name")
+		}
+	}
+	return ""
+}
+
+const alarmsMetric = "etcd_debugging_server_alarms"
+
+// LacksAlarms reports whether the metrics are of an etcd before 3.6, and show no alarm.
+func (m Metrics) LacksAlarms() bool {
+	series := m["etcd_server_version"].GetMetric()
+	if len(series) == 0 || m[alarmsMetric] != nil {
+		return false
+	}
+	version := labelOf(series[0], "server_version")
+	return strings.HasPrefix(version, "3.4.") || strings.HasPrefix(version, "3.5.")
+}
+
+// statusAlarm matches an alarm among the errors of etcd's status. etcd omits the member 0.
+var statusAlarm = regexp.MustCompile(`^(?:memberID: *(\d+) +)?alarm: *(\w+)`)
+
+// AddAlarms adds the alarms among the errors of etcd's status, as later versions report them.
+func (m Metrics) AddAlarms(errors []string) {
+	family := &dto.MetricFamily{}
+	for _, text := range errors {
+		found := statusAlarm.FindStringSubmatch(text)
+		if found == nil {
+			continue
+		}
+		id, _ := strconv.ParseUint(found[1], 10, 64) // 0 if it is omitted
+		family.Metric = append(family.Metric, &dto.Metric{Gauge: &dto.Gauge{Value: new(1.0)}, Label: []*dto.LabelPair{
+			{Name: new("server_id"), Value: new(strconv.FormatUint(id, 16))},
+			{Name: new("alarm_type"), Value: &found[2]},
+		}})
+	}
+	m[alarmsMetric] = family
 }

@@ -1,11 +1,9 @@
 package diagnosis
 
 import (
-	"fmt"
 	"regexp"
 	"slices"
 	"strconv"
-	"strings"
 )
 
 // podURL matches the peer URL of a member in a pod of the Helm chart. Its groups are the release,
@@ -30,55 +28,39 @@ func podNumber(m *Member) int {
 	return number
 }
 
-// refineForPods changes the advice of p if members seem to be down because the operator has reduced
-// the Helm chart's value replicas without removing them first. The sign of that is that the missing
-// members are those in the pods with the highest numbers. It changes only problems about a lost
-// quorum or a member that is down.
-func refineForPods(c *Cluster, m *Member, p *Problem) {
-	missing := slices.DeleteFunc(c.withoutReplicas(), func(m *Member) bool { return m.Listed == nil || m.runs() })
-	isAboutMissing := p.Key == "quorum-lost" || p.Key == "member-down" && !m.IsReplica()
-	if len(missing) == 0 || !isAboutMissing || p.Page == outvotedPage {
-		return
-	}
+// reduction describes members that seem to be down because the operator has reduced the Helm
+// chart's value replicas without removing them first.
+type reduction struct {
+	formerReplicas int
+	missingIDs     []string
+}
 
+// findReduction returns nil unless the missing members are in the pods with the highest numbers.
+func (c *Cluster) findReduction() *reduction {
 	var ids []string
 	var pods []int
-	for _, m := range missing {
-		ids, pods = append(ids, m.ID), append(pods, podNumber(m))
+	for _, m := range c.withoutReplicas() {
+		if m.Listed != nil && !m.runs() {
+			ids, pods = append(ids, m.ID), append(pods, podNumber(m))
+		}
 	}
-	firstMissing, lastMissing := slices.Min(pods), slices.Max(pods)
-	if firstMissing < 0 { // one of the missing members is in no pod
-		return
+	if len(pods) == 0 || slices.Contains(pods, -1) {
+		return nil
 	}
 
 	// Pods are numbered from 0, so after a reduction, firstMissing is the new number of replicas. A
 	// reduction is not the cause if that number is even, because the chart allows only odd numbers.
 	// Nor is it the cause if a pod with a higher number still runs.
+	firstMissing := slices.Min(pods)
 	runsLaterPod := func(m *Member) bool { return m.runs() && podNumber(m) > firstMissing }
 	if firstMissing%2 == 0 || slices.ContainsFunc(c.own(), runsLaterPod) {
-		return
+		return nil
 	}
 
 	// The former value of replicas was odd too, and large enough for the last missing pod.
-	formerReplicas := lastMissing + 1
+	formerReplicas := slices.Max(pods) + 1
 	if formerReplicas%2 == 0 {
 		formerReplicas++
 	}
-	p.Page = "kubernetes.md#scaling"
-	restore := fmt.Sprintf("If replicas was reduced, set it back to %d: the volumes still have all data",
-		formerReplicas)
-	p.IfLostAdvice, p.IfLost = "", ""
-	if !c.HasQuorum() {
-		p.Advice = restore + ". Delete no volume. Otherwise, see why the pods do not run. " +
-			"Only if their volumes are lost, restore a backup"
-		return
-	}
-	p.Advice = restore + ". Otherwise, see why the pod does not run"
-	if c.hasCorruptVoter() { // the removal would be refused
-		p.Command, p.isFirstTry = "", false
-		return
-	}
-	p.Advice += ". To keep the cluster smaller, remove the members of the missing pods"
-	p.Command = "dolmen cluster remove " + strings.Join(ids, " ") + " {access}"
-	p.isFirstTry = false
+	return &reduction{formerReplicas, ids}
 }

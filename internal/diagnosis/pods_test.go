@@ -50,8 +50,7 @@ func TestNoRemovalBesideCorruptPod(t *testing.T) {
 			a[0].Metrics["etcd_debugging_server_alarms"] = series("x", 1, "server_id", "1", "alarm_type", kind)["x"]
 			a[2] = Answer{Address: a[2].Address, Error: "no such host"}
 		})
-		p := Problem{Key: "member-down"}
-		refineForPods(c, c.Members[0], &p)
+		p := explainMemberDown(c, c.Members[2])
 		require.Equal(t, kind != "CORRUPT", strings.Contains(p.Command, "cluster remove"), kind)
 	}
 }

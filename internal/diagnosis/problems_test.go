@@ -231,10 +231,12 @@ func TestMetricsElsewhere(t *testing.T) {
 // TestSnapshotNames: a command that is repeated does not overwrite the snapshot that it saved
 // before.
 func TestSnapshotNames(t *testing.T) {
-	for _, p := range Problems() {
-		if _, name, found := strings.Cut(p.Command, "snapshot save "); found {
-			require.Contains(t, name, "$(date ", p.Key)
-		}
+	texts, err := os.ReadFile("testdata/problems.txt")
+	require.NoError(t, err)
+	names := regexp.MustCompile(`snapshot save \S+`).FindAllString(string(texts), -1)
+	require.NotEmpty(t, names)
+	for _, name := range names {
+		require.Contains(t, name, "$(date")
 	}
 }
 

@@ -2,28 +2,8 @@ package diagnosis
 
 import (
 	"slices"
-	"strings"
 
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
-)
-
-// HandshakeFailure says why TLS refuses a new connection from a member to another one.
-type HandshakeFailure struct {
-	// Error is that of the handshake. While authentication is on, only users get it.
-	Error string `json:"error,omitempty"`
-	// IsOwn says that the certificate of the connecting member was refused, not that of the other.
-	IsOwn bool `json:"own,omitempty"`
-}
-
-// The reasons in an Answer for a member whose TLS does not fit the caller's flags.
-const (
-	UnknownAuthority = "its certificate is signed by an unknown authority: give --cacert, " +
-		"or correct the member's --cert-file"
-	OtherClusterKey  = "it has a cluster key that this command lacks: give the members' file as --cluster-key"
-	NeedsTLS         = "it may need TLS: write https:// and give --cacert, or give --cluster-key"
-	LacksTLS         = "it has no TLS: give it its --cluster-key or certificates, or write http:// if it never had any"
-	NeedsCertificate = "it requires a client certificate: give --cert and --key"
 )
 
 // refusalTo returns why m cannot make a new connection to another member.
@@ -102,69 +82,4 @@ func (c *Cluster) MustKeepRunning(m *Member) bool {
 	refusers = slices.DeleteFunc(refusers, (*Member).IsReplica)
 	return works && (m.CertificateDays < 0 || len(refusers) > 0 ||
 		m.Metrics.Value("dolmen_tls_file_outdated") > 0 || m.hasInvalidConfig())
-}
-
-// refusalProblems returns the problems of members that do not accept each other's certificates.
-func refusalProblems() []Problem {
-	advise := func(refusers string) string {
-		return "Correct the file of its --peer-cert-file, and of --peer-client-cert-file if it has one. " +
-			"If they are right, correct the --peer-trusted-ca-file of " + refusers + ". " +
-			"That needs no restart. Restart no member before, because only the open connections still work"
-	}
-	return []Problem{{
-		Key: "certificate-refused", Severity: Warning, Page: "security.md#new-certificates",
-		Sentence: "the peer certificate of {member} is refused, so new connections between members fail",
-		Advice:   advise("the members that refuse it"),
-		found: func(c *Cluster, m *Member) bool {
-			refusers, _ := c.refusersOf(m)
-			return len(refusers) > 0
-		},
-		refine: func(c *Cluster, m *Member, p *Problem) {
-			refusers, reason := c.refusersOf(m)
-			p.Advice, p.reason = advise(telemetry.ReplaceUnprintable(NameMembers(refusers))), reason
-			if slices.ContainsFunc(c.own(), func(o *Member) bool { return o.settings["cluster-key"] != "" }) {
-				p.Page = "security.md#replace-the-cluster-key"
-				p.Advice = "Give all members the same file as --cluster-key. That needs no restart"
-			}
-			if slices.ContainsFunc(refusers, (*Member).isEtcd) {
-				p.Advice += ". Only etcd needs a restart to read a changed --peer-trusted-ca-file"
-			}
-		},
-	}}
-}
-
-// refineForRefusals keeps the advice for an effect of a refused certificate from blaming the
-// network.
-func refineForRefusals(c *Cluster, m *Member, p *Problem) {
-	const first = "Correct the refused peer certificates first"
-	switch p.Key {
-	case NoLeader, replicaCutOff, NoReads, "hangs":
-		if c.hasRefusal(m) {
-			p.Advice, p.adviceAtMember = first, ""
-		}
-	case "quorum-lost":
-		if slices.ContainsFunc(c.withoutReplicas(), c.hasRefusal) {
-			p.Advice = first + ". If the problem stays: " + p.Advice
-		}
-	}
-}
-
-// refineForOtherAuthority blames the certificate of a member that the caller distrusts, if the
-// caller trusts that of another member.
-func refineForOtherAuthority(c *Cluster, m *Member, p *Problem) {
-	isTrusted := func(other *Member) bool { return other.Error == "" && strings.HasPrefix(other.Address, "https:") }
-	if !slices.ContainsFunc(c.own(), isTrusted) {
-		return
-	}
-	switch m.Error {
-	case OtherClusterKey:
-		p.reason = "it has another cluster key than other members"
-		p.Advice = "Replace the file of its --cluster-key by a copy of theirs; no restart is needed"
-		p.adviceAtMember, p.Command = p.Advice, ""
-	case UnknownAuthority:
-		p.reason = "its certificate is signed by an unknown authority, unlike those of other members"
-		p.Advice = "Its --cert-file is probably wrong. Replace that file and its key; no restart is needed. " +
-			"If the authority is new, add it to the file of --cacert, also at all clients"
-		p.adviceAtMember = "Its --cert-file is probably wrong. Replace that file and its key; no restart is needed"
-	}
 }

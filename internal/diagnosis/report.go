@@ -9,9 +9,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// NoResponse is the reason in an Answer for a request that has timed out.
-const NoResponse = "no response in time"
-
 // Caller says how an operator has reached a cluster. Suggested commands reach it in the same way.
 type Caller struct {
 	Endpoints     []string
@@ -49,7 +46,7 @@ type Reported struct {
 	Advice   string `json:"advice"`
 	Command  string `json:"command"`
 	Page     string `json:"page"`
-	// IfLostAdvice and IfLost are as in Problem.
+	// IfLostAdvice and IfLost are as in Text.
 	IfLostAdvice string `json:"advice_if_lost,omitempty"`
 	IfLost       string `json:"command_if_lost,omitempty"`
 	// FirstCommand is set only by ForScripts.
@@ -57,11 +54,14 @@ type Reported struct {
 	// Settings are those that the member needs to agree with the others.
 	Settings []Setting `json:"settings,omitempty"`
 
-	adviceAtMember string // as in Problem
-	isFirstTry     bool   // as in Problem
+	problem *Problem // nil if only an audience has the problem
+	subject *Member  // the one that Member names, or nil
 
-	subject *Member // the one that Member names, or nil
-	reason  string  // the part of Sentence in parentheses
+	// Sentence consists of claim and reason, see withReason.
+	claim, reason string
+
+	adviceAtMember string // as in Text
+	isFirstTry     bool   // as in Text
 }
 
 // ForScripts returns the problems for the output in JSON. People see first how to start a stopped
@@ -97,38 +97,27 @@ func (c *Caller) Report(cluster *Cluster) *Report {
 		// Values in sentences only have to be printable. In commands, they are quoted for a shell.
 		inSentence := c.placeholders(cluster, f, printable)
 		inCommand := c.placeholders(cluster, f, func(word string) string { return telemetry.ShellLine(word) })
+		claim, reason := inSentence.Replace(f.Sentence), printable(f.reason)
 		r := Reported{
 			Problem:  f.Key,
 			Severity: f.Severity,
 			Page:     f.Page,
-			Sentence: inSentence.Replace(f.Sentence),
+			Sentence: withReason(claim, reason),
 			Advice:   inSentence.Replace(f.Advice),
 			Command:  cmp.Or(inCommand.Replace(f.Command), c.StatusCommand),
 
 			IfLostAdvice: f.IfLostAdvice,
 			IfLost:       inCommand.Replace(f.IfLost),
+			Settings:     f.settings,
 
+			problem:        f.problem,
+			claim:          claim,
+			reason:         reason,
 			adviceAtMember: f.adviceAtMember,
 			isFirstTry:     f.isFirstTry,
 		}
-		if !f.OfCluster {
+		if !f.problem.OfCluster {
 			r.Member, r.subject = cmp.Or(m.Name, m.ID), m
-		}
-
-		// If an error explains the problem, it follows the sentence in parentheses. Two problems
-		// have an error field of their own. All others get m.Error, which is empty if m answers.
-		reason := cmp.Or(f.reason, m.Error)
-		switch f.Key {
-		case NoMetrics:
-			reason = m.Unread
-		case NoReads:
-			reason = m.ReadError
-		case SettingsDiffer: // keeps m.Error, and also lists the settings to correct
-			r.Settings = cluster.Corrections(m)
-		}
-		if reason != "" {
-			r.reason = printable(reason)
-			r.Sentence += " (" + r.reason + ")"
 		}
 		all = append(all, r)
 	}
@@ -136,6 +125,14 @@ func (c *Caller) Report(cluster *Cluster) *Report {
 		Cluster: cluster, Tolerance: cluster.Tolerance(), Problems: all, Prefixes: cluster.Prefixes(),
 		statusCommand: c.StatusCommand,
 	}
+}
+
+// withReason returns a sentence in which the reason, if there is one, follows in parentheses.
+func withReason(claim, reason string) string {
+	if reason == "" {
+		return claim
+	}
+	return claim + " (" + reason + ")"
 }
 
 // placeholders returns a replacer that fills in the placeholders of a finding.
@@ -234,18 +231,6 @@ func (m *Member) noun() string {
 	return "member"
 }
 
-// NameMembers returns the names of members for a sentence, as in "members b, c".
-func NameMembers(members []*Member) string {
-	var names []string
-	for _, m := range members {
-		names = append(names, cmp.Or(m.Name, m.ID))
-	}
-	if len(names) == 1 {
-		return "member " + names[0]
-	}
-	return "members " + strings.Join(names, ", ")
-}
-
 // describeCorrections says how to give a member some settings, as a part of a sentence.
 func describeCorrections(settings []Setting) string {
 	var edits, steps []string
@@ -266,9 +251,6 @@ func describeCorrections(settings []Setting) string {
 	return strings.Join(steps, ", ")
 }
 
-// EnvironmentFile has the settings of a member that systemd runs.
-const EnvironmentFile = "/etc/dolmen/dolmen.env"
-
 // countDays returns a number of whole days that remain, in words.
 func countDays(days Number) string {
 	switch days {
@@ -278,4 +260,9 @@ func countDays(days Number) string {
 		return "1 day"
 	}
 	return fmt.Sprintf("%.0f days", days)
+}
+
+// NeedsUser reports whether members have withheld something from the operator for lack of a user.
+func (c *Cluster) NeedsUser() bool {
+	return c.isListHidden || c.hidesDifferences() || c.hidesPrefixes() || c.Site != nil && c.Site.IsRedacted
 }

@@ -6,43 +6,6 @@ import (
 	"strings"
 )
 
-// SecurityFacts has what "dolmen status --security" needs to know of a member besides its Settings.
-type SecurityFacts struct {
-	// Authentication says that requests need a user.
-	Authentication bool `json:"authentication"`
-	// SharedAuthority says that the peer port accepts the certificates of clients.
-	SharedAuthority bool `json:"shared_authority"`
-	// RefusesEmptyPasswords is true if no login with an empty password succeeds. Up to release 1.4,
-	// that takes --strict-security, and this field is missing.
-	RefusesEmptyPasswords bool `json:"refuses_empty_passwords,omitempty"`
-	// KeyFile is Open if all users of the machine can read or write the file of --cluster-key.
-	KeyFile Exposure `json:"key_file,omitempty"`
-	// HTTPURLs and MetricsURLs are those of --listen-client-http-urls and --listen-metrics-urls.
-	HTTPURLs    []string `json:"http_urls"`
-	MetricsURLs []string `json:"metrics_urls"`
-}
-
-// Probes has what the command has found out from outside about a member that tells no
-// SecurityFacts.
-type Probes struct {
-	// Authentication is Open if the member ignores a wrong token, and Closed if it refuses one.
-	Authentication Exposure
-	// PeersNeedNoCertificate says that the peer port has answered a request without a certificate.
-	PeersNeedNoCertificate bool
-	// PeersAcceptClient says that the peer port has answered only with the operator's certificate.
-	PeersAcceptClient bool
-}
-
-// Exposure is the result of a SecurityCheck.
-type Exposure string
-
-// The values of Exposure. An empty one means Unknown.
-const (
-	Closed  Exposure = "closed"
-	Unknown Exposure = "unknown"
-	Open    Exposure = "open"
-)
-
 func openIf(isOpen bool) Exposure {
 	if isOpen {
 		return Open
@@ -169,11 +132,13 @@ func (m *Member) keyFileExposure() Exposure {
 
 // accessChecks returns the checks of authentication and of what --strict-security forbids.
 func accessChecks() []SecurityCheck {
+	const setStrict = "Set --strict-security (Dolmen only)"
+
 	// strict returns a check that is open unless the member has --strict-security.
 	strict := func(key, sentence string) SecurityCheck {
 		return SecurityCheck{
 			Key: key, Sentence: sentence, Page: "security.md#stricter-than-etcd",
-			Advice: "Set --strict-security (Dolmen only)",
+			Advice: setStrict,
 			told:   bySettings(func(s Settings) bool { return s["strict-security"] == "" }),
 			seen:   func(m *Member) Exposure { return seenOpenIf(m.isOlder()) },
 		}
@@ -183,7 +148,7 @@ func accessChecks() []SecurityCheck {
 	// each client counts as an administrator. So this check is closed only with both the flag and
 	// authentication.
 	debugPaths := strict("debug-paths", "all clients can read /debug/vars, and /debug/pprof if it is on")
-	debugPaths.Advice += ", and turn authentication on"
+	debugPaths.Advice = setStrict + ", and turn authentication on"
 	debugPaths.told = func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
 		return openIf(s["strict-security"] == "" || !f.Authentication)
 	}
@@ -267,9 +232,6 @@ func recordChecks() []SecurityCheck {
 	}}
 }
 
-// isEtcd reports whether the member has answered as a member of etcd.
-func (m *Member) isEtcd() bool { return strings.HasPrefix(m.Build, "etcd ") }
-
 // isOlder reports whether the member has answered, and runs a program without SecurityFacts.
 func (m *Member) isOlder() bool {
 	if m.Page != nil {
@@ -304,15 +266,6 @@ type SecurityResult struct {
 	Open    []string `json:"open"`
 	Unknown []string `json:"unknown"`
 	Closed  []string `json:"closed"`
-}
-
-// Label returns the name of the member, or else its ID or its address.
-// If members share a name, it returns the ID.
-func (m *Member) Label() string {
-	if m.hasNamesake {
-		return m.ID
-	}
-	return cmp.Or(m.Name, m.ID, m.Address)
 }
 
 // CheckSecurity runs each check on each member, and returns one result for each check. A check is
@@ -389,20 +342,4 @@ func (c *Cluster) ExplainUnknown(m *Member) string {
 	// The member has answered, but without the parts for administrators, although other members
 	// have sent theirs.
 	return "it did not accept the administrator. It may lag, or lack TLS: a password never goes from https to http"
-}
-
-// securityProblems has what "dolmen status" and the alerts report even without --security.
-func securityProblems() []Problem {
-	return []Problem{{
-		Key: "shared-authority", Severity: Note, Page: "security.md#the-peer-port", OfCluster: true,
-		Sentence: "a client's certificate can be used at the peer port, which gives access to all data",
-		Advice:   "See what is open, and which settings close it",
-		Command:  "dolmen status --security --endpoints={endpoints}{flags}{user}",
-		found:    func(_ *Cluster, m *Member) bool { return m.TellsSecurity() && m.Page.Security.SharedAuthority },
-	}, {
-		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "security.md#many-wrong-passwords",
-		Sentence: "many logins fail at {member}",
-		Advice: "A client has an outdated password, or guesses passwords. " +
-			"If the audit log records logins, it shows the client's address and the user name",
-	}}
 }

@@ -154,14 +154,3 @@ func (a *Answer) findKnownIDs() map[types.ID]bool {
 	}
 	return ids
 }
-
-// compareBool orders false before true.
-func compareBool(a, b bool) int {
-	switch {
-	case a == b:
-		return 0
-	case a:
-		return 1
-	}
-	return -1
-}

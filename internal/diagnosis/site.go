@@ -12,81 +12,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
-// Site returns the member's view of the sites, nil if it has told none.
-func (a *Answer) Site() *SitePage {
-	if a.Page == nil {
-		return nil
-	}
-	return a.Page.Site
-}
-
-// IsReadOnly reports whether the site refuses writes. p may be nil.
-func (p *SitePage) IsReadOnly() bool { return p != nil && !(&site.Record{Role: p.Role}).IsWritable() }
-
-// AwaitsFirstCopy reports whether the site is a new standby, which serves no clients. p may be nil.
-func (p *SitePage) AwaitsFirstCopy() bool { return p != nil && p.Standby != nil && p.Standby.IsEmpty }
-
-// HasTwoPrimaries reports whether both sites accept writes, other than in a drill.
-func (p *SitePage) HasTwoPrimaries() bool { return p.hasOldSite() && p.Other.Role == site.Primary }
-
-// hasOldSite reports whether the site has taken over from another one, and still watches it.
-func (p *SitePage) hasOldSite() bool { return p.Role == site.Primary && p.Other != nil }
-
-// hiddenText replaces a text that only administrators may see.
-const hiddenText = "only administrators see the details"
-
-// Redacted returns a copy with only numbers and conditions. It has no addresses, paths or texts
-// of errors. p may be nil.
-func (p *SitePage) Redacted() *SitePage {
-	if p == nil {
-		return nil
-	}
-
-	shown := &SitePage{Role: p.Role, IsRedacted: true, EtcdPassedFork: p.EtcdPassedFork, Opening: hide(p.Opening)}
-	if o := p.Other; o != nil {
-		shown.Other = &OtherSite{
-			Cluster: o.Cluster, Role: o.Role, SilentSeconds: o.SilentSeconds, Error: hide(o.Error),
-			RefusesLogin: o.RefusesLogin,
-		}
-	}
-	if p.Successor != nil {
-		shown.Successor = &OtherSite{Cluster: p.Successor.Cluster}
-	}
-	if p.Missed != nil {
-		shown.Missed = &MissedDeletions{Count: p.Missed.Count, HasGap: p.Missed.HasGap}
-	}
-	if p.Standby != nil {
-		shown.Standby = new(p.Standby.redacted())
-	}
-	for _, s := range p.Standbys {
-		shown.Standbys = append(shown.Standbys,
-			KnownStandby{Cluster: s.Cluster, SilentSeconds: s.SilentSeconds, StandbyState: s.redacted()})
-	}
-	return shown
-}
-
-func hide(text string) string {
-	if text == "" {
-		return ""
-	}
-	return hiddenText
-}
-
-func (s *StandbyState) redacted() StandbyState {
-	shown := StandbyState{
-		Behind: s.Behind, LagSeconds: s.LagSeconds, NeedsCopy: s.NeedsCopy, IsRootOnly: s.IsRootOnly,
-		IsSwitching: s.IsSwitching, Error: hide(s.Error), Stopped: hide(s.Stopped),
-		GatewayError: hide(s.GatewayError),
-	}
-	if len(s.Risks) > 0 {
-		shown.Risks = []string{hiddenText}
-	}
-	if len(s.LockOuts) > 0 {
-		shown.LockOuts = []string{hiddenText}
-	}
-	return shown
-}
-
 // mergeSites combines the members' views. It returns nil if the cluster has no second site.
 func mergeSites(members []*Member) *SitePage {
 	members = slices.DeleteFunc(slices.Clone(members), func(m *Member) bool { return m.Site() == nil })
@@ -122,16 +47,6 @@ func mergeSites(members []*Member) *SitePage {
 		return cmp.Compare(a.Cluster, b.Cluster)
 	})
 	return &merged
-}
-
-// OldSite returns the site from which this primary has taken over. It returns nil if there is none,
-// or if that site is among Standbys.
-func (p *SitePage) OldSite() *OtherSite {
-	isOther := func(s KnownStandby) bool { return s.Cluster == p.Other.Cluster }
-	if !p.hasOldSite() || slices.ContainsFunc(p.Standbys, isOther) {
-		return nil
-	}
-	return p.Other
 }
 
 // Summary describes the role of the site and the state of the other ones, in sentences.

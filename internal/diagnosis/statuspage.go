@@ -1,6 +1,11 @@
 package diagnosis
 
 import (
+	"slices"
+	"time"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc/retention"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -97,3 +102,111 @@ type ListedMember struct {
 	ClientURLs []string `json:"client_urls"`
 	IsLearner  bool     `json:"learner"`
 }
+
+// IsReplica reports whether the member that has sent the page is a read replica.
+func (p *StatusPage) IsReplica() bool {
+	return hasReplicaMark(p.Member) && p.Voters != nil && !slices.Contains(p.Voters, p.Member)
+}
+
+func hasReplicaMark(id string) bool {
+	number, err := types.IDFromString(id)
+	return err == nil && membership.HasReplicaMark(uint64(number))
+}
+
+// The values of StatusPage.Compactor, which says what removes old revisions besides the size.
+const (
+	CompactorNone      = "none"
+	CompactorRetention = "retention" // --auto-compaction-retention
+	CompactorOther     = "other"     // kube-apiserver, or the source of a standby
+)
+
+// Ages has the seconds since a member's last events, by its own clock. 0 means that there was none.
+type Ages struct {
+	Start Number `json:"start,omitempty"`
+	// Restart equals Start if the member has run before.
+	Restart   Number `json:"restart,omitempty"`
+	NewLeader Number `json:"new_leader,omitempty"`
+	BackupGap Number `json:"backup_gap,omitempty"`
+}
+
+// Move describes a member that runs at another peer URL than its cluster has stored. While
+// authentication is on, only users get its fields.
+type Move struct {
+	// URL is the new peer URL.
+	URL string `json:"url,omitempty"`
+	// Obstacle says why the member's --new-peer-urls has no effect yet.
+	Obstacle string `json:"obstacle,omitempty"`
+}
+
+// UsedForce describes a --force-new-cluster that a running member still has. A restart with the
+// same flags ignores it.
+type UsedForce struct {
+	// Refused is true if the member has stayed in its old cluster, because another one may have
+	// run.
+	Refused bool `json:"refused"`
+	// Record is the file whose removal makes the member obey the flag. Only administrators get it.
+	Record string `json:"record,omitempty"`
+}
+
+// HandshakeFailure says why TLS refuses a new connection from a member to another one.
+type HandshakeFailure struct {
+	// Error is that of the handshake. While authentication is on, only users get it.
+	Error string `json:"error,omitempty"`
+	// IsOwn says that the certificate of the connecting member was refused, not that of the other.
+	IsOwn bool `json:"own,omitempty"`
+}
+
+// ClientCertificate is a certificate that a client uses.
+type ClientCertificate struct {
+	// Subject can have any characters.
+	Subject string `json:"subject"`
+	// Host is the address of one client with the certificate, if it has one.
+	Host    string    `json:"host,omitempty"`
+	Expires time.Time `json:"expires"`
+}
+
+// KeyUse says how far a member has come in the replacement of its cluster key.
+type KeyUse struct {
+	// Keys are the IDs of the keys in its file. The first one signs. Newest was created last.
+	Keys   []string `json:"keys"`
+	Newest string   `json:"newest"`
+	// OldClients are connected with a certificate of another key than the newest.
+	OldClients []ClientCertificate `json:"old_clients,omitempty"`
+}
+
+// SecurityFacts has what "dolmen status --security" needs to know of a member besides its Settings.
+type SecurityFacts struct {
+	// Authentication says that requests need a user.
+	Authentication bool `json:"authentication"`
+	// SharedAuthority says that the peer port accepts the certificates of clients.
+	SharedAuthority bool `json:"shared_authority"`
+	// RefusesEmptyPasswords is true if no login with an empty password succeeds. Up to release 1.4,
+	// that takes --strict-security, and this field is missing.
+	RefusesEmptyPasswords bool `json:"refuses_empty_passwords,omitempty"`
+	// KeyFile is Open if all users of the machine can read or write the file of --cluster-key.
+	KeyFile Exposure `json:"key_file,omitempty"`
+	// HTTPURLs and MetricsURLs are those of --listen-client-http-urls and --listen-metrics-urls.
+	HTTPURLs    []string `json:"http_urls"`
+	MetricsURLs []string `json:"metrics_urls"`
+}
+
+// Exposure is the result of a SecurityCheck.
+type Exposure string
+
+// The values of Exposure. An empty one means Unknown.
+const (
+	Closed  Exposure = "closed"
+	Unknown Exposure = "unknown"
+	Open    Exposure = "open"
+)
+
+// The faults of a disk, other than too few free bytes, that count like a full disk. They are labels
+// of the metric dolmen_disk_fault, and keys of problems.
+const (
+	FilesGone  = "files-gone"
+	Unwritable = "unwritable"
+	FewInodes  = "few-inodes"
+)
+
+// DiskFaults returns all these faults.
+func DiskFaults() []string { return []string{FilesGone, Unwritable, FewInodes} }

@@ -103,13 +103,12 @@ func (c *Cluster) mergeProblems(all []Reported) (merged []Reported) {
 
 	for _, p := range all {
 		switch sharers := sharersOf[kindOf(p)]; {
-		case p.subject == nil:
-			short := strings.Join(shortenList(strings.Split(p.reason, "; ")), "; ")
-			p.Sentence = strings.Replace(p.Sentence, p.reason, short, 1)
+		case p.subject == nil && p.reason != "":
+			p.Sentence = withReason(p.claim, strings.Join(shortenList(strings.Split(p.reason, "; ")), "; "))
 		case !c.mayOmit(p.subject), len(sharers) <= fewLearners:
 		case p.subject == sharers[0]:
 			others := sharers[1:]
-			p.Sentence += fmt.Sprintf(". The same is true of %d more %ss: %s",
+			p.Sentence = fmt.Sprintf("%s. The same is true of %d more %ss: %s", withReason(p.claim, p.reason),
 				len(others), p.subject.noun(), nameFirst(others))
 		default:
 			continue

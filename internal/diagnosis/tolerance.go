@@ -130,50 +130,6 @@ func (c *Cluster) judgeVoters() (v Voters, limits []string, isCertain bool) {
 	return v, limits, isCertain
 }
 
-// Faults returns the faults that the member states, and those that the survey has seen. The metrics
-// stand in for the statement of etcd and of version 1.0.
-func (m *Member) Faults() membership.Faults {
-	metric := m.Metrics.Value
-	applied := metric("etcd_server_proposals_applied_total")
-	level := metric("dolmen_member_disk_level", "server_id", m.ID)
-	hasCaughtUp := m.Error == "" && metric("etcd_server_has_leader") > 0 && m.Lag >= 0 &&
-		membership.HasCaughtUp(uint64(applied), uint64(applied+m.Lag))
-	faults := membership.Silent.If(!m.runs() || m.Hangs) |
-		membership.CertificateExpired.If(m.CertificateDays < 0) |
-		membership.FilesGone.If(m.diskFault() == FilesGone) |
-		membership.Unwritable.If(m.diskFault() == Unwritable) |
-		membership.DiskFull.If(level == diskLevelFull) |
-		membership.DiskLow.If(level > diskLevelRoomy) |
-		membership.DiskStalled.If(metric("dolmen_disk_stalled") > 0) |
-		membership.OtherData.If(m.hasOtherData()) |
-		membership.DisputedData.If(m.corrupt && !m.hasOtherData()) |
-		membership.BeingReplaced.If(m.isBeingReplaced()) |
-		membership.Behind.If(!hasCaughtUp)
-	if m.Page != nil {
-		faults |= m.Page.Faults &^ (membership.NoLeader | membership.Lags) // the read is the better proof
-	}
-
-	switch {
-	case !m.IsChecked(), !m.Serves && m.ReadError == "":
-		return faults | membership.Unchecked
-	case m.Serves: // the read has proved that the member has all committed entries
-		return faults
-	case metric("etcd_server_has_leader") == 0:
-		return faults | membership.NoLeader
-	case m.Lag == 0 && (m.Page == nil || !m.Page.Forwards):
-		return faults | membership.NoReads
-	}
-	return faults | membership.Lags
-}
-
-// connectionsTo returns the number of connections that m reports to another member.
-func (m *Member) connectionsTo(other *Member) Number {
-	return m.Metrics.Value("etcd_network_active_peers", "Remote", other.ID)
-}
-
-// isCut reports whether one of two members says that it is not connected to the other.
-func isCut(a, b *Member) bool { return a.connectionsTo(b) == 0 || b.connectionsTo(a) == 0 }
-
 // isLinked reports whether two members that serve reads are known to be connected. Members without
 // a status page can count a connection that has ended, so two of them prove nothing, unless one is
 // the leader, which has confirmed the other's read.
@@ -199,21 +155,4 @@ func (c *Cluster) describeCuts() string {
 		}
 	}
 	return strings.Join(pairs, "; ")
-}
-
-// toleranceProblems returns the problems of a cluster that serves, but may not after a failure.
-func toleranceProblems() []Problem {
-	const page = "troubleshooting.md#failure-tolerance"
-	return []Problem{{
-		Key: "link-cut", Severity: Warning, Page: page, OfCluster: true,
-		Sentence: "members are not connected to each other, which matters when the leader stops",
-		Advice: "Check the network and firewalls between them, in both directions: " +
-			"each member must reach the peer URL of every other one. Their logs have the error",
-		found:  func(c *Cluster, _ *Member) bool { return c.describeCuts() != "" },
-		refine: func(c *Cluster, _ *Member, p *Problem) { p.reason = c.describeCuts() },
-	}, {
-		Key: "tolerance", Severity: Warning, Alert: "DolmenToleranceReduced", Page: page,
-		Sentence: "the failure tolerance is lower than it should be for this number of voters",
-		Advice:   "Run `dolmen status`, which names the members and links that do not count",
-	}}
 }

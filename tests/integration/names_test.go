@@ -106,7 +106,14 @@ func TestPagesNameWhatExists(t *testing.T) {
 func TestProblemsNameWhatExists(t *testing.T) {
 	known := knownFlags(t)
 	for _, p := range diagnosis.Problems() {
-		checkNames(t, known, p.Key, p.Sentence+" "+p.Advice+" "+p.IfLostAdvice)
+		checkNames(t, known, p.Key, p.Sentence+" "+p.Advice)
+	}
+
+	// The golden file has the texts that depend on the situation.
+	for line := range strings.Lines(readText(t, "../../internal/diagnosis/testdata/problems.txt")) {
+		if !strings.HasPrefix(line, "\tcommand") {
+			checkNames(t, known, "problems.txt", line)
+		}
 	}
 }
 

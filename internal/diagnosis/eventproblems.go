@@ -15,22 +15,6 @@ const (
 	recentGapAge = 24 * time.Hour
 )
 
-// Ages has the seconds since a member's last events, by its own clock. 0 means that there was none.
-type Ages struct {
-	Start Number `json:"start,omitempty"`
-	// Restart equals Start if the member has run before.
-	Restart   Number `json:"restart,omitempty"`
-	NewLeader Number `json:"new_leader,omitempty"`
-	BackupGap Number `json:"backup_gap,omitempty"`
-}
-
-func (m *Member) ages() Ages {
-	if m.Page == nil {
-		return Ages{}
-	}
-	return m.Page.Ages
-}
-
 func isWithin(age Number, limit time.Duration) bool { return age > 0 && float64(age) < limit.Seconds() }
 
 func formatAge(seconds Number) string {
@@ -64,14 +48,14 @@ func eventProblems() []Problem {
 func noteEvents(p Problem, describe func(*Member) string) Problem {
 	p.Severity, p.OfCluster = Note, true
 	p.found = func(_ *Cluster, m *Member) bool { return describe(m) != "" }
-	p.refine = func(c *Cluster, _ *Member, p *Problem) {
+	p.explain = func(c *Cluster, _ *Member) Text {
 		var events []string
 		for _, m := range c.own() {
 			if event := describe(m); event != "" {
 				events = append(events, m.Label()+": "+event)
 			}
 		}
-		p.reason = strings.Join(events, "; ")
+		return Text{reason: strings.Join(events, "; ")}
 	}
 	return p
 }
