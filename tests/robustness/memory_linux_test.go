@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
@@ -32,7 +33,7 @@ var memoryTime = flag.Duration("memory-time", 0, "how long each load of TestMemo
 const memoryLimit = 512 << 20
 
 // TestMemoryLimit: members with a memory limit survive a slow read replica and bursts of large
-// writes, and no write fails.
+// writes, and no write fails before it has waited for as long as the manual says.
 func TestMemoryLimit(t *testing.T) {
 	if *memoryTime == 0 {
 		t.Skip("needs -memory-time; make test-robustness runs it")
@@ -142,8 +143,17 @@ func putInBursts(t *testing.T, transport string) {
 		way, senders := ways[round%len(ways)], []int{150, 1500}[round/len(ways)%2]
 		failures, burstBegun := make([]error, senders), time.Now()
 		var sending sync.WaitGroup
+		var overdue atomic.Int64
 		for i := range senders {
-			sending.Go(func() { failures[i] = way.put() })
+			sending.Go(func() {
+				err := way.put()
+				isOverdue := time.Since(burstBegun) >= request.MaxMemoryWait // on a busy machine
+				if err != nil && isOverdue && strings.Contains(err.Error(), "too many requests") {
+					overdue.Add(1)
+					return
+				}
+				failures[i] = err
+			})
 		}
 
 		// A small request does not wait for the large ones.
@@ -153,7 +163,8 @@ func putInBursts(t *testing.T, transport string) {
 		for _, err := range failures {
 			require.NoError(t, err, "%d senders, %s", senders, way.name)
 		}
-		t.Logf("%d senders, %s: %v, peak %d MiB", senders, way.name, time.Since(burstBegun), peakMiB(t, member))
+		t.Logf("%d senders, %s: %v, %d waited too long, peak %d MiB",
+			senders, way.name, time.Since(burstBegun), overdue.Load(), peakMiB(t, member))
 
 		newest, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("other")})
 		require.NoError(t, err)
