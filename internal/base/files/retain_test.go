@@ -99,17 +99,20 @@ func TestRetainerDuringHeavyWrites(t *testing.T) {
 // TestRetainerOfSmallStore: while copies seem to run all the time, the retained files stay in
 // proportion to the store.
 func TestRetainerOfSmallStore(t *testing.T) {
-	const fileBytes = 8 << 20
-	for store, want := range map[int64]int64{20 << 20: minRetainedBytes, 200 << 20: 400 << 20} {
+	for _, c := range []struct{ store, perSecond, want int64 }{
+		{20 << 20, 2 << 20, minRetainedBytes},
+		{200 << 20, 8 << 20, 400 << 20},
+		{20 << 20, 8 << 20, 240 << 20}, // a quick copy still finds all files
+	} {
 		r := &Retainer{cfg: Retention{Remove: func(string) error { return nil }, Copies: &CopyDetector{}}}
-		r.cfg.Copies.SetStoreSize(func() int64 { return store })
+		r.cfg.Copies.SetStoreSize(func() int64 { return c.store })
 		now := time.Now()
 		for range RetainFor / retainPoll {
-			r.addFile("obsolete", fileBytes, now)
+			r.addFile("obsolete", c.perSecond, now)
 			now = now.Add(retainPoll)
 			r.removeDue(now)
 		}
-		require.Equal(t, want, r.Bytes())
+		require.Equal(t, c.want, r.Bytes())
 	}
 }
 
