@@ -120,7 +120,7 @@ func (c *Cluster) addListed(answers []Answer) {
 	}
 
 	// Read replicas come last, in tables and in the search for a problem of the whole cluster.
-	isReplica := func(l *pb.Member) bool { return membership.IsReplica(l.GetID(), l.GetIsLearner()) }
+	isReplica := func(l *pb.Member) bool { return membership.RoleOf(l.GetID(), l.GetIsLearner()) == membership.Replica }
 	slices.SortFunc(list, func(a, b *pb.Member) int {
 		return cmp.Or(compareBool(isReplica(a), isReplica(b)), cmp.Compare(a.GetName(), b.GetName()),
 			cmp.Compare(a.GetID(), b.GetID()))

@@ -77,6 +77,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
@@ -116,8 +117,8 @@ type Peers interface {
 	// ServerVersion asks a member for the version of its program, such as "3.7.3".
 	ServerVersion(ctx context.Context, m membership.Member) (string, error)
 
-	// RunsDolmen asks a member whether it runs Dolmen and not etcd.
-	RunsDolmen(ctx context.Context, m membership.Member) (bool, error)
+	// AskProgram asks a member what it runs.
+	AskProgram(ctx context.Context, m membership.Member) (protocol.Program, error)
 
 	// ReportDisk sends this member's disk report to another member, and returns that member's
 	// report.

@@ -71,39 +71,11 @@ func (c *Client) ServerVersion(ctx context.Context, m membership.Member) (string
 	return server, err
 }
 
-// RunsDolmen reports whether a member runs Dolmen, not etcd.
-func (c *Client) RunsDolmen(ctx context.Context, m membership.Member) (bool, error) {
-	r, err := c.ask(ctx, m.PeerURLs, get(protocol.DolmenVersionPath))
-	if err != nil {
-		return false, err
-	}
-	return r.status == http.StatusOK, nil
-}
-
-// SitesHeader is in the response to DolmenVersionPath, and has the member's level as a number. etcd
-// and early releases have none.
-const SitesHeader = "X-Dolmen-Sites"
-
-// The levels of what a member knows about sites.
-const (
-	SitesLevelEntries = 1 // it can apply a site.Entry
-	SitesLevelCancel  = 2 // it also knows that a switch can be canceled
-)
-
-// KnowsSites reports whether a member can apply a site.Entry.
-func (c *Client) KnowsSites(ctx context.Context, m membership.Member) (bool, error) {
-	level, err := c.SitesLevel(ctx, m)
-	return level >= SitesLevelEntries, err
-}
-
-// SitesLevel returns the level of a member, or 0.
-func (c *Client) SitesLevel(ctx context.Context, m membership.Member) (int, error) {
-	r, err := c.ask(ctx, m.OriginalPeerURLs(), get(protocol.DolmenVersionPath))
-	if err == nil && r.status != http.StatusOK && r.status != http.StatusNotFound {
-		err = r.statusError()
-	}
-	level, _ := strconv.Atoi(r.header.Get(SitesHeader)) // 0 without the header
-	return level, err
+// AskProgram asks a member what it runs. All decisions by a member's abilities start here.
+func (c *Client) AskProgram(ctx context.Context, m membership.Member) (protocol.Program, error) {
+	var v protocol.DolmenVersion
+	err := c.askOptional(ctx, m, get(protocol.DolmenVersionPath), &v)
+	return protocol.Program{Dolmen: v.Dolmen}, err
 }
 
 // downgradePath is the path at which a member tells whether its cluster is being downgraded.

@@ -2,7 +2,6 @@ package peers
 
 import (
 	"bytes"
-	"context"
 	"encoding/binary"
 	"encoding/json"
 	"io"
@@ -11,8 +10,6 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
-
-	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // packedSnapshotPath takes the same requests as rafthttp's path for snapshots, but etcd does not
@@ -20,14 +17,7 @@ import (
 // is not enough, because it can go back to etcd while its snapshot is made.
 const packedSnapshotPath = "/raft/snapshot/packed"
 
-// TakesPacked reports whether a member accepts a packed snapshot with Packing.RefusedByEtcd. It is
-// false for etcd, for Dolmen up to 1.3, and for a member that does not answer.
-func (c *Client) TakesPacked(ctx context.Context, m membership.Member) bool {
-	r, err := c.ask(ctx, m.OriginalPeerURLs(), get(packedSnapshotPath))
-	return err == nil && r.status == http.StatusNoContent
-}
-
-// servePackedPath answers TakesPacked, and passes a snapshot on to rafthttp's handler.
+// servePackedPath passes a snapshot on to rafthttp's handler. 1.4 first asks for the path with a GET.
 func servePackedPath(w http.ResponseWriter, r *http.Request, raft http.Handler) {
 	if r.Method == http.MethodGet {
 		w.WriteHeader(http.StatusNoContent)
@@ -44,7 +34,7 @@ type Packing struct {
 	// UnpackedBytes is the size of the data, with which the receiver's time for the import grows.
 	UnpackedBytes int64 `json:"unpackedBytes"`
 
-	// RefusedByEtcd sends the snapshot in a request that etcd refuses; see Client.TakesPacked.
+	// RefusedByEtcd sends the snapshot in a request that etcd refuses; see packedSnapshotPath.
 	RefusedByEtcd bool `json:"refusedByEtcd"`
 }
 

@@ -10,9 +10,6 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"go.uber.org/zap"
-
-	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // sendPacked sends member 2 a snapshot with a packing, and reports whether it has arrived.
@@ -23,15 +20,8 @@ func sendPacked(from *peerMember, p Packing) bool {
 	return <-sent
 }
 
-func takesPacked(t *testing.T, url string) bool {
-	client := NewClient(zap.NewNop(), patience, nil)
-	defer client.CloseIdleConnections()
-	return client.TakesPacked(t.Context(), membership.Member{ID: 2, PeerURLs: []string{url}})
-}
-
 func TestPackedSnapshot(t *testing.T) {
 	a, b := pair(t)
-	require.True(t, takesPacked(t, b.server.URL))
 	require.True(t, sendPacked(a, Packing{RefusedByEtcd: true}))
 	require.Equal(t, "data", string(<-b.snapshots))
 }
@@ -43,14 +33,11 @@ func TestPackedSnapshotNeverReachesEtcd(t *testing.T) {
 	defer etcd.Close()
 	require.NoError(t, a.transport.SetPeers(map[uint64][]string{2: {etcd.URL}}))
 
-	require.False(t, takesPacked(t, etcd.URL))
 	require.False(t, sendPacked(a, Packing{RefusedByEtcd: true}))
 	require.Empty(t, b.snapshots)
 	stored, err := os.ReadDir(b.transport.cfg.Dir)
 	require.NoError(t, err)
 	require.Empty(t, stored)
-
-	require.True(t, sendPacked(a, Packing{UnpackedBytes: 4}), "the usual path, for a sealed cluster of 1.3")
 }
 
 func TestPackedPathNeedsTheCluster(t *testing.T) {

@@ -39,7 +39,7 @@ type member struct{ leaderless, learner atomic.Bool }
 
 func (m *member) HasLeader() bool { return !m.leaderless.Load() }
 
-func (m *member) IsLearner() bool { return m.learner.Load() }
+func (m *member) ServesAll() bool { return !m.learner.Load() }
 
 // services implements Range and Put, and a Watch that echoes requests until its context ends.
 type services struct {

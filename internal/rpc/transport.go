@@ -136,7 +136,7 @@ func (s *Server) HandleNonBlocking(method string, room Room, serve NonBlockingHa
 
 	m := s.metrics.grpc.methods[method]
 	s.transport.HandleNonBlocking(method, room, func(c *transport.Call) (taken bool) {
-		if s.cfg.Membership.IsLearner() {
+		if !s.cfg.Membership.ServesAll() {
 			// A learner serves only some requests. Leave the decision to the checks of the handler.
 			return false
 		}

@@ -114,7 +114,7 @@ func TestReadReplica(t *testing.T) {
 	_, err = f.start(first).Put(ctx, "k", "again")
 	require.NoError(t, err)
 	require.True(t, f.members[0].wasRemoved(id))
-	require.True(t, f.members[first].network.roster.IsReplica())
+	require.Equal(t, membership.Replica, f.members[first].network.roster.Role())
 	require.Equal(t, 3, membership.CountLearners(f.members[0].appliedMembers()))
 }
 

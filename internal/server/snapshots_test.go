@@ -261,13 +261,14 @@ func TestSilentMember(t *testing.T) {
 	}))
 	defer silent.Close()
 	defer close(end)
-	answering := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	answering := httptest.NewServer(http.NotFoundHandler())
 	defer answering.Close()
 	n := &network{Client: peers.NewClient(zap.NewNop(), time.Hour, nil)}
-	require.NoError(t, n.checkRunsDolmen(t.Context(), membership.Member{PeerURLs: []string{silent.URL, answering.URL}}))
+	_, err := n.askProgramQuickly(t.Context(), membership.Member{PeerURLs: []string{silent.URL, answering.URL}})
+	require.NoError(t, err)
 	<-asked
-	require.ErrorIs(t, n.checkRunsDolmen(t.Context(), membership.Member{PeerURLs: []string{silent.URL}}),
-		context.DeadlineExceeded)
+	_, err = n.askProgramQuickly(t.Context(), membership.Member{PeerURLs: []string{silent.URL}})
+	require.ErrorIs(t, err, context.DeadlineExceeded)
 }
 
 // spaceDisk is a disk of which only the free space is known.

@@ -19,6 +19,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -34,10 +35,10 @@ func TestFormatForReceiver(t *testing.T) {
 	}}})
 	require.NoError(t, err)
 	views := &countedViews{Engine: eng}
-	takesPacked := false
+	var program protocol.Program
 	sender := NewSender(SenderConfig{
-		Source:      sourceOf(t, s, engine.NewSwappable(views, engine.NopObserver{})),
-		TakesPacked: func(context.Context, membership.Member) bool { return takesPacked },
+		Source:     sourceOf(t, s, engine.NewSwappable(views, engine.NopObserver{})),
+		AskProgram: func(context.Context, membership.Member) (protocol.Program, error) { return program, nil },
 	})
 	isPackedFor := func(id uint64) bool {
 		confirmed, err := sender.askReceiver(t.Context(), id)
@@ -55,7 +56,7 @@ func TestFormatForReceiver(t *testing.T) {
 		return isPacked
 	}
 	require.False(t, isPackedFor(1))
-	takesPacked = true
+	program.Dolmen = "1.4.0"
 	require.True(t, isPackedFor(1))
 	require.False(t, isPackedFor(2), "of an unknown member nothing is known")
 	requireNothingExported(t, sender.DataDir)

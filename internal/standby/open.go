@@ -86,7 +86,7 @@ func (l *link) readLocks(ctx context.Context, p *position) error {
 	}
 	var peers []url.URL
 	for _, m := range list.GetMembers() {
-		if membership.IsReplica(m.GetID(), m.GetIsLearner()) {
+		if membership.RoleOf(m.GetID(), m.GetIsLearner()) == membership.Replica {
 			continue // its open port must not permit an open standby
 		}
 		for _, text := range m.GetPeerURLs() {

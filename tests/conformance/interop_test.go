@@ -132,7 +132,7 @@ func check(ctx context.Context, run func(context.Context)) (wrong finding) {
 type alone struct{}
 
 func (alone) HasLeader() bool { return true }
-func (alone) IsLearner() bool { return false }
+func (alone) ServesAll() bool { return true }
 
 // patient is the cases' service, but for a client that cancels a call at once: it might have its
 // answer before that.

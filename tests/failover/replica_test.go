@@ -141,7 +141,7 @@ func (c *cluster) requireReplica(i int) (id uint64) {
 	require.NoError(c.tb, err)
 	status, err := client.Status(ctx, endpoint)
 	require.NoError(c.tb, err)
-	require.True(c.tb, membership.IsReplica(status.Header.MemberId, status.IsLearner), "%v", status)
+	require.Equal(c.tb, membership.Replica, membership.RoleOf(status.Header.MemberId, status.IsLearner))
 	return status.Header.MemberId
 }
 

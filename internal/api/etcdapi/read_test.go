@@ -23,7 +23,7 @@ type standing struct{}
 
 func (standing) HasLeader() bool { return true }
 
-func (standing) IsLearner() bool { return false }
+func (standing) ServesAll() bool { return true }
 
 // connected returns a connection to the fixture's services on Dolmen's own transport.
 func (f *fixture) connected() (grpc.ClientConnInterface, *member) {

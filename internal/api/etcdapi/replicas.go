@@ -50,7 +50,7 @@ func (s *Services) addReplica(ctx context.Context, urls types.URLs) error {
 }
 
 // checkNoReplica returns an error if the member with an ID is a read replica. Each member checks
-// this before it forwards a promotion, because an older leader would not.
+// this before it forwards a promotion, because a leader that runs etcd would not.
 func (s *Services) checkNoReplica(ctx context.Context, id uint64) error {
 	if !membership.HasReplicaMark(id) {
 		return nil

@@ -88,7 +88,7 @@ func (services) Watch(s pb.Watch_WatchServer) error {
 type voter struct{}
 
 func (voter) HasLeader() bool { return true }
-func (voter) IsLearner() bool { return false }
+func (voter) ServesAll() bool { return true }
 
 func testLimits() *live.Current {
 	return live.New(live.Settings{MaxRequestBytes: 1 << 16, MaxTxnOps: 128, SlowRequest: time.Minute})

@@ -35,7 +35,7 @@ type member struct {
 
 func (m *member) Alarms() []alarm.Alarm { return m.alarms }
 func (m *member) HasLeader() bool       { return !m.leaderless }
-func (m *member) IsLearner() bool       { return m.learner }
+func (m *member) ServesAll() bool       { return !m.learner }
 func (m *member) Versions() Versions    { return m.versions }
 
 func (m *member) Probe(ctx context.Context, serializable bool) error {
@@ -63,7 +63,7 @@ func newFixture(t *testing.T, m *member, change func(*Config)) *fixture {
 		HealthConfig: HealthConfig{
 			Alarms:       m.Alarms,
 			HasLeader:    m.HasLeader,
-			IsLearner:    m.IsLearner,
+			ServesAll:    m.ServesAll,
 			Probe:        m.Probe,
 			ProbeTimeout: time.Millisecond,
 		},

@@ -21,8 +21,9 @@ import (
 type HealthConfig struct {
 	// Alarms returns the raised alarms.
 	Alarms func() []alarm.Alarm
-	// HasLeader reports whether this member knows a leader, and IsLearner whether it has no vote.
-	HasLeader, IsLearner func() bool
+	// HasLeader reports whether this member knows a leader, and ServesAll whether it serves the
+	// requests that etcd's learners refuse.
+	HasLeader, ServesAll func() bool
 	// Probe checks whether the member could answer a read of one key. If serializable is false,
 	// this also needs a majority of the members. Clients without any permission can see the text of
 	// its error.
@@ -187,7 +188,7 @@ func (h *health) checkCorruption(context.Context) error {
 }
 
 func (h *health) checkLearner(context.Context) error {
-	if h.cfg.IsLearner() {
+	if !h.cfg.ServesAll() {
 		return errors.New("not supported for learner")
 	}
 	return nil

@@ -22,7 +22,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/base/release"
-	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
@@ -303,7 +302,7 @@ func findRevision(f RevisionFinder, query revisionOrTime) revisionResult {
 func serveDolmenVersion(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		v := protocol.DolmenVersion{Dolmen: release.Version(), Sealed: cfg.Versions().Sealed}
-		w.Header().Set(peers.SitesHeader, strconv.Itoa(peers.SitesLevelCancel))
+		w.Header().Set("X-Dolmen-Sites", "2") // 1.4 sends no entries of a site to a member without it
 		writeJSON(cfg, w, r, v)
 	}
 }

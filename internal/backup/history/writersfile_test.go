@@ -34,11 +34,6 @@ func TestSaveWritesChanges(t *testing.T) {
 		written, before = written+info.Size()-before, info.Size()
 	}
 	require.Less(t, written, int64(10<<20))
-
-	require.NoError(t, x.SaveWhole(files.OS(), path))
-	whole, err := files.ReadJSON[writersLine](files.OS(), path) // as Dolmen 1.1 does
-	require.NoError(t, err)
-	require.Equal(t, x.spans, whole.Spans)
 }
 
 // TestSavedLinesAgree: the file knows each writer that the index knows, and never a wrong one, also

@@ -13,6 +13,10 @@ import (
 // `make docs` copies it into the Helm chart.
 const Number = "1.4.0"
 
+// PreviousMinor is the minor version of the last release. Its members can share a cluster with this
+// program, in a rolling upgrade and on the way back.
+const PreviousMinor = 4
+
 // modulePath is the path of this Go module. A program that embeds a member has this module among
 // its dependencies.
 const modulePath = "github.com/dolmen-io/dolmen"

@@ -245,7 +245,7 @@ func (s *surveyor) ask(surveyCtx context.Context, url string) (a diagnosis.Answe
 		return a
 	}
 	for _, m := range a.List {
-		if !s.SkipsReplicas || !membership.IsReplica(m.GetID(), m.GetIsLearner()) {
+		if !s.SkipsReplicas || membership.RoleOf(m.GetID(), m.GetIsLearner()) != membership.Replica {
 			s.start(surveyCtx, m.GetClientURLs())
 		}
 	}
@@ -493,7 +493,7 @@ func readStatus(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer)
 	}
 	a.ID, a.Cluster = types.ID(st.GetHeader().GetMemberId()).String(), types.ID(st.GetHeader().GetClusterId()).String()
 	a.Term = st.GetRaftTerm()
-	isReplica := membership.IsReplica(st.GetHeader().GetMemberId(), st.GetIsLearner())
+	isReplica := membership.RoleOf(st.GetHeader().GetMemberId(), st.GetIsLearner()) == membership.Replica
 	a.Metrics = diagnosis.NewMetrics(map[string]float64{
 		"etcd_debugging_mvcc_current_revision":  float64(st.GetHeader().GetRevision()),
 		"etcd_server_has_leader":                asGauge(st.GetLeader() != 0),

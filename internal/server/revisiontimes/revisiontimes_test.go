@@ -44,7 +44,7 @@ func TestRestart(t *testing.T) {
 		r.RefreshBeforeStop()
 		stop()
 		synctest.Wait()
-		r.SaveAllWriters()
+		r.SaveWriters()
 		_, err = r.TimeOf(2)
 		require.ErrorIs(t, err, ErrNotRecorded)
 

@@ -10,9 +10,11 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/base/release"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -31,6 +33,16 @@ func (all cluster) add(members []membership.Member, self membership.Member, chan
 		},
 	})
 	return all[self.ID]
+}
+
+func (all cluster) AskProgram(_ context.Context, m membership.Member) (protocol.Program, error) {
+	if all[m.ID] == nil {
+		return protocol.Program{}, errors.New("no answer")
+	}
+	if m.Name == "old" {
+		return protocol.Program{Dolmen: "1.2.0"}, nil
+	}
+	return protocol.Program{Dolmen: release.Number}, nil
 }
 
 func (all cluster) PresentSettings(ctx context.Context, m membership.Member, settings any) error {
@@ -74,6 +86,20 @@ func TestDifference(t *testing.T) {
 	own.compare(t.Context())
 	require.False(t, own.Differ(), "a silent member may have been corrected")
 	require.Equal(t, other.Own(), own.All()["2"])
+}
+
+func TestSkippedVersion(t *testing.T) {
+	all, members := cluster{}, []membership.Member{{ID: 1}, {ID: 2, Name: "old"}}
+	own := all.add(members, members[0], func(*config.Config) {})
+	all.add(members, members[1], func(*config.Config) {})
+	core, lines := observer.New(zap.WarnLevel)
+	own.Logger = zap.New(core)
+
+	own.compare(t.Context())
+	own.compare(t.Context())
+	require.Equal(t, 1, lines.Len())
+	require.Contains(t, lines.All()[0].Message, "runs Dolmen 1.2.0; install 1.4 there first")
+	require.Equal(t, []string{"old"}, own.AskLearnerTerms(t.Context()).Unaware)
 }
 
 // TestRecipientsOfLearners: a learner learns the recipients of another one from a voter, and asks

@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
@@ -32,8 +33,8 @@ type Config struct {
 	// Next sends the messages that pass the gate.
 	Next consensus.Transport
 
-	// KnowsSites asks a member whether it can apply a site.Entry.
-	KnowsSites func(context.Context, membership.Member) (bool, error)
+	// AskProgram asks a member what it runs.
+	AskProgram func(context.Context, membership.Member) (protocol.Program, error)
 }
 
 // Gate drops the messages with entries of a site until their receiver has confirmed that it knows
@@ -111,8 +112,8 @@ func (g *Gate) CheckMembers(ctx context.Context) error {
 
 // Confirm asks a member, and returns nil if it knows sites.
 func (g *Gate) Confirm(ctx context.Context, m membership.Member) error {
-	knows, err := g.KnowsSites(ctx, m)
-	if err == nil && !knows {
+	program, err := g.AskProgram(ctx, m)
+	if err == nil && !program.Can(protocol.KnowsSites) {
 		err = fmt.Errorf("member %s %w", m.Label(), errKnowsNoSites)
 	}
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest/observer"
 
-	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
@@ -31,11 +31,11 @@ func (r *receivers) Send(msgs []*raftpb.Message) {
 // The IDs of the members in the tests.
 const current, old, silent = 1, 2, 3
 
-func knowsSites(_ context.Context, m membership.Member) (bool, error) {
+func askProgram(_ context.Context, m membership.Member) (protocol.Program, error) {
 	if m.ID == silent {
-		return false, errors.New("no answer")
+		return protocol.Program{}, errors.New("no answer")
 	}
-	return m.ID == current, nil
+	return map[uint64]protocol.Program{current: {Dolmen: "1.4.0"}}[m.ID], nil
 }
 
 // TestSiteGate: entries travel from the leader in appends, and to it in proposals.
@@ -47,7 +47,7 @@ func TestSiteGate(t *testing.T) {
 
 func testSiteGate(t *testing.T, kind raftpb.MessageType) {
 	var got receivers
-	g := New(Config{Next: &got, KnowsSites: knowsSites})
+	g := New(Config{Next: &got, AskProgram: askProgram})
 	sendToAll := func(data []byte) receivers {
 		got = nil
 		var msgs []*raftpb.Message
@@ -77,7 +77,7 @@ func TestDroppedMessageCausesQuestion(t *testing.T) {
 		core, lines := observer.New(zap.WarnLevel)
 		members := []membership.Member{{ID: current}, {ID: old}, {ID: silent}}
 		g := New(Config{
-			Logger: zap.New(core), State: statetest.New(t).State, Next: &got, KnowsSites: knowsSites,
+			Logger: zap.New(core), State: statetest.New(t).State, Next: &got, AskProgram: askProgram,
 			Roster: membership.Roster{All: func() []membership.Member { return members }},
 		})
 		go g.Run(t.Context())
@@ -92,15 +92,4 @@ func TestDroppedMessageCausesQuestion(t *testing.T) {
 		require.Equal(t, receivers{current}, got)
 		require.Equal(t, 1, lines.Len())
 	})
-}
-
-func TestCheckMembersCancel(t *testing.T) {
-	askLevel := func(ctx context.Context, m membership.Member) (int, error) {
-		if knows, err := knowsSites(ctx, m); !knows {
-			return peers.SitesLevelCancel - 1, err
-		}
-		return peers.SitesLevelCancel, nil
-	}
-	require.NoError(t, CheckMembersCancel(t.Context(), []membership.Member{{ID: current}, {ID: silent}}, askLevel))
-	require.Error(t, CheckMembersCancel(t.Context(), []membership.Member{{ID: current}, {ID: old}}, askLevel))
 }

@@ -149,7 +149,7 @@ func (s Starter) askAny(ctx context.Context, urls []string) (running runningClus
 		switch {
 		case err == nil && len(running.members) > 0:
 			return running, nil, false
-		case err == nil: // older versions answer with an empty list while they start
+		case err == nil: // etcd can answer with an empty list while they start
 			err = fmt.Errorf("%w: %s knows no member yet", peers.ErrStarting, url)
 		case ctx.Err() != nil, errors.Is(err, peers.ErrStarting):
 			// This start was canceled, or the other member is starting. Neither needs a warning.
@@ -414,7 +414,7 @@ func (c runningCluster) member(id uint64) (membership.Member, bool) {
 // effect on a member that has a log.
 func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	self, known := v.Member(id)
-	isReplica := membership.IsReplica(id, !known || self.IsLearner)
+	isReplica := membership.RoleOf(id, !known || self.IsLearner) == membership.Replica
 	if learners := membership.CountLearners(v.Members()); learners > s.Config.MaxLearners && !isReplica {
 		return tooManyLearnersError(learners, s.Config.MaxLearners)
 	}

@@ -21,9 +21,9 @@ const (
 	Stopping
 	NoLeader
 	NoReads
-	Lags    // by seconds
-	Behind  // by many entries, or by an unknown number; see HasCaughtUp
-	Unsound // version 1.0 names no fault
+	Lags   // by seconds
+	Behind // by many entries, or by an unknown number; see HasCaughtUp
+	_      // unused
 	Starting
 	NoVote
 	LocalLogins // lost files have stopped all writes, so its tokens are valid only there
@@ -83,7 +83,6 @@ var faultTable = [...]struct {
 	{Lags, needsLog, "lags"},
 	{Behind, KeepsData, "has not caught up"},
 	{OverQuota, KeepsData, "has more data than its --quota-backend-bytes"},
-	{Unsound, CountsForQuorum, "reports a fault"},
 	{Starting, Leads | TakesForwarded, "is starting"},
 	{NoVote, needsLog, "has no vote"},
 	{LocalLogins, TakesForwarded, "cannot share logins"},

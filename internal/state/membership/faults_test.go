@@ -30,7 +30,6 @@ func TestFaultTable(t *testing.T) {
 		{NoReads, "Q....."},
 		{Lags, "Q.LF.."}, // Q..F..
 		{Behind, ".K...."},
-		{Unsound, "Q....."},
 		{Starting, "..LF.."}, // ...F..
 		{NoVote, "Q.LF.."},
 		{LocalLogins, "...F.."},

@@ -21,12 +21,14 @@ func (r Roster) Others() []Member { return r.othersThat(func(Member) bool { retu
 
 // Partners returns the other members whose answers may be awaited or obeyed: all but read replicas.
 func (r Roster) Partners() []Member {
-	return r.othersThat(func(m Member) bool { return !m.IsReplica() })
+	return r.othersThat(func(m Member) bool { return m.Role().Can(IsAwaited) })
 }
 
 // Contacts returns the Partners that Self may poll without opening new connections.
 func (r Roster) Contacts() []Member {
-	return r.othersThat(func(m Member) bool { return !m.IsLearner || !m.IsReplica() && r.IsInContact(m.ID) })
+	return r.othersThat(func(m Member) bool {
+		return m.Role().Can(IsAwaited) && (!m.IsLearner || r.IsInContact(m.ID))
+	})
 }
 
 // OtherVoters returns the voters except Self.
@@ -43,13 +45,10 @@ func (r Roster) Own() Member {
 	return Member{}
 }
 
-// IsReplica reports whether Self is a read replica. That is also true while it joins.
-func (r Roster) IsReplica() bool {
-	if !HasReplicaMark(r.Self) {
-		return false
-	}
+// Role returns the role of Self.
+func (r Roster) Role() Role {
 	own := r.Own()
-	return own.ID == 0 || own.IsLearner
+	return RoleOf(r.Self, own.ID == 0 || own.IsLearner)
 }
 
 func (r Roster) othersThat(fit func(Member) bool) (others []Member) {

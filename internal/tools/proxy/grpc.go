@@ -234,7 +234,7 @@ func openOnce(
 type proxyMembership struct{}
 
 func (proxyMembership) HasLeader() bool { return true }
-func (proxyMembership) IsLearner() bool { return false }
+func (proxyMembership) ServesAll() bool { return true }
 
 // newServer sets g.rpc to a server whose services forward each call to a member. It also registers
 // the metrics of the process.

@@ -49,7 +49,7 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 	hint := ""
 	for _, m := range members {
 		names = append(names, m.Label())
-		if m.IsLearner && !m.IsReplica() && membership.MayLackVote(members) {
+		if m.Role() == membership.Learner && membership.MayLackVote(members) {
 			hint = fmt.Sprintf(
 				"; if an interrupted replacement has removed the lost member, name the new one, %s, to give it the vote", m.Label())
 		}

@@ -338,7 +338,7 @@ func (c *replacer) chooseAddress(v *clusterView) (err error) {
 		return err
 	}
 	for _, other := range v.members {
-		maySucceed := other.IsLearner && !other.IsReplica()
+		maySucceed := other.Role() == membership.Learner
 		if other.ID != c.lost.ID && !maySucceed && slices.Equal(other.PeerURLs, c.target.PeerURLs) {
 			return fmt.Errorf("--address=%s is the address of member %s", c.Address, other.Label())
 		}

@@ -80,7 +80,7 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	seen.Replicas = slices.DeleteFunc(remote.ConvertMembers(list.Members),
 		func(m membership.Member) bool { return !m.IsReplica() })
 	others := slices.DeleteFunc(list.Members,
-		func(m *pb.Member) bool { return membership.IsReplica(m.ID, m.IsLearner) })
+		func(m *pb.Member) bool { return membership.RoleOf(m.ID, m.IsLearner) == membership.Replica })
 	if seen.Members, err = c.members.ReadMembers(ctx, c.etcd, others); err != nil {
 		return nil, err
 	}
