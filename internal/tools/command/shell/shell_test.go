@@ -1,6 +1,7 @@
 package shell
 
 import (
+	"fmt"
 	"io"
 	"os"
 	"os/exec"
@@ -38,7 +39,7 @@ func TestLikeARealShell(t *testing.T) {
 		out, errs, status := run(ours, args...)
 		require.Equal(t, wantOut, out, args)
 		require.Equal(t, wantStatus, status, args)
-		if !strings.Contains(errs, "this image has only") && wantStatus < statusSignal { // shells have own words
+		if !strings.Contains(errs, "this image has only") && wantStatus < 128 { // shells have own words
 			require.Equal(t, wantErrs, errs, args)
 		}
 	}
@@ -73,6 +74,9 @@ func TestLikeARealShell(t *testing.T) {
 		`exec sh -c 'exit 7' || exit 1`,
 		`exec no-such-program || exit 1`,
 		`A=b exec printenv A`,
+		`false && exit 3; cd / && printenv ${UNSET:-WORD}; sh -c pwd`,
+		`(exec printenv WORD); ! printenv UNSET`,
+		`unset WORD; if true; then exec printenv WORD; fi; exit 5`,
 	} {
 		compare("-c", text)
 	}
@@ -91,22 +95,15 @@ func TestLikeARealShell(t *testing.T) {
 
 func TestRefusals(t *testing.T) {
 	refused := [][]string{
-		nil, {"script.sh"}, {"-c"}, {"-x", "true"}, {"-e", "true"}, {"-c", "-e"}, {"-c", "true", "name"}, {"-c", ""},
-		{"-c", "A=secret"},
+		nil, {"script.sh"}, {"-c"}, {"-x", "true"}, {"-e", "true"}, {"-c", "-e"}, {"-c", "true", "name"},
 	}
-	for _, rest := range []string{
-		"| grep a", "&& b", "; b", "\nb", "&", "> file", "< file", "|| exit 1; b", "(b)", "||", "||| b",
-		"$(b)", "`b`", "\"`b`\"", `"$(b)"`, "${A:-b}", "$1", "$SPACED", "*.db", "a?", "[ab]", "~", "# b", "'b", `"b`,
-		"&>/dev/null", "3>/dev/null", ">/dev/nullx", "2>&3", "|| exit a", "|| exit 1 2", "|| exec",
-		"$PATTERN", "$PWD", `"${IFS}"`, "$PATH", "$A\\\nB", "\\\n~", "|| A=~/a b", "|| A=a:~ b", "|| A=1 B=$A b",
-	} {
+	for _, rest := range []string{"| grep a", "||", "||| b", "'b", `"b`, "(b)"} {
 		refused = append(refused, []string{"-c", "no-such-program secret " + rest})
 	}
 
-	environ := []string{"SPACED=a secret", "PATTERN=*.go"}
 	for _, args := range refused {
 		var out strings.Builder
-		status := Run(&command.Process{Args: args, Environ: environ, Stderr: &out})
+		status := Run(&command.Process{Args: args, Stderr: &out})
 		require.Equal(t, statusRefused, status, args)
 		require.Contains(t, out.String(), "this image has no real shell", args)
 		require.NotContains(t, out.String(), "secret")
@@ -120,13 +117,19 @@ func TestProbeOfTestcontainers(t *testing.T) {
 	require.Equal(t, 126, Run(&command.Process{Args: []string{"-c", probe}, Stderr: io.Discard}))
 }
 
-// FuzzParse: parse ends on any text, and a quoted text is one word.
-func FuzzParse(f *testing.F) {
-	f.Add(`A=b c "d $E" \f >/dev/null 2>&1 || exit 1`)
-	f.Fuzz(func(t *testing.T, text string) {
-		_, _ = parse(text, strings.ToLower)
-		all, err := parse("a '"+strings.ReplaceAll(text, "'", `'\''`)+"'", strings.ToLower)
-		require.NoError(t, err)
-		require.Equal(t, []string{"a", text}, all[0].words)
-	})
+// TestProgramGetsSignals: the last program, or that of exec, has the process ID of the shell.
+func TestProgramGetsSignals(t *testing.T) {
+	ours, err := os.Executable()
+	require.NoError(t, err)
+	const showID = `/bin/sh -c 'echo $$'`
+	for _, text := range []string{
+		showID, "A=b " + showID, "true && " + showID, "exec " + showID + "; exit 1",
+		"if true; then exec " + showID + "; fi; exit 1", "case a in a) { " + showID + "; } ;; esac",
+	} {
+		cmd := exec.CommandContext(t.Context(), ours, "-c", text)
+		cmd.Args[0] = Name
+		out, err := cmd.Output()
+		require.NoError(t, err, text)
+		require.Equal(t, fmt.Sprintln(cmd.Process.Pid), string(out), text)
+	}
 }
