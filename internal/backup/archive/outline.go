@@ -390,10 +390,11 @@ func (f *finding) requireUnfolded(until Until) error {
 
 // ReadPlan is Plan for an outline. If it fails to list the needed segments, the error is
 // ErrUnlisted.
-func (c *Catalog) ReadPlan(ctx context.Context, t Target, w when.When, choice Choice) (*Plan, error) {
+// The plan does without the full snapshots in skipped.
+func (c *Catalog) ReadPlan(ctx context.Context, t Target, w when.When, choice Choice, skipped ...Full) (*Plan, error) {
 	hasUnlisted := func(l *Timeline) bool { return slices.ContainsFunc(l.Segments, Segment.isUnlisted) }
 	for {
-		p, err := c.Plan(w, choice)
+		p, err := c.without(skipped).Plan(w, choice)
 		describesRanges := errors.As(err, new(*MissingError)) || errors.As(err, new(*AmbiguousError))
 		var needed *foldError
 		switch {
@@ -408,6 +409,23 @@ func (c *Catalog) ReadPlan(ctx context.Context, t Target, w when.When, choice Ch
 			return nil, err
 		}
 	}
+}
+
+// without returns a catalog that lacks some full snapshots. It shares the other objects with c.
+func (c *Catalog) without(skipped []Full) *Catalog {
+	if len(skipped) == 0 {
+		return c
+	}
+	reduced := *c
+	reduced.Timelines = nil
+	for _, l := range c.Timelines {
+		copied := *l
+		copied.Fulls = slices.DeleteFunc(slices.Clone(l.Fulls), func(f Full) bool {
+			return slices.ContainsFunc(skipped, func(s Full) bool { return s.Index == f.Index && s.Name() == f.Name() })
+		})
+		reduced.Timelines = append(reduced.Timelines, &copied)
+	}
+	return &reduced
 }
 
 // ReadExpired is Expired for a cluster of an outline. It unfolds all that expires, so the full

@@ -56,6 +56,9 @@ type Archive struct {
 	// damaged is set if a full snapshot was damaged and an older one has replaced it. It is the
 	// error of the damaged one.
 	damaged *replay.ObjectError
+
+	// skipped has the full snapshots without which all further plans do.
+	skipped []archive.Full
 }
 
 // RequireArchive returns an error if there is no archive at the target. A target without an archive
@@ -187,8 +190,8 @@ func (p *Point) setReplayed(reached archive.Position) {
 
 // replayState plans the replay of the state that at names, and calls run to carry the plan out. If
 // run fails because the plan's full snapshot is damaged, replayState tries again from an older full
-// snapshot of the same timeline. It removes the damaged snapshot from the catalog, records the
-// error in a.damaged, and prints a warning.
+// snapshot of the same timeline. It adds the damaged snapshot to a.skipped, records the error in
+// a.damaged, and prints a warning.
 func (a *Archive) replayState(
 	ctx context.Context, at when.When, choice archive.Choice, run func(*archive.Plan) error,
 ) error {
@@ -219,8 +222,8 @@ func (a *Archive) replayState(
 		if !errors.As(err, &damaged) || !damaged.Full {
 			return a.explainDamage(plan.Timeline, err)
 		}
-		// Each attempt must remove a snapshot from the catalog, or the loop would never end.
-		if dropped := a.dropFull(plan.Timeline, damaged.Name); !dropped {
+		// Each attempt must skip another snapshot, or the loop would never end.
+		if !a.skip(plan.Timeline, func(f archive.Full) bool { return f.Name() == damaged.Name }) {
 			return a.explainDamage(plan.Timeline, err)
 		}
 		lastDamaged, a.damaged = damaged, damaged
@@ -232,7 +235,7 @@ func (a *Archive) replayState(
 // so that a time may mean several states. Then plan reads the archive to see whether the time means
 // the same state by all clocks.
 func (a *Archive) plan(ctx context.Context, at when.When, choice archive.Choice) (*archive.Plan, error) {
-	plan, err := a.Catalog.ReadPlan(ctx, a.Target, at, choice)
+	plan, err := a.readPlan(ctx, at, choice)
 	var ambiguous *archive.AmbiguousError
 	if errors.As(err, &ambiguous) {
 		switch same, failed := replay.LocateCandidates(ctx, a.replayOptions(nil, ""), ambiguous); {
@@ -251,18 +254,25 @@ func (a *Archive) findTimeline(id string) *archive.Timeline {
 	return timelines[slices.IndexFunc(timelines, func(l *archive.Timeline) bool { return l.ID == id })]
 }
 
-// dropFull is dropFulls for the snapshot with a name.
-func (a *Archive) dropFull(timeline, name string) bool {
-	return a.dropFulls(timeline, func(f archive.Full) bool { return f.Name() == name })
+// readPlan plans a replay without the snapshots in a.skipped and in more.
+func (a *Archive) readPlan(
+	ctx context.Context, at when.When, choice archive.Choice, more ...archive.Full,
+) (*archive.Plan, error) {
+	return a.Catalog.ReadPlan(ctx, a.Target, at, choice, slices.Concat(a.skipped, more)...)
 }
 
-// dropFulls removes full snapshots from the catalog, but not from the archive, so that later plans
-// do without them. It reports whether any matched.
-func (a *Archive) dropFulls(timeline string, matches func(archive.Full) bool) bool {
-	l := a.findTimeline(timeline)
-	before := len(l.Fulls)
-	l.Fulls = slices.DeleteFunc(l.Fulls, matches)
-	return len(l.Fulls) < before
+// findFulls returns the matching full snapshots of a timeline that are not skipped yet.
+func (a *Archive) findFulls(timeline string, matches func(archive.Full) bool) []archive.Full {
+	return slices.DeleteFunc(slices.Clone(a.findTimeline(timeline).Fulls), func(f archive.Full) bool {
+		return !matches(f) || slices.Contains(a.skipped, f)
+	})
+}
+
+// skip makes later plans do without the result of findFulls. It reports whether there is any.
+func (a *Archive) skip(timeline string, matches func(archive.Full) bool) bool {
+	found := a.findFulls(timeline, matches)
+	a.skipped = append(a.skipped, found...)
+	return len(found) > 0
 }
 
 // replayOptions returns the options for package replay to execute a plan. scratch is a directory
@@ -327,11 +337,11 @@ func (a *Archive) ReadVersions(
 }
 
 // beginBefore makes the next restore of p begin at a full snapshot that is not after since, a time
-// or a revision. For that, it removes snapshots that may be later from the catalog. If no snapshot
-// is that old, the restore begins at the oldest one that leads to p. A zero since removes nothing.
+// or a revision. For that, it skips the snapshots that may be later. If no snapshot is that old,
+// the restore begins at the oldest one that leads to p. A zero since skips nothing.
 func (a *Archive) beginBefore(ctx context.Context, p *Point, since archive.Until) error {
 	at := when.When{Point: p.ID.String()}
-	plan, err := a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{})
+	plan, err := a.readPlan(ctx, at, archive.Choice{})
 	if err != nil {
 		return err
 	}
@@ -339,21 +349,18 @@ func (a *Archive) beginBefore(ctx context.Context, p *Point, since archive.Until
 		return nil // any snapshot is old enough
 	}
 
-	// While the plan's snapshot may be later than since, drop it, so that the catalog chooses an
-	// older one.
 	timeline := a.findTimeline(plan.Timeline)
 	for timeline.MayFollow(plan.Full, since) {
-		fulls := slices.Clone(timeline.Fulls)
-		a.dropFulls(timeline.ID, func(f archive.Full) bool {
+		later := a.findFulls(timeline.ID, func(f archive.Full) bool {
 			return plan.Full.Index <= f.Index && f.Index <= p.ID.Index
 		})
-		if plan, err = a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{}); err != nil {
-			timeline.Fulls = fulls // undo the last removal
+		if plan, err = a.readPlan(ctx, at, archive.Choice{}, later...); err != nil {
 			if errors.Is(err, archive.ErrUnlisted) {
 				return err
 			}
 			return nil // no older snapshot leads to the point
 		}
+		a.skipped = append(a.skipped, later...)
 	}
 	return nil
 }

@@ -45,7 +45,7 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 	if !choice.AllowMissing {
 		// Suggest --allow-missing only if it would lead to a plan.
 		choice.AllowMissing = true
-		if _, planErr := a.Catalog.ReadPlan(ctx, a.Target, at, choice); planErr == nil {
+		if _, planErr := a.readPlan(ctx, at, choice); planErr == nil {
 			return fmt.Errorf("%w\nTo use the last state before it instead, type:\n  %s", err,
 				a.Call.With("--allow-missing"))
 		}
@@ -68,7 +68,7 @@ func (a *Archive) offerOtherTimelines(
 
 	var offers string
 	for _, l := range timelines {
-		if plan, err := a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{Timeline: l.ID}); err == nil {
+		if plan, err := a.readPlan(ctx, at, archive.Choice{Timeline: l.ID}); err == nil {
 			offers += fmt.Sprintf("\nTimeline %s of cluster %s has that state. To use it, type:\n  %s",
 				l.ID, DescribeCluster(plan.Cluster), a.Call.With("--line="+l.ID))
 		}

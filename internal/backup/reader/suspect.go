@@ -49,7 +49,7 @@ func (a *Archive) fallBackOnAvoided(plan *archive.Plan, err error) bool {
 		return false
 	}
 	fmt.Fprintf(a.Warnings, "Warning: %v; trying a later full snapshot\n", err)
-	return a.dropFulls(plan.Timeline, func(f archive.Full) bool { return f.Index < plan.Avoided })
+	return a.skip(plan.Timeline, func(f archive.Full) bool { return f.Index < plan.Avoided })
 }
 
 // explainWriters completes the error for a replay from one member's full snapshot that differs from

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
@@ -69,7 +68,7 @@ func (a *Archive) Verify(
 // trusted one, it returns the normal plan and a nil snapshot. It reports a suspect normal plan.
 func (a *Archive) planVerification(ctx context.Context, p *Point) (*archive.Plan, *archive.Full, error) {
 	at := when.When{Point: p.ID.String()}
-	normalPlan, err := a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{})
+	normalPlan, err := a.readPlan(ctx, at, archive.Choice{})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -77,12 +76,7 @@ func (a *Archive) planVerification(ctx context.Context, p *Point) (*archive.Plan
 		return nil, nil, err
 	}
 
-	// Hide the snapshot of the normal plan for a moment, so that the catalog chooses an older one.
-	timeline := a.findTimeline(normalPlan.Timeline)
-	allFulls := slices.Clone(timeline.Fulls)
-	a.dropFull(normalPlan.Timeline, normalPlan.Full.Name())
-	olderPlan, err := a.Catalog.ReadPlan(ctx, a.Target, at, archive.Choice{})
-	timeline.Fulls = allFulls
+	olderPlan, err := a.readPlan(ctx, at, archive.Choice{}, normalPlan.Full)
 	if errors.Is(err, archive.ErrUnlisted) {
 		return nil, nil, err
 	}
