@@ -3,8 +3,14 @@ package server
 import (
 	"context"
 	"fmt"
+	"hash/crc32"
+	"io/fs"
 	"os"
 	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -14,10 +20,13 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
+
+// slowLogQuota is the quota of the member with the slow log.
+const slowLogQuota = 1 << 20
 
 // newSlowLogFleet returns three members. The gate holds up the log of the first one, whose disk
 // counts as stalled after an election timeout.
@@ -31,6 +40,7 @@ func newSlowLogFleet(t *testing.T, engineName string, election time.Duration) (*
 	for _, cfg := range f.cfgs {
 		cfg.InitialCluster = f.cluster()
 	}
+	f.cfgs[0].Backup.To, f.cfgs[0].QuotaBackendBytes = t.TempDir(), slowLogQuota
 
 	d, err := openDirectory(t.Context(), f.cfgs[0], machine.Budget{}, zap.NewNop())
 	require.NoError(t, err)
@@ -45,43 +55,92 @@ func newSlowLogFleet(t *testing.T, engineName string, election time.Duration) (*
 	return f, g
 }
 
-// A member serves its clients while its log writes nothing, and none of its files gets ahead.
+// A member serves its clients while its log writes nothing. Each job that writes a file waits at the
+// barrier, and no file of the directory changes. The mover has a test of its own.
 func TestNoFileOvertakesTheLog(t *testing.T) {
-	for _, engineName := range []string{config.EnginePebble, config.EngineMemory} {
+	for engineName, flush := range map[string]string{
+		config.EnginePebble: "(*logAwaitingFS).Create", config.EngineMemory: "(*Engine).writeCheckpoint",
+	} {
 		t.Run(engineName, func(t *testing.T) {
 			f, log := newSlowLogFleet(t, engineName, 10*time.Second)
-			m := f.members[0]
+			m, dir := f.members[0], f.cfgs[0].DataDir
+			var jobs sync.WaitGroup
+			defer jobs.Wait()
+			defer log.release()
+
+			// A job that has passed the barrier before the log hangs may still write. The time of
+			// revisions is written each second, so all such jobs have ended when that one waits.
 			log.hang()
 			f.put(0, "early", "v")
 			unwritten := m.storage.state.AppliedIndex()
+			awaitAtBarrier(t, "(*Recorder).sample")
+			before := readFiles(t, dir)
 
-			// These puts make a flush due, and outlast a flush that does not wait.
-			saved := make(chan struct{})
-			go func() {
-				defer close(saved)
-				if m.keyIndex != nil {
-					newKeyIndexWriter(m.localCopy, m.applier).Write()
-				}
-			}()
-			for i := range 3 * f.cfgs[0].SnapshotCount {
+			if m.keyIndex != nil {
+				jobs.Go(func() { newKeyIndexWriter(m.localCopy, m.applier).Write() })
+			}
+			for i := range 3 * f.cfgs[0].SnapshotCount { // these make a flush due
 				f.put(0, fmt.Sprint(i), "v")
 			}
 			f.require("early", "v")
+			jobs.Go(m.history.SaveWriters)
+			jobs.Go(m.spooler.Spool().Sync)
+			jobs.Go(func() { _ = m.requests.quota.Admit(t.Context(), put("large", strings.Repeat("v", slowLogQuota))) })
+			awaitAtBarrier(t, flush, "(*WriterIndex).writeLine", "(*store).writeChunks", "(*Quota).proposeAlarm")
 
-			isFlushed := func() bool {
-				durable, err := state.DurableApplied(m.storage.eng)
-				return err == nil && durable.Index >= unwritten
-			}
-			require.False(t, isFlushed())
-			_, err := os.Stat(filepath.Join(datadir.MemberDir(f.cfgs[0].DataDir), "engine.index"))
-			require.ErrorIs(t, err, os.ErrNotExist)
+			// The first entry of a site changes the directory's format, and so holds up the applier.
+			jobs.Go(func() {
+				_ = f.members[1].requests.proposer.CommitSiteEntries(t.Context(), 0, site.Entry{Kind: site.Compact})
+			})
+			awaitAtBarrier(t, "(*Applier).applyBatch")
+			require.Equal(t, before, readFiles(t, dir))
 
 			log.release()
-			<-saved
-			require.Eventually(t, isFlushed, fleetPatience, time.Millisecond)
+			jobs.Wait()
+			require.Eventually(t, func() bool {
+				durable, err := state.DurableApplied(m.storage.eng)
+				return err == nil && durable.Index >= unwritten
+			}, fleetPatience, time.Millisecond)
 			f.killAll()
 		})
 	}
+}
+
+// awaitAtBarrier returns when each of the functions waits for the log on some goroutine.
+func awaitAtBarrier(t *testing.T, functions ...string) {
+	t.Helper()
+	stacks := make([]byte, 16<<20)
+	for _, function := range functions {
+		require.Eventually(t, func() bool {
+			goroutines := strings.Split(string(stacks[:runtime.Stack(stacks, true)]), "\n\n")
+			return slices.ContainsFunc(goroutines, func(stack string) bool {
+				return strings.Contains(stack, "(*LogBarrier).Wait") && strings.Contains(stack, function)
+			})
+		}, fleetPatience, 20*time.Millisecond, "%s must wait for the log", function)
+	}
+}
+
+// readFiles returns the checksum of each file below a directory. It leaves out the log's own files,
+// and empty ones.
+func readFiles(t *testing.T, dir string) map[string]uint32 {
+	t.Helper()
+	sums := map[string]uint32{}
+	require.NoError(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
+			return err
+		case entry.Name() == "wal":
+			return fs.SkipDir
+		case entry.IsDir():
+			return nil
+		}
+		content, err := os.ReadFile(path)
+		if len(content) > 0 {
+			sums[path] = crc32.ChecksumIEEE(content)
+		}
+		return err
+	}))
+	return sums
 }
 
 func TestHangingLogBlocksNoStop(t *testing.T) {

@@ -14,7 +14,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -84,7 +83,9 @@ type Config struct {
 	Logger    *zap.Logger
 	Addresses *PeerAddresses
 	Ready     <-chan struct{} // closed when the member serves clients
-	Barrier   *consensus.LogBarrier
+
+	// AwaitLog is consensus.LogBarrier.Wait.
+	AwaitLog func(context.Context) error
 
 	// KnownMembers returns the members. known is false until the member has applied its log.
 	KnownMembers func() (members []membership.Member, known bool)
@@ -215,7 +216,7 @@ func (v *Mover) Run(ctx context.Context) error {
 		case isComplete:
 			// The record makes later starts ignore the flag. A full disk must not end the member.
 			applied := v.AppliedIndex()
-			if err = v.Barrier.Wait(ctx); err == nil {
+			if err = v.AwaitLog(ctx); err == nil {
 				err = v.locator.RecordMove(applied)
 			}
 			v.Logger.Info("the cluster has stored the URLs of --new-peer-urls; remove the flag", zap.Error(err))

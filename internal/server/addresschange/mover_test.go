@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -52,6 +53,7 @@ func newTestMover(t *testing.T, flag string) *testMover {
 		}),
 		KnownMembers: func() ([]membership.Member, bool) { return m.members, true },
 		AppliedIndex: func() uint64 { return 7 },
+		AwaitLog:     func(context.Context) error { return nil },
 		IsLeader:     func() bool { return true },
 		Reconfigure: func(_ context.Context, c membership.Change) ([]membership.Member, error) {
 			m.members[0].PeerURLs = c.Member.PeerURLs
@@ -77,6 +79,20 @@ func TestLeaderStoresNewURLs(t *testing.T) {
 		var next start.Result
 		next.Consensus.Applied = m.AppliedIndex()
 		require.True(t, m.locator.RecallMove(next), "the next start ignores the flag")
+	})
+}
+
+// TestRecordWaitsForTheLog: the record of a move names an applied index.
+func TestRecordWaitsForTheLog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := newTestMover(t, "a="+newURL)
+		m.AwaitLog = func(context.Context) error { return consensus.ErrLogBehind }
+		require.NoError(t, m.Addresses.redirect(start.Move{1: {newURL}}))
+		require.NoError(t, m.Run(t.Context()))
+
+		var next start.Result
+		next.Consensus.Applied = m.AppliedIndex()
+		require.False(t, m.locator.RecallMove(next))
 	})
 }
 
