@@ -42,13 +42,3 @@ include tools/make/storage.mk
 include tools/make/faults.mk
 include tools/make/compat.mk
 include tools/make/bench.mk
-
-# Scripts may use these short names.
-SUITES := race asan fuzz packages compat compat-cluster integration chart clients console kubernetes interchange crash \
-	copies migrate metamorphic robustness formation leases locks replace36 s3 backup bigdata surface e2e sim
-MEASUREMENTS := floods growth profiles small-machines
-.PHONY: $(SUITES) $(MEASUREMENTS) benchmarks performance
-$(SUITES): %: test-%
-$(MEASUREMENTS): %: bench-%
-benchmarks: bench-packages
-performance: bench-pages

@@ -4,7 +4,6 @@ package backup
 
 import (
 	"context"
-	"flag"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -17,15 +16,12 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-var earlier = flag.String("earlier", harness.ReleaseWithArchives,
-	"the commit of the earlier version whose members are replaced by new ones, and back")
-
-// TestRollingUpgrade replaces members of an earlier version one by one, and then the new ones by
+// TestRollingUpgrade replaces members of the last release one by one, and then the new ones by
 // those. The clock of one is wrong, and it archives in turns with the others. The archive has one
 // cluster without a gap, and nothing of it is removed.
 func TestRollingUpgrade(t *testing.T) {
-	current, before := buildWithClock(t, sourceDir, "dolmen-clock"), buildWithClock(t, harness.CheckOut(t, *earlier),
-		"dolmen-earlier")
+	current := buildWithClock(t, sourceDir, "dolmen-clock")
+	before := buildWithClock(t, harness.CheckOut(t, harness.LatestRelease), "dolmen-earlier")
 	t.Setenv("DOLMEN_BINARY", current)
 	c := launchCluster(t, harness.ClusterOptions{Options: harness.Options{Program: before}, Launcher: launchWithClock})
 	rng := rand.New(rand.NewPCG(*seed, 0))

@@ -15,15 +15,12 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
-const (
-	// firstChart is the commit of the first released chart, and firstImage stands for its program.
-	firstChart = harness.ReleaseWithOrigins
-	firstImage = "dolmen:" + firstChart
-)
+// releasedImage stands for the program of the last release.
+const releasedImage = "dolmen:" + harness.LatestRelease
 
 var (
-	firstProgram = flag.String("first-program", "", "the program of "+firstChart+"; it is built if this is empty")
-	logDir       = flag.String("logs", "", "a directory that gets the output of all pods")
+	releasedProgram = flag.String("released-program", "", "the program of the last release; it is built if this is empty")
+	logDir          = flag.String("logs", "", "a directory that gets the output of all pods")
 )
 
 // TestCluster runs releases side by side in one Kubernetes cluster. With -short, it only installs
@@ -39,7 +36,7 @@ func TestCluster(t *testing.T) {
 
 	plane := startControlPlane(t, dolmen)
 	startObjectStore(t)
-	n := startNode(t, plane, map[string]string{"": dolmen, firstImage: *firstProgram})
+	n := startNode(t, plane, map[string]string{"": dolmen, releasedImage: *releasedProgram})
 	run := func(name string, w way, scenario func(*release)) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -62,9 +59,9 @@ func TestCluster(t *testing.T) {
 	run("key-standby-apply", way{helm: helm4, applies: true}, followWithClusterKey)
 	run("parent-helm3", way{helm: helm3}, liveInParent)
 	run("parent-existing-helm4", way{helm: helm4}, keepNamesInParent)
-	run("first-helm4-tls", way{helm: helm4, tls: true}, upgradeFirstChart)
-	run("first-helm3", way{helm: helm3}, upgradeFirstChart)
-	run("first-apply", way{helm: helm4, applies: true}, upgradeFirstChart)
+	run("released-helm4-tls", way{helm: helm4, tls: true}, upgradeReleasedChart)
+	run("released-helm3", way{helm: helm3}, upgradeReleasedChart)
+	run("released-apply", way{helm: helm4, applies: true}, upgradeReleasedChart)
 	run("restores", way{helm: helm4, tls: true}, restoreRunningCluster)
 	run("missed-restore", way{helm: helm4}, missRestore)
 	run("snapshot-page", way{helm: helm4}, startFromSnapshot)
@@ -77,13 +74,13 @@ func TestCluster(t *testing.T) {
 // reenter runs TestCluster in namespaces of its own. Programs are built before, because these have
 // no network.
 func reenter(t *testing.T, dolmen string) {
-	first := *firstProgram
-	if first == "" && !testing.Short() {
-		first = harness.BuildDolmen(t, harness.CheckOut(t, firstChart), "dolmen-"+firstChart)
+	released := *releasedProgram
+	if released == "" && !testing.Short() {
+		released = harness.BuildLatestRelease(t)
 	}
 
 	_, scenarios, _ := strings.Cut(flag.Lookup("test.run").Value.String(), "/")
-	cmd := site.Reenter(t, "-test.run=^TestCluster$/"+scenarios, "-first-program="+first,
+	cmd := site.Reenter(t, "-test.run=^TestCluster$/"+scenarios, "-released-program="+released,
 		fmt.Sprint("-test.short=", testing.Short()), fmt.Sprint("-test.v=", testing.Verbose()),
 		"-logs="+*logDir, "-test.parallel="+flag.Lookup("test.parallel").Value.String())
 	cmd.Env = append(cmd.Env, "DOLMEN_BINARY="+dolmen, "TMPDIR="+t.TempDir())

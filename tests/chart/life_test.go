@@ -156,19 +156,14 @@ func refuseOtherTLS(r *release) {
 	r.uninstall()
 }
 
-// upgradeFirstChart upgrades a release of the first chart: first the chart alone, and then the
-// image.
-func upgradeFirstChart(r *release) {
+// upgradeReleasedChart upgrades an installation of the last release: first the chart alone, and
+// then the image.
+func upgradeReleasedChart(r *release) {
 	repository := filepath.Dir(harness.ModuleDir())
 	require.NoError(r.t, os.Rename(r.dir+"/deploy", r.dir+"/present"))
-	r.run("git -C '" + repository + "' archive " + firstChart + " deploy | tar -x")
-	r.history = append(r.history, r.values(append(r.backupValues(), "image="+firstImage)...))
-	// That chart has no label on some objects, and two hooks with one name.
-	if r.applies {
-		r.run(strings.Replace(r.deployCommand(r.values(), " --no-hooks"), "--prune --selector app=dolmen ", "", 1))
-	} else {
-		r.run(r.deployCommand(r.values(), ""))
-	}
+	r.run("git -C '" + repository + "' archive " + harness.LatestRelease + " deploy | tar -x")
+	r.history = append(r.history, r.values(append(r.backupValues(), "image="+releasedImage)...))
+	r.run(r.deployCommand(r.values(), ""))
 	r.requireHealthy()
 
 	r.run("rm -r deploy; mv present deploy")

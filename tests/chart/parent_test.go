@@ -19,8 +19,9 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// namelessChart is the commit of the last released chart that had only the release's name.
-const namelessChart = harness.Release11
+// namelessChart is the commit of the last released chart that had only the release's name. Its
+// objects are stored data.
+const namelessChart = "f9246943"
 
 // parentObjects are the templates of the parent chart. As in most charts, its service has the
 // release's name.

@@ -14,26 +14,21 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// withoutCatchUp is the commit of the last release whose leader sends no entries from its files.
-const withoutCatchUp = harness.Release11
-
 // TestUpgradeAfterAbsence upgrades the members one by one, and downgrades them again. Each misses
 // more entries than the leader has in memory.
 func TestUpgradeAfterAbsence(t *testing.T) {
 	t.Parallel()
-	old := harness.BuildDolmen(t, harness.CheckOut(t, withoutCatchUp), "dolmen-"+withoutCatchUp)
+	old := harness.BuildLatestRelease(t)
 	current, err := harness.DolmenPath()
 	require.NoError(t, err)
 	c := startCluster(t, harness.Dolmen, harness.Options{Program: old})
 
-	programs := []string{old, old, old}
 	for _, program := range []string{current, old} {
 		for i, m := range c.Members {
 			leader := (i + 2) % 3 // it has changed its program just before
 			m.SetProgram(program)
-			programs[i] = program
 			gotSnapshot := c.missWrites(i, leader, beyondMemory)
-			require.Equal(t, programs[leader] == old, gotSnapshot, "member %d with %s", i, program)
+			require.False(t, gotSnapshot, "member %d with %s", i, program)
 		}
 	}
 }

@@ -98,3 +98,11 @@ var (
 	kill   = fault{"kill -9", func(c *cluster, i int) { c.Members[i].Kill() }, (*cluster).Restart}
 	freeze = fault{"frozen leader", (*cluster).Pause, (*cluster).Resume}
 )
+
+func (c *cluster) moveLeader(to int) {
+	c.tb.Helper()
+	status, err := c.clients[to].Status(c.tb.Context(), c.Members[to].Endpoint())
+	require.NoError(c.tb, err)
+	_, err = c.clients[c.awaitLeader()].MoveLeader(c.tb.Context(), status.Header.MemberId)
+	require.NoError(c.tb, err)
+}

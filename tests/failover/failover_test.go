@@ -119,3 +119,24 @@ func TestLastVoterRemembersRemoval(t *testing.T) {
 	c.Members[1].Kill()
 	c.Restart(0)
 }
+
+// TestUpgradeAndBack is the rolling upgrade of continuous integration. Each member changes its
+// program as a leader that is killed under load.
+func TestUpgradeAndBack(t *testing.T) {
+	t.Parallel()
+	old := harness.BuildLatestRelease(t)
+	c := startCluster(t, harness.Dolmen, harness.Options{Program: old})
+	for _, program := range []string{"", old} {
+		for i, m := range c.Members {
+			c.moveLeader(i)
+			m.SetProgram(program)
+			c.loseLeader(restart, busyInterval, nil).requireOnce(t, m.String())
+		}
+	}
+}
+
+// restart kills the leader, and starts it again at once.
+var restart = fault{begin: func(c *cluster, leader int) {
+	c.Members[leader].Kill()
+	c.StartNoWait(leader)
+}, end: (*cluster).AwaitReady}

@@ -17,11 +17,11 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestReplicaAndUpgrade: a read replica waits until no voter runs version 1.3. Once it is removed,
-// the voters can go back.
+// TestReplicaAndUpgrade: a read replica joins voters of both versions, and stays while they are
+// upgraded and go back.
 func TestReplicaAndUpgrade(t *testing.T) {
 	t.Parallel()
-	old := harness.BuildDolmen(t, harness.CheckOut(t, harness.Release13), "dolmen-"+harness.Release13)
+	old := harness.BuildLatestRelease(t)
 	current, err := harness.DolmenPath()
 	require.NoError(t, err)
 	c := startCluster(t, harness.Dolmen, harness.Options{Program: old, Args: []string{"--max-learners=2"}})
@@ -34,27 +34,15 @@ func TestReplicaAndUpgrade(t *testing.T) {
 		}
 	}
 
+	install(current, 0)
 	i := c.PrepareReplica()
-	replica := c.Members[i]
-	replica.SetProgram(current)
-	replica.SetArgs("--join=" + c.Members[0].PeerURL()) // the advice depends on the voter that it asks
-	c.StartNoWait(i)
-	require.NoError(t, replica.AwaitLog("upgrade all voters to Dolmen 1.4"))
-
-	install(current, 0, 1)
-	require.NoError(t, replica.AwaitLog("on all voters; upgrade or start m2"))
-	require.Len(t, c.listMembers(t), 3)
-
-	install(current, 2)
-	c.AwaitReady(i)
+	c.Members[i].SetProgram(current)
+	c.Restart(i)
 	id := c.requireReplica(i)
 
-	out, err := runDolmen(t, "cluster", "remove", "m3", "--endpoints="+c.Members[0].Endpoint())
-	require.NoError(t, err, out)
-	require.NoError(t, replica.Wait())
-
-	install(old, 0, 1, 2)
-	require.Len(t, c.listMembers(t), 3)
+	install(current, 1, 2)
+	install(old, 0, 1, 2, i)
+	require.Equal(t, id, c.requireReplica(i))
 	for _, client := range c.clients {
 		got, err := client.Get(t.Context(), "writer")
 		require.NoError(t, err)

@@ -12,20 +12,17 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestSnapshotsBetweenVersions sends a snapshot from each program to each other one. Only this
-// version gets a packed one, from this version.
+// TestSnapshotsBetweenVersions sends a snapshot from each program to each other one. It is packed
+// only between two members of Dolmen.
 func TestSnapshotsBetweenVersions(t *testing.T) {
 	t.Parallel()
 	const etcd, released, current = 0, 1, 2
-	old := harness.BuildDolmen(t, harness.CheckOut(t, harness.Release13), "dolmen-"+harness.Release13)
+	old := harness.BuildLatestRelease(t)
 	options := harness.Options{Program: old, Args: []string{"--snapshot-count=100", "--snapshot-catchup-entries=10"}}
 	c := startCluster(t, harness.Dolmen, options, harness.Etcd)
-	upgrade := func(member int) {
-		c.Members[member].Stop()
-		c.Members[member].SetProgram("")
-		c.Restart(member)
-	}
-	upgrade(current)
+	c.Members[current].Stop()
+	c.Members[current].SetProgram("")
+	c.Restart(current)
 
 	send := func(from, to int) (isPacked bool) {
 		c.missWrites(to, from, 1000) // after a gap above 5,000, etcd serves nobody until the next write
@@ -43,11 +40,9 @@ func TestSnapshotsBetweenVersions(t *testing.T) {
 	for _, pair := range [][2]int{
 		{etcd, released}, {released, etcd}, {etcd, current}, {current, released}, {released, current}, {current, etcd},
 	} {
-		require.False(t, send(pair[0], pair[1]), "from member %d to member %d", pair[0], pair[1])
+		isPacked := pair[0] != etcd && pair[1] != etcd
+		require.Equal(t, isPacked, send(pair[0], pair[1]), "from member %d to member %d", pair[0], pair[1])
 	}
-
-	upgrade(released)
-	require.True(t, send(released, current))
 }
 
 var sentBytes = regexp.MustCompile(`"sending a snapshot to a member .*"total-bytes":(\d+)`)

@@ -25,14 +25,7 @@ import (
 // and frozen at each step.
 func TestRollingUpgrade(t *testing.T) {
 	t.Parallel()
-	// The first is the last release that does not bind proposals to their term.
-	for _, released := range []string{harness.ReleaseWithStandbys, harness.LatestRelease} {
-		t.Run(released, func(t *testing.T) { testRollingUpgrade(t, released) })
-	}
-}
-
-func testRollingUpgrade(t *testing.T, released string) {
-	old := harness.BuildDolmen(t, harness.CheckOut(t, released), "dolmen-"+released)
+	old := harness.BuildLatestRelease(t)
 	current, err := harness.DolmenPath()
 	require.NoError(t, err)
 	c := startCluster(t, harness.Dolmen, harness.Options{Program: old})
@@ -47,10 +40,6 @@ func testRollingUpgrade(t *testing.T, released string) {
 			if program == old {
 				step = fmt.Sprintf("%d of 3 members downgraded", i+1)
 			}
-			restart := fault{begin: func(c *cluster, leader int) {
-				c.Members[leader].Kill()
-				c.StartNoWait(leader)
-			}, end: (*cluster).AwaitReady}
 			c.loseLeader(restart, busyInterval, nil).requireOnce(t, step)
 
 			// Each member leads once.
@@ -59,9 +48,7 @@ func testRollingUpgrade(t *testing.T, released string) {
 				c.moveLeader(leader)
 				o := c.loseLeader(f, busyInterval, nil)
 				o.requireOnce(t, fmt.Sprintf("%s, %s of member %d", step, f.name, leader+1))
-				if program == current && i == len(c.Members)-1 {
-					require.Empty(t, o.failed)
-				}
+				require.Empty(t, o.failed)
 			}
 		}
 	}
@@ -85,14 +72,6 @@ func TestWithEtcd(t *testing.T) {
 	}
 }
 
-func (c *cluster) moveLeader(to int) {
-	c.tb.Helper()
-	status, err := c.clients[to].Status(c.tb.Context(), c.Members[to].Endpoint())
-	require.NoError(c.tb, err)
-	_, err = c.clients[c.awaitLeader()].MoveLeader(c.tb.Context(), status.Header.MemberId)
-	require.NoError(c.tb, err)
-}
-
 // TestLeaseOutlastsEtcdLeader: members cannot tell a dead etcd from one behind a firewall that resets
 // connections, which renews leases for two more election timeouts.
 func TestLeaseOutlastsEtcdLeader(t *testing.T) {
@@ -113,11 +92,11 @@ func TestLeaseOutlastsEtcdLeader(t *testing.T) {
 	require.Greater(t, left.TTL, int64(ttl+electionSeconds))
 }
 
-// TestSoundMembersStay swaps etcd for Dolmen, goes back to version 1.0 and upgrades, one member at a
-// time. Meanwhile keys are written, deleted and compacted, and members compare their data often.
+// TestSoundMembersStay swaps etcd for Dolmen, goes back to the last release and upgrades, one member
+// at a time. Meanwhile keys are written, deleted and compacted, and members compare their data.
 func TestSoundMembersStay(t *testing.T) {
 	t.Parallel()
-	old := harness.BuildDolmen(t, harness.CheckOut(t, harness.Release10), "dolmen-"+harness.Release10)
+	old := harness.BuildLatestRelease(t)
 	current, err := harness.DolmenPath()
 	require.NoError(t, err)
 	c := startCluster(t, harness.Etcd, harness.Options{Args: []string{"--compact-hash-check-time=50ms"}})

@@ -135,7 +135,7 @@ func TestForceRaisesRevision(t *testing.T) {
 
 	etcd, err := harness.EtcdPath()
 	require.NoError(t, err)
-	released := harness.BuildDolmen(t, harness.CheckOut(t, harness.Release14), "dolmen-"+harness.Release14)
+	released := harness.BuildLatestRelease(t)
 	for _, install := range []func(*harness.Server){
 		func(m *harness.Server) { m.SetProgram(released) },
 		func(m *harness.Server) { m.SetArgs(); m.SetEtcdProgram(etcd) },

@@ -14,6 +14,9 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
+// The commits whose files are in testdata: the last without standbys, and the first with them.
+const releaseWithExports, releaseWithStandbys = "70828592", "4b83585c"
+
 // restoreResult has fields of "snapshot restore --json".
 type restoreResult struct {
 	Revision int64
@@ -24,7 +27,7 @@ type restoreResult struct {
 
 // forEachRelease runs a test with the files of each released commit.
 func forEachRelease(t *testing.T, test func(t *testing.T, dir string, restored restoreResult)) {
-	for _, commit := range []string{harness.ReleaseWithExports, harness.ReleaseWithStandbys} {
+	for _, commit := range []string{releaseWithExports, releaseWithStandbys} {
 		t.Run(commit, func(t *testing.T) {
 			t.Parallel()
 			dir, restored := unpackRelease(t, commit)
@@ -93,7 +96,7 @@ func checkDirectoriesOfRelease(t *testing.T, dir string, restored restoreResult)
 // an ordinary cluster.
 func TestStandbyOfRelease(t *testing.T) {
 	t.Parallel()
-	dir, _ := unpackRelease(t, harness.ReleaseWithStandbys)
+	dir, _ := unpackRelease(t, releaseWithStandbys)
 	start := func(name string, args ...string) *harness.Server {
 		return harness.Start(t, harness.Dolmen,
 			harness.Options{NoFsync: true, Engine: "pebble", DataDir: filepath.Join(dir, name), Args: args})

@@ -80,7 +80,7 @@ func readFirstEvent(t *testing.T, s *harness.Server, body []byte) int64 {
 // etcdctl has the snapshot commands of etcd 3.5, which ignore the flags for the connection.
 func TestEtcdctlRestores(t *testing.T) {
 	t.Parallel()
-	dir, released := unpackRelease(t, harness.ReleaseWithExports)
+	dir, released := unpackRelease(t, releaseWithExports)
 	file, data := filepath.Join(dir, "restored.db"), t.TempDir()
 	args := []string{
 		"etcdctl", "--endpoints=unix:absent.sock", "--cacert=absent", "snapshot", "restore", file, "--data-dir", data,

@@ -22,14 +22,13 @@ var (
 	diskDir    = flag.String("disk", "../../bin/machine", "the directory that keeps the machine's disk")
 	program    = flag.String("program", "../../bin/static/dolmen", "the static program")
 	releaseDir = flag.String("release", "", "the directory of make release; by default, -program is packaged")
-	base       = flag.String("base", "", "the released commit from which the package is upgraded")
+	base       = flag.String("base", harness.LatestRelease, "the released commit from which the package is upgraded")
 )
 
 func TestMachine(t *testing.T) {
 	if runtime.GOOS != "linux" || runtime.GOARCH != "amd64" {
 		t.Skip("the machine's disk can be built only on Linux for amd64")
 	}
-	require.NotEmpty(t, *base, "-base is missing")
 	files, err := filepath.Abs(*diskDir)
 	require.NoError(t, err)
 	runOnHost(t, "./disk.sh", files)

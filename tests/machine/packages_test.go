@@ -58,14 +58,12 @@ func (m *machine) testUpgrade(t *testing.T) {
 	m.run(t, "systemctl stop dolmen", "rm -rf /var/lib/dolmen/data /var/log/dolmen", ": >/etc/dolmen/dolmen.env",
 		"dpkg --install /lab/previous.deb")
 	m.mountShare(t)
-	m.run(t, addDropIn("dolmen", "ReadWritePaths=-/mnt/backups"), // as the manual once prescribed
-		addSettings("DOLMEN_BACKUP_TO=file:///mnt/backups/dolmen/prod"),
+	m.run(t, addSettings("DOLMEN_BACKUP_TO=file:///mnt/backups/dolmen/prod"),
 		blockWith(t, "install.md", "systemd", "systemctl enable")[0], "dolmen ctl put a before-upgrade")
 
 	// The package restarts the member, which then reads its new settings.
 	m.run(t, addSettings(blockWith(t, "audit.md", "Turn it on", "DOLMEN_AUDIT_LOG")...),
 		"dpkg --install /lab/deb/*.deb")
-	m.run(t, blockWith(t, "operations.md", "From 1.0 or 1.1", "ReadWritePaths")...)
 	m.run(t, "test /usr/bin/dolmen -ef /proc/$(systemctl show --property=MainPID --value dolmen)/exe",
 		"dolmen ctl put b audited", repeated("grep KV/Put /var/log/dolmen/audit.log"))
 }

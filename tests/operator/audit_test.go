@@ -67,9 +67,6 @@ func (o *operator) checkAudit(name step) {
 			journal, log = journal[o.audited.journals[m]:], log[o.audited.logs[m]:]
 			all += log
 
-			if name == stepUpgrade {
-				journal = "" // the released version has no such lines
-			}
 			if err := findLines(log, journal, o.audited.expected[m]); err != nil {
 				return fmt.Errorf("%s: %w", m.Name, err)
 			}

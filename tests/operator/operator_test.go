@@ -21,16 +21,13 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
-// released is the commit from which the operator upgrades.
-const released = harness.ReleaseWithOrigins
-
 var (
 	seedsFlag = flag.String("seeds", "covering", "the seeds, separated by commas; 'covering' is a set in which "+
 		"each pair of a choice and a step occurs, and 'fresh' as many random seeds")
 	stepsFlag = flag.String("steps", "", "the steps, separated by commas, instead of those of the seed")
 
 	programFlag  = flag.String("program", "", "the program to test, instead of one built from this tree")
-	previousFlag = flag.String("previous", "", "the program of "+released+", instead of one built from that commit")
+	previousFlag = flag.String("previous", "", "the program of the last release, instead of a new build of it")
 )
 
 // TestOperator plays the plans of seeds. Each seed has its own process and site, and -parallel says
@@ -94,7 +91,7 @@ func planOf(seed uint64, setups []setup) plan {
 func preparePrograms(t *testing.T, upgrades bool) {
 	if upgrades && *previousFlag == "" {
 		// The scripts of failures name this file, so it outlasts the test.
-		*previousFlag = harness.BuildDolmen(t, harness.CheckOut(t, released), "dolmen-"+released)
+		*previousFlag = harness.BuildLatestRelease(t)
 	}
 
 	if *programFlag == "" {

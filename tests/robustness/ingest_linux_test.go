@@ -23,11 +23,9 @@ import (
 // disk, a power cut while it writes a table, and another one just after it has ended. The last release
 // must then open the result.
 func TestIngestedTables(t *testing.T) {
-	if testing.Short() {
-		t.Skip("imports take a minute")
-	}
+	skipUnlessNamed(t)
 	site.WithOwnMounts(t, func(bool) {
-		released := harness.BuildDolmen(t, harness.CheckOut(t, harness.Release13), "dolmen-"+harness.Release13)
+		released := harness.BuildLatestRelease(t)
 		for name, prepare := range map[string]func(*testing.T, string) importer{
 			"snapshot": prepareSnapshot, "restore": prepareRestore, "conversion": prepareConversion,
 		} {

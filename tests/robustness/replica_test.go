@@ -21,6 +21,7 @@ const theReplica = 3
 // TestReplicaFaults: the voters grant and end leases during each fault of a read replica, and the
 // replica's clients get no wrong response.
 func TestReplicaFaults(t *testing.T) {
+	skipUnlessNamed(t)
 	withOwnDisks(t, func(size int64) {
 		w := newTestCluster(t, clusterOptions{
 			kind: harness.Dolmen, members: 3, replicas: 1, seed: *seed, diskSize: size, peerTLS: true,
@@ -43,6 +44,7 @@ func TestReplicaFaults(t *testing.T) {
 // TestCutOffReplica: a read replica tells its clients that it has lost the voters, and still
 // serves serializable reads, also after a restart.
 func TestCutOffReplica(t *testing.T) {
+	skipUnlessNamed(t)
 	const noticeTime = 5 * time.Second
 	w := newTestCluster(t, clusterOptions{
 		kind: harness.Dolmen, members: 3, replicas: 1,

@@ -23,9 +23,7 @@ var slowLogRounds = flag.Int("slow-log-rounds", 6, "kills and power cuts of Test
 // TestSlowLog ends a member under a bulk load while only its --wal-dir is slow. Its engine could
 // then flush entries long before the log has them, and the member would refuse to start.
 func TestSlowLog(t *testing.T) {
-	if testing.Short() {
-		t.Skip("restarts members for a minute")
-	}
+	skipUnlessNamed(t)
 	site.WithOwnMounts(t, func(bool) {
 		for _, engine := range harness.Engines() {
 			t.Run(engine, func(t *testing.T) { testSlowLog(t, engine) })

@@ -102,6 +102,7 @@ func troubles() []trouble {
 
 // TestTroubles: a clientv3 with all endpoints does not notice the trouble of one member of three.
 func TestTroubles(t *testing.T) {
+	skipUnlessNamed(t)
 	withOwnDisks(t, func(size int64) {
 		var rows sync.WaitGroup
 		defer rows.Wait()

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -47,12 +48,34 @@ func TestReleased(t *testing.T) {
 		}
 		losses = append(losses, findAPILosses(before.loadPackage(name), now.loadPackage(name))...)
 	}
+	manual := readManual(t, before.source)
 	for _, loss := range losses {
-		if !isAccepted(loss) {
+		if !isAccepted(loss) && isShown(loss, manual) {
 			t.Error(loss)
 		}
 	}
 	t.Logf("compared %d names with %s", len(before.surface), *base)
+}
+
+// readManual returns the text of the pages for users.
+func readManual(t *testing.T, source string) (text string) {
+	pages, err := filepath.Glob(filepath.Join(source, "docs", "*.md"))
+	require.NoError(t, err)
+	for _, page := range append(pages, filepath.Join(source, "README.md")) {
+		content, err := os.ReadFile(page)
+		require.NoError(t, err)
+		text += string(content)
+	}
+	return text
+}
+
+// fieldOrMetric finds the name in the loss of a JSON field or a metric.
+var fieldOrMetric = regexp.MustCompile(`(?:^metric | prints \$\S*\.)(\w+)`)
+
+// isShown reports whether users can know the name in a loss. --help shows all commands and flags.
+func isShown(loss, manual string) bool {
+	name := fieldOrMetric.FindStringSubmatch(loss)
+	return name == nil || regexp.MustCompile(`\b`+name[1]+`\b`).MatchString(manual)
 }
 
 func isAccepted(loss string) bool {
@@ -101,4 +124,10 @@ func TestLosses(t *testing.T) {
 	}, before.findLosses(now))
 	require.Equal(t, []string{"package p: F: removed", "package p: T.B: removed"}, findAPILosses(api, newAPI))
 	require.Empty(t, before.findLosses(before))
+
+	shown := slices.DeleteFunc(before.findLosses(now), func(loss string) bool { return !isShown(loss, "`a` lines") })
+	require.Equal(t, []string{
+		`! dolmen nonsense has exit status: "1" was "2"`, `dolmen top: flag --interval: "5s" was "2s"`,
+		`dolmen top: flag --once: gone`, `metric a: gone`,
+	}, shown)
 }

@@ -69,4 +69,4 @@ help-all: ## this list
 	@awk -F ':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  %-22s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 deps: ## installs the Debian packages that the longer suites need; run it as root
-	.ci/deps compiler network lua rocksdb rpm images browser clients ceph haproxy patroni qemu machine
+	.ci/deps compiler completion network lua rocksdb rpm images browser clients ceph haproxy patroni qemu machine

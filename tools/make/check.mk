@@ -12,6 +12,10 @@ coverage = $(if $(COVER),-coverprofile=$(OUT)/cover-$1.out -coverpkg=$(or $2,./.
 # calling,FUNCTION gives the packages whose tests call a function of slowtest.
 calling = $(sort $(dir $(shell grep -rlF --include='*_test.go' 'slowtest.$1' ./cmd ./concurrency ./embed ./etcd ./internal)))
 
+# The pattern of the tests that -short skips or shortens. The linter keeps slowtest.Skip out of their helpers.
+SLOW_TESTS = ^($(shell awk '/^func / { name = $$2; sub(/\(.*/, "", name) } /slowtest\.Skip\(|testing\.Short\(/ { print name }' \
+	$(addsuffix *_test.go,$(call calling,Skip)) | sort -u | paste -sd '|' -))$$
+
 # What differs with the build tag rocksdb, or with cgo, which `go install` and programs that embed a member use.
 ROCKSDB_PACKAGES := ./internal/engine/rocksdb ./internal/engine/engines ./internal/base/machine ./internal/config \
 	./internal/tools/command/offline ./embed
@@ -36,7 +40,8 @@ test: ## the short tests of every package; needs only Go
 
 test-rest: known-go ## the slow tests, and the short ones of processes, with etcd, RocksDB and the race detector; about 20 minutes
 	@mkdir -p $(OUT)
-	$(GO) test -vet=off -p 3 -timeout 15m $(call coverage,slow) $(call calling,Skip)
+	@echo the tests that call slowtest.Skip
+	@$(GO) test -vet=off -p 3 -timeout 15m $(call coverage,slow) -run '$(SLOW_TESTS)' $(call calling,Skip)
 	DOLMEN_TEST_TRANSPORT=grpc-go $(GO) test -vet=off -count=1 ./internal/rpc
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
 		$(GO_CGO) test -vet=off -tags $$tags -timeout 15m $(call coverage,rocksdb,./internal/engine/rocksdb) $(ROCKSDB_PACKAGES); }

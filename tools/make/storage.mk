@@ -6,9 +6,6 @@ ROCKSDB_NODE := '^Test(ThreeMembers|StopUnderLoad|Quota|Conversion)$$/rocksdb'
 INTEGRATION_PART := '^Test(STM|Leasing|ClientWatchResumes|UsersAtOnce)$$'
 COMPAT_PART := '^Test(Random|HashKV|Compact|Defragment|WatchCompacted)$$'
 
-# The slow tests of tests/robustness that `make test-long` leaves to test-crash, test-robustness and test-troubles.
-IN_OTHER_SUITES := '^Test(SlowLog|IngestedTables|ReplicaFaults|CutOffReplica|Troubles)$$'
-
 # The slow tests that stop, force and restore members, as flags of go test.
 RECOVERY_TESTS := -tags outages ./integration -run '^TestRecovery'
 
@@ -53,7 +50,7 @@ test-long: ## other engines, moves from etcd and back, killed and stalled member
 		$(GO_CGO) test -tags $$tags -timeout 15m ./internal/testkit/metamorphic -run '^TestSeeds$$' -args -seeds 5; }
 	$(GO) test -timeout 5m ./internal/server -run '^TestGreedyTenant$$' -args -tenant-seed=2 -tenant-rounds=40
 	$(GO) test -timeout 15m ./internal/server -run '^TestHistoryFitsTheQuota$$' -args -percent-time=1s
-	cd tests && $(GO_ALL_ENGINES) test -timeout 25m -skip $(IN_OTHER_SUITES) ./interchange ./migrate ./robustness ./bigdata
+	cd tests && $(GO_ALL_ENGINES) test -timeout 25m ./interchange ./migrate ./robustness ./bigdata
 	cd tests && $(GO_ALL_ENGINES) test -timeout 15m $(RECOVERY_TESTS)
 	@set -e; for engine in $(filter-out pebble,$(ENGINES)) $$(.ci/rocksdb); do \
 		echo "a part of the integration and comparing tests, our engine is $$engine; the first on grpc-go"; cd tests; \
@@ -65,6 +62,7 @@ test-long: ## other engines, moves from etcd and back, killed and stalled member
 test-sweeps: ## the seeds and cases of the packages that take minutes, and whether the simulation notices broken members; about 10 minutes
 	$(GO) test -count=1 -timeout 60m $(call calling,IsSweep) -args -sweep
 
+#suite test-race computes RACE_PRODUCT=./internal/server SHORT=-short RACE_PROCESSES= RACE_BENCH=./load
 test-race: CGO_ENABLED = 1
 test-race: ## the tests of the product and the short ones with clients and clusters of processes under the race detector; about an hour
 	$(GO) test -race -tags overwrite $(SHORT) -p 3 -timeout 30m $(RACE_PRODUCT)
@@ -75,13 +73,16 @@ test-race: ## the tests of the product and the short ones with clients and clust
 test-asan: ## the rocksdb engine under the address sanitizer, which also finds what is never freed
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; $(GO_CGO) test -asan -tags $$tags -timeout 15m ./internal/engine/rocksdb; }
 
+#suite test-fuzz computes FUZZTIME=2s
 test-fuzz: ## every fuzz test for FUZZTIME
 	@GO="$(GO)" tools/fuzz.sh $(FUZZTIME)
 
+#suite test-sim computes SEEDS=500
 test-sim: ## SEEDS simulated clusters, each from its seed; a failure prints its seed, and FIRST_SEED=n SEEDS=1 repeats it
 	$(GO) test -c -o $(OUT)/sim.test ./internal/testkit/sim
 	@tools/sim.sh $(OUT)/sim.test $(FIRST_SEED) $(SEEDS) $(SIM_PROCESSES)
 
+#suite test-crash computes CRASH_ROUNDS=10 SHORT=-short
 test-crash: ## the long kill-and-restart and power-cut rounds, on each engine; power cuts on ext4 and XFS need root
 	$(GO) test -count=1 -timeout 60m $(addprefix ./internal/engine/,$(ENGINES) engines) $(SWEEP)
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
@@ -91,14 +92,17 @@ test-crash: ## the long kill-and-restart and power-cut rounds, on each engine; p
 	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestPowerCuts$$'
 	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 30m ./robustness -run '^Test(SlowLog|IngestedTables)$$'
 
+#suite test-metamorphic computes METAMORPHIC_SEEDS=20
 test-metamorphic: ## METAMORPHIC_SEEDS scripts from FIRST_SEED on, each on all engines, options and restarts, with equal answers
 	$(GO) test $(METAMORPHIC_TESTS)
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; $(GO_CGO) test -tags $$tags $(METAMORPHIC_TESTS); }
 
+#suite test-copies computes COPIES=5
 test-copies: ## COPIES copies of the data directory of a member under load, each started and compared, on each engine; then cp -r after minutes of writes; about 30 minutes
 	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 120m ./integration -run '^TestCopyWhileRunning$$' -args -copies $(COPIES)
 	cd tests && $(GO) test -count=1 -v -timeout 60m ./integration -run '^TestCopyInSteadyState$$' -args -steady 4m
 
+#suite test-bigdata computes KEYS=500000
 test-bigdata: ## KEYS keys of a KiB in a member that may take LIMIT MiB, on ENGINE and TRANSPORT; needs disk for three times the data
 	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 0 ./bigdata -args -keys $(KEYS) -limit $(LIMIT) \
 		-engine "$(ENGINE)" -transport "$(TRANSPORT)"

@@ -275,8 +275,11 @@ func forbiddenIn(f *File, decl ast.Decl) []Finding {
 
 		switch n := n.(type) {
 		case *ast.SelectorExpr:
-			if types.ExprString(n) == "time.Sleep" && !simulated {
+			switch name := types.ExprString(n); {
+			case name == "time.Sleep" && !simulated:
 				all = append(all, f.newFinding(n.Pos(), noSleep))
+			case name == "slowtest.Skip" && !isTestFunction(decl):
+				all = append(all, f.newFinding(n.Pos(), "call slowtest.Skip in the test itself, where make finds it"))
 			}
 		case *ast.CallExpr:
 			if skipsWithoutReason(n) {
@@ -286,6 +289,11 @@ func forbiddenIn(f *File, decl ast.Decl) []Finding {
 		return true
 	})
 	return all
+}
+
+func isTestFunction(decl ast.Decl) bool {
+	function, ok := decl.(*ast.FuncDecl)
+	return ok && function.Recv == nil && strings.HasPrefix(function.Name.Name, "Test")
 }
 
 // skipsWithoutReason reports whether a call skips a test and gives no text. It recognizes the test

@@ -130,6 +130,11 @@ func TestForbidden(t *testing.T) {
 	require.Equal(t, []string{"internal/state/mvcc/a.go:3: no init functions: what a package needs is handed to it"},
 		check(t, source{"internal/state/mvcc/a.go", mvccDoc + "func init() {}\nfunc (t T) init() {}\n"}))
 
+	require.Equal(t, []string{"internal/state/mvcc/a_test.go:3: call slowtest.Skip in the test itself, where make finds it"},
+		check(t, source{
+			"internal/state/mvcc/a_test.go", mvccDoc + "func f() { slowtest.Skip(t) }\nfunc TestA() { slowtest.Skip(t) }\n",
+		}))
+
 	bad := mvccDoc + "func f() {\n t.Skip()\n time.Sleep(1)\n tb.Skipf(\"\")\n w.b.SkipNow()\n}\n"
 	require.Equal(t, []string{
 		"internal/state/mvcc/a_test.go:4: a skipped test must say why it cannot run here",

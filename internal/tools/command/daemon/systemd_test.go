@@ -62,7 +62,11 @@ func TestSystemdLearnsOfWaits(t *testing.T) {
 		signals <- syscall.SIGTERM
 		<-ended
 	}()
-	require.Equal(t, "STATUS=Waiting for a quorum, 2 of 2 voters; no connection to b", next())
+	// The first status can precede the entries that add the members.
+	for message := ""; message != "STATUS=Waiting for a quorum, 2 of 2 voters; no connection to b"; {
+		message = next()
+		require.Contains(t, message, "STATUS=Waiting for a quorum")
+	}
 
 	cfg, _, err := config.Parse(flagsOf("b", b), nil, engines.DescribeAll())
 	require.NoError(t, err)
