@@ -233,6 +233,15 @@ func TestCommandsReadCertificatesAsMembersDo(t *testing.T) {
 		require.Contains(t, out, empty+": it holds no PEM block", words)
 	}
 
+	// A shell gives a pipe for --cacert=<(cat ca.crt).
+	for _, words := range []string{"status", "export", "history k", "ctl snapshot save piped.db"} {
+		cmd := newProgram(t, dir,
+			append(strings.Fields(words), "--endpoints="+url, "--cert="+cert, "--key="+key, "--cacert=/dev/stdin")...)
+		cmd.Stdin = bytes.NewReader(ca.PEM())
+		out, _ := cmd.CombinedOutput()
+		require.Regexp(t, `leader|"key": ?"k"|REVISION|Snapshot saved`, string(out), words)
+	}
+
 	// The member is its own destination, under another prefix.
 	ctl := []string{"ctl", "--endpoints=" + url, "--cacert=" + caFile, "--cert=" + cert, "--key=" + key}
 	mirror := newProgram(t, dir, append(slices.Clone(ctl), "make-mirror", "--prefix=k", "--dest-prefix=copy",

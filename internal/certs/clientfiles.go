@@ -4,8 +4,8 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
-	"os"
 
+	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/certs/pemfile"
 )
 
@@ -15,11 +15,11 @@ func ReadKeyPair(certFile, keyFile string) (*tls.Certificate, error) {
 	if certFile == "" || keyFile == "" {
 		return nil, fmt.Errorf("KeyFile and CertFile must both be present[key: %v, cert: %v]", keyFile, certFile)
 	}
-	cert, err := os.ReadFile(certFile)
+	cert, err := input.ReadFile(certFile)
 	if err != nil {
 		return nil, err
 	}
-	key, err := os.ReadFile(keyFile)
+	key, err := input.ReadFile(keyFile)
 	if err != nil {
 		return nil, err
 	}
@@ -41,7 +41,7 @@ func ReadKeyPair(certFile, keyFile string) (*tls.Certificate, error) {
 // because such a file does no harm to a caller that verifies no server. For an empty file, that
 // error is pemfile.ErrNoBlock.
 func ReadAuthorities(path string) (all []*x509.Certificate, pool *x509.CertPool, err error) {
-	content, err := os.ReadFile(path)
+	content, err := input.ReadFile(path)
 	if err != nil {
 		return nil, nil, err
 	}

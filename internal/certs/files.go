@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/certs/pemfile"
 )
 
@@ -145,6 +146,12 @@ func (u unit) unchanged(last *unitState) bool {
 
 // readFile returns the content of a file, and a stamp to detect later changes.
 func readFile(path string, now func() time.Time) ([]byte, fileStamp, error) {
+	if input.IsPipe(path) {
+		content, err := input.ReadFile(path)
+		info, statErr := os.Stat(path)
+		return content, fileStamp{info: info}, errors.Join(err, statErr)
+	}
+
 	f, err := os.Open(path)
 	if err != nil {
 		return nil, fileStamp{}, err

@@ -11,6 +11,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
@@ -74,13 +75,13 @@ func readRootPassword(env *environment) (string, error) {
 	source, password := rootPasswordVariable, env.take(rootPasswordVariable)
 	path := trimQuotes(env.take(rootPasswordFileVariable))
 	if path != "" {
-		content, err := os.ReadFile(path)
+		content, err := input.ReadText(path)
 		if err != nil {
 			// The error leaves out the path, which may be the password by mistake.
 			return "", fmt.Errorf("user %d cannot read the file that %s names: %w",
 				os.Getuid(), rootPasswordFileVariable, errors.Unwrap(err))
 		}
-		source, password = path, string(content)
+		source, password = path, content
 	}
 
 	password, err := parseRootPassword(password, source, &env.notices)

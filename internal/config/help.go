@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
@@ -147,7 +148,7 @@ func closestName(key string, known []string) string {
 	// least is the distance to beat. At first, a quarter of the letters may differ, and at least 2.
 	best, least := "", max(2, len(key)/4)+1
 	for _, k := range known {
-		d := editDistance(key, k)
+		d := input.EditDistance(key, k)
 		if lastSegment(k) == lastSegment(key) {
 			d = min(d, 1)
 		}
@@ -160,29 +161,3 @@ func closestName(key string, known []string) string {
 
 // lastSegment returns the part of a key after its last section.
 func lastSegment(key string) string { return key[strings.LastIndexByte(key, '.')+1:] }
-
-// editDistance returns the number of letters that must be inserted, deleted or replaced to turn a
-// into b (Levenshtein distance).
-func editDistance(a, b string) int {
-	row := make([]int, len(b)+1) // the distances of the first i letters of a to each beginning of b
-	for j := range row {
-		row[j] = j
-	}
-
-	// Each round adds the letter a[i] and updates row in place. The inner loop computes the
-	// distance of a[:i+1] to b[:j+1]. diagonal is the distance of a[:i] to b[:j].
-	for i := range len(a) {
-		diagonal := row[0]
-		row[0] = i + 1
-		for j := range len(b) {
-			replaced := diagonal
-			if a[i] != b[j] {
-				replaced++
-			}
-			inserted, deleted := row[j]+1, row[j+1]+1
-			diagonal = row[j+1] // for the next j, before it is overwritten
-			row[j+1] = min(replaced, inserted, deleted)
-		}
-	}
-	return row[len(b)]
-}

@@ -6,12 +6,12 @@ import (
 	"flag"
 	"fmt"
 	"maps"
-	"os"
 	"strings"
 	"time"
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
@@ -147,11 +147,11 @@ func (t *optionTable) strayArgumentError(args []string) error {
 // parseFile returns the configuration in the file at path, and the notices that the caller must
 // log. Even after an error, the configuration is not nil.
 func parseFile(path string, engines engine.Descriptions) (*Config, Notices, error) {
-	text, err := os.ReadFile(path)
+	text, err := input.ReadText(path)
 	if err != nil {
 		return Default(), nil, err
 	}
-	cfg, given, fileNotices, err := fromFile(File{Path: path, Text: string(text)}, engines)
+	cfg, given, fileNotices, err := fromFile(File{Path: path, Text: text}, engines)
 	if err != nil {
 		return cfg, fileNotices, err
 	}

@@ -7,6 +7,7 @@ import (
 	"path"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -155,24 +156,7 @@ func isSimilar(typed, name string) bool {
 	if len(typed) >= minBeginning && strings.HasPrefix(name, typed) {
 		return true
 	}
-
-	// row has the edit distances between the part of typed so far and each beginning of name.
-	row := make([]int, len(name)+1)
-	for j := range row {
-		row[j] = j
-	}
-	for i := range len(typed) {
-		diagonal := row[0]
-		row[0] = i + 1
-		for j := range len(name) {
-			replaced := diagonal
-			if typed[i] != name[j] {
-				replaced++
-			}
-			diagonal, row[j+1] = row[j+1], min(replaced, row[j]+1, row[j+1]+1)
-		}
-	}
-	return row[len(name)] <= min(2, (len(typed)+1)/2)
+	return input.EditDistance(typed, name) <= min(2, (len(typed)+1)/2)
 }
 
 // ParseExclusions parses the objects that a user leaves out of s. Each is KIND/NAME or KIND.

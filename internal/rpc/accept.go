@@ -12,14 +12,8 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/certs"
-)
-
-const (
-	// An accept that fails for a temporary reason, such as a lack of file descriptors, is retried
-	// after a pause that grows from minAcceptBackoff to maxAcceptBackoff.
-	minAcceptBackoff = 5 * time.Millisecond
-	maxAcceptBackoff = time.Second
 )
 
 // acceptor accepts the connections of a listener. It prepares each on its own goroutine, so that a
@@ -27,7 +21,10 @@ const (
 // be a LimitListener or be built on one.
 type acceptor struct {
 	listener net.Listener
-	closed   chan struct{} // closed when mu.closed is set
+
+	// open ends when mu.closed is set, which calls endOpen.
+	open    context.Context
+	endOpen context.CancelFunc
 
 	mu struct {
 		sync.Mutex
@@ -37,7 +34,8 @@ type acceptor struct {
 }
 
 func newAcceptor(ln net.Listener) *acceptor {
-	a := &acceptor{listener: ln, closed: make(chan struct{})}
+	a := &acceptor{listener: ln}
+	a.open, a.endOpen = context.WithCancel(context.Background())
 	a.mu.pending = make(map[net.Conn]struct{})
 	return a
 }
@@ -56,7 +54,7 @@ func (a *acceptor) run(prepare func(context.Context, net.Conn)) error {
 	defer func() { _ = a.close() }() // the reason for the end matters, not an error of closing
 
 	for {
-		conn, err := a.acceptWithRetry()
+		conn, err := deadline.Accept(a.open, a.listener)
 		if err != nil {
 			return err
 		}
@@ -64,31 +62,6 @@ func (a *acceptor) run(prepare func(context.Context, net.Conn)) error {
 			return net.ErrClosed
 		}
 		preparing.Go(func() { prepare(ctx, conn) })
-	}
-}
-
-// acceptWithRetry accepts a connection, and retries after temporary errors.
-func (a *acceptor) acceptWithRetry() (net.Conn, error) {
-	pause := minAcceptBackoff
-	for {
-		conn, err := a.listener.Accept()
-		if err == nil {
-			return conn, nil
-		}
-
-		var temporary interface{ Temporary() bool }
-		if !errors.As(err, &temporary) || !temporary.Temporary() {
-			return nil, err
-		}
-
-		timer := time.NewTimer(pause)
-		select {
-		case <-timer.C:
-		case <-a.closed:
-			timer.Stop()
-			return nil, net.ErrClosed
-		}
-		pause = min(2*pause, maxAcceptBackoff)
 	}
 }
 
@@ -121,7 +94,7 @@ func (a *acceptor) close() error {
 	}
 
 	a.mu.closed = true
-	close(a.closed)
+	a.endOpen()
 
 	err := a.listener.Close()
 	for conn := range a.mu.pending {

@@ -171,7 +171,7 @@ func TestAcceptIsRepeated(t *testing.T) {
 			p.conns <- passing{errors.New("too many open files")}
 		}
 		client := p.dial()
-		require.Equal(t, (1+2+4+8)*minAcceptBackoff, time.Since(begin))
+		require.Equal(t, (5+10+20+40)*time.Millisecond, time.Since(begin))
 		_, err := io.WriteString(client, "G")
 		require.NoError(t, err)
 		_, err = s.branches[protocolOther].Accept()

@@ -44,8 +44,8 @@ var (
 // Parse parses text as a time, an age, a revision or a point ID, see Examples. Letter case and
 // additional spaces do not matter.
 //
-//   - A time without a zone is in the zone of the argument now. The name of a zone must be known to
-//     this machine.
+//   - A time without a zone is in the zone of the argument now. Only that zone and UTC can be
+//     given by name.
 //   - A time without a date is the last such time that is not after now.
 //   - Times after now are accepted, because the clocks of a cluster may be ahead.
 //   - Times before 1970 are refused.
@@ -96,10 +96,9 @@ func explainInvalidTime(text string, words []string, now time.Time) error {
 	if _, isDate := parseTime(append(words, "00:00"), now); isDate {
 		return fmt.Errorf(`%q has no time of day; give one too, as in "%s 14:03"`, text, strings.Join(words, " "))
 	}
-	if zone := findUnknownZone(words, now); zone != "" {
+	if hasUnknownZone(words, now) {
 		return fmt.Errorf(
-			`%q has the zone %s, which is unknown here; give its offset from UTC instead, as in "14:03 +01:00"`,
-			text, zone)
+			`%q has a zone other than UTC and this machine's; give its offset instead, as in "14:03 +01:00"`, text)
 	}
 	return fmt.Errorf("%q is neither a time nor a revision; give %s", text, Examples)
 }
@@ -151,16 +150,12 @@ func cutDayWords(words []string) (rest []string, day int, isNamed bool) {
 	return rest, day, isNamed
 }
 
-// parseAgeOrTime parses an age such as "10m", a time, or a time with the name of another zone. The
-// words are in lower case.
+// parseAgeOrTime parses an age such as "10m", or a time. The words are in lower case.
 func parseAgeOrTime(words []string, now time.Time) (time.Time, bool) {
 	if age, ok := ParseAge(strings.Join(words, " ")); ok {
 		return now.Add(-age), true
 	}
-	if t, ok := parseTime(words, now); ok {
-		return t, true
-	}
-	return parseTimeInZone(words, now)
+	return parseTime(words, now)
 }
 
 // parseTime parses a time of day that stands alone, or with a date, "today" or "yesterday". The
@@ -315,77 +310,12 @@ func parseUnit(name string) time.Duration {
 // "europe/berlin".
 var zoneName = regexp.MustCompile(`^(?:[a-z]{3,4}|[a-z]+(?:/[a-z0-9_+-]+)+)$`)
 
-// zoneWord matches one word in the name of a region.
-var zoneWord = regexp.MustCompile(`[a-z]+`)
-
-// irregularZoneWords are the words of the time zone database that do not consist of a capital letter
-// and small ones.
-var irregularZoneWords = strings.Fields(`ACT GMT IN LHI NSW UCT US UTC au es of
-	BajaNorte BajaSur ComodRivadavia DeNoronha DumontDUrville EasterIsland McMurdo`)
-
-// writeZone returns the name of a zone in the spelling of the time zone database: "CET",
-// "Europe/Berlin".
-func writeZone(word string) string {
-	if !strings.Contains(word, "/") {
-		return strings.ToUpper(word)
-	}
-	return zoneWord.ReplaceAllStringFunc(word, func(part string) string {
-		for _, irregular := range irregularZoneWords {
-			if strings.EqualFold(part, irregular) {
-				return irregular
-			}
-		}
-		return strings.ToUpper(part[:1]) + part[1:]
-	})
-}
-
-// findZone returns the time zone with this name, nil if the word is no name of a zone or this
-// machine does not know the zone.
-func findZone(word string) *time.Location {
-	if !zoneName.MatchString(word) {
-		return nil
-	}
-	name := writeZone(word)
-	// for CEST, the database has only the zone CET
-	for _, n := range []string{name, strings.Replace(name, "EST", "ET", 1)} {
-		if zone, err := time.LoadLocation(n); err == nil {
-			return zone
-		}
-	}
-	return nil
-}
-
-// parseTimeInZone parses a time in which one word names a time zone, such as "cet" or
-// "europe/berlin". The result is converted to the zone of now. It returns false if no word names a
-// zone that this machine knows, or if the time is invalid.
-func parseTimeInZone(words []string, now time.Time) (time.Time, bool) {
+// hasUnknownZone reports whether a text is a valid time without a word that looks like a zone.
+func hasUnknownZone(words []string, now time.Time) bool {
 	for i, word := range words {
-		zone := findZone(word)
-		if zone == nil {
-			continue
-		}
-
-		// parseTime accepts an abbreviation of the zone, but not the name of a region.
-		rest := words
-		if strings.Contains(word, "/") {
-			rest = removeWord(words, i)
-		}
-		if t, ok := parseTime(rest, now.In(zone)); ok {
-			return t.In(now.Location()), true
+		if _, ok := parseTime(slices.Delete(slices.Clone(words), i, i+1), now); ok && zoneName.MatchString(word) {
+			return true
 		}
 	}
-	return time.Time{}, false
+	return false
 }
-
-// findUnknownZone returns the word that is probably the name of an unknown time zone: without this
-// word, the text is a valid time. It returns "" if there is none.
-func findUnknownZone(words []string, now time.Time) string {
-	for i, word := range words {
-		if _, ok := parseTime(removeWord(words, i), now); ok && zoneName.MatchString(word) {
-			return writeZone(word)
-		}
-	}
-	return ""
-}
-
-func removeWord(words []string, i int) []string { return slices.Delete(slices.Clone(words), i, i+1) }

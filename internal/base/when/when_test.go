@@ -80,35 +80,6 @@ func TestParseTimes(t *testing.T) {
 	}
 }
 
-// TestParseZones: the name of a zone means the same on a machine in any zone.
-func TestParseZones(t *testing.T) {
-	for _, now := range []time.Time{berlin(t), berlin(t).UTC()} {
-		for text, want := range map[string]string{
-			"2026-12-19 14:03 CET":            "2026-12-19T13:03:00Z",
-			"2026-07-01 14:03 cest":           "2026-07-01T12:03:00Z",
-			"14:03 EET":                       "2026-12-20T12:03:00Z",
-			"14:39 CET":                       "2026-12-19T13:39:00Z",
-			"yesterday 14:03 EST":             "2026-12-19T19:03:00Z",
-			"Sat Dec 19 14:03:05 CET 2026":    "2026-12-19T13:03:05Z",
-			"2026-07-01 14:03 Europe/Berlin":  "2026-07-01T12:03:00Z",
-			"14:03 america/new_york":          "2026-12-19T19:03:00Z",
-			"2026-07-01 2:03 PM Asia/Kolkata": "2026-07-01T08:33:00Z",
-			"14:03 Etc/UTC":                   "2026-12-19T14:03:00Z",
-			"14:03 etc/gmt+2":                 "2026-12-19T16:03:00Z",
-			"14:03 Europe/Isle_of_Man":        "2026-12-19T14:03:00Z",
-			"14:03 America/Port-au-Prince":    "2026-12-19T19:03:00Z",
-			"14:03 Antarctica/McMurdo":        "2026-12-20T01:03:00Z",
-		} {
-			got, err := Parse(text, now)
-			require.NoError(t, err, text)
-			require.Equal(t, want, got.Time.UTC().Format(time.RFC3339), text)
-			again, err := Parse(got.String(), now)
-			require.NoError(t, err, text)
-			require.True(t, got.Time.Equal(again.Time), "%s is %s", text, got)
-		}
-	}
-}
-
 // TestParseOtherDay: the last 03:00 in a zone may be on a day that has not begun here.
 func TestParseOtherDay(t *testing.T) {
 	now := time.Date(2026, 12, 20, 23, 0, 0, 0, time.FixedZone("EST", -5*3600))
@@ -148,8 +119,8 @@ func TestParseErrors(t *testing.T) {
 		"12/19/2026 14:03":           "is neither a time nor a revision",
 		"2026-02-30 14:03":           "is neither a time nor a revision",
 		"yesterday 2026-12-19 14:03": "is neither a time nor a revision",
-		"2026-12-19 14:03 PST":       `"2026-12-19 14:03 PST" has the zone PST, which is unknown here; give its offset from UTC instead, as in "14:03 +01:00"`,
-		"14:03 Europe/Atlantis":      "has the zone Europe/Atlantis, which is unknown here",
+		"2026-12-19 14:03 PST":       `has a zone other than UTC and this machine's; give its offset instead, as in "14:03 +01:00"`,
+		"14:03 Europe/Berlin":        "give its offset instead",
 		"today 2026-12-19 14:03":     "is neither a time nor a revision",
 		"yesterday":                  `"yesterday" has no time of day; give one too, as in "yesterday 14:03"`,
 		"2026-12-19":                 `"2026-12-19" has no time of day; give one too, as in "2026-12-19 14:03"`,

@@ -6,12 +6,13 @@ import (
 	"bytes"
 	"crypto"
 	"crypto/x509"
-	"encoding/binary"
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"io"
 	"strings"
-	"unicode/utf16"
+
+	"github.com/dolmen-io/dolmen/internal/base/input"
 )
 
 // ErrNoBlock and ErrEncrypted say why a file that could be read has no usable content.
@@ -47,21 +48,14 @@ func Decode(content []byte) ([]*pem.Block, error) {
 	return blocks, nil
 }
 
-// toUTF8 converts UTF-16, as PowerShell writes it, and removes byte order marks.
+// toUTF8 decodes a file. For damaged text the result is empty, and so has no block.
 func toUTF8(content []byte) []byte {
-	// A file in UTF-16 begins with the mark 0xFEFF in its byte order.
-	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
-		if len(content) < 2 || order.Uint16(content) != 0xFEFF {
-			continue
-		}
-		units := make([]uint16, len(content)/2)
-		for i := range units {
-			units[i] = order.Uint16(content[2*i:])
-		}
-		content = []byte(string(utf16.Decode(units)))
+	content, err := io.ReadAll(input.Decode(bytes.NewReader(content)))
+	if err != nil {
+		return nil
 	}
 
-	// A file in UTF-8 may have a mark too, and so may each of several concatenated files.
+	// Each of several concatenated files may have a byte order mark.
 	return bytes.ReplaceAll(content, []byte("\uFEFF"), nil)
 }
 

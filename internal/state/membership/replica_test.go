@@ -27,7 +27,7 @@ func TestRoster(t *testing.T) {
 	joining := replicaAt("http://j")
 	for id, want := range map[uint64]bool{near.ID: false, replica.ID: true, promoted.ID: false, joining.ID: true} {
 		r.Self = id
-		require.Equal(t, want, r.IsReplica(), "%x", id)
+		require.Equal(t, want, r.Role() == Replica, "%x", id)
 	}
 }
 

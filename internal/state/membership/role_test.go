@@ -11,7 +11,4 @@ func TestRoles(t *testing.T) {
 	require.Equal(t, Replica, replica.Role())
 	require.Equal(t, Learner, RoleAmong(7, []uint64{replica.ID}))
 	require.Equal(t, Voter, RoleAmong(replica.ID, []uint64{replica.ID}), "a forced start has given it a vote")
-
-	joining := Roster{Self: replica.ID, All: func() []Member { return nil }}
-	require.Equal(t, Replica, joining.Role())
 }

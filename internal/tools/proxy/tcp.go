@@ -25,10 +25,6 @@ const (
 	// halfClosedTimeout is how long one side of a connection may be silent after the other side has
 	// ended. A member closes its side at once, unless the connection to it has gone silent.
 	halfClosedTimeout = time.Minute
-	// minAcceptBackoff and maxAcceptBackoff are the shortest and longest pause after a temporary
-	// error of Accept, such as a lack of file descriptors.
-	minAcceptBackoff = 5 * time.Millisecond
-	maxAcceptBackoff = time.Second
 )
 
 // TCPConfig configures a TCPProxy.
@@ -94,19 +90,12 @@ func (t *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
 	defer stopWatching()
 	forwarding.Go(func() { t.retryDown(ctx) })
 
-	pause := minAcceptBackoff
 	for {
-		client, err := ln.Accept()
-		var temporary interface{ Temporary() bool }
-		switch {
+		switch client, err := deadline.Accept(ctx, ln); {
 		case err == nil:
-			pause = minAcceptBackoff
 			forwarding.Go(func() { t.forwardConn(ctx, client) })
 		case ctx.Err() != nil:
 			return nil
-		case errors.As(err, &temporary) && temporary.Temporary():
-			deadline.Sleep(ctx, pause)
-			pause = min(2*pause, maxAcceptBackoff)
 		default:
 			return errors.Join(err, ln.Close())
 		}

@@ -54,9 +54,7 @@ func checkDefaultDataDir(given *config.Config, dir string) error {
 		}
 	}
 
-	const byteOrderMark = "\ufeff" // an editor may leave one in an empty file
-	hasEmptyFile := given.File.Path != "" && strings.Trim(given.File.Text, " \t\r\n"+byteOrderMark) == ""
-	if hasEmptyFile {
+	if given.File.Path != "" && strings.TrimSpace(given.File.Text) == "" {
 		return fmt.Errorf("the configuration file is empty, so the member would start without data. "+
 			"Restore its settings. To start a new member, %s%s", howToSet, dir)
 	}

@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 
+	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/server"
@@ -66,11 +67,11 @@ type content struct{ text, failure string }
 // readContent reads a file. An error becomes part of the content, so that it is reported only once
 // while it lasts.
 func readContent(path string) content {
-	text, err := os.ReadFile(path)
+	text, err := input.ReadText(path)
 	if err != nil {
 		return content{failure: err.Error()}
 	}
-	return content{text: string(text)}
+	return content{text: text}
 }
 
 // startReloader starts a goroutine that applies changes of the configuration file to a member. The

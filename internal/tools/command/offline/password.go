@@ -18,6 +18,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -130,9 +131,9 @@ func checkRunning(dataDir string) error {
 // line.
 func (c *resetCall) readPassword(in io.Reader) (string, error) {
 	if !command.IsTerminal(in) {
-		lines := bufio.NewScanner(in)
+		lines := bufio.NewScanner(input.Decode(in))
 		lines.Scan()
-		return strings.TrimPrefix(lines.Text(), "\ufeff"), lines.Err()
+		return lines.Text(), lines.Err()
 	}
 
 	password, err := command.AskPassword(in, c.Stderr, "New password of root, for the cluster of "+c.dataDir)

@@ -52,7 +52,7 @@ func TestResetPassword(t *testing.T) {
 	client, reset := startWithRoot(t, &clientv3.UserAddOptions{},
 		"--audit-level=write", "--audit-policy=block", "--audit-log="+log)
 	require.Contains(t, reset("\n"), "is empty")
-	require.Contains(t, reset("\xff\xfea\x00"), "UTF-8")
+	require.Contains(t, reset("gr\xfcn"), "UTF-8")
 	require.Contains(t, reset(strings.Repeat("a", 73)), "72 bytes")
 	require.Contains(t, reset("a", "--bcrypt-cost=1"), "from 4 to 31")
 	require.Contains(t, reset("a", "--data-dir=."), "is not the data directory")

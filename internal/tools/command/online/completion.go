@@ -2,7 +2,6 @@ package online
 
 import (
 	"bytes"
-	_ "embed" // for bashHelpers
 	"errors"
 	"fmt"
 	"io"
@@ -23,8 +22,8 @@ func CompletionCommand() *cobra.Command {
 		Use:   "completion bash|zsh|fish|powershell",
 		Short: "Print a script that completes commands and flags in a shell",
 		Long: `Prints a completion script for a shell. Once the shell has loaded the script, the tab key completes
-dolmen's commands and flags, including the flags of a member and of "dolmen ctl". You need not
-install any other package.`,
+dolmen's commands and flags, including the flags of a member and of "dolmen ctl". Bash needs the
+package bash-completion, and zsh needs "autoload -Uz compinit && compinit" before the script.`,
 		Example: "  source <(dolmen completion bash)                                         this bash\n" +
 			"  echo 'source <(dolmen completion bash)' >> ~/.bashrc                     every bash\n" +
 			"  echo 'source <(dolmen completion zsh)' >> ~/.zshrc                       every zsh\n" +
@@ -52,57 +51,16 @@ func requireShell(cmd *cobra.Command, args []string) error {
 // shells(). All scripts show a description beside each proposal.
 func writeScript(root *cobra.Command, shell string) error {
 	// For bash and fish, the argument true turns the descriptions on.
-	var script bytes.Buffer
 	switch shell {
 	case "bash":
-		if err := root.GenBashCompletionV2(&script, true); err != nil {
-			return err
-		}
-		return writeBashCompletion(root.OutOrStdout(), script.String())
+		return root.GenBashCompletionV2(root.OutOrStdout(), true)
 	case "zsh":
-		if err := root.GenZshCompletion(&script); err != nil {
-			return err
-		}
-		// The script calls zsh's function compdef, which may not be loaded. Insert the command that
-		// loads it after the first line, because zsh recognizes an installed script by that line.
-		_, err := io.WriteString(root.OutOrStdout(), strings.Replace(script.String(), "\n", "\n"+loadCompdef, 1))
-		return err
+		return root.GenZshCompletion(root.OutOrStdout())
 	case "fish":
 		return root.GenFishCompletion(root.OutOrStdout(), true)
 	default: // powershell
 		return root.GenPowerShellCompletionWithDesc(root.OutOrStdout())
 	}
-}
-
-// loadCompdef loads zsh's completion system, unless the user's settings have done that. It becomes
-// the second line of the script for zsh: the first line must stay first, because zsh looks for it
-// in scripts that are installed in a directory.
-const loadCompdef = `(( $+functions[compdef] )) || { autoload -Uz compinit && compinit -i }
-`
-
-// bashHelpers replaces the functions that the script for bash would otherwise need from the package
-// bash-completion.
-//
-//go:embed completion.bash
-var bashHelpers string
-
-// These expressions find the places where cobra's script uses the package bash-completion.
-var (
-	initCompletionFunc = regexp.MustCompile(`(?ms)^# Macs have bash3.*?^}\n`)
-	initCompletionCall = regexp.MustCompile(`(?ms)^    # Call _init_completion from.*?^    fi\n`)
-	filedirCall        = regexp.MustCompile(`\b_filedir\b`)
-)
-
-// writeBashCompletion writes cobra's script for bash. It replaces the functions of the package
-// bash-completion by bashHelpers, so that the package does not have to be installed.
-func writeBashCompletion(out io.Writer, script string) error {
-	if !initCompletionFunc.MatchString(script) || !initCompletionCall.MatchString(script) {
-		return errors.New("the script for bash is not as expected; please report this")
-	}
-	script = initCompletionFunc.ReplaceAllLiteralString(script, bashHelpers)
-	script = initCompletionCall.ReplaceAllLiteralString(script, "    __dolmen_words\n")
-	_, err := io.WriteString(out, filedirCall.ReplaceAllLiteralString(script, "__dolmen_files"))
-	return err
 }
 
 // completeArgs returns the completions of the last argument in a tree of commands. It runs the

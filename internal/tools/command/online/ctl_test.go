@@ -50,7 +50,7 @@ func TestFindCtl(t *testing.T) {
 func TestScripts(t *testing.T) {
 	for shell, want := range map[string]string{
 		"bash":       "complete -o default -F __start_dolmen dolmen",
-		"zsh":        "#compdef dolmen\n" + loadCompdef,
+		"zsh":        "#compdef dolmen\n",
 		"fish":       "complete -c dolmen",
 		"powershell": "Register-ArgumentCompleter -CommandName 'dolmen'",
 	} {
@@ -58,7 +58,6 @@ func TestScripts(t *testing.T) {
 		require.Equal(t, command.Outcome{}, c.Run(CompletionCommand()), c.Errs.String())
 		require.Contains(t, c.Out.String(), want)
 	}
-	require.ErrorContains(t, writeBashCompletion(nil, "a script of another version"), "please report this")
 }
 
 // TestProposals: a member's flags are completed with one dash and with two, and so are their

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/tlsutil"
 	envflags "go.etcd.io/etcd/pkg/v3/flags"
 
+	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/certs/pemfile"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
@@ -23,6 +24,12 @@ import (
 // reports other mistakes in etcdctl's words.
 func convertCertificates(flags *pflag.FlagSet, a *remote.Access) error {
 	caFlag, certFlag, keyFlag := a.FlagPrefix+"cacert", a.FlagPrefix+"cert", a.FlagPrefix+"key"
+	for flag, path := range map[string]*string{caFlag: &a.CACert, certFlag: &a.Cert, keyFlag: &a.Key} {
+		if err := replacePipe(flags, flag, path); err != nil {
+			return fmt.Errorf("use --%s: %w", flag, err)
+		}
+	}
+
 	converted := map[string][]byte{}
 	isNeeded := false // etcdctl cannot work with the files as they are
 	if isRegularFile(a.CACert) {
@@ -57,6 +64,20 @@ func convertCertificates(flags *pflag.FlagSet, a *remote.Access) error {
 		return fmt.Errorf("convert the certificates: %w; save them as plain PEM in ASCII", err)
 	}
 	return nil
+}
+
+// replacePipe sets a flag and its path to a file in memory if they name a pipe. Some commands read
+// the file twice.
+func replacePipe(flags *pflag.FlagSet, flag string, path *string) error {
+	if !keepsInMemory || !input.IsPipe(*path) {
+		return nil
+	}
+	content, err := input.ReadFile(*path)
+	if err == nil {
+		err = setFileFlags(flags, map[string][]byte{flag: content})
+	}
+	*path = flags.Lookup(flag).Value.String()
+	return err
 }
 
 // readDestination returns the access to the destination of make-mirror. For other commands it has

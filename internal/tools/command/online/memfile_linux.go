@@ -17,3 +17,6 @@ func keepInMemory(content []byte) (string, error) {
 	path := fmt.Sprintf("/proc/self/fd/%d", fd)
 	return path, os.WriteFile(path, content, 0o600)
 }
+
+// keepsInMemory says whether keepInMemory works on this system.
+const keepsInMemory = true

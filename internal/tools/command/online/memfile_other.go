@@ -9,3 +9,6 @@ import "errors"
 func keepInMemory([]byte) (string, error) {
 	return "", errors.New("dolmen ctl can keep a certificate in memory only on Linux")
 }
+
+// keepsInMemory says whether keepInMemory works on this system.
+const keepsInMemory = false

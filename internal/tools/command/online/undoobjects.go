@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"math"
-	"os"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -15,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
@@ -46,7 +46,7 @@ func (f *undoFlags) runForObjects(cmd *cobra.Command, s kubernetes.Selection) er
 
 	var keyring *kubernetes.Keyring
 	if f.keyFile != "" {
-		text, err := os.ReadFile(f.keyFile)
+		text, err := input.ReadFile(f.keyFile)
 		if err == nil {
 			keyring, err = kubernetes.ParseKeyring(text)
 		}

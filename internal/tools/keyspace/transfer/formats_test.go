@@ -57,8 +57,7 @@ func TestOtherFormats(t *testing.T) {
 
 	for _, file := range []string{
 		etcdctlOutput, indented.String(), consulOutput,
-		encodeUTF16("\ufeff"+windows, binary.LittleEndian), encodeUTF16(windows, binary.LittleEndian),
-		encodeUTF16("\ufeff"+consulOutput, binary.BigEndian), encodeUTF16(consulOutput, binary.BigEndian),
+		encodeUTF16("\ufeff"+windows, binary.LittleEndian), encodeUTF16("\ufeff"+consulOutput, binary.BigEndian),
 		etcdA + "\n" + etcdB,            // jq -c .kvs[]
 		"[" + etcdB + "," + etcdA + "]", // jq .kvs
 		etcdHeader + "}" + etcdctlOutput,
@@ -73,7 +72,7 @@ func TestOtherFormats(t *testing.T) {
 
 	// A text of Dolmen's format stays a text, even if it is valid base64.
 	long := strings.Repeat("键😀", 20_000)
-	file := encodeUTF16(`{"key":"L2E=","value":"blue"} {"key":"b","value":"`+long+`"}`, binary.LittleEndian)
+	file := encodeUTF16("\ufeff"+`{"key":"L2E=","value":"blue"} {"key":"b","value":"`+long+`"}`, binary.LittleEndian)
 	require.Equal(t, map[string]string{"L2E=": "blue", "b": long}, readNew(t, &transfer.Import{Client: c}, file))
 
 	p, _ := preview(t, &transfer.Import{Client: c}, strings.Replace(consulOutput, "0", "18446744073709551615", 1))
@@ -95,6 +94,7 @@ func TestErrorsOfOtherFormats(t *testing.T) {
 	t.Parallel()
 	const cutOff = etcdHeader + `,"kvs":[` + etcdA + `],"more":true,"count":5}`
 	for _, c := range []struct{ file, want string }{
+		{encodeUTF16(consulOutput, binary.BigEndian), "without a byte order mark"},
 		{cutOff, "line 1: etcdctl returned only 1 of 5 keys"},
 		{cutOff + "\n" + `{"kvs":[{"key":"L2I=","value":""}],"count":1}`, "line 1: etcdctl returned only 1 of 5 keys"},
 		{etcdHeader + `,"kvs":[` + etcdB + `],"count":1}`, "without --keys-only"},

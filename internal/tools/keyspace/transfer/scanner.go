@@ -9,6 +9,8 @@ import (
 	"io"
 	"strconv"
 	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/base/input"
 )
 
 // FileError says why a file cannot be imported.
@@ -35,23 +37,21 @@ type scanner struct {
 // knownFormats is the advice for a file in another format.
 const knownFormats = `the file must be JSON from "dolmen export", "etcdctl get -w json" or "consul kv export"`
 
-// newScanner returns a scanner for a file in UTF-8 or UTF-16, and skips a byte order mark. It
-// returns a FileError if the first bytes show that the file is compressed with gzip.
+// newScanner returns a scanner for a text file. It returns a FileError if the first bytes show that
+// the file is compressed with gzip, or binary.
 func newScanner(file io.Reader) (*scanner, error) {
-	s := &scanner{in: bufio.NewReaderSize(file, 64<<10), line: 1}
+	s := &scanner{in: bufio.NewReaderSize(input.Decode(file), 64<<10), line: 1}
 	start, err := s.in.Peek(2)
 	if err != nil && !errors.Is(err, io.EOF) {
-		return nil, err
+		return nil, s.explainEnd(err)
 	}
 	if string(start) == "\x1f\x8b" {
 		return nil, s.fail("the file is compressed; unpack it with gunzip")
 	}
-	if order := detectUTF16(start); order != nil {
-		s.in = bufio.NewReader(&utf16Reader{in: s.in, order: order})
+	if bytes.IndexByte(start, 0) >= 0 {
+		return nil, s.fail("the file is binary, or in UTF-16 without a byte order mark; save it as UTF-8")
 	}
-
-	_, err = s.skipWord("\ufeff")
-	return s, err
+	return s, nil
 }
 
 // skipWord consumes a word if the input continues with it, and reports whether it does.
@@ -95,10 +95,13 @@ func (s *scanner) peek() (byte, error) {
 	return c, s.explainEnd(err)
 }
 
-// explainEnd replaces io.EOF by a FileError.
+// explainEnd replaces io.EOF and input.ErrDamaged by a FileError.
 func (s *scanner) explainEnd(err error) error {
-	if errors.Is(err, io.EOF) {
+	switch {
+	case errors.Is(err, io.EOF):
 		return s.fail("the file ends too early; copy or export it again")
+	case errors.Is(err, input.ErrDamaged):
+		return s.fail("%v", err)
 	}
 	return err
 }
@@ -195,7 +198,7 @@ func (s *scanner) readString(expected string) (text string, err error) {
 		return "", s.fail(`%v; write a backslash as \\, and a tab as \t`, err)
 	}
 	if hasReplacements(raw, text) {
-		return "", s.fail("a text has an invalid character; save the file as UTF-8")
+		return "", s.explainEnd(input.ErrDamaged)
 	}
 	return text, nil
 }
