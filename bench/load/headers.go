@@ -43,7 +43,7 @@ func newRequestHeaders(config Config) requestHeaders {
 	return requestHeaders{buffer: buffer, encoder: hpack.NewEncoder(buffer), common: slices.Concat([]hpack.HeaderField{
 		{Name: ":method", Value: "POST"}, {Name: ":scheme", Value: scheme},
 		{Name: ":authority", Value: config.Addresses[0]},
-		{Name: "content-type", Value: "application/grpc"}, {Name: "user-agent", Value: "dolmen-bench"},
+		{Name: "content-type", Value: "application/grpc"}, {Name: "user-agent", Value: "dolmen-bench grpc-go/1"},
 		{Name: "te", Value: "trailers"},
 	}, config.Header)}
 }

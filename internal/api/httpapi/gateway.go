@@ -295,7 +295,11 @@ func (g *Gateway) serveSocketStream(ctx context.Context, conn *websocket.Conn, r
 // It returns when the connection is closed.
 func receiveMessages(ctx context.Context, conn *websocket.Conn, body *io.PipeWriter) {
 	for {
-		_, message, err := conn.Read(ctx)
+		var message []byte
+		_, reader, err := conn.Reader(ctx)
+		if err == nil {
+			message, err = rpc.ReadSocketMessage(ctx, reader, func() { _ = conn.CloseNow() })
+		}
 		if err != nil {
 			_ = body.CloseWithError(io.EOF) // the request body ends here
 			return
