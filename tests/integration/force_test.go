@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -158,6 +159,32 @@ func TestForceRaisesRevision(t *testing.T) {
 			require.Equal(check, []any{want.Hash, want.CompactRevision}, []any{got.Hash, got.CompactRevision})
 		}, memberPatience, 100*time.Millisecond)
 	}
+}
+
+// One outage has cut off the backup and ended the member. The changes that were still waiting for
+// the archive survive the forced start, which compacts them.
+func TestForceKeepsBacklog(t *testing.T) {
+	t.Parallel()
+	target := filepath.Join(t.TempDir(), "share")
+	s := harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true, Args: []string{"--backup-to=" + target}})
+	endpoints := "--endpoints=" + s.Endpoint()
+	mustRunDolmen(t, "backup", "now", endpoints)
+	require.NoError(t, os.Rename(target, target+".away"))
+	put, err := clientOf(t, s.Endpoint()).Put(testContext(t), "precious", "v")
+	require.NoError(t, err)
+	mustRunDolmen(t, "ctl", "del", "precious", endpoints)
+	s.Kill()
+	require.NoError(t, os.RemoveAll(target))
+	require.NoError(t, os.Rename(target+".away", target))
+
+	s.SetArgs("--backup-to="+target, "--force-new-cluster")
+	s.Restart()
+	mustRunDolmen(t, "backup", "now", endpoints)
+	require.Contains(t, mustRunDolmen(t, "backup", "verify", target, fmt.Sprint("--at=", put.Header.Revision)), "1 key")
+	require.Contains(t, mustRunDolmen(t, "backup", "verify", target), "0 keys")
+	mustRunDolmen(t, "undo", endpoints, "--backup="+target, "--prefix=precious", fmt.Sprint("--to=", put.Header.Revision),
+		"--yes")
+	require.Equal(t, "precious\nv\n", mustRunDolmen(t, "ctl", "get", "precious", endpoints))
 }
 
 // A member that is restored without --backup-recipients adds no clear text to an encrypted archive.

@@ -95,7 +95,7 @@ func newAbandonedError(c *Cluster, earlier *Timeline, s span) *AmbiguousError {
 			{Choice: Choice{Timeline: s.ID}, Cluster: c, Timeline: s.ID, Last: s.To},
 		},
 		text: fmt.Sprintf("a restore or --force-new-cluster has left changes of an earlier timeline behind, and the "+
-			"newer timeline may be that of a test cluster; choose one (the last is the newest):"+
+			"newer timeline may be that of a test cluster; choose one:"+
 			"\n  --line=%s\n  --line=%s", earlier.ID, s.ID),
 	}
 }

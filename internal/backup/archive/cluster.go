@@ -477,7 +477,7 @@ func (f *finding) joinSpans() {
 // timeline and those that have led to it expire. An older timeline that was still written after the
 // next one began may belong to a cluster that still runs, such as the original of a copied cluster.
 // So it is spared, together with those before it. An abandoned timeline (see FindAbandoned) is
-// spared in any case.
+// spared too, unless it has outlived the others.
 //
 // Where clocks disagreed, an object's age is taken from the clock that was most ahead, so that no
 // object expires too early.
@@ -510,7 +510,7 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 	limit := earlier(until, newestRestorable).Add(-keep) // the start of the retention period
 	var names []string
 	for i, l := range timelines {
-		if c.isAbandoned(l, newestRestorable) {
+		if _, seen := l.lastKnown(); seen.Before(newestRestorable) && c.isAbandoned(l, newestRestorable) {
 			continue
 		}
 

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/base/when"
 )
 
 func TestCompareWithMember(t *testing.T) {
@@ -60,4 +62,37 @@ func TestCompareWithMember(t *testing.T) {
 	require.Equal(t, own, cluster.FindAbandoned(restored.ID), "the changes are in the segment of the branch")
 	restored.Origin.From.Index = 20
 	require.Nil(t, cluster.FindAbandoned(restored.ID), "no change of a key was left behind")
+}
+
+// TestTestClusterBesideProduction: a test cluster was restored from production's archive, and has
+// written to it for two minutes. Production has gone on with other changes.
+func TestTestClusterBesideProduction(t *testing.T) {
+	begin := time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC)
+	add := func(l *Timeline, index uint64, revision int64, minutes time.Duration) {
+		p := Position{Index: index, Term: 2, Revision: revision, Time: begin.Add(minutes * time.Minute)}
+		l.Fulls = append(l.Fulls, Full{Timeline: l.ID, Position: p})
+		l.Segments = append(l.Segments, Segment{Timeline: l.ID, First: index, Position: p})
+	}
+	production, test := &Timeline{ID: "20261220t140000z-00000001"}, &Timeline{ID: "20261220t140100z-00000002"}
+	production.Origin = &Origin{Timeline: production.ID, Cluster: production.ID}
+	test.Origin = &Origin{
+		Timeline: test.ID, Cluster: production.ID, From: PointID{Timeline: production.ID, Index: 10}, IsRestored: true,
+	}
+	add(production, 10, 5, 0)
+	add(test, 4, 1005, 1)
+	add(production, 11, 6, 2)
+	add(test, 5, 1006, 3)
+	c := &Catalog{Timelines: []*Timeline{production, test}}
+
+	for _, at := range []when.When{{}, {Time: begin.Add(3 * time.Minute)}} {
+		_, err := c.Plan(at, Choice{})
+		require.ErrorContains(t, err, "may be that of a test cluster", "at %v", at)
+	}
+	require.NotContains(t, c.Clusters()[0].Expired(time.Second, begin.Add(time.Hour), ""), production.Fulls[0].Name())
+
+	add(production, 12, 7, 50)
+	for _, current := range []string{production.ID, ""} {
+		require.Contains(t, c.Clusters()[0].Expired(time.Minute, begin.Add(time.Hour), current),
+			production.Fulls[0].Name(), "production's retention goes on")
+	}
 }

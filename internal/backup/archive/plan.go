@@ -205,14 +205,19 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	if len(f.spans) == 0 {
 		return nil, c.explainNothing("") // the cluster has no full snapshot
 	}
-	if err := c.refuseAbandoned(&f, until, choice); err != nil {
-		return nil, err
-	}
 
 	// At most one span has the state. nearest is that span, or else the last one before the state.
 	nearest := f.before
 	if len(f.fitting) == 1 {
 		nearest = &f.fitting[0]
+	}
+	if nearest != nil {
+		if err := c.refuseAbandoned(&f, *nearest, until, choice); err != nil {
+			return nil, err
+		}
+	}
+
+	if len(f.fitting) == 1 {
 		// A search for the newest state selects the last span even if it is cut. The newest state
 		// is then in the missing objects that followed the span.
 		isNewestLost := until.isNewest() && nearest.isCut

@@ -170,22 +170,22 @@ func (c *Catalog) StandingOf(timeline string) Standing {
 	return standing
 }
 
-// refuseAbandoned returns an AmbiguousError if the user asks for the newest state, and may not mean
-// the one that f has found. That is so in two cases:
-//   - It lacks the last changes of an earlier timeline, see Cluster.FindAbandoned.
-//   - It is that of an abandoned site, which the user has not chosen. The other site's history may
-//     be in another archive.
-func (c *Catalog) refuseAbandoned(f *finding, until Until, choice Choice) error {
-	if !until.isNewest() || choice.Timeline != "" || choice.Current != "" {
+// refuseAbandoned returns an AmbiguousError if the user may not mean the span s that f has found.
+// That is so in two cases:
+//   - It lacks the last changes of an earlier timeline, see Cluster.FindAbandoned, and the user asks
+//     for a time or the newest state. A revision names its timeline.
+//   - It is the newest state of an abandoned site, which the user has not chosen. The other site's
+//     history may be in another archive.
+func (c *Catalog) refuseAbandoned(f *finding, s span, until Until, choice Choice) error {
+	if until.Revision != 0 || choice.Timeline != "" || choice.Current != "" {
 		return nil
 	}
-	s := f.fitting[0]
 	if earlier := f.FindAbandoned(s.ID); earlier != nil {
 		return newAbandonedError(f.Cluster, earlier, s)
 	}
 
 	standing := c.StandingOf(s.ID)
-	if choice.Cluster != "" || !standing.IsAbandoned() {
+	if !until.isNewest() || choice.Cluster != "" || !standing.IsAbandoned() {
 		return nil
 	}
 	return &AmbiguousError{

@@ -43,6 +43,9 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	// If there is no timeline, begin one with the last entry of the spool. The full snapshot that
 	// follows covers the earlier entries.
 	if a.timeline == nil {
+		if err := a.finishOldTimeline(ctx, spooled, now); err != nil {
+			return err
+		}
 		if err := a.checkEmpty(ctx); err != nil {
 			return err
 		}
@@ -316,8 +319,11 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 
 	// End the segment before the settings change, because its header has one set of settings for
 	// all its entries. If possible, end it with an entry that no other cluster can have, see
-	// Run.UpToUnique. Both cuts leave at least one entry.
+	// Run.UpToUnique. All cuts leave at least one entry.
 	settings, settingsEnd := a.Spool.SettingsOf(first)
+	if end := a.jump.lastBefore(); first <= end {
+		run = run.Before(end + 1)
+	}
 	run = run.Before(settingsEnd).UpToUnique()
 	last := &run.Entries[len(run.Entries)-1]
 	changesNothing := firstChange(run.Entries) == nil
@@ -345,6 +351,9 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		Checksum: archive.EntryChecksum(last), Member: a.Header.Member,
 	}
 	s.Revision = a.Spool.revisionAfter(last) // a restore finds revisions by the names of segments
+	if last.Index == a.jump.lastBefore() {
+		s.Revision = a.jump.Revision
+	}
 	content, err := a.encodeSegment(s, settings, run.Records)
 	if err != nil {
 		return err

@@ -482,7 +482,11 @@ func (a *Archiver) compareTimeline(ctx context.Context, l *archive.Timeline) (lo
 	if n := len(l.Segments); n > 0 && l.Segments[n-1].Index <= a.jump.Index {
 		return matchNo, nil
 	}
+	return a.compareLog(ctx, l)
+}
 
+// compareLog is compareTimeline without regard to a jump.
+func (a *Archiver) compareLog(ctx context.Context, l *archive.Timeline) (logMatch, error) {
 	applied := a.Spool.Extent().Last.Index
 	for i, end := range slices.Backward(l.Segments) {
 		entry, err := a.readSpooled(end.Index)

@@ -113,7 +113,7 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	}
 	text += m.describeCluster(restored, howToRestoreOthers)
 	if o.BumpRevision == 0 { // warn that fencing tokens go back with the revisions
-		text += oldTokensText + "use \"dolmen snapshot restore\" without --keep-revisions.\n"
+		text += oldTokensText + "use \"dolmen snapshot restore\", which raises the revisions by default.\n"
 	}
 	record := struct {
 		contents
