@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/machine"
@@ -83,6 +84,11 @@ func TestNoFileOvertakesTheLog(t *testing.T) {
 				f.put(0, fmt.Sprint(i), "v")
 			}
 			f.require("early", "v")
+			named := put("named", "v") // only the names of users are saved
+			named.Header = &pb.RequestHeader{Username: "alice"}
+			_, err := m.requests.proposer.Propose(t.Context(), named)
+			require.NoError(t, err)
+
 			jobs.Go(m.history.SaveWriters)
 			jobs.Go(m.spooler.Spool().Sync)
 			jobs.Go(func() { _ = m.requests.quota.Admit(t.Context(), put("large", strings.Repeat("v", slowLogQuota))) })

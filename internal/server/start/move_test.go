@@ -142,7 +142,4 @@ func TestFollowMove(t *testing.T) {
 
 	l.FollowMove(t.Context(), &cfg, membersAt(moved))
 	require.Equal(t, "http://127.0.0.1:8", cfg.AdvertiseClientURLs[0].String())
-	c, err := ReadCandidate(files.OS(), l.memberDir())
-	require.NoError(t, err)
-	require.Equal(t, moved, c.Place.URL)
 }

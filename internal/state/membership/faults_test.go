@@ -41,6 +41,9 @@ func TestFaultTable(t *testing.T) {
 	}
 	require.Len(t, faultTable, len(rows))
 	for bit, row := range rows {
+		if row.fault >= Starting {
+			bit++ // the bit before it is unused
+		}
 		require.Equal(t, Faults(1<<bit), row.fault)
 		for i, use := range []Use{CountsForQuorum, KeepsData, Leads, TakesForwarded, GivesSnapshot, ServesClients} {
 			require.Equal(t, row.excludes[i] == '.', row.fault.Allow(use), "fault %d, use %d", bit, i)

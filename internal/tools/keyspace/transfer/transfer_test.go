@@ -294,7 +294,7 @@ func TestFileErrors(t *testing.T) {
 	for file, want := range map[string]string{
 		"\ufeff\n":                                   "line 2: the file is empty",
 		"\xff\xfe{\x00\"\x00\x00\xd8\"\x00":          "line 1: a text has an invalid character",
-		"{\x00\"\x00a":                               "line 1: the file ends too early",
+		"\xff\xfe{\x00\"\x00":                        "line 1: the file ends too early",
 		"\x1f\x8b\x08":                               "line 1: the file is compressed",
 		"a: b":                                       "line 1: found 'a' instead of {",
 		`[{"Key":"a"}]`:                              `line 1: the field "Key" is unknown; the file must be JSON from`,
