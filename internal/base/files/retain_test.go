@@ -3,6 +3,7 @@ package files
 import (
 	"errors"
 	"math"
+	"runtime"
 	"testing"
 	"time"
 
@@ -99,12 +100,19 @@ func TestRetainerDuringHeavyWrites(t *testing.T) {
 // TestRetainerOfSmallStore: while copies seem to run all the time, the retained files stay in
 // proportion to the store.
 func TestRetainerOfSmallStore(t *testing.T) {
+	if runtime.GOOS != "linux" {
+		t.Skip("only Linux can empty a file safely")
+	}
 	for _, c := range []struct{ store, perSecond, want int64 }{
 		{20 << 20, 2 << 20, minRetainedBytes},
 		{200 << 20, 8 << 20, 400 << 20},
 		{20 << 20, 8 << 20, 240 << 20}, // a quick copy still finds all files
 	} {
-		r := &Retainer{cfg: Retention{Remove: func(string) error { return nil }, Copies: &CopyDetector{}}}
+		remove := func(string) error {
+			t.Error("a copy may have listed the file")
+			return nil
+		}
+		r := &Retainer{cfg: Retention{Remove: remove, Copies: &CopyDetector{}}}
 		r.cfg.Copies.SetStoreSize(func() int64 { return c.store })
 		now := time.Now()
 		for range RetainFor / retainPoll {
