@@ -9,8 +9,8 @@ import (
 )
 
 // Since Kubernetes 1.38, the API server can store an object in a frame: frameMagic, a byte for the
-// algorithm, a CRC-32C of all other bytes, and the body. It encrypts the frame, if at all, afterwards
-// (k8s.io/apiserver/pkg/storage/value/compression).
+// algorithm, a CRC-32C of all other bytes, and the body. It encrypts the frame, if at all,
+// afterwards (k8s.io/apiserver/pkg/storage/value/compression).
 const (
 	frameMagic                           = "\x00k8s"
 	algorithmAt, checksumAt, frameBodyAt = 4, 5, 9

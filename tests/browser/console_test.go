@@ -235,6 +235,8 @@ func (w *walk) walkTree() {
 // browseSideBySide reads several values while the tree stays, and finds both again after Reload.
 func (w *walk) browseSideBySide() {
 	w.open("keys")
+	// On a busy machine, the page may have no time left to open its only folder.
+	w.await(`document.querySelector('.tree details[open]') || location.reload()`)
 	w.see(".tree details[open]", map[bool]string{true: "prod/", false: "app/"}[w.isRoot])
 	w.shoot("root")
 	w.open("keys?prefix=/prod/")

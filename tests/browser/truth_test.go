@@ -77,7 +77,8 @@ func (w *walk) restoreEmptyState() {
 	w.see(".caution", "would delete all keys")
 	w.count(".confirm", 0)
 	w.shoot("all")
-	w.await(`(r => (r.open('POST', 'changed?since=1&found=1&preview=3', false), r.send(), r.status === 400))(new XMLHttpRequest())`)
+	w.await(`(r => (r.open('POST', 'changed?since=1&found=1&preview=3', false),
+		r.send(), r.status === 400))(new XMLHttpRequest())`)
 	require.Equal(w.t, "1", w.get("/new/a"))
 
 	w.open("changed?prefix=/new/&since=1")
@@ -93,7 +94,8 @@ func (w *walk) submitTwice() {
 	twice := func(want string) {
 		w.t.Helper()
 		w.await(`document.querySelector('.confirm')`)
-		w.leave(`(form => fetch(form.action, {method: 'POST'}).then(() => form.submit()))(document.querySelector('.confirm'))`)
+		w.leave(`(form => fetch(form.action, {method: 'POST'}).then(() => form.submit()))(
+			document.querySelector('.confirm'))`)
 		w.await(`document.querySelector('.written span')`)
 		text, err := chromedp.Run(w.ctx, chromedp.Evaluate[string](`document.querySelector('.written').textContent`))
 		require.NoError(w.t, err)
@@ -140,7 +142,8 @@ func (w *walk) clearFilter() {
 	w.keys("x")
 	w.put("/filtered/burst/x", "")
 	w.count("#live li", 1)
-	w.await(`performance.getEntriesByType('resource').some(r => r.name.includes('events?'))`) // the first stream has ended
+	// The browser lists the first stream once it has ended.
+	w.await(`performance.getEntriesByType('resource').some(r => r.name.includes('events?'))`)
 	w.putHundreds("/filtered/hidden/", 1)
 	w.put("/filtered/last/x", "")
 	w.count("#live li", 2)

@@ -14,13 +14,15 @@ import (
 
 // refusesPathStyle matches the error of a server that wants the bucket in the host name, such as
 // Tencent's PathStyleDomainForbidden. Providers do not agree on a code.
-var refusesPathStyle = regexp.MustCompile(`(?i)<(Code|Message)>[^<]*(path.?style|virtual.?(host|style)|InvalidPathAccess)`)
+var refusesPathStyle = regexp.MustCompile(
+	`(?i)<(Code|Message)>[^<]*(path.?style|virtual.?(host|style)|InvalidPathAccess)`)
 
 // maxRefusalBytes is how much of an error is searched for refusesPathStyle.
 const maxRefusalBytes = 4 << 10
 
-// addressingTransport moves the name of the bucket from the path into the host name, once the server
-// has demanded that. The path comes first, because most private servers have no DNS names for buckets.
+// addressingTransport moves the name of the bucket from the path into the host name, once the
+// server has demanded that. The path comes first, because most private servers have no DNS names
+// for buckets.
 type addressingTransport struct {
 	http.RoundTripper
 	host      string // of the endpoint

@@ -89,8 +89,8 @@ func (c *credentialsFile) RetrieveWithCredContext(cc *credentials.CredContext) (
 	return value, err
 }
 
-// markedProvider is a source of credentials whose errors are credentialsErrors. The S3 client returns
-// them like those of its own connection.
+// markedProvider is a source of credentials whose errors are credentialsErrors. The S3 client
+// returns them like those of its own connection.
 type markedProvider struct {
 	credentials.Provider
 	source string

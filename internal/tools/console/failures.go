@@ -64,8 +64,8 @@ func needsSignIn(err error) bool {
 	return rpcerr.NeedsLogin(err) || errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed)
 }
 
-// askForUser replaces a denial by the error that leads to the sign-in form, if the connection has no
-// user. Members deny the certificate of a cluster key without a user, instead of asking for one.
+// askForUser replaces a denial by the error that leads to the sign-in form, if the connection has
+// no user. Members deny the certificate of a cluster key without a user, instead of asking for one.
 func (r *reader) askForUser(err error) error {
 	if isDenied(err) && r.cluster != nil && r.cluster.API().Username == "" {
 		return rpctypes.ErrUserEmpty

@@ -40,8 +40,8 @@ func (s keySet) add(key []byte) bool {
 }
 
 // findInterimDeletions returns the selected keys that were deleted after the revision since, up to
-// last. It leaves out the keys in listed, and adds the others to it. A failure only makes the result
-// incomplete, because the rest of the page does not need it.
+// last. It leaves out the keys in listed, and adds the others to it. A failure only makes the
+// result incomplete, because the rest of the page does not need it.
 func (r *reader) findInterimDeletions(
 	ctx context.Context, s selection, since, last int64, listed keySet,
 ) (d interimDeletions) {

@@ -44,7 +44,8 @@ type leaseRow struct {
 }
 
 // readLeases returns a page with up to pageLeases leases, in the order of their IDs. The URL
-// parameter "from" is the first ID. Members list leases by their expiry, which each renewal changes.
+// parameter "from" is the first ID. Members list leases by their expiry, which each renewal
+// changes.
 func (r *reader) readLeases(ctx context.Context) (page, error) {
 	p := page{Title: "Leases", Section: "leases"}
 	var body leasesPage

@@ -94,8 +94,8 @@ const (
 	// message has. The browser gets only the number of further events, so a busy prefix needs no
 	// more memory.
 	liveInterval, liveEvents = 250 * time.Millisecond, 50
-	// filteredEvents replaces liveEvents in a replay, and if the user has set a filter. A page keeps as
-	// many rows.
+	// filteredEvents replaces liveEvents in a replay, and if the user has set a filter. A page
+	// keeps as many rows.
 	filteredEvents = 1000
 	// A stream goes back at most maxReplay revisions, and reads at most maxReplayBytes of them,
 	// because a member may send them faster than the filter reads them.

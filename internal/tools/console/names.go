@@ -8,8 +8,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// quoteName returns a name as printable text. It quotes the name in Go's syntax if it has unprintable
-// characters or spaces that are easy to miss, or if it looks quoted itself.
+// quoteName returns a name as printable text. It quotes the name in Go's syntax if it has
+// unprintable characters or spaces that are easy to miss, or if it looks quoted itself.
 func quoteName(name string) string {
 	if strings.Trim(name, " ") != name || strings.Contains(name, "  ") || unquoteName(name) != name {
 		return strconv.Quote(name)

@@ -281,7 +281,8 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, keys selection) (s
 		if _, isRefused := findRefusal(err); isRefused && result.Transactions == 0 {
 			return "", err
 		}
-		return "", partialWriteError{errors.New(r.say("%s. At least %d keys were changed before. \"What changed?\" in their folder shows them",
+		return "", partialWriteError{errors.New(r.say(
+			"%s. At least %d keys were changed before. \"What changed?\" in their folder shows them",
 			r.say(explain(err)), result.Restored+result.Deleted))}
 	}
 
@@ -375,8 +376,8 @@ func (s *Server) beginRequest(
 	return ctx, func() { cancel(); s.bulkTurns.release(current.owner) }, nil
 }
 
-// newFormHandler returns the handler of a form that writes the keys of a preview. submit returns the
-// address of the page with the result.
+// newFormHandler returns the handler of a form that writes the keys of a preview. submit returns
+// the address of the page with the result.
 func newFormHandler(submit func(*reader, context.Context) (string, error)) handler {
 	return func(s *Server, w http.ResponseWriter, r *http.Request, current *session, name string) {
 		r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)

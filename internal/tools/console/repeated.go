@@ -24,8 +24,8 @@ type submission struct {
 }
 
 // submissions gives a form that arrives twice, as after a double click, the result of its first
-// arrival. The browser shows only the second response, which would otherwise report that nothing was
-// written. The zero value is ready for use.
+// arrival. The browser shows only the second response, which would otherwise report that nothing
+// was written. The zero value is ready for use.
 type submissions struct {
 	mu     sync.Mutex
 	recent []*submission // bounded by Server.bulkTurns, because each running one holds a turn

@@ -87,16 +87,19 @@ func redirectGlobalLogs(cfg *config.Config, lg *zap.Logger, environ []string) (u
 	}
 }
 
-// gatewayLogger is gRPC's logger. The JSON gateway's library also writes to it, and reports an error
-// whenever a client leaves or sends a malformed request. These lines are only for debugging.
+// gatewayLogger is gRPC's logger. The JSON gateway's library also writes to it, and reports an
+// error whenever a client leaves or sends a malformed request. These lines are only for debugging.
 type gatewayLogger struct{ grpclog.LoggerV2 }
 
-// clientFaults are the formats of these lines in grpc-gateway v2, and in the code that it generates.
+// clientFaults are the formats of these lines in grpc-gateway v2, and in the code that it
+// generates.
 var clientFaults = []string{
 	"Failed to start streaming: %v", "Failed to decode request: %v", "Failed to send request: %v",
 	"Failed to terminate client stream: %v", "Failed to get header from client: %v",
 	"Failed to send response chunk: %v", "Failed to send delimiter chunk: %v", "Failed to write response: %v",
 	"Failed to flush response to client: %v", "Failed to notify error to client: %v",
+	"Failed to parse Content-Type %s: %v", "HTTP header name %q is not valid as gRPC metadata key; skipping",
+	"Value of HTTP header %q contains non-ASCII value (not valid as gRPC metadata): skipping",
 }
 
 // Errorf implements grpclog.LoggerV2.
