@@ -1,6 +1,6 @@
 // Package kubernetes generates the table with which Dolmen decodes objects of Kubernetes, and
 // compares the results with those of Kubernetes' own types.
 //
-// These types take minutes to compile, so the tests are built with the tag kubernetes alone. `make
-// kubernetes` runs them.
+// These types take minutes to compile, and must be newer than those of the other tests. So they are
+// in a module of their own, which `make test-kubernetes` tests.
 package kubernetes

@@ -130,4 +130,4 @@ test-console: ## walks through the pages of dolmen console in Chromium, and save
 	cd tests && $(GO) test -tags browser -count=1 -v -timeout 25m ./browser -args -shots "$(abspath $(OUT))/console"
 
 test-kubernetes: ## compares how the console decodes each kind of Kubernetes with Kubernetes' own types; ARGS=-update generates its table of fields anew
-	cd tests && $(GO) test -tags kubernetes -count=1 ./kubernetes -args $(ARGS)
+	cd tests/kubernetes && $(GO) test -count=1 . -args $(ARGS)
