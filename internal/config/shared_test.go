@@ -5,7 +5,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 func TestFlagValues(t *testing.T) {
@@ -14,10 +14,10 @@ func TestFlagValues(t *testing.T) {
 	reloaded.ClientTLS.CertFile, reloaded.Backup.To, reloaded.QuotaBackendBytes = "needs a restart",
 		"/new", defaultQuota
 
-	values := started.FlagValues(diagnosis.SharedSettings(), reloaded)
-	for _, name := range diagnosis.SharedSettings() {
+	values := started.FlagValues(protocol.SharedSettings(), reloaded)
+	for _, name := range protocol.SharedSettings() {
 		value, isFlag := values[name]
-		require.Equal(t, name != diagnosis.TokenKey, isFlag, name)
+		require.Equal(t, name != protocol.TokenKey, isFlag, name)
 		require.Equal(t, map[string]string{"client-cert-auth": "true", "backup-to": "/new"}[name], value, name)
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -85,14 +86,14 @@ func (r *Report) AdaptToTenant() {
 		r.Problems[i].IfLostAdvice, r.Problems[i].IfLost = "", ""
 	}
 	for _, u := range r.Prefixes.Prefixes {
-		if u.Full || u.Share() >= PrefixWarningShare {
+		if u.Full || u.Share() >= protocol.PrefixWarningShare {
 			r.Problems = append(r.Problems, describeOwnPrefix(u))
 		}
 	}
 }
 
 // describeOwnPrefix returns the problem of a tenant's prefix that is near its limit.
-func describeOwnPrefix(u PrefixUsage) Reported {
+func describeOwnPrefix(u protocol.PrefixUsage) Reported {
 	p := Reported{
 		Problem: "prefix-fills", Severity: Warning,
 		Sentence: fmt.Sprintf("your prefix %s has used %d%% of its limit", u.Prefix, int(100*u.Share())),

@@ -30,7 +30,7 @@ func backupProblems() []Problem {
 			"or is behind a proxy that refuses large files. See why",
 		Command: showBackup,
 		found: func(c *Cluster, m *Member) bool { // a silent source and wrong data are problems of their own
-			return isAbove("dolmen_backup_failing", 0)(c, m) && !m.Site().lacksSource() && !m.hasOtherData()
+			return isAbove("dolmen_backup_failing", 0)(c, m) && !lacksSource(m.Site()) && !m.hasOtherData()
 		},
 		follows: []condition{hasLostFiles},
 	}, {

@@ -1,6 +1,10 @@
 package diagnosis
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
+)
 
 // This file has the causes for Problem.follows.
 
@@ -12,7 +16,7 @@ func isLeftOver(c *Cluster, _ *Member) bool { return c.isLeftOver() }
 // hasLostFiles, could make the operator restart the member with the last copy.
 func needsRescue(c *Cluster, _ *Member) bool { return c.NeedsRescue() }
 
-func hasLostFiles(_ *Cluster, m *Member) bool { return m.diskFault() == FilesGone }
+func hasLostFiles(_ *Cluster, m *Member) bool { return m.diskFault() == protocol.FilesGone }
 
 // hasNewAddresses reports whether new addresses keep m, or all members, from serving. Members that
 // seem lost may then run elsewhere, and --force-new-cluster would not find them.

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -12,13 +13,13 @@ import (
 type Cluster struct {
 	Members []*Member `json:"members"`
 	// Site combines the views of the members. It is nil if the cluster has no second site.
-	Site   *SitePage `json:"site,omitempty"`
+	Site   *protocol.SitePage `json:"site,omitempty"`
 	alarms []alarmOf
 	// isListHidden says that there are answers, but none has the list of members. The list is then
 	// taken from the metrics, without addresses, and stays unknown if they have none either.
 	isListHidden bool
 	// wanted is the result of findWantedSettings, which is too slow to repeat for each member.
-	wanted Settings
+	wanted protocol.Settings
 	// now is the time of the answers.
 	now time.Time
 }
@@ -114,7 +115,8 @@ func ChooseContact(members []*Member) *Member {
 		return nil
 	}
 	return slices.MaxFunc(answering, func(a, b *Member) int {
-		return cmp.Or(compareBool(a.Serves, b.Serves), cmp.Compare(encryptionOf(a.Address), encryptionOf(b.Address)),
+		return cmp.Or(compareBool(a.Serves, b.Serves),
+			cmp.Compare(protocol.EncryptionOf(a.Address), protocol.EncryptionOf(b.Address)),
 			compareSoundness(a, b), compareBool(a.Role == "leader", b.Role == "leader"),
 			compareBool(!a.IsReplica(), !b.IsReplica()))
 	})
@@ -179,8 +181,8 @@ func (c *Cluster) witnesses() []*Member {
 	return c.own()
 }
 
-// isLeftOver reports whether only read replicas of the cluster answer, and another cluster has taken
-// the place of a voter, as after a restore.
+// isLeftOver reports whether only read replicas of the cluster answer, and another cluster has
+// taken the place of a voter, as after a restore.
 func (c *Cluster) isLeftOver() bool {
 	others := c.withoutReplicas()
 	return slices.ContainsFunc(c.own(), func(m *Member) bool { return m.Metrics != nil && m.IsReplica() }) &&

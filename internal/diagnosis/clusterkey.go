@@ -3,10 +3,12 @@ package diagnosis
 import (
 	"cmp"
 	"slices"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // keyUse returns the KeyUse of a member, nil if it has told none.
-func (m *Member) keyUse() *KeyUse {
+func (m *Member) keyUse() *protocol.KeyUse {
 	if m.Page == nil {
 		return nil
 	}
@@ -20,7 +22,7 @@ type keyReplacement struct {
 	differs      bool
 	// isUnderWay is true if the members that have told their keys agree on several.
 	isUnderWay bool
-	oldClients []ClientCertificate
+	oldClients []protocol.ClientCertificate
 }
 
 func (c *Cluster) keyReplacement() (r keyReplacement) {
@@ -39,25 +41,26 @@ func (c *Cluster) keyReplacement() (r keyReplacement) {
 	}
 	r.isUnderWay = len(r.told) > 0 && !r.differs && len(r.told[0].keyUse().Keys) > 1
 
-	compare := func(a, b ClientCertificate) int {
+	compare := func(a, b protocol.ClientCertificate) int {
 		return cmp.Or(cmp.Compare(a.Subject, b.Subject), cmp.Compare(a.Host, b.Host))
 	}
 	slices.SortFunc(r.oldClients, compare)
-	r.oldClients = slices.CompactFunc(r.oldClients, func(a, b ClientCertificate) bool { return compare(a, b) == 0 })
+	r.oldClients = slices.CompactFunc(r.oldClients,
+		func(a, b protocol.ClientCertificate) bool { return compare(a, b) == 0 })
 	return r
 }
 
 // clientCertificates returns the expiring certificates that any member has told, each once. The
 // first to expire comes first.
-func (c *Cluster) clientCertificates() (all []ClientCertificate) {
+func (c *Cluster) clientCertificates() (all []protocol.ClientCertificate) {
 	for _, m := range c.own() {
 		if m.Page != nil {
 			all = append(all, m.Page.ClientCertificates...)
 		}
 	}
-	compare := func(a, b ClientCertificate) int {
+	compare := func(a, b protocol.ClientCertificate) int {
 		return cmp.Or(a.Expires.Compare(b.Expires), cmp.Compare(a.Subject, b.Subject))
 	}
 	slices.SortStableFunc(all, compare)
-	return slices.CompactFunc(all, func(a, b ClientCertificate) bool { return compare(a, b) == 0 })
+	return slices.CompactFunc(all, func(a, b protocol.ClientCertificate) bool { return compare(a, b) == 0 })
 }

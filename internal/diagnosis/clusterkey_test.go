@@ -6,13 +6,15 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 func TestKeyReplacement(t *testing.T) {
-	app := []ClientCertificate{{Subject: "CN=app", Host: "10.0.0.9"}}
+	app := []protocol.ClientCertificate{{Subject: "CN=app", Host: "10.0.0.9"}}
 	for name, test := range map[string]struct {
 		files      [3]string // "" for a member that tells nothing
-		oldClients []ClientCertificate
+		oldClients []protocol.ClientCertificate
 		key, text  string
 	}{
 		"one key":         {[3]string{"old", "old", "old"}, nil, "", ""},
@@ -26,9 +28,11 @@ func TestKeyReplacement(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			found := testCluster(func(a []Answer, _ []*pb.Member) {
 				for i, file := range test.files {
-					a[i].Page = &StatusPage{Member: a[i].ID}
+					a[i].Page = &protocol.StatusPage{Member: a[i].ID}
 					if file != "" {
-						a[i].Page.ClusterKey = &KeyUse{strings.Split(file, "+"), "new", test.oldClients}
+						a[i].Page.ClusterKey = &protocol.KeyUse{
+							Keys: strings.Split(file, "+"), Newest: "new", OldClients: test.oldClients,
+						}
 					}
 				}
 			}).Diagnose()

@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -277,8 +278,8 @@ func (c *Cluster) isUnobserved(m *Member) bool {
 
 // settingsOf returns the settings of a member: from its own page, or else as another member knows
 // them. The list of members tells for all members whether they advertise TLS.
-func (c *Cluster) settingsOf(m *Member) Settings {
-	settings := Settings{}
+func (c *Cluster) settingsOf(m *Member) protocol.Settings {
+	settings := protocol.Settings{}
 	if urls := m.Listed.GetClientURLs(); len(urls) > 0 {
 		settings["advertise-client-urls"] = strings.Join(urls, ",")
 	}
@@ -315,7 +316,7 @@ func (m *Member) setRole() {
 	switch {
 	case m.Metrics.Value("etcd_server_is_leader") > 0:
 		m.Role = "leader"
-	case isLearner && hasReplicaMark(m.ID):
+	case isLearner && protocol.HasReplicaMark(m.ID):
 		m.Role = ReplicaRole
 	case isLearner:
 		m.Role = "learner"

@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -150,7 +151,7 @@ func TestWithheldSnapshot(t *testing.T) {
 // TestMemberHasLeft: another member knows why it is down, so the advice is not to start it.
 func TestMemberHasLeft(t *testing.T) {
 	c := testCluster(func(a []Answer, _ []*pb.Member) {
-		a[0].Page = &StatusPage{Member: "1", Cluster: a[0].Cluster, Outvoted: []string{"3"}}
+		a[0].Page = &protocol.StatusPage{Member: "1", Cluster: a[0].Cluster, Outvoted: []string{"3"}}
 		a[2] = Answer{Address: a[2].Address, Error: "refused"}
 	})
 	p := (&Caller{}).Report(c).Problems[0]

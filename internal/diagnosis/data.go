@@ -6,12 +6,13 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // withoutFiles returns the members whose files are gone, other than read replicas.
 func (c *Cluster) withoutFiles() []*Member {
-	return slices.DeleteFunc(c.withoutReplicas(), func(m *Member) bool { return m.diskFault() != FilesGone })
+	return slices.DeleteFunc(c.withoutReplicas(), func(m *Member) bool { return m.diskFault() != protocol.FilesGone })
 }
 
 // NeedsRescue reports whether members run without their files, and no majority of the voters is
@@ -19,7 +20,7 @@ func (c *Cluster) withoutFiles() []*Member {
 func (c *Cluster) NeedsRescue() bool {
 	voters := c.Voters()
 	withFiles := slices.DeleteFunc(slices.Clone(voters), func(m *Member) bool {
-		return !m.IsChecked() || m.diskFault() == FilesGone
+		return !m.IsChecked() || m.diskFault() == protocol.FilesGone
 	})
 	return len(c.withoutFiles()) > 0 && len(withFiles) < membership.Quorum(len(voters))
 }
@@ -124,8 +125,8 @@ func (c *Cluster) gainsBySize(m *Member) bool {
 
 	// A prefix reaches its limit long before the quota, so it needs a retention. etcd and version
 	// 1.1 do not start with the mode.
-	isSuitable := page.Compactor == CompactorNone || page.Compactor == CompactorRetention
-	hasPrefixLimits := m.Metrics.Value(PrefixRulesMetric) > 0
+	isSuitable := page.Compactor == protocol.CompactorNone || page.Compactor == protocol.CompactorRetention
+	hasPrefixLimits := m.Metrics.Value(protocol.PrefixRulesMetric) > 0
 	lacksMode := func(o *Member) bool { return o.Metrics != nil && (o.Page == nil || o.Page.Space == nil) }
 	return isFilling && isSuitable && !hasPrefixLimits && !slices.ContainsFunc(c.own(), lacksMode)
 }

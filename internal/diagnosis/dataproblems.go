@@ -6,6 +6,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -80,7 +81,7 @@ func dataProblems() []Problem {
 		Sentence: "more than half of the quota is used, mostly by history that is not compacted",
 		Advice:   compactBySize,
 		found: func(c *Cluster, m *Member) bool {
-			return c.gainsBySize(m) && m.Page.Compactor == CompactorNone &&
+			return c.gainsBySize(m) && m.Page.Compactor == protocol.CompactorNone &&
 				!m.isNearQuota(m.quotaBytes()) && len(c.alarms) == 0
 		},
 		exempt: (*Member).LacksVote,

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -18,8 +19,8 @@ func lostFileProblems() []Problem {
 		found:   func(c *Cluster, m *Member) bool { return m == c.findLastCopy() },
 		explain: explainLastCopy,
 	}, {
-		Key: FilesGone, Severity: Critical, Alert: "DolmenFilesGone", Check: "disk_space", Page: page,
-		Sentence: "the files of {member} were deleted or replaced",
+		Key: protocol.FilesGone, Severity: Critical, Alert: "DolmenFilesGone", Check: "disk_space", Page: page,
+		Sentence: protocol.DescribeDisk(protocol.FilesGone, "{member}"),
 		found:    hasLostFiles,
 		follows:  []condition{needsRescue},
 		explain: func(c *Cluster, m *Member) (t Text) {
@@ -70,30 +71,32 @@ func diskProblems() []Problem {
 		return func(_ *Cluster, m *Member) bool { return m.diskFault() == key }
 	}
 	return []Problem{{
-		Key: Unwritable, Severity: Critical, Alert: "DolmenCannotCreateFiles", Check: "disk_space",
+		Key: protocol.Unwritable, Severity: Critical, Alert: "DolmenCannotCreateFiles", Check: "disk_space",
 		Page:     "troubleshooting.md#what-can-run-out",
-		Sentence: "{member} cannot create files in its data directory",
+		Sentence: protocol.DescribeDisk(protocol.Unwritable, "{member}"),
 		Advice: "Its log names the directory. Correct its owner and permissions, or mount the volume for writing. " +
 			"The member then catches up by itself",
-		found: hasFault(Unwritable),
+		found: hasFault(protocol.Unwritable),
 	}, {
-		Key: FewInodes, Severity: Critical, Alert: "DolmenFewInodes", Check: "disks",
+		Key: protocol.FewInodes, Severity: Critical, Alert: "DolmenFewInodes", Check: "disks",
 		Page:     "troubleshooting.md#what-can-run-out",
-		Sentence: "the disk of {member} has few inodes left",
+		Sentence: protocol.DescribeDisk(protocol.FewInodes, "{member}"),
 		Advice: "Remove other files there, or enlarge the volume; df -i shows the inodes. " +
 			"Delete nothing below member/",
-		found: hasFault(FewInodes),
+		found: hasFault(protocol.FewInodes),
 	}, {
-		Key: DiskFull, Severity: Critical, Check: "disk_space", Page: "troubleshooting.md#a-disk-is-full",
-		Sentence: "the disk of {member} is full", Advice: makeRoom, found: hasLevel(diskLevelFull),
+		Key: protocol.DiskFull, Severity: Critical, Check: "disk_space", Page: "troubleshooting.md#a-disk-is-full",
+		Sentence: protocol.DescribeDisk(protocol.DiskFull, "{member}"),
+		Advice:   makeRoom, found: hasLevel(diskLevelFull),
 		explain: nameNeededSpace,
 	}, {
-		Key:      DiskLow,
+		Key:      protocol.DiskLow,
 		Severity: Critical,
 		Alert:    "DolmenDiskFills",
 		Check:    "disks",
 		Page:     "troubleshooting.md#a-disk-is-full",
-		Sentence: "the disk of {member} is nearly full", Advice: makeRoom, found: hasLevel(diskLevelNearlyFull),
+		Sentence: protocol.DescribeDisk(protocol.DiskLow, "{member}"),
+		Advice:   makeRoom, found: hasLevel(diskLevelNearlyFull),
 		explain: nameNeededSpace,
 	}, {
 		Key: DiskStalled, Severity: Critical, Alert: "DolmenDiskStalled", Check: "disk_stall",

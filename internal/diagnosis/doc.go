@@ -11,7 +11,4 @@
 //   - report.go fills in the placeholders. audience.go and summary.go select what a reader sees.
 //
 // testdata/problems.txt shows what each problem says in each situation.
-//
-// For the charts of the console, each member keeps samples of its last hour in memory ([Sampler]),
-// also without --console. They come from its metrics, so they add no work to a request.
 package diagnosis

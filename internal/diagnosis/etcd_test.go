@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -86,9 +87,9 @@ func TestOnlyOldEtcdLacksAlarms(t *testing.T) {
 }
 
 func TestOpenStandbyIsCritical(t *testing.T) {
-	closed, open := standbyOf(site.Primary, StandbyState{}), standbyOf(site.Primary, StandbyState{})
+	closed, open := standbyOf(site.Primary, protocol.StandbyState{}), standbyOf(site.Primary, protocol.StandbyState{})
 	open.Opening = "no lock"
-	for _, page := range []*SitePage{open, open.Redacted()} {
+	for _, page := range []*protocol.SitePage{open, open.Redacted()} {
 		all := reportSite(closed, closed, page)
 		require.Len(t, all, 1)
 		p := all[0]

@@ -5,19 +5,21 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 func TestRecentEvents(t *testing.T) {
 	for name, test := range map[string]struct {
-		ages    Ages
+		ages    protocol.Ages
 		leaders float64
 		want    []string
 	}{
-		"new cluster": {Ages{Start: 9, NewLeader: 8}, 1, nil},
-		"restart":     {Ages{Restart: 9, NewLeader: 8}, 1, []string{"recent-restarts"}},
-		"election":    {Ages{NewLeader: 8}, 2, []string{"recent-elections"}},
-		"hours ago":   {Ages{Restart: 1e4, NewLeader: 1e4, BackupGap: 1e4}, 2, []string{"recent-gap"}},
-		"days ago":    {Ages{BackupGap: 1e6}, 1, nil},
+		"new cluster": {protocol.Ages{Start: 9, NewLeader: 8}, 1, nil},
+		"restart":     {protocol.Ages{Restart: 9, NewLeader: 8}, 1, []string{"recent-restarts"}},
+		"election":    {protocol.Ages{NewLeader: 8}, 2, []string{"recent-elections"}},
+		"hours ago":   {protocol.Ages{Restart: 1e4, NewLeader: 1e4, BackupGap: 1e4}, 2, []string{"recent-gap"}},
+		"days ago":    {protocol.Ages{BackupGap: 1e6}, 1, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := linkedCluster("", func(a []Answer, _ []*pb.Member) {

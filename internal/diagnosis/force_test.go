@@ -5,6 +5,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // commandsOf returns the commands of a cluster's problems, by the problems' keys.
@@ -18,15 +20,18 @@ func commandsOf(c *Cluster) map[string]string {
 
 func TestUsedForce(t *testing.T) {
 	for _, test := range []struct {
-		page    StatusPage
+		page    protocol.StatusPage
 		isAlone bool
 		want    map[string]string
 	}{
-		{StatusPage{AcceptsLoss: true}, false, map[string]string{"force-left": ""}},
-		{StatusPage{Force: &UsedForce{Refused: true}}, false, map[string]string{"force-refused": showAsUser}},
-		{StatusPage{Force: &UsedForce{Refused: true, Record: "/f"}}, true,
+		{protocol.StatusPage{AcceptsLoss: true}, false, map[string]string{"force-left": ""}},
+		{
+			protocol.StatusPage{Force: &protocol.UsedForce{Refused: true}}, false,
+			map[string]string{"force-refused": showAsUser},
+		},
+		{protocol.StatusPage{Force: &protocol.UsedForce{Refused: true, Record: "/f"}}, true,
 			map[string]string{"force-refused": "rm {record}", "quorum-lost": "rm {record}", "member-down": ""}},
-		{StatusPage{Force: &UsedForce{Record: "/f"}}, true,
+		{protocol.StatusPage{Force: &protocol.UsedForce{Record: "/f"}}, true,
 			map[string]string{"force-left": "", "quorum-lost": "rm {record}", "member-down": ""}},
 	} {
 		require.Equal(t, test.want, commandsOf(testCluster(func(a []Answer, _ []*pb.Member) {

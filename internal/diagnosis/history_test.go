@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc/retention"
 )
 
@@ -16,7 +17,7 @@ func diagnoseSpace(used, history int64, change func(*Answer)) map[string]Finding
 		for i := range answers {
 			a := &answers[i]
 			a.Page.Space = &retention.Space{Quota: 1 << 30, Used: used * percent, History: history * percent}
-			a.Page.Compactor = CompactorNone
+			a.Page.Compactor = protocol.CompactorNone
 			setMetric(a, bytesInUse, float64(a.Page.Space.Used))
 			if used >= 100 {
 				a.Metrics[alarmsMetric] = series("x", 1, "server_id", "1", "alarm_type", "NOSPACE")["x"]
@@ -30,7 +31,7 @@ func diagnoseSpace(used, history int64, change func(*Answer)) map[string]Finding
 
 func TestAdviceToCompactBySize(t *testing.T) {
 	t.Parallel()
-	withRetention := func(a *Answer) { a.Page.Compactor = CompactorRetention }
+	withRetention := func(a *Answer) { a.Page.Compactor = protocol.CompactorRetention }
 	for name, tc := range map[string]struct {
 		used, history int64
 		change        func(*Answer)
@@ -44,8 +45,8 @@ func TestAdviceToCompactBySize(t *testing.T) {
 		"a retention bounds it":    {60, 60, withRetention, ""},
 		"a retention is too long":  {90, 80, withRetention, "quota"},
 		"the mode is on":           {70, 70, func(a *Answer) { a.Page.CompactsBySize = true }, ""},
-		"Kubernetes, or a standby": {90, 80, func(a *Answer) { a.Page.Compactor = CompactorOther }, ""},
-		"limits by prefix":         {90, 80, func(a *Answer) { setMetric(a, PrefixRulesMetric, 1) }, ""},
+		"Kubernetes, or a standby": {90, 80, func(a *Answer) { a.Page.Compactor = protocol.CompactorOther }, ""},
+		"limits by prefix":         {90, 80, func(a *Answer) { setMetric(a, protocol.PrefixRulesMetric, 1) }, ""},
 		"one member is of version 1": {90, 80, func(a *Answer) {
 			if a.ID == "3" {
 				a.Page.Space = nil
@@ -77,8 +78,8 @@ func TestFullDespiteCompactionBySize(t *testing.T) {
 // TestStandbyWithoutCompactionBySize: after a failover, its history would soon fill the quota.
 func TestStandbyWithoutCompactionBySize(t *testing.T) {
 	t.Parallel()
-	bySize := SiteLimits{CompactsBySize: true}
-	require.Len(t, TakeOverRisks(SiteLimits{}, bySize, 0), 1)
-	require.Empty(t, TakeOverRisks(bySize, bySize, 0))
-	require.Empty(t, TakeOverRisks(bySize, SiteLimits{}, 0))
+	bySize := protocol.SiteLimits{CompactsBySize: true}
+	require.Len(t, protocol.TakeOverRisks(protocol.SiteLimits{}, bySize, 0), 1)
+	require.Empty(t, protocol.TakeOverRisks(bySize, bySize, 0))
+	require.Empty(t, protocol.TakeOverRisks(bySize, protocol.SiteLimits{}, 0))
 }

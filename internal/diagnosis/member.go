@@ -9,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -45,10 +46,10 @@ type Answer struct {
 
 	// List has the members of the cluster, as this member knows them. It is nil if they are
 	// unknown.
-	List    []*pb.Member       `json:"-"`
-	Page    *StatusPage        `json:"-"` // nil for members of etcd and of older versions
-	Metrics Metrics            `json:"-"`
-	Top     *telemetry.TopPage `json:"-"` // nil without the permission to see it
+	List    []*pb.Member         `json:"-"`
+	Page    *protocol.StatusPage `json:"-"` // nil for members of etcd and of older versions
+	Metrics Metrics              `json:"-"`
+	Top     *telemetry.TopPage   `json:"-"` // nil without the permission to see it
 	// knownIDs is the result of findKnownIDs, which is needed for each pair of answers.
 	knownIDs map[types.ID]bool
 	// CertificateEnd is when the certificate of this address expires, zero without TLS.
@@ -69,7 +70,7 @@ const (
 )
 
 // Site returns the member's view of the sites, nil if it has told none.
-func (a *Answer) Site() *SitePage {
+func (a *Answer) Site() *protocol.SitePage {
 	if a.Page == nil {
 		return nil
 	}
@@ -119,7 +120,7 @@ type Member struct {
 	// isDisplaced says that a member of another cluster answers at the address of this one.
 	isDisplaced bool
 	// settings has what is known of the shared settings. Those of a lost member are its last ones.
-	settings Settings
+	settings protocol.Settings
 	// answersClients says that the member answers at a client URL that it advertises.
 	answersClients bool
 	// identified says that an answer had the ID of the member. An answer without one is assigned by
@@ -150,18 +151,15 @@ type StaleRead struct {
 // SecurityFacts.
 type Probes struct {
 	// Authentication is Open if the member ignores a wrong token, and Closed if it refuses one.
-	Authentication Exposure
+	Authentication protocol.Exposure
 	// PeersNeedNoCertificate says that the peer port has answered a request without a certificate.
 	PeersNeedNoCertificate bool
 	// PeersAcceptClient says that the peer port has answered only with the operator's certificate.
 	PeersAcceptClient bool
 }
 
-// ReplicaRole is the Role of a read replica, and ReplicaMetric is 1 at such a member.
-const (
-	ReplicaRole   = "read replica"
-	ReplicaMetric = "dolmen_server_is_read_replica"
-)
+// ReplicaRole is the Role of a read replica.
+const ReplicaRole = "read replica"
 
 // Label returns the name of the member, or else its ID or its address.
 // If members share a name, it returns the ID.
@@ -234,7 +232,7 @@ func (m *Member) hasInvalidConfig() bool { return m.Page != nil && m.Page.Config
 
 // diskFault returns the one of DiskFaults that a member has, or "".
 func (m *Member) diskFault() string {
-	for _, fault := range DiskFaults() {
+	for _, fault := range protocol.DiskFaults() {
 		if m.Metrics.Value("dolmen_disk_fault", "fault", fault) > 0 {
 			return fault
 		}
@@ -244,20 +242,20 @@ func (m *Member) diskFault() string {
 
 // MayHaveLostFiles reports whether a member runs, and is not known to have its files.
 func (m *Member) MayHaveLostFiles() bool {
-	return m.runs() && !m.IsChecked() || m.diskFault() == FilesGone
+	return m.runs() && !m.IsChecked() || m.diskFault() == protocol.FilesGone
 }
 
 // UsedForce returns the state of the member's --force-new-cluster, and whether it has that flag.
-func (m *Member) UsedForce() (UsedForce, bool) {
+func (m *Member) UsedForce() (protocol.UsedForce, bool) {
 	if m.Page == nil || m.Page.Force == nil {
-		return UsedForce{}, false
+		return protocol.UsedForce{}, false
 	}
 	return *m.Page.Force, true
 }
 
-func (m *Member) ages() Ages {
+func (m *Member) ages() protocol.Ages {
 	if m.Page == nil {
-		return Ages{}
+		return protocol.Ages{}
 	}
 	return m.Page.Ages
 }
@@ -277,8 +275,8 @@ func (m *Member) Faults() membership.Faults {
 		membership.HasCaughtUp(uint64(applied), uint64(applied+m.Lag))
 	faults := membership.Silent.If(!m.runs() || m.Hangs) |
 		membership.CertificateExpired.If(m.CertificateDays < 0) |
-		membership.FilesGone.If(m.diskFault() == FilesGone) |
-		membership.Unwritable.If(m.diskFault() == Unwritable) |
+		membership.FilesGone.If(m.diskFault() == protocol.FilesGone) |
+		membership.Unwritable.If(m.diskFault() == protocol.Unwritable) |
 		membership.DiskFull.If(level == diskLevelFull) |
 		membership.DiskLow.If(level > diskLevelRoomy) |
 		membership.DiskStalled.If(metric("dolmen_disk_stalled") > 0) |

@@ -9,22 +9,12 @@ import (
 	dto "github.com/prometheus/client_model/go"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/types"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
-// Number is a measured value. It is NaN if it is unknown, so that no comparison with it is true.
-// JSON has null instead.
-type Number float64
-
-// IsKnown reports whether the value is known.
-func (n Number) IsKnown() bool { return !math.IsNaN(float64(n)) }
-
-// MarshalJSON implements json.Marshaler.
-func (n Number) MarshalJSON() ([]byte, error) {
-	if !n.IsKnown() {
-		return []byte("null"), nil
-	}
-	return strconv.AppendFloat(nil, float64(n), 'f', -1, 64), nil
-}
+// Number is a measured value, or NaN if it is unknown.
+type Number = protocol.Number
 
 var unknown = Number(math.NaN())
 

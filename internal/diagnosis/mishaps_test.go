@@ -8,6 +8,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc/retention"
 	"github.com/dolmen-io/dolmen/internal/state/site"
@@ -53,13 +54,13 @@ func memberMishaps() []change {
 			Address: address, ID: "99", Cluster: "c2", Serves: true, Metrics: Metrics{},
 		})
 	}
-	move := func(m *actor) { m.Page.Move = &Move{URL: "https://new-" + m.listed.Name} }
-	takeURL := func(m, owner *actor) { m.Page.Move = &Move{URL: strings.Join(owner.listed.PeerURLs, ",")} }
+	move := func(m *actor) { m.Page.Move = &protocol.Move{URL: "https://new-" + m.listed.Name} }
+	takeURL := func(m, owner *actor) { m.Page.Move = &protocol.Move{URL: strings.Join(owner.listed.PeerURLs, ",")} }
 	return []change{
 		{"down", (*actor).stop},
 		{"other down", func(m *actor) { m.other(1).stop() }},
 		{"connected", func(m *actor) { m.isConnected = true }},
-		{"unit", func(m *actor) { m.configure(SystemdUnit, "dolmen.service") }},
+		{"unit", func(m *actor) { m.configure(protocol.SystemdUnit, "dolmen.service") }},
 		{"no peer URL", func(m *actor) { m.listed.PeerURLs = nil }},
 		{"last two", func(m *actor) { m.other(1).listed.IsLearner = true }},
 		{"pods 1 and 2 down", func(m *actor) {
@@ -96,11 +97,11 @@ func memberMishaps() []change {
 		{"other version", func(m *actor) { m.Build = "v1.6.0" }},
 		{"link cut", func(m *actor) { m.set("etcd_network_active_peers", 0, "Remote", m.other(1).ID) }},
 		{"refuses others", func(m *actor) {
-			m.Page.Refusals = map[string]HandshakeFailure{m.other(0).ID: {Error: "bad certificate"}}
+			m.Page.Refusals = map[string]protocol.HandshakeFailure{m.other(0).ID: {Error: "bad certificate"}}
 		}},
 		{"refused by etcd", func(m *actor) {
 			m.other(0).runsEtcd = true
-			m.Page.Refusals = map[string]HandshakeFailure{m.other(0).ID: {Error: "alert", IsOwn: true}}
+			m.Page.Refusals = map[string]protocol.HandshakeFailure{m.other(0).ID: {Error: "alert", IsOwn: true}}
 		}},
 		{"far leader", func(m *actor) {
 			m.other(0).Page.RoundTrips = map[string]float64{m.ID: 0.1, m.other(1).ID: 0.1}
@@ -108,18 +109,18 @@ func memberMishaps() []change {
 		}},
 		{"clock", func(m *actor) { m.other(0).set("dolmen_peer_clock_difference_seconds", 7, "To", m.ID) }},
 		{"moved", move},
-		{"moved, hidden", func(m *actor) { m.all(func(o *actor) { o.Page.Move = &Move{} }) }},
+		{"moved, hidden", func(m *actor) { m.all(func(o *actor) { o.Page.Move = &protocol.Move{} }) }},
 		{"all moved", func(m *actor) { m.all(func(o *actor) { move(o); o.loseLeader() }) }},
 		{"obstacle", func(m *actor) { m.all(func(o *actor) { move(o); o.Page.Move.Obstacle = "b differs" }) }},
 		{"swapped", func(m *actor) { takeURL(m, m.other(1)); takeURL(m.other(1), m) }},
 		{"one swapped", func(m *actor) { takeURL(m, m.other(1)) }},
-		{"TLS lost", func(m *actor) { m.Page.Move = &Move{URL: "http://c:2380"} }},
-		{"TLS lost locally", func(m *actor) { m.Page.Move = &Move{URL: "http://localhost:2380"} }},
+		{"TLS lost", func(m *actor) { m.Page.Move = &protocol.Move{URL: "http://c:2380"} }},
+		{"TLS lost locally", func(m *actor) { m.Page.Move = &protocol.Move{URL: "http://localhost:2380"} }},
 	}
 }
 
 func dataMishaps() []change {
-	loseFiles := func(m *actor) { m.set("dolmen_disk_fault", 1, "fault", FilesGone) }
+	loseFiles := func(m *actor) { m.set("dolmen_disk_fault", 1, "fault", protocol.FilesGone) }
 	fill := func(level, free float64) func(*actor) {
 		return func(m *actor) {
 			m.set("dolmen_member_disk_level", level, "server_id", m.ID)
@@ -142,8 +143,8 @@ func dataMishaps() []change {
 		{"files gone", loseFiles},
 		{"other without files", func(m *actor) { loseFiles(m.other(0)) }},
 		{"others without files", func(m *actor) { loseFiles(m.other(0)); loseFiles(m.other(1)) }},
-		{"unwritable", func(m *actor) { m.set("dolmen_disk_fault", 1, "fault", Unwritable) }},
-		{"few inodes", func(m *actor) { m.set("dolmen_disk_fault", 1, "fault", FewInodes) }},
+		{"unwritable", func(m *actor) { m.set("dolmen_disk_fault", 1, "fault", protocol.Unwritable) }},
+		{"few inodes", func(m *actor) { m.set("dolmen_disk_fault", 1, "fault", protocol.FewInodes) }},
 		{"disk full", fill(diskLevelFull, 1<<20)},
 		{"disk low", fill(diskLevelNearlyFull, 300<<20)},
 		{"fenced", func(m *actor) { m.raise("NOSPACE", fmt.Sprintf("%x", uint64(site.FenceID))) }},
@@ -153,7 +154,7 @@ func dataMishaps() []change {
 		{"compacted", everywhere(func(m *actor) { m.set("etcd_debugging_mvcc_compact_revision", 9) })},
 		{"by size", everywhere(func(m *actor) { m.Page.CompactsBySize = true })},
 		{"history", everywhere(func(m *actor) {
-			m.Page.Space, m.Page.Compactor = &retention.Space{Quota: 100, Used: 60, History: 50}, CompactorNone
+			m.Page.Space, m.Page.Compactor = &retention.Space{Quota: 100, Used: 60, History: 50}, protocol.CompactorNone
 		})},
 		{"no backup", everywhere(func(m *actor) { m.set("dolmen_backup_enabled", 0) })},
 	}
@@ -164,7 +165,7 @@ func metricMishaps() (all []change) {
 		"dolmen_disk_stalled", "dolmen_disk_slow_writes_ratio", "dolmen_cpu_throttled_ratio",
 		"etcd_server_proposals_committed_total", "dolmen_tls_file_outdated", "dolmen_backup_lag_seconds",
 		"dolmen_backup_failing", "dolmen_backup_beside_data", "dolmen_backup_keep_without_unit",
-		"dolmen_backup_drill_failed", "dolmen_tls_client_certificate_expiry_seconds", PrefixShareMetric,
+		"dolmen_backup_drill_failed", "dolmen_tls_client_certificate_expiry_seconds", protocol.PrefixShareMetric,
 	} {
 		all = append(all, change{metric, func(m *actor) { m.set(metric, 1e6) }})
 	}
@@ -186,17 +187,17 @@ func metricMishaps() (all []change) {
 }
 
 func pageMishaps() []change {
-	useKeys := func(newest string, old ...ClientCertificate) func(*actor) {
+	useKeys := func(newest string, old ...protocol.ClientCertificate) func(*actor) {
 		return func(m *actor) {
 			m.all(func(o *actor) {
-				o.Page.ClusterKey = &KeyUse{Keys: []string{"k1", "k2"}, Newest: newest, OldClients: old}
+				o.Page.ClusterKey = &protocol.KeyUse{Keys: []string{"k1", "k2"}, Newest: newest, OldClients: old}
 			})
 		}
 	}
 	connect := func(expires int64) func(*actor) {
 		return func(m *actor) {
 			m.set("dolmen_tls_client_certificate_expiry_seconds", 1)
-			m.Page.ClientCertificates = []ClientCertificate{{Subject: "app", Expires: time.Unix(expires, 0)}}
+			m.Page.ClientCertificates = []protocol.ClientCertificate{{Subject: "app", Expires: time.Unix(expires, 0)}}
 		}
 	}
 	differ := func(flag, usual, own string) func(*actor) {
@@ -206,8 +207,8 @@ func pageMishaps() []change {
 		}
 	}
 	return []change{
-		{"forced", func(m *actor) { m.Page.Force = &UsedForce{Record: "/data/forced"} }},
-		{"force refused", func(m *actor) { m.Page.Force = &UsedForce{Refused: true} }},
+		{"forced", func(m *actor) { m.Page.Force = &protocol.UsedForce{Record: "/data/forced"} }},
+		{"force refused", func(m *actor) { m.Page.Force = &protocol.UsedForce{Refused: true} }},
 		{"no renewals", func(m *actor) { m.Page.Faults |= membership.CannotRenew }},
 		{"over quota", func(m *actor) { m.Page.Faults |= membership.OverQuota }},
 		{"audit blocks", func(m *actor) { m.Page.AuditBlocks = true }},
@@ -222,16 +223,16 @@ func pageMishaps() []change {
 		}},
 		{"shared authority", func(m *actor) {
 			m.configure("cors", "")
-			m.Page.Security = &SecurityFacts{SharedAuthority: true}
+			m.Page.Security = &protocol.SecurityFacts{SharedAuthority: true}
 		}},
 		{"client expires", connect(2e6)},
 		{"client expired", connect(1)},
 		{"new key added", useKeys("k2")},
 		{"new key signs", useKeys("k1")},
-		{"old clients", useKeys("k2", ClientCertificate{Host: "10.0.0.1"})},
+		{"old clients", useKeys("k2", protocol.ClientCertificate{Host: "10.0.0.1"})},
 		{"keys differ", func(m *actor) { useKeys("k2")(m); m.Page.ClusterKey.Keys = []string{"k1"} }},
 		{"events", func(m *actor) {
-			m.Page.Ages = Ages{Restart: 60, NewLeader: 70, BackupGap: 80}
+			m.Page.Ages = protocol.Ages{Restart: 60, NewLeader: 70, BackupGap: 80}
 			m.set("etcd_server_leader_changes_seen_total", 3)
 		}},
 		{"flood", func(m *actor) {
@@ -244,15 +245,15 @@ func pageMishaps() []change {
 func prefixMishaps() []change {
 	limit := prefix.Limit{Bytes: 100 << 20, Keys: 10}
 	rules := []prefix.Rule{{Pattern: "/*/", Limit: limit}}
-	use := func(rules []prefix.Rule, prefixes ...PrefixUsage) func(*actor) {
+	use := func(rules []prefix.Rule, prefixes ...protocol.PrefixUsage) func(*actor) {
 		return func(m *actor) {
-			m.Page.Prefixes = &PrefixPage{Rules: rules, Prefixes: prefixes}
-			m.all(func(o *actor) { o.set(PrefixRulesMetric, float64(len(rules))) })
+			m.Page.Prefixes = &protocol.PrefixPage{Rules: rules, Prefixes: prefixes}
+			m.all(func(o *actor) { o.set(protocol.PrefixRulesMetric, float64(len(rules))) })
 		}
 	}
-	full := PrefixUsage{Prefix: "/a/", Bytes: 100 << 20, Limit: &limit, Full: true}
-	old := PrefixUsage{Prefix: "/b/", Bytes: 200 << 20, OldBytes: 150 << 20, Limit: &limit, Full: true}
-	near := PrefixUsage{Prefix: "/c/", Keys: 9, Limit: &limit}
+	full := protocol.PrefixUsage{Prefix: "/a/", Bytes: 100 << 20, Limit: &limit, Full: true}
+	old := protocol.PrefixUsage{Prefix: "/b/", Bytes: 200 << 20, OldBytes: 150 << 20, Limit: &limit, Full: true}
+	near := protocol.PrefixUsage{Prefix: "/c/", Keys: 9, Limit: &limit}
 	oldAndNear := old
 	oldAndNear.Full = false
 	return []change{
@@ -260,8 +261,8 @@ func prefixMishaps() []change {
 		{"old revisions", use(rules, old, oldAndNear)},
 		{"many prefixes full", use(rules, full, old, full, full)},
 		{"prefix fills", use(rules, near)},
-		{"prefix shared", use(rules, PrefixUsage{Prefix: "/*/", Shared: true, Limit: &limit})},
-		{"prefix grows", use(nil, PrefixUsage{Prefix: "/a/", Bytes: 900 << 20, GrownBytes: 500 << 20})},
+		{"prefix shared", use(rules, protocol.PrefixUsage{Prefix: "/*/", Shared: true, Limit: &limit})},
+		{"prefix grows", use(nil, protocol.PrefixUsage{Prefix: "/a/", Bytes: 900 << 20, GrownBytes: 500 << 20})},
 		{"limit dropped", use(append(rules, prefix.Rule{Pattern: "/a/", Limit: prefix.Limit{Keys: 5}}))},
 		{"limit high", use([]prefix.Rule{{Pattern: "/a/", Limit: prefix.Limit{Bytes: 300 << 20}}})},
 		{"limit too high", use([]prefix.Rule{{Pattern: "/a/", Limit: prefix.Limit{Bytes: 600 << 20}}})},
@@ -269,55 +270,55 @@ func prefixMishaps() []change {
 }
 
 func siteMishaps() (all []change) {
-	add := func(name string, page *SitePage) {
+	add := func(name string, page *protocol.SitePage) {
 		all = append(all, change{name, func(m *actor) { m.all(func(o *actor) { o.Page.Site = page }) }})
 	}
-	with := func(page *SitePage, f func(*SitePage)) *SitePage { f(page); return page }
-	after := func(role site.Role, fork int64) *SitePage {
-		return &SitePage{Role: site.Primary, Other: otherSite(role), Fork: fork}
+	with := func(page *protocol.SitePage, f func(*protocol.SitePage)) *protocol.SitePage { f(page); return page }
+	after := func(role site.Role, fork int64) *protocol.SitePage {
+		return &protocol.SitePage{Role: site.Primary, Other: otherSite(role), Fork: fork}
 	}
-	ofEtcd := func(p *SitePage) { p.Other.IsEtcd = true }
-	standby := func(s StandbyState) *SitePage { return standbyOf(site.Primary, s) }
-	faulty := StandbyState{
+	ofEtcd := func(p *protocol.SitePage) { p.Other.IsEtcd = true }
+	standby := func(s protocol.StandbyState) *protocol.SitePage { return standbyOf(site.Primary, s) }
+	faulty := protocol.StandbyState{
 		LagSeconds: 60, IsRootOnly: true, Risks: []string{"r1", "r2"}, LockOuts: []string{"l1"}, GatewayError: "404",
 	}
 
 	add("two primaries", after(site.Primary, 0))
-	add("third site", with(after(site.Standby, 0), func(p *SitePage) { p.Other.Error = "it follows c3" }))
+	add("third site", with(after(site.Standby, 0), func(p *protocol.SitePage) { p.Other.Error = "it follows c3" }))
 	add("old site silent", after("", 0))
 	add("old site fenced", after(site.Fenced, 0))
 	add("old site forked", after(site.Fenced, 7))
 	add("etcd fenced", with(after(site.Fenced, 0), ofEtcd))
 	add("etcd forked", with(after(site.Fenced, 7), ofEtcd))
-	add("etcd went on", with(after(site.Fenced, 7), func(p *SitePage) {
-		p.Missed, p.EtcdPassedFork = &MissedDeletions{Count: 2, Keys: []string{"k"}, HasGap: true}, true
+	add("etcd went on", with(after(site.Fenced, 7), func(p *protocol.SitePage) {
+		p.Missed, p.EtcdPassedFork = &protocol.MissedDeletions{Count: 2, Keys: []string{"k"}, HasGap: true}, true
 	}))
-	add("site fenced", &SitePage{Role: site.Fenced})
-	add("site forked", &SitePage{Role: site.Fenced, Fork: 7})
-	add("drill", &SitePage{Role: site.Drill})
-	add("switching", standby(StandbyState{IsSwitching: true, Error: "timeout"}))
-	add("yielded", standby(StandbyState{IsSwitching: true, HasYielded: true}))
-	add("switch canceled", standby(StandbyState{IsSwitching: true, IsCanceled: true}))
-	add("first copy", standby(StandbyState{IsEmpty: true}))
-	add("no first copy", standbyOf("", StandbyState{IsEmpty: true}))
-	add("too open", standby(StandbyState{IsEmpty: true, Error: TooOpen + ": no TLS. " + CloseStandbyAdvice}))
-	add("unconfirmed", standby(StandbyState{IsEmpty: true, Error: AwaitsConfirmation}))
-	add("source replaced", with(standby(faulty), func(p *SitePage) { p.Successor = otherSite(site.Primary) }))
-	add("etcd replaced", with(standbyOf("", faulty), func(p *SitePage) { p.Successor = &OtherSite{} }))
-	add("login refused", with(standbyOf("", faulty), func(p *SitePage) { p.Other.RefusesLogin = true }))
+	add("site fenced", &protocol.SitePage{Role: site.Fenced})
+	add("site forked", &protocol.SitePage{Role: site.Fenced, Fork: 7})
+	add("drill", &protocol.SitePage{Role: site.Drill})
+	add("switching", standby(protocol.StandbyState{IsSwitching: true, Error: "timeout"}))
+	add("yielded", standby(protocol.StandbyState{IsSwitching: true, HasYielded: true}))
+	add("switch canceled", standby(protocol.StandbyState{IsSwitching: true, IsCanceled: true}))
+	add("first copy", standby(protocol.StandbyState{IsEmpty: true}))
+	add("no first copy", standbyOf("", protocol.StandbyState{IsEmpty: true}))
+	add("too open", standby(protocol.StandbyState{IsEmpty: true, Error: protocol.TooOpen + ": no TLS. " + protocol.CloseStandbyAdvice}))
+	add("unconfirmed", standby(protocol.StandbyState{IsEmpty: true, Error: protocol.AwaitsConfirmation}))
+	add("source replaced", with(standby(faulty), func(p *protocol.SitePage) { p.Successor = otherSite(site.Primary) }))
+	add("etcd replaced", with(standbyOf("", faulty), func(p *protocol.SitePage) { p.Successor = &protocol.OtherSite{} }))
+	add("login refused", with(standbyOf("", faulty), func(p *protocol.SitePage) { p.Other.RefusesLogin = true }))
 	add("source silent", standbyOf("", faulty))
-	add("standby stopped", standby(StandbyState{Stopped: "outdated"}))
-	add("standby fails", standby(StandbyState{Error: "disk full"}))
-	add("standby copies", standby(StandbyState{NeedsCopy: true, Copying: "10%"}))
+	add("standby stopped", standby(protocol.StandbyState{Stopped: "outdated"}))
+	add("standby fails", standby(protocol.StandbyState{Error: "disk full"}))
+	add("standby copies", standby(protocol.StandbyState{NeedsCopy: true, Copying: "10%"}))
 	add("standby faulty", standby(faulty))
 	add("its standby faulty", sourceOf(1, faulty))
 	add("its standby lost", sourceOf(60, faulty))
 
 	redact := func(m *actor) { m.Page.Site = m.Page.Site.Redacted() }
 	return append(all, change{"redacted", func(m *actor) { m.all(redact) }},
-		change{"standby open", func(m *actor) { m.Page.Site = &SitePage{Role: site.Standby, Opening: "no TLS"} }},
+		change{"standby open", func(m *actor) { m.Page.Site = &protocol.SitePage{Role: site.Standby, Opening: "no TLS"} }},
 		change{"member without source", func(m *actor) {
-			m.all(func(o *actor) { o.Page.Site = standby(StandbyState{}) })
-			m.Page.Site = standbyOf("", StandbyState{})
+			m.all(func(o *actor) { o.Page.Site = standby(protocol.StandbyState{}) })
+			m.Page.Site = standbyOf("", protocol.StandbyState{})
 		}})
 }

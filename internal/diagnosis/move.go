@@ -4,17 +4,18 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // Move returns the move of a member, and whether it has moved.
-func (m *Member) Move() (Move, bool) {
+func (m *Member) Move() (protocol.Move, bool) {
 	// A member that lags may not know yet that the cluster has its new URL.
 	if m.Page == nil || m.Page.Move == nil || slices.Contains(m.Listed.GetPeerURLs(), m.Page.Move.URL) {
-		return Move{}, false
+		return protocol.Move{}, false
 	}
 	if m.hasLostTLS() {
-		return Move{}, false
+		return protocol.Move{}, false
 	}
 	return *m.Page.Move, true
 }

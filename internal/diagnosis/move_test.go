@@ -5,6 +5,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 func TestNewAddresses(t *testing.T) {
@@ -13,7 +15,7 @@ func TestNewAddresses(t *testing.T) {
 		return testCluster(func(a []Answer, list []*pb.Member) {
 			for i := range a {
 				list[i].PeerURLs = []string{"http://old" + a[i].ID}
-				a[i].Page = &StatusPage{Member: a[i].ID, Move: &Move{URL: "http://new" + a[i].ID}}
+				a[i].Page = &protocol.StatusPage{Member: a[i].ID, Move: &protocol.Move{URL: "http://new" + a[i].ID}}
 				a[i].Serves = false
 				a[i].Metrics["etcd_server_has_leader"] = series("x", 0)["x"]
 			}
@@ -48,7 +50,7 @@ func TestNoMoveLeadsToHTTP(t *testing.T) {
 		return testCluster(func(a []Answer, list []*pb.Member) {
 			for i := range a {
 				list[i].PeerURLs = []string{"https://peer" + a[i].ID}
-				a[i].Page = &StatusPage{Member: a[i].ID, Move: &Move{URL: url + a[i].ID}}
+				a[i].Page = &protocol.StatusPage{Member: a[i].ID, Move: &protocol.Move{URL: url + a[i].ID}}
 				if a[i].Serves = serves; !serves {
 					a[i].Metrics["etcd_server_has_leader"] = series("x", 0)["x"]
 				}

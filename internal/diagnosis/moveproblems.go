@@ -3,6 +3,7 @@ package diagnosis
 import (
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -17,7 +18,7 @@ func moveProblems() []Problem {
 		Advice:   "Stop it, and " + membership.RestoreTLSAdvice + ". Its URLs must have https",
 		found:    ofMember((*Member).hasLostTLS),
 		explain: func(_ *Cluster, m *Member) Text {
-			isRescue := m.Serves && isLocalURL(m.Page.Move.URL) // as with --force-new-cluster
+			isRescue := m.Serves && protocol.IsLocalURL(m.Page.Move.URL) // as with --force-new-cluster
 			return Text{Severity: severityIf(isRescue, Note)}
 		},
 	}, {

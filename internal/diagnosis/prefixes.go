@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // Prefixes merges the members' summaries of key prefixes into one for the cluster. It takes the
@@ -12,7 +13,7 @@ import (
 // members with other rules, it takes only the prefixes that are near their limits there.
 //
 // The result is nil if no member has sent a summary. Members send theirs only to administrators.
-func (c *Cluster) Prefixes() *PrefixPage {
+func (c *Cluster) Prefixes() *protocol.PrefixPage {
 	// reporters are the members that have sent a summary of their prefixes.
 	reporters := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Page == nil || m.Page.Prefixes == nil })
 	if len(reporters) == 0 {
@@ -33,7 +34,7 @@ func (c *Cluster) Prefixes() *PrefixPage {
 	// Each member counts only its own refusals. Add those of the other members with the same rules.
 	for _, m := range reporters {
 		if m != best && slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
-			page.addRefusals(m.Page.Prefixes.Prefixes)
+			addRefusals(&page, m.Page.Prefixes.Prefixes)
 		}
 	}
 
@@ -42,7 +43,7 @@ func (c *Cluster) Prefixes() *PrefixPage {
 	for _, m := range reporters {
 		isAsCurrent := m.Serves || !best.Serves
 		if isAsCurrent && !slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
-			page.adoptFuller(m.Page.Prefixes.Prefixes)
+			adoptFuller(&page, m.Page.Prefixes.Prefixes)
 		}
 	}
 	return &page
@@ -52,9 +53,9 @@ func (c *Cluster) Prefixes() *PrefixPage {
 // each member counts only its own refusals. others are the prefixes of that member, which must have
 // the same rules. A prefix that is full there may become Full on the page too. Prefixes that the
 // page lacks are ignored.
-func (p *PrefixPage) addRefusals(others []PrefixUsage) {
+func addRefusals(p *protocol.PrefixPage, others []protocol.PrefixUsage) {
 	for _, theirs := range others {
-		at := slices.IndexFunc(p.Prefixes, func(u PrefixUsage) bool { return u.Prefix == theirs.Prefix })
+		at := slices.IndexFunc(p.Prefixes, func(u protocol.PrefixUsage) bool { return u.Prefix == theirs.Prefix })
 		if at < 0 {
 			continue
 		}
@@ -63,7 +64,7 @@ func (p *PrefixPage) addRefusals(others []PrefixUsage) {
 
 		// A prefix just below its limit counts as full only on a member that has refused new keys
 		// for it. Take that over, unless the page shows that the prefix is not even near its limit.
-		if theirs.Full && u.Share() >= PrefixWarningShare {
+		if theirs.Full && u.Share() >= protocol.PrefixWarningShare {
 			u.Full = true
 		}
 	}
@@ -73,12 +74,12 @@ func (p *PrefixPage) addRefusals(others []PrefixUsage) {
 // are not near their limits on that member. If the page has a prefix already, it keeps the fuller
 // of the two entries, with the refusals of both. Afterwards the page again begins with the largest
 // prefix.
-func (p *PrefixPage) adoptFuller(others []PrefixUsage) {
+func adoptFuller(p *protocol.PrefixPage, others []protocol.PrefixUsage) {
 	for _, theirs := range others {
-		if theirs.Share() < PrefixWarningShare {
+		if theirs.Share() < protocol.PrefixWarningShare {
 			continue
 		}
-		at := slices.IndexFunc(p.Prefixes, func(u PrefixUsage) bool { return u.Prefix == theirs.Prefix })
+		at := slices.IndexFunc(p.Prefixes, func(u protocol.PrefixUsage) bool { return u.Prefix == theirs.Prefix })
 		if at < 0 {
 			p.Prefixes = append(p.Prefixes, theirs)
 			continue
@@ -94,24 +95,24 @@ func (p *PrefixPage) adoptFuller(others []PrefixUsage) {
 		}
 		u.Refused = refused
 	}
-	slices.SortStableFunc(p.Prefixes, func(a, b PrefixUsage) int { return cmp.Compare(b.Bytes, a.Bytes) })
+	slices.SortStableFunc(p.Prefixes, func(a, b protocol.PrefixUsage) int { return cmp.Compare(b.Bytes, a.Bytes) })
 }
 
 // selectPrefixes returns the known prefixes that meet a condition, the fullest first.
-func (c *Cluster) selectPrefixes(condition func(PrefixUsage) bool) []PrefixUsage {
+func (c *Cluster) selectPrefixes(condition func(protocol.PrefixUsage) bool) []protocol.PrefixUsage {
 	page := c.Prefixes()
 	if page == nil {
 		return nil
 	}
-	selected := slices.DeleteFunc(page.Prefixes, func(u PrefixUsage) bool { return !condition(u) })
-	slices.SortStableFunc(selected, byShare)
+	selected := slices.DeleteFunc(page.Prefixes, func(u protocol.PrefixUsage) bool { return !condition(u) })
+	slices.SortStableFunc(selected, protocol.ByShare)
 	return selected
 }
 
 // hidesPrefixes reports whether a prefix is near its limit, but the operator may not see which.
 func (c *Cluster) hidesPrefixes() bool {
 	return c.Prefixes() == nil && slices.ContainsFunc(c.own(), func(m *Member) bool {
-		return m.Metrics.Value(PrefixShareMetric) >= PrefixWarningShare
+		return m.Metrics.Value(protocol.PrefixShareMetric) >= protocol.PrefixWarningShare
 	})
 }
 

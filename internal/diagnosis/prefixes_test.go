@@ -1,25 +1,25 @@
 package diagnosis
 
 import (
-	"fmt"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // diagnosePrefixes returns the problems of a cluster with a quota of 1 GiB, whose members have
 // these prefixes. change, unless it is nil, alters the answers.
-func diagnosePrefixes(rules []prefix.Rule, prefixes []PrefixUsage, change func([]Answer)) map[string]Finding {
+func diagnosePrefixes(rules []prefix.Rule, prefixes []protocol.PrefixUsage, change func([]Answer)) map[string]Finding {
 	found := map[string]Finding{}
 	for _, f := range testCluster(func(a []Answer, _ []*pb.Member) {
 		for i := range a {
-			page := &PrefixPage{Rules: rules, Prefixes: append([]PrefixUsage{}, prefixes...)}
-			a[i].Page = &StatusPage{Member: a[i].ID, Prefixes: page}
+			page := &protocol.PrefixPage{Rules: rules, Prefixes: append([]protocol.PrefixUsage{}, prefixes...)}
+			a[i].Page = &protocol.StatusPage{Member: a[i].ID, Prefixes: page}
 			setMetric(&a[i], "etcd_server_quota_backend_bytes", 1<<30)
-			setMetric(&a[i], PrefixRulesMetric, float64(len(rules)))
+			setMetric(&a[i], protocol.PrefixRulesMetric, float64(len(rules)))
 		}
 		if change != nil {
 			change(a)
@@ -36,9 +36,10 @@ func TestPrefixesNearTheirLimits(t *testing.T) {
 	t.Parallel()
 	rules := []prefix.Rule{{Pattern: "/*/", Limit: prefix.Limit{Bytes: 100 << 20, Keys: 10}}}
 	limit := &rules[0].Limit
-	require.Empty(t, diagnosePrefixes(rules, []PrefixUsage{{Prefix: "/a/", Bytes: 79 << 20, Limit: limit}}, nil))
+	require.Empty(t, diagnosePrefixes(rules,
+		[]protocol.PrefixUsage{{Prefix: "/a/", Bytes: 79 << 20, Limit: limit}}, nil))
 
-	found := diagnosePrefixes(rules, []PrefixUsage{
+	found := diagnosePrefixes(rules, []protocol.PrefixUsage{
 		{Prefix: "/a/", Bytes: 99 << 20, OldBytes: 90 << 20, Limit: limit},
 		{Prefix: "/b/", Bytes: 80 << 20, Limit: limit},
 		{Prefix: "/c/", Keys: 9, Limit: limit},
@@ -55,14 +56,14 @@ func TestPrefixesNearTheirLimits(t *testing.T) {
 
 	// Updates are refused too, and the owner may need them to delete keys.
 	full = diagnosePrefixes(rules,
-		[]PrefixUsage{{Prefix: "/a/", Bytes: 400 << 20, OldBytes: 101 << 20, Limit: limit, Full: true}}, nil)["prefix-full"]
+		[]protocol.PrefixUsage{{Prefix: "/a/", Bytes: 400 << 20, OldBytes: 101 << 20, Limit: limit, Full: true}}, nil)["prefix-full"]
 	require.Contains(t, full.Sentence, "new keys and updates")
 	require.Contains(t, full.Command, "compact --physical")
 	require.Contains(t, full.Advice, "/a/=800MiB:10keys")
 
 	// The raised limit does not end an exemption.
 	full = diagnosePrefixes(append(rules, prefix.Rule{Pattern: "/*/locks/"}),
-		[]PrefixUsage{{Prefix: "/a/", Keys: 10, Limit: limit, Full: true}}, nil)["prefix-full"]
+		[]protocol.PrefixUsage{{Prefix: "/a/", Keys: 10, Limit: limit, Full: true}}, nil)["prefix-full"]
 	require.Contains(t, full.Advice, "/a/=100MiB:20keys,/a/locks/=unlimited")
 }
 
@@ -71,12 +72,12 @@ func TestProblemsOfPrefixRules(t *testing.T) {
 	rules := []prefix.Rule{{Pattern: "/*/", Limit: prefix.Limit{Bytes: 256 << 20}}}
 	require.Empty(t, diagnosePrefixes(rules, nil, nil))
 
-	found := diagnosePrefixes(rules, []PrefixUsage{{Prefix: "/*/", Shared: true, Limit: &rules[0].Limit}}, nil)
+	found := diagnosePrefixes(rules, []protocol.PrefixUsage{{Prefix: "/*/", Shared: true, Limit: &rules[0].Limit}}, nil)
 	require.Contains(t, found["prefix-shared"].Sentence, "the rule for /*/ matches too many")
 
 	olderMember := func(a []Answer) {
 		a[1].Page = nil
-		delete(a[1].Metrics, PrefixRulesMetric)
+		delete(a[1].Metrics, protocol.PrefixRulesMetric)
 	}
 	require.Equal(t, "b", diagnosePrefixes(rules, nil, olderMember)["prefix-unenforced"].Member.Name)
 	require.Empty(t, diagnosePrefixes(nil, nil, olderMember))
@@ -84,7 +85,7 @@ func TestProblemsOfPrefixRules(t *testing.T) {
 	found = diagnosePrefixes(rules, nil, func(a []Answer) {
 		for i := range a {
 			a[i].Page.Prefixes = nil
-			setMetric(&a[i], PrefixShareMetric, 0.8)
+			setMetric(&a[i], protocol.PrefixShareMetric, 0.8)
 		}
 	})
 	require.Contains(t, found["prefix-fills"].Advice, "Only administrators")
@@ -112,15 +113,15 @@ func TestDroppedLimit(t *testing.T) {
 
 	rules[1].Waived.Bytes = true
 	require.Empty(t, diagnosePrefixes(rules, nil, nil))
-	full := []PrefixUsage{{Prefix: "/noisy/", Keys: 10, Limit: &rules[1].Limit, Full: true}}
+	full := []protocol.PrefixUsage{{Prefix: "/noisy/", Keys: 10, Limit: &rules[1].Limit, Full: true}}
 	require.Contains(t, diagnosePrefixes(rules, full, nil)["prefix-full"].Advice, "/noisy/=20keys:unlimited-bytes")
 }
 
 // TestGrowthNearTheQuota: the advice names the prefix, and a rule that refuses its next write.
 func TestGrowthNearTheQuota(t *testing.T) {
 	t.Parallel()
-	large := PrefixUsage{Prefix: "/large/", Bytes: 600 << 20}
-	for want, grown := range map[string]PrefixUsage{
+	large := protocol.PrefixUsage{Prefix: "/large/", Bytes: 600 << 20}
+	for want, grown := range map[string]protocol.PrefixUsage{
 		`/a/ has grown most, by 50 MiB to 300 MiB\. .* DOLMEN_PREFIX_LIMITS=/a/=256MiB `: {
 			Prefix: "/a/", Bytes: 300 << 20, GrownBytes: 50 << 20,
 		},
@@ -133,25 +134,11 @@ func TestGrowthNearTheQuota(t *testing.T) {
 		},
 		`keys without a tracked prefix has grown most[^=]*$`: {Bytes: 300 << 20, GrownBytes: 50 << 20},
 	} {
-		found := diagnosePrefixes(nil, []PrefixUsage{large, grown}, func(a []Answer) {
+		found := diagnosePrefixes(nil, []protocol.PrefixUsage{large, grown}, func(a []Answer) {
 			setMetric(&a[0], "etcd_mvcc_db_total_size_in_use_in_bytes", 900<<20)
 		})
 		require.Regexp(t, want, found["quota"].Advice)
 	}
-}
-
-func TestSummaryOfPrefixes(t *testing.T) {
-	t.Parallel()
-	page := &PrefixPage{}
-	for i := range 1000 {
-		page.Prefixes = append(page.Prefixes, PrefixUsage{Prefix: fmt.Sprint(i), Bytes: int64(1000 - i)})
-	}
-	page.Prefixes[500].Limit = &prefix.Limit{Bytes: 9}
-	page.Prefixes[600].GrownBytes, page.Prefixes[700].Shared = 1, true
-
-	kept := page.Summary().Prefixes
-	require.Equal(t, page.Prefixes[:summaryRows], kept[:summaryRows])
-	require.Equal(t, []PrefixUsage{page.Prefixes[500], page.Prefixes[600], page.Prefixes[700]}, kept[summaryRows:])
 }
 
 // TestSeveralFullPrefixes: the advice raises all limits, and says only of each prefix what is true
@@ -161,15 +148,15 @@ func TestSeveralFullPrefixes(t *testing.T) {
 	rules := []prefix.Rule{
 		{Pattern: "/k/", Limit: prefix.Limit{Keys: 3}}, {Pattern: "/u/", Limit: prefix.Limit{Bytes: 1 << 20}},
 	}
-	keys := PrefixUsage{Prefix: "/k/", Keys: 3, Limit: &rules[0].Limit, Full: true}
-	old := PrefixUsage{Prefix: "/u/", Bytes: 3 << 20, OldBytes: 2 << 20, Limit: &rules[1].Limit, Full: true}
+	keys := protocol.PrefixUsage{Prefix: "/k/", Keys: 3, Limit: &rules[0].Limit, Full: true}
+	old := protocol.PrefixUsage{Prefix: "/u/", Bytes: 3 << 20, OldBytes: 2 << 20, Limit: &rules[1].Limit, Full: true}
 
-	full := diagnosePrefixes(rules, []PrefixUsage{old, keys}, nil)["prefix-full"]
+	full := diagnosePrefixes(rules, []protocol.PrefixUsage{old, keys}, nil)["prefix-full"]
 	require.Contains(t, full.Sentence,
 		"new keys there are refused: /u/ has 3.0 MiB of 1MiB, and refuses updates too; /k/ has 3 of 3 keys")
 	require.Contains(t, full.Advice, "=/u/=4MiB,/k/=6keys ")
 
-	full = diagnosePrefixes(rules, []PrefixUsage{keys}, nil)["prefix-full"]
+	full = diagnosePrefixes(rules, []protocol.PrefixUsage{keys}, nil)["prefix-full"]
 	require.NotRegexp(t, "compact|updates", full.Sentence+full.Advice+full.Command)
 }
 
@@ -178,15 +165,15 @@ func TestPrefixWithDifferentRules(t *testing.T) {
 	t.Parallel()
 	rules := []prefix.Rule{{Pattern: "/k/", Limit: prefix.Limit{Keys: 3}}}
 	larger := []prefix.Rule{{Pattern: "/k/", Limit: prefix.Limit{Keys: 30}}}
-	usage := []PrefixUsage{{Prefix: "/k/", Keys: 3, Limit: &rules[0].Limit, Full: true}}
+	usage := []protocol.PrefixUsage{{Prefix: "/k/", Keys: 3, Limit: &rules[0].Limit, Full: true}}
 	for odd := range 3 {
 		found := diagnosePrefixes(rules, usage, func(a []Answer) {
-			a[odd].Page.Prefixes = &PrefixPage{
-				Rules: larger, Prefixes: []PrefixUsage{{Prefix: "/k/", Keys: 3, Limit: &larger[0].Limit}},
+			a[odd].Page.Prefixes = &protocol.PrefixPage{
+				Rules: larger, Prefixes: []protocol.PrefixUsage{{Prefix: "/k/", Keys: 3, Limit: &larger[0].Limit}},
 			}
 			for i := range a {
-				own := Settings{"prefix-limits": prefix.Join(a[i].Page.Prefixes.Rules)}
-				a[i].Page.Settings = map[string]Settings{a[i].ID: own}
+				own := protocol.Settings{"prefix-limits": prefix.Join(a[i].Page.Prefixes.Rules)}
+				a[i].Page.Settings = map[string]protocol.Settings{a[i].ID: own}
 			}
 		})
 		require.Contains(t, found["prefix-full"].Sentence, "/k/ has 3 of 3 keys")

@@ -10,6 +10,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // The texts in this file contain prefixes, which clients choose. prefix.Escape has replaced the
@@ -26,9 +27,9 @@ const (
 
 // prefixProblems returns the definitions of the problems that concern --prefix-limits.
 func prefixProblems() []Problem {
-	isFull := func(u PrefixUsage) bool { return u.Full }
-	isNear := func(u PrefixUsage) bool { return !u.Full && u.Share() >= PrefixWarningShare }
-	isShared := func(u PrefixUsage) bool { return u.Shared }
+	isFull := func(u protocol.PrefixUsage) bool { return u.Full }
+	isNear := func(u protocol.PrefixUsage) bool { return !u.Full && u.Share() >= protocol.PrefixWarningShare }
+	isShared := func(u protocol.PrefixUsage) bool { return u.Shared }
 	const fills = "a prefix has used 80% of its limit or more"
 
 	all := []Problem{{
@@ -49,7 +50,7 @@ func prefixProblems() []Problem {
 				return true
 			}
 			// If the operator may not see the prefixes, the metric still tells the highest share.
-			return c.Prefixes() == nil && m.Metrics.Value(PrefixShareMetric) >= PrefixWarningShare
+			return c.Prefixes() == nil && m.Metrics.Value(protocol.PrefixShareMetric) >= protocol.PrefixWarningShare
 		},
 		explain: func(c *Cluster, _ *Member) Text {
 			if c.Prefixes() == nil {
@@ -90,12 +91,12 @@ func prefixProblems() []Problem {
 		Advice:   "Install the newest version of Dolmen there. Until then, let clients use the other members",
 		found: func(c *Cluster, m *Member) bool {
 			// The problem exists if some member has rules, and m does not support --prefix-limits.
-			hasRules := func(other *Member) bool { return other.Metrics.Value(PrefixRulesMetric) > 0 }
+			hasRules := func(other *Member) bool { return other.Metrics.Value(protocol.PrefixRulesMetric) > 0 }
 
 			// A member that supports the flag reports PrefixRulesMetric even without rules. But a
 			// missing metric proves nothing if the metrics of m could not be read.
 			hasToldMetrics := m.Metrics != nil && m.Unread == ""
-			lacksFeature := hasToldMetrics && !m.Metrics.Value(PrefixRulesMetric).IsKnown()
+			lacksFeature := hasToldMetrics && !m.Metrics.Value(protocol.PrefixRulesMetric).IsKnown()
 			return lacksFeature && slices.ContainsFunc(c.own(), hasRules)
 		},
 	}}
@@ -109,7 +110,7 @@ func prefixProblems() []Problem {
 // explainFullest returns the text for some prefixes near their limits, which begins with claim. The
 // sentence names up to maxNamedPrefixes of them. selected begins with the fullest prefix, and must
 // not be empty. Each prefix must have a limit.
-func (c *Cluster) explainFullest(claim string, selected []PrefixUsage) Text {
+func (c *Cluster) explainFullest(claim string, selected []protocol.PrefixUsage) Text {
 	var named []string
 	for _, u := range selected[:min(len(selected), maxNamedPrefixes)] {
 		text := describeUsage(u)
@@ -126,13 +127,13 @@ func (c *Cluster) explainFullest(claim string, selected []PrefixUsage) Text {
 	return Text{Sentence: claim + ": " + strings.Join(named, "; "), Advice: advice, Command: command}
 }
 
-func allRefuseUpdates(prefixes []PrefixUsage) bool {
-	return !slices.ContainsFunc(prefixes, func(u PrefixUsage) bool { return !u.RefusesUpdates() })
+func allRefuseUpdates(prefixes []protocol.PrefixUsage) bool {
+	return !slices.ContainsFunc(prefixes, func(u protocol.PrefixUsage) bool { return !u.RefusesUpdates() })
 }
 
 // adviseOnRoom says how to make room in one of the prefixes of explainFullest, and how to raise the
 // limits of all of them instead. It returns a command if it advises a compaction.
-func (c *Cluster) adviseOnRoom(selected []PrefixUsage) (advice, command string) {
+func (c *Cluster) adviseOnRoom(selected []protocol.PrefixUsage) (advice, command string) {
 	// raise is the last part of either advice below. It has the complete new value of
 	// --prefix-limits: the current rules, and a higher limit for each selected prefix.
 	rules := c.Prefixes().Rules
@@ -145,7 +146,7 @@ func (c *Cluster) adviseOnRoom(selected []PrefixUsage) (advice, command string) 
 	}
 
 	// Advise a compaction if it helps one of the prefixes, and the cluster has old revisions left.
-	if at := slices.IndexFunc(selected, PrefixUsage.GainsByCompaction); at >= 0 && !c.isCompacted() {
+	if at := slices.IndexFunc(selected, protocol.PrefixUsage.GainsByCompaction); at >= 0 && !c.isCompacted() {
 		u := selected[at]
 		advice = fmt.Sprintf("Old revisions take %s of %s. Stop its writer if that runs away. The command saves "+
 			"a snapshot, and removes the old revisions of all keys. %s", units.FormatBytes(u.OldBytes), u.Prefix, raise)
@@ -155,7 +156,7 @@ func (c *Cluster) adviseOnRoom(selected []PrefixUsage) (advice, command string) 
 	// Otherwise advise to delete keys in the fullest prefix. That is enough for a limit on keys.
 	// For a limit on bytes, a deleted key counts until it is compacted.
 	u, steps := selected[0], "stop its writer, and delete keys there"
-	if shareOf(u.Bytes, u.Limit.Bytes) >= PrefixWarningShare {
+	if protocol.ShareOf(u.Bytes, u.Limit.Bytes) >= protocol.PrefixWarningShare {
 		steps = "stop its writer, delete keys there, and compact"
 	}
 	return fmt.Sprintf("If %s should not grow, %s. %s", u.Prefix, steps, raise), ""
@@ -181,20 +182,20 @@ func explainDrops(_ *Cluster, m *Member) Text {
 }
 
 // describeUsage says how much of its nearest limit a prefix uses.
-func describeUsage(u PrefixUsage) string {
-	if shareOf(u.Keys, u.Limit.Keys) > shareOf(u.Bytes, u.Limit.Bytes) {
+func describeUsage(u protocol.PrefixUsage) string {
+	if protocol.ShareOf(u.Keys, u.Limit.Keys) > protocol.ShareOf(u.Bytes, u.Limit.Bytes) {
 		return fmt.Sprintf("%s has %d of %d keys", u.Label(), u.Keys, u.Limit.Keys)
 	}
 	return fmt.Sprintf("%s has %s of %s", u.Label(), units.FormatBytes(u.Bytes), prefix.Limit{Bytes: u.Limit.Bytes})
 }
 
 // raisedRule returns a rule for the prefix alone, which doubles its limits until they are not near.
-func raisedRule(u PrefixUsage) prefix.Rule {
+func raisedRule(u protocol.PrefixUsage) prefix.Rule {
 	limit := *u.Limit
-	for shareOf(u.Bytes, limit.Bytes) >= PrefixWarningShare {
+	for protocol.ShareOf(u.Bytes, limit.Bytes) >= protocol.PrefixWarningShare {
 		limit.Bytes *= 2
 	}
-	for shareOf(u.Keys, limit.Keys) >= PrefixWarningShare {
+	for protocol.ShareOf(u.Keys, limit.Keys) >= protocol.PrefixWarningShare {
 		limit.Keys *= 2
 	}
 	return prefix.Rule{Pattern: u.Prefix, Limit: limit}
@@ -219,7 +220,7 @@ func (c *Cluster) adviseOnGrowth(m *Member) string {
 	// in that time, the quota was filled earlier. Then the advice names the largest prefix, which
 	// is the first of the page.
 	var culprit, stop string
-	u := slices.MinFunc(page.Prefixes, byGrowth) // byGrowth puts the highest growth first
+	u := slices.MinFunc(page.Prefixes, protocol.ByGrowth) // ByGrowth puts the highest growth first
 	if u.GrownBytes > m.quota()/100 {
 		culprit = fmt.Sprintf("%s has grown most, by %s to %s", namePrefix(u), units.FormatBytes(u.GrownBytes),
 			units.FormatBytes(u.Bytes))
@@ -234,7 +235,7 @@ func (c *Cluster) adviseOnGrowth(m *Member) string {
 	return joinSentences(culprit, stop)
 }
 
-func namePrefix(u PrefixUsage) string {
+func namePrefix(u protocol.PrefixUsage) string {
 	if u.Prefix == "" {
 		return "The group of keys without a tracked prefix"
 	}
@@ -245,7 +246,7 @@ func namePrefix(u PrefixUsage) string {
 // present size. The rule makes members refuse new keys, and also updates if the prefix has mostly
 // old revisions. found is false if the prefix must not be limited, or already has a limit that is
 // at least as strict.
-func stoppingRule(u PrefixUsage, quota int64) (rule prefix.Rule, found bool) {
+func stoppingRule(u protocol.PrefixUsage, quota int64) (rule prefix.Rule, found bool) {
 	// Three kinds of prefixes must not be limited:
 	//   - the empty one, which only stands for the keys in no other prefix;
 	//   - one that the operator has exempted with a rule that says "unlimited";

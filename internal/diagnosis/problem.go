@@ -3,6 +3,8 @@ package diagnosis
 import (
 	"cmp"
 	"slices"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // The severities of a problem. A note is no reason to act at night.
@@ -94,7 +96,7 @@ type Text struct {
 	// settings are those that the member needs to agree with the others.
 	settings []Setting
 	// site is zero unless another site has the problem.
-	site OtherSite
+	site protocol.OtherSite
 }
 
 // isFoundAt reports whether "dolmen status" reports the problem for a member.
@@ -147,8 +149,6 @@ const (
 	NoReads        = "no-reads"
 	SettingsDiffer = "settings-differ"
 	AnyAlarm       = "alarm"
-	DiskFull       = "disk-full"
-	DiskLow        = "disk-low"
 	DiskStalled    = "disk-stalled"
 	ApplyLag       = "apply-lag"
 	ApplyHang      = "apply-hang"

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -164,7 +165,7 @@ func TestDiagnose(t *testing.T) {
 			a[0].Metrics["etcd_server_has_leader"] = NewMetrics(map[string]float64{"x": 0})["x"]
 		},
 		"a: etcd-permissions": func(a []Answer, _ []*pb.Member) {
-			a[0].Page = &StatusPage{Member: "1", NeededEtcdPatch: "3.6.11"}
+			a[0].Page = &protocol.StatusPage{Member: "1", NeededEtcdPatch: "3.6.11"}
 		},
 		"b: no-metrics":  func(a []Answer, _ []*pb.Member) { a[1].Unread = "EOF" },
 		"b: unreachable": func(a []Answer, _ []*pb.Member) { a[1].Address = "http://elsewhere" },
@@ -179,10 +180,10 @@ func TestDiagnose(t *testing.T) {
 			a[1].Metrics["dolmen_member_disk_level"] = series("x", 2, "server_id", "2")["x"]
 		},
 		"b: audit-blocks": func(a []Answer, _ []*pb.Member) {
-			a[1].Page = &StatusPage{Member: "2", AuditBlocks: true}
+			a[1].Page = &protocol.StatusPage{Member: "2", AuditBlocks: true}
 		},
 		"a: settings-hidden": func(a []Answer, _ []*pb.Member) {
-			a[1].Page = &StatusPage{Member: "2", SettingsDiffer: true}
+			a[1].Page = &protocol.StatusPage{Member: "2", SettingsDiffer: true}
 		},
 	} {
 		var got []string
@@ -339,7 +340,7 @@ func TestHealthOfWaitingMachine(t *testing.T) {
 // A read succeeds at a member that forwards it, although this member may never catch up.
 func TestForwardingMemberIsReported(t *testing.T) {
 	found := testCluster(func(a []Answer, _ []*pb.Member) {
-		a[1].Page = &StatusPage{Member: "2", Forwards: true}
+		a[1].Page = &protocol.StatusPage{Member: "2", Forwards: true}
 	}).Diagnose()
 
 	require.Len(t, found, 1)
@@ -372,6 +373,6 @@ func TestFullDiskNamesNeededSpace(t *testing.T) {
 			setMetric(&a[1], "dolmen_disk_reserve_bytes", 200<<20)
 			a[1].Metrics["dolmen_member_disk_level"] = series("x", diskLevelFull, "server_id", "2")["x"]
 		})
-		require.Equal(t, want, found[DiskFull].reason)
+		require.Equal(t, want, found[protocol.DiskFull].reason)
 	}
 }

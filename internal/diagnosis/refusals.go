@@ -3,11 +3,12 @@ package diagnosis
 import (
 	"slices"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // refusalTo returns why m cannot make a new connection to another member.
-func (m *Member) refusalTo(other *Member) (r HandshakeFailure, isRefused bool) {
+func (m *Member) refusalTo(other *Member) (r protocol.HandshakeFailure, isRefused bool) {
 	if m.Page != nil {
 		r, isRefused = m.Page.Refusals[other.ID]
 	}

@@ -5,13 +5,16 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 func TestRefusedPeerCertificate(t *testing.T) {
 	const unknownAuthority = "x509: certificate signed by unknown authority"
 	refuse := func(a []Answer, _ []*pb.Member) {
-		a[0].Page.Refusals = map[string]HandshakeFailure{"3": {Error: unknownAuthority}}
-		a[2].Page.Refusals = map[string]HandshakeFailure{"1": {"bad certificate", true}, "2": {"bad certificate", true}}
+		a[0].Page.Refusals = map[string]protocol.HandshakeFailure{"3": {Error: unknownAuthority}}
+		own := protocol.HandshakeFailure{Error: "bad certificate", IsOwn: true}
+		a[2].Page.Refusals = map[string]protocol.HandshakeFailure{"1": own, "2": own}
 	}
 	c := linkedCluster("", refuse)
 	require.Zero(t, c.Tolerance().Failures)

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -17,7 +18,9 @@ func replicaAnswers(replicas int) []Answer {
 	for i := range answers {
 		a := &answers[i]
 		a.Serves, a.ReadError, a.Page.Voters = true, "", []string{"1", "2", "3"}
-		maps.DeleteFunc(a.Page.Settings, func(id string, _ Settings) bool { return hasReplicaMark(id) })
+		maps.DeleteFunc(a.Page.Settings, func(id string, _ protocol.Settings) bool {
+			return protocol.HasReplicaMark(id)
+		})
 		a.Page.Settings[a.Page.Member] = maps.Clone(answers[0].Page.Settings["2"])
 	}
 	return answers
@@ -71,7 +74,7 @@ func TestProblemsOfReplicas(t *testing.T) {
 			setSeries(a, alarmsMetric, 1, "server_id", "1", "alarm_type", "NOSPACE")
 		}), ofAll("warning replica-cut-off")},
 		"settings of voters": {each(func(a *Answer) {
-			maps.Copy(a.Page.Settings[a.Page.Member], Settings{
+			maps.Copy(a.Page.Settings[a.Page.Member], protocol.Settings{
 				"max-learners": "9", "backup-to": "/b", "replace-after": "1h", "quota-backend-bytes": "10",
 			})
 			setSeries(a, "etcd_server_quota_backend_bytes", 10)
@@ -88,13 +91,13 @@ func TestProblemsOfReplicas(t *testing.T) {
 			ofAll("warning clock"),
 		},
 		"files gone": {each(func(a *Answer) {
-			setSeries(a, "dolmen_disk_fault", 1, "fault", FilesGone)
+			setSeries(a, "dolmen_disk_fault", 1, "fault", protocol.FilesGone)
 		}), ofAll("critical files-gone")},
 		"other data": {
 			each(func(a *Answer) { setSeries(a, "dolmen_backup_outvoted", 1) }), ofAll("critical outvoted"),
 		},
 		"a voter's certificate is refused": {
-			each(func(a *Answer) { a.Page.Refusals = map[string]HandshakeFailure{"2": {}} }),
+			each(func(a *Answer) { a.Page.Refusals = map[string]protocol.HandshakeFailure{"2": {}} }),
 			[]string{"warning certificate-refused m001"},
 		},
 	} {

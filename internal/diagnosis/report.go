@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -27,8 +28,8 @@ type Report struct {
 	Cluster *Cluster
 	// Tolerance is the result of Cluster.Tolerance.
 	Tolerance *Tolerance
-	Problems  []Reported  // those to solve first come first
-	Prefixes  *PrefixPage // nil if members tell none
+	Problems  []Reported           // those to solve first come first
+	Prefixes  *protocol.PrefixPage // nil if members tell none
 	// IsTenant is true if AdaptToTenant has found that the user is no administrator.
 	IsTenant bool
 	// Unchecked has the members that run, but were not asked in full. AdaptToMember sets it.
@@ -163,7 +164,7 @@ func (c *Caller) placeholders(
 	return strings.NewReplacer(
 		"{member}", m.noun()+" "+quote(m.Label()),
 		"{name}", quote(cmp.Or(m.Name, m.ID)),
-		"{unit}", quote(m.settings[SystemdUnit]),
+		"{unit}", quote(m.settings[protocol.SystemdUnit]),
 		"{id}", quote(m.ID),
 		"{url}", quote(m.Address),
 		"{endpoints}", quote(strings.Join(c.Endpoints, ",")),

@@ -8,6 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // TestCommandsForStoppedMember: people see the start first, and scripts find the replacement in the
@@ -31,7 +33,7 @@ func TestCommandsForStoppedMember(t *testing.T) {
 						a[i] = Answer{Address: a[i].Address, Error: "connection refused"}
 					} else {
 						delete(a[i].Metrics, "etcd_network_active_peers")
-						a[i].Page.Settings = map[string]Settings{"1": {SystemdUnit: "etcd"}}
+						a[i].Page.Settings = map[string]protocol.Settings{"1": {protocol.SystemdUnit: "etcd"}}
 						a[i].Serves = c.stopped < 2
 					}
 				}

@@ -5,6 +5,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 func TestDifferentRevisions(t *testing.T) {
@@ -23,7 +25,7 @@ func TestComparable(t *testing.T) {
 	}{
 		"all":        {nil, "abc"},
 		"no read":    {func(a []Answer, _ []*pb.Member) { a[0].Serves = false }, "bc"},
-		"forwards":   {func(a []Answer, _ []*pb.Member) { a[1].Page = &StatusPage{Member: "2", Forwards: true} }, "ac"},
+		"forwards":   {func(a []Answer, _ []*pb.Member) { a[1].Page = &protocol.StatusPage{Member: "2", Forwards: true} }, "ac"},
 		"other URL":  {func(a []Answer, _ []*pb.Member) { a[0].Address = "http://balancer" }, "bc"},
 		"shared URL": {func(_ []Answer, l []*pb.Member) { l[0].ClientURLs = []string{"http://a", "http://c"} }, "ab"},
 	} {

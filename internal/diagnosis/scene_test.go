@@ -10,6 +10,7 @@ import (
 	dto "github.com/prometheus/client_model/go"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -50,9 +51,9 @@ func newScene(size int) *scene {
 		}}
 		m.Answer = Answer{
 			Address: "https://" + name, ID: id, Build: "v1.5.0", Serves: true, IsEndpoint: true,
-			Page: &StatusPage{Cluster: "c1", Run: name, Settings: map[string]Settings{}},
+			Page: &protocol.StatusPage{Cluster: "c1", Run: name, Settings: map[string]protocol.Settings{}},
 			Metrics: NewMetrics(map[string]float64{
-				"etcd_server_has_leader": 1, "dolmen_backup_enabled": 1, PrefixRulesMetric: 0,
+				"etcd_server_has_leader": 1, "dolmen_backup_enabled": 1, protocol.PrefixRulesMetric: 0,
 				"etcd_server_proposals_committed_total": 10, "etcd_server_proposals_applied_total": 10,
 				"etcd_debugging_mvcc_current_revision": 9, "etcd_debugging_mvcc_compact_revision": 1,
 				"etcd_server_quota_backend_bytes": 1 << 30,
@@ -108,7 +109,7 @@ func (m *actor) configure(flag, value string) {
 			return
 		}
 		if o.Page.Settings[m.ID] == nil {
-			o.Page.Settings[m.ID] = Settings{}
+			o.Page.Settings[m.ID] = protocol.Settings{}
 		}
 		o.Page.Settings[m.ID][flag] = value
 	})
@@ -184,7 +185,7 @@ func setups() []change {
 		{"no quorum", strand},
 		{"only the replica", func(m *actor) { replicate(m); strand(m) }},
 		{"refused", func(m *actor) {
-			m.other(0).Page.Refusals = map[string]HandshakeFailure{m.ID: {Error: "bad certificate"}}
+			m.other(0).Page.Refusals = map[string]protocol.HandshakeFailure{m.ID: {Error: "bad certificate"}}
 		}},
 	}
 }

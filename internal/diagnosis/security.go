@@ -4,21 +4,23 @@ import (
 	"cmp"
 	"slices"
 	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
-func openIf(isOpen bool) Exposure {
+func openIf(isOpen bool) protocol.Exposure {
 	if isOpen {
-		return Open
+		return protocol.Open
 	}
-	return Closed
+	return protocol.Closed
 }
 
 // seenOpenIf returns Open if something was seen to be open. Not seeing it proves nothing.
-func seenOpenIf(isOpen bool) Exposure {
+func seenOpenIf(isOpen bool) protocol.Exposure {
 	if isOpen {
-		return Open
+		return protocol.Open
 	}
-	return Unknown
+	return protocol.Unknown
 }
 
 // SecurityCheck is a way in which a member can be open.
@@ -33,11 +35,14 @@ type SecurityCheck struct {
 
 	// told returns the result for a member that has told its facts and settings. In the settings,
 	// "" stands for the default of a flag.
-	told func(*Cluster, *Member, Settings, *SecurityFacts) Exposure
+	told judge
 	// seen returns the result for any other member, from what can be seen from outside. If seen is
 	// nil, the result is Unknown.
-	seen func(*Member) Exposure
+	seen func(*Member) protocol.Exposure
 }
+
+// judge returns the result of a check from what a member has told.
+type judge func(*Cluster, *Member, protocol.Settings, *protocol.SecurityFacts) protocol.Exposure
 
 // SecurityChecks returns all checks of "dolmen status --security".
 func SecurityChecks() []SecurityCheck {
@@ -45,8 +50,10 @@ func SecurityChecks() []SecurityCheck {
 }
 
 // bySettings returns a function for SecurityCheck.told that needs only the member's settings.
-func bySettings(isOpen func(Settings) bool) func(*Cluster, *Member, Settings, *SecurityFacts) Exposure {
-	return func(_ *Cluster, _ *Member, s Settings, _ *SecurityFacts) Exposure { return openIf(isOpen(s)) }
+func bySettings(isOpen func(protocol.Settings) bool) judge {
+	return func(_ *Cluster, _ *Member, s protocol.Settings, _ *protocol.SecurityFacts) protocol.Exposure {
+		return openIf(isOpen(s))
+	}
 }
 
 // hasPlainURL reports whether one of some lists of URLs has a TCP port without TLS. A socket file
@@ -63,13 +70,13 @@ func portChecks() []SecurityCheck {
 		Key: "client-tls", Page: "security.md#the-cluster-key",
 		Sentence: "clients can connect without TLS, or cannot verify the member's certificate",
 		Advice:   "Set --cluster-key, or --cert-file and --key-file, and only https URLs in --listen-client-urls and --listen-client-http-urls",
-		told: func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
+		told: func(_ *Cluster, _ *Member, s protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
 			// With --auto-tls and no --cert-file, the member generates a self-signed certificate,
 			// which clients cannot verify.
 			isGenerated := s["auto-tls"] != "" && s["cert-file"] == ""
 			return openIf(hasPlainURL(s["listen-client-urls"]) || hasPlainURL(f.HTTPURLs...) || isGenerated)
 		},
-		seen: func(m *Member) Exposure {
+		seen: func(m *Member) protocol.Exposure {
 			answersWithoutTLS := m.Error == "" && hasPlainURL(m.Address)
 			return seenOpenIf(hasPlainURL(m.Listed.GetClientURLs()...) || answersWithoutTLS)
 		},
@@ -77,27 +84,27 @@ func portChecks() []SecurityCheck {
 		Key: "peer-tls", Page: "security.md#the-cluster-key",
 		Sentence: "members can connect without TLS",
 		Advice:   "Set --cluster-key, or --peer-cert-file and --peer-key-file, and only https URLs in --listen-peer-urls",
-		told:     bySettings(func(s Settings) bool { return hasPlainURL(s["listen-peer-urls"]) }),
-		seen:     func(m *Member) Exposure { return seenOpenIf(hasPlainURL(m.Listed.GetPeerURLs()...)) },
+		told:     bySettings(func(s protocol.Settings) bool { return hasPlainURL(s["listen-peer-urls"]) }),
+		seen:     func(m *Member) protocol.Exposure { return seenOpenIf(hasPlainURL(m.Listed.GetPeerURLs()...)) },
 	}, {
 		Key: "metrics-tls", Page: "troubleshooting.md#set-up-alerts",
 		Sentence: "--listen-metrics-urls serves metrics and health checks without TLS",
 		Advice:   "Remove --listen-metrics-urls, or give it only https URLs",
-		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure {
+		told: func(_ *Cluster, _ *Member, _ protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
 			return openIf(hasPlainURL(f.MetricsURLs...))
 		},
 	}, {
 		Key: "peer-certificates", Page: "security.md#the-peer-port",
 		Sentence: "the peer port gives access to all data, but does not require a certificate from your CA",
 		Advice:   "Set --peer-trusted-ca-file, --peer-cert-file and --peer-key-file, and only https URLs in --listen-peer-urls",
-		told: bySettings(func(s Settings) bool {
+		told: bySettings(func(s protocol.Settings) bool {
 			// The authority counts only together with --peer-cert-file. Without that file, the
 			// member generates a certificate (--peer-auto-tls) and ignores the authority.
 			verifies := s["peer-trusted-ca-file"] != "" && s["peer-cert-file"] != "" || s["cluster-key"] != ""
 			hasUnverifiedTLS := !verifies && strings.Contains(s["listen-peer-urls"], "https:")
 			return hasPlainURL(s["listen-peer-urls"]) || hasUnverifiedTLS
 		}),
-		seen: func(m *Member) Exposure {
+		seen: func(m *Member) protocol.Exposure {
 			return seenOpenIf(hasPlainURL(m.Listed.GetPeerURLs()...) || m.Probes.PeersNeedNoCertificate)
 		},
 	}, {
@@ -105,29 +112,33 @@ func portChecks() []SecurityCheck {
 		Sentence: "a client's certificate can be used at the peer port, which gives access to all data",
 		Advice: "Set --peer-trusted-ca-file to a CA that signs only the certificates of members, " +
 			"or --peer-cert-allowed-cn to common names that members have and no user has",
-		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure { return openIf(f.SharedAuthority) },
-		seen: func(m *Member) Exposure { return seenOpenIf(m.Probes.PeersAcceptClient) },
+		told: func(_ *Cluster, _ *Member, _ protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
+			return openIf(f.SharedAuthority)
+		},
+		seen: func(m *Member) protocol.Exposure { return seenOpenIf(m.Probes.PeersAcceptClient) },
 	}, {
 		Key: "key-file", Page: "security.md#the-cluster-key",
 		Sentence: "the cluster key file is world-readable or world-writable, " +
 			"so any user of the machine can gain full access to the cluster",
 		Advice: "Give the file to the member's user with mode 600. If others may have read it, replace the key",
-		told:   func(_ *Cluster, m *Member, _ Settings, _ *SecurityFacts) Exposure { return m.keyFileExposure() },
-		seen: func(m *Member) Exposure {
+		told: func(_ *Cluster, m *Member, _ protocol.Settings, _ *protocol.SecurityFacts) protocol.Exposure {
+			return m.keyFileExposure()
+		},
+		seen: func(m *Member) protocol.Exposure {
 			if m.isEtcd() { // it has no cluster key
-				return Closed
+				return protocol.Closed
 			}
-			return Unknown
+			return protocol.Unknown
 		},
 	}}
 }
 
 // keyFileExposure returns the result of the check "key-file" for a member that TellsSecurity.
-func (m *Member) keyFileExposure() Exposure {
+func (m *Member) keyFileExposure() protocol.Exposure {
 	if m.Page.Settings[m.ID]["cluster-key"] == "" {
-		return Closed
+		return protocol.Closed
 	}
-	return cmp.Or(m.Page.Security.KeyFile, Unknown)
+	return cmp.Or(m.Page.Security.KeyFile, protocol.Unknown)
 }
 
 // accessChecks returns the checks of authentication and of what --strict-security forbids.
@@ -139,8 +150,8 @@ func accessChecks() []SecurityCheck {
 		return SecurityCheck{
 			Key: key, Sentence: sentence, Page: "security.md#stricter-than-etcd",
 			Advice: setStrict,
-			told:   bySettings(func(s Settings) bool { return s["strict-security"] == "" }),
-			seen:   func(m *Member) Exposure { return seenOpenIf(m.isOlder()) },
+			told:   bySettings(func(s protocol.Settings) bool { return s["strict-security"] == "" }),
+			seen:   func(m *Member) protocol.Exposure { return seenOpenIf(m.isOlder()) },
 		}
 	}
 
@@ -149,13 +160,13 @@ func accessChecks() []SecurityCheck {
 	// authentication.
 	debugPaths := strict("debug-paths", "all clients can read /debug/vars, and /debug/pprof if it is on")
 	debugPaths.Advice = setStrict + ", and turn authentication on"
-	debugPaths.told = func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
+	debugPaths.told = func(_ *Cluster, _ *Member, s protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
 		return openIf(s["strict-security"] == "" || !f.Authentication)
 	}
 
-	emptyPasswords := strict("empty-passwords", "a login with an empty password can succeed")
-	emptyPasswords.Page, emptyPasswords.Advice = "security.md#certificates-as-users", "Run the present Dolmen"
-	emptyPasswords.told = func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
+	emptyLogin := strict("empty-passwords", "a login with an empty password can succeed")
+	emptyLogin.Page, emptyLogin.Advice = "security.md#certificates-as-users", "Run the present Dolmen"
+	emptyLogin.told = func(_ *Cluster, _ *Member, s protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
 		return openIf(s["strict-security"] == "" && !f.RefusesEmptyPasswords)
 	}
 
@@ -164,20 +175,20 @@ func accessChecks() []SecurityCheck {
 			Key: "authentication", Page: "security.md#users-and-roles",
 			Sentence: "requests need no user, so each client can read and change everything",
 			Advice:   "Add the user root with the role root, and run dolmen ctl auth enable",
-			told: func(_ *Cluster, m *Member, _ Settings, f *SecurityFacts) Exposure {
+			told: func(_ *Cluster, m *Member, _ protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
 				// A member that serves no reads may be cut off from its cluster. It may have missed
 				// that authentication was turned off, or that members were added, which then go
 				// unchecked. So its answer cannot close the check. A learner never serves reads, so
 				// for a learner this is no sign of being cut off.
 				if f.Authentication && !m.Serves && m.Role != "learner" {
-					return Unknown
+					return protocol.Unknown
 				}
 				return openIf(!f.Authentication)
 			},
-			seen: func(m *Member) Exposure { return m.Probes.Authentication },
+			seen: func(m *Member) protocol.Exposure { return m.Probes.Authentication },
 		},
 		debugPaths,
-		emptyPasswords,
+		emptyLogin,
 		strict("lasting-access", "a connection stays open after its certificate expires"),
 	}
 }
@@ -192,13 +203,13 @@ func recordChecks() []SecurityCheck {
 		Key: "audit-off", Page: "audit.md#which-requests",
 		Sentence: "changes are not recorded in an audit log",
 		Advice:   "Set --audit-level=write or --audit-level=all (Dolmen only)",
-		told:     bySettings(func(s Settings) bool { return !recordsWrites(s["audit-level"]) }),
-		seen:     func(m *Member) Exposure { return seenOpenIf(m.isEtcd()) },
+		told:     bySettings(func(s protocol.Settings) bool { return !recordsWrites(s["audit-level"]) }),
+		seen:     func(m *Member) protocol.Exposure { return seenOpenIf(m.isEtcd()) },
 	}, {
 		Key: "audit-exceptions", Page: "audit.md#which-requests",
 		Sentence: "changes of some keys are exempt from the audit log",
 		Advice:   "Remove the rules with the levels none and auth from --audit-rules",
-		told: bySettings(func(s Settings) bool {
+		told: bySettings(func(s protocol.Settings) bool {
 			return slices.ContainsFunc(strings.Split(s["audit-rules"], ","), func(rule string) bool {
 				level := rule[strings.LastIndex(rule, "=")+1:] // a rule ends in =LEVEL
 				return strings.Contains(rule, "=") && !recordsWrites(level)
@@ -208,25 +219,25 @@ func recordChecks() []SecurityCheck {
 		Key: "audit-drops", Page: "audit.md#when-lines-cannot-be-written",
 		Sentence: "requests succeed although their audit lines are lost",
 		Advice:   "Set --audit-policy=block",
-		told:     bySettings(func(s Settings) bool { return s["audit-policy"] != "block" }),
+		told:     bySettings(func(s protocol.Settings) bool { return s["audit-policy"] != "block" }),
 	}, {
 		Key: "backup-encryption", Page: "backup.md#encryption",
 		Sentence: "the continuous backup can be read without a private key",
 		Advice:   "Set --backup-recipients to a public key for the encryption tool age",
-		told: bySettings(func(s Settings) bool {
+		told: bySettings(func(s protocol.Settings) bool {
 			return s["backup-to"] != "" && (s["backup-recipients"] == "" || s["backup-recipients"] == "none")
 		}),
-		seen: func(m *Member) Exposure {
+		seen: func(m *Member) protocol.Exposure {
 			if m.isEtcd() || m.Metrics.Value("dolmen_backup_enabled") == 0 { // it writes no backup
-				return Closed
+				return protocol.Closed
 			}
-			return Unknown
+			return protocol.Unknown
 		},
 	}, {
 		Key: SettingsDiffer, Page: "troubleshooting.md#settings-differ",
 		Sentence: "the members have different settings",
 		Advice:   "Run dolmen status, which prints the settings to change on each member",
-		told: func(c *Cluster, m *Member, _ Settings, _ *SecurityFacts) Exposure {
+		told: func(c *Cluster, m *Member, _ protocol.Settings, _ *protocol.SecurityFacts) protocol.Exposure {
 			return openIf(len(c.Corrections(m)) > 0)
 		},
 	}}
@@ -262,10 +273,10 @@ func (c *Cluster) WithholdsSecurity() bool {
 type SecurityResult struct {
 	SecurityCheck
 	// State is Open if a member is open, and Closed only if all are closed.
-	State   Exposure `json:"state"`
-	Open    []string `json:"open"`
-	Unknown []string `json:"unknown"`
-	Closed  []string `json:"closed"`
+	State   protocol.Exposure `json:"state"`
+	Open    []string          `json:"open"`
+	Unknown []string          `json:"unknown"`
+	Closed  []string          `json:"closed"`
 }
 
 // CheckSecurity runs each check on each member, and returns one result for each check. A check is
@@ -275,16 +286,16 @@ func (c *Cluster) CheckSecurity() (results []SecurityResult) {
 	for _, check := range SecurityChecks() {
 		r := SecurityResult{
 			SecurityCheck: check,
-			State:         Unknown,
+			State:         protocol.Unknown,
 			Open:          []string{},
 			Unknown:       []string{},
 			Closed:        []string{},
 		}
 		for _, m := range c.Members {
 			switch c.exposureOf(m, &check) {
-			case Open:
+			case protocol.Open:
 				r.Open = append(r.Open, m.Label())
-			case Closed:
+			case protocol.Closed:
 				r.Closed = append(r.Closed, m.Label())
 			default:
 				r.Unknown = append(r.Unknown, m.Label())
@@ -293,26 +304,26 @@ func (c *Cluster) CheckSecurity() (results []SecurityResult) {
 
 		switch {
 		case len(r.Open) > 0:
-			r.State = Open
+			r.State = protocol.Open
 		// Without the list of members, there may be members that were not checked.
 		case len(r.Unknown) == 0 && c.isListed():
-			r.State = Closed
+			r.State = protocol.Closed
 		}
 		results = append(results, r)
 	}
 	return results
 }
 
-func (c *Cluster) exposureOf(m *Member, check *SecurityCheck) Exposure {
+func (c *Cluster) exposureOf(m *Member, check *SecurityCheck) protocol.Exposure {
 	switch {
 	case m.IsForeign || c.WithholdsSecurity():
-		return Unknown
+		return protocol.Unknown
 	case m.TellsSecurity():
 		return check.told(c, m, m.Page.Settings[m.ID], m.Page.Security)
 	case check.seen != nil:
 		return check.seen(m)
 	}
-	return Unknown
+	return protocol.Unknown
 }
 
 // ExplainUnknown returns a text for the operator that says why security checks of m are Unknown,
@@ -327,7 +338,7 @@ func (c *Cluster) ExplainUnknown(m *Member) string {
 		return "only administrators may see what is open. Name one with --user, or with --cert and --key"
 	case m.Error != "":
 		return "it does not answer (" + m.Error + "). Start it, or correct --endpoints"
-	case m.TellsSecurity() && m.keyFileExposure() == Unknown:
+	case m.TellsSecurity() && m.keyFileExposure() == protocol.Unknown:
 		return "it does not tell the mode of its cluster key. Check that file yourself, or upgrade the member"
 	case m.TellsSecurity():
 		// The member has sent all its facts and settings. Only the check "authentication" can still

@@ -8,6 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // withSecurityChecks returns the text of docs/security.md with the present table of checks.
@@ -25,11 +27,11 @@ func withSecurityChecks(text string) string {
 
 // hardenedCluster has three members that pass all checks with these further settings. change alters
 // the answer and the entry of member b.
-func hardenedCluster(settings Settings, change func(*Answer, *pb.Member)) *Cluster {
+func hardenedCluster(settings protocol.Settings, change func(*Answer, *pb.Member)) *Cluster {
 	return testCluster(func(answers []Answer, list []*pb.Member) {
 		for i := range answers {
 			a := &answers[i]
-			own := Settings{
+			own := protocol.Settings{
 				"listen-client-urls": "https://0.0.0.0:1,unix:///run/s", "listen-peer-urls": "https://0.0.0.0:2",
 				"cert-file": "c", "peer-cert-file": "p", "peer-trusted-ca-file": "m", "strict-security": "true",
 				"audit-level": "write", "audit-policy": "block", "audit-rules": "/a=b/=all", "max-txn-ops": "",
@@ -37,10 +39,10 @@ func hardenedCluster(settings Settings, change func(*Answer, *pb.Member)) *Clust
 			maps.Copy(own, settings)
 			a.Address = "https://" + list[i].Name
 			list[i].ClientURLs = []string{a.Address}
-			a.Page = &StatusPage{
+			a.Page = &protocol.StatusPage{
 				Member:   a.ID,
-				Settings: map[string]Settings{a.ID: own},
-				Security: &SecurityFacts{Authentication: true},
+				Settings: map[string]protocol.Settings{a.ID: own},
+				Security: &protocol.SecurityFacts{Authentication: true},
 			}
 		}
 		if change != nil {
@@ -50,7 +52,7 @@ func hardenedCluster(settings Settings, change func(*Answer, *pb.Member)) *Clust
 }
 
 // checksWith returns the keys of the checks that have a state.
-func checksWith(c *Cluster, state Exposure) string {
+func checksWith(c *Cluster, state protocol.Exposure) string {
 	var keys []string
 	for _, r := range c.CheckSecurity() {
 		if r.State == state {
@@ -62,25 +64,25 @@ func checksWith(c *Cluster, state Exposure) string {
 
 func TestSecurityOfSettings(t *testing.T) {
 	for _, test := range []struct {
-		settings Settings
+		settings protocol.Settings
 		open     string
 	}{
 		{nil, ""},
-		{Settings{"listen-client-urls": "https://0.0.0.0:1,http://127.0.0.1:1"}, "client-tls"},
-		{Settings{"auto-tls": "true", "cert-file": ""}, "client-tls"},
-		{Settings{"listen-peer-urls": "https://0.0.0.0:1,http://0.0.0.0:2"}, "peer-tls peer-certificates"},
-		{Settings{"peer-trusted-ca-file": "", "peer-client-cert-auth": "true"}, "peer-certificates"},
-		{Settings{"peer-auto-tls": "true", "peer-cert-file": ""}, "peer-certificates"},
-		{Settings{"strict-security": ""}, "debug-paths empty-passwords lasting-access"},
-		{Settings{"audit-level": "auth"}, "audit-off"},
-		{Settings{"audit-rules": "/a=all,/=none"}, "audit-exceptions"},
-		{Settings{"audit-policy": ""}, "audit-drops"},
-		{Settings{"backup-to": "/b"}, "backup-encryption"},
-		{Settings{"backup-to": "/b", "backup-recipients": "age1"}, ""},
+		{protocol.Settings{"listen-client-urls": "https://0.0.0.0:1,http://127.0.0.1:1"}, "client-tls"},
+		{protocol.Settings{"auto-tls": "true", "cert-file": ""}, "client-tls"},
+		{protocol.Settings{"listen-peer-urls": "https://0.0.0.0:1,http://0.0.0.0:2"}, "peer-tls peer-certificates"},
+		{protocol.Settings{"peer-trusted-ca-file": "", "peer-client-cert-auth": "true"}, "peer-certificates"},
+		{protocol.Settings{"peer-auto-tls": "true", "peer-cert-file": ""}, "peer-certificates"},
+		{protocol.Settings{"strict-security": ""}, "debug-paths empty-passwords lasting-access"},
+		{protocol.Settings{"audit-level": "auth"}, "audit-off"},
+		{protocol.Settings{"audit-rules": "/a=all,/=none"}, "audit-exceptions"},
+		{protocol.Settings{"audit-policy": ""}, "audit-drops"},
+		{protocol.Settings{"backup-to": "/b"}, "backup-encryption"},
+		{protocol.Settings{"backup-to": "/b", "backup-recipients": "age1"}, ""},
 	} {
 		c := hardenedCluster(test.settings, nil)
-		require.Equal(t, test.open, checksWith(c, Open), test.settings)
-		require.Empty(t, checksWith(c, Unknown), test.settings)
+		require.Equal(t, test.open, checksWith(c, protocol.Open), test.settings)
+		require.Empty(t, checksWith(c, protocol.Unknown), test.settings)
 	}
 }
 
@@ -101,7 +103,7 @@ func TestSecurityOfOneMember(t *testing.T) {
 		},
 	} {
 		c := hardenedCluster(nil, change)
-		require.Equal(t, want, checksWith(c, Open))
+		require.Equal(t, want, checksWith(c, protocol.Open))
 		for _, r := range c.CheckSecurity() {
 			require.Subset(t, []string{"b"}, r.Open)
 		}
@@ -115,17 +117,17 @@ func TestUnseenMemberIsNeverClosed(t *testing.T) {
 			*a = Answer{Address: a.Address, Error: "refused"}
 		},
 		"pages cannot be read": func(a *Answer, _ *pb.Member) { a.Page, a.Unread = nil, "EOF" },
-		"did not accept":       func(a *Answer, _ *pb.Member) { a.Page = &StatusPage{Member: "2"} },
+		"did not accept":       func(a *Answer, _ *pb.Member) { a.Page = &protocol.StatusPage{Member: "2"} },
 		"it runs v1.0.0":       func(a *Answer, _ *pb.Member) { a.Page.Security = nil },
 	} {
 		c := hardenedCluster(nil, change)
 		c.Members[0].Page.Settings["2"] = c.Members[0].Page.Settings["1"]
-		require.Empty(t, checksWith(c, Closed), reason)
+		require.Empty(t, checksWith(c, protocol.Closed), reason)
 		require.Contains(t, c.ExplainUnknown(c.Members[1]), reason)
 	}
 
 	cutOff := hardenedCluster(nil, func(a *Answer, _ *pb.Member) { a.Serves = false })
-	require.Equal(t, "authentication", checksWith(cutOff, Unknown))
+	require.Equal(t, "authentication", checksWith(cutOff, protocol.Unknown))
 }
 
 func TestSharedAuthorityIsANote(t *testing.T) {
@@ -137,13 +139,15 @@ func TestSharedAuthorityIsANote(t *testing.T) {
 }
 
 func TestSecurityOfKeyFile(t *testing.T) {
-	for told, want := range map[Exposure]Exposure{Open: Open, Closed: Closed, "": Unknown} {
-		c := hardenedCluster(Settings{"cluster-key": "k"}, nil)
+	for told, want := range map[protocol.Exposure]protocol.Exposure{
+		protocol.Open: protocol.Open, protocol.Closed: protocol.Closed, "": protocol.Unknown,
+	} {
+		c := hardenedCluster(protocol.Settings{"cluster-key": "k"}, nil)
 		for _, m := range c.Members {
 			m.Page.Security.KeyFile = told
 		}
 		require.Contains(t, checksWith(c, want), "key-file")
-		if want == Unknown {
+		if want == protocol.Unknown {
 			require.Contains(t, c.ExplainUnknown(c.Members[0]), "mode of its cluster key")
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -85,7 +86,7 @@ func clientCertificateProblems() []Problem {
 				t.Sentence = "a client's certificate has expired, so the client cannot connect with it again"
 			}
 			// A Sentence would expand placeholders in the names.
-			t.reason = describeClientCertificates(all, func(cert ClientCertificate) string {
+			t.reason = describeClientCertificates(all, func(cert protocol.ClientCertificate) string {
 				return describeClient(cert) + ", valid until " + cert.Expires.UTC().Format("2006-01-02 15:04 UTC")
 			})
 			return t
@@ -101,7 +102,9 @@ func clientCertificateProblems() []Problem {
 // namedClientCertificates is how many certificates fit into the sentence of a problem.
 const namedClientCertificates = 5
 
-func describeClientCertificates(all []ClientCertificate, describe func(ClientCertificate) string) string {
+func describeClientCertificates(
+	all []protocol.ClientCertificate, describe func(protocol.ClientCertificate) string,
+) string {
 	var parts []string
 	for _, cert := range all[:min(len(all), namedClientCertificates)] {
 		parts = append(parts, describe(cert))
@@ -113,7 +116,7 @@ func describeClientCertificates(all []ClientCertificate, describe func(ClientCer
 }
 
 // describeClient returns the name and the address of a client.
-func describeClient(cert ClientCertificate) string {
+func describeClient(cert protocol.ClientCertificate) string {
 	text := "one without a name"
 	if cert.Subject != "" {
 		text = fmt.Sprintf("%q", cert.Subject)

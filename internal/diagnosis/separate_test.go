@@ -8,6 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // answerOf returns the answer of the member with an ID at the host of that name. It lists some
@@ -18,7 +20,7 @@ func answerOf(cluster string, id uint64, serves bool, listed ...uint64) Answer {
 		IsEndpoint: true,
 		Serves:     serves,
 		Metrics:    series("etcd_server_has_leader", 1),
-		Page:       &StatusPage{Cluster: cluster, Member: fmt.Sprint(id), Run: fmt.Sprint(id)},
+		Page:       &protocol.StatusPage{Cluster: cluster, Member: fmt.Sprint(id), Run: fmt.Sprint(id)},
 	}
 	for _, l := range listed {
 		a.List = append(a.List, &pb.Member{ID: l, Name: fmt.Sprint(l), ClientURLs: []string{fmt.Sprint("http://", l)}})

@@ -7,37 +7,19 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// settingRule says how members compare a setting.
-type settingRule struct {
-	flag string
-	// essence returns the part of a value that must be equal on all members. It is nil if the
-	// values may differ: then the setting is only passed on to a new member.
-	essence func(value string) string
-	// protects says that the setting protects data. A member that lacks it is the one to correct,
-	// even if most members lack it.
-	protects bool
-	// isAddress says that each member has its own URLs, of which only the scheme is shared.
-	isAddress bool
-	// manual says how to correct a setting that has no flag, or whose value is secret.
-	manual string
-	// isDoubtful reports whether the value of m, one of members, may not be what the operator has
-	// meant. Such a value is never advised. It is nil for most settings.
-	isDoubtful func(m *Member, members []*Member) bool
-	// If all values are doubtful, a new member gets safeValue, and ifDoubtful is the advice.
-	safeValue, ifDoubtful string
-}
-
-// backupKeepRule keeps a number without a unit from spreading. 0s removes nothing.
-var backupKeepRule = settingRule{
-	flag: keepFlag, essence: func(value string) string { return value }, isDoubtful: hasDoubtfulKeep, safeValue: "0s",
-	ifDoubtful: "set --backup-keep with a unit, as in 30d (earlier versions take a bare number for seconds, " +
-		"and remove older backups)",
-}
-
-const keepFlag = "backup-keep"
+// keepFlag is the only setting whose value can be doubtful: not what the operator has meant. Such a
+// value is never advised. If all values are doubtful, a new member gets safeKeep, which removes
+// nothing, and the advice is adviseKeep.
+const (
+	keepFlag   = "backup-keep"
+	safeKeep   = "0s"
+	adviseKeep = "set --backup-keep with a unit, as in 30d (earlier versions take a bare number for seconds, " +
+		"and remove older backups)"
+)
 
 // hasDoubtfulKeep reports whether --backup-keep of m has no unit, or may have none. Earlier
 // versions report a bare number as seconds, so their short values are suspect. Whole hours are
@@ -57,82 +39,6 @@ func hasDoubtfulKeep(m *Member, members []*Member) bool {
 		return false
 	}
 	return keep%time.Hour != 0 || slices.ContainsFunc(members, lacksUnit)
-}
-
-// standbyUserRule is for a flag with a password. Members tell only whether it is set.
-var standbyUserRule = settingRule{
-	flag: "standby-user", essence: presenceOf, manual: "set --standby-user on all members or on none",
-}
-
-// settingRules returns the rules of all shared settings. A rule's essence is the part of a value
-// on which the members must agree: they compare only settings that have one. "cluster replace"
-// passes each setting on, unless its rule has isAddress.
-func settingRules() (rules []settingRule) {
-	// add appends a copy of rule for each flag.
-	add := func(rule settingRule, flags ...string) {
-		for _, flag := range flags {
-			rule.flag = flag
-			rules = append(rules, rule)
-		}
-	}
-	whole := func(value string) string { return value }
-
-	// Each member has its own URLs. Members must agree only on whether they use TLS.
-	add(settingRule{essence: encryptionOf, protects: true, isAddress: true},
-		"listen-client-urls", "advertise-client-urls", "listen-peer-urls")
-	// Members must agree only on whether these are set. Their file names, for example, may differ.
-	add(settingRule{essence: presenceOf, protects: true}, "cluster-key",
-		"cert-file", "key-file", "trusted-ca-file", "client-crl-file", "client-cert-allowed-hostname",
-		"peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-crl-file", "peer-cert-allowed-cn",
-		"peer-cert-allowed-hostname")
-	// The values of the next two groups must be equal on all members.
-	add(settingRule{essence: whole, protects: true},
-		"client-cert-auth", "peer-client-cert-auth", "tls-min-version", "audit-level", "audit-rules",
-		"backup-to", "backup-recipients", "backup-s3-encryption", "strict-security")
-	add(settingRule{essence: whole},
-		"auto-tls", "peer-auto-tls", "peer-skip-client-san-verification", "quota-backend-bytes", "max-request-bytes",
-		"max-txn-ops", "auto-compaction-mode", "auto-compaction-retention", "replace-after",
-		"backup-s3-endpoint", "prefix-limits")
-	add(backupKeepRule, backupKeepRule.flag)
-	// These affect the state (see state.Config): the election timeout sets the shortest lease.
-	add(settingRule{essence: whole}, "max-learners", "election-timeout")
-	// Members must agree on the kind of tokens and their signing method, and on the signing key.
-	add(settingRule{essence: tokenKindOf}, "auth-token")
-	add(settingRule{essence: whole, manual: "give it the key files of --auth-token that the others have"}, TokenKey)
-	// Only a configuration file can set this. Members must agree only on whether it is set.
-	add(settingRule{
-		essence: presenceOf, protects: true,
-		manual: "give it the client-transport-security.allowed-cn of the others' configuration files",
-	}, "client-cert-allowed-cn")
-	add(standbyUserRule, standbyUserRule.flag)
-	// These settings have no essence, so members may differ in them.
-	add(settingRule{}, "cluster-key-hosts",
-		"client-cert-file", "client-key-file", "peer-client-cert-file", "peer-client-key-file", "cipher-suites",
-		"tls-max-version", "cors", "host-whitelist", "auth-token-ttl", "bcrypt-cost", "audit-log", "audit-policy",
-		"heartbeat-interval", "max-response-bytes", "backup-full-every", "backup-verify-every",
-		"backup-backlog", "backup-s3-region", "backup-s3-path-style", "backup-s3-credentials", "backup-s3-ca-file",
-		"standby-of", "standby-cacert", "standby-cert", "standby-key", "standby-accept-open")
-	return rules
-}
-
-// SharedSettings returns the names of the entries of Settings that members share.
-func SharedSettings() (names []string) {
-	for _, rule := range settingRules() {
-		names = append(names, rule.flag)
-	}
-	return names
-}
-
-// Differing returns the names of the settings that must be equal, but differ from those in other.
-func (s Settings) Differing(other Settings) (names []string) {
-	for _, rule := range settingRules() {
-		ours, weKnow := s[rule.flag]
-		theirs, theyKnow := other[rule.flag]
-		if rule.essence != nil && weKnow && theyKnow && rule.essence(ours) != rule.essence(theirs) {
-			names = append(names, rule.flag)
-		}
-	}
-	return names
 }
 
 // Setting is a value that a member should have.
@@ -164,12 +70,12 @@ func (s Setting) Line() string {
 // prevailing returns the value of the setting that the members should have: normally the most
 // frequent one among those that run. Values with the same essence count as equal. In a tie, the
 // last known values of stopped members count too. An empty essence means that the setting is off or
-// at its default. It loses a further tie, and with rule.protects it loses against any other
+// at its default. It loses a further tie, and with rule.Protects it loses against any other
 // essence. Remaining ties go to the first member. Doubtful values and read replicas get no vote.
 // known is false if no running member has told its value.
-func (rule settingRule) prevailing(c *Cluster) (value string, known bool) {
+func (c *Cluster) prevailing(rule protocol.SettingRule) (value string, known bool) {
 	// Each member votes for the essence of its value: the part on which members must agree.
-	essence := rule.essence
+	essence := rule.Essence
 	if essence == nil { // members need not agree on this setting, so whole values get the votes
 		essence = func(value string) string { return value }
 	}
@@ -177,11 +83,11 @@ func (rule settingRule) prevailing(c *Cluster) (value string, known bool) {
 	var values []string
 	running, votes, stoppedVotes := c.running(), map[string]int{}, map[string]int{}
 	for _, m := range c.withoutReplicas() {
-		v, told := m.settings[rule.flag]
+		v, told := m.settings[rule.Flag]
 		runs := slices.Contains(running, m)
 		known = known || told && runs
 		switch {
-		case !told || rule.isDoubtful != nil && rule.isDoubtful(m, running):
+		case !told || rule.Flag == keepFlag && hasDoubtfulKeep(m, running):
 		case runs:
 			values = append(values, v)
 			votes[essence(v)]++
@@ -191,13 +97,13 @@ func (rule settingRule) prevailing(c *Cluster) (value string, known bool) {
 	}
 	if len(values) == 0 {
 		if known {
-			return rule.safeValue, true
+			return safeKeep, true
 		}
 		return "", false
 	}
 
 	// Discard the votes of members that lack the protection, so that one member with it suffices.
-	if rule.protects {
+	if rule.Protects {
 		votes[""] = 0
 	}
 	byVotes := func(a, b string) int {
@@ -210,14 +116,14 @@ func (rule settingRule) prevailing(c *Cluster) (value string, known bool) {
 
 // areAllDoubtful reports whether no member has told a value that may be advised, and whether the
 // values differ in that case.
-func (rule settingRule) areAllDoubtful(members []*Member) (doubtful, differ bool) {
-	if rule.isDoubtful == nil {
+func areAllDoubtful(rule protocol.SettingRule, members []*Member) (doubtful, differ bool) {
+	if rule.Flag != keepFlag {
 		return false, false
 	}
 	values := map[string]bool{}
 	for _, m := range members {
-		if v, told := m.settings[rule.flag]; told {
-			if !rule.isDoubtful(m, members) {
+		if v, told := m.settings[rule.Flag]; told {
+			if !hasDoubtfulKeep(m, members) {
 				return false, false
 			}
 			values[v] = true
@@ -230,8 +136,8 @@ func (rule settingRule) areAllDoubtful(members []*Member) (doubtful, differ bool
 // paths of files change, and only if name is not empty. An operator usually names a member's files
 // after the member. So if node1 has the value /etc/tls/node1.crt, the result for the name node2 is
 // /etc/tls/node2.crt.
-func (rule settingRule) valueFor(name, value string, members []*Member) string {
-	if !strings.HasSuffix(rule.flag, "-file") || name == "" {
+func valueFor(rule protocol.SettingRule, name, value string, members []*Member) string {
+	if !strings.HasSuffix(rule.Flag, "-file") || name == "" {
 		return value
 	}
 
@@ -239,7 +145,7 @@ func (rule settingRule) valueFor(name, value string, members []*Member) string {
 	var owner string
 	values := map[string]bool{}
 	for _, m := range members {
-		v := m.settings[rule.flag]
+		v := m.settings[rule.Flag]
 		if v == "" {
 			continue
 		}
@@ -268,14 +174,14 @@ func (rule settingRule) valueFor(name, value string, members []*Member) string {
 }
 
 // findWantedSettings returns the prevailing value of each setting on which the members must agree.
-func (c *Cluster) findWantedSettings() Settings {
-	wanted := Settings{}
-	for _, rule := range settingRules() {
-		if rule.essence == nil {
+func (c *Cluster) findWantedSettings() protocol.Settings {
+	wanted := protocol.Settings{}
+	for _, rule := range protocol.SettingRules() {
+		if rule.Essence == nil {
 			continue
 		}
-		if value, known := rule.prevailing(c); known {
-			wanted[rule.flag] = value
+		if value, known := c.prevailing(rule); known {
+			wanted[rule.Flag] = value
 		}
 	}
 	return wanted
@@ -290,25 +196,25 @@ func (c *Cluster) Corrections(m *Member) (all []Setting) {
 	}
 	running := c.running()
 
-	for _, rule := range settingRules() {
-		own, told := m.settings[rule.flag]
-		wanted, known := c.wanted[rule.flag] // unknown if only read replicas have told theirs
-		mayDiffer := rule.essence == nil
-		if mayDiffer || !told || !known || rule.essence(own) == rule.essence(wanted) {
+	for _, rule := range protocol.SettingRules() {
+		own, told := m.settings[rule.Flag]
+		wanted, known := c.wanted[rule.Flag] // unknown if only read replicas have told theirs
+		mayDiffer := rule.Essence == nil
+		if mayDiffer || !told || !known || rule.Essence(own) == rule.Essence(wanted) {
 			continue
 		}
-		switch doubtful, differ := rule.areAllDoubtful(running); {
+		switch doubtful, differ := areAllDoubtful(rule, running); {
 		case doubtful && !differ: // the members agree
 		case doubtful:
-			all = append(all, Setting{Flag: rule.flag, Manual: rule.ifDoubtful})
-		case rule.manual != "":
-			all = append(all, Setting{Flag: rule.flag, Manual: rule.manual})
-		case rule.isAddress:
-			// The addresses differ in whether they use TLS. TLS always prevails (rule.protects), so
+			all = append(all, Setting{Flag: rule.Flag, Manual: adviseKeep})
+		case rule.Manual != "":
+			all = append(all, Setting{Flag: rule.Flag, Manual: rule.Manual})
+		case rule.IsAddress:
+			// The addresses differ in whether they use TLS. TLS always prevails (rule.Protects), so
 			// m is the member that lacks it. It keeps its own addresses, but switches to TLS.
-			all = append(all, NewSetting(rule.flag, withTLS(own)))
+			all = append(all, NewSetting(rule.Flag, withTLS(own)))
 		default:
-			all = append(all, NewSetting(rule.flag, rule.valueFor(m.Name, wanted, running)))
+			all = append(all, NewSetting(rule.Flag, valueFor(rule, m.Name, wanted, running)))
 		}
 	}
 	return all
@@ -327,15 +233,15 @@ func withTLS(urls string) string {
 // has told its settings.
 func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known bool) {
 	running := c.running()
-	for _, rule := range settingRules() {
+	for _, rule := range protocol.SettingRules() {
 		// A new member has its own addresses. They must not set known either: a member's client
 		// URLs can come from the member list, even if that member has told no settings.
-		if rule.isAddress {
+		if rule.IsAddress {
 			continue
 		}
-		prevailing, told := rule.prevailing(c)
+		prevailing, told := c.prevailing(rule)
 		known = known || told
-		isDefault, hasFlag := prevailing == "", rule.manual == ""
+		isDefault, hasFlag := prevailing == "", rule.Manual == ""
 		if isDefault || !hasFlag {
 			continue
 		}
@@ -343,13 +249,13 @@ func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known b
 		// For a file, valueFor can only guess the new member's path. If a running member has a path
 		// other than the guess, the members do not share one path. The lost member's path is then
 		// the better choice, if it is known.
-		value := rule.valueFor(name, prevailing, running)
-		hasOtherPath := func(m *Member) bool { return m.settings[rule.flag] != "" && m.settings[rule.flag] != value }
-		isFile := strings.HasSuffix(rule.flag, "-file")
+		value := valueFor(rule, name, prevailing, running)
+		hasOtherPath := func(m *Member) bool { return m.settings[rule.Flag] != "" && m.settings[rule.Flag] != value }
+		isFile := strings.HasSuffix(rule.Flag, "-file")
 		if isFile && lost != nil && slices.ContainsFunc(running, hasOtherPath) {
-			value = cmp.Or(lost.settings[rule.flag], value)
+			value = cmp.Or(lost.settings[rule.Flag], value)
 		}
-		all = append(all, NewSetting(rule.flag, value))
+		all = append(all, NewSetting(rule.Flag, value))
 	}
 	return all, known
 }
@@ -357,12 +263,12 @@ func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known b
 // SettingsWithoutFlag returns what a new member needs in addition to SettingsFor: the settings of
 // the running members that protect the cluster and have no flag. Each text says what to do.
 func (c *Cluster) SettingsWithoutFlag() (texts []string) {
-	for _, rule := range settingRules() {
-		if !rule.protects || rule.manual == "" {
+	for _, rule := range protocol.SettingRules() {
+		if !rule.Protects || rule.Manual == "" {
 			continue
 		}
-		if prevailing, _ := rule.prevailing(c); prevailing != "" {
-			texts = append(texts, rule.manual)
+		if prevailing, _ := c.prevailing(rule); prevailing != "" {
+			texts = append(texts, rule.Manual)
 		}
 	}
 	return texts
@@ -370,14 +276,16 @@ func (c *Cluster) SettingsWithoutFlag() (texts []string) {
 
 // HasStandbyUser reports whether a new member needs --standby-user, which SettingsFor leaves out.
 func (c *Cluster) HasStandbyUser() bool {
-	value, _ := standbyUserRule.prevailing(c)
+	rules := protocol.SettingRules()
+	at := slices.IndexFunc(rules, func(rule protocol.SettingRule) bool { return rule.Flag == "standby-user" })
+	value, _ := c.prevailing(rules[at])
 	return value != ""
 }
 
 // ServesClientsWithTLS reports whether a running member accepts clients only with TLS.
 func (c *Cluster) ServesClientsWithTLS() bool {
 	return slices.ContainsFunc(c.running(), func(m *Member) bool {
-		return encryptionOf(m.settings["advertise-client-urls"]) != ""
+		return protocol.EncryptionOf(m.settings["advertise-client-urls"]) != ""
 	})
 }
 

@@ -7,12 +7,14 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // clusterWith has the members a, b and c with these values of a flag. a tells them all.
 func clusterWith(flag string, values [3]string, change func([]Answer)) *Cluster {
 	return testCluster(func(a []Answer, _ []*pb.Member) {
-		a[0].Page = &StatusPage{Member: "1", Settings: map[string]Settings{
+		a[0].Page = &protocol.StatusPage{Member: "1", Settings: map[string]protocol.Settings{
 			"1": {flag: values[0]}, "2": {flag: values[1]}, "3": {flag: values[2]},
 		}}
 		if change != nil {
@@ -54,7 +56,8 @@ func TestCorrections(t *testing.T) {
 		require.Equal(t, test.want, strings.Join(got, ", "), test.values)
 
 		differs := func(i int) bool {
-			return len(Settings{test.flag: test.values[0]}.Differing(Settings{test.flag: test.values[i]})) > 0
+			first := protocol.Settings{test.flag: test.values[0]}
+			return len(first.Differing(protocol.Settings{test.flag: test.values[i]})) > 0
 		}
 		require.Equal(t, test.want != "", differs(1) || differs(2), test.values)
 	}

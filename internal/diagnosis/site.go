@@ -9,11 +9,25 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
+// The limits of "dolmen status" for two sites, in seconds.
+const (
+	// maxSiteSilence covers an election at the other site, which each member asks twice a second.
+	maxSiteSilence = 5
+	maxStandbyLag  = 10
+)
+
+// lacksSource reports whether the site is a standby that waits for a silent source. p may be nil.
+func lacksSource(p *protocol.SitePage) bool {
+	return p != nil && p.Standby != nil && p.Standby.Stopped == "" &&
+		p.Other != nil && p.Other.SilentSeconds > maxSiteSilence
+}
+
 // mergeSites combines the members' views. It returns nil if the cluster has no second site.
-func mergeSites(members []*Member) *SitePage {
+func mergeSites(members []*Member) *protocol.SitePage {
 	members = slices.DeleteFunc(slices.Clone(members), func(m *Member) bool { return m.Site() == nil })
 	if len(members) == 0 {
 		return nil
@@ -27,7 +41,7 @@ func mergeSites(members []*Member) *SitePage {
 	}).Site()
 
 	// Each member has its own contact with the other site, and the newest one counts.
-	newest := map[string]KnownStandby{}
+	newest := map[string]protocol.KnownStandby{}
 	for _, m := range members {
 		p := m.Site()
 		if p.Role != merged.Role || !p.Since.Equal(merged.Since) || p.IsRedacted != merged.IsRedacted {
@@ -43,32 +57,32 @@ func mergeSites(members []*Member) *SitePage {
 			}
 		}
 	}
-	merged.Standbys = slices.SortedFunc(maps.Values(newest), func(a, b KnownStandby) int {
+	merged.Standbys = slices.SortedFunc(maps.Values(newest), func(a, b protocol.KnownStandby) int {
 		return cmp.Compare(a.Cluster, b.Cluster)
 	})
 	return &merged
 }
 
-// Summary describes the role of the site and the state of the other ones, in sentences.
-func (p *SitePage) Summary() (lines []string) {
+// DescribeSites describes the role of the site and the state of the other ones, in sentences.
+func DescribeSites(p *protocol.SitePage) (lines []string) {
 	say := func(format string, args ...any) { lines = append(lines, fmt.Sprintf(format, args...)) }
 
-	switch other := cmp.Or(p.Other, &OtherSite{}); {
+	switch other := cmp.Or(p.Other, &protocol.OtherSite{}); {
 	case p.Standby != nil:
-		say("This site is the standby of %s: %s; %s.", other.name(), p.Standby.progress(), other.contact())
+		say("This site is the standby of %s: %s; %s.", nameSite(other), describeProgress(p.Standby), describeContact(other))
 	case p.Role == site.Fenced:
-		say("This site is fenced: %s has taken over.", other.name())
+		say("This site is fenced: %s has taken over.", nameSite(other))
 	case p.Role == site.Drill:
-		say("This site is in a drill, and does not follow %s.", other.name())
+		say("This site is in a drill, and does not follow %s.", nameSite(other))
 	default:
 		say("This site is the %s.", p.Role)
 	}
 
 	if old := p.OldSite(); old != nil {
-		say("The old site is %s: %s; %s.", old.name(), cmp.Or(old.Role, "no answer"), old.contact())
+		say("The old site is %s: %s; %s.", nameSite(old), cmp.Or(old.Role, "no answer"), describeContact(old))
 	}
 	for _, s := range p.Standbys {
-		say("Its standby is cluster %s: %s; last contact %s ago.", s.Cluster, s.progress(),
+		say("Its standby is cluster %s: %s; last contact %s ago.", s.Cluster, describeProgress(&s.StandbyState),
 			formatSeconds(s.SilentSeconds))
 	}
 	if len(p.Siblings) > 0 {
@@ -80,22 +94,22 @@ func (p *SitePage) Summary() (lines []string) {
 	return lines
 }
 
-func (o *OtherSite) name() string {
+func nameSite(o *protocol.OtherSite) string {
 	if o.Cluster == "" {
 		return strings.Join(o.Endpoints, ",")
 	}
 	return "cluster " + o.Cluster
 }
 
-// contact says how long the site has been silent. It may never have answered.
-func (o *OtherSite) contact() string {
+// describeContact says how long the site has been silent. It may never have answered.
+func describeContact(o *protocol.OtherSite) string {
 	if o.Role == "" {
 		return "no contact for " + formatSeconds(o.SilentSeconds)
 	}
 	return "last contact " + formatSeconds(o.SilentSeconds) + " ago"
 }
 
-func (s *StandbyState) progress() string {
+func describeProgress(s *protocol.StandbyState) string {
 	switch {
 	case s.Stopped != "":
 		return "stopped"
@@ -104,12 +118,12 @@ func (s *StandbyState) progress() string {
 	case s.NeedsCopy:
 		return "fetching a copy (" + s.Copying + ")"
 	case s.Copying != "":
-		return s.lag() + ", fetching a copy (" + s.Copying + ")"
+		return describeLag(s) + ", fetching a copy (" + s.Copying + ")"
 	}
-	return s.lag()
+	return describeLag(s)
 }
 
-func (s *StandbyState) lag() string {
+func describeLag(s *protocol.StandbyState) string {
 	unit := "revisions"
 	if s.Behind == 1 {
 		unit = "revision"

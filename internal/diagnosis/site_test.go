@@ -7,14 +7,15 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
 // siteCluster gives the members a, b and c the pages in turn. Member b leads.
-func siteCluster(pages ...*SitePage) *Cluster {
+func siteCluster(pages ...*protocol.SitePage) *Cluster {
 	return testCluster(func(a []Answer, _ []*pb.Member) {
 		for i := range a {
-			a[i].Page = &StatusPage{Member: a[i].ID, Site: pages[i%len(pages)]}
+			a[i].Page = &protocol.StatusPage{Member: a[i].ID, Site: pages[i%len(pages)]}
 			a[i].Serves = !a[i].Site().AwaitsFirstCopy()
 		}
 		a[1].Metrics["etcd_server_is_leader"] = series("x", 1)["x"]
@@ -22,63 +23,65 @@ func siteCluster(pages ...*SitePage) *Cluster {
 }
 
 // otherSite returns a site with a role. Without one, it has been silent for a minute.
-func otherSite(role site.Role) *OtherSite {
-	o := &OtherSite{Cluster: "9f3a", Endpoints: []string{"far1:2379", "far2:2379"}, Role: role, SilentSeconds: 0.2}
+func otherSite(role site.Role) *protocol.OtherSite {
+	o := &protocol.OtherSite{Cluster: "9f3a", Endpoints: []string{"far1:2379", "far2:2379"}, Role: role, SilentSeconds: 0.2}
 	if role == "" {
 		o.SilentSeconds, o.Error = 60, "far1:2379 refuses"
 	}
 	return o
 }
 
-func standbyOf(source site.Role, s StandbyState) *SitePage {
-	return &SitePage{Role: site.Standby, Other: otherSite(source), Standby: &s}
+func standbyOf(source site.Role, s protocol.StandbyState) *protocol.SitePage {
+	return &protocol.SitePage{Role: site.Standby, Other: otherSite(source), Standby: &s}
 }
 
-func sourceOf(silence float64, s StandbyState) *SitePage {
-	return &SitePage{Role: site.Primary, Standbys: []KnownStandby{
+func sourceOf(silence float64, s protocol.StandbyState) *protocol.SitePage {
+	return &protocol.SitePage{Role: site.Primary, Standbys: []protocol.KnownStandby{
 		{Cluster: "9f3a", Endpoints: otherSite("").Endpoints, SilentSeconds: silence, StandbyState: s},
 	}}
 }
 
-func reportSite(pages ...*SitePage) []Reported {
+func reportSite(pages ...*protocol.SitePage) []Reported {
 	caller := Caller{Endpoints: []string{"b"}, Flags: " --cacert=ca", StatusCommand: "dolmen status"}
 	return caller.Report(siteCluster(pages...)).Problems
 }
 
 func TestSiteProblems(t *testing.T) {
+	type state = protocol.StandbyState
 	const here, there = " --endpoints=http://b --cacert=ca", " --endpoints=far1:2379,far2:2379 --cacert=ca"
-	parted := func(role site.Role, other *OtherSite, fork int64) *SitePage {
-		return &SitePage{Role: role, Other: other, Fork: fork, Aside: "/far/old.db"}
+	parted := func(role site.Role, other *protocol.OtherSite, fork int64) *protocol.SitePage {
+		return &protocol.SitePage{Role: role, Other: other, Fork: fork, Aside: "/far/old.db"}
 	}
 	etcd := otherSite(site.Fenced)
 	etcd.IsEtcd = true
-	lostAfterSwitch := sourceOf(60, StandbyState{Stopped: "outdated"})
+	lostAfterSwitch := sourceOf(60, state{Stopped: "outdated"})
 	lostAfterSwitch.Other = otherSite("")
-	refused := standbyOf("", StandbyState{IsRootOnly: true})
+	refused := standbyOf("", state{IsRootOnly: true})
 	refused.Other.RefusesLogin = true
-	replaced, replacedEtcd := standbyOf("", StandbyState{}), standbyOf(site.Fenced, StandbyState{Error: "far"})
-	replaced.Successor, replacedEtcd.Successor = &OtherSite{Cluster: "c1", Endpoints: []string{"far3"}}, &OtherSite{}
+	replaced, replacedEtcd := standbyOf("", state{}), standbyOf(site.Fenced, state{Error: "far"})
+	replaced.Successor = &protocol.OtherSite{Cluster: "c1", Endpoints: []string{"far3"}}
+	replacedEtcd.Successor = &protocol.OtherSite{}
 	missed := parted(site.Primary, etcd, 7)
-	missed.Missed = &MissedDeletions{Count: 2, Keys: []string{"/far\n"}, HasGap: true}
+	missed.Missed = &protocol.MissedDeletions{Count: 2, Keys: []string{"/far\n"}, HasGap: true}
 
 	for _, test := range []struct {
-		page                 *SitePage
+		page                 *protocol.SitePage
 		key, reason, command string
 	}{
-		{standbyOf("", StandbyState{NeedsCopy: true, IsEmpty: true}), "first-copy", "refuses", "status"},
-		{standbyOf("", StandbyState{LagSeconds: 60, Error: "far"}), "source-silent", "refuses",
+		{standbyOf("", state{NeedsCopy: true, IsEmpty: true}), "first-copy", "refuses", "status"},
+		{standbyOf("", state{LagSeconds: 60, Error: "far"}), "source-silent", "refuses",
 			"cluster take-over --accept-data-loss" + here},
-		{standbyOf("", StandbyState{Stopped: "far back"}), "standby-stopped", "far back", "cluster follow" + here},
-		{sourceOf(6, StandbyState{Stopped: "far back"}), "standby-stopped", "9f3a: far", "cluster follow" + there},
-		{standbyOf(site.Primary, StandbyState{Error: "/far is full"}), "standby-fails", "full", "status" + here},
-		{sourceOf(0, StandbyState{NeedsCopy: true, LagSeconds: 60}), "standby-copies", "9f3a", "status" + there},
-		{sourceOf(0, StandbyState{Behind: 1, LagSeconds: 60}), "standby-behind", "1 revision and", "status" + there},
-		{standbyOf(site.Primary, StandbyState{IsRootOnly: true}), "standby-root-only", "", "status" + here},
-		{sourceOf(0, StandbyState{GatewayError: "far: 404"}), "standby-without-deadline", "404", "status" + there},
-		{sourceOf(0, StandbyState{Risks: []string{"far", "b"}}), "standby-settings", "far; b", "status" + there},
-		{sourceOf(0, StandbyState{LockOuts: []string{"far"}}), "standby-certificates", "far", "status" + there},
-		{standbyOf(site.Standby, StandbyState{IsSwitching: true}), "switch-unfinished", "", "cluster take-over" + here},
-		{standbyOf(site.Standby, StandbyState{IsSwitching: true, HasYielded: true}), "switch-unfinished", "9f3a",
+		{standbyOf("", state{Stopped: "far back"}), "standby-stopped", "far back", "cluster follow" + here},
+		{sourceOf(6, state{Stopped: "far back"}), "standby-stopped", "9f3a: far", "cluster follow" + there},
+		{standbyOf(site.Primary, state{Error: "/far is full"}), "standby-fails", "full", "status" + here},
+		{sourceOf(0, state{NeedsCopy: true, LagSeconds: 60}), "standby-copies", "9f3a", "status" + there},
+		{sourceOf(0, state{Behind: 1, LagSeconds: 60}), "standby-behind", "1 revision and", "status" + there},
+		{standbyOf(site.Primary, state{IsRootOnly: true}), "standby-root-only", "", "status" + here},
+		{sourceOf(0, state{GatewayError: "far: 404"}), "standby-without-deadline", "404", "status" + there},
+		{sourceOf(0, state{Risks: []string{"far", "b"}}), "standby-settings", "far; b", "status" + there},
+		{sourceOf(0, state{LockOuts: []string{"far"}}), "standby-certificates", "far", "status" + there},
+		{standbyOf(site.Standby, state{IsSwitching: true}), "switch-unfinished", "", "cluster take-over" + here},
+		{standbyOf(site.Standby, state{IsSwitching: true, HasYielded: true}), "switch-unfinished", "9f3a",
 			"cluster take-over" + there},
 		{parted(site.Drill, otherSite(""), 7), "site-drill", "", "cluster follow" + here},
 		{parted(site.Fenced, otherSite(""), 7), "site-fenced", "",
@@ -90,16 +93,16 @@ func TestSiteProblems(t *testing.T) {
 		{parted(site.Primary, etcd, 0), "old-site-fenced", "9f3a", "cluster forget 9f3a" + here},
 		{parted(site.Primary, otherSite(site.Primary), 7), "two-primaries", "9f3a", "cluster fence" + here},
 		{parted(site.Primary, otherSite(""), 7), "old-site-silent", "refuses", "cluster forget 9f3a" + here},
-		{parted(site.Primary, &OtherSite{
+		{parted(site.Primary, &protocol.OtherSite{
 			Cluster: "9f3a", Endpoints: otherSite("").Endpoints, Role: site.Standby, Error: "it follows c1",
 		}, 7), "third-site", "follows c1", "status" + there},
-		{standbyOf(site.Fenced, StandbyState{IsSwitching: true, IsCanceled: true}), "switch-unfinished", "",
+		{standbyOf(site.Fenced, state{IsSwitching: true, IsCanceled: true}), "switch-unfinished", "",
 			"cluster take-over --cancel" + here},
 		{refused, "source-refuses-login", "refuses", "status"},
 		{replaced, "source-replaced", "cluster c1", "cluster follow far3" + here},
 		{replacedEtcd, "source-replaced", "fence", "status"},
 		{missed, "deletions-missed", `2 or more, such as "/far\n"`, "cluster lost-writes --after=7" + there},
-		{&SitePage{Role: site.Primary, EtcdPassedFork: true}, "watches-missed", "", "status"},
+		{&protocol.SitePage{Role: site.Primary, EtcdPassedFork: true}, "watches-missed", "", "status"},
 		{lostAfterSwitch, "standby-lost", "far1", "cluster forget 9f3a" + here},
 	} {
 		t.Run(test.key, func(t *testing.T) {
@@ -128,36 +131,37 @@ func TestMergeSites(t *testing.T) {
 	require.Nil(t, siteCluster(nil).Site)
 
 	// The standby has turned from member a to c, and has never asked the leader.
-	c := siteCluster(sourceOf(600, StandbyState{Behind: 9}), nil, sourceOf(0.1, StandbyState{Behind: 2}))
+	c := siteCluster(sourceOf(600, protocol.StandbyState{Behind: 9}), nil,
+		sourceOf(0.1, protocol.StandbyState{Behind: 2}))
 	require.Empty(t, c.Diagnose())
 	require.Equal(t, []string{
 		"This site is the primary.",
 		"Its standby is cluster 9f3a: 2 revisions and 0 ms behind; last contact 100 ms ago.",
-	}, c.Site.Summary())
+	}, DescribeSites(c.Site))
 
 	// Only the leader knows the progress.
-	c = siteCluster(standbyOf(site.Primary, StandbyState{NeedsCopy: true}),
-		standbyOf(site.Primary, StandbyState{NeedsCopy: true, Copying: "1 MiB of 2 MiB"}))
-	require.Contains(t, c.Site.Summary()[0], "fetching a copy (1 MiB of 2 MiB)")
+	c = siteCluster(standbyOf(site.Primary, protocol.StandbyState{NeedsCopy: true}),
+		standbyOf(site.Primary, protocol.StandbyState{NeedsCopy: true, Copying: "1 MiB of 2 MiB"}))
+	require.Contains(t, DescribeSites(c.Site)[0], "fetching a copy (1 MiB of 2 MiB)")
 
 	// A source that other members reach is no reason to take over.
-	found := reportSite(standbyOf(site.Primary, StandbyState{}), standbyOf("", StandbyState{}))
+	found := reportSite(standbyOf(site.Primary, protocol.StandbyState{}), standbyOf("", protocol.StandbyState{}))
 	require.Len(t, found, 1)
 	require.Equal(t, "member-without-source", found[0].Problem)
 	require.Equal(t, "b", found[0].Member)
 }
 
 func TestSiteSummary(t *testing.T) {
-	page := standbyOf(site.Primary, StandbyState{Behind: 12, LagSeconds: 0.04})
+	page := standbyOf(site.Primary, protocol.StandbyState{Behind: 12, LagSeconds: 0.04})
 	page.Aside = "/old.db on member a"
 	require.Empty(t, reportSite(page))
 	require.Equal(t, []string{
 		"This site is the standby of cluster 9f3a: 12 revisions and 40 ms behind; last contact 200 ms ago.",
 		"This site's earlier data was saved as /old.db on member a.",
-	}, page.Summary())
+	}, DescribeSites(page))
 
-	page = &SitePage{Role: site.Primary, Other: otherSite("")}
-	require.Contains(t, page.Summary(), "The old site is cluster 9f3a: no answer; no contact for 60 s.")
+	page = &protocol.SitePage{Role: site.Primary, Other: otherSite("")}
+	require.Contains(t, DescribeSites(page), "The old site is cluster 9f3a: no answer; no contact for 60 s.")
 }
 
 // The placeholder for the password must not become the setting of a new member.

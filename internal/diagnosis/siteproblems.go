@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -27,7 +28,7 @@ func siteProblems() (all []Problem) {
 	return append(all, Problem{
 		Key: "standby-open", Severity: Critical, Page: standbyPage + "#a-locked-primary",
 		Sentence: "{member} has a copy of its source's data, but is more open than the source",
-		Advice:   CloseStandbyAdvice + ". Then restart it",
+		Advice:   protocol.CloseStandbyAdvice + ". Then restart it",
 		found:    func(_ *Cluster, m *Member) bool { return m.Site() != nil && m.Site().Opening != "" },
 		explain:  func(_ *Cluster, m *Member) Text { return Text{reason: m.Site().Opening} },
 	}, Problem{
@@ -36,7 +37,7 @@ func siteProblems() (all []Problem) {
 		Advice: "It serves no linearizable reads, and cannot replicate the source if it becomes the leader. " +
 			"Check its firewall and its --standby-* flags",
 		found: func(c *Cluster, m *Member) bool {
-			return m.Serves && m.Site().lacksSource() && c.Site.Standby != nil && !c.Site.lacksSource()
+			return m.Serves && lacksSource(m.Site()) && c.Site.Standby != nil && !lacksSource(c.Site)
 		},
 		explain: func(_ *Cluster, m *Member) Text { return Text{reason: m.Site().Other.Error} },
 	})
@@ -65,16 +66,16 @@ func unlessRedacted(explain func(*Cluster, *Member) Text) func(*Cluster, *Member
 }
 
 // ofSite returns a condition for a cluster with a second site.
-func ofSite(holds func(*SitePage) bool) condition {
+func ofSite(holds func(*protocol.SitePage) bool) condition {
 	return func(c *Cluster, _ *Member) bool { return c.Site != nil && holds(c.Site) }
 }
 
 // concerning returns the text for a problem of another site. detail may be empty.
-func concerning(other *OtherSite, detail string) Text {
+func concerning(other *protocol.OtherSite, detail string) Text {
 	if detail == "" {
-		return Text{site: *other, reason: other.name()}
+		return Text{site: *other, reason: nameSite(other)}
 	}
-	return Text{site: *other, reason: other.name() + ": " + detail}
+	return Text{site: *other, reason: nameSite(other) + ": " + detail}
 }
 
 func blameOtherSite(c *Cluster, _ *Member) Text { return concerning(c.Site.Other, c.Site.Other.Error) }
@@ -88,7 +89,7 @@ func roleProblems() []Problem {
 		Sentence: "two sites accept writes, so their data drifts apart",
 		Advice:   "Keep clients away from the old site, and fence it",
 		Command:  "dolmen cluster fence {access}",
-		found:    ofSite((*SitePage).HasTwoPrimaries),
+		found:    ofSite((*protocol.SitePage).HasTwoPrimaries),
 		explain:  blameOtherSite,
 	}, {
 		Key: "third-site", Severity: Critical,
@@ -97,8 +98,8 @@ func roleProblems() []Problem {
 			"run dolmen cluster follow with the primary's addresses",
 		Command: showSite,
 		// An old site that answers and is read-only has an error only in this case.
-		found: ofSite(func(s *SitePage) bool {
-			return s.hasOldSite() && (s.Other.Role == site.Standby || s.Other.Role == site.Fenced) &&
+		found: ofSite(func(s *protocol.SitePage) bool {
+			return s.HasOldSite() && (s.Other.Role == site.Standby || s.Other.Role == site.Fenced) &&
 				s.Other.Error != ""
 		}),
 		explain: blameOtherSite,
@@ -107,7 +108,7 @@ func roleProblems() []Problem {
 		Sentence: "a switch between the sites is not finished, so neither accepts writes",
 		Advice:   "Finish it at the site that is to take over. If that fails, add --cancel to hand the role back",
 		Command:  "dolmen cluster take-over {site}",
-		found:    ofSite(func(s *SitePage) bool { return s.Standby != nil && s.Standby.IsSwitching }),
+		found:    ofSite(func(s *protocol.SitePage) bool { return s.Standby != nil && s.Standby.IsSwitching }),
 		explain: func(c *Cluster, _ *Member) Text {
 			s := c.Site
 			t := Text{reason: s.Standby.Error}
@@ -123,7 +124,7 @@ func roleProblems() []Problem {
 	}, {
 		Key: "site-fenced", Severity: Warning, Alert: "DolmenSiteFenced",
 		Sentence: "this site is fenced, because the other one has taken over",
-		found:    ofSite(func(s *SitePage) bool { return s.Role == site.Fenced }),
+		found:    ofSite(func(s *protocol.SitePage) bool { return s.Role == site.Fenced }),
 		explain: func(c *Cluster, _ *Member) (t Text) {
 			t.Advice, t.Command = adviseRejoin(c.Site)
 			return t
@@ -134,12 +135,12 @@ func roleProblems() []Problem {
 		Advice: "End the drill when you are done. A copy of the source then replaces the data. If the source is " +
 			"lost, run dolmen cluster take-over --accept-data-loss instead",
 		Command: followThere,
-		found:   ofSite(func(s *SitePage) bool { return s.Role == site.Drill }),
+		found:   ofSite(func(s *protocol.SitePage) bool { return s.Role == site.Drill }),
 	}}
 }
 
 // adviseRejoin returns the advice and the commands that make a fenced site of Dolmen the standby.
-func adviseRejoin(s *SitePage) (advice, command string) {
+func adviseRejoin(s *protocol.SitePage) (advice, command string) {
 	if s.Fork == 0 {
 		return "Make the fenced site the standby. It first saves its data as a snapshot", followThere
 	}
@@ -154,16 +155,16 @@ func sourceProblems() []Problem {
 		Sentence: "this new standby serves no clients until it has a copy of its source",
 		Advice: "Check that the source runs, and that the members reach its client port. If --standby-of, " +
 			"--standby-user or the TLS files are wrong, correct them on all members and restart these",
-		found: ofSite(func(s *SitePage) bool { return s.AwaitsFirstCopy() && s.Other != nil }),
+		found: ofSite(func(s *protocol.SitePage) bool { return s.AwaitsFirstCopy() && s.Other != nil }),
 		explain: func(c *Cluster, _ *Member) Text {
 			reason := cmp.Or(c.Site.Standby.Stopped, c.Site.Other.Error, c.Site.Standby.Error)
 			switch {
 			case reason == "" && c.Site.Other.Role != "":
 				return Text{Advice: "Wait for the copy"}
-			case strings.HasPrefix(reason, TooOpen):
-				return Text{reason: strings.TrimSuffix(reason, ". "+CloseStandbyAdvice), Advice: CloseStandbyAdvice}
-			case reason == AwaitsConfirmation:
-				return Text{reason: reason, Advice: "Answer it there. " + CloseStandbyAdvice}
+			case strings.HasPrefix(reason, protocol.TooOpen):
+				return Text{reason: strings.TrimSuffix(reason, ". "+protocol.CloseStandbyAdvice), Advice: protocol.CloseStandbyAdvice}
+			case reason == protocol.AwaitsConfirmation:
+				return Text{reason: reason, Advice: "Answer it there. " + protocol.CloseStandbyAdvice}
 			}
 			return Text{reason: reason}
 		},
@@ -172,7 +173,7 @@ func sourceProblems() []Problem {
 		Sentence: "another site has taken over from the source of this standby",
 		Advice:   "Do not take over here too. Follow the new primary",
 		Command:  "dolmen cluster follow {site-endpoints} {access}",
-		found:    ofSite(func(s *SitePage) bool { return s.Successor != nil }),
+		found:    ofSite(func(s *protocol.SitePage) bool { return s.Successor != nil }),
 		explain: func(c *Cluster, _ *Member) Text {
 			if c.Site.Successor.Cluster != "" {
 				return concerning(c.Site.Successor, "")
@@ -189,8 +190,8 @@ func sourceProblems() []Problem {
 		Advice: "If the password of that user has changed, put the new one into DOLMEN_STANDBY_USER on all members, " +
 			"and restart them one at a time. The user needs the role root. Until then, the standby " +
 			"serves only root, with its old password",
-		found: ofSite(func(s *SitePage) bool {
-			return s.lacksSource() && !s.AwaitsFirstCopy() && s.Other.RefusesLogin
+		found: ofSite(func(s *protocol.SitePage) bool {
+			return lacksSource(s) && !s.AwaitsFirstCopy() && s.Other.RefusesLogin
 		}),
 		explain: quoteSourceError,
 	}, {
@@ -200,8 +201,8 @@ func sourceProblems() []Problem {
 			"Only if the source is lost for good, make sure that it stays stopped and that no other standby has " +
 			"taken over, and then take over",
 		Command: "dolmen cluster take-over --accept-data-loss {access}",
-		found: ofSite(func(s *SitePage) bool {
-			return s.lacksSource() && !s.AwaitsFirstCopy() && !s.Other.RefusesLogin && s.Successor == nil
+		found: ofSite(func(s *protocol.SitePage) bool {
+			return lacksSource(s) && !s.AwaitsFirstCopy() && !s.Other.RefusesLogin && s.Successor == nil
 		}),
 		explain: quoteSourceError,
 	}}
@@ -216,41 +217,43 @@ func standbyProblems() []Problem {
 			"as a snapshot. If the source lacks that data or accepts no writes, stop it, and run dolmen cluster " +
 			"take-over --accept-data-loss at the standby instead",
 		Command: followThere,
-	}, func(s *StandbyState) (string, bool) { return s.Stopped, s.Stopped != "" }), ofAnyStandby(Problem{
+	}, func(s *protocol.StandbyState) (string, bool) { return s.Stopped, s.Stopped != "" }), ofAnyStandby(Problem{
 		Key: "standby-fails", Severity: Warning, Alert: "DolmenStandbyFails",
 		Sentence: "the standby cannot follow its source",
 		Advice:   "It keeps trying. Remove the cause; the log of its leader says more",
 		Command:  showSite,
-	}, func(s *StandbyState) (string, bool) {
+	}, func(s *protocol.StandbyState) (string, bool) {
 		return s.Error, s.Error != "" && s.Stopped == "" && !s.IsSwitching
 	}), ofAnyStandby(Problem{
 		Key: "standby-copies", Severity: Warning,
 		Sentence: "the standby serves no keys until it has a copy of its source",
 		Advice:   "Wait for the copy",
 		Command:  showSite,
-	}, func(s *StandbyState) (string, bool) {
+	}, func(s *protocol.StandbyState) (string, bool) {
 		return s.Copying, s.NeedsCopy && s.Error == "" && s.Stopped == ""
 	}), ofAnyStandby(Problem{
 		Key: "standby-behind", Severity: Warning, Alert: "DolmenStandbyBehind",
 		Sentence: "the standby is far behind its source",
 		Advice:   "If it does not catch up, look for a slow link between the sites, or a slow disk at the standby",
 		Command:  showSite,
-	}, func(s *StandbyState) (string, bool) {
-		return s.lag(), s.LagSeconds > maxStandbyLag && !s.NeedsCopy && s.Error == "" && s.Stopped == ""
+	}, func(s *protocol.StandbyState) (string, bool) {
+		return describeLag(s), s.LagSeconds > maxStandbyLag && !s.NeedsCopy && s.Error == "" && s.Stopped == ""
 	}), ofAnyStandby(Problem{
 		Key: "standby-root-only", Severity: Warning, Alert: "DolmenStandbyRootOnly",
 		Sentence: "the standby's copy of the user accounts may be outdated, so it serves only administrators",
 		Advice: "It needs a snapshot of the source, because only etcd's snapshots contain the password hashes. " +
 			"Wait for that, unless the standby reports a failure",
 		Command: showSite,
-	}, func(s *StandbyState) (string, bool) { return "", s.IsRootOnly && s.Stopped == "" }), ofAnyStandby(Problem{
+	}, func(s *protocol.StandbyState) (string, bool) {
+		return "", s.IsRootOnly && s.Stopped == ""
+	}), ofAnyStandby(Problem{
 		Key: "standby-settings", Severity: Warning, Alert: "DolmenStandbySettings",
 		Sentence: "if the standby took over now, its settings would make clients fail",
 		Advice: "On each member of the standby, set these flags to the values of the source (in " + EnvironmentFile +
 			", --max-txn-ops is DOLMEN_MAX_TXN_OPS), and restart the members one at a time. " +
 			"With a configuration file, the limits need no restart",
 		Command: showSite,
-	}, func(s *StandbyState) (string, bool) {
+	}, func(s *protocol.StandbyState) (string, bool) {
 		return strings.Join(s.Risks, "; "), len(s.Risks) > 0
 	}), ofAnyStandby(Problem{
 		Key: "standby-certificates", Severity: Warning,
@@ -260,7 +263,7 @@ func standbyProblems() []Problem {
 			"the place of a cluster key, so add --peer-cert-file, --peer-key-file and --peer-trusted-ca-file too. " +
 			"Otherwise, each client needs new files and a restart at a take-over",
 		Command: showSite,
-	}, func(s *StandbyState) (string, bool) {
+	}, func(s *protocol.StandbyState) (string, bool) {
 		return strings.Join(s.LockOuts, "; "), len(s.LockOuts) > 0
 	}), ofAnyStandby(Problem{
 		Key: "standby-without-deadline", Severity: Note,
@@ -269,26 +272,26 @@ func standbyProblems() []Problem {
 			"leave --enable-grpc-gateway on, and give the standby --standby-user and a certificate without a " +
 			"common name",
 		Command: showSite,
-	}, func(s *StandbyState) (string, bool) { return s.GatewayError, s.GatewayError != "" })}
+	}, func(s *protocol.StandbyState) (string, bool) { return s.GatewayError, s.GatewayError != "" })}
 }
 
 // ofAnyStandby makes p the problem of the first standby with a fault: this site, or one that
 // follows it. It skips those that sourceProblems or "standby-lost" explain.
-func ofAnyStandby(p Problem, check func(*StandbyState) (detail string, found bool)) Problem {
-	find := func(s *SitePage) *Text {
-		if s.Standby != nil && !s.lacksSource() && !s.AwaitsFirstCopy() && s.Successor == nil {
+func ofAnyStandby(p Problem, check func(*protocol.StandbyState) (detail string, found bool)) Problem {
+	find := func(s *protocol.SitePage) *Text {
+		if s.Standby != nil && !lacksSource(s) && !s.AwaitsFirstCopy() && s.Successor == nil {
 			if detail, found := check(s.Standby); found {
 				return &Text{reason: detail}
 			}
 		}
 		for _, known := range s.Standbys {
 			if detail, found := check(&known.StandbyState); found && !known.IsLost() {
-				return new(concerning(&OtherSite{Cluster: known.Cluster, Endpoints: known.Endpoints}, detail))
+				return new(concerning(&protocol.OtherSite{Cluster: known.Cluster, Endpoints: known.Endpoints}, detail))
 			}
 		}
 		return nil
 	}
-	p.found = ofSite(func(s *SitePage) bool { return find(s) != nil })
+	p.found = ofSite(func(s *protocol.SitePage) bool { return find(s) != nil })
 	p.explain = func(c *Cluster, _ *Member) Text { return *find(c.Site) }
 	return p
 }
@@ -299,7 +302,7 @@ func oldSiteProblems() []Problem {
 		Key: "deletions-missed", Severity: Critical, Alert: "DolmenDeletionsMissed",
 		Sentence: "clients have deleted keys at the old site, but this site still holds those keys. " +
 			"The old site runs etcd, and fencing cannot stop deletions in etcd",
-		found: ofSite(func(s *SitePage) bool { return s.Missed != nil && s.Other != nil }),
+		found: ofSite(func(s *protocol.SitePage) bool { return s.Missed != nil && s.Other != nil }),
 		explain: func(c *Cluster, _ *Member) Text {
 			t := concerning(c.Site.Other, c.Site.Missed.String())
 			t.Advice = "Move all clients to this site. List the keys, and delete them here too. Then stop etcd, and run " +
@@ -312,12 +315,12 @@ func oldSiteProblems() []Problem {
 		Sentence: "keys have changed in etcd after the switchover, so a watch that moved here later may miss events",
 		Advice: "Remove etcd from the load balancer, and stop it. Restart all clients that watch, such as " +
 			"kube-apiserver. Then run dolmen cluster forget with etcd's ID here",
-		found: ofSite(func(s *SitePage) bool { return s.EtcdPassedFork }),
+		found: ofSite(func(s *protocol.SitePage) bool { return s.EtcdPassedFork }),
 	}, {
 		Key: "old-site-fenced", Severity: Warning,
 		Sentence: "the old site is fenced, and does not follow this one",
-		found: ofSite(func(s *SitePage) bool {
-			return s.hasOldSite() && s.Other.Role == site.Fenced && s.Missed == nil
+		found: ofSite(func(s *protocol.SitePage) bool {
+			return s.HasOldSite() && s.Other.Role == site.Fenced && s.Missed == nil
 		}),
 		explain: explainFencedOldSite,
 	}, {
@@ -325,7 +328,7 @@ func oldSiteProblems() []Problem {
 		Sentence: "the old site does not answer, and may still accept writes",
 		Advice:   "Keep clients away from it until it is fenced. Only if it is gone for good, forget it",
 		Command:  forgetSite,
-		found: ofSite(func(s *SitePage) bool {
+		found: ofSite(func(s *protocol.SitePage) bool {
 			return s.OldSite() != nil && s.Other.SilentSeconds > maxSiteSilence
 		}),
 		explain: blameOtherSite,
@@ -335,10 +338,12 @@ func oldSiteProblems() []Problem {
 		Advice: "Run dolmen status there: it may be down, cut off, unable to log in or in a drill, or may have taken over. " +
 			"Only if it is gone for good, forget it",
 		Command: forgetSite,
-		found:   ofSite(func(s *SitePage) bool { return slices.ContainsFunc(s.Standbys, KnownStandby.IsLost) }),
+		found: ofSite(func(s *protocol.SitePage) bool {
+			return slices.ContainsFunc(s.Standbys, protocol.KnownStandby.IsLost)
+		}),
 		explain: func(c *Cluster, _ *Member) Text {
-			lost := c.Site.Standbys[slices.IndexFunc(c.Site.Standbys, KnownStandby.IsLost)]
-			return concerning(&OtherSite{Cluster: lost.Cluster}, strings.Join(lost.Endpoints, ","))
+			lost := c.Site.Standbys[slices.IndexFunc(c.Site.Standbys, protocol.KnownStandby.IsLost)]
+			return concerning(&protocol.OtherSite{Cluster: lost.Cluster}, strings.Join(lost.Endpoints, ","))
 		},
 	}}
 }

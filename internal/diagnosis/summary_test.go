@@ -10,6 +10,8 @@ import (
 	dto "github.com/prometheus/client_model/go"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // manyAnswers returns the answers of three healthy voters m000 to m002, of which the first leads,
@@ -19,8 +21,8 @@ func manyAnswers(learners int) []Answer { return markedAnswers(learners, 0) }
 // markedAnswers is manyAnswers with a mark in the upper half of each learner's ID.
 func markedAnswers(learners int, mark uint64) (answers []Answer) {
 	const voters = 3
-	settings := Settings{}
-	for _, name := range SharedSettings() {
+	settings := protocol.Settings{}
+	for _, name := range protocol.SharedSettings() {
 		settings[name] = ""
 	}
 	var list []*pb.Member
@@ -38,8 +40,8 @@ func markedAnswers(learners int, mark uint64) (answers []Answer) {
 		id := strconv.FormatUint(m.ID, 16)
 		a := Answer{
 			Address: m.ClientURLs[0], Build: "v1.0.0", Serves: !m.IsLearner, IsEndpoint: m.ID == 1, List: list,
-			Page: &StatusPage{
-				Member: id, RoundTrips: map[string]float64{}, Settings: map[string]Settings{id: settings},
+			Page: &protocol.StatusPage{
+				Member: id, RoundTrips: map[string]float64{}, Settings: map[string]protocol.Settings{id: settings},
 			},
 			Metrics: NewMetrics(map[string]float64{
 				"etcd_server_has_leader":                1,

@@ -94,7 +94,7 @@ func (c *Cluster) MayStop(m *Member) bool {
 
 // judgeVoters returns the voters and links that are known to work. limits describes the others, and
 // isCertain says that all of those are known to be faulty.
-func (c *Cluster) judgeVoters() (v Voters, limits []string, isCertain bool) {
+func (c *Cluster) judgeVoters() (v membership.Voters, limits []string, isCertain bool) {
 	all := c.Voters()
 	limits, isCertain = []string{}, len(all) > 0
 

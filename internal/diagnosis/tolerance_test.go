@@ -2,9 +2,6 @@ package diagnosis
 
 import (
 	"fmt"
-	"math/bits"
-	"math/rand/v2"
-	"slices"
 	"testing"
 
 	dto "github.com/prometheus/client_model/go"
@@ -12,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/base/machine"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // linkedCluster is testCluster with status pages, and with links between all members except the
@@ -27,7 +25,7 @@ func linkedCluster(cut string, change func(a []Answer, list []*pb.Member)) *Clus
 				}
 				peers.Metric = append(peers.Metric, series("x", value, "Remote", a[j].ID)["x"].Metric...)
 			}
-			a[i].Page, a[i].Metrics["etcd_network_active_peers"] = &StatusPage{Member: a[i].ID}, peers
+			a[i].Page, a[i].Metrics["etcd_network_active_peers"] = &protocol.StatusPage{Member: a[i].ID}, peers
 			list[i].PeerURLs = []string{"http://peer" + a[i].ID}
 		}
 		a[0].Metrics["etcd_server_is_leader"] = series("x", 1)["x"]
@@ -38,7 +36,7 @@ func linkedCluster(cut string, change func(a []Answer, list []*pb.Member)) *Clus
 }
 
 func loseFiles(a *Answer) {
-	a.Metrics["dolmen_disk_fault"] = series("x", 1, "fault", FilesGone)["x"]
+	a.Metrics["dolmen_disk_fault"] = series("x", 1, "fault", protocol.FilesGone)["x"]
 	a.Metrics["dolmen_member_disk_level"] = series("x", diskLevelFull, "server_id", a.ID)["x"]
 }
 
@@ -57,7 +55,7 @@ func TestTolerance(t *testing.T) {
 		{"followers apart", "23", nil,
 			"0 (b and c are not connected). Safe to stop, one at a time: b, c.", []string{"link-cut"}},
 		{"disk", "", set("dolmen_member_disk_level", 1, "server_id", "3"), onlyC("is short of disk space"),
-			[]string{DiskLow}},
+			[]string{protocol.DiskLow}},
 		{"stall", "", set("dolmen_disk_stalled", 1), onlyC("has a stalled disk"), []string{DiskStalled}},
 		{"certificate", "", set("dolmen_tls_certificate_expiry_seconds", -1),
 			"0 (c has an expired certificate). Safe to stop: none.",
@@ -66,7 +64,7 @@ func TestTolerance(t *testing.T) {
 			"1. Safe to stop, one at a time: a, b.", []string{"config-file"}},
 		{"lag", "", func(a []Answer, _ []*pb.Member) { a[2].Page.Forwards = true }, onlyC("lags"), []string{NoReads}},
 		{"files", "", func(a []Answer, _ []*pb.Member) { loseFiles(&a[2]) }, onlyC("has lost its files"),
-			[]string{FilesGone}},
+			[]string{protocol.FilesGone}},
 		{"files of a majority", "", func(a []Answer, _ []*pb.Member) { loseFiles(&a[1]); loseFiles(&a[2]) },
 			"0 (b has lost its files; c has lost its files). Safe to stop: none.",
 			[]string{"last-copy"}},
@@ -96,35 +94,11 @@ func TestKeepsUp(t *testing.T) {
 	require.False(t, (&Member{Lag: unknown}).keepsUp())
 }
 
-// TestToleranceOfRandomLinks compares Voters.Tolerance with a trial of all sets of failures.
-func TestToleranceOfRandomLinks(t *testing.T) {
-	random := rand.New(rand.NewPCG(1, 2))
-	for range 500 {
-		cut := map[string]bool{}
-		v := Voters{Count: 1 + random.IntN(7), AreLinked: func(a, b string) bool { return !cut[a+b] && !cut[b+a] }}
-		for i := range v.Count {
-			if random.IntN(8) > 0 {
-				v.Sound = append(v.Sound, fmt.Sprint(i))
-			}
-			cut[fmt.Sprint(i, "", random.IntN(12))] = true
-		}
-
-		fatal := v.Count // the fewest failures that stop writes
-		for set := range uint(1) << v.Count {
-			failed := slices.DeleteFunc(slices.Clone(v.Sound), func(id string) bool { return set>>(id[0]-'0')&1 == 0 })
-			if !v.TakesWritesWithout(failed...) {
-				fatal = min(fatal, bits.OnesCount(set))
-			}
-		}
-		require.Equal(t, max(fatal-1, 0), v.Tolerance(), "%v of %d without %v", v.Sound, v.Count, cut)
-	}
-}
-
 func TestSwappedVolumes(t *testing.T) {
 	report := func(movedTo ...string) []Reported {
 		return new(Caller).Report(linkedCluster("23", func(a []Answer, _ []*pb.Member) {
 			for i, url := range movedTo {
-				a[i+1].Page.Move = &Move{URL: url}
+				a[i+1].Page.Move = &protocol.Move{URL: url}
 			}
 		})).Problems
 	}
@@ -166,23 +140,8 @@ func TestBuildAfterTimeout(t *testing.T) {
 
 func TestDifferentRulesAtStandby(t *testing.T) {
 	require.Equal(t, []string{`--prefix-limits is not set at the standby, and "/a/=1M" at its source`},
-		TakeOverRisks(SiteLimits{}, SiteLimits{PrefixLimits: "sum", PrefixRules: "/a/=1M"}, 0))
-}
-
-// TestElectionNeedsLinkedMajority: the only voter that reaches a majority may have too short a log.
-func TestElectionNeedsLinkedMajority(t *testing.T) {
-	v := Voters{Count: 5, Sound: []string{"L", "a", "b", "c", "d"}, Leader: "L", AreLinked: func(a, b string) bool {
-		return a == "L" || b == "L" || slices.Contains([]string{"ab", "ad"}, min(a, b)+max(a, b))
-	}}
-	require.False(t, v.TakesWritesWithout("L"))
-	require.True(t, v.TakesWritesWithout("a"), "the leader stays")
-	require.Zero(t, v.Tolerance())
-
-	many := Voters{Count: 101, AreLinked: func(_, _ string) bool { return false }}
-	for i := range many.Count {
-		many.Sound = append(many.Sound, fmt.Sprint(i))
-	}
-	require.Zero(t, many.Tolerance())
+		protocol.TakeOverRisks(protocol.SiteLimits{},
+			protocol.SiteLimits{PrefixLimits: "sum", PrefixRules: "/a/=1M"}, 0))
 }
 
 // TestLastCopy: b has lost its files and lags, and a does not answer.
@@ -206,7 +165,7 @@ func TestLastCopy(t *testing.T) {
 // TestSwappedLeader: member 2 runs at the addresses of member 3 and has taken its name.
 func TestSwappedLeader(t *testing.T) {
 	c := linkedCluster("", func(a []Answer, list []*pb.Member) {
-		a[1].Page.Move = &Move{URL: "http://peer3"}
+		a[1].Page.Move = &protocol.Move{URL: "http://peer3"}
 		a[2], list[1].Name = a[1], "c"
 		a[0].Metrics["etcd_network_active_peers"] = series("x", 1, "Remote", "2")["x"]
 		a[1].Metrics["etcd_network_active_peers"] = series("x", 1, "Remote", "1")["x"]

@@ -16,7 +16,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -40,7 +40,7 @@ type Handshakes struct {
 type trial struct {
 	passed    string // the epochs and URLs of the last handshake, "" unless it has succeeded
 	isRunning bool
-	refusal   *diagnosis.HandshakeFailure
+	refusal   *protocol.HandshakeFailure
 }
 
 // NewHandshakes returns a Handshakes that connects with dialer.
@@ -57,10 +57,10 @@ func (h *Handshakes) Epoch() string {
 }
 
 // Refusals returns the last handshakes that TLS has refused, by the ID of the other member.
-func (h *Handshakes) Refusals() map[uint64]diagnosis.HandshakeFailure {
+func (h *Handshakes) Refusals() map[uint64]protocol.HandshakeFailure {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	all := map[uint64]diagnosis.HandshakeFailure{}
+	all := map[uint64]protocol.HandshakeFailure{}
 	for id, t := range h.trials {
 		if t.refusal != nil {
 			all[id] = *t.refusal
@@ -117,7 +117,7 @@ func hasTLS(peerURL string) bool {
 
 // tryURLs reports whether a new connection to one of a member's URLs works. If none does, refusal
 // is nil unless TLS is a cause.
-func (d *Dialer) tryURLs(ctx context.Context, urls []string) (hasPassed bool, refusal *diagnosis.HandshakeFailure) {
+func (d *Dialer) tryURLs(ctx context.Context, urls []string) (hasPassed bool, refusal *protocol.HandshakeFailure) {
 	for _, peerURL := range urls {
 		hasPassed, refused := d.tryURL(ctx, peerURL)
 		if hasPassed {
@@ -131,7 +131,7 @@ func (d *Dialer) tryURLs(ctx context.Context, urls []string) (hasPassed bool, re
 }
 
 // tryURL is tryURLs for one URL.
-func (d *Dialer) tryURL(ctx context.Context, peerURL string) (hasPassed bool, refusal *diagnosis.HandshakeFailure) {
+func (d *Dialer) tryURL(ctx context.Context, peerURL string) (hasPassed bool, refusal *protocol.HandshakeFailure) {
 	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
 	defer cancel()
 	u, err := url.Parse(encodeSocketPath(peerURL))
@@ -154,7 +154,7 @@ func (d *Dialer) tryURL(ctx context.Context, peerURL string) (hasPassed bool, re
 			return false, nil
 		}
 		alert, ok := errors.AsType[*net.OpError](err)
-		return false, &diagnosis.HandshakeFailure{Error: err.Error(), IsOwn: ok && alert.Op == "remote error"}
+		return false, &protocol.HandshakeFailure{Error: err.Error(), IsOwn: ok && alert.Op == "remote error"}
 	}
 	defer func() { _ = conn.Close() }()
 	defer context.AfterFunc(ctx, func() { _ = plain.Close() })()
@@ -171,5 +171,5 @@ func (d *Dialer) tryURL(ctx context.Context, peerURL string) (hasPassed bool, re
 	case ctx.Err() != nil:
 		return false, nil
 	}
-	return false, &diagnosis.HandshakeFailure{Error: err.Error(), IsOwn: true}
+	return false, &protocol.HandshakeFailure{Error: err.Error(), IsOwn: true}
 }

@@ -29,7 +29,7 @@ type JoinProgress struct {
 // cluster and later.
 const CandidatePath = "/dolmen/candidate"
 
-// StatusPath is the path of a member's diagnosis.StatusPage on its client URLs.
+// StatusPath is the path of a member's StatusPage on its client URLs.
 const StatusPath = "/dolmen/status"
 
 // SamplesParameter in the query of StatusPath asks for the parts that only the console shows.
@@ -40,7 +40,7 @@ const SamplesParameter = "samples"
 // connections.
 const StatusMark = "dolmen-status"
 
-// PrefixesPath is the path of a member's diagnosis.PrefixPage on its client URLs. It is for
+// PrefixesPath is the path of a member's PrefixPage on its client URLs. It is for
 // administrators only.
 const PrefixesPath = "/debug/prefixes"
 

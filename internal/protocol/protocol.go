@@ -2,8 +2,8 @@
 // methods and metadata, and the JSON types of requests and responses. Members and tools of
 // different releases run together, so the values and the JSON names must not change.
 //
-// The package does no I/O. Pages that come with rules have their types beside these rules, in the
-// packages diagnosis and telemetry. What only members say to each other is in the package peers.
+// The package does no I/O. The page of "dolmen top" has its types beside its rules, in the package
+// telemetry. What only members say to each other is in the package peers.
 package protocol
 
 import pb "go.etcd.io/etcd/api/v3/etcdserverpb"

@@ -15,6 +15,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // TestBackupHealth: the metrics that `dolmen status` reads show a failure of the backup for just as
@@ -42,9 +43,9 @@ func TestBackupHealth(t *testing.T) {
 				metrics[f.GetName()] = f
 			}
 			require.Equal(t, want == 1, m.archiving.Status().Error != "")
-			require.Equal(t, diagnosis.Number(want), metrics.Value("dolmen_backup_failing"))
-			require.Equal(t, diagnosis.Number(1), metrics.Value("dolmen_backup_beside_data"))
-			require.Equal(t, diagnosis.Number(1), metrics.Value("dolmen_backup_keep_without_unit"))
+			require.Equal(t, protocol.Number(want), metrics.Value("dolmen_backup_failing"))
+			require.Equal(t, protocol.Number(1), metrics.Value("dolmen_backup_beside_data"))
+			require.Equal(t, protocol.Number(1), metrics.Value("dolmen_backup_keep_without_unit"))
 		}
 
 		requireFailing(0)

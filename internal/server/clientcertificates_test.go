@@ -10,7 +10,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
@@ -27,7 +26,7 @@ func TestExpiringClientCertificates(t *testing.T) {
 			_, body, err := r.get(t, r.ca.ClientConfig(r.ca.Issue(user, nil, forAYear)), true,
 				r.ClientURLs()[0]+protocol.StatusPath)
 			require.NoError(t, err)
-			var page diagnosis.StatusPage
+			var page protocol.StatusPage
 			require.NoError(t, json.Unmarshal([]byte(body), &page))
 			for _, cert := range page.ClientCertificates {
 				subjects = append(subjects, cert.Subject+"@"+cert.Host)

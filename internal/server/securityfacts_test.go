@@ -9,7 +9,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
@@ -19,7 +18,7 @@ func (s *secureMember) reportsSharedAuthority(t *testing.T, client *tls.Config) 
 	_, body, err := s.get(t, client, true, s.ClientURLs()[0]+protocol.StatusPath)
 	require.NoError(t, err)
 
-	var page diagnosis.StatusPage
+	var page protocol.StatusPage
 	require.NoError(t, json.Unmarshal([]byte(body), &page))
 	require.NotNil(t, page.Security)
 	return page.Security.SharedAuthority

@@ -14,7 +14,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/server/addresschange"
@@ -65,9 +64,9 @@ type statusPages struct {
 //   - An administrator also gets the settings, the top requests, the security facts, the summary
 //     of the key prefixes, the expiring certificates of clients and the use of the cluster key.
 //     While authentication is off, every sender is an administrator.
-func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
+func (s *statusPages) statusPage(r *http.Request) *protocol.StatusPage {
 	standing, who := s.services.StandingOf(httpapi.WithPeer(r), r)
-	page := &diagnosis.StatusPage{
+	page := &protocol.StatusPage{
 		Cluster:         types.ID(s.id.Cluster).String(),
 		Member:          types.ID(s.id.Member).String(),
 		Term:            s.cons.Status().Term,
@@ -119,7 +118,7 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 			page.RoundTrips[types.ID(id).String()] = took.Seconds()
 		}
 		for _, listed := range s.appliedMembers() {
-			page.Members = append(page.Members, diagnosis.ListedMember{
+			page.Members = append(page.Members, protocol.ListedMember{
 				ID:         listed.ID,
 				Name:       listed.Name,
 				PeerURLs:   listed.PeerURLs,
@@ -144,7 +143,7 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 		page.Settings, page.Top = s.settingsCheck.All(), s.topPage()
 		page.Security, page.Prefixes = s.securityFacts(r), s.prefixPage().Summary()
 		for _, cert := range s.listeners.ClientTLS.ExpiringClients() {
-			page.ClientCertificates = append(page.ClientCertificates, diagnosis.ClientCertificate(cert))
+			page.ClientCertificates = append(page.ClientCertificates, protocol.ClientCertificate(cert))
 		}
 		page.ClusterKey = s.describeClusterKey()
 	} else {
@@ -154,14 +153,14 @@ func (s *statusPages) statusPage(r *http.Request) *diagnosis.StatusPage {
 }
 
 // describeClusterKey returns StatusPage.ClusterKey.
-func (s *statusPages) describeClusterKey() *diagnosis.KeyUse {
+func (s *statusPages) describeClusterKey() *protocol.KeyUse {
 	use := s.listeners.ClientTLS.DescribeKeys()
 	if use == nil {
 		return nil
 	}
-	told := &diagnosis.KeyUse{Keys: use.Keys, Newest: use.Newest}
+	told := &protocol.KeyUse{Keys: use.Keys, Newest: use.Newest}
 	for _, cert := range use.OldClients {
-		told.OldClients = append(told.OldClients, diagnosis.ClientCertificate(cert))
+		told.OldClients = append(told.OldClients, protocol.ClientCertificate(cert))
 	}
 	return told
 }
@@ -170,23 +169,23 @@ func (s *statusPages) describeClusterKey() *diagnosis.KeyUse {
 func (s *statusPages) findCompactor(v *state.View) string {
 	// API servers agree on their compactions through this key.
 	if _, isKubernetes := v.KV.ValueSize([]byte("compact_rev_key")); isKubernetes || !v.Site.IsWritable() {
-		return diagnosis.CompactorOther
+		return protocol.CompactorOther
 	}
 	if retention, _ := s.cfg.CompactionRetention(); retention > 0 { // the start has checked it
-		return diagnosis.CompactorRetention
+		return protocol.CompactorRetention
 	}
-	return diagnosis.CompactorNone
+	return protocol.CompactorNone
 }
 
 // measureAges returns StatusPage.Ages.
-func (s *statusPages) measureAges() diagnosis.Ages {
-	since := func(t time.Time) diagnosis.Number {
+func (s *statusPages) measureAges() protocol.Ages {
+	since := func(t time.Time) protocol.Number {
 		if t.IsZero() {
 			return 0
 		}
-		return diagnosis.Number(time.Since(t).Seconds())
+		return protocol.Number(time.Since(t).Seconds())
 	}
-	ages := diagnosis.Ages{
+	ages := protocol.Ages{
 		Start: since(s.started), NewLeader: since(s.cons.Status().LeaderSince),
 		BackupGap: since(s.archiving.Status().LastGap),
 	}
@@ -200,7 +199,7 @@ func (s *statusPages) measureAges() diagnosis.Ages {
 // status page. One of them is whether the peer port accepts certificates that are meant for the
 // client port. r is the request for the page. Its certificate, if any, serves as an example of a
 // client's certificate.
-func (s *statusPages) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
+func (s *statusPages) securityFacts(r *http.Request) *protocol.SecurityFacts {
 	var presented []*x509.Certificate
 	if r.TLS != nil {
 		presented = r.TLS.PeerCertificates
@@ -209,7 +208,7 @@ func (s *statusPages) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 	isUser := func(name string) bool { return s.cfg.ClientTLS.NamesUsers() && s.storage.state.Users().HasUser(name) }
 
 	clientTLS, peerTLS := s.listeners.ClientTLS, s.listeners.PeerTLS
-	return &diagnosis.SecurityFacts{
+	return &protocol.SecurityFacts{
 		Authentication:  s.hasUsers(),
 		SharedAuthority: clientTLS != nil && peerTLS != nil && peerTLS.AcceptsClientsOf(clientTLS, presented, isUser),
 		KeyFile:         checkKeyFile(s.cfg.ClusterKey()),
@@ -222,21 +221,21 @@ func (s *statusPages) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 
 // checkKeyFile returns SecurityFacts.KeyFile for the path of --cluster-key. The file's group may
 // have access, because that is how a pod reads its secret.
-func checkKeyFile(path string) diagnosis.Exposure {
+func checkKeyFile(path string) protocol.Exposure {
 	const othersReadOrWrite = 0o006
 	switch info, err := os.Stat(path); {
 	case err != nil: // also without a key
 		return ""
 	case info.Mode()&othersReadOrWrite != 0:
-		return diagnosis.Open
+		return protocol.Open
 	}
-	return diagnosis.Closed
+	return protocol.Closed
 }
 
 // describeRefusals returns StatusPage.Refusals. Their errors can have names and addresses, which
 // only users may see.
-func (s *statusPages) describeRefusals(isUser bool) map[string]diagnosis.HandshakeFailure {
-	all := map[string]diagnosis.HandshakeFailure{}
+func (s *statusPages) describeRefusals(isUser bool) map[string]protocol.HandshakeFailure {
+	all := map[string]protocol.HandshakeFailure{}
 	for id, refusal := range s.serving.handshakes.Refusals() {
 		if !isUser {
 			refusal.Error = ""
@@ -247,11 +246,11 @@ func (s *statusPages) describeRefusals(isUser bool) map[string]diagnosis.Handsha
 }
 
 // describeForce returns the state of --force-new-cluster for the status page, nil without the flag.
-func (s *statusPages) describeForce(isAdministrator bool) *diagnosis.UsedForce {
+func (s *statusPages) describeForce(isAdministrator bool) *protocol.UsedForce {
 	if !s.cfg.ForceNewCluster {
 		return nil
 	}
-	force := &diagnosis.UsedForce{Refused: s.origin.forceRefused}
+	force := &protocol.UsedForce{Refused: s.origin.forceRefused}
 	if isAdministrator {
 		force.Record = start.Starter{Config: s.cfg}.ForceRecordPath()
 	}

@@ -16,7 +16,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -43,7 +43,7 @@ type ledger struct {
 }
 
 type report struct {
-	diagnosis.KnownStandby
+	protocol.KnownStandby
 	Heard time.Time `json:"heard"`
 }
 
@@ -70,7 +70,7 @@ func (l *ledger) warn(err error) {
 		zap.Error(err))
 }
 
-func (l *ledger) record(standby diagnosis.KnownStandby, now time.Time) {
+func (l *ledger) record(standby protocol.KnownStandby, now time.Time) {
 	l.mu.Lock()
 	_, isKnown := l.mu.reports[standby.Cluster]
 	fits := isKnown || len(l.mu.reports) < maxStandbys
@@ -92,7 +92,7 @@ func (l *ledger) expect(standby site.Address, since time.Time) {
 
 	name := clusterName(standby.Cluster)
 	if _, isKnown := l.mu.reports[name]; !isKnown && time.Since(since) > 2*requestTimeout {
-		l.mu.reports[name] = report{diagnosis.KnownStandby{Cluster: name, Endpoints: standby.Endpoints}, since}
+		l.mu.reports[name] = report{protocol.KnownStandby{Cluster: name, Endpoints: standby.Endpoints}, since}
 	}
 }
 
@@ -135,7 +135,7 @@ func (l *ledger) addresses() (all []site.Address) {
 	return all
 }
 
-func (l *ledger) list(now time.Time) (all []diagnosis.KnownStandby) {
+func (l *ledger) list(now time.Time) (all []protocol.KnownStandby) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 

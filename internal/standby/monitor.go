@@ -13,7 +13,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/feed"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
@@ -35,7 +34,7 @@ type contact struct {
 	role   site.Role // empty if the last poll got no answer
 	err    error
 	lag    feed.Lag
-	limits *diagnosis.SiteLimits // nil until they are known
+	limits *protocol.SiteLimits // nil until they are known
 }
 
 // poll is one request for the source's revision. All reads that wait for it began before it.

@@ -15,8 +15,8 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/feed"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
@@ -336,8 +336,8 @@ func addDeletions(d site.Deletions, keys [][]byte, through int64) site.Deletions
 
 // describeDeletions returns nil if no deletion of the fenced etcd is missing here. Keys that were
 // deleted or written here since no longer count, as far as the record names them.
-func (s *Site) describeDeletions(r *site.Record) *diagnosis.MissedDeletions {
-	missed := &diagnosis.MissedDeletions{Count: r.Deleted.Count, HasGap: r.Deleted.HasGap}
+func (s *Site) describeDeletions(r *site.Record) *protocol.MissedDeletions {
+	missed := &protocol.MissedDeletions{Count: r.Deleted.Count, HasGap: r.Deleted.HasGap}
 	for _, key := range r.Deleted.Keys {
 		if s.findUnchanged(key, r.Fork) == nil {
 			missed.Count--

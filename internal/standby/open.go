@@ -12,7 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
@@ -126,7 +126,7 @@ func (s *Site) warnOfOpening(ctx context.Context, _ tenure) {
 		r, changed := s.watchRecord()
 		if opening := s.opening(r); opening != "" {
 			s.Logger.Warn("this standby is more open than its source", zap.String("reason", opening),
-				zap.String("advice", diagnosis.CloseStandbyAdvice))
+				zap.String("advice", protocol.CloseStandbyAdvice))
 			return
 		}
 		select {
@@ -136,12 +136,12 @@ func (s *Site) warnOfOpening(ctx context.Context, _ tenure) {
 	}
 }
 
-var errUnconfirmed = errors.New(diagnosis.AwaitsConfirmation)
+var errUnconfirmed = errors.New(protocol.AwaitsConfirmation)
 
 // openError is the reason for which a member fetches no copy of a source that is better protected.
 // opening is the result of describeOpening.
 func openError(opening string) error {
-	return fmt.Errorf("%s: %s. %s", diagnosis.TooOpen, opening, diagnosis.CloseStandbyAdvice)
+	return fmt.Errorf("%s: %s. %s", protocol.TooOpen, opening, protocol.CloseStandbyAdvice)
 }
 
 // confirmFirstCopy returns an error if an open standby must not get the data of the source at p. It

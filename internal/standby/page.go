@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -38,9 +38,9 @@ func clusterName(id uint64) string {
 }
 
 // Page describes both sites. It returns nil if the cluster is no site and has no standby.
-func (s *Site) Page() *diagnosis.SitePage {
+func (s *Site) Page() *protocol.SitePage {
 	r, now := s.State.Site(), time.Now()
-	page := &diagnosis.SitePage{
+	page := &protocol.SitePage{
 		Role: cmp.Or(r.Role, site.Primary), Since: r.Since, Fork: r.Fork, Aside: r.Aside,
 		Standbys: s.standbys.list(now), Missed: s.describeDeletions(r),
 		EtcdPassedFork: r.Role == site.Primary && r.Deleted.Through > r.Fork,
@@ -67,7 +67,7 @@ func (s *Site) Page() *diagnosis.SitePage {
 
 	c := &s.mu.contact
 	silence := max(now.Sub(cmp.Or(c.heard, r.Following.Mark.Time, r.Since)), 0)
-	page.Other = &diagnosis.OtherSite{
+	page.Other = &protocol.OtherSite{
 		Cluster: clusterName(r.Other.Cluster), Endpoints: r.Other.Endpoints, IsEtcd: r.Other.IsEtcd,
 		Role: c.role, SilentSeconds: silence.Seconds(), Error: describe(c.err),
 		RefusesLogin: remote.NeedsOtherLogin(c.err),
@@ -81,7 +81,7 @@ func (s *Site) Page() *diagnosis.SitePage {
 		lag = max(lag, silence)
 	}
 	f := &r.Following
-	page.Standby = &diagnosis.StandbyState{
+	page.Standby = &protocol.StandbyState{
 		Behind: max(behind, f.Mark.Revision-s.revision()), LagSeconds: lag.Seconds(),
 		NeedsCopy: f.NeedsCopy, Stopped: f.Stopped, IsRootOnly: f.IsRootOnly,
 		IsEmpty: f.IsEmpty, HasYielded: f.HasYielded,
@@ -89,16 +89,16 @@ func (s *Site) Page() *diagnosis.SitePage {
 		Copying: s.mu.work.copying, Compared: s.mu.work.compared,
 		Error:        describe(cmp.Or(s.mu.work.err, s.mu.work.usersErr)),
 		GatewayError: describe(s.mu.work.gatewayErr),
-		Risks:        diagnosis.TakeOverRisks(limits, *cmp.Or(c.limits, &limits), s.State.QuotaBytes()),
+		Risks:        protocol.TakeOverRisks(limits, *cmp.Or(c.limits, &limits), s.State.QuotaBytes()),
 		LockOuts:     lockOuts,
 	}
 	if errors.Is(c.err, errFencedByOther) {
 		page.Standby.Error = c.err.Error()
 	}
 	if successor := s.mu.work.successor; successor != nil && c.role == "" {
-		page.Successor = &diagnosis.OtherSite{Cluster: clusterName(successor.Cluster), Endpoints: successor.Endpoints}
+		page.Successor = &protocol.OtherSite{Cluster: clusterName(successor.Cluster), Endpoints: successor.Endpoints}
 	} else if f.IsSourceFenced {
-		page.Successor = &diagnosis.OtherSite{}
+		page.Successor = &protocol.OtherSite{}
 	}
 	return page
 }

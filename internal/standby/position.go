@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
@@ -19,7 +18,7 @@ import (
 type question struct {
 	From site.Address `json:"from"`
 	// Report is set if a standby asks its source.
-	Report *diagnosis.StandbyState `json:"report,omitempty"`
+	Report *protocol.StandbyState `json:"report,omitempty"`
 
 	WantsDetails  bool `json:"details,omitempty"`
 	WantsLeases   bool `json:"leases,omitempty"`   // only Dolmen sends them
@@ -34,9 +33,9 @@ type position struct {
 	Record   site.Record `json:"record"`
 
 	// The details. Index is the commit index, and 0 without details.
-	Index  uint64               `json:"index,omitempty"`
-	Voters []uint64             `json:"voters,omitempty"`
-	Limits diagnosis.SiteLimits `json:"limits,omitzero"`
+	Index  uint64              `json:"index,omitempty"`
+	Voters []uint64            `json:"voters,omitempty"`
+	Limits protocol.SiteLimits `json:"limits,omitzero"`
 	// HasEtcdFence is true after feed.SetFence. Members of Dolmen have it beside members of etcd.
 	HasEtcdFence bool     `json:"alarm,omitempty"`
 	Fences       []uint64 `json:"fences,omitempty"` // the member IDs of these alarms

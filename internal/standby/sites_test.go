@@ -28,7 +28,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
@@ -168,7 +167,7 @@ func (c *cluster) refuses(method protocol.SiteMethod, o protocol.SiteOrder, text
 	require.ErrorContains(c.t, err, text)
 }
 
-func (c *cluster) page() *diagnosis.SitePage {
+func (c *cluster) page() *protocol.SitePage {
 	req := must(http.NewRequest(http.MethodGet, c.endpoints[0]+protocol.StatusPath, nil))
 	req.SetBasicAuth("root", "pw")
 	req.Close = true
@@ -176,7 +175,7 @@ func (c *cluster) page() *diagnosis.SitePage {
 	require.NoError(c.t, err)
 	defer res.Body.Close()
 
-	var page diagnosis.StatusPage
+	var page protocol.StatusPage
 	require.NoError(c.t, json.NewDecoder(res.Body).Decode(&page))
 	return page.Site
 }

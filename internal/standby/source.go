@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
@@ -70,7 +69,7 @@ func refuse(format string, args ...any) error { return site.RoleError(fmt.Sprint
 func (s *Site) tellPosition(ctx context.Context, q question) (*position, error) {
 	r := s.State.Site()
 	if isThirdSite := r.Other.ID != q.From.ID; q.Report != nil && (r.IsWritable() || isThirdSite) {
-		s.standbys.record(diagnosis.KnownStandby{
+		s.standbys.record(protocol.KnownStandby{
 			Cluster: clusterName(q.From.Cluster), Endpoints: q.From.Endpoints, StandbyState: *q.Report,
 		}, time.Now())
 

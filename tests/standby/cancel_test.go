@@ -11,13 +11,13 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	sitestate "github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-func isStandby(p *diagnosis.SitePage) bool { return p.Role == sitestate.Standby }
+func isStandby(p *protocol.SitePage) bool { return p.Role == sitestate.Standby }
 
 // switchUntil begins a switch to site b, and cuts the link at a step. It reports whether the switch
 // was still at that step. hasStopped returns when the source has stopped its writes.
@@ -34,7 +34,7 @@ func switchUntil(w *world, s step, hasStopped func()) (isHit bool) {
 		hasStopped()
 	case switching:
 		hasStopped()
-		w.b.catchPage("notes the switch", func(p *diagnosis.SitePage) bool {
+		w.b.catchPage("notes the switch", func(p *protocol.SitePage) bool {
 			return p.Standby == nil || p.Standby.IsSwitching
 		})
 	case takenOver:

@@ -20,7 +20,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	sitestate "github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/tests/harness"
@@ -179,7 +178,7 @@ func (c *cluster) dolmen(args ...string) (output string) {
 }
 
 // awaitPages waits until a condition holds for the page of each running member.
-func (c *cluster) awaitPages(what string, holds func(*diagnosis.SitePage) bool) {
+func (c *cluster) awaitPages(what string, holds func(*protocol.SitePage) bool) {
 	c.w.t.Helper()
 	for _, m := range c.running() {
 		c.w.await(m.Name+" "+what, func(ctx context.Context) error { return m.checkPage(ctx, holds) })
@@ -188,7 +187,7 @@ func (c *cluster) awaitPages(what string, holds func(*diagnosis.SitePage) bool) 
 
 // catchPage returns the first running member for whose page a condition holds. It polls often
 // enough for states that last half a round trip.
-func (c *cluster) catchPage(what string, holds func(*diagnosis.SitePage) bool) *member {
+func (c *cluster) catchPage(what string, holds func(*protocol.SitePage) bool) *member {
 	c.w.t.Helper()
 	ctx, cancel := context.WithTimeout(c.w.t.Context(), patience)
 	var polling sync.WaitGroup
@@ -216,13 +215,13 @@ func (c *cluster) catchPage(what string, holds func(*diagnosis.SitePage) bool) *
 
 func (c *cluster) awaitRole(role sitestate.Role) {
 	c.w.t.Helper()
-	c.awaitPages("has the role "+string(role), func(p *diagnosis.SitePage) bool { return p.Role == role })
+	c.awaitPages("has the role "+string(role), func(p *protocol.SitePage) bool { return p.Role == role })
 }
 
 // awaitFollowing waits until the site is a standby with all writes from before the call.
 func (c *cluster) awaitFollowing() {
 	c.w.t.Helper()
-	c.awaitPages("follows", func(p *diagnosis.SitePage) bool {
+	c.awaitPages("follows", func(p *protocol.SitePage) bool {
 		return p.Standby != nil && !p.Standby.NeedsCopy && p.Standby.Stopped == "" && p.Other.Role == sitestate.Primary
 	})
 	for _, m := range c.running() {
@@ -298,7 +297,7 @@ func (m *member) client() *clientv3.Client {
 }
 
 // checkPage returns an error unless a member of Dolmen has a page for which a condition holds.
-func (m *member) checkPage(ctx context.Context, holds func(*diagnosis.SitePage) bool) error {
+func (m *member) checkPage(ctx context.Context, holds func(*protocol.SitePage) bool) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+protocol.StatusPath, nil)
 	if err != nil {
 		return err
@@ -313,7 +312,7 @@ func (m *member) checkPage(ctx context.Context, holds func(*diagnosis.SitePage) 
 	}
 	defer response.Body.Close()
 
-	var page diagnosis.StatusPage
+	var page protocol.StatusPage
 	if err := json.NewDecoder(response.Body).Decode(&page); err != nil {
 		return err
 	}

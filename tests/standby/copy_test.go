@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // A standby gets a whole copy although members die during it, and keeps its old data until then.
@@ -65,7 +65,7 @@ func TestInterruptedCopy(t *testing.T) {
 // awaitCopyStep returns the member that reports a step of a full copy.
 func (c *cluster) awaitCopyStep(step string) *member {
 	c.w.t.Helper()
-	return c.catchPage("reports a copy as "+step, func(p *diagnosis.SitePage) bool {
+	return c.catchPage("reports a copy as "+step, func(p *protocol.SitePage) bool {
 		return p.Standby != nil && strings.HasPrefix(p.Standby.Copying, step)
 	})
 }

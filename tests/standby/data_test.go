@@ -16,7 +16,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // copyLine is what the leader of a standby logs when it begins a full copy.
@@ -104,7 +104,7 @@ func (c *cluster) awaitEqual() {
 func (c *cluster) awaitBreak() {
 	c.w.t.Helper()
 	c.w.await(c.name+" notices the break", func(ctx context.Context) error {
-		return c.leader().checkPage(ctx, func(p *diagnosis.SitePage) bool { return p.Standby.Error != "" })
+		return c.leader().checkPage(ctx, func(p *protocol.SitePage) bool { return p.Standby.Error != "" })
 	})
 }
 

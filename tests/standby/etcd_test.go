@@ -14,7 +14,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	sitestate "github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
@@ -86,7 +86,7 @@ func TestStandbyOfEtcd(t *testing.T) {
 			w.a.compact(w.a.churn())
 			w.a.churn()
 			w.b.awaitEqual()
-			w.b.awaitPages("has compared", func(p *diagnosis.SitePage) bool { return !p.Standby.Compared.IsZero() })
+			w.b.awaitPages("has compared", func(p *protocol.SitePage) bool { return !p.Standby.Compared.IsZero() })
 		})
 	}
 }
@@ -96,7 +96,7 @@ func checkUsers(w *world) {
 	require.ErrorIs(w.t, w.b.readAsAlice("first", "/other"), rpctypes.ErrPermissionDenied)
 
 	w.a.changePasswordOfAlice("second")
-	w.b.awaitPages("serves only root", func(p *diagnosis.SitePage) bool { return p.Standby.IsRootOnly })
+	w.b.awaitPages("serves only root", func(p *protocol.SitePage) bool { return p.Standby.IsRootOnly })
 	w.link.Cut() // the users stay different
 	require.ErrorContains(w.t, w.b.readAsAlice("first", "/data/1"), "serves only root")
 	require.Equal(w.t, w.a.contents(), w.b.contents())
@@ -157,7 +157,7 @@ func checkShortBreaks(w *world) {
 	w.link.Cut()
 	w.b.awaitBreak()
 	w.a.churn()
-	w.b.awaitPages("is apart", func(p *diagnosis.SitePage) bool { return p.Other.SilentSeconds > 2*ttl })
+	w.b.awaitPages("is apart", func(p *protocol.SitePage) bool { return p.Other.SilentSeconds > 2*ttl })
 	require.Equal(w.t, before, w.b.contents())
 
 	w.link.Heal()
@@ -247,7 +247,7 @@ func TestEtcdReturns(t *testing.T) {
 
 	w.a.start()
 	w.link.Heal()
-	w.b.awaitPages("sees etcd", func(p *diagnosis.SitePage) bool { return p.Other.Role == sitestate.Primary })
+	w.b.awaitPages("sees etcd", func(p *protocol.SitePage) bool { return p.Other.Role == sitestate.Primary })
 	report, err := w.b.tryDolmen("status")
 	assert.Error(t, err)
 	assert.Contains(t, report, "dolmen cluster fence")
@@ -257,7 +257,7 @@ func TestEtcdReturns(t *testing.T) {
 	w.a.kill()
 	w.a.start()
 	w.a.requireRefusal(rpctypes.ErrNoSpace.Error())
-	w.b.awaitPages("sees the fence", func(p *diagnosis.SitePage) bool { return p.Other.Role == sitestate.Fenced })
+	w.b.awaitPages("sees the fence", func(p *protocol.SitePage) bool { return p.Other.Role == sitestate.Fenced })
 	require.Equal(t, taken, w.b.contents())
 	w.b.churn()
 }

@@ -19,7 +19,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/tests/harness"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
@@ -247,7 +247,7 @@ func TestFrozenInCopyWithoutGateway(t *testing.T) {
 		e.link.Heal()
 		e.b.start()
 		e.b.awaitEqual()
-		e.b.awaitPages("names the gateway", func(p *diagnosis.SitePage) bool {
+		e.b.awaitPages("names the gateway", func(p *protocol.SitePage) bool {
 			return p.Standby != nil && p.Standby.GatewayError != ""
 		})
 	})
@@ -291,7 +291,7 @@ func TestSmallBacklog(t *testing.T) {
 // awaitNeededQuota returns the flag that the standby asks etcd for.
 func (c *cluster) awaitNeededQuota() (flag string) {
 	c.w.t.Helper()
-	c.awaitPages("names a quota", func(p *diagnosis.SitePage) bool {
+	c.awaitPages("names a quota", func(p *protocol.SitePage) bool {
 		if p.Standby != nil {
 			flag = regexp.MustCompile(`--quota-backend-bytes=\d+`).FindString(p.Standby.Error)
 		}

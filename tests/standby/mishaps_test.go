@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	sitestate "github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/tests/harness"
@@ -112,7 +112,7 @@ func TestTwoStandbys(t *testing.T) {
 				second.awaitStatus("Another site has taken over")
 			}
 			w.a.kill()
-			second.awaitPages("is alone", func(p *diagnosis.SitePage) bool { return p.Other.SilentSeconds > 6 })
+			second.awaitPages("is alone", func(p *protocol.SitePage) bool { return p.Other.SilentSeconds > 6 })
 			require.NotContains(t, second.awaitStatus("Another site has taken over"), "--accept-data-loss")
 		})
 	}

@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
@@ -78,7 +78,7 @@ func (m mishap) check(t *testing.T, server, tool string) {
 	}
 
 	w.link.Heal()
-	hasStopped := func(p *diagnosis.SitePage) bool { return p.Standby.Stopped != "" }
+	hasStopped := func(p *protocol.SitePage) bool { return p.Standby.Stopped != "" }
 	w.b.awaitPages("stops following", hasStopped)
 	w.b.members[0].awaitLog("dolmen cluster follow")
 	w.b.kill()

@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	sitestate "github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
@@ -73,7 +73,7 @@ func TestMixedSource(t *testing.T) {
 
 	// The entry of a fence would stop that member too.
 	takeOverInPartition(w.b)
-	w.b.awaitPages("reports two writable sites", func(p *diagnosis.SitePage) bool {
+	w.b.awaitPages("reports two writable sites", func(p *protocol.SitePage) bool {
 		return p.Other.Role == sitestate.Primary && p.Other.Error != ""
 	})
 	w.a.churn()

@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
@@ -29,7 +29,7 @@ func TestRoomForCopy(t *testing.T) {
 	t.Cleanup(func() { require.NoError(t, unix.Unmount(volume, unix.MNT_DETACH)) })
 	e.b.launch()
 	var missing int64
-	e.b.awaitPages("lacks room", func(p *diagnosis.SitePage) bool {
+	e.b.awaitPages("lacks room", func(p *protocol.SitePage) bool {
 		if p.Standby != nil {
 			_, rest, _ := strings.Cut(p.Standby.Error, "the copy needs ")
 			fmt.Sscanf(rest, "%d MiB more", &missing)

@@ -15,7 +15,7 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	sitestate "github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
 )
@@ -89,8 +89,8 @@ func TestInterruptedSwitches(t *testing.T) {
 func interruptSwitch(to *cluster, s step, v victim) (isHit bool) {
 	w, from := to.w, to.other()
 	sourceLeader, standbyLeader := from.leader(), to.leader()
-	isPrimary := func(p *diagnosis.SitePage) bool { return p.Role == sitestate.Primary }
-	isUnaware := func(p *diagnosis.SitePage) bool { return isStandby(p) && !p.Standby.IsSwitching }
+	isPrimary := func(p *protocol.SitePage) bool { return p.Role == sitestate.Primary }
+	isUnaware := func(p *protocol.SitePage) bool { return isStandby(p) && !p.Standby.IsSwitching }
 
 	// The member that works on the command is the one that may die.
 	command := w.startDolmen([]string{standbyLeader.url()}, "cluster", "take-over", "--yes")
@@ -105,7 +105,7 @@ func interruptSwitch(to *cluster, s step, v victim) (isHit bool) {
 		from.catchPage("yields", isStandby)
 		isAtStep = isUnaware
 	case switching:
-		to.catchPage("notes the switch", func(p *diagnosis.SitePage) bool { return !isUnaware(p) })
+		to.catchPage("notes the switch", func(p *protocol.SitePage) bool { return !isUnaware(p) })
 		isAtStep = isStandby
 	case takenOver:
 		witness = to.catchPage("takes over", isPrimary)

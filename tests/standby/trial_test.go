@@ -16,6 +16,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/tests/harness"
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
@@ -260,7 +261,7 @@ func TestUnrelatedEtcdAtOldSite(t *testing.T) {
 	require.ErrorContains(t, err, "another cluster")
 	w.a.put("k", "v")
 
-	w.b.awaitPages("sees it", func(p *diagnosis.SitePage) bool {
+	w.b.awaitPages("sees it", func(p *protocol.SitePage) bool {
 		return strings.Contains(p.Other.Error, "another cluster")
 	})
 	problem := w.awaitProblem("old-site-silent", w.b.urls()...)

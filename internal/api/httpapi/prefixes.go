@@ -8,7 +8,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
@@ -40,7 +39,7 @@ func (p *Prefixes) installHandlers(mux *Mux, cfg Config, metrics prometheus.Gath
 // fires.
 func hidePrefixes(families []*dto.MetricFamily) {
 	for _, f := range families {
-		if f.GetName() != diagnosis.PrefixShareMetric {
+		if f.GetName() != protocol.PrefixShareMetric {
 			continue
 		}
 		fullest := slices.MaxFunc(f.GetMetric(), func(a, b *dto.Metric) int {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"net/http"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
@@ -34,7 +33,7 @@ func (c *Client) TakeFullBackup(ctx context.Context) (full protocol.TakenFull, e
 func (c *Client) leaveReplica(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, StatusTimeout)
 	defer cancel()
-	var page diagnosis.StatusPage
+	var page protocol.StatusPage
 	if len(c.URLs) == 0 || c.GetJSON(ctx, c.URLs[0]+protocol.StatusPath, &page) != nil || !page.IsReplica() {
 		return false
 	}

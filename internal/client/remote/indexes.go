@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // The metrics from which the lag of a member follows.
@@ -31,7 +32,7 @@ func (c *Client) alignIndexes(ctx context.Context, answers []diagnosis.Answer) {
 	for _, a := range answers {
 		switch {
 		case !a.Metrics.Value(commitMetric).IsKnown():
-		case a.Metrics.Value(diagnosis.ReplicaMetric) > 0:
+		case a.Metrics.Value(protocol.ReplicaMetric) > 0:
 			replicas = append(replicas, a)
 		default:
 			asked = append(asked, a)
@@ -67,7 +68,7 @@ func (c *Client) alignIndexes(ctx context.Context, answers []diagnosis.Answer) {
 	}
 }
 
-func findHighestCommit(answers []diagnosis.Answer) (highest diagnosis.Number) {
+func findHighestCommit(answers []diagnosis.Answer) (highest protocol.Number) {
 	for _, a := range answers {
 		highest = max(highest, a.Metrics.Value(commitMetric))
 	}

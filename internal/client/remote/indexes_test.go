@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // TestIndexesOfOneMoment: the leader was asked 200 writes before its followers, of which one lags.
@@ -18,10 +19,10 @@ func TestIndexesOfOneMoment(t *testing.T) {
 	const first, later, now = 1000, 1200, 1500
 	for name, test := range map[string]struct {
 		fails bool
-		want  []diagnosis.Number
+		want  []protocol.Number
 	}{
-		"all answer again": {false, []diagnosis.Number{0, 0, 50}},
-		"one does not":     {true, []diagnosis.Number{200, 0, 50}},
+		"all answer again": {false, []protocol.Number{0, 0, 50}},
+		"one does not":     {true, []protocol.Number{200, 0, 50}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var answers []diagnosis.Answer
@@ -46,7 +47,7 @@ func TestIndexesOfOneMoment(t *testing.T) {
 			}
 
 			(&Client{HTTP: &http.Client{}}).alignIndexes(t.Context(), answers)
-			lags := make([]diagnosis.Number, len(answers))
+			lags := make([]protocol.Number, len(answers))
 			for _, m := range diagnosis.NewCluster(answers, time.Now()).Members {
 				lags[m.ID[0]-'1'] = m.Lag
 			}

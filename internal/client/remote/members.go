@@ -14,7 +14,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -253,7 +252,7 @@ func (c *Client) queryMember(ctx context.Context, etcd *clientv3.Client, s *Memb
 			Errors:   status.Errors,
 		}
 		s.Kind, s.Sealed = c.detectKind(ctx, u)
-		var page diagnosis.StatusPage
+		var page protocol.StatusPage
 		if s.Kind == Dolmen && c.GetJSON(ctx, u+protocol.StatusPath, &page) == nil {
 			s.Faults = page.Faults
 		}

@@ -10,7 +10,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -85,8 +84,8 @@ func (c *Client) FetchTop(ctx context.Context) (*telemetry.TopPage, error) {
 
 // FetchPrefixes returns the page of the first member that has one. All members have the same keys,
 // so their pages are not added.
-func (c *Client) FetchPrefixes(ctx context.Context) (*diagnosis.PrefixPage, error) {
-	page := &diagnosis.PrefixPage{}
+func (c *Client) FetchPrefixes(ctx context.Context) (*protocol.PrefixPage, error) {
+	page := &protocol.PrefixPage{}
 	err := c.RequestJSON(ctx, http.MethodGet, protocol.PrefixesPath, nil, page)
 	return page, err
 }

@@ -48,7 +48,7 @@ func TestSurveyOfManyReplicas(t *testing.T) {
 	var asked atomic.Int32
 	var allAsked sync.WaitGroup
 	allAsked.Add(replicas)
-	page := &diagnosis.StatusPage{Member: "1", Members: []diagnosis.ListedMember{{ID: 1, Name: "voter"}}}
+	page := &protocol.StatusPage{Member: "1", Members: []protocol.ListedMember{{ID: 1, Name: "voter"}}}
 	for n := range replicas {
 		replica := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if r.URL.Path == "/metrics" {
@@ -59,7 +59,7 @@ func TestSurveyOfManyReplicas(t *testing.T) {
 			w.WriteHeader(http.StatusServiceUnavailable)
 		}))
 		t.Cleanup(replica.Close)
-		page.Members = append(page.Members, diagnosis.ListedMember{
+		page.Members = append(page.Members, protocol.ListedMember{
 			ID: replicaID(n), Name: fmt.Sprint("r", n), ClientURLs: []string{replica.URL}, IsLearner: true,
 		})
 	}
@@ -84,18 +84,18 @@ func TestReplicaKeepsItsLag(t *testing.T) {
 	defer voter.Close()
 	answer := func(address string, id uint64, index, isReplica float64) diagnosis.Answer {
 		return diagnosis.Answer{Address: address, ID: fmt.Sprintf("%x", id), Metrics: diagnosis.NewMetrics(
-			map[string]float64{commitMetric: index, appliedMetric: index, diagnosis.ReplicaMetric: isReplica})}
+			map[string]float64{commitMetric: index, appliedMetric: index, protocol.ReplicaMetric: isReplica})}
 	}
 	answers := []diagnosis.Answer{
 		answer("", replicaID(1), 150, 1), answer(voter.URL, 1, 100, 0), answer(voter.URL, 2, 200, 0),
 	}
 
 	(&Client{HTTP: &http.Client{}}).alignIndexes(t.Context(), answers)
-	var lags []diagnosis.Number
+	var lags []protocol.Number
 	for _, m := range diagnosis.NewCluster(answers, time.Now()).Members {
 		lags = append(lags, m.Lag)
 	}
-	require.Equal(t, []diagnosis.Number{50, 0, 0}, lags)
+	require.Equal(t, []protocol.Number{50, 0, 0}, lags)
 }
 
 func TestBackupThroughReplica(t *testing.T) {
@@ -106,9 +106,9 @@ func TestBackupThroughReplica(t *testing.T) {
 	for id, isReplica := range map[uint64]bool{replicaID(1): true, 2: false} {
 		url := servePages(t, map[string]any{
 			protocol.BackupStatusPath: protocol.BackupStatus{},
-			protocol.StatusPath: diagnosis.StatusPage{
+			protocol.StatusPath: protocol.StatusPage{
 				Member: fmt.Sprintf("%x", id), Voters: []string{"1"},
-				Members: []diagnosis.ListedMember{{ID: 1, ClientURLs: []string{voter}}},
+				Members: []protocol.ListedMember{{ID: 1, ClientURLs: []string{voter}}},
 			},
 		})
 		status, err := newClientAt(t, url).FetchBackupStatus(t.Context())

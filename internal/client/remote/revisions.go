@@ -109,7 +109,7 @@ func (s *surveyor) readRevision(ctx context.Context, conn *grpc.ClientConn, m *d
 	}
 
 	if m.Page != nil {
-		var page diagnosis.StatusPage
+		var page protocol.StatusPage
 		switch err := s.anonymous.GetJSON(ctx, m.OwnAddress+protocol.StatusPath, &page); {
 		case err != nil:
 			return 0, err

@@ -59,13 +59,13 @@ func (s *Survey) probe(ctx context.Context, m *diagnosis.Member) (p diagnosis.Pr
 // no member has issued, which succeeds only while authentication is off. A read without a token
 // would prove nothing, because the operator's certificate may name a user. The request AuthStatus
 // is not used, because it adds an entry to the raft log.
-func (s *Survey) probeAuthentication(ctx context.Context, url string) diagnosis.Exposure {
+func (s *Survey) probeAuthentication(ctx context.Context, url string) protocol.Exposure {
 	withBadToken := s.access.WithoutUser()
 	withBadToken.Endpoints = []string{url}
 	withBadToken.Token = protocol.StatusMark // a fixed text that is no valid token
 	client, err := withBadToken.Connect()
 	if err != nil {
-		return diagnosis.Unknown
+		return protocol.Unknown
 	}
 	defer func() { _ = client.Close() }() // no request is in flight
 
@@ -77,11 +77,11 @@ func (s *Survey) probeAuthentication(ctx context.Context, url string) diagnosis.
 	})
 	switch {
 	case err == nil:
-		return diagnosis.Open
+		return protocol.Open
 	case rpcerr.IsAboutUser(err):
-		return diagnosis.Closed
+		return protocol.Closed
 	}
-	return diagnosis.Unknown
+	return protocol.Unknown
 }
 
 // peerPortAnswers reports whether a peer URL tells its version on a connection with this

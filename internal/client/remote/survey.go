@@ -367,7 +367,7 @@ func (s *surveyor) readStatusPage(ctx context.Context, a *diagnosis.Answer) erro
 	if s.WithSamples {
 		url += "?" + protocol.SamplesParameter
 	}
-	page := &diagnosis.StatusPage{}
+	page := &protocol.StatusPage{}
 	if err := client.GetJSON(ctx, url, page); err != nil {
 		return err
 	}
@@ -499,7 +499,7 @@ func readStatus(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer)
 		"etcd_server_has_leader":                asGauge(st.GetLeader() != 0),
 		"etcd_server_is_leader":                 asGauge(st.GetLeader() == st.GetHeader().GetMemberId()),
 		"etcd_server_is_learner":                asGauge(st.GetIsLearner()),
-		diagnosis.ReplicaMetric:                 asGauge(isReplica),
+		protocol.ReplicaMetric:                  asGauge(isReplica),
 		"etcd_server_proposals_committed_total": float64(st.GetRaftIndex()),
 		"etcd_server_proposals_applied_total":   float64(st.GetRaftAppliedIndex()),
 	})

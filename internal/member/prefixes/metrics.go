@@ -6,7 +6,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // maxSeries is the number of prefixes that metrics name.
@@ -16,9 +16,9 @@ const maxSeries = 20
 func (t *Tracker) Collectors() []prometheus.Collector {
 	all := []prometheus.Collector{
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: diagnosis.PrefixRulesMetric, Help: "Rules in --prefix-limits.",
+			Name: protocol.PrefixRulesMetric, Help: "Rules in --prefix-limits.",
 		}, func() float64 { return float64(len(t.live.Load().PrefixLimits.List())) }),
-		shareCollector{t, prometheus.NewDesc(diagnosis.PrefixShareMetric,
+		shareCollector{t, prometheus.NewDesc(protocol.PrefixShareMetric,
 			"How full a prefix is: the used share of its byte limit or key limit, whichever share is higher. Only "+
 				"the 20 fullest prefixes are reported. If all shares are 0, there is one series with an empty label.",
 			[]string{"prefix"}, nil)},
@@ -52,7 +52,7 @@ func (c shareCollector) Collect(out chan<- prometheus.Metric) {
 	var all []series
 	if tab := c.tracker.current.Load(); tab != nil && tab.rules != nil {
 		for g := range tab.groups {
-			u := diagnosis.PrefixUsage{Bytes: g.bytes.Load(), Keys: g.keys.Load(), Limit: g.limit}
+			u := protocol.PrefixUsage{Bytes: g.bytes.Load(), Keys: g.keys.Load(), Limit: g.limit}
 			if share := u.Share(); share > 0 {
 				all = append(all, series{g, share})
 			}

@@ -4,8 +4,8 @@ import (
 	"fmt"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
@@ -69,7 +69,7 @@ func (t *table) refuse(p *limitedPut, k kind, has, added int64) *LimitError {
 // It must make room for them. It must also be worth the history that it destroys, by the rule that
 // "dolmen status" uses.
 func isCompactionEnough(limit *prefix.Limit, has mvcc.Usage, added int64) bool {
-	u := diagnosis.PrefixUsage{Bytes: has.Bytes, OldBytes: has.OldBytes, Keys: has.Keys, Limit: limit}
+	u := protocol.PrefixUsage{Bytes: has.Bytes, OldBytes: has.OldBytes, Keys: has.Keys, Limit: limit}
 	return u.GainsByCompaction() && has.Bytes-has.OldBytes+added <= limit.Bytes
 }
 

@@ -9,8 +9,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 const (
@@ -125,16 +125,16 @@ func (g *group) label() string {
 
 // Page returns the usage of each prefix that has data, the largest first. It leaves the field
 // Member of the result empty.
-func (t *Tracker) Page() *diagnosis.PrefixPage {
+func (t *Tracker) Page() *protocol.PrefixPage {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	tab := t.current.Load()
 
 	// The lists are never nil, so that JSON has [] for them instead of null.
-	page := &diagnosis.PrefixPage{
+	page := &protocol.PrefixPage{
 		Counting: !t.hasWantedRules(tab),
 		Rules:    append([]prefix.Rule{}, t.live.Load().PrefixLimits.List()...),
-		Prefixes: []diagnosis.PrefixUsage{},
+		Prefixes: []protocol.PrefixUsage{},
 	}
 	if tab == nil { // the keys are not counted yet
 		return page
@@ -157,7 +157,7 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 			// A rule's root group counts the keys of all its prefixes for which the table has no
 			// room. These prefixes share one limit, so the row is marked as Shared.
 			isRootOfRule := shown.parent == nil && shown.limit != nil
-			page.Prefixes = append(page.Prefixes, diagnosis.PrefixUsage{
+			page.Prefixes = append(page.Prefixes, protocol.PrefixUsage{
 				Prefix: shown.label(), Shared: isRootOfRule, Limit: shown.limit,
 			})
 		}
@@ -177,7 +177,7 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 		u.Full = g.isFull(u.Share())
 	}
 
-	slices.SortFunc(page.Prefixes, func(a, b diagnosis.PrefixUsage) int {
+	slices.SortFunc(page.Prefixes, func(a, b protocol.PrefixUsage) int {
 		return cmp.Or(cmp.Compare(b.Bytes, a.Bytes), cmp.Compare(a.Prefix, b.Prefix))
 	})
 	page.Tracked = len(page.Prefixes)
@@ -218,5 +218,5 @@ func (t *table) unmatchedPatterns() (patterns []string) {
 // bytes, so a group is also full if it is near this limit and the last refused ones do not fit.
 func (g *group) isFull(share float64) bool {
 	return share >= 1 ||
-		share >= diagnosis.PrefixWarningShare && g.limit.Bytes > 0 && g.bytes.Load()+g.wanted.Load() > g.limit.Bytes
+		share >= protocol.PrefixWarningShare && g.limit.Bytes > 0 && g.bytes.Load()+g.wanted.Load() > g.limit.Bytes
 }

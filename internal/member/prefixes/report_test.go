@@ -2,12 +2,14 @@ package prefixes
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // TestWritesAndGrowth: both are measured without any rule, and begin at the count.
@@ -64,16 +66,25 @@ func TestMetrics(t *testing.T) {
 	m := newMember(t, "/*/=4keys")
 	registry := prometheus.NewPedanticRegistry()
 	registry.MustRegister(m.Collectors()...)
-	gather := func() diagnosis.Metrics {
+	// gather returns the values of a metric by the value of their only label.
+	gather := func(name string) map[string]float64 {
 		families, err := registry.Gather()
 		require.NoError(t, err)
-		all := diagnosis.Metrics{}
+		values := map[string]float64{}
 		for _, f := range families {
-			all[f.GetName()] = f
+			for _, series := range f.GetMetric() {
+				label := ""
+				for _, l := range series.GetLabel() {
+					label = l.GetValue()
+				}
+				if f.GetName() == name {
+					values[label] = series.GetGauge().GetValue() + series.GetCounter().GetValue()
+				}
+			}
 		}
-		return all
+		return values
 	}
-	require.EqualValues(t, 0, gather().Value(diagnosis.PrefixShareMetric))
+	require.Equal(t, []float64{0}, slices.Collect(maps.Values(gather(protocol.PrefixShareMetric))))
 
 	for i := range 100 {
 		m.apply(put(fmt.Sprintf("/t%d/k", i), 1))
@@ -81,11 +92,10 @@ func TestMetrics(t *testing.T) {
 	for i := range 5 {
 		_ = m.write(put(fmt.Sprint("/\xff/", i), 1))
 	}
-	all := gather()
-	require.Len(t, all[diagnosis.PrefixShareMetric].GetMetric(), maxSeries)
-	require.EqualValues(t, 1, all.Value(diagnosis.PrefixShareMetric, "prefix", `/\xff/`))
-	require.EqualValues(t, 1, all.Value(diagnosis.PrefixRulesMetric))
-	require.EqualValues(t, 1, all.Value("dolmen_prefix_refused_total", "limit", "keys"))
+	require.Len(t, gather(protocol.PrefixShareMetric), maxSeries)
+	require.EqualValues(t, 1, gather(protocol.PrefixShareMetric)[`/\xff/`])
+	require.EqualValues(t, 1, gather(protocol.PrefixRulesMetric)[""])
+	require.EqualValues(t, 1, gather("dolmen_prefix_refused_total")["keys"])
 }
 
 // TestUnmatchedRules: the page names the rules that protect nothing.

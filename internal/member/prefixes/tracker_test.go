@@ -21,12 +21,12 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/live"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
 	"github.com/dolmen-io/dolmen/internal/engine/pebble"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
@@ -170,7 +170,7 @@ func (m *testMember) finishRemoval() {
 }
 
 // row returns the row of the page for a prefix.
-func (m *testMember) row(name string) diagnosis.PrefixUsage {
+func (m *testMember) row(name string) protocol.PrefixUsage {
 	page := m.Page()
 	for _, u := range page.Prefixes {
 		if u.Prefix == name {
@@ -178,7 +178,7 @@ func (m *testMember) row(name string) diagnosis.PrefixUsage {
 		}
 	}
 	require.Failf(m.t, "no such prefix", "%s: %+v", name, page.Prefixes)
-	return diagnosis.PrefixUsage{}
+	return protocol.PrefixUsage{}
 }
 
 func (m *testMember) labels() (all []string) {
@@ -431,8 +431,8 @@ func TestRulesChange(t *testing.T) {
 	require.Error(t, m.write(put("/b/2", 1)))
 
 	m.StateReplaced()
-	require.Equal(t, &diagnosis.PrefixPage{
-		Counting: true, Rules: m.live.Load().PrefixLimits.List(), Prefixes: []diagnosis.PrefixUsage{},
+	require.Equal(t, &protocol.PrefixPage{
+		Counting: true, Rules: m.live.Load().PrefixLimits.List(), Prefixes: []protocol.PrefixUsage{},
 	}, m.Page())
 }
 

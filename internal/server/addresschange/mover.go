@@ -14,10 +14,10 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -119,13 +119,13 @@ func (v *Mover) CheckNoCopy(ctx context.Context) error {
 }
 
 // Describe returns the member's move for the status page, nil if there is none.
-func (v *Mover) Describe(isUser bool) *diagnosis.Move {
-	move := diagnosis.Move{URL: v.newURL.Load().(string), Obstacle: v.obstacle.Load().(string)}
+func (v *Mover) Describe(isUser bool) *protocol.Move {
+	move := protocol.Move{URL: v.newURL.Load().(string), Obstacle: v.obstacle.Load().(string)}
 	switch {
 	case move.URL == "":
 		return nil
 	case !isUser:
-		return &diagnosis.Move{}
+		return &protocol.Move{}
 	}
 	return &move
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -106,7 +106,7 @@ func TestForgottenFlag(t *testing.T) {
 		require.Nil(t, m.Describe(true), "the member has not moved")
 		m.newURL.Store(newURL)
 		require.NotEmpty(t, m.Describe(true).Obstacle)
-		require.Equal(t, &diagnosis.Move{}, m.Describe(false), "only users see addresses")
+		require.Equal(t, &protocol.Move{}, m.Describe(false), "only users see addresses")
 	})
 	t.Run("the cluster works without it", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {

@@ -22,7 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/confchange"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -47,7 +47,7 @@ type Config struct {
 	Fail func(error)
 
 	// SharedSettings returns a new map with the settings that must be equal on all members.
-	SharedSettings func() diagnosis.Settings
+	SharedSettings func() protocol.Settings
 }
 
 // Recorder records the events of the member itself in Log.

@@ -17,7 +17,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/confchange"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/statetest"
@@ -47,7 +47,7 @@ func (m *testMember) run(level string, during func(*Recorder)) (events []audit.E
 	r, err := Open(Config{
 		Logger: zap.NewNop(), Flags: &m.flags, Live: live.New(settings), State: m.store.State,
 		Files: files.Unsynced(), RequestTimeout: time.Minute,
-		SharedSettings: func() diagnosis.Settings { return diagnosis.Settings{} },
+		SharedSettings: func() protocol.Settings { return protocol.Settings{} },
 	})
 	require.NoError(m.t, err)
 	during(r)

@@ -16,7 +16,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -28,7 +27,7 @@ type Recorder struct {
 	Engine engineRecorder
 	Leases leaseRecorder
 	// Sampler has the last hour, for the charts of the console.
-	Sampler diagnosis.Sampler
+	Sampler Sampler
 
 	requests, applied, ranges *durations
 	turns                     prometheus.Histogram

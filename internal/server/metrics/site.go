@@ -5,7 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -13,10 +13,10 @@ import (
 type addSeries = func(value float64, labels ...string)
 
 // addSite adds the metrics of two sites. A cluster without a second site has only its role.
-func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
-	gauge := func(name, help string, series func(*diagnosis.SitePage, addSeries), labels ...string) {
+func (m *metricSet) addSite(page func() *protocol.SitePage) {
+	gauge := func(name, help string, series func(*protocol.SitePage, addSeries), labels ...string) {
 		m.add(seriesCollector{prometheus.NewDesc(name, help, labels, nil), func(add addSeries) {
-			series(cmp.Or(page(), &diagnosis.SitePage{Role: site.Primary}), add)
+			series(cmp.Or(page(), &protocol.SitePage{Role: site.Primary}), add)
 		}})
 	}
 
@@ -24,11 +24,11 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 		"1 for the role of this site (cluster) in disaster recovery, 0 for the other roles. The roles are "+
 			"primary, standby, fenced (a former primary, now read-only) and drill (a standby made writable for a "+
 			"test).",
-		func(p *diagnosis.SitePage, add addSeries) { addRoles(p.Role, add) }, "role")
+		func(p *protocol.SitePage, add addSeries) { addRoles(p.Role, add) }, "role")
 	gauge("dolmen_site_other_role",
 		"1 for the role of the other site. For a standby, the other site is its primary. After a failover, the other "+
 			"site is the former primary. All series are 0 without contact.",
-		func(p *diagnosis.SitePage, add addSeries) {
+		func(p *protocol.SitePage, add addSeries) {
 			if p.Other != nil {
 				addRoles(p.Other.Role, add)
 			}
@@ -36,7 +36,7 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 	gauge("dolmen_site_silent_seconds",
 		"Time since the other site last answered this member. Ignore the value if this site's role is fenced or "+
 			"drill, because it then does not poll the other site.",
-		func(p *diagnosis.SitePage, add addSeries) {
+		func(p *protocol.SitePage, add addSeries) {
 			if p.Other != nil {
 				add(p.Other.SilentSeconds, p.Other.Cluster)
 			}
@@ -44,7 +44,7 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 	gauge("dolmen_site_missed_deletions",
 		"After a switchover from etcd, clients can still delete keys in etcd. Those deletions are not replicated. The "+
 			"metric counts the keys that were deleted in etcd, but still exist in this cluster.",
-		func(p *diagnosis.SitePage, add addSeries) {
+		func(p *protocol.SitePage, add addSeries) {
 			count := 0
 			if p.Missed != nil {
 				count = max(p.Missed.Count, 1) // 0 after a gap in etcd's history
@@ -55,7 +55,7 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 	gauge("dolmen_standby_silent_seconds",
 		"Time since a standby last polled this member. The standby may be polling another member instead, so use "+
 			"the minimum over all members.",
-		func(p *diagnosis.SitePage, add addSeries) {
+		func(p *protocol.SitePage, add addSeries) {
 			for _, s := range p.Standbys {
 				add(s.SilentSeconds, s.Cluster)
 			}
@@ -63,13 +63,13 @@ func (m *metricSet) addSite(page func() *diagnosis.SitePage) {
 	gauge("dolmen_standby_lag_seconds",
 		"Time since a standby last had all changes of its primary. The standby reports it with site=self. One member "+
 			"of the primary reports it too, with the standby's cluster ID in that label.",
-		func(p *diagnosis.SitePage, add addSeries) {
+		func(p *protocol.SitePage, add addSeries) {
 			for name, s := range currentStandbys(p) {
 				add(s.LagSeconds, name)
 			}
 		}, "site")
 	gauge("dolmen_standby_behind_revisions", "Revisions by which a standby is known to be behind its primary.",
-		func(p *diagnosis.SitePage, add addSeries) {
+		func(p *protocol.SitePage, add addSeries) {
 			for name, s := range currentStandbys(p) {
 				add(float64(s.Behind), name)
 			}
@@ -88,7 +88,7 @@ func addRoles(current site.Role, add addSeries) {
 	}
 }
 
-func addConditions(p *diagnosis.SitePage, add addSeries) {
+func addConditions(p *protocol.SitePage, add addSeries) {
 	for name, s := range currentStandbys(p) {
 		add(boolValue(s.NeedsCopy), name, "needs_copy")
 		add(boolValue(s.Error != ""), name, "failing")
@@ -101,8 +101,8 @@ func addConditions(p *diagnosis.SitePage, add addSeries) {
 
 // currentStandbys returns the states of standbys by their label. It omits outdated reports, which
 // would keep an alert firing after the standby has turned to another member.
-func currentStandbys(p *diagnosis.SitePage) map[string]*diagnosis.StandbyState {
-	all := map[string]*diagnosis.StandbyState{}
+func currentStandbys(p *protocol.SitePage) map[string]*protocol.StandbyState {
+	all := map[string]*protocol.StandbyState{}
 	if p.Standby != nil {
 		all["self"] = p.Standby
 	}

@@ -7,7 +7,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/dolmen-io/dolmen/internal/base/machine"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // largeFileBytes is more than a segment of the raft log or a table of an engine.
@@ -28,7 +29,7 @@ func (m *metricSet) addTolerance(s *Sources) {
 		})
 	m.addGaugeFunc("dolmen_failure_tolerance_possible",
 		"Number of failures that the cluster survives if all voters are healthy: 1 with three voters, 2 with five.",
-		func() float64 { return float64(diagnosis.Voters{Count: len(s.Consensus.Status().Voters)}.Possible()) })
+		func() float64 { return float64(membership.Voters{Count: len(s.Consensus.Status().Voters)}.Possible()) })
 
 	m.add(seriesCollector{
 		prometheus.NewDesc("dolmen_disk_fault",
@@ -38,7 +39,7 @@ func (m *metricSet) addTolerance(s *Sources) {
 			[]string{"fault"}, nil),
 		func(add func(float64, ...string)) {
 			cause := s.Disks.Usage().Cause
-			for _, fault := range diagnosis.DiskFaults() {
+			for _, fault := range protocol.DiskFaults() {
 				add(boolValue(fault == cause), fault)
 			}
 		},

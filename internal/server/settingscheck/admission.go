@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -60,7 +59,7 @@ func (c *Checker) AskLearnerTerms(ctx context.Context) member.LearnerTerms {
 }
 
 // learnerLimitOf returns the --max-learners in the settings of a member. etcd reports none.
-func learnerLimitOf(s diagnosis.Settings) (limit int, isKnown bool) {
+func learnerLimitOf(s protocol.Settings) (limit int, isKnown bool) {
 	text, isReported := s["max-learners"]
 	if isReported && text == "" {
 		return config.Default().MaxLearners, true

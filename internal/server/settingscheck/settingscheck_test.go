@@ -12,7 +12,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/base/release"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -53,7 +52,7 @@ func (all cluster) Settings(_ context.Context, m membership.Member, settings any
 	if all[m.ID] == nil {
 		return errors.New("no answer")
 	}
-	*settings.(*diagnosis.Settings) = all[m.ID].Own()
+	*settings.(*protocol.Settings) = all[m.ID].Own()
 	return nil
 }
 

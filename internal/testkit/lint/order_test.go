@@ -13,7 +13,7 @@ import (
 // folder and of later ones.
 var order = strings.Fields(
 	`cmd testkit tools etcd embed server standby api rpc snapshots peers member consensus datadir backup etcdfile wal
-	config audit concurrency client protocol diagnosis kubernetes telemetry prefix state engine certs watch request
+	config audit concurrency client diagnosis protocol kubernetes telemetry prefix state engine certs watch request
 	base`)
 
 func TestImportsFollowTheOrder(t *testing.T) {

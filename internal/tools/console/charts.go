@@ -10,7 +10,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // chart is a value over time, as paths of SVG.
@@ -26,17 +26,17 @@ const chartWidth, chartHeight = 360, 100
 // drawCharts returns the charts of a cluster's samples, and how many minutes they cover. The
 // samples must be sorted oldest first. The charts end at the newest one. drawCharts drops the
 // samples before the start of the charts in place, so the caller must not use the slice afterwards.
-func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes int) {
+func (r *reader) drawCharts(samples []protocol.Sample) (charts []chart, minutes int) {
 	if len(samples) == 0 {
 		return nil, 0
 	}
 	end := samples[len(samples)-1].Time
 	minutes = chooseSpan(end - samples[0].Time)
 	begin := end - int64(60*minutes)
-	samples = slices.DeleteFunc(samples, func(s diagnosis.Sample) bool { return s.Time < begin })
+	samples = slices.DeleteFunc(samples, func(s protocol.Sample) bool { return s.Time < begin })
 
 	draw := func(
-		title string, value func(diagnosis.Sample) float64,
+		title string, value func(protocol.Sample) float64,
 		chooseTop func(float64) float64, format func(float64) string,
 	) chart {
 		highest := 0.0
@@ -46,15 +46,15 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 		top := chooseTop(highest)
 		c := chart{Title: title, Last: format(value(samples[len(samples)-1])), Top: format(top)}
 		// In SVG, y grows downwards. So the value top is at y = 0, and the value 0 at chartHeight.
-		c.Line, c.Area = drawPaths(samples, func(s diagnosis.Sample) (x, y float64) {
+		c.Line, c.Area = drawPaths(samples, func(s protocol.Sample) (x, y float64) {
 			return chartWidth * float64(s.Time-begin) / float64(end-begin), chartHeight * (1 - value(s)/top)
 		})
 		return c
 	}
 
-	requests := func(s diagnosis.Sample) float64 { return float64(s.Requests) }
-	latencyMillis := func(s diagnosis.Sample) float64 { return 1000 * float64(s.Latency) }
-	size := func(s diagnosis.Sample) float64 { return float64(s.Bytes) }
+	requests := func(s protocol.Sample) float64 { return float64(s.Requests) }
+	latencyMillis := func(s protocol.Sample) float64 { return 1000 * float64(s.Latency) }
+	size := func(s protocol.Sample) float64 { return float64(s.Bytes) }
 	formatBytes := func(bytes float64) string { return units.FormatBytes(int64(bytes)) }
 	return []chart{
 		draw(r.say("Requests per second"), requests, roundUp, formatAmount),
@@ -71,13 +71,13 @@ func chooseSpan(seconds int64) (minutes int) {
 			return span
 		}
 	}
-	return int(diagnosis.SampleAge.Minutes())
+	return int(protocol.SampleAge.Minutes())
 }
 
 // drawPaths returns the line through samples, and the area below it, as paths of SVG. Both have a
 // gap where samples are missing. place returns the coordinates of a sample.
-func drawPaths(samples []diagnosis.Sample, place func(diagnosis.Sample) (x, y float64)) (line, area string) {
-	const interval = int64(diagnosis.SampleInterval / time.Second)
+func drawPaths(samples []protocol.Sample, place func(protocol.Sample) (x, y float64)) (line, area string) {
+	const interval = int64(protocol.SampleInterval / time.Second)
 	for len(samples) > 0 {
 		n := 1 // the number of samples before the next gap
 		for n < len(samples) && samples[n].Time-samples[n-1].Time <= interval {

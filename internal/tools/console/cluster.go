@@ -25,7 +25,7 @@ type Status struct {
 	Tolerance *diagnosis.Tolerance // may be nil
 	// IsTenant says that the user is known to be no administrator. Prefixes then has only its own.
 	IsTenant bool
-	Prefixes *diagnosis.PrefixPage // nil if members tell none
+	Prefixes *protocol.PrefixPage // nil if members tell none
 	// Unchecked has the members that run, but which the console of a member cannot ask in full.
 	Unchecked []*diagnosis.Member
 
@@ -41,7 +41,7 @@ type Problem struct {
 	Key, Severity             string // as in diagnosis.Problem
 	Member                    string // its name or ID, empty if the whole cluster has the problem
 	Sentence, Advice, Command string // Command may be empty
-	IfLostAdvice, IfLost      string // as in diagnosis.Problem
+	IfLostAdvice, IfLost      string // as in diagnosis.Text
 }
 
 // membersPage is the body of the page with the table of the members.

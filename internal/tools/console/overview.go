@@ -11,6 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // firstPage is the page with which a console opens.
@@ -133,7 +134,7 @@ func (r *reader) newOverview(status *Status, now time.Time) page {
 	body.Site = r.describeSite(status.Cluster.Site, body.Problems)
 
 	// Members of other clusters are listed too, but do not count for the charts and the size.
-	var samples [][]diagnosis.Sample
+	var samples [][]protocol.Sample
 	for _, m := range status.Cluster.Members {
 		if !slices.Contains(status.Unlisted, m) {
 			isUnchecked := slices.Contains(status.Unchecked, m)
@@ -154,7 +155,7 @@ func (r *reader) newOverview(status *Status, now time.Time) page {
 	body.Unlisted = r.describeUnlisted(status)
 	body.Sampled, body.Total = len(samples), len(status.Cluster.Members)
 	body.Prefixes = r.describePrefixes(status.Prefixes, status.IsTenant)
-	body.Charts, body.Minutes = r.drawCharts(diagnosis.MergeSamples(samples...))
+	body.Charts, body.Minutes = r.drawCharts(protocol.MergeSamples(samples...))
 
 	// Name is shown in the title of the browser tab. Here it is the headline, not a key or prefix.
 	return page{
@@ -312,7 +313,7 @@ func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
 // describeBackup returns the card for the continuous backup: its lag, and the ages of its last full
 // snapshot and its last tested restore.
 func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
-	seconds := func(n diagnosis.Number) time.Duration {
+	seconds := func(n protocol.Number) time.Duration {
 		if n > 0 {
 			return time.Duration(n) * time.Second
 		}

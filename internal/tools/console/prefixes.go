@@ -4,8 +4,8 @@ import (
 	"math"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // largestPrefixes is how many prefixes the overview lists, besides those that near their limits.
@@ -23,14 +23,14 @@ type prefixRow struct {
 // describePrefixes returns rows for the largest prefixes, and for those that are near their limits.
 // It returns no rows if page is nil. If the prefixes are the user's own, it adds all with a limit,
 // and their bars show how much of it is used.
-func (r *reader) describePrefixes(page *diagnosis.PrefixPage, areOwn bool) (rows []prefixRow) {
+func (r *reader) describePrefixes(page *protocol.PrefixPage, areOwn bool) (rows []prefixRow) {
 	if page == nil {
 		return nil
 	}
 
 	// page.Prefixes is sorted by size. The first is the largest, and sets the scale of all bars.
 	for i, u := range page.Prefixes {
-		isNearLimit := u.Full || u.Share() >= diagnosis.PrefixWarningShare
+		isNearLimit := u.Full || u.Share() >= protocol.PrefixWarningShare
 		hasOwnLimit := areOwn && u.Limit != nil
 		if i >= largestPrefixes && !isNearLimit && !hasOwnLimit {
 			continue

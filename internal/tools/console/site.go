@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -22,7 +23,7 @@ type siteCard struct {
 }
 
 // describeSite returns nil if the cluster has no second site.
-func (l language) describeSite(p *diagnosis.SitePage, problems []Problem) *siteCard {
+func (l language) describeSite(p *protocol.SitePage, problems []Problem) *siteCard {
 	if p == nil {
 		return nil
 	}
@@ -62,7 +63,7 @@ func (l language) describeSite(p *diagnosis.SitePage, problems []Problem) *siteC
 	return card
 }
 
-func (l language) describeProgress(s *diagnosis.StandbyState) string {
+func (l language) describeProgress(s *protocol.StandbyState) string {
 	switch {
 	case s.Stopped != "":
 		return l.say("Has stopped following")

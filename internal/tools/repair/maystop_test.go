@@ -16,6 +16,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // surveyed returns a cluster of the members m1 to mN, with m1 at the endpoint. The last one lags if
@@ -32,14 +33,14 @@ func surveyed(t *testing.T, n int, lags bool, withoutFiles ...int) *diagnosis.Cl
 	for id := 1; id <= n; id++ {
 		fault := ""
 		if slices.Contains(withoutFiles, id) {
-			fault = "# TYPE dolmen_disk_fault gauge\ndolmen_disk_fault{fault=\"" + diagnosis.FilesGone + "\"} 1\n"
+			fault = "# TYPE dolmen_disk_fault gauge\ndolmen_disk_fault{fault=\"" + protocol.FilesGone + "\"} 1\n"
 		}
 		parser := expfmt.NewTextParser(model.UTF8Validation)
 		metrics, err := parser.TextToMetricFamilies(strings.NewReader(page + fault))
 		require.NoError(t, err)
 		answers = append(answers, diagnosis.Answer{
 			List: list, Metrics: metrics, Serves: true, IsEndpoint: id == 1,
-			Page: &diagnosis.StatusPage{Member: fmt.Sprint(id), Forwards: lags && id == n},
+			Page: &protocol.StatusPage{Member: fmt.Sprint(id), Forwards: lags && id == n},
 		})
 	}
 	return diagnosis.NewCluster(answers, time.Now())
@@ -113,7 +114,7 @@ func TestStopWithoutReturn(t *testing.T) {
 	for name, change := range map[string]func(*diagnosis.Member){
 		"expired certificate": func(m *diagnosis.Member) { m.CertificateDays = -1 },
 		"refused certificate": func(m *diagnosis.Member) {
-			m.Page.Refusals = map[string]diagnosis.HandshakeFailure{"1": {IsOwn: true}}
+			m.Page.Refusals = map[string]protocol.HandshakeFailure{"1": {IsOwn: true}}
 		},
 		"wrong key": func(m *diagnosis.Member) {
 			maps.Copy(m.Metrics, diagnosis.NewMetrics(map[string]float64{"dolmen_tls_file_outdated": 1}))

@@ -12,7 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // isInForeground reports whether a file is a terminal from which this process may read. A job in
@@ -41,7 +41,7 @@ func (q *copyQuestion) confirm(ctx context.Context, opening string) error {
 	q.once.Do(func() {
 		fmt.Fprintf(q.out,
 			"\nThis standby is more open than its source: %s.\n%s.\nCopy the source's data anyway? [y/N] ",
-			opening, diagnosis.CloseStandbyAdvice)
+			opening, protocol.CloseStandbyAdvice)
 		go q.readAnswer() // it is abandoned if the process ends first
 	})
 

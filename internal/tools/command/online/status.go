@@ -233,7 +233,7 @@ func describeStatus(report *diagnosis.Report, advise bool, width int) string {
 	fmt.Fprintf(&text, "\n%s\n", wrapText("", r.Tolerance.String(), width))
 	if site := report.Cluster.Site; site != nil {
 		text.WriteString("\n")
-		for _, line := range site.Summary() {
+		for _, line := range diagnosis.DescribeSites(site) {
 			if line = telemetry.ReplaceUnprintable(line); width < statusWidth {
 				line = wrapText("", line, width)
 			}

@@ -9,6 +9,7 @@ import (
 	"text/tabwriter"
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -21,8 +22,8 @@ const statusUnchecked = 3
 type securityReport struct {
 	// State is Open if a check that is not accepted has found a gap. Otherwise it is Unknown if any
 	// check is incomplete, even an accepted one, and Closed if all are complete.
-	State  diagnosis.Exposure `json:"state"`
-	Checks []securityResult   `json:"checks"`
+	State  protocol.Exposure `json:"state"`
+	Checks []securityResult  `json:"checks"`
 	// Unchecked has the members for which a check has no result.
 	Unchecked []uncheckedMember `json:"unchecked"`
 }
@@ -74,9 +75,9 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 	report := newSecurityReport(survey.Cluster, c.accepted)
 	exit := command.StatusOK
 	switch report.State {
-	case diagnosis.Open:
+	case protocol.Open:
 		exit = command.StatusFailed
-	case diagnosis.Unknown:
+	case protocol.Unknown:
 		exit = statusUnchecked
 	}
 	return exit, c.form.Print(c.Stdout, report, report.describe(widthOf(c.Stdout)))
@@ -88,7 +89,7 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 // The report is Open if a check that is not accepted has found a gap. Otherwise it is Unknown if
 // any check, even an accepted one, is incomplete. Otherwise it is Closed.
 func newSecurityReport(cluster *diagnosis.Cluster, accepted []string) *securityReport {
-	report := &securityReport{State: diagnosis.Closed, Unchecked: []uncheckedMember{}}
+	report := &securityReport{State: protocol.Closed, Unchecked: []uncheckedMember{}}
 	unknown := map[string]bool{}
 	for _, r := range cluster.CheckSecurity() {
 		result := securityResult{r, slices.Contains(accepted, r.Key)}
@@ -99,12 +100,12 @@ func newSecurityReport(cluster *diagnosis.Cluster, accepted []string) *securityR
 
 		// An Open check is incomplete too if it has no result for some member. And a check can be
 		// Unknown although r.Unknown is empty: without the member list, members may be missing.
-		isIncomplete := r.State == diagnosis.Unknown || len(r.Unknown) > 0
+		isIncomplete := r.State == protocol.Unknown || len(r.Unknown) > 0
 		switch {
-		case r.State == diagnosis.Open && !result.Accepted:
-			report.State = diagnosis.Open
-		case isIncomplete && report.State != diagnosis.Open:
-			report.State = diagnosis.Unknown
+		case r.State == protocol.Open && !result.Accepted:
+			report.State = protocol.Open
+		case isIncomplete && report.State != protocol.Open:
+			report.State = protocol.Unknown
 		}
 	}
 
@@ -131,7 +132,7 @@ func (r *securityReport) describe(width int) string {
 	fmt.Fprintln(table, "CHECK\tSTATE\tOPEN AT\tUNKNOWN AT")
 	for _, check := range r.Checks {
 		state := string(check.State)
-		if check.Accepted && check.State == diagnosis.Open {
+		if check.Accepted && check.State == protocol.Open {
 			state = "accepted"
 		}
 		fmt.Fprintf(table, "%s\t%s\t%s\t%s\n", check.Key, state, names(check.Open), names(check.Unknown))
@@ -139,7 +140,7 @@ func (r *securityReport) describe(width int) string {
 	_ = table.Flush() // a strings.Builder does not fail
 
 	for _, check := range r.Checks {
-		if check.State == diagnosis.Open && !check.Accepted {
+		if check.State == protocol.Open && !check.Accepted {
 			fmt.Fprintf(&text, "\n%s: %s.\n%s\n", check.Key, check.Sentence, wrapText("  ", check.Advice+".", width))
 		}
 	}
@@ -148,7 +149,7 @@ func (r *securityReport) describe(width int) string {
 		fmt.Fprintf(&text, "\n%s\n", wrapText("", telemetry.ReplaceUnprintable(sentence), width))
 	}
 
-	if r.State == diagnosis.Closed {
+	if r.State == protocol.Closed {
 		text.WriteString("\nAll members have passed.\n")
 	}
 	return text.String()

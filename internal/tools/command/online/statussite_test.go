@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/embed"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
@@ -60,7 +60,7 @@ func TestStatusOfSites(t *testing.T) {
 	require.NotContains(t, out, strings.TrimPrefix(a, "http://"), "the client is anonymous")
 	var page struct {
 		Members []struct{ Serves bool }
-		Site    diagnosis.SitePage
+		Site    protocol.SitePage
 	}
 	require.NoError(t, json.Unmarshal([]byte(out), &page))
 	require.True(t, page.Members[0].Serves)

@@ -12,8 +12,8 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -58,7 +58,7 @@ func (f *topFlags) showPrefixes(p *command.Process, m *remote.Client) error {
 
 // prefixReport is the output of "top --prefixes --json".
 type prefixReport struct {
-	*diagnosis.PrefixPage
+	*protocol.PrefixPage
 	Dropped []droppedLimit `json:"dropped_limits,omitempty"`
 }
 
@@ -71,7 +71,7 @@ type droppedLimit struct {
 	IfMeant string       `json:"if_meant"`
 }
 
-func withDrops(page *diagnosis.PrefixPage) prefixReport {
+func withDrops(page *protocol.PrefixPage) prefixReport {
 	report := prefixReport{PrefixPage: page}
 	for _, d := range page.Drops() {
 		report.Dropped = append(report.Dropped, droppedLimit{
@@ -84,7 +84,7 @@ func withDrops(page *diagnosis.PrefixPage) prefixReport {
 
 // writePrefixes writes a page of "top --prefixes" as a summary and a table. A prefix longer than
 // nameWidth characters is cut to that length, and followed by "...".
-func writePrefixes(out io.Writer, p *diagnosis.PrefixPage, nameWidth int) error {
+func writePrefixes(out io.Writer, p *protocol.PrefixPage, nameWidth int) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	counting := ""
 	if p.Counting {

@@ -11,18 +11,18 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // TestTopPrefixes: the page comes from the first member that has one.
 func TestTopPrefixes(t *testing.T) {
 	t.Parallel()
 	limit := &prefix.Limit{Bytes: 1 << 30, Rate: 500}
-	served := &diagnosis.PrefixPage{
+	served := &protocol.PrefixPage{
 		Member: "a", Counting: true, Tracked: 4, Rules: []prefix.Rule{{Pattern: "/*/", Limit: *limit}},
 		Unmatched: []string{"/c/*/", "d/"},
-		Prefixes: []diagnosis.PrefixUsage{
+		Prefixes: []protocol.PrefixUsage{
 			{Prefix: "/a/", Bytes: 1 << 30, OldBytes: 1 << 20, Keys: 7, Refused: 3, Limit: limit, Full: true},
 			{Prefix: "/b\x1b/", Bytes: 1<<30 - 1, WritesPerSecond: 12.34, Limit: limit},
 			{Prefix: "/*/", Shared: true, Bytes: 100, Limit: &prefix.Limit{}},

@@ -10,7 +10,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
@@ -70,9 +70,9 @@ func TestList(t *testing.T) {
 func TestFork(t *testing.T) {
 	for want, m := range map[string]Member{
 		"only a site of Dolmen": {pageErr: errors.New("not found")},
-		"with --after=7":        {site: diagnosis.SitePage{Role: site.Primary, Fork: 7}},
-		"follows its source":    {site: diagnosis.SitePage{Role: site.Standby, Standby: &diagnosis.StandbyState{}}},
-		"does not know":         {site: diagnosis.SitePage{Role: site.Fenced}},
+		"with --after=7":        {site: protocol.SitePage{Role: site.Primary, Fork: 7}},
+		"follows its source":    {site: protocol.SitePage{Role: site.Standby, Standby: &protocol.StandbyState{}}},
+		"does not know":         {site: protocol.SitePage{Role: site.Fenced}},
 	} {
 		_, err := m.Fork()
 		require.ErrorContains(t, err, want)

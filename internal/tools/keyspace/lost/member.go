@@ -9,7 +9,6 @@ import (
 	"sync"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
@@ -26,7 +25,7 @@ type Member struct {
 	keys     revert.Keys
 	cluster  uint64
 	revision int64
-	site     diagnosis.SitePage // zero for etcd, and for a cluster that knows no other site
+	site     protocol.SitePage // zero for etcd, and for a cluster that knows no other site
 	pageErr  error
 }
 
@@ -95,16 +94,16 @@ func connectMember(ctx context.Context, a *remote.Access, k revert.Keys) (*Membe
 }
 
 // readSitePage logs in, because a member tells the fork only to administrators.
-func readSitePage(ctx context.Context, a *remote.Access) (diagnosis.SitePage, error) {
+func readSitePage(ctx context.Context, a *remote.Access) (protocol.SitePage, error) {
 	c, err := remote.LogIn(a)
 	if err != nil {
-		return diagnosis.SitePage{}, err
+		return protocol.SitePage{}, err
 	}
 	defer c.Close()
 
-	var page diagnosis.StatusPage
+	var page protocol.StatusPage
 	if err := c.GetJSON(ctx, c.URLs[0]+protocol.StatusPath, &page); err != nil || page.Site == nil {
-		return diagnosis.SitePage{}, err
+		return protocol.SitePage{}, err
 	}
 	return *page.Site, nil
 }

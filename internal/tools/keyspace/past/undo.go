@@ -6,7 +6,6 @@ import (
 	"errors"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 )
@@ -70,7 +69,7 @@ func (u Undo) EndangersTarget(ctx context.Context) bool {
 	}
 
 	for _, member := range u.members.URLs {
-		var page diagnosis.StatusPage
+		var page protocol.StatusPage
 		ctx, cancel := context.WithTimeout(ctx, spaceTimeout)
 		err := u.members.GetJSON(ctx, member+protocol.StatusPath, &page)
 		cancel()

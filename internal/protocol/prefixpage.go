@@ -1,4 +1,4 @@
-package diagnosis
+package protocol
 
 import (
 	"cmp"
@@ -19,7 +19,7 @@ const PrefixWarningShare = 0.8
 // minCompactedShare is the share of a limit that a compaction must free to be advised.
 const minCompactedShare = 0.1
 
-// PrefixPage has the usage of the key prefixes, as one member has counted it. Cluster.Prefixes
+// PrefixPage has the usage of the key prefixes, as one member has counted it. "dolmen status"
 // merges the pages of several members into one.
 type PrefixPage struct {
 	Member string `json:"member"`
@@ -60,7 +60,7 @@ type PrefixUsage struct {
 	// WritesPerSecond is the rate of applied requests with puts, through all members.
 	WritesPerSecond float64 `json:"writes_per_second"`
 	// Refused is the number of requests that the member has refused since it has counted the keys.
-	// In the result of Cluster.Prefixes, it is a sum over the members.
+	// On a merged page, it is a sum over the members.
 	Refused int64 `json:"refused"`
 
 	// Limit is nil if no rule matches. Full says that new keys are refused.
@@ -74,10 +74,11 @@ func (u PrefixUsage) Share() float64 {
 	if u.Limit == nil {
 		return 0
 	}
-	return max(shareOf(u.Bytes, u.Limit.Bytes), shareOf(u.Keys, u.Limit.Keys))
+	return max(ShareOf(u.Bytes, u.Limit.Bytes), ShareOf(u.Keys, u.Limit.Keys))
 }
 
-func shareOf(used, limit int64) float64 {
+// ShareOf returns the share of a limit that is used, or 0 without a limit.
+func ShareOf(used, limit int64) float64 {
 	if limit == 0 {
 		return 0
 	}
@@ -105,16 +106,18 @@ func (u PrefixUsage) RefusesUpdates() bool { return u.Limit.Bytes > 0 && u.OldBy
 func (u PrefixUsage) GainsByCompaction() bool {
 	compacted := u
 	compacted.Bytes -= u.OldBytes
-	freesMuch := shareOf(u.OldBytes, u.Limit.Bytes) >= minCompactedShare
+	freesMuch := ShareOf(u.OldBytes, u.Limit.Bytes) >= minCompactedShare
 	return u.RefusesUpdates() || freesMuch && compacted.Share() < PrefixWarningShare
 }
 
 // summaryRows is the number of prefixes that Summary keeps for each order.
 const summaryRows = 20
 
-func byShare(a, b PrefixUsage) int { return cmp.Compare(b.Share(), a.Share()) }
+// ByShare orders the prefix that is nearest to its limit first.
+func ByShare(a, b PrefixUsage) int { return cmp.Compare(b.Share(), a.Share()) }
 
-func byGrowth(a, b PrefixUsage) int { return cmp.Compare(b.GrownBytes, a.GrownBytes) }
+// ByGrowth orders the prefix that has grown most first.
+func ByGrowth(a, b PrefixUsage) int { return cmp.Compare(b.GrownBytes, a.GrownBytes) }
 
 // Summary returns a shallow copy of the page with fewer prefixes, in the same order. It keeps the
 // largest, the fullest and the fastest growing prefixes, summaryRows of each kind. It also keeps
@@ -122,7 +125,7 @@ func byGrowth(a, b PrefixUsage) int { return cmp.Compare(b.GrownBytes, a.GrownBy
 func (p *PrefixPage) Summary() *PrefixPage {
 	asListed := func(_, _ PrefixUsage) int { return 0 } // the page begins with the largest
 	kept := map[string]bool{}
-	for _, order := range []func(a, b PrefixUsage) int{asListed, byShare, byGrowth} {
+	for _, order := range []func(a, b PrefixUsage) int{asListed, ByShare, ByGrowth} {
 		sorted := slices.SortedStableFunc(slices.Values(p.Prefixes), order)
 		for _, u := range sorted[:min(len(sorted), summaryRows)] {
 			kept[u.Prefix] = true

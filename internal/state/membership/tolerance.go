@@ -1,10 +1,6 @@
-package diagnosis
+package membership
 
-import (
-	"slices"
-
-	"github.com/dolmen-io/dolmen/internal/state/membership"
-)
+import "slices"
 
 // Voters describes which voters of a cluster can do their part, and which are connected. Members
 // and "dolmen status" fill it from different sources, and draw the same conclusions from it.
@@ -19,7 +15,7 @@ type Voters struct {
 	AreLinked func(a, b string) bool
 }
 
-func (v Voters) majority() int { return membership.Quorum(v.Count) }
+func (v Voters) majority() int { return Quorum(v.Count) }
 
 // Possible returns the failure tolerance that the number of voters permits.
 func (v Voters) Possible() int { return max(v.Count-v.majority(), 0) }

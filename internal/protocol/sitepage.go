@@ -1,4 +1,4 @@
-package diagnosis
+package protocol
 
 import (
 	"fmt"
@@ -177,15 +177,6 @@ func (l SiteLimits) describeRules() string {
 	return strconv.Quote(l.PrefixRules)
 }
 
-// The limits of "dolmen status" for two sites, in seconds.
-const (
-	// maxSiteSilence covers an election at the other site, which each member asks twice a second.
-	maxSiteSilence = 5
-	// maxStandbySilence is longer, because a standby that has stopped asks only every 5 seconds.
-	maxStandbySilence = 15
-	maxStandbyLag     = 10
-)
-
 // CloseStandbyAdvice is for a standby that is more open than its source.
 const CloseStandbyAdvice = "Give it only https listen URLs, with --cert-file, --key-file and --trusted-ca-file for " +
 	"clients, and with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file for peers. " +
@@ -205,26 +196,23 @@ func (p *SitePage) IsReadOnly() bool { return p != nil && !(&site.Record{Role: p
 func (p *SitePage) AwaitsFirstCopy() bool { return p != nil && p.Standby != nil && p.Standby.IsEmpty }
 
 // HasTwoPrimaries reports whether both sites accept writes, other than in a drill.
-func (p *SitePage) HasTwoPrimaries() bool { return p.hasOldSite() && p.Other.Role == site.Primary }
+func (p *SitePage) HasTwoPrimaries() bool { return p.HasOldSite() && p.Other.Role == site.Primary }
 
-// hasOldSite reports whether the site has taken over from another one, and still watches it.
-func (p *SitePage) hasOldSite() bool { return p.Role == site.Primary && p.Other != nil }
-
-// lacksSource reports whether the site is a standby that waits for a silent source. p may be nil.
-func (p *SitePage) lacksSource() bool {
-	return p != nil && p.Standby != nil && p.Standby.Stopped == "" &&
-		p.Other != nil && p.Other.SilentSeconds > maxSiteSilence
-}
+// HasOldSite reports whether the site has taken over from another one, and still watches it.
+func (p *SitePage) HasOldSite() bool { return p.Role == site.Primary && p.Other != nil }
 
 // OldSite returns the site from which this primary has taken over. It returns nil if there is none,
 // or if that site is among Standbys.
 func (p *SitePage) OldSite() *OtherSite {
 	isOther := func(s KnownStandby) bool { return s.Cluster == p.Other.Cluster }
-	if !p.hasOldSite() || slices.ContainsFunc(p.Standbys, isOther) {
+	if !p.HasOldSite() || slices.ContainsFunc(p.Standbys, isOther) {
 		return nil
 	}
 	return p.Other
 }
+
+// maxStandbySilence is in seconds. A standby that has stopped asks only every 5 seconds.
+const maxStandbySilence = 15
 
 // IsLost reports whether the standby no longer asks its source, so that its report is outdated.
 func (s KnownStandby) IsLost() bool { return s.SilentSeconds > maxStandbySilence }

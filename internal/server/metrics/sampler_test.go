@@ -1,4 +1,4 @@
-package diagnosis
+package metrics
 
 import (
 	"context"
@@ -8,6 +8,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // TestSampler: a sample has the requests of its own interval, of all kinds, and is kept for an
@@ -34,23 +36,22 @@ func TestSampler(t *testing.T) {
 
 		observe("read", 98, 0.5)
 		observe("write", 2, 3)
-		pass(SampleInterval)
+		pass(protocol.SampleInterval)
 		observe("write", 10, 100)
-		pass(2 * SampleInterval)
-		require.Equal(t, []Sample{{begun + 10, 10, 3, 7}, {begun + 20, 1, 4, 7}, {begun + 30, 0, 0, 7}}, s.Samples())
+		pass(2 * protocol.SampleInterval)
+		require.Equal(t, []protocol.Sample{
+			{Time: begun + 10, Requests: 10, Latency: 3, Bytes: 7},
+			{Time: begun + 20, Requests: 1, Latency: 4, Bytes: 7},
+			{Time: begun + 30, Bytes: 7},
+		}, s.Samples())
 
-		pass(SampleAge)
-		require.Len(t, s.Samples(), int(SampleAge/SampleInterval))
+		pass(protocol.SampleAge)
+		require.Len(t, s.Samples(), int(protocol.SampleAge/protocol.SampleInterval))
 		require.Equal(t, begun+40, s.Samples()[0].Time)
-		s.add(Sample{Time: begun + 50}) // the clock was set back
+		s.add(protocol.Sample{Time: begun + 50}) // the clock was set back
 		require.Len(t, s.Samples(), 2)
 
 		cancel()
 		require.NoError(t, <-ended)
 	})
-}
-
-func TestMergeSamples(t *testing.T) {
-	require.Equal(t, []Sample{{10, 1, 1, 1}, {20, 5, 4, 9}},
-		MergeSamples([]Sample{{20, 2, 4, 8}}, nil, []Sample{{10, 1, 1, 1}, {20, 3, 2, 9}}))
 }

@@ -1,7 +1,9 @@
-package diagnosis
+package protocol
 
 import (
+	"math"
 	"slices"
+	"strconv"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
@@ -105,10 +107,11 @@ type ListedMember struct {
 
 // IsReplica reports whether the member that has sent the page is a read replica.
 func (p *StatusPage) IsReplica() bool {
-	return hasReplicaMark(p.Member) && p.Voters != nil && !slices.Contains(p.Voters, p.Member)
+	return HasReplicaMark(p.Member) && p.Voters != nil && !slices.Contains(p.Voters, p.Member)
 }
 
-func hasReplicaMark(id string) bool {
+// HasReplicaMark is membership.HasReplicaMark for a hexadecimal ID.
+func HasReplicaMark(id string) bool {
 	number, err := types.IDFromString(id)
 	return err == nil && membership.HasReplicaMark(uint64(number))
 }
@@ -200,13 +203,20 @@ const (
 	Open    Exposure = "open"
 )
 
-// The faults of a disk, other than too few free bytes, that count like a full disk. They are labels
-// of the metric dolmen_disk_fault, and keys of problems.
-const (
-	FilesGone  = "files-gone"
-	Unwritable = "unwritable"
-	FewInodes  = "few-inodes"
-)
+// ReplicaMetric is 1 at a read replica.
+const ReplicaMetric = "dolmen_server_is_read_replica"
 
-// DiskFaults returns all these faults.
-func DiskFaults() []string { return []string{FilesGone, Unwritable, FewInodes} }
+// Number is a measured value. It is NaN if it is unknown, so that no comparison with it is true.
+// JSON has null instead.
+type Number float64
+
+// IsKnown reports whether the value is known.
+func (n Number) IsKnown() bool { return !math.IsNaN(float64(n)) }
+
+// MarshalJSON implements json.Marshaler.
+func (n Number) MarshalJSON() ([]byte, error) {
+	if !n.IsKnown() {
+		return []byte("null"), nil
+	}
+	return strconv.AppendFloat(nil, float64(n), 'f', -1, 64), nil
+}

@@ -1,4 +1,4 @@
-package diagnosis
+package metrics
 
 import (
 	"context"
@@ -8,29 +8,15 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
-// A member takes a sample every SampleInterval, and keeps it for SampleAge. That needs 12 KB.
-const SampleInterval, SampleAge = 10 * time.Second, time.Hour
-
-// Sample describes the work of a member in one SampleInterval.
-type Sample struct {
-	// Time is the end of the interval in Unix seconds. It is a multiple of SampleInterval, so the
-	// samples of all members have the same times.
-	Time int64 `json:"time"`
-	// Requests is the number of reads and writes per second.
-	Requests float32 `json:"requests_per_second"`
-	// Latency is the 99th percentile of their durations, in seconds.
-	Latency float32 `json:"p99_seconds"`
-	// Bytes is the size of the data that the quota counts.
-	Bytes int64 `json:"bytes"`
-}
-
-// Sampler keeps the samples of a member in memory. The zero value has none. Its methods may be
-// called from any goroutine.
+// Sampler keeps the samples of a member's last hour in memory, also without --console. The zero
+// value has none. Its methods may be called from any goroutine.
 type Sampler struct {
 	mu      sync.Mutex
-	samples []Sample // the oldest first
+	samples []protocol.Sample // the oldest first
 }
 
 // Run takes samples until ctx ends. durations has histograms of the requests' durations, all with
@@ -48,7 +34,7 @@ func (s *Sampler) Run(ctx context.Context, durations prometheus.Collector, size 
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(time.Until(time.Now().Truncate(SampleInterval).Add(SampleInterval))):
+		case <-time.After(time.Until(time.Now().Truncate(protocol.SampleInterval).Add(protocol.SampleInterval))):
 		}
 		after := countRequests(registry, time.Now())
 		s.add(newSample(before, after, size()))
@@ -58,16 +44,16 @@ func (s *Sampler) Run(ctx context.Context, durations prometheus.Collector, size 
 
 // add adds a sample, and evicts those that are too old. If the clock was set back, it also evicts
 // those that are not before the new one.
-func (s *Sampler) add(sample Sample) {
+func (s *Sampler) add(sample protocol.Sample) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.samples = append(slices.DeleteFunc(s.samples, func(old Sample) bool {
-		return old.Time >= sample.Time || old.Time <= sample.Time-int64(SampleAge.Seconds())
+	s.samples = append(slices.DeleteFunc(s.samples, func(old protocol.Sample) bool {
+		return old.Time >= sample.Time || old.Time <= sample.Time-int64(protocol.SampleAge.Seconds())
 	}), sample)
 }
 
 // Samples returns the samples, the oldest first.
-func (s *Sampler) Samples() []Sample {
+func (s *Sampler) Samples() []protocol.Sample {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Clone(s.samples)
@@ -96,8 +82,8 @@ func countRequests(registry prometheus.Gatherer, now time.Time) requestCounts {
 }
 
 // newSample returns the sample for the time between two counts.
-func newSample(before, now requestCounts, size int64) Sample {
-	sample := Sample{Time: now.at.Round(SampleInterval).Unix(), Bytes: size}
+func newSample(before, now requestCounts, size int64) protocol.Sample {
+	sample := protocol.Sample{Time: now.at.Round(protocol.SampleInterval).Unix(), Bytes: size}
 	requests := float64(now.total - before.total)
 	if requests == 0 {
 		return sample
@@ -121,18 +107,4 @@ func estimateDuration(before, now requestCounts, rank float64) float64 {
 		previousBound, previousCount = bound, count
 	}
 	return previousBound
-}
-
-// MergeSamples returns the samples of a cluster, the oldest first. Each has the requests of all
-// members, the latency of the slowest member and the size of the largest.
-func MergeSamples(members ...[]Sample) (merged []Sample) {
-	byTime := map[int64]Sample{}
-	for _, s := range slices.Concat(members...) {
-		sum := byTime[s.Time]
-		byTime[s.Time] = Sample{s.Time, sum.Requests + s.Requests, max(sum.Latency, s.Latency), max(sum.Bytes, s.Bytes)}
-	}
-	for _, at := range slices.Sorted(maps.Keys(byTime)) {
-		merged = append(merged, byTime[at])
-	}
-	return merged
 }
