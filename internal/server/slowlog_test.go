@@ -92,7 +92,7 @@ func TestNoFileOvertakesTheLog(t *testing.T) {
 			jobs.Go(m.history.SaveWriters)
 			jobs.Go(m.spooler.Spool().Sync)
 			jobs.Go(func() { _ = m.requests.quota.Admit(t.Context(), put("large", strings.Repeat("v", slowLogQuota))) })
-			awaitAtBarrier(t, flush, "(*WriterIndex).writeLine", "(*store).writeChunks", "(*Quota).proposeAlarm")
+			awaitAtBarrier(t, flush, "(*WriterIndex).Save", "(*store).writeChunks", "(*Quota).proposeAlarm")
 
 			// The first entry of a site changes the directory's format, and so holds up the applier.
 			jobs.Go(func() {

@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
@@ -85,7 +86,7 @@ func writeBesideSlowReplica(t *testing.T, writers int) {
 		writing.Go(func() {
 			for ctx.Err() == nil {
 				n := puts.Add(1)
-				<-time.After(time.Until(begun.Add(time.Duration(n) * time.Second * valueBytes / bytesPerSecond)))
+				deadline.Sleep(ctx, time.Until(begun.Add(time.Duration(n)*time.Second*valueBytes/bytesPerSecond)))
 				put, err := kv.Put(t.Context(), &pb.PutRequest{Key: fmt.Append(nil, n%keys), Value: value})
 				if err == nil && n%keys == 0 {
 					_, err = kv.Compact(t.Context(), &pb.CompactionRequest{Revision: put.Header.Revision})

@@ -13,6 +13,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 // slowLine is the line of a read replica. All connections from and to the replica together carry
@@ -89,7 +91,7 @@ func carry(from, to net.Conn, direction *sync.Mutex) {
 	for {
 		n, err := from.Read(chunk)
 		direction.Lock()
-		<-time.After(time.Second * time.Duration(n) / bytesPerSecond)
+		deadline.Sleep(context.Background(), time.Second*time.Duration(n)/bytesPerSecond) // the speed of the line
 		direction.Unlock()
 		if _, writeErr := to.Write(chunk[:n]); err != nil || writeErr != nil {
 			return
