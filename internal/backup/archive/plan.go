@@ -211,7 +211,7 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	if len(f.fitting) == 1 {
 		nearest = &f.fitting[0]
 	}
-	if nearest != nil {
+	if nearest != nil && (len(f.fitting) == 1 || choice.AllowMissing) {
 		if err := c.refuseAbandoned(&f, *nearest, until, choice); err != nil {
 			return nil, err
 		}
