@@ -112,7 +112,8 @@ func explainNoSpace(c *Cluster, m *Member) Text {
 		shrinks = "The command also shrinks etcd's files. " + etcdPauses
 	}
 
-	steps, command := "", allowWrites
+	var steps string
+	command := allowWrites
 	switch {
 	case m.compactsBySize(): // a compaction would destroy the rest of the history
 		steps = "Members remove old revisions by themselves. If current data fills the store, delete keys, or " +

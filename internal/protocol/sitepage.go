@@ -168,11 +168,8 @@ func TakeOverRisks(standby, source SiteLimits, dataBytes int64) (risks []string)
 
 // describeRules returns the value of --prefix-limits for a sentence.
 func (l SiteLimits) describeRules() string {
-	switch {
-	case l.PrefixLimits == "":
+	if l.PrefixLimits == "" {
 		return "not set"
-	case l.PrefixRules == "":
-		return "set to a value that its version does not tell"
 	}
 	return strconv.Quote(l.PrefixRules)
 }

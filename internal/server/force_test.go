@@ -25,16 +25,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// hashKV is the checksum of all that a member holds, with the revision.
-func hashKV(t *testing.T, m *Member) string {
-	t.Helper()
-	v := m.storage.state.AcquireView()
-	defer v.Release()
-	h, err := v.HashKV(t.Context(), 0)
-	require.NoError(t, err)
-	return fmt.Sprintf("%x at %d", h.Sum, v.KV.CurrentRevision())
-}
-
 // listKeys returns all key-values of a member, which a forced start keeps as they are.
 func listKeys(t *testing.T, m *Member) string {
 	t.Helper()

@@ -179,6 +179,7 @@ func TestForceKeepsBacklog(t *testing.T) {
 
 	s.SetArgs("--backup-to="+target, "--force-new-cluster")
 	s.Restart()
+	endpoints = "--endpoints=" + s.Endpoint()
 	mustRunDolmen(t, "backup", "now", endpoints)
 	require.Contains(t, mustRunDolmen(t, "backup", "verify", target, fmt.Sprint("--at=", put.Header.Revision)), "1 key")
 	require.Contains(t, mustRunDolmen(t, "backup", "verify", target), "0 keys")

@@ -59,13 +59,13 @@ func TestOpenBrowser(t *testing.T) {
 func TestTunnel(t *testing.T) {
 	const tunnel = "  ssh -L 41:127.0.0.1:41 192.0.2.2\n"
 	for _, c := range []struct {
-		call       consoleCall
+		call       *consoleCall
 		host, want string
 	}{
-		{consoleCall{}, "127.0.0.1:41", "(?s)^Cannot open a browser: .*" + tunnel},
-		{consoleCall{noBrowser: true}, "127.0.0.1:41", "^To reach it .*\n" + tunnel},
-		{consoleCall{noBrowser: true}, "node1:41", "^$"},
-		{consoleCall{noBrowser: true, url: "http://localhost/console/"}, "localhost", "^$"},
+		{&consoleCall{}, "127.0.0.1:41", "(?s)^Cannot open a browser: .*" + tunnel},
+		{&consoleCall{noBrowser: true}, "127.0.0.1:41", "^To reach it .*\n" + tunnel},
+		{&consoleCall{noBrowser: true}, "node1:41", "^$"},
+		{&consoleCall{noBrowser: true, url: "http://localhost/console/"}, "localhost", "^$"},
 	} {
 		var out bytes.Buffer
 		environ := []string{"SSH_CONNECTION=192.0.2.1 5 192.0.2.2 22", "BROWSER=" + filepath.Join(t.TempDir(), "none")}
