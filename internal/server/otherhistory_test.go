@@ -2,6 +2,7 @@ package server
 
 import (
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
 	"testing"
@@ -53,6 +54,48 @@ func TestReplicaWithLostWritesLeaves(t *testing.T) {
 	_, err := Open(t.Context(), f.cfgs[replica], zap.NewNop())
 	require.ErrorIs(t, err, datadir.ErrOutvoted)
 	f.put(0, "k", "goes on")
+}
+
+// TestCutOffReplicaWithLostWritesLeaves: the voter has written more than it has lost before the
+// replica returns. One more restart gives those writes another term than the lost ones.
+func TestCutOffReplicaWithLostWritesLeaves(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	for restarts, want := range []error{datadir.ErrOutvoted, consensus.ErrOtherHistory} {
+		f := newFleetForReplicas(t, 2)
+		f.cfgs[0].SnapshotCount = 10_000 // a snapshot would replace the replica's data
+		replica := f.configureReplica()
+		f.start(replica)
+		link := f.isolateBy(replica)
+		f.stopClean(0)
+		copied := copyDirectory(t, f.cfgs[0].DataDir)
+		startVoter := func() {
+			env := withResolver(net.DefaultResolver)
+			env.network = link.dial
+			m, err := openWith(t.Context(), f.cfgs[0], zap.NewNop(), env)
+			require.NoError(t, err)
+			f.members[0] = m
+			f.awaitReady(0)
+		}
+
+		startVoter()
+		for i := range 10 {
+			f.put(0, "lost", fmt.Sprint(i))
+		}
+		f.require("lost", "9")
+		link.setCut(true)
+		for range restarts + 1 {
+			f.stopClean(0)
+			f.cfgs[0].DataDir = copied
+			startVoter()
+		}
+		for i := range 30 {
+			f.put(0, "new", fmt.Sprint(i))
+		}
+
+		link.setCut(false)
+		require.ErrorIs(t, f.awaitEnd(replica), want)
+	}
 }
 
 // TestForgottenReplicaIsRemoved: the cluster keeps its IDs, and has never heard of the replica.
