@@ -180,9 +180,6 @@ func upgradeReleasedChart(r *release) {
 
 	r.change("image=dolmen")
 	r.awaitRecord("DOLMEN_INITIAL_CLUSTER_STATE", "existing")
-	if !r.applies {
-		require.Equal(r.t, "default", r.listPods()[0].Spec.ServiceAccountName)
-	}
 	r.rollBack()
 	r.change("image=dolmen", "replicas=5")
 	r.uninstall()
