@@ -53,7 +53,11 @@ func compareConfigs(t *testing.T, theirs *etcd.Config, ours *embed.Config) {
 	assert.Len(t, got, len(want))
 }
 
-func TestFieldsAndDefaults(t *testing.T) { compareConfigs(t, etcd.NewConfig(), embed.NewConfig()) }
+func TestFieldsAndDefaults(t *testing.T) {
+	theirs := etcd.NewConfig()
+	delete(theirs.CORS, "*") // Dolmen serves no other origin by default
+	compareConfigs(t, theirs, embed.NewConfig())
+}
 
 // TestConfigFromFile gives each number and text a value of its own, so that it finds a field that
 // is bound to the wrong setting.
