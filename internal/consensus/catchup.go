@@ -115,11 +115,15 @@ func (c *catchUp) hasRoom() bool {
 	return c.applied >= c.gap.After && bytes < catchUpWindow
 }
 
+// fromFiles is the Vote of the messages of a catch-up. raft does not use this field of a MsgApp.
+const fromFiles = 1
+
 // newAppend returns a MsgApp for the member, with the entries after a position.
 func (c *catchUp) newAppend(after position, entries []*raftpb.Entry, commit uint64) *raftpb.Message {
 	m := &raftpb.Message{
 		Type: raftpb.MsgApp.Enum(), From: c.snapshot.From, To: c.snapshot.To, Term: c.snapshot.Term,
 		Index: &after.index, LogTerm: &after.term, Entries: entries, Commit: &commit,
+		Vote: new(uint64(fromFiles)),
 	}
 	markAsBinding(m)
 	return m

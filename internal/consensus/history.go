@@ -17,7 +17,8 @@ import (
 //     a heartbeat with Reject, whose LogTerm is the leader's last index. raft uses neither field.
 //   - The member gets a read index below the commit index that it had when the round began. The
 //     leader must run Dolmen, because a sole etcd voter can answer too low after a restart.
-//   - The member and the leader have committed the same index with different terms.
+//   - The member and the leader have committed the same index with different terms. A catch-up
+//     from files is no such proof, because a snapshot follows if it fails.
 //
 // If the leader has written as many entries again in the same term, only the data shows the
 // difference. See datacheck.Checks.WatchReconnections.
@@ -46,7 +47,8 @@ func (c *core) checkHistory(m *raftpb.Message) error {
 	if m.GetType() == raftpb.MsgHeartbeat && m.GetReject() {
 		return fmt.Errorf("%w: the leader's log ends at index %d", ErrOtherHistory, m.GetLogTerm())
 	}
-	if m.GetType() != raftpb.MsgApp || m.GetIndex() > min(m.GetCommit(), c.commit) || m.GetLogTerm() == 0 {
+	isFromRaft := m.GetType() == raftpb.MsgApp && m.GetVote() != fromFiles
+	if !isFromRaft || m.GetIndex() > min(m.GetCommit(), c.commit) || m.GetLogTerm() == 0 {
 		return nil
 	}
 
