@@ -63,11 +63,14 @@ func TestNoFileOvertakesTheLog(t *testing.T) {
 		config.EnginePebble: "(*logAwaitingFS).Create", config.EngineMemory: "(*Engine).writeCheckpoint",
 	} {
 		t.Run(engineName, func(t *testing.T) {
-			f, log := newSlowLogFleet(t, engineName, 10*time.Second)
+			f, log := newSlowLogFleet(t, engineName, 30*time.Second)
 			m, dir := f.members[0], f.cfgs[0].DataDir
 			var jobs sync.WaitGroup
 			defer jobs.Wait()
 			defer log.release()
+
+			// Otherwise the gate would drop the proposal of a site's entry.
+			f.running(func(_ int, m *Member) { require.NoError(t, m.network.siteGate.CheckMembers(t.Context())) })
 
 			// A job that has passed the barrier before the log hangs may still write. The time of
 			// revisions is written each second, so all such jobs have ended when that one waits.
