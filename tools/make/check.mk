@@ -13,7 +13,7 @@ coverage = $(if $(COVER),-coverprofile=$(OUT)/cover-$1.out -coverpkg=$(or $2,./.
 calling = $(sort $(dir $(shell grep -rlF --include='*_test.go' 'slowtest.$1' ./cmd ./concurrency ./embed ./etcd ./internal)))
 
 # The pattern of the tests that -short skips or shortens. The linter keeps slowtest.Skip out of their helpers.
-SLOW_TESTS = ^($(shell awk '/^func / { name = $$2; sub(/\(.*/, "", name) } /slowtest\.Skip\(|testing\.Short\(/ { print name }' \
+SLOW_TESTS = ^($(shell awk -F '[^[:alnum:]_]' '/^func / { name = $$2 } /slowtest\.Skip|testing\.Short/ && name ~ /^Test/ { print name }' \
 	$(addsuffix *_test.go,$(call calling,Skip)) | sort -u | paste -sd '|' -))$$
 
 # What differs with the build tag rocksdb, or with cgo, which `go install` and programs that embed a member use.
