@@ -234,7 +234,7 @@ func TestCommandsReadCertificatesAsMembersDo(t *testing.T) {
 	}
 
 	// A shell gives a pipe for --cacert=<(cat ca.crt).
-	for _, words := range []string{"status", "export", "history k", "ctl snapshot save piped.db"} {
+	for _, words := range []string{"status", "export k", "history k", "ctl snapshot save piped.db"} {
 		cmd := newProgram(t, dir,
 			append(strings.Fields(words), "--endpoints="+url, "--cert="+cert, "--key="+key, "--cacert=/dev/stdin")...)
 		cmd.Stdin = bytes.NewReader(ca.PEM())

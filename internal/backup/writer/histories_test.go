@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -235,6 +236,11 @@ func (h *histories) restoreTo(of int, at time.Time) (*archive.Plan, archive.Posi
 	what := fmt.Sprintf("cluster %d at %v", of, at)
 	plan, err := catalog.Plan(when.When{Time: at}, archive.Choice{Cluster: cluster})
 	var ambiguous *archive.AmbiguousError
+	if errors.As(err, &ambiguous) && strings.Contains(err.Error(), "may be that of a test cluster") {
+		// The operator knows that the restore was no test.
+		h.expect(of, len(h.lives[of]) > 1, "%s: there was no restore: %v", what, err)
+		plan, err = catalog.Plan(when.When{Time: at}, ambiguous.Candidates[1].Choice)
+	}
 	if errors.As(err, &ambiguous) && ambiguous.Candidates[0].Plan != nil {
 		if plan, err = replay.LocateCandidates(h.t.Context(), replay.Options{Target: h.target},
 			ambiguous); plan == nil && err == nil {
