@@ -64,11 +64,14 @@ func TestRestoreWithSettingsOfMember(t *testing.T) {
 				require.NoError(t, err)
 				learner = added.Member.ID
 			}
-			lease, err := client.Grant(ctx, 1)
-			require.NoError(t, err)
 			require.NoError(t, m.Close(ctx))
 
+			// etcd and 1.4 log a TTL that is below the minimum.
+			const lease = 7
 			loseEngine(t, dir)
+			appendRequest(t, dir, &pb.InternalRaftRequest{
+				Header: &pb.RequestHeader{ID: 1}, LeaseGrant: &pb.LeaseGrantRequest{ID: lease, TTL: 1},
+			})
 			appendRequest(t, dir, &pb.InternalRaftRequest{
 				ClusterMemberAttrSet: &membershippb.ClusterMemberAttrSetRequest{
 					Member_ID: learner, MemberAttributes: &membershippb.Attributes{Name: "second"},
@@ -80,7 +83,7 @@ func TestRestoreWithSettingsOfMember(t *testing.T) {
 
 			into := []string{"--data-dir=" + t.TempDir(), "--storage-engine=memory"}
 			call(t, command.StatusOK, append([]string{"snapshot", "restore", dir, "--skip-hash-check"}, into...)...)
-			left, err := connect(embedtest.Start(t, into...).Endpoints()).TimeToLive(ctx, lease.ID)
+			left, err := connect(embedtest.Start(t, into...).Endpoints()).TimeToLive(ctx, lease)
 			require.NoError(t, err)
 			require.Equal(t, tc.wantTTL, left.GrantedTTL)
 		})
