@@ -133,3 +133,20 @@ func TestProgramGetsSignals(t *testing.T) {
 		require.Equal(t, fmt.Sprintln(cmd.Process.Pid), string(out), text)
 	}
 }
+
+// TestFailingPrograms runs in this process, because no program can replace it.
+func TestFailingPrograms(t *testing.T) {
+	damaged := filepath.Join(t.TempDir(), "damaged")
+	require.NoError(t, os.WriteFile(damaged, []byte{0}, 0o700))
+	for text, want := range map[string]string{
+		"no-such-program": "this image has only",
+		"true & wait; if /bin/sh -c 'exit 0'; then A=b $DAMAGED; fi": "exec format error",
+		"case a in a) { true && exec $DAMAGED; } ;; esac":            "exec format error",
+	} {
+		var out strings.Builder
+		environ := []string{"DAMAGED=" + damaged}
+		status := Run(&command.Process{Args: []string{"-ec", text}, Environ: environ, Stderr: &out})
+		require.Equal(t, statusCannotRun, status, text)
+		require.Contains(t, out.String(), want)
+	}
+}
