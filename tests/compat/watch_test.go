@@ -5,9 +5,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/dolmen-io/dolmen/tests/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
 func watchAll(from int64) *pb.WatchCreateRequest {
@@ -366,10 +367,14 @@ func TestWatchLongHistory(t *testing.T) {
 				r.fatalf("no events after the first %d: %s", got, w.render(a))
 			}
 			got += len(a.resp.Events)
-			if r.server.Kind == harness.Etcd {
-				a.resp.Header.Revision = a.resp.Events[len(a.resp.Events)-1].Kv.ModRevision
+
+			// etcd splits the events after 1,000 revisions, and Dolmen only by their bytes.
+			for _, e := range a.resp.Events {
+				r.notef("revision %d: %s", e.Kv.ModRevision, e.Kv.Value)
 			}
-			r.notef("%s", w.render(a))
+			if got == writes {
+				r.notef("the last header has revision %d", a.resp.Header.Revision)
+			}
 		}
 	})
 }

@@ -276,6 +276,9 @@ func TestJSONPage(t *testing.T) {
 				}
 				t.Parallel()
 				for _, text := range texts {
+					if kind == harness.Etcd { // only etcd 3.5 and Dolmen send this field
+						text = strings.Replace(text, `"error": "etcdserver: user name is empty", `, "", 1)
+					}
 					run(t, text, harness.Start(t, kind, options), send)
 				}
 			})
