@@ -351,8 +351,7 @@ func TestWatchManyOnOneStream(t *testing.T) {
 	})
 }
 
-// TestWatchLongHistory: catching up takes more than one response. Their headers differ on purpose:
-// etcd's have the current revision, and Dolmen's the last one that the response covers.
+// TestWatchLongHistory: a catch-up of many revisions has the same events, and ends at the same one.
 func TestWatchLongHistory(t *testing.T) {
 	const writes = 2500
 	compare(t, harness.Options{}, func(r *Recorder) {
