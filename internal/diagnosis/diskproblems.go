@@ -54,6 +54,7 @@ func explainLastCopy(c *Cluster, _ *Member) Text {
 		reason: NameMembers(c.withoutFiles()),
 		Advice: "Save a snapshot now, do not restart. With authentication, that needs an administrator: " +
 			"give the certificate or the --user of one with the role root. " +
+			"The command can fail because the member cannot confirm the last writes, but it keeps the file. " +
 			"If the files were only moved or hidden by a mount, put them back. " + restore,
 		Command: "dolmen ctl --endpoints={url}{flags}{user} snapshot save rescued-" + timestamp + ".db",
 	}

@@ -183,8 +183,9 @@ func (o *operator) deleteDirectory() {
 		})
 	}
 
-	// The snapshot must have every write that was ever acknowledged.
-	file := lastMatch(`(rescued-\S+\.db)\s`, o.must(o.contact(), found.Command+" && ls rescued-*.db"))
+	// The snapshot must have every write that was ever acknowledged. The command fails if the member
+	// cannot confirm that, and keeps the file.
+	file := lastMatch(`(rescued-\S+\.db)\s`, o.must(o.contact(), found.Command+" || true; ls rescued-*.db"))
 	point := backupPoint{file: o.newName("saved") + ".db", at: "latest", revision: o.ledger.newest()}
 	o.must(o.contact(), "mv "+file+" "+point.file)
 	o.restoreAll(point)
