@@ -130,8 +130,9 @@ func TestForceRaisesRevision(t *testing.T) {
 	require.ErrorIs(t, resumed.Err(), rpctypes.ErrCompacted)
 
 	mustRunDolmen(t, "backup", "now", endpoints)
-	require.NotEqual(t, old.Timeline, awaitStatus(t, survivor, func(*backupStatus) bool { return true }).Timeline)
-	require.Contains(t, mustRunDolmen(t, "backup", "verify", target), fmt.Sprint("revision ", next.Header.Revision))
+	require.NotEqual(t, "--line="+old.Timeline, lineOf(t, survivor))
+	require.Contains(t, mustRunDolmen(t, "backup", "verify", target, lineOf(t, survivor)),
+		fmt.Sprint("revision ", next.Header.Revision))
 	mustRunDolmen(t, "backup", "verify", target, fmt.Sprint("--at=", seen.Header.Revision))
 
 	etcd, err := harness.EtcdPath()
@@ -182,7 +183,7 @@ func TestForceKeepsBacklog(t *testing.T) {
 	endpoints = "--endpoints=" + s.Endpoint()
 	mustRunDolmen(t, "backup", "now", endpoints)
 	require.Contains(t, mustRunDolmen(t, "backup", "verify", target, fmt.Sprint("--at=", put.Header.Revision)), "1 key")
-	require.Contains(t, mustRunDolmen(t, "backup", "verify", target), "0 keys")
+	require.Contains(t, mustRunDolmen(t, "backup", "verify", target, lineOf(t, s)), "0 keys")
 	mustRunDolmen(t, "undo", endpoints, "--backup="+target, "--prefix=precious", fmt.Sprint("--to=", put.Header.Revision),
 		"--yes")
 	require.Equal(t, "precious\nv\n", mustRunDolmen(t, "ctl", "get", "precious", endpoints))
@@ -212,7 +213,33 @@ func TestRestoredMemberKeepsEncryption(t *testing.T) {
 	m.SetArgs("--backup-to="+target, "--backup-recipients=none")
 	m.Restart()
 	mustRunDolmen(t, "backup", "now", "--endpoints="+m.Endpoint())
-	mustRunDolmen(t, "backup", "verify", target)
+	mustRunDolmen(t, "backup", "verify", target, lineOf(t, m))
+}
+
+// While production is idle, the newest state in its archive can be that of a test cluster.
+func TestLatestBesideTestCluster(t *testing.T) {
+	t.Parallel()
+	target, data := t.TempDir(), t.TempDir()
+	options := harness.Options{NoFsync: true, Engine: "pebble", Args: []string{"--backup-to=" + target}}
+	production := harness.Start(t, harness.Dolmen, options)
+	mustRunDolmen(t, "backup", "now", "--endpoints="+production.Endpoint())
+
+	mustRunDolmen(t, "snapshot", "restore", target, "--at=latest", "--data-dir="+data)
+	options.DataDir = data
+	test := harness.Start(t, harness.Dolmen, options)
+	mustRunDolmen(t, "ctl", "put", "test", "data", "--endpoints="+test.Endpoint())
+	mustRunDolmen(t, "backup", "now", "--endpoints="+test.Endpoint())
+
+	restore := []string{"snapshot", "restore", target, "--at=latest", "--data-dir=" + t.TempDir()}
+	_, status := runTool(t, restore...)
+	require.Equal(t, 4, status, "the user must choose")
+	require.Contains(t, mustRunDolmen(t, append(restore, lineOf(t, production))...), "0 keys")
+}
+
+// lineOf returns the flag that chooses the timeline of a running member.
+func lineOf(t *testing.T, s *harness.Server) string {
+	t.Helper()
+	return "--line=" + awaitStatus(t, s, func(*backupStatus) bool { return true }).Timeline
 }
 
 // A backup that is gone or silent does not prevent a forced start.

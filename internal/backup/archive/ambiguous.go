@@ -84,9 +84,9 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 	return e
 }
 
-// newAbandonedError returns the error for the newest state of a cluster, if the span s lacks the
-// last changes of an earlier timeline.
-func newAbandonedError(c *Cluster, earlier *Timeline, s span) *AmbiguousError {
+// newTestClusterError returns the error for a state in the span s, if its cluster may only be a copy
+// of the one that wrote an earlier timeline.
+func newTestClusterError(c *Cluster, earlier *Timeline, s span, reason string) *AmbiguousError {
 	last, _ := earlier.Last()
 	last.Revision = earlier.HighestRevision()
 	return &AmbiguousError{
@@ -94,9 +94,8 @@ func newAbandonedError(c *Cluster, earlier *Timeline, s span) *AmbiguousError {
 			{Choice: Choice{Timeline: earlier.ID}, Cluster: c, Timeline: earlier.ID, Last: last},
 			{Choice: Choice{Timeline: s.ID}, Cluster: c, Timeline: s.ID, Last: s.To},
 		},
-		text: fmt.Sprintf("a restore or --force-new-cluster has left changes of an earlier timeline behind, and the "+
-			"newer timeline may be that of a test cluster; choose one:"+
-			"\n  --line=%s\n  --line=%s", earlier.ID, s.ID),
+		text: fmt.Sprintf("%s, and the newer timeline may be that of a test cluster; choose one:"+
+			"\n  --line=%s  (the earlier timeline)\n  --line=%s  (the newer one)", reason, earlier.ID, s.ID),
 	}
 }
 

@@ -55,6 +55,7 @@ func (l *Timeline) start() time.Time {
 type Catalog struct {
 	Timelines []*Timeline // oldest first
 	labels    map[string]string
+	listedAt  time.Time
 }
 
 // Range is a part of a timeline between two positions. In a result of Timeline.Ranges, every state

@@ -358,7 +358,7 @@ func (l *Timeline) datedBy(clock chosenClock, limits period) *Timeline {
 // can have been written: after it branched off from its parent, and before another timeline
 // replaced it.
 func (c *Catalog) datedBy(clock chosenClock) *Catalog {
-	dated := &Catalog{labels: c.labels}
+	dated := &Catalog{labels: c.labels, listedAt: c.listedAt}
 	for _, l := range c.Timelines {
 		limits := period{from: c.findEarliestWrite(l, dated.Timelines), to: c.findReplacedAt(l)}
 		dated.Timelines = append(dated.Timelines, l.datedBy(clock, limits))

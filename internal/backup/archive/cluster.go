@@ -187,9 +187,15 @@ const signOfLifeTime = 10*time.Minute + 2*ClockTolerance
 // copied. current is next, or the timeline to which next has led.
 func (c *Cluster) mayStillRun(l, next, current *Timeline) bool {
 	_, now := current.lastKnown()
+	return l.wentOnBeside(next) || isTooEarlyToTell(next, current) || c.isAbandoned(l, now)
+}
+
+// isTooEarlyToTell reports whether a restore began next, and its original may not have written a
+// sign of life since. current is next, or the timeline to which next has led.
+func isTooEarlyToTell(next, current *Timeline) bool {
+	_, now := current.lastKnown()
 	_, isRestored := next.branch()
-	isTooEarlyToTell := isRestored && now.Sub(next.start()) < signOfLifeTime
-	return l.wentOnBeside(next) || isTooEarlyToTell || c.isAbandoned(l, now)
+	return isRestored && now.Sub(next.start()) < signOfLifeTime
 }
 
 // findBefore returns the timeline from which l branches off. It returns nil if there is none, or if

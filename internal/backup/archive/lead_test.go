@@ -80,9 +80,15 @@ func TestTestClusterBesideProduction(t *testing.T) {
 	}
 	add(production, 10, 5, 0)
 	add(test, 4, 1005, 1)
-	add(production, 11, 6, 2)
 	add(test, 5, 1006, 3)
-	c := &Catalog{Timelines: []*Timeline{production, test}}
+	c := &Catalog{Timelines: []*Timeline{production, test}, listedAt: begin.Add(4 * time.Minute)}
+	_, err := c.Plan(when.When{}, Choice{})
+	require.ErrorContains(t, err, "may be that of a test cluster", "production may only be idle")
+	c.listedAt = begin.Add(signOfLifeTime)
+	_, err = c.Plan(when.When{}, Choice{})
+	require.NoError(t, err, "an idle production would have written a sign of life")
+
+	add(production, 11, 6, 2)
 
 	for _, at := range []when.When{{}, {Time: begin.Add(3 * time.Minute)}} {
 		_, err := c.Plan(at, Choice{})

@@ -99,7 +99,7 @@ func retryUnsorted[T any](list func() (T, error)) (T, error) {
 // listOutline lists an archive, but jumps from the head of each timeline's segments to their tail.
 // The clock notes and full snapshots that decide this sort before the segments.
 func listOutline(ctx context.Context, t Target, head int) (*Catalog, error) {
-	c := &Catalog{}
+	c := &Catalog{listedAt: time.Now()}
 	var l *Timeline // the timeline whose segments are being listed
 	var tail uint64 // its result of findTail
 	add := func(o Object) error {

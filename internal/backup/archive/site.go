@@ -171,9 +171,10 @@ func (c *Catalog) StandingOf(timeline string) Standing {
 }
 
 // refuseAbandoned returns an AmbiguousError if the user may not mean the span s that f has found.
-// That is so in two cases:
+// That is so in three cases:
 //   - It lacks the last changes of an earlier timeline, see Cluster.FindAbandoned, and the user asks
 //     for a time or the newest state. A revision names its timeline.
+//   - It was restored so recently that an idle original may not have shown yet that it still runs.
 //   - It is the newest state of an abandoned site, which the user has not chosen. The other site's
 //     history may be in another archive.
 func (c *Catalog) refuseAbandoned(f *finding, s span, until Until, choice Choice) error {
@@ -181,7 +182,14 @@ func (c *Catalog) refuseAbandoned(f *finding, s span, until Until, choice Choice
 		return nil
 	}
 	if earlier := f.FindAbandoned(s.ID); earlier != nil {
-		return newAbandonedError(f.Cluster, earlier, s)
+		return newTestClusterError(f.Cluster, earlier, s,
+			"a restore or --force-new-cluster has left changes of an earlier timeline behind")
+	}
+	if original := f.findBefore(s.Timeline); original != nil && isTooEarlyToTell(s.Timeline, s.Timeline) {
+		if _, seen := original.lastKnown(); c.listedAt.Sub(seen).Abs() < signOfLifeTime {
+			return newTestClusterError(f.Cluster, original, s,
+				"so soon after a recovery, the archive cannot show whether the original cluster still runs")
+		}
 	}
 
 	standing := c.StandingOf(s.ID)
