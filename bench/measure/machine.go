@@ -175,27 +175,6 @@ func ResetPeakMemory(pid int) error {
 // platform that Go supports.
 const ticksPerSecond = 100
 
-// ProcessCPU returns the CPU time that a process has used.
-func ProcessCPU(pid int) (time.Duration, error) {
-	path := fmt.Sprintf("/proc/%d/stat", pid)
-	text, err := os.ReadFile(path)
-	if err != nil {
-		return 0, err
-	}
-	// The program's name may contain any character and ends at the last parenthesis. The times are
-	// the 14th and 15th fields.
-	fields := strings.Fields(string(text[bytes.LastIndexByte(text, ')')+1:]))
-	var sum time.Duration
-	for _, i := range []int{14, 15} {
-		n, err := strconv.ParseInt(fields[i-3], 10, 64)
-		if err != nil {
-			return 0, fmt.Errorf("read the times in %s: %w", path, err)
-		}
-		sum += time.Duration(n) * time.Second / ticksPerSecond
-	}
-	return sum, nil
-}
-
 // DiskBytes returns the disk space of the files below a directory: allocated blocks if these are
 // known, otherwise the file sizes.
 func DiskBytes(dir string) (sum float64) {
