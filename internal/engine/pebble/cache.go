@@ -42,14 +42,15 @@ func newBlockCache(o *pebble.Options) *blockCache {
 	return c
 }
 
-// fit adapts the size of the cache to the bytes of all tables.
-func (c *blockCache) fit(size int64) {
+// fit adapts the size of the cache to the bytes of all tables, and leaves room for the indexes of a
+// tableSet.
+func (c *blockCache) fit(size, indexBytes int64) {
 	needed := c.memTableBytes + minCacheBytes + size/cacheTablesShare
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.mu.release()
-	c.mu.release = c.cache.Reserve(int(max(c.cache.MaxSize()-needed, 0)))
+	c.mu.release = c.cache.Reserve(int(max(c.cache.MaxSize()-needed, indexBytes)))
 }
 
 // tablesSize returns the bytes of all tables. It does not use DB.Metrics, which waits for ever if a
