@@ -75,9 +75,9 @@ func NewGateway(cfg GatewayConfig) (*Gateway, error) {
 		return metadata.New(etcdapi.GatewayMetadata(r.TLS))
 	})
 	marshaler := boundedMarshaler{
-		Marshaler: errorMarshaler{&runtime.HTTPBodyMarshaler{Marshaler: &runtime.JSONPb{
+		Marshaler: keyValueMarshaler{errorMarshaler{&runtime.HTTPBodyMarshaler{Marshaler: &runtime.JSONPb{
 			MarshalOptions: protojson.MarshalOptions{UseProtoNames: true},
-		}}},
+		}}}},
 		limits: cfg.Live,
 	}
 
