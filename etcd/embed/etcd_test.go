@@ -3,6 +3,7 @@ package embed_test
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
@@ -24,6 +25,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/dolmen-io/dolmen/etcd/embed"
 	"github.com/dolmen-io/dolmen/etcd/v3client"
@@ -129,6 +131,43 @@ func TestDroppedClients(t *testing.T) {
 	perClient := (heap() - before) / clients
 	t.Logf("%d bytes and %d goroutines for each client", perClient, (runtime.NumGoroutine()-goroutines)/clients)
 	require.Less(t, perClient, int64(100<<10))
+}
+
+// TestClientIsOrdinary: calls without a connection pass the checks of all others.
+func TestClientIsOrdinary(t *testing.T) {
+	ctx, cfg := testContext(t), newConfig(t)
+	cfg.MaxRequestBytes, cfg.MaxTxnOps = 1000, 1
+	c := v3client.New(start(t, cfg).Server)
+
+	_, err := c.Put(ctx, "k", strings.Repeat("v", 2000))
+	require.ErrorIs(t, err, rpctypes.ErrRequestTooLarge)
+	_, err = c.Txn(ctx).Then(clientv3.OpGet("a"), clientv3.OpGet("b")).Commit()
+	require.ErrorIs(t, err, rpctypes.ErrTooManyOps)
+
+	_, err = c.Put(ctx, "k", "v")
+	require.NoError(t, err)
+	for range 2 {
+		got, err := c.Get(ctx, "k")
+		require.NoError(t, err)
+		require.Equal(t, "v", string(got.Kvs[0].Value), "the response shares no memory with the store")
+		got.Kvs[0].Value[0] = 'x'
+	}
+
+	canceled, cancel := context.WithCancel(ctx)
+	cancel()
+	_, err = c.Put(canceled, "k", "late")
+	require.ErrorIs(t, err, context.Canceled)
+
+	_, errUser := c.UserAdd(ctx, "root", "secret")
+	_, errRole := c.UserGrantRole(ctx, "root", "root")
+	_, errEnable := c.AuthEnable(ctx)
+	login, errLogin := c.Authenticate(ctx, "root", "secret")
+	require.NoError(t, errors.Join(errUser, errRole, errEnable, errLogin))
+	token := metadata.Pairs(rpctypes.TokenFieldNameGRPC, login.Token)
+	_, err = c.Get(metadata.NewIncomingContext(ctx, token), "k")
+	require.ErrorIs(t, err, rpctypes.ErrUserEmpty, "the token of a request that the program serves does not count")
+	_, err = c.Get(metadata.NewOutgoingContext(ctx, token), "k")
+	require.NoError(t, err)
 }
 
 // TestClientConnection: programs written for version 1.1 may use what etcd's client lacks.
