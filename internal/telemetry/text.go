@@ -2,18 +2,25 @@ package telemetry
 
 import (
 	"bytes"
-	"strings"
 	"unicode"
 	"unicode/utf8"
 )
 
 // IsText reports whether a value is text that a terminal and a browser can show as it is.
-func IsText(value []byte) bool { return utf8.Valid(value) && !bytes.ContainsFunc(value, IsHidden) }
+func IsText(value []byte) bool {
+	for len(value) > 0 && value[0] >= ' ' && value[0] <= '~' { // many times faster than IsHidden
+		value = value[1:]
+	}
+	return utf8.Valid(value) && !bytes.ContainsFunc(value, IsHidden)
+}
 
 // IsHidden reports whether a character of a value controls a terminal, or hides or reorders the
 // text around it. Line ends, tabs, and the invisible characters of ordinary text do not count.
 func IsHidden(r rune) bool {
-	return unicode.In(r, unicode.Cc, unicode.Cf, unicode.Zl, unicode.Zp) && !strings.ContainsRune("\n\r\t", r) &&
+	if r < utf8.RuneSelf { // the tables are slow
+		return unicode.IsControl(r) && r != '\n' && r != '\r' && r != '\t'
+	}
+	return unicode.In(r, unicode.Cc, unicode.Cf, unicode.Zl, unicode.Zp) &&
 		!unicode.In(r, ordinaryFormats, unicode.Prepended_Concatenation_Mark)
 }
 

@@ -9,14 +9,11 @@ import (
 	"io"
 	"math"
 	"os"
-	"slices"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
-
-	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // Change is a key that differs between two revisions. Before or After is nil if the key does not
@@ -89,7 +86,7 @@ func (c *Client) CompareWritten(ctx context.Context, k Keys, from, to State, sin
 				continue // the key was not written in between
 			}
 		}
-		if err := values.add(ctx, change); err != nil {
+		if err := values.add(ctx, pendingChange{change, [2]int{before.position, after.position}}); err != nil {
 			return err
 		}
 	}
@@ -114,144 +111,11 @@ func (c *Client) CompareEach(
 ) error {
 	values := c.newValueLoader(State{Revision: revision}, State{Saved: NewSavedKeys("")}, fn)
 	for _, kv := range wanted {
-		if err := values.add(ctx, Change{&mvccpb.KeyValue{Key: kv.Key}, kv}); err != nil {
+		if err := values.add(ctx, pendingChange{Change: Change{&mvccpb.KeyValue{Key: kv.Key}, kv}}); err != nil {
 			return err
 		}
 	}
 	return values.load(ctx)
-}
-
-// valueLoader reads the values of changed keys, for several keys in one request.
-type valueLoader struct {
-	client       *Client
-	from, to     State
-	pending      []Change
-	pendingBytes int // the size of the saved values in pending
-	batchSize    int // how many changes are loaded together; it follows the size of the values
-	maxReads     int // how many values one transaction reads
-	fn           func(Change) error
-}
-
-func (c *Client) newValueLoader(from, to State, fn func(Change) error) *valueLoader {
-	return &valueLoader{client: c, from: from, to: to, batchSize: 8, maxReads: 2 * maxPending, fn: fn}
-}
-
-const (
-	// maxPending keeps a transaction that reads two versions of each key below etcd's limit of 128
-	// operations.
-	maxPending = 60
-	// The number of keys in a request grows while responses are below smallResponse bytes, and
-	// shrinks above largeResponse.
-	smallResponse, largeResponse = 1 << 20, 8 << 20
-)
-
-// add adds a change to the pending ones, and loads them when there are enough.
-func (l *valueLoader) add(ctx context.Context, c Change) error {
-	l.pending = append(l.pending, c)
-	l.pendingBytes += len(c.Before.GetValue()) + len(c.After.GetValue())
-	if len(l.pending) < l.batchSize && l.pendingBytes < largeResponse {
-		return nil
-	}
-	return l.load(ctx)
-}
-
-// valueRead says that the value of kv is to be read from a state. The result replaces kv. It is
-// nil if the state lacks the key.
-type valueRead struct {
-	kv   **mvccpb.KeyValue
-	from State
-}
-
-// load reads the values of the pending changes from the cluster, and passes the changes to fn.
-// After a success no change is pending. After an error the loader must not be used again, because
-// the changes that fn has already received are still pending.
-func (l *valueLoader) load(ctx context.Context) error {
-	size, err := l.readPending(ctx)
-	if err != nil {
-		return err
-	}
-
-	// The size of values is unknown until they are read. So these values decide the size of the
-	// next batch: small ones allow fewer requests, and large ones need smaller responses.
-	if size < smallResponse {
-		l.batchSize = min(2*l.batchSize, maxPending)
-	} else if size > largeResponse {
-		l.batchSize = max(l.batchSize/4, 1)
-	}
-
-	for _, change := range l.pending {
-		if err := l.fn(change); err != nil {
-			return err
-		}
-	}
-	l.pending, l.pendingBytes = l.pending[:0], 0
-	return nil
-}
-
-// readPending reads the values that the pending changes still lack, and stores them in the changes.
-// It returns the size of these values. If a transaction or its response is too large, readPending
-// retries with half as many reads, and keeps that limit for later calls.
-func (l *valueLoader) readPending(ctx context.Context) (total int, err error) {
-	// Each change has two sides, Before and After. A side is nil if its state lacks the key, and
-	// then needs no read.
-	var reads []valueRead
-	for i := range l.pending {
-		for _, side := range []valueRead{{&l.pending[i].Before, l.from}, {&l.pending[i].After, l.to}} {
-			if *side.kv != nil && side.from.Saved == nil { // saved keys have their values already
-				reads = append(reads, side)
-			}
-		}
-	}
-
-	for len(reads) > 0 {
-		n := min(len(reads), l.maxReads)
-		size, err := l.read(ctx, reads[:n])
-		if rpcerr.IsTooLarge(err) && n > 1 {
-			l.maxReads = n / 2 // the values are large, or the cluster has low limits
-			continue
-		}
-		if err != nil {
-			return 0, err
-		}
-		reads = reads[n:]
-		total += size
-	}
-	return total, nil
-}
-
-// read reads values from the cluster in one transaction, and returns their size. It replaces the
-// key-value of each read by the result, or by nil if the key does not exist.
-func (l *valueLoader) read(ctx context.Context, reads []valueRead) (size int, err error) {
-	operations := make([]clientv3.Op, len(reads))
-	for i, r := range reads {
-		operations[i] = l.client.newRead(Keys{Start: string((*r.kv).Key)}, r.from.Revision)
-	}
-	res, err := l.client.Send(ctx, clientv3.OpTxn(nil, operations, nil))
-	if err != nil {
-		// explainCompaction needs a key to watch. Any of the keys will do, because a compaction
-		// applies to all of them.
-		return 0, l.client.explainCompaction(ctx, Keys{Start: string((*reads[0].kv).Key)}, lowestRevision(reads), err)
-	}
-
-	// Each r.kv points to the field Before or After of a pending change.
-	for i, r := range reads {
-		*r.kv = nil
-		if found := res.Txn().Responses[i].GetResponseRange().Kvs; len(found) > 0 {
-			*r.kv = found[0]
-			size += len(found[0].Value)
-		}
-	}
-	return size, nil
-}
-
-// lowestRevision returns the lowest revision of some reads. If a compaction has made one of the
-// reads fail, it has also removed this revision.
-func lowestRevision(reads []valueRead) int64 {
-	lowest := reads[0].from.Revision
-	for _, r := range reads {
-		lowest = min(lowest, r.from.Revision)
-	}
-	return lowest
 }
 
 // State is a state of the keys: the one that the cluster has at Revision, or Saved if that is not
@@ -287,6 +151,7 @@ type cursor struct {
 	saved    *recordReader // nil for a state of the cluster
 	page     []*mvccpb.KeyValue
 	atEnd    bool
+	position int // of the last key that was taken, among all keys of the range; the first is 1
 }
 
 func (c *Client) newCursor(k Keys, s State) *cursor {
@@ -298,16 +163,20 @@ func (c *Client) newCursor(k Keys, s State) *cursor {
 
 // peek returns the next key, nil at the end.
 func (c *cursor) peek(ctx context.Context) (*mvccpb.KeyValue, error) {
-	for len(c.page) == 0 {
-		if c.atEnd {
+	for {
+		switch {
+		case len(c.page) > 0 && c.keys.Excludes(c.page[0].Key):
+			c.next()
+		case len(c.page) > 0:
+			return c.page[0], nil
+		case c.atEnd:
 			return nil, nil
+		default:
+			if err := c.readPage(ctx); err != nil {
+				return nil, err
+			}
 		}
-		if err := c.readPage(ctx); err != nil {
-			return nil, err
-		}
-		c.page = slices.DeleteFunc(c.page, func(kv *mvccpb.KeyValue) bool { return c.keys.Excludes(kv.Key) })
 	}
-	return c.page[0], nil
 }
 
 // readPage refills c.page, and sets c.atEnd if no keys follow. A page from the cluster has up to
@@ -337,6 +206,7 @@ func (c *cursor) readPage(ctx context.Context) error {
 func (c *cursor) next() *mvccpb.KeyValue {
 	kv := c.page[0]
 	c.page = c.page[1:]
+	c.position++
 	return kv
 }
 

@@ -596,3 +596,55 @@ func TestShortResponses(t *testing.T) {
 	deleted := remove(t, c, "a/", clientv3.WithPrefix())
 	require.Len(t, compare(t, c, revert.WithPrefix("a/"), target, deleted), 20)
 }
+
+// countingKV counts the requests of a client.
+type countingKV struct {
+	clientv3.KV
+	requests *int
+}
+
+func (kv countingKV) Do(ctx context.Context, op clientv3.Op) (clientv3.OpResponse, error) {
+	*kv.requests++
+	return kv.KV.Do(ctx, op)
+}
+
+// TestRoundTrips: keys that lie close together are read in pages, each with its own values.
+func TestRoundTrips(t *testing.T) {
+	const keys = 3000
+	c := newClient(t)
+	write := func(step int, value string) (revision int64) {
+		for first := 0; first < keys; first += 100 {
+			var puts []clientv3.Op
+			for i := first; i < first+100; i++ {
+				if i%step == 0 {
+					puts = append(puts, clientv3.OpPut(fmt.Sprintf("a/%04d", i), fmt.Sprintf("%s%04d", value, i)))
+				}
+			}
+			res, err := c.Txn(t.Context()).Then(puts...).Commit()
+			require.NoError(t, err)
+			revision = res.Header.Revision
+		}
+		return revision
+	}
+	from, to := write(1, "old"), write(3, "new")
+	requests := 0
+	c.KV = countingKV{c.KV, &requests}
+
+	for _, tc := range []struct {
+		from              int64
+		changes, requests int
+	}{{1, keys, 17}, {from, keys / 3, 26}} {
+		changes := 0
+		requests = 0
+		require.NoError(t, c.Compare(t.Context(), revert.WithPrefix("a/"), revert.State{Revision: tc.from},
+			revert.State{Revision: to}, func(c revert.Change) error {
+				number := string(c.Key()[len("a/"):])
+				require.Equal(t, number, string(c.After.Value[len("new"):]))
+				require.True(t, c.Before == nil || string(c.Before.Value) == "old"+number)
+				changes++
+				return nil
+			}))
+		require.Equal(t, tc.changes, changes)
+		require.LessOrEqual(t, requests, tc.requests)
+	}
+}
