@@ -18,7 +18,7 @@ DURATION ?=
 # The parts of `make bench-pages`, each with its file in docs/performance.
 PARTS   ?= failover distance rented costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts scale replicas aging wear
 
-.PHONY: bench bench-large bench-packages bench-console bench-floods bench-growth bench-aging bench-scale bench-small-machines bench-profiles bench-embedding
+.PHONY: bench bench-large bench-packages bench-console bench-floods bench-growth bench-aging bench-scale bench-small-machines bench-profiles bench-width
 .PHONY: bench-goals bench-failover bench-distance bench-rented bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
 
 # DOLMEN_BINARY is measured instead of a new build, and ROCKSDB_BINARY and ETCD_BINARY likewise.
@@ -74,8 +74,9 @@ bench-console: build ## the times of the console's pages with a million keys, an
 bench-floods: ## whether a client that asks for far too much holds up others; half a minute
 	cd bench && $(GO) run ./floods
 
-bench-embedding: ## the start and the stop of an embedded member, beside etcd's; 20 seconds
-	cd tests && $(GO) test -vet=off -run '^$$' -bench . -benchtime 11x ./embedding
+bench-width: bench-programs ## the CPU time and memory of every call through every interface, in turns with etcd, worst first; about 15 minutes; ARGS="-rows JSON" runs some
+	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-width" ./width
+	$(OUT)/bench-width $(BENCH_PROGRAMS) -json $(or $(JSON),$(OUT)/bench-width.json) $(ARGS)
 
 bench-prefixes: ## the share of --prefix-limits in a put, and whether one of 1,000 tenants that floods holds up the others; 2 minutes
 	cd bench && $(GO) run ./prefixes $(ARGS)
