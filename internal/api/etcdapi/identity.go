@@ -295,11 +295,29 @@ func (s *Services) leaseChecker(ctx context.Context, kind auth.Access) (check fu
 // the request is applied. If the request is rejected then, for example because a permission is
 // missing, propose returns the rejection as an error.
 func (s *Services) propose(ctx context.Context, req *pb.InternalRaftRequest) (request.Result, error) {
-	who, _, err := s.caller(ctx)
-	if err != nil {
-		return request.Result{}, err
+	for {
+		who, _, err := s.caller(ctx)
+		if err != nil {
+			return request.Result{}, err
+		}
+		if res, err := s.proposeAs(ctx, who, req); !s.wasOvertaken(ctx, who.Revision, res) {
+			return res, err
+		}
 	}
-	return s.proposeAs(ctx, who, req)
+}
+
+// wasOvertaken reports whether a request was rejected only because a change of users or roles has
+// entered the log before it. revision is the auth revision in the request. Such a request has had
+// no effect, and is proposed again with the caller's present rights. etcd leaves that to clients,
+// but most do not repeat it, and so fail whenever an unrelated user is added.
+//
+// A signed token has a fixed revision, so its client must still log in again.
+func (s *Services) wasOvertaken(ctx context.Context, revision uint64, res request.Result) bool {
+	if res.Err == nil || !errors.Is(res.Err, auth.ErrOldRevision) {
+		return false
+	}
+	who, _, err := s.caller(ctx)
+	return err == nil && who.Revision > revision
 }
 
 // proposeAs is propose for a request whose caller is already identified.
