@@ -13,6 +13,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"net/url"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -214,13 +215,14 @@ func bundleOf(issuers []*issuer) *authorities {
 }
 
 // issueClient returns a certificate that no server can use. It ends with the authority if expiry is
-// zero or later.
-func (i *issuer) issueClient(user string, expiry time.Time) (*tls.Certificate, error) {
+// zero or later. issue is the URI for IssueOf.
+func (i *issuer) issueClient(user string, issue *url.URL, expiry time.Time) (*tls.Certificate, error) {
 	if expiry.IsZero() || expiry.After(i.cert.NotAfter) {
 		expiry = i.cert.NotAfter
 	}
 	return sign(&x509.Certificate{
-		Subject:               pkix.Name{Organization: []string{"Dolmen client"}, CommonName: user},
+		Subject:               pkix.Name{Organization: []string{clientOrganization}, CommonName: user},
+		URIs:                  []*url.URL{issue},
 		NotBefore:             i.cert.NotBefore,
 		NotAfter:              expiry,
 		KeyUsage:              x509.KeyUsageDigitalSignature,
@@ -235,10 +237,21 @@ type ClientFiles struct {
 	Expiry        time.Time
 }
 
-// IssueClient returns the files for a client of the user. With an empty user, the certificate names
-// none. It ends with the cluster key if expiry is zero or later.
-func (k *ClusterKey) IssueClient(user string, expiry time.Time) (ClientFiles, error) {
-	pair, err := k.clients[0].issueClient(user, expiry)
+// IssueClient returns the files for a client. A later revocation of name covers them. user is name,
+// or empty for a certificate that names no user. The certificate ends with the cluster key if
+// expiry is zero or later.
+func (k *ClusterKey) IssueClient(name, user string, now, expiry time.Time) (ClientFiles, error) {
+	return k.issueFiles(user, issuedURI(name, now), expiry)
+}
+
+// IssueOwn is ClientConfig for code that needs files. They cannot be revoked, so they must not
+// outlast this process.
+func (k *ClusterKey) IssueOwn(user string) (ClientFiles, error) {
+	return k.issueFiles(user, keyHolderURI(), time.Time{})
+}
+
+func (k *ClusterKey) issueFiles(user string, issue *url.URL, expiry time.Time) (ClientFiles, error) {
+	pair, err := k.clients[0].issueClient(user, issue, expiry)
 	if err != nil {
 		return ClientFiles{}, err
 	}
@@ -273,7 +286,7 @@ func (k *ClusterKey) issueFor(request *tls.CertificateRequestInfo, user string) 
 	if len(trusted) == 0 { // the server's error will say more than a missing certificate would
 		trusted = k.clients[:1]
 	}
-	return newestOf(trusted).issueClient(user, time.Time{})
+	return newestOf(trusted).issueClient(user, keyHolderURI(), time.Time{})
 }
 
 // FollowClusterKey is ClusterKey.ClientConfig for a proxy, which outlives a replacement of the key.

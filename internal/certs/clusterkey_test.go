@@ -232,7 +232,7 @@ func TestIssuedValidity(t *testing.T) {
 
 	soon := now.Add(time.Hour)
 	for wanted, expiry := range map[time.Time]time.Time{soon: soon, now.AddDate(99, 0, 0): authority.NotAfter} {
-		issued, err := key.IssueClient("app", wanted)
+		issued, err := key.IssueClient("app", "app", time.Now(), wanted)
 		require.NoError(t, err)
 		pair, err := tls.X509KeyPair(issued.Cert, issued.Key)
 		require.NoError(t, err)
@@ -273,7 +273,7 @@ func TestParseClusterKey(t *testing.T) {
 
 	key, err := parseClusterKey(content)
 	require.NoError(t, err)
-	issued, err := key.IssueClient("app", time.Time{})
+	issued, err := key.IssueClient("app", "app", time.Now(), time.Time{})
 	require.NoError(t, err)
 	for name, text := range map[string][]byte{
 		"empty": nil, "ca.crt": issued.CA, "app.key": issued.Key, "a client": slices.Concat(issued.Cert, issued.Key),

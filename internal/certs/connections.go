@@ -33,6 +33,9 @@ type trackedConn struct {
 	// shown and verified are the certificates of the handshake, and their chains to an authority.
 	shown    []*x509.Certificate
 	verified [][]*x509.Certificate
+	// name and issued are the result of IssueOf for the first of shown.
+	name   string
+	issued IssueTime
 	// expires is the latest expiry of the verified chains, zero if there is no chain.
 	expires time.Time
 	// checked is the generation of the files with which the connection was last compared. It begins
@@ -89,6 +92,7 @@ func (s *Store) Handshake(
 		}
 	}
 
+	tracked.name, tracked.issued = IssueOf(tracked.shown[0])
 	tracked.isOfClient = s.cfg.Role == "client" && !s.isOwn(tracked.shown[0])
 
 	s.open.Lock()
@@ -104,7 +108,7 @@ func compareExpiry(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.Not
 
 // CloseDistrusted closes each connection that Handshake has recorded if the certificate of the
 // other side:
-//   - is revoked,
+//   - is revoked, by a list or by its name,
 //   - has expired, with Config.EndsAtExpiry, or
 //   - has no authority in Config.TrustedCAFile any more.
 //
@@ -131,13 +135,13 @@ func (s *Store) CloseDistrusted() {
 	}
 }
 
-// takeUnchecked returns the connections that have expired, or were not yet compared with a
-// generation of the files. It marks them as compared.
+// takeUnchecked returns the connections that have expired, are revoked by name, or were not yet
+// compared with a generation of the files. It marks them as compared.
 func (s *Store) takeUnchecked(generation uint64, now time.Time) (unchecked []*trackedConn) {
 	s.open.Lock()
 	defer s.open.Unlock()
 	for conn := range s.open.all {
-		if conn.checked != generation || s.hasExpired(conn, now) {
+		if conn.checked != generation || s.hasExpired(conn, now) || s.checkIssue(conn.name, conn.issued) != nil {
 			conn.checked = generation
 			unchecked = append(unchecked, conn)
 		}
@@ -153,6 +157,9 @@ func (s *Store) hasExpired(conn *trackedConn, now time.Time) bool {
 // current is the present content of the store's files.
 func (s *Store) checkStillTrusted(current *fileSet, conn *trackedConn, now time.Time) error {
 	if err := s.checkRevoked(current, conn.shown, conn.verified); err != nil {
+		return err
+	}
+	if err := s.checkIssue(conn.name, conn.issued); err != nil {
 		return err
 	}
 	if s.hasExpired(conn, now) {

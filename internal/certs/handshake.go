@@ -54,6 +54,9 @@ func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config
 					return err
 				}
 			}
+			if err := s.checkIssue(IssueOf(cs.PeerCertificates[0])); err != nil {
+				return err
+			}
 			return s.checkRevoked(current, cs.PeerCertificates, cs.VerifiedChains)
 		}
 		return cfg, nil

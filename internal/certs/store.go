@@ -10,9 +10,10 @@
 // to open connections.
 //
 // With a [ClusterKey], a Store issues its certificate in memory, anew whenever that file changes.
+// The cluster revokes the key's client certificates by name and [IssueTime], without a file.
 //
 // Once a member serves, [Store.Handshake] makes each TLS connection on its client and peer ports.
-// The member checks them again once a second, so requests pay nothing for revocations.
+// The member checks them again once a second, so requests pay nothing for revocation lists.
 package certs
 
 import (
@@ -93,6 +94,8 @@ type Store struct {
 	slots slots
 	desc  descriptions
 	open  openConns
+
+	revokedAt atomic.Pointer[RevokedAt] // nil until FollowRevocations
 
 	// checkLock is a semaphore of size 1 for checking the files. After a change, a thousand
 	// concurrent handshakes read and parse the files once or twice, instead of a thousand times:

@@ -1,5 +1,7 @@
 package protocol
 
+import "time"
+
 // DolmenVersionPath is the path at which a member reports its version of Dolmen, on client and peer
 // URLs. A member of etcd responds with 404, so the path also tells the two programs apart.
 const DolmenVersionPath = "/dolmen/version"
@@ -10,6 +12,10 @@ type DolmenVersion struct {
 	Dolmen string `json:"dolmen"`
 	// Sealed says that the cluster is sealed: it no longer accepts members of etcd.
 	Sealed bool `json:"sealed"`
+	// Revokes is true if the member accepts certificates from a cluster key, and refuses those that
+	// the cluster has revoked. Now is then the time on its clock.
+	Revokes bool      `json:"revokes,omitempty"`
+	Now     time.Time `json:"now,omitzero"`
 }
 
 // JoinProgressPath is the path at which a joining member reports on its peer URLs how much of the

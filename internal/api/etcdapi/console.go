@@ -3,9 +3,12 @@ package etcdapi
 import (
 	"crypto/tls"
 	"net/url"
+	"strconv"
 
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
@@ -19,10 +22,23 @@ const ConsoleAddr rpc.LoopbackAddr = "console"
 // URL.
 const metadataCertificate = "dolmen-console-certificate"
 
+// metadataIssued has the certs.IssueTime of that certificate, in decimal.
+const metadataIssued = "dolmen-console-issued"
+
 // ConsoleMetadata returns the metadata of a request that the console makes for a browser.
 // certificate is the common name of the browser's verified certificate, "" if it has none.
-func ConsoleMetadata(address, certificate string) map[string]string {
-	return map[string]string{"x-forwarded-for": address, metadataCertificate: url.QueryEscape(certificate)}
+func ConsoleMetadata(address, certificate string, issued certs.IssueTime) map[string]string {
+	return map[string]string{
+		"x-forwarded-for":   address,
+		metadataCertificate: url.QueryEscape(certificate),
+		metadataIssued:      strconv.FormatInt(int64(issued), 10),
+	}
+}
+
+// isConsoleOrForwarded reports whether a request comes from ConsoleAddr. It compares the address as
+// text: grpc-go wraps addresses, so a type assertion would not recognize it.
+func isConsoleOrForwarded(p *peer.Peer) bool {
+	return p.Addr != nil && p.Addr.Network() == ConsoleAddr.Network() && p.Addr.String() == ConsoleAddr.String()
 }
 
 // certificateName returns the common name of the verified certificate of a request's client, and
@@ -35,17 +51,36 @@ func certificateName(c rpc.CallMetadata) (name string, found bool) {
 		return "", false
 	}
 
-	// Both the console's requests and forwarded ones come from ConsoleAddr. Compare the address as
-	// text: grpc-go wraps addresses, so a type assertion would not recognize it.
-	isConsoleOrForwarded := p.Addr != nil &&
-		p.Addr.Network() == ConsoleAddr.Network() && p.Addr.String() == ConsoleAddr.String()
-	if isConsoleOrForwarded {
+	if isConsoleOrForwarded(p) {
 		name, _ = url.QueryUnescape(c.LastField(metadataCertificate)) // empty after an error
 		return name, name != ""
 	}
 
 	info, _ := p.AuthInfo.(credentials.TLSInfo) // without TLS, it has no chains
 	return CommonName(&info.State)
+}
+
+// certificateIssue returns the time of issue of the certificate that certificateName names.
+func certificateIssue(c rpc.CallMetadata) certs.IssueTime {
+	p := c.Peer()
+	switch {
+	case p == nil:
+		return certs.Irrevocable
+	case isConsoleOrForwarded(p):
+		issued, _ := strconv.ParseInt(c.LastField(metadataIssued), 10, 64) // 0 precedes all revocations
+		return certs.IssueTime(issued)
+	}
+	info, _ := p.AuthInfo.(credentials.TLSInfo)
+	return IssueTime(&info.State)
+}
+
+// IssueTime returns the time of issue of the certificate that CommonName names.
+func IssueTime(state *tls.ConnectionState) certs.IssueTime {
+	if _, found := CommonName(state); !found {
+		return certs.Irrevocable
+	}
+	_, issued := certs.IssueOf(state.VerifiedChains[0][0])
+	return issued
 }
 
 // metadataGatewayCertificate is metadataCertificate for a client of the JSON gateway. The name is

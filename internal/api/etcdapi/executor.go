@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
@@ -214,7 +215,7 @@ func clientContext(ctx context.Context, call *request.ForwardedCall, isVerified 
 	if isVerified {
 		certificate = call.Certificate
 	}
-	md := metadata.New(ConsoleMetadata(call.Address, certificate))
+	md := metadata.New(ConsoleMetadata(call.Address, certificate, certs.IssueTime(call.CertificateIssued)))
 	if !call.CertificateIsUser {
 		md.Set(metadataGateway, "forwarded") // the certificate is then only for the audit log
 	}

@@ -27,6 +27,10 @@ type Credentials struct {
 	// CertificateNames says that the common name of a verified client certificate authenticates the
 	// user with that name.
 	CertificateNames bool
+
+	// TrustsClusterKey reports whether clients can have certificates from a cluster key. It may be
+	// nil if they cannot.
+	TrustsClusterKey func() bool
 }
 
 const (
@@ -140,11 +144,18 @@ func (s *Services) User(c rpc.CallMetadata) string {
 // certificate. It is zero without a verified certificate, or if certificates do not identify users.
 // It is also zero for requests through the JSON gateway, because their certificate is that of the
 // gateway.
+//
+// A revoked certificate has no identity either. Its connection stays open for up to a second, in
+// which a new user may get its name.
 func (s *Services) certificateIdentity(c rpc.CallMetadata, users *auth.View) auth.Identity {
-	if name, found := s.certificateUser(c); found {
-		return users.Identity(name)
+	name, found := s.certificateUser(c)
+	if !found {
+		return auth.Identity{}
 	}
-	return auth.Identity{}
+	if at, found := users.RevokedAt(name); found && certificateIssue(c).IsRevoked(at, time.Now()) {
+		return auth.Identity{}
+	}
+	return users.Identity(name)
 }
 
 // certificateUser returns the name for certificateIdentity, and whether there is one.

@@ -7,7 +7,9 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/watch"
@@ -27,6 +29,9 @@ type streamUser struct {
 	// or a new user with the same name, even if a snapshot has skipped the change itself.
 	hasLoggedIn  bool
 	passwordHash []byte
+
+	// issued belongs to the certificate that names the user.
+	issued certs.IssueTime
 }
 
 // newStreamUser returns the user of a stream. who is the caller, and users is the view that has
@@ -36,19 +41,21 @@ func (s *Services) newStreamUser(ctx context.Context, who auth.Identity, users *
 	if _, hasToken := tokenOf(call); !hasToken {
 		// A certificate also counts while authentication is off, because it may be turned on.
 		name, _ := s.certificateUser(call)
-		return streamUser{name: name}
+		return streamUser{name: name, issued: certificateIssue(call)}
 	}
 	hash, _ := users.PasswordHash(who.User) // nil while authentication is off; who is then empty
 	return streamUser{name: who.User, hasLoggedIn: true, passwordHash: hash}
 }
 
-// isValid reports whether authentication is off, or the user exists and its login would still work.
+// isValid reports whether authentication is off, or the user exists and its login or its
+// certificate would still work.
 func (u *streamUser) isValid(users *auth.View) bool {
 	switch {
 	case !users.Enabled():
 		return true
 	case !u.hasLoggedIn:
-		return users.HasUser(u.name)
+		at, found := users.RevokedAt(u.name)
+		return users.HasUser(u.name) && (!found || !u.issued.IsRevoked(at, time.Now()))
 	}
 	hash, err := users.PasswordHash(u.name)
 	return err == nil && bytes.Equal(hash, u.passwordHash)

@@ -40,6 +40,9 @@ type Config struct {
 	AccessConfig
 	// Versions returns the current versions.
 	Versions func() Versions
+	// TrustsClusterKey reports whether clients can have certificates from a cluster key. It may be
+	// nil if they cannot.
+	TrustsClusterKey func() bool
 	// Registry has the metrics of the member, to which New adds the metrics of the handlers.
 	// Process has the metrics of the process, and is usually prometheus.DefaultGatherer. If both
 	// have a metric with the same name, the one in Registry is served.

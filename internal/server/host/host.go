@@ -32,6 +32,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/base/panics"
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
@@ -85,6 +86,9 @@ func CertificateOf(r *http.Request) string {
 	name, _ := etcdapi.CommonName(r.TLS)
 	return name
 }
+
+// IssueOf returns the time of issue of the certificate that CertificateOf names.
+func IssueOf(r *http.Request) certs.IssueTime { return etcdapi.IssueTime(r.TLS) }
 
 // Browser makes requests for one browser. It is safe for concurrent use.
 type Browser struct {
@@ -140,7 +144,7 @@ type browserCredentials struct{ *Browser }
 
 // GetRequestMetadata implements credentials.PerRPCCredentials.
 func (c browserCredentials) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	return etcdapi.ConsoleMetadata(*c.address.Load(), c.certificate), nil
+	return etcdapi.ConsoleMetadata(*c.address.Load(), c.certificate, etcdapi.IssueTime(c.tls)), nil
 }
 
 // RequireTransportSecurity implements credentials.PerRPCCredentials.

@@ -314,10 +314,14 @@ func (v *View) load(s engine.Snapshot) error {
 			return err
 		}
 		v.roles = append(v.roles, r)
+		if revocation, ok := ParseRevocation(r.name); ok {
+			v.revocations = append(v.revocations, revocation)
+		}
 		return nil
 	}); err != nil {
 		return err
 	}
+	slices.SortFunc(v.revocations, compareRevocations)
 
 	return scan(s, engine.TableAuthUser, func(key, value []byte) error {
 		u, err := decodeUser(key, value)

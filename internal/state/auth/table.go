@@ -298,6 +298,7 @@ func (t *Table) RoleAdd(b *engine.Batch, name string) error {
 	b.Put(r.key(), value)
 	next := *t.view
 	next.roles = slices.Insert(slices.Clone(next.roles), i, r)
+	next.updateRevocations(name)
 	t.commit(b, &next)
 	return nil
 }
@@ -316,6 +317,7 @@ func (t *Table) RoleDelete(b *engine.Batch, name string) error {
 
 	next := *t.view
 	next.roles = slices.Delete(slices.Clone(next.roles), i, i+1)
+	next.updateRevocations(name)
 	next.users = slices.Clone(next.users)
 
 	// Collect the changed users in a separate batch, because b must not change if one of them

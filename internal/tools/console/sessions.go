@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/server/host"
 )
 
@@ -30,6 +31,8 @@ type sessionKey struct {
 	// certificate is the common name of the browser's certificate. So a cookie is worthless with
 	// the certificate of another user.
 	certificate string
+	// issued keeps the sessions of a revoked certificate apart from those of its successor.
+	issued certs.IssueTime
 }
 
 // session has the connection of a browser to the cluster.

@@ -63,7 +63,7 @@ func (s *Server) admitAtMember(w http.ResponseWriter, r *http.Request, name stri
 
 	current := s.findSession(r, name)
 	if current == nil { // the browser has not signed in, so find or add its shared session
-		key := sessionKey{client: host.ClientOf(r), certificate: host.CertificateOf(r)}
+		key := sessionKey{client: host.ClientOf(r), certificate: host.CertificateOf(r), issued: host.IssueOf(r)}
 		const restartIdleTime = true
 		if current = s.sessions.find(key, restartIdleTime); current == nil {
 			current = s.sessions.add(&session{key: key, owner: key.certificate, browser: s.Member.NewBrowser(r)})
@@ -84,7 +84,7 @@ func (s *Server) findSession(r *http.Request, name string) *session {
 	if err != nil || cookie.Value == "" {
 		return nil
 	}
-	key := sessionKey{id: cookie.Value, certificate: host.CertificateOf(r)}
+	key := sessionKey{id: cookie.Value, certificate: host.CertificateOf(r), issued: host.IssueOf(r)}
 
 	const keepIdleTime, restartIdleTime = false, true
 	found := s.sessions.find(key, keepIdleTime)
@@ -106,7 +106,7 @@ func (s *Server) findSession(r *http.Request, name string) *session {
 
 // openSession adds a session under a new ID, and sets its cookie.
 func (s *Server) openSession(w http.ResponseWriter, r *http.Request, opened *session) {
-	opened.key = sessionKey{id: rand.Text(), certificate: host.CertificateOf(r)}
+	opened.key = sessionKey{id: rand.Text(), certificate: host.CertificateOf(r), issued: host.IssueOf(r)}
 	s.sessions.add(opened)
 	// without a path, the browser takes the one that it sees, which a proxy may have changed
 	http.SetCookie(w, &http.Cookie{

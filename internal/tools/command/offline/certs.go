@@ -22,18 +22,19 @@ import (
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
-// CertsCommand returns the command "certs".
-func CertsCommand(p *command.Process) *cobra.Command {
+// CertsCommand returns the command "certs". online has its subcommands that need a cluster.
+func CertsCommand(p *command.Process, online ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "certs COMMAND",
-		Short:   "Create the key of a secure cluster, and certificates for its clients",
+		Short:   "Create the key of a secure cluster, and issue or revoke client certificates",
 		Example: "  dolmen certs create cluster.key\n  dolmen certs client app --cluster-key=cluster.key",
 		Args:    cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
-			return errors.New("a command is missing: create or client")
+			return errors.New("a command is missing: create, client or revoke")
 		},
 	}
 	cmd.AddCommand(createKeyCommand(p), clientCertificateCommand(p))
+	cmd.AddCommand(online...)
 	return cmd
 }
 
@@ -92,7 +93,7 @@ log in with a password.`,
 	cmd.Flags().StringVar(&c.key, config.ClusterKeyFlag, "", "file of the cluster key (or DOLMEN_CLUSTER_KEY)")
 	cmd.Flags().StringVar(&c.dir, "out-dir", ".", "directory for the three files")
 	cmd.Flags().StringVar(&c.validity, "valid-for", "10y", "how long the certificate lasts, as in 90d or 2y")
-	cmd.Flags().BoolVar(&c.noUser, "no-user", false, "name no user in the certificate; NAME only names the files")
+	cmd.Flags().BoolVar(&c.noUser, "no-user", false, "name no user in the certificate; NAME is for the files and for revoking")
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
 }
@@ -131,7 +132,7 @@ func (c *clientCall) run(name string, now time.Time) error {
 	if c.noUser {
 		r.User, holder = "", "no user"
 	}
-	if r.Expires, err = c.issue(r, expiry); err != nil {
+	if r.Expires, err = c.issue(name, r, now, expiry); err != nil {
 		return command.Failure(err)
 	}
 	return command.Failure(c.form.Print(c.Stdout, r, fmt.Sprintf(
@@ -140,12 +141,12 @@ func (c *clientCall) run(name string, now time.Time) error {
 }
 
 // issue writes the files that r names, and returns the expiry of the certificate.
-func (c *clientCall) issue(r issuedRecord, wantedExpiry time.Time) (time.Time, error) {
+func (c *clientCall) issue(name string, r issuedRecord, now, wantedExpiry time.Time) (time.Time, error) {
 	key, err := certs.ReadClusterKey(c.key)
 	if err != nil {
 		return time.Time{}, err
 	}
-	issued, err := key.IssueClient(r.User, wantedExpiry)
+	issued, err := key.IssueClient(name, r.User, now, wantedExpiry)
 	if err != nil {
 		return time.Time{}, err
 	}

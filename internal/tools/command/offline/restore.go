@@ -450,9 +450,12 @@ func (f *restoreFlags) writeRestoredPoint(
 		text += fmt.Sprintf("Revisions are raised by %d, to %d: clients must read their keys again.\n", point.ID.Bump,
 			r.Revision)
 	}
-	text += fmt.Sprintf("Point ID: %s\n", point.ID) + m.describeCluster(r, othersAt(point.ID))
+	text += fmt.Sprintf("Point ID: %s\n", point.ID) + m.describeCluster(r, othersAt(point.ID)) + oldAccessText
 	if f.keep {
 		text += oldTokensText + "restore without --keep-revisions.\n"
 	}
 	return f.format.Print(p.Stdout, record, text)
 }
+
+// oldAccessText is also for a state without users, because certificates are revoked without them.
+const oldAccessText = "Passwords, permissions and certificate revocations are those of this state; repeat any later changes.\n"

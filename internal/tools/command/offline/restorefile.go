@@ -111,7 +111,7 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	} else {
 		f.warnOfScale(p.Stderr, m, restored.Revision)
 	}
-	text += m.describeCluster(restored, howToRestoreOthers)
+	text += m.describeCluster(restored, howToRestoreOthers) + oldAccessText
 	if o.BumpRevision == 0 { // warn that fencing tokens go back with the revisions
 		text += oldTokensText + "use \"dolmen snapshot restore\", which raises the revisions by default.\n"
 	}

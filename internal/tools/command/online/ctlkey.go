@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -44,7 +43,7 @@ func applyCertificates(p *command.Process, cmd *cobra.Command) (hasKey bool, err
 	if err != nil {
 		return false, err
 	}
-	issued, err := key.IssueClient(a.KeyUser, time.Time{})
+	issued, err := key.IssueOwn(a.KeyUser)
 	if err != nil {
 		return false, err
 	}
