@@ -30,13 +30,13 @@ func knownFlags(t *testing.T) map[string]bool {
 		"help": true,
 		// Flags of systemctl and Helm.
 		"now": true, "no-block": true, "no-hooks": true, "atomic": true, "rollback-on-failure": true, "wait": true,
-		"property": true,
+		"property": true, "reuse-values": true, "set": true, "set-file": true, "wait-for-jobs": true,
 		// A flag of Docker.
 		"health-cmd": true,
 		// Flags of kubeadm, RKE2 and the etcdutl of etcd.
 		"etcd-upgrade": true, "cluster-reset-restore-path": true, "target-version": true, "force": true,
 		// Flags of kube-apiserver and kubectl.
-		"etcd-servers-overrides": true, "cascade": true, "endpoint-reconciler-type": true,
+		"etcd-servers-overrides": true, "from-literal": true, "cascade": true, "endpoint-reconciler-type": true,
 		"encryption-provider-config-automatic-reload": true,
 	}
 	texts := config.Help(engines.DescribeAll())
@@ -48,7 +48,7 @@ func knownFlags(t *testing.T) map[string]bool {
 		"help history", "help diff", "help undo", "help cluster replace", "help console", "help backup prune",
 		"help backup verify", "help migrate plan", "help migrate run", "help migrate status", "help grpc-proxy start",
 		"help gateway start", "help migrate back", "help cluster take-over", "help cluster lost-writes",
-		"help certs client", "help check-config",
+		"help certs client", "help auth apply", "help check-config",
 	} {
 		text, status := runTool(t, strings.Fields(command)...)
 		require.Zero(t, status, command)

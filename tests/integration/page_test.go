@@ -49,6 +49,7 @@ import (
 //	<!-- run ... -->                    commands that make what a reader of the page has already
 //	<!-- file NAME ... -->              the lines of a file that the reader has written; a process that its commands start leaves its
 //	                                    ID in a file *.pid for as long as it runs
+//	<!-- file NAME -->                  the same for the lines of the yaml block that follows
 const (
 	docs       = "../../docs/"
 	notRunNote = "not run"
@@ -70,6 +71,7 @@ const memberPatience = 90 * time.Second
 var (
 	pageStep    = regexp.MustCompile("(?s)<!-- (.*?) ?-->|```sh\n(.*?)```\n(?:```text\n(.*?)```\n)?")
 	pageINI     = regexp.MustCompile("<!-- settings of the machines -->\n```ini\n([^`]*)```")
+	pageYAML    = regexp.MustCompile("<!-- (file \\S+) -->\n```yaml(\n[^`]*)```")
 	anyAddress  = regexp.MustCompile(`(127\.0\.0\.1|localhost):(\d+)`)
 	startMember = regexp.MustCompile(`^(?:bin/)?(dolmen|etcd) --`)
 	clientStart = regexp.MustCompile(`^dolmen (mirror |cluster replace |console$)`)
@@ -538,7 +540,13 @@ func followPage(t *testing.T, text string, joins bool) {
 	t.Parallel()
 	r := newReader(t, strings.Contains(text, "\netcd --"))
 	r.joins = joins
+	r.follow(text)
+}
 
+// follow does what a page or a part of it says.
+func (r *reader) follow(text string) {
+	t, joins := r.t, r.joins
+	text = pageYAML.ReplaceAllString(text, "<!-- $1$2-->")
 	skipsNext := map[string]bool{notRunNote: true, "only with --join": !joins, "only without --join": joins}
 	blocks, skip, skipSection, previous := 0, false, false, ""
 	for _, step := range pageStep.FindAllStringSubmatch(pageINI.ReplaceAllString(text, "<!-- settings $1-->"), -1) {

@@ -191,7 +191,11 @@ func (p *Passwords) Hash(ctx context.Context, c Client, password string) ([]byte
 	}
 	defer p.turns.release()
 	slots.Widen()
-	return bcrypt.GenerateFromPassword([]byte(password), p.cost)
+	hash, err := bcrypt.GenerateFromPassword([]byte(password), p.cost)
+	if err == nil { // "dolmen auth apply" verifies all passwords that it has set
+		p.remember(&p.mu.verified, p.fingerprint(hash, password))
+	}
+	return hash, err
 }
 
 // Prefixes of the names in the queue of known clients. Clients with the same name share their

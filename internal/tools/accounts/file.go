@@ -1,0 +1,278 @@
+package accounts
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/dolmen-io/dolmen/internal/base/input"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+)
+
+// FileError is a mistake in a line of a file.
+type FileError struct {
+	Line int
+	Text string
+}
+
+func (e *FileError) Error() string { return fmt.Sprintf("line %d: %s", e.Line, e.Text) }
+
+// ErrEmptyFile is for a file without content, which is more likely the output of a failed command
+// than a wish to remove all users.
+var ErrEmptyFile = errors.New("the file is empty")
+
+// File is the content of a file of users and roles.
+type File struct {
+	Set
+
+	// mentions has each role of a user, in the order of the file.
+	mentions []*yaml.Node
+}
+
+// parser keeps the first mistake. Its methods return empty results for a node with a mistake.
+type parser struct {
+	File
+	err error
+}
+
+// Parse reads a file. It returns a *FileError for a mistake in its content.
+func Parse(r io.Reader) (*File, error) {
+	var document, second yaml.Node
+	decoder := yaml.NewDecoder(r)
+	switch err := decoder.Decode(&document); {
+	case errors.Is(err, io.EOF), err == nil && isNull(document.Content[0]):
+		return nil, ErrEmptyFile
+	case err != nil:
+		return nil, errors.New(strings.TrimPrefix(err.Error(), "yaml: "))
+	}
+	if err := decoder.Decode(&second); !errors.Is(err, io.EOF) && (err != nil || !isNull(second.Content[0])) {
+		return nil, errors.New("the file has a second document after ---; merge the two")
+	}
+
+	p := &parser{File: File{Set: Set{Users: map[string]User{}, Roles: map[string]Role{}}}}
+	top := p.readFields(document.Content[0], "users", "roles")
+	p.eachEntry(top["users"], func(name string, _, value *yaml.Node) { p.Users[name] = p.readUser(value) })
+	p.eachEntry(top["roles"], func(name string, key, value *yaml.Node) {
+		if name == auth.RootRole || strings.HasPrefix(name, auth.RevocationPrefix) {
+			p.fail(key, "the role %q is reserved, and cannot be defined", name)
+		}
+		p.Roles[name] = p.readRole(value)
+	})
+	if p.err != nil {
+		return nil, p.err
+	}
+	return &p.File, nil
+}
+
+func (p *parser) fail(at *yaml.Node, format string, args ...any) {
+	if p.err == nil {
+		p.err = &FileError{at.Line, fmt.Sprintf(format, args...)}
+	}
+}
+
+func isNull(n *yaml.Node) bool {
+	return n == nil || n.Kind == yaml.ScalarNode && n.ShortTag() == "!!null"
+}
+
+// readContent returns the children of a mapping or a sequence, which may also be left out or empty.
+// what names the kind for an error.
+func (p *parser) readContent(n *yaml.Node, kind yaml.Kind, what string) []*yaml.Node {
+	if n != nil && n.Kind == yaml.AliasNode {
+		n = n.Alias
+	}
+	if isNull(n) {
+		return nil
+	}
+	if n.Kind != kind {
+		p.fail(n, "expected %s", what)
+		return nil
+	}
+	return n.Content
+}
+
+// readText returns a scalar as it is written, also if it looks like a number.
+func (p *parser) readText(n *yaml.Node) string {
+	var text *string // stays nil for a missing value, which must not become the prefix of all keys
+	if err := n.Decode(&text); err != nil || text == nil {
+		p.fail(n, "expected a text")
+		return ""
+	}
+	return *text
+}
+
+// readName is readText for a text that must not be empty.
+func (p *parser) readName(n *yaml.Node) string {
+	text := p.readText(n)
+	if text == "" || auth.ValidateName(text) != nil {
+		p.fail(n, "expected a text of 1 to %d bytes", auth.MaxNameBytes)
+	}
+	return text
+}
+
+// eachEntry visits the entries of a mapping in order, and refuses duplicates.
+func (p *parser) eachEntry(n *yaml.Node, visit func(name string, key, value *yaml.Node)) {
+	lines := map[string]int{}
+	for pair := range slices.Chunk(p.readContent(n, yaml.MappingNode, "entries of the form name: value"), 2) {
+		name := p.readName(pair[0])
+		if first, found := lines[name]; found {
+			p.fail(pair[0], "%q is already in line %d", name, first)
+		}
+		lines[name] = pair[0].Line
+		visit(name, pair[0], pair[1])
+	}
+}
+
+// readFields returns the values of a mapping that may have only the known names.
+func (p *parser) readFields(n *yaml.Node, known ...string) map[string]*yaml.Node {
+	values := map[string]*yaml.Node{}
+	p.eachEntry(n, func(name string, key, value *yaml.Node) {
+		if !slices.Contains(known, name) {
+			p.fail(key, "unknown field %q; the fields here are %s", name, strings.Join(known, ", "))
+		}
+		values[name] = value
+	})
+	return values
+}
+
+func (p *parser) readUser(n *yaml.Node) (u User) {
+	fields := p.readFields(n, "roles", "password-file", "password-env")
+	for _, item := range p.readContent(fields["roles"], yaml.SequenceNode, "a list of roles, such as [a, b]") {
+		role := p.readName(item)
+		if slices.Contains(u.Roles, role) {
+			p.fail(item, "the user has the role %q twice", role)
+		}
+		u.Roles = append(u.Roles, role)
+		p.mentions = append(p.mentions, &yaml.Node{Value: role, Line: item.Line})
+	}
+	slices.Sort(u.Roles)
+
+	switch file, variable := fields["password-file"], fields["password-env"]; {
+	case file != nil && variable != nil:
+		p.fail(variable, "give either password-file or password-env")
+	case file != nil:
+		u.Password = Source{File: p.readName(file), Line: file.Line}
+	case variable != nil:
+		u.Password = Source{Variable: p.readName(variable), Line: variable.Line}
+	}
+	return u
+}
+
+func (p *parser) readRole(n *yaml.Node) Role {
+	role := Role{}
+	for _, item := range p.readContent(n, yaml.SequenceNode, "a list, such as [{access: read, prefix: /app/}]") {
+		fields := p.readFields(item, "access", "prefix", "key", "from", "to")
+		r := p.readRange(item, fields)
+		if _, found := role[r]; found {
+			p.fail(item, "the role already has a permission for these keys")
+		}
+
+		for _, access := range []Access{Read, Write, ReadWrite} {
+			if given := fields["access"]; given != nil && p.readText(given) == access.String() {
+				role[r] = access
+			}
+		}
+		if role[r] == 0 {
+			p.fail(item, "access must be read, write or readwrite")
+		}
+	}
+	return role
+}
+
+func (p *parser) readRange(item *yaml.Node, fields map[string]*yaml.Node) (r Range) {
+	switch strings.TrimPrefix(strings.Join(sortedNames(fields), " "), "access ") {
+	case "prefix":
+		return prefixRange(p.readText(fields["prefix"]))
+	case "key":
+		r = Range{Key: p.readText(fields["key"])}
+	case "from":
+		r = Range{p.readText(fields["from"]), openEnd}
+	case "from to":
+		r = Range{p.readText(fields["from"]), p.readText(fields["to"])}
+		if r.End <= r.Key {
+			p.fail(item, "the range is empty, because its end is not after its beginning")
+		}
+	default:
+		p.fail(item, "a permission needs exactly one of prefix, key and from; only from can have a field to")
+	}
+	if r.Key == "" {
+		p.fail(item, `a key cannot be empty; for all keys, write prefix: ""`)
+	}
+	return r
+}
+
+// ReadPassword returns the password of a source. A relative file is in dir. One line break at the
+// end of a file is not a part of the password. The error is a *FileError.
+func (s Source) ReadPassword(dir string, getenv func(string) string) (string, error) {
+	password := getenv(s.Variable)
+	if path := s.File; path != "" {
+		if !filepath.IsAbs(path) {
+			path = filepath.Join(dir, path)
+		}
+		content, err := input.ReadFile(path)
+		if err != nil {
+			return "", &FileError{s.Line, err.Error()}
+		}
+		password = strings.TrimSuffix(strings.TrimSuffix(string(content), "\n"), "\r")
+	}
+
+	if auth.IsEmptyPassword(password) {
+		return "", &FileError{s.Line, fmt.Sprintf("%s has no password", s)}
+	}
+	if auth.ValidatePasswordLength(password) != nil || !utf8.ValidString(password) {
+		return "", &FileError{s.Line, fmt.Sprintf("the password in %s must be UTF-8 of at most 72 bytes", s)}
+	}
+	return password, nil
+}
+
+// String names the file or the variable.
+func (s Source) String() string {
+	if s.File != "" {
+		return s.File
+	}
+	return "$" + s.Variable
+}
+
+// Encode returns the file of a set, sorted and without the sources of passwords.
+func (s Set) Encode() ([]byte, error) {
+	users, roles := &yaml.Node{Kind: yaml.MappingNode}, &yaml.Node{Kind: yaml.MappingNode}
+	for _, name := range sortedNames(s.Users) {
+		held := &yaml.Node{Kind: yaml.SequenceNode, Style: yaml.FlowStyle, Content: textNodes(s.Users[name].Roles...)}
+		user := &yaml.Node{Kind: yaml.MappingNode, Content: append(textNodes("roles"), held)}
+		users.Content = append(users.Content, textNodes(name)[0], user)
+	}
+	for _, name := range sortedNames(s.Roles) {
+		role, list := s.Roles[name], &yaml.Node{Kind: yaml.SequenceNode}
+		for _, r := range role.ranges() {
+			fields := textNodes(append([]string{"access", role[r].String()}, r.fields()...)...)
+			list.Content = append(list.Content, &yaml.Node{Kind: yaml.MappingNode, Style: yaml.FlowStyle, Content: fields})
+		}
+		roles.Content = append(roles.Content, textNodes(name)[0], list)
+	}
+
+	var out bytes.Buffer
+	encoder, names := yaml.NewEncoder(&out), textNodes("users", "roles")
+	encoder.SetIndent(2)
+	err := encoder.Encode(&yaml.Node{Kind: yaml.MappingNode, Content: []*yaml.Node{names[0], users, names[1], roles}})
+	err = errors.Join(err, encoder.Close())
+	return out.Bytes(), err
+}
+
+// textNodes returns scalars that are read back as the same bytes.
+func textNodes(texts ...string) (nodes []*yaml.Node) {
+	for _, text := range texts {
+		n := &yaml.Node{}
+		n.SetString(text) // with base64 if the text is not UTF-8
+		if n.Style != 0 || text == "<<" {
+			n.Style = yaml.DoubleQuotedStyle // no block of lines, and no merge key
+		}
+		nodes = append(nodes, n)
+	}
+	return nodes
+}

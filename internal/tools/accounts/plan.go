@@ -1,0 +1,267 @@
+package accounts
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// ErrLocksOut refuses a plan after which root or the caller would be no administrator.
+var ErrLocksOut = errors.New("the changes would lock out an administrator")
+
+// Options has what a plan depends on, besides the file and the cluster.
+type Options struct {
+	// Prune removes what the file lacks. Without it, no user loses any access.
+	Prune bool
+
+	// Caller is the user that applies the plan. If it is empty while authentication is on, any
+	// administrator may be the caller.
+	Caller string
+
+	// Passwords has the passwords of the new users and of Outdated, by user.
+	Passwords map[string]string
+	// Outdated has the existing users that get their password from Passwords.
+	Outdated []string
+
+	// Revokes is true if deleting a user also revokes its certificates.
+	Revokes bool
+}
+
+// Plan has the steps that make a cluster agree with a file.
+type Plan struct {
+	// Steps grant before they revoke, so a user never loses an access that it has in the end.
+	Steps []Step
+	// Kept has the further steps that Options.Prune would add.
+	Kept []Step
+}
+
+// Step is one change.
+type Step struct {
+	// Text begins with + for an addition, - for a removal, and ~ for a new password.
+	Text     string
+	requests []request
+}
+
+type request func(context.Context, clientv3.Auth) error
+
+// planner collects steps.
+type planner struct {
+	Options
+	have  *Cluster
+	want  Set
+	steps []Step
+}
+
+// NewPlan compares a cluster with a file. Errors: ErrLocksOut; a *FileError for a role that would
+// not exist.
+func NewPlan(have *Cluster, file *File, o Options) (Plan, error) {
+	if err := file.checkRoles(have, o.Prune); err != nil {
+		return Plan{}, err
+	}
+
+	p := &planner{Options: o, have: have, want: file.Set}
+	p.addRoles()
+	p.addUsers()
+	additions := len(p.steps)
+	p.removeUsers()
+	p.removeRoles()
+
+	var plan Plan
+	if !o.Prune {
+		p.steps, plan.Kept = slices.Clip(p.steps[:additions]), p.steps[additions:]
+	} else if err := p.checkAdministrators(); err != nil {
+		return Plan{}, err
+	}
+	p.changePasswords()
+	plan.Steps = p.steps
+	return plan, nil
+}
+
+// checkRoles returns an error for the first role of a user that would not exist after the plan.
+func (f *File) checkRoles(have *Cluster, prune bool) error {
+	for _, mention := range f.mentions {
+		_, inFile := f.Roles[mention.Value]
+		_, inCluster := have.Roles[mention.Value]
+		if !inFile && mention.Value != auth.RootRole && (prune || !inCluster) {
+			return &FileError{mention.Line, fmt.Sprintf("the role %q is not defined; add it under roles", mention.Value)}
+		}
+	}
+	return nil
+}
+
+func (p *planner) checkAdministrators() error {
+	for _, name := range sortedNames(p.have.Users) {
+		mayBeCaller := name == p.Caller || p.Caller == "" && p.have.Enabled
+		if (name == auth.RootUser || mayBeCaller) && p.have.Users[name].isAdmin() && !p.want.Users[name].isAdmin() {
+			return fmt.Errorf("%w; add the user %s with the role root to the file", ErrLocksOut, quote(name))
+		}
+	}
+	return nil
+}
+
+func (p *planner) add(text string, requests ...request) {
+	p.steps = append(p.steps, Step{text, requests})
+}
+
+func (p *planner) addRoles() {
+	for _, name := range sortedNames(p.want.Roles) {
+		have, exists := p.have.Roles[name]
+		if !exists {
+			p.add("+ role "+quote(name), func(ctx context.Context, a clientv3.Auth) error {
+				return errorOf(a.RoleAdd(ctx, name))
+			})
+		}
+
+		// A grant replaces the access to its range, so it includes the present one.
+		want := p.want.Roles[name]
+		for _, r := range want.ranges() {
+			if added := want[r] &^ have[r]; added != 0 {
+				p.add("+ "+describe(name, r, added), grant(name, r, have[r]|added))
+			}
+		}
+	}
+}
+
+func (p *planner) addUsers() {
+	for _, name := range sortedNames(p.want.Users) {
+		want := p.want.Users[name]
+		have, exists := p.have.Users[name]
+		if !exists {
+			text, password := "without a password", p.Passwords[name]
+			options := &clientv3.UserAddOptions{NoPassword: want.Password == Source{}}
+			if !options.NoPassword {
+				text = "with the password from " + want.Password.String()
+			}
+			p.add("+ user "+quote(name)+", "+text, func(ctx context.Context, a clientv3.Auth) error {
+				return errorOf(a.UserAddWithOptions(ctx, name, password, options))
+			})
+		}
+
+		for _, role := range want.Roles {
+			if !slices.Contains(have.Roles, role) {
+				p.add("+ user "+quote(name)+": role "+quote(role), func(ctx context.Context, a clientv3.Auth) error {
+					return errorOf(a.UserGrantRole(ctx, name, role))
+				})
+			}
+		}
+	}
+}
+
+func (p *planner) removeUsers() {
+	for _, name := range sortedNames(p.have.Users) {
+		want, stays := p.want.Users[name]
+		if !stays {
+			text := "- user " + quote(name)
+			if p.Revokes {
+				text += ", and all certificates that were issued for " + quote(name)
+			}
+			p.add(text, func(ctx context.Context, a clientv3.Auth) error { return errorOf(a.UserDelete(ctx, name)) })
+			continue
+		}
+
+		for _, role := range p.have.Users[name].Roles {
+			if !slices.Contains(want.Roles, role) {
+				p.add("- user "+quote(name)+": role "+quote(role), func(ctx context.Context, a clientv3.Auth) error {
+					return errorOf(a.UserRevokeRole(ctx, name, role))
+				})
+			}
+		}
+	}
+}
+
+func (p *planner) removeRoles() {
+	for _, name := range sortedNames(p.have.Roles) {
+		want, stays := p.want.Roles[name]
+		if !stays {
+			p.add("- role "+quote(name), func(ctx context.Context, a clientv3.Auth) error {
+				return errorOf(a.RoleDelete(ctx, name))
+			})
+			continue
+		}
+
+		have := p.have.Roles[name]
+		for _, r := range have.ranges() {
+			if removed := have[r] &^ want[r]; want[r] == 0 {
+				p.add("- "+describe(name, r, removed), revoke(name, r))
+			} else if removed != 0 {
+				p.add("- "+describe(name, r, removed), p.narrow(name, r)...)
+			}
+		}
+	}
+}
+
+// narrow returns the requests that reduce the access to a range to the wanted one.
+//
+// A grant replaces only the first permission that begins at its key. If the role has several, the
+// range must be revoked and granted again. Meanwhile a bridge covers the same keys with other
+// ranges. If the run is interrupted, the next one prunes the bridge.
+func (p *planner) narrow(role string, r Range) []request {
+	want := p.want.Roles[role]
+	sharesKey := func(other Range) bool { return other != r && other.Key == r.Key }
+	if p.have.stored[roleKey{role, r.Key}] == 1 && !slices.ContainsFunc(want.ranges(), sharesKey) {
+		return []request{grant(role, r, want[r])}
+	}
+
+	next := r.Key + "\x00"
+	bridge := []Range{{r.Key, next}, {next, r.End}}
+	switch r.End {
+	case "":
+		bridge = bridge[:1]
+	case next:
+		bridge = []Range{{Key: r.Key}}
+	}
+
+	requests := []request{revoke(role, r), grant(role, r, want[r])}
+	for _, part := range bridge {
+		if want[part] == 0 { // the file's own permissions must stay as they are
+			requests = slices.Concat([]request{grant(role, part, want[r])}, requests, []request{revoke(role, part)})
+		}
+	}
+	return requests
+}
+
+// changePasswords comes last, and ends with the caller, who cannot log in again afterwards.
+func (p *planner) changePasswords() {
+	names := slices.Clone(p.Outdated)
+	if i := slices.Index(names, p.Caller); i >= 0 {
+		names = append(slices.Delete(names, i, i+1), p.Caller)
+	}
+	for _, name := range names {
+		text := "~ user " + quote(name) + ": new password from " + p.want.Users[name].Password.String()
+		p.add(text, func(ctx context.Context, a clientv3.Auth) error {
+			return errorOf(a.UserChangePassword(ctx, name, p.Passwords[name]))
+		})
+	}
+}
+
+func grant(role string, r Range, access Access) request {
+	return func(ctx context.Context, a clientv3.Auth) error {
+		return errorOf(a.RoleGrantPermission(ctx, role, r.Key, r.End, access.permissionType()))
+	}
+}
+
+func revoke(role string, r Range) request {
+	return func(ctx context.Context, a clientv3.Auth) error {
+		return errorOf(a.RoleRevokePermission(ctx, role, r.Key, r.End))
+	}
+}
+
+func errorOf[R any](_ R, err error) error { return err }
+
+// describe returns a text such as "role shop: read prefix /shop/".
+func describe(role string, r Range, access Access) string {
+	words := r.fields()
+	for i := range words {
+		words[i] = quote(words[i])
+	}
+	return fmt.Sprintf("role %s: %s %s", quote(role), access, strings.Join(words, " "))
+}
+
+func quote(name string) string { return telemetry.ShellLine(name) }

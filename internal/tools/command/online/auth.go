@@ -1,0 +1,316 @@
+package online
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"math"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/tools/accounts"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+)
+
+// AuthCommand returns the command "auth".
+func AuthCommand(p *command.Process) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "auth COMMAND",
+		Short:   "Keep users and roles in a file",
+		Example: "  dolmen auth export > access.yaml\n  dolmen auth apply access.yaml",
+		Args:    cobra.NoArgs,
+		RunE: func(*cobra.Command, []string) error {
+			return errors.New("a command is missing: export or apply. Enable, disable and status are in dolmen ctl auth")
+		},
+	}
+	cmd.AddCommand(authExportCommand(p), authApplyCommand(p))
+	return cmd
+}
+
+// withAccounts connects to the cluster of a command, and calls use.
+func withAccounts(cmd *cobra.Command, p *command.Process, use func(*remote.Access, *accounts.Client) error) error {
+	access, err := readLogin(cmd, p)
+	if err != nil {
+		return err
+	}
+	client, err := access.Connect()
+	if err == nil {
+		defer func() { _ = client.Close() }() // no request is in flight
+		err = use(access, &accounts.Client{Auth: client, Timeout: cmp.Or(max(access.Timeout, 0), math.MaxInt64)})
+	}
+	return access.ExplainFailure(cmd.Context(), err)
+}
+
+// authExportCommand returns the command "auth export".
+func authExportCommand(p *command.Process) *cobra.Command {
+	var key string
+	cmd := &cobra.Command{
+		Use:   "export",
+		Short: "Print all users, roles and permissions as YAML",
+		Long: `Prints the users and roles in the form that "dolmen auth apply" reads, without passwords or hashes.
+It needs an administrator, and works with etcd clusters too.
+
+In this command, --key names a key in the cluster. Give the private key of a client certificate in
+--cert-key or ETCDCTL_KEY.`,
+		Example: "  dolmen auth export > access.yaml\n  dolmen auth export --key=/shop/orders",
+		Args:    command.OnlyFlags("key"),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			isFiltered := cmd.Flags().Changed("key")
+			if isFiltered && key == "" {
+				return errors.New("--key is empty; give a key, or leave the flag out")
+			}
+			if err := takeCertificateKey(cmd, p.Environ); err != nil {
+				return err
+			}
+			return newFailure(withAccounts(cmd, p, func(_ *remote.Access, client *accounts.Client) error {
+				cluster, err := client.Read(cmd.Context())
+				if err != nil {
+					return err
+				}
+				if !cluster.Enabled {
+					fmt.Fprintln(p.Stderr, authOffNote)
+				}
+				if isFiltered {
+					cluster.Set = cluster.WithAccessTo(key)
+				}
+				text, err := cluster.Encode()
+				if err == nil {
+					_, err = p.Stdout.Write(text)
+				}
+				return err
+			}))
+		},
+	}
+	addAccessFlags(cmd.Flags(), slices.DeleteFunc(accessFlags(), func(name string) bool { return name == "key" })...)
+	cmd.Flags().StringVar(&key, "key", "", "list only the users that can read or write this key, and why")
+	cmd.Flags().String("cert-key", "", "file with the private key of --cert")
+	command.SetSection(cmd.Flags(), command.ConnectionFlags, "cert-key")
+	return cmd
+}
+
+// takeCertificateKey gives --key the meaning that readAccess expects, once "auth export" has read
+// its own value.
+func takeCertificateKey(cmd *cobra.Command, environ []string) error {
+	key, certKey := cmd.Flags().Lookup("key"), cmd.Flags().Lookup("cert-key")
+	if cmd.Flags().Changed("cert") && !certKey.Changed && command.Getenv(environ, "ETCDCTL_KEY") == "" {
+		return errors.New("--cert needs --cert-key, because --key names a key in the cluster in this command")
+	}
+	key.Value, key.Changed = certKey.Value, certKey.Changed
+	return nil
+}
+
+const authOffNote = "Authentication is off, so every client can read and write all keys. " +
+	"To turn it on, run: dolmen ctl auth enable"
+
+// statusDrifted is the exit status of a dry run that has found differences.
+const statusDrifted = 3
+
+// applyCall is a call of "auth apply".
+type applyCall struct {
+	*command.Process
+	format                            command.Format
+	prune, yes, dryRun, keepPasswords bool
+
+	name, dir string // of the file
+	file      *accounts.File
+	client    *accounts.Client
+}
+
+// authApplyCommand returns the command "auth apply".
+func authApplyCommand(p *command.Process) *cobra.Command {
+	c := &applyCall{Process: p}
+	cmd := &cobra.Command{
+		Use:   "apply FILE",
+		Short: "Make the users and roles of a cluster agree with a file, after a preview",
+		Long: `Shows how the cluster differs from the file, asks for confirmation, and sends only these changes.
+If the command is interrupted, run it again. It works with etcd clusters too. The file name - means
+standard input.
+
+  users:
+    root:
+      roles: [root]
+    shop:
+      roles: [shop]
+      password-env: SHOP_PASSWORD     # or password-file; without both, a new user has no password
+  roles:
+    shop:
+      - {access: readwrite, prefix: /shop/}
+      - {access: read, key: /config}
+      - {access: write, from: a, to: b}
+
+Only --prune takes anything away. Deleting a user also revokes its certificates from the cluster
+key. To compare a password, the command logs in as its user.
+
+Exit status: 0 if the cluster agrees with the file, 3 if --dry-run has found changes to make, 1 after
+a failure, and 2 for wrong arguments.`,
+		Example: "  dolmen auth apply access.yaml\n  dolmen auth apply access.yaml --prune --yes\n" +
+			"  dolmen auth apply access.yaml --prune --dry-run --keep-passwords",
+		Args: command.OneArgument("file"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if args[0] == standardStream && !c.yes && !c.dryRun {
+				return errors.New("standard input has the file, so the command cannot ask; add --yes or --dry-run")
+			}
+			if err := c.readFile(cmd.InOrStdin(), args[0]); err != nil {
+				return newFailure(fmt.Errorf("%s: %w\nNothing was changed", c.name, err))
+			}
+
+			changes := 0
+			err := withAccounts(cmd, p, func(access *remote.Access, client *accounts.Client) (err error) {
+				c.client = client
+				changes, err = c.run(cmd, access)
+				return err
+			})
+			if err == nil && c.dryRun && changes > 0 {
+				return command.NewExitError(statusDrifted, nil)
+			}
+			return newFailure(err)
+		},
+	}
+	flags := cmd.Flags()
+	addAccessFlags(flags, accessFlags()...)
+	c.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	flags.BoolVar(&c.prune, "prune", false, "also remove the users, roles and permissions that the file lacks")
+	flags.BoolVar(&c.keepPasswords, "keep-passwords", false, "neither compare nor change the passwords of existing users")
+	flags.BoolVar(&c.dryRun, "dry-run", false, "show the changes, and exit with status 3 if there are any")
+	flags.BoolVarP(&c.yes, "yes", "y", false, "do not ask before the changes are made")
+	return cmd
+}
+
+func (c *applyCall) readFile(in io.Reader, name string) (err error) {
+	c.name, c.dir = "standard input", "."
+	if name != standardStream {
+		c.name, c.dir = name, filepath.Dir(name)
+		opened, err := os.Open(name)
+		if err != nil {
+			return errors.Unwrap(err) // without the name, which the caller adds
+		}
+		defer func() { _ = opened.Close() }() // it is only read
+		in = opened
+	}
+	c.file, err = accounts.Parse(in)
+	return err
+}
+
+// applyRecord is the result of "auth apply" as JSON.
+type applyRecord struct {
+	Changes []string `json:"changes"`
+	Kept    []string `json:"kept"` // the further changes with --prune
+	DryRun  bool     `json:"dry_run,omitempty"`
+}
+
+// run shows the plan, applies it unless this is a dry run, and returns the number of its steps.
+func (c *applyCall) run(cmd *cobra.Command, access *remote.Access) (changes int, err error) {
+	ctx, messages := cmd.Context(), c.format.Messages(c.Process)
+	cluster, err := c.client.Read(ctx)
+	if err != nil {
+		return 0, err
+	}
+	plan, err := c.makePlan(ctx, access, cluster)
+	if errors.As(err, new(*accounts.FileError)) {
+		err = fmt.Errorf("%s: %w", c.name, err)
+	}
+	if err != nil {
+		return 0, fmt.Errorf("%w\nNothing was changed", err)
+	}
+
+	record := applyRecord{Changes: printSteps(messages, plan.Steps), DryRun: c.dryRun}
+	if len(plan.Kept) > 0 {
+		fmt.Fprintln(messages, "The file lacks the following, which only --prune removes:")
+	}
+	record.Kept = printSteps(indented{messages}, plan.Kept)
+
+	text := "There is nothing to change.\n"
+	switch {
+	case len(plan.Steps) == 0:
+	case c.dryRun:
+		text = dryRunNote + "\n"
+	default:
+		if !c.yes {
+			if err := askConfirmation(messages, cmd.InOrStdin()); err != nil {
+				return 0, err
+			}
+		}
+		apply := func(ctx context.Context) error { return c.apply(ctx, cluster, plan) }
+		if err := c.RunOrExplain(ctx, command.InterruptedHalfway, apply); err != nil {
+			return 0, err
+		}
+		text = fmt.Sprintf("Changes made: %d.\n", len(plan.Steps))
+	}
+	if !cluster.Enabled {
+		fmt.Fprintln(c.Stderr, authOffNote+"\nUntil then, the passwords of existing users are not compared.")
+	}
+	return len(plan.Steps), c.format.Print(c.Stdout, record, text)
+}
+
+// indented indents each line, which must come in one Write.
+type indented struct{ io.Writer }
+
+func (w indented) Write(line []byte) (int, error) { return fmt.Fprintf(w.Writer, "  %s", line) }
+
+// printSteps prints the texts of steps, and returns them.
+func printSteps(out io.Writer, steps []accounts.Step) []string {
+	texts := []string{}
+	for _, step := range steps {
+		texts = append(texts, step.Text)
+		fmt.Fprintln(out, command.PrintableLines(step.Text))
+	}
+	return texts
+}
+
+// makePlan reads the passwords that are needed, compares those of existing users, and plans.
+func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accounts.Cluster) (accounts.Plan, error) {
+	caller, _, _ := a.Credentials() // readLogin has checked them
+	if caller == "" || a.Token != "" {
+		caller = a.FindImpliedUser()
+	}
+	o := accounts.Options{Prune: c.prune, Caller: caller, Passwords: map[string]string{}}
+
+	existing := map[string]string{}
+	getenv := func(name string) string { return command.Getenv(c.Environ, name) }
+	for _, name := range slices.Sorted(maps.Keys(c.file.Users)) {
+		source := c.file.Users[name].Password
+		_, exists := have.Users[name]
+		if source == (accounts.Source{}) || c.keepPasswords && (exists || c.dryRun) {
+			continue
+		}
+		password, err := source.ReadPassword(c.dir, getenv)
+		if err != nil {
+			return accounts.Plan{}, err
+		}
+		o.Passwords[name] = password
+		if exists && have.Enabled {
+			existing[name] = password
+		}
+	}
+
+	var err error
+	if o.Outdated, err = c.client.FindOutdated(ctx, existing); err != nil {
+		return accounts.Plan{}, err
+	}
+	for name := range have.Users {
+		if _, stays := c.file.Users[name]; !stays {
+			o.Revokes = len(askRevokers(ctx, a, nil).enforcing) > 0
+			break
+		}
+	}
+	return accounts.NewPlan(have, c.file, o)
+}
+
+// apply sends the steps of a plan that was made for the cluster.
+func (c *applyCall) apply(ctx context.Context, cluster *accounts.Cluster, plan accounts.Plan) error {
+	if err := c.client.CheckUnchanged(ctx, cluster); err != nil { // the question may have been open for long
+		return err
+	}
+	if done, err := c.client.Apply(ctx, plan.Steps); err != nil {
+		return fmt.Errorf("%w\n%d of %d changes were made. Run the same command again to continue",
+			err, done, len(plan.Steps))
+	}
+	return nil
+}

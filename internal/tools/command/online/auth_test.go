@@ -1,0 +1,145 @@
+package online
+
+import (
+	"crypto/tls"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/certs"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+)
+
+func TestAuthApply(t *testing.T) {
+	m, client := startMember(t, "--bcrypt-cost=4")
+	at, dir := m.Endpoints()[0], t.TempDir()
+	write := func(name, text string) string { return servertest.WriteFile(t, dir, name, []byte(text)) }
+	revision := func() uint64 {
+		status, err := client.AuthStatus(t.Context())
+		require.NoError(t, err)
+		return status.AuthRevision
+	}
+	const root = "users:\n  root: {roles: [root], password-file: root}\n"
+	file := write("access.yaml", root+"  shop: {roles: [shop], password-file: shop}\n"+
+		"roles:\n  shop: [{access: read, prefix: /shop/}]")
+
+	write("root", "a\n")
+	_, errs := run(t, at, command.StatusFailed, "auth", "apply", file, "--yes")
+	require.Contains(t, errs, "access.yaml: line 3: ")
+	run(t, at, statusDrifted, "auth", "apply", file, "--dry-run", "--keep-passwords")
+	write("shop", "b")
+	run(t, at, command.StatusFailed, "auth", "apply", file) // without an answer
+	run(t, at, command.StatusUsage, "auth", "apply", "-")
+	require.EqualValues(t, 1, revision())
+
+	_, errs = run(t, at, command.StatusOK, "auth", "apply", file, "--yes")
+	require.Contains(t, errs, "Authentication is off")
+	_, err := client.AuthEnable(t.Context())
+	require.NoError(t, err)
+	before := revision()
+	out, _ := run(t, at, command.StatusOK, "auth", "apply", file, "--user=root:a", "--json")
+	require.JSONEq(t, `{"changes":[],"kept":[]}`, out)
+	require.Equal(t, before, revision())
+
+	// The caller's own password changes last.
+	write("root", "c")
+	write("shop", "d")
+	run(t, at, command.StatusOK, "auth", "apply", file, "--user=root:a", "--dry-run", "--keep-passwords")
+	out, _ = run(t, at, command.StatusOK, "auth", "apply", file, "--user=root:a", "--yes")
+	require.Regexp(t, "^~ user shop: .*\n~ user root: .*\nChanges made: 2.\n$", out)
+	_, errs = run(t, at, command.StatusFailed, "auth", "export", "--user=shop:d")
+	require.Contains(t, errs, "permission denied")
+
+	out, _ = run(t, at, command.StatusOK, "auth", "export", "--user=root:c")
+	run(t, at, command.StatusOK, "auth", "apply", write("export.yaml", out), "--user=root:c", "--prune", "--dry-run")
+	out, _ = run(t, at, command.StatusOK, "auth", "export", "--user=root:c", "--key=/other")
+	require.Equal(t, "users:\n  root:\n    roles: [root]\nroles: {}\n", out)
+	run(t, at, command.StatusUsage, "auth", "export", "--cert=app.crt", "--key=app.key")
+
+	// Without a cluster key, no certificate ends.
+	out, _ = run(t, at, command.StatusOK, "auth", "apply", write("less.yaml", root), "--user=root:c", "--dry-run")
+	require.Contains(t, out, "only --prune removes:\n  - user shop\n  - role shop\n")
+	_, errs = run(t, at, command.StatusFailed, "revoke", "shop", "--user=root:c")
+	require.Contains(t, errs, errNoRevoker.Error())
+}
+
+// TestRevokeReachesStandby: a revocation holds at the standby, also after a failover.
+func TestRevokeReachesStandby(t *testing.T) {
+	slowtest.Skip(t)
+	content, err := certs.NewClusterKey(time.Now())
+	require.NoError(t, err)
+	dir := t.TempDir()
+	path := servertest.WriteFile(t, dir, "cluster.key", content)
+	key, err := certs.ReadClusterKey(path)
+	require.NoError(t, err)
+	keyFlag := "--cluster-key=" + path
+	start := func(flags ...string) string {
+		client, peer := "https://"+servertest.Address(t), "https://"+servertest.Address(t)
+		embedtest.Start(t, append(flags, keyFlag, "--listen-client-urls="+client, "--advertise-client-urls="+client,
+			"--listen-peer-urls="+peer, "--initial-advertise-peer-urls="+peer,
+			"--name=a", "--initial-cluster=a="+peer)...)
+		return client
+	}
+	issue := func() (files certs.ClientFiles, works func(url string) bool) {
+		files, err := key.IssueClient("app", "app", time.Now(), time.Time{})
+		require.NoError(t, err)
+		pair, err := tls.X509KeyPair(files.Cert, files.Key)
+		require.NoError(t, err)
+		cfg := &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: key.ClientConfig("").RootCAs}
+		return files, func(url string) bool {
+			transport := &http.Transport{TLSClientConfig: cfg, DisableKeepAlives: true}
+			res, err := (&http.Client{Transport: transport}).Get(url + "/metrics")
+			return err == nil && res.Body.Close() == nil
+		}
+	}
+	primary := start()
+	standby := start("--standby-of=" + primary)
+	_, oldWorks := issue()
+	require.True(t, oldWorks(standby))
+
+	out, _ := run(t, primary, command.StatusOK, "revoke", "app", keyFlag)
+	require.Contains(t, out, "No user has this name")
+	files, newWorks := issue()
+	require.False(t, oldWorks(primary))
+	require.Eventually(t, func() bool { return !oldWorks(standby) }, time.Minute, 10*time.Millisecond)
+
+	run(t, standby, command.StatusOK, "cluster", "take-over", "--yes", keyFlag)
+	require.False(t, oldWorks(standby))
+	require.True(t, newWorks(standby))
+	out, _ = run(t, standby, command.StatusOK, "auth", "export",
+		"--cacert="+servertest.WriteFile(t, dir, "ca.crt", files.CA),
+		"--cert="+servertest.WriteFile(t, dir, "app.crt", files.Cert),
+		"--cert-key="+servertest.WriteFile(t, dir, "app.key", files.Key))
+	require.Equal(t, "users: {}\nroles: {}\n", out)
+}
+
+// TestAskRevokers: etcd and version 1.4 ignore revocations, and the fastest clock counts.
+func TestAskRevokers(t *testing.T) {
+	serve := func(status int, page string) string {
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.WriteHeader(status)
+			_, _ = w.Write([]byte(page))
+		}))
+		t.Cleanup(server.Close)
+		return server.URL
+	}
+	revoking := func(ahead time.Duration) string {
+		return serve(http.StatusOK, `{"revokes":true,"now":"`+time.Now().Add(ahead).Format(time.RFC3339Nano)+`"}`)
+	}
+	slow, fast := revoking(-time.Hour), revoking(time.Hour)
+	etcd, old := serve(http.StatusNotFound, ""), serve(http.StatusOK, `{"dolmen":"v1.4.0"}`)
+	down := "http://" + servertest.Address(t)
+
+	found := askRevokers(t.Context(), &remote.Access{Endpoints: []string{slow}}, []string{slow, fast, etcd, old, down})
+	require.ElementsMatch(t, []string{slow, fast}, found.enforcing)
+	require.ElementsMatch(t, []string{etcd, old}, found.ignoring)
+	require.Equal(t, []string{down}, found.silent)
+	require.InDelta(t, time.Hour, found.ahead, float64(time.Minute))
+}

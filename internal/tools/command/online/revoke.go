@@ -1,0 +1,170 @@
+package online
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+	"github.com/dolmen-io/dolmen/internal/tools/command"
+)
+
+// RevokeCommand returns the command "certs revoke".
+func RevokeCommand(p *command.Process) *cobra.Command {
+	var form command.Format
+	cmd := &cobra.Command{
+		Use:   "revoke NAME",
+		Short: "Revoke the certificates that were issued for a name so far",
+		Long: `Makes all members refuse the certificates that "dolmen certs client NAME" has issued so far, and close
+their connections. Certificates that you issue afterwards work. The command needs a running cluster
+and an administrator. It does not change the user NAME or its password.
+
+Deleting a user also revokes its certificates. Commands that use the cluster key itself keep
+working, even if you revoke root.`,
+		Example: "  dolmen certs revoke app --cluster-key=cluster.key",
+		Args:    command.OneArgument("name"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if args[0] == "" {
+				return errors.New("the name is empty")
+			}
+			access, err := readLogin(cmd, p)
+			if err != nil {
+				return err
+			}
+			return newFailure(p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+				return access.ExplainFailure(ctx, revoke(ctx, p, access, args[0], form))
+			}))
+		},
+	}
+	addAccessFlags(cmd.Flags(), accessFlags()...)
+	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	return cmd
+}
+
+// revokedRecord is the result of "certs revoke" as JSON.
+type revokedRecord struct {
+	Name string    `json:"name"`
+	Time time.Time `json:"time"`
+}
+
+// maxClockWait is how long "certs revoke" waits for this machine's clock to reach the revocation.
+const maxClockWait = 5 * time.Second
+
+var errNoRevoker = errors.New("no member can revoke by name, which needs Dolmen 1.5 or later with a cluster key; " +
+	"for certificates of your own CA, use --client-crl-file")
+
+func revoke(ctx context.Context, p *command.Process, a *remote.Access, name string, form command.Format) error {
+	client, err := a.Connect()
+	if err != nil {
+		return err
+	}
+	defer func() { _ = client.Close() }() // no request is in flight
+	timeout := cmp.Or(max(a.Timeout, 0), math.MaxInt64)
+
+	reading, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	list, err := client.MemberList(reading)
+	if err != nil {
+		return err
+	}
+	_, userErr := client.UserGet(reading, name)
+	var urls []string
+	for _, m := range list.Members {
+		urls = append(urls, m.ClientURLs...)
+	}
+	members := askRevokers(ctx, a, urls)
+	if len(members.enforcing) == 0 && len(members.ignoring) > 0 {
+		return errNoRevoker
+	}
+
+	// The latest clock counts, so that a slow one on this machine spares no certificate.
+	r := auth.Revocation{Name: name, Time: time.Now().Add(members.ahead)}
+	writing, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if _, err := client.RoleAdd(writing, r.Role()); err != nil {
+		return err
+	}
+
+	text := fmt.Sprintf("Revoked all certificates that were issued for %s until %s.\n", command.Quote(name),
+		r.Time.Format(time.RFC3339))
+	if errors.Is(userErr, rpctypes.ErrUserNotFound) {
+		text += "No user has this name. Check that it is the one that you gave to \"dolmen certs client\".\n"
+	}
+	if members.ahead > maxClockWait {
+		fmt.Fprintf(p.Stderr, "Warning: a member's clock is %v ahead of this machine's. Correct the clocks "+
+			"before you issue a new certificate here, or it counts as revoked.\n", members.ahead.Round(time.Second))
+	} else {
+		time.Sleep(time.Until(r.Time)) // so that the next certificate from this machine is newer
+	}
+	if err := form.Print(p.Stdout, revokedRecord{name, r.Time}, text); err != nil {
+		return err
+	}
+
+	if len(members.silent) > 0 {
+		fmt.Fprintf(p.Stderr, "Warning: no answer from %s. A member refuses the certificates once it has caught up, "+
+			"if it runs Dolmen 1.5 or later.\n", command.PrintableLines(strings.Join(members.silent, ", ")))
+	}
+	if len(members.ignoring) > 0 {
+		return fmt.Errorf("the members at %s accept the certificates until you upgrade them to Dolmen 1.5",
+			strings.Join(members.ignoring, ", "))
+	}
+	return nil
+}
+
+// revokers sorts client URLs by whether their members refuse certificates that are revoked by name.
+type revokers struct {
+	enforcing, ignoring, silent []string
+
+	// ahead is how far the fastest clock of the enforcing members is at least ahead of the local one.
+	ahead time.Duration
+}
+
+// revokerTimeout limits the wait for members that are down, or not reachable from this machine.
+const revokerTimeout = 3 * time.Second
+
+// askRevokers asks the members at the endpoints, and at further client URLs.
+func askRevokers(ctx context.Context, a *remote.Access, urls []string) (found revokers) {
+	client, err := remote.NewClient(a.WithoutUser())
+	if err != nil { // the caller has connected with the same files
+		return revokers{silent: a.Endpoints}
+	}
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(ctx, revokerTimeout)
+	defer cancel()
+
+	urls = slices.Compact(slices.Sorted(slices.Values(slices.Concat(client.URLs, urls))))
+	pages, errs := make([]protocol.DolmenVersion, len(urls)), make([]error, len(urls))
+	arrivals := make([]time.Time, len(urls))
+	var asking sync.WaitGroup
+	for i, url := range urls {
+		asking.Go(func() {
+			errs[i] = client.GetJSON(ctx, url+protocol.DolmenVersionPath, &pages[i])
+			arrivals[i] = time.Now()
+		})
+	}
+	asking.Wait()
+
+	for i, url := range urls {
+		switch {
+		case pages[i].Revokes:
+			found.enforcing = append(found.enforcing, url)
+			found.ahead = max(found.ahead, pages[i].Now.Sub(arrivals[i]))
+		case errs[i] == nil, errors.Is(errs[i], remote.ErrNoPage):
+			found.ignoring = append(found.ignoring, url)
+		default:
+			found.silent = append(found.silent, url)
+		}
+	}
+	return found
+}
