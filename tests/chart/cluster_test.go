@@ -56,6 +56,7 @@ func TestCluster(t *testing.T) {
 	run("life-apply-tls", way{helm: helm4, applies: true, tls: true}, live)
 	run("page", way{helm: helm4}, followPage)
 	run("key-helm3", way{helm: helm3}, useClusterKey)
+	run("users-helm4", way{helm: helm4}, installWithUsers)
 	run("key-standby-apply", way{helm: helm4, applies: true}, followWithClusterKey)
 	run("parent-helm3", way{helm: helm3}, liveInParent)
 	run("parent-existing-helm4", way{helm: helm4}, keepNamesInParent)

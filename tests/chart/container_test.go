@@ -83,6 +83,14 @@ func (p *pod) openVolume(v core.Volume) (files map[string][]byte, dir string, er
 		files, err = p.readSecret(v.Secret.SecretName, v.Secret.Optional)
 		return files, "", err
 
+	case v.ConfigMap != nil:
+		texts, err := p.readConfigMap(v.ConfigMap.Name, v.ConfigMap.Optional)
+		files = map[string][]byte{}
+		for name, text := range texts {
+			files[name] = []byte(text)
+		}
+		return files, "", err
+
 	case v.Projected != nil && v.Projected.Sources[0].ServiceAccountToken != nil:
 		var issued struct{ Status struct{ Token string } }
 		account := pathOf(p.Namespace, "serviceaccounts", p.Spec.ServiceAccountName)

@@ -49,6 +49,21 @@ func useClusterKey(r *release) {
 	require.Empty(r.t, r.run(inPod+"ctl get /after"))
 }
 
+// installWithUsers: the users of a file exist when Helm returns, and an upgrade prunes them.
+func installWithUsers(r *release) {
+	r.run(`dolmen certs create cluster.key; kubectl create secret generic dolmen-key --from-file=cluster.key
+		kubectl create secret generic passwords --from-literal=password=first --from-literal=SHOP=second
+		echo '{users: {root: {roles: [root]}, shop: {roles: [shop], password-env: SHOP}},
+			roles: {shop: [{access: readwrite, prefix: /shop/}]}}' > both.yaml
+		echo 'users: {root: {roles: [root]}}' > root.yaml`)
+	values := r.values(keyValue, "replicas=1", "rootPassword.secret=passwords", "auth.secret=passwords")
+
+	r.run(r.deployCommand(values, " --set-file auth.file=both.yaml"))
+	r.run(inPod + "ctl --user=shop:second put /shop/k v")
+	r.run(r.deployCommand(values, " --set-file auth.file=root.yaml --set auth.prune=true"))
+	require.Equal(r.t, "root", strings.TrimSpace(r.run(inPod+"ctl user list")))
+}
+
 // followWithClusterKey: a standby needs only the key of its source, although that has users.
 func followWithClusterKey(source *release) {
 	source.run("dolmen certs create cluster.key")

@@ -98,6 +98,11 @@ func TestValues(t *testing.T) {
 
 		"{rootPassword: {secret: a}, acceptOpenPeers: true}": {"/root/password", "--insecure"},
 
+		"auth: null": {"!-auth"},
+		"{auth: {file: 'users: {}', secret: s, prune: true}, userSecret: u}": {
+			`access.yaml: "users: {}"`, "--prune]", `{name: "u"}`, `{name: "s"}`, "hook: post-install",
+		},
+
 		"standby: null":            {"!standby"},
 		"standby: {caSecret: far}": {"--standby-cacert=", `secretName: "far"`, "!standby-of", "!standby-cert"},
 

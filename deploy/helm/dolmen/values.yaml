@@ -76,10 +76,19 @@ rootPassword:
   # The key in that secret. Its value must not end with a line break.
   key: password
 
+# Users and roles, which a job applies after each installation and upgrade. They take effect with rootPassword. See docs/teams.md.
+auth:
+  # The content of the file for "dolmen auth apply", as from --set-file auth.file=access.yaml.
+  file: ""
+  # A secret with the variables that the file names in password-env.
+  secret: ""
+  # Also removes the users, roles and permissions that the file lacks.
+  prune: false
+
 # Allows rootPassword without tls. The peer port needs no login, so every pod that reaches it can then read and change all data.
 acceptOpenPeers: false
 
-# A secret with ETCDCTL_USER=root:password. While authentication is on, reducing replicas needs this, rootPassword or tls.keySecret.
+# A secret with ETCDCTL_USER=root:password. While authentication is on, auth.file and reducing replicas need this, rootPassword or tls.keySecret.
 userSecret: ""
 
 # A role with which members record that the cluster exists, and notice a scale-down. Without it, see docs/kubernetes.md.

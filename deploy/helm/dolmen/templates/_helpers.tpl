@@ -106,3 +106,32 @@ helm upgrade --reuse-values.
 {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }} {{ $claim }}{{ end }}
 {{- end }}
 {{- end }}
+
+{{- /* The fields that the pods of all jobs share, those of their containers, and the variables with which they act as root. */}}
+{{- define "dolmen.jobPod" -}}
+restartPolicy: Never
+enableServiceLinks: false
+automountServiceAccountToken: false
+securityContext:
+  {{- include "dolmen.podSecurity" . | nindent 2 }}
+{{- with pick .Values.pod "imagePullSecrets" "nodeSelector" "priorityClassName" "serviceAccountName" "tolerations" }}
+{{ toYaml . }}
+{{- end }}
+{{- end }}
+{{- define "dolmen.jobContainer" -}}
+terminationMessagePolicy: FallbackToLogsOnError
+{{- /* A ResourceQuota can demand each of these. */}}
+resources:
+  requests: {cpu: 250m, memory: 256Mi}
+  limits: {cpu: 250m, memory: 256Mi}
+securityContext:
+  {{- include "dolmen.containerSecurity" . | nindent 2 }}
+{{- end }}
+{{- define "dolmen.jobVariables" -}}
+{{- if eq (include "dolmen.scheme" .) "https" }}
+{{ include "dolmen.clientVariables" . }}
+{{- end }}
+{{- with and (not .Values.userSecret) (include "dolmen.loginVariables" .) }}
+{{ . }}
+{{- end }}
+{{- end }}

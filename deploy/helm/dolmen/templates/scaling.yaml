@@ -11,14 +11,7 @@ the present number of pods. It names members by their addresses, because a membe
 {{- range until (int .Values.replicas) }}
 {{- $endpoints = append $endpoints (printf "%s://%s-%d.%s-peers:2379" $scheme $name . $name) }}
 {{- end -}}
-restartPolicy: Never
-enableServiceLinks: false
-automountServiceAccountToken: false
-securityContext:
-  {{- include "dolmen.podSecurity" . | nindent 2 }}
-{{- with pick .Values.pod "imagePullSecrets" "nodeSelector" "priorityClassName" "serviceAccountName" "tolerations" }}
-{{ toYaml . }}
-{{- end }}
+{{ include "dolmen.jobPod" . }}
 containers:
   - name: dolmen
     image: {{ .Values.image }}
@@ -31,23 +24,14 @@ containers:
     env:
       - {name: ETCDCTL_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
       - {name: ETCDCTL_IF_NEEDED, value: "true"}
-      {{- if $tls }}
-      {{- include "dolmen.clientVariables" . | nindent 6 }}
-      {{- end }}
-      {{- with and (not .Values.userSecret) (include "dolmen.loginVariables" .) }}
+      {{- with include "dolmen.jobVariables" . | trim }}
       {{- . | nindent 6 }}
       {{- end }}
     {{- /* Argo CD runs the job before the first installation too, when the secrets may not exist. */}}
     {{- with .Values.userSecret }}
     envFrom: [{secretRef: {name: {{ tpl . $ }}, optional: true}}]
     {{- end }}
-    terminationMessagePolicy: FallbackToLogsOnError
-    {{- /* A ResourceQuota can demand each of these. */}}
-    resources:
-      requests: {cpu: 250m, memory: 256Mi}
-      limits: {cpu: 250m, memory: 256Mi}
-    securityContext:
-      {{- include "dolmen.containerSecurity" . | nindent 6 }}
+    {{- include "dolmen.jobContainer" . | nindent 4 }}
     {{- if $tls }}
     volumeMounts:
       - {name: tls, mountPath: /etc/dolmen/tls, readOnly: true}
