@@ -54,7 +54,8 @@ func forKeyedTransports(t *testing.T, test func(t *testing.T, k *keyed)) {
 			require.NoError(t, err)
 			k.root = k.client(t, k.ClientURLs()[0], k.key.ClientConfig("root"))
 			k.must(k.root.RoleAdd(ctx, "alice"))
-			k.must(k.root.RoleGrantPermission(ctx, "alice", "a/", "a0", clientv3.PermissionType(clientv3.PermReadWrite)))
+			k.must(k.root.RoleGrantPermission(ctx, "alice", "a/", "a0",
+				clientv3.PermissionType(clientv3.PermReadWrite)))
 			k.addUser("root")
 			k.addUser("alice")
 			k.must(k.root.AuthEnable(ctx))
@@ -188,7 +189,8 @@ func TestWritesSurviveOtherUsersChanges(t *testing.T) {
 		var changing, writing sync.WaitGroup
 		changing.Go(func() {
 			for ctx.Err() == nil {
-				_, err := k.root.RoleGrantPermission(k.ctx, "alice", "b", "", clientv3.PermissionType(clientv3.PermRead))
+				_, err := k.root.RoleGrantPermission(k.ctx, "alice", "b", "",
+					clientv3.PermissionType(clientv3.PermRead))
 				assert.NoError(t, err)
 			}
 		})

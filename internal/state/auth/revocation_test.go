@@ -20,7 +20,8 @@ func TestRevocations(t *testing.T) {
 	var b engine.Batch
 	for _, role := range []string{
 		Revocation{"b", first}.Role(), Revocation{"a/b", last}.Role(), Revocation{"a/b", first}.Role(),
-		"a", RevocationPrefix + "soon/a", RevocationPrefix + "20270105T193337,000000005Z/a", Revocation{"", last}.Role(),
+		"a", RevocationPrefix + "soon/a", RevocationPrefix + "20270105T193337,000000005Z/a",
+		Revocation{"", last}.Role(),
 	} {
 		require.NoError(t, table.RoleAdd(&b, role))
 	}

@@ -206,7 +206,7 @@ func (c *Client) FindOutdated(ctx context.Context, passwords map[string]string) 
 func (c *Client) Apply(ctx context.Context, steps []Step) (done int, err error) {
 	for i, step := range steps {
 		for _, send := range step.requests {
-			// The bridge of an interrupted run may have been revoked by an earlier step of this one.
+			// An earlier step may have revoked the bridge of an interrupted run.
 			if err := c.call(ctx, send); err != nil && !errors.Is(err, rpctypes.ErrPermissionNotGranted) {
 				return i, fmt.Errorf("%s: %w", step.Text, err)
 			}

@@ -251,7 +251,8 @@ func (s Set) Encode() ([]byte, error) {
 		role, list := s.Roles[name], &yaml.Node{Kind: yaml.SequenceNode}
 		for _, r := range role.ranges() {
 			fields := textNodes(append([]string{"access", role[r].String()}, r.fields()...)...)
-			list.Content = append(list.Content, &yaml.Node{Kind: yaml.MappingNode, Style: yaml.FlowStyle, Content: fields})
+			item := &yaml.Node{Kind: yaml.MappingNode, Style: yaml.FlowStyle, Content: fields}
+			list.Content = append(list.Content, item)
 		}
 		roles.Content = append(roles.Content, textNodes(name)[0], list)
 	}

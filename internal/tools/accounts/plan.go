@@ -90,7 +90,8 @@ func (f *File) checkRoles(have *Cluster, prune bool) error {
 		_, inFile := f.Roles[mention.Value]
 		_, inCluster := have.Roles[mention.Value]
 		if !inFile && mention.Value != auth.RootRole && (prune || !inCluster) {
-			return &FileError{mention.Line, fmt.Sprintf("the role %q is not defined; add it under roles", mention.Value)}
+			text := fmt.Sprintf("the role %q is not defined; add it under roles", mention.Value)
+			return &FileError{mention.Line, text}
 		}
 	}
 	return nil

@@ -161,7 +161,9 @@ func TestRefusals(t *testing.T) {
 	_, err := NewPlan(have, file, Options{})
 	require.NoError(t, err)
 	_, err = NewPlan(have, file, Options{Prune: true})
-	require.Equal(t, 5, err.(*FileError).Line)
+	var mistake *FileError
+	require.ErrorAs(t, err, &mistake)
+	require.Equal(t, 5, mistake.Line)
 }
 
 func TestPasswords(t *testing.T) {

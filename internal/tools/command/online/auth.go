@@ -177,7 +177,8 @@ a failure, and 2 for wrong arguments.`,
 	addAccessFlags(flags, accessFlags()...)
 	c.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	flags.BoolVar(&c.prune, "prune", false, "also remove the users, roles and permissions that the file lacks")
-	flags.BoolVar(&c.keepPasswords, "keep-passwords", false, "neither compare nor change the passwords of existing users")
+	flags.BoolVar(&c.keepPasswords, "keep-passwords", false,
+		"neither compare nor change the passwords of existing users")
 	flags.BoolVar(&c.dryRun, "dry-run", false, "show the changes, and exit with status 3 if there are any")
 	flags.BoolVarP(&c.yes, "yes", "y", false, "do not ask before the changes are made")
 	return cmd

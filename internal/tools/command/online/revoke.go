@@ -126,7 +126,7 @@ func revoke(ctx context.Context, p *command.Process, a *remote.Access, name stri
 type revokers struct {
 	enforcing, ignoring, silent []string
 
-	// ahead is how far the fastest clock of the enforcing members is at least ahead of the local one.
+	// ahead is the least by which the fastest clock of these members is ahead of the local one.
 	ahead time.Duration
 }
 
