@@ -14,6 +14,7 @@ import (
 	"runtime/metrics"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -118,8 +119,19 @@ type cgroupMount struct {
 	options string
 }
 
+// ownCgroupMounts is read only once. A node of Kubernetes has hundreds of mounts, and each scrape
+// of the metrics asks three times.
+var ownCgroupMounts = sync.OnceValue(func() []cgroupMount { return readCgroupMounts(os.DirFS("/")) })
+
 // cgroupMounts returns the mounted hierarchies of control groups.
-func cgroupMounts(fsys fs.FS) (all []cgroupMount) {
+func cgroupMounts(fsys fs.FS) []cgroupMount {
+	if fsys == os.DirFS("/") {
+		return ownCgroupMounts()
+	}
+	return readCgroupMounts(fsys)
+}
+
+func readCgroupMounts(fsys fs.FS) (all []cgroupMount) {
 	for _, m := range readMounts(fsys) {
 		if m.kind == "cgroup" || m.kind == "cgroup2" {
 			at := strings.TrimPrefix(m.at, "/")

@@ -153,6 +153,7 @@ func Check(files []*File) []Finding {
 // Paths are relative to the module.
 func exceptions() map[string]string {
 	return map[string]string{
+		"cmd/dolmen/startup/startup.go:init":                           "the first garbage collection would begin before main",
 		"internal/watch/model_test.go:client.churn":                    "paces the load; nothing waits for it",
 		"internal/watch/model_test.go:client.read":                     "paces the load; nothing waits for it",
 		"browser/overview_test.go:TestOverview":                        "lets the charts fill for the screenshots",
@@ -225,7 +226,7 @@ func checkForbidden(files []*File) []Finding {
 	for _, f := range files {
 		for _, decl := range f.Syntax.Decls {
 			function, ok := decl.(*ast.FuncDecl)
-			if ok && function.Recv == nil && function.Name.Name == "init" {
+			if ok && function.Recv == nil && function.Name.Name == "init" && exceptions()[f.Path+":init"] == "" {
 				all = append(all, f.newFinding(function.Pos(),
 					"no init functions: what a package needs is handed to it"))
 			}
