@@ -5,6 +5,7 @@ package standby
 import (
 	"context"
 	"errors"
+	"fmt"
 	"path/filepath"
 	"testing"
 	"time"
@@ -39,13 +40,15 @@ func TestBackupDuringBreak(t *testing.T) {
 	w.a.put("/during", "v")
 	deadline.Sleep(t.Context(), 2*time.Second)
 	apart := time.Now()
-	deadline.Sleep(t.Context(), 15*time.Second)
+	w.await("the lag exceeds 15 s", func(context.Context) error {
+		if lag, err := w.b.members[0].metric("dolmen_backup_lag_seconds"); err != nil || lag <= 15 {
+			return errors.Join(err, fmt.Errorf("it is %v", lag))
+		}
+		return nil
+	})
 	status, err := w.b.tryDolmen("backup", "status")
 	require.ErrorContains(t, err, "has not heard from its source")
 	require.Regexp(t, `behind by +[1-9]\d`, status)
-	lag, err := w.b.members[0].metric("dolmen_backup_lag_seconds")
-	require.NoError(t, err)
-	require.Greater(t, lag, 15.0)
 
 	w.link.Heal()
 	awaitBackup()

@@ -149,7 +149,8 @@ func Check(files []*File) []Finding {
 	return all
 }
 
-// exceptions are the functions ("path:Function") that may sleep in a test, each with the reason.
+// exceptions are the functions ("path:Function") that may sleep in a test, or be an init
+// function, each with the reason.
 // Paths are relative to the module.
 func exceptions() map[string]string {
 	return map[string]string{
@@ -168,6 +169,24 @@ func exceptions() map[string]string {
 		"compat/jwt_test.go:TestExpiringSignedToken":                   "waits for a token to expire",
 		"compat/target.go:target.agreeOnLeader":                        "polls a condition",
 		"leases/leases_test.go:TestManyLeases":                         "paces the changes of the leader",
+		"chart/mishaps_test.go:undoFromBackup":                         "a user waits too, and the undo must find the state without a full backup",
+		"chart/mishaps_test.go:undoEncrypted":                          "gives the controllers time to delete something again",
+		"chart/mishaps_test.go:undoInOtherStore":                       "stores agree on times only to within seconds",
+		"chart/shop_test.go:shop.checkReady":                           "polls a condition",
+		"chart/shop_test.go:shop.requireWhole":                         "gives Kubernetes' repair loops time to do harm",
+		"chart/undelete_test.go:undoAfterKill":                         "lets the controllers work on half a namespace",
+		"chart/undelete_test.go:undoKind":                              "the garbage collector does not show when it stops watching",
+		"chart/undelete_test.go:raceForAddresses":                      "lets addresses age",
+		"failover/load_test.go:cluster.loseLeader":                     "chooses a random moment",
+		"rented/parts.go:cluster.measureReturn":                        "measures for a fixed time",
+		"scale/members.go:cluster.measureRest":                         "measures for a fixed time",
+		"standby/backup_test.go:TestBackupDuringBreak":                 "keeps times apart that the archive has only in marks",
+		"standby/harm_test.go:etcdTrial.run":                           "measures for a fixed time",
+		"standby/harm_test.go:merelyFollow":                            "outlasts the deadline of a watch",
+		"standby/harm_test.go:fallBehind":                              "gives the standby time to do harm",
+		"standby/harm_test.go:TestCopyNeedsHeadroom":                   "gives the standby time to try again",
+		"standby/kubernetes_test.go:cluster.compactAfterProgress":      "lets a revision age",
+		"standby/switch_test.go:interruptSwitch":                       "is the length of the fault",
 		"operator/operator_test.go:poll":                               "polls a condition",
 		"integration/recovery_flags_test.go:TestRecoveryWithEmptyDisk": "staggers the starts of members",
 		"integration/recovery_lostdata_test.go:TestRecoveryOfLostData": "staggers the starts of members",
@@ -266,6 +285,7 @@ func forbiddenIn(f *File, decl ast.Decl) []Finding {
 	// time.Sleep is the clock's inside testing/synctest: there it waits for nothing real.
 	simulated := slices.Contains(f.Imports(), "testing/synctest")
 	const noSleep = "no time.Sleep in a test: wait for the condition, or use testing/synctest"
+	var loopEnd token.Pos
 
 	ast.Inspect(decl, func(n ast.Node) bool {
 		for _, statement := range statementsOf(n) {
@@ -275,6 +295,12 @@ func forbiddenIn(f *File, decl ast.Decl) []Finding {
 		}
 
 		switch n := n.(type) {
+		case *ast.ForStmt, *ast.RangeStmt:
+			loopEnd = max(loopEnd, n.End())
+		case *ast.ExprStmt: // in a loop, it is the pause between two looks at a condition
+			if strings.HasPrefix(types.ExprString(n.X), "deadline.Sleep(") && n.Pos() > loopEnd && !simulated {
+				all = append(all, f.newFinding(n.Pos(), noSleep))
+			}
 		case *ast.SelectorExpr:
 			switch name := types.ExprString(n); {
 			case name == "time.Sleep" && !simulated:

@@ -156,6 +156,13 @@ func TestTimerWaits(t *testing.T) {
 	}, check(t, source{"internal/state/mvcc/a_test.go", waits}))
 }
 
+func TestDeadlineSleep(t *testing.T) {
+	f, err := Parse("harness/a.go", []byte("package harness\nfunc f() {\n"+
+		"for !done() { deadline.Sleep(ctx, 1) }\ndeadline.Sleep(ctx, 1)\n}\n"))
+	require.NoError(t, err)
+	require.Len(t, forbiddenCalls(f), 1)
+}
+
 func TestLoad(t *testing.T) {
 	root := t.TempDir()
 	for name, text := range map[string]string{
