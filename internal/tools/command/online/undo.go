@@ -13,6 +13,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
@@ -23,6 +24,7 @@ type undoFlags struct {
 	pastFlags
 	to           string
 	between      string
+	by           string
 	yes          bool
 	dryRun       bool
 	withoutLease bool
@@ -54,6 +56,11 @@ restored and still exist at the end.
 --changed-between reverts only the changes between two times or revisions. Keys that changed again
 later are listed and skipped.
 
+--by reverts only the changes of one user, since --to or within --changed-between. A key gets back
+the last version by another writer, or is deleted if the user has created it. Keys that were changed
+again afterwards are listed and skipped. So are keys with a change whose writer is unknown, and the
+command then fails. --by needs an administrator.
+
 The command also skips these keys:
   - Keys with a live lease, unless you give --include-leased. Such a key may be a lock, and
     restoring it could give the lock two holders.
@@ -68,10 +75,13 @@ To go back to a state that the cluster has already compacted, set --backup to th
 continuous backup.`,
 		Example: "  dolmen undo --prefix /app/ --to 14:03\n  dolmen undo --prefix /app/ --to 14:03 --deleted-only\n" +
 			"  dolmen undo --prefix /app/ --changed-between 14:00,14:05\n  dolmen undo /app/config --to 10m --values\n  dolmen undo --prefix /app/ --to 1234 --yes\n" +
-			"  dolmen undo --namespace shop\n  dolmen undo --kind widgets.example.com\n  dolmen undo --object deployment/web -n shop",
+			"  dolmen undo --prefix /app/ --by billing --to 14:00\n  dolmen undo --namespace shop\n  dolmen undo --kind widgets.example.com\n  dolmen undo --object deployment/web -n shop",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			keys, selection, err := f.parseKeys(cmd, args)
 			if err != nil {
+				return err
+			}
+			if err := f.checkBy(cmd, selection); err != nil {
 				return err
 			}
 			if selection != nil {
@@ -94,6 +104,7 @@ continuous backup.`,
 	cmd.Flags().StringVar(&f.to, "to", "", "the time or revision to go back to")
 	cmd.Flags().StringVar(&f.between, "changed-between", "",
 		"instead of --to: two times or revisions; only the changes between them are reverted")
+	cmd.Flags().StringVar(&f.by, "by", "", "revert only the changes of this user")
 	cmd.Flags().BoolVarP(&f.yes, "yes", "y", false, "do not ask before the changes are written")
 	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "show the changes, and write nothing")
 	cmd.Flags().BoolVar(&f.deletedOnly, "deleted-only", false,
@@ -109,6 +120,21 @@ continuous backup.`,
 	cmd.Flags().BoolVar(&f.unreadable, "include-unreadable", false,
 		"also write Kubernetes objects that the API server may be unable to read")
 	return cmd
+}
+
+// checkBy returns an error if --by is empty, or conflicts with other flags.
+func (f *undoFlags) checkBy(cmd *cobra.Command, selection *kubernetes.Selection) error {
+	switch {
+	case !cmd.Flags().Changed("by"):
+		return nil
+	case f.by == "": // an unset variable in a script must not revert the changes of all users
+		return errors.New("--by is empty; give the name of a user")
+	case selection != nil:
+		return errors.New("--by is for a key or --prefix, because Kubernetes writes all objects as one user")
+	case f.archive.source.History().HasChoice():
+		return errors.New("--by reads only the history of the running cluster; leave out --cluster and --line")
+	}
+	return nil
 }
 
 // parseStates returns the states that the flags name: the one to go back to, and with
@@ -131,13 +157,21 @@ const dryRunNote = "Nothing was written, because of --dry-run."
 
 // undoGoal is what to go back to: a state and, with --changed-between, the end of the changes that
 // are taken back.
-type undoGoal struct{ to, end *past.State }
+type undoGoal struct {
+	to, end *past.State
+	by      string // the user of --by
+}
 
 func (g undoGoal) String() string {
-	if g.end == nil {
-		return fmt.Sprintf("Back to %v", g.to)
+	switch {
+	case g.by != "" && g.end != nil:
+		return fmt.Sprintf("Taking back the changes of %s after %v, up to %v", g.by, g.to, g.end)
+	case g.by != "":
+		return fmt.Sprintf("Taking back the changes of %s after %v", g.by, g.to)
+	case g.end != nil:
+		return fmt.Sprintf("Back to %v, for what changed up to %v", g.to, g.end)
 	}
-	return fmt.Sprintf("Back to %v, for what changed up to %v", g.to, g.end)
+	return fmt.Sprintf("Back to %v", g.to)
 }
 
 // flag returns the flag that names the same states again.
@@ -163,6 +197,7 @@ func (c *pastClient) requireOwnCluster(to *past.Query) {
 // ends the process at once.
 func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, states []past.Query) (err error) {
 	c.requireOwnCluster(&states[0])
+	c.RequiresOwnCluster = c.RequiresOwnCluster || f.by != ""
 	to, err := c.Find(cmd.Context(), states[0], k)
 	if err != nil {
 		return err
@@ -176,12 +211,17 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 	if len(states) > 1 { // --changed-between
 		request.End = &states[1]
 	}
-	undo, err := c.NewUndo(cmd.Context(), request)
+	var undo past.Undo
+	if f.by == "" {
+		undo, err = c.NewUndo(cmd.Context(), request)
+	} else {
+		undo, err = c.NewUserUndo(cmd.Context(), request, f.by)
+	}
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, undo.Close()) }()
-	u, goal := undo.Undo, undoGoal{to, undo.End}
+	u, goal := undo.Undo, undoGoal{to, undo.End, f.by}
 
 	messages := f.format.Messages(f.Process)
 	list, err := f.preview(cmd.Context(), messages, u, goal)
@@ -193,14 +233,22 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 			now := past.LiveState(c.Current)
 			fmt.Fprint(messages, c.explainAbsence(cmd.Context(), k, goal.to, now))
 		}
+		if u.By != nil && u.By.IsEmpty() {
+			fmt.Fprintf(messages, "No user %s has changed these keys in this period. "+
+				"\"dolmen history\" shows the writer of each change.\n", command.Quote(f.by))
+		}
 		return errors.Join(f.printResult(revert.Result{Skipped: list.skipped}), f.explainRefusals(u))
 	}
 
 	if undo.EndangersTarget(cmd.Context()) {
+		otherwise := "."
+		if u.By == nil { // an import would also revert the changes of other users
+			otherwise = ", or save the keys for \"dolmen import\":\n  " +
+				f.exportCommand(cmd, c, u.Keys, u.Target.Revision)
+		}
 		fmt.Fprintf(messages, "Warning: to make room for these writes, the cluster may compact its oldest history, "+
 			"including revision %d. If the undo then stops halfway, it cannot be repeated.\n"+
-			"First raise --quota-backend-bytes, or save the keys for \"dolmen import\":\n  %s\n",
-			u.Target.Revision, f.exportCommand(cmd, c, u.Keys, u.Target.Revision))
+			"First raise --quota-backend-bytes%s\n", u.Target.Revision, otherwise)
 	}
 	if f.dryRun {
 		fmt.Fprintln(messages, dryRunNote)
@@ -219,9 +267,13 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 	return f.explainRefusals(u)
 }
 
-// explainRefusals returns an error if an undo has left keys alone to protect Kubernetes, because
-// they are then not as the user asked. A dry run does not fail.
+// explainRefusals returns an error if an undo has left keys alone to protect Kubernetes or for
+// lack of their writers, because they are then not as the user asked. A dry run does not fail.
 func (f *undoFlags) explainRefusals(u *revert.Undo) error {
+	if u.By != nil && u.By.Unknown() > 0 && !f.dryRun {
+		return fmt.Errorf("the undo has left %s alone whose writers are unknown; the list above names them",
+			countKeys(u.By.Unknown()))
+	}
 	if u.Refusals() == 0 || f.dryRun {
 		return nil
 	}
@@ -238,6 +290,9 @@ func (f *undoFlags) adviseOnNoRoom(err error, cmd *cobra.Command, c *pastClient,
 	isFromArchive := u.Target.Saved != nil
 	isPrefixFull := errors.As(err, new(*revert.NoRoomError)) // its text already warns against a compaction
 	isQuotaFull := errors.Is(err, rpctypes.ErrNoSpace) && !isFromArchive
+	if u.By != nil && (isQuotaFull || refusal.ReasonOf(err) == refusal.PrefixBytes && !isFromArchive) {
+		return fmt.Errorf("%w\nDo not compact: that removes the values to restore. Raise the limit instead", err)
+	}
 	if !isPrefixFull && !isQuotaFull {
 		return err
 	}
@@ -295,7 +350,13 @@ func (f *undoFlags) preview(ctx context.Context, out io.Writer, u *revert.Undo, 
 	if left[kubernetes.WouldDropVersion] > 0 {
 		fmt.Fprintln(out, "Change such a definition with kubectl. To write it all the same, add --include-unreadable.")
 	}
-	if n := left[revert.ChangedAgain]; n > 0 {
+	if n := left[revert.UnknownWriter]; n > 0 {
+		fmt.Fprintf(out, "Left alone because of unknown writers: %d. Members remember only recent writers. "+
+			"The continuous backup has older ones, and --backup reads them.\n", n)
+	}
+	if n := left[revert.ChangedAgain]; n > 0 && u.By != nil {
+		fmt.Fprintf(out, "Left alone because of later changes: %d. \"dolmen history KEY\" shows them.\n", n)
+	} else if n > 0 {
 		fmt.Fprintf(out,
 			"Left alone because of later changes: %d. To take one back with its later changes, give its name and --to %s\n", n, goal.to.ExactName())
 	}
@@ -390,6 +451,9 @@ func (f *undoFlags) printResult(r revert.Result) error {
 	// The user must also drop --cluster and --line, if given. They could choose another history in
 	// the archive, but the revisions in the advice are those of the running cluster.
 	flagsToDrop := append([]string{goalFlag}, f.archive.source.ChoiceFlags()...)
+	if f.by != "" { // the undo writes as the administrator
+		flagsToDrop = append(flagsToDrop, "--by")
+	}
 	if f.deletedOnly { // this flag would prevent the deletion of the restored keys
 		flagsToDrop = append(flagsToDrop, "--deleted-only")
 	}

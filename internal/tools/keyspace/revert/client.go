@@ -1,6 +1,6 @@
 // Package revert compares the keys of a running cluster at two revisions, lists the versions of
 // keys, and writes earlier versions again. It uses only etcd's API, and its memory does not grow
-// with the number of keys.
+// with the number of keys, except in UserChanges.
 package revert
 
 import (

@@ -23,6 +23,9 @@ type Undo struct {
 	Target  State
 	// Window, if not nil, limits the undo to the keys that changed in this period.
 	Window *Window
+	// By, if not nil, limits the undo to the changes of one user. It has the versions to restore, so
+	// Target only names the beginning of the period, and Window must be nil.
+	By *UserChanges
 	// DeletedOnly restores keys that do not exist at the preview, and leaves all others as they
 	// are.
 	DeletedOnly bool
@@ -54,17 +57,28 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	u.refusals = 0
 	u.guard = kubernetes.RewindGuard{MayDropVersions: func(folder string) bool {
 		all, k := WithPrefix(folder), u.Keys
-		isRewound := u.Window == nil && k.Filter == nil && k.Start <= all.Start && (k.End == "\x00" || k.End >= all.End)
+		isWhole := u.Window == nil && u.By == nil && k.Filter == nil
+		isRewound := isWhole && k.Start <= all.Start && (k.End == "\x00" || k.End >= all.End)
 		return u.Unreadable || isRewound
 	}}
+	add := func(step Step) error {
+		if u.DeletedOnly && step.Before != nil { // the key exists at the preview
+			return nil
+		}
+		if err := u.checkKubernetes(ctx, &step); err != nil {
+			return err
+		}
+		return u.plan.Add(ctx, step, fn)
+	}
+	if u.By != nil {
+		return u.By.listSteps(ctx, u.Client, u.Preview, add)
+	}
+
 	var window *windowReader
 	if u.Window != nil {
 		window = u.Client.newWindowReader(u.Keys, u.Window)
 	}
 	return u.Client.Compare(ctx, u.Keys, State{Revision: u.Preview}, u.Target, func(c Change) error {
-		if u.DeletedOnly && c.Before != nil { // the key exists at the preview
-			return nil
-		}
 		step := Step{Change: c}
 		if window != nil {
 			changedInWindow, changedAgain, err := window.check(ctx, c)
@@ -78,10 +92,7 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 				step.Skipped = ChangedAgain
 			}
 		}
-		if err := u.checkKubernetes(ctx, &step); err != nil {
-			return err
-		}
-		return u.plan.Add(ctx, step, fn)
+		return add(step)
 	})
 }
 
@@ -128,11 +139,19 @@ func (u *Undo) Refusals() int { return u.refusals }
 // the rest. The error is a NoRoomError if the values exceed the bytes of a prefix.
 func (u *Undo) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 	result, err := u.plan.Write(ctx, onSkip)
+	if u.By != nil { // no single revision has the values
+		return result, err
+	}
 	return result, ExplainNoRoom(err, u.Target)
 }
 
-// Close discards what Steps has kept.
-func (u *Undo) Close() error { return u.plan.Close() }
+// Close discards what Steps has kept, and closes u.By.
+func (u *Undo) Close() error {
+	if u.By == nil {
+		return u.plan.Close()
+	}
+	return errors.Join(u.plan.Close(), u.By.Close())
+}
 
 // Window limits an Undo to the keys that changed between its target and a later state, End. Keys
 // that changed again after End are skipped.
