@@ -146,10 +146,7 @@ func (c *Caller) placeholders(
 	cluster *Cluster, f Finding, quote func(string) string,
 ) *strings.Replacer {
 	m := f.Member
-	busiestClient := ""
-	if m.Top != nil && len(m.Top.Clients) > 0 {
-		busiestClient = m.Top.Clients[0].Name
-	}
+	busiestClient := m.Top.MostFrequentClient().Name
 
 	flags, addedUserFlag := c.flagsForCommands(cluster)
 	contact := cmp.Or(cluster.Contact(), &Member{}) // an empty member if none answers

@@ -257,14 +257,20 @@ func (s *statusPages) describeForce(isAdministrator bool) *protocol.UsedForce {
 	return force
 }
 
-// topPage returns the content of /debug/top: the requests that keep this member busy, and the
-// numbers of watches.
+// topPage returns the content of /debug/top: the requests that keep this member busy, what
+// clients have open, and where the other members are.
 func (s *statusPages) topPage() *telemetry.TopPage {
+	urls := map[string][]string{}
+	for _, m := range s.appliedMembers() {
+		urls[types.ID(m.ID).String()] = m.ClientURLs
+	}
 	w := s.serving.hub.Stats()
 	return &telemetry.TopPage{
-		Member:   s.cfg.Name,
-		MemberID: fmt.Sprintf("%x", s.id.Member),
-		Report:   s.top.Report(time.Now()),
-		Watches:  telemetry.Watches{Streams: w.Streams, Watches: w.Watchers, Behind: w.Slow, Waiting: w.Pending},
+		Member:     s.cfg.Name,
+		MemberID:   fmt.Sprintf("%x", s.id.Member),
+		Report:     s.top.Report(time.Now()),
+		Watches:    telemetry.Watches{Streams: w.Streams, Watches: w.Watchers, Behind: w.Slow, Waiting: w.Pending},
+		Holders:    s.services.Holders(),
+		ClientURLs: urls,
 	}
 }

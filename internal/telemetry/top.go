@@ -26,6 +26,13 @@ const (
 	maxEntries = 20
 	// maxName is the maximum length of a name in bytes. Longer names are cut off.
 	maxName = 128
+
+	// A sampled request represents up to sampleBytes bytes, and at least minWeight small requests. A
+	// busy member raises that weight up to maxWeight, to take about samplesPerSlice. So the cost of
+	// the table is small beside that of the requests, whatever their size and rate.
+	sampleBytes          = 1 << 20
+	minWeight, maxWeight = 64, 1024
+	samplesPerSlice      = 200
 )
 
 // TopRequest describes a request that has ended.
@@ -47,8 +54,8 @@ type TopRequest struct {
 // TopTable collects the requests of the last minute. Its methods may be called from any goroutine.
 //
 // The table shows what keeps a member busy. For the last minute it has the keys, clients, users and
-// methods with the most requests, the slowest requests and the largest ranges. To cost little, it
-// counts only a sample of the requests, each of which represents many. In addition it receives all
+// methods with the most requests or bytes, the slowest requests and the largest ranges. To cost
+// little, it counts only a sample of the requests (see SampleWeight). In addition it receives all
 // notable requests, which are especially slow or large. Its memory does not grow with the number of
 // requests.
 type TopTable struct {
@@ -56,6 +63,8 @@ type TopTable struct {
 	// slowest is a duration in nanoseconds, largest a size in bytes. A request must exceed one of
 	// them to be among the slowest or the largest requests of the current slice.
 	slowest, largest atomic.Int64
+	// weight is that of small requests in the current slice, unless it is below minWeight.
+	weight atomic.Int64
 
 	mu struct {
 		sync.Mutex
@@ -66,6 +75,7 @@ type TopTable struct {
 // timeSlice has the requests of one part of the minute.
 type timeSlice struct {
 	number                            int64 // the number of slices since 1970
+	requests                          int64 // estimated
 	methods, clients, users, prefixes nameCounts
 	slowest, largest                  []RequestStats
 }
@@ -97,8 +107,8 @@ type RequestStats struct {
 	EndBytes []byte `json:"end_bytes,omitempty"`
 }
 
-// Report describes the last minute. Each list begins with the entry that has the most requests, or
-// the slowest or largest one. Counts are estimates.
+// Report describes the last minute. Each list begins with the name that has the largest share of
+// the requests or bytes, or with the slowest or largest request. Counts are estimates.
 type Report struct {
 	Seconds  int64          `json:"seconds"` // the length of the time that the report covers
 	Prefixes []NameStats    `json:"prefixes"`
@@ -119,7 +129,11 @@ type TopPage struct {
 	MemberID string `json:"member_id,omitempty"` // hexadecimal; members of older versions do not send it
 	*Report
 	Watches Watches `json:"watches"`
-	// Members has the numbers of each member, and NotShown the endpoints that did not answer. Both
+	// Holders has the clients with the largest shares of watches, streams or leases. ClientURLs has
+	// the URLs of all members, by ID. Versions up to 1.4 send neither.
+	Holders    []Holder            `json:"holders,omitempty"`
+	ClientURLs map[string][]string `json:"client_urls,omitempty"`
+	// Members has the numbers of each member, and NotShown the URLs that did not answer. Both
 	// are set only in merged pages.
 	Members  []NameStats `json:"members,omitempty"`
 	NotShown []string    `json:"not_shown,omitempty"`
@@ -139,6 +153,67 @@ type Watches struct {
 	Watches int64 `json:"watches"`
 	Behind  int64 `json:"behind"`
 	Waiting int64 `json:"events_waiting"`
+}
+
+// Holder counts what one client has open at present.
+type Holder struct {
+	Name    string `json:"name"` // "user NAME", or the address of a client without a user
+	Watches int64  `json:"watches"`
+	Streams int64  `json:"streams"` // for watches and for keep-alives
+	Leases  int64  `json:"leases"`
+}
+
+// RankHolders adds up the entries with the same name, and returns the list for TopPage.Holders.
+func RankHolders(entries []Holder) []Holder {
+	sums := map[string]Holder{}
+	for _, h := range entries {
+		sum := sums[h.Name]
+		sums[h.Name] = Holder{h.Name, sum.Watches + h.Watches, sum.Streams + h.Streams, sum.Leases + h.Leases}
+	}
+	return rankByShare(sums, func(h Holder) [3]int64 { return [3]int64{h.Watches, h.Streams, h.Leases} })
+}
+
+// rankByShare returns the first maxEntries entries by their largest share of any of their counts.
+// So a name that dominates one count comes early, however small its other counts are.
+func rankByShare[T any](byName map[string]T, countsOf func(T) [3]int64) []T {
+	var totals [3]int64
+	for _, entry := range byName {
+		for i, n := range countsOf(entry) {
+			totals[i] += n
+		}
+	}
+
+	type ranked struct {
+		name  string
+		share float64
+	}
+	all := make([]ranked, 0, len(byName))
+	for name, entry := range byName {
+		r := ranked{name: name}
+		for i, n := range countsOf(entry) {
+			r.share = max(r.share, float64(n)/float64(max(totals[i], 1)))
+		}
+		all = append(all, r)
+	}
+	slices.SortFunc(all, func(a, b ranked) int {
+		return cmp.Or(cmp.Compare(b.share, a.share), cmp.Compare(a.name, b.name))
+	})
+
+	var first []T
+	for _, r := range all[:min(len(all), maxEntries)] {
+		first = append(first, byName[r.name])
+	}
+	return first
+}
+
+// SampleWeight returns n if one in n requests of a size belongs to the sample. Larger requests are
+// sampled more often, and all that exceed 512 KiB, so that a few of them cannot go unnoticed.
+func (t *TopTable) SampleWeight(bytes int64) int64 {
+	weight := max(t.weight.Load(), minWeight)
+	if bytes*weight <= sampleBytes {
+		return weight
+	}
+	return max(sampleBytes/bytes, 1)
 }
 
 // IsNotable reports whether a request must be added even if it is not part of the sample. It is
@@ -170,12 +245,16 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 				in.addCount(name, r.Weight, r.Bytes*r.Weight)
 			}
 		}
+		s.requests += r.Weight
 		count(s.methods, r.Method)
 		count(s.clients, r.Client)
 		count(s.users, r.User)
 		count(s.prefixes, KeyPrefix(r.Key))
 	}
 
+	if !t.IsNotable(r.Took, r.Bytes) && len(s.slowest) == maxEntries {
+		return
+	}
 	one := RequestStats{
 		Method: r.Method,
 		Client: printableName([]byte(r.Client)),
@@ -216,14 +295,19 @@ func (t *TopTable) currentSlice(now time.Time) *timeSlice {
 		// The new slice has no slowest or largest requests yet, so IsNotable must accept any.
 		t.slowest.Store(0)
 		t.largest.Store(0)
+
+		t.weight.Store(0)
+		if previous := &t.mu.slices[(number+sliceCount-1)%sliceCount]; previous.number == number-1 {
+			t.weight.Store(min(previous.requests/samplesPerSlice, maxWeight))
+		}
 	}
 	return s
 }
 
 // addCount adds requests and their bytes to a name. If there are already maxNames, a new name
-// replaces the one with the fewest requests and takes over its numbers. So frequent names are never
-// missing, but their numbers may be too high (the Space-Saving algorithm: Metwally et al.,
-// Efficient Computation of Frequent and Top-k Elements in Data Streams).
+// replaces the one with the least load and takes over its numbers. So busy names are never missing,
+// but their numbers may be too high (the Space-Saving algorithm: Metwally et al., Efficient
+// Computation of Frequent and Top-k Elements in Data Streams).
 func (n nameCounts) addCount(name string, requests, bytes int64) {
 	name = name[:min(len(name), maxName)]
 	if known := n[name]; known != nil {
@@ -236,7 +320,7 @@ func (n nameCounts) addCount(name string, requests, bytes int64) {
 	if len(n) >= maxNames {
 		var least *NameStats
 		for _, one := range n {
-			if least == nil || one.Requests < least.Requests {
+			if least == nil || one.load() < least.load() {
 				least = one
 			}
 		}
@@ -246,6 +330,9 @@ func (n nameCounts) addCount(name string, requests, bytes int64) {
 	}
 	n[added.Name] = added
 }
+
+// load combines requests and bytes, at the rate at which both fill a sample.
+func (s *NameStats) load() int64 { return s.Requests + s.Bytes/(sampleBytes/minWeight) }
 
 func bySlowest(a, b RequestStats) int { return cmp.Compare(b.Took, a.Took) }
 
@@ -286,8 +373,8 @@ func (t *TopTable) Report(now time.Time) *Report {
 		r.Slowest, r.Largest = append(r.Slowest, s.slowest...), append(r.Largest, s.largest...)
 	}
 
-	r.Methods, r.Clients, r.Users, r.Prefixes = methods.mostFrequent(), clients.mostFrequent(), users.mostFrequent(),
-		prefixes.mostFrequent()
+	r.Methods, r.Clients = methods.busiest(), clients.busiest()
+	r.Users, r.Prefixes = users.busiest(), prefixes.busiest()
 	r.rankRequests()
 	return r
 }
@@ -312,16 +399,22 @@ func (n nameCounts) merge(other nameCounts) {
 	}
 }
 
-// mostFrequent returns the maxEntries names with the most requests, in order.
-func (n nameCounts) mostFrequent() []NameStats {
-	all := make([]NameStats, 0, len(n))
-	for _, stats := range n {
-		all = append(all, *stats)
+// busiest returns the maxEntries names with the largest shares of the requests or bytes, in order.
+func (n nameCounts) busiest() []NameStats {
+	all := make([]NameStats, 0, maxEntries)
+	for _, s := range rankByShare(n, func(s *NameStats) [3]int64 { return [3]int64{s.Requests, s.Bytes} }) {
+		all = append(all, *s)
 	}
-	slices.SortFunc(all, func(a, b NameStats) int {
-		return cmp.Or(cmp.Compare(b.Requests, a.Requests), cmp.Compare(a.Name, b.Name))
-	})
-	return all[:min(len(all), maxEntries)]
+	return all
+}
+
+// MostFrequentClient returns the client with the most requests. It is zero if there is none, or if
+// p is nil.
+func (p *TopPage) MostFrequentClient() NameStats {
+	if p == nil || p.Report == nil || len(p.Clients) == 0 {
+		return NameStats{}
+	}
+	return slices.MaxFunc(p.Clients, func(a, b NameStats) int { return cmp.Compare(a.Requests, b.Requests) })
 }
 
 // KeyPrefix returns the name under which a key is counted: the key up to its last slash, like a
@@ -405,6 +498,7 @@ func Merge(pages []*TopPage) *TopPage {
 		}
 		members.addList([]NameStats{own})
 
+		all.Holders = append(all.Holders, p.Holders...)
 		methods.addList(p.Methods)
 		clients.addList(p.Clients)
 		users.addList(p.Users)
@@ -412,9 +506,9 @@ func Merge(pages []*TopPage) *TopPage {
 		all.Slowest, all.Largest = append(all.Slowest, p.Slowest...), append(all.Largest, p.Largest...)
 	}
 
-	all.Members = members.mostFrequent()
-	all.Methods, all.Clients, all.Users, all.Prefixes = methods.mostFrequent(), clients.mostFrequent(),
-		users.mostFrequent(), prefixes.mostFrequent()
+	all.Members, all.Holders = members.busiest(), RankHolders(all.Holders)
+	all.Methods, all.Clients = methods.busiest(), clients.busiest()
+	all.Users, all.Prefixes = users.busiest(), prefixes.busiest()
 	all.rankRequests()
 	return all
 }

@@ -2,6 +2,7 @@ package telemetry
 
 import (
 	"fmt"
+	"strconv"
 	"testing"
 	"time"
 
@@ -124,5 +125,31 @@ func BenchmarkAdd(b *testing.B) {
 	key := []byte("/registry/pods/default/a")
 	for b.Loop() {
 		table.Add(now, TopRequest{Method: "Put", Client: "10.0.0.1", Key: key, Bytes: 100, Took: 3, Weight: 64})
+	}
+}
+
+// TestLargeRequestsKeepTheirName: a client with few, large requests stays in a full table, and
+// comes before those with more requests.
+func TestLargeRequestsKeepTheirName(t *testing.T) {
+	now := time.Now()
+	table := NewTopTable(now)
+	table.Add(now, TopRequest{Client: "lister", Bytes: 8 << 20, Weight: table.SampleWeight(8 << 20)})
+	for i := range 4 * maxNames {
+		table.Add(now, TopRequest{Client: strconv.Itoa(i), Bytes: 100, Weight: table.SampleWeight(100)})
+	}
+	page := &TopPage{Report: table.Report(now)}
+	require.Equal(t, NameStats{Name: "lister", Requests: 1, Bytes: 8 << 20}, page.Clients[0])
+	require.Equal(t, page.Clients[1], page.MostFrequentClient())
+}
+
+// TestSampleFollowsTheLoad: a busy member samples fewer small requests, but still all large ones.
+func TestSampleFollowsTheLoad(t *testing.T) {
+	now := time.Now()
+	table := NewTopTable(now)
+	table.Add(now, TopRequest{Weight: 500 * samplesPerSlice})
+	for i, small := range []int64{minWeight, 500, minWeight} {
+		table.Rotate(now.Add(time.Duration(i) * sliceLength))
+		require.Equal(t, []int64{small, 16, 1},
+			[]int64{table.SampleWeight(100), table.SampleWeight(64 << 10), table.SampleWeight(512<<10 + 1)})
 	}
 }

@@ -4,12 +4,10 @@ package etcdapi
 func (o *LeaseOwners) count() int {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	return len(o.mu.clientOf)
+	return len(o.mu.ownerOf)
 }
 
 // countOf returns the number of leases of a client.
 func (o *LeaseOwners) countOf(client string) int {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return len(o.mu.leasesOf[client])
+	return o.Counts()[client]
 }

@@ -22,6 +22,7 @@ import (
 // see keepAliveStream. It returns when the context of the stream ends, even if a goroutine is
 // blocked because the client does not read.
 func (s leaseServer) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) error {
+	defer s.options.Clients.Streams.Release(s.countStream(stream.Context()))
 	k := &keepAliveStream{
 		leaseServer: s, stream: stream, lines: map[int64][]*auditLine{},
 		added: make(chan struct{}, 1), taken: make(chan struct{}, 1),

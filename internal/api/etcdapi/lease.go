@@ -206,12 +206,12 @@ func (s leaseServer) list(ctx context.Context, r *pb.LeaseLeasesRequest) (any, e
 //
 // The caller must call undo if the lease is certainly not granted. If the outcome is unknown, the
 // caller does nothing, because LeaseOwners later forgets leases that do not exist. undo is nil if
-// leases are not limited.
+// the member records no owners.
 func (s *Services) admitLease(ctx context.Context, id int64) (undo func(), err error) {
 	limits := &s.options.Live.Load().ClientLimits
 	maxLeases, maxClientLeases := limits[limit.Leases], limits[limit.ClientLeases] // 0 means no limit
 	owners := s.options.LeaseOwners
-	if owners == nil || (maxLeases == 0 && maxClientLeases == 0) {
+	if owners == nil {
 		return nil, nil
 	}
 
@@ -229,8 +229,8 @@ func (s *Services) admitLease(ctx context.Context, id int64) (undo func(), err e
 	return undo, nil
 }
 
-// LeaseOwners records for which client this member has granted which leases. It is needed only
-// while the number of leases is limited.
+// LeaseOwners records for which client this member has granted which leases, for the limit of each
+// client and for "dolmen top".
 type LeaseOwners struct {
 	state          *state.State
 	requestTimeout time.Duration // the longest time for a request
@@ -238,55 +238,73 @@ type LeaseOwners struct {
 	mu struct {
 		sync.Mutex
 
-		// clientOf has the client of each lease, including leases whose grant is not applied yet.
-		// It can also have stale entries, for leases that do not exist; see removeStale.
-		clientOf map[int64]string
+		// ownerOf has the owner of each lease, including leases whose grant is not applied yet.
+		// owners has the same owners by name.
+		ownerOf map[int64]*leaseOwner
+		owners  map[string]*leaseOwner
 
-		// leasesOf has the leases of each client, with the times at which their grants began.
-		// Invariant: clientOf[id] == client if and only if leasesOf[client] has id. No inner map is
-		// empty.
-		leasesOf map[string]map[int64]time.Time
+		// pending has the times at which the grants began that are not known to be applied. Some of
+		// them never will be. swept is when removeLost has last looked for those.
+		pending map[int64]time.Time
+		swept   time.Time
 	}
+}
+
+// leaseOwner is a client with at least one lease.
+type leaseOwner struct {
+	name   string
+	leases int
 }
 
 // NewLeaseOwners returns a LeaseOwners without leases. requestTimeout is the longest time for a
 // request.
 func NewLeaseOwners(s *state.State, requestTimeout time.Duration) *LeaseOwners {
 	o := &LeaseOwners{state: s, requestTimeout: requestTimeout}
-	o.mu.clientOf, o.mu.leasesOf = map[int64]string{}, map[string]map[int64]time.Time{}
+	o.mu.ownerOf, o.mu.owners = map[int64]*leaseOwner{}, map[string]*leaseOwner{}
+	o.mu.pending = map[int64]time.Time{}
 	return o
 }
 
 // LeaseCount returns the number of all leases in the cluster.
 func (o *LeaseOwners) LeaseCount() int { return o.state.Leases().Len() }
 
+// Counts returns the number of leases of each client that has any.
+func (o *LeaseOwners) Counts() map[string]int {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.removeLost(time.Now())
+	counts := make(map[string]int, len(o.mu.owners))
+	for name, owner := range o.mu.owners {
+		counts[name] = owner.leases
+	}
+	return counts
+}
+
 // SetOwner records a client as the owner of a lease that is about to be granted. ok is false if the
 // client already has maxLeases leases; 0 means no limit. The caller must call undo if the lease is
 // not granted after all. If the lease already has an owner, nothing changes and ok is true.
 func (o *LeaseOwners) SetOwner(id int64, client string, maxLeases int) (undo func(), ok bool) {
+	now := time.Now()
 	o.mu.Lock()
 	defer o.mu.Unlock()
+	o.removeLost(now)
 
-	if _, known := o.mu.clientOf[id]; known {
+	if o.mu.ownerOf[id] != nil {
 		// The ID is already counted for a client. Usually its lease exists or is being granted, and
-		// the applier rejects the second grant with the error for a duplicate ID. If the entry is
-		// stale instead, this grant succeeds and still counts for the earlier client.
+		// the applier rejects the second grant with the error for a duplicate ID. If the first grant
+		// was lost instead, this one succeeds and still counts for the earlier client.
 		return func() {}, true
 	}
-	if maxLeases > 0 && len(o.mu.leasesOf[client]) >= maxLeases {
-		// Before refusing the client, drop its stale entries: those whose leases do not exist.
-		// Entries from the last two request timeouts stay, because their grants may be in flight.
-		o.removeStale(client, time.Now().Add(-2*o.requestTimeout))
-		if len(o.mu.leasesOf[client]) >= maxLeases {
-			return nil, false
-		}
-	}
 
-	if o.mu.leasesOf[client] == nil {
-		o.mu.leasesOf[client] = map[int64]time.Time{}
+	owner := o.mu.owners[client]
+	if owner == nil {
+		owner = &leaseOwner{name: client}
+		o.mu.owners[client] = owner
+	} else if maxLeases > 0 && owner.leases >= maxLeases {
+		return nil, false
 	}
-	o.mu.clientOf[id] = client
-	o.mu.leasesOf[client][id] = time.Now()
+	owner.leases++
+	o.mu.ownerOf[id], o.mu.pending[id] = owner, now
 	return func() {
 		o.mu.Lock()
 		defer o.mu.Unlock()
@@ -294,41 +312,64 @@ func (o *LeaseOwners) SetOwner(id int64, client string, maxLeases int) (undo fun
 	}, true
 }
 
-// removeStale removes the leases of a client that do not exist, if their grants began before the
-// given time. Such a grant was never applied, or the lease has vanished because a snapshot has
-// replaced the state of this member. mu must be held.
-func (o *LeaseOwners) removeStale(client string, before time.Time) {
-	for id, since := range o.mu.leasesOf[client] {
-		if since.Before(before) && !o.state.Leases().Exists(id) {
-			o.removeLease(id)
+// removeLost removes the leases whose grants were never applied, at most once a second. Grants from
+// the last two request timeouts stay, because they may be in flight. mu must be held.
+func (o *LeaseOwners) removeLost(now time.Time) {
+	if now.Sub(o.mu.swept) < time.Second {
+		return
+	}
+	o.mu.swept = now
+	for id, since := range o.mu.pending {
+		if now.Sub(since) > 2*o.requestTimeout {
+			delete(o.mu.pending, id)
+			o.removeIfGone(id)
 		}
 	}
 }
 
-// RemoveRevoked removes the leases that were revoked, according to the changes of leases in a turn.
-// The applier calls it after each turn.
-func (o *LeaseOwners) RemoveRevoked(changes []lease.Change) {
+// RecordTurn follows the changes of leases in a turn. The applier calls it after each turn.
+func (o *LeaseOwners) RecordTurn(changes []lease.Change) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if len(o.mu.clientOf) == 0 {
+	if len(o.mu.ownerOf) == 0 {
 		return
 	}
 	for _, c := range changes {
 		if c.Kind == lease.Revoked {
 			o.removeLease(c.Lease.ID)
+		} else {
+			delete(o.mu.pending, c.Lease.ID)
 		}
+	}
+}
+
+// StateReplaced removes the leases that a snapshot lacks. The applier calls it.
+func (o *LeaseOwners) StateReplaced() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for id := range o.mu.ownerOf {
+		if _, isPending := o.mu.pending[id]; !isPending {
+			o.removeIfGone(id)
+		}
+	}
+}
+
+// removeIfGone is removeLease for a lease that may not exist.
+func (o *LeaseOwners) removeIfGone(id int64) {
+	if !o.state.Leases().Exists(id) {
+		o.removeLease(id)
 	}
 }
 
 // removeLease removes a lease from its owner. mu must be held.
 func (o *LeaseOwners) removeLease(id int64) {
-	client, known := o.mu.clientOf[id]
-	if !known {
+	owner := o.mu.ownerOf[id]
+	if owner == nil {
 		return
 	}
-	delete(o.mu.clientOf, id)
-	delete(o.mu.leasesOf[client], id)
-	if len(o.mu.leasesOf[client]) == 0 {
-		delete(o.mu.leasesOf, client)
+	delete(o.mu.ownerOf, id)
+	delete(o.mu.pending, id)
+	if owner.leases--; owner.leases == 0 {
+		delete(o.mu.owners, owner.name)
 	}
 }

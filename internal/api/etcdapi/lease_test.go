@@ -137,7 +137,7 @@ func TestLeaseOwners(t *testing.T) {
 	apply := func(req *pb.InternalRaftRequest) {
 		turn, err := s.Apply([]state.Entry{{Index: s.Applied().Index + 1, Term: 1, Request: req}})
 		require.NoError(t, err)
-		o.RemoveRevoked(turn.LeaseChanges)
+		o.RecordTurn(turn.LeaseChanges)
 	}
 	apply(&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: 1, TTL: 1000}})
 	require.Equal(t, 1, o.LeaseCount())
@@ -153,10 +153,16 @@ func TestLeaseOwners(t *testing.T) {
 	own(2, "a")() // the other one was revoked, and this one is not granted
 	require.NotNil(t, own(3, "a"))
 	require.Nil(t, own(4, "a"))
-	o.mu.leasesOf["a"][3] = time.Now().Add(-time.Hour)
+	o.mu.pending[3], o.mu.swept = time.Now().Add(-time.Hour), time.Time{}
 	require.NotNil(t, own(4, "a"), "nothing came of the other one")
 	require.Equal(t, 1, o.countOf("a"))
 	require.Equal(t, 1, o.count())
+
+	// A snapshot removes the leases that it lacks, except those whose grants may be in flight.
+	require.NotNil(t, own(5, "b"))
+	o.RecordTurn([]lease.Change{{Kind: lease.Granted, Lease: lease.Lease{ID: 5}}})
+	o.StateReplaced()
+	require.Equal(t, map[string]int{"a": 1}, o.Counts())
 }
 
 // keepAliveClient is the server's side of a stream of keep-alives whose client is the test.

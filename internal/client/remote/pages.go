@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"maps"
 	"net/http"
 	"slices"
 	"strings"
@@ -48,15 +49,46 @@ func (c *Client) getShortJSON(ctx context.Context, member, path string, answer a
 // slowestTimeout is how long FetchTop waits for other members after the first page has arrived.
 const slowestTimeout = 2 * time.Second
 
-// FetchTop asks all members for their pages in parallel, and merges them into one. After the first
-// page has arrived, it waits at most slowestTimeout for the others. The result's NotShown has the
-// URLs of the members that have failed or were too slow. FetchTop fails only if it gets no page.
+// FetchTop merges the pages of all members into one. It asks the endpoints, and then the other
+// members that their pages list. The result's NotShown has the URLs that have failed or were too
+// slow. FetchTop fails only if no endpoint sends a page.
 func (c *Client) FetchTop(ctx context.Context) (*telemetry.TopPage, error) {
+	pages, errs := c.fetchTopPages(ctx, c.URLs)
+	if !slices.Contains(errs, nil) {
+		return nil, errors.Join(errs...)
+	}
+
+	ids, urls := c.findUnasked(pages)
+	ctx, cancel := context.WithTimeout(ctx, slowestTimeout)
+	defer cancel()
+	others, _ := c.fetchTopPages(ctx, urls) // NotShown reports the failures
+	for i, p := range others {
+		// A URL such as localhost:2379 may lead to another member here, or to another cluster.
+		if p != nil && p.MemberID != ids[i] {
+			others[i] = nil
+		}
+	}
+
+	pages = append(pages, others...)
+	var notShown []string
+	for i, url := range slices.Concat(c.URLs, urls) {
+		if pages[i] == nil {
+			notShown = append(notShown, url)
+		}
+	}
+	page := telemetry.Merge(slices.DeleteFunc(pages, func(p *telemetry.TopPage) bool { return p == nil }))
+	page.NotShown, page.ClientURLs = notShown, nil
+	return page, nil
+}
+
+// fetchTopPages asks members in parallel, and returns a page or an error for each. After the first
+// page has arrived, it waits at most slowestTimeout for the others.
+func (c *Client) fetchTopPages(ctx context.Context, urls []string) ([]*telemetry.TopPage, []error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	pages, errs := make([]*telemetry.TopPage, len(c.URLs)), make([]error, len(c.URLs))
+	pages, errs := make([]*telemetry.TopPage, len(urls)), make([]error, len(urls))
 	var running sync.WaitGroup
-	for i, url := range c.URLs {
+	for i, url := range urls {
 		running.Go(func() {
 			page := &telemetry.TopPage{}
 			if errs[i] = c.GetJSON(ctx, url+protocol.TopPath, page); errs[i] == nil {
@@ -66,20 +98,28 @@ func (c *Client) FetchTop(ctx context.Context) (*telemetry.TopPage, error) {
 		})
 	}
 	running.Wait()
+	return pages, errs
+}
 
-	var notShown []string
-	for i, err := range errs {
-		if err != nil {
-			notShown = append(notShown, c.URLs[i])
+// findUnasked returns the members that the pages of the endpoints list, and that are no endpoints
+// themselves, each with one URL. A page is nil if its endpoint has failed.
+func (c *Client) findUnasked(pages []*telemetry.TopPage) (ids, urls []string) {
+	listed, answered := map[string][]string{}, map[string]bool{}
+	for _, p := range pages {
+		if p != nil {
+			maps.Copy(listed, p.ClientURLs)
+			answered[p.MemberID] = true
 		}
 	}
-	pages = slices.DeleteFunc(pages, func(p *telemetry.TopPage) bool { return p == nil })
-	if len(pages) == 0 {
-		return nil, errors.Join(errs...)
+
+	hasFailed := func(url string) bool { i := slices.Index(c.URLs, url); return i >= 0 && pages[i] == nil }
+	for _, id := range slices.Sorted(maps.Keys(listed)) {
+		// A member that has never started has no URLs.
+		if own := listed[id]; len(own) > 0 && !answered[id] && !slices.ContainsFunc(own, hasFailed) {
+			ids, urls = append(ids, id), append(urls, c.Access.ChooseURL(own))
+		}
 	}
-	page := telemetry.Merge(pages)
-	page.NotShown = notShown
-	return page, nil
+	return ids, urls
 }
 
 // FetchPrefixes returns the page of the first member that has one. All members have the same keys,

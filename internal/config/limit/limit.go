@@ -12,6 +12,7 @@
 package limit
 
 import (
+	"maps"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -135,6 +136,16 @@ func (s *Slots) acquire(client string, totalLimit, clientLimit int) acquireResul
 	return granted
 }
 
+// Add takes a slot for a client, for things that have no limit.
+func (s *Slots) Add(client string) { s.acquire(client, 0, 0) }
+
+// Counts returns the number of slots of each client that has any.
+func (s *Slots) Counts() map[string]int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return maps.Clone(s.mu.by)
+}
+
 // Release subtracts one from the count of a client.
 func (s *Slots) Release(client string) {
 	s.mu.Lock()
@@ -184,6 +195,7 @@ type Clients struct {
 	Requests             RateLimiter // of requests
 	Messages             RateLimiter // of streams
 	Connections, Watches Slots
+	Streams              Slots // for watches and keep-alives; counted only for "dolmen top"
 
 	refused [NumKinds]atomic.Int64           // the number of refusals
 	last    [NumKinds]atomic.Pointer[string] // the client that was refused last

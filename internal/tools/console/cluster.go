@@ -207,6 +207,7 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 		}
 		body.Busiest = append(body.Busiest, table)
 	}
+	top.Holders = top.Holders[:min(len(top.Holders), loadRows)]
 	body.Notable = []notableTable{
 		{Title: "Slowest requests", Rows: r.describeRequests(top.Slowest)},
 		{Title: "Largest responses", Rows: r.describeRequests(top.Largest)},

@@ -34,15 +34,17 @@ func TopCommand(p *command.Process) *cobra.Command {
 	var f topFlags
 	cmd := &cobra.Command{
 		Use:   "top",
-		Short: "Show the keys, clients and requests that keep a running member busy",
-		Long: `Shows the keys, clients, users and methods with the most requests in the last minute. It also shows
-the slowest requests and the largest responses, as many as fit in the window. The display refreshes
-until you press q or Ctrl-C. If the output is not a terminal, the command prints once.
+		Short: "Show the keys, clients and requests that keep a cluster busy",
+		Long: `Shows the keys, clients, users and methods with the most requests or bytes in the last minute, and
+the clients with the most open watches, streams and leases. It also shows the slowest requests and
+the largest responses, as many as fit in the window. The display refreshes until you press q or
+Ctrl-C. If the output is not a terminal, the command prints once.
 
-Counts are estimated from a sample of one request in 64, and are summed over all endpoints. While
-authentication is on, the command needs an administrator. The connection flags and environment
-variables are the same as etcdctl's: ETCDCTL_ENDPOINTS, ETCDCTL_USER and so on.`,
-		Example: "  dolmen top\n  dolmen top --endpoints 10.0.0.1:2379,10.0.0.2:2379 --interval 5s\n  dolmen top --user root:password --once\n" +
+The command finds all members through the endpoints, and sums their counts. Requests of more than
+512 KiB are counted exactly, and smaller ones are estimated from a sample. While authentication is
+on, the command needs an administrator. The connection flags and environment variables are the same
+as etcdctl's: ETCDCTL_ENDPOINTS, ETCDCTL_USER and so on.`,
+		Example: "  dolmen top\n  dolmen top --endpoints 10.0.0.1:2379 --interval 5s\n  dolmen top --user root:password --once\n" +
 			"  dolmen top --json | jq .clients",
 		Args: command.OnlyFlags("endpoints"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -152,7 +154,7 @@ const (
 	// in characters.
 	maxKey, minName = 60, 8
 	// numbersWidth is the width of the columns with numbers after a name.
-	numbersWidth = 25
+	numbersWidth = 27
 )
 
 // truncateLists returns a page with shorter lists. rows returns the number of rows to keep of a
@@ -163,6 +165,7 @@ func truncateLists(p *telemetry.TopPage, rows func(length int) int) *telemetry.T
 	for _, list := range []*[]telemetry.NameStats{&page.Members, &r.Prefixes, &r.Clients, &r.Users, &r.Methods} {
 		*list = (*list)[:rows(len(*list))]
 	}
+	page.Holders = page.Holders[:rows(len(page.Holders))]
 	for _, list := range []*[]telemetry.RequestStats{&r.Slowest, &r.Largest} {
 		*list = (*list)[:rows(len(*list))]
 	}
@@ -216,7 +219,7 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	notShown := ""
 	if len(p.NotShown) > 0 {
-		notShown = "; not shown: " + strings.Join(p.NotShown, ", ")
+		notShown = "; not shown: " + telemetry.ReplaceUnprintable(strings.Join(p.NotShown, ", "))
 	}
 	fmt.Fprintf(w, "%s, the last %d seconds; %d watches on %d streams, %d behind, %d events waiting%s\n",
 		telemetry.ReplaceUnprintable(p.Member), p.Seconds, p.Watches.Watches, p.Watches.Streams, p.Watches.Behind,
@@ -242,6 +245,13 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 			fmt.Fprintf(w, "%s\t%.0f\t%s\n", telemetry.TruncateName(h.Name, nameWidth),
 				float64(h.Requests)/float64(seconds), units.FormatBytes(h.Bytes/seconds))
 		}
+	}
+
+	if len(p.Holders) > 0 {
+		fmt.Fprint(w, "\nHELD BY\tWATCHES\tSTREAMS\tLEASES\n")
+	}
+	for _, h := range p.Holders {
+		fmt.Fprintf(w, "%s\t%d\t%d\t%d\n", telemetry.TruncateName(h.Name, nameWidth), h.Watches, h.Streams, h.Leases)
 	}
 
 	// The tables of single requests.
