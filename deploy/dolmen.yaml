@@ -221,7 +221,8 @@ socket-options:
 #auto-compaction-retention: "0"
 
 # Mode of automatic compaction: 'periodic', 'revision' or 'size'. The mode 'size' (Dolmen only) keeps as much
-# history as fits the quota. This flag also determines the unit of --auto-compaction-retention.
+# history as fits the quota and --prefix-limits. This flag also determines the unit of
+# --auto-compaction-retention.
 #auto-compaction-mode: periodic
 
 discovery-config:

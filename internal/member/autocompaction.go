@@ -23,6 +23,10 @@ type AutoCompactor struct {
 	// RevisionAged returns a revision that was current at least age ago, also before this member's
 	// start, or 0 if it knows none.
 	RevisionAged func(age time.Duration) int64
+
+	// ChooseForPrefixes returns the revision to compact to so that old revisions do not fill the
+	// limit of a prefix, or 0 for none. The result is at most latest.
+	ChooseForPrefixes func(ctx context.Context, v *mvcc.View, latest int64) (int64, error)
 }
 
 // Run compacts by --auto-compaction-retention while this member leads, until ctx ends. It returns

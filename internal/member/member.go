@@ -98,6 +98,9 @@ type Config struct {
 	Peers               Peers
 	Disks               *DiskMonitor
 
+	// CompactsBySize is true with --auto-compaction-mode=size.
+	CompactsBySize bool
+
 	// Halted is closed when the member ends all waiting requests, because it stops or was removed.
 	Halted <-chan struct{}
 

@@ -32,7 +32,7 @@ func (a *AutoCompactor) RunBySize(ctx context.Context) error {
 		case <-ticker.C:
 		case <-a.Quota.grown:
 		}
-		if !a.Role.IsLeader() || !a.State.Site().IsWritable() || a.State.Alarms().Corrupt || a.Disks.AreFilesGone() {
+		if !a.mayCompact() {
 			continue
 		}
 
@@ -44,6 +44,11 @@ func (a *AutoCompactor) RunBySize(ctx context.Context) error {
 			deadline.Sleep(ctx, sizeRetryPause)
 		}
 	}
+}
+
+// mayCompact reports whether this member is in charge of compactions by size at present.
+func (a *AutoCompactor) mayCompact() bool {
+	return a.Role.IsLeader() && a.State.Site().IsWritable() && !a.State.Alarms().Corrupt && !a.Disks.AreFilesGone()
 }
 
 // compactBySize compacts the oldest history if it no longer fits, and returns the newest
@@ -73,4 +78,44 @@ func (a *AutoCompactor) compactBySize(ctx context.Context, last retention.Measur
 		zap.Int64("quota-size-bytes", now.Quota), zap.Int64("live-bytes", now.Used),
 		zap.Int64("history-bytes", now.History))
 	return now, nil
+}
+
+// PrefixCheckInterval is how often RunByPrefixes looks at the prefixes. It also limits how often
+// one busy prefix can make all members compact.
+const PrefixCheckInterval = 10 * time.Second
+
+// RunByPrefixes keeps the history of each prefix within its limit while this member leads, until
+// ctx ends.
+func (a *AutoCompactor) RunByPrefixes(ctx context.Context) error {
+	deadline.Every(ctx, PrefixCheckInterval, func(time.Time) {
+		if !a.mayCompact() || a.Live.Load().PrefixLimits == nil {
+			return
+		}
+		if err := a.compactByPrefixes(ctx); err != nil && ctx.Err() == nil {
+			a.Logger.Warn("failed auto size compaction for --prefix-limits",
+				zap.Duration("retry-interval", PrefixCheckInterval), zap.Error(err))
+		}
+	})
+	return nil
+}
+
+// compactByPrefixes compacts the oldest history if it fills a prefix, and is old enough.
+func (a *AutoCompactor) compactByPrefixes(ctx context.Context) error {
+	latest := a.RevisionAged(retention.MinPrefixAge)
+	v := a.State.AcquireView()
+	if _, compacted := a.State.Revisions(); latest <= max(compacted, 0) || v.KV.IsCompacting() {
+		v.Release()
+		return nil
+	}
+	revision, err := a.ChooseForPrefixes(ctx, v.KV, latest)
+	v.Release() // a held view would block the removal
+	if err != nil || revision == 0 {
+		return err
+	}
+
+	if err := a.Proposer.Compact(ctx, revision); err != nil {
+		return err
+	}
+	a.Logger.Info("completed auto size compaction for --prefix-limits", zap.Int64("revision", revision))
+	return nil
 }

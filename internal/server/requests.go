@@ -9,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -47,6 +48,7 @@ func newRequests(
 		Barrier:         r.disk.LogBarrier(),
 		Peers:           others,
 		Disks:           disks,
+		CompactsBySize:  r.cfg.AutoCompactionMode == config.CompactionSize,
 		Halted:          halted,
 		RequestTimeout:  r.settings.requestTimeout,
 		ElectionTimeout: r.cfg.ElectionTimeout,

@@ -16,8 +16,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/member/prefixes"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
@@ -225,5 +227,70 @@ func TestCompactionBySizeAndTime(t *testing.T) {
 		time.Sleep(3 * time.Minute)
 		current, compacted := m.storage.state.Revisions()
 		require.Equal(t, current, compacted)
+	})
+}
+
+// TestPrefixHistoryIsCompacted rewrites one key in a limited prefix, in a store far below its
+// quota.
+func TestPrefixHistoryIsCompacted(t *testing.T) {
+	slowtest.Skip(t)
+	type rewriter struct {
+		*Member
+		rewrite func() error
+	}
+	runWith := func(name, mode string, test func(*testing.T, rewriter)) {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cfg := quietConfig(t, config.EngineMemory)
+				cfg.HeartbeatInterval, cfg.ElectionTimeout = time.Second, 10*time.Second
+				cfg.AutoCompactionMode, cfg.PrefixLimits = mode, "/*/=1MiB"
+				m := startMember(t, cfg, newCrashDisk(config.EngineMemory))
+				defer stop(t, m)
+				for range 3 {
+					propose(t, m, "/other/key", "value")
+				}
+				time.Sleep(10 * time.Minute)
+
+				test(t, rewriter{m, func() error {
+					req, users := put("/shop/key", percentValue()), m.storage.state.Users()
+					flight, err := m.serving.prefixes.Admit(t.Context(), req, auth.Identity{}, users, 0)
+					if err != nil {
+						return err
+					}
+					defer flight.End(prefixes.Settled)
+					return proposed(m, req)
+				}})
+			})
+		})
+	}
+	fill := func(m rewriter) (err error) {
+		for err == nil {
+			err = m.rewrite()
+		}
+		return err
+	}
+	compacted := func(m rewriter) int64 { _, revision := m.storage.state.Revisions(); return revision }
+
+	runWith("a burst waits for five minutes", config.CompactionSize, func(t *testing.T, m rewriter) {
+		require.ErrorContains(t, fill(m), "wait at most 5m20s for the automatic compaction")
+		time.Sleep(5*time.Minute - time.Second)
+		require.ErrorContains(t, m.rewrite(), "wait at most 21s")
+		require.LessOrEqual(t, compacted(m), int64(0), "the old history of others would make no room")
+		time.Sleep(21 * time.Second)
+		require.NoError(t, m.rewrite())
+	})
+	runWith("a steady writer is never refused", config.CompactionSize, func(t *testing.T, m rewriter) {
+		const perFiveMinutes = 75
+		for range 4 * perFiveMinutes {
+			require.NoError(t, m.rewrite())
+			current, _ := m.storage.state.Revisions()
+			require.LessOrEqual(t, compacted(m), max(current-perFiveMinutes, 0))
+			time.Sleep(5 * time.Minute / perFiveMinutes)
+		}
+	})
+	runWith("only the mode size", config.CompactionPeriodic, func(t *testing.T, m rewriter) {
+		require.ErrorContains(t, fill(m), "compact to remove all old revisions")
+		time.Sleep(6 * time.Minute)
+		require.ErrorContains(t, m.rewrite(), "compact to remove all old revisions")
 	})
 }

@@ -2,6 +2,7 @@ package prefixes
 
 import (
 	"fmt"
+	"time"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/prefix"
@@ -48,6 +49,9 @@ type LimitError struct {
 
 	// advisesCompaction is the result of isCompactionEnough for new keys that exceed the bytes.
 	advisesCompaction bool
+
+	// roomWithin is the result of predictRoom.
+	roomWithin time.Duration
 
 	// hidesUsage keeps the usage of the prefix out of the message, also where the advice would
 	// imply it. It is set for a user who lacks access to some keys of the prefix.
@@ -142,6 +146,10 @@ func (r *LimitError) explain() (cause, advice string) {
 		advice = "try again later"
 	}
 
+	if r.roomWithin > 0 && (r.kind == kindHistory || !r.hidesUsage) { // it implies much history
+		advice = fmt.Sprintf("wait at most %v for the automatic compaction to make room",
+			(r.roomWithin + time.Second - 1).Truncate(time.Second))
+	}
 	if r.hidesUsage {
 		usage = ""
 	}

@@ -71,6 +71,8 @@ func (t *Tracker) mark() {
 		t.Wake() // the applier then counts the keys into a new table
 	}
 
+	tab.forgetPromises()
+
 	// The writes get a mark at each call, and the bytes once in growthInterval.
 	now := t.uptime()
 	tab.writesAt.add(now)

@@ -48,7 +48,9 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *LimitError {
 	}
 
 	if limit.Bytes > 0 && has.OldBytes > limit.Bytes {
-		return tab.refuse(first, kindHistory, has.OldBytes, 0)
+		r := tab.refuse(first, kindHistory, has.OldBytes, 0)
+		r.roomWithin = t.predictRoom(tab, first.group, t.sumAdditions(puts).bytes())
+		return r
 	}
 
 	added := t.sumAdditions(puts)
@@ -58,6 +60,7 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *LimitError {
 	case exceeds(has.Bytes, added.newKeys.Bytes, limit.Bytes):
 		r := tab.refuse(first, kindBytes, has.Bytes, added.newKeys.Bytes)
 		r.advisesCompaction = isCompactionEnough(limit, has, added.bytes())
+		r.roomWithin = t.predictRoom(tab, first.group, added.bytes())
 		return r
 	case first.group != nil && !first.group.admitGrowth(added): // without a group, all keys are new
 		r := tab.refuse(first, kindBytes, first.group.current.Load(), added.bytes())

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"hash/maphash"
 	"math"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -105,6 +106,9 @@ type table struct {
 
 	// isStale says that prefixes share a group although there is room for them now.
 	isStale atomic.Bool
+
+	// promises has a roomPromise for each *group that refuses writes until a compaction by size.
+	promises sync.Map
 
 	// writesAt and bytesAt are the times of the groups' marks, as uptimes. Tracker.mu guards them.
 	writesAt, bytesAt markPair[time.Duration]

@@ -24,6 +24,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/mvcc/retention"
 )
 
 // versionsPerStep is the number of versions that CountStep examines. A write waits less than
@@ -39,6 +40,12 @@ type Tracker struct {
 
 	bounds    bounds
 	stepLimit int
+
+	compactsBySize bool
+
+	// settled has the groups with too much history in which ChooseCompaction has found nothing to
+	// remove at any age. Only that method uses it.
+	settled map[*group]retention.Measurement
 
 	// uptime returns the time since NewTracker.
 	uptime func() time.Duration
@@ -72,9 +79,10 @@ func NewTracker(c member.Config) *Tracker {
 	begun := time.Now()
 	t := &Tracker{
 		lg: c.Logger, live: c.Live, state: c.State, bounds: defaultBounds(), stepLimit: versionsPerStep,
-		uptime:  func() time.Duration { return time.Since(begun) },
-		due:     make(chan struct{}, 1),
-		flights: newFlights(c.RequestTimeout, c.Halted),
+		uptime:         func() time.Duration { return time.Since(begun) },
+		compactsBySize: c.CompactsBySize,
+		due:            make(chan struct{}, 1),
+		flights:        newFlights(c.RequestTimeout, c.Halted),
 	}
 	t.LoadRules()
 	return t

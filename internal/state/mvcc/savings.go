@@ -39,6 +39,11 @@ const maxSavings = 16 << 10
 // out the work of compactions that are already accepted. It reads all versions in the index, and no
 // values. Its only error is that of ctx.
 func (v *View) MeasureSavings(ctx context.Context) ([]Saving, error) {
+	return v.MeasureSavingsOf(ctx, nil, []byte{0}, func([]byte) bool { return true })
+}
+
+// MeasureSavingsOf is MeasureSavings for those keys of a range that the function includes accepts.
+func (v *View) MeasureSavingsOf(ctx context.Context, key, end []byte, includes func([]byte) bool) ([]Saving, error) {
 	first := max(v.compacted, 0) + 1
 	if first > v.current {
 		return nil, nil
@@ -48,7 +53,11 @@ func (v *View) MeasureSavings(ctx context.Context) ([]Saving, error) {
 	width := (v.current-first)/maxSavings + 1
 	freed := make([]int64, (v.current-first)/width+1) // by step of width revisions
 	seen := 0
-	v.root.ascend(span{open: true}, includeDeleted, func(it *item) bool {
+	v.root.ascend(newSpan(key, end), includeDeleted, func(it *item) bool {
+		if !includes(it.key()) {
+			return true
+		}
+
 		// As in compactionFilter, a version goes with the compaction to its successor. A delete goes
 		// one revision after its own at the latest.
 		goesAt := int64(math.MaxInt64)

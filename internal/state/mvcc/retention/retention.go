@@ -13,12 +13,16 @@
 // compaction stops before such a revision while the store stays below 84%, because that deletion
 // may be a mistake that is still to be undone.
 //
+// The limit of a key prefix acts like a quota for that prefix, see [PrefixSpace]. But a compaction
+// affects all prefixes, so one prefix never causes the removal of the last [MinPrefixAge].
+//
 // Compactions that overlap store neither a checksum nor a key index. So the next one waits for the
 // previous one, unless writes are about to fill the quota.
 package retention
 
 import (
 	"sort"
+	"time"
 
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
@@ -121,6 +125,38 @@ func (s Space) ChooseRevision(savings []mvcc.Saving) int64 {
 		return 0
 	}
 	return chosen.Revision
+}
+
+// MinPrefixAge is how long revisions stay however full a prefix is.
+const MinPrefixAge = 5 * time.Minute
+
+// PrefixSpace describes how a prefix uses its limit on bytes. If the current data leaves no room
+// for new keys, only updates can gain by a compaction. The limit then applies to the history alone.
+func PrefixSpace(limit int64, has mvcc.Usage) Space {
+	s := Space{Quota: limit, Used: has.Bytes, History: has.OldBytes}
+	if s.current() >= s.share(100-minHistoryPercent) {
+		s.Used = s.History
+	}
+	return s
+}
+
+// ChooseRevisionUpTo is ChooseRevision for a compaction that must not go beyond the revision
+// latest. It stops short only if that frees enough to be worth a compaction. isPostponed is true if
+// a later revision would have been chosen.
+func (s Space) ChooseRevisionUpTo(savings []mvcc.Saving, latest int64) (revision int64, isPostponed bool) {
+	if revision = s.ChooseRevision(savings); revision <= latest {
+		return revision, false
+	}
+	next := sort.Search(len(savings), func(i int) bool { return savings[i].Revision > latest })
+	if next == 0 || savings[next-1].Bytes < s.share(minHistoryPercent) {
+		return 0, true
+	}
+	return savings[next-1].Revision, true
+}
+
+// WillFit reports whether compactions by size are certain to make room for added bytes.
+func (s Space) WillFit(added int64) bool {
+	return s.HasExcess() && max(s.current()+s.allowedHistory(), s.share(forcePercent))+added <= s.Quota
 }
 
 // Measurement identifies a state whose savings were measured. The zero value stands for none.

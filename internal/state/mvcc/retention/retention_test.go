@@ -125,3 +125,29 @@ func TestMeasurementIsDue(t *testing.T) {
 		t.Run(name, func(t *testing.T) { require.Equal(t, tc.want, tc.now.IsDueAfter(tc.last)) })
 	}
 }
+
+func TestPrefixRules(t *testing.T) {
+	savings := func(percent int64) (all []mvcc.Saving) {
+		for revision := range percent {
+			all = append(all, mvcc.Saving{Revision: revision + 1, Bytes: (revision + 1) * 100})
+		}
+		return all
+	}
+	for name, test := range map[string]struct {
+		current, old, latest, want int64 // percentages of the limit; each revision frees one
+		isPostponed, willFit       bool
+	}{
+		"the history fits":               {current: 10, old: 60, latest: 99},
+		"old enough":                     {current: 15, old: 90, latest: 99, want: 45, willFit: true},
+		"partly old enough":              {current: 15, old: 90, latest: 20, want: 20, isPostponed: true, willFit: true},
+		"too little is old enough":       {current: 15, old: 90, latest: 4, isPostponed: true, willFit: true},
+		"full of keys":                   {current: 100, old: 50, latest: 99},
+		"full of keys and their updates": {current: 100, old: 101, latest: 99, want: 44, willFit: true},
+	} {
+		s := PrefixSpace(10_000, mvcc.Usage{Bytes: (test.current + test.old) * 100, OldBytes: test.old * 100})
+		revision, isPostponed := s.ChooseRevisionUpTo(savings(test.old), test.latest)
+		require.Equal(t, []any{test.want, test.isPostponed, test.willFit}, []any{revision, isPostponed, s.WillFit(100)},
+			name)
+		require.False(t, s.WillFit(3000), name)
+	}
+}
