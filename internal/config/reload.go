@@ -124,8 +124,8 @@ var ErrNeedsRestart = errors.New(
 // member uses from now on: c with those changes that need no restart. changed lists these changes,
 // and waiting lists the changes that need a restart.
 //
-// After an error the caller must ignore the other results. MergeFile fails if a new value cannot be
-// parsed, and in these cases:
+// After an error the caller must ignore the other results, except that with ErrNeedsRestart,
+// waiting has all changes. MergeFile fails if a new value cannot be parsed, and in these cases:
 //
 //   - The file has been emptied.
 //   - YAML would no longer read the file to its end.
@@ -180,7 +180,7 @@ func (c *Config) MergeFile(wanted *Config) (next *Config, changed, waiting []Cha
 
 	const fromFlags = false
 	if err := next.validate(fromFlags); err != nil {
-		return nil, nil, nil, fmt.Errorf("%w: %w", ErrNeedsRestart, err)
+		return nil, nil, slices.Concat(waiting, changed), fmt.Errorf("%w: %w", ErrNeedsRestart, err)
 	}
 
 	err = c.markReducedProtection(next, changed) // sets a field in the elements of changed

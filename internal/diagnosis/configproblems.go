@@ -3,11 +3,13 @@ package diagnosis
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// settingsProblems returns the problems with settings that are invalid, or differ between members.
+// settingsProblems returns the problems with settings that are invalid, wait for a restart, or
+// differ between members.
 func settingsProblems() []Problem {
 	const page = "troubleshooting.md#settings-differ"
 	return []Problem{{
@@ -17,6 +19,14 @@ func settingsProblems() []Problem {
 			"If the cause was outside the file, send the member SIGHUP afterwards",
 		found:   ofMember((*Member).hasInvalidConfig),
 		explain: func(_ *Cluster, m *Member) Text { return Text{reason: m.Page.ConfigError} },
+	}, {
+		Key: "restart-pending", Severity: Note, Page: "operations.md#changing-settings-while-running",
+		Advice: "Restart the member when it is safe to stop, or take the change back",
+		found:  func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.AwaitRestart) > 0 },
+		explain: func(_ *Cluster, m *Member) Text {
+			return Text{Sentence: "the configuration file of {member} has changes that wait for a restart: " +
+				telemetry.ReplaceUnprintable(strings.Join(m.Page.AwaitRestart, ", "))}
+		},
 	}, {
 		Key: SettingsDiffer, Severity: Warning, Page: page,
 		found:   func(c *Cluster, m *Member) bool { return len(c.Corrections(m)) > 0 },

@@ -224,15 +224,17 @@ func recordChecks() []SecurityCheck {
 		Key: "backup-encryption", Page: "backup.md#encryption",
 		Sentence: "the continuous backup can be read without a private key",
 		Advice:   "Set --backup-recipients to a public key for the encryption tool age",
-		told: bySettings(func(s protocol.Settings) bool {
-			return s["backup-to"] != "" && (s["backup-recipients"] == "" || s["backup-recipients"] == "none")
-		}),
-		seen: func(m *Member) protocol.Exposure {
-			if m.isEtcd() || m.Metrics.Value("dolmen_backup_enabled") == 0 { // it writes no backup
-				return protocol.Closed
-			}
-			return protocol.Unknown
+		told:     bySettings(func(s protocol.Settings) bool { return s["backup-to"] != "" && !encryptsBackup(s) }),
+		seen:     closedWithoutBackup,
+	}, {
+		Key: "backup-clear-text", Page: "backup.md#encryption",
+		Sentence: "the continuous backup is encrypted now, but still holds unencrypted states",
+		Advice: "Wait until they expire by --backup-keep. Or set --backup-to to a new target, " +
+			"and delete the old archive when you no longer need it",
+		told: func(c *Cluster, m *Member, _ protocol.Settings, _ *protocol.SecurityFacts) protocol.Exposure {
+			return c.clearTextExposure(m)
 		},
+		seen: closedWithoutBackup,
 	}, {
 		Key: SettingsDiffer, Page: "troubleshooting.md#settings-differ",
 		Sentence: "the members have different settings",
@@ -241,6 +243,34 @@ func recordChecks() []SecurityCheck {
 			return openIf(len(c.Corrections(m)) > 0)
 		},
 	}}
+}
+
+func encryptsBackup(s protocol.Settings) bool {
+	return s["backup-to"] != "" && s["backup-recipients"] != "" && s["backup-recipients"] != "none"
+}
+
+func closedWithoutBackup(m *Member) protocol.Exposure {
+	if m.isEtcd() || m.Metrics.Value("dolmen_backup_enabled") == 0 {
+		return protocol.Closed
+	}
+	return protocol.Unknown
+}
+
+// clearTextExposure returns the result of the check "backup-clear-text" for a member that
+// TellsSecurity. If the member has not looked at its archive, another one may have.
+func (c *Cluster) clearTextExposure(m *Member) protocol.Exposure {
+	own := m.Page.Settings[m.ID]
+	if !encryptsBackup(own) {
+		return protocol.Closed // "backup-encryption" reports such a backup
+	}
+	for _, other := range append([]*Member{m}, c.own()...) {
+		if other.TellsSecurity() && other.Page.Settings[other.ID]["backup-to"] == own["backup-to"] {
+			if told := other.Page.Security.ClearBackup; told == protocol.Open || told == protocol.Closed {
+				return told
+			}
+		}
+	}
+	return protocol.Unknown
 }
 
 // isOlder reports whether the member has answered, and runs a program without SecurityFacts.
@@ -340,6 +370,8 @@ func (c *Cluster) ExplainUnknown(m *Member) string {
 		return "it does not answer (" + m.Error + "). Start it, or correct --endpoints"
 	case m.TellsSecurity() && m.keyFileExposure() == protocol.Unknown:
 		return "it does not tell the mode of its cluster key. Check that file yourself, or upgrade the member"
+	case m.TellsSecurity() && c.clearTextExposure(m) == protocol.Unknown:
+		return "it has not looked for unencrypted states in its backup. See dolmen backup status, or upgrade the member"
 	case m.TellsSecurity():
 		// The member has sent all its facts and settings. Only the check "authentication" can still
 		// be Unknown, because it does not trust a member that may be cut off from its cluster.

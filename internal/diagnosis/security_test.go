@@ -42,7 +42,7 @@ func hardenedCluster(settings protocol.Settings, change func(*Answer, *pb.Member
 			a.Page = &protocol.StatusPage{
 				Member:   a.ID,
 				Settings: map[string]protocol.Settings{a.ID: own},
-				Security: &protocol.SecurityFacts{Authentication: true},
+				Security: &protocol.SecurityFacts{Authentication: true, ClearBackup: protocol.Open},
 			}
 		}
 		if change != nil {
@@ -78,7 +78,7 @@ func TestSecurityOfSettings(t *testing.T) {
 		{protocol.Settings{"audit-rules": "/a=all,/=none"}, "audit-exceptions"},
 		{protocol.Settings{"audit-policy": ""}, "audit-drops"},
 		{protocol.Settings{"backup-to": "/b"}, "backup-encryption"},
-		{protocol.Settings{"backup-to": "/b", "backup-recipients": "age1"}, ""},
+		{protocol.Settings{"backup-to": "/b", "backup-recipients": "age1"}, "backup-clear-text"},
 	} {
 		c := hardenedCluster(test.settings, nil)
 		require.Equal(t, test.open, checksWith(c, protocol.Open), test.settings)

@@ -43,6 +43,10 @@ type BackupStatus struct {
 	// this member's last survey, a few seconds ago.
 	Oldest *ArchivePoint `json:"oldest,omitempty"`
 
+	// ClearText is Open if the archive has unencrypted states although this member encrypts. It is
+	// empty if the member does not encrypt, or has not looked yet.
+	ClearText Exposure `json:"clear-text,omitempty"`
+
 	// UploadingFull says that the upload of a full snapshot is in progress.
 	UploadingFull bool `json:"uploading-full"`
 

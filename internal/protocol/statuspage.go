@@ -35,6 +35,9 @@ type StatusPage struct {
 	ConfigInvalid bool `json:"config_invalid,omitempty"`
 	// ConfigError is the reason for that. Only administrators get it.
 	ConfigError string `json:"config_error,omitempty"`
+	// AwaitRestart has the keys of that file whose new values only a restart applies. Only
+	// administrators get them.
+	AwaitRestart []string `json:"await_restart,omitempty"`
 	// AuditBlocks says that the member refuses requests because it cannot write its audit log.
 	AuditBlocks bool `json:"audit_blocks"`
 	// Faults are those that the member states. Version 1.0 states none.
@@ -188,6 +191,8 @@ type SecurityFacts struct {
 	RefusesEmptyPasswords bool `json:"refuses_empty_passwords,omitempty"`
 	// KeyFile is Open if all users of the machine can read or write the file of --cluster-key.
 	KeyFile Exposure `json:"key_file,omitempty"`
+	// ClearBackup is BackupStatus.ClearText.
+	ClearBackup Exposure `json:"clear_backup,omitempty"`
 	// HTTPURLs and MetricsURLs are those of --listen-client-http-urls and --listen-metrics-urls.
 	HTTPURLs    []string `json:"http_urls"`
 	MetricsURLs []string `json:"metrics_urls"`

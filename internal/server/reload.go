@@ -40,6 +40,16 @@ func (m *Member) Reload(cfg *config.Config) error {
 // configuration file. err is nil if it could.
 func (m *Member) ReportConfigFile(err error) { m.settings.fileError.Store(&err) }
 
+// ReportWaitingSettings records for the status page which changes in the configuration file only a
+// restart applies.
+func (m *Member) ReportWaitingSettings(changes []config.Change) {
+	var keys []string
+	for _, c := range changes {
+		keys = append(keys, c.Key)
+	}
+	m.settings.waiting.Store(&keys)
+}
+
 // LoopbackTLS returns the TLS configuration for connections of this process to its own client URLs,
 // nil if none has TLS.
 func (m *Member) LoopbackTLS() *tls.Config {

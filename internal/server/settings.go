@@ -20,7 +20,8 @@ type settings struct {
 	// its calls do not overlap.
 	reloaded config.Config
 
-	fileError atomic.Pointer[error] // see Member.ReportConfigFile
+	fileError atomic.Pointer[error]    // see Member.ReportConfigFile
+	waiting   atomic.Pointer[[]string] // see Member.ReportWaitingSettings
 
 	// requestTimeout is the timeout of a request.
 	requestTimeout time.Duration

@@ -146,6 +146,9 @@ func (s *statusPages) statusPage(r *http.Request) *protocol.StatusPage {
 			page.ClientCertificates = append(page.ClientCertificates, protocol.ClientCertificate(cert))
 		}
 		page.ClusterKey = s.describeClusterKey()
+		if keys := s.settings.waiting.Load(); keys != nil {
+			page.AwaitRestart = *keys
+		}
 	} else {
 		page.Site = page.Site.Redacted()
 	}
@@ -213,6 +216,7 @@ func (s *statusPages) securityFacts(r *http.Request) *protocol.SecurityFacts {
 		SharedAuthority: clientTLS != nil && peerTLS != nil && peerTLS.AcceptsClientsOf(clientTLS, presented, isUser),
 		KeyFile:         checkKeyFile(s.cfg.ClusterKey()),
 		HTTPURLs:        types.URLs(s.cfg.ListenClientHTTPURLs).StringSlice(),
+		ClearBackup:     s.archiving.Status().ClearText,
 		MetricsURLs:     types.URLs(s.cfg.ListenMetricsURLs).StringSlice(),
 
 		RefusesEmptyPasswords: true,

@@ -77,7 +77,8 @@ func TestSecurityWithOneAuthority(t *testing.T) {
 		status, checks := o.securityStatus(root)
 		require.Equal(t, 1, status)
 		require.Equal(t, lax, checks["m0 open"])
-		require.Equal(t, []string{"key-file", "authentication", "backup-encryption"}, checks["m0 closed"])
+		require.Equal(t, []string{"key-file", "authentication", "backup-encryption", "backup-clear-text"},
+			checks["m0 closed"])
 		require.Equal(t, []string{"shared-authority", "debug-paths", "lasting-access", "audit-off", "audit-drops"},
 			checks["m2 open"])
 		require.Empty(t, checks["m2 unknown"])

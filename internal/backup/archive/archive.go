@@ -94,6 +94,8 @@ type Target interface {
 type Object struct {
 	Name string
 	Size int64 // as it is stored, in bytes
+
+	IsEncrypted bool
 }
 
 // Position describes a raft entry of a timeline. The Position of an archived object is that of its

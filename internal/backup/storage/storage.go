@@ -296,7 +296,7 @@ func (d *decrypted) Read(p []byte) (int, error) {
 func (s *sealed) List(ctx context.Context, prefix, after string, fn func(archive.Object) error) error {
 	last := after
 	return s.Target.List(ctx, prefix, after, func(o archive.Object) error {
-		o.Name = strings.TrimSuffix(o.Name, encryptedEnd)
+		o.Name, o.IsEncrypted = strings.CutSuffix(o.Name, encryptedEnd) // a clear copy is listed first
 		// Skip the object if it was listed already, or if only its name with .age belongs to this
 		// listing.
 		if o.Name <= last || !strings.HasPrefix(o.Name, prefix) {

@@ -91,7 +91,7 @@ func (a *Archiver) updateStatus(err error) {
 		s.BackupErrors = protocol.BackupErrors{} // the errors that persist are set again below and in reportError
 		s.Waiting, s.LastGap = a.duty.waiting, a.known.LastGap
 		s.Writer = a.wroteLast() && err == nil
-		s.UploadingFull = a.fulls.job != nil
+		s.UploadingFull, s.ClearText = a.fulls.job != nil, a.survey.clearText
 		a.status.lastSegment, a.status.lacksEntries = a.known.Last, !a.duty.lacksEntries.since.IsZero()
 		a.status.testRestorePoint = "" // no test restore is possible, unless a point is set below
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // progressFile is in ArchiverConfig.Dir.
@@ -161,6 +162,11 @@ type survey struct {
 	oldest     archive.Full
 	fulls      int
 	newestFull uint64
+
+	// clearText is the last result of lookForClearText, and clearTextFull the value of progress.Full
+	// at that time.
+	clearText     protocol.Exposure
+	clearTextFull uint64
 }
 
 // fullsPerListing is the number of names that one request to a bucket returns.
@@ -272,13 +278,15 @@ func (a *Archiver) continuesKnownTimeline(listing *archive.Catalog) bool {
 // It may also write to the archive. If two timelines both claim to be the first of this cluster, it
 // stores a new origin that links the newer one to the older one.
 func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
-	if a.fulls.hasRemoved.Swap(false) {
+	hasRemoved := a.fulls.hasRemoved.Swap(false)
+	if hasRemoved {
 		a.survey.fulls = 0 // lets listsAllFulls find the oldest one
 	}
 	catalog, isAudit, err := a.listArchive(ctx, now)
 	if err != nil {
 		return err
 	}
+	a.lookForClearText(ctx, isAudit || hasRemoved)
 
 	found, doubts, err := a.findTimelineCaughtUp(ctx, catalog)
 	if err != nil {

@@ -52,6 +52,8 @@ func (m *fakeMember) AdvertisedURLs() []url.URL { return m.advertised }
 
 func (m *fakeMember) ReportConfigFile(err error) { m.isFileValid = err == nil }
 
+func (m *fakeMember) ReportWaitingSettings([]config.Change) {}
+
 func (m *fakeMember) Reload(cfg *config.Config) error {
 	if m.reloadErr == nil {
 		m.reloaded = cfg

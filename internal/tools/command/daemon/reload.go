@@ -154,8 +154,10 @@ func (r *reloader) reload(current content) {
 		r.nextStart, _, _ = config.FromFile(file, engines.DescribeAll()) // it was validated
 		r.nextStart.Complete(func() (string, error) { return "", nil })  // --join implies listeners
 		r.checkNextStart()
+		r.member.ReportWaitingSettings(needRestart)
 	} else {
 		r.member.ReportConfigFile(err)
+		r.member.ReportWaitingSettings(nil)
 	}
 	if err != nil {
 		r.lg.Warn("cannot reload the configuration file; nothing has changed", path, zap.Error(err))
@@ -202,7 +204,7 @@ func (r *reloader) checkNextStart() {
 // is the member's configuration from now on. changed lists the settings that were applied, and
 // needRestart those that differ but cannot change now.
 //
-// After an error the member is unchanged, and the caller must ignore the other results.
+// After an error the member is unchanged, and the other results are as those of Config.MergeFile.
 func (r *reloader) reloadMember(
 	current content,
 ) (next *config.Config, changed, needRestart []config.Change, err error) {
@@ -217,7 +219,7 @@ func (r *reloader) reloadMember(
 		return nil, nil, nil, err
 	}
 	if next, changed, needRestart, err = r.running.MergeFile(fromFile); err != nil {
-		return nil, nil, nil, err
+		return nil, nil, needRestart, err
 	}
 	return next, changed, needRestart, r.member.Reload(next)
 }

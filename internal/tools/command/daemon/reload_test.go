@@ -17,8 +17,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
@@ -149,6 +151,15 @@ audit-policy: block
 	require.Equal(t, []string{"max-txn-ops: 128 -> 1", "log-level: info -> debug", "audit-level: none -> write"},
 		line.Changed)
 	require.Equal(t, []string{"snapshot-count: 10000 -> 5"}, line.NeedsRestart)
+	awaitRestart := func() []string {
+		members, err := remote.NewClient(&remote.Access{Endpoints: client.Endpoints()})
+		require.NoError(t, err)
+		defer members.Close()
+		var page protocol.StatusPage
+		require.NoError(t, members.GetJSON(ctx, members.URLs[0]+protocol.StatusPath, &page))
+		return page.AwaitRestart
+	}
+	require.Equal(t, []string{"snapshot-count"}, awaitRestart())
 	put("audited")
 	require.Equal(t, "debug", f.awaitLine("request stats").Level)
 	require.ErrorContains(t, two(), "too many operations in txn request")
@@ -166,6 +177,7 @@ audit-policy: block
 		`audit-rules: "" -> kept/=write`,
 	}, line.Changed)
 	require.Empty(t, line.NeedsRestart)
+	require.Empty(t, awaitRestart())
 	put("after")
 	put("kept/1")
 	require.NoError(t, two())
