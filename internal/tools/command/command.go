@@ -210,6 +210,11 @@ func suggestFlag(cmd *cobra.Command, err error) error {
 			names = append(names, f.Name)
 		}
 	})
+
+	// Commands name a state with --at or --to. By spelling, any flag of two letters is as near.
+	if unknown.GetSpecifiedName() == "at" && slices.Contains(names, "to") {
+		names = []string{"to"}
+	}
 	return config.SuggestFlag(err, unknown.GetSpecifiedName(), names)
 }
 
