@@ -146,6 +146,9 @@ func (s *statusPages) statusPage(r *http.Request) *protocol.StatusPage {
 			page.ClientCertificates = append(page.ClientCertificates, protocol.ClientCertificate(cert))
 		}
 		page.ClusterKey = s.describeClusterKey()
+		if keys := s.settings.waiting.Load(); keys != nil {
+			page.AwaitRestart = *keys
+		}
 	} else {
 		page.Site = page.Site.Redacted()
 	}
@@ -213,6 +216,7 @@ func (s *statusPages) securityFacts(r *http.Request) *protocol.SecurityFacts {
 		SharedAuthority: clientTLS != nil && peerTLS != nil && peerTLS.AcceptsClientsOf(clientTLS, presented, isUser),
 		KeyFile:         checkKeyFile(s.cfg.ClusterKey()),
 		HTTPURLs:        types.URLs(s.cfg.ListenClientHTTPURLs).StringSlice(),
+		ClearBackup:     s.archiving.Status().ClearText,
 		MetricsURLs:     types.URLs(s.cfg.ListenMetricsURLs).StringSlice(),
 
 		RefusesEmptyPasswords: true,
@@ -257,14 +261,20 @@ func (s *statusPages) describeForce(isAdministrator bool) *protocol.UsedForce {
 	return force
 }
 
-// topPage returns the content of /debug/top: the requests that keep this member busy, and the
-// numbers of watches.
+// topPage returns the content of /debug/top: the requests that keep this member busy, what
+// clients have open, and where the other members are.
 func (s *statusPages) topPage() *telemetry.TopPage {
+	urls := map[string][]string{}
+	for _, m := range s.appliedMembers() {
+		urls[types.ID(m.ID).String()] = m.ClientURLs
+	}
 	w := s.serving.hub.Stats()
 	return &telemetry.TopPage{
-		Member:   s.cfg.Name,
-		MemberID: fmt.Sprintf("%x", s.id.Member),
-		Report:   s.top.Report(time.Now()),
-		Watches:  telemetry.Watches{Streams: w.Streams, Watches: w.Watchers, Behind: w.Slow, Waiting: w.Pending},
+		Member:     s.cfg.Name,
+		MemberID:   fmt.Sprintf("%x", s.id.Member),
+		Report:     s.top.Report(time.Now()),
+		Watches:    telemetry.Watches{Streams: w.Streams, Watches: w.Watchers, Behind: w.Slow, Waiting: w.Pending},
+		Holders:    s.services.Holders(),
+		ClientURLs: urls,
 	}
 }
