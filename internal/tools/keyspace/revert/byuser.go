@@ -128,7 +128,7 @@ func (u *UserChanges) listSteps(ctx context.Context, c *Client, preview int64, f
 				return err
 			}
 		}
-		if err := values.add(ctx, change); err != nil {
+		if err := values.add(ctx, pendingChange{Change: change}); err != nil {
 			return err
 		}
 	}
