@@ -109,8 +109,13 @@ func (c *testCluster) finishInOneCluster() (last int64) {
 	require.Eventually(c.t, func() bool {
 		var err error
 		timelines, err = c.list(c.store.address())
-		return err == nil && findArchived(timelines[len(timelines)-1:]) >= last
-	}, patience, time.Second)
+		if err != nil {
+			return false
+		}
+		// A full snapshot can arrive a moment before the segment that leads to it.
+		newest := timelines[len(timelines)-1:]
+		return findArchived(newest) >= last && len(newest[0].Gaps) == 0
+	}, patience, time.Second, "the last revision must be archived, without a gap")
 	for _, l := range timelines {
 		c.t.Logf("%+v", l)
 		require.Equal(c.t, timelines[0].Cluster, l.Cluster)

@@ -35,7 +35,7 @@ var (
 	// ErrNoPasswordUser says that a user was added without a password. The cluster would accept a
 	// new password for it, and ignore it.
 	ErrNoPasswordUser = errors.New("it was added without a password, and cannot get one; " +
-		"delete the user first, or use another name")
+		"remove its password from the file, or give the password to a user with another name")
 )
 
 // Client reads and changes the users and roles of a cluster.

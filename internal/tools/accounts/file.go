@@ -207,19 +207,22 @@ func (p *parser) readRange(item *yaml.Node, fields map[string]*yaml.Node) (r Ran
 	return r
 }
 
-// ReadPassword returns the password of a source. A relative file is in dir. One line break at the
-// end of a file is not a part of the password. The error is a *FileError.
+// ReadPassword returns the password of a source. A relative file is in dir. Line breaks at the
+// end of a file are not a part of the password. The error is a *FileError.
 func (s Source) ReadPassword(dir string, getenv func(string) string) (string, error) {
+	if strings.HasPrefix(s.Variable, "$") {
+		return "", &FileError{s.Line, "password-env takes the name of a variable, without $"}
+	}
 	password := getenv(s.Variable)
 	if path := s.File; path != "" {
 		if !filepath.IsAbs(path) {
 			path = filepath.Join(dir, path)
 		}
-		content, err := input.ReadFile(path)
+		content, err := input.ReadText(path)
 		if err != nil {
 			return "", &FileError{s.Line, err.Error()}
 		}
-		password = strings.TrimSuffix(strings.TrimSuffix(string(content), "\n"), "\r")
+		password = strings.TrimRight(content, "\r\n")
 	}
 
 	if auth.IsEmptyPassword(password) {

@@ -113,11 +113,11 @@ func FuzzEncode(f *testing.F) {
 
 func TestReadPassword(t *testing.T) {
 	dir := t.TempDir()
-	require.NoError(t, os.WriteFile(filepath.Join(dir, "p"), []byte(" se cret \r\n"), 0o600))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "p"), []byte("\ufeff se cret \r\n\n"), 0o600))
 	variables := map[string]string{"SET": "secret", "LONG": strings.Repeat("x", 73)}
 	for source, want := range map[Source]string{
 		{File: "p"}: " se cret ", {File: filepath.Join(dir, "p")}: " se cret ", {Variable: "SET"}: "secret",
-		{File: "missing"}: "", {Variable: "UNSET"}: "", {Variable: "LONG"}: "",
+		{File: "missing"}: "", {Variable: "UNSET"}: "", {Variable: "$SET"}: "", {Variable: "LONG"}: "",
 	} {
 		password, err := source.ReadPassword(dir, func(name string) string { return variables[name] })
 		require.Equal(t, want, password)

@@ -30,8 +30,11 @@ type Options struct {
 	// Outdated has the existing users that get their password from Passwords.
 	Outdated []string
 
-	// Revokes is true if deleting a user also revokes its certificates.
-	Revokes bool
+	// HasCertificate is true if the caller has connected with a client certificate.
+	HasCertificate bool
+
+	// Revoke returns a revocation of a name's certificates. It is nil if no member enforces one.
+	Revoke func(name string) auth.Revocation
 }
 
 // Plan has the steps that make a cluster agree with a file.
@@ -64,6 +67,14 @@ type planner struct {
 func NewPlan(have *Cluster, file *File, o Options) (Plan, error) {
 	if err := file.checkRoles(have, o.Prune); err != nil {
 		return Plan{}, err
+	}
+
+	// Such a root can never get a password, and cannot be deleted once authentication is on.
+	_, hasRoot := have.Users[auth.RootUser]
+	root, isWanted := file.Users[auth.RootUser]
+	if isWanted && !hasRoot && root.Password == (Source{}) && !o.HasCertificate {
+		return Plan{}, fmt.Errorf("%w: without a password, root needs a client certificate, and this command has none; "+
+			"give root password-env or password-file in the file", ErrLocksOut)
 	}
 
 	p := &planner{Options: o, have: have, want: file.Set}
@@ -159,11 +170,7 @@ func (p *planner) removeUsers() {
 	for _, name := range sortedNames(p.have.Users) {
 		want, stays := p.want.Users[name]
 		if !stays {
-			text := "- user " + quote(name)
-			if p.Revokes {
-				text += ", and all certificates that were issued for " + quote(name)
-			}
-			p.add(text, func(ctx context.Context, a clientv3.Auth) error { return errorOf(a.UserDelete(ctx, name)) })
+			p.removeUser(name)
 			continue
 		}
 
@@ -175,6 +182,19 @@ func (p *planner) removeUsers() {
 			}
 		}
 	}
+}
+
+// removeUser records the revocation itself, because a member of 1.4 would only delete the user.
+func (p *planner) removeUser(name string) {
+	remove := func(ctx context.Context, a clientv3.Auth) error { return errorOf(a.UserDelete(ctx, name)) }
+	if p.Revoke == nil {
+		p.add("- user "+quote(name), remove)
+		return
+	}
+	revoke := func(ctx context.Context, a clientv3.Auth) error {
+		return errorOf(a.RoleAdd(ctx, p.Revoke(name).Role()))
+	}
+	p.add("- user "+quote(name)+", and all certificates that were issued for "+quote(name), revoke, remove)
 }
 
 func (p *planner) removeRoles() {

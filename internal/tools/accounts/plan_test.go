@@ -157,13 +157,36 @@ func TestRefusals(t *testing.T) {
 		require.ErrorIs(t, err, tc.want, "%+v", tc)
 	}
 
+	_, err := NewPlan(&Cluster{}, mustParse(t, onlyRoot), Options{})
+	require.ErrorIs(t, err, ErrLocksOut, "a new root with neither a password nor a certificate")
+	_, err = NewPlan(&Cluster{}, mustParse(t, onlyRoot), Options{HasCertificate: true})
+	require.NoError(t, err)
+
 	file := mustParse(t, "users:\n  root:\n    roles:\n      - root\n      - old")
-	_, err := NewPlan(have, file, Options{})
+	_, err = NewPlan(have, file, Options{})
 	require.NoError(t, err)
 	_, err = NewPlan(have, file, Options{Prune: true})
 	var mistake *FileError
 	require.ErrorAs(t, err, &mistake)
 	require.Equal(t, 5, mistake.Line)
+}
+
+// TestDeletionRevokes: the plan records the revocation, also if the member would not.
+func TestDeletionRevokes(t *testing.T) {
+	f := start(t)
+	_, err := f.Auth.UserAddWithOptions(t.Context(), "shop", "", &clientv3.UserAddOptions{NoPassword: true})
+	require.NoError(t, err)
+	revocation := auth.Revocation{Name: "shop", Time: time.Unix(1, 0)}
+	plan, err := NewPlan(f.read(), mustParse(t, "users: {}"),
+		Options{Prune: true, Revoke: func(string) auth.Revocation { return revocation }})
+	require.NoError(t, err)
+	_, err = f.Apply(t.Context(), plan.Steps)
+	require.NoError(t, err)
+
+	roles, err := f.Auth.RoleList(t.Context())
+	require.NoError(t, err)
+	require.Equal(t, []string{revocation.Role()}, roles.Roles)
+	require.Empty(t, f.read().Users)
 }
 
 func TestPasswords(t *testing.T) {

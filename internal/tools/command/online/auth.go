@@ -121,6 +121,7 @@ type applyCall struct {
 	name, dir string // of the file
 	file      *accounts.File
 	client    *accounts.Client
+	revokers  revokers // asked only if the file lacks a user
 }
 
 // authApplyCommand returns the command "auth apply".
@@ -271,7 +272,9 @@ func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accoun
 	if caller == "" || a.Token != "" {
 		caller = a.FindImpliedUser()
 	}
-	o := accounts.Options{Prune: c.prune, Caller: caller, Passwords: map[string]string{}}
+	o := accounts.Options{
+		Prune: c.prune, Caller: caller, Passwords: map[string]string{}, HasCertificate: a.Cert != "" || a.ClusterKey != "",
+	}
 
 	existing := map[string]string{}
 	getenv := func(name string) string { return command.Getenv(c.Environ, name) }
@@ -297,9 +300,14 @@ func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accoun
 	}
 	for name := range have.Users {
 		if _, stays := c.file.Users[name]; !stays {
-			o.Revokes = len(askRevokers(ctx, a, nil).enforcing) > 0
+			if c.revokers, err = findRevokers(ctx, a); err != nil {
+				return accounts.Plan{}, err
+			}
 			break
 		}
+	}
+	if len(c.revokers.enforcing) > 0 {
+		o.Revoke = c.revokers.newRevocation
 	}
 	return accounts.NewPlan(have, c.file, o)
 }
@@ -312,6 +320,11 @@ func (c *applyCall) apply(ctx context.Context, cluster *accounts.Cluster, plan a
 	if done, err := c.client.Apply(ctx, plan.Steps); err != nil {
 		return fmt.Errorf("%w\n%d of %d changes were made. Run the same command again to continue",
 			err, done, len(plan.Steps))
+	}
+	if c.prune && len(c.revokers.enforcing) > 0 {
+		if err := c.revokers.checkEnforced(); err != nil {
+			return fmt.Errorf("all changes were made, and the certificates of deleted users are revoked, but %w", err)
+		}
 	}
 	return nil
 }

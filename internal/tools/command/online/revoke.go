@@ -74,22 +74,16 @@ func revoke(ctx context.Context, p *command.Process, a *remote.Access, name stri
 
 	reading, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	list, err := client.MemberList(reading)
+	_, userErr := client.UserGet(reading, name)
+	members, err := findRevokers(ctx, a)
 	if err != nil {
 		return err
 	}
-	_, userErr := client.UserGet(reading, name)
-	var urls []string
-	for _, m := range list.Members {
-		urls = append(urls, m.ClientURLs...)
-	}
-	members := askRevokers(ctx, a, urls)
 	if len(members.enforcing) == 0 && len(members.ignoring) > 0 {
 		return errNoRevoker
 	}
 
-	// The latest clock counts, so that a slow one on this machine spares no certificate.
-	r := auth.Revocation{Name: name, Time: time.Now().Add(members.ahead)}
+	r := members.newRevocation(name)
 	writing, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if _, err := client.RoleAdd(writing, r.Role()); err != nil {
@@ -115,11 +109,7 @@ func revoke(ctx context.Context, p *command.Process, a *remote.Access, name stri
 		fmt.Fprintf(p.Stderr, "Warning: no answer from %s. A member refuses the certificates once it has caught up, "+
 			"if it runs Dolmen 1.5 or later.\n", command.PrintableLines(strings.Join(members.silent, ", ")))
 	}
-	if len(members.ignoring) > 0 {
-		return fmt.Errorf("the members at %s accept the certificates until you upgrade them to Dolmen 1.5",
-			strings.Join(members.ignoring, ", "))
-	}
-	return nil
+	return members.checkEnforced()
 }
 
 // revokers sorts client URLs by whether their members refuse certificates that are revoked by name.
@@ -128,6 +118,42 @@ type revokers struct {
 
 	// ahead is the least by which the fastest clock of these members is ahead of the local one.
 	ahead time.Duration
+}
+
+// newRevocation returns a revocation as of now. The latest clock counts, so that a slow one on this
+// machine spares no certificate.
+func (r revokers) newRevocation(name string) auth.Revocation {
+	return auth.Revocation{Name: name, Time: time.Now().Add(r.ahead)}
+}
+
+// checkEnforced returns an error if a member ignores revocations.
+func (r revokers) checkEnforced() error {
+	if len(r.ignoring) > 0 {
+		return fmt.Errorf("the members at %s accept the certificates until you upgrade them to Dolmen 1.5",
+			strings.Join(r.ignoring, ", "))
+	}
+	return nil
+}
+
+// findRevokers asks all members of the cluster.
+func findRevokers(ctx context.Context, a *remote.Access) (revokers, error) {
+	client, err := a.Connect()
+	if err != nil {
+		return revokers{}, err
+	}
+	defer func() { _ = client.Close() }() // no request is in flight
+	reading, cancel := context.WithTimeout(ctx, cmp.Or(max(a.Timeout, 0), math.MaxInt64))
+	defer cancel()
+	list, err := client.MemberList(reading)
+	if err != nil {
+		return revokers{}, err
+	}
+
+	var urls []string
+	for _, m := range list.Members {
+		urls = append(urls, m.ClientURLs...)
+	}
+	return askRevokers(ctx, a, urls), nil
 }
 
 // revokerTimeout limits the wait for members that are down, or not reachable from this machine.

@@ -112,11 +112,15 @@ func (c *Client) get(
 }
 
 func (c *Client) newRead(k Keys, revision int64, options ...clientv3.OpOption) clientv3.Op {
-	options = append(options, clientv3.WithRange(k.End), clientv3.WithRev(revision))
+	return clientv3.OpGet(k.Start, append(options, c.readOptions(k, revision)...)...)
+}
+
+func (c *Client) readOptions(k Keys, revision int64) []clientv3.OpOption {
+	options := []clientv3.OpOption{clientv3.WithRange(k.End), clientv3.WithRev(revision)}
 	if c.Serializable {
 		options = append(options, clientv3.WithSerializable())
 	}
-	return clientv3.OpGet(k.Start, options...)
+	return options
 }
 
 // explainCompaction converts the error of a read at a compacted revision to a CompactedError, which

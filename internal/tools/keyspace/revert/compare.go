@@ -86,7 +86,8 @@ func (c *Client) CompareWritten(ctx context.Context, k Keys, from, to State, sin
 				continue // the key was not written in between
 			}
 		}
-		if err := values.add(ctx, pendingChange{change, [2]int{before.position, after.position}}); err != nil {
+		positions := [2]int{before.position, after.position}
+		if err := values.add(ctx, pendingChange{Change: change, positions: positions}); err != nil {
 			return err
 		}
 	}

@@ -2,6 +2,7 @@ package revert_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -10,9 +11,11 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
@@ -597,15 +600,48 @@ func TestShortResponses(t *testing.T) {
 	require.Len(t, compare(t, c, revert.WithPrefix("a/"), target, deleted), 20)
 }
 
-// countingKV counts the requests of a client.
+// countingKV counts the requests of a client, and finds the largest response to a transaction.
 type countingKV struct {
 	clientv3.KV
-	requests *int
+	lacksStreams      bool
+	requests, largest int
 }
 
-func (kv countingKV) Do(ctx context.Context, op clientv3.Op) (clientv3.OpResponse, error) {
-	*kv.requests++
-	return kv.KV.Do(ctx, op)
+func (kv *countingKV) Do(ctx context.Context, op clientv3.Op) (clientv3.OpResponse, error) {
+	kv.requests++
+	res, err := kv.KV.Do(ctx, op)
+	kv.largest = max(kv.largest, proto.Size((*pb.TxnResponse)(res.Txn())))
+	return res, err
+}
+
+func (kv *countingKV) GetStream(
+	ctx context.Context, key string, options ...clientv3.OpOption,
+) (clientv3.GetStreamChan, error) {
+	if kv.requests++; kv.lacksStreams {
+		return nil, errors.ErrUnsupported
+	}
+	return kv.KV.GetStream(ctx, key, options...)
+}
+
+// TestLargeAfterSmall: many small values do not lead to a request for as many large ones.
+func TestLargeAfterSmall(t *testing.T) {
+	const small, large, size = 1100, 300, 50_000
+	c := newClient(t)
+	var last int64
+	for i := range small + large {
+		last = put(t, c, fmt.Sprintf("%04d", i), strings.Repeat("x", 1+i/small*size))
+	}
+	for lacksStreams, limit := range map[bool]int{false: 20 * size, true: 125 * size} {
+		kv, keys := &countingKV{KV: c.KV, lacksStreams: lacksStreams}, 0
+		counted := &revert.Client{Client: &clientv3.Client{KV: kv}, Timeout: c.Timeout}
+		require.NoError(t, counted.ReadAll(t.Context(), revert.WithPrefix(""), last, func(kv *mvccpb.KeyValue) error {
+			require.Len(t, kv.Value, 1+keys/small*size)
+			keys++
+			return nil
+		}))
+		require.Equal(t, small+large, keys)
+		require.Less(t, kv.largest, limit)
+	}
 }
 
 // TestRoundTrips: keys that lie close together are read in pages, each with its own values.
@@ -627,15 +663,15 @@ func TestRoundTrips(t *testing.T) {
 		return revision
 	}
 	from, to := write(1, "old"), write(3, "new")
-	requests := 0
-	c.KV = countingKV{c.KV, &requests}
+	kv := &countingKV{KV: c.KV}
+	c.KV = kv
 
 	for _, tc := range []struct {
 		from              int64
 		changes, requests int
 	}{{1, keys, 17}, {from, keys / 3, 26}} {
 		changes := 0
-		requests = 0
+		kv.requests = 0
 		require.NoError(t, c.Compare(t.Context(), revert.WithPrefix("a/"), revert.State{Revision: tc.from},
 			revert.State{Revision: to}, func(c revert.Change) error {
 				number := string(c.Key()[len("a/"):])
@@ -645,6 +681,6 @@ func TestRoundTrips(t *testing.T) {
 				return nil
 			}))
 		require.Equal(t, tc.changes, changes)
-		require.LessOrEqual(t, requests, tc.requests)
+		require.LessOrEqual(t, kv.requests, tc.requests)
 	}
 }

@@ -3,6 +3,7 @@ package revert
 import (
 	"bytes"
 	"context"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -10,179 +11,223 @@ import (
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
-// valueLoader reads the values of changed keys, for many keys in one request. It reads keys that
-// lie close together as one range.
-type valueLoader struct {
-	client       *Client
-	from, to     State
-	pending      []pendingChange
-	pendingBytes int // the size of the saved values in pending
-	batchSize    int // how many changes are loaded together; it follows the size of the values
-	maxKeys      int // how many values one transaction reads, including those between the changed keys
-	fn           func(Change) error
-}
-
-// pendingChange is a change whose keys have no values yet. positions has the cursor.position of
-// Before and After, or 0 if that is unknown.
-type pendingChange struct {
-	Change
-	positions [2]int
-}
-
-func (c *Client) newValueLoader(from, to State, fn func(Change) error) *valueLoader {
-	return &valueLoader{client: c, from: from, to: to, batchSize: 8, maxKeys: maxPending, fn: fn}
-}
-
 const (
-	// maxPending is the size of Kubernetes' pages. A cluster must hold all their values at once.
-	maxPending = 500
-	// maxRanges keeps a transaction below etcd's limit of 128 operations.
-	maxRanges = 120
+	// maxPending is how many changes are collected before their values are read.
+	maxPending = pageKeys
+	// maxTxnKeys keeps a transaction below etcd's limit of 128 operations. It also limits the size of
+	// the response, which is unknown in advance.
+	maxTxnKeys = 120
 	// maxDistance is how far apart two keys of one range may be. The values between them are wasted.
 	maxDistance = 4
-	// The number of keys in a request grows while responses are below smallResponse bytes, and
-	// shrinks above largeResponse.
+	// The number of keys in a transaction grows while responses are below smallResponse bytes, and
+	// shrinks above largeResponse. A stream is ended at largeResponse.
 	smallResponse, largeResponse = 1 << 20, 8 << 20
 )
 
+// valueLoader reads the values of changed keys, for many keys in one request. It reads keys that
+// lie close together as one range, and a long range as a stream.
+type valueLoader struct {
+	client *Client
+	states [2]State // of Before and After
+	fn     func(Change) error
+
+	pending      []pendingChange
+	pendingBytes int // the size of the saved values in pending
+	batchSize    int // how many changes are collected; it begins small, so that the first come soon
+
+	// txnKeys is how many values the next transaction reads. It follows their size, up to txnLimit.
+	txnKeys, txnLimit int
+	hasStreamFailed   bool // as it does before etcd 3.7
+}
+
+// pendingChange is a change whose keys may have no values yet. The arrays are for Before and After.
+type pendingChange struct {
+	Change
+	positions [2]int // the cursor.position of the keys, or 0 if that is unknown
+	isMissing [2]bool
+}
+
+// valueRead is one side of a pending change.
+type valueRead struct {
+	change *pendingChange
+	side   int
+}
+
+// kv returns the field of the change that the read fills.
+func (r valueRead) kv() **mvccpb.KeyValue {
+	if r.side == 0 {
+		return &r.change.Before
+	}
+	return &r.change.After
+}
+
+func (r valueRead) key() []byte   { return (*r.kv()).Key }
+func (r valueRead) position() int { return r.change.positions[r.side] }
+
+// finish stores the result, which is nil if the state lacks the key.
+func (r valueRead) finish(kv *mvccpb.KeyValue) { *r.kv(), r.change.isMissing[r.side] = kv, false }
+
+func (c *Client) newValueLoader(from, to State, fn func(Change) error) *valueLoader {
+	const first = 8
+	return &valueLoader{
+		client: c, states: [2]State{from, to}, fn: fn, batchSize: first, txnKeys: first, txnLimit: maxTxnKeys,
+	}
+}
+
 // add adds a change to the pending ones, and loads them when there are enough.
 func (l *valueLoader) add(ctx context.Context, c pendingChange) error {
+	// Saved keys have their values already.
+	c.isMissing = [2]bool{c.Before != nil && l.states[0].Saved == nil, c.After != nil && l.states[1].Saved == nil}
 	l.pending = append(l.pending, c)
 	l.pendingBytes += len(c.Before.GetValue()) + len(c.After.GetValue())
 	if len(l.pending) < l.batchSize && l.pendingBytes < largeResponse {
 		return nil
 	}
+	l.batchSize = min(2*l.batchSize, maxPending)
 	return l.load(ctx)
 }
 
-// valueRead says that the value of kv is to be read from a state. The result replaces kv. It is
-// nil if the state lacks the key.
-type valueRead struct {
-	kv       **mvccpb.KeyValue
-	from     State
-	position int
-}
-
-// follows reports whether r belongs to the same range as the read before it.
-func (r valueRead) follows(before valueRead) bool {
-	distance := r.position - before.position
-	return r.from == before.from && before.position > 0 && distance > 0 && distance <= maxDistance
-}
-
-// load reads the values of the pending changes from the cluster, and passes the changes to fn.
-// After a success no change is pending. After an error the loader must not be used again, because
-// the changes that fn has already received are still pending.
+// load reads the values of the pending changes from the cluster, and passes the changes to fn. It
+// holds about one response for each side. After an error the loader must not be used again.
 func (l *valueLoader) load(ctx context.Context) error {
-	size, err := l.readPending(ctx)
-	if err != nil {
-		return err
-	}
-
-	// The size of values is unknown until they are read. So these values decide the size of the
-	// next batch: small ones allow fewer requests, and large ones need smaller responses.
-	if size < smallResponse {
-		l.batchSize = min(2*l.batchSize, maxPending)
-	} else if size > largeResponse {
-		l.batchSize = max(l.batchSize/4, 1)
-	}
-
-	for _, change := range l.pending {
-		if err := l.fn(change.Change); err != nil {
+	for i := range l.pending {
+		c := &l.pending[i]
+		for side := range c.isMissing {
+			for c.isMissing[side] {
+				if err := l.readSide(ctx, l.pending[i:], side); err != nil {
+					return err
+				}
+			}
+		}
+		if err := l.fn(c.Change); err != nil {
 			return err
 		}
+		*c = pendingChange{}
 	}
 	l.pending, l.pendingBytes = l.pending[:0], 0
 	return nil
 }
 
-// readPending reads the values that the pending changes still lack, and stores them in the changes.
-// It returns the size of these values. If a transaction or its response is too large, readPending
-// retries with half as many reads, and keeps that limit for later calls.
-func (l *valueLoader) readPending(ctx context.Context) (total int, err error) {
-	// Each change has two sides, Before and After. A side is nil if its state lacks the key, and
-	// then needs no read.
-	var sides [2][]valueRead
-	for i := range l.pending {
-		c := &l.pending[i]
-		for side, r := range []valueRead{{&c.Before, l.from, c.positions[0]}, {&c.After, l.to, c.positions[1]}} {
-			if *r.kv != nil && r.from.Saved == nil { // saved keys have their values already
-				sides[side] = append(sides[side], r)
-			}
+// readSide sends one request for the first values that are missing on one side of changes. If the
+// request is too large or the cluster has no streams, it only makes the next call try differently.
+func (l *valueLoader) readSide(ctx context.Context, changes []pendingChange, side int) error {
+	var reads []valueRead
+	for i := range changes {
+		if changes[i].isMissing[side] {
+			reads = append(reads, valueRead{&changes[i], side})
 		}
+	}
+	revision := l.states[side].Revision
+
+	if run, keys := cutRun(reads, maxDistance*maxPending); keys > l.txnKeys && !l.hasStreamFailed {
+		l.hasStreamFailed = !l.readStream(ctx, run, revision) // a transaction then reports the cause
+		return nil
 	}
 
-	for reads := append(sides[0], sides[1]...); len(reads) > 0; {
-		ranges, rest, keys := cutRanges(reads, l.maxKeys)
-		size, err := l.read(ctx, ranges)
-		if rpcerr.IsTooLarge(err) && keys > 1 {
-			l.maxKeys = keys / 2 // the values are large, or the cluster has low limits
-			continue
-		}
-		if err != nil {
-			// explainCompaction needs a key to watch. Any will do, because a compaction applies to all.
-			return 0, l.client.explainCompaction(ctx, Keys{Start: string((*reads[0].kv).Key)}, lowestRevision(reads), err)
-		}
-		reads = rest
-		total += size
+	var runs [][]valueRead
+	keys := 0
+	for rest := reads; len(rest) > 0 && keys < l.txnKeys; {
+		run, covered := cutRun(rest, l.txnKeys-keys)
+		runs, rest, keys = append(runs, run), rest[len(run):], keys+covered
 	}
-	return total, nil
+	size, err := l.readTxn(ctx, runs, revision)
+	switch {
+	case rpcerr.IsTooLarge(err) && keys > 1: // the values are large, or the cluster has low limits
+		l.txnKeys, l.txnLimit = keys/2, keys/2
+	case err != nil:
+		// explainCompaction needs a key to watch. Any will do, because a compaction applies to all.
+		return l.client.explainCompaction(ctx, Keys{Start: string(reads[0].key())}, revision, err)
+	case size < smallResponse:
+		l.txnKeys = min(2*l.txnKeys, l.txnLimit)
+	case size > largeResponse:
+		l.txnKeys = max(l.txnKeys/4, 1)
+	}
+	return nil
 }
 
-// cutRanges groups the first reads into the ranges of one transaction, and counts the keys that
-// these cover.
-func cutRanges(reads []valueRead, maxKeys int) (ranges [][]valueRead, rest []valueRead, keys int) {
-	for len(reads) > 0 && len(ranges) < maxRanges && keys < maxKeys {
-		n := 1
-		for keys++; n < len(reads) && reads[n].follows(reads[n-1]); n++ {
-			distance := reads[n].position - reads[n-1].position
-			if keys+distance > maxKeys {
-				break
-			}
-			keys += distance
+// cutRun returns the first reads that form one range of at most maxKeys keys, and how many keys
+// that range covers.
+func cutRun(reads []valueRead, maxKeys int) (run []valueRead, keys int) {
+	n := 1
+	for keys = 1; n < len(reads) && reads[0].position() > 0; n++ {
+		distance := reads[n].position() - reads[n-1].position()
+		if distance > maxDistance || keys+distance > maxKeys {
+			break
 		}
-		ranges, reads = append(ranges, reads[:n]), reads[n:]
+		keys += distance
 	}
-	return ranges, reads, keys
+	return reads[:n], keys
 }
 
-// read reads ranges from the cluster in one transaction, and returns the size of their values. It
-// replaces the key-value of each read by the result, or by nil if the key does not exist.
-func (l *valueLoader) read(ctx context.Context, ranges [][]valueRead) (size int, err error) {
-	operations := make([]clientv3.Op, len(ranges))
-	for i, reads := range ranges {
-		keys := Keys{Start: string((*reads[0].kv).Key)}
-		if len(reads) > 1 {
-			keys.End = string((*reads[len(reads)-1].kv).Key) + "\x00"
+// rangeOf returns the keys from the first read of a run to its last one.
+func rangeOf(run []valueRead) Keys {
+	keys := Keys{Start: string(run[0].key())}
+	if len(run) > 1 {
+		keys.End = string(run[len(run)-1].key()) + "\x00"
+	}
+	return keys
+}
+
+// finishFound finishes the reads of a run up to the last key that was found. It returns the other
+// reads, and the size of the found values.
+func finishFound(run []valueRead, found []*mvccpb.KeyValue) (rest []valueRead, size int) {
+	for _, kv := range found {
+		size += len(kv.Value)
+		if len(run) > 0 && bytes.Equal(run[0].key(), kv.Key) {
+			run[0].finish(kv)
+			run = run[1:]
 		}
-		operations[i] = l.client.newRead(keys, reads[0].from.Revision)
+	}
+	return run, size
+}
+
+// readTxn reads runs in one transaction, and returns the size of their values.
+func (l *valueLoader) readTxn(ctx context.Context, runs [][]valueRead, revision int64) (total int, err error) {
+	operations := make([]clientv3.Op, len(runs))
+	for i, run := range runs {
+		operations[i] = l.client.newRead(rangeOf(run), revision)
 	}
 	res, err := l.client.Send(ctx, clientv3.OpTxn(nil, operations, nil))
 	if err != nil {
 		return 0, err
 	}
 
-	for i, reads := range ranges {
-		found := res.Txn().Responses[i].GetResponseRange().Kvs
-		for _, r := range reads {
-			key := (*r.kv).Key
-			*r.kv = nil // r.kv points to the field Before or After of a pending change
-			for ; len(found) > 0 && bytes.Compare(found[0].Key, key) <= 0; found = found[1:] {
-				size += len(found[0].Value)
-				if bytes.Equal(found[0].Key, key) {
-					*r.kv = found[0]
-				}
-			}
+	for i, run := range runs {
+		// A cursor has seen all keys of a longer run, so only a single key can be absent.
+		absent, size := finishFound(run, res.Txn().Responses[i].GetResponseRange().Kvs)
+		if total += size; len(absent) > 0 {
+			absent[0].finish(nil)
 		}
 	}
-	return size, nil
+	return total, nil
 }
 
-// lowestRevision returns the lowest revision of some reads. If a compaction has made one of the
-// reads fail, it has also removed this revision.
-func lowestRevision(reads []valueRead) int64 {
-	lowest := reads[0].from.Revision
-	for _, r := range reads {
-		lowest = min(lowest, r.from.Revision)
+// readStream reads a run, or its beginning if that has largeResponse bytes, and reports whether it
+// has succeeded. The member chooses the size of each message, which has the time of one request.
+func (l *valueLoader) readStream(ctx context.Context, run []valueRead, revision int64) bool {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	timeout := time.AfterFunc(l.client.Timeout, cancel)
+	defer timeout.Stop()
+
+	keys := rangeOf(run)
+	stream, err := l.client.GetStream(ctx, keys.Start, l.client.readOptions(keys, revision)...)
+	if err != nil {
+		return false
 	}
-	return lowest
+
+	// The client's goroutine ends only if the channel is read to its end.
+	rest, total := run, 0
+	for message := range stream {
+		timeout.Reset(l.client.Timeout)
+		if total <= largeResponse {
+			var size int
+			rest, size = finishFound(rest, message.GetKvs())
+			total += size
+		}
+		if total > largeResponse {
+			cancel()
+		}
+	}
+	return len(rest) == 0 || total > largeResponse && len(rest) < len(run)
 }
