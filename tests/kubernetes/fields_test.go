@@ -158,7 +158,8 @@ func TestTable(t *testing.T) {
 
 // newFiller returns a source of objects that survive their encoding.
 func newFiller(seed int64) *randfill.Filler {
-	return randfill.NewWithSeed(seed).NilChance(float64(seed%3)*0.3).NumElements(1, 2).Funcs(
+	const maxDepth = 32 // some kinds contain lists of their own type
+	return randfill.NewWithSeed(seed).NilChance(float64(seed%3)*0.3).NumElements(1, 2).MaxDepth(maxDepth).Funcs(
 		func(s *string, c randfill.Continue) { *s = []string{"", c.String(8)}[min(c.Intn(5), 1)] },
 		func(n *int32, c randfill.Continue) { *n = c.Int31n(7) - 2 },
 		func(m *metav1.TypeMeta, _ randfill.Continue) {},
