@@ -266,14 +266,20 @@ func printSteps(out io.Writer, steps []accounts.Step) []string {
 	return texts
 }
 
-// makePlan reads the passwords that are needed, compares those of existing users, and plans.
-func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accounts.Cluster) (accounts.Plan, error) {
+// findCaller returns the name of the user that an access logs in as, "" if that is unknown.
+func findCaller(a *remote.Access) string {
 	caller, _, _ := a.Credentials() // readLogin has checked them
 	if caller == "" || a.Token != "" {
-		caller = a.FindImpliedUser()
+		return a.FindImpliedUser()
 	}
+	return caller
+}
+
+// makePlan reads the passwords that are needed, compares those of existing users, and plans.
+func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accounts.Cluster) (accounts.Plan, error) {
 	o := accounts.Options{
-		Prune: c.prune, Caller: caller, Passwords: map[string]string{}, HasCertificate: a.Cert != "" || a.ClusterKey != "",
+		Prune: c.prune, Caller: findCaller(a), Passwords: map[string]string{},
+		HasCertificate: a.Cert != "" || a.ClusterKey != "",
 	}
 
 	existing := map[string]string{}

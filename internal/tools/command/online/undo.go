@@ -215,7 +215,7 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 	if f.by == "" {
 		undo, err = c.NewUndo(cmd.Context(), request)
 	} else {
-		undo, err = c.NewUserUndo(cmd.Context(), request, f.by)
+		undo, err = c.NewUserUndo(cmd.Context(), request, f.by, findCaller(c.conn.Access))
 	}
 	if err != nil {
 		return err
@@ -291,7 +291,7 @@ func (f *undoFlags) adviseOnNoRoom(err error, cmd *cobra.Command, c *pastClient,
 	isPrefixFull := errors.As(err, new(*revert.NoRoomError)) // its text already warns against a compaction
 	isQuotaFull := errors.Is(err, rpctypes.ErrNoSpace) && !isFromArchive
 	if u.By != nil && (isQuotaFull || refusal.ReasonOf(err) == refusal.PrefixBytes && !isFromArchive) {
-		return fmt.Errorf("%w\nDo not compact: that removes the values to restore. Raise the limit instead", err)
+		return saveValuesOf(u, err)
 	}
 	if !isPrefixFull && !isQuotaFull {
 		return err

@@ -205,6 +205,61 @@ func TestUndoBy(t *testing.T) {
 	}, readValues(t, users["root"], "/app/"))
 }
 
+// TestUndoByFollowsEffects: neither the end of the user's lease nor an undo that began too late
+// counts as another writer's change.
+func TestUndoByFollowsEffects(t *testing.T) {
+	m := embedtest.Start(t, "--bcrypt-cost=4")
+	users, endpoint := addUsers(t, m, "good", "bad"), m.Endpoints()[0]
+	undo := func(to int64) {
+		run(t, endpoint, command.StatusOK,
+			"undo", "--prefix=/app/", "--by=bad", fmt.Sprint("--to=", to), "--yes", asRoot)
+	}
+	change(t, users["good"], "/app/leased", "good")
+	change(t, users["good"], "/app/mended", "good")
+	begin := change(t, users["good"], "/app/twice", "good")
+
+	lease, err := users["bad"].Grant(t.Context(), 60)
+	require.NoError(t, err)
+	_, err = users["bad"].Put(t.Context(), "/app/leased", "bad", clientv3.WithLease(lease.ID))
+	require.NoError(t, err)
+	_, err = users["root"].Revoke(t.Context(), lease.ID) // the leader ends a lease as root
+	require.NoError(t, err)
+	change(t, users["bad"], "/app/mended", "bad")
+	change(t, users["root"], "/app/mended", "by hand")
+	tooLate := change(t, users["bad"], "/app/twice", "bad 1")
+	change(t, users["bad"], "/app/twice", "bad 2")
+
+	undo(tooLate)
+	undo(begin)
+	require.Equal(t, map[string]string{"/app/leased": "good", "/app/mended": "by hand", "/app/twice": "good"},
+		readValues(t, users["root"], "/app/"))
+}
+
+// TestUndoByWithoutRoom: the values outlive the compaction that makes room for them.
+func TestUndoByWithoutRoom(t *testing.T) {
+	m := embedtest.Start(t, "--bcrypt-cost=4", "--prefix-limits=/app/=100KiB")
+	users, endpoint := addUsers(t, m, "good", "bad"), m.Endpoints()[0]
+	good := strings.Repeat("g", 20_000)
+	begin := change(t, users["good"], "/app/price", good)
+	var last int64
+	require.Eventually(t, func() bool {
+		res, err := users["bad"].Put(t.Context(), "/app/price", strings.Repeat("b", 10_000))
+		if err == nil {
+			last = res.Header.Revision
+		}
+		return err != nil
+	}, time.Minute, time.Millisecond)
+
+	t.Chdir(t.TempDir())
+	_, errs := run(t, endpoint, command.StatusFailed,
+		"undo", "--prefix=/app/", "--by=bad", fmt.Sprint("--to=", begin), "--yes", asRoot)
+	_, advice, _ := strings.Cut(errs, "dolmen import ")
+	_, err := users["root"].Compact(t.Context(), last, clientv3.WithCompactPhysical())
+	require.NoError(t, err)
+	run(t, endpoint, command.StatusOK, append([]string{"import", "--yes", asRoot}, strings.Fields(advice)...)...)
+	require.Equal(t, map[string]string{"/app/price": good}, readValues(t, users["root"], "/app/"))
+}
+
 // TestUndoByUnknownWriter: the member has forgotten the writer of one revision. The undo does not
 // guess, and repairs the keys that do not depend on it.
 func TestUndoByUnknownWriter(t *testing.T) {

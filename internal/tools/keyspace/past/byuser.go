@@ -15,8 +15,9 @@ import (
 
 // NewUserUndo is NewUndo for the changes of one user after the revision of r.Target. It takes the
 // changes and their writers from the cluster, and from the archive if the cluster lacks some of
-// either. The preview is always the current revision. Only administrators may see writers.
-func (c *Client) NewUserUndo(ctx context.Context, r UndoRequest, user string) (Undo, error) {
+// either. The preview is always the current revision. caller is the name of the client's own user,
+// who must be an administrator to see writers.
+func (c *Client) NewUserUndo(ctx context.Context, r UndoRequest, user, caller string) (Undo, error) {
 	members, err := c.LogIn()
 	if err != nil {
 		return Undo{}, err
@@ -36,12 +37,12 @@ func (c *Client) NewUserUndo(ctx context.Context, r UndoRequest, user string) (U
 		end = u.End.Revision
 	}
 
-	reader := &changeReader{Client: c, keys: r.Keys, writers: writers, after: r.Target.Revision, end: end}
-	reader.changes = revert.NewUserChanges(user, end, r.Dir)
+	reader := &changeReader{Client: c, keys: r.Keys, writers: writers, after: r.Target.Revision}
+	reader.changes = revert.NewUserChanges(user, caller, end, r.Dir)
 	err = reader.readLive(ctx, reader.after)
 	if isCompacted := IsMissing(err); c.Archive != nil && (isCompacted || err == nil && reader.changes.Unknown() > 0) {
 		err = reader.changes.Close()
-		reader.changes, reader.pending = revert.NewUserChanges(user, end, r.Dir), nil
+		reader.changes, reader.pending = revert.NewUserChanges(user, caller, end, r.Dir), nil
 		err = errors.Join(err, reader.readWithArchive(ctx, isCompacted))
 	}
 
@@ -55,10 +56,10 @@ func (c *Client) NewUserUndo(ctx context.Context, r UndoRequest, user string) (U
 // changeReader passes the changes of keys after a revision to changes, each with its writer.
 type changeReader struct {
 	*Client
-	keys       revert.Keys
-	writers    *Writers
-	after, end int64 // the period
-	changes    *revert.UserChanges
+	keys    revert.Keys
+	writers *Writers
+	after   int64 // the period begins after this revision
+	changes *revert.UserChanges
 
 	// pending has the versions whose writers are requested together.
 	pending      []replay.Version
@@ -122,7 +123,7 @@ func (r *changeReader) add(ctx context.Context, v replay.Version) error {
 func (r *changeReader) flush(ctx context.Context) error {
 	var missing []int64
 	for _, v := range r.pending {
-		if v.Writer == nil && v.Kv.ModRevision <= r.end {
+		if v.Writer == nil {
 			missing = append(missing, v.Kv.ModRevision)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"crypto/sha256"
 	"io"
 	"maps"
 	"slices"
@@ -20,8 +21,9 @@ const UnknownWriter = "the writer of one of its changes is unknown"
 // the user's last uninterrupted series of changes. It keeps the names of these keys in memory, but
 // not their values. The owner must close it.
 type UserChanges struct {
-	user string
-	end  int64 // the last revision of the period
+	user   string
+	caller string // the administrator who runs the undo
+	end    int64  // the last revision of the period
 
 	keys     map[string]*userSeries
 	versions recordFile
@@ -36,6 +38,9 @@ type userSeries struct {
 
 	// current is the ModRevision of the key after its last change in the series, 0 for a deletion.
 	current int64
+
+	// values has the checksums of the values that the user has written in the series.
+	values map[[sha256.Size]byte]bool
 }
 
 // noVersion stands for a key that did not exist.
@@ -43,15 +48,30 @@ const noVersion = -1
 
 // NewUserChanges returns the changes of a user in a period that ends at the revision end. It has
 // none yet. dir is as in Undo.
-func NewUserChanges(user string, end int64, dir string) *UserChanges {
-	return &UserChanges{user: user, end: end, keys: map[string]*userSeries{}, versions: recordFile{dir: dir}}
+func NewUserChanges(user, caller string, end int64, dir string) *UserChanges {
+	return &UserChanges{
+		user: user, caller: caller, end: end, keys: map[string]*userSeries{}, versions: recordFile{dir: dir},
+	}
+}
+
+// followsFrom reports whether a change by another writer only follows from an open series. That is
+// so for the end of the lease that the user has put the key on. It is also so if the caller has
+// brought back a value of the series, as an earlier undo does whose period began too late.
+func (u *UserChanges) followsFrom(s *userSeries, e *mvccpb.Event, w *protocol.Writer) bool {
+	if s == nil || s.isOver || w == nil {
+		return false
+	}
+	if e.Type == mvccpb.Event_DELETE {
+		return w.LeaseEnded && w.User == ""
+	}
+	return w.User == u.caller && w.User != u.user && s.values[sha256.Sum256(e.Kv.Value)]
 }
 
 // Add takes the next change of a key, with the version before it. It must get all changes from the
 // beginning of the period up to the preview of the undo. w is nil if the writer is unknown.
 func (u *UserChanges) Add(e *mvccpb.Event, w *protocol.Writer) error {
 	s := u.keys[string(e.Kv.Key)]
-	if e.Kv.ModRevision > u.end || w != nil && w.User != u.user {
+	if (e.Kv.ModRevision > u.end || w != nil && w.User != u.user) && !u.followsFrom(s, e, w) {
 		if s != nil {
 			s.isOver = true
 		}
@@ -59,7 +79,7 @@ func (u *UserChanges) Add(e *mvccpb.Event, w *protocol.Writer) error {
 	}
 
 	if s == nil || s.isOver {
-		s = &userSeries{before: noVersion}
+		s = &userSeries{before: noVersion, values: map[[sha256.Size]byte]bool{}}
 		u.keys[string(e.Kv.Key)] = s
 		if !e.IsCreate() {
 			if e.PrevKv == nil { // members leave out a compacted version
@@ -75,6 +95,8 @@ func (u *UserChanges) Add(e *mvccpb.Event, w *protocol.Writer) error {
 	s.hasUnknown, s.current = s.hasUnknown || w == nil, e.Kv.ModRevision
 	if e.Type == mvccpb.Event_DELETE {
 		s.current = 0
+	} else {
+		s.values[sha256.Sum256(e.Kv.Value)] = true
 	}
 	return nil
 }
@@ -90,6 +112,22 @@ func (u *UserChanges) Unknown() (n int) {
 		}
 	}
 	return n
+}
+
+// ReadValues calls fn, in key order, with the versions that an undo would bring back.
+func (u *UserChanges) ReadValues(fn func(*mvccpb.KeyValue) error) error {
+	for _, key := range slices.Sorted(maps.Keys(u.keys)) {
+		if s := u.keys[key]; !s.isOver && !s.hasUnknown && s.before != noVersion {
+			kv := &mvccpb.KeyValue{}
+			if _, err := u.versions.readAt(s.before).next(kv); err != nil {
+				return err
+			}
+			if err := fn(kv); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // Close discards the versions.

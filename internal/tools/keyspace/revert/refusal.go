@@ -15,7 +15,9 @@ type NoRoomError struct {
 
 func (e *NoRoomError) Error() string {
 	return fmt.Sprintf("%s. Do not compact: that removes the values to restore. Raise --prefix-limits, "+
-		`or first save the keys with "dolmen export --rev=%d"`, e.Cause, e.Revision)
+		`or first save the keys with "dolmen export --rev=%d". `+
+		"With --auto-compaction-mode=size, do that at once: the cluster compacts within five minutes",
+		e.Cause, e.Revision)
 }
 
 // ExplainNoRoom converts a refusal because of the bytes of a prefix to a NoRoomError. It returns
