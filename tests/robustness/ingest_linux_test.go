@@ -153,8 +153,8 @@ func prepareRestore(t *testing.T, dataDir string) importer {
 	require.NoError(t, err)
 	restore := harness.NewMember(t, "restore")
 	begin := func() *harness.Member {
-		restore.Launch(exec.Command(program, "snapshot", "restore", "--skip-hash-check", "--data-dir="+dataDir,
-			filepath.Join(source.DataDir, "member", "snap", "db")))
+		restore.Launch(exec.Command(program, "snapshot", "restore", "--skip-hash-check", "--keep-revisions",
+			"--data-dir="+dataDir, filepath.Join(source.DataDir, "member", "snap", "db")))
 		return restore
 	}
 	return importer{want: want, begin: begin, complete: func() *harness.Server {
