@@ -27,6 +27,9 @@ const (
 	// attempts at --new-peer-urls.
 	moveInterval = time.Second
 
+	// maxUndecided limits the looks of a member that cannot reach its own address, as behind NAT.
+	maxUndecided = 300
+
 	// moveLogInterval is the least time between two log lines about a move that waits.
 	moveLogInterval = 10 * time.Second
 
@@ -149,7 +152,7 @@ func (v *Mover) awaitRound(ctx context.Context) []membership.Member {
 
 // WatchAddress keeps newURL up to date until ctx ends. It fails if the member proves to be a copy.
 func (v *Mover) WatchAddress(ctx context.Context) error {
-	isSettled := false
+	isSettled, undecided := false, 0
 	for members := v.awaitRound(ctx); members != nil; members = v.awaitRound(ctx) {
 		hasLeader := v.HasLeader()
 		if isSettled && hasLeader {
@@ -163,9 +166,12 @@ func (v *Mover) WatchAddress(ctx context.Context) error {
 		if at.IsGuess && hasLeader {
 			at.URL = ""
 		}
-		isSettled = at.URL == ""
+		if at.IsUndecided {
+			undecided++
+		}
+		isSettled = at.URL == "" && (!at.IsUndecided || undecided > maxUndecided)
 
-		if before := v.newURL.Swap(at.URL); !isSettled && before != at.URL {
+		if before := v.newURL.Swap(at.URL); at.URL != "" && before != at.URL {
 			v.logNewAddress(at, members)
 		}
 	}

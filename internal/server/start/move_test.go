@@ -59,7 +59,7 @@ func TestLocate(t *testing.T) {
 		want         Location
 	}{
 		"outdated flag":       {own, silent, Location{}},
-		"firewall":            {silent, silent, Location{}},
+		"firewall":            {silent, silent, Location{IsUndecided: true}},
 		"moved":               {silent, own, Location{URL: own}},
 		"exchanged addresses": {serveIdentity(t, 2, "b", ""), own, Location{URL: own}},
 		"old certificate":     {silent, unused, Location{URL: unused, IsGuess: true}},
