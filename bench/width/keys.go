@@ -27,7 +27,9 @@ func fillValues(size, perTxn int) action {
 }
 
 func fillPods(s *subject) error {
-	return s.fill(s.keys/5, 1, func(i int) (key, value []byte) { return objects.PodKey(i), objects.AppendPod(nil, i, 0) })
+	return s.fill(s.keys/5, 1, func(i int) (key, value []byte) {
+		return objects.PodKey(i), objects.AppendPod(nil, i, 0)
+	})
 }
 
 func repeat(times int, call action) action {
@@ -128,12 +130,14 @@ func (s *subject) catchUpFrom() int64 { return max(s.filledAt-catchUpEvents+1, 2
 func catchUp(s *subject) error {
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
-	return awaitRevision(s.client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(s.catchUpFrom())), s.filledAt)
+	watch := s.client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(s.catchUpFrom()))
+	return awaitRevision(watch, s.filledAt)
 }
 
 func awaitRevision(watch clientv3.WatchChan, revision int64) error {
 	for response := range watch {
-		if n := len(response.Events); response.Err() != nil || n > 0 && response.Events[n-1].Kv.ModRevision >= revision {
+		n := len(response.Events)
+		if response.Err() != nil || n > 0 && response.Events[n-1].Kv.ModRevision >= revision {
 			return response.Err()
 		}
 	}

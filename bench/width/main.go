@@ -89,7 +89,9 @@ func run(ctx context.Context, out io.Writer, o options) (err error) {
 		"The keys were written in random order. Memory is measured after the calls, and includes what earlier rows have left.",
 		"A row \"A, against B\" has B of Dolmen in the place of etcd.",
 	}
-	r.Columns = []measure.Column{{Group: cpuGroup, Ratio: true}, {Group: elapsedGroup}, {Group: memoryGroup, Ratio: true}}
+	r.Columns = []measure.Column{
+		{Group: cpuGroup, Ratio: true}, {Group: elapsedGroup}, {Group: memoryGroup, Ratio: true},
+	}
 	for _, t := range tables() {
 		t.rows = slices.DeleteFunc(t.rows, func(row row) bool { return !chosen.MatchString(row.name) })
 		for _, keys := range t.sizes(o) {

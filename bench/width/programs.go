@@ -51,7 +51,8 @@ func (s *subject) send(path, body string, read func(io.Reader) error) error {
 	if body == "" {
 		method = http.MethodGet
 	}
-	request, err := http.NewRequestWithContext(s.ctx, method, "http://"+s.server.Address()+path, strings.NewReader(body))
+	url := "http://" + s.server.Address() + path
+	request, err := http.NewRequestWithContext(s.ctx, method, url, strings.NewReader(body))
 	if err != nil {
 		return err
 	}
