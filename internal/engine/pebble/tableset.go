@@ -58,9 +58,9 @@ type blockRef struct {
 	offset, length uint32
 }
 
-func (b blockRef) end() uint32 { return b.offset + b.length + block.TrailerLen }
+func (b *blockRef) end() uint32 { return b.offset + b.length + block.TrailerLen }
 
-func (b blockRef) compareLast(key []byte) int { return bytes.Compare(b.last[:b.lastLength], key) }
+func (b *blockRef) compareLast(key []byte) int { return bytes.Compare(b.last[:b.lastLength], key) }
 
 // list returns the current tables of revisions.
 func (s *tableSet) list(db *pebble.DB) []*table {
