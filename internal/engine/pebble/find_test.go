@@ -74,6 +74,20 @@ func TestFindRevisions(t *testing.T) {
 	require.Empty(t, findEvery(t, e, 1, 1200))
 }
 
+// TestLastCopyAfterFinding: Pebble can still read a deleted table that only FindRevisions has read.
+func TestLastCopyAfterFinding(t *testing.T) {
+	dir := filepath.Join(t.TempDir(), "engine")
+	e, err := Open(dir, Options{manualOnly: true, Options: engine.Options{Retain: true}})
+	require.NoError(t, err)
+	defer func() { _ = e.Close() }() // it cannot flush without its directory
+	commitNumbered(t, e, 0, 100)
+	require.NoError(t, e.Flush())
+	require.Len(t, findEvery(t, e, 1, 100), 100)
+
+	require.NoError(t, os.RemoveAll(dir))
+	require.NoError(t, scanNumbered(t, e, 100))
+}
+
 func TestIndexesStayInBudget(t *testing.T) {
 	e := openFilled(t, t.TempDir(), 100)
 	commitNumbered(t, e, 100, 100)

@@ -123,7 +123,7 @@ func (e *Engine) openTable(t *table) {
 		return
 	}
 	file, err := e.prefetcher.Open(e.prefetcher.PathJoin(e.name, fmt.Sprintf("%06d.sst", t.number)),
-		vfs.RandomReadsOption)
+		vfs.RandomReadsOption, besidePebble{})
 	if err != nil {
 		return
 	}
