@@ -63,9 +63,9 @@ type GRPCConfig struct {
 	// register. Calls of clients do not use them. They are needed while authentication is on.
 	User, Password string
 
-	// OwnTLS replaces Members.TLS for these requests, unless it is nil. Its certificate may name
-	// a user.
-	OwnTLS *tls.Config
+	// RootTLS has root's certificate from the cluster key, and is nil without that key. The proxy
+	// uses it to read the revocations for Certificates, and for its own requests if User is empty.
+	RootTLS *tls.Config
 
 	// SyncInterval is how often the endpoints are updated from the member list; 0 means never.
 	SyncInterval time.Duration
@@ -118,6 +118,7 @@ type GRPCProxy struct {
 	client          *clientv3.Client
 	longLivedClient *clientv3.Client // for long-lasting calls
 	own             ownClient
+	revocations     *revocations // nil without RootTLS
 	rpc             *rpc.Server
 	registry        *prometheus.Registry
 	web             *http.Client // for the metrics of members
@@ -126,8 +127,8 @@ type GRPCProxy struct {
 	background sync.WaitGroup
 }
 
-// NewGRPC returns a proxy. It connects to the members at the first call, or at once to register
-// itself if its Registration has a Prefix. The caller must call Shutdown even if the proxy never
+// NewGRPC returns a proxy. It connects to the members at the first call, or at once if it has to
+// register itself or to read revocations. The caller must call Shutdown even if the proxy never
 // served.
 func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	cfg.Members.Logger = cfg.Logger.Named("client")
@@ -142,8 +143,8 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	// for forwarding are added.
 	ownConfig := cfg.Members
 	ownConfig.Username, ownConfig.Password = cfg.User, cfg.Password
-	if cfg.OwnTLS != nil {
-		ownConfig.TLS = cfg.OwnTLS
+	if cfg.RootTLS != nil && cfg.User == "" {
+		ownConfig.TLS = cfg.RootTLS
 	}
 
 	// Add the dial options of the two clients that forward calls.
@@ -196,11 +197,14 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 		},
 	}
 
-	if err := p.newServer(); err != nil {
+	if err := errors.Join(p.newServer(), p.connectAsRoot(shortConfig)); err != nil {
 		cancel()
 		return nil, errors.Join(err, p.disconnect())
 	}
 
+	if p.revocations != nil {
+		p.background.Go(func() { p.revocations.follow(ctx) })
+	}
 	if cfg.Registration.Prefix != "" {
 		p.background.Go(func() { p.keepRegistered(ctx) })
 	}
@@ -296,7 +300,7 @@ func (g *GRPCProxy) newServer() (err error) {
 // Serve serves clients on a listener until Shutdown, or until the listener fails. It closes the
 // listener. secure is the TLS configuration, nil for connections without TLS.
 func (g *GRPCProxy) Serve(ln net.Listener, secure *tls.Config) error {
-	return g.rpc.Serve(rpc.Endpoint{
+	return g.serve(rpc.Endpoint{
 		Listener: ln,
 		Plain:    secure == nil,
 		TLS:      secure,
@@ -307,13 +311,21 @@ func (g *GRPCProxy) Serve(ln net.Listener, secure *tls.Config) error {
 
 // ServeMetrics is Serve for an endpoint that has only metrics and health.
 func (g *GRPCProxy) ServeMetrics(ln net.Listener, secure *tls.Config) error {
-	return g.rpc.Serve(rpc.Endpoint{
+	return g.serve(rpc.Endpoint{
 		Listener:  ln,
 		Plain:     secure == nil,
 		TLS:       secure,
 		Handler:   g.httpHandler(false),
 		Unlimited: true,
 	})
+}
+
+// serve serves an endpoint once the proxy knows which certificates are revoked.
+func (g *GRPCProxy) serve(e rpc.Endpoint) error {
+	if !g.revocations.await() { // the proxy is shutting down
+		return e.Listener.Close()
+	}
+	return g.rpc.Serve(e)
 }
 
 // Shutdown removes the registration of the proxy, ends streams, waits for other calls until ctx

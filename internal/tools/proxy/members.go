@@ -47,7 +47,7 @@ func useNamespace(client *clientv3.Client, prefix string) {
 // user, the first call logs in, which fails if no member answers.
 func (g *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, error) {
 	o := &g.own
-	if o.cfg.Username == "" && g.cfg.OwnTLS == nil {
+	if o.cfg.Username == "" && g.cfg.RootTLS == nil {
 		return g.client, nil
 	}
 	o.mu.Lock()
@@ -85,6 +85,9 @@ func (g *GRPCProxy) openClients() []*clientv3.Client {
 	all := []*clientv3.Client{g.client, g.longLivedClient}
 	if g.own.client != nil {
 		all = append(all, g.own.client)
+	}
+	if g.revocations != nil {
+		all = append(all, g.revocations.client)
 	}
 	return all
 }

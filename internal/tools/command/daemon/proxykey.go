@@ -50,15 +50,14 @@ func (f *proxyFlags) readClusterKey(flags *pflag.FlagSet, environ []string) (err
 }
 
 // useClusterKey sets the certificates for the connections to members, if there is a cluster key.
-// The one for the calls of clients names no user. The proxy itself acts as root, unless it has
-// --user.
+// The one for the calls of clients names no user.
 func (f *proxyFlags) useClusterKey() (err error) {
 	if f.clusterKey == "" {
 		return nil
 	}
-	if f.proxy.Members.TLS, err = certs.FollowClusterKey(f.clusterKey, ""); err != nil || f.user != "" {
+	if f.proxy.Members.TLS, err = certs.FollowClusterKey(f.clusterKey, ""); err != nil {
 		return err
 	}
-	f.proxy.OwnTLS, err = certs.FollowClusterKey(f.clusterKey, auth.RootUser)
+	f.proxy.RootTLS, err = certs.FollowClusterKey(f.clusterKey, auth.RootUser)
 	return err
 }

@@ -2,6 +2,9 @@ package daemon
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"net/http"
 	"testing"
 	"time"
 
@@ -12,20 +15,28 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
 
-// The proxy registers itself as root, but its clients need a certificate and a login of their own.
-func TestProxyWithClusterKey(t *testing.T) {
+// startWithClusterKey starts a member, and returns the path of its cluster key and its client URL.
+func startWithClusterKey(t *testing.T) (key, client string) {
+	t.Helper()
 	content, err := certs.NewClusterKey(time.Now())
 	require.NoError(t, err)
-	key := servertest.WriteFile(t, t.TempDir(), "cluster.key", content)
+	key = servertest.WriteFile(t, t.TempDir(), "cluster.key", content)
 	client, peer := "https://"+servertest.Address(t), "https://"+servertest.Address(t)
 	embedtest.Start(t, "--cluster-key="+key, "--bcrypt-cost=4", "--name=a", "--initial-cluster=a="+peer,
 		"--listen-client-urls="+client, "--advertise-client-urls="+client,
 		"--listen-peer-urls="+peer, "--initial-advertise-peer-urls="+peer)
+	return key, client
+}
 
+// The proxy registers itself as root, but its clients need a certificate and a login of their own.
+func TestProxyWithClusterKey(t *testing.T) {
+	key, client := startWithClusterKey(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	connect := func(endpoint, user string) *clientv3.Client {
@@ -47,12 +58,61 @@ func TestProxyWithClusterKey(t *testing.T) {
 	defer stop()
 	require.NotEmpty(t, (<-root.Watch(ctx, "proxies", clientv3.WithPrefix(), clientv3.WithRev(1))).Events)
 
-	_, err = connect(address, "").Put(ctx, "k", "v")
+	_, err := connect(address, "").Put(ctx, "k", "v")
 	require.ErrorIs(t, err, rpctypes.ErrPermissionDenied)
 	must(connect(address, "root:secret").Put(ctx, "k", "v"))
 
 	stranger := &remote.Access{Endpoints: []string{address}, SkipVerify: true}
 	require.ErrorContains(t, stranger.CheckEndpoints(ctx), "requires a client certificate")
+}
+
+// Authentication is off, so only its certificate admits a client.
+func TestProxyRefusesRevokedCertificates(t *testing.T) {
+	slowtest.Skip(t)
+	keyFile, endpoint := startWithClusterKey(t)
+	key, err := certs.ReadClusterKey(keyFile)
+	require.NoError(t, err)
+	issue := func(name string) *tls.Config {
+		files, err := key.IssueClient(name, name, time.Now(), time.Now().Add(time.Hour))
+		require.NoError(t, err)
+		pair, err := tls.X509KeyPair(files.Cert, files.Key)
+		require.NoError(t, err)
+		authorities := x509.NewCertPool()
+		require.True(t, authorities.AppendCertsFromPEM(files.CA))
+		return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: authorities}
+	}
+
+	access := &remote.Access{Endpoints: []string{endpoint}, DialTimeout: time.Minute}
+	access.UseClusterKey(keyFile)
+	root, err := access.Connect()
+	require.NoError(t, err)
+	defer root.Close()
+	revoke := func(name string) {
+		_, err := root.RoleAdd(t.Context(), auth.Revocation{Name: name, Time: time.Now()}.Role())
+		require.NoError(t, err)
+	}
+
+	early, late := issue("early"), issue("late")
+	revoke("early")
+	address, stop := startProxy(t, GRPCCommand, "grpc-proxy", "--endpoints="+endpoint, "--cluster-key="+keyFile)
+	defer stop()
+	call := func(secure *tls.Config) error {
+		client := http.Client{Transport: &http.Transport{TLSClientConfig: secure, DisableKeepAlives: true}}
+		request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+address+"/health", nil)
+		require.NoError(t, err)
+		response, err := client.Do(request)
+		if err != nil {
+			return err
+		}
+		return response.Body.Close()
+	}
+
+	require.ErrorContains(t, call(early), "bad certificate")
+	require.NoError(t, call(issue("early")))
+	require.NoError(t, call(late))
+
+	revoke("late")
+	require.Eventually(t, func() bool { return call(late) != nil }, time.Minute, 100*time.Millisecond)
 }
 
 func TestProxyClusterKeyFlags(t *testing.T) {
