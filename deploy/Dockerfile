@@ -1,4 +1,4 @@
-# Three images from one program, without a real shell: Dolmen's own, and replacements of etcd's and Bitnami's. See docs/install.md#containers.
+# Three images from one program, without a real shell: Dolmen's own, and replacements of etcd's and Bitnami's. See docs/containers.md.
 #
 #   docker build --file deploy/Dockerfile --tag dolmen .
 #   docker build --file deploy/Dockerfile --target etcd --tag dolmen-etcd .

@@ -1,4 +1,4 @@
-# Written by make docs from deploy/helm/dolmen. docs/kubernetes.md says how to use it.
+# Written by make docs from deploy/helm/dolmen. docs/kubernetes-gitops.md says how to use it.
 
 # Nodes are drained one after the other, so that a majority of the members stays.
 apiVersion: policy/v1

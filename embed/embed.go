@@ -17,6 +17,15 @@
 // handles no signals. It ends the process only if that is frozen while a standby holds a snapshot
 // of etcd open, see docs/go.md.
 //
+// The member reads a configuration file only at its start. It logs a warning for these settings,
+// which it ignores:
+//
+//   - --backup-verify-every, because test restores need a child process. Set it to 0, and run
+//     "dolmen backup verify" regularly.
+//   - --memory-mlock. Call mlockall in the program instead.
+//   - --raft-read-timeout and --raft-write-timeout, which are fixed at five seconds.
+//   - --shutdown-timeout. The caller of Close applies its own timeout.
+//
 // Programs that were written for etcd's package embed use etcd/embed instead.
 package embed
 

@@ -37,6 +37,8 @@ archive() {
 	install -m 644 LICENSE README.md README.zh-CN.md CHANGELOG.md ARCHITECTURE.md CONTRIBUTING.md SECURITY.md \
 		deploy/dolmen.service deploy/dolmen.yaml "$directory"
 	cp -R docs deploy "$directory"
+	mkdir "$directory/bench"
+	cp -R bench/REPORT.md bench/reports "$directory/bench"
 }
 
 image() {

@@ -41,6 +41,8 @@ const (
 	// Resident has the memory after a number of puts that is the same for all subjects. Elsewhere a
 	// faster one has made more.
 	Resident = "resident memory"
+	// WithoutFiles ends the names of its rows that count only anonymous memory.
+	WithoutFiles = ", without mapped files"
 )
 
 // The names of figures.

@@ -12,7 +12,7 @@ type figure struct {
 	label       string
 }
 
-// table is a table of docs/performance.md.
+// table is a table of REPORT.md.
 type table struct {
 	name    string // in its mark
 	figures []figure
@@ -33,9 +33,10 @@ const (
 	finalMemory = "memory of a member at the end"
 	put3        = "put, three members"
 	get3        = "get, three members"
+	pacedPuts   = goals.AfterPuts + ", 3 members, 5000 a second"
 )
 
-// tables returns the tables of docs/performance.md.
+// tables returns the tables of REPORT.md.
 func tables() []table {
 	return slices.Concat(failoverTables(), distanceTables(), rentedTables(), lightTables(), heavyTables(),
 		limitTables(), scaleTables())
@@ -156,7 +157,8 @@ func limitTables() []table {
 		{"memory", []figure{
 			{goals.Resident, goals.AfterPuts, "one member, at full speed"},
 			{goals.Resident, goals.AfterPuts + ", 3 members", "three members together, at full speed"},
-			{goals.Resident, goals.AfterPuts + ", 3 members, 5000 a second", "three members together, at 5,000 puts a second"},
+			{goals.Resident, pacedPuts, "three members together, at 5,000 puts a second"},
+			{goals.Resident, pacedPuts + goals.WithoutFiles, "the same, without mapped files"},
 		}},
 		{"large", []figure{
 			{large, "puts", "puts"},

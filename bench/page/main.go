@@ -1,6 +1,6 @@
-// Command page writes the figures of the reports below docs/performance into the manual and both
-// READMEs, and draws the READMEs' chart. The figures must not be edited by hand; a test compares
-// them with the reports.
+// Command page writes the figures of the reports in bench/reports into bench/REPORT.md, the page on
+// performance and both READMEs. The figures must not be edited by hand; a test compares them with
+// the reports.
 //
 // A table is inserted between two marks:
 //
@@ -21,10 +21,10 @@ import (
 
 // pages are the files with figures, and their languages.
 var pages = map[string]language{
-	"docs/performance.md":            english,
-	"docs/development/benchmarks.md": english,
-	"README.md":                      english,
-	"README.zh-CN.md":                chinese,
+	"docs/performance.md": english,
+	"bench/REPORT.md":     english,
+	"README.md":           english,
+	"README.zh-CN.md":     chinese,
 }
 
 func main() {
@@ -50,17 +50,14 @@ func run(root string) error {
 	return nil
 }
 
-// generatePages returns the contents of the pages and charts, by path.
+// generatePages returns the contents of the pages, by path.
 func generatePages(root string) (map[string]string, error) {
-	all, err := readReports(filepath.Join(root, "docs", "performance"))
+	all, err := readReports(filepath.Join(root, "bench", "reports"))
 	if err != nil {
 		return nil, err
 	}
 
 	files := map[string]string{}
-	for lang, name := range chartFiles {
-		files[filepath.Join(root, name)] = all.drawChart(language(lang))
-	}
 	for name, lang := range pages {
 		path := filepath.Join(root, name)
 		text, err := os.ReadFile(path)

@@ -1,10 +1,9 @@
 package main
 
 import (
-	"encoding/xml"
 	"os"
 	"path/filepath"
-	"regexp"
+	"slices"
 	"testing"
 	"time"
 
@@ -26,22 +25,10 @@ func TestPagesAreOfTheirReports(t *testing.T) {
 	}
 }
 
-// The charts of both READMEs must have the same numbers.
-func TestTranslations(t *testing.T) {
-	t.Parallel()
-	number := regexp.MustCompile(`[0-9]+`)
-	for _, h := range headlines() {
-		for _, words := range []text{h.title, h.condition} {
-			require.NotEmpty(t, words[chinese], h.name)
-			require.ElementsMatch(t, number.FindAllString(words[english], -1),
-				number.FindAllString(words[chinese], -1), h.name)
-		}
-	}
-}
-
 func sampleReport() *measure.Report {
 	r := measure.NewReport("requests", time.Now(), 1, measure.Reference, ours)
 	r.Etcd, r.Machine.Cores = "3.7.0", 4
+	r.Machine.CPU, r.Machine.System = "EPYC", "linux 7"
 	r.Add(fullLoad, measure.Reference, measure.Figure{Name: put3, Unit: "/s", HigherIsBetter: true, Value: 1000})
 	r.Add(fullLoad, ours, measure.Figure{Name: put3, Value: 4000})
 	r.Add(goals.Wear, ours, measure.Figure{Name: goals.SmallStore + goals.Flushes, Value: 2.1234})
@@ -55,12 +42,9 @@ func sampleReport() *measure.Report {
 func TestInsertFigures(t *testing.T) {
 	t.Parallel()
 	for name, want := range map[string]string{
-		"summary": "In each comparison, etcd 3.7.0 and Dolmen did the same work on the same machine, which had 4 cores\n" +
-			"and also ran the load generator. The processor differs between comparisons.\n" +
-			"In the chart below, disk writes were counted for 100 minutes at a single member, after many updates\n" +
-			"and compactions. Every other bar shows three members with a new store, and is the\n" +
-			"median of 3 rounds or more.\n\n" +
-			"![Bars that compare Dolmen with etcd](docs/performance/chart.svg)\n",
+		"overview": "The table compares Dolmen with etcd 3.7.0, on one machine with 4 cores (EPYC, linux 7).\n" +
+			"Each cluster has three members, unless the row says otherwise.\n\n| one round" + plainHeader +
+			"| puts of 256 bytes at full load | 1,000/s | 4,000/s | 4.0 |\n",
 		"ordinary": "| one round | etcd | Dolmen | ratio | with backup | ratio |\n|---|--:|--:|--:|--:|--:|\n" +
 			"| update p50 | 6.00 ms | 2.00 ms | 3.0 | 3.00 ms | 2.0 |\n",
 		"targets": "| | etcd | Dolmen | target |\n" + alignments +
@@ -118,85 +102,50 @@ func TestEngines(t *testing.T) {
 	require.Contains(t, throughput, "| three members: puts | 1,000/s | 4,000/s | 4.0 |")
 }
 
-func TestChart(t *testing.T) {
+// A figure with a wrong name would be missing from the overview, and one from outside the overview
+// could be from another machine.
+func TestSummariesShowFiguresOfTheReport(t *testing.T) {
 	t.Parallel()
-	type bar struct {
-		Subject string `xml:"class,attr"`
-		Length  int    `xml:"width,attr"`
+	has := func(figures []figure, f figure) bool {
+		return slices.ContainsFunc(figures, func(g figure) bool { return g.group == f.group && g.name == f.name })
 	}
-	var chart struct {
-		Panels []struct {
-			Texts []string `xml:"text"`
-			Bars  []bar    `xml:"rect"`
-		} `xml:"g"`
+	for _, f := range overview {
+		require.True(t, slices.ContainsFunc(tables(), func(t table) bool { return has(t.figures, f) }), f.label)
 	}
-	draw := func(r *measure.Report) {
-		chart.Panels = nil
-		require.NoError(t, xml.Unmarshal([]byte(reports{r}.drawChart(english)), &chart))
+	for _, r := range reasons() {
+		require.True(t, has(overview, r.figure), r.name)
 	}
-	r := sampleReport()
-	addRound := func(subject string, value float64) {
-		r.Add("requests", subject, measure.Figure{Name: put3, Value: value})
-	}
-
-	addRound(measure.Reference, 10)
-	addRound(ours, 9000)
-	addRound(ours, 3000)
-	draw(r)
-	require.Empty(t, chart.Panels, "etcd has only two rounds")
-
-	addRound(measure.Reference, 1100)
-	draw(r)
-	require.Len(t, chart.Panels, 1, "the report has one headline")
-	require.Equal(t, []string{"etcd", "1,000/s", "Dolmen", "4,000/s"}, chart.Panels[0].Texts[2:])
-	require.Contains(t, chart.Panels[0].Texts[0], "more is better")
-	require.Equal(t, []bar{{"etcd", longestBar / 4}, {"dolmen", longestBar}}, chart.Panels[0].Bars)
-
-	for range headlineRounds {
-		addRound(goals.WithBackup, 2000)
-	}
-	draw(r)
-	require.Contains(t, chart.Panels[0].Bars, bar{goals.WithBackup, longestBar / 2})
-
-	for _, subject := range []string{measure.Reference, ours} {
-		r.Add(goals.Wear, subject, measure.Figure{Name: goals.SmallStore + goals.Written, Value: 1})
-	}
-	draw(r)
-	require.Len(t, chart.Panels, 2, "a count of wear needs only one round")
 }
 
-// A headline with a wrong name would be missing from the chart.
-func TestHeadlinesAreFigures(t *testing.T) {
+func TestOverviewIsOfOneMachine(t *testing.T) {
 	t.Parallel()
-	var rows [][2]string
-	for _, table := range tables() {
-		for _, f := range table.figures {
-			rows = append(rows, [2]string{f.group, f.name})
-		}
-	}
-	for _, h := range headlines() {
-		require.Contains(t, rows, [2]string{h.group, h.name})
-	}
+	other := sampleReport()
+	other.Add(killedLeader, ours, measure.Figure{Name: pause, Value: 1})
+	_, err := reports{sampleReport(), other}.renderOverview()
+	require.NoError(t, err)
+
+	other.Machine.CPU = "Xeon"
+	_, err = reports{sampleReport(), other}.renderOverview()
+	require.ErrorContains(t, err, "different machines")
 }
 
 func TestRun(t *testing.T) {
 	t.Parallel()
 	root := t.TempDir()
-	dir := filepath.Join(root, "docs", "performance")
+	dir := filepath.Join(root, "bench", "reports")
 	require.NoError(t, os.MkdirAll(dir, 0o700))
 	for name := range pages {
 		require.NoError(t, os.MkdirAll(filepath.Join(root, filepath.Dir(name)), 0o700))
-		require.NoError(t, os.WriteFile(filepath.Join(root, name), []byte(beginMark+"summary"+markEnd+endMark), 0o600))
+		require.NoError(t, os.WriteFile(filepath.Join(root, name), []byte(beginMark+"overview"+markEnd+endMark), 0o600))
 	}
 	require.ErrorContains(t, run(root), "has no report")
 
 	r := sampleReport()
 	require.NoError(t, r.WriteFile(filepath.Join(dir, "a.json")))
 	require.NoError(t, run(root))
-	readme, err := os.ReadFile(filepath.Join(root, "README.zh-CN.md"))
+	readme, err := os.ReadFile(filepath.Join(root, "README.md"))
 	require.NoError(t, err)
-	require.Contains(t, string(readme), "同一台 4 核机器")
-	require.FileExists(t, filepath.Join(root, chartFiles[chinese]))
+	require.Contains(t, string(readme), "one machine with 4 cores")
 
 	r.Etcd = "3.7.1"
 	require.NoError(t, r.WriteFile(filepath.Join(dir, "b.json")))
@@ -219,29 +168,30 @@ func TestSetupNamesEachProcessorAndKernel(t *testing.T) {
 	}
 	all, err := readReports(dir)
 	require.NoError(t, err)
-	const mixed = "[Goals](development/benchmarks.md#goals) (some rows)\n"
+	const mixed = "[Goals](#goals) (some rows)\n"
 	require.Contains(t, all.renderSetup(), "\n* EPYC, linux 7: "+mixed+
 		"* Xeon, linux 6: [Overload](#overload)\n* Xeon, linux 7: [Failover](#failover), "+mixed)
 }
 
-// The slow disk displaces the weakest reason once it has been measured, even in one round.
+// Only the slow disk is a reason after a single round.
 func TestReasons(t *testing.T) {
 	t.Parallel()
-	r := sampleReport()
-	addRound := func(h headline) {
-		r.Add(h.group, measure.Reference, measure.Figure{Name: h.name, Unit: "ms", Value: 500})
-		r.Add(h.group, ours, measure.Figure{Name: h.name, Unit: "ms", Value: 2})
-	}
-	for _, reason := range reasons() {
-		for i := 0; i < headlineRounds && reason.name != goals.SlowDiskPut; i++ {
-			addRound(reason.headline)
+	r := measure.NewReport("requests", time.Now(), 1, measure.Reference, ours)
+	addRound := func() {
+		for _, reason := range reasons() {
+			r.Add(reason.group, measure.Reference, measure.Figure{Name: reason.name, Unit: "ms", Value: 500})
+			r.Add(reason.group, ours, measure.Figure{Name: reason.name, Unit: "ms", Value: 2})
 		}
 	}
-	require.Contains(t, reports{r}.renderReasons(english), "disk wear")
 
-	addRound(headline{group: goals.Rented, name: goals.SlowDiskPut})
+	addRound()
 	require.Contains(t, reports{r}.renderReasons(english), "the median put takes 2.00 ms instead of 500 ms")
-	require.NotContains(t, reports{r}.renderReasons(english), "disk wear")
+	require.NotContains(t, reports{r}.renderReasons(english), "failover")
+
+	for range reasonRounds - 1 {
+		addRound()
+	}
+	require.Contains(t, reports{r}.renderReasons(english), "writes pause for 2.00 ms instead of 500 ms")
 }
 
 func TestFormatDigits(t *testing.T) {

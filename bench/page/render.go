@@ -20,9 +20,17 @@ type reports []*measure.Report
 // findRow returns the row of a figure, nil if it was not measured. If several reports have it, the
 // first by file name counts. The report of the engines has longer rounds, and a table of its own.
 func (all reports) findRow(f figure) *measure.Row {
+	if r := all.findReport(f); r != nil {
+		return r.FindRow(f.group, f.name)
+	}
+	return nil
+}
+
+// findReport returns the report from which findRow takes a figure, nil if there is none.
+func (all reports) findReport(f figure) *measure.Report {
 	for _, r := range all {
-		if row := r.FindRow(f.group, f.name); row != nil && !comparesEngines(r) {
-			return row
+		if r.FindRow(f.group, f.name) != nil && !comparesEngines(r) {
+			return r
 		}
 	}
 	return nil
@@ -43,8 +51,8 @@ func (all reports) render(name string, lang language) (string, error) {
 		return all.renderControls(), nil
 	case "reasons":
 		return all.renderReasons(lang), nil
-	case "summary":
-		return all.renderSummary(lang), nil
+	case "overview":
+		return all.renderOverview()
 	}
 	for _, t := range tables() {
 		if t.name == name {
@@ -54,23 +62,29 @@ func (all reports) render(name string, lang language) (string, error) {
 	return "", fmt.Errorf("there are no figures %q", name)
 }
 
-const alignments = "|---|--:|--:|--:|\n"
+const (
+	alignments  = "|---|--:|--:|--:|\n"
+	plainHeader = " | etcd | Dolmen | ratio |\n" + alignments
+)
 
 // notMeasured stands in the place of a table without figures.
 const notMeasured = "`make bench-pages` measures these figures.\n"
 
-// renderTable returns a table of docs/performance.md. It has columns for Dolmen with a backup if
+// renderTable returns a table of REPORT.md. It has columns for Dolmen with a backup if
 // any of its rows was measured with one.
 func (all reports) renderTable(t table) string {
-	subjects, header := []string{ours}, " | etcd | Dolmen | ratio |\n"+alignments
 	if slices.ContainsFunc(t.figures, all.hasBackup) {
-		subjects = append(subjects, goals.WithBackup)
-		header = " | etcd | Dolmen | ratio | with backup | ratio |\n|---|--:|--:|--:|--:|--:|\n"
+		const header = " | etcd | Dolmen | ratio | with backup | ratio |\n|---|--:|--:|--:|--:|--:|\n"
+		return all.renderRows(t.figures, header, ours, goals.WithBackup)
 	}
+	return all.renderRows(t.figures, plainHeader, ours)
+}
 
+// renderRows returns a table that compares subjects with etcd. header follows its first cell.
+func (all reports) renderRows(figures []figure, header string, subjects ...string) string {
 	var rows string
 	var rounds []int
-	for _, f := range t.figures {
+	for _, f := range figures {
 		if row := all.findRow(f); row != nil {
 			rows += formatRow(f.label, row, subjects)
 			if n := len(row.Values[ours]); n > 0 {

@@ -11,7 +11,7 @@ import (
 
 // section is a part of the manual that shows figures.
 type section struct {
-	link    string // from docs/performance.md
+	link    string // from REPORT.md
 	reports []string
 }
 
@@ -32,7 +32,7 @@ var sections = []section{
 	{"[Restarts](#restarts)", []string{"restarts"}},
 	{"[Many members and many cores](#many-members-and-many-cores)", []string{"scale"}},
 	{"[Read replicas](#read-replicas)", []string{"replicas"}},
-	{"[Goals](development/benchmarks.md#goals)", []string{"latency", "targets"}},
+	{"[Goals](#goals)", []string{"latency", "targets"}},
 }
 
 // describeSetup returns what all reports must have in common. Their processors and kernels may
@@ -69,10 +69,12 @@ func (all reports) renderSetup() string {
 // findPlatforms returns the distinct processors and kernels of a section's reports.
 func (all reports) findPlatforms(s section) (platforms []string) {
 	for _, r := range all {
-		platform := r.Machine.CPU + ", " + r.Machine.System
+		platform := describePlatform(r)
 		if slices.Contains(s.reports, r.Title) && !slices.Contains(platforms, platform) {
 			platforms = append(platforms, platform)
 		}
 	}
 	return platforms
 }
+
+func describePlatform(r *measure.Report) string { return r.Machine.CPU + ", " + r.Machine.System }

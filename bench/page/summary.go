@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -18,155 +19,90 @@ const (
 // text has the same words in each language. Both must have the same numbers.
 type text [2]string
 
-// headlineRounds is the least number of rounds behind a figure of the READMEs. The median of fewer
+// overview are the rows of docs/performance.md. Failover, CPU time and memory each have several
+// conditions, so that the best one never stands alone. The latencies under frequent compactions are
+// left out: they show that etcd has saturated a small machine, and differ widely between machines.
+var overview = []figure{
+	{killedLeader, pause, "pause of writes when the leader is killed"},
+	{frozenLeader, pause, "pause of writes when the leader's machine freezes"},
+	{goals.Rented, goals.SlowDiskPut, "median put at a follower whose disk takes 200 ms"},
+	{fullLoad, put3, "puts of 256 bytes at full load"},
+	{fullLoad, get3, "linearizable gets at full load"},
+	{fullLoad, "put, one at a time", "puts at a single member, one at a time"},
+	{goals.Ordinary, goals.ClusterTotalCPU, "Kubernetes, 5 updates/s: CPU time per second"},
+	{goals.Ordinary, finalMemory, "Kubernetes, 5 updates/s: memory of a member"},
+	{goals.OrdinaryLatency, goals.UpdateP99, "Kubernetes, 75 updates/s: p99 of an update"},
+	{goals.Uncompacted, goals.UpdateTotalCPU, "Kubernetes, 500 updates/s: CPU time per update"},
+	{goals.Uncompacted, goals.SettledPeak, "Kubernetes, 500 updates/s: peak memory of a member"},
+	{goals.Resident, pacedPuts, "memory of all members after 100,000 small puts"},
+}
+
+// renderOverview returns the table of docs/performance.md, below a sentence about its machine. It
+// fails unless all rows were measured on the same processor and kernel.
+func (all reports) renderOverview() (string, error) {
+	var first *measure.Report
+	for _, f := range overview {
+		r := all.findReport(f)
+		if first = cmp.Or(first, r); r != nil && describePlatform(r) != describePlatform(first) {
+			return "", fmt.Errorf("the parts %s and %s are from different machines: measure both again",
+				first.Title, r.Title)
+		}
+	}
+	if first == nil {
+		return notMeasured, nil
+	}
+
+	const setup = "The table compares Dolmen with etcd %s, on one machine with %d cores (%s).\n" +
+		"Each cluster has three members, unless the row says otherwise.\n\n"
+	return fmt.Sprintf(setup, first.Etcd, first.Machine.Cores, describePlatform(first)) +
+		all.renderRows(overview, plainHeader, ours), nil
+}
+
+// reasonRounds is the least number of rounds behind a figure of the READMEs. The median of fewer
 // rounds does not withstand one disturbed round.
-const headlineRounds = 3
+const reasonRounds = 3
 
-// hasEnoughRounds reports whether the READMEs may show a subject's figure in a row. Two kinds of
-// row need only one round. Wear is a count over 100 minutes, which other programs do not disturb.
-// The put on a slow disk is already a median, and shows whether a put waits for an imposed delay.
-func hasEnoughRounds(row *measure.Row, subject string) bool {
-	rounds := len(row.Values[subject])
-	return rounds >= headlineRounds || rounds > 0 && (row.Group == goals.Wear || row.Name == goals.SlowDiskPut)
+// hasEnoughRounds reports whether the READMEs may show a row. The put on a slow disk needs only one
+// round: it is already a median, and shows whether a put waits for an imposed delay.
+func hasEnoughRounds(row *measure.Row) bool {
+	rounds := min(len(row.Values[ours]), len(row.Values[measure.Reference]))
+	return rounds >= reasonRounds || rounds > 0 && row.Name == goals.SlowDiskPut
 }
 
-// headline is a row of a report that the READMEs show.
-type headline struct {
-	group, name string
-	title       text // the quantity
-	condition   text
-}
-
-// headlines returns the figures of the READMEs' chart, two for each of its lines. Failover, CPU
-// time, memory and disk writes each have two conditions, so that the better one never stands alone.
-// The latencies under frequent compactions are left out: they show that etcd has saturated a small
-// machine, and differ widely between machines.
-func headlines() []headline {
-	failover := text{"Failover: pause of writes", "故障切换：写入暂停时间"}
-	written := text{"Disk writes of a member in a day", "单个成员每天的磁盘写入量"}
-	return []headline{
-		{
-			killedLeader, pause,
-			failover,
-			text{"The leader's process is killed", "领导者进程被强制终止"},
-		},
-		{
-			frozenLeader, pause,
-			failover,
-			text{"The leader freezes, like a lost machine", "领导者冻结，相当于整台机器失效"},
-		},
-		{
-			goals.Ordinary, goals.ClusterTotalCPU,
-			text{"CPU time per second", "每秒的 CPU 时间"},
-			text{"3 members, 5 updates/s", "3 个成员，每秒 5 次更新"},
-		},
-		{
-			goals.Kubernetes500, goals.UpdateTotalCPU,
-			text{"CPU time per update", "每次更新的 CPU 时间"},
-			text{"3 members, 500 updates/s, compacted every 10 s", "3 个成员，每秒 500 次更新，每 10 秒压缩"},
-		},
-		{
-			goals.Ordinary, finalMemory,
-			text{"Memory of a member", "单个成员的内存"},
-			text{"3 members, 5 updates/s", "3 个成员，每秒 5 次更新"},
-		},
-		{
-			goals.Kubernetes500, goals.SettledPeak,
-			text{"Peak memory of a member", "单个成员的内存峰值"},
-			text{"3 members, 500 updates/s, compacted every 10 s", "3 个成员，每秒 500 次更新，每 10 秒压缩"},
-		},
-		{
-			goals.Wear, goals.SmallStore + goals.Written,
-			written,
-			text{"An aged store of 16 MB, 5 updates/s", "长期运行的 16 MB 存储，每秒 5 次更新"},
-		},
-		{
-			goals.Wear, goals.LargeStore + goals.Written,
-			written,
-			text{"An aged store of 1 GB, 10 updates/s", "长期运行的 1 GB 存储，每秒 10 次更新"},
-		},
-		{
-			goals.OrdinaryLatency, goals.UpdateP99,
-			text{"Latency of an update, p99", "更新延迟的 p99"},
-			text{"3 members, 75 updates/s", "3 个成员，每秒 75 次更新"},
-		},
-		{
-			fullLoad, put3,
-			text{"Puts of 256 bytes", "256 字节的写入"},
-			text{"3 members, full load for 1 s, no TLS", "3 个成员，满负载 1 秒，未启用 TLS"},
-		},
-	}
-}
-
-// findHeadline returns the row of a headline, or nil if a server has too few rounds in it.
-func (all reports) findHeadline(h headline) *measure.Row {
-	row := all.findRow(figure{group: h.group, name: h.name})
-	if row == nil || !hasEnoughRounds(row, measure.Reference) || !hasEnoughRounds(row, ours) {
-		return nil
-	}
-	return row
-}
-
-// renderSummary returns the figures of a README: the method in short, and the chart.
-func (all reports) renderSummary(lang language) string {
-	summary := text{
-		"In each comparison, etcd %s and Dolmen did the same work on the same machine, which had %d cores\n" +
-			"and also ran the load generator. The processor differs between comparisons.\n" +
-			"In the chart below, disk writes were counted for 100 minutes at a single member, after many updates\n" +
-			"and compactions. Every other bar shows three members with a new store, and is the\n" +
-			"median of %d rounds or more.\n\n" +
-			"![Bars that compare Dolmen with etcd](%s)\n",
-		"在每项对比中，etcd %s 和 Dolmen 都在同一台 %d 核机器上执行相同的任务，压测程序也运行在这台机器上。\n" +
-			"不同对比所用的处理器不尽相同。\n" +
-			"磁盘写入量来自存储已长期运行的单个成员，统计时长为 100 分钟。\n" +
-			"其余每个数值都来自使用新存储的三个成员，是至少 %d 轮测量的中位数。\n\n" +
-			"![Dolmen 与 etcd 的对比条形图](%s)\n",
-	}
-	return fmt.Sprintf(summary[lang], all[0].Etcd, all[0].Machine.Cores, headlineRounds, chartFiles[lang])
-}
-
-// reason is a figure with which the READMEs begin. Its text has places for Dolmen's value and for
-// etcd's.
+// reason is a row of the overview with which the READMEs begin. Its text has places for Dolmen's
+// value and for etcd's.
 type reason struct {
-	headline
+	figure
 	words text
 }
 
-// shownReasons is the number of reasons in a README.
-const shownReasons = 3
-
-// reasons returns the candidates, the strongest first.
+// reasons returns the reasons, the strongest first.
 func reasons() []reason {
 	return []reason{
-		{headline{group: killedLeader, name: pause}, text{
+		{figure{group: killedLeader, name: pause}, text{
 			"**Fast failover.** When the leader's process dies, writes pause for %s instead of %s. If the leader's\n" +
 				"  whole machine fails, writes still pause for the election timeout.",
 			"**快速故障切换。** 领导者进程终止时，写入只暂停 %s，而 etcd 为 %s。领导者所在的整台机器失效时，仍需等待选举超时。",
 		}},
-		{headline{group: goals.Rented, name: goals.SlowDiskPut}, text{
+		{figure{group: goals.Rented, name: goals.SlowDiskPut}, text{
 			"**A follower's slow disk does not stall its clients.** At a follower whose disk needs 200 ms per operation,\n" +
 				"  the median put takes %s instead of %s, provided that the other two members have sound disks.",
 			"**跟随者的慢磁盘不会拖住它的客户端。** 某个跟随者的磁盘每次操作需要 200 ms 时，只要另外两个成员的磁盘正常，" +
 				"经它写入的延迟中位数就只有 %s，而 etcd 为 %s。",
 		}},
-		{headline{group: fullLoad, name: put3}, text{
+		{figure{group: fullLoad, name: put3}, text{
 			"**More throughput from the same machines.** With many concurrent clients, three members handle small puts\n" +
 				"  at a peak rate of %s instead of %s.",
 			"**同样的机器，更高的吞吐。** 在大量客户端并发写入小值时，三个成员的峰值速率为 %s，而 etcd 为 %s。",
 		}},
-		{headline{group: goals.Wear, name: goals.SmallStore + goals.Written}, text{
-			"**Less disk wear.** At 5 updates a second and without a backup, a member writes %s a day\n" +
-				"  instead of %s.",
-			"**磁盘磨损更少。** 每秒 5 次更新且未启用备份时，一个成员每天写入 %s，而 etcd 为 %s。",
-		}},
 	}
 }
 
-// renderReasons returns the list of the strongest reasons that were measured.
+// renderReasons returns the list of the reasons that were measured.
 func (all reports) renderReasons(lang language) string {
 	var items []string
 	for _, r := range reasons() {
-		if row := all.findHeadline(r.headline); row != nil && len(items) < shownReasons {
+		if row := all.findRow(r.figure); row != nil && hasEnoughRounds(row) {
 			dolmen, etcd := formatMedian(row, ours), formatMedian(row, measure.Reference)
 			items = append(items, fmt.Sprintf("* "+r.words[lang]+"\n", dolmen, etcd))
 		}

@@ -12,7 +12,7 @@ import (
 	"github.com/dolmen-io/dolmen/bench/volume"
 )
 
-// needs is a load, with the limits that docs/install.md recommends for it.
+// needs is a load, with the limits that docs/hardware.md recommends for it.
 type needs struct {
 	name   string
 	rate   float64 // Kubernetes' updates a second

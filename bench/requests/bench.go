@@ -43,7 +43,7 @@ func (b *bench) logProgress(format string, args ...any) {
 
 func (b *bench) run(ctx context.Context) error {
 	if err := b.report.WatchIdle(); err != nil {
-		b.logProgress("docs/performance.md will not take these figures: %v", err)
+		b.logProgress("bench/REPORT.md will not take these figures: %v", err)
 	}
 	if b.address == "" {
 		b.logProgress("build the servers")

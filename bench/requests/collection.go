@@ -36,7 +36,7 @@ func (s *session) measureHeap(ctx context.Context) error {
 
 	if s.scenario.servers == largeHeapServers {
 		sleep(ctx, s.restTime/2)
-		atRest, err := t.residentMemory()
+		atRest, _, err := t.residentMemory()
 		if err = errors.Join(err, t.resetPeakMemory()); err != nil {
 			return err
 		}

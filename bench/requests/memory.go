@@ -58,7 +58,7 @@ func (s *session) measureMemory() error {
 	if n := result.Latencies.Count(); n != s.memoryPuts {
 		return fmt.Errorf("%d puts in %v, want %d", n, limit, s.memoryPuts)
 	}
-	memory, err := s.target.residentMemory()
+	memory, anonymous, err := s.target.residentMemory()
 	if err != nil {
 		return err
 	}
@@ -77,5 +77,7 @@ func (s *session) measureMemory() error {
 			Value:  memory / (1 << 20),
 			Target: 1.3,
 		})
+	s.report.Add(goals.Resident, s.target.subject,
+		measure.Figure{Name: name + goals.WithoutFiles, Unit: "MiB", Value: anonymous / (1 << 20)})
 	return nil
 }

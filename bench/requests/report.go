@@ -122,7 +122,7 @@ func (o *options) describeConditions() []string {
 		text  string
 		holds func(*scenario) bool
 	}{
-		{fmt.Sprintf("Kubernetes has %d pods and is measured for %v, as docs/performance.md describes it.", o.pods,
+		{fmt.Sprintf("Kubernetes has %d pods and is measured for %v, as bench/REPORT.md describes it.", o.pods,
 			o.trafficTime),
 			func(s *scenario) bool { return s.servers.kubernetes && s.servers.pods == 0 && !s.traffic.steady }},
 		{fmt.Sprintf("The steady state has %d pods and lasts %v.", o.pods, o.steadyTime),

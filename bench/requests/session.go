@@ -73,7 +73,7 @@ func (s *session) measureCost(ctx context.Context, round int) (float64, error) {
 	if err != nil {
 		return 0, err
 	}
-	memory, err := s.target.residentMemory()
+	memory, _, err := s.target.residentMemory()
 	if err != nil {
 		return 0, err
 	}

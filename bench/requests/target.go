@@ -97,16 +97,16 @@ func (t *target) resetPeakMemory() (err error) {
 	return err
 }
 
-// residentMemory returns the resident memory of the servers in bytes.
-func (t *target) residentMemory() (sum float64, err error) {
+// residentMemory returns the resident memory of the servers in bytes, and its anonymous part.
+func (t *target) residentMemory() (sum, anonymous float64, err error) {
 	for _, s := range t.servers {
 		anon, file, err := measure.ResidentMemory(s.Pid())
 		if err != nil {
-			return 0, err
+			return 0, 0, err
 		}
-		sum += anon + file
+		sum, anonymous = sum+anon+file, anonymous+anon
 	}
-	return sum, nil
+	return sum, anonymous, nil
 }
 
 // memberMemory returns the most anonymous memory of one server, and the most pages of files, in

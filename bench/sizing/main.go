@@ -1,5 +1,5 @@
 // Command sizing measures how much memory and disk space a member needs for keys, connections and
-// watches. Its output is in docs/development/sizing.md. Memory does not depend on the speed of the
+// watches. Its output is in bench/REPORT.md#sizing. Memory does not depend on the speed of the
 // machine, so the machine may be busy.
 //
 //	go run ./sizing

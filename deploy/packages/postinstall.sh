@@ -10,7 +10,7 @@ done
 
 # etcd's package deletes its directory when it is purged. Only Dolmen writes a file FORMAT.
 if [ -e /var/lib/dpkg/info/etcd-server.postrm ] && find /var/lib/etcd/ -maxdepth 3 -path '*/member/FORMAT' 2>/dev/null | grep -q .; then
-	echo "dolmen: purging etcd-server would delete Dolmen's data in /var/lib/etcd. To move it, see docs/migration.md#from-debians-package"
+	echo "dolmen: purging etcd-server would delete Dolmen's data in /var/lib/etcd. To move it, see docs/migration-debian.md"
 fi
 
 running=

@@ -3,9 +3,29 @@
 //
 // The member converts the data directory of an embedded etcd, and MigrateBack returns it.
 //
+// The member behaves as Dolmen's package embed describes, and ignores the same settings.
+//
+// # What is missing
+//
 // The parts of etcd's API that expose its internals are missing, so that a program that needs them
-// does not compile: Config.ServiceRegister, and methods of the server such as Backend and
-// AuthStore. docs/go.md lists the differences.
+// does not compile: Config.ServiceRegister, command-line helpers such as Config.AddFlags, and the
+// server's methods Backend and AuthStore. So are its request methods, such as Put and Range. Use a
+// client from v3client.New instead, which passes the same checks and limits as any other client.
+//
+// StartEtcd returns an error if GRPCAdditionalServerOptions is set, or one of these fields of
+// DiscoveryCfg: MaxCallSendMsgSize, MaxCallRecvMsgSize, Secure.ServerName and Auth.Token. Fields
+// without an effect, such as the options of bbolt, only cause a log message.
+//
+// StartEtcd also fails if a TLS field would have no effect, or if a member that has demanded client
+// certificates would no longer do so. To drop that check on purpose, set "client-cert-auth" or
+// "peer-client-cert-auth" to true in Config.FlagsExplicitlySet.
+//
+// # Metrics
+//
+// The first running member of a process publishes its metrics in Prometheus' default registry, and
+// skips names that are already registered. So remove all imports of etcd's packages embed and
+// etcdserver: they register metrics with the same names, which would stay at 0. A program with a
+// gRPC server of its own must register its grpc_server_* metrics before it calls StartEtcd.
 package embed
 
 import (

@@ -12,7 +12,8 @@ import (
 // user: if authentication is on, each call needs a token in its outgoing metadata.
 //
 // As with etcd, the client needs no Close, which ends only its watches and keep-alives, and the
-// calls on its ActiveConnection.
+// calls on its ActiveConnection. An unclosed client retains about 30 KiB. With
+// Config.MaxConcurrentStreams, each client has a connection of its own, of about 600 KiB.
 //
 // After the member has stopped, requests fail with rpctypes.ErrStopped, and watches end.
 func New(s *embed.EtcdServer) *clientv3.Client { return s.NewClient() }

@@ -43,7 +43,7 @@ type Record struct {
 // Event names something that a member does or learns, apart from requests.
 type Event string
 
-// The events. docs/audit.md lists their details.
+// The events. docs/internals/audit.md lists their details.
 const (
 	Started          Event = "start"
 	Stopped          Event = "stop"

@@ -77,7 +77,7 @@ A setting is given in one of three ways:
 	`It also refuses if a variable differs from the flag on the command line. |
 | a key in the file of ` + "`--config-file`" + ` | ` + "`log-level: debug`" +
 	` | YAML or JSON. The key is the flag's name, unless the column "in the file" gives another key. With ` +
-	`a file, the member [ignores all other flags and variables](operations.md#use-a-configuration-file). It logs the ` +
+	`a file, the member [ignores all other flags and variables](settings.md#use-a-configuration-file). It logs the ` +
 	`flags and variables that it ignores, and any unknown keys in the file. If one of them asks for a protection, ` +
 	`the member does not start. |
 
@@ -128,7 +128,7 @@ The column "while running" says when a change in the configuration file takes ef
 * *content*: the member reloads the named file when its content changes. Naming another file needs a restart.
 * empty: after a restart.
 
-[operations.md](operations.md#changing-settings-while-running) has the details.
+[settings.md](settings.md#changing-settings-while-running) has the details.
 `
 
 func renderReference() string {

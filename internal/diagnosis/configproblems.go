@@ -11,16 +11,16 @@ import (
 // settingsProblems returns the problems with settings that are invalid, wait for a restart, or
 // differ between members.
 func settingsProblems() []Problem {
-	const page = "troubleshooting.md#settings-differ"
+	const page = "settings.md#settings-differ"
 	return []Problem{{
-		Key: "config-file", Severity: Warning, Page: "operations.md#changing-settings-while-running",
+		Key: "config-file", Severity: Warning, Page: "settings.md#changing-settings-while-running",
 		Sentence: "{member} cannot load its configuration file, and uses the old settings",
 		Advice: "Its log says why. Fix the file before you restart the member. " +
 			"If the cause was outside the file, send the member SIGHUP afterwards",
 		found:   ofMember((*Member).hasInvalidConfig),
 		explain: func(_ *Cluster, m *Member) Text { return Text{reason: m.Page.ConfigError} },
 	}, {
-		Key: "restart-pending", Severity: Note, Page: "operations.md#changing-settings-while-running",
+		Key: "restart-pending", Severity: Note, Page: "settings.md#changing-settings-while-running",
 		Advice: "Restart the member when it is safe to stop, or take the change back",
 		found:  func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.AwaitRestart) > 0 },
 		explain: func(_ *Cluster, m *Member) Text {

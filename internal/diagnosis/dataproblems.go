@@ -30,14 +30,14 @@ func dataProblems() []Problem {
 			"accepts no writes",
 		found: hasFence,
 	}, {
-		Key: "nospace", Severity: Critical, Page: "troubleshooting.md#nospace-the-quota-is-used-up", OfCluster: true,
+		Key: "nospace", Severity: Critical, Page: "runbook.md#dolmenalarm", OfCluster: true,
 		Sentence: "the quota is used up (NOSPACE), so writes that add data are refused",
 		found: func(c *Cluster, m *Member) bool {
 			return slices.ContainsFunc(c.alarms, func(a alarmOf) bool { return a.kind == "NOSPACE" }) && !hasFence(c, m)
 		},
 		explain: explainNoSpace,
 	}, {
-		Key: "corrupt", Severity: Critical, Page: "troubleshooting.md#corrupt-members-differ",
+		Key: "corrupt", Severity: Critical, Page: "corruption.md#the-corrupt-alarm",
 		Sentence: "the data of {member} differs from that of the others (CORRUPT), so changes " +
 			"of keys and leases are refused",
 		found:   ofMember((*Member).isNamedCorrupt),
@@ -48,7 +48,7 @@ func dataProblems() []Problem {
 		found:    func(_ *Cluster, m *Member) bool { return m.hasOtherData() && !m.isNamedCorrupt() },
 		explain:  explainOtherData,
 	}, {
-		Key: "revisions-differ", Severity: Critical, Page: "troubleshooting.md#revisions-differ", OfCluster: true,
+		Key: "revisions-differ", Severity: Critical, Page: "corruption.md#revisions-differ", OfCluster: true,
 		Sentence: "members have different revisions after the same entry of the raft log, so their data differs",
 		Advice: "Compare them, and decide which data stays. " +
 			"Follow the steps in the manual before you add or remove a member",
@@ -60,7 +60,7 @@ func dataProblems() []Problem {
 		Severity:  Critical,
 		Alert:     "DolmenAlarm",
 		Check:     "alarms",
-		Page:      "troubleshooting.md#corrupt-members-differ",
+		Page:      "runbook.md#dolmenalarm",
 		OfCluster: true,
 		Sentence:  "an alarm is raised, so writes are refused",
 		Advice:    "See which alarm it is. Member 0 means that no majority has equal data",
@@ -68,7 +68,7 @@ func dataProblems() []Problem {
 		found:     hasOtherAlarm,
 		explain:   explainOtherAlarm,
 	}, {
-		Key: "quota", Severity: Warning, Alert: "DolmenQuotaSoonFull", Page: "limits.md#space", OfCluster: true,
+		Key: "quota", Severity: Warning, Alert: "DolmenQuotaSoonFull", Page: "space.md#the-quota", OfCluster: true,
 		Sentence: "more than 85% of the quota is used",
 		found: func(c *Cluster, m *Member) bool {
 			return m.isNearQuota(m.quotaBytes()) && len(c.alarms) == 0 // each alarm is reported by a problem above
@@ -77,7 +77,7 @@ func dataProblems() []Problem {
 		explain: explainQuota,
 	}, {
 		// Near the quota, the problems "quota" and "nospace" give this advice instead.
-		Key: "history-fills", Severity: Note, Page: "limits.md#compaction", OfCluster: true,
+		Key: "history-fills", Severity: Note, Page: "space.md#compaction", OfCluster: true,
 		Sentence: "more than half of the quota is used, mostly by history that is not compacted",
 		Advice:   compactBySize,
 		found: func(c *Cluster, m *Member) bool {

@@ -11,7 +11,7 @@ import (
 
 // lostFileProblems returns the problems of members that run without their files.
 func lostFileProblems() []Problem {
-	const page = "troubleshooting.md#the-data-directory-is-gone"
+	const page = "runbook.md#dolmenfilesgone"
 	return []Problem{{
 		Key: "last-copy", Severity: Critical, Page: page, OfCluster: true,
 		Sentence: "the files of running members were deleted or replaced, " +
@@ -73,20 +73,20 @@ func diskProblems() []Problem {
 	}
 	return []Problem{{
 		Key: protocol.Unwritable, Severity: Critical, Alert: "DolmenCannotCreateFiles", Check: "disk_space",
-		Page:     "troubleshooting.md#what-can-run-out",
+		Page:     "runbook.md#dolmencannotcreatefiles",
 		Sentence: protocol.DescribeDisk(protocol.Unwritable, "{member}"),
 		Advice: "Its log names the directory. Correct its owner and permissions, or mount the volume for writing. " +
 			"The member then catches up by itself",
 		found: hasFault(protocol.Unwritable),
 	}, {
 		Key: protocol.FewInodes, Severity: Critical, Alert: "DolmenFewInodes", Check: "disks",
-		Page:     "troubleshooting.md#what-can-run-out",
+		Page:     "runbook.md#dolmenfewinodes",
 		Sentence: protocol.DescribeDisk(protocol.FewInodes, "{member}"),
 		Advice: "Remove other files there, or enlarge the volume; df -i shows the inodes. " +
 			"Delete nothing below member/",
 		found: hasFault(protocol.FewInodes),
 	}, {
-		Key: protocol.DiskFull, Severity: Critical, Check: "disk_space", Page: "troubleshooting.md#a-disk-is-full",
+		Key: protocol.DiskFull, Severity: Critical, Check: "disk_space", Page: "runbook.md#dolmendiskfills",
 		Sentence: protocol.DescribeDisk(protocol.DiskFull, "{member}"),
 		Advice:   makeRoom, found: hasLevel(diskLevelFull),
 		explain: nameNeededSpace,
@@ -95,7 +95,7 @@ func diskProblems() []Problem {
 		Severity: Critical,
 		Alert:    "DolmenDiskFills",
 		Check:    "disks",
-		Page:     "troubleshooting.md#a-disk-is-full",
+		Page:     "runbook.md#dolmendiskfills",
 		Sentence: protocol.DescribeDisk(protocol.DiskLow, "{member}"),
 		Advice:   makeRoom, found: hasLevel(diskLevelNearlyFull),
 		explain: nameNeededSpace,
@@ -105,7 +105,7 @@ func diskProblems() []Problem {
 		Advice:   "Check the disk, and look for other programs that write to it. A restart does not help",
 		found:    isAbove("dolmen_disk_stalled", 0),
 	}, {
-		Key: "disk-slow", Severity: Warning, Alert: "DolmenSlowFsync", Page: "troubleshooting.md#a-slow-disk",
+		Key: "disk-slow", Severity: Warning, Alert: "DolmenSlowFsync", Page: "runbook.md#dolmenslowfsync",
 		Sentence: "the disk of {member} is slow",
 		Advice: "Writes wait for it unless a majority of the voters is faster. Look for other programs that write " +
 			"to it, raise the volume's IOPS, or use a separate disk for --wal-dir",

@@ -32,7 +32,7 @@ func eventProblems() []Problem {
 		Sentence: "members have restarted recently",
 		Advice:   "If that was not planned, their logs and those of their machines say why",
 	}, describeRestart), noteEvents(Problem{
-		Key: "recent-elections", Page: "troubleshooting.md#no-leader",
+		Key: "recent-elections", Page: "runbook.md#dolmenleaderchanges",
 		Sentence: "the leader has changed recently",
 		Advice:   "If that was not planned, look for crashes, a slow disk, a busy processor or a slow network",
 	}, describeElections), noteEvents(Problem{

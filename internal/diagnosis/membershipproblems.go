@@ -29,7 +29,7 @@ func upgradeProblems() []Problem {
 			return t
 		},
 	}, {
-		Key: "never-ran", Severity: Warning, Page: "cluster.md#one-more-member",
+		Key: "never-ran", Severity: Warning, Page: "members.md#add-a-member",
 		Sentence: "{member} was added, but has never run",
 		found: func(c *Cluster, m *Member) bool {
 			return m.Listed != nil && !c.hasRun(m) && !c.isReplacing()
@@ -50,7 +50,7 @@ func upgradeProblems() []Problem {
 			return t
 		},
 	}, {
-		Key: "learner", Severity: Note, Page: "cluster.md#one-more-member",
+		Key: "learner", Severity: Note, Page: "members.md#add-a-member",
 		Sentence: "{member} is a learner, and has no vote",
 		found: func(c *Cluster, m *Member) bool {
 			return m.Role == "learner" && m.keepsUp() && !m.isOverQuota() && !c.isReplacing()
@@ -67,7 +67,7 @@ func upgradeProblems() []Problem {
 			}
 		},
 	}, {
-		Key: "learner-over-quota", Severity: Warning, Page: "limits.md#space",
+		Key: "learner-over-quota", Severity: Warning, Page: "space.md#the-quota",
 		Sentence: "{member} is a learner that is not promoted, because its data exceeds its own quota",
 		Advice:   "With a vote, it would stop all writes. Give it the --quota-backend-bytes of the voters, and restart it",
 		found:    ofMember((*Member).isOverQuota),
@@ -115,7 +115,7 @@ func replicaProblems() []Problem {
 
 // forceProblems returns the problems with flags that are meant for one start.
 func forceProblems() []Problem {
-	const page = "cluster.md#when-the-majority-is-lost"
+	const page = "recover.md#when-the-majority-is-lost"
 	return []Problem{{
 		Key: "force-refused", Severity: Warning, Page: page,
 		Sentence: "{member} has refused --force-new-cluster because another member may have run, and now ignores the flag",
@@ -141,7 +141,7 @@ func forceProblems() []Problem {
 
 // toleranceProblems returns the problems of a cluster that serves, but may not after a failure.
 func toleranceProblems() []Problem {
-	const page = "troubleshooting.md#failure-tolerance"
+	const page = "monitor.md#failure-tolerance"
 	return []Problem{{
 		Key: "link-cut", Severity: Warning, Page: page, OfCluster: true,
 		Sentence: "members are not connected to each other, which matters when the leader stops",
@@ -160,7 +160,7 @@ func toleranceProblems() []Problem {
 // it, because the clients may be near that leader.
 func distanceProblems() []Problem {
 	return []Problem{{
-		Key: "far-leader", Severity: Note, Page: "troubleshooting.md#a-distant-leader",
+		Key: "far-leader", Severity: Note, Page: "slow-requests.md#a-distant-leader",
 		Sentence: "the leader, {member}, is far from a majority",
 		found:    func(c *Cluster, m *Member) bool { return m.Role == "leader" && c.findNearerVoter(m) != nil },
 		explain: func(c *Cluster, leader *Member) Text {

@@ -11,7 +11,7 @@ const nameUserForMove = "Name a user to see the addresses, and the command that 
 
 // moveProblems returns the problems of members with new addresses.
 func moveProblems() []Problem {
-	const page = "cluster.md#new-addresses"
+	const page = "addresses.md"
 	return []Problem{{
 		Key: "tls-lost", Severity: Critical, Page: "security.md#the-cluster-key",
 		Sentence: "{member} runs without TLS, but the cluster has stored its peer URL {peer}",

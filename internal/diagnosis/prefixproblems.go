@@ -17,8 +17,8 @@ import (
 // characters of placeholders and of shells in them.
 
 const (
-	prefixPage   = "limits.md#when-a-prefix-is-full"
-	sizePage     = "limits.md#how-large-a-prefix-can-get"
+	prefixPage   = "client-limits.md#when-a-prefix-is-full"
+	sizePage     = "internals/storage.md#how-large-a-prefix-can-get"
 	showPrefixes = "dolmen top --prefixes --once --endpoints={url}{flags}{user}"
 
 	// maxNamedPrefixes is the number of prefixes that one sentence names.
@@ -59,7 +59,7 @@ func prefixProblems() []Problem {
 			return c.explainFullest(fills, c.selectPrefixes(isNear))
 		},
 	}, {
-		Key: "prefix-shared", Severity: Warning, Page: "limits.md#how-many-prefixes", OfCluster: true,
+		Key: "prefix-shared", Severity: Warning, Page: "internals/storage.md#how-many-prefixes", OfCluster: true,
 		Advice:  "Delete the keys of unused prefixes and compact, or use a rule with fewer * in --prefix-limits",
 		Command: showPrefixes,
 		found:   func(c *Cluster, _ *Member) bool { return len(c.selectPrefixes(isShared)) > 0 },
@@ -68,7 +68,7 @@ func prefixProblems() []Problem {
 				" matches too many or too long prefixes, so some of them share one limit"}
 		},
 	}, {
-		Key: "prefix-limit-dropped", Severity: Note, Page: "limits.md#a-narrower-rule", OfCluster: true,
+		Key: "prefix-limit-dropped", Severity: Note, Page: "client-limits.md#a-narrower-rule", OfCluster: true,
 		found:   func(_ *Cluster, m *Member) bool { return len(m.droppedLimits()) > 0 },
 		explain: explainDrops,
 	}, {

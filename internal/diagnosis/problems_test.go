@@ -35,35 +35,33 @@ func requireText(t *testing.T, path string, change func(text string) string) {
 	require.Equal(t, want, string(text), "make docs writes %s anew", path)
 }
 
-// TestPages: docs/security.md has all checks, and docs/troubleshooting.md all alerts.
+// TestPages: docs/security.md has all checks, and docs/runbook.md all alerts.
 func TestPages(t *testing.T) {
 	requireText(t, "../../docs/security.md", withSecurityChecks)
-	requireText(t, "../../docs/troubleshooting.md", withAlerts)
+	requireText(t, "../../docs/runbook.md", func(text string) string { return withAlerts(t, text) })
 }
 
-// withAlerts returns the text of docs/troubleshooting.md with the present table of alerts.
-func withAlerts(text string) string {
-	const head = "| alert | meaning |\n|---|---|\n"
-	before, rest, _ := strings.Cut(text, head)
-	_, after, _ := strings.Cut(rest, "\n## ")
-
+// withAlerts returns the text of docs/runbook.md with the present severity and sentence at the top
+// of each entry. It fails the test unless each alert has one entry, in alphabetical order.
+func withAlerts(t *testing.T, text string) string {
 	problems := slices.DeleteFunc(Problems(), func(p Problem) bool { return p.Alert == "" })
 	slices.SortFunc(problems, func(a, b Problem) int { return strings.Compare(a.Alert, b.Alert) })
 
-	var rows strings.Builder
-	for _, p := range problems {
-		name, meaning := p.Alert, Describe(p.Key, "a member")
-		if p.Page != "" {
-			name = fmt.Sprintf("[%s](%s)", name, strings.TrimPrefix(p.Page, "troubleshooting.md"))
-		} else if p.found == nil { // neither a page nor "dolmen status" says what to do
-			meaning += ". " + p.Advice
-		}
+	entries := strings.Split(text, "\n## ")
+	require.Len(t, entries[1:], len(problems))
+	for i, p := range problems {
+		paragraphs := strings.SplitN(entries[i+1], "\n\n", 3)
+		require.Equal(t, p.Alert, paragraphs[0])
+		require.Len(t, paragraphs, 3, "%s has no steps", p.Alert)
+
+		severity := "Warning"
 		if p.Severity == Critical {
-			name = "**" + name + "**"
+			severity = "**Critical**"
 		}
-		fmt.Fprintf(&rows, "| %s | %s |\n", name, meaning)
+		paragraphs[1] = fmt.Sprintf("%s: %s.", severity, Describe(p.Key, "a member"))
+		entries[i+1] = strings.Join(paragraphs, "\n\n")
 	}
-	return before + head + rows.String() + "\n## " + after
+	return strings.Join(entries, "\n## ")
 }
 
 // TestAlerts: each alert has the sentence and the severity of its problem.

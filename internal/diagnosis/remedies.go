@@ -20,12 +20,12 @@ const (
 
 // The pages of several problems.
 const (
-	replacePage  = "cluster.md#when-a-member-is-lost"
-	replicaPage  = "cluster.md#read-replicas"
+	replacePage  = "replace-member.md"
+	replicaPage  = "read-replicas.md"
 	scalingPage  = "kubernetes.md#scaling"
 	standbyPage  = "standby.md"
 	backupPage   = "backup.md#archive-every-change"
-	outvotedPage = "troubleshooting.md#members-differ-without-an-alarm"
+	outvotedPage = "corruption.md#members-differ-without-an-alarm"
 )
 
 const (

@@ -87,14 +87,14 @@ func portChecks() []SecurityCheck {
 		told:     bySettings(func(s protocol.Settings) bool { return hasPlainURL(s["listen-peer-urls"]) }),
 		seen:     func(m *Member) protocol.Exposure { return seenOpenIf(hasPlainURL(m.Listed.GetPeerURLs()...)) },
 	}, {
-		Key: "metrics-tls", Page: "troubleshooting.md#set-up-alerts",
+		Key: "metrics-tls", Page: "monitor.md#set-up-alerts",
 		Sentence: "--listen-metrics-urls serves metrics and health checks without TLS",
 		Advice:   "Remove --listen-metrics-urls, or give it only https URLs",
 		told: func(_ *Cluster, _ *Member, _ protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
 			return openIf(hasPlainURL(f.MetricsURLs...))
 		},
 	}, {
-		Key: "peer-certificates", Page: "security.md#the-peer-port",
+		Key: "peer-certificates", Page: "certificates.md#the-peer-port",
 		Sentence: "the peer port gives access to all data, but does not require a certificate from your CA",
 		Advice:   "Set --peer-trusted-ca-file, --peer-cert-file and --peer-key-file, and only https URLs in --listen-peer-urls",
 		told: bySettings(func(s protocol.Settings) bool {
@@ -108,7 +108,7 @@ func portChecks() []SecurityCheck {
 			return seenOpenIf(hasPlainURL(m.Listed.GetPeerURLs()...) || m.Probes.PeersNeedNoCertificate)
 		},
 	}, {
-		Key: "shared-authority", Page: "security.md#the-peer-port",
+		Key: "shared-authority", Page: "certificates.md#the-peer-port",
 		Sentence: "a client's certificate can be used at the peer port, which gives access to all data",
 		Advice: "Set --peer-trusted-ca-file to a CA that signs only the certificates of members, " +
 			"or --peer-cert-allowed-cn to common names that members have and no user has",
@@ -236,7 +236,7 @@ func recordChecks() []SecurityCheck {
 		},
 		seen: closedWithoutBackup,
 	}, {
-		Key: SettingsDiffer, Page: "troubleshooting.md#settings-differ",
+		Key: SettingsDiffer, Page: "settings.md#settings-differ",
 		Sentence: "the members have different settings",
 		Advice:   "Run dolmen status, which prints the settings to change on each member",
 		told: func(c *Cluster, m *Member, _ protocol.Settings, _ *protocol.SecurityFacts) protocol.Exposure {

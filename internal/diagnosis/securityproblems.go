@@ -12,7 +12,7 @@ import (
 // refusalProblems returns the problems of members that do not accept each other's certificates.
 func refusalProblems() []Problem {
 	return []Problem{{
-		Key: "certificate-refused", Severity: Warning, Page: "security.md#new-certificates",
+		Key: "certificate-refused", Severity: Warning, Page: "certificates.md#new-certificates",
 		Sentence: "the peer certificate of {member} is refused, so new connections between members fail",
 		found: func(c *Cluster, m *Member) bool {
 			refusers, _ := c.refusersOf(m)
@@ -27,7 +27,7 @@ func refusalProblems() []Problem {
 
 			if slices.ContainsFunc(c.own(), func(o *Member) bool { return o.settings["cluster-key"] != "" }) {
 				return Text{
-					reason: reason, Page: "security.md#replace-the-cluster-key",
+					reason: reason, Page: "cluster-key.md",
 					Advice: "Give all members the same file as --cluster-key. That needs no restart" + restart,
 				}
 			}
@@ -46,14 +46,14 @@ func refusalProblems() []Problem {
 func certificateProblems() []Problem {
 	const replace = "Replace {file} and its key. No restart is needed"
 	return []Problem{{
-		Key: "certificate-expired", Severity: Critical, Page: "security.md#new-certificates",
+		Key: "certificate-expired", Severity: Critical, Page: "certificates.md#new-certificates",
 		Sentence: "a certificate of {member} has expired", Advice: replace,
 		found: func(_ *Cluster, m *Member) bool { return m.CertificateDays < 0 },
 	}, {
 		Key:      "certificate-expires",
 		Severity: Warning,
 		Alert:    "DolmenCertificateExpires",
-		Page:     "security.md#new-certificates",
+		Page:     "certificates.md#new-certificates",
 		Sentence: "a certificate of {member} expires in {left}", Advice: replace,
 		found: func(_ *Cluster, m *Member) bool { return m.CertificateDays >= 0 && m.CertificateDays < 30 },
 	}, {
@@ -74,7 +74,7 @@ func certificateProblems() []Problem {
 func clientCertificateProblems() []Problem {
 	const renew = "Renew it, and restart the client if it keeps its old connection"
 	return []Problem{{
-		Key: "client-certificate", Severity: Note, Page: "security.md#new-certificates", OfCluster: true,
+		Key: "client-certificate", Severity: Note, Page: "certificates.md#new-certificates", OfCluster: true,
 		Sentence: "a client's certificate expires in less than 30 days", Advice: renew,
 		found: isAbove("dolmen_tls_client_certificate_expiry_seconds", 0),
 		explain: func(c *Cluster, _ *Member) (t Text) {
@@ -93,7 +93,7 @@ func clientCertificateProblems() []Problem {
 		},
 	}, {
 		Key: "client-certificate-alert", Severity: Warning, Alert: "DolmenClientCertificateExpires",
-		Page:     "security.md#new-certificates",
+		Page:     "certificates.md#new-certificates",
 		Sentence: "a client has connected to {member} with a certificate that expires in less than 30 days",
 		Advice:   renew,
 	}}
@@ -130,7 +130,7 @@ func describeClient(cert protocol.ClientCertificate) string {
 // clusterKeyProblems says whether the next step in the replacement of a cluster key is safe.
 // Several keys cause only notes, because two sites may trust each other's keys for good.
 func clusterKeyProblems() []Problem {
-	const page = "security.md#replace-the-cluster-key"
+	const page = "cluster-key.md"
 	return []Problem{{
 		Key: "keys-differ", Severity: Warning, Page: page, OfCluster: true,
 		Sentence: "the members have different files as their cluster key",
@@ -187,13 +187,13 @@ func clusterKeyProblems() []Problem {
 // securityProblems has what "dolmen status" and the alerts report even without --security.
 func securityProblems() []Problem {
 	return []Problem{{
-		Key: "shared-authority", Severity: Note, Page: "security.md#the-peer-port", OfCluster: true,
+		Key: "shared-authority", Severity: Note, Page: "certificates.md#the-peer-port", OfCluster: true,
 		Sentence: "a client's certificate can be used at the peer port, which gives access to all data",
 		Advice:   "See what is open, and which settings close it",
 		Command:  "dolmen status --security --endpoints={endpoints}{flags}{user}",
 		found:    func(_ *Cluster, m *Member) bool { return m.TellsSecurity() && m.Page.Security.SharedAuthority },
 	}, {
-		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "security.md#many-wrong-passwords",
+		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "internals/security.md#many-wrong-passwords",
 		Sentence: "many logins fail at {member}",
 		Advice: "A client has an outdated password, or guesses passwords. " +
 			"If the audit log records logins, it shows the client's address and the user name",

@@ -21,6 +21,9 @@ const (
 func siteProblems() (all []Problem) {
 	for _, p := range slices.Concat(roleProblems(), sourceProblems(), standbyProblems(), oldSiteProblems()) {
 		p.OfCluster, p.Page, p.follows = true, standbyPage, []condition{lacksQuorum}
+		if p.Alert != "" {
+			p.Page = "runbook.md#" + strings.ToLower(p.Alert)
+		}
 		p.explain = unlessRedacted(p.explain)
 		all = append(all, p)
 	}

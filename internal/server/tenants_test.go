@@ -36,7 +36,7 @@ const (
 	greedyPrefix = "/greedy/"
 	greedyLimit  = 256 << 10
 
-	// greedyBound is the multiple of docs/limits.md. The requests are small enough that the
+	// greedyBound is the multiple of docs/client-limits.md. The requests are small enough that the
 	// writes in flight must fit into it too.
 	greedyBound = 4 * greedyLimit
 

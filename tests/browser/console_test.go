@@ -28,7 +28,7 @@ type walk struct {
 	isRoot, isDolmen bool
 }
 
-// TestConsole does what docs/tools.md describes, as root and as a user that may read one prefix.
+// TestConsole does what docs/console.md describes, as root and as a user that may read one prefix.
 func TestConsole(t *testing.T) {
 	for _, c := range []struct {
 		name     string

@@ -77,7 +77,7 @@ type tlsCluster struct {
 
 // TestTLS uses the console of a member and "dolmen console" in each set-up, as root and as a
 // tenant. Chromium connects to the member itself, with certificates imported as in
-// docs/tools.md.
+// docs/console.md.
 func TestTLS(t *testing.T) {
 	for _, setUp := range tlsSetUps {
 		t.Run(setUp.name, func(t *testing.T) {

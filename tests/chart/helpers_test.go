@@ -64,22 +64,30 @@ func await(t *testing.T, what string, check func() error) {
 
 // The pages whose commands the tests run.
 const (
-	chartPage = "docs/kubernetes.md"
-	storePage = "docs/kubernetes-datastore.md"
+	chartPage   = "docs/kubernetes.md"
+	restorePage = "docs/kubernetes-restore.md"
+	gitOpsPage  = "docs/kubernetes-gitops.md"
+	storePage   = "docs/kubernetes-datastore.md"
+	undoPage    = "docs/kubernetes-undo.md"
 )
 
-// readCommand returns the words of a section's nth block of commands in storePage.
+// readCommand returns the words of a section's nth block of commands in storePage or undoPage.
 func readCommand(t *testing.T, section string, n int) []string {
-	blocks := readBlocks(t, storePage)[section]
+	blocks := readBlocks(t, storePage, undoPage)[section]
 	require.Greater(t, len(blocks), n, section)
 	return strings.Fields(strings.ReplaceAll(blocks[n], "\\\n", ""))
 }
 
-// readBlocks returns the blocks of commands in a page, by the heading of their section.
-func readBlocks(t *testing.T, page string) map[string][]string {
+// readBlocks returns the blocks of commands in pages, by the heading of their section.
+func readBlocks(t *testing.T, pages ...string) map[string][]string {
+	var text strings.Builder
+	for _, page := range pages {
+		text.WriteString(readText(t, root+page))
+	}
+
 	blocks, heading := map[string][]string{}, ""
 	parts := regexp.MustCompile("(?ms)^#+ ([^\n]+)$|^```sh\n(.*?)^```$")
-	for _, found := range parts.FindAllStringSubmatch(readText(t, root+page), -1) {
+	for _, found := range parts.FindAllStringSubmatch(text.String(), -1) {
 		if found[1] != "" {
 			heading = found[1]
 		} else {

@@ -11,9 +11,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
-// followPage runs each command in docs/kubernetes.md. The stand-in has the program for any image.
+// followPage runs each command on the chart's pages. The stand-in has the program for any image.
 func followPage(r *release) {
-	blocks := readBlocks(r.t, chartPage)
+	blocks := readBlocks(r.t, chartPage, restorePage, gitOpsPage)
 	delete(blocks, snapshotSection) // startFromSnapshot runs them
 	next := func(section string) string {
 		require.NotEmpty(r.t, blocks[section], section)

@@ -38,9 +38,9 @@ metadata: {name: {{ .Release.Name }}-root}
 stringData: {password: "open:sesame", endpoint: {{ include "dolmen.endpoint" .Subcharts.etcd | quote }}}
 {{- end }}`
 
-// writeParent writes the chart "shop" into dir, as docs/kubernetes.md says, and returns its path.
+// writeParent writes the chart "shop" into dir, as the manual says, and returns its path.
 func writeParent(t *testing.T, dir string) string {
-	_, section, _ := strings.Cut(readText(t, root+chartPage), "## Inside another chart")
+	_, section, _ := strings.Cut(readText(t, root+gitOpsPage), "## Inside another chart")
 	blocks := regexp.MustCompile("(?s)```yaml\n(.*?)```").FindAllStringSubmatch(section, 2)
 	require.Len(t, blocks, 2)
 

@@ -59,7 +59,7 @@ func TestPlainManifest(t *testing.T) {
 	output := mustRender(t, "", "--show-only=templates/cluster.yaml")
 	output = strings.ReplaceAll(output, "# Source: dolmen/templates/cluster.yaml\n", "")
 	output = strings.ReplaceAll(strings.TrimPrefix(output, "---\n"), "\n\n", "\n")
-	text := "# Written by make docs from deploy/helm/dolmen. docs/kubernetes.md says how to use it.\n\n" +
+	text := "# Written by make docs from deploy/helm/dolmen. docs/kubernetes-gitops.md says how to use it.\n\n" +
 		strings.TrimSpace(output) + "\n"
 	const path = root + "deploy/kubernetes.yaml"
 	if *updateDocs {

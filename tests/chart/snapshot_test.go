@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	// snapshotSection is the section of docs/kubernetes.md whose commands startFromSnapshot runs.
+	// snapshotSection is the section of restorePage whose commands startFromSnapshot runs.
 	snapshotSection = "From a snapshot file"
 	// etcdKeys is the number of keys in etcd's snapshot. Each has a MiB, the limit of a Secret.
 	etcdKeys = 24
@@ -35,7 +35,7 @@ var filePointID = regexp.MustCompile(`file-[0-9a-f]{8}\.\d+\.\d+`)
 // startFromSnapshot installs a release from a snapshot of etcd, and later restores it from one of
 // its own, with the commands of the page. The value stays set meanwhile.
 func startFromSnapshot(r *release) {
-	blocks := readBlocks(r.t, chartPage)[snapshotSection]
+	blocks := readBlocks(r.t, restorePage)[snapshotSection]
 	require.Len(r.t, blocks, 3)
 	verify, install, restore := blocks[0], blocks[1], blocks[2]
 	follow := func(block string) (point string) {

@@ -23,7 +23,7 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
-// The sections of storePage whose commands the scenarios run.
+// The sections of undoPage whose commands the scenarios run.
 const (
 	namespaceSection = "Bring back a deleted namespace"
 	objectSection    = "A kind, or one object"

@@ -366,7 +366,7 @@ func (s *shop) follow(out, pattern string) (last string) {
 	return last
 }
 
-// documented returns the arguments of a command in storePage, for this shop.
+// documented returns the arguments of a command in undoPage, for this shop.
 func (s *shop) documented(section string, n int) []string {
 	args := readCommand(s.t, section, n)[1:]
 	for i, arg := range args {

@@ -14,7 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestAwaitedLines: the log lines that docs/compatibility.md lists have etcd's level and fields.
+// TestAwaitedLines: the log lines that the manual lists have etcd's level and fields.
 func TestAwaitedLines(t *testing.T) {
 	if isSkipped(t) {
 		return
@@ -52,7 +52,7 @@ func TestAwaitedLines(t *testing.T) {
 }
 
 func readPage(t *testing.T) string {
-	page, err := os.ReadFile("../../docs/compatibility.md")
+	page, err := os.ReadFile("../../docs/internals/differences.md")
 	require.NoError(t, err)
 	return string(page)
 }

@@ -102,7 +102,7 @@ func (all images) testShell(t *testing.T) {
 	check("etcdctl endpoint health --command-timeout=1s", 1, "unhealthy")
 }
 
-// testUsersOfEtcd35 also takes the way back that docs/install.md describes.
+// testUsersOfEtcd35 also takes the way back that docs/compose.md describes.
 func (all images) testUsersOfEtcd35(t *testing.T) {
 	s, data := all.newBitnami(t, "ETCD_NAME=a")
 	old := s.upEtcd35(data)

@@ -211,7 +211,7 @@ type keyedClient struct {
 	tls *tls.Config
 }
 
-// The steps of security.md need no restart of a member, and one of each client.
+// The steps of cluster-key.md need no restart of a member, and one of each client.
 func TestReplaceClusterKey(t *testing.T) {
 	t.Parallel()
 	c := startKeyedCluster(t)

@@ -19,8 +19,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/proc"
 )
 
-// jsonHeading begins the last section of docs/tools.md.
-const jsonHeading = "\n## The JSON API\n"
+// jsonPage has the examples of the JSON API.
+const jsonPage = "json-api.md"
 
 // answerPatience is how long a command may take.
 const answerPatience = 30 * time.Second
@@ -259,11 +259,10 @@ func run(t *testing.T, page string, s *harness.Server, send func(context.Context
 	}
 }
 
-// TestJSONPage runs the commands of the manual's JSON section, and further examples, as curl would.
+// TestJSONPage runs the commands of the manual's JSON page, and further examples, as curl would.
 // It runs them against etcd too, since they describe etcd's protocol.
 func TestJSONPage(t *testing.T) {
-	_, section, _ := strings.Cut(readText(t, docs+"tools.md"), jsonHeading)
-	texts := []string{section, readText(t, "testdata/json-api.md")}
+	texts := []string{readText(t, docs+jsonPage), readText(t, "testdata/json-api.md")}
 	options := harness.Options{NoFsync: true, Args: []string{"--bcrypt-cost=4"}}
 	senders := map[string]func(context.Context, []string) (io.ReadCloser, error){
 		"as curl": sendLikeCurl, "with curl": runCurl,

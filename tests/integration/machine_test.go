@@ -28,7 +28,7 @@ var (
 	etcdSettings   = regexp.MustCompile("```ini\n([^`]*DOLMEN_INITIAL_CLUSTER=[^`]*)```")
 )
 
-// addMachines makes machines with the settings of install.md, each with its own name and address.
+// addMachines makes machines with the settings of etcd-flags.md, each with its own name and address.
 // Words with "=" are further settings.
 func (r *reader) addMachines(words []string) {
 	r.t.Helper()
@@ -119,7 +119,7 @@ func (r *reader) machineSettings(name string, number int) string {
 		return own + "DOLMEN_JOIN=10.0.0.1:2380,10.0.0.2:2380,10.0.0.3:2380\nDOLMEN_EXPECT=3\n"
 	}
 
-	example := etcdSettings.FindStringSubmatch(readText(r.t, docs+"install.md"))
+	example := etcdSettings.FindStringSubmatch(readText(r.t, docs+"etcd-flags.md"))
 	require.NotNil(r.t, example)
 	env := advertisedHost.ReplaceAllString(example[1], "${1}"+host)
 	return strings.NewReplacer("_NAME=a\n", "_NAME="+name+"\n", "0.0.0.0", host).Replace(env)

@@ -76,7 +76,11 @@ func dolmenArguments(line string) string {
 // internal/testkit/lint checks its links.
 func TestPagesNameWhatExists(t *testing.T) {
 	known := knownFlags(t)
-	for name, text := range pages(t, docs) {
+	texts := pages(t, docs)
+	for name, text := range pages(t, docs+"internals/") {
+		texts["internals/"+name] = text
+	}
+	for name, text := range texts {
 		// Of the commands for other machines only what is ours counts.
 		text = fence.ReplaceAllStringFunc(text, func(block string) string {
 			parts := fence.FindStringSubmatch(block)

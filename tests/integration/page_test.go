@@ -31,7 +31,7 @@ import (
 //	<!-- 14:03 is now -->               which stands for this moment in the commands that follow
 //	<!-- WORD was printed after TEXT -->
 //	                                    by the last commands; it stands for what they have printed
-//	<!-- machines a b NAME=VALUE -->    which have systemd and settings as install.md shows them, and these. Such a page
+//	<!-- machines a b NAME=VALUE -->    which have systemd and settings as etcd-flags.md shows them, and these. Such a page
 //	                                    runs twice: with the flags of etcd, and with --join and --expect
 //	<!-- only with --join -->, <!-- only without --join -->
 //	                                    the next block or comment is left out in the other run
@@ -46,6 +46,7 @@ import (
 //	<!-- fails -->                      the last command of the next block is refused, and what is shown is the refusal
 //	<!-- not run -->                    the next block is for other machines; TestPagesNameWhatExists looks at it
 //	<!-- start anew -->                 the rest is run as a page of its own, without members, files or machines
+//	<!-- continues PAGE -->             the reader has followed that page, up to its first "start anew"
 //	<!-- run ... -->                    commands that make what a reader of the page has already
 //	<!-- file NAME ... -->              the lines of a file that the reader has written; a process that its commands start leaves its
 //	                                    ID in a file *.pid for as long as it runs
@@ -54,6 +55,7 @@ const (
 	docs       = "../../docs/"
 	notRunNote = "not run"
 	goneNote   = "machines are gone"
+	startAnew  = "<!-- start anew -->\n"
 )
 
 // shared is a directory that the machines of the pages share. A reader has one below its own.
@@ -69,15 +71,16 @@ var clientReady = map[string]string{
 const memberPatience = 90 * time.Second
 
 var (
-	pageStep    = regexp.MustCompile("(?s)<!-- (.*?) ?-->|```sh\n(.*?)```\n(?:```text\n(.*?)```\n)?")
-	pageINI     = regexp.MustCompile("<!-- settings of the machines -->\n```ini\n([^`]*)```")
-	pageYAML    = regexp.MustCompile("<!-- (file \\S+) -->\n```yaml(\n[^`]*)```")
-	anyAddress  = regexp.MustCompile(`(127\.0\.0\.1|localhost):(\d+)`)
-	startMember = regexp.MustCompile(`^(?:bin/)?(dolmen|etcd) --`)
-	clientStart = regexp.MustCompile(`^dolmen (mirror |cluster replace |console$)`)
-	exportLine  = regexp.MustCompile(`^export (\w+=\S+)$`)
-	clientsLog  = regexp.MustCompile(`(?m)^\{"level".*\n`)
-	readyLine   = `"msg":"ready to serve client requests"`
+	pageStep     = regexp.MustCompile("(?s)<!-- (.*?) ?-->|```sh\n(.*?)```\n(?:```text\n(.*?)```\n)?")
+	pageINI      = regexp.MustCompile("<!-- settings of the machines -->\n```ini\n([^`]*)```")
+	pageYAML     = regexp.MustCompile("<!-- (file \\S+) -->\n```yaml(\n[^`]*)```")
+	continuation = regexp.MustCompile(`<!-- continues (\S+) -->`)
+	anyAddress   = regexp.MustCompile(`(127\.0\.0\.1|localhost):(\d+)`)
+	startMember  = regexp.MustCompile(`^(?:bin/)?(dolmen|etcd) --`)
+	clientStart  = regexp.MustCompile(`^dolmen (mirror |cluster replace |console$)`)
+	exportLine   = regexp.MustCompile(`^export (\w+=\S+)$`)
+	clientsLog   = regexp.MustCompile(`(?m)^\{"level".*\n`)
+	readyLine    = `"msg":"ready to serve client requests"`
 )
 
 // reader runs the commands of a documentation page in order, as a human reader would.
@@ -483,12 +486,12 @@ func pages(t *testing.T, dir string) map[string]string {
 func TestPages(t *testing.T) {
 	for _, dir := range []string{docs, "testdata/scenarios/"} {
 		for page, text := range pages(t, dir) {
-			text, _, _ = strings.Cut(text, jsonHeading)
-			for i, part := range strings.Split(text, "<!-- start anew -->\n") {
-				if !strings.Contains(part, "```sh\n") {
+			for i, part := range strings.Split(text, startAnew) {
+				if page == jsonPage || !strings.Contains(part, "```sh\n") {
 					continue
 				}
 
+				part = withEarlierPages(t, part)
 				name := fmt.Sprintf("%s part %d", page, i+1)
 				t.Run(name, func(t *testing.T) { followPage(t, part, false) })
 				if strings.Contains(part, "<!-- machines ") {
@@ -499,10 +502,19 @@ func TestPages(t *testing.T) {
 	}
 }
 
+// withEarlierPages returns a part of a page with the steps of the page that it continues.
+func withEarlierPages(t *testing.T, part string) string {
+	t.Helper()
+	return continuation.ReplaceAllStringFunc(part, func(note string) string {
+		earlier, _, _ := strings.Cut(readText(t, docs+continuation.FindStringSubmatch(note)[1]), startAnew)
+		return withEarlierPages(t, earlier)
+	})
+}
+
 // The steps for lost machines also work with TLS and host names, in a cluster that one machine has
 // founded and the others have joined.
 func TestRestorePageAfterGrowth(t *testing.T) {
-	_, steps, _ := strings.Cut(readText(t, docs+"backup.md"), "\n## Machines are gone\n")
+	_, steps, _ := strings.Cut(readText(t, docs+"recover.md"), "\n## Machines are gone\n")
 	steps, _, found := strings.Cut(steps, "\n## ")
 	require.True(t, found)
 
@@ -520,7 +532,7 @@ func TestRestorePageAfterGrowth(t *testing.T) {
 
 // The steps for lost machines work with a cluster key and users.
 func TestRestorePageWithClusterKey(t *testing.T) {
-	_, steps, _ := strings.Cut(readText(t, docs+"backup.md"), "\n## Machines are gone\n")
+	_, steps, _ := strings.Cut(readText(t, docs+"recover.md"), "\n## Machines are gone\n")
 	steps, _, _ = strings.Cut(steps, "\n## ")
 
 	followPage(t, `

@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// checkCommand finds Dolmen's commands in the table of install.md.
+// checkCommand finds Dolmen's commands in the table of production.md.
 var checkCommand = regexp.MustCompile("(?m)^\\|[^|]+\\|[^|`]*`(dolmen [^`]+)`")
 
 // TestProductionPage runs the commands of the checklist against a member with a backup, but without
@@ -19,7 +19,7 @@ func TestProductionPage(t *testing.T) {
 	r.words = append(r.words, "TARGET", r.address(shared+"/prod"))
 	r.run("dolmen --name a --data-dir a.etcd --backup-to TARGET\ndolmen ctl put /app/color red && dolmen backup now")
 
-	checks := checkCommand.FindAllStringSubmatch(readText(t, docs+"install.md"), -1)
+	checks := checkCommand.FindAllStringSubmatch(readText(t, docs+"production.md"), -1)
 	require.Greater(t, len(checks), 5)
 	for _, check := range checks {
 		command := r.address(check[1])

@@ -17,7 +17,7 @@ import (
 
 // TestRecoveryForceAfterAKill kills all members as soon as a few writes are acknowledged, and makes
 // one of them the whole cluster. No log may say yet that the last write is committed. An etcd loses
-// it, see docs/cluster.md.
+// it, see docs/recover.md.
 func TestRecoveryForceAfterAKill(t *testing.T) {
 	t.Parallel()
 	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{})

@@ -184,7 +184,7 @@ func (n *node) must(commands string) string {
 
 // block returns a block of commands of the page, by its heading and its number below that.
 func block(t *testing.T, heading string, number int) string {
-	page, err := os.ReadFile("../../docs/migration.md")
+	page, err := os.ReadFile("../../docs/migration-kubeadm.md")
 	require.NoError(t, err)
 	_, section, _ := strings.Cut(string(page), "# "+heading+"\n")
 	section, _, _ = strings.Cut(section, "\n#")

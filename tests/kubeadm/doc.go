@@ -1,4 +1,4 @@
-// Package kubeadm follows docs/migration.md on three nodes, with the manifests and certificates
+// Package kubeadm follows the manual on three nodes, with the manifests and certificates
 // that the real kubeadm writes, and with the real etcd 3.5 and 3.6. A stand-in takes the place of
 // the kubelet.
 //

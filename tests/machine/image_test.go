@@ -12,7 +12,7 @@ import (
 
 // testImage loads the image into Docker, and runs it as the manual does.
 func (m *machine) testImage(t *testing.T) {
-	commands := blockWith(t, "install.md", "Containers", "docker run")
+	commands := blockWith(t, "containers.md", "Run a container", "docker run")
 	require.Len(t, commands, 4)
 	load, run, check, stop := commands[0], commands[1], commands[2], commands[3]
 	m.run(t, "systemctl start docker")

@@ -42,7 +42,7 @@ func (m *machine) testMigration(t *testing.T) {
 		`ETCD_LISTEN_CLIENT_URLS="http://127.0.0.1:2379,`+secondURL+`"' >>/etc/default/etcd`,
 		"systemctl daemon-reload", "systemctl start etcd", "dolmen ctl put a by-etcd")
 
-	const page, title = "migration.md", "From Debian's package"
+	const page, title = "migration-debian.md", "Migrate from Debian's package"
 	m.run(t, blockWith(t, page, title, "migrate plan")...)
 	move := blockWith(t, page, title, "dolmen status")
 	require.Len(t, move, 2)

@@ -39,8 +39,8 @@ func (m *machine) testDeadShare(t *testing.T) {
 func (m *machine) testRestore(t *testing.T) {
 	m.run(t, repeated("dolmen backup now"))
 
-	const page = "backup.md"
-	load := blockWith(t, page, "First load the settings", "backup list")
+	const page = "recover.md"
+	load := blockWith(t, "archive.md", "First load the settings", "backup list")
 	settings, list := load[0], load[1]
 	refusal, ok := m.try(t, settings, list)
 	require.False(t, ok)
@@ -49,7 +49,7 @@ func (m *machine) testRestore(t *testing.T) {
 	m.run(t, settings, advice[1]+" "+list)
 
 	// Each script has a new shell, whereas the reader stays in one.
-	shell := slices.Concat([]string{settings}, blockWith(t, page, "First load the settings", "dolmen()"))
+	shell := slices.Concat([]string{settings}, blockWith(t, "archive.md", "First load the settings", "dolmen()"))
 	m.run(t, blockWith(t, page, "1. Prepare each machine", "systemctl stop")...)
 	chosen := m.run(t, slices.Concat(shell, blockWith(t, page, "2. Choose the state, on one machine", "--at"))...)
 	point := regexp.MustCompile(`Point ID: (\S+)`).FindStringSubmatch(chosen)

@@ -230,20 +230,20 @@ func (o *operator) newMachine() *machine {
 }
 
 // createAuthority creates the authorities and the operator's certificate with the commands of
-// security.md.
+// certificates.md.
 func (o *operator) createAuthority(m *machine) {
-	blocks := o.readBlocks("security.md", "Certificates")
+	blocks := o.readBlocks("certificates.md", "Issue certificates")
 	o.must(m, blocks[0])
 	// With the common name root, the certificate would make the password needless.
 	o.must(m, strings.Replace(blocks[2], "/CN=root", "/CN=operator", 1))
 }
 
-// issueCertificate gives a machine new certificates with the commands of security.md.
+// issueCertificate gives a machine new certificates with the commands of certificates.md.
 func (o *operator) issueCertificate(m *machine) {
 	command := strings.NewReplacer("/CN=a", "/CN="+m.Name, "IP:127.0.0.1", "IP:127.0.0.1,IP:"+m.Address,
 		"-keyout a.key -out a.crt", "-keyout member.key -out member.crt",
 		"-keyout peer-a.key -out peer-a.crt", "-keyout peer-member.key -out peer-member.crt",
-	).Replace(o.readBlocks("security.md", "Certificates")[1])
+	).Replace(o.readBlocks("certificates.md", "Issue certificates")[1])
 	o.must(m, command+
 		"\ninstall -m 644 member.key member.crt ca.crt peer-member.key peer-member.crt peer-ca.crt /etc/dolmen")
 }
@@ -297,7 +297,7 @@ func (o *operator) install() {
 		o.updatePeerURL(o.members[0])
 	}
 
-	if o.formation == byFlags { // as cluster.md says
+	if o.formation == byFlags { // as etcd-flags.md says
 		for _, m := range o.members {
 			o.must(m, "echo DOLMEN_INITIAL_CLUSTER_STATE=existing >>"+settingsFile)
 		}
@@ -340,7 +340,7 @@ func (o *operator) dropSingleClusters() {
 	o.checkOneCluster()
 }
 
-// updatePeerURL gives the only member an address that others can reach, as cluster.md says.
+// updatePeerURL gives the only member an address that others can reach, as members.md says.
 func (o *operator) updatePeerURL(m *machine) {
 	list, err := o.listMembers()
 	require.NoError(o.t, err)

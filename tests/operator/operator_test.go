@@ -129,7 +129,7 @@ func play(t *testing.T, seed uint64, p plan) {
 		setup: p.setup, t: t, random: rand.New(rand.NewPCG(seed, 1)), ledger: newLedger(),
 		pages: map[string]string{}, audited: newAuditState(),
 	}
-	for _, name := range []string{"backup.md", "security.md"} {
+	for _, name := range []string{"archive.md", "certificates.md", "recover.md", "snapshots.md", "undo.md"} {
 		text, err := os.ReadFile(filepath.Join("../../docs", name))
 		require.NoError(t, err)
 		o.pages[name] = string(text)

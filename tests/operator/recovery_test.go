@@ -55,7 +55,7 @@ func (o *operator) saveBackup(m *machine) backupPoint {
 	return point
 }
 
-// withKey adds the key file to the commands that name an encrypted backup, as backup.md says.
+// withKey adds the key file to the commands that name an encrypted backup, as recover.md says.
 func (o *operator) withKey(commands string) string {
 	if o.backup != encryptedBackup {
 		return commands
@@ -63,20 +63,20 @@ func (o *operator) withKey(commands string) string {
 	return strings.ReplaceAll(commands, `"$DOLMEN_BACKUP_TO"`, `"$DOLMEN_BACKUP_TO" --identity key.txt`)
 }
 
-// Patterns for what backup.md and the restore print.
+// Patterns for what recover.md and the restore print.
 var (
 	examplePoint = regexp.MustCompile(`--at \S+\.\d+`)
 	printedPoint = `Point ID: (\S+)`
 )
 
-// restoreAll restores all members by the four steps of backup.md.
+// restoreAll restores all members by the four steps of recover.md.
 func (o *operator) restoreAll(point backupPoint) {
-	blocks := o.readBlocks("backup.md", "Machines are gone")
+	blocks := o.readBlocks("recover.md", "Machines are gone")
 	require.Len(o.t, blocks, 5, "the four steps and the check")
 	prepare, choose, restore, start, check := blocks[0], o.withKey(blocks[1]), o.withKey(blocks[2]),
 		blocks[3], blocks[4]
 	if point.file != "" {
-		blocks = o.readBlocks("backup.md", "From a snapshot file")
+		blocks = o.readBlocks("snapshots.md", "From a snapshot file")
 		names := strings.NewReplacer("backup.db", point.file)
 		choose, restore = names.Replace(blocks[0]), names.Replace(blocks[len(blocks)-1])
 	}
@@ -144,7 +144,7 @@ func (o *operator) acceptRestoredState(point backupPoint, output string) {
 }
 
 // correctFoundingSettings makes the settings of all machines name the present members, if members
-// or addresses have changed. Step 1 of backup.md asks for that.
+// or addresses have changed. Step 1 of recover.md asks for that.
 func (o *operator) correctFoundingSettings() {
 	first := o.members[0]
 	founders := o.members
@@ -171,7 +171,7 @@ func (o *operator) correctFoundingSettings() {
 	}
 }
 
-// continueAlone follows "When the majority is lost" of cluster.md. archived is a state that the
+// continueAlone follows "When the majority is lost" of recover.md. archived is a state that the
 // archive had before the loss, and has revision 0 if there is no archive.
 func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 	// Step 1: status names the member with the most data.

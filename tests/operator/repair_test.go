@@ -99,7 +99,7 @@ func (o *operator) replace(lost *machine) {
 
 	command := o.awaitReplaceAdvice(lost)
 	if successor != lost {
-		command += " --address=" + successor.Address // as cluster.md says
+		command += " --address=" + successor.Address // as replace-member.md says
 	}
 
 	// A wiped member with --join takes its place by itself, so the command may end before it prints
@@ -203,7 +203,7 @@ func (o *operator) startSuccessor(lost, successor *machine, flags string) {
 	o.start(successor)
 }
 
-// namesTheMembers reports whether settings still lead to the present members. cluster.md allows the
+// namesTheMembers reports whether settings still lead to the present members. the page allows the
 // flags of a lost member only then.
 func (o *operator) namesTheMembers(s settings) bool {
 	if s["JOIN"] != "" {
@@ -226,7 +226,7 @@ func (o *operator) waitsForPlace(m *machine) bool {
 	return m.isRunning() && (fits || lastMatch(replacePattern, m.newLines()) != "")
 }
 
-// restartEmpty starts a member with its settings and without data, as cluster.md says.
+// restartEmpty starts a member with its settings and without data, as the manual says.
 func (o *operator) restartEmpty(m *machine) {
 	if o.waitsForPlace(m) {
 		return
@@ -288,7 +288,7 @@ func (o *operator) addMachines(n int) {
 	o.addMembers(machines)
 }
 
-// addMembers adds members on machines without data, as cluster.md says.
+// addMembers adds members on machines without data, as members.md says.
 func (o *operator) addMembers(machines []*machine) {
 	if o.formation == byFlags {
 		for _, m := range machines {
@@ -335,7 +335,7 @@ func withPassword(command string) string {
 }
 
 // tryChange runs a command that changes the membership. The command may fail for the reasons for
-// which the log and cluster.md say to repeat it later. tryChange then returns an error.
+// which the log and the manual say to repeat it later. tryChange then returns an error.
 func (o *operator) tryChange(command string) (output string, err error) {
 	job := o.contact().Run(withPassword(command))
 	output = job.Output()

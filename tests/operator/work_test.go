@@ -51,7 +51,7 @@ func (o *operator) moveMember() {
 	})
 }
 
-// renewCertificates replaces the certificates of all running members, as security.md says.
+// renewCertificates replaces the certificates of all running members, as the manual says.
 func (o *operator) renewCertificates() {
 	for _, m := range o.members {
 		old, err := o.readSerialNumber(m)
@@ -113,7 +113,7 @@ func (o *operator) askMayStop(m *machine) {
 	o.must(m, command)
 }
 
-// undo deletes keys by mistake, and brings them back with the command of backup.md.
+// undo deletes keys by mistake, and brings them back with the command of undo.md.
 func (o *operator) undo() {
 	m := o.pickMember()
 	if o.backup != noBackup {
@@ -128,14 +128,14 @@ func (o *operator) undo() {
 	before := time.Now().UTC().Format(time.RFC3339)
 	o.must(m, "sleep 2\ndolmen ctl del --prefix /app/")
 
-	command := strings.Replace(o.readBlocks("backup.md", "Undo changes to keys")[0], "14:03", before, 1) + " --yes"
+	command := strings.Replace(o.readBlocks("undo.md", "Keys were deleted")[0], "14:03", before, 1) + " --yes"
 	if o.backup == noBackup {
 		command = strings.Replace(command, `--backup "$DOLMEN_BACKUP_TO" `, "", 1)
 	} else {
 		// Only the archive has the keys after this compaction.
 		o.must(m, fmt.Sprint("dolmen ctl compact ", o.ledger.newest()))
 		o.saveBackup(m)
-		o.must(m, o.withKey(o.readBlocks("backup.md", "Read the archive")[0]))
+		o.must(m, o.withKey(o.readBlocks("archive.md", "First load the settings")[0]))
 	}
 	o.must(m, o.withKey(command))
 

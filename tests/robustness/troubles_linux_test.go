@@ -22,7 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/proc/loopdisk"
 )
 
-// trouble is a fault of one member, as in docs/design.md. It lasts until the test ends.
+// trouble is a fault of one member, as in docs/internals/design.md. It lasts until the test ends.
 type trouble struct {
 	name   string
 	strike func(w *testCluster, victim int)

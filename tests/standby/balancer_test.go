@@ -18,11 +18,15 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
-// readPageBlock returns the only block of code in standby.md that contains a text.
+// readPageBlock returns the only block of code on the standby's pages that contains a text.
 func readPageBlock(t testing.TB, text string) string {
 	t.Helper()
-	page, err := os.ReadFile("../../docs/standby.md")
-	require.NoError(t, err)
+	var page []byte
+	for _, name := range []string{"standby-clients.md", "switchover.md", "failover.md"} {
+		content, err := os.ReadFile("../../docs/" + name)
+		require.NoError(t, err)
+		page = append(page, content...)
+	}
 
 	var blocks []string
 	for _, match := range regexp.MustCompile("(?s)```\\w+\n(.*?)```").FindAllStringSubmatch(string(page), -1) {

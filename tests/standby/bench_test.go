@@ -80,7 +80,7 @@ func BenchmarkStandby(b *testing.B) {
 // BenchmarkEtcdSource measures what a standby costs etcd in each scenario. A twin of that etcd gets
 // the same requests at the same time, and has no standby. It fails if etcd refuses a write, or
 // exceeds a limit, or if the standby does not catch up. It prints the rows for
-// docs/standby.md.
+// bench/REPORT.md.
 func BenchmarkEtcdSource(b *testing.B) {
 	const maxPut, maxHeapRatio = time.Second, 1.5
 	for _, s := range etcdScenarios {

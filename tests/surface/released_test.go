@@ -62,7 +62,9 @@ func TestReleased(t *testing.T) {
 func readManual(t *testing.T, source string) (text string) {
 	pages, err := filepath.Glob(filepath.Join(source, "docs", "*.md"))
 	require.NoError(t, err)
-	for _, page := range append(pages, filepath.Join(source, "README.md")) {
+	internals, err := filepath.Glob(filepath.Join(source, "docs", "internals", "*.md"))
+	require.NoError(t, err)
+	for _, page := range append(append(pages, internals...), filepath.Join(source, "README.md")) {
 		content, err := os.ReadFile(page)
 		require.NoError(t, err)
 		text += string(content)

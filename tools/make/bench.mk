@@ -15,7 +15,7 @@ RENTED_BASELINE ?= dd16c712
 # How long each run of `make bench-goals` lasts; empty is as long as its goal needs.
 DURATION ?=
 
-# The parts of `make bench-pages`, each with its file in docs/performance.
+# The parts of `make bench-pages`, each with its file in bench/reports.
 PARTS   ?= failover distance rented costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts scale replicas aging wear
 
 .PHONY: bench bench-large bench-packages bench-console bench-floods bench-growth bench-aging bench-scale bench-small-machines bench-profiles bench-width
@@ -116,7 +116,7 @@ bench-profiles: ## how our server's CPU time of a request divides among its part
 		-profile $(OUT)/profiles -parts $(OUT)/parts.md"
 	@cat $(OUT)/parts.md
 
-# The commands of the parts of `make bench-pages`. docs/performance.md describes their durations.
+# The commands of the parts of `make bench-pages`. bench/REPORT.md describes their durations.
 SUITE_BENCH = $(GO) -C bench build -o "$(abspath $(OUT))/bench-suite" ./page/suite && \
 	DOLMEN_BINARY="$(BENCH_DOLMEN)" ETCD_BINARY="$(BENCH_ETCD)" $(OUT)/bench-suite
 PART_failover = $(SUITE_BENCH) -name failover
@@ -134,7 +134,7 @@ PART_requests = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios put,get,txn,page,put
 	-warm 200ms -time 1s -open 0
 PART_engines = $(REQUESTS_BENCH) -rocksdb "$(BENCH_ROCKSDB)" -subjects etcd,dolmen,dolmen-memory,dolmen-rocksdb -scenarios put-3,get-3 \
 	-rounds 3 -warm 10s -time 5s -open 0
-PART_memory = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios memory-3,memory-3-paced -rounds 2 -memory-puts 100000
+PART_memory = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios memory-3,memory-3-paced -rounds 5 -memory-puts 100000
 PART_targets = $(REQUESTS_BENCH) -scenarios permissions -rounds 1 -time 3s -open 3s
 PART_latency = $(REQUESTS_BENCH) -goals put-15k,get-80k $(GOALS_FLAGS)
 PART_ordinary = $(REQUESTS_BENCH) -goals kubernetes-latency,kubernetes-idle $(GOALS_FLAGS)
@@ -147,15 +147,15 @@ PART_aging = $(AGING_BENCH)
 PART_wear = $(AGING_BENCH) -parts wear -cycles 32 -wear-cycles 20
 
 # A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
-bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about 230 minutes, half of them for the part wear
+bench-pages: bench-programs ## the figures of bench/REPORT.md, docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; needs root; about 230 minutes, half of them for the part wear
 	$(if $(filter costs heap,$(PARTS)),$(call build-before,$(GOALS_BEFORE),bench-goals-before))
 	$(if $(filter rented,$(PARTS)),$(BUILD_RENTED) && $(BUILD_BASELINE))
 	$(if $(filter engines,$(PARTS)),$(if $(ROCKSDB_BINARY),,$(MAKE) static-rocksdb OUT=$(OUT)/rocksdb))
-	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 5; \
-		$(PART_$(part)) -json docs/performance/$(part).json $(ARGS) || failed="$$failed $(part)";) \
+	@failed=; $(foreach part,$(PARTS),rm -f bench/reports/$(part).json; sync; sleep 5; \
+		$(PART_$(part)) -json bench/reports/$(part).json $(ARGS) || failed="$$failed $(part)";) \
 		$(MAKE) performance-page && [ -z "$$failed" ] || { echo "incomplete: $${failed:-the pages}" >&2; exit 1; }
 
-performance-page: ## the figures of docs/performance.md and the READMEs, with their chart, from the reports below docs/performance
+performance-page: ## the figures of bench/REPORT.md, docs/performance.md and the READMEs, from the files in bench/reports
 	cd bench && $(GO) run ./page
 
 console-picture: ## docs/console/overview.png: three members under about 1,000 requests a second; 5 minutes; needs Chromium

@@ -76,7 +76,7 @@ lint: known-go ## the linters of .golangci.yml in all modules, go vet among them
 compile-tags: known-go ## compiles the files behind each build tag, without linking or running them
 	@GO="$(GO)" tools/compile-tags.sh
 
-docs: known-go ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, deploy/kubernetes.yaml from the chart, the alerts' texts and table, the golden texts of dolmen status, and the checks in docs/security.md
+docs: known-go ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, deploy/kubernetes.yaml from the chart, the alerts' texts and their runbook, the golden texts of dolmen status, and the checks in docs/security.md
 	$(GO) test -count=1 ./internal/config -run '^TestReference$$' -args -update-docs
 	$(GO) test -count=1 ./internal/diagnosis -run '^Test(Pages|Alerts|Golden)$$' -args -update-docs
 	cd tests && $(GO_ALL_ENGINES) test -count=1 ./integration -run '^Test(Monitoring|ChartFiles)$$' -args -update-docs

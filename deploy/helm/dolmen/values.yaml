@@ -12,10 +12,10 @@ replicas: 3
 # Further flags of the members, such as auto-compaction-mode: size. See docs/configuration.md.
 flags: {}
 
-# Limits by key prefix, such as ["/*/=512MiB:500/s"]. A change restarts the members. See docs/limits.md#limits-by-prefix.
+# Limits by key prefix, such as ["/*/=512MiB:500/s"]. A change restarts the members. See docs/client-limits.md#limits-by-prefix.
 prefixLimits: []
 
-# See docs/install.md#production-checklist. The memory is for ten million keys.
+# See docs/production.md. The memory is for ten million keys.
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 4Gi}
@@ -29,7 +29,7 @@ storage:
 tls:
   # A secret with cluster.key, from "dolmen certs create". The members issue their own certificates with it.
   keySecret: ""
-  # For your own CA instead: a secret with tls.crt, tls.key and ca.crt. See docs/kubernetes.md for the names in the certificate.
+  # For your own CA instead: a secret with tls.crt, tls.key and ca.crt. See docs/kubernetes.md#tls for the names in the certificate.
   secret: ""
   # An issuer of cert-manager that creates the certificate.
   issuer: ""
@@ -43,7 +43,7 @@ backup:
   # flags.backup-s3-credentials=instance instead.
   secret: ""
 
-# A restore of all members, see docs/kubernetes.md. It happens once, so these values can stay unless rbac is false.
+# A restore of all members, see docs/kubernetes-restore.md. It happens once, so these values can stay unless rbac is false.
 restore:
   # The point ID that "dolmen backup verify" prints for a backup, or "dolmen snapshot verify" for a file.
   point: ""
@@ -52,7 +52,7 @@ restore:
   # For an encrypted backup: a secret with the key file as key.txt.
   identitySecret: ""
 
-# A second site, see docs/kubernetes.md. On the primary, set only the secrets. It needs them to follow the other site after a switchover.
+# A second site, see docs/kubernetes-standby.md. On the primary, set only the secrets. It needs them to follow the other site after a switchover.
 # If the primary requires client certificates or has users, set tls too. Otherwise the standby fetches no copy.
 standby:
   # Client addresses of the primary, such as ["https://a1:2379", "https://a2:2379"]. A new release becomes its read-only standby.
@@ -91,7 +91,7 @@ acceptOpenPeers: false
 # A secret with ETCDCTL_USER=root:password. While authentication is on, auth.file and reducing replicas need this, rootPassword or tls.keySecret.
 userSecret: ""
 
-# A role with which members record that the cluster exists, and notice a scale-down. Without it, see docs/kubernetes.md.
+# A role with which members record that the cluster exists, and notice a scale-down. Without it, see docs/kubernetes-gitops.md#the-record.
 rbac: true
 
 # These fields of the pods: imagePullSecrets, initContainers, nodeSelector, priorityClassName, securityContext,

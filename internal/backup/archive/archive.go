@@ -1,6 +1,6 @@
 // Package archive is the format of a continuous backup. It defines the names and the content of the
 // objects, the states that can be restored from them, and the objects that retention removes.
-// docs/formats.md describes the format.
+// docs/internals/formats.md describes the format.
 //
 // An archive consists of timelines, which are stored below "lines/". A timeline is
 // one continuous history of a cluster: a restored cluster begins a new one. It consists of

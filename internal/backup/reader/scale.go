@@ -55,5 +55,5 @@ func ExplainScale(first int64) string {
 		return ""
 	}
 	return "revisions are above 10^14, so clients in Lua, such as APISIX, can miss events. " +
-		"docs/backup.md#high-revisions says how to lower them."
+		"CHANGELOG.md#high-revisions says how to lower them."
 }

@@ -12,7 +12,7 @@ import (
 // errCorrupt is the error of a member whose data may be wrong. It must not archive that data. It
 // still archives the raft log, from which restores learn of the alarm.
 var errCorrupt = errors.New(
-	"the alarm CORRUPT is raised for this member, which therefore does not archive its data; see docs/troubleshooting.md")
+	"the alarm CORRUPT is raised for this member, which therefore does not archive its data; see docs/corruption.md")
 
 // checkData returns an error if the member's data must not become a full snapshot.
 func (u *uploader) checkData(ctx context.Context) error {

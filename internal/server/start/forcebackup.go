@@ -75,7 +75,7 @@ func (s Starter) requireNotBehind(
 }
 
 const behindAdvice = "The member was not changed. To keep these writes, remove the flag and " +
-	"restore all members by the four steps of docs/backup.md#machines-are-gone. " +
+	"restore all members by the four steps of docs/recover.md#machines-are-gone. " +
 	"To lose them, add --accept-data-loss (DOLMEN_ACCEPT_DATA_LOSS=true) for this one start"
 
 // describeLog returns how far the data of a starting member reaches.

@@ -21,7 +21,7 @@ var (
 // TestLinks: each file and heading that a page links to exists.
 func TestLinks(t *testing.T) {
 	repository := os.DirFS("../../..")
-	for _, pattern := range []string{"*.md", "docs/*.md", "docs/*/*.md"} {
+	for _, pattern := range []string{"*.md", "bench/*.md", "docs/*.md", "docs/*/*.md"} {
 		pages, err := fs.Glob(repository, pattern)
 		require.NoError(t, err)
 		require.NotEmpty(t, pages, pattern)
@@ -59,7 +59,10 @@ func TestNamedPages(t *testing.T) {
 				if _, below, found := strings.Cut(name, "docs/"); found {
 					name = below
 				}
-				checkTarget(t, repository, file, "docs/"+name)
+				if !strings.HasPrefix(name, "CHANGELOG.md") {
+					name = "docs/" + name
+				}
+				checkTarget(t, repository, file, name)
 				checked++
 			}
 		}

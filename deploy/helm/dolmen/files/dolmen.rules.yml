@@ -1,5 +1,5 @@
 # Alerts for Dolmen. Those of etcd's mixin work too, unchanged; these say more where Dolmen knows more. They expect a scrape job whose
-# name contains "dolmen" or "etcd". docs/troubleshooting.md says what to do about each. make docs writes the summaries,
+# name contains "dolmen" or "etcd". docs/runbook.md says what to do about each. make docs writes the summaries,
 # and copies this file into the Helm chart.
 groups:
   - name: dolmen

@@ -43,7 +43,7 @@ func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, for
 	text += fmt.Sprintf("etcd counts its whole file of %s against the quota. Before you start it, make sure that it has "+
 		"--quota-backend-bytes=%d or more (the default is 2 GiB), or it may raise NOSPACE for the whole cluster.\n",
 		units.FormatBytes(c.Size), c.NeededQuota)
-	text += "etcd refuses Dolmen's own flags, such as --join and --cluster-key; see docs/migration.md#back-in-place.\n"
+	text += "etcd refuses Dolmen's own flags, such as --join and --cluster-key; see docs/rollback.md#back-in-place.\n"
 	return form.Print(p.Stdout, converted, text)
 }
 

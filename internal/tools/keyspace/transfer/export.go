@@ -1,5 +1,5 @@
 // Package transfer exports the keys of a running cluster to a file, and imports such files. It uses
-// only etcd's API, and never has all values in memory. docs/tools.md describes the file.
+// only etcd's API, and never has all values in memory. docs/export.md describes the file.
 package transfer
 
 import (

@@ -101,7 +101,7 @@ func (r *Report) checkInstaller(dataDir string) {
 	} {
 		if strings.Contains(dataDir, installer.dir) {
 			r.record(checkSupervisor, Failed, "%s", installer.reason)
-			r.Next = "Do not swap this member. docs/migration.md#other-installers says what this installer supports."
+			r.Next = "Do not swap this member. docs/installers.md says what this installer supports."
 		}
 	}
 }

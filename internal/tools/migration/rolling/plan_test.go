@@ -107,7 +107,7 @@ func TestReport(t *testing.T) {
 
 // TestPage reads the plan that the documentation shows.
 func TestPage(t *testing.T) {
-	page, err := os.ReadFile("../../../../docs/migration.md")
+	page, err := os.ReadFile("../../../../docs/migration-machines.md")
 	require.NoError(t, err)
 	_, text, found := strings.Cut(string(page), "```yaml\n")
 	require.True(t, found)
