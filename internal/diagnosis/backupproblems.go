@@ -18,13 +18,13 @@ func backupProblems() []Problem {
 				})
 		},
 	}, {
-		Key: "backup-lags", Severity: Warning, Alert: "DolmenBackupLags", Page: backupPage,
+		Key: "backup-lags", Severity: Warning, Alert: "DolmenBackupLags", Page: "runbook.md#dolmenbackuplags",
 		Sentence: "{member} is more than a minute behind in writing changes to the backup",
 		Advice:   "See why",
 		Command:  showBackup,
 		found:    func(_ *Cluster, m *Member) bool { return m.BackupLag > 60 },
 	}, {
-		Key: "backup-fails", Severity: Warning, Alert: "DolmenBackupFails", Page: backupPage,
+		Key: "backup-fails", Severity: Warning, Alert: "DolmenBackupFails", Page: "runbook.md#dolmenbackupfails",
 		Sentence: "{member} cannot write the backup",
 		Advice: "Often the target is full or not mounted, refuses the credentials, " +
 			"or is behind a proxy that refuses large files. See why",
@@ -46,7 +46,7 @@ func backupProblems() []Problem {
 		Advice:   "Give a unit, as in 30d, or 0 to keep all",
 		found:    isAbove("dolmen_backup_keep_without_unit", 0),
 	}, {
-		Key: "backup-gap", Severity: Warning, Alert: "DolmenBackupGap", Page: backupPage,
+		Key: "backup-gap", Severity: Warning, Alert: "DolmenBackupGap", Page: "runbook.md#dolmenbackupgap",
 		Sentence: "the backup has a gap, so some points in time cannot be restored",
 		Advice: "The backup was off, more changes waited than --backup-backlog or the disk allows, " +
 			"a member's disk lost them, or objects were removed. " +

@@ -24,7 +24,7 @@ const (
 // dataProblems returns the problems with alarms and with the quota.
 func dataProblems() []Problem {
 	return []Problem{{
-		Key: "cut-over", Severity: Warning, Page: standbyPage, OfCluster: true,
+		Key: "cut-over", Severity: Warning, Page: "switchover.md#from-etcd", OfCluster: true,
 		Sentence: "a standby or a mirror has fenced this cluster (NOSPACE), to take over from it",
 		Advice: "Move the clients to the new cluster, and stop this one. Disarm the alarm only if the other cluster " +
 			"accepts no writes",

@@ -36,7 +36,7 @@ func eventProblems() []Problem {
 		Sentence: "the leader has changed recently",
 		Advice:   "If that was not planned, look for crashes, a slow disk, a busy processor or a slow network",
 	}, describeElections), noteEvents(Problem{
-		Key: "recent-gap", Page: backupPage,
+		Key: "recent-gap", Page: "runbook.md#dolmenbackupgap",
 		Sentence: "the backup has a recent gap, from which no state can be restored",
 		Advice: "dolmen backup list shows its times. If the target was unavailable, " +
 			"a larger --backup-backlog bridges a longer outage",

@@ -67,7 +67,7 @@ func upgradeProblems() []Problem {
 			}
 		},
 	}, {
-		Key: "learner-over-quota", Severity: Warning, Page: "space.md#the-quota",
+		Key: "learner-over-quota", Severity: Warning, Page: "internals/design.md#learners-and-read-replicas",
 		Sentence: "{member} is a learner that is not promoted, because its data exceeds its own quota",
 		Advice:   "With a vote, it would stop all writes. Give it the --quota-backend-bytes of the voters, and restart it",
 		found:    ofMember((*Member).isOverQuota),

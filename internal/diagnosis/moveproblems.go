@@ -13,7 +13,7 @@ const nameUserForMove = "Name a user to see the addresses, and the command that 
 func moveProblems() []Problem {
 	const page = "addresses.md"
 	return []Problem{{
-		Key: "tls-lost", Severity: Critical, Page: "security.md#the-cluster-key",
+		Key: "tls-lost", Severity: Critical, Page: "internals/security.md#the-record-of-tls",
 		Sentence: "{member} runs without TLS, but the cluster has stored its peer URL {peer}",
 		Advice:   "Stop it, and " + membership.RestoreTLSAdvice + ". Its URLs must have https",
 		found:    ofMember((*Member).hasLostTLS),

@@ -20,10 +20,11 @@ const (
 // members then lose contact with the other site, and refuse the commands.
 func siteProblems() (all []Problem) {
 	for _, p := range slices.Concat(roleProblems(), sourceProblems(), standbyProblems(), oldSiteProblems()) {
-		p.OfCluster, p.Page, p.follows = true, standbyPage, []condition{lacksQuorum}
+		p.OfCluster, p.follows = true, []condition{lacksQuorum}
 		if p.Alert != "" {
 			p.Page = "runbook.md#" + strings.ToLower(p.Alert)
 		}
+		p.Page = cmp.Or(p.Page, standbyPage)
 		p.explain = unlessRedacted(p.explain)
 		all = append(all, p)
 	}
@@ -172,7 +173,7 @@ func sourceProblems() []Problem {
 			return Text{reason: reason}
 		},
 	}, {
-		Key: "source-replaced", Severity: Critical,
+		Key: "source-replaced", Severity: Critical, Page: "standby.md#when-it-stops-following",
 		Sentence: "another site has taken over from the source of this standby",
 		Advice:   "Do not take over here too. Follow the new primary",
 		Command:  "dolmen cluster follow {site-endpoints} {access}",
@@ -188,7 +189,7 @@ func sourceProblems() []Problem {
 			}
 		},
 	}, {
-		Key: "source-refuses-login", Severity: Critical,
+		Key: "source-refuses-login", Severity: Critical, Page: "standby.md#when-it-stops-following",
 		Sentence: "the source refuses the login of this standby, which has stopped following",
 		Advice: "If the password of that user has changed, put the new one into DOLMEN_STANDBY_USER on all members, " +
 			"and restart them one at a time. The user needs the role root. Until then, the standby " +
@@ -259,7 +260,7 @@ func standbyProblems() []Problem {
 	}, func(s *protocol.StandbyState) (string, bool) {
 		return strings.Join(s.Risks, "; "), len(s.Risks) > 0
 	}), ofAnyStandby(Problem{
-		Key: "standby-certificates", Severity: Warning,
+		Key: "standby-certificates", Severity: Warning, Page: "standby.md#a-locked-primary",
 		Sentence: "the certificates of the standby would lock out the source's clients after a take-over",
 		Advice: "Give its members the source's --cluster-key. If it has none, give them --cert-file and " +
 			"--key-file from the source's CA, with that CA as --trusted-ca-file if the source has one. These take " +
@@ -269,7 +270,7 @@ func standbyProblems() []Problem {
 	}, func(s *protocol.StandbyState) (string, bool) {
 		return strings.Join(s.LockOuts, "; "), len(s.LockOuts) > 0
 	}), ofAnyStandby(Problem{
-		Key: "standby-without-deadline", Severity: Note,
+		Key: "standby-without-deadline", Severity: Note, Page: "standby.md#what-it-costs-etcd",
 		Sentence: "etcd ignores the deadline of the standby's snapshots, because its JSON gateway is unusable",
 		Advice: "If the standby vanishes during a download, do not defragment etcd for 16 minutes. To avoid that, " +
 			"leave --enable-grpc-gateway on, and give the standby --standby-user and a certificate without a " +
@@ -314,13 +315,13 @@ func oldSiteProblems() []Problem {
 			return t
 		},
 	}, {
-		Key: "watches-missed", Severity: Warning,
+		Key: "watches-missed", Severity: Warning, Page: "switchover.md#from-etcd",
 		Sentence: "keys have changed in etcd after the switchover, so a watch that moved here later may miss events",
 		Advice: "Remove etcd from the load balancer, and stop it. Restart all clients that watch, such as " +
 			"kube-apiserver. Then run dolmen cluster forget with etcd's ID here",
 		found: ofSite(func(s *protocol.SitePage) bool { return s.EtcdPassedFork }),
 	}, {
-		Key: "old-site-fenced", Severity: Warning,
+		Key: "old-site-fenced", Severity: Warning, Page: "failover.md#when-the-old-site-returns",
 		Sentence: "the old site is fenced, and does not follow this one",
 		found: ofSite(func(s *protocol.SitePage) bool {
 			return s.HasOldSite() && s.Other.Role == site.Fenced && s.Missed == nil
