@@ -463,7 +463,7 @@ func (n *node) ascend(s span, onlyExisting bool, fn func(*item) bool) bool {
 	if n.leaf() {
 		i, _ := n.find(s.lo)
 		for ; i < len(n.items); i++ {
-			if !s.endsAfter(n.items[i].key()) {
+			if !s.open && !s.endsAfter(n.items[i].key()) { // reading the key may be a cache miss
 				return false
 			}
 			isDeleted := n.bits&(1<<i) == 0
