@@ -12,6 +12,11 @@ import pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 // be delayed briefly.
 const LiveViewField = "dolmen-console-view"
 
+// RevocationsField is in the metadata of a RoleList that asks only for the roles that store
+// revocations of certificates. A member answers it from its own data, so it needs no quorum. Members
+// before 1.5 ignore the field, and list all roles.
+const RevocationsField = "dolmen-revocations"
+
 // SealAction is an action of a DowngradeRequest that only Dolmen has. It seals the cluster: from
 // then on no member can run etcd, and the members may send each other messages that etcd cannot
 // read. This cannot be undone. The request fails with FailedPrecondition while a member runs etcd

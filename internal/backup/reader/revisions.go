@@ -11,8 +11,8 @@ const RepeatsRevisions = "hands out revisions again that clients may have seen, 
 
 // UseOnceNote is printed for a given point ID that is not known to have been used. A restored
 // cluster may have left no trace of its run.
-const UseOnceNote = "Note: use a point ID for one restore of the cluster only. If a cluster has already run from " +
-	"this one, this restore " + RepeatsRevisions + "."
+const UseOnceNote = "Note: use this point ID on all machines, but not for a later restore. If a cluster has " +
+	"already run from it, this restore " + RepeatsRevisions + "."
 
 // revisionStep is a bound for the writes that clients have seen and a backup has not. It is the
 // number that etcd's documentation recommends.

@@ -58,6 +58,15 @@ func (v *View) Revocations(name string) []Revocation {
 	return v.revocations[first:end]
 }
 
+// RevocationRoles returns the names of the roles that store revocations.
+func (v *View) RevocationRoles() []string {
+	roles := make([]string, len(v.revocations))
+	for i, r := range v.revocations {
+		roles[i] = r.Role()
+	}
+	return roles
+}
+
 // RevokedAt returns the time of the last revocation of a name, and whether there is one.
 func (v *View) RevokedAt(name string) (time.Time, bool) {
 	if all := v.Revocations(name); len(all) > 0 {

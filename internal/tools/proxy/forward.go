@@ -35,6 +35,8 @@ func forwardedServices() []*grpc.ServiceDesc {
 
 // forwarder forwards calls of clients to a member, and the responses back.
 type forwarder struct {
+	revocations *revocations // nil without the cluster key
+
 	members grpc.ClientConnInterface
 
 	// longLived is the connection for streams, and for calls that wait for other clients.
@@ -136,6 +138,9 @@ func (f *forwarder) unaryHandler(method string, rw *rewrite) grpc.MethodHandler 
 		}
 
 		call := func(ctx context.Context, req any) (any, error) {
+			if err := f.revocations.admit(ctx); err != nil {
+				return nil, err
+			}
 			if method == pb.Cluster_MemberList_FullMethodName && f.listMembers != nil {
 				return f.listMembers(outgoingContext(ctx)), nil
 			}
@@ -188,6 +193,10 @@ func (f *forwarder) forwardCall(
 // itself resumes its watches, from the revisions that it has reached.
 func (f *forwarder) streamHandler(method string, clientStreams bool, rw *rewrite) grpc.StreamHandler {
 	return func(_ any, client grpc.ServerStream) error {
+		if err := f.revocations.admit(client.Context()); err != nil {
+			return err
+		}
+
 		ctx, cancel := context.WithCancelCause(outgoingContext(client.Context()))
 		defer cancel(nil)
 		member, err := f.longLived.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},

@@ -197,7 +197,7 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 		},
 	}
 
-	if err := errors.Join(p.newServer(), p.connectAsRoot(shortConfig)); err != nil {
+	if err := errors.Join(p.connectAsRoot(shortConfig), p.newServer()); err != nil {
 		cancel()
 		return nil, errors.Join(err, p.disconnect())
 	}
@@ -271,7 +271,8 @@ func (g *GRPCProxy) newServer() (err error) {
 		options: []grpc.CallOption{
 			grpc.MaxCallSendMsgSize(g.cfg.RequestBytes), grpc.MaxCallRecvMsgSize(g.cfg.ResponseBytes),
 		},
-		decodeAll: g.cfg.LogCalls,
+		decodeAll:   g.cfg.LogCalls,
+		revocations: g.revocations,
 	}
 
 	// Ordered needs the rewrites even without a namespace. It compares the revisions in responses,
@@ -300,7 +301,7 @@ func (g *GRPCProxy) newServer() (err error) {
 // Serve serves clients on a listener until Shutdown, or until the listener fails. It closes the
 // listener. secure is the TLS configuration, nil for connections without TLS.
 func (g *GRPCProxy) Serve(ln net.Listener, secure *tls.Config) error {
-	return g.serve(rpc.Endpoint{
+	return g.rpc.Serve(rpc.Endpoint{
 		Listener: ln,
 		Plain:    secure == nil,
 		TLS:      secure,
@@ -311,21 +312,13 @@ func (g *GRPCProxy) Serve(ln net.Listener, secure *tls.Config) error {
 
 // ServeMetrics is Serve for an endpoint that has only metrics and health.
 func (g *GRPCProxy) ServeMetrics(ln net.Listener, secure *tls.Config) error {
-	return g.serve(rpc.Endpoint{
+	return g.rpc.Serve(rpc.Endpoint{
 		Listener:  ln,
 		Plain:     secure == nil,
 		TLS:       secure,
 		Handler:   g.httpHandler(false),
 		Unlimited: true,
 	})
-}
-
-// serve serves an endpoint once the proxy knows which certificates are revoked.
-func (g *GRPCProxy) serve(e rpc.Endpoint) error {
-	if !g.revocations.await() { // the proxy is shutting down
-		return e.Listener.Close()
-	}
-	return g.rpc.Serve(e)
 }
 
 // Shutdown removes the registration of the proxy, ends streams, waits for other calls until ctx

@@ -3,30 +3,45 @@ package proxy
 import (
 	"context"
 	"fmt"
-	"sync"
+	"maps"
 	"sync/atomic"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/certs"
+	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
-// revocationInterval is the pause between two reads of the revocations. It is longer than a
-// member's check, because each read is an entry in the raft log.
-const revocationInterval = 5 * time.Second
+const (
+	// revocationTimeout limits one read of the revocations.
+	revocationTimeout = 2 * time.Second
+	// revocationsMaxAge is how long the proxy forwards calls after a read. It leaves time for a read
+	// at a member that hangs, and for another one.
+	revocationsMaxAge = 5 * time.Second
+)
 
 // revocations is the proxy's copy of the cluster's revocations of certificates. Members see only
 // the proxy's certificate, so the proxy has to refuse those of its clients.
 type revocations struct {
 	client *clientv3.Client // acts as root, who may list the roles
 	lg     *zap.Logger
+	last   atomic.Pointer[revocationList] // only follow writes it
+}
 
-	// settled is closed after the first read, or when follow returns without one.
-	settled chan struct{}
-	last    atomic.Pointer[map[string]time.Time] // by name; nil before the first read
+// revocationList is the result of a read. It never changes.
+type revocationList struct {
+	times    map[string]time.Time // by name
+	readAt   time.Time            // zero before the first read
+	replaced chan struct{}        // closed when there is a newer list
 }
 
 // connectAsRoot sets g.revocations if the proxy has the cluster key, and makes g's certificates
@@ -40,69 +55,83 @@ func (g *GRPCProxy) connectAsRoot(cfg clientv3.Config) error {
 	if err != nil {
 		return fmt.Errorf("connect to the members: %w", err)
 	}
-	g.revocations = &revocations{client: client, lg: g.cfg.Logger, settled: make(chan struct{})}
+
+	g.revocations = &revocations{client: client, lg: g.cfg.Logger}
+	g.revocations.last.Store(&revocationList{times: map[string]time.Time{}, replaced: make(chan struct{})})
 	g.cfg.Certificates.FollowRevocations(g.revocations.revokedAt)
 	return nil
 }
 
-// revokedAt implements certs.RevokedAt. It must not be called before await has returned true.
+// revokedAt implements certs.RevokedAt.
 func (r *revocations) revokedAt(name string) (time.Time, bool) {
-	at, found := (*r.last.Load())[name]
+	at, found := r.last.Load().times[name]
 	return at, found
 }
 
-// await waits for the first read, and reports whether it has happened. It returns true at once if
-// r is nil.
-func (r *revocations) await() bool {
+// admit returns an error if the certificate of a call is revoked. It first waits for a recent list,
+// because a certificate may have been revoked while the proxy reached no member. A nil r admits
+// every call.
+func (r *revocations) admit(ctx context.Context) error {
 	if r == nil {
-		return true
+		return nil
 	}
-	<-r.settled
-	return r.last.Load() != nil
+	for list := r.last.Load(); time.Since(list.readAt) > revocationsMaxAge; list = r.last.Load() {
+		select {
+		case <-list.replaced:
+		case <-ctx.Done():
+			return status.FromContextError(ctx.Err()).Err()
+		}
+	}
+
+	info, _ := rpc.CallMetadataOf(ctx).Peer().AuthInfo.(credentials.TLSInfo)
+	if len(r.last.Load().times) == 0 || len(info.State.PeerCertificates) == 0 {
+		return nil
+	}
+	name, issued := certs.IssueOf(info.State.PeerCertificates[0])
+	if at, found := r.revokedAt(name); found && issued.IsRevoked(at, time.Now()) {
+		return status.Errorf(codes.PermissionDenied, "dolmen: the certificates for %q were revoked", name)
+	}
+	return nil
 }
 
-// follow reads the revocations again and again, until ctx ends. While reads fail, the last result
-// stays in force.
+// follow reads the revocations again and again, until ctx ends.
 func (r *revocations) follow(ctx context.Context) {
-	settle := sync.OnceFunc(func() { close(r.settled) })
-	defer settle()
-
 	wasFailing := false
 	for {
 		err := r.read(ctx)
-		pause := revocationInterval
-		if err == nil {
-			settle()
-		} else {
-			pause = maxConnectBackoff
-		}
-
 		if err != nil && !wasFailing && ctx.Err() == nil {
-			r.lg.Warn("cannot read the revoked certificates from the members; trying again",
-				zap.Bool("serves-clients", r.last.Load() != nil), zap.Error(err))
+			r.lg.Warn("cannot read the revoked certificates from a member; calls wait until that succeeds again",
+				zap.Error(err))
 		}
 		wasFailing = err != nil
 
+		pause := certs.CheckInterval
+		if wasFailing {
+			pause = minConnectBackoff
+		}
 		if !deadline.Sleep(ctx, pause) {
 			return
 		}
 	}
 }
 
+// read adds the revocations that one member knows. It forgets none, because that member may lag.
 func (r *revocations) read(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, ownTimeout)
+	ctx, cancel := context.WithTimeout(ctx, revocationTimeout)
 	defer cancel()
-	list, err := r.client.RoleList(ctx)
+	response, err := r.client.RoleList(metadata.AppendToOutgoingContext(ctx, protocol.RevocationsField, "true"))
 	if err != nil {
 		return err
 	}
 
-	last := map[string]time.Time{}
-	for _, role := range list.Roles {
-		if found, ok := auth.ParseRevocation(role); ok && found.Time.After(last[found.Name]) {
-			last[found.Name] = found.Time
+	old := r.last.Load()
+	times := maps.Clone(old.times)
+	for _, role := range response.Roles {
+		if found, ok := auth.ParseRevocation(role); ok && found.Time.After(times[found.Name]) {
+			times[found.Name] = found.Time
 		}
 	}
-	r.last.Store(&last)
+	r.last.Store(&revocationList{times: times, readAt: time.Now(), replaced: make(chan struct{})})
+	close(old.replaced)
 	return nil
 }

@@ -30,10 +30,10 @@ func (c *replacer) tellStart(v *clusterView) {
 		args, environment = append(args, "--"+s.Flag+"="+s.Value), append(environment, s.Line())
 	}
 
-	hint := "If the members use --join, start the machine with their settings and an empty directory. If it waits already,\n" +
-		"it replaces the member automatically. So does one that systemd restarts with flags that name the present members.\n" +
-		"Any other machine needs the settings below.\n\n" +
-		"With systemd, put these lines into " + diagnosis.EnvironmentFile +
+	hint := "If the members use --join, start the machine with their settings and an empty directory, and ignore the\n" +
+		"settings below. Also ignore them if the machine's flags already name the present members.\n" +
+		"A machine that has been started in one of these ways needs no restart.\n\n" +
+		"Otherwise, with systemd, put these lines into " + diagnosis.EnvironmentFile +
 		" in place of the lost member's, and run\n" +
 		"systemctl restart dolmen:\n\n    " + strings.Join(environment, "\n    ") + "\n\n"
 	if slices.ContainsFunc(settings, func(s diagnosis.Setting) bool { return strings.HasSuffix(s.Flag, "-file") }) {

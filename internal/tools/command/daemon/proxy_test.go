@@ -210,7 +210,8 @@ func TestAutoTLS(t *testing.T) {
 func startProxy(
 	t *testing.T, newCommand func(*command.Process) *cobra.Command, args ...string,
 ) (address string, stop func()) {
-	c := commandtest.New(t, "dolmen", append(args, "start", "--listen-addr=127.0.0.1:0")...)
+	args = append([]string{args[0], "start", "--listen-addr=127.0.0.1:0"}, args[1:]...)
+	c := commandtest.New(t, "dolmen", args...)
 	signals := make(chan os.Signal)
 	c.StopSignals = func() <-chan os.Signal { return signals }
 	log, written := io.Pipe()

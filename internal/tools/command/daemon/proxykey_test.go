@@ -4,17 +4,25 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"net/http"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
@@ -62,6 +70,11 @@ func TestProxyWithClusterKey(t *testing.T) {
 	require.ErrorIs(t, err, rpctypes.ErrPermissionDenied)
 	must(connect(address, "root:secret").Put(ctx, "k", "v"))
 
+	// Only an administrator may read the revocations.
+	asking := metadata.AppendToOutgoingContext(ctx, protocol.RevocationsField, "true")
+	_, err = connect(address, "").RoleList(asking)
+	require.ErrorIs(t, err, rpctypes.ErrUserEmpty)
+
 	stranger := &remote.Access{Endpoints: []string{address}, SkipVerify: true}
 	require.ErrorContains(t, stranger.CheckEndpoints(ctx), "requires a client certificate")
 }
@@ -81,38 +94,57 @@ func TestProxyRefusesRevokedCertificates(t *testing.T) {
 		require.True(t, authorities.AppendCertsFromPEM(files.CA))
 		return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: authorities}
 	}
+	dial := func(address string, secure *tls.Config) *grpc.ClientConn {
+		conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(credentials.NewTLS(secure)))
+		require.NoError(t, err)
+		t.Cleanup(func() { conn.Close() })
+		return conn
+	}
 
-	access := &remote.Access{Endpoints: []string{endpoint}, DialTimeout: time.Minute}
-	access.UseClusterKey(keyFile)
-	root, err := access.Connect()
-	require.NoError(t, err)
-	defer root.Close()
+	member := strings.TrimPrefix(endpoint, "https://")
+	root := pb.NewAuthClient(dial(member, key.ClientConfig(auth.RootUser)))
 	revoke := func(name string) {
-		_, err := root.RoleAdd(t.Context(), auth.Revocation{Name: name, Time: time.Now()}.Role())
+		role := auth.Revocation{Name: name, Time: time.Now()}.Role()
+		_, err := root.RoleAdd(t.Context(), &pb.AuthRoleAddRequest{Name: role})
 		require.NoError(t, err)
 	}
 
+	// The proxy reaches the member only through a gateway, which does not run yet.
+	gateway := servertest.Address(t)
 	early, late := issue("early"), issue("late")
 	revoke("early")
-	address, stop := startProxy(t, GRPCCommand, "grpc-proxy", "--endpoints="+endpoint, "--cluster-key="+keyFile)
+	address, stop := startProxy(t, GRPCCommand, "grpc-proxy", "--endpoints="+gateway, "--cluster-key="+keyFile)
 	defer stop()
-	call := func(secure *tls.Config) error {
-		client := http.Client{Transport: &http.Transport{TLSClientConfig: secure, DisableKeepAlives: true}}
-		request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+address+"/health", nil)
-		require.NoError(t, err)
-		response, err := client.Do(request)
-		if err != nil {
-			return err
-		}
-		return response.Body.Close()
+	put := func(conn *grpc.ClientConn) error {
+		_, err := pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
+		return err
 	}
 
-	require.ErrorContains(t, call(early), "bad certificate")
-	require.NoError(t, call(issue("early")))
-	require.NoError(t, call(late))
+	// The handshake succeeds, because the proxy does not know of the revocation yet.
+	conn := dial(address, early)
+	conn.Connect()
+	require.Eventually(t, func() bool { return conn.GetState() == connectivity.Ready }, time.Minute, time.Millisecond)
+	result := make(chan error, 1)
+	go func() { result <- put(conn) }()
+	_, stopGateway := startProxy(t, GatewayCommand, "gateway", "--endpoints="+member, "--listen-addr="+gateway)
+	defer stopGateway()
+	require.Error(t, <-result)
 
+	require.NoError(t, put(dial(address, issue("early"))))
+	conn = dial(address, late)
+	require.NoError(t, put(conn))
+
+	// An open stream ends too.
+	watch, err := pb.NewWatchClient(conn).Watch(t.Context())
+	require.NoError(t, err)
+	require.NoError(t, watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+		CreateRequest: &pb.WatchCreateRequest{Key: []byte("quiet")},
+	}}))
+	_, err = watch.Recv()
+	require.NoError(t, err)
 	revoke("late")
-	require.Eventually(t, func() bool { return call(late) != nil }, time.Minute, 100*time.Millisecond)
+	_, err = watch.Recv()
+	require.Equal(t, codes.Unavailable, status.Code(err))
 }
 
 func TestProxyClusterKeyFlags(t *testing.T) {

@@ -312,7 +312,7 @@ func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accoun
 			break
 		}
 	}
-	if len(c.revokers.enforcing) > 0 {
+	if c.revokers.trustKey {
 		o.Revoke = c.revokers.newRevocation
 	}
 	return accounts.NewPlan(have, c.file, o)
@@ -327,7 +327,7 @@ func (c *applyCall) apply(ctx context.Context, cluster *accounts.Cluster, plan a
 		return fmt.Errorf("%w\n%d of %d changes were made. Run the same command again to continue",
 			err, done, len(plan.Steps))
 	}
-	if c.prune && len(c.revokers.enforcing) > 0 {
+	if c.prune && c.revokers.trustKey {
 		if err := c.revokers.checkEnforced(); err != nil {
 			return fmt.Errorf("all changes were made, and the certificates of deleted users are revoked, but %w", err)
 		}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
@@ -142,4 +143,30 @@ func TestAskRevokers(t *testing.T) {
 	require.ElementsMatch(t, []string{etcd, old}, found.ignoring)
 	require.Equal(t, []string{down}, found.silent)
 	require.InDelta(t, time.Hour, found.ahead, float64(time.Minute))
+	require.True(t, found.trustKey)
+	require.False(t, askRevokers(t.Context(), &remote.Access{Endpoints: []string{etcd}}, []string{old}).trustKey)
+}
+
+// A member of 1.4 with a cluster key must get the revocations that it will enforce after its upgrade.
+func TestOldMemberTrustsKey(t *testing.T) {
+	content, err := certs.NewClusterKey(time.Now())
+	require.NoError(t, err)
+	key := servertest.WriteFile(t, t.TempDir(), "cluster.key", content)
+	cfg := certs.Config{Role: "client", Logger: zap.NewNop(), Now: time.Now}
+	cfg.ClusterKeyFile, cfg.Hosts = key, []string{"127.0.0.1"}
+	store, err := certs.Open(cfg)
+	require.NoError(t, err)
+
+	old := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = w.Write([]byte(`{"dolmen":"v1.4.0"}`))
+	}))
+	old.TLS = store.ServerConfig(false, "http/1.1")
+	old.StartTLS()
+	defer old.Close()
+
+	a := &remote.Access{Endpoints: []string{old.URL}}
+	a.UseClusterKey(key)
+	found := askRevokers(t.Context(), a, nil)
+	require.True(t, found.trustKey)
+	require.Error(t, found.checkEnforced())
 }

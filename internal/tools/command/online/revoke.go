@@ -116,6 +116,10 @@ func revoke(ctx context.Context, p *command.Process, a *remote.Access, name stri
 type revokers struct {
 	enforcing, ignoring, silent []string
 
+	// trustKey is true if a member accepts certificates from a cluster key. One that runs 1.4 does not
+	// say so, but shows it by accepting the caller's.
+	trustKey bool
+
 	// ahead is the least by which the fastest clock of these members is ahead of the local one.
 	ahead time.Duration
 }
@@ -182,6 +186,9 @@ func askRevokers(ctx context.Context, a *remote.Access, urls []string) (found re
 	asking.Wait()
 
 	for i, url := range urls {
+		acceptsKey := errs[i] == nil && a.ClusterKey != "" && strings.HasPrefix(url, "https://")
+		found.trustKey = found.trustKey || pages[i].Revokes || acceptsKey
+
 		switch {
 		case pages[i].Revokes:
 			found.enforcing = append(found.enforcing, url)
