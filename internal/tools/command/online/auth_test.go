@@ -2,6 +2,7 @@ package online
 
 import (
 	"crypto/tls"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"testing"
@@ -152,7 +153,7 @@ func TestOldMemberTrustsKey(t *testing.T) {
 	content, err := certs.NewClusterKey(time.Now())
 	require.NoError(t, err)
 	key := servertest.WriteFile(t, t.TempDir(), "cluster.key", content)
-	cfg := certs.Config{Role: "client", Logger: zap.NewNop(), Now: time.Now}
+	cfg := certs.Config{Role: "client", Logger: zap.NewNop(), Now: time.Now, Resolver: net.DefaultResolver}
 	cfg.ClusterKeyFile, cfg.Hosts = key, []string{"127.0.0.1"}
 	store, err := certs.Open(cfg)
 	require.NoError(t, err)
