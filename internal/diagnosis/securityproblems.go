@@ -193,7 +193,7 @@ func securityProblems() []Problem {
 		Command:  "dolmen status --security --endpoints={endpoints}{flags}{user}",
 		found:    func(_ *Cluster, m *Member) bool { return m.TellsSecurity() && m.Page.Security.SharedAuthority },
 	}, {
-		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "internals/security.md#many-wrong-passwords",
+		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "runbook.md#dolmenfailedlogins",
 		Sentence: "many logins fail at {member}",
 		Advice: "A client has an outdated password, or guesses passwords. " +
 			"If the audit log records logins, it shows the client's address and the user name",

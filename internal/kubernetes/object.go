@@ -4,8 +4,8 @@
 // breaking what Kubernetes assumes (Recovery). It does no I/O.
 //
 // It decodes protobuf with a table of fields, which tests/kubernetes generates from the Go types of
-// Kubernetes. Those types would make each member larger and its start slower; docs/internals/dependencies.md
-// has the figures.
+// Kubernetes. Those types would make each member larger and its start slower;
+// docs/internals/dependencies.md has the figures.
 package kubernetes
 
 import (

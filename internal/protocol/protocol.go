@@ -13,8 +13,8 @@ import pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 const LiveViewField = "dolmen-console-view"
 
 // RevocationsField is in the metadata of a RoleList that asks only for the roles that store
-// revocations of certificates. A member answers it from its own data, so it needs no quorum. Members
-// before 1.5 ignore the field, and list all roles.
+// revocations of certificates. A member answers it from its own data, so it needs no quorum.
+// Members before 1.5 ignore the field, and list all roles.
 const RevocationsField = "dolmen-revocations"
 
 // SealAction is an action of a DowngradeRequest that only Dolmen has. It seals the cluster: from

@@ -28,8 +28,8 @@ var (
 	etcdSettings   = regexp.MustCompile("```ini\n([^`]*DOLMEN_INITIAL_CLUSTER=[^`]*)```")
 )
 
-// addMachines makes machines with the settings of etcd-flags.md, each with its own name and address.
-// Words with "=" are further settings.
+// addMachines makes machines with the settings of etcd-flags.md, each with its own name and
+// address. Words with "=" are further settings.
 func (r *reader) addMachines(words []string) {
 	r.t.Helper()
 	var more string

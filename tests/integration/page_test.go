@@ -31,7 +31,7 @@ import (
 //	<!-- 14:03 is now -->               which stands for this moment in the commands that follow
 //	<!-- WORD was printed after TEXT -->
 //	                                    by the last commands; it stands for what they have printed
-//	<!-- machines a b NAME=VALUE -->    which have systemd and settings as etcd-flags.md shows them, and these. Such a page
+//	<!-- machines a b NAME=VALUE -->    which have systemd, the settings of etcd-flags.md, and these. Such a page
 //	                                    runs twice: with the flags of etcd, and with --join and --expect
 //	<!-- only with --join -->, <!-- only without --join -->
 //	                                    the next block or comment is left out in the other run

@@ -267,8 +267,8 @@ func (d *RestoreTester) try(ctx context.Context, target, pointID string, began t
 	case err != nil:
 		// A failure keeps the state that an earlier test restore has verified.
 		result.Failure, result.Verified = err.Error(), d.Status().Verified
-		d.Logger.Error("the backup could not be restored, or differs from the members' data; see docs/runbook.md#dolmenbackupunsound",
-			zap.String("target", target), zap.Error(err))
+		d.Logger.Error("the backup could not be restored, or differs from the members' data; "+
+			"see docs/runbook.md#dolmenbackupunsound", zap.String("target", target), zap.Error(err))
 	default:
 		result.Verified.At = result.Ended
 		d.Logger.Info("a test restore of the backup matches the members' data", zap.String("target", target),

@@ -148,7 +148,7 @@ func TestAskRevokers(t *testing.T) {
 	require.False(t, askRevokers(t.Context(), &remote.Access{Endpoints: []string{etcd}}, []string{old}).trustKey)
 }
 
-// A member of 1.4 with a cluster key must get the revocations that it will enforce after its upgrade.
+// A member of 1.4 with a cluster key must get revocations, to enforce them after its upgrade.
 func TestOldMemberTrustsKey(t *testing.T) {
 	content, err := certs.NewClusterKey(time.Now())
 	require.NoError(t, err)

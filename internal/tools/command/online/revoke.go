@@ -116,8 +116,8 @@ func revoke(ctx context.Context, p *command.Process, a *remote.Access, name stri
 type revokers struct {
 	enforcing, ignoring, silent []string
 
-	// trustKey is true if a member accepts certificates from a cluster key. One that runs 1.4 does not
-	// say so, but shows it by accepting the caller's.
+	// trustKey is true if a member accepts certificates from a cluster key. One that runs 1.4
+	// does not say so, but shows it by accepting the caller's.
 	trustKey bool
 
 	// ahead is the least by which the fastest clock of these members is ahead of the local one.
