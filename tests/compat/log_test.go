@@ -19,7 +19,7 @@ func TestAwaitedLines(t *testing.T) {
 	if isSkipped(t) {
 		return
 	}
-	_, section, _ := strings.Cut(readPage(t), "### Log lines at the start\n")
+	_, section, _ := strings.Cut(readPage(t), "## Log lines at the start\n")
 	section, _, _ = strings.Cut(section, "\n#")
 	promised := regexp.MustCompile("(?m)^\\| `([^`]+)`").FindAllStringSubmatch(section, -1)
 	require.NotEmpty(t, promised)

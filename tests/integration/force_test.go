@@ -69,7 +69,7 @@ func TestForceStaleMember(t *testing.T) {
 			break
 		}
 		require.Regexp(t,
-			`would lose writes that the backup has: .* up to revision 2\d .* up to revision 2\. .*backup\.md.*--accept-data-loss`,
+			`would lose writes that the backup has: .* up to revision 2\d .* up to revision 2\. .*recover\.md.*--accept-data-loss`,
 			stale.Log())
 	}
 	if !t.Failed() {
