@@ -222,7 +222,7 @@ func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 	// Step 4.
 	o.must(chosen, "sed -i /FORCE_NEW_CLUSTER/d "+settingsFile)
 	if !serves {
-		o.requireAdvice(chosen.Name+"'s log", chosen.newLines(), `dolmen snapshot restore|backup\.md#machines-are-gone`)
+		o.requireAdvice(chosen.Name+"'s log", chosen.newLines(), `dolmen snapshot restore|recover\.md#machines-are-gone`)
 		o.restoreAll(archived)
 		return
 	}
