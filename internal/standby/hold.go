@@ -135,7 +135,7 @@ func checkHoldWithoutDeadline(u usage, growth float64, limit time.Duration) erro
 		return errUnknownQuota
 	}
 	return fmt.Errorf("%w: without its JSON gateway, it would keep the snapshot of a vanished standby open for %v; "+
-		"give etcd --quota-backend-bytes=%d or more, or see docs/internals/standby.md#a-snapshot for other ways",
+		"give etcd --quota-backend-bytes=%d or more, or see docs/standby.md#what-it-costs-etcd for other ways",
 		errNoHeadroom, tcpTimeout, u.quotaFor(bytes))
 }
 

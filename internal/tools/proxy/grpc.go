@@ -133,7 +133,7 @@ type GRPCProxy struct {
 func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	cfg.Members.Logger = cfg.Logger.Named("client")
 
-	// The proxy has three clients:
+	// Besides the one that reads revocations, the proxy has three clients:
 	//
 	//   - p.own lists the members and registers the proxy. It logs in as cfg.User.
 	//   - client forwards short calls.
@@ -197,7 +197,11 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 		},
 	}
 
-	if err := errors.Join(p.connectAsRoot(shortConfig), p.newServer()); err != nil {
+	// The server's forwarder takes the revocations, so they must exist first.
+	if err = p.connectAsRoot(shortConfig); err == nil {
+		err = p.newServer()
+	}
+	if err != nil {
 		cancel()
 		return nil, errors.Join(err, p.disconnect())
 	}
