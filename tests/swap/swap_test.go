@@ -57,6 +57,12 @@ func startEtcd(t *testing.T, members int, opts harness.ClusterOptions) *harness.
 // requireServes checks that the member has the write of startEtcd, and no other.
 func requireServes(t *testing.T, m *harness.Server) {
 	t.Helper()
+	require.Equal(t, int64(2), awaitKey(t, m))
+}
+
+// awaitKey waits until the member serves the write of startEtcd, and returns the member's revision.
+func awaitKey(t *testing.T, m *harness.Server) (revision int64) {
+	t.Helper()
 	kv := pb.NewKVClient(m.Dial())
 	var got *pb.RangeResponse
 	require.Eventually(t, func() bool {
@@ -66,7 +72,8 @@ func requireServes(t *testing.T, m *harness.Server) {
 		return got != nil
 	}, patience, 20*time.Millisecond)
 	require.Len(t, got.Kvs, 1)
-	require.Equal(t, int64(2), got.Header.Revision)
+	require.Equal(t, int64(2), got.Kvs[0].ModRevision)
+	return got.Header.Revision
 }
 
 func startAs(c *harness.Cluster, kind harness.Kind, members ...int) {
@@ -154,7 +161,7 @@ func TestRefusedForceLeavesTheDirectoryToEtcd(t *testing.T) {
 	require.NoError(t, os.Remove(datadir.ForceRecordPath(datadir.MemberDir(m.DataDir))))
 	force()
 	c.AwaitReady(0)
-	requireServes(t, m)
+	require.Greater(t, awaitKey(t, m), int64(1_000_000_000), "a forced start raises the revision")
 	require.FileExists(t, filepath.Join(m.DataDir, "member", "FORMAT"))
 }
 
