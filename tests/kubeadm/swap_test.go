@@ -114,7 +114,7 @@ func (n *node) prepare() {
 func (n *node) restoreManifest() { n.follow("Go back", 3) }
 
 func (n *node) stop() {
-	n.follow("From etcd 3.5", 1)
+	n.follow("Stop all members of etcd 3.5", 1)
 	n.awaitStop()
 }
 
