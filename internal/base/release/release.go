@@ -11,7 +11,7 @@ import (
 
 // Number is the version of Dolmen. tools/version.sh reads it for the files of a release, and
 // `make docs` copies it into the Helm chart.
-const Number = "1.5.0"
+const Number = "1.6.0"
 
 // PreviousMinor is the minor version of the last release. Its members can share a cluster with this
 // program, in a rolling upgrade and on the way back.
