@@ -15,10 +15,10 @@ func TestAbilities(t *testing.T) {
 
 	require.True(t, old.Can(KnowsSites))
 	require.False(t, old.Can(KnowsReplicas))
-	require.EqualError(t, old.CheckUpgrade(), "runs Dolmen 1.3.0+dd16c71; install 1.4 there first")
+	require.EqualError(t, old.CheckUpgrade(), "runs Dolmen 1.3.0+dd16c71; install 1.5 there first")
 	require.False(t, Program{Dolmen: "v0.0.0-20261221103844-69d9d9ba0000"}.Can(KnowsSites))
 
-	for _, version := range []string{"1.4.0", "1.4.0+d06cf15.dirty", "1.10.2", release.Version()} {
+	for _, version := range []string{"1.5.0", "1.5.0+f02185d.dirty", "1.10.2", release.Version()} {
 		require.NoError(t, Program{Dolmen: version}.CheckUpgrade(), version)
 		require.True(t, Program{Dolmen: version}.Can(TakesPacked), version)
 	}

@@ -25,9 +25,6 @@ var base = flag.String("base", harness.LatestRelease, "the commit whose users mu
 var accepted = map[string]string{
 	`\.slowest\[\]\.(user|key|end)\w* as string: gone$`: "chance decides which requests are the slowest, " +
 		"and not all have these fields; the list of the largest has the same type",
-	`flag --cors: "" was "\*"$`: "other sites must be named now; the changelog has the step",
-	`^dolmen top --json prints \$\.member_id as string: gone$`: "top sums all members now, and a sum has no ID; " +
-		"the changelog has the step",
 }
 
 // TestReleased finds everything again that users of an earlier version depend on.

@@ -15,7 +15,7 @@ const Number = "1.6.0"
 
 // PreviousMinor is the minor version of the last release. Its members can share a cluster with this
 // program, in a rolling upgrade and on the way back.
-const PreviousMinor = 4
+const PreviousMinor = 5
 
 // modulePath is the path of this Go module. A program that embeds a member has this module among
 // its dependencies.
