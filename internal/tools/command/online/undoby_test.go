@@ -3,6 +3,7 @@ package online
 import (
 	"context"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -18,6 +19,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
@@ -291,4 +293,42 @@ func TestUndoByUnknownWriter(t *testing.T) {
 	require.Regexp(t, `! /app/doubt .*skipped: the writer of one of its changes is unknown\n- /app/sure`, out)
 	require.Contains(t, errs, "left 1 key alone whose writers are unknown")
 	require.Equal(t, map[string]string{"/app/doubt": "2"}, readValues(t, bad, "/app/"))
+}
+
+// actingReader calls act before it gives its answer.
+type actingReader struct {
+	io.Reader
+	act func()
+}
+
+func (r actingReader) Read(b []byte) (int, error) {
+	r.act()
+	return r.Reader.Read(b)
+}
+
+// TestUndoLeavesDeletionDuringQuestion: another user creates and deletes a key while the question is
+// open. The key is then absent, as in the preview.
+func TestUndoLeavesDeletionDuringQuestion(t *testing.T) {
+	for _, flags := range [][]string{{"--to=3", "--by=bad"}, {"--changed-between=3,5"}} {
+		t.Run(flags[0], func(t *testing.T) {
+			m := embedtest.Start(t, "--bcrypt-cost=4")
+			users := addUsers(t, m, "good", "bad")
+			change(t, users["good"], "/app/a", "old")
+			change(t, users["good"], "/app/b", "old")
+			change(t, users["bad"], "/app/a", "")
+			change(t, users["bad"], "/app/b", "")
+
+			c := commandtest.New(t, "dolmen", append([]string{"undo", "--prefix=/app/", asRoot}, flags...)...)
+			c.Environ = []string{"ETCDCTL_ENDPOINTS=" + m.Endpoints()[0]}
+			undo := UndoCommand(&c.Process)
+			undo.SetIn(actingReader{strings.NewReader("y\n"), sync.OnceFunc(func() {
+				change(t, users["good"], "/app/b", "new")
+				change(t, users["good"], "/app/b", "")
+			})})
+
+			require.Equal(t, command.StatusFailed, c.Run(undo).Status)
+			require.Contains(t, c.Errs.String(), "1 keys were left alone because they have changed since the preview")
+			require.Equal(t, map[string]string{"/app/a": "old"}, readValues(t, users["root"], "/app/"))
+		})
+	}
 }

@@ -29,6 +29,9 @@ type Plan struct {
 	kept    recordFile
 	skipped int
 	growth  Growth
+
+	createsKeys  bool            // a key in kept does not exist at the preview
+	deletedSince map[string]bool // Write skips these keys, which were deleted after the preview
 }
 
 // Growth estimates the effect of writes on the quota, in bytes.
@@ -106,6 +109,7 @@ func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 		return err
 	}
 	p.growth.add(s.Change)
+	p.createsKeys = p.createsKeys || s.Before == nil
 	return fn(s)
 }
 
@@ -247,7 +251,13 @@ func (p *Plan) writeSteps(ctx context.Context, w *stepWriter, first int, conditi
 		if i < first || !condition(s) {
 			continue
 		}
-		if err := w.add(ctx, s); err != nil {
+		if p.deletedSince[string(s.Key())] {
+			// Write counts on steps being handled in order.
+			if err := w.flush(ctx); err != nil {
+				return err
+			}
+			w.skip(s, Changed)
+		} else if err := w.add(ctx, s); err != nil {
 			return err
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"hash/maphash"
 	"strings"
 
@@ -138,11 +139,37 @@ func (u *Undo) Refusals() int { return u.refusals }
 // Write changes the keys as Steps has found; see Plan.Write. After an error, another Undo writes
 // the rest. The error is a NoRoomError if the values exceed the bytes of a prefix.
 func (u *Undo) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
+	if u.By != nil || u.Window != nil { // these undos promise to leave later changes alone
+		if err := u.findDeletedAgain(ctx); err != nil {
+			return Result{}, fmt.Errorf("read the changes since the preview: %w", err)
+		}
+	}
+
 	result, err := u.plan.Write(ctx, onSkip)
 	if u.By != nil { // no single revision has the values
 		return result, err
 	}
 	return result, ExplainNoRoom(err, u.Target)
+}
+
+// findDeletedAgain makes the plan skip the keys that were deleted since the preview. A key that was
+// created and deleted meanwhile is absent as it was then, so no transaction can notice the change.
+func (u *Undo) findDeletedAgain(ctx context.Context) error {
+	if !u.plan.createsKeys {
+		return nil
+	}
+	now, err := u.Client.ReadHeader(ctx, u.Keys, 0)
+	if err != nil {
+		return err
+	}
+
+	u.plan.deletedSince = map[string]bool{}
+	return u.Client.ListChanges(ctx, u.Keys, u.Preview, now.Revision, func(e *mvccpb.Event) error {
+		if e.Type == mvccpb.Event_DELETE {
+			u.plan.deletedSince[string(e.Kv.Key)] = true
+		}
+		return nil
+	})
 }
 
 // Close discards what Steps has kept, and closes u.By.
