@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/url"
 	"slices"
 	"strings"
 
@@ -214,8 +213,6 @@ type AccessConfig struct {
 	// CORS lists the origins of pages whose scripts may use the client URLs in a browser, besides
 	// the member's own pages. "*" allows all.
 	CORS []string
-	// ListenURLs are the client URLs at which the member listens.
-	ListenURLs []url.URL
 	// OwnHosts lists the host names that are known to mean this member, besides localhost.
 	OwnHosts []string
 	// HostWhitelist lists the host names under which clients without TLS may reach the member. An

@@ -4,13 +4,10 @@ import (
 	"fmt"
 	"net"
 	"net/http"
-	"net/netip"
 	"net/url"
+	"path"
 	"slices"
-	"strconv"
 	"strings"
-
-	"github.com/dolmen-io/dolmen/internal/base/socket"
 )
 
 // A browser sends requests for any page that it shows, also to localhost and with its user's
@@ -30,40 +27,30 @@ func (a *AccessControl) admitOrigin(w http.ResponseWriter, r *http.Request) erro
 		addCORS(w, origin)
 	case !isSameOrigin(r, origin):
 		return fmt.Errorf("dolmen: pages from %.200q may not use this member; add that origin to --cors", origin)
-	case r.TLS == nil && a.isAtLoopbackListener(r) && !a.isOwnHost(socket.StripPort(r.Host)):
-		// A site can make its own name point to 127.0.0.1 (DNS rebinding). With TLS, the browser
-		// has compared the name with the member's certificate.
-		return fmt.Errorf("dolmen: this member listens on loopback, and does not know the host name in %.200q; "+
+	case r.TLS == nil && a.mayBeRebound(origin):
+		return fmt.Errorf("dolmen: this member has no TLS, and does not know the host name in %.200q; "+
 			"add that origin to --cors", origin)
 	}
 	return nil
 }
 
-// isAtLoopbackListener reports whether a request has come through a listener that only this machine
-// can reach.
-func (a *AccessControl) isAtLoopbackListener(r *http.Request) bool {
-	// Without TLS, browsers use only HTTP/1, whose server sets the address.
-	addr, isKnown := r.Context().Value(http.LocalAddrContextKey).(net.Addr)
-	if !isKnown {
-		return false
+// mayBeRebound reports whether a stranger may control the host name in an origin. Such a site can
+// make its name point to any address of the member (DNS rebinding). With https, the browser has
+// compared the name with the certificate of a proxy.
+func (a *AccessControl) mayBeRebound(origin string) bool {
+	u, err := url.Parse(strings.ToLower(origin))
+	if err != nil || u.Host == "" {
+		return true
 	}
-	local, err := netip.ParseAddrPort(addr.String())
-	if err != nil || !local.Addr().IsLoopback() {
-		return false
-	}
-
-	listensEverywhere := func(u url.URL) bool {
-		isWildcard := u.Hostname() == "" || net.ParseIP(u.Hostname()).IsUnspecified()
-		return isWildcard && u.Port() == strconv.Itoa(int(local.Port()))
-	}
-	return !slices.ContainsFunc(a.cfg.ListenURLs, listensEverywhere)
-}
-
-// isOwnHost reports whether a host is an IP address, or a name that no other site controls.
-func (a *AccessControl) isOwnHost(host string) bool {
+	host := strings.TrimSuffix(u.Hostname(), ".")
 	isHost := func(name string) bool { return strings.EqualFold(name, host) }
-	return net.ParseIP(strings.Trim(host, "[]")) != nil || isHost("localhost") ||
-		slices.ContainsFunc(a.cfg.OwnHosts, isHost)
+	if u.Scheme == "https" || net.ParseIP(host) != nil || slices.ContainsFunc(a.cfg.OwnHosts, isHost) {
+		return false
+	}
+
+	// No registry sells a name without a dot, or one below these domains.
+	private := []string{".svc", ".local", ".internal", ".localhost"}
+	return strings.Contains(host, ".") && !slices.Contains(private, path.Ext(host))
 }
 
 // RefuseBrowsers returns a handler for the peer URLs, which no page may use. It refuses requests

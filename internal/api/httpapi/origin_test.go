@@ -1,40 +1,35 @@
 package httpapi
 
 import (
-	"context"
 	"crypto/tls"
-	"net"
 	"net/http"
 	"net/http/httptest"
-	"net/netip"
-	"net/url"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 )
 
-// TestUnknownHostOfAPage: a page's own host must be known only at a loopback listener without TLS.
+// TestUnknownHostOfAPage: without TLS, a page's own host must be one that no stranger can control.
 func TestUnknownHostOfAPage(t *testing.T) {
-	for name, test := range map[string]struct {
-		local     string
-		tls       *tls.ConnectionState
-		cors      []string
-		isRefused bool
-	}{
-		"loopback":          {local: "127.0.0.1:1", isRefused: true},
-		"loopback with TLS": {local: "127.0.0.1:1", tls: &tls.ConnectionState{}},
-		"named by --cors":   {local: "127.0.0.1:1", cors: []string{"http://unknown.example"}},
-		"all addresses":     {local: "127.0.0.1:2"},
-		"another address":   {local: "192.0.2.1:1"},
+	a := newAccessControl(Config{AccessConfig: AccessConfig{
+		CORS: []string{"http://allowed.example"}, OwnHosts: []string{"Own.example"},
+	}}, nil)
+	admit := func(origin string, secure *tls.ConnectionState) error {
+		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, origin+"/v3/watch", nil)
+		r.Header.Set("Origin", origin)
+		r.TLS = secure
+		return a.admitOrigin(httptest.NewRecorder(), r)
+	}
+
+	for _, host := range []string{"unknown.example", "unknown.example.:2379", "a.svc.example", "internal.example"} {
+		require.Error(t, admit("http://"+host, nil), host)
+		require.NoError(t, admit("https://"+host, &tls.ConnectionState{}), host)
+		require.NoError(t, admit("https://"+host, nil), "a proxy terminates TLS")
+	}
+	for _, host := range []string{
+		"allowed.example", "own.example:2379", "192.0.2.1:2379", "[::1]:2379", "localhost", "etcd:2379",
+		"etcd.shop.svc", "etcd.shop.svc.cluster.local.:2379", "host.docker.internal",
 	} {
-		a := newAccessControl(Config{AccessConfig: AccessConfig{
-			CORS: test.cors, ListenURLs: []url.URL{{Host: "localhost:1"}, {Host: "0.0.0.0:2"}},
-		}}, nil)
-		local := net.TCPAddrFromAddrPort(netip.MustParseAddrPort(test.local))
-		ctx := context.WithValue(t.Context(), http.LocalAddrContextKey, local)
-		r := httptest.NewRequestWithContext(ctx, http.MethodGet, "http://unknown.example/v3/watch", nil)
-		r.Header.Set("Origin", "http://unknown.example")
-		r.TLS = test.tls
-		require.Equal(t, test.isRefused, a.admitOrigin(httptest.NewRecorder(), r) != nil, name)
+		require.NoError(t, admit("http://"+host, nil), host)
 	}
 }
