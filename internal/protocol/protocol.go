@@ -15,7 +15,17 @@ const LiveViewField = "dolmen-console-view"
 // RevocationsField is in the metadata of a RoleList that asks only for the roles that store
 // revocations of certificates. A member answers it from its own data, so it needs no quorum.
 // Members before 1.5 ignore the field, and list all roles.
-const RevocationsField = "dolmen-revocations"
+//
+// With the value ConfirmedRevocations, the read is linearizable. The header of the response then has
+// a revision, which 1.5 leaves out.
+const (
+	RevocationsField     = "dolmen-revocations"
+	ConfirmedRevocations = "confirmed"
+)
+
+// UnrevokeField is in the metadata of a RoleDelete that is meant to lift a revocation. Members
+// refuse to delete the role of a revocation without it.
+const UnrevokeField = "dolmen-unrevoke"
 
 // SealAction is an action of a DowngradeRequest that only Dolmen has. It seals the cluster: from
 // then on no member can run etcd, and the members may send each other messages that etcd cannot

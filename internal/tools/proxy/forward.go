@@ -22,6 +22,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/dolmen-io/dolmen/internal/base/panics"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
 // forwardedServices returns the services that the proxy forwards.
@@ -35,7 +36,7 @@ func forwardedServices() []*grpc.ServiceDesc {
 
 // forwarder forwards calls of clients to a member, and the responses back.
 type forwarder struct {
-	revocations *revocations // nil without the cluster key
+	revocations *revocations // nil unless the proxy enforces them
 
 	members grpc.ClientConnInterface
 
@@ -283,12 +284,13 @@ func (r *rewrite) sendResponses(member grpc.ClientStream, client grpc.ServerStre
 
 // outgoingContext returns a context for a call to a member, with the metadata of the client's call:
 // its token, its API version, and whether it requires a leader. Metadata that describes the
-// client's connection is left out.
+// client's connection is left out. So is the request for the revocations, which a member answers
+// because of the proxy's certificate.
 func outgoingContext(ctx context.Context) context.Context {
 	received, _ := metadata.FromIncomingContext(ctx) // a call without metadata gives an empty map
 	md := make(metadata.MD, len(received))
 	for name, values := range received {
-		if !isConnectionHeader(name) {
+		if !isConnectionHeader(name) && name != protocol.RevocationsField {
 			md[name] = values
 		}
 	}

@@ -67,6 +67,10 @@ type GRPCConfig struct {
 	// uses it to read the revocations for Certificates, and for its own requests if User is empty.
 	RootTLS *tls.Config
 
+	// EnforcesRevocations makes the proxy refuse the certificates that the cluster has revoked by
+	// name. Without RootTLS, it reads the revocations with the certificate in Members.
+	EnforcesRevocations bool
+
 	// SyncInterval is how often the endpoints are updated from the member list; 0 means never.
 	SyncInterval time.Duration
 
@@ -118,7 +122,7 @@ type GRPCProxy struct {
 	client          *clientv3.Client
 	longLivedClient *clientv3.Client // for long-lasting calls
 	own             ownClient
-	revocations     *revocations // nil without RootTLS
+	revocations     *revocations // nil without EnforcesRevocations
 	rpc             *rpc.Server
 	registry        *prometheus.Registry
 	web             *http.Client // for the metrics of members
@@ -198,7 +202,7 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	}
 
 	// The server's forwarder takes the revocations, so they must exist first.
-	if err = p.connectAsRoot(shortConfig); err == nil {
+	if err = p.connectForRevocations(shortConfig); err == nil {
 		err = p.newServer()
 	}
 	if err != nil {

@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -16,6 +17,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/certs"
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -32,7 +34,7 @@ const (
 // revocations is the proxy's copy of the cluster's revocations of certificates. Members see only
 // the proxy's certificate, so the proxy has to refuse those of its clients.
 type revocations struct {
-	client *clientv3.Client // acts as root, who may list the roles
+	client *clientv3.Client
 	lg     *zap.Logger
 	last   atomic.Pointer[revocationList] // only follow writes it
 }
@@ -44,13 +46,13 @@ type revocationList struct {
 	replaced chan struct{}        // closed when there is a newer list
 }
 
-// connectAsRoot sets g.revocations if the proxy has the cluster key, and makes g's certificates
+// connectForRevocations sets g.revocations if the proxy enforces them, and makes g's certificates
 // follow them. cfg is a configuration for short calls to members.
-func (g *GRPCProxy) connectAsRoot(cfg clientv3.Config) error {
-	if g.cfg.RootTLS == nil {
+func (g *GRPCProxy) connectForRevocations(cfg clientv3.Config) error {
+	if !g.cfg.EnforcesRevocations {
 		return nil
 	}
-	cfg.TLS = g.cfg.RootTLS
+	cfg.TLS = cmp.Or(g.cfg.RootTLS, cfg.TLS)
 	client, err := clientv3.New(cfg)
 	if err != nil {
 		return fmt.Errorf("connect to the members: %w", err)
@@ -96,17 +98,21 @@ func (r *revocations) admit(ctx context.Context) error {
 
 // follow reads the revocations again and again, until ctx ends.
 func (r *revocations) follow(ctx context.Context) {
-	wasFailing := false
+	wasFailing, wasDenied := false, false
 	for {
 		err := r.read(ctx)
-		if err != nil && !wasFailing && ctx.Err() == nil {
+		if rpcerr.IsDenied(err) {
+			err = fmt.Errorf("%w; the members need Dolmen 1.6 or later, and must verify the proxy's --cert. Otherwise give "+
+				"the proxy --cluster-key, or --accept-open to serve revoked certificates", err)
+		}
+		if err != nil && (!wasFailing || (rpcerr.IsDenied(err) && !wasDenied)) && ctx.Err() == nil {
 			r.lg.Warn("cannot read the revoked certificates from a member; calls wait until that succeeds again",
 				zap.Error(err))
 		}
-		wasFailing = err != nil
+		wasFailing, wasDenied = err != nil, rpcerr.IsDenied(err)
 
 		pause := certs.CheckInterval
-		if wasFailing {
+		if wasFailing && !wasDenied {
 			pause = minConnectBackoff
 		}
 		if !deadline.Sleep(ctx, pause) {
@@ -115,23 +121,49 @@ func (r *revocations) follow(ctx context.Context) {
 	}
 }
 
-// read adds the revocations that one member knows. It forgets none, because that member may lag.
+// read adds the revocations that one member knows. That member may lag, so a revocation that it
+// lacks counts as lifted only after a linearizable read.
 func (r *revocations) read(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, revocationTimeout)
 	defer cancel()
-	response, err := r.client.RoleList(metadata.AppendToOutgoingContext(ctx, protocol.RevocationsField, "true"))
+	reported, _, err := r.list(ctx, "true")
 	if err != nil {
 		return err
 	}
 
-	old := r.last.Load()
-	times := maps.Clone(old.times)
+	times := maps.Clone(reported)
+	for name, at := range r.last.Load().times {
+		if at.After(times[name]) {
+			times[name] = at
+		}
+	}
+	r.publish(times)
+
+	if !maps.EqualFunc(times, reported, time.Time.Equal) {
+		// Without a quorum, the revocations stay.
+		if confirmed, isConfirmed, _ := r.list(ctx, protocol.ConfirmedRevocations); isConfirmed {
+			r.publish(confirmed)
+		}
+	}
+	return nil
+}
+
+// list returns the last revocation of each name. mode is the value of protocol.RevocationsField.
+func (r *revocations) list(ctx context.Context, mode string) (_ map[string]time.Time, isConfirmed bool, _ error) {
+	response, err := r.client.RoleList(metadata.AppendToOutgoingContext(ctx, protocol.RevocationsField, mode))
+	if err != nil {
+		return nil, false, err
+	}
+	times := map[string]time.Time{}
 	for _, role := range response.Roles {
 		if found, ok := auth.ParseRevocation(role); ok && found.Time.After(times[found.Name]) {
 			times[found.Name] = found.Time
 		}
 	}
-	r.last.Store(&revocationList{times: times, readAt: time.Now(), replaced: make(chan struct{})})
+	return times, response.Header.GetRevision() != 0, nil
+}
+
+func (r *revocations) publish(times map[string]time.Time) {
+	old := r.last.Swap(&revocationList{times: times, readAt: time.Now(), replaced: make(chan struct{})})
 	close(old.replaced)
-	return nil
 }

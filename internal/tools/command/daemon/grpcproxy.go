@@ -48,6 +48,7 @@ type proxyFlags struct {
 	listen, metrics string
 	user            string
 	debug           bool
+	acceptOpen      bool
 	leasingPrefix   string
 
 	clusterKey, clusterKeyHosts string
@@ -101,6 +102,9 @@ func (f *proxyFlags) addFlags(flags *pflag.FlagSet) {
 			"certificates issued from this key")
 	flags.StringVar(&f.clusterKeyHosts, "cluster-key-hosts", "",
 		"further names and addresses for the proxy's certificate from --cluster-key")
+	flags.BoolVar(&f.acceptOpen, "accept-open", false,
+		"serve clients that the members might refuse: those without a certificate although the proxy has --cert, "+
+			"and those with a revoked one unless it has --cluster-key")
 	d := config.Default().GRPC
 	flags.StringVar(&f.listen, "listen-addr", "127.0.0.1:23790", "address to listen on for clients")
 	flags.StringVar(&f.metrics, "metrics-addr", "", "URL to serve metrics and health at, besides --listen-addr")
@@ -150,6 +154,10 @@ func (f *proxyFlags) validateFlags() error {
 		return errors.New("--resolver-prefix needs an --advertise-client-url to register")
 	case strings.HasPrefix(f.metrics, "https://") && !f.clients.auto && f.clients.certs.CertFile+f.clusterKey == "":
 		return fmt.Errorf("--metrics-addr=%s needs a certificate: --cert-file and --key-file, or --auto-tls", f.metrics)
+	case f.lendsCertificate() && !f.acceptOpen:
+		return fmt.Errorf("%w: every client that reaches %s would get in with the proxy's --cert. Give --trusted-ca-file "+
+			"with --cert-file and --key-file, or add --accept-open if only trusted clients reach it",
+			errOpenProxy, f.listen)
 	}
 
 	var hasPassword bool
@@ -165,6 +173,16 @@ func (f *proxyFlags) validateFlags() error {
 		f.proxy.ResponseBytes = math.MaxInt32
 	}
 	return f.clients.validateFlags()
+}
+
+var errOpenProxy = errors.New("the proxy would be more open than its members")
+
+// lendsCertificate reports whether other machines can use the proxy's certificate without one of
+// their own.
+func (f *proxyFlags) lendsCertificate() bool {
+	host, _, err := net.SplitHostPort(trimScheme(f.listen))
+	isLocal := err == nil && config.IsLoopback(host)
+	return f.members.certFile != "" && f.clients.certs.TrustedCAFile == "" && !isLocal
 }
 
 // run serves clients until ctx ends. hasEndpoints says that the user has set --endpoints, which the
@@ -197,6 +215,7 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, hasEndpoints bool)
 	if f.proxy.Certificates, err = f.clients.openCertificates(f.listen, lg); err != nil {
 		return err
 	}
+	f.proxy.EnforcesRevocations = f.clusterKey != "" || (f.proxy.Certificates.TrustsClusterKey() && !f.acceptOpen)
 	var clientTLS *tls.Config // stays nil if the proxy serves without TLS
 	if f.proxy.Certificates != nil {
 		const checkAddress = false // a client's certificate need not match the client's address

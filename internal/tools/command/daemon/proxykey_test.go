@@ -70,7 +70,9 @@ func TestProxyWithClusterKey(t *testing.T) {
 	require.ErrorIs(t, err, rpctypes.ErrPermissionDenied)
 	must(connect(address, "root:secret").Put(ctx, "k", "v"))
 
-	// Only an administrator may read the revocations.
+	// The proxy's certificate may read the revocations, but it does not lend that right to clients.
+	role := auth.Revocation{Name: "secret", Time: time.Now()}.Role()
+	must(root.RoleAdd(ctx, role))
 	asking := metadata.AppendToOutgoingContext(ctx, protocol.RevocationsField, "true")
 	_, err = connect(address, "").RoleList(asking)
 	require.ErrorIs(t, err, rpctypes.ErrUserEmpty)
@@ -82,9 +84,27 @@ func TestProxyWithClusterKey(t *testing.T) {
 // Authentication is off, so only its certificate admits a client.
 func TestProxyRefusesRevokedCertificates(t *testing.T) {
 	slowtest.Skip(t)
+	t.Run("with the key", func(t *testing.T) { testProxyRefusesRevokedCertificates(t, true) })
+	t.Run("with its authority", func(t *testing.T) { testProxyRefusesRevokedCertificates(t, false) })
+}
+
+func testProxyRefusesRevokedCertificates(t *testing.T, hasKey bool) {
 	keyFile, endpoint := startWithClusterKey(t)
 	key, err := certs.ReadClusterKey(keyFile)
 	require.NoError(t, err)
+	flags, own := []string{"--cluster-key=" + keyFile}, servertest.NewAuthority(t, "own")
+	if !hasKey {
+		files, err := key.IssueClient("proxy", "", time.Now(), time.Time{})
+		require.NoError(t, err)
+		dir := t.TempDir()
+		ca, serving := servertest.WriteFile(t, dir, "ca.crt", files.CA), own.Issue("proxy", []string{"127.0.0.1"})
+		flags = []string{
+			"--cacert=" + ca, "--cert=" + servertest.WriteFile(t, dir, "proxy.crt", files.Cert),
+			"--key=" + servertest.WriteFile(t, dir, "proxy.key", files.Key), "--trusted-ca-file=" + ca,
+			"--cert-file=" + servertest.WriteFile(t, dir, "own.crt", serving.PEM),
+			"--key-file=" + servertest.WriteFile(t, dir, "own.key", serving.KeyPEM),
+		}
+	}
 	issue := func(name string) *tls.Config {
 		files, err := key.IssueClient(name, name, time.Now(), time.Now().Add(time.Hour))
 		require.NoError(t, err)
@@ -92,6 +112,7 @@ func TestProxyRefusesRevokedCertificates(t *testing.T) {
 		require.NoError(t, err)
 		authorities := x509.NewCertPool()
 		require.True(t, authorities.AppendCertsFromPEM(files.CA))
+		authorities.AddCert(own.Certificate)
 		return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: authorities}
 	}
 	dial := func(address string, secure *tls.Config) *grpc.ClientConn {
@@ -113,7 +134,7 @@ func TestProxyRefusesRevokedCertificates(t *testing.T) {
 	gateway := servertest.Address(t)
 	early, late := issue("early"), issue("late")
 	revoke("early")
-	address, stop := startProxy(t, GRPCCommand, "grpc-proxy", "--endpoints="+gateway, "--cluster-key="+keyFile)
+	address, stop := startProxy(t, GRPCCommand, append([]string{"grpc-proxy", "--endpoints=" + gateway}, flags...)...)
 	defer stop()
 	put := func(conn *grpc.ClientConn) error {
 		_, err := pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
@@ -145,6 +166,41 @@ func TestProxyRefusesRevokedCertificates(t *testing.T) {
 	revoke("late")
 	_, err = watch.Recv()
 	require.Equal(t, codes.Unavailable, status.Code(err))
+
+	// The proxy learns that a revocation was lifted.
+	lifting := metadata.AppendToOutgoingContext(t.Context(), protocol.UnrevokeField, "true")
+	list, err := root.RoleList(t.Context(), &pb.AuthRoleListRequest{})
+	require.NoError(t, err)
+	_, err = root.RoleDelete(lifting, &pb.AuthRoleDeleteRequest{Role: list.Roles[1]})
+	require.NoError(t, err)
+	require.Eventually(t, func() bool { return put(dial(address, late)) == nil }, time.Minute, 100*time.Millisecond)
+	require.Error(t, put(dial(address, early)))
+
+	// It still reads the revocations when authentication is on.
+	must := func(_ any, err error) { require.NoError(t, err) }
+	must(root.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: auth.RootUser, Password: "secret"}))
+	must(root.UserGrantRole(t.Context(), &pb.AuthUserGrantRoleRequest{User: auth.RootUser, Role: auth.RootRole}))
+	must(root.AuthEnable(t.Context(), &pb.AuthEnableRequest{}))
+	revoke("late")
+	isRefused := func() bool { return status.Code(put(dial(address, late))) == codes.Unavailable }
+	require.Eventually(t, isRefused, time.Minute, 100*time.Millisecond)
+}
+
+func TestProxyDoesNotLendItsCertificate(t *testing.T) {
+	for args, want := range map[string]error{
+		"--cert=c --listen-addr=0.0.0.0:23790":                                    errOpenProxy,
+		"--cert=c --listen-addr=:23790 --auto-tls":                                errOpenProxy,
+		"--cert=c --listen-addr=192.0.2.1:23790 --cert-file=s":                    errOpenProxy,
+		"--cert=c --listen-addr=0.0.0.0:23790 --accept-open":                      nil,
+		"--cert=c --listen-addr=0.0.0.0:23790 --cert-file=s --trusted-ca-file=ca": nil,
+		"--cert=c": nil,
+		"--cacert=ca --listen-addr=0.0.0.0:23790": nil,
+	} {
+		f, flags := &proxyFlags{}, pflag.NewFlagSet("", pflag.ContinueOnError)
+		f.addFlags(flags)
+		require.NoError(t, flags.Parse(strings.Fields(args)))
+		require.ErrorIs(t, f.validateFlags(), want, args)
+	}
 }
 
 func TestProxyClusterKeyFlags(t *testing.T) {

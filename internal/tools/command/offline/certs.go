@@ -30,7 +30,7 @@ func CertsCommand(p *command.Process, online ...*cobra.Command) *cobra.Command {
 		Example: "  dolmen certs create cluster.key\n  dolmen certs client app --cluster-key=cluster.key",
 		Args:    cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
-			return errors.New("a command is missing: create, client or revoke")
+			return errors.New("a command is missing: create, client, revoke or unrevoke")
 		},
 	}
 	cmd.AddCommand(createKeyCommand(p), clientCertificateCommand(p))

@@ -48,7 +48,8 @@ func call(t *testing.T, endpoint string, args ...string) (status int, out, errs 
 	p := &c.Process
 	status = c.Run(HistoryCommand(p), DiffCommand(p), UndoCommand(p), MigrateCommand(p, nil), MirrorCommand(p),
 		ExportCommand(p), ImportCommand(p), StatusCommand(p), AuditCommand(p), ClusterCommand(p),
-		TopCommand(p), AuthCommand(p), RevokeCommand(p), backup.NewCommand(p, BackupCommands(p)...)).Status
+		TopCommand(p), AuthCommand(p), RevokeCommand(p), UnrevokeCommand(p),
+		backup.NewCommand(p, BackupCommands(p)...)).Status
 	return status, c.Out.String(), c.Errs.String()
 }
 
