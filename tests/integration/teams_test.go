@@ -149,7 +149,7 @@ func TestConsoleAfterRevocation(t *testing.T) {
 func TestAuthFileWithEtcd(t *testing.T) {
 	t.Parallel()
 	r := newReader(t, true)
-	const file = "users:\n  root:\n    roles: [root]\n  shop:\n    roles: [shop]\n" +
+	const file = "authentication: on\nusers:\n  root:\n    roles: [root]\n  shop:\n    roles: [shop]\n" +
 		"roles:\n  shop:\n    - {access: read, key: /shop}\n    - {access: read, prefix: /shop}\n"
 	withPasswords := strings.ReplaceAll(file, "]\n", "]\n    password-env: PASSWORD\n")
 	servertest.WriteFile(t, r.dir, "wide.yaml", []byte(strings.ReplaceAll(withPasswords, "read", "readwrite")))
@@ -157,7 +157,6 @@ func TestAuthFileWithEtcd(t *testing.T) {
 
 	r.run(`etcd --name a --data-dir a.etcd --bcrypt-cost=4
 		PASSWORD=first dolmen auth apply wide.yaml
-		dolmen ctl --user=root:first auth enable
 		PASSWORD=second dolmen auth apply access.yaml --user=root:first --prune
 		PASSWORD=second dolmen auth apply access.yaml --user=root:second --prune --dry-run`)
 	require.Equal(t, file, r.run("dolmen auth export --user=root:second"))

@@ -5,7 +5,7 @@
 // two Sets, so a run that was interrupted needs no record: the next plan has the remaining steps.
 //
 // The package uses only etcd's Auth service, so it also works with etcd. It leaves out the role
-// root, which is built in, and the roles that store revocations of certificates.
+// root, which is built in. The roles that store revocations of certificates appear as revocations.
 package accounts
 
 import (
@@ -13,6 +13,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -23,6 +24,31 @@ import (
 type Set struct {
 	Users map[string]User
 	Roles map[string]Role
+
+	// Revocations has the time of the last revocation of each name's certificates. It may be nil.
+	Revocations map[string]time.Time
+
+	Authentication Switch
+}
+
+// Switch is the word with which a file says whether authentication is on.
+type Switch string
+
+// The values of a Switch. Only a file can be Unsaid.
+const (
+	Unsaid Switch = ""
+	On     Switch = "on"
+	Off    Switch = "off"
+)
+
+// addRevocation records a revocation, unless the set has a later one of the name.
+func (s *Set) addRevocation(r auth.Revocation) {
+	if s.Revocations == nil {
+		s.Revocations = map[string]time.Time{}
+	}
+	if last, found := s.Revocations[r.Name]; !found || r.Time.After(last) {
+		s.Revocations[r.Name] = r.Time.UTC()
+	}
 }
 
 // User is a user's roles, sorted, and the source of its password. A cluster does not tell whether a
@@ -71,7 +97,7 @@ func (r Range) fields() []string {
 	case r.End == "":
 		return []string{"key", r.Key}
 	case r == prefixRange(""):
-		return []string{"prefix", ""}
+		return []string{"keys", "all"}
 	case r == prefixRange(r.Key):
 		return []string{"prefix", r.Key}
 	case r.End == openEnd:

@@ -48,7 +48,6 @@ type Client struct {
 type Cluster struct {
 	Set
 	Revision uint64
-	Enabled  bool // authentication is on
 
 	// stored counts the permissions that begin at a key. A role can store several for one range.
 	stored map[roleKey]int
@@ -124,9 +123,18 @@ func (c *Client) readOnce(ctx context.Context) (*Cluster, error) {
 
 	var mu sync.Mutex // guards the maps of cluster
 	cluster := &Cluster{
-		Set:      Set{Users: map[string]User{}, Roles: map[string]Role{}},
-		Revision: status.AuthRevision, Enabled: status.Enabled, stored: map[roleKey]int{},
+		Set:      Set{Users: map[string]User{}, Roles: map[string]Role{}, Authentication: Off},
+		Revision: status.AuthRevision, stored: map[roleKey]int{},
 	}
+	if status.Enabled {
+		cluster.Authentication = On
+	}
+	for _, role := range roles.Roles {
+		if r, ok := auth.ParseRevocation(role); ok {
+			cluster.addRevocation(r)
+		}
+	}
+
 	err := c.callEach(ctx, users.Users, func(ctx context.Context, name string) error {
 		user, err := c.Auth.UserGet(ctx, name)
 		if err != nil {

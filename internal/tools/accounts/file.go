@@ -2,12 +2,16 @@ package accounts
 
 import (
 	"bytes"
+	"cmp"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
+	"unicode"
 	"unicode/utf8"
 
 	"go.yaml.in/yaml/v3"
@@ -39,12 +43,13 @@ type File struct {
 // parser keeps the first mistake. Its methods return empty results for a node with a mistake.
 type parser struct {
 	File
-	err error
+	err      error
+	expanded int // the size of what aliases stand for, see maxExpansion
 }
 
 // Parse reads a file. It returns a *FileError for a mistake in its content.
 func Parse(r io.Reader) (*File, error) {
-	var document, second yaml.Node
+	var document yaml.Node
 	decoder := yaml.NewDecoder(r)
 	switch err := decoder.Decode(&document); {
 	case errors.Is(err, io.EOF), err == nil && isNull(document.Content[0]):
@@ -52,12 +57,29 @@ func Parse(r io.Reader) (*File, error) {
 	case err != nil:
 		return nil, errors.New(strings.TrimPrefix(err.Error(), "yaml: "))
 	}
-	if err := decoder.Decode(&second); !errors.Is(err, io.EOF) && (err != nil || !isNull(second.Content[0])) {
-		return nil, errors.New("the file has a second document after ---; merge the two")
+	for {
+		var next yaml.Node
+		err := decoder.Decode(&next)
+		if errors.Is(err, io.EOF) {
+			break
+		}
+		if err != nil || !isNull(next.Content[0]) {
+			return nil, errors.New("the file has a second document after ---; merge the two")
+		}
 	}
 
 	p := &parser{File: File{Set: Set{Users: map[string]User{}, Roles: map[string]Role{}}}}
-	top := p.readFields(document.Content[0], "users", "roles")
+	if p.checkForms(document.Content[0], nil, 0); p.err != nil {
+		return nil, p.err
+	}
+
+	top := p.readFields(document.Content[0], "authentication", "users", "roles", "revocations")
+	if n := top["authentication"]; n != nil {
+		if p.Authentication = Switch(p.readText(n)); p.Authentication != On && p.Authentication != Off {
+			p.fail(n, "authentication must be on or off")
+		}
+	}
+	p.eachEntry(top["revocations"], p.readRevocation)
 	p.eachEntry(top["users"], func(name string, _, value *yaml.Node) { p.Users[name] = p.readUser(value) })
 	p.eachEntry(top["roles"], func(name string, key, value *yaml.Node) {
 		if name == auth.RootRole || strings.HasPrefix(name, auth.RevocationPrefix) {
@@ -74,6 +96,42 @@ func Parse(r io.Reader) (*File, error) {
 func (p *parser) fail(at *yaml.Node, format string, args ...any) {
 	if p.err == nil {
 		p.err = &FileError{at.Line, fmt.Sprintf(format, args...)}
+	}
+}
+
+const (
+	// maxExpansion limits what all aliases of a file stand for, in bytes. A node counts as nodeBytes
+	// besides its text. The limit has room for 5,000 roles that share 20 permissions.
+	maxExpansion, nodeBytes = 64 << 20, 100
+	// maxDepth is far above the depth of a valid file. It stops an alias that contains itself.
+	maxDepth = 32
+
+	binaryTag = "!!binary"
+)
+
+// checkForms refuses the forms of YAML that make a text another one than it appears to be, and
+// aliases that expand too far. alias is the outermost alias that has led to n, or nil.
+func (p *parser) checkForms(n, alias *yaml.Node, depth int) {
+	if alias != nil {
+		p.expanded += nodeBytes + len(n.Value)
+	}
+
+	switch {
+	case p.err != nil:
+	case p.expanded > maxExpansion || depth > maxDepth:
+		p.fail(cmp.Or(alias, n), "the file is nested too deeply, or its aliases expand too far")
+	case n.Kind == yaml.AliasNode:
+		p.checkForms(n.Alias, cmp.Or(alias, n), depth+1)
+	case n.Style&yaml.TaggedStyle != 0 && n.Tag != binaryTag && n.Tag != "!!str":
+		p.fail(n, "YAML reads a word that begins with ! as a tag; put the text in quotes")
+	case n.Style&(yaml.LiteralStyle|yaml.FoldedStyle) != 0 && n.Tag != binaryTag:
+		p.fail(n, "YAML reads | and > as the beginning of a block of lines; put the text in quotes")
+	case n.Tag == "!!merge":
+		p.fail(n, "merge keys (<<) are not supported; write the entries out")
+	default:
+		for _, child := range n.Content {
+			p.checkForms(child, alias, depth+1)
+		}
 	}
 }
 
@@ -141,6 +199,15 @@ func (p *parser) readFields(n *yaml.Node, known ...string) map[string]*yaml.Node
 	return values
 }
 
+func (p *parser) readRevocation(name string, _, value *yaml.Node) {
+	at, err := time.Parse(time.RFC3339Nano, p.readText(value))
+	r := auth.Revocation{Name: name, Time: at}
+	if _, isValid := auth.ParseRevocation(r.Role()); err != nil || !isValid {
+		p.fail(value, "expected the time of the revocation, such as 2027-01-05T19:33:37Z")
+	}
+	p.addRevocation(r)
+}
+
 func (p *parser) readUser(n *yaml.Node) (u User) {
 	fields := p.readFields(n, "roles", "password-file", "password-env")
 	for _, item := range p.readContent(fields["roles"], yaml.SequenceNode, "a list of roles, such as [a, b]") {
@@ -167,7 +234,7 @@ func (p *parser) readUser(n *yaml.Node) (u User) {
 func (p *parser) readRole(n *yaml.Node) Role {
 	role := Role{}
 	for _, item := range p.readContent(n, yaml.SequenceNode, "a list, such as [{access: read, prefix: /app/}]") {
-		fields := p.readFields(item, "access", "prefix", "key", "from", "to")
+		fields := p.readFields(item, "access", "prefix", "key", "from", "to", "keys")
 		r := p.readRange(item, fields)
 		if _, found := role[r]; found {
 			p.fail(item, "the role already has a permission for these keys")
@@ -187,24 +254,40 @@ func (p *parser) readRole(n *yaml.Node) Role {
 
 func (p *parser) readRange(item *yaml.Node, fields map[string]*yaml.Node) (r Range) {
 	switch strings.TrimPrefix(strings.Join(sortedNames(fields), " "), "access ") {
+	case "keys":
+		if p.readText(fields["keys"]) != "all" {
+			p.fail(item, "the only value of keys is all")
+		}
+		r = prefixRange("")
 	case "prefix":
-		return prefixRange(p.readText(fields["prefix"]))
+		r = prefixRange(p.readKey(fields["prefix"]))
 	case "key":
-		r = Range{Key: p.readText(fields["key"])}
+		r = Range{Key: p.readKey(fields["key"])}
 	case "from":
-		r = Range{p.readText(fields["from"]), openEnd}
+		r = Range{p.readKey(fields["from"]), openEnd}
 	case "from to":
-		r = Range{p.readText(fields["from"]), p.readText(fields["to"])}
+		r = Range{p.readKey(fields["from"]), p.readKey(fields["to"])}
 		if r.End <= r.Key {
 			p.fail(item, "the range is empty, because its end is not after its beginning")
 		}
 	default:
-		p.fail(item, "a permission needs exactly one of prefix, key and from; only from can have a field to")
-	}
-	if r.Key == "" {
-		p.fail(item, `a key cannot be empty; for all keys, write prefix: ""`)
+		p.fail(item, "a permission needs exactly one of prefix, key, from and keys; only from can have a field to")
 	}
 	return r
+}
+
+// readKey is readText for a key or a prefix. An empty one usually comes from a template whose
+// variable is not set.
+func (p *parser) readKey(n *yaml.Node) string {
+	key := p.readText(n)
+	switch {
+	case key == "":
+		p.fail(n, "a key cannot be empty, and neither can a prefix; for all keys, write keys: all")
+	case strings.Contains(key, "*") && n.ShortTag() != binaryTag:
+		p.fail(n, "* is no wildcard; give the beginning of the keys as prefix, or write keys: all. "+
+			"If the keys do contain this character, write %s %s", binaryTag, binaryNode(key).Value)
+	}
+	return key
 }
 
 // ReadPassword returns the password of a source. A relative file is in dir. Line breaks at the
@@ -231,6 +314,9 @@ func (s Source) ReadPassword(dir string, getenv func(string) string) (string, er
 	if auth.ValidatePasswordLength(password) != nil || !utf8.ValidString(password) {
 		return "", &FileError{s.Line, fmt.Sprintf("the password in %s must be UTF-8 of at most 72 bytes", s)}
 	}
+	if strings.ContainsFunc(password, unicode.IsControl) {
+		return "", &FileError{s.Line, fmt.Sprintf("the password in %s has a line break or another control character", s)}
+	}
 	return password, nil
 }
 
@@ -254,18 +340,43 @@ func (s Set) Encode() ([]byte, error) {
 		role, list := s.Roles[name], &yaml.Node{Kind: yaml.SequenceNode}
 		for _, r := range role.ranges() {
 			fields := textNodes(append([]string{"access", role[r].String()}, r.fields()...)...)
+			for i, field := range fields {
+				if strings.Contains(field.Value, "*") {
+					fields[i] = binaryNode(field.Value) // see readKey
+				}
+			}
 			item := &yaml.Node{Kind: yaml.MappingNode, Style: yaml.FlowStyle, Content: fields}
 			list.Content = append(list.Content, item)
 		}
 		roles.Content = append(roles.Content, textNodes(name)[0], list)
 	}
 
+	top := &yaml.Node{Kind: yaml.MappingNode}
+	add := func(name string, value *yaml.Node) { top.Content = append(top.Content, textNodes(name)[0], value) }
+	if s.Authentication != Unsaid {
+		add("authentication", &yaml.Node{Kind: yaml.ScalarNode, Value: string(s.Authentication)})
+	}
+	add("users", users)
+	add("roles", roles)
+	if len(s.Revocations) > 0 {
+		revocations := &yaml.Node{Kind: yaml.MappingNode}
+		for _, name := range sortedNames(s.Revocations) {
+			at := s.Revocations[name].Format(time.RFC3339Nano)
+			revocations.Content = append(revocations.Content, textNodes(name, at)...)
+		}
+		add("revocations", revocations)
+	}
+
 	var out bytes.Buffer
-	encoder, names := yaml.NewEncoder(&out), textNodes("users", "roles")
+	encoder := yaml.NewEncoder(&out)
 	encoder.SetIndent(2)
-	err := encoder.Encode(&yaml.Node{Kind: yaml.MappingNode, Content: []*yaml.Node{names[0], users, names[1], roles}})
+	err := encoder.Encode(top)
 	err = errors.Join(err, encoder.Close())
 	return out.Bytes(), err
+}
+
+func binaryNode(text string) *yaml.Node {
+	return &yaml.Node{Kind: yaml.ScalarNode, Tag: binaryTag, Value: base64.StdEncoding.EncodeToString([]byte(text))}
 }
 
 // textNodes returns scalars that are read back as the same bytes.

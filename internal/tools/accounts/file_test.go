@@ -1,6 +1,7 @@
 package accounts
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -19,24 +20,35 @@ func mustParse(t *testing.T, text string) *File {
 func TestMistakesHaveTheirLine(t *testing.T) {
 	const role, user = "roles:\n  r:\n    - ", "users:\n  u:\n    "
 	for text, want := range map[string]string{
-		"user: {}":                                   `line 1: unknown field "user"`,
-		"users: [a]":                                 "line 1: expected entries",
-		"users:\n  a:\n  a:":                         `line 3: "a" is already in line 2`,
-		"users:\n  '':":                              "line 2: expected a text of 1 to",
-		"roles:\n  root: []":                         "line 2: the role \"root\" is reserved",
-		"roles:\n  dolmen-revoked/x: []":             "line 2: the role \"dolmen-revoked/x\" is reserved",
-		user + "password: hunter2":                   `line 3: unknown field "password"`,
-		user + "roles: a":                            "line 3: expected a list",
-		user + "roles: [a, a]":                       "line 3: the user has the role",
-		user + "{password-env: A, password-file: b}": "line 3: give either",
-		role + "{access: read, prefix: }":            "line 3: expected a text",
-		role + "{access: read, key: ''}":             "line 3: a key cannot be empty",
-		role + "{access: read}":                      "line 3: a permission needs",
-		role + "{access: read, key: a, prefix: a}":   "line 3: a permission needs",
-		role + "{access: read, from: b, to: a}":      "line 3: the range is empty",
-		role + "{access: all, key: a}":               "line 3: access must be",
-		role + "{key: a}":                            "line 3: access must be",
-		role + "&p {access: read, key: a}\n    - *p": "line 4: the role already has",
+		"user: {}":                                          `line 1: unknown field "user"`,
+		"users: [a]":                                        "line 1: expected entries",
+		"users:\n  a:\n  a:":                                `line 3: "a" is already in line 2`,
+		"users:\n  '':":                                     "line 2: expected a text of 1 to",
+		"roles:\n  root: []":                                "line 2: the role \"root\" is reserved",
+		"roles:\n  dolmen-revoked/x: []":                    "line 2: the role \"dolmen-revoked/x\" is reserved",
+		user + "password: hunter2":                          `line 3: unknown field "password"`,
+		user + "roles: a":                                   "line 3: expected a list",
+		user + "roles: [a, a]":                              "line 3: the user has the role",
+		user + "{password-env: A, password-file: b}":        "line 3: give either",
+		role + "{access: read, prefix: }":                   "line 3: expected a text",
+		role + "{access: read, key: ''}":                    "line 3: a key cannot be empty",
+		role + "{access: read}":                             "line 3: a permission needs",
+		role + "{access: read, key: a, prefix: a}":          "line 3: a permission needs",
+		role + "{access: read, from: b, to: a}":             "line 3: the range is empty",
+		role + "{access: all, key: a}":                      "line 3: access must be",
+		role + "{key: a}":                                   "line 3: access must be",
+		role + "&p {access: read, key: a}\n    - *p":        "line 4: the role already has",
+		role + "access: read\n      prefix: !internal/":     "line 4: YAML reads a word that begins with !",
+		role + "access: read\n      prefix: |":              "line 4: YAML reads | and >",
+		role + "access: read\n      prefix: >\n        /a/": "line 4: YAML reads | and >",
+		role + `{access: read, prefix: ""}`:                 "line 3: a key cannot be empty, and neither can a prefix; for all keys, write keys: all",
+		role + "{access: read, keys: /a/}":                  "line 3: the only value of keys is all",
+		role + "{access: read, prefix: /shop/*}":            "line 3: * is no wildcard",
+		role + "{access: read, key: /shop/*/a}":             "line 3: * is no wildcard",
+		"users:\n  <<: {roles: [root]}":                     "line 2: merge keys",
+		"users: &u {a: *u}":                                 "line 1: the file is nested too deeply",
+		"authentication: true":                              "line 1: authentication must be on or off",
+		"revocations:\n  a: yesterday":                      "line 2: expected the time",
 	} {
 		_, err := Parse(strings.NewReader(text))
 		require.ErrorAs(t, err, new(*FileError), text)
@@ -50,11 +62,32 @@ func TestMistakesHaveTheirLine(t *testing.T) {
 	}
 	_, err := Parse(strings.NewReader("users: {}\n---\nroles: {}"))
 	require.ErrorContains(t, err, "second document")
+	_, err = Parse(strings.NewReader("users: {}\n---\n---\nroles: {}"))
+	require.ErrorContains(t, err, "second document")
 	_, err = Parse(strings.NewReader("users: {}\nroles: a: b"))
 	require.ErrorContains(t, err, "line 2")
 }
 
-const readable = `users:
+func TestAliasesAreBounded(t *testing.T) {
+	share := func(permissions, roles int) string {
+		var text strings.Builder
+		text.WriteString("roles:\n  first: &shared\n")
+		for i := range permissions {
+			fmt.Fprintf(&text, "    - {access: read, key: k%d}\n", i)
+		}
+		for i := range roles {
+			fmt.Fprintf(&text, "  r%d: *shared\n", i)
+		}
+		return text.String()
+	}
+
+	require.Len(t, mustParse(t, share(20, 500)).Roles, 501)
+	_, err := Parse(strings.NewReader(share(500, 500)))
+	require.ErrorContains(t, err, "aliases expand too far")
+}
+
+const readable = `authentication: on
+users:
   app:
     roles: [app, empty]
   other:
@@ -63,12 +96,14 @@ const readable = `users:
     roles: [root]
 roles:
   app:
-    - {access: read, prefix: ""}
+    - {access: read, keys: all}
     - {access: readwrite, key: /app}
     - {access: write, prefix: /app/}
     - {access: read, from: a, to: c}
     - {access: read, from: z}
   empty: []
+revocations:
+  old: "2027-01-05T19:33:37.123456789Z"
 `
 
 func TestEncode(t *testing.T) {
@@ -92,6 +127,7 @@ func TestWithAccessTo(t *testing.T) {
 func FuzzEncode(f *testing.F) {
 	for _, text := range []string{
 		"a", "\xff\x00", "null", "~", "007", "true", "a: b", "a,b]", " a\n", "<<", "\x00", "é#", "2027-01-05",
+		"/a/*", "!a", "|", strings.Repeat("*", 200),
 		strings.Repeat("\xfe", 200),
 	} {
 		f.Add(text)
@@ -114,10 +150,11 @@ func FuzzEncode(f *testing.F) {
 func TestReadPassword(t *testing.T) {
 	dir := t.TempDir()
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "p"), []byte("\ufeff se cret \r\n\n"), 0o600))
-	variables := map[string]string{"SET": "secret", "LONG": strings.Repeat("x", 73)}
+	variables := map[string]string{"SET": "secret", "LONG": strings.Repeat("x", 73), "LINE": "secret\n"}
 	for source, want := range map[Source]string{
 		{File: "p"}: " se cret ", {File: filepath.Join(dir, "p")}: " se cret ", {Variable: "SET"}: "secret",
 		{File: "missing"}: "", {Variable: "UNSET"}: "", {Variable: "$SET"}: "", {Variable: "LONG"}: "",
+		{Variable: "LINE"}: "",
 	} {
 		password, err := source.ReadPassword(dir, func(name string) string { return variables[name] })
 		require.Equal(t, want, password)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -78,6 +79,7 @@ func NewPlan(have *Cluster, file *File, o Options) (Plan, error) {
 	}
 
 	p := &planner{Options: o, have: have, want: file.Set}
+	p.addRevocations()
 	p.addRoles()
 	p.addUsers()
 	additions := len(p.steps)
@@ -91,6 +93,9 @@ func NewPlan(have *Cluster, file *File, o Options) (Plan, error) {
 		return Plan{}, err
 	}
 	p.changePasswords()
+	if err := p.enableAuthentication(); err != nil {
+		return Plan{}, err
+	}
 	plan.Steps = p.steps
 	return plan, nil
 }
@@ -110,7 +115,7 @@ func (f *File) checkRoles(have *Cluster, prune bool) error {
 
 func (p *planner) checkAdministrators() error {
 	for _, name := range sortedNames(p.have.Users) {
-		mayBeCaller := name == p.Caller || p.Caller == "" && p.have.Enabled
+		mayBeCaller := name == p.Caller || p.Caller == "" && p.have.Authentication == On
 		if (name == auth.RootUser || mayBeCaller) && p.have.Users[name].isAdmin() && !p.want.Users[name].isAdmin() {
 			return fmt.Errorf("%w; add the user %s with the role root to the file", ErrLocksOut, quote(name))
 		}
@@ -120,6 +125,32 @@ func (p *planner) checkAdministrators() error {
 
 func (p *planner) add(text string, requests ...request) {
 	p.steps = append(p.steps, Step{text, requests})
+}
+
+// addRevocations comes first, so that no revoked certificate works for a user that the plan adds.
+// A revocation that the file lacks stays.
+func (p *planner) addRevocations() {
+	for _, name := range sortedNames(p.want.Revocations) {
+		r := auth.Revocation{Name: name, Time: p.want.Revocations[name]}
+		if last, found := p.have.Revocations[name]; found && !last.Before(r.Time) {
+			continue
+		}
+		text := "+ revocation of the certificates for " + quote(name) + " until " + r.Time.Format(time.RFC3339)
+		p.add(text, func(ctx context.Context, a clientv3.Auth) error { return errorOf(a.RoleAdd(ctx, r.Role())) })
+	}
+}
+
+// enableAuthentication comes last, because the caller may not have logged in. No plan turns
+// authentication off.
+func (p *planner) enableAuthentication() error {
+	if p.want.Authentication != On || p.have.Authentication == On {
+		return nil
+	}
+	if !p.want.Users[auth.RootUser].isAdmin() && !p.have.Users[auth.RootUser].isAdmin() {
+		return fmt.Errorf("%w: authentication needs the user root with the role root; add it to the file", ErrLocksOut)
+	}
+	p.add("+ authentication: on", func(ctx context.Context, a clientv3.Auth) error { return errorOf(a.AuthEnable(ctx)) })
+	return nil
 }
 
 func (p *planner) addRoles() {
@@ -248,7 +279,8 @@ func (p *planner) narrow(role string, r Range) []request {
 	return requests
 }
 
-// changePasswords comes last, and ends with the caller, who cannot log in again afterwards.
+// changePasswords follows the other changes of users, and ends with the caller, who cannot log in
+// again afterwards.
 func (p *planner) changePasswords() {
 	names := slices.Clone(p.Outdated)
 	if i := slices.Index(names, p.Caller); i >= 0 {

@@ -57,6 +57,7 @@ func accessOf(s Set, user, key string) (access Access) {
 // share their key, so a grant cannot replace them.
 const (
 	before = `
+authentication: off
 users: {u: {roles: [old, both]}, gone: {roles: [old]}}
 roles:
   old: [{access: readwrite, prefix: m/}, {access: write, key: swap}]
@@ -70,6 +71,7 @@ roles:
     - {access: read, from: t, to: tb}
     - {access: read, key: dropped}`
 	after = `
+authentication: off
 users: {u: {roles: [both, new]}}
 roles:
   new: [{access: readwrite, prefix: m/}, {access: read, key: swap}]
@@ -139,8 +141,8 @@ func TestReservedRolesAreHidden(t *testing.T) {
 }
 
 func TestRefusals(t *testing.T) {
-	have := &Cluster{Enabled: true, Set: mustParse(t,
-		"{users: {root: {roles: [root]}, ci: {roles: [root]}}, roles: {old: []}}").Set}
+	have := &Cluster{Set: mustParse(t,
+		"{authentication: on, users: {root: {roles: [root]}, ci: {roles: [root]}}, roles: {old: []}}").Set}
 	const onlyRoot = "users: {root: {roles: [root]}}"
 	for _, tc := range []struct {
 		text, caller string
@@ -209,6 +211,7 @@ func TestLargeFile(t *testing.T) {
 		name := fmt.Sprint("team", i)
 		s.Users[name], s.Roles[name] = User{Roles: []string{name}}, Role{prefixRange(name + "/"): ReadWrite}
 	}
+	s.Authentication = Off
 	text, err := s.Encode()
 	require.NoError(t, err)
 	f.apply(string(text), Options{})

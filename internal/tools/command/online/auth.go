@@ -54,8 +54,8 @@ func authExportCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "export",
 		Short: "Print all users, roles and permissions as YAML",
-		Long: `Prints the users and roles in the form that "dolmen auth apply" reads, without passwords or hashes.
-It needs an administrator, and works with etcd clusters too.
+		Long: `Prints the users, roles and revocations of certificates in the form that "dolmen auth apply" reads,
+without passwords or hashes. It needs an administrator, and works with etcd clusters too.
 
 In this command, --key names a key in the cluster. Give the private key of a client certificate in
 --cert-key or ETCDCTL_KEY.`,
@@ -74,7 +74,7 @@ In this command, --key names a key in the cluster. Give the private key of a cli
 				if err != nil {
 					return err
 				}
-				if !cluster.Enabled {
+				if cluster.Authentication == accounts.Off {
 					fmt.Fprintln(p.Stderr, authOffNote)
 				}
 				if isFiltered {
@@ -106,10 +106,25 @@ func takeCertificateKey(cmd *cobra.Command, environ []string) error {
 	return nil
 }
 
-const authOffNote = "Authentication is off, so every client can read and write all keys. " +
-	"To turn it on, run: dolmen ctl auth enable"
+const authOffNote = "Authentication is off, so every client can read and write all keys."
 
-// statusDrifted is the exit status of a dry run that has found differences.
+// describeAuthentication returns a note if authentication is off after a file is applied, or is not
+// as the file says. isDrift is true if the operator must act.
+func describeAuthentication(cluster, file accounts.Switch) (note string, isDrift bool) {
+	switch {
+	case cluster == accounts.On && file == accounts.Off:
+		return `Authentication is on, but the file says "authentication: off". This command never turns it off. ` +
+			"Correct the file, or run: dolmen ctl auth disable", true
+	case cluster == accounts.On || file == accounts.On:
+		return "", false
+	case file == accounts.Off:
+		return authOffNote + " The passwords of existing users are not compared.", false
+	}
+	return authOffNote + ` To enforce the file, add the line "authentication: on" to it. ` +
+		`To leave the cluster open, add "authentication: off".`, true
+}
+
+// statusDrifted is the exit status if the cluster does not agree with the file in the end.
 const statusDrifted = 3
 
 // applyCall is a call of "auth apply".
@@ -134,6 +149,7 @@ func authApplyCommand(p *command.Process) *cobra.Command {
 If the command is interrupted, run it again. It works with etcd clusters too. The file name - means
 standard input.
 
+  authentication: on
   users:
     root:
       roles: [root]
@@ -145,12 +161,16 @@ standard input.
       - {access: readwrite, prefix: /shop/}
       - {access: read, key: /config}
       - {access: write, from: a, to: b}
+    auditor:
+      - {access: read, keys: all}
 
-Only --prune takes anything away. Deleting a user also revokes its certificates from the cluster
-key. To compare a password, the command logs in as its user.
+Only --prune takes anything away, and it never removes a revocation. Deleting a user also revokes
+its certificates from the cluster key. To compare a password, the command logs in as its user. The
+command turns authentication on if the file says so, and never turns it off.
 
-Exit status: 0 if the cluster agrees with the file, 3 if --dry-run has found changes to make, 1 after
-a failure, and 2 for wrong arguments.`,
+Exit status: 0 if the cluster agrees with the file, 1 after a failure, and 2 for wrong arguments. It
+is 3 if --dry-run has found changes to make, if authentication is off and the file does not say
+"authentication: off", or if it is on and the file does.`,
 		Example: "  dolmen auth apply access.yaml\n  dolmen auth apply access.yaml --prune --yes\n" +
 			"  dolmen auth apply access.yaml --prune --dry-run --keep-passwords",
 		Args: command.OneArgument("file"),
@@ -162,13 +182,13 @@ a failure, and 2 for wrong arguments.`,
 				return newFailure(fmt.Errorf("%s: %w\nNothing was changed", c.name, err))
 			}
 
-			changes := 0
+			isDrift := false
 			err := withAccounts(cmd, p, func(access *remote.Access, client *accounts.Client) (err error) {
 				c.client = client
-				changes, err = c.run(cmd, access)
+				isDrift, err = c.run(cmd, access)
 				return err
 			})
-			if err == nil && c.dryRun && changes > 0 {
+			if err == nil && isDrift {
 				return command.NewExitError(statusDrifted, nil)
 			}
 			return newFailure(err)
@@ -207,19 +227,20 @@ type applyRecord struct {
 	DryRun  bool     `json:"dry_run,omitempty"`
 }
 
-// run shows the plan, applies it unless this is a dry run, and returns the number of its steps.
-func (c *applyCall) run(cmd *cobra.Command, access *remote.Access) (changes int, err error) {
+// run shows the plan, and applies it unless this is a dry run. isDrift is true if the cluster does
+// not agree with the file afterwards.
+func (c *applyCall) run(cmd *cobra.Command, access *remote.Access) (isDrift bool, err error) {
 	ctx, messages := cmd.Context(), c.format.Messages(c.Process)
 	cluster, err := c.client.Read(ctx)
 	if err != nil {
-		return 0, err
+		return false, err
 	}
 	plan, err := c.makePlan(ctx, access, cluster)
 	if errors.As(err, new(*accounts.FileError)) {
 		err = fmt.Errorf("%s: %w", c.name, err)
 	}
 	if err != nil {
-		return 0, fmt.Errorf("%w\nNothing was changed", err)
+		return false, fmt.Errorf("%w\nNothing was changed", err)
 	}
 
 	record := applyRecord{Changes: printSteps(messages, plan.Steps), DryRun: c.dryRun}
@@ -236,19 +257,21 @@ func (c *applyCall) run(cmd *cobra.Command, access *remote.Access) (changes int,
 	default:
 		if !c.yes {
 			if err := askConfirmation(messages, cmd.InOrStdin()); err != nil {
-				return 0, err
+				return false, err
 			}
 		}
 		apply := func(ctx context.Context) error { return c.apply(ctx, cluster, plan) }
 		if err := c.RunOrExplain(ctx, command.InterruptedHalfway, apply); err != nil {
-			return 0, err
+			return false, err
 		}
 		text = fmt.Sprintf("Changes made: %d.\n", len(plan.Steps))
 	}
-	if !cluster.Enabled {
-		fmt.Fprintln(c.Stderr, authOffNote+"\nUntil then, the passwords of existing users are not compared.")
+
+	note, isDrift := describeAuthentication(cluster.Authentication, c.file.Authentication)
+	if note != "" {
+		fmt.Fprintln(c.Stderr, note)
 	}
-	return len(plan.Steps), c.format.Print(c.Stdout, record, text)
+	return isDrift || (c.dryRun && len(plan.Steps) > 0), c.format.Print(c.Stdout, record, text)
 }
 
 // indented indents each line, which must come in one Write.
@@ -295,15 +318,21 @@ func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accoun
 			return accounts.Plan{}, err
 		}
 		o.Passwords[name] = password
-		if exists && have.Enabled {
+		if exists {
 			existing[name] = password
 		}
 	}
 
 	var err error
-	if o.Outdated, err = c.client.FindOutdated(ctx, existing); err != nil {
-		return accounts.Plan{}, err
+	switch {
+	case have.Authentication == accounts.On:
+		if o.Outdated, err = c.client.FindOutdated(ctx, existing); err != nil {
+			return accounts.Plan{}, err
+		}
+	case c.file.Authentication == accounts.On: // no login can compare them yet, and they are about to count
+		o.Outdated = slices.Sorted(maps.Keys(existing))
 	}
+
 	for name := range have.Users {
 		if _, stays := c.file.Users[name]; !stays {
 			if c.revokers, err = findRevokers(ctx, a); err != nil {

@@ -2,6 +2,7 @@ package online
 
 import (
 	"crypto/tls"
+	"fmt"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -9,10 +10,12 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
@@ -41,8 +44,9 @@ func TestAuthApply(t *testing.T) {
 	run(t, at, command.StatusUsage, "auth", "apply", "-")
 	require.EqualValues(t, 1, revision())
 
-	_, errs = run(t, at, command.StatusOK, "auth", "apply", file, "--yes")
-	require.Contains(t, errs, "Authentication is off")
+	_, errs = run(t, at, statusDrifted, "auth", "apply", file, "--yes")
+	require.Regexp(t, `Authentication is off.*"authentication: on".*"authentication: off"`, errs)
+	run(t, at, statusDrifted, "auth", "apply", file, "--dry-run")
 	_, err := client.AuthEnable(t.Context())
 	require.NoError(t, err)
 	before := revision()
@@ -70,6 +74,77 @@ func TestAuthApply(t *testing.T) {
 	require.Contains(t, out, "only --prune removes:\n  - user shop\n  - role shop\n")
 	_, errs = run(t, at, command.StatusFailed, "revoke", "shop", "--user=root:c")
 	require.Contains(t, errs, errNoRevoker.Error())
+}
+
+func TestAuthApplyAuthentication(t *testing.T) {
+	m, client := startMember(t, "--bcrypt-cost=4")
+	at, dir := m.Endpoints()[0], t.TempDir()
+	apply := func(status int, password, text string, flags ...string) string {
+		t.Helper()
+		servertest.WriteFile(t, dir, "root", []byte(password))
+		file := servertest.WriteFile(t, dir, "access.yaml", []byte(text))
+		out, errs := run(t, at, status, append([]string{"auth", "apply", file, "--yes"}, flags...)...)
+		return out + errs
+	}
+	const root = "\nusers: {root: {roles: [root], password-file: root}}"
+
+	require.Contains(t, apply(command.StatusFailed, "", "authentication: on"), "needs the user root")
+	apply(command.StatusOK, "first", "authentication: off"+root)
+	apply(statusDrifted, "second", "authentication: on"+root, "--dry-run")
+	change(t, client, "open", "still")
+
+	// The password that counts from now on is that of the file.
+	require.Contains(t, apply(command.StatusOK, "second", "authentication: on"+root), "+ authentication: on\n")
+	require.Contains(t, apply(statusDrifted, "second", "authentication: off"+root, "--user=root:second"),
+		"never turns it off")
+	_, err := client.Get(t.Context(), "open")
+	require.ErrorIs(t, err, rpctypes.ErrUserEmpty)
+}
+
+// TestRevocationEndsOnlyByUnrevoke: neither a role's deletion nor a file lifts a revocation, and
+// "certs unrevoke" revives no earlier certificate.
+func TestRevocationEndsOnlyByUnrevoke(t *testing.T) {
+	m, client := startMember(t)
+	at, dir := m.Endpoints()[0], t.TempDir()
+	write := func(name, text string) string { return servertest.WriteFile(t, dir, name, []byte(text)) }
+	content, err := certs.NewClusterKey(time.Now())
+	require.NoError(t, err)
+	key, err := certs.ReadClusterKey(write("cluster.key", string(content)))
+	require.NoError(t, err)
+	issued := time.Now().Add(-time.Hour).UTC()
+	files, err := key.IssueClient("app", "app", issued, time.Time{})
+	require.NoError(t, err)
+	keep := "--keep=" + write("app.crt", string(files.Cert))
+	requireRevokedAt := func(want time.Time) {
+		t.Helper()
+		list, err := client.RoleList(t.Context())
+		require.NoError(t, err)
+		require.Equal(t, []string{auth.Revocation{Name: "app", Time: want}.Role()}, list.Roles)
+	}
+
+	// A file carries the revocation. One without it, or with an earlier one, changes nothing.
+	revoked := issued.Add(time.Minute)
+	file := "authentication: off\nusers: {}\nroles: {}\n"
+	carrying := file + fmt.Sprintf("revocations:\n  app: %q\n", revoked.Format(time.RFC3339Nano))
+	run(t, at, command.StatusOK, "auth", "apply", write("access.yaml", carrying), "--yes")
+	out, _ := run(t, at, command.StatusOK, "auth", "export")
+	require.Equal(t, carrying, out)
+	for _, text := range []string{file, file + "revocations: {app: 2001-01-01T00:00:00Z}"} {
+		run(t, at, command.StatusOK, "auth", "apply", write("access.yaml", text), "--prune", "--dry-run")
+	}
+
+	_, err = client.RoleDelete(t.Context(), auth.Revocation{Name: "app", Time: revoked}.Role())
+	require.ErrorContains(t, err, "dolmen certs unrevoke")
+	run(t, at, command.StatusUsage, "unrevoke", "app")
+	run(t, at, command.StatusFailed, "unrevoke", "other", keep)
+	run(t, at, command.StatusFailed, "unrevoke", "app", "--keep="+write("ca.crt", string(files.CA)))
+	requireRevokedAt(revoked)
+
+	for _, want := range []string{"work again", "is not revoked"} {
+		out, _ = run(t, at, command.StatusOK, "unrevoke", "app", keep)
+		require.Contains(t, out, want)
+		requireRevokedAt(issued.Add(-time.Nanosecond))
+	}
 }
 
 // TestRevokeReachesStandby: a revocation holds at the standby, also after a failover.
@@ -119,7 +194,7 @@ func TestRevokeReachesStandby(t *testing.T) {
 		"--cacert="+servertest.WriteFile(t, dir, "ca.crt", files.CA),
 		"--cert="+servertest.WriteFile(t, dir, "app.crt", files.Cert),
 		"--cert-key="+servertest.WriteFile(t, dir, "app.key", files.Key))
-	require.Equal(t, "users: {}\nroles: {}\n", out)
+	require.Contains(t, out, "authentication: off\nusers: {}\nroles: {}\nrevocations:\n  app: ")
 }
 
 // TestAskRevokers: etcd and version 1.4 ignore revocations, and the fastest clock counts.
