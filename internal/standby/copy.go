@@ -97,7 +97,7 @@ func (s *session) replaceData(ctx context.Context, p *position) error {
 		return s.CheckRoomOfOthers(ctx, int64(chunks-1)*site.ChunkBytes)
 	})
 	if err == nil {
-		err = s.install(ctx, chunks, installCopy(p))
+		err = s.install(ctx, chunks, installCopy(p, s.revision()))
 	}
 	if err != nil {
 		return err

@@ -59,7 +59,8 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o protocol.SiteOr
 		saved.Stopped = r.Following.Stopped
 	}
 	// A revision may still arrive, so Fork is a lower bound.
-	if err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, beginDrill(s.revision(), saved)); err != nil {
+	step := beginDrill(s.revision(), s.State.Users().Revision(), saved)
+	if err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, step); err != nil {
 		if errors.Is(err, site.ErrOutdated) {
 			s.removeSaved(saved)
 		}

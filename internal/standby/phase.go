@@ -113,20 +113,32 @@ func moveOther(endpoints []string, flag string) transition {
 // follow makes the site a standby that replaces its data by that of the source at p.
 func follow(source site.Address, p *position) transition {
 	return transition{change: func(r *site.Record, now time.Time) {
+		var discarded site.Discarded
+		if r.Role == site.Drill {
+			discarded.Fork = r.Fork
+		} else if r.Following.NeedsCopy { // the drill's data may still be here
+			discarded = r.Following.Discarded
+		}
+
 		setRole(r, site.Standby, now)
 		r.Other, r.Siblings, r.Aside, r.Following.NeedsCopy = source, nil, "", true
+		r.Following.Discarded = discarded
 		if p.role() == site.Primary {
 			r.Epoch = max(p.Record.Epoch, r.Canceled)
 		}
 	}}
 }
 
-// installCopy accompanies a copy of a source that has had the position p before.
-func installCopy(p *position) transition {
+// installCopy accompanies a copy of a source that has had the position p before. replaced is the
+// last revision of the data that the copy replaces.
+func installCopy(p *position, replaced int64) transition {
 	from := []phase{empty, copying, following, yielded, claiming, switching, canceled}
 	return transition{from: from, change: func(r *site.Record, now time.Time) {
 		adoptPosition(r, p, now)
 		if r.Following.NeedsCopy {
+			if d := &r.Following.Discarded; d.Fork != 0 {
+				d.Last, d.Copied = replaced, p.Revision
+			}
 			r.Lineage++
 			r.Fork, r.JumpedTo, r.BeforeDrill = 0, 0, nil
 		}
@@ -284,7 +296,7 @@ func resume(id string, epoch uint64) transition {
 
 // beginDrill makes a standby writable. fork is one of its revisions, and saved is nil if it could
 // not save its data.
-func beginDrill(fork int64, saved *site.SavedData) transition {
+func beginDrill(fork int64, users uint64, saved *site.SavedData) transition {
 	return transition{
 		from:     []phase{following, claiming, yielded, diverged},
 		requires: func(r *site.Record) bool { return !r.Following.NeedsCopy },
@@ -293,7 +305,7 @@ func beginDrill(fork int64, saved *site.SavedData) transition {
 				r.Fork = fork
 			}
 			setRole(r, site.Drill, now)
-			r.BeforeDrill = saved
+			r.BeforeDrill, r.Following.SourceUsers = saved, users
 		},
 	}
 }

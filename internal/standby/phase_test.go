@@ -54,7 +54,7 @@ func TestTransitions(t *testing.T) {
 	}{
 		"found":  {found(nil, ""), "none>empty"},
 		"follow": {follow(a, writing), "none primary empty " + withData + ">copying"},
-		"installCopy": {installCopy(writing),
+		"installCopy": {installCopy(writing, 1),
 			"empty copying following yielded>following, claiming, switching, canceled"},
 		"observe": {observe(&site.Following{IsSwitching: true, Claimed: 2}, writing),
 			"following yielded claiming switching canceled>following"},
@@ -82,7 +82,7 @@ func TestTransitions(t *testing.T) {
 		"resume another epoch": {resume("A", 2), ""},
 		"resume for another":   {resume("C", 1), ""},
 
-		"beginDrill":   {beginDrill(5, nil), "following claiming yielded diverged>drill"},
+		"beginDrill":   {beginDrill(5, 1, nil), "following claiming yielded diverged>drill"},
 		"beginRewind":  {beginRewind(), "drill copying diverged>diverged"},
 		"finishRewind": {finishRewind(5), "diverged>following"},
 		"forcePromote": {forcePromote(5, 1000), withData + ">primary"},

@@ -89,6 +89,8 @@ func (s *Site) lead(ctx context.Context, t tenure) {
 			err = l.update(ctx, t, anyRevision, moveOther(s.Flags.Standby.Endpoints(), s.flag()))
 		case r.SharesLeases():
 			l.tendOldEtcd(ctx)
+		case r.Role == site.Drill:
+			l.followUsers(ctx)
 		case r.Role != site.Standby || phaseOf(r) == diverged:
 			return
 		case phaseOf(r) == empty:

@@ -274,8 +274,8 @@ func (s *Stream) nextLaggard() *watcher {
 // have no events for the watch.
 func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error) {
 	current, compactedRev := s.hub.history.Revisions()
-	if from < compactedRev {
-		r, ok = s.endCompacted(w, compactedRev)
+	if oldest := max(compactedRev, w.compactedAt); from < oldest {
+		r, ok = s.endCompacted(w, oldest)
 		return r, ok, nil
 	}
 

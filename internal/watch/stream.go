@@ -44,6 +44,10 @@ type CreateRequest struct {
 
 	// ProgressNotify requests periodic responses without events while there are no events.
 	ProgressNotify bool
+
+	// CompactedAt, if not 0, ends the watch as if a compaction at this revision had removed its
+	// start. It must be above StartRevision.
+	CompactedAt int64
 }
 
 // Response is a response to the client. Its events are shared and immutable.
@@ -276,7 +280,7 @@ func (s *Stream) Create(ctx context.Context, req CreateRequest) error {
 
 	w := &watcher{
 		stream: s, id: req.ID, span: span, startRevision: req.StartRevision,
-		prevKV: req.PrevKV, fragment: req.Fragment, notify: req.ProgressNotify,
+		prevKV: req.PrevKV, fragment: req.Fragment, notify: req.ProgressNotify, compactedAt: req.CompactedAt,
 	}
 	if req.NoPut {
 		w.filter |= filterPut
@@ -367,7 +371,7 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 
 	// A start revision of 0 means the revision after the current one.
 	startsInPast := w.startRevision != 0 && w.startRevision <= current
-	if startsInPast {
+	if startsInPast || w.compactedAt != 0 {
 		s.mu.isReplaying = true
 		s.startCatchUp(w, w.startRevision)
 		return
@@ -381,8 +385,8 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 // Range is the keys of a watch, in the form of a CreateRequest.
 type Range struct{ Key, End []byte }
 
-// Ranges returns the ranges of the watches that can still get events, by ascending watch ID.
-func (s *Stream) Ranges() (ranges []Range) {
+// openWatchers returns the watchers that can still get events, by ascending ID.
+func (s *Stream) openWatchers() []*watcher {
 	s.mu.Lock()
 	watchers := make([]*watcher, 0, len(s.mu.watchers))
 	for _, w := range s.mu.watchers {
@@ -393,7 +397,20 @@ func (s *Stream) Ranges() (ranges []Range) {
 	s.mu.Unlock()
 
 	slices.SortFunc(watchers, func(a, b *watcher) int { return cmp.Compare(a.id, b.id) })
-	for _, w := range watchers {
+	return watchers
+}
+
+// IDs returns the IDs of the watches that can still get events, in ascending order.
+func (s *Stream) IDs() (ids []int64) {
+	for _, w := range s.openWatchers() {
+		ids = append(ids, w.id)
+	}
+	return ids
+}
+
+// Ranges returns the ranges of the watches that can still get events, by ascending watch ID.
+func (s *Stream) Ranges() (ranges []Range) {
+	for _, w := range s.openWatchers() {
 		r := Range{Key: []byte(w.span.lo)}
 		if w.span.open {
 			r.End = []byte{0} // no upper limit

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -14,6 +15,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/site"
+	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
 // Site is the member's part in one of two sites. *standby.Site implements and documents it.
@@ -125,5 +127,42 @@ func (s *Services) admitWatchStream(ctx context.Context, endStream func(error)) 
 	if err := s.checkStandbyReader(ctx, v); err != nil {
 		return nil, err
 	}
-	return context.AfterFunc(watches, func() { endStream(errSiteChanged) }), nil
+
+	lineage := v.Site.Lineage
+	return context.AfterFunc(watches, func() {
+		if now, _ := s.readSite(ctx); now.Following.NeedsCopy || now.Lineage != lineage {
+			endStream(errHistoryReplaced)
+		} else {
+			endStream(errSiteChanged)
+		}
+	}), nil
+}
+
+// errHistoryReplaced is errSiteChanged for watches that must not be resumed.
+var errHistoryReplaced = fmt.Errorf("another history replaces the data: %w", errSiteChanged)
+
+// readSite returns the record of the site, and the current revision. Both are zero if the member
+// stops.
+func (s *Services) readSite(ctx context.Context) (*site.Record, int64) {
+	v, err := s.member.Read(ctx, localRead)
+	if err != nil {
+		return &site.Record{}, 0
+	}
+	defer v.Release()
+	return v.Site, v.KV.CurrentRevision()
+}
+
+// endAsCompacted tells the client that all watches of a stream are compacted, so that it reads its
+// keys again. The stream's responses must have ended.
+func (s *Services) endAsCompacted(call pb.Watch_WatchServer, stream *watch.Stream) {
+	ids := stream.IDs()
+	stream.Close()
+	_, current := s.readSite(call.Context())
+	for _, id := range ids {
+		if call.Send(&pb.WatchResponse{
+			Header: s.responseHeader(noRevision), WatchId: id, Canceled: true, CompactRevision: current + 1,
+		}) != nil {
+			return // the client is gone
+		}
+	}
 }

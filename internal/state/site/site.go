@@ -156,6 +156,41 @@ type Following struct {
 	Stopped string `json:"stopped,omitempty"`
 
 	Mark Mark `json:"mark,omitzero"`
+
+	// Discarded has the revisions of the last drill.
+	Discarded Discarded `json:"discarded,omitzero"`
+
+	// SourceUsers is set only in a drill. It is the last auth revision of the source whose changes
+	// the drill has taken over, or 0.
+	SourceUsers uint64 `json:"source_users,omitempty"`
+}
+
+// Discarded describes revisions that clients have seen in a drill, and that a copy of the source has
+// replaced. The source uses the same numbers for other changes.
+type Discarded struct {
+	// Fork is the last revision that the drill shares with the source, and Last is the drill's last.
+	Fork int64 `json:"fork"`
+	Last int64 `json:"last"`
+	// Copied is a revision that the copy has had from the beginning.
+	Copied int64 `json:"copied"`
+}
+
+// CompactedAt returns 0 if a watch may start at a revision, and otherwise the revision of the
+// compaction that its client is told. current is the site's revision.
+//
+// A watch that resumes after a revision of the drill would miss the source's changes up to there.
+// But a client that has read the copy resumes after a revision from Copied to current, and must not
+// be refused.
+func (d Discarded) CompactedAt(start, current int64) int64 {
+	switch seen := start - 1; {
+	case seen <= d.Fork || seen > d.Last:
+		return 0
+	case seen < d.Copied:
+		return min(d.Copied, d.Last+1) + 1
+	case seen > current:
+		return d.Last + 2
+	}
+	return 0
 }
 
 // Mark is a position that the source has had. A later position must continue it.

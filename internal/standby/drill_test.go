@@ -1,0 +1,93 @@
+package standby_test
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
+)
+
+// TestWatchesAfterDrill: the source has used the drill's revisions for other changes. A watch that
+// has seen the drill's must not go on after them.
+func TestWatchesAfterDrill(t *testing.T) {
+	slowtest.Skip(t)
+	const drillWrites = 10
+	for _, sourceWrites := range []int{5, drillWrites, 15} {
+		t.Run(fmt.Sprint(sourceWrites, " writes at the source"), func(t *testing.T) {
+			a := startCluster(t, 1)
+			fork := a.put("k", "shared")
+			b := startCluster(t, 1, a.asSource())
+			watchAfter := func(revision int64) clientv3.WatchChan {
+				return b.logIn("root").Watch(b.ctx(), "k", clientv3.WithRev(revision+1))
+			}
+			open := watchAfter(fork)
+
+			b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "in a drill")
+			for range drillWrites {
+				b.put("k", "drill")
+				require.Len(t, (<-open).Events, 1)
+			}
+			for range sourceWrites {
+				a.put("k", "real")
+			}
+			b.obeys(protocol.SiteFollow, protocol.SiteOrder{}, "")
+			b.awaitEqual(a)
+
+			require.ErrorIs(t, new(<-open).Err(), rpctypes.ErrCompacted)
+			if sourceWrites != drillWrites { // a client that was not connected at the end of the drill
+				require.ErrorIs(t, new(<-watchAfter(fork+drillWrites)).Err(), rpctypes.ErrCompacted)
+			}
+
+			// Watches from before the drill, and from after a new list, get everything.
+			require.Len(t, (<-watchAfter(fork)).Events, sourceWrites)
+			listed := must(b.Get(b.ctx(), "k")).Header.Revision
+			a.put("k", "next")
+			b.awaitEqual(a)
+			require.Len(t, (<-watchAfter(listed)).Events, 1)
+		})
+	}
+}
+
+// TestDrillFollowsUsers: what the source withdraws ends in the drill, whose own users stay.
+func TestDrillFollowsUsers(t *testing.T) {
+	slowtest.Skip(t)
+	for _, isEtcd := range []bool{false, true} {
+		t.Run(fmt.Sprint("etcd=", isEtcd), func(t *testing.T) {
+			a := startCluster(t, 1)
+			for _, name := range []string{"deleted", "demoted", "narrowed", "changed"} {
+				a.addUser(name)
+			}
+			a.enableUsers()
+			b := startCluster(t, 1, newLine(a, isEtcd).asSource())
+			b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "in a drill")
+			b.addUser("own")
+			mayRead := func(c *clientv3.Client) bool {
+				_, err := c.Get(b.ctx(), "k")
+				return err == nil
+			}
+			withdraw := func(user string, change func()) {
+				t.Helper()
+				client := b.logIn(user)
+				require.True(t, mayRead(client), user)
+				change()
+				b.eventually(func(c *assert.CollectT) { assert.False(c, mayRead(client), user) })
+			}
+
+			withdraw("deleted", func() { must(a.UserDelete(a.ctx(), "deleted")) })
+			withdraw("narrowed", func() { must(a.RoleRevokePermission(a.ctx(), "narrowed", "a", "z")) })
+			if !isEtcd {
+				withdraw("changed", func() { must(a.UserChangePassword(a.ctx(), "changed", "other")) })
+			}
+			withdraw("demoted", func() { must(a.UserRevokeRole(a.ctx(), "demoted", "demoted")) })
+
+			require.True(t, mayRead(b.logIn("app")))
+			require.True(t, mayRead(b.logIn("own")))
+		})
+	}
+}
