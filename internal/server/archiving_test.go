@@ -175,6 +175,7 @@ func TestStartWithoutBackupFiles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, disk := quietConfig(t, config.EngineMemory), newCrashDisk(config.EngineMemory)
 		cfg.Backup.To, cfg.Backup.S3.Endpoint, cfg.Backup.S3.CAFile = "s3://bucket/prefix", server.URL, missing
+		cfg.IgnoreExistingBackup = true // a founder would wait for the target
 		m, err := openOn(t, cfg, zaptest.NewLogger(t), disk)
 		require.NoError(t, err)
 		<-m.Ready()

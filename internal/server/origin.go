@@ -41,8 +41,9 @@ type origin struct {
 func withBackup(s start.Starter, backup func() *live.Backup) start.Starter {
 	calls := storage.NewCalls(1, func() {}) // the starter reports the errors
 	s.HasBackup = func(ctx context.Context) (bool, error) {
-		if len(s.Config.Standby.Endpoints()) > 0 {
-			return false, nil // a standby never serves an empty store, and may share its source's target
+		// A standby never serves an empty store, and may share its source's target.
+		if s.Config.IgnoreExistingBackup || len(s.Config.Standby.Endpoints()) > 0 {
+			return false, nil
 		}
 		return archiving.HasBackup(ctx, backup(), calls)
 	}

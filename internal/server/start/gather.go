@@ -51,9 +51,7 @@ type gathering struct {
 
 	calls callLog
 
-	// waits is the last logged reason to wait, and logged is the time of that line.
-	waits  string
-	logged time.Time
+	waits waitLog
 }
 
 // ReadCandidate returns the Candidate of this machine. It is zero unless the member was started
@@ -169,7 +167,7 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 		// Until then the reason to wait may be wrong, so it is not logged.
 		isNewCaller := func(c Caller) bool { return !slices.Contains(plan.asked, c.URL) }
 		if !slices.ContainsFunc(plan.next.Callers, isNewCaller) {
-			g.logWait(wait, cause)
+			g.waits.report(g.Logger, wait, cause)
 		}
 
 		if !deadline.Sleep(ctx, interval) {
@@ -221,7 +219,7 @@ func (g *gathering) planRound(ctx context.Context) (plan roundPlan, err error) {
 	switch {
 	case err != nil:
 		plan.next = g.candidate
-		plan.outlook = Outlook{Wait: "the backup, which can have the data of an earlier cluster: " + err.Error()}
+		plan.outlook = Outlook{Wait: explainSilentBackup(err)}
 	case hasBackup:
 		plan.next = g.candidate
 		plan.outlook = Outlook{Wait: g.explainBackup(founders)}
@@ -341,8 +339,8 @@ func (g *gathering) explainBackup(founders []Founder) string {
 		"--expect", strconv.Itoa(len(join)), "--initial-advertise-peer-urls", own.URL)
 	return fmt.Sprintf("an operator: no machine of --join has data, but %s has the backup of a cluster. If that is "+
 		"this one, and no disk is missing, stop all machines, move %s away and run here: %s; the first machine prints "+
-		"the --at to use on all machines instead of latest; to found another cluster, set --backup-to only when it runs",
-		g.Config.Backup.To, g.Config.DataDir, restore)
+		"the --at to use on all machines instead of latest; %s",
+		g.Config.Backup.To, g.Config.DataDir, restore, foundAnywayAdvice)
 }
 
 // askMachines asks the machines at the addresses for their states, in parallel. Each address
@@ -395,14 +393,21 @@ func explainFailures(wait string, failures map[string]error) (string, error) {
 	return wait, nil
 }
 
-// logWait logs the reason to wait, if it has changed or was logged long ago. cause may be nil. A
+// waitLog logs why a machine without data waits.
+type waitLog struct {
+	// last is the last logged reason, and logged is the time of that line.
+	last   string
+	logged time.Time
+}
+
+// report logs the reason to wait, if it has changed or was logged long ago. cause may be nil. A
 // new cause does not count as a change, because its text can contain ports and times.
-func (g *gathering) logWait(why string, cause error) {
-	if why == g.waits && time.Since(g.logged) < waitLogInterval {
+func (w *waitLog) report(lg *zap.Logger, why string, cause error) {
+	if why == w.last && time.Since(w.logged) < waitLogInterval {
 		return
 	}
-	g.waits, g.logged = why, time.Now()
-	g.Logger.Info("this machine belongs to no cluster yet, and waits", zap.String("for", why), zap.Error(cause),
+	w.last, w.logged = why, time.Now()
+	lg.Info("this machine belongs to no cluster yet, and waits", zap.String("for", why), zap.Error(cause),
 		telemetry.WaitsFor(why))
 }
 

@@ -10,8 +10,10 @@
 // # No second cluster
 //
 //   - Machines with --join found a cluster by a two-phase commit (Candidate). They do so only if no
-//     member of a cluster calls them (--ignore-cluster exempts one), and the backup has no cluster.
-//     So members also call the machines of their --join that are no members.
+//     member of a cluster calls them (--ignore-cluster exempts one). So members also call the
+//     machines of their --join that are no members.
+//   - No machine founds a cluster while the target of the backup has one, or does not answer
+//     (--ignore-existing-backup).
 //   - A member without data exchanges no raft messages until enough others have confirmed that it
 //     never ran (decide.go).
 //   - --force-new-cluster first compares the member with the archive, if it can reach one. That
@@ -191,6 +193,13 @@ func (s Starter) createCluster(ctx context.Context, flags config.InitialCluster)
 	in := intent{InitialCluster: flags, id: membership.ClusterID(flags.Members), strangers: map[uint64]bool{}}
 	if err := s.checkNewCluster(ctx, in); err != nil {
 		return Result{}, err
+	}
+
+	// With --join, gather has looked at the backup before it has agreed to the cluster.
+	if s.Config.Backup.To != "" && len(s.Config.Join) == 0 {
+		if err := s.awaitNoBackup(ctx, in); err != nil {
+			return Result{}, err
+		}
 	}
 
 	result.InitialMembers = flags.Members
