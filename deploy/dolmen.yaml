@@ -501,9 +501,9 @@ peer-transport-security:
 #backup-full-every: 6h0m0s
 
 # Retention period for point-in-time recovery, as in 30d; 0 keeps everything. Members delete expired data when
-# they take a full snapshot, if their credentials allow deletes. Always give a unit, because a plain 30 would
-# mean 30 seconds. If a plain number amounts to less than a day, the members keep everything. Dolmen only.
-# Changes while running.
+# they take a full snapshot, if their credentials allow deletes. The longest period among the members counts,
+# and a shorter one takes effect after a week. Always give a unit. A period below an hour keeps everything, and
+# so does a plain number of seconds below a day. Dolmen only. Changes while running.
 #backup-keep: 720h0m0s
 
 # Interval between test restores, which restore the archive and compare the result with the members' data.

@@ -18,7 +18,8 @@ func TestBackupKeepWithoutUnit(t *testing.T) {
 		"86399":   {0, "86399"},
 		"2592000": {0, "2592000"}, // 30 days in seconds, but so large a number counts nanoseconds
 		"86400":   {24 * time.Hour, "24h0m0s"},
-		"30s":     {30 * time.Second, "30s"},
+		"1m":      {0, "1m0s"}, // may mean a month
+		"1h":      {time.Hour, "1h0m0s"},
 		"0":       {0, "0s"},
 		"-1":      {-time.Second, "-1s"}, // validation refuses it
 	} {
@@ -29,6 +30,7 @@ func TestBackupKeepWithoutUnit(t *testing.T) {
 			require.NoError(t, value.Set(text))
 			require.Equal(t, want.keep, cfg.Backup.Keep)
 			require.Equal(t, want.shown, value.String(), "a reload and cluster replace parse this again")
+			require.Equal(t, want.keep, ParseReportedKeep(want.shown))
 		})
 	}
 }

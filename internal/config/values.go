@@ -141,7 +141,8 @@ func (v durationValue) String() string {
 }
 
 // keepValue is the value of --backup-keep. Numbers without a unit mean days or hours in related
-// settings. So one that would keep less than a day keeps all, and the member asks for a unit.
+// settings. So one that would keep less than a day keeps all, and the member asks for a unit. The
+// same holds for any period below an hour, because 1m may mean a month.
 type keepValue struct{ p *live.Backup }
 
 // Set implements flag.Value.
@@ -155,8 +156,20 @@ func (v keepValue) Set(text string) error {
 	number := trimQuotes(text)
 	if _, err := strconv.ParseFloat(number, 64); err == nil && 0 < d && d < 24*time.Hour {
 		v.p.Keep, v.p.KeepWithoutUnit = 0, number
+	} else if 0 < d && d < time.Hour {
+		v.p.Keep, v.p.KeepWithoutUnit = 0, d.String()
 	}
 	return nil
+}
+
+// ParseReportedKeep returns the retention period for the --backup-keep that another member reports,
+// which is empty for the default. It returns 0, which keeps everything, for an unknown form.
+func ParseReportedKeep(text string) time.Duration {
+	b := Default().Backup
+	if text != "" && (keepValue{&b}).Set(text) != nil {
+		return 0
+	}
+	return b.Keep
 }
 
 func (v keepValue) String() string {

@@ -42,9 +42,16 @@ func backupProblems() []Problem {
 		found: isAbove("dolmen_backup_beside_data", 0),
 	}, {
 		Key: "backup-keep-unit", Severity: Note, Page: backupPage,
-		Sentence: "--backup-keep of {member} has no unit, so it removes nothing from the backup",
-		Advice:   "Give a unit, as in 30d, or 0 to keep all",
+		Sentence: "--backup-keep of {member} has no unit or is below an hour, so nothing is removed from the backup",
+		Advice:   "Give days, as in 30d, or 0 to keep all",
 		found:    isAbove("dolmen_backup_keep_without_unit", 0),
+	}, {
+		Key: "backup-keep-shortens", Severity: Note, Page: "backup.md#retention",
+		Sentence: "--backup-keep has become shorter, and {member} will remove older states a week after the change",
+		Advice: "If that is a mistake, set the longer period again. To remove the states now, run " +
+			"dolmen backup prune. See when the period takes effect",
+		Command: showBackup,
+		found:   isAbove("dolmen_backup_keep_shortening", 0),
 	}, {
 		Key: "backup-gap", Severity: Warning, Alert: "DolmenBackupGap", Page: "runbook.md#dolmenbackupgap",
 		Sentence: "the backup has a gap, so some points in time cannot be restored",

@@ -165,6 +165,7 @@ func metricMishaps() (all []change) {
 		"dolmen_disk_stalled", "dolmen_disk_slow_writes_ratio", "dolmen_cpu_throttled_ratio",
 		"etcd_server_proposals_committed_total", "dolmen_tls_file_outdated", "dolmen_backup_lag_seconds",
 		"dolmen_backup_failing", "dolmen_backup_beside_data", "dolmen_backup_keep_without_unit",
+		"dolmen_backup_keep_shortening",
 		"dolmen_backup_drill_failed", "dolmen_tls_client_certificate_expiry_seconds", protocol.PrefixShareMetric,
 	} {
 		all = append(all, change{metric, func(m *actor) { m.set(metric, 1e6) }})

@@ -271,6 +271,7 @@ func TestDiagnoseMetrics(t *testing.T) {
 		{"b: backup-beside-data", "dolmen_backup_beside_data", 1, nil},
 		{"b: outvoted", "dolmen_backup_outvoted", 1, nil},
 		{"b: backup-keep-unit", "dolmen_backup_keep_without_unit", 1, nil},
+		{"b: backup-keep-shortens", "dolmen_backup_keep_shortening", 1, nil},
 		{"b: backup-unsound", "dolmen_backup_drill_failed", 1, nil},
 		{"b: apply-lag", "etcd_server_proposals_committed_total", 1e6, nil},
 	} {

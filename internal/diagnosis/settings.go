@@ -21,7 +21,7 @@ const (
 		"and remove older backups)"
 )
 
-// hasDoubtfulKeep reports whether --backup-keep of m has no unit, or may have none. Earlier
+// hasDoubtfulKeep reports whether --backup-keep of m is below an hour or may have no unit. Earlier
 // versions report a bare number as seconds, so their short values are suspect. Whole hours are
 // suspect only if another member shows that the operator has left out the unit.
 func hasDoubtfulKeep(m *Member, members []*Member) bool {
@@ -34,6 +34,9 @@ func hasDoubtfulKeep(m *Member, members []*Member) bool {
 	}
 
 	keep, err := time.ParseDuration(m.settings[keepFlag])
+	if err == nil && 0 < keep && keep < time.Hour { // 1m may mean a month
+		return true
+	}
 	checksUnit := m.Metrics.Value("dolmen_backup_keep_without_unit").IsKnown()
 	if err != nil || checksUnit || keep <= 0 || keep >= 24*time.Hour {
 		return false

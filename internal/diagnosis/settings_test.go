@@ -121,7 +121,7 @@ func TestBackupKeepAdvice(t *testing.T) {
 		"whole hours":          {[3]string{"3600", "1h0m0s", "1h0m0s"}, 1, "a:unit b:unit c:unit", "0s"},
 		"one corrected":        {[3]string{"48h0m0s", "30s", "30s"}, 1, "b:48h0m0s c:48h0m0s", "48h0m0s"},
 		"two corrected":        {[3]string{"30", "0s", ""}, 3, "a:0s c:0s", "0s"},
-		"short with unit":      {[3]string{"30s", "30s", ""}, 3, "c:30s", "30s"},
+		"short with unit":      {[3]string{"1m0s", "1m0s", ""}, 3, "a: b:", ""},
 		"hours of old members": {[3]string{"", "12h0m0s", "12h0m0s"}, 1, "a:12h0m0s", "12h0m0s"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -141,7 +141,11 @@ func TestBackupKeepAdvice(t *testing.T) {
 			}
 			require.Equal(t, test.corrections, strings.Join(got, " "))
 			settings, _ := c.SettingsFor("d", nil)
-			require.Equal(t, []Setting{NewSetting("backup-keep", test.successor)}, settings)
+			if test.successor == "" { // the default
+				require.Empty(t, settings)
+			} else {
+				require.Equal(t, []Setting{NewSetting("backup-keep", test.successor)}, settings)
+			}
 		})
 	}
 }

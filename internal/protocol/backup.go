@@ -22,8 +22,12 @@ type BackupStatus struct {
 	// would be lost together.
 	BesideData bool `json:"beside-data,omitempty"`
 
-	// KeepWithoutUnit is the value of --backup-keep if it lacks a unit, so that nothing expires.
+	// KeepWithoutUnit is the value of --backup-keep if it lacks a unit or is below an hour, so that
+	// nothing expires.
 	KeepWithoutUnit string `json:"keep-without-unit,omitempty"`
+
+	// Shortening is set on the writer while a shorter retention period waits to take effect.
+	Shortening *Shortening `json:"shortening,omitempty"`
 
 	// Writer says that this member has archived the last entry that it knows of, and that its last
 	// round of archiving has succeeded. It is normally true on one member of a cluster.
@@ -77,6 +81,12 @@ type BackupStatus struct {
 	IsOutvoted bool `json:"outvoted,omitempty"`
 
 	BackupErrors
+}
+
+// Shortening is a retention period that takes effect at a later time.
+type Shortening struct {
+	KeepSeconds float64   `json:"keep-seconds"`
+	At          time.Time `json:"at"`
 }
 
 // AddSourceLag accounts for the changes that a standby has not received from its source. err says

@@ -410,7 +410,7 @@ func (b *bucket) classify(err error) (text string, kind error) {
 	case "QuotaExceeded":
 		// This response has the status 403. Without this case, the check below would take it for a
 		// missing permission.
-		return "the quota of the bucket or of its user is used up; raise it, or shorten --backup-keep",
+		return "the quota of the bucket or of its user is used up; raise it, or run dolmen backup prune",
 			archive.ErrUnavailable
 	}
 

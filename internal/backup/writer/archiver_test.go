@@ -152,7 +152,7 @@ func (m *member) start() {
 			}
 			return m.target, nil
 		},
-		AskMembers: m.askOthers, OtherRecipients: m.otherRecipients,
+		AskMembers: m.askOthers, OtherRecipients: m.otherRecipients, OtherKeeps: m.otherKeeps,
 		WasRemoved:   func(id uint64) bool { return id == m.removed },
 		Members:      func() []membership.Member { return []membership.Member{{ID: m.id, Name: "a"}} },
 		Clock:        m.agreed,

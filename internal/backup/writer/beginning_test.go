@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"strings"
 	"testing"
 	"time"
@@ -108,6 +109,9 @@ func TestJoinInFullTarget(t *testing.T) {
 	m.archiver.known.Cluster = "" // so it looks at the whole archive
 	require.NoError(t, m.archiver.writeProgress(c.now))
 	m.settings.Keep = 24 * time.Hour
+	maps.DeleteFunc(c.target.Objects, func(name string, _ []byte) bool { // so that the period counts at once
+		return strings.Contains(name, "/keep/")
+	})
 
 	c.target.refuse = "lines/"
 	stored := len(c.target.Objects)

@@ -286,7 +286,8 @@ type uploader struct {
 	*Archiver
 
 	target   archive.Target
-	keep     time.Duration   // how long every state stays restorable, 0 for ever
+	keep     time.Duration   // see wantedKeep
+	cluster  string          // its ID in the archive
 	end      archive.Segment // the newest segment of the timeline
 	began    time.Time       // the time of Archiver.Clock when the uploader was created
 	previous *archive.Full   // the newest full snapshot so far, nil if the timeline has none
@@ -297,7 +298,8 @@ func (a *Archiver) newUploader(target archive.Target, l *timeline, now time.Time
 	return uploader{
 		Archiver: a,
 		target:   target,
-		keep:     a.settings.Keep,
+		keep:     a.wantedKeep(),
+		cluster:  l.origin.Cluster,
 		end:      l.end,
 		began:    a.Clock.Time(now),
 		previous: l.full,
@@ -482,7 +484,13 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 		return nil // the archive no longer has the timeline
 	}
 
-	names, err := cluster.ReadExpired(ctx, u.target, u.keep, until, u.end.Timeline)
+	notes, err := archive.ReadKeepNotes(ctx, u.target, u.cluster)
+	if err != nil {
+		return err
+	}
+	keep, _ := notes.InForce(u.keep, until)
+
+	names, err := cluster.ReadExpired(ctx, u.target, keep, until, u.end.Timeline)
 	if err != nil {
 		return err
 	}
@@ -503,7 +511,7 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 	if len(names) > 0 {
 		u.fulls.hasRemoved.Store(true)
 		u.Logger.Info("removed expired objects from the backup", zap.Int("objects", len(names)),
-			zap.Duration("keep", u.keep))
+			zap.Duration("keep", keep))
 	}
 	return nil
 }

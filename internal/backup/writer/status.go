@@ -90,7 +90,7 @@ func (a *Archiver) updateStatus(err error) {
 	a.status.change(func(s *protocol.BackupStatus) {
 		s.BackupErrors = protocol.BackupErrors{} // the errors that persist are set again below and in reportError
 		s.Waiting, s.LastGap = a.duty.waiting, a.known.LastGap
-		s.Writer = a.wroteLast() && err == nil
+		s.Writer, s.Shortening = a.wroteLast() && err == nil, a.retention.shortening
 		s.UploadingFull, s.ClearText = a.fulls.job != nil, a.survey.clearText
 		a.status.lastSegment, a.status.lacksEntries = a.known.Last, !a.duty.lacksEntries.since.IsZero()
 		a.status.testRestorePoint = "" // no test restore is possible, unless a point is set below
@@ -144,13 +144,14 @@ func (a *Archiver) reportError(err error) {
 	}
 }
 
-// reportKeep records whether --backup-keep lacks a unit, and warns when that begins.
+// reportKeep records whether --backup-keep is ignored, and warns when that begins.
 func (a *Archiver) reportKeep() {
 	number := a.Settings().KeepWithoutUnit
 	var before string
 	a.status.change(func(s *protocol.BackupStatus) { before, s.KeepWithoutUnit = s.KeepWithoutUnit, number })
 	if number != "" && number != before {
-		a.Logger.Warn("--backup-keep has no unit, so nothing is removed from the backup; give one, as in 30d",
+		a.Logger.Warn("--backup-keep has no unit or is below an hour, so nothing is removed from the backup; "+
+			"give days, as in 30d",
 			zap.String("backup-keep", number))
 	}
 }
@@ -233,9 +234,12 @@ func NewMetrics(status func() protocol.BackupStatus) []prometheus.Collector {
 		gauge("beside_data", "Whether the target of the backup is on the same file system as this member's data.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.BesideData) }),
 		gauge("keep_without_unit",
-			"1 if this member's --backup-keep lacks a time unit, as in 30 instead of 30d. The member then deletes "+
-				"nothing from the backup.",
+			"1 if this member's --backup-keep lacks a time unit, as in 30 instead of 30d, or is below an hour. "+
+				"The members then delete nothing from the backup.",
 			func(s *protocol.BackupStatus) float64 { return flag(s.KeepWithoutUnit != "") }),
+		gauge("keep_shortening",
+			"1 on the member that writes the backup, during the week before a shorter --backup-keep takes effect.",
+			func(s *protocol.BackupStatus) float64 { return flag(s.Shortening != nil) }),
 		gauge("lag_seconds", "Age of the oldest change that is not in the backup yet.",
 			func(s *protocol.BackupStatus) float64 { return s.LagSeconds }),
 		gauge("backlog_bytes", "Size of this member's files that hold changes that the backup lacks.",

@@ -348,7 +348,7 @@ func TestOldestStateAfterLateRemoval(t *testing.T) {
 func TestOldestStateAfterOwnRemoval(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
-	m.settings.FullEvery = time.Minute
+	m.settings.FullEvery, m.settings.Keep = time.Minute, time.Hour
 	for range 4 {
 		c.write(5)
 		c.pass(90 * time.Second)
@@ -356,7 +356,7 @@ func TestOldestStateAfterOwnRemoval(t *testing.T) {
 	before := m.archiver.Status(c.now).Oldest
 
 	u := m.archiver.newUploader(m.archiver.target, m.archiver.timeline, c.now)
-	u.keep = time.Second
+	u.keep, u.cluster = time.Second, "without-notes"
 	m.archiver.survey.at = c.now
 	require.NoError(t, u.removeExpired(t.Context()))
 	c.pass(time.Second)

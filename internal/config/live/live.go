@@ -47,8 +47,8 @@ type Backup struct {
 	// FullEvery is the time between two full snapshots while there are changes. Keep is the time
 	// for which every state can be restored; 0 keeps all states.
 	FullEvery, Keep time.Duration
-	// KeepWithoutUnit is the value of --backup-keep if that is ignored for lack of a unit. Keep is
-	// 0 then.
+	// KeepWithoutUnit is the value of --backup-keep if that is ignored, because it lacks a unit or
+	// is below an hour. Keep is 0 then.
 	KeepWithoutUnit string
 	// VerifyEvery is the time between two test restores, which restore the archive to check it. 0
 	// means no test restores.

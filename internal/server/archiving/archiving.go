@@ -35,7 +35,8 @@ type Config struct {
 	Leader          func() uint64
 	IsOutvoted      func() bool
 	OtherRecipients func() (others []writer.Recipients, isComplete bool) // see writer.ArchiverConfig
-	SourceLag       func() (time.Duration, error)                        // see standby.Site
+	OtherKeeps      func() []time.Duration
+	SourceLag       func() (time.Duration, error) // see standby.Site
 
 	// RunPart calls run, and stops the member if that fails or panics.
 	RunPart func(ctx context.Context, name string, run func(context.Context) error)

@@ -72,6 +72,7 @@ func (j *Job) open(spool *writer.Spool) {
 		Random:          rand.Uint32,
 		AskMembers:      j.askMembers,
 		OtherRecipients: j.OtherRecipients,
+		OtherKeeps:      j.OtherKeeps,
 		Clock:           j.Clock,
 		Members:         j.Roster.All,
 		WasRemoved:      j.WasRemoved,

@@ -12,10 +12,11 @@ import (
 // Any member may write the backup, so all must elect the same recipients, from the settings of all
 // members. Learners do not ask each other for these. The voters pass them on.
 
-// memberBackup has the settings by which a member takes part in the election of recipients.
+// memberBackup has the settings by which a member takes part in the backup.
 type memberBackup struct {
 	Target     string `json:"target,omitempty"`
 	Recipients string `json:"recipients,omitempty"`
+	Keep       string `json:"keep,omitempty"` // empty for the default
 
 	// IsSilent is true if the member has not answered the last request. The other fields are then
 	// the last known ones.
@@ -25,6 +26,7 @@ type memberBackup struct {
 func (r reportedSettings) backup() memberBackup {
 	return memberBackup{
 		Target: r.settings["backup-to"], Recipients: r.settings["backup-recipients"], IsSilent: !r.answers,
+		Keep: r.settings["backup-keep"],
 	}
 }
 

@@ -41,7 +41,8 @@ the command if the members' credentials do not allow them to delete objects.
 The period is counted back from the newest archived change. If a wrong clock has dated that change
 in the future, the period is counted back from now. Members also remove expired objects themselves
 (see --backup-keep). They count back from the second newest full snapshot, so they keep a little
-more than this command does.
+more than this command does. After --backup-keep has become shorter, they wait a week. This command
+ends that wait, if --keep is the shorter period.
 
 The command always keeps the newest state of each cluster, and never touches unrelated files.`,
 		Example: "  dolmen backup prune s3://bucket/prod --keep 30d --dry-run\n  dolmen backup prune s3://bucket/prod --keep 30d --yes",
@@ -93,13 +94,12 @@ The command always keeps the newest state of each cluster, and never touches unr
 	return cmd
 }
 
-// capitalM matches a number with the unit M, which may mean months or minutes.
-var capitalM = regexp.MustCompile(`[0-9]\s*M(?:[^A-Za-z]|$)`)
+// mayMeanMonths matches a number with the unit M, and one whose only unit is m.
+var mayMeanMonths = regexp.MustCompile(`[0-9]\s*M(?:[^A-Za-z]|$)|^\s*[0-9]+\s*m\s*$`)
 
-// parsePeriod parses --keep. It refuses the unit M, which may mean months or minutes, as members do
-// for --backup-keep.
+// parsePeriod parses --keep. It refuses a unit that may mean months or minutes.
 func parsePeriod(text string) (time.Duration, error) {
-	if capitalM.MatchString(text) {
+	if mayMeanMonths.MatchString(text) {
 		return 0, fmt.Errorf("--keep=%s may mean months or minutes; give days, as in 30d, or write minutes as 10min",
 			text)
 	}
@@ -171,6 +171,15 @@ func prune(
 			return nil, err
 		}
 		names = append(names, expired...)
+
+		// The operator has confirmed the period, so the members need not wait a week for it.
+		notes, err := archive.ReadKeepNotes(ctx, a.Target, c.ID)
+		if err != nil {
+			return nil, err
+		}
+		for _, n := range notes.Delaying(keep) {
+			names = append(names, n.Name())
+		}
 	}
 	if dryRun {
 		return names, nil
