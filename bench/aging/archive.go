@@ -167,7 +167,7 @@ func (a *archived) measure(ctx context.Context) (c archiveCosts, err error) {
 	}
 	c.backup = peak / (1 << 20)
 
-	peak, err = a.runBackupCommand(ctx, "verify", a.dir, "--scratch-dir="+filepath.Dir(a.dir))
+	peak, err = a.runBackupCommand(ctx, "verify", a.dir, "--at=latest", "--scratch-dir="+filepath.Dir(a.dir))
 	c.verify = peak / (1 << 20)
 	return c, err
 }

@@ -626,3 +626,19 @@ func (l *Timeline) appendSuperfluous(names []string, segments []Segment, index u
 	}
 	return names
 }
+
+// IsWritten reports whether members still write a timeline of the cluster at the time now. They do
+// if it has a recent sign of life, and no later timeline has taken its place since.
+func (c *Cluster) IsWritten(l *Timeline, now time.Time) bool {
+	seen := l.LastSeen()
+	hasReplaced := func(next *Timeline) bool {
+		if next.continues(l) { // a wrong clock may have dated l in the future
+			return !l.wentOnBeside(next)
+		}
+		return next.ID > l.ID && !seen.After(next.start())
+	}
+	return now.Sub(seen) <= signOfLifeTime && !slices.ContainsFunc(c.Timelines, hasReplaced)
+}
+
+// LastSeen returns the last time at which a member is known to have written the timeline.
+func (l *Timeline) LastSeen() time.Time { _, seen := l.lastKnown(); return seen }

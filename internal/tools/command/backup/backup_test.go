@@ -204,7 +204,7 @@ func TestRefusals(t *testing.T) {
 
 func TestVerify(t *testing.T) {
 	dir, r := record(t, 200)
-	text := run(t, "verify", dir, "--scratch-dir", t.TempDir())
+	text := verifyEnded(t, dir, "--scratch-dir", t.TempDir())
 	require.Contains(t, text, "The archive is sound up to revision "+strconv.FormatInt(r.Now().Revision, 10)+" of ")
 	require.Contains(t, text, "checksums of members, and the full snapshot at revision "+
 		strconv.FormatInt(r.Fulls[len(r.Fulls)-1].Revision, 10))
@@ -242,7 +242,7 @@ func TestVerifyGaps(t *testing.T) {
 		r.Apply(`put:{key:"` + key + `"}`)
 		r.ArchiveSegment()
 	}
-	require.Contains(t, run(t, "verify", dir), "The archive is sound up to revision 3 of ", "with one full snapshot")
+	require.Contains(t, verifyEnded(t, dir), "The archive is sound up to revision 3 of ", "with one full snapshot")
 
 	require.NoError(t, os.Remove(filepath.Join(dir, r.Segments[1].Name())))
 	r.Apply(`put:{key:"c"}`)
@@ -250,7 +250,7 @@ func TestVerifyGaps(t *testing.T) {
 	r.Apply(`put:{key:"d"}`)
 	r.ArchiveSegment()
 	var verified pointRecord
-	require.NoError(t, json.Unmarshal([]byte(run(t, "verify", dir, "--json")), &verified))
+	require.NoError(t, json.Unmarshal([]byte(verifyEnded(t, dir, "--json")), &verified))
 	var listed archiveRecord
 	require.NoError(t, json.Unmarshal([]byte(run(t, "list", dir, "--json")), &listed))
 	require.Len(t, verified.Gaps, 1)

@@ -4,6 +4,7 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -66,6 +68,10 @@ type pointRecord struct {
 	Checksums *int        `json:"checksums,omitempty"`
 	Compared  string      `json:"compared_with,omitempty"`
 	Gaps      []gapRecord `json:"gaps,omitempty"`
+
+	// Ended is when the timeline was last written, if no member writes it any more. Only "verify"
+	// without --at sets it.
+	Ended time.Time `json:"ended,omitzero"`
 }
 
 func newPointRecord(p *reader.Point, r *replay.Point) pointRecord {
@@ -181,8 +187,12 @@ The checksums of the keys must match the checksums that the running members comp
 roles and members must match the newer full snapshot. At the end, the command says which state can
 be restored, and where the archive has gaps.
 
+Without --at, the command checks the last state of each cluster's newest timeline, and of each other
+timeline that members still write. With --json, it prints one line for each.
+
 The command needs disk space for two and a half copies of the data, plus about 1 GiB. The exit status
-is 1 if the state cannot be restored, or if data is damaged or does not match.`,
+is 1 if a state cannot be restored, or if data is damaged or does not match. Without --at, it is 5 if
+the states can be restored, but no member has written any of these timelines for 20 minutes.`,
 		Example: "  dolmen backup verify s3://bucket/prod\n  dolmen backup verify /mnt/backups/dolmen/prod --at 14:03 --scratch-dir /var/tmp",
 		Args:    command.OneArgument("target"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -191,27 +201,20 @@ is 1 if the state cannot be restored, or if data is damaged or does not match.`,
 				if err != nil {
 					return fmt.Errorf("--scratch-dir: %w", err)
 				}
-				point, restored, comparedFull, err := source.verify(ctx, p, args[0], form, dir)
-				if err = errors.Join(err, os.RemoveAll(dir)); err != nil {
+				call := verifyCall{Process: p, source: &source, url: args[0], form: form, scratch: dir}
+				if err := errors.Join(call.run(ctx), os.RemoveAll(dir)); err != nil {
 					return markForTestRestore(p, err)
 				}
-
-				record := newPointRecord(point, restored)
-				record.Checksums = &restored.Checksums
-				if restored.Compared {
-					record.Compared = comparedFull.Name()
+				if call.hasEnded {
+					return command.NewExitError(statusEnded, nil)
 				}
-				for _, l := range point.Cluster.Timelines {
-					record.Gaps = append(record.Gaps, listGaps(l)...)
-				}
-				text := describeVerified(source.repeatTarget(args[0]), point, restored, comparedFull, record.Gaps)
-				return form.Print(p.Stdout, record, text)
+				return nil
 			})
 		},
 	}
 
 	source.AddFlags(cmd.Flags())
-	source.AddPointFlags(cmd.Flags(), "latest")
+	source.AddPointFlags(cmd.Flags(), "")
 	cmd.Flags().StringVar(&scratch, "scratch-dir", "", "directory for temporary files (default: the system's)")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
@@ -261,27 +264,107 @@ func describeVerified(
 			point.ID, target, point.ID)
 }
 
-// verify checks that the state which the flags select can be restored from the archive at url. The
-// results besides its point are those of reader.Archive.Verify.
-func (s *Source) verify(ctx context.Context, p *command.Process, url string, form command.Format, scratch string) (
-	point *reader.Point, restored *replay.Point, comparedFull *archive.Full, err error,
-) {
-	a, end, err := s.OpenForRestore(ctx, p, url, form)
+// statusEnded is the exit status of "backup verify" for a sound archive that no member writes.
+const statusEnded = 5
+
+// verifyCall is a call of "backup verify".
+type verifyCall struct {
+	*command.Process
+	source       *Source
+	url, scratch string
+	form         command.Format
+
+	hasEnded bool // none of the verified timelines is still written
+}
+
+// run verifies the state of --at, or else the end of each current timeline. It goes on after a
+// failure, so that one cluster does not hide the result of another.
+func (c *verifyCall) run(ctx context.Context) error {
+	a, end, err := c.source.OpenForRestore(ctx, c.Process, c.url, c.form)
 	if err != nil {
-		return nil, nil, nil, err
+		return err
 	}
 	defer end()
-
-	point, err = s.Find(ctx, a, scratch)
-	if err != nil {
-		return nil, nil, nil, err
+	if c.source.HasPoint() {
+		return c.verify(ctx, a, c.source, time.Time{}, end)
 	}
-	restored, comparedFull, err = a.Verify(ctx, point, scratch)
+
+	clusters, err := c.source.findClusters(a)
+	if err = cmp.Or(a.RequireArchive(), err); err != nil {
+		return err
+	}
+	current := listCurrent(clusters, c.source.history.Timeline, time.Now())
+	if len(current) == 0 { // the error names the timelines that --line could name
+		current = []currentTimeline{{id: c.source.history.Timeline}}
+	}
+
+	var errs []error
+	c.hasEnded = true
+	for _, l := range current {
+		own, pinned := *a, *c.source // a remembers the damage that it has met
+		pinned.at, pinned.history.Timeline = "latest", l.id
+		errs = append(errs, c.verify(ctx, &own, &pinned, l.ended, end))
+		c.hasEnded = c.hasEnded && !l.ended.IsZero()
+	}
+	return errors.Join(errs...)
+}
+
+// currentTimeline is a timeline that "backup verify" checks without --at.
+type currentTimeline struct {
+	id    string
+	ended time.Time // when it was last written; zero if it still is
+}
+
+// listCurrent returns the newest timeline of each cluster, and each other one that is still written.
+// If pinned is not empty, it returns only the timeline with that ID.
+func listCurrent(clusters []*archive.Cluster, pinned string, now time.Time) (current []currentTimeline) {
+	for _, c := range clusters {
+		for i, l := range c.Timelines {
+			isNewest, isWritten := i == len(c.Timelines)-1, c.IsWritten(l, now)
+			switch {
+			case pinned != "" && l.ID != pinned:
+			case isWritten:
+				current = append(current, currentTimeline{id: l.ID})
+			case isNewest || pinned != "":
+				current = append(current, currentTimeline{l.ID, l.LastSeen()})
+			}
+		}
+	}
+	return current
+}
+
+// verify checks that the state which s selects can be restored, and prints the result. ended is as
+// in pointRecord. endProgress is from OpenForRestore.
+func (c *verifyCall) verify(
+	ctx context.Context, a *reader.Archive, s *Source, ended time.Time, endProgress func(),
+) error {
+	point, err := s.Find(ctx, a, c.scratch)
 	if err != nil {
-		return nil, nil, nil, err
+		return err
+	}
+	restored, comparedFull, err := a.Verify(ctx, point, c.scratch)
+	if err != nil {
+		return err
 	}
 
 	// The result names all gaps. Their listing must not use the room for garbage that a replay has.
-	end()
-	return point, restored, comparedFull, archive.ReadGaps(ctx, a.Target, point.Cluster.Timelines)
+	endProgress()
+	if err := archive.ReadGaps(ctx, a.Target, point.Cluster.Timelines); err != nil {
+		return err
+	}
+
+	record := newPointRecord(point, restored)
+	record.Checksums, record.Ended = &restored.Checksums, ended.Local()
+	if restored.Compared {
+		record.Compared = comparedFull.Name()
+	}
+	for _, l := range point.Cluster.Timelines {
+		record.Gaps = append(record.Gaps, listGaps(l)...)
+	}
+	text := describeVerified(s.repeatTarget(c.url), point, restored, comparedFull, record.Gaps)
+	if !ended.IsZero() {
+		text = fmt.Sprintf("This backup has ended: no member has written timeline %s since %s.\n",
+			point.ID.Timeline, when.When{Time: record.Ended}) + text
+	}
+	return c.form.Print(c.Stdout, record, text)
 }

@@ -76,7 +76,7 @@ func TestSuspectFullIsAvoided(t *testing.T) {
 	for _, action := range []string{"ACTIVATE", "DEACTIVATE"} {
 		d.archiveAlarm(action, 2)
 		require.NotContains(t, d.fetch(beforeAlarm)+d.fetch(d.sound.Now()), doubt)
-		require.Contains(t, run(t, "verify", d.dir), "The archive is sound")
+		require.Contains(t, verifyEnded(t, d.dir), "The archive is sound")
 	}
 
 	run(t, "prune", d.dir, "--keep=1s", "--yes")
@@ -98,12 +98,12 @@ func TestOnlySuspectFulls(t *testing.T) {
 			d.archiveFulls(d.wrong)
 		}
 		duringAlarm := d.wrong.Now()
-		require.Contains(t, run(t, "verify", d.dir), doubt)
-		require.Regexp(t, `"suspect": ?true`, run(t, "verify", d.dir, "--json"))
+		require.Contains(t, verifyEnded(t, d.dir), doubt)
+		require.Regexp(t, `"suspect": ?true`, verifyEnded(t, d.dir, "--json"))
 
 		d.archiveAlarm("DEACTIVATE", named)
 		d.archiveFulls(d.sound)
-		require.Contains(t, run(t, "verify", d.dir), "The archive is sound")
+		require.Contains(t, verifyEnded(t, d.dir), "The archive is sound")
 		require.NotContains(t, d.fetch(d.sound.Now()), doubt)
 		require.Contains(t, d.fetch(duringAlarm), doubt)
 	}
@@ -140,7 +140,7 @@ func TestLogWithOtherRevisions(t *testing.T) {
 	c := call(t, command.StatusOK, "fetch", d.dir, "--at=4", "-o", filepath.Join(t.TempDir(), "point.db"))
 	require.Contains(t, c.Errs.String(), "revision 5 instead of 4")
 	require.Contains(t, run(t, "verify", d.dir, "--at=4"), doubt)
-	require.Contains(t, run(t, "verify", d.dir), "The archive is sound")
+	require.Contains(t, verifyEnded(t, d.dir), "The archive is sound")
 }
 
 // TestLeastSuspectFull: if all members are suspect, a named one is still the last choice.
@@ -150,7 +150,7 @@ func TestLeastSuspectFull(t *testing.T) {
 	d.archiveAlarm("ACTIVATE", 2)
 	d.archiveAlarm("ACTIVATE", 0)
 	require.Contains(t, d.fetch(d.sound.Now()), doubt)
-	require.Contains(t, run(t, "verify", d.dir), doubt)
+	require.Contains(t, verifyEnded(t, d.dir), doubt)
 }
 
 // TestWritersDisagree: without an alarm, the advice takes the side of neither member.

@@ -62,7 +62,8 @@ func TestBackupOfSites(t *testing.T) {
 	list := b.run(ok, "backup list "+dir)
 	require.Contains(t, list, timelineA+" is the history of a fenced site, abandoned after revision 5\n")
 	require.Contains(t, list, timelineB+" is the history of a primary site\n")
-	require.Contains(t, b.run(command.StatusAmbiguous, "backup verify "+dir+scratch), "(a primary site)")
+	require.Contains(t, b.run(ok, "backup verify "+dir+scratch), "Point ID: "+timelineB)
+	require.Contains(t, b.run(command.StatusAmbiguous, "backup verify --at=latest "+dir+scratch), "(a primary site)")
 
 	// The take-over has compacted all history, so these read the archive.
 	from := " --values --backup=" + dir + scratch
