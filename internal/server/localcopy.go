@@ -35,6 +35,8 @@ type localCopy struct {
 	id       start.Identity
 	origin   origin
 
+	revocations *laterRevocations
+
 	isOutvoted atomic.Bool // true while the member leaves; see datacheck.Config
 }
 

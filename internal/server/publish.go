@@ -79,6 +79,9 @@ func (p *publisher) publishAttributes(ctx context.Context) error {
 	// them.
 	for {
 		err := p.catchUp(ctx)
+		if err == nil { // first, so that a member which joins this one gets them before it serves
+			err = p.revocations.commit(ctx, p.requests.proposer)
+		}
 		if err == nil {
 			err = p.requests.proposer.Commit(ctx, newRequest())
 		}

@@ -521,3 +521,7 @@ type RestoreNote struct {
 // RestoreNoteFile is the name of the file with a RestoreNote in the member's directory for its
 // backup.
 const RestoreNoteFile = "restored.json"
+
+// RevocationsFile is the name of a file beside RestoreNoteFile. It lists the revocations of
+// certificates that came after the restored state, until the member has added them to its cluster.
+const RevocationsFile = "revocations.json"

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
 )
 
 // RepeatsRevisions is the part of a warning that names the harm of revisions that are used twice.
@@ -79,61 +81,43 @@ func IsFresh(first int64, now time.Time) bool {
 	return first > scaleOf(first).revisionAt(now.Add(-freshFor))
 }
 
-// WarnOfUsedRevisions tells the operator if a cluster that is restored from p may reuse revision
-// numbers that clients have already seen. It prints the first of these that applies:
-//
-//   - a note, if the restore does not raise the revisions;
-//   - a warning, if the ID of p may have been restored before. The warning offers a fresh ID, which
-//     restores the same data at higher revisions;
-//   - UseOnceNote, if the operator has supplied the ID (isGivenID).
-//
-// It does not refuse the restore, because a correct one can look like a repeated one. All machines
-// of a cluster are restored from the same point ID, and the first machines may already archive new
-// revisions before the last machine is restored.
-func (a *Archive) WarnOfUsedRevisions(p *Point, isGivenID bool, now time.Time) {
-	freshID := p.ID // the same data, but with the bump that a restore would choose now
-	freshID.Bump = a.chooseBump(p.Revision, now)
-
-	if p.ID.Bump == 0 { // the restore does not raise the revisions
-		fmt.Fprintf(a.Warnings, "Note: if the cluster kept running after this state, this restore %s.\n",
-			RepeatsRevisions)
-		return
-	}
-
-	reason := explainUsedRevisions(p, now)
-	switch {
-	case reason != "":
-		fmt.Fprintf(a.Warnings, "Warning: %s. Unless this machine completes that restore, it %s. "+
-			"For a new restore, give all machines the fresh ID --at=%s\n", reason, RepeatsRevisions, freshID)
-	case isGivenID:
-		fmt.Fprintln(a.Warnings, UseOnceNote)
-	}
+// FreshID returns the ID of the same state as p, with the bump that a restore would choose now.
+func (a *Archive) FreshID(p *Point, now time.Time) archive.PointID {
+	fresh := p.ID
+	fresh.Bump = a.chooseBump(p.Revision, now)
+	return fresh
 }
 
-// explainUsedRevisions returns the strongest reason to believe that a cluster which is restored
-// from p would repeat revisions, or "" if there is none. Call it only if p.ID.Bump is not 0: all
-// three checks assume that the restore raises the revisions.
-func explainUsedRevisions(p *Point, now time.Time) string {
-	// A timeline that branches off at this point ID, with the same bump, proves an earlier restore.
-	for _, l := range p.Cluster.Timelines {
-		if branchPoint := l.Before(); branchPoint == p.ID {
+// ExplainUse returns how timelines show that a restore with a point ID would repeat revisions, or
+// "" if they do not. first is the revision at which that restore begins, which was above all
+// archived ones when the ID was chosen. The ID must raise the revisions.
+func ExplainUse(timelines []*archive.Timeline, id string, first int64) string {
+	for _, l := range timelines {
+		if l.Before().String() == id {
 			return "this point was restored before, as timeline " + l.ID
 		}
 	}
-
-	// The restored cluster begins at firstRevision, which was above all archived revisions when the
-	// point ID was chosen. Look for the newest timeline that has reached it since.
-	firstRevision := p.Revision + p.ID.Bump
-	for _, l := range slices.Backward(p.Cluster.Timelines) {
-		if highest := l.HighestRevision(); highest >= firstRevision {
+	for _, l := range slices.Backward(timelines) {
+		if highest := l.HighestRevision(); highest >= first {
 			return fmt.Sprintf("timeline %s has reached revision %d since this point ID was chosen", l.ID, highest)
 		}
 	}
-
-	// An earlier restore has left no timeline if its cluster had no backup. The only hint is then
-	// the ID's age. firstRevision shows that age, because chooseBump derives it from the clock.
-	if !IsFresh(firstRevision, now) {
-		return "this point ID lacks its last digits, or is old and may have been restored before"
-	}
 	return ""
+}
+
+// WarnOfUsedRevisions tells the operator if a cluster that is restored from p may reuse revisions,
+// although ExplainUse has found no sign of that. An earlier restore has left none if its cluster had
+// no backup. isGivenID is true if the operator has supplied the ID.
+func (a *Archive) WarnOfUsedRevisions(p *Point, isGivenID bool, now time.Time) {
+	switch {
+	case p.ID.Bump == 0:
+		fmt.Fprintf(a.Warnings, "Note: if the cluster kept running after this state, this restore %s.\n",
+			RepeatsRevisions)
+	case !IsFresh(p.Revision+p.ID.Bump, now): // chooseBump derives the first revision from the clock
+		fmt.Fprintf(a.Warnings, "Warning: this point ID lacks its last digits, or is old and may have been restored "+
+			"before. Unless this machine completes that restore, it %s. "+
+			"For a new restore, give all machines the fresh ID --at=%s\n", RepeatsRevisions, a.FreshID(p, now))
+	case isGivenID:
+		fmt.Fprintln(a.Warnings, UseOnceNote)
+	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
 // Options configures a restore.
@@ -61,6 +62,8 @@ type Point struct {
 	Compacted int64
 
 	Keys int64 // the number of keys
+
+	Users *auth.View // the users and roles
 
 	// Checksums is how many checksums of running members the replayed data has matched.
 	Checksums int

@@ -415,6 +415,7 @@ func (r *replayer) point() *Point {
 		Position:  r.last,
 		Compacted: max(v.KV.CompactedRevision(), 0),
 		Keys:      v.KV.KeyCount(),
+		Users:     v.Auth,
 		Checksums: r.matchedChecks,
 		Compared:  r.compared,
 	}

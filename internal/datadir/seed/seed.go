@@ -36,12 +36,18 @@ func Restore(
 	return datadir.Restore(ctx, dirOptions(cfg), o)
 }
 
-// PointOptions returns the options that restore a point from the snapshot file with its state.
-func PointOptions(a *reader.Archive, point *reader.Point, file string) datadir.RestoreOptions {
+// PointOptions returns the options that restore a point from the snapshot file with its state. The
+// later revocations in withdrawn stay beside the data, which depends only on the point ID.
+func PointOptions(
+	a *reader.Archive, point *reader.Point, file string, withdrawn reader.Withdrawn,
+) datadir.RestoreOptions {
 	note := archive.RestoreNote{Cluster: point.Cluster.ID, Point: point.ID.String()}
+	notes := map[string]any{archive.RestoreNoteFile: note}
+	if len(withdrawn.Revocations) > 0 {
+		notes[archive.RevocationsFile] = withdrawn.Revocations
+	}
 	return datadir.RestoreOptions{
-		Snapshot: file, BumpRevision: point.ID.Bump, Point: note.Point, Progress: a.Progress,
-		ArchiveNotes: map[string]any{archive.RestoreNoteFile: note},
+		Snapshot: file, BumpRevision: point.ID.Bump, Point: note.Point, Progress: a.Progress, ArchiveNotes: notes,
 	}
 }
 

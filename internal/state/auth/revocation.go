@@ -14,8 +14,8 @@ import (
 // like any role, and members that do not know revocations have the same state as the others. No
 // log entry depends on it: members enforce it when they identify a client.
 type Revocation struct {
-	Name string
-	Time time.Time
+	Name string    `json:"name"`
+	Time time.Time `json:"time"`
 }
 
 // RevocationPrefix begins the names of the roles that store revocations, as in

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 
 	"go.uber.org/zap"
 
@@ -60,13 +61,9 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 		return err
 	}
 
-	// The restore raises the point's revision by Bump, and the restored cluster begins at that sum.
-	// If a timeline has already reached the sum, clients would see revisions a second time. This
-	// applies to the timelines of the point's own cluster, and to those at --backup-to.
 	firstRevision := point.Revision + id.Bump
-	reachesFirstRevision := func(l *archive.Timeline) bool { return l.HighestRevision() >= firstRevision }
 	switch {
-	case slices.ContainsFunc(slices.Concat(point.Cluster.Timelines, targetTimelines), reachesFirstRevision):
+	case reader.ExplainUse(slices.Concat(point.Cluster.Timelines, targetTimelines), id.String(), firstRevision) != "":
 		return errUsed
 	case r.founders.Self.ID == 0: // this pod is no founder
 		return nil
@@ -81,9 +78,15 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 	if err != nil {
 		return err
 	}
-	if _, err = from.Restore(ctx, point, scratch, file); err == nil {
-		_, err = seed.Restore(ctx, stagedCfg, r.founders, seed.PointOptions(from, point, file))
+	replayed, err := from.Restore(ctx, point, scratch, file)
+	if err != nil {
+		return err
 	}
+	withdrawn := from.ReadWithdrawn(ctx, point, replayed.Users, scratch)
+	for line := range strings.Lines(withdrawn.Describe()) {
+		fmt.Fprint(from.Warnings, line)
+	}
+	_, err = seed.Restore(ctx, stagedCfg, r.founders, seed.PointOptions(from, point, file, withdrawn))
 	return errors.Join(err, os.RemoveAll(file))
 }
 

@@ -36,7 +36,7 @@ func TestSnapshotReceive(t *testing.T) {
 		{"backup.db", ".", data, command.StatusUsage, "is not the point ID"},
 	} {
 		c := commandtest.New(t, "dolmen", "snapshot", "receive", tc.id, "--volume", tc.volume)
-		cmd := SnapshotCommand(&c.Process)
+		cmd := SnapshotCommand(&c.Process, listNoMembers)
 		cmd.SetIn(bytes.NewReader(tc.input))
 		require.Equal(t, tc.status, c.Run(cmd).Status, c.Errs.String())
 		require.Contains(t, c.Out.String()+c.Errs.String(), tc.want)

@@ -33,6 +33,9 @@ type restoreFlags struct {
 
 	source backup.Source
 
+	// listMembers is nil for etcdutl, whose restores have no point ID.
+	listMembers MemberLister
+
 	// keep is true if the new cluster continues with the revisions of the backup. etcdutl always
 	// does, unless --bump-revision raises them.
 	keep bool
@@ -233,8 +236,8 @@ func othersAt(id fmt.Stringer) string {
 }
 
 // restoreCommand returns the command "snapshot restore".
-func restoreCommand(p *command.Process) *cobra.Command {
-	var f restoreFlags
+func restoreCommand(p *command.Process, listMembers MemberLister) *cobra.Command {
+	f := restoreFlags{listMembers: listMembers}
 	def := config.Default()
 	cmd := &cobra.Command{
 		Use:   "restore FILE|TARGET",
@@ -255,6 +258,9 @@ With --at, the command restores a time or a revision from the archive of the con
 A restore raises the revision and compacts the history, so that no client sees the same revision
 twice. All members must begin with the same state and revision. So for several members, run the
 command once with --dry-run, which prints a point ID, and pass that ID as --at for each member.
+A point ID serves one restore. The command refuses an ID from which a cluster has already run.
+
+Certificates that were revoked after a state of the archive stay revoked.
 
 With --skip-hash-check, FILE can be the data directory of a stopped member, or its member/snap/db.
 If that member's raft log is damaged, the restore stops at the damage and says which revision it has
@@ -399,7 +405,9 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 		return fmt.Errorf("%w, but this --at may mean another state on each machine. On this machine it means %s. %s",
 			errNeedsPointID, point, explainPointID(p, point.ID))
 	}
-	a.WarnOfUsedRevisions(point, f.source.IsPointID(), time.Now())
+	if err := f.checkArchivedPoint(ctx, p, m, a, point, url); err != nil {
+		return err
+	}
 	if f.dryRun {
 		endProgress()
 		return f.writePointID(p, point.String(), point.Revision, point.ID)
@@ -410,13 +418,14 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 		return err
 	}
 	fmt.Fprintf(a.Notes, "It has %d keys, which %s gets now.\n", replayed.Keys, m.cfg.DataDir)
-	restored, err := m.restore(ctx, seed.PointOptions(a, point, file))
+	withdrawn := a.ReadWithdrawn(ctx, point, replayed.Users, scratch)
+	restored, err := m.restore(ctx, seed.PointOptions(a, point, file, withdrawn))
 	if err != nil {
 		return err
 	}
 
 	endProgress() // erase the progress bar before the result is printed
-	return f.writeRestoredPoint(p, url, m, point, restored, time.Since(start))
+	return f.writeRestoredPoint(p, url, m, point, restored, withdrawn, time.Since(start))
 }
 
 // restoredPoint is the result of a restore from an archive as JSON.
@@ -430,16 +439,19 @@ type restoredPoint struct {
 		Cluster  string    `json:"cluster"`
 		Label    string    `json:"label,omitempty"`
 	} `json:"archived"`
+	Withdrawn reader.Withdrawn `json:"withdrawn_later,omitzero"`
 }
 
 // writeRestoredPoint prints the result of a restore from an archive, and how to restore the other
 // members from the same state.
 func (f *restoreFlags) writeRestoredPoint(
-	p *command.Process, url string, m newMember, point *reader.Point, r *datadir.Restored, took time.Duration,
+	p *command.Process, url string, m newMember, point *reader.Point, r *datadir.Restored,
+	withdrawn reader.Withdrawn, took time.Duration,
 ) error {
 	dir := m.cfg.DataDir
 	record := restoredPoint{
 		contents: newRestoredContents(url, dir, r), Point: point.ID.String(), Warning: f.scaleWarning,
+		Withdrawn: withdrawn,
 	}
 	record.Archived.Revision, record.Archived.Time = point.Revision, point.Time.Local()
 	record.Archived.Cluster, record.Archived.Label = point.Cluster.ID, point.Cluster.Label
@@ -450,12 +462,14 @@ func (f *restoreFlags) writeRestoredPoint(
 		text += fmt.Sprintf("Revisions are raised by %d, to %d: clients must read their keys again.\n", point.ID.Bump,
 			r.Revision)
 	}
-	text += fmt.Sprintf("Point ID: %s\n", point.ID) + m.describeCluster(r, othersAt(point.ID)) + oldAccessText
+	text += fmt.Sprintf("Point ID: %s\n", point.ID) + m.describeCluster(r, othersAt(point.ID))
+	text += withdrawn.Describe() + "Users, passwords and permissions are those of this state; repeat any later changes.\n"
 	if f.keep {
 		text += oldTokensText + "restore without --keep-revisions.\n"
 	}
 	return f.format.Print(p.Stdout, record, text)
 }
 
-// oldAccessText is also for a state without users, because certificates are revoked without them.
+// oldAccessText is for a snapshot file. It is also for one without users, because certificates are
+// revoked without them.
 const oldAccessText = "Passwords, permissions and certificate revocations are those of this state; repeat any later changes.\n"

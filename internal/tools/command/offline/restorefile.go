@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/base/files"
@@ -137,7 +138,11 @@ func (f *restoreFlags) findFilePoint(
 		return snapfile.PointID{}, err
 	}
 
-	archived := f.readArchivedRevision(ctx, p, m)
+	var archived int64
+	var timelines []*archive.Timeline
+	if a := f.readOwnArchive(ctx, p, m); a != nil {
+		archived, timelines = a.HighestRevision(), a.Catalog.Timelines
+	}
 	now := time.Now()
 	id, err := chooseFilePoint(c, f.fileAt(), archived, f.source.WantsHigh(), now)
 	if err != nil {
@@ -153,7 +158,12 @@ func (f *restoreFlags) findFilePoint(
 			errNeedsPointID, explainPointID(p, id))
 	}
 
-	// Nothing records earlier restores of a file. Only the clock keeps two restores from using the
+	if use := reader.ExplainUse(timelines, id.String(), id.FirstRevision()); use != "" {
+		fresh := newFilePoint(c, archived, f.source.WantsHigh(), now)
+		return id, f.requireLateFounder(ctx, p, m, use, id, fresh)
+	}
+
+	// Without an archive, nothing records earlier restores. Only the clock keeps two from using the
 	// same revisions: the restored cluster begins at id.FirstRevision(), which is higher the later
 	// the point ID was chosen. Warn where the clock does not guarantee unused revisions.
 	switch {

@@ -1,6 +1,7 @@
 package offline
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -14,9 +15,11 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -145,17 +148,24 @@ func TestPointRestoredBefore(t *testing.T) {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), nil, 0o600))
 	}
 
-	again := restoreWith(t, command.StatusOK, nil, dir, "--at="+first)
-	require.Regexp(t, `(?s)restored before, as timeline `+timeline+`.* hands out revisions again.*gets now`,
-		again.Errs.String())
+	again := restoreWith(t, command.StatusFailed, nil, dir, "--at="+first)
+	require.Contains(t, again.Errs.String(), "restored before, as timeline "+timeline)
 	fresh, err := archive.ParsePointID(printedID(t, again))
 	require.NoError(t, err)
 	require.Greater(t, fresh.Bump, segment.Revision)
-	require.NotContains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+fresh.String()).Errs.String(),
-		"Unless this machine completes")
+	require.Contains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+fresh.String()).Errs.String(),
+		"Note: the end of timeline "+timeline+" cannot be read")
+
+	// A snapshot file's ID is used up too if the member's archive has reached its revisions.
+	file, settings := snapshotFile(t), []string{"DOLMEN_BACKUP_TO=" + dir}
+	ofFile := printedID(t, restoreWith(t, command.StatusFailed, settings, file, "--as-member", "--at=latest"))
+	restoreWith(t, command.StatusOK, settings, file, "--as-member", "--at="+ofFile)
+	used := regexp.MustCompile(`\d+$`).ReplaceAllString(ofFile, "1000000000")
+	require.Contains(t, restoreWith(t, command.StatusFailed, settings, file, "--as-member", "--at="+used).Errs.String(),
+		errUsedPoint.Error())
 
 	id.Bump -= 1_000_000 // an ID that was chosen earlier, and never used
-	require.Contains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+id.String()).Errs.String(),
+	require.Contains(t, restoreWith(t, command.StatusFailed, nil, dir, "--at="+id.String()).Errs.String(),
 		"has reached revision")
 	require.Contains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+first, "--keep-revisions").Errs.String(),
 		"revisions again")
@@ -191,4 +201,9 @@ func TestFileRestoredBefore(t *testing.T) {
 	second, err := chooseFilePoint(recent, "Latest", 0, false, now.Add(time.Minute))
 	require.NoError(t, err)
 	require.Equal(t, int64(60_000_000), second.Bump-first.Bump)
+}
+
+// listNoMembers is the MemberLister for machines of which none runs.
+func listNoMembers(context.Context, *config.Config, uint64, []string) ([]membership.Member, error) {
+	return nil, nil
 }

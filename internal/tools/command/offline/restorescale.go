@@ -13,12 +13,11 @@ import (
 // archivePatience is how long the restore of a file waits for the archive, which may be lost.
 const archivePatience = 15 * time.Second
 
-// readArchivedRevision returns the highest revision in the member's archive, if a new point ID for
-// a file is wanted. The archive shows the restores since the file was saved. The result is 0 if
-// there is none, or if it cannot be read.
-func (f *restoreFlags) readArchivedRevision(ctx context.Context, p *command.Process, m newMember) int64 {
-	if m.cfg.Backup.To == "" || !isLatest(f.fileAt()) && !f.source.WantsHigh() {
-		return 0
+// readOwnArchive returns the archive of the member's --backup-to, which shows earlier restores. The
+// result is nil if there is none, or if it cannot be read.
+func (f *restoreFlags) readOwnArchive(ctx context.Context, p *command.Process, m newMember) *reader.Archive {
+	if m.cfg.Backup.To == "" {
+		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, archivePatience)
 	defer cancel()
@@ -31,9 +30,9 @@ func (f *restoreFlags) readArchivedRevision(ctx context.Context, p *command.Proc
 	if err != nil {
 		fmt.Fprintf(p.Stderr, "Warning: cannot read the archive: %v. If the cluster was restored from it "+
 			"in the last hours, this restore %s.\n", err, reader.RepeatsRevisions)
-		return 0
+		return nil
 	}
-	return a.HighestRevision()
+	return a
 }
 
 // warnOfScale warns if the first revision of the restored cluster is too high for some clients, and

@@ -19,7 +19,7 @@ import (
 
 // SnapshotCommand returns the command "snapshot", whose subcommands work on snapshot files without
 // a running member. "restore" and "status" have etcdutl's flags and print the same figures.
-func SnapshotCommand(p *command.Process) *cobra.Command {
+func SnapshotCommand(p *command.Process, listMembers MemberLister) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "snapshot COMMAND",
 		Short: "Restore, describe and check snapshot files",
@@ -34,7 +34,7 @@ run.`,
 			return errors.New("a command is missing: receive, restore, status or verify")
 		},
 	}
-	cmd.AddCommand(receiveCommand(p), restoreCommand(p), statusCommand(p), verifyCommand(p))
+	cmd.AddCommand(receiveCommand(p), restoreCommand(p, listMembers), statusCommand(p), verifyCommand(p))
 	return cmd
 }
 

@@ -59,7 +59,7 @@ func snapshotFile(t *testing.T) string {
 }
 
 func run(c *commandtest.Call) command.Outcome {
-	return c.Run(CheckCommand(&c.Process), WALCommand(&c.Process), SnapshotCommand(&c.Process))
+	return c.Run(CheckCommand(&c.Process), WALCommand(&c.Process), SnapshotCommand(&c.Process, listNoMembers))
 }
 
 // call runs a command and checks its exit status.
