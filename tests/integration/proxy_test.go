@@ -474,7 +474,9 @@ func TestProxyFlags(t *testing.T) {
 		require.Greater(t, len(want), 7)
 		if command == grpcProxy {
 			require.Empty(t, want["dial-keepalive-time"], "no pings")
-			want["user"], want["cluster-key"], want["cluster-key-hosts"] = "", "", "" // etcd's lacks these
+			for _, own := range []string{"user", "cluster-key", "cluster-key-hosts", "accept-open"} {
+				want[own] = "" // etcd's lacks it
+			}
 			// without them a watch would never notice that a member's machine is gone
 			want["dial-keepalive-time"] = "30s"
 		}

@@ -191,7 +191,7 @@ func TestOwnHistory(t *testing.T) {
 	slowtest.Skip(t)
 	dir := t.TempDir()
 	commandtest.NewDirRecorder(t, dir, 1).Record(100)
-	m, client := startMember(t, "--backup-to=file://"+dir)
+	m, client := startMember(t, "--backup-to=file://"+dir, "--ignore-existing-backup")
 	run := func(args ...string) (status int, out string) {
 		status, out, errs := call(t, m.Endpoints()[0], args...)
 		t.Log(errs)
