@@ -26,7 +26,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/request"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
@@ -435,6 +437,20 @@ func TestForwardingWithClientTLS(t *testing.T) {
 		require.NoError(t, put(connect("root")))
 		require.ErrorIs(t, put(connect("stranger")), rpctypes.ErrGRPCPermissionDenied)
 		require.NoError(t, login(connect("stranger")))
+
+		// A proxy still reads the revocations here, and root can lift one.
+		root, role := pb.NewAuthClient(connect("root")), auth.Revocation{Name: "app", Time: time.Now()}.Role()
+		with := func(field string) context.Context {
+			return metadata.AppendToOutgoingContext(t.Context(), field, "true")
+		}
+		_, err := pb.NewAuthClient(connect("")).RoleList(with(protocol.RevocationsField), &pb.AuthRoleListRequest{})
+		require.NoError(t, err)
+		_, err = root.RoleAdd(t.Context(), &pb.AuthRoleAddRequest{Name: role})
+		require.NoError(t, err)
+		_, err = root.RoleDelete(t.Context(), &pb.AuthRoleDeleteRequest{Role: role})
+		require.ErrorContains(t, err, "dolmen certs unrevoke")
+		_, err = root.RoleDelete(with(protocol.UnrevokeField), &pb.AuthRoleDeleteRequest{Role: role})
+		require.NoError(t, err)
 	})
 
 	t.Run("passwords and plain peers", func(t *testing.T) {

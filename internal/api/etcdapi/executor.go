@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/dolmen-io/dolmen/internal/certs"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
@@ -221,6 +222,9 @@ func clientContext(ctx context.Context, call *request.ForwardedCall, isVerified 
 	}
 	if call.Token != nil {
 		md.Set(rpctypes.TokenFieldNameGRPC, string(call.Token))
+	}
+	if call.Unrevokes {
+		md.Set(protocol.UnrevokeField, "true")
 	}
 	return peer.NewContext(metadata.NewIncomingContext(ctx, md), &peer.Peer{Addr: ConsoleAddr})
 }
