@@ -16,8 +16,8 @@ const LiveViewField = "dolmen-console-view"
 // revocations of certificates. A member answers it from its own data, so it needs no quorum.
 // Members before 1.5 ignore the field, and list all roles.
 //
-// With the value ConfirmedRevocations, the read is linearizable. The header of the response then has
-// a revision, which 1.5 leaves out.
+// With the value ConfirmedRevocations, the read is linearizable. The header of the response then
+// has a revision, which 1.5 leaves out.
 const (
 	RevocationsField     = "dolmen-revocations"
 	ConfirmedRevocations = "confirmed"

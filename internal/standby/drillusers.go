@@ -239,8 +239,8 @@ func listRoleChanges(user string, before, after []string) (all []*pb.InternalRaf
 	return all
 }
 
-// listPermissionChanges revokes before it grants, because a revocation covers all kinds of access to
-// its range.
+// listPermissionChanges revokes before it grants, because a revocation covers all kinds of access
+// to its range.
 func listPermissionChanges(role string, before, after []auth.Permission) (all []*pb.InternalRaftRequest) {
 	has := func(list []auth.Permission, p auth.Permission) bool {
 		return slices.ContainsFunc(list, func(other auth.Permission) bool {

@@ -296,6 +296,7 @@ func resume(id string, epoch uint64) transition {
 
 // beginDrill makes a standby writable. fork is one of its revisions, and saved is nil if it could
 // not save its data.
+// users is the auth revision of the site.
 func beginDrill(fork int64, users uint64, saved *site.SavedData) transition {
 	return transition{
 		from:     []phase{following, claiming, yielded, diverged},

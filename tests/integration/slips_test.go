@@ -17,7 +17,8 @@ const waitsForOperator = "has no data, but"
 // founderFlags returns the flags that the start and the restore of one of three founders share.
 func founderFlags(name string) string {
 	return fmt.Sprintf("--name %[1]s --data-dir %[1]s.etcd --initial-advertise-peer-urls http://127.0.0.1:%d2380 "+
-		"--initial-cluster a=http://127.0.0.1:12380,b=http://127.0.0.1:22380,c=http://127.0.0.1:32380", name, name[0]-'a'+1)
+		"--initial-cluster a=http://127.0.0.1:12380,b=http://127.0.0.1:22380,c=http://127.0.0.1:32380",
+		name, name[0]-'a'+1)
 }
 
 // startFounders starts members with a backup, and does not wait for them.
@@ -60,7 +61,8 @@ func TestNoStartContradictsTheArchive(t *testing.T) {
 	r.start(member)
 	awaitText(t, r.members["a"], waitsForOperator)
 
-	// The operator wants a second cluster with the same target. Only its first start needs the flag.
+	// The operator wants a second cluster with the same target. Only its first start needs the
+	// flag.
 	r.followNote("stop a", "")
 	r.run(member + " --ignore-existing-backup\ndolmen ctl put k second\ndolmen backup now")
 	r.followNote("stop a", "")
@@ -102,7 +104,8 @@ func TestFoundersAndTheArchive(t *testing.T) {
 	startFounders(r, "", "c")
 	r.awaitReady([]string{"c"})
 
-	// The same command comes from the shell's history, first beside the cluster and then without it.
+	// The same command comes from the shell's history, first beside the cluster and then without
+	// it.
 	stopAndEmpty(r, "c")
 	require.Contains(t, restore("c", id, true), "dolmen cluster replace")
 	stopAndEmpty(r, "a", "b")

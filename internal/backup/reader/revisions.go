@@ -106,8 +106,8 @@ func ExplainUse(timelines []*archive.Timeline, id string, first int64) string {
 }
 
 // WarnOfUsedRevisions tells the operator if a cluster that is restored from p may reuse revisions,
-// although ExplainUse has found no sign of that. An earlier restore has left none if its cluster had
-// no backup. isGivenID is true if the operator has supplied the ID.
+// although ExplainUse has found no sign of that. An earlier restore has left none if its cluster
+// had no backup. isGivenID is true if the operator has supplied the ID.
 func (a *Archive) WarnOfUsedRevisions(p *Point, isGivenID bool, now time.Time) {
 	switch {
 	case p.ID.Bump == 0:

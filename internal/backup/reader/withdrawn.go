@@ -45,8 +45,8 @@ func (w Withdrawn) Describe() (text string) {
 }
 
 // ReadWithdrawn compares the users of the restored point p with the last ones of each timeline that
-// its cluster has written since. It reads as far as it can, and notes what it cannot read, because a
-// restore must work with a damaged archive. scratch is a directory for temporary files.
+// its cluster has written since. It reads as far as it can, and notes what it cannot read, because
+// a restore must work with a damaged archive. scratch is a directory for temporary files.
 //
 // It replays the timelines, because the archive also has the requests that members have rejected.
 func (a *Archive) ReadWithdrawn(ctx context.Context, p *Point, restored *auth.View, scratch string) Withdrawn {

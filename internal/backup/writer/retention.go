@@ -34,8 +34,9 @@ func (a *Archiver) wantedKeep() time.Duration {
 	return keep
 }
 
-// noteKeep records a new retention period of the members in the archive, which begins the delay of a
-// shorter one. A failure needs no report: the longer period stays, and the next round tries again.
+// noteKeep records a new retention period of the members in the archive, which begins the delay of
+// a shorter one. A failure needs no report: the longer period stays, and the next round tries
+// again.
 func (a *Archiver) noteKeep(ctx context.Context, now time.Time) {
 	if a.timeline == nil || a.Clock.IsDisputed() {
 		return

@@ -165,10 +165,11 @@ type Following struct {
 	SourceUsers uint64 `json:"source_users,omitempty"`
 }
 
-// Discarded describes revisions that clients have seen in a drill, and that a copy of the source has
-// replaced. The source uses the same numbers for other changes.
+// Discarded describes revisions that clients have seen in a drill, and that a copy of the source
+// has replaced. The source uses the same numbers for other changes.
 type Discarded struct {
-	// Fork is the last revision that the drill shares with the source, and Last is the drill's last.
+	// Fork is the last revision that the drill shares with the source, and Last is the drill's
+	// last.
 	Fork int64 `json:"fork"`
 	Last int64 `json:"last"`
 	// Copied is a revision that the copy has had from the beginning.

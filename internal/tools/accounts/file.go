@@ -100,8 +100,8 @@ func (p *parser) fail(at *yaml.Node, format string, args ...any) {
 }
 
 const (
-	// maxExpansion limits what all aliases of a file stand for, in bytes. A node counts as nodeBytes
-	// besides its text. The limit has room for 5,000 roles that share 20 permissions.
+	// maxExpansion limits what all aliases of a file stand for, in bytes. A node counts as
+	// nodeBytes besides its text. The limit has room for 5,000 roles that share 20 permissions.
 	maxExpansion, nodeBytes = 64 << 20, 100
 	// maxDepth is far above the depth of a valid file. It stops an alias that contains itself.
 	maxDepth = 32

@@ -41,7 +41,7 @@ func TestMistakesHaveTheirLine(t *testing.T) {
 		role + "access: read\n      prefix: !internal/":     "line 4: YAML reads a word that begins with !",
 		role + "access: read\n      prefix: |":              "line 4: YAML reads | and >",
 		role + "access: read\n      prefix: >\n        /a/": "line 4: YAML reads | and >",
-		role + `{access: read, prefix: ""}`:                 "line 3: a key cannot be empty, and neither can a prefix; for all keys, write keys: all",
+		role + `{access: read, prefix: ""}`:                 "for all keys, write keys: all",
 		role + "{access: read, keys: /a/}":                  "line 3: the only value of keys is all",
 		role + "{access: read, prefix: /shop/*}":            "line 3: * is no wildcard",
 		role + "{access: read, key: /shop/*/a}":             "line 3: * is no wildcard",

@@ -315,8 +315,8 @@ type currentTimeline struct {
 	ended time.Time // when it was last written; zero if it still is
 }
 
-// listCurrent returns the newest timeline of each cluster, and each other one that is still written.
-// If pinned is not empty, it returns only the timeline with that ID.
+// listCurrent returns the newest timeline of each cluster, and each other one that is still
+// written. If pinned is not empty, it returns only the timeline with that ID.
 func listCurrent(clusters []*archive.Cluster, pinned string, now time.Time) (current []currentTimeline) {
 	for _, c := range clusters {
 		for i, l := range c.Timelines {

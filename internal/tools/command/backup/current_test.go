@@ -22,7 +22,8 @@ func TestVerifyWithoutPoint(t *testing.T) {
 	dir, prod, test := recordTwo(t)
 	create := func(name string) { require.NoError(t, prod.Target.Create(t.Context(), name, strings.NewReader(""))) }
 	signOfLife := func(r *commandtest.Recorder) {
-		create(archive.End{Timeline: r.Timeline, Index: r.Now().Index, Revision: r.Now().Revision, Time: time.Now()}.Name())
+		end := archive.End{Timeline: r.Timeline, Index: r.Now().Index, Revision: r.Now().Revision, Time: time.Now()}
+		create(end.Name())
 	}
 	requireChecked := func(text string, timelines ...string) {
 		t.Helper()
@@ -37,13 +38,15 @@ func TestVerifyWithoutPoint(t *testing.T) {
 	restored.Timeline = "20240507t000000z-00000003"
 	restored.Record(200)
 	from := archive.PointID{Timeline: prod.Timeline, Index: 100, Bump: 1}
-	create(archive.Origin{Timeline: restored.Timeline, Cluster: prod.Timeline, Raft: 2, From: from, IsRestored: true}.Name())
+	origin := archive.Origin{Timeline: restored.Timeline, Cluster: prod.Timeline, Raft: 2, From: from, IsRestored: true}
+	create(origin.Name())
 	text := verifyEnded(t, dir)
 	requireChecked(text, restored.Timeline, test.Timeline)
 	require.Contains(t, text, "This backup has ended")
 	run(t, "verify", dir, "--at=latest", "--line="+restored.Timeline)
 
-	// The restored cluster runs. A job that is pinned to the old timeline must not say that all is well.
+	// The restored cluster runs. A job that is pinned to the old timeline must not say that all is
+	// well.
 	signOfLife(restored)
 	requireChecked(run(t, "verify", dir), restored.Timeline, test.Timeline)
 	requireChecked(verifyEnded(t, dir, "--line="+prod.Timeline), prod.Timeline)

@@ -155,8 +155,8 @@ func (f *proxyFlags) validateFlags() error {
 	case strings.HasPrefix(f.metrics, "https://") && !f.clients.auto && f.clients.certs.CertFile+f.clusterKey == "":
 		return fmt.Errorf("--metrics-addr=%s needs a certificate: --cert-file and --key-file, or --auto-tls", f.metrics)
 	case f.lendsCertificate() && !f.acceptOpen:
-		return fmt.Errorf("%w: every client that reaches %s would get in with the proxy's --cert. Give --trusted-ca-file "+
-			"with --cert-file and --key-file, or add --accept-open if only trusted clients reach it",
+		return fmt.Errorf("%w: every client that reaches %s would get in with the proxy's --cert. Give "+
+			"--trusted-ca-file with --cert-file and --key-file, or add --accept-open if only trusted clients reach it",
 			errOpenProxy, f.listen)
 	}
 

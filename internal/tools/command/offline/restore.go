@@ -463,7 +463,8 @@ func (f *restoreFlags) writeRestoredPoint(
 			r.Revision)
 	}
 	text += fmt.Sprintf("Point ID: %s\n", point.ID) + m.describeCluster(r, othersAt(point.ID))
-	text += withdrawn.Describe() + "Users, passwords and permissions are those of this state; repeat any later changes.\n"
+	text += withdrawn.Describe() +
+		"Users, passwords and permissions are those of this state; repeat any later changes.\n"
 	if f.keep {
 		text += oldTokensText + "restore without --keep-revisions.\n"
 	}

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -19,6 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -288,4 +290,26 @@ func TestUnreadableSourceIsNoMember(t *testing.T) {
 	require.False(t, found)
 	_, err := isDolmenDir(closed)
 	require.ErrorIs(t, err, os.ErrPermission)
+}
+
+// TestRestoreReadsRevocationsUpToDamage: a damaged end of the archive hides only the revocations
+// behind it, and never stops the restore.
+func TestRestoreReadsRevocationsUpToDamage(t *testing.T) {
+	dir := t.TempDir()
+	r := commandtest.NewDirRecorder(t, dir, 1)
+	r.Apply("member add 1")
+	r.Apply(`put: {key: "k"}`)
+	r.ArchiveSegment()
+	r.ArchiveFull()
+	for _, name := range []string{"readable", "lost"} {
+		r.Apply(`put: {key: "k"}`)
+		r.Apply(fmt.Sprintf("auth_role_add: {name: %q}", auth.Revocation{Name: name, Time: time.Now()}.Role()))
+		r.ArchiveSegment()
+	}
+	require.NoError(t, os.WriteFile(filepath.Join(dir, r.Segments[2].Name()), []byte("damaged"), 0o600))
+
+	c := restoreWith(t, command.StatusOK, nil, dir, "--at=2")
+	require.Contains(t, c.Errs.String(), "Note: the end of timeline "+r.Timeline+" cannot be read")
+	require.Contains(t, c.Out.String(), "dolmen certs unrevoke readable --keep FILE")
+	require.NotContains(t, c.Out.String(), "lost")
 }

@@ -17,8 +17,8 @@ import (
 // errUsedPoint refuses a point ID whose revisions a cluster has already used.
 var errUsedPoint = errors.New("a point ID serves only one restore")
 
-// MemberLister returns the members of a cluster according to the first of the peer URLs that runs it.
-// It connects with the certificates in cfg. If none does, the error has the failed requests.
+// MemberLister returns the members of a cluster according to the first of the peer URLs that runs
+// it. It connects with the certificates in cfg. If none does, the error has the failed requests.
 type MemberLister func(
 	ctx context.Context, cfg *config.Config, cluster uint64, peerURLs []string,
 ) ([]membership.Member, error)
@@ -72,7 +72,7 @@ func (f *restoreFlags) requireLateFounder(
 			"has lost its data, see \"dolmen cluster replace\". Otherwise stop all members.\n"
 	case len(others) > 0:
 		advice = "If this machine is only late for that restore, start another restored member. If the members use " +
-			"TLS, also add --as-member, for their certificates.\n"
+			"TLS, this command also needs --as-member, for their certificates.\n"
 		if err != nil {
 			advice += fmt.Sprintf("No member has answered as that cluster: %v\n", err)
 		}

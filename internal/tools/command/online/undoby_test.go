@@ -306,8 +306,8 @@ func (r actingReader) Read(b []byte) (int, error) {
 	return r.Reader.Read(b)
 }
 
-// TestUndoLeavesDeletionDuringQuestion: another user creates and deletes a key while the question is
-// open. The key is then absent, as in the preview.
+// TestUndoLeavesDeletionDuringQuestion: another user creates and deletes a key while the question
+// is open. The key is then absent, as in the preview.
 func TestUndoLeavesDeletionDuringQuestion(t *testing.T) {
 	for _, flags := range [][]string{{"--to=3", "--by=bad"}, {"--changed-between=3,5"}} {
 		t.Run(flags[0], func(t *testing.T) {
