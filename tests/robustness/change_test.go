@@ -7,7 +7,6 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
@@ -89,38 +88,6 @@ func (t *testCluster) awaitEvents() {
 			}
 		}
 		return nil
-	})
-}
-
-// TestLossOfAMember kills the leader for good; it comes back when the load has ended, and is
-// brought up to date by a snapshot.
-func TestLossOfAMember(t *testing.T) {
-	t.Parallel()
-	underLoad(t, func(w *testCluster) {
-		lost := w.awaitLeader()
-		w.endMembers([]int{lost}, (*harness.Server).Kill)
-		w.awaitWrites(600) // more entries than the log keeps for members that lag
-	})
-}
-
-// TestReplacement puts a new member in the place of one that was killed and removed: it joins as a
-// learner, gets the data, and is promoted when it has caught up.
-func TestReplacement(t *testing.T) {
-	t.Parallel()
-	underLoad(t, func(w *testCluster) {
-		old := w.awaitLeader()
-		status, err := w.etcds[old].Status(t.Context(), w.cluster.Members[old].Endpoint())
-		require.NoError(t, err)
-		w.endMembers([]int{old}, (*harness.Server).Kill)
-		w.remove(status.Header.MemberId)
-		w.cluster.MarkRemoved(old)
-		w.removed[old] = true
-
-		i, id := w.join()
-		w.awaitWrites(50)
-		w.promote(i, id)
-		w.addClient(w.etcds[i])
-		w.watchMember(i)
 	})
 }
 

@@ -113,9 +113,9 @@ func checkWrites(operations []*clientcheck.Operation, p *storeHistory, belongs f
 		}
 	}
 	made := make(map[string]int64, len(operations))
-	for revision := int64(2); revision <= p.last; revision++ {
+	for _, revision := range p.order {
 		t := p.revisions[revision]
-		if t == nil || allFromLeases(t.events) {
+		if allFromLeases(t.events) {
 			continue
 		}
 		last := t.events[len(t.events)-1]

@@ -279,6 +279,7 @@ func TestWatcherOfAPrefix(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			w := newWatcher("w", "k", nil, newJournal(), newEventLog())
 			w.changes = c.changes(all())
+			w.next.Store(p.last + 1)
 			got := strings.Join(w.check(p), "\n")
 			require.Contains(t, got, c.want)
 			require.Equal(t, c.want == "", got == "")
@@ -313,7 +314,7 @@ func TestPromises(t *testing.T) {
 			p.recordExtension(key, time.Second, 5)
 			p.recordExtension(key, 2*time.Second, 5)
 			c.act(p)
-			got := strings.Join(p.check(ended(c.end)), "\n")
+			got := strings.Join(p.checkEarlyEnds(ended(c.end)), "\n")
 			require.Contains(t, got, c.want)
 			require.Equal(t, c.want == "", got == "")
 		})
@@ -323,5 +324,5 @@ func TestPromises(t *testing.T) {
 	past, _ := c.historyUpTo(2)
 	p := newLeaseChecker()
 	p.recordExtension(key, time.Second, 5)
-	require.Contains(t, strings.Join(p.check(past), "\n"), "its lease has not ended")
+	require.Contains(t, strings.Join(p.checkEnded(past), "\n"), "its lease has not ended")
 }

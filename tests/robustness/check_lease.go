@@ -72,20 +72,35 @@ func (c *leaseChecker) recordMissing(key string, at time.Duration) {
 	c.mu.wrong.addViolation(c.mu.leases.CheckMissing(key, at))
 }
 
-// check returns an error message for each lease that ended before its TTL was over, or that still
-// exists at the end of the run.
-func (c *leaseChecker) check(h *storeHistory) []string {
+// checkEarlyEnds returns an error message for each lease that ended before its TTL was over.
+func (c *leaseChecker) checkEarlyEnds(h *storeHistory) []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for key := range c.mu.revoked {
 		for _, revision := range h.Deletions(key) {
 			c.mu.wrong.addViolation(c.mu.leases.RecordEnd(key, h.revisions[revision].at))
 		}
+	}
+	return slices.Clone(c.mu.wrong)
+}
+
+// checkEnded returns an error message for each lease that still exists at the end of a history.
+func (c *leaseChecker) checkEnded(h *storeHistory) (wrong problems) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for key := range c.mu.revoked {
 		if _, mod := h.ValueAt(key, h.last); mod != 0 {
-			c.mu.wrong.addf("%s is still there: its lease has not ended", key)
+			wrong.addf("%s is still there: its lease has not ended", key)
 		}
 	}
-	return c.mu.wrong
+	return wrong
+}
+
+// isOverdue reports whether a lease was free to end at a time.
+func (c *leaseChecker) isOverdue(key string, at time.Duration) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return !c.mu.leases.MustLive(key, at)
 }
 
 // String returns the number of leases, for the report.

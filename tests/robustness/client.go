@@ -66,8 +66,9 @@ func newClient(number int, seed uint64, etcd *clientv3.Client, j *journal, start
 	}
 }
 
-func (c *client) run(ctx context.Context) {
+func (c *client) run(ctx context.Context, maxPause time.Duration) {
 	for ctx.Err() == nil && !c.journal.full() {
+		c.journal.inFlight.RLock()
 		op := c.drawOperation()
 		// Some requests have a shorter timeout than the members, so that responses come too late.
 		patience := 500*time.Millisecond + time.Duration(c.rng.Int64N(int64(10*time.Second)))
@@ -76,6 +77,7 @@ func (c *client) run(ctx context.Context) {
 		cancel()
 		op.Returned = c.journal.now()
 		c.journal.add(op, err)
+		c.journal.inFlight.RUnlock()
 		c.rememberValue(op, err)
 		sleepContext(ctx, time.Duration(c.rng.Int64N(int64(maxPause))))
 	}

@@ -20,10 +20,11 @@
 //	                  key explains all answers; each write happened once and as a whole
 //	watcher.go        watches tell of each revision once, in order, without a gap over lost connections
 //	check_lease.go    no lease ends before the time that was promised, and every one ends within a bound
+//	check_lock.go     a lock has one holder at a time
 //	final_checks.go   every member has the same HashKV and the same keys
 //
 // The rules for answers and leases are those of internal/testkit/clientcheck, which the simulator
-// uses too.
+// uses too. An Epoch (epoch.go) lends these clients and checks to tests/operator.
 //
 // The faults of TestRandomFaults are drawn from a seed, and so are the operations of each client.
 // Their timing depends on the processes. A failure shows the seed and each fault with its time and

@@ -2,6 +2,7 @@ package robustness
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -89,28 +90,52 @@ func (l *eventLog) addProblemLocked(format string, args ...any) {
 	}
 }
 
+func (l *eventLog) newestRevision() int64 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.mu.newest
+}
+
+// listProblems returns the contradictions so far.
+func (l *eventLog) listProblems() []string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.Clone(l.mu.wrong)
+}
+
 // historyUpTo returns the store's history up to a revision, and the revisions that are missing in
 // it.
 func (l *eventLog) historyUpTo(revision int64) (*storeHistory, problems) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	p := &storeHistory{History: clientcheck.NewHistory(), last: revision, revisions: l.mu.revisions}
+	p := l.sparseHistoryUpTo(revision)
 	var missing problems
 	for r := int64(2); r <= revision; r++ {
-		known := l.mu.revisions[r]
-		if known == nil {
+		if p.revisions[r] == nil {
 			missing.addf("no watcher was told of revision %d of %d", r, revision)
-			continue
-		}
-		for _, e := range known.events {
-			if e.deleted {
-				p.Delete(r, e.key)
-			} else {
-				p.Put(r, e.key, e.value)
-			}
 		}
 	}
 	return p, missing
+}
+
+// sparseHistoryUpTo returns the history up to a revision. It may lack any revision.
+func (l *eventLog) sparseHistoryUpTo(revision int64) *storeHistory {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	h := &storeHistory{History: clientcheck.NewHistory(), last: revision, revisions: map[int64]*revisionEvents{}}
+	for _, r := range slices.Sorted(maps.Keys(l.mu.revisions)) {
+		if r > revision {
+			break
+		}
+		known := *l.mu.revisions[r] // a running watcher may still change the original
+		h.order, h.revisions[r] = append(h.order, r), &known
+		for _, e := range known.events {
+			if e.deleted {
+				h.Delete(r, e.key)
+			} else {
+				h.Put(r, e.key, e.value)
+			}
+		}
+	}
+	return h
 }
 
 // storeHistory is the store at each of its revisions, as the event log has it. It does not change.
@@ -118,4 +143,5 @@ type storeHistory struct {
 	*clientcheck.History
 	last      int64
 	revisions map[int64]*revisionEvents
+	order     []int64 // the keys of revisions, ascending
 }

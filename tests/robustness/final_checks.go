@@ -16,8 +16,7 @@ import (
 func (t *testCluster) runFinalChecks() (acknowledged int) {
 	t.tb.Helper()
 	t.healAll()
-	t.endLoad()
-	t.load.Wait()
+	t.stopWriters()
 	t.awaitLeaseEnd("the end of all leases", 2*heldSeconds, func(ctx context.Context) error {
 		resp, err := t.all.Get(ctx, leasePrefix, clientv3.WithPrefix(), clientv3.WithKeysOnly())
 		if err == nil && resp.Count > 0 {
@@ -34,38 +33,19 @@ func (t *testCluster) runFinalChecks() (acknowledged int) {
 		}
 		return nil
 	})
-	t.endWatches()
-	t.watches.Wait()
+	t.stop()
 
-	p, missing := t.eventLog.historyUpTo(end)
+	p, wrong, givenUp := t.checkFinished(end)
 	t.compareMembers(end, p)
-	t.reportProblems("the chronicle", missing)
-	t.reportProblems("watches", t.eventLog.mu.wrong)
-	for _, watcher := range t.watchers {
-		if watcher.prefix != "" {
-			t.reportProblems("watches", watcher.check(p))
-		}
+	for _, text := range wrong {
+		t.tb.Error(text)
 	}
-	operations := t.journal.mu.operations
-	t.reportProblems("answers", checkAnswers(operations, p))
-	t.reportProblems("writes", checkWrites(operations, p, func(_, value string) bool { return value == ownValue }))
-	t.reportProblems("leases", t.leaseChecker.check(p))
-	t.reportProblems("errors", t.journal.mu.forbidden)
-	wrong, givenUp := checkLinear(operations, p)
-	t.reportProblems("linearizability", wrong)
 	all, acknowledged := t.journal.counts()
 	t.tb.Logf(
 		"%d operations, %d acknowledged writes, %d revisions, %v; %d keys could not be searched in time; errors: %s",
 		all, acknowledged,
 		end, t.leaseChecker, givenUp, t.journal.errorCounts())
 	return acknowledged
-}
-
-func (t *testCluster) reportProblems(what string, wrong []string) {
-	t.tb.Helper()
-	for _, text := range wrong {
-		t.tb.Errorf("%s: %s", what, text)
-	}
 }
 
 // ownValue is the value that the test itself puts. Clients do not use it.

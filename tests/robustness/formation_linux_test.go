@@ -13,8 +13,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -137,33 +135,20 @@ func (s *formationSite) replaceVolume(t *testing.T, machines []*machine, lost *m
 
 // formationLoad is clients that read and write, and a watcher of all keys.
 type formationLoad struct {
-	etcd    *clientv3.Client
-	journal *journal
-	events  *eventLog
-	watcher *watcher
-	started atomic.Int64
-	running sync.WaitGroup
-	end     context.CancelFunc
+	*load
+	etcd *clientv3.Client
 }
 
 func startFormationLoad(t *testing.T, machines []*machine) *formationLoad {
 	etcd, err := connect("", endpoints(machines)...)
 	require.NoError(t, err)
-	l := &formationLoad{etcd: etcd, journal: newJournal(), events: newEventLog()}
-	ctx, cancel := context.WithCancel(t.Context())
-	l.end = cancel
-	for i := range 6 {
-		l.running.Go(func() { newClient(i, *seed, etcd, l.journal, &l.started).run(ctx) })
+	l := &formationLoad{load: newLoad(*seed), etcd: etcd}
+	for range 6 {
+		l.addClient(l.loading, etcd)
 	}
-	l.watcher = newWatcher("the watcher", "", etcd, l.journal, l.events)
-	watching, endWatch := context.WithCancel(context.Background())
-	var watch sync.WaitGroup
-	watch.Go(func() { l.watcher.run(watching) })
+	l.addWatcher(l.watching, newWatcher("the watcher", "", etcd, l.journal, l.eventLog))
 	t.Cleanup(func() {
-		cancel()
-		l.running.Wait()
-		endWatch()
-		watch.Wait()
+		l.stop()
 		_ = etcd.Close()
 	})
 	return l
@@ -172,14 +157,13 @@ func startFormationLoad(t *testing.T, machines []*machine) *formationLoad {
 // awaitWrites returns when some more writes were acknowledged.
 func (l *formationLoad) awaitWrites(t *testing.T, more int) {
 	t.Helper()
-	(&testCluster{tb: t, journal: l.journal}).awaitWrites(more)
+	(&testCluster{tb: t, load: l.load}).awaitWrites(more)
 }
 
 // check ends the load and compares what the clients were told with the events and with the data of
 // the machines. It returns the last revision.
 func (l *formationLoad) check(t *testing.T, machines []*machine) (end int64) {
-	l.end()
-	l.running.Wait()
+	l.stopWriters()
 	eventually(t, "the last write", func(ctx context.Context) error {
 		last, err := l.etcd.Put(ctx, "voters", ownValue)
 		if err == nil {
@@ -188,18 +172,13 @@ func (l *formationLoad) check(t *testing.T, machines []*machine) (end int64) {
 		return err
 	})
 	eventually(t, "the watcher hears of the end", func(context.Context) error {
-		if next := l.watcher.next.Load(); next <= end {
+		if next := l.watchers[0].next.Load(); next <= end {
 			return fmt.Errorf("it has heard up to %d of %d", next-1, end)
 		}
 		return nil
 	})
-	history, wrong := l.events.historyUpTo(end)
-	operations := l.journal.mu.operations
-	wrong = append(wrong, l.events.mu.wrong...)
-	wrong = append(wrong, checkAnswers(operations, history)...)
-	wrong = append(wrong, checkWrites(operations, history, func(_, value string) bool { return value == ownValue })...)
-	order, _ := checkLinear(operations, history)
-	require.Empty(t, append(append(wrong, order...), l.journal.mu.forbidden...))
+	_, wrong, _ := l.checkFinished(end)
+	require.Empty(t, wrong)
 	var hash uint32
 	for i, m := range machines {
 		eventually(t, "the hash of "+m.Name, func(ctx context.Context) error {

@@ -48,6 +48,7 @@ func (h *holder) holdLease(ctx context.Context, key string) error {
 		return err
 	}
 	h.leaseChecker.recordExtension(key, asked, granted.TTL)
+	h.journal.inFlight.RLock()
 	op := &clientcheck.Operation{
 		Client: h.number,
 		Kind:   clientcheck.Put,
@@ -58,10 +59,14 @@ func (h *holder) holdLease(ctx context.Context, key string) error {
 	}
 	err = sendPut(call, h.etcd, op)
 	op.Returned = h.journal.now()
-	if h.leaseEnded(key, err) {
-		return nil // it took longer than the lease lives
+	hasEnded := h.leaseEnded(key, err) // it took longer than the lease lives
+	if !hasEnded {
+		h.journal.add(op, err)
 	}
-	h.journal.add(op, err)
+	h.journal.inFlight.RUnlock()
+	if hasEnded {
+		return nil
+	}
 
 	rounds, leave := h.rng.IntN(10), h.rng.IntN(3) == 0
 	for range rounds {

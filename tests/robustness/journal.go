@@ -2,6 +2,7 @@ package robustness
 
 import (
 	"errors"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -10,6 +11,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
 )
 
@@ -27,19 +29,26 @@ type journal struct {
 	// losesTokens says that members may lose tokens, because snapshots do not contain them. etcd's
 	// client then logs in again. It fails if the next member does not know the new token yet.
 	losesTokens atomic.Bool
+	// tolerates, if set, reports whether clients may get a further error.
+	tolerates func(text string) bool
+
+	// inFlight is held for reading from the start of an operation until it is in the journal.
+	inFlight sync.RWMutex
 
 	mu struct {
 		sync.Mutex
 		operations   []*clientcheck.Operation
-		acknowledged int            // writes
-		failed       map[string]int // how often, by the text of the error
-		forbidden    []string       // errors that a client should not get, the first few
+		acknowledged int              // writes
+		failed       map[string]int   // how often, by the text of the error
+		refused      map[string]error // by value, the errors that say that a write was not applied
+		forbidden    []string         // errors that a client should not get, the first few
 	}
 }
 
 func newJournal() *journal {
 	j := &journal{began: time.Now()}
 	j.mu.failed = map[string]int{}
+	j.mu.refused = map[string]error{}
 	return j
 }
 
@@ -69,6 +78,9 @@ func (j *journal) add(op *clientcheck.Operation, err error) {
 	if !op.Answered && !op.Writes() {
 		return
 	}
+	if err != nil && rpcerr.IsRefused(err) {
+		j.mu.refused[op.Value] = err
+	}
 	if op.Answered && op.Writes() {
 		j.mu.acknowledged++
 	}
@@ -89,6 +101,7 @@ func (j *journal) countError(err error) {
 	retryable = retryable || j.mayBeFull.Load() && errors.Is(err, rpctypes.ErrNoSpace) ||
 		j.mayFailReads.Load() && strings.Contains(text, syscall.EIO.Error()) ||
 		j.losesTokens.Load() && strings.HasSuffix(text, rpctypes.ErrorDesc(rpctypes.ErrGRPCInvalidAuthToken))
+	retryable = retryable || (j.tolerates != nil && j.tolerates(text))
 	if !retryable && len(j.mu.forbidden) < 10 {
 		j.mu.forbidden = append(j.mu.forbidden, text)
 	}
@@ -106,4 +119,34 @@ func (j *journal) counts() (all, acknowledged int) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return len(j.mu.operations), j.mu.acknowledged
+}
+
+// listOperations returns the operations so far.
+func (j *journal) listOperations() []*clientcheck.Operation {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return slices.Clone(j.mu.operations)
+}
+
+// takeForbidden returns the errors that clients should not have got, and forgets them.
+func (j *journal) takeForbidden() (texts []string) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	texts, j.mu.forbidden = j.mu.forbidden, nil
+	return texts
+}
+
+// checkRefusals returns a problem for each write that was applied although its error ruled that
+// out.
+func (j *journal) checkRefusals(h *storeHistory) (wrong problems) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	for _, revision := range h.order {
+		for _, e := range h.revisions[revision].events {
+			if err := j.mu.refused[e.value]; err != nil {
+				wrong.addf("%v was refused with %q, but happened at revision %d", e, err, revision)
+			}
+		}
+	}
+	return wrong
 }

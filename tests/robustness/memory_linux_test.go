@@ -21,7 +21,6 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
@@ -121,7 +120,7 @@ func putInBursts(t *testing.T, transport string) {
 	message, err := proto.Marshal(&pb.PutRequest{Key: []byte("k"), Value: value})
 	require.NoError(t, err)
 	put := func(conn *grpc.ClientConn) error {
-		return conn.Invoke(t.Context(), pb.KV_Put_FullMethodName, message, nil, grpc.ForceCodecV2(encodedCodec{}))
+		return conn.Invoke(t.Context(), pb.KV_Put_FullMethodName, message, nil, harness.SendEncoded())
 	}
 	body := fmt.Appendf(nil, `{"key":"aw==","value":%q}`, base64.StdEncoding.EncodeToString(value))
 
@@ -174,17 +173,6 @@ func putInBursts(t *testing.T, transport string) {
 	}
 }
 
-// encodedCodec sends requests that are encoded already, without a copy, and drops the responses.
-type encodedCodec struct{}
-
-func (encodedCodec) Marshal(v any) (mem.BufferSlice, error) {
-	return mem.BufferSlice{mem.SliceBuffer(v.([]byte))}, nil
-}
-
-func (encodedCodec) Unmarshal(mem.BufferSlice, any) error { return nil }
-
-func (encodedCodec) Name() string { return "proto" }
-
 // jsonClient has small socket buffers. Otherwise its waiting requests would use up the memory that
 // the kernel has for TCP, and the kernel would stall the others for seconds.
 var jsonClient = &http.Client{Transport: &http.Transport{
@@ -232,4 +220,10 @@ func peakMiB(t *testing.T, m *harness.Server) (mib int) {
 	_, err = fmt.Sscan(line, &kib)
 	require.NoError(t, err)
 	return kib >> 10
+}
+
+// limitMemory returns a command that joins a new control group with a memory limit in bytes, and
+// becomes the command that follows it.
+func limitMemory(t *testing.T, bytes int) (launcher []string) {
+	return []string{"sh", "-c", `echo $$ > "$0" && exec "$@"`, harness.LimitMemory(t, bytes)}
 }

@@ -83,7 +83,7 @@ func (t *testCluster) replace(old int, kind harness.Kind) (sent string) {
 		}
 		return errors.New("no member says that it has sent one")
 	})
-	t.addClient(t.etcds[i])
+	t.addClient(t.loading, t.etcds[i])
 	t.watchMember(i)
 	t.awaitWrites(50)
 	t.compareHashes()

@@ -5,11 +5,9 @@ import (
 	"crypto/tls"
 	"fmt"
 	"math"
-	"math/rand/v2"
 	"path/filepath"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -37,6 +35,7 @@ type clusterOptions struct {
 // testCluster is a cluster of processes behind proxies and on disks that can be slow, with its
 // load. Only the test's goroutine may call its methods.
 type testCluster struct {
+	*load
 	tb           testing.TB
 	options      clusterOptions
 	cluster      *harness.Cluster
@@ -48,22 +47,11 @@ type testCluster struct {
 	stopped      map[int]bool      // members that do not run
 	removed      map[int]bool      // members that were removed
 
-	journal      *journal
-	eventLog     *eventLog
-	leaseChecker *leaseChecker
-	etcds        []*clientv3.Client // one for each member
-	all          *clientv3.Client   // of all first members
-	watchers     []*watcher
-	started      atomic.Int64
-	clients      int
+	etcds []*clientv3.Client // one for each member
+	all   *clientv3.Client   // of all first members
 
 	stopLag func() // ends the transactions of lagAppliers; nil while there are none
 	ballast int    // the number of keys that putBallast has put
-
-	endLoad, endWatches context.CancelFunc
-	watching            context.Context
-	loading             context.Context
-	load, watches       sync.WaitGroup
 }
 
 // flags of every member: few entries between snapshots, so that a member that was down needs a
@@ -74,7 +62,6 @@ var flags = []string{"--snapshot-count=400", "--snapshot-catchup-entries=100"}
 func newTestCluster(tb testing.TB, options clusterOptions) *testCluster {
 	tb.Helper()
 	w := &testCluster{tb: tb, options: options, network: newNetwork(), stopped: map[int]bool{}, removed: map[int]bool{}}
-	w.eventLog, w.leaseChecker = newEventLog(), newLeaseChecker()
 	tb.Cleanup(w.close)
 	w.disks = newDisks(tb)
 	if options.diskSize > 0 {
@@ -115,9 +102,7 @@ func newTestCluster(tb testing.TB, options clusterOptions) *testCluster {
 		tb.Fatal(err)
 	}
 	w.all = all
-	w.journal = newJournal()
-	w.watching, w.endWatches = context.WithCancel(context.Background())
-	w.loading, w.endLoad = context.WithCancel(context.Background())
+	w.load = newLoad(options.seed)
 	return w
 }
 
@@ -208,46 +193,29 @@ func (t *testCluster) connectMember(i int) {
 // leases, and watchers. Each read replica also gets a holder and a watcher of data of its own.
 func (t *testCluster) startLoad() {
 	for i, etcd := range t.etcds {
-		t.addClient(etcd)
-		t.addClient(t.all)
+		t.addClient(t.loading, etcd)
+		t.addClient(t.loading, t.all)
 		t.watchMember(i)
 	}
-	t.addWatcher(newWatcher("the watcher of all", "", t.all, t.journal, t.eventLog))
-	t.addWatcher(newWatcher("the watcher of data", "data/", t.all, t.journal, t.eventLog))
-	t.addWatcher(newWatcher("the watcher of leases", leasePrefix, t.all, t.journal, t.eventLog))
+	t.addWatcher(t.watching, newWatcher("the watcher of all", "", t.all, t.journal, t.eventLog))
+	t.addWatcher(t.watching, newWatcher("the watcher of data", "data/", t.all, t.journal, t.eventLog))
+	t.addWatcher(t.watching, newWatcher("the watcher of leases", leasePrefix, t.all, t.journal, t.eventLog))
 	for range 3 {
-		t.addHolder(t.all)
+		t.addHolder(t.loading, t.all)
 	}
 	for n := range t.options.replicas {
 		i := t.options.members + n
-		t.addHolder(t.etcds[i])
-		t.addWatcher(newWatcher("the watcher of data at "+memberName(i), "data/", t.etcds[i], t.journal, t.eventLog))
+		t.addHolder(t.loading, t.etcds[i])
+		t.addWatcher(t.watching,
+			newWatcher("the watcher of data at "+memberName(i), "data/", t.etcds[i], t.journal, t.eventLog))
 	}
-}
-
-func (t *testCluster) addHolder(etcd *clientv3.Client) {
-	t.clients++
-	h := &holder{number: t.clients, rng: rand.New(rand.NewPCG(t.options.seed, uint64(t.clients))), etcd: etcd,
-		journal: t.journal, leaseChecker: t.leaseChecker}
-	t.load.Go(func() { h.run(t.loading) })
-}
-
-func (t *testCluster) addClient(etcd *clientv3.Client) {
-	t.clients++
-	c := newClient(t.clients, t.options.seed, etcd, t.journal, &t.started)
-	t.load.Go(func() { c.run(t.loading) })
 }
 
 // watchMember adds a watcher of all keys through member i.
 func (t *testCluster) watchMember(i int) {
 	watcher := newWatcher("the watcher of "+memberName(i), "", t.etcds[i], t.journal, t.eventLog)
 	watcher.active = func() bool { return !t.removed[i] }
-	t.addWatcher(watcher)
-}
-
-func (t *testCluster) addWatcher(watcher *watcher) {
-	t.watchers = append(t.watchers, watcher)
-	t.watches.Go(func() { watcher.run(t.watching) })
+	t.addWatcher(t.watching, watcher)
 }
 
 // watchedRevision returns the newest revision that every watcher has received, and the name of the
@@ -264,12 +232,10 @@ func (t *testCluster) watchedRevision() (revision int64, slowest string) {
 
 // close ends the load and closes the clients and proxies. The members have ended before.
 func (t *testCluster) close() {
-	if t.endLoad != nil {
+	if t.load != nil {
 		t.endLoad()
 		t.endLag()
-		t.endWatches()
-		t.load.Wait()
-		t.watches.Wait()
+		t.stop()
 	}
 	for _, etcd := range append(t.etcds, t.all) {
 		if etcd != nil {

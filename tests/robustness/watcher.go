@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -25,10 +26,21 @@ type watcher struct {
 	// active returns false if the watcher cannot receive the last events, because its member was
 	// removed. It may be nil.
 	active func() bool
+	// sharesStore is true if the store has keys that etcd does not see, and may be compacted at any
+	// revision.
+	sharesStore bool
 
-	next    atomic.Int64 // the first revision that it has not received
-	changes []change     // of a watcher with a prefix; read when it has ended
+	next atomic.Int64 // the first revision that it has not received
+
+	mu      sync.Mutex // guards the fields below
+	changes []change   // see keepsChanges
+	// listed is the revision at which it last had to list the keys. changes begin after it.
+	listed int64
 }
+
+// keepsChanges reports whether only the store's history can tell if the watcher has missed events.
+// Otherwise it must receive every revision.
+func (w *watcher) keepsChanges() bool { return w.prefix != "" || w.sharesStore }
 
 // change is an event that a watcher with a prefix has received, with the previous value of the key.
 type change struct {
@@ -62,17 +74,40 @@ func (w *watcher) watch(ctx context.Context) {
 		key = "\x00"
 		options = append(options, clientv3.WithFromKey())
 	} else {
-		options = append(options, clientv3.WithPrefix(), clientv3.WithPrevKV())
+		options = append(options, clientv3.WithPrefix())
+	}
+	if w.keepsChanges() {
+		options = append(options, clientv3.WithPrevKV())
 	}
 	for resp := range w.etcd.Watch(clientv3.WithRequireLeader(ctx), key, options...) {
 		if err := resp.Err(); err != nil {
-			if ctx.Err() == nil {
+			if resp.CompactRevision > 0 && w.sharesStore {
+				w.listAgain(ctx)
+			} else if ctx.Err() == nil {
 				w.recordCancel(resp, err)
 			}
 			return
 		}
 		w.recordEvents(resp)
 	}
+}
+
+// listAgain does what a client must do after its watch was compacted. After an error, the next
+// watch is compacted again.
+func (w *watcher) listAgain(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	if resp, err := w.etcd.Get(ctx, "\x00", clientv3.WithFromKey(), clientv3.WithCountOnly()); err == nil {
+		w.recordList(resp.Header.Revision)
+	}
+}
+
+// recordList records that the watcher has replaced all that it knew by the keys at a revision.
+func (w *watcher) recordList(revision int64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.listed, w.changes = revision, nil
+	w.next.Store(revision + 1)
 }
 
 func (w *watcher) recordCancel(resp clientv3.WatchResponse, err error) {
@@ -86,6 +121,8 @@ func (w *watcher) recordCancel(resp clientv3.WatchResponse, err error) {
 
 // recordEvents checks and records the events of a response.
 func (w *watcher) recordEvents(resp clientv3.WatchResponse) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
 	at := w.journal.now()
 	next := w.next.Load()
 	first := next
@@ -95,14 +132,14 @@ func (w *watcher) recordEvents(resp clientv3.WatchResponse) {
 		var events []event
 		for ; to < len(resp.Events) && resp.Events[to].Kv.ModRevision == revision; to++ {
 			events = append(events, eventOf(resp.Events[to]))
-			if w.prefix != "" {
+			if w.keepsChanges() {
 				w.addChange(resp.Events[to])
 			}
 		}
 		switch {
 		case revision < next:
 			w.eventLog.addProblemf("%s was told of revision %d after %d", w.name, revision, next-1)
-		case w.prefix == "" && revision > next:
+		case !w.keepsChanges() && revision > next:
 			w.eventLog.addProblemf("%s was told of revision %d and not of %d", w.name, revision, next)
 		case revision > resp.Header.Revision:
 			w.eventLog.addProblemf("%s was told of revision %d from a store at %d", w.name, revision,
@@ -117,7 +154,7 @@ func (w *watcher) recordEvents(resp clientv3.WatchResponse) {
 	}
 	// A progress notification promises that there are no more events up to its revision.
 	if resp.IsProgressNotify() {
-		if w.prefix == "" && resp.Header.Revision >= first {
+		if !w.keepsChanges() && resp.Header.Revision >= first {
 			w.eventLog.addProblemf("%s was told that it knows of revision %d, it has heard up to %d", w.name,
 				resp.Header.Revision, first-1)
 		}
@@ -134,16 +171,18 @@ func (w *watcher) addChange(e *clientv3.Event) {
 	w.changes = append(w.changes, c)
 }
 
-// check returns the differences between the events of a watcher with a prefix and the store's
-// history. The watcher must have ended.
+// check returns the differences between the events of a watcher that keeps them and the store's
+// history, up to the revision that the watcher has reached.
 func (w *watcher) check(p *storeHistory) []string {
+	w.mu.Lock()
+	defer w.mu.Unlock()
 	var wrong problems
 	at := 0
-	for revision := int64(2); revision <= p.last; revision++ {
-		t := p.revisions[revision]
-		if t == nil {
+	for _, revision := range p.order {
+		if revision <= w.listed || revision >= w.next.Load() {
 			continue
 		}
+		t := p.revisions[revision]
 		for _, e := range t.events {
 			if !strings.HasPrefix(e.key, w.prefix) {
 				continue
@@ -153,7 +192,9 @@ func (w *watcher) check(p *storeHistory) []string {
 				return wrong
 			}
 			before, mod := p.ValueAt(e.key, revision-1)
-			if got := w.changes[at]; got.beforeKnown != (mod != 0) || got.before != before {
+			got := w.changes[at]
+			mayBeCompacted := w.sharesStore && !got.beforeKnown
+			if !mayBeCompacted && (got.beforeKnown != (mod != 0) || got.before != before) {
 				wrong.addf("%s was told of %v at revision %d that %q was there before, but %q was", w.name, e, revision,
 					got.before, before)
 			}
@@ -165,4 +206,21 @@ func (w *watcher) check(p *storeHistory) []string {
 			w.changes[at].event, w.changes[at].mod))
 	}
 	return wrong
+}
+
+// listMissed returns the revisions of the writes that the watcher has passed without receiving
+// them. due has the revisions by key, and each key has a prefix that the watcher does not see.
+func (w *watcher) listMissed(prefix string, due map[string]int64) (missed []int64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	received := map[string]int64{}
+	for _, c := range w.changes {
+		received[prefix+c.key] = c.mod
+	}
+	for key, revision := range due {
+		if w.listed < revision && revision < w.next.Load() && received[key] != revision {
+			missed = append(missed, revision)
+		}
+	}
+	return missed
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"time"
 
@@ -35,6 +36,18 @@ func (m *Machine) Renumber() {
 	m.site.machines++
 	m.Address = fmt.Sprint("192.0.2.", m.site.machines)
 	m.site.Must(m.wrap("ip -4 address flush dev eth0 && ip address add " + m.Address + "/24 dev eth0"))
+}
+
+// ReceivedBytes returns the number of bytes that the site's network has sent to the machine.
+func (m *Machine) ReceivedBytes() int64 {
+	const sentColumn = 8
+	links, _ := os.ReadFile("/proc/self/net/dev") // without it, nothing has been received
+	_, row, _ := strings.Cut(string(links), " "+m.Name+":")
+	if columns := strings.Fields(row); len(columns) > sentColumn {
+		bytes, _ := strconv.ParseInt(columns[sentColumn], 10, 64)
+		return bytes
+	}
+	return 0
 }
 
 // Journal returns the output of all runs of the machine's member.

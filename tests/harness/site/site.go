@@ -120,6 +120,9 @@ func (j *Job) Wait() error { return j.process.Wait() }
 // HasEnded reports whether Wait would return at once.
 func (j *Job) HasEnded() bool { return j.process.HasEnded() }
 
+// ExitStatus waits for the end of the command, and returns its exit status.
+func (j *Job) ExitStatus() int { return j.process.ExitStatus() }
+
 // Stdout returns the standard output so far.
 func (j *Job) Stdout() string { return j.process.Output.String() }
 

@@ -75,6 +75,18 @@ create_machine() {
 	on "$1" "ip link set lo up && ip link set eth0 up && ip address add $2/24 dev eth0"
 }
 
+# shrink_machine NAME DISK_SIZE CGROUP_PROCS gives a new machine a small disk, and lets its member join
+# a control group. The disk has ext4, because files in a tmpfs would count as the member's memory.
+shrink_machine() {
+	local image
+	image=$(mktemp)
+	truncate --size="$2" "$image"
+	mkfs.ext4 -q -m 0 -O ^has_journal -E root_owner=$MEMBER_USER:$MEMBER_USER "$image"
+	on "$1" "mount -o loop,nobarrier $image /var/lib/dolmen && rmdir /var/lib/dolmen/lost+found && chmod 700 /var/lib/dolmen"
+	rm "$image"
+	ln -s "$3" "$SITE/$1/log/cgroup.procs"
+}
+
 # install_program NAME VERSION installs Dolmen on a machine. A running member keeps its program.
 install_program() {
 	ln -sf "$SITE/programs/$2" "$SITE/$1/bin/dolmen"

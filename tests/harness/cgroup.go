@@ -1,4 +1,4 @@
-package robustness
+package harness
 
 import (
 	"os"
@@ -6,14 +6,15 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
 
-// limitMemory creates a control group with a memory limit in bytes, which is removed after the
-// test. It returns a command that joins the group, and becomes the command that follows it. It
-// skips the test where no such group can be created.
-func limitMemory(t *testing.T, bytes int) (launcher []string) {
+// LimitMemory creates a control group with a memory limit in bytes, which is removed after the
+// test. A process joins the group by writing its ID to the returned file. LimitMemory skips the
+// test where no such group can be created.
+func LimitMemory(t *testing.T, bytes int) (processesFile string) {
 	parent, limitFile, swapFile, swap := findMemoryGroup(t), "memory.max", "memory.swap.max", "0"
 	if _, err := os.Stat(filepath.Join(parent, "memory.limit_in_bytes")); err == nil {
 		limitFile, swapFile, swap = "memory.limit_in_bytes", "memory.memsw.limit_in_bytes", strconv.Itoa(bytes)
@@ -22,11 +23,14 @@ func limitMemory(t *testing.T, bytes int) (launcher []string) {
 	if err != nil {
 		t.Skip("a control group needs root:", err)
 	}
-	t.Cleanup(func() { require.NoError(t, os.Remove(dir)) })
+	t.Cleanup(func() { // a killed process leaves its group only after it has closed its files
+		require.Eventually(t, func() bool { return os.Remove(dir) == nil }, time.Minute, 10*time.Millisecond)
+	})
 
+	require.NoError(t, os.Chmod(dir, 0o755)) // a process of another user must be able to read its limit
 	require.NoError(t, os.WriteFile(filepath.Join(dir, limitFile), []byte(strconv.Itoa(bytes)), 0))
 	_ = os.WriteFile(filepath.Join(dir, swapFile), []byte(swap), 0) // a system without swap may lack the file
-	return []string{"sh", "-c", `echo $$ > "$0" && exec "$@"`, filepath.Join(dir, "cgroup.procs")}
+	return filepath.Join(dir, "cgroup.procs")
 }
 
 // findMemoryGroup returns the nearest group around this process whose children can have a limit.
