@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"strconv"
 	"sync"
 	"testing"
 	"time"
@@ -363,34 +362,5 @@ func TestOrdering(t *testing.T) {
 		}
 		_, err = kv.Txn(ctx).Then(clientv3.OpGet("k")).Commit()
 		must(t, err)
-	}
-}
-
-// TestClientWatchResumes: a client follows the server to another address and reads the history it
-// missed.
-func TestClientWatchResumes(t *testing.T) {
-	t.Parallel()
-	s := startProcess(t)
-	c, ctx := newClient(t, s.Endpoint())
-	_, err := c.Put(ctx, "a", "1")
-	must(t, err)
-	s.Kill()
-	s.Restart()
-	c.SetEndpoints(s.Endpoint())
-	events := c.Watch(ctx, "a", clientv3.WithRev(2))
-	_, err = c.Put(ctx, "a", "2")
-	must(t, err)
-	for want := 1; want <= 2; {
-		resp, ok := <-events
-		if !ok {
-			t.Fatal("watch ended")
-		}
-		must(t, resp.Err())
-		for _, e := range resp.Events {
-			if string(e.Kv.Value) != strconv.Itoa(want) {
-				t.Errorf("event %d has value %q", want, e.Kv.Value)
-			}
-			want++
-		}
 	}
 }

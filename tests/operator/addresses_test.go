@@ -6,13 +6,12 @@ import (
 	"fmt"
 	"regexp"
 	"strings"
-
-	"github.com/stretchr/testify/require"
 )
 
 // changeAddresses gives the machines of all members new addresses. The operator corrects settings
 // and certificates, and then follows status.
 func (o *operator) changeAddresses() {
+	o.removeReplica() // its machine would keep calling the old addresses
 	for _, m := range o.members {
 		o.must(m, "systemctl crash dolmen")
 		m.trouble = &trouble{}
@@ -54,11 +53,11 @@ func (o *operator) renumber(m *machine) {
 	defer o.ledger.writing.Unlock()
 
 	m.Renumber()
-	if o.tls {
+	if o.hasOwnCA() {
 		o.issueCertificate(m)
 	}
-	require.NoError(o.t, m.client.Close())
-	m.client = o.dial(m, o.clientTLS(true), m.client.password)
+	m.client.close()
+	m.client = o.dial(m, m.client.login)
 }
 
 // moveOnlyMember follows the note of status about a member that is its own majority.

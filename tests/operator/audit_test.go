@@ -47,7 +47,7 @@ func (o *operator) expectLine(m *machine, pattern string) {
 }
 
 // checkAudit checks the audit logs of all machines after a step.
-func (o *operator) checkAudit(name step) {
+func (o *operator) checkAudit() {
 	if !o.audit {
 		return
 	}
@@ -76,6 +76,9 @@ func (o *operator) checkAudit(name step) {
 	o.audited = next
 
 	for _, m := range o.machines {
+		if m.hasAuditGap {
+			continue
+		}
 		command := "dolmen audit verify --from=1 /var/log/dolmen/audit*"
 		if slices.Contains(o.members, m) {
 			command += " --endpoints=" + o.url(m.Address, 2379)

@@ -4,7 +4,6 @@ package operator
 
 import (
 	"context"
-	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -16,7 +15,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/tests/harness/site"
@@ -35,10 +33,11 @@ type problem struct {
 // report is the result of `dolmen status`.
 type report struct {
 	// problems has no notes.
-	problems []problem
-	mayStop  []string // the names of members
-	failed   bool     // the exit status was not 0
-	output   string
+	problems  []problem
+	mayStop   []string // the names of members
+	tolerance int      // the number of voters that may fail
+	failed    bool     // the exit status was not 0
+	output    string
 }
 
 func (r report) String() string {
@@ -105,11 +104,12 @@ func parseReport(job *site.Job) report {
 	var page struct {
 		Problems  []problem
 		Tolerance struct {
-			MayStop []string `json:"may_stop"`
+			Failures int
+			MayStop  []string `json:"may_stop"`
 		} `json:"failure_tolerance"`
 	}
 	if json.Unmarshal([]byte(job.Stdout()), &page) == nil {
-		r.mayStop = page.Tolerance.MayStop
+		r.mayStop, r.tolerance = page.Tolerance.MayStop, page.Tolerance.Failures
 		r.problems = slices.DeleteFunc(page.Problems, func(p problem) bool { return p.Severity == "note" })
 	}
 	return r
@@ -171,13 +171,15 @@ func (o *operator) checkRepaired() {
 	o.t.Helper()
 	o.checkOneCluster()
 	o.checkGuards()
-	o.awaitServing(o.members...)
+	o.awaitServing(o.servers()...)
 	o.await(goodAdvice, o.compareVoters)
 	o.checkOneCluster()
 	o.checkData()
 
 	o.awaitSilentStatus()
-	o.checkStatusOnlyReads()
+	if o.history.epoch == nil { // its clients would write meanwhile
+		o.checkStatusOnlyReads()
+	}
 	o.checkGuards()
 }
 
@@ -215,7 +217,7 @@ func (o *operator) checkOneCluster() {
 func (o *operator) checkData() {
 	o.t.Helper()
 	due := o.ledger.dueKeys() // before the reads, which then must have these keys
-	for _, m := range o.members {
+	for _, m := range o.servers() {
 		var found map[string]int64
 		o.await(goodAdvice, func() (err error) {
 			found, err = readLoad(m)
@@ -243,7 +245,8 @@ func (o *operator) listMembers() ([]*pb.Member, error) {
 	return r.GetMembers(), err
 }
 
-// compareVoters returns an error unless the cluster has exactly the operator's members, as voters.
+// compareVoters returns an error unless the cluster has exactly the operator's members as voters,
+// and its replica.
 func (o *operator) compareVoters() error {
 	list, err := o.listMembers()
 	if err != nil {
@@ -252,6 +255,9 @@ func (o *operator) compareVoters() error {
 	var want, got []string
 	for _, m := range o.members {
 		want = append(want, m.memberName()+"="+o.url(m.Address, 2380))
+	}
+	if m := o.readReplica; m != nil {
+		want = append(want, m.Name+"="+o.url(m.Address, 2380)+" (learner)")
 	}
 	for _, m := range list {
 		text := m.Name + "=" + strings.Join(m.PeerURLs, ",")
@@ -333,24 +339,23 @@ func (o *operator) checkStatusOnlyReads() {
 func (o *operator) checkGuards() {
 	o.t.Helper()
 	type intruder struct {
-		lacks    string
-		config   *tls.Config
-		password string
+		lacks string
+		login
 	}
 	var intruders []intruder
 	if o.tls {
-		intruders = append(intruders, intruder{"TLS", nil, rootPassword},
-			intruder{"a certificate", o.clientTLS(false), rootPassword})
+		intruders = append(intruders, intruder{"TLS", login{nil, "root", rootPassword}},
+			intruder{"a certificate", login{o.clientTLS(""), "root", rootPassword}})
 	}
 	if o.users {
-		intruders = append(intruders, intruder{"a login", o.clientTLS(true), ""})
+		intruders = append(intruders, intruder{"a login", login{config: o.clientTLS(operatorCertificate)}})
 	}
 
-	for _, m := range o.members {
+	for _, m := range o.entrances() {
 		for _, i := range intruders {
-			c := o.dial(m, i.config, i.password)
+			c := o.dial(m, i.login)
 			_, err := c.list(loadPrefix, true)
-			require.NoError(o.t, c.Close())
+			c.close()
 			if err != nil {
 				continue
 			}

@@ -8,6 +8,8 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"net"
+	"net/http"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -21,6 +23,8 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
 const (
@@ -35,35 +39,75 @@ const (
 // client sends requests to one machine. Unlike clientv3, it never retries a request that may have
 // had an effect, and never turns to another machine.
 type client struct {
-	*grpc.ClientConn
-	// password is that of root, or empty for a client that never logs in.
-	password string
-	token    atomic.Value // a string
+	conn grpc.ClientConnInterface
+	login
+	timeout time.Duration // of each request
+	token   atomic.Value  // a string
 }
 
-// dial returns a client of a machine. The configuration of TLS may be nil.
-func (o *operator) dial(m *machine, config *tls.Config, password string) *client {
-	c := &client{password: password}
-	security := insecure.NewCredentials()
-	if config != nil {
-		security = credentials.NewTLS(config)
+// login is how a client identifies itself.
+type login struct {
+	config *tls.Config // nil without TLS
+	// user and password are empty for a client that never logs in.
+	user, password string
+}
+
+// loginAs returns the login of a user of the set-up, with the certificate in the files of a name.
+func (o *operator) loginAs(user, password, certificate string) login {
+	if !o.users {
+		return login{config: o.clientTLS(certificate)}
 	}
-
-	var err error
-	c.ClientConn, err = grpc.NewClient("passthrough:///"+m.Address+":2379",
-		grpc.WithNoProxy(), grpc.WithTransportCredentials(security), grpc.WithUnaryInterceptor(c.invoke),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30)),
-		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: writeInterval, Multiplier: 1, MaxDelay: writeInterval},
-			MinConnectTimeout: requestTimeout,
-		}))
-	require.NoError(o.t, err)
-	return c
+	return login{o.clientTLS(certificate), user, password}
 }
 
-// clientTLS returns the configuration of a client that trusts the authority, with or without the
-// operator's certificate. It returns nil if the cluster has no TLS.
-func (o *operator) clientTLS(withCertificate bool) *tls.Config {
+// reconnectQuickly keeps gRPC from pausing for minutes after an outage.
+var reconnectQuickly = grpc.WithConnectParams(grpc.ConnectParams{
+	Backoff:           backoff.Config{BaseDelay: writeInterval, Multiplier: 1, MaxDelay: writeInterval},
+	MinConnectTimeout: requestTimeout,
+})
+
+// dial returns a gRPC client of a machine.
+func (o *operator) dial(m *machine, l login, options ...grpc.DialOption) *client {
+	security := insecure.NewCredentials()
+	if l.config != nil {
+		security = credentials.NewTLS(l.config)
+	}
+	conn, err := grpc.NewClient("passthrough:///"+m.Address+":2379", append(options,
+		grpc.WithNoProxy(), grpc.WithTransportCredentials(security), reconnectQuickly,
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30)))...)
+	require.NoError(o.t, err)
+	return &client{conn: conn, login: l, timeout: requestTimeout}
+}
+
+// dialJSON returns a client of the JSON API. url returns the client URL for each request.
+func dialJSON(url func() string, l login) *client {
+	transport := &http.Transport{
+		TLSClientConfig: l.config, TLSHandshakeTimeout: requestTimeout,
+		DialContext: (&net.Dialer{Timeout: requestTimeout}).DialContext,
+	}
+	conn := harness.JSONConn{Client: &http.Client{Transport: transport}, URL: url}
+	return &client{conn: conn, login: l, timeout: requestTimeout}
+}
+
+func (c *client) close() {
+	switch conn := c.conn.(type) {
+	case *grpc.ClientConn:
+		_ = conn.Close() // it fails only if it is closed already
+	case harness.JSONConn:
+		conn.Client.CloseIdleConnections()
+	}
+}
+
+// The names of the files with clients' certificates. That of the application names no user, which
+// the JSON API and the proxy require.
+const (
+	operatorCertificate = "client"
+	appCertificate      = "app"
+)
+
+// clientTLS returns the configuration of a client that trusts the authority, and has the
+// certificate with a name unless that is empty. It returns nil if the cluster has no TLS.
+func (o *operator) clientTLS(certificate string) *tls.Config {
 	if !o.tls {
 		return nil
 	}
@@ -72,42 +116,58 @@ func (o *operator) clientTLS(withCertificate bool) *tls.Config {
 	config := &tls.Config{RootCAs: x509.NewCertPool(), MinVersion: tls.VersionTLS12}
 	require.True(o.t, config.RootCAs.AppendCertsFromPEM(authority))
 
-	if withCertificate {
-		pair, err := tls.LoadX509KeyPair(home+"/client.crt", home+"/client.key")
+	if certificate != "" {
+		pair, err := tls.LoadX509KeyPair(home+"/"+certificate+".crt", home+"/"+certificate+".key")
 		require.NoError(o.t, err)
 		config.Certificates = []tls.Certificate{pair}
 	}
 	return config
 }
 
-// invoke sends a request with a timeout and the client's token. If the member asks for another
-// token, invoke logs in and repeats the request.
-func (c *client) invoke(ctx context.Context, method string, request, response any, conn *grpc.ClientConn,
-	send grpc.UnaryInvoker, options ...grpc.CallOption,
-) error {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+// Invoke sends a request with a timeout and the client's token. If the member asks for another
+// token, Invoke logs in and repeats the request.
+func (c *client) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	try := func() error {
-		ctx := ctx
-		if token, ok := c.token.Load().(string); ok {
-			ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
-		}
-		return send(ctx, method, request, response, conn, options...)
-	}
-
-	err := try()
-	if c.password == "" || !asksForLogin(err) {
+	err := c.conn.Invoke(c.withToken(ctx), method, request, response, options...)
+	if !asksForLogin(err) || c.user == "" {
 		return err
 	}
 
-	login := &pb.AuthenticateResponse{}
-	err = send(ctx, "/etcdserverpb.Auth/Authenticate",
-		&pb.AuthenticateRequest{Name: "root", Password: c.password}, login, conn, options...)
-	if err != nil {
+	if err := c.logIn(ctx); err != nil {
 		return err
 	}
-	c.token.Store(login.Token)
-	return try()
+	return c.conn.Invoke(c.withToken(ctx), method, request, response, options...)
+}
+
+// NewStream logs in, and opens a stream.
+func (c *client) NewStream(ctx context.Context, stream *grpc.StreamDesc, method string, options ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	if err := c.logIn(ctx); err != nil {
+		return nil, err
+	}
+	return c.conn.NewStream(c.withToken(ctx), stream, method, options...)
+}
+
+func (c *client) withToken(ctx context.Context) context.Context {
+	if token, ok := c.token.Load().(string); ok {
+		return metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
+	}
+	return ctx
+}
+
+// logIn gets a new token, if the client has a user.
+func (c *client) logIn(ctx context.Context) error {
+	if c.user == "" {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	r, err := pb.NewAuthClient(c.conn).Authenticate(ctx, &pb.AuthenticateRequest{Name: c.user, Password: c.password})
+	if err == nil {
+		c.token.Store(r.Token)
+	}
+	return err
 }
 
 func asksForLogin(err error) bool {
@@ -161,11 +221,22 @@ func (o *operator) startWriter(m *machine) {
 				return
 			case <-ticker.C:
 				o.ledger.writing.RLock()
-				_, _ = o.write(m) // the checks find out whether a member should have failed
+				if !m.isSpared {
+					_, _ = o.write(m) // the checks find out whether a member should have failed
+				}
 				o.ledger.writing.RUnlock()
 			}
 		}
 	})
+}
+
+// spare pauses the writers of machines, or lets them go on.
+func (o *operator) spare(machines []*machine, isSpared bool) {
+	o.ledger.writing.Lock()
+	defer o.ledger.writing.Unlock()
+	for _, m := range machines {
+		m.isSpared = isSpared
+	}
 }
 
 // writeMany writes a number of keys at a member as fast as possible.

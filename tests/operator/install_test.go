@@ -14,6 +14,7 @@ import (
 	"filippo.io/age"
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/tests/harness"
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
@@ -23,7 +24,13 @@ const (
 	dataDir      = "/var/lib/dolmen/data"
 	settingsFile = "/etc/dolmen/dolmen.env"
 	archiveDir   = "/mnt/backups/dolmen/prod"
+	keyFile      = "/etc/dolmen/cluster.key"
 	rootPassword = "secret"
+
+	// memoryLimit is that of the smallest machine that the manual recommends.
+	memoryLimit = 512 << 20
+	// diskSize is small, because a member gives the files of its log a sixteenth of the disk.
+	diskSize = "256M"
 
 	// quota is small, so that a few large values fill it.
 	quota = 16 << 20
@@ -38,16 +45,26 @@ type machine struct {
 	client  *client
 	written atomic.Int64 // the number of keys that clients have tried to write here
 
+	// isSpared is true while its writer pauses. ledger.writing guards it.
+	isSpared bool
 	// inUse is false once the operator has retired the machine.
 	inUse bool
 	// trouble is what a mishap has done to the machine, or nil.
 	trouble *trouble
 	// seen is the length of the journal when the operator last started the member.
 	seen int
+	// predicted is the verdict of check-config on the last start, until it is compared with that.
+	predicted *prediction
+	// survived is the length of the journal at the last checkSurvival.
+	survived int
+	// hasAuditGap is true if a slip may have sent lines of the audit log to the standard output.
+	hasAuditGap bool
+	// nameInFile is the name of the member while it runs with a configuration file.
+	nameInFile string
 }
 
 // memberName returns the name of the machine's member. A successor has that of the lost member.
-func (m *machine) memberName() string { return cmp.Or(readSettings(m)["NAME"], m.Name) }
+func (m *machine) memberName() string { return cmp.Or(m.nameInFile, readSettings(m)["NAME"], m.Name) }
 
 // newLines returns what the member has logged since the operator last started it.
 func (m *machine) newLines() string { return m.Journal()[m.seen:] }
@@ -69,11 +86,14 @@ func (o *operator) must(m *machine, commands string) string {
 	return job.Output()
 }
 
-// start starts the members of machines, or restarts them.
+// start starts the members of machines, or restarts them. It first asks check-config.
 func (o *operator) start(machines ...*machine) {
 	for _, m := range machines {
+		o.checkStart(m)
+		predicted := o.predictStart(m)
 		o.must(m, "systemctl stop dolmen")
 		m.seen = len(m.Journal())
+		m.predicted, predicted.from = &predicted, m.seen
 		o.must(m, "systemctl start dolmen")
 	}
 }
@@ -140,7 +160,7 @@ func (o *operator) configure(m *machine, parts ...settings) {
 func tuning() settings {
 	return settings{
 		"SNAPSHOT_COUNT": fmt.Sprint(logEntries / 4), "SNAPSHOT_CATCHUP_ENTRIES": fmt.Sprint(logEntries / 8),
-		"BCRYPT_COST": "4", "MEMORY_BUDGET": "256M",
+		"BCRYPT_COST": "4", "MAX_WALS": "2",
 	}
 }
 
@@ -148,7 +168,10 @@ func tuning() settings {
 func (o *operator) commonSettings() settings {
 	s := tuning()
 	s["QUOTA_BACKEND_BYTES"] = fmt.Sprint(quota)
-	if o.tls {
+	if o.clusterKey {
+		s["CLUSTER_KEY"] = keyFile
+	}
+	if o.hasOwnCA() {
 		for side, prefix := range map[string]string{"": "/etc/dolmen/", "PEER_": "/etc/dolmen/peer-"} {
 			s[side+"CERT_FILE"] = prefix + "member.crt"
 			s[side+"KEY_FILE"] = prefix + "member.key"
@@ -163,13 +186,20 @@ func (o *operator) commonSettings() settings {
 		s["BACKUP_RECIPIENTS"], s["BACKUP_VERIFY_EVERY"] = o.recipient, "0"
 	}
 	if o.audit {
-		s["AUDIT_LEVEL"], s["AUDIT_LOG"] = "write", "/var/log/dolmen/audit.log"
+		s["AUDIT_LOG"] = "/var/log/dolmen/audit.log"
 	}
 	if o.replaceAfter {
 		s["REPLACE_AFTER"] = "1m"
 	}
+	if o.replica {
+		s["MAX_LEARNERS"] = "2"
+	}
+	maps.Copy(s, o.temporary)
 	return s
 }
+
+// hasOwnCA reports whether the operator issues the certificates with OpenSSL.
+func (s setup) hasOwnCA() bool { return s.tls && !s.clusterKey }
 
 func (o *operator) url(host string, port int) string {
 	if o.tls {
@@ -204,38 +234,50 @@ func (o *operator) foundingSettings(m *machine, founders []*machine) settings {
 func (o *operator) newMachine() *machine {
 	m := &machine{Machine: o.site.NewMachine(), inUse: true}
 	o.machines = append(o.machines, m)
-	o.site.Must("install_program " + m.Name + " current")
+	o.site.Must(fmt.Sprintf("shrink_machine %s %s %s\ninstall_program %[1]s current", m.Name, diskSize,
+		harness.LimitMemory(o.t, memoryLimit)))
+	o.t.Cleanup(func() { m.Peek("systemctl crash dolmen") }) // a control group must be empty at its removal
 
 	// The pages tell the operator to export these variables.
 	var profile []string
-	if o.tls {
-		if len(o.machines) == 1 {
-			o.createAuthority(m)
-		}
+	if o.tls && len(o.machines) == 1 {
+		o.createAuthority(m)
+	}
+	if o.clusterKey {
+		o.must(m, "install -m 600 -o $(stat -c %u /var/lib/dolmen) cluster.key "+keyFile)
+		profile = append(profile, "DOLMEN_CLUSTER_KEY="+keyFile)
+	}
+	if o.hasOwnCA() {
 		o.issueCertificate(m)
 		profile = append(profile, "ETCDCTL_CACERT=ca.crt", "ETCDCTL_CERT=client.crt", "ETCDCTL_KEY=client.key")
 	}
-	password := ""
 	if o.users {
-		password = rootPassword
-		profile = append(profile, "ETCDCTL_USER=root:"+password)
+		profile = append(profile, "ETCDCTL_USER=root:"+rootPassword)
 	}
 	if len(profile) > 0 {
 		o.must(m, "echo export "+strings.Join(profile, " ")+" >/etc/dolmen/profile")
 	}
 
-	m.client = o.dial(m, o.clientTLS(true), password)
+	m.client = o.dial(m, o.loginAs("root", rootPassword, operatorCertificate))
 	o.startWriter(m)
 	return m
 }
 
-// createAuthority creates the authorities and the operator's certificate with the commands of
-// certificates.md.
+// createAuthority creates the authorities, and the certificates of the operator and the
+// application, with the commands of cluster.md or certificates.md.
 func (o *operator) createAuthority(m *machine) {
+	if o.clusterKey {
+		o.must(m, "dolmen certs create cluster.key\n"+
+			"dolmen certs client --cluster-key=cluster.key "+operatorCertificate+"\n"+
+			"dolmen certs client --cluster-key=cluster.key --no-user "+appCertificate)
+		return
+	}
+
 	blocks := o.readBlocks("certificates.md", "Issue certificates")
 	o.must(m, blocks[0])
 	// With the common name root, the certificate would make the password needless.
 	o.must(m, strings.Replace(blocks[2], "/CN=root", "/CN=operator", 1))
+	o.must(m, strings.NewReplacer("/CN=root", "/O=app", "client.", appCertificate+".").Replace(blocks[2]))
 }
 
 // issueCertificate gives a machine new certificates with the commands of certificates.md.
@@ -293,6 +335,8 @@ func (o *operator) install() {
 		o.dropSingleClusters()
 	}
 	o.awaitServing(o.members...)
+	require.Contains(o.t, o.members[0].newLines(), fmt.Sprint(`"control-group-limit":`, memoryLimit),
+		"members derive their budget from the limit")
 	if o.ranAlone && founders == 1 {
 		o.updatePeerURL(o.members[0])
 	}
@@ -305,9 +349,16 @@ func (o *operator) install() {
 	if o.users {
 		o.must(o.members[0], "(\nunset ETCDCTL_USER\ndolmen ctl user add root:"+rootPassword+
 			"\ndolmen ctl user grant-role root root\ndolmen ctl auth enable\n)")
+		o.must(o.members[0], addApp)
 	}
 	if more := o.setup.members - founders; more > 0 {
 		o.addMachines(more)
+	}
+
+	// From now on, each step meets credentials that must not work.
+	o.tendDoors()
+	for _, name := range slices.Sorted(maps.Keys(o.listWays())) {
+		o.withdraw(o.admit(name))
 	}
 }
 
@@ -316,7 +367,7 @@ func (o *operator) runAlone() {
 	o.start(o.members...)
 	for _, m := range o.members {
 		o.await(goodAdvice, func() error {
-			if !strings.Contains(m.newLines(), "ready to serve client requests") {
+			if !strings.Contains(m.newLines(), readyLine) {
 				return fmt.Errorf("%s does not start without settings", m.Name)
 			}
 			return nil
@@ -354,7 +405,7 @@ func (o *operator) updatePeerURL(m *machine) {
 func (o *operator) awaitStartOrRefusal(m *machine) (serves bool) {
 	o.await(goodAdvice, func() error {
 		lines := m.newLines()
-		serves = strings.Contains(lines, "ready to serve client requests")
+		serves = strings.Contains(lines, readyLine)
 		if !serves && !strings.Contains(lines, "systemd: the member exited") {
 			return fmt.Errorf("%s neither serves clients nor exits", m.Name)
 		}
@@ -362,18 +413,9 @@ func (o *operator) awaitStartOrRefusal(m *machine) (serves bool) {
 	})
 	if !serves {
 		o.site.Note("%s has refused to start: %s", m.Name,
-			lastMatch(`"(?:error|msg)":"((?:[^"\\]|\\.)*)"`, m.newLines()))
+			lastMatch(errorPattern, m.newLines()))
 	}
 	return serves
-}
-
-// lastMatch returns the first group of the last match of a pattern, or "" if there is none.
-func lastMatch(pattern, text string) string {
-	matches := regexp.MustCompile(pattern).FindAllStringSubmatch(text, -1)
-	if len(matches) == 0 {
-		return ""
-	}
-	return matches[len(matches)-1][1]
 }
 
 // requireAdvice checks that a text tells the operator what the test is going to do.

@@ -175,7 +175,7 @@ func (o *operator) changeSettings() {
 	if o.backup != noBackup {
 		changes = append(changes, settings{"BACKUP_TO": "file:///mnt/backups/other"})
 	}
-	if o.tls {
+	if o.hasOwnCA() {
 		changes = append(changes, settings{"CLIENT_CERT_AUTH": "false", "TRUSTED_CA_FILE": ""})
 	}
 	if o.backup == encryptedBackup {
@@ -221,6 +221,7 @@ func (o *operator) askToLead(m *machine) error {
 // fillQuota overwrites a large value until the quota is used up.
 func (o *operator) fillQuota() {
 	m := o.pickMember()
+	o.checkHistory() // the watchers must keep up, because the repair compacts
 	o.site.Note("A client overwrites a value of 1 MiB until the quota is used up.")
 	o.await(goodAdvice, func() error {
 		for range 2 * quota >> 20 {
@@ -260,6 +261,7 @@ func (o *operator) loseMajority() {
 		victims[len(victims)-1].trouble = &trouble{}
 	}
 	survivors := without(o.members, victims...)
+	o.stopReplica() // with the most data, it would be the one to continue
 
 	comeBack := []string{"", "systemctl start dolmen", openFirewall}[o.random.IntN(3)]
 	for _, m := range survivors {
@@ -301,6 +303,7 @@ func (o *operator) loseMajority() {
 func (o *operator) loseAll() {
 	last := o.pickMember()
 	point := o.saveBackup(last)
+	o.stopReplica()
 	for _, m := range o.members {
 		o.must(m, "systemctl crash dolmen")
 	}
@@ -323,6 +326,13 @@ func (o *operator) loseAll() {
 			successor.trouble = &trouble{}
 			o.members = append(o.members, successor)
 		}
+	case o.backup != noBackup && o.formation == byFlags && o.chance(2):
+		// The settings are still those of the first start.
+		for _, m := range o.members {
+			o.configure(m, o.commonSettings(), o.foundingSettings(m, o.members))
+		}
+		o.start(o.members...)
+		_ = poll(statusPatience, o.findRestoreAdvice) // only the founding of a cluster is a failure
 	case o.backup != noBackup || o.formation == byFlags:
 		o.start(o.members...)
 	}

@@ -5,12 +5,14 @@ package operator
 import (
 	"flag"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -25,6 +27,8 @@ var (
 	seedsFlag = flag.String("seeds", "covering", "the seeds, separated by commas; 'covering' is a set in which "+
 		"each pair of a choice and a step occurs, and 'fresh' as many random seeds")
 	stepsFlag = flag.String("steps", "", "the steps, separated by commas, instead of those of the seed")
+	timeFlag  = flag.Duration("time", 0, "begin random seeds for this long, instead of those of -seeds")
+	listFlag  = flag.Bool("list", false, "only print the plans of the seeds")
 
 	programFlag  = flag.String("program", "", "the program to test, instead of one built from this tree")
 	previousFlag = flag.String("previous", "", "the program of the last release, instead of a new build of it")
@@ -40,21 +44,50 @@ func TestOperator(t *testing.T) {
 		return
 	}
 
+	if *listFlag {
+		for _, seed := range seeds {
+			t.Logf("seed %d: %v", seed, planOf(seed, setups))
+		}
+		return
+	}
+
 	upgrades := slices.ContainsFunc(seeds, func(seed uint64) bool {
 		return slices.Contains(planOf(seed, setups).steps, stepUpgrade)
 	})
-	preparePrograms(t, upgrades)
+	preparePrograms(t, upgrades || *timeFlag > 0)
 
-	for _, seed := range seeds {
-		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
-			t.Parallel()
-			out, err := site.Reenter(t, "-test.run=^TestOperator$", "-test.v", "-test.timeout=30m",
-				fmt.Sprint("-seeds=", seed), "-steps="+*stepsFlag,
-				"-program="+*programFlag, "-previous="+*previousFlag).CombinedOutput()
-			t.Logf("%v\n%s", planOf(seed, setups), out)
-			require.NoError(t, err, "repeat it with: make test-operator OPERATOR_SEEDS=%d", seed)
+	if *timeFlag == 0 {
+		for _, seed := range seeds {
+			t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
+				t.Parallel()
+				playInSite(t, seed, setups)
+			})
+		}
+		return
+	}
+
+	var sites sync.WaitGroup
+	end := time.Now().Add(*timeFlag)
+	for range flag.Lookup("test.parallel").Value.(flag.Getter).Get().(int) {
+		sites.Go(func() {
+			for time.Now().Before(end) {
+				seed := freshSeed()
+				t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) { playInSite(t, seed, setups) })
+			}
 		})
 	}
+	sites.Wait()
+}
+
+func freshSeed() uint64 { return rand.Uint64N(1e9) }
+
+// playInSite plays a seed in a process with namespaces of its own.
+func playInSite(t *testing.T, seed uint64, setups []setup) {
+	out, err := site.Reenter(t, "-test.run=^TestOperator$", "-test.v", "-test.timeout=30m",
+		fmt.Sprint("-seeds=", seed), "-steps="+*stepsFlag, fmt.Sprint("-strict=", *strictFlag),
+		"-program="+*programFlag, "-previous="+*previousFlag).CombinedOutput()
+	t.Logf("%v\n%s", planOf(seed, setups), out)
+	require.NoError(t, err, "repeat it with: make test-operator OPERATOR_SEEDS=%d", seed)
 }
 
 func parseSeeds(t *testing.T, setups []setup) (seeds []uint64) {
@@ -64,7 +97,7 @@ func parseSeeds(t *testing.T, setups []setup) (seeds []uint64) {
 			seeds = append(seeds, coveringSeeds(setups)...)
 		case "fresh":
 			for range coveringSeeds(setups) {
-				seeds = append(seeds, rand.Uint64N(1e9))
+				seeds = append(seeds, freshSeed())
 			}
 		default:
 			seed, err := strconv.ParseUint(word, 10, 64)
@@ -75,7 +108,8 @@ func parseSeeds(t *testing.T, setups []setup) (seeds []uint64) {
 	return seeds
 }
 
-// planOf returns the plan of a seed, with the steps of -steps if there are any.
+// planOf returns the plan of a seed, with the steps of -steps if there are any. It draws a row for
+// each step that names only a table.
 func planOf(seed uint64, setups []setup) plan {
 	p := drawPlan(seed, setups)
 	if *stepsFlag != "" {
@@ -84,7 +118,47 @@ func planOf(seed uint64, setups []setup) plan {
 			p.steps = append(p.steps, step(name))
 		}
 	}
+
+	for i, name := range p.steps {
+		if table := tables[name]; table != nil {
+			rows := slices.Collect(maps.Keys(table(p.setup)))
+			p.steps[i] += ":" + step(shuffle(rows, fmt.Sprint(seed, " ", i))[0])
+		}
+	}
 	return p
+}
+
+// actions has the steps that stand alone.
+var actions = map[step]func(*operator){
+	stepSupervisor: (*operator).forceTooEarly, stepNewAddresses: (*operator).changeAddresses,
+	stepKill: (*operator).kill, stepWipe: (*operator).wipe, stepFullDisk: (*operator).fillDisk,
+	stepFirewall: (*operator).firewall, stepLostMajority: (*operator).loseMajority,
+	stepAllLost: (*operator).loseAll, stepStaleCopy: (*operator).startStaleCopy,
+	stepOtherSettings: (*operator).changeSettings, stepFullQuota: (*operator).fillQuota,
+	stepFullPrefix: (*operator).fillPrefix, stepGrow: (*operator).grow, stepShrink: (*operator).shrink,
+	stepReplace: (*operator).moveMember, stepRenew: (*operator).renewCertificates,
+	stepUpgrade: (*operator).upgrade, stepUndo: (*operator).undo, stepRestore: (*operator).restoreEarlierState,
+	stepUnmounted: (*operator).unmountShare, stepLostPassword: (*operator).losePassword,
+	stepTwoOperators: (*operator).workAtOnce, stepSecondSite: (*operator).runSecondSite,
+	stepCutLink: (*operator).cutLink, stepSwapped: (*operator).swapVolumes,
+	stepDeleted: (*operator).deleteDirectory, stepReadd: (*operator).readd,
+	stepBusyJoin: (*operator).joinBesideWrites,
+}
+
+// table has mishaps of one kind, by the names of their rows. A name has no comma.
+type table map[string]func(*operator)
+
+// tables has the steps that come from tables. Each function returns the rows that fit a set-up.
+var tables = map[step]func(setup) table{
+	stepSlip: listSlips, stepBurst: listBursts, stepWithdraw: listWithdrawals, stepAccounts: listAccountWork,
+}
+
+// findAction returns what a step does, or nil if the set-up has no such step.
+func (s setup) findAction(name step) func(*operator) {
+	if kind, row, hasRow := strings.Cut(string(name), ":"); hasRow && tables[step(kind)] != nil {
+		return tables[step(kind)](s)[row]
+	}
+	return actions[name]
 }
 
 // preparePrograms builds the programs that the flags do not name, and sets the flags.
@@ -106,15 +180,29 @@ type operator struct {
 	setup
 	t      *testing.T
 	site   *site.Site
-	random *rand.Rand // draws the details of steps
+	seed   uint64
+	step   step       // the present one; a repeated step begins with "again:"
+	random *rand.Rand // draws the details of the step
 	pages  map[string]string
 
 	// machines has all machines that were ever created, and members those that should be voters
 	// now.
 	machines, members []*machine
 	standby           []*machine // the members of the other site, if there is one
-	ledger            *ledger
-	audited           auditState
+	// readReplica is nil while the cluster has none.
+	readReplica, proxy *machine
+
+	ledger  *ledger
+	history history
+	audited auditState
+	// withdrawn has the tenants whose access has ended.
+	withdrawn []*tenant
+	// witness is a write from the end of the last step, for the claims of status.
+	witness witness
+	// lastRestore is what the shell's history has of the last stepRestore.
+	lastRestore rollback
+	// temporary has settings that all members have during the present step.
+	temporary settings
 	// wantedLeader, if set, gets the leadership back during each wait.
 	wantedLeader *machine
 	// recipient is the public key of an encrypted backup.
@@ -126,10 +214,12 @@ type operator struct {
 // play plays a plan on a new site.
 func play(t *testing.T, seed uint64, p plan) {
 	o := &operator{
-		setup: p.setup, t: t, random: rand.New(rand.NewPCG(seed, 1)), ledger: newLedger(),
-		pages: map[string]string{}, audited: newAuditState(),
+		setup: p.setup, t: t, seed: seed, ledger: newLedger(),
+		pages: map[string]string{}, audited: newAuditState(), history: history{doors: map[string]*door{}},
 	}
-	for _, name := range []string{"archive.md", "certificates.md", "recover.md", "snapshots.md", "undo.md"} {
+	for _, name := range []string{
+		"archive.md", "certificates.md", "recover.md", "snapshots.md", "undo.md",
+	} {
 		text, err := os.ReadFile(filepath.Join("../../docs", name))
 		require.NoError(t, err)
 		o.pages[name] = string(text)
@@ -137,35 +227,59 @@ func play(t *testing.T, seed uint64, p plan) {
 	o.site = site.New(t)
 	o.site.Note("Seed %d: %v", seed, p)
 	t.Cleanup(o.reportFailure)
+	defer o.closeDoors()
 
-	actions := map[step]func(){
-		stepSupervisor: o.forceTooEarly, stepNewAddresses: o.changeAddresses,
-		stepKill: o.kill, stepWipe: o.wipe, stepFullDisk: o.fillDisk, stepFirewall: o.firewall,
-		stepLostMajority: o.loseMajority, stepAllLost: o.loseAll, stepStaleCopy: o.startStaleCopy,
-		stepOtherSettings: o.changeSettings, stepFullQuota: o.fillQuota, stepFullPrefix: o.fillPrefix,
-		stepGrow: o.grow, stepShrink: o.shrink, stepReplace: o.moveMember, stepRenew: o.renewCertificates,
-		stepUpgrade: o.upgrade, stepUndo: o.undo, stepRestore: o.restoreEarlierState,
-		stepUnmounted: o.unmountShare, stepLostPassword: o.losePassword, stepTwoOperators: o.workAtOnce,
-		stepSecondSite: o.runSecondSite, stepCutLink: o.cutLink, stepSwapped: o.swapVolumes,
-		stepDeleted: o.deleteDirectory,
+	o.runStep("install", 0, (*operator).install)
+	for i, name := range p.steps {
+		first := i
+		for p.steps[first] == stepAgain {
+			first--
+		}
+		if name == stepAgain {
+			name += ":" + p.steps[first]
+		}
+		action := o.findAction(p.steps[first])
+		require.NotNil(t, action, "the set-up has no step %s", name)
+		o.runStep(name, uint64(first+1), action)
 	}
-	o.runStep("install", o.install)
-	for _, name := range p.steps {
-		require.Contains(t, actions, name)
-		o.runStep(name, actions[name])
-	}
+	o.endEpoch()
 }
 
-// runStep runs a step, and checks that it leaves a healthy cluster.
-func (o *operator) runStep(name step, action func()) {
+// runStep runs a step, and then checks all promises. Steps with the same number make the same
+// random choices.
+func (o *operator) runStep(name step, number uint64, action func(*operator)) {
 	began := time.Now()
+	o.step, o.random = name, rand.New(rand.NewPCG(o.seed, number+1))
 	o.site.Note("---- %s, at %s", name, began.UTC().Format(time.TimeOnly))
-	defer func() { o.t.Logf("%s: %.0f s, %d members", name, time.Since(began).Seconds(), len(o.members)) }()
+	var acted time.Duration
+	defer func() {
+		o.t.Logf("%s: %.0f s, of which %.0f s for the step itself; %d members", name, time.Since(began).Seconds(),
+			acted.Seconds(), len(o.members))
+	}()
 
-	action()
-	o.checkRepaired()
-	o.checkAudit(name)
+	action(o)
+	acted = time.Since(began)
+	o.checkPromises()
 	o.tidyUp()
+}
+
+// isRepeated reports whether the present step repeats the one before it.
+func (o *operator) isRepeated() bool { return strings.HasPrefix(string(o.step), string(stepAgain)) }
+
+// checkPromises checks everything that must hold after a step, whichever step it was.
+func (o *operator) checkPromises() {
+	o.t.Helper()
+	o.awaitServing(o.members...)
+	o.tendDoors()
+	o.checkRepaired()
+	o.resumeClients()
+
+	o.checkClaims()
+	o.checkHistory()
+	o.checkWithdrawn()
+	o.checkAudit()
+	o.checkStarts()
+	o.checkSurvival()
 }
 
 // reportFailure prints the script and keeps the members' logs if the test has failed.
@@ -184,51 +298,27 @@ func (o *operator) reportFailure() {
 	o.t.Logf("the script and the members' logs are in %s", dir)
 }
 
-// The checks of the package's comment, as failures name them.
-const (
-	oneCluster  = "check 1, one cluster"
-	nothingLost = "check 2, nothing lost"
-	trueStatus  = "check 3, a true status"
-	goodAdvice  = "check 4, advice that works"
-	equalGuards = "check 5, equal guards"
-	fullAudit   = "check 6, a full audit log"
-)
-
-// complain reports a failed check that leaves the cluster intact. The test fails, but goes on to
-// find more.
-func (o *operator) complain(check, format string, args ...any) {
+// complain reports a failed check that leaves the cluster intact. The test goes on to find more. It
+// fails, unless the failure is expected.
+func (o *operator) complain(check, format string, args ...any) (isExpected bool) {
 	o.t.Helper()
-	text := fmt.Sprintf("FAILED %s: %s", check, fmt.Sprintf(format, args...))
-	o.site.Note("%s", text)
-	o.t.Error(text)
+	text := fmt.Sprintf(format, args...)
+	o.site.Note("FAILED %s: %s", check, text)
+	return reportFailed(o.t, check, o.step, text)
 }
 
 // violate reports a failed check, and ends the test.
 func (o *operator) violate(check, format string, args ...any) {
 	o.t.Helper()
-	o.complain(check, format, args...)
+	if o.complain(check, format, args...) {
+		o.t.Skip("the cluster is broken by an expected failure")
+	}
 	o.t.FailNow()
 }
 
-const (
-	// patience is how long the operator waits for the effect of a command. The machine that runs
-	// the test may be very busy.
-	patience = time.Minute
-	// pollInterval is the pause between two looks at something that the operator waits for.
-	pollInterval = 500 * time.Millisecond
-)
-
-// poll calls look until it returns nil. After the timeout it returns the last error.
-func poll(timeout time.Duration, look func() error) error {
-	deadline := time.Now().Add(timeout)
-	for {
-		err := look()
-		if err == nil || time.Now().After(deadline) {
-			return err
-		}
-		time.Sleep(pollInterval)
-	}
-}
+// patience is how long the operator waits for the effect of a command. The machine that runs the
+// test may be very busy.
+const patience = time.Minute
 
 // await calls look until it returns nil. The check fails if that takes longer than patience.
 func (o *operator) await(check string, look func() error) {

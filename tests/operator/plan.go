@@ -1,9 +1,11 @@
 package operator
 
 import (
+	"crypto/sha256"
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 )
 
 // The ways of forming a cluster.
@@ -26,6 +28,10 @@ type setup struct {
 	members           int
 
 	tls, users, audit, replaceAfter bool
+	// clusterKey says that TLS comes from a cluster key, and not from files of the operator's own
+	// CA.
+	clusterKey bool
+	replica    bool // the cluster has a read replica
 	// ranAlone says that the first machines ran once without settings, as after the installation of
 	// the package.
 	ranAlone bool
@@ -37,28 +43,34 @@ func (s setup) choices() []string {
 		"formation=" + s.formation, "backup=" + s.backup, fmt.Sprint("members=", s.members),
 		fmt.Sprint("tls=", s.tls), fmt.Sprint("users=", s.users), fmt.Sprint("audit=", s.audit),
 		fmt.Sprint("replace-after=", s.replaceAfter), fmt.Sprint("ran-alone=", s.ranAlone),
+		fmt.Sprint("cluster-key=", s.clusterKey), fmt.Sprint("replica=", s.replica),
 	}
 }
 
-// allSetups returns every combination of choices.
+// isPossible reports whether the choices fit together. With users, a replica needs a certificate.
+func (s setup) isPossible() bool { return s.tls || (!s.clusterKey && !(s.replica && s.users)) }
+
+// allSetups returns every possible combination of choices.
 func allSetups() (all []setup) {
 	for _, formation := range []string{byJoin, byGrowth, byFlags} {
 		for _, backup := range []string{noBackup, plainBackup, encryptedBackup} {
 			for _, members := range []int{1, 3, 5} {
-				for bits := range 1 << 5 {
+				for bits := range 1 << 7 {
 					all = append(all, setup{
 						formation: formation, backup: backup, members: members,
 						tls: bits&1 != 0, users: bits&2 != 0, audit: bits&4 != 0,
 						replaceAfter: bits&8 != 0, ranAlone: bits&16 != 0,
+						clusterKey: bits&32 != 0, replica: bits&64 != 0,
 					})
 				}
 			}
 		}
 	}
-	return all
+	return slices.DeleteFunc(all, func(s setup) bool { return !s.isPossible() })
 }
 
-// step is a mishap with its repair, or a piece of ordinary work.
+// step is a mishap with its repair, or a piece of ordinary work. A step that comes from a table has
+// the name of its row after a colon, as in "withdraw:password".
 type step string
 
 const (
@@ -81,13 +93,24 @@ const (
 	stepSwapped       step = "swapped-volumes"
 	stepDeleted       step = "deleted-directory"
 
-	stepGrow    step = "grow"
-	stepShrink  step = "shrink"
-	stepReplace step = "replace"
-	stepRenew   step = "renew-certificates"
-	stepUpgrade step = "upgrade"
-	stepUndo    step = "undo"
-	stepRestore step = "restore"
+	stepGrow     step = "grow"
+	stepShrink   step = "shrink"
+	stepReplace  step = "replace"
+	stepRenew    step = "renew-certificates"
+	stepUpgrade  step = "upgrade"
+	stepUndo     step = "undo"
+	stepRestore  step = "restore"
+	stepReadd    step = "re-add"
+	stepBusyJoin step = "busy-join"
+
+	// Each of these steps is a table of mishaps, see tables.
+	stepSlip     step = "slip"
+	stepBurst    step = "burst"
+	stepWithdraw step = "withdraw"
+	stepAccounts step = "accounts"
+
+	// stepAgain repeats the step before it, with the same choices.
+	stepAgain step = "again"
 
 	// stepSecondSite can only be the last step. The others expect one cluster, and the release of
 	// stepUpgrade refuses the directories of a site.
@@ -102,11 +125,15 @@ func (s setup) possibleSteps() []step {
 		stepKill, stepWipe, stepFullDisk, stepFirewall, stepLostMajority, stepAllLost, stepStaleCopy,
 		stepOtherSettings, stepFullQuota, stepFullPrefix, stepGrow, stepShrink, stepReplace, stepUpgrade,
 		stepUndo, stepRestore, stepTwoOperators, stepCutLink, stepSwapped, stepDeleted,
+		stepReadd, stepBusyJoin, stepSlip, stepBurst,
 	}
 	if s.users {
-		steps = append(steps, stepLostPassword)
+		steps = append(steps, stepLostPassword, stepAccounts)
 	}
-	if s.tls {
+	if s.users || s.clusterKey {
+		steps = append(steps, stepWithdraw)
+	}
+	if s.tls && !s.clusterKey {
 		steps = append(steps, stepRenew)
 	}
 	if s.backup != noBackup {
@@ -116,8 +143,11 @@ func (s setup) possibleSteps() []step {
 }
 
 // stepsPerPlan is large enough for most steps to meet a cluster that earlier steps have changed,
-// and small enough for a plan to take a few minutes.
-const stepsPerPlan = 8
+// and small enough for a plan to take a few minutes. A plan also repeats one of them.
+const stepsPerPlan = 7
+
+// extraLots has the steps with large tables. They take part in the draw so many more times.
+var extraLots = map[step]int{stepSlip: 5, stepBurst: 2}
 
 // One in plansPerSecondSite plans ends with a second site, which takes as long as several steps.
 const plansPerSecondSite = 3
@@ -132,13 +162,34 @@ type plan struct {
 func drawPlan(seed uint64, setups []setup) plan {
 	random := rand.New(rand.NewPCG(seed, 0))
 	p := plan{setup: setups[random.IntN(len(setups))]}
-	p.steps = p.possibleSteps()
-	random.Shuffle(len(p.steps), func(i, j int) { p.steps[i], p.steps[j] = p.steps[j], p.steps[i] })
-	p.steps = p.steps[:stepsPerPlan]
+
+	var lots []string
+	for _, s := range p.possibleSteps() {
+		for i := range 1 + extraLots[s] {
+			lots = append(lots, fmt.Sprint(s, " ", i))
+		}
+	}
+	for _, lot := range shuffle(lots, fmt.Sprint(seed))[:stepsPerPlan] {
+		name, _, _ := strings.Cut(lot, " ")
+		p.steps = append(p.steps, step(name))
+	}
+
+	p.steps = slices.Insert(p.steps, 1+random.IntN(stepsPerPlan), stepAgain)
 	if random.IntN(plansPerSecondSite) == 0 {
 		p.steps = append(p.steps, stepSecondSite)
 	}
 	return p
+}
+
+// shuffle returns names in an order that depends on a salt. A further name leaves the order of the
+// others unchanged, so most seeds keep their plans when the test gets a step or a row.
+func shuffle(names []string, salt string) []string {
+	ranks := map[string]string{}
+	for _, name := range names {
+		sum := sha256.Sum256([]byte(salt + " " + name))
+		ranks[name] = string(sum[:])
+	}
+	return slices.SortedFunc(slices.Values(names), func(a, b string) int { return strings.Compare(ranks[a], ranks[b]) })
 }
 
 func (p plan) String() string { return fmt.Sprint(p.choices(), " ", p.steps) }
@@ -162,7 +213,7 @@ func (p plan) pairs() (all []pair) {
 func possiblePairs(setups []setup) map[pair]bool {
 	all := map[pair]bool{}
 	for _, s := range setups {
-		for _, p := range (plan{s, append(s.possibleSteps(), stepSecondSite)}).pairs() {
+		for _, p := range (plan{s, append(s.possibleSteps(), stepAgain, stepSecondSite)}).pairs() {
 			all[p] = true
 		}
 	}

@@ -19,9 +19,8 @@ func TestCoveringSeeds(t *testing.T) {
 		}
 	}
 
-	// 19 choices and 26 steps, but no certificates to renew without TLS, no share without a backup,
-	// and no password without users.
-	require.Len(t, covered, 19*26-3)
+	require.Equal(t, possiblePairs(setups), covered)
+	require.Contains(t, covered, pair{"replica=true", stepRestore})
 	require.NotContains(t, covered, pair{"tls=false", stepRenew})
-	require.LessOrEqual(t, len(seeds), 16, "the run would take too long")
+	require.LessOrEqual(t, len(seeds), 32, "the run would take too long")
 }

@@ -48,6 +48,7 @@ func (o *operator) fillPrefix() {
 	})
 	o.site.Note("status says: %s. %s", found.Sentence, found.Advice)
 	if byUpdates {
+		o.checkHistory() // the watchers must keep up, because the command compacts
 		o.must(o.contact(), found.Command)
 	} else {
 		o.setPrefixLimits(lastMatch(`DOLMEN_PREFIX_LIMITS=(\S+)`, found.Advice))
@@ -59,11 +60,14 @@ func (o *operator) fillPrefix() {
 	o.setPrefixLimits("")
 }
 
-// setPrefixLimits restarts one member after the other with these rules.
-func (o *operator) setPrefixLimits(rules string) {
-	for _, m := range o.members {
-		o.configure(m, readSettings(m), settings{"PREFIX_LIMITS": rules})
+// setPrefixLimits gives all members these rules.
+func (o *operator) setPrefixLimits(rules string) { o.changeAll(settings{"PREFIX_LIMITS": rules}) }
+
+// changeAll restarts one member after the other with changed settings.
+func (o *operator) changeAll(change settings) {
+	for _, m := range o.servers() {
+		o.configure(m, readSettings(m), change)
 		o.start(m)
-		o.awaitServing(o.members...)
+		o.awaitServing(o.servers()...)
 	}
 }

@@ -22,6 +22,8 @@ type backupPoint struct {
 	at string
 	// revision is the oldest revision at which the state may be.
 	revision int64
+	// id is the point ID of an earlier restore, which the operator tries first. It may be empty.
+	id string
 }
 
 // saveBackup returns a state that has all writes so far. It waits for the archive, or saves a
@@ -69,8 +71,8 @@ var (
 	printedPoint = `Point ID: (\S+)`
 )
 
-// restoreAll restores all members by the four steps of recover.md.
-func (o *operator) restoreAll(point backupPoint) {
+// restoreAll restores all members by the four steps of recover.md. It returns the point ID.
+func (o *operator) restoreAll(point backupPoint) (id string) {
 	blocks := o.readBlocks("recover.md", "Machines are gone")
 	require.Len(o.t, blocks, 5, "the four steps and the check")
 	prepare, choose, restore, start, check := blocks[0], o.withKey(blocks[1]), o.withKey(blocks[2]),
@@ -82,6 +84,7 @@ func (o *operator) restoreAll(point backupPoint) {
 	}
 
 	// Step 1.
+	o.breakCluster()
 	o.correctFoundingSettings()
 	for _, m := range o.members {
 		if job := m.Run(prepare); job.Wait() != nil {
@@ -89,18 +92,22 @@ func (o *operator) restoreAll(point backupPoint) {
 		}
 	}
 
-	// Step 2.
-	choose = strings.Replace(choose, "--at latest", "--at "+point.at, 1)
-	choose = o.chooseNewestHistory(choose)
-	output := o.must(o.members[0], choose)
-	id := lastMatch(printedPoint, output)
-	if id == "" {
-		o.violate(goodAdvice, "step 2 has printed no ID:\n%s", output)
+	// Steps 2 and 3. An operator who has an ID in the shell's history skips step 2, unless the
+	// restore refuses that ID.
+	var output string
+	withID := func(id string) string { return examplePoint.ReplaceAllLiteralString(restore, "--at "+id) }
+	rest := o.members
+	if id = point.id; id != "" && o.members[0].Run(withID(id)).Wait() == nil {
+		rest = rest[1:]
+	} else {
+		choose = strings.Replace(choose, "--at latest", "--at "+point.at, 1)
+		output = o.must(o.members[0], o.chooseNewestHistory(choose))
+		if id = lastMatch(printedPoint, output); id == "" {
+			o.violate(goodAdvice, "step 2 has printed no ID:\n%s", output)
+		}
 	}
-
-	// Step 3.
-	for _, m := range o.members {
-		output += o.must(m, examplePoint.ReplaceAllLiteralString(restore, "--at "+id))
+	for _, m := range rest {
+		output += o.must(m, withID(id))
 	}
 	o.acceptRestoredState(point, output)
 
@@ -115,6 +122,7 @@ func (o *operator) restoreAll(point backupPoint) {
 	o.followJoinAdvice(o.members)
 	o.checkOneCluster()
 	o.must(o.members[0], check)
+	return id
 }
 
 // chooseNewestHistory tries a dry run. It returns the last command that the run offers if it asks
@@ -135,6 +143,7 @@ func (o *operator) acceptRestoredState(point backupPoint, output string) {
 	revision := point.revision // a snapshot file may be restored without a word about its revision
 	if match := regexp.MustCompile(`at revision (\d+)`).FindStringSubmatch(output); match != nil {
 		revision, _ = strconv.ParseInt(match[1], 10, 64) // it has only digits
+		o.history.announced = revision
 	}
 	if revision < point.revision {
 		o.violate(nothingLost, "the backup had revision %d, but the restore takes %d:\n%s", point.revision,
@@ -203,6 +212,7 @@ func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 	}
 
 	// Step 2.
+	o.breakCluster()
 	others := without(o.members, chosen)
 	for _, m := range others {
 		o.must(m, "systemctl stop dolmen")
@@ -215,6 +225,7 @@ func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 	serves := o.awaitStartOrRefusal(chosen)
 	if serves {
 		o.expectLine(chosen, auditedForce)
+		o.announceForcedState(chosen)
 		o.ledger.excuseLoss(kept)
 	}
 	o.ledger.writing.Unlock()
@@ -234,4 +245,12 @@ func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 		m.trouble = nil
 	}
 	o.addMembers(others)
+}
+
+// announceForcedState records the revision that a member has kept, as the log of its forced start
+// says.
+func (o *operator) announceForcedState(m *machine) {
+	const pattern = `"old-revision":(\d+)`
+	o.requireAdvice(m.Name+"'s log", m.newLines(), pattern)
+	o.history.announced, _ = strconv.ParseInt(lastMatch(pattern, m.newLines()), 10, 64) // it has only digits
 }

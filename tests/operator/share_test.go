@@ -42,6 +42,7 @@ func (o *operator) unmountShare() {
 		return
 	}
 
+	o.stopReplica() // the machines would wait for the cluster that it still knows
 	o.correctFoundingSettings()
 	for _, m := range o.members {
 		o.must(m, "rm -rf "+dataDir)
@@ -49,13 +50,16 @@ func (o *operator) unmountShare() {
 	}
 	o.start(o.members...)
 	o.mountShare(o.readWaitingLogs)
-	o.await(goodAdvice, func() error {
-		if logs := o.readWaitingLogs(); !strings.Contains(logs, "dolmen snapshot restore") {
-			return fmt.Errorf("the share is mounted, but no log says how to restore:\n%s", logs)
-		}
-		return nil
-	})
+	o.await(goodAdvice, o.findRestoreAdvice)
 	o.restoreAll(point)
+}
+
+// findRestoreAdvice returns an error unless a member without data says how to restore the archive.
+func (o *operator) findRestoreAdvice() error {
+	if logs := o.readWaitingLogs(); !strings.Contains(logs, "dolmen snapshot restore") {
+		return fmt.Errorf("the archive is there, but no log says how to restore:\n%s", logs)
+	}
+	return nil
 }
 
 // readWaitingLogs returns the new lines of all members, which must not have founded a cluster.
@@ -63,7 +67,7 @@ func (o *operator) readWaitingLogs() (logs string) {
 	for _, m := range o.members {
 		logs += m.newLines()
 	}
-	if strings.Contains(logs, "ready to serve client requests") {
+	if strings.Contains(logs, readyLine) {
 		o.violate(nothingLost, "the machines have founded an empty cluster; status says: %v", o.status())
 	}
 	return logs

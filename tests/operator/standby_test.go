@@ -15,6 +15,9 @@ import (
 // runSecondSite adds a standby, and takes both sites through their mishaps and take-overs in a
 // random order. o.members are always those of the primary.
 func (o *operator) runSecondSite() {
+	o.removeReplica() // the standby takes its place as a door
+	o.replica = false
+	o.temporary = settings{"MAX_LEARNERS": readSettings(o.contact())["MAX_LEARNERS"]}
 	if o.users { // this site must be able to follow too
 		for _, m := range o.members {
 			o.configure(m, readSettings(m), o.standbyLogin())
@@ -30,12 +33,14 @@ func (o *operator) runSecondSite() {
 	events := []event{
 		{"the standby is lost", o.loseStandby}, {"a partition", o.partitionSites},
 		{"a planned switch", o.switchSites}, {"the primary is lost and returns", o.losePrimary},
+		{"a drill", o.drill},
 	}
 	o.random.Shuffle(len(events), func(i, j int) { events[i], events[j] = events[j], events[i] })
 
 	for _, e := range append([]event{{"a new standby", o.addStandby}}, events...) {
 		began := time.Now()
 		o.site.Note("-- %s, at %s", e.name, began.UTC().Format(time.TimeOnly))
+		o.step = stepSecondSite + ":" + step(strings.ReplaceAll(e.name, " ", "-"))
 		e.action()
 		o.checkBothSites()
 		o.t.Logf("  %s: %.0f s, %d and %d members", e.name, time.Since(began).Seconds(), len(o.members), len(o.standby))
@@ -88,7 +93,11 @@ func (o *operator) checkBothSites() {
 		o.violate(oneCluster, "%s accepts writes, although its site is the standby", m.Name)
 	}
 
+	o.tendDoors()
 	o.checkRepaired()
+	o.resumeClients()
+	o.checkHistory()
+	o.checkWithdrawn()
 	if o.backup != noBackup {
 		o.saveBackup(o.contact())
 	}
@@ -133,7 +142,7 @@ func (o *operator) partitionSites() {
 	mend := o.cutLine()
 	o.writeMany(o.contact(), 20)
 	if o.chance(2) {
-		o.must(o.contact(), fmt.Sprint("dolmen ctl compact ", o.ledger.newest()))
+		o.compact(o.contact())
 	}
 
 	o.atStandby(func() {
@@ -174,6 +183,7 @@ func (o *operator) recordTakeOver() {
 func (o *operator) losePrimary() {
 	mend := o.cutLine()
 	o.writeMany(o.contact(), 20)
+	o.endEpoch()
 	hasCrashed := o.chance(2)
 	if hasCrashed {
 		for _, m := range o.members {
@@ -188,6 +198,7 @@ func (o *operator) losePrimary() {
 	if errors.Join(forkErr, jumpErr) != nil {
 		o.violate(nothingLost, "take-over does not say which revisions are lost:\n%s", output)
 	}
+	o.history.announced = fork
 	o.recordTakeOver()
 	o.awaitServing(o.members...)
 	o.awaitProblem("old-site-silent", "")
@@ -212,4 +223,35 @@ func (o *operator) losePrimary() {
 			o.violate(nothingLost, "only the old site has %s, but it is not listed:\n%s", key, output)
 		}
 	}
+}
+
+// drill makes the standby writable, and lets an epoch of its own run there. Meanwhile the primary
+// gets writes, and withdraws an access. A watch stays open at the standby throughout.
+func (o *operator) drill() {
+	m, tenant := o.standby[0], o.admitAny()
+	o.endEpoch()
+	o.spare(o.standby, true) // they would acknowledge writes that the end of the drill discards
+	o.must(m, "dolmen cluster take-over --drill")
+
+	d := o.history.doors[standbyDoor]
+	o.checkSuccessor(d)
+	rehearsal := o.newEpoch(m)
+	rehearsal.AddClients(d.Door)
+	defer rehearsal.End()
+	for i := range 10 { // the ledger must not get these keys
+		o.await(goodAdvice, func() error {
+			_, err := m.client.put(fmt.Sprint(loadPrefix, "drill/", i), nil)
+			return err
+		})
+	}
+
+	o.writeMany(o.contact(), 20)
+	if tenant != nil {
+		o.withdraw(tenant)
+	}
+	o.checkEpoch(rehearsal, d)
+	o.reportAll(trueAnswers, rehearsal.End())
+	o.must(m, "dolmen cluster follow")
+	o.atStandby(o.awaitSilentStatus)
+	o.spare(o.standby, false)
 }

@@ -47,6 +47,8 @@ func (o *operator) forceTooEarly() {
 		}
 	}()
 
+	o.breakCluster()
+
 	// To the member, this looks like a forgotten flag during a partition.
 	o.start(chosen)
 	command := o.awaitProblem("quorum-lost", "rm ").Command
@@ -57,6 +59,7 @@ func (o *operator) forceTooEarly() {
 	o.expectLine(chosen, auditedForce)
 	o.members = []*machine{chosen}
 	o.awaitServing(chosen)
+	o.announceForcedState(chosen)
 	o.checkData()
 
 	o.must(chosen, "sed -i /FORCE_NEW_CLUSTER/d "+settingsFile)

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"slices"
 	"strings"
 	"time"
 
@@ -32,14 +33,35 @@ func (o *operator) shrink() {
 	o.must(place, "dolmen cluster remove "+first.memberName()+" "+second.memberName())
 
 	for _, m := range []*machine{first, second} {
-		o.await(goodAdvice, func() error {
-			if m.isRunning() {
-				return errors.New(m.Name + " still runs after its removal")
-			}
-			return nil
-		})
+		o.awaitRemoved(m)
 		o.retire(m)
 	}
+}
+
+// awaitRemoved waits until a removed member has stopped by itself.
+func (o *operator) awaitRemoved(m *machine) {
+	o.await(goodAdvice, func() error {
+		if m.isRunning() {
+			return errors.New(m.Name + " still runs after its removal")
+		}
+		return nil
+	})
+}
+
+// readd removes a member and adds it again, as start scripts for etcd do. With etcd's flags, the
+// member keeps its old directory.
+func (o *operator) readd() {
+	o.needThree()
+	m := slices.MinFunc(o.members, func(a, b *machine) int { return strings.Compare(a.Name, b.Name) })
+	name := m.memberName()
+	o.members = without(o.members, m)
+	o.must(o.contact(), "dolmen cluster remove "+name)
+	o.awaitRemoved(m)
+
+	if o.formation != byFlags {
+		o.moveDataAway(m)
+	}
+	o.addMembers([]*machine{m})
 }
 
 // moveMember turns a machine off for good, and replaces its member by one on a new machine.
@@ -72,7 +94,8 @@ func (o *operator) renewCertificates() {
 
 // readSerialNumber returns the serial number of the certificate that a member shows to clients.
 func (o *operator) readSerialNumber(m *machine) (string, error) {
-	conn, err := (&tls.Dialer{Config: o.clientTLS(true)}).DialContext(o.t.Context(), "tcp", m.Address+":2379")
+	dialer := &tls.Dialer{Config: o.clientTLS(operatorCertificate)}
+	conn, err := dialer.DialContext(o.t.Context(), "tcp", m.Address+":2379")
 	if err != nil {
 		return "", err
 	}
@@ -86,9 +109,9 @@ func (o *operator) upgrade() {
 	o.site.Must("add_program previous " + site.Quote(*previousFlag))
 	for _, version := range []string{"previous", "current"} {
 		leader := o.findLeader()
-		for _, m := range append(without(o.members, leader), leader) {
+		for _, m := range append(without(o.servers(), leader), leader) {
 			o.site.Must("install_program " + m.Name + " " + version)
-			if version == "current" {
+			if version == "current" && m != o.readReplica {
 				o.askMayStop(m)
 			}
 			o.start(m)
@@ -133,7 +156,7 @@ func (o *operator) undo() {
 		command = strings.Replace(command, `--backup "$DOLMEN_BACKUP_TO" `, "", 1)
 	} else {
 		// Only the archive has the keys after this compaction.
-		o.must(m, fmt.Sprint("dolmen ctl compact ", o.ledger.newest()))
+		o.compact(m)
 		o.saveBackup(m)
 		o.must(m, o.withKey(o.readBlocks("archive.md", "First load the settings")[0]))
 	}
@@ -157,25 +180,52 @@ func (o *operator) readApp(m *machine) map[string]string {
 	return values
 }
 
-// restoreEarlierState returns a running cluster to an earlier state. Sometimes the operator does
-// that twice, with the same state.
+// rollback is a restore of an earlier state.
+type rollback struct {
+	point backupPoint
+	// tenant has lost its access after that state. It is nil if the set-up cannot withdraw access.
+	tenant *tenant
+}
+
+// restoreEarlierState returns a running cluster to an earlier state. If the step is repeated, it
+// restores the same state, often with the same point ID.
 func (o *operator) restoreEarlierState() {
-	m := o.pickMember()
+	m, r := o.pickMember(), &o.lastRestore
+	if !o.isRepeated() {
+		*r = o.prepareRollback(m)
+	}
+	hasArchive := o.backup != noBackup
+	if hasArchive {
+		o.saveBackup(m) // so that the archive knows what has happened since
+	}
+
+	// Without an archive, nothing can notice a used ID.
+	if id := o.restoreAll(r.point); hasArchive && !o.chance(4) {
+		r.point.id = id
+	}
+
+	// recover.md says to repeat changes of users. A snapshot file cannot know of a revocation
+	// either.
+	if t := r.tenant; t != nil && !(t.outlastsRestore && hasArchive) {
+		o.must(m, t.withdrawal)
+	}
+}
+
+// prepareRollback saves a state, and then lets writes and a withdrawal of access follow it.
+func (o *operator) prepareRollback(m *machine) (r rollback) {
+	r.tenant = o.admitAny()
 	if o.backup != noBackup {
 		o.saveBackup(m) // a new timeline has no state yet
 		o.writeMany(m, 1)
 	}
-	point := o.saveBackup(m)
-	if point.file == "" {
-		point.at = fmt.Sprint(point.revision)
+	r.point = o.saveBackup(m)
+	if r.point.file == "" {
+		r.point.at = fmt.Sprint(r.point.revision)
+	}
+
+	if r.tenant != nil {
+		o.withdraw(r.tenant)
 	}
 	o.writeMany(m, 20)
-
-	o.restoreAll(point)
-	if o.chance(2) {
-		o.checkRepaired()
-		o.tidyUp()
-		o.saveBackup(m) // so that the archive knows of the first restore
-		o.restoreAll(point)
-	}
+	return r
 }

@@ -1,6 +1,7 @@
 ##@ Suites: clusters under faults
 
-# How long, from which seed and on how many members `make test-robustness` lets faults strike. TIME is also for `make test-leases`.
+# How long, from which seed and on how many members `make test-robustness` lets faults strike. TIME is also for `make test-leases`,
+# and for `make test-operator` if it is given on the command line.
 TIME    ?= 10m
 SEED    ?= 1
 MEMBERS ?= 3
@@ -21,7 +22,7 @@ CALLS   ?= 30000
 # The seeds of `make test-operator`, and how many run side by side. "covering" stands for seeds in which each pair of a choice and a step occurs,
 # and "fresh" for as many random ones.
 OPERATOR_SEEDS ?= covering,fresh
-OPERATOR_SITES ?= 6
+OPERATOR_SITES ?= $(shell getconf _NPROCESSORS_ONLN)
 
 # The rounds of faults in `make test-audit`, and the number of logs that it damages.
 AUDIT_ROUNDS ?= 90
@@ -31,7 +32,7 @@ AUDIT_LOGS ?= 1000
 BACKUP_TIME ?= 4m
 REVISIONS ?= 200
 
-.PHONY: test-robustness test-troubles test-leases test-learners test-locks test-formation test-operator test-audit test-backup
+.PHONY: test-robustness test-troubles test-leases test-learners test-locks test-formation test-operator test-options test-audit test-backup
 .PHONY: test-failover test-standby test-s3 versitygw
 
 #suite test-robustness waits TIME=90s
@@ -68,9 +69,14 @@ test-formation: ## machines that find their cluster by --join: 20,000 simulated 
 	$(GO) test -count=1 ./internal/server/start -run '^TestFormation$$' -args -formation-seeds 20000
 	cd tests && $(GO) test -count=1 -v -timeout 15m -tags outages ./robustness -run '^TestFormation$$' -args -seed $(SEED)
 
-#suite test-operator waits 'OPERATOR_SEEDS=14088,1290,603'
-test-operator: ## an operator installs, damages and repairs clusters by what status, logs and pages say, from OPERATOR_SEEDS; needs root; ARGS=-help lists its flags
-	cd tests && $(GO) test -count=1 -v -timeout 60m -parallel $(OPERATOR_SITES) -tags outages ./operator -args -seeds $(OPERATOR_SEEDS) $(ARGS)
+#suite test-operator waits 'OPERATOR_SEEDS=265,549,1002,1468'
+test-operator: ## an operator installs, damages and repairs clusters by what status, logs and pages say, beside strong clients, from OPERATOR_SEEDS or from fresh seeds for TIME; needs root; ARGS=-help lists its flags
+	cd tests && $(GO) test -count=1 -v -timeout 0 -parallel $(OPERATOR_SITES) -tags outages ./operator -run '^TestOperator$$' \
+		-args -seeds $(OPERATOR_SEEDS) $(if $(filter command,$(origin TIME)),-time $(TIME)) $(ARGS)
+
+#suite test-options waits
+test-options: ## each slip in each option, as a flag, a variable and in a file, against check-config and the start of one member; needs root; 3 minutes
+	cd tests && $(GO) test -count=1 -v -timeout 30m ./operator -run '^TestOptions$$' -args $(ARGS)
 
 #suite test-standby waits
 test-standby: ## standbys of Dolmen and of etcd at a second site, through broken links, switches and disasters; needs root and micromamba; 15 minutes; ARGS="-run TestLua" runs some

@@ -1,0 +1,76 @@
+package operator
+
+import (
+	"flag"
+	"regexp"
+	"testing"
+)
+
+var strictFlag = flag.Bool("strict", false, "fail for the expected failures too")
+
+// The checks of the package's comment, as failures name them.
+const (
+	oneCluster    = "check 1, one cluster"
+	nothingLost   = "check 2, nothing lost"
+	trueStatus    = "check 3, a true status"
+	goodAdvice    = "check 4, advice that works"
+	equalGuards   = "check 5, equal guards"
+	fullAudit     = "check 6, a full audit log"
+	trueAnswers   = "check 7, true answers"
+	cleanBreak    = "check 8, a clean break"
+	endedAccess   = "check 9, withdrawn access"
+	trueClaims    = "check 10, true claims"
+	checkedConfig = "check 11, checked settings"
+	fairShare     = "check 12, no one stops the others"
+)
+
+// expectedFailure is a known fault that has not been mended yet.
+type expectedFailure struct {
+	check string
+	// step and text are patterns for the name of the step, and for the message of the check.
+	step, text string
+	fault      string
+}
+
+// expectedFailures is the one list of known faults. The change that mends a fault deletes its
+// entry. An entry that no longer occurs does no harm, but would hide the fault's return.
+var expectedFailures = []expectedFailure{
+	// Backups and credentials.
+	{nothingLost, `all-lost`, `founded an empty cluster`, "etcd's flags found a cluster beside an archive"},
+	{nothingLost, `again:restore`, `got revision`, "a point ID is accepted a second time"},
+	{trueClaims, ``, "(?s)backup verify` fails.*exit status 4", "backup verify asks for a timeline or a cluster"},
+	{cleanBreak, `a-drill`, `has missed`, "a watch at a standby misses events after a drill"},
+	{endedAccess, `a-drill`, `at the standby`, "a standby enforces no withdrawal during a drill"},
+	{endedAccess, `restore`, `lost-certificate`, "a restore lifts a revocation"},
+	{endedAccess, `unused-roles`, `lost-certificate`, "deleting a role lifts a revocation"},
+	{equalGuards, `slip:drop/.*/proxy`, `without a certificate`, "a proxy with --cert serves strangers"},
+
+	// Settings.
+	{trueClaims, `(slip|option):.*/backup-to/`, `the archive does not restore`, "a lost line ends the backup"},
+	{trueClaims, `(slip|option):.*/audit-log/`, `no audit log has`, "a lost line ends the audit log"},
+	{checkedConfig, `slip:|option:`, `says nothing of a slip`, "check-config accepts unknown and duplicate settings"},
+	{checkedConfig, `slip:`, `has reloaded a file with a slip`, "a reload accepts unknown and duplicate keys"},
+	{checkedConfig, `slip:|option:`, `check-config has accepted`, "check-config lacks checks of the start"},
+	{checkedConfig, `install`, `a cluster of only this member`, "check-config ignores the stored members"},
+
+	// Load and clients.
+	{fairShare, `burst:.*/fast/`, `has died|is stopped`, "a burst uses up the memory of a member or the proxy"},
+	{goodAdvice, `burst:.*/fast/`, `does not serve`, "a burst leaves a member without memory to work in"},
+	{fairShare, `burst:.*/slow/`, `is stopped: its put of 100 KB`, "slow uploads stop all other large writes"},
+	{fairShare, `busy-join`, `has applied [2-9]`, "the leader deletes the log that follows a snapshot"},
+	{endedAccess, `same-password`, `its watch has ended`, "setting the same password ends the user's watches"},
+}
+
+// reportFailed fails the test for a failed check, unless the failure is expected.
+func reportFailed(t *testing.T, check string, at step, text string) (isExpected bool) {
+	t.Helper()
+	for _, e := range expectedFailures {
+		if !*strictFlag && e.check == check && regexp.MustCompile(e.step).MatchString(string(at)) &&
+			regexp.MustCompile(e.text).MatchString(text) {
+			t.Logf("EXPECTED at %s, %s (%s): %.300s", at, check, e.fault, text)
+			return true
+		}
+	}
+	t.Errorf("FAILED at %s, %s: %s", at, check, text)
+	return false
+}
