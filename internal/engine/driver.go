@@ -26,6 +26,11 @@ type Driver struct {
 	// OpenReadOnly opens the engine in dir for reading. It writes nothing and takes no lock. Commit
 	// and Flush fail with ErrReadOnly. The error wraps fs.ErrNotExist if there is no engine in dir.
 	OpenReadOnly func(dir string, o Options) (Engine, error)
+
+	// FileFormat names the files of another member that Open accepts, and VerifyTable checks them.
+	// Both are zero unless the engine is a FileHolder.
+	FileFormat  string
+	VerifyTable TableVerifier
 }
 
 // NewDriver returns the driver of an engine with these functions to open it.

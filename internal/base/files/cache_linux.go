@@ -34,3 +34,6 @@ func WriteBack(fd uintptr, size int64) error {
 	}
 	return os.NewSyscallError("sync_file_range", err)
 }
+
+// directFlag opens a file whose reads bypass the page cache.
+const directFlag = unix.O_DIRECT

@@ -111,6 +111,14 @@ func (f osFile) Sync() error {
 	return f.File.Sync()
 }
 
+// WriteBackFile is WriteBack for a file of OS. It does nothing on other file systems.
+func WriteBackFile(f File, size int64) error {
+	if open, ours := f.(osFile); ours && !open.noSync {
+		return WriteBack(open.Fd(), size)
+	}
+	return nil
+}
+
 // SetModTime implements File.
 func (f osFile) SetModTime(t time.Time) error {
 	at := unix.NsecToTimeval(t.UnixNano())

@@ -54,6 +54,14 @@ func AwaitsLog(name string) bool {
 	return d != nil && d.AwaitsLog
 }
 
+// DescribeFiles returns engine.Driver.FileFormat and engine.Driver.VerifyTable of an engine.
+func DescribeFiles(name string) (format string, verify engine.TableVerifier) {
+	if d := findDriver(name); d != nil {
+		return d.FileFormat, d.VerifyTable
+	}
+	return "", nil
+}
+
 // Open opens or creates the engine in a directory. The error is that of
 // engine.Descriptions.CheckAvailable if the program cannot run with the engine.
 func Open(name, path string, o engine.Options) (engine.Engine, error) {
