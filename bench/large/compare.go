@@ -41,6 +41,14 @@ func compare(ctx context.Context, out io.Writer, o options) (err error) {
 		err = errors.Join(err, takeTurns(ctx, o, r, restartsGroup(o), 1, measureRestarts))
 	}
 
+	if slices.Contains(o.parts, joinsPart) {
+		r.Rounds, r.Command = o.rounds, fmt.Sprintf(`make bench-large ARGS="-parts=%s -rounds=%d -busy-gb=%g"`,
+			&o.parts, o.rounds, o.busyGB)
+		for _, c := range listJoins(o) {
+			err = errors.Join(err, takeTurns(ctx, o, r, c.name, o.rounds, c.measure))
+		}
+	}
+
 	if o.keep {
 		if keepErr := keepOtherSubjects(r, o.json); keepErr != nil {
 			return errors.Join(err, keepErr, r.Print(out))

@@ -71,7 +71,8 @@ func (s *store) addMember(ctx context.Context, u *usage) (err error) {
 
 	stop, written := make(chan struct{}), make(chan error, 1)
 	go func() {
-		written <- writeUntil(ctx, s.conn, stop, func(i int) (key, value []byte) { return s.object(i % s.keys) })
+		update := func(i int) (key, value []byte) { return s.object(i % s.keys) }
+		written <- writeUntil(ctx, s.conn, stop, writeInterval, update)
 	}()
 	defer func() {
 		close(stop)
@@ -94,12 +95,13 @@ func (s *store) addMember(ctx context.Context, u *usage) (err error) {
 	return s.checkData(ctx, conn)
 }
 
-// writeUntil updates a key in each writeInterval until stop is closed. get returns the key and
+// writeUntil updates a key in each interval until stop is closed. get returns the key and
 // value of the update with index i.
 func writeUntil(
-	ctx context.Context, conn *grpc.ClientConn, stop <-chan struct{}, get func(i int) (key, value []byte),
+	ctx context.Context, conn *grpc.ClientConn, stop <-chan struct{}, interval time.Duration,
+	get func(i int) (key, value []byte),
 ) error {
-	tick := time.NewTicker(writeInterval)
+	tick := time.NewTicker(interval)
 	defer tick.Stop()
 	for i := 0; ; i++ {
 		select {

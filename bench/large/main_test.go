@@ -82,3 +82,19 @@ func TestWrongFlags(t *testing.T) {
 	require.ErrorContains(t, run(t.Context(), nil, options{subjects: measure.List{"x"}}), `no subject "x"`)
 	require.ErrorContains(t, run(t.Context(), nil, options{}), "must be above 0")
 }
+
+func TestJoins(t *testing.T) {
+	t.Parallel()
+	for busyGB, rows := range map[float64]int{0: 4, 0.002: 3} {
+		o := options{
+			parts: measure.List{joinsPart}, subjects: measure.List{ours}, joinShare: 0.001, busyGB: busyGB,
+			compareGB: 1, growthGB: 1, restartsGB: 1, missedUpdates: members, rounds: 1,
+			dir: t.TempDir(), json: filepath.Join(t.TempDir(), "joins.json"),
+		}
+		require.NoError(t, run(t.Context(), io.Discard, o))
+
+		r, err := measure.ReadReport(o.json)
+		require.NoError(t, err)
+		require.Len(t, r.Rows, rows)
+	}
+}

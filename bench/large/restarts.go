@@ -194,7 +194,7 @@ func (r *restarts) measureCatchUp(ctx context.Context) error {
 
 	stop, written := make(chan struct{}), make(chan error, 1)
 	go func() {
-		written <- writeUntil(ctx, leader.conn, stop, func(int) (key, value []byte) {
+		written <- writeUntil(ctx, leader.conn, stop, writeInterval, func(int) (key, value []byte) {
 			r.updates++
 			return r.Update(r.updates - 1)
 		})

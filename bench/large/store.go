@@ -37,17 +37,18 @@ func keysFor(gb float64) int { return max(int(gb*1e9/valueBytes), 1) }
 // known value.
 type store struct {
 	*server.Server
-	conn   *grpc.ClientConn
-	values [][]byte
-	keys   int // the number of keys written so far
+	conn  *grpc.ClientConn
+	value func(i int) []byte // of the key with an index
+	keys  int                // the number of keys written so far
 }
 
 // startStore starts a member without data.
 func startStore(ctx context.Context, program, dir string, valueSize int) (s *store, err error) {
-	s = &store{}
+	var values [][]byte
 	for i := range distinctValues {
-		s.values = append(s.values, objects.AppendPods(nil, valueSize, i, 0))
+		values = append(values, objects.AppendPods(nil, valueSize, i, 0))
 	}
+	s = &store{value: func(i int) []byte { return values[i%len(values)] }}
 
 	if s.Server, err = server.New(program, dir, server.LargeQuota); err != nil {
 		return nil, err
@@ -66,7 +67,7 @@ func (s *store) close() error { return errors.Join(s.conn.Close(), s.Kill(), os.
 
 // object returns the key and the value with index i. Successive keys are in different namespaces.
 func (s *store) object(i int) (key, value []byte) {
-	return fmt.Appendf(nil, "/registry/pods/namespace-%03d/pod-%09d", i%500, i), s.values[i%len(s.values)]
+	return fmt.Appendf(nil, "/registry/pods/namespace-%03d/pod-%09d", i%500, i), s.value(i)
 }
 
 // fill adds keys until there are n.
