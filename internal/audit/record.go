@@ -59,6 +59,7 @@ const (
 	MemberRemoved    Event = "member-removed"
 	SnapshotSent     Event = "snapshot-to-member"
 	SnapshotReceived Event = "snapshot-from-member"
+	EngineRepaired   Event = "engine-repaired"
 
 	// These events count the requests beyond a Quota.
 	countedWithoutLogin      Event = "without-login"

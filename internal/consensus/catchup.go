@@ -153,7 +153,7 @@ type catchUps struct {
 // announceApplied adds the applied index to m, if m answers a heartbeat.
 func (c *core) announceApplied(m *raftpb.Message) {
 	if m.GetType() == raftpb.MsgHeartbeatResp {
-		m.Index = new(c.applyQueue.applied)
+		m.Index = new(max(c.applyQueue.applied, 1)) // etcd sends 0
 	}
 }
 
@@ -175,7 +175,10 @@ func (l *loop) recordCatchUp(m *raftpb.Message) {
 		case m.GetType() == raftpb.MsgHeartbeatResp:
 			applied = acked
 		}
-		if acked > c.acked || applied > c.applied {
+
+		// A member that still applies what it had, such as a large snapshot, needs no further one.
+		isBusy := m.GetType() == raftpb.MsgHeartbeatResp && applied < c.gap.After
+		if acked > c.acked || applied > c.applied || isBusy {
 			c.acked, c.applied, c.lastProgress = acked, applied, l.now
 		}
 		c.unapplied = slices.DeleteFunc(c.unapplied, func(r entryRun) bool { return r.last <= applied })

@@ -218,3 +218,45 @@ func TestGapAwaitsOwnTerm(t *testing.T) {
 	require.True(t, isKnown)
 	require.Equal(t, Gap{After: 5, UpTo: 10, Last: PrevEntry{Index: 11, Term: term}}, c.gap)
 }
+
+// TestCatchUpAwaitsABusyMember: a member that takes minutes to apply what it has, as for a large
+// snapshot, gets the entries afterwards, and no further snapshot.
+func TestCatchUpAwaitsABusyMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := startAbsence(t)
+		done := make(chan struct{})
+		a.away.applier.applied = func() { <-done }
+		a.change(func() { a.lose = a.away.Status().Applied + 7 }) // the second catch-up finds it busy
+
+		isCurrent := a.catchesUp(2 * time.Minute)
+		close(done)
+		require.False(t, isCurrent)
+		require.True(t, a.catchesUp(2*time.Second))
+		require.Zero(t, a.snapshots)
+	})
+}
+
+func TestKeepFilesAfter(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := startAbsence(t)
+		checkpoint := func() (applied, released uint64) {
+			require.NoError(t, a.lead.Propose(Proposal{Data: []byte("x")}))
+			time.Sleep(time.Second)
+			last := a.lead.Status()
+			a.lead.Checkpoint(last.Applied, last.Term, &raftpb.ConfState{Voters: last.Voters}, 0)
+			time.Sleep(time.Second)
+
+			a.lead.log.mu.Lock()
+			defer a.lead.log.mu.Unlock()
+			return last.Applied, a.lead.log.mu.release
+		}
+
+		a.lead.KeepFilesAfter(10)
+		_, released := checkpoint()
+		require.EqualValues(t, 10, released)
+
+		a.lead.KeepFilesAfter(0)
+		applied, released := checkpoint()
+		require.Equal(t, applied, released)
+	})
+}

@@ -57,14 +57,14 @@ func (d *Directory) startProgress(log *wal.Log) error {
 			return err
 		}
 	}
-	d.condition = Condition{} // from now on, the directory is no longer treated as a copy
+	d.condition = Condition{Highest: d.condition.Highest} // the directory is no longer treated as a copy
 
 	d.lookout.own = files.NewNeeded(d.Files)
 	d.lookout.own.Hold(d.memberDir)
 	d.lookout.log.Store(log)
 	w := &progressWriter{
 		fsys: d.Files, logger: d.Logger, path: d.memberPath(progressFile), committed: log.Committed,
-		checkFiles: d.CheckFiles,
+		checkFiles: d.CheckFiles, highest: d.condition.Highest,
 	}
 	if d.WAL.UnsafeNoFsync {
 		// A crash of the machine may lose any part of the log, so PROGRESS promises no index.
@@ -280,6 +280,10 @@ type progress struct {
 	// copy takes at most that long, so the log of every copy reaches this index, even if the log
 	// was copied long before PROGRESS.
 	Before uint64 `json:"before"`
+
+	// Highest is an index above Committed that the log or the engine had reached in an earlier run,
+	// or 0. A start may accept a log that has lost its end, but a repair must not.
+	Highest uint64 `json:"highest,omitempty"`
 }
 
 // Condition is the state in which the last run or a copying program has left a directory.
@@ -290,6 +294,9 @@ type Condition struct {
 
 	// Reached is an index that the raft log or the engine must reach. Otherwise writes are missing.
 	Reached uint64
+
+	// Highest is the highest index that they are known to have reached. It is at least Reached.
+	Highest uint64
 }
 
 // contentTime returns the modification time that a member gives to the files PROGRESS and ID if
@@ -351,19 +358,21 @@ func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 			ErrForeign, path, files.ReplaceAdvice, err)
 	}
 
+	highest := max(p.Committed, p.Highest)
 	switch {
 	case !p.Running: // the member was stopped, or its file system does not store modification times
-		return Condition{Reached: p.Committed}, nil
+		return Condition{Reached: p.Committed, Highest: highest}, nil
 	case hasContentTime(fsys, path):
 		// The member has crashed, or the directory is a copy whose files kept their times. In such
 		// a copy the log can be older than PROGRESS, so only the older index p.Before is required.
-		return Condition{Reached: p.Before}, nil
+		return Condition{Reached: p.Before, Highest: highest}, nil
 	}
 
 	// PROGRESS says that a member is running, but has lost its modification time. So it was copied
 	// while the member ran.
 	return Condition{
 		Copied: true, LogCopied: !hasContentTime(fsys, filepath.Join(l.WAL, idFile)), Reached: p.Before,
+		Highest: highest,
 	}, nil
 }
 
@@ -387,6 +396,8 @@ type progressWriter struct {
 
 	// committed returns the index up to which the log is committed and durable.
 	committed func() uint64
+
+	highest uint64 // Condition.Highest of this start
 
 	// history has an index for each progressWriteInterval, the oldest first.
 	history []uint64
@@ -451,6 +462,9 @@ func (w *progressWriter) writeCurrent() {
 	}
 
 	next := progress{Running: w.running, Committed: w.history[len(w.history)-1], Before: w.history[0]}
+	if w.highest > next.Committed {
+		next.Highest = w.highest
+	}
 	if w.written != nil && next == *w.written {
 		return
 	}

@@ -155,7 +155,7 @@ func TestCopyWithANewerEngine(t *testing.T) {
 		fill(t, r.eng, 20)
 		r.copied(engineDir, formatFile, progressFile)
 		r.stop()
-		require.Equal(t, Condition{Copied: true, LogCopied: true, Reached: 10}, r.condition())
+		require.Equal(t, Condition{Copied: true, LogCopied: true, Reached: 10, Highest: 10}, r.condition())
 		for range 2 {
 			applied, first, last := r.openCopy()
 			require.Equal(t, []uint64{20, 20, 20}, []uint64{applied, first, last})

@@ -31,9 +31,13 @@ import (
 //	<data-dir>/member/TIMES      which revision was current at which time: see package history
 //	<data-dir>/member/WRITERS    which user wrote which revision: see package history
 //	<data-dir>/member/STANDBYS   the last reports of standbys: see package standby
+//	<data-dir>/member/VOTERS     the other voters, from which a repair fetches its files: see Voters
+//	<data-dir>/member/REPAIRS    damage to the engine, its repairs, and the position of the scrub: see Repairs
 //	<data-dir>/member/engine/    the engine's files, or engine.<index>/ since a snapshot of another member replaced them
 //	<data-dir>/member/engine.index, or engine.<index>.index   the key index at some revision, for a faster start
 //	<data-dir>/member/export/, received/   files that are being sent or received
+//	<data-dir>/member/incoming/  the files of another member's engine, while they are fetched: see incoming.go
+//	<data-dir>/member/damaged/   the engine that a repair has replaced, until the member serves: see exchange.go
 //	<data-dir>/member/backup/    entries that wait for the continuous backup, and the state of the backup
 //	<data-dir>/member/wal/       the raft log, in etcd's format (elsewhere with --wal-dir), with the file ID: see log.go
 const (
@@ -63,6 +67,13 @@ const (
 
 	// tlsFile holds a [TLSRecord].
 	tlsFile = "TLS"
+
+	// votersFile holds [Voters], and repairsFile holds [Repairs]. A member can do without them.
+	votersFile  = "VOTERS"
+	repairsFile = "REPAIRS"
+
+	incomingDir = "incoming"
+	damagedDir  = "damaged"
 
 	// MovedFile is written by package start. A member can do without it.
 	MovedFile = "MOVED"

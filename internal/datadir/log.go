@@ -325,6 +325,11 @@ func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 		return nil, nil, err
 	}
 
+	// An engine that is ahead of its log proves that the log has lost its end.
+	if _, hasApplied := restored.Term(applied); !hasApplied && !d.condition.LogCopied {
+		d.condition.Highest = max(d.condition.Highest, applied)
+	}
+
 	// Repair the log before startProgress records that the directory is no longer a copy. After
 	// that, no later start would repair it.
 	if d.condition.LogCopied {

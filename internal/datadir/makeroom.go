@@ -21,12 +21,12 @@ type readOnlyOpener interface {
 // It fails if the log does not continue the engine. The engine must then stay closed: if its
 // manifest has lost its end, it would remove needed tables to make room.
 func (d *Directory) makeRoom() error {
-	engines, able := d.Engines.(readOnlyOpener)
+	_, able := d.Engines.(readOnlyOpener)
 	if !able || d.condition.Copied || d.IsConversionPending() || !d.HasLog() || !d.lacksSegmentRoom() {
 		return nil
 	}
 
-	switch err := d.removeObsolete(engines); {
+	switch err := d.removeObsolete(); {
 	case errors.Is(err, wal.ErrNoCheckpoint), errors.Is(err, wal.ErrCorrupt):
 		return err
 	case err != nil:
@@ -44,12 +44,12 @@ func (d *Directory) lacksSegmentRoom() bool {
 
 // removeObsolete removes a partly received snapshot, the released segments of the raft log, and the
 // engines that are not in use. It needs no free space.
-func (d *Directory) removeObsolete(engines readOnlyOpener) error {
-	if err := d.Files.RemoveAll(d.memberPath(ReceivedDir)); err != nil {
+func (d *Directory) removeObsolete() error {
+	if err := errors.Join(d.Files.RemoveAll(d.memberPath(ReceivedDir)), d.RemoveIncoming()); err != nil {
 		return err
 	}
 
-	eng, err := engines.OpenReadOnly(d.Engine, d.memberPath(d.engineDirName()))
+	eng, err := d.openReadOnly(d.engineDirName())
 	if err != nil {
 		return err
 	}

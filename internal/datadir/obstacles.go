@@ -99,11 +99,7 @@ func (d *Directory) calibrate() {
 // replaced since the raft log was opened. It looks at the log's segments and ID, at the engine's
 // files and at FORMAT, but at no lock. The error ends if the same files return.
 func (d *Directory) CheckFiles() error {
-	log := d.lookout.log.Load()
-	if log == nil {
-		return nil
-	}
-	if err := cmp.Or(log.CheckFiles(), d.lookout.own.Check()); err != nil {
+	if err := d.CheckOwnFiles(); err != nil || d.lookout.log.Load() == nil {
 		return err
 	}
 
@@ -114,6 +110,18 @@ func (d *Directory) CheckFiles() error {
 		if err := cmp.Or(watched.dir.Check(), watched.content.Check()); err != nil && name == d.engineDirName() {
 			return err
 		}
+	}
+	return nil
+}
+
+// CheckOwnFiles is CheckFiles without the files of the engine, which another member can replace.
+func (d *Directory) CheckOwnFiles() error {
+	log := d.lookout.log.Load()
+	if log == nil {
+		return nil
+	}
+	if err := cmp.Or(log.CheckFiles(), d.lookout.own.Check()); err != nil {
+		return err
 	}
 
 	// A conversion renames the first file to the second, so this order cannot miss both.

@@ -131,6 +131,14 @@ func (o Options) spaceAfter(logGrowth int64) (files.Space, error) {
 	return data, nil
 }
 
+// IsSpaceScarce reports whether either volume is known to have less than twice its reserve.
+func (o Options) IsSpaceScarce() bool {
+	space, spaceErr := o.Space() // it has the sum of both reserves if there is one volume
+	data, log, err := o.readVolumes()
+	return spaceErr == nil && err == nil && (space.Free < 2*space.Reserve ||
+		data.free < 2*segmentBytes(data.size) || log.free < 2*reservedSegments*segmentBytes(log.size))
+}
+
 // onSameDevice reports whether two directories are on the same device. It is false if that is not
 // known.
 func (o Options) onSameDevice(a, b string) bool {

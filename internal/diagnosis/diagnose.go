@@ -7,7 +7,7 @@ import (
 
 // Problems returns all problems. Those that an operator should solve first come first.
 func Problems() []Problem {
-	return slices.Concat(lostFileProblems(), moveProblems(), refusalProblems(),
+	return slices.Concat(lostFileProblems(), damageProblems(), moveProblems(), refusalProblems(),
 		memberProblems(), diskProblems(), dataProblems(), toleranceProblems(), siteProblems(),
 		replicaProblems(), settingsProblems(),
 		loadProblems(), resourceProblems(), forceProblems(), prefixProblems(), certificateProblems(),

@@ -22,7 +22,7 @@ func lostFileProblems() []Problem {
 		Key: protocol.FilesGone, Severity: Critical, Alert: "DolmenFilesGone", Check: "disk_space", Page: page,
 		Sentence: protocol.DescribeDisk(protocol.FilesGone, "{member}"),
 		found:    hasLostFiles,
-		follows:  []condition{needsRescue},
+		follows:  []condition{needsRescue, fetchesCopy},
 		explain: func(c *Cluster, m *Member) (t Text) {
 			switch {
 			case m.IsReplica() && !c.HasQuorum():

@@ -30,6 +30,8 @@ type Answer struct {
 	Error string `json:"error,omitempty"`
 	// Hangs says that the member accepts connections, but does not answer.
 	Hangs bool `json:"-"`
+	// Repair is nil unless the member serves nothing because it repairs its engine at a start.
+	Repair *protocol.RepairPage `json:"-"`
 	// Unread says why the metrics or other HTTP pages of a member that answers cannot be read.
 	Unread string `json:"-"`
 
@@ -58,6 +60,9 @@ type Answer struct {
 
 // NoResponse is the reason in an Answer for a request that has timed out.
 const NoResponse = "no response in time"
+
+// Repairs is the reason in an Answer that has a Repair.
+const Repairs = "it does not serve clients yet"
 
 // The reasons in an Answer for a member whose TLS does not fit the caller's flags.
 const (
@@ -281,6 +286,7 @@ func (m *Member) Faults() membership.Faults {
 		membership.DiskLow.If(level > diskLevelRoomy) |
 		membership.DiskStalled.If(metric("dolmen_disk_stalled") > 0) |
 		membership.OtherData.If(m.hasOtherData()) |
+		membership.Damaged.If(m.Repair != nil) |
 		membership.DisputedData.If(m.corrupt && !m.hasOtherData()) |
 		membership.BeingReplaced.If(m.isBeingReplaced()) |
 		membership.Behind.If(!hasCaughtUp)

@@ -131,7 +131,23 @@ func dataMishaps() []change {
 	}
 	everywhere := func(f func(*actor)) func(*actor) { return func(m *actor) { m.all(f) } }
 	const fileSize = "etcd_mvcc_db_total_size_in_bytes"
+	damage := func(state protocol.RepairState) func(*actor) {
+		return func(m *actor) { m.Page.Faults, m.Page.Repair = membership.Damaged, &protocol.RepairPage{State: state} }
+	}
+	repairAtStart := func(repair protocol.RepairPage) func(*actor) {
+		return func(m *actor) { m.Error, m.Repair = Repairs, &repair }
+	}
 	return []change{
+		{"damaged", damage(protocol.RepairRuns)},
+		{"damaged, needs a restart", damage(protocol.RepairNeedsRestart)},
+		{"damaged, lacks a source", damage(protocol.RepairLacksSource)},
+		{"damaged, lacks room", damage(protocol.RepairLacksRoom)},
+		{"damaged, cannot start", damage(protocol.RepairCannotStart)},
+		{"damaged, not repaired", damage(protocol.RepairRefused)},
+		{"damaged, alone", damage(protocol.RepairIsAlone)},
+		{"repairs at a start", repairAtStart(protocol.RepairPage{State: protocol.RepairRuns, Fetched: 1 << 30, Total: 4 << 30})},
+		{"lacks a source at a start", repairAtStart(protocol.RepairPage{State: protocol.RepairLacksSource})},
+		{"repaired", func(m *actor) { m.Page.Repair = &protocol.RepairPage{Age: 7200} }},
 		{"corrupt", func(m *actor) { m.raise("CORRUPT", m.ID) }},
 		{"other corrupt", func(m *actor) { m.raise("CORRUPT", m.other(0).ID) }},
 		{"all corrupt", func(m *actor) { m.raise("CORRUPT", "0") }},

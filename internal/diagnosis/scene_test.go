@@ -118,7 +118,7 @@ func (m *actor) configure(flag, value string) {
 // answer returns what the member tells.
 func (m *actor) answer() Answer {
 	if m.Error != "" {
-		return Answer{Address: m.Address, Error: m.Error, Hangs: m.Hangs, IsEndpoint: true}
+		return Answer{Address: m.Address, Error: m.Error, Hangs: m.Hangs, Repair: m.Repair, IsEndpoint: true}
 	}
 	m.all(func(o *actor) {
 		m.set("etcd_network_known_peers", 1, "Remote", o.ID)

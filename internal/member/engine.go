@@ -96,6 +96,9 @@ func (f *Flusher) noteApplied(entries, bytes int) {
 	f.RequestFlush()
 }
 
+// AppliedBytes returns the size of the entries that were applied since the start.
+func (f *Flusher) AppliedBytes() int64 { return f.appliedBytes.Load() }
+
 // noteRemoved asks for a flush if the engine holds much removed data in memory. The log does not
 // show that: the entry of a compaction is small, but it may remove the writes of a long time.
 func (f *Flusher) noteRemoved() {

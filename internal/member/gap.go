@@ -15,7 +15,7 @@ func NewGapOpener(find func(context.Context, wal.Wanted) (*wal.Excerpt, error), 
 	return func(ctx context.Context, gap consensus.Gap) (consensus.GapReader, error) {
 		slots.Widen()
 		v := s.AcquireView()
-		snapshotBytes := max(v.KV.StoredBytes(), minSnapshotBytes)
+		snapshotBytes := max(v.KV.StoredBytes(), MinSnapshotBytes)
 		v.Release()
 
 		excerpt, err := find(ctx, wal.Wanted{
@@ -28,5 +28,5 @@ func NewGapOpener(find func(context.Context, wal.Wanted) (*wal.Excerpt, error), 
 	}
 }
 
-// minSnapshotBytes is what a snapshot costs at least, because its receiver builds a new engine.
-const minSnapshotBytes = 1 << 20
+// MinSnapshotBytes is what a snapshot costs at least, because its receiver builds a new engine.
+const MinSnapshotBytes = 1 << 20

@@ -37,6 +37,9 @@ type Replacer struct {
 	// NeedsSnapshot reports whether a member runs, but lacks entries that the log no longer has.
 	NeedsSnapshot func(id uint64) bool
 
+	// IsCopying reports whether a member makes progress with a copy of the data, as in a repair.
+	IsCopying func(id uint64) bool
+
 	// lostSince has the time at which this leader first saw each voter disconnected.
 	lostSince map[uint64]time.Time
 
@@ -239,7 +242,7 @@ func (r *Replacer) findLost(now time.Time) (lost uint64) {
 		if !isOtherVoter || m.IsBeingReplaced() {
 			continue
 		}
-		if isConnected := !r.Peers.ActiveSince(m.ID).IsZero(); isConnected {
+		if isConnected := !r.Peers.ActiveSince(m.ID).IsZero(); isConnected || r.IsCopying(m.ID) {
 			continue
 		}
 
@@ -278,7 +281,7 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 		// instead of by the connection. A running member still connects to the leader itself, and
 		// shows one of three signs: it has all entries, it has acknowledged more since the last
 		// check, or it waits for a snapshot or for room on its disk.
-		waits := r.NeedsSnapshot(id) || r.Disks.IsFull(id)
+		waits := r.NeedsSnapshot(id) || r.IsCopying(id) || r.Disks.IsFull(id)
 		if match == leaderLast || match > r.previousMatches[id] || waits {
 			return membership.Healthy
 		}

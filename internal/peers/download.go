@@ -1,7 +1,9 @@
 package peers
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
@@ -20,7 +22,20 @@ const (
 // Download passes the body at a path of a peer URL to read. The body may have any size, so the
 // client's timeout does not apply. Reads fail if the peer goes silent.
 func (c *Client) Download(ctx context.Context, url, path string, read func(io.Reader) error) error {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, encodeSocketPath(url)+path, nil)
+	return c.download(ctx, url, get(path), read)
+}
+
+// DownloadWith is Download with a request in JSON.
+func (c *Client) DownloadWith(ctx context.Context, url, path string, request any, read func(io.Reader) error) error {
+	body, err := json.Marshal(request)
+	if err != nil {
+		return err
+	}
+	return c.download(ctx, url, post(path, "", body), read)
+}
+
+func (c *Client) download(ctx context.Context, url string, q peerRequest, read func(io.Reader) error) error {
+	req, err := http.NewRequestWithContext(ctx, q.method, encodeSocketPath(url)+q.path, bytes.NewReader(q.body))
 	if err != nil {
 		return fmt.Errorf("ask another member: %w", err)
 	}

@@ -31,6 +31,9 @@ const (
 
 	// TakesPacked means that it accepts packed snapshots, at a path that etcd does not serve.
 	TakesPacked Ability = 4
+
+	// SharesFiles means that it offers the files of its engine, and takes those of another member.
+	SharesFiles Ability = 6
 )
 
 // ErrRunsEtcd continues the name of a member.

@@ -42,6 +42,8 @@ type StatusPage struct {
 	AuditBlocks bool `json:"audit_blocks"`
 	// Faults are those that the member states. Version 1.0 states none.
 	Faults membership.Faults `json:"faults,omitempty"`
+	// Repair is nil unless the member's engine is damaged, or has been repaired.
+	Repair *RepairPage `json:"repair,omitempty"`
 	// Forwards says that the member has other members execute the requests of its clients.
 	Forwards bool `json:"forwards"`
 	// Refusals has the members to which TLS refuses a new connection from this one, by ID.

@@ -420,6 +420,7 @@ func (d *crashDisk) ExcerptFinder() func(context.Context, wal.Wanted) (*wal.Exce
 }
 
 func (d *crashDisk) CommitConversion() error                     { return nil }
+func (d *crashDisk) IsSpaceScarce() bool                         { return false }
 func (d *crashDisk) IsLogGone() bool                             { return false }
 func (d *crashDisk) SetStoreSize(func() int64)                   {}
 func (d *crashDisk) MarkAsSite() error                           { return nil }

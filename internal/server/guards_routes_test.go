@@ -112,6 +112,15 @@ func peerRoutes() []guardedRoute {
 		{route: "/leases/internal", status: http.StatusMethodNotAllowed},
 		{route: "POST /dolmen/leases", request: "POST /dolmen/leases x", status: http.StatusBadRequest},
 		{route: "POST /dolmen/disk", status: http.StatusBadRequest},
+		// Files leave only for a token, which goes to a stored URL: see
+		// TestOffersGoOnlyToStoredURLs.
+		{route: "POST /dolmen/files/format", status: http.StatusBadRequest},
+		{route: "POST /dolmen/files/fetch", status: http.StatusBadRequest},
+		{route: "POST /dolmen/files/end", status: http.StatusBadRequest},
+		{route: "POST /dolmen/files/copying", status: http.StatusBadRequest},
+		{route: "POST /dolmen/repair/ask", status: http.StatusBadRequest},
+		{route: "POST /dolmen/repair/offer", status: http.StatusBadRequest},
+		{route: "POST /dolmen/repair/turn", status: http.StatusBadRequest},
 		{route: "POST /dolmen/forward", status: http.StatusMisdirectedRequest}, // see TestForwardedRights
 		{route: "POST /dolmen/join", status: http.StatusConflict, line: "/dolmen/join"},
 		{route: "POST /dolmen/join-replica", status: http.StatusConflict, line: "/dolmen/join"},

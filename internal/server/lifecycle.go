@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/server/selfrepair"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
@@ -27,6 +28,9 @@ type lifecycle struct {
 	stopping chan struct{}
 
 	stopOnce sync.Once // closes stopping
+
+	// reopens is true if beginReopen has closed stopping.
+	reopens atomic.Bool
 
 	// failure buffers the first error that stops the member. supervise receives it.
 	failure chan error
@@ -99,10 +103,14 @@ func (l *lifecycle) fail(err error) {
 
 // supervise waits until a part fails or beginStop is called, and then calls shutdown. It closes
 // l.done when shutdown has returned. l.err then has the failure, if a part has reported one.
-func (l *lifecycle) supervise(shutdown func(failed bool)) {
+//
+// explain gets a failure first, and returns the error to report. shutdown reports whether it has
+// closed the files.
+func (l *lifecycle) supervise(explain func(error) error, shutdown func(failed bool) (isClosed bool)) {
 	defer close(l.done)
 	select {
-	case l.err = <-l.failure:
+	case failure := <-l.failure:
+		l.err = explain(failure)
 		if errors.Is(l.err, start.ErrForceRequested) {
 			l.lg.Warn("stopping, so that the next start forces a new cluster", zap.Error(l.err))
 		} else {
@@ -111,12 +119,27 @@ func (l *lifecycle) supervise(shutdown func(failed bool)) {
 		l.beginStop()
 		shutdown(true)
 	case <-l.stopping:
-		shutdown(false)
+		isClosed := shutdown(false)
 		select {
 		case l.err = <-l.failure: // it occurred during the shutdown
 		default:
 		}
+
+		// A damaged engine may fail to close, but the next start does not open it.
+		if l.reopens.Load() && isClosed {
+			l.err = errors.Join(selfrepair.ErrReopen, l.err)
+		} else if l.reopens.Load() {
+			l.err = errors.Join(selfrepair.ErrDue, l.err)
+		}
 	}
+}
+
+// beginReopen is beginStop for a member that its program must open again.
+func (l *lifecycle) beginReopen() {
+	l.stopOnce.Do(func() {
+		l.reopens.Store(true)
+		close(l.stopping)
+	})
 }
 
 // beginStop closes stopping, and does not wait. It may be called more than once.

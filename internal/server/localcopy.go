@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/member/datacheck"
+	"github.com/dolmen-io/dolmen/internal/server/selfrepair"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
@@ -36,6 +37,9 @@ type localCopy struct {
 	origin   origin
 
 	revocations *laterRevocations
+
+	repairer *selfrepair.Repairer // nil unless the engine has files to exchange
+	copyWork *atomic.Int64        // see snapshots.Reporter.Work
 
 	isOutvoted atomic.Bool // true while the member leaves; see datacheck.Config
 }

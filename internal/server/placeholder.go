@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"net/http"
+	"slices"
 	"sync"
 	"time"
 
@@ -42,17 +43,33 @@ func OpenPlaceholder(cfg *config.Config, lg *zap.Logger, peer, metrics http.Hand
 		return nil, errors.Join(err, l.Close())
 	}
 
-	s := &Placeholder{Client: peers.NewClient(lg, placeholderTimeout, l.PeerDialer)}
+	for _, bound := range l.Metrics {
+		bound.Secure = false
+	}
+	s := servePlaceholder(l, placeholderHandlers{peer: peer, metrics: metrics})
+	s.Client = peers.NewClient(lg, placeholderTimeout, l.PeerDialer)
+	return s, nil
+}
+
+// placeholderHandlers are the handlers for each kind of URL.
+type placeholderHandlers struct{ peer, metrics, client http.Handler }
+
+// servePlaceholder serves listeners whose certificates are loaded. The result has no Client.
+func servePlaceholder(l *listeners.Set, h placeholderHandlers) *Placeholder {
+	s := &Placeholder{}
 	for _, bound := range l.PeerListeners() {
 		if bound.TLS != nil {
 			bound.Listener = tls.NewListener(bound.Listener, bound.TLS)
 		}
-		s.serve(bound.Listener, peer)
+		s.serve(bound.Listener, h.peer)
 	}
 	for _, bound := range l.Metrics {
-		s.serve(bound.Listener, metrics)
+		s.serve(l.WithClientTLS(bound), h.metrics)
 	}
-	return s, nil
+	for _, bound := range slices.Concat(l.Client, l.ClientHTTP) {
+		s.serve(l.WithClientTLS(bound), h.client)
+	}
+	return s
 }
 
 func (s *Placeholder) serve(l net.Listener, handler http.Handler) {
@@ -70,6 +87,8 @@ func (s *Placeholder) Close() error {
 		errs = append(errs, server.Close())
 	}
 	s.serving.Wait()
-	s.Client.CloseIdleConnections()
+	if s.Client != nil {
+		s.Client.CloseIdleConnections()
+	}
 	return errors.Join(errs...)
 }

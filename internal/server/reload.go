@@ -14,11 +14,11 @@ func (m *Member) Reload(cfg *config.Config) error {
 	if err != nil {
 		return err
 	}
-	if err := m.auditor.RecordReload(&m.settings.reloaded, cfg, settings.Audit); err != nil {
+	if err := m.auditor.RecordReload(m.settings.reloaded.Load(), cfg, settings.Audit); err != nil {
 		return err
 	}
 
-	m.settings.reloaded = *cfg
+	m.settings.reloaded.Store(new(*cfg))
 	m.settings.live.Store(&settings)
 
 	// Tell the parts that keep something derived from the settings.

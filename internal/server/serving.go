@@ -53,6 +53,7 @@ func newServing(
 		AskProgress: n.Progress,
 		Send:        n.Forward,
 		IsOutvoted:  r.isOutvoted.Load,
+		IsDamaged:   r.isDamaged,
 
 		Certificates: func() member.CertificateState {
 			return member.CertificateState{

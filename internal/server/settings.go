@@ -16,9 +16,8 @@ type settings struct {
 	// live has the settings that Reload changes.
 	live *live.Current
 
-	// reloaded is the configuration of the last Reload, or of the start. Only Reload uses it, and
-	// its calls do not overlap.
-	reloaded config.Config
+	// reloaded is the configuration of the last Reload, or of the start.
+	reloaded atomic.Pointer[config.Config]
 
 	fileError atomic.Pointer[error]    // see Member.ReportConfigFile
 	waiting   atomic.Pointer[[]string] // see Member.ReportWaitingSettings
@@ -35,12 +34,13 @@ func newSettings(cfg *config.Config, memory machine.Memory) (*settings, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &settings{
+	s := &settings{
 		live:           live.New(current),
-		reloaded:       *cfg,
 		requestTimeout: member.RequestTimeout(cfg.ElectionTimeout),
 		memory:         divideMemory(cfg, memory),
-	}, nil
+	}
+	s.reloaded.Store(new(*cfg))
+	return s, nil
 }
 
 // embeddedCacheBudget is the budget from which an embedded member derives its default caches.

@@ -84,6 +84,9 @@ func (s *statusPages) statusPage(r *http.Request) *protocol.StatusPage {
 		WrongPassword:   standing == etcdapi.WrongPassword,
 		Refusals:        s.describeRefusals(standing >= etcdapi.User),
 	}
+	if s.repairer != nil {
+		page.Repair = s.repairer.Page(standing == etcdapi.Administrator)
+	}
 	if err := s.settings.fileError.Load(); err != nil && *err != nil {
 		page.ConfigInvalid = true
 		if standing == etcdapi.Administrator {

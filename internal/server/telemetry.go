@@ -161,6 +161,7 @@ func (m *Member) metricSources() metrics.Sources {
 		Collectors: slices.Concat(
 			m.frontend.services.Collectors(),
 			m.serving.prefixes.Collectors(),
+			m.repairMetrics(),
 			[]prometheus.Collector{m.versions.Metric(), m.clocks.Metric()},
 			writer.NewMetrics(m.archiving.Status),
 		),

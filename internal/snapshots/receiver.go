@@ -64,6 +64,16 @@ type ReceiverConfig struct {
 	// is how many bytes the snapshot needs in all.
 	AdmitSnapshot func(more, total int64) error
 
+	// Fetcher is nil unless the engine opens the files of another member. FindURLs returns the peer
+	// URLs that the cluster has stored for a member. IsRepairing reports whether a repair may use
+	// the fetched files.
+	Fetcher     *Fetcher
+	FindURLs    func(id uint64) []string
+	IsRepairing func() bool
+
+	// Work grows during an import, see Reporter. It may be nil.
+	Work *atomic.Int64
+
 	// Fatal is called after an error from which an engine cannot recover.
 	Fatal func(error)
 }
@@ -84,6 +94,12 @@ type Receiver struct {
 	// refused counts snapshots that could not be staged.
 	refused atomic.Uint64
 
+	offerFailures offerFailures
+
+	// lastFetch is the end of the last fetch or the start of this member, in Unix nanoseconds. It
+	// is 0 once the leftovers of that fetch are removed.
+	lastFetch atomic.Int64
+
 	mu struct {
 		sync.Mutex
 		engines map[uint64]engine.Engine // the staged engines, by the index of their snapshot
@@ -100,6 +116,8 @@ func NewReceiver(c ReceiverConfig) *Receiver {
 	r := &Receiver{ReceiverConfig: c, slot: make(chan struct{}, 1)}
 	r.ctx, r.cancel = context.WithCancel(context.Background())
 	r.mu.engines = map[uint64]engine.Engine{}
+	r.Work = cmp.Or(r.Work, new(atomic.Int64))
+	r.lastFetch.Store(time.Now().UnixNano())
 	return r
 }
 
@@ -110,9 +128,12 @@ func (r *Receiver) Refused() uint64 { return r.refused.Load() }
 const discardInterval = time.Second
 
 // Run removes staged engines that can no longer be installed, because the member has applied later
-// log entries. It returns when ctx ends.
+// log entries, and the files of transfers that have not resumed. It returns when ctx ends.
 func (r *Receiver) Run(ctx context.Context) error {
-	deadline.Every(ctx, discardInterval, func(time.Time) { r.discardStale(r.State.AppliedIndex()) })
+	deadline.Every(ctx, discardInterval, func(now time.Time) {
+		r.discardStale(r.State.AppliedIndex())
+		r.discardLeftovers(now)
+	})
 	return nil
 }
 
@@ -310,6 +331,12 @@ func (r *Receiver) stageSnapshot(m *raftpb.Message, path string) (engine.Engine,
 	}()
 
 	awaitChecksum := sync.OnceValue(func() error { return <-verified })
+	if offer, err := readOffer(path); offer != nil || err != nil {
+		if err := cmp.Or(awaitChecksum(), err); err != nil {
+			return nil, err
+		}
+		return r.stageOffer(ctx, m, offer)
+	}
 	eng, err := r.importSnapshot(ctx, m.GetSnapshot().GetMetadata(), path, awaitChecksum)
 	return eng, cmp.Or(awaitChecksum(), err)
 }
@@ -386,6 +413,7 @@ func (r *Receiver) importSnapshot(
 	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{
 		Position: &state.Applied{Index: index, Term: meta.GetTerm(), ConfState: meta.GetConfState()},
 		Progress: func(bytes int64) {
+			r.Work.Add(1)
 			if time.Since(lastLog) >= datadir.ProgressLogInterval {
 				lastLog = time.Now()
 				r.Logger.Info("reading a snapshot of another member",

@@ -7,10 +7,17 @@
 //
 // A client gets etcd's database file, which is made while it is sent.
 //
-// A snapshot for a Dolmen member has the packed format of package etcdfile: a seventh of the size or
-// less, if the data is Pods. A member of etcd, or of Dolmen up to 1.3 in a cluster that is not sealed,
-// gets a database file whose consistent_index equals the snapshot's index. In both cases the raft
-// message contains the membership as a v2 store.
+// A member gets its snapshot in one of three ways. In each, the raft message contains the
+// membership as a v2 store.
+//
+//   - Two members with Pebble copy its files. The sender holds them open (Offers), and the snapshot
+//     only lists them. The receiver fetches those that it lacks (Fetcher), and builds the key index
+//     itself. A member that repairs its engine uses the same transfer.
+//   - Any other Dolmen member gets the packed format of package etcdfile: a seventh of the size or
+//     less, if the data is Pods.
+//   - A member of etcd gets a database file whose consistent_index equals the snapshot's index.
+//
+// LogKeeper keeps the raft log until the receiver has caught up.
 //
 // The receiver writes a snapshot into a second engine. The member then begins a new log segment,
 // which invalidates the older log, and switches to the second engine. The next start completes an

@@ -275,10 +275,8 @@ func Checkpoints(dir string, opts Options) ([]Checkpoint, error) {
 // index. It changes nothing and takes no lock. It uses only the options Files, Copied and Reached.
 func VerifyWith(dir string, applied uint64, opts Options) error {
 	opts = Options{Files: opts.Files, Copied: opts.Copied, Reached: opts.Reached}.withDefaults()
-	if _, _, err := readNeededSegments(dir, applied, opts); err != nil {
-		return fmt.Errorf("check raft log %s: %w", dir, withAdvice(err))
-	}
-	return nil
+	_, err := Inspect(dir, applied, opts)
+	return err
 }
 
 // Verify returns an error if Open could not open the log in dir for an engine with this applied

@@ -317,6 +317,14 @@ func (s *surveyor) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *dia
 		return true
 	}
 
+	// A member that repairs its engine at a start serves only this page.
+	repair := &protocol.RepairPage{}
+	url := a.Address + protocol.RepairPath
+	if connected.Load() && s.anonymous.GetJSON(ctx, url, repair) == nil && repair.State != "" {
+		a.Repair, a.Error = repair, diagnosis.Repairs
+		return false
+	}
+
 	// The member may still answer over gRPC. A refusal of the user counts as an answer.
 	reason := explainSilence(failure)
 	token := s.askMemberList(ctx, conn, a)

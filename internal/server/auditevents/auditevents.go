@@ -282,3 +282,22 @@ func (a *Recorder) RecordReceivedSnapshot(v *state.View) {
 		"index": v.Applied.Index, "revision": v.KV.CurrentRevision(), "members": members,
 	}))
 }
+
+// RecordRepair records that the files of another member have replaced a damaged engine.
+func (a *Recorder) RecordRepair(r datadir.Repaired) {
+	if a.Log.Off() {
+		return
+	}
+	a.Log.Append(audit.NewEvent(audit.EngineRepaired, audit.Details{
+		"time": r.Time.UTC().Format(time.RFC3339), "damage": r.Reason, "source": types.ID(r.Source).String(),
+		"index": r.Index,
+	}))
+}
+
+// CheckReopen returns the error with which Open would fail now.
+func (a *Recorder) CheckReopen() error {
+	if a.Log.Off() {
+		return nil
+	}
+	return a.Log.CheckWritable()
+}

@@ -419,6 +419,15 @@ func (l *Set) clientTLSConfig(of *Listener, checkAddress bool, protocols ...stri
 	return l.ClientTLS.ServerConfig(checkAddress, protocols...)
 }
 
+// WithClientTLS returns a listener for clients or metrics that a plain HTTP server can serve. It
+// demands TLS, unless one of its URLs has none.
+func (l *Set) WithClientTLS(of *Listener) net.Listener {
+	if of.Plain || !of.Secure {
+		return of.Listener
+	}
+	return tls.NewListener(of.Listener, l.clientTLSConfig(of, anyClientAddress, protocolHTTP1))
+}
+
 // WithBoundPorts returns a copy of the configuration in which no advertised URL has port 0. A
 // listen URL with port 0 lets the system choose a port, and the advertised URLs need the chosen
 // one: that of the first client or peer listener with port 0.

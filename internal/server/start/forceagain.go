@@ -9,6 +9,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -52,6 +54,14 @@ func decideForce(hasFlag bool, record datadir.ForceRecord) (forceAction, datadir
 		return ignoreFlag, record
 	}
 	return obeyFlag, record
+}
+
+// WouldForce reports whether a start would obey --force-new-cluster, or fail because an earlier one
+// was interrupted. It is false for a flag that the start would ignore.
+func WouldForce(cfg *config.Config, fsys files.System) bool {
+	record, err := datadir.ReadForceRecord(fsys, datadir.MemberDir(cfg.DataDir))
+	action, _ := decideForce(cfg.ForceNewCluster, record)
+	return err != nil || (action != startAsUsual && action != ignoreFlag)
 }
 
 // ErrForceRequested ends a member whose operator has asked to obey --force-new-cluster again.

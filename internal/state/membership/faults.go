@@ -32,6 +32,7 @@ const (
 	AuditBlocks
 	CannotRenew
 	OverQuota // a learner has more data than its own quota, which would stop all writes if it voted
+	Damaged   // its engine works, but has a damaged file
 )
 
 // Use is a purpose for which a cluster relies on a member.
@@ -57,6 +58,9 @@ const (
 	// ServesClients means that gRPC's health service directs clients to it.
 	ServesClients
 
+	// GivesFiles means that another member may copy the files of its engine.
+	GivesFiles
+
 	needsLog = CountsForQuorum | Leads | TakesForwarded
 )
 
@@ -68,15 +72,16 @@ var faultTable = [...]struct {
 }{
 	{Silent, needsLog | KeepsData, "does not answer"},
 	{CertificateExpired, CountsForQuorum, "has an expired certificate"},
-	{FilesGone, needsLog | KeepsData, "has lost its files"},
-	{Unwritable, needsLog, "cannot create files"},
-	{DiskFull, needsLog, "is short of disk space"},
+	{FilesGone, needsLog | KeepsData | GivesFiles, "has lost its files"},
+	{Unwritable, needsLog | GivesFiles, "cannot create files"},
+	{DiskFull, needsLog | GivesFiles, "is short of disk space"},
 	{DiskLow, CountsForQuorum, "is short of disk space"},
-	{DiskStalled, needsLog | ServesClients, "has a stalled disk"},
-	{OtherData, needsLog | KeepsData | GivesSnapshot, "has other data"},
-	{DisputedData, KeepsData, "may have wrong data"},
+	{DiskStalled, needsLog | ServesClients | GivesFiles, "has a stalled disk"},
+	{OtherData, needsLog | KeepsData | GivesSnapshot | GivesFiles, "has other data"},
+	{DisputedData, KeepsData | GivesFiles, "may have wrong data"},
+	{Damaged, CountsForQuorum | Leads | KeepsData | GivesFiles, "has a damaged engine"},
 	{BeingReplaced, CountsForQuorum, "is being replaced"},
-	{Stopping, needsLog, "is stopping"},
+	{Stopping, needsLog | GivesFiles, "is stopping"},
 	{Unchecked, CountsForQuorum, "was not checked"},
 	{NoLeader, CountsForQuorum, "knows no leader"},
 	{NoReads, CountsForQuorum, "serves no reads"},

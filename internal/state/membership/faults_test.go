@@ -7,37 +7,38 @@ import (
 )
 
 // TestFaultTable pins the bit of each fault and the uses that it excludes: quorum, keeping data,
-// leading, forwarded calls, snapshots and clients. Comments have the answers of version 1.0 where
-// they differ; q means that its status and its metric disagreed.
+// leading, forwarded calls, snapshots, clients and files. Comments have the answers of version 1.0
+// where they differ; q means that its status and its metric disagreed.
 func TestFaultTable(t *testing.T) {
 	rows := []struct {
 		fault    Faults
 		excludes string
 	}{
-		{Silent, "QKLF.."},
-		{CertificateExpired, "Q....."},
-		{Unchecked, "Q....."},
-		{FilesGone, "QKLF.."}, // Q.LF..
-		{Unwritable, "Q.LF.."},
-		{DiskFull, "Q.LF.."},
-		{DiskLow, "Q....."},
-		{DiskStalled, "Q.LF.C"}, // Q..F.C
-		{OtherData, "QKLFS."},   // qK..S.
-		{DisputedData, ".K...."},
-		{BeingReplaced, "Q....."}, // q.....
-		{Stopping, "Q.LF.."},      // q..F..
-		{NoLeader, "Q....."},
-		{NoReads, "Q....."},
-		{Lags, "Q.LF.."}, // Q..F..
-		{Behind, ".K...."},
-		{Starting, "..LF.."}, // ...F..
-		{NoVote, "Q.LF.."},
-		{LocalLogins, "...F.."},
-		{LeftBehind, ".....C"},
-		{AppliesLate, ".....C"},
-		{AuditBlocks, ".....C"},
-		{CannotRenew, ".....C"}, // ......
-		{OverQuota, ".K...."},
+		{Silent, "QKLF..."},
+		{CertificateExpired, "Q......"},
+		{Unchecked, "Q......"},
+		{FilesGone, "QKLF..G"}, // Q.LF..
+		{Unwritable, "Q.LF..G"},
+		{DiskFull, "Q.LF..G"},
+		{DiskLow, "Q......"},
+		{DiskStalled, "Q.LF.CG"}, // Q..F.C
+		{OtherData, "QKLFS.G"},   // qK..S.
+		{DisputedData, ".K....G"},
+		{BeingReplaced, "Q......"}, // q.....
+		{Stopping, "Q.LF..G"},      // q..F..
+		{NoLeader, "Q......"},
+		{NoReads, "Q......"},
+		{Lags, "Q.LF..."}, // Q..F..
+		{Behind, ".K....."},
+		{Starting, "..LF..."}, // ...F..
+		{NoVote, "Q.LF..."},
+		{LocalLogins, "...F..."},
+		{LeftBehind, ".....C."},
+		{AppliesLate, ".....C."},
+		{AuditBlocks, ".....C."},
+		{CannotRenew, ".....C."}, // ......
+		{OverQuota, ".K....."},
+		{Damaged, "QKL...G"},
 	}
 	require.Len(t, faultTable, len(rows))
 	for bit, row := range rows {
@@ -45,7 +46,8 @@ func TestFaultTable(t *testing.T) {
 			bit++ // the bit before it is unused
 		}
 		require.Equal(t, Faults(1<<bit), row.fault)
-		for i, use := range []Use{CountsForQuorum, KeepsData, Leads, TakesForwarded, GivesSnapshot, ServesClients} {
+		uses := []Use{CountsForQuorum, KeepsData, Leads, TakesForwarded, GivesSnapshot, ServesClients, GivesFiles}
+		for i, use := range uses {
 			require.Equal(t, row.excludes[i] == '.', row.fault.Allow(use), "fault %d, use %d", bit, i)
 		}
 	}

@@ -866,6 +866,25 @@
   series:
     0 dolmen_disk_fault{fault="files-gone"}: "1x20 0x9"
 
+- alert: DolmenEngineDamaged
+  name: the member has found damage
+  fires: true
+  series:
+    0 dolmen_repair_needed: "0x20 1x9"
+
+- alert: DolmenEngineDamaged
+  name: the member has repaired itself between two scrapes
+  fires: true
+  series:
+    0 dolmen_repairs_total: "0x20 1x9"
+
+- alert: DolmenEngineDamaged
+  name: the repair was long ago
+  fires: false
+  series:
+    0 dolmen_repair_needed: "0x29"
+    0 dolmen_repairs_total: "1x29"
+
 - alert: DolmenCannotCreateFiles
   name: the member has the fault
   fires: true

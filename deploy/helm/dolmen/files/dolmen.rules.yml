@@ -105,6 +105,11 @@ groups:
         annotations:
           summary: "the files of {{ $labels.instance }} were deleted or replaced"
           description: "save a snapshot now, do not restart; dolmen status says what to do next"
+      - alert: DolmenEngineDamaged
+        expr: dolmen_repair_needed == 1 or increase(dolmen_repairs_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found damage in its engine"
       - alert: DolmenCannotCreateFiles
         expr: dolmen_disk_fault{fault="unwritable"} == 1
         for: 1m

@@ -23,6 +23,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/server/listeners"
+	"github.com/dolmen-io/dolmen/internal/server/selfrepair"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
@@ -92,8 +93,8 @@ func (p *program) memberFailureStatus(err error) int {
 	unusable := logMisfits || errs.IsAny(err, wal.ErrCorrupt, wal.ErrNoCheckpoint, engine.ErrCorrupt, mvcc.ErrCorrupt,
 		consensus.ErrLostEntries, state.ErrUnknownRequest, member.ErrDowngrade, datadir.ErrOutvoted)
 
-	// Data that the disk has failed to read may be intact.
-	if unusable && !errors.Is(err, syscall.EIO) {
+	// Data that the disk has failed to read may be intact, and the next start may repair an engine.
+	if unusable && !errs.IsAny(err, syscall.EIO, selfrepair.ErrDue) {
 		return p.permanentFailureStatus(command.StatusFailed)
 	}
 	return command.StatusFailed

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/signal"
 	"slices"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -51,6 +52,9 @@ type reloader struct {
 	// Config.Complete adds.
 	running *config.Config
 
+	// accepted equals running. Other goroutines may read it, also while a reload hangs.
+	accepted atomic.Pointer[config.Config]
+
 	// lastSeen is the content of the file at the last look. lastTried is its content at the last
 	// reload, whether that succeeded or not.
 	lastSeen, lastTried content
@@ -74,13 +78,27 @@ func readContent(path string) content {
 	return content{text: text}
 }
 
+// newReloader returns the reloader of a member that starts with running. The caller sets its
+// member.
+func newReloader(lg *telemetry.Logger, running *config.Config) *reloader {
+	// The member starts with this text, so only a different text needs a reload.
+	text := content{text: running.File.Text}
+	r := &reloader{lg: lg, running: running, lastTried: text, lastSeen: text}
+	r.accepted.Store(running)
+	return r
+}
+
+// forReopened returns the reloader of a member that follows that of r, with its last settings. It
+// reloads the file once, so that the new member learns of mistakes and of settings that wait.
+func (r *reloader) forReopened() *reloader {
+	next := newReloader(r.lg, r.accepted.Load())
+	next.lastTried = content{}
+	return next
+}
+
 // startReloader starts a goroutine that applies changes of the configuration file to a member. The
 // returned function ends the goroutine, and waits at most reloadStopTimeout for it.
 func startReloader(r *reloader, triggers reloadTriggers) (end func()) {
-	// The member has started with this text, so only a different text needs a reload.
-	r.lastTried = content{text: r.running.File.Text}
-	r.lastSeen = r.lastTried
-
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	go func() {
@@ -164,6 +182,7 @@ func (r *reloader) reload(current content) {
 		return
 	}
 	r.running = next
+	r.accepted.Store(next)
 
 	weaker := slices.DeleteFunc(slices.Clone(changed), func(c config.Change) bool { return !c.ReducesProtection })
 	logResult := func() {

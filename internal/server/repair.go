@@ -1,0 +1,261 @@
+package server
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/server/listeners"
+	"github.com/dolmen-io/dolmen/internal/server/selfrepair"
+	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/snapshots"
+	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+)
+
+// repairPatience is how long a member whose engine does not open asks for a copy. It then tries its
+// engine again, which an operator may have put back.
+const repairPatience = time.Minute
+
+// newRepairer returns the repairer of a disk, or nil if its engine has no files to exchange. work
+// is snapshots.Reporter.Work.
+func newRepairer(
+	cfg *config.Config, lg *zap.Logger, d disk, client *peers.Client, work *atomic.Int64,
+) *selfrepair.Repairer {
+	format, verify := engines.DescribeFiles(cfg.StorageEngine)
+	dir, isDirectory := d.(directory)
+	if !isDirectory || verify == nil {
+		return nil
+	}
+	return selfrepair.New(selfrepair.Config{
+		Logger: lg, IsOn: cfg.SelfRepair,
+		Fetcher: snapshots.NewFetcher(snapshots.FetcherConfig{
+			Logger: lg, Client: client, Dir: dir.Directory, Format: format, Verify: verify, Work: work,
+		}),
+		State: state.Config{
+			MinTTL: cfg.MinLeaseTTL(), MaxLearners: cfg.MaxLearners, LoadOptions: mvcc.LoadOptions{Run: runParallel},
+		},
+	})
+}
+
+// openRepairing is openWith. It first repairs an engine that is known to be damaged, and also one
+// that fails to open. Without a source, it starts on the old engine if that opens.
+func openRepairing(ctx context.Context, cfg *config.Config, lg *zap.Logger, env environment) (*Member, error) {
+	for patience := time.Duration(0); ; patience = repairPatience {
+		obstacle, err := repairIfDue(ctx, cfg, lg, env, patience)
+		if err != nil {
+			return nil, err
+		}
+
+		m, err := openOnce(ctx, cfg, lg, env)
+		due, isDue := errors.AsType[*repairableError](err)
+		switch {
+		case !isDue:
+			return m, err
+		case selfrepair.IsFinal(obstacle):
+			return nil, asDataError(fmt.Errorf("%w; it is not repaired: %w", due.error, obstacle))
+		case ctx.Err() != nil:
+			return nil, errors.Join(ctx.Err(), due.recorded)
+		}
+	}
+}
+
+// repairableError is the error of a start that has failed on a damaged engine, and has recorded
+// that.
+type repairableError struct {
+	error
+	recorded error // wraps selfrepair.ErrDue
+}
+
+// recordFailedStart returns the error of a start, as a repairableError if a repair can overcome it.
+func recordFailedStart(cfg *config.Config, repairer *selfrepair.Repairer, failure error) error {
+	if repairer == nil || !selfrepair.IsDamage(failure) || start.WouldForce(cfg, fileSystem(cfg)) {
+		return failure
+	}
+	recorded := repairer.RecordFailure(failure)
+	if errors.Is(recorded, selfrepair.ErrDue) {
+		return &repairableError{failure, recorded}
+	}
+	return recorded
+}
+
+// repairIfDue repairs the engine if the data directory has a record of damage. obstacle says why
+// the old engine is still in place. After an error the member must not start.
+func repairIfDue(
+	ctx context.Context, cfg *config.Config, lg *zap.Logger, env environment, patience time.Duration,
+) (obstacle, err error) {
+	record, _ := datadir.Options{Files: fileSystem(cfg), DataDir: cfg.DataDir}.ReadRepairs() // the repairer warns
+	if record.Damage.Engine == "" && record.Exchange == nil {
+		return nil, nil
+	}
+
+	// These steps are in the order of assemble.
+	if err := CheckProtections(ctx, cfg); err != nil {
+		return nil, err
+	}
+	ports, err := listeners.Bind(cfg, fileSystem(cfg), lg)
+	if err != nil {
+		return nil, asStartError(PartListeners, err)
+	}
+	defer func() { _ = ports.Close() }() // the placeholder may have closed them
+	disk, err := env.disk(ctx, cfg, divideMemory(cfg, env.memory), lg)
+	if err != nil {
+		return nil, asStartError(PartData, err)
+	}
+	defer func() { err = errors.Join(err, disk.Close()) }()
+	if err := ports.LoadCertificates(cfg, env.network); err != nil {
+		return nil, asStartError(PartCertificates, err)
+	}
+
+	client := peers.NewClient(lg, placeholderTimeout, ports.PeerDialer)
+	defer client.CloseIdleConnections()
+	repairer := newRepairer(cfg, lg, disk, client, new(atomic.Int64))
+	if repairer == nil {
+		return nil, nil
+	}
+	if err := repairer.FinishExchange(); err != nil {
+		return nil, asStartError(PartData, err)
+	}
+	if !repairer.IsDamaged() || start.WouldForce(cfg, fileSystem(cfg)) { // a forced member keeps its own data
+		return nil, nil
+	}
+
+	voters, _ := repairer.Fetcher.Dir.ReadVoters() // RepairAtStart reports the error
+	if err := ports.CoverAddresses(cfg, voters.Self.PeerURLs); err != nil {
+		return nil, asStartError(PartCertificates, err)
+	}
+	placeholder := servePlaceholder(ports, newRepairHandlers(repairer))
+	obstacle = repairer.RepairAtStart(ctx, patience)
+	if err := cmp.Or(placeholder.Close(), ctx.Err()); err != nil {
+		return nil, err
+	}
+	if errors.Is(obstacle, selfrepair.ErrUnfinished) {
+		return nil, asStartError(PartData, obstacle)
+	}
+	return obstacle, nil
+}
+
+// newRepairHandlers returns the handlers of a member that repairs its engine at a start. The member
+// is alive, and refuses all other requests with a status that makes callers try again.
+func newRepairHandlers(r *selfrepair.Repairer) placeholderHandlers {
+	newMux := func() *http.ServeMux {
+		mux := http.NewServeMux()
+		mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) {
+			http.Error(w, "this member repairs its engine; try again", http.StatusServiceUnavailable)
+		})
+		return mux
+	}
+
+	peer, others := newMux(), newMux()
+	peer.Handle("POST "+peers.TakeOfferPath, peers.HandleCall(r.TakeOffer))
+	others.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
+	others.HandleFunc("GET "+protocol.RepairPath, func(w http.ResponseWriter, _ *http.Request) {
+		const isAdministrator = false                          // the users are in the engine
+		_ = json.NewEncoder(w).Encode(r.Page(isAdministrator)) // the caller may be gone
+	})
+	return placeholderHandlers{peer: httpapi.RefuseBrowsers(peer), metrics: others, client: others}
+}
+
+// isDamaged reports whether the engine is known to be damaged.
+func (r *localCopy) isDamaged() bool { return r.repairer != nil && r.repairer.IsDamaged() }
+
+// recordFailure returns the error that stops the member, as selfrepair.ErrDue if the next start
+// repairs its cause.
+func (r *localCopy) recordFailure(failure error) error {
+	if r.repairer == nil {
+		return failure
+	}
+	return r.repairer.RecordFailure(failure)
+}
+
+// registerCopying adds the routes at which members exchange the files of their engines.
+func (a *peerAPI) registerCopying(mux *httpapi.Mux) {
+	handle := func(path string, h http.Handler) { mux.Handle("POST "+path, peers.WhenRunning(a.life.started.Load, h)) }
+
+	handle(peers.FileFormatPath, peers.HandleCall(a.network.receiver.ChooseFormat))
+	handle(peers.CopyingPath, peers.HandleCall(a.network.source.NoteCopy))
+	handle(peers.AskOfferPath, peers.HandleCall(a.network.source.GiveOffer))
+	handle(peers.RestartTurnPath, peers.HandleCall(a.network.source.GiveTurn))
+	if offers := a.network.sender.Offers; offers != nil {
+		handle(peers.FetchFilesPath, peers.HandleDownload(offers.Send))
+		handle(peers.EndOfferPath, peers.HandleCall(offers.End))
+		handle(peers.TakeOfferPath, peers.HandleCall(a.repairer.TakeOffer))
+	}
+}
+
+// startRepairs starts the jobs that find and repair damage, and that help other members with it.
+func (m *Member) startRepairs() {
+	m.life.startBackground("keep the raft log for copies", m.network.sender.LogKeeper.Run)
+	m.life.startBackground("report the progress of copies", m.network.reporter.Run)
+	if m.repairer == nil {
+		return
+	}
+
+	job := &selfrepair.Job{JobConfig: selfrepair.JobConfig{
+		Repairer: m.repairer, Cluster: m.id.Cluster, Roster: m.network.roster, Source: m.network.source,
+		LogKeeper: m.network.sender.LogKeeper, Ready: m.life.ready, AwaitLog: m.disk.LogBarrier().Wait,
+		OthersTakeWrites: m.serving.forwarder.OthersTakeWrites, OnRepaired: m.auditor.RecordRepair,
+		CheckFiles: func() error {
+			if !m.disks.AreFilesGone() {
+				return nil
+			}
+			return m.checkFiles()
+		},
+		CheckStart: m.checkReopen,
+	}}
+	if !m.cfg.IsEmbedded {
+		job.Reopen = m.life.beginReopen
+	}
+	m.life.startBackground("offer the files of the engine", m.network.sender.Offers.Run)
+	m.life.startBackground("record the voters", job.RecordVoters)
+	m.life.startBackground("repair the engine", job.Run)
+	if m.cfg.SelfRepair {
+		m.life.startBackground("scrub the engine", (&selfrepair.Scrubber{Repairer: m.repairer, Engine: m.storage.eng}).Run)
+	}
+}
+
+// checkReopen returns an error if a start with the running settings would fail. The files that they
+// name may have broken since.
+func (m *Member) checkReopen(ctx context.Context) error {
+	_, usersErr := newUsers(m.given, zap.NewNop())
+	_, liveErr := checkedLiveSettings(m.settings.reloaded.Load())
+	return cmp.Or(CheckProtections(ctx, m.given), usersErr, liveErr, listeners.CheckCertificates(m.given),
+		m.auditor.CheckReopen())
+}
+
+// repairMetrics returns the metrics of damage and repairs. Members with any engine have them.
+func (r *localCopy) repairMetrics() []prometheus.Collector {
+	return []prometheus.Collector{
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "dolmen_repair_needed", Help: "1 if the member has found damage in its engine that is not repaired yet.",
+		}, func() float64 {
+			if r.isDamaged() {
+				return 1
+			}
+			return 0
+		}),
+		prometheus.NewCounterFunc(prometheus.CounterOpts{
+			Name: "dolmen_repairs_total",
+			Help: "How often the files of another member have replaced a damaged engine in this data directory.",
+		}, func() float64 {
+			if r.repairer == nil {
+				return 0
+			}
+			return float64(r.repairer.Record().Count)
+		}),
+	}
+}
