@@ -32,6 +32,9 @@ OPERATIONS ?= 400
 METAMORPHIC_TESTS = -count=1 -v -timeout 0 ./internal/testkit/metamorphic -run '^TestSeeds$$' \
 	-args -first-seed $(FIRST_SEED) -seeds $(METAMORPHIC_SEEDS) -operations $(OPERATIONS)
 
+# How many seeds `make test-repair` runs.
+REPAIR_SEEDS ?= 50
+
 # How many copies `make test-copies` makes on each engine.
 COPIES  ?= 100
 
@@ -42,7 +45,7 @@ LIMIT   ?= 0
 ENGINE  ?= pebble
 TRANSPORT ?= dolmen
 
-.PHONY: test-long test-sweeps test-race test-asan test-fuzz test-sim test-crash test-metamorphic test-copies test-bigdata
+.PHONY: test-long test-sweeps test-race test-asan test-fuzz test-sim test-crash test-repair test-metamorphic test-copies test-bigdata
 
 test-long: ## other engines, moves from etcd and back, killed and stalled members, much data; about 25 minutes
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
@@ -91,6 +94,10 @@ test-crash: ## the long kill-and-restart and power-cut rounds, on each engine; p
 	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 120m ./robustness -run '^TestKillUnderLoad$$' -args -rounds $(CRASH_ROUNDS)
 	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestPowerCuts$$'
 	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 30m ./robustness -run '^Test(SlowLog|IngestedTables)$$'
+
+#suite test-repair computes REPAIR_SEEDS=10
+test-repair: ## REPAIR_SEEDS clusters from FIRST_SEED on, with one sound engine each, which are killed while they repair themselves; power cuts need root
+	cd tests && $(GO) test -count=1 -v -parallel 3 -timeout 60m ./repair -args -first-seed $(FIRST_SEED) -seeds $(REPAIR_SEEDS)
 
 #suite test-metamorphic computes METAMORPHIC_SEEDS=20
 test-metamorphic: ## METAMORPHIC_SEEDS scripts from FIRST_SEED on, each on all engines, options and restarts, with equal answers
