@@ -35,7 +35,7 @@ func TestOnlyASlowLinkCompresses(t *testing.T) {
 	data := bytes.Repeat([]byte("a pod "), 5<<20)
 	for name, test := range map[string]struct{ rate, atLeast, atMost int }{
 		"fast": {50 << 20, len(data), len(data) + 1000},
-		"slow": {10 << 20, 5 << 20, 6 << 20},
+		"slow": {10 << 20, 2 << 20, 3 << 20},
 	} {
 		t.Run(name, func(t *testing.T) {
 			stream := sendOver(t, test.rate, data)
