@@ -22,6 +22,7 @@ const (
 	trueClaims    = "check 10, true claims"
 	checkedConfig = "check 11, checked settings"
 	fairShare     = "check 12, no one stops the others"
+	repairedFiles = "check 13, repaired files"
 )
 
 // expectedFailure is a known fault that has not been mended yet.
@@ -57,7 +58,6 @@ var expectedFailures = []expectedFailure{
 	{fairShare, `burst:.*/fast/`, `has died|is stopped`, "a burst uses up the memory of a member or the proxy"},
 	{goodAdvice, `burst:.*/fast/`, `does not serve`, "a burst leaves a member without memory to work in"},
 	{fairShare, `burst:.*/slow/`, `is stopped: its put of 100 KB`, "slow uploads stop all other large writes"},
-	{fairShare, `busy-join`, `has applied [2-9]`, "the leader deletes the log that follows a snapshot"},
 	{endedAccess, `same-password`, `its watch has ended`, "setting the same password ends the user's watches"},
 }
 

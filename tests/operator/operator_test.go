@@ -151,6 +151,7 @@ type table map[string]func(*operator)
 // tables has the steps that come from tables. Each function returns the rows that fit a set-up.
 var tables = map[step]func(setup) table{
 	stepSlip: listSlips, stepBurst: listBursts, stepWithdraw: listWithdrawals, stepAccounts: listAccountWork,
+	stepDamage: listDamages,
 }
 
 // findAction returns what a step does, or nil if the set-up has no such step.

@@ -108,6 +108,7 @@ const (
 	stepBurst    step = "burst"
 	stepWithdraw step = "withdraw"
 	stepAccounts step = "accounts"
+	stepDamage   step = "damage"
 
 	// stepAgain repeats the step before it, with the same choices.
 	stepAgain step = "again"
@@ -125,7 +126,7 @@ func (s setup) possibleSteps() []step {
 		stepKill, stepWipe, stepFullDisk, stepFirewall, stepLostMajority, stepAllLost, stepStaleCopy,
 		stepOtherSettings, stepFullQuota, stepFullPrefix, stepGrow, stepShrink, stepReplace, stepUpgrade,
 		stepUndo, stepRestore, stepTwoOperators, stepCutLink, stepSwapped, stepDeleted,
-		stepReadd, stepBusyJoin, stepSlip, stepBurst,
+		stepReadd, stepBusyJoin, stepSlip, stepBurst, stepDamage,
 	}
 	if s.users {
 		steps = append(steps, stepLostPassword, stepAccounts)
@@ -147,7 +148,7 @@ func (s setup) possibleSteps() []step {
 const stepsPerPlan = 7
 
 // extraLots has the steps with large tables. They take part in the draw so many more times.
-var extraLots = map[step]int{stepSlip: 5, stepBurst: 2}
+var extraLots = map[step]int{stepSlip: 5, stepBurst: 2, stepDamage: 2}
 
 // One in plansPerSecondSite plans ends with a second site, which takes as long as several steps.
 const plansPerSecondSite = 3
