@@ -83,15 +83,14 @@ func (o *operator) contact() *machine {
 // statusCommand returns the call of `dolmen status`. One endpoint must be enough, unless all
 // members are in trouble.
 func (o *operator) statusCommand() string {
-	asked := []*machine{o.contact()}
 	if o.contact().trouble != nil {
-		asked = o.members
+		return o.statusCommandFor(o.members)
 	}
-	var endpoints []string
-	for _, m := range asked {
-		endpoints = append(endpoints, o.url(m.Address, 2379))
-	}
-	return "dolmen status --json --endpoints=" + strings.Join(endpoints, ",")
+	return o.statusCommandFor([]*machine{o.contact()})
+}
+
+func (o *operator) statusCommandFor(asked []*machine) string {
+	return "dolmen status --json --endpoints=" + strings.Join(o.listURLs(asked), ",")
 }
 
 // status runs `dolmen status` on the contact's machine.

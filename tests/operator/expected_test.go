@@ -36,16 +36,6 @@ type expectedFailure struct {
 // expectedFailures is the one list of known faults. The change that mends a fault deletes its
 // entry. An entry that no longer occurs does no harm, but would hide the fault's return.
 var expectedFailures = []expectedFailure{
-	// Backups and credentials.
-	{nothingLost, `all-lost`, `founded an empty cluster`, "etcd's flags found a cluster beside an archive"},
-	{nothingLost, `again:restore`, `got revision`, "a point ID is accepted a second time"},
-	{trueClaims, ``, "(?s)backup verify` fails.*exit status 4", "backup verify asks for a timeline or a cluster"},
-	{cleanBreak, `a-drill`, `has missed`, "a watch at a standby misses events after a drill"},
-	{endedAccess, `a-drill`, `at the standby`, "a standby enforces no withdrawal during a drill"},
-	{endedAccess, `restore`, `lost-certificate`, "a restore lifts a revocation"},
-	{endedAccess, `unused-roles`, `lost-certificate`, "deleting a role lifts a revocation"},
-	{equalGuards, `slip:drop/.*/proxy`, `without a certificate`, "a proxy with --cert serves strangers"},
-
 	// Settings.
 	{trueClaims, `(slip|option):.*/backup-to/`, `the archive does not restore`, "a lost line ends the backup"},
 	{trueClaims, `(slip|option):.*/audit-log/`, `no audit log has`, "a lost line ends the audit log"},

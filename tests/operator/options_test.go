@@ -140,7 +140,7 @@ func (m *loneMember) try(kind, way string) {
 	member := m.start(environ, args...)
 	defer member.Kill()
 	isProtected := protectedMember[m.name] != ""
-	hasServed, hasExited := awaitStart(member, v.accepts() && !(isProtected && kind == ""))
+	hasServed, hasExited := awaitStart(member, v.accepts() && (!isProtected || kind != ""))
 	log := member.Output.String()
 	hasRefused := hasExited && !needsNetwork.MatchString(lastMatch(errorPattern, log))
 	complain(checkedConfig, v.compare(hasServed, hasRefused, log))

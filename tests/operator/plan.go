@@ -48,7 +48,7 @@ func (s setup) choices() []string {
 }
 
 // isPossible reports whether the choices fit together. With users, a replica needs a certificate.
-func (s setup) isPossible() bool { return s.tls || (!s.clusterKey && !(s.replica && s.users)) }
+func (s setup) isPossible() bool { return s.tls || (!s.clusterKey && (!s.replica || !s.users)) }
 
 // allSetups returns every possible combination of choices.
 func allSetups() (all []setup) {

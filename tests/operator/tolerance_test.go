@@ -124,7 +124,11 @@ func (o *operator) swapVolumes() {
 	// The command is complete once both members have noticed their new addresses.
 	var command string
 	o.await(goodAdvice, func() error {
+		// A member that lags cannot tell the cluster its new client URL.
 		r := o.status()
+		if found := r.find("swapped"); found != nil && strings.Contains(found.Advice, "addresses of all machines") {
+			r = parseReport(o.contact().Peek(o.statusCommandFor(o.members)))
+		}
 		if found := r.find("swapped"); found != nil && strings.Count(found.Command, "member update") == 3 {
 			command = found.Command
 			return nil

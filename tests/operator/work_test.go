@@ -206,7 +206,7 @@ func (o *operator) restoreEarlierState() {
 
 	// recover.md says to repeat changes of users. A snapshot file cannot know of a revocation
 	// either.
-	if t := r.tenant; t != nil && !(t.outlastsRestore && hasArchive) {
+	if t := r.tenant; t != nil && (!t.outlastsRestore || !hasArchive) {
 		o.must(m, t.withdrawal)
 	}
 }
