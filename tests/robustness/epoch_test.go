@@ -47,7 +47,7 @@ func TestWatcherAcrossBreak(t *testing.T) {
 	w.recordEvents(response(at(3, "1")))
 	w.recordEvents(response(at(7, "2")))
 	require.Empty(t, w.eventLog.listProblems(), "others have written the revisions between")
-	require.Empty(t, w.listMissed("/", map[string]int64{"/a": 3, "/later": 8}))
+	require.Empty(t, w.listMissed("/", map[string]int64{"/a": 7, "/later": 8}))
 
 	// Another history has given revision 7 to another key.
 	due := map[string]int64{"/b": 5, "/c": 7}
