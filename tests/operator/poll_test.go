@@ -1,18 +1,23 @@
 package operator
 
-import "time"
+import (
+	"context"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
+)
 
 // pollInterval is the pause between two looks at something that a test waits for.
 const pollInterval = 500 * time.Millisecond
 
 // poll calls look until it returns nil. After the timeout it returns the last error.
 func poll(timeout time.Duration, look func() error) error {
-	deadline := time.Now().Add(timeout)
+	end := time.Now().Add(timeout)
 	for {
 		err := look()
-		if err == nil || time.Now().After(deadline) {
+		if err == nil || time.Now().After(end) {
 			return err
 		}
-		time.Sleep(pollInterval)
+		deadline.Sleep(context.Background(), pollInterval)
 	}
 }
