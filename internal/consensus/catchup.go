@@ -195,7 +195,7 @@ func (cs *catchUps) loseContact(member uint64) {
 // holdSnapshots begins a catch-up for each MsgSnap among raft's messages. It returns the messages
 // to send, which include those of all catch-ups.
 func (l *loop) holdSnapshots(msgs []*raftpb.Message) []*raftpb.Message {
-	if l.node.cfg.OpenGap == nil {
+	if l.node.cfg.OpenGap == nil || (l.node.cfg.PrefersSnapshots && !l.core.storage.hasOverflowed) {
 		return msgs
 	}
 

@@ -96,16 +96,24 @@ type absence struct {
 
 func startAbsence(t *testing.T) absence {
 	t.Helper()
+	return startAbsenceWith(t, func(*Config) {}, func(absence) {})
+}
+
+// startAbsenceWith is startAbsence with other settings. It calls onCut before the missed writes.
+func startAbsenceWith(t *testing.T, change func(*Config), onCut func(absence)) absence {
+	t.Helper()
 	old := &oldEntries{entries: map[uint64]*raftpb.Entry{}}
 	w, nodes := startThreeAs(t, func(cfg *Config) {
 		cfg.OnLeaderAppend, cfg.OpenGap = old.record, old.open
 		cfg.Transport = losingTransport{cfg.Transport, old}
+		change(cfg)
 	})
 	id := leader(t, nodes, 0)
 	lead, away := nodes[id], nodes[id%3+1]
 	time.Sleep(time.Second)
 
 	w.cut(away.cfg.ID, true)
+	onCut(absence{old, w, lead, away})
 	for range missed {
 		require.NoError(t, lead.Propose(Proposal{Data: []byte("x")}))
 	}
@@ -233,6 +241,28 @@ func TestCatchUpAwaitsABusyMember(t *testing.T) {
 		require.False(t, isCurrent)
 		require.True(t, a.catchesUp(2*time.Second))
 		require.Zero(t, a.snapshots)
+	})
+}
+
+func TestPrefersSnapshots(t *testing.T) {
+	prefer := func(cfg *Config) { cfg.PrefersSnapshots, cfg.MaxRetainedBytes = true, 1 }
+
+	t.Run("after an absence", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			a := startAbsenceWith(t, prefer, func(absence) {})
+			a.catchesUp(5 * time.Second)
+			require.NotZero(t, a.snapshots)
+		})
+	})
+
+	t.Run("unless the entries after a snapshot outgrow the memory", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			a := startAbsenceWith(t, prefer, func(a absence) {
+				a.lead.RetainEntries(a.away.cfg.ID, a.away.Status().Applied)
+			})
+			require.True(t, a.catchesUp(5*time.Second))
+			require.Zero(t, a.snapshots)
+		})
 	})
 }
 
