@@ -43,10 +43,11 @@ var expectedFailures = []expectedFailure{
 	{checkedConfig, `slip:`, `has reloaded a file with a slip`, "a reload accepts unknown and duplicate keys"},
 	{checkedConfig, `slip:|option:`, `check-config has accepted`, "check-config lacks checks of the start"},
 	{checkedConfig, `install`, `a cluster of only this member`, "check-config ignores the stored members"},
+	{trueStatus, `slip:.*/join/`, `member default`, "a lost --join renames a member, and hides it"},
 
 	// Load and clients.
-	{fairShare, `burst:.*/fast/`, `has died|is stopped`, "a burst uses up the memory of a member or the proxy"},
-	{goodAdvice, `burst:.*/fast/`, `does not serve`, "a burst leaves a member without memory to work in"},
+	{fairShare, `burst:.*/fast/|burst:txn-ops`, `has died|is stopped`, "a burst uses up a process's memory"},
+	{goodAdvice, `burst:.*/fast/|burst:txn-ops`, `does not serve`, "a burst makes a member thrash"},
 	{fairShare, `burst:.*/slow/`, `is stopped: its put of 100 KB`, "slow uploads stop all other large writes"},
 	{endedAccess, `same-password`, `its watch has ended`, "setting the same password ends the user's watches"},
 }

@@ -43,6 +43,7 @@ type history struct {
 var toleratedErrors = regexp.MustCompile(`database space exceeded|` + // a full disk or quota
 	`invalid auth token|revision of auth store is old|` + // a restart between a login and its request
 	`Unknown: EOF|` + // how etcd's client reports a broken connection during a renewal
+	`the client connection is closing|` + // the test has closed a door
 	`not supported for learner|` + // a new member at the address of a voter
 	`standby|fenced`) // a write at the wrong site
 

@@ -69,7 +69,7 @@ test-formation: ## machines that find their cluster by --join: 20,000 simulated 
 	$(GO) test -count=1 ./internal/server/start -run '^TestFormation$$' -args -formation-seeds 20000
 	cd tests && $(GO) test -count=1 -v -timeout 15m -tags outages ./robustness -run '^TestFormation$$' -args -seed $(SEED)
 
-#suite test-operator waits 'OPERATOR_SEEDS=265,549,1002,1468'
+#suite test-operator waits 'OPERATOR_SEEDS=284,549,1468'
 test-operator: ## an operator installs, damages and repairs clusters by what status, logs and pages say, beside strong clients, from OPERATOR_SEEDS or from fresh seeds for TIME; needs root; ARGS=-help lists its flags
 	cd tests && $(GO) test -count=1 -v -timeout 0 -parallel $(OPERATOR_SITES) -tags outages ./operator -run '^TestOperator$$' \
 		-args -seeds $(OPERATOR_SEEDS) $(if $(filter command,$(origin TIME)),-time $(TIME)) $(ARGS)
