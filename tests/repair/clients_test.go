@@ -120,9 +120,9 @@ func (l *ledger) load(t *testing.T, client *clientv3.Client, readsLast int) (sto
 	return stop
 }
 
-// check returns an error unless a member's own data has all acknowledged keys, and no wrong value.
-// It reads all values, so that the member meets any damage that is left.
-func (l *ledger) check(ctx context.Context, client *clientv3.Client) error {
+// checkData returns an error unless a member's own data has some keys, and no wrong value. It reads
+// all values, so that the member meets any damage that is left.
+func checkData(ctx context.Context, client *clientv3.Client, keys []string) error {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	res, err := client.Get(ctx, keyPrefix, clientv3.WithPrefix(), clientv3.WithSerializable())
@@ -136,7 +136,7 @@ func (l *ledger) check(ctx context.Context, client *clientv3.Client) error {
 			return fmt.Errorf("%s has a wrong value", kv.Key)
 		}
 	}
-	for _, key := range l.list() {
+	for _, key := range keys {
 		if !has[key] {
 			return fmt.Errorf("%s is missing", key)
 		}

@@ -85,7 +85,7 @@ func TestScrub(t *testing.T) {
 
 	client := connect(t, harness.ClientFiles{}, victim)
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
-		require.NoError(c, l.check(t.Context(), client))
+		require.NoError(c, checkData(t.Context(), client, l.list()))
 	}, patience, 100*time.Millisecond)
 	get := clientv3.OpGet("k")
 	_, err = client.Txn(t.Context()).Then(get, get, get, get).Commit()
@@ -122,5 +122,5 @@ func TestBesideTheLastRelease(t *testing.T) {
 	require.NoError(t, awaitStatus(t, victim, "Check the disk and the memory"))
 
 	restartWith(0, released)
-	require.NoError(t, l.check(t.Context(), connect(t, harness.ClientFiles{}, victim)))
+	require.NoError(t, checkData(t.Context(), connect(t, harness.ClientFiles{}, victim), l.list()))
 }

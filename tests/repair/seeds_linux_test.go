@@ -206,9 +206,9 @@ func (r *trial) awaitStep(i int) {
 	}
 }
 
-// awaitData waits until each member has all acknowledged writes.
+// awaitData waits until each member has the writes that were acknowledged so far.
 func (r *trial) awaitData() {
-	members := slices.Clone(r.Members)
+	members, keys := slices.Clone(r.Members), r.ledger.list()
 	if r.standby != nil {
 		members = append(members, r.standby)
 	}
@@ -219,7 +219,7 @@ func (r *trial) awaitData() {
 		ctx, cancel := context.WithTimeout(r.t.Context(), patience)
 		for err != nil && deadline.Sleep(ctx, 100*time.Millisecond) {
 			r.supervise()
-			err = r.ledger.check(r.t.Context(), client)
+			err = checkData(r.t.Context(), client, keys)
 		}
 		cancel()
 		require.NoError(r.t, err, m.Name)
