@@ -15,9 +15,9 @@ type Voters struct {
 	Others  []membership.Member `json:"others"`
 }
 
-// ReadVoters returns the record, zero if there is none.
-func (d *Directory) ReadVoters() (Voters, error) {
-	return files.ReadJSON[Voters](d.Files, d.memberPath(votersFile))
+// ReadVoters returns the record, zero if there is none. It needs no lock.
+func (o Options) ReadVoters() (Voters, error) {
+	return files.ReadJSON[Voters](o.Files, newDirectory(o).memberPath(votersFile))
 }
 
 // WriteVoters makes the record durable.

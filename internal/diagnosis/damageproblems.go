@@ -12,6 +12,10 @@ import (
 // repairedAge is how long a repair is noted. It outlasts a weekend, because the disk may be dying.
 const repairedAge = 7 * 24 * time.Hour
 
+// newSourceAge is the uptime within which a damaged member has certainly asked a voter for its
+// files.
+const newSourceAge = time.Minute
+
 // damageProblems returns the problems of members with a damaged engine.
 func damageProblems() []Problem {
 	const page = "damage.md"
@@ -52,6 +56,18 @@ func repairsAtStart(_ *Cluster, m *Member) bool { return m.Repair != nil }
 
 func fetchesCopy(_ *Cluster, m *Member) bool { return m.repair().State == protocol.RepairRuns }
 
+// mayGiveFiles reports whether a voter runs, and has no fault that would spoil a copy. It may lag.
+func mayGiveFiles(v *Member) bool { return v.runs() && v.Faults().Allow(membership.GivesFiles) }
+
+// isAboutToFetch reports whether a member lacks a source, but one has only just started.
+func isAboutToFetch(c *Cluster, m *Member) bool {
+	isNewSource := func(v *Member) bool {
+		program := protocol.Program{Dolmen: v.Build}
+		return v != m && mayGiveFiles(v) && program.Can(protocol.SharesFiles) && isWithin(v.Uptime, newSourceAge)
+	}
+	return m.repair().State == protocol.RepairLacksSource && slices.ContainsFunc(c.Voters(), isNewSource)
+}
+
 // lacksFilesAndCopy reports whether files of a member are gone, and no repair is bringing them
 // back.
 func lacksFilesAndCopy(c *Cluster, m *Member) bool { return hasLostFiles(c, m) && !fetchesCopy(c, m) }
@@ -59,7 +75,7 @@ func lacksFilesAndCopy(c *Cluster, m *Member) bool { return hasLostFiles(c, m) &
 // regainsQuorum reports whether the voters that run or are being repaired are a majority. A forced
 // start would lose writes then, and gain nothing.
 func regainsQuorum(c *Cluster, _ *Member) bool {
-	isRepaired := func(m *Member) bool { return repairsAtStart(c, m) && fetchesCopy(c, m) }
+	isRepaired := func(m *Member) bool { return repairsAtStart(c, m) && (fetchesCopy(c, m) || isAboutToFetch(c, m)) }
 	returning := slices.DeleteFunc(c.Voters(), func(m *Member) bool { return !m.runs() && !isRepaired(m) })
 	return slices.ContainsFunc(returning, isRepaired) && len(returning) >= membership.Quorum(len(c.Voters()))
 }
@@ -68,6 +84,11 @@ func regainsQuorum(c *Cluster, _ *Member) bool {
 func explainDamage(c *Cluster, m *Member) Text {
 	repair := m.repair()
 	t := Text{Severity: severityIf(!c.HasQuorum(), Critical), reason: repair.Obstacle}
+
+	if isAboutToFetch(c, m) {
+		t.Advice = "Keep its data, and wait a minute. A voter that may give it a copy has only just started"
+		return t
+	}
 
 	switch repair.State {
 	case protocol.RepairRuns:
@@ -114,7 +135,16 @@ func adviseWithoutRepair(c *Cluster, m *Member) (advice, command string) {
 	}
 
 	isMissing := func(v *Member) bool { return v != m && v.Repair == nil && slices.Contains(c.Missing(), v) }
-	isSound := func(v *Member) bool { return v != m && v.Faults().Allow(membership.KeepsData) }
+	isSound := func(v *Member) bool {
+		return v != m && (mayGiveFiles(v) || v.Faults().Allow(membership.KeepsData))
+	}
+	isOlder := func(v *Member) bool {
+		return isSound(v) && !v.isEtcd() && !protocol.Program{Dolmen: v.Build}.Can(protocol.SharesFiles)
+	}
+	if m.repair().State == protocol.RepairLacksSource && slices.ContainsFunc(c.Voters(), isOlder) {
+		lead += "It repairs itself once you upgrade another voter. If you cannot: "
+	}
+
 	switch voters := c.Voters(); {
 	case m.Listed == nil:
 		return lead + "Keep its data. To see why, give the addresses of the other members as --endpoints", ""

@@ -147,6 +147,10 @@ func dataMishaps() []change {
 		{"damaged, alone", damage(protocol.RepairIsAlone)},
 		{"repairs at a start", repairAtStart(protocol.RepairPage{State: protocol.RepairRuns, Fetched: 1 << 30, Total: 4 << 30})},
 		{"lacks a source at a start", repairAtStart(protocol.RepairPage{State: protocol.RepairLacksSource})},
+		{"lacks a source that has just started", func(m *actor) {
+			repairAtStart(protocol.RepairPage{State: protocol.RepairLacksSource})(m)
+			m.other(0).Build, m.other(0).Page.Ages.Start = "1.6.0", 5
+		}},
 		{"repaired", func(m *actor) { m.Page.Repair = &protocol.RepairPage{Age: 7200} }},
 		{"corrupt", func(m *actor) { m.raise("CORRUPT", m.ID) }},
 		{"other corrupt", func(m *actor) { m.raise("CORRUPT", m.other(0).ID) }},

@@ -170,12 +170,22 @@ func WithoutAdvice(err error) error {
 	return err
 }
 
+// corruptionLead precedes the advice for ErrCorrupt.
+const corruptionLead = "; what this member has on disk is damaged: "
+
+// CutAdvice returns the text of an error without the advice to replace the member.
+func CutAdvice(text string) string {
+	text, _, _ = strings.Cut(text, corruptionLead)
+	text, _, _ = strings.Cut(text, files.ReplaceAdvice)
+	return strings.TrimRight(text, ";: ")
+}
+
 // addAdvice wraps err with advice for the operator, or returns err unchanged if there is no advice
 // for its kind. Unlike WithAdvice, it does not check whether err has advice already.
 func addAdvice(err error) error {
 	switch {
 	case errors.Is(err, ErrCorrupt):
-		return fmt.Errorf("%w; what this member has on disk is damaged: %s", err, files.ReplaceAdvice)
+		return fmt.Errorf("%w%s%s", err, corruptionLead, files.ReplaceAdvice)
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
 		return fmt.Errorf(
 			"%w; the disk is full: make room on it and start the member again, nothing that was acknowledged is lost",

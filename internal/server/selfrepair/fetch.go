@@ -127,13 +127,10 @@ func (a *attempt) fetchCopy(ctx context.Context) (datadir.Exchange, error) {
 // none does. The voter of the last attempt comes first, because its files need not be fetched
 // again.
 func (a *attempt) findSources(ctx context.Context) (sources []membership.Member, failures error) {
-	client, results := a.Fetcher.Client.WithTimeout(probeTimeout), make([]error, len(a.voters.Others))
+	results := make([]error, len(a.voters.Others))
 	var asking sync.WaitGroup
 	for i, m := range a.voters.Others {
-		asking.Go(func() {
-			program, err := client.AskProgram(ctx, m)
-			results[i] = cmp.Or(err, program.Check(protocol.SharesFiles))
-		})
+		asking.Go(func() { results[i] = a.probe(ctx, m) })
 	}
 	asking.Wait()
 
@@ -170,7 +167,18 @@ func (a *attempt) fetchCurrent(ctx context.Context, source membership.Member) (x
 		if resumptions++; !hasProgressed || resumptions > maxResumptions || ctx.Err() != nil {
 			return x, err
 		}
+
+		// A request for an offer would wait much longer for a source that has frozen.
+		if a.probe(ctx, source) != nil {
+			return x, err
+		}
 	}
+}
+
+// probe returns an error unless a voter answers at once, and can offer files.
+func (a *attempt) probe(ctx context.Context, m membership.Member) error {
+	program, err := a.Fetcher.Client.WithTimeout(probeTimeout).AskProgram(ctx, m)
+	return cmp.Or(err, program.Check(protocol.SharesFiles))
 }
 
 // fetchOffer asks a voter for an offer, fetches its files, and checks them.
@@ -180,7 +188,12 @@ func (a *attempt) fetchOffer(ctx context.Context, source membership.Member) (x d
 		return x, err
 	}
 	endOffer := sync.OnceFunc(func() { a.Fetcher.EndOffer(ctx, source.PeerURLs, o) })
-	defer endOffer()
+	defer func() {
+		endOffer()
+		if err != nil {
+			err = fmt.Errorf("%w: %w", errBadOffer, err)
+		}
+	}()
 
 	record := a.Record()
 	isWhole := o.Origin != record.CopyOrigin || o.Origin != a.dir.IncomingOrigin()

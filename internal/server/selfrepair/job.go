@@ -176,7 +176,7 @@ func (j *Job) check(ctx context.Context) (restarts bool) {
 	restarts, err := j.advance(ctx, loss)
 	if err != nil && ctx.Err() == nil {
 		j.setObstacle(err)
-		j.pause = min(max(2*j.pause, minPause), maxPause)
+		j.pause = nextPause(j.pause, err)
 		j.retryAt = time.Now().Add(j.pause)
 	}
 	return restarts

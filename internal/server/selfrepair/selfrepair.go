@@ -25,7 +25,6 @@ import (
 	"io/fs"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -58,6 +57,7 @@ var (
 	ErrTooOften  = errors.New("the member has fetched three whole copies within a day")
 
 	errNoSource = errors.New("no other voter gives its files")
+	errBadOffer = errors.New("cannot use its offer")
 )
 
 // maxDailyCopies is how many whole copies a member fetches in a day, whether or not they work.
@@ -158,10 +158,7 @@ func IsDamage(err error) bool {
 }
 
 // describe returns the text of an error without the advice to replace the member.
-func describe(damage error) string {
-	text, _, _ := strings.Cut(engine.WithoutAdvice(damage).Error(), files.ReplaceAdvice)
-	return strings.TrimRight(text, ";: ")
-}
+func describe(damage error) string { return engine.CutAdvice(engine.WithoutAdvice(damage).Error()) }
 
 // recordDamage records damage to the engine in use. Earlier damage keeps its time and its reason.
 func (r *Repairer) recordDamage(damage error, hasFailed bool) error {

@@ -18,12 +18,20 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// The pause between two attempts doubles from minPause to maxPause. Each attempt may cost its
-// source a flush.
+// The limits of the pause between two attempts.
 const (
 	minPause = time.Second
 	maxPause = 30 * time.Second
 )
+
+// nextPause returns the pause after a failed attempt. It doubles, because an offer costs its source
+// a flush. But a member that gets no offer at all must notice soon when a voter returns.
+func nextPause(last time.Duration, failure error) time.Duration {
+	if errors.Is(failure, errNoSource) && !errors.Is(failure, errBadOffer) {
+		return minPause
+	}
+	return min(max(2*last, minPause), maxPause)
+}
 
 // ErrUnfinished means that an exchange of the engine has begun and has failed. The member must not
 // start. The next start continues the exchange.
@@ -102,12 +110,14 @@ func (r *Repairer) RepairAtStart(ctx context.Context, patience time.Duration) er
 	defer cancel()
 	reporting.Go(func() { _ = reporter.Run(ctx) })
 
-	for end, pause := time.Now().Add(patience), minPause; ; pause = min(2*pause, maxPause) {
+	var pause time.Duration
+	for end := time.Now().Add(patience); ; {
 		err := a.fetchAndExchange(ctx)
 		if err == nil || errors.Is(err, ErrUnfinished) {
 			return err
 		}
 		r.setObstacle(err)
+		pause = nextPause(pause, err)
 		if IsFinal(err) || time.Until(end) < pause || !deadline.Sleep(ctx, pause) {
 			return err
 		}

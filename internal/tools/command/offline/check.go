@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
@@ -262,10 +263,28 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 	}
 
 	r.checkMember()
+	r.adviseRepair(format.Engine)
 	if !condition.Copied { // a copy has got its own note above
 		r.noteUnapplied()
 	}
 	return nil
+}
+
+// adviseRepair replaces the advice of the findings if a start can repair them all. Replacing the
+// member would discard its raft log, which may have the only copy of some writes.
+func (r *Report) adviseRepair(engineName string) {
+	voters, _ := datadir.Options{Files: files.OS(), DataDir: r.DataDir}.ReadVoters() // a start finds none either
+	isOutsideEngine := func(f Finding) bool { return f.Where != "engine" }
+	hasSource := engineName == config.EnginePebble && len(voters.Others) > 0
+	if !hasSource || slices.ContainsFunc(r.Findings, isOutsideEngine) {
+		return
+	}
+
+	for i, f := range r.Findings {
+		r.Findings[i].What = engine.CutAdvice(f.What)
+		r.Findings[i].Advice = "Keep this directory, and start the member. It repairs its engine from another voter, " +
+			"or \"dolmen status\" says why it cannot."
+	}
 }
 
 // checkFormatFile reads the FORMAT file. A file that is missing or damaged is a finding and no

@@ -541,3 +541,16 @@ func TestHashKV(t *testing.T) {
 		})
 	}
 }
+
+func TestCheckAdvisesARepair(t *testing.T) {
+	dir := stoppedMember(t, "pebble")
+	flipByte(t, glob(t, dir, "engine/*.sst"), 100)
+	require.Contains(t, check(t, dir).String(), "empty data directory", "a sole voter has no source")
+
+	voters := `{"cluster":"1","self":{"id":1},"others":[{"id":2}]}`
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "member", "VOTERS"), []byte(voters), 0o600))
+	report := check(t, dir)
+	require.False(t, report.Sound)
+	require.Contains(t, report.String(), "Keep this directory")
+	require.NotContains(t, report.String(), "move this directory away")
+}
