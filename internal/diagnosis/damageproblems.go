@@ -93,7 +93,7 @@ func explainDamage(c *Cluster, m *Member) Text {
 	switch repair.State {
 	case protocol.RepairRuns:
 		t.Sentence = "{member} is repairing its damaged engine from another member"
-		t.Advice = "Wait until it is done, and stop no other member. Then check its disk and its memory"
+		t.Advice = "Wait until it is done, and stop no other member. Its disk or its memory may be faulty"
 		if repair.Total > 0 {
 			t.reason = "it has " + units.FormatBytes(repair.Fetched) + " of " + units.FormatBytes(repair.Total)
 		}

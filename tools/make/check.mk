@@ -29,7 +29,7 @@ SHARED_PACKAGES := ./internal/audit ./internal/state/auth ./internal/consensus .
 PARTLY_SHARED_PACKAGES := ./internal/state/mvcc ./internal/state ./internal/wal
 
 # The tests with processes that `make test-rest` runs, the longest first.
-PROCESS_PACKAGES := ./integration ./compat ./backup ./conformance ./e2e ./embedding ./failover ./harness ./learners ./leases ./locks ./operator ./surface
+PROCESS_PACKAGES := ./integration ./compat ./backup ./conformance ./e2e ./embedding ./failover ./harness ./learners ./leases ./locks ./operator ./repair ./surface
 
 .PHONY: test test-rest cover vet lint compile-tags docs
 
