@@ -7,9 +7,12 @@ import (
 	"strings"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -42,10 +45,7 @@ func (s *Site) takeOverAlone(ctx context.Context, r *site.Record, o protocol.Sit
 	kept := ""
 	switch {
 	case rewinds:
-		if err := s.rewindDrill(ctx, r); err != nil {
-			return nil, err
-		}
-		r, revision = s.State.Site(), s.revision()
+		return s.rewindAndPromote(ctx, r)
 	case r.Role == site.Drill:
 		revision = anyRevision // its own clients may be writing
 		kept = s.keepHistory(ctx, r)
@@ -53,6 +53,30 @@ func (s *Site) takeOverAlone(ctx context.Context, r *site.Record, o protocol.Sit
 		kept = s.keepHistory(ctx, r)
 	}
 	return s.promoteAlone(ctx, r, revision, kept)
+}
+
+// rewindAndPromote takes over with the data from before a drill. Like a restore, it keeps the
+// revocations of certificates since then, and names the other credentials that come back.
+func (s *Site) rewindAndPromote(ctx context.Context, r *site.Record) (*protocol.SiteAnswer, error) {
+	drillUsers := s.State.Users()
+	if err := s.rewindDrill(ctx, r); err != nil {
+		return nil, err
+	}
+	withdrawn := reader.FindWithdrawn(s.State.Users(), []*auth.View{drillUsers})
+	answer, err := s.promoteAlone(ctx, s.State.Site(), s.revision(), strings.TrimSpace(withdrawn.Describe()))
+	if err != nil {
+		return nil, err
+	}
+
+	// Only a primary accepts these requests. They must not depend on the operator's connection.
+	ctx = context.WithoutCancel(ctx)
+	for _, revocation := range withdrawn.Revocations {
+		add := &pb.InternalRaftRequest{AuthRoleAdd: &pb.AuthRoleAddRequest{Name: revocation.Role()}}
+		if err := s.Proposer.ChangeUsers(ctx, add); err != nil {
+			answer.Say("Warning: the certificates for %q are valid again, so revoke them now: %v.", revocation.Name, err)
+		}
+	}
+	return answer, nil
 }
 
 // promoteAlone makes this site the primary, provided that it is at the revision. kept is a line for

@@ -3,6 +3,7 @@ package standby_test
 import (
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -10,6 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
 
@@ -90,4 +92,56 @@ func TestDrillFollowsUsers(t *testing.T) {
 			require.True(t, mayRead(b.logIn("own")))
 		})
 	}
+}
+
+func (c *cluster) revoke(name string) (role string) {
+	role = auth.Revocation{Name: name, Time: time.Now()}.Role()
+	must(c.RoleAdd(c.ctx(), role))
+	return role
+}
+
+func (c *cluster) awaitRole(role string) {
+	c.eventually(func(t *assert.CollectT) {
+		_, err := c.RoleGet(c.ctx(), role)
+		assert.NoError(t, err)
+	})
+}
+
+// TestRestartKeepsWithdrawalsOfDrill: the source changes its users while the drill's leader is
+// down.
+func TestRestartKeepsWithdrawalsOfDrill(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	a := startCluster(t, 1)
+	a.addUser("demoted")
+	b := startCluster(t, 1, a.asSource())
+	b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "in a drill")
+	own := b.revoke("leaked")
+	must(b.UserRevokeRole(b.ctx(), "demoted", "demoted"))
+
+	b.stop()
+	followed := a.revoke("other")
+	b.start()
+	b.awaitRole(followed)
+	b.awaitRole(a.revoke("later")) // the first round has ended
+
+	must(b.RoleGet(b.ctx(), own))
+	require.Empty(t, must(b.UserGet(b.ctx(), "demoted")).Roles)
+}
+
+func TestDiscardedDrillKeepsRevocations(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	a := startCluster(t, 1)
+	a.addUser("deleted")
+	b := startCluster(t, 1, a.asSource())
+	b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "in a drill")
+	must(a.UserDelete(a.ctx(), "deleted"))
+	role := a.revoke("leaked")
+	b.awaitRole(role)
+	b.awaitRole(a.revoke("later"))
+	a.stop()
+
+	b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{DiscardsDrill: true}, "are back: deleted")
+	must(b.RoleGet(b.ctx(), role))
 }

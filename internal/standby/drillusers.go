@@ -116,7 +116,11 @@ func (f *usersFollower) catchUp(ctx context.Context, source *link, p *position) 
 
 	// If the drill has had this revision already, the differences are the drill's own changes.
 	if p.Auth.Revision != f.State.Site().Following.SourceUsers {
-		for _, req := range listUserChanges(f.known, next) {
+		changes := listUserChanges(f.known, next)
+		if f.revision == 0 { // a difference may also be a withdrawal by the drill's clients
+			changes = slices.DeleteFunc(changes, grantsAccess)
+		}
+		for _, req := range changes {
 			if err := f.Proposer.ChangeUsers(ctx, req); err != nil {
 				return err
 			}
@@ -129,6 +133,12 @@ func (f *usersFollower) catchUp(ctx context.Context, source *link, p *position) 
 	}
 	f.known, f.revision = next, p.Auth.Revision
 	return nil
+}
+
+// grantsAccess reports whether a request of listUserChanges gives a client more access.
+func grantsAccess(req *pb.InternalRaftRequest) bool {
+	_, liftsRevocation := auth.ParseRevocation(req.GetAuthRoleDelete().GetRole())
+	return liftsRevocation || req.AuthUserGrantRole != nil || req.AuthRoleGrantPermission != nil
 }
 
 func (l *leader) readGrants(ctx context.Context, source *link) (*grants, error) {

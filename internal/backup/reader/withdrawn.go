@@ -65,7 +65,7 @@ func (a *Archive) ReadWithdrawn(ctx context.Context, p *Point, restored *auth.Vi
 				"certificates may be missing; repeat them. The reason: %s\n", l.ID, reason)
 		}
 	}
-	return findWithdrawn(restored, later)
+	return FindWithdrawn(restored, later)
 }
 
 // isFollowedIn reports whether a timeline of the point's cluster has entries after the point.
@@ -74,7 +74,8 @@ func (p *Point) isFollowedIn(l *archive.Timeline) bool {
 	if l.ID == p.ID.Timeline {
 		return last.Index > p.ID.Index || len(l.Gaps()) > 0
 	}
-	return l.ID > p.ID.Timeline || last.Time.After(p.Time)
+	branch := l.Before() // a wrong clock may have dated the timeline before the point
+	return last.Time.After(p.Time) || (branch.Timeline == p.ID.Timeline && branch.Index >= p.ID.Index)
 }
 
 // readLastUsers returns the users of the last state of a timeline that can be restored. If there
@@ -108,8 +109,8 @@ func (a *Archive) readLastUsers(
 	return users, errors.Join(unread, err)
 }
 
-// findWithdrawn returns the credentials of restored that one of the later states has withdrawn.
-func findWithdrawn(restored *auth.View, later []*auth.View) (w Withdrawn) {
+// FindWithdrawn returns the credentials of restored that one of the later states has withdrawn.
+func FindWithdrawn(restored *auth.View, later []*auth.View) (w Withdrawn) {
 	revoked := map[string]time.Time{}
 	for _, users := range later {
 		for _, role := range users.RevocationRoles() {

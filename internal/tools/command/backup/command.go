@@ -206,7 +206,7 @@ the states can be restored, but no member has written any of these timelines for
 					return markForTestRestore(p, err)
 				}
 				if call.hasEnded {
-					return command.NewExitError(statusEnded, nil)
+					return command.NewExitError(statusEnded, errEnded)
 				}
 				return nil
 			})
@@ -266,6 +266,8 @@ func describeVerified(
 
 // statusEnded is the exit status of "backup verify" for a sound archive that no member writes.
 const statusEnded = 5
+
+var errEnded = errors.New("the backup can be restored, but no member writes it any more")
 
 // verifyCall is a call of "backup verify".
 type verifyCall struct {
