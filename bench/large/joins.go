@@ -42,7 +42,7 @@ func listJoins(o options) []joinCase {
 		return []joinCase{{name: name, keys: countPods(o.busyGB), value: pod, isBusy: true}}
 	}
 	return []joinCase{
-		{name: fmt.Sprintf("a member joins %g GB of pods", podGB), keys: countPods(podGB), value: pod},
+		{name: fmt.Sprintf("a member joins %.3g GB of pods", podGB), keys: countPods(podGB), value: pod},
 		{name: fmt.Sprintf("a member joins %d small keys", smallKeys), keys: smallKeys, value: small},
 	}
 }
@@ -70,11 +70,16 @@ func (c joinCase) measure(ctx context.Context, program string, o options) (_ []m
 	}
 	defer func() { _ = conn.Close() }()
 
-	stop, writeErrs := make(chan struct{}), make([]error, busyWriters)
+	// An etcd learner does not become ready until an entry follows its snapshot.
+	writerCount, interval := 1, time.Second
+	if c.isBusy {
+		writerCount, interval = busyWriters, time.Second/busyRate
+	}
+	stop, writeErrs := make(chan struct{}), make([]error, writerCount)
 	var writers sync.WaitGroup
-	for w := 0; c.isBusy && w < busyWriters; w++ {
+	for w := range writerCount {
 		update := func(i int) (key, value []byte) { return s.object((i*busyWriters + w) % s.keys) }
-		writers.Go(func() { writeErrs[w] = writeUntil(ctx, s.conn, stop, time.Second/busyRate, update) })
+		writers.Go(func() { writeErrs[w] = writeUntil(ctx, s.conn, stop, interval, update) })
 	}
 	revision, revisionErr := readRevision(ctx, s.conn)
 	before, cpuErr := server.ReadCPU(s.Server)

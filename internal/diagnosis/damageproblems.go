@@ -142,7 +142,7 @@ func adviseWithoutRepair(c *Cluster, m *Member) (advice, command string) {
 		return isSound(v) && !v.isEtcd() && !protocol.Program{Dolmen: v.Build}.Can(protocol.SharesFiles)
 	}
 	if m.repair().State == protocol.RepairLacksSource && slices.ContainsFunc(c.Voters(), isOlder) {
-		lead += "It repairs itself once you upgrade another voter. If you cannot: "
+		lead += "Upgrading another voter would repair it, but may pause writes. Otherwise: "
 	}
 
 	switch voters := c.Voters(); {

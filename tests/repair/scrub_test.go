@@ -114,7 +114,7 @@ func TestBesideTheLastRelease(t *testing.T) {
 	restartWith(0, "")
 
 	require.NoError(t, flipBit(findFiles(t, victim.DataDir).largestTable, rand.New(rand.NewPCG(1, 1))))
-	require.Error(t, awaitStatus(t, victim, "dolmen cluster replace "+victim.Name))
+	require.Error(t, awaitStatus(t, victim, "dolmen cluster replace m0"))
 	awaitStatus(t, victim, "Failure tolerance: 0")
 
 	restartWith(1, "")
