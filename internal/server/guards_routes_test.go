@@ -96,6 +96,16 @@ func clientRoutes(isStrict bool) []guardedRoute {
 	})
 }
 
+// fileRoutes returns the further routes of a member whose engine has files to exchange. Files leave
+// only for a token, which goes to a stored URL: see TestOffersGoOnlyToStoredURLs.
+func fileRoutes() []guardedRoute {
+	return []guardedRoute{
+		{route: "POST /dolmen/files/fetch", status: http.StatusBadRequest},
+		{route: "POST /dolmen/files/end", status: http.StatusBadRequest},
+		{route: "POST /dolmen/repair/offer", status: http.StatusBadRequest},
+	}
+}
+
 // peerRoutes returns the routes of the peer port, as a machine with a member's certificate sees
 // them. Requests that would change something are malformed.
 func peerRoutes() []guardedRoute {
@@ -112,14 +122,9 @@ func peerRoutes() []guardedRoute {
 		{route: "/leases/internal", status: http.StatusMethodNotAllowed},
 		{route: "POST /dolmen/leases", request: "POST /dolmen/leases x", status: http.StatusBadRequest},
 		{route: "POST /dolmen/disk", status: http.StatusBadRequest},
-		// Files leave only for a token, which goes to a stored URL: see
-		// TestOffersGoOnlyToStoredURLs.
 		{route: "POST /dolmen/files/format", status: http.StatusBadRequest},
-		{route: "POST /dolmen/files/fetch", status: http.StatusBadRequest},
-		{route: "POST /dolmen/files/end", status: http.StatusBadRequest},
 		{route: "POST /dolmen/files/copying", status: http.StatusBadRequest},
 		{route: "POST /dolmen/repair/ask", status: http.StatusBadRequest},
-		{route: "POST /dolmen/repair/offer", status: http.StatusBadRequest},
 		{route: "POST /dolmen/repair/turn", status: http.StatusBadRequest},
 		{route: "POST /dolmen/forward", status: http.StatusMisdirectedRequest}, // see TestForwardedRights
 		{route: "POST /dolmen/join", status: http.StatusConflict, line: "/dolmen/join"},
@@ -362,7 +367,11 @@ func (g *guarded) testClientRoutes(t *testing.T) {
 func (g *guarded) testPeerRoutes(t *testing.T) {
 	tokens := g.prepare(t, nil)
 	for at, m := range g.members {
-		requireListed(t, peerRoutes(), m.frontend.handlers.Peer.Routes())
+		routes := peerRoutes()
+		if m.repairer != nil {
+			routes = append(routes, fileRoutes()...)
+		}
+		requireListed(t, routes, m.frontend.handlers.Peer.Routes())
 		address := g.cfgs[at].AdvertisePeerURLs[0].Host
 
 		for _, v := range visitors(g.cfgs[at].StrictSecurity) {
@@ -374,7 +383,7 @@ func (g *guarded) testPeerRoutes(t *testing.T) {
 			asMember := newWebClient(t, address, g.peers.ClientConfig(g.peers.Issue("member", nil)))
 			asClient.token, asMember.token = tokens[v.user], tokens[v.user]
 
-			for _, r := range peerRoutes() {
+			for _, r := range routes {
 				g.checkAnswer(t, at, asClient, visitor{name: v.name, isRevoked: true}, r)
 				if v.certificate != "" {
 					continue

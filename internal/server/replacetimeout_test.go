@@ -23,7 +23,7 @@ func TestReplacerLogsTimeout(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error)
-	replacer := &member.Replacer{Operator: &impatient}
+	replacer := &member.Replacer{Operator: &impatient, IsCopying: func(uint64) bool { return false }}
 	go func() { ended <- replacer.Run(ctx) }()
 	defer func() {
 		cancel()
