@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"regexp"
 	"strings"
+
+	"github.com/stretchr/testify/require"
 )
 
 // fileKinds has the kinds of files in a data directory, as patterns below its directory "member".
@@ -21,6 +23,9 @@ var fileKinds = map[string]string{
 	"standbys": "STANDBYS",
 }
 
+// permanentKinds are those that every member has. A step for another kind may be only a restart.
+var permanentKinds = []string{"table", "manifest", "marker", "options", "segment", "log-id", "format", "progress"}
+
 // harms has commands that damage the file $f at the offset $at.
 var harms = map[string]string{
 	"flip":   `printf "\\$(printf %o $(($(od -An -tu1 -j$at -N1 $f) ^ 4)))" | dd of=$f bs=1 seek=$at conv=notrunc`,
@@ -31,9 +36,9 @@ var harms = map[string]string{
 // listDamages returns each harm to each kind of file.
 func listDamages(setup) table {
 	rows := table{}
-	for kind, pattern := range fileKinds {
+	for kind := range fileKinds {
 		for name, harm := range harms {
-			rows[name+"/"+kind] = func(o *operator) { o.damageFile(pattern, harm) }
+			rows[name+"/"+kind] = func(o *operator) { o.damageFile(kind, harm) }
 		}
 	}
 	return rows
@@ -44,16 +49,16 @@ var soundPattern = regexp.MustCompile(`repaired the engine with|scrubbed the eng
 
 // damageFile damages a file of a stopped member. The member must repair its engine by itself. After
 // damage to another file, it must serve all data, or refuse to start and be replaced.
-func (o *operator) damageFile(pattern, harm string) {
+func (o *operator) damageFile(kind, harm string) {
 	o.needThree()
 	o.strike(func(m *machine) {
 		o.checkStart(m)
 		o.must(m, "systemctl stop dolmen")
-		o.harmLargest(m, pattern, harm)
+		o.harmLargest(m, kind, harm)
 		m.seen, m.trouble = len(m.Journal()), &trouble{}
 		o.must(m, "systemctl start dolmen") // check-config reads no data, so it predicts nothing here
 
-		isEngine := strings.HasPrefix(pattern, "engine*/")
+		isEngine := strings.HasPrefix(fileKinds[kind], "engine*/")
 		o.await(repairedFiles, func() error {
 			switch lines := m.newLines(); {
 			case isEngine && !soundPattern.MatchString(lines):
@@ -72,13 +77,18 @@ func (o *operator) damageFile(pattern, harm string) {
 
 // harmLargest damages the largest file of a kind, if the member has one. The damage is near the
 // beginning, because a segment ends in zeros. The file keeps its time, as it does if a disk rots.
-func (o *operator) harmLargest(m *machine, pattern, harm string) {
-	o.must(m, fmt.Sprintf(`f=$(find %s/member -type f -path '*/member/%s' -printf '%%s %%p\n' | sort -n | tail -1)
-if [ -n "$f" ]; then
-  size=${f%%%% *} f=${f#* }
-  at=$((%d %% (size > 0 ? size : 1))) time=$(stat -c %%y $f)
-  [ $size -gt 0 ] || echo >$f
-  %s
-  touch -c -d "$time" $f
-fi`, dataDir, pattern, o.random.IntN(16<<10), harm))
+func (o *operator) harmLargest(m *machine, kind, harm string) {
+	largest := strings.Fields(o.must(m, fmt.Sprintf(
+		`find %s/member -type f -path '*/member/%s' -printf '%%s %%p\n' | sort -n | tail -1`, dataDir, fileKinds[kind])))
+	if len(largest) == 0 {
+		require.NotContains(o.t, permanentKinds, kind, "%s has no such file", m.Name)
+		o.t.Logf("%s has no file of the kind %s, so it only restarts", m.Name, kind)
+		return
+	}
+
+	o.must(m, fmt.Sprintf(`size=%s f=%s
+at=$((%d %% (size > 0 ? size : 1))) time=$(stat -c %%y $f)
+[ $size -gt 0 ] || echo >$f
+%s
+touch -c -d "$time" $f`, largest[0], largest[1], o.random.IntN(16<<10), harm))
 }

@@ -46,7 +46,7 @@ var expectedFailures = []expectedFailure{
 	{trueStatus, `slip:.*/join/`, `member default`, "a lost --join renames a member, and hides it"},
 
 	// Load and clients.
-	{fairShare, `burst:.*/fast/|burst:txn-ops`, `has died|is stopped`, "a burst uses up a process's memory"},
+	{fairShare, `burst:.*/fast/|burst:txn-ops`, `status 137|out of memory|is stopped`, "a burst uses up the memory"},
 	{goodAdvice, `burst:.*/fast/|burst:txn-ops`, `does not serve`, "a burst makes a member thrash"},
 	{fairShare, `burst:.*/slow/`, `is stopped: its put of 100 KB`, "slow uploads stop all other large writes"},
 	{endedAccess, `same-password`, `its watch has ended`, "setting the same password ends the user's watches"},

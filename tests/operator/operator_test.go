@@ -88,6 +88,9 @@ func playInSite(t *testing.T, seed uint64, setups []setup) {
 		"-program="+*programFlag, "-previous="+*previousFlag).CombinedOutput()
 	t.Logf("%v\n%s", planOf(seed, setups), out)
 	require.NoError(t, err, "repeat it with: make test-operator OPERATOR_SEEDS=%d", seed)
+	if strings.Contains(string(out), "--- SKIP") {
+		t.Skip("the site has not played its whole plan; its output says why")
+	}
 }
 
 func parseSeeds(t *testing.T, setups []setup) (seeds []uint64) {

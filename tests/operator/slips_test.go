@@ -183,6 +183,7 @@ func (o *operator) checkSlipped() {
 	o.checkStatus()
 	if !o.status().failed && o.checkServing(o.members) == nil {
 		o.checkGuards()
+		o.checkWithdrawn()
 		o.checkRecorded(o.writeWitness())
 	}
 }
