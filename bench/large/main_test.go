@@ -87,7 +87,7 @@ func TestJoins(t *testing.T) {
 	t.Parallel()
 	for busyGB, rows := range map[float64]int{0: 4, 0.002: 3} {
 		o := options{
-			parts: measure.List{joinsPart}, subjects: measure.List{ours}, joinShare: 0.001, busyGB: busyGB,
+			parts: measure.List{joinsPart}, subjects: measure.List{"etcd", ours}, joinShare: 0.001, busyGB: busyGB,
 			compareGB: 1, growthGB: 1, restartsGB: 1, missedUpdates: members, rounds: 1,
 			dir: t.TempDir(), json: filepath.Join(t.TempDir(), "joins.json"),
 		}

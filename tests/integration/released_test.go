@@ -5,6 +5,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -131,7 +132,6 @@ func checkBackupsOfRelease(t *testing.T, dir string, released restoreResult) {
 		require.NoError(t, json.Unmarshal([]byte(out), &r))
 		return r
 	}
-	require.Equal(t, released, restore("archive", "--at="+released.Point))
 
 	seen := released.Revision + 1
 	require.Greater(t, restore("archive", "--at=2").Revision, seen, "a state from before the first restore")
@@ -140,6 +140,15 @@ func checkBackupsOfRelease(t *testing.T, dir string, released restoreResult) {
 		require.Equal(t, 3, again.Keys)
 		require.Greater(t, again.Revision, seen)
 	}
+
+	// The ID is refused until the archive loses the timeline of the release's own restore.
+	_, status := runTool(t, "snapshot", "restore", filepath.Join(dir, "archive"), "--data-dir="+t.TempDir(),
+		"--at="+released.Point)
+	require.NotZero(t, status)
+	timelines, err := filepath.Glob(filepath.Join(dir, "archive", "lines", "*"))
+	require.NoError(t, err)
+	require.NoError(t, os.RemoveAll(slices.Max(timelines)))
+	require.Equal(t, released, restore("archive", "--at="+released.Point))
 
 	s := harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true})
 	mustRunDolmen(t, "import", filepath.Join(dir, "export.json"), "--yes", "--endpoints="+s.Endpoint())
