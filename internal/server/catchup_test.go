@@ -115,6 +115,7 @@ func TestReturnBySnapshot(t *testing.T) {
 		})
 		c.AdvertisePeerURLs = []url.URL{{Scheme: "http", Host: front.Listener.Addr().String()}}
 	})
+	defer f.killAll() // a running member could reconnect, and keep the proxy from closing
 
 	f.crash(away)
 	for range 400 {
