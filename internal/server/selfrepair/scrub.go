@@ -30,6 +30,9 @@ const (
 	// much.
 	scrubRate = 4 << 20
 
+	// scrubBurst is how many bytes a scrub reads between two pauses. Each pause costs CPU time.
+	scrubBurst = 1 << 20
+
 	// positionInterval is how often a scrub stores its position.
 	positionInterval = 10 * time.Second
 
@@ -65,10 +68,10 @@ func (s *Scrubber) Scrub(ctx context.Context) {
 
 	err := s.checkFile(ctx, s.findManifest(), checkManifest, s.isManifest)
 	var bytes int64
-	stored := begun
+	stored, paced := begun, &pacedDiscard{ctx: ctx}
 	for i := 0; err == nil && i < len(tables); i++ {
 		table := tables[i]
-		verify := func(f io.ReaderAt) error { return s.Fetcher.Verify(ctx, f, table.Size, pacedDiscard{ctx}) }
+		verify := func(f io.ReaderAt) error { return s.Fetcher.Verify(ctx, f, table.Size, paced) }
 		err = s.checkFile(ctx, table.Path, verify, s.isTable)
 		bytes += table.Size
 
@@ -160,10 +163,16 @@ func (s *Scrubber) findManifest() string {
 func (s *Scrubber) isManifest(path string) bool { return path == s.findManifest() }
 
 // pacedDiscard takes bytes at scrubRate, until its context ends.
-type pacedDiscard struct{ ctx context.Context }
+type pacedDiscard struct {
+	ctx    context.Context
+	unpaid int // the bytes since the last pause
+}
 
 // Write implements io.Writer.
-func (p pacedDiscard) Write(b []byte) (int, error) {
-	deadline.Sleep(p.ctx, time.Duration(len(b))*time.Second/scrubRate)
+func (p *pacedDiscard) Write(b []byte) (int, error) {
+	if p.unpaid += len(b); p.unpaid >= scrubBurst {
+		deadline.Sleep(p.ctx, time.Duration(p.unpaid)*time.Second/scrubRate)
+		p.unpaid = 0
+	}
 	return len(b), p.ctx.Err()
 }
