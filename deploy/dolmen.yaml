@@ -109,10 +109,6 @@ socket-options:
 # Size of the chunks in which 'snapshot save' downloads a snapshot, in bytes or with a unit (32K). Dolmen only.
 #snapshot-chunk-size: 32K
 
-# Which gRPC implementation serves clients: 'dolmen' or 'grpc-go'. 'dolmen' is faster. With 'grpc-go', changing
-# --max-request-bytes needs a restart. Dolmen only.
-#grpc-transport: dolmen
-
 # Maximum number of open streams per connection.
 #max-concurrent-streams: 4294967295
 

@@ -170,7 +170,7 @@ func TestOneServer(t *testing.T) {
 	o := shortOptions(t)
 	o.subjects, o.scenarios, o.rate, o.profile = measure.List{ours}, measure.List{"get", "put"}, 1000,
 		filepath.Join(t.TempDir(), "profiles")
-	o.serverArgs = "--grpc-transport=dolmen"
+	o.serverArgs = "--max-txn-ops=256"
 	require.NoError(t, run(t.Context(), o))
 	for _, name := range []string{"put-dolmen-1.cpu", "get-dolmen-1.cpu", "put-dolmen-1.allocs"} {
 		require.FileExists(t, filepath.Join(o.profile, name))

@@ -167,7 +167,6 @@ func anotherValue(o *option) string {
 		"cors":                        elsewhere,
 		"host-whitelist":              "a",
 		"storage-engine":              EngineMemory,
-		"grpc-transport":              TransportGRPCGo,
 		"console":                     ConsoleRead,
 		"initial-cluster-state":       ClusterExisting,
 		"audit-level":                 "all",

@@ -166,9 +166,7 @@ func (c *Config) MergeFile(wanted *Config) (next *Config, changed, waiting []Cha
 		}
 
 		change := want.describeChange(from, to)
-		// grpc-go cannot change its limit for the size of a request while it runs.
-		isFixedByGRPCGo := want.Name == "max-request-bytes" && c.GRPC.Transport == TransportGRPCGo
-		if !want.reloadable || isFixedByGRPCGo {
+		if !want.reloadable {
 			waiting = append(waiting, change)
 			continue
 		}

@@ -2,7 +2,6 @@ package request
 
 import (
 	"fmt"
-	"runtime"
 	"sync"
 	"sync/atomic"
 
@@ -20,7 +19,7 @@ const (
 	DefaultResponseBytes = 256 << 20
 	// MinStreamChunk is the size in bytes that the next message of a stream may always have, even
 	// if the budget is exhausted. So a stream that has begun continues in small chunks. The size
-	// equals the unsent data that both transports allow for a stream.
+	// equals the unsent data that the transport allows for a stream.
 	MinStreamChunk = 64 << 10
 	// spareShare is the part of the budget that the largest response and all streams leave to the
 	// other responses: a quarter.
@@ -58,7 +57,6 @@ type Budget struct {
 	queue      waitQueue
 	deliveries deliveries
 	relays     sync.Map // the open relays, by ID
-	runGC      func()   // the garbage collector
 }
 
 // NewBudget returns a budget of the given number of bytes; 0 or less means DefaultResponseBytes.
@@ -69,7 +67,6 @@ func NewBudget(limit int64) *Budget {
 	return &Budget{
 		limit:      limit,
 		queue:      waitQueue{clients: map[string]*waitingClient{}, stopped: make(chan struct{})},
-		runGC:      runtime.GC,
 		deliveries: deliveries{newWaiter: make(chan struct{}, 1)},
 	}
 }

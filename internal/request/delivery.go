@@ -22,9 +22,6 @@ const (
 	// quietDeliveryChecks is the number of checks without a waiting request after which the checks
 	// end.
 	quietDeliveryChecks = 2 * slowChecks
-	// gcInterval is the shortest interval between two garbage collections that Run starts. With ten
-	// million keys a collection takes a second on one processor.
-	gcInterval = 10 * time.Second
 )
 
 // Delivery is a response that is being sent to a client. The transport implements it. The methods
@@ -142,7 +139,6 @@ func (b *Budget) checkWhileWaiting(ctx context.Context, lg *zap.Logger) {
 
 	d := &b.deliveries
 	paces := map[*Reservation]*pace{} // how fast the clients read, as far as earlier checks have seen
-	var lastGC time.Time
 	for quietChecks := 0; quietChecks < quietDeliveryChecks; quietChecks++ {
 		if n := d.endSlow(paces); n > 0 {
 			d.ended.Add(n)
@@ -165,14 +161,6 @@ func (b *Budget) checkWhileWaiting(ctx context.Context, lg *zap.Logger) {
 		}
 		quietChecks = 0
 		b.unblock()
-
-		// When a connection dies, grpc-go drops its queued messages without telling their owner.
-		// Only a garbage collection releases their reservations. While all requests wait, the
-		// program allocates too little to start one by itself.
-		if time.Since(lastGC) >= gcInterval {
-			b.runGC()
-			lastGC = time.Now()
-		}
 	}
 }
 
@@ -197,8 +185,8 @@ func (d *deliveries) endSlow(paces map[*Reservation]*pace) (ended int64) {
 			response.throttleClient()
 			response.Abort(stuck)
 
-			// Count each response only once. An aborted response can be found slow again: with
-			// grpc-go, it may stay in the list until the next garbage collection.
+			// Count each response only once. An aborted response can be found slow again, if its
+			// connection is blocked.
 			if !p.ended {
 				p.ended = true
 				ended++

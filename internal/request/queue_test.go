@@ -120,7 +120,6 @@ func TestModestResponsesPass(t *testing.T) {
 func TestFreeMemoryIsUsed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := NewBudget(16 * mib)
-		b.runGC = func() {}
 		go b.Run(t.Context(), zap.NewNop())
 		slow := b.Resize(nil, 3*mib)
 		b.Resize(nil, 3*mib)
@@ -146,7 +145,6 @@ func (u unread) Abort(bool)         { u.Release() }
 func TestSlowClientCannotRefillTheBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := NewBudget(16 * mib)
-		b.runGC = func() {}
 		go b.Run(t.Context(), zap.NewNop())
 		for range 100 {
 			go func() {
@@ -243,21 +241,6 @@ func TestGrowingResponses(t *testing.T) {
 		require.Zero(t, b.Used())
 		require.Zero(t, b.modestBytes.Load())
 		require.Zero(t, b.queue.weight)
-	})
-}
-
-// TestCollectionsWhileWaiting: garbage is collected for as long as requests wait, but rarely.
-func TestCollectionsWhileWaiting(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		b, _ := fullBudget()
-		runs := 0
-		b.runGC = func() { runs++ }
-		go b.Run(t.Context(), zap.NewNop())
-		beginWait(t.Context(), b, "a", mib)
-
-		time.Sleep(time.Hour)
-		synctest.Wait()
-		require.EqualValues(t, MaxMemoryWait/gcInterval, runs)
 	})
 }
 

@@ -384,9 +384,6 @@ func TestSecureFailures(t *testing.T) {
 // gRPC transport.
 func TestSecureStreamLimit(t *testing.T) {
 	limits := map[uint32]uint32{7: 7, 0: 0, math.MaxUint32: 0}
-	if testsGRPCGo {
-		limits = map[uint32]uint32{7: 7, 0: math.MaxInt32, math.MaxUint32: math.MaxInt32}
-	}
 	for limit, want := range limits {
 		f := startSecure(t, false, web, func(c *Config) { c.MaxConcurrentStreams = limit })
 		cfg := f.client.Clone()
@@ -513,11 +510,19 @@ func TestCloseEndsHandshakes(t *testing.T) {
 // net/http's response without a reset, unless it sends the body slowly.
 func TestRefusalBeforeTheBody(t *testing.T) {
 	answered := make(chan struct{}, 1)
-	f := startSecure(t, false, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	refuse := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		http.Error(w, "no", http.StatusForbidden)
 		answered <- struct{}{}
-	}), func(c *Config) { c.GRPCGo = true })
-	cfg := f.client.Clone()
+	})
+	ca := servertest.NewAuthority(t, "authority")
+	f := start(t, listen(t), nil, func(s *Server, ln net.Listener) error {
+		return s.Serve(Endpoint{Listener: ln, Handler: refuse, TLS: &tls.Config{ // without gRPC, net/http serves it
+			MinVersion: tls.VersionTLS12, NextProtos: []string{"h2"},
+			Certificates: []tls.Certificate{ca.Issue("server", []string{"127.0.0.1"}).TLSCertificate()},
+		}})
+	})
+
+	cfg := ca.ClientConfig(nil)
 	cfg.NextProtos = []string{"h2"}
 	conn, err := tls.Dial("tcp", f.addr, cfg)
 	require.NoError(t, err)

@@ -26,8 +26,8 @@ const (
 	// of the clients.
 	innerIntakeFactor = 4
 
-	// The windows of grpc-go's and net/http's streams are 1/windowDivisor of the intake, and at
-	// most maxFixedWindow. A waiting request fills its window, so about 1,800 requests can wait.
+	// The windows of net/http's streams are 1/windowDivisor of the intake, and at most
+	// maxFixedWindow. A waiting request fills its window, so about 1,800 requests can wait.
 	windowDivisor  = 256
 	maxFixedWindow = 1 << 20
 
@@ -45,7 +45,7 @@ func (s *Server) intakeFor(client net.Addr) *request.Intake {
 	return s.cfg.Intake
 }
 
-// fixedWindow returns the flow-control window of the streams that grpc-go and net/http read.
+// fixedWindow returns the flow-control window of the streams that net/http reads.
 func (s *Server) fixedWindow() int64 {
 	return min(max(s.cfg.Intake.Limit()/windowDivisor, request.LargeRequest), maxFixedWindow)
 }

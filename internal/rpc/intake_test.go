@@ -128,7 +128,7 @@ func overJSON(isHTTP2, hasLength bool) uploadWay {
 	}
 }
 
-// forEachUploadWay runs a test in a bubble, with both transports and each kind of request.
+// forEachUploadWay runs a test in a bubble, with each kind of request.
 func forEachUploadWay(t *testing.T, test func(*testing.T, *uploads, uploadWay)) {
 	for name, c := range map[string]struct {
 		way     uploadWay
@@ -141,15 +141,13 @@ func forEachUploadWay(t *testing.T, test func(*testing.T, *uploads, uploadWay)) 
 		"JSON without length":  {overJSON(false, false), true},
 		"HTTP2 without length": {overJSON(true, false), true},
 	} {
-		for _, isGRPCGo := range []bool{false, true} {
-			t.Run(fmt.Sprintf("%s/grpc-go=%v", name, isGRPCGo), func(t *testing.T) {
-				synctest.Test(t, func(t *testing.T) { test(t, startUploads(t, isGRPCGo, c.hasHTTP), c.way) })
-			})
-		}
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { test(t, startUploads(t, c.hasHTTP), c.way) })
+		})
 	}
 }
 
-func startUploads(t *testing.T, isGRPCGo, hasHTTP bool) *uploads {
+func startUploads(t *testing.T, hasHTTP bool) *uploads {
 	ca := servertest.NewAuthority(t, "authority")
 	u := &uploads{
 		pipes: newPipes(), client: ca.ClientConfig(nil), intake: request.NewIntake(intakeBytes),
@@ -169,7 +167,7 @@ func startUploads(t *testing.T, isGRPCGo, hasHTTP bool) *uploads {
 	}
 
 	start(t, u.pipes, func(c *Config) {
-		c.GRPCGo, c.Intake, c.Live = isGRPCGo, u.intake, live.New(live.Settings{})
+		c.Intake, c.Live = u.intake, live.New(live.Settings{})
 		c.ElectionTimeout = time.Minute
 		c.Unary = append(c.Unary,
 			func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
@@ -240,14 +238,12 @@ func TestStalledUploads(t *testing.T) {
 
 // TestCompressedUploads: a request counts with the size that it has after decompression.
 func TestCompressedUploads(t *testing.T) {
-	for _, isGRPCGo := range []bool{false, true} {
-		synctest.Test(t, func(t *testing.T) {
-			u := startUploads(t, isGRPCGo, false)
-			results := u.sendLarge(t, overGRPC(grpc.UseCompressor(gzip.Name)), 1, 10, unlimited)
-			require.EqualValues(t, 2, u.serving.Load())
-			u.requireAllSucceed(t, results)
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		u := startUploads(t, false)
+		results := u.sendLarge(t, overGRPC(grpc.UseCompressor(gzip.Name)), 1, 10, unlimited)
+		require.EqualValues(t, 2, u.serving.Load())
+		u.requireAllSucceed(t, results)
+	})
 }
 
 // TestFullIntake: a request for which not even the buffers have room is refused with etcd's error.

@@ -181,31 +181,29 @@ func dialSilent(t *testing.T, addr, word string, n int) []net.Conn {
 // TestSilentConnectionsDoNotBlock: another client's request is answered while many silent
 // connections are open.
 func TestSilentConnectionsDoNotBlock(t *testing.T) {
-	for _, grpcGo := range []bool{false, true} {
-		for _, secure := range []bool{false, true} {
-			t.Run(fmt.Sprintf("grpc-go %v, TLS %v", grpcGo, secure), func(t *testing.T) {
-				f := startSecure(t, !secure, web, func(c *Config) { c.GRPCGo = grpcGo })
-				word := map[bool]string{false: "PRI * HTTP/2.0\r\n", true: "\x16\x03\x01"}[secure]
-				oldest := append(dialSilent(t, f.addr, "", 1100), dialSilent(t, f.addr, word, 100)...)
-				scheme, client := "http://", &http.Client{Transport: &http.Transport{}}
-				if secure {
-					scheme, client = "https://", f.web(t, false)
-				}
-				defer client.CloseIdleConnections()
-				require.Equal(t, "HTTP/1.1 /version", get(t, client, scheme+f.addr+"/version"))
-				var cfg *tls.Config
-				if secure {
-					cfg = f.client
-				}
-				_, err := pb.NewKVClient(f.dial(t, cfg)).Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
-				require.NoError(t, err)
-				for _, c := range oldest {
-					require.NoError(t, c.SetReadDeadline(time.Now().Add(-time.Second)))
-					_, err := c.Read(make([]byte, 1))
-					require.ErrorIs(t, err, os.ErrDeadlineExceeded, "the server waits for it")
-				}
-			})
-		}
+	for _, secure := range []bool{false, true} {
+		t.Run(fmt.Sprintf("TLS %v", secure), func(t *testing.T) {
+			f := startSecure(t, !secure, web, nil)
+			word := map[bool]string{false: "PRI * HTTP/2.0\r\n", true: "\x16\x03\x01"}[secure]
+			oldest := append(dialSilent(t, f.addr, "", 1100), dialSilent(t, f.addr, word, 100)...)
+			scheme, client := "http://", &http.Client{Transport: &http.Transport{}}
+			if secure {
+				scheme, client = "https://", f.web(t, false)
+			}
+			defer client.CloseIdleConnections()
+			require.Equal(t, "HTTP/1.1 /version", get(t, client, scheme+f.addr+"/version"))
+			var cfg *tls.Config
+			if secure {
+				cfg = f.client
+			}
+			_, err := pb.NewKVClient(f.dial(t, cfg)).Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
+			require.NoError(t, err)
+			for _, c := range oldest {
+				require.NoError(t, c.SetReadDeadline(time.Now().Add(-time.Second)))
+				_, err := c.Read(make([]byte, 1))
+				require.ErrorIs(t, err, os.ErrDeadlineExceeded, "the server waits for it")
+			}
+		})
 	}
 }
 
@@ -217,40 +215,38 @@ func TestEstablished(t *testing.T) {
 		MinVersion: tls.VersionTLS12, NextProtos: []string{"h2", "http/1.1"},
 		Certificates: []tls.Certificate{ca.Issue("server", []string{"127.0.0.1"}).TLSCertificate()},
 	}
-	for _, grpcGo := range []bool{false, true} {
-		for scheme, cfg := range map[string]*tls.Config{"http": nil, "https": secure} {
-			t.Run(fmt.Sprintf("grpc-go %v, %s", grpcGo, scheme), func(t *testing.T) {
-				gate := NewLimitListener(listen(t), 0, nil)
-				f := start(t, gate, func(c *Config) { c.GRPCGo = grpcGo }, func(s *Server, ln net.Listener) error {
-					return s.Serve(Endpoint{Listener: ln, Plain: cfg == nil, TLS: cfg, GRPC: true, Handler: web})
-				})
-				newcomers := func(n int) {
-					require.Eventually(t, func() bool {
-						gate.mu.Lock()
-						defer gate.mu.Unlock()
-						return gate.mu.all.len() == n
-					}, 10*time.Second, time.Millisecond)
-				}
-				creds := insecure.NewCredentials()
-				if cfg != nil {
-					creds = credentials.NewTLS(ca.ClientConfig(nil))
-				}
-				idle, err := grpc.NewClient(f.addr, grpc.WithTransportCredentials(creds))
-				require.NoError(t, err)
-				defer func() { require.NoError(t, idle.Close()) }()
-				idle.Connect()
-				for state := idle.GetState(); state != connectivity.Ready; state = idle.GetState() {
-					require.True(t, idle.WaitForStateChange(t.Context(), state))
-				}
-				newcomers(0)
-				client := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.ClientConfig(nil)}}
-				defer client.CloseIdleConnections()
-				get(t, client, scheme+"://"+f.addr)
-				newcomers(0)
-				dialSilent(t, f.addr, "", 1)
-				newcomers(1)
+	for scheme, cfg := range map[string]*tls.Config{"http": nil, "https": secure} {
+		t.Run(scheme, func(t *testing.T) {
+			gate := NewLimitListener(listen(t), 0, nil)
+			f := start(t, gate, nil, func(s *Server, ln net.Listener) error {
+				return s.Serve(Endpoint{Listener: ln, Plain: cfg == nil, TLS: cfg, GRPC: true, Handler: web})
 			})
-		}
+			newcomers := func(n int) {
+				require.Eventually(t, func() bool {
+					gate.mu.Lock()
+					defer gate.mu.Unlock()
+					return gate.mu.all.len() == n
+				}, 10*time.Second, time.Millisecond)
+			}
+			creds := insecure.NewCredentials()
+			if cfg != nil {
+				creds = credentials.NewTLS(ca.ClientConfig(nil))
+			}
+			idle, err := grpc.NewClient(f.addr, grpc.WithTransportCredentials(creds))
+			require.NoError(t, err)
+			defer func() { require.NoError(t, idle.Close()) }()
+			idle.Connect()
+			for state := idle.GetState(); state != connectivity.Ready; state = idle.GetState() {
+				require.True(t, idle.WaitForStateChange(t.Context(), state))
+			}
+			newcomers(0)
+			client := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.ClientConfig(nil)}}
+			defer client.CloseIdleConnections()
+			get(t, client, scheme+"://"+f.addr)
+			newcomers(0)
+			dialSilent(t, f.addr, "", 1)
+			newcomers(1)
+		})
 	}
 }
 

@@ -55,44 +55,12 @@ func IsInProcess(ctx context.Context) bool {
 	return ok && p.Addr != nil && isLoopback(p)
 }
 
-// deliveryOf returns the request.Delivery of a response, through which request.Budget sees how much
-// of it was sent, and can abort it. ctx is the context of the request, and size the size of the
-// response. It returns nil if the response cannot be followed.
-func deliveryOf(ctx context.Context, size int64) request.Delivery {
-	if w, ok := ctx.Value(deliveryWriterKey{}).(*DeliveryWriter); ok { // net/http has read the request
-		return w
-	}
-	stream := grpc.ServerTransportStreamFromContext(ctx)
-	if d, ok := stream.(request.Delivery); ok { // Dolmen's own transport
-		return d
-	}
-	if p, ok := peer.FromContext(ctx); ok && stream != nil { // grpc-go
-		if a, ok := p.Addr.(taggedAddr); ok {
-			return a.conn.follow(grpcStreamID(stream), size)
-		}
-	}
-	return nil
-}
-
-// deliverUnary is the interceptor that lets request.Budget follow the responses of grpc-go that
-// have reserved memory, and abort those that clients read too slowly. Dolmen's own transport does
-// the same without an interceptor.
-func deliverUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	resp, err := handler(ctx, req)
-	if reservation := ReservationOf(resp); reservation != nil && err == nil {
-		if d := deliveryOf(ctx, int64(encodedSize(resp))); d != nil {
-			reservation.Deliver(d)
-		}
-	}
-	return resp, err
-}
-
 // SendReserved sends a message on a stream. reservation is the memory that the stream has reserved;
 // it may be nil. While the message is being sent, request.Budget may end the stream if the client
 // reads too slowly.
 func SendReserved(stream grpc.ServerStream, reservation *request.Reservation, message Marshaler) error {
 	if reservation != nil {
-		if d := deliveryOf(stream.Context(), int64(message.Size())); d != nil {
+		if d, ok := grpc.ServerTransportStreamFromContext(stream.Context()).(request.Delivery); ok {
 			reservation.Deliver(d)
 			defer reservation.EndDelivery()
 		}
@@ -112,8 +80,6 @@ type DeliveryWriter struct {
 		ended, aborted bool
 	}
 }
-
-type deliveryWriterKey struct{}
 
 // deliveryPiece is the largest number of bytes that a DeliveryWriter passes on at once.
 const deliveryPiece = request.MinDeliveryBytes

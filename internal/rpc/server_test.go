@@ -7,7 +7,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os"
 	"path/filepath"
 	"sync"
 	"sync/atomic"
@@ -103,17 +102,14 @@ type fixture struct {
 
 const electionTimeout = 5 * time.Millisecond
 
-// testsGRPCGo makes the tests run over grpc-go.
-var testsGRPCGo = os.Getenv("DOLMEN_TEST_TRANSPORT") == "grpc-go"
-
 func config(m Membership) (Config, *prometheus.Registry, *observer.ObservedLogs) {
 	core, logs := observer.New(zapcore.DebugLevel)
 	registry := prometheus.NewRegistry()
 	return Config{
 		Live:            live.New(live.Settings{MaxRequestBytes: 1000, SlowRequest: time.Hour}),
 		KeepAlive:       KeepAlive{MinTime: time.Second, Interval: time.Hour, Timeout: time.Second},
-		ElectionTimeout: electionTimeout, GRPCGo: testsGRPCGo,
-		Logger: zap.New(core), Registry: registry, Membership: m,
+		ElectionTimeout: electionTimeout,
+		Logger:          zap.New(core), Registry: registry, Membership: m,
 	}, registry, logs
 }
 
@@ -678,7 +674,6 @@ func TestClosedSocketIsNoFailure(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			finished := make(chan struct{})
 			f := startBoth(t, func(cfg *Config) {
-				cfg.GRPCGo = false
 				cfg.OnFinish = func(FinishedRequest) { close(finished) }
 				cfg.Stream = append(cfg.Stream,
 					func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {

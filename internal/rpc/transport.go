@@ -2,8 +2,6 @@ package rpc
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"log"
 	"net"
 	"net/http"
@@ -11,7 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -21,8 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/rpc/transport"
 )
 
-// newTransport returns a server of Dolmen's own transport that runs the interceptors of this
-// package around its handlers.
+// newTransport returns a transport that runs this package's interceptors around its handlers.
 func (s *Server) newTransport() *transport.Server {
 	unary, stream := s.interceptors()
 	return transport.New(transport.Config{
@@ -88,18 +84,6 @@ func (s *Server) serveALPN(ln net.Listener, web *http.Server, handler http.Handl
 	})
 }
 
-// shutdownTransport implements Shutdown for Dolmen's own transport.
-func (s *Server) shutdownTransport(ctx context.Context, web []*http.Server) error {
-	drained := make(chan error, 1)
-	go func() { drained <- s.transport.Shutdown(ctx) }()
-	s.streams.endEndless(rpctypes.ErrGRPCStopped)
-	err := shutdownWeb(ctx, web)
-	if cut := <-drained; cut != nil {
-		err = errors.Join(err, fmt.Errorf("rpc: gRPC requests were cut: %w", cut))
-	}
-	return err
-}
-
 // NonBlockingCall is a unary request that is begun on its connection's reader, with Call as its
 // context. The checks of metadata, the counters and the slow-request log apply to it as to other
 // requests.
@@ -125,15 +109,11 @@ type Room = transport.Room
 // HandleNonBlocking registers serve as the fast path of a method, named "/service/method". serve
 // gets a request on the goroutine that reads the connection, and may leave it to the method's
 // normal handler. room is the free space that serve needs around the request's message. serve is
-// not called on a learner, or if grpc-go is the transport.
+// not called on a learner.
 //
 // HandleNonBlocking must be called after the method's service was registered and before the first
 // Serve.
 func (s *Server) HandleNonBlocking(method string, room Room, serve NonBlockingHandler) {
-	if s.transport == nil {
-		return // grpc-go is in use, which always runs the method's handler
-	}
-
 	m := s.metrics.grpc.methods[method]
 	s.transport.HandleNonBlocking(method, room, func(c *transport.Call) (taken bool) {
 		if !s.cfg.Membership.ServesAll() {

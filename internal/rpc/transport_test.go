@@ -58,42 +58,39 @@ func (u unencodable) AppendTo([]byte) []byte { panic("by request") }
 func (u unencodable) Reservation() *request.Reservation { return u.share }
 
 // TestPanicReleasesResponse: a response that cannot be encoded fails its request and releases its
-// reservation, on both transports, with and without a handler.
+// reservation, with and without a handler.
 func TestPanicReleasesResponse(t *testing.T) {
-	for _, grpcGo := range []bool{false, true} {
-		for _, size := range []int{2 * request.SmallResponse, 1 << 20} {
-			budget := request.NewBudget(0)
-			answer := func() unencodable {
-				share, err := budget.Grow(nil, int64(size))
-				require.NoError(t, err)
-				return unencodable{size, share}
-			}
-			f := start(t, listen(t), func(c *Config) {
-				c.GRPCGo = grpcGo
-				c.Unary = append(c.Unary,
-					func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
-						return answer(), nil
-					})
-			}, func(s *Server, ln net.Listener) error {
-				s.HandleNonBlocking(pb.KV_Range_FullMethodName, Room{}, func(c NonBlockingCall) bool {
-					if len(c.Message()) == 0 {
-						return false
-					}
-					go func() {
-						defer c.RecoverPanic()
-						c.Respond(answer(), rangeOf{})
-					}()
-					return true
-				})
-				return s.Serve(Endpoint{Listener: ln, Plain: true, GRPC: true})
-			})
-			for _, key := range []string{"", "k"} {
-				_, err := pb.NewKVClient(f.conn).Range(t.Context(), &pb.RangeRequest{Key: []byte(key)})
-				require.Equal(t, codes.Internal, status.Code(err), err)
-				require.Eventually(t, func() bool { return budget.Used() == 0 }, 10*time.Second, time.Millisecond)
-			}
-			require.Equal(t, 2.0, f.metric(t, "dolmen_server_handler_panics_total"))
+	for _, size := range []int{2 * request.SmallResponse, 1 << 20} {
+		budget := request.NewBudget(0)
+		answer := func() unencodable {
+			share, err := budget.Grow(nil, int64(size))
+			require.NoError(t, err)
+			return unencodable{size, share}
 		}
+		f := start(t, listen(t), func(c *Config) {
+			c.Unary = append(c.Unary,
+				func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+					return answer(), nil
+				})
+		}, func(s *Server, ln net.Listener) error {
+			s.HandleNonBlocking(pb.KV_Range_FullMethodName, Room{}, func(c NonBlockingCall) bool {
+				if len(c.Message()) == 0 {
+					return false
+				}
+				go func() {
+					defer c.RecoverPanic()
+					c.Respond(answer(), rangeOf{})
+				}()
+				return true
+			})
+			return s.Serve(Endpoint{Listener: ln, Plain: true, GRPC: true})
+		})
+		for _, key := range []string{"", "k"} {
+			_, err := pb.NewKVClient(f.conn).Range(t.Context(), &pb.RangeRequest{Key: []byte(key)})
+			require.Equal(t, codes.Internal, status.Code(err), err)
+			require.Eventually(t, func() bool { return budget.Used() == 0 }, 10*time.Second, time.Millisecond)
+		}
+		require.Equal(t, 2.0, f.metric(t, "dolmen_server_handler_panics_total"))
 	}
 }
 
@@ -107,9 +104,6 @@ func (r rangeOf) Stages(time.Time) request.Stages { return request.Stages{Raft: 
 // TestNonBlockingCall: requests answered on the connection's reader pass the same checks, counters
 // and log as others.
 func TestNonBlockingCall(t *testing.T) {
-	if testsGRPCGo {
-		t.Skip("grpc-go has no non-blocking methods")
-	}
 	taken := 0
 	var failed atomic.Int64
 	f := start(t, listen(t), func(c *Config) {

@@ -54,8 +54,8 @@ type limitedTxn struct {
 	request proto.Message
 	maxOps  int
 
-	// refusal is the error for the client. UnmarshalFrom cannot return it, because both transports
-	// report its errors as Internal.
+	// refusal is the error for the client. UnmarshalFrom cannot return it, because the transport
+	// reports its errors as Internal.
 	refusal error
 }
 

@@ -19,7 +19,7 @@ import (
 // them only to administrators, and forgets them after a renewal.
 func TestExpiringClientCertificates(t *testing.T) {
 	slowtest.Skip(t)
-	forBothTransports(t, func(t *testing.T, r *revoking) {
+	forBothTokens(t, func(t *testing.T, r *revoking) {
 		const expiry = "dolmen_tls_client_certificate_expiry_seconds"
 		forAYear := func(c *x509.Certificate) { c.NotAfter = time.Now().AddDate(1, 0, 0) }
 		subjectsFor := func(user string) (subjects []string) {

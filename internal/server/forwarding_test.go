@@ -37,15 +37,7 @@ import (
 // TestFullMemberForwards: a client that knows only a member with a full disk is served through it.
 func TestFullMemberForwards(t *testing.T) {
 	slowtest.Skip(t)
-	for _, transport := range config.Transports() {
-		t.Run(transport, func(t *testing.T) {
-			t.Parallel() // it waits most of the time
-			testFullMemberForwards(t, newSizedFleet(t, 3, func(cfg *config.Config) { cfg.GRPC.Transport = transport }))
-		})
-	}
-}
-
-func testFullMemberForwards(t *testing.T, f *sizedFleet) {
+	f := newSizedFleet(t, 3, func(*config.Config) {})
 	full := (f.leader() + 1) % 3
 	kv, conn, key := f.clients[full], f.conns[full], []byte("k")
 	ctx, cancel := context.WithTimeout(t.Context(), fleetPatience)

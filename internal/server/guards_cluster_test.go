@@ -31,7 +31,6 @@ import (
 const (
 	leading   = iota // without an audit log: small requests are answered on the reader of their connection
 	following        // with one, for which requests go to their handlers; and with --strict-security
-	onGRPCGo         // with one, too
 )
 
 // guarded is a cluster with users, signed tokens, and an authority for each port. Its client and
@@ -44,24 +43,17 @@ type guarded struct {
 }
 
 func newGuarded(t *testing.T) *guarded {
-	transports := []string{
-		leading:   config.TransportDolmen,
-		following: config.TransportDolmen,
-		onGRPCGo:  config.TransportGRPCGo,
-	}
-	require.Subset(t, transports, config.Transports(), "a transport needs a member and its ways")
-
 	g := &guarded{clients: servertest.NewAuthority(t, "clients"), peers: servertest.NewAuthority(t, "peers")}
 	g.revoked = g.clients.Issue("root", nil)
 	clientTLS, peerTLS := tlsFilesOf(t, g.clients), tlsFilesOf(t, g.peers)
 	clientTLS.CRLFile = servertest.WriteFile(t, t.TempDir(), "crl", g.clients.RevocationList(g.revoked))
 	tokenKey := servertest.WriteFile(t, t.TempDir(), "key", []byte(strings.Repeat("k", 32)))
 
-	g.fleet = newFleetWith(t, config.EngineMemory, len(transports), func(cfg *config.Config) {
+	g.fleet = newFleetWith(t, config.EngineMemory, 3, func(cfg *config.Config) {
 		var at int
 		_, err := fmt.Sscanf(cfg.Name, "m%d", &at)
 		require.NoError(t, err)
-		cfg.GRPC.Transport, cfg.UnsafeNoFsync, cfg.EnablePprof = transports[at], true, true
+		cfg.UnsafeNoFsync, cfg.EnablePprof = true, true
 		cfg.Console, cfg.StrictSecurity, cfg.StrictReconfigCheck = config.ConsoleWrite, at == following, false
 
 		both := []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}, {Scheme: "https", Host: "127.0.0.1:0"}} // on one port

@@ -18,7 +18,6 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/tools/console"
 )
 
@@ -438,11 +437,8 @@ func (g *guarded) testConsole(t *testing.T) {
 
 // testBrowsers sends requests for hosts and from origins that browsers must not use.
 func (g *guarded) testBrowsers(t *testing.T) {
-	for at, m := range g.members {
+	for _, m := range g.members {
 		for _, http2 := range []bool{false, true} {
-			if http2 && g.cfgs[at].GRPC.Transport == config.TransportGRPCGo {
-				continue // it has HTTP/2 with TLS only
-			}
 			for _, path := range m.frontend.handlers.Client.Routes() {
 				header := http.Header{"Origin": {"http://other.example"}}
 				status, _, _ := fetch(t, http2, http.MethodOptions, "http://"+clientAddress(m)+path,

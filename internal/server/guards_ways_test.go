@@ -30,7 +30,7 @@ import (
 	"google.golang.org/protobuf/types/dynamicpb"
 )
 
-// way is a protocol and a transport by which requests reach a member.
+// way is a protocol by which requests reach a member.
 type way struct {
 	name             string
 	member           int
@@ -62,9 +62,6 @@ func ways() []way {
 			connect:  overJSON(false),
 		},
 		{name: "a websocket", member: following, isJSON: true, serves: streamsInJSON, connect: overWebsocket},
-		{name: "grpc-go", member: onGRPCGo, serves: all, connect: overGRPC},
-		{name: "grpc-go behind net/http", member: onGRPCGo, isSecure: true, serves: all, connect: overGRPC},
-		{name: "JSON to grpc-go", member: onGRPCGo, isJSON: true, serves: inJSON, connect: overJSON(false)},
 	}
 }
 

@@ -34,34 +34,29 @@ type keyed struct {
 	key *certs.ClusterKey
 }
 
-func forKeyedTransports(t *testing.T, test func(t *testing.T, k *keyed)) {
+func startKeyed(t *testing.T) *keyed {
 	t.Parallel()
-	for _, transport := range []string{config.Default().GRPC.Transport, config.TransportGRPCGo} {
-		t.Run(transport, func(t *testing.T) {
-			t.Parallel()
-			content, err := certs.NewClusterKey(time.Now())
-			require.NoError(t, err)
-			path := servertest.WriteFile(t, t.TempDir(), "cluster.key", content)
-			ctx, cancel := context.WithTimeout(t.Context(), testPatience)
-			defer cancel()
+	content, err := certs.NewClusterKey(time.Now())
+	require.NoError(t, err)
+	path := servertest.WriteFile(t, t.TempDir(), "cluster.key", content)
+	ctx, cancel := context.WithTimeout(t.Context(), testPatience)
+	t.Cleanup(cancel)
 
-			k := &keyed{revoking: &revoking{t: t, ctx: ctx}}
-			k.secureMember = startSecure(t, func(_ *secureMember, cfg *config.Config) {
-				cfg.ClientTLS, cfg.PeerTLS = config.TLS{ClusterKey: path}, config.TLS{ClusterKey: path}
-				cfg.GRPC.Transport, cfg.Auth.BcryptCost = transport, 4
-			})
-			k.key, err = certs.ReadClusterKey(path)
-			require.NoError(t, err)
-			k.root = k.client(t, k.ClientURLs()[0], k.key.ClientConfig("root"))
-			k.must(k.root.RoleAdd(ctx, "alice"))
-			k.must(k.root.RoleGrantPermission(ctx, "alice", "a/", "a0",
-				clientv3.PermissionType(clientv3.PermReadWrite)))
-			k.addUser("root")
-			k.addUser("alice")
-			k.must(k.root.AuthEnable(ctx))
-			test(t, k)
-		})
-	}
+	k := &keyed{revoking: &revoking{t: t, ctx: ctx}}
+	k.secureMember = startSecure(t, func(_ *secureMember, cfg *config.Config) {
+		cfg.ClientTLS, cfg.PeerTLS = config.TLS{ClusterKey: path}, config.TLS{ClusterKey: path}
+		cfg.Auth.BcryptCost = 4
+	})
+	k.key, err = certs.ReadClusterKey(path)
+	require.NoError(t, err)
+	k.root = k.client(t, k.ClientURLs()[0], k.key.ClientConfig("root"))
+	k.must(k.root.RoleAdd(ctx, "alice"))
+	k.must(k.root.RoleGrantPermission(ctx, "alice", "a/", "a0",
+		clientv3.PermissionType(clientv3.PermReadWrite)))
+	k.addUser("root")
+	k.addUser("alice")
+	k.must(k.root.AuthEnable(ctx))
+	return k
 }
 
 // issue returns the configuration of a client that resumes its TLS sessions.
@@ -98,73 +93,71 @@ func (k *keyed) requireMetrics(cfg *tls.Config, isAllowed bool) {
 // a connection that is still open, or through a member that lags.
 func TestDeletedUserLosesCertificates(t *testing.T) {
 	slowtest.Skip(t)
-	forKeyedTransports(t, func(t *testing.T, k *keyed) {
-		issued := time.Now()
-		old, nameless := k.issue("alice", "alice", issued), k.issue("alice", "", issued)
-		k.requireMetrics(old, true)
-		conn := k.dialWith(old)
-		next := k.watch(k.ctx, conn, "a/k")
-		idle, err := pb.NewLeaseClient(k.dialWith(nameless)).LeaseKeepAlive(k.ctx)
+	k := startKeyed(t)
+	issued := time.Now()
+	old, nameless := k.issue("alice", "alice", issued), k.issue("alice", "", issued)
+	k.requireMetrics(old, true)
+	conn := k.dialWith(old)
+	next := k.watch(k.ctx, conn, "a/k")
+	idle, err := pb.NewLeaseClient(k.dialWith(nameless)).LeaseKeepAlive(k.ctx)
+	require.NoError(t, err)
+
+	k.must(k.root.UserDelete(k.ctx, "alice"))
+	k.addUser("alice")
+	k.must(k.root.Put(k.ctx, "a/k", "of the new owner"))
+	read := &pb.RangeRequest{Key: []byte("a/k")}
+	_, err = pb.NewKVClient(conn).Range(k.ctx, read)
+	if status.Code(err) != codes.Unavailable { // the connection is closed within a second
+		require.ErrorIs(t, err, rpctypes.ErrGRPCUserEmpty)
+	}
+	require.Equal(t, codes.Unavailable, status.Code(next()))
+	_, err = idle.Recv()
+	require.Equal(t, codes.Unavailable, status.Code(err))
+
+	k.requireMetrics(old, false)
+	k.requireMetrics(nameless, false)
+	k.requireMetrics(k.issue("alice", "alice", time.Now().Add(time.Hour)), false)
+	k.requireMetrics(k.issue("bob", "bob", time.Now().Add(time.Hour)), true)
+	renewed := time.Now()
+	k.must(pb.NewKVClient(k.dialWith(k.issue("alice", "alice", renewed))).Range(k.ctx, read))
+
+	message, err := proto.Marshal(read)
+	require.NoError(t, err)
+	for at, want := range map[time.Time]string{issued: rpctypes.ErrUserEmpty.Error(), renewed: ""} {
+		res, err := k.network.Forward(k.ctx, k.appliedMembers()[0], &request.ForwardedCall{
+			Method: pb.KV_Range_FullMethodName, Message: message,
+			Certificate: "alice", CertificateIsUser: true, CertificateIssued: at.UnixNano(),
+		}, func(int64) error { return nil })
 		require.NoError(t, err)
-
-		k.must(k.root.UserDelete(k.ctx, "alice"))
-		k.addUser("alice")
-		k.must(k.root.Put(k.ctx, "a/k", "of the new owner"))
-		read := &pb.RangeRequest{Key: []byte("a/k")}
-		_, err = pb.NewKVClient(conn).Range(k.ctx, read)
-		if status.Code(err) != codes.Unavailable { // the connection is closed within a second
-			require.ErrorIs(t, err, rpctypes.ErrGRPCUserEmpty)
-		}
-		require.Equal(t, codes.Unavailable, status.Code(next()))
-		_, err = idle.Recv()
-		require.Equal(t, codes.Unavailable, status.Code(err))
-
-		k.requireMetrics(old, false)
-		k.requireMetrics(nameless, false)
-		k.requireMetrics(k.issue("alice", "alice", time.Now().Add(time.Hour)), false)
-		k.requireMetrics(k.issue("bob", "bob", time.Now().Add(time.Hour)), true)
-		renewed := time.Now()
-		k.must(pb.NewKVClient(k.dialWith(k.issue("alice", "alice", renewed))).Range(k.ctx, read))
-
-		message, err := proto.Marshal(read)
-		require.NoError(t, err)
-		for at, want := range map[time.Time]string{issued: rpctypes.ErrUserEmpty.Error(), renewed: ""} {
-			res, err := k.network.Forward(k.ctx, k.appliedMembers()[0], &request.ForwardedCall{
-				Method: pb.KV_Range_FullMethodName, Message: message,
-				Certificate: "alice", CertificateIsUser: true, CertificateIssued: at.UnixNano(),
-			}, func(int64) error { return nil })
-			require.NoError(t, err)
-			require.Equal(t, want, res.Error)
-		}
-	})
+		require.Equal(t, want, res.Error)
+	}
 }
 
 // TestOnlyDeletionsRevoke: a rejected deletion revokes nothing, and a name keeps one record.
 func TestOnlyDeletionsRevoke(t *testing.T) {
 	slowtest.Skip(t)
-	forKeyedTransports(t, func(t *testing.T, k *keyed) {
-		alice := k.client(t, k.ClientURLs()[0], k.issue("alice", "alice", time.Now()))
-		before := k.storage.state.Users().Revision()
-		_, err := k.root.UserDelete(k.ctx, "root")
-		require.ErrorIs(t, err, rpctypes.ErrInvalidAuthMgmt)
-		_, err = k.root.UserDelete(k.ctx, "bob")
-		require.ErrorIs(t, err, rpctypes.ErrUserNotFound)
-		_, err = alice.UserDelete(k.ctx, "alice")
-		require.ErrorIs(t, err, rpctypes.ErrPermissionDenied)
-		require.Equal(t, before, k.storage.state.Users().Revision())
+	k := startKeyed(t)
+	alice := k.client(t, k.ClientURLs()[0], k.issue("alice", "alice", time.Now()))
+	before := k.storage.state.Users().Revision()
+	_, err := k.root.UserDelete(k.ctx, "root")
+	require.ErrorIs(t, err, rpctypes.ErrInvalidAuthMgmt)
+	_, err = k.root.UserDelete(k.ctx, "bob")
+	require.ErrorIs(t, err, rpctypes.ErrUserNotFound)
+	_, err = alice.UserDelete(k.ctx, "alice")
+	require.ErrorIs(t, err, rpctypes.ErrPermissionDenied)
+	require.Equal(t, before, k.storage.state.Users().Revision())
 
-		for range 3 {
-			k.must(k.root.UserDelete(k.ctx, "alice"))
-			k.addUser("alice")
-		}
-		require.Len(t, k.storage.state.Users().Revocations("alice"), 1)
+	for range 3 {
+		k.must(k.root.UserDelete(k.ctx, "alice"))
+		k.addUser("alice")
+	}
+	require.Len(t, k.storage.state.Users().Revocations("alice"), 1)
 
-		// Not even a wrong clock locks out the holder of the key.
-		file := k.issue("root", "root", time.Now())
-		k.must(k.root.RoleAdd(k.ctx, auth.Revocation{Name: "root", Time: time.Now().AddDate(1, 0, 0)}.Role()))
-		k.requireMetrics(file, false)
-		k.must(k.client(t, k.ClientURLs()[0], k.key.ClientConfig("root")).UserList(k.ctx))
-	})
+	// Not even a wrong clock locks out the holder of the key.
+	file := k.issue("root", "root", time.Now())
+	k.must(k.root.RoleAdd(k.ctx, auth.Revocation{Name: "root", Time: time.Now().AddDate(1, 0, 0)}.Role()))
+	k.requireMetrics(file, false)
+	k.must(k.client(t, k.ClientURLs()[0], k.key.ClientConfig("root")).UserList(k.ctx))
 }
 
 // TestDeletionWithoutClusterKey has exactly etcd's effect.
@@ -181,39 +174,38 @@ func TestDeletionWithoutClusterKey(t *testing.T) {
 // writes is applied once.
 func TestWritesSurviveOtherUsersChanges(t *testing.T) {
 	slowtest.Skip(t)
-	forKeyedTransports(t, func(t *testing.T, k *keyed) {
-		conn := k.dialWith(k.issue("alice", "alice", time.Now()))
-		kv, leases := pb.NewKVClient(conn), pb.NewLeaseClient(conn)
-		const writers, rounds = 4, 100
-		ctx, stop := context.WithCancel(k.ctx)
-		var changing, writing sync.WaitGroup
-		changing.Go(func() {
-			for ctx.Err() == nil {
-				_, err := k.root.RoleGrantPermission(k.ctx, "alice", "b", "",
-					clientv3.PermissionType(clientv3.PermRead))
+	k := startKeyed(t)
+	conn := k.dialWith(k.issue("alice", "alice", time.Now()))
+	kv, leases := pb.NewKVClient(conn), pb.NewLeaseClient(conn)
+	const writers, rounds = 4, 100
+	ctx, stop := context.WithCancel(k.ctx)
+	var changing, writing sync.WaitGroup
+	changing.Go(func() {
+		for ctx.Err() == nil {
+			_, err := k.root.RoleGrantPermission(k.ctx, "alice", "b", "",
+				clientv3.PermissionType(clientv3.PermRead))
+			assert.NoError(t, err)
+		}
+	})
+	for range writers {
+		writing.Go(func() {
+			for range rounds {
+				lease, err := leases.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 600})
+				assert.NoError(t, err)
+				_, err = kv.Put(ctx, &pb.PutRequest{Key: []byte("a/count")})
+				assert.NoError(t, err)
+				_, err = kv.Put(ctx, &pb.PutRequest{Key: []byte("a/leased"), Lease: lease.GetID()})
+				assert.NoError(t, err)
+				_, err = leases.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: lease.GetID()})
 				assert.NoError(t, err)
 			}
 		})
-		for range writers {
-			writing.Go(func() {
-				for range rounds {
-					lease, err := leases.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 600})
-					assert.NoError(t, err)
-					_, err = kv.Put(ctx, &pb.PutRequest{Key: []byte("a/count")})
-					assert.NoError(t, err)
-					_, err = kv.Put(ctx, &pb.PutRequest{Key: []byte("a/leased"), Lease: lease.GetID()})
-					assert.NoError(t, err)
-					_, err = leases.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: lease.GetID()})
-					assert.NoError(t, err)
-				}
-			})
-		}
-		writing.Wait()
-		stop()
-		changing.Wait()
+	}
+	writing.Wait()
+	stop()
+	changing.Wait()
 
-		res, err := k.root.Get(k.ctx, "a/count")
-		require.NoError(t, err)
-		require.EqualValues(t, writers*rounds, res.Kvs[0].Version)
-	})
+	res, err := k.root.Get(k.ctx, "a/count")
+	require.NoError(t, err)
+	require.EqualValues(t, writers*rounds, res.Kvs[0].Version)
 }

@@ -178,12 +178,11 @@ func (r *revoking) awaitWatches(n int) {
 	}, testPatience, 10*time.Millisecond)
 }
 
-func forBothTransports(t *testing.T, test func(t *testing.T, r *revoking)) {
+func forBothTokens(t *testing.T, test func(t *testing.T, r *revoking)) {
 	t.Parallel()
 	for name, change := range map[string]func(*config.Config){
-		"own transport, simple tokens": func(*config.Config) {},
-		"grpc-go, signed tokens": func(cfg *config.Config) {
-			cfg.GRPC.Transport = config.TransportGRPCGo
+		"simple tokens": func(*config.Config) {},
+		"signed tokens": func(cfg *config.Config) {
 			cfg.Auth.Token = "jwt,sign-method=HS256,priv-key=" + servertest.WriteFile(t, t.TempDir(), "key",
 				[]byte("key"))
 		},
@@ -198,7 +197,7 @@ func forBothTransports(t *testing.T, test func(t *testing.T, r *revoking)) {
 // TestRevokedCertificateLosesAccess: all streams of a revoked certificate end, and no others.
 func TestRevokedCertificateLosesAccess(t *testing.T) {
 	slowtest.Skip(t)
-	forBothTransports(t, func(t *testing.T, r *revoking) {
+	forBothTokens(t, func(t *testing.T, r *revoking) {
 		revoked, nameless := r.ca.Issue("alice", nil), r.ca.Issue("", nil)
 		conn := r.dial(revoked)
 		streams := r.openStreams(r.ctx, conn, "a/lock")
@@ -238,7 +237,7 @@ func TestRevokedCertificateLosesAccess(t *testing.T) {
 // changes end no stream.
 func TestDeletedUserLosesAccess(t *testing.T) {
 	slowtest.Skip(t)
-	forBothTransports(t, func(t *testing.T, r *revoking) {
+	forBothTokens(t, func(t *testing.T, r *revoking) {
 		nameless, token := r.ca.Issue("", nil), r.logIn("alice")
 		conn, withToken := r.dial(nameless), metadata.AppendToOutgoingContext(r.ctx, rpctypes.TokenFieldNameGRPC, token)
 		byToken := r.openStreams(withToken, conn, "a/first")

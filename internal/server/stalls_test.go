@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"net"
 	"net/http"
 	"net/url"
@@ -46,17 +45,13 @@ const (
 )
 
 // TestStalledReaders: a client that stops reading a large response does not disturb others for
-// long, whichever way it came in. A transport or a method that is new needs an entry in the tables.
+// long, whichever way it came in. A protocol or a method that is new needs an entry in the tables.
 func TestStalledReaders(t *testing.T) {
 	slowtest.Skip(t)
-	groups := map[string][]stallingWay{}
-	transports := map[string]bool{}
+	groups := map[bool][]stallingWay{}
 	for _, w := range stallingWays() {
-		groups[fmt.Sprint(w.transport, w.separate)] = append(groups[fmt.Sprint(w.transport, w.separate)], w)
-		transports[w.transport] = true
+		groups[w.separate] = append(groups[w.separate], w)
 	}
-	require.ElementsMatch(t, config.Transports(), slices.Collect(maps.Keys(transports)),
-		"each transport needs its ways")
 	methods := slices.Clone(shortResponses)
 	for _, c := range callsOfAllMethods() {
 		methods = append(methods, c.method[1:])
@@ -64,7 +59,7 @@ func TestStalledReaders(t *testing.T) {
 	var all sync.WaitGroup
 	defer all.Wait()
 	for _, ways := range groups {
-		m := openForStalls(t, ways[0].transport, ways[0].separate)
+		m := openForStalls(t, ways[0].separate)
 		for _, name := range m.frontend.rpc.Methods() {
 			require.Contains(t, methods, name[1:], "each method needs an entry")
 		}
@@ -85,10 +80,10 @@ func dial(ctx context.Context, address string) (net.Conn, error) {
 	return (&net.Dialer{}).DialContext(ctx, "tcp", address)
 }
 
-func openForStalls(t *testing.T, transport string, separate bool) *Member {
+func openForStalls(t *testing.T, separate bool) *Member {
 	cfg := quietConfig(t, config.EngineMemory)
 	any := []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}, {Scheme: "https", Host: "127.0.0.1:0"}} // on one port
-	cfg.ListenClientURLs, cfg.ClientTLS.AutoTLS, cfg.GRPC.Transport = any, true, transport
+	cfg.ListenClientURLs, cfg.ClientTLS.AutoTLS = any, true
 	if separate {
 		cfg.ListenClientHTTPURLs = any
 	}
@@ -151,10 +146,9 @@ func (w *stallingWay) try(ctx context.Context, m *Member) error {
 // stallingWay is a way in, and a client that requests a large response there and stops reading it.
 type stallingWay struct {
 	name string
-	// transport is that of the member. With separate, the member serves HTTP at URLs of its own.
-	transport string
-	separate  bool
-	stall     func(ctx context.Context, m *Member) (*stalledResponse, error)
+	// separate is true if the member serves HTTP at URLs of its own.
+	separate bool
+	stall    func(ctx context.Context, m *Member) (*stalledResponse, error)
 }
 
 // stalledResponse is a response that its client does not read.
@@ -168,34 +162,21 @@ type stalledResponse struct {
 }
 
 func stallingWays() []stallingWay {
-	own, other := config.TransportDolmen, config.TransportGRPCGo
 	return []stallingWay{
-		{"gRPC", own, false, stallGRPC(false, callRange)},
-		{"gRPC with TLS", own, false, stallGRPC(true, callRange)},
-		{"gRPC, all methods", own, false, stallGRPC(false, callsOfAllMethods()...)},
-		{"gRPC, the socket", own, false, stallSocket(false)},
-		{"gRPC with TLS, the socket", own, false, stallSocket(true)},
-		{"JSON over HTTP/1.1", own, false, stallJSON(false, false)},
-		{"JSON over HTTP/1.1 with TLS", own, false, stallJSON(true, false)},
-		{"JSON over HTTP/2", own, false, stallJSON(false, true)},
-		{"JSON over HTTP/2 with TLS", own, false, stallJSON(true, true)},
-		{"a websocket", own, false, stallWebsocket},
+		{"gRPC", false, stallGRPC(false, callRange)},
+		{"gRPC with TLS", false, stallGRPC(true, callRange)},
+		{"gRPC, all methods", false, stallGRPC(false, callsOfAllMethods()...)},
+		{"gRPC, the socket", false, stallSocket(false)},
+		{"gRPC with TLS, the socket", false, stallSocket(true)},
+		{"JSON over HTTP/1.1", false, stallJSON(false, false)},
+		{"JSON over HTTP/1.1 with TLS", false, stallJSON(true, false)},
+		{"JSON over HTTP/2", false, stallJSON(false, true)},
+		{"JSON over HTTP/2 with TLS", false, stallJSON(true, true)},
+		{"a websocket", false, stallWebsocket},
 
-		{"gRPC at its own URL", own, true, stallGRPC(true, callRange)},
-		{"JSON over HTTP/1.1 at its own URL", own, true, stallJSON(false, false)},
-		{"JSON over HTTP/2 at its own URL", own, true, stallJSON(true, true)},
-
-		{"grpc-go", other, false, stallGRPC(false, callRange)},
-		{"grpc-go, all methods", other, false, stallGRPC(false, callsOfAllMethods()...)},
-		{"grpc-go, the socket", other, false, stallSocket(false)},
-		{"grpc-go behind net/http", other, false, stallGRPC(true, callRange)},
-		{"grpc-go behind net/http, all methods", other, false, stallGRPC(true, callsOfAllMethods()...)},
-		{"grpc-go behind net/http, the socket", other, false, stallSocket(true)},
-		{"JSON to grpc-go over HTTP/1.1", other, false, stallJSON(false, false)},
-		{"JSON to grpc-go over HTTP/2", other, false, stallJSON(true, true)},
-
-		{"grpc-go with TLS at its own URL", other, true, stallGRPC(true, callRange)},
-		{"grpc-go with TLS at its own URL, the socket", other, true, stallSocket(true)},
+		{"gRPC at its own URL", true, stallGRPC(true, callRange)},
+		{"JSON over HTTP/1.1 at its own URL", true, stallJSON(false, false)},
+		{"JSON over HTTP/2 at its own URL", true, stallJSON(true, true)},
 	}
 }
 

@@ -23,39 +23,34 @@ func (r *revoking) expireTokens() { r.must(r.users.tokens.Maintain(time.Now().Ad
 func TestTokenStaysValidForItsStream(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()
-	for _, transport := range []string{config.TransportDolmen, config.TransportGRPCGo} {
-		t.Run(transport, func(t *testing.T) {
-			t.Parallel()
-			r := startRevoking(t, func(cfg *config.Config) { cfg.GRPC.Transport = transport })
-			alice, err := clientv3.New(clientv3.Config{
-				Endpoints: r.ClientURLs()[:1], TLS: r.ca.ClientConfig(r.ca.Issue("", nil)), Logger: zap.NewNop(),
-				Username: "alice", Password: "secret",
-			})
-			require.NoError(t, err)
-			defer alice.Close()
-			watch := func(key string) (clientv3.WatchChan, error) {
-				events := alice.Watch(r.ctx, key, clientv3.WithCreatedNotify())
-				created := <-events
-				return events, created.Err()
-			}
-			r.must(watch("a/first"))
-
-			r.expireTokens()
-			events, err := watch("a/second")
-			require.NoError(t, err)
-			r.must(r.root.Put(r.ctx, "a/second", "v"))
-			require.Len(t, (<-events).Events, 1)
-
-			r.must(r.root.RoleRevokePermission(r.ctx, "alice", "b/", clientv3.GetPrefixRangeEnd("b/")))
-			_, err = watch("b/k")
-			require.ErrorContains(t, err, rpctypes.ErrPermissionDenied.Error())
-			r.must(watch("a/third"))
-
-			r.must(r.root.UserChangePassword(r.ctx, "alice", "other"))
-			_, err = watch("a/fourth")
-			require.ErrorContains(t, err, rpctypes.ErrInvalidAuthToken.Error())
-		})
+	r := startRevoking(t, func(*config.Config) {})
+	alice, err := clientv3.New(clientv3.Config{
+		Endpoints: r.ClientURLs()[:1], TLS: r.ca.ClientConfig(r.ca.Issue("", nil)), Logger: zap.NewNop(),
+		Username: "alice", Password: "secret",
+	})
+	require.NoError(t, err)
+	defer alice.Close()
+	watch := func(key string) (clientv3.WatchChan, error) {
+		events := alice.Watch(r.ctx, key, clientv3.WithCreatedNotify())
+		created := <-events
+		return events, created.Err()
 	}
+	r.must(watch("a/first"))
+
+	r.expireTokens()
+	events, err := watch("a/second")
+	require.NoError(t, err)
+	r.must(r.root.Put(r.ctx, "a/second", "v"))
+	require.Len(t, (<-events).Events, 1)
+
+	r.must(r.root.RoleRevokePermission(r.ctx, "alice", "b/", clientv3.GetPrefixRangeEnd("b/")))
+	_, err = watch("b/k")
+	require.ErrorContains(t, err, rpctypes.ErrPermissionDenied.Error())
+	r.must(watch("a/third"))
+
+	r.must(r.root.UserChangePassword(r.ctx, "alice", "other"))
+	_, err = watch("a/fourth")
+	require.ErrorContains(t, err, rpctypes.ErrInvalidAuthToken.Error())
 }
 
 // TestExpiredTokenServesOnlyItsStream uses a stream of keep-alives, and a client that never logs in

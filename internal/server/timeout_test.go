@@ -7,7 +7,6 @@ import (
 	"errors"
 	"io"
 	"net/http"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -174,9 +173,6 @@ func TestDeadlineWithoutAQuorum(t *testing.T) {
 		r.Header = http.Header{"Content-Type": {"application/grpc"}, "Te": {"trailers"}, "Grpc-Timeout": {"500m"}}
 		begun := time.Now()
 		resp, err := h2.RoundTrip(r)
-		if err != nil && strings.Contains(err.Error(), "CANCEL; received from peer") {
-			return "4", time.Since(begun) // grpc-go may reset the stream before the handler says so
-		}
 		require.NoError(t, err)
 		_, err = io.Copy(io.Discard, resp.Body)
 		require.NoError(t, err)
@@ -187,46 +183,41 @@ func TestDeadlineWithoutAQuorum(t *testing.T) {
 		}
 		return status, time.Since(begun)
 	}
-	for _, transport := range []string{config.TransportDolmen, config.TransportGRPCGo} {
-		t.Run(transport, func(t *testing.T) {
-			f := newFleetWith(t, config.EngineMemory, 3, func(c *config.Config) {
-				c.GRPC.Transport = transport
-				c.ElectionTimeout = time.Second // the leader is known for longer than requests last
+	f := newFleetWith(t, config.EngineMemory, 3, func(c *config.Config) {
+		c.ElectionTimeout = time.Second // the leader is known for longer than requests last
+	})
+	f.put(0, "k", "v")
+	lead := f.leader()
+	left := (lead + 1) % 3
+	m := f.members[left]
+	url := m.ClientURLs()[0]
+	f.crash((lead + 2) % 3)
+	f.crash(lead)
+	for _, known := range []bool{true, false} {
+		if !known {
+			require.Eventually(t, func() bool { return !m.requests.role.HasLeader() }, fleetPatience,
+				time.Millisecond)
+		}
+		var asking sync.WaitGroup
+		for _, tc := range []struct {
+			method  string
+			request proto.Message
+			// statuses are DeadlineExceeded, and for a write that a leader may have
+			// Unavailable.
+			statuses []string
+		}{
+			{pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("k")}, []string{"4"}},
+			// by the handler
+			{pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("k"), KeysOnly: true}, []string{"4"}},
+			{pb.KV_Put_FullMethodName, &pb.PutRequest{Key: []byte("k")}, []string{"4", "14"}},
+		} {
+			asking.Go(func() {
+				status, took := ask(url, tc.method, tc.request)
+				assert.Contains(t, tc.statuses, status, "%s, leader known: %v", tc.method, known)
+				assert.GreaterOrEqual(t, took, timeout-time.Millisecond)
+				assert.Less(t, took, 4*timeout, "%s, leader known: %v", tc.method, known)
 			})
-			f.put(0, "k", "v")
-			lead := f.leader()
-			left := (lead + 1) % 3
-			m := f.members[left]
-			url := m.ClientURLs()[0]
-			f.crash((lead + 2) % 3)
-			f.crash(lead)
-			for _, known := range []bool{true, false} {
-				if !known {
-					require.Eventually(t, func() bool { return !m.requests.role.HasLeader() }, fleetPatience,
-						time.Millisecond)
-				}
-				var asking sync.WaitGroup
-				for _, tc := range []struct {
-					method  string
-					request proto.Message
-					// statuses are DeadlineExceeded, and for a write that a leader may have
-					// Unavailable.
-					statuses []string
-				}{
-					{pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("k")}, []string{"4"}},
-					// by the handler
-					{pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("k"), KeysOnly: true}, []string{"4"}},
-					{pb.KV_Put_FullMethodName, &pb.PutRequest{Key: []byte("k")}, []string{"4", "14"}},
-				} {
-					asking.Go(func() {
-						status, took := ask(url, tc.method, tc.request)
-						assert.Contains(t, tc.statuses, status, "%s, leader known: %v", tc.method, known)
-						assert.GreaterOrEqual(t, took, timeout-time.Millisecond)
-						assert.Less(t, took, 4*timeout, "%s, leader known: %v", tc.method, known)
-					})
-				}
-				asking.Wait()
-			}
-		})
+		}
+		asking.Wait()
 	}
 }

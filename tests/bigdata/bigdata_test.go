@@ -26,8 +26,7 @@ var (
 	count    = flag.Int("keys", 0, "how many keys of a KiB; 0 is 50,000, or 10,000 with -short")
 	limitMiB = flag.Int64("limit", 0,
 		"memory of the member in MiB; 0 is 4 GiB for ten million keys, and 512 MiB at least")
-	engine    = flag.String("engine", "", "engine of the member; empty is each of pebble and memory")
-	transport = flag.String("transport", "", "transport of the member; empty is each")
+	engine = flag.String("engine", "", "engine of the member; empty is each of pebble and memory")
 )
 
 const (
@@ -52,21 +51,16 @@ type memberTest struct {
 }
 
 func TestBigData(t *testing.T) {
-	engines, transports := []string{"pebble", "memory"}, []string{"grpc-go", "dolmen"}
+	engines := []string{"pebble", "memory"}
 	if *engine != "" {
 		engines = []string{*engine}
 	}
-	if *transport != "" {
-		transports = []string{*transport}
-	}
 	for _, e := range engines {
-		for _, tr := range transports {
-			t.Run(e+"/"+tr, func(t *testing.T) { run(t, e, tr) })
-		}
+		t.Run(e, func(t *testing.T) { run(t, e) })
 	}
 }
 
-func run(t *testing.T, engine, transport string) {
+func run(t *testing.T, engine string) {
 	w := &memberTest{t: t, keys: *count, limit: *limitMiB << 20}
 	if w.keys == 0 {
 		if w.keys = 50_000; testing.Short() {
@@ -87,7 +81,7 @@ func run(t *testing.T, engine, transport string) {
 	w.server = harness.Start(t, harness.Dolmen, harness.Options{
 		Engine: engine, Timeout: w.phaseTimeout(), Env: []string{fmt.Sprintf("GOMEMLIMIT=%d", goLimit)},
 		Args: []string{
-			"--grpc-transport=" + transport, "--quota-backend-bytes=-1", fmt.Sprintf("--max-txn-ops=%d", 2*perTxn),
+			"--quota-backend-bytes=-1", fmt.Sprintf("--max-txn-ops=%d", 2*perTxn),
 			fmt.Sprintf("--memory-budget=%d", w.limit/2), "--warning-unary-request-duration=10s",
 			"--heartbeat-interval=100", "--election-timeout=1000",
 		}, // a disk that is busy for 50 ms does not stall

@@ -3,6 +3,6 @@
 // three quarters of its limit as GOMEMLIMIT and half of it as --memory-budget. The test reads its
 // anonymous memory every second, which must stay below the limit.
 //
-// "make test-bigdata" is the long run; KEYS, LIMIT, ENGINE and TRANSPORT change it. As one of the
+// "make test-bigdata" is the long run; KEYS, LIMIT and ENGINE change it. As one of the
 // tests it is short.
 package bigdata

@@ -21,7 +21,6 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protodesc"
-	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/descriptorpb"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
@@ -74,9 +73,6 @@ func TestSmoke(t *testing.T) {
 		"TLS":       {TLS: secure.Authority.ClientConfig(nil), Args: secure.Args},
 	} {
 		o.Args = append(o.Args, "--bcrypt-cost=4")
-		if harness.SubjectKind() == harness.Dolmen {
-			o.Args = append(o.Args, "--grpc-transport=dolmen")
-		}
 		for _, client := range []string{"grpc-js", "python"} {
 			t.Run(name+"/"+client, func(t *testing.T) {
 				command := programs.command(client, harness.Start(t, harness.SubjectKind(), o).Endpoint())

@@ -52,7 +52,7 @@ func TestHTTP2(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			// Without a limit of streams the case that exceeds it would have nothing to try.
-			o.Args = append(o.Args, "--grpc-transport=dolmen", "--max-concurrent-streams=100")
+			o.Args = append(o.Args, "--max-concurrent-streams=100")
 			host, port, err := net.SplitHostPort(harness.Start(t, harness.Dolmen, o).Endpoint())
 			require.NoError(t, err)
 			c := config.Config{

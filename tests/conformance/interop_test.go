@@ -66,37 +66,34 @@ var interopCases = map[string]interopCase{
 	"custom_metadata":             interop.DoCustomMetadata,
 }
 
-// TestInterop: gRPC's interoperability cases pass on our transport, as they do on grpc-go behind
-// the same checks.
+// TestInterop: gRPC's interoperability cases pass on our transport.
 func TestInterop(t *testing.T) {
 	secure := harness.NewTLSFiles(t)
-	for _, transport := range []string{"dolmen", "grpc-go"} {
-		for name, authority := range map[string]*harness.TLSFiles{"cleartext": nil, "TLS": secure} {
-			t.Run(transport+"/"+name, func(t *testing.T) {
-				cc := serveInterop(t, transport == "grpc-go", authority)
-				client := testpb.NewTestServiceClient(cc)
-				for name, run := range interopCases {
-					t.Run(name, func(t *testing.T) { try(t, func(ctx context.Context) { run(ctx, client) }) })
-					t.Run(name+" compressed", func(t *testing.T) {
-						try(t, func(ctx context.Context) { run(ctx, client, grpc.UseCompressor(gzip.Name)) })
-					})
-				}
-				t.Run("unimplemented_method", func(t *testing.T) {
-					try(t, func(ctx context.Context) { interop.DoUnimplementedMethod(ctx, cc) })
+	for name, authority := range map[string]*harness.TLSFiles{"cleartext": nil, "TLS": secure} {
+		t.Run(name, func(t *testing.T) {
+			cc := serveInterop(t, authority)
+			client := testpb.NewTestServiceClient(cc)
+			for name, run := range interopCases {
+				t.Run(name, func(t *testing.T) { try(t, func(ctx context.Context) { run(ctx, client) }) })
+				t.Run(name+" compressed", func(t *testing.T) {
+					try(t, func(ctx context.Context) { run(ctx, client, grpc.UseCompressor(gzip.Name)) })
 				})
-				t.Run("unimplemented_service", func(t *testing.T) {
-					try(t, func(ctx context.Context) {
-						interop.DoUnimplementedService(ctx, testpb.NewUnimplementedServiceClient(cc))
-					})
+			}
+			t.Run("unimplemented_method", func(t *testing.T) {
+				try(t, func(ctx context.Context) { interop.DoUnimplementedMethod(ctx, cc) })
+			})
+			t.Run("unimplemented_service", func(t *testing.T) {
+				try(t, func(ctx context.Context) {
+					interop.DoUnimplementedService(ctx, testpb.NewUnimplementedServiceClient(cc))
 				})
 			})
-		}
+		})
 	}
 }
 
 // TestFindings: a case that fails fails its test, and nothing else.
 func TestFindings(t *testing.T) {
-	cc := serveInterop(t, false, nil)
+	cc := serveInterop(t, nil)
 	require.NoError(t, cc.Close())
 	require.Contains(t, check(t.Context(), func(ctx context.Context) {
 		interop.DoEmptyUnaryCall(ctx, testpb.NewTestServiceClient(cc))
@@ -152,11 +149,10 @@ func (p patient) StreamingInputCall(
 
 // serveInterop serves the cases' service as our program serves its own, and returns a connection to
 // it.
-func serveInterop(t *testing.T, grpcGo bool, secure *harness.TLSFiles) *grpc.ClientConn {
+func serveInterop(t *testing.T, secure *harness.TLSFiles) *grpc.ClientConn {
 	server, err := rpc.New(rpc.Config{
 		Live:            live.New(live.Settings{MaxRequestBytes: 4 << 20, SlowRequest: time.Minute}),
 		ElectionTimeout: time.Second,
-		GRPCGo:          grpcGo,
 		Logger:          zap.NewNop(), Registry: prometheus.NewRegistry(), Membership: alone{},
 	})
 	require.NoError(t, err)

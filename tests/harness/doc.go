@@ -24,8 +24,6 @@
 //	                     etcd against etcd, which shows that a test is deterministic.
 //	DOLMEN_TEST_ENGINE   engine of ours: "pebble" (default), "memory" or "rocksdb".
 //	DOLMEN_TEST_TAGS     "rocksdb" adds that engine to the tests that run on each engine.
-//	DOLMEN_TEST_TRANSPORT
-//	                     "grpc-go" has our processes use that instead of our own transport.
 //	DOLMEN_BINARY, ETCD_BINARY, ETCD35_BINARY, ETCD36_BINARY, ETCD365_BINARY, ETCDCTL_BINARY,
 //	ETCDUTL_BINARY, ETCDUTL35_BINARY
 //	                     a ready binary instead of one built from source.

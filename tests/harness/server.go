@@ -277,9 +277,6 @@ func (s *Server) args() []string {
 		if engine != "" {
 			args = append(args, "--storage-engine="+engine)
 		}
-		if transport := os.Getenv("DOLMEN_TEST_TRANSPORT"); transport != "" {
-			args = append(args, "--grpc-transport="+transport)
-		}
 	}
 	return append(args, s.opts.Args...)
 }

@@ -74,56 +74,54 @@ func (l *writeLog) addWrite(t *testing.T, user, method string, header *pb.Respon
 	l.all = append(l.all, acknowledged{method, user, header.GetRevision(), about})
 }
 
-// TestAuditLogIsComplete has clients write in every way, over both transports and both policies.
+// TestAuditLogIsComplete has clients write in every way, under both policies.
 // Each write that was acknowledged has a line with its revision as soon as it is (block) or when
 // the member has stopped (drop), and no line tells a secret.
 func TestAuditLogIsComplete(t *testing.T) {
-	for _, transport := range []string{"dolmen", "grpc-go"} {
-		for _, policy := range []string{"block", "drop"} {
-			t.Run(transport+"/"+policy, func(t *testing.T) {
-				path := filepath.Join(t.TempDir(), "audit.log")
-				secure := harness.NewTLSFiles(t)
-				server := harness.Start(t, harness.Dolmen, harness.Options{
-					NoFsync: true, TLS: secure.Authority.ClientConfig(secure.Authority.Issue("machine", nil)),
-					Args: append(secure.ArgsWithClients(), "--grpc-transport="+transport, "--audit-log="+path,
-						"--audit-policy="+policy,
-						"--audit-level=write", "--audit-rules=read/=all,quiet/=none", "--bcrypt-cost=4"),
-				})
-				connect := func(user string) *clientv3.Client {
-					c, err := clientv3.New(clientv3.Config{
-						Context:   testContext(t),
-						Endpoints: []string{server.URL()},
-						Username:  user,
-						Password:  password(user),
-						TLS: secure.Authority.ClientConfig(secure.Authority.Issue("machine",
-							nil)),
-						Logger: zap.NewNop(),
-					})
-					must(t, err)
-					t.Cleanup(func() { c.Close() })
-					return c
-				}
-				var seen writeLog
-				admin := connect("")
-				writeUsers(t, &seen, admin)
-				var writers sync.WaitGroup
-				for n := range auditClients {
-					user := fmt.Sprintf("user-%d", n)
-					writers.Go(func() { writeAll(t, &seen, connect(user), user) })
-				}
-				writers.Wait()
-				root := connect("root")
-				writeOthers(t, &seen, root)
-				writeJSON(t, &seen, server.URL(), secure.Authority.ClientConfig(secure.Authority.Issue("", nil)))
-				readSome(t, &seen, root)
-				if policy == "block" {
-					server.Kill()
-				} else {
-					server.Stop()
-				}
-				checkAudit(t, path, seen.all)
+	for _, policy := range []string{"block", "drop"} {
+		t.Run(policy, func(t *testing.T) {
+			path := filepath.Join(t.TempDir(), "audit.log")
+			secure := harness.NewTLSFiles(t)
+			server := harness.Start(t, harness.Dolmen, harness.Options{
+				NoFsync: true, TLS: secure.Authority.ClientConfig(secure.Authority.Issue("machine", nil)),
+				Args: append(secure.ArgsWithClients(), "--audit-log="+path,
+					"--audit-policy="+policy,
+					"--audit-level=write", "--audit-rules=read/=all,quiet/=none", "--bcrypt-cost=4"),
 			})
-		}
+			connect := func(user string) *clientv3.Client {
+				c, err := clientv3.New(clientv3.Config{
+					Context:   testContext(t),
+					Endpoints: []string{server.URL()},
+					Username:  user,
+					Password:  password(user),
+					TLS: secure.Authority.ClientConfig(secure.Authority.Issue("machine",
+						nil)),
+					Logger: zap.NewNop(),
+				})
+				must(t, err)
+				t.Cleanup(func() { c.Close() })
+				return c
+			}
+			var seen writeLog
+			admin := connect("")
+			writeUsers(t, &seen, admin)
+			var writers sync.WaitGroup
+			for n := range auditClients {
+				user := fmt.Sprintf("user-%d", n)
+				writers.Go(func() { writeAll(t, &seen, connect(user), user) })
+			}
+			writers.Wait()
+			root := connect("root")
+			writeOthers(t, &seen, root)
+			writeJSON(t, &seen, server.URL(), secure.Authority.ClientConfig(secure.Authority.Issue("", nil)))
+			readSome(t, &seen, root)
+			if policy == "block" {
+				server.Kill()
+			} else {
+				server.Stop()
+			}
+			checkAudit(t, path, seen.all)
+		})
 	}
 }
 

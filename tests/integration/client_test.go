@@ -59,9 +59,6 @@ func start(t *testing.T) string {
 	if engine != "" {
 		cfg.StorageEngine = engine
 	}
-	if transport := os.Getenv("DOLMEN_TEST_TRANSPORT"); transport != "" {
-		cfg.Flags = append(cfg.Flags, "--grpc-transport="+transport)
-	}
 	m, err := embed.Start(t.Context(), cfg)
 	must(t, err)
 	t.Cleanup(func() {

@@ -46,29 +46,22 @@ func TestScarceMemory(t *testing.T) {
 	dir := member.DataDir
 	member.Stop()
 
-	for _, transport := range []string{"dolmen", "grpc-go"} {
-		t.Run(transport, func(t *testing.T) {
-			member := harness.Start(t, harness.Dolmen, harness.Options{Engine: "pebble", DataDir: dir, NoFsync: true,
-				Env:  []string{fmt.Sprintf("GOMEMLIMIT=%d", limit)},
-				Args: []string{"--memory-budget=64M", "--grpc-transport=" + transport}})
-			defer member.Stop()
-			kv := pb.NewKVClient(member.Dial())
-			_, err := kv.Range(t.Context(), all, grpc.MaxCallRecvMsgSize(1<<30))
-			overJSON := readAsJSON(t, member, values)
-			// A tenth of the memory of a process is left to what is not Go's.
-			require.Less(t, peakMemory(t, member.Pid()), int64(limit+limit/10))
-			require.Contains(t, overJSON, "ask for pages (--limit)")
-			if transport == "dolmen" {
-				require.NoError(t, err, "it makes no copy")
-			} else {
-				require.ErrorContains(t, err, "ask for pages (--limit)")
-			}
-			page := &pb.RangeRequest{Key: all.GetKey(), RangeEnd: all.GetRangeEnd(), Limit: 10}
-			res, err := kv.Range(t.Context(), page, grpc.MaxCallRecvMsgSize(1<<30))
-			require.NoError(t, err)
-			require.Len(t, res.GetKvs(), 10)
-		})
-	}
+	member = harness.Start(t, harness.Dolmen, harness.Options{Engine: "pebble", DataDir: dir, NoFsync: true,
+		Env:  []string{fmt.Sprintf("GOMEMLIMIT=%d", limit)},
+		Args: []string{"--memory-budget=64M"}})
+	defer member.Stop()
+	kv = pb.NewKVClient(member.Dial())
+	_, err = kv.Range(t.Context(), all, grpc.MaxCallRecvMsgSize(1<<30))
+	overJSON := readAsJSON(t, member, values)
+	// A tenth of the memory of a process is left to what is not Go's.
+	require.Less(t, peakMemory(t, member.Pid()), int64(limit+limit/10))
+	require.Contains(t, overJSON, "ask for pages (--limit)")
+	require.NoError(t, err, "it makes no copy")
+
+	page := &pb.RangeRequest{Key: all.GetKey(), RangeEnd: all.GetRangeEnd(), Limit: 10}
+	res, err = kv.Range(t.Context(), page, grpc.MaxCallRecvMsgSize(1<<30))
+	require.NoError(t, err)
+	require.Len(t, res.GetKvs(), 10)
 }
 
 // TestCachesFollowGOMEMLIMIT: a member with a small GOMEMLIMIT does not keep all values that

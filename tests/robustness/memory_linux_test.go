@@ -45,12 +45,10 @@ func TestMemoryLimit(t *testing.T) {
 			writeBesideSlowReplica(t, writers)
 		})
 	}
-	for _, transport := range []string{"dolmen", "grpc-go"} {
-		t.Run("large puts/"+transport, func(t *testing.T) {
-			t.Parallel()
-			putInBursts(t, transport)
-		})
-	}
+	t.Run("large puts", func(t *testing.T) {
+		t.Parallel()
+		putInBursts(t)
+	})
 }
 
 // writeBesideSlowReplica overwrites 30 MB of data at 7 MB a second, while a read replica has a line
@@ -108,10 +106,10 @@ func writeBesideSlowReplica(t *testing.T, writers int) {
 
 // putInBursts sends 150 and 1,500 puts of 1 MB at once, in each way in turn, until memoryTime has
 // passed and each way has had its turn.
-func putInBursts(t *testing.T, transport string) {
+func putInBursts(t *testing.T) {
 	launcher := limitMemory(t, memoryLimit)
 	member := harness.StartCluster(t, harness.Dolmen, 1, harness.ClusterOptions{
-		Options:  harness.Options{NoFsync: true, Args: []string{"--grpc-transport=" + transport}},
+		Options:  harness.Options{NoFsync: true},
 		Launcher: func(int) []string { return launcher },
 	}).Members[0]
 	defer requireSurvival(t, member)

@@ -42,7 +42,6 @@ test-rest: known-go ## the slow tests, and the short ones of processes, with etc
 	@mkdir -p $(OUT)
 	@echo the tests that call slowtest.Skip
 	@$(GO) test -vet=off -p 3 -timeout 15m $(call coverage,slow) -run '$(SLOW_TESTS)' $(call calling,Skip)
-	DOLMEN_TEST_TRANSPORT=grpc-go $(GO) test -vet=off -count=1 ./internal/rpc
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
 		$(GO_CGO) test -vet=off -tags $$tags -timeout 15m $(call coverage,rocksdb,./internal/engine/rocksdb) $(ROCKSDB_PACKAGES); }
 	$(GO_CGO) test -race -vet=off -p 3 -timeout 15m $(SHARED_PACKAGES)

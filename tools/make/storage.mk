@@ -39,11 +39,10 @@ REPAIR_SEEDS ?= 50
 COPIES  ?= 100
 
 # How many keys of a KiB `make test-bigdata` loads, the memory that the member may take in MiB (0 is 4 GiB for ten million keys), and the
-# engine and transport; empty is each.
+# engine; empty is each.
 KEYS    ?= 10000000
 LIMIT   ?= 0
 ENGINE  ?= pebble
-TRANSPORT ?= dolmen
 
 .PHONY: test-long test-sweeps test-race test-asan test-fuzz test-sim test-crash test-repair test-metamorphic test-copies test-bigdata
 
@@ -56,9 +55,8 @@ test-long: ## other engines, moves from etcd and back, killed and stalled member
 	cd tests && $(GO_ALL_ENGINES) test -timeout 25m ./interchange ./migrate ./robustness ./bigdata
 	cd tests && $(GO_ALL_ENGINES) test -timeout 15m $(RECOVERY_TESTS)
 	@set -e; for engine in $(filter-out pebble,$(ENGINES)) $$(.ci/rocksdb); do \
-		echo "a part of the integration and comparing tests, our engine is $$engine; the first on grpc-go"; cd tests; \
-		DOLMEN_TEST_TRANSPORT=grpc-go DOLMEN_TEST_ENGINE=$$engine \
-			$(GO) test -short -timeout 15m ./integration -run $(INTEGRATION_PART); \
+		echo "a part of the integration and comparing tests, our engine is $$engine"; cd tests; \
+		DOLMEN_TEST_ENGINE=$$engine $(GO) test -short -timeout 15m ./integration -run $(INTEGRATION_PART); \
 		DOLMEN_TEST_ENGINE=$$engine $(GO) test -short -timeout 15m ./compat -run $(COMPAT_PART) -args -seeds 1 -steps 300; \
 		cd ..; done
 
@@ -110,6 +108,6 @@ test-copies: ## COPIES copies of the data directory of a member under load, each
 	cd tests && $(GO) test -count=1 -v -timeout 60m ./integration -run '^TestCopyInSteadyState$$' -args -steady 4m
 
 #suite test-bigdata computes KEYS=500000
-test-bigdata: ## KEYS keys of a KiB in a member that may take LIMIT MiB, on ENGINE and TRANSPORT; needs disk for three times the data
+test-bigdata: ## KEYS keys of a KiB in a member that may take LIMIT MiB, on ENGINE; needs disk for three times the data
 	cd tests && $(GO_ALL_ENGINES) test -count=1 -v -timeout 0 ./bigdata -args -keys $(KEYS) -limit $(LIMIT) \
-		-engine "$(ENGINE)" -transport "$(TRANSPORT)"
+		-engine "$(ENGINE)"

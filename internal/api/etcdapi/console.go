@@ -35,10 +35,9 @@ func ConsoleMetadata(address, certificate string, issued certs.IssueTime) map[st
 	}
 }
 
-// isConsoleOrForwarded reports whether a request comes from ConsoleAddr. It compares the address as
-// text: grpc-go wraps addresses, so a type assertion would not recognize it.
+// isConsoleOrForwarded reports whether a request comes from ConsoleAddr.
 func isConsoleOrForwarded(p *peer.Peer) bool {
-	return p.Addr != nil && p.Addr.Network() == ConsoleAddr.Network() && p.Addr.String() == ConsoleAddr.String()
+	return p.Addr == ConsoleAddr
 }
 
 // certificateName returns the common name of the verified certificate of a request's client, and

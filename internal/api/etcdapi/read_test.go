@@ -25,14 +25,14 @@ func (standing) HasLeader() bool { return true }
 
 func (standing) ServesAll() bool { return true }
 
-// connected returns a connection to the fixture's services on Dolmen's own transport.
+// connected returns a connection to the fixture's services through the transport.
 func (f *fixture) connected() (grpc.ClientConnInterface, *member) {
 	f.t.Helper()
 	conn, member, _ := f.dial()
 	return conn, member
 }
 
-// nonBlockingClient returns a client of the fixture's services on Dolmen's own transport.
+// nonBlockingClient returns a client of the fixture's services through the transport.
 func (f *fixture) nonBlockingClient() (pb.KVClient, *member, *prometheus.Registry) {
 	f.t.Helper()
 	conn, member, registry := f.dial()
@@ -41,7 +41,7 @@ func (f *fixture) nonBlockingClient() (pb.KVClient, *member, *prometheus.Registr
 
 func (f *fixture) dial() (grpc.ClientConnInterface, *member, *prometheus.Registry) {
 	f.t.Helper()
-	server, member, registry := f.newServer(false)
+	server, member, registry := f.newServer()
 	conn, err := server.DialLoopback()
 	require.NoError(f.t, err)
 	f.t.Cleanup(func() {
@@ -51,15 +51,14 @@ func (f *fixture) dial() (grpc.ClientConnInterface, *member, *prometheus.Registr
 	return conn, member, registry
 }
 
-// newServer returns a server of the fixture's services on either transport.
-func (f *fixture) newServer(grpcGo bool) (*rpc.Server, *member, *prometheus.Registry) {
+// newServer returns a server of the fixture's services.
+func (f *fixture) newServer() (*rpc.Server, *member, *prometheus.Registry) {
 	f.t.Helper()
 	registry := prometheus.NewRegistry()
 	unary, stream := f.services.Interceptors()
 	server, err := rpc.New(rpc.Config{
 		Live:            live.New(live.Settings{MaxRequestBytes: 1 << 20, SlowRequest: time.Hour}),
 		ElectionTimeout: time.Hour,
-		GRPCGo:          grpcGo,
 		Logger:          zap.NewNop(), Registry: registry, Membership: standing{}, Unary: unary, Stream: stream,
 	})
 	require.NoError(f.t, err)

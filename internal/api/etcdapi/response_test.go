@@ -71,10 +71,10 @@ func (c *pausedConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// served serves the fixture on one of the transports, and returns a function that connects to it.
-func (f *fixture) served(grpcGo bool) (dial func() *reader) {
+// served serves the fixture, and returns a function that connects to it.
+func (f *fixture) served() (dial func() *reader) {
 	f.t.Helper()
-	server, _, _ := f.newServer(grpcGo)
+	server, _, _ := f.newServer()
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(f.t, err)
 	served := make(chan error, 1)
@@ -102,12 +102,6 @@ func (f *fixture) served(grpcGo bool) (dial func() *reader) {
 			_ = r.Close()
 		})
 		return r
-	}
-}
-
-func forEachTransport(t *testing.T, body func(t *testing.T, grpcGo bool)) {
-	for name, grpcGo := range map[string]bool{"grpc-go": true, "dolmen": false} {
-		t.Run(name, func(t *testing.T) { body(t, grpcGo) })
 	}
 }
 
@@ -141,12 +135,12 @@ func TestResponseLimitAboveGRPCs(t *testing.T) {
 	require.ErrorContains(t, reserved.Reserve(0, 2<<30), "trying to send message larger than max")
 }
 
-// awaitUsed waits until used accepts the memory in use, while the transports finish their work.
+// awaitUsed waits until used accepts the memory in use, while the transport finishes its work.
 func awaitUsed(t *testing.T, b *request.Budget, used func(int64) bool) {
 	t.Helper()
 	for !used(b.Used()) {
 		require.NoError(t, t.Context().Err())
-		runtime.GC() // grpc-go leaves it to the collector to find what was queued for a dead connection
+		runtime.Gosched()
 	}
 }
 
@@ -224,223 +218,213 @@ func TestWaitingRequests(t *testing.T) {
 // TestResponsesInProgress: responses to clients that do not read keep their memory reserved, and
 // further requests wait when the budget is exhausted.
 func TestResponsesInProgress(t *testing.T) {
-	forEachTransport(t, func(t *testing.T, grpcGo bool) {
-		f := newFixture(t)
-		const answer = 64 * 32 << 10 // and a little
-		b := f.putLargeValues(64, 32<<10, 3*answer+answer/2)
-		dial := f.served(grpcGo)
-		idle := make([]*reader, 3)
-		var asked sync.WaitGroup
-		for i := range idle {
-			r := dial()
-			_, err := r.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k")})
-			require.NoError(t, err)
-			r.pause()
-			idle[i] = r
-			asked.Go(func() { _, _ = r.kv.Range(f.ctx, everything) })
-		}
-		awaitUsed(t, b, func(n int64) bool { return n >= 3*answer })
-		require.Less(t, b.Used(), int64(3*answer+answer/4))
-
-		busy := dial()
-		requests := map[string]func(ctx context.Context) error{
-			"range": func(ctx context.Context) error { return errorOf(busy.kv.Range(ctx, everything)) },
-			"transaction": func(ctx context.Context) error {
-				return errorOf(busy.kv.Txn(ctx, parse(t, &pb.TxnRequest{}, expand(`success:R("k" range_end:"l")`))))
-			},
-			"transaction that writes": func(ctx context.Context) error {
-				return errorOf(busy.kv.Txn(ctx,
-					parse(t, &pb.TxnRequest{}, expand(`success:P("x" "1") success:R("k" range_end:"l")`))))
-			},
-			"delete": func(ctx context.Context) error {
-				return errorOf(busy.kv.DeleteRange(ctx,
-					&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}))
-			},
-		}
-		for name, ask := range requests {
-			requireWaits(f.ctx, t, b, name, ask)
-		}
-		require.Less(t, b.Used(), int64(3*answer+answer/4), "a canceled request is counted")
-		count, err := busy.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true})
+	f := newFixture(t)
+	const answer = 64 * 32 << 10 // and a little
+	b := f.putLargeValues(64, 32<<10, 3*answer+answer/2)
+	dial := f.served()
+	idle := make([]*reader, 3)
+	var asked sync.WaitGroup
+	for i := range idle {
+		r := dial()
+		_, err := r.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k")})
 		require.NoError(t, err)
-		require.EqualValues(t, 64, count.GetCount(), "a canceled request changed something")
-		_, err = busy.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k0001")})
-		require.NoError(t, err, "what fits is answered")
+		r.pause()
+		idle[i] = r
+		asked.Go(func() { _, _ = r.kv.Range(f.ctx, everything) })
+	}
+	awaitUsed(t, b, func(n int64) bool { return n >= 3*answer })
+	require.Less(t, b.Used(), int64(3*answer+answer/4))
 
-		require.NoError(t, idle[0].conn.Close(), "a client that goes gives back what it held")
-		awaitUsed(t, b, func(n int64) bool { return n < 3*answer })
-		res, err := busy.kv.Range(f.ctx, everything)
-		require.NoError(t, err)
-		require.Len(t, res.GetKvs(), 64)
-		for _, r := range idle {
-			r.resume()
-		}
-		asked.Wait()
-		awaitUsed(t, b, isZero)
-	})
+	busy := dial()
+	requests := map[string]func(ctx context.Context) error{
+		"range": func(ctx context.Context) error { return errorOf(busy.kv.Range(ctx, everything)) },
+		"transaction": func(ctx context.Context) error {
+			return errorOf(busy.kv.Txn(ctx, parse(t, &pb.TxnRequest{}, expand(`success:R("k" range_end:"l")`))))
+		},
+		"transaction that writes": func(ctx context.Context) error {
+			return errorOf(busy.kv.Txn(ctx,
+				parse(t, &pb.TxnRequest{}, expand(`success:P("x" "1") success:R("k" range_end:"l")`))))
+		},
+		"delete": func(ctx context.Context) error {
+			return errorOf(busy.kv.DeleteRange(ctx,
+				&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}))
+		},
+	}
+	for name, ask := range requests {
+		requireWaits(f.ctx, t, b, name, ask)
+	}
+	require.Less(t, b.Used(), int64(3*answer+answer/4), "a canceled request is counted")
+	count, err := busy.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true})
+	require.NoError(t, err)
+	require.EqualValues(t, 64, count.GetCount(), "a canceled request changed something")
+	_, err = busy.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k0001")})
+	require.NoError(t, err, "what fits is answered")
+
+	require.NoError(t, idle[0].conn.Close(), "a client that goes gives back what it held")
+	awaitUsed(t, b, func(n int64) bool { return n < 3*answer })
+	res, err := busy.kv.Range(f.ctx, everything)
+	require.NoError(t, err)
+	require.Len(t, res.GetKvs(), 64)
+	for _, r := range idle {
+		r.resume()
+	}
+	asked.Wait()
+	awaitUsed(t, b, isZero)
 }
 
 // TestLoneResponseFits: a response larger than the budget is sent if no other one is in flight.
 func TestLoneResponseFits(t *testing.T) {
-	forEachTransport(t, func(t *testing.T, grpcGo bool) {
-		f := newFixture(t)
-		b := f.putLargeValues(10, 10<<10, 50<<10)
-		r := f.served(grpcGo)()
-		for _, o := range []*pb.RangeRequest{
-			everything, {Key: []byte{0}, RangeEnd: []byte{0}, SortTarget: pb.RangeRequest_VALUE, Limit: 1},
-		} {
-			res, err := r.kv.Range(f.ctx, o)
-			require.NoError(t, err)
-			require.NotEmpty(t, res.GetKvs())
-			awaitUsed(t, b, isZero)
-		}
-		del, err := r.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, PrevKv: true})
+	f := newFixture(t)
+	b := f.putLargeValues(10, 10<<10, 50<<10)
+	r := f.served()()
+	for _, o := range []*pb.RangeRequest{
+		everything, {Key: []byte{0}, RangeEnd: []byte{0}, SortTarget: pb.RangeRequest_VALUE, Limit: 1},
+	} {
+		res, err := r.kv.Range(f.ctx, o)
 		require.NoError(t, err)
-		require.Len(t, del.GetPrevKvs(), 10)
+		require.NotEmpty(t, res.GetKvs())
 		awaitUsed(t, b, isZero)
-	})
+	}
+	del, err := r.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, PrevKv: true})
+	require.NoError(t, err)
+	require.Len(t, del.GetPrevKvs(), 10)
+	awaitUsed(t, b, isZero)
 }
 
 // TestResponseTooLong: a request whose response would be too long is refused before it is executed.
 func TestResponseTooLong(t *testing.T) {
-	forEachTransport(t, func(t *testing.T, grpcGo bool) {
-		f := newFixture(t)
-		b := f.putLargeValues(10, 10<<10, 1<<30)
-		f.limitResponse(50 << 10)
-		r := f.served(grpcGo)()
-		_, err := f.lease.LeaseGrant(f.ctx, &pb.LeaseGrantRequest{ID: 7, TTL: 60})
+	f := newFixture(t)
+	b := f.putLargeValues(10, 10<<10, 1<<30)
+	f.limitResponse(50 << 10)
+	r := f.served()()
+	_, err := f.lease.LeaseGrant(f.ctx, &pb.LeaseGrantRequest{ID: 7, TTL: 60})
+	require.NoError(t, err)
+	for i := range 6 {
+		_, err := f.kv.Put(f.ctx, &pb.PutRequest{Key: bytes.Repeat([]byte{'a' + byte(i)}, 10<<10), Lease: 7})
 		require.NoError(t, err)
-		for i := range 6 {
-			_, err := f.kv.Put(f.ctx, &pb.PutRequest{Key: bytes.Repeat([]byte{'a' + byte(i)}, 10<<10), Lease: 7})
-			require.NoError(t, err)
-		}
-		before := f.member.state.AcquireView().KV.CurrentRevision()
-		for name, ask := range map[string]func() error{
-			"range": func() error { return errorOf(r.kv.Range(f.ctx, everything)) },
-			"sorted": func() error {
-				return errorOf(r.kv.Range(f.ctx,
-					&pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte{0}, SortTarget: 1, SortOrder: 2}))
-			},
-			"keys": func() error {
-				return errorOf(r.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, KeysOnly: true}))
-			},
-			"read": func() error {
-				return errorOf(r.kv.Txn(f.ctx,
-					parse(t, &pb.TxnRequest{},
-						expand(`success:R("k0" range_end:"k0003") success:R("k0003" range_end:"l")`))))
-			},
-			"write": func() error {
-				return errorOf(r.kv.Txn(f.ctx,
-					parse(t, &pb.TxnRequest{},
-						expand(`success:P("x" "1") success:{request_txn:{failure:R("k" range_end:"l")}}`))))
-			},
-			"delete": func() error {
-				return errorOf(r.kv.DeleteRange(f.ctx,
-					&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}))
-			},
-			"lease keys": func() error {
-				return errorOf(pb.NewLeaseClient(r).LeaseTimeToLive(f.ctx,
-					&pb.LeaseTimeToLiveRequest{ID: 7, Keys: true}))
-			},
-		} {
-			err := ask()
-			require.Equal(t, codes.ResourceExhausted, status.Code(err), "%s: %v", name, err)
-			require.Regexp(t, `dolmen: the answer is longer than 51200 bytes: \d+; ask for pages`, err.Error(), name)
-		}
-		require.Equal(t, before, f.member.state.AcquireView().KV.CurrentRevision(),
-			"what was refused changed something")
-		awaitUsed(t, b, isZero)
-		_, err = pb.NewLeaseClient(r).LeaseTimeToLive(f.ctx, &pb.LeaseTimeToLiveRequest{ID: 7})
-		require.NoError(t, err)
-		res, err := r.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), Limit: 3})
-		require.NoError(t, err)
-		require.Len(t, res.GetKvs(), 3)
-		del, err := r.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
-		require.NoError(t, err)
-		require.EqualValues(t, 16, del.GetDeleted(), "an answer without the key-values is short")
-	})
+	}
+	before := f.member.state.AcquireView().KV.CurrentRevision()
+	for name, ask := range map[string]func() error{
+		"range": func() error { return errorOf(r.kv.Range(f.ctx, everything)) },
+		"sorted": func() error {
+			return errorOf(r.kv.Range(f.ctx,
+				&pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte{0}, SortTarget: 1, SortOrder: 2}))
+		},
+		"keys": func() error {
+			return errorOf(r.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, KeysOnly: true}))
+		},
+		"read": func() error {
+			return errorOf(r.kv.Txn(f.ctx,
+				parse(t, &pb.TxnRequest{},
+					expand(`success:R("k0" range_end:"k0003") success:R("k0003" range_end:"l")`))))
+		},
+		"write": func() error {
+			return errorOf(r.kv.Txn(f.ctx,
+				parse(t, &pb.TxnRequest{},
+					expand(`success:P("x" "1") success:{request_txn:{failure:R("k" range_end:"l")}}`))))
+		},
+		"delete": func() error {
+			return errorOf(r.kv.DeleteRange(f.ctx,
+				&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}))
+		},
+		"lease keys": func() error {
+			return errorOf(pb.NewLeaseClient(r).LeaseTimeToLive(f.ctx,
+				&pb.LeaseTimeToLiveRequest{ID: 7, Keys: true}))
+		},
+	} {
+		err := ask()
+		require.Equal(t, codes.ResourceExhausted, status.Code(err), "%s: %v", name, err)
+		require.Regexp(t, `dolmen: the answer is longer than 51200 bytes: \d+; ask for pages`, err.Error(), name)
+	}
+	require.Equal(t, before, f.member.state.AcquireView().KV.CurrentRevision(),
+		"what was refused changed something")
+	awaitUsed(t, b, isZero)
+	_, err = pb.NewLeaseClient(r).LeaseTimeToLive(f.ctx, &pb.LeaseTimeToLiveRequest{ID: 7})
+	require.NoError(t, err)
+	res, err := r.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), Limit: 3})
+	require.NoError(t, err)
+	require.Len(t, res.GetKvs(), 3)
+	del, err := r.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+	require.NoError(t, err)
+	require.EqualValues(t, 16, del.GetDeleted(), "an answer without the key-values is short")
 }
 
 // TestLongResponseAfterWrite: a write that returns at most one key-value is not measured before its
 // proposal, so its response is sent even if it exceeds the limit.
 func TestLongResponseAfterWrite(t *testing.T) {
-	forEachTransport(t, func(t *testing.T, grpcGo bool) {
-		f := newFixture(t)
-		b := f.putLargeValues(3, 10<<10, 1<<30)
-		f.limitResponse(5 << 10)
-		r := f.served(grpcGo)()
-		put, err := r.kv.Put(f.ctx, &pb.PutRequest{Key: []byte("k0000"), PrevKv: true})
-		require.NoError(t, err)
-		require.Len(t, put.GetPrevKv().GetValue(), 10<<10)
-		txn, err := r.kv.Txn(f.ctx, &pb.TxnRequest{Success: []*pb.RequestOp{
-			{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("k0001")}}},
-			{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("new")}}},
-		}})
-		require.NoError(t, err)
-		require.Len(t, txn.GetResponses()[0].GetResponseRange().GetKvs()[0].GetValue(), 10<<10)
-		del, err := r.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte("k0002"), PrevKv: true})
-		require.NoError(t, err)
-		require.Len(t, del.GetPrevKvs()[0].GetValue(), 10<<10)
-		awaitUsed(t, b, isZero)
-	})
+	f := newFixture(t)
+	b := f.putLargeValues(3, 10<<10, 1<<30)
+	f.limitResponse(5 << 10)
+	r := f.served()()
+	put, err := r.kv.Put(f.ctx, &pb.PutRequest{Key: []byte("k0000"), PrevKv: true})
+	require.NoError(t, err)
+	require.Len(t, put.GetPrevKv().GetValue(), 10<<10)
+	txn, err := r.kv.Txn(f.ctx, &pb.TxnRequest{Success: []*pb.RequestOp{
+		{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("k0001")}}},
+		{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("new")}}},
+	}})
+	require.NoError(t, err)
+	require.Len(t, txn.GetResponses()[0].GetResponseRange().GetKvs()[0].GetValue(), 10<<10)
+	del, err := r.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte("k0002"), PrevKv: true})
+	require.NoError(t, err)
+	require.Len(t, del.GetPrevKvs()[0].GetValue(), 10<<10)
+	awaitUsed(t, b, isZero)
 }
 
 // TestStreamIsBounded: a client that reads a long range slowly occupies memory for a few pieces,
 // and for smaller ones while the budget is short. When the budget is exhausted, a stream that has
 // begun continues.
 func TestStreamIsBounded(t *testing.T) {
-	forEachTransport(t, func(t *testing.T, grpcGo bool) {
-		f := newFixture(t)
-		const piece = 256 << 10
-		b := f.putLargeValues(300, 16<<10, 4*piece)
-		f.services.options.Live.Store(&live.Settings{MaxRequestBytes: piece, MaxTxnOps: 128})
-		dial := f.served(grpcGo)
-		slow := dial()
-		stream, err := slow.kv.RangeStream(f.ctx, everything)
-		require.NoError(t, err)
-		_, err = stream.Recv()
-		require.NoError(t, err)
-		slow.pause()
-		awaitUsed(t, b, func(n int64) bool { return n == piece })
+	f := newFixture(t)
+	const piece = 256 << 10
+	b := f.putLargeValues(300, 16<<10, 4*piece)
+	f.services.options.Live.Store(&live.Settings{MaxRequestBytes: piece, MaxTxnOps: 128})
+	dial := f.served()
+	slow := dial()
+	stream, err := slow.kv.RangeStream(f.ctx, everything)
+	require.NoError(t, err)
+	_, err = stream.Recv()
+	require.NoError(t, err)
+	slow.pause()
+	awaitUsed(t, b, func(n int64) bool { return n == piece })
 
-		// Another client takes so much of the budget that a third one gets small pieces.
-		hog := dial()
-		_, err = hog.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k")})
-		require.NoError(t, err)
-		hog.pause()
-		gone := make(chan error, 1)
-		go func() {
-			_, err := hog.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), Limit: 30})
-			gone <- err
-		}()
-		awaitUsed(t, b, func(n int64) bool { return n > 2*piece })
-		third, err := dial().kv.RangeStream(f.ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l")})
-		require.NoError(t, err)
-		keys := 0
-		for err == nil {
-			var res *pb.RangeStreamResponse
-			if res, err = third.Recv(); err == nil {
-				keys += len(res.GetRangeResponse().GetKvs())
-				require.LessOrEqual(t, b.Used(), b.Limit())
-			}
+	// Another client takes so much of the budget that a third one gets small pieces.
+	hog := dial()
+	_, err = hog.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k")})
+	require.NoError(t, err)
+	hog.pause()
+	gone := make(chan error, 1)
+	go func() {
+		_, err := hog.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), Limit: 30})
+		gone <- err
+	}()
+	awaitUsed(t, b, func(n int64) bool { return n > 2*piece })
+	third, err := dial().kv.RangeStream(f.ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l")})
+	require.NoError(t, err)
+	keys := 0
+	for err == nil {
+		var res *pb.RangeStreamResponse
+		if res, err = third.Recv(); err == nil {
+			keys += len(res.GetRangeResponse().GetKvs())
+			require.LessOrEqual(t, b.Used(), b.Limit())
 		}
-		require.ErrorIs(t, err, io.EOF)
-		require.Equal(t, 300, keys)
-		slow.resume()
-		sum := 10
-		for err = nil; err == nil; {
-			var res *pb.RangeStreamResponse
-			if res, err = stream.Recv(); err == nil {
-				sum += len(res.GetRangeResponse().GetKvs())
-				require.LessOrEqual(t, b.Used(), b.Limit())
-			}
+	}
+	require.ErrorIs(t, err, io.EOF)
+	require.Equal(t, 300, keys)
+	slow.resume()
+	sum := 10
+	for err = nil; err == nil; {
+		var res *pb.RangeStreamResponse
+		if res, err = stream.Recv(); err == nil {
+			sum += len(res.GetRangeResponse().GetKvs())
+			require.LessOrEqual(t, b.Used(), b.Limit())
 		}
-		require.ErrorIs(t, err, io.EOF)
-		require.Equal(t, 300, sum)
-		hog.resume()
-		require.NoError(t, <-gone)
-		awaitUsed(t, b, isZero)
-	})
+	}
+	require.ErrorIs(t, err, io.EOF)
+	require.Equal(t, 300, sum)
+	hog.resume()
+	require.NoError(t, <-gone)
+	awaitUsed(t, b, isZero)
 }
 
 // TestStreamOfUnequalValues: the length of a piece is limited regardless of the size of earlier
@@ -469,28 +453,26 @@ func TestStreamOfUnequalValues(t *testing.T) {
 // TestPutsAndWatchesAreCounted: responses that cannot be refused are counted while their client
 // does not read.
 func TestPutsAndWatchesAreCounted(t *testing.T) {
-	forEachTransport(t, func(t *testing.T, grpcGo bool) {
-		f := newFixture(t)
-		b := f.putLargeValues(8, 512<<10, 1<<20)
-		r := f.served(grpcGo)()
-		w := openWatch(t, r)
-		r.pause()
-		for range 4 {
-			f.put("k0000", string(make([]byte, 600<<10)))
-		}
-		awaitUsed(t, b, func(n int64) bool { return n > 600<<10 })
-		r.resume()
-		for seen := 0; seen < 4; {
-			res, err := w.Recv()
-			require.NoError(t, err)
-			seen += len(res.GetEvents())
-		}
-		awaitUsed(t, b, isZero)
-		put, err := r.kv.Put(f.ctx, &pb.PutRequest{Key: []byte("k0001"), PrevKv: true})
+	f := newFixture(t)
+	b := f.putLargeValues(8, 512<<10, 1<<20)
+	r := f.served()()
+	w := openWatch(t, r)
+	r.pause()
+	for range 4 {
+		f.put("k0000", string(make([]byte, 600<<10)))
+	}
+	awaitUsed(t, b, func(n int64) bool { return n > 600<<10 })
+	r.resume()
+	for seen := 0; seen < 4; {
+		res, err := w.Recv()
 		require.NoError(t, err)
-		require.Len(t, put.GetPrevKv().GetValue(), 512<<10)
-		awaitUsed(t, b, isZero)
-	})
+		seen += len(res.GetEvents())
+	}
+	awaitUsed(t, b, isZero)
+	put, err := r.kv.Put(f.ctx, &pb.PutRequest{Key: []byte("k0001"), PrevKv: true})
+	require.NoError(t, err)
+	require.Len(t, put.GetPrevKv().GetValue(), 512<<10)
+	awaitUsed(t, b, isZero)
 }
 
 // TestSmallResponsesAreFree: the budget adds no allocations to a read of a single key.
@@ -674,25 +656,23 @@ func (s *callbackStream) SendMsg(v any) error {
 // TestStalledWatchesLeaveRoom: watches whose clients do not read, live or behind, do not cause
 // other requests to be refused.
 func TestStalledWatchesLeaveRoom(t *testing.T) {
-	forEachTransport(t, func(t *testing.T, grpcGo bool) {
-		f := newFixture(t)
-		b := f.putLargeValues(2, 400<<10, 4<<20)
-		dial := f.served(grpcGo)
-		const clients = 12
-		for range clients {
-			r := dial()
-			openWatch(t, r)
-			r.pause()
-		}
-		for range 3 {
-			f.put("k0000", string(make([]byte, 600<<10)))
-		}
-		awaitUsed(t, b, func(n int64) bool { return n > clients*600<<10 })
-		res, err := dial().kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l")})
-		require.NoError(t, err)
-		require.Len(t, res.GetKvs(), 2)
-		require.Zero(t, b.Refused())
-	})
+	f := newFixture(t)
+	b := f.putLargeValues(2, 400<<10, 4<<20)
+	dial := f.served()
+	const clients = 12
+	for range clients {
+		r := dial()
+		openWatch(t, r)
+		r.pause()
+	}
+	for range 3 {
+		f.put("k0000", string(make([]byte, 600<<10)))
+	}
+	awaitUsed(t, b, func(n int64) bool { return n > clients*600<<10 })
+	res, err := dial().kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l")})
+	require.NoError(t, err)
+	require.Len(t, res.GetKvs(), 2)
+	require.Zero(t, b.Refused())
 }
 
 // TestResponseInParts: the parts of a response are its encoding, wherever they end.
@@ -725,46 +705,40 @@ func TestResponseInParts(t *testing.T) {
 // TestResponseFitsMemory: a response that does not fit into memory is refused before anything is
 // read, and the error names pages. Garbage is collected only if there may be too little memory.
 func TestResponseFitsMemory(t *testing.T) {
-	forEachTransport(t, func(t *testing.T, grpcGo bool) {
-		f := newFixture(t)
-		b := f.putLargeValues(300, 10<<10, 1<<20)
-		free, collected := int64(0), 0
-		f.services.options.FreeMemory = func(_ context.Context, collect bool) (int64, error) {
-			if collect {
-				collected++
-				return free, nil
-			}
-			return free / 2, nil
+	f := newFixture(t)
+	b := f.putLargeValues(300, 10<<10, 1<<20)
+	free, collected := int64(0), 0
+	f.services.options.FreeMemory = func(_ context.Context, collect bool) (int64, error) {
+		if collect {
+			collected++
+			return free, nil
 		}
-		r := f.served(grpcGo)()
-		copies := int64(1)
-		if grpcGo {
-			copies = 3
+		return free / 2, nil
+	}
+	r := f.served()()
+	for _, test := range []struct {
+		free      int64
+		fits      bool
+		collected int
+	}{{2 << 20, false, 1}, {4 << 20, true, 1}, {100 << 20, true, 0}} {
+		free, collected = test.free, 0
+		_, err := r.kv.Range(f.ctx, everything)
+		require.Equal(t, test.collected, collected)
+		if test.fits {
+			require.NoError(t, err)
+		} else {
+			require.Equal(t, codes.ResourceExhausted, status.Code(err))
+			require.ErrorContains(t, err,
+				fmt.Sprintf("this member has %d MiB left; ask for pages (--limit)", free>>20))
 		}
-		for _, test := range []struct {
-			free      int64
-			fits      bool
-			collected int
-		}{{2 << 20, false, 1}, {4 << 20, true, 1}, {100 << 20, true, 0}} {
-			free, collected = copies*test.free, 0
-			_, err := r.kv.Range(f.ctx, everything)
-			require.Equal(t, test.collected, collected)
-			if test.fits {
-				require.NoError(t, err)
-			} else {
-				require.Equal(t, codes.ResourceExhausted, status.Code(err))
-				require.ErrorContains(t, err,
-					fmt.Sprintf("this member has %d MiB left; ask for pages (--limit)", free>>20))
-			}
-			awaitUsed(t, b, isZero)
-		}
-		free = 0
-		res, err := r.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: 20})
-		require.NoError(t, err, "a page")
-		require.Len(t, res.GetKvs(), 20)
-		_, err = r.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, PrevKv: true})
-		require.ErrorContains(t, err, "ask for pages")
-		require.EqualValues(t, 300, f.member.state.AcquireView().KV.KeyCount())
-		require.EqualValues(t, 1<<18, request.NewBudget(1<<20).LargeResponse())
-	})
+		awaitUsed(t, b, isZero)
+	}
+	free = 0
+	res, err := r.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: 20})
+	require.NoError(t, err, "a page")
+	require.Len(t, res.GetKvs(), 20)
+	_, err = r.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, PrevKv: true})
+	require.ErrorContains(t, err, "ask for pages")
+	require.EqualValues(t, 300, f.member.state.AcquireView().KV.KeyCount())
+	require.EqualValues(t, 1<<18, request.NewBudget(1<<20).LargeResponse())
 }

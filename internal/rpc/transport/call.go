@@ -139,7 +139,7 @@ func (st *stream) receiveMessage(ctx context.Context) ([]byte, error) {
 		if st.isUnary() {
 			reserve = func() error { return st.claimInflated(ctx) }
 		}
-		if data, err = Unpack(m.compressed, data, st.compressor, st.c.srv.cfg.MaxRecvBytes(), reserve); err != nil {
+		if data, err = unpack(m.compressed, data, st.compressor, st.c.srv.cfg.MaxRecvBytes(), reserve); err != nil {
 			return nil, err
 		}
 	}

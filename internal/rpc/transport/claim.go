@@ -80,7 +80,7 @@ func (st *stream) releaseClaim() {
 // decompressed. Called by the handler, without the lock.
 func (st *stream) claimInflated(ctx context.Context) error {
 	claim, _ := st.c.intake.Claim(request.Upload{
-		Connection: st.c, Bytes: int64(st.c.srv.cfg.MaxRecvBytes()), Window: InflatingBytes,
+		Connection: st.c, Bytes: int64(st.c.srv.cfg.MaxRecvBytes()), Window: inflatingBytes,
 		Abort: func() {}, // the message is complete
 	})
 	claim.Complete()

@@ -430,15 +430,15 @@ func compress(c encoding.Compressor, data []byte) ([]byte, error) {
 	return out.Bytes(), nil
 }
 
-// InflatingBytes is about the memory that Unpack holds while it waits in reserve: the compressed
+// inflatingBytes is about the memory that unpack holds while it waits in reserve: the compressed
 // message, the beginning of the result, and the decompressor.
-const InflatingBytes = 3 * request.LargeRequest
+const inflatingBytes = 3 * request.LargeRequest
 
-// Unpack returns the content of a received message. format is the first byte of its prefix, and c
+// unpack returns the content of a received message. format is the first byte of its prefix, and c
 // the compressor of its call, or nil. If the message becomes a large request only by decompression,
-// Unpack calls reserve before it continues. It fails if the content has more than limit bytes, and
+// unpack calls reserve before it continues. It fails if the content has more than limit bytes, and
 // then stops without decompressing the rest. The error texts are grpc-go's.
-func Unpack(format byte, data []byte, c encoding.Compressor, limit int, reserve func() error) ([]byte, error) {
+func unpack(format byte, data []byte, c encoding.Compressor, limit int, reserve func() error) ([]byte, error) {
 	switch {
 	case format == formatPlain:
 		return data, nil

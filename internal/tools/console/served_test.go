@@ -147,10 +147,10 @@ func (b *browser) request(method, address, body string, headers ...string) (repl
 }
 
 // TestServedCertificates: a browser has the rights of its own certificate, and never those of a
-// member's. The members have different transports.
+// member's.
 func TestServedCertificates(t *testing.T) {
 	slowtest.Skip(t)
-	members, c := startServing(t, []string{"--console=write"}, []string{"--console=WRITE", "--grpc-transport=grpc-go"})
+	members, c := startServing(t, []string{"--console=write"}, []string{"--console=WRITE"})
 	enableUsers(t, c)
 	for i, m := range members {
 		alice, plain := m.browse("alice"), m.browse("")
