@@ -1,6 +1,8 @@
 package server
 
 import (
+	"io/fs"
+	"path/filepath"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -10,6 +12,7 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
 
 // A member that restarts more often than its retention, or than the interval of its checks, still
@@ -55,4 +58,27 @@ func TestFirstDataCheck(t *testing.T) {
 		time.Sleep(31 * time.Minute)
 		require.Equal(t, 1, lines.FilterMessage("finished peer corruption check").Len())
 	})
+}
+
+// TestRestartsLeaveNoFiles: each start of Pebble makes some files obsolete. They must not add up.
+func TestRestartsLeaveNoFiles(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	f := newFleet(t, config.EnginePebble, 1)
+	restart := func(times int) (count int) {
+		for range times {
+			f.stopClean(0)
+			f.start(0)
+		}
+		require.NoError(t, filepath.WalkDir(f.cfgs[0].DataDir, func(path string, _ fs.DirEntry, err error) error {
+			if filepath.Ext(path) != ".sst" { // tables wait for a compaction
+				count++
+			}
+			return err
+		}))
+		return count
+	}
+
+	before := restart(3)
+	require.Less(t, restart(15), before+10)
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -20,6 +21,16 @@ type CopyDetector struct {
 	starts   []copyStart // those of the last RetainFor, the oldest first
 
 	storeBytes func() int64 // nil until SetStoreSize
+
+	isStarting atomic.Bool // true from NewCopyDetector until Watch
+}
+
+// NewCopyDetector returns the detector of a starting member. It assumes no copy until Watch is
+// called, because a copy must be repeated anyway if the member restarts meanwhile.
+func NewCopyDetector() *CopyDetector {
+	d := new(CopyDetector)
+	d.isStarting.Store(true)
+	return d
 }
 
 // listings observes directories. Each operating system has its own way.
@@ -39,6 +50,7 @@ func (d *CopyDetector) Watch(dirs ...string) error {
 	if d == nil {
 		return errors.ErrUnsupported
 	}
+	d.isStarting.Store(false)
 	watched, err := watchListings(dirs)
 	if err != nil {
 		return err
