@@ -25,6 +25,9 @@ func (c *Config) CheckProtections() error {
 // completeProtections sets what depends on whether the operator has given a flag at all.
 func (c *Config) completeProtections(given map[string]bool) {
 	c.completeAuditLevel(given)
+	if given["initial-advertise-peer-urls"] {
+		c.GivenPeerURLs = slices.Clone(c.AdvertisePeerURLs)
+	}
 	c.ClientTLS.WaivesClientCert = given["client-cert-auth"] && !c.ClientTLS.ClientCertAuth
 	c.PeerTLS.WaivesClientCert = given["peer-client-cert-auth"] && !c.PeerTLS.ClientCertAuth
 }

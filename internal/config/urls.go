@@ -100,6 +100,7 @@ func (c *Config) completeURLs() {
 	completeSchemes(&c.Join, peer)
 	completeSchemes(&c.AdvertiseClientURLs, schemeOf(c.ListenClientURLs, client))
 	completeSchemes(&c.AdvertisePeerURLs, schemeOf(c.ListenPeerURLs, peer))
+	completeSchemes(&c.GivenPeerURLs, schemeOf(c.ListenPeerURLs, peer))
 	c.InitialCluster = completeMembers(c.InitialCluster, schemeOf(c.AdvertisePeerURLs, peer))
 }
 

@@ -372,3 +372,26 @@ func TestForcedMemberIgnoresTheOthers(t *testing.T) {
 	f.awaitReady(0)
 	f.require("k", "alone")
 }
+
+// TestForcedAtNewAddress: the cluster stores the address that the operator gives a forced member,
+// so that the next member can join.
+func TestForcedAtNewAddress(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	f := newFleet(t, config.EngineMemory, 1)
+	f.put(0, "k", "v")
+	f.stopClean(0)
+
+	const moved = "http://moved.invalid:2380"
+	flags, _, err := config.Parse([]string{"--initial-advertise-peer-urls=moved.invalid:2380"}, nil, nil)
+	require.NoError(t, err)
+	f.cfgs[0].AdvertisePeerURLs, f.cfgs[0].GivenPeerURLs = flags.AdvertisePeerURLs, flags.GivenPeerURLs
+
+	for _, isForced := range []bool{true, false} {
+		f.cfgs[0].ForceNewCluster = isForced
+		f.start(0)
+		require.Equal(t, []string{moved}, f.members[0].appliedMembers()[0].PeerURLs)
+		f.require("k", "v")
+		f.stopClean(0)
+	}
+}

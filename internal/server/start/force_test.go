@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
@@ -389,4 +390,19 @@ func TestMembersOfTheLog(t *testing.T) {
 	require.ErrorContains(t, err, "entry 11")
 	_, err = CommittedRemovals(eng, 1, 1, c)
 	require.ErrorContains(t, err, "entry 11")
+}
+
+func TestMovedPeerURLs(t *testing.T) {
+	stored := []string{"https://10.0.0.1:2380"}
+	for given, moves := range map[string]bool{
+		"https://10.0.0.2:2380":  true,
+		"https://10.0.0.1:2380":  false,
+		"http://10.0.0.2:2380":   false,
+		"https://localhost:2380": false,
+		"https://0.0.0.0:2380":   false,
+		"unixs://member:2380":    false,
+	} {
+		require.Equal(t, moves, movedPeerURLs(stored, types.MustNewURLs([]string{given})) != nil, given)
+	}
+	require.Nil(t, movedPeerURLs(stored, nil))
 }
