@@ -6,7 +6,11 @@ import (
 	"io"
 	"path/filepath"
 
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
 // The directories for the data of a removed member, beside the directory member. The first copy is
@@ -21,9 +25,15 @@ const (
 // may run on the data.
 func MoveAside(dataDir, log string) (aside string, err error) {
 	fsys := files.OS()
-	aside = filepath.Join(dataDir, FirstRemovedDir)
-	if files.Exists(fsys, MemberDir(aside)) {
-		aside = filepath.Join(dataDir, NewestRemovedDir)
+	first, newest := filepath.Join(dataDir, FirstRemovedDir), filepath.Join(dataDir, NewestRemovedDir)
+	aside = newest
+	switch kept := FindAside(fsys, dataDir); {
+	case len(kept) == 0:
+		aside = first
+	case kept[0] == newest: // the first copy was deleted, so this one is the oldest now
+		if err := errors.Join(fsys.RemoveAll(first), files.RenameDurably(fsys, newest, first)); err != nil {
+			return "", fmt.Errorf("rename the data of an earlier member: %w", err)
+		}
 	}
 	if err := errors.Join(fsys.RemoveAll(aside), files.MkdirAllDurably(fsys, aside)); err != nil {
 		return "", fmt.Errorf("make a directory for the data of the removed member: %w", err)
@@ -43,6 +53,51 @@ func MoveAside(dataDir, log string) (aside string, err error) {
 			aside, log, err)
 	}
 	return aside, nil
+}
+
+// FindAside returns the copies that MoveAside has left in a data directory, the oldest first.
+func FindAside(fsys files.System, dataDir string) (dirs []string) {
+	for _, name := range []string{FirstRemovedDir, NewestRemovedDir} {
+		if dir := filepath.Join(dataDir, name); files.Exists(fsys, MemberDir(dir)) {
+			dirs = append(dirs, dir)
+		}
+	}
+	return dirs
+}
+
+// ReadLastCommitted returns the last entry that the raft log of such a copy knows to be committed.
+func ReadLastCommitted(fsys files.System, aside string) (last *raftpb.Entry, err error) {
+	var commit uint64
+	var later []*raftpb.Entry // the entries above commit
+	_, err = wal.Scan(WALDir(aside, ""), wal.Options{Files: fsys}, func(r wal.Record) error {
+		if e := r.Entry; e != nil {
+			for len(later) > 0 && later[len(later)-1].GetIndex() >= e.GetIndex() { // e replaces these
+				later = later[:len(later)-1]
+			}
+			later = append(later, proto.CloneOf(e))
+		}
+		commit = max(commit, r.HardState.GetCommit())
+		for len(later) > 0 && later[0].GetIndex() <= commit {
+			last, later = later[0], later[1:]
+		}
+		return nil
+	})
+	if err == nil && (last == nil || last.GetIndex() != commit) {
+		err = fmt.Errorf("the raft log in %s ends with a snapshot, or has no committed entry", aside)
+	}
+	return last, err
+}
+
+// RemoveAside deletes such a copy. The raft log goes last, so that ReadLastCommitted still works if
+// a crash interrupts the removal of the engine.
+func RemoveAside(fsys files.System, aside string) error {
+	entries, err := fsys.ReadDir(MemberDir(aside))
+	for _, e := range entries {
+		if path := filepath.Join(MemberDir(aside), e.Name()); path != WALDir(aside, "") {
+			err = errors.Join(err, fsys.RemoveAll(path))
+		}
+	}
+	return errors.Join(err, fsys.RemoveAll(aside))
 }
 
 // moveLog moves the files of a raft log into a new directory. It copies them, because a separate log

@@ -3,13 +3,15 @@ package diagnosis
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// lostFileProblems returns the problems of members that run without their files.
+// lostFileProblems returns the problems of members that run without their files, or beside old
+// ones.
 func lostFileProblems() []Problem {
 	const page = "runbook.md#dolmenfilesgone"
 	return []Problem{{
@@ -37,6 +39,15 @@ func lostFileProblems() []Problem {
 					"moved or hidden by a mount, put them back. Otherwise, stop the member and replace it")
 			}
 			return t
+		},
+	}, {
+		Key: "old-copies", Severity: Note, Page: "troubleshooting.md#a-member-was-removed",
+		Advice: "No member could confirm that the cluster has all writes of that data. " +
+			"If no keys are missing, delete it to free its space",
+		found: func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.OldCopies) > 0 },
+		explain: func(_ *Cluster, m *Member) Text {
+			return Text{Sentence: "{member} keeps data from before it was removed and added again, in " +
+				telemetry.ReplaceUnprintable(strings.Join(m.Page.OldCopies, " and "))}
 		},
 	}}
 }

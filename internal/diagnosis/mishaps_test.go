@@ -236,6 +236,7 @@ func pageMishaps() []change {
 		{"old etcd", func(m *actor) { m.Page.NeededEtcdPatch = "3.6.11" }},
 		{"bad file", func(m *actor) { m.Page.ConfigInvalid, m.Page.ConfigError = true, "line 3" }},
 		{"changed file", func(m *actor) { m.Page.AwaitRestart = []string{"snapshot-count", "name"} }},
+		{"old copies", func(m *actor) { m.Page.OldCopies = []string{"/data/removed.first"} }},
 		{"other quota", differ("quota-backend-bytes", "1", "2")},
 		{"other rules", differ("prefix-limits", "/a=1MiB", "/a=2MiB")},
 		{"cluster key", differ("cluster-key", "key", "key")},

@@ -38,6 +38,9 @@ type StatusPage struct {
 	// AwaitRestart has the keys of that file whose new values only a restart applies. Only
 	// administrators get them.
 	AwaitRestart []string `json:"await_restart,omitempty"`
+	// OldCopies has the directories with data from before the member was removed and added again.
+	// Only administrators get them.
+	OldCopies []string `json:"old_copies,omitempty"`
 	// AuditBlocks says that the member refuses requests because it cannot write its audit log.
 	AuditBlocks bool `json:"audit_blocks"`
 	// Faults are those that the member states. Version 1.0 states none.

@@ -112,7 +112,7 @@ func peerRoutes() []guardedRoute {
 		{route: "/version"}, {route: "/dolmen/version"}, {route: "/members"}, {route: "/downgrade/enabled"},
 		{route: "GET /dolmen/joining"}, {route: "GET /dolmen/candidate"}, {route: "GET /dolmen/backup"},
 		{route: "GET /dolmen/settings"}, {route: "GET /dolmen/identity"}, {route: "GET /dolmen/progress"},
-		{route: "GET /dolmen/learners"},
+		{route: "GET /dolmen/learners"}, {route: "GET /dolmen/committed", status: http.StatusBadRequest},
 		{route: "/members/hashkv", request: "GET /members/hashkv {}"},
 		{route: "/raft", status: http.StatusMethodNotAllowed},
 		{route: "/raft/", request: "GET /raft/probing"},

@@ -2,6 +2,7 @@ package server
 
 import (
 	"fmt"
+	"math"
 	"net"
 	"os"
 	"path/filepath"
@@ -9,13 +10,18 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
+	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
+	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
 // awaitEnd returns the error with which a member of a fleet ends by itself.
@@ -130,11 +136,17 @@ func TestReaddedMemberJoins(t *testing.T) {
 		}, fleetPatience, 50*time.Millisecond)
 	}
 
-	for round := range 3 {
-		f.put(0, "k", fmt.Sprint(round))
+	// In these rounds, the removed member has a write that the cluster lacks.
+	hasOwnWrite := map[int]bool{1: true, 3: true, 4: true}
+	for round := range 5 {
+		f.put(2, "k", fmt.Sprint(round))
+		f.requireEqual()
 		old := f.members[2].id.Member
 		f.stopClean(2)
 		require.NoError(t, os.WriteFile(filepath.Join(memberDirectory(cfg), "round"), fmt.Append(nil, round), 0o600))
+		if hasOwnWrite[round] {
+			commitAlone(t, cfg)
+		}
 		reconfigure(membership.Change{Kind: membership.RemoveNode, ID: old})
 		added := membership.NewMember("", []string{cfg.AdvertisePeerURLs[0].String()}, "", false,
 			new(time.Now().Add(time.Duration(round)*time.Hour)))
@@ -144,6 +156,7 @@ func TestReaddedMemberJoins(t *testing.T) {
 		f.start(2)
 		require.Equal(t, added.ID, f.members[2].id.Member)
 		f.require("k", fmt.Sprint(round))
+		require.Len(t, datadir.FindAside(files.OS(), cfg.DataDir), []int{0, 1, 1, 2, 2}[round])
 	}
 
 	// An ordinary restart keeps the data.
@@ -152,11 +165,25 @@ func TestReaddedMemberJoins(t *testing.T) {
 	f.start(2)
 	require.Equal(t, id, f.members[2].id.Member)
 
-	for dir, want := range map[string]string{datadir.FirstRemovedDir: "0", datadir.NewestRemovedDir: "2"} {
+	for dir, want := range map[string]string{datadir.FirstRemovedDir: "1", datadir.NewestRemovedDir: "4"} {
 		aside := filepath.Join(cfg.DataDir, dir)
 		round, err := os.ReadFile(filepath.Join(datadir.MemberDir(aside), "round"))
 		require.NoError(t, err)
 		require.Equal(t, want, string(round))
 		require.NotEmpty(t, ends(t, aside), "the copy has its raft log")
 	}
+}
+
+// commitAlone appends a committed entry to the raft log of a stopped member. It has the term of the
+// entry before it, as the cluster's entry with that index usually has.
+func commitAlone(t *testing.T, cfg *config.Config) {
+	log, restored, err := wal.Open(zap.NewNop(), walDirectory(cfg), math.MaxInt64, wal.Options{})
+	require.NoError(t, err)
+
+	hs := restored.HardState
+	hs.Commit = new(max(restored.Checkpoint.Index, consensus.LastIndex(restored.Entries)) + 1)
+	data, err := proto.Marshal(&pb.InternalRaftRequest{ID: 1, Put: &pb.PutRequest{Key: []byte("lost")}})
+	require.NoError(t, err)
+	require.NoError(t, log.Append(hs, []*raftpb.Entry{{Index: hs.Commit, Term: hs.Term, Data: data}}))
+	require.NoError(t, log.Close())
 }

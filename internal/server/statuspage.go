@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/server/addresschange"
@@ -149,6 +150,7 @@ func (s *statusPages) statusPage(r *http.Request) *protocol.StatusPage {
 			page.ClientCertificates = append(page.ClientCertificates, protocol.ClientCertificate(cert))
 		}
 		page.ClusterKey = s.describeClusterKey()
+		page.OldCopies = datadir.FindAside(s.disk.FileSystem(), s.cfg.DataDir)
 		if keys := s.settings.waiting.Load(); keys != nil {
 			page.AwaitRestart = *keys
 		}

@@ -30,9 +30,9 @@ type Wanted struct {
 	// After too, because its term is needed.
 	After, UpTo uint64
 
-	// Proof is an entry at or above UpTo that is durable in the log, and that this process has
-	// written as the leader of its term. No older record can have that index and term. So the
-	// records up to it give exactly the leader's log, whatever was overwritten before or after.
+	// Proof is an entry at or above UpTo that is durable in the log. It must be committed, or this
+	// process must have written it as the leader of its term. The records up to it then give
+	// exactly the leader's log, whatever was overwritten before or after.
 	Proof Checkpoint
 
 	// MaxBytes limits the size of the entries on disk.

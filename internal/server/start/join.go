@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/version"
@@ -86,10 +88,9 @@ func otherURLs(c config.InitialCluster) (urls []string) {
 	return urls
 }
 
-// findCluster returns the running cluster, as told by the first other member of --initial-cluster
-// that answers with a list of members. A starting member has no such list until it has applied its
-// raft log. If one is starting, findCluster retries for up to startingTimeout. Otherwise it fails
-// after it has asked each member once.
+// findCluster returns the running cluster, as told by another member of the flags. A starting
+// member has no list of members until it has applied its raft log. If one is starting, findCluster
+// retries for up to startingTimeout. Otherwise it fails after it has asked each member once.
 func (s Starter) findCluster(ctx context.Context, flags config.InitialCluster) (runningCluster, error) {
 	const noAnswer = "could not retrieve cluster information from the given URLs"
 	urls := otherURLs(flags)
@@ -98,68 +99,109 @@ func (s Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 			noAnswer, flags)
 	}
 
+	// With --join, the learners are known. They are asked only if no voter answers, because many
+	// read replicas that join together would otherwise all connect to each other.
+	isLearner := func(m membership.Member) bool { return m.IsLearner }
+	voters := flags
+	voters.Members = slices.DeleteFunc(slices.Clone(flags.Members), isLearner)
+	voterURLs := otherURLs(voters)
+
 	giveUp := time.Now().Add(startingTimeout)
 	for {
-		running, reasons, starting := s.askAny(ctx, urls)
+		running, err := s.askAny(ctx, voterURLs, flags)
+		if len(running.members) == 0 && len(voterURLs) < len(urls) {
+			running, err = s.askAny(ctx, urls, flags)
+		}
 		switch {
 		case len(running.members) > 0:
-			return s.preferMatchingVoter(ctx, running, flags), nil
-		case !starting:
+			return running, nil
+		case !errors.Is(err, peers.ErrStarting):
 			return runningCluster{}, fmt.Errorf(
 				"%s: no other member of --initial-cluster=%s has answered; start one, or correct the URLs: %w",
-				noAnswer, flags, errors.Join(reasons...))
+				noAnswer, flags, err)
 		}
 
 		if !deadline.Sleep(ctx, askInterval) || time.Now().After(giveUp) {
 			return runningCluster{}, fmt.Errorf(
 				"failed to get raft cluster member(s) from the given URLs: the other members are starting, and none "+
-					"of them has read its raft log yet; try again: %w", errors.Join(reasons...))
+					"of them has read its raft log yet; try again: %w", err)
 		}
 	}
 }
 
-// preferMatchingVoter returns the answer of a voter that knows as many members as the flags have, or
-// else first. The member that has answered first may not have applied the last change yet.
-func (s Starter) preferMatchingVoter(
-	ctx context.Context, first runningCluster, flags config.InitialCluster,
-) runningCluster {
-	if len(first.members) == len(flags.Members) {
-		return first
+// askEach calls ask for all URLs in parallel, and yields the results as they arrive. The remaining
+// calls are canceled and awaited when the loop ends.
+func askEach[T any](
+	ctx context.Context, urls []string, ask func(ctx context.Context, url string) (T, error),
+) iter.Seq2[T, error] {
+	type result struct {
+		answer T
+		err    error
 	}
+	return func(yield func(T, error) bool) {
+		ctx, cancel := context.WithCancel(ctx)
+		var asking sync.WaitGroup
+		defer asking.Wait()
+		defer cancel()
 
-	others := otherURLs(flags)
-	for _, m := range first.members {
-		isListed := slices.ContainsFunc(m.PeerURLs, func(u string) bool { return slices.Contains(others, u) })
-		if m.IsLearner || !isListed || slices.Contains(m.PeerURLs, first.url) {
-			continue
+		results := make(chan result, len(urls))
+		for _, url := range urls {
+			asking.Go(func() {
+				answer, err := ask(ctx, url)
+				results <- result{answer, err}
+			})
 		}
-		if running, err := s.askMember(ctx, m); err == nil && len(running.members) == len(flags.Members) {
-			return running
+		for range urls {
+			if r := <-results; !yield(r.answer, r.err) {
+				return
+			}
 		}
 	}
-	return first
 }
 
-// askAny asks the members at the URLs one after the other, and returns the first response with a
-// list of members. If there is none, reasons has an error for each URL, and starting says whether
-// one of the members is starting and can probably answer soon.
-func (s Starter) askAny(ctx context.Context, urls []string) (running runningCluster, reasons []error, starting bool) {
-	for _, url := range urls {
-		running, err := s.askCluster(ctx, url, joinTimeout)
+// askAny asks the members at the URLs in parallel, and returns a response with a list of members.
+// If there is none, the error has a reason for each URL.
+//
+// The fastest member may not have applied this one's addition yet. So after a list that does not
+// fit the flags, the others get newClusterTimeout to send a better one.
+func (s Starter) askAny(ctx context.Context, urls []string, flags config.InitialCluster) (runningCluster, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	ask := func(ctx context.Context, url string) (runningCluster, error) {
+		return s.askCluster(ctx, url, joinTimeout)
+	}
+
+	// With --join, the flags have an earlier answer, and other machines may have joined since.
+	hasSize := func(c runningCluster) bool { return len(s.Config.Join) > 0 || len(c.members) == len(flags.Members) }
+
+	var best runningCluster
+	var reasons []error
+	for running, err := range askEach(ctx, urls, ask) {
+		if err == nil && len(running.members) == 0 { // etcd can answer with an empty list while it starts
+			err = fmt.Errorf("%w: %s knows no member yet", peers.ErrStarting, running.url)
+		}
+
 		switch {
-		case err == nil && len(running.members) > 0:
-			return running, nil, false
-		case err == nil: // etcd can answer with an empty list while they start
-			err = fmt.Errorf("%w: %s knows no member yet", peers.ErrStarting, url)
-		case ctx.Err() != nil, errors.Is(err, peers.ErrStarting):
-			// This start was canceled, or the other member is starting. Neither needs a warning.
-		default:
-			s.Logger.Warn("failed to get cluster response", zap.String("address", url+"/members"), zap.Error(err))
+		case err != nil:
+			if ctx.Err() == nil && !errors.Is(err, peers.ErrStarting) {
+				s.Logger.Warn("failed to get cluster response", zap.String("address", running.url+"/members"),
+					zap.Error(err))
+			}
+			reasons = append(reasons, err)
+		case hasSize(running) && running.expects(flags.Self.PeerURLs):
+			return running, nil
+		case len(best.members) == 0:
+			best = running
+			defer time.AfterFunc(newClusterTimeout, cancel).Stop()
+		case hasSize(running) && !hasSize(best):
+			best = running
 		}
-		starting = starting || errors.Is(err, peers.ErrStarting)
-		reasons = append(reasons, err)
 	}
-	return runningCluster{}, reasons, starting
+
+	if len(best.members) == 0 {
+		return best, errors.Join(reasons...)
+	}
+	return best, nil
 }
 
 // matchMembers checks that --initial-cluster has the same members as the running cluster, by their
@@ -393,6 +435,13 @@ func (c runningCluster) describeDifference(flags config.InitialCluster) string {
 
 	return strings.Join(parts, ", ") +
 		`; give --initial-cluster as "member add" has printed it, after all members are added or removed`
+}
+
+// expects reports whether the cluster lists a member at these peer URLs that has never run.
+func (c runningCluster) expects(peerURLs []string) bool {
+	return slices.ContainsFunc(c.members, func(m membership.Member) bool {
+		return !m.HasRun() && slices.Equal(sortedURLs(m.PeerURLs), sortedURLs(peerURLs))
+	})
 }
 
 // member returns the member with an ID, and whether there is one.

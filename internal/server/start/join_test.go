@@ -1,6 +1,7 @@
 package start
 
 import (
+	"context"
 	"encoding/json"
 	"net/http"
 	"net/http/httptest"
@@ -44,15 +45,62 @@ func TestJoinBesideLearners(t *testing.T) {
 		{ID: 2, PeerURLs: serve(false)},
 		{ID: 3, PeerURLs: []string{"http://127.0.0.1:1"}, IsLearner: true},
 	}
-	s := Starter{Logger: zap.NewNop(), Client: peers.NewClient(zap.NewNop(), time.Minute, nil)}
+	client := peers.NewClient(zap.NewNop(), time.Minute, nil)
+	s := Starter{Config: config.Default(), Logger: zap.NewNop(), Client: client}
 	defer s.Client.CloseIdleConnections()
 
 	require.NoError(t, s.checkVersions(t.Context(), members, 3))
 	require.Zero(t, learnerRequests.Load())
 
-	first, err := s.askMember(t.Context(), members[0])
+	running, err := s.findCluster(t.Context(), config.InitialCluster{Self: members[2], Members: members})
 	require.NoError(t, err)
-	require.Len(t, first.members, 2)
-	running := s.preferMatchingVoter(t.Context(), first, config.InitialCluster{Self: members[2], Members: members})
 	require.Len(t, running.members, 3)
+	require.Zero(t, learnerRequests.Load())
+}
+
+// TestJoinAsksInParallel: a silent member costs a joining one no time, and one that lags does not
+// decide.
+func TestJoinAsksInParallel(t *testing.T) {
+	var members []membership.Member
+	silentIsAsked, laggingHasAnswered := make(chan struct{}), make(chan struct{})
+	await := func(r *http.Request, event chan struct{}) {
+		select {
+		case <-event:
+		case <-r.Context().Done():
+		}
+	}
+	answer := func(w http.ResponseWriter, known []membership.Member) {
+		w.Header().Set(peers.ClusterHeader, "7")
+		assert.NoError(t, json.NewEncoder(w).Encode(known))
+	}
+	for i, handler := range []http.HandlerFunc{
+		func(_ http.ResponseWriter, r *http.Request) {
+			close(silentIsAsked)
+			await(r, nil)
+		},
+		func(w http.ResponseWriter, r *http.Request) {
+			await(r, silentIsAsked)
+			answer(w, members[:3])
+			close(laggingHasAnswered)
+		},
+		func(w http.ResponseWriter, r *http.Request) {
+			await(r, laggingHasAnswered)
+			answer(w, members)
+		},
+	} {
+		server := httptest.NewServer(handler)
+		t.Cleanup(server.Close)
+		members = append(members, membership.Member{ID: uint64(i + 1), PeerURLs: []string{server.URL}})
+	}
+	members = append(members, membership.Member{ID: 4, PeerURLs: []string{"http://127.0.0.1:1"}})
+	client := peers.NewClient(zap.NewNop(), time.Minute, nil)
+	s := Starter{Config: config.Default(), Logger: zap.NewNop(), Client: client}
+	defer s.Client.CloseIdleConnections()
+
+	ctx, cancel := context.WithTimeout(t.Context(), joinTimeout/2)
+	defer cancel()
+	running, err := s.findCluster(ctx, config.InitialCluster{Self: members[3], Members: members})
+	require.NoError(t, err)
+	require.NoError(t, ctx.Err())
+	require.Len(t, running.members, 4)
 }

@@ -5,9 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
+
+	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -34,21 +36,16 @@ func (s Starter) CheckReadded(ctx context.Context, eng engine.Engine, from Resul
 	}
 
 	// The first member list of this cluster decides, so that members which are down cost no time.
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	var asking sync.WaitGroup
-	var first sync.Once
-	var listed []membership.Member
-	for _, url := range otherURLs(flags) {
-		asking.Go(func() {
-			running, err := s.askCluster(ctx, url, newClusterTimeout)
-			if err == nil && running.id == from.Cluster && running.listComplete {
-				first.Do(func() { listed = running.members })
-				cancel()
-			}
-		})
+	ask := func(ctx context.Context, url string) (runningCluster, error) {
+		return s.askCluster(ctx, url, newClusterTimeout)
 	}
-	asking.Wait()
+	var listed []membership.Member
+	for running, err := range askEach(ctx, otherURLs(flags), ask) {
+		if err == nil && running.id == from.Cluster && running.listComplete {
+			listed = running.members
+			break
+		}
+	}
 
 	if successor, found := findSuccessor(listed, own.table.CurrentView(), from.Member, flags.Self.PeerURLs); found {
 		return fmt.Errorf("%w, as %s", ErrReadded, describeMember(successor))
@@ -72,4 +69,39 @@ func findSuccessor(
 		}
 	}
 	return successor, found
+}
+
+// removeRedundantCopies deletes the data of this member's earlier memberships, if one of the
+// members has committed the entry with which that data ends. A member that joins needs the space. A
+// copy stays if no member can tell, and "dolmen status" then names it.
+func (s Starter) removeRedundantCopies(ctx context.Context, self uint64, members []membership.Member) {
+	fsys, client := s.Disk.FileSystem(), s.Client.WithTimeout(joinTimeout)
+	urls := otherURLs(config.InitialCluster{
+		Self: membership.Member{ID: self}, Members: membership.WithoutReplicas(members),
+	})
+
+	remove := func(dir string) error {
+		last, err := datadir.ReadLastCommitted(fsys, dir)
+		if err != nil {
+			return err
+		}
+		ask := func(ctx context.Context, url string) (bool, error) { return client.HasCommitted(ctx, url, last) }
+		for hasIt := range askEach(ctx, urls, ask) {
+			if hasIt {
+				return datadir.RemoveAside(fsys, dir)
+			}
+		}
+		return fmt.Errorf("no member has confirmed its last committed entry %d of term %d",
+			last.GetIndex(), last.GetTerm())
+	}
+
+	for _, dir := range datadir.FindAside(fsys, s.Config.DataDir) {
+		if err := remove(dir); err != nil {
+			s.Logger.Warn("keeping the data from before this member's removal, because the cluster may lack some of "+
+				"its writes", zap.String("path", dir), zap.Error(err))
+			continue
+		}
+		s.Logger.Info("deleted the data from before this member's removal, because the cluster has all its writes",
+			zap.String("path", dir))
+	}
 }

@@ -28,7 +28,7 @@
 // etcd keeps only the entries that it knows to be committed. MakeSoleMember then appends entries
 // that no other member has voted for:
 //
-//	... kept entries | a vote for itself | promote or add itself, if needed | remove each other member
+//	... kept entries | a vote for itself | promote or add itself | remove the others | its new URL
 //
 // The membership changes when these entries are applied, as it always does. The vote is written
 // first, in a new term. The start then applies the whole log, raises the revision as a restore
@@ -171,6 +171,8 @@ func (s Starter) joinCluster(ctx context.Context, flags config.InitialCluster) (
 		return Result{}, err
 	}
 
+	s.removeRedundantCopies(ctx, t.Self.ID, members)
+
 	o := Result{InitialMembers: members}
 	err = s.createLog(&o, t)
 	return o, err
@@ -283,6 +285,9 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 
 	if err := s.resumeFirstRun(&result, flags); err != nil {
 		return Result{}, errors.Join(err, log.Close())
+	}
+	if result.FirstRun != nil { // the last attempt may have failed for lack of space
+		s.removeRedundantCopies(ctx, result.Member, result.InitialMembers)
 	}
 	return result, nil
 }
