@@ -1,8 +1,8 @@
 # A configuration file with the keys that have an effect, and their defaults: dolmen --config-file dolmen.yaml
 #
-# To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored, and the log names them.
-# What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key with a value is named in the log,
-# and refused if it resembles a security setting. "dolmen check-config" checks this file.
+# To change a setting, remove the # before its name, and before the names of the sections around it. Each key may appear only once.
+# With such a file, the member ignores all other flags and the environment. A setting that is marked "Changes while running." follows the
+# file; the others need a restart. "dolmen check-config" checks this file.
 #
 # `make docs` writes this file.
 
@@ -59,7 +59,7 @@
 # Serve the JSON gateway under /v3.
 #enable-grpc-gateway: true
 
-socket-options:
+#socket-options:
 
   # Read timeout of connections between members; raised to 5s if shorter.
   #raft-read-timeout: 5s
@@ -230,12 +230,12 @@ socket-options:
 # --auto-compaction-retention.
 #auto-compaction-mode: periodic
 
-discovery-config:
+#discovery-config:
 
   # Name of the cluster to be formed in the discovery service.
   #token: ""
 
-  client:
+  #client:
 
     # gRPC endpoints of the discovery service.
     #endpoints: []
@@ -252,7 +252,7 @@ discovery-config:
     # Time to wait for the discovery service to respond to a ping.
     #keepalive-timeout: 6s
 
-    secure:
+    #secure:
 
       # Connect without TLS to discovery endpoints that have no scheme, unless another discovery flag
       # configures TLS.
@@ -270,7 +270,7 @@ discovery-config:
       # CA that signed the discovery service's certificate.
       #cacert: ""
 
-    auth:
+    #auth:
 
       # User, or user:password, for the discovery service.
       #username: ""
@@ -299,7 +299,7 @@ discovery-config:
 # member issues from --cluster-key. Dolmen only.
 #cluster-key-hosts: []
 
-client-transport-security:
+#client-transport-security:
 
   # Certificate of the client listeners.
   #cert-file: ""
@@ -361,7 +361,7 @@ client-transport-security:
 # when the client's certificate expires. Dolmen only.
 #strict-security: false
 
-peer-transport-security:
+#peer-transport-security:
 
   # Certificate of the peer listeners.
   #cert-file: ""
@@ -495,6 +495,10 @@ peer-transport-security:
 # Give an S3 bucket, as in 's3://bucket/prefix', or a directory that the members share, as in
 # 'file:///mnt/backups/dolmen/prod'. Dolmen only. Changes while running.
 #backup-to: ""
+
+# Confirm that a member which has had --backup-to no longer needs a backup. Without this flag, `dolmen status`
+# fails for such a member. Dolmen only. Changes while running.
+#no-backup: false
 
 # Interval between full snapshots in the archive. A snapshot is taken earlier if there are many changes, and is
 # skipped if there are none. Dolmen only. Changes while running.

@@ -2,6 +2,11 @@
 # dpkg and rpm run this after an installation or an upgrade.
 set -e
 
+# dpkg also runs it to undo a failed upgrade or removal. The member must then go on as it is.
+case ${1-} in
+abort-*) exit 0 ;;
+esac
+
 systemd-sysusers dolmen.conf
 # The unit has no LogsDirectory, because systemd would change the owner and the mode of one that the administrator has made.
 for directory in /var/lib/dolmen /var/log/dolmen; do

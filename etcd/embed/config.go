@@ -19,7 +19,6 @@ import (
 	"google.golang.org/grpc"
 	"sigs.k8s.io/yaml"
 
-	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -180,11 +179,11 @@ func newConfig(s *config.Config) *Config {
 // ConfigFromFile reads and validates a configuration file. The file may also have Dolmen's own
 // settings, such as backup-to. They stay in effect if the caller changes or copies the result.
 func ConfigFromFile(path string) (*Config, error) {
-	text, err := input.ReadText(path)
+	file, err := config.ReadFile(path)
 	if err != nil {
 		return nil, err
 	}
-	s, notices, err := config.FromFile(config.File{Path: path, Text: text}, engines.DescribeAll())
+	s, notices, err := config.FromFile(file, engines.DescribeAll())
 	if err != nil {
 		return nil, err
 	}
@@ -192,7 +191,7 @@ func ConfigFromFile(path string) (*Config, error) {
 	c.file, c.fileNotices = s, notices
 
 	var keys map[string]any
-	if err := yaml.Unmarshal([]byte(text), &keys); err != nil {
+	if err := yaml.Unmarshal([]byte(file.Text), &keys); err != nil {
 		return nil, fmt.Errorf("configuration file %s: %w", path, err)
 	}
 	for key := range keys {

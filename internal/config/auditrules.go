@@ -78,7 +78,14 @@ func trimDecoration(text string) string {
 
 // completeAuditLevel turns the audit log on if the operator has named its output but no level.
 func (c *Config) completeAuditLevel(given map[string]bool) {
+	c.Audit.IsLevelGiven, c.Audit.IsPathGiven = given["audit-level"], given["audit-log"]
 	if given["audit-log"] && c.Audit.Path != "" && !given["audit-level"] {
 		c.Audit.Level = audit.LevelNames()[audit.Write]
 	}
+}
+
+// IsOn reports whether valid settings record any request.
+func (a *Audit) IsOn() bool {
+	rules, err := audit.ParseRules(a.Level, a.Rules)
+	return err == nil && !rules.Off()
 }

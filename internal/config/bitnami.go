@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -21,19 +22,23 @@ const BitnamiDataDir = "/bitnami/etcd/data"
 const (
 	bitnamiConfigDir = "/opt/bitnami/etcd/conf"
 
+	// rootPasswordName and rootPasswordFileName have variables with both prefixes, but no flags.
+	rootPasswordName     = "root-password"
+	rootPasswordFileName = "root-password-file"
+
 	rootPasswordVariable     = "ETCD_ROOT_PASSWORD"
 	rootPasswordFileVariable = "ETCD_ROOT_PASSWORD_FILE"
 	allowNoneVariable        = "ALLOW_NONE_AUTHENTICATION"
 )
 
-// RootPassword is what the variable ETCD_ROOT_PASSWORD of Bitnami's image asks for, or the value
-// rootPassword of the Helm chart.
+// RootPassword is what the variable DOLMEN_ROOT_PASSWORD or Bitnami's ETCD_ROOT_PASSWORD asks for,
+// or the value rootPassword of the Helm chart.
 type RootPassword struct {
 	// Initial is the password with which the member adds the user root, if root does not exist.
 	// Unless it is empty, the member turns authentication on before it serves clients.
 	Initial string
-	// WasIgnored is true if Initial comes from the variable, but outside Bitnami's image. etcd and
-	// releases up to 1.4 ignore it there, so a member may have run without authentication.
+	// WasIgnored is true if Initial comes from a variable, except from Bitnami's own in its image.
+	// etcd and earlier releases ignore the others, so a member may have run without authentication.
 	WasIgnored bool
 }
 
@@ -41,6 +46,7 @@ type RootPassword struct {
 // for security and data that Dolmen does not implement: without them, the member would be open or
 // empty, and its operator would not notice.
 func (t *optionTable) readBitnami(env *environment, environ []string) (RootPassword, error) {
+	isBitnamis := env.values[rootPasswordVariable] != "" || env.values[rootPasswordFileVariable] != ""
 	password, err := readRootPassword(env)
 	if err == nil && password == "" {
 		err = checkNoneAllowed(rawVariable(environ, allowNoneVariable), &env.notices)
@@ -56,7 +62,7 @@ func (t *optionTable) readBitnami(env *environment, environ []string) (RootPassw
 		errs = append(errs, errors.New("this image does not implement Bitnami's list of hosts in ETCD_INITIAL_CLUSTER; "+
 			"write each member with its peer URL, as in a=http://a:2380,b=http://b:2380"))
 	}
-	return RootPassword{Initial: password}, errors.Join(errs...)
+	return RootPassword{Initial: password, WasIgnored: password != "" && !isBitnamis}, errors.Join(errs...)
 }
 
 // rawVariable returns the last value of a variable in environ, with its quotes and comments.
@@ -72,22 +78,25 @@ func rawVariable(environ []string, name string) string {
 // readRootPassword returns the password of root, or "" if none is set. As in Bitnami's image, the
 // file has priority, white space around the password is dropped, and quotes belong to it.
 func readRootPassword(env *environment) (string, error) {
-	source, password := rootPasswordVariable, env.take(rootPasswordVariable)
-	path := trimQuotes(env.take(rootPasswordFileVariable))
-	if path != "" {
+	source, password, passwordErr := env.takeOption(rootPasswordName)
+	fileVariable, path, fileErr := env.takeOption(rootPasswordFileName)
+	if err := cmp.Or(passwordErr, fileErr); err != nil {
+		return "", err
+	}
+
+	if path = trimQuotes(path); path != "" {
 		content, err := input.ReadText(path)
 		if err != nil {
 			// The error leaves out the path, which may be the password by mistake.
 			return "", fmt.Errorf("user %d cannot read the file that %s names: %w",
-				os.Getuid(), rootPasswordFileVariable, errors.Unwrap(err))
+				os.Getuid(), fileVariable, errors.Unwrap(err))
 		}
 		source, password = path, content
 	}
 
 	password, err := parseRootPassword(password, source, &env.notices)
 	if err == nil && password == "" && path != "" {
-		return "", fmt.Errorf("%s is empty; write the password of root into it, or unset %s",
-			path, rootPasswordFileVariable)
+		return "", fmt.Errorf("%s is empty; write the password of root into it, or unset %s", path, fileVariable)
 	}
 	return password, err
 }

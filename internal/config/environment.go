@@ -58,6 +58,15 @@ func (e *environment) take(name string) string {
 	return value
 }
 
+// takeOption is lookup, and also removes both variables of the name.
+func (e *environment) takeOption(name string) (variable, value string, err error) {
+	variable, value, err = e.lookup(name)
+	ours, theirs := variableNames(name)
+	e.take(ours)
+	e.take(theirs)
+	return variable, value, err
+}
+
 // trailingComment matches a comment after the value of a variable. systemd and Docker keep it in
 // the value. If the value is in quotes, systemd drops the spaces before the comment.
 var trailingComment = regexp.MustCompile(`\s+#.*|#\s.*`)

@@ -13,7 +13,18 @@ import (
 
 	"go.uber.org/zap"
 	"sigs.k8s.io/yaml"
+
+	"github.com/dolmen-io/dolmen/internal/base/input"
 )
+
+// maxFileBytes is about thirty times the size of the example file, which explains every setting.
+const maxFileBytes = 1 << 20
+
+// ReadFile reads the configuration file at a path.
+func ReadFile(path string) (File, error) {
+	text, err := input.ReadShortText(path, maxFileBytes)
+	return File{Path: path, Text: text}, err
+}
 
 // readFile sets the fields of c from the YAML or JSON in c.File. It returns the names of the
 // options that the file sets. Like etcd, it ignores unknown keys, because etcd's sample file
@@ -32,7 +43,16 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 
 	given := map[string]bool{}
 	options := allOptions(c)
-	c.noteUnknown(keys, options, notices)
+	outline, err := readOutline(c.File.Text)
+	if err != nil {
+		notices.warn("cannot look for duplicate keys in the configuration file", zap.Error(err))
+	}
+	c.noteUnknown(keys, options, outline.templates, notices)
+	c.duplicateKeys = outline.duplicates
+	for _, d := range c.duplicateKeys {
+		notices.warn("a key in the configuration file is given twice; only the second has an effect",
+			zap.String("key", d.key), zap.Ints("lines", []int{d.firstLine, d.secondLine}))
+	}
 	if line := c.File.unreadLine(); line > 0 {
 		notices.warn(
 			"the configuration file is not read to its end, and the rest has no effect; begin all settings in the same column, and have no --- between them",
@@ -123,18 +143,27 @@ func (f File) unreadLine() int {
 }
 
 // noteUnknown adds a notice for each key that belongs to no option. It skips keys without a value,
-// which YAML reads as null. It records the settings that were probably meant in c.misplacedKeys.
-func (c *Config) noteUnknown(keys map[string]json.RawMessage, options []*option, notices *Notices) {
+// which YAML reads as null. It records the settings that were probably meant in c.misplacedKeys,
+// and the keys in c.unknownKeys, except for templates and etcd's former keys.
+func (c *Config) noteUnknown(keys map[string]json.RawMessage, options []*option, templates []string, notices *Notices) {
 	known := listKeys(options)
 	for _, key := range slices.Sorted(maps.Keys(keys)) {
 		if slices.Contains(known, key) || string(keys[key]) == "null" {
 			continue
 		}
-		fields := []zap.Field{zap.String("key", key)}
+
+		slip, fields := "the key "+key+" is unknown", []zap.Field{zap.String("key", key)}
 		if meant := c.recordMisplaced("the key ", key, keys[key]); meant != "" {
-			fields = append(fields, zap.String("did-you-mean", meant))
+			slip, fields = slip+" (did you mean "+meant+"?)", append(fields, zap.String("did-you-mean", meant))
 		}
-		notices.warn("unknown key in the configuration file; it has no effect", fields...)
+		switch {
+		case slices.Contains(templates, key):
+		case isFormerKey(key):
+			notices.warn("the key is of an older version of etcd and has no effect; leave it out", fields...)
+		default:
+			notices.warn("unknown key in the configuration file; it has no effect", fields...)
+			c.unknownKeys = append(c.unknownKeys, slip)
+		}
 	}
 }
 

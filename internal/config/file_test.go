@@ -108,8 +108,8 @@ func TestLiveOptions(t *testing.T) {
 	before, err := Default().LiveSettings()
 	require.NoError(t, err)
 	for _, o := range newOptionTable(Default()).options {
-		if o.hidden || o.group == "Other" || o.Name == "log-level" { // which the program changes
-			continue
+		if o.hidden || o.group == "Other" || o.Name == "log-level" || o.Name == "no-backup" {
+			continue // the program applies the first, and server.Member.Reload the second
 		}
 		cfg := defaultWith(engines.DescribeAll())
 		require.NoError(t, newOptionTable(cfg).flags.Set(o.Name, anotherValue(o)), o.Name)

@@ -78,6 +78,9 @@ func (c *Config) noteIgnoredFlags(notices *Notices) {
 	}
 }
 
+// clusterKeyGuess is a natural name for --cluster-key, because the flags of other files end so.
+const clusterKeyGuess = ClusterKeyFlag + "-file"
+
 // findByFlagName returns the option that an unknown key of the file names by its flag, or nil. Such
 // a key is often in the wrong section, as "trusted-ca-file" is outside of all.
 func findByFlagName(options []*option, key string) *option {
@@ -88,6 +91,9 @@ func findByFlagName(options []*option, key string) *option {
 	names := []string{name}
 	if strings.HasPrefix(key, "peer") && strings.Contains(key, ".") {
 		names = []string{"peer-" + name, "peer-" + strings.TrimPrefix(name, "client-"), name}
+	}
+	if name == clusterKeyGuess {
+		names = []string{ClusterKeyFlag}
 	}
 
 	for _, name := range names {
@@ -159,7 +165,9 @@ func (c *Config) recordUnread(first int) {
 // those with etcd's prefix, which scripts and other programs use too.
 func (e *environment) listMisspelled(engines engine.Descriptions) (found []ignoredSetting) {
 	for _, variable := range e.names {
-		suffix, isOurs := strings.CutPrefix(variable, prefixDolmen)
+		_, suffix, _ := strings.Cut(variable, "_")
+		typed := strings.ToLower(strings.ReplaceAll(suffix, "_", "-"))
+		isOurs := strings.HasPrefix(variable, prefixDolmen) || typed == clusterKeyGuess
 		if !isOurs || e.values[variable] == "" {
 			continue
 		}
@@ -169,8 +177,11 @@ func (e *environment) listMisspelled(engines engine.Descriptions) (found []ignor
 		for _, o := range t.options {
 			names = append(names, o.Name)
 		}
-		typed := strings.ToLower(strings.ReplaceAll(suffix, "_", "-"))
-		if o := t.find(closestName(typed, names)); o != nil && t.find(typed) == nil {
+		meant := closestName(typed, names)
+		if typed == clusterKeyGuess {
+			meant = ClusterKeyFlag
+		}
+		if o := t.find(meant); o != nil && t.find(typed) == nil {
 			found = append(found, newIgnored(variable, o, o.Value.Set(e.values[variable])))
 		}
 	}

@@ -170,7 +170,7 @@ func (c *Config) completeJoin() {
 	}
 
 	// A list of URLs is replaced only if it still has its default.
-	if slices.Equal(c.ListenPeerURLs, c.defaultURLs(peerPort)) {
+	if c.ListensForPeersByDefault() {
 		c.ListenPeerURLs = []url.URL{{Scheme: c.PeerTLS.urlScheme(), Host: net.JoinHostPort(listenHost, port)}}
 		noteDefaultScheme(&c.OpenByDefault.Peers, c.PeerTLS.urlScheme(), c.ListenPeerURLs)
 	}
@@ -185,6 +185,11 @@ func (c *Config) completeJoin() {
 	if slices.Equal(c.AdvertiseClientURLs, c.defaultURLs(clientPort)) {
 		c.AdvertiseClientURLs = c.ListenClientURLs
 	}
+}
+
+// ListensForPeersByDefault reports whether --listen-peer-urls has its default, on localhost.
+func (c *Config) ListensForPeersByDefault() bool {
+	return slices.Equal(c.ListenPeerURLs, c.defaultURLs(peerPort))
 }
 
 // IsLoopback reports whether a host is this machine by its name or address.

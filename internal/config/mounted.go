@@ -29,12 +29,11 @@ func ParseMounted(
 		}
 		args = slices.Concat(args, []string{"--config-file=" + path})
 	}
-	if path := trimQuotes(env.values[rootPasswordFileVariable]); path != "" {
-		path, err := hostPath(path)
-		if err != nil {
+	if variable, path, err := env.lookup(rootPasswordFileName); err == nil && path != "" {
+		if path, err = hostPath(trimQuotes(path)); err != nil {
 			return Default(), nil, err
 		}
-		environ = slices.Concat(environ, []string{rootPasswordFileVariable + "=" + path})
+		environ = slices.Concat(environ, []string{variable + "=" + path})
 	}
 	return Parse(args, environ, engines)
 }

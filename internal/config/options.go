@@ -72,7 +72,7 @@ func newOptionTable(cfg *Config) *optionTable {
 	t.addMonitoringOptions(cfg)
 	t.addLogOptions(cfg)
 	t.addAuditOptions(&cfg.Audit)
-	t.addBackupOptions(&cfg.Backup)
+	t.addBackupOptions(&cfg.Backup, &cfg.NoBackup)
 	t.addStandbyOptions(&cfg.Standby)
 	t.addPodOptions(&cfg.Pod)
 	t.addTracingOptions(&cfg.Tracing)

@@ -11,7 +11,6 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
@@ -147,11 +146,11 @@ func (t *optionTable) strayArgumentError(args []string) error {
 // parseFile returns the configuration in the file at path, and the notices that the caller must
 // log. Even after an error, the configuration is not nil.
 func parseFile(path string, engines engine.Descriptions) (*Config, Notices, error) {
-	text, err := input.ReadText(path)
+	file, err := ReadFile(path)
 	if err != nil {
 		return Default(), nil, err
 	}
-	cfg, given, fileNotices, err := fromFile(File{Path: path, Text: text}, engines)
+	cfg, given, fileNotices, err := fromFile(file, engines)
 	if err != nil {
 		return cfg, fileNotices, err
 	}

@@ -1,19 +1,22 @@
 package config
 
 import (
+	"cmp"
 	"fmt"
 	"net/url"
 	"slices"
 )
 
 // CheckProtections returns ErrUnprotected if the settings ask for a protection that would have no
-// effect. It reads no files. The caller must have called Complete.
+// effect, and ErrDuplicateKey if the file discards one of its own values. It reads no files. The
+// caller must have called Complete.
 //
 // It is separate from Validate, because tools read the settings of members that older releases
 // still run.
 func (c *Config) CheckProtections() error {
 	for _, check := range []func() error{
-		c.checkIgnoredGuards, c.checkAuditRules, c.checkImageTLS, c.checkClientChecks, c.checkPeerChecks,
+		c.checkDuplicateKeys, c.checkIgnoredGuards, c.checkAuditRules, c.checkImageTLS,
+		c.checkClientChecks, c.checkPeerChecks,
 	} {
 		if err := check(); err != nil {
 			return err
@@ -50,23 +53,39 @@ func (c *Config) checkClientChecks() error {
 	if !c.ClientTLS.ClientCertAuth { // a CA may be meant only for the metrics
 		listen = append(listen, slices.DeleteFunc(slices.Clone(c.ListenMetricsURLs), IsOpenURL)...)
 	}
-	return c.checkPort(&c.ClientTLS, listen, "--", "--listen-client-urls")
+	return cmp.Or(c.checkPort(&c.ClientTLS, listen, c.OpenByDefault.Clients == "", "--", "--listen-client-urls"),
+		c.ClientTLS.checkHasAuthority(c.ServesTLS(), "--"))
 }
 
 // checkPeerChecks is checkPort for the peer port.
 func (c *Config) checkPeerChecks() error {
-	return c.checkPort(&c.PeerTLS, c.ListenPeerURLs, "--peer-", "--listen-peer-urls")
+	listen := c.ListenPeerURLs
+	return cmp.Or(c.checkPort(&c.PeerTLS, listen, c.OpenByDefault.Peers == "", "--peer-", "--listen-peer-urls"),
+		c.PeerTLS.checkHasAuthority(slices.ContainsFunc(listen, UsesTLS), "--peer-"))
+}
+
+// checkHasAuthority returns ErrUnprotected if a port with TLS demands certificates, but names no
+// CA. Anybody can buy a certificate from a CA that the system trusts.
+func (t *TLS) checkHasAuthority(hasTLS bool, prefix string) error {
+	if !hasTLS || !t.ClientCertAuth || t.HasAuthority() {
+		return nil
+	}
+	return fmt.Errorf("%[1]w: without a CA, %[2]sclient-cert-auth admits every certificate that this system trusts; "+
+		"set %[2]strusted-ca-file. If you want the system's CAs, name their bundle there", ErrUnprotected, prefix)
 }
 
 // checkPort returns ErrUnprotected if t restricts the clients of a port, but none of its URLs would
 // check their certificates. One such URL is enough, because a running cluster moves to TLS by way
-// of a second URL. prefix begins the flags of t, and listenFlag is the flag of listen.
-func (c *Config) checkPort(t *TLS, listen []url.URL, prefix, listenFlag string) error {
+// of a second URL. isHTTPWritten is false if a URL has no TLS only by default. prefix begins the
+// flags of t, and listenFlag is the flag of listen.
+func (c *Config) checkPort(t *TLS, listen []url.URL, isHTTPWritten bool, prefix, listenFlag string) error {
 	asked := t.nameRestriction(prefix)
 	hasTLS := slices.ContainsFunc(listen, UsesTLS)
 	switch {
 	case asked == "":
 		return nil
+	case !hasTLS && isHTTPWritten && t.WaivesClientCert && len(c.Join) == 0:
+		return nil // installers leave a CA beside the operator's word that no certificate is needed
 	case !t.HasCertificate() && (hasTLS || len(c.Join) > 0):
 		return fmt.Errorf("%[1]w: %[2]s needs a certificate file, which %[3]sauto-tls does not replace; "+
 			"set %[3]scert-file and %[3]skey-file, or remove %[2]s", ErrUnprotected, asked, prefix)

@@ -12,6 +12,10 @@ import (
 const (
 	withCert    = " --cert-file=c --key-file=k"
 	withClients = " --advertise-client-urls=http://a:1 --listen-client-urls="
+
+	// unusedCA is how `karmadactl init` sets up the peer port.
+	unusedCA = "--peer-client-cert-auth=false --peer-trusted-ca-file=ca --peer-cert-file=c --peer-key-file=k " +
+		"--listen-peer-urls=http://0.0.0.0:2"
 )
 
 // checkWords returns the result of CheckProtections for flags and variables, and a file if its text
@@ -40,6 +44,9 @@ func TestProtectionsWithoutEffect(t *testing.T) {
 		{"", "prefix-limit: {/a/: 1GiB}", "set it as prefix-limits"},
 		{"", "backup: {to: /b}", "set it as backup-to"},
 		{"", "name: a\n---\nprefix-limits:\n  - /a/=1GiB", "line 3"},
+		{"DOLMEN_CLUSTER_KEY_FILE=k", "", "rename it to DOLMEN_CLUSTER_KEY"},
+		{"ETCD_CLUSTER_KEY_FILE=k", "", "rename it to DOLMEN_CLUSTER_KEY"},
+		{"", "cluster-key-file: k", "set it as cluster-key"},
 		{"DOLMEN_CLUSTERKEY=k", "", "rename it to DOLMEN_CLUSTER_KEY"},
 
 		{"--auto-tls --trusted-ca-file=ca" + withClients + "https://127.0.0.1:1", "", "--cert-file"},
@@ -47,6 +54,10 @@ func TestProtectionsWithoutEffect(t *testing.T) {
 		{"--client-cert-auth" + withCert + withClients + "http://0.0.0.0:1", "", "--listen-client-urls"},
 		{"--trusted-ca-file=ca" + withCert + withClients + "http://0.0.0.0:1", "", "--listen-client-urls"},
 		{"--peer-client-cert-auth --listen-peer-urls=http://[::]:2", "", "--listen-peer-urls"},
+		{"--client-cert-auth" + withCert + withClients + "https://0.0.0.0:1", "", "set --trusted-ca-file"},
+		{"--peer-client-cert-auth --peer-cert-file=c --listen-peer-urls=https://[::]:2", "", "--peer-trusted-ca-file"},
+		{"--client-cert-auth=false --trusted-ca-file=ca" + withClients + "0.0.0.0:1", "", "--listen-client-urls"},
+		{unusedCA + " --join=a --insecure", "", "--listen-peer-urls"},
 		{"--client-cert-auth --join=a --insecure", "", "--cert-file"},
 		{"--client-cert-auth --image-defaults=dolmen", "", "--cert-file"},
 		{"--image-defaults=dolmen --advertise-client-urls=http://a:1" + withCert, "", "--advertise-client-urls"},
@@ -74,6 +85,8 @@ peer-transport-security: {trusted-ca-file: ca, cert-file: c, key-file: k, peer-c
 		{withClients + "http://0.0.0.0:1"},
 		{withCert + withClients + "http://0.0.0.0:1"},
 		{demands},
+		{unusedCA},
+		{"--client-cert-auth=false --trusted-ca-file=ca" + withClients + "http://0.0.0.0:1"},
 		{demands + withClients + "http://0.0.0.0:1,https://0.0.0.0:1"},
 		{demands + " ETCD_AUTO_TLS=true" + withClients + "https://0.0.0.0:1"},
 		{"--trusted-ca-file=ca --listen-metrics-urls=https://[::]:2" + withCert + withClients + "http://0.0.0.0:1"},

@@ -275,9 +275,9 @@ func kindCell(o *option) string {
 //nolint:lll // the text of the sample file
 const sampleHead = `# A configuration file with the keys that have an effect, and their defaults: dolmen --config-file dolmen.yaml
 #
-# To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored, and the log names them.
-# What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key with a value is named in the log,
-# and refused if it resembles a security setting. "dolmen check-config" checks this file.
+# To change a setting, remove the # before its name, and before the names of the sections around it. Each key may appear only once.
+# With such a file, the member ignores all other flags and the environment. A setting that is marked "Changes while running." follows the
+# file; the others need a restart. "dolmen check-config" checks this file.
 #
 # ` + "`make docs`" + ` writes this file.
 `
@@ -320,7 +320,7 @@ func writeSections(b *strings.Builder, key string, written map[string]bool) {
 	for depth := range len(parts) - 1 {
 		if path := strings.Join(parts[:depth+1], "."); !written[path] {
 			written[path] = true
-			fmt.Fprintf(b, "\n%s%s:\n", strings.Repeat("  ", depth), parts[depth])
+			fmt.Fprintf(b, "\n%s#%s:\n", strings.Repeat("  ", depth), parts[depth])
 		}
 	}
 }

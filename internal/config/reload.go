@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -129,6 +130,7 @@ var ErrNeedsRestart = errors.New(
 //
 //   - The file has been emptied.
 //   - YAML would no longer read the file to its end.
+//   - The file has a new unknown or duplicate key.
 //   - The file asks for a protection that would have no effect.
 //   - next is invalid, because the changes that need no restart conflict with the other settings.
 func (c *Config) MergeFile(wanted *Config) (next *Config, changed, waiting []Change, err error) {
@@ -147,13 +149,16 @@ func (c *Config) MergeFile(wanted *Config) (next *Config, changed, waiting []Cha
 
 	completed := *wanted
 	completed.Complete(noHost)
-	if err := completed.CheckProtections(); err != nil {
+	if err := cmp.Or(completed.CheckProtections(), c.checkNoNewSlips(wanted)); err != nil {
 		return nil, nil, nil, err
 	}
 
 	merged := *c
 	next = &merged
 	next.File, next.misplacedKeys = wanted.File, wanted.misplacedKeys
+	next.unknownKeys, next.duplicateKeys = wanted.unknownKeys, wanted.duplicateKeys
+	next.Audit.IsLevelGiven = wanted.Audit.IsLevelGiven
+	next.Audit.IsPathGiven = wanted.Audit.IsPathGiven && wanted.Audit.Path == c.Audit.Path
 
 	// Both lists have the same options in the same order. Those in nextOptions are bound to the
 	// fields of next, so setting one of them changes next.
@@ -166,7 +171,7 @@ func (c *Config) MergeFile(wanted *Config) (next *Config, changed, waiting []Cha
 		}
 
 		change := want.describeChange(from, to)
-		if !want.reloadable {
+		if endsForce := want.Name == "force-new-cluster" && c.ForceNewCluster; !want.reloadable && !endsForce {
 			waiting = append(waiting, change)
 			continue
 		}
@@ -225,6 +230,15 @@ func FromFile(file File, engines engine.Descriptions) (*Config, Notices, error) 
 	return cfg, notices, err
 }
 
+// ForRestart returns the configuration with which the member of c would start again, if fromFile is
+// what its configuration file now has. Its flags and variables stay as they are.
+func (c *Config) ForRestart(fromFile *Config) *Config {
+	next := *fromFile
+	next.IgnoredDataDir, next.Image, next.RootPassword = c.IgnoredDataDir, c.Image, c.RootPassword
+	next.ignoredFlags, next.misspelledVariables = c.ignoredFlags, c.misspelledVariables
+	return &next
+}
+
 func (f File) hasSettings() bool {
 	keys, err := flattenSettings([]byte(f.Text))
 	return err == nil && len(keys) > 0
@@ -264,6 +278,7 @@ func (c *Config) setDurationDefaults() {
 //   - Without --data-dir, the data directory is named after the member.
 func (c *Config) Complete(host func() (string, error)) Notices {
 	var notices Notices
+	c.NameOmitted = c.NameOmitted || c.Name == defaultName
 	if len(c.Join) > 0 {
 		c.completeJoin()
 	}
@@ -292,7 +307,7 @@ func (c *Config) Complete(host func() (string, error)) Notices {
 	}
 
 	if c.DataDir == "" {
-		c.DataDir = c.Name + ".etcd"
+		c.DataDir, c.DataDirOmitted = c.Name+".etcd", true
 		notices.warn("'data-dir' was empty; using default", zap.String("data-dir", c.DataDir))
 	}
 	return notices

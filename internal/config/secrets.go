@@ -74,7 +74,7 @@ const hiddenPassword = "***"
 // user:password. The flag may be that of a member or of a tool.
 func holdsPassword(flagName string) bool {
 	return strings.HasSuffix(flagName, "password") || strings.HasSuffix(flagName, "user") ||
-		flagName == "auth-jwt-token"
+		flagName == "auth-jwt-token" || flagName == rootPasswordFileName // it may be the password by mistake
 }
 
 // hidePassword returns the value of a flag for a log line, without passwords and other secrets in

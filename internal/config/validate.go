@@ -446,6 +446,8 @@ const (
 func (c *Config) checkBackup() error {
 	b := &c.Backup
 	switch {
+	case c.NoBackup && b.To != "":
+		return errors.New("--no-backup contradicts --backup-to; remove one of them")
 	case b.FullEvery < minFullEvery:
 		return fmt.Errorf("--backup-full-every=%v is too short; the least is %v", b.FullEvery, minFullEvery)
 	case b.Keep < 0:

@@ -11,6 +11,7 @@
 package datadir
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -187,6 +188,29 @@ func Open(ctx context.Context, o Options) (*Directory, error) {
 	}
 	d.calibrate()
 	return d, nil
+}
+
+// Check returns the errors with which Open refuses a new directory or one of Dolmen. It writes
+// nothing and takes no lock, so a member may be running.
+func (o Options) Check() error {
+	d := newDirectory(o)
+	if err := CheckAccess(o.Files, o.DataDir, o.WALDir); err != nil {
+		return err
+	}
+	if err := cmp.Or(d.checkForeign(), CheckNotOutvoted(d.Files, d.memberDir)); err != nil {
+		return err
+	}
+	d.warnIfReadable()
+
+	// Open first completes an interrupted conversion, which changes the other files.
+	if !d.has(formatFile) || d.has(convertedFile) {
+		return nil
+	}
+	format, err := ReadFormat(d.Files, d.memberPath(formatFile))
+	if err != nil {
+		return err
+	}
+	return cmp.Or(d.checkLog(), d.checkEngine(format))
 }
 
 // warnIfReadable logs a warning if other users of the machine may read the data, as etcd does.

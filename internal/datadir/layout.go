@@ -223,9 +223,9 @@ func (d *Directory) loadFormat() error {
 		return d.writeFormat(Format{Product: product, Format: firstFormat, Engine: d.Engine})
 	case err != nil:
 		return err
-	case got.Engine != d.Engine:
-		return fmt.Errorf("%w: %s was written by the %s engine; start with --storage-engine=%s",
-			ErrMismatch, d.memberDir, got.Engine, got.Engine)
+	}
+	if err := d.checkEngine(got); err != nil {
+		return err
 	}
 
 	// Refuse an invalid name of the engine's directory now. Later uses of d.format trust it.
@@ -234,6 +234,15 @@ func (d *Directory) loadFormat() error {
 	}
 	d.format = got
 	return nil
+}
+
+// checkEngine returns ErrMismatch if another engine has written the data.
+func (d *Directory) checkEngine(stored Format) error {
+	if stored.Engine == d.Engine {
+		return nil
+	}
+	return fmt.Errorf("%w: %s was written by the %s engine; start with --storage-engine=%s",
+		ErrMismatch, d.memberDir, stored.Engine, stored.Engine)
 }
 
 // engineDirName returns the name of the engine's directory. Any goroutine may call it.

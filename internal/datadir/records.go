@@ -89,6 +89,19 @@ type TLSRecord struct {
 
 	// NeverOpen is true if the member is known never to have served other machines without TLS.
 	NeverOpen bool `json:"never_open,omitempty"`
+
+	Recorders
+}
+
+// Recorders says in which ways a member records what happens. Releases up to 1.5 ignore it.
+type Recorders struct {
+	Backup bool `json:"backup,omitempty"`
+
+	// Audit is true if the audit log records any request, AuditLevel if its level is not "none",
+	// and AuditFile if it goes to a file.
+	Audit      bool `json:"audit,omitempty"`
+	AuditLevel bool `json:"audit_level,omitempty"`
+	AuditFile  bool `json:"audit_file,omitempty"`
 }
 
 // ReadTLSRecord returns the record in the directory of a member, zero if there is none.

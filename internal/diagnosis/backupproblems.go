@@ -17,6 +17,12 @@ func backupProblems() []Problem {
 					return other.Metrics.Value("dolmen_backup_enabled") > 0
 				})
 		},
+		follows: []condition{ofCluster((*Cluster).hasEndedBackup)},
+	}, {
+		Key: "backup-ended", Severity: Warning, Alert: "DolmenBackupEnded", Page: "runbook.md#dolmenbackupended",
+		Sentence: "{member} has had a backup, but has no --backup-to any more",
+		Advice:   "Set --backup-to again. If the backup is meant to end, set --no-backup instead",
+		found:    isAbove(backupEndedMetric, 0),
 	}, {
 		Key: "backup-lags", Severity: Warning, Alert: "DolmenBackupLags", Page: "runbook.md#dolmenbackuplags",
 		Sentence: "{member} is more than a minute behind in writing changes to the backup",
@@ -79,4 +85,12 @@ func backupProblems() []Problem {
 		all[i].exempt = (*Member).IsReplica // it takes no part in the backup
 	}
 	return all
+}
+
+const backupEndedMetric = "dolmen_backup_ended"
+
+// hasEndedBackup reports whether a member has lost the setting of its backup.
+func (c *Cluster) hasEndedBackup() bool {
+	hasEnded := func(m *Member) bool { return m.Metrics.Value(backupEndedMetric) > 0 }
+	return slices.ContainsFunc(c.withoutReplicas(), hasEnded)
 }

@@ -28,6 +28,12 @@ func settingsProblems() []Problem {
 				telemetry.ReplaceUnprintable(strings.Join(m.Page.AwaitRestart, ", "))}
 		},
 	}, {
+		Key: "audit-ended", Severity: Warning, Alert: "DolmenAuditEnded", Page: "runbook.md#dolmenauditended",
+		Sentence: "{member} has had an audit log, but has lost a setting for it",
+		Advice: "Set --audit-log, --audit-level and --audit-rules as they were. " +
+			"If the log is meant to end, set --audit-level=none. If it is meant to leave its file, set --audit-log=stdout",
+		found: isAbove("dolmen_audit_ended", 0),
+	}, {
 		Key: SettingsDiffer, Severity: Warning, Page: page,
 		found:   func(c *Cluster, m *Member) bool { return len(c.Corrections(m)) > 0 },
 		explain: explainDifferentSettings,

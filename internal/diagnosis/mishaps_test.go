@@ -176,6 +176,10 @@ func dataMishaps() []change {
 		{"history", everywhere(func(m *actor) {
 			m.Page.Space, m.Page.Compactor = &retention.Space{Quota: 100, Used: 60, History: 50}, protocol.CompactorNone
 		})},
+		{"backup ended", everywhere(func(m *actor) {
+			m.set("dolmen_backup_enabled", 0)
+			m.set("dolmen_backup_ended", 1)
+		})},
 		{"no backup", everywhere(func(m *actor) { m.set("dolmen_backup_enabled", 0) })},
 	}
 }
@@ -237,6 +241,7 @@ func pageMishaps() []change {
 		{"bad file", func(m *actor) { m.Page.ConfigInvalid, m.Page.ConfigError = true, "line 3" }},
 		{"changed file", func(m *actor) { m.Page.AwaitRestart = []string{"snapshot-count", "name"} }},
 		{"old copies", func(m *actor) { m.Page.OldCopies = []string{"/data/removed.first"} }},
+		{"audit ended", func(m *actor) { m.set("dolmen_audit_ended", 1) }},
 		{"other quota", differ("quota-backend-bytes", "1", "2")},
 		{"other rules", differ("prefix-limits", "/a=1MiB", "/a=2MiB")},
 		{"cluster key", differ("cluster-key", "key", "key")},

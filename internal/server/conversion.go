@@ -53,13 +53,12 @@ func CheckConversion(ctx context.Context, cfg *config.Config) (*ConversionCheck,
 	if rootpassword.LocksRootOut(cfg, check.Accounts) {
 		check.Conflicts = append(check.Conflicts, rootpassword.ErrRootLacksPassword)
 	}
-	members, err := membership.NewTable(cfg.MaxLearners, check.Members, check.RemovedIDs, "")
+	stored, err := storedOfEtcd(cfg, &check.EtcdDirectory)
 	if err == nil {
 		starter := start.Starter{
 			Config: cfg, Logger: zap.NewNop(), Disk: unopenedDisk{}, Client: client, Resolver: net.DefaultResolver,
 		}
-		self := start.Identity{Member: check.MemberID, Cluster: check.ClusterID}
-		err = starter.PredictRestart(ctx, self, members.CurrentView())
+		err = starter.PredictRestart(ctx, stored.Identity, stored.Members)
 	}
 	if err != nil {
 		check.Conflicts = append(check.Conflicts, err)
@@ -106,12 +105,15 @@ func refuseConversion(ctx context.Context, cfg *config.Config) error {
 	if check == nil || len(check.Problems) == 0 {
 		return nil
 	}
-	err := fmt.Errorf("convert the directory of an etcd member, which is left as it was: %w",
-		errors.Join(check.Problems...))
+	err := newConversionError(check.Problems)
 	if _, hasPart := errors.AsType[*StartError](err); hasPart || errors.Is(err, start.ErrOldPeer) {
 		return err
 	}
 	return asStartError(PartData, err)
+}
+
+func newConversionError(problems []error) error {
+	return fmt.Errorf("convert the directory of an etcd member, which is left as it was: %w", errors.Join(problems...))
 }
 
 // checkPendingConversion returns rootpassword.ErrRootLacksPassword while etcd can still start on

@@ -67,6 +67,8 @@ func bootstrap(
 		return start.Result{}, facts, err
 	}
 
+	starter.Config = opened.Self.In(starter.Config)
+
 	if err := starter.CheckStaysLocked(store.eng, opened); err != nil {
 		return opened, facts, err
 	}

@@ -2,9 +2,14 @@ package server
 
 import (
 	"crypto/tls"
+	"errors"
+	"fmt"
+
+	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/server/start"
 )
 
 // Reload applies those settings of cfg that may change while the member runs, and ignores the
@@ -14,12 +19,23 @@ func (m *Member) Reload(cfg *config.Config) error {
 	if err != nil {
 		return err
 	}
-	if err := m.auditor.RecordReload(m.settings.reloaded.Load(), cfg, settings.Audit); err != nil {
+	if err := m.checkQuota(settings.QuotaBytes); err != nil {
+		return err
+	}
+	previous := m.settings.reloaded.Load()
+	if err := m.auditor.RecordReload(previous, cfg, settings.Audit); err != nil {
 		return err
 	}
 
 	m.settings.reloaded.Store(new(*cfg))
 	m.settings.live.Store(&settings)
+
+	m.recorders.Update(cfg)
+	if previous.ForceNewCluster && !cfg.ForceNewCluster {
+		if err := (start.Starter{Config: m.cfg, Disk: m.disk}).EndForce(); err != nil {
+			m.lg.Warn("the next start with --force-new-cluster will ignore that flag", zap.Error(err))
+		}
+	}
 
 	// Tell the parts that keep something derived from the settings.
 	m.serving.prefixes.LoadRules()
@@ -34,6 +50,20 @@ func (m *Member) Reload(cfg *config.Config) error {
 		}
 	}
 	return nil
+}
+
+// ErrQuotaTooLow refuses a reload that would stop all writes.
+var ErrQuotaTooLow = errors.New("quota-backend-bytes would fall below the size of the stored data")
+
+// checkQuota returns ErrQuotaTooLow if a new quota is lower than the present one, and than the
+// data.
+func (m *Member) checkQuota(quota int64) error {
+	present, stored := m.requests.quota.Limit(), m.storage.state.QuotaBytes()
+	if isLowered := quota >= 0 && (present < 0 || quota < present); !isLowered || quota >= stored {
+		return nil
+	}
+	return fmt.Errorf("%w: it would be %d bytes, but %d are stored; set a higher one, or first delete and compact",
+		ErrQuotaTooLow, quota, stored)
 }
 
 // ReportConfigFile records for the status page why the member could not start with its present

@@ -104,7 +104,7 @@ func repairIfDue(
 	}
 
 	// These steps are in the order of assemble.
-	if err := CheckProtections(ctx, cfg); err != nil {
+	if err := Check(ctx, cfg, CheckOptions{}); err != nil {
 		return nil, err
 	}
 	ports, err := listeners.Bind(cfg, fileSystem(cfg), lg)
@@ -231,10 +231,9 @@ func (m *Member) startRepairs() {
 // checkReopen returns an error if a start with the running settings would fail. The files that they
 // name may have broken since.
 func (m *Member) checkReopen(ctx context.Context) error {
-	_, usersErr := newUsers(m.given, zap.NewNop())
-	_, liveErr := checkedLiveSettings(m.settings.reloaded.Load())
-	return cmp.Or(CheckProtections(ctx, m.given), usersErr, liveErr, listeners.CheckCertificates(m.given),
-		m.auditor.CheckReopen())
+	cfg := *m.settings.reloaded.Load() // a reload passes the settings as they were read
+	cfg.Complete(func() (string, error) { return "", nil })
+	return m.CheckRestart(ctx, &cfg)
 }
 
 // repairMetrics returns the metrics of damage and repairs. Members with any engine have them.

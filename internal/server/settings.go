@@ -70,3 +70,6 @@ func checkedLiveSettings(cfg *config.Config) (live.Settings, error) {
 
 // backup returns the present settings of the continuous backup.
 func (s *settings) backup() *live.Backup { return &s.live.Load().Backup }
+
+// hasForceFlag reports whether --force-new-cluster is set, and no reload has ended it.
+func (s *settings) hasForceFlag() bool { return s.reloaded.Load().ForceNewCluster }

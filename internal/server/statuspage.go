@@ -256,7 +256,7 @@ func (s *statusPages) describeRefusals(isUser bool) map[string]protocol.Handshak
 
 // describeForce returns the state of --force-new-cluster for the status page, nil without the flag.
 func (s *statusPages) describeForce(isAdministrator bool) *protocol.UsedForce {
-	if !s.cfg.ForceNewCluster {
+	if !s.cfg.ForceNewCluster || !s.settings.hasForceFlag() {
 		return nil
 	}
 	force := &protocol.UsedForce{Refused: s.origin.forceRefused}

@@ -162,6 +162,7 @@ func (m *Member) metricSources() metrics.Sources {
 			m.frontend.services.Collectors(),
 			m.serving.prefixes.Collectors(),
 			m.repairMetrics(),
+			m.recorders.Collectors(),
 			[]prometheus.Collector{m.versions.Metric(), m.clocks.Metric()},
 			writer.NewMetrics(m.archiving.Status),
 		),

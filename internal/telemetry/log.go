@@ -16,6 +16,8 @@ import (
 	"github.com/coreos/go-systemd/v22/journal"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
+
+	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
 // logTime is etcd's timestamp format, always with microseconds, so that log pipelines for etcd can
@@ -225,6 +227,29 @@ func (l *Logger) openOutputs(o LogOptions, encoder zapcore.Encoder) (zapcore.Wri
 		}
 	}
 	return zapcore.NewMultiWriteSyncer(sinks...), nil
+}
+
+// CheckOutputs returns the error with which NewLogger would fail to open outputs without rotation.
+// It creates no file.
+func CheckOutputs(outputs []string) error {
+	if slices.Contains(outputs, os.DevNull) {
+		return nil
+	}
+	for _, name := range outputs {
+		var err error
+		switch name {
+		case "default", "stderr", "stdout":
+		case journalOutput:
+			_, err = openJournal(nil)
+		default:
+			const createsParents = false
+			err = files.CheckWritable(name, createsParents)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // newEncoder returns the encoder of log lines: plain text if console is set, and otherwise JSON.

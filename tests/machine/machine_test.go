@@ -48,6 +48,7 @@ func TestMachine(t *testing.T) {
 		{"etcd's unit", m.testUnitOfEtcd},
 		{"migration", m.testMigration},
 		{"upgrade", m.testUpgrade},
+		{"settings", m.testSettings},
 		{"dead share", m.testDeadShare},
 		{"restore", m.testRestore},
 		{"purge", m.testPurge},

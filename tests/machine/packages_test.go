@@ -68,6 +68,44 @@ func (m *machine) testUpgrade(t *testing.T) {
 		"dolmen ctl put b audited", repeated("grep KV/Put /var/log/dolmen/audit.log"))
 }
 
+// testSettings checks changes of the running member's unit, and takes them back.
+func (m *machine) testSettings(t *testing.T) {
+	const (
+		check   = "dolmen check-config --unit dolmen 2>&1; echo status $?"
+		showPID = "systemctl show --property=MainPID --value dolmen"
+	)
+	pid := m.run(t, showPID)
+	m.run(t, "dolmen certs create /etc/dolmen/root.key",
+		"printf '#!/bin/sh\\ntouch /run/wrapper-ran\\n' >/etc/dolmen/wrapper", "chmod +x /etc/dolmen/wrapper")
+
+	// The machine must not need a message bus.
+	m.run(t, "systemctl stop dbus.socket dbus.service")
+	defer m.run(t, "systemctl start dbus.socket")
+
+	for _, test := range []struct {
+		lines []string
+		want  string
+	}{
+		{[]string{"'ExecStart=/usr/bin/dolmen --snapshot-cuont=5'"}, `did you mean --snapshot-count(?s:.*)status 2`},
+		{[]string{"ExecStart=/usr/bin/dolmn"}, `dolmn(?s:.*)status 1`},
+		{[]string{"'ExecStart=/usr/bin/dolmen --cluster-key=/etc/dolmen/root.key'"}, `permission denied(?s:.*)status 3`},
+		{[]string{"ExecStart=/usr/bin/dolmen", "EnvironmentFile=/missing"}, `environment files(?s:.*)status 3`},
+		{[]string{"ExecStart=/etc/dolmen/wrapper"}, `would accept(?s:.*)status 0`},
+		{
+			[]string{`'ExecStart=/usr/bin/dolmen --name "a b" $MORE'`, `'Environment="MORE=--max-snapshots 1"'`},
+			`max-snapshots is deprecated(?s:.*)/var/lib/dolmen/data would accept(?s:.*)status 0`,
+		},
+		{[]string{"ExecStart=/usr/bin/dolmen", "Environment=DOLMEN_SNAPSHOT_CUONT=5"}, `would start, but(?s:.*)status 0`},
+	} {
+		dropIn := addDropIn("dolmen", append([]string{"ExecStart="}, test.lines...)...)
+		assert.Regexp(t, test.want, m.run(t, dropIn, "systemctl daemon-reload", check), test.lines)
+	}
+
+	m.run(t, "rm -r /etc/systemd/system/dolmen.service.d", "systemctl daemon-reload", "test ! -e /run/wrapper-ran",
+		"rm /etc/dolmen/root.key /etc/dolmen/wrapper", "/var/lib/dpkg/info/dolmen.postinst abort-upgrade 9")
+	require.Equal(t, pid, m.run(t, showPID), "the member was restarted")
+}
+
 // testPurge purges the package, which must stop the member and keep its data and logs.
 func (m *machine) testPurge(t *testing.T) {
 	require.Contains(t, m.run(t, "dpkg --purge dolmen"), "dolmen: the member's data is still in /var/lib/dolmen.")

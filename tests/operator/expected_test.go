@@ -36,15 +36,6 @@ type expectedFailure struct {
 // expectedFailures is the one list of known faults. The change that mends a fault deletes its
 // entry. An entry that no longer occurs does no harm, but would hide the fault's return.
 var expectedFailures = []expectedFailure{
-	// Settings.
-	{trueClaims, `(slip|option):.*/backup-to/`, `the archive does not restore`, "a lost line ends the backup"},
-	{trueClaims, `(slip|option):.*/audit-log/`, `no audit log has`, "a lost line ends the audit log"},
-	{checkedConfig, `slip:|option:`, `says nothing of a slip`, "check-config accepts unknown and duplicate settings"},
-	{checkedConfig, `slip:`, `has reloaded a file with a slip`, "a reload accepts unknown and duplicate keys"},
-	{checkedConfig, `slip:|option:`, `check-config has accepted`, "check-config lacks checks of the start"},
-	{checkedConfig, `install`, `a cluster of only this member`, "check-config ignores the stored members"},
-	{trueStatus, `slip:.*/join/`, `member default`, "a lost --join renames a member, and hides it"},
-
 	// Load and clients.
 	{fairShare, `burst:.*/fast/|burst:txn-ops`, `status 137|out of memory|is stopped`, "a burst uses up the memory"},
 	{goodAdvice, `burst:.*/fast/|burst:txn-ops`, `does not serve`, "a burst makes a member thrash"},

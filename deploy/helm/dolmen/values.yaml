@@ -39,6 +39,8 @@ tls:
 backup:
   # Such as s3://bucket/prod.
   to: ""
+  # Set this to true when you remove backup.to. Otherwise the members report that their backup has ended.
+  disabled: false
   # A secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. With IRSA or Pod Identity, set pod.serviceAccountName and
   # flags.backup-s3-credentials=instance instead.
   secret: ""

@@ -315,3 +315,24 @@ func userName(id int) string {
 	}
 	return "user " + number
 }
+
+// CheckWritable returns the error with which this process would fail to write a file or directory.
+// If it is missing, the process must be able to create it, and createsParents says whether it also
+// creates missing directories above it. CheckWritable changes nothing.
+func CheckWritable(path string, createsParents bool) error {
+	// Access would ignore capabilities, with which a member in a container may run.
+	access := func(path string) error { return unix.Faccessat(unix.AT_FDCWD, path, unix.W_OK, unix.AT_EACCESS) }
+
+	err := access(path)
+	for at, isFirst := path, true; errors.Is(err, fs.ErrNotExist) && (isFirst || createsParents); isFirst = false {
+		parent := filepath.Dir(at)
+		if parent == at {
+			break
+		}
+		at, err = parent, access(parent)
+	}
+	if err != nil {
+		return &fs.PathError{Op: "write", Path: path, Err: err}
+	}
+	return nil
+}

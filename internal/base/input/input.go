@@ -5,9 +5,12 @@ package input
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
+	"math"
 	"os"
 	"sync"
 
@@ -27,20 +30,38 @@ func IsPipe(path string) bool {
 
 // ReadFile is os.ReadFile, but reads a pipe only once, and then returns the same content. The
 // caller must not modify it.
-func ReadFile(path string) ([]byte, error) {
-	if !IsPipe(path) {
-		return os.ReadFile(path)
+func ReadFile(path string) ([]byte, error) { return readOnce(path, math.MaxInt64) }
+
+// readOnce is ReadFile for at most the first maxBytes.
+func readOnce(path string, maxBytes int64) ([]byte, error) {
+	read := func() ([]byte, error) {
+		f, err := os.Open(path)
+		if err != nil {
+			return nil, err
+		}
+		content, err := io.ReadAll(io.LimitReader(f, maxBytes))
+		return content, cmp.Or(err, f.Close())
 	}
-	read, _ := pipes.LoadOrStore(path, sync.OnceValues(func() ([]byte, error) { return os.ReadFile(path) }))
-	return read.(func() ([]byte, error))()
+	if !IsPipe(path) {
+		return read()
+	}
+	once, _ := pipes.LoadOrStore(path, sync.OnceValues(read))
+	return once.(func() ([]byte, error))()
 }
 
 // ReadText is ReadFile and Decode.
-func ReadText(path string) (string, error) {
-	content, err := ReadFile(path)
+func ReadText(path string) (string, error) { return ReadShortText(path, math.MaxInt64-1) }
+
+// ReadShortText is ReadText, but refuses a file of more than maxBytes without reading all of it.
+func ReadShortText(path string, maxBytes int64) (string, error) {
+	content, err := readOnce(path, maxBytes+1)
 	if err != nil {
 		return "", err
 	}
+	if int64(len(content)) > maxBytes {
+		return "", fmt.Errorf("%s is larger than %d KiB, so it is probably the wrong file", path, maxBytes>>10)
+	}
+
 	text, err := io.ReadAll(Decode(bytes.NewReader(content)))
 	if err != nil {
 		return "", &fs.PathError{Op: "read", Path: path, Err: err}

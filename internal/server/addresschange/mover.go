@@ -13,7 +13,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -41,6 +40,9 @@ const (
 // StartAddress is what a starting member finds out about its address. It does not change
 // afterwards.
 type StartAddress struct {
+	// Self has the name and the URLs that the member advertises.
+	Self start.Self
+
 	locator start.Locator
 
 	// atStart has the members as of the log's commit index at the start.
@@ -50,11 +52,10 @@ type StartAddress struct {
 	isUsed bool
 }
 
-// FindStartAddress returns the address of a starting member. It also corrects the advertised URLs
-// in cfg if the member has moved. given has cfg as it was before bootstrap, and a client that
-// accepts responses of any cluster.
+// FindStartAddress returns the address of a starting member. given has the settings without what
+// --join has stored, and a client that accepts responses of any cluster.
 func FindStartAddress(
-	ctx context.Context, cfg *config.Config, given start.Starter, eng engine.Engine, opened start.Result,
+	ctx context.Context, given start.Starter, eng engine.Engine, opened start.Result,
 ) (a StartAddress, err error) {
 	urls, err := given.Config.ReadNewPeerURLs()
 	if err != nil {
@@ -64,13 +65,15 @@ func FindStartAddress(
 		Cluster: opened.Cluster, Member: opened.Member, Run: rand.Text(), NewPeerURLs: urls.String(),
 	}}
 	if a.isUsed = a.locator.RecallMove(opened); a.isUsed {
-		given.Config.NewPeerURLs = "" // Own keeps the list, for members that have not completed the move
+		settled := *given.Config
+		settled.NewPeerURLs = "" // Own keeps the list, for members that have not completed the move
+		a.locator.Config = &settled
 	}
 
 	if a.atStart, err = a.locator.CommittedMembers(eng, opened); err != nil {
 		return a, err
 	}
-	a.locator.FollowMove(ctx, cfg, a.atStart)
+	a.Self = a.locator.FindSelf(ctx, opened.Self, a.atStart)
 	return a, nil
 }
 

@@ -293,11 +293,3 @@ func (a *Recorder) RecordRepair(r datadir.Repaired) {
 		"index": r.Index,
 	}))
 }
-
-// CheckReopen returns the error with which Open would fail now.
-func (a *Recorder) CheckReopen() error {
-	if a.Log.Off() {
-		return nil
-	}
-	return a.Log.CheckWritable()
-}

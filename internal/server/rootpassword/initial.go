@@ -21,7 +21,7 @@ var ErrRootLacksPassword = errors.New("the password for root cannot apply, becau
 
 // ErrJoinsOpenCluster keeps a new member from locking out the clients of the cluster that it joins.
 var ErrJoinsOpenCluster = errors.New("this member joins a cluster without authentication, which a root password " +
-	"would turn on for all clients; unset ETCD_ROOT_PASSWORD and ETCD_ROOT_PASSWORD_FILE, " +
+	"would turn on for all clients; unset DOLMEN_ROOT_PASSWORD, ETCD_ROOT_PASSWORD and their _FILE variants, " +
 	"or first run `dolmen ctl user add root` and `dolmen ctl auth enable`")
 
 // Initializer turns authentication on before a member serves clients, if Flags.RootPassword asks

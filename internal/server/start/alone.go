@@ -83,15 +83,23 @@ func (s Starter) checkLoneMember(ctx context.Context, id Identity, v *membership
 	// Find out whether --initial-cluster or --join lists this member. Its peer URL may have a host
 	// name or an IP address, so compare it with --join both as written and as resolved.
 	initialClusterURLs := s.listedMembers()
-	joinAddresses, _ := s.Config.JoinAddresses(ctx, s.Resolver)
-	flagURLs := slices.Concat(initialClusterURLs, joinAddresses, types.URLs(s.Config.Join).StringSlice())
+	joinURLs := types.URLs(s.Config.Join).StringSlice()
+	var joinAddresses []string
+	if !s.isOffline {
+		joinAddresses, _ = s.Config.JoinAddresses(ctx, s.Resolver)
+	}
+	flagURLs := slices.Concat(initialClusterURLs, joinAddresses, joinURLs)
 	lone := loneMember{
 		peerURLs: self.PeerURLs,
 		origin:   origin,
 		isListed: slices.ContainsFunc(self.PeerURLs, func(u string) bool { return slices.Contains(flagURLs, u) }),
 	}
 
-	if err := s.checkLoneFlags(lone); err != nil {
+	if s.isOffline && slices.ContainsFunc(joinURLs, needsDNS) {
+		lone.isListed = true // a name may lead here
+	}
+
+	if err := s.checkLoneFlags(lone); err != nil || s.isOffline {
 		return err
 	}
 	return s.checkLoneAnswers(ctx, lone, id.Cluster, slices.Concat(joinAddresses, initialClusterURLs))

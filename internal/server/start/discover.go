@@ -42,7 +42,6 @@ func (s Starter) initialCluster(ctx context.Context) (config.InitialCluster, err
 //
 // The members come from the first of these sources that applies:
 //   - With --join, the stored result of the search for a cluster. It has them only for a founder.
-//     s.Config then also gets the stored name and peer URL; see resumeGathered.
 //   - For a founder with a torn log, the discovery registry or DNS domain that the flags name.
 //   - --initial-cluster. If that is invalid, the result is empty and there is no error.
 func (s Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (config.InitialCluster, error) {
@@ -51,7 +50,7 @@ func (s Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (conf
 		if err != nil {
 			return config.InitialCluster{}, err
 		}
-		return s.resumeGathered(c)
+		return c.founders()
 	}
 
 	// A member that joins a cluster, or that --force-new-cluster makes the only one, does not write
@@ -97,11 +96,6 @@ func (s Starter) discoverByDNS(ctx context.Context) (config.InitialCluster, erro
 // the new cluster have registered, and returns them.
 func (s Starter) discoverByRegistry(ctx context.Context) (config.InitialCluster, error) {
 	d := s.Config.Discovery
-	if s.Config.InitialClusterState == config.ClusterExisting {
-		return config.InitialCluster{},
-			errors.New("discovery URL should not be set when joining existing initial cluster; " +
-				"give --initial-cluster with its members instead of --discovery-endpoints")
-	}
 
 	// alone is a cluster of only this member. It tells the registry which member to register.
 	alone, err := config.NewInitialCluster(s.Config.Name, types.URLsMap{s.Config.Name: s.Config.AdvertisePeerURLs},

@@ -3,6 +3,7 @@ package start
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"time"
 
@@ -56,6 +57,22 @@ func decideForce(hasFlag bool, record datadir.ForceRecord) (forceAction, datadir
 	return obeyFlag, record
 }
 
+// reportForceAction returns the error of an action that ends the start, and warns of an ignored
+// flag.
+func (s Starter) reportForceAction(action forceAction, record datadir.ForceRecord) error {
+	switch action {
+	case ignoreFlag:
+		s.warnForceIgnored(record)
+	case demandFlag:
+		return fmt.Errorf("%w; %s", ErrForceInterrupted, finishForceAdvice)
+	case refuseFlag:
+		return fmt.Errorf("%w, of which one was running; replace this member: remove it from the cluster, "+
+			"remove its data, and add it again; or %s", ErrForceInterrupted, forceAgainAdvice)
+	case startAsUsual, obeyFlag:
+	}
+	return nil
+}
+
 // WouldForce reports whether a start would obey --force-new-cluster, or fail because an earlier one
 // was interrupted. It is false for a flag that the start would ignore.
 func WouldForce(cfg *config.Config, fsys files.System) bool {
@@ -78,11 +95,17 @@ func (s Starter) ForceRecordPath() string { return absolute(datadir.ForceRecordP
 // and nil when ctx ends. The member must have started with that flag. It ends after the removal, so
 // that the same command works under every supervisor, and the flag does not stay armed until a
 // later restart.
-func (s Starter) AwaitForceRequest(ctx context.Context) error {
+//
+// hasFlag reports whether the member's settings still have the flag. It must return false before
+// EndForce is called.
+func (s Starter) AwaitForceRequest(ctx context.Context, hasFlag func() bool) error {
 	fsys := s.Disk.FileSystem()
 	for deadline.Sleep(ctx, forceRecordInterval) {
 		if _, err := fsys.Stat(datadir.ForceRecordPath(s.memberDir())); !errors.Is(err, fs.ErrNotExist) {
 			continue
+		}
+		if !hasFlag() {
+			return nil
 		}
 		if _, err := fsys.Stat(s.memberDir()); err == nil { // otherwise all data was moved away
 			return ErrForceRequested
@@ -90,6 +113,10 @@ func (s Starter) AwaitForceRequest(ctx context.Context) error {
 	}
 	return nil
 }
+
+// EndForce removes the record of --force-new-cluster, as a start without the flag does. It is for a
+// running member whose configuration file no longer has the setting.
+func (s Starter) EndForce() error { return s.recordForce("") }
 
 // forceAgainAdvice says how to make a member obey --force-new-cluster in spite of its record. It
 // holds for every record, and needs no program that the images lack.

@@ -66,8 +66,8 @@ func ReadCandidate(fsys files.System, memberDir string) (Candidate, error) {
 
 // gather uses --join to find the cluster for a machine without data, and returns the members of
 // that cluster. It blocks until the machines of --join have founded a cluster, or until this
-// machine has become a new member of a running one. It also updates s.Config with the name and the
-// advertised URLs that the machine has in that cluster. After an error, the caller must ignore the
+// machine has become a new member of a running one. It stores the name and the URL that the
+// machine has in that cluster, see atPlace. After an error, the caller must ignore the
 // members.
 func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 	g := &gathering{Starter: s}
@@ -78,7 +78,7 @@ func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 		return config.InitialCluster{}, err
 	}
 	if g.candidate.Committed { // an earlier start has founded the cluster, but has created no log
-		return s.resumeGathered(g.candidate)
+		return g.candidate.founders()
 	}
 
 	// A candidate from an earlier start keeps its ID and its proposal for a new cluster. Its name
@@ -143,7 +143,7 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 		if plan.next.Committed {
 			g.Logger.Info("founding a cluster", zap.Any("members", plan.next.Proposal.Founders),
 				zap.String("initial-cluster-token", plan.next.Proposal.Token))
-			return g.resumeGathered(plan.next)
+			return plan.next.founders()
 		}
 
 		var wait string // the reason to wait
@@ -228,42 +228,13 @@ func (g *gathering) planRound(ctx context.Context) (plan roundPlan, err error) {
 	return plan, nil
 }
 
-// resumeGathered applies c, the stored outcome of a search by --join, to s.Config. It replaces
-// 0.0.0.0 and [::] in the advertised URLs by a host of this machine. If the machine has a cluster,
-// s.Config also gets the peer URL and the name that the machine has there.
-//
-// If the machine is a founder of its cluster, the result has the initial members. Otherwise the
-// result is empty, and if the machine has joined a running cluster, InitialClusterState becomes
-// "existing".
-func (s Starter) resumeGathered(c Candidate) (found config.InitialCluster, err error) {
-	// host replaces 0.0.0.0 and [::] in the advertised URLs. Once the machine has a cluster, host
-	// comes from the peer URL by which that cluster knows the machine.
-	host := s.localHost()
-	hasCluster := c.Place.URL != ""
-	if hasCluster {
-		own, err := url.Parse(c.Place.URL)
-		if err != nil {
-			return found, err
-		}
-		s.Config.AdvertisePeerURLs, host = []url.URL{*own}, own.Hostname()
-
-		// c.Name is the --name at the time of the search. c.Place.Name differs from it if another
-		// machine had the same name. If the operator has changed --name since, the new flag
-		// applies.
-		if s.Config.Name == c.Name {
-			s.Config.Name = c.Place.Name
-		}
+// founders returns the initial members of the cluster that this machine has founded. The result is
+// empty if it has founded none.
+func (c Candidate) founders() (config.InitialCluster, error) {
+	if !c.Committed {
+		return config.InitialCluster{}, nil
 	}
-	s.Config.AdvertisePeerURLs = replaceAnyHost(s.Config.AdvertisePeerURLs, host)
-	s.Config.AdvertiseClientURLs = replaceAnyHost(s.Config.AdvertiseClientURLs, host)
-
-	if c.Committed {
-		return c.Proposal.initialCluster(c.Place.Name)
-	}
-	if hasCluster { // c is no founder, so it has joined
-		s.Config.InitialClusterState = config.ClusterExisting
-	}
-	return found, nil
+	return c.Proposal.initialCluster(c.Place.Name)
 }
 
 // ownURL returns the peer URL of this machine: its address in --join if it is there, and otherwise

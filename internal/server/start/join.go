@@ -496,7 +496,7 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 		return nil
 	}
 	// A member that has found its cluster by --join does not use the flag. It advertises the URL
-	// that it stored then (see resumeGathered). The difference thus comes from a later "member
+	// that it stored then (see atPlace). The difference thus comes from a later "member
 	// update", and a warning about the flag would mislead.
 	if len(s.Config.Join) > 0 {
 		c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir())

@@ -67,6 +67,7 @@ func (s Starter) RecordTLS(from Result) {
 		Peers:              stays(had.Peers, true, peers),
 		ClientCertificates: stays(had.ClientCertificates, cfg.ClientTLS.VerifiesClients(), clients),
 		PeerCertificates:   stays(had.PeerCertificates, cfg.PeerTLS.VerifiesClients(), peers),
+		Recorders:          had.Recorders,
 		RootPassword:       cfg.RootPassword.Initial != "",
 		NeverOpen:          isLocal && (had.NeverOpen || !from.Reopened && !cfg.IsEmbedded),
 	}

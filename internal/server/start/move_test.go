@@ -135,11 +135,20 @@ func TestFollowMove(t *testing.T) {
 	require.NoError(t,
 		files.WriteJSON(files.OS(), datadir.FoundingPath(l.memberDir()), Candidate{Place: Place{URL: old}}))
 
-	cfg := *l.Config
-	cfg.AdvertisePeerURLs = types.MustNewURLs([]string{old})
-	l.FollowMove(t.Context(), &cfg, []membership.Member{{ID: 1, PeerURLs: []string{moved, old}}})
-	require.Equal(t, old, cfg.AdvertisePeerURLs[0].String(), "a member behind NAT has got a second URL")
+	self := selfOf(l.Config)
+	self.PeerURLs = types.MustNewURLs([]string{old})
+	self = l.FindSelf(t.Context(), self, []membership.Member{{ID: 1, PeerURLs: []string{moved, old}}})
+	require.Equal(t, old, self.PeerURLs[0].String(), "a member behind NAT has got a second URL")
 
-	l.FollowMove(t.Context(), &cfg, membersAt(moved))
-	require.Equal(t, "http://127.0.0.1:8", cfg.AdvertiseClientURLs[0].String())
+	self = l.FindSelf(t.Context(), self, membersAt(moved))
+	require.Equal(t, "http://127.0.0.1:8", self.ClientURLs[0].String())
+}
+
+func TestOmittedNameKeepsStoredOne(t *testing.T) {
+	l, _ := newLocator(t)
+	members := []membership.Member{{ID: l.Own.Member, Name: "a"}}
+	require.Equal(t, "b", l.FindSelf(t.Context(), Self{Name: "b"}, members).Name)
+
+	l.Config.NameOmitted = true
+	require.Equal(t, "a", l.FindSelf(t.Context(), selfOf(l.Config), members).Name)
 }

@@ -108,7 +108,7 @@ func admitsAll(t *config.TLS, listen []url.URL) bool {
 
 // checkHasAuthentication returns ErrWouldLockOut unless authentication is on already.
 func checkHasAuthentication(past Past) error {
-	const variables = "ETCD_ROOT_PASSWORD and ETCD_ROOT_PASSWORD_FILE"
+	const variables = "DOLMEN_ROOT_PASSWORD, ETCD_ROOT_PASSWORD and their _FILE variants"
 	isOn, err := past.HasAuthentication()
 	if err != nil {
 		return fmt.Errorf("read whether authentication is on: %w; the member starts without %s", err, variables)

@@ -68,6 +68,7 @@ type Identity struct{ Member, Cluster uint64 }
 // Result is the state from which a member starts.
 type Result struct {
 	Identity
+	Self Self
 
 	// InitialMembers are the members that this one knows before it has applied the log entries that
 	// add them: the members of a new cluster, or those of the cluster that it joins.
@@ -120,14 +121,22 @@ type Starter struct {
 	// isPrediction is true within PredictRestart. The member's own process may then write the log,
 	// and answer at its peer URLs.
 	isPrediction bool
+
+	// isOffline is true within CheckOffline, which has neither Client nor Resolver.
+	isOffline bool
 }
 
 // OpenLog opens the raft log. If there is none, it creates the log of a member that founds a
 // cluster or joins one, as the flags say. applied is the last entry in the engine; its index is 0
-// for a member without data.
-func (s Starter) OpenLog(ctx context.Context, applied state.Applied) (Result, error) {
+// for a member without data. The caller must have passed CheckOffline.
+func (s Starter) OpenLog(ctx context.Context, applied state.Applied) (result Result, err error) {
 	if s.Disk.HasLog() {
-		return s.reopenLog(ctx, applied)
+		if s, err = s.atPlace(); err != nil {
+			return Result{}, err
+		}
+		result, err = s.reopenLog(ctx, applied)
+		result.Self = selfOf(s.Config)
+		return result, err
 	}
 
 	if applied.Index != 0 {
@@ -136,27 +145,21 @@ func (s Starter) OpenLog(ctx context.Context, applied state.Applied) (Result, er
 			datadir.ErrMismatch, applied.Index, datadir.WALDir(s.Config.DataDir, s.Config.WALDir), files.ReplaceAdvice)
 	}
 
-	// In an earlier start with --join, this machine may have agreed to a proposal for a new
-	// cluster. The other machines rely on that agreement, and a start without --join would break
-	// it.
-	candidate, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir())
-	if err != nil {
-		return Result{}, err
-	}
-	if candidate.Proposal != nil && len(s.Config.Join) == 0 {
-		return Result{}, fmt.Errorf(
-			"this member has agreed to found a cluster with other machines; start it with --join again, or remove its "+
-				"data directory %s", s.Config.DataDir)
-	}
-
 	flags, err := s.initialCluster(ctx)
 	if err != nil {
 		return Result{}, err
 	}
-	if s.Config.InitialClusterState == config.ClusterExisting {
-		return s.joinCluster(ctx, flags)
+	if s, err = s.atPlace(); err != nil {
+		return Result{}, err
 	}
-	return s.createCluster(ctx, flags)
+
+	if s.Config.InitialClusterState == config.ClusterExisting {
+		result, err = s.joinCluster(ctx, flags)
+	} else {
+		result, err = s.createCluster(ctx, flags)
+	}
+	result.Self = selfOf(s.Config)
+	return result, err
 }
 
 // joinCluster creates the log of a member that joins an existing cluster. That cluster must have

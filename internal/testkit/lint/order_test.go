@@ -42,7 +42,8 @@ var memberParts = strings.Fields("server standby api rpc snapshots peers member 
 // hosts has the tools that run a member or a server themselves, each with the parts that it needs.
 var hosts = map[string]string{
 	// It runs a member, and explains why one does not start.
-	"command/daemon": "server server/start server/host server/listeners server/selfrepair peers member consensus",
+	"command/daemon": "server server/start server/host server/listeners server/recorders server/selfrepair " +
+		"peers member consensus",
 	// It runs the checks of a member's start on etcd's files.
 	"migration/inplace": "server server/start",
 	// It serves the ports of a member that has not started yet, and calls those of the other pods.

@@ -530,6 +530,30 @@
   series:
     0 dolmen_audit_dropped_total: "0 5x29"
 
+- alert: DolmenAuditEnded
+  name: a lost line
+  fires: true
+  series:
+    0 dolmen_audit_ended: "0x28 1 1"
+
+- alert: DolmenAuditEnded
+  name: the line is back
+  fires: false
+  series:
+    0 dolmen_audit_ended: "1x28 0 0"
+
+- alert: DolmenBackupEnded
+  name: a lost line
+  fires: true
+  series:
+    0 dolmen_backup_ended: "0x28 1 1"
+
+- alert: DolmenBackupEnded
+  name: the line is back
+  fires: false
+  series:
+    0 dolmen_backup_ended: "1x28 0 0"
+
 - alert: DolmenBackupLags
   name: more and more
   fires: true

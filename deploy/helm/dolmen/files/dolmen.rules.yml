@@ -219,6 +219,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} drops lines of its audit log"
+      - alert: DolmenAuditEnded
+        expr: dolmen_audit_ended == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has had an audit log, but has lost a setting for it"
+      - alert: DolmenBackupEnded
+        expr: dolmen_backup_ended == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has had a backup, but has no --backup-to any more"
       - alert: DolmenBackupLags
         expr: dolmen_backup_lag_seconds > 60
         for: 2m

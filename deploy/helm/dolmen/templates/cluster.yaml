@@ -260,6 +260,12 @@ spec:
             {{- if $rbac }}
             - {name: DOLMEN_POD_RELEASE, value: {{ quote $name }}}
             {{- end }}
+            {{- if .Values.backup.disabled }}
+            {{- if .Values.backup.to }}
+            {{- fail "backup.disabled contradicts backup.to; remove one of them" }}
+            {{- end }}
+            - {name: DOLMEN_NO_BACKUP, value: "true"}
+            {{- end }}
             # With the record, pods run no second cluster, and restore no point a second time.
             {{- if not $exists }}
             - name: DOLMEN_INITIAL_CLUSTER_STATE

@@ -1,14 +1,7 @@
 package daemon
 
 import (
-	"errors"
-	"fmt"
-	"os"
-
-	"go.uber.org/zap"
-
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -49,31 +42,4 @@ func HealthCheckArgs(environ []string) []string {
 		}
 	}
 	return args
-}
-
-// errBesideBitnami refuses an empty store beside the data that Bitnami's image has left.
-var errBesideBitnami = errors.New("the member would start empty beside the data of Bitnami's image")
-
-// checkBitnamiData returns errBesideBitnami if the data directory dir is new, and bitnamiDir has a
-// member. A member that already has data of its own only gets a warning.
-//
-// A directory that the operator has named passes, except in Dolmen's image: compose files for
-// Bitnami's image often have an ETCD_DATA_DIR, which that image ignores.
-func checkBitnamiData(given *config.Config, dir, bitnamiDir string, lg *zap.Logger) error {
-	own, _ := os.Stat(dir) // nil if it is new
-	other, _ := os.Stat(bitnamiDir)
-
-	// The directory belongs to another user, so its content may be hidden.
-	_, err := os.Stat(datadir.MemberDir(bitnamiDir))
-	if other == nil || errors.Is(err, os.ErrNotExist) || os.SameFile(own, other) {
-		return nil
-	}
-
-	if isChosen := given.DataDir != "" && given.Image.Volume == ""; !isChosen && !datadir.HoldsMember(dir) {
-		return fmt.Errorf("%w in %s; use the image dolmen-bitnami, or remove that volume to start with an empty %s",
-			errBesideBitnami, bitnamiDir, dir)
-	}
-	lg.Warn("the member does not use the data that Bitnami's image has left; the image dolmen-bitnami does",
-		zap.String("unused", bitnamiDir), zap.String("data-dir", dir))
-	return nil
 }

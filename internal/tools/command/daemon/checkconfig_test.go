@@ -1,20 +1,17 @@
 package daemon
 
 import (
-	"fmt"
-	"os"
-	"os/exec"
-	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
-	"github.com/dolmen-io/dolmen/internal/tools/migration/inplace/launch"
 )
 
 func runCheckConfig(t *testing.T, args ...string) (status int, output string) {
@@ -38,6 +35,8 @@ func TestCheckConfig(t *testing.T) {
 		{"--audit-rules=/s/*=all", 1, "write /s/=all"},
 		{"--backup-to=ftp://a", 1, "unknown scheme"},
 		{"--auth-token=other", 1, "auth"},
+		{"--client-cert-auth --cert-file=c --key-file=k --listen-metrics-urls=https://127.0.0.1:1", 1, "name their bundle"},
+		{"--no-backup --backup-to=/b", 1, "contradicts"},
 		{"--no-such-flag", 2, "not defined"},
 		{"--cluster-key=missing", 3, "missing"},
 	} {
@@ -55,11 +54,14 @@ func TestCheckConfigBesideMember(t *testing.T) {
 	dir := t.TempDir()
 	m := embedtest.Start(t, "--data-dir="+dir, "--storage-engine=pebble", "--bcrypt-cost=4")
 	check := func(environ []string, flags ...string) error {
-		_, err := checkConfig(t.Context(), &launch.Spec{Args: append(flags, "--data-dir="+dir), Environ: environ})
+		_, err := configCheck{args: append(flags, "--data-dir="+dir), environ: environ}.check(t.Context(), zap.NewNop())
 		return err
 	}
 
 	require.NoError(t, check(nil, "--join=10.0.0.1"), "nothing says that it has not run that way")
+	require.ErrorIs(t, check(nil, "--storage-engine=memory"), datadir.ErrMismatch)
+	require.ErrorIs(t, check(nil, "--wal-dir="+t.TempDir()), datadir.ErrMismatch)
+	require.ErrorContains(t, check(nil, "--join=10.0.0.1,10.0.0.2", "--expect=2"), "a cluster of only this member")
 	require.ErrorIs(t, check(nil, "--image-defaults=dolmen", "--auto-tls"), start.ErrWouldLockOut)
 
 	password := []string{"ETCD_ROOT_PASSWORD=sesame"}
@@ -78,36 +80,54 @@ func TestCheckConfigBesideMember(t *testing.T) {
 	require.NoError(t, check(password))
 }
 
-func TestCheckConfigOfUnit(t *testing.T) {
-	// The process stands for a member without flags.
-	bin, work := t.TempDir(), t.TempDir()
-	process := exec.CommandContext(t.Context(), "cat")
-	input, err := process.StdinPipe()
-	require.NoError(t, err)
-	require.NoError(t, process.Start())
-	defer func() { _, _ = input.Close(), process.Wait() }()
-
-	variables := servertest.WriteFile(t, bin, "dolmen.env", []byte("DOLMEN_CONFIG_FILE=a.yaml\n"))
-	servertest.WriteFile(t, work, "a.yaml", []byte("name: a"))
-	show := func(pid int, environment string) {
-		script := fmt.Sprintf("#!/bin/sh\ncat <<'END'\nMainPID=%d\nEnvironment=%s\nWorkingDirectory=%s\n"+
-			"EnvironmentFiles=%s (ignore_errors=no)\nEnvironmentFiles=/missing (ignore_errors=yes)\nEND\n",
-			pid, environment, work, variables)
-		require.NoError(t, os.WriteFile(filepath.Join(bin, "systemctl"), []byte(script), 0o755))
+// TestCheckConfigOfFile has the slips that etcd's parser lets pass.
+func TestCheckConfigOfFile(t *testing.T) {
+	const section = "client-transport-security:\n"
+	for _, test := range []struct {
+		file, flag string
+		status     int
+		text       string
+	}{
+		{file: "quota-backend-byte: 8GiB", status: 4, text: "did you mean quota-backend-bytes?"},
+		{file: "backup: /b", status: 4, text: "the key backup is unknown"},
+		{file: "name: a\nname: a", status: 4, text: "the key name is given twice"},
+		{file: "name: a\nname: b", status: 1, text: "name in lines 1 and 2"},
+		{file: section + "  auto-tls: true\n" + section, status: 1, text: "discards client-transport-security.auto-tls"},
+		{file: "debug: false", text: "Warning: the key is of an older version of etcd"},
+		{file: "log-outputs: [missing/log]", status: 3, text: "cannot write its log"},
+		{file: "name: a\ninitial-cluster: b=http://localhost:2380", status: 1, text: "couldn't find local name"},
+		{file: "cluster-key: missing", status: 3, text: "missing"},
+		{file: "cluster-key: missing", flag: "--skip-files", text: "would accept"},
+		{file: strings.Repeat("# comment\n", 200_000), status: 1, text: "larger than"},
+	} {
+		t.Run(test.text, func(t *testing.T) {
+			path := servertest.WriteFile(t, t.TempDir(), "a.yaml", []byte(test.file))
+			status, output := runCheckConfig(t, strings.Fields(test.flag+" --config-file="+path)...)
+			require.Equal(t, test.status, status, output)
+			require.Contains(t, output, test.text)
+		})
 	}
-	t.Setenv("PATH", bin+":"+os.Getenv("PATH"))
+}
 
-	show(process.Process.Pid, "A=b")
-	status, output := runCheckConfig(t, "--unit", "dolmen")
-	require.Equal(t, 0, status, output)
-	require.Contains(t, output, "a.etcd")
+// TestUnitProperties has the output of systemd 257. `make test-machine` runs the real one.
+func TestUnitProperties(t *testing.T) {
+	u := unit{
+		"ExecStart": {`{ path=/usr/bin/dolmen ; argv[]=/usr/bin/dolmen --name a b --cors= --x={"a": 1} $MORE ; ` +
+			`ignore_errors=no ; start_time=[n/a] ; stop_time=[n/a] ; pid=0 ; code=(null) ; status=0/0 }`},
+		"User":             {"dolmen"},
+		"WorkingDirectory": {"!/var/lib/dolmen"},
+		"Environment":      {`A=b "B=/a \"b\""`},
+		"EnvironmentFiles": {"/a b (ignore_errors=yes)", "/c (ignore_errors=no)"},
+	}
+	const text = "# not \"--name a\"\nExecStart=/usr/bin/dolmen --name \"a b\" \\\n --cors=\"\" --x='{\"a\": 1}' $MORE\n"
 
-	show(process.Process.Pid, `A=b "DOLMEN_BACKUP_TO=/a \"b\""`)
-	status, output = runCheckConfig(t, "--unit=dolmen")
-	require.Equal(t, 1, status, output)
-	require.Contains(t, output, "DOLMEN_BACKUP_TO is ignored")
+	shown := shownCommand.FindStringSubmatch(u.value("ExecStart"))
+	require.Equal(t, "/usr/bin/dolmen", shown[1])
+	require.Equal(t, []string{"--name", "a b", "--cors=", `--x={"a": 1}`, "$MORE"}, splitArguments(shown[2], text))
+	require.Empty(t, splitArguments("", text))
 
-	show(0, "")
-	status, output = runCheckConfig(t, "--unit=dolmen")
-	require.Equal(t, 3, status, output)
+	require.Equal(t, []string{
+		"--property=User=dolmen", "--property=WorkingDirectory=-/var/lib/dolmen", "--setenv=A=b", `--setenv=B=/a "b"`,
+		"--property=EnvironmentFile=-/a b", "--property=EnvironmentFile=/c",
+	}, u.listRunOptions())
 }

@@ -127,7 +127,7 @@ func TestHeadlines(t *testing.T) {
 		for _, name := range []string{"dolmen", command.EtcdName} {
 			t.Run(fmt.Sprintf("%s as %s", tc.name, name), func(t *testing.T) {
 				v := invoke(t, name,
-					append([]string{"--listen-peer-urls=" + free, "--initial-advertise-peer-urls=" + free,
+					append([]string{"--name=b", "--listen-peer-urls=" + free, "--initial-advertise-peer-urls=" + free,
 						"--listen-client-urls=" + free, "--advertise-client-urls=" + free, "--storage-engine=memory"},
 						tc.args...)...)
 				v.open = newOpener(nil)

@@ -22,6 +22,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
@@ -51,6 +52,10 @@ func (m *fakeMember) Err() error             { return m.err }
 func (m *fakeMember) AdvertisedURLs() []url.URL { return m.advertised }
 
 func (m *fakeMember) ReportConfigFile(err error) { m.isFileValid = err == nil }
+
+func (m *fakeMember) CheckRestart(ctx context.Context, cfg *config.Config) error {
+	return server.Check(ctx, cfg, server.CheckOptions{})
+}
 
 func (m *fakeMember) ReportWaitingSettings([]config.Change) {}
 

@@ -1,7 +1,6 @@
 package daemon
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -11,14 +10,12 @@ import (
 	"syscall"
 	"time"
 
+	"go.etcd.io/etcd/pkg/v3/netutil"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 
-	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
-	"github.com/dolmen-io/dolmen/internal/server"
-	"github.com/dolmen-io/dolmen/internal/server/listeners"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -59,10 +56,10 @@ type reloader struct {
 	// reload, whether that succeeded or not.
 	lastSeen, lastTried content
 
-	// nextStart is the configuration in the file, if that is valid and has changes that need a
-	// restart. Otherwise it is nil. tlsErr is the result of the last check of its TLS settings.
+	// nextStart is the completed configuration in the file, if that is valid and must be checked
+	// again. Otherwise it is nil. startErr is the result of the last check.
 	nextStart *config.Config
-	tlsErr    error
+	startErr  error
 }
 
 // content is the text of a file, or the reason for which it cannot be read.
@@ -71,11 +68,11 @@ type content struct{ text, failure string }
 // readContent reads a file. An error becomes part of the content, so that it is reported only once
 // while it lasts.
 func readContent(path string) content {
-	text, err := input.ReadText(path)
+	file, err := config.ReadFile(path)
 	if err != nil {
 		return content{failure: err.Error()}
 	}
-	return content{text: text}
+	return content{text: file.Text}
 }
 
 // newReloader returns the reloader of a member that starts with running. The caller sets its
@@ -166,12 +163,15 @@ func (r *reloader) reload(current content) {
 	r.lastTried, r.lastSeen = current, current
 	path := zap.String("path", r.running.File.Path)
 	next, changed, needRestart, err := r.reloadMember(current)
-	r.nextStart, r.tlsErr = nil, nil
-	if err == nil && len(needRestart) > 0 || errors.Is(err, config.ErrNeedsRestart) {
+	r.nextStart, r.startErr = nil, nil
+	if err == nil || errors.Is(err, config.ErrNeedsRestart) {
 		file := config.File{Path: r.running.File.Path, Text: current.text}
-		r.nextStart, _, _ = config.FromFile(file, engines.DescribeAll()) // it was validated
-		r.nextStart.Complete(func() (string, error) { return "", nil })  // --join implies listeners
-		r.checkNextStart()
+		fromFile, _, _ := config.FromFile(file, engines.DescribeAll()) // it was validated
+		r.nextStart = r.running.ForRestart(fromFile)
+		r.nextStart.Complete(netutil.GetDefaultHost)
+		if r.checkNextStart(); len(needRestart) == 0 && r.startErr == nil {
+			r.nextStart = nil // the member checks the files that it uses
+		}
 		r.member.ReportWaitingSettings(needRestart)
 	} else {
 		r.member.ReportConfigFile(err)
@@ -205,18 +205,19 @@ func (r *reloader) reload(current content) {
 	logResult()
 }
 
-// checkNextStart tells the member whether a restart would accept its TLS settings. It runs at each
-// look, because TLS files can break or be corrected while the configuration file stays the same.
+// checkNextStart tells the member whether a restart would accept its settings. It runs at each
+// look, because the files that they name can break or be corrected while the configuration file
+// stays the same.
 func (r *reloader) checkNextStart() {
 	if r.nextStart == nil {
-		return // the member checks the files that it uses
+		return
 	}
-	err := cmp.Or(server.CheckProtections(context.Background(), r.nextStart), listeners.CheckCertificates(r.nextStart))
+	err := r.member.CheckRestart(context.Background(), r.nextStart)
 	r.member.ReportConfigFile(err)
-	if err != nil && r.tlsErr == nil {
-		r.lg.Warn("cannot use the TLS settings in the configuration file; a restart would fail", zap.Error(err))
+	if err != nil && r.startErr == nil {
+		r.lg.Warn("a restart would fail with the settings in the configuration file", zap.Error(err))
 	}
-	r.tlsErr = err
+	r.startErr = err
 }
 
 // reloadMember applies to the member those settings of a file that may change while it runs. next

@@ -19,8 +19,10 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
@@ -113,16 +115,7 @@ const (
 
 // TestReload changes the file of a member that serves a client.
 func TestReload(t *testing.T) {
-	const always = `
-name: a
-listen-client-urls: http://127.0.0.1:0
-advertise-client-urls: http://127.0.0.1:0
-listen-peer-urls: http://127.0.0.1:0
-initial-advertise-peer-urls: http://127.0.0.1:0
-initial-cluster: a=http://127.0.0.1:0
-audit-log: audit.log
-audit-policy: block
-`
+	const always = loopbackMember + "audit-log: audit.log\naudit-policy: block\n"
 	f := startWithFile(t, newOpener(nil), always+"audit-level: none\n")
 	client, err := clientv3.New(clientv3.Config{
 		Endpoints: []string{f.awaitLine("serving client traffic insecurely; this is strongly discouraged!").Address},
@@ -292,4 +285,59 @@ func TestReloadChecksTLSFiles(t *testing.T) {
 	require.NoError(t, os.Rename(newKey, key))
 	r.checkNextStart()
 	require.True(t, m.isFileValid)
+}
+
+// loopbackMember begins the file of a member on ports that the system chooses.
+const loopbackMember = `
+name: a
+listen-client-urls: http://127.0.0.1:0
+advertise-client-urls: http://127.0.0.1:0
+listen-peer-urls: http://127.0.0.1:0
+initial-advertise-peer-urls: http://127.0.0.1:0
+initial-cluster: a=http://127.0.0.1:0
+`
+
+// TestReloadKeepsQuotaAboveData: a slip in the quota must not stop the writes.
+func TestReloadKeepsQuotaAboveData(t *testing.T) {
+	f := startWithFile(t, newOpener(nil), loopbackMember+"quota-backend-bytes: 8G\n")
+	client, err := clientv3.New(clientv3.Config{
+		Endpoints: []string{f.awaitLine("serving client traffic insecurely; this is strongly discouraged!").Address},
+		Logger:    zap.NewNop(),
+	})
+	require.NoError(t, err)
+	defer client.Close()
+	_, err = client.Put(t.Context(), "a", strings.Repeat("x", 100_000))
+	require.NoError(t, err)
+
+	for text, reason := range map[string]error{
+		"quota-backend-bytes: 8K": server.ErrQuotaTooLow, "quota-backend-byte: 8G": config.ErrSlip,
+	} {
+		f.write(loopbackMember + text)
+		f.tickClock(2)
+		require.Contains(t, f.awaitLine(refusedLine).Error, reason.Error())
+	}
+
+	f.write(loopbackMember + "quota-backend-bytes: 1G")
+	f.tickClock(2)
+	f.awaitLine(reloadedLine)
+	f.stop()
+}
+
+// TestReloadEndsForce follows an installer that takes force-new-cluster back without a restart.
+func TestReloadEndsForce(t *testing.T) {
+	f := startWithFile(t, newOpener(nil), loopbackMember+"force-new-cluster: true\n")
+	f.awaitLine("notifying init daemon")
+	record := datadir.ForceRecordPath(datadir.MemberDir("a.etcd"))
+	require.FileExists(t, record)
+
+	f.write(loopbackMember + "force-new-cluster: false\n")
+	f.tickClock(2)
+	require.Empty(t, f.awaitLine(reloadedLine).NeedsRestart)
+	require.NoFileExists(t, record)
+
+	// The setting has to wait for the next start, which obeys it.
+	f.write(loopbackMember + "force-new-cluster: true\n")
+	f.tickClock(2)
+	require.Equal(t, []string{"force-new-cluster: false -> true"}, f.awaitLine(reloadedLine).NeedsRestart)
+	f.stop()
 }

@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/pkg/v3/netutil"
-	"go.uber.org/zap/zapcore"
 
 	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/config"
@@ -64,8 +63,10 @@ func (r *Report) runChecks(ctx context.Context, from launch.Sources, now time.Ti
 		return
 	}
 
-	// checkTokenKeys and CheckConversion read the files that the settings name.
-	if err := server.CheckValues(ctx, cfg); err != nil {
+	// checkTokenKeys and CheckConversion read the files at their paths on this machine. The latter
+	// also reports each problem of the directory in a line of its own.
+	err = server.Check(ctx, cfg, server.CheckOptions{SkipsFiles: true})
+	if _, isOfDirectory := errors.AsType[*server.StartError](err); err != nil && !isOfDirectory {
 		r.recordSettingsError(err)
 	}
 
@@ -126,24 +127,12 @@ func explainAccess(err error) error {
 
 // addNotices notes the warnings that the member would log about its settings.
 func (r *Report) addNotices(notices config.Notices) {
-	for _, n := range notices {
+	notices.Log(config.NewWarningLogger(func(warning string) {
 		// etcd gives the same warning to nearly every member, and the swap does not affect it.
-		isAboutPort := strings.HasPrefix(n.Message, "Running http and grpc server on single port")
-		if n.Level < zapcore.WarnLevel || isAboutPort {
-			continue
+		if !strings.HasPrefix(warning, "Running http and grpc server on single port") {
+			r.Notes = append(r.Notes, warning)
 		}
-
-		note, values := n.Message, zapcore.NewMapObjectEncoder()
-		for _, f := range n.Fields {
-			f.AddTo(values)
-			value := fmt.Sprint(values.Fields[f.Key])
-			if f.Key == "environment-variable" { // the value of an unknown variable may be secret
-				value, _, _ = strings.Cut(value, "=")
-			}
-			note += fmt.Sprintf(" (%s: %s)", f.Key, value)
-		}
-		r.Notes = append(r.Notes, note)
-	}
+	}))
 }
 
 // conclude sets the verdict, and the next step unless a check has chosen it.

@@ -1,4 +1,4 @@
-package daemon
+package start
 
 import (
 	"errors"
@@ -13,21 +13,48 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 )
 
-// checkDataDir returns an error if the member must not use its data directory. The arguments are
-// those of checkDefaultDataDir. It changes nothing.
-func checkDataDir(given *config.Config, dir string, lg *zap.Logger) error {
-	return errors.Join(
-		checkBitnamiData(given, dir, config.BitnamiDataDir, lg),
-		checkDefaultDataDir(given, dir),
-		inspectDataDir(dir, lg),
-	)
+// ErrDataElsewhere refuses a new store in a default directory, if the member's data is probably in
+// another one.
+var ErrDataElsewhere = errors.New("the member would start empty")
+
+// CheckNoNewStore returns ErrDataElsewhere if a changed or lost setting leads a member away from
+// its data. It changes nothing. A program that embeds a member chooses the directory itself.
+func CheckNoNewStore(cfg *config.Config, lg *zap.Logger) error {
+	if cfg.IsEmbedded {
+		return nil
+	}
+	return errors.Join(checkBitnamiData(cfg, config.BitnamiDataDir, lg), checkDefaultDataDir(cfg))
 }
 
-// checkDefaultDataDir returns an error if the member would begin a new store in its default data
-// directory, although its data is probably elsewhere. given has the settings as they were read, and
-// dir is the data directory that follows from them.
-func checkDefaultDataDir(given *config.Config, dir string) error {
-	if isChosen := given.DataDir != "" && !given.Image.SetsDataDir; isChosen || datadir.HoldsMember(dir) {
+// checkBitnamiData returns ErrDataElsewhere if the data directory is new, and bitnamiDir has a
+// member. A member that already has data of its own only gets a warning.
+//
+// A directory that the operator has named passes, except in Dolmen's image: compose files for
+// Bitnami's image often have an ETCD_DATA_DIR, which that image ignores.
+func checkBitnamiData(cfg *config.Config, bitnamiDir string, lg *zap.Logger) error {
+	dir := cfg.DataDir
+	own, _ := os.Stat(dir) // nil if it is new
+	other, _ := os.Stat(bitnamiDir)
+
+	// The directory belongs to another user, so its content may be hidden.
+	_, err := os.Stat(datadir.MemberDir(bitnamiDir))
+	if other == nil || errors.Is(err, os.ErrNotExist) || os.SameFile(own, other) {
+		return nil
+	}
+
+	if isChosen := !cfg.DataDirOmitted && cfg.Image.Volume == ""; !isChosen && !datadir.HoldsMember(dir) {
+		return fmt.Errorf("%w: Bitnami's image has left data in %s; use the image dolmen-bitnami, "+
+			"or remove that volume to start with an empty %s", ErrDataElsewhere, bitnamiDir, dir)
+	}
+	lg.Warn("the member does not use the data that Bitnami's image has left; the image dolmen-bitnami does",
+		zap.String("unused", bitnamiDir), zap.String("data-dir", dir))
+	return nil
+}
+
+// checkDefaultDataDir is CheckNoNewStore for the places in which Dolmen keeps data.
+func checkDefaultDataDir(given *config.Config) error {
+	dir := given.DataDir
+	if isChosen := !given.DataDirOmitted && !given.Image.SetsDataDir; isChosen || datadir.HoldsMember(dir) {
 		return nil
 	}
 
@@ -48,15 +75,15 @@ func checkDefaultDataDir(given *config.Config, dir string) error {
 	others = append(others, listNeighbors(given.Image.Volume, dir)...)
 	for _, other := range others {
 		if datadir.HoldsMember(other) {
-			return fmt.Errorf("the default data directory %[1]s is new, but %[2]s has the data of a member. "+
+			return fmt.Errorf("%[4]w: the default data directory %[1]s is new, but %[2]s has the data of a member. "+
 				"To keep using that data, %[3]s%[2]s. To start without it, name %[1]s in the same way",
-				dir, other, howToSet)
+				dir, other, howToSet, ErrDataElsewhere)
 		}
 	}
 
 	if given.File.Path != "" && strings.TrimSpace(given.File.Text) == "" {
-		return fmt.Errorf("the configuration file is empty, so the member would start without data. "+
-			"Restore its settings. To start a new member, %s%s", howToSet, dir)
+		return fmt.Errorf("%w: the configuration file is empty. Restore its settings. To start a new member, %s%s",
+			ErrDataElsewhere, howToSet, dir)
 	}
 	return nil
 }
@@ -110,9 +137,8 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 	//   - Its configuration file may have lost the line with the name.
 	// Every entry of the working directory is then a candidate. In other cases the entries are left
 	// out, because they may belong to other members.
-	isUnnamed := given.Name == config.Default().Name
-	takesHostName := isUnnamed && len(given.Join) > 0
-	mayHaveLostName := isUnnamed && given.File.Path != ""
+	takesHostName := given.NameOmitted && len(given.Join) > 0
+	mayHaveLostName := given.NameOmitted && given.File.Path != ""
 	if takesHostName || mayHaveLostName {
 		// The error is ignored: a member must start even if it may not list its working directory.
 		entries, _ := os.ReadDir(".")

@@ -1,8 +1,6 @@
-package daemon
+package start
 
 import (
-	"context"
-	"errors"
 	"os"
 	"path/filepath"
 	"testing"
@@ -57,22 +55,25 @@ func TestNoNewStoreBesideData(t *testing.T) {
 		"no comment":             {variable: "DOLMEN_DATA_DIR=disk#2", opens: "disk#2"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			v := invoke(t, "dolmen", tc.args...)
-			v.Environ = []string{tc.variable}
+			t.Chdir(t.TempDir())
 			require.NoError(t, os.WriteFile("file", []byte(tc.text), 0o600))
 			if tc.data != "" {
 				require.NoError(t, os.MkdirAll(filepath.Join(tc.data, "member"), 0o700))
 				require.NoError(t, os.WriteFile(filepath.Join(tc.data, "member", "FORMAT"), nil, 0o600))
 			}
 
-			opened := ""
-			v.open = func(_ context.Context, cfg *config.Config, _ *zap.Logger) (runningMember, error) {
-				opened = cfg.DataDir
-				return nil, errors.New("enough")
+			cfg, _, err := config.Parse(tc.args, []string{tc.variable}, nil)
+			require.NoError(t, err)
+			cfg.Complete(func() (string, error) { return "", nil })
+			err = CheckNoNewStore(cfg, zap.NewNop())
+
+			if tc.refusal != "" {
+				require.ErrorIs(t, err, ErrDataElsewhere)
+				require.ErrorContains(t, err, tc.refusal)
+				return
 			}
-			v.run()
-			require.Equal(t, tc.opens, opened)
-			require.Contains(t, v.errs.String(), tc.refusal)
+			require.NoError(t, err)
+			require.Equal(t, tc.opens, cfg.DataDir)
 		})
 	}
 }
@@ -104,10 +105,8 @@ func TestNoNewStoreInTheImagesVolume(t *testing.T) {
 
 			given := config.Default()
 			given.Image = config.Image{Volume: volume, SetsDataDir: tc.isOfImage}
-			if tc.isOfImage || tc.isChosen {
-				given.DataDir = tc.dir
-			}
-			if err = checkDefaultDataDir(given, tc.dir); tc.isRefused {
+			given.DataDir, given.DataDirOmitted = tc.dir, !tc.isOfImage && !tc.isChosen
+			if err = checkDefaultDataDir(given); tc.isRefused {
 				require.ErrorContains(t, err, "DOLMEN_DATA_DIR="+filepath.Join(volume, tc.data))
 			} else {
 				require.NoError(t, err)
@@ -128,5 +127,27 @@ func TestAdviceNamesNoCopy(t *testing.T) {
 
 	given := config.Default()
 	given.Image.Volume, given.IgnoredDataDir = volume, filepath.Join(volume, "data")
-	require.ErrorContains(t, checkDefaultDataDir(given, "default.etcd"), "="+given.IgnoredDataDir)
+	given.DataDir, given.DataDirOmitted = "default.etcd", true
+	require.ErrorContains(t, checkDefaultDataDir(given), "="+given.IgnoredDataDir)
+}
+
+func TestNoEmptyStoreBesideBitnamiData(t *testing.T) {
+	newMember := func() string {
+		dir := t.TempDir()
+		require.NoError(t, os.MkdirAll(filepath.Join(dir, "member", "snap"), 0o700))
+		require.NoError(t, os.WriteFile(filepath.Join(dir, "member", "snap", "db"), nil, 0o600))
+		return dir
+	}
+	bitnami, empty, lg := newMember(), t.TempDir(), zap.NewNop()
+	inImage := func(dir string) *config.Config {
+		return &config.Config{DataDir: dir, Image: config.Image{Volume: "/var/lib/dolmen"}}
+	}
+
+	require.ErrorIs(t, checkBitnamiData(inImage(empty), bitnami, lg), ErrDataElsewhere)
+	byDefault := &config.Config{DataDir: empty, DataDirOmitted: true}
+	require.ErrorIs(t, checkBitnamiData(byDefault, bitnami, lg), ErrDataElsewhere)
+	require.NoError(t, checkBitnamiData(&config.Config{DataDir: empty}, bitnami, lg), "the operator's choice")
+	require.NoError(t, checkBitnamiData(inImage(newMember()), bitnami, lg), "it has data of its own")
+	require.NoError(t, checkBitnamiData(inImage(bitnami), bitnami, lg))
+	require.NoError(t, checkBitnamiData(inImage(empty), t.TempDir(), lg))
 }

@@ -1,0 +1,43 @@
+package recorders
+
+import (
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+)
+
+func TestOnlyAWordEndsARecorder(t *testing.T) {
+	// Each start has its flags, after what it has lost.
+	for name, starts := range map[string][]string{
+		"never had one":       {"", ""},
+		"backup":              {"--backup-to=/b", "backup!", "backup!", "--backup-to=/c", "backup!", "--no-backup", ""},
+		"audit log":           {"--audit-log=a", "audit!", "--audit-level=none", ""},
+		"its file":            {"--audit-log=a --audit-level=all", "audit!--audit-level=all", "--audit-log=stdout"},
+		"its level":           {"--audit-level=all --audit-rules=/a/=all", "audit!--audit-rules=/a/=all"},
+		"its rules":           {"--audit-rules=/a/=all", "audit!"},
+		"a level for nothing": {"--audit-level=all --audit-rules=/a/=all", "--audit-level=none --audit-rules=/a/=all"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			require.NoError(t, os.Mkdir(datadir.MemberDir(dir), 0o700))
+
+			for _, flags := range starts {
+				var want Lost
+				flags, want.Backup = strings.CutPrefix(flags, "backup!")
+				flags, want.Audit = strings.CutPrefix(flags, "audit!")
+				cfg, _, err := config.Parse(append(strings.Fields(flags), "--data-dir="+dir), nil, nil)
+				require.NoError(t, err)
+
+				require.Equal(t, want, FindLost(cfg), flags)
+				require.Equal(t, &want, NewTracker(cfg, files.Unsynced(), zap.NewNop()).lost.Load(), flags)
+			}
+		})
+	}
+}
