@@ -180,16 +180,16 @@ type Discarded struct {
 // compaction that its client is told. current is the site's revision.
 //
 // A watch that resumes after a revision of the drill would miss the source's changes up to there.
-// But a client that has read the copy resumes after a revision from Copied to current, and must not
-// be refused.
+// But a client that has read the copy resumes after a revision from Copied to current. While the
+// site has not passed Last, a new list would give it such a revision again, so it is not refused.
 func (d Discarded) CompactedAt(start, current int64) int64 {
 	switch seen := start - 1; {
 	case seen <= d.Fork || seen > d.Last:
 		return 0
-	case seen < d.Copied:
-		return min(d.Copied, d.Last+1) + 1
-	case seen > current:
+	case current > d.Last || seen > current:
 		return d.Last + 2
+	case seen < d.Copied:
+		return d.Copied + 1
 	}
 	return 0
 }
