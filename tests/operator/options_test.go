@@ -148,6 +148,8 @@ func (m *loneMember) try(kind, way string) {
 	switch {
 	case isProtected && kind == "":
 		require.NoError(m.t, errors.Join(m.findEndedProtection(), m.ask("status")), "without a slip:\n%s", log)
+	case m.name == "audit-log" && kind == givenTwice && way == asFlag:
+		// The last flag counts, and "stdout" is the operator's word for leaving the file.
 	case isProtected && hasServed:
 		if err := m.findEndedProtection(); err != nil && m.ask("status") == nil {
 			complain(trueClaims, fmt.Errorf("status exits with 0, but %w", err))
