@@ -200,7 +200,7 @@ func (u unit) runCheck(ctx context.Context, commandLine []string) (result checkR
 	}
 	defer func() { err = errors.Join(err, output.Close(), os.Remove(output.Name())) }()
 
-	options := append(u.listRunOptions(), "--quiet", "--collect", "--description=dolmen check-config",
+	options := append(u.listRunOptions(), "--collect", "--description=dolmen check-config",
 		"--property=Type=oneshot", "--property=TimeoutStartSec=2min", "--property=StandardOutput=file:"+output.Name(), "--")
 	complaint, runErr := exec.CommandContext(ctx, "systemd-run", append(options, commandLine...)...).CombinedOutput()
 	printed, err := io.ReadAll(output)
