@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/client/pkg/v3/types"
@@ -76,6 +77,13 @@ func (c *Client) AskProgram(ctx context.Context, m membership.Member) (protocol.
 	var v protocol.DolmenVersion
 	err := c.askOptional(ctx, m, get(protocol.DolmenVersionPath), &v)
 	return protocol.Program{Dolmen: v.Dolmen}, err
+}
+
+// Uptime returns how long a member has been running at least. It is 0 if the member does not tell.
+func (c *Client) Uptime(ctx context.Context, m membership.Member) (time.Duration, error) {
+	var v protocol.DolmenVersion
+	err := c.askOptional(ctx, m, get(protocol.DolmenVersionPath+"?"+protocol.UptimeParameter), &v)
+	return v.Uptime, err
 }
 
 // downgradePath is the path at which a member tells whether its cluster is being downgraded.

@@ -16,7 +16,12 @@ type DolmenVersion struct {
 	// the cluster has revoked. Now is then the time on its clock.
 	Revokes bool      `json:"revokes,omitempty"`
 	Now     time.Time `json:"now,omitzero"`
+	// Uptime is how long the member has been running, if the request has UptimeParameter.
+	Uptime time.Duration `json:"uptime,omitempty"`
 }
+
+// UptimeParameter is the query parameter that asks for DolmenVersion.Uptime.
+const UptimeParameter = "uptime"
 
 // JoinProgressPath is the path at which a joining member reports on its peer URLs how much of the
 // cluster's data it has received. It serves no clients before it has all data.

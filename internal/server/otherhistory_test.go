@@ -104,6 +104,26 @@ func TestCutOffReplicaWithLostWritesLeaves(t *testing.T) {
 	}
 }
 
+// TestVoterTellsItsUptime: by the uptime, a replica tells a cut line from a restart.
+func TestVoterTellsItsUptime(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	begun := time.Now()
+	f := newFleetForReplicas(t, 2)
+	running := time.Now()
+	replica := f.configureReplica()
+	f.start(replica)
+
+	checks := f.members[replica].checks
+	leader, isKnown := checks.Leader()
+	require.True(t, isKnown)
+	least := time.Since(running)
+	uptime, err := checks.Peers.Uptime(t.Context(), leader)
+	require.NoError(t, err)
+	require.Greater(t, uptime, least)
+	require.Less(t, uptime, time.Since(begun))
+}
+
 // TestForgottenReplicaIsRemoved: the cluster keeps its IDs, and has never heard of the replica.
 func TestForgottenReplicaIsRemoved(t *testing.T) {
 	slowtest.Skip(t)

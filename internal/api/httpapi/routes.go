@@ -300,10 +300,14 @@ func findRevision(f RevisionFinder, query revisionOrTime) revisionResult {
 }
 
 func serveDolmenVersion(cfg Config) http.HandlerFunc {
+	started := time.Now()
 	return func(w http.ResponseWriter, r *http.Request) {
 		v := protocol.DolmenVersion{Dolmen: release.Version(), Sealed: cfg.Versions().Sealed}
 		if cfg.TrustsClusterKey != nil && cfg.TrustsClusterKey() {
 			v.Revokes, v.Now = true, time.Now()
+		}
+		if r.URL.Query().Has(protocol.UptimeParameter) {
+			v.Uptime = time.Since(started)
 		}
 		w.Header().Set("X-Dolmen-Sites", "2") // 1.4 sends no entries of a site to a member without it
 		writeJSON(cfg, w, r, v)

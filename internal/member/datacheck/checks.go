@@ -25,6 +25,7 @@ import (
 type Peers interface {
 	Hashes(ctx context.Context, members []membership.Member, revision int64, scanTime time.Duration) []PeerHash
 	CaughtUp(ctx context.Context, members []membership.Member) iter.Seq[membership.Member]
+	Uptime(ctx context.Context, m membership.Member) (time.Duration, error)
 	CloseIdleConnections()
 }
 
@@ -39,6 +40,7 @@ type Config struct {
 	Peers   Peers
 
 	IsLeader func() bool
+	Leader   func() (membership.Member, bool)
 
 	LocalHash func(ctx context.Context, revision int64) (DataHash, error) // see ReadHash
 	ReadIndex func(context.Context) error                                 // see member.Reader

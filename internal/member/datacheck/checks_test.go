@@ -36,6 +36,9 @@ type testChecks struct {
 	// The members in differ have other data than this one. While hang is set, none answers.
 	differ map[uint64]bool
 	hang   atomic.Bool
+
+	scans  atomic.Int64 // of other members
+	uptime func(id uint64) time.Duration
 }
 
 func newTestChecks(t *testing.T, differing ...uint64) *testChecks {
@@ -68,6 +71,7 @@ func (c *testChecks) Hashes(
 	ctx context.Context, members []membership.Member, revision int64, _ time.Duration,
 ) (all []PeerHash) {
 	for _, m := range members {
+		c.scans.Add(1)
 		h, err := c.LocalHash(ctx, revision)
 		if c.differ[m.ID] {
 			h.Sum++
@@ -83,6 +87,10 @@ func (c *testChecks) CaughtUp(ctx context.Context, members []membership.Member) 
 		members = nil
 	}
 	return slices.Values(members)
+}
+
+func (c *testChecks) Uptime(_ context.Context, m membership.Member) (time.Duration, error) {
+	return c.uptime(m.ID), nil
 }
 
 func (c *testChecks) CloseIdleConnections() {}
